@@ -26,7 +26,12 @@ func (d directory) path(name string) string {
 }
 
 // List implements Target.
-func (d directory) List(_ context.Context, folder string) (all []Object, err error) {
+func (d directory) List(ctx context.Context, folder string) ([]Object, error) {
+	return d.ListAfter(ctx, folder, "")
+}
+
+// ListAfter implements Target.
+func (d directory) ListAfter(_ context.Context, folder, after string) (all []Object, err error) {
 	entries, err := os.ReadDir(d.path(folder))
 	if errors.Is(err, os.ErrNotExist) && folder != "" {
 		return nil, nil
@@ -35,10 +40,14 @@ func (d directory) List(_ context.Context, folder string) (all []Object, err err
 		return nil, d.explain(err)
 	}
 	for _, e := range entries {
+		name := e.Name()
+		if e.IsDir() {
+			name += "/"
+		}
 		switch {
-		case strings.HasPrefix(e.Name(), tempPrefix):
+		case name <= after || strings.HasPrefix(name, tempPrefix):
 		case e.IsDir():
-			all = append(all, Object{Name: e.Name() + "/"})
+			all = append(all, Object{Name: name})
 		default:
 			info, err := e.Info()
 			if errors.Is(err, os.ErrNotExist) {
@@ -47,7 +56,7 @@ func (d directory) List(_ context.Context, folder string) (all []Object, err err
 			if err != nil {
 				return nil, err
 			}
-			all = append(all, Object{Name: e.Name(), Size: info.Size()})
+			all = append(all, Object{Name: name, Size: info.Size()})
 		}
 	}
 	return all, nil
@@ -63,6 +72,18 @@ func (d directory) Open(_ context.Context, name string) (io.ReadCloser, error) {
 		return nil, err
 	}
 	return f, nil
+}
+
+// OpenHead implements Target.
+func (d directory) OpenHead(ctx context.Context, name string, n int64) (io.ReadCloser, error) {
+	f, err := d.Open(ctx, name)
+	if err != nil {
+		return nil, err
+	}
+	return struct {
+		io.Reader
+		io.Closer
+	}{io.LimitReader(f, n), f}, nil
 }
 
 // Create implements Target. The content is on disk before it has its name, and the name
@@ -147,6 +168,11 @@ func (d directory) Remove(_ context.Context, name string) error {
 
 // RemoveUnfinished implements Target.
 func (d directory) RemoveUnfinished(ctx context.Context, before time.Time) error {
+	return d.RemoveIncomplete(ctx, before, nil)
+}
+
+// RemoveIncomplete implements Target. No other program gives its files such names.
+func (d directory) RemoveIncomplete(ctx context.Context, before time.Time, _ func(string) bool) error {
 	for _, pattern := range []string{tempPrefix + "*", "*/" + tempPrefix + "*"} {
 		all, err := fs.Glob(os.DirFS(string(d)), pattern)
 		if err != nil {

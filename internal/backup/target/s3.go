@@ -83,18 +83,27 @@ func newTransport(secure bool, bundle string) (*http.Transport, error) {
 }
 
 // List implements Target.
-func (b *bucket) List(ctx context.Context, folder string) (all []Object, err error) {
+func (b *bucket) List(ctx context.Context, folder string) ([]Object, error) {
+	return b.ListAfter(ctx, folder, "")
+}
+
+// ListAfter implements Target.
+func (b *bucket) ListAfter(ctx context.Context, folder, after string) (all []Object, err error) {
 	prefix := b.prefix
 	if folder != "" {
 		prefix += strings.TrimSuffix(folder, "/") + "/"
 	}
 	ctx, stop := context.WithCancel(ctx) // ends the listing if an error does
 	defer stop()
-	for o := range b.client.ListObjects(ctx, b.name, minio.ListObjectsOptions{Prefix: prefix}) {
+	options := minio.ListObjectsOptions{Prefix: prefix}
+	if after != "" {
+		options.StartAfter = prefix + after
+	}
+	for o := range b.client.ListObjects(ctx, b.name, options) {
 		if o.Err != nil {
 			return nil, b.explain(o.Err)
 		}
-		if name := strings.TrimPrefix(o.Key, prefix); name != "" {
+		if name := strings.TrimPrefix(o.Key, prefix); name > after {
 			all = append(all, Object{Name: name, Size: o.Size})
 		}
 	}
@@ -111,6 +120,16 @@ func (b *bucket) Open(ctx context.Context, name string) (io.ReadCloser, error) {
 		return nil, b.explain(err)
 	}
 	return o, nil
+}
+
+// OpenHead implements Target.
+func (b *bucket) OpenHead(ctx context.Context, name string, n int64) (io.ReadCloser, error) {
+	var o minio.GetObjectOptions
+	if err := o.SetRange(0, n-1); err != nil {
+		return nil, err
+	}
+	body, _, _, err := minio.Core{Client: b.client}.GetObject(ctx, b.name, b.prefix+name, o)
+	return body, b.explain(err)
 }
 
 // Create implements Target. A server that does not know the condition replaces the object:
@@ -133,13 +152,18 @@ func (b *bucket) Remove(ctx context.Context, name string) error {
 // RemoveUnfinished implements Target: a server keeps the pieces of an object, and lets them be
 // paid for, until somebody says that no more will come.
 func (b *bucket) RemoveUnfinished(ctx context.Context, before time.Time) error {
+	return b.RemoveIncomplete(ctx, before, func(string) bool { return true })
+}
+
+// RemoveIncomplete implements Target.
+func (b *bucket) RemoveIncomplete(ctx context.Context, before time.Time, ours func(string) bool) error {
 	ctx, stop := context.WithCancel(ctx) // ends the listing if an error does
 	defer stop()
 	for o := range b.client.ListIncompleteUploads(ctx, b.name, b.prefix, true) {
 		if o.Err != nil {
 			return b.explain(o.Err)
 		}
-		if !o.Initiated.Before(before) {
+		if !o.Initiated.Before(before) || !ours(strings.TrimPrefix(o.Key, b.prefix)) {
 			continue
 		}
 		if err := b.client.RemoveIncompleteUpload(ctx, b.name, o.Key); err != nil {
@@ -164,7 +188,7 @@ func (b *bucket) explain(err error) error {
 		return fmt.Errorf("the bucket %s does not exist: %w", b.name, err)
 	case slices.Contains([]string{"AccessDenied", "InvalidAccessKeyId", "SignatureDoesNotMatch", "ExpiredToken", "InvalidToken"}, answer.Code):
 		b.keys.Expire() // the next request reads their file again, which may have new ones
-		return fmt.Errorf("the server refuses the credentials for the bucket %s: %w", b.name, err)
+		return fmt.Errorf("%w for the bucket %s: %w", ErrDenied, b.name, err)
 	case errors.Is(err, context.Canceled):
 		return context.Canceled
 	}

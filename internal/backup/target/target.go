@@ -21,6 +21,16 @@ var ErrExists = errors.New("it exists already")
 // ErrNotFound says that nothing of that name is there.
 var ErrNotFound = errors.New("it does not exist")
 
+// ErrUnavailable says that the target did not answer, or not to the end, though it was asked
+// several times. It says nothing about what lies there.
+var ErrUnavailable = errors.New("the target does not answer")
+
+// ErrArchived says that an object is there, in a storage class from which it cannot be read.
+var ErrArchived = errors.New("it is archived")
+
+// ErrDenied says that the target refuses the credentials, or that they lack a right.
+var ErrDenied = errors.New("the server refuses the credentials")
+
 // Object is something that lies at a target.
 type Object struct {
 	Name string // without the folder
@@ -29,12 +39,22 @@ type Object struct {
 
 // Target keeps objects by name. Names have slashes between folders. What Create has
 // returned for is kept whole, and survives an outage of the target. For any goroutine.
+//
+// Callers need no deadline. A request to a bucket may take as long as bytes move; one that
+// stalls or breaks is made again, and at last fails with ErrUnavailable. A directory waits as
+// its file system does.
 type Target interface {
 	// List returns what lies in a folder, in any order, and the folders in it, whose
 	// names end in a slash. A folder that does not exist is empty.
 	List(ctx context.Context, folder string) ([]Object, error)
-	// Open reads an object; ErrNotFound if there is none.
+	// ListAfter is List for the names that sort behind one, byte by byte. A bucket sends no others.
+	ListAfter(ctx context.Context, folder, after string) ([]Object, error)
+	// Open reads an object; ErrNotFound if there is none, ErrArchived if it cannot be had. The
+	// reader goes on where a connection broke. It returns io.EOF at the object's end alone,
+	// and never io.ErrUnexpectedEOF.
 	Open(ctx context.Context, name string) (io.ReadCloser, error)
+	// OpenHead is Open for the first n > 0 bytes, or all of a shorter object. No others are fetched.
+	OpenHead(ctx context.Context, name string, n int64) (io.ReadCloser, error)
 	// Create writes an object. It appears whole or not at all; one that is there already is
 	// not replaced, and ErrExists is returned. A negative size is not known yet.
 	Create(ctx context.Context, name string, content io.Reader, size int64) error
@@ -43,6 +63,10 @@ type Target interface {
 	// RemoveUnfinished removes what a Create has left that ended before it was done, with its
 	// process, and that was begun before a time.
 	RemoveUnfinished(ctx context.Context, before time.Time) error
+	// RemoveIncomplete removes what a Create has left that ended before it was done, with its
+	// process, and that was begun before a time. Other programs may write to the same bucket:
+	// ours tells by the name that an object would have had whether it is the caller's.
+	RemoveIncomplete(ctx context.Context, before time.Time, ours func(name string) bool) error
 }
 
 // Parse returns the target that a URL names: file:///DIRECTORY or s3://BUCKET/PREFIX. It
