@@ -27,6 +27,9 @@ type Guest struct {
 	PeerURL string
 	Member  member.ID // whose data the host has; 0: none
 	Serves  bool      // that member has the cluster's certificates in service
+	// Certificate is what that member shows others, in PEM, ended or not; nil: it is lost. If it is for
+	// Key, no use of the token is spent.
+	Certificate []byte
 	// Judge says whether the host believes a member, by the certificates that it shows. nil: the
 	// cluster is to sign for the host, which has none of its own.
 	Judge func(shown []*x509.Certificate) error
@@ -119,7 +122,7 @@ func (g *Guest) exchange(ctx context.Context, conn net.Conn) (*Answer, error) {
 		return nil, err
 	}
 	g.Heard = true
-	q := question{Secret: g.Token.Secret[:], Name: g.Name, PeerURL: g.PeerURL, Request: request, Clock: time.Now(), Member: g.Member, Serves: g.Serves}
+	q := question{Secret: g.Token.Secret[:], Name: g.Name, PeerURL: g.PeerURL, Request: request, Clock: time.Now(), Member: g.Member, Serves: g.Serves, Certificate: g.Certificate}
 	if err := json.NewEncoder(conn).Encode(q); err != nil {
 		return nil, err
 	}

@@ -31,6 +31,8 @@ type question struct {
 	Clock   time.Time `json:"clock"`
 	Member  member.ID `json:"member,omitempty"` // whose data the host has; 0: none
 	Serves  bool      `json:"serves,omitempty"` // that member has the cluster's certificates in service
+	// Certificate is what that member shows others, in PEM.
+	Certificate []byte `json:"certificate,omitempty"`
 }
 
 // Answer is what it is told.
