@@ -1,0 +1,18 @@
+package daemon
+
+import (
+	"os"
+	"path/filepath"
+
+	signing "kvd/internal/authority"
+	"kvd/internal/config"
+)
+
+// sharedSettings returns the options that a host takes over from this member when it joins, by name.
+func sharedSettings(c *config.Config) map[string]string {
+	_, err := os.Stat(filepath.Join(c.Member.DataDir, signing.TLSDirectory, signing.SharedFile))
+	if err != nil || !c.Given("auto-compaction-retention") {
+		return nil
+	}
+	return map[string]string{"auto-compaction-mode": c.Compaction.Mode, "auto-compaction-retention": c.Compaction.Retention}
+}

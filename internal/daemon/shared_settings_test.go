@@ -1,0 +1,26 @@
+package daemon
+
+import (
+	"maps"
+	"os"
+	"path/filepath"
+	"testing"
+
+	signing "kvd/internal/authority"
+)
+
+func TestCompactionIsSharedOnlyIfTheClusterWasMadeWithIt(t *testing.T) {
+	dir := t.TempDir()
+	compacts := configured(t, append(flags(dir), "--auto-compaction-retention=5m")...)
+	if got := sharedSettings(compacts); got != nil {
+		t.Errorf("a line that was added by hand is shared: %v", got)
+	}
+	must(t, os.Mkdir(filepath.Join(dir, signing.TLSDirectory), 0o700))
+	must(t, os.WriteFile(filepath.Join(dir, signing.TLSDirectory, signing.SharedFile), nil, 0o600))
+	if got := sharedSettings(compacts); !maps.Equal(got, map[string]string{"auto-compaction-mode": "periodic", "auto-compaction-retention": "5m"}) {
+		t.Errorf("it shares %v", got)
+	}
+	if got := sharedSettings(configured(t, flags(dir)...)); got != nil {
+		t.Errorf("a line that was taken out is shared: %v", got)
+	}
+}
