@@ -3,7 +3,9 @@ package daemon
 import (
 	"context"
 	"errors"
+	"fmt"
 	"net"
+	"syscall"
 
 	"github.com/prometheus/client_golang/prometheus"
 
@@ -84,7 +86,7 @@ func (p *process) openPorts(ctx context.Context, l config.Listen) error {
 		if errors.Is(err, listen.ErrMismatch) || errors.Is(err, listen.ErrNoCertificate) {
 			return &ConfigError{err}
 		}
-		return err
+		return explainAddress(err, p.config)
 	}
 	if err := p.openLocal(ctx, l.Local, local); err != nil {
 		p.ports.close()
@@ -92,6 +94,19 @@ func (p *process) openPorts(ctx context.Context, l config.Listen) error {
 	}
 	p.tls.follow(p.services, p.registry)
 	return nil
+}
+
+// explainAddress adds what to do if the host lacks an address. That is no fault of the configuration:
+// at a boot the address may yet come.
+func explainAddress(err error, c *config.Config) error {
+	if !errors.Is(err, syscall.EADDRNOTAVAIL) {
+		return err
+	}
+	remedy := "put the new one into the configuration, and tell the cluster by 'kvctl member update'"
+	if hasClusterCertificates(c) {
+		remedy = "run 'kvd cluster join TOKEN' here, which keeps the data ('kvctl cluster invite' on another host prints a token)"
+	}
+	return fmt.Errorf("%w: %s; if its address has changed, %s", err, listen.DescribeHost(), remedy)
 }
 
 func listeners(of listen.Ports) []net.Listener {
