@@ -1,12 +1,18 @@
 package main
 
 import (
+	"context"
 	"fmt"
+	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc"
 )
 
 // nobody is an address at which nothing listens.
@@ -55,5 +61,29 @@ func TestABackupIsTakenWhenTheQuotaIsFull(t *testing.T) {
 	}
 	if files, _ := filepath.Glob(filepath.Join(dir, "*")); len(files) != 1 {
 		t.Errorf("there are %q", files)
+	}
+}
+
+// wantsUser is a member with authentication on, asked by somebody whom it does not know.
+type wantsUser struct {
+	pb.UnimplementedMaintenanceServer
+}
+
+func (wantsUser) Status(context.Context, *pb.StatusRequest) (*pb.StatusResponse, error) {
+	return nil, rpctypes.ErrGRPCUserEmpty
+}
+
+func TestABackupWithoutAUserDoesNotBlameTheMember(t *testing.T) {
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	server := grpc.NewServer()
+	pb.RegisterMaintenanceServer(server, wantsUser{})
+	go server.Serve(l)
+	defer server.Stop()
+	said, err := backup(t, t.TempDir(), l.Addr().String())
+	if err == nil || !strings.Contains(said, `=root" to system-users`) || strings.Contains(said, "does not answer") {
+		t.Errorf("%v\n%s", err, said)
 	}
 }

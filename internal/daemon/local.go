@@ -7,8 +7,11 @@ import (
 	"net"
 	"net/http"
 	"os"
+	"path/filepath"
 	"slices"
 
+	signing "kvd/internal/authority"
+	"kvd/internal/config"
 	"kvd/internal/credential"
 	"kvd/internal/listen"
 )
@@ -41,7 +44,7 @@ func (p *process) openLocal(ctx context.Context, path string, connections int) e
 }
 
 func (p *process) listenLocal(ctx context.Context, path string, connections int) (*listen.Port, error) {
-	users, err := credential.ParseSystemUsers(p.config.Auth.SystemUsers)
+	users, err := credential.ParseSystemUsers(systemUsers(p.config, os.Geteuid()))
 	if err != nil {
 		return nil, err
 	}
@@ -56,6 +59,21 @@ func (p *process) listenLocal(ctx context.Context, path string, connections int)
 		}
 	}
 	return port, nil
+}
+
+// systemUsers returns who is who on the local socket of a member that runs as user self. Where the
+// cluster signs the certificates, self is root unless the table is given, so that the daily snapshot needs no
+// password. That gives nothing away: self has the member's key, with which it can write what it likes.
+func systemUsers(c *config.Config, self int) []string {
+	if c.Given("system-users") || self == 0 || !hasClusterCertificates(c) {
+		return c.Auth.SystemUsers
+	}
+	return append(slices.Clone(c.Auth.SystemUsers), fmt.Sprintf("%d=root", self))
+}
+
+// hasClusterCertificates reports whether a member shows the certificates that its cluster signs.
+func hasClusterCertificates(c *config.Config) bool {
+	return c.PeerTLS.CertFile == filepath.Join(c.Member.DataDir, signing.TLSDirectory, signing.PeerFile)
 }
 
 // serveLocal serves on the local socket what is not gRPC, and returns the listeners for

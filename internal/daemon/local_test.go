@@ -12,6 +12,8 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
+
+	"kvd/internal/credential"
 )
 
 func dialRPC(t *testing.T, target string) *grpc.ClientConn {
@@ -74,5 +76,25 @@ func TestASocketThatNobodyAskedForFailsNoStart(t *testing.T) {
 	asked := run(t, Inputs{Config: configured(t, append(flags(t.TempDir()), "--local-socket="+in.Listen.Local)...)})
 	if err := asked.wait(t); err == nil {
 		t.Error("one that was asked for may fail")
+	}
+}
+
+// The daily snapshot runs as the service's user.
+func TestTheMembersOwnUserIsRootWhereTheClusterSignsCertificates(t *testing.T) {
+	const self = 990
+	dir := t.TempDir()
+	signed := filepath.Join(dir, "tls", "peer.crt")
+	for _, c := range []struct{ certificate, flag, want string }{
+		{signed, "--name=n1", "root"},
+		{signed, "--system-users=root=root", ""},
+		{"/etc/kvd/peer.crt", "--name=n1", ""},
+	} {
+		in := configured(t, append(flags(dir), c.flag)...)
+		in.PeerTLS.CertFile = c.certificate
+		users, err := credential.ParseSystemUsers(systemUsers(in, self))
+		must(t, err)
+		if got := users.Find(self); got != c.want || users.Find(0) != "root" || users.Find(self+1) != "" {
+			t.Errorf("with %s and %s it is %q, want %q", c.certificate, c.flag, got, c.want)
+		}
 	}
 }
