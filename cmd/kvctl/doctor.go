@@ -1,58 +1,24 @@
 package main
 
 import (
-	"context"
 	"fmt"
-	"slices"
 	"strings"
-	"time"
 
 	"github.com/spf13/cobra"
-	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/doctor"
 )
-
-// Limits of what the doctor considers normal.
-const (
-	quotaWarning    = 0.8 // of the quota that the data in use takes
-	quotaProblem    = 0.95
-	holesWarning    = 0.5 // of the database file
-	holesFrom       = 100 << 20
-	lagWarning      = 5000 // entries: as many as a member keeps for slow ones
-	historyWarning  = 1_000_000
-	slowRead        = 100 * time.Millisecond
-	expiresSoon     = 30 * 24 * time.Hour
-	expiresVerySoon = 7 * 24 * time.Hour
-	mostVoters      = 7
-)
-
-// severity tells how bad a finding is.
-type severity string
-
-const (
-	fine    severity = "ok"
-	note    severity = "note"
-	warning severity = "warning"
-	problem severity = "problem"
-)
-
-// finding is one thing the doctor looked at.
-type finding struct {
-	Severity severity `json:"severity"`
-	Check    string   `json:"check"`
-	Found    string   `json:"found"`
-	Remedy   string   `json:"remedy,omitempty"`
-}
 
 func newDoctorCommand(p *program) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "doctor",
 		Short: "Examines a cluster and says what to do about what it finds",
 		Long: `Examines a cluster as an expert would, and says what to do about each thing that is
-wrong: members and quorum, leader, lag, versions, alarms, space, compaction,
-whether the members' data agrees, latency, certificates, who may do what, and the
-addresses that members advertise. It changes nothing.
+wrong: endpoints of several clusters, members and quorum, leader, who reaches whom,
+lag, versions, alarms, space, compaction, whether the members' data agrees, the
+backup, latency, clocks, certificates and who can renew them, who may do what, and
+the addresses that members advertise. It changes nothing.
 
 The exit code is 1 if there is a problem, 0 if there are warnings at most. With
 authentication on, use a user who has the role root: others may see less.`,
@@ -72,110 +38,39 @@ func runDoctor(p *program, cmd *cobra.Command) error {
 	if err != nil {
 		return err
 	}
-	s.quietly()
 	ctx, cancel := signalContext()
 	defer cancel()
-	v, err := surveyCluster(ctx, s)
+	client := s.quietly().doctorClient()
+	v, err := s.survey(ctx, client)
 	if err != nil {
 		return err
 	}
-	e := examination{survey: v, now: time.Now(), user: p.globals.user != "" || p.globals.token != "" || p.globals.cert != ""}
-	e.reads = timeReads(ctx, s, v)
-	e.hashes = hashMembers(ctx, s, v)
-	e.kvds = findKvdMembers(ctx, s, v)
-	if p.globals.cert != "" {
-		e.own, e.ownErr = ownCertificateEnd(p.globals.cert)
-	}
+	shown := s.bar("comparing the members' data", 0, nil)
+	d := newDiagnosis(doctor.Examine(ctx, client, v, doctor.Options{Hashes: true, CertificateFile: p.globals.cert}))
+	shown.Clear()
 	if ctx.Err() != nil { // what was not answered by then would look like faults
 		return cli.Failf(cli.ExitInterrupted, "interrupted")
 	}
-	d := e.diagnose()
 	if err := p.print(d); err != nil {
 		return err
 	}
-	if d.count(problem) > 0 {
+	if d.count(doctor.Problem) > 0 {
 		return &cli.Error{Code: cli.ExitError}
 	}
 	return nil
 }
 
-// readTime is how long a member took for a linearizable read.
-type readTime struct {
-	took time.Duration
-	err  error
-}
+// diagnosis shows the doctor's findings.
+type diagnosis []doctor.Finding
 
-// timeReads has each voting member read a key three times and takes the median.
-func timeReads(ctx context.Context, s *session, v *survey) map[uint64]readTime {
-	all := map[uint64]readTime{}
-	towards := s.towards()
-	for _, m := range v.members {
-		if !m.up() || m.GetIsLearner() {
-			continue
-		}
-		c, err := towards(m.endpoint).dial(s.log.Named("client"), m.endpoint)
-		if err != nil {
-			all[m.GetID()] = readTime{err: err}
-			continue
-		}
-		all[m.GetID()] = timeRead(ctx, s, c)
-		closeClient(c)
+func newDiagnosis(findings []doctor.Finding) diagnosis {
+	for i, f := range findings {
+		findings[i].Remedy = f.PlainRemedy()
 	}
-	return all
+	return findings
 }
 
-func timeRead(ctx context.Context, s *session, c *clientv3.Client) readTime {
-	ctx, cancel := context.WithTimeout(ctx, s.globals.commandTimeout)
-	defer cancel()
-	var took []time.Duration
-	for i := range 4 {
-		begun := time.Now()
-		_, err := c.Get(ctx, "health", clientv3.WithCountOnly())
-		if err != nil && !isPermission(err) {
-			return readTime{err: err}
-		}
-		if i > 0 { // the first one connects
-			took = append(took, time.Since(begun))
-		}
-	}
-	slices.Sort(took)
-	return readTime{took: took[1]}
-}
-
-// findKvdMembers returns the members that run kvd and not etcd.
-func findKvdMembers(ctx context.Context, s *session, v *survey) map[uint64]bool {
-	ctx, cancel := context.WithTimeout(ctx, s.globals.commandTimeout)
-	defer cancel()
-	all := map[uint64]bool{}
-	towards := s.towards()
-	for _, m := range v.members {
-		if !m.up() {
-			continue
-		}
-		if page, err := towards(m.endpoint).fetch(ctx, m.endpoint, "/kvd/version"); err == nil {
-			page.Close()
-			all[m.GetID()] = true
-		}
-	}
-	return all
-}
-
-// examination is all that the doctor knows. Its verdict depends on nothing else.
-type examination struct {
-	*survey
-	now    time.Time
-	user   bool // we said who we are
-	reads  map[uint64]readTime
-	hashes map[uint64]memberHash
-	kvds   map[uint64]bool
-	own    time.Time // end of our own certificate; zero: we have none
-	ownErr error
-}
-
-// diagnosis is the list of findings.
-type diagnosis []finding
-
-func (d diagnosis) count(s severity) (n int) {
+func (d diagnosis) count(s doctor.Severity) (n int) {
 	for _, f := range d {
 		if f.Severity == s {
 			n++
@@ -188,26 +83,43 @@ func (d diagnosis) json(bool) any { return d }
 
 func (d diagnosis) table() (header []string, rows [][]string) {
 	for _, f := range d {
-		rows = append(rows, []string{string(f.Severity), f.Check, f.Found, f.Remedy})
+		rows = append(rows, []string{string(f.Severity), f.Check, escaped(f.Found), escaped(f.Remedy)})
 	}
 	return []string{"severity", "check", "found", "remedy"}, rows
 }
 
 func (d diagnosis) simple(g *page) {
+	const indent = 23
 	width := 76 // of a remedy
 	if g.width > 0 {
-		width = min(width, g.width-24) // it is indented
+		width = min(width, g.width-indent-1)
 	}
 	for _, f := range d {
-		g.linef("%-8s %-12s %s", f.Severity, f.Check, f.Found)
+		g.wrapped(fmt.Sprintf("%-8s %-12s ", f.Severity, f.Check), f.Found)
 		if f.Remedy != "" {
-			for i, line := range wrapText(f.Remedy, width) {
-				g.linef("%20s%s %s", "", []string{"->", "  "}[min(i, 1)], line)
+			for i, line := range wrapText(escaped(f.Remedy), width) {
+				g.linef("%*s%s", indent, []string{"-> ", ""}[min(i, 1)], line)
 			}
 		}
 	}
-	g.linef("\n%s, %s, %d checks passed", plural(d.count(problem), "problem"), plural(d.count(warning), "warning"), d.count(fine))
+	g.linef("\n%s, %s, %d checks passed", plural(d.count(doctor.Problem), "problem"), plural(d.count(doctor.Warning), "warning"), d.count(doctor.Fine))
 }
+
+// wrapped prints text, which may hold what others have written, behind a label: on a terminal
+// in lines that fit, elsewhere in one.
+func (g *page) wrapped(label, text string) {
+	if g.width == 0 {
+		g.line(label + escaped(text))
+		return
+	}
+	for _, line := range wrapText(escaped(text), g.width-len(label)) {
+		g.line(label + line)
+		label = strings.Repeat(" ", len(label))
+	}
+}
+
+// escaped returns text that others have written as one harmless line.
+func escaped(text string) string { return cli.EscapeControls(text, "") }
 
 func plural(n int, what string) string {
 	if n == 1 {
@@ -229,32 +141,4 @@ func wrapText(text string, width int) (lines []string) {
 		line += word
 	}
 	return append(lines, line)
-}
-
-// diagnose runs all checks in order.
-func (e *examination) diagnose() (d diagnosis) {
-	for _, check := range []struct {
-		name string
-		look func() []finding
-	}{
-		{"members", e.checkMembers},
-		{"quorum", e.checkQuorum},
-		{"leader", e.checkLeader},
-		{"lag", e.checkLag},
-		{"versions", e.checkVersions},
-		{"alarms", e.checkAlarms},
-		{"space", e.checkSpace},
-		{"compaction", e.checkCompaction},
-		{"data", e.checkData},
-		{"latency", e.checkLatency},
-		{"certificates", e.checkCertificates},
-		{"access", e.checkAccess},
-		{"addresses", e.checkAddresses},
-	} {
-		for _, f := range check.look() {
-			f.Check = check.name
-			d = append(d, f)
-		}
-	}
-	return d
 }

@@ -15,6 +15,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/doctor"
 )
 
 // supportOptions are the flags of "support".
@@ -95,7 +96,7 @@ func runSupport(p *program, cmd *cobra.Command, o *supportOptions) error {
 		return err
 	}
 	for _, part := range a.parts {
-		if isPermission(part.err) && p.terminal {
+		if doctor.IsPermission(part.err) && p.terminal {
 			fmt.Fprintln(p.errs, "Hint:", s.hint(part.err))
 			break
 		}

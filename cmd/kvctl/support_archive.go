@@ -15,6 +15,8 @@ import (
 	"github.com/dustin/go-humanize"
 
 	"kvd"
+
+	"kvd/internal/doctor"
 )
 
 const (
@@ -127,7 +129,7 @@ Values and keys of the store, passwords, tokens and private keys are left out:
 		case errors.Is(p.err, errNotThere):
 			size, what = "-", fmt.Sprintf("%s (%v)", what, p.err)
 		case p.err != nil:
-			size, what = "-", what+": MISSING: "+strings.Join(strings.Fields(shortReason(p.err)), " ")
+			size, what = "-", what+": MISSING: "+strings.Join(strings.Fields(doctor.Reason(p.err)), " ")
 		case p.cut:
 			what += " (cut)"
 		}

@@ -9,11 +9,11 @@ import (
 	"slices"
 	"strings"
 	"sync"
-	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/doctor"
 )
 
 const (
@@ -52,30 +52,23 @@ func collectSupport(ctx context.Context, s *session, o *supportOptions, a *suppo
 func clusterParts(ctx context.Context, s *session) (parts []supportPart, endpoints []string) {
 	endpoints = slices.Clone(s.spec.Endpoints)
 	status := supportPart{name: "cluster/status.txt", about: "the cluster as kvctl status shows it", limit: answerBytes}
-	doctor := supportPart{name: "cluster/doctor.txt", about: "what kvctl doctor finds", limit: answerBytes}
-	v, err := surveyCluster(ctx, s)
+	findings := supportPart{name: "cluster/doctor.txt", about: "what kvctl doctor finds", limit: answerBytes}
+	client := s.doctorClient()
+	v, err := s.survey(ctx, client)
 	if err != nil {
-		status.err, doctor.err = err, err
-		return []supportPart{status, doctor}, distinctEndpoints(endpoints)
+		status.err, findings.err = err, err
+		return []supportPart{status, findings}, distinctEndpoints(endpoints)
 	}
-	for _, m := range v.members {
+	for _, m := range v.Members {
 		endpoints = append(endpoints, m.GetClientURLs()...)
 	}
 	var page page
-	clusterAnswer{v, time.Now()}.simple(&page)
+	clusterAnswer{v}.simple(&page)
 	status.text = slices.Clone(page.Bytes())
 	page.Reset()
-	g := &s.globals
-	e := examination{survey: v, now: time.Now(), user: g.user != "" || g.token != "" || g.cert != ""}
-	reading, cancel := context.WithTimeout(ctx, 2*g.commandTimeout) // members without a leader take their time, one after the other
-	defer cancel()
-	e.reads, e.kvds = timeReads(reading, s, v), findKvdMembers(ctx, s, v)
-	if g.cert != "" {
-		e.own, e.ownErr = ownCertificateEnd(g.cert)
-	}
-	e.diagnose().simple(&page)
-	doctor.text = page.Bytes()
-	return []supportPart{status, doctor}, distinctEndpoints(endpoints)
+	newDiagnosis(doctor.Examine(ctx, client, v, doctor.Options{CertificateFile: s.globals.cert})).simple(&page)
+	findings.text = page.Bytes()
+	return []supportPart{status, findings}, distinctEndpoints(endpoints)
 }
 
 // distinctEndpoints removes duplicates. Of two endpoints with one address it keeps the

@@ -2,57 +2,21 @@ package main
 
 import (
 	"context"
-	"crypto/tls"
-	"encoding/pem"
 	"errors"
 	"net"
-	"net/http/httptest"
 	"os"
 	"os/exec"
 	"os/signal"
-	"path/filepath"
 	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	clientv3 "go.etcd.io/etcd/client/v3"
-	"go.uber.org/zap"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/doctor"
 )
-
-func TestCertificatesAreSeenWithoutTrust(t *testing.T) {
-	s := &session{log: zap.NewNop(), spec: &clientv3.ConfigSpec{Secure: &clientv3.SecureConfig{}}}
-	for name, policy := range map[string]tls.ClientAuthType{"open": tls.NoClientCert, "for those with a certificate": tls.RequireAnyClientCert} {
-		server := httptest.NewUnstartedServer(nil)
-		server.TLS = &tls.Config{ClientAuth: policy}
-		server.StartTLS()
-		ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
-		want := server.Certificate().NotAfter
-		if got := s.certificateEnd(ctx, server.URL); !got.Equal(want) {
-			t.Errorf("%s: the certificate ends %v, seen was %v", name, want, got)
-		}
-		for _, none := range []string{"http://127.0.0.1:1", "https://127.0.0.1:1", "::", ""} {
-			if got := s.certificateEnd(ctx, none); !got.IsZero() {
-				t.Errorf("%q shows a certificate until %v", none, got)
-			}
-		}
-		file := filepath.Join(t.TempDir(), "me.crt")
-		if err := os.WriteFile(file, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw}), 0o600); err != nil {
-			t.Fatal(err)
-		}
-		if got, err := ownCertificateEnd(file); err != nil || !got.Equal(want) {
-			t.Errorf("our own certificate ends %v (%v), not %v", got, err, want)
-		}
-		cancel()
-		server.Close()
-	}
-	if _, err := ownCertificateEnd("survey_test.go"); err == nil {
-		t.Error("source code is taken for a certificate")
-	}
-}
 
 // A member that is there and says nothing must not keep the others from being
 // shown, nor what they are asked later, such as the leader for its backups.
@@ -115,19 +79,6 @@ func TestAnInterruptedLookTellsNothing(t *testing.T) {
 	}
 }
 
-func TestHowLongACertificateLasts(t *testing.T) {
-	for left, want := range map[time.Duration]string{
-		0: "EXPIRED", -time.Hour: "EXPIRED", time.Hour: "1 hours", 47*time.Hour + time.Minute: "47 hours", 48 * time.Hour: "2 days", 400 * 24 * time.Hour: "400 days",
-	} {
-		if got := remaining(examined.Add(left), examined); got != want {
-			t.Errorf("%v: %q, not %q", left, got, want)
-		}
-	}
-	if got := remaining(time.Time{}, examined); got != "-" {
-		t.Errorf("none: %q", got)
-	}
-}
-
 func TestPacedHandsOutAsManyAsTheTimeHas(t *testing.T) {
 	for took, want := range map[time.Duration]int{0: 299, 20 * time.Millisecond: 15} { // by a fast cluster, and by a slow one
 		synctest.Test(t, func(t *testing.T) {
@@ -170,8 +121,9 @@ func TestTheVerdictOfCheckPerfIsEtcdctls(t *testing.T) {
 
 // Whoever may name a member must not steer the terminals of those who look at it.
 func TestNamesOfOthersAreHarmless(t *testing.T) {
-	m := memberState{Member: &pb.Member{Name: "n\x1b[31m\x9b\u009bred\a\nü\"x\""}}
-	if got, want := m.name(), `n\x1b[31m\x9b\u009bred\x07\x0aü"x"`; got != want {
+	m := &doctor.Member{Member: &pb.Member{Name: "n\x1b[31m\x9b\u009bred\a\nü\"x\""}, Err: errors.New("down")}
+	_, rows := clusterAnswer{&doctor.Cluster{Members: []*doctor.Member{m}}}.table()
+	if got, want := rows[0][0], `n\x1b[31m\x9b\u009bred\x07\x0aü"x"`; got != want {
 		t.Errorf("a name is shown as %q, want %q", got, want)
 	}
 	if got, want := cli.EscapeControls("a\tb\r\n\x1b]0;t\a", lines), "a\tb"+`\x0d`+"\n"+`\x1b]0;t\x07`; got != want {

@@ -1,4 +1,4 @@
-package main
+package doctor
 
 import (
 	"net/http/httptest"
@@ -29,6 +29,10 @@ func TestStatusSaysHowCurrentTheBackupIs(t *testing.T) {
 	last.WithLabelValues("file:///a").Set(float64(now.Unix() - 3))
 	last.WithLabelValues(`file:///b "quoted"} 7`).Set(float64(now.Add(-2 * time.Hour).Unix()))
 	last.WithLabelValues("s3://c/d").Set(0)
+	fault := prometheus.NewGaugeVec(prometheus.GaugeOpts{Name: "kvd_backup_fault", Help: "x"}, []string{"target", "kind"})
+	registry.MustRegister(fault)
+	fault.WithLabelValues("file:///a", "gap").Set(0)
+	fault.WithLabelValues("t:wiped", "wiped").Set(1)
 	page := httptest.NewRecorder()
 	promhttp.HandlerFor(registry, promhttp.HandlerOpts{}).ServeHTTP(page, httptest.NewRequest("GET", "/metrics", nil))
 	want := []string{
@@ -39,15 +43,20 @@ func TestStatusSaysHowCurrentTheBackupIs(t *testing.T) {
 		"NOT PROVEN, g:broken could not be restored as the cluster was; the leader's journal says why",
 		"NOT PROVEN since 3 days ago, h:old; the leader's journal says why",
 		"NOTHING that can be restored was sent yet by this leader to s3://c/d",
+		"FAULT, t:wiped was emptied; the leader's journal says more",
 	}
-	got := readBackups(page.Body)
-	slices.SortFunc(got, func(a, b backupState) int { return strings.Compare(a.Target, b.Target) })
+	read, err := readMetrics(page.Body)
+	if err != nil {
+		t.Fatal(err)
+	}
+	got := read.backups
+	slices.SortFunc(got, func(a, b Backup) int { return strings.Compare(a.Target, b.Target) })
 	if len(got) != len(want) {
 		t.Fatalf("%+v", got)
 	}
 	for i, b := range got {
-		if b.words(now) != want[i] {
-			t.Errorf("%q, want %q", b.words(now), want[i])
+		if b.Describe(now) != want[i] {
+			t.Errorf("%q, want %q", b.Describe(now), want[i])
 		}
 	}
 }

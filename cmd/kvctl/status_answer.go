@@ -1,0 +1,210 @@
+package main
+
+import (
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"text/tabwriter"
+	"time"
+	"unicode/utf8"
+
+	"github.com/dustin/go-humanize"
+
+	"kvd/internal/doctor"
+)
+
+// clusterAnswer shows a survey.
+type clusterAnswer struct{ *doctor.Cluster }
+
+func (a clusterAnswer) simple(g *page) {
+	g.wrapped(fmt.Sprintf("cluster %x  ", a.ID), a.Health())
+	facts := []string{"revision " + humanize.Comma(a.Revision())}
+	if l := a.Leader(); l != nil {
+		facts = append(facts, fmt.Sprintf("term %d", l.Status.GetRaftTerm()), "leader "+escaped(l.Label()))
+	}
+	switch {
+	case a.Auth.GetEnabled():
+		facts = append(facts, "authentication on")
+	case a.Auth != nil:
+		facts = append(facts, "authentication off")
+	}
+	g.line(strings.Join(append(facts, a.At.Format(time.TimeOnly)), "  "))
+	g.wrapped("alarms: ", strings.Join(a.alarmWords(), ", "))
+	for _, b := range a.Backups() {
+		g.wrapped("backup: ", b.Describe(a.At))
+	}
+	for _, o := range a.Outsiders {
+		g.wrapped("not a member: ", o.Endpoint+" "+o.Why)
+	}
+	if signers := a.Signers(); len(signers) > 0 {
+		g.wrapped("can sign certificates: ", doctor.Names(signers))
+	} else if a.HasAuthority() {
+		g.line("can sign certificates: NOBODY that answers")
+	}
+	for _, m := range a.Members {
+		if d := m.Status.GetDowngradeInfo(); d.GetEnabled() {
+			g.line("downgrade to", d.GetTargetVersion(), "is under way")
+			break
+		}
+	}
+	if g.width > 0 {
+		a.forTerminal(g)
+		return
+	}
+	// Scripts count these columns.
+	g.wrapped("programs: ", a.Programs())
+	g.line()
+	g.WriteString(alignColumns(without(a.cells(), "program")))
+}
+
+// forTerminal prints the members with as many columns as fit, and then why some are down.
+func (a clusterAnswer) forTerminal(g *page) {
+	cells := a.cells()
+	for i, m := range a.Members {
+		row := cells[i+1]
+		row[slices.Index(cells[0], "version")] = row[slices.Index(cells[0], "program")]
+		row[slices.Index(cells[0], "endpoint")] = escaped(m.Endpoint)
+	}
+	cells = without(cells, "program")
+	if !slices.ContainsFunc(a.Members, func(m *doctor.Member) bool { return !m.CertificateEnd().IsZero() }) {
+		cells = without(cells, "certificate")
+	}
+	for _, column := range []string{"database", "id", "quota", "in use", "lag", "certificate"} {
+		if widest(alignColumns(cells)) > g.width {
+			cells = without(cells, column)
+		}
+	}
+	g.line()
+	g.WriteString(alignColumns(cells))
+	for _, m := range a.Members {
+		if !m.Up() {
+			g.wrapped("down: ", m.Label()+": "+doctor.Reason(m.Err))
+		}
+	}
+}
+
+// without removes a column from cells, whose first row is the header.
+func without(cells [][]string, column string) (rest [][]string) {
+	at := slices.Index(cells[0], column)
+	if at < 0 {
+		return cells
+	}
+	for _, row := range cells {
+		rest = append(rest, slices.Concat(row[:at], row[at+1:]))
+	}
+	return rest
+}
+
+func alignColumns(cells [][]string) string {
+	var text strings.Builder
+	t := tabwriter.NewWriter(&text, 0, 0, 2, ' ', 0)
+	fmt.Fprintln(t, strings.ToUpper(strings.Join(cells[0], "\t")))
+	for _, row := range cells[1:] {
+		fmt.Fprintln(t, strings.Join(row, "\t"))
+	}
+	t.Flush() //nolint:errcheck // a buffer takes everything
+	return text.String()
+}
+
+func widest(text string) (columns int) {
+	for line := range strings.SplitSeq(text, "\n") {
+		columns = max(columns, utf8.RuneCountInString(line))
+	}
+	return columns
+}
+
+// alarmWords returns the alarms with the names of their members.
+func (a clusterAnswer) alarmWords() []string {
+	if a.AlarmsErr != nil {
+		return []string{"unknown (" + doctor.Reason(a.AlarmsErr) + ")"}
+	}
+	var words []string
+	for _, alarm := range a.Alarms {
+		words = append(words, fmt.Sprintf("%s of %s", alarm.GetAlarm(), a.NameOf(alarm.GetMemberID())))
+	}
+	if len(words) == 0 {
+		return []string{"none"}
+	}
+	slices.Sort(words)
+	return words
+}
+
+func (a clusterAnswer) table() (header []string, rows [][]string) {
+	cells := a.cells()
+	return cells[0], cells[1:]
+}
+
+// cells returns a header and a row for each member.
+func (a clusterAnswer) cells() [][]string {
+	cells := [][]string{{"member", "id", "role", "version", "lag", "database", "in use", "quota", "certificate", "endpoint", "program"}}
+	for _, m := range a.Members {
+		row := []string{m.Label(), fmt.Sprintf("%x", m.GetID()), m.Role()}
+		certificate := doctor.Remaining(m.CertificateEnd(), a.At)
+		if s := m.Status; m.Up() {
+			lag := "?"
+			if n, known := a.Lag(m); known {
+				lag = strconv.FormatUint(n, 10)
+			}
+			quota := "none" // a negative one
+			if s.GetDbSizeQuota() >= 0 {
+				quota = humanize.Bytes(uint64(s.GetDbSizeQuota()))
+			}
+			row = append(row, s.GetVersion(), lag, humanize.Bytes(uint64(s.GetDbSize())), humanize.Bytes(uint64(s.GetDbSizeInUse())), quota, certificate, m.Endpoint, m.Program())
+		} else {
+			row = append(row, "-", "-", "-", "-", "-", certificate, strings.TrimSpace(m.Endpoint+"  "+doctor.Reason(m.Err)), "-")
+		}
+		for i := range row {
+			row[i] = escaped(row[i])
+		}
+		cells = append(cells, row)
+	}
+	return cells
+}
+
+// json uses names of its own, in the style of the API's.
+func (a clusterAnswer) json(bool) any {
+	type member struct {
+		Name        string    `json:"name"`
+		ID          string    `json:"id"`
+		Role        string    `json:"role"`
+		Endpoint    string    `json:"endpoint,omitempty"`
+		Error       string    `json:"error,omitempty"`
+		Version     string    `json:"version,omitempty"`
+		Program     string    `json:"program,omitempty"`
+		Lag         *uint64   `json:"lag,omitempty"`
+		RaftTerm    uint64    `json:"raft_term,omitempty"`
+		DBSize      int64     `json:"db_size,omitempty"`
+		DBSizeInUse int64     `json:"db_size_in_use,omitempty"`
+		DBSizeQuota int64     `json:"db_size_quota,omitempty"`
+		CertEnds    time.Time `json:"certificate_ends,omitzero"`
+		PeerEnds    time.Time `json:"peer_certificate_ends,omitzero"`
+		Signs       bool      `json:"signs,omitempty"`
+	}
+	whole := struct {
+		ClusterID string            `json:"cluster_id"`
+		Health    string            `json:"health"`
+		Revision  int64             `json:"revision"`
+		Alarms    []string          `json:"alarms"`
+		Backups   []doctor.Backup   `json:"backups,omitempty"`
+		Members   []member          `json:"members"`
+		Outsiders []doctor.Outsider `json:"outsiders,omitempty"`
+	}{fmt.Sprintf("%x", a.ID), a.Health(), a.Revision(), a.alarmWords(), a.Backups(), nil, a.Outsiders}
+	for _, m := range a.Members {
+		s := m.Status
+		one := member{
+			Name: m.GetName(), ID: fmt.Sprintf("%x", m.GetID()), Role: m.Role(), Endpoint: m.Endpoint,
+			Version: s.GetVersion(), Program: m.Program(), RaftTerm: s.GetRaftTerm(),
+			DBSize: s.GetDbSize(), DBSizeInUse: s.GetDbSizeInUse(), DBSizeQuota: s.GetDbSizeQuota(),
+			CertEnds: m.ClientCertificate.NotAfter, PeerEnds: m.PeerCertificate.NotAfter, Signs: m.Signs(),
+		}
+		if n, known := a.Lag(m); known {
+			one.Lag = &n
+		}
+		if m.Err != nil {
+			one.Error = doctor.Reason(m.Err)
+		}
+		whole.Members = append(whole.Members, one)
+	}
+	return whole
+}

@@ -1,0 +1,80 @@
+package main
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"kvd/internal/doctor"
+)
+
+func TestScreensAreCutToTheTerminal(t *testing.T) {
+	text := "one\ntwo is long\nthree\nfour\n"
+	if got := fitToScreen(text, 5, 4); got != "one\ntwo i\n… 2 m\n" {
+		t.Errorf("%q", got)
+	}
+	if got := fitToScreen(text, 80, 0); got != text {
+		t.Errorf("%q", got)
+	}
+	if got := strings.Join(wrapText("aa bb ccc d eeeeeeee f", 5), "|"); got != "aa bb|ccc d|eeeeeeee|f" {
+		t.Errorf("%q", got)
+	}
+}
+
+func TestFindingsFitIntoTheTerminal(t *testing.T) {
+	for _, width := range []int{40, 80, 200} {
+		g := &page{width: width}
+		diagnosis{{Severity: doctor.Problem, Check: "space", Found: strings.Repeat("seen ", 50), Remedy: strings.Repeat("do this ", 50)}}.simple(g)
+		if widest(g.String()) > width {
+			t.Errorf("%d columns have\n%s", width, g)
+		}
+	}
+}
+
+// threeHosts is a cluster with TLS of which the last member is down.
+func threeHosts() clusterAnswer {
+	v := &doctor.Cluster{ID: 0xcdf818194e3a8c32, At: time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)}
+	for i := range uint64(3) {
+		id := 0x8e9e05c52164694d + i
+		v.Members = append(v.Members, &doctor.Member{
+			Member: &pb.Member{ID: id, Name: fmt.Sprint("host", i+1)}, Endpoint: fmt.Sprintf("https://192.168.100.10%d:2379", i),
+			Status: &pb.StatusResponse{
+				Header: &pb.ResponseHeader{MemberId: id}, Leader: id - i, Version: "3.7.4", DbSize: 100e6, DbSizeInUse: 90e6, DbSizeQuota: -1,
+			},
+			ClientCertificate: doctor.Validity{NotAfter: v.At.AddDate(0, 0, 80)},
+		})
+	}
+	v.Members[2].Status, v.Members[2].Err = nil, errors.New("x509: certificate signed by unknown authority")
+	return clusterAnswer{v}
+}
+
+func TestStatusFitsIntoEightyColumns(t *testing.T) {
+	g := &page{width: 80}
+	threeHosts().simple(g)
+	if text := g.String(); widest(text) > 80 || !strings.Contains(text, "https://192.168.100.102:2379") || !strings.Contains(text, "host3: certificate signed by unknown authority") {
+		t.Error(text)
+	}
+}
+
+func TestStatusKeepsItsColumnsForScripts(t *testing.T) {
+	g := &page{}
+	threeHosts().simple(g)
+	_, table, _ := strings.Cut(g.String(), "\n\n")
+	if got := strings.Join(strings.Fields(table)[:24], " "); got != "MEMBER ID ROLE VERSION LAG DATABASE IN USE QUOTA CERTIFICATE ENDPOINT "+
+		"host1 8e9e05c52164694d leader 3.7.4 0 100 MB 90 MB none 80 days https://192.168.100.100:2379" {
+		t.Error(got)
+	}
+}
+
+// quota-backend-bytes is negative where there is to be none.
+func TestAMemberWithoutAQuotaIsShownSo(t *testing.T) {
+	header, rows := threeHosts().table()
+	if got := rows[0][slices.Index(header, "quota")]; got != "none" {
+		t.Errorf("the quota is shown as %s", got)
+	}
+}

@@ -1,0 +1,152 @@
+package doctor
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/dustin/go-humanize"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+)
+
+// Checks of the members' data and its space.
+
+// Limits of what is normal.
+const (
+	quotaWarning   = 0.8 // of the quota that the data in use takes
+	quotaProblem   = 0.95
+	holesWarning   = 0.5 // of the database file
+	holesFrom      = 100 << 20
+	historyWarning = 1_000_000
+)
+
+func (e *examination) checkAlarms() (all []Finding) {
+	if e.AlarmsErr != nil {
+		return []Finding{{Warning, "", "the alarms are not told: " + Reason(e.AlarmsErr), e.adviceForError(e.AlarmsErr)}}
+	}
+	for _, a := range e.Alarms {
+		remedy := "it is not known to this program; `kvctl alarm disarm` ends it"
+		switch a.GetAlarm() {
+		case pb.AlarmType_NOSPACE:
+			remedy = fmt.Sprintf("writes are refused until there is space: `kvctl compaction %d`, `kvctl defrag --cluster` (or a larger quota-backend-bytes), then `kvctl alarm disarm`", e.Revision())
+		case pb.AlarmType_CORRUPT:
+			remedy = "its data differs from the others': `kvctl endpoint hashkv --cluster` tells which is alone; replace that member (" + e.replacement() + "), then `kvctl alarm disarm`"
+		}
+		all = append(all, Finding{Problem, "", fmt.Sprintf("%s of %s", a.GetAlarm(), e.NameOf(a.GetMemberID())), remedy})
+	}
+	if len(all) == 0 {
+		all = append(all, Finding{Fine, "", "none", ""})
+	}
+	return all
+}
+
+func (e *examination) checkSpace() (all []Finding) {
+	fullest := 0.0
+	for _, m := range e.Members {
+		s := m.Status
+		if !m.Up() || s.GetDbSize() == 0 {
+			continue
+		}
+		holes := float64(s.GetDbSize()-s.GetDbSizeInUse()) / float64(s.GetDbSize())
+		if holes > holesWarning && s.GetDbSize() >= holesFrom {
+			all = append(all, Finding{
+				Warning, "", fmt.Sprintf("%.0f %% of %s's database file (%s) is holes", holes*100, m.Label(), humanize.Bytes(uint64(s.GetDbSize()))),
+				"`kvctl defrag --endpoints=" + m.Endpoint + "` gives the space back; etcd's members serve nothing meanwhile, the leader last",
+			})
+		}
+		if s.GetDbSizeQuota() <= 0 {
+			continue
+		}
+		taken := m.Used()
+		full := float64(taken) / float64(s.GetDbSizeQuota())
+		fullest = max(fullest, full)
+		severity := Warning
+		if full > quotaProblem {
+			severity = Problem
+		}
+		if full > quotaWarning {
+			all = append(all, Finding{
+				severity, "", fmt.Sprintf("%s's database has %s of its quota of %s", m.Label(), humanize.Bytes(uint64(taken)), humanize.Bytes(uint64(s.GetDbSizeQuota()))),
+				"find what is large (`kvctl top`), delete what is not needed, compact (kvctl compaction), defragment (kvctl defrag), or raise quota-backend-bytes: at the quota all writes are refused",
+			})
+		}
+	}
+	if len(all) == 0 {
+		all = append(all, Finding{Fine, "", fmt.Sprintf("the fullest member has %.0f %% of its quota", fullest*100), ""})
+	}
+	return all
+}
+
+func (e *examination) checkCompaction() []Finding {
+	now := e.Revision()
+	for _, m := range e.Members {
+		h, ok := e.hashes[m.GetID()]
+		if !ok || h.err != nil {
+			continue
+		}
+		compacted := max(h.GetCompactRevision(), 0)
+		if past := now - compacted; past > historyWarning {
+			return []Finding{{
+				Warning, "", fmt.Sprintf("%s revisions of the past are kept", humanize.Comma(past)),
+				"set auto-compaction-mode and auto-compaction-retention, or compact now and then (Kubernetes' API server does): `kvctl compaction <revision>`",
+			}}
+		}
+		return []Finding{{Fine, "", fmt.Sprintf("revisions from %s to %s are kept", humanize.Comma(max(compacted, 1)), humanize.Comma(now)), ""}}
+	}
+	return nil
+}
+
+func (e *examination) checkData() (all []Finding) {
+	replace := "take the majority for right, unless it lacks data that was restored; stop writing if there is none. Replace each that is wrong: " + e.replacement()
+	if a, b, found := e.diverged(); found {
+		return []Finding{{
+			Problem, "", fmt.Sprintf("the members' data differs: at entry %d of the log %s is at revision %d, at entry %d %s is at %d",
+				a.position.to, a.Label(), a.position.revision, b.position.from, b.Label(), b.position.revision),
+			replace,
+		}}
+	}
+	groups := map[string][]string{} // members by what they say
+	compared := 0
+	for _, m := range e.Members {
+		h, ok := e.hashes[m.GetID()]
+		switch {
+		case !ok:
+		case h.err != nil:
+			all = append(all, Finding{Note, "", fmt.Sprintf("%s's data was not compared: %s", m.Label(), Reason(h.err)), e.adviceForError(h.err)})
+		default:
+			compared++
+			// A hash covers the revisions after the compaction, so only equal ranges
+			// compare.
+			key := fmt.Sprintf("%d/%d %d", h.GetHashRevision(), h.GetCompactRevision(), h.GetHash())
+			groups[key] = append(groups[key], m.Label())
+		}
+	}
+	spans := map[string]int{}
+	for key := range groups {
+		span, _, _ := strings.Cut(key, " ")
+		spans[span]++
+	}
+	for span, kinds := range spans {
+		if kinds == 1 {
+			continue
+		}
+		var words []string
+		for key, names := range groups {
+			if strings.HasPrefix(key, span+" ") {
+				words = append(words, strings.Join(names, "+"))
+			}
+		}
+		slices.Sort(words)
+		return append(all, Finding{
+			Problem, "", "the members' data differs: " + strings.Join(words, " against "),
+			replace,
+		})
+	}
+	switch {
+	case compared > 1 && len(spans) == 1:
+		all = append(all, Finding{Fine, "", fmt.Sprintf("%d members have the same", compared), ""})
+	case compared > 1:
+		all = append(all, Finding{Note, "", "members were being compacted while they were compared", "run it again"})
+	}
+	return all
+}

@@ -1,0 +1,265 @@
+package doctor
+
+import (
+	"errors"
+	"fmt"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+)
+
+const day = 24 * time.Hour
+
+var examined = time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)
+
+// well is a cluster of so many members with which nothing is wrong.
+func well(size int) *examination {
+	e := &examination{
+		Cluster: &Cluster{ID: 0xc, At: examined, Auth: &pb.AuthStatusResponse{Enabled: true}},
+		reads:   map[uint64]readTime{}, hashes: map[uint64]memberHash{},
+	}
+	for i := range size {
+		id := uint64(i + 1)
+		host := fmt.Sprintf("10.0.0.%d", id)
+		e.Members = append(e.Members, &Member{
+			Member: &pb.Member{
+				ID: id, Name: fmt.Sprintf("m%d", id),
+				ClientURLs: []string{"https://" + host + ":2379"}, PeerURLs: []string{"https://" + host + ":2380"},
+			},
+			Endpoint: "https://" + host + ":2379",
+			Status: &pb.StatusResponse{
+				Header: &pb.ResponseHeader{MemberId: id, Revision: 500}, Version: "3.7.4", Leader: 1, RaftTerm: 4,
+				RaftIndex: 900, RaftAppliedIndex: 899, DbSize: 100 << 20, DbSizeInUse: 90 << 20, DbSizeQuota: 2 << 30,
+			},
+			ClientCertificate: Validity{examined.Add(-65 * day), examined.Add(300 * day)},
+			PeerCertificate:   Validity{examined.Add(-165 * day), examined.Add(200 * day)},
+			position:          position{revision: 500, from: 899, to: 900},
+			metrics:           &metrics{serverID: id, peers: map[uint64]bool{}, backups: []Backup{{Target: "file:///b", Last: examined}}},
+		})
+		for other := range size {
+			e.Members[i].metrics.peers[uint64(other+1)] = true
+		}
+		e.reads[id] = readTime{took: 2 * time.Millisecond}
+		e.hashes[id] = memberHash{HashKVResponse: &pb.HashKVResponse{Hash: 7, HashRevision: 500, CompactRevision: 100}}
+	}
+	return e
+}
+
+// authority makes it a cluster of kvd that signs its own certificates on the members with these IDs.
+func (e *examination) authority(signers ...uint64) *examination {
+	for _, m := range e.Members {
+		m.metrics.kvdVersion, m.metrics.hasAuthority, m.metrics.signs = "1.5.0", true, slices.Contains(signers, m.GetID())
+	}
+	return e
+}
+
+func (e *examination) down(i int, err error) {
+	m := e.Members[i]
+	m.Status, m.Err, m.metrics = nil, err, nil
+	delete(e.reads, m.GetID())
+	delete(e.hashes, m.GetID())
+}
+
+func TestTheDoctorFindsNothingWhereNothingIsWrong(t *testing.T) {
+	for _, size := range []int{3, 5} {
+		d := well(size).diagnose()
+		for _, f := range d {
+			if f.Severity != Fine {
+				t.Errorf("%d members: %v", size, f)
+			}
+		}
+		if len(d) != 16 {
+			t.Errorf("%d findings, one for each of 16 checks was expected: %v", len(d), d)
+		}
+	}
+}
+
+func TestAClusterThatRefusesWritesIsNotHealthy(t *testing.T) {
+	e := well(3)
+	if got := e.Health(); !strings.HasPrefix(got, "healthy: ") {
+		t.Error(got)
+	}
+	e.Alarms = []*pb.AlarmMember{{MemberID: 2, Alarm: pb.AlarmType_NOSPACE}}
+	if got := e.Health(); got != "WRITES REFUSED by an alarm: 3 of 3 voting members answer" {
+		t.Error(got)
+	}
+}
+
+func TestTheDoctorFindsEachFaultAndKnowsItsRemedy(t *testing.T) {
+	byHand := regexp.MustCompile(`member rejoin|member add|same files`)
+	needsMajority := regexp.MustCompile(`(kvd|kvctl) member `)
+	for _, c := range []struct {
+		fault    string
+		size     int
+		make     func(e *examination)
+		severity Severity
+		check    string
+		found    string
+		remedy   string
+	}{
+		{"a member is down", 3, func(e *examination) { e.down(2, errors.New("dial tcp: connect: connection refused")) }, Problem, "members", "m3 at https://10.0.0.3:2379 does not answer: connection refused", "kvd member rejoin"},
+		{"none may fail", 3, func(e *examination) { e.down(2, errors.New("x")) }, Problem, "quorum", "no other member may fail", "before anything else"},
+		{"no quorum", 3, func(e *examination) { e.down(1, errors.New("x")); e.down(2, errors.New("x")) }, Problem, "quorum", "1 of 3 voting members answer, 2 are needed", "force-new-cluster"},
+		{"one member", 1, func(*examination) {}, Warning, "quorum", "one voting member", "member add"},
+		{"an even number", 4, func(*examination) {}, Warning, "quorum", "4 voting members bear no more failures than 3", "odd"},
+		{"many members", 9, func(*examination) {}, Warning, "quorum", "9 voting members", "five"},
+		{"an unstarted member", 3, func(e *examination) { e.down(1, errors.New("x")); e.Members[1].Name = "" }, Warning, "members", "never started", "kvctl member remove 2"},
+		{"a learner", 3, func(e *examination) { e.Members[2].IsLearner = true }, Note, "members", "m3 is a learner", "kvctl member promote 3"},
+		{"a complaint", 3, func(e *examination) { e.Members[0].Status.Errors = []string{"etcdserver: no leader"} }, Warning, "members", "m1 says: etcdserver: no leader", "journalctl"},
+		{"no leader", 3, func(e *examination) {
+			for _, m := range e.Members {
+				m.Status.Leader = 0
+			}
+		}, Problem, "leader", "no member says that it leads", "majority"},
+		{"one that sees no leader", 3, func(e *examination) { e.Members[1].Status.Leader = 0 }, Warning, "leader", "m2 sees no leader", "peer URLs"},
+		{"two opinions", 3, func(e *examination) { e.Members[1].Status.Leader = 3 }, Warning, "leader", "m2 takes m3 for the leader, which is m1", "ask again"},
+		{"one far behind", 3, func(e *examination) { e.Members[0].Status.RaftIndex = 99_000 }, Warning, "lag", "m2 is 98,101 log entries behind", "disk"},
+		{"versions", 3, func(e *examination) { e.Members[1].Status.Version = "3.6.1" }, Warning, "versions", "etcd 3.6.1: m2; etcd 3.7.4: m1 m3", "finish the upgrade"},
+		{"a downgrade", 3, func(e *examination) {
+			e.Members[0].Status.DowngradeInfo = &pb.DowngradeInfo{Enabled: true, TargetVersion: "3.6.0"}
+		}, Note, "versions", "downgrade to 3.6.0", "downgrade cancel"},
+		{"full", 3, func(e *examination) {
+			e.Alarms = []*pb.AlarmMember{{MemberID: 2, Alarm: pb.AlarmType_NOSPACE}}
+		}, Problem, "alarms", "NOSPACE of m2", "kvctl compaction 500, "},
+		{"corrupt", 3, func(e *examination) {
+			e.Alarms = []*pb.AlarmMember{{MemberID: 2, Alarm: pb.AlarmType_CORRUPT}}
+		}, Problem, "alarms", "CORRUPT of m2", "endpoint hashkv"},
+		{"alarms not told", 3, func(e *examination) { e.AlarmsErr = rpctypes.ErrUserEmpty }, Warning, "alarms", "not told", "--user root"},
+		{"alarms not told to this user", 3, func(e *examination) { e.AlarmsErr, e.named = rpctypes.ErrPermissionDenied, true }, Warning, "alarms", "not told", "role root"},
+		{"holes", 3, func(e *examination) {
+			e.Members[1].Status.DbSize, e.Members[1].Status.DbSizeInUse = 400<<20, 100<<20
+		}, Warning, "space", "75 % of m2's database file (419 MB) is holes", "kvctl defrag --endpoints=https://10.0.0.2:2379"},
+		{"nearly full", 3, func(e *examination) { e.Members[1].Status.DbSize, e.Members[1].Status.DbSizeInUse = 1800<<20, 1790<<20 }, Warning, "space", "m2's database has 1.9 GB of its quota of 2.1 GB", "kvctl top"},
+		{"all but full", 3, func(e *examination) { e.Members[1].Status.DbSize, e.Members[1].Status.DbSizeInUse = 2000<<20, 1990<<20 }, Problem, "space", "m2's database has 2.1 GB", "kvctl top"},
+		{"a long past", 3, func(e *examination) { e.Members[0].Status.Header.Revision = 3_000_100 }, Warning, "compaction", "3,000,000 revisions", "auto-compaction"},
+		{"data differs", 3, func(e *examination) { e.hashes[2].Hash = 8 }, Problem, "data", "differs: m1+m3 against m2", "member rejoin"},
+		{"data not compared", 3, func(e *examination) { e.hashes[2] = memberHash{err: errors.New("odd")} }, Note, "data", "m2's data was not compared: odd", "above"},
+		{"compacted meanwhile", 2, func(e *examination) { e.hashes[2].Hash, e.hashes[2].CompactRevision = 8, 200 }, Note, "data", "compacted while", "again"},
+		{"slow", 3, func(e *examination) { e.reads[3] = readTime{took: time.Second} }, Warning, "latency", "a read through m3 takes 1s", "network"},
+		{"no reads", 3, func(e *examination) { e.reads[3] = readTime{err: errors.New("no")} }, Problem, "latency", "m3 cannot read through the leader: no", "leader"},
+		{"expired", 3, func(e *examination) { e.Members[0].ClientCertificate.NotAfter = examined.Add(-time.Hour) }, Problem, "certificates", "m1's certificate for clients has expired", "new one"},
+		{"expires tomorrow", 3, func(e *examination) { e.Members[0].PeerCertificate.NotAfter = examined.Add(25 * time.Hour) }, Problem, "certificates", "m1's certificate for members expires in 25 hours", "new one"},
+		{"expires soon", 3, func(e *examination) { e.own.NotAfter = examined.Add(20 * 24 * time.Hour) }, Warning, "certificates", "--cert expires in 20 days", "CA"},
+		{"unreadable", 3, func(e *examination) { e.ownErr = errors.New("me.crt: no") }, Warning, "certificates", "me.crt: no", "--cert"},
+		{"open to all", 3, func(e *examination) {
+			e.Auth.Enabled, e.Members[0].ClientURLs = false, []string{"http://10.0.0.1:2379"}
+		}, Warning, "access", "whoever reaches the port may read and change all", "client-cert-auth"},
+		{"passwords in the clear", 3, func(e *examination) { e.Members[0].ClientURLs = []string{"http://10.0.0.1:2379"} }, Warning, "access", "passwords and data", "cert-file"},
+		{"peers in the clear", 3, func(e *examination) { e.Members[0].PeerURLs = []string{"http://10.0.0.1:2380"} }, Warning, "access", "peer port", "peer-cert-file"},
+		{"no address", 3, func(e *examination) { e.Members[0].ClientURLs = []string{"https://0.0.0.0:2379"} }, Warning, "addresses", "which is no address to connect to", "advertise-client-urls"},
+		{"localhost", 3, func(e *examination) { e.Members[0].ClientURLs = []string{"https://localhost:2379"} }, Warning, "addresses", "another computer for everybody else", "advertise-client-urls"},
+		{"the same address", 3, func(e *examination) { e.Members[1].ClientURLs = e.Members[0].ClientURLs }, Warning, "addresses", "as m1 does", "advertise-client-urls"},
+		{"two clusters", 3, func(e *examination) { e.Outsiders = []Outsider{{"h:1", "belongs to another cluster, d"}} }, Problem, "endpoints", "h:1 belongs to another cluster", "whose data stays"},
+		{"a firewall between two", 3, func(e *examination) { e.Members[2].metrics.peers[2] = false }, Problem, "network", "m2 and m3 do not reach each other", "https://10.0.0.2:2380 and https://10.0.0.3:2380"},
+		{"all have moved", 3, func(e *examination) {
+			for _, m := range e.Members {
+				clear(m.metrics.peers)
+			}
+		}, Problem, "network", "no member reaches another one at its peer URL: https://10.0.0.1:2380", "other addresses"},
+		{"one was restored", 3, func(e *examination) { e.Members[1].position.revision += 1e9 }, Problem, "data", "m2 is at revision 1000000500", "member rejoin"},
+		{"one revision more at rest", 3, func(e *examination) {
+			e.Members[0].position, e.Members[1].position = position{500, 900, 900}, position{501, 900, 900}
+		}, Problem, "data", "m2 is at revision 501", "member rejoin"},
+		{"a move from etcd", 3, func(e *examination) { e.Members[0].metrics.kvdVersion = "1.4.0" }, Note, "versions", "etcd 3.7.4: m2 m3; kvd 1.4.0: m1", "stay together"},
+		{"an upgrade of kvd", 3, func(e *examination) { e.authority(1, 2).Members[0].metrics.kvdVersion = "1.3.1" }, Warning, "versions", "kvd 1.3.1: m1; kvd 1.5.0: m2 m3", "finish the upgrade"},
+		{"a clock ahead", 3, func(e *examination) { e.Members[1].metrics.clockAhead = day }, Warning, "clocks", "m2 is 24h0m0s ahead", "timedatectl"},
+		{"a clock behind", 3, func(e *examination) { e.down(1, errors.New("Get x: remote error: tls: expired certificate")) }, Problem, "members", "it refuses this client: expired certificate", "clock"},
+		{"a certificate from tomorrow", 3, func(e *examination) { e.Members[0].PeerCertificate.NotBefore = examined.Add(day) }, Problem, "certificates", "not valid before 2026-01-03", "clock"},
+		{"no backup", 3, func(e *examination) { e.authority(1, 2).Members[0].metrics.backups = nil }, Note, "backup", "no continuous backup", "set backup"},
+		{"no backup of etcd", 3, func(e *examination) { e.Members[0].metrics.backups = nil }, Note, "backup", "no continuous backup", "kvd backup run"},
+		{"nothing ever sent", 3, func(e *examination) { e.Backups()[0] = Backup{Target: "x", failures: true} }, Problem, "backup", "NOTHING", "journalctl"},
+		{"a backup held up", 3, func(e *examination) { e.Backups()[0].Last = examined.Add(-time.Hour) }, Problem, "backup", "HELD UP", "kvd backup list"},
+		{"a wiped backup", 3, func(e *examination) { e.Backups()[0].Fault = "wiped" }, Problem, "backup", "file:///b was emptied", "kvd backup list"},
+		{"a second writer", 3, func(e *examination) { e.Backups()[0].Fault = "second-writer" }, Problem, "backup", "a copy of this cluster", "stop the copy"},
+		{"a gap that was mended", 3, func(e *examination) {
+			e.Backups()[0].lastFault, e.Backups()[0].lastFound = "gap", examined.Add(-time.Hour)
+		}, Warning, "backup", "lost a part of the log, as was found 1 hour ago", "rule of the bucket"},
+		{"nobody signs", 3, func(e *examination) { e.authority() }, Problem, "authority", "nobody can renew", "--new-authority"},
+		{"the signer is down", 3, func(e *examination) { e.authority(3).down(2, errors.New("x")) }, Warning, "authority", "not told by m3", "start"},
+		{"one signs", 3, func(e *examination) { e.authority(2) }, Note, "authority", "only m2", "copy"},
+		{"a program's certificate", 3, func(e *examination) {
+			m := e.authority(1, 2).Members[1].metrics
+			m.clientUser, m.clientEnd = "app", examined.Add(20*day)
+		}, Warning, "certificates", "the user app expires in 20 days", "kvctl client-certificate"},
+		{"alone with an authority", 1, func(e *examination) { e.authority(1) }, Warning, "quorum", "one voting member", "kvctl cluster invite"},
+		{"expired with an authority", 3, func(e *examination) { e.authority(1, 2).Members[2].PeerCertificate.NotAfter = examined }, Problem, "certificates", "m3's certificate for members has expired", "kvd cluster join TOKEN"},
+		{"down with an authority", 3, func(e *examination) { e.authority(1, 2).down(2, errors.New("x")) }, Problem, "members", "m3 at", "kvd cluster join TOKEN"},
+		{"unstarted with an authority", 3, func(e *examination) { e.authority(1, 2).down(2, errors.New("x")); e.Members[2].Name = "" }, Warning, "members", "never started", "kvd cluster join"},
+		{"unstarted and needed", 2, func(e *examination) { e.down(1, errors.New("x")); e.Members[1].Name = "" }, Warning, "members", "never started", "force-new-cluster"},
+	} {
+		e := well(c.size)
+		c.make(e)
+		var seen bool
+		for _, f := range e.diagnose() {
+			seen = seen || f.Severity == c.severity && f.Check == c.check && strings.Contains(f.Found, c.found) && strings.Contains(f.PlainRemedy(), c.remedy)
+			if f.Severity != Fine && f.Remedy == "" {
+				t.Errorf("%s: no remedy for: %s", c.fault, f.Found)
+			}
+			if e.HasAuthority() && byHand.MatchString(f.Remedy) || !e.canChange() && needsMajority.MatchString(f.Remedy) {
+				t.Errorf("%s: this would be refused: %s", c.fault, f.Remedy)
+			}
+		}
+		if !seen {
+			t.Errorf("%s: no %s of %q with %q and %q in %v", c.fault, c.severity, c.check, c.found, c.remedy, e.diagnose())
+		}
+	}
+}
+
+func TestNoCheckFailsWithoutAnswers(t *testing.T) {
+	e := well(3)
+	for i := range e.Members {
+		e.down(i, errors.New("connection refused"))
+		e.Members[i].Member = &pb.Member{ID: uint64(i)}
+	}
+	e.Auth, e.AuthErr, e.AlarmsErr = nil, errors.New("no"), errors.New("no")
+	if d := e.diagnose(); len(slices.DeleteFunc(slices.Clone(d), func(f Finding) bool { return f.Severity != Problem })) < 2 {
+		t.Errorf("a dead cluster: %v", d)
+	}
+}
+
+func TestFreePagesOfKvdDoNotCountAgainstItsQuota(t *testing.T) {
+	e := well(3)
+	s := e.Members[0].Status
+	s.DbSize, s.DbSizeInUse = 2<<30-1, 3<<29
+	if found := e.checkSpace(); found[0].Severity != Problem {
+		t.Errorf("etcd's: %v", found)
+	}
+	e.Members[0].metrics.kvdVersion = "1.4.0"
+	if found := e.checkSpace(); len(found) != 1 || found[0].Severity != Fine {
+		t.Errorf("kvd's: %v", found)
+	}
+}
+
+func TestMembersThatLagUnderWritesHaveNotDiverged(t *testing.T) {
+	e := well(3)
+	e.Members[1].position = position{revision: 520, from: 905, to: 919} // 20 entries behind 899 may make 20 revisions
+	e.Members[2].position = position{revision: 100, from: 499, to: 499}
+	if a, b, found := e.diverged(); found {
+		t.Errorf("%s and %s", a.Label(), b.Label())
+	}
+	e.Members[1].position.revision++
+	if got := e.Health(); got != "DATA DIFFERS between m2 and m1" {
+		t.Error(got)
+	}
+}
+
+func TestShortLivedCertificatesThatAreRenewedAreNoProblem(t *testing.T) {
+	e := well(3).authority(1, 2)
+	e.Members[0].PeerCertificate = Validity{examined.Add(-2 * day), examined.Add(day)}
+	if found := e.checkCertificates(); len(found) != 1 || found[0].Severity != Fine {
+		t.Error(found)
+	}
+}
+
+func TestCommandsOfARemedyCanBeCopied(t *testing.T) {
+	e := well(3)
+	e.Alarms = []*pb.AlarmMember{{MemberID: 2, Alarm: pb.AlarmType_NOSPACE}}
+	if got, want := e.checkAlarms()[0].Commands(), []string{"kvctl compaction 500", "kvctl defrag --cluster", "kvctl alarm disarm"}; !slices.Equal(got, want) {
+		t.Errorf("%q, want %q", got, want)
+	}
+}

@@ -1,0 +1,130 @@
+package doctor
+
+import (
+	"bufio"
+	"context"
+	"fmt"
+	"io"
+	"math"
+	"net/http"
+	"strconv"
+	"strings"
+	"time"
+)
+
+// pageBytes is the most that is read of a member's page.
+const pageBytes = 16 << 20
+
+// metrics is what a member's page /metrics tells beyond its status.
+type metrics struct {
+	serverID   uint64 // 0: the page is a proxy's
+	started    time.Time
+	kvdVersion string          // "": it is etcd
+	peers      map[uint64]bool // the members that it is connected to
+	backups    []Backup
+
+	hasAuthority, signs bool
+	clientUser          string    // whose certificate, of those that it has signed, ends first
+	clientEnd           time.Time // and when
+
+	// Its clock is ahead of ours by clockAhead at least, or behind by so much if that is negative.
+	clockAhead time.Duration
+}
+
+func (c *Client) metrics(ctx context.Context, endpoint string) (*metrics, error) {
+	asked := time.Now()
+	resp, err := c.Get(ctx, endpoint, "/metrics")
+	if err != nil {
+		return nil, err
+	}
+	defer resp.Body.Close()
+	answered := time.Now()
+	if resp.StatusCode != http.StatusOK {
+		return nil, fmt.Errorf("metrics of %s: %s", endpoint, resp.Status)
+	}
+	m, err := readMetrics(resp.Body)
+	if err != nil {
+		return nil, err
+	}
+	if date, err := http.ParseTime(resp.Header.Get("Date")); err == nil { // whole seconds
+		m.clockAhead = max(date.Sub(answered), 0) + min(date.Add(time.Second).Sub(asked), 0)
+	}
+	return m, nil
+}
+
+// SignsCertificates reports whether an endpoint is a member of a cluster that signs its own
+// certificates. It costs one request, where Survey waits for members that are down.
+func (c *Client) SignsCertificates(ctx context.Context, endpoint string) bool {
+	m, err := c.metrics(ctx, endpoint)
+	return err == nil && m.hasAuthority
+}
+
+func readMetrics(page io.Reader) (*metrics, error) {
+	m := &metrics{peers: map[uint64]bool{}}
+	lines := bufio.NewScanner(io.LimitReader(page, pageBytes))
+	lines.Buffer(nil, pageBytes)
+	for lines.Scan() {
+		s, ok := parseSample(lines.Text())
+		if !ok {
+			continue
+		}
+		switch s.name {
+		case "etcd_server_id":
+			m.serverID, _ = strconv.ParseUint(s.labels["server_id"], 16, 64) // else it is nobody's
+		case "process_start_time_seconds":
+			m.started = timeOf(s.value)
+		case "kvd_build_info":
+			m.kvdVersion = s.labels["version"]
+		case "etcd_network_active_peers":
+			id, _ := strconv.ParseUint(s.labels["Remote"], 16, 64) // the same
+			m.peers[id] = s.value > 0
+		case "kvd_authority_signer":
+			m.hasAuthority, m.signs = true, s.value > 0
+		case "kvd_authority_client_certificate_expiry_timestamp_seconds":
+			m.clientUser, m.clientEnd = s.labels["user"], timeOf(s.value)
+		default:
+			m.backups = addBackupSample(m.backups, s)
+		}
+	}
+	return m, lines.Err()
+}
+
+// sample is a line of Prometheus's text format. kvctl links no library of Prometheus.
+type sample struct {
+	name   string
+	labels map[string]string
+	value  float64
+}
+
+func parseSample(line string) (s sample, ok bool) {
+	end := strings.IndexAny(line, "{ ")
+	if end <= 0 || line[0] == '#' {
+		return s, false
+	}
+	s.name, line = line[:end], line[end:]
+	if line[0] == '{' {
+		s.labels = map[string]string{}
+		for line = line[1:]; !strings.HasPrefix(line, "}"); line = strings.TrimPrefix(line, ",") {
+			name, rest, _ := strings.Cut(line, "=")
+			quoted, err := strconv.QuotedPrefix(rest)
+			if err != nil {
+				return s, false
+			}
+			s.labels[name], _ = strconv.Unquote(quoted) // QuotedPrefix has checked it
+			line = rest[len(quoted):]
+		}
+		line = line[1:]
+	}
+	value, err := strconv.ParseFloat(strings.TrimSpace(line), 64)
+	s.value = value
+	return s, err == nil
+}
+
+// timeOf returns the time that a metric tells in seconds; zero for 0.
+func timeOf(seconds float64) time.Time {
+	if seconds <= 0 {
+		return time.Time{}
+	}
+	whole, part := math.Modf(seconds)
+	return time.Unix(int64(whole), int64(part*1e9)).UTC()
+}

@@ -1,0 +1,250 @@
+package doctor
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
+)
+
+// A member that has just started connects to the others within moments, so a missing
+// connection is asked for again.
+const (
+	connectPatience = 3 * time.Second
+	connectPoll     = 200 * time.Millisecond
+)
+
+// Survey asks for the member list and then every member, at every address that it advertises
+// or that the client names. It fails only if no endpoint returns the list. If the endpoints
+// belong to several clusters, it is about that of the first one that answers.
+func Survey(ctx context.Context, c *Client) (*Cluster, error) {
+	v, answers, err := survey(ctx, c, c.Endpoints)
+	if err != nil || len(v.Outsiders) == 0 {
+		return v, err
+	}
+	// Chance chose whom the first questions went to.
+	for _, a := range answers {
+		if a.members != nil && slices.Contains(c.Endpoints, a.endpoint) {
+			v, _, err = survey(ctx, c, []string{a.endpoint})
+			break
+		}
+	}
+	return v, err
+}
+
+// survey takes the list, the alarms and the state of authentication from one of the sources.
+func survey(ctx context.Context, c *Client, sources []string) (*Cluster, []endpointAnswer, error) {
+	client, err := c.Dial(sources...)
+	if err != nil {
+		return nil, nil, err
+	}
+	defer client.Close()
+	listing, cancel := context.WithTimeout(ctx, c.Timeout)
+	defer cancel()
+	list, err := client.MemberList(listing, clientv3.WithSerializable()) // without a leader, too
+	if err != nil {
+		return nil, nil, err
+	}
+	v := &Cluster{ID: list.Header.GetClusterId()}
+	endpoints := slices.Concat(sources, c.Endpoints)
+	for _, m := range list.Members {
+		v.Members = append(v.Members, &Member{Member: m})
+		endpoints = append(endpoints, m.GetClientURLs()...)
+	}
+	slices.SortFunc(v.Members, func(a, b *Member) int {
+		return cmp.Or(cmp.Compare(a.GetName(), b.GetName()), cmp.Compare(a.GetID(), b.GetID()))
+	})
+	asked, cancel := context.WithTimeout(ctx, c.Timeout)
+	defer cancel()
+	var asking sync.WaitGroup
+	asking.Go(func() {
+		resp, err := client.AlarmList(asked)
+		v.Alarms, v.AlarmsErr = (*pb.AlarmResponse)(resp).GetAlarms(), err
+	})
+	asking.Go(func() {
+		resp, err := client.AuthStatus(asked)
+		v.Auth, v.AuthErr = (*pb.AuthStatusResponse)(resp), err
+	})
+	answers := askEndpoints(asked, c, endpoints)
+	v.assign(answers, c.Endpoints, list.Header.GetMemberId())
+
+	// One that does not answer has taken all of that time.
+	looked, cancel := context.WithTimeout(ctx, c.Timeout)
+	defer cancel()
+	for _, m := range v.Members {
+		if errors.Is(m.Err, context.DeadlineExceeded) {
+			continue // and would take all of this one, too
+		}
+		asking.Go(func() { m.ClientCertificate = c.shownValidity(looked, m.Endpoint, false) })
+		if urls := m.GetPeerURLs(); len(urls) > 0 {
+			asking.Go(func() { m.PeerCertificate = c.shownValidity(looked, urls[0], true) })
+		}
+	}
+	v.awaitConnections(looked, c)
+	asking.Wait()
+	v.At = time.Now()
+	return v, answers, nil
+}
+
+// endpointAnswer is what one endpoint said.
+type endpointAnswer struct {
+	endpoint string
+	status   *pb.StatusResponse // nil: err says why
+	err      error
+	position position
+	members  []*pb.Member // as it knows them; a learner does not tell
+	metrics  *metrics
+}
+
+// askEndpoints asks all endpoints at once, each of them once, and keeps their order.
+func askEndpoints(ctx context.Context, c *Client, endpoints []string) (answers []endpointAnswer) {
+	for i, e := range endpoints {
+		if slices.Index(endpoints, e) == i {
+			answers = append(answers, endpointAnswer{endpoint: e})
+		}
+	}
+	var asking sync.WaitGroup
+	for i := range answers {
+		asking.Go(func() { answers[i].ask(ctx, c) })
+	}
+	asking.Wait()
+	return answers
+}
+
+func (a *endpointAnswer) ask(ctx context.Context, c *Client) {
+	if c.Reach != nil {
+		if a.err = c.Reach(ctx, a.endpoint); a.err != nil {
+			return
+		}
+	}
+	var asking sync.WaitGroup
+	var pageErr error
+	asking.Go(func() { a.metrics, pageErr = c.metrics(ctx, a.endpoint) })
+	a.err = a.askStatus(ctx, c)
+	asking.Wait()
+	if errors.Is(a.err, context.DeadlineExceeded) && isTLSAlert(pageErr) {
+		a.err = pageErr // which gRPC keeps to itself
+	}
+}
+
+func (a *endpointAnswer) askStatus(ctx context.Context, c *Client) error {
+	client, err := c.Dial(a.endpoint)
+	if err != nil {
+		return err
+	}
+	defer client.Close()
+	maintenance := pb.NewMaintenanceClient(client.ActiveConnection())
+	var three [3]*pb.StatusResponse
+	for i := range three {
+		if three[i], err = maintenance.Status(ctx, &pb.StatusRequest{}, grpc.WaitForReady(true)); err != nil {
+			return clientv3.ContextError(ctx, err)
+		}
+	}
+	a.status = three[2]
+	a.position = position{
+		revision: three[1].GetHeader().GetRevision(),
+		from:     three[0].GetRaftAppliedIndex(),
+		to:       max(three[2].GetRaftIndex(), three[2].GetRaftAppliedIndex()),
+	}
+	if !a.status.GetIsLearner() {
+		if list, err := client.MemberList(ctx, clientv3.WithSerializable()); err == nil {
+			a.members = list.Members
+		}
+	}
+	return nil
+}
+
+// assign gives each member its answer, and notes the given endpoints that are outsiders.
+// lister is the member that the list is from.
+func (v *Cluster) assign(answers []endpointAnswer, given []string, lister uint64) {
+	var inside []endpointAnswer
+	for _, a := range answers {
+		if why := v.excludes(a, inside, lister); why != "" {
+			if slices.Contains(given, a.endpoint) {
+				v.Outsiders = append(v.Outsiders, Outsider{a.endpoint, why})
+			}
+			a.status, a.err = nil, errors.New("what answers there "+why)
+		}
+		inside = append(inside, a)
+	}
+	for _, m := range v.Members {
+		m.choose(inside)
+	}
+}
+
+// excludes returns why an answer is not from a member of v, or "".
+func (v *Cluster) excludes(a endpointAnswer, before []endpointAnswer, lister uint64) string {
+	if a.status == nil {
+		return ""
+	}
+	id := a.status.GetHeader().GetMemberId()
+	switch cluster := a.status.GetHeader().GetClusterId(); {
+	case cluster != v.ID:
+		return fmt.Sprintf("belongs to another cluster, %x", cluster)
+	case !slices.ContainsFunc(v.Members, func(m *Member) bool { return m.GetID() == id }):
+		return fmt.Sprintf("is member %x of another cluster with the same ID, or was removed", id)
+	case leads(a.status) && a.members != nil && !slices.ContainsFunc(a.members, func(m *pb.Member) bool { return m.GetID() == lister }):
+		return "leads another cluster with the same ID, of which " + v.NameOf(lister) + " is no member"
+	}
+	// Hosts that have founded a cluster each with the defaults have the same IDs.
+	for _, b := range before {
+		if b.status.GetHeader().GetMemberId() == id && otherProcesses(id, a.metrics, b.metrics) {
+			return "is another cluster, or a copy, with the IDs of " + b.endpoint
+		}
+	}
+	return ""
+}
+
+// otherProcesses reports whether two pages of metrics are from two processes that both are
+// the member id. A proxy's are not the member's.
+func otherProcesses(id uint64, a, b *metrics) bool {
+	return a != nil && b != nil && a.serverID == id && b.serverID == id && a.started != b.started
+}
+
+// choose picks m's own answer, preferably from an address that m advertises.
+func (m *Member) choose(answers []endpointAnswer) {
+	for _, a := range answers {
+		own := slices.Contains(m.GetClientURLs(), a.endpoint)
+		switch {
+		case a.err != nil:
+			if m.Status == nil && own {
+				m.Endpoint, m.Err = a.endpoint, a.err
+			}
+		case a.status.GetHeader().GetMemberId() == m.GetID() && (m.Status == nil || own):
+			m.Endpoint, m.Status, m.Err, m.position, m.metrics = a.endpoint, a.status, nil, a.position, a.metrics
+		case m.Status == nil && own:
+			m.Endpoint, m.Err = a.endpoint, errors.New("another member answers there")
+		}
+	}
+	if m.Status == nil && m.Err == nil {
+		m.Err = errors.New("not started yet: it has no client URL")
+	}
+}
+
+// awaitConnections reads the metrics of members that miss another one again, until they do
+// not or patience ends.
+func (v *Cluster) awaitConnections(ctx context.Context, c *Client) {
+	ctx, cancel := context.WithTimeout(ctx, connectPatience)
+	defer cancel()
+	for len(v.Disconnected()) > 0 {
+		select {
+		case <-ctx.Done():
+			return
+		case <-time.After(connectPoll):
+		}
+		fresh := askEach(v, func(m *Member) *metrics {
+			read, _ := c.metrics(ctx, m.Endpoint) // without them, those from before stay
+			return read
+		})
+		for _, m := range v.Members {
+			m.metrics = cmp.Or(fresh[m.GetID()], m.metrics)
+		}
+	}
+}
