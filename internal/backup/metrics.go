@@ -9,6 +9,7 @@ import (
 // metrics are those of all targets.
 type metrics struct {
 	sending, moment, proven, broken *prometheus.GaugeVec
+	fault, lastFault                *prometheus.GaugeVec
 	bytes, failures                 *prometheus.CounterVec
 }
 
@@ -29,6 +30,12 @@ func newMetrics(registry prometheus.Registerer, proofs bool) *metrics {
 		broken: prometheus.NewGaugeVec(prometheus.GaugeOpts{
 			Name: "kvd_backup_broken", Help: "1 if this member sends the backup, and the last attempt to restore it to prove it failed, else 0.",
 		}, labels),
+		fault: prometheus.NewGaugeVec(prometheus.GaugeOpts{
+			Name: "kvd_backup_fault", Help: "1 if this member sends the backup, and has found a fault at the target that is not mended yet, by kind: wiped, snapshot-missing, gap or second-writer; else 0.",
+		}, []string{"target", "kind"}),
+		lastFault: prometheus.NewGaugeVec(prometheus.GaugeOpts{
+			Name: "kvd_backup_last_fault_timestamp_seconds", Help: "When this member last saw a fault of that kind at the target, mended or not; 0 if it never did.",
+		}, []string{"target", "kind"}),
 		bytes: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "kvd_backup_sent_bytes_total", Help: "Bytes that this member has sent to the target, by what they are: log or snapshot.",
 		}, []string{"target", "kind"}),
@@ -37,7 +44,7 @@ func newMetrics(registry prometheus.Registerer, proofs bool) *metrics {
 		}, labels),
 	}
 	if registry != nil {
-		registry.MustRegister(m.sending, m.moment, m.bytes, m.failures)
+		registry.MustRegister(m.sending, m.moment, m.fault, m.lastFault, m.bytes, m.failures)
 		if proofs {
 			registry.MustRegister(m.proven, m.broken)
 		}
@@ -49,13 +56,19 @@ func newMetrics(registry prometheus.Registerer, proofs bool) *metrics {
 type targetMetrics struct {
 	sending, moment, proven, broken prometheus.Gauge
 	failures, logs, snapshot        prometheus.Counter
+	fault, lastFault                map[faultKind]prometheus.Gauge
 }
 
 func (m *metrics) of(name string) targetMetrics {
-	return targetMetrics{
+	t := targetMetrics{
 		sending: m.sending.WithLabelValues(name), moment: m.moment.WithLabelValues(name), proven: m.proven.WithLabelValues(name), broken: m.broken.WithLabelValues(name), failures: m.failures.WithLabelValues(name),
 		logs: m.bytes.WithLabelValues(name, string(logPart)), snapshot: m.bytes.WithLabelValues(name, string(snapshotPart)),
+		fault: map[faultKind]prometheus.Gauge{}, lastFault: map[faultKind]prometheus.Gauge{},
 	}
+	for _, k := range []faultKind{wiped, snapshotMissing, logGap, secondWriter} {
+		t.fault[k], t.lastFault[k] = m.fault.WithLabelValues(name, string(k)), m.lastFault.WithLabelValues(name, string(k))
+	}
+	return t
 }
 
 // seconds returns a time as metrics have it.

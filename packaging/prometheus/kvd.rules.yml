@@ -268,6 +268,22 @@ groups:
         annotations:
           summary: 'The backup of {{ $labels.job }} at {{ $labels.target }} lacks the last {{ $value | humanizeDuration }}.'
           description: 'The leader sends every 5 s; `journalctl -u kvd` there says what holds it up.'
+      - alert: KvdBackupPartsLost
+        expr: |-
+          time() - max by (job, target, kind) (kvd_backup_last_fault_timestamp_seconds{job=~"kvd.*", kind!="second-writer"}) < 3600
+        labels:
+          severity: critical
+        annotations:
+          summary: 'Parts of the backup of {{ $labels.job }} at {{ $labels.target }} were gone within the last hour ({{ $labels.kind }}).'
+          description: 'The leader sends another snapshot. Find out what removed them; `kvd backup list` shows which moments are left.'
+      - alert: KvdBackupSecondWriter
+        expr: |-
+          max by (job, target) (kvd_backup_fault{job=~"kvd.*", kind="second-writer"}) == 1
+        labels:
+          severity: critical
+        annotations:
+          summary: 'A copy of {{ $labels.job }} writes to its backup at {{ $labels.target }}, too.'
+          description: 'Stop the copy, or give it a backup of its own; `kvd backup list` names both histories.'
       - alert: KvdBackupBroken
         expr: |-
           max by (job, target) (kvd_backup_broken{job=~"kvd.*"}) == 1
