@@ -25,6 +25,12 @@ const (
 	tokenKeysFloor = 8 // size of a row without keys: it holds the time of the last key
 )
 
+// IsTokenKeyRow reports whether a row of the database has the keys. A database without it is
+// valid: the next login brings a key.
+func IsTokenKeyRow(bucket store.Bucket, key []byte) bool {
+	return bucket == store.Meta && string(key) == tokenKeysRow
+}
+
 // Encode returns the key as it is stored and sent.
 func (k TokenKey) Encode() []byte {
 	return append(binary.BigEndian.AppendUint64(nil, uint64(k.Made.Unix())), k.Secret[:]...)

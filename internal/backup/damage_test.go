@@ -131,7 +131,7 @@ func TestPartsThatOverlapDoNoHarm(t *testing.T) {
 	}
 	all = all[1 : len(all)-1]
 	s := newSession(t, there.at, g.Name)
-	s.moments = []Moment{{g.Logs[4].Time, g.Logs[4].Last, g.Logs[4].Revision}}
+	s.moments = []Moment{{Time: g.Logs[4].Time, Index: g.Logs[4].Last, Revision: g.Logs[4].Revision}}
 	s.waiting, err = s.encode(encoded(all))
 	ok(t, err)
 	ok(t, s.sendWaiting(context.Background()))

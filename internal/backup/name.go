@@ -74,3 +74,10 @@ func parseGeneration(folder string) (name string, number int, ok bool) {
 	number, err := strconv.Atoi(f[1])
 	return strings.TrimSuffix(folder, "/"), number, err == nil
 }
+
+// isOwnName reports whether a name below the target is one that a backup has.
+func isOwnName(name string) bool {
+	folder, rest, _ := strings.Cut(name, "/")
+	_, _, inGeneration := parseGeneration(folder + "/")
+	return name == identityName || inGeneration && partName.MatchString(rest)
+}

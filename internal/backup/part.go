@@ -25,12 +25,18 @@ const mostHead = 1 << 20
 // head is the line of JSON at the beginning of a part. It repeats the name, so that a part
 // that was renamed is noticed. Readers skip fields that they do not know.
 type head struct {
-	Cluster string    `json:"cluster"`
-	Name    string    `json:"name"`
-	Seal    *seal     `json:"seal,omitempty"`   // nil: the part is not encrypted
-	Term    uint64    `json:"term"`             // of the last entry
-	Digest  string    `json:"digest,omitempty"` // of the last entry; not known to a snapshot
-	Moments []Moment  `json:"moments,omitempty"`
+	Cluster string   `json:"cluster"`
+	Name    string   `json:"name"`
+	Seal    *seal    `json:"seal,omitempty"`   // nil: the part is not encrypted
+	Term    uint64   `json:"term"`             // of the last entry
+	Digest  string   `json:"digest,omitempty"` // of the last entry; not known to a snapshot
+	Moments []Moment `json:"moments,omitempty"`
+	// Previous is the entryDigest of the entry before the first: it ties a part of the log to one
+	// history. Empty: not known.
+	Previous string `json:"previous,omitempty"`
+	// Run is the same in all parts that one recorder's process has sent. Empty: a member's.
+	Run string `json:"run,omitempty"`
+
 	Machine *machine  `json:"machine,omitempty"` // of a snapshot
 	Hash    *KeysHash `json:"hash,omitempty"`    // of the keys, when the last entry was the newest
 }
@@ -50,6 +56,9 @@ type Moment struct {
 	Time     time.Time `json:"time"`
 	Index    uint64    `json:"index"`
 	Revision int64     `json:"revision"`
+	// Since is set if nobody has noted when the entries behind the moment before were applied:
+	// it was after Since, and by Time.
+	Since time.Time `json:"since,omitzero"`
 }
 
 // machine is the part of state.Options that decides what entries do.
@@ -129,7 +138,7 @@ func (w *partWriter) close() error {
 	return err
 }
 
-// encodeLog returns a part of entries.
+// encodeLog returns a part of entries, without their tokens.
 func encodeLog(h head, key *Key, all []wal.Encoded, body *zstd.Encoder) ([]byte, error) {
 	var to bytes.Buffer
 	w, err := newPartWriter(&to, h, key, body)
@@ -138,11 +147,12 @@ func encodeLog(h head, key *Key, all []wal.Encoded, body *zstd.Encoder) ([]byte,
 	}
 	var size []byte
 	for _, e := range all {
-		size = binary.AppendUvarint(size[:0], uint64(len(e.Bytes)))
+		entry := redact(e.Bytes)
+		size = binary.AppendUvarint(size[:0], uint64(len(entry)))
 		if _, err := w.Write(size); err != nil {
 			return nil, err
 		}
-		if _, err := w.Write(e.Bytes); err != nil {
+		if _, err := w.Write(entry); err != nil {
 			return nil, err
 		}
 	}

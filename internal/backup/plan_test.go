@@ -59,13 +59,13 @@ func TestAMomentIsFoundWhateverTheClocksDid(t *testing.T) {
 	const one, two = "000001-00000000", "000002-00000000"
 	p := newPlanner(t)
 	p.snapshot(one, 10, 5, minute(0))
-	p.log(one, 11, Moment{minute(1), 11, 6}, Moment{minute(2), 15, 9})
-	p.log(one, 16, Moment{minute(58), 20, 12}, Moment{minute(59), 25, 15}) // the clock was far ahead
-	p.log(one, 26, Moment{minute(4), 30, 18}, Moment{minute(5), 35, 20})
+	p.log(one, 11, Moment{Time: minute(1), Index: 11, Revision: 6}, Moment{Time: minute(2), Index: 15, Revision: 9})
+	p.log(one, 16, Moment{Time: minute(58), Index: 20, Revision: 12}, Moment{Time: minute(59), Index: 25, Revision: 15}) // the clock was far ahead
+	p.log(one, 26, Moment{Time: minute(4), Index: 30, Revision: 18}, Moment{Time: minute(5), Index: 35, Revision: 20})
 	p.snapshot(one, 28, 17, minute(3))
-	p.log(one, 36, Moment{minute(6), 40, 25})
+	p.log(one, 36, Moment{Time: minute(6), Index: 40, Revision: 25})
 	p.snapshot(two, 3, 100, minute(8)) // restored, and begun anew
-	p.log(two, 4, Moment{minute(9), 9, 101})
+	p.log(two, 4, Moment{Time: minute(9), Index: 9, Revision: 101})
 
 	for _, test := range []struct {
 		goal       Goal
@@ -116,11 +116,11 @@ func TestAMomentIsFoundWhateverTheClocksDid(t *testing.T) {
 func TestATimeBeforeTheFirstSnapshotIsFound(t *testing.T) {
 	const one = "000001-00000000"
 	p := newPlanner(t)
-	p.log(one, 5, Moment{minute(28), 9, 4}) // no snapshot leads there
+	p.log(one, 5, Moment{Time: minute(28), Index: 9, Revision: 4}) // no snapshot leads there
 	p.snapshot(one, 10, 5, minute(30))
-	p.log(one, 10, Moment{minute(31), 12, 6})
-	p.log(one, 13, Moment{minute(1), 15, 7}, Moment{minute(2), 18, 9}) // the clock was turned back
-	p.log(one, 19, Moment{minute(33), 20, 10})
+	p.log(one, 10, Moment{Time: minute(31), Index: 12, Revision: 6})
+	p.log(one, 13, Moment{Time: minute(1), Index: 15, Revision: 7}, Moment{Time: minute(2), Index: 18, Revision: 9}) // the clock was turned back
+	p.log(one, 19, Moment{Time: minute(33), Index: 20, Revision: 10})
 	for at, index := range map[int]uint64{1: 15, 2: 18, 29: 18, 31: 18, 33: 20} {
 		if got, err := p.plan(Goal{Time: minute(at)}); err != nil || got.Index != index {
 			t.Errorf("minute %d: %+v, %v; want entry %d", at, got, err, index)

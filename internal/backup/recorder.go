@@ -205,7 +205,7 @@ func (r *Recorder) Flush(ctx context.Context, at time.Time) error {
 		all = []wal.Encoded{r.last}
 	}
 	last := all[len(all)-1].Index
-	r.moments = []Moment{{at.UTC().Truncate(time.Millisecond), last, r.noted}}
+	r.moments = []Moment{{Time: at.UTC().Truncate(time.Millisecond), Index: last, Revision: r.noted}}
 	var err error
 	if r.waiting, err = r.encode(all); err != nil {
 		return err

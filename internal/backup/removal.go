@@ -84,7 +84,7 @@ func removeExpired(ctx context.Context, at archive, rule Retention) (parts int, 
 		}
 		parts++
 	}
-	err = at.RemoveUnfinished(ctx, time.Now().Add(-leftoverAge))
+	err = at.RemoveIncomplete(ctx, time.Now().Add(-leftoverAge), isOwnName)
 	if err != nil && !errors.Is(err, context.Canceled) {
 		err = fmt.Errorf("remove what was left half written: %w", err)
 	}

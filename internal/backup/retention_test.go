@@ -222,7 +222,7 @@ func TestARemovedMomentIsRefused(t *testing.T) {
 	p.snapshot(name, 10, 5, minute(0))
 	p.snapshot(name, 50, 40, minute(20))
 	p.snapshot(name, 90, 80, minute(40))
-	p.log(name, 91, Moment{minute(41), 95, 85})
+	p.log(name, 91, Moment{Time: minute(41), Index: 95, Revision: 85})
 	for _, test := range []struct {
 		at    time.Time
 		index uint64 // 0: refused

@@ -234,7 +234,7 @@ func (s *session) note(now time.Time, view *state.View) {
 		if len(s.moments) == mostWaiting {
 			s.moments = thin(s.moments, mostWaiting/2)
 		}
-		s.moments = append(s.moments, Moment{now.UTC().Truncate(time.Millisecond), view.Applied, view.Keys.Revision()})
+		s.moments = append(s.moments, Moment{Time: now.UTC().Truncate(time.Millisecond), Index: view.Applied, Revision: view.Keys.Revision()})
 	}
 }
 
@@ -292,7 +292,7 @@ func (s *session) sayIdle(ctx context.Context, view *state.View) (err error) {
 	if s.sent != view.Applied || time.Since(s.lastTime) < s.options.IdleInterval {
 		return nil
 	}
-	s.moments = append(s.moments, Moment{time.Now().UTC().Truncate(time.Millisecond), s.sent, view.Keys.Revision()})
+	s.moments = append(s.moments, Moment{Time: time.Now().UTC().Truncate(time.Millisecond), Index: s.sent, Revision: view.Keys.Revision()})
 	if s.waiting, err = s.encode([]wal.Encoded{s.last}); err != nil {
 		return err
 	}

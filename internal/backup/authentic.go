@@ -1,0 +1,39 @@
+package backup
+
+import (
+	"context"
+	"errors"
+
+	"kvd/internal/backup/target"
+)
+
+// authentic returns the head of a part, and whether it shows that this cluster has written the
+// part under that name. Anybody who may add files can make a name; the head of an encrypted part
+// takes the key. A part that is gone, archived or of an unknown key shows nothing. An error says
+// that the target did not tell.
+func (a *archive) authentic(ctx context.Context, p Part) (h head, ok bool, err error) {
+	if p.Size < leastPartBytes {
+		return h, false, nil
+	}
+	r, err := a.openPart(ctx, p)
+	switch {
+	case err == nil:
+		return r.head, true, r.close()
+	case errors.As(err, new(*DamagedError)), errors.As(err, new(*KeyError)), errors.Is(err, target.ErrNotFound), errors.Is(err, target.ErrArchived):
+		return h, false, nil
+	}
+	return h, false, err
+}
+
+// newestAuthentic returns the last of some parts that is authentic, and its head; false if none is.
+func (a *archive) newestAuthentic(ctx context.Context, parts []Part) (p Part, h head, ok bool, err error) {
+	for i := len(parts) - 1; i >= 0; i-- {
+		if h, ok, err = a.authentic(ctx, parts[i]); ok || err != nil {
+			return parts[i], h, ok, err
+		}
+	}
+	return p, h, false, nil
+}
+
+// leastPartBytes is less than any part has: two digests and its own name.
+const leastPartBytes = 64 + 32 + 80
