@@ -121,6 +121,8 @@ var (
 	patience = []string{"1s", "10s"}
 )
 
+var namesMember = regexp.MustCompile(`^(member (remove|update|promote)|move-leader) `)
+
 // hold has run hold one conversation with a and b and returns what came of it.
 func (k talk) hold(t *testing.T, a, b *fake, longer string, run func(*testing.T, talk, []string) told) string {
 	t.Helper()
@@ -138,6 +140,9 @@ func (k talk) hold(t *testing.T, a, b *fake, longer string, run func(*testing.T,
 	}
 	r := run(t, k, args)
 	asked := append(a.take(), b.take()...)
+	if namesMember.MatchString(k.source) { // kvctl looks whether the ID is a name; etcdctl knows no names
+		asked = slices.DeleteFunc(asked, func(call string) bool { return strings.HasSuffix(call, ".MemberList {}") })
+	}
 	return k.format(asked, r, strings.NewReplacer(a.addr, "$A", b.addr, "$B"))
 }
 

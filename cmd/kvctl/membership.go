@@ -4,8 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strconv"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -13,6 +15,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/doctor"
 )
 
 func newMemberAddCommand(p *program) *cobra.Command {
@@ -84,6 +87,8 @@ func newMemberRemoveCommand(p *program) *cobra.Command {
 	return &cobra.Command{
 		Use:   "remove <id or name>",
 		Short: "Takes a member out of the cluster, for good",
+		Long: `Takes a member out of the cluster, for good. Where the cluster signs its own
+certificates, it warns first if no other member that answers has the keys.`,
 		Run: p.run(func(p *program, cmd *cobra.Command, args []string) error {
 			if len(args) != 1 {
 				return errNoMember()
@@ -115,24 +120,59 @@ func newMemberPromoteCommand(p *program) *cobra.Command {
 func errNoMember() error { return cli.Failf(cli.ExitBadArgs, "member ID is not provided") }
 
 // memberID returns the ID of the member that word names, by its ID in hexadecimal or by
-// its name.
+// its name. A name such as "a" or "db1" reads as an ID, too: it is one only if a member has it.
 func memberID(ctx context.Context, c *clientv3.Client, word string) (uint64, error) {
 	id, err := strconv.ParseUint(word, 16, 64)
+	var opts []clientv3.OpOption
 	if err == nil {
-		return id, nil
+		opts = append(opts, clientv3.WithSerializable()) // an ID needs no majority to be known
 	}
-	if list, listErr := c.MemberList(ctx); listErr == nil {
-		var named []uint64
-		for _, m := range list.Members {
-			if m.GetName() == word && word != "" {
-				named = append(named, m.GetID())
-			}
+	list, listErr := c.MemberList(ctx, opts...)
+	switch {
+	case errors.Is(listErr, context.DeadlineExceeded):
+		return 0, listErr
+	case listErr != nil:
+		return id, err
+	}
+	var named []uint64
+	for _, m := range list.Members {
+		if err == nil && m.GetID() == id {
+			return id, nil
 		}
-		if len(named) == 1 {
-			return named[0], nil
+		if m.GetName() == word && word != "" {
+			named = append(named, m.GetID())
 		}
 	}
-	return 0, err
+	if len(named) == 1 {
+		return named[0], nil
+	}
+	return id, err
+}
+
+// signerPatience is how long a member that is down delays a removal.
+const signerPatience = time.Second
+
+// warnOfLastSigner warns if nobody is known to renew the cluster's certificates without the
+// member id. On a terminal it leaves time to think better of it.
+func warnOfLastSigner(s *session, id uint64) {
+	quiet := *s
+	client := quiet.quietly().doctorClient()
+	client.Timeout = min(client.Timeout, signerPatience)
+	ctx, cancel := s.context()
+	defer cancel()
+	if !client.SignsCertificates(ctx) {
+		return
+	}
+	v, err := doctor.Survey(ctx, client)
+	if err != nil || slices.ContainsFunc(v.Signers(), func(m *doctor.Member) bool { return m.GetID() != id }) {
+		return
+	}
+	s.warnf("Warning: without %s no member that answers has the authority's keys: nobody renews certificates or lets hosts join. "+
+		"Keep a copy of its directory authority; \"kvctl doctor\" says how to go on.\n", escaped(v.NameOf(id)))
+	if s.terminal {
+		s.warnf("Interrupt the command within %v to keep the member.\n", rangeDelay)
+		time.Sleep(rangeDelay)
+	}
 }
 
 // runMemberChange requests one change of the members and prints the answer. which holds
@@ -148,12 +188,19 @@ func runMemberChange(p *program, cmd *cobra.Command, which []string, kind answer
 	defer cancel()
 	var id uint64
 	if len(which) > 0 {
-		if id, err = memberID(ctx, c, which[0]); err != nil {
+		if id, err = memberID(ctx, c, which[0]); errors.Is(err, context.DeadlineExceeded) {
+			return s.refused(cli.ExitError, err)
+		} else if err != nil {
 			return &cli.Error{
 				Code: cli.ExitBadArgs, Err: fmt.Errorf("bad member ID arg (%w), expecting ID in Hex", err),
 				Hint: "\"kvctl member list\" shows the members' IDs and names; either will do",
 			}
 		}
+	}
+	if cmd.Name() == "remove" {
+		warnOfLastSigner(s, id)
+		ctx, cancel = s.context()
+		defer cancel()
 	}
 	a, err := change(ctx, c, id)
 	if err != nil {

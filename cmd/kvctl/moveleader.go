@@ -1,6 +1,8 @@
 package main
 
 import (
+	"context"
+	"errors"
 	"fmt"
 
 	"github.com/spf13/cobra"
@@ -37,7 +39,9 @@ func runMoveLeader(p *program, cmd *cobra.Command, args []string) error {
 	ctx, cancel := s.context()
 	defer cancel()
 	target, err := memberID(ctx, anyone, args[0])
-	if err != nil {
+	if errors.Is(err, context.DeadlineExceeded) {
+		return s.refused(cli.ExitError, err)
+	} else if err != nil {
 		return cli.Fail(cli.ExitBadArgs, err)
 	}
 	var leader uint64

@@ -52,11 +52,18 @@ func (c *Client) metrics(ctx context.Context, endpoint string) (*metrics, error)
 	return m, nil
 }
 
-// SignsCertificates reports whether an endpoint is a member of a cluster that signs its own
-// certificates. It costs one request, where Survey waits for members that are down.
-func (c *Client) SignsCertificates(ctx context.Context, endpoint string) bool {
-	m, err := c.metrics(ctx, endpoint)
-	return err == nil && m.hasAuthority
+// SignsCertificates reports whether the first endpoint that answers is of a cluster that signs
+// its own certificates. It costs one request, where Survey waits for members that are down.
+func (c *Client) SignsCertificates(ctx context.Context) bool {
+	for _, endpoint := range c.Endpoints {
+		asking, cancel := context.WithTimeout(ctx, c.Timeout)
+		m, err := c.metrics(asking, endpoint)
+		cancel()
+		if err == nil {
+			return m.hasAuthority
+		}
+	}
+	return false
 }
 
 func readMetrics(page io.Reader) (*metrics, error) {
