@@ -200,7 +200,7 @@ func runRestore(t *tool, cmd *cobra.Command, f *restoreFlags, m *momentFlags, p 
 	if info, err := os.Stat(strings.TrimPrefix(args[0], "file://")); err == nil && info.Mode().IsRegular() {
 		return cli.Failf(cli.ExitBadArgs, "%s is a file, and a continuous backup is a directory or a bucket; of a snapshot \"kvd snapshot restore\" makes a member", args[0])
 	}
-	r := offline.Restore{Bump: f.bump, Unverified: true, Apart: !cmd.Flags().Changed("initial-cluster-token")} // the backup has digests of its own
+	r := offline.Restore{Bump: f.bump, Unverified: true} // the backup has digests of its own
 	if err := errors.Join(t.checkFormat(), f.memberOptions(&r.Member), p.check()); err != nil {
 		return err
 	}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"os"
 	"os/signal"
 	"strings"
 	"syscall"
@@ -29,7 +30,7 @@ missing, that each entry can be decoded. Of the database every page and every ro
 that no revision is missing since the last compaction, that each change of a key
 goes on from the one before, that the index of the keys agrees with the rows, that
 leases, users, roles, alarms and members can be read. Then whether the log goes on
-where the database ends.
+where the database ends, and is of the same history.
 
 The status is 0 if a member could start from it and would serve what was written,
 and 1 if not. Warnings and notes do not change it. Values carry no checksum in a
@@ -37,11 +38,16 @@ database, so a bit that was flipped inside one is not seen here: compare what
 "kvctl endpoint hashkv" or "kvd hashkv" say of several members.`,
 		Example: `  kvd check --data-dir /var/lib/kvd
   kvd check -w json /var/backups/kvd.db`,
-		Run: t.run(func(_ *cobra.Command, args []string) error { return runCheck(t, &at, args) }),
+		Run: t.run(func(cmd *cobra.Command, args []string) error {
+			if at.DataDir != "" && !cmd.Flags().Changed("wal-dir") {
+				at.WALDir = configuredWALDir(at.DataDir, os.Environ(), os.ReadFile)
+			}
+			return runCheck(t, &at, args)
+		}),
 	}
 	t.addFileFlags(cmd)
 	cmd.Flags().StringVar(&at.DataDir, "data-dir", "", "Path to the data directory of a member that does not run")
-	cmd.Flags().StringVar(&at.WALDir, "wal-dir", "", "Path to its WAL directory (use --data-dir if none given)")
+	cmd.Flags().StringVar(&at.WALDir, "wal-dir", "", "Path to its WAL directory (default: wal-dir of the configuration that has this data directory, else below --data-dir)")
 	_ = cmd.MarkFlagDirname("data-dir") // these fail only for an unknown flag
 	_ = cmd.MarkFlagDirname("wal-dir")
 	return cmd

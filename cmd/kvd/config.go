@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"path/filepath"
 	"runtime"
 
 	"kvd/internal/config"
@@ -19,6 +20,32 @@ const configUsage = `usage:
 
 The flags are those of the daemon; see kvd --help.
 `
+
+// configuredWALDir returns the wal-dir of the service that has a data directory: kvd.service, or the
+// instance of that name. A configuration that cannot be read has none; its start refuses a log that does not fit.
+func configuredWALDir(dataDir string, environ []string, read config.ReadFile) string {
+	instance := filepath.Join(filepath.Dir(config.DefaultFile), filepath.Base(dataDir)+".toml")
+	for _, args := range [][]string{nil, {"--config-file=" + instance}} {
+		if c, err := config.LoadForTools(args, environ, read); err == nil && sameDirectory(c.Member.DataDir, dataDir) {
+			return c.Member.WALDir
+		}
+	}
+	return ""
+}
+
+// sameDirectory reports whether two paths name one directory, which need not exist.
+func sameDirectory(a, b string) bool {
+	resolve := func(path string) string {
+		if real, err := filepath.EvalSymlinks(path); err == nil {
+			path = real
+		}
+		if absolute, err := filepath.Abs(path); err == nil {
+			path = absolute
+		}
+		return path
+	}
+	return resolve(a) == resolve(b)
+}
 
 func runConfig(args []string, out, errs io.Writer) int {
 	show := map[string]func([]string, []string, config.ReadFile) (string, int){

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
 	"os/signal"
 	"slices"
 	"strings"
@@ -27,10 +28,13 @@ type restoreFlags struct {
 	dataDir, walDir                string
 	unverified, compacted          bool
 	bump, mmap                     uint64
+	given                          func(flag string) bool
+	// asEtcdutl wants --initial-cluster with every other name than the default.
+	asEtcdutl bool
 }
 
 func newSnapshotRestoreCommand(t *tool) *cobra.Command {
-	f := &restoreFlags{}
+	f := &restoreFlags{asEtcdutl: true}
 	cmd := &cobra.Command{
 		Use:   "restore <filename> --data-dir {output dir} [options]",
 		Short: "Makes a member of a new cluster out of a snapshot",
@@ -38,7 +42,7 @@ func newSnapshotRestoreCommand(t *tool) *cobra.Command {
 snapshot, of kvd or of etcd. For a cluster of several members run it once for
 each, with the same file and the same --initial-cluster; then start all of them.
 A member that goes on with an old cluster is not restored: see "kvd member
-rejoin".
+rejoin". The members never get the IDs of the old cluster, whatever the token.
 
 Clients may have seen later revisions than the snapshot has, so the revision is
 raised by a billion and all before is marked as compacted: watches that go on from
@@ -65,8 +69,9 @@ restores, the files get the owner of the data directory.`,
 // addMemberFlags adds the flags that say which member is made, and where.
 func (f *restoreFlags) addMemberFlags(cmd *cobra.Command) {
 	flags := cmd.Flags()
+	f.given = flags.Changed
 	flags.StringVar(&f.dataDir, "data-dir", "", "Path to the output data directory")
-	flags.StringVar(&f.walDir, "wal-dir", "", "Path to the WAL directory (use --data-dir if none given)")
+	flags.StringVar(&f.walDir, "wal-dir", "", "Path to the WAL directory (default: wal-dir of the configuration that has this data directory, else below --data-dir)")
 	flags.StringVar(&f.cluster, "initial-cluster", "default=http://localhost:2380", "Initial cluster configuration for restore bootstrap")
 	flags.StringVar(&f.token, "initial-cluster-token", "etcd-cluster", "Initial cluster token for the etcd cluster during restore bootstrap")
 	flags.StringVar(&f.peerURLs, "initial-advertise-peer-urls", "http://localhost:2380", "List of this member's peer URLs to advertise to the rest of the cluster")
@@ -86,7 +91,7 @@ func runSnapshotRestore(t *tool, cmd *cobra.Command, f *restoreFlags, args []str
 	case marked && !f.compacted:
 		f.bump = 0
 	}
-	r := offline.Restore{Snapshot: args[0], Bump: f.bump, Unverified: f.unverified, Apart: !cmd.Flags().Changed("initial-cluster-token")}
+	r := offline.Restore{Snapshot: args[0], Bump: f.bump, Unverified: f.unverified}
 	if err := f.memberOptions(&r.Member); err != nil {
 		return err
 	}
@@ -109,16 +114,22 @@ func runSnapshotRestore(t *tool, cmd *cobra.Command, f *restoreFlags, args []str
 
 // memberOptions sets which member is restored.
 func (f *restoreFlags) memberOptions(o *bootstrap.Options) error {
-	initial, err := config.ParseInitialCluster(f.cluster)
-	if err != nil {
-		return fmt.Errorf("--initial-cluster=%s: %w", f.cluster, err)
+	if !f.given("initial-cluster") && !f.asEtcdutl { // it is alone, as the daemon takes it
+		f.cluster = f.name + "=" + strings.ReplaceAll(f.peerURLs, ",", ","+f.name+"=")
 	}
 	peers, err := config.ParseURLs(f.peerURLs)
 	if err != nil {
 		return fmt.Errorf("--initial-advertise-peer-urls=%s: %w", f.peerURLs, err)
 	}
+	initial, err := config.ParseInitialCluster(f.cluster)
+	if err != nil {
+		return fmt.Errorf("--initial-cluster=%s: %w", f.cluster, err)
+	}
 	if f.dataDir == "" {
 		f.dataDir = f.name + ".etcd"
+	}
+	if !f.given("wal-dir") {
+		f.walDir = configuredWALDir(f.dataDir, os.Environ(), os.ReadFile)
 	}
 	*o = bootstrap.Options{
 		DataDir: f.dataDir, WALDir: f.walDir, Name: f.name, Token: f.token,
@@ -135,6 +146,9 @@ func reportRestored(t *tool, r *offline.Restore, made offline.Outcome, same stri
 	if made.Revision != made.From {
 		fmt.Fprintf(t.errs, "The snapshot is of revision %d; clients see %d on, and all before as compacted (--bump-revision=0 keeps it).\n", made.From, made.Revision)
 	}
+	if r.Member.WALDir != "" {
+		fmt.Fprintf(t.errs, "Its log is in %s (wal-dir).\n", r.Member.WALDir)
+	}
 	if made.Alarms > 0 {
 		fmt.Fprintf(t.errs, "The snapshot carries %d alarm(s) of the old cluster: once it runs, see 'kvctl alarm list', and 'kvctl alarm disarm'.\n", made.Alarms)
 	}
@@ -146,6 +160,10 @@ func reportRestored(t *tool, r *offline.Restore, made offline.Outcome, same stri
 	}
 	if len(others) > 0 {
 		slices.Sort(others)
-		fmt.Fprintf(t.errs, "Restore the same %s for the other members, too: %s.\n", same, strings.Join(others, ", "))
+		fmt.Fprintf(t.errs, "Restore the same %s for the other members, too: %s. They do not fetch the data from this one.\n", same, strings.Join(others, ", "))
+	}
+	if made.Token != r.Member.Token {
+		fmt.Fprintf(t.errs, "The token %q leads to IDs of the old cluster, whose members would put the old data back, so the new ones have others. "+
+			"The configuration can stay as it is; where etcdutl restores a member, give it --initial-cluster-token=%q.\n", r.Member.Token, made.Token)
 	}
 }

@@ -111,6 +111,9 @@ type Member struct {
 	ID      member.ID
 	Cluster member.ClusterID
 	New     bool // this was its first start
+	// Founding says that the log has only the entries that add the founders: no leader has reached it.
+	Founding bool
+	Origin   member.Position // what its cluster began with; unknown if no start has seen that
 	// Remotes are the members of the cluster that this one has joined and knows
 	// nothing of yet, itself included: it is they who contact it, and it must be
 	// able to answer. Empty once the log has entries.

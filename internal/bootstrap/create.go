@@ -34,7 +34,7 @@ func (m *Member) create(ctx context.Context, o *Options, as *identity) (err erro
 		return err
 	}
 	if at.Index > 0 {
-		return fmt.Errorf("%w: %s holds entries up to %d, but there is no log in %s; put the log back, or restore the member from a snapshot into an empty directory",
+		return fmt.Errorf("%w: %s holds entries up to %d, but there is no log in %s; put the log back, or "+replaceOrRestore,
 			ErrInconsistent, o.Paths().Database, at.Index, o.Paths().Log)
 	}
 	if err := ctx.Err(); err != nil {
@@ -45,7 +45,10 @@ func (m *Member) create(ctx context.Context, o *Options, as *identity) (err erro
 	if err != nil {
 		return fmt.Errorf("make the log: %w", err)
 	}
-	return m.begin(as, 0)
+	if err := m.begin(as, 0); err != nil {
+		return err
+	}
+	return m.settleOrigin(o)
 }
 
 // makeStore makes the database, unless an earlier start has. It gets its name

@@ -106,9 +106,9 @@ func (b *build) begin() (err error) {
 		return err
 	}
 	apart := b.paths.Log != b.paths.usualLog()
-	dirs := []string{b.paths.Data}
+	dirs, logStage := []string{b.paths.Data}, b.paths.logStage()
 	if apart {
-		dirs = append(dirs, filepath.Dir(b.paths.Log))
+		dirs = append(dirs, filepath.Dir(logStage))
 	}
 	for _, dir := range dirs {
 		made, err := b.owner.make(dir)
@@ -123,7 +123,7 @@ func (b *build) begin() (err error) {
 	if b.member, err = newStage(b.paths.Member + buildSuffix); err != nil || !apart {
 		return err
 	}
-	b.apart, err = newStage(b.paths.Log + buildSuffix)
+	b.apart, err = newStage(logStage)
 	return err
 }
 
@@ -201,10 +201,17 @@ func (b *build) moveIntoPlace() error {
 	if err := errors.Join(b.apart.give(b.owner), b.member.become(filepath.Base(b.paths.Member))); err != nil {
 		return err
 	}
-	if err := b.apart.become(filepath.Base(b.paths.Log)); err != nil { // as where a file system is mounted
+	if err := b.moveLogIntoPlace(); err != nil {
 		return errors.Join(err, b.member.become(filepath.Base(b.member.path)))
 	}
 	return nil
+}
+
+func (b *build) moveLogIntoPlace() error {
+	if filepath.Dir(b.apart.path) != b.paths.Log {
+		return b.apart.become(filepath.Base(b.paths.Log))
+	}
+	return b.apart.dissolve(b.owner)
 }
 
 // end lets go of the places, and leaves nothing there if it has failed.

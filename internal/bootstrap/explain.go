@@ -10,6 +10,10 @@ import (
 	"syscall"
 )
 
+// replaceOrRestore is the way out for a member that has lost a file. A snapshot is for a whole
+// cluster: restored beside living members it would be a second history.
+const replaceOrRestore = "let the member fetch the data from the others (kvd member rejoin); only if there are none, restore the cluster from a snapshot into an empty directory"
+
 // Explain adds to an error of the file system what the operator can do. Other
 // errors, and nil, stay as they are.
 func Explain(err error) error {

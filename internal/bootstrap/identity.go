@@ -89,7 +89,7 @@ func (c candidate) checkAdvertised(ctx context.Context, listed []string) error {
 	if problem == nil {
 		return nil
 	}
-	if trouble := (*net.DNSError)(nil); errors.As(problem, &trouble) && !trouble.IsNotFound { // the next start may find it
+	if trouble := (*net.DNSError)(nil); errors.As(problem, &trouble) { // the next start may find it: hosts register their names late
 		return fmt.Errorf("it is not known yet whether initial-cluster has this member at %s: %w", strings.Join(c.o.Advertised, ","), problem)
 	}
 	if missing := without(listed, c.o.Advertised); len(missing) > 0 {

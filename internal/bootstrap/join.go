@@ -20,6 +20,10 @@ func (c candidate) join(ctx context.Context, seeds []Seed) (*identity, error) {
 	if err := distinct("initial cluster", seeds); err != nil {
 		return nil, err
 	}
+	if len(c.o.survey().otherURLs(seeds)) == 0 {
+		return nil, fmt.Errorf("cannot fetch cluster info from peer urls: %w: initial-cluster has only this member (%s); to join a cluster it needs the other members and their peer URLs, too, as 'kvctl member add' prints it",
+			errNoMembers, pairs(own))
+	}
 	cluster, members, err := c.o.survey().members(ctx, c.o.survey().otherURLs(seeds), membersTimeout)
 	if err != nil {
 		return nil, fmt.Errorf("cannot fetch cluster info from peer urls: %w", err)

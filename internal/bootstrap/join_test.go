@@ -268,3 +268,9 @@ func TestTheFirstAnswerCounts(t *testing.T) {
 		t.Errorf("it asked itself: %s", asked)
 	}
 }
+
+func TestAJoinerThatNamesNobodyElseIsToldWhatItLacks(t *testing.T) {
+	o := joiner(t.TempDir(), running())
+	o.Cluster = []Seed{{"m3", []string{at3}}}
+	refused(t, o, nil, "initial-cluster has only this member (m3="+at3+")", "the other members and their peer URLs")
+}

@@ -133,3 +133,20 @@ func seed(text string) (all []Seed) {
 	}
 	return all
 }
+
+// unregistered is a name service that answers, and does not know the host yet.
+type unregistered struct{ hosts }
+
+func (unregistered) LookupNetIP(_ context.Context, _, host string) ([]netip.Addr, error) {
+	return nil, &net.DNSError{Err: "no such host", Name: host, IsNotFound: true}
+}
+
+func TestANameThatIsRegisteredLateIsNoFaultOfTheConfiguration(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		o := Options{DataDir: "none", Name: "n1", Cluster: seed("n1=http://n1.example:1"), Advertised: []string{"http://10.0.0.1:1"}, Resolver: unregistered{}}
+		o.complete()
+		if _, err := (candidate{&o}).find(t.Context()); err == nil || errors.Is(err, ErrCluster) || !strings.Contains(err.Error(), "n1.example") {
+			t.Error(err)
+		}
+	})
+}

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 
 	"golang.org/x/sys/unix"
@@ -65,6 +66,21 @@ func (o *Options) settlePaths() error {
 // usualLog returns where the log is unless it was given a place of its own.
 func (p Paths) usualLog() string { return filepath.Join(p.Member, "wal") }
 
+// logStays reports whether a restore puts the log into a directory that is there. It may be a
+// disk of its own, or lie in a directory of root's, so it is not replaced.
+func (p Paths) logStays() bool {
+	there, err := isDir(p.Log)
+	return err == nil && there
+}
+
+// logStage returns where a restore builds a log that has a place of its own.
+func (p Paths) logStage() string {
+	if p.logStays() {
+		return filepath.Join(p.Log, "wal"+buildSuffix)
+	}
+	return p.Log + buildSuffix
+}
+
 // Image returns where the database is that a leader has sent, with all up to index.
 func (p Paths) Image(index uint64) string {
 	return filepath.Join(p.Snap, fmt.Sprintf("%016x%s", index, imageSuffix))
@@ -90,15 +106,19 @@ func (p Paths) checkLogNotLost() error {
 		if len(snaps) == 0 {
 			continue
 		}
-		built, err := hasLog(p.Log + buildSuffix)
+		built, err := hasLog(p.logStage())
 		if err != nil {
 			return err
 		}
+		if built && p.logStays() {
+			return fmt.Errorf("%w: a restore was cut short before its last step; take it by moving the files of %s to %s",
+				ErrInconsistent, p.logStage(), p.Log)
+		}
 		if built {
 			return fmt.Errorf("%w: a restore was cut short before its last step; take it by renaming %s to %s",
-				ErrInconsistent, p.Log+buildSuffix, p.Log)
+				ErrInconsistent, p.logStage(), p.Log)
 		}
-		return fmt.Errorf("%w: %s is a snapshot of a member's log, but there is no log in %s; put the log back, or restore the member from a snapshot into an empty directory",
+		return fmt.Errorf("%w: %s is a snapshot of a member's log, but there is no log in %s; put the log back, or "+replaceOrRestore,
 			ErrInconsistent, snaps[len(snaps)-1], p.Log)
 	}
 	return nil
@@ -125,9 +145,10 @@ func (p Paths) checkEmpty() error {
 	if p.Log == p.usualLog() {
 		return nil
 	}
-	entries, err = os.ReadDir(p.Log)
+	names, err := partsIn(p.Log)
+	names = slices.DeleteFunc(names, func(name string) bool { return filepath.Join(p.Log, name) == p.logStage() })
 	switch {
-	case err == nil && len(entries) > 0:
+	case err == nil && len(names) > 0:
 		return fmt.Errorf("wal-dir %q exists and is %w; name a new directory, or move what is there away first (nothing has been changed)", p.Log, ErrOccupied)
 	case err != nil && !errors.Is(err, os.ErrNotExist):
 		return fmt.Errorf("wal-dir %q: %w", p.Log, err)

@@ -77,7 +77,7 @@ func TestCorruptFilesAreRefusedUntouched(t *testing.T) {
 		if !errors.As(err, &corrupt) {
 			t.Fatal(err)
 		}
-		refused(t, o, nil, o.Paths().Database, "corrupt", "restore this member from a snapshot")
+		refused(t, o, nil, o.Paths().Database, "corrupt", "if the other members are sound, let this one fetch the data from them (kvd member rejoin); only if")
 	})
 	t.Run("database cut short", func(t *testing.T) {
 		o := alone(t.TempDir())

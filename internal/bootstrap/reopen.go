@@ -49,7 +49,7 @@ func (m *Member) reopen(ctx context.Context, o *Options) error {
 	if anew, err := m.reconsider(ctx, o); anew || err != nil {
 		return err
 	}
-	if err := m.clearImages(o); err != nil {
+	if err := errors.Join(m.clearImages(o), m.settleOrigin(o)); err != nil {
 		return err
 	}
 	if o.ForceNew {
@@ -63,7 +63,7 @@ func (m *Member) reopen(ctx context.Context, o *Options) error {
 // remakeStore begins a database anew, to be filled from a log that is complete.
 func (m *Member) remakeStore(o *Options) error {
 	if start := m.Log.Start().Index; start > 0 {
-		return fmt.Errorf("%w: the database %s is missing, and the log in %s begins behind entry %d, so it cannot be made again; put the database back, or restore the member from a snapshot into an empty directory",
+		return fmt.Errorf("%w: the database %s is missing, and the log in %s begins behind entry %d, so it cannot be made again; put the database back, or "+replaceOrRestore,
 			ErrInconsistent, o.Paths().Database, o.Paths().Log, start)
 	}
 	o.Logger.Warn("the database is missing; it is made again from the log, which is complete", "path", o.Paths().Database)
@@ -137,6 +137,8 @@ func (m *Member) fit(ctx context.Context, o *Options) error {
 	}
 	start := m.Log.Start()
 	switch {
+	case at.Index < start.Index && at.Term == foundingTerm && o.Paths().twoLogs():
+		return o.Paths().twoHistories(fmt.Errorf("the database was restored and has not run since, and the log begins behind entry %d", start.Index))
 	case at.Index < start.Index:
 		return fmt.Errorf("%w: the log in %s begins behind entry %d, the database %s ends at %d, and the leader's snapshot %s is not there; the entries between are lost: put the newer database back, or the snapshot, or remove this member from its cluster and add it again with an empty directory",
 			ErrInconsistent, o.Paths().Log, start.Index, o.Paths().Database, at.Index, o.Paths().Image(start.Index))
@@ -146,7 +148,10 @@ func (m *Member) fit(ctx context.Context, o *Options) error {
 	case last == 0:
 		return m.resume(ctx, o)
 	}
-	return m.belong(o, at.Index)
+	if err := m.belong(o, at.Index); err != nil {
+		return err
+	}
+	return m.checkPairing(o)
 }
 
 // belong refuses the database of another cluster, whose entries may have numbers
@@ -164,8 +169,8 @@ func (m *Member) belong(o *Options, applied uint64) error {
 		return err
 	}
 	if _, there := votes[m.ID]; there {
-		return fmt.Errorf("%w: the database %s is of a cluster without this member, which the log in %s is of; put the right one back, or remove this member from its cluster and add it again with an empty directory",
-			ErrInconsistent, o.Paths().Database, o.Paths().Log)
+		return fmt.Errorf("%w: the database %s is of a cluster without this member, which the log in %s is of; %s",
+			ErrInconsistent, o.Paths().Database, o.Paths().Log, o.Paths().Remedy())
 	}
 	return nil
 }

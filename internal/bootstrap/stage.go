@@ -140,6 +140,28 @@ func (s *stage) become(name string) error {
 	return syncPlace(s.in)
 }
 
+// dissolve moves the stage's files into the directory that it is in, durably, and gives that away
+// if it is root's, as a new file system is.
+func (s *stage) dissolve(to heir) error {
+	in, err := s.in.Open(".")
+	if err != nil {
+		return err
+	}
+	defer in.Close()
+	info, err := in.Stat()
+	if err == nil && ownerOf(info).Uid == 0 {
+		err = to.take(in)
+	}
+	if err != nil {
+		return err
+	}
+	files, err := os.ReadDir(s.inside("."))
+	for _, file := range files {
+		err = errors.Join(err, s.in.Rename(filepath.Join(s.name, file.Name()), file.Name()))
+	}
+	return s.explain(errors.Join(err, s.in.Remove(s.name), in.Sync()))
+}
+
 // discard removes the stage.
 func (s *stage) discard() error { return errors.Join(s.empty(), s.in.Remove(s.name)) }
 

@@ -86,6 +86,8 @@ func (s survey) checkNeverRan(ctx context.Context, seeds []Seed, as *identity) e
 	})
 }
 
+var errNoMembers = errors.New("could not retrieve cluster information from the given URLs")
+
 // members asks one member after the other for the members of their cluster. The
 // first answer that can be used counts.
 func (s survey) members(ctx context.Context, urls []string, limit time.Duration) (member.ClusterID, []member.Member, error) {
@@ -106,5 +108,5 @@ func (s survey) members(ctx context.Context, urls []string, limit time.Duration)
 		}
 		return id, members, nil
 	}
-	return 0, nil, errors.New("could not retrieve cluster information from the given URLs")
+	return 0, nil, errNoMembers
 }

@@ -179,9 +179,17 @@ func (c *checker) together(paths bootstrap.Paths) {
 		c.add(Fault, paths.Log, "if the power failed while etcd ran here, start etcd once more; else put the whole log back; else "+remedyReplace,
 			"the database holds entries up to %d, and the log ends at %d: acknowledged entries are missing", at.Index, h.Last)
 	default:
-		if term, ok := h.Term(at.Index); ok && at.Term != 0 && at.Index > 0 && term != at.Term {
-			c.add(Fault, paths.Database, remedyReplace,
-				"it says that entry %d is of term %d, and in the log it is of term %d: they are not of one member", at.Index, at.Term, term)
+		pairing := bootstrap.Pairing{
+			Database: member.Position{Index: at.Index, Revision: c.Revision}, DatabaseTerm: at.Term,
+			LogStart: h.Start.Index, Origin: paths.Origin(h.Identity),
+		}
+		pairing.LogTerm, _ = h.Term(at.Index) // both are in the log
+		pairing.LastTerm, _ = h.Term(h.Last)
+		if c.Revision == 0 { // the keys cannot be read, which is a finding already
+			pairing.Origin = member.Position{}
+		}
+		if err := pairing.Mismatch(); err != nil {
+			c.add(Fault, paths.Database, paths.Remedy(), "it does not go with the log in %s, they are not of one member: %v", paths.Log, err)
 		}
 	}
 	if at.Index > 0 && len(c.members) > 0 && !slices.ContainsFunc(c.members, func(m member.Member) bool { return uint64(m.ID) == h.Identity.Member }) {

@@ -23,9 +23,6 @@ type Restore struct {
 	Bump uint64
 	// Unverified takes a file without a digest, or with a wrong one.
 	Unverified bool
-	// Apart adds to the member's token where it would make a cluster that others of the old one,
-	// if they still run, take for theirs.
-	Apart bool
 }
 
 // Outcome is what a restore has made.
@@ -35,6 +32,9 @@ type Outcome struct {
 	Revision int64 // that it begins at
 	From     int64 // that the snapshot has
 	Alarms   int   // that the snapshot carries
+	// Token is what the IDs were made of. It is not the one that was asked for if that leads to IDs
+	// of the old cluster, whose members would put the old data back.
+	Token string
 }
 
 // Run restores. Nothing is written before the snapshot has been read once, and
@@ -58,10 +58,12 @@ func (r *Restore) Run(ctx context.Context, o Options) (made Outcome, err error) 
 		}
 	}
 	rows := &store.Batch{}
-	if made.From, made.Revision, err = r.raise(file, rows); err != nil {
+	if made, err = r.prepare(file, rows); err != nil {
 		return made, fmt.Errorf("%s: %w", r.Snapshot, err)
 	}
-	made.ID, made.Cluster, err = bootstrap.CreateFrom(ctx, r.Member, bootstrap.Source{
+	as := r.Member
+	as.Token = made.Token
+	made.ID, made.Cluster, err = bootstrap.CreateFrom(ctx, as, bootstrap.Source{
 		Database: file, Rows: rows,
 		Visit: func(bucket store.Bucket, key, value []byte) error {
 			if bucket == store.Alarm {
@@ -76,43 +78,45 @@ func (r *Restore) Run(ctx context.Context, o Options) (made Outcome, err error) 
 	return made, err
 }
 
-// raise puts into rows what raises the revision, and returns it before and after.
-func (r *Restore) raise(file *store.File, rows *store.Batch) (from, to int64, err error) {
+// prepare puts into rows what raises the revision, and returns it before and after, and the token.
+func (r *Restore) prepare(file *store.File, rows *store.Batch) (made Outcome, err error) {
 	defer store.Catch(&err)
 	reader, err := file.Read()
 	if err != nil {
-		return 0, 0, err
+		return made, err
 	}
 	defer reader.Close()
 	if err := known(file, reader, r.Snapshot); err != nil {
-		return 0, 0, err
+		return made, err
 	}
 	if _, err := lease.Load(reader); err != nil {
-		return 0, 0, err
+		return made, err
 	}
 	if _, err := auth.Load(reader); err != nil {
-		return 0, 0, err
+		return made, err
 	}
-	if r.Apart && r.meetsOld(reader) {
-		r.Member.Token += fmt.Sprintf(", restored at entry %d", reader.Stamp().Index) // the same on all members
+	made.Token, made.From = r.Member.Token, mvcc.LastRevision(reader)
+	if r.meetsOld(reader) {
+		made.Token += fmt.Sprintf(", restored at entry %d", reader.Stamp().Index) // the same on all members
 	}
-	from = mvcc.LastRevision(reader)
-	if r.Bump == 0 {
-		return from, from, nil
+	if made.Revision = made.From; r.Bump > 0 {
+		made.Revision, err = mvcc.BumpRevision(reader, r.Bump, rows)
 	}
-	to, err = mvcc.BumpRevision(reader, r.Bump, rows)
-	return from, to, err
+	return made, err
 }
 
 // meetsOld reports whether a member of the new cluster has the ID of one that the old cluster had
-// beside others. They would know it by that, and put the old data back.
+// beside others, now or earlier. They would know it by that, and put the old data back.
 func (r *Restore) meetsOld(reader store.Reader) bool {
 	old := map[string]bool{}
-	reader.Scan(store.Members, nil, nil, func(key, _ []byte) bool {
+	note := func(key, _ []byte) bool {
 		old[string(key)] = true
 		return true
-	})
-	return len(old) > 1 && slices.ContainsFunc(r.Member.Cluster, func(s bootstrap.Seed) bool {
+	}
+	reader.Scan(store.Members, nil, nil, note)
+	several := len(old) > 1
+	reader.Scan(store.MembersRemoved, nil, nil, note)
+	return several && slices.ContainsFunc(r.Member.Cluster, func(s bootstrap.Seed) bool {
 		return old[member.NewID(s.PeerURLs, r.Member.Token).String()]
 	})
 }

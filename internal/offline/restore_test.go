@@ -39,21 +39,20 @@ func TestRestoreClearsWhatOneThatDiedHasLeft(t *testing.T) {
 // Members of the old cluster that still run must not take the new one for theirs.
 func TestARestoredClusterIsNotTheOldOne(t *testing.T) {
 	seeds := []bootstrap.Seed{{Name: "n1", PeerURLs: []string{"http://127.0.0.1:1"}}, {Name: "n2", PeerURLs: []string{"http://127.0.0.1:2"}}}
-	restore := func(file string, as bootstrap.Seed, apart bool) (Outcome, string) {
+	restore := func(file string, as bootstrap.Seed) (Outcome, string) {
 		t.Helper()
 		o := options(filepath.Join(t.TempDir(), "data"))
 		o.Name, o.Cluster, o.Advertised = as.Name, seeds, as.PeerURLs
-		r := Restore{Snapshot: file, Member: o, Unverified: true, Apart: apart}
+		r := Restore{Snapshot: file, Member: o, Unverified: true}
 		made, err := r.Run(t.Context(), Options{})
 		must(t, err)
 		return made, o.Paths().Database
 	}
-	old, database := restore(snapshot(t), seeds[0], true)
-	same, _ := restore(database, seeds[0], false) // by a token that somebody has chosen
-	one, _ := restore(database, seeds[0], true)
-	two, _ := restore(database, seeds[1], true)
-	if same.Cluster != old.Cluster || one.Cluster == old.Cluster || one.ID == old.ID || one.Cluster != two.Cluster {
-		t.Errorf("the old cluster is %v, the same is %v, new ones are %v and %v", old, same, one, two)
+	old, database := restore(snapshot(t), seeds[0])
+	one, _ := restore(database, seeds[0]) // by the token that the old one has
+	two, _ := restore(database, seeds[1])
+	if one.Cluster == old.Cluster || one.ID == old.ID || one.Cluster != two.Cluster || old.Token != "token" || one.Token == old.Token {
+		t.Errorf("the old cluster is %v, new ones are %v and %v", old, one, two)
 	}
 }
 

@@ -1,10 +1,18 @@
 package state
 
 import (
+	"errors"
+	"fmt"
+	"slices"
 	"strings"
 
 	"google.golang.org/protobuf/encoding/protowire"
 )
+
+// ErrV2 says that a log holds keys of the v2 API.
+var ErrV2 = errors.New("etcd's v2 API, which kvd does not have, nor etcd from 3.6 on; start the etcd that wrote it, change the programs " +
+	"that use that API over to v3 (Patroni: etcd3), then take 'etcdctl snapshot save' and restore that into an empty directory " +
+	"with 'kvd snapshot restore'; keys of the v2 API are in no snapshot")
 
 // Legacy is a request of the v2 API. etcd up to 3.5 put two of them into the log: a
 // member's attributes and the cluster's version. They have no effect, since later
@@ -22,8 +30,11 @@ func Decode(data []byte) (*Request, *Legacy, error) {
 		return r, nil, nil
 	}
 	// The path of a legacy request begins with a slash, so that it never decodes as a command.
-	if l, ok := decodeLegacy(data); ok && l.known() {
+	switch l, ok := decodeLegacy(data); {
+	case ok && l.known():
 		return nil, l, nil
+	case ok && slices.Contains([]string{"PUT", "POST", "DELETE", "QGET", "SYNC"}, l.Method):
+		return nil, nil, fmt.Errorf("it is a request (%s %q) of %w", l.Method, l.Path, ErrV2)
 	}
 	return nil, nil, err
 }

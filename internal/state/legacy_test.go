@@ -1,6 +1,8 @@
 package state
 
 import (
+	"errors"
+	"strings"
 	"testing"
 
 	"google.golang.org/protobuf/encoding/protowire"
@@ -37,6 +39,12 @@ func TestDecodeRefusesOtherV2Requests(t *testing.T) {
 	}
 	if _, l, err := Decode(request("PUT", "/0/version")); err != nil || l == nil {
 		t.Fatalf("the known one: %v, %v", l, err)
+	}
+	if _, _, err := Decode(request("PUT", "/1/service/leader")); !errors.Is(err, ErrV2) || !strings.Contains(err.Error(), `PUT "/1/service/leader"`) {
+		t.Errorf("a key of the v2 API is not named as one: %v", err)
+	}
+	if _, _, err := Decode([]byte{0xff}); errors.Is(err, ErrV2) {
+		t.Errorf("damage passes for the v2 API: %v", err)
 	}
 	for name, data := range map[string][]byte{
 		"a key":                    request("PUT", "/1/a"),

@@ -67,8 +67,8 @@ type CorruptError struct {
 
 // Error names the file, what is wrong, and how to recover.
 func (e *CorruptError) Error() string {
-	return fmt.Sprintf("%s is corrupt: %s; keep a copy of it, then restore this member from a snapshot (kvd snapshot restore), "+
-		"or remove it from the cluster and add it again with an empty data directory", e.File, e.Reason)
+	return fmt.Sprintf("%s is corrupt: %s; keep a copy of it; then, if the other members are sound, let this one fetch the data from them (kvd member rejoin); "+
+		"only if there are none, restore the cluster from a snapshot (kvd snapshot restore)", e.File, e.Reason)
 }
 
 // Stamp is the position in the raft log up to which a file includes all changes; etcd calls it

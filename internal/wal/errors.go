@@ -23,9 +23,9 @@ type CorruptError struct {
 	Remedy string // what the operator can do
 }
 
-const remedyReplace = "this member cannot vouch for its log any more: keep a copy of its data directory, " +
-	"then restore it from a backup (kvd snapshot restore), or, in a cluster whose other members are sound, " +
-	"remove this member, empty its data directory and add it again"
+const remedyReplace = "this member cannot vouch for its log any more: keep a copy of its data directory; " +
+	"then, if the other members are sound, let this one fetch the data from them (kvd member rejoin); " +
+	"only if there are none, restore the cluster from a backup (kvd snapshot restore)"
 
 // Error returns the place, reason and remedy.
 func (e *CorruptError) Error() string {

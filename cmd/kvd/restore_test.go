@@ -1,0 +1,69 @@
+package main
+
+import (
+	"os"
+	"path/filepath"
+	"testing"
+
+	"kvd/internal/bootstrap"
+	"kvd/internal/store"
+)
+
+func emptyDatabase(t *testing.T) string {
+	t.Helper()
+	path := filepath.Join(t.TempDir(), "db")
+	file, err := store.Open(path, store.Options{InitialMmapBytes: 1 << 20})
+	must(t, err)
+	must(t, file.Close())
+	return path
+}
+
+func TestARestoreTakesTheWALDirOfTheConfiguration(t *testing.T) {
+	dir := t.TempDir()
+	data, disk, file := filepath.Join(dir, "data"), filepath.Join(dir, "disk"), filepath.Join(dir, "kvd.toml")
+	must(t, os.WriteFile(file, []byte("data-dir = '"+data+"'\nwal-dir = '"+disk+"'\n"), 0o600))
+	must(t, os.Mkdir(disk, 0o700))
+	old := filepath.Join(disk, "0000000000000000-0000000000000000.wal")
+	must(t, os.WriteFile(old, nil, 0o600))
+	environ, database := []string{"KVD_CONFIG_FILE=" + file}, emptyDatabase(t)
+	restore := func(want int, into string, parts ...string) {
+		t.Helper()
+		status, said := outcome(t, environ, "snapshot", "restore", database, "--skip-hash-check", "--data-dir="+into)
+		if status != want {
+			t.Fatalf("status %d: %s", status, said)
+		}
+		contains(t, said, parts...)
+	}
+	restore(1, data, disk, "move what is there away first")
+	restore(0, filepath.Join(dir, "another"))
+	must(t, os.Remove(old))
+	restore(0, data+"/", "Its log is in "+disk)
+	status, said := outcome(t, environ, "check", "--data-dir="+data)
+	if contains(t, said, disk); status != 0 {
+		t.Errorf("status %d: %s", status, said)
+	}
+}
+
+func TestAnInstanceHasTheWALDirOfItsOwnFile(t *testing.T) {
+	read := func(name string) ([]byte, error) {
+		if name == "/etc/kvd/b.toml" {
+			return []byte("wal-dir = '/disk/b'\n"), nil
+		}
+		return nil, os.ErrNotExist
+	}
+	for dataDir, want := range map[string]string{"/var/lib/kvd/b": "/disk/b", "/srv/b": "", "/var/lib/kvd": ""} {
+		if got := configuredWALDir(dataDir, nil, read); got != want {
+			t.Errorf("%s: %q, want %q", dataDir, got, want)
+		}
+	}
+}
+
+func TestAMemberThatIsAloneIsRestoredByItsName(t *testing.T) {
+	cmd, f := newRestoreCommand(&tool{}), &restoreFlags{}
+	cmd.ResetFlags()
+	f.addMemberFlags(cmd)
+	must(t, cmd.ParseFlags([]string{"--name=b", "--wal-dir=", "--data-dir=" + t.TempDir()}))
+	var o bootstrap.Options
+	must(t, f.memberOptions(&o))
+	must(t, bootstrap.MayCreate(t.Context(), o))
+}

@@ -1,0 +1,177 @@
+package bootstrap
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+
+	"kvd/internal/member"
+	"kvd/internal/mvcc"
+	"kvd/internal/store"
+	"kvd/internal/wal"
+)
+
+// originFile lies in kvd's own directory, and says what the member's cluster began with.
+const originFile = "origin"
+
+// foundingTerm is the term of the entries that add the founders. Every leader has a later one.
+const foundingTerm = 1
+
+// Pairing is what a member's database and log say about their history.
+type Pairing struct {
+	Database     member.Position // where the database is
+	DatabaseTerm uint64          // of that entry, by the database; 0: it does not say
+	LogTerm      uint64          // of that entry, by the log
+	LogStart     uint64          // the entry that the log begins behind
+	LastTerm     uint64          // of the log's last entry
+	Origin       member.Position // as a start has recorded it; unknown: none has
+}
+
+// Mismatch returns why database and log, whose entry numbers fit, are not of one history; nil:
+// nothing says so.
+func (p Pairing) Mismatch() error {
+	switch {
+	case p.DatabaseTerm != 0 && p.Database.Known() && p.DatabaseTerm != p.LogTerm:
+		return fmt.Errorf("the database says that entry %d is of term %d, and in the log it is of term %d", p.Database.Index, p.DatabaseTerm, p.LogTerm)
+	case p.LastTerm <= foundingTerm: // there is nothing to replay, and the origin is recorded anew
+		return nil
+	case p.DatabaseTerm == foundingTerm && p.Database.HasData() && p.Origin.Revision != p.Database.Revision:
+		return fmt.Errorf("the database was restored at revision %d and has not run since, and the log is of a member that has run: it would undo the restore", p.Database.Revision)
+	case p.Origin.HasData() && p.LogStart == 0:
+		return fmt.Errorf("the member was restored at revision %d, and the log is of a cluster that was founded empty", p.Origin.Revision)
+	case p.Origin.Contradicts(p.Database):
+		return fmt.Errorf("the member began with %s (member/kvd/%s), which cannot lead to the database's %s", p.Origin, originFile, p.Database)
+	}
+	return nil
+}
+
+// Remedy says what to do about a log and a database that do not belong together.
+func (p Paths) Remedy() string {
+	if p.twoLogs() {
+		return fmt.Sprintf("there is another log in %s, where a restore without --wal-dir puts it: move the files of %s away, and those of %s there",
+			p.usualLog(), p.Log, p.usualLog())
+	}
+	return "put back the two that belong together; or replace this member (kvd member rejoin); or move both away and restore again, with --wal-dir if wal-dir is set"
+}
+
+// twoLogs reports whether there is a log below the data directory, though wal-dir names another place.
+func (p Paths) twoLogs() bool {
+	usual, err := filepath.EvalSymlinks(p.usualLog())
+	return err == nil && p.Log != p.usualLog() && p.Log != usual && wal.Exists(usual)
+}
+
+func (p Paths) twoHistories(why error) error {
+	return fmt.Errorf("%w: the database %s and the log in %s are of two histories: %w; %s", ErrInconsistent, p.Database, p.Log, why, p.Remedy())
+}
+
+// originRow is how the origin is written. It counts only beside the log of that member.
+type originRow struct {
+	Member  string `json:"member"`
+	Cluster string `json:"cluster"`
+	member.Position
+}
+
+func newOriginRow(of wal.Identity, at member.Position) originRow {
+	return originRow{member.ID(of.Member).String(), member.ClusterID(of.Cluster).String(), at}
+}
+
+// Origin returns what a start has recorded for the member of a log. The file may be removed,
+// and a crash may tear it: then the origin is unknown.
+func (p Paths) Origin(of wal.Identity) member.Position {
+	var row originRow
+	text, err := os.ReadFile(filepath.Join(p.Own, originFile))
+	if err != nil || json.Unmarshal(text, &row) != nil || row != newOriginRow(of, row.Position) {
+		return member.Position{}
+	}
+	return row.Position
+}
+
+func (p Paths) writeOrigin(of wal.Identity, at member.Position) error {
+	text, err := json.Marshal(newOriginRow(of, at))
+	if err != nil {
+		return err
+	}
+	file, err := os.OpenFile(filepath.Join(p.Own, originFile), os.O_WRONLY|os.O_CREATE|os.O_TRUNC, 0o600)
+	if err != nil {
+		return err
+	}
+	_, err = file.Write(append(text, '\n'))
+	return errors.Join(err, file.Sync(), file.Close(), syncDir(p.Own))
+}
+
+// pairing reads what database and log say. Their entry numbers must fit.
+func (m *Member) pairing(o *Options) (p Pairing, err error) {
+	defer store.Catch(&err)
+	reader, err := m.Store.Read()
+	if err != nil {
+		return p, fmt.Errorf("read the database: %w", err)
+	}
+	defer reader.Close()
+	at := reader.Stamp()
+	p = Pairing{
+		Database: member.Position{Index: at.Index, Revision: mvcc.StoredRevision(reader)}, DatabaseTerm: at.Term,
+		LogStart: m.Log.Start().Index, Origin: o.Paths().Origin(m.Log.Identity()),
+	}
+	last, err := m.Log.LastIndex()
+	if err != nil {
+		return p, err
+	}
+	if p.LastTerm, err = m.Log.Term(last); err != nil {
+		return p, err
+	}
+	p.LogTerm, err = m.Log.Term(at.Index)
+	return p, err
+}
+
+// checkPairing refuses a database and a log of two histories.
+func (m *Member) checkPairing(o *Options) error {
+	p, err := m.pairing(o)
+	if err != nil {
+		return err
+	}
+	if err := p.Mismatch(); err != nil {
+		return o.Paths().twoHistories(err)
+	}
+	return nil
+}
+
+// settleOrigin finds out what the cluster began with, and records it while the files still show it.
+func (m *Member) settleOrigin(o *Options) error {
+	p, err := m.pairing(o)
+	if err != nil {
+		return err
+	}
+	m.Founding, m.Origin = p.LastTerm == foundingTerm, p.Origin
+	switch {
+	case m.Founding && p.LogStart > 0:
+		m.Origin = p.Database
+	case p.LogStart == 0 && (m.Founding || !p.Origin.Known()):
+		if m.Origin = m.emptyOrigin(); m.Origin.Contradicts(p.Database) { // the database was put there by hand
+			m.Origin = member.Position{}
+		}
+	}
+	if m.Origin == p.Origin {
+		return nil
+	}
+	err = o.Paths().writeOrigin(m.Log.Identity(), m.Origin)
+	switch {
+	case err == nil:
+	case m.Origin.HasData(): // the next start would take the log for an old one
+		return fmt.Errorf("record that this member was restored: %w", err)
+	default:
+		o.Logger.Warn("what the cluster began with was not recorded; the next start tries again", "error", err)
+	}
+	return nil
+}
+
+// emptyOrigin returns the origin of a log that begins with the first entry.
+func (m *Member) emptyOrigin() (origin member.Position) {
+	for {
+		if term, err := m.Log.Term(origin.Index + 1); err != nil || term != foundingTerm {
+			return origin
+		}
+		origin = member.Position{Index: origin.Index + 1, Revision: 1}
+	}
+}

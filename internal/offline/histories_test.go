@@ -1,0 +1,140 @@
+package offline
+
+import (
+	"errors"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"go.etcd.io/raft/v3/raftpb"
+
+	"kvd/internal/bootstrap"
+	"kvd/internal/store"
+)
+
+func restore(t *testing.T, o bootstrap.Options, bump uint64) {
+	t.Helper()
+	r := Restore{Snapshot: snapshot(t), Member: o, Bump: bump}
+	_, err := r.Run(t.Context(), Options{})
+	must(t, err)
+}
+
+// lead gives a member's log the first entry of a leader; with flushed the database has it, too.
+func lead(t *testing.T, o bootstrap.Options, flushed bool) {
+	t.Helper()
+	m, err := bootstrap.Open(t.Context(), o)
+	must(t, err)
+	last, err := m.Log.LastIndex()
+	must(t, err)
+	index, term := last+1, uint64(2)
+	must(t, m.Log.Append(&raftpb.HardState{Term: &term, Vote: new(uint64), Commit: &index}, []*raftpb.Entry{{Index: &index, Term: &term}}, true))
+	if flushed {
+		must(t, m.Store.Commit(store.Stamp{Index: index, Term: term}))
+	}
+	must(t, m.Close())
+}
+
+func opens(t *testing.T, o bootstrap.Options) {
+	t.Helper()
+	m, err := bootstrap.Open(t.Context(), o)
+	must(t, err)
+	must(t, m.Close())
+	report, err := CheckMember(t.Context(), o, Options{})
+	must(t, err)
+	if !report.Sound() {
+		t.Errorf("%+v", report.Findings)
+	}
+}
+
+// mismatched wants a start and a check to refuse the member alike.
+func mismatched(t *testing.T, o bootstrap.Options, parts ...string) {
+	t.Helper()
+	for range 2 { // a refusal leaves nothing that would let the next start through
+		m, err := bootstrap.Open(t.Context(), o)
+		if err == nil {
+			m.Close()
+			t.Fatal("it starts")
+		}
+		for _, part := range append(parts, o.Paths().Database, o.Paths().Log) {
+			if !errors.Is(err, bootstrap.ErrInconsistent) || !strings.Contains(err.Error(), part) {
+				t.Errorf("%v\nlacks %q", err, part)
+			}
+		}
+	}
+	report, err := CheckMember(t.Context(), o, Options{})
+	must(t, err)
+	if report.Sound() {
+		t.Error("the check calls it sound")
+	}
+}
+
+func TestARestoredDatabaseIsRefusedBesideAnOldLog(t *testing.T) {
+	for name, begin := range map[string]func(*testing.T, bootstrap.Options){
+		"of a cluster that was founded empty": func(*testing.T, bootstrap.Options) {},
+		"of an earlier restore":               func(t *testing.T, o bootstrap.Options) { restore(t, o, 10) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			service := options(filepath.Join(t.TempDir(), "data"))
+			service.WALDir = filepath.Join(t.TempDir(), "disk")
+			begin(t, service)
+			lead(t, service, true)
+			must(t, os.RemoveAll(service.DataDir))
+			restore(t, options(service.DataDir), 10)
+			below := filepath.Join(service.DataDir, "member", "wal")
+			mismatched(t, service, "two histories", "it would undo the restore", "there is another log in "+below)
+
+			must(t, errors.Join(os.RemoveAll(service.WALDir), os.Rename(below, service.WALDir))) // as it says
+			opens(t, service)
+		})
+	}
+}
+
+func TestARestoredMemberThatHasRunIsRefusedBesideAnOldLog(t *testing.T) {
+	service := options(filepath.Join(t.TempDir(), "data"))
+	service.WALDir = filepath.Join(t.TempDir(), "disk")
+	lead(t, service, true)
+	must(t, os.RemoveAll(service.DataDir))
+	restore(t, options(service.DataDir), 10)
+	lead(t, options(service.DataDir), true) // tried out by hand, without wal-dir
+	mismatched(t, service, "the log is of a cluster that was founded empty")
+}
+
+func TestADatabaseOfAnotherHistoryIsRefused(t *testing.T) {
+	here, there := options(filepath.Join(t.TempDir(), "data")), options(filepath.Join(t.TempDir(), "data"))
+	restore(t, there, 10)
+	lead(t, there, true)
+	lead(t, here, true)
+	must(t, os.Rename(there.Paths().Database, here.Paths().Database))
+	mismatched(t, here, "began with revision 1 at entry 1", "revision 65 at entry 2")
+}
+
+func TestARestoredMemberGoesOnAfterACrashBeforeItsFirstFlush(t *testing.T) {
+	o := options(filepath.Join(t.TempDir(), "data"))
+	restore(t, o, 10)
+	o.WALDir = filepath.Join(t.TempDir(), "disk") // copied there, so that there are two logs
+	must(t, os.CopyFS(o.WALDir, os.DirFS(filepath.Join(o.DataDir, "member", "wal"))))
+	lead(t, o, false)
+	opens(t, o)
+	lead(t, o, true)
+	must(t, os.RemoveAll(o.Paths().Own)) // as the data of etcd and of earlier versions
+	opens(t, o)
+}
+
+// The directory may be a mount point, which cannot be replaced.
+func TestTheLogIsRestoredOntoADiskOfItsOwn(t *testing.T) {
+	o := options(filepath.Join(t.TempDir(), "data"))
+	o.WALDir = filepath.Join(t.TempDir(), "disk")
+	for _, name := range []string{"lost+found", "disk.bad-old", "wal.restoring"} { // the last of a restore that died
+		must(t, os.MkdirAll(filepath.Join(o.WALDir, name), 0o700))
+	}
+	before, err := os.Stat(o.WALDir)
+	must(t, err)
+	restore(t, o, 10)
+	after, err := os.Stat(o.WALDir)
+	must(t, err)
+	if left, _ := os.ReadDir(o.WALDir); !os.SameFile(before, after) || len(left) != 3 {
+		t.Errorf("the directory was replaced, or holds %v", left)
+	}
+	opens(t, o)
+}
