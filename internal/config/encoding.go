@@ -82,6 +82,17 @@ func pasted(line string) string {
 	return ""
 }
 
+// pastedLine is pasted for a parser that does not say which line is wrong: it names the first
+// such line that is no comment, behind a semicolon; "": there is none.
+func pastedLine(data []byte) string {
+	for i, line := range strings.Split(string(data), "\n") {
+		if why := pasted(line); why != "" && !strings.HasPrefix(strings.TrimSpace(line), "#") {
+			return fmt.Sprintf("; line %d: %s", i+1, why)
+		}
+	}
+	return ""
+}
+
 // lineOf returns a line of a text, from 1.
 func lineOf(data []byte, n int) string {
 	lines := strings.Split(string(data), "\n")

@@ -56,13 +56,13 @@ func parseYAML(data []byte) (_ *yaml.Node, err error) {
 	case err != nil && bytes.Contains(data, []byte("\n\t")):
 		return nil, fmt.Errorf("%w: %w; YAML takes no tabs, indent by blanks", ErrNotEtcds, err)
 	case err != nil:
-		return nil, fmt.Errorf("%w: %w", ErrNotEtcds, err)
+		return nil, fmt.Errorf("%w: %w%s", ErrNotEtcds, err, pastedLine(data))
 	case len(document.Content) == 0:
 		return nil, fmt.Errorf("%w: it is empty", ErrNotEtcds)
 	}
 	root := document.Content[0]
 	if root.Kind != yaml.MappingNode {
-		return nil, fmt.Errorf("%w: it holds no options (name: value)", ErrNotEtcds)
+		return nil, fmt.Errorf("%w: it holds no options (name: value)%s", ErrNotEtcds, pastedLine(data))
 	}
 	return root, nil
 }

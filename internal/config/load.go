@@ -43,6 +43,7 @@ func load(
 	if l.config.legacy.version && len(l.faults) == 0 {
 		return nil, ErrVersion
 	}
+	l.checkPaths()
 	l.derive(host)
 	l.judgeBirth()
 	l.judgeLeftData()

@@ -11,6 +11,12 @@ const (
 	muchRequest = 10 << 20
 )
 
+// Sizes below which nothing works, so that a unit was forgotten.
+const (
+	leastQuota   = 16 << 10 // an empty database is larger
+	leastRequest = 128
+)
+
 // observe warns of what is allowed and still probably not meant.
 func (c *Config) observe() {
 	switch {
@@ -31,6 +37,12 @@ func (c *Config) observe() {
 	}
 	if c.Store.QuotaBytes > muchQuota {
 		c.warn("quota-backend-bytes %d is more than the suggested maximum of %d", c.Store.QuotaBytes, int64(muchQuota))
+	}
+	if n := c.Store.QuotaBytes; n > 0 && n < leastQuota {
+		c.warn(`quota-backend-bytes is %d bytes, less than an empty database, so every write is refused; a size may have a unit, like "8GiB"`, n)
+	}
+	if n := c.Limits.RequestBytes; n > 0 && n < leastRequest {
+		c.warn(`max-request-bytes is %d bytes, too few for most requests; a size may have a unit, like "10MiB"`, n)
 	}
 	if c.Limits.RequestBytes > muchRequest {
 		c.warn("max-request-bytes %d is more than the suggested maximum of %d", c.Limits.RequestBytes, muchRequest)

@@ -1,0 +1,52 @@
+package config
+
+import (
+	"io/fs"
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+)
+
+func loadAtHome(args ...string) (*Config, error) {
+	return Load(args, []string{"HOME=/home/ann"}, func(string) ([]byte, error) { return nil, fs.ErrNotExist })
+}
+
+func TestEveryPathThatNoShellHasExpandedIsRefused(t *testing.T) {
+	t.Chdir(t.TempDir())
+	namesAPath := regexp.MustCompile(`-(file|dir|socket|outputs|cert|cacert|key)$`)
+	flags := []string{"--auth-token=jwt,sign-method=RS256,pub-key=", "--log-outputs=stderr,"}
+	for _, o := range table() {
+		if _, isSwitch := o.bind(new(Config)).(boolean); namesAPath.MatchString(o.name) && !isSwitch {
+			flags = append(flags, "--"+o.name+"=")
+		}
+	}
+	if len(flags) < 20 {
+		t.Fatalf("only %q name paths", flags)
+	}
+	for _, flag := range flags {
+		for _, home := range []string{"~", "$HOME", "${HOME}"} {
+			if _, err := loadAtHome(flag + home + "/x"); err == nil || !strings.Contains(err.Error(), "write the full path, like /home/ann/x") {
+				t.Errorf("%s%s/x: %v", flag, home, err)
+			}
+		}
+	}
+}
+
+func TestDataInADirectoryNamedTildeStaysInUse(t *testing.T) {
+	t.Chdir(t.TempDir())
+	if _, err := loadAtHome("--data-dir=~/kvd"); err == nil || !strings.Contains(err.Error(), "below the directory where it was started") {
+		t.Errorf("started elsewhere: %v", err)
+	}
+	if err := os.MkdirAll("~/kvd", 0o700); err != nil {
+		t.Fatal(err)
+	}
+	c, err := loadAtHome("--data-dir=~/kvd")
+	if err != nil {
+		t.Fatal(err)
+	}
+	if c.Member.DataDir != "~/kvd" || !slices.ContainsFunc(c.Warnings, func(w string) bool { return strings.Contains(w, `the directory named "~"`) }) {
+		t.Errorf("data-dir is %q, with the warnings %q", c.Member.DataDir, c.Warnings)
+	}
+}
