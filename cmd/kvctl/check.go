@@ -203,7 +203,7 @@ func runCheckPerf(p *program, cmd *cobra.Command, o *checkOptions) error {
 		return s.refused(cli.ExitError, err)
 	}
 	if ctx.Err() != nil {
-		return cli.Failf(cli.ExitError, "interrupted; what was written is deleted again")
+		return cli.Failf(cli.ExitInterrupted, "interrupted; what was written is deleted again")
 	}
 	lines, passed := t.verdict(load.writesPerSecond)
 	end := map[bool]string{true: "PASS", false: "FAIL"}[passed]
@@ -247,7 +247,7 @@ func runCheckScale(p *program, cmd *cobra.Command, o *checkOptions) error {
 	case err != nil:
 		return s.refused(cli.ExitError, err)
 	case ctx.Err() != nil:
-		return cli.Failf(cli.ExitError, "interrupted; what was written is deleted again")
+		return cli.Failf(cli.ExitInterrupted, "interrupted; what was written is deleted again")
 	case len(t.errors) > 0:
 		for _, l := range t.complaints() {
 			if err := p.say("%s", l); err != nil {

@@ -175,7 +175,7 @@ func kvScript() []step {
 		"get a --consistency=s", "get a --consistency=l", "get a --consistency=x",
 		`get "" --prefix --min-mod-rev=5 --max-mod-rev=8`, `get "" --prefix --min-create-rev=5`, `get "" --prefix --max-create-rev=5 --stream`,
 		"get a --min-mod-rev 3 --max-mod-rev 2", "get a --min-create-rev 3 --max-create-rev 2",
-		"get", "get a b c", "get a --prefix --from-key", "get a b --prefix", "get a --keys-only --count-only", "get a --nope", "get a -w nope",
+		"get", "get a --prefix --from-key", "get a b --prefix", "get a --keys-only --count-only", "get a --nope", "get a -w nope",
 		"g a", "put", "put onlykey", "put a --ignore-value", "put a x --ignore-value", "put nokey --ignore-value", "put nokey x --ignore-lease",
 		"put a 9 --lease=1", "put a 9 --lease=zz", `put "" x`, "del none -w {kv}", "del p/1 --prev-kv -w {kv}", "del p/ --prefix --prev-kv -w {kv}",
 		"put p/1 x", "del p/1 --prev-kv --hex -w {kv}", "del a b c", "del", "del a --prefix --from-key", "del x y --prefix",

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -11,6 +12,8 @@ import (
 
 	"github.com/spf13/cobra"
 	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"kvd/cmd/internal/cli"
 )
 
 const (
@@ -87,6 +90,16 @@ func isCompletable(word string) bool {
 	})
 }
 
+// completable returns those of the names that a shell can insert as they are.
+func completable(names []string) []string {
+	return slices.DeleteFunc(names, func(name string) bool { return !isCompletable(name) })
+}
+
+// described returns a completion with a description, which shells show as it comes.
+func described(word, description string) string {
+	return cobra.CompletionWithDesc(word, cli.EscapeControls(description, ""))
+}
+
 // members completes a member by its name, unless that looks like an ID, or by its ID.
 func members(ctx context.Context, c *clientv3.Client, _ string) (found []string, directive cobra.ShellCompDirective) {
 	directive = cobra.ShellCompDirectiveNoFileComp
@@ -95,11 +108,11 @@ func members(ctx context.Context, c *clientv3.Client, _ string) (found []string,
 		return nil, directive
 	}
 	for _, m := range list.Members {
-		id := strconv.FormatUint(m.GetID(), 16)
+		id, urls := strconv.FormatUint(m.GetID(), 16), strings.Join(m.GetPeerURLs(), ",")
 		if _, err := strconv.ParseUint(m.GetName(), 16, 64); err != nil && isCompletable(m.GetName()) {
-			found = append(found, fmt.Sprintf("%s\t%s %s", m.GetName(), id, strings.Join(m.GetPeerURLs(), ",")))
+			found = append(found, described(m.GetName(), id+" "+urls))
 		}
-		found = append(found, fmt.Sprintf("%s\t%s %s", id, m.GetName(), strings.Join(m.GetPeerURLs(), ",")))
+		found = append(found, described(id, m.GetName()+" "+urls))
 	}
 	return found, directive
 }
@@ -123,7 +136,7 @@ func users(ctx context.Context, c *clientv3.Client, _ string) ([]string, cobra.S
 	if err != nil {
 		return nil, cobra.ShellCompDirectiveNoFileComp
 	}
-	return list.Users, cobra.ShellCompDirectiveNoFileComp
+	return completable(list.Users), cobra.ShellCompDirectiveNoFileComp
 }
 
 func roles(ctx context.Context, c *clientv3.Client, _ string) ([]string, cobra.ShellCompDirective) {
@@ -131,7 +144,7 @@ func roles(ctx context.Context, c *clientv3.Client, _ string) ([]string, cobra.S
 	if err != nil {
 		return nil, cobra.ShellCompDirectiveNoFileComp
 	}
-	return list.Roles, cobra.ShellCompDirectiveNoFileComp
+	return completable(list.Roles), cobra.ShellCompDirectiveNoFileComp
 }
 
 // words completes an argument that is one of a few words.

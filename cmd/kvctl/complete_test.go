@@ -1,9 +1,13 @@
 package main
 
 import (
+	"context"
 	"slices"
 	"strings"
 	"testing"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc"
 
 	"kvd/cmd/internal/cli"
 )
@@ -80,6 +84,55 @@ func TestMembersMayBeNamed(t *testing.T) {
 			if strings.Contains(asked, "MemberRemove") {
 				t.Errorf("%q: %s", word, asked)
 			}
+		}
+	}
+}
+
+// oddNames is a cluster in which every name would steer a terminal, or a shell's completion.
+type oddNames struct {
+	pb.UnimplementedClusterServer
+	pb.UnimplementedAuthServer
+}
+
+func (oddNames) all() []string {
+	return []string{"plain", "title\x1b]0;x\a", "two\nlines", "tab\tbed", "c1\u009b2J"}
+}
+
+func (o oddNames) MemberList(context.Context, *pb.MemberListRequest) (*pb.MemberListResponse, error) {
+	list := &pb.MemberListResponse{}
+	for i, name := range o.all() {
+		list.Members = append(list.Members, &pb.Member{ID: uint64(i + 1), Name: name, PeerURLs: []string{"http://" + name}})
+	}
+	return list, nil
+}
+
+func (o oddNames) UserList(context.Context, *pb.AuthUserListRequest) (*pb.AuthUserListResponse, error) {
+	return &pb.AuthUserListResponse{Users: o.all()}, nil
+}
+
+func (o oddNames) RoleList(context.Context, *pb.AuthRoleListRequest) (*pb.AuthRoleListResponse, error) {
+	return &pb.AuthRoleListResponse{Roles: o.all()}, nil
+}
+
+func TestCompletionShowsNamesAsText(t *testing.T) {
+	server := grpc.NewServer()
+	pb.RegisterClusterServer(server, oddNames{})
+	pb.RegisterAuthServer(server, oddNames{})
+	odd := serveGRPC(t, server)
+	a, _ := newFakes(t)
+	a.keys = slices.Sorted(slices.Values(oddNames{}.all()))
+	for _, c := range []struct{ endpoint, command, want string }{
+		{a.addr, "get", "plain\n"}, {odd, "user get", "plain\n"}, {odd, "role get", "plain\n"},
+		{odd, "member remove", "plain\t1 http://plain\n1\tplain http://plain\n" +
+			"2\t" + `title\x1b]0;x\x07 http://title\x1b]0;x\x07` + "\n3\t" + `two\x0alines http://two\x0alines` +
+			"\n4\t" + `tab\x09bed http://tab\x09bed` + "\n5\t" + `c1\u009b2J http://c1\u009b2J` + "\n"},
+	} {
+		got := ":4\n"
+		for i := 0; i < 30 && got == ":4\n"; i++ { // a cluster that does not answer within a second completes nothing
+			got = runHere(t, talk{env: []string{"KVCTL_ENDPOINTS=" + c.endpoint}}, strings.Split("__complete "+c.command+" ", " ")).out
+		}
+		if got != c.want+":4\n" {
+			t.Errorf("%s completes to %q", c.command, got)
 		}
 	}
 }

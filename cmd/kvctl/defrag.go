@@ -80,6 +80,11 @@ func defragmentEndpoint(s *session, cmd *cobra.Command, endpoint string) (took t
 		return 0, false, err
 	}
 	defer closeClient(c)
+	if _, limited := ctx.Deadline(); !limited {
+		if err := s.awaitConnection(c); err != nil {
+			return 0, false, err
+		}
+	}
 	shown := s.bar("defragmenting "+endpoint, 0, nil)
 	defer shown.Clear()
 	begun := time.Now()

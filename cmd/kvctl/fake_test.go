@@ -11,6 +11,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -39,6 +40,8 @@ type fake struct {
 	refuses error // answer to a question for alarms; nil: the alarms
 
 	pause chan struct{} // if there is one: sent to halfway through a snapshot or a defragmentation, and then waited for
+
+	renewals atomic.Int32 // streams that have asked for lease 2
 
 	mu    sync.Mutex
 	asked []string
@@ -309,7 +312,8 @@ func (f *fake) LeaseRevoke(_ context.Context, r *pb.LeaseRevokeRequest) (*pb.Lea
 	return &pb.LeaseRevokeResponse{Header: f.header(10)}, nil
 }
 
-// LeaseKeepAlive knows lease 1 no more, and lease 2 for one renewal.
+// LeaseKeepAlive knows lease 1 no more. Lease 2 lives for one renewal in each of two streams, and is
+// gone for the third.
 func (f *fake) LeaseKeepAlive(s pb.Lease_LeaseKeepAliveServer) error {
 	for left := 1; ; left-- {
 		r, err := s.Recv()
@@ -320,7 +324,7 @@ func (f *fake) LeaseKeepAlive(s pb.Lease_LeaseKeepAliveServer) error {
 		if r.ID == 2 {
 			resp.TTL = 1
 		}
-		if r.ID == 1 || left <= 0 {
+		if r.ID == 1 || left <= 0 || r.ID == 2 && f.renewals.Add(1)%3 == 0 {
 			resp.TTL = 0
 		} else {
 			f.ask("LeaseKeepAlive", r)

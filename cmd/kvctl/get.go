@@ -2,6 +2,7 @@ package main
 
 import (
 	"errors"
+	"fmt"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -66,6 +67,11 @@ func (o *getOptions) bind(cmd *cobra.Command) {
 // mistake first.
 func (o *getOptions) request(args []string) (key string, opts []clientv3.OpOption, err error) {
 	switch {
+	case len(args) > 2:
+		return "", nil, &cli.Error{
+			Code: cli.ExitBadArgs, Err: fmt.Errorf("get takes a key and the end of a range, and would ignore %q", args[2]),
+			Hint: "several keys are read by --prefix, or by one get each in \"kvctl txn\"",
+		}
 	case len(args) == 0:
 		return "", nil, cli.Failf(cli.ExitBadArgs, "get command needs one argument as key and an optional argument as range_end")
 	case o.prefix && o.fromKey:

@@ -1,7 +1,6 @@
 package main
 
 import (
-	"fmt"
 	"strings"
 	"time"
 
@@ -122,14 +121,17 @@ func newOptionsCommand(p *program) *cobra.Command {
 		Use:     "options",
 		Short:   "Shows the flags that every command takes",
 		GroupID: groupUtility,
-		Run: func(cmd *cobra.Command, _ []string) {
+		Run: p.run(func(p *program, cmd *cobra.Command, args []string) error {
+			if err := cli.CheckArguments(cmd, args); err != nil {
+				return err
+			}
 			shown := pflag.NewFlagSet("global", pflag.ContinueOnError)
 			cmd.Root().PersistentFlags().VisitAll(func(f *pflag.Flag) {
 				visible := *f
 				visible.Hidden = false
 				shown.AddFlag(&visible)
 			})
-			fmt.Fprint(p.out, "The following options can be passed to any command:\n\n", shown.FlagUsages())
-		},
+			return p.write([]byte("The following options can be passed to any command:\n\n" + shown.FlagUsages()))
+		}),
 	}
 }

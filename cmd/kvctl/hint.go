@@ -4,7 +4,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"net/url"
+	"path/filepath"
 	"strings"
 	"time"
 
@@ -79,15 +81,22 @@ func (s *session) hintAfter(err error, flag string, limit time.Duration) string 
 		err = rpctypes.ErrMemberBadURLs
 	}
 	for _, a := range advice {
-		if errors.Is(err, a.err) {
+		if errors.Is(err, a.err) || err != nil && strings.HasSuffix(err.Error(), "desc = "+a.err.Error()) { // streams keep the text alone
 			return a.hint
 		}
 	}
 	cause := s.last.String()
+	var network *net.OpError
+	if errors.As(err, &network) { // of a connection that kvctl has made itself
+		cause = err.Error()
+	}
 	where := strings.Join(s.spec.Endpoints, ", ")
 	switch {
 	case strings.Contains(cause, "missing port in address"), strings.Contains(cause, "unknown port"):
 		return fmt.Sprintf("an endpoint is host:port, or http://host:port or https://host:port, and kvd's port is 2379: check %s", where)
+	case strings.Contains(cause, errSocketDenied.Error()):
+		return fmt.Sprintf("the member on this host has a socket for root and the group kvd (%s): run this with sudo, or give --endpoints and a certificate (\"kvctl client-certificate\" makes one)",
+			filepath.Join(s.member.dir, localSocket))
 	case strings.Contains(cause, "connection refused"):
 		return fmt.Sprintf("nothing listens at %s: is kvd running there (systemctl status kvd), and is --endpoints right?", where)
 	case strings.Contains(cause, "no such host"):

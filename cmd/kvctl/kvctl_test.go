@@ -1,9 +1,7 @@
 package main
 
 import (
-	"bufio"
 	"bytes"
-	"context"
 	"crypto/sha256"
 	"errors"
 	"fmt"
@@ -268,30 +266,17 @@ func defragBesideABusyOne(t *testing.T, limit string) (fault string) {
 	return ""
 }
 
-// A mirror may be started before what it copies to, but not wait without a word.
-func TestAMirrorSaysForWhomItWaits(t *testing.T) {
+// A mirror or a watch may be started before its cluster, but not wait without a word.
+func TestWhatWaitsSaysForWhom(t *testing.T) {
 	a, _ := newFakes(t)
-	self, err := os.Executable()
-	if err != nil {
-		t.Fatal(err)
-	}
-	for _, ends := range [][2]string{{a.addr, "127.0.0.1:1"}, {"127.0.0.1:1", a.addr}} {
-		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-		cmd := exec.CommandContext(ctx, self, "make-mirror", "--endpoints", ends[0], ends[1])
-		cmd.Env = []string{asKvctl + "=1"}
-		errs, err := cmd.StderrPipe()
-		if err != nil {
-			t.Fatal(err)
+	for _, line := range []string{
+		"make-mirror --endpoints " + a.addr + " " + nobody, "make-mirror --endpoints " + nobody + " " + a.addr, "watch a --endpoints " + nobody,
+	} {
+		cmd, _, errs := startKvctl(t, strings.Fields(line)...)
+		if err := errs.wait("\n"); err != nil || !strings.HasPrefix(errs.String(), "Waiting for "+nobody+" (") {
+			t.Errorf("%s says %q", line, errs)
 		}
-		if err := cmd.Start(); err != nil {
-			t.Fatal(err)
-		}
-		line, _ := bufio.NewReader(errs).ReadString('\n') // empty if nothing comes
-		if !strings.HasPrefix(line, "Waiting for 127.0.0.1:1 (") {
-			t.Errorf("from %s to %s it says %q", ends[0], ends[1], line)
-		}
-		cancel()
-		_ = cmd.Wait() // it was killed
+		_ = cmd.Process.Kill() // it may have ended
 	}
 }
 

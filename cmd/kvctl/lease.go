@@ -2,11 +2,13 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"strconv"
 
 	"github.com/spf13/cobra"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/protobuf/proto"
 
@@ -156,18 +158,12 @@ func runLeaseKeepAlive(p *program, cmd *cobra.Command, args []string, once bool)
 		defer cancel()
 		resp, err := c.KeepAliveOnce(ctx, id)
 		if err != nil {
-			return s.refused(cli.ExitBadConnection, err)
+			return s.streamFailed(c, cli.ExitBadConnection, err)
 		}
 		return p.print(keepAliveAnswer{resp})
 	}
-	renewals, err := c.KeepAlive(context.Background(), id)
-	if err != nil {
-		return s.refused(cli.ExitBadConnection, err)
-	}
-	for resp := range renewals {
-		if err := p.print(keepAliveAnswer{resp}); err != nil {
-			return err
-		}
+	if err := keepAlive(s, c, id); err != nil {
+		return err
 	}
 	if p.globals.format == "simple" {
 		if err := p.say("lease %016x expired or revoked.", id); err != nil {
@@ -175,6 +171,31 @@ func runLeaseKeepAlive(p *program, cmd *cobra.Command, args []string, once bool)
 		}
 	}
 	return &cli.Error{Code: cli.ExitBadConnection} // as with --once: a script can tell that the lease is gone
+}
+
+// keepAlive renews a lease, and returns nil when the cluster says that it is gone. The library
+// ends its renewals in the same way when nobody answers, so a single one tells the two apart.
+func keepAlive(s *session, c *clientv3.Client, id clientv3.LeaseID) error {
+	for {
+		ctx, cancel := s.context()
+		_, err := c.KeepAliveOnce(ctx, id)
+		cancel()
+		if errors.Is(err, rpctypes.ErrLeaseNotFound) {
+			return nil
+		}
+		if err != nil {
+			return s.streamFailed(c, cli.ExitError, fmt.Errorf("lease %016x was not renewed, and may still be alive: %w", id, err))
+		}
+		renewals, err := c.KeepAlive(context.Background(), id)
+		if err != nil {
+			return s.refused(cli.ExitError, err)
+		}
+		for resp := range renewals {
+			if err := s.print(keepAliveAnswer{resp}); err != nil {
+				return err
+			}
+		}
+	}
 }
 
 type grantAnswer struct{ *clientv3.LeaseGrantResponse }

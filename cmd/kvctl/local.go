@@ -2,10 +2,14 @@ package main
 
 import (
 	"context"
+	"errors"
+	"fmt"
+	"io/fs"
 	"net"
 	"path/filepath"
 	"slices"
 	"strings"
+	"syscall"
 
 	"github.com/spf13/pflag"
 	"google.golang.org/grpc"
@@ -28,10 +32,10 @@ const localSocket = "kvd.sock"
 
 // wantsLocalMember reports whether a command line leaves it to kvctl how the member on
 // this host is reached. Who names an endpoint, or says anything about TLS, means a port.
-func wantsLocalMember(fs *pflag.FlagSet) bool {
+func wantsLocalMember(flags *pflag.FlagSet) bool {
 	return !slices.ContainsFunc([]string{
 		"endpoints", "discovery-srv", "cacert", "cert", "key", "insecure-skip-tls-verify", "insecure-transport",
-	}, func(name string) bool { return fs.Lookup(name).Changed })
+	}, func(name string) bool { return flags.Lookup(name).Changed })
 }
 
 // dialNetwork connects to an address of a server.
@@ -50,10 +54,27 @@ func (s *session) dialNetwork(ctx context.Context, network, address string) (net
 	if err == nil {
 		return conn, nil
 	}
-	if conn, err := s.dialSocket(ctx, localSocket); err == nil {
+	conn, atSocket := s.dialSocket(ctx, localSocket)
+	if atSocket == nil {
 		return conn, nil
 	}
+	if _, port, _ := net.SplitHostPort(address); lacksIPv4(err) { // then kvd listens at [::1]
+		if conn, err = new(net.Dialer).DialContext(ctx, network, net.JoinHostPort("::1", port)); err == nil {
+			return conn, nil
+		}
+	}
+	if errors.Is(atSocket, fs.ErrPermission) {
+		return nil, fmt.Errorf("%w, and %w", err, errSocketDenied)
+	}
 	return nil, err
+}
+
+// errSocketDenied is found by its text, as gRPC keeps nothing else of an error.
+var errSocketDenied = errors.New("this user may not open the member's local socket")
+
+// lacksIPv4 reports whether a connection to 127.0.0.1 has failed because there is no such address.
+func lacksIPv4(err error) bool {
+	return errors.Is(err, syscall.ENETUNREACH) || errors.Is(err, syscall.EADDRNOTAVAIL) || errors.Is(err, syscall.EAFNOSUPPORT)
 }
 
 func (s *session) dialSocket(ctx context.Context, name string) (net.Conn, error) {

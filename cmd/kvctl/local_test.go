@@ -1,16 +1,22 @@
 package main
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io"
 	"net"
+	"os"
+	"os/exec"
 	"path/filepath"
+	"runtime"
+	"strings"
 	"sync"
 	"syscall"
 	"testing"
 
 	"github.com/spf13/cobra"
+	clientv3 "go.etcd.io/etcd/client/v3"
 	"golang.org/x/sys/unix"
 )
 
@@ -117,5 +123,69 @@ func TestWhoNamesAPortMeansIt(t *testing.T) {
 		if err := root.Execute(); err != nil {
 			t.Fatal(err)
 		}
+	}
+}
+
+// onOwnThread runs f on a thread that ends with it, so that f may change what the thread is allowed and sees.
+func onOwnThread(f func() error) error {
+	done := make(chan error)
+	go func() {
+		runtime.LockOSThread()
+		done <- f()
+	}()
+	return <-done
+}
+
+func TestWhoMayNotOpenTheSocketIsToldOfIt(t *testing.T) {
+	dir, endpoint := t.TempDir(), refusing(t)
+	answering(t, "unix", filepath.Join(dir, localSocket), "socket")
+	if err := os.Chmod(filepath.Join(dir, localSocket), 0); err != nil {
+		t.Fatal(err)
+	}
+	s := &session{program: &program{member: localMember{endpoint: endpoint, dir: dir}}, local: true, last: &lastWarning{}, spec: &clientv3.ConfigSpec{}}
+	err := onOwnThread(func() error {
+		_ = unix.Setfsuid(4711) // root may open anything; for others this changes nothing
+		_, err := s.dialNetwork(t.Context(), "tcp", endpoint)
+		return err
+	})
+	if err == nil {
+		t.Fatal("it is opened")
+	}
+	direct := s.hint(err)
+	s.last.record(err) // as the client library tells it
+	for _, hint := range []string{direct, s.hint(context.DeadlineExceeded)} {
+		if !strings.Contains(hint, filepath.Join(dir, localSocket)+"): run this with sudo") {
+			t.Errorf("%v: %q", err, hint)
+		}
+	}
+}
+
+func TestTheDefaultEndpointIsFoundOnAHostWithoutIPv4(t *testing.T) {
+	var l net.Listener
+	var dialled error
+	dir := t.TempDir()
+	if err := onOwnThread(func() (err error) {
+		if err := unix.Unshare(unix.CLONE_NEWNET); err != nil {
+			return err
+		}
+		if out, err := exec.CommandContext(t.Context(), "sh", "-c", "ip link set lo up && ip address del 127.0.0.1/8 dev lo").CombinedOutput(); err != nil {
+			return fmt.Errorf("%w: %s", err, out)
+		}
+		if l, err = net.Listen("tcp", "[::1]:0"); err != nil {
+			return err
+		}
+		defer l.Close()
+		endpoint := fmt.Sprint("127.0.0.1:", l.Addr().(*net.TCPAddr).Port)
+		s := &session{program: &program{member: localMember{endpoint: endpoint, dir: dir}}, local: true}
+		var conn net.Conn
+		if conn, dialled = s.dialNetwork(t.Context(), "tcp", endpoint); dialled == nil {
+			conn.Close()
+		}
+		return nil
+	}); err != nil {
+		t.Skip("no network namespace with IPv6 alone can be made here:", err)
+	}
+	if dialled != nil {
+		t.Error(dialled)
 	}
 }

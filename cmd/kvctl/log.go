@@ -66,12 +66,16 @@ func (l *lastWarning) Check(e zapcore.Entry, checked *zapcore.CheckedEntry) *zap
 func (l *lastWarning) Write(_ zapcore.Entry, fields []zapcore.Field) error {
 	for _, f := range fields {
 		if err, ok := f.Interface.(error); ok && f.Type == zapcore.ErrorType {
-			l.mu.Lock()
-			l.text = err.Error()
-			l.mu.Unlock()
+			l.record(err)
 		}
 	}
 	return nil
+}
+
+func (l *lastWarning) record(err error) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.text = err.Error()
 }
 
 func (l *lastWarning) String() string {

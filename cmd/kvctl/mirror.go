@@ -130,8 +130,8 @@ func runMakeMirror(p *program, cmd *cobra.Command, args []string, o *mirrorOptio
 		return err
 	}
 	defer closeClient(m.from)
-	reportWaiting(s)
-	reportWaiting(there)
+	s.reportWaiting(m.from)
+	there.reportWaiting(m.to)
 	signals := make(chan os.Signal, 1)
 	signal.Notify(signals, syscall.SIGINT, syscall.SIGTERM)
 	defer signal.Stop(signals)
@@ -168,20 +168,6 @@ func endByTerm() {
 	if syscall.Kill(os.Getpid(), syscall.SIGTERM) == nil {
 		time.Sleep(time.Second) // it comes at once, but perhaps to another thread
 	}
-}
-
-// reportWaiting prints that no endpoint can be reached yet: the client library waits
-// without a word.
-func reportWaiting(s *session) {
-	ctx, cancel := s.context()
-	defer cancel()
-	var why error
-	for _, e := range s.spec.Endpoints {
-		if why = s.reach(ctx, e); why == nil {
-			return
-		}
-	}
-	fmt.Fprintf(s.errs, "Waiting for %s (%v)\n", strings.Join(s.spec.Endpoints, ", "), why)
 }
 
 // exitInterruptedMirror is the exit code of an interrupted mirror: that of a process

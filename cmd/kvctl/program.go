@@ -1,8 +1,11 @@
 package main
 
 import (
+	"context"
+	"errors"
 	"fmt"
 	"io"
+	"strings"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc/grpclog"
@@ -33,7 +36,7 @@ func (p *program) execute(args []string) int {
 	if len(args) > 0 && args[0] == "gen-man" { // not there otherwise: "g" is get
 		root.AddCommand(manual.Command(func(err error) { p.outcome = cli.Fail(cli.ExitIO, err) }))
 	}
-	if !cli.Execute(root, args, p.in, p.out, p.errs) {
+	if !cli.Execute(root, args, cli.Streams{In: p.in, Out: p.out, Errs: p.errs, Terminal: p.terminal}) {
 		return cli.ExitError
 	}
 	return p.report(p.outcome)
@@ -45,13 +48,26 @@ func (p *program) report(err error) int {
 		return 0
 	}
 	e := cli.AsError(err)
+	if errors.Is(err, context.Canceled) { // nothing but a signal cancels a command
+		e = &cli.Error{Code: cli.ExitInterrupted, Err: errors.New("interrupted")}
+	}
 	if e.Err != nil {
 		p.warnf("Error: %v\n", e.Err)
 	}
 	if e.Hint != "" && p.terminal {
-		fmt.Fprintln(p.errs, "Hint:", e.Hint)
+		p.warnf("Hint: %s\n", e.Hint)
 	}
 	return e.Code
+}
+
+// getenv returns a variable of the environment; "" if it is not set.
+func (p *program) getenv(name string) string {
+	for _, pair := range p.environ {
+		if value, ok := strings.CutPrefix(pair, name+"="); ok {
+			return value
+		}
+	}
+	return ""
 }
 
 // command runs one command line.

@@ -2,8 +2,10 @@ package main
 
 import (
 	"errors"
+	"fmt"
 	"io"
 	"strconv"
+	"strings"
 
 	"github.com/spf13/cobra"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -39,6 +41,11 @@ func (o *putOptions) request(args []string, in io.Reader) (key, value string, op
 		return "", "", nil, cli.Fail(cli.ExitBadArgs, errPutArgs)
 	case o.ignoreValue && len(args) > 1:
 		return "", "", nil, cli.Failf(cli.ExitBadArgs, "put command needs only 1 argument when 'ignore-value' is set")
+	case len(args) > 2: // the words are not in the error: a value may be secret, and errors are logged
+		return "", "", nil, &cli.Error{
+			Code: cli.ExitBadArgs, Err: fmt.Errorf("put takes a key and a value, and got %d arguments; quote a value that has blanks", len(args)),
+			Hint: "as one argument, it is " + cli.Quote(strings.Join(args[1:], " ")),
+		}
 	case o.ignoreValue:
 		opts = append(opts, clientv3.WithIgnoreValue())
 	case len(args) > 1:

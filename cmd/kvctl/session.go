@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -29,13 +30,18 @@ type session struct {
 	local bool         // the member on this host is meant, however it is reached; see dialNetwork
 }
 
-// prepare reads the environment and the global flags. answers are the types that the
-// command will print: if the output format cannot show them, prepare fails before
-// anything is sent, so that "put -w table" does not write.
+// prepare reads the environment and the global flags, and refuses arguments that the command
+// would ignore and paths that no shell has expanded. answers are the types that the command
+// will print: if the output format cannot show them, prepare fails before anything is sent, so
+// that "put -w table" does not write.
 func (p *program) prepare(cmd *cobra.Command, answers ...answer) (*session, error) {
 	inherited := cmd.InheritedFlags()
 	unknown, err := fromEnvironment(inherited, p.environ)
 	if err != nil {
+		return nil, err
+	}
+	args := cmd.Flags().Args()
+	if err := cmp.Or(cli.CheckArguments(cmd, args), cli.CheckPaths(cmd, args, p.getenv)); err != nil {
 		return nil, err
 	}
 	s := &session{program: p}

@@ -10,9 +10,6 @@ import (
 	"io"
 	"os"
 	"os/signal"
-	"path/filepath"
-	"slices"
-	"strings"
 	"syscall"
 	"time"
 
@@ -23,6 +20,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"kvd/cmd/internal/cli"
+	"kvd/cmd/internal/outfile"
 )
 
 func newSnapshotCommand(p *program) *cobra.Command {
@@ -86,9 +84,18 @@ func runSnapshotSave(p *program, cmd *cobra.Command, args []string) error {
 		return endingWith(cli.ExitInterrupted, err)
 	}
 	defer closeClient(c)
+	c.ActiveConnection().Connect() // so that it knows the reason, should the time pass with other requests
+	if _, limited := ctx.Deadline(); !limited {
+		if err := s.awaitConnection(c); err != nil {
+			return s.refused(cli.ExitInterrupted, err)
+		}
+	}
 	server, err := saveSnapshot(ctx, s, c, path)
+	if err != nil && errors.Is(ctx.Err(), context.Canceled) {
+		return ctx.Err()
+	}
 	if err != nil {
-		return s.refused(cli.ExitInterrupted, err)
+		return s.streamFailed(c, cli.ExitInterrupted, err)
 	}
 	say := p.say
 	if isOutput(path) { // the snapshot is there
@@ -107,62 +114,29 @@ func runSnapshotSave(p *program, cmd *cobra.Command, args []string) error {
 // disk and has the right checksum. It writes directly to a path that is no regular file,
 // such as a pipe. It returns the server's storage version.
 func saveSnapshot(ctx context.Context, s *session, c *clientv3.Client, path string) (server string, err error) {
-	if to, err := openStream(s, path); to != nil || err != nil {
-		if err != nil {
-			return "", fmt.Errorf("could not open %s (%w)", path, err)
-		}
-		version, err := downloadSnapshot(ctx, s, c, to)
-		return version, errors.Join(err, to.Close())
+	target, err := outfile.Find(path)
+	if err != nil {
+		return "", fmt.Errorf("could not open %s (%w)", path, err)
 	}
-	part := path + ".part"
-	f, err := openPart(part)
+	to, err := target.Open(s.out, func(path string) (*os.File, error) { return openPart(path + ".part") })
 	if err != nil {
 		return "", err
 	}
-	defer f.Close() // an error that matters was seen by Sync; until then nobody else writes to part
-	saved := false
-	defer func() {
-		if !saved {
-			os.Remove(part) //nolint:errcheck // the next run removes it
-		}
-	}()
-	s.log.Info("created temporary db file", zap.String("path", part))
-	version, err := downloadSnapshot(ctx, s, c, f)
+	defer to.Discard()
+	if !target.Stream {
+		s.log.Info("created temporary db file", zap.String("path", to.Temp.Name()))
+	}
+	version, err := downloadSnapshot(ctx, s, c, to)
 	if err != nil {
 		return "", err
 	}
-	if err := f.Sync(); err != nil {
-		return "", fmt.Errorf("could not fsync snapshot: %w", err)
+	if err := to.Commit(); err != nil {
+		return "", fmt.Errorf("could not save %s: %w", path, err)
 	}
-	if err := os.Rename(part, path); err != nil {
-		return "", fmt.Errorf("could not rename %s to %s (%w)", part, path, err)
+	if !target.Stream {
+		s.log.Info("saved", zap.String("path", path))
 	}
-	saved = true
-	if err := syncDir(filepath.Dir(path)); err != nil {
-		return "", fmt.Errorf("could not fsync the directory of %s: %w", path, err)
-	}
-	s.log.Info("saved", zap.String("path", path))
 	return version, nil
-}
-
-// openStream opens a path that a file cannot replace: a pipe, a device, or a descriptor
-// of this process. It returns nil if path is or will be a regular file.
-func openStream(s *session, path string) (io.WriteCloser, error) {
-	if isOutput(path) {
-		return nopCloser{s.out}, nil
-	}
-	info, err := os.Stat(path)
-	if err != nil {
-		return nil, nil // what is wrong with it is seen when the file is made
-	}
-	if info.IsDir() { // this would be seen when all has arrived
-		return nil, errors.New("it is a directory: name a file in it")
-	}
-	clean := filepath.Clean(path)
-	if info.Mode().IsRegular() && clean != "/dev/stderr" && !strings.HasPrefix(clean, "/dev/fd/") && !strings.HasPrefix(clean, "/proc/") {
-		return nil, nil
-	}
-	return os.OpenFile(path, os.O_WRONLY, 0)
 }
 
 // outputPath returns the file that an argument names: - is standard output. What people cannot read is not written to a
@@ -177,15 +151,11 @@ func outputPath(p *program, name string) (path string, err error) {
 	return name, nil
 }
 
-// isOutput reports whether a path is our own standard output.
+// isOutput reports whether a path leads to our own standard output.
 func isOutput(path string) bool {
-	return slices.Contains([]string{"/dev/stdout", "/dev/fd/1", "/proc/self/fd/1"}, filepath.Clean(path))
+	target, err := outfile.Find(path)
+	return err == nil && outfile.IsStdout(target.Path)
 }
-
-// nopCloser is an output that stays open for others.
-type nopCloser struct{ io.Writer }
-
-func (nopCloser) Close() error { return nil }
 
 // downloadSnapshot writes a snapshot to a writer and checks what has arrived.
 func downloadSnapshot(ctx context.Context, s *session, c *clientv3.Client, to io.Writer) (server string, err error) {
@@ -271,15 +241,6 @@ func databaseBytes(ctx context.Context, s *session, c *clientv3.Client) int64 {
 		return 0
 	}
 	return status.DbSize
-}
-
-// syncDir makes a rename in dir survive a power failure.
-func syncDir(dir string) error {
-	d, err := os.Open(dir)
-	if err != nil {
-		return err
-	}
-	return errors.Join(d.Sync(), d.Close())
 }
 
 // trailingHash hashes all that is written to it except the last 32 bytes, which are the

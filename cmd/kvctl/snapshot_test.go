@@ -84,3 +84,20 @@ func TestAPartFileThatIsALinkIsNotFollowed(t *testing.T) {
 		t.Errorf("the snapshot is %v, %v", info.Mode(), err)
 	}
 }
+
+func TestOutputGoesThroughALinkInsteadOfReplacingIt(t *testing.T) {
+	a, _ := newFakes(t)
+	for _, command := range []string{"snapshot save", "support --config-file=none.toml -o"} {
+		t.Chdir(t.TempDir())
+		if err := os.Symlink("kept", "link"); err != nil {
+			t.Fatal(err)
+		}
+		if r := runHere(t, talk{}, append(strings.Fields(command), "link", "--endpoints", a.addr)); r.code != 0 {
+			t.Fatalf("%s: %+v", command, r)
+		}
+		to, _ := os.Readlink("link")
+		if info, err := os.Stat("kept"); to != "kept" || err != nil || info.Size() == 0 {
+			t.Errorf("%s: the link leads to %q; %v", command, to, err)
+		}
+	}
+}

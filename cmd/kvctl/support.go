@@ -2,9 +2,7 @@ package main
 
 import (
 	"context"
-	"errors"
 	"fmt"
-	"io"
 	"os"
 	"os/signal"
 	"path/filepath"
@@ -15,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/internal/cli"
+	"kvd/cmd/internal/outfile"
 	"kvd/internal/doctor"
 )
 
@@ -65,11 +64,11 @@ func runSupport(p *program, cmd *cobra.Command, o *supportOptions) error {
 	s.quietly()
 	begun := time.Now().UTC()
 	name := "kvd-support-" + begun.Format("20060102T150405Z")
-	to, err := openSupportOutput(s, o.output, name+".tar.gz")
+	to, target, err := openSupportOutput(s, o.output, name+".tar.gz")
 	if err != nil {
 		return err
 	}
-	defer to.discard()
+	defer to.Discard()
 	ctx, cancel := hangUpContext()
 	defer cancel()
 
@@ -82,15 +81,15 @@ func runSupport(p *program, cmd *cobra.Command, o *supportOptions) error {
 	if err != nil {
 		return cli.Fail(cli.ExitIO, err)
 	}
-	if err := to.keep(); err != nil {
+	if err := to.Commit(); err != nil {
 		return cli.Fail(cli.ExitIO, err)
 	}
 	there, missing := a.count()
-	text := fmt.Sprintf("Saved %s: %s, %s", to.name, humanize.Bytes(uint64(size)), plural(there, "part"))
+	text := fmt.Sprintf("Saved %s: %s, %s", target.Path, humanize.Bytes(uint64(size)), plural(there, "part"))
 	if missing > 0 {
 		text += fmt.Sprintf("; %d could not be had, see CONTENTS in it", missing)
 	}
-	if to.path == "" { // the archive is on standard output, or may be
+	if target.Stream { // the archive is on standard output, or may be
 		p.warnf("%s\n", text)
 	} else if err := p.say("%s", text); err != nil {
 		return err
@@ -114,58 +113,21 @@ func hangUpContext() (context.Context, context.CancelFunc) {
 	return signal.NotifyContext(context.Background(), signals...)
 }
 
-// supportOutput is a temporary file that is renamed when it is complete, or a stream.
-type supportOutput struct {
-	io.Writer
-	name string   // as people know it
-	path string   // of the file to be; empty: a stream
-	file *os.File // temporary, beside path; nil: a stream, or done with
-	end  func() error
-}
-
 // openSupportOutput opens the output before anything is collected, so that an output that
 // cannot be written is refused at once. usual is the file's name if none is given.
-func openSupportOutput(s *session, path, usual string) (*supportOutput, error) {
-	path, err := outputPath(s.program, path)
+func openSupportOutput(s *session, name, usual string) (to *outfile.File, target outfile.Target, err error) {
+	path, err := outputPath(s.program, name)
 	if err != nil {
-		return nil, err
+		return nil, target, err
 	}
 	if info, err := os.Stat(path); path == "" || err == nil && info.IsDir() {
 		path = filepath.Join(path, usual)
 	}
-	stream, err := openStream(s, path)
-	if err != nil {
-		return nil, cli.Fail(cli.ExitIO, err)
+	if target, err = outfile.Find(path); err != nil {
+		return nil, target, cli.Failf(cli.ExitIO, "%s: %w", path, err)
 	}
-	if stream != nil {
-		return &supportOutput{Writer: stream, name: path, end: stream.Close}, nil
+	if to, err = target.Open(s.out, outfile.CreateTemp); err != nil {
+		return nil, target, cli.Fail(cli.ExitIO, err)
 	}
-	f, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+".*")
-	if err != nil {
-		return nil, cli.Fail(cli.ExitIO, err)
-	}
-	return &supportOutput{Writer: f, name: path, path: path, file: f}, nil
-}
-
-// keep renames the file when all of it is on disk.
-func (o *supportOutput) keep() error {
-	if o.file == nil {
-		return o.end()
-	}
-	if err := errors.Join(o.file.Sync(), o.file.Close()); err != nil {
-		return err
-	}
-	if err := os.Rename(o.file.Name(), o.path); err != nil {
-		return err
-	}
-	o.file = nil
-	return syncDir(filepath.Dir(o.path))
-}
-
-// discard removes the temporary file, unless it was kept.
-func (o *supportOutput) discard() {
-	if o.file != nil {
-		o.file.Close()
-		os.Remove(o.file.Name()) //nolint:errcheck // it holds nothing secret, and nobody waits for it
-	}
+	return to, target, nil
 }

@@ -32,9 +32,15 @@ func (p *program) bar(label string, total int64, u *cli.Unit) *cli.Bar {
 	return cli.NewBar(p.errs, label, total, u)
 }
 
+// isTyped reports whether standard input comes from a person, who also reads the errors.
+func (p *program) isTyped() bool {
+	f, ok := p.in.(*os.File)
+	return ok && p.terminal && cli.IsTerminal(f)
+}
+
 // expectTyping says what is read from standard input, if that is a person who might wonder why nothing happens.
 func (p *program) expectTyping(what string) {
-	if f, ok := p.in.(*os.File); ok && p.terminal && cli.IsTerminal(f) {
+	if p.isTyped() {
 		fmt.Fprintln(p.errs, what)
 	}
 }

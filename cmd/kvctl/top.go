@@ -92,14 +92,20 @@ func runTop(p *program, cmd *cobra.Command, o *topOptions) error {
 	defer cancel()
 	a := topAnswer{topOptions: o}
 	if o.duration > 0 {
-		if err := sampleWrites(ctx, s, c, o, &a); err != nil {
-			return s.refused(cli.ExitError, err)
-		}
+		err = sampleWrites(ctx, s, c, o, &a)
 	}
-	if err := scanKeys(ctx, s, c, o, &a); err != nil {
-		return s.refused(cli.ExitError, err)
+	if err == nil {
+		err = scanKeys(ctx, s, c, o, &a)
 	}
-	return p.print(a)
+	switch {
+	case err == nil:
+		return p.print(a)
+	case ctx.Err() == nil:
+		return s.streamFailed(c, cli.ExitError, err)
+	case a.writes == nil && a.keys == 0:
+		return ctx.Err()
+	}
+	return cmp.Or(p.print(a), cli.Failf(cli.ExitInterrupted, "interrupted; this is what was seen until then"))
 }
 
 // prefixOf returns the prefix under which key is counted.
@@ -128,26 +134,30 @@ func sampleWrites(ctx context.Context, s *session, c *clientv3.Client, o *topOpt
 	writes := newCounters(topCounters, byCount)
 	shown := s.bar("watching", int64(o.duration), cli.Time())
 	defer shown.Clear()
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	// Watch does not return before a member has answered, and its context must outlast that.
+	limit := time.AfterFunc(s.globals.commandTimeout, func() { cancel(context.DeadlineExceeded) })
+	defer limit.Stop()
 	from, opts := o.keyRange()
 	watch := c.Watch(ctx, from, append(opts, clientv3.WithCreatedNotify(), clientv3.WithFragment())...)
 	var over <-chan time.Time // begins when the watch does
-	given := time.After(s.globals.commandTimeout)
 	tick := time.NewTicker(cli.RedrawInterval)
 	defer tick.Stop()
 	var begun time.Time
+	defer func() {
+		if !begun.IsZero() {
+			a.watched, a.writes = time.Since(begun), writes
+		}
+	}()
 	for {
 		select {
 		case resp, ok := <-watch:
-			if err := resp.Err(); err != nil {
-				return err
+			if !ok || resp.Err() != nil {
+				return cmp.Or(context.Cause(ctx), resp.Err(), errWatchEnded)
 			}
-			if !ok {
-				return cmp.Or(ctx.Err(), errWatchEnded)
-			}
-			if resp.Created {
-				begun, given, over = time.Now(), nil, time.After(o.duration)
+			if resp.Created && limit.Stop() {
+				begun, over = time.Now(), time.After(o.duration)
 			}
 			for _, e := range resp.Events {
 				writes.add(o.prefixOf(string(e.GetKv().GetKey())), 1, int64(len(e.GetKv().GetKey())+len(e.GetKv().GetValue())))
@@ -156,10 +166,7 @@ func sampleWrites(ctx context.Context, s *session, c *clientv3.Client, o *topOpt
 			if !begun.IsZero() {
 				shown.Set(int64(time.Since(begun)))
 			}
-		case <-given:
-			return context.DeadlineExceeded
 		case <-over:
-			a.watched, a.writes = time.Since(begun), writes
 			return nil
 		}
 	}
@@ -225,8 +232,8 @@ func readKeys(ctx context.Context, s *session, c *clientv3.Client, from, end str
 type topAnswer struct {
 	*topOptions
 	watched time.Duration
-	writes  *counters // nil: not watched
-	sizes   *counters
+	writes  *counters  // nil: not watched
+	sizes   *counters  // nil: interrupted before the keys were read
 	largest []largeKey // the largest first
 
 	keys, bytes int64
@@ -274,6 +281,9 @@ func (a topAnswer) simple(g *page) {
 			return fmt.Sprintf("%s\t%.1f\t%s", a.name(c.Prefix), float64(c.Count)/seconds, cli.Bytes().Text(int64(float64(c.Bytes)/seconds)))
 		})
 	}
+	if a.sizes == nil {
+		return
+	}
 	g.linef("Largest prefixes, of %s keys with %s:", humanize.Comma(a.keys), cli.Bytes().Text(a.bytes))
 	a.list(g, "PREFIX\tKEYS\tBYTES", a.sizes.top(a.topOptions.count), func(c counter) string {
 		return fmt.Sprintf("%s\t%s\t%s", a.name(c.Prefix), humanize.Comma(c.Count), cli.Bytes().Text(c.Bytes))
@@ -309,6 +319,8 @@ func (a topAnswer) json(bool) any {
 	if a.writes != nil {
 		whole.Writes = a.writes.top(a.topOptions.count)
 	}
-	whole.Sizes = a.sizes.top(a.topOptions.count)
+	if a.sizes != nil {
+		whole.Sizes = a.sizes.top(a.topOptions.count)
+	}
 	return whole
 }

@@ -60,7 +60,7 @@ func runTxn(p *program, cmd *cobra.Command, args []string, interactive bool) err
 	if !interactive {
 		p.expectTyping("Type the transaction; -i says what comes next, and --help shows one.")
 	}
-	lines := bufio.NewReader(p.in)
+	lines := &txnInput{program: p, lines: bufio.NewReader(p.in)}
 	prompt := func(text string) error {
 		if !interactive {
 			return nil
@@ -83,6 +83,9 @@ func runTxn(p *program, cmd *cobra.Command, args []string, interactive bool) err
 			return err
 		}
 	}
+	if err := lines.confirm(); err != nil {
+		return err
+	}
 
 	ctx, cancel := s.context()
 	defer cancel()
@@ -93,28 +96,60 @@ func runTxn(p *program, cmd *cobra.Command, args []string, interactive bool) err
 	return p.print(txnAnswer{(*pb.TxnResponse)(resp)})
 }
 
+// txnInput is where the lines of a transaction come from.
+type txnInput struct {
+	*program
+	lines    *bufio.Reader
+	accepted []string // with the empty ones that end the parts
+	skipped  bool     // a line that a person had typed
+}
+
 // readPart reads lines up to the next empty one. It fails if input ends before that: half
-// a transaction must not be taken for a whole one.
-func readPart[T any](lines *bufio.Reader, parse func(line string) (T, error)) (items []T, err error) {
+// a transaction must not be taken for a whole one. A person may type a wrong line again.
+func readPart[T any](in *txnInput, parse func(line string) (T, error)) (items []T, err error) {
 	for {
-		line, err := lines.ReadString('\n')
+		line, err := in.lines.ReadString('\n')
 		if err != nil {
 			return nil, cli.Fail(cli.ExitInvalidInput, err)
 		}
 		line = strings.TrimSpace(line)
 		if line == "" {
+			in.accepted = append(in.accepted, line)
 			return items, nil
 		}
 		item, err := parse(line)
-		if err != nil {
+		switch {
+		case err == nil:
+			items, in.accepted = append(items, item), append(in.accepted, line)
+		case in.isTyped():
+			in.report(err)
+			in.warnf("That line is left out; type it again.\n")
+			in.skipped = true
+		default:
 			return nil, err
 		}
-		items = append(items, item)
 	}
+}
+
+// confirm asks before a transaction is sent of which a line was left out. If it was pasted,
+// nobody has typed that line again, and it may have been the condition.
+func (in *txnInput) confirm() error {
+	if !in.skipped {
+		return nil
+	}
+	in.warnf("The transaction is:\n%s\nSend it? [y/N] ", strings.Join(in.accepted, "\n"))
+	answer, _ := in.lines.ReadString('\n') // no answer is no
+	if answer = strings.ToLower(strings.TrimSpace(answer)); answer != "y" && answer != "yes" {
+		return cli.Failf(cli.ExitInvalidInput, "nothing was sent")
+	}
+	return nil
 }
 
 // parseRequest parses one line as the command get, put or del does.
 func parseRequest(p *program, line string) (op clientv3.Op, err error) {
+	if p.isTyped() && hasOpenQuote(line) { // scripts get what etcdctl makes of it
+		return op, cli.Failf(cli.ExitInvalidInput, "a quote is not closed: %s", line)
+	}
 	words, err := splitWords(line)
 	if err != nil {
 		return op, cli.Fail(cli.ExitInvalidInput, err)
@@ -170,7 +205,10 @@ func parseCompare(line string) (cmp clientv3.Cmp, err error) {
 	var key, operator, value string
 	// NB: the messages show how far Sscanf came, so it has to be Sscanf.
 	if n, err := fmt.Sscanf(rest, "%q) %s %q", &key, &operator, &value); n != 3 {
-		return cmp, cli.Failf(cli.ExitInvalidInput, "malformed comparison: %s; got %s(%q) %s %q", line, target, key, operator, value)
+		return cmp, &cli.Error{
+			Code: cli.ExitInvalidInput, Err: fmt.Errorf("malformed comparison: %s; got %s(%q) %s %q", line, target, key, operator, value),
+			Hint: `the key and the other side are in double quotes, numbers too: mod("key") > "0"`,
+		}
 	} else if err != nil {
 		return cmp, cli.Failf(cli.ExitInvalidInput, "malformed comparison: %s (%w)", line, err)
 	}

@@ -5,6 +5,7 @@ import (
 	etcd "go.etcd.io/etcd/api/v3/version"
 
 	"kvd"
+	"kvd/cmd/internal/cli"
 )
 
 func newVersionCommand(p *program) *cobra.Command {
@@ -12,7 +13,10 @@ func newVersionCommand(p *program) *cobra.Command {
 		Use:     "version",
 		Short:   "Prints the version of kvctl and of the API it speaks",
 		GroupID: groupUtility,
-		Run: p.run(func(p *program, _ *cobra.Command, _ []string) error {
+		Run: p.run(func(p *program, cmd *cobra.Command, args []string) error {
+			if err := cli.CheckArguments(cmd, args); err != nil {
+				return err
+			}
 			version, commit := kvd.Release(version, commit)
 			return p.say("kvctl version: %s\nAPI version: %s\nGit SHA: %s", version, etcd.APIVersion, commit)
 		}),

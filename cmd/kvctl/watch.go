@@ -1,7 +1,6 @@
 package main
 
 import (
-	"bufio"
 	"context"
 	"errors"
 	"fmt"
@@ -93,6 +92,9 @@ func (o *watchOptions) request(args []string, dash int, fromEnv []string) (watch
 	if len(span) == 0 {
 		return r, errWatchArgs
 	}
+	if len(span) > 2 {
+		return r, fmt.Errorf("watch takes a key and the end of a range, and would ignore %q; a command to run goes behind --", span[2])
+	}
 	r.key = span[0]
 	r.opts = append(r.opts, clientv3.WithRev(o.rev))
 	if len(span) == 2 {
@@ -142,6 +144,9 @@ func runWatch(p *program, cmd *cobra.Command, args []string, o *watchOptions) er
 	if err != nil {
 		return err
 	}
+	if o.interactive && len(args) > 0 {
+		return cli.Failf(cli.ExitBadArgs, "watch -i reads what to watch from standard input, and would ignore %q", args[0])
+	}
 	if o.interactive {
 		return runWatchInteractive(p, cmd, fromEnv)
 	}
@@ -153,6 +158,7 @@ func runWatch(p *program, cmd *cobra.Command, args []string, o *watchOptions) er
 	if err != nil {
 		return err
 	}
+	s.reportWaiting(c)
 	ctx := clientv3.WithRequireLeader(context.Background())
 	if err := followWatch(s, c.Watch(ctx, r.key, r.opts...), r.command); err != nil {
 		closeClient(c)
@@ -162,135 +168,6 @@ func runWatch(p *program, cmd *cobra.Command, args []string, o *watchOptions) er
 		return cli.Fail(cli.ExitBadConnection, err)
 	}
 	return cli.Fail(cli.ExitInterrupted, errWatchEnded)
-}
-
-// runWatchInteractive reads requests until input ends or a watch fails. Its watches and
-// their commands run at the same time; this goroutine handles each line of input and prints
-// each event in the order in which they come.
-func runWatchInteractive(p *program, cmd *cobra.Command, fromEnv []string) error {
-	s, c, err := p.open(cmd, watchAnswer{})
-	if err != nil {
-		return err
-	}
-	defer closeClient(c)
-	ctx, cancel := context.WithCancel(clientv3.WithRequireLeader(context.Background()))
-	defer cancel()
-
-	// NB: a read from standard input cannot be interrupted, so this goroutine
-	// may outlive us; the process ends then.
-	lines := make(chan string)
-	watches := interactiveWatches{events: make(chan watchEvent), failed: make(chan error)}
-	go func() {
-		in := bufio.NewReader(p.in)
-		for {
-			line, err := in.ReadString('\n')
-			if err != nil {
-				watches.fail(ctx, cli.Failf(cli.ExitInvalidInput, "error reading watch request line: %w", err))
-				return
-			}
-			select {
-			case lines <- strings.TrimSuffix(line, "\n"):
-			case <-ctx.Done():
-				return
-			}
-		}
-	}()
-
-	for {
-		select {
-		case line := <-lines:
-			if err := runWatchLine(ctx, s, c, line, fromEnv, watches); err != nil {
-				return err
-			}
-		case e := <-watches.events:
-			if err := printWatchResponse(s, e.resp); err != nil {
-				return err
-			}
-			close(e.printed)
-		case err := <-watches.failed:
-			return err
-		}
-	}
-}
-
-// interactiveWatches are the ways from the watches to who prints.
-type interactiveWatches struct {
-	events chan watchEvent // unbuffered: a slow terminal slows the watches
-	failed chan error      // ends all
-}
-
-type watchEvent struct {
-	resp    clientv3.WatchResponse
-	printed chan struct{} // closed then
-}
-
-func (w interactiveWatches) fail(ctx context.Context, err error) {
-	select {
-	case w.failed <- err:
-	case <-ctx.Done():
-	}
-}
-
-// follow has each response of a watch printed, and runs its command then. It returns when the watch or ctx ends.
-func (w interactiveWatches) follow(ctx context.Context, s *session, watch clientv3.WatchChan, command []string) {
-	for resp := range watch {
-		e := watchEvent{resp, make(chan struct{})}
-		select {
-		case w.events <- e:
-		case <-ctx.Done():
-			return
-		}
-		select {
-		case <-e.printed:
-		case <-ctx.Done():
-			return
-		}
-		if err := runWatchCommand(s, resp, command); err != nil {
-			w.fail(ctx, err)
-			return
-		}
-	}
-}
-
-// runWatchLine runs one line of interactive input. It reports an invalid line and ignores
-// it; an error that it returns ends the program.
-func runWatchLine(ctx context.Context, s *session, c *clientv3.Client, line string, fromEnv []string, watches interactiveWatches) error {
-	words, err := splitWords(line)
-	switch {
-	case err != nil:
-		return cli.Fail(cli.ExitInvalidInput, err)
-	case len(words) == 0:
-		fmt.Fprintf(s.errs, "Invalid command: %s (watch and progress supported)\n", line)
-		return nil
-	case words[0] == "progress":
-		if err := c.RequestProgress(ctx); err != nil {
-			return s.refused(cli.ExitError, err)
-		}
-		return nil
-	case words[0] != "watch":
-		fmt.Fprintf(s.errs, "Invalid command %s (only support watch)\n", line)
-		return nil
-	case len(words) < 2 && len(fromEnv) == 0:
-		fmt.Fprintf(s.errs, "Invalid command %s (command type or key is not provided)\n", line)
-		return nil
-	}
-	var o watchOptions
-	fs := pflag.NewFlagSet("watch", pflag.ContinueOnError)
-	fs.SetOutput(s.errs)
-	o.bind(fs)
-	if err := fs.Parse(words[1:]); err != nil {
-		return cli.Fail(cli.ExitBadArgs, err)
-	}
-	r, err := o.request(fs.Args(), fs.ArgsLenAtDash(), fromEnv)
-	switch {
-	case errors.Is(err, errWatchArgs) && len(r.command) == 0, errors.Is(err, errWatchConflict), errors.Is(err, errWatchNoCommand):
-		return cli.Fail(cli.ExitBadArgs, err)
-	case err != nil:
-		fmt.Fprintf(s.errs, "Invalid command %s (%v)\n", line, err)
-		return nil
-	}
-	go watches.follow(ctx, s, c.Watch(ctx, r.key, r.opts...), r.command)
-	return nil
 }
 
 // followWatch prints the responses of a watch, and runs its command, until it ends.
@@ -309,8 +186,12 @@ func followWatch(s *session, watch clientv3.WatchChan, command []string) error {
 func printWatchResponse(s *session, resp clientv3.WatchResponse) error {
 	if resp.Canceled {
 		s.warnf("watch was canceled (%v)\n", resp.Err())
-		if resp.CompactRevision > 0 && s.terminal {
-			s.warnf("Hint: what was before revision %d is forgotten: --rev=%[1]d begins there\n", resp.CompactRevision)
+		hint := s.hint(resp.Err())
+		if resp.CompactRevision > 0 {
+			hint = fmt.Sprintf("what was before revision %d is forgotten: --rev=%[1]d begins there", resp.CompactRevision)
+		}
+		if hint != "" && s.terminal {
+			s.warnf("Hint: %s\n", hint)
 		}
 	}
 	if resp.IsProgressNotify() {

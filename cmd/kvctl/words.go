@@ -42,6 +42,22 @@ func splitWords(line string) (words []string, err error) {
 	return words, nil
 }
 
+// hasOpenQuote reports whether splitWords would drop a quote of line.
+func hasOpenQuote(line string) bool {
+	for line = strings.TrimLeftFunc(line, isSpace); line != ""; line = strings.TrimLeftFunc(line, isSpace) {
+		if line[0] != '"' && line[0] != '\'' {
+			line = strings.TrimLeftFunc(line, func(r rune) bool { return !isSpace(r) })
+			continue
+		}
+		word, ok := quoted(line)
+		if !ok {
+			return true
+		}
+		line = line[len(word):]
+	}
+	return false
+}
+
 // quoted returns the quoted word at the beginning of line, with its quotes.
 func quoted(line string) (word string, ok bool) {
 	quote := line[0]

@@ -1,16 +1,16 @@
 package main
 
 import (
-	"errors"
 	"fmt"
+	"io"
 	"os"
-	"path/filepath"
 	"strings"
 	"syscall"
 
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/internal/cli"
+	"kvd/cmd/internal/outfile"
 	"kvd/internal/config"
 )
 
@@ -69,7 +69,7 @@ func runImportConfig(t *tool, f *importFlags, args []string) error {
 	if f.output == "" {
 		err = t.write(made.Text)
 	} else {
-		err = f.put(made)
+		err = f.put(t, made)
 	}
 	if err != nil {
 		return err
@@ -88,38 +88,45 @@ func (f *importFlags) read(args []string) (*config.Imported, error) {
 	return config.ImportFile(args[0], os.ReadFile)
 }
 
-// put writes a temporary file beside the target and renames it when it is complete.
-func (f *importFlags) put(made *config.Imported) (err error) {
-	old, err := os.Lstat(f.output)
-	if err == nil && !f.force {
+// put writes the file that --output names.
+func (f *importFlags) put(t *tool, made *config.Imported) error {
+	target, err := outfile.Find(f.output)
+	if err != nil {
+		return fmt.Errorf("%s: %w", f.output, err)
+	}
+	if target.Old != nil && !f.force {
 		return fmt.Errorf("%s is there already; use --force to replace it", f.output)
 	}
-	temp, err := os.CreateTemp(filepath.Dir(f.output), filepath.Base(f.output)+".*")
+	to, err := target.Open(t.out, outfile.CreateTemp)
 	if err != nil {
 		return err
 	}
-	defer func() {
-		if err != nil {
-			err = errors.Join(err, os.Remove(temp.Name()))
+	defer to.Discard()
+	if !target.Stream {
+		if err := setAccess(to.Temp, target.Old, made.Secret); err != nil {
+			return err
 		}
-	}()
+	}
+	if _, err := io.WriteString(to, made.Text); err != nil {
+		return err
+	}
+	return to.Commit()
+}
+
+// setAccess lets those read a file who could read the old one, if there is one: the
+// service's user reads it by its group.
+func setAccess(file *os.File, old os.FileInfo, secret bool) error {
 	mode := os.FileMode(0o644)
-	if made.Secret {
+	if secret {
 		mode = 0o600
 	}
-	// Whoever could read the old file may read the new one: the service's user reads it
-	// by its group.
-	if old != nil && old.Mode().IsRegular() {
+	if old != nil {
 		owner := old.Sys().(*syscall.Stat_t)
-		if temp.Chown(int(owner.Uid), int(owner.Gid)) == nil {
+		if file.Chown(int(owner.Uid), int(owner.Gid)) == nil {
 			mode |= old.Mode() & 0o040
 		}
 	}
-	_, err = temp.WriteString(made.Text)
-	if err = errors.Join(err, temp.Chmod(mode), temp.Sync(), temp.Close()); err != nil {
-		return err
-	}
-	return os.Rename(temp.Name(), f.output)
+	return file.Chmod(mode)
 }
 
 // reportFaults reports what kvd finds wrong in the file, and where the file is.

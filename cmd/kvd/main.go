@@ -3,14 +3,17 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io"
 	"log/slog"
 	"os"
+	"strings"
 
 	"kvd"
+	"kvd/cmd/internal/cli"
 	"kvd/internal/bootstrap"
 	"kvd/internal/config"
 	"kvd/internal/daemon"
@@ -38,8 +41,25 @@ func run(args []string, out, errs io.Writer) int {
 // verb is a command that parses its arguments itself.
 type verb func(args []string, out, errs io.Writer) int
 
-func runVersion(_ []string, out, _ io.Writer) int { return printVersion(out) }
-func runHelp(_ []string, out, _ io.Writer) int    { return printUsage(out) }
+func runVersion(args []string, out, errs io.Writer) int {
+	if len(args) > 0 && args[0] != "--help" && args[0] != "-h" {
+		fmt.Fprintf(errs, "Error: kvd version takes no arguments, and would ignore %q\n", args[0])
+		return cli.ExitBadArgs
+	}
+	return printVersion(out)
+}
+
+// runHelp prints the options of the daemon, or the help of the verb that args name.
+func runHelp(args []string, out, errs io.Writer) int {
+	switch {
+	case len(args) == 0 || args[0] == "help" || strings.HasPrefix(args[0], "-"):
+		return printUsage(out)
+	case isVerb(args[0]):
+		return newTool(out, errs).execute(append(args, "--help"))
+	}
+	fmt.Fprintf(errs, "Error: %s\n", cmp.Or(cli.Redirect("kvd", args, isTerminal(errs)), fmt.Sprintf("the argument %q is no command; \"kvd help\" lists them", args[0])))
+	return cli.ExitBadArgs
+}
 
 func runMemberHere(args []string, out, errs io.Writer) int {
 	return runMember(args, os.Stdin, out, errs)
@@ -86,6 +106,9 @@ func runDaemon(args []string, out, errs io.Writer) int {
 	case errors.Is(err, config.ErrVersion):
 		return printVersion(out)
 	case err != nil:
+		if hint := cli.Redirect("kvd", args, isTerminal(errs)); hint != "" { // its flags would all be faults here
+			err = errors.New("Error: " + hint)
+		}
 		logConfigError(err, errs)
 		return config.ExitStatus
 	}

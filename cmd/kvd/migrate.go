@@ -26,7 +26,8 @@ understand. Root does it with the rights of the user whom the data directory
 belongs to.`,
 		Example: `  systemctl stop kvd
   kvd migrate --data-dir /var/lib/kvd --target-version 3.6`,
-		Run: t.run(func(*cobra.Command, []string) error { return runMigrate(t, &m, target) }),
+		Args: cobra.NoArgs,
+		Run:  t.run(func(*cobra.Command, []string) error { return runMigrate(t, &m, target) }),
 	}
 	t.addFileFlags(cmd)
 	flags := cmd.Flags()

@@ -42,7 +42,7 @@ func isTerminal(w io.Writer) bool {
 
 // execute runs the verb that args name and returns the exit code.
 func (t *tool) execute(args []string) int {
-	if !cli.Execute(newRootCommand(t), args, t.in, t.out, t.errs) {
+	if !cli.Execute(newRootCommand(t), args, cli.Streams{In: t.in, Out: t.out, Errs: t.errs, Terminal: t.terminal}) {
 		return cli.AsError(t.outcome).Code
 	}
 	if t.outcome == nil {
@@ -52,12 +52,23 @@ func (t *tool) execute(args []string) int {
 	if e.Err != nil {
 		fmt.Fprintln(t.errs, "Error:", t.outcome)
 	}
+	hint := cli.Redirect("kvd", args, t.terminal) // "member list" and "check perf" come this far
+	if hint == "" && t.terminal {
+		hint = e.Hint
+	}
+	if hint != "" {
+		fmt.Fprintln(t.errs, "Hint:", hint)
+	}
 	return e.Code
 }
 
 // run adapts a verb that can fail to cobra.
 func (t *tool) run(f func(cmd *cobra.Command, args []string) error) func(*cobra.Command, []string) {
-	return func(cmd *cobra.Command, args []string) { t.outcome = f(cmd, args) }
+	return func(cmd *cobra.Command, args []string) {
+		if t.outcome = cli.CheckPaths(cmd, args, os.Getenv); t.outcome == nil {
+			t.outcome = f(cmd, args)
+		}
+	}
 }
 
 // addFileFlags adds the flags that all verbs on files have.

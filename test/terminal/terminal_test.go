@@ -152,7 +152,7 @@ func TestAnInterruptedCheckLeavesNothingBehind(t *testing.T) {
 	s.expect(eraseLine + "writing  [")
 	s.expectMatch("[1-9]s of 1m0s") // something is written by now
 	s.typed(ctrlC)
-	if code, text := s.end(); code != 1 || !strings.Contains(text, "interrupted; what was written is deleted again") {
+	if code, text := s.end(); code != 5 || !strings.Contains(text, "interrupted; what was written is deleted again") {
 		t.Errorf("exit code %d:\n%q", code, text)
 	}
 	if got := kvctl.MustRun(t, "get", "", "--prefix", "--endpoints", m.ClientURL); got != "" {

@@ -7,51 +7,55 @@ import (
 	"strings"
 
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
 )
 
+// Streams are the input and the outputs of a program.
+type Streams struct {
+	In        io.Reader
+	Out, Errs io.Writer
+	Terminal  bool // Errs is a person's
+}
+
 // Execute runs the command of root that args name. It reports false, and has told why,
-// if they could not be read.
-func Execute(root *cobra.Command, args []string, in io.Reader, out, errs io.Writer) bool {
+// if they could not be read. That takes a few lines, so that the reason stays on the screen.
+func Execute(root *cobra.Command, args []string, s Streams) bool {
 	root.SetArgs(args)
-	root.SetIn(in)
-	root.SetOut(out)
-	root.SetErr(errs)
-	cmd, err := unknownCommand(root, args)
+	root.SetIn(s.In)
+	root.SetOut(s.Out)
+	root.SetErr(s.Errs)
+	cmd, err := misplacedFlag(root, args)
+	if err == nil {
+		cmd, err = unknownCommand(root, args)
+	}
 	if err == nil {
 		cmd, err = root.ExecuteC()
 	}
 	if err == nil {
 		return true
 	}
-	fmt.Fprintln(errs, "Error:", err)
-	if strings.HasPrefix(err.Error(), "unknown command") {
-		fmt.Fprintf(errs, "Run '%s --help' for usage.\n", cmd.CommandPath())
-	} else {
-		fmt.Fprintln(errs, cmd.UsageString())
+	fmt.Fprintln(s.Errs, "Error:", err)
+	if hint := hintFor(cmd, args, err, s.Terminal); hint != "" {
+		fmt.Fprintln(s.Errs, "Hint:", EscapeControls(hint, ""))
 	}
+	if !strings.HasPrefix(err.Error(), "unknown command") {
+		fmt.Fprintln(s.Errs, "Usage:", cmd.UseLine())
+	}
+	fmt.Fprintf(s.Errs, "Run '%s --help' for usage.\n", cmd.CommandPath())
 	return false
 }
 
-// unknownCommand returns an error if args name a command that its group does not have, as "snapshot svae" does. cobra
-// would show the group's help and call that a success, and a script would go on without a snapshot.
-func unknownCommand(root *cobra.Command, args []string) (group *cobra.Command, err error) {
-	group, rest, err := root.Find(args)
-	if err != nil || group == root || group.Runnable() {
-		return nil, nil // cobra tells
+// hintFor returns the command line that works in place of one that could not be read.
+func hintFor(cmd *cobra.Command, args []string, err error, terminal bool) string {
+	if hint := Redirect(cmd.Root().Name(), args, terminal); hint != "" || !terminal {
+		return hint
 	}
-	group.FParseErrWhitelist.UnknownFlags = true // they belong to what is not there
-	err = group.ParseFlags(rest)
-	group.FParseErrWhitelist.UnknownFlags = false
-	if err != nil || group.Flags().NArg() == 0 || group.Flags().Arg(0) == "help" {
-		return nil, nil
+	var unknown *pflag.NotExistError
+	var malformed *pflag.InvalidSyntaxError
+	if errors.As(err, &unknown) || errors.As(err, &malformed) {
+		return flagHint(cmd, args)
 	}
-	word := group.Flags().Arg(0)
-	text := fmt.Sprintf("unknown command %q for %q", word, group.CommandPath())
-	group.SuggestionsMinimumDistance = 2 // as cobra has it for the commands of root
-	if near := group.SuggestionsFor(word); len(near) > 0 {
-		text += "; did you mean " + strings.Join(near, " or ") + "?"
-	}
-	return group, errors.New(text)
+	return AsError(err).Hint
 }
 
 // OneOf completes a flag that takes one of a few words.

@@ -1,0 +1,114 @@
+package cli
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	"kvd/internal/userpath"
+)
+
+// Parameters returns the arguments that the synopsis of a command names, such as <key> and
+// [range_end], and whether any number may follow. The synopsis is what help shows, so a
+// command takes no more than it says.
+func Parameters(cmd *cobra.Command) (names []string, variadic bool) {
+	words := synopsisWords(cmd.Use)
+	for i := 1; i < len(words); i++ {
+		switch word := words[i]; {
+		case strings.Contains(word, "..."):
+			return names, true
+		case word == "[options]", word == "[flags]", strings.HasPrefix(word, "[-"), word[0] == '(':
+		case word[0] == '-':
+			if i+1 < len(words) && !strings.ContainsAny(words[i+1][:1], "-[") {
+				i++ // its value
+			}
+		default:
+			names = append(names, word)
+		}
+	}
+	return names, false
+}
+
+// synopsisWords splits at the blanks that are outside of all brackets.
+func synopsisWords(synopsis string) []string {
+	depth := 0
+	return strings.FieldsFunc(synopsis, func(r rune) bool {
+		switch r {
+		case '<', '[', '{', '(':
+			depth++
+		case '>', ']', '}', ')':
+			depth--
+		}
+		return r == ' ' && depth == 0
+	})
+}
+
+// CheckArguments refuses more arguments than the synopsis of cmd names.
+func CheckArguments(cmd *cobra.Command, args []string) error {
+	names, variadic := Parameters(cmd)
+	if variadic || len(args) <= len(names) {
+		return nil
+	}
+	takes := "no arguments"
+	if len(names) > 0 {
+		takes = "only " + strings.Join(names, " ")
+	}
+	extra := args[len(names)]
+	e := &Error{Code: ExitBadArgs, Err: fmt.Errorf("%s takes %s, and would ignore %q", cmd.CommandPath(), takes, extra)}
+	switch {
+	case extra == "true" || extra == "false":
+		e.Hint = "a flag that switches something takes its value as --flag=" + extra
+	case len(names) == 0 && strings.Contains(extra, ":") && cmd.Flags().Lookup("endpoints") != nil:
+		e.Hint = "members are named by a flag: " + cmd.CommandPath() + " " + Quote("--endpoints="+strings.Join(args, ","))
+	}
+	return e
+}
+
+// IsPathFlag reports whether a flag names a file or a directory, which its last word tells.
+func IsPathFlag(f *pflag.Flag) bool {
+	last := f.Name[strings.LastIndex(f.Name, "-")+1:]
+	return f.Value.Type() != "bool" && slices.Contains([]string{"file", "dir", "cert", "cacert", "key", "output", "export"}, last)
+}
+
+// CheckPaths refuses paths among the flags and arguments of cmd that begin with a ~ or a
+// variable which no shell has expanded.
+func CheckPaths(cmd *cobra.Command, args []string, getenv func(string) string) (err error) {
+	check := func(what string, paths ...string) {
+		for _, path := range paths {
+			if u := userpath.Check(path, getenv); u != nil && !u.Exists && err == nil {
+				err = Failf(ExitBadArgs, "%s: %w", what, u)
+			}
+		}
+	}
+	cmd.Flags().VisitAll(func(f *pflag.Flag) {
+		if !IsPathFlag(f) {
+			return
+		}
+		if list, ok := f.Value.(pflag.SliceValue); ok {
+			check("--"+f.Name, list.GetSlice()...)
+		} else {
+			check("--"+f.Name, f.Value.String())
+		}
+	})
+	names, _ := Parameters(cmd)
+	for i, name := range names[:min(len(names), len(args))] {
+		if strings.Contains(name, "<file") {
+			check(cmd.CommandPath(), args[i])
+		}
+	}
+	return err
+}
+
+// Quote joins words to a line that a shell splits into the same words.
+func Quote(words ...string) string {
+	quoted := slices.Clone(words)
+	for i, word := range words {
+		if word == "" || strings.ContainsAny(word, " \t\n!\"#$&'()*;<>?[\\]^`{|}~") {
+			quoted[i] = "'" + strings.ReplaceAll(word, "'", `'\''`) + "'"
+		}
+	}
+	return strings.Join(quoted, " ")
+}

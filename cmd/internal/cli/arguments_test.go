@@ -1,0 +1,37 @@
+package cli
+
+import (
+	"fmt"
+	"os/exec"
+	"strings"
+	"testing"
+
+	"github.com/spf13/cobra"
+)
+
+func TestTheSynopsisNamesTheParameters(t *testing.T) {
+	for use, want := range map[string]string{
+		"defrag":                          `[] false`,
+		"status [options]":                `[] false`,
+		"get [options] <key> [range_end]": `["<key>" "[range_end]"] false`,
+		"revoke USER|SERIAL":              `["USER|SERIAL"] false`,
+		"add <user name or user:password> [options]":             `["<user name or user:password>"] false`,
+		"put <key> <value> (<value> can also come from stdin)":   `["<key>" "<value>"] false`,
+		"lock <lockname> [exec-command arg1 arg2 ...]":           `["<lockname>"] true`,
+		"restore <filename> --data-dir {output dir} [options]":   `["<filename>"] false`,
+		"check [<filename>] [--data-dir {dir}] --force [target]": `["[<filename>]" "[target]"] false`,
+	} {
+		names, variadic := Parameters(&cobra.Command{Use: use})
+		if got := fmt.Sprintf("%q %t", names, variadic); got != want {
+			t.Errorf("%s: %s, want %s", use, got, want)
+		}
+	}
+}
+
+func TestAShellReadsAQuotedLineAsItsWords(t *testing.T) {
+	words := []string{"plain", "--flag=a,b:1", "", "two words", "it's", `"\`, "$HOME", "~/x", "*", "a;b", "#"}
+	out, err := exec.CommandContext(t.Context(), "sh", "-c", `printf '%s\n' `+Quote(words...)).Output()
+	if want := strings.Join(words, "\n") + "\n"; err != nil || string(out) != want {
+		t.Errorf("%q (%v), want %q", out, err, want)
+	}
+}

@@ -1,0 +1,131 @@
+package cli
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"unicode"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+)
+
+// unknownCommand returns an error if args name a command that its group does not have, as "snapshot svae" does. cobra
+// would show the group's help and call that a success, and a script would go on without a snapshot.
+func unknownCommand(root *cobra.Command, args []string) (group *cobra.Command, err error) {
+	group, rest, err := root.Find(args)
+	if err != nil || group == root || group.Runnable() {
+		return nil, nil // cobra tells
+	}
+	group.FParseErrWhitelist.UnknownFlags = true // they belong to what is not there
+	err = group.ParseFlags(rest)
+	group.FParseErrWhitelist.UnknownFlags = false
+	if err != nil || group.Flags().NArg() == 0 || group.Flags().Arg(0) == "help" {
+		return nil, nil
+	}
+	word := group.Flags().Arg(0)
+	text := fmt.Sprintf("unknown command %q for %q", word, group.CommandPath())
+	group.SuggestionsMinimumDistance = 2 // as cobra has it for the commands of root
+	if near := group.SuggestionsFor(word); len(near) > 0 {
+		text += "; did you mean " + strings.Join(near, " or ") + "?"
+	}
+	return group, errors.New(text)
+}
+
+// misplacedFlag returns an error if a switch stands right before the command that it belongs
+// to, as in "--prefix get a". cobra would take the command for the flag's value, and the
+// next word for the command.
+func misplacedFlag(root *cobra.Command, args []string) (cmd *cobra.Command, err error) {
+	var flags []string
+	var early string
+	for cmd = root; len(args) > 0 && cmd.HasSubCommands(); args = args[1:] {
+		arg := args[0]
+		if sub := subcommand(cmd, arg); sub != nil {
+			cmd = sub
+			continue
+		}
+		if !strings.HasPrefix(arg, "-") || len(args) == 1 {
+			return nil, nil
+		}
+		flags = append(flags, arg)
+		switch f := lookupFlag(cmd, arg); {
+		case strings.Contains(arg, "="), f != nil && !takesValue(f, arg):
+		case f == nil && subcommand(cmd, args[1]) != nil:
+			early = arg
+		default:
+			args = args[1:]
+			flags = append(flags, args[0])
+		}
+	}
+	if f := lookupFlag(cmd, early); f == nil || takesValue(f, early) {
+		return nil, nil
+	}
+	return cmd, &Error{
+		Code: ExitError, Err: fmt.Errorf("%s is a flag of %q, and goes behind the command", early, cmd.CommandPath()),
+		Hint: cmd.CommandPath() + " " + Quote(slices.Concat(flags, args)...),
+	}
+}
+
+func subcommand(cmd *cobra.Command, name string) *cobra.Command {
+	for _, sub := range cmd.Commands() {
+		if sub.Name() == name {
+			return sub
+		}
+	}
+	return nil
+}
+
+// lookupFlag returns the flag of cmd that a word of the command line names, or nil.
+func lookupFlag(cmd *cobra.Command, word string) *pflag.Flag {
+	word, _, _ = strings.Cut(word, "=")
+	for _, flags := range []*pflag.FlagSet{cmd.LocalFlags(), cmd.InheritedFlags()} {
+		var f *pflag.Flag
+		if name, long := strings.CutPrefix(word, "--"); long {
+			f = flags.Lookup(name)
+		} else if len(word) > 1 && word[0] == '-' {
+			f = flags.ShorthandLookup(word[1:2])
+		}
+		if f != nil {
+			return f
+		}
+	}
+	return nil
+}
+
+// takesValue reports whether the next word is the value of f, which word names.
+func takesValue(f *pflag.Flag, word string) bool {
+	attached := strings.Contains(word, "=") || !strings.HasPrefix(word, "--") && len(word) > 2 // -wjson
+	return f.NoOptDefVal == "" && !attached
+}
+
+// flagHint returns the line that was probably meant by one with a word that is no flag of cmd; "": none.
+func flagHint(cmd *cobra.Command, args []string) string {
+	if !cmd.HasParent() && (slices.Contains(args, "--version") || slices.Contains(args, "-v")) {
+		return cmd.Name() + " version"
+	}
+	var before, behind []string // of the "--" that is missing
+	for i := 0; i < len(args); i++ {
+		switch arg, f := args[i], lookupFlag(cmd, args[i]); {
+		case arg == "--":
+			behind, i = append(behind, args[i+1:]...), len(args)
+		case f == nil && len(arg) > 2 && arg[0] == '-' && lookupFlag(cmd, "-"+arg) != nil:
+			return "that flag has two dashes: " + cmd.Root().Name() + " " + Quote(slices.Concat(args[:i], []string{"-" + arg}, args[i+1:])...)
+		case f != nil && takesValue(f, arg) && i+1 < len(args):
+			before, i = append(before, arg, args[i+1]), i+1
+		case f == nil && (len(behind) > 0 || looksLikeValue(arg)):
+			behind = append(behind, arg)
+		default:
+			before = append(before, arg)
+		}
+	}
+	if names, _ := Parameters(cmd); len(names) == 0 || len(behind) == 0 || !looksLikeValue(behind[0]) {
+		return ""
+	}
+	return "an argument that begins with a dash goes behind --: " + cmd.Root().Name() + " " + Quote(slices.Concat(before, []string{"--"}, behind)...)
+}
+
+// looksLikeValue reports whether a word that begins with a dash cannot be a flag: -5, or the first line of a PEM file.
+func looksLikeValue(word string) bool {
+	return strings.HasPrefix(word, "---") || len(word) > 1 && word[0] == '-' && (unicode.IsDigit(rune(word[1])) || word[1] == '.')
+}

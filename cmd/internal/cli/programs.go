@@ -1,0 +1,62 @@
+package cli
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+)
+
+// OwnCommands returns the commands that a program has and the other one has not. A group
+// that both have is listed verb by verb. A test of each program keeps its list complete.
+func OwnCommands(program string) []string {
+	if program == "kvd" {
+		return []string{
+			"backup", "config", "gateway", "hashkv", "import-config", "migrate", "restore", "wal",
+			"cluster create", "cluster join", "member rejoin",
+		}
+	}
+	return []string{
+		"alarm", "auth", "client-certificate", "compaction", "del", "doctor", "downgrade", "elect", "endpoint", "get", "lease",
+		"lock", "make-mirror", "move-leader", "options", "put", "role", "status", "support", "top", "txn", "ui", "user", "watch",
+		"check datascale", "check perf",
+		"cluster certificates", "cluster certify", "cluster invitations", "cluster invite", "cluster revoke", "cluster rotate", "cluster uninvite",
+		"member add", "member list", "member promote", "member remove", "member update",
+		"snapshot save",
+	}
+}
+
+// Redirect says which program has the command of a line that failed in this one; "" if the
+// other one does not have it either. Arguments may be secret: only a person is shown them.
+func Redirect(program string, args []string, terminal bool) string {
+	other, where := "kvd", ", on the member's host"
+	if program == "kvd" {
+		other, where = "kvctl", ""
+	}
+	words := operands(args)
+	for _, command := range OwnCommands(other) {
+		name := strings.Fields(command)
+		if len(words) < len(name) || !slices.Equal(words[:len(name)], name) {
+			continue
+		}
+		line := command
+		if terminal {
+			line = Quote(args...)
+		} else if len(args) > len(name) {
+			line += " …"
+		}
+		return fmt.Sprintf("that is a command of %s%s: %[1]s %[3]s", other, where, line)
+	}
+	return ""
+}
+
+// operands returns the words that are neither flags nor, as far as one can tell without
+// knowing the flags, their values.
+func operands(args []string) (words []string) {
+	for i, arg := range args {
+		isValue := i > 0 && strings.HasPrefix(args[i-1], "-") && !strings.Contains(args[i-1], "=")
+		if !isValue && !strings.HasPrefix(arg, "-") {
+			words = append(words, arg)
+		}
+	}
+	return words
+}

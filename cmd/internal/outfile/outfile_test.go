@@ -1,0 +1,128 @@
+package outfile
+
+import (
+	"bytes"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"strings"
+	"testing"
+
+	"golang.org/x/sys/unix"
+)
+
+func must(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+// write writes "new" to name, and commits that or not.
+func write(name string, stdout io.Writer, commit bool) error {
+	target, err := Find(name)
+	if err != nil {
+		return err
+	}
+	f, err := target.Open(stdout, CreateTemp)
+	if err != nil {
+		return err
+	}
+	defer f.Discard()
+	if _, err := io.WriteString(f, "new"); err != nil || !commit {
+		return err
+	}
+	return f.Commit()
+}
+
+func wantText(t *testing.T, path, want string) {
+	t.Helper()
+	if text, err := os.ReadFile(path); err != nil || string(text) != want {
+		t.Errorf("%s has %q (%v), want %q", path, text, err, want)
+	}
+}
+
+func wantType(t *testing.T, path string, want fs.FileMode) {
+	t.Helper()
+	info, err := os.Lstat(path)
+	must(t, err)
+	if info.Mode().Type() != want {
+		t.Errorf("%s is %v, want %v", path, info.Mode(), want)
+	}
+}
+
+func TestAFileIsReplacedWholeOrNotAtAll(t *testing.T) {
+	t.Chdir(t.TempDir())
+	must(t, os.WriteFile("file", []byte("old"), 0o600))
+	must(t, write("file", nil, false))
+	wantText(t, "file", "old")
+	must(t, write("file", nil, true))
+	wantText(t, "file", "new")
+	if left, err := os.ReadDir("."); err != nil || len(left) != 1 {
+		t.Errorf("left behind: %v, %v", left, err)
+	}
+}
+
+func TestLinksAreFollowedAndStay(t *testing.T) {
+	t.Chdir(t.TempDir())
+	must(t, os.MkdirAll("repository/etc", 0o700))
+	must(t, os.WriteFile("repository/file", []byte("old"), 0o600))
+	for link, to := range map[string]string{
+		"etc": "repository/etc", "repository/etc/up": "../file", "first": "etc/up", "dangling": "repository/made", "loop": "loop",
+	} {
+		must(t, os.Symlink(to, link))
+	}
+	for link, file := range map[string]string{"first": "repository/file", "dangling": "repository/made"} {
+		must(t, write(link, nil, true))
+		wantText(t, file, "new")
+		wantType(t, link, fs.ModeSymlink)
+	}
+	for name, want := range map[string]string{"loop": "too many levels", "etc": "it is a directory", "etc/": "it is a directory"} {
+		if err := write(name, nil, true); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("%s: %v", name, err)
+		}
+	}
+}
+
+func TestDescriptorsAreWrittenTo(t *testing.T) {
+	t.Chdir(t.TempDir())
+	must(t, os.Symlink("/dev/stdout", "out"))
+	var stdout bytes.Buffer
+	if must(t, write("out", &stdout, true)); stdout.String() != "new" {
+		t.Errorf("standard output has %q", &stdout)
+	}
+	open, err := os.Create("file")
+	must(t, err)
+	defer open.Close()
+	must(t, write(fmt.Sprint("/dev/fd/", open.Fd()), nil, true))
+	if text, err := io.ReadAll(open); err != nil || string(text) != "new" {
+		t.Errorf("the file that is open has %q, %v", text, err)
+	}
+}
+
+func TestADeviceStays(t *testing.T) {
+	t.Chdir(t.TempDir())
+	if err := unix.Mknod("null", unix.S_IFCHR|0o666, int(unix.Mkdev(1, 3))); err != nil {
+		t.Skip("no device can be made here:", err)
+	}
+	if err := write("null", nil, true); err != nil && !os.IsPermission(err) { // a file system may be mounted nodev
+		t.Error(err)
+	}
+	wantType(t, "null", fs.ModeDevice|fs.ModeCharDevice)
+}
+
+func TestAnotherUsersLinkIsRefused(t *testing.T) {
+	if os.Geteuid() != 0 {
+		t.Skip("only root can give links away")
+	}
+	t.Chdir(t.TempDir())
+	must(t, os.WriteFile("file", []byte("old"), 0o600))
+	must(t, os.Symlink("file", "link"))
+	must(t, os.Lchown("link", 4711, 4711))
+	if err := write("link", nil, true); err == nil || !strings.Contains(err.Error(), `link to "file" that another user (4711) has made`) {
+		t.Error(err)
+	}
+	wantText(t, "file", "old")
+	wantType(t, "link", fs.ModeSymlink)
+}

@@ -1,0 +1,73 @@
+package main
+
+import (
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
+	"kvd/cmd/internal/cli"
+)
+
+// leaves calls f for every command that does something, with the words that name it.
+func leaves(t *testing.T, f func(cmd *cobra.Command, path []string)) {
+	t.Helper()
+	root := newRootCommand(&program{}, "")
+	for _, name := range commands(root) {
+		path := strings.Fields(name)
+		cmd, _, err := root.Find(path)
+		if err != nil {
+			t.Fatal(err)
+		}
+		f(cmd, path)
+	}
+}
+
+// withArguments returns a command line with something for each parameter of cmd.
+func withArguments(cmd *cobra.Command, path []string) []string {
+	names, _ := cli.Parameters(cmd)
+	line := slices.Clone(path)
+	for _, name := range names {
+		line = append(line, map[bool]string{true: "read", false: "7"}[name == "<permission type>"])
+	}
+	return line
+}
+
+func TestNoCommandIgnoresAnArgument(t *testing.T) {
+	a, _ := newFakes(t)
+	t.Chdir(t.TempDir())
+	leaves(t, func(cmd *cobra.Command, path []string) {
+		if _, variadic := cli.Parameters(cmd); variadic && cmd.Name() == "lock" || cmd.Hidden {
+			return // the rest is a command to run; kvd gets all of it
+		}
+		r := runHere(t, talk{}, append(withArguments(cmd, path), "extra", "--endpoints", a.addr))
+		refused := r.code == cli.ExitBadArgs || cmd.Args != nil && r.code == cli.ExitError
+		if asked := a.take(); !refused || len(asked) > 0 || r.out != "" {
+			t.Errorf("%s with an argument too many asks %q: %+v", path, asked, r)
+		}
+	})
+}
+
+func TestEveryFlagThatNamesAFileIsKnownAsOne(t *testing.T) {
+	describesAPath := regexp.MustCompile(`(?i)^(with --\S+ )?(file|directory|path|configuration|certificates?|key) `)
+	leaves(t, func(cmd *cobra.Command, path []string) {
+		cmd.InheritedFlags() // merges them into Flags
+		cmd.Flags().VisitAll(func(f *pflag.Flag) {
+			if f.Usage != "as for kvd" && describesAPath.MatchString(f.Usage) != cli.IsPathFlag(f) {
+				t.Errorf("%s --%s (%s) is taken for a path: %t", path, f.Name, f.Usage, cli.IsPathFlag(f))
+			}
+		})
+	})
+}
+
+func TestKvdKnowsTheCommandsOfKvctl(t *testing.T) {
+	leaves(t, func(cmd *cobra.Command, path []string) {
+		both := cmd.Hidden || slices.Contains([]string{"defrag", "version", "completion"}, path[0])
+		if hint := cli.Redirect("kvd", path, false); both != (hint == "") {
+			t.Errorf("kvd says of %s: %q; see cli.OwnCommands", path, hint)
+		}
+	})
+}

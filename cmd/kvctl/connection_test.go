@@ -1,0 +1,187 @@
+package main
+
+import (
+	"bytes"
+	"io"
+	"net"
+	"os"
+	"os/exec"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/grpclog"
+
+	"kvd/cmd/internal/cli"
+)
+
+func listenOnLoopback(t *testing.T) net.Listener {
+	t.Helper()
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { l.Close() })
+	return l
+}
+
+// serveGRPC runs a server until the test ends, and returns its address.
+func serveGRPC(t *testing.T, s *grpc.Server) string {
+	t.Helper()
+	l := listenOnLoopback(t)
+	go func() { _ = s.Serve(l) }() // ends with Stop
+	t.Cleanup(s.Stop)
+	return l.Addr().String()
+}
+
+// serveHTTP1 returns the address of a port that answers as one for HTTP/1 does, like that for peers.
+func serveHTTP1(t *testing.T) string {
+	t.Helper()
+	l := listenOnLoopback(t)
+	go func() {
+		for {
+			conn, err := l.Accept()
+			if err != nil {
+				return
+			}
+			go func() { // until the client goes: closing first would be another error at times
+				defer conn.Close()
+				io.WriteString(conn, "HTTP/1.1 400 Bad Request\r\n\r\n")
+				io.Copy(io.Discard, conn)
+			}()
+		}
+	}()
+	return l.Addr().String()
+}
+
+// serveDenials returns the address of a cluster that has authentication on, as a caller without a name meets it.
+func serveDenials(t *testing.T) string {
+	t.Helper()
+	return serveGRPC(t, grpc.NewServer(grpc.UnknownServiceHandler(func(_ any, s grpc.ServerStream) error {
+		if method, _ := grpc.MethodFromServerStream(s); !strings.HasSuffix(method, "/Watch") {
+			return rpctypes.ErrGRPCUserEmpty
+		}
+		for s.RecvMsg(&pb.WatchRequest{}) == nil { // a watch is refused within its stream
+			s.SendMsg(&pb.WatchResponse{Header: &pb.ResponseHeader{}, WatchId: -1, Created: true, Canceled: true, CancelReason: rpctypes.ErrGRPCUserEmpty.Error()})
+		}
+		return nil
+	})))
+}
+
+func TestEveryCommandSaysWhyItReachesNoCluster(t *testing.T) {
+	for name, address := range map[string]string{"nothing-runs": refusing(t), "wrong-port": serveHTTP1(t), "no-rights": serveDenials(t)} {
+		t.Run(name, func(t *testing.T) {
+			checkGolden(t, goldens(t, "testdata/unreachable/"+name+".golden")[0], *update, func(t *testing.T, k talk, args []string) told {
+				k.env = []string{"TERMINAL=1"}
+				r := runHere(t, k, slices.Concat([]string{"--endpoints", address}, args[2:]))
+				r.errs = strings.ReplaceAll(r.errs, address, "HOST:PORT")
+				if !strings.Contains(r.errs, "Hint: ") {
+					t.Errorf("%s has no hint: %s", k.source, r.errs)
+				}
+				return r
+			})
+		})
+	}
+}
+
+func TestWorkWithoutATimeLimitDoesNotWaitForNobody(t *testing.T) {
+	t.Chdir(t.TempDir())
+	for address, hint := range map[string]string{refusing(t): "Hint: nothing listens at", serveHTTP1(t): "Hint: what listens at"} {
+		for _, line := range []string{"defrag", "snapshot save s.db"} {
+			var errs bytes.Buffer
+			p := &program{out: io.Discard, errs: &errs, terminal: true, grpcLog: func(grpclog.LoggerV2) {}}
+			if code := p.execute(append(strings.Fields(line), "--endpoints", address)); code == 0 || !strings.Contains(errs.String(), hint) {
+				t.Errorf("%s: exit %d: %s", line, code, &errs)
+			}
+		}
+	}
+}
+
+// startKvctl runs kvctl as a process, which ends with the test at the latest.
+func startKvctl(t *testing.T, args ...string) (cmd *exec.Cmd, out, errs *watched) {
+	t.Helper()
+	self, err := os.Executable()
+	if err != nil {
+		t.Fatal(err)
+	}
+	cmd, out, errs = exec.CommandContext(t.Context(), self, args...), &watched{}, &watched{}
+	cmd.Env, cmd.Stdout, cmd.Stderr = []string{asKvctl + "=1"}, out, errs
+	if err := cmd.Start(); err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = cmd.Wait() }) // the test may have waited
+	return cmd, out, errs
+}
+
+// silent returns the address of a member that answers nothing, and tells when it is asked.
+func silent(t *testing.T) (address string, asked <-chan struct{}) {
+	t.Helper()
+	calls := make(chan struct{}, 1)
+	return serveGRPC(t, grpc.NewServer(grpc.UnknownServiceHandler(func(_ any, s grpc.ServerStream) error {
+		select {
+		case calls <- struct{}{}:
+		default:
+		}
+		<-s.Context().Done()
+		return nil
+	}))), calls
+}
+
+func TestInterruptedWorkHasOneStatus(t *testing.T) {
+	t.Chdir(t.TempDir())
+	for _, line := range []string{"top", "top --time=0", "status", "doctor", "snapshot save s.db"} {
+		address, asked := silent(t)
+		cmd, _, errs := startKvctl(t, append(strings.Fields(line), "--endpoints", address, "--command-timeout=5m")...)
+		select {
+		case <-asked:
+		case <-time.After(serversAnswerIn):
+			t.Fatalf("%s asks nothing: %s", line, errs)
+		}
+		if err := cmd.Process.Signal(os.Interrupt); err != nil {
+			t.Fatal(err)
+		}
+		if _ = cmd.Wait(); cmd.ProcessState.ExitCode() != cli.ExitInterrupted || !strings.HasSuffix(errs.String(), "Error: interrupted\n") {
+			t.Errorf("%s: %v: %s", line, cmd.ProcessState, errs)
+		}
+	}
+}
+
+func TestTopEndsWhenAMemberDoesNotAnswer(t *testing.T) {
+	address, _ := silent(t)
+	if r := runHere(t, talk{}, []string{"top", "--endpoints", address, "--command-timeout=100ms"}); r.code != cli.ExitError || !strings.Contains(r.errs, "deadline exceeded") {
+		t.Errorf("%+v", r)
+	}
+}
+
+// stallingLease answers single renewals three times, the last time that the lease is gone. It never
+// answers on the library's stream, which is the second one.
+type stallingLease struct {
+	pb.UnimplementedLeaseServer
+	streams atomic.Int32
+}
+
+func (l *stallingLease) LeaseKeepAlive(s pb.Lease_LeaseKeepAliveServer) error {
+	switch l.streams.Add(1) {
+	case 1, 3:
+		return s.Send(&pb.LeaseKeepAliveResponse{ID: 7, TTL: 60})
+	case 2:
+		<-s.Context().Done()
+		return nil
+	}
+	return s.Send(&pb.LeaseKeepAliveResponse{ID: 7})
+}
+
+func TestKeepAliveTakesNoSilenceForTheEndOfItsLease(t *testing.T) {
+	server, lease := grpc.NewServer(), &stallingLease{}
+	pb.RegisterLeaseServer(server, lease)
+	// The library gives up a second after the time for dialling.
+	r := runHere(t, talk{}, []string{"lease", "keep-alive", "7", "--endpoints", serveGRPC(t, server), "--dial-timeout=1ms"})
+	if r.code != cli.ExitBadConnection || r.out != "lease 0000000000000007 expired or revoked.\n" || lease.streams.Load() < 4 {
+		t.Errorf("after %d streams: %+v", lease.streams.Load(), r)
+	}
+}

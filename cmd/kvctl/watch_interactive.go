@@ -1,0 +1,172 @@
+package main
+
+import (
+	"bufio"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"kvd/cmd/internal/cli"
+)
+
+// runWatchInteractive reads requests until input ends or a watch fails. Its watches and
+// their commands run at the same time; this goroutine handles each line of input and prints
+// each event in the order in which they come.
+func runWatchInteractive(p *program, cmd *cobra.Command, fromEnv []string) error {
+	s, c, err := p.open(cmd, watchAnswer{})
+	if err != nil {
+		return err
+	}
+	defer closeClient(c)
+	s.reportWaiting(c)
+	p.expectTyping(watchHelp)
+	ctx, cancel := context.WithCancel(clientv3.WithRequireLeader(context.Background()))
+	defer cancel()
+
+	// NB: a read from standard input cannot be interrupted, so this goroutine
+	// may outlive us; the process ends then.
+	lines := make(chan string)
+	watches := interactiveWatches{events: make(chan watchEvent), failed: make(chan error)}
+	go func() {
+		in := bufio.NewReader(p.in)
+		for {
+			line, err := in.ReadString('\n')
+			if err == io.EOF && p.isTyped() { // Ctrl-D
+				watches.fail(ctx, nil)
+				return
+			}
+			if err != nil {
+				watches.fail(ctx, cli.Failf(cli.ExitInvalidInput, "error reading watch request line: %w", err))
+				return
+			}
+			select {
+			case lines <- strings.TrimSuffix(line, "\n"):
+			case <-ctx.Done():
+				return
+			}
+		}
+	}()
+
+	for {
+		select {
+		case line := <-lines:
+			if p.isTyped() {
+				if !runTypedWatchLine(ctx, s, c, line, fromEnv, watches) {
+					return nil
+				}
+			} else if err := runWatchLine(ctx, s, c, line, fromEnv, watches); err != nil {
+				return err
+			}
+		case e := <-watches.events:
+			if err := printWatchResponse(s, e.resp); err != nil {
+				return err
+			}
+			close(e.printed)
+		case err := <-watches.failed:
+			return err
+		}
+	}
+}
+
+// interactiveWatches are the ways from the watches to who prints.
+type interactiveWatches struct {
+	events chan watchEvent // unbuffered: a slow terminal slows the watches
+	failed chan error      // ends all; with nil, in order
+}
+
+type watchEvent struct {
+	resp    clientv3.WatchResponse
+	printed chan struct{} // closed then
+}
+
+func (w interactiveWatches) fail(ctx context.Context, err error) {
+	select {
+	case w.failed <- err:
+	case <-ctx.Done():
+	}
+}
+
+// follow has each response of a watch printed, and runs its command then. It returns when the watch or ctx ends.
+func (w interactiveWatches) follow(ctx context.Context, s *session, watch clientv3.WatchChan, command []string) {
+	for resp := range watch {
+		e := watchEvent{resp, make(chan struct{})}
+		select {
+		case w.events <- e:
+		case <-ctx.Done():
+			return
+		}
+		select {
+		case <-e.printed:
+		case <-ctx.Done():
+			return
+		}
+		if err := runWatchCommand(s, resp, command); err != nil {
+			w.fail(ctx, err)
+			return
+		}
+	}
+}
+
+const watchHelp = `Type "watch [options] <key> [range_end] [-- command]", "progress", or "exit".`
+
+// runTypedWatchLine runs a line that a person has typed, whose mistake costs that line and not
+// the watches. It reports whether to go on.
+func runTypedWatchLine(ctx context.Context, s *session, c *clientv3.Client, line string, fromEnv []string, watches interactiveWatches) bool {
+	switch verb, _, _ := strings.Cut(strings.TrimSpace(line), " "); verb {
+	case "":
+	case "exit", "quit":
+		return false
+	case "watch", "progress":
+		s.report(runWatchLine(ctx, s, c, line, fromEnv, watches))
+	default:
+		s.warnf("%s\n", watchHelp)
+	}
+	return true
+}
+
+// runWatchLine runs one line of interactive input. It reports an invalid line and ignores
+// it; an error that it returns ends the program.
+func runWatchLine(ctx context.Context, s *session, c *clientv3.Client, line string, fromEnv []string, watches interactiveWatches) error {
+	words, err := splitWords(line)
+	switch {
+	case err != nil:
+		return cli.Fail(cli.ExitInvalidInput, err)
+	case len(words) == 0:
+		fmt.Fprintf(s.errs, "Invalid command: %s (watch and progress supported)\n", line)
+		return nil
+	case words[0] == "progress":
+		if err := c.RequestProgress(ctx); err != nil {
+			return s.refused(cli.ExitError, err)
+		}
+		return nil
+	case words[0] != "watch":
+		fmt.Fprintf(s.errs, "Invalid command %s (only support watch)\n", line)
+		return nil
+	case len(words) < 2 && len(fromEnv) == 0:
+		fmt.Fprintf(s.errs, "Invalid command %s (command type or key is not provided)\n", line)
+		return nil
+	}
+	var o watchOptions
+	fs := pflag.NewFlagSet("watch", pflag.ContinueOnError)
+	fs.SetOutput(s.errs)
+	o.bind(fs)
+	if err := fs.Parse(words[1:]); err != nil {
+		return cli.Fail(cli.ExitBadArgs, err)
+	}
+	r, err := o.request(fs.Args(), fs.ArgsLenAtDash(), fromEnv)
+	switch {
+	case errors.Is(err, errWatchArgs) && len(r.command) == 0, errors.Is(err, errWatchConflict), errors.Is(err, errWatchNoCommand):
+		return cli.Fail(cli.ExitBadArgs, err)
+	case err != nil:
+		fmt.Fprintf(s.errs, "Invalid command %s (%v)\n", line, err)
+		return nil
+	}
+	go watches.follow(ctx, s, c.Watch(ctx, r.key, r.opts...), r.command)
+	return nil
+}
