@@ -1,13 +1,13 @@
 package daemon
 
 import (
-	"errors"
 	"os"
 	"strings"
 	"testing"
 	"time"
 
 	"kvd/internal/backup"
+	"kvd/internal/freeport"
 )
 
 // TestAStopSendsWhatIsMissingInTheBackup: a member that is alone has nobody who would send what it has written in
@@ -47,15 +47,15 @@ func TestAStopSendsWhatIsMissingInTheBackup(t *testing.T) {
 	}
 }
 
-func TestABucketWithoutCredentialsIsRefusedAtOnce(t *testing.T) {
+// TestMissingCredentialsHoldUpTheBackupAlone: one tool may write their file on all members at once.
+func TestMissingCredentialsHoldUpTheBackupAlone(t *testing.T) {
 	for _, name := range []string{"AWS_ACCESS_KEY_ID", "AWS_ACCESS_KEY", "AWS_SECRET_ACCESS_KEY", "AWS_SECRET_KEY"} {
 		t.Setenv(name, "")
 	}
 	t.Setenv("HOME", t.TempDir())
 	t.Setenv("AWS_SHARED_CREDENTIALS_FILE", t.TempDir()+"/none")
-	d := run(t, Inputs{Config: configured(t, flags(t.TempDir(), "--backup=s3://bucket/prefix?endpoint=http://127.0.0.1:1")...)})
-	var refused *ConfigError
-	if err := d.wait(t); !errors.As(err, &refused) || !strings.Contains(err.Error(), "AWS_SHARED_CREDENTIALS_FILE") {
-		t.Errorf("%v, want a fault of the configuration", err)
-	}
+	d := start(t, flags(t.TempDir(), "--backup=s3://bucket/prefix?endpoint=http://"+freeport.Address(t))...)
+	must(t, put(t, d.dial(t), "key", "value"))
+	waitFor(t, func() bool { return strings.Contains(d.log.String(), "AWS_SHARED_CREDENTIALS_FILE") })
+	must(t, d.stop(t))
 }

@@ -19,10 +19,19 @@ const tempPrefix = ".writing-"
 
 // directory is a target on a file system. The directory itself must exist: where its file
 // system is not mounted, backups would fill the disk below.
-type directory string
+type directory struct {
+	root string
+	// What not every file system has.
+	link func(from, to string) error
+	sync func(directory *os.File) error
+}
+
+func newDirectory(path string) directory {
+	return directory{root: filepath.Clean(path), link: os.Link, sync: (*os.File).Sync}
+}
 
 func (d directory) path(name string) string {
-	return filepath.Join(string(d), filepath.FromSlash(name))
+	return filepath.Join(d.root, filepath.FromSlash(name))
 }
 
 // List implements Target.
@@ -88,7 +97,7 @@ func (d directory) OpenHead(ctx context.Context, name string, n int64) (io.ReadC
 
 // Create implements Target. The content is on disk before it has its name, and the name
 // before Create returns.
-func (d directory) Create(ctx context.Context, name string, content io.Reader, _ int64) (err error) {
+func (d directory) Create(ctx context.Context, name string, content io.Reader, _ int64) error {
 	path := d.path(name)
 	if _, err := os.Stat(path); err == nil {
 		return fmt.Errorf("%s: %w", path, ErrExists)
@@ -100,38 +109,49 @@ func (d directory) Create(ctx context.Context, name string, content io.Reader, _
 	if err != nil {
 		return d.explain(err)
 	}
-	defer func() {
-		err = errors.Join(err, f.Close())
-		if left := os.Remove(f.Name()); !errors.Is(left, os.ErrNotExist) {
-			err = errors.Join(err, left)
-		}
-	}()
-	if _, err := io.Copy(f, untilDone{ctx, content}); err != nil {
+	defer os.Remove(f.Name()) //nolint:errcheck // RemoveIncomplete takes what stays
+	if _, err = io.Copy(f, untilDone{ctx, content}); err == nil {
+		err = f.Sync()
+	}
+	if err := errors.Join(err, f.Close()); err != nil {
 		return err
 	}
-	if err := f.Sync(); err != nil {
+	if err := d.publish(f.Name(), path); err != nil {
 		return err
 	}
-	// A link refuses a name that exists, which a rename would replace. Some file systems
-	// have no links.
-	if err = os.Link(f.Name(), path); errors.Is(err, errors.ErrUnsupported) || errors.Is(err, os.ErrPermission) {
-		err = os.Rename(f.Name(), path)
+	if err := d.syncFolder(filepath.Dir(path)); err != nil {
+		return errors.Join(err, os.Remove(path)) // else each attempt leaves an object that nobody counts on
 	}
-	if errors.Is(err, os.ErrExist) {
+	return nil
+}
+
+// publish gives a file its name. A link refuses a name that exists, which a rename would
+// replace. Some file systems have no links.
+func (d directory) publish(temp, path string) error {
+	err := d.link(temp, path)
+	switch {
+	case errors.Is(err, errors.ErrUnsupported) || errors.Is(err, os.ErrPermission):
+		return os.Rename(temp, path)
+	case err == nil || sameFile(temp, path): // NFS repeats a request whose answer was lost, and reports the second
+		return nil
+	case errors.Is(err, os.ErrExist):
 		return fmt.Errorf("%s: %w", path, ErrExists)
 	}
-	if err != nil {
-		return err
-	}
-	return syncDirectory(filepath.Dir(path))
+	return err
+}
+
+func sameFile(a, b string) bool {
+	first, errFirst := os.Stat(a)
+	second, errSecond := os.Stat(b)
+	return errFirst == nil && errSecond == nil && os.SameFile(first, second)
 }
 
 // makeFolder makes a folder of the target, but not the target.
 func (d directory) makeFolder(path string) error {
-	if _, err := os.Stat(string(d)); err != nil {
+	if _, err := os.Stat(d.root); err != nil {
 		return d.explain(err)
 	}
-	if path == string(d) {
+	if path == d.root {
 		return nil
 	}
 	err := os.Mkdir(path, 0o700)
@@ -141,7 +161,7 @@ func (d directory) makeFolder(path string) error {
 	if err != nil {
 		return d.explain(err)
 	}
-	return syncDirectory(filepath.Dir(path))
+	return d.syncFolder(filepath.Dir(path))
 }
 
 func (d directory) explain(err error) error {
@@ -149,7 +169,7 @@ func (d directory) explain(err error) error {
 	case errors.Is(err, os.ErrNotExist):
 		return fmt.Errorf("%w; make it, or mount what should be there", err)
 	case errors.Is(err, unix.EROFS):
-		return fmt.Errorf("%w; a service may write only where its unit lets it: \"systemctl edit kvd\", [Service], ReadWritePaths=%s", err, d)
+		return fmt.Errorf("%w; a service may write only where its unit lets it: \"systemctl edit kvd\", [Service], ReadWritePaths=%s", err, d.root)
 	}
 	return err
 }
@@ -160,21 +180,16 @@ func (d directory) Remove(_ context.Context, name string) error {
 	if err := os.Remove(path); err != nil && !errors.Is(err, os.ErrNotExist) {
 		return d.explain(err)
 	}
-	if folder := filepath.Dir(path); folder != string(d) {
+	if folder := filepath.Dir(path); folder != d.root {
 		_ = unix.Rmdir(folder) // it refuses one that is not empty
 	}
 	return nil
 }
 
-// RemoveUnfinished implements Target.
-func (d directory) RemoveUnfinished(ctx context.Context, before time.Time) error {
-	return d.RemoveIncomplete(ctx, before, nil)
-}
-
 // RemoveIncomplete implements Target. No other program gives its files such names.
 func (d directory) RemoveIncomplete(ctx context.Context, before time.Time, _ func(string) bool) error {
 	for _, pattern := range []string{tempPrefix + "*", "*/" + tempPrefix + "*"} {
-		all, err := fs.Glob(os.DirFS(string(d)), pattern)
+		all, err := fs.Glob(os.DirFS(d.root), pattern)
 		if err != nil {
 			return err
 		}
@@ -191,12 +206,18 @@ func (d directory) RemoveIncomplete(ctx context.Context, before time.Time, _ fun
 	return nil
 }
 
-func syncDirectory(path string) error {
+// syncFolder makes the names in a folder last, on a file system that can: VirtualBox's shared
+// folders and AFS have no such operation.
+func (d directory) syncFolder(path string) error {
 	f, err := os.Open(path)
 	if err != nil {
 		return err
 	}
-	return errors.Join(f.Sync(), f.Close())
+	defer f.Close()
+	if err := d.sync(f); !errors.Is(err, unix.EINVAL) && !errors.Is(err, errors.ErrUnsupported) {
+		return err
+	}
+	return nil
 }
 
 // untilDone reads until its context ends.

@@ -34,8 +34,14 @@ func TestAServerWithAPrivateCertificateIsTrustedByItsBundle(t *testing.T) {
 		t.Errorf("%q", got)
 	}
 	t.Setenv("AWS_CA_BUNDLE", filepath.Join(t.TempDir(), "none"))
-	if _, err := Parse(url); err == nil || !strings.Contains(err.Error(), "AWS_CA_BUNDLE") {
+	at, err = Parse(url)
+	ok(t, err)
+	if _, err := at.List(t.Context(), ""); err == nil || !strings.Contains(err.Error(), "AWS_CA_BUNDLE") {
 		t.Errorf("%v, want the variable", err)
+	}
+	ok(t, os.Rename(bundle, os.Getenv("AWS_CA_BUNDLE")))
+	if got := names(t, at, ""); len(got) != 1 {
+		t.Errorf("once the bundle is there: %q", got)
 	}
 	t.Setenv("AWS_CA_BUNDLE", "")
 	at, err = Parse(url)

@@ -10,6 +10,7 @@ import (
 	"net/url"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -56,13 +57,11 @@ type Target interface {
 	// OpenHead is Open for the first n > 0 bytes, or all of a shorter object. No others are fetched.
 	OpenHead(ctx context.Context, name string, n int64) (io.ReadCloser, error)
 	// Create writes an object. It appears whole or not at all; one that is there already is
-	// not replaced, and ErrExists is returned. A negative size is not known yet.
+	// not replaced, and ErrExists is returned, or nil if it is known to have this content. A
+	// negative size is not known yet.
 	Create(ctx context.Context, name string, content io.Reader, size int64) error
 	// Remove removes an object, if it exists.
 	Remove(ctx context.Context, name string) error
-	// RemoveUnfinished removes what a Create has left that ended before it was done, with its
-	// process, and that was begun before a time.
-	RemoveUnfinished(ctx context.Context, before time.Time) error
 	// RemoveIncomplete removes what a Create has left that ended before it was done, with its
 	// process, and that was begun before a time. Other programs may write to the same bucket:
 	// ours tells by the name that an object would have had whether it is the caller's.
@@ -70,16 +69,24 @@ type Target interface {
 }
 
 // Parse returns the target that a URL names: file:///DIRECTORY or s3://BUCKET/PREFIX. It
-// looks at nothing but the URL and, for a bucket, the credentials; it connects to nobody.
+// looks at nothing but the URL and the environment: it reads no file and connects to nobody.
 func Parse(text string) (Target, error) {
 	u, err := parseURL(text)
 	if err != nil {
 		return nil, err
 	}
 	if u.Scheme == "file" {
-		return directory(filepath.Clean(u.Path)), nil
+		return newDirectory(u.Path), nil
 	}
-	return newBucket(u)
+	network, err := newNetwork()
+	if err != nil {
+		return nil, err
+	}
+	b, err := newBucket(u, network)
+	if err != nil {
+		return nil, err
+	}
+	return b, nil
 }
 
 // Check says what is wrong with the URL of a target, and what would be right.
@@ -138,9 +145,17 @@ func checkBucket(u *url.URL, shown string) error {
 		return fmt.Errorf("%q: %w", shown, err)
 	}
 	for name, values := range query {
-		if name != "endpoint" && name != "region" || len(values) != 1 {
-			return fmt.Errorf("%q has %q; only endpoint and region may follow the question mark, each once", shown, name)
+		if !slices.Contains([]string{"endpoint", "region", "addressing", "credentials"}, name) || len(values) != 1 {
+			return fmt.Errorf("%q has %q; only endpoint, region, addressing and credentials may follow the question mark, each once", shown, name)
 		}
+	}
+	if !slices.Contains([]string{"", "path", "virtual"}, query.Get("addressing")) {
+		return fmt.Errorf("%q: want addressing=path or addressing=virtual", shown)
+	}
+	if !slices.Contains([]string{"", webIdentity, instanceRole, containerRole}, query.Get("credentials")) {
+		// Its value is not shown: somebody may have put keys there.
+		return fmt.Errorf("%q: want credentials=%s, %s or %s, or none for the keys of AWS_ACCESS_KEY_ID or AWS_SHARED_CREDENTIALS_FILE",
+			Shown(shown), webIdentity, instanceRole, containerRole)
 	}
 	if endpoint := query.Get("endpoint"); endpoint != "" {
 		if _, err := parseEndpoint(endpoint); err != nil {

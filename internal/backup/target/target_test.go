@@ -36,7 +36,9 @@ func TestAWrongURLIsRefusedWithWhatWouldBeRight(t *testing.T) {
 		"s3://key:a/secret+x@b/p":              "AWS_ACCESS_KEY_ID", // no URL, as half of the keys of S3 make none
 		"https://key:secret@host/b":            `has the scheme "https"`,
 		"s3://b?endpoint=https://key:secret@h": "no address of a server",
-		"s3://b?x=1":                           "only endpoint and region",
+		"s3://b?x=1":                           "only endpoint, region, addressing and credentials",
+		"s3://b?addressing=dns":                "addressing=virtual",
+		"s3://b?credentials=key:secret":        "want credentials=web-identity",
 		"s3://b?endpoint=https://h&endpoint=https://i": "each once",
 		"%zz": "is no URL",
 	} {
@@ -137,7 +139,7 @@ func TestWhatADeadWriterHasLeftIsRemoved(t *testing.T) {
 		f, err := os.OpenFile(path, os.O_CREATE, 0o600)
 		ok(t, errors.Join(err, f.Close(), os.Chtimes(path, age, age)))
 	}
-	ok(t, at.RemoveUnfinished(ctx, time.Now().Add(-time.Minute)))
+	ok(t, at.RemoveIncomplete(ctx, time.Now().Add(-time.Minute), func(string) bool { return true }))
 	for folder, want := range map[string]int{"f": 2, "": 1} {
 		if left, err := os.ReadDir(filepath.Join(dir, folder)); err != nil || len(left) != want {
 			t.Errorf("%q: %d files are left, %v", folder, len(left), err)

@@ -1,0 +1,45 @@
+package target
+
+import (
+	"errors"
+	"os"
+	"strings"
+	"testing"
+
+	"golang.org/x/sys/unix"
+)
+
+// TestEveryFileSystemTakesABackup has one rule after the other that file systems are known for.
+func TestEveryFileSystemTakesABackup(t *testing.T) {
+	for name, rule := range map[string]func(*directory){
+		"a local one": func(*directory) {},
+		"VirtualBox's folders have no links and sync no directory": func(d *directory) {
+			d.link = func(string, string) error { return &os.LinkError{Err: unix.EPERM} }
+			d.sync = func(*os.File) error { return &os.PathError{Err: unix.EINVAL} }
+		},
+		"CIFS may have no links": func(d *directory) {
+			d.link = func(string, string) error { return &os.LinkError{Err: unix.EOPNOTSUPP} }
+		},
+		"NFS repeats a link": func(d *directory) {
+			d.link = func(from, to string) error { return errors.Join(os.Link(from, to), os.Link(from, to)) }
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			d := newDirectory(t.TempDir())
+			rule(&d)
+			keepsTheContract(t, d)
+		})
+	}
+}
+
+// TestAnObjectThatFailedIsNotLeft: each attempt to send a snapshot has another name, and they would fill the share.
+func TestAnObjectThatFailedIsNotLeft(t *testing.T) {
+	d := newDirectory(t.TempDir())
+	d.sync = func(*os.File) error { return unix.EIO }
+	if err := d.Create(t.Context(), "a", strings.NewReader("x"), 1); !errors.Is(err, unix.EIO) {
+		t.Errorf("%v", err)
+	}
+	if left, err := os.ReadDir(d.root); err != nil || len(left) > 0 {
+		t.Errorf("%v, %v", left, err)
+	}
+}

@@ -1,0 +1,171 @@
+package target
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"math"
+	"net/http"
+	"time"
+
+	"github.com/minio/minio-go/v7"
+)
+
+// mostFailures is how often in a row a download may fail without having got a byte.
+const mostFailures = 4
+
+// Open implements Target.
+func (b *bucket) Open(ctx context.Context, name string) (io.ReadCloser, error) {
+	return b.OpenHead(ctx, name, math.MaxInt64)
+}
+
+// OpenHead implements Target.
+func (b *bucket) OpenHead(ctx context.Context, name string, n int64) (io.ReadCloser, error) {
+	d := &download{ctx: ctx, bucket: b, name: name, end: n}
+	if err := d.connect(); err != nil {
+		return nil, err
+	}
+	return d, nil
+}
+
+// download reads an object, and asks for the rest of it where an answer breaks off.
+type download struct {
+	ctx    context.Context
+	bucket *bucket
+	name   string
+
+	body        io.ReadCloser // nil between two answers
+	etag        string        // of the first answer: the rest has to be of the same content
+	offset, end int64         // offset <= end; end is math.MaxInt64 while nothing limits it
+	sized       bool          // the server has told the object's size, and end is within it
+	failures    int           // since the last byte
+	failing     time.Time     // when the first of them began
+	err         error         // ends all reading
+}
+
+// Read implements io.Reader.
+func (d *download) Read(b []byte) (n int, err error) {
+	for n == 0 && len(b) > 0 && d.err == nil {
+		switch {
+		case d.offset == d.end:
+			d.err = io.EOF
+		case d.body == nil:
+			d.err = d.connect()
+		default:
+			n, d.err = d.receive(b[:min(int64(len(b)), d.end-d.offset)])
+		}
+	}
+	return n, d.err
+}
+
+// Close implements io.Closer.
+func (d *download) Close() error {
+	d.disconnect()
+	d.err = http.ErrBodyReadAfterClose
+	return nil
+}
+
+func (d *download) disconnect() {
+	if d.body != nil {
+		d.body.Close()
+		d.body = nil
+	}
+}
+
+// receive reads from the present answer. If that breaks off, it leaves none and no error.
+func (d *download) receive(b []byte) (int, error) {
+	began := time.Now()
+	n, err := d.body.Read(b)
+	if d.offset += int64(n); n > 0 {
+		d.failures = 0
+	}
+	if err == nil || d.offset == d.end {
+		return n, nil
+	}
+	if errors.Is(err, io.EOF) && !d.sized {
+		return n, io.EOF
+	}
+	d.disconnect()
+	return n, d.backOff(began, unavailable(fmt.Errorf("%s%s broke off after %d bytes: %w", d.bucket.prefix, d.name, d.offset, err)))
+}
+
+// connect gets an answer that begins at the offset.
+func (d *download) connect() error {
+	for {
+		began := time.Now()
+		err := d.request()
+		if !errors.Is(err, ErrUnavailable) {
+			return err
+		}
+		if err := d.backOff(began, err); err != nil {
+			return err
+		}
+	}
+}
+
+// backOff waits before the next attempt, or returns the failure of the last.
+func (d *download) backOff(began time.Time, failure error) error {
+	if d.failures++; d.failures == 1 {
+		d.failing = began
+	}
+	if err := d.ctx.Err(); err != nil {
+		return err
+	}
+	if d.failures == mostFailures || time.Since(d.failing) >= answerTimeout {
+		return failure
+	}
+	select {
+	case <-time.After(time.Duration(d.failures-1) * time.Second):
+		return nil
+	case <-d.ctx.Done():
+		return d.ctx.Err()
+	}
+}
+
+// request makes one attempt. It begins with no HEAD, whose refusals have no body that says why.
+func (d *download) request() error {
+	var o minio.GetObjectOptions
+	ranged := d.offset > 0 || d.end < math.MaxInt64
+	if d.end < math.MaxInt64 {
+		o.Set("Range", fmt.Sprintf("bytes=%d-%d", d.offset, d.end-1))
+	} else if ranged {
+		o.Set("Range", fmt.Sprintf("bytes=%d-", d.offset))
+	}
+	body, info, header, err := d.bucket.client.GetObject(d.ctx, d.bucket.name, d.bucket.prefix+d.name, o)
+	if ranged && !d.sized && answerOf(err).StatusCode == http.StatusRequestedRangeNotSatisfiable {
+		d.end = d.offset // the object ends here, or is empty
+		return nil
+	}
+	if err != nil {
+		return d.bucket.explainObject(d.ctx, d.name, err)
+	}
+	d.body = body
+	if err := d.accept(info, header.Get("Content-Range")); err != nil {
+		d.disconnect()
+		return err
+	}
+	return nil
+}
+
+// accept takes note of what an answer holds, and passes over what has been read before: not
+// every server or proxy knows ranges.
+func (d *download) accept(info minio.ObjectInfo, contentRange string) error {
+	if d.offset > 0 && info.ETag != d.etag {
+		return fmt.Errorf("%s%s was replaced while it was read", d.bucket.prefix, d.name)
+	}
+	d.etag = info.ETag
+	first, size := int64(0), info.Size
+	if contentRange != "" {
+		if _, err := fmt.Sscanf(contentRange, "bytes %d-%d/%d", &first, new(int64), &size); err != nil || first < 0 || first > d.offset {
+			return unavailable(fmt.Errorf("asked for %s%s from byte %d on, it sent %q", d.bucket.prefix, d.name, d.offset, contentRange))
+		}
+	}
+	if !d.sized && size >= d.offset {
+		d.end, d.sized = min(d.end, size), true
+	}
+	if _, err := io.CopyN(io.Discard, d.body, d.offset-first); err != nil {
+		return unavailable(err)
+	}
+	return nil
+}

@@ -1,0 +1,290 @@
+package target
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"math/rand/v2"
+	"net/http"
+	"net/http/httptest"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+)
+
+func noise(n int) []byte {
+	b := make([]byte, n)
+	rand.NewChaCha8([32]byte{}).Read(b)
+	return b
+}
+
+// stream hides all that content can but be read once, as a snapshot can.
+func stream(content []byte) io.Reader { return struct{ io.Reader }{bytes.NewReader(content)} }
+
+func readAll(from io.ReadCloser, err error) ([]byte, error) {
+	if err != nil {
+		return nil, err
+	}
+	defer from.Close()
+	return io.ReadAll(from)
+}
+
+func has(t *testing.T, at Target, name string, want []byte) {
+	t.Helper()
+	got, err := readAll(at.Open(t.Context(), name))
+	if err != nil || !bytes.Equal(got, want) {
+		t.Errorf("%s has %d bytes, %v; want the %d that were written", name, len(got), err, len(want))
+	}
+}
+
+func conditional(r *http.Request) bool { return r.Header.Get("If-None-Match") != "" }
+
+// losing is the rule that a request is done, but the client never hears of it.
+func losing(_ http.ResponseWriter, r *http.Request, next http.HandlerFunc) {
+	next(httptest.NewRecorder(), r)
+	panic(http.ErrAbortHandler)
+}
+
+// TestEveryStoreTakesABackup has one rule after the other that stores are known for.
+func TestEveryStoreTakesABackup(t *testing.T) {
+	large := noise(pieceBytes + 1000)
+	for name, c := range map[string]struct {
+		rule  rule
+		query string
+	}{
+		"Object Lock demands a checksum": {rule: refusing(http.StatusBadRequest, "InvalidRequest", func(r *http.Request) bool {
+			return r.Method == http.MethodPut && r.Header.Get("Content-Md5") == ""
+		})},
+		"B2 refuses conditions": {rule: refusing(http.StatusNotImplemented, "NotImplemented", conditional)},
+		"AWS has no condition for the begin of an upload": {rule: refusing(http.StatusBadRequest, "InvalidArgument", func(r *http.Request) bool {
+			return r.Method == http.MethodPost && conditional(r)
+		})},
+		"Swift knows no signed chunks": {rule: refusing(http.StatusBadRequest, "StoredAsContent", func(r *http.Request) bool {
+			return strings.HasPrefix(r.Header.Get("X-Amz-Content-Sha256"), "STREAMING-")
+		})},
+		"Tigris knows buckets by host name": {query: "&addressing=virtual", rule: refusing(http.StatusNotFound, "NoSuchBucket", func(r *http.Request) bool {
+			return r.Host != "backups.store.test"
+		})},
+		"a directory bucket lists from the begin": {rule: refusing(http.StatusNotImplemented, "NotImplemented", func(r *http.Request) bool {
+			return r.URL.Query().Has("start-after")
+		})},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withStore(t, func(t *testing.T, s *store) {
+				s.follow(c.rule)
+				at := s.bucketAt("s3://backups/p?region=test&endpoint=http://store.test" + c.query)
+				ok(t, at.Create(t.Context(), "g/snapshot", stream(large), -1))
+				has(t, at, "g/snapshot", large)
+				keepsTheContract(t, at)
+			})
+		})
+	}
+}
+
+// keepsTheContract tries what every target has to do, in the folder "f".
+func keepsTheContract(t *testing.T, at Target) {
+	t.Helper()
+	ctx := t.Context()
+	for _, name := range []string{"f/a", "f/b", "f/c", "f/d", "f/e"} {
+		ok(t, at.Create(ctx, name, strings.NewReader("is "+name), 6))
+	}
+	ok(t, at.Create(ctx, "f/empty", stream(nil), -1))
+	if err := at.Create(ctx, "f/a", strings.NewReader("other"), 5); !errors.Is(err, ErrExists) {
+		t.Errorf("%v, want ErrExists", err)
+	}
+	if err := at.Create(ctx, "f/half", io.MultiReader(strings.NewReader("half"), failing{io.ErrUnexpectedEOF}), -1); !errors.Is(err, io.ErrUnexpectedEOF) {
+		t.Errorf("%v, want the reader's error", err)
+	}
+	has(t, at, "f/a", []byte("is f/a"))
+	for _, c := range []struct {
+		name string
+		n    int64
+		want string
+	}{{"f/a", 2, "is"}, {"f/a", 6, "is f/a"}, {"f/a", 100, "is f/a"}, {"f/empty", 1, ""}} {
+		if got, err := readAll(at.OpenHead(ctx, c.name, c.n)); err != nil || string(got) != c.want {
+			t.Errorf("%d bytes of %s: %q, %v", c.n, c.name, got, err)
+		}
+	}
+	ok(t, errors.Join(at.Remove(ctx, "f/d"), at.Remove(ctx, "f/d")))
+	if _, err := at.OpenHead(ctx, "f/d", 1); !errors.Is(err, ErrNotFound) {
+		t.Errorf("%v, want ErrNotFound", err)
+	}
+	got, err := at.ListAfter(ctx, "f", "a")
+	if want := []Object{{"b", 6}, {"c", 6}, {"e", 6}, {"empty", 0}}; err != nil || !slices.Equal(got, want) {
+		t.Errorf("behind a: %v, %v", got, err)
+	}
+	if got, err := at.ListAfter(ctx, "", "f/"); err != nil || slices.Contains(got, Object{Name: "f/"}) {
+		t.Errorf("behind f/: %v, %v", got, err)
+	}
+}
+
+func TestAStoreWithoutConditionsIsGivenOneOnce(t *testing.T) {
+	withStore(t, func(t *testing.T, s *store) {
+		s.follow(refusing(http.StatusNotImplemented, "NotImplemented", conditional))
+		at := s.bucket()
+		ok(t, at.Create(t.Context(), "a", strings.NewReader("x"), 1))
+		s.asked()
+		ok(t, at.Create(t.Context(), "b", strings.NewReader("x"), 1))
+		if got := s.asked(); !slices.Equal(got, []string{"HEAD store.test/backups/p/b", "PUT store.test/backups/p/b"}) {
+			t.Errorf("%q", got)
+		}
+	})
+}
+
+// TestGoogleGetsAllOfASnapshotAfterAHiccup: the library would repeat the request with what is left of the stream.
+func TestGoogleGetsAllOfASnapshotAfterAHiccup(t *testing.T) {
+	withStore(t, func(t *testing.T, s *store) {
+		at := s.bucketAt("s3://backups/p?region=test&endpoint=https://storage.googleapis.com")
+		for _, size := range []int{1000, pieceBytes} {
+			s.follow(times(1, http.MethodPut, refusing(http.StatusServiceUnavailable, "SlowDown", always)))
+			name, content := fmt.Sprint(size), noise(size)
+			ok(t, at.Create(t.Context(), name, stream(content), -1))
+			has(t, at, name, content)
+		}
+		s.follow(refusing(http.StatusNotFound, "NoSuchKey", always))
+		ok(t, at.Remove(t.Context(), "none"))
+	})
+}
+
+func TestWhatArrivedCountsThoughTheAnswerIsLost(t *testing.T) {
+	withStore(t, func(t *testing.T, s *store) {
+		at, large := s.bucket(), noise(pieceBytes+1)
+		s.follow(times(1, http.MethodPut, losing))
+		ok(t, at.Create(t.Context(), "small", stream(large[:9]), -1))
+		s.follow(func(w http.ResponseWriter, r *http.Request, next http.HandlerFunc) {
+			if r.Method == http.MethodPost && r.URL.Query().Has("uploadId") {
+				losing(w, r, next)
+			}
+			next(w, r)
+		})
+		ok(t, at.Create(t.Context(), "large", stream(large), -1))
+		has(t, at, "large", large)
+		if err := at.Create(t.Context(), "small", stream(large), -1); !errors.Is(err, ErrExists) {
+			t.Errorf("%v, want ErrExists", err)
+		}
+	})
+}
+
+func TestAFailedUploadLeavesNothing(t *testing.T) {
+	withStore(t, func(t *testing.T, s *store) {
+		at, broken := s.bucket(), errors.New("broken")
+		if err := at.Create(t.Context(), "a", io.MultiReader(stream(noise(pieceBytes+1)), failing{broken}), -1); !errors.Is(err, broken) {
+			t.Errorf("%v, want the reader's error", err)
+		}
+		for _, size := range []int64{2, 4} {
+			if err := at.Create(t.Context(), "b", strings.NewReader("abc"), size); err == nil {
+				t.Errorf("3 bytes pass for %d", size)
+			}
+		}
+		s.change(func() {
+			if len(s.objects)+len(s.uploads) > 0 {
+				t.Errorf("%d objects and %d uploads are left", len(s.objects), len(s.uploads))
+			}
+		})
+	})
+}
+
+func TestUploadsOfOthersGoOn(t *testing.T) {
+	withStore(t, func(t *testing.T, s *store) {
+		old := time.Now().Add(-time.Hour)
+		s.uploads = map[string]*upload{
+			"1": {key: "p/films/long.mp4", begun: old}, "2": {key: "p/g/snapshot", begun: old},
+			"3": {key: "p/g/snapshot", begun: time.Now()}, "4": {key: "g/snapshot", begun: old}, "5": {key: "p/g/snapshot", begun: old},
+		}
+		ours := func(name string) bool { return name == "g/snapshot" }
+		ok(t, s.bucket().RemoveIncomplete(t.Context(), time.Now().Add(-time.Minute), ours))
+		s.change(func() {
+			if left := slices.Sorted(maps.Keys(s.uploads)); !slices.Equal(left, []string{"1", "3", "4"}) {
+				t.Errorf("%q are left", left)
+			}
+		})
+		for method, right := range map[string]string{http.MethodGet: "s3:ListBucketMultipartUploads", http.MethodDelete: "s3:AbortMultipartUpload"} {
+			s.follow(times(1, method, refusing(http.StatusForbidden, "AccessDenied", always)))
+			if err := s.bucket().RemoveIncomplete(t.Context(), time.Now().Add(time.Minute), ours); !errors.Is(err, ErrDenied) || !strings.Contains(err.Error(), right) {
+				t.Errorf("%v, want %s", err, right)
+			}
+		}
+	})
+}
+
+func TestARefusalIsToldByItsKind(t *testing.T) {
+	for _, c := range []struct {
+		status int
+		code   string
+		want   error
+		says   string
+	}{
+		{http.StatusForbidden, "InvalidObjectState", ErrArchived, "restore-object --bucket backups --key p/a "},
+		{http.StatusForbidden, "AccessDenied", ErrDenied, "the bucket backups"},
+		{http.StatusNotFound, "NoSuchKey", ErrNotFound, "p/a"},
+		{http.StatusServiceUnavailable, "SlowDown", ErrUnavailable, "SlowDown"},
+		{http.StatusNotFound, "NoSuchBucket", nil, "the bucket backups does not exist"},
+		{http.StatusMovedPermanently, "PermanentRedirect", nil, "region="},
+	} {
+		withStore(t, func(t *testing.T, s *store) {
+			s.follow(refusing(c.status, c.code, always))
+			_, err := s.bucket().Open(t.Context(), "a")
+			for _, kind := range []error{ErrArchived, ErrDenied, ErrNotFound, ErrUnavailable} {
+				if errors.Is(err, kind) != errors.Is(c.want, kind) || !strings.Contains(fmt.Sprint(err), c.says) {
+					t.Fatalf("%s: %v, want %v and %q", c.code, err, c.want, c.says)
+				}
+			}
+		})
+	}
+}
+
+func TestTheHostOfAWSIsTheOneThatIsMeant(t *testing.T) {
+	for _, c := range []struct{ region, query, want string }{
+		{"eu-west-1", "region=eu-west-1", "backups.s3.dualstack.eu-west-1.amazonaws.com/"},
+		{"us-east-1", "", "backups.s3.dualstack.us-east-1.amazonaws.com/"},
+		{"xx-young-9", "region=xx-young-9", "backups.s3.dualstack.xx-young-9.amazonaws.com/"},
+		{"xx-young-9", "", "backups.s3.dualstack.xx-young-9.amazonaws.com/"},
+		{"xx-young-9", "endpoint=https://s3.xx-young-9.amazonaws.com", "backups.s3.xx-young-9.amazonaws.com/"},
+		{"eu-west-1", "endpoint=https://s3.eu-west-1.amazonaws.com", "backups.s3.eu-west-1.amazonaws.com/"},
+		{"eu-west-1", "endpoint=https://s3.eu-west-1.amazonaws.com&addressing=path", "s3.eu-west-1.amazonaws.com/backups/"},
+		{"eu-west-1", "endpoint=https://s3.amazonaws.com", "backups.s3.dualstack.eu-west-1.amazonaws.com/"},
+		{"eu-west-2", "endpoint=https://s3.eu-west-1.amazonaws.com&region=eu-west-2", "backups.s3.dualstack.eu-west-2.amazonaws.com/"},
+		{"us-east-2", "endpoint=https://s3-fips.us-east-2.amazonaws.com", "backups.s3-fips.us-east-2.amazonaws.com/"},
+	} {
+		withStore(t, func(t *testing.T, s *store) {
+			s.region = c.region
+			err := s.bucketAt("s3://backups/p?"+c.query).Create(t.Context(), "a", strings.NewReader("x"), 1)
+			if asked := s.asked(); err != nil || asked[len(asked)-1] != "PUT "+c.want+"p/a" {
+				t.Errorf("%s in %s: %q, %v; want %s", c.query, c.region, asked, err, c.want)
+			}
+		})
+	}
+}
+
+func TestLookingCostsLittle(t *testing.T) {
+	withStore(t, func(t *testing.T, s *store) {
+		for i := range 20 {
+			s.objects[fmt.Sprintf("p/g/%02d", i)] = noise(1000)
+		}
+		at := s.bucket()
+		got, err := at.ListAfter(t.Context(), "g", "17")
+		if asked := s.asked(); err != nil || len(got) != 2 || len(asked) != 1 {
+			t.Errorf("%v, %v by %q", got, err, asked)
+		}
+		head, err := readAll(at.OpenHead(t.Context(), "g/00", 10))
+		if asked := s.asked(); err != nil || len(head) != 10 || !slices.Equal(asked, []string{"GET store.test/backups/p/g/00 bytes=0-9"}) {
+			t.Errorf("%d bytes, %v by %q", len(head), err, asked)
+		}
+	})
+}
+
+// TestAListingThatIsEndedIsNoShortOne: what is missing in it would pass for a gap.
+func TestAListingThatIsEndedIsNoShortOne(t *testing.T) {
+	withStore(t, func(t *testing.T, s *store) {
+		s.objects["p/a"] = nil
+		ctx, cancel := context.WithCancel(t.Context())
+		cancel()
+		if got, err := s.bucket().List(ctx, ""); !errors.Is(err, context.Canceled) {
+			t.Errorf("%v, %v", got, err)
+		}
+	})
+}

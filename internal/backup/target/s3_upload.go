@@ -1,0 +1,206 @@
+package target
+
+import (
+	"bytes"
+	"context"
+	"crypto/md5"
+	"crypto/sha256"
+	"encoding/base64"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"strings"
+	"time"
+
+	"github.com/minio/minio-go/v7"
+)
+
+const (
+	// pieceBytes is how much of an object is in memory at once. A server takes 10,000 such pieces.
+	pieceBytes = 16 << 20
+	// abortTimeout is how long a failed upload waits to be ended; else RemoveIncomplete does that.
+	abortTimeout = 2 * time.Second
+
+	contentType = "application/octet-stream"
+)
+
+// piece is the body of one request. It is in memory, so that the request can be made again.
+type piece struct {
+	data []byte
+	last bool
+	md5  [md5.Size]byte // which buckets with Object Lock demand
+}
+
+// readPiece fills a buffer. It is no io.ReadFull, which hides an io.ErrUnexpectedEOF of the content's own.
+func readPiece(content io.Reader, buffer []byte) (p piece, err error) {
+	n := 0
+	for n < len(buffer) && err == nil {
+		var more int
+		more, err = content.Read(buffer[n:])
+		n += more
+	}
+	if err != nil && err != io.EOF { //nolint:errorlint // a wrapped one is a failure
+		return p, err
+	}
+	return piece{data: buffer[:n], last: err != nil, md5: md5.Sum(buffer[:n])}, nil
+}
+
+// digests returns Content-MD5 and X-Amz-Content-Sha256. With the latter the body is signed as a
+// whole: some servers store the signatures of chunks as content.
+func (p piece) digests() (md5Base64, sha256Hex string) {
+	sum := sha256.Sum256(p.data)
+	return base64.StdEncoding.EncodeToString(p.md5[:]), hex.EncodeToString(sum[:])
+}
+
+// Create implements Target. Where the server is given no condition, it is asked before whether the
+// name is free: of two that write it at the same moment, the later one wins.
+func (b *bucket) Create(ctx context.Context, name string, content io.Reader, size int64) error {
+	room := int64(pieceBytes)
+	if size >= 0 {
+		room = min(room, size+1) // one more shows the end
+	}
+	buffer := make([]byte, room)
+	first, err := readPiece(content, buffer)
+	switch {
+	case err != nil:
+		return err
+	case size >= 0 && (first.last || room < pieceBytes) && int64(len(first.data)) != size:
+		return fmt.Errorf("%s%s does not have the %d bytes that were announced", b.prefix, name, size)
+	case first.last:
+		return b.put(ctx, name, first)
+	}
+	return b.putPieces(ctx, name, first, content)
+}
+
+// put writes an object by one request.
+func (b *bucket) put(ctx context.Context, name string, p piece) error {
+	md5Base64, sha256Hex := p.digests()
+	send := func(o minio.PutObjectOptions) error {
+		_, err := b.client.PutObject(ctx, b.name, b.prefix+name, bytes.NewReader(p.data), int64(len(p.data)), md5Base64, sha256Hex, o)
+		return err
+	}
+	plain := minio.PutObjectOptions{ContentType: contentType, DisableContentSha256: true}
+	if !b.unconditional.Load() {
+		conditional := plain
+		conditional.SetMatchETagExcept("*")
+		err := send(conditional)
+		if answerOf(err).StatusCode == http.StatusPreconditionFailed {
+			if there, err := b.stat(ctx, name); err == nil && there.ETag == hex.EncodeToString(p.md5[:]) {
+				return nil // the answer to an earlier attempt was lost
+			}
+			return fmt.Errorf("%s%s: %w", b.prefix, name, ErrExists)
+		}
+		if !notImplemented(err) {
+			return b.explain(ctx, err)
+		}
+	}
+	if err := b.checkFree(ctx, name); err != nil {
+		return err
+	}
+	if err := send(plain); err != nil {
+		return b.explain(ctx, err)
+	}
+	b.unconditional.Store(true)
+	return nil
+}
+
+// putPieces writes an object by a multipart upload. It gives no condition: S3 has none for the
+// begin of one, and few servers have one for its end.
+func (b *bucket) putPieces(ctx context.Context, name string, first piece, rest io.Reader) (err error) {
+	if err := b.checkFree(ctx, name); err != nil {
+		return err
+	}
+	key := b.prefix + name
+	id, err := b.client.NewMultipartUpload(ctx, b.name, key, minio.PutObjectOptions{ContentType: contentType})
+	if err != nil {
+		return b.explain(ctx, err)
+	}
+	defer func() {
+		if err != nil {
+			ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), abortTimeout)
+			defer cancel()
+			_ = b.client.AbortMultipartUpload(ctx, b.name, key, id) // RemoveIncomplete tries again
+		}
+	}()
+	sent, size, err := b.sendPieces(ctx, key, id, first, rest)
+	if err != nil {
+		return err
+	}
+	_, err = b.client.CompleteMultipartUpload(ctx, b.name, key, id, sent, minio.PutObjectOptions{})
+	if err != nil {
+		if there, err := b.stat(ctx, name); err == nil && there.Size == size {
+			return nil // only the answer was lost
+		}
+	}
+	return b.explain(ctx, err)
+}
+
+// sendPieces sends all of an upload, in the buffer of its first piece.
+func (b *bucket) sendPieces(ctx context.Context, key, id string, p piece, rest io.Reader) (sent []minio.CompletePart, size int64, err error) {
+	for buffer := p.data; len(p.data) > 0; {
+		o := minio.PutObjectPartOptions{DisableContentSha256: true}
+		o.Md5Base64, o.Sha256Hex = p.digests()
+		part, err := b.client.PutObjectPart(ctx, b.name, key, id, len(sent)+1, bytes.NewReader(p.data), int64(len(p.data)), o)
+		if err != nil {
+			return nil, 0, b.explain(ctx, err)
+		}
+		sent, size = append(sent, minio.CompletePart{PartNumber: part.PartNumber, ETag: part.ETag}), size+part.Size
+		if p.last {
+			break
+		}
+		if p, err = readPiece(rest, buffer); err != nil {
+			return nil, 0, err
+		}
+	}
+	return sent, size, nil
+}
+
+// checkFree returns ErrExists if an object has the name.
+func (b *bucket) checkFree(ctx context.Context, name string) error {
+	switch _, err := b.stat(ctx, name); {
+	case err == nil:
+		return fmt.Errorf("%s%s: %w", b.prefix, name, ErrExists)
+	case errors.Is(err, ErrNotFound):
+		return nil
+	default:
+		return err
+	}
+}
+
+func (b *bucket) stat(ctx context.Context, name string) (minio.ObjectInfo, error) {
+	info, err := b.client.StatObject(ctx, b.name, b.prefix+name, minio.StatObjectOptions{})
+	return info, b.explainObject(ctx, name, err)
+}
+
+// RemoveIncomplete implements Target: a server keeps the pieces of an object, and lets them be
+// paid for, until somebody says that no more will come.
+func (b *bucket) RemoveIncomplete(ctx context.Context, before time.Time, ours func(name string) bool) error {
+	for key, id := "", ""; ; {
+		page, err := b.client.ListMultipartUploads(ctx, b.name, b.prefix, key, id, "", 0)
+		if err != nil {
+			return b.explainRight(ctx, err, "s3:ListBucketMultipartUploads")
+		}
+		for _, u := range page.Uploads {
+			if name, below := strings.CutPrefix(u.Key, b.prefix); !below || !ours(name) || !u.Initiated.Before(before) {
+				continue
+			}
+			if err := b.client.AbortMultipartUpload(ctx, b.name, u.Key, u.UploadID); err != nil && answerOf(err).Code != "NoSuchUpload" {
+				return b.explainRight(ctx, err, "s3:AbortMultipartUpload")
+			}
+		}
+		if !page.IsTruncated || page.NextKeyMarker == key && page.NextUploadIDMarker == id {
+			return nil
+		}
+		key, id = page.NextKeyMarker, page.NextUploadIDMarker
+	}
+}
+
+// explainRight is explain for the rights to incomplete uploads, which most examples of policies leave out.
+func (b *bucket) explainRight(ctx context.Context, err error, right string) error {
+	if answerOf(err).Code == "AccessDenied" {
+		return fmt.Errorf("%w; grant %s, or let a lifecycle rule of the bucket abort incomplete uploads", b.explain(ctx, err), right)
+	}
+	return b.explain(ctx, err)
+}

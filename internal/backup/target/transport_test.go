@@ -1,0 +1,189 @@
+package target
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"slices"
+	"testing"
+	"time"
+)
+
+// rangeless is the rule that every answer has all of noise(1000).
+func rangeless(w http.ResponseWriter, _ *http.Request, _ http.HandlerFunc) {
+	w.Header().Set("Content-Length", "1000")
+	w.Header().Set("ETag", `"same"`)
+	w.Header().Set("Last-Modified", time.Now().UTC().Format(http.TimeFormat))
+	w.Write(noise(1000))
+}
+
+// silent is the rule that a request is taken, and never answered.
+func silent(_ http.ResponseWriter, r *http.Request, _ http.HandlerFunc) {
+	io.Copy(io.Discard, r.Body)
+	<-r.Context().Done()
+}
+
+func TestADownloadGoesOnWhereItBrokeOff(t *testing.T) {
+	for _, stall := range []bool{false, true} {
+		withStore(t, func(t *testing.T, s *store) {
+			s.objects["p/a"] = noise(1000)
+			s.follow(cutting(150, stall)) // more often than a download may fail in a row
+			has(t, s.bucket(), "a", noise(1000))
+			if asked := s.asked(); len(asked) != 7 || asked[6] != "GET store.test/backups/p/a bytes=900-999" {
+				t.Errorf("%q", asked)
+			}
+		})
+	}
+}
+
+func TestADownloadOutlastsWhatIsShort(t *testing.T) {
+	for name, rules := range map[string][]rule{
+		"an outage":               {times(1, http.MethodGet, cutting(500, false)), afterTheFirst(times(5, http.MethodGet, refusing(http.StatusBadGateway, "Down", always)))},
+		"an answer that is lost":  {times(1, http.MethodGet, silent)},
+		"a server without ranges": {times(1, http.MethodGet, cutting(500, false)), rangeless},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withStore(t, func(t *testing.T, s *store) {
+				s.objects["p/a"] = noise(1000)
+				s.follow(rules...)
+				has(t, s.bucket(), "a", noise(1000))
+			})
+		})
+	}
+}
+
+// afterTheFirst limits a rule to the requests for the rest of an object.
+func afterTheFirst(limited rule) rule {
+	return func(w http.ResponseWriter, r *http.Request, next http.HandlerFunc) {
+		if r.Header.Get("Range") == "" {
+			next(w, r)
+			return
+		}
+		limited(w, r, next)
+	}
+}
+
+func TestALineThatStaysBrokenIsNoDamage(t *testing.T) {
+	for name, rest := range map[string]rule{"breaks": cutting(0, false), "stalls": cutting(0, true), "is silent": silent, "hangs up": losing} {
+		t.Run(name, func(t *testing.T) {
+			withStore(t, func(t *testing.T, s *store) {
+				s.objects["p/a"] = noise(1000)
+				s.follow(afterTheFirst(rest), cutting(500, false))
+				began := time.Now()
+				got, err := readAll(s.bucket().Open(t.Context(), "a"))
+				if !errors.Is(err, ErrUnavailable) || errors.Is(err, io.ErrUnexpectedEOF) || errors.Is(err, io.EOF) || len(got) != 500 {
+					t.Errorf("%d bytes, %v", len(got), err)
+				}
+				if took := time.Since(began); took > 4*answerTimeout {
+					t.Errorf("it took %v", took)
+				}
+			})
+		})
+	}
+}
+
+func TestTheRestOfAnotherContentIsNotTaken(t *testing.T) {
+	withStore(t, func(t *testing.T, s *store) {
+		s.objects["p/a"] = noise(1000)
+		s.follow(cutting(500, false))
+		from, err := s.bucket().Open(t.Context(), "a")
+		s.change(func() { s.objects["p/a"] = make([]byte, 1000) })
+		if got, err := readAll(from, err); err == nil || len(got) != 500 {
+			t.Errorf("%d bytes, %v", len(got), err)
+		}
+	})
+}
+
+func TestAReaderMayTakeItsTime(t *testing.T) {
+	withStore(t, func(t *testing.T, s *store) {
+		s.objects["p/a"] = noise(100_000)
+		from, err := s.bucket().Open(t.Context(), "a")
+		ok(t, err)
+		_, err = from.Read(make([]byte, 1))
+		time.Sleep(time.Hour)
+		rest, err := readAll(from, err)
+		if asked := s.asked(); err != nil || len(rest) != 99_999 || len(asked) != 1 {
+			t.Errorf("%d bytes, %v by %q", len(rest), err, asked)
+		}
+	})
+}
+
+func TestAWaitEndsWithItsContext(t *testing.T) {
+	withStore(t, func(t *testing.T, s *store) {
+		s.objects["p/a"] = noise(1000)
+		s.follow(cutting(500, true))
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		began := time.Now()
+		if _, err := readAll(s.bucket().Open(ctx, "a")); !errors.Is(err, context.DeadlineExceeded) || time.Since(began) != time.Second {
+			t.Errorf("%v after %v", err, time.Since(began))
+		}
+	})
+}
+
+// TestAListingHasNoTimeLimit, and a page that breaks off is asked for again.
+func TestAListingHasNoTimeLimit(t *testing.T) {
+	withStore(t, func(t *testing.T, s *store) {
+		var want []string
+		for i := range 100 {
+			want = append(want, fmt.Sprintf("%03d", i))
+			s.objects["p/"+want[i]] = nil
+		}
+		s.follow(times(1, http.MethodGet, cutting(50, false)), times(2, http.MethodGet, cutting(60, true)),
+			func(w http.ResponseWriter, r *http.Request, next http.HandlerFunc) {
+				time.Sleep(answerTimeout - time.Second)
+				next(w, r)
+			})
+		began := time.Now()
+		if got := names(t, s.bucket(), ""); !slices.Equal(got, want) || time.Since(began) < 10*time.Minute {
+			t.Errorf("%q after %v", got, time.Since(began))
+		}
+	})
+}
+
+func TestAnUploadTakesAsLongAsItMoves(t *testing.T) {
+	content := noise(4 << 20)
+	for name, wait := range map[string]func(r *http.Request){
+		"a line of 10 kB/s": func(r *http.Request) {
+			var all bytes.Buffer
+			for err := error(nil); err == nil; time.Sleep(time.Second) {
+				_, err = io.CopyN(&all, r.Body, 10_000)
+			}
+			r.Body = io.NopCloser(&all)
+		},
+		"buffers in front of a line of 40 kB/s": func(r *http.Request) {
+			all, _ := io.ReadAll(r.Body)
+			time.Sleep(time.Duration(len(all)/40_000) * time.Second)
+			r.Body = io.NopCloser(bytes.NewReader(all))
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withStore(t, func(t *testing.T, s *store) {
+				s.follow(func(w http.ResponseWriter, r *http.Request, next http.HandlerFunc) {
+					wait(r)
+					next(w, r)
+				})
+				ok(t, s.bucket().Create(t.Context(), "a", bytes.NewReader(content), int64(len(content))))
+				if asked := s.asked(); len(asked) != 1 {
+					t.Errorf("%q", asked)
+				}
+			})
+		})
+	}
+}
+
+func TestAnUploadThatStallsIsMadeAgainAndAtLastGivenUp(t *testing.T) {
+	withStore(t, func(t *testing.T, s *store) {
+		at := s.bucket()
+		s.follow(times(1, http.MethodPut, silent))
+		ok(t, at.Create(t.Context(), "a", stream(noise(1000)), 1000))
+		has(t, at, "a", noise(1000))
+		s.follow(silent)
+		if err := at.Create(t.Context(), "b", stream(noise(1000)), 1000); !errors.Is(err, ErrUnavailable) {
+			t.Errorf("%v", err)
+		}
+	})
+}
