@@ -138,3 +138,18 @@ type nowhere struct{ header http.Header }
 func (n nowhere) Header() http.Header       { return n.header }
 func (nowhere) Write(b []byte) (int, error) { return len(b), nil }
 func (nowhere) WriteHeader(int)             {}
+
+// breaking is an answer whose connection breaks after some bytes.
+type breaking struct {
+	http.ResponseWriter
+	left   int
+	breaks *atomic.Int64
+}
+
+func (b *breaking) Write(p []byte) (int, error) {
+	if b.left -= len(p); b.left < 0 {
+		b.breaks.Add(1)
+		panic(http.ErrAbortHandler)
+	}
+	return b.ResponseWriter.Write(p)
+}

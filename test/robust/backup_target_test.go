@@ -1,10 +1,11 @@
 package robust
 
 import (
-	"bytes"
 	"fmt"
 	"math/rand/v2"
+	"net/http"
 	"strings"
+	"sync/atomic"
 	"testing"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -35,6 +36,54 @@ func TestOfTwoClustersWithOnePrefixOneIsRefused(t *testing.T) {
 	})
 }
 
+// TestALargeSnapshotComesBackOverALineThatBreaks: a real server checks the pieces on their way up, and answers the ranges.
+func TestALargeSnapshotComesBackOverALineThatBreaks(t *testing.T) {
+	t.Parallel()
+	const target = "s3://backups/large"
+	s3, kvd := startS3(t), oracle.Kvd(t)
+	s3.misbehave(refusing(http.StatusServiceUnavailable, "SlowDown")) // until there is much for a snapshot
+	m := oracle.Start(t, kvd, oracle.Options{Env: s3.variables, Args: append([]string{"--backup=" + target}, patient...)})
+	newest := putNoise(t, m, 20, 1<<20)
+	var pieces, breaks atomic.Int64
+	s3.misbehave(func(answer http.ResponseWriter, r *http.Request, server http.Handler) bool {
+		if r.URL.Query().Has("partNumber") {
+			pieces.Add(1)
+		}
+		server.ServeHTTP(&breaking{ResponseWriter: answer, left: 3 << 20, breaks: &breaks}, r)
+		return true
+	})
+	until(t, "the backup has all", func() bool {
+		revision, err := restored(t, kvd, s3.variables, target)
+		return err == nil && revision == newest
+	})
+	hash, err := pb.NewMaintenanceClient(m.Dial()).HashKV(t.Context(), &pb.HashKVRequest{Revision: newest})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if got := restoreAt(t, kvd, s3.variables, target, newest); got.Hash != hash.GetHash() {
+		t.Errorf("the backup has the hash %d, the member answered %d", got.Hash, hash.GetHash())
+	}
+	if pieces.Load() < 2 || breaks.Load() < 6 {
+		t.Errorf("only %d pieces were sent, and %d answers broke off", pieces.Load(), breaks.Load())
+	}
+}
+
+// putNoise writes values that cannot be compressed, and returns the last revision.
+func putNoise(t *testing.T, m *oracle.Member, values, size int) (newest int64) {
+	t.Helper()
+	keys, random := pb.NewKVClient(m.Dial()), rand.NewChaCha8([32]byte{1})
+	for i := range values {
+		value := make([]byte, size)
+		random.Read(value) // it never fails
+		put, err := keys.Put(t.Context(), &pb.PutRequest{Key: fmt.Appendf(nil, "%d", i), Value: value})
+		if err != nil {
+			t.Fatal(err)
+		}
+		newest = put.GetHeader().GetRevision()
+	}
+	return newest
+}
+
 // TestAFullDirectoryIsCaughtUp writes more than a target has room for, which holds up no write.
 func TestAFullDirectoryIsCaughtUp(t *testing.T) {
 	dir, grow := smallDisk(t, "1m")
@@ -44,17 +93,7 @@ func TestAFullDirectoryIsCaughtUp(t *testing.T) {
 		_, err := restored(t, oracle.Kvd(t), nil, target)
 		return err == nil
 	})
-	keys, random := pb.NewKVClient(m.Dial()), rand.NewChaCha8([32]byte{1})
-	var newest int64
-	for i := range 40 {
-		value := make([]byte, 64<<10)
-		random.Read(value) // it never fails
-		put, err := keys.Put(t.Context(), &pb.PutRequest{Key: fmt.Appendf(nil, "%d", i), Value: bytes.Clone(value)})
-		if err != nil {
-			t.Fatal(err)
-		}
-		newest = put.GetHeader().GetRevision()
-	}
+	newest := putNoise(t, m, 40, 64<<10)
 	says(t, m, "no space left on device")
 	grow("64m")
 	until(t, "the backup has all", func() bool {

@@ -23,6 +23,7 @@ type bucket struct {
 	client       *minio.Core
 	keys         *credentials.Credentials
 	name, prefix string // the prefix ends in a slash, or is empty
+	pieceBytes   int64
 
 	unconditional atomic.Bool // the server refuses If-None-Match
 }
@@ -37,7 +38,7 @@ func newBucket(u *url.URL, network *http.Transport) (*bucket, error) {
 		return nil, err
 	}
 	region := cmp.Or(query.Get("region"), os.Getenv("AWS_REGION"), os.Getenv("AWS_DEFAULT_REGION"))
-	b := &bucket{name: u.Host}
+	b := &bucket{name: u.Host, pieceBytes: pieceBytes}
 	if prefix := strings.Trim(u.Path, "/"); prefix != "" {
 		b.prefix = prefix + "/"
 	}

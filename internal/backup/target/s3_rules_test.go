@@ -51,7 +51,7 @@ func losing(_ http.ResponseWriter, r *http.Request, next http.HandlerFunc) {
 
 // TestEveryStoreTakesABackup has one rule after the other that stores are known for.
 func TestEveryStoreTakesABackup(t *testing.T) {
-	large := noise(pieceBytes + 1000)
+	large := noise(smallPiece + 1000)
 	for name, c := range map[string]struct {
 		rule  rule
 		query string
@@ -139,7 +139,7 @@ func TestAStoreWithoutConditionsIsGivenOneOnce(t *testing.T) {
 func TestGoogleGetsAllOfASnapshotAfterAHiccup(t *testing.T) {
 	withStore(t, func(t *testing.T, s *store) {
 		at := s.bucketAt("s3://backups/p?region=test&endpoint=https://storage.googleapis.com")
-		for _, size := range []int{1000, pieceBytes} {
+		for _, size := range []int{1000, smallPiece} {
 			s.follow(times(1, http.MethodPut, refusing(http.StatusServiceUnavailable, "SlowDown", always)))
 			name, content := fmt.Sprint(size), noise(size)
 			ok(t, at.Create(t.Context(), name, stream(content), -1))
@@ -152,7 +152,7 @@ func TestGoogleGetsAllOfASnapshotAfterAHiccup(t *testing.T) {
 
 func TestWhatArrivedCountsThoughTheAnswerIsLost(t *testing.T) {
 	withStore(t, func(t *testing.T, s *store) {
-		at, large := s.bucket(), noise(pieceBytes+1)
+		at, large := s.bucket(), noise(smallPiece+1)
 		s.follow(times(1, http.MethodPut, losing))
 		ok(t, at.Create(t.Context(), "small", stream(large[:9]), -1))
 		s.follow(func(w http.ResponseWriter, r *http.Request, next http.HandlerFunc) {
@@ -172,7 +172,7 @@ func TestWhatArrivedCountsThoughTheAnswerIsLost(t *testing.T) {
 func TestAFailedUploadLeavesNothing(t *testing.T) {
 	withStore(t, func(t *testing.T, s *store) {
 		at, broken := s.bucket(), errors.New("broken")
-		if err := at.Create(t.Context(), "a", io.MultiReader(stream(noise(pieceBytes+1)), failing{broken}), -1); !errors.Is(err, broken) {
+		if err := at.Create(t.Context(), "a", io.MultiReader(stream(noise(smallPiece+1)), failing{broken}), -1); !errors.Is(err, broken) {
 			t.Errorf("%v, want the reader's error", err)
 		}
 		for _, size := range []int64{2, 4} {

@@ -41,7 +41,7 @@ func readPiece(content io.Reader, buffer []byte) (p piece, err error) {
 		more, err = content.Read(buffer[n:])
 		n += more
 	}
-	if err != nil && err != io.EOF { //nolint:errorlint // a wrapped one is a failure
+	if err != nil && err != io.EOF { // a wrapped one is a failure
 		return p, err
 	}
 	return piece{data: buffer[:n], last: err != nil, md5: md5.Sum(buffer[:n])}, nil
@@ -57,7 +57,7 @@ func (p piece) digests() (md5Base64, sha256Hex string) {
 // Create implements Target. Where the server is given no condition, it is asked before whether the
 // name is free: of two that write it at the same moment, the later one wins.
 func (b *bucket) Create(ctx context.Context, name string, content io.Reader, size int64) error {
-	room := int64(pieceBytes)
+	room := b.pieceBytes
 	if size >= 0 {
 		room = min(room, size+1) // one more shows the end
 	}
@@ -66,7 +66,7 @@ func (b *bucket) Create(ctx context.Context, name string, content io.Reader, siz
 	switch {
 	case err != nil:
 		return err
-	case size >= 0 && (first.last || room < pieceBytes) && int64(len(first.data)) != size:
+	case size >= 0 && (first.last || room < b.pieceBytes) && int64(len(first.data)) != size:
 		return fmt.Errorf("%s%s does not have the %d bytes that were announced", b.prefix, name, size)
 	case first.last:
 		return b.put(ctx, name, first)

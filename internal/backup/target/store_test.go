@@ -48,7 +48,10 @@ type upload struct {
 // rule is what one store does and another does not. It answers a request itself, or has next do so.
 type rule func(w http.ResponseWriter, r *http.Request, next http.HandlerFunc)
 
-const pageNames = 3 // in a page of a listing
+const (
+	pageNames  = 3        // in a page of a listing
+	smallPiece = 64 << 10 // of an upload
+)
 
 // withStore runs a test with a store, and with keys for it in the environment.
 func withStore(t *testing.T, test func(t *testing.T, s *store)) {
@@ -107,6 +110,7 @@ func (s *store) bucketAt(text string) *bucket {
 	ok(s.t, err)
 	b, err := newBucket(u, &http.Transport{DialContext: s.dial, DialTLSContext: s.dial, DisableCompression: true})
 	ok(s.t, err)
+	b.pieceBytes = smallPiece
 	return b
 }
 

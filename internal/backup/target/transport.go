@@ -105,7 +105,7 @@ func (t stallTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	defer waiting.Stop()
 	if r.Body != nil && r.Body != http.NoBody {
 		sending := &requestBody{from: r.Body, timer: waiting, patience: patience}
-		defer sending.Close()
+		defer sending.Close() //nolint:errcheck // it cannot fail
 		r.Body = sending
 	}
 	answer, err := t.next.RoundTrip(r)
@@ -123,7 +123,7 @@ func (t stallTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 		answer.Body = body
 		return answer, nil
 	}
-	defer body.Close()
+	defer body.Close() //nolint:errcheck // the end of reading
 	whole, err := io.ReadAll(http.MaxBytesReader(nil, body, mostAnswer))
 	if err != nil {
 		return nil, err

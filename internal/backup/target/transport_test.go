@@ -166,7 +166,9 @@ func TestAnUploadTakesAsLongAsItMoves(t *testing.T) {
 					wait(r)
 					next(w, r)
 				})
-				ok(t, s.bucket().Create(t.Context(), "a", bytes.NewReader(content), int64(len(content))))
+				at := s.bucket()
+				at.pieceBytes = pieceBytes
+				ok(t, at.Create(t.Context(), "a", bytes.NewReader(content), int64(len(content))))
 				if asked := s.asked(); len(asked) != 1 {
 					t.Errorf("%q", asked)
 				}
