@@ -17,6 +17,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/doctor"
 )
 
 // certificateEntry is a certificate as the member on this host lists it.
@@ -93,7 +94,7 @@ func listCertificates(s *session) error {
 		if !e.Ends.IsZero() {
 			ends = e.Ends.Local().Format(time.DateTime)
 		}
-		fmt.Fprintf(t, "%s\t%s\t%s\t%s\t%s\n", e.Of, e.For, ends, remaining(e.Ends, now), e.remark())
+		fmt.Fprintf(t, "%s\t%s\t%s\t%s\t%s\n", e.Of, e.For, ends, doctor.Remaining(e.Ends, now), e.remark())
 	}
 	t.Flush() //nolint:errcheck // a buffer takes everything
 	return s.say("%s", strings.TrimRight(b.String(), "\n"))
@@ -116,6 +117,9 @@ func (s *session) socket() string {
 	return filepath.Join(s.member.dir, localSocket)
 }
 
+// notHeld begins the answer of a member that cannot sign.
+const notHeld = "this host does not hold the cluster's authority"
+
 // administer asks the member on this host for a page that it has on its local socket alone.
 func (s *session) administer(method, path string, question, answer any) error {
 	ctx, cancel := s.context()
@@ -127,10 +131,12 @@ func (s *session) administer(method, path string, question, answer any) error {
 			Code: cli.ExitBadConnection, Err: fmt.Errorf("ask the member on this host: %w", err),
 			Hint: "run it as root on the host of a member that runs",
 		}
+	case status == http.StatusNotFound && bytes.HasPrefix(body, []byte(notHeld)): // it says who does
+		return cli.Fail(cli.ExitError, errors.New(strings.TrimSpace(string(body))))
 	case status == http.StatusNotFound && path == "/certificates":
 		return cli.Fail(cli.ExitError, errors.New("this cluster does not make its certificates itself: \"kvd cluster create\" has not founded it"))
 	case status == http.StatusNotFound || status == http.StatusMethodNotAllowed:
-		return cli.Fail(cli.ExitError, errors.New("this host does not hold the cluster's authority: ask on the one where \"kvd cluster create\" ran (a cluster that was set up by hand has none)"))
+		return cli.Fail(cli.ExitError, errors.New(notHeld+": ask on the one where \"kvd cluster create\" ran (a cluster that was set up by hand has none)"))
 	case status != http.StatusOK:
 		return cli.Fail(cli.ExitError, errors.New(strings.TrimSpace(string(body))))
 	}
@@ -246,7 +252,7 @@ func (s *session) hostFiles() (files hostFiles) {
 
 // showing returns a session that shows a certificate; s itself if the caller may not read it.
 func (s *session) showing(certificate, key, authorities string) *session {
-	if _, err := ownCertificateEnd(certificate); err != nil {
+	if _, err := doctor.ReadValidity(certificate); err != nil {
 		return s
 	}
 	other := *s

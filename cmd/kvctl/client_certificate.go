@@ -57,7 +57,10 @@ func newClientCertificateCommand(p *program) *cobra.Command {
 user, if there is none. Run it on a host that holds the cluster's authority.
 
 It writes NAME.crt, NAME.key and ca.crt, which their owner alone may read. Run it again
-to renew the certificate: the key stays, so the program may read the files at any time.`,
+to renew the certificate: the key stays, so the program may read the files at any time.
+
+The certificate names the user in gRPC, which etcd's clients speak. A request in JSON, as from
+curl, is refused with it while authentication is on: that takes a password and its token.`,
 		Example: `  kvctl client-certificate app --role=app --dir=/etc/app
   kvctl client-certificate kubernetes --for=kubernetes --dir=/etc/kubernetes/pki/etcd`,
 		GroupID: groupAuth,

@@ -18,8 +18,8 @@ func newClusterCommand(p *program) *cobra.Command {
 		Short:   "Lets hosts join the cluster, and shows its certificates",
 		GroupID: groupCluster,
 		Long: `Lets hosts join a cluster that "kvd cluster create" has founded, and looks after its
-certificates. Run it on the host that holds the cluster's authority, as a system user who is
-one with the role root.`,
+certificates. Run it on a member's host, as a system user who is one with the role root. Each
+host invites; what signs or revokes takes one with the keys ("kvctl cluster authority").`,
 	}
 	var ttl time.Duration
 	var uses int
@@ -32,7 +32,7 @@ one with the role root.`,
 	invite.Flags().DurationVar(&ttl, "ttl", time.Hour, "time until the token ends")
 	invite.Flags().IntVar(&uses, "uses", 1, "number of hosts that it is for")
 	group.AddCommand(
-		newCertificatesCommand(p), newRotateCommand(p), newCertifyCommand(p), newRevokeCommand(p), invite,
+		newAuthorityCommand(p), newCertificatesCommand(p), newRotateCommand(p), newCertifyCommand(p), newRevokeCommand(p), invite,
 		&cobra.Command{Use: "invitations", Short: "Lists the tokens that have not ended, without their secrets", Run: p.run(func(p *program, cmd *cobra.Command, args []string) error {
 			return manageInvitations(p, cmd, args, 0, http.MethodGet, "", nil, showInvitations)
 		})},

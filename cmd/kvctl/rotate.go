@@ -36,7 +36,7 @@ func newRotateCommand(p *program) *cobra.Command {
 		Short: "Exchanges the cluster's authority while everything serves",
 		Long: `Exchanges the cluster's authority while everything serves: all members trust the next
 one, then get certificates from it, then forget the one before. Do so when the disk of
-the host that holds the authority may have been read by others.
+a host that holds the authority may have been read by others.
 
 The command may be stopped and run again at any point: the members go on by themselves.
 Programs keep their certificates until they have new ones ("kvctl client-certificate"), and

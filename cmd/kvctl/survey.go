@@ -7,7 +7,6 @@ import (
 	"net/http"
 	"slices"
 	"sync"
-	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
@@ -61,11 +60,4 @@ func (s *session) survey(ctx context.Context, client *doctor.Client) (*doctor.Cl
 		return nil, s.refused(cli.ExitError, err)
 	}
 	return v, err
-}
-
-func remaining(end, now time.Time) string { return doctor.Remaining(end, now) }
-
-func ownCertificateEnd(file string) (time.Time, error) {
-	v, err := doctor.ReadValidity(file)
-	return v.NotAfter, err
 }

@@ -42,7 +42,8 @@ func Adopt(files Files, before Before, now time.Time) error {
 	if Exists(files) {
 		return nil
 	}
-	k := &keys{life: Life, step: Adopting, adopted: true, plain: before.Plain}
+	k := newKeys(now)
+	k.step, k.adopted, k.plain = Adopting, true, before.Plain
 	for _, kind := range []struct {
 		name    string
 		trusted []byte
@@ -57,7 +58,7 @@ func Adopt(files Files, before Before, now time.Time) error {
 				*kind.to = append(*kind.to, signer{cert: cert, foreign: true})
 			}
 		}
-		made, err := newSigner(kind.name, now)
+		made, err := newSigner(kind.name, now, *kind.to)
 		if err != nil {
 			return err
 		}
@@ -127,16 +128,6 @@ type taking struct {
 	until  time.Time
 }
 
-// present returns the member that the host has the data of, and is; nil: none. The member may be known by
-// a URL for plain text still.
-func (a *applicant) present(all []member.Member) *member.Member {
-	at := slices.IndexFunc(all, func(m member.Member) bool { return a.data != 0 && m.ID == a.data })
-	if at < 0 || !slices.ContainsFunc(all[at].PeerURLs, func(u string) bool { return secured(u) == a.URL }) {
-		return nil
-	}
-	return &all[at]
-}
-
 // secured returns a URL for members with TLS.
 func secured(text string) string {
 	if rest, plain := strings.CutPrefix(text, "http://"); plain {
@@ -147,11 +138,10 @@ func secured(text string) string {
 
 // admitPresent refuses a certificate to who is not the member's host, and to the others while one of
 // them takes its own.
-func (d *Door) admitPresent(ctx context.Context, who *applicant, is *member.Member, known bool) error {
+func (d *Door) admitPresent(ctx context.Context, who *applicant, is *member.Member, known bool, now time.Time) error {
 	if !known && !comesFrom(ctx, who.from, is.PeerURLs) {
 		return refused("this comes from %v, and member %s %s is at %s: run the command on its host", who.from, is.ID, is.Name, strings.Join(is.PeerURLs, ","))
 	}
-	now := d.authority.now()
 	if who.serves {
 		if d.taking.member == is.ID {
 			d.taking = taking{}

@@ -5,6 +5,7 @@ package authority
 
 import (
 	"bytes"
+	"cmp"
 	"crypto"
 	"crypto/ecdsa"
 	"crypto/elliptic"
@@ -18,6 +19,7 @@ import (
 	"math/big"
 	"net"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -31,6 +33,9 @@ const (
 	authorityLife = 10 * 365 * 24 * time.Hour
 	// Life is how long a certificate is good.
 	Life = 90 * 24 * time.Hour
+	// backdating is how long before its making an authority is good: nobody renews it when a clock
+	// that was ahead is set.
+	backdating = authorityLife
 	// clockSkew is how far the clocks of two hosts may be apart.
 	clockSkew = time.Minute
 )
@@ -46,6 +51,12 @@ type Authority struct {
 	files Files
 	now   func() time.Time
 
+	// delivering is held while certificates are on their way to a member, and by who changes the keys,
+	// before mu: what older keys have signed never comes after what newer ones have.
+	delivering sync.Mutex
+	noting     sync.Mutex    // of who writes what was issued
+	retired    chan struct{} // closed when the keys have been deleted
+
 	mu      sync.Mutex    // of who changes the keys
 	keys    *keys         // never changed, but replaced
 	waiting string        // what the exchange of the authority waits for
@@ -57,9 +68,9 @@ func Create(files Files, now time.Time) error {
 	if Exists(files) {
 		return nil
 	}
-	k := &keys{life: Life}
+	k := newKeys(now)
 	for name, to := range map[string]*[]signer{members: &k.members, clients: &k.clients} {
-		made, err := newSigner(name, now)
+		made, err := newSigner(name, now, nil)
 		if err != nil {
 			return err
 		}
@@ -82,7 +93,11 @@ func Open(files Files) (*Authority, error) {
 			return nil, err
 		}
 	}
-	return &Authority{files: files, now: time.Now, keys: k, changed: make(chan struct{}, 1)}, nil
+	return newAuthority(files, k, time.Now), nil
+}
+
+func newAuthority(files Files, k *keys, now func() time.Time) *Authority {
+	return &Authority{files: files, now: now, keys: k, changed: make(chan struct{}, 1), retired: make(chan struct{})}
 }
 
 // current returns the keys as they are now.
@@ -91,6 +106,9 @@ func (a *Authority) current() *keys {
 	defer a.mu.Unlock()
 	return a.keys
 }
+
+// NotBefore returns from when on the authority that signs for members is good.
+func (a *Authority) NotBefore() time.Time { return signing(a.current().members)[0].cert.NotBefore }
 
 // NewKey makes a private key, and its text in PEM.
 func NewKey() (crypto.Signer, []byte, error) {
@@ -174,8 +192,9 @@ type Certificates struct {
 type Identity struct {
 	ID    member.ID // 0: not known yet
 	Name  string
-	Hosts []string  // names and addresses by which it is reached
-	until time.Time // the certificates do not end before; zero: they live as long as all
+	Hosts []string      // names and addresses by which it is reached
+	until time.Time     // the certificates do not end before; zero: they live as long as all
+	life  time.Duration // 0: as the policy says
 }
 
 // SignMember signs the key of a member.
@@ -197,7 +216,9 @@ func (a *Authority) SignMember(key crypto.PublicKey, who Identity) (*Certificate
 		by []signer
 		to *[]byte
 	}{{signing(k.members), &c.Peer}, {signing(k.clients), &c.Client}} {
-		cert, err := side.by[0].sign(who.form(a.now(), k.life), key)
+		form := who.form(a.now(), cmp.Or(who.life, k.life))
+		omitForbidden(form, side.by)
+		cert, err := side.by[0].sign(form, key)
 		if err != nil {
 			return nil, err
 		}
@@ -228,11 +249,25 @@ func (who Identity) form(now time.Time, life time.Duration) *x509.Certificate {
 	for _, host := range who.Hosts {
 		ip := net.ParseIP(host)
 		switch {
-		case ip == nil && host != "localhost":
+		case ip == nil && !slices.Contains(form.DNSNames, host):
 			form.DNSNames = append(form.DNSNames, host)
 		case ip != nil && !slices.ContainsFunc(form.IPAddresses, ip.Equal):
 			form.IPAddresses = append(form.IPAddresses, ip)
 		}
 	}
 	return form
+}
+
+// nameIn returns the name of the member that a certificate was made for.
+func nameIn(cert *x509.Certificate) string {
+	return strings.TrimPrefix(cert.Subject.CommonName, memberPrefix)
+}
+
+// hostsIn returns the names and addresses in a certificate.
+func hostsIn(cert *x509.Certificate) []string {
+	hosts := slices.Clone(cert.DNSNames)
+	for _, ip := range cert.IPAddresses {
+		hosts = append(hosts, ip.String())
+	}
+	return hosts
 }

@@ -29,13 +29,35 @@ func must(t testing.TB, err error) {
 
 // people is a cluster that does what it is asked to.
 type people struct {
-	mu  sync.Mutex
-	all []member.Member
+	mu         sync.Mutex
+	all        []member.Member
+	removed    []member.ID
+	leaderless bool
 }
+
+// roll is what people are at one moment.
+type roll struct {
+	all     []member.Member
+	removed []member.ID
+}
+
+func (r roll) Members() []member.Member  { return r.all }
+func (r roll) Removed(id member.ID) bool { return slices.Contains(r.removed, id) }
+
+func (p *people) Known() Membership {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return roll{slices.Clone(p.all), slices.Clone(p.removed)}
+}
+
+func (p *people) Settings() map[string]string { return map[string]string{"shared": "yes"} }
 
 func (p *people) Members(context.Context) ([]member.Member, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	if p.leaderless {
+		return nil, errors.New("no leader")
+	}
 	return append([]member.Member(nil), p.all...), nil
 }
 
@@ -61,7 +83,7 @@ func (p *people) begin(name string, fit bool) {
 func (p *people) remove() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.all = p.all[:len(p.all)-1]
+	p.all, p.removed = p.all[:len(p.all)-1], append(p.removed, p.all[len(p.all)-1].ID)
 }
 
 // inn is a host that lets others join.
@@ -69,6 +91,7 @@ type inn struct {
 	files       Files
 	invitations *Invitations
 	cluster     *people
+	authority   *Authority
 	door        *Door
 	address     string
 }
@@ -106,22 +129,28 @@ func newInnWith(t *testing.T, authority func(Files) error) *inn {
 	t.Helper()
 	i := &inn{files: newFiles(t), cluster: &people{all: []member.Member{{ID: 1, Name: "one", PeerURLs: []string{"https://127.0.0.1:1"}}}}}
 	must(t, authority(i.files))
-	a, err := Open(i.files)
+	log := slog.New(slog.DiscardHandler)
+	ring, err := OpenKeyring(i.files, log)
 	must(t, err)
-	i.invitations = NewInvitations(i.files)
-	i.door = NewDoor(a, i.invitations, i.cluster, slog.New(slog.DiscardHandler))
-	l := listener(t, a, Protocol)
+	i.authority, i.invitations = ring.Authority(), NewInvitations(i.files)
+	i.door = NewDoor(ring, i.invitations, i.cluster, log)
+	l := listener(t, i.authority, Protocol)
 	i.address = l.Addr().String()
+	serve(t, i.door, l)
+	return i
+}
+
+// serve has a door answer until the test ends.
+func serve(t *testing.T, door *Door, l net.Listener) {
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
-	go func() { done <- i.door.Serve(ctx, l) }()
+	go func() { done <- door.Serve(ctx, l) }()
 	t.Cleanup(func() {
 		cancel()
 		if err := <-done; err != nil {
 			t.Error(err)
 		}
 	})
-	return i
 }
 
 func (i *inn) invite(t *testing.T, life time.Duration, uses int) (Token, *Invitation) {
@@ -166,7 +195,12 @@ func ask(t *testing.T, g *Guest) (a *Answer, err error) {
 // identified has a host answer at an address until the test ends.
 func identified(t *testing.T, g *Guest) string {
 	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
+	return identifiedAt(t, g, "127.0.0.1")
+}
+
+func identifiedAt(t *testing.T, g *Guest, ip string) string {
+	t.Helper()
+	l, err := net.Listen("tcp", ip+":0")
 	must(t, err)
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
@@ -257,7 +291,7 @@ func TestWhoMayNotJoinIsToldWhy(t *testing.T) {
 	refuses(wrong, "is no URL for members")
 	behind := guest(t, token, "two")
 	behind.PeerURL = "https://" + freeport.Address(t)
-	refuses(behind, "cannot be reached from here")
+	refuses(behind, "cannot reach this host at")
 	elsewhere := guest(t, token, "two")
 	elsewhere.PeerURL = guest(t, token, "three").PeerURL
 	refuses(elsewhere, "somebody else answers at")
@@ -265,7 +299,7 @@ func TestWhoMayNotJoinIsToldWhy(t *testing.T) {
 	old.Member = 7
 	refuses(old, "the host has the data of member 7")
 	// However long the question is on its way, these hours are told.
-	i.door.authority.now = func() time.Time { return time.Now().Add(-5*time.Hour - 30*time.Minute) }
+	i.authority.now = func() time.Time { return time.Now().Add(-5*time.Hour - 30*time.Minute) }
 	refuses(guest(t, token, "two"), "the clocks of the two hosts are 5h")
 	left, err := i.invitations.List(time.Now())
 	must(t, err)
@@ -284,7 +318,7 @@ func TestAStrangerLearnsNothing(t *testing.T) {
 	strange, err := Open(other)
 	must(t, err)
 	for what, l := range map[string]net.Listener{
-		"another authority": listener(t, strange, Protocol), "another protocol": listener(t, i.door.authority, "http/1.1"),
+		"another authority": listener(t, strange, Protocol), "another protocol": listener(t, i.authority, "http/1.1"),
 	} {
 		heard := make(chan []byte, 1)
 		go func() {
@@ -311,7 +345,7 @@ func TestClientsAreNoMembers(t *testing.T) {
 	i := newInn(t)
 	key, _, err := NewKey()
 	must(t, err)
-	certs, err := i.door.authority.SignMember(key.Public(), Identity{Name: "two"})
+	certs, err := i.authority.SignMember(key.Public(), Identity{Name: "two"})
 	must(t, err)
 	for _, c := range []struct {
 		cert, roots []byte

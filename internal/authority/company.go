@@ -8,6 +8,7 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
+	"net"
 	"slices"
 	"strings"
 	"time"
@@ -41,8 +42,9 @@ func (k *keys) newestForClients() *signer {
 }
 
 // Certify takes what a company's authority has signed of this one, and behind it the certificates
-// that lead to the company's root. Renewal brings it to all members.
-func (a *Authority) Certify(text []byte) error {
+// that lead to the company's root. Renewal brings it to all members. hosts are their names and addresses,
+// which the company has to permit.
+func (a *Authority) Certify(text []byte, hosts ...string) error {
 	way, err := parseCertificates(text)
 	if err != nil {
 		return err
@@ -58,16 +60,17 @@ func (a *Authority) Certify(text []byte) error {
 		if at < 0 {
 			return errors.New("the signed certificate is for another key than the cluster's: has another cluster's request been signed, or one from before kvctl cluster rotate? Sign the present one")
 		}
-		if err := k.clients[at].checkCompany(way, a.now()); err != nil {
+		if err := k.clients[at].checkCompany(way, hosts, a.now()); err != nil {
 			return err
 		}
 		k.clients[at].company = way
+		k.revision++
 		return nil
 	})
 }
 
 // checkCompany checks that who trusts the last certificate of a way believes what this authority signs.
-func (s *signer) checkCompany(way []*x509.Certificate, now time.Time) error {
+func (s *signer) checkCompany(way []*x509.Certificate, hosts []string, now time.Time) error {
 	cert, root := way[0], way[len(way)-1]
 	var faults []error
 	if !cert.IsCA || cert.KeyUsage&x509.KeyUsageCertSign == 0 {
@@ -77,7 +80,7 @@ func (s *signer) checkCompany(way []*x509.Certificate, now time.Time) error {
 		faults = append(faults, fmt.Errorf("the signed certificate is of %q, and has to keep the request's name, %q", cert.Subject, s.cert.Subject))
 	}
 	if len(cert.SubjectKeyId) > 0 && !bytes.Equal(cert.SubjectKeyId, s.cert.SubjectKeyId) {
-		faults = append(faults, errors.New("the signed certificate has another subjectKeyIdentifier than the request: have it copied"))
+		faults = append(faults, errors.New("the signed certificate has another subjectKeyIdentifier than the request: have it copied; if the company insists on the SHA-1 of the key, kvctl cluster rotate makes an authority that has it"))
 	}
 	if len(way) == 1 || root.CheckSignatureFrom(root) != nil {
 		faults = append(faults, fmt.Errorf("the company's certificates do not lead to a root: that of %q is missing", root.Issuer))
@@ -85,7 +88,9 @@ func (s *signer) checkCompany(way []*x509.Certificate, now time.Time) error {
 	if len(faults) > 0 {
 		return errors.Join(faults...)
 	}
-	text, err := s.sign(Identity{Name: "example"}.form(now, Life), s.key.Public())
+	form := Identity{Name: "example", Hosts: hosts}.form(now, Life)
+	omitForbidden(form, []signer{{company: way}})
+	text, err := s.sign(form, s.key.Public())
 	if err != nil {
 		return err
 	}
@@ -102,6 +107,27 @@ func (s *signer) checkCompany(way []*x509.Certificate, now time.Time) error {
 		return fmt.Errorf("programs that trust %q would not believe the members: %w", root.Subject, err)
 	}
 	return nil
+}
+
+// omitForbidden takes the names of loopback out of a member's certificate if a company that has signed one
+// of the signers does not permit them: programs would refuse all of it (RFC 5280, 4.2.1.10).
+func omitForbidden(form *x509.Certificate, by []signer) {
+	isLocalhost := func(domain string) bool { return domain == "" || strings.EqualFold(domain, "localhost") }
+	for _, s := range by {
+		for _, cert := range s.company {
+			form.DNSNames = slices.DeleteFunc(form.DNSNames, func(name string) bool {
+				return name == "localhost" && forbids(cert.PermittedDNSDomains, cert.ExcludedDNSDomains, isLocalhost)
+			})
+			form.IPAddresses = slices.DeleteFunc(form.IPAddresses, func(ip net.IP) bool {
+				return ip.IsLoopback() && forbids(cert.PermittedIPRanges, cert.ExcludedIPRanges, func(n *net.IPNet) bool { return n.Contains(ip) })
+			})
+		}
+	}
+}
+
+// forbids reports whether name constraints forbid a name. has says whether one of them covers it.
+func forbids[C any](permitted, excluded []C, has func(C) bool) bool {
+	return len(permitted) > 0 && !slices.ContainsFunc(permitted, has) || slices.ContainsFunc(excluded, has)
 }
 
 // unsigned returns what an exchange of the authority waits for; "": the company has signed the

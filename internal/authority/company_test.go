@@ -3,12 +3,15 @@ package authority
 import (
 	"bytes"
 	"crypto"
+	"crypto/ecdsa"
 	"crypto/rand"
+	"crypto/sha1"
 	"crypto/x509"
 	"crypto/x509/pkix"
 	"encoding/pem"
 	"errors"
 	"fmt"
+	"net"
 	"slices"
 	"strings"
 	"testing"
@@ -161,10 +164,10 @@ func TestWhatACompanyHasSignedIsChecked(t *testing.T) {
 		`that of "CN=Example Corp" is miss`: []byte(first + "-----END CERTIFICATE-----\n"),
 		"certificate has expired":           c.signs(t, a, func(f *x509.Certificate) { f.NotAfter = time.Now().Add(-time.Minute) }),
 		"too many intermediates":            newCorporation(t, 0).signs(t, a, asIs),
-		`"localhost" is not permitted`:      c.signs(t, a, func(f *x509.Certificate) { f.PermittedDNSDomains = []string{"example.com"} }),
+		`"db1" is not permitted`:            c.signs(t, a, func(f *x509.Certificate) { f.PermittedDNSDomains = []string{"example.com"} }),
 		"no certificate in PEM":             []byte("hello"),
 	} {
-		if err := a.Certify(text); err == nil || !strings.Contains(err.Error(), want) {
+		if err := a.Certify(text, "db1"); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("want %q, got %v", want, err)
 		}
 	}
@@ -180,4 +183,29 @@ func TestWhatACompanyHasSignedIsChecked(t *testing.T) {
 // otherKeyID names the key in another way than the request.
 func otherKeyID(f *x509.Certificate) {
 	f.IsCA, f.BasicConstraintsValid, f.KeyUsage, f.ExtraExtensions, f.SubjectKeyId = true, true, x509.KeyUsageCertSign, nil, []byte("another")
+}
+
+func TestACompanyMayNameTheKeyByItsSHA1(t *testing.T) {
+	a := newVillage(t).open()
+	point, err := a.current().clients[0].key.Public().(*ecdsa.PublicKey).Bytes()
+	must(t, err)
+	sum := sha1.Sum(point)
+	must(t, a.Certify(newCorporation(t, 1).signs(t, a, func(f *x509.Certificate) {
+		f.ExtraExtensions, f.SubjectKeyId = nil, sum[:]
+		f.IsCA, f.BasicConstraintsValid, f.KeyUsage = true, true, x509.KeyUsageCertSign
+	})))
+}
+
+func TestACompanyMayPermitItsOwnNamesAlone(t *testing.T) {
+	v, c := newVillage(t), newCorporation(t, 1)
+	a := v.open()
+	must(t, a.Certify(c.signs(t, a, func(f *x509.Certificate) {
+		f.PermittedDNSDomains = []string{"one", "two", "three"}
+		f.PermittedIPRanges = []*net.IPNet{{IP: net.IP{10, 0, 0, 0}, Mask: net.CIDRMask(8, 32)}}
+	}), "one", "two", "three"))
+	must(t, v.pass(a))
+	for url := range v.hosts {
+		must(t, believes(v.certificates(url).Client, encode("CERTIFICATE", c.root.Raw), v.now))
+		must(t, v.shown[url].VerifyHostname("localhost")) // members do not look at the company
+	}
 }

@@ -2,15 +2,12 @@ package authority
 
 import (
 	"context"
-	"crypto"
-	"crypto/tls"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
 	"log/slog"
 	"net"
-	"net/url"
 	"slices"
 	"strings"
 	"sync"
@@ -26,26 +23,37 @@ const (
 	exchanges     = 16               // at once
 )
 
+// Membership is who is in the cluster, and who was.
+type Membership interface {
+	Members() []member.Member
+	Removed(member.ID) bool
+}
+
 // Cluster is what joining does to the cluster.
 type Cluster interface {
 	// Members returns all members as the cluster's majority knows them.
 	Members(ctx context.Context) ([]member.Member, error)
+	// Known returns them as this member knows them, which may be from long ago.
+	Known() Membership
 	AddLearner(ctx context.Context, peerURL string) error
+	// Settings returns the options that are to be the same on all members, by their names.
+	Settings() map[string]string
 }
 
-// Door lets hosts in that have a token.
+// Door answers hosts that have no good certificate: those with a token, and members that have the key
+// of an old one. Without the authority's keys it only tells who was removed.
 type Door struct {
-	authority   *Authority
+	keyring     *Keyring
 	invitations *Invitations
 	cluster     Cluster
 	log         *slog.Logger
-	entering    sync.Mutex // hosts come in one after the other
+	entering    sync.Mutex // hosts with a token come in one after the other
 	taking      taking     // under entering
 }
 
-// NewDoor makes the door of a host that holds the authority.
-func NewDoor(a *Authority, invitations *Invitations, cluster Cluster, log *slog.Logger) *Door {
-	return &Door{authority: a, invitations: invitations, cluster: cluster, log: log}
+// NewDoor makes the door of a host.
+func NewDoor(keyring *Keyring, invitations *Invitations, cluster Cluster, log *slog.Logger) *Door {
+	return &Door{keyring: keyring, invitations: invitations, cluster: cluster, log: log}
 }
 
 // Serve answers on connections that have spoken TLS and offered Protocol, until ctx ends.
@@ -89,7 +97,7 @@ func (d *Door) exchange(ctx context.Context, conn net.Conn) {
 		d.log.Debug("a host said something else than that it wants to join", "remote", from, "error", err)
 		return
 	}
-	answer, err := d.answer(ctx, &q, conn.RemoteAddr())
+	answer, err := d.answer(ctx, &q, conn)
 	if told := asRefusal(err); told != nil {
 		answer = &Answer{Refused: told.Reason, Known: told.Known}
 		d.log.Warn("a host was not let in", "remote", from, "name", q.Name, "peer-url", q.PeerURL, "reason", told.Reason)
@@ -103,66 +111,93 @@ func (d *Door) exchange(ctx context.Context, conn net.Conn) {
 }
 
 // answer does what is next for a host. What refuses it comes before anything is changed.
-func (d *Door) answer(ctx context.Context, q *question, from net.Addr) (_ *Answer, err error) {
-	who, err := q.applicant()
+func (d *Door) answer(ctx context.Context, q *question, conn net.Conn) (*Answer, error) {
+	if q.Inquiry != 0 {
+		return &Answer{Removed: d.cluster.Known().Removed(q.Inquiry)}, nil
+	}
+	who, err := q.applicant(conn)
 	if err != nil {
 		return nil, err
 	}
-	who.from = from
+	a := d.keyring.Authority()
+	switch {
+	case q.Secret == nil && d.cluster.Known().Removed(who.data):
+		return nil, errRemoved(who.data)
+	case q.Secret == nil && (a == nil || a.Elsewhere()):
+		return &Answer{Wait: "this host does not hold the cluster's authority"}, nil
+	case q.Secret == nil:
+		return d.restore(ctx, a, who)
+	case a == nil:
+		return nil, refused("the host of the token does not hold the cluster's authority any more; get a new token: kvctl cluster invite")
+	}
+	return d.enter(ctx, a, [secretBytes]byte(q.Secret), who)
+}
+
+// enter answers a host that has a token.
+func (d *Door) enter(ctx context.Context, a *Authority, secret [secretBytes]byte, who *applicant) (_ *Answer, err error) {
 	d.entering.Lock()
 	defer d.entering.Unlock()
-	now := d.authority.now()
-	invitation, err := d.invitations.find([secretBytes]byte(q.Secret))
+	invitation, err := d.invitations.find(secret)
 	if err != nil {
 		return nil, err
 	}
-	earlier := invitation.joiner(who.Key)
+	k, now, earlier := a.current(), a.now(), invitation.joiner(who.Key)
 	defer func() {
 		if told := asRefusal(err); told != nil {
 			told.Known = earlier != nil
 		}
 	}()
-	if off := who.clock.Sub(now).Abs(); off > clockSkew {
-		return nil, refused("the clocks of the two hosts are %v apart, and certificates end by the clock: set them, for example by systemd-timesyncd", off.Round(time.Second))
+	if err := who.checkClock(now); err != nil {
+		return nil, err
 	}
-	if earlier == nil {
-		if err := invitation.admits(now); err != nil {
+	if earlier == nil && !who.proves(k) {
+		if err := invitation.admits(now, d.cluster.Known()); err != nil {
 			return nil, err
 		}
 	}
-	all, err := d.cluster.Members(ctx)
-	if err != nil {
-		return nil, err
+	switch {
+	case who.data != 0 && !a.Elsewhere():
+		return d.readmit(ctx, a, invitation, who)
+	case who.trial:
+		_, err := who.find(d.cluster.Known().Members(), earlier)
+		return &Answer{}, err
+	case k.step == Adopting:
+		return nil, errors.New("the cluster's members take their certificates first, each by this command")
 	}
-	is, all, err := d.place(ctx, all, invitation, who, now)
+	is, all, err := d.place(ctx, invitation, who, now)
 	if err != nil {
 		return nil, err
 	}
 	if err := d.invitations.note(invitation.ID(), who.Joiner.as(is.ID)); err != nil {
 		return nil, err
 	}
-	a := &Answer{Member: is.ID, Cluster: places(all, who), Votes: is.Started() && !is.Learner}
+	return d.welcome(a, who, is, all, 0)
+}
+
+// welcome signs for a host that is a member, and tells how far that is. life is as in Identity.
+func (d *Door) welcome(a *Authority, who *applicant, is *member.Member, all []member.Member, life time.Duration) (_ *Answer, err error) {
+	answer := &Answer{Member: is.ID, Cluster: places(all, is.ID, who.Name), Votes: is.Started() && !is.Learner, Settings: d.cluster.Settings()}
 	switch {
 	case !is.Started():
-		a.Wait = "the member has not started"
+		answer.Wait = "the member has not started"
 	case is.Learner:
-		a.Wait = "the member has no vote before it has all data"
+		answer.Wait = "the member has no vote before it has all data"
 	}
-	a.Certificates, err = d.authority.SignMember(who.key, Identity{ID: a.Member, Name: who.Name, Hosts: append(HostsOf(*is), who.host)})
-	return a, err
+	id := Identity{ID: is.ID, Name: who.Name, Hosts: who.hosts(), life: life}
+	if isAt(*is, who.URL) {
+		id.Hosts = append(HostsOf(*is), id.Hosts...)
+	}
+	answer.Certificates, err = a.SignMember(who.key, id)
+	return answer, err
 }
 
 // place returns the member that a host is, which is added if it is new, and all members.
-func (d *Door) place(ctx context.Context, all []member.Member, i *Invitation, who *applicant, now time.Time) (*member.Member, []member.Member, error) {
-	earlier := i.joiner(who.Key)
-	if k := d.authority.current(); k.adopted {
-		if is := who.present(all); is != nil && (earlier != nil || k.step == Adopting) {
-			return is, all, d.admitPresent(ctx, who, is, earlier != nil)
-		}
-		if k.step == Adopting {
-			return nil, nil, errors.New("the cluster's members take their certificates first, each by this command")
-		}
+func (d *Door) place(ctx context.Context, i *Invitation, who *applicant, now time.Time) (*member.Member, []member.Member, error) {
+	all, err := d.cluster.Members(ctx)
+	if err != nil {
+		return nil, nil, err
 	}
+	earlier := i.joiner(who.Key)
 	is, err := who.find(all, earlier)
 	if err != nil || is != nil {
 		return is, all, err
@@ -180,7 +215,7 @@ func (d *Door) place(ctx context.Context, all []member.Member, i *Invitation, wh
 func (d *Door) admit(ctx context.Context, all []member.Member, i *Invitation, who *applicant, now time.Time) ([]member.Member, error) {
 	if earlier := i.joiner(who.Key); earlier != nil {
 		if earlier.Member != 0 {
-			return nil, refused("this host was member %s, which has been removed from the cluster: remove what it has left, and take a new token (kvctl cluster invite)", earlier.Member)
+			return nil, errRemoved(earlier.Member)
 		}
 		if !now.Before(i.Ends) {
 			return nil, i.ended()
@@ -200,35 +235,4 @@ func (d *Door) admit(ctx context.Context, all []member.Member, i *Invitation, wh
 	}
 	d.log.Info("a host joins the cluster", "name", who.Name, "peer-url", who.URL, "invitation", i.ID())
 	return d.cluster.Members(ctx)
-}
-
-// answers connects to the host where members are going to look for it. Who has the host's key
-// has to answer there: so a token is of no use to somebody who is nowhere, or elsewhere.
-func (a *applicant) answers(ctx context.Context) error {
-	u, err := url.Parse(a.URL)
-	if err != nil {
-		return err
-	}
-	ctx, cancel := context.WithTimeout(ctx, reachLimit)
-	defer cancel()
-	other := false
-	dialler := tls.Dialer{Config: &tls.Config{
-		MinVersion:         tls.VersionTLS13,
-		InsecureSkipVerify: true, // the key is known, and no certificate of it yet
-		VerifyConnection: func(state tls.ConnectionState) error {
-			key, ok := state.PeerCertificates[0].PublicKey.(interface{ Equal(crypto.PublicKey) bool })
-			if other = !ok || !key.Equal(a.key); other {
-				return errors.New("another key")
-			}
-			return nil
-		},
-	}}
-	conn, err := dialler.DialContext(ctx, "tcp", u.Host)
-	switch {
-	case other:
-		return refused("somebody else answers at %s: look at --address, and at what leads there", u.Host)
-	case err != nil:
-		return refused("%s cannot be reached from here (%v): members connect to each other, so look at --address, and at the firewall for port %s", u.Host, err, u.Port())
-	}
-	return conn.Close()
 }

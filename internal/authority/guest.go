@@ -8,11 +8,10 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"crypto/x509/pkix"
-	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"net"
+	"slices"
 	"sync"
 	"time"
 
@@ -37,66 +36,88 @@ type Guest struct {
 	Heard bool
 }
 
-// Ask asks the cluster to let the host in, or how far that is. It may be repeated.
-func (g *Guest) Ask(ctx context.Context) (*Answer, error) {
+// Ask asks the cluster to let the host in, or how far that is. It may be repeated. A host that has a
+// member's data gets certificates for that member, also at a new address, and needs no majority.
+func (g *Guest) Ask(ctx context.Context) (*Answer, error) { return g.ask(ctx, false) }
+
+// Check returns why Ask would be refused, as far as that is known without a look at the host. It changes
+// nothing on either side. A member that knows no such question has no objection.
+func (g *Guest) Check(ctx context.Context) error {
+	_, err := g.ask(ctx, true)
+	if told := asRefusal(err); told != nil && told.Reason == unreadable {
+		return nil
+	}
+	return err
+}
+
+// ask asks at the first address where a member of the token's cluster answers. To anybody else nothing
+// is said but the protocol's name.
+func (g *Guest) ask(ctx context.Context, trial bool) (*Answer, error) {
 	ctx, cancel := context.WithTimeout(ctx, exchangeLimit)
 	defer cancel()
 	var all []error
 	for _, address := range g.Token.Addresses {
-		conn, err := g.connect(ctx, address)
+		conn, err := dial(ctx, address, []string{Protocol}, func(state tls.ConnectionState) error { return g.verify(state, address) })
 		if err != nil {
-			all = append(all, err)
+			all = append(all, fmt.Errorf("%s: %w", address, err))
 			continue
 		}
-		answer, err := g.exchange(ctx, conn)
+		q, err := g.question(conn, time.Now())
 		if err != nil {
-			return nil, fmt.Errorf("%s: %w", address, err)
+			return nil, errors.Join(err, conn.Close())
 		}
-		if answer.Refused != "" {
-			return nil, &RefusedError{Reason: answer.Refused, Known: answer.Known}
+		q.Secret, g.Heard = g.Token.Secret[:], g.Heard || !trial
+		if trial {
+			q.Trial, q.Request = q.Request, nil
 		}
-		return answer, nil
+		answer, err := converse(ctx, conn, q)
+		if err != nil && asRefusal(err) == nil {
+			err = fmt.Errorf("%s: %w", address, err)
+		}
+		return answer, err
 	}
 	return nil, errors.Join(all...)
 }
 
-// connect returns a connection to a member of the token's cluster. To anybody else nothing
-// is said but the protocol's name.
-func (g *Guest) connect(ctx context.Context, address string) (net.Conn, error) {
-	host, _, err := net.SplitHostPort(address)
+// askAgain asks a door for certificates without a token; nil: it cannot sign now. Anybody may answer:
+// the question has no secret, and the delivery is signed.
+func (g *Guest) askAgain(ctx context.Context, address string, now time.Time) (*delivery, error) {
+	ctx, cancel := context.WithTimeout(ctx, exchangeLimit)
+	defer cancel()
+	conn, err := dial(ctx, address, []string{Protocol}, nil)
 	if err != nil {
 		return nil, err
 	}
-	dialler := tls.Dialer{Config: &tls.Config{
-		MinVersion: tls.VersionTLS13, NextProtos: []string{Protocol}, ServerName: host,
-		InsecureSkipVerify: true, // VerifyConnection does it, by the authority of the token
-		VerifyConnection:   func(state tls.ConnectionState) error { return g.verify(state, address, host) },
-	}}
-	conn, err := dialler.DialContext(ctx, "tcp", address)
+	q, err := g.question(conn, now)
 	if err != nil {
-		return nil, fmt.Errorf("%s: %w", address, err)
+		return nil, errors.Join(err, conn.Close())
 	}
-	return conn, nil
+	answer, err := converse(ctx, conn, q)
+	if err != nil {
+		return nil, err
+	}
+	return answer.Delivery, nil
+}
+
+// question returns what the host says of itself on a connection.
+func (g *Guest) question(conn net.Conn, now time.Time) (*question, error) {
+	form := &x509.CertificateRequest{Subject: pkix.Name{CommonName: g.Name, SerialNumber: channelBinding(conn)}}
+	request, err := x509.CreateCertificateRequest(rand.Reader, form, g.Key)
+	return &question{Name: g.Name, PeerURL: g.PeerURL, Request: request, Clock: now, Member: g.Member, Serves: g.Serves, Certificate: g.Certificate}, err
 }
 
 // verify wants the certificate of a member to be signed by the token's authority.
-func (g *Guest) verify(state tls.ConnectionState, address, host string) error {
+func (g *Guest) verify(state tls.ConnectionState, address string) error {
 	stranger := &RefusedError{Known: g.Heard, Reason: fmt.Sprintf("who answers at %s is not of the token's cluster, and has been told nothing: is the token current, and does that address lead there?", address)}
 	if state.NegotiatedProtocol != Protocol {
 		return stranger
 	}
-	roots := x509.NewCertPool()
-	found := false
-	for _, cert := range state.PeerCertificates {
-		if sha256.Sum256(cert.Raw) == g.Token.Fingerprint {
-			roots.AddCert(cert)
-			found = true
-		}
-	}
-	if !found {
+	at := slices.IndexFunc(state.PeerCertificates, func(cert *x509.Certificate) bool { return sha256.Sum256(cert.Raw) == g.Token.Fingerprint })
+	if at < 0 {
 		return stranger
 	}
-	if own := sha256.Sum256(state.PeerCertificates[0].Raw) == g.Token.Fingerprint; own && g.Judge == nil {
+	root := state.PeerCertificates[at]
+	if at == 0 && g.Judge == nil {
 		return refused("the hosts of this cluster bring certificates of their own: give --ca-cert, --cert and --key")
 	}
 	if g.Judge != nil {
@@ -104,30 +125,23 @@ func (g *Guest) verify(state tls.ConnectionState, address, host string) error {
 			return refused("%s is not believed, and has been told nothing: %v", address, err)
 		}
 	}
-	_, err := state.PeerCertificates[0].Verify(x509.VerifyOptions{Roots: roots, DNSName: host})
-	var invalid x509.CertificateInvalidError
-	if errors.As(err, &invalid) && invalid.Reason == x509.Expired {
-		return refused("the certificate of %s is good from %s to %s, and the clock of this host says %s: set the clock, if it is wrong", address,
-			state.PeerCertificates[0].NotBefore.Format(time.RFC3339), state.PeerCertificates[0].NotAfter.Format(time.RFC3339), time.Now().UTC().Format(time.RFC3339))
-	}
-	return err
-}
-
-func (g *Guest) exchange(ctx context.Context, conn net.Conn) (*Answer, error) {
-	defer conn.Close()
-	stop := context.AfterFunc(ctx, func() { conn.Close() }) // what is under way fails, and ends
-	defer stop()
-	request, err := x509.CreateCertificateRequest(rand.Reader, &x509.CertificateRequest{Subject: pkix.Name{CommonName: g.Name}}, g.Key)
+	host, _, err := net.SplitHostPort(address)
 	if err != nil {
-		return nil, err
+		return err
 	}
-	g.Heard = true
-	q := question{Secret: g.Token.Secret[:], Name: g.Name, PeerURL: g.PeerURL, Request: request, Clock: time.Now(), Member: g.Member, Serves: g.Serves, Certificate: g.Certificate}
-	if err := json.NewEncoder(conn).Encode(q); err != nil {
-		return nil, err
+	leaf, now := state.PeerCertificates[0], time.Now()
+	if !validAt(leaf, now) {
+		return refused("the certificate of %s is good from %s to %s, and the clock of this host says %s: set the clock, if it is wrong", address,
+			leaf.NotBefore.Format(time.RFC3339), leaf.NotAfter.Format(time.RFC3339), now.UTC().Format(time.RFC3339))
 	}
-	answer := &Answer{}
-	return answer, json.NewDecoder(io.LimitReader(conn, messageBytes)).Decode(answer)
+	if !validAt(root, now) {
+		return refused("the cluster's authority is good from %s to %s, and the clocks say %s: run \"kvctl cluster rotate\" at %s, and take a new token there",
+			root.NotBefore.Format(time.RFC3339), root.NotAfter.Format(time.RFC3339), now.UTC().Format(time.RFC3339), host)
+	}
+	roots := x509.NewCertPool()
+	roots.AddCert(root)
+	_, err = leaf.Verify(x509.VerifyOptions{Roots: roots, DNSName: host})
+	return err
 }
 
 // Identify answers for the host where members are going to look for it, until ctx ends: it

@@ -10,7 +10,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"io/fs"
 	"net/http"
 	"path/filepath"
@@ -38,15 +37,23 @@ type Host struct {
 	// InService takes the files into service that are there. It returns once they are.
 	InService func(ctx context.Context) error
 
-	now    func() time.Time // nil: the clock's
-	mu     sync.Mutex       // of who replaces them
-	behind bool             // the files may not be in service yet; guarded by mu
+	now     func() time.Time // nil: the clock's
+	mu      sync.Mutex       // of who replaces them
+	behind  bool             // the files may not be in service yet; guarded by mu
+	refused []byte           // the revoked certificates that are in service; guarded by mu
 }
 
-// delivery is how new certificates come to a member.
+func (h *Host) clock() time.Time {
+	if h.now == nil {
+		return time.Now()
+	}
+	return h.now()
+}
+
+// delivery is how new certificates, or the keys, come to a member.
 type delivery struct {
-	Certificates []byte   `json:"certificates"` // in JSON
-	Signatures   [][]byte `json:"signatures"`   // of all authorities for members that are trusted
+	Content    []byte   `json:"certificates"` // in JSON
+	Signatures [][]byte `json:"signatures"`   // of all authorities for members that are trusted
 }
 
 // places returns the file of each part.
@@ -83,10 +90,17 @@ func (h *Host) Read() (*Certificates, error) {
 func (h *Host) Write(c *Certificates) error {
 	for _, p := range c.places() {
 		name := filepath.Join(TLSDirectory, p.name)
-		if was, err := h.Files.Read(name); *p.data == nil || err == nil && bytes.Equal(was, *p.data) {
+		data := *p.data
+		was, err := h.Files.Read(name)
+		if err == nil && data != nil && p.name == RevokedFile {
+			if data, err = uniteRevoked(data, was, h.clock()); err != nil {
+				return err
+			}
+		}
+		if data == nil || err == nil && bytes.Equal(was, data) {
 			continue
 		}
-		if err := h.Files.Write(name, *p.data); err != nil {
+		if err := h.Files.Write(name, data); err != nil {
 			return err
 		}
 	}
@@ -110,7 +124,7 @@ func (h *Host) serve(ctx context.Context) error {
 	if err == nil {
 		err = h.InService(ctx)
 	}
-	h.behind = err != nil
+	h.behind, h.refused = err != nil, nil
 	return err
 }
 
@@ -119,12 +133,17 @@ func (h *Host) serve(ctx context.Context) error {
 func (h *Host) served(ctx context.Context) (*Certificates, error) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if h.behind {
+	c, err := h.Read()
+	if err != nil {
+		return nil, err
+	}
+	if h.behind || h.refused != nil && !bytes.Equal(h.refused, c.Revoked) { // a command on this host has written them
 		if err := h.serve(ctx); err != nil {
 			return nil, err
 		}
 	}
-	return h.Read()
+	h.refused = c.Revoked
+	return c, nil
 }
 
 // Routes adds to a port for members what the holder of the authority asks there.
@@ -147,18 +166,18 @@ func (h *Host) Routes(mux *http.ServeMux) {
 	})
 }
 
-// accept takes what the authority has signed, and nothing else: any member may ask for it.
 func (h *Host) accept(r *http.Request) error {
-	body, err := io.ReadAll(http.MaxBytesReader(nil, r.Body, messageBytes))
-	if err != nil {
-		return err
-	}
 	var d delivery
-	fresh := &Certificates{}
-	if err := json.Unmarshal(body, &d); err != nil {
+	if err := json.NewDecoder(http.MaxBytesReader(nil, r.Body, pageBytes)).Decode(&d); err != nil {
 		return err
 	}
-	if err := json.Unmarshal(d.Certificates, fresh); err != nil {
+	return h.take(r.Context(), &d)
+}
+
+// take takes what the authority has signed, and nothing else: anybody may have brought it.
+func (h *Host) take(ctx context.Context, d *delivery) error {
+	fresh := &Certificates{}
+	if err := json.Unmarshal(d.Content, fresh); err != nil {
 		return err
 	}
 	now, err := h.Read()
@@ -168,23 +187,19 @@ func (h *Host) accept(r *http.Request) error {
 	if err := d.check(now.Members); err != nil {
 		return err
 	}
-	clock := time.Now
-	if h.now != nil {
-		clock = h.now
-	}
-	if err := fresh.succeed(now, clock()); err != nil {
+	if err := fresh.succeed(now, h.clock()); err != nil {
 		return err
 	}
-	return h.replace(r.Context(), fresh)
+	return h.replace(ctx, fresh)
 }
 
-// seal signs certificates for the way to a member.
-func (k *keys) seal(c *Certificates) ([]byte, error) {
-	text, err := json.Marshal(c)
+// deliver signs something for the way to a member.
+func (k *keys) deliver(content any) (*delivery, error) {
+	text, err := json.Marshal(content)
 	if err != nil {
 		return nil, err
 	}
-	d := delivery{Certificates: text}
+	d := &delivery{Content: text}
 	sum := sha256.Sum256(text)
 	for _, s := range k.members {
 		if s.foreign {
@@ -196,7 +211,7 @@ func (k *keys) seal(c *Certificates) ([]byte, error) {
 		}
 		d.Signatures = append(d.Signatures, signature)
 	}
-	return json.Marshal(d)
+	return d, nil
 }
 
 // check wants the signature of an authority that is trusted already.
@@ -207,7 +222,7 @@ func (d *delivery) check(trusted []byte) error {
 	}
 	for _, cert := range all {
 		for _, signature := range d.Signatures {
-			if cert.CheckSignature(x509.ECDSAWithSHA256, d.Certificates, signature) == nil {
+			if cert.CheckSignature(x509.ECDSAWithSHA256, d.Content, signature) == nil {
 				return nil
 			}
 		}
@@ -216,7 +231,7 @@ func (d *delivery) check(trusted []byte) error {
 }
 
 // succeed checks that certificates can take the place of others: they are for the same key and
-// not older, so that nobody brings back what was replaced.
+// not older, so that nobody brings back what was replaced. Those from the future are of no use, and may go.
 func (c *Certificates) succeed(before *Certificates, now time.Time) error {
 	for _, side := range []struct{ was, is, by []byte }{{before.Peer, c.Peer, c.Members}, {before.Client, c.Client, c.Clients}} {
 		was, err := parseCertificate(side.was)
@@ -230,7 +245,7 @@ func (c *Certificates) succeed(before *Certificates, now time.Time) error {
 		if !bytes.Equal(was.RawSubjectPublicKeyInfo, is[0].RawSubjectPublicKeyInfo) {
 			return errors.New("the new certificate is for another key than this member's")
 		}
-		if is[0].NotBefore.Before(was.NotBefore) {
+		if is[0].NotBefore.Before(was.NotBefore) && !now.Before(was.NotBefore) {
 			return fmt.Errorf("the new certificate is good from %v on, and the one in service from %v: compare the clocks of the hosts", is[0].NotBefore, was.NotBefore)
 		}
 		roots, between := x509.NewCertPool(), x509.NewCertPool()

@@ -28,6 +28,8 @@ type Invitation struct {
 	Ends    time.Time `json:"ends"`
 	Uses    int       `json:"uses"` // hosts that it is for
 	Joiners []Joiner  `json:"joiners,omitempty"`
+	// By is the member on whose host it was asked for, with which it ends; 0: this host.
+	By member.ID `json:"by,omitempty"`
 }
 
 // Joiner is a host that has used an invitation.
@@ -61,8 +63,10 @@ func (i *Invitation) ended() error {
 }
 
 // admits refuses a host that has not used the invitation before, if it is too late for that.
-func (i *Invitation) admits(now time.Time) error {
+func (i *Invitation) admits(now time.Time, known Membership) error {
 	switch {
+	case i.By != 0 && known.Removed(i.By):
+		return refused("the token is from the host of member %s, which has been removed; get a new one: kvctl cluster invite", i.By)
 	case !now.Before(i.Ends):
 		return i.ended()
 	case len(i.Joiners) >= i.Uses:
@@ -85,6 +89,11 @@ func NewInvitations(files Files) *Invitations { return &Invitations{files: files
 
 // Make makes an invitation and the token for it. addresses are where hosts can join.
 func (s *Invitations) Make(addresses []string, life time.Duration, uses int, now time.Time) (Token, *Invitation, error) {
+	return s.MakeFor(0, addresses, life, uses, now)
+}
+
+// MakeFor is Make for another member, whose host cannot sign.
+func (s *Invitations) MakeFor(by member.ID, addresses []string, life time.Duration, uses int, now time.Time) (Token, *Invitation, error) {
 	k, err := readKeys(s.files)
 	if err != nil {
 		return Token{}, nil, fmt.Errorf("this host does not have the cluster's authority: %w", err)
@@ -94,7 +103,7 @@ func (s *Invitations) Make(addresses []string, life time.Duration, uses int, now
 		return Token{}, nil, err
 	}
 	t := Token{Fingerprint: sha256.Sum256(known.Raw), Secret: newSecret(), Addresses: addresses}
-	i := &Invitation{Hash: hashOf(t.Secret), Ends: now.Add(life).UTC().Truncate(time.Second), Uses: uses}
+	i := &Invitation{Hash: hashOf(t.Secret), Ends: now.Add(life).UTC().Truncate(time.Second), Uses: uses, By: by}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return t, i, errors.Join(s.write(i), s.clean(now))
@@ -139,6 +148,9 @@ func (s *Invitations) all() (all []*Invitation, err error) {
 	return all, err
 }
 
+// ErrNoInvitation means that this host has no such invitation.
+var ErrNoInvitation = errors.New("there is no invitation")
+
 // Revoke removes an invitation. Hosts that have begun to join by it cannot go on.
 func (s *Invitations) Revoke(id string) error {
 	if len(id) != shortID || filepath.Base(id) != id {
@@ -148,7 +160,7 @@ func (s *Invitations) Revoke(id string) error {
 	defer s.mu.Unlock()
 	err := s.files.Root.Remove(filepath.Join(invitationDirectory, id))
 	if errors.Is(err, fs.ErrNotExist) {
-		return fmt.Errorf("there is no invitation %s", id)
+		return fmt.Errorf("%w %s", ErrNoInvitation, id)
 	}
 	return err
 }

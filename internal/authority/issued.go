@@ -1,12 +1,14 @@
 package authority
 
 import (
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"io/fs"
 	"math/big"
 	"path/filepath"
+	"slices"
 	"time"
 )
 
@@ -16,7 +18,7 @@ const issuedDirectory = Directory + "/issued"
 // issued is what the authority knows of a certificate that it has made for a program: it never
 // sees that again.
 type issued struct {
-	User   string    `json:"user"`
+	User   string    `json:"user"` // "": a member has told that it is revoked, and no more is known
 	Made   time.Time `json:"made"`
 	Ends   time.Time `json:"ends"`
 	Signer string    `json:"signer"` // serial number of the authority's certificate
@@ -35,8 +37,82 @@ func (a *Authority) note(i issued, serial *big.Int, now time.Time) error {
 			err = errors.Join(err, a.files.remove(filepath.Join(issuedDirectory, name)))
 		}
 	}
-	text, failed := json.Marshal(i)
-	return errors.Join(err, failed, a.files.Write(filepath.Join(issuedDirectory, serial.Text(16)), text))
+	return errors.Join(err, a.merge(map[string]issued{serial.Text(16): i}))
+}
+
+// merge adds to what is known of the certificates of programs. Nothing is taken back, so hosts come to
+// know the same in whatever order they hear it.
+func (a *Authority) merge(heard map[string]issued) error {
+	if len(heard) == 0 {
+		return nil
+	}
+	a.noting.Lock()
+	defer a.noting.Unlock()
+	known, err := a.issued()
+	if err != nil {
+		return err
+	}
+	for serial, i := range heard {
+		if n, ok := new(big.Int).SetString(serial, 16); !ok || n.Text(16) != serial {
+			return fmt.Errorf("%q is no serial number", serial)
+		}
+		was, has := known[serial]
+		if has && (was.Revoked || !i.Revoked) && (was.User != "" || i.User == "") || !a.now().Before(i.Ends) {
+			continue
+		}
+		revoked := was.Revoked || i.Revoked
+		if was.User != "" {
+			i = was
+		}
+		i.Revoked = revoked
+		text, err := json.Marshal(i)
+		if err != nil {
+			return err
+		}
+		if err := a.files.Write(filepath.Join(issuedDirectory, serial), text); err != nil {
+			return err
+		}
+		a.Wake()
+	}
+	return nil
+}
+
+// unexpired returns the certificates of programs that have not ended, alike on all hosts that know them.
+func (a *Authority) unexpired() (map[string]issued, error) {
+	made, err := a.issued()
+	all := map[string]issued{}
+	for serial, i := range made {
+		if a.now().Before(i.Ends) {
+			i.Made, i.Ends = i.Made.UTC(), i.Ends.UTC()
+			all[serial] = i
+		}
+	}
+	return all, err
+}
+
+// Expiry is when a user's newest certificate ends.
+type Expiry struct {
+	User string
+	At   time.Time
+	Life time.Duration
+}
+
+// Expiries returns when the certificates of programs end that are not replaced, revoked or over,
+// the first to end first.
+func (a *Authority) Expiries() ([]Expiry, error) {
+	made, err := a.unexpired()
+	latest := map[string]issued{}
+	for _, i := range made {
+		if !i.Revoked && !i.Made.Before(latest[i.User].Made) {
+			latest[i.User] = i
+		}
+	}
+	var all []Expiry
+	for user, i := range latest {
+		all = append(all, Expiry{User: user, At: i.Ends, Life: i.Ends.Sub(i.Made)})
+	}
+	slices.SortFunc(all, func(a, b Expiry) int { return cmp.Or(a.At.Compare(b.At), cmp.Compare(a.User, b.User)) })
+	return all, err
 }
 
 // issued returns the certificates of programs by their serial numbers.
@@ -54,6 +130,9 @@ func (a *Authority) issued() (map[string]issued, error) {
 			continue // being written
 		}
 		text, err := a.files.Read(filepath.Join(issuedDirectory, e.Name()))
+		if errors.Is(err, fs.ErrNotExist) {
+			continue // it has ended
+		}
 		if err != nil {
 			return nil, err
 		}

@@ -24,7 +24,7 @@ const messageBytes = 64 << 10
 
 // question is what a host that joins asks, as often as it takes.
 type question struct {
-	Secret  []byte    `json:"secret"`
+	Secret  []byte    `json:"secret"` // nil: a member asks by its key alone
 	Name    string    `json:"name"`
 	PeerURL string    `json:"peer-url"`
 	Request []byte    `json:"request"` // PKCS #10, signed with the host's own key
@@ -33,6 +33,11 @@ type question struct {
 	Serves  bool      `json:"serves,omitempty"` // that member has the cluster's certificates in service
 	// Certificate is what that member shows others, in PEM.
 	Certificate []byte `json:"certificate,omitempty"`
+	// Trial has the request instead of Request if nothing is to be changed. A door that does not know
+	// of trials cannot read the question then.
+	Trial []byte `json:"trial,omitempty"`
+	// Inquiry asks whether a member was removed, and nothing else.
+	Inquiry member.ID `json:"inquiry,omitempty"`
 }
 
 // Answer is what it is told.
@@ -45,6 +50,11 @@ type Answer struct {
 	Member       member.ID     `json:"member,omitempty"` // which the host is
 	Cluster      []Place       `json:"cluster,omitempty"`
 	Votes        bool          `json:"votes,omitempty"`
+	// Settings are options that are to be the same on all members, by their names.
+	Settings map[string]string `json:"settings,omitempty"`
+
+	Delivery *delivery `json:"delivery,omitempty"` // the certificates, for who has asked without a token
+	Removed  bool      `json:"removed,omitempty"`  // answers an inquiry
 }
 
 // Place is where a member of the cluster is. No two have the same name.
@@ -66,35 +76,59 @@ func refused(format string, args ...any) error {
 	return &RefusedError{Reason: fmt.Sprintf(format, args...)}
 }
 
+// unreadable refuses what is no question at all.
+const unreadable = "the request cannot be read: do both hosts have the same version of kvd?"
+
 // applicant is a host whose question has been read.
 type applicant struct {
 	Joiner
-	host  string // of its URL
-	key   crypto.PublicKey
-	clock time.Time
-	data  member.ID // whose data the host has; 0: none
-	// serves says that the member has the cluster's certificates in service.
-	serves bool
-	from   net.Addr
+	host, port string // of its URL
+	key        crypto.PublicKey
+	rawKey     []byte // in DER
+	clock      time.Time
+	data       member.ID         // whose data the host has; 0: none
+	cert       *x509.Certificate // that this member shows, not verified; nil: none
+	serves     bool              // the member has the cluster's certificates in service
+	bound      bool              // the request was signed for this connection
+	trial      bool
+	from, to   net.Addr // the ends of the connection
 }
 
-// applicant reads the question. What is no question at all is refused.
-func (q *question) applicant() (*applicant, error) {
-	request, err := x509.ParseCertificateRequest(q.Request)
-	if err != nil || request.CheckSignature() != nil || len(q.Secret) != secretBytes {
-		return nil, refused("the request cannot be read: do both hosts have the same version of kvd?")
+// applicant reads a question that has come by a connection.
+func (q *question) applicant(conn net.Conn) (*applicant, error) {
+	request, err := x509.ParseCertificateRequest(append(q.Request, q.Trial...))
+	if err != nil || request.CheckSignature() != nil || len(q.Secret) != secretBytes && q.Secret != nil {
+		return nil, refused(unreadable)
 	}
 	sum := sha256.Sum256(request.RawSubjectPublicKeyInfo)
-	a := &applicant{Joiner: Joiner{Key: hex.EncodeToString(sum[:]), Name: q.Name, URL: q.PeerURL}, key: request.PublicKey, clock: q.Clock, data: q.Member, serves: q.Serves}
+	a := &applicant{
+		Joiner: Joiner{Key: hex.EncodeToString(sum[:]), Name: q.Name, URL: q.PeerURL}, key: request.PublicKey, rawKey: request.RawSubjectPublicKeyInfo,
+		clock: q.Clock, data: q.Member, serves: q.Serves, trial: q.Trial != nil, from: conn.RemoteAddr(), to: conn.LocalAddr(),
+	}
+	binding := channelBinding(conn)
+	a.bound = binding != "" && request.Subject.SerialNumber == binding
+	if cert, err := parseCertificate(q.Certificate); err == nil {
+		a.cert = cert
+	}
 	u, err := url.Parse(q.PeerURL)
 	if err != nil || u.Scheme != "https" || u.Port() == "" || u.Hostname() == "" || u.Path != "" {
 		return nil, refused("%q is no URL for members: want https://HOST:PORT", q.PeerURL)
 	}
-	a.host = u.Hostname()
-	if !ValidName(q.Name) {
+	a.host, a.port = u.Hostname(), u.Port()
+	if !ValidName(q.Name) && (q.Secret != nil || q.Name != "") { // a member that has never had a leader has none
 		return nil, refused("%q is no name for a member", q.Name)
 	}
 	return a, nil
+}
+
+// hosts returns where the host is reached, and from where it comes: members want both in its certificate.
+func (a *applicant) hosts() []string { return append(ipOf(a.from), a.host) }
+
+func (a *applicant) checkClock(now time.Time) error {
+	if off := a.clock.Sub(now).Abs(); off > clockSkew {
+		return refused("the clocks of the two hosts are %v apart, and certificates end by the clock: set them, for example by systemd-timesyncd", off.Round(time.Second))
+	}
+	return nil
 }
 
 // ValidName reports whether a member can have a name: it stands in initial-cluster, and in
@@ -107,14 +141,14 @@ func ValidName(name string) bool {
 // said when it was let in; nil: it is new.
 func (a *applicant) find(all []member.Member, earlier *Joiner) (*member.Member, error) {
 	if earlier != nil && (earlier.Name != a.Name || earlier.URL != a.URL) {
-		return nil, refused("this host has begun to join as %s at %s: run the command as before, or remove what it has left and take a new token", earlier.Name, earlier.URL)
+		return nil, refused("this host has begun to join as %s at %s: run the command as before, or %s", earlier.Name, earlier.URL, beginAnew)
 	}
 	at := slices.IndexFunc(all, func(m member.Member) bool { return slices.Contains(m.PeerURLs, a.URL) })
 	if at >= 0 && earlier == nil {
 		return nil, refused("member %s %s is at %s already: if that was this host, remove it first (kvctl member remove %[1]s)", all[at].ID, all[at].Name, a.URL)
 	}
 	if a.data != 0 && (at < 0 || all[at].ID != a.data) {
-		return nil, refused("the host has the data of member %s, which the cluster does not have at %s: stop kvd there, move its data directory away, and take a new token (kvctl cluster invite)", a.data, a.URL)
+		return nil, refused("the host has the data of member %s, which the cluster does not have at %s: %s", a.data, a.URL, beginAnew)
 	}
 	for i, m := range all {
 		if i != at && m.Name == a.Name {
@@ -128,13 +162,13 @@ func (a *applicant) find(all []member.Member, earlier *Joiner) (*member.Member, 
 }
 
 // places returns where all members are, with names that differ.
-func places(all []member.Member, who *applicant) (list []Place) {
-	taken := map[string]bool{who.Name: true}
+func places(all []member.Member, self member.ID, own string) (list []Place) {
+	taken := map[string]bool{own: true}
 	for _, m := range all {
 		name := m.Name
 		switch {
-		case slices.Contains(m.PeerURLs, who.URL):
-			name = who.Name
+		case m.ID == self:
+			name = own
 		case name == "" || taken[name]:
 			name = m.ID.String()
 		}

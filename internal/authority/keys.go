@@ -3,14 +3,18 @@ package authority
 import (
 	"crypto"
 	"crypto/rand"
+	"crypto/sha1"
 	"crypto/x509"
 	"crypto/x509/pkix"
+	"encoding/asn1"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"io/fs"
 	"slices"
 	"time"
+
+	"kvd/internal/member"
 )
 
 // KeysFile has all keys of the authority. It is one file, so that each change of them is
@@ -28,7 +32,17 @@ type keys struct {
 	// shown is the file of this host's certificate, if certificates come from elsewhere. There are no
 	// signers then.
 	shown string
+
+	signers Signers
+	holders []member.ID // whose hosts are to have the keys, in order
+	// generation begins at the time at which the authority was made, so that it is newer than a lost
+	// one, and grows with each rotation. revision grows with what else operators change, and
+	// appointments with the holders.
+	generation, revision, appointments int64
 }
+
+// newKeys returns the keys of a new authority, without signers.
+func newKeys(now time.Time) *keys { return &keys{life: Life, signers: Several, generation: now.Unix()} }
 
 // signer is one certificate that signs others, and its key.
 type signer struct {
@@ -55,6 +69,12 @@ type keysText struct {
 	Members []signerText `json:"members"`
 	Clients []signerText `json:"clients"`
 	Shown   string       `json:"shown,omitempty"`
+
+	Signers      Signers     `json:"signers,omitempty"`
+	Holders      []member.ID `json:"holders,omitempty"`
+	Generation   int64       `json:"generation,omitempty"`
+	Revision     int64       `json:"revision,omitempty"`
+	Appointments int64       `json:"appointments,omitempty"`
 }
 
 // signerText is a signer in PEM. Either Key or Sealed has the private key, if it is not Foreign.
@@ -82,7 +102,14 @@ func readKeys(files Files) (*keys, error) {
 	if err := json.Unmarshal(data, &text); err != nil {
 		return nil, fmt.Errorf("%s: %w", KeysFile, err)
 	}
-	k := &keys{step: text.Step, adopted: text.Adopted, plain: text.Plain, shown: text.Shown}
+	return text.keys(files.Secret)
+}
+
+func (text *keysText) keys(secret []byte) (k *keys, err error) {
+	k = &keys{
+		step: text.Step, adopted: text.Adopted, plain: text.Plain, shown: text.Shown, signers: text.Signers, holders: text.Holders,
+		generation: text.Generation, revision: text.Revision, appointments: text.Appointments,
+	}
 	if k.life, err = time.ParseDuration(text.Life); err != nil || k.life <= 0 {
 		return nil, fmt.Errorf("%s: %q is no life of a certificate", KeysFile, text.Life)
 	}
@@ -92,7 +119,7 @@ func readKeys(files Files) (*keys, error) {
 		to   *[]signer
 	}{{members, text.Members, &k.members}, {clients, text.Clients, &k.clients}} {
 		for _, t := range kind.from {
-			s, err := t.signer(files.Secret)
+			s, err := t.signer(secret)
 			if err != nil {
 				return nil, fmt.Errorf("%s: authority for %s: %w", KeysFile, kind.name, err)
 			}
@@ -133,18 +160,9 @@ func (t signerText) signer(secret []byte) (s signer, err error) {
 }
 
 func (k *keys) write(files Files) error {
-	text := keysText{Life: k.life.String(), Step: k.step, Adopted: k.adopted, Plain: k.plain, Shown: k.shown}
-	for _, kind := range []struct {
-		from []signer
-		to   *[]signerText
-	}{{k.members, &text.Members}, {k.clients, &text.Clients}} {
-		for _, s := range kind.from {
-			t, err := s.text(files.Secret)
-			if err != nil {
-				return err
-			}
-			*kind.to = append(*kind.to, t)
-		}
+	text, err := k.text(files.Secret)
+	if err != nil {
+		return err
 	}
 	data, err := json.MarshalIndent(text, "", " ")
 	if err != nil {
@@ -153,37 +171,68 @@ func (k *keys) write(files Files) error {
 	return files.Write(KeysFile, data)
 }
 
-func (s signer) text(secret []byte) (signerText, error) {
-	t := signerText{Certificate: string(encode("CERTIFICATE", s.cert.Raw)), Foreign: s.foreign}
-	if s.foreign {
-		return t, nil
+// publicText returns the keys' form in the file without the private keys.
+func (k *keys) publicText() *keysText {
+	texts := func(all []signer) (list []signerText) {
+		for _, s := range all {
+			t := signerText{Certificate: string(encode("CERTIFICATE", s.cert.Raw)), Foreign: s.foreign, Company: string(encodeAll(s.company))}
+			if s.bridge != nil {
+				t.Bridge = string(encode("CERTIFICATE", s.bridge.Raw))
+			}
+			list = append(list, t)
+		}
+		return list
 	}
-	der, err := x509.MarshalPKCS8PrivateKey(s.key)
-	if err != nil {
-		return signerText{}, err
+	return &keysText{
+		Life: k.life.String(), Step: k.step, Adopted: k.adopted, Plain: k.plain, Members: texts(k.members), Clients: texts(k.clients), Shown: k.shown,
+		Signers: k.signers, Holders: k.holders, Generation: k.generation, Revision: k.revision, Appointments: k.appointments,
 	}
-	if key := encode("PRIVATE KEY", der); secret == nil {
-		t.Key = string(key)
-	} else if t.Sealed, err = seal(secret, key, s.cert); err != nil {
-		return t, err
-	}
-	if s.bridge != nil {
-		t.Bridge = string(encode("CERTIFICATE", s.bridge.Raw))
-	}
-	t.Company = string(encodeAll(s.company))
-	return t, nil
 }
 
-// newSigner makes a certificate that signs others, and its key.
-func newSigner(name string, now time.Time) (s signer, err error) {
+// text returns the keys' form in the file. secret seals the private ones; nil: nothing does.
+func (k *keys) text(secret []byte) (*keysText, error) {
+	text := k.publicText()
+	for _, kind := range []struct {
+		from []signer
+		to   []signerText
+	}{{k.members, text.Members}, {k.clients, text.Clients}} {
+		for i, s := range kind.from {
+			if s.foreign {
+				continue
+			}
+			der, err := x509.MarshalPKCS8PrivateKey(s.key)
+			if err != nil {
+				return nil, err
+			}
+			if key := encode("PRIVATE KEY", der); secret == nil {
+				kind.to[i].Key = string(key)
+			} else if kind.to[i].Sealed, err = seal(secret, key, s.cert); err != nil {
+				return nil, err
+			}
+		}
+	}
+	return text, nil
+}
+
+// newSigner makes a certificate that signs others, and its key. It begins after those of the signers
+// before it, by which hosts tell the newer one.
+func newSigner(name string, now time.Time, before []signer) (s signer, err error) {
 	if s.key, _, err = NewKey(); err != nil {
 		return s, err
 	}
 	form := &x509.Certificate{
 		SerialNumber: serial(), Subject: pkix.Name{CommonName: fmt.Sprintf("kvd %s %s", name, now.UTC().Format(time.DateOnly))},
-		NotBefore: now.Add(-clockSkew), NotAfter: now.Add(authorityLife),
+		NotBefore: now.Add(-backdating), NotAfter: now.Add(authorityLife),
 		IsCA: true, BasicConstraintsValid: true, MaxPathLen: 1, // a bridge may be between
 		KeyUsage: x509.KeyUsageCertSign | x509.KeyUsageCRLSign,
+	}
+	for _, b := range before {
+		if next := b.cert.NotBefore.Add(time.Second); next.After(form.NotBefore) && next.Before(now) {
+			form.NotBefore = next
+		}
+	}
+	if form.SubjectKeyId, err = keyID(s.key.Public()); err != nil {
+		return s, err
 	}
 	der, err := x509.CreateCertificate(rand.Reader, form, form, s.key.Public(), s.key)
 	if err != nil {
@@ -191,6 +240,22 @@ func newSigner(name string, now time.Time) (s signer, err error) {
 	}
 	s.cert, err = x509.ParseCertificate(der)
 	return s, err
+}
+
+// keyID names a key by its SHA-1 (RFC 5280, 4.2.1.2), as a company's authority does that signs it. It is
+// a name, and proves nothing.
+func keyID(key crypto.PublicKey) ([]byte, error) {
+	der, err := x509.MarshalPKIXPublicKey(key)
+	if err != nil {
+		return nil, err
+	}
+	var info struct {
+		Algorithm pkix.AlgorithmIdentifier
+		Key       asn1.BitString
+	}
+	_, err = asn1.Unmarshal(der, &info)
+	sum := sha1.Sum(info.Key.Bytes)
+	return sum[:], err
 }
 
 // sign returns a certificate for a key in PEM.

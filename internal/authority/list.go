@@ -82,7 +82,7 @@ func (a *Authority) programs() ([]Entry, error) {
 		if a.now().After(i.Ends) {
 			continue
 		}
-		e := Entry{Of: "user " + i.User, For: "calling the cluster", Ends: i.Ends, Serial: serial}
+		e := Entry{Of: "user " + cmp.Or(i.User, "(not known here)"), For: "calling the cluster", Ends: i.Ends, Serial: serial}
 		switch {
 		case i.Revoked:
 			e.Note = "revoked"

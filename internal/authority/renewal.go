@@ -2,12 +2,14 @@ package authority
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/x509"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"log/slog"
+	"net"
 	"slices"
 	"strings"
 	"time"
@@ -27,6 +29,8 @@ type Remote interface {
 	// of a page on its port for members. The error is errors.ErrUnsupported if it does not
 	// know the page.
 	Certificates(ctx context.Context, urls []string, body []byte) ([]byte, error)
+	// Authority returns what a member answers on a page that HandlePage has added, in the same way.
+	Authority(ctx context.Context, urls []string, page string, body []byte) ([]byte, error)
 }
 
 // Fleet is the hosts of all members.
@@ -38,53 +42,69 @@ type Fleet struct {
 	Remote  Remote
 	// Shown returns the certificate that a member shows on its port for members.
 	Shown func(ctx context.Context, urls []string) (*x509.Certificate, error)
+	// Sources is SourceAddresses.
+	Sources func(ctx context.Context, urls []string) []string
 	// Move tells the cluster that a member is at other URLs.
 	Move func(ctx context.Context, id member.ID, urls []string) error
 }
 
-// Renewal looks after the certificates of all members, on a host that holds the authority.
+// Renewal looks after the certificates of all members, on each host that holds the authority.
 type Renewal struct {
 	Fleet
 	Authority *Authority
 	Log       *slog.Logger
-	behind    bool // a member may not have heard yet of a revoked certificate
+
+	behind     bool      // a member may not have heard yet of a revoked certificate
+	incomplete bool      // the last pass has left something undone
+	awaySince  time.Time // when all holders answered last
 }
 
-// Run renews what has to be renewed, until ctx ends. A member that cannot be reached is tried
-// again: a third of the certificates' life is left for it.
-func (r *Renewal) Run(ctx context.Context) error {
+// Run renews what has to be renewed, until ctx ends or the keys are deleted. A member that cannot be
+// reached is tried again: a third of the certificates' life is left for it.
+func (r *Renewal) Run(ctx context.Context) {
 	told := map[member.ID]string{}
-	for {
+	for retry, failures := time.Second, 0; ; {
 		before := r.Authority.current()
-		if err := r.pass(ctx, told); err != nil && ctx.Err() == nil {
-			r.Log.Warn("the exchange of the authority cannot go on; this is tried again", "error", err)
+		if err := r.pass(ctx, told); err == nil || ctx.Err() != nil {
+			failures = 0
+		} else if failures++; failures > 1 { // a first one may be a race with another holder
+			r.Log.Warn("the cluster's certificates cannot be looked after; this is tried again", "error", err)
 		}
 		pause := min(max(before.life/100, shortestPause), longestPause)
-		if before.step != Steady || r.behind {
+		switch {
+		case before.step != Steady || r.behind:
 			pause = min(pause, time.Second)
+		case r.incomplete:
+			pause, retry = min(pause, retry), min(2*retry, longestPause)
+		default:
+			retry = time.Second
 		}
 		select {
 		case <-r.Authority.changed:
+			retry = time.Second
 		case <-time.After(pause):
+		case <-r.Authority.retired:
+			return
 		case <-ctx.Done():
-			return nil
+			return
 		}
 	}
 }
 
-// pass looks after all members once, and goes on with the exchange of the authority if they
+// pass looks after all holders and members once, and goes on with the exchange of the authority if they
 // have what they should.
 func (r *Renewal) pass(ctx context.Context, told map[member.ID]string) error {
-	before := r.Authority.current()
-	waiting := r.lookAtAll(ctx, told)
-	if err := ctx.Err(); err != nil {
+	r.incomplete = true
+	before, missing, err := r.visit(ctx, told)
+	if err = cmp.Or(ctx.Err(), err); err != nil {
 		return err
 	}
 	revoked, err := r.Authority.revoked()
 	if err != nil {
 		return err
 	}
-	r.behind = waiting != "" && len(revoked) > 0
+	waiting := strings.Join(missing, "\n")
+	r.incomplete, r.behind = waiting != "", waiting != "" && len(revoked) > 0
 	if before.plain && before.step == Replacing && waiting == "" {
 		if moved, err := r.secureNext(ctx); moved || err != nil {
 			return err
@@ -93,21 +113,28 @@ func (r *Renewal) pass(ctx context.Context, told map[member.ID]string) error {
 	return r.Authority.advance(before, waiting, r.Log)
 }
 
-// lookAtAll looks after all members. It returns why some of them do not have yet what they
-// should; "": they all do.
-func (r *Renewal) lookAtAll(ctx context.Context, told map[member.ID]string) (waiting string) {
+// visit brings the keys to the holders, and then certificates to the members. It returns those keys, and
+// who does not have yet what they bring.
+func (r *Renewal) visit(ctx context.Context, told map[member.ID]string) (k *keys, missing []string, err error) {
 	all, err := r.Members(ctx)
 	if err != nil {
-		if failed := r.Host.reviveInService(ctx, r.Authority); failed != nil {
-			r.Log.Warn("this member's own certificates could not be renewed; this is tried again", "error", failed)
-		}
-		return "who the members are is not known now: " + err.Error()
+		return r.Authority.current(), []string{"who the members are is not known now: " + err.Error()}, nil
 	}
-	var missing []string
+	if k, missing, err = r.share(ctx, all); err != nil {
+		return nil, nil, err
+	}
+	return k, append(r.lookAtAll(ctx, all, told), missing...), nil
+}
+
+// lookAtAll looks after all members. It returns why some of them do not have yet what they should.
+func (r *Renewal) lookAtAll(ctx context.Context, all []member.Member, told map[member.ID]string) (missing []string) {
 	for _, m := range all {
 		if !m.Started() {
 			missing = append(missing, fmt.Sprintf("member %s has not started: start it, or remove it", m.ID))
 			continue
+		}
+		if m.ID == r.Self {
+			m = r.withSources(ctx, m, all)
 		}
 		_, err := r.look(ctx, m)
 		if errors.Is(err, errors.ErrUnsupported) && r.Authority.current().step == Adopting {
@@ -121,7 +148,18 @@ func (r *Renewal) lookAtAll(ctx context.Context, told map[member.ID]string) (wai
 			missing = append(missing, fmt.Sprintf("member %s: %v", m.Name, err))
 		}
 	}
-	return strings.Join(missing, "\n")
+	return missing
+}
+
+// withSources returns this member with the addresses among its URLs from which it reaches all others.
+func (r *Renewal) withSources(ctx context.Context, self member.Member, all []member.Member) member.Member {
+	self.ClientURLs = slices.Clone(self.ClientURLs)
+	for _, m := range all {
+		for _, source := range r.Sources(ctx, m.PeerURLs) {
+			self.ClientURLs = append(self.ClientURLs, "https://"+net.JoinHostPort(source, "0"))
+		}
+	}
+	return self
 }
 
 // errNotTaken is why the members of a cluster wait for one that was there before the authority.
@@ -156,8 +194,11 @@ func (r *Renewal) look(ctx context.Context, m member.Member) (*Certificates, err
 	if err != nil {
 		return nil, err
 	}
+	if err := errors.Join(r.Authority.catchUp(r.Authority.current(), now), r.Authority.learnRevoked(now)); err != nil {
+		return nil, err
+	}
 	k := r.Authority.current()
-	if err := k.checkNewest(now); err != nil {
+	if err := k.checkNewest(now, r.Authority.now()); err != nil {
 		return nil, err
 	}
 	if k.step == Adopting && !trusts(now.Members, signing(k.members)[0].cert) {
@@ -176,11 +217,8 @@ func (r *Renewal) look(ctx context.Context, m member.Member) (*Certificates, err
 	if err := r.checkOwner(now, m); err != nil {
 		return nil, err
 	}
-	fresh, err := r.Authority.succeed(now, m)
+	fresh, err := r.renew(ctx, m, now)
 	if err != nil {
-		return nil, err
-	}
-	if err := r.write(ctx, m, k, fresh); err != nil {
 		return nil, err
 	}
 	r.Log.Info("renewed a member's certificates", "name", m.Name, "remote-peer-id", m.ID.String(), "reason", why)
@@ -188,6 +226,21 @@ func (r *Renewal) look(ctx context.Context, m member.Member) (*Certificates, err
 		err = errors.New(why)
 	}
 	return fresh, err
+}
+
+// renew puts new certificates into a member's service in the place of those that it has.
+func (r *Renewal) renew(ctx context.Context, m member.Member, has *Certificates) (*Certificates, error) {
+	a := r.Authority
+	a.delivering.Lock()
+	defer a.delivering.Unlock()
+	if a.isRetired() {
+		return nil, errRetired
+	}
+	fresh, err := a.succeed(has, m)
+	if err != nil {
+		return nil, err
+	}
+	return fresh, r.write(ctx, m, a.current(), fresh)
 }
 
 // checkOwner refuses certificates that were made for another member of this cluster. An ID that the cluster
@@ -204,7 +257,7 @@ func (f *Fleet) checkOwner(c *Certificates, m member.Member) error {
 }
 
 func errNotMadeFor(m member.Member) error {
-	return fmt.Errorf("member %s shows a certificate that this authority has not made for it: have it join again", m.Name)
+	return fmt.Errorf("member %s shows a certificate that this authority has not made for it: %s", m.Name, joinAgain)
 }
 
 // showsOld returns why a member would be cut off if the authority before were trusted no more; "": it would
@@ -236,7 +289,11 @@ func (f *Fleet) write(ctx context.Context, m member.Member, k *keys, c *Certific
 	if m.ID == f.Self {
 		return f.Host.replace(ctx, c)
 	}
-	body, err := k.seal(c)
+	d, err := k.deliver(c)
+	if err != nil {
+		return err
+	}
+	body, err := json.Marshal(d)
 	if err != nil {
 		return err
 	}
@@ -250,9 +307,10 @@ func (k *keys) due(c *Certificates, m member.Member, now time.Time) (why string,
 		return "other authorities are trusted", nil
 	}
 	for _, side := range []struct {
-		text []byte
-		all  []signer
-	}{{c.Peer, k.members}, {c.Client, k.clients}} {
+		text  []byte
+		all   []signer
+		named bool // it has to name all hosts, and lacks none that a company forbids
+	}{{c.Peer, k.members, true}, {c.Client, k.clients, companyRoots(k.clients) == nil}} {
 		cert, err := parseCertificate(side.text)
 		if err != nil {
 			return "", err
@@ -267,7 +325,7 @@ func (k *keys) due(c *Certificates, m member.Member, now time.Time) (why string,
 			return "other certificates lead to their authority", nil
 		case MemberOf(cert) != m.ID:
 			return "they do not name the member", nil
-		case len(unnamed(cert, m)) > 0:
+		case len(unnamed(cert, m)) > 0 && side.named:
 			return "they do not name all addresses of the member", nil
 		case left <= k.life/3+k.life/500: // before anybody is warned that they end soon
 			return "two thirds of their life are over", nil
@@ -296,10 +354,7 @@ func (a *Authority) succeed(c *Certificates, m member.Member) (*Certificates, er
 	if signerOf(a.current().members, was) == nil {
 		return nil, errNotMadeFor(m)
 	}
-	who := Identity{ID: m.ID, Name: strings.TrimPrefix(was.Subject.CommonName, memberPrefix), Hosts: slices.Concat(was.DNSNames, unnamed(was, m))}
-	for _, ip := range was.IPAddresses {
-		who.Hosts = append(who.Hosts, ip.String())
-	}
+	who := Identity{ID: m.ID, Name: nameIn(was), Hosts: slices.Concat(hostsIn(was), unnamed(was, m))}
 	if a.now().Before(was.NotBefore) { // the clock was wrong then, or is now: they have to be good by both
 		who.until = was.NotAfter
 	}
@@ -336,39 +391,4 @@ func MemberOf(cert *x509.Certificate) member.ID {
 		return 0
 	}
 	return id
-}
-
-// Revive signs this host's certificates anew if they have ended, as they do while a host is off
-// for long, or are good from later on, as a clock that was ahead makes them. Without good ones it
-// could not ask the others for anything.
-func (h *Host) Revive(a *Authority) error {
-	_, err := h.revive(a)
-	return err
-}
-
-func (h *Host) revive(a *Authority) (revived bool, err error) {
-	now, err := h.Read()
-	if err != nil {
-		return false, err
-	}
-	cert, err := parseCertificate(now.Peer)
-	if err != nil || a.now().Before(cert.NotAfter) && !a.now().Before(cert.NotBefore) {
-		return false, err
-	}
-	fresh, err := a.succeed(now, member.Member{ID: MemberOf(cert)})
-	if err != nil {
-		return false, err
-	}
-	return true, h.Write(fresh)
-}
-
-// reviveInService does so while the member runs: the host may have slept.
-func (h *Host) reviveInService(ctx context.Context, a *Authority) error {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	revived, err := h.revive(a)
-	if err != nil || !revived {
-		return err
-	}
-	return h.serve(ctx)
 }

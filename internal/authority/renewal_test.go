@@ -2,15 +2,12 @@ package authority
 
 import (
 	"bytes"
-	"context"
-	"errors"
+	"encoding/json"
 	"net/http"
 	"net/http/httptest"
 	"strings"
 	"testing"
 	"time"
-
-	"kvd/internal/member"
 )
 
 func TestCertificatesAreRenewedAtTwoThirds(t *testing.T) {
@@ -93,9 +90,9 @@ func TestAClockThatIsBehindCostsNoCertificate(t *testing.T) {
 func TestAHostThatHasSleptForLongRevivesItselfWithoutTheOthers(t *testing.T) {
 	v := newVillage(t)
 	v.now = v.now.Add(2 * Life)
-	r := v.renewal(v.open())
-	r.Members = func(context.Context) ([]member.Member, error) { return nil, errors.New("nobody answers") }
-	must(t, r.pass(t.Context(), map[member.ID]string{}))
+	v.restart()
+	r := &Recovery{Fleet: Fleet{Self: 1, Host: v.holder()}, Keyring: v.rings[urlOf("one")], Known: (&people{all: v.all}).Known}
+	must(t, r.look(t.Context()))
 	if end := v.shown[v.all[0].PeerURLs[0]].NotAfter; !end.After(v.now) {
 		t.Errorf("the certificate in service ended at %v", end)
 	}
@@ -126,7 +123,9 @@ func TestOnlyTheAuthorityReplacesCertificates(t *testing.T) {
 	must(t, v.pass(a))
 	before := v.certificates(url)
 	put := func(k *keys, c *Certificates) error {
-		body, err := k.seal(c)
+		d, err := k.deliver(c)
+		must(t, err)
+		body, err := json.Marshal(d)
 		must(t, err)
 		r := httptest.NewRequest(http.MethodPut, certificatesIn, bytes.NewReader(body))
 		return v.hosts[url].accept(r)

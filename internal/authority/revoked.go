@@ -5,7 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"path/filepath"
+	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -38,26 +38,20 @@ func (a *Authority) Revoke(name string) ([]Entry, error) {
 	digits = strings.TrimLeft(digits, "0")
 	var found []string
 	for serial, i := range made {
-		if a.now().Before(i.Ends) && (i.User == name || len(digits) >= shortestSerial && strings.HasPrefix(serial, digits)) {
+		if a.now().Before(i.Ends) && (name != "" && i.User == name || len(digits) >= shortestSerial && strings.HasPrefix(serial, digits)) {
 			found = append(found, serial)
 		}
 	}
 	if len(found) == 0 {
 		return nil, fmt.Errorf("this host has made no certificate for a user %s, nor one with that serial number, which has not ended: kvctl cluster certificates lists them", name)
 	}
-	slices.Sort(found)
+	revoked := map[string]issued{}
 	for _, serial := range found {
-		i := made[serial]
-		i.Revoked = true
-		text, err := json.Marshal(i)
-		if err != nil {
-			return nil, err
-		}
-		if err := a.files.Write(filepath.Join(issuedDirectory, serial), text); err != nil {
-			return nil, err
-		}
+		revoked[serial] = issued{Ends: made[serial].Ends, Revoked: true}
 	}
-	a.wake()
+	if err := a.merge(revoked); err != nil {
+		return nil, err
+	}
 	all, err := a.programs()
 	return slices.DeleteFunc(all, func(e Entry) bool { return !slices.Contains(found, e.Serial) }), err
 }
@@ -90,6 +84,38 @@ func (a *Authority) unheard(c *Certificates) (why string, err error) {
 		}
 	}
 	return "", err
+}
+
+// learnRevoked notes what a member refuses: the holder that has told it may be lost.
+func (a *Authority) learnRevoked(c *Certificates) error {
+	if c.Revoked == nil {
+		return nil
+	}
+	list, err := parseRevoked(c.Revoked)
+	if err != nil {
+		return err
+	}
+	heard := map[string]issued{}
+	for serial, ends := range list {
+		heard[serial] = issued{Ends: ends, Revoked: true}
+	}
+	return a.merge(heard)
+}
+
+// uniteRevoked returns a list with those of an earlier one that have not ended: a holder that was away
+// takes no revocation back. An earlier list that cannot be read is replaced.
+func uniteRevoked(fresh, earlier []byte, now time.Time) ([]byte, error) {
+	list, err := parseRevoked(fresh)
+	if err != nil {
+		return nil, err
+	}
+	all, err := parseRevoked(earlier)
+	if err != nil || all == nil {
+		all = Revoked{}
+	}
+	maps.DeleteFunc(all, func(_ string, ends time.Time) bool { return !now.Before(ends) })
+	maps.Copy(all, list)
+	return json.Marshal(all)
 }
 
 func parseRevoked(text []byte) (list Revoked, err error) {

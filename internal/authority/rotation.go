@@ -39,25 +39,30 @@ type Rotation struct {
 	Elsewhere []string `json:"elsewhere,omitempty"`
 }
 
-// change replaces the keys on disk, and then in memory.
+// change replaces the keys on disk, and then in memory, if edit changes them. It runs under mu.
 func (a *Authority) change(edit func(*keys) error) error {
+	a.delivering.Lock()
+	defer a.delivering.Unlock()
 	a.mu.Lock()
 	defer a.mu.Unlock()
+	if a.isRetired() {
+		return errRetired
+	}
 	next := *a.keys
 	next.members, next.clients = slices.Clone(next.members), slices.Clone(next.clients)
-	if err := edit(&next); err != nil {
+	if err := edit(&next); err != nil || next.version() == a.keys.version() {
 		return err
 	}
 	if err := next.write(a.files); err != nil {
 		return err
 	}
 	a.keys, a.waiting = &next, ""
-	a.wake()
+	a.Wake()
 	return nil
 }
 
-// wake has renewal look at the members at once.
-func (a *Authority) wake() {
+// Wake has renewal look at the members at once.
+func (a *Authority) Wake() {
 	select {
 	case a.changed <- struct{}{}:
 	default: // it is to hear of an earlier change still
@@ -75,8 +80,9 @@ func (a *Authority) Rotate() error {
 			return nil
 		}
 		k.step = Introducing
+		k.generation++
 		for name, all := range map[string]*[]signer{members: &k.members, clients: &k.clients} {
-			next, err := newSigner(name, a.now())
+			next, err := newSigner(name, a.now(), *all)
 			if err == nil {
 				err = next.bridgeFrom((*all)[0])
 			}
@@ -252,15 +258,19 @@ func (a *Authority) Rotation() (Rotation, error) {
 	return r, err
 }
 
-// checkNewest refuses to bring back an authority that another host has replaced.
-func (k *keys) checkNewest(c *Certificates) error {
+// checkNewest refuses to bring back an authority that another host has replaced. Among holders that follow
+// each other one that signs nothing yet does not count: it may be lost with the host that began the rotation.
+func (k *keys) checkNewest(c *Certificates, now time.Time) error {
 	theirs, err := parseCertificates(c.Members)
 	if err != nil {
 		return err
 	}
+	if k.signers != "" {
+		theirs = theirs[:1]
+	}
 	for _, cert := range theirs {
 		known := slices.ContainsFunc(k.members, func(s signer) bool { return s.cert.Equal(cert) })
-		if !known && cert.NotBefore.After(k.members[0].cert.NotBefore) {
+		if !known && cert.NotBefore.After(k.members[0].cert.NotBefore) && cert.NotBefore.Before(now) {
 			return fmt.Errorf("the member trusts %s, which this host does not have: another host that holds the authority has exchanged it; copy the directory %s from there, or remove it here",
 				strings.TrimSpace(cert.Subject.CommonName), Directory)
 		}

@@ -20,6 +20,9 @@ const shortestSecret = 16
 var errSealed = errors.New("its keys are sealed, and the secret is not there: the unit has to pass the credential " +
 	Credential + " (LoadCredentialEncrypted=)")
 
+// errOtherSecret means that the keys were sealed on another host.
+var errOtherSecret = errors.New("its key was sealed with another secret than that of the credential " + Credential)
+
 // aead returns what encrypts with a secret.
 func aead(secret []byte) (cipher.AEAD, error) {
 	if len(secret) < shortestSecret {
@@ -50,7 +53,7 @@ func unseal(secret, sealed []byte, of *x509.Certificate) ([]byte, error) {
 	}
 	key, err := c.Open(nil, nil, sealed, of.Raw)
 	if err != nil {
-		return nil, fmt.Errorf("its key was sealed with another secret than that of the credential %s: %w", Credential, err)
+		return nil, errOtherSecret
 	}
 	return key, nil
 }

@@ -3,6 +3,7 @@ package authority
 import (
 	"bytes"
 	"context"
+	"crypto/tls"
 	"crypto/x509"
 	"encoding/json"
 	"errors"
@@ -25,10 +26,12 @@ type village struct {
 	hosts map[string]*Host // by URL
 	now   time.Time
 	// broken cuts off a member before it is asked or after it has answered.
-	broken func(url string, answered bool) bool
-	shown  map[string]*x509.Certificate // what members have in service
-	stuck  map[string]int               // so many times a member goes on showing what it has shown, and does not notice
-	gone   []member.ID                  // removed members
+	broken   func(url string, answered bool) bool
+	shown    map[string]*x509.Certificate // what members have in service
+	stuck    map[string]int               // so many times a member goes on showing what it has shown, and does not notice
+	gone     []member.ID                  // removed members
+	rings    map[string]*Keyring          // of the hosts that have one, by URL
+	renewals map[*Authority]*Renewal
 }
 
 // inMemory returns a directory that no slow disk holds up.
@@ -45,10 +48,10 @@ func inMemory(t *testing.T) Files {
 	return Files{Root: root, UID: -1, GID: -1}
 }
 
-func newVillage(t *testing.T) *village {
+func newVillage(t *testing.T, more ...string) *village {
 	t.Helper()
-	v := &village{t: t, hosts: map[string]*Host{}, now: time.Now(), broken: func(string, bool) bool { return false }, shown: map[string]*x509.Certificate{}, stuck: map[string]int{}}
-	for i, name := range []string{"one", "two", "three"} {
+	v := &village{t: t, hosts: map[string]*Host{}, now: time.Now(), broken: func(string, bool) bool { return false }, shown: map[string]*x509.Certificate{}, stuck: map[string]int{}, rings: map[string]*Keyring{}}
+	for i, name := range append([]string{"one", "two", "three"}, more...) {
 		url := "https://" + name + ":2380"
 		v.all = append(v.all, member.Member{ID: member.ID(i + 1), Name: name, PeerURLs: []string{url}})
 		v.hosts[url] = &Host{
@@ -126,10 +129,32 @@ func (v *village) Certificates(_ context.Context, urls []string, body []byte) ([
 	return answer.Body.Bytes(), nil
 }
 
+// Authority implements Remote.
+func (v *village) Authority(_ context.Context, urls []string, page string, body []byte) ([]byte, error) {
+	if v.rings[urls[0]] == nil {
+		return nil, errors.ErrUnsupported
+	}
+	if v.broken(urls[0], false) {
+		return nil, errors.New("cut off before")
+	}
+	mux, answer := http.NewServeMux(), httptest.NewRecorder()
+	v.rings[urls[0]].Routes(mux)
+	r := httptest.NewRequest(http.MethodPost, "/kvd/authority/"+page, bytes.NewReader(body))
+	r.TLS = &tls.ConnectionState{PeerCertificates: []*x509.Certificate{{}}}
+	mux.ServeHTTP(answer, r)
+	if v.broken(urls[0], true) {
+		return nil, errors.New("cut off behind")
+	}
+	if answer.Code >= http.StatusBadRequest {
+		return nil, errors.New(answer.Body.String())
+	}
+	return answer.Body.Bytes(), nil
+}
+
 // renewal returns what runs on the first host.
 func (v *village) renewal(a *Authority) *Renewal {
 	return &Renewal{
-		Fleet:     Fleet{Members: v.Members, Had: v.Had, Self: v.all[0].ID, Host: v.holder(), Remote: v, Shown: v.Shown},
+		Fleet:     Fleet{Members: v.Members, Had: v.Had, Self: v.all[0].ID, Host: v.holder(), Remote: v, Shown: v.Shown, Sources: func(context.Context, []string) []string { return nil }},
 		Authority: a, Log: slog.New(slog.DiscardHandler),
 	}
 }
@@ -188,7 +213,7 @@ func (v *village) checkEveryFile(url string, body []byte) {
 	var d delivery
 	fresh := &Certificates{}
 	must(v.t, json.Unmarshal(body, &d))
-	must(v.t, json.Unmarshal(d.Certificates, fresh))
+	must(v.t, json.Unmarshal(d.Content, fresh))
 	mixed := v.certificates(url)
 	for i, place := range mixed.places() {
 		*place.data = *fresh.places()[i].data

@@ -1,6 +1,7 @@
 package daemon
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -12,21 +13,35 @@ import (
 	"strings"
 	"time"
 
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
 	"kvd/internal/auth"
 	signing "kvd/internal/authority"
 	"kvd/internal/bootstrap"
+	"kvd/internal/config"
 	"kvd/internal/listen"
 	"kvd/internal/member"
 	"kvd/internal/sd"
 )
 
-// clusterAuthority is the cluster's authority, on the host that holds it.
+// surveyLimit is how long an administrator's question waits for other members.
+const surveyLimit = 2 * time.Second
+
+// clusterAuthority is this host's part in the cluster's authority. It may hold the keys or not, and
+// that changes while it runs.
 type clusterAuthority struct {
-	keys        *signing.Authority
+	m           *memberRole
+	keyring     *signing.Keyring
 	invitations *signing.Invitations
 }
 
-// openAuthority reads the keys of the authority, if they are on this host.
+// hasOwnCertificates reports whether the member shows what its cluster's authority signs.
+func hasOwnCertificates(c *config.Config) bool {
+	return c.PeerTLS.CertFile == filepath.Join(c.Member.DataDir, signing.TLSDirectory, signing.PeerFile)
+}
+
+// openAuthority reads the keys of the authority, if they are on this host, and makes a place for them if
+// the cluster has one.
 func (m *memberRole) openAuthority() error {
 	root, err := os.OpenRoot(m.config.Member.DataDir)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -36,30 +51,79 @@ func (m *memberRole) openAuthority() error {
 		return err
 	}
 	files := signing.Files{Root: root, UID: -1, GID: -1}
-	if path, err := sd.CredentialPath("credential:"+signing.Credential, os.Getenv); err == nil && signing.Exists(files) {
+	if !signing.Exists(files) && !hasOwnCertificates(m.config) {
+		return root.Close()
+	}
+	if path, err := sd.CredentialPath("credential:"+signing.Credential, os.Getenv); err == nil {
 		if files.Secret, err = os.ReadFile(path); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return errors.Join(err, root.Close())
 		}
 	}
-	keys, err := signing.Open(files)
-	if errors.Is(err, fs.ErrNotExist) {
-		return root.Close()
-	}
+	keyring, err := signing.OpenKeyring(files, m.log)
 	if err != nil {
 		return errors.Join(refuseFile(m.config.Member.DataDir, "the cluster's authority", err), root.Close())
 	}
-	m.authority, m.guests = &clusterAuthority{keys, signing.NewInvitations(files)}, listen.NewGuests()
+	c := &clusterAuthority{m, keyring, signing.NewInvitations(files)}
+	m.authority, m.guests = c, listen.NewGuests()
 	m.localPages = map[string]http.HandlerFunc{
-		"GET /kvd/cluster/invitations":         m.administers(m.listInvitations),
-		"POST /kvd/cluster/invitations":        m.administers(m.invite),
-		"DELETE /kvd/cluster/invitations/{id}": m.administers(m.revokeInvitation),
+		"GET /kvd/cluster/invitations":         m.administers(c.listInvitations),
+		"POST /kvd/cluster/invitations":        m.administers(c.invite),
+		"DELETE /kvd/cluster/invitations/{id}": m.administers(c.uninvite),
 	}
-	if keys.Elsewhere() {
-		for _, page := range []string{"GET /kvd/cluster/certificates", "POST /kvd/cluster/certificates/", "DELETE /kvd/cluster/certificates/", "POST /kvd/cluster/rotation", "/kvd/cluster/authority"} {
+	if c.elsewhere() {
+		for _, page := range []string{"GET /kvd/cluster/certificates", "POST /kvd/cluster/certificates/", "DELETE /kvd/cluster/certificates/", "POST /kvd/cluster/rotation", "/kvd/cluster/authority", "/kvd/cluster/policy"} {
 			m.localPages[page] = m.administers(func(*http.Request) (any, error) { return nil, signing.ErrElsewhere })
 		}
 	}
 	return nil
+}
+
+// elsewhere reports whether the cluster's hosts bring certificates of their own.
+func (c *clusterAuthority) elsewhere() bool {
+	a := c.keyring.Authority()
+	return a != nil && a.Elsewhere()
+}
+
+// holders returns the members that can sign and answer in time, and their policy.
+func (c *clusterAuthority) holders(ctx context.Context) ([]member.Member, signing.Policy) {
+	ctx, cancel := context.WithTimeout(ctx, surveyLimit)
+	defer cancel()
+	fleet := signing.Fleet{Self: c.m.opened.ID, Remote: c.m.transport.Client()}
+	return fleet.Holders(ctx, c.m.replica.View().Members.Members(), c.keyring)
+}
+
+// otherHolders returns them without this member; nil: there are none.
+func (c *clusterAuthority) otherHolders(ctx context.Context) (others []member.Member) {
+	all, _ := c.holders(ctx)
+	for _, m := range all {
+		if m.ID != c.m.opened.ID {
+			others = append(others, m)
+		}
+	}
+	return others
+}
+
+// errNotHeld is the answer of a host that cannot sign.
+var errNotHeld = errors.New("this host does not hold the cluster's authority")
+
+// notHeld returns errNotHeld with where to ask instead.
+func (c *clusterAuthority) notHeld(holders []member.Member) error {
+	remedy := `no member answers that does: start one, or ask on its host if it runs an older kvd; if all are lost, see "kvd cluster create --new-authority"`
+	if holders != nil {
+		remedy = "ask on the host of " + strings.Join(namesOf(holders), " or ")
+	}
+	if err := c.keyring.Locked(); err != nil {
+		return fmt.Errorf("%w (%w): %s", errNotHeld, err, remedy)
+	}
+	return fmt.Errorf("%w: %s", errNotHeld, remedy)
+}
+
+func namesOf(all []member.Member) []string {
+	names := []string{}
+	for _, m := range all {
+		names = append(names, cmp.Or(m.Name, m.ID.String()))
+	}
+	return names
 }
 
 // refuseFile is the error of a start for what is in the data directory, where files are named as from there.
@@ -73,12 +137,12 @@ func refuseFile(dataDir, what string, err error) error {
 	return refusal(fmt.Errorf("%s: %w", what, err))
 }
 
-// serveAuthority lets hosts join that have a token.
+// serveAuthority answers hosts that have no good certificate.
 func (m *memberRole) serveAuthority() {
 	if m.authority == nil {
 		return
 	}
-	door := signing.NewDoor(m.authority.keys, m.authority.invitations, joinable{m}, m.log)
+	door := signing.NewDoor(m.authority.keyring, m.authority.invitations, joinable{m}, m.log)
 	m.services.start("joining hosts", func(ctx context.Context) error { return door.Serve(ctx, m.guests) })
 }
 
@@ -95,98 +159,43 @@ func (j joinable) Members(ctx context.Context) ([]member.Member, error) {
 
 // AddLearner implements authority.Cluster.
 func (j joinable) AddLearner(ctx context.Context, peerURL string) error {
-	return j.m.api.AddLearner(ctx, peerURL)
+	err := j.m.api.AddLearner(ctx, peerURL)
+	if err != nil && err.Error() == rpctypes.ErrUnhealthy.Error() {
+		return errors.New("all members have to be up, and connected for five seconds")
+	}
+	return err
 }
 
-// administers makes a page of one that only administrators may ask for: everybody who may
-// open the local socket while authentication is off, then those who have the role root.
+// Known implements authority.Cluster.
+func (j joinable) Known() signing.Membership { return j.m.replica.View().Members }
+
+// Settings implements authority.Cluster.
+func (j joinable) Settings() map[string]string { return sharedSettings(j.m.config) }
+
+// administers makes a page of one that only administrators may ask for. While authentication is off
+// everybody who may open the local socket may look; but tokens, certificates and authorities stay valid
+// when it is switched on, so all else is for those who are administrators then.
 func (m *memberRole) administers(page func(r *http.Request) (any, error)) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
-		users := m.replica.View().Users
-		if users.Enabled() {
-			name := listen.UserOf(r)
-			if err := users.Admin(auth.Caller{Name: name, Revision: users.Revision()}); name == "" || err != nil {
-				http.Error(w, "this takes a system user who is one with the role root (system-users)", http.StatusForbidden)
-				return
-			}
-		}
-		answer, err := page(r)
-		if err != nil {
-			http.Error(w, err.Error(), http.StatusBadRequest)
+		users, name := m.replica.View().Users, listen.UserOf(r)
+		switch {
+		case users.Enabled() && (name == "" || users.Admin(auth.Caller{Name: name, Revision: users.Revision()}) != nil):
+			http.Error(w, "this takes a system user who is one with the role root (system-users)", http.StatusForbidden)
+			return
+		case r.Method != http.MethodGet && !users.WouldAdmin(name):
+			http.Error(w, "authentication is off, and a token or a certificate stays valid when it is switched on: "+
+				"this takes a system user who is one with the role root then (system-users), such as root", http.StatusBadRequest)
 			return
 		}
-		w.Header().Set("Content-Type", "application/json")
-		json.NewEncoder(w).Encode(answer) //nolint:errcheck // the client is gone
-	}
-}
-
-// invitationRequest is what an administrator asks for.
-type invitationRequest struct {
-	TTL  string `json:"ttl"`
-	Uses int    `json:"uses"`
-}
-
-// The bounds of an invitation. A token that is forgotten somewhere should not work for ever.
-const (
-	longestInvitation = 7 * 24 * time.Hour
-	mostUses          = 100
-)
-
-// invitationAnswer is an invitation as administrators see it.
-type invitationAnswer struct {
-	ID      string    `json:"id"`
-	Token   string    `json:"token,omitempty"` // only when it is made: nobody keeps it
-	Ends    time.Time `json:"ends"`
-	Uses    int       `json:"uses"`
-	Joiners []string  `json:"joiners,omitempty"`
-}
-
-func (m *memberRole) invite(r *http.Request) (any, error) {
-	var wanted invitationRequest
-	if err := json.NewDecoder(http.MaxBytesReader(nil, r.Body, 1<<10)).Decode(&wanted); err != nil {
-		return nil, err
-	}
-	life, err := time.ParseDuration(wanted.TTL)
-	var faults []error
-	if err != nil || life <= 0 || life > longestInvitation {
-		faults = append(faults, fmt.Errorf("a token cannot live for %q: want up to %v, such as 1h", wanted.TTL, longestInvitation))
-	}
-	if wanted.Uses < 1 || wanted.Uses > mostUses {
-		faults = append(faults, fmt.Errorf("a token cannot be for %d hosts: want 1 to %d", wanted.Uses, mostUses))
-	}
-	if len(faults) > 0 {
-		return nil, errors.Join(faults...)
-	}
-	var addresses []string
-	for _, u := range m.config.Advertise.Peer {
-		addresses = append(addresses, u.Host)
-	}
-	token, made, err := m.authority.invitations.Make(addresses, life, wanted.Uses, time.Now())
-	if err != nil {
-		return nil, err
-	}
-	m.log.Info("hosts may join the cluster", "invitation", made.ID(), "until", made.Ends, "hosts", made.Uses, "by", listen.UserOf(r))
-	return &invitationAnswer{ID: made.ID(), Token: token.String(), Ends: made.Ends, Uses: made.Uses}, nil
-}
-
-func (m *memberRole) listInvitations(*http.Request) (any, error) {
-	found, err := m.authority.invitations.List(time.Now())
-	all := []invitationAnswer{}
-	for _, i := range found {
-		a := invitationAnswer{ID: i.ID(), Ends: i.Ends, Uses: i.Uses}
-		for _, j := range i.Joiners {
-			a.Joiners = append(a.Joiners, strings.Join([]string{j.Name, j.URL}, "="))
+		answer, err := page(r)
+		switch {
+		case errors.Is(err, errNotHeld):
+			http.Error(w, err.Error(), http.StatusNotFound)
+		case err != nil:
+			http.Error(w, err.Error(), http.StatusBadRequest)
+		default:
+			w.Header().Set("Content-Type", "application/json")
+			json.NewEncoder(w).Encode(answer) //nolint:errcheck // the client is gone
 		}
-		all = append(all, a)
 	}
-	return all, err
-}
-
-func (m *memberRole) revokeInvitation(r *http.Request) (any, error) {
-	id := r.PathValue("id")
-	if err := m.authority.invitations.Revoke(id); err != nil {
-		return nil, err
-	}
-	m.log.Info("an invitation was revoked", "invitation", id, "by", listen.UserOf(r))
-	return &invitationAnswer{ID: id}, nil
 }

@@ -15,6 +15,7 @@ import (
 	"sync/atomic"
 
 	signing "kvd/internal/authority"
+	"kvd/internal/config"
 	"kvd/internal/listen"
 	"kvd/internal/localhost"
 	"kvd/internal/member"
@@ -27,15 +28,16 @@ type ownCertificates struct {
 	host    *signing.Host
 	members atomic.Pointer[replica.Replica] // knows who was removed; nil: not yet
 	revoked atomic.Pointer[signing.Revoked] // certificates of programs; never nil
+	reached atomic.Bool                     // another member has connected to this one
 	plain   *plainPeers                     // nil: the port for members speaks TLS alone
 }
 
 // openCertificates returns the member's certificates if its cluster looks after them, else nil.
-// On the host that signs them they are good from the start, however long it was off.
+// On a host that signs them they are good from the start, however long it was off.
 func openCertificates(m *memberRole) (*ownCertificates, error) {
 	dir := m.config.Member.DataDir
 	own, named := filepath.Join(dir, signing.TLSDirectory, signing.PeerFile), m.config.PeerTLS.CertFile
-	if named != own || m.authority != nil && m.authority.keys.Elsewhere() {
+	if !hasOwnCertificates(m.config) || m.authority != nil && m.authority.elsewhere() {
 		if _, err := os.Stat(own); err == nil && named != own && strings.HasSuffix(named, filepath.Join("/", signing.TLSDirectory, signing.PeerFile)) {
 			m.log.Warn("peer-cert-file names the certificate of another data directory, which nobody renews: "+
 				"have all options that name a file there name that of this one, and restart the member", "peer-cert-file", named, "renewed", own)
@@ -48,8 +50,8 @@ func openCertificates(m *memberRole) (*ownCertificates, error) {
 	}
 	c := &ownCertificates{m: m}
 	c.host = &signing.Host{Files: signing.Files{Root: root, UID: -1, GID: -1}, InService: c.reload}
-	if m.authority != nil {
-		if err := c.host.Revive(m.authority.keys); err != nil {
+	if a := m.authority.keyring.Authority(); a != nil {
+		if err := c.host.Revive(a); err != nil {
 			return nil, errors.Join(refuseFile(m.config.Member.DataDir, "renew this member's own certificates", err), root.Close())
 		}
 	}
@@ -106,18 +108,45 @@ func (c *ownCertificates) reload(ctx context.Context) error {
 	return errors.Join(faults...)
 }
 
-// renew looks after the certificates of all members, if this host signs them.
+// renew looks after this member's certificates, and after those of all members while this host signs them.
 func (c *ownCertificates) renew() {
-	if c == nil || c.m.authority == nil {
+	if c == nil {
 		return
 	}
-	renewal := &signing.Renewal{Fleet: c.fleet(), Authority: c.m.authority.keys, Log: c.m.log}
-	c.m.services.start("renewing certificates", renewal.Run)
+	m, keyring := c.m, c.m.authority.keyring
+	recovery := &signing.Recovery{
+		Fleet: c.fleet(), Keyring: keyring, Known: joinable{m}.Known, Reached: c.reached.Load, Log: m.log,
+		URLs: config.URLStrings(m.config.Advertise.Peer),
+	}
+	m.registry.MustRegister(newAuthorityMetrics(keyring))
+	m.services.start("renewing certificates", func(ctx context.Context) error { return keyring.Renew(ctx, c.fleet()) })
+	m.services.start("recovering certificates", recovery.Run)
+	m.services.start("authority's warnings", m.authority.watch)
+}
+
+// routes adds to the port for members what the authority's holders and other hosts ask there.
+func (c *ownCertificates) routes(mux *http.ServeMux) {
+	c.host.Routes(mux)
+	c.m.authority.keyring.Routes(mux)
+	c.m.authority.invitationRoutes(mux)
+}
+
+// membersChanged has a holder look at once who is to hold the keys. It does not wait.
+func (c *ownCertificates) membersChanged() {
+	if c == nil {
+		return
+	}
+	if a := c.m.authority.keyring.Authority(); a != nil {
+		a.Wake()
+	}
 }
 
 // fleet returns the hosts of all members.
 func (c *ownCertificates) fleet() signing.Fleet {
-	return signing.Fleet{Members: joinable{c.m}.Members, Had: c.had, Self: c.m.opened.ID, Host: c.host, Remote: c.m.transport.Client(), Shown: c.shownBy, Move: c.m.api.MoveMember}
+	return signing.Fleet{
+		Members: joinable{c.m}.Members, Had: c.had, Self: c.m.opened.ID, Host: c.host, Remote: c.m.transport.Client(), Shown: c.shownBy,
+		Sources: signing.SourceAddresses, Move: c.m.api.MoveMember,
+	}
 }
 
 // had reports whether an ID is or was that of a member of this cluster.
@@ -157,6 +186,9 @@ func (c *ownCertificates) guard(handler http.Handler) http.Handler {
 				}
 				http.Error(w, err.Error(), status)
 				return
+			}
+			if id := signing.MemberOf(r.TLS.PeerCertificates[0]); id != c.m.opened.ID { // kvctl calls as its host
+				c.reached.Store(true)
 			}
 		}
 		handler.ServeHTTP(w, r)

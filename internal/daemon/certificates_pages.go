@@ -18,31 +18,68 @@ import (
 )
 
 // addPages adds what administrators of this host ask for by the local socket.
-// Only the host that holds the authority signs.
 func (c *ownCertificates) addPages() {
-	if c.m.localPages == nil {
-		c.m.localPages = map[string]http.HandlerFunc{}
+	for pattern, page := range map[string]func(*http.Request) (any, error){
+		"GET /kvd/cluster/certificates":           c.listCertificates,
+		"GET /kvd/cluster/files":                  c.certificateFiles,
+		"GET /kvd/cluster/policy":                 c.policy,
+		"PUT /kvd/cluster/policy":                 c.signs(c.setPolicy),
+		"POST /kvd/cluster/certificates/client":   c.signs(c.signClient),
+		"POST /kvd/cluster/certificates/member":   c.signs(c.signMember),
+		"POST /kvd/cluster/rotation":              c.signs(c.rotate),
+		"DELETE /kvd/cluster/certificates/{name}": c.signs(c.revoke),
+		"GET /kvd/cluster/authority":              c.signs(func(_ *http.Request, keys *signing.Authority) (any, error) { return keys.Company() }),
+		"PUT /kvd/cluster/authority":              c.signs(c.certify),
+	} {
+		c.m.localPages[pattern] = c.m.administers(page)
 	}
-	c.m.localPages["GET /kvd/cluster/certificates"] = c.m.administers(c.listCertificates)
-	c.m.localPages["GET /kvd/cluster/files"] = c.m.administers(c.certificateFiles)
-	if c.m.authority != nil {
-		c.m.localPages["POST /kvd/cluster/certificates/client"] = c.m.administers(c.issues(c.signClient))
-		c.m.localPages["POST /kvd/cluster/certificates/member"] = c.m.administers(c.issues(c.signMember))
-		c.m.localPages["POST /kvd/cluster/rotation"] = c.m.administers(c.rotate)
-		c.m.localPages["DELETE /kvd/cluster/certificates/{name}"] = c.m.administers(c.revoke)
-		c.m.localPages["GET /kvd/cluster/authority"] = c.m.administers(func(*http.Request) (any, error) { return c.m.authority.keys.Company() })
-		c.m.localPages["PUT /kvd/cluster/authority"] = c.m.administers(c.certify)
+}
+
+// signs makes a page of one that takes the authority's keys.
+func (c *ownCertificates) signs(page func(*http.Request, *signing.Authority) (any, error)) func(*http.Request) (any, error) {
+	return func(r *http.Request) (any, error) {
+		keys := c.m.authority.keyring.Authority()
+		if keys == nil {
+			return nil, c.m.authority.notHeld(c.m.authority.otherHolders(r.Context()))
+		}
+		return page(r, keys)
 	}
+}
+
+// policyAnswer is the authority's policy, and the names of the members that can sign and answer.
+type policyAnswer struct {
+	signing.Policy
+	Holders []string `json:"holders"`
+}
+
+func (c *ownCertificates) policy(r *http.Request) (any, error) {
+	holders, policy := c.m.authority.holders(r.Context())
+	if holders == nil {
+		return nil, c.m.authority.notHeld(nil)
+	}
+	return policyAnswer{policy, namesOf(holders)}, nil
+}
+
+func (c *ownCertificates) setPolicy(r *http.Request, keys *signing.Authority) (any, error) {
+	var wanted signing.Policy
+	if err := json.NewDecoder(http.MaxBytesReader(nil, r.Body, 1<<10)).Decode(&wanted); err != nil {
+		return nil, err
+	}
+	if err := keys.SetPolicy(wanted, c.m.opened.ID); err != nil {
+		return nil, err
+	}
+	now := keys.Policy()
+	c.m.log.Info("the policy of the cluster's authority is set", "signers", now.Signers, "life", now.Life, "by", listen.UserOf(r))
+	return now, nil
 }
 
 // rotate begins to exchange the authority, and tells how far that is. With now=true
 // it goes to the next step, whoever is away.
-func (c *ownCertificates) rotate(r *http.Request) (any, error) {
+func (c *ownCertificates) rotate(r *http.Request, keys *signing.Authority) (any, error) {
 	var wanted struct{ Begin, Now bool }
 	if err := json.NewDecoder(http.MaxBytesReader(nil, r.Body, 1<<10)).Decode(&wanted); err != nil {
 		return nil, err
 	}
-	keys := c.m.authority.keys
 	var err error
 	switch {
 	case wanted.Begin:
@@ -60,8 +97,8 @@ func (c *ownCertificates) rotate(r *http.Request) (any, error) {
 }
 
 // revoke makes the members refuse a program's certificate, or all of a user.
-func (c *ownCertificates) revoke(r *http.Request) (any, error) {
-	found, err := c.m.authority.keys.Revoke(r.PathValue("name"))
+func (c *ownCertificates) revoke(r *http.Request, keys *signing.Authority) (any, error) {
+	found, err := keys.Revoke(r.PathValue("name"))
 	if err != nil {
 		return nil, err
 	}
@@ -72,13 +109,16 @@ func (c *ownCertificates) revoke(r *http.Request) (any, error) {
 }
 
 // certify takes what a company's authority has signed of the cluster's.
-func (c *ownCertificates) certify(r *http.Request) (any, error) {
+func (c *ownCertificates) certify(r *http.Request, keys *signing.Authority) (any, error) {
 	var made signing.CompanyState
 	if err := json.NewDecoder(http.MaxBytesReader(nil, r.Body, 64<<10)).Decode(&made); err != nil {
 		return nil, err
 	}
-	keys := c.m.authority.keys
-	if err := keys.Certify(made.Signed); err != nil {
+	var hosts []string
+	for _, m := range c.m.replica.View().Members.Members() {
+		hosts = append(hosts, signing.HostsOf(m)...)
+	}
+	if err := keys.Certify(made.Signed, hosts...); err != nil {
 		return nil, err
 	}
 	c.m.log.Info("a company's authority has signed the cluster's", "by", listen.UserOf(r))
@@ -86,12 +126,8 @@ func (c *ownCertificates) certify(r *http.Request) (any, error) {
 }
 
 func (c *ownCertificates) listCertificates(r *http.Request) (any, error) {
-	var keys *signing.Authority
-	if c.m.authority != nil {
-		keys = c.m.authority.keys
-	}
 	fleet := c.fleet()
-	return fleet.List(r.Context(), keys)
+	return fleet.List(r.Context(), c.m.authority.keyring.Authority())
 }
 
 // certificateFiles names the files by which this host proves who it is. Who may read them
@@ -125,20 +161,7 @@ func readSigningRequest(r *http.Request) (q signingRequest, request *x509.Certif
 	return q, request, err
 }
 
-// issues makes a page of one that gives out certificates. They stay valid when authentication is
-// switched on, so they are for whoever may have them then: while it is off everybody who may open the
-// local socket gets here.
-func (c *ownCertificates) issues(page func(*http.Request) (any, error)) func(*http.Request) (any, error) {
-	return func(r *http.Request) (any, error) {
-		if !c.m.replica.View().Users.WouldAdmin(listen.UserOf(r)) {
-			return nil, errors.New("authentication is off, and a certificate stays valid when it is switched on: " +
-				"this takes a system user who is one with the role root then (system-users), such as root")
-		}
-		return page(r)
-	}
-}
-
-func (c *ownCertificates) signClient(r *http.Request) (any, error) {
+func (c *ownCertificates) signClient(r *http.Request, keys *signing.Authority) (any, error) {
 	q, request, err := readSigningRequest(r)
 	if err != nil {
 		return nil, err
@@ -147,7 +170,7 @@ func (c *ownCertificates) signClient(r *http.Request) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	made, err := c.m.authority.keys.SignClient(request.PublicKey, q.User, life)
+	made, err := keys.SignClient(request.PublicKey, q.User, life)
 	if err != nil {
 		return nil, err
 	}
@@ -157,7 +180,7 @@ func (c *ownCertificates) signClient(r *http.Request) (any, error) {
 
 // signMember signs for a member that gets its certificates as files, as one of etcd does. It
 // has to be a member already, so that its certificate is worth nothing when it is removed.
-func (c *ownCertificates) signMember(r *http.Request) (any, error) {
+func (c *ownCertificates) signMember(r *http.Request, keys *signing.Authority) (any, error) {
 	q, request, err := readSigningRequest(r)
 	if err != nil {
 		return nil, err
@@ -174,7 +197,7 @@ func (c *ownCertificates) signMember(r *http.Request) (any, error) {
 	if q.Name == "" || q.Host == "" {
 		return nil, errors.New("a member needs a name and a host")
 	}
-	made, err := c.m.authority.keys.SignMember(request.PublicKey, signing.Identity{ID: all[at].ID, Name: q.Name, Hosts: []string{q.Host}})
+	made, err := keys.SignMember(request.PublicKey, signing.Identity{ID: all[at].ID, Name: q.Name, Hosts: []string{q.Host}})
 	if err != nil {
 		return nil, err
 	}

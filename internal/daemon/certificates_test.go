@@ -64,8 +64,13 @@ func inMemory(t *testing.T) string {
 	return dir
 }
 
-// securedCluster is three of them. The first one's host holds the authority.
+// securedCluster is three of them. The first one's host has made the authority.
 type securedCluster []*securedMember
+
+// firstID returns the ID that a member gets at its address in a new cluster.
+func (m *securedMember) firstID() member.ID {
+	return member.NewID([]string{"https://" + m.peer}, "etcd-cluster")
+}
 
 // signFor gives a member its first certificates.
 func (m *securedMember) signFor(t *testing.T, a *signing.Authority) {
@@ -73,7 +78,7 @@ func (m *securedMember) signFor(t *testing.T, a *signing.Authority) {
 	key, text, err := signing.NewKey()
 	must(t, err)
 	must(t, m.files.Write(filepath.Join(signing.TLSDirectory, signing.KeyFile), text))
-	made, err := a.SignMember(key.Public(), signing.Identity{ID: member.NewID([]string{"https://" + m.peer}, "etcd-cluster"), Name: m.name})
+	made, err := a.SignMember(key.Public(), signing.Identity{ID: m.firstID(), Name: m.name})
 	must(t, err)
 	must(t, (&signing.Host{Files: m.files}).Write(made))
 }
@@ -254,6 +259,7 @@ func waitLong(t *testing.T, what string, is func() bool) {
 func TestNoCallFailsWhileCertificatesAndAuthorityAreExchanged(t *testing.T) {
 	t.Parallel() // it waits most of the time
 	c := startSecured(t)
+	c.appointOperator(t)
 	l := c.traffic(t)
 	first := time.Now().Add(firstLife)
 	for _, m := range c {
@@ -359,6 +365,7 @@ func TestARenewalLeavesAReloadedConfigurationInForce(t *testing.T) {
 	must(t, err)
 	m.signFor(t, a)
 	role := &memberRole{process: &process{config: configured(t, m.flags()...), log: slog.New(slog.DiscardHandler)}}
+	must(t, role.openAuthority())
 	own, err := openCertificates(role)
 	must(t, err)
 	role.tls, err = tlsLoader{config: role.config, log: role.log, shown: own.shown}.member()
@@ -434,6 +441,26 @@ func (c securedCluster) revokes(t *testing.T) *tls.Config {
 	return thief
 }
 
+// appointOperator gives the role root to the user as whom tests use the local socket.
+func (c securedCluster) appointOperator(t *testing.T) {
+	t.Helper()
+	client, err := clientv3.New(clientv3.Config{Endpoints: []string{"unix://" + filepath.Join(c[0].dir, "s")}, Logger: zap.NewNop()})
+	must(t, err)
+	defer client.Close()
+	_, err = client.UserAddWithOptions(t.Context(), "operator", "", &clientv3.UserAddOptions{NoPassword: true})
+	must(t, err)
+	_, err = client.RoleAdd(t.Context(), "root")
+	must(t, err)
+	_, err = client.UserGrantRole(t.Context(), "operator", "root")
+	must(t, err)
+	for _, m := range c {
+		waitLong(t, m.name+" knows the operator", func() bool {
+			_, said := m.administer(t, http.MethodPut, "/kvd/cluster/policy", "")
+			return !strings.Contains(said, "system-users")
+		})
+	}
+}
+
 // issuesToAdministratorsAlone asks for certificates while authentication is off, as a user who is
 // nobody and then as one with the role root.
 func (c securedCluster) issuesToAdministratorsAlone(t *testing.T) {
@@ -452,16 +479,17 @@ func (c securedCluster) issuesToAdministratorsAlone(t *testing.T) {
 			}
 		}
 	}
-	wants(http.StatusBadRequest, "a certificate stays valid when it is switched on")
-	client, err := clientv3.New(clientv3.Config{Endpoints: []string{"unix://" + filepath.Join(c[0].dir, "s")}, Logger: zap.NewNop()})
-	must(t, err)
-	defer client.Close()
-	_, err = client.UserAddWithOptions(t.Context(), "operator", "", &clientv3.UserAddOptions{NoPassword: true})
-	must(t, err)
-	_, err = client.RoleAdd(t.Context(), "root")
-	must(t, err)
-	_, err = client.UserGrantRole(t.Context(), "operator", "root")
-	must(t, err)
+	const staysValid = "a certificate stays valid when it is switched on"
+	wants(http.StatusBadRequest, staysValid)
+	for _, page := range []string{"POST invitations", "DELETE invitations/0123456789ab", "POST rotation", "PUT authority", "PUT policy", "DELETE certificates/app"} {
+		method, path, _ := strings.Cut(page, " ")
+		for _, m := range c {
+			if _, said := m.administer(t, method, "/kvd/cluster/"+path, "{}"); !strings.Contains(said, staysValid) {
+				t.Errorf("%s on %s: %s", page, m.name, said)
+			}
+		}
+	}
+	c.appointOperator(t)
 	wants(http.StatusOK, "LS0tLS1CRUdJTi") // the begin of PEM, in JSON
 	elsewhere := strings.Replace(string(question), `"127.0.0.1"`, `"fd00::7"`, 1)
 	if _, said := c[0].administer(t, http.MethodPost, "/kvd/cluster/certificates/member", elsewhere); !strings.Contains(said, "kvctl member add one --peer-urls=https://[fd00::7]:2380") {
@@ -472,6 +500,7 @@ func (c securedCluster) issuesToAdministratorsAlone(t *testing.T) {
 func TestTheCertificateOfARemovedMemberOpensNothing(t *testing.T) {
 	t.Parallel()
 	c := startSecured(t)
+	c.appointOperator(t)
 	one, two, lost := c[0], c[1], c[2]
 	if peers, clients := lost.opens(t, two); peers != http.StatusOK || clients != nil {
 		t.Fatalf("a member is answered %d, %v", peers, clients)

@@ -61,7 +61,7 @@ func (m *memberRole) servePeers() {
 	m.transport.Routes(mux)
 	var handler http.Handler = mux
 	if m.certificates != nil {
-		m.certificates.host.Routes(mux)
+		m.certificates.routes(mux)
 		handler = m.certificates.plain.guard(m.certificates.guard(mux))
 		if m.certificates.plain != nil {
 			m.services.start("plain text of members", m.certificates.plain.run)

@@ -128,7 +128,7 @@ func (f *tlsFiles) remedy(e listen.Expiry) string {
 	case e.What == "trusted CA":
 		return "exchange the cluster's authority (kvctl cluster rotate)"
 	}
-	return "the host with the cluster's authority renews it: see that it runs and reaches this one; if it is lost, another host needs its keys"
+	return "a host with the cluster's authority renews it: see that one runs and reaches this one (kvctl cluster authority)"
 }
 
 // expiring returns what expires soon, or has expired: within 30 days, or in the last
@@ -137,16 +137,19 @@ func (f *tlsFiles) remedy(e listen.Expiry) string {
 func (f *tlsFiles) expiring(now time.Time) []listen.Expiry {
 	var soon []listen.Expiry
 	for _, e := range f.Expiries() {
-		notice := min(expiryNotice, e.Life/3)
+		ahead := notice(e.Life)
 		if e.What == "CRL" {
-			notice = 0
+			ahead = 0
 		}
-		if e.At.Sub(now) < notice {
+		if e.At.Sub(now) < ahead {
 			soon = append(soon, e)
 		}
 	}
 	return soon
 }
+
+// notice returns how long before its end a certificate is warned of.
+func notice(life time.Duration) time.Duration { return min(expiryNotice, life/3) }
 
 func days(d time.Duration) int { return int(d / (24 * time.Hour)) }
 

@@ -220,7 +220,7 @@ func TestWhoRenewsACertificateIsSaidWithTheWarning(t *testing.T) {
 	must(t, err)
 	for want, f := range map[string]*tlsFiles{
 		"renew it, kvd takes the new one by itself":       {signed: "/var/lib/kvd/tls"},
-		"the host with the cluster's authority renews it": {signed: filepath.Dir(a.path("now.crt"))},
+		"a host with the cluster's authority renews it": {signed: filepath.Dir(a.path("now.crt"))},
 		"stop this member, remove the file and its key":   {own: true},
 	} {
 		log := newRecords()

@@ -123,7 +123,7 @@ func (h *managed) mayFail(before int64) bool {
 
 var token = regexp.MustCompile(`kvd1-\S+`)
 
-// founded returns a cluster that three commands have made. Its first host has the keys.
+// founded returns a cluster that three commands have made. Its first host has the keys, and gives them to another.
 func founded(t *testing.T) []*managed {
 	t.Helper()
 	one := newManaged(t, "one")

@@ -9,7 +9,6 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"regexp"
 	"strings"
 	"testing"
 	"time"
@@ -58,24 +57,12 @@ func lead(hosts []*managed, next *managed) {
 	}
 }
 
-// live has all certificates live for some time from now on, and returns when the last of them ends. The
-// life stands with the authority's keys.
+// live has all certificates live for some time from now on, and returns when the last of them ends.
 func live(hosts []*managed, files *tls.Config, life time.Duration) (end time.Time) {
 	holder := hosts[0]
 	t := holder.t
 	t.Helper()
-	holder.disturb(func() {
-		holder.Kill()
-		file := holder.data("authority/keys")
-		keys, err := os.ReadFile(file)
-		if err != nil {
-			t.Fatal(err)
-		}
-		keys = regexp.MustCompile(`"life": "[^"]*"`).ReplaceAll(keys, fmt.Appendf(nil, `"life": %q`, life))
-		if err := os.WriteFile(file, keys, 0o600); err != nil {
-			t.Fatal(err)
-		}
-	})
+	holder.mustKvctl("cluster", "authority", "--certificate-life="+life.String())
 	for _, h := range hosts {
 		if err := within(healsIn, func(context.Context) error {
 			conn, err := tls.Dial("tcp", "127.0.0.1:"+h.clients, files)
@@ -100,7 +87,7 @@ func live(hosts []*managed, files *tls.Config, life time.Duration) (end time.Tim
 
 // TestNoCallFailsWhileAllCertificatesAreExchanged has programs call a cluster whose certificates live for
 // less than a minute, and are renewed. Then the authority is exchanged: at each step of that one member is
-// killed, and then the one that holds the keys. Programs go on until the first certificates have ended.
+// killed, and then the first of those that hold the keys. Programs go on until the first certificates have ended.
 func TestNoCallFailsWhileAllCertificatesAreExchanged(t *testing.T) {
 	t.Parallel() // it waits most of the time
 	hosts := founded(t)

@@ -19,7 +19,7 @@ func OwnCommands(program string) []string {
 		"alarm", "auth", "client-certificate", "compaction", "del", "doctor", "downgrade", "elect", "endpoint", "get", "lease",
 		"lock", "make-mirror", "move-leader", "options", "put", "role", "status", "support", "top", "txn", "ui", "user", "watch",
 		"check datascale", "check perf",
-		"cluster certificates", "cluster certify", "cluster invitations", "cluster invite", "cluster revoke", "cluster rotate", "cluster uninvite",
+		"cluster authority", "cluster certificates", "cluster certify", "cluster invitations", "cluster invite", "cluster revoke", "cluster rotate", "cluster uninvite",
 		"member add", "member list", "member promote", "member remove", "member update",
 		"snapshot save",
 	}

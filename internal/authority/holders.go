@@ -1,0 +1,201 @@
+package authority
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+
+	"kvd/internal/member"
+)
+
+// absenceShare is the part of the certificates' life for which a holder may be away before
+// another host gets the keys: a day of 90, so that no reboot spreads them.
+const absenceShare = 90
+
+// survey asks the other members for their keyrings, all at once. Who does not answer is left
+// out; who has no keyring, as a member of etcd, has the zero status.
+func (f *Fleet) survey(ctx context.Context, all []member.Member, own version) map[member.ID]status {
+	var asking sync.WaitGroup
+	var mu sync.Mutex
+	seen := map[member.ID]status{}
+	for _, m := range all {
+		if m.ID == f.Self {
+			continue
+		}
+		asking.Go(func() {
+			s, err := AskPage[status](ctx, f.Remote, m.PeerURLs, statusPage, own)
+			if err == nil || errors.Is(err, errors.ErrUnsupported) {
+				mu.Lock()
+				defer mu.Unlock()
+				seen[m.ID] = s
+			}
+		})
+	}
+	asking.Wait()
+	return seen
+}
+
+// Holders returns those of all members that can sign and answer, and the policy of the newest
+// keys among them. own is this host's keyring.
+func (f *Fleet) Holders(ctx context.Context, all []member.Member, own *Keyring) (holders []member.Member, p Policy) {
+	seen := f.survey(ctx, all, version{})
+	if s, err := own.status(version{}); err == nil {
+		seen[f.Self] = s
+	}
+	var newest version
+	for _, m := range all {
+		s := seen[m.ID]
+		if !s.Holds {
+			continue
+		}
+		holders = append(holders, m)
+		if s.Version.compare(newest) > 0 {
+			newest, p = s.Version, s.Policy
+		}
+	}
+	return holders, p
+}
+
+// shared reports whether the keys may go to other hosts: somebody has chosen a policy, and members
+// know each other by this authority alone.
+func (k *keys) shared() bool {
+	return k.signers != "" && k.step != Adopting && !k.plain && !slices.ContainsFunc(k.members, func(s signer) bool { return s.foreign })
+}
+
+// share sees to it that the right hosts have this one's keys, and know what it has issued. It
+// returns the keys, and which holders do not have them yet. all is known by a majority, so nothing goes
+// to a removed member.
+func (r *Renewal) share(ctx context.Context, all []member.Member) (k *keys, missing []string, err error) {
+	if k = r.Authority.current(); !k.shared() {
+		return k, nil, nil
+	}
+	seen := r.survey(ctx, all, k.version())
+	for _, m := range all {
+		if seen[m.ID].Version.compare(k.version()) > 0 {
+			return k, nil, fmt.Errorf("member %s has newer keys, and has not brought them here yet", m.Name)
+		}
+	}
+	if err := r.Authority.appoint(k, r.choose(k, all, seen)); err != nil {
+		return k, nil, err
+	}
+	k = r.Authority.current()
+	for _, m := range all {
+		s, answers := seen[m.ID]
+		switch {
+		case m.ID == r.Self:
+		case answers:
+			if err := r.send(ctx, k, m, s); err != nil {
+				missing = append(missing, fmt.Sprintf("member %s does not take the authority's keys: %v", m.Name, err))
+			}
+		case slices.Contains(k.holders, m.ID):
+			missing = append(missing, fmt.Sprintf("member %s holds the authority's keys, and does not answer", m.Name))
+		}
+	}
+	return k, missing, nil
+}
+
+// choose returns which members are to hold the keys. Two holders that see the same choose the same.
+func (r *Renewal) choose(k *keys, all []member.Member, seen map[member.ID]status) (chosen []member.ID) {
+	var candidates []member.ID
+	voters, away := 0, 0
+	for _, m := range all {
+		s, answers := seen[m.ID]
+		if !m.Learner {
+			voters++
+		}
+		switch listed := slices.Contains(k.holders, m.ID); {
+		case m.ID == r.Self:
+			if listed || k.signers == Several {
+				chosen = append(chosen, m.ID)
+			}
+		case listed && !answers:
+			chosen, away = append(chosen, m.ID), away+1
+		case listed && (s.Holds || r.mayHave(m, s)):
+			chosen = append(chosen, m.ID)
+		case !m.Learner && r.mayHave(m, s):
+			candidates = append(candidates, m.ID)
+		}
+	}
+	if k.signers == One {
+		if len(chosen) == 0 { // a copy has been put here, or the cluster was restored
+			return []member.ID{r.Self}
+		}
+		return chosen
+	}
+	lacking := (voters+1)/2 - len(chosen)
+	if now := r.Authority.now(); away == 0 || r.awaySince.IsZero() {
+		r.awaySince = now
+	} else if now.Sub(r.awaySince) > k.life/absenceShare {
+		lacking += away
+	}
+	chosen = append(chosen, candidates[:min(max(lacking, 0), len(candidates))]...)
+	slices.Sort(chosen)
+	return chosen
+}
+
+// mayHave reports whether this host gives a member the keys. Sealed keys go only where they are
+// sealed again.
+func (r *Renewal) mayHave(m member.Member, s status) bool {
+	plain := slices.ContainsFunc(m.PeerURLs, func(u string) bool { return !strings.HasPrefix(u, "https://") })
+	return s.Takes && !plain && (s.Seals || r.Authority.files.Secret == nil)
+}
+
+// appoint writes down who holds the keys, unless they have changed since.
+func (a *Authority) appoint(since *keys, holders []member.ID) error {
+	if slices.Equal(since.holders, holders) {
+		return nil
+	}
+	return a.change(func(k *keys) error {
+		if a.keys == since {
+			k.holders = holders
+			k.appointments++
+		}
+		return nil
+	})
+}
+
+// send brings a member what it lacks by its status, and learns what it has issued.
+func (r *Renewal) send(ctx context.Context, k *keys, m member.Member, s status) (err error) {
+	p := parcel{Version: k.version()}
+	if p.Issued, err = r.Authority.unexpired(); err != nil {
+		return err
+	}
+	listed := slices.Contains(k.holders, m.ID)
+	if !s.Holds && !listed || s.Version == p.Version && s.Issued == sumOf(p.Issued) {
+		return nil
+	}
+	if listed && s.Version != p.Version && r.mayHave(m, s) {
+		if p.Keys, err = k.text(nil); err != nil {
+			return err
+		}
+	}
+	d, err := k.deliver(p)
+	if err != nil {
+		return err
+	}
+	theirs, err := AskPage[map[string]issued](ctx, r.Remote, m.PeerURLs, keysPage, d)
+	if err != nil {
+		return err
+	}
+	if p.Keys != nil && !s.Holds {
+		r.Log.Info("gave a member the keys of the cluster's authority", "name", m.Name, "remote-peer-id", m.ID.String())
+	}
+	return r.Authority.merge(theirs)
+}
+
+// catchUp ends the trust in the authority before if a member shows that another holder has: that one
+// may be lost before it has told this one.
+func (a *Authority) catchUp(k *keys, c *Certificates) error {
+	switch {
+	case k.step != Replacing || k.signers == "":
+		return nil
+	case len(k.clients) > 1 && string(c.Clients) == string(trusted(signing(k.clients)[:1])):
+		return a.drop(true)
+	case len(k.members) > 1 && string(c.Members) == string(trusted(k.members[:1])):
+		return a.drop(false)
+	}
+	return nil
+}

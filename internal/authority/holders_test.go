@@ -1,0 +1,340 @@
+package authority
+
+import (
+	"bytes"
+	"fmt"
+	"log/slog"
+	"math/rand/v2"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"kvd/internal/member"
+)
+
+// restart opens the keyring of each host anew.
+func (v *village) restart() {
+	v.t.Helper()
+	for url, host := range v.hosts {
+		ring, err := OpenKeyring(host.Files, slog.New(slog.DiscardHandler))
+		must(v.t, err)
+		ring.now = func() time.Time { return v.now }
+		if ring.held != nil {
+			ring.held.now = ring.now
+		}
+		v.rings[url] = ring
+	}
+	v.renewals = map[*Authority]*Renewal{}
+}
+
+// at returns what signs on the host of a member; nil: nothing does.
+func (v *village) at(name string) *Authority { return v.rings[urlOf(name)].Authority() }
+
+func urlOf(name string) string { return "https://" + name + ":2380" }
+
+// passOn has a member look after all, if it holds the keys.
+func (v *village) passOn(m member.Member) error {
+	a := v.at(m.Name)
+	if a == nil {
+		return nil
+	}
+	if v.renewals[a] == nil {
+		v.renewals[a] = v.renewal(a)
+		v.renewals[a].Self, v.renewals[a].Host = m.ID, v.hosts[m.PeerURLs[0]]
+	}
+	v.now = v.now.Add(time.Second)
+	return v.renewals[a].pass(v.t.Context(), map[member.ID]string{})
+}
+
+// settle has all members that are not cut off do so some times. It returns who holds the keys then.
+func (v *village) settle() string {
+	v.t.Helper()
+	const rounds = 6 // a rotation takes four
+	for round := range rounds {
+		for _, m := range v.all {
+			if v.broken(m.PeerURLs[0], false) {
+				continue
+			}
+			if err := v.passOn(m); round == rounds-1 {
+				must(v.t, err)
+			}
+		}
+	}
+	var names []string
+	for _, m := range v.all {
+		if Exists(v.hosts[m.PeerURLs[0]].Files) {
+			names = append(names, m.Name)
+		}
+	}
+	return strings.Join(names, " ")
+}
+
+func (v *village) wantHolders(when, want string) {
+	v.t.Helper()
+	if got := v.settle(); got != want {
+		v.t.Fatalf("%s the keys are on %q, want %q", when, got, want)
+	}
+}
+
+// cutOff makes the members with some names unreachable, and all others reachable.
+func (v *village) cutOff(names ...string) {
+	v.broken = func(url string, _ bool) bool {
+		return slices.ContainsFunc(names, func(name string) bool { return urlOf(name) == url })
+	}
+}
+
+// remove removes a member whose host is lost.
+func (v *village) remove(name string) {
+	v.all = slices.DeleteFunc(v.all, func(m member.Member) bool { return m.Name == name })
+	delete(v.hosts, urlOf(name))
+}
+
+// newSharingVillage returns members whose keys have gone where they are to be.
+func newSharingVillage(t *testing.T, more ...string) *village {
+	t.Helper()
+	v := newVillage(t, more...)
+	v.restart()
+	v.settle()
+	return v
+}
+
+func TestEachMajorityHasAHolder(t *testing.T) {
+	v := newVillage(t, "four", "five")
+	v.restart()
+	all := v.all
+	for voters, want := range []string{"one", "one", "one two", "one two", "one two three"} {
+		v.all = slices.Clone(all)
+		for i := voters + 1; i < len(all); i++ {
+			v.all[i].Learner = true
+		}
+		v.wantHolders(fmt.Sprintf("with %d voters", voters+1), want)
+	}
+}
+
+func TestAHolderThatIsRemovedIsReplaced(t *testing.T) {
+	v := newSharingVillage(t, "four")
+	v.remove("one")
+	v.wantHolders("after the removal", "two three")
+	v.now = v.now.Add(Life * 3 / 4)
+	v.settle()
+	v.now = v.now.Add(Life / 2)
+	v.check("the first certificates have ended")
+}
+
+func TestAHolderThatIsAwayIsReplacedAfterADay(t *testing.T) {
+	v := newSharingVillage(t)
+	v.cutOff("one")
+	v.now = v.now.Add(23 * time.Hour)
+	v.wantHolders("after 23 hours", "one two")
+	v.now = v.now.Add(2 * time.Hour)
+	v.wantHolders("after 25 hours", "one two three")
+}
+
+func TestAnOperatorChoosesOneHost(t *testing.T) {
+	v := newSharingVillage(t)
+	key, _, err := NewKey()
+	must(t, err)
+	_, err = v.at("one").SignClient(key.Public(), "app", time.Hour)
+	must(t, err)
+	retired := v.at("one")
+	must(t, v.at("two").SetPolicy(Policy{Signers: One}, 2))
+	v.wantHolders("with one signer", "two")
+	if ending, err := v.at("two").Expiries(); err != nil || len(ending) != 1 {
+		t.Errorf("what the other one has issued is lost: %v, %v", ending, err)
+	}
+	if err := retired.Rotate(); err == nil || Exists(v.holder().Files) {
+		t.Errorf("deleted keys are written again: %v", err)
+	}
+	must(t, v.at("two").SetPolicy(Policy{Signers: Several}, 2))
+	v.wantHolders("with several again", "one two")
+}
+
+func TestThePolicyIsCheckedAndCertificatesFollowIt(t *testing.T) {
+	v := newSharingVillage(t)
+	err := v.at("one").SetPolicy(Policy{Signers: "all", Life: "1s"}, 1)
+	if err == nil || !strings.Contains(err.Error(), `"all": want one or several`) || !strings.Contains(err.Error(), `"1s": want 30s to`) {
+		t.Errorf("it is %v", err)
+	}
+	must(t, v.at("two").SetPolicy(Policy{Life: "8760h"}, 2))
+	v.settle()
+	if p, left := v.at("one").Policy(), v.end(urlOf("three")).Sub(v.now); p != (Policy{Several, "8760h0m0s"}) || left < 8759*time.Hour {
+		t.Errorf("the policy is %+v, and a certificate has %v left", p, left)
+	}
+}
+
+func TestKeysWithoutAPolicyStayUntilSomebodyChooses(t *testing.T) {
+	v := newVillage(t)
+	text, err := v.holder().Files.Read(KeysFile)
+	must(t, err)
+	must(t, v.holder().Files.Write(KeysFile, regexp.MustCompile(`(?s),\s*"signers".*`).ReplaceAll(text, []byte("}"))))
+	v.restart()
+	v.wantHolders("after an upgrade", "one")
+	must(t, v.at("one").SetPolicy(Policy{Signers: Several}, 1))
+	v.wantHolders("after the choice", "one two")
+}
+
+func TestSealedKeysGoOnlyWhereTheyAreSealedAgain(t *testing.T) {
+	v := newVillage(t)
+	v.holder().Files.Secret = []byte("the secret of the first host")
+	v.restart()
+	v.wantHolders("with one secret", "one")
+	three := &v.hosts[urlOf("three")].Files
+	three.Secret = []byte("the secret of the third host")
+	v.restart()
+	v.wantHolders("with two secrets", "one three")
+	if text, err := three.Read(KeysFile); err != nil || bytes.Contains(text, []byte("PRIVATE KEY")) {
+		t.Errorf("they are not sealed there: %v", err)
+	}
+	for want, secret := range map[string][]byte{"the secret is not there": nil, "another secret": []byte("that of a host from elsewhere")} {
+		three.Secret = secret
+		v.restart()
+		if err := v.rings[urlOf("three")].Locked(); v.at("three") != nil || err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("want %q, got %v", want, err)
+		}
+	}
+	three.Secret = []byte("that of a host from elsewhere")
+	v.restart()
+	v.settle()
+	if v.at("three") == nil {
+		t.Error("a host with a new secret does not get the keys again")
+	}
+}
+
+func TestNobodyBringsKeysWhoDoesNotHaveTheAuthority(t *testing.T) {
+	v, other := newSharingVillage(t), newVillage(t)
+	k := other.open().current()
+	text, err := k.text(nil)
+	must(t, err)
+	for name, p := range map[string]parcel{"three": {Keys: text}, "two": {Version: version{Generation: 1 << 60}}} {
+		d, err := k.deliver(p)
+		must(t, err)
+		if _, err := v.rings[urlOf(name)].receive(d); err == nil {
+			t.Errorf("%s takes it", name)
+		}
+	}
+	v.wantHolders("after that", "one two")
+}
+
+func TestAllHoldersKnowWhatOneHasIssuedAndRevoked(t *testing.T) {
+	v := newSharingVillage(t)
+	key, _, err := NewKey()
+	must(t, err)
+	refused := func(when string, want int) {
+		t.Helper()
+		v.settle()
+		for url, host := range v.hosts {
+			if list, err := host.Revoked(); err != nil || len(list) != want {
+				t.Errorf("%s: %s refuses %v, %v", when, url, list, err)
+			}
+		}
+	}
+	_, err = v.at("one").SignClient(key.Public(), "app", Life)
+	must(t, err)
+	refused("issued", 0)
+	_, err = v.at("two").Revoke("app")
+	must(t, err)
+	refused("revoked on the other holder", 1)
+
+	v.cutOff("two")
+	_, err = v.at("one").SignClient(key.Public(), "thief", Life)
+	must(t, err)
+	_, err = v.at("one").Revoke("thief")
+	must(t, err)
+	v.settle()
+	v.remove("one")
+	v.cutOff()
+	v.now = v.now.Add(Life * 3 / 4) // so that all get new certificates
+	refused("the only holder that knew is lost", 2)
+}
+
+// TestTwoHoldersExchangeTheAuthorityTogether has one or both begin, and then look after the members in any
+// order while questions and answers are lost. Some time one of them may be lost for good.
+func TestTwoHoldersExchangeTheAuthorityTogether(t *testing.T) {
+	for seed := range uint64(12) {
+		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
+			random, v := rand.New(rand.NewPCG(seed, 0)), newSharingVillage(t)
+			before := v.certificates(urlOf("three"))
+			must(t, v.at("one").Rotate())
+			if seed%2 == 1 {
+				must(t, v.at("two").Rotate())
+			}
+			v.broken = func(string, bool) bool { return random.IntN(12) == 0 }
+			for range 1 + seed {
+				v.passOn(v.all[random.IntN(2)]) // who is behind says so
+				v.check("a pass")
+			}
+			v.cutOff()
+			if seed%3 == 0 {
+				v.remove("one")
+			}
+			v.restart()
+			v.settle()
+			if believes(before.Peer, v.certificates(urlOf("two")).Members, v.now) == nil && seed%6 == 0 { // it was lost before the other one heard
+				must(t, v.at("two").Rotate())
+				v.settle()
+			}
+			v.check("the end")
+			for url := range v.hosts {
+				if believes(before.Peer, v.certificates(url).Members, v.now) == nil {
+					t.Errorf("%s still believes the authority before", url)
+				}
+			}
+		})
+	}
+}
+
+func TestARotationThatIsLostWithItsHostHoldsNothingUp(t *testing.T) {
+	v := newSharingVillage(t)
+	v.cutOff("two")
+	must(t, v.at("one").Rotate())
+	v.settle()
+	v.remove("one")
+	v.cutOff()
+	v.now = v.now.Add(Life * 3 / 4)
+	v.settle()
+	v.now = v.now.Add(Life / 2)
+	v.check("the first certificates have ended")
+}
+
+func TestAHolderThatWasAwayBringsNoAuthorityBack(t *testing.T) {
+	v := newSharingVillage(t)
+	key, _, err := NewKey()
+	must(t, err)
+	app, err := v.at("one").SignClient(key.Public(), "app", Life)
+	must(t, err)
+	must(t, v.at("one").Rotate())
+	v.settle()
+	v.cutOff("two")
+	must(t, v.at("one").Skip())
+	v.settle()
+	v.cutOff("one")
+	v.settle()
+	for url := range v.hosts {
+		if believes(app.Certificate, v.certificates(url).Clients, v.now) == nil {
+			t.Errorf("%s believes a program of the authority before", url)
+		}
+	}
+}
+
+func TestTheProgramWhoseCertificateEndsFirstIsKnown(t *testing.T) {
+	v := newVillage(t)
+	a := v.open()
+	key, _, err := NewKey()
+	must(t, err)
+	for _, c := range []struct {
+		user  string
+		hours time.Duration
+	}{{"over", 1}, {"renewed", 3}, {"revoked", 4}, {"next", 5}, {"renewed", 6}} {
+		v.now = v.now.Add(time.Second)
+		_, err := a.SignClient(key.Public(), c.user, c.hours*time.Hour)
+		must(t, err)
+	}
+	_, err = a.Revoke("revoked")
+	must(t, err)
+	v.now = v.now.Add(2 * time.Hour)
+	if all, err := a.Expiries(); err != nil || len(all) != 2 || all[0].User != "next" || all[1].Life != 6*time.Hour {
+		t.Errorf("they are %+v, %v", all, err)
+	}
+}

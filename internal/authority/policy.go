@@ -1,0 +1,65 @@
+package authority
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"time"
+
+	"kvd/internal/member"
+)
+
+// Signers says how many hosts hold the authority's keys.
+type Signers string
+
+// The choices. Keys that were made without one stay where they are, as with One, and copies of
+// them do not follow each other.
+const (
+	One     Signers = "one"
+	Several Signers = "several" // so many that each majority of the members has one
+)
+
+// Bounds of the life of members' certificates.
+const (
+	shortestLife = 30 * time.Second
+	longestLife  = 5 * 365 * 24 * time.Hour
+)
+
+// Policy is what an operator decides about the authority. It is kept with the keys.
+type Policy struct {
+	Signers Signers `json:"signers,omitempty"`
+	Life    string  `json:"life,omitempty"` // of members' certificates, as a duration
+}
+
+// Policy returns the policy in force. Signers is empty if nobody has chosen.
+func (a *Authority) Policy() Policy {
+	k := a.current()
+	return Policy{Signers: k.signers, Life: k.life.String()}
+}
+
+// SetPolicy changes what is not empty in p. With One the keys stay on the host of self, and the
+// other holders delete theirs.
+func (a *Authority) SetPolicy(p Policy, self member.ID) error {
+	var faults []error
+	if p.Signers != "" && p.Signers != One && p.Signers != Several {
+		faults = append(faults, fmt.Errorf("signers cannot be %q: want %s or %s", p.Signers, One, Several))
+	}
+	life, err := time.ParseDuration(cmp.Or(p.Life, Life.String()))
+	if err != nil || life < shortestLife || life > longestLife {
+		faults = append(faults, fmt.Errorf("a member's certificate cannot live for %q: want %v to %v", p.Life, shortestLife, longestLife))
+	}
+	if len(faults) > 0 {
+		return errors.Join(faults...)
+	}
+	return a.change(func(k *keys) error {
+		k.revision++
+		k.signers = cmp.Or(p.Signers, k.signers)
+		if p.Signers == One {
+			k.holders = []member.ID{self}
+		}
+		if p.Life != "" {
+			k.life = life
+		}
+		return nil
+	})
+}

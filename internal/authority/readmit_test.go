@@ -1,0 +1,286 @@
+package authority
+
+import (
+	"context"
+	"crypto/tls"
+	"log/slog"
+	"net"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"kvd/internal/freeport"
+	"kvd/internal/member"
+)
+
+// sleeper is the host of member two, which has been off. Its cluster has no majority.
+type sleeper struct {
+	*Recovery
+	inn   *inn
+	guest *Guest
+}
+
+// newSleeper makes one with the certificates that the inn has signed at some time.
+func newSleeper(t *testing.T, i *inn, signed time.Time) *sleeper {
+	t.Helper()
+	key, text, err := NewKey()
+	must(t, err)
+	g := &Guest{Key: key, Name: "two", Member: 2}
+	g.PeerURL = "https://" + identified(t, g)
+	i.cluster.all = []member.Member{{ID: 1, Name: "one", PeerURLs: []string{"https://" + i.address}}, {ID: 2, Name: "two", PeerURLs: []string{g.PeerURL}}}
+	i.cluster.leaderless = true
+	then, err := Open(i.files)
+	must(t, err)
+	then.now = func() time.Time { return signed }
+	made, err := then.SignMember(key.Public(), Identity{ID: 2, Name: "two", Hosts: []string{"two.example.com"}})
+	must(t, err)
+	g.Certificate = made.Peer
+	host := &Host{Files: newFiles(t), InService: func(context.Context) error { return nil }}
+	must(t, host.Files.Write(filepath.Join(TLSDirectory, KeyFile), text))
+	must(t, host.Write(made))
+	log := slog.New(slog.DiscardHandler)
+	ring, err := OpenKeyring(host.Files, log)
+	must(t, err)
+	own := &people{all: slices.Clone(i.cluster.all)}
+	return &sleeper{inn: i, guest: g, Recovery: &Recovery{
+		Fleet: Fleet{Self: 2, Host: host, Members: i.cluster.Members}, Keyring: ring, Known: own.Known,
+		URLs: []string{g.PeerURL}, Reached: func() bool { return false }, Log: log,
+	}}
+}
+
+func longAgo() time.Time { return time.Now().Add(-4 * Life) }
+
+// believed returns why the others do not believe the host now.
+func (s *sleeper) believed(t *testing.T) error {
+	t.Helper()
+	c, err := s.Host.Read()
+	must(t, err)
+	return believes(c.Peer, trusted(s.inn.authority.current().members), time.Now())
+}
+
+// moveTo has the host answer at another address of loopback.
+func (s *sleeper) moveTo(t *testing.T, ip string) {
+	t.Helper()
+	s.guest.PeerURL = "https://" + identifiedAt(t, s.guest, ip)
+	s.URLs = []string{s.guest.PeerURL}
+}
+
+// running returns the URL of a member that runs with the host's certificate.
+func (s *sleeper) running(t *testing.T) string {
+	t.Helper()
+	key, err := s.Host.Files.Read(filepath.Join(TLSDirectory, KeyFile))
+	must(t, err)
+	pair, err := tls.X509KeyPair(s.guest.Certificate, key)
+	must(t, err)
+	l, err := tls.Listen("tcp", "127.0.0.1:0", &tls.Config{Certificates: []tls.Certificate{pair}})
+	must(t, err)
+	serve(t, NewDoor(s.Keyring, nil, &people{}, s.Log), l)
+	return "https://" + l.Addr().String()
+}
+
+func wantRefusal(t *testing.T, err error, want string) {
+	t.Helper()
+	if asRefusal(err) == nil || !strings.Contains(err.Error(), want) {
+		t.Errorf("want the refusal %q, got %v", want, err)
+	}
+}
+
+func TestAHostWithItsKeyGetsCertificatesWithoutAMajority(t *testing.T) {
+	for what, signed := range map[string]time.Time{"ended": longAgo(), "from the future": time.Now().Add(Life)} {
+		s := newSleeper(t, newInn(t), signed)
+		if s.believed(t) == nil {
+			t.Fatalf("%s: it is believed", what)
+		}
+		must(t, s.look(t.Context()))
+		must(t, s.believed(t))
+		c, err := s.Host.Read()
+		must(t, err)
+		cert, err := parseCertificate(c.Client)
+		must(t, err)
+		if MemberOf(cert) != 2 || cert.VerifyHostname("two.example.com") != nil || time.Until(cert.NotAfter) > provisionalLife {
+			t.Errorf("%s: it has a certificate of %v for %v until %v", what, cert.Subject, cert.DNSNames, cert.NotAfter)
+		}
+	}
+}
+
+func TestARemovedMemberGetsNoCertificates(t *testing.T) {
+	for _, slept := range []bool{false, true} {
+		i := newInn(t)
+		s := newSleeper(t, i, longAgo())
+		if slept { // only a third member knows, which cannot sign
+			l := listener(t, i.authority, Protocol)
+			serve(t, NewDoor(s.Keyring, nil, &people{removed: []member.ID{2}}, s.Log), l)
+			i.cluster.all = append(i.cluster.all, member.Member{ID: 3, Name: "three", PeerURLs: []string{"https://" + l.Addr().String()}})
+		} else {
+			i.cluster.remove()
+		}
+		wantRefusal(t, s.look(t.Context()), "has been removed from the cluster")
+		s.guest.Token, _ = i.invite(t, time.Hour, 1)
+		_, err := ask(t, s.guest)
+		wantRefusal(t, err, "has been removed from the cluster")
+	}
+}
+
+func TestAStrangerGetsNoCertificates(t *testing.T) {
+	i := newInn(t)
+	foreign, s := newSleeper(t, newInn(t), longAgo()), newSleeper(t, i, longAgo())
+	for what, change := range map[string]func(*Guest){
+		"another key":       func(g *Guest) { g.Key = foreign.guest.Key },
+		"another authority": func(g *Guest) { g.Key, g.Certificate = foreign.guest.Key, foreign.guest.Certificate },
+		"another member":    func(g *Guest) { g.Member = 1 },
+		"no certificate":    func(g *Guest) { g.Certificate = nil },
+	} {
+		t.Run(what, func(t *testing.T) {
+			g := *s.guest
+			change(&g)
+			_, err := g.askAgain(t.Context(), i.address, time.Now())
+			wantRefusal(t, err, "is not one that the cluster's authority has made")
+		})
+	}
+	connect := func() net.Conn {
+		conn, err := dial(t.Context(), i.address, []string{Protocol}, nil)
+		must(t, err)
+		t.Cleanup(func() { conn.Close() })
+		return conn
+	}
+	overheard, err := s.guest.question(connect(), time.Now())
+	must(t, err)
+	_, err = converse(t.Context(), connect(), overheard)
+	wantRefusal(t, err, "is not one that the cluster's authority has made")
+	_, err = s.guest.askAgain(t.Context(), i.address, time.Now().Add(time.Hour))
+	wantRefusal(t, err, "the clocks of the two hosts")
+}
+
+func TestAMemberThatHasMovedGetsItsAddressAndTellsIt(t *testing.T) {
+	s := newSleeper(t, newInn(t), time.Now())
+	now := time.Now()
+	s.Host.now = func() time.Time { return now }
+	var told []string
+	s.Move = func(_ context.Context, _ member.ID, urls []string) error { told = urls; return nil }
+	s.moveTo(t, "127.0.0.2")
+	must(t, s.look(t.Context()))
+	c, err := s.Host.Read()
+	must(t, err)
+	cert, err := parseCertificate(c.Peer)
+	must(t, err)
+	if cert.VerifyHostname("127.0.0.2") != nil || cert.VerifyHostname("two.example.com") == nil {
+		t.Errorf("its certificate is for %v", hostsIn(cert))
+	}
+	if err := s.look(t.Context()); err == nil || !strings.Contains(err.Error(), "has no majority") {
+		t.Errorf("without a majority: %v", err)
+	}
+	s.inn.cluster.leaderless = false
+	for _, c := range []struct {
+		after          time.Duration
+		reached, tells bool
+	}{{0, false, false}, {moveGrace, true, false}, {0, false, true}} {
+		now, s.Reached = now.Add(c.after), func() bool { return c.reached }
+		must(t, s.look(t.Context()))
+		if slices.Equal(told, s.URLs) != c.tells {
+			t.Errorf("%+v: it has told %v", c, told)
+		}
+	}
+}
+
+func TestACopyOfAMemberDoesNotTakeItsPlace(t *testing.T) {
+	i := newInn(t)
+	s := newSleeper(t, i, time.Now())
+	i.cluster.all[1].PeerURLs = []string{s.running(t)}
+	s.moveTo(t, "127.0.0.2")
+	wantRefusal(t, s.look(t.Context()), "member 2 still answers at")
+	s.guest.Token, _ = i.invite(t, time.Hour, 1)
+	_, err := ask(t, s.guest)
+	wantRefusal(t, err, "member 2 still answers at")
+}
+
+func TestATokenGivesAMembersHostCertificatesAgain(t *testing.T) {
+	i := newInn(t)
+	s := newSleeper(t, i, longAgo())
+	token, _ := i.invite(t, time.Hour, 1)
+	gets := func(g *Guest) {
+		t.Helper()
+		g.Token, g.Member = token, 2
+		must(t, g.Check(t.Context()))
+		a, err := ask(t, g)
+		must(t, err)
+		if !a.Votes || a.Member != 2 || a.Settings["shared"] != "yes" || believes(a.Certificates.Peer, a.Certificates.Members, time.Now().Add(Life/2)) != nil {
+			t.Errorf("it is answered %+v", a)
+		}
+	}
+	gets(s.guest) // which spends no use
+	lost := guest(t, token, "one")
+	lost.Member = 2
+	_, err := ask(t, lost)
+	wantRefusal(t, err, "member 1 is called one")
+	lost.Name = "two"
+	gets(lost) // a new key at a new address
+	gets(lost)
+	lost.Member = 1
+	_, err = ask(t, lost)
+	wantRefusal(t, err, "has used the token for another member")
+	next := guest(t, token, "two")
+	next.Member = 2
+	_, err = ask(t, next)
+	wantRefusal(t, err, "the token is used up")
+}
+
+func TestATokenIsTriedWithoutBeingUsed(t *testing.T) {
+	i := newInn(t)
+	token, _ := i.invite(t, time.Hour, 1)
+	g := guest(t, token, "one")
+	g.PeerURL = "https://" + freeport.Address(t)
+	wantRefusal(t, g.Check(t.Context()), "there is a member called one already")
+	g.Name = "two"
+	must(t, g.Check(t.Context()))
+	if left, err := i.invitations.List(time.Now()); err != nil || len(left[0].Joiners) > 0 || len(i.cluster.Known().Members()) != 1 || g.Heard {
+		t.Errorf("something has changed: %+v, %v", left[0], err)
+	}
+}
+
+func TestATokenEndsWithTheMemberThatAskedForIt(t *testing.T) {
+	i := newInn(t)
+	i.cluster.removed = []member.ID{7}
+	token, _, err := i.invitations.MakeFor(7, []string{i.address}, time.Hour, 1, time.Now())
+	must(t, err)
+	_, err = ask(t, guest(t, token, "two"))
+	wantRefusal(t, err, "member 7, which has been removed")
+}
+
+func TestHostsJoinAClusterThatWasMadeByAClockThatWasAhead(t *testing.T) {
+	for ahead, want := range map[time.Duration]string{400 * 24 * time.Hour: "", backdating + time.Hour: "kvctl cluster rotate"} {
+		i := newInnWith(t, func(files Files) error { return Create(files, time.Now().Add(ahead)) })
+		token, _ := i.invite(t, time.Hour, 1)
+		if _, err := ask(t, guest(t, token, "two")); want == "" {
+			must(t, err)
+		} else {
+			wantRefusal(t, err, want)
+		}
+	}
+}
+
+func TestCertificatesNameTheAddressesThatHostsConnectFrom(t *testing.T) {
+	i := newInn(t)
+	who := &applicant{Joiner: Joiner{Name: "two"}, host: "10.9.0.102", from: &net.TCPAddr{IP: net.IPv4(10, 9, 0, 2)}}
+	key, _, err := NewKey()
+	must(t, err)
+	who.key = key.Public()
+	a, err := i.door.welcome(i.authority, who, &member.Member{ID: 2}, nil, 0)
+	must(t, err)
+	joined, err := parseCertificate(a.Certificates.Peer)
+	must(t, err)
+	if joined.VerifyHostname("10.9.0.2") != nil || joined.VerifyHostname("10.9.0.102") != nil {
+		t.Errorf("a host that joins has %v", hostsIn(joined))
+	}
+	v := newVillage(t)
+	r := v.renewal(v.open())
+	r.Sources = func(context.Context, []string) []string { return []string{"10.9.0.1"} }
+	must(t, r.pass(t.Context(), map[member.ID]string{}))
+	if first := v.shown[urlOf("one")]; first.VerifyHostname("10.9.0.1") != nil {
+		t.Errorf("the first host has %v", hostsIn(first))
+	}
+	if got := SourceAddresses(t.Context(), []string{"https://" + i.address}); !slices.Equal(got, []string{"127.0.0.1"}) {
+		t.Errorf("loopback is reached from %v", got)
+	}
+}

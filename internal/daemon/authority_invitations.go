@@ -1,0 +1,179 @@
+package daemon
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"slices"
+	"strings"
+	"time"
+
+	signing "kvd/internal/authority"
+	"kvd/internal/listen"
+	"kvd/internal/member"
+)
+
+// Pages of the port for members by which a host passes on what is asked about invitations. Each
+// invitation lies on one holder of the authority, to which its token leads.
+const (
+	invitePage      = "invite"
+	invitationsPage = "invitations"
+	uninvitePage    = "uninvite"
+)
+
+// The bounds of an invitation. A token that is forgotten somewhere should not work for ever.
+const (
+	longestInvitation = 7 * 24 * time.Hour
+	mostUses          = 100
+)
+
+// invitationRequest is what an administrator asks for.
+type invitationRequest struct {
+	TTL  string `json:"ttl"`
+	Uses int    `json:"uses"`
+}
+
+// life returns how long the invitation is to last, or what is wrong with the request.
+func (q invitationRequest) life() (time.Duration, error) {
+	life, err := time.ParseDuration(q.TTL)
+	var faults []error
+	if err != nil || life <= 0 || life > longestInvitation {
+		faults = append(faults, fmt.Errorf("a token cannot live for %q: want up to %v, such as 1h", q.TTL, longestInvitation))
+	}
+	if q.Uses < 1 || q.Uses > mostUses {
+		faults = append(faults, fmt.Errorf("a token cannot be for %d hosts: want 1 to %d", q.Uses, mostUses))
+	}
+	return life, errors.Join(faults...)
+}
+
+// invitationAnswer is an invitation as administrators see it.
+type invitationAnswer struct {
+	ID      string    `json:"id"`
+	Token   string    `json:"token,omitempty"` // only when it is made: nobody keeps it
+	Ends    time.Time `json:"ends"`
+	Uses    int       `json:"uses"`
+	Joiners []string  `json:"joiners,omitempty"`
+}
+
+// invitationRoutes adds to the port for members what other hosts pass on.
+func (c *clusterAuthority) invitationRoutes(mux *http.ServeMux) {
+	signing.HandlePage(mux, invitePage, c.inviteForMember)
+	signing.HandlePage(mux, invitationsPage, func(*http.Request, struct{}) (any, error) { return c.invitationsHere() })
+	signing.HandlePage(mux, uninvitePage, func(r *http.Request, id string) (any, error) {
+		return c.uninviteHere(id, r.TLS.PeerCertificates[0].Subject.CommonName)
+	})
+}
+
+// invite makes an invitation here, or has a holder make one.
+func (c *clusterAuthority) invite(r *http.Request) (any, error) {
+	var wanted invitationRequest
+	if err := json.NewDecoder(http.MaxBytesReader(nil, r.Body, 1<<10)).Decode(&wanted); err != nil {
+		return nil, err
+	}
+	if _, err := wanted.life(); err != nil {
+		return nil, err
+	}
+	if c.keyring.Authority() != nil {
+		return c.inviteHere(wanted, 0, listen.UserOf(r))
+	}
+	var faults []error
+	for _, m := range c.otherHolders(r.Context()) {
+		made, err := signing.AskPage[*invitationAnswer](r.Context(), c.m.transport.Client(), m.PeerURLs, invitePage, wanted)
+		if err == nil {
+			c.m.log.Info("hosts may join the cluster", "invitation", made.ID, "at", m.Name, "by", listen.UserOf(r))
+			return made, nil
+		}
+		faults = append(faults, fmt.Errorf("ask on the host of %s itself: %w", m.Name, err))
+	}
+	if faults == nil {
+		return nil, c.notHeld(nil)
+	}
+	return nil, errors.Join(faults...)
+}
+
+// inviteForMember makes an invitation for another member's host. It takes a majority: this member may have
+// slept through the removal of that one, and a token would outlast it.
+func (c *clusterAuthority) inviteForMember(r *http.Request, wanted invitationRequest) (any, error) {
+	ctx, cancel := context.WithTimeout(r.Context(), surveyLimit)
+	defer cancel()
+	all, err := joinable{c.m}.Members(ctx)
+	if err != nil {
+		return nil, fmt.Errorf("it invites for other hosts only with a majority: %w", err)
+	}
+	id := signing.MemberOf(r.TLS.PeerCertificates[0])
+	at := slices.IndexFunc(all, func(m member.Member) bool { return m.ID == id })
+	if at < 0 {
+		return nil, errors.New("the certificate of who asks names no member")
+	}
+	return c.inviteHere(wanted, id, "member "+all[at].Name)
+}
+
+func (c *clusterAuthority) inviteHere(wanted invitationRequest, from member.ID, by string) (*invitationAnswer, error) {
+	life, err := wanted.life()
+	if err != nil {
+		return nil, err
+	}
+	var addresses []string
+	for _, u := range c.m.config.Advertise.Peer {
+		addresses = append(addresses, u.Host)
+	}
+	token, made, err := c.invitations.MakeFor(from, addresses, life, wanted.Uses, time.Now())
+	if err != nil {
+		return nil, err
+	}
+	c.m.log.Info("hosts may join the cluster", "invitation", made.ID(), "until", made.Ends, "hosts", made.Uses, "by", by)
+	return &invitationAnswer{ID: made.ID(), Token: token.String(), Ends: made.Ends, Uses: made.Uses}, nil
+}
+
+// listInvitations returns those of all holders that answer.
+func (c *clusterAuthority) listInvitations(r *http.Request) (any, error) {
+	others := c.otherHolders(r.Context())
+	if c.keyring.Authority() == nil && others == nil {
+		return nil, c.notHeld(nil)
+	}
+	all, err := c.invitationsHere()
+	for _, m := range others {
+		theirs, failed := signing.AskPage[[]invitationAnswer](r.Context(), c.m.transport.Client(), m.PeerURLs, invitationsPage, struct{}{})
+		all, err = append(all, theirs...), errors.Join(err, failed)
+	}
+	slices.SortStableFunc(all, func(a, b invitationAnswer) int { return a.Ends.Compare(b.Ends) })
+	return all, err
+}
+
+func (c *clusterAuthority) invitationsHere() ([]invitationAnswer, error) {
+	found, err := c.invitations.List(time.Now())
+	all := []invitationAnswer{}
+	for _, i := range found {
+		a := invitationAnswer{ID: i.ID(), Ends: i.Ends, Uses: i.Uses}
+		for _, j := range i.Joiners {
+			a.Joiners = append(a.Joiners, strings.Join([]string{j.Name, j.URL}, "="))
+		}
+		all = append(all, a)
+	}
+	return all, err
+}
+
+// uninvite revokes an invitation on the holder that has it.
+func (c *clusterAuthority) uninvite(r *http.Request) (any, error) {
+	id := r.PathValue("id")
+	done, err := c.uninviteHere(id, listen.UserOf(r))
+	if !errors.Is(err, signing.ErrNoInvitation) {
+		return done, err
+	}
+	for _, m := range c.otherHolders(r.Context()) {
+		if done, err := signing.AskPage[*invitationAnswer](r.Context(), c.m.transport.Client(), m.PeerURLs, uninvitePage, id); err == nil {
+			return done, nil
+		}
+	}
+	return nil, fmt.Errorf("%w on a host that answers", err)
+}
+
+func (c *clusterAuthority) uninviteHere(id, by string) (*invitationAnswer, error) {
+	if err := c.invitations.Revoke(id); err != nil {
+		return nil, err
+	}
+	c.m.log.Info("an invitation was revoked", "invitation", id, "by", by)
+	return &invitationAnswer{ID: id}, nil
+}

@@ -1,0 +1,190 @@
+package daemon
+
+import (
+	"encoding/json"
+	"fmt"
+	"log/slog"
+	"net"
+	"net/http"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
+
+	signing "kvd/internal/authority"
+)
+
+// holders waits until two members hold the keys, and returns them and the third.
+func (c securedCluster) holders(t *testing.T) (first, second, without *securedMember) {
+	t.Helper()
+	waitLong(t, "a second host has the keys", func() bool {
+		_, said := c[0].administer(t, http.MethodGet, "/kvd/cluster/policy", "")
+		var policy policyAnswer
+		return json.Unmarshal([]byte(said), &policy) == nil && len(policy.Holders) == 2
+	})
+	if signing.Exists(c[1].files) {
+		return c[0], c[1], c[2]
+	}
+	return c[0], c[2], c[1]
+}
+
+// restart starts a member that was stopped, and does not wait for it. Its elections are short.
+func (m *securedMember) restart(t *testing.T) {
+	t.Helper()
+	m.instance = run(t, Inputs{Config: configured(t, append(m.flags(), "--heartbeat-interval=200", "--election-timeout=2000")...)})
+}
+
+// expire gives a stopped member certificates that have ended, for the key that it has.
+func (m *securedMember) expire(t *testing.T, holder *securedMember) {
+	t.Helper()
+	key, err := signing.ParseKey([]byte(read(t, filepath.Join(m.dir, signing.TLSDirectory, signing.KeyFile))))
+	must(t, err)
+	past := &securedMember{files: newFiles(t)}
+	must(t, past.files.Write(signing.KeysFile, []byte(read(t, filepath.Join(holder.dir, signing.KeysFile)))))
+	past.setLife(t, laterLife, time.Nanosecond)
+	a, err := signing.Open(past.files)
+	must(t, err)
+	made, err := a.SignMember(key.Public(), signing.Identity{ID: m.firstID(), Name: m.name})
+	must(t, err)
+	must(t, (&signing.Host{Files: m.files}).Write(made))
+}
+
+func newFiles(t *testing.T) signing.Files {
+	t.Helper()
+	root, err := os.OpenRoot(t.TempDir())
+	must(t, err)
+	t.Cleanup(func() { root.Close() })
+	return signing.Files{Root: root, UID: -1, GID: -1}
+}
+
+// TestAClusterComesBackAfterAllCertificatesHaveEnded loses the host that made the authority meanwhile, and
+// the member without the keys comes back at another address.
+func TestAClusterComesBackAfterAllCertificatesHaveEnded(t *testing.T) {
+	t.Parallel() // it waits most of the time
+	c := startSecured(t)
+	lost, holder, moved := c.holders(t)
+	for _, m := range c {
+		must(t, m.stop(t))
+	}
+	holder.expire(t, lost)
+	moved.expire(t, lost)
+	l, err := net.Listen("tcp", "127.0.0.2:0")
+	must(t, err)
+	moved.peer = l.Addr().String()
+	must(t, l.Close())
+	for _, m := range []*securedMember{moved, holder} {
+		m.restart(t)
+	}
+	moved.ready(t)
+	holder.ready(t)
+	client, err := clientv3.New(clientv3.Config{Endpoints: []string{"https://" + moved.client}, TLS: c.program(t, "app"), Logger: zap.NewNop()})
+	must(t, err)
+	defer client.Close()
+	waitLong(t, "the cluster writes", func() bool { return writeAndRead(client, "a", "1") == nil })
+	waitLong(t, "the cluster knows the new address", func() bool {
+		list, err := client.MemberList(t.Context())
+		return err == nil && strings.Contains((*pb.MemberListResponse)(list).String(), moved.peer)
+	})
+}
+
+func TestEachHostInvites(t *testing.T) {
+	t.Parallel()
+	c := startSecured(t)
+	c.appointOperator(t)
+	first, second, without := c.holders(t)
+	answers := func(m *securedMember, method, path, question string, status int, want ...string) (said string) {
+		t.Helper()
+		waitLong(t, m.name+" answers "+method+" "+path, func() bool { // on a busy machine the others may be late
+			var got int
+			got, said = m.administer(t, method, "/kvd/cluster/"+path, question)
+			return got == status && !slices.ContainsFunc(want, func(text string) bool { return !strings.Contains(said, text) })
+		})
+		return said
+	}
+	var made invitationAnswer
+	must(t, json.Unmarshal([]byte(answers(without, http.MethodPost, "invitations", `{"ttl":"1h","uses":1}`, http.StatusOK)), &made))
+	token, err := signing.ParseToken(made.Token)
+	must(t, err)
+	key, _, err := signing.NewKey()
+	must(t, err)
+	guest := &signing.Guest{Token: token, Key: key, Name: "four", PeerURL: "https://127.0.0.1:1"}
+	must(t, guest.Check(t.Context()))
+	for _, m := range c {
+		answers(m, http.MethodGet, "invitations", "", http.StatusOK, made.ID)
+	}
+	answers(without, http.MethodDelete, "invitations/"+made.ID, "", http.StatusOK)
+	if err := guest.Check(t.Context()); err == nil || !strings.Contains(err.Error(), "it was revoked") {
+		t.Errorf("after it was revoked: %v", err)
+	}
+	answers(without, http.MethodPost, "rotation", "{}", http.StatusNotFound, "does not hold the cluster's authority: ask on the host of ", first.name, second.name)
+	answers(second, http.MethodPut, "policy", `{"signers":"one"}`, http.StatusOK)
+	answers(without, http.MethodGet, "policy", "", http.StatusOK, `"signers":"one"`, `"holders":["`+second.name+`"]`)
+}
+
+// watched opens the authority of a data directory, and returns what it warns of and its metrics.
+func watched(t *testing.T, files signing.Files, now time.Time) (warnings, metrics string) {
+	t.Helper()
+	log := newRecords()
+	m := &memberRole{process: &process{config: configured(t, "--data-dir="+files.Root.Name()), log: slog.New(log)}}
+	must(t, m.openAuthority())
+	m.authority.warn(t.Context(), now, fewestToShare)
+	registry := prometheus.NewPedanticRegistry()
+	registry.MustRegister(newAuthorityMetrics(m.authority.keyring))
+	families, err := registry.Gather()
+	must(t, err)
+	for _, f := range families {
+		for _, metric := range f.GetMetric() {
+			metrics += f.GetName()
+			for _, label := range metric.GetLabel() {
+				metrics += " " + label.GetValue()
+			}
+			metrics += fmt.Sprintf(" %.0f\n", metric.GetGauge().GetValue())
+		}
+	}
+	return log.String(), metrics
+}
+
+func TestCertificatesOfProgramsThatEndAreWarnedOf(t *testing.T) {
+	files := newFiles(t)
+	must(t, signing.Create(files, time.Now()))
+	a, err := signing.Open(files)
+	must(t, err)
+	key, _, err := signing.NewKey()
+	must(t, err)
+	made, err := a.SignClient(key.Public(), "app", 365*24*time.Hour)
+	must(t, err)
+	want := fmt.Sprintf("kvd_authority_client_certificate_expiry_timestamp_seconds app %d\nkvd_authority_signer 1\n", made.Ends.Unix())
+	for left, warned := range map[time.Duration]bool{expiryNotice + time.Hour: false, expiryNotice - time.Hour: true} {
+		warnings, metrics := watched(t, files, made.Ends.Add(-left))
+		if strings.Contains(warnings, "kvctl client-certificate app") != warned || metrics != want {
+			t.Errorf("%v before the end: %s\n%s", left, warnings, metrics)
+		}
+	}
+}
+
+func TestAMemberServesWithoutKeysThatAreSealedElsewhere(t *testing.T) {
+	files := newFiles(t)
+	files.Secret = []byte("32 bytes that would be random...")
+	must(t, signing.Create(files, time.Now()))
+	if warnings, metrics := watched(t, files, time.Now()); !strings.Contains(warnings, "serves without the cluster's authority") || metrics != "kvd_authority_signer 0\n" {
+		t.Errorf("%s\n%s", warnings, metrics)
+	}
+}
+
+func TestKeysThatNobodyHasChosenToShareAreWarnedOf(t *testing.T) {
+	m := &securedMember{files: newFiles(t)}
+	must(t, signing.Create(m.files, time.Now()))
+	text, err := m.files.Read(signing.KeysFile)
+	must(t, err)
+	must(t, m.files.Write(signing.KeysFile, []byte(strings.Replace(string(text), `"signers": "several",`, "", 1))))
+	if warnings, _ := watched(t, m.files, time.Now()); !strings.Contains(warnings, "kvctl cluster authority --signers=several") {
+		t.Errorf("it warns of %s", warnings)
+	}
+}

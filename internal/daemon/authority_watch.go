@@ -1,0 +1,91 @@
+package daemon
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+
+	signing "kvd/internal/authority"
+	"kvd/internal/sd"
+)
+
+// watch warns of what an operator has to do for the authority, at once and every day.
+func (c *clusterAuthority) watch(ctx context.Context) error {
+	again := time.NewTicker(expiryRepeat)
+	defer again.Stop()
+	for {
+		c.warn(ctx, time.Now(), len(c.m.replica.View().Members.Members()))
+		select {
+		case <-again.C:
+		case <-ctx.Done():
+			return nil
+		}
+	}
+}
+
+// fewestToShare is the number of members from which on a cluster survives the loss of a host.
+const fewestToShare = 3
+
+func (c *clusterAuthority) warn(ctx context.Context, now time.Time, members int) {
+	log := c.m.log
+	if err := c.keyring.Locked(); err != nil {
+		log.Warn("this member serves without the cluster's authority, and signs nothing", "error", err)
+	}
+	a := c.keyring.Authority()
+	if a == nil {
+		return
+	}
+	if a.Policy().Signers == "" && members >= fewestToShare {
+		log.Warn("the keys of the cluster's authority are not shared, so nobody renews certificates if this host is lost: " +
+			`"kvctl cluster authority --signers=several" shares them, and --signers=one keeps them here`)
+	}
+	if from := a.NotBefore(); now.Before(from) {
+		log.Warn(`the cluster's authority is from the future, so nobody believes it: if this host's clock is right, run "kvctl cluster rotate"`, "not-before", from)
+	}
+	ending, err := a.Expiries()
+	if err != nil {
+		log.Warn("it is not known when the certificates of programs end", "error", err)
+	}
+	for _, e := range ending {
+		if left := e.At.Sub(now); left < notice(e.Life) {
+			log.LogAttrs(ctx, slog.LevelWarn, fmt.Sprintf("the certificate of user %s expires soon: renew it (kvctl client-certificate %[1]s), or revoke it if nobody needs it", e.User),
+				sd.Message(sd.MessageExpires), slog.Time("not-after", e.At), slog.Int("days-left", days(left)))
+		}
+	}
+}
+
+// authorityMetrics shows whether this host can sign, and which program needs a certificate next.
+type authorityMetrics struct {
+	keyring        *signing.Keyring
+	signer, expiry *prometheus.Desc
+}
+
+func newAuthorityMetrics(keyring *signing.Keyring) authorityMetrics {
+	return authorityMetrics{
+		keyring,
+		prometheus.NewDesc("kvd_authority_signer", "1: this host holds the keys of the cluster's authority, and can sign.", nil, nil),
+		prometheus.NewDesc("kvd_authority_client_certificate_expiry_timestamp_seconds",
+			"When the first of the programs' certificates expires that are neither replaced nor revoked.", []string{"user"}, nil),
+	}
+}
+
+// Describe implements prometheus.Collector.
+func (m authorityMetrics) Describe(to chan<- *prometheus.Desc) {
+	to <- m.signer
+	to <- m.expiry
+}
+
+// Collect implements prometheus.Collector.
+func (m authorityMetrics) Collect(to chan<- prometheus.Metric) {
+	a := m.keyring.Authority()
+	to <- prometheus.MustNewConstMetric(m.signer, prometheus.GaugeValue, truth(a != nil))
+	if a == nil {
+		return
+	}
+	if ending, err := a.Expiries(); err == nil && len(ending) > 0 { // the journal has the error
+		to <- prometheus.MustNewConstMetric(m.expiry, prometheus.GaugeValue, float64(ending[0].At.Unix()), ending[0].User)
+	}
+}
