@@ -3,6 +3,7 @@ package main
 import (
 	"bytes"
 	"context"
+	"time"
 
 	"github.com/spf13/cobra"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -14,21 +15,29 @@ import (
 )
 
 // pastOptions are the flags with which "get" reads a continuous backup and not a cluster.
-type pastOptions struct{ at, target, keyFile string }
+type pastOptions struct {
+	at, target, keyFile, generation string
+	cache                           time.Duration
+}
+
+// defaultBackupCache is also kvd's default.
+const defaultBackupCache = 5 * time.Minute
 
 func (o *pastOptions) bind(cmd *cobra.Command) {
 	fs := cmd.Flags()
 	fs.StringVar(&o.target, "backup", "", "read the continuous backup there, like s3://BUCKET/PREFIX, and no cluster; needs the program kvd")
 	fs.StringVar(&o.at, "at", "", "with --backup: as of this time, like 2026-12-18T14:03:00Z, or revision (default: the newest)")
 	fs.StringVar(&o.keyFile, "backup-key-file", "", "with --backup: file with the key of an encrypted backup")
+	fs.StringVar(&o.generation, "generation", "", "with --backup: the generation to read, where two clusters have written to it")
+	fs.DurationVar(&o.cache, "backup-cache", defaultBackupCache, "with --backup: how long a process of yours keeps the database for the next get; 0 drops it")
 }
 
-func (o *pastOptions) wanted() bool { return *o != pastOptions{} }
+func (o *pastOptions) wanted() bool { return *o != pastOptions{cache: defaultBackupCache} }
 
 // runGetPast reads keys as they were.
 func runGetPast(p *program, cmd *cobra.Command, o *getOptions, key string, opts []clientv3.OpOption) error {
 	if o.past.target == "" {
-		return cli.Failf(cli.ExitBadArgs, "--at and --backup-key-file need --backup, which says where the backup lies; a member is asked for an earlier revision with --rev")
+		return cli.Failf(cli.ExitBadArgs, "--at, --generation, --backup-cache and --backup-key-file need --backup, which says where the backup lies; a member is asked for an earlier revision with --rev")
 	}
 	if _, err := p.prepare(cmd, getAnswer{}); err != nil {
 		return err
@@ -59,7 +68,15 @@ func (k pastKV) Range(ctx context.Context, r *pb.RangeRequest, _ ...grpc.CallOpt
 		return nil, err
 	}
 	var answer bytes.Buffer
-	args := []string{"backup", "read", "--at=" + k.options.at, "--backup-key-file=" + k.options.keyFile, "--", k.options.target}
+	o := k.options
+	args := []string{"backup", "read", "--at=" + o.at, "--backup-key-file=" + o.keyFile}
+	if o.generation != "" { // flags that an older kvd does not know are passed only if they were given
+		args = append(args, "--generation="+o.generation)
+	}
+	if o.cache != defaultBackupCache {
+		args = append(args, "--backup-cache="+o.cache.String())
+	}
+	args = append(args, "--", o.target)
 	if err := runKvd(ctx, k.program, bytes.NewReader(request), &answer, args...); err != nil {
 		return nil, err
 	}

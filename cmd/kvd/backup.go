@@ -7,15 +7,10 @@ import (
 	"os"
 	"os/signal"
 	"path/filepath"
-	"runtime"
-	"runtime/debug"
-	"strconv"
 	"strings"
 	"syscall"
-	"time"
 
 	"github.com/spf13/cobra"
-	"github.com/spf13/pflag"
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/backup"
@@ -23,30 +18,20 @@ import (
 	"kvd/internal/offline"
 )
 
-// momentFlags say which moment of a backup is meant.
-type momentFlags struct {
-	at       string
-	revision int64
-	before   string
-	keyFile  string
-}
-
-func (m *momentFlags) add(flags *pflag.FlagSet) {
-	flags.StringVar(&m.at, "at", "", "The moment, like 2026-12-18T14:03:00Z, or as another run printed it (default: the newest)")
-	flags.Int64Var(&m.revision, "revision", 0, "The moment right after this revision was written")
-	flags.StringVar(&m.before, "before", "", "The moment right before 'deleted KEY' or 'changed KEY', searched back from the newest one or --at; a KEY that ends in / or * stands for all that begin so")
-	flags.StringVar(&m.keyFile, "backup-key-file", "", "File with the key of an encrypted backup")
-}
-
 func newRestoreCommand(t *tool) *cobra.Command {
-	f, m, p := &restoreFlags{}, &momentFlags{}, &previewFlags{}
+	f, m, p := &restoreFlags{}, &momentFlags{}, &liveFlags{}
 	cmd := &cobra.Command{
 		Use:   "restore <target> --data-dir {output dir} [options]",
-		Short: "Makes a member of a new cluster out of a continuous backup, as of any moment",
+		Short: "Restores a continuous backup as of any moment: a new member, or keys into a running cluster",
 		Long: `Makes the data directory of a member that begins a new cluster with the data that
 the backed-up cluster had at a moment: the newest, one of the past (--at), right
 after a revision was written (--revision), or right before a key was deleted or
 changed (--before). The target is what the option "backup" of that cluster names.
+
+--into puts the keys with --prefix back into a cluster that runs, of kvd or etcd, and
+makes no member. It shows what it would write and asks. Keys that exist are left alone,
+unless --overwrite is given; none is deleted, and none that somebody writes meanwhile is
+replaced. Keys keep their leases. It can be run again, and also reads a snapshot file.
 
 --preview says what the backup holds and what would be restored, by prefix, and
 writes nothing. With --endpoints it compares that with a cluster that runs.
@@ -63,6 +48,7 @@ much space again for as long as the command runs.`,
   kvd restore s3://backups/kvd --preview --endpoints https://10.0.0.1:2379
   kvd restore s3://backups/kvd --at 2026-12-18T14:03:00Z --data-dir /var/lib/kvd
   kvd restore s3://backups/kvd --before 'deleted /registry/secrets/' --data-dir /var/lib/kvd
+  kvd restore s3://backups/kvd --before 'deleted /registry/secrets/' --prefix /registry/secrets/ --into https://10.0.0.1:2379
   kvd restore file:///mnt/backup --revision 81234 --data-dir test --bump-revision=0`,
 		Run: t.run(func(cmd *cobra.Command, args []string) error { return runRestore(t, cmd, f, m, p, args) }),
 	}
@@ -75,133 +61,15 @@ much space again for as long as the command runs.`,
 	return cmd
 }
 
-// goal returns the moment that the flags name.
-func (m *momentFlags) goal() (backup.Goal, error) {
-	switch {
-	case m.revision < 0:
-		return backup.Goal{}, cli.Failf(cli.ExitBadArgs, "--revision must be 1 or more, and is %d", m.revision)
-	case m.revision > 0 && m.at != "":
-		return backup.Goal{}, cli.Failf(cli.ExitBadArgs, "--at and --revision each name a moment; give one of them")
-	case m.at == "":
-		return backup.Goal{Revision: m.revision}, nil
-	}
-	goal, err := backup.ParseGoal(m.at)
-	if _, number := strconv.ParseInt(m.at, 10, 64); err != nil && number == nil { // or a date without hyphens
-		err = fmt.Errorf("%w; a revision is given with --revision", err)
-	}
-	if err != nil {
-		return goal, cli.Failf(cli.ExitBadArgs, "--at: %v", err)
-	}
-	return goal, nil
-}
-
-// moment is a moment of a backup, as a database in a directory of its own.
-type moment struct {
-	backup.Rebuilt
-	history  *backup.History
-	database string
-}
-
-// open makes the database of the moment that the flags name in a directory.
-func (m *momentFlags) open(ctx context.Context, t *tool, target, scratch string, progress func(string, int64, int64)) (_ *moment, err error) {
-	goal, err := m.goal()
-	if err != nil {
-		return nil, err
-	}
-	keys, err := backup.ReadKeys(m.keyFile)
-	if err != nil {
-		return nil, err
-	}
-	history, err := backup.Open(ctx, target, keys)
-	if err != nil {
-		return nil, err
-	}
-	defer func() {
-		for _, damage := range history.Damaged {
-			fmt.Fprintf(t.errs, "%s. Other parts of the backup have the same, and took its place.\n", damage)
-		}
-	}()
-	if m.before != "" {
-		if goal, err = search(ctx, t, history, scratch, m.before, goal, progress); err != nil {
-			return nil, err
-		}
-	}
-	plan, err := history.Plan(ctx, goal)
-	if err != nil {
-		return nil, err
-	}
-	defer collectSeldom()()
-	made := &moment{history: history, database: filepath.Join(scratch, "db")}
-	made.Rebuilt, err = plan.Rebuild(ctx, made.database, progress)
-	return made, err
-}
-
-// read makes that database where it is needed only for a while, and calls do with it.
-func (m *momentFlags) read(ctx context.Context, t *tool, target string, progress func(string, int64, int64), do func(*moment, *backup.Database) error) error {
-	scratch, err := makeTemp("", "kvd-restore-*")
-	if err != nil {
-		return err
-	}
-	defer os.RemoveAll(scratch) //nolint:errcheck // its name says what it is
-	made, err := m.open(ctx, t, target, scratch, progress)
-	if err != nil {
-		return err
-	}
-	database, err := made.history.OpenDatabase(made.database)
-	if err != nil {
-		return err
-	}
-	return errors.Join(do(made, database), database.Close())
-}
-
-// collectSeldom lets garbage gather while a database is made, 60 MiB and a quarter of what lives: a small
-// heap would be collected again and again. The collector counts what is reserved here as part of the heap, but
-// as nobody writes to it, it takes no memory.
-func collectSeldom() (end func()) {
-	percent, reserved := debug.SetGCPercent(25), []byte(nil)
-	if os.Getenv("GOMEMLIMIT") == "" { // which would count it, too
-		reserved = make([]byte, 240<<20)
-	}
-	return func() {
-		runtime.KeepAlive(reserved)
-		reserved = nil
-		debug.SetGCPercent(percent)
-		debug.FreeOSMemory() // the files need it next
-	}
-}
-
-// search returns the moment right before a change, and says what it has found.
-func search(ctx context.Context, t *tool, h *backup.History, scratch, before string, until backup.Goal, progress func(string, int64, int64)) (backup.Goal, error) {
-	change, err := backup.ParseChange(before)
-	if err != nil {
-		return until, cli.Failf(cli.ExitBadArgs, "--before: %v", err)
-	}
-	found, err := h.Before(ctx, scratch, change, until, progress)
-	if err != nil {
-		return until, err
-	}
-	keys := fmt.Sprintf("%q", found.Key)
-	if found.Changes > 1 {
-		keys = fmt.Sprintf("%d keys, %s the first,", found.Changes, keys)
-	}
-	what := "changed"
-	if change.Deleted {
-		what = "deleted"
-	}
-	fmt.Fprintf(t.errs, "Found: %s %s by revision %d at %s. To search further back add --at %s.\n",
-		keys, what, found.Revision, found.First.Format(time.RFC3339), found.Before)
-	return found.Before, nil
-}
-
-func runRestore(t *tool, cmd *cobra.Command, f *restoreFlags, m *momentFlags, p *previewFlags, args []string) error {
+func runRestore(t *tool, cmd *cobra.Command, f *restoreFlags, m *momentFlags, p *liveFlags, args []string) error {
 	if len(args) != 1 {
 		return cli.Failf(cli.ExitBadArgs, "restore requires exactly one argument, where the backup lies")
 	}
-	if info, err := os.Stat(strings.TrimPrefix(args[0], "file://")); err == nil && info.Mode().IsRegular() {
-		return cli.Failf(cli.ExitBadArgs, "%s is a file, and a continuous backup is a directory or a bucket; of a snapshot \"kvd snapshot restore\" makes a member", args[0])
+	from := args[0]
+	if _, is := snapshotFile(from); is && len(p.into) == 0 {
+		return cli.Failf(cli.ExitBadArgs, "%s is a file, and a continuous backup is a directory or a bucket; of a snapshot \"kvd snapshot restore\" makes a member, and --into puts keys back", from)
 	}
-	r := offline.Restore{Bump: f.bump, Unverified: true} // the backup has digests of its own
-	if err := errors.Join(t.checkFormat(), f.memberOptions(&r.Member), p.check()); err != nil {
+	if err := errors.Join(t.checkFormat(), p.check(cmd.Flags())); err != nil {
 		return err
 	}
 	o, err := t.fileOptions()
@@ -210,33 +78,20 @@ func runRestore(t *tool, cmd *cobra.Command, f *restoreFlags, m *momentFlags, p 
 	}
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM, syscall.SIGINT)
 	defer stop()
-	if p.preview {
-		return givenUp(m.read(ctx, t, args[0], o.Progress, func(made *moment, database *backup.Database) error {
-			return preview(ctx, t, made, database, p)
-		}))
+	switch {
+	case len(p.into) > 0:
+		return restoreKeys(ctx, t, from, m, p, o)
+	case p.preview:
+		return givenUp(runPreview(ctx, t, from, m, p, o))
 	}
-	if err := bootstrap.MayCreate(ctx, r.Member); err != nil { // to fetch and make the database may take minutes
-		return err
-	}
-	var made *moment
-	var outcome offline.Outcome
-	err = besideMember(r.Member.DataDir, func(scratch string) (err error) {
-		if made, err = m.open(ctx, t, args[0], scratch, o.Progress); err != nil {
-			return err
-		}
-		r.Snapshot = made.database
-		outcome, err = r.Run(ctx, o)
-		return err
-	})
-	if err != nil {
-		return givenUp(err)
-	}
-	r.Snapshot = args[0]
-	reportRestored(t, &r, outcome, "moment (--at "+made.Moment.String()+")")
-	if outcome.Cluster.String() != made.history.Cluster {
-		fmt.Fprintf(t.errs, "Is it to be backed up, too, set backup to another place on its members, like %s: this one stays with the old cluster.\n", backup.Beside(args[0]))
-	}
-	return nil
+	return givenUp(restoreMember(ctx, t, from, f, m, o))
+}
+
+// snapshotFile returns the path of the file that names a backup; false if that is no file.
+func snapshotFile(from string) (path string, is bool) {
+	path = strings.TrimPrefix(from, "file://")
+	info, err := os.Stat(path)
+	return path, err == nil && info.Mode().IsRegular()
 }
 
 // givenUp says of an error whether a person has ended a restore.
@@ -247,6 +102,74 @@ func givenUp(err error) error {
 	return err
 }
 
+// restoreMember makes the data directory of a member.
+func restoreMember(ctx context.Context, t *tool, from string, f *restoreFlags, m *momentFlags, o offline.Options) error {
+	r := offline.Restore{Bump: f.bump, Unverified: true} // the backup has digests of its own
+	if err := f.memberOptions(&r.Member); err != nil {
+		return err
+	}
+	if err := bootstrap.MayCreate(ctx, r.Member); err != nil { // to fetch and make the database may take minutes
+		return err
+	}
+	var history *backup.History
+	var made backup.Rebuilt
+	var outcome offline.Outcome
+	err := besideMember(r.Member.DataDir, func(scratch string) (err error) {
+		if history, err = m.list(ctx, from); err != nil {
+			return err
+		}
+		r.Snapshot = filepath.Join(scratch, "db")
+		if made, err = m.rebuild(ctx, t, history, r.Snapshot, o.Progress); err != nil {
+			return err
+		}
+		outcome, err = r.Run(ctx, o)
+		return err
+	})
+	if err != nil {
+		return explainMemberRoom(err, r.Member.DataDir)
+	}
+	r.Snapshot = from
+	reportRestored(t, &r, outcome, "moment (--at "+made.Moment.String()+")")
+	if outcome.Cluster.String() != history.Cluster {
+		fmt.Fprintf(t.errs, "Is it to be backed up, too, set backup to another place on its members, like %s: this one stays with the old cluster.\n", backup.Beside(from))
+	}
+	return nil
+}
+
+// rebuild makes a database file of the moment that the flags name, of which a member gets a copy.
+func (m *momentFlags) rebuild(ctx context.Context, t *tool, h *backup.History, path string, progress func(string, int64, int64)) (made backup.Rebuilt, err error) {
+	defer collectSeldom()()
+	defer reportSkipped(t.errs, h)
+	dir := filepath.Dir(path)
+	reader := backup.NewReader(h, dir)
+	reader.Progress = progress
+	goal, _, err := m.find(ctx, t, h, reader)
+	if err = errors.Join(err, reader.Close()); err != nil {
+		return made, err
+	}
+	plan, err := h.Plan(ctx, goal)
+	if err != nil {
+		return made, err
+	}
+	// The copy has no free pages, and may be much smaller: so this is no reason to refuse.
+	if short, ok := errors.AsType[*backup.RoomError](plan.CheckRoom(ctx, dir, 2)); ok {
+		fmt.Fprintf(t.errs, "Warning: a restore holds the database twice, and may run out of room: then %s.\n", short)
+	}
+	return plan.Rebuild(ctx, path, progress)
+}
+
+// explainMemberRoom replaces what is said about a full disk, which is meant for a member that runs.
+func explainMemberRoom(err error, dataDir string) error {
+	if !lacksRoom(err) {
+		return err
+	}
+	reason := "the disk is full"
+	if short, ok := errors.AsType[*backup.RoomError](err); ok {
+		reason = short.Error()
+	}
+	return fmt.Errorf("no room in %s: %s. A restore needs room for the database twice: make room, or name another --data-dir; nothing has been changed", dataDir, reason)
+}
+
 // besideMember calls do with a directory on the disk that the member's data is going to be on, and removes it.
 func besideMember(dataDir string, do func(scratch string) error) error {
 	scratch, err := bootstrap.NewScratch(dataDir)
@@ -255,15 +178,4 @@ func besideMember(dataDir string, do func(scratch string) error) error {
 	}
 	defer scratch.Remove() //nolint:errcheck // its name says what it is, and the next restore removes it
 	return scratch.Explain(do(scratch.Path))
-}
-
-// makeTemp makes a directory for a database within another one. If that is not said it is where large
-// temporary files go: /tmp is often in memory.
-func makeTemp(in, pattern string) (string, error) {
-	if in == "" && os.Getenv("TMPDIR") == "" {
-		if dir, err := os.MkdirTemp("/var/tmp", pattern); err == nil {
-			return dir, nil
-		}
-	}
-	return os.MkdirTemp(in, pattern)
 }

@@ -2,47 +2,61 @@ package main
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"os/signal"
 	"strconv"
 	"syscall"
+	"time"
 
 	"github.com/spf13/cobra"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/backup"
 )
 
 // newBackupReadCommand returns what "kvctl get --backup" runs: a RangeRequest comes on standard
 // input, and its answer goes to standard output, as protobuf.
 func newBackupReadCommand(t *tool) *cobra.Command {
 	m := &momentFlags{}
+	var keep time.Duration
+	var serve bool
 	cmd := &cobra.Command{
 		Use:    "read <target>",
 		Short:  "Answers a request of kvctl's about a moment of a backup",
 		Hidden: true,
 		Args:   cobra.ExactArgs(1),
-		Run:    t.run(func(_ *cobra.Command, args []string) error { return runBackupRead(t, m, args[0]) }),
+		Run: t.run(func(_ *cobra.Command, args []string) error {
+			ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM, syscall.SIGINT)
+			defer stop()
+			if serve {
+				return serveCache(ctx, args[0], m.keyFile)
+			}
+			return runBackupRead(ctx, t, m, args[0], keep)
+		}),
 	}
 	m.add(cmd.Flags())
+	cmd.Flags().DurationVar(&keep, "backup-cache", defaultCacheTime, "How long the database is kept for the next request; 0: not at all")
+	cmd.Flags().BoolVar(&serve, "serve-cache", false, "Be the process that keeps it")
 	return cmd
 }
 
-func runBackupRead(t *tool, m *momentFlags, target string) error {
+func runBackupRead(ctx context.Context, t *tool, m *momentFlags, target string, keep time.Duration) error {
 	if revision, err := strconv.ParseInt(m.at, 10, 64); err == nil {
 		if revision < 1 {
 			return cli.Failf(cli.ExitBadArgs, "--at=%s: a revision is 1 or more", m.at)
 		}
 		m.at, m.revision = "", revision
 	}
-	request := &pb.RangeRequest{}
-	text, err := io.ReadAll(t.in)
-	if err == nil {
-		err = proto.Unmarshal(text, request)
+	if keep < 0 || keep > longestCacheTime {
+		return cli.Failf(cli.ExitBadArgs, "--backup-cache=%v: want a time from 0 to %v", keep, longestCacheTime)
 	}
+	if _, err := m.goal(); err != nil {
+		return err
+	}
+	request, err := untilDone(ctx, func() ([]byte, error) { return io.ReadAll(t.in) })
 	if err != nil {
 		return fmt.Errorf("read the request: %w", err)
 	}
@@ -50,20 +64,41 @@ func runBackupRead(t *tool, m *momentFlags, target string) error {
 	if err != nil {
 		return err
 	}
-	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM, syscall.SIGINT)
-	defer stop()
-	return m.read(ctx, t, target, o.Progress, func(_ *moment, database *backup.Database) error {
-		answer, err := database.Range(request)
-		if err != nil {
-			return err
-		}
-		text, err := proto.Marshal(answer)
-		if err != nil {
-			return err
-		}
-		if _, err := t.out.Write(text); err != nil {
-			return &cli.Error{Code: cli.ExitIO, Err: err}
-		}
-		return nil
+	answer, err := askCache(ctx, t, target, m, request, keep, o.Progress)
+	if errors.Is(err, errNoCache) {
+		answer, err = readOnce(ctx, t, target, m, request, o.Progress)
+	}
+	if err != nil {
+		return err
+	}
+	if _, err := t.out.Write(answer); err != nil {
+		return &cli.Error{Code: cli.ExitIO, Err: err}
+	}
+	return nil
+}
+
+// readOnce answers a request with a database that is made for it alone.
+func readOnce(ctx context.Context, t *tool, target string, m *momentFlags, request []byte, progress func(string, int64, int64)) (answer []byte, err error) {
+	history, err := m.list(ctx, target)
+	if err != nil {
+		return nil, err
+	}
+	err = m.read(ctx, t, history, progress, func(then *moment) (err error) {
+		answer, err = then.answer(request)
+		return err
 	})
+	return answer, err
+}
+
+// answer returns the RangeResponse to a RangeRequest, both as protobuf.
+func (m *moment) answer(request []byte) ([]byte, error) {
+	r := &pb.RangeRequest{}
+	if err := proto.Unmarshal(request, r); err != nil {
+		return nil, fmt.Errorf("read the request: %w", err)
+	}
+	answer, err := m.Range(r)
+	if err != nil {
+		return nil, err
+	}
+	return proto.Marshal(answer)
 }

@@ -1,11 +1,9 @@
 package main
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"iter"
 	"slices"
@@ -16,22 +14,12 @@ import (
 	"github.com/spf13/pflag"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/backup"
+	"kvd/cmd/internal/putback"
 	"kvd/internal/config"
+	"kvd/internal/offline"
 )
-
-// previewFlags say whether only a preview is wanted, and of which cluster it tells the
-// differences.
-type previewFlags struct {
-	preview   bool
-	endpoints []string
-	connection
-}
 
 // connection are the flags with which a cluster is reached.
 type connection struct{ cacert, cert, key, user string }
@@ -48,84 +36,35 @@ func (c *connection) dial(ctx context.Context, endpoints []string) (*clusterClie
 	return dialCluster(ctx, o, &config.Config{})
 }
 
-func (p *previewFlags) add(flags *pflag.FlagSet) {
-	flags.BoolVar(&p.preview, "preview", false, "Say what would be restored, and write no data directory")
-	flags.StringSliceVar(&p.endpoints, "endpoints", nil, "With --preview: client URLs of a running cluster to compare with")
-	p.connection.add(flags)
-}
-
-func (p *previewFlags) check() error {
-	if len(p.endpoints) > 0 && !p.preview {
-		return cli.Failf(cli.ExitBadArgs, "--endpoints names a cluster to compare with, and goes with --preview")
-	}
-	return nil
-}
-
-// preview prints what a moment holds, and how a running cluster differs from it.
-func preview(ctx context.Context, t *tool, m *moment, database *backup.Database, p *previewFlags) error {
-	from, to := m.history.Range()
-	a := &previewAnswer{Cluster: m.history.Cluster, Oldest: from, Newest: to, Moment: m.Moment.String(), Revision: m.Revision}
-	then := keysOf(func(r *pb.RangeRequest) (*pb.RangeResponse, error) { return database.Range(r) })
-	if len(p.endpoints) == 0 {
-		for kv, err := range then {
-			if err != nil {
-				return err
-			}
-			a.prefix(kv).holds(kv)
-		}
-		return a.print(t)
-	}
-	running, err := p.dial(ctx, p.endpoints)
+// runPreview prints what a moment holds, and how a running cluster differs from it.
+func runPreview(ctx context.Context, t *tool, from string, m *momentFlags, p *liveFlags, o offline.Options) error {
+	history, err := m.list(ctx, from)
 	if err != nil {
 		return err
 	}
-	defer running.close()
-	asked := pb.NewKVClient(running.client.ActiveConnection())
-	now := keysOf(func(r *pb.RangeRequest) (*pb.RangeResponse, error) {
-		ctx, cancel := context.WithTimeout(ctx, callLimit)
-		defer cancel()
-		return asked.Range(ctx, r)
-	})
-	a.Compared = true
-	if err := a.compare(then, now); err != nil {
-		return fmt.Errorf("compare with the cluster at %s: %w", strings.Join(p.endpoints, ", "), err)
-	}
-	return a.print(t)
-}
-
-// pageKeys is how many keys are read at once, at most.
-const pageKeys = 500
-
-// keysOf returns all keys in order, page by page, of one revision if that is not compacted
-// meanwhile.
-func keysOf(read func(*pb.RangeRequest) (*pb.RangeResponse, error)) iter.Seq2[*mvccpb.KeyValue, error] {
-	return func(yield func(*mvccpb.KeyValue, error) bool) {
-		r := &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, Limit: pageKeys}
-		for {
-			page, err := read(r)
-			switch {
-			case errors.Is(rpctypes.Error(err), rpctypes.ErrCompacted) && r.Revision > 0:
-				r.Revision = 0
-				continue
-			case status.Code(err) == codes.ResourceExhausted && r.Limit > 1:
-				r.Limit /= 2
-				continue
-			case err != nil:
-				yield(nil, err)
-				return
-			}
-			for _, kv := range page.GetKvs() {
-				if !yield(kv, nil) {
-					return
-				}
-			}
-			if !page.GetMore() || len(page.GetKvs()) == 0 {
-				return
-			}
-			r.Key = append(bytes.Clone(page.Kvs[len(page.Kvs)-1].GetKey()), 0)
-			r.Revision, r.Limit = page.GetHeader().GetRevision(), min(2*r.Limit, pageKeys)
+	return m.read(ctx, t, history, o.Progress, func(then *moment) error {
+		a := &previewAnswer{
+			Cluster: history.Cluster, Moment: then.Moment.String(), Revision: then.Revision, Candidates: then.candidates, Compared: len(p.endpoints) > 0,
 		}
-	}
+		a.Oldest, a.Newest = history.Range()
+		now := func(*pb.RangeRequest) (*pb.RangeResponse, error) { return &pb.RangeResponse{}, nil }
+		if a.Compared {
+			running, err := p.dial(ctx, p.endpoints)
+			if err != nil {
+				return err
+			}
+			defer running.close()
+			cluster := putback.NewCluster(running.client.ActiveConnection())
+			if _, err := cluster.Probe(ctx, p.Prefix); err != nil {
+				return fmt.Errorf("compare with the cluster at %s: %w", strings.Join(p.endpoints, ", "), cmp.Or(ctx.Err(), err))
+			}
+			now = cluster.Reader(ctx)
+		}
+		if err := a.count(putback.Pairs(then.Range, now, p.Prefix)); err != nil {
+			return fmt.Errorf("read the keys: %w", err)
+		}
+		return a.print(t)
+	})
 }
 
 // previewAnswer is what --preview prints.
@@ -138,6 +77,8 @@ type previewAnswer struct {
 	Compared bool             `json:"compared"` // with a running cluster
 	Total    prefixSummary    `json:"total"`
 	Prefixes []*prefixSummary `json:"prefixes"` // by name
+
+	Candidates []candidate `json:"candidates,omitempty"` // of --before
 }
 
 // prefixSummary is what a moment has of the keys with a prefix, and what has happened to them
@@ -187,44 +128,23 @@ func (a *previewAnswer) prefix(kv *mvccpb.KeyValue) *prefixSummary {
 	return a.Prefixes[at]
 }
 
-// compare counts what there was then, and what has happened to it since.
-func (a *previewAnswer) compare(then, now iter.Seq2[*mvccpb.KeyValue, error]) error {
-	nextThen, stopThen := iter.Pull2(then)
-	defer stopThen()
-	nextNow, stopNow := iter.Pull2(now)
-	defer stopNow()
-	old, err1, more := nextThen()
-	young, err2, moreNow := nextNow()
-	for more || moreNow {
-		if err := errors.Join(err1, err2); err != nil {
+// count counts what there was then, and what has happened to it since.
+func (a *previewAnswer) count(pairs iter.Seq2[putback.Pair, error]) error {
+	for pair, err := range pairs {
+		if err != nil {
 			return err
 		}
-		order := 0
+		if pair.Then == nil {
+			a.prefix(pair.Now).Added++
+			continue
+		}
+		s := a.prefix(pair.Then)
+		s.holds(pair.Then)
 		switch {
-		case !more:
-			order = 1
-		case !moreNow:
-			order = -1
-		default:
-			order = bytes.Compare(old.GetKey(), young.GetKey())
-		}
-		if order > 0 {
-			a.prefix(young).Added++
-		} else {
-			s := a.prefix(old)
-			s.holds(old)
-			switch {
-			case order < 0:
-				s.Gone++
-			case !bytes.Equal(old.GetValue(), young.GetValue()):
-				s.Changed++
-			}
-		}
-		if order <= 0 {
-			old, err1, more = nextThen()
-		}
-		if order >= 0 {
-			young, err2, moreNow = nextNow()
+		case pair.Changed():
+			s.Changed++
+		case pair.Now == nil && a.Compared:
+			s.Gone++
 		}
 	}
 	return nil

@@ -8,9 +8,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
+
+	"kvd/cmd/internal/putback"
 )
 
 // shelf answers ranges of keys with values, a page at a time.
@@ -41,7 +40,7 @@ func TestAPreviewCountsWhatDiffers(t *testing.T) {
 	then["/registry/secrets/a"], then["/registry/secrets/b"] = "1", "2"
 	now["zebra"], now["app/x/y/z"], now["/registry/pods/9999"] = "1", "2", "3"
 	a := &previewAnswer{Compared: true}
-	if err := a.compare(keysOf(then.read), keysOf(now.read)); err != nil {
+	if err := a.count(putback.Pairs(then.read, now.read, "")); err != nil {
 		t.Fatal(err)
 	}
 	var got []string
@@ -51,43 +50,5 @@ func TestAPreviewCountsWhatDiffers(t *testing.T) {
 	want := []string{`"" 0 +1 ~0 -0`, `"/registry/pods/" 1300 +1 ~1 -0`, `"/registry/secrets/" 2 +0 ~0 -2`, `"app/x/" 0 +1 ~0 -0`}
 	if !slices.Equal(got, want) {
 		t.Errorf("%s\nwant\n%s", strings.Join(got, "\n"), strings.Join(want, "\n"))
-	}
-}
-
-func TestAllKeysAreReadWhateverMembersRefuse(t *testing.T) {
-	all := shelf{}
-	for i := range 900 {
-		all[fmt.Sprint(i)] = "x"
-	}
-	refused := 0
-	read := func(r *pb.RangeRequest) (*pb.RangeResponse, error) {
-		switch {
-		case r.Limit > 100:
-			return nil, status.Error(codes.ResourceExhausted, "too large")
-		case r.Revision > 0 && refused < 3:
-			refused++
-			return nil, rpctypes.ErrGRPCCompacted
-		}
-		return all.read(r)
-	}
-	n := 0
-	for _, err := range keysOf(read) {
-		if err != nil {
-			t.Fatal(err)
-		}
-		n++
-	}
-	if n != len(all) || refused != 3 {
-		t.Errorf("%d keys of %d, %d refusals", n, len(all), refused)
-	}
-	broken := 0
-	for kv, err := range keysOf(func(*pb.RangeRequest) (*pb.RangeResponse, error) { return nil, status.Error(codes.Unavailable, "gone") }) {
-		if kv != nil || err == nil {
-			t.Errorf("%v, %v", kv, err)
-		}
-		broken++
-	}
-	if broken != 1 {
-		t.Errorf("%d errors", broken)
 	}
 }

@@ -1,43 +1,55 @@
 package backup
 
 import (
-	"errors"
-	"strconv"
+	"fmt"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/protobuf/proto"
 
+	"kvd/internal/lease"
+	"kvd/internal/mvcc"
 	"kvd/internal/state"
 	"kvd/internal/store"
 )
 
-// Database is a database of a moment, for reading.
+// Database is the keys of a moment, for reading.
 type Database struct {
-	file    *store.File
-	view    *state.View
-	cluster uint64
+	Moment   Goal // exactly; zero for a snapshot file
+	Revision int64
+	Cluster  uint64 // 0: not known, as of a snapshot file
+
+	view *state.View // of that moment or a later one
+	past *past       // nil for a snapshot file
 }
 
-// OpenDatabase opens what Rebuild has made.
-func (h *History) OpenDatabase(path string) (*Database, error) {
-	file, err := store.Open(path, store.Options{NoSync: true})
+// ReadSnapshot calls read with the keys in a snapshot file as of a revision; 0 is the newest.
+func ReadSnapshot(path string, revision int64, read func(*Database) error) error {
+	r, err := openReplay(path, store.Options{ReadOnly: true}, machine{})
 	if err != nil {
-		return nil, err
+		return err
 	}
-	r, err := newReplay(file, machine{})
-	if err != nil {
-		return nil, errors.Join(err, file.Close())
+	defer r.close() //nolint:errcheck // nothing was written
+	d := &Database{Revision: r.machine.Revision(), view: r.machine.View()}
+	if oldest := max(d.view.Keys.Compacted(), 1); revision != 0 && (revision < oldest || revision > d.Revision) {
+		return fmt.Errorf("%w: %s has the revisions from %d to %d", ErrNoMoment, path, oldest, d.Revision)
 	}
-	cluster, _ := strconv.ParseUint(h.Cluster, 16, 64) // 0 is none
-	return &Database{file, r.machine.View(), cluster}, nil
+	if revision != 0 {
+		d.Revision = revision
+	}
+	return read(d)
 }
-
-// Close closes the file.
-func (d *Database) Close() error { return d.file.Close() }
 
 // Range answers a request as the cluster would have answered at that moment.
-func (d *Database) Range(r *pb.RangeRequest) (*pb.RangeResponse, error) {
+func (d *Database) Range(r *pb.RangeRequest) (_ *pb.RangeResponse, err error) {
+	defer store.Catch(&err)
+	if r.GetRevision() > d.Revision {
+		return nil, mvcc.ErrFuture
+	}
+	if r.GetRevision() <= 0 {
+		r = proto.CloneOf(r)
+		r.Revision = d.Revision
+	}
 	read := d.view.Range
 	if r.GetLimit() > 0 && r.GetSortOrder() == pb.RangeRequest_NONE && !r.GetCountOnly() {
 		read = d.view.RangeUpToLimit
@@ -47,7 +59,7 @@ func (d *Database) Range(r *pb.RangeRequest) (*pb.RangeResponse, error) {
 		return nil, err
 	}
 	answer := &pb.RangeResponse{
-		Header: &pb.ResponseHeader{ClusterId: d.cluster, Revision: d.view.Keys.Revision(), RaftTerm: d.view.Term},
+		Header: &pb.ResponseHeader{ClusterId: d.Cluster, Revision: d.Revision, RaftTerm: d.view.Term},
 		More:   reply.More, Count: reply.Count,
 	}
 	for _, b := range reply.KVs {
@@ -58,4 +70,27 @@ func (d *Database) Range(r *pb.RangeRequest) (*pb.RangeResponse, error) {
 		answer.Kvs = append(answer.Kvs, kv)
 	}
 	return answer, nil
+}
+
+// LeaseTTL returns the seconds that a lease of the moment was granted; false if that is not known.
+func (d *Database) LeaseTTL(id int64) (ttl int64, ok bool) {
+	if ttl, ok = leaseTTL(d.view, id); !ok && d.past != nil {
+		ttl, ok = d.past.leaseTTLs[id]
+	}
+	return ttl, ok
+}
+
+func leaseTTL(view *state.View, id int64) (int64, bool) {
+	l, ok := view.Leases.Lease(lease.ID(id))
+	return l.TTL, ok
+}
+
+// HasMember reports whether the database knows a member as one of its cluster.
+func (d *Database) HasMember(id uint64) bool {
+	for _, m := range d.view.Members.Members() {
+		if uint64(m.ID) == id {
+			return true
+		}
+	}
+	return false
 }

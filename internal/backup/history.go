@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"os"
 	"slices"
 	"strings"
 	"time"
@@ -55,6 +56,7 @@ type History struct {
 	Cluster     string
 	Generations []Generation    // the newest first
 	Damaged     []*DamagedError // parts that were found to be damaged, and that others took the place of
+	Strays      []*DamagedError // files that are named like parts and are none
 
 	at archive
 }
@@ -67,7 +69,8 @@ type Generation struct {
 	Hashes    []Part // that the cluster had
 	Proofs    []Part // that it can be restored
 
-	number int
+	number   int
+	verified bool // its end is a true part; see dropStrays
 }
 
 // Open reads what lies at the target that a URL names. Keys are needed if it is encrypted.
@@ -77,6 +80,9 @@ func Open(ctx context.Context, url string, keys Keys) (*History, error) {
 		return nil, err
 	}
 	h, err := List(ctx, at, keys)
+	if errors.Is(err, os.ErrPermission) {
+		h, err = listAsOwner(ctx, url, at, keys, err)
+	}
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", target.Shown(url), err)
 	}
@@ -87,11 +93,8 @@ func Open(ctx context.Context, url string, keys Keys) (*History, error) {
 // generations there may be some that cannot.
 func (h *History) Range() (from, to time.Time) {
 	for i := range h.Generations {
-		if g := &h.Generations[i]; len(g.Snapshots) > 0 {
-			if newest, _ := g.newest(); to.IsZero() {
-				to = newest.Time
-			}
-			from = g.Snapshots[0].Time
+		if span, ok := h.Generations[i].span(); ok {
+			from, to = span.From, cmp.Or(to, span.To)
 		}
 	}
 	return from, to
@@ -100,7 +103,7 @@ func (h *History) Range() (from, to time.Time) {
 // List reads what lies at a target.
 func List(ctx context.Context, at target.Target, keys Keys) (*History, error) {
 	id, err := identityAt(ctx, at)
-	lost := errors.Is(err, target.ErrNotFound)
+	lost := errors.Is(err, target.ErrNotFound) || errors.Is(err, target.ErrArchived)
 	if err != nil && !lost {
 		return nil, err
 	}
@@ -115,6 +118,10 @@ func List(ctx context.Context, at target.Target, keys Keys) (*History, error) {
 		}
 		h.Generations = append(h.Generations, g)
 	}
+	// Of two leaders that began at once, the one that went on counts.
+	slices.SortStableFunc(h.Generations, func(a, b Generation) int {
+		return cmp.Or(cmp.Compare(b.number, a.number), cmp.Compare(min(len(b.Logs), 1), min(len(a.Logs), 1)))
+	})
 	if lost {
 		err = h.identify(ctx)
 	}
@@ -122,21 +129,24 @@ func List(ctx context.Context, at target.Target, keys Keys) (*History, error) {
 	return h, err
 }
 
-// identify finds out from the newest part whose backup it is. Buckets often have a rule that removes what is
-// old, and the object that says so is as old as the backup.
+// identify finds out from the newest part whose backup it is. Buckets often have a rule that removes or archives
+// what is old, and the object that says so is as old as the backup.
 func (h *History) identify(ctx context.Context) error {
+	var archived error
 	for _, g := range h.Generations {
 		for _, p := range slices.Backward(slices.Concat(g.Logs, g.Snapshots)) {
-			part, err := h.at.openPart(ctx, p)
-			if damage := (*DamagedError)(nil); errors.As(err, &damage) {
-				continue
-			}
-			if err != nil {
+			head, err := h.head(ctx, p)
+			switch {
+			case errors.Is(err, target.ErrArchived):
+				archived = cmp.Or(archived, err)
+			case damageOf(err) == nil && !errors.Is(err, target.ErrNotFound):
+				h.at.cluster = head.Cluster
 				return err
 			}
-			h.at.cluster = part.head.Cluster
-			return part.close()
 		}
+	}
+	if archived != nil {
+		return archived
 	}
 	return fmt.Errorf("%w: %s does not exist; want what the option backup of the cluster names", ErrNoBackup, identityName)
 }

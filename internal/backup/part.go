@@ -38,6 +38,7 @@ type head struct {
 	Run string `json:"run,omitempty"`
 
 	Machine *machine  `json:"machine,omitempty"` // of a snapshot
+	Bytes   int64     `json:"bytes,omitempty"`   // of the database in a snapshot
 	Hash    *KeysHash `json:"hash,omitempty"`    // of the keys, when the last entry was the newest
 }
 

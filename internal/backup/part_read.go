@@ -41,11 +41,31 @@ func (a *archive) openPart(ctx context.Context, p Part) (*partReader, error) {
 	if err != nil {
 		return nil, fmt.Errorf("read %s: %w", p, err)
 	}
-	r := &partReader{part: p, from: from, in: bufio.NewReaderSize(from, 64<<10), sum: sha256.New()}
+	r := &partReader{part: p, from: from, in: bufio.NewReaderSize(&sized{from: from, left: p.Size}, 64<<10), sum: sha256.New()}
 	if err := r.readHead(a); err != nil {
 		return nil, errors.Join(err, from.Close())
 	}
 	return r, nil
+}
+
+// sized reads an object whose size a listing has told. An answer that ends before is a broken
+// connection, and says nothing about the object.
+type sized struct {
+	from   io.Reader
+	left   int64
+	failed error
+}
+
+func (s *sized) Read(b []byte) (n int, _ error) {
+	if s.failed != nil {
+		return 0, s.failed
+	}
+	n, s.failed = s.from.Read(b)
+	s.left -= int64(n)
+	if errors.Is(s.failed, io.ErrUnexpectedEOF) || errors.Is(s.failed, io.EOF) && s.left > 0 {
+		s.failed = fmt.Errorf("%w: its answer ended %d bytes too soon; try again", target.ErrUnavailable, s.left)
+	}
+	return n, s.failed
 }
 
 func (r *partReader) readHead(a *archive) error {
@@ -110,7 +130,7 @@ func (r *partReader) line() (line []byte, err error) {
 func (r *partReader) damaged(reason string) error { return &DamagedError{r.part, reason} }
 
 func (r *partReader) failed(err error) error {
-	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
+	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) { // of the part, not of a connection: see sized
 		return r.damaged("it was cut short")
 	}
 	return fmt.Errorf("read %s: %w", r.part, err)

@@ -1,13 +1,15 @@
 package backup
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"strconv"
 	"strings"
 	"time"
+
+	"kvd/internal/backup/target"
 )
 
 // ErrNoMoment says that a backup does not hold the moment that was asked for.
@@ -17,8 +19,8 @@ var ErrNoMoment = errors.New("the backup does not hold that moment")
 type Goal struct {
 	Revision   int64     // right after the entry that made it; 0: any
 	Time       time.Time // what the cluster had then; zero: any
-	Generation string    // with Index: right after that entry
-	Index      uint64
+	Generation string    // in which it lies; "": the newest that has it
+	Index      uint64    // with Generation: right after that entry; 0: any
 }
 
 // ParseGoal reads a time (RFC 3339), or a moment as Goal.String writes it.
@@ -59,41 +61,69 @@ type Plan struct {
 	history *History
 }
 
+// mostListings is how often a generation is listed for one plan, while the leader changes it.
+const mostListings = 4
+
 // Plan chooses the parts that lead to a moment. The newest generation that has it counts, as
 // the cluster went on from there.
 func (h *History) Plan(ctx context.Context, goal Goal) (*Plan, error) {
-	var oldest, newest *Part
-	var next *Generation // that the cluster went on with
+	if goal.Generation == "" {
+		if err := h.checkOverlaps(ctx, goal); err != nil {
+			return nil, err
+		}
+	}
+	var all []Span // the newest first
 	for i := range h.Generations {
 		g := &h.Generations[i]
-		if len(g.Snapshots) == 0 {
-			continue // its first snapshot was never sent whole
+		if goal.Generation != "" && goal.Index == 0 && g.Name != goal.Generation {
+			continue
 		}
-		end, _ := g.newest()
-		if newest == nil {
-			newest = &end
-		}
-		oldest = &g.Snapshots[0]
-		p, err := h.planIn(ctx, g, goal)
+		p, err := h.planListed(ctx, g, goal)
 		switch {
-		case errors.Is(err, ErrNoMoment) && next != nil:
-			return nil, fmt.Errorf("%w; the backup begins again at %s", err, next.Snapshots[0].Time.Format(time.RFC3339Nano))
+		case errors.Is(err, ErrNoMoment) && len(all) > 0:
+			return nil, fmt.Errorf("%w; the backup begins again at %s", err, all[len(all)-1].From.Format(time.RFC3339Nano))
 		case err != nil:
 			return nil, err
 		case p != nil:
 			return p, nil
 		}
-		next = g
+		if span, ok := g.span(); ok {
+			all = append(all, span)
+		}
 	}
-	if oldest == nil {
+	switch {
+	case len(all) == 0 && goal.Generation != "":
+		return nil, fmt.Errorf("%w: it has no generation %s with a snapshot; \"kvd backup list\" shows those that it has", ErrNoMoment, goal.Generation)
+	case len(all) == 0:
 		return nil, fmt.Errorf("%w: no snapshot of the database has been sent whole", ErrNoBackup)
 	}
+	oldest, newest := all[len(all)-1], all[0]
 	return nil, fmt.Errorf("%w: it reaches from %s, revision %d, to %s, revision %d", ErrNoMoment,
-		oldest.Time.Format(time.RFC3339Nano), oldest.Revision, newest.Time.Format(time.RFC3339Nano), newest.Revision)
+		oldest.From.Format(time.RFC3339Nano), oldest.FromRevision, newest.To.Format(time.RFC3339Nano), newest.ToRevision)
+}
+
+// planListed is planIn with a new listing whenever a part is missing: a listing may be older than a merge,
+// or have seen half of one.
+func (h *History) planListed(ctx context.Context, g *Generation, goal Goal) (*Plan, error) {
+	for listings := 1; ; listings++ {
+		p, err := h.planIn(ctx, g, goal)
+		if _, gap := errors.AsType[*GapError](err); !gap && !errors.Is(err, target.ErrNotFound) || listings == mostListings {
+			return p, err
+		}
+		if changed, failed := h.relist(ctx, g); failed != nil || !changed {
+			return nil, cmp.Or(failed, err)
+		}
+	}
 }
 
 // planIn returns the plan within a generation; nil if that does not have the moment.
 func (h *History) planIn(ctx context.Context, g *Generation, goal Goal) (_ *Plan, err error) {
+	if len(g.Snapshots) > 0 && (goal.Index == 0 || g.Name == goal.Generation) {
+		err = h.dropStrays(ctx, g)
+	}
+	if err != nil || len(g.Snapshots) == 0 { // its first snapshot was never sent whole
+		return nil, err
+	}
 	end, _ := g.newest()
 	p := &Plan{Index: end.Last, history: h}
 	switch {
@@ -114,65 +144,38 @@ func (h *History) planIn(ctx context.Context, g *Generation, goal Goal) (_ *Plan
 		if p.Index, err = h.entryAt(ctx, g, goal.Time); err != nil || p.Index == 0 {
 			return nil, err
 		}
-		if gap := g.gapBehind(p.Index, goal.Time); gap != nil {
-			return nil, gap
-		}
 	}
-	p.Snapshot = g.Snapshots[0]
-	for _, s := range g.Snapshots {
-		if p.Revision == 0 && s.Last <= p.Index || s.Revision < p.Revision {
-			p.Snapshot = s
-		}
-	}
+	p.Snapshot, _ = p.snapshotOf(g)
 	p.Logs, err = g.chain(p.Snapshot, p.Index, p.Revision)
 	return p, err
 }
 
-// entryAt returns the last entry, in the order of the log, that a clock of the cluster has
-// seen at or before a time; 0 if there is none behind the first snapshot.
-func (h *History) entryAt(ctx context.Context, g *Generation, at time.Time) (index uint64, err error) {
-	first := g.Snapshots[0].Last
-	for _, p := range slices.Concat(g.Snapshots, g.Logs) {
-		if !p.Time.After(at) {
-			index = max(index, p.Last)
-		}
-	}
-	// The next part may have begun before that time. So may a later one in which a clock was
-	// turned back.
-	var before time.Time
-	for _, p := range g.Logs {
-		if p.Last > max(index, first) && (before.IsZero() || p.Time.Before(before)) {
-			moments, err := h.momentsOf(ctx, p)
-			if damage := (*DamagedError)(nil); errors.As(err, &damage) {
-				if h.leaveOut(damage, Part{Generation: g.Name, Last: p.First - 1}, p.Last, 0) != nil {
-					return 0, err
-				}
-				continue // the parts that follow have the same moments
-			}
-			if err != nil {
-				return 0, err
-			}
-			for _, m := range moments {
-				if !m.Time.After(at) {
-					index = max(index, m.Index)
-				}
-			}
-		}
-		if p.Last > max(index, first) {
-			before = p.Time
-		}
-	}
-	if index < first {
-		return 0, nil
-	}
-	return index, nil
+// Span returns what the plan's generation covers.
+func (p *Plan) Span() Span {
+	span, _ := p.history.generation(p.Snapshot.Generation).span()
+	return span
 }
 
-// momentsOf returns the moments that a part of the log holds.
-func (h *History) momentsOf(ctx context.Context, p Part) ([]Moment, error) {
-	r, err := h.at.openPart(ctx, p)
-	if err != nil {
-		return nil, err
+// snapshotOf returns the newest snapshot of a generation that is not beyond the plan's moment; false if
+// there is none.
+func (p *Plan) snapshotOf(g *Generation) (newest Part, ok bool) {
+	for _, s := range g.Snapshots {
+		// One that has the revision may be later than the entry that made it: it is the last resort.
+		if p.Revision == 0 && s.Last <= p.Index || s.Revision < p.Revision || !ok && p.Revision != 0 && s.Revision == p.Revision {
+			newest, ok = s, true
+		}
 	}
-	return r.head.Moments, r.close()
+	return newest, ok
+}
+
+// entryAt returns the entry that was the newest at a time; 0 if that was before the first snapshot.
+func (h *History) entryAt(ctx context.Context, g *Generation, at time.Time) (uint64, error) {
+	moment, head, err := h.momentAt(ctx, g, at)
+	if err != nil || moment.Index == 0 {
+		return 0, err
+	}
+	if gap := g.gapBehind(moment.Index, at); gap != nil {
+		return 0, gap
+	}
+	return moment.Index, h.checkKnown(ctx, g, at, moment, head.Term)
 }

@@ -4,6 +4,8 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -30,7 +32,18 @@ func newPlanner(t *testing.T) planner {
 func (p planner) snapshot(generation string, index uint64, revision int64, at time.Time) {
 	p.t.Helper()
 	part := Part{Generation: generation, Kind: snapshotPart, First: index, Last: index, Revision: revision, Time: at}
-	ok(p.t, p.at.Create(context.Background(), part.name(), bytes.NewReader(nil), 0))
+	p.add(part, head{Term: 1, Machine: &machine{}})
+}
+
+// add adds a part that has a true head, and nothing in it.
+func (p planner) add(part Part, h head) {
+	p.t.Helper()
+	encoder, err := newEncoder()
+	ok(p.t, err)
+	h.Cluster, h.Name = cluster.String(), part.name()
+	body, err := encodeLog(h, nil, nil, encoder)
+	ok(p.t, err)
+	ok(p.t, p.at.Create(p.t.Context(), part.name(), bytes.NewReader(body), int64(len(body))))
 }
 
 // log adds a part that ends with the last of the moments.
@@ -128,5 +141,41 @@ func TestATimeBeforeTheFirstSnapshotIsFound(t *testing.T) {
 	}
 	if got, err := p.plan(Goal{Time: minute(0)}); !errors.Is(err, ErrNoMoment) {
 		t.Errorf("%+v, %v, before all", got, err)
+	}
+}
+
+// TestATimeThatNobodyNotedIsRefusedWithBothMoments: the leader died with the notes of its last seconds.
+func TestATimeThatNobodyNotedIsRefusedWithBothMoments(t *testing.T) {
+	const one = "000001-00000000"
+	second := func(n int) time.Time { return minute(1).Add(time.Duration(n) * time.Second) }
+	for name, c := range map[string]struct {
+		next    head
+		unknown []int // of the seconds from 0 to 9
+	}{
+		"a sender that says since when": {head{Term: 1, Previous: "x", Moments: []Moment{{Time: second(8), Index: 30, Revision: 20, Since: second(3)}}}, []int{5, 6, 7}},
+		"a new leader of 1.4.0":         {head{Term: 2, Moments: []Moment{{Time: second(8), Index: 30, Revision: 20}}}, []int{2, 3, 4, 5, 6, 7}},
+		"a new leader that took notes":  {head{Term: 2, Previous: "x", Moments: []Moment{{Time: second(8), Index: 30, Revision: 20}}}, nil},
+		"an idle cluster":               {head{Term: 1, Moments: []Moment{{Time: second(8), Index: 30, Revision: 20}}}, nil},
+		"no key was changed":            {head{Term: 2, Moments: []Moment{{Time: second(8), Index: 30, Revision: 9, Since: second(0)}}}, nil},
+	} {
+		p := newPlanner(t)
+		p.snapshot(one, 10, 5, minute(0))
+		p.log(one, 11, Moment{Time: second(0), Index: 15, Revision: 9})
+		p.add(Part{Generation: one, Kind: logPart, First: 16, Last: 40, Revision: 25, Time: second(20)}, c.next)
+		var unknown []int
+		for n := range 10 {
+			got, err := p.plan(Goal{Time: second(n)})
+			if _, is := errors.AsType[*UnknownTimeError](err); is {
+				unknown = append(unknown, n)
+				if text := err.Error(); !strings.Contains(text, "--at "+one+"/15 (revision 9") || !strings.Contains(text, "--at "+one+"/30 (revision 20") {
+					t.Errorf("%s: %v", name, err)
+				}
+			} else if want := map[bool]uint64{true: 15, false: 30}[n < 8]; err != nil || got.Index != want {
+				t.Errorf("%s: second %d: %+v, %v; want entry %d", name, n, got, err, want)
+			}
+		}
+		if !slices.Equal(unknown, c.unknown) {
+			t.Errorf("%s: the seconds %v are not known, want %v", name, unknown, c.unknown)
+		}
 	}
 }

@@ -1,6 +1,7 @@
 package backup
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -10,6 +11,7 @@ import (
 	"time"
 
 	"github.com/klauspost/compress/zstd"
+	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/mvcc"
 	"kvd/internal/store"
@@ -26,51 +28,59 @@ type Rebuilt struct {
 // told what is done, and how far; it may be nil. What an error leaves there is for the caller
 // to remove.
 func (p *Plan) Rebuild(ctx context.Context, path string, progress func(what string, done, total int64)) (made Rebuilt, err error) {
-	return p.rebuild(ctx, path, progress, nil)
+	r, err := p.load(ctx, path, progress)
+	if err != nil {
+		return made, err
+	}
+	defer func() { err = errors.Join(err, r.close()) }()
+	return p.advance(ctx, r, p.Snapshot, progress, nil)
 }
 
 // observer hears of an entry's changes, and when it was applied at the latest.
 type observer func(index uint64, at time.Time, events []*mvcc.Event)
 
-func (p *Plan) rebuild(ctx context.Context, path string, progress func(what string, done, total int64), observe observer) (made Rebuilt, err error) {
+// load writes the snapshot's database to path, and opens it.
+func (p *Plan) load(ctx context.Context, path string, progress func(string, int64, int64)) (*replay, error) {
+	settings, err := p.fetchAny(ctx, path, orSilent(progress))
+	if err != nil {
+		return nil, err
+	}
+	r, err := openReplay(path, store.Options{NoSync: true}, settings)
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", p.Snapshot, err)
+	}
+	if begun, _ := r.machine.Applied(); begun != p.Snapshot.Last {
+		return nil, errors.Join(&DamagedError{p.Snapshot, fmt.Sprintf("the database in it is of entry %d", begun)}, r.close())
+	}
+	return r, nil
+}
+
+func orSilent(progress func(string, int64, int64)) func(string, int64, int64) {
 	if progress == nil {
-		progress = func(string, int64, int64) {}
+		return func(string, int64, int64) {}
 	}
-	settings, err := p.fetchAny(ctx, path, progress)
-	if err != nil {
-		return made, err
-	}
-	file, err := store.Open(path, store.Options{NoSync: true})
-	if err != nil {
-		return made, fmt.Errorf("%s: %w", p.Snapshot, err)
-	}
-	defer func() { err = errors.Join(err, file.Close()) }()
-	r, err := newReplay(file, settings)
-	if err != nil {
-		return made, fmt.Errorf("%s: %w", p.Snapshot, err)
-	}
-	defer func() { err = errors.Join(err, r.endCommit()) }()
-	begun, _ := r.machine.Applied()
-	if begun != p.Snapshot.Last {
-		return made, &DamagedError{p.Snapshot, fmt.Sprintf("the database in it is of entry %d", begun)}
-	}
-	if err := p.applyLogs(ctx, r, progress, observe); err != nil {
+	return progress
+}
+
+// advance applies the log to a database that has all up to the end of a part, and writes the rows.
+func (p *Plan) advance(ctx context.Context, r *replay, from Part, progress func(string, int64, int64), observe observer) (made Rebuilt, err error) {
+	if err := p.applyLogs(ctx, r, from, orSilent(progress), observe); err != nil {
 		return made, err
 	}
 	if err := errors.Join(r.beginCommit(), r.endCommit()); err != nil {
 		return made, err
 	}
 	index, _ := r.machine.Applied()
-	made = Rebuilt{Goal{Generation: p.Snapshot.Generation, Index: index}, r.machine.Revision(), index - begun}
+	made = Rebuilt{Goal{Generation: from.Generation, Index: index}, r.machine.Revision(), index - from.Last}
 	if p.Revision > made.Revision || p.Revision == 0 && p.Index != index {
 		return made, fmt.Errorf("%w: the log ends at %s, revision %d", ErrNoMoment, made.Moment, made.Revision)
 	}
 	return made, nil
 }
 
-// applyLogs applies the parts of the log. In place of one that is damaged it takes others, if they
-// have the same entries.
-func (p *Plan) applyLogs(ctx context.Context, r *replay, progress func(string, int64, int64), observe observer) error {
+// applyLogs applies the parts of the log. In place of one that is damaged or was removed it takes others,
+// if they have the same entries.
+func (p *Plan) applyLogs(ctx context.Context, r *replay, before Part, progress func(string, int64, int64), observe observer) error {
 	reader, err := newLogReader(p.history.at)
 	if err != nil {
 		return err
@@ -83,8 +93,9 @@ func (p *Plan) applyLogs(ctx context.Context, r *replay, progress func(string, i
 			<-next
 		}
 		reader.close()
+		r.observe = nil
 	}()
-	before := p.Snapshot
+	var last *raftpb.Entry // of the part before; nil: that was not read here
 	for i := 0; i < len(p.Logs); i++ {
 		part := p.Logs[i]
 		progress("applying the log", int64(i), int64(len(p.Logs)))
@@ -93,18 +104,18 @@ func (p *Plan) applyLogs(ctx context.Context, r *replay, progress func(string, i
 		}
 		log := <-next
 		next = nil
-		if damage := (*DamagedError)(nil); errors.As(log.err, &damage) {
-			if err := p.avoidLog(damage, before, i); err != nil {
+		if log.err != nil {
+			if err := p.replaceLog(ctx, log.err, before, i); err != nil {
 				return err
 			}
 			i--
 			continue
 		}
-		if log.err != nil {
-			return log.err
-		}
 		if i+1 < len(p.Logs) {
 			next = reader.begin(ctx, p.Logs[i+1])
+		}
+		if err := cmp.Or(ctx.Err(), p.history.checkSequel(before, last, part, &log.head), p.history.checkFork(ctx, before, part, log)); err != nil {
+			return err
 		}
 		if observe != nil {
 			r.observe = func(index uint64, events []*mvcc.Event) { observe(index, log.head.timeOf(part, index), events) }
@@ -112,21 +123,21 @@ func (p *Plan) applyLogs(ctx context.Context, r *replay, progress func(string, i
 		if err := r.apply(log.entries, p.Index, p.Revision); err != nil {
 			return fmt.Errorf("%s: %w", part, err)
 		}
-		before = part
+		before, last = part, log.entries[len(log.entries)-1]
 	}
+	progress("applying the log", int64(len(p.Logs)), int64(len(p.Logs)))
 	return nil
 }
 
-// fetchAny writes the snapshot's database to path. If it is damaged an older one with the log since
-// takes its place.
+// fetchAny writes the snapshot's database to path. If it is damaged or was removed, an older one with the
+// log since takes its place.
 func (p *Plan) fetchAny(ctx context.Context, path string, progress func(string, int64, int64)) (machine, error) {
 	for {
 		settings, err := p.fetch(ctx, path, progress)
-		damage := (*DamagedError)(nil)
-		if !errors.As(err, &damage) {
-			return settings, err
+		if err == nil {
+			return settings, nil
 		}
-		if err := p.avoidSnapshot(damage); err != nil {
+		if err := p.replaceSnapshot(ctx, err); err != nil {
 			return settings, err
 		}
 		if err := os.Remove(path); err != nil && !errors.Is(err, os.ErrNotExist) {
@@ -145,12 +156,15 @@ func (p *Plan) fetch(ctx context.Context, path string, progress func(string, int
 	if part.head.Machine == nil {
 		return machine{}, part.damaged("its head lacks the settings of the cluster")
 	}
+	if err := checkRoom(filepath.Dir(path), databaseBytes(p.Snapshot, &part.head)); err != nil {
+		return machine{}, err
+	}
 	to, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 	if err != nil {
 		return machine{}, err
 	}
 	defer func() { err = errors.Join(err, to.Close()) }()
-	from := &counted{from: part, told: func(n int64) { progress("fetching the snapshot", n, p.Snapshot.Size) }}
+	from := &counted{from: interruptible{ctx, part}, told: func(n int64) { progress("fetching the snapshot", n, p.Snapshot.Size) }}
 	body, err := zstd.NewReader(from, zstd.WithDecoderLowmem(true))
 	if err != nil {
 		return machine{}, err
@@ -159,7 +173,7 @@ func (p *Plan) fetch(ctx context.Context, path string, progress func(string, int
 	_, err = io.Copy(to, body)
 	var write *os.PathError
 	switch {
-	case errors.As(err, &write):
+	case errors.As(err, &write) && write.Path == path:
 		return machine{}, fmt.Errorf("write %s: %w", filepath.Base(path), err)
 	case from.failed != nil:
 		return machine{}, from.failed
@@ -186,4 +200,17 @@ func (c *counted) Read(b []byte) (int, error) {
 		c.failed = err
 	}
 	return n, err
+}
+
+// interruptible reads until its context ends, of which a file knows nothing.
+type interruptible struct {
+	ctx  context.Context
+	from io.Reader
+}
+
+func (i interruptible) Read(b []byte) (int, error) {
+	if err := i.ctx.Err(); err != nil {
+		return 0, err
+	}
+	return i.from.Read(b)
 }

@@ -28,12 +28,12 @@ const (
 type replay struct {
 	file    *store.File
 	machine *state.Machine
-	over    bool                                     // what was wanted has been reached
 	batches []*store.Batch                           // for the next commit
 	bytes   int                                      // of them
 	untaken int                                      // about how many bytes of rows the machine still has
 	writing *commit                                  // nil: none
 	observe func(index uint64, events []*mvcc.Event) // nil: nobody does
+	past    *past                                    // nil: earlier moments are not wanted
 
 	recorded bool // see machine.Recorded
 }
@@ -58,13 +58,28 @@ func newReplay(file *store.File, m machine) (_ *replay, err error) {
 	return r, err
 }
 
+// openReplay opens the database at path; close closes it.
+func openReplay(path string, o store.Options, m machine) (*replay, error) {
+	file, err := store.Open(path, o)
+	if err != nil {
+		return nil, err
+	}
+	r, err := newReplay(file, m)
+	if err != nil {
+		return nil, errors.Join(err, file.Close())
+	}
+	return r, nil
+}
+
+func (r *replay) close() error { return errors.Join(r.endCommit(), r.file.Close()) }
+
 // apply applies the entries that the database does not have yet, up to an entry, or to the
 // one that makes a revision if that is not 0.
 func (r *replay) apply(all []*raftpb.Entry, index uint64, revision int64) (err error) {
 	defer store.Catch(&err)
 	for _, e := range all {
 		applied, term := r.machine.Applied()
-		if r.over = r.over || applied >= index || revision != 0 && r.machine.Revision() >= revision; r.over {
+		if applied >= index || revision != 0 && r.machine.Revision() >= revision {
 			return nil
 		}
 		if e.GetIndex() <= applied {
@@ -76,6 +91,9 @@ func (r *replay) apply(all []*raftpb.Entry, index uint64, revision int64) (err e
 		in, err := commandOf(e)
 		if err != nil {
 			return err
+		}
+		if r.past != nil {
+			r.past.note(r.machine, in)
 		}
 		out := r.machine.Apply(in)
 		if out.Fatal != nil {

@@ -2,10 +2,7 @@ package backup
 
 import (
 	"context"
-	"errors"
 	"fmt"
-	"os"
-	"path/filepath"
 	"strings"
 	"time"
 
@@ -52,63 +49,50 @@ func (c Change) matches(e *mvcc.Event) bool {
 	return (e.Key() == c.Key || c.Prefix && strings.HasPrefix(e.Key(), c.Key)) && (e.Delete() || !c.Deleted)
 }
 
-// together is how far apart deletions are that belong to each other: somebody deletes many keys
-// one by one.
-const together = time.Minute
-
-// Found is where changes were found.
+// Found is a change of keys, or deletions that belong together.
 type Found struct {
 	Before      Goal      // right before the first of them
 	Revision    int64     // of the first
 	First, Last time.Time // as exactly as the backup knows
 	Key         string    // that was changed first
 	Changes     int
+	Mass        bool // many deletions at once, which stand out from those around them
 }
 
-// note takes notice of the next change.
-func (f *Found) note(c Change, generation string, index uint64, at time.Time, e *mvcc.Event) {
-	if f.Changes == 0 || !c.Deleted || at.Sub(f.Last) > together {
-		*f = Found{Before: Goal{Generation: generation, Index: index - 1}, Revision: e.Revision().Main, First: at, Key: e.Key()}
-	}
-	f.Last = at
-	f.Changes++
+// Candidates are what a search has found, the newest first.
+type Candidates struct {
+	All    []Found
+	Chosen int // the position of what is most likely meant
 }
 
-// Before finds the newest of the changes up to a moment. Of deletions it finds the first that
-// belongs to the newest, see together. It needs room for a database in dir.
-func (h *History) Before(ctx context.Context, dir string, c Change, until Goal, progress func(string, int64, int64)) (found Found, err error) {
-	p, err := h.Plan(ctx, until)
+// lookBack is how far a search goes back for a mass deletion when it has found ordinary ones.
+const lookBack = time.Hour
+
+// Before searches back from a moment for a change. It chooses the newest, and of the deletions under a
+// prefix the newest mass deletion, if there is one.
+func (r *Reader) Before(ctx context.Context, c Change, until Goal) (found Candidates, err error) {
+	p, err := r.history.Plan(ctx, until)
 	if err != nil {
 		return found, err
 	}
+	var steps []step
+	end := p.end().Time
 	for {
-		path := filepath.Join(dir, "search")
-		var here Found
-		_, err := p.rebuild(ctx, path, progress, func(index uint64, at time.Time, events []*mvcc.Event) {
-			for _, e := range events {
-				if c.matches(e) {
-					here.note(c, p.Snapshot.Generation, index, at, e)
-				}
-			}
-		})
-		if err = errors.Join(err, os.RemoveAll(path)); err != nil {
+		earlier := &changes{wanted: c, generation: p.Snapshot.Generation}
+		if err := r.rebuild(ctx, p, earlier.note); err != nil {
 			return found, err
 		}
-		switch {
-		case found.Changes == 0:
-			found = here
-		case here.Changes > 0 && found.First.Sub(here.Last) <= together:
-			here.Last, here.Changes = found.Last, here.Changes+found.Changes
-			found = here
-		}
+		steps = append(earlier.steps, steps...)
 		begun := p.Snapshot.Time
-		if found.Changes > 0 && (!c.Deleted || found.First.Sub(begun) > together) {
-			return found, nil
+		if len(steps) > 0 {
+			if found = candidatesOf(c, steps, end.Sub(begun)); found.settled(c, begun, end) {
+				return found, nil
+			}
 		}
-		p, err = h.planBefore(p)
+		p, err = r.history.planBefore(p)
 		switch {
 		case err == nil && p != nil:
-		case found.Changes > 0:
+		case len(steps) > 0:
 			return found, nil
 		case err != nil:
 			return found, fmt.Errorf("since %s there was not %s; %w", begun.Format(time.RFC3339Nano), c, err)
@@ -116,6 +100,26 @@ func (h *History) Before(ctx context.Context, dir string, c Change, until Goal, 
 			return found, fmt.Errorf("%w: since %s there was not %s; --at names an earlier moment to search back from", ErrNoMoment, begun.Format(time.RFC3339Nano), c)
 		}
 	}
+}
+
+// settled reports whether to search further back than begun is unlikely to change the choice.
+func (f Candidates) settled(c Change, begun, end time.Time) bool {
+	switch chosen := f.All[f.Chosen]; {
+	case !c.Deleted:
+		return true
+	case chosen.Mass:
+		return chosen.First.Sub(begun) > burstPause
+	default:
+		return chosen.First.Sub(begun) > together && (!c.Prefix || end.Sub(begun) >= lookBack)
+	}
+}
+
+// end returns the last part that the plan reads.
+func (p *Plan) end() Part {
+	if len(p.Logs) == 0 {
+		return p.Snapshot
+	}
+	return p.Logs[len(p.Logs)-1]
 }
 
 // planBefore returns the plan from the snapshot before that of p up to it; nil if there is none in

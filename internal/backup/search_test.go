@@ -1,7 +1,6 @@
 package backup
 
 import (
-	"context"
 	"errors"
 	"path/filepath"
 	"strings"
@@ -11,6 +10,17 @@ import (
 
 	"kvd/internal/state"
 )
+
+// search returns what a search chooses.
+func search(t *testing.T, dir, scratch string, c Change) (Found, error) {
+	r := NewReader(history(t, dir), scratch)
+	defer r.Close()
+	found, err := r.Before(t.Context(), c, Goal{})
+	if err != nil {
+		return Found{}, err
+	}
+	return found.All[found.Chosen], nil
+}
 
 func TestTheMomentBeforeAChangeIsFound(t *testing.T) {
 	dir := t.TempDir()
@@ -61,7 +71,7 @@ func TestTheMomentBeforeAChangeIsFound(t *testing.T) {
 	} {
 		c, err := ParseChange(text)
 		ok(t, err)
-		found, err := history(t, dir).Before(context.Background(), t.TempDir(), c, Goal{}, nil)
+		found, err := search(t, dir, t.TempDir(), c)
 		if err != nil || found.Changes != want.changes {
 			t.Errorf("%s: %+v, %v, want %d changes", text, found, err, want.changes)
 			continue
@@ -73,11 +83,11 @@ func TestTheMomentBeforeAChangeIsFound(t *testing.T) {
 	}
 	c, err := ParseChange("deleted filler")
 	ok(t, err)
-	if found, err := history(t, dir).Before(context.Background(), t.TempDir(), c, Goal{}, nil); !errors.Is(err, ErrNoMoment) {
+	if found, err := search(t, dir, t.TempDir(), c); !errors.Is(err, ErrNoMoment) {
 		t.Errorf("a deletion that never was: %+v, %v", found, err)
 	}
 	gone := filepath.Join(t.TempDir(), "gone")
-	if _, err := history(t, dir).Before(context.Background(), gone, c, Goal{}, nil); err == nil || strings.Contains(err.Error(), "remove") {
+	if _, err := search(t, dir, gone, c); err == nil || strings.Contains(err.Error(), "remove") {
 		t.Errorf("without a directory: %v", err)
 	}
 	for _, text := range []string{"", "deleted", "deleted ", "removed a", "changed *"} {

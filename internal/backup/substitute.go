@@ -1,6 +1,7 @@
 package backup
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"slices"
@@ -17,9 +18,7 @@ func (h *History) generation(name string) *Generation {
 func (h *History) leaveOut(damage *DamagedError, from Part, index uint64, revision int64) error {
 	g := h.generation(damage.Part.Generation)
 	rest := *g
-	isDamaged := func(p Part) bool { return p.name() == damage.Part.name() }
-	rest.Logs = slices.DeleteFunc(slices.Clone(rest.Logs), isDamaged)
-	rest.Snapshots = slices.DeleteFunc(slices.Clone(rest.Snapshots), isDamaged)
+	rest.remove(damage.Part)
 	end := from
 	logs, err := rest.chain(from, index, revision)
 	if gap := (*GapError)(nil); errors.As(err, &gap) {
@@ -35,32 +34,42 @@ func (h *History) leaveOut(damage *DamagedError, from Part, index uint64, revisi
 	return nil
 }
 
-// avoidLog replaces the log part at a position, which is damaged, by others.
-func (p *Plan) avoidLog(damage *DamagedError, before Part, position int) error {
-	if err := p.history.leaveOut(damage, before, p.Index, p.Revision); err != nil {
+// replaceLog replaces the log part at a position by others, if the error about it says that it is
+// damaged or was removed. Else it returns the error.
+func (p *Plan) replaceLog(ctx context.Context, cause error, before Part, position int) (err error) {
+	if damage := damageOf(cause); damage != nil {
+		err = p.history.leaveOut(damage, before, p.Index, p.Revision)
+	} else {
+		err = p.history.removed(ctx, p.Logs[position], cause)
+	}
+	if err != nil {
 		return err
 	}
-	rest, err := p.history.generation(p.Snapshot.Generation).chain(before, p.Index, p.Revision)
+	rest, err := p.history.generation(before.Generation).chain(before, p.Index, p.Revision)
 	p.Logs = append(p.Logs[:position:position], rest...)
 	return err
 }
 
-// avoidSnapshot replaces the snapshot, which is damaged, by the one before it and the log since.
-func (p *Plan) avoidSnapshot(damage *DamagedError) (err error) {
-	var before *Part
-	for _, s := range p.history.generation(p.Snapshot.Generation).Snapshots {
-		if s.name() == p.Snapshot.name() {
-			break
+// replaceSnapshot does the same for the snapshot: an earlier one and the log since take its place.
+func (p *Plan) replaceSnapshot(ctx context.Context, cause error) (err error) {
+	damage := damageOf(cause)
+	if damage == nil {
+		if err := p.history.removed(ctx, p.Snapshot, cause); err != nil {
+			return err
 		}
-		before = &s
 	}
-	if before == nil {
-		return damage
+	rest := *p.history.generation(p.Snapshot.Generation)
+	rest.remove(p.Snapshot)
+	other, ok := p.snapshotOf(&rest)
+	if !ok {
+		return cause
 	}
-	if err := p.history.leaveOut(damage, *before, p.Index, p.Revision); err != nil {
-		return err
+	if damage != nil {
+		if err := p.history.leaveOut(damage, other, p.Index, p.Revision); err != nil {
+			return err
+		}
 	}
-	p.Snapshot = *before
-	p.Logs, err = p.history.generation(before.Generation).chain(*before, p.Index, p.Revision)
+	p.Snapshot = other
+	p.Logs, err = rest.chain(other, p.Index, p.Revision)
 	return err
 }

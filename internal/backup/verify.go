@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"time"
 
 	"kvd/internal/mvcc"
@@ -47,21 +48,11 @@ type Verified struct {
 // others have the same: those may be removed, as the log has them twice. The directory has to be emptied by the
 // caller.
 func (h *History) Verify(ctx context.Context, dir string, progress func(what string, done, total int64)) (v Verified, err error) {
-	said, ok := h.newestHash()
-	if !ok {
-		return v, ErrNoHash
-	}
-	v.Time = said.Time
-	r, err := h.at.openPart(ctx, said)
+	said, had, err := h.newestHash(ctx)
 	if err != nil {
 		return v, err
 	}
-	if err := r.close(); err != nil {
-		return v, err
-	}
-	if r.head.Hash == nil {
-		return v, r.damaged("its head lacks the hash")
-	}
+	v.Time = said.Time
 	plan, err := h.Plan(ctx, Goal{Generation: said.Generation, Index: said.Last})
 	if err != nil {
 		return v, err
@@ -73,30 +64,11 @@ func (h *History) Verify(ctx context.Context, dir string, progress func(what str
 	if v.KeysHash, err = hashOfFile(path); err != nil {
 		return v, fmt.Errorf("the database that was made of the backup: %w", err)
 	}
-	if v.KeysHash != *r.head.Hash {
-		return v, &HashError{v.Moment, v.KeysHash, *r.head.Hash}
+	if v.KeysHash != had {
+		return v, &HashError{v.Moment, v.KeysHash, had}
 	}
-	newest, err := h.Plan(ctx, Goal{})
-	if err != nil {
+	if v.Rest, err = h.readRest(ctx, said); err != nil {
 		return v, err
-	}
-	reader, err := newLogReader(h.at)
-	if err != nil {
-		return v, err
-	}
-	defer reader.close()
-	for _, p := range newest.Logs {
-		if p.Generation == said.Generation && p.Last <= said.Last {
-			continue // it was applied
-		}
-		_, _, err := reader.read(ctx, p)
-		if damage := (*DamagedError)(nil); errors.As(err, &damage) {
-			err = h.leaveOut(damage, Part{Generation: p.Generation, Last: p.First - 1}, p.Last, 0)
-		}
-		if err != nil {
-			return v, err
-		}
-		v.Rest++
 	}
 	var redundant []error
 	for _, damage := range h.Damaged {
@@ -105,16 +77,72 @@ func (h *History) Verify(ctx context.Context, dir string, progress func(what str
 	return v, errors.Join(redundant...)
 }
 
-// newestHash returns the newest hash that the cluster has told; false if there is none that a
-// snapshot leads to.
-func (h *History) newestHash() (Part, bool) {
-	for i := range h.Generations {
-		if g := &h.Generations[i]; len(g.Snapshots) > 0 && len(g.Hashes) > 0 {
-			newest := g.Hashes[len(g.Hashes)-1]
-			return newest, newest.Last >= g.Snapshots[0].Last
+// readRest reads the log from the newest snapshot on, but for what leads up to a part, and returns how
+// many parts that were.
+func (h *History) readRest(ctx context.Context, applied Part) (n int, err error) {
+	var newest Goal // names its generation: each of two that overlap is whole
+	for _, g := range h.Generations {
+		if len(g.Snapshots) > 0 {
+			newest.Generation = g.Name
+			break
 		}
 	}
-	return Part{}, false
+	p, err := h.Plan(ctx, newest)
+	if err != nil {
+		return 0, err
+	}
+	reader, err := newLogReader(h.at)
+	if err != nil {
+		return 0, err
+	}
+	defer reader.close()
+	before := p.Snapshot
+	for i := 0; i < len(p.Logs); i++ {
+		if part := p.Logs[i]; part.Generation != applied.Generation || part.Last > applied.Last {
+			if _, _, err := reader.read(ctx, part); err != nil {
+				if err := p.replaceLog(ctx, err, before, i); err != nil {
+					return n, err
+				}
+				i--
+				continue
+			}
+			n++
+		}
+		before = p.Logs[i]
+	}
+	return n, nil
+}
+
+// newestHash returns the newest hash that the cluster has told; ErrNoHash if there is none that a
+// snapshot leads to.
+func (h *History) newestHash(ctx context.Context) (Part, KeysHash, error) {
+	for i := range h.Generations {
+		g := &h.Generations[i]
+		if err := h.dropStrays(ctx, g); err != nil {
+			return Part{}, KeysHash{}, err
+		}
+		end, _ := g.newest()
+		for _, p := range slices.Backward(g.Hashes) {
+			if len(g.Snapshots) == 0 {
+				break
+			}
+			if p.Last < g.Snapshots[0].Last {
+				return p, KeysHash{}, ErrNoHash
+			}
+			head, err := h.head(ctx, p)
+			switch damage := damageOf(err); {
+			case damage != nil && p.Last > end.Last:
+				h.Strays = append(h.Strays, damage)
+			case err != nil:
+				return p, KeysHash{}, err
+			case head.Hash == nil:
+				return p, KeysHash{}, &DamagedError{p, "its head lacks the hash"}
+			default:
+				return p, *head.Hash, nil
+			}
+		}
+	}
+	return Part{}, KeysHash{}, ErrNoHash
 }
 
 func hashOfFile(path string) (hash KeysHash, err error) {

@@ -2,12 +2,16 @@ package docs
 
 import (
 	"encoding/json"
+	"fmt"
 	"io"
 	"net/http"
+	"os"
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"strconv"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -27,14 +31,40 @@ func TestCommandsOnABackupDoAsShown(t *testing.T) {
 		t.Fatal("no block is marked")
 	}
 	dir := workshop(t)
+	cacheHome := "XDG_RUNTIME_DIR=" + dir // the process that keeps a database ends with it
 	backedUp(t, m, target) // what is before the first snapshot has no moments
 	for _, s := range all {
 		for _, c := range s.commands {
-			c.run(t, name, dir, places{{address, m.Address()}, {"file:///mnt/backup/kvd", target}}, "KVCTL_ENDPOINTS="+m.Address())
+			c.run(t, name, dir, places{{address, m.Address()}, {"file:///mnt/backup/kvd", target}}, "KVCTL_ENDPOINTS="+m.Address(), cacheHome)
 		}
 		backedUp(t, m, target)
 	}
 	t.Run("metrics are documented", func(t *testing.T) { documentsMetrics(t, m) }) // those of a backup, too
+}
+
+// TestTheFirstTryOfABackupDoesAsShown runs it on free ports, and waits for what the text sleeps for.
+func TestTheFirstTryOfABackupDoesAsShown(t *testing.T) {
+	const name = "docs/backup.md"
+	all := sessions(t, filepath.Join("../..", name), "<!-- tested as a first try -->")
+	if len(all) != 1 {
+		t.Fatalf("%d blocks are marked", len(all))
+	}
+	dir, client := workshop(t), oracle.FreeAddress(t)
+	t.Cleanup(func() {
+		text, _ := os.ReadFile(filepath.Join(dir, "kvd.pid")) // it may not have come to that
+		if pid, err := strconv.Atoi(strings.TrimSpace(string(text))); err == nil {
+			syscall.Kill(pid, syscall.SIGKILL) // it has ended if all went well
+		}
+	})
+	at := places{
+		{address, client},
+		{"--data-dir=try", fmt.Sprintf("--data-dir=try --config-file= --listen-client-urls=http://%s --advertise-client-urls=http://%[1]s --listen-peer-urls=http://%s", client, oracle.FreeAddress(t))},
+		{"sleep 5", "until ls b/*/snapshot-* >/dev/null 2>&1; do sleep 0.1; done"},
+		{"sleep 10", "until ls b/*/log-*-r3-* >/dev/null 2>&1; do sleep 0.1; done"},
+	}
+	for _, c := range all[0].commands {
+		c.run(t, name, dir, at, "KVCTL_ENDPOINTS="+client, "XDG_RUNTIME_DIR="+dir)
+	}
 }
 
 // documentsMetrics looks in the documents for each metric of kvd's own that a member has.

@@ -1,0 +1,79 @@
+package putback
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+)
+
+const (
+	// callTimeout is how long one request may take.
+	callTimeout = 15 * time.Second
+	// retryFor is how long a request is repeated while the cluster has no leader or no time, and
+	// retryPause the time in between.
+	retryFor, retryPause = 30 * time.Second, 250 * time.Millisecond
+	// answerBytes is the largest answer that is taken.
+	answerBytes = 64 << 20
+)
+
+// Cluster is a running cluster, of kvd or etcd.
+type Cluster struct {
+	KV     pb.KVClient
+	Leases pb.LeaseClient
+}
+
+// NewCluster returns the cluster at the other end of a connection.
+func NewCluster(conn grpc.ClientConnInterface) Cluster {
+	return Cluster{pb.NewKVClient(conn), pb.NewLeaseClient(conn)}
+}
+
+// Probe makes sure, without a second attempt, that the keys with a prefix can be read, and returns who
+// has answered.
+func (c Cluster) Probe(ctx context.Context, prefix string) (*pb.ResponseHeader, error) {
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+	r := rangeOf(prefix)
+	r.CountOnly = true
+	answer, err := c.KV.Range(ctx, r)
+	return answer.GetHeader(), rpctypes.Error(err)
+}
+
+// Reader returns what reads the cluster's keys until ctx ends.
+func (c Cluster) Reader(ctx context.Context) RangeFunc {
+	return func(r *pb.RangeRequest) (*pb.RangeResponse, error) { return call(ctx, c.KV.Range, r) }
+}
+
+// call makes a request, which must do no harm if it is made twice.
+func call[Request, Answer any](ctx context.Context, method func(context.Context, Request, ...grpc.CallOption) (Answer, error), r Request) (Answer, error) {
+	for end := time.Now().Add(retryFor); ; {
+		limited, cancel := context.WithTimeout(ctx, callTimeout)
+		answer, err := method(limited, r, grpc.MaxCallRecvMsgSize(answerBytes))
+		cancel()
+		if err != nil && ctx.Err() != nil {
+			return answer, ctx.Err()
+		}
+		if !passing(err) || time.Now().After(end) {
+			return answer, err
+		}
+		select {
+		case <-time.After(retryPause):
+		case <-ctx.Done():
+			return answer, ctx.Err()
+		}
+	}
+}
+
+// passing reports whether an error may be gone in a moment.
+func passing(err error) bool {
+	code := status.Code(err)
+	return code == codes.Unavailable || code == codes.DeadlineExceeded || errors.Is(err, context.DeadlineExceeded) || is(err, rpctypes.ErrTooManyRequests)
+}
+
+// is reports whether a cluster has answered with one of the API's errors.
+func is(err, known error) bool { return errors.Is(rpctypes.Error(err), known) }

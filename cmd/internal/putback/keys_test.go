@@ -1,0 +1,97 @@
+package putback
+
+import (
+	"fmt"
+	"slices"
+	"testing"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+)
+
+// shelf answers ranges of keys with values, a page at a time.
+type shelf map[string]string
+
+func (s shelf) read(r *pb.RangeRequest) (*pb.RangeResponse, error) {
+	var keys []string
+	for key := range s {
+		if key >= string(r.Key) {
+			keys = append(keys, key)
+		}
+	}
+	slices.Sort(keys)
+	answer := &pb.RangeResponse{Header: &pb.ResponseHeader{Revision: 9}, More: int64(len(keys)) > r.Limit}
+	for _, key := range keys[:min(int64(len(keys)), r.Limit)] {
+		answer.Kvs = append(answer.Kvs, &mvccpb.KeyValue{Key: []byte(key), Value: []byte(s[key])})
+	}
+	return answer, nil
+}
+
+func unavailable(*pb.RangeRequest) (*pb.RangeResponse, error) {
+	return nil, status.Error(codes.Unavailable, "gone")
+}
+
+func TestAllKeysAreReadWhateverMembersRefuse(t *testing.T) {
+	all := shelf{}
+	for i := range 900 {
+		all[fmt.Sprint(i)] = "x"
+	}
+	refused := 0
+	read := func(r *pb.RangeRequest) (*pb.RangeResponse, error) {
+		switch {
+		case r.Limit > 100:
+			return nil, status.Error(codes.ResourceExhausted, "too large")
+		case r.Revision > 0 && refused < 3:
+			refused++
+			return nil, rpctypes.ErrGRPCCompacted
+		}
+		return all.read(r)
+	}
+	n := 0
+	for _, err := range Keys(read, "") {
+		if err != nil {
+			t.Fatal(err)
+		}
+		n++
+	}
+	if n != len(all) || refused != 3 {
+		t.Errorf("%d keys of %d, %d refusals", n, len(all), refused)
+	}
+	broken := 0
+	for kv, err := range Keys(unavailable, "") {
+		if kv != nil || err == nil {
+			t.Errorf("%v, %v", kv, err)
+		}
+		broken++
+	}
+	if broken != 1 {
+		t.Errorf("%d errors", broken)
+	}
+}
+
+// A page that cannot be read must not pass for the end of the keys: all behind it would be missing.
+func TestNoKeyIsMissingBecauseOfAnError(t *testing.T) {
+	all := shelf{}
+	for i := range 100 {
+		all[fmt.Sprint(i)] = "x"
+	}
+	pages := 0
+	now := func(r *pb.RangeRequest) (*pb.RangeResponse, error) {
+		if pages++; pages > 1 {
+			return unavailable(r)
+		}
+		return all.read(r)
+	}
+	var failed error
+	for pair, err := range Pairs(all.read, now, "") {
+		if failed = err; err == nil && (pair.Then == nil || pair.Now == nil) {
+			t.Errorf("%v", pair)
+		}
+	}
+	if status.Code(failed) != codes.Unavailable {
+		t.Errorf("it ends with %v", failed)
+	}
+}

@@ -1,0 +1,204 @@
+package main
+
+// The database that "kvctl get --backup" has made is kept by a process in the background, as ssh keeps a
+// connection: to open a kept file again would take as long as a member's start, and nothing would remove
+// it. A user has one such process at most. This file asks it; backup_cache_serve.go is the process.
+
+import (
+	"context"
+	"crypto/sha256"
+	"encoding/gob"
+	"errors"
+	"fmt"
+	"math"
+	"net"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"kvd/cmd/internal/cli"
+)
+
+// defaultCacheTime and longestCacheTime are how long the process waits for the next question.
+const defaultCacheTime, longestCacheTime = 5 * time.Minute, time.Hour
+
+// errNoCache says that no process keeps a database, and the caller has to make its own.
+var errNoCache = errors.New("no cache of the backup")
+
+// cacheQuestion is what the process is asked, one for each connection.
+type cacheQuestion struct {
+	Setting                [sha256.Size]byte // see cacheSetting; the process ends if it is not that of the first question
+	At, Before, Generation string
+	Revision               int64
+	Request                []byte
+	Keep                   time.Duration // 0: the process ends, and does not answer
+}
+
+// cacheReply is a part of what it replies. The last has Done.
+type cacheReply struct {
+	Note        []byte // for standard error
+	Step        string // that has come so far
+	Made, Total int64
+
+	Done   bool
+	Answer []byte
+	Error  string
+	Code   int // of the error
+}
+
+// askCache has the user's process answer a request, and starts one if need be. With keep 0 it ends the
+// one that there is.
+func askCache(ctx context.Context, t *tool, target string, m *momentFlags, request []byte, keep time.Duration, progress func(string, int64, int64)) ([]byte, error) {
+	setting, reusable := cacheSetting(target, m.keyFile)
+	dir, err := lockCacheDir(ctx, t)
+	if err != nil {
+		return nil, err
+	}
+	defer dir.Close()
+	if !reusable {
+		keep = 0
+	}
+	q := cacheQuestion{Setting: setting, At: m.at, Before: m.before, Generation: m.generation, Revision: m.revision, Request: request, Keep: keep}
+	socket := filepath.Join(dir.Name(), "backup.sock")
+	answer, err := q.ask(ctx, t, socket, progress)
+	if !errors.Is(err, errNoCache) || keep == 0 {
+		return answer, err
+	}
+	if startCache(socket, target, m.keyFile) != nil {
+		return nil, errNoCache
+	}
+	return q.ask(ctx, t, socket, progress)
+}
+
+// cacheSetting returns a digest of all that decides what a question may see: the process has the
+// program, the credentials and the key of who started it. False if the key cannot be read a second time, as
+// from a pipe.
+func cacheSetting(target, keyFile string) (digest [sha256.Size]byte, ok bool) {
+	all := slices.DeleteFunc(os.Environ(), func(v string) bool { return !strings.HasPrefix(v, "AWS_") && !strings.HasPrefix(v, "TMPDIR=") })
+	slices.Sort(all)
+	all = append(all, target)
+	for _, path := range []string{"/proc/self/exe", keyFile} {
+		if path == "" {
+			continue
+		}
+		info, err := os.Stat(path)
+		if err != nil || !info.Mode().IsRegular() || strings.HasPrefix(keyFile, "/dev/") || strings.HasPrefix(keyFile, "/proc/") {
+			return digest, false
+		}
+		file := info.Sys().(*syscall.Stat_t)
+		all = append(all, fmt.Sprint(file.Dev, file.Ino, file.Ctim))
+	}
+	return sha256.Sum256([]byte(strings.Join(all, "\x00"))), true
+}
+
+// lockCacheDir returns the directory of the user's socket, locked until it is closed: questions take turns.
+func lockCacheDir(ctx context.Context, t *tool) (*os.File, error) {
+	dir, err := openCacheDir()
+	if err != nil {
+		return nil, fmt.Errorf("%w: %w", errNoCache, err)
+	}
+	const pause, tellAfter = 10 * time.Millisecond, 300
+	for tries := 1; ; tries++ {
+		err := syscall.Flock(int(dir.Fd()), syscall.LOCK_EX|syscall.LOCK_NB)
+		if err == nil {
+			return dir, nil
+		}
+		if !errors.Is(err, syscall.EWOULDBLOCK) {
+			return nil, errors.Join(errNoCache, err, dir.Close())
+		}
+		if tries == tellAfter && t.terminal {
+			fmt.Fprintln(t.errs, "Waiting for another \"kvctl get --backup\" of yours to end.")
+		}
+		select {
+		case <-time.After(pause):
+		case <-ctx.Done():
+			return nil, errors.Join(ctx.Err(), dir.Close())
+		}
+	}
+}
+
+// openCacheDir opens a directory that nobody else may enter, and makes it if need be.
+func openCacheDir() (*os.File, error) {
+	parent := os.Getenv("XDG_RUNTIME_DIR")
+	if info, err := os.Stat(parent); err != nil || !ownedByMe(info) { // su keeps that of another user
+		parent = os.TempDir()
+	}
+	path, err := filepath.Abs(filepath.Join(parent, fmt.Sprintf("kvd-cache-%d", os.Geteuid())))
+	if err != nil {
+		return nil, err
+	}
+	if err := os.Mkdir(path, 0o700); err != nil && !errors.Is(err, os.ErrExist) {
+		return nil, err
+	}
+	dir, err := os.OpenFile(path, os.O_RDONLY|syscall.O_DIRECTORY|syscall.O_NOFOLLOW, 0)
+	if err != nil {
+		return nil, err
+	}
+	if info, err := dir.Stat(); err != nil || !ownedByMe(info) || info.Mode().Perm() != 0o700 {
+		return nil, errors.Join(fmt.Errorf("%s is not this user's alone", path), dir.Close())
+	}
+	return dir, nil
+}
+
+func ownedByMe(info os.FileInfo) bool { return int(info.Sys().(*syscall.Stat_t).Uid) == os.Geteuid() }
+
+// startCache starts the process, with a socket that takes connections at once.
+func startCache(socket, target, keyFile string) error {
+	if err := os.Remove(socket); err != nil && !errors.Is(err, os.ErrNotExist) { // of one that was killed
+		return err
+	}
+	listener, err := net.ListenUnix("unix", &net.UnixAddr{Name: socket, Net: "unix"})
+	if err != nil {
+		return err
+	}
+	listener.SetUnlinkOnClose(false)
+	defer listener.Close() //nolint:errcheck // the process has its own
+	file, err := listener.File()
+	if err != nil {
+		return err
+	}
+	defer file.Close()
+	// It must not hold the locks and pipes of a script that has ended. Kernels before 5.11 refuse.
+	_ = unix.CloseRange(3, math.MaxUint32, unix.CLOSE_RANGE_CLOEXEC)
+	cmd := exec.Command("/proc/self/exe", "backup", "read", "--serve-cache", "--backup-key-file="+keyFile, "--", target)
+	cmd.Args[0] = filepath.Base(os.Args[0])
+	cmd.Stdin = file
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true}
+	if err := cmd.Start(); err != nil {
+		return err
+	}
+	return cmd.Process.Release()
+}
+
+// ask asks the process at a socket; errNoCache if there is none, or if it ends without an answer.
+func (q *cacheQuestion) ask(ctx context.Context, t *tool, socket string, progress func(string, int64, int64)) ([]byte, error) {
+	conn, err := new(net.Dialer).DialContext(ctx, "unix", socket)
+	if err == nil {
+		defer conn.Close()
+		defer context.AfterFunc(ctx, func() { conn.Close() })() // at which the process gives up
+		err = gob.NewEncoder(conn).Encode(q)
+	}
+	for replies := gob.NewDecoder(conn); err == nil; {
+		var r cacheReply
+		switch err = replies.Decode(&r); {
+		case r.Done && r.Error != "":
+			return nil, cli.Fail(r.Code, errors.New(r.Error))
+		case r.Done:
+			return r.Answer, nil
+		case r.Step != "" && progress != nil:
+			progress(r.Step, r.Made, r.Total)
+		default:
+			fmt.Fprintf(t.errs, "%s", r.Note)
+		}
+	}
+	if ctx.Err() != nil {
+		return nil, ctx.Err()
+	}
+	return nil, errNoCache
+}

@@ -1,0 +1,167 @@
+package main
+
+import (
+	"context"
+	"crypto/sha256"
+	"encoding/gob"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"os"
+	"path/filepath"
+	"sync"
+	"time"
+
+	"kvd/cmd/internal/cli"
+	"kvd/internal/backup"
+)
+
+const (
+	// cacheLook is how often the process looks whether its socket is still there. That of a session goes
+	// when the user logs out.
+	cacheLook = time.Second
+	// questionTime is how long it waits for the first question, and for each to arrive or be taken.
+	questionTime = time.Minute
+)
+
+// cacheProcess keeps one database of one backup, and answers questions one after the other.
+type cacheProcess struct {
+	target, keyFile string
+	scratch         string
+	reader          *backup.Reader
+	setting         [sha256.Size]byte // of the first question
+	until           time.Time         // when it ends, unless it is asked before
+}
+
+// serveCache is the process. Its standard input is the socket.
+func serveCache(ctx context.Context, target, keyFile string) error {
+	inherited, err := net.FileListener(os.Stdin)
+	if err != nil {
+		return fmt.Errorf("standard input is no socket; this is for \"kvctl get --backup\" alone: %w", err)
+	}
+	defer inherited.Close()
+	listener, ok := inherited.(*net.UnixListener)
+	if !ok {
+		return errors.New("standard input is no Unix socket")
+	}
+	socket := listener.Addr().String()
+	own, err := os.Stat(socket)
+	if err != nil {
+		return err
+	}
+	reachable := func() bool {
+		now, err := os.Stat(socket)
+		return err == nil && os.SameFile(own, now)
+	}
+	c := &cacheProcess{target: target, keyFile: keyFile, until: time.Now().Add(questionTime)}
+	if c.scratch, err = makeTemp("", "kvd-restore-*"); err != nil {
+		return err
+	}
+	c.reader = backup.NewReader(nil, c.scratch)
+	defer os.RemoveAll(c.scratch) //nolint:errcheck // its name says what it is
+	for ctx.Err() == nil && time.Now().Before(c.until) && reachable() {
+		if err := listener.SetDeadline(time.Now().Add(min(cacheLook, time.Until(c.until)))); err != nil {
+			return err
+		}
+		conn, err := listener.Accept()
+		switch {
+		case errors.Is(err, os.ErrDeadlineExceeded):
+		case err != nil:
+			return err
+		case c.serve(ctx, conn):
+			conn.Close()
+		default:
+			defer conn.Close() // who asks learns of the end when the database is gone
+			c.until = time.Time{}
+		}
+	}
+	return c.reader.Close() // the socket's name stays: to remove it could hit the next process's
+}
+
+// serve answers the question of a connection. It reports whether the process goes on.
+func (c *cacheProcess) serve(ctx context.Context, conn net.Conn) bool {
+	var q cacheQuestion
+	if conn.SetReadDeadline(time.Now().Add(questionTime)) != nil || gob.NewDecoder(conn).Decode(&q) != nil {
+		return false
+	}
+	first := c.setting == [sha256.Size]byte{}
+	if q.Keep <= 0 || !first && q.Setting != c.setting || conn.SetReadDeadline(time.Time{}) != nil {
+		return false
+	}
+	c.setting = q.Setting
+	ctx, giveUp := context.WithCancel(ctx)
+	var watching sync.WaitGroup
+	watching.Go(func() {
+		_, _ = io.Copy(io.Discard, conn) // nothing more comes but the end
+		giveUp()
+	})
+	replies := &cacheReplies{conn: conn, to: gob.NewEncoder(conn)}
+	held := c.reader.Holds()
+	answer, err := c.answer(ctx, &q, replies)
+	if c.keyFile != "" && !held && c.reader.Holds() {
+		fmt.Fprintf(replies, "A decrypted copy of the database stays in %s, in a file without a name, until you have not asked for %v. --backup-cache=0 drops it.\n",
+			filepath.Dir(c.scratch), q.Keep)
+	}
+	interrupted := ctx.Err() != nil
+	last := cacheReply{Done: true, Answer: answer}
+	if err != nil {
+		last.Error, last.Code = err.Error(), cli.AsError(err).Code
+	}
+	if !interrupted {
+		replies.send(last)
+	}
+	_ = conn.SetReadDeadline(time.Now()) // fails only if the read has ended anyway
+	watching.Wait()
+	c.until = time.Now().Add(min(q.Keep, longestCacheTime))
+	return !interrupted && c.reader.Holds()
+}
+
+// answer lists the backup anew for each question: the newest moment moves on, and credentials end.
+func (c *cacheProcess) answer(ctx context.Context, q *cacheQuestion, replies *cacheReplies) ([]byte, error) {
+	m := &momentFlags{at: q.At, revision: q.Revision, before: q.Before, generation: q.Generation, keyFile: c.keyFile}
+	history, err := m.list(ctx, c.target)
+	if err != nil {
+		return nil, err
+	}
+	if !c.reader.Holds() {
+		defer collectSeldom()()
+	}
+	c.reader.Use(history)
+	c.reader.Progress = replies.progress
+	then, err := m.open(ctx, &tool{errs: replies, now: time.Now}, history, c.reader)
+	if err != nil {
+		return nil, explainTempRoom(err, c.scratch)
+	}
+	return then.answer(q.Request)
+}
+
+// cacheReplies sends replies, for any goroutine.
+type cacheReplies struct {
+	mu   sync.Mutex
+	conn net.Conn
+	to   *gob.Encoder
+	told time.Time // of progress
+}
+
+// send closes the connection if a reply is not taken, which ends the question.
+func (r *cacheReplies) send(reply cacheReply) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.conn.SetWriteDeadline(time.Now().Add(questionTime)) != nil || r.to.Encode(reply) != nil {
+		r.conn.Close()
+	}
+}
+
+// Write sends a note for standard error.
+func (r *cacheReplies) Write(note []byte) (int, error) {
+	r.send(cacheReply{Note: note})
+	return len(note), nil
+}
+
+func (r *cacheReplies) progress(step string, made, total int64) {
+	if made >= total || time.Since(r.told) > 50*time.Millisecond {
+		r.told = time.Now()
+		r.send(cacheReply{Step: step, Made: made, Total: total})
+	}
+}

@@ -1,0 +1,90 @@
+package main
+
+import (
+	"bytes"
+	"fmt"
+	"io/fs"
+	"net"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/protobuf/proto"
+)
+
+func TestTheDatabaseOfAGetIsKeptForTheNext(t *testing.T) {
+	t.Parallel()
+	key := filepath.Join(t.TempDir(), "key")
+	must(t, os.WriteFile(key, []byte(strings.Repeat("ab", 32)), 0o600))
+	m := startBackedUp(t, "--backup-key-file="+key)
+	first := m.do(clientv3.OpPut("color", "red"))
+	m.do(clientv3.OpPut("color", "green"))
+	m.sent(key)
+	m.do(clientv3.OpPut("color", "blue"))
+	temp, err := os.MkdirTemp("", "") //nolint:usetesting // the name of a socket has to be short
+	must(t, err)
+	t.Cleanup(func() { os.RemoveAll(temp) })
+	socket := filepath.Join(temp, fmt.Sprint("kvd-cache-", os.Geteuid()), "backup.sock")
+	get := func(args ...string) (value, said string) {
+		t.Helper()
+		request, err := proto.Marshal(&pb.RangeRequest{Key: []byte("color")})
+		must(t, err)
+		var errs bytes.Buffer
+		cmd := command(t, []string{"TMPDIR=" + temp}, append([]string{"backup", "read", m.target, "--backup-key-file=" + key}, args...)...)
+		cmd.Stdin, cmd.Stderr = bytes.NewReader(request), &errs
+		out, _ := cmd.Output()
+		answer := &pb.RangeResponse{}
+		must(t, proto.Unmarshal(out, answer))
+		for _, kv := range answer.Kvs {
+			value = string(kv.Value)
+		}
+		return value, errs.String()
+	}
+	expect := func(want, word string, args ...string) {
+		t.Helper()
+		if got, said := get(args...); got != want || !strings.Contains(said, word) || word == "" && said != "" {
+			t.Errorf("%q: %q, and it says %q; want %q and %q", args, got, said, want, word)
+		}
+	}
+	gone := func() bool {
+		left, _ := filepath.Glob(filepath.Join(temp, "kvd-restore-*"))
+		return len(left) == 0
+	}
+	const made = "A decrypted copy" // is said whenever one is made
+
+	expect("green", made, "--at", fmt.Sprint(first+1))
+	must(t, filepath.WalkDir(temp, func(path string, d fs.DirEntry, err error) error {
+		must(t, err)
+		if info, err := d.Info(); err != nil || d.Type().IsRegular() || d.IsDir() && info.Mode().Perm() != 0o700 {
+			t.Errorf("%s lies about: %v, %v", path, info, err)
+		}
+		return nil
+	}))
+	expect("red", "", "--at", fmt.Sprint(first))
+	expect("", "does not hold that moment", "--at=999")
+	m.sent(key)
+	expect("blue", "")
+
+	expect("", "is encrypted", "--backup-key-file=") // who has no key gets nothing of the copy
+	expect("blue", made)
+	expect("blue", "", "--backup-cache=1ms")
+	awaitTrue(t, "the process ends by itself", gone)
+
+	expect("blue", made)
+	expect("blue", "", "--backup-cache=0")
+	awaitTrue(t, "the process ends when it is told", gone)
+
+	expect("blue", made)
+	must(t, os.Remove(socket))
+	awaitTrue(t, "the process ends with its socket", gone)
+
+	must(t, os.Chmod(filepath.Dir(socket), 0o777))
+	expect("blue", "")
+	if conn, err := net.Dial("unix", socket); err == nil {
+		conn.Close()
+		t.Error("a process listens where others may come")
+	}
+}

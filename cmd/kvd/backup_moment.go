@@ -1,0 +1,296 @@
+package main
+
+import (
+	"bufio"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"runtime"
+	"runtime/debug"
+	"slices"
+	"strconv"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/dustin/go-humanize"
+	"github.com/spf13/pflag"
+
+	"kvd/cmd/internal/cli"
+	"kvd/internal/backup"
+)
+
+// momentFlags say which moment of a backup is meant.
+type momentFlags struct {
+	at         string
+	revision   int64
+	before     string
+	generation string
+	keyFile    string
+}
+
+func (m *momentFlags) add(flags *pflag.FlagSet) {
+	flags.StringVar(&m.at, "at", "", "The moment, like 2026-12-18T14:03:00Z, or as another run printed it (default: the newest)")
+	flags.Int64Var(&m.revision, "revision", 0, "The moment right after this revision was written")
+	flags.StringVar(&m.before, "before", "", "The moment right before 'deleted KEY' or 'changed KEY', searched back from the newest one or --at; a KEY that ends in / or * stands for all that begin so")
+	flags.StringVar(&m.generation, "generation", "", "The generation of the backup to read, where two clusters have written to it")
+	flags.StringVar(&m.keyFile, "backup-key-file", "", "File with the key of an encrypted backup")
+}
+
+// goal returns the moment that the flags name, or from which --before searches back.
+func (m *momentFlags) goal() (backup.Goal, error) {
+	if _, err := backup.ParseChange(m.before); err != nil && m.before != "" {
+		return backup.Goal{}, cli.Failf(cli.ExitBadArgs, "--before: %v", err)
+	}
+	switch {
+	case m.revision < 0:
+		return backup.Goal{}, cli.Failf(cli.ExitBadArgs, "--revision must be 1 or more, and is %d", m.revision)
+	case m.revision > 0 && m.at != "":
+		return backup.Goal{}, cli.Failf(cli.ExitBadArgs, "--at and --revision each name a moment; give one of them")
+	case m.at == "":
+		return backup.Goal{Revision: m.revision, Generation: m.generation}, nil
+	}
+	goal, err := backup.ParseGoal(m.at)
+	if _, number := strconv.ParseInt(m.at, 10, 64); err != nil && number == nil { // or a date without hyphens
+		err = fmt.Errorf("%w; a revision is given with --revision", err)
+	}
+	switch {
+	case err != nil:
+		return goal, cli.Failf(cli.ExitBadArgs, "--at: %v", err)
+	case goal.Generation == "":
+		goal.Generation = m.generation
+	case m.generation != "" && m.generation != goal.Generation:
+		return goal, cli.Failf(cli.ExitBadArgs, "--at names a moment of generation %s, and --generation another; give one of them", goal.Generation)
+	}
+	return goal, nil
+}
+
+// list reads what lies at a target, if the flags make sense.
+func (m *momentFlags) list(ctx context.Context, target string) (*backup.History, error) {
+	if _, err := m.goal(); err != nil {
+		return nil, err
+	}
+	keys, err := backup.ReadKeys(m.keyFile)
+	if err != nil {
+		return nil, err
+	}
+	return backup.Open(ctx, target, keys)
+}
+
+// staleAfter is the age of a backup's newest moment at which that is said: an idle cluster sends one
+// each minute.
+const staleAfter = 5 * time.Minute
+
+// find returns the moment that the flags name, and the candidates if it was searched for. It tells a
+// person what there is to know about the choice.
+func (m *momentFlags) find(ctx context.Context, t *tool, h *backup.History, reader *backup.Reader) (goal backup.Goal, found backup.Candidates, err error) {
+	if goal, err = m.goal(); err != nil {
+		return goal, found, err
+	}
+	plan, err := h.Plan(ctx, goal)
+	if overlap, ok := errors.AsType[*backup.OverlapError](err); ok && t.interactive() {
+		if goal.Generation, err = askGeneration(ctx, t, overlap); err == nil {
+			plan, err = h.Plan(ctx, goal)
+		}
+	}
+	if err != nil {
+		return goal, found, err
+	}
+	if end := plan.Span().To; m.at == "" && m.revision == 0 && t.now().Sub(end) > staleAfter {
+		fmt.Fprintf(t.errs, "The backup ends %s, at %s. If the cluster ran after that, its newer parts are missing here.\n",
+			humanize.RelTime(end, t.now(), "ago", ""), end.Format(time.RFC3339))
+	}
+	if m.before == "" {
+		return goal, found, nil
+	}
+	change, err := backup.ParseChange(m.before)
+	if err == nil {
+		found, err = reader.Before(ctx, change, goal)
+	}
+	if err != nil {
+		return goal, found, err
+	}
+	reportFound(t.errs, change, found)
+	return found.All[found.Chosen].Before, found, nil
+}
+
+// interactive reports whether a person can be asked.
+func (t *tool) interactive() bool {
+	in, ok := t.in.(*os.File)
+	return ok && t.terminal && cli.IsTerminal(in)
+}
+
+// askGeneration lets a person choose among generations that overlap.
+func askGeneration(ctx context.Context, t *tool, overlap *backup.OverlapError) (string, error) {
+	fmt.Fprintf(t.errs, "Note: %s.\nWhich generation is the real cluster's? Type its name: ", overlap)
+	line, err := untilDone(ctx, func() (string, error) { return bufio.NewReader(t.in).ReadString('\n') })
+	if err != nil && !errors.Is(err, io.EOF) {
+		return "", err
+	}
+	name := strings.TrimSpace(line)
+	if !slices.ContainsFunc(overlap.Spans, func(s backup.Span) bool { return s.Generation == name }) {
+		return "", fmt.Errorf("%q is none of these generations; nothing has been changed", name)
+	}
+	return name, nil
+}
+
+// untilDone waits for a read of standard input, or for the end of ctx. Such a read cannot be interrupted:
+// then it ends with the process.
+func untilDone[T any](ctx context.Context, read func() (T, error)) (answer T, err error) {
+	type outcome struct {
+		answer T
+		err    error
+	}
+	done := make(chan outcome, 1)
+	go func() {
+		answer, err := read()
+		done <- outcome{answer, err}
+	}()
+	select {
+	case o := <-done:
+		return o.answer, o.err
+	case <-ctx.Done():
+		return answer, ctx.Err()
+	}
+}
+
+// candidate is a moment that --before may mean. Its JSON has no name of the answer around it, in which
+// scripts search.
+type candidate struct {
+	Moment   string    `json:"at"`
+	Time     time.Time `json:"time"`
+	Revision int64     `json:"first_revision"`
+	Keys     int       `json:"changes"`
+	Mass     bool      `json:"mass"`
+	Chosen   bool      `json:"chosen"`
+}
+
+// mostCandidates are shown of each kind, beside the chosen one.
+const mostCandidates = 4
+
+// shortlist returns the newest mass deletions and the newest ordinary ones, the newest first.
+func shortlist(found backup.Candidates) (all []candidate) {
+	shown := map[bool]int{}
+	for i, f := range found.All {
+		if shown[f.Mass]++; shown[f.Mass] <= mostCandidates || i == found.Chosen {
+			all = append(all, candidate{f.Before.String(), f.First, f.Revision, f.Changes, f.Mass, i == found.Chosen})
+		}
+	}
+	return all
+}
+
+// reportFound says what a search has found.
+func reportFound(to io.Writer, change backup.Change, found backup.Candidates) {
+	chosen := found.All[found.Chosen]
+	keys, what := fmt.Sprintf("%q", chosen.Key), "changed"
+	if chosen.Changes > 1 {
+		keys = fmt.Sprintf("%d keys, %s the first,", chosen.Changes, keys)
+	}
+	if change.Deleted {
+		what = "deleted"
+	}
+	fmt.Fprintf(to, "Found: %s %s by revision %d at %s. To search further back add --at %s.\n",
+		keys, what, chosen.Revision, chosen.First.Format(time.RFC3339), chosen.Before)
+	if len(found.All) == 1 {
+		return
+	}
+	fmt.Fprintln(to, "Candidates, the newest first. To take another, give its --at in place of --before:")
+	for _, c := range shortlist(found) {
+		mark, kind := " ", "ordinary"
+		if c.Chosen {
+			mark = "*"
+		}
+		if c.Mass {
+			kind = "at once"
+		}
+		fmt.Fprintf(to, "%s %s  revision %-10d %7d deleted, %-8s  --at %s\n", mark, c.Time.Format(time.RFC3339), c.Revision, c.Keys, kind, c.Moment)
+	}
+}
+
+// reportSkipped names the files of a backup that were passed over.
+func reportSkipped(to io.Writer, h *backup.History) {
+	for _, damage := range h.Damaged {
+		fmt.Fprintf(to, "%s. Other parts of the backup have the same, and took its place.\n", damage)
+	}
+	for _, stray := range h.Strays {
+		fmt.Fprintf(to, "%s is named like a part of the backup, and was ignored: %s.\n", stray.Part, stray.Reason)
+	}
+}
+
+// moment is a moment of a backup, open for reading.
+type moment struct {
+	*backup.Database
+	history    *backup.History // nil for a snapshot file
+	candidates []candidate
+}
+
+// open reads the moment that the flags name.
+func (m *momentFlags) open(ctx context.Context, t *tool, h *backup.History, reader *backup.Reader) (*moment, error) {
+	defer reportSkipped(t.errs, h)
+	goal, found, err := m.find(ctx, t, h, reader)
+	if err != nil {
+		return nil, err
+	}
+	database, err := reader.At(ctx, goal)
+	return &moment{database, h, shortlist(found)}, err
+}
+
+// read makes the database of that moment where it is needed only for a while, and calls do with it.
+func (m *momentFlags) read(ctx context.Context, t *tool, h *backup.History, progress func(string, int64, int64), do func(*moment) error) error {
+	scratch, err := makeTemp("", "kvd-restore-*")
+	if err != nil {
+		return err
+	}
+	defer os.RemoveAll(scratch) //nolint:errcheck // its name says what it is
+	reader := backup.NewReader(h, scratch)
+	reader.Progress = progress
+	defer reader.Close() //nolint:errcheck // its file is thrown away
+	end := collectSeldom()
+	opened, err := m.open(ctx, t, h, reader)
+	if end(); err != nil {
+		return explainTempRoom(err, scratch)
+	}
+	return do(opened)
+}
+
+// lacksRoom reports whether an error says that a disk is too small.
+func lacksRoom(err error) bool {
+	_, foreseen := errors.AsType[*backup.RoomError](err)
+	return foreseen || errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT)
+}
+
+func explainTempRoom(err error, dir string) error {
+	if lacksRoom(err) {
+		return fmt.Errorf("no room in %s: %w; name a directory on a larger disk in the variable TMPDIR", dir, err)
+	}
+	return err
+}
+
+// collectSeldom lets garbage gather while a database is made, 60 MiB and a quarter of what lives: a small
+// heap would be collected again and again. The collector counts what is reserved here as part of the heap, but
+// as nobody writes to it, it takes no memory.
+func collectSeldom() (end func()) {
+	percent, reserved := debug.SetGCPercent(25), []byte(nil)
+	if os.Getenv("GOMEMLIMIT") == "" { // which would count it, too
+		reserved = make([]byte, 240<<20)
+	}
+	return func() {
+		runtime.KeepAlive(reserved)
+		reserved = nil
+		debug.SetGCPercent(percent)
+		debug.FreeOSMemory() // the files need it next
+	}
+}
+
+// makeTemp makes a directory for a database within another one. If that is not said it is where large
+// temporary files go: /tmp is often in memory.
+func makeTemp(in, pattern string) (string, error) {
+	if in == "" && os.Getenv("TMPDIR") == "" {
+		if dir, err := os.MkdirTemp("/var/tmp", pattern); err == nil {
+			return dir, nil
+		}
+	}
+	return os.MkdirTemp(in, pattern)
+}

@@ -1,0 +1,338 @@
+package main
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"kvd/cmd/internal/cli"
+	"kvd/cmd/internal/putback"
+	"kvd/internal/backup"
+)
+
+// backedUpMember is a member with a continuous backup.
+type backedUpMember struct {
+	*clientv3.Client
+	t                *testing.T
+	endpoint, target string
+}
+
+// startBackedUp returns when the backup has its first snapshot.
+func startBackedUp(t *testing.T, more ...string) *backedUpMember {
+	m := &backedUpMember{t: t, target: "file://" + t.TempDir()}
+	args := flags(t.TempDir(), append(more, "--backup="+m.target, "--backup-verify=false")...)
+	m.endpoint = "http://" + launch(t, command(t, nil, args...)).client(t)
+	m.Client = dial(t, m.endpoint)
+	awaitTrue(t, "there is a snapshot", func() bool {
+		found, _ := filepath.Glob(strings.TrimPrefix(m.target, "file://") + "/*/snapshot-*")
+		return len(found) > 0
+	})
+	return m
+}
+
+// sent waits until the backup has all that the member has.
+func (m *backedUpMember) sent(keyFile string) {
+	m.t.Helper()
+	now, err := m.Get(limited(m.t), "any")
+	must(m.t, err)
+	keys, err := backup.ReadKeys(keyFile)
+	must(m.t, err)
+	awaitTrue(m.t, "the backup has all", func() bool {
+		h, err := backup.Open(m.t.Context(), m.target, keys)
+		must(m.t, err)
+		_, err = h.Plan(m.t.Context(), backup.Goal{Revision: now.Header.Revision})
+		return err == nil
+	})
+}
+
+func awaitTrue(t *testing.T, what string, is func() bool) {
+	t.Helper()
+	for end := time.Now().Add(patience); !is(); time.Sleep(20 * time.Millisecond) {
+		if time.Now().After(end) {
+			t.Fatalf("never: %s", what)
+		}
+	}
+}
+
+func (m *backedUpMember) do(ops ...clientv3.Op) (revision int64) {
+	m.t.Helper()
+	answer, err := m.Txn(limited(m.t)).Then(ops...).Commit()
+	must(m.t, err)
+	return answer.Header.Revision
+}
+
+// fill writes so many keys with a prefix.
+func (m *backedUpMember) fill(prefix string, keys int) (revision int64) {
+	for i := 0; i < keys; {
+		var ops []clientv3.Op
+		for ; i < keys && len(ops) < 100; i++ {
+			ops = append(ops, clientv3.OpPut(fmt.Sprintf("%s%03d", prefix, i), "old"))
+		}
+		revision = m.do(ops...)
+	}
+	return revision
+}
+
+// has checks values and leases, written as "VALUE LEASE"; "" is no key.
+func (m *backedUpMember) has(want map[string]string) {
+	m.t.Helper()
+	for key, want := range want {
+		answer, err := m.Get(limited(m.t), key)
+		must(m.t, err)
+		got := ""
+		for _, kv := range answer.Kvs {
+			got = fmt.Sprintf("%s %d", cli.Cut(string(kv.Value), 10), kv.Lease)
+		}
+		if got != want {
+			m.t.Errorf("%s is %q, want %q", key, got, want)
+		}
+	}
+}
+
+// typist answers a question, after doing something.
+type typist struct {
+	first  func()
+	answer string
+}
+
+func (p typist) Read(b []byte) (int, error) {
+	if p.first != nil {
+		p.first()
+	}
+	return copy(b, p.answer), io.EOF
+}
+
+// into runs "kvd restore FROM --into" the member.
+func (m *backedUpMember) into(in typist, from string, more ...string) (said string, status int) {
+	var out bytes.Buffer
+	t := newTool(&out, &out)
+	t.in = in
+	status = t.execute(append([]string{"restore", from, "--into", m.endpoint}, more...))
+	return out.String(), status
+}
+
+func (m *backedUpMember) expect(status int, in typist, from string, args []string, words ...string) {
+	m.t.Helper()
+	said, got := m.into(in, from, args...)
+	if contains(m.t, said, words...); got != status {
+		m.t.Errorf("%q: status %d, want %d:\n%s", args, got, status, said)
+	}
+}
+
+func TestADeletedPrefixIsPutBack(t *testing.T) {
+	t.Parallel()
+	m := startBackedUp(t)
+	for _, id := range []int64{7, 8, 9} {
+		_, err := pb.NewLeaseClient(m.ActiveConnection()).LeaseGrant(limited(t), &pb.LeaseGrantRequest{ID: id, TTL: 900})
+		must(t, err)
+		m.do(clientv3.OpPut(fmt.Sprint("app/leased-", id), "old", clientv3.WithLease(clientv3.LeaseID(id))))
+	}
+	m.fill("app/", 300)
+	m.do(clientv3.OpPut("app/\xff\x00", "old"), clientv3.OpPut("app0", "old"))
+	revision := m.do(clientv3.OpDelete("app/", clientv3.WithPrefix()), clientv3.OpDelete("app0"))
+	_, err := m.Compact(limited(t), revision)
+	must(t, err)
+	_, err = m.Revoke(limited(t), 8)
+	must(t, err)
+	m.do(clientv3.OpPut("app/001", "new"), clientv3.OpPut("app/added", "new"))
+	m.sent("")
+	args := func(more ...string) []string {
+		return append([]string{"--before", "deleted app/", "--prefix", "app/"}, more...)
+	}
+
+	m.expect(0, typist{}, m.target, args("--preview"), "302 missing", "1 changed since: left alone", "1 whose lease has ended", "1 added since", "This writes 302 keys")
+	m.expect(1, typist{answer: "no\n"}, m.target, args(), "Type yes", "nothing has been changed")
+	m.expect(1, typist{}, m.target, []string{"--prefix", "none/", "--yes"}, `no key began with "none/"`)
+	m.has(map[string]string{"app/000": ""})
+
+	meanwhile := func() {
+		m.do(clientv3.OpPut("app/002", "new"))
+		_, err := m.Revoke(limited(t), 9)
+		must(t, err)
+	}
+	m.expect(0, typist{meanwhile, "yes\n"}, m.target, args(), "Put back 300 keys", "1 written by somebody meanwhile", "1 whose lease has ended meanwhile")
+	m.has(map[string]string{
+		"app/000": "old 0", "app/001": "new 0", "app/002": "new 0", "app/299": "old 0", "app/\xff\x00": "old 0", "app/added": "new 0", "app0": "",
+		"app/leased-7": "old 7", "app/leased-8": "", "app/leased-9": "",
+	})
+	m.expect(0, typist{}, m.target, args(), "There is nothing to put back")
+
+	again := func() { m.do(clientv3.OpPut("app/002", "newer")) }
+	m.expect(1, typist{again, "yes\n"}, m.target, args("--overwrite", "--regrant-leases"), "grants 2 leases again", "Put back 3 keys", "somebody has written 1 key meanwhile")
+	m.has(map[string]string{"app/001": "old 0", "app/002": "newer 0", "app/leased-8": "old 8", "app/leased-9": "old 9"})
+	if left, err := m.TimeToLive(limited(t), 8); err != nil || left.GrantedTTL != 900 {
+		t.Errorf("the lease: %+v, %v", left, err)
+	}
+
+	out, errs, status := verbs(append([]string{"restore", m.target, "--into", m.endpoint}, args("--overwrite", "--yes", "-w", "json")...)...)
+	var answer keysAnswer
+	if err := json.Unmarshal([]byte(out), &answer); err != nil || status != 0 || answer.Result.Restored.Count != 1 || answer.Revision != revision-1 {
+		t.Errorf("status %d, %v:\n%s%s", status, err, out, errs)
+	}
+}
+
+// saveSnapshot returns a file with a snapshot of the member.
+func (m *backedUpMember) saveSnapshot() string {
+	from, err := m.Snapshot(limited(m.t))
+	must(m.t, err)
+	defer from.Close()
+	content, err := io.ReadAll(from)
+	must(m.t, err)
+	path := filepath.Join(m.t.TempDir(), "snapshot.db")
+	must(m.t, os.WriteFile(path, content, 0o600))
+	return path
+}
+
+func TestKeysGoIntoAnotherClusterWithinItsLimits(t *testing.T) {
+	t.Parallel()
+	m := startBackedUp(t)
+	early := m.fill("app/", 100)
+	for i := range 6 {
+		m.do(clientv3.OpPut(fmt.Sprint("app/large-", i), strings.Repeat("x", 40_000)))
+	}
+	m.do(clientv3.OpPut("app/huge", strings.Repeat("x", 1<<20)))
+	file := m.saveSnapshot()
+
+	other := startBackedUp(t, "--initial-cluster-token=other", "--max-txn-ops=10", "--max-request-bytes=100000")
+	all := []string{"--prefix", "", "--yes"}
+	other.expect(1, typist{}, m.target, all, "the backup is of cluster", "--other-cluster")
+	other.expect(1, typist{}, file, all, "a cluster with other members", "--other-cluster")
+	other.has(map[string]string{"app/000": ""})
+	all = append(all, "--other-cluster")
+	other.expect(0, typist{}, file, append(all, "--revision", fmt.Sprint(early)), "Put back 100 keys")
+	other.expect(1, typist{}, file, all, "Put back 6 keys", "1 too large", `"app/huge"`, "max-request-bytes")
+	other.has(map[string]string{"app/099": "old 0", "app/large-5": "xxxxxxxxxx 0", "app/huge": ""})
+
+	m.do(clientv3.OpDelete("app/", clientv3.WithPrefix()))
+	m.expect(0, typist{}, file, []string{"--prefix", "app/", "--yes"}, "Put back 107 keys")
+	m.expect(cli.ExitBadArgs, typist{}, file, []string{"--prefix", "app/", "--before", "deleted app/"}, "is a snapshot")
+	m.expect(1, typist{}, file, []string{"--prefix", "app/", "--revision", "999"}, "has the revisions from 1 to")
+	content, err := os.ReadFile(file)
+	must(t, err)
+	content[bytes.Index(content, []byte("xxxxxxxx"))] = 'y'
+	must(t, os.WriteFile(file, content, 0o600))
+	m.expect(1, typist{}, file, []string{"--prefix", "app/", "--overwrite", "--yes"}, "it was damaged")
+}
+
+// unreliableKV calls a function after each transaction, which may lose its answer.
+type unreliableKV struct {
+	pb.KVClient
+	after func() error
+}
+
+func (u unreliableKV) Txn(ctx context.Context, r *pb.TxnRequest, o ...grpc.CallOption) (*pb.TxnResponse, error) {
+	answer, err := u.KVClient.Txn(ctx, r, o...)
+	if lost := u.after(); lost != nil {
+		return nil, lost
+	}
+	return answer, err
+}
+
+func TestPuttingBackSurvivesLostAnswersAndAnInterrupt(t *testing.T) {
+	t.Parallel()
+	m := startBackedUp(t)
+	m.fill("app/", 300)
+	file := m.saveSnapshot()
+	deleted := m.do(clientv3.OpDelete("app/", clientv3.WithPrefix()))
+	run := func(ctx context.Context, after func() error) (result putback.Result, err error) {
+		cluster := putback.NewCluster(m.ActiveConnection())
+		cluster.KV = unreliableKV{cluster.KV, after}
+		err = backup.ReadSnapshot(file, 0, func(d *backup.Database) error {
+			plan, err := putback.Compare(ctx, d, cluster, putback.Options{Prefix: "app/"})
+			must(t, err)
+			result, err = plan.Apply(ctx, nil)
+			return err
+		})
+		return result, err
+	}
+	ctx, interrupt := context.WithCancel(t.Context())
+	if _, err := run(ctx, func() error { interrupt(); return nil }); !errors.Is(err, context.Canceled) {
+		t.Errorf("interrupted: %v", err)
+	}
+	lost := status.Error(codes.Unavailable, "the leader has changed")
+	result, err := run(t.Context(), func() (err error) {
+		err, lost = lost, nil
+		return err
+	})
+	if err != nil || result.Restored.Count != 300-128 || result.Tried() != result.Restored.Count {
+		t.Errorf("%+v, %v", result, err)
+	}
+	if now, err := m.Get(limited(t), "app/", clientv3.WithPrefix(), clientv3.WithCountOnly()); err != nil || now.Count != 300 || now.Header.Revision != deleted+3 {
+		t.Errorf("%+v, %v; want all keys by three transactions", now, err)
+	}
+}
+
+func TestKeysArePutBackWithAUsersRights(t *testing.T) {
+	t.Parallel()
+	m := startBackedUp(t, "--bcrypt-cost=4")
+	m.fill("app/", 3)
+	m.fill("other/", 3)
+	file := m.saveSnapshot()
+	m.do(clientv3.OpDelete("", clientv3.WithPrefix()))
+	check := func(_ any, err error) { must(t, err) }
+	for _, name := range []string{"root", "app"} {
+		check(m.UserAdd(limited(t), name, "secret"))
+		check(m.RoleAdd(limited(t), name))
+		check(m.UserGrantRole(limited(t), name, name))
+	}
+	check(m.RoleGrantPermission(limited(t), "app", "app/", "app0", clientv3.PermissionType(clientv3.PermReadWrite)))
+	check(m.RoleGrantPermission(limited(t), "app", "other/", "other0", clientv3.PermissionType(clientv3.PermRead)))
+	check(m.AuthEnable(limited(t)))
+	m.expect(1, typist{}, file, []string{"--prefix=app/", "--yes"}, "user name is empty", "--user")
+	m.expect(1, typist{}, file, []string{"--prefix=other/", "--yes", "--user=app:secret"}, "Put back 0 keys", "permission denied", "the other 3 keys")
+	m.expect(0, typist{}, file, []string{"--prefix=app/", "--yes", "--user=app:secret"}, "Put back 3 keys")
+}
+
+func TestFlagsOfARestoreThatHaveNoEffectAreRefused(t *testing.T) {
+	for args, word := range map[string]string{
+		"--into x":                          "--into needs --prefix",
+		"--into= --prefix a":                "--into is empty",
+		"--into x --prefix a --data-dir d":  "--data-dir is for a new member",
+		"--into x --prefix a --endpoints y": "give --into alone",
+		"--prefix a":                        "a new member gets all keys",
+		"--overwrite":                       "--overwrite goes with --into",
+		"--endpoints y":                     "use --into",
+		"--into x --prefix a --before gone": "names no change",
+		"--preview --at 000001-00000000/5 --generation 000002-00000000": "give one of them",
+	} {
+		if _, errs, status := verbs(strings.Fields("restore file:///nowhere " + args)...); status != cli.ExitBadArgs || !strings.Contains(errs, word) {
+			t.Errorf("%s: status %d, %s", args, status, errs)
+		}
+	}
+}
+
+func TestARestoreSaysThatTheBackupIsOld(t *testing.T) {
+	t.Parallel()
+	m := startBackedUp(t)
+	for age, want := range map[time.Duration]bool{0: false, 3*time.Hour + time.Minute: true} {
+		var errs bytes.Buffer
+		tool := newTool(io.Discard, &errs)
+		tool.now = func() time.Time { return time.Now().Add(age) }
+		status := tool.execute([]string{"restore", m.target, "--data-dir", filepath.Join(t.TempDir(), "data")})
+		if status != 0 || strings.Contains(errs.String(), "The backup ends 3 hours ago") != want {
+			t.Errorf("after %v: status %d, %s", age, status, &errs)
+		}
+	}
+}
+
+func TestAFullDiskIsExplainedForARestore(t *testing.T) {
+	err := explainMemberRoom(fmt.Errorf("%w; nothing that was acknowledged is lost", syscall.ENOSPC), "data")
+	if contains(t, err.Error(), "no room in data", "twice"); strings.Contains(err.Error(), "acknowledged") {
+		t.Error(err)
+	}
+}

@@ -1,0 +1,177 @@
+package backup
+
+import (
+	"cmp"
+	"math"
+	"slices"
+	"time"
+
+	"kvd/internal/mvcc"
+)
+
+const (
+	// together is how far apart deletions are that belong to each other: somebody deletes many keys
+	// one by one.
+	together = time.Minute
+	// massKeys is how many keys a mass deletion has at least.
+	massKeys = 10
+	// burstPause is the longest pause within one.
+	burstPause = 2500 * time.Millisecond
+	// surroundings is the time before and behind one in which fewer keys are deleted than by it.
+	surroundings = 10 * time.Second
+	// dwarfs is how many times larger something is that makes another thing look ordinary.
+	dwarfs = 10
+)
+
+// step is the deletions of one second, or those of one revision that has massKeys by itself.
+type step struct {
+	Found
+	atomic bool // it is such a revision
+}
+
+// changes collects the steps of a search. Of changes that are no deletions it keeps the newest.
+type changes struct {
+	wanted     Change
+	generation string
+	steps      []step
+}
+
+// note is an observer.
+func (c *changes) note(index uint64, at time.Time, events []*mvcc.Event) {
+	var next step
+	for _, e := range events {
+		if !c.wanted.matches(e) {
+			continue
+		}
+		if next.Changes == 0 {
+			next.Found = Found{Before: Goal{Generation: c.generation, Index: index - 1}, Revision: e.Revision().Main, First: at, Last: at, Key: e.Key()}
+		}
+		next.Changes++
+	}
+	next.atomic = next.Changes >= massKeys
+	last := len(c.steps) - 1
+	switch {
+	case next.Changes == 0:
+	case !c.wanted.Deleted:
+		c.steps = append(c.steps[:0], next)
+	case last >= 0 && !next.atomic && !c.steps[last].atomic && at.Unix() == c.steps[last].Last.Unix():
+		c.steps[last].add(next.Found)
+	default:
+		c.steps = append(c.steps, next)
+	}
+}
+
+// add adds later changes.
+func (f *Found) add(later Found) {
+	f.Last = later.Last
+	f.Changes += later.Changes
+}
+
+// apart returns the time between two steps, whatever a clock did.
+func apart(earlier, later Found) time.Duration { return later.First.Sub(earlier.Last).Abs() }
+
+// candidatesOf groups the steps, of which there is one at least, and chooses among the groups. They were
+// found in so much time.
+func candidatesOf(c Change, steps []step, searched time.Duration) Candidates {
+	var bursts []burst
+	if c.Deleted && c.Prefix {
+		bursts = massDeletions(steps, searched)
+	}
+	// Mass deletions that follow each other are one, and so are ordinary ones.
+	var all []Found
+	lastMass, lastOrdinary := -1, -1
+	for i := 0; i < len(steps); i++ {
+		next, last := steps[i].Found, &lastOrdinary
+		if len(bursts) > 0 && bursts[0].from == i {
+			next, last, lastOrdinary = sumOf(steps[i:bursts[0].to]), &lastMass, -1
+			next.Mass, i, bursts = true, bursts[0].to-1, bursts[1:]
+		}
+		if *last >= 0 && apart(all[*last], next) <= together {
+			all[*last].add(next)
+			continue
+		}
+		*last, all = len(all), append(all, next)
+	}
+	slices.Reverse(all)
+	return Candidates{All: all, Chosen: max(0, slices.IndexFunc(all, func(f Found) bool { return f.Mass }))}
+}
+
+func sumOf(steps []step) Found {
+	sum := steps[0].Found
+	for _, s := range steps[1:] {
+		sum.add(s.Found)
+	}
+	return sum
+}
+
+// burst is the steps from <= i < to.
+type burst struct{ from, to, keys int }
+
+// massDeletions returns the bursts that stand out, in order: from the usual rate, from what is deleted
+// around them, and beside the largest of them.
+func massDeletions(steps []step, searched time.Duration) (all []burst) {
+	usual := usualRate(steps, searched)
+	heavy := func(s step) bool { return s.atomic || float64(s.Changes) > usual+3*math.Sqrt(usual) } // beyond chance
+	largest := 0
+	for from, done := 0, 0; from < len(steps); from++ {
+		if !heavy(steps[from]) {
+			continue
+		}
+		last := from
+		for i := from + 1; i < len(steps) && apart(steps[last].Found, steps[i].Found) <= burstPause; i++ {
+			if heavy(steps[i]) {
+				last = i
+			}
+		}
+		if b := burstOf(steps, done, from, last+1); b.keys >= massKeys && b.keys > deletedAround(steps, b) {
+			all, largest, done = append(all, b), max(largest, b.keys), b.to
+		}
+		from = last
+	}
+	return slices.DeleteFunc(all, func(b burst) bool { return b.keys*dwarfs < largest })
+}
+
+// usualRate returns how many keys are deleted in a quiet second: the lower quartile.
+func usualRate(steps []step, searched time.Duration) float64 {
+	var counts []int
+	for _, s := range steps {
+		if !s.atomic {
+			counts = append(counts, s.Changes)
+		}
+	}
+	slices.Sort(counts)
+	seconds := max(int(searched.Abs().Seconds())+1, len(counts))
+	if at := seconds/4 - (seconds - len(counts)); at >= 0 {
+		return float64(counts[at])
+	}
+	return 0
+}
+
+// burstOf finds where the heavy steps from <= i < to really begin, which is not before the step least.
+func burstOf(steps []step, least, from, to int) burst {
+	peak := slices.MaxFunc(steps[from:to], func(a, b step) int { return cmp.Compare(a.Changes, b.Changes) })
+	for steps[from].Changes*dwarfs <= peak.Changes {
+		from++
+	}
+	// Who deletes one by one begins somewhere within a second, and that second looks ordinary.
+	if from > least && !steps[from].atomic && apart(steps[from-1].Found, steps[from].Found) <= burstPause {
+		from--
+	}
+	return burst{from, to, sumOf(steps[from:to]).Changes}
+}
+
+// deletedAround counts the ordinary deletions in the surroundings of a burst.
+func deletedAround(steps []step, b burst) (keys int) {
+	count := func(s step) {
+		if !s.atomic {
+			keys += s.Changes
+		}
+	}
+	for i := b.from - 1; i >= 0 && apart(steps[i].Found, steps[b.from].Found) <= surroundings; i-- {
+		count(steps[i])
+	}
+	for i := b.to; i < len(steps) && apart(steps[b.to-1].Found, steps[i].Found) <= surroundings; i++ {
+		count(steps[i])
+	}
+	return keys
+}

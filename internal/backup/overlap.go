@@ -1,0 +1,227 @@
+package backup
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sort"
+	"strings"
+	"time"
+
+	"go.etcd.io/raft/v3/raftpb"
+
+	"kvd/internal/backup/target"
+	"kvd/internal/entries"
+)
+
+// handover is how long the sender of a generation may go on when the next has begun: a leader takes a
+// moment to learn that it leads no more, and clocks differ.
+const handover = 5 * time.Second
+
+// Span is what a generation covers, from its first snapshot to its newest part.
+type Span struct {
+	Generation               string
+	From, To                 time.Time
+	FromRevision, ToRevision int64
+}
+
+func (s Span) String() string {
+	return fmt.Sprintf("%s (from %s, revision %d, to %s, revision %d)",
+		s.Generation, s.From.Format(time.RFC3339), s.FromRevision, s.To.Format(time.RFC3339), s.ToRevision)
+}
+
+// span returns what the generation covers; false if it has no snapshot, and so nothing to restore.
+func (g *Generation) span() (Span, bool) {
+	if len(g.Snapshots) == 0 {
+		return Span{}, false
+	}
+	first := g.Snapshots[0]
+	end, _ := g.newest()
+	return Span{g.Name, first.Time, end.Time, first.Revision, end.Revision}, true
+}
+
+// Overlap is two generations that were written at the same time: by a cluster and a copy of it, such
+// as a disk image that was started elsewhere. Nothing at the target says which is the real one.
+type Overlap struct{ Older, Newer Span }
+
+func (o Overlap) String() string {
+	return fmt.Sprintf("two clusters have written to this backup at the same time: generations %s and %s", o.Older, o.Newer)
+}
+
+// precedes reports whether the overlap began by the goal. It does not end: who went on afterwards may be
+// the copy.
+func (o Overlap) precedes(goal Goal) bool {
+	switch {
+	case goal.Revision != 0:
+		return goal.Revision >= o.Newer.FromRevision
+	case !goal.Time.IsZero():
+		return !goal.Time.Before(o.Newer.From)
+	}
+	return true
+}
+
+// Overlaps returns the generations that were written at the same time, the newest first. It reads heads
+// only where the names overlap.
+func (h *History) Overlaps(ctx context.Context) (all []Overlap, err error) {
+	for i := range h.Generations {
+		for j := i + 1; j < len(h.Generations); j++ {
+			overlap, ok, err := h.verifiedOverlap(ctx, &h.Generations[j], &h.Generations[i])
+			if err != nil {
+				return nil, err
+			}
+			if ok {
+				all = append(all, overlap)
+			}
+		}
+	}
+	return all, nil
+}
+
+// verifiedOverlap is overlapOf, if the heads confirm it.
+func (h *History) verifiedOverlap(ctx context.Context, older, newer *Generation) (overlap Overlap, ok bool, err error) {
+	if _, ok := overlapOf(older, newer); !ok {
+		return overlap, false, nil
+	}
+	if err := errors.Join(h.dropStrays(ctx, newer), h.dropStrays(ctx, older)); err != nil {
+		return overlap, false, err
+	}
+	if overlap, ok = overlapOf(older, newer); !ok {
+		return overlap, false, nil
+	}
+	var heads [2]head
+	for i, g := range []*Generation{older, newer} {
+		if _, heads[i], _, err = h.at.newestAuthentic(ctx, g.Snapshots); err != nil {
+			return overlap, false, err
+		}
+	}
+	// A Recorder goes on with a generation until its next has caught up.
+	recorded := func(h head) bool { return h.Machine != nil && h.Machine.Recorded }
+	return overlap, !recorded(heads[0]) || !recorded(heads[1]) || heads[0].Run != heads[1].Run, nil
+}
+
+// overlapOf says by the names whether the log of a generation went on when a newer one had begun.
+func overlapOf(older, newer *Generation) (Overlap, bool) {
+	if len(older.Snapshots) == 0 || len(older.Logs) == 0 || len(newer.Snapshots) == 0 {
+		return Overlap{}, false
+	}
+	end := slices.MaxFunc(older.Logs, func(a, b Part) int { return cmp.Or(cmp.Compare(a.Last, b.Last), a.Time.Compare(b.Time)) })
+	rival := older.number == newer.number && len(newer.Logs) == 0 // two leaders began at once, and this one lost
+	if rival || end.Time.Sub(newer.Snapshots[0].Time) <= handover {
+		return Overlap{}, false
+	}
+	a, _ := older.span()
+	b, _ := newer.span()
+	return Overlap{a, b}, true
+}
+
+// OverlapError says that the generations do not tell which of them has the moment of the real cluster.
+type OverlapError struct {
+	Spans []Span // the newest first
+}
+
+func (e *OverlapError) Error() string {
+	var text strings.Builder
+	text.WriteString("two clusters have written to this backup at the same time, such as the real one and a copy of its disk, and they have different data:\n")
+	for _, s := range e.Spans {
+		fmt.Fprintf(&text, "  %s\n", s)
+	}
+	text.WriteString("choose one with --generation NAME; the journal of the real cluster's leader names its generation, and --preview shows what each holds. " +
+		"The question ends when the folders of the copy's generations are removed")
+	return text.String()
+}
+
+// checkOverlaps returns an OverlapError if two clusters wrote to the backup before the goal.
+func (h *History) checkOverlaps(ctx context.Context, goal Goal) error {
+	overlaps, err := h.Overlaps(ctx)
+	overlaps = slices.DeleteFunc(overlaps, func(o Overlap) bool { return !o.precedes(goal) })
+	if err != nil || len(overlaps) == 0 {
+		return err
+	}
+	e, later := &OverlapError{}, true
+	for i := range h.Generations {
+		g := &h.Generations[i]
+		if err := h.dropStrays(ctx, g); err != nil {
+			return err
+		}
+		party := slices.ContainsFunc(overlaps, func(o Overlap) bool { return o.Older.Generation == g.Name })
+		if span, ok := g.span(); ok && (later || party) {
+			e.Spans = append(e.Spans, span)
+		}
+		later = later && g.Name != overlaps[len(overlaps)-1].Newer.Generation
+	}
+	return e
+}
+
+// ForkError says that two parts of one generation have different entries at the same index: a copy of an
+// idle member finds its own last entry in the backup, and goes on behind it.
+type ForkError struct {
+	Index      uint64
+	One, Other Part
+}
+
+func (e *ForkError) Error() string {
+	before := Goal{Generation: e.One.Generation, Index: min(e.One.First, e.Other.First) - 1}
+	return fmt.Sprintf("two clusters have written to this backup at the same time: %s and %s have different entries at index %d; the newest moment before both is --at %s",
+		e.One, e.Other, e.Index, before)
+}
+
+// checkSequel makes sure that a part of the log was written behind an entry, the last of the part before.
+func (h *History) checkSequel(before Part, last *raftpb.Entry, part Part, head *head) error {
+	if last == nil || head.Previous == "" || part.First != last.GetIndex()+1 {
+		return nil
+	}
+	key, err := h.at.keys.of(part, head.Seal)
+	if err == nil && entryDigest(key, entries.Append(nil, last)) != head.Previous {
+		return &ForkError{last.GetIndex(), before, part}
+	}
+	return err
+}
+
+// checkFork compares the entries of a part with the other parts that end within it, of which the one before
+// may be one. Each has the digest of its last entry in its head.
+func (h *History) checkFork(ctx context.Context, before, part Part, log readLog) error {
+	noted := map[uint64]time.Time{}
+	for _, m := range log.head.Moments {
+		noted[m.Index] = m.Time
+	}
+	compared := map[uint64]bool{}
+	logs := h.generation(part.Generation).Logs
+	from := sort.Search(len(logs), func(i int) bool { return logs[i].First >= part.First })
+	to := sort.Search(len(logs), func(i int) bool { return logs[i].First > part.Last })
+	others := logs[from:to:to]
+	if before.Kind == logPart {
+		others = append(others, before)
+	}
+	for _, other := range others {
+		// The small parts of a merged one end at its moments; to read them all would undo the merge.
+		if other.Last < part.First || other.Last > part.Last || compared[other.Last] || other == part || other.Time.Equal(noted[other.Last]) {
+			continue
+		}
+		compared[other.Last] = true
+		same, err := h.endsWith(ctx, other, log.entries[other.Last-part.First])
+		if err != nil {
+			return err
+		}
+		if !same {
+			return &ForkError{other.Last, part, other}
+		}
+	}
+	return nil
+}
+
+// endsWith reports whether the entry may be the last of a part. One that cannot be read says nothing against it.
+func (h *History) endsWith(ctx context.Context, p Part, e *raftpb.Entry) (bool, error) {
+	if hasField(e.GetData(), fieldAuthenticate) { // the digest is of the login before it was redacted
+		return true, nil
+	}
+	r, err := h.at.openPart(ctx, p)
+	if unreadable(err) || errors.Is(err, target.ErrNotFound) {
+		return true, nil
+	}
+	if err != nil {
+		return false, err
+	}
+	return r.head.Digest == "" || r.head.Digest == digestOf(r.key, entries.Append(nil, e)), r.close()
+}

@@ -1,0 +1,132 @@
+package backup
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"go.etcd.io/raft/v3/raftpb"
+
+	"kvd/internal/entries"
+)
+
+func TestARestoreAsksWhichOfTwoClustersIsMeant(t *testing.T) {
+	const original, copied, later = "000001-00000000", "000002-00000000", "000003-00000000"
+	p := newPlanner(t)
+	p.snapshot(original, 10, 5, minute(0))
+	p.log(original, 11, Moment{Time: minute(1), Index: 15, Revision: 9}, Moment{Time: minute(2), Index: 20, Revision: 14})
+	p.snapshot(copied, 16, 10, minute(3))
+	p.log(copied, 17, Moment{Time: minute(5), Index: 19, Revision: 12})
+	p.log(original, 21, Moment{Time: minute(3).Add(time.Second), Index: 21, Revision: 15})
+	if got, err := p.plan(Goal{}); err != nil || got.Snapshot.Generation != copied {
+		t.Fatalf("an old leader that sends a second more: %+v, %v", got, err)
+	}
+	p.log(original, 22, Moment{Time: minute(6), Index: 30, Revision: 24})
+	asked := func(goal Goal, want ...string) {
+		t.Helper()
+		_, err := p.plan(goal)
+		overlap, is := errors.AsType[*OverlapError](err)
+		if !is || !slices.EqualFunc(overlap.Spans, want, func(s Span, name string) bool { return s.Generation == name && strings.Contains(err.Error(), name) }) {
+			t.Errorf("%v: %v; want a choice of %v", goal, err, want)
+		}
+	}
+	for _, goal := range []Goal{{}, {Time: minute(3)}, {Time: minute(6)}, {Revision: 11}, {Revision: 24}} {
+		asked(goal, copied, original)
+	}
+	for goal, want := range map[Goal]Goal{
+		{Time: minute(2)}:                       {Generation: original, Index: 20},
+		{Generation: original}:                  {Generation: original, Index: 30},
+		{Generation: copied}:                    {Generation: copied, Index: 19},
+		{Generation: original, Time: minute(5)}: {Generation: original, Index: 21},
+		{Generation: copied, Index: 18}:         {Generation: copied, Index: 18},
+	} {
+		if got, err := p.plan(goal); err != nil || got.Snapshot.Generation != want.Generation || got.Index != want.Index {
+			t.Errorf("%+v: %+v, %v; want %v", goal, got, err, want)
+		}
+	}
+	if _, err := p.plan(Goal{Generation: later}); !errors.Is(err, ErrNoMoment) {
+		t.Errorf("a generation that is not there: %v", err)
+	}
+	p.snapshot(later, 25, 18, minute(10)) // of the one that is left, which may be the copy
+	asked(Goal{}, later, copied, original)
+}
+
+func TestGenerationsOfOneWriterDoNotOverlap(t *testing.T) {
+	for name, c := range map[string]struct {
+		newer, run string
+		recorded   bool
+		want       string // generation of the newest moment; "": it asks
+	}{
+		"a recorder goes on until it has caught up": {"000002-00000000", "a", true, "000002-00000000"},
+		"two recorders":                {"000002-00000000", "b", true, ""},
+		"two leaders began at once":    {"000001-ffffffff", "", false, "000001-00000000"},
+		"a member beside the recorder": {"000002-00000000", "", false, ""},
+	} {
+		p := newPlanner(t)
+		p.add(Part{Generation: "000001-00000000", Kind: snapshotPart, First: 10, Last: 10, Time: minute(0)}, head{Machine: &machine{Recorded: true}, Run: "a"})
+		p.log("000001-00000000", 11, Moment{Time: minute(5), Index: 20, Revision: 9})
+		p.add(Part{Generation: c.newer, Kind: snapshotPart, First: 12, Last: 12, Time: minute(1)}, head{Machine: &machine{Recorded: c.recorded}, Run: c.run})
+		got, err := p.plan(Goal{})
+		if _, asks := errors.AsType[*OverlapError](err); asks != (c.want == "") || !asks && (err != nil || got.Snapshot.Generation != c.want) {
+			t.Errorf("%s: %+v, %v", name, got, err)
+		}
+	}
+}
+
+// TestTwoWritersOfOneGenerationAreNotMixed: their entries have the same indexes and terms.
+func TestTwoWritersOfOneGenerationAreNotMixed(t *testing.T) {
+	_, whole := backedUp(t)
+	there := history(t, whole)
+	g := there.Generations[0]
+	reader, err := newLogReader(there.at)
+	ok(t, err)
+	defer reader.close()
+	victim := g.Logs[3]
+	h, own, err := reader.read(t.Context(), victim)
+	ok(t, err)
+	other := func(index uint64) *raftpb.Entry { return &raftpb.Entry{Index: &index, Term: &h.Term} }
+	for name, c := range map[string]struct {
+		first, last uint64
+		previous    string
+	}{
+		"a shorter part":          {victim.First, victim.First, ""},
+		"a longer part":           {victim.First, victim.Last + 1, ""},
+		"one that follows others": {victim.Last + 1, g.Logs[len(g.Logs)-1].Last + 1, entryDigest(nil, entries.Append(nil, other(victim.Last)))},
+	} {
+		dir := t.TempDir()
+		ok(t, os.CopyFS(dir, os.DirFS(whole)))
+		part := Part{Generation: g.Name, Kind: logPart, First: c.first, Last: c.last, Revision: victim.Revision, Time: victim.Time.Add(time.Hour)}
+		var all []*raftpb.Entry
+		for index := c.first; index <= c.last; index++ {
+			all = append(all, other(index))
+		}
+		written := head{Cluster: there.Cluster, Name: part.name(), Term: h.Term, Previous: c.previous}
+		if c.previous == "" {
+			written.Digest = digestOf(nil, entries.Append(nil, other(c.last)))
+		} else { // it alone has these entries
+			for _, p := range g.Logs[4:] {
+				ok(t, os.Remove(path(dir, p)))
+			}
+		}
+		encoder, err := newEncoder()
+		ok(t, err)
+		body, err := encodeLog(written, nil, encoded(all), encoder)
+		ok(t, err)
+		ok(t, os.WriteFile(filepath.Join(dir, part.name()), body, 0o600))
+		err = planned(t, dir, Goal{})
+		if _, fork := errors.AsType[*ForkError](err); !fork || len(own) < 2 {
+			t.Errorf("%s: %v", name, err)
+			continue
+		}
+		offer := Goal{Generation: g.Name, Index: victim.First - 1}
+		if !strings.HasSuffix(err.Error(), fmt.Sprint("--at ", offer)) {
+			t.Errorf("%s: %v; want the offer %v", name, err, offer)
+		}
+		ok(t, planned(t, dir, offer))
+	}
+}

@@ -1,0 +1,86 @@
+package backup
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"net/url"
+	"os"
+	"os/user"
+	"runtime"
+	"strconv"
+	"syscall"
+
+	"golang.org/x/sys/unix"
+
+	"kvd/internal/backup/target"
+)
+
+// listAsOwner is List for a directory that has refused this process. The parts are the service's alone, and
+// on an NFS export root is nobody; so root reads as the directory's owner, and others are told to.
+func listAsOwner(ctx context.Context, text string, at target.Target, keys Keys, refused error) (*History, error) {
+	u, err := url.Parse(text)
+	if err != nil || u.Scheme != "file" {
+		return nil, refused
+	}
+	info, err := os.Stat(u.Path)
+	if err != nil {
+		return nil, fmt.Errorf("%w; run the command as the user of the service: runuser -u kvd -- kvd …", refused)
+	}
+	owner := info.Sys().(*syscall.Stat_t)
+	switch euid := os.Geteuid(); {
+	case euid == int(owner.Uid):
+		return nil, refused
+	case euid == 0:
+		return List(ctx, ownersTarget{at, int(owner.Uid), int(owner.Gid)}, keys)
+	}
+	name := strconv.Itoa(int(owner.Uid))
+	if known, err := user.LookupId(name); err == nil {
+		name = known.Username
+	}
+	return nil, fmt.Errorf("%w; the backup belongs to the user %s: run the command as root or as that user", refused, name)
+}
+
+// ownersTarget reads a directory with the rights of a user. The rest of the process keeps root's, which
+// the data directory needs.
+type ownersTarget struct {
+	target.Target
+	uid, gid int
+}
+
+// List implements target.Target.
+func (t ownersTarget) List(ctx context.Context, folder string) ([]target.Object, error) {
+	defer t.become()()
+	return t.Target.List(ctx, folder)
+}
+
+// ListAfter implements target.Target.
+func (t ownersTarget) ListAfter(ctx context.Context, folder, after string) ([]target.Object, error) {
+	defer t.become()()
+	return t.Target.ListAfter(ctx, folder, after)
+}
+
+// Open implements target.Target. A file keeps the rights with which it was opened.
+func (t ownersTarget) Open(ctx context.Context, name string) (io.ReadCloser, error) {
+	defer t.become()()
+	return t.Target.Open(ctx, name)
+}
+
+// OpenHead implements target.Target.
+func (t ownersTarget) OpenHead(ctx context.Context, name string, n int64) (io.ReadCloser, error) {
+	defer t.become()()
+	return t.Target.OpenHead(ctx, name, n)
+}
+
+// become gives this goroutine the user's rights to files, until it calls back. If the kernel refuses,
+// the rights stay as they are, and the file system says so.
+func (t ownersTarget) become() (back func()) {
+	runtime.LockOSThread()
+	_ = unix.Setfsgid(t.gid)
+	_ = unix.Setfsuid(t.uid)
+	return func() {
+		_ = unix.Setfsuid(os.Geteuid())
+		_ = unix.Setfsgid(os.Getegid())
+		runtime.UnlockOSThread()
+	}
+}

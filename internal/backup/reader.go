@@ -1,0 +1,146 @@
+package backup
+
+import (
+	"context"
+	"errors"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+
+	"kvd/internal/state"
+)
+
+// Reader reads the keys of a backup as of any moment. It holds one snapshot with the log as far as it was
+// needed: a moment within that costs nothing, a later one the entries since. Its file has no name once it
+// is open, so it goes with the process. A Reader is for one goroutine.
+type Reader struct {
+	// Progress is told what is done, and how far; it may be nil.
+	Progress func(what string, done, total int64)
+
+	history  *History
+	dir      string
+	replay   *replay // nil: it holds nothing
+	snapshot Part    // that replay began with
+}
+
+// NewReader returns a reader that makes its database in a directory.
+func NewReader(h *History, dir string) *Reader { return &Reader{history: h, dir: dir} }
+
+// Use has the reader go on with a newer listing of the same backup.
+func (r *Reader) Use(h *History) { r.history = h }
+
+// Holds reports whether the reader has a database.
+func (r *Reader) Holds() bool { return r.replay != nil }
+
+// Close frees the database. The reader can be used again.
+func (r *Reader) Close() error {
+	held := r.replay
+	if r.replay = nil; held == nil {
+		return nil
+	}
+	return held.close()
+}
+
+// At returns the keys of a moment. They can be read until the next call of a method of the reader.
+func (r *Reader) At(ctx context.Context, goal Goal) (*Database, error) {
+	p, err := r.history.Plan(ctx, goal)
+	if err != nil {
+		return nil, err
+	}
+	if r.leadsTo(p) {
+		err = r.catchUp(ctx, p)
+	} else {
+		err = r.rebuild(ctx, p, nil)
+	}
+	if err != nil {
+		return nil, err
+	}
+	index, revision, view := r.replay.past.find(r.replay.machine, p)
+	cluster, _ := strconv.ParseUint(r.history.Cluster, 16, 64) // 0 is none
+	return &Database{Moment: Goal{Generation: p.Snapshot.Generation, Index: index}, Revision: revision, Cluster: cluster, view: view, past: r.replay.past}, nil
+}
+
+// leadsTo reports whether what the reader holds is as good a start as the plan's snapshot.
+func (r *Reader) leadsTo(p *Plan) bool {
+	if r.replay == nil || r.snapshot.Generation != p.Snapshot.Generation {
+		return false
+	}
+	applied, _ := r.replay.machine.Applied()
+	return r.snapshot.Last <= p.Snapshot.Last && p.Snapshot.Last <= applied
+}
+
+// catchUp applies what the reader lacks of a plan.
+func (r *Reader) catchUp(ctx context.Context, p *Plan) (err error) {
+	held := Part{Generation: r.snapshot.Generation, Revision: r.replay.machine.Revision()}
+	held.Last, _ = r.replay.machine.Applied()
+	if held.Last >= p.Index || p.Revision != 0 && held.Revision >= p.Revision {
+		return nil
+	}
+	p.Logs = slices.DeleteFunc(p.Logs, func(part Part) bool { return part.Last <= held.Last })
+	if _, err := p.advance(ctx, r.replay, held, r.Progress, nil); err != nil {
+		return errors.Join(err, r.Close())
+	}
+	return nil
+}
+
+// rebuild replaces what the reader holds by the snapshot and the log of a plan.
+func (r *Reader) rebuild(ctx context.Context, p *Plan, observe observer) (err error) {
+	if err := r.Close(); err != nil {
+		return err
+	}
+	path := filepath.Join(r.dir, "reader.db")
+	r.replay, err = p.load(ctx, path, r.Progress)
+	if left := os.Remove(path); !errors.Is(left, os.ErrNotExist) {
+		err = errors.Join(err, left)
+	}
+	if err == nil {
+		r.snapshot, r.replay.past = p.Snapshot, &past{first: p.Snapshot.Last, leaseTTLs: map[int64]int64{}}
+		_, err = p.advance(ctx, r.replay, p.Snapshot, r.Progress, observe)
+	}
+	if err != nil {
+		return errors.Join(err, r.Close())
+	}
+	return nil
+}
+
+// past is what it takes to read the moments that a replay has passed. The rows are all there, as a replay
+// never removes what a compaction has made unreachable.
+type past struct {
+	first     uint64          // the entry of the snapshot
+	revisions []int64         // as of that entry and each since, but for the last
+	views     []*state.View   // from right before each compaction
+	leaseTTLs map[int64]int64 // of the leases that have ended
+}
+
+// note is called before the machine applies an entry.
+func (p *past) note(m *state.Machine, next state.Entry) {
+	p.revisions = append(p.revisions, m.Revision())
+	if next.Request.GetCompaction() != nil {
+		p.views = append(p.views, m.View())
+	}
+	if revoke := next.Request.GetLeaseRevoke(); revoke != nil {
+		if ttl, ok := leaseTTL(m.View(), revoke.GetID()); ok {
+			p.leaseTTLs[revoke.GetID()] = ttl
+		}
+	}
+}
+
+// find returns the entry and the revision that a plan ends at, which the machine has reached, and a view
+// that has all the history that there was then.
+func (p *past) find(m *state.Machine, plan *Plan) (index uint64, revision int64, view *state.View) {
+	index, revision = plan.Index, m.Revision()
+	if plan.Revision != 0 {
+		at, _ := slices.BinarySearch(p.revisions, plan.Revision)
+		index = p.first + uint64(at)
+	}
+	if at := index - p.first; at < uint64(len(p.revisions)) {
+		revision = p.revisions[at]
+	}
+	for _, view := range p.views {
+		if view.Applied >= index {
+			return index, revision, view
+		}
+	}
+	return index, revision, m.View()
+}

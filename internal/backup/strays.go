@@ -1,0 +1,111 @@
+package backup
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"slices"
+
+	"kvd/internal/backup/target"
+)
+
+// mostStrays is how many heads are read in search of a generation's end. Behind so many bad ones it
+// counts as damaged.
+const mostStrays = 1000
+
+// head returns the verified head of a part.
+func (h *History) head(ctx context.Context, p Part) (head, error) {
+	r, err := h.at.openPart(ctx, p)
+	if err != nil {
+		return head{}, err
+	}
+	return r.head, r.close()
+}
+
+// damageOf returns the damage that an error is about; nil if it is another one.
+func damageOf(err error) *DamagedError {
+	damage, _ := errors.AsType[*DamagedError](err)
+	return damage
+}
+
+// unreadable reports whether an error is about one part, while the target answers.
+func unreadable(err error) bool {
+	_, key := errors.AsType[*KeyError](err)
+	return key || damageOf(err) != nil || errors.Is(err, target.ErrArchived)
+}
+
+// dropStrays takes the files out of a generation that are named like its newest parts and are none:
+// anybody who may add a file could else move the end of the backup. One that continues the log stays, as
+// it is more likely a damaged part, which a restore must not pass over.
+func (h *History) dropStrays(ctx context.Context, g *Generation) error {
+	if g.verified {
+		return nil
+	}
+	all := slices.Concat(g.Snapshots, g.Logs)
+	slices.SortFunc(all, func(a, b Part) int { return cmp.Or(cmp.Compare(b.Last, a.Last), b.Time.Compare(a.Time)) })
+	var bad []*DamagedError
+	var end uint64 // of the newest true part; 0: there is none
+	for _, p := range all {
+		_, err := h.head(ctx, p)
+		damage := damageOf(err)
+		if damage == nil {
+			if err != nil && !unreadable(err) { // who needs that part says what is wrong with it
+				return err
+			}
+			end = p.Last
+			break
+		}
+		if bad = append(bad, damage); len(bad) > mostStrays {
+			return damage
+		}
+	}
+	for _, damage := range slices.Backward(bad) {
+		p := damage.Part
+		if continues := p.Kind == logPart && (p.First == end || p.First == end+1); end > 0 && (p.Last <= end || continues) {
+			end = max(end, p.Last)
+			continue
+		}
+		g.remove(p)
+		h.Strays = append(h.Strays, damage)
+	}
+	g.verified = true
+	return nil
+}
+
+// remove takes a part out of the generation, and leaves the slices that it had as they are.
+func (g *Generation) remove(part Part) {
+	same := func(p Part) bool { return p.Kind == part.Kind && p.Last == part.Last && p.name() == part.name() }
+	g.Logs = slices.DeleteFunc(slices.Clone(g.Logs), same)
+	g.Snapshots = slices.DeleteFunc(slices.Clone(g.Snapshots), same)
+}
+
+// relist lists a generation again, as the leader removes small parts once a merged one has the same.
+// It reports whether the generation has changed.
+func (h *History) relist(ctx context.Context, g *Generation) (changed bool, err error) {
+	fresh := Generation{Name: g.Name, number: g.number}
+	if err := fresh.list(ctx, h.at); err != nil {
+		return false, err
+	}
+	for _, damage := range slices.Concat(h.Damaged, h.Strays) {
+		fresh.remove(damage.Part)
+	}
+	changed = !slices.Equal(g.Logs, fresh.Logs) || !slices.Equal(g.Snapshots, fresh.Snapshots)
+	*g = fresh
+	return changed, nil
+}
+
+// removed handles an error about a part. It returns nil if the part was removed since the listing, and the
+// history is up to date again; else the error.
+func (h *History) removed(ctx context.Context, p Part, cause error) error {
+	if !errors.Is(cause, target.ErrNotFound) {
+		return cause
+	}
+	g := h.generation(p.Generation)
+	if _, err := h.relist(ctx, g); err != nil {
+		return err
+	}
+	if slices.Contains(g.Logs, p) || slices.Contains(g.Snapshots, p) {
+		return cause
+	}
+	return nil
+}

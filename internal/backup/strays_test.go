@@ -1,0 +1,165 @@
+package backup
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"testing/iotest"
+	"time"
+
+	"kvd/internal/backup/target"
+)
+
+func TestFilesNamedLikePartsDoNotMisleadARestore(t *testing.T) {
+	_, whole := backedUp(t)
+	g := history(t, whole).Generations[0]
+	middle, end := g.Logs[2], g.Logs[len(g.Logs)-1]
+	tomorrow := end.Time.Add(24 * time.Hour)
+	stray := func(generation string, k kind, first, last uint64, revision int64, at time.Time) Part {
+		return Part{Generation: generation, Kind: k, First: first, Last: last, Revision: revision, Time: at}
+	}
+	for name, strays := range map[string][]Part{
+		"a newer generation": {
+			stray("000009-00000000", snapshotPart, 5, 5, 2, middle.Time.Add(-time.Hour)), stray("000009-00000000", logPart, 6, 900, 800, tomorrow),
+		},
+		"a later snapshot":            {stray(g.Name, snapshotPart, 9000, 9000, 9000, tomorrow)},
+		"a later log":                 {stray(g.Name, logPart, 9000, 9999, 9000, tomorrow)},
+		"a log that has all and more": {stray(g.Name, logPart, 2, 9999, 9000, tomorrow)},
+		"an early time":               {stray(g.Name, logPart, end.Last-1, end.Last-1, end.Revision, g.Snapshots[0].Time)},
+		"an early revision":           {stray(g.Name, snapshotPart, end.Last-1, end.Last-1, 2, end.Time)},
+	} {
+		t.Run(name, func(t *testing.T) {
+			dir := t.TempDir()
+			ok(t, os.CopyFS(dir, os.DirFS(whole)))
+			for _, p := range strays {
+				ok(t, os.MkdirAll(filepath.Dir(path(dir, p)), 0o700))
+				ok(t, os.WriteFile(path(dir, p), nil, 0o600))
+			}
+			for _, goal := range []Goal{{}, {Time: middle.Time}, {Revision: middle.Revision}} {
+				want, _ := rebuild(t, history(t, whole), goal)
+				if got, _ := rebuild(t, history(t, dir), goal); got != want {
+					t.Errorf("%v: %+v, want %+v", goal, got, want)
+				}
+			}
+			if err := planned(t, dir, Goal{Time: tomorrow}); !errors.Is(err, ErrNoMoment) {
+				t.Errorf("tomorrow: %v", err)
+			}
+		})
+	}
+}
+
+func TestADamagedLastPartIsNoStray(t *testing.T) {
+	_, dir := backedUp(t)
+	logs := history(t, dir).Generations[0].Logs
+	ok(t, os.WriteFile(path(dir, logs[len(logs)-1]), nil, 0o600))
+	if err := planned(t, dir, Goal{}); damageOf(err) == nil {
+		t.Errorf("%v, want the damage", err)
+	}
+}
+
+// meddling is a target whose answers a test changes.
+type meddling struct {
+	target.Target
+	open func(name string) (io.ReadCloser, error)
+}
+
+func (m meddling) Open(_ context.Context, name string) (io.ReadCloser, error) { return m.open(name) }
+
+func (m meddling) OpenHead(_ context.Context, name string, _ int64) (io.ReadCloser, error) {
+	return m.open(name)
+}
+
+func TestARestoreGoesOnWhileSmallPartsAreRemoved(t *testing.T) {
+	whole, n := t.TempDir(), newHome(t).start(t)
+	o := quick()
+	o.PartBytes, o.MergeFrom, o.MergeInterval, o.SnapshotBytes = 1<<20, 5, 100*time.Millisecond, 1<<30
+	stop := n.send(whole, o)
+	eventually(t, "there are merged parts", func() bool {
+		n.put("key", fmt.Sprint(n.View().Applied))
+		return snapshots(whole) > 0 && len(history(t, whole).Generations[0].redundant()) >= 10
+	})
+	stop()
+	g := history(t, whole).Generations[0]
+	small := g.redundant()
+	for _, goal := range []Goal{{}, {Time: small[2].Time}} {
+		want, _ := rebuild(t, history(t, whole), goal)
+		for removedAt := range 6 { // before so many reads
+			dir := t.TempDir()
+			ok(t, os.CopyFS(dir, os.DirFS(whole)))
+			there := history(t, dir)
+			there.Generations[0].Logs = append(small[:len(small):len(small)], g.Logs[len(g.Logs)-1:]...) // listed before the merges
+			at, reads := there.at.Target, make(chan int, 1)
+			reads <- 0
+			there.at.Target = meddling{at, func(name string) (io.ReadCloser, error) {
+				n := <-reads
+				defer func() { reads <- n + 1 }()
+				for i := 0; n == removedAt && i < len(small); i++ {
+					os.Remove(path(dir, small[i]))
+				}
+				return at.Open(t.Context(), name)
+			}}
+			if got, _ := rebuild(t, there, goal); got != want || len(there.Damaged) > 0 {
+				t.Errorf("%v, removed at read %d: %+v, %v; want %+v", goal, removedAt, got, there.Damaged, want)
+			}
+		}
+	}
+}
+
+func TestABrokenConnectionIsNoDamage(t *testing.T) {
+	for _, keys := range []Keys{nil, {newKey(make([]byte, keyBytes))}} {
+		_, dir := backedUp(t, keys...)
+		g := history(t, dir, keys...).Generations[0]
+		for _, victim := range []Part{g.Snapshots[0], g.Logs[2], g.Logs[len(g.Logs)-1]} {
+			for _, cut := range []int64{0, 30, victim.Size - 40, victim.Size - 1} {
+				for _, end := range []error{io.EOF, io.ErrUnexpectedEOF, target.ErrUnavailable} {
+					there := history(t, dir, keys...)
+					at := there.at.Target
+					there.at.Target = meddling{at, func(name string) (io.ReadCloser, error) {
+						from, err := at.Open(t.Context(), name)
+						if err != nil || name != victim.name() {
+							return from, err
+						}
+						return struct {
+							io.Reader
+							io.Closer
+						}{io.MultiReader(io.LimitReader(from, cut), iotest.ErrReader(end)), from}, nil
+					}}
+					plan, err := there.Plan(t.Context(), Goal{})
+					if err == nil {
+						_, err = plan.Rebuild(t.Context(), filepath.Join(t.TempDir(), "db"), nil)
+					}
+					if !errors.Is(err, target.ErrUnavailable) || strings.Contains(err.Error(), "damaged") || len(there.Damaged)+len(there.Strays) > 0 {
+						t.Errorf("%s, %v after %d bytes: %v", victim, end, cut, err)
+					}
+				}
+			}
+		}
+	}
+}
+
+func TestARestoreNeedsNoArchivedName(t *testing.T) {
+	_, dir := backedUp(t)
+	before := history(t, dir)
+	archive := func(archived func(name string) bool) (*History, error) {
+		return List(t.Context(), meddling{before.at.Target, func(name string) (io.ReadCloser, error) {
+			if archived(name) {
+				return nil, fmt.Errorf("%s: %w", name, target.ErrArchived)
+			}
+			return before.at.Open(t.Context(), name)
+		}}, nil)
+	}
+	there, err := archive(func(name string) bool { return name == identityName })
+	ok(t, err)
+	want, _ := rebuild(t, before, Goal{})
+	if got, _ := rebuild(t, there, Goal{}); got != want || there.Cluster != before.Cluster {
+		t.Errorf("%+v of cluster %s, want %+v", got, there.Cluster, want)
+	}
+	if _, err := archive(func(string) bool { return true }); !errors.Is(err, target.ErrArchived) {
+		t.Errorf("all is archived: %v", err)
+	}
+}

@@ -1,0 +1,106 @@
+package backup
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"time"
+)
+
+// precision is how exact times are promised to be.
+const precision = time.Second
+
+// UnknownTimeError says that keys were changed between two moments, and nobody noted when.
+type UnknownTimeError struct {
+	Generation    string
+	At            time.Time
+	Before, After Moment
+}
+
+func (e *UnknownTimeError) Error() string {
+	shown := func(m Moment) string {
+		return fmt.Sprintf("--at %s (revision %d, as of %s)", Goal{Generation: e.Generation, Index: m.Index}, m.Revision, m.Time.Format(time.RFC3339Nano))
+	}
+	return fmt.Sprintf("the backup has every change around %s, but not when each was made, as around the end of a leader: that time lies between %s and %s; take one of them, or a --revision in between",
+		e.At.Format(time.RFC3339Nano), shown(e.Before), shown(e.After))
+}
+
+// momentAt returns the last moment, in the order of the log, that a clock of the cluster has seen at or
+// before a time, and the part that says so. Its index is 0 if there is none behind the first snapshot.
+func (h *History) momentAt(ctx context.Context, g *Generation, at time.Time) (found Moment, in head, err error) {
+	first := g.Snapshots[0].Last
+	if found, in, err = h.lastPartUntil(ctx, g, at); err != nil {
+		return found, in, err
+	}
+	// The next part may have begun before that time. So may a later one in which a clock was
+	// turned back.
+	var before time.Time
+	for _, p := range g.Logs {
+		if p.Last > max(found.Index, first) && (before.IsZero() || p.Time.Before(before)) {
+			head, err := h.head(ctx, p)
+			if damage := damageOf(err); damage != nil {
+				if h.leaveOut(damage, Part{Generation: g.Name, Last: p.First - 1}, p.Last, 0) != nil {
+					return found, in, err
+				}
+				continue // the parts that follow have the same moments
+			}
+			if err != nil {
+				return found, in, err
+			}
+			for _, m := range head.Moments {
+				if !m.Time.After(at) && m.Index >= found.Index {
+					found, in = m, head
+				}
+			}
+		}
+		if p.Last > max(found.Index, first) {
+			before = p.Time
+		}
+	}
+	if found.Index < first {
+		return Moment{}, head{}, nil
+	}
+	return found, in, nil
+}
+
+// lastPartUntil returns the end and the head of the part that reaches the furthest of those that ended by
+// a time. A name counts only if the head confirms it.
+func (h *History) lastPartUntil(ctx context.Context, g *Generation, at time.Time) (Moment, head, error) {
+	ended := slices.DeleteFunc(slices.Concat(g.Snapshots, g.Logs), func(p Part) bool { return p.Time.After(at) })
+	slices.SortFunc(ended, func(a, b Part) int { return cmp.Or(cmp.Compare(b.Last, a.Last), b.Time.Compare(a.Time)) })
+	for _, p := range ended {
+		if head, err := h.head(ctx, p); damageOf(err) == nil {
+			return Moment{Time: p.Time, Index: p.Last, Revision: p.Revision}, head, err
+		}
+	}
+	return Moment{}, head{}, nil
+}
+
+// checkKnown returns an UnknownTimeError unless the keys are known to have been at a time what they were at
+// the moment before it, which is of a term.
+func (h *History) checkKnown(ctx context.Context, g *Generation, at time.Time, before Moment, term uint64) error {
+	part, ok := g.behind(before.Index)
+	if !ok || at.Sub(before.Time) <= precision {
+		return nil
+	}
+	head, err := h.head(ctx, part)
+	if damageOf(err) != nil {
+		return nil // momentAt has found others with the same moments
+	}
+	if err != nil {
+		return err
+	}
+	after := Moment{Time: part.Time, Index: part.Last, Revision: part.Revision}
+	if i := slices.IndexFunc(head.Moments, func(m Moment) bool { return m.Index > before.Index }); i >= 0 {
+		after = head.Moments[i]
+	}
+	unknownFrom := after.Since
+	if unknownFrom.IsZero() && head.Previous == "" && head.Term != term { // kvd 1.4.0, whose notes end with a leader
+		unknownFrom = before.Time
+	}
+	if !unknownFrom.IsZero() && at.Sub(unknownFrom) > precision && after.Revision != before.Revision {
+		return &UnknownTimeError{g.Name, at, before, after}
+	}
+	return nil
+}
