@@ -56,7 +56,7 @@ func TestAStartIsLoggedInEtcdsWords(t *testing.T) {
 	for _, message := range []string{
 		"starting local member", "now serving peer/client/metrics", "published local member to cluster through raft",
 		"ready to serve client requests",
-		"serving client traffic insecurely; this is strongly discouraged!", "stopping", "stopped",
+		"serving client traffic insecurely, to this host only", "stopping", "stopped",
 	} {
 		i := slices.IndexFunc(d.log.all, func(r slog.Record) bool { return r.Message == message })
 		if i <= at {
@@ -116,10 +116,17 @@ func TestProfilesAreServedWhereAskedFor(t *testing.T) {
 	}
 }
 
+func TestPlainTextIsWarnedOfBeyondLoopback(t *testing.T) {
+	d := start(t, flags(t.TempDir(), "--listen-client-http-urls=http://0.0.0.0:0")...)
+	if traffic := field(d.log.wait(t, "serving client traffic insecurely; this is strongly discouraged!", 0), "traffic"); traffic != "http" {
+		t.Errorf("the port for %s is warned of", traffic)
+	}
+}
+
 func TestHTTPMayHavePortsOfItsOwn(t *testing.T) {
 	d := start(t, flags(t.TempDir(), "--listen-client-http-urls=http://127.0.0.1:0")...)
 	must(t, put(t, d.dial(t), "k", "v"))
-	web := field(d.log.wait(t, "serving client traffic insecurely; this is strongly discouraged!", 1), "address")
+	web := field(d.log.wait(t, "serving client traffic insecurely, to this host only", 1), "address")
 	if got, _, _ := ask(t, "http://"+web+"/version"); got != http.StatusOK {
 		t.Errorf("its own port: %d", got)
 	}

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"net"
 	"net/http"
 	"sync"
 	"time"
@@ -161,6 +162,8 @@ func (p *process) logTraffic(ports listen.Ports, traffic string) {
 		address := port.Addr().String()
 		if port.Plain() && port.Addr().Network() == "unix" {
 			p.log.Info("serving client traffic on a local socket", "traffic", traffic, "address", address)
+		} else if tcp, ok := port.Addr().(*net.TCPAddr); ok && port.Plain() && tcp.IP.IsLoopback() {
+			p.log.Info("serving client traffic insecurely, to this host only", "traffic", traffic, "address", address)
 		} else if port.Plain() {
 			p.log.Warn("serving client traffic insecurely; this is strongly discouraged!", "traffic", traffic, "address", address)
 		}

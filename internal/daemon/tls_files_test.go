@@ -290,7 +290,7 @@ func TestOneAddressServesClientsOverTLSAndInPlainText(t *testing.T) {
 	a.leaf(t, "now", "127.0.0.1")
 	address := freeport.Address(t)
 	d := start(t, secureFlags(a, t.TempDir(), "--listen-client-urls=http://"+address+",https://"+address)...)
-	d.log.wait(t, "serving client traffic insecurely; this is strongly discouraged!", 0)
+	d.log.wait(t, "serving client traffic insecurely, to this host only", 0)
 	d.log.wait(t, "serving client traffic securely", 0)
 	must(t, put(t, secureClient(t, address, &tls.Config{RootCAs: a.pool}), "k", "secure"))
 	if got := get(t, dial(t, address), "k"); got != "secure" {
