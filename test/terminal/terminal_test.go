@@ -257,3 +257,53 @@ func TestALockIsGivenBackOnCtrlC(t *testing.T) {
 		t.Errorf("left in the cluster: %q", got)
 	}
 }
+
+func TestAWrongLineOfATransactionIsTypedAgain(t *testing.T) {
+	t.Parallel()
+	m, kvctl := member(t)
+	s := open(t, kvctl, 80, "txn", "-i", "--endpoints", m.ClientURL)
+	s.typed("create(\"a\") = \"0\n")
+	s.expect("Hint: the key and the other side are in double quotes")
+	s.typed("create(\"a\") = \"0\"\n\nput a \"b\n")
+	s.expect("a quote is not closed")
+	s.typed("put a \"b c\"\n\n\n")
+	s.expect("create(\"a\") = \"0\"\r\n\r\nput a \"b c\"\r\n\r\n\r\nSend it? [y/N] ")
+	s.typed("y\n")
+	s.mustEnd()
+
+	// What is pasted must not be sent without the condition that had the mistake.
+	s = open(t, kvctl, 80, "txn", "-i", "--endpoints", m.ClientURL)
+	s.typed("create(a) = 0\n\nput a overwritten\n\n\n\n")
+	if code, text := s.end(); code != 3 || !strings.Contains(text, "nothing was sent") {
+		t.Errorf("exit code %d:\n%q", code, text)
+	}
+	if got := kvctl.MustRun(t, "get", "a", "--endpoints", m.ClientURL); got != "a\nb c\n" {
+		t.Errorf("the cluster has %q", got)
+	}
+}
+
+func TestTypedWatchesOutliveMistakesAndEndInOrder(t *testing.T) {
+	t.Parallel()
+	m, kvctl := member(t)
+	for _, end := range []string{"exit\n", "quit\n", "\x04"} {
+		s := open(t, kvctl, 80, "watch", "-i", "--endpoints", m.ClientURL)
+		s.expect(`"progress", or "exit".`)
+		s.typed("watch a --nonsense\n")
+		s.expect("unknown flag: --nonsense")
+		s.typed("help\n")
+		s.expect(`"progress", or "exit".`)
+		s.typed(end)
+		s.mustEnd()
+	}
+}
+
+func TestAnInterruptedTopShowsWhatItHasSeen(t *testing.T) {
+	t.Parallel()
+	m, kvctl := member(t)
+	s := open(t, kvctl, 80, "top", "--time", "10m", "--endpoints", m.ClientURL)
+	s.expectMatch("[1-9]s of 10m0s") // it watches by now
+	s.typed(ctrlC)
+	if code, text := s.end(); code != 5 || !strings.Contains(text, "Busiest prefixes, watched for") || !strings.Contains(text, "Error: interrupted") {
+		t.Errorf("exit code %d:\n%q", code, text)
+	}
+}
