@@ -46,10 +46,11 @@ help: ## list the targets
 
 .PHONY: build
 build: ## build kvd and kvctl into bin/
+	@test -e $(BIN)/kvd || echo 'The first build compiles all that kvd depends on, which takes a minute or two.'
 	CGO_ENABLED=0 GOARCH=$(ARCH) $(BUILD) -o $(BIN)/ ./cmd/...
 
 .PHONY: install
-install: ## install what "make" has built, with units and manuals: PREFIX (/usr/local), DESTDIR
+install: ## install what "make" has built, with units and manuals: PREFIX (/usr/local), DESTDIR, SERVICE=no
 	@test -x $(BIN)/kvd -a -x $(BIN)/kvctl || { echo 'nothing is built: run "make" first' >&2; exit 2; }
 	@packaging/install $(BIN)
 
@@ -64,7 +65,7 @@ run: build ## run one member on loopback, data under run/
 		--listen-peer-urls=$(PEER) --initial-advertise-peer-urls=$(PEER)
 
 .PHONY: cluster
-cluster: build ## run three members on loopback, data under run/
+cluster: build ## run three members on loopback, data under run/; FIRST (2379) is the first port
 	@BIN=$(BIN) DIR=$(RUN_DIR) tools/cluster 3
 
 .PHONY: test
@@ -91,7 +92,7 @@ compat: build oracle etcdctl34 promtool ## differential and interchange tests, w
 		$(GO) $(TEST) -count=1 -timeout 30m ./compat
 
 .PHONY: test-e2e
-test-e2e: build oracle ## clusters under faults and mixed with etcd, the documents' commands, other clients
+test-e2e: build oracle etcd34 ## clusters under faults and mixed with etcd, the documents' commands, other clients
 	cd test && $(BUILT) $(GO) $(TEST) -count=1 -timeout 30m ./robust $$($(GO) list ./... | grep -v '/compat$$') # the longest first
 
 # What a member says of itself (its pages, metrics, files, peers, TLS) is not
@@ -122,6 +123,12 @@ compat-proxy-kept: oracle build ## the same with proxies that keep answers, and 
 etcdctl34:
 	@test -x $(ETCDCTL34) || test/etcdctl34 $(ETCDCTL34) 2>/dev/null || \
 		echo 'etcd 3.4'"'"'s client cannot be had here; the session with it is skipped'
+
+# Its server, whose data kvd is to open.
+.PHONY: etcd34
+etcd34:
+	@test -x test/.cache/bin/etcd-3.4 || test/etcd34 test/.cache/bin/etcd-3.4 2>/dev/null || \
+		echo 'etcd 3.4 cannot be had here; the tests with its data are skipped'
 
 # The checker of Prometheus, in the same way.
 .PHONY: promtool

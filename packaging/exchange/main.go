@@ -1,5 +1,8 @@
+//go:build ignore
+
 // Command exchange gives two paths each other's name in one step, which neither mv
-// nor ln of Debian 12 can do. packaging/repository calls it.
+// nor ln of Debian 12 can do. packaging/repository runs it by the name of this file;
+// "go install ./..." leaves it out.
 package main
 
 import (

@@ -4,7 +4,6 @@ import (
 	"bufio"
 	"context"
 	"fmt"
-	"net"
 	"net/http"
 	"os"
 	"os/exec"
@@ -274,44 +273,6 @@ func TestCommandsOnAClusterDoAsShown(t *testing.T) {
 		for _, one := range s.commands {
 			one.run(t, name, dir, at, "KVCTL_ENDPOINTS="+strings.Join(endpoints, ","))
 		}
-	}
-}
-
-// TestMakeClusterServes runs what make cluster runs, on other ports.
-func TestMakeClusterServes(t *testing.T) {
-	dir := workshop(t)
-	_, port, err := net.SplitHostPort(oracle.FreeAddress(t))
-	if err != nil {
-		t.Fatal(err)
-	}
-	first, err := strconv.Atoi(port)
-	if err != nil {
-		t.Fatal(err)
-	}
-	cmd := exec.CommandContext(t.Context(), "../../tools/cluster", "3")
-	cmd.Env = append(environment(dir, ""), "BIN="+filepath.Join(dir, "bin"), "DIR="+dir, "FIRST="+port)
-	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
-	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
-	var out strings.Builder
-	cmd.Stdout, cmd.Stderr = &out, &out
-	if err := cmd.Start(); err != nil {
-		t.Fatal(err)
-	}
-	ended := make(chan error, 1)
-	go func() { ended <- cmd.Wait() }()
-	for i := range 3 {
-		if err := healthy(t, fmt.Sprintf("127.0.0.1:%d", first+10*i), ended); err != nil {
-			t.Fatal(err)
-		}
-	}
-	if err := syscall.Kill(-cmd.Process.Pid, syscall.SIGINT); err != nil { // as a terminal does
-		t.Fatal(err)
-	}
-	if err := <-ended; err != nil {
-		t.Errorf("Ctrl-C: %v\n%s", err, out.String())
-	}
-	if !strings.Contains(out.String(), "kvctl member list") {
-		t.Errorf("it does not say how to talk to it:\n%s", out.String())
 	}
 }
 

@@ -1,12 +1,17 @@
 package mixed
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
+	"net/http"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/test/oracle"
@@ -58,5 +63,124 @@ func TestAKvdJoinsAClusterThatBeganAs35(t *testing.T) {
 				joined.Relaunch()
 			}
 		})
+	}
+}
+
+// etcd34 returns Debian's etcd 3.4.
+func etcd34(t *testing.T) oracle.Binary {
+	t.Helper()
+	path, err := filepath.Abs(cmp.Or(os.Getenv("KVD_TEST_ETCD34"), "../.cache/bin/etcd-3.4"))
+	if err == nil {
+		_, err = os.Stat(path)
+	}
+	if err != nil {
+		t.Skipf(`%v; on Debian 12, "make etcd34" gets it`, err)
+	}
+	return oracle.Binary{Name: "etcd-3.4", Path: path}
+}
+
+// contents describes all that a member holds: keys now and at revision 5, their hash, leases, users and members.
+func contents(t *testing.T, c *oracle.Cluster, i int) (text string) {
+	t.Helper()
+	client := c.Client(t, i)
+	eventually(t, "a member tells what it holds", func(ctx context.Context) error {
+		now, err := client.Get(ctx, "", clientv3.WithPrefix())
+		if err != nil {
+			return err
+		}
+		then, errThen := client.Get(ctx, "", clientv3.WithPrefix(), clientv3.WithRev(5))
+		hash, errHash := client.HashKV(ctx, c.Members[i].ClientURL, now.Header.GetRevision())
+		leases, errLeases := client.Leases(ctx)
+		users, errUsers := client.UserList(ctx)
+		members, errMembers := client.MemberList(ctx)
+		if err := cmp.Or(errThen, errHash, errLeases, errUsers, errMembers); err != nil {
+			return err
+		}
+		text = fmt.Sprintln(now.Header.GetClusterId(), now.Header.GetRevision(), now.Kvs, then.Kvs, hash.Hash, len(leases.Leases), users.Users, members.Members)
+		return nil
+	})
+	return text
+}
+
+// fill writes some of everything. What is tried twice does no harm.
+func fill(t *testing.T, client *clientv3.Client) {
+	t.Helper()
+	for i := range 12 {
+		eventually(t, "a key is put", func(ctx context.Context) error {
+			_, err := client.Put(ctx, fmt.Sprint("k", i%4), fmt.Sprint("v", i))
+			return err
+		})
+	}
+	eventually(t, "a key is deleted, and one gets a lease", func(ctx context.Context) error {
+		lease, err := client.Grant(ctx, 9999)
+		if err == nil {
+			_, err = client.Txn(ctx).Then(clientv3.OpDelete("k2"), clientv3.OpPut("leased", "x", clientv3.WithLease(lease.ID))).Commit()
+		}
+		return err
+	})
+	eventually(t, "a user is added", func(ctx context.Context) error {
+		_, err := client.UserAdd(ctx, "ann", "password")
+		return unless(rpctypes.ErrUserAlreadyExist, err)
+	})
+	eventually(t, "history is compacted", func(ctx context.Context) error {
+		_, err := client.Compact(ctx, 4, clientv3.WithCompactPhysical())
+		return unless(rpctypes.ErrCompacted, err)
+	})
+}
+
+func TestAClusterOfEtcd34BecomesOneOfKvdAtOnce(t *testing.T) {
+	t.Parallel()
+	c := oracle.LaunchCluster(t, []oracle.Binary{etcd34(t)}, oracle.ClusterOptions{Member: func(i int, o *oracle.Options) {
+		o.Args = []string{"--bcrypt-cost=4", fmt.Sprint("--snapshot-count=", []int{5, 7, 100000}[i])} // with snapshots of the log, and without
+	}})
+	fill(t, c.Client(t, 0))
+	for _, m := range c.Members {
+		c.Published(m)
+	}
+	var before []string
+	for i := range c.Members {
+		before = append(before, contents(t, c, i))
+	}
+	for _, m := range c.Members {
+		m.Kill()
+		m.Binary = oracle.Kvd(t)
+	}
+	for _, m := range c.Members {
+		m.Relaunch()
+	}
+	for i := range c.Members {
+		if after := contents(t, c, i); after != before[i] {
+			t.Errorf("etcd had\n%s\nand kvd has\n%s", before[i], after)
+		}
+	}
+	fill(t, c.Client(t, 1))
+	agree(t, c)
+}
+
+func TestAWriteOfTheV2APIInTheLogIsNamed(t *testing.T) {
+	t.Parallel()
+	m := oracle.Launch(t, etcd34(t), oracle.Options{Args: []string{"--enable-v2"}})
+	eventually(t, "a key is set by the v2 API", func(ctx context.Context) error {
+		r, err := http.NewRequestWithContext(ctx, http.MethodPut, m.ClientURL+"/v2/keys/service/leader?value=a", nil)
+		if err != nil {
+			return err
+		}
+		resp, err := http.DefaultClient.Do(r)
+		if err != nil {
+			return err
+		}
+		defer resp.Body.Close()
+		if resp.StatusCode/100 != 2 {
+			return errors.New(resp.Status)
+		}
+		return nil
+	})
+	m.Stop()
+	seen := len(m.Log())
+	m.Binary, m.Args = oracle.Kvd(t), nil
+	m.Relaunch()
+	exit, err := m.Wait(oracle.ReadyWithin)
+	if said := m.Log()[seen:]; err != nil || exit.InOrder() || !strings.Contains(said, "v2 API") {
+		t.Errorf("%v, %v:\n%s", exit, err, said)
 	}
 }
