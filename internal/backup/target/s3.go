@@ -125,6 +125,9 @@ func (b *bucket) explain(ctx context.Context, err error) error {
 		return ctx.Err()
 	case answer.Code == "NoSuchBucket":
 		return fmt.Errorf("the bucket %s does not exist: %w", b.name, err)
+	case answer.Code == "NoSuchKey": // what the library makes of any 404, also for a PUT
+		return fmt.Errorf("%s answers 404 for the bucket %s; want the address of a server with S3's API as endpoint, "+
+			"and addressing=virtual if it knows buckets by host name", b.client.EndpointURL(), b.name)
 	case slices.Contains([]string{"AccessDenied", "InvalidAccessKeyId", "SignatureDoesNotMatch", "ExpiredToken", "InvalidToken"}, answer.Code):
 		b.keys.Expire() // the next request asks their source again, which may have new ones
 		return fmt.Errorf("%w for the bucket %s: %w", ErrDenied, b.name, err)
