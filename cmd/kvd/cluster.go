@@ -7,7 +7,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"kvd/internal/authority"
+	"kvd/internal/config"
 )
 
 func newClusterCommand(t *tool) *cobra.Command {
@@ -20,21 +20,19 @@ func newClusterCommand(t *tool) *cobra.Command {
   host2# kvd cluster join TOKEN
 
 "kvd cluster create" prints the token. Both commands can be repeated after they were
-cut short, and go on where they were.`,
+cut short, and go on where they were. "kvd cluster reset" takes either back.`,
 	}
-	cmd.AddCommand(newClusterCreateCommand(t), newClusterJoinCommand(t))
+	cmd.AddCommand(newClusterCreateCommand(t), newClusterJoinCommand(t), newClusterResetCommand(t))
 	return cmd
 }
 
-func newClusterCreateCommand(t *tool) *cobra.Command {
-	var o clusterOptions
-	cmd := &cobra.Command{
-		Use:   "create",
-		Short: "Makes this host the first member of a new cluster",
-		Long: `Makes this host the first member of a new cluster: makes the cluster's authority
+const createHelp = `Makes this host the first member of a new cluster: makes the cluster's authority
 and this member's certificates, adds the settings to the configuration, starts the
 service, turns authentication on, and prints the command for the next host. root
 of this host is root of the cluster by the local socket, without a password.
+
+At a terminal it offers to remove old revisions automatically. Scripts say so by
+--auto-compaction-retention. Hosts that join take that setting over.
 
 A member that runs already, alone, keeps its data. It is restarted, and programs of this
 host reach it at http://127.0.0.1:2379 as before, so authentication stays as it is.
@@ -47,7 +45,14 @@ With --ca-cert your company's authority signs the cluster's, so that programs wh
 the company believe the members. Members trust the cluster's authority alone.
 
 With --cert, --key and --member-hostname as well, each host brings a certificate from your
-company, and the cluster signs none. "kvd cluster join" takes the same flags then.`,
+company, and the cluster signs none. "kvd cluster join" takes the same flags then.`
+
+func newClusterCreateCommand(t *tool) *cobra.Command {
+	o := clusterOptions{route: defaultRouteAddress}
+	cmd := &cobra.Command{
+		Use:   "create",
+		Short: "Makes this host the first member of a new cluster",
+		Long:  createHelp,
 		Run: t.run(func(cmd *cobra.Command, args []string) error {
 			if len(args) > 0 {
 				o.faults = append(o.faults, fmt.Errorf("%q: it takes no arguments", args))
@@ -55,40 +60,48 @@ company, and the cluster signs none. "kvd cluster join" takes the same flags the
 			return t.setUp(&o, func(h *clusterHost) []error { return h.planCreate(cmd.Context()) }, func(h *clusterHost) error { return h.create(cmd.Context()) })
 		}),
 	}
-	o.bind(cmd)
+	o.bind(cmd, "that of the default route")
 	o.bindCompany(cmd)
-	cmd.Flags().BoolVar(&o.newAuthority, "new-authority", false, "make another authority for this host's cluster, whose own was lost with its host")
+	cmd.Flags().StringVar(&o.retention, retentionOption, "", "how long old revisions are kept, such as 1h; hosts that join take it over (not set: until somebody compacts)")
+	cmd.Flags().BoolVar(&o.newAuthority, "new-authority", false, "make another authority for this host's cluster, whose own was lost with its hosts")
 	o.collect(cmd, t)
 	return cmd
 }
 
-func newClusterJoinCommand(t *tool) *cobra.Command {
-	var o clusterOptions
-	cmd := &cobra.Command{
-		Use:   "join TOKEN",
-		Short: "Makes this host a member of the cluster that has given out a token",
-		Long: `Makes this host a member of the cluster that has given out a token: has a key of
+const joinHelp = `Makes this host a member of the cluster that has given out a token: has a key of
 its own signed, adds the settings to the configuration, starts the service, and
 waits until the member has the data and its vote. Who answers at the addresses of the
-token is told nothing before it has proved to be of that cluster.`,
+token is told nothing before it has proved to be of that cluster.
+
+On the host of a member that the others do not believe any more, because its address
+has changed or its certificates are lost or of an older authority, the same command
+gets new certificates. The data stays.
+
+All users of a host can read a command's arguments. To keep the token from them, give
+"-" for standard input, --token-file, or the variable ` + tokenVariable + `.`
+
+func newClusterJoinCommand(t *tool) *cobra.Command {
+	var o clusterOptions
+	var tokenFile string
+	cmd := &cobra.Command{
+		Use:   "join [TOKEN]",
+		Short: "Makes this host a member of the cluster that has given out a token",
+		Long:  joinHelp,
 		Run: t.run(func(cmd *cobra.Command, args []string) error {
-			var token authority.Token
-			var err error
-			if len(args) == 1 {
-				token, err = authority.ParseToken(args[0])
-			} else {
-				err = fmt.Errorf("%d arguments were given; want the token alone", len(args))
-			}
+			token, err := readToken(args, tokenFile, t.in)
 			if err != nil {
 				o.faults = append(o.faults, err)
 			}
 			if o.caCert != "" && !o.ownFlags.given() {
 				o.faults = append(o.faults, errors.New("--ca-cert is for hosts that bring a certificate of their own (--cert): a cluster that signs them tells the host whom to trust"))
 			}
-			return t.setUp(&o, func(h *clusterHost) []error { return h.planJoin(token) }, func(h *clusterHost) error { return h.join(cmd.Context(), token) })
+			o.route = func([]string) string { return sourceAddress(token.Addresses) }
+			j := &joining{token: token}
+			return t.setUp(&o, func(h *clusterHost) []error { return j.plan(cmd.Context(), h) }, func(*clusterHost) error { return j.run(cmd.Context()) })
 		}),
 	}
-	o.bind(cmd)
+	o.bind(cmd, "that by which it reaches the cluster")
+	cmd.Flags().StringVar(&tokenFile, "token-file", "", "file that has the token")
 	cmd.Flags().StringVar(&o.caCert, "ca-cert", "", "with --cert: certificates of your company's authority, which all members trust")
 	o.ownFlags.bind(cmd)
 	cmd.Flags().DurationVar(&o.wait, "wait", 10*time.Minute, "time for the member to get its vote")
@@ -96,5 +109,22 @@ token is told nothing before it has proved to be of that cluster.`,
 	return cmd
 }
 
-// say tells the administrator what is done.
-func (h *clusterHost) say(format string, args ...any) { fmt.Fprintf(h.tool.out, format+"\n", args...) }
+func newClusterResetCommand(t *tool) *cobra.Command {
+	var o clusterOptions
+	cmd := &cobra.Command{
+		Use:   "reset",
+		Short: `Takes "kvd cluster create" or "kvd cluster join" back on this host`,
+		Long: `Takes "kvd cluster create" or "kvd cluster join" back on this host: stops and
+disables the service, sets the member's data, certificates and keys aside in the data
+directory, and takes the lines that those commands wrote out of the configuration.
+Nothing is deleted. It shows all that, and asks first.
+
+A member that runs as one of several is refused: "kvctl member remove" comes first.`,
+		Args: cobra.NoArgs,
+		Run:  t.run(func(cmd *cobra.Command, _ []string) error { return runReset(cmd.Context(), t, &o) }),
+	}
+	cmd.Flags().StringVar(&o.configFile, "config-file", config.DefaultFile, "the member's configuration")
+	cmd.Flags().BoolVar(&o.yes, "yes", false, "do not ask")
+	cmd.Flags().BoolVar(&o.noStart, "no-stop", false, "leave the service alone; stop the member yourself first")
+	return cmd
+}

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io/fs"
 	"net/url"
 	"os"
 	"path/filepath"
@@ -19,8 +18,8 @@ import (
 
 // Pages of the local socket, by which a member shows what it has in service.
 const (
-	ownFilesPage    = "/kvd/cluster/files"       // its certificates are the cluster's
-	invitationsPage = "/kvd/cluster/invitations" // it holds the cluster's authority
+	ownFilesPage  = "/kvd/cluster/files"     // its certificates are the cluster's
+	authorityPage = "/kvd/cluster/authority" // it holds the cluster's authority
 )
 
 // adoption turns the member that is here, one of several, into one with certificates of its cluster's
@@ -28,6 +27,7 @@ const (
 type adoption struct {
 	host    *clusterHost
 	own     bool     // its certificates are the cluster's already, but of an authority that is lost
+	lapsed  bool     // and they have ended, so there is no majority before the others have new ones, too
 	plain   bool     // members speak plain text
 	urls    []string // of this member, with TLS
 	changes []config.Setting
@@ -47,8 +47,11 @@ func withTLS(all []url.URL) (list []string) {
 // newAdoption finds out how the member of a host is to be changed.
 func newAdoption(h *clusterHost) (*adoption, []error) {
 	c := h.config
-	file := func(name string) string { return filepath.Join(c.Member.DataDir, authority.TLSDirectory, name) }
+	file := h.tlsFile
 	a := &adoption{host: h, own: c.PeerTLS.CertFile == file(authority.PeerFile), urls: withTLS(c.Advertise.Peer)}
+	if present, err := (&authority.Host{Files: h.files}).Read(); a.own && err == nil {
+		a.lapsed = present.Ended(time.Now())
+	}
 	a.plain = !slices.Equal(a.urls, config.URLStrings(c.Advertise.Peer))
 	settings := []config.Setting{
 		{Name: "listen-peer-urls", Value: strings.Join(withTLS(c.Listen.Peer), ",")},
@@ -107,8 +110,7 @@ func (a *adoption) agree() error {
 	if len(a.changes) == 0 {
 		return nil
 	}
-	a.host.say("These lines come into %s, in place of what it says of the same settings:\n\n  %s\n",
-		a.host.options.configFile, strings.Join(config.Lines(a.changes), "\n  "))
+	a.host.showReplacing(a.changes)
 	return a.host.askLeave()
 }
 
@@ -132,14 +134,7 @@ func (a *adoption) take(made *authority.Certificates) error {
 	h := a.host
 	present := &authority.Host{Files: h.files}
 	if a.own {
-		now, err := present.Read()
-		if err != nil {
-			return err
-		}
-		if !now.Ended(time.Now()) { // they are good until all others trust the next authority
-			made.Peer, made.Client = now.Peer, now.Client
-		}
-		return present.Write(made)
+		return present.Refresh(made, time.Now())
 	}
 	name, text := authority.PlainFile, []byte("The port for members speaks plain text, too, until all members are reached by TLS.\n")
 	if !a.plain {
@@ -159,7 +154,7 @@ func (a *adoption) take(made *authority.Certificates) error {
 		return err
 	}
 	return h.rewrite(func(file []byte) []byte {
-		return config.Rewrite(file, `Written by "kvd cluster"; what these lines replace is a comment above.`, a.changes)
+		return config.Rewrite(file, replacedComment, a.changes)
 	})
 }
 
@@ -186,7 +181,11 @@ func (a *adoption) restart(ctx context.Context, page string) (done bool, err err
 		return false, err
 	}
 	h.say("Restarting the service.")
-	if err := systemctl(ctx, "restart", h.unit()); err != nil {
+	limit := startLimit
+	if a.lapsed {
+		limit = majorityLimit
+	}
+	if err := h.options.service().await(ctx, limit, "restart"); err != nil && (!a.lapsed || !errors.Is(err, errStarting)) {
 		return false, err
 	}
 	if !a.hasPage(ctx, page) {
@@ -204,10 +203,13 @@ func planAdopt(ctx context.Context, h *clusterHost) (faults []error) {
 		return append(faults, err)
 	}
 	if a.own && held == nil && !h.options.newAuthority {
-		faults = append(faults, errors.New("this cluster has an authority on another host; if that host is lost, and no copy of its keys is left, --new-authority makes another one here"))
+		faults = append(faults, errors.New(`this host does not hold the keys of its cluster's authority ("kvctl cluster authority" says who does); if they are lost, and no copy is left, --new-authority makes another one here`))
 	}
 	if !a.own && h.options.newAuthority {
 		faults = append(faults, errors.New("--new-authority is for a cluster whose authority is lost, and this one has none"))
+	}
+	if h.options.retention != "" {
+		faults = append(faults, fmt.Errorf("--%s is for a new cluster: the members of this one are there already, so put the option into the configuration of each", retentionOption))
 	}
 	if h.options.company != nil {
 		faults = append(faults, errors.New("--ca-cert: have the company sign when all members have certificates of the cluster's authority (kvctl cluster certify)"))
@@ -226,18 +228,18 @@ func planAdopt(ctx context.Context, h *clusterHost) (faults []error) {
 // adopt makes an authority for the cluster of this host's member.
 func (a *adoption) adopt(ctx context.Context) error {
 	h := a.host
-	if err := a.mayRestart(ctx, invitationsPage); err != nil {
+	if err := a.mayRestart(ctx, authorityPage); err != nil {
 		return err
 	}
 	if err := a.agree(); err != nil {
 		return err
 	}
-	if !a.hasPage(ctx, invitationsPage) {
+	if !a.hasPage(ctx, authorityPage) {
 		if err := a.begin(); err != nil {
 			return err
 		}
 	}
-	if done, err := a.restart(ctx, invitationsPage); err != nil || !done {
+	if done, err := a.restart(ctx, authorityPage); err != nil || !done {
 		return err
 	}
 	all, err := h.neighbours(ctx)
@@ -250,12 +252,16 @@ func (a *adoption) adopt(ctx context.Context) error {
 			addresses = append(addresses, u.Host)
 		}
 	}
-	token, _, err := authority.NewInvitations(h.files).Make(addresses, invitationLife, max(len(all)-1, 1), time.Now())
+	hosts, where := len(all)-1, "the hosts of the other members, one after the other"
+	if hosts == 0 {
+		hosts, where = 2, "each of the next two hosts"
+	}
+	token, _, err := authority.NewInvitations(h.files).Make(addresses, invitationLife, hosts, time.Now())
 	if err != nil {
 		return err
 	}
-	h.say("This host holds the cluster's authority. On the hosts of the other members, one after the other, within an hour:\n\n  kvd cluster join %s\n\n"+
-		"\"kvctl cluster certificates\" on this host shows how far that is. Clients go on as before.", token)
+	h.say("This host holds the cluster's authority, and clients go on as before.\n\"kvctl cluster certificates\" here shows who has its certificates.\n"+
+		"On %s, within an hour:\n\n  kvd cluster join %s\n", where, token)
 	return nil
 }
 
@@ -293,49 +299,39 @@ func (a *adoption) hosts() []string {
 }
 
 // join has the member take certificates from the authority of its cluster.
-func (a *adoption) join(ctx context.Context, token authority.Token) error {
+func (a *adoption) join(ctx context.Context, j *joining) error {
 	h := a.host
 	if err := a.mayRestart(ctx, ownFilesPage); err != nil {
 		return err
 	}
+	if len(a.changes) > 0 && !h.options.yes {
+		if err := j.checkToken(ctx); err != nil {
+			return err
+		}
+	}
 	if err := a.agree(); err != nil {
 		return err
 	}
-	key, made, err := h.ownKey()
+	guest, made, err := j.newGuest()
 	if err != nil {
 		return err
 	}
 	ctx, cancel := context.WithTimeout(ctx, h.options.wait)
 	defer cancel()
-	guest := &authority.Guest{Token: token, Key: key, Name: h.options.name, PeerURL: a.urls[0], Member: h.member}
-	answered := func(a *authority.Answer) bool { return a.Certificates != nil }
-	answer, err := h.ask(ctx, guest, nil, answered)
+	answer, err := j.ask(ctx, guest, nil, isSigned)
 	if err != nil {
-		return errors.Join(err, h.forgetKey(guest, made, err))
+		return errors.Join(err, j.forgetKey(guest, made, err))
 	}
 	if err := a.take(answer.Certificates); err != nil {
-		return fmt.Errorf("%w\nit is safe to run the command again", err)
+		return fmt.Errorf("%w\n%s", err, safeToRepeat)
 	}
 	if done, err := a.restart(ctx, ownFilesPage); err != nil || !done {
 		return err
 	}
 	guest.Serves = true
-	if _, err := h.ask(ctx, guest, answer, answered); err != nil {
-		return fmt.Errorf("%w\nit is safe to run the command again", err)
+	if _, err := j.ask(ctx, guest, answer, isSigned); err != nil {
+		return fmt.Errorf("%w\n%s", err, safeToRepeat)
 	}
 	h.say("This member has taken the cluster's certificates.")
 	return nil
-}
-
-// isPresent reports whether the member on a host runs, and is to take certificates from the
-// authority of its own cluster: it has none of a token's cluster, or no settings for them.
-func isPresent(h *clusterHost, token authority.Token, settled bool) (bool, error) {
-	if h.member == 0 || h.options.own != nil || !h.runs() {
-		return false, nil
-	}
-	trusted, err := h.read(filepath.Join(authority.TLSDirectory, authority.MembersCAFile))
-	if errors.Is(err, fs.ErrNotExist) {
-		err = nil
-	}
-	return err == nil && !(settled && trusted != nil && token.IsOf(trusted)), err
 }

@@ -3,7 +3,6 @@ package main
 import (
 	"cmp"
 	"context"
-	"crypto"
 	"crypto/rand"
 	"encoding/json"
 	"errors"
@@ -28,37 +27,55 @@ const invitationLife = time.Hour
 var founded = config.Setting{Name: "initial-cluster-state", Value: "existing"}
 
 // planCreate checks that this host can be the first member of a cluster.
-func (h *clusterHost) planCreate(ctx context.Context) (faults []error) {
+func (h *clusterHost) planCreate(ctx context.Context) []error {
 	key, err := h.read(authority.KeysFile)
 	adopted := false
 	if key != nil && err == nil {
 		adopted, err = authority.Adopted(h.files)
 	}
+	if err != nil {
+		return []error{err}
+	}
+	if key != nil && !adopted && h.options.newAuthority {
+		return []error{errors.New(`--new-authority: the cluster's authority is not lost, as this host holds its keys; "kvctl cluster rotate" exchanges it`)}
+	}
+	faults := h.options.checkAddress()
+	if key != nil && h.member != 0 {
+		if moved, unfit := h.planMove(); moved {
+			return append(faults, unfit...)
+		}
+	}
 	switch {
-	case err != nil:
-		faults = append(faults, err)
 	case (key == nil || adopted) && h.member != 0:
 		alone, err := h.checkPresent(ctx)
 		if err != nil {
-			return append(faults, err)
+			return []error{err}
 		}
-		if !alone || adopted || h.options.newAuthority {
-			return append(faults, planAdopt(ctx, h)...)
+		if !alone || adopted || h.options.newAuthority || h.configured() && h.options.own == nil {
+			return planAdopt(ctx, h)
 		}
 		// Its programs are on this host: there was no other way to reach it by default.
 		h.plain = !h.config.Given("listen-client-urls")
 	case h.member == 0 && h.config.Given(founded.Name) && h.config.Cluster.State == founded.Value:
 		faults = append(faults, fmt.Errorf("%s: %s is %q, so this host has been a member, and its data is not in %s: put the data back; to found a new cluster, take that line out",
-			h.config.Origin(founded.Name), founded.Name, founded.Value, h.config.Member.DataDir))
+			h.config.Origin(founded.Name), founded.Name, founded.Value, h.path))
 	}
-	h.plan = h.settings()
-	if !h.config.Given("initial-cluster-token") { // so that two clusters are never taken for one
-		h.plan = append(h.plan, config.Setting{Name: "initial-cluster-token", Value: "kvd-" + rand.Text()})
+	return append(faults, h.planSettings(founderSettings(h))...)
+}
+
+// founderSettings are the settings of the first member.
+func founderSettings(h *clusterHost) []config.Setting {
+	plan := h.settings()
+	if h.options.retention != "" {
+		plan = append(plan, config.Setting{Name: retentionOption, Value: h.options.retention})
+	}
+	if !h.config.Given("initial-cluster-token") && (h.member == 0 || !h.configured()) { // so that two clusters are never taken for one
+		plan = append(plan, config.Setting{Name: "initial-cluster-token", Value: "kvd-" + rand.Text()})
 	}
 	if h.member != 0 {
-		h.plan = append(h.plan, founded)
+		plan = append(plan, founded)
 	}
-	return append(faults, h.checkPlan()...)
+	return plan
 }
 
 // create makes this host the first member. Each step looks at what is there already.
@@ -66,46 +83,77 @@ func (h *clusterHost) create(ctx context.Context) error {
 	if h.adoption != nil {
 		return h.adoption.adopt(ctx)
 	}
-	if err := h.agree(); err != nil {
+	first := !h.configured()
+	offerCompaction(h)
+	h.showChanges()
+	if first && h.member != 0 {
+		h.say("The member that serves here is restarted, and keeps its data.")
+	}
+	if h.changes() && (h.options.ask || first && h.member != 0) {
+		if err := h.askLeave(); err != nil {
+			return err
+		}
+	}
+	if first && h.member == 0 {
+		h.say("%q takes this back.", resetCommand(h.options))
+	}
+	if err := h.found(ctx, first); err != nil {
 		return err
 	}
-	if err := h.makeData(); err != nil {
+	if h.options.noStart && (h.outdated || !h.serves()) {
+		h.say(startByHand)
+		return nil
+	}
+	if err := h.settle(ctx); err != nil {
+		return fmt.Errorf("%w\n%s", err, safeToRepeat)
+	}
+	return h.printInvitation(ctx)
+}
+
+// found writes the authority, the certificates and the settings, and starts the member.
+func (h *clusterHost) found(ctx context.Context, first bool) error {
+	if err := h.prepare(ctx, h.options.service()); err != nil {
 		return err
 	}
 	if err := h.makeAuthority(); err != nil {
 		return err
 	}
-	const comment = `Written by "kvd cluster create".`
-	if err := h.configure(comment, h.lines); err != nil {
+	if h.options.retention != "" || first && h.config.Given(retentionOption) {
+		if err := shareCompaction(h); err != nil {
+			return err
+		}
+	}
+	if h.options.retention != "" && !h.config.Given(retentionOption) && !first && h.runs() {
+		h.say("The member compacts, and passes that on to hosts that join, from its next restart on.")
+	}
+	if err := h.configure(createdComment); err != nil {
 		return err
 	}
-	if err := h.start(ctx); err != nil {
-		return err
-	}
-	if h.options.noStart && !h.serves() {
-		h.say("Start the member now, and run this command once more.")
-		return nil
-	}
+	return h.start(ctx, startLimit)
+}
+
+// settle does what takes a member that serves.
+func (h *clusterHost) settle(ctx context.Context) error {
 	if err := h.publish(ctx); err != nil {
-		return fmt.Errorf("tell the cluster that this member is at %s: %w\nit is safe to run the command again", h.peerURL(), err)
+		return fmt.Errorf("tell the cluster that this member is at %s: %w", h.peerURL(), err)
 	}
-	if err := h.turnAuthenticationOn(ctx); err != nil {
-		return fmt.Errorf("turn authentication on: %w\nit is safe to run the command again", err)
+	if len(h.moves) == 0 { // else the cluster is as its administrator wants it
+		if err := h.turnAuthenticationOn(ctx); err != nil {
+			return fmt.Errorf("turn authentication on: %w", err)
+		}
 	}
 	if !h.config.Given(founded.Name) {
-		lines, _ := h.config.Amend([]config.Setting{founded}) // no fault: it is not given
-		if err := h.configure(`There is a cluster: without its data this member founds no other one.`, lines); err != nil {
+		err := h.rewrite(func(before []byte) []byte {
+			return config.Append(before, foundedComment, config.Lines([]config.Setting{founded}))
+		})
+		if err != nil {
 			return err
 		}
 	}
 	if err := h.certify(ctx); err != nil {
-		return fmt.Errorf("have the company's authority sign the cluster's: %w\nit is safe to run the command again", err)
+		return fmt.Errorf("have the company's authority sign the cluster's: %w", err)
 	}
-	if !h.config.Given("auto-compaction-retention") { // not for us to decide: it has to be the same on all members
-		h.say("Old revisions are kept, and take space, until somebody compacts. With this line in %s on each host\n"+
-			"the members do, from their next restart on:\n\n  auto-compaction-retention = \"1h\"\n", h.options.configFile)
-	}
-	return h.printInvitation()
+	return nil
 }
 
 // certify has the company's authority sign the cluster's, if one is named and has not done so.
@@ -146,8 +194,8 @@ func (h *clusterHost) makeAuthority() error {
 	if err := authority.Create(h.files, time.Now()); err != nil {
 		return err
 	}
-	if signed, err := h.read(filepath.Join(authority.TLSDirectory, authority.PeerFile)); err != nil || signed != nil {
-		return err // it is the last of them
+	if h.has(authority.TLSDirectory, authority.PeerFile) && certifiesAddress(h, h.options.address) { // it is the last of them
+		return nil
 	}
 	signer, err := authority.Open(h.files)
 	if err != nil {
@@ -157,42 +205,42 @@ func (h *clusterHost) makeAuthority() error {
 	if err != nil {
 		return err
 	}
-	made, err := signer.SignMember(key.Public(), authority.Identity{Name: h.options.name, Hosts: []string{h.options.address}})
+	made, err := signer.SignMember(key.Public(), authority.Identity{ID: h.member, Name: h.options.name, Hosts: []string{h.options.address}})
 	if err != nil {
 		return err
 	}
-	return h.writeCertificates(made)
+	return (&authority.Host{Files: h.files}).Write(made)
 }
 
-// ownKey returns the host's own key, which is made if there is none.
-func (h *clusterHost) ownKey() (key crypto.Signer, made bool, err error) {
-	if h.options.own != nil {
-		return h.options.own.key, false, nil
-	}
-	path := filepath.Join(authority.TLSDirectory, authority.KeyFile)
-	text, err := h.read(path)
-	if err != nil {
-		return nil, false, err
-	}
-	if text != nil {
-		if key, err = authority.ParseKey(text); err != nil {
-			err = fmt.Errorf("this host's key, %s: %w; put it back from a copy, or remove it if the host has never been a member", filepath.Join(h.config.Member.DataDir, path), err)
-		}
-		return key, false, err
-	}
-	if key, text, err = authority.NewKey(); err != nil {
-		return nil, false, err
-	}
-	return key, true, h.files.Write(path, text)
-}
-
-// printInvitation prints the command for the next host.
-func (h *clusterHost) printInvitation() error {
+// inviteTwo makes the token for the next two hosts.
+func inviteTwo(h *clusterHost) (authority.Token, error) {
 	at := net.JoinHostPort(h.options.address, fmt.Sprint(h.options.peerPort))
 	token, _, err := authority.NewInvitations(h.files).Make([]string{at}, invitationLife, 2, time.Now())
+	return token, err
+}
+
+// printInvitation ends with the state of the cluster, and the command for the next host. Scripts take the one
+// line that has that command.
+func (h *clusterHost) printInvitation(ctx context.Context) error {
+	token, err := inviteTwo(h)
 	if err != nil {
 		return err
 	}
-	h.say("This host is the first member of a new cluster. On each of the next two, within an hour:\n\n  kvd cluster join %s\n", token)
+	if !h.config.Given(retentionOption) {
+		h.say("Old revisions are kept, and take space, until somebody compacts. The members do\nwith this line in %s on each host:\n\n  %s = %q\n",
+			h.options.configFile, retentionOption, offeredRetention)
+	}
+	if h.options.own == nil {
+		h.say("The keys that sign the cluster's certificates are in %s: keep a copy\nuntil a third member has joined. \"kvctl cluster authority\" shows who has them.\n",
+			filepath.Join(h.path, authority.Directory))
+	}
+	state, err := lookAtCluster(ctx, h)
+	if err != nil {
+		return fmt.Errorf("ask the member who is in its cluster: %w\n%s", err, safeToRepeat)
+	}
+	if len(state.members) == 1 {
+		h.say("This host is the first member of a new cluster.")
+	}
+	h.say("%s\nOn each of the next two hosts, within an hour:\n\n  kvd cluster join %s\n", state, token)
 	return nil
 }

@@ -1,69 +1,90 @@
 package main
 
 import (
-	"cmp"
 	"context"
+	"crypto"
 	"errors"
 	"fmt"
 	"io/fs"
 	"net"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
-	"syscall"
+	"time"
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/authority"
 	"kvd/internal/bootstrap"
 	"kvd/internal/config"
-	"kvd/internal/member"
-	"kvd/internal/wal"
+	"kvd/internal/listen"
 )
 
 // clusterHost is this host while it is set up as a member.
 type clusterHost struct {
+	dataDirectory
 	tool    *tool
 	options *clusterOptions
 	config  *config.Config
-	files   authority.Files // the data directory; its Root is nil as long as there is none
-	member  member.ID       // whose data is there; 0: none
-	made    bool            // the data directory is new
-	plain   bool            // programs of this host go on without TLS
-	plan    []config.Setting
-	lines   []string // that the configuration lacks of the plan
-	// adoption is what is done instead of the plan to a member that is in a cluster already; nil: this
-	// host's is not.
+	plain   bool             // programs of this host go on without TLS
+	lines   []string         // that the configuration lacks
+	moves   []config.Setting // that take the place of what it says, as the host has another address
+	// outdated says that a member that runs does so with other addresses or certificates than the configuration has.
+	outdated bool
+	// adoption is what is done instead to a member that is in a cluster already; nil: this host's is not.
 	adoption *adoption
 }
 
 // setUp checks what was given, all of it at once, and runs one of the commands.
 func (t *tool) setUp(o *clusterOptions, plan func(*clusterHost) []error, run func(*clusterHost) error) error {
-	c, err := config.LoadForTools([]string{"--config-file=" + o.configFile}, os.Environ(), os.ReadFile)
-	if c != nil {
-		o.recall(c)
+	h := &clusterHost{tool: t, options: o}
+	defer h.close()
+	err := h.lookAround()
+	if h.config != nil {
+		o.recall(h.config)
 	}
 	faults := append(o.faults, o.complete()...)
-	if fault := t.findAddress(o, err == nil && len(faults) == 0); fault != nil {
+	if fault := findAddress(t, o, err == nil && len(faults) == 0); fault != nil {
 		faults = append(faults, fault)
 	}
-	if err != nil {
-		return cli.Fail(config.ExitStatus, errors.Join(append(faults, err)...))
+	if err == nil {
+		err = errors.Join(plan(h)...)
 	}
-	h := &clusterHost{tool: t, options: o, config: c}
-	if err := h.lookAround(); err != nil {
-		return cli.Fail(config.ExitStatus, errors.Join(append(faults, err)...))
-	}
-	defer h.leave()
-	if faults = append(faults, plan(h)...); len(faults) > 0 {
-		return cli.Fail(config.ExitStatus, errors.Join(faults...))
+	if err = errors.Join(append(faults, err)...); err != nil {
+		return cli.Fail(config.ExitStatus, err)
 	}
 	if err := run(h); err != nil {
-		return cli.Fail(cli.ExitError, err)
+		return cli.Fail(cli.ExitError, wantRoot(err))
 	}
 	return nil
 }
+
+// lookAround reads the configuration and the data directory, and changes nothing.
+func (h *clusterHost) lookAround() (err error) {
+	text, unreadable := readConfigFile(h.options.configFile)
+	if errors.Is(unreadable, fs.ErrPermission) {
+		return wantRoot(unreadable)
+	}
+	if h.config, err = loadConfig(h.options.configFile, text, unreadable); err != nil {
+		return err
+	}
+	return wantRoot(h.open(h.place()))
+}
+
+// wantRoot adds the remedy to an error that root would not have had.
+func wantRoot(err error) error {
+	if errors.Is(err, fs.ErrPermission) && os.Geteuid() != 0 {
+		return fmt.Errorf("%w: run the command as root (sudo)", err)
+	}
+	return err
+}
+
+func (h *clusterHost) place() bootstrap.Options {
+	return bootstrap.Options{DataDir: h.config.Member.DataDir, WALDir: h.config.Member.WALDir}
+}
+
+// say tells the administrator what is done.
+func (h *clusterHost) say(format string, args ...any) { fmt.Fprintf(h.tool.out, format+"\n", args...) }
 
 func (h *clusterHost) url(port uint16) string {
 	return "https://" + net.JoinHostPort(h.options.address, fmt.Sprint(port))
@@ -71,94 +92,17 @@ func (h *clusterHost) url(port uint16) string {
 
 func (h *clusterHost) peerURL() string { return h.url(h.options.peerPort) }
 
-// lookAround finds out what is in the data directory, and changes nothing.
-func (h *clusterHost) lookAround() error {
-	dir := h.config.Member.DataDir
-	root, err := bootstrap.OpenPlace(dir)
-	if errors.Is(err, fs.ErrNotExist) {
-		return nil
+// configured reports whether one of the commands has set this host up before.
+func (h *clusterHost) configured() bool {
+	if own := h.options.own; own != nil {
+		return h.config.PeerTLS.CertFile == own.certFile
 	}
-	if err != nil {
-		return err
-	}
-	if err := h.own(root); err != nil {
-		return err
-	}
-	kind, err := bootstrap.Identify(dir)
-	if err == nil && kind == bootstrap.Proxy {
-		err = fmt.Errorf("%s is a proxy's: choose another data-dir", dir)
-	}
-	if err != nil {
-		return errors.Join(err, root.Close())
-	}
-	at := bootstrap.Options{DataDir: dir, WALDir: h.config.Member.WALDir}
-	log := at.Paths().Log
-	if entries, err := os.ReadDir(log); errors.Is(err, fs.ErrNotExist) || err == nil && len(entries) == 0 {
-		return nil // a first start that died before it had a log is a first start again
-	}
-	id, err := wal.IdentityOf(log)
-	if err != nil {
-		return errors.Join(fmt.Errorf("whose data is in %s: %w", dir, err), root.Close())
-	}
-	h.member = member.ID(id.Member)
-	return nil
-}
-
-// own takes the data directory. What is written there belongs to its owner.
-func (h *clusterHost) own(root *os.Root) error {
-	info, err := root.Stat(".")
-	if err != nil {
-		return errors.Join(err, root.Close())
-	}
-	h.files = authority.Files{Root: root, UID: -1, GID: -1}
-	if owner := info.Sys().(*syscall.Stat_t); os.Geteuid() == 0 {
-		h.files.UID, h.files.GID = int(owner.Uid), int(owner.Gid)
-	}
-	return nil
-}
-
-// makeData makes the data directory, if there is none.
-func (h *clusterHost) makeData() error {
-	if h.files.Root != nil {
-		return nil
-	}
-	if err := os.Mkdir(h.config.Member.DataDir, 0o700); err != nil {
-		return err
-	}
-	h.made = true
-	root, err := bootstrap.OpenPlace(h.config.Member.DataDir)
-	if err != nil {
-		return err
-	}
-	return h.own(root)
-}
-
-// leave closes the data directory, and removes it if it is new and nothing came into it.
-func (h *clusterHost) leave() {
-	if h.files.Root == nil {
-		return
-	}
-	h.files.Root.Close() // it was only to stand on
-	if h.made {
-		os.Remove(h.config.Member.DataDir) //nolint:errcheck // it fails if something is there
-	}
-}
-
-// read returns what is in a file of the data directory; nil: there is none.
-func (h *clusterHost) read(name string) ([]byte, error) {
-	if h.files.Root == nil {
-		return nil, nil
-	}
-	text, err := h.files.Read(name)
-	if errors.Is(err, fs.ErrNotExist) {
-		return nil, nil
-	}
-	return text, err
+	return h.config.PeerTLS.CertFile == h.tlsFile(authority.PeerFile)
 }
 
 // settings are those of a member of the cluster, beside more.
 func (h *clusterHost) settings(more ...config.Setting) []config.Setting {
-	file := func(name string) string { return filepath.Join(h.config.Member.DataDir, authority.TLSDirectory, name) }
+	file := h.tlsFile
 	client, peer, key, clients, members := file(authority.ClientFile), file(authority.PeerFile), file(authority.KeyFile), file(authority.ClientsCAFile), file(authority.MembersCAFile)
 	if own := h.options.own; own != nil {
 		client, peer, key, clients, members = own.certFile, own.certFile, own.keyFile, own.caFile, own.caFile
@@ -188,10 +132,9 @@ func (h *clusterHost) settings(more ...config.Setting) []config.Setting {
 	}, more...)
 }
 
-// checkPlan finds out what the configuration lacks of the plan. What it says otherwise is a
-// fault.
-func (h *clusterHost) checkPlan() (faults []error) {
-	h.lines, faults = h.config.Amend(h.plan)
+// planSettings finds out what the configuration lacks of some settings. What it says otherwise is a fault.
+func (h *clusterHost) planSettings(plan []config.Setting) (faults []error) {
+	h.lines, faults = h.config.Amend(plan)
 	if h.options.own != nil {
 		uid, gid := -1, -1 // who owns the data directory is not known before it is there
 		if h.files.Root != nil {
@@ -202,121 +145,112 @@ func (h *clusterHost) checkPlan() (faults []error) {
 	return faults
 }
 
-// agree shows what is to be added to the configuration, and asks whether that may be done.
-func (h *clusterHost) agree() error {
-	if len(h.lines) == 0 {
+// planMove finds out what changes for a member whose host has another address than its configuration says.
+func (h *clusterHost) planMove() (moved bool, faults []error) {
+	was := configuredAddress(h.config)
+	if !h.configured() || was == "" || net.ParseIP(h.options.address) == nil || net.ParseIP(was).Equal(net.ParseIP(h.options.address)) {
+		return false, nil
+	}
+	h.moves, faults = h.config.Change(moveSettings(h.config, was, h.options.address))
+	if h.options.own != nil {
+		faults = append(faults, h.planSettings(nil)...)
+	}
+	return true, faults
+}
+
+// checkAddress refuses an address at which the service could not listen.
+func (o *clusterOptions) checkAddress() []error {
+	if o.noStart || net.ParseIP(o.address) == nil || !lacksAddress(o.address) {
 		return nil
+	}
+	return []error{fmt.Errorf("--address: %s is not this host's: %s", o.address, listen.DescribeHost())}
+}
+
+// showChanges shows what is about to be written into the configuration.
+func (h *clusterHost) showChanges() {
+	if len(h.moves) > 0 {
+		h.say("The address of this host was %s, and is %s.", configuredAddress(h.config), h.options.address)
+		h.showReplacing(h.moves)
+	}
+	if len(h.lines) == 0 {
+		return
+	}
+	if h.options.chosen {
+		h.say("Of this host's addresses the route has chosen %s; --address names another.", h.options.address)
 	}
 	h.say("These lines are added to %s:\n\n  %s\n", h.options.configFile, strings.Join(h.lines, "\n  "))
-	return h.askLeave()
 }
 
-// askLeave asks whether what was shown may be done.
-func (h *clusterHost) askLeave() error {
-	if h.options.yes {
-		return nil
-	}
-	if yes, err := confirm(h.tool.in, h.tool.out); err != nil || !yes {
-		return errors.Join(errors.New("given up; nothing has been done"), err)
+func (h *clusterHost) showReplacing(changes []config.Setting) {
+	h.say("These lines come into %s, in place of what it says of the same settings:\n\n  %s\n",
+		h.options.configFile, strings.Join(config.Lines(changes), "\n  "))
+}
+
+// changes reports whether the configuration is to be changed.
+func (h *clusterHost) changes() bool { return len(h.lines)+len(h.moves) > 0 }
+
+// configure writes the planned lines under a comment, or the planned move.
+func (h *clusterHost) configure(comment string) error {
+	h.outdated = len(h.moves) > 0 || !h.configured()
+	switch {
+	case len(h.moves) > 0:
+		return h.rewrite(func(before []byte) []byte { return config.Rewrite(before, replacedComment, h.moves) })
+	case len(h.lines) > 0:
+		return h.rewrite(func(before []byte) []byte { return config.Append(before, comment, h.lines) })
 	}
 	return nil
-}
-
-// configure adds lines to the configuration, if it is still valid then.
-func (h *clusterHost) configure(comment string, lines []string) error {
-	if len(lines) == 0 {
-		return nil
-	}
-	return h.rewrite(func(before []byte) []byte { return config.Append(before, comment, lines) })
 }
 
 // rewrite changes the configuration, if it is still valid then.
 func (h *clusterHost) rewrite(edit func(before []byte) []byte) error {
-	path, err := filepath.EvalSymlinks(h.options.configFile)
-	if errors.Is(err, fs.ErrNotExist) {
-		path, err = h.options.configFile, nil
-	}
-	if err != nil {
-		return err
-	}
-	before, err := os.ReadFile(path)
-	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return err
-	}
-	after := edit(before)
-	read := func(string) ([]byte, error) { return after, nil }
-	if h.config, err = config.LoadForTools([]string{"--config-file=" + h.options.configFile}, os.Environ(), read); err != nil {
-		return fmt.Errorf("with the new lines the configuration is at fault, so they are not added: %w", err)
-	}
-	return replaceFile(path, after)
-}
-
-// replaceFile puts a file in the place of another, with its mode and owner. A new one is
-// the group's of its directory, which the service reads it by.
-func replaceFile(path string, text []byte) error {
-	mode := fs.FileMode(0o640)
-	info, err := os.Stat(path)
+	c, err := rewriteConfig(h.options.configFile, edit)
 	if err == nil {
-		mode = info.Mode().Perm()
-	} else if info, err = os.Stat(filepath.Dir(path)); err != nil {
-		return err
+		h.config = c
 	}
-	fresh, err := os.CreateTemp(filepath.Dir(path), filepath.Base(path)+".new")
-	if err != nil {
-		return err
-	}
-	owner := info.Sys().(*syscall.Stat_t)
-	if os.Geteuid() == 0 {
-		err = fresh.Chown(int(owner.Uid), int(owner.Gid))
-	}
-	_, written := fresh.Write(text)
-	if err = errors.Join(err, written, fresh.Chmod(mode), fresh.Sync(), fresh.Close()); err == nil {
-		err = os.Rename(fresh.Name(), path)
-	}
-	if err != nil {
-		return errors.Join(err, os.Remove(fresh.Name()))
-	}
-	return nil
+	return err
 }
 
-// start enables and starts the service. It returns when the member is ready.
-func (h *clusterHost) start(ctx context.Context) error {
+// start enables and starts the service, and returns when the member serves; after limit, with errStarting.
+func (h *clusterHost) start(ctx context.Context, limit time.Duration) error {
 	if h.options.noStart {
 		return nil
 	}
 	h.say("Starting the service.")
-	err := systemctl(ctx, "enable", "--now", h.unit())
-	if err == nil && !h.serves() {
-		err = systemctl(ctx, "restart", h.unit()) // it ran already, with other settings
-	}
-	if err != nil {
+	s := h.options.service()
+	if err := systemctl(ctx, "enable", s.unit); err != nil {
 		return err
 	}
-	return h.own(h.files.Root) // systemd gives the service a data directory that root has made
-}
-
-// unit returns the name of the service that reads the configuration.
-func (h *clusterHost) unit() string {
-	unit := "kvd"
-	if name := strings.TrimSuffix(filepath.Base(h.options.configFile), ".toml"); name != unit {
-		unit += "@" + name
+	verb := "start"
+	if h.runs() && (h.outdated || !h.serves()) {
+		verb = "restart"
 	}
-	return unit
-}
-
-func systemctl(ctx context.Context, args ...string) error {
-	out, err := exec.CommandContext(ctx, "systemctl", args...).CombinedOutput()
-	if err != nil {
-		return fmt.Errorf("systemctl %s: %w\n%s", strings.Join(args, " "), err, cmp.Or(strings.TrimSpace(string(out)), "it said nothing"))
+	if err := s.await(ctx, limit, verb); err != nil {
+		return err
 	}
-	return nil
+	return h.findOwner() // systemd gives the service a data directory that is root's
 }
 
-// writeCertificates puts the certificates of this member into service. The key is there
-// already.
-func (h *clusterHost) writeCertificates(c *authority.Certificates) error {
+// ownKey returns the host's own key, which is made if there is none.
+func (h *clusterHost) ownKey() (key crypto.Signer, made bool, err error) {
 	if h.options.own != nil {
-		return nil
+		return h.options.own.key, false, nil
 	}
-	return (&authority.Host{Files: h.files}).Write(c)
+	path := filepath.Join(authority.TLSDirectory, authority.KeyFile)
+	text, err := h.read(path)
+	if err != nil {
+		return nil, false, err
+	}
+	if text != nil {
+		if key, err = authority.ParseKey(text); err != nil {
+			err = fmt.Errorf("this host's key, %s: %w; put it back from a copy, or remove it if the host has never been a member", h.tlsFile(authority.KeyFile), err)
+		}
+		return key, false, err
+	}
+	if key, text, err = authority.NewKey(); err != nil {
+		return nil, false, err
+	}
+	if err := h.files.Write(path, text); err != nil {
+		return nil, false, err
+	}
+	return key, true, syncDirectory(h.path) // the cluster is about to know the host by it
 }

@@ -4,199 +4,258 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
-	"path/filepath"
-	"slices"
 	"time"
-
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/internal/authority"
 	"kvd/internal/bootstrap"
-	"kvd/internal/config"
 )
 
+// What scripts may wait for.
 const (
-	// askAgain is the time between two questions how far the member is.
-	askAgain = time.Second
-	isMember = "This host is a member of the cluster, and votes."
+	isMember     = "This host is a member of the cluster, and votes."
+	startByHand  = "Start the member now, and run this command once more."
+	safeToRepeat = "it is safe to run the command again"
 )
 
-// planJoin checks that this host can be a member of a token's cluster.
-func (h *clusterHost) planJoin(token authority.Token) []error {
-	var faults []error
-	if h.options.own == nil { // else the cluster looks whose data is there
-		faults = h.checkPlace(token)
-	}
-	// Without its data this member must not found a cluster of its own.
-	h.plan = h.settings(config.Setting{Name: "initial-cluster-state", Value: "existing"})
-	unsettled := h.checkPlan()
-	if present, err := isPresent(h, token, len(unsettled)+len(h.lines) == 0); err != nil || present {
-		if err != nil {
-			return append(faults, err)
-		}
-		h.adoption, faults = newAdoption(h)
-		return faults
-	}
-	return append(faults, unsettled...)
+// joining is one run of "kvd cluster join".
+type joining struct {
+	host    *clusterHost
+	token   authority.Token
+	peerURL string // of this member, from now on
+	// replaced sets aside the cluster that this host has founded by itself; nil: it has not.
+	replaced *reset
 }
 
-// checkPlace refuses a data directory that another cluster's member has.
-func (h *clusterHost) checkPlace(token authority.Token) []error {
-	trusted, err := h.read(filepath.Join(authority.TLSDirectory, authority.MembersCAFile))
-	switch {
-	case err != nil:
-		return []error{err}
-	case trusted == nil && h.member != 0:
-		return []error{fmt.Errorf("%s has the data of a member of another cluster: move it away, or choose another data-dir", h.config.Member.DataDir)}
-	case trusted != nil && token.Addresses != nil && !token.IsOf(trusted):
-		return []error{fmt.Errorf("%s has the certificates of another cluster: move it away, or choose another data-dir", h.config.Member.DataDir)}
-	}
-	return nil
-}
-
-// join makes this host a member of a token's cluster. The cluster is asked the same
-// question until this member votes, so the command may be repeated at any point.
-func (h *clusterHost) join(ctx context.Context, token authority.Token) error {
-	if h.adoption != nil {
-		return h.adoption.join(ctx, token)
-	}
-	if err := h.agree(); err != nil {
-		return err
-	}
-	if err := h.makeData(); err != nil {
-		return err
-	}
-	key, made, err := h.ownKey()
+// plan checks that this host can be a member of the token's cluster, and finds out what that takes.
+func (j *joining) plan(ctx context.Context, h *clusterHost) []error {
+	j.host, j.peerURL = h, h.peerURL()
+	trusted, err := h.read(authority.TLSDirectory, authority.MembersCAFile)
 	if err != nil {
+		return []error{err}
+	}
+	// A token that cannot be read is a fault already, and says nothing about the host.
+	foreign := j.token.Addresses != nil && !j.token.IsOf(trusted) && h.options.own == nil
+	switch {
+	case h.member == 0 && trusted != nil && foreign:
+		return append(j.planNew(), fmt.Errorf("%s has the certificates of another cluster: %q sets them aside; or choose another data-dir", h.path, resetCommand(h.options)))
+	case h.member == 0:
+		return j.planNew()
+	case foreign && len(knownMembers(ctx, h)) == 1:
+		return j.planReplace(ctx)
+	case h.configured():
+		return j.planReturn(foreign)
+	case h.options.own != nil: // the cluster looks whose data is there
+		return j.planNew()
+	case trusted != nil && !h.config.Given("listen-peer-urls"): // the settings are lost, as by a purge of the package
+		return j.planNew()
+	case h.runs():
+		return j.planAdoption()
+	case trusted != nil && !foreign: // an adoption that was cut short
+		return []error{fmt.Errorf("the member in %s has begun to take the cluster's certificates, and does not run: start it, and run this command again", h.path)}
+	}
+	return []error{fmt.Errorf("%s has the data of a member of another cluster, or of one of this cluster that is to be started first: %q sets it aside; or choose another data-dir", h.path, resetCommand(h.options))}
+}
+
+// planNew plans for a host that lacks the settings, or the data. Without its data the member must not found a
+// cluster of its own.
+func (j *joining) planNew() []error {
+	h := j.host
+	faults := h.options.checkAddress()
+	if moved, unfit := h.planMove(); moved {
+		return append(faults, unfit...)
+	}
+	return append(faults, h.planSettings(h.settings(founded))...)
+}
+
+// planReplace plans for a host where kvd has run alone. Only a person may give that cluster up.
+func (j *joining) planReplace(ctx context.Context) []error {
+	h := j.host
+	if !attended(h.tool, h.options) {
+		return []error{fmt.Errorf("%s has the data of a member of another cluster, which this host has founded by itself: %q sets it aside; or choose another data-dir", h.path, resetCommand(h.options))}
+	}
+	var err error
+	if j.replaced, err = planReset(ctx, h); err != nil {
+		return []error{err}
+	}
+	h.config, h.member = j.replaced.after, 0
+	return j.planNew()
+}
+
+// planReturn plans for a member that the commands have set up: they were cut short, or the cluster does
+// not believe it any more. Whether it is this cluster's, the cluster says.
+func (j *joining) planReturn(foreign bool) []error {
+	h := j.host
+	if moved, faults := h.planMove(); moved {
+		return append(faults, h.options.checkAddress()...)
+	}
+	lines, differing := h.config.Amend(h.settings(founded))
+	adopted := len(lines)+len(differing) > 0
+	if (foreign || adopted) && h.options.own == nil && h.runs() && h.has(authority.TLSDirectory, authority.KeyFile) {
+		return j.planAdoption()
+	}
+	j.peerURL = withTLS(h.config.Advertise.Peer)[0]
+	return h.planSettings(nil)
+}
+
+// planAdoption plans for a member that runs, and takes certificates from the authority of its own cluster.
+func (j *joining) planAdoption() (faults []error) {
+	j.host.adoption, faults = newAdoption(j.host)
+	j.peerURL = j.host.adoption.urls[0]
+	return faults
+}
+
+// run makes this host a member. The cluster is asked the same question until this member votes, so the
+// command may be repeated at any point.
+func (j *joining) run(ctx context.Context) error {
+	h := j.host
+	if h.adoption != nil {
+		return h.adoption.join(ctx, j)
+	}
+	if err := j.agree(ctx); err != nil {
 		return err
 	}
-	guest := &authority.Guest{Token: token, Key: key, Name: h.options.name, PeerURL: h.peerURL(), Member: h.member, Judge: h.options.own.judge()}
 	ctx, cancel := context.WithTimeout(ctx, h.options.wait)
 	defer cancel()
-	answer, err := h.askFirst(ctx, guest)
-	if refused := (*authority.RefusedError)(nil); errors.As(err, &refused) && votes(ctx, h, token) {
-		h.say(isMember)
-		return nil
-	}
-	if err != nil {
-		return errors.Join(err, h.forgetKey(guest, made, err))
-	}
-	if err := h.enter(ctx, answer); err != nil {
-		return fmt.Errorf("%w\nit is safe to run the command again", err)
-	}
-	if h.options.noStart && !answer.Votes && !h.serves() {
-		h.say("Start the member now, and run this command once more.")
-		return nil
-	}
-	if _, err := h.ask(ctx, guest, answer, func(a *authority.Answer) bool { return a.Votes }); err != nil {
-		return fmt.Errorf("the member has no vote yet: %w\nit is safe to run the command again", err)
-	}
-	h.say(isMember)
-	return nil
-}
-
-// votes reports whether a host is a member of the token's cluster, and votes. It is refused then, as
-// somebody is at its address already, unless it comes by the token that it has joined with.
-func votes(ctx context.Context, h *clusterHost, token authority.Token) bool {
-	trusted, err := h.read(filepath.Join(authority.TLSDirectory, authority.MembersCAFile))
-	if err != nil || !token.IsOf(trusted) || !h.serves() {
-		return false
-	}
-	err = h.atMember(ctx, func(ctx context.Context, c *clientv3.Client) error {
-		list, err := c.MemberList(ctx)
-		if err != nil {
-			return err
-		}
-		if !slices.ContainsFunc(list.Members, func(m *pb.Member) bool { return m.ID == list.Header.GetMemberId() && !m.IsLearner }) {
-			return errors.New("it has no vote")
-		}
-		return nil
-	})
-	return err == nil
-}
-
-// askFirst asks while this host answers at the address where members will look for it:
-// the cluster connects to it before it lets the host in. A member that runs does so, too.
-func (h *clusterHost) askFirst(ctx context.Context, guest *authority.Guest) (*authority.Answer, error) {
-	at := net.JoinHostPort(h.options.address, fmt.Sprint(h.options.peerPort))
-	l, err := new(net.ListenConfig).Listen(ctx, "tcp", at)
-	if err != nil && !h.runs() {
-		return nil, fmt.Errorf("members are to reach this host at %s: %w", at, err)
-	}
-	if err == nil {
-		identifying, stop := context.WithCancel(ctx)
-		ended := make(chan error, 1)
-		go func() { ended <- guest.Identify(identifying, l) }()
-		defer func() { stop(); <-ended }() //nolint:errcheck // if it failed, the cluster has said so
-	}
-	return h.ask(ctx, guest, nil, func(a *authority.Answer) bool { return a.Certificates != nil })
-}
-
-// forgetKey removes the host's key if the cluster does not know it, so that a refused host is
-// left as it was. made says that the key is new.
-func (h *clusterHost) forgetKey(guest *authority.Guest, made bool, why error) error {
-	var refused *authority.RefusedError
-	switch {
-	case !guest.Heard && !made:
-		return nil // an earlier run may have been heard
-	case guest.Heard && (!errors.As(why, &refused) || refused.Known):
-		return nil
-	}
-	if signed, err := h.read(filepath.Join(authority.TLSDirectory, authority.PeerFile)); err != nil || signed != nil {
+	if err := j.makeRoom(ctx); err != nil {
 		return err
 	}
-	return h.files.Root.RemoveAll(authority.TLSDirectory)
+	guest, made, err := j.newGuest()
+	if err != nil {
+		return err
+	}
+	answer, err := j.askFirst(ctx, guest)
+	if refused := (*authority.RefusedError)(nil); errors.As(err, &refused) && !h.changes() && j.votes(ctx) {
+		return j.conclude(ctx)
+	}
+	if err != nil {
+		return errors.Join(err, j.forgetKey(guest, made, err))
+	}
+	if err := j.enter(ctx, answer); err != nil {
+		return fmt.Errorf("%w\n%s", err, safeToRepeat)
+	}
+	if h.options.noStart && (h.outdated || !h.runs()) {
+		h.say(startByHand)
+		return nil
+	}
+	if _, err := j.ask(ctx, guest, answer, func(a *authority.Answer) bool { return a.Votes }); err != nil {
+		return fmt.Errorf("the member has no vote yet: %w\n%s", err, safeToRepeat)
+	}
+	return j.conclude(ctx)
+}
+
+// agree asks where there is something to decide, once the token is known to be good.
+func (j *joining) agree(ctx context.Context) error {
+	h := j.host
+	if j.replaced == nil && (!h.options.ask || !h.changes()) {
+		return nil
+	}
+	if err := j.checkToken(ctx); err != nil {
+		return err
+	}
+	if j.replaced != nil {
+		h.say("kvd has run here before, as a cluster of its own. To join another one:")
+		j.replaced.show()
+	} else {
+		h.showChanges()
+	}
+	return h.askLeave()
+}
+
+// makeRoom makes the data directory ready for a member of the token's cluster.
+func (j *joining) makeRoom(ctx context.Context) error {
+	h := j.host
+	if j.replaced != nil {
+		if err := j.replaced.run(ctx); err != nil {
+			return err
+		}
+	}
+	if h.member != 0 && h.options.own == nil && h.runs() && !h.has(authority.TLSDirectory, authority.KeyFile) {
+		// It would answer for the host with the key that is lost.
+		if h.options.noStart {
+			return fmt.Errorf("%s is lost, and the member runs with it: stop the member, and run this command again", h.tlsFile(authority.KeyFile))
+		}
+		if err := systemctl(ctx, "stop", h.options.service().unit); err != nil {
+			return err
+		}
+	}
+	return h.prepare(ctx, h.options.service())
 }
 
 // enter puts into place what the cluster has answered, and starts the member.
-func (h *clusterHost) enter(ctx context.Context, answer *authority.Answer) error {
-	if h.member == 0 {
-		if err := h.writeCertificates(answer.Certificates); err != nil {
-			return err
-		}
-		// Who is in the cluster may change before the member starts, so it stands in a note that
-		// each run writes anew, and not in the configuration.
-		note := &bootstrap.Rejoin{Member: answer.Member, Name: h.options.name, Promote: true, Command: "kvd cluster join"}
-		for _, place := range answer.Cluster {
-			note.Cluster = append(note.Cluster, bootstrap.Seed(place))
-		}
-		if err := note.Write(h.config.Member.DataDir); err != nil {
-			return err
-		}
-	}
-	if err := h.configure(`Written by "kvd cluster join".`, h.lines); err != nil {
+func (j *joining) enter(ctx context.Context, answer *authority.Answer) error {
+	h := j.host
+	if err := j.keep(answer); err != nil {
 		return err
 	}
-	return h.start(ctx)
-}
-
-// ask asks until an answer will do, and says what it waits for. Who has answered once may
-// be away for a while, and so may a member that has heard the question. It returns the last answer.
-func (h *clusterHost) ask(ctx context.Context, guest *authority.Guest, last *authority.Answer, enough func(*authority.Answer) bool) (*authority.Answer, error) {
-	for told := ""; ; {
-		answer, err := guest.Ask(ctx)
-		var refused *authority.RefusedError
-		switch {
-		case errors.As(err, &refused), err != nil && last == nil && !guest.Heard:
-			return last, err
-		case err != nil && last == nil:
-			last = &authority.Answer{Wait: err.Error()}
-			h.say("Trying again: %v.", err)
-		case err == nil && enough(answer):
-			return answer, nil
-		case err == nil:
-			last = answer
-			if last.Wait != told {
-				told = last.Wait
-				h.say("Waiting: %s.", told)
-			}
-		}
-		select {
-		case <-time.After(askAgain):
-		case <-ctx.Done():
-			return last, errors.Join(errors.New(last.Wait), err)
+	planned := len(h.lines)
+	if inheritCompaction(h, answer.Settings) {
+		if err := shareCompaction(h); err != nil {
+			return err
 		}
 	}
+	if !h.options.ask || j.replaced != nil {
+		h.showChanges()
+	} else if len(h.lines) > planned {
+		h.say("The cluster compacts by itself, so these are added, too: %q", h.lines[planned:])
+	}
+	if h.member == 0 && !h.configured() {
+		h.say("\"kvctl member remove %s\" and then %q take this back.", answer.Member, resetCommand(h.options))
+	}
+	if err := h.configure(joinedComment); err != nil {
+		return err
+	}
+	if !answer.Votes {
+		warnOfClosedPorts(h, answer.Cluster, j.peerURL)
+		return h.start(ctx, h.options.wait)
+	}
+	if err := h.start(ctx, majorityLimit); !errors.Is(err, errStarting) {
+		return err
+	}
+	return nil // the others may have to come back first, which conclude says
+}
+
+// keep writes the certificates and, for a member without data, how it is to start.
+func (j *joining) keep(answer *authority.Answer) error {
+	h := j.host
+	certificates := &authority.Host{Files: h.files}
+	var err error
+	switch {
+	case h.options.own != nil:
+	case h.member != 0:
+		err = certificates.Refresh(answer.Certificates, time.Now())
+	default:
+		err = certificates.Write(answer.Certificates)
+	}
+	if err != nil || h.member != 0 {
+		return err
+	}
+	// Who is in the cluster may change before the member starts, so it stands in a note that
+	// each run writes anew, and not in the configuration.
+	note := &bootstrap.Rejoin{Member: answer.Member, Name: h.options.name, Promote: true, Command: "kvd cluster join"}
+	for _, place := range answer.Cluster {
+		note.Cluster = append(note.Cluster, bootstrap.Seed(place))
+	}
+	return note.Write(h.path)
+}
+
+// conclude ends with the state of the cluster, and what comes next.
+func (j *joining) conclude(ctx context.Context) error {
+	h := j.host
+	var state *clusterState
+	var err error
+	if len(h.moves) > 0 { // without a majority the member does so by itself, later
+		err = h.publish(ctx)
+	}
+	if err == nil {
+		state, err = lookAtCluster(ctx, h)
+	}
+	if err != nil {
+		h.say("This host has the cluster's certificates, and its member waits for a majority (%v).\n"+
+			"Run the same command on the other hosts; \"kvctl doctor\" says who is missing.", err)
+		return nil
+	}
+	h.say(isMember)
+	checkLinks(ctx, h, state)
+	h.say("%s\n%s", state, state.next())
+	return nil
 }

@@ -1,14 +1,11 @@
 package main
 
 import (
-	"bufio"
 	"errors"
 	"fmt"
-	"io"
 	"net"
 	"net/url"
 	"os"
-	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -29,7 +26,8 @@ type clusterOptions struct {
 	name       string // "": the host's
 	clientPort uint16
 	peerPort   uint16
-	yes        bool // do not ask
+	yes        bool // ask nothing
+	ask        bool // ask also where there is nothing to decide
 	noStart    bool // the administrator starts the member
 	caCert     string
 	caKey      string
@@ -38,6 +36,11 @@ type clusterOptions struct {
 	own        *ownCertificate // that this host brings; nil: the cluster signs one
 	// newAuthority makes another authority for a cluster that has lost its own.
 	newAuthority bool
+	retention    string // of old revisions; "": not given
+
+	// route returns which of the host's addresses a route says is meant; "": none does.
+	route  func(found []string) string
+	chosen bool // a route has chosen among several
 
 	wait   time.Duration // for a vote
 	given  func(flag string) bool
@@ -59,14 +62,16 @@ func (f lateFlag) Set(text string) error {
 	return nil
 }
 
-func (o *clusterOptions) bind(cmd *cobra.Command) {
+// bind adds the flags of both commands. address says which one is taken if none is given.
+func (o *clusterOptions) bind(cmd *cobra.Command, address string) {
 	flags := cmd.Flags()
-	flags.StringVar(&o.configFile, "config-file", "/etc/kvd/kvd.toml", "the member's configuration, to which the settings are added")
-	flags.StringVar(&o.address, "address", "", "IP address at which the other hosts reach this one (found, if it has one)")
+	flags.StringVar(&o.configFile, "config-file", config.DefaultFile, "the member's configuration, to which the settings are added")
+	flags.StringVar(&o.address, "address", "", "IP address at which the other hosts reach this one ("+address+")")
 	flags.StringVar(&o.name, "name", "", "name of this member (that of the host)")
 	flags.Uint16Var(&o.clientPort, "client-port", 2379, "port for clients")
 	flags.Uint16Var(&o.peerPort, "peer-port", 2380, "port for members")
-	flags.BoolVar(&o.yes, "yes", false, "do not ask")
+	flags.BoolVar(&o.yes, "yes", false, "ask nothing, and agree to a restart of a member that serves")
+	flags.BoolVar(&o.ask, "ask", false, "ask before anything is changed, also where there is nothing to decide")
 	flags.BoolVar(&o.noStart, "no-start", false, "do not start the service; run the command once more when the member runs")
 	o.given = flags.Changed
 }
@@ -117,62 +122,22 @@ func (o *clusterOptions) complete() (faults []error) {
 	if o.clientPort == o.peerPort || o.clientPort == 0 || o.peerPort == 0 {
 		faults = append(faults, errors.New("--client-port and --peer-port: want two different ports"))
 	}
-	if err := o.readCompany(); err != nil {
+	if o.ask && o.yes {
+		faults = append(faults, errors.New("--ask and --yes: choose one"))
+	}
+	if err := errors.Join(checkRetention(o.retention), o.readCompany()); err != nil {
 		faults = append(faults, err)
 	}
 	return faults
 }
 
-// findAddress finds out where other hosts reach this one, if that was not given. Where
-// several addresses fit, it asks somebody at a terminal.
-func (t *tool) findAddress(o *clusterOptions, mayAsk bool) error {
-	if o.address != "" {
-		if ip := net.ParseIP(o.address); ip == nil || ip.IsUnspecified() {
-			return fmt.Errorf("--address: %q is no IP address of a host", o.address)
-		}
-		return nil
-	}
-	found, err := ownAddresses()
-	if err != nil {
-		return fmt.Errorf("--address is needed: %w", err)
-	}
-	if len(found) == 1 {
-		o.address = found[0]
-		return nil
-	}
-	if in, ok := t.in.(*os.File); ok && mayAsk && len(found) > 1 && !o.yes && cli.IsTerminal(in) {
-		o.address, err = chooseAddress(t.in, t.out, found)
-		return err
-	}
-	return fmt.Errorf("--address is needed: this host has %d addresses that may be meant (%s)", len(found), strings.Join(found, ", "))
-}
-
-// chooseAddress asks for one of several addresses. The answer is its number, or itself.
-func chooseAddress(in io.Reader, out io.Writer, found []string) (string, error) {
-	fmt.Fprintln(out, "This host has several addresses:")
-	for i, address := range found {
-		fmt.Fprintf(out, "  %d  %s\n", i+1, address)
-	}
-	fmt.Fprint(out, "By which do the other hosts reach it? Type its number: ")
-	line, err := bufio.NewReader(in).ReadString('\n')
-	if err != nil && !errors.Is(err, io.EOF) {
-		return "", err
-	}
-	line = strings.TrimSpace(line)
-	if slices.Contains(found, line) {
-		return line, nil
-	}
-	if n, err := strconv.Atoi(line); err == nil && n >= 1 && n <= len(found) {
-		return found[n-1], nil
-	}
-	return "", fmt.Errorf("--address is needed: %q is none of them", line)
-}
-
-// recall takes what was not given from the configuration, if it is there.
+// recall takes what was not given from the configuration, if it is there. An address that
+// the host has lost is found anew.
 func (o *clusterOptions) recall(c *config.Config) {
 	if o.name == "" && c.Given("name") {
 		o.name = c.Member.Name
 	}
+	lost := lostAddress(c)
 	for _, side := range []struct {
 		option, flag string
 		urls         []url.URL
@@ -187,31 +152,8 @@ func (o *clusterOptions) recall(c *config.Config) {
 		if port, err := strconv.ParseUint(side.urls[0].Port(), 10, 16); err == nil && !o.given(side.flag) {
 			*side.port = uint16(port)
 		}
-		if host := side.urls[0].Hostname(); o.address == "" && net.ParseIP(host) != nil {
+		if host := side.urls[0].Hostname(); o.address == "" && net.ParseIP(host) != nil && !lost {
 			o.address = host
 		}
 	}
-}
-
-// ownAddresses returns the addresses at which other hosts may reach this one.
-func ownAddresses() ([]string, error) {
-	all, err := net.InterfaceAddrs()
-	if err != nil {
-		return nil, err
-	}
-	var v4, v6 []string
-	for _, a := range all {
-		n, ok := a.(*net.IPNet)
-		switch {
-		case !ok || !n.IP.IsGlobalUnicast():
-		case n.IP.To4() != nil:
-			v4 = append(v4, n.IP.String())
-		default:
-			v6 = append(v6, n.IP.String())
-		}
-	}
-	if len(v4) > 0 {
-		return v4, nil
-	}
-	return v6, nil
 }

@@ -49,8 +49,8 @@ func answers(network, address string) bool {
 // one is in its cluster.
 func (h *clusterHost) checkPresent(ctx context.Context) (alone bool, err error) {
 	if !h.runs() {
-		return false, fmt.Errorf("%s has the data of a member that does not run: start it (systemctl start kvd), and run this command again, which keeps the data; or move the data away",
-			h.config.Member.DataDir)
+		return false, fmt.Errorf("%s has the data of a member that does not run: start it (systemctl start kvd), and run this command again, which keeps the data; or set the data aside (%s)",
+			h.path, resetCommand(h.options))
 	}
 	all, err := h.neighbours(ctx)
 	if err != nil {

@@ -99,11 +99,13 @@ func TestInvitationsAreTheServicesWhereRootHasMadeTheDataDirectory(t *testing.T)
 		tool: newTool(io.Discard, io.Discard), options: &clusterOptions{name: "one", address: "127.0.0.1", peerPort: 1, configFile: "kvd.toml"},
 		config: &config.Config{Member: config.Member{DataDir: data}, Listen: config.Listen{Local: filepath.Join(dir, "s")}},
 	}
-	defer h.leave()
-	must(t, h.makeData())
+	must(t, h.open(h.place()))
+	defer h.close()
+	must(t, h.prepare(t.Context(), service{}))
 	must(t, h.makeAuthority())
-	must(t, h.start(t.Context()))
-	must(t, h.printInvitation())
+	must(t, h.start(t.Context(), patience))
+	_, err := inviteTwo(h)
+	must(t, err)
 	must(t, filepath.WalkDir(data, func(path string, d os.DirEntry, err error) error {
 		must(t, err)
 		info, err := d.Info()

@@ -19,11 +19,11 @@ func (h *host) wipe() {
 	h.lacks("ls -A /var/lib/kvd || true", "member", "tls", "authority")
 }
 
-// sets installs kvd and runs the one command that makes the host a member. A person types yes.
-func (h *host) sets(command string) string {
+// sets installs kvd and runs the one command that makes the host a member. Nobody answers a question.
+func (h *host) sets(command string, parts ...string) string {
 	h.t.Helper()
 	_, p := need(h.t)
-	return h.run("cp " + p.deb + " kvd.deb && apt install -y ./kvd.deb && echo yes | " + command)
+	return h.says("cp "+p.deb+" kvd.deb && apt install -y ./kvd.deb && "+command+" </dev/null", parts...)
 }
 
 // threeCommands makes a cluster of three hosts that have nothing of kvd, as the README says.
@@ -38,9 +38,9 @@ func threeCommands(one, two, three *host) {
 	}
 	step("three commands make a cluster", func() {
 		begun := time.Now()
-		next := joinCommand.FindString(one.sets("kvd cluster create"))
+		next := joinCommand.FindString(one.sets("kvd cluster create --auto-compaction-retention=1h"))
 		two.sets(next)
-		three.sets(next)
+		three.sets(next, "The cluster has 3 members, TLS, users on; 1 may fail.")
 		one.t.Logf("the three commands took %v", time.Since(begun).Round(time.Second))
 		one.says("kvctl put greeting hello", "OK")
 		for _, h := range all {
@@ -49,11 +49,16 @@ func threeCommands(one, two, three *host) {
 			h.says("kvctl member list", ", kvd1, https://", ", kvd2, https://", ", kvd3, https://")
 			h.lacks("kvctl member list", ", true")
 			h.says("systemctl is-enabled kvd", "enabled")
+			h.says("grep ^auto-compaction /etc/kvd/kvd.toml", `auto-compaction-retention = "1h"`)
 			h.comes(`test -z "$(find /var/lib/kvd /run/kvd -not -user kvd 2>&1)" && echo none`, "none")
 			if out, status := h.try("curl -sk https://10.78.0.1:2379/version"); status == 0 {
 				h.t.Errorf("without a certificate it answers %s", out)
 			}
 		}
+	})
+	step("the daily snapshot needs no password", func() {
+		two.run("systemctl start kvd-backup")
+		two.comes("journalctl -u kvd-backup", "is verified")
 	})
 	step("a company's authority signs the cluster's", func() { one.certifies("10.78.0.2") })
 	step("a credential of systemd seals the authority's keys", func() {
@@ -74,16 +79,29 @@ func threeCommands(one, two, three *host) {
 			h.comes("kvctl get greeting", "hello")
 		}
 	})
-	step("a fourth host takes the place of one", func() {
-		id := one.run("kvctl member list | grep kvd3 | cut -d, -f1")
-		one.comes("kvctl member remove "+id, "removed from cluster") // refused until the members have been connected for a while
-		three.wipe()
-		next := joinCommand.FindString(one.run("kvctl cluster invite"))
-		three.sets(next + " --name=kvd4")
-		three.says("kvctl get greeting", "hello")
-		one.says("kvctl member list", ", kvd1, https://", ", kvd2, https://", ", kvd4, https://")
-		one.lacks("kvctl member list", "kvd3", ", true")
-	})
+	step("a fourth host takes the place of one, and is rebooted while it joins", func() { three.joinsAnew(one) })
+}
+
+// joinsAnew takes the host out of its cluster, and has it join under another name. It loses its power between
+// the command and the member's first start.
+func (h *host) joinsAnew(other *host) {
+	h.t.Helper()
+	id := other.run("kvctl member list | grep " + h.name + " | cut -d, -f1")
+	other.comes("kvctl member remove "+id, "removed from cluster") // refused until the members have been connected for a while
+	h.comes("systemctl is-active -q kvd || echo ended", "ended")
+	h.says("kvd cluster reset --yes", "This host is in no cluster.")
+	h.says("systemctl is-enabled kvd || true", "disabled")
+	h.run("mv /var/lib/kvd /var/lib/kvd.old") // the command makes it, as root
+	h.write("/root/token", other.run("kvctl cluster invite"))
+	const join = "kvd cluster join --token-file=/root/token --name=kvd4"
+	h.says(join+" --no-start", "Start the member now")
+	h.cut()
+	h.boot()
+	h.says(`test -z "$(find /var/lib/kvd -not -user kvd 2>&1)" && echo none`, "none")
+	h.says(join, "This host is a member of the cluster, and votes.")
+	h.says("kvctl get greeting", "hello")
+	other.says("kvctl member list", ", kvd1, https://", ", kvd2, https://", ", kvd4, https://")
+	other.lacks("kvctl member list", h.name, ", true")
 }
 
 // seals seals the keys of the cluster's authority as docs/security.md says.

@@ -12,7 +12,7 @@ func OwnCommands(program string) []string {
 	if program == "kvd" {
 		return []string{
 			"backup", "config", "gateway", "hashkv", "import-config", "migrate", "restore", "wal",
-			"cluster create", "cluster join", "member rejoin",
+			"cluster create", "cluster join", "cluster reset", "member rejoin",
 		}
 	}
 	return []string{

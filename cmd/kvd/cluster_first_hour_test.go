@@ -1,0 +1,272 @@
+package main
+
+import (
+	"fmt"
+	"net"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"kvd/internal/authority"
+	"kvd/internal/doctor"
+	"kvd/internal/freeport"
+)
+
+const question = "? ["
+
+func lastLine(said string) string {
+	lines := strings.Split(strings.TrimSpace(said), "\n")
+	return strings.TrimSpace(lines[len(lines)-1])
+}
+
+func TestTheFirstHourHasOneQuestion(t *testing.T) {
+	t.Parallel() // it waits most of the time
+	one, two, three := newServiceHost(t, "one"), newServiceHost(t, "two"), newServiceHost(t, "three")
+	said := ends(t, answering(t, one.typed(t, "create"), "\n"), 0,
+		"older than an hour? [Y/n]", `"kvd cluster reset --config-file=`+one.file+`" takes this back`, "keep a copy",
+		"The cluster has 1 member, TLS, users on; none may fail.")
+	token := tokenWord.FindString(said)
+	if strings.Count(said, question) != 1 || strings.Count(said, "kvd cluster join") != 1 || lastLine(said) != "kvd cluster join "+token {
+		t.Errorf("it says\n%s", said)
+	}
+
+	two.address = "" // the route to the first host decides
+	said = ends(t, answering(t, two.typed(t, "join", token), ""), 0, isMember, "kvctl member remove ",
+		"The cluster has 2 members, TLS, users on; none may fail.", "one more host")
+	piped := three.typed(t, "join", "-")
+	piped.Stdin = strings.NewReader("On the next host:\n\n  kvd cluster join " + token + "\n")
+	said += ends(t, piped, 0, "The cluster has 3 members, TLS, users on; 1 may fail.", "kvctl client-certificate NAME")
+	if strings.Contains(said, question) || strings.Contains(said, "Warning") || strings.Contains(said, "could not be asked") || strings.Contains(said, "etcdserver") {
+		t.Errorf("they say\n%s", said)
+	}
+	for _, h := range []*smallHost{one, two, three} {
+		if text := read(t, h.file); strings.Count(text, `auto-compaction-retention = "1h"`) != 1 {
+			t.Errorf("%s has\n%s", h.name, text)
+		}
+	}
+
+	// The token is used up, which is said before anybody is asked.
+	four := newServiceHost(t, "four")
+	if said := ends(t, answering(t, four.typed(t, "join", token, "--ask"), "y\n"), 1, "used up"); strings.Contains(said, question) || four.has(".")() {
+		t.Errorf("it says\n%s", said)
+	}
+
+	two.service(t, "stop")
+	ends(t, three.typed(t, "join", token), 0, "this host does not reach two at https://127.0.0.1:"+two.peerPort, "ufw allow "+two.peerPort+"/tcp",
+		"3 members (1 not reached from here), TLS, users on; none may fail.", "Next: kvctl doctor")
+	ends(t, three.typed(t, "reset", "--yes"), 78, "kvctl member remove ")
+}
+
+// Scripts add the line on each host themselves, and must not find it there.
+func TestCompactionIsNotTurnedOnUnasked(t *testing.T) {
+	t.Parallel()
+	one, two := newServiceHost(t, "one"), newSmallHost(t, "two")
+	ends(t, one.typed(t, "create"), 0, "Old revisions are kept")
+	declines := newServiceHost(t, "declines")
+	ends(t, answering(t, declines.typed(t, "create", "--no-start"), "n\n"), 0, "[Y/n]")
+	for _, h := range []*smallHost{one, declines} {
+		if text := read(t, h.file); strings.Contains(text, retentionOption) {
+			t.Errorf("%s has\n%s", h.name, text)
+		}
+	}
+	must(t, os.WriteFile(one.file, []byte(read(t, one.file)+retentionOption+" = \"5m\"\n"), 0o600))
+	one.service(t, "restart")
+	two.sets(t, startByHand, "join", one.token(t))
+	if text := read(t, two.file); strings.Contains(text, retentionOption) {
+		t.Errorf("two has\n%s", text)
+	}
+
+	told := newSmallHost(t, "told")
+	if status, said := told.set(t, "create", "--"+retentionOption+"=long"); status != 78 || !strings.Contains(said, "such as 1h") {
+		t.Errorf("%d %s", status, said)
+	}
+	told.sets(t, retentionOption+` = "5m"`, "create", "--"+retentionOption+"=5m")
+	if !told.has(filepath.Join(authority.TLSDirectory, authority.SharedFile))() {
+		t.Error("hosts that join do not take it over")
+	}
+}
+
+func TestResetTakesCreateBackAndDeletesNothing(t *testing.T) {
+	t.Parallel()
+	h := newServiceHost(t, "one")
+	before := read(t, h.file)
+	ends(t, h.typed(t, "create", "--ask"), 1, "--yes does so for scripts")
+	ends(t, h.typed(t, "reset"), 0, "nothing to take back")
+	asked := h.typed(t, "create", "--ask", "--"+retentionOption+"=1h")
+	asked.Stdin = strings.NewReader("y\n")
+	ends(t, asked, 0)
+	_, err := h.client(t).Put(limited(t), "greeting", "hello")
+	must(t, err)
+	const own = "max-learners = 2\n"
+	must(t, os.WriteFile(h.file, []byte(read(t, h.file)+own), 0o600))
+
+	ends(t, answering(t, h.typed(t, "reset"), "\n"), 1, "with 1 key,", "given up")
+	h.greets(t)
+	ends(t, h.typed(t, "reset", "--yes"), 0, "This host is in no cluster.")
+	if text := read(t, h.file); text != before+own {
+		t.Errorf("the configuration is\n%s", text)
+	}
+	for _, pattern := range []string{"member.bad-*Z/snap/db", "member.bad-*-tls/member.key", "member.bad-*-authority/keys"} {
+		if found, _ := filepath.Glob(filepath.Join(h.data(), pattern)); len(found) != 1 {
+			t.Errorf("%s is not there: %q", pattern, h.files(t))
+		}
+	}
+	ends(t, h.typed(t, "create"), 0, "first member of a new cluster")
+	if got, err := h.client(t).Get(limited(t), "greeting"); err != nil || got.Count != 0 {
+		t.Errorf("the new cluster has %v, %v", got, err)
+	}
+
+	h.service(t, "stop")
+	logs, err := filepath.Glob(filepath.Join(h.data(), "member", "wal", "*.wal"))
+	must(t, err)
+	must(t, os.WriteFile(logs[0], []byte("what a bad disk has left"), 0o600))
+	ends(t, h.typed(t, "create"), 78, "kvd cluster reset")
+	ends(t, h.typed(t, "reset", "--yes"), 0, "set the member's data aside")
+	if h.has("member")() {
+		t.Error("damaged data stays")
+	}
+}
+
+func TestAHostThatHasRunAloneJoinsAfterOneQuestion(t *testing.T) {
+	t.Parallel()
+	_, token := found(t)
+	two := newServiceHost(t, "two")
+	ends(t, two.typed(t, "create"), 0)
+	_, err := two.client(t).Put(limited(t), "greeting", "hello")
+	must(t, err)
+	ends(t, answering(t, two.typed(t, "join", token, "--yes"), ""), 78, "which this host has founded by itself", "kvd cluster reset")
+	ends(t, answering(t, two.typed(t, "join", token), "n\n"), 1, "with 1 key,", "given up")
+	two.greets(t)
+	said := ends(t, answering(t, two.typed(t, "join", token), "y\n"), 0, isMember, "The cluster has 2 members")
+	if got, err := two.client(t).Get(limited(t), "greeting"); err != nil || got.Count != 0 || strings.Count(said, question) != 1 {
+		t.Errorf("it has %v, %v, and says\n%s", got, err, said)
+	}
+}
+
+func TestJoinLeavesThePortToAMemberThatStarts(t *testing.T) {
+	t.Parallel()
+	_, token := found(t)
+	two := newSmallHost(t, "two")
+	two.sets(t, startByHand, "join", token)
+	starting, err := net.Listen("tcp", net.JoinHostPort(two.address, two.peerPort)) // it has no local socket yet
+	must(t, err)
+	defer starting.Close()
+	two.sets(t, startByHand, "join", token)
+}
+
+func TestAClusterThatCannotBeReachedIsNamedWithItsPort(t *testing.T) {
+	closed := freeport.Address(t)
+	_, port, _ := net.SplitHostPort(closed)
+	h := newSmallHost(t, "two")
+	cmd := h.setting(t, "join")
+	cmd.Env = append(cmd.Env, tokenVariable+"="+authority.Token{Addresses: []string{closed}}.String())
+	ends(t, cmd, 1, "this host cannot reach the cluster", "see that kvd runs on 127.0.0.1", "ufw allow "+port+"/tcp")
+}
+
+func TestATokenIsReadFromWhereOthersDoNotSeeIt(t *testing.T) {
+	word := authority.Token{Addresses: []string{"10.0.0.1:2380"}}.String()
+	file := filepath.Join(t.TempDir(), "token")
+	must(t, os.WriteFile(file, []byte("  kvd cluster join "+word+"\r\n"), 0o600))
+	for _, c := range []struct {
+		args                      []string
+		file, in, variable, fault string
+	}{
+		{args: []string{word}, variable: "passed over"},
+		{args: []string{"-"}, in: word},
+		{file: file},
+		{variable: word},
+		{fault: "a token is needed"},
+		{args: []string{"-"}, in: "yes\n", fault: "standard input has no token"},
+		{args: []string{"-"}, in: word[:len(word)-3], fault: "not whole"},
+		{args: []string{word}, file: file, fault: "choose one"},
+		{file: file + "x", fault: "no such file"},
+		{file: "/dev/zero", fault: "/dev/zero has no token"},
+	} {
+		t.Setenv(tokenVariable, c.variable)
+		token, err := readToken(c.args, c.file, strings.NewReader(c.in))
+		if c.fault == "" && (err != nil || token.String() != word) || !strings.Contains(fmt.Sprint(err), c.fault) {
+			t.Errorf("%+v: %v", c, err)
+		}
+	}
+}
+
+func TestTheDefaultRouteIsTheOneWithTheLowestMetric(t *testing.T) {
+	const v4 = `Iface	Destination	Gateway	Flags	RefCnt	Use	Metric	Mask	MTU	Window	IRTT
+docker0	000011AC	00000000	0001	0	0	0	0000FFFF	0	0	0
+tun0	00000000	0100080A	0003	0	0	0	00000080	0	0	0
+wlan0	00000000	0101A8C0	0003	0	0	600	00000000	0	0	0
+eth0	00000000	0100000A	0003	0	0	100	00000000	0	0	0
+`
+	zero := strings.Repeat("0", 32)
+	route := func(length, metric, device string) string {
+		return strings.Join([]string{zero, length, zero, "00", zero, metric, "00000001 00000000 00000003", device}, " ") + "\n"
+	}
+	got := []string{
+		routesOfIPv4.defaultDevice(v4),
+		routesOfIPv4.defaultDevice(v4[:strings.Index(v4, "wlan0")]),
+		routesOfIPv6.defaultDevice(route("40", "00000001", "virbr0") + route("00", "00000400", "eth1") + route("00", "ffffffff", "lo")),
+		routesOfIPv6.defaultDevice(route("00", "ffffffff", "lo")),
+	}
+	if !slices.Equal(got, []string{"eth0", "", "eth1", ""}) {
+		t.Errorf("the devices are %q", got)
+	}
+}
+
+// In a network of its own a host has the addresses and routes that the test gives it.
+func TestCreateTakesTheAddressOfTheDefaultRoute(t *testing.T) {
+	const two = `ip link add docker0 type veth peer name eth0; ip link set docker0 up; ip link set eth0 up
+ip address add 172.17.0.1/16 dev docker0; ip address add 10.0.0.5/24 dev eth0; ip address add 10.0.0.6/24 dev eth0; `
+	inNetwork := func(network string, args ...string) *process {
+		cmd := command(t, nil, append([]string{"cluster", "create", "--name=one", "--config-file=" + newSmallHost(t, "one").file}, args...)...)
+		cmd.Path, cmd.Args = "/bin/sh", append([]string{"sh", "-ec", `{ ip link set lo up; ` + network + `} || exit 77; exec "$@"`, "sh"}, cmd.Args...)
+		cmd.SysProcAttr = &syscall.SysProcAttr{Unshareflags: syscall.CLONE_NEWNET}
+		return launch(t, cmd)
+	}
+	probe := command(t, nil, "version")
+	probe.SysProcAttr = &syscall.SysProcAttr{Unshareflags: syscall.CLONE_NEWNET}
+	if probe.Run() != nil || inNetwork(two, "--help").status(t) != 0 {
+		t.Skip("it takes root, ip and network namespaces")
+	}
+	for _, c := range []struct {
+		network, flag string
+		status        int
+		want          string
+	}{
+		{two + "ip route add default via 10.0.0.1; ", "--no-start", 0, "the route has chosen 10.0.0.5;"},
+		{two, "--no-start", 78, "this host has several addresses ("},
+		{"", "--no-start", 78, "this host has no address that other hosts can reach"},
+		{two, "--address=10.0.0.9", 78, "10.0.0.9 is not this host's: this host has "},
+	} {
+		if p := inNetwork(c.network, c.flag); p.status(t) != c.status || !strings.Contains(p.said(), c.want) {
+			t.Errorf("status %d, want %q in\n%s", p.status(t), c.want, p.said())
+		}
+	}
+}
+
+func TestTheHostWithTheClosedPortIsNamed(t *testing.T) {
+	at := func(id uint64, name string) *doctor.Member {
+		return &doctor.Member{Member: &pb.Member{ID: id, Name: name, PeerURLs: []string{fmt.Sprintf("https://10.0.0.%d:2380", id)}}}
+	}
+	a, b, self := at(1, "a"), at(2, "b"), at(3, "c")
+	s := &clusterState{self: 3, closed: []authority.Place{{Name: "a"}}}
+	contains(t, explainPair([2]*doctor.Member{b, self}, s), "b does not reach c at https://10.0.0.3:2380.\nSee that kvd runs on 10.0.0.3, and open port 2380 there")
+	contains(t, explainPair([2]*doctor.Member{a, b}, s), "a and b are not connected")
+	if said := explainPair([2]*doctor.Member{a, self}, s); said != "" {
+		t.Errorf("it blames this host for a port that is closed elsewhere: %s", said)
+	}
+}
+
+func TestWhoIsNotRootIsToldSo(t *testing.T) {
+	h := newSmallHost(t, "one")
+	must(t, os.Chmod(h.file, 0))
+	cmd := h.setting(t, "create")
+	if os.Geteuid() == 0 {
+		cmd.Dir, cmd.SysProcAttr = "/", &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: 65534, Gid: 65534}}
+	}
+	ends(t, cmd, 78, "permission denied: run the command as root")
+}

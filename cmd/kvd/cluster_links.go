@@ -1,0 +1,186 @@
+package main
+
+import (
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"net/http"
+	"net/url"
+	"os"
+	"slices"
+	"strings"
+	"sync"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
+
+	"kvd/cmd/internal/company"
+	"kvd/internal/authority"
+	"kvd/internal/doctor"
+)
+
+// unreachable returns the members that take a connection from this host at none of their URLs.
+func unreachable(all []authority.Place) (closed []authority.Place) {
+	open := make([]bool, len(all))
+	var asking sync.WaitGroup
+	for i, place := range all {
+		asking.Go(func() {
+			open[i] = slices.ContainsFunc(place.PeerURLs, func(text string) bool {
+				u, err := url.Parse(text)
+				return err == nil && answers("tcp", u.Host)
+			})
+		})
+	}
+	asking.Wait()
+	for i, place := range all {
+		if !open[i] {
+			closed = append(closed, place)
+		}
+	}
+	return closed
+}
+
+// warnOfClosedPorts says, before the member starts, whom it is going to wait for in vain. Only the way to
+// the host that has invited has been tried so far.
+func warnOfClosedPorts(h *clusterHost, cluster []authority.Place, self string) {
+	others := slices.DeleteFunc(slices.Clone(cluster), func(p authority.Place) bool { return len(p.PeerURLs) == 0 || slices.Contains(p.PeerURLs, self) })
+	for _, place := range unreachable(others) {
+		h.say("%s", brokenLink("this host", place))
+	}
+	if h.options.own != nil || h.config.PeerTLS.SkipSANCheck {
+		return
+	}
+	for _, place := range others {
+		u, err := url.Parse(place.PeerURLs[0])
+		if err != nil {
+			continue
+		}
+		if from := sourceAddress([]string{u.Host}); from != "" && !certifiesAddress(h, from) {
+			h.say("Warning: this host connects to %s from %s, which its certificate does not have,\nand will be turned away. Take the join back and join with --address=%[2]s, or change the route.", place.Name, from)
+		}
+	}
+}
+
+// certifiesAddress reports whether the certificate that this host shows to members has an address.
+func certifiesAddress(h *clusterHost, address string) bool {
+	chain, err := company.ReadCertificates(h.tlsFile(authority.PeerFile))
+	return err == nil && chain[0].VerifyHostname(address) == nil
+}
+
+// brokenLink says that somebody does not reach a member, and what to do on which host.
+func brokenLink(from string, to authority.Place) string {
+	text := fmt.Sprintf("Warning: %s does not reach %s at %s.", from, to.Name, strings.Join(to.PeerURLs, ","))
+	if u, err := url.Parse(to.PeerURLs[0]); err == nil {
+		text += fmt.Sprintf("\nSee that kvd runs on %s, and open port %s there:\n%s", u.Hostname(), u.Port(), firewallCommands(u.Port()))
+	}
+	return text
+}
+
+// firewallCommands returns the lines that open a port in the usual firewalls.
+func firewallCommands(port string) string {
+	return fmt.Sprintf("  ufw allow %s/tcp\n  firewall-cmd --permanent --add-port=%[1]s/tcp && firewall-cmd --reload", port)
+}
+
+// checkLinks asks every member whom it is connected to, and says where a port is closed. A firewall that knows
+// only the first host lets every join succeed, and costs the cluster its majority when that host fails.
+func checkLinks(ctx context.Context, h *clusterHost, s *clusterState) {
+	for _, place := range s.closed {
+		h.say("%s", brokenLink("this host", place))
+	}
+	v, err := surveyMembers(ctx, h)
+	if err != nil {
+		h.say("Whether all members reach each other could not be asked: %v.", err)
+		return
+	}
+	for _, pair := range v.Disconnected() {
+		s.cut = true
+		if warning := explainPair(pair, s); warning != "" {
+			h.say("%s", warning)
+		}
+	}
+	for _, m := range v.Members {
+		if m.Err != nil && !m.GetIsLearner() && !s.isClosed(m.GetName()) {
+			h.say("Whom %s reaches could not be asked at %s: %v.", m.Label(), m.Endpoint, m.Err)
+		}
+	}
+}
+
+// explainPair says what to do about two members that are not connected; "": it has been said.
+func explainPair(pair [2]*doctor.Member, s *clusterState) string {
+	place := func(m *doctor.Member) authority.Place {
+		return authority.Place{Name: m.GetName(), PeerURLs: m.GetPeerURLs()}
+	}
+	here, there := pair[0], pair[1]
+	if there.GetID() == s.self {
+		here, there = there, here
+	}
+	switch {
+	case here.GetID() != s.self:
+		return fmt.Sprintf("Warning: %s and %s are not connected: on both, open the port for members to the other.", here.Label(), there.Label())
+	case s.isClosed(there.GetName()):
+		return ""
+	}
+	return brokenLink(there.Label(), place(here)) // the way there is open
+}
+
+func (s *clusterState) isClosed(name string) bool {
+	return slices.ContainsFunc(s.closed, func(p authority.Place) bool { return p.Name == name })
+}
+
+// surveyMembers asks the members at their ports for clients, with this host's certificates.
+func surveyMembers(ctx context.Context, h *clusterHost) (*doctor.Cluster, error) {
+	asClient, unreadable := showing(h.config.ClientTLS.CertFile, h.config.ClientTLS.KeyFile, h.config.ClientTLS.TrustedCAFile)
+	asPeer, err := showing(h.config.PeerTLS.CertFile, h.config.PeerTLS.KeyFile, h.config.PeerTLS.TrustedCAFile)
+	if err := errors.Join(unreadable, err); err != nil {
+		return nil, err
+	}
+	local := "unix://" + h.config.Listen.Local
+	web := &http.Client{Transport: &http.Transport{TLSClientConfig: asClient, DisableKeepAlives: true}}
+	return doctor.Survey(ctx, &doctor.Client{
+		Endpoints: []string{local},
+		Timeout:   dialLimit,
+		Dial: func(endpoints ...string) (*clientv3.Client, error) {
+			c := clientv3.Config{Endpoints: endpoints, Logger: zap.NewNop()}
+			if strings.HasPrefix(endpoints[0], "https://") {
+				c.TLS = asClient
+			}
+			return clientv3.New(c)
+		},
+		Reach: func(_ context.Context, endpoint string) error {
+			if u, err := url.Parse(endpoint); err == nil && endpoint != local && !answers("tcp", u.Host) {
+				return errors.New("its port for clients is closed to this host")
+			}
+			return nil
+		},
+		Get: func(ctx context.Context, endpoint, path string) (*http.Response, error) {
+			r, err := http.NewRequestWithContext(ctx, http.MethodGet, endpoint+path, nil)
+			if err != nil {
+				return nil, err
+			}
+			return web.Do(r) // not for the local socket: this member answers at its port, too
+		},
+		TLS: func(_ string, peer bool) *tls.Config {
+			if peer {
+				return asPeer
+			}
+			return asClient
+		},
+	})
+}
+
+// showing returns the settings of a client that shows a certificate, and trusts the authorities in a file.
+func showing(certFile, keyFile, trustedFile string) (*tls.Config, error) {
+	cert, err := tls.LoadX509KeyPair(certFile, keyFile)
+	if err != nil {
+		return nil, err
+	}
+	trusted, err := os.ReadFile(trustedFile)
+	if err != nil {
+		return nil, err
+	}
+	roots := x509.NewCertPool()
+	roots.AppendCertsFromPEM(trusted)
+	return &tls.Config{Certificates: []tls.Certificate{cert}, RootCAs: roots}, nil
+}

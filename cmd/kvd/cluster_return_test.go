@@ -1,0 +1,116 @@
+package main
+
+import (
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+)
+
+// isKnownAt wants the cluster to reach a host's member at its address, and the member to have its ID still.
+func (h *smallHost) isKnownAt(t *testing.T, id uint64, address string) {
+	t.Helper()
+	list, err := h.client(t).MemberList(limited(t))
+	must(t, err)
+	known := func(m *pb.Member) bool {
+		return m.ID == id && slices.Equal(m.PeerURLs, []string{"https://" + address + ":" + h.peerPort})
+	}
+	if list.Header.GetMemberId() != id || !slices.ContainsFunc(list.Members, known) {
+		t.Errorf("%s is member %x of %v, want %x at %s", h.name, list.Header.GetMemberId(), list.Members, id, address)
+	}
+}
+
+func TestAHostThatIsNotBelievedJoinsAgainWithItsData(t *testing.T) {
+	t.Parallel() // it waits most of the time
+	one, two, three := newServiceHost(t, "one"), newServiceHost(t, "two"), newServiceHost(t, "three")
+	token := tokenWord.FindString(ends(t, one.typed(t, "create"), 0))
+	ends(t, two.typed(t, "join", token), 0)
+	ends(t, three.typed(t, "join", token), 0)
+	put, err := three.client(t).Put(limited(t), "greeting", "hello")
+	must(t, err)
+	id := put.Header.GetMemberId()
+
+	// Its certificates and its key are lost while it runs.
+	must(t, os.RemoveAll(filepath.Join(three.data(), "tls")))
+	ends(t, three.typed(t, "join", one.token(t)), 0)
+	three.greets(t)
+	three.isKnownAt(t, id, "127.0.0.1")
+
+	// Its settings are lost with the package.
+	three.service(t, "stop")
+	purged, _ := withoutClusterLines([]byte(read(t, three.file)))
+	must(t, os.WriteFile(three.file, purged, 0o600))
+	ends(t, three.typed(t, "join", one.token(t)), 0, isMember)
+	three.greets(t)
+	three.isKnownAt(t, id, "127.0.0.1")
+
+	// It comes back from a boot with another address, which the command finds.
+	three.service(t, "stop")
+	three.address = "127.0.0.3"
+	ends(t, three.typed(t, "join", one.token(t)), 0, "The address of this host was 127.0.0.1, and is 127.0.0.3.")
+	three.greets(t)
+	three.isKnownAt(t, id, "127.0.0.3")
+	three.service(t, "stop")
+	must(t, os.WriteFile(three.file, []byte(strings.ReplaceAll(read(t, three.file), "127.0.0.3", "203.0.113.3")), 0o600))
+	three.address = ""
+	ends(t, three.typed(t, "join", one.token(t)), 0, "The address of this host was 203.0.113.3, and is 127.0.0.1.")
+	three.greets(t)
+	three.isKnownAt(t, id, "127.0.0.1")
+	if aside, _ := filepath.Glob(filepath.Join(three.data(), "member.bad-*")); len(aside) > 0 {
+		t.Errorf("its data is in %q", aside)
+	}
+
+	// Another cluster's token changes nothing.
+	_, foreign := found(t)
+	before := read(t, filepath.Join(three.data(), "tls", "members.crt"))
+	ends(t, three.typed(t, "join", foreign), 1)
+	if read(t, filepath.Join(three.data(), "tls", "members.crt")) != before {
+		t.Error("it trusts another cluster")
+	}
+}
+
+func TestTheOnlyMemberFollowsItsHostToAnotherAddress(t *testing.T) {
+	t.Parallel()
+	one, two := newServiceHost(t, "one"), newServiceHost(t, "two")
+	ends(t, one.typed(t, "create"), 0)
+	put, err := one.client(t).Put(limited(t), "greeting", "hello")
+	must(t, err)
+	one.address = "127.0.0.2"
+	token := tokenWord.FindString(ends(t, one.typed(t, "create"), 0, "was 127.0.0.1, and is 127.0.0.2."))
+	one.isKnownAt(t, put.Header.GetMemberId(), "127.0.0.2")
+	ends(t, two.typed(t, "join", token), 0, isMember)
+	two.greets(t)
+}
+
+// All hosts have other addresses, so no majority can agree on them: one member goes on alone.
+func TestAClusterWhoseHostsHaveAllMovedIsFoundedAgainWithItsData(t *testing.T) {
+	t.Parallel()
+	one, two := newServiceHost(t, "one"), newServiceHost(t, "two")
+	ends(t, two.typed(t, "join", tokenWord.FindString(ends(t, one.typed(t, "create"), 0))), 0)
+	_, err := one.client(t).Put(limited(t), "greeting", "hello")
+	must(t, err)
+	two.service(t, "stop")
+	one.service(t, "stop")
+	one.address, two.address = "127.0.0.11", "127.0.0.12"
+	must(t, os.WriteFile(one.file, []byte(read(t, one.file)+"force-new-cluster = true\n"), 0o600))
+	token := tokenWord.FindString(ends(t, one.typed(t, "create"), 0, "The cluster has 1 member"))
+	ends(t, two.typed(t, "reset", "--yes"), 0)
+	ends(t, two.typed(t, "join", token), 0, "The cluster has 2 members")
+	two.greets(t)
+}
+
+func TestTheLastMemberWithoutTheKeysIsToldOfANewAuthority(t *testing.T) {
+	t.Parallel()
+	one, two := newServiceHost(t, "one"), newServiceHost(t, "two")
+	ends(t, one.typed(t, "create"), 0)
+	ends(t, one.typed(t, "create", "--new-authority"), 78, "this host holds its keys")
+	one.service(t, "stop")
+	must(t, os.RemoveAll(filepath.Join(one.data(), "authority")))
+	one.service(t, "start")
+	ends(t, one.typed(t, "create"), 78, "--new-authority makes another one here")
+	token := tokenWord.FindString(ends(t, one.typed(t, "create", "--new-authority"), 0, "each of the next two hosts"))
+	ends(t, two.typed(t, "join", token), 0, isMember)
+}

@@ -1,0 +1,160 @@
+package main
+
+import (
+	"fmt"
+	"io/fs"
+	"os"
+	"os/exec"
+	"os/user"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"syscall"
+	"testing"
+
+	"golang.org/x/sys/unix"
+)
+
+// fakeSystemctl stands in for systemctl on a host of a test. It notes its arguments, and runs the member in
+// the background until it is stopped.
+const fakeSystemctl = `#!/bin/sh
+cd "$(dirname "$0")/.."
+echo "$*" >>calls
+stop() { if [ -s pid ]; then kill "$(cat pid)"; flock running true; rm pid; fi; }
+start() {
+	[ -s pid ] && return
+	: >log
+	flock running sh -c 'echo $$ >pid; exec "$0" --config-file="$PWD/kvd.toml"' %q >log 2>&1 </dev/null &
+	until grep -q 'ready to serve client requests' log; do kill -0 $! || exit 1; sleep 0.02; done
+}
+case "$*" in
+show*) cat user ;;
+'start kvd') start ;;
+'restart kvd') stop; start ;;
+'stop kvd' | 'disable --now kvd') stop ;;
+esac
+`
+
+// newServiceHost returns a host whose member the commands start and stop themselves.
+func newServiceHost(t *testing.T, name string) *smallHost {
+	t.Helper()
+	h := newSmallHost(t, name)
+	program, err := build()
+	must(t, err)
+	must(t, os.Mkdir(filepath.Join(h.dir, "bin"), 0o700))
+	// By another process, so that no child of this one inherits the file while it is open for writing.
+	writing := exec.Command("sh", "-c", `cat >"$0" && chmod 700 "$0"`, h.systemctl())
+	writing.Stdin = strings.NewReader(fmt.Sprintf(fakeSystemctl, program))
+	must(t, writing.Run())
+	t.Cleanup(func() {
+		if pid, err := os.ReadFile(filepath.Join(h.dir, "pid")); err == nil {
+			if n, err := strconv.Atoi(strings.TrimSpace(string(pid))); err == nil {
+				syscall.Kill(n, syscall.SIGKILL)
+				exec.Command("flock", filepath.Join(h.dir, "running"), "true").Run()
+			}
+			if t.Failed() {
+				t.Logf("the member of %s said:\n%s", name, read(t, filepath.Join(h.dir, "log")))
+			}
+		}
+	})
+	return h
+}
+
+func (h *smallHost) systemctl() string { return filepath.Join(h.dir, "bin", "systemctl") }
+
+// service starts or stops the member of a host of newServiceHost.
+func (h *smallHost) service(t *testing.T, verb string) {
+	t.Helper()
+	must(t, exec.Command(h.systemctl(), verb, "kvd").Run())
+}
+
+// typed is a command as it is typed on a host of newServiceHost: without --yes, and without --no-start.
+func (h *smallHost) typed(t *testing.T, args ...string) *exec.Cmd {
+	t.Helper()
+	args = append(slices.Concat([]string{"cluster"}, args), "--config-file="+h.file)
+	if args[1] != "reset" {
+		args = append(args, "--name="+h.name, "--peer-port="+h.peerPort, "--client-port="+h.userPort)
+	}
+	if args[1] != "reset" && h.address != "" {
+		args = append(args, "--address="+h.address)
+	}
+	return command(t, []string{"PATH=" + filepath.Dir(h.systemctl()) + ":" + os.Getenv("PATH")}, args...)
+}
+
+// ends runs a command, and wants a status and some words.
+func ends(t *testing.T, cmd *exec.Cmd, status int, words ...string) string {
+	t.Helper()
+	p := launch(t, cmd)
+	got, said := p.status(t), p.said()
+	if got != status || slices.ContainsFunc(words, func(w string) bool { return !strings.Contains(said, w) }) {
+		t.Fatalf("%q: status %d, want %d and %q in\n%s", cmd.Args[1:], got, status, words, said)
+	}
+	return said
+}
+
+// answering gives a command a terminal, at which somebody types some lines.
+func answering(t *testing.T, cmd *exec.Cmd, lines string) *exec.Cmd {
+	t.Helper()
+	keyboard, err := os.OpenFile("/dev/ptmx", os.O_RDWR|unix.O_NOCTTY, 0)
+	if err != nil {
+		t.Skipf("there are no terminals here: %v", err)
+	}
+	t.Cleanup(func() { keyboard.Close() })
+	number, err := unix.IoctlGetInt(int(keyboard.Fd()), unix.TIOCGPTN)
+	must(t, err)
+	must(t, unix.IoctlSetPointerInt(int(keyboard.Fd()), unix.TIOCSPTLCK, 0))
+	terminal, err := os.OpenFile(fmt.Sprintf("/dev/pts/%d", number), os.O_RDWR|unix.O_NOCTTY, 0)
+	must(t, err)
+	t.Cleanup(func() { terminal.Close() })
+	_, err = keyboard.WriteString(lines + "\x04") // a question too many gets no answer
+	must(t, err)
+	cmd.Stdin = terminal
+	return cmd
+}
+
+// notOwnedBy lists what in a directory is somebody else's.
+func notOwnedBy(t *testing.T, dir string, uid int) (others []string) {
+	t.Helper()
+	must(t, filepath.WalkDir(dir, func(path string, entry fs.DirEntry, err error) error {
+		must(t, err)
+		info, err := entry.Info()
+		if err == nil && int(info.Sys().(*syscall.Stat_t).Uid) != uid {
+			others = append(others, filepath.Base(path))
+		}
+		return err
+	}))
+	return others
+}
+
+// At a boot systemd-tmpfiles gives the service the data directory, and systemd then nothing that is in it.
+func TestAJoinThatARebootCutsLeavesAllToTheService(t *testing.T) {
+	nobody, err := user.Lookup("nobody")
+	if err != nil || os.Geteuid() != 0 {
+		t.Skip("it takes root, and the user nobody")
+	}
+	uid, err := strconv.Atoi(nobody.Uid)
+	must(t, err)
+	_, token := found(t)
+	two := newSmallHost(t, "two")
+	two.sets(t, startByHand, "join", token)
+	must(t, os.Chown(two.data(), uid, -1))
+	secret := filepath.Join(two.dir, "secret") // which the service would like to have
+	must(t, os.WriteFile(secret, nil, 0o600))
+	must(t, os.Link(secret, filepath.Join(two.data(), "tls", "hard")))
+	must(t, os.Symlink(secret, filepath.Join(two.data(), "tls", "soft")))
+	two.sets(t, startByHand, "join", token)
+	if others := notOwnedBy(t, two.data(), uid); !slices.Equal(others, []string{"hard", "soft"}) {
+		t.Errorf("root has %q", others)
+	}
+
+	// Where systemd says who the service is, nothing is root's at any moment.
+	first := newServiceHost(t, "first")
+	must(t, os.WriteFile(filepath.Join(first.dir, "user"), []byte("nobody\n"), 0o600))
+	must(t, os.WriteFile(first.file, []byte(read(t, first.file)+fmt.Sprintf("log-outputs = [%q]\n", filepath.Join(first.file, "log"))), 0o600))
+	ends(t, first.typed(t, "create"), 1, "journalctl -u kvd") // its start fails, as it can write no log
+	if others := notOwnedBy(t, first.data(), uid); len(others) > 0 || !first.has("tls/peer.crt")() {
+		t.Errorf("root has %q", others)
+	}
+	must(t, os.Remove(filepath.Join(first.dir, "pid")))
+}

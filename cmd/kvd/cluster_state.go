@@ -1,0 +1,84 @@
+package main
+
+import (
+	"context"
+	"fmt"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"kvd/internal/authority"
+)
+
+// clusterState is the cluster as a command leaves it.
+type clusterState struct {
+	members []*pb.Member
+	self    uint64
+	voters  int
+	closed  []authority.Place // voters whose port takes no connection from this host
+	cut     bool              // two members that are up are not connected
+	users   bool              // authentication is on
+	signs   bool              // the cluster signs certificates
+}
+
+// lookAtCluster asks the member of this host, which has to have a majority.
+func lookAtCluster(ctx context.Context, h *clusterHost) (*clusterState, error) {
+	s := &clusterState{signs: h.options.own == nil}
+	err := h.atMember(ctx, func(ctx context.Context, c *clientv3.Client) error {
+		list, err := c.MemberList(ctx)
+		if err != nil {
+			return err
+		}
+		s.members, s.self = list.Members, list.Header.GetMemberId()
+		status, err := c.AuthStatus(ctx)
+		s.users = err != nil || status.Enabled // only then does it take a role to ask
+		return nil
+	})
+	var others []authority.Place
+	for _, m := range s.members {
+		if m.IsLearner {
+			continue
+		}
+		if s.voters++; m.ID != s.self {
+			others = append(others, authority.Place{Name: m.Name, PeerURLs: m.PeerURLs})
+		}
+	}
+	s.closed = unreachable(others)
+	return s, err
+}
+
+// String says in one line what the cluster is, and what it can stand.
+func (s *clusterState) String() string {
+	text := fmt.Sprintf("%d members", s.voters)
+	if s.voters == 1 {
+		text = "1 member"
+	}
+	if len(s.closed) > 0 {
+		text += fmt.Sprintf(" (%d not reached from here)", len(s.closed))
+	}
+	users := "off"
+	if s.users {
+		users = "on"
+	}
+	if s.cut {
+		return fmt.Sprintf("The cluster has %s, TLS, users %s; not all of them are connected.", text, users)
+	}
+	spare := "none"
+	if n := s.voters - len(s.closed) - (s.voters/2 + 1); n > 0 {
+		spare = fmt.Sprint(n)
+	}
+	return fmt.Sprintf("The cluster has %s, TLS, users %s; %s may fail.", text, users, spare)
+}
+
+// next says what to do after a host has joined.
+func (s *clusterState) next() string {
+	switch {
+	case len(s.closed) > 0 || s.cut:
+		return "Next: kvctl doctor"
+	case s.voters%2 == 0:
+		return "Next: the same command on one more host, so that one more may fail.\n\"kvctl cluster invite\" prints a new token, if this one is used up."
+	case s.signs:
+		return "Next, a certificate for your first program: kvctl client-certificate NAME"
+	}
+	return "Next, a user for your first program: kvctl user add NAME"
+}
