@@ -3,6 +3,7 @@ package store
 import (
 	"bytes"
 	"hash/fnv"
+	"io"
 	"math"
 	"os"
 )
@@ -11,7 +12,7 @@ import (
 // order. It writes every page once, and keeps in memory only the pages that are not full.
 // The file is valid once finish has returned.
 type fileBuilder struct {
-	file     *os.File
+	file     io.WriterAt
 	pageSize int
 	next     uint64       // number of the next page
 	buf      []byte       // pages before next that are not written yet
@@ -29,7 +30,7 @@ type pageRow struct {
 func (e *pageRow) size() int { return rowBytes + len(e.key) + len(e.value) }
 
 // newFileBuilder begins a file, which must be empty.
-func newFileBuilder(file *os.File, most int, written func() error) *fileBuilder {
+func newFileBuilder(file io.WriterAt, most int, written func() error) *fileBuilder {
 	return &fileBuilder{file: file, pageSize: os.Getpagesize(), next: metaPages, bufLimit: most, onWrite: written}
 }
 
