@@ -3,6 +3,7 @@ package main
 import (
 	"bytes"
 	"context"
+	"crypto/rand"
 	"crypto/sha256"
 	"errors"
 	"fmt"
@@ -81,7 +82,7 @@ func (r *backupRun) run() error {
 	if err != nil {
 		return err
 	}
-	r.options = backup.Options{Keys: keys, Retention: r.retention}
+	r.options = backup.Options{Keys: keys, Retention: r.retention, Run: rand.Text()}
 	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM, syscall.SIGINT)
 	defer stop()
 	connected, err := r.dial(context.Background(), r.endpoints) // it outlives the signal for the last events
@@ -204,7 +205,6 @@ func (g *generation) run(ctx context.Context) (err error) {
 		return err
 	}
 	g.took = time.Since(g.begun)
-	g.log.Info("sent a snapshot for the backup", "target", g.target, "revision", revision)
 	watching := clientv3.WithRequireLeader(ctx)
 	events := g.client.Watch(watching, "\x00", clientv3.WithFromKey(), clientv3.WithRev(revision+1))
 	tick := time.NewTicker(g.interval)
@@ -335,10 +335,9 @@ func (g *generation) flush(ctx context.Context, recorder *backup.Recorder, at ti
 		if !g.isCurrent() {
 			close(g.current)
 		}
-		if recorder.SnapshotDue() {
+		if recorder.Maintain(ctx) {
 			g.end()
 		}
-		recorder.RemoveOld(ctx)
 	case ctx.Err() != nil:
 	case recorder.Waiting() > mostWaiting:
 		return fmt.Errorf("the target was away for too long: %w", err)

@@ -25,9 +25,10 @@ func (a *archive) authentic(ctx context.Context, p Part) (h head, ok bool, err e
 	return h, false, err
 }
 
-// newestAuthentic returns the last of some parts that is authentic, and its head; false if none is.
+// newestAuthentic returns the last of some parts that is authentic, and its head; false if none of the
+// last mostHeads is.
 func (a *archive) newestAuthentic(ctx context.Context, parts []Part) (p Part, h head, ok bool, err error) {
-	for i := len(parts) - 1; i >= 0; i-- {
+	for i := len(parts) - 1; i >= max(len(parts)-mostHeads, 0); i-- {
 		if h, ok, err = a.authentic(ctx, parts[i]); ok || err != nil {
 			return parts[i], h, ok, err
 		}
@@ -35,5 +36,10 @@ func (a *archive) newestAuthentic(ctx context.Context, parts []Part) (p Part, h 
 	return p, h, false, nil
 }
 
-// leastPartBytes is less than any part has: two digests and its own name.
-const leastPartBytes = 64 + 32 + 80
+const (
+	// leastPartBytes is less than any part has: two digests and its own name.
+	leastPartBytes = 64 + 32 + 80
+	// mostHeads is how many heads are read in search of one that is authentic: a generation whose key
+	// is gone has thousands that are not.
+	mostHeads = 64
+)

@@ -1,92 +1,89 @@
 package backup
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
 	"math"
 	"time"
 
-	"kvd/internal/backup/target"
 	"kvd/internal/wal"
 )
 
-// looseParts are the newest parts of the log, of some seconds each. Now and then one part takes
+// merges has the newest parts of the log, of some seconds each. Now and then one part takes
 // their place: a restore fetches each by itself, and a day has 17,000.
-type looseParts struct {
-	whole   Part // from the first entry to the last
-	term    uint64
-	number  int
-	bytes   int // of their entries
-	moments []Moment
-	since   time.Time
+type merges struct {
+	task[struct{}]
+	loose  logRun // from the first entry of those parts to the last
+	number int    // of them
+	since  time.Time
 }
 
 // add adds a part that was sent.
-func (l *looseParts) add(p *encodedPart) {
-	first := p.part.First
-	if l.number > 0 {
-		first = min(first, l.whole.First)
-	} else {
-		l.since = time.Now()
+func (m *merges) add(run logRun) {
+	if m.number == 0 {
+		m.loose, m.since = logRun{part: run.part, previous: run.previous}, time.Now()
 	}
-	l.whole, l.term = p.part, p.term
-	l.whole.First = first
-	l.number++
-	l.bytes += p.bytes
-	l.moments = append(l.moments, p.moments...)
+	run.part.First = min(run.part.First, m.loose.part.First)
+	m.loose.part, m.loose.term = run.part, run.term
+	m.loose.bytes += run.bytes
+	m.loose.moments = append(m.loose.moments, run.moments...)
+	m.number++
 }
 
 // merge sends the entries of the loose parts as one, if there is enough of them. The parts are
-// removed with what is old. It may fail: they are still there.
+// removed with what is old. It may fail, or be left out on a slow line: they are still there.
 func (s *session) merge(ctx context.Context) {
-	if s.loose.bytes < s.options.PartBytes && time.Since(s.loose.since) < s.options.MergeInterval {
+	m := &s.merges
+	if m.loose.bytes < s.options.PartBytes && time.Since(m.since) < s.options.MergeInterval {
 		return
 	}
-	l := s.loose
-	s.loose = looseParts{}
-	if l.number < s.options.MergeFrom || l.whole.First == l.whole.Last {
+	run, number := m.loose, m.number
+	m.loose, m.number = logRun{}, 0
+	m.poll()
+	if number < s.options.MergeFrom || run.part.First == run.part.Last || s.halvings > 0 || m.running() {
 		return
 	}
-	if err := s.sendMerged(ctx, &l); err != nil && ctx.Err() == nil {
-		s.log.Debug("parts of the backup stay as small as they are", "error", err, "parts", l.number)
-	}
+	m.start(ctx, func(ctx context.Context) (done struct{}) {
+		if err := s.sendMerged(ctx, run); err != nil && ctx.Err() == nil {
+			s.log.Debug("parts of the backup stay as small as they are", "error", err, "parts", number)
+		}
+		return done
+	})
 }
 
-func (s *session) sendMerged(ctx context.Context, l *looseParts) (err error) {
-	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
-	defer cancel()
-	tail := s.member.Log.Tail(l.whole.First)
+func (s *session) sendMerged(ctx context.Context, run logRun) (err error) {
+	first, last := run.part.First, run.part.Last
+	tail := s.member.Log.Tail(first)
 	defer func() { err = errors.Join(err, tail.Close()) }()
-	all, err := tail.Next(l.whole.Last, l.term, math.MaxInt)
+	all, err := tail.Next(last, run.term, math.MaxInt)
 	if err != nil {
 		return err
 	}
-	if len(all) == 0 || all[0].Index != l.whole.First || all[len(all)-1].Index != l.whole.Last {
-		return fmt.Errorf("%w: entries %d to %d", wal.ErrMissing, l.whole.First, l.whole.Last)
+	if len(all) == 0 || all[0].Index != first || all[len(all)-1].Index != last {
+		return fmt.Errorf("%w: entries %d to %d", wal.ErrMissing, first, last)
 	}
-	made, err := s.encodePart(l.whole, all, l.moments)
+	encoder, err := newEncoder()
 	if err != nil {
 		return err
 	}
-	if err := s.at.Create(ctx, made.part.name(), bytes.NewReader(made.body), made.part.Size); err != nil && !errors.Is(err, target.ErrExists) {
-		return fmt.Errorf("send %s: %w", made.part, err)
+	made, err := s.encodeRun(run, all, encoder)
+	if err != nil {
+		return err
 	}
-	s.metrics.logs.Add(float64(made.part.Size))
-	return nil
+	return s.deliver(ctx, made)
 }
 
-// redundant returns the parts of the log whose entries and moments are in others, in the order of
-// the log.
-func (g *Generation) redundant() (parts []Part) {
+// redundant returns the parts of the log whose entries and moments are in others that are authentic,
+// in the order of the log.
+func (g *Generation) redundant(authentic func(Part) bool) (parts []Part) {
 	var widest Part // of those that begin no later
 	for _, p := range g.Logs {
-		if p.Last <= widest.Last && !p.Time.After(widest.Time) {
+		covered := p.Last <= widest.Last && !p.Time.After(widest.Time)
+		switch {
+		case covered && authentic(widest):
 			parts = append(parts, p)
-			continue
-		}
-		if p.Last >= widest.Last {
+		case covered, p.Last >= widest.Last:
 			widest = p
 		}
 	}

@@ -20,7 +20,7 @@ func TestSmallPartsBecomeOne(t *testing.T) {
 	stop := n.send(dir, o)
 	eventually(t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
 	written := 0
-	redundant := func() []Part { return history(t, dir).Generations[0].redundant() }
+	redundant := func() []Part { return history(t, dir).Generations[0].redundant(anyPart) }
 	eventually(t, "parts were merged twice", func() bool {
 		written++
 		n.put("key", fmt.Sprint(written))
@@ -64,7 +64,7 @@ func TestOtherPartsTakeThePlaceOfADamagedOne(t *testing.T) {
 	eventually(t, "there are two snapshots, and merged parts behind the first", func() bool {
 		written++
 		n.put("key", fmt.Sprint(written))
-		return snapshots(whole) > 1 && len(history(t, whole).Generations[0].redundant()) >= 10
+		return snapshots(whole) > 1 && len(history(t, whole).Generations[0].redundant(anyPart)) >= 10
 	})
 	stop()
 	made, view := rebuild(t, history(t, whole), Goal{})
@@ -73,7 +73,7 @@ func TestOtherPartsTakeThePlaceOfADamagedOne(t *testing.T) {
 	g, hash := history(t, whole).Generations[0], hashOf(t, view.Keys)
 	said := Part{Generation: g.Name, Kind: hashPart, First: made.Moment.Index, Last: made.Moment.Index, Revision: made.Revision}
 	ok(t, newSession(t, at, "").sendNote(t.Context(), said, view.Term, KeysHash{hash.revision, hash.compacted, hash.hash}))
-	small := g.redundant()[2]
+	small := g.redundant(anyPart)[2]
 	victims := map[string]Part{"a small part": small, "the newest snapshot": g.Snapshots[len(g.Snapshots)-1]}
 	for _, p := range g.Logs {
 		if p.First <= small.First && p.Last > small.Last {
@@ -131,7 +131,7 @@ func TestOnlyWhatAnotherPartHasIsRedundant(t *testing.T) {
 		p(41, 50, 14), p(45, 60, 15), p(50, 60, 16), // of two senders
 	}}
 	want := fmt.Sprint([]Part{g.Logs[1], g.Logs[2], g.Logs[3], g.Logs[5], g.Logs[6]})
-	if got := fmt.Sprint(g.redundant()); got != want {
+	if got := fmt.Sprint(g.redundant(anyPart)); got != want {
 		t.Errorf("%s, want %s", got, want)
 	}
 }

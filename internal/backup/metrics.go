@@ -71,5 +71,5 @@ func (m *metrics) of(name string) targetMetrics {
 	return t
 }
 
-// seconds returns a time as metrics have it.
-func seconds(t time.Time) float64 { return float64(t.UnixMilli()) / 1000 }
+// seconds returns a time as metrics have it; 0 for none.
+func seconds(t time.Time) float64 { return float64(max(t.UnixMilli(), 0)) / 1000 }

@@ -39,6 +39,11 @@ func (p Part) name() string {
 // String returns the name, for messages.
 func (p Part) String() string { return p.name() }
 
+// before reports whether a part ends before another: by the log, and at one entry by the time.
+func (p Part) before(other Part) bool {
+	return p.Last < other.Last || p.Last == other.Last && p.Time.Before(other.Time)
+}
+
 var partName = regexp.MustCompile(`^(snapshot|log|hash|proof)-([0-9]{20})-([0-9]{20})-r([0-9]+)-([0-9]{8}T[0-9]{6}\.[0-9]{3}Z)$`)
 
 // parsePart returns the part of that name in a generation; false if it is the name of

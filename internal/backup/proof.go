@@ -25,13 +25,16 @@ const (
 // ErrNotTried says that a backup could not be restored for a reason that has nothing to do with it.
 var ErrNotTried = errors.New("the backup was not restored")
 
-// proof is a restore of the backup that shows whether it can be done, in a goroutine of its own.
-type proof struct {
-	stop context.CancelFunc
-	done chan proven
+// proofs restore the backup to show that it can be done.
+type proofs struct {
+	task[proven]
+	from     time.Time // when the next may begin
+	provenAt time.Time // the newest moment that was restored to prove it; zero: none
+	broken   bool      // the last failed
+	mendFrom time.Time // when the next snapshot may be sent because of that
 }
 
-// proven is what came of it.
+// proven is what came of a proof.
 type proven struct {
 	moment time.Time // that was restored
 	err    error
@@ -40,34 +43,38 @@ type proven struct {
 
 // prove begins a proof if one is due, and takes notice of the end of one.
 func (s *session) prove(ctx context.Context) {
-	now := time.Now()
-	if s.proof == nil {
-		if s.options.Verify != nil && s.snapshot.Size > 0 && now.After(s.proofFrom) && proofDue(now, s.provenAt) {
-			s.beginProof(ctx)
-		}
+	p, now := &s.proofs, time.Now()
+	if end, ok := p.poll(); ok {
+		p.from = now.Add(s.options.ProofRetry)
+		s.reportProof(end, now)
+	}
+	if s.options.Verify == nil || p.running() || s.uploads.newest.Size == 0 || s.faults.any() || !now.After(p.from) || !proofDue(now, p.provenAt) {
 		return
 	}
-	select {
-	case end := <-s.proof.done:
-		s.proof, s.proofFrom = nil, now.Add(s.options.ProofRetry)
-		switch {
-		case end.err == nil:
-			s.provenAt, s.broken = end.moment, false
-			s.metrics.proven.Set(seconds(end.moment))
-			s.metrics.broken.Set(0)
-			s.log.Info("the backup was restored, and has the keys that the cluster had", sd.Message(sd.MessageBackupProven), slog.Time("moment", end.moment))
-		case ctx.Err() != nil:
-		case !end.broken:
-			s.metrics.failures.Inc()
-			s.log.Warn("the backup cannot be proven now; that is tried again, and nothing old is removed if the last proof is two days old", "error", end.err, "in", s.options.ProofRetry)
-		default:
-			s.broken = true
-			s.metrics.broken.Set(1)
-			s.log.Error("the backup is NOT PROVEN: it could not be restored as the cluster was; nothing old is removed from it until it can. "+
-				"Run 'kvd backup verify' on another host; if that fails, too, let the backup begin anew at another prefix, and keep this one", sd.Message(sd.MessageBackupBroken), slog.Any("error", end.err))
-			s.mend(now)
-		}
+	p.start(ctx, func(ctx context.Context) proven {
+		ctx, cancel := context.WithTimeout(ctx, proofTimeout)
+		defer cancel()
+		return s.proveOnce(ctx)
+	})
+}
+
+func (s *session) reportProof(end proven, now time.Time) {
+	p := &s.proofs
+	switch {
+	case end.err == nil:
+		p.provenAt, p.broken = end.moment, false
+		s.metrics.proven.Set(seconds(end.moment))
+		s.metrics.broken.Set(0)
+		s.log.Info("the backup was restored, and has the keys that the cluster had", sd.Message(sd.MessageBackupProven), slog.Time("moment", end.moment))
+	case !end.broken:
+		s.metrics.failures.Inc()
+		s.log.Warn("the backup cannot be proven now; that is tried again, and nothing old is removed if the last proof is two days old", "error", end.err, "in", s.options.ProofRetry)
 	default:
+		p.broken = true
+		s.metrics.broken.Set(1)
+		s.log.Error("the backup is NOT PROVEN: it could not be restored as the cluster was; nothing old is removed from it until it can. "+
+			"Run 'kvd backup verify' on another host; if that fails, too, let the backup begin anew at another prefix, and keep this one", sd.Message(sd.MessageBackupBroken), slog.Any("error", end.err))
+		s.mend(now)
 	}
 }
 
@@ -75,33 +82,25 @@ func (s *session) prove(ctx context.Context) {
 // newest moments any more. If that does not help, the next such snapshot is due as late as one that
 // needs no reason.
 func (s *session) mend(now time.Time) {
-	if now.Before(s.mendFrom) {
+	if now.Before(s.proofs.mendFrom) {
 		return
 	}
-	s.mending, s.mendFrom = true, now.Add(s.options.SnapshotInterval)
+	s.uploads.wanted, s.proofs.mendFrom = true, now.Add(s.options.SnapshotInterval)
 	s.log.Info("another snapshot is sent for the backup, and proven, as the last proof failed")
 }
 
-// mended notes that a snapshot was sent since the last proof. If that had failed the next need not wait.
-func (s *session) mended() {
-	if s.mending {
-		s.mending, s.proofFrom = false, time.Time{}
-	}
+// forgetProof takes notice that parts are gone: a proof was of those, and nothing is removed before the next.
+func (s *session) forgetProof() {
+	s.proofs.cancel()
+	s.removals.cancel()
+	s.proofs.provenAt = time.Time{}
+	s.metrics.proven.Set(0)
 }
 
 // proofDue reports whether a backup has to be proven: each night, or when it was not for a day.
 func proofDue(now, last time.Time) bool {
 	age := now.Sub(last).Abs() // the clock may have been turned back
 	return age >= 25*time.Hour || age >= 20*time.Hour && now.Hour() >= 1 && now.Hour() < 5
-}
-
-func (s *session) beginProof(ctx context.Context) {
-	running, stop := context.WithTimeout(context.WithoutCancel(ctx), proofTimeout)
-	s.proof = &proof{stop, make(chan proven, 1)}
-	go func(p *proof) {
-		defer stop()
-		p.done <- s.proveOnce(running)
-	}(s.proof)
 }
 
 // proveOnce sends the hash that the cluster has, lets the backup be restored, and notes at the
@@ -120,7 +119,7 @@ func (s *session) proveOnce(ctx context.Context) proven {
 	}
 	said := Part{
 		Generation: s.generation, Kind: hashPart, First: view.Applied, Last: view.Applied, Revision: hash.Revision,
-		Time: time.Now().UTC().Truncate(time.Millisecond),
+		Time: millisecond(time.Now()),
 	}
 	if err := s.sendNote(ctx, said, view.Term, hash); err != nil {
 		return proven{err: err}
@@ -149,13 +148,13 @@ func (s *session) hashNow(ctx context.Context) (*state.View, KeysHash, error) {
 
 // sendNote sends a part that has nothing but its head.
 func (s *session) sendNote(ctx context.Context, p Part, term uint64, hash KeysHash) error {
-	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
-	defer cancel()
 	encoder, err := newEncoder()
 	if err != nil {
 		return err
 	}
-	body, err := encodeLog(head{Cluster: s.at.cluster, Name: p.name(), Term: term, Hash: &hash}, s.at.keys.first(), nil, encoder)
+	h := s.headOf(p, term)
+	h.Hash = &hash
+	body, err := encodeLog(h, s.at.keys.first(), nil, encoder)
 	if err == nil {
 		err = s.at.Create(ctx, p.name(), bytes.NewReader(body), int64(len(body)))
 	}

@@ -73,11 +73,8 @@ func TestNothingIsRemovedFromABackupThatIsBroken(t *testing.T) {
 	dir := t.TempDir()
 	at, err := target.Parse("file://" + dir)
 	ok(t, err)
-	p := planner{t, at}
 	ok(t, newSession(t, at, "").claim(t.Context()))
-	for day := range 6 {
-		p.snapshot("000001-00000000", uint64(day+1), 1, hour(24*day))
-	}
+	layDays(t, at, 6)
 	var tried atomic.Int64
 	var whole atomic.Bool
 	o := quick()

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"math/rand/v2"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -24,12 +23,10 @@ import (
 // for one goroutine.
 type Recorder struct {
 	*session
-	term    uint64
-	header  *pb.RequestHeader // of a user who may do everything
-	leases  map[int64]bool    // that the entries so far know
-	pending []wal.Encoded     // entries that were not sent yet
-	bytes   int
-	noted   int64 // revision of the newest entry
+	header *pb.RequestHeader // of a user who may do everything
+	leases map[int64]bool    // that the entries so far know
+	bytes  int               // of the entries that were not sent yet
+	noted  int64             // revision of the newest entry
 
 	compacted int64 // up to here the past is gone
 	users     users
@@ -58,15 +55,11 @@ func NewRecorder(ctx context.Context, url, cluster string, o Options, log *slog.
 }
 
 // Begin begins a generation with the database at path, and returns the revision that it has.
-// Events behind that are to follow.
+// Events behind that are to follow. A recorder has one generation.
 func (r *Recorder) Begin(ctx context.Context, path string) (revision int64, err error) {
 	all, err := generationsAt(ctx, r.at)
 	if err != nil {
 		return 0, err
-	}
-	number := 1
-	if len(all) > 0 {
-		number = all[0].number + 1
 	}
 	file, err := store.Open(path, store.Options{NoSync: true})
 	if err != nil {
@@ -83,18 +76,19 @@ func (r *Recorder) Begin(ctx context.Context, path string) (revision int64, err 
 		return 0, err
 	}
 	defer func() { err = errors.Join(err, image.Close()) }()
-	r.generation = generationName(number, rand.Uint32()) //nolint:gosec // it tells names apart, and is no secret
-	p, term, err := r.describe(image)
+	r.generation = nextGeneration(all)
+	p, h, err := r.describe(image, settings)
 	if err != nil {
 		return 0, err
 	}
-	h := head{Cluster: r.at.cluster, Name: p.name(), Term: term, Machine: &settings}
 	if p.Size, err = send(ctx, r.at, p, h, image, r.options.SnapshotRate); err != nil {
 		return 0, fmt.Errorf("send %s: %w", p, err)
 	}
-	r.snapshot, r.logBytes, r.revision, r.noted = p, 0, p.Revision, p.Revision
-	r.sent, r.term, r.moments, r.waiting, r.pending, r.bytes = p.Last, term, nil, nil, nil, 0
-	r.last, r.lastTime = encodeEntry(&raftpb.Entry{Index: &p.Last, Term: &term}), time.Now()
+	r.uploads.newest, r.noted, r.term = p, p.Revision, h.Term
+	r.outbox = outboxBehind(p, encodeEntry(&raftpb.Entry{Index: &p.Last, Term: &h.Term}))
+	r.lastTime = time.Now()
+	r.beginAudits(nil)
+	r.log.Info("sent a snapshot for the backup", "target", r.name, "generation", r.generation, "revision", p.Revision)
 	return p.Revision, r.adopt(known.machine.View())
 }
 
@@ -130,11 +124,15 @@ func (r *Recorder) append(revision int64, request *state.Request) error {
 	if err != nil {
 		return err
 	}
-	index, term := r.sent+uint64(len(r.pending))+1, r.term
-	r.pending = append(r.pending, encodeEntry(&raftpb.Entry{Index: &index, Term: &term, Data: data}))
-	r.bytes += len(data)
+	index, term := r.newest()+1, r.term
+	e := encodeEntry(&raftpb.Entry{Index: &index, Term: &term, Data: data})
+	r.unsent = append(r.unsent, e)
+	r.bytes += len(e.Bytes)
 	return nil
 }
+
+// newest returns the last entry that was made.
+func (r *Recorder) newest() uint64 { return r.sent + uint64(len(r.unsent)) }
 
 // encodeEntry returns an entry as the log of a member has it.
 func encodeEntry(e *raftpb.Entry) wal.Encoded {
@@ -194,37 +192,38 @@ func (r *Recorder) Waiting() int { return r.bytes }
 // Flush sends what waits. The cluster had nothing newer at that time. What could not be sent
 // waits on.
 func (r *Recorder) Flush(ctx context.Context, at time.Time) error {
+	if n := len(r.moments); len(r.unsent) > 0 && (n == 0 || r.moments[n-1].Index < r.newest()) {
+		r.addMoment(Moment{Time: millisecond(at), Index: r.newest(), Revision: r.noted})
+	}
+	defer func() {
+		r.bytes = 0
+		for _, e := range r.unsent {
+			r.bytes += len(e.Bytes)
+		}
+	}()
 	if err := r.sendWaiting(ctx); err != nil {
 		return err
 	}
-	all := r.pending
-	if len(all) == 0 {
-		if time.Since(r.lastTime) < r.options.IdleInterval {
-			return nil
+	for len(r.unsent) > 0 {
+		if _, err := r.sendNext(ctx); err != nil {
+			return err
 		}
-		all = []wal.Encoded{r.last}
 	}
-	last := all[len(all)-1].Index
-	r.moments = []Moment{{Time: at.UTC().Truncate(time.Millisecond), Index: last, Revision: r.noted}}
-	var err error
-	if r.waiting, err = r.encode(all); err != nil {
-		return err
-	}
-	r.sent, r.pending, r.bytes = last, nil, 0
-	return r.sendWaiting(ctx)
+	r.unsent, r.merges = nil, merges{} // it has no log to merge parts from
+	return r.sayIdle(ctx, at, r.noted)
 }
 
-// SnapshotDue reports whether a restore would have much to apply: Begin begins anew.
-func (r *Recorder) SnapshotDue() bool { return r.snapshotDue(time.Now()) }
+// Maintain audits the target and removes old parts now and then, beside the caller's work. It reports
+// whether another Recorder should begin a generation: the target has lost parts, or a restore would have
+// much to apply.
+func (r *Recorder) Maintain(ctx context.Context) (anew bool) {
+	if reason := r.audit(ctx); reason != "" && !r.uploads.wanted {
+		r.log.Warn("the backup begins anew with a snapshot", "reason", reason)
+		r.uploads.wanted = true
+	}
+	r.removeOld(ctx)
+	return r.snapshotDue(time.Now())
+}
 
 // Close ends the recorder.
-func (r *Recorder) Close() error {
-	if r.removal != nil {
-		r.removal.stop()
-		<-r.removal.done
-	}
-	return r.encoder.Close()
-}
-
-// RemoveOld removes old parts now and then.
-func (r *Recorder) RemoveOld(ctx context.Context) { r.removeOld(ctx) }
+func (r *Recorder) Close() error { return r.close() }

@@ -5,6 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"time"
+
+	"kvd/internal/backup/target"
 )
 
 const (
@@ -15,59 +17,67 @@ const (
 	leftoverAge = 24 * time.Hour
 )
 
-// removal removes what is too old, in a goroutine of its own.
-type removal struct {
-	stop context.CancelFunc
-	done chan removed
+// removals remove what is too old.
+type removals struct {
+	task[removed]
+	from   time.Time // when the next may begin
+	denied bool      // it was said that a right is missing to remove what is half written
 }
 
-// removed is what came of it.
+// removed is what came of a removal.
 type removed struct {
-	parts int
-	err   error
+	parts     int
+	err       error
+	leftovers error // of removing what is half written
 }
 
 // removeOld begins to remove old parts if that is due, and takes notice of the end of it.
 func (s *session) removeOld(ctx context.Context) {
-	if s.removal != nil {
-		select {
-		case end := <-s.removal.done:
-			s.removal = nil
-			s.removeFrom = time.Now().Add(s.options.RemovalInterval)
-			switch {
-			case end.err != nil && ctx.Err() == nil:
-				s.metrics.failures.Inc()
-				s.log.Warn("old parts of the backup cannot be removed, and it grows; this needs the right to delete, or backup-keep-all=0 if something else removes them",
-					"error", end.err, "removed", end.parts)
-			case end.parts > 0:
-				s.log.Info("removed old parts of the backup", "parts", end.parts)
-			}
-		default:
+	r := &s.removals
+	if end, ok := r.poll(); ok {
+		r.from = time.Now().Add(s.options.RemovalInterval)
+		s.reportRemoval(end)
+	}
+	if r.running() || s.uploads.newest.Size == 0 || !s.trusted() || time.Now().Before(r.from) {
+		return
+	}
+	r.start(ctx, func(ctx context.Context) (end removed) {
+		if end.parts, end.err = removeExpired(ctx, s.at, s.options.Retention); end.err == nil {
+			end.leftovers = s.at.RemoveIncomplete(ctx, time.Now().Add(-leftoverAge), isOwnName)
 		}
-		return
+		return end
+	})
+}
+
+func (s *session) reportRemoval(end removed) {
+	switch {
+	case end.err != nil:
+		s.metrics.failures.Inc()
+		s.log.Warn("old parts of the backup cannot be removed, and it grows; this needs the right to delete, or backup-keep-all=0 if something else removes them",
+			"error", end.err, "removed", end.parts)
+	case end.parts > 0:
+		s.log.Info("removed old parts of the backup", "parts", end.parts)
 	}
-	if s.snapshot.Size == 0 || !s.trusted() || time.Now().Before(s.removeFrom) {
-		return
+	denied := errors.Is(end.leftovers, target.ErrDenied)
+	if end.leftovers != nil && (!denied || !s.removals.denied) {
+		s.log.Warn("uploads that were cut off cannot be removed, and may take room at the target; the backup itself is not affected", "error", end.leftovers)
 	}
-	running, stop := context.WithCancel(context.WithoutCancel(ctx))
-	s.removal = &removal{stop, make(chan removed, 1)}
-	go func(r *removal) {
-		defer stop()
-		parts, err := removeExpired(running, s.at, s.options.Retention)
-		r.done <- removed{parts, err}
-	}(s.removal)
+	s.removals.denied = denied
 }
 
 // trusted reports whether something newer than what is old can be restored for sure, as far as
 // anybody tries that. Where nothing can be sent since, as the target is full, an old proof is enough.
 func (s *session) trusted() bool {
-	return s.options.Verify == nil || !s.broken && !s.provenAt.IsZero() && s.reached.Sub(s.provenAt).Abs() < proofAge
+	p := &s.proofs
+	return !s.faults.any() && (s.options.Verify == nil || !p.broken && !p.provenAt.IsZero() && s.reached.Sub(p.provenAt).Abs() < proofAge)
 }
 
-// removeExpired removes what a rule does not keep, and what writers that died have left half
-// written. Each step leaves a whole backup, so it may end anywhere; another member that does
-// the same at the same time does no harm.
+// removeExpired removes what a rule does not keep. Each step leaves a whole backup, so it may end
+// anywhere; another member that does the same at the same time does no harm.
 func removeExpired(ctx context.Context, at archive, rule Retention) (parts int, err error) {
+	if rule.All <= 0 {
+		return 0, nil // without listing what only grows
+	}
 	generations, err := generationsAt(ctx, at)
 	if err != nil {
 		return 0, err
@@ -77,25 +87,21 @@ func removeExpired(ctx context.Context, at archive, rule Retention) (parts int, 
 			return 0, err
 		}
 	}
-	old := rule.expired(generations)
+	verdicts := map[Part]bool{}
+	old := rule.expired(generations, func(p Part) bool {
+		if _, asked := verdicts[p]; !asked && err == nil {
+			_, verdicts[p], err = at.authentic(ctx, p)
+		}
+		return verdicts[p]
+	})
+	if err != nil {
+		return 0, err
+	}
 	for _, p := range old[:min(len(old), mostRemoved)] {
-		if err := removeOne(ctx, at, p.name()); err != nil {
-			return parts, err
+		if err := at.Remove(ctx, p.name()); err != nil {
+			return parts, fmt.Errorf("remove %s: %w", p, err)
 		}
 		parts++
 	}
-	err = at.RemoveIncomplete(ctx, time.Now().Add(-leftoverAge), isOwnName)
-	if err != nil && !errors.Is(err, context.Canceled) {
-		err = fmt.Errorf("remove what was left half written: %w", err)
-	}
-	return parts, err
-}
-
-func removeOne(ctx context.Context, at archive, name string) error {
-	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
-	defer cancel()
-	if err := at.Remove(ctx, name); err != nil {
-		return fmt.Errorf("remove %s: %w", name, err)
-	}
-	return nil
+	return parts, nil
 }

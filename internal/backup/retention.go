@@ -18,13 +18,14 @@ type Retention struct {
 // expired returns what may be removed, in an order that leaves every moment whole that is still
 // there, wherever the removal is cut off: parts of the log from the newest to the oldest, then
 // snapshots from the oldest on. Of the newest generation that can be restored at least the
-// newest day stays.
-func (r Retention) expired(generations []Generation) []Part {
+// newest day stays. Only a part that is authentic makes others old or takes their place; one that is
+// not gets old like any other.
+func (r Retention) expired(generations []Generation, authentic func(Part) bool) []Part {
 	if r.All <= 0 {
 		return nil
 	}
 	var logs, snapshots []Part
-	days := counter{}
+	days := calendar{authentic: authentic, counted: map[time.Time]bool{}, tried: map[time.Time]int{}}
 	daily := map[time.Time]bool{} // that have a snapshot which is kept
 	for i := range generations {
 		g := &generations[i]
@@ -35,36 +36,43 @@ func (r Retention) expired(generations []Generation) []Part {
 			continue
 		}
 		ages := days.agesOf(g)
-		base := r.base(g, ages)
-		merged := map[string]bool{}
-		for _, p := range g.redundant() {
-			logs, merged[p.name()] = append(logs, p), true
-		}
-		for _, p := range slices.Backward(g.Logs) {
-			if p.Last <= base && (p.Last < g.Snapshots[0].Last || ages[p.name()] > r.All) && !merged[p.name()] {
-				logs = append(logs, p)
-			}
-		}
-		for _, p := range slices.Concat(g.Hashes, g.Proofs) {
-			if p.Last < base {
-				logs = append(logs, p)
-			}
-		}
+		base := r.base(g, ages, authentic)
+		logs = append(logs, r.expiredLogs(g, ages, base.Last, authentic)...)
 		for _, p := range slices.Backward(g.Snapshots) {
-			if p.Last >= base || ages[p.name()] <= r.Daily && !daily[p.day()] {
-				daily[p.day()] = true
+			if p.before(base) && (ages[p.name()] > r.Daily || daily[p.day()]) {
+				snapshots = append(snapshots, p)
 				continue
 			}
-			snapshots = append(snapshots, p)
+			daily[p.day()] = daily[p.day()] || authentic(p)
 		}
 	}
 	slices.Reverse(snapshots)
 	return append(logs, snapshots...)
 }
 
-// base returns the entry of the snapshot that leads to every moment which is kept; beyond all
-// entries if the generation has none.
-func (r Retention) base(g *Generation, ages map[string]int) uint64 {
+// expiredLogs returns what may be removed of a generation beside its snapshots, given the entry from
+// which on all is kept.
+func (r Retention) expiredLogs(g *Generation, ages map[string]int, base uint64, authentic func(Part) bool) []Part {
+	old, merged := g.redundant(authentic), map[string]bool{}
+	for _, p := range old {
+		merged[p.name()] = true
+	}
+	for _, p := range slices.Backward(g.Logs) {
+		if p.Last <= base && (p.Last < g.Snapshots[0].Last || ages[p.name()] > r.All) && !merged[p.name()] {
+			old = append(old, p)
+		}
+	}
+	for _, p := range slices.Concat(g.Hashes, g.Proofs) {
+		if p.Last < base {
+			old = append(old, p)
+		}
+	}
+	return old
+}
+
+// base returns the snapshot that leads to every moment which is kept; one beyond all entries if the
+// generation has no such moment.
+func (r Retention) base(g *Generation, ages map[string]int, authentic func(Part) bool) Part {
 	first := uint64(math.MaxUint64)
 	for _, p := range slices.Concat(g.Snapshots, g.Logs) {
 		if age, counts := ages[p.name()]; counts && age <= r.All {
@@ -72,12 +80,13 @@ func (r Retention) base(g *Generation, ages map[string]int) uint64 {
 		}
 	}
 	if first == math.MaxUint64 {
-		return first
+		return Part{Last: first}
 	}
-	base := g.Snapshots[0].Last
+	base := g.Snapshots[0]
 	for _, s := range g.Snapshots {
-		if s.Last <= first {
-			base = s.Last
+		// The snapshots of an idle cluster are all of one entry, and differ by their days.
+		if s.Last <= first && (s.Last > base.Last || ages[s.name()] > r.All) && authentic(s) {
+			base = s
 		}
 	}
 	return base
@@ -86,22 +95,36 @@ func (r Retention) base(g *Generation, ages map[string]int) uint64 {
 // day returns the day on which a part was sent.
 func (p Part) day() time.Time { return p.Time.UTC().Truncate(24 * time.Hour) }
 
-// counter has the days of all parts that are newer than those it is asked for next.
-type counter map[time.Time]bool
+// mostWitnesses is how many parts of a day are asked whether they are authentic.
+const mostWitnesses = 8
+
+// calendar has the days of all parts that are newer than those it is asked for next.
+type calendar struct {
+	authentic func(Part) bool
+	counted   map[time.Time]bool
+	tried     map[time.Time]int // parts of a day that were not authentic
+}
 
 // agesOf returns how many other days have something newer than each part of a generation, in the
 // order of the log. Parts that no snapshot leads to do not count: what cannot be restored
 // replaces nothing.
-func (c counter) agesOf(g *Generation) map[string]int {
+func (c calendar) agesOf(g *Generation) map[string]int {
 	all := slices.Concat(g.Snapshots, g.Logs)
 	slices.SortFunc(all, func(a, b Part) int { return cmp.Or(cmp.Compare(b.Last, a.Last), b.Time.Compare(a.Time)) })
+	first := slices.IndexFunc(g.Snapshots, c.authentic)
 	ages := make(map[string]int, len(all))
 	for _, p := range all {
 		if p.Last < g.Snapshots[0].Last {
 			break
 		}
-		c[p.day()] = true
-		ages[p.name()] = len(c) - 1
+		if day := p.day(); first >= 0 && p.Last >= g.Snapshots[first].Last && !c.counted[day] && c.tried[day] < mostWitnesses {
+			if c.authentic(p) {
+				c.counted[day] = true
+			} else {
+				c.tried[day]++
+			}
+		}
+		ages[p.name()] = len(c.counted) - 1
 	}
 	return ages
 }

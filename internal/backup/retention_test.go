@@ -88,7 +88,7 @@ func TestAllOfTwoDaysIsKeptAndOneSnapshotOfThirtyMore(t *testing.T) {
 	// 50 days with two snapshots each; the newest hour is 12:00 of day 49.
 	all := []Generation{run(1, 0, 24*49+13, append(days(0, 50, 5), days(0, 49, 17)...)...)}
 	slices.SortFunc(all[0].Snapshots, func(a, b Part) int { return cmp.Compare(a.Last, b.Last) })
-	left := without(all, rule.expired(all))
+	left := without(all, rule.expired(all, anyPart))
 	snapshots, logs := restorable(left)
 	if want := hour(24 * 46).Add(17 * time.Hour); !logs[0].Equal(want) {
 		t.Errorf("the log is kept from %v on, want %v: the snapshot that leads to the two days", logs[0], want)
@@ -106,10 +106,10 @@ func TestAllOfTwoDaysIsKeptAndOneSnapshotOfThirtyMore(t *testing.T) {
 	if len(perDay) != 31 || perDay[hour(24*30)] != 1 || perDay[hour(24*47)] != 2 {
 		t.Errorf("snapshots of %d days: %v", len(perDay), perDay)
 	}
-	if again := rule.expired(left); len(again) != 0 {
+	if again := rule.expired(left, anyPart); len(again) != 0 {
 		t.Errorf("%d parts are removed the next time", len(again))
 	}
-	if nothing := (Retention{}).expired(all); nothing != nil {
+	if nothing := (Retention{}).expired(all, anyPart); nothing != nil {
 		t.Errorf("%d parts are removed without a rule", len(nothing))
 	}
 }
@@ -133,7 +133,7 @@ func TestARemovalMayEndAnywhere(t *testing.T) {
 			at = to + random.IntN(100)
 		}
 		rule := Retention{All: 1 + random.IntN(2), Daily: random.IntN(6)}
-		gone := rule.expired(all)
+		gone := rule.expired(all, anyPart)
 		keptSnapshots, keptLogs := restorable(without(all, gone))
 		before, _ := restorable(all)
 		if len(before) > 0 && len(keptSnapshots) == 0 {
@@ -145,7 +145,7 @@ func TestARemovalMayEndAnywhere(t *testing.T) {
 			if missing := lacks(snapshots, keptSnapshots) + lacks(logs, keptLogs); missing > 0 {
 				t.Fatalf("%d moments that are to be kept cannot be restored after %d of %d steps", missing, cut, len(gone))
 			}
-			for _, p := range rule.expired(without(all, gone[:cut])) {
+			for _, p := range rule.expired(without(all, gone[:cut]), anyPart) {
 				if !slices.Contains(gone[cut:], p) {
 					t.Fatalf("after %d of %d steps %v is removed, too", cut, len(gone), p)
 				}
@@ -171,7 +171,7 @@ func TestAClockThatJumpsRemovesNothingThatIsNew(t *testing.T) {
 		for i := 40; i < 48; i++ {
 			jumped.Logs[i].Time = jumped.Logs[i].Time.AddDate(years, 0, 0)
 		}
-		if gone := (Retention{All: 2, Daily: 30}).expired([]Generation{jumped}); len(gone) > 0 {
+		if gone := (Retention{All: 2, Daily: 30}).expired([]Generation{jumped}, anyPart); len(gone) > 0 {
 			t.Errorf("a clock that jumps by %d years removes %d parts", years, len(gone))
 		}
 	}
@@ -182,7 +182,7 @@ func TestAClockThatJumpsRemovesNothingThatIsNew(t *testing.T) {
 func TestWhatCannotBeRestoredReplacesNothing(t *testing.T) {
 	old := run(1, 0, 30, 0)
 	newest := run(2, 40, 24*100)
-	if gone := (Retention{All: 2, Daily: 30}).expired([]Generation{newest, old}); len(gone) > 0 {
+	if gone := (Retention{All: 2, Daily: 30}).expired([]Generation{newest, old}, anyPart); len(gone) > 0 {
 		t.Errorf("%d parts are removed, such as %v", len(gone), gone[0])
 	}
 }
@@ -190,15 +190,10 @@ func TestWhatCannotBeRestoredReplacesNothing(t *testing.T) {
 // TestOldPartsLeaveATarget runs what a sender does once an hour.
 func TestOldPartsLeaveATarget(t *testing.T) {
 	p := newPlanner(t)
-	for _, g := range []Generation{run(1, 0, 24*6, 2, 30, 60, 90, 120), run(2, 24*6, 24*9, 24*6, 24*7)} {
-		for _, s := range g.Snapshots {
-			p.snapshot(g.Name, s.Last, s.Revision, s.Time)
-		}
-		for _, l := range g.Logs {
-			ok(t, p.at.Create(t.Context(), l.name(), strings.NewReader("x"), 1))
-		}
-	}
 	at := archive{p.at, cluster.String(), nil}
+	for _, g := range []Generation{run(1, 0, 24*6, 2, 30, 60, 90, 120), run(2, 24*6, 24*9, 24*6, 24*7)} {
+		lay(t, at, slices.Concat(g.Snapshots, g.Logs)...)
+	}
 	parts, err := removeExpired(context.Background(), at, Retention{All: 1, Daily: 5})
 	ok(t, err)
 	h, err := List(context.Background(), p.at, nil)
@@ -248,11 +243,8 @@ func TestASenderRemovesWhatIsOld(t *testing.T) {
 	dir := t.TempDir()
 	at, err := target.Parse("file://" + dir)
 	ok(t, err)
-	p := planner{t, at}
 	ok(t, newSession(t, at, "").claim(t.Context()))
-	for day := range 6 {
-		p.snapshot("000001-00000000", uint64(day+1), 1, hour(24*day))
-	}
+	layDays(t, at, 6)
 	o := quick()
 	o.Retention, o.RemovalInterval = Retention{All: 1, Daily: 3}, time.Millisecond
 	n := newHome(t).start(t)

@@ -9,8 +9,11 @@ import (
 	"fmt"
 	"log/slog"
 	"math"
+	"os"
+	"slices"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -30,7 +33,8 @@ type Options struct {
 	PartBytes        int           // of entries in a part, unless one is larger; 8 MiB
 	SnapshotBytes    int64         // of log parts at least, before another snapshot; 128 MiB
 	SnapshotRate     int64         // bytes a second at which a snapshot is read; 32 MiB
-	SnapshotInterval time.Duration // after which there is another in any case, if something was written; 23 h
+	SnapshotInterval time.Duration // after which there is another in any case; 23 h
+	AuditInterval    time.Duration // between two looks at what is at the target; 1 min
 	RemovalInterval  time.Duration // between two removals of what is too old; 1 h
 	MergeInterval    time.Duration // after which the small parts of the log become one, unless they have PartBytes before; 1 h
 	MergeFrom        int           // parts that become one, at least; 8
@@ -42,6 +46,7 @@ type Options struct {
 	Verify     func(ctx context.Context, url string) error
 	ProofRetry time.Duration // between two proofs, at least; 1 h
 	Keys       Keys          // encrypt what is sent; none: it is not encrypted
+	Run        string        // tells the Recorders of one process from those of others; empty for a member
 
 	MinLeaseTTL int64 // as in state.Options
 	MaxLearners int
@@ -54,6 +59,7 @@ func (o *Options) complete() {
 	fill(&o.SnapshotBytes, 128<<20)
 	fill(&o.SnapshotRate, 32<<20)
 	fill(&o.SnapshotInterval, 23*time.Hour)
+	fill(&o.AuditInterval, time.Minute)
 	fill(&o.RemovalInterval, time.Hour)
 	fill(&o.MergeInterval, time.Hour)
 	fill(&o.MergeFrom, 8)
@@ -75,6 +81,23 @@ type Dependencies struct {
 	Cluster  member.ClusterID
 	Logger   *slog.Logger
 	Registry prometheus.Registerer // nil: not measured
+}
+
+// leads reports whether the member leads, and a view of it has an entry of its own term: then
+// it has every entry that was ever committed.
+func (d *Dependencies) leads(view *state.View) bool {
+	status := d.Replica.Status()
+	return status.Leading() && view.Term == status.Term
+}
+
+// confirm returns once the member has applied all that the cluster had committed before.
+func (d *Dependencies) confirm(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, memberTimeout)
+	defer cancel()
+	if err := d.Replica.Barrier(ctx); err != nil {
+		return fmt.Errorf("ask whether this member still leads: %w", err)
+	}
+	return nil
 }
 
 // Sender sends backups while this member leads.
@@ -101,6 +124,7 @@ func New(urls []string, o Options, d Dependencies) (*Sender, error) {
 		name := target.Shown(url)
 		s.streams = append(s.streams, &stream{
 			options: o, member: d, at: archive{at, d.Cluster.String(), o.Keys}, url: url, name: name, metrics: metrics.of(name), log: d.Logger.With("target", name),
+			timeline: newTimeline(d.Replica, o.MomentsEvery),
 		})
 	}
 	return s, nil
@@ -121,6 +145,7 @@ func (s *Sender) Run(ctx context.Context) error {
 	var running sync.WaitGroup
 	for _, one := range s.streams {
 		running.Go(func() { one.run(ctx) })
+		running.Go(func() { one.timeline.run(ctx) })
 	}
 	ended := make(chan struct{})
 	go func() { running.Wait(); close(ended) }()
@@ -137,8 +162,8 @@ func (s *Sender) Run(ctx context.Context) error {
 }
 
 const (
-	// requestTimeout is how long a target may take for anything but a snapshot.
-	requestTimeout = time.Minute
+	// memberTimeout is how long the member may take to answer. Targets bound their requests themselves.
+	memberTimeout = time.Minute
 	// farewell is how long a stop may take to send what is left.
 	farewell = 3 * time.Second
 	// longestPause is the most that is waited after failures.
@@ -159,14 +184,18 @@ type stream struct {
 	metrics targetMetrics
 	log     *slog.Logger
 
+	timeline  *timeline     // nil for a Recorder
 	delivered atomic.Uint64 // the last entry at the target; 0 while this member does not know
 
 	session   *session // nil while this member does not send
+	anew      string   // why the next session must begin a generation; "": it need not
+	faults    faults
 	due       time.Time
 	fails     int // in a row
 	retry     time.Time
 	heldSince time.Time // the first of those failures
 	oldFrom   time.Time // when the next is an error
+	told      []error   // their causes
 }
 
 func (s *stream) run(ctx context.Context) {
@@ -206,11 +235,14 @@ func (s *stream) round(ctx context.Context, now bool) {
 	}
 }
 
-// report tells of a failure when it is the first, and again when the backup gets old.
+// report tells of a failure when it is the first with its cause, and again when the backup gets old.
 func (s *stream) report(now time.Time, err error) {
-	switch {
-	case s.fails == 1:
-		s.heldSince, s.oldFrom = now, now.Add(oldAge)
+	if s.fails == 1 {
+		s.heldSince, s.oldFrom, s.told = now, now.Add(oldAge), nil
+	}
+	switch cause := causeOf(err); {
+	case !slices.Contains(s.told, cause):
+		s.told = append(s.told, cause)
 		s.log.Warn("the backup is held up; what is missing is sent when the target takes it again", "error", err)
 	case now.After(s.oldFrom):
 		s.oldFrom = now.Add(oldAgain)
@@ -221,68 +253,80 @@ func (s *stream) report(now time.Time, err error) {
 	}
 }
 
+// causeOf returns which of a few causes a failure has, each with another remedy; nil for any other. The text
+// does not tell, as it names a part.
+func causeOf(err error) error {
+	for _, cause := range []error{errTaken, target.ErrDenied, target.ErrUnavailable, target.ErrNotFound, os.ErrNotExist, os.ErrPermission, syscall.ENOSPC} {
+		if errors.Is(err, cause) {
+			return cause
+		}
+	}
+	return nil
+}
+
 // work sends what is due, if this member leads.
 func (s *stream) work(ctx context.Context, now bool) error {
-	view, leads := s.leading()
-	if !leads {
-		s.end()
+	seen, view := time.Now(), s.timeline.note()
+	if !s.member.leads(view) || s.session != nil && s.session.term != view.Term { // another may have sent in between
+		s.resign()
 		return nil
 	}
 	if s.session != nil {
-		s.session.note(time.Now(), view)
+		s.session.collectMoments()
+		if !now && !s.session.maintain(ctx) {
+			s.end()
+		}
 	}
-	if !now && time.Now().Before(s.retry) {
+	switch {
+	case !now && seen.Before(s.retry):
 		return nil
-	}
-	if s.session == nil {
-		ctx, cancel := context.WithTimeout(ctx, requestTimeout)
-		defer cancel()
-		session, err := s.begin(ctx)
+	case s.session == nil:
+		session, err := s.begin(ctx, view.Term)
+		if errors.Is(err, errNotLeading) {
+			return nil
+		}
 		if err != nil {
 			return err
 		}
 		s.session, s.due = session, time.Now().Add(s.options.Interval)
 		s.metrics.sending.Set(1)
 		return nil
-	}
-	if !now {
-		s.session.snapshots(ctx)
-		s.session.removeOld(ctx)
-		s.session.prove(ctx)
-	}
-	if !now && time.Now().Before(s.due) {
+	case !now && seen.Before(s.due):
 		return nil
 	}
-	err := s.session.sendLog(ctx, view)
-	if err == nil {
-		err = s.session.sayIdle(ctx, view)
-	}
+	err := s.send(ctx, view, seen, now)
 	if errors.Is(err, wal.ErrMissing) {
 		s.log.Warn("the backup was away for longer than the log is kept: it begins anew with a snapshot, and moments since are not in it; "+
 			"a larger backup-keep-log keeps more of the log", "error", err)
 		s.end()
 		return nil
 	}
-	if err == nil {
-		s.due = time.Now().Add(s.options.Interval)
-		if s.session.snapshot.Size > 0 { // without one nothing of it can be restored
-			s.metrics.moment.SetToCurrentTime()
-		}
-		if !now {
-			s.session.merge(ctx)
-		}
-	}
 	return err
 }
 
-// leading returns the member's view if it leads and has applied an entry of its own term: then
-// it has every entry that was ever committed.
-func (s *stream) leading() (*state.View, bool) {
-	status, view := s.member.Replica.Status(), s.member.Replica.View()
-	return view, status.Leading() && view.Term == status.Term
+// send sends the log up to a view, which was seen at a time: all of it, or for about an interval.
+func (s *stream) send(ctx context.Context, view *state.View, seen time.Time, all bool) error {
+	session := s.session
+	err := session.sendLog(ctx, view, func() bool { return !all && time.Since(seen) >= s.options.Interval })
+	if err == nil && session.sent == view.Applied {
+		err = session.sayIdle(ctx, seen, view.Keys.Revision())
+		session.merge(ctx)
+	}
+	if err != nil {
+		return err
+	}
+	if session.sent < view.Applied {
+		seen = session.reached
+	} else {
+		s.due = time.Now().Add(s.options.Interval)
+	}
+	if session.uploads.newest.Size > 0 && s.faults.loss == nil { // else it cannot be restored
+		s.metrics.moment.Set(seconds(seen))
+	}
+	return nil
 }
 
-// end stops sending; another member goes on, or this one when it leads again.
+// end ends the session; the next round begins another if this member leads.
 func (s *stream) end() {
 	if s.session == nil {
 		return
@@ -291,7 +335,14 @@ func (s *stream) end() {
 		s.log.Debug("the log was not closed", "error", err)
 	}
 	s.session = nil
-	s.delivered.Store(0) // somebody else goes on, and tells nobody how far
+	s.delivered.Store(0) // somebody else may go on, and tells nobody how far
 	s.metrics.sending.Set(0)
 	s.metrics.broken.Set(0) // who sends knows
+}
+
+// resign leaves the target to the next leader.
+func (s *stream) resign() {
+	s.end()
+	s.forgetFaults()
+	s.anew = ""
 }

@@ -230,6 +230,19 @@ func TestABackupThatGetsOldIsAnError(t *testing.T) {
 	}
 }
 
+func TestEachCauseOfAFailureIsToldOnce(t *testing.T) {
+	var log bytes.Buffer
+	s := &stream{log: slog.New(slog.NewTextHandler(&log, nil))}
+	taken := takenError{errors.New("the lasting cause")}
+	for _, err := range []error{target.ErrNotFound, taken, target.ErrNotFound, taken} {
+		s.fails++
+		s.report(minute(0), err)
+	}
+	if text := log.String(); strings.Count(text, "level=WARN") != 2 || !strings.Contains(text, "the lasting cause") {
+		t.Error(text)
+	}
+}
+
 // TestAPauseAfterAFailureIsNoSuccess: a target that stays away is told of once.
 func TestAPauseAfterAFailureIsNoSuccess(t *testing.T) {
 	var log bytes.Buffer

@@ -81,11 +81,11 @@ func TestARestoreGoesOnWhileSmallPartsAreRemoved(t *testing.T) {
 	stop := n.send(whole, o)
 	eventually(t, "there are merged parts", func() bool {
 		n.put("key", fmt.Sprint(n.View().Applied))
-		return snapshots(whole) > 0 && len(history(t, whole).Generations[0].redundant()) >= 10
+		return snapshots(whole) > 0 && len(history(t, whole).Generations[0].redundant(anyPart)) >= 10
 	})
 	stop()
 	g := history(t, whole).Generations[0]
-	small := g.redundant()
+	small := g.redundant(anyPart)
 	for _, goal := range []Goal{{}, {Time: small[2].Time}} {
 		want, _ := rebuild(t, history(t, whole), goal)
 		for removedAt := range 6 { // before so many reads

@@ -9,127 +9,143 @@ import (
 
 	"github.com/klauspost/compress/zstd"
 
+	"kvd/internal/auth"
 	"kvd/internal/mvcc"
 	"kvd/internal/store"
-	"kvd/internal/wal"
 )
 
 // slowestUpload is the rate below which a snapshot is given up, in bytes a second of the
 // database: while it is sent the database cannot use its free pages again.
 const slowestUpload = 256 << 10
 
-// upload is a snapshot on its way, in a goroutine of its own.
-type upload struct {
-	image *store.Copy
-	stop  context.CancelFunc
-	done  chan uploaded
+// packSpeedup is how much faster a database is read to lay it out than to send it: nothing is
+// compressed or written then.
+const packSpeedup = 4
+
+// mostPatience is how often the time that a snapshot may take is doubled for a slow line.
+const mostPatience = 4
+
+// uploads send snapshots.
+type uploads struct {
+	task[uploaded]
+	newest   Part      // at the target; its size is 0 if there is none
+	logBytes int64     // of the log parts behind it
+	wanted   bool      // another is due, as what is there does not lead to the present
+	from     time.Time // when the next may begin, after one that failed
+	overdue  int       // that were given up for their time
 }
 
-// uploaded is what came of it.
+// uploaded is what came of an upload.
 type uploaded struct {
-	part Part
-	err  error
+	part    Part
+	err     error
+	overdue bool
 }
 
-func (u *upload) giveUp() {
-	u.image.Abort()
-	u.stop()
-}
-
-// snapshots begins to send a snapshot if one is due, and takes notice of the end of one. The
-// log goes on meanwhile, whatever comes of it.
-func (s *session) snapshots(ctx context.Context) {
-	var err error
-	if s.upload != nil {
-		select {
-		case end := <-s.upload.done:
-			s.upload = nil
-			if err = end.err; err == nil {
-				s.snapshot, s.logBytes = end.part, 0
-				s.mended()
-				s.metrics.snapshot.Add(float64(end.part.Size))
-				s.log.Info("sent a snapshot for the backup", "bytes", end.part.Size)
-			}
-		default:
-			return
-		}
-	}
-	if now := time.Now(); err == nil && now.After(s.uploadFrom) && s.snapshotDue(now) {
+// snapshots begins to send a snapshot if one is due, and takes notice of the end of one. The log goes
+// on meanwhile. It returns false if the target has become another cluster's.
+func (s *session) snapshots(ctx context.Context) bool {
+	u := &s.uploads
+	end, ended := u.poll()
+	err := end.err
+	switch now := time.Now(); {
+	case errors.Is(err, errTaken):
+		return false
+	case end.overdue:
+		u.overdue = min(u.overdue+1, mostPatience)
+	case ended && err == nil:
+		s.adoptSnapshot(end.part)
+	case !ended && !u.running() && now.After(u.from) && s.snapshotDue(now):
 		err = s.beginUpload(ctx)
 	}
 	if err != nil && ctx.Err() == nil {
 		s.metrics.failures.Inc()
-		s.uploadFrom = time.Now().Add(longestPause)
+		u.from = time.Now().Add(longestPause)
 		s.log.Warn("no snapshot for the backup; it is tried again", "error", err, "in", longestPause)
 	}
+	return true
+}
+
+// adoptSnapshot takes notice of a snapshot that was sent.
+func (s *session) adoptSnapshot(p Part) {
+	u := &s.uploads
+	if u.wanted { // whether it has helped need not wait
+		s.audits.from, s.proofs.from = time.Time{}, time.Time{}
+	}
+	u.newest, u.logBytes, u.wanted = p, 0, false
+	s.metrics.snapshot.Add(float64(p.Size))
+	s.log.Info("sent a snapshot for the backup", "bytes", p.Size)
 }
 
 // snapshotDue reports whether the generation needs another snapshot: for a restore that has little
-// to apply, and for a removal of what is old that leaves one a day.
+// to apply, and one a day, as both retention and rules of buckets remove what is old.
 func (s *session) snapshotDue(now time.Time) bool {
-	if s.snapshot.Size == 0 || s.mending || s.logBytes >= max(s.snapshot.Size, s.options.SnapshotBytes) {
-		return true
-	}
-	return s.sent > s.snapshot.Last && now.Sub(s.snapshot.Time).Abs() >= s.options.SnapshotInterval // the clock may have been turned back
+	u := &s.uploads
+	return u.newest.Size == 0 || u.wanted || u.logBytes >= max(u.newest.Size, s.options.SnapshotBytes) ||
+		now.Sub(u.newest.Time).Abs() >= s.options.SnapshotInterval // the clock may have been turned back
 }
 
 // beginUpload sends a snapshot of the database as it is. A session that has sent nothing yet
 // goes on behind it.
 func (s *session) beginUpload(ctx context.Context) error {
-	image, err := s.member.Replica.Copy(ctx)
+	asking, cancel := context.WithTimeout(ctx, memberTimeout)
+	defer cancel()
+	image, err := s.member.Replica.Copy(asking)
 	if err != nil {
 		return fmt.Errorf("open a snapshot: %w", err)
 	}
-	p, term, err := s.describe(image)
+	p, h, err := s.describe(image, machine{MinLeaseTTL: s.options.MinLeaseTTL, MaxLearners: s.options.MaxLearners})
 	if err == nil && s.tail == nil {
-		err = s.follow(p.Last, s.member.Replica.View(), func(e wal.Encoded) bool { return e.Term == term })
-		s.revision = p.Revision
+		err = s.follow(p, h, s.member.Replica.View())
 	}
 	if err != nil {
 		return errors.Join(fmt.Errorf("begin a snapshot: %w", err), image.Close())
 	}
-	h := head{
-		Cluster: s.at.cluster, Name: p.name(), Term: term,
-		Machine: &machine{MinLeaseTTL: s.options.MinLeaseTTL, MaxLearners: s.options.MaxLearners},
-	}
-	limit := 10*time.Minute + time.Duration(image.Size()/slowestUpload)*time.Second
-	running, stop := context.WithTimeout(context.WithoutCancel(ctx), limit)
-	s.upload = &upload{image, stop, make(chan uploaded, 1)}
-	go func(u *upload) {
-		defer stop()
-		if err = s.claim(running); err == nil { // again, as the bucket may remove what is old
-			p.Size, err = send(running, s.at, p, h, u.image, s.options.SnapshotRate)
+	limit := (10*time.Minute + time.Duration(image.Size()/slowestUpload)*time.Second) << s.uploads.overdue
+	s.uploads.start(ctx, func(ctx context.Context) uploaded {
+		ctx, cancel := context.WithTimeout(ctx, limit)
+		defer cancel()
+		err := s.claim(ctx) // again, as the bucket may remove what is old
+		if err == nil {
+			p.Size, err = send(ctx, s.at, p, h, image, s.options.SnapshotRate)
 		}
-		if err = errors.Join(err, u.image.Close()); err != nil {
-			err = fmt.Errorf("send %s: %w", p, err)
+		if err = errors.Join(err, image.Close()); err != nil {
+			return uploaded{err: fmt.Errorf("send %s: %w", p, err), overdue: ctx.Err() != nil}
 		}
-		u.done <- uploaded{p, err}
-	}(s.upload)
+		return uploaded{part: p}
+	})
 	return nil
 }
 
-// describe returns the part that an image becomes, and the term of its last entry.
-func (s *session) describe(image *store.Copy) (p Part, term uint64, err error) {
+// describe returns the part that an image becomes, and its head.
+func (s *session) describe(image *store.Copy, settings machine) (p Part, h head, err error) {
 	defer store.Catch(&err)
 	at := image.Stamp()
 	p = Part{
 		Generation: s.generation, Kind: snapshotPart, First: at.Index, Last: at.Index,
-		Revision: mvcc.LastRevision(image), Time: time.Now().UTC().Truncate(time.Millisecond),
+		Revision: mvcc.LastRevision(image), Time: millisecond(time.Now()),
 	}
-	return p, at.Term, nil
+	h = s.headOf(p, at.Term)
+	h.Machine = &settings
+	return p, h, nil
 }
 
 // send writes a snapshot to the target, and returns its size there.
 func send(ctx context.Context, at archive, p Part, h head, image *store.Copy, rate int64) (int64, error) {
+	packed, err := pack(ctx, image, rate)
+	if err != nil {
+		return 0, err
+	}
+	h.Bytes = packed.Size()
 	out, in := io.Pipe()
 	written := make(chan error, 1)
 	go func() {
-		err := compress(ctx, in, h, at.keys.first(), image, rate)
+		err := compress(ctx, in, h, at.keys.first(), packed, rate)
 		in.CloseWithError(err)
 		written <- err
 	}()
 	size := &counted{from: out, told: func(int64) {}}
-	err := at.Create(ctx, p.name(), size, -1)
+	err = at.Create(ctx, p.name(), size, -1)
 	out.CloseWithError(errors.Join(err, io.ErrClosedPipe))
 	if broken := <-written; err == nil && broken != nil {
 		err = broken
@@ -137,8 +153,14 @@ func send(ctx context.Context, at archive, p Part, h head, image *store.Copy, ra
 	return size.n, err
 }
 
+// pack lays out the rows of an image without the keys that sign tokens. The file itself would have
+// them, and its free pages the earlier ones.
+func pack(ctx context.Context, image *store.Copy, rate int64) (*store.Packed, error) {
+	return image.Pack(auth.IsTokenKeyRow, &paced{ctx: ctx, to: io.Discard, rate: rate * packSpeedup, begun: time.Now()})
+}
+
 // compress writes the part of an image.
-func compress(ctx context.Context, to io.Writer, h head, key *Key, image *store.Copy, rate int64) error {
+func compress(ctx context.Context, to io.Writer, h head, key *Key, image io.WriterTo, rate int64) error {
 	encoder, err := zstd.NewWriter(nil, zstd.WithEncoderConcurrency(1), zstd.WithLowerEncoderMem(true), zstd.WithEncoderLevel(zstd.SpeedFastest))
 	if err != nil {
 		return err

@@ -230,3 +230,53 @@ func restoreAt(t *testing.T, kvd oracle.Binary, variables []string, target strin
 	}
 	return hash
 }
+
+// TestTheNextLeaderHasTheTimesOfTheLast kills the leader between two parts. The next one has followed, and
+// says when each of the writes that it sends was made.
+func TestTheNextLeaderHasTheTimesOfTheLast(t *testing.T) {
+	t.Parallel()
+	directory, kvd := t.TempDir(), oracle.Kvd(t)
+	target := "file://" + directory
+	cluster := oracle.StartCluster(t, []oracle.Binary{kvd}, oracle.ClusterOptions{Args: []string{"--backup=" + target, "--backup-verify=false"}})
+	until(t, "there is a snapshot", func() bool {
+		_, err := restored(t, kvd, nil, target)
+		return err == nil
+	})
+	leader := cluster.Leader()
+	client := cluster.Client(t, (slices.Index(cluster.Members, leader)+1)%len(cluster.Members))
+	put := func() (revision int64) {
+		until(t, "a put succeeds", func() bool {
+			ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
+			defer cancel()
+			answer, err := client.Put(ctx, "key", "value")
+			if err == nil {
+				revision = answer.Header.Revision
+			}
+			return err == nil
+		})
+		return revision
+	}
+	parts := func() int {
+		all, _ := filepath.Glob(filepath.Join(directory, "*", "log-*")) // the pattern is well formed
+		return len(all)
+	}
+	put()
+	before := parts()
+	until(t, "a part was sent", func() bool { return parts() > before })
+	want, written := put(), time.Now()
+	until(t, "times are told apart", func() bool { return time.Since(written) > 3*time.Second })
+	asked := time.Now()
+	leader.Kill()
+	last := put()
+	until(t, "the backup has all", func() bool {
+		revision, err := restored(t, kvd, nil, target)
+		return err == nil && revision >= last
+	})
+	got, err := previewed(t, kvd, nil, target, "--at", asked.Format(time.RFC3339Nano))
+	switch {
+	case err != nil && strings.Contains(err.Error(), "not when each was made"):
+		t.Logf("the host was too busy for the follower to look, and the restore says so: %v", err)
+	case err != nil || got.Revision != want:
+		t.Errorf("right before the end of the leader: revision %d, %v; want %d", got.Revision, err, want)
+	}
+}

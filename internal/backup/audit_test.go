@@ -1,0 +1,247 @@
+package backup
+
+import (
+	"context"
+	"errors"
+	"io"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/mvccpb"
+
+	"kvd/internal/backup/target"
+	"kvd/internal/store"
+)
+
+// losses are ways in which a backup loses parts.
+var losses = []struct {
+	name string
+	kind faultKind
+	do   func(t *testing.T, dir string, g Generation)
+}{
+	{"all is removed", wiped, func(t *testing.T, dir string, _ Generation) { removeAll(t, dir, "*") }},
+	{"the snapshot is removed", snapshotMissing, func(t *testing.T, dir string, _ Generation) { removeAll(t, dir, "*/snapshot-*") }},
+	{"the snapshot is cut short", snapshotMissing, func(t *testing.T, dir string, g Generation) {
+		ok(t, os.Truncate(path(dir, g.Snapshots[0]), g.Snapshots[0].Size-1))
+	}},
+	{"a part of the log is removed", logGap, func(t *testing.T, dir string, g Generation) { ok(t, os.Remove(path(dir, g.Logs[3]))) }},
+	{"a part of the log is emptied", logGap, func(t *testing.T, dir string, g Generation) { ok(t, os.Truncate(path(dir, g.Logs[3]), 0)) }},
+	{"a file takes the place of a part", logGap, func(t *testing.T, dir string, g Generation) {
+		other := g.Logs[3]
+		other.Time = other.Time.Add(time.Millisecond)
+		ok(t, os.Rename(path(dir, g.Logs[3]), path(dir, other)))
+	}},
+}
+
+// gate is a target that takes no snapshot while it is shut.
+type gate struct {
+	target.Target
+	shut atomic.Bool
+}
+
+func (g *gate) before(at target.Target) target.Target { g.Target = at; return g }
+
+func (g *gate) Create(ctx context.Context, name string, content io.Reader, size int64) error {
+	for g.shut.Load() && strings.Contains(name, string(snapshotPart)) && ctx.Err() == nil {
+		time.Sleep(time.Second)
+	}
+	return g.Target.Create(ctx, name, content, size)
+}
+
+func TestWhatIsLostIsToldAndMended(t *testing.T) {
+	for _, loss := range losses {
+		t.Run(loss.name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				dir, g := t.TempDir(), &gate{}
+				w := newSlowHome(t).start(t).watch(dir, g.before, Options{Verify: verifyIn(t)})
+				w.write("before", 70*time.Second)
+				if w.holds() != "" || gaugeOf(t, w.metrics.proven) == 0 {
+					t.Fatalf("before the loss: fault %q, proven at %f", w.holds(), gaugeOf(t, w.metrics.proven))
+				}
+				g.shut.Store(true)
+				lost := seconds(time.Now())
+				loss.do(t, dir, history(t, dir).Generations[0])
+				w.write("after", 62*time.Second)
+				if w.holds() != string(loss.kind) || gaugeOf(t, w.metrics.moment) > lost || gaugeOf(t, w.metrics.proven) != 0 {
+					t.Errorf("a minute after the loss at %f: fault %q, current until %f, proven at %f", lost, w.holds(), gaugeOf(t, w.metrics.moment), gaugeOf(t, w.metrics.proven))
+				}
+				g.shut.Store(false)
+				w.write("mended", 15*time.Second)
+				if w.holds() != "" || gaugeOf(t, w.metrics.moment) < lost || gaugeOf(t, w.metrics.proven) < lost || gaugeOf(t, w.metrics.lastFault[loss.kind]) < lost {
+					t.Errorf("after the snapshot: fault %q, current until %f, proven at %f", w.holds(), gaugeOf(t, w.metrics.moment), gaugeOf(t, w.metrics.proven))
+				}
+				pass(3 * time.Minute)
+				w.isCurrent(t)
+				if errs, sent := w.count("level=ERROR"), w.count("sent a snapshot"); errs != 1 || sent != 2 {
+					t.Errorf("%d errors and %d snapshots, want 1 and 2", errs, sent)
+				}
+			})
+		})
+	}
+}
+
+func TestTheEndOfTheLogIsMissed(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		dir := t.TempDir()
+		w := newSlowHome(t).start(t).watch(dir, nil, Options{IdleInterval: time.Hour})
+		w.write("before", 20*time.Second)
+		pass(10 * time.Second)
+		end, _ := history(t, dir).Generations[0].newest()
+		ok(t, os.Remove(path(dir, end)))
+		pass(time.Minute)
+		w.isCurrent(t)
+	})
+}
+
+func TestTheNextLeaderFindsWhatWasLost(t *testing.T) {
+	for _, loss := range []int{1, 3, 4} {
+		t.Run(losses[loss].name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				dir, n, g := t.TempDir(), newSlowHome(t).start(t), &gate{}
+				w := n.watch(dir, nil, Options{Verify: verifyIn(t)})
+				w.write("before", 40*time.Second)
+				w.end()
+				losses[loss].do(t, dir, history(t, dir).Generations[0])
+				g.shut.Store(true)
+				lost := seconds(time.Now().Add(-10 * time.Second))
+				w = n.watch(dir, g.before, Options{Verify: verifyIn(t)})
+				w.write("after", 10*time.Second)
+				if w.holds() != string(losses[loss].kind) || gaugeOf(t, w.metrics.moment) > lost || gaugeOf(t, w.metrics.proven) != 0 {
+					t.Errorf("fault %q, current until %f, proven at %f", w.holds(), gaugeOf(t, w.metrics.moment), gaugeOf(t, w.metrics.proven))
+				}
+				g.shut.Store(false)
+				pass(10 * time.Second)
+				w.isCurrent(t)
+			})
+		})
+	}
+}
+
+// meter is a target that counts what audits cost.
+type meter struct {
+	target.Target
+	listings, names, reads atomic.Int64
+}
+
+func (m *meter) before(at target.Target) target.Target { m.Target = at; return m }
+
+func (m *meter) count(all []target.Object, err error) ([]target.Object, error) {
+	m.listings.Add(1)
+	m.names.Add(int64(len(all)))
+	return all, err
+}
+
+func (m *meter) List(ctx context.Context, folder string) ([]target.Object, error) {
+	return m.count(m.Target.List(ctx, folder))
+}
+
+func (m *meter) ListAfter(ctx context.Context, folder, after string) ([]target.Object, error) {
+	return m.count(m.Target.ListAfter(ctx, folder, after))
+}
+
+func (m *meter) Open(ctx context.Context, name string) (io.ReadCloser, error) {
+	m.reads.Add(1)
+	return m.Target.Open(ctx, name)
+}
+
+func TestAnAuditListsOnlyWhatFollowsTheSnapshot(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		dir, m := t.TempDir(), &meter{}
+		w := newSlowHome(t).start(t).watch(dir, m.before, Options{SnapshotInterval: 10 * time.Minute})
+		w.write("value", 12*time.Minute)
+		listings, names, reads := m.listings.Load(), m.names.Load(), m.reads.Load()
+		w.write("value", time.Minute)
+		listings, names, reads = m.listings.Load()-listings, m.names.Load()-names, m.reads.Load()-reads
+		if all := int64(len(history(t, dir).Generations[0].Logs)); listings != 2 || names > all/3 || reads != 0 {
+			t.Errorf("a minute took %d listings with %d names of %d, and %d reads", listings, names, all, reads)
+		}
+	})
+}
+
+// Snapshots, merges and removals change what is at the target all the time.
+func TestTidyingUpIsNoFault(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newSlowHome(t).start(t).watch(t.TempDir(), nil, Options{
+			SnapshotInterval: 170 * time.Second, MergeInterval: 130 * time.Second, RemovalInterval: 20 * time.Second, Retention: Retention{All: 1},
+		})
+		w.write("value", 10*time.Minute)
+		if w.count("removed old parts") < 3 || w.count("level=INFO") != w.count("level=") {
+			t.Error("want removals, and nothing to worry about")
+		}
+	})
+}
+
+func TestAnIdleClusterSendsASnapshotEachDay(t *testing.T) {
+	s := newSession(t, nil, "")
+	s.options.complete()
+	s.sent, s.uploads.newest = 7, Part{Last: 7, Size: 1000, Time: hour(0)}
+	if s.snapshotDue(hour(22)) || !s.snapshotDue(hour(23)) {
+		t.Error("want another after 23 hours, before a rule of the bucket removes the only one")
+	}
+}
+
+func TestATargetThatAnotherClusterHasTakenIsLeft(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		dir := t.TempDir()
+		w := newSlowHome(t).start(t).watch(dir, nil, Options{})
+		w.write("before", 20*time.Second)
+		removeAll(t, dir, "*")
+		ok(t, os.WriteFile(filepath.Join(dir, identityName), []byte(`{"format":1,"cluster":"another"}`), 0o600))
+		w.write("after", time.Minute)
+		removeAll(t, dir, "0*")
+		w.write("after", 2*time.Minute)
+		if left, _ := os.ReadDir(dir); len(left) != 1 || w.holds() == "" || w.count("a prefix of its own") == 0 {
+			t.Errorf("fault %q, and at the target: %v", w.holds(), left)
+		}
+	})
+}
+
+// newTestRecorder returns a recorder that has sent the snapshot of an empty database.
+func newTestRecorder(t *testing.T, dir, run string, log *journal) *Recorder {
+	database := filepath.Join(t.TempDir(), "db")
+	file, err := store.Open(database, store.Options{NoSync: true})
+	ok(t, err)
+	ok(t, file.Close())
+	r, err := NewRecorder(t.Context(), "file://"+dir, cluster.String(), Options{Run: run}, slog.New(slog.NewTextHandler(log, nil)))
+	ok(t, err)
+	t.Cleanup(func() { ok(t, r.Close()) })
+	_, err = r.Begin(t.Context(), database)
+	ok(t, err)
+	return r
+}
+
+// record has recorders send a change every five seconds for a while, and reports whether one wanted to begin anew.
+func record(t *testing.T, d time.Duration, all ...*Recorder) (anew bool) {
+	for end := time.Now().Add(d); time.Now().Before(end); pass(5 * time.Second) {
+		for _, r := range all {
+			put := []*mvccpb.Event{{Kv: &mvccpb.KeyValue{Key: []byte("key"), Value: []byte("value")}}}
+			ok(t, errors.Join(r.Add(r.noted+1, put, nil), r.Flush(t.Context(), time.Now())))
+			anew = r.Maintain(t.Context()) || anew
+		}
+	}
+	return anew
+}
+
+func TestARecorderBeginsAnewWhenPartsAreLost(t *testing.T) {
+	for _, loss := range losses {
+		t.Run(loss.name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				dir, log := t.TempDir(), &journal{}
+				r := newTestRecorder(t, dir, "run", log)
+				if record(t, 70*time.Second, r) {
+					t.Fatalf("it begins anew without a loss:\n%s", log)
+				}
+				loss.do(t, dir, history(t, dir).Generations[0])
+				if !record(t, 65*time.Second, r) || log.count("kind="+string(loss.kind)) != 1 {
+					t.Errorf("it goes on:\n%s", log)
+				}
+			})
+		})
+	}
+}

@@ -1,0 +1,136 @@
+package backup
+
+import (
+	"context"
+	"slices"
+	"time"
+)
+
+// Holdings is what a generation can restore.
+type Holdings struct {
+	Spans      []HeldSpan // the oldest first
+	Snapshots  int
+	Parts      int   // of all kinds
+	Bytes      int64 // of them
+	Unreadable int   // files that count for nothing: damaged, archived, of another key, or no parts at all
+}
+
+// HeldSpan is a span in which every moment can be restored.
+type HeldSpan struct {
+	Span
+	Proven time.Time // the generation's newest moment that was restored to prove it, if that lies here
+	Gap    *Gap      // behind it; nil: none
+}
+
+// Gap is a run of entries that was lost. The log between old snapshots is removed on purpose, and is none.
+type Gap struct {
+	First, Last uint64
+	Until       time.Time // when moments can be restored again; else the generation's newest
+}
+
+// Inventory returns what each generation can restore, the newest first. It verifies the heads of the snapshots, of
+// the newest proof and of the parts with which spans end. Whether all parts are whole takes Verify.
+func (h *History) Inventory(ctx context.Context) (all []Holdings, err error) {
+	for _, g := range h.Generations {
+		held, err := h.holdingsOf(ctx, g)
+		if err != nil {
+			return nil, err
+		}
+		all = append(all, held)
+	}
+	return all, nil
+}
+
+func (h *History) holdingsOf(ctx context.Context, g Generation) (held Holdings, err error) {
+	for _, p := range slices.Concat(g.Snapshots, g.Logs, g.Hashes, g.Proofs) {
+		held.Parts++
+		held.Bytes += p.Size
+	}
+	listed := len(g.Snapshots) + len(g.Logs)
+	unreadable := func(p Part) bool {
+		ok := false
+		if err == nil {
+			_, ok, err = h.at.authentic(ctx, p)
+		}
+		return !ok
+	}
+	g.Snapshots = slices.DeleteFunc(slices.Clone(g.Snapshots), unreadable)
+	g.Logs = slices.DeleteFunc(slices.Clone(g.Logs), func(p Part) bool { return p.Size < leastPartBytes })
+	runs := g.runs()
+	for i := 0; i < len(runs) && err == nil; {
+		if end := runs[i].end; end.Kind == logPart && unreadable(end) {
+			g.Logs = slices.DeleteFunc(g.Logs, func(p Part) bool { return p == end })
+			runs = g.runs()
+			continue
+		}
+		i++
+	}
+	if err != nil {
+		return held, err
+	}
+	held.Snapshots, held.Unreadable = len(g.Snapshots), listed-len(g.Snapshots)-len(g.Logs)
+	proof, _, proven, err := h.at.newestAuthentic(ctx, g.Proofs)
+	for i, r := range runs {
+		s := HeldSpan{Span: Span{g.Name, r.from.Time, r.end.Time, r.from.Revision, r.end.Revision}, Gap: g.lostBehind(r.end)}
+		if s.Gap != nil && i+1 < len(runs) {
+			s.Gap.Until = runs[i+1].from.Time
+		}
+		if proven && r.has(proof.Last) {
+			s.Proven = proof.Time
+		}
+		held.Spans = append(held.Spans, s)
+	}
+	return held, err
+}
+
+// unbrokenRun leads from a snapshot to the end of a part.
+type unbrokenRun struct{ from, end Part }
+
+func (r unbrokenRun) has(index uint64) bool { return r.from.Last <= index && index <= r.end.Last }
+
+// runs returns the longest unbroken runs of a generation, by the names of its parts.
+func (g *Generation) runs() (all []unbrokenRun) {
+	logs := g.Logs
+	for _, s := range g.Snapshots {
+		if len(all) == 0 || s.Last > all[len(all)-1].end.Last {
+			all = append(all, unbrokenRun{s, s})
+		}
+		end := &all[len(all)-1].end
+		if end.before(s) {
+			*end = s
+		}
+		for ; len(logs) > 0 && logs[0].First <= end.Last+1; logs = logs[1:] {
+			if end.before(logs[0]) {
+				*end = logs[0]
+			}
+		}
+	}
+	return all
+}
+
+// restores reports whether a snapshot and the log behind it lead to an entry.
+func (g *Generation) restores(index uint64) bool {
+	return slices.ContainsFunc(g.runs(), func(r unbrokenRun) bool { return r.has(index) })
+}
+
+// reaches returns the newest moment that the generation restores; zero if there is none.
+func (g *Generation) reaches() time.Time {
+	runs := g.runs()
+	if len(runs) == 0 {
+		return time.Time{}
+	}
+	return runs[len(runs)-1].end.Time
+}
+
+// lostBehind returns the gap behind the end of a run; nil if nothing follows, or if the run is one of the
+// snapshots that are kept without their log.
+func (g *Generation) lostBehind(end Part) *Gap {
+	next, ok := g.behind(end.Last)
+	based := slices.ContainsFunc(g.Snapshots, func(s Part) bool { return next.First <= s.Last+1 && s.Last <= next.Last })
+	if !ok || end.Kind == snapshotPart && based {
+		return nil
+	}
+	gap := newGap(end, next)
+	newest, _ := g.newest()
+	return &Gap{gap.First, gap.Last, newest.Time}
+}

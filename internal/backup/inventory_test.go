@@ -1,0 +1,43 @@
+package backup
+
+import (
+	"fmt"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+
+	"kvd/internal/backup/target"
+)
+
+func TestTheInventoryTellsGapsFromWhatWasRemovedAsOld(t *testing.T) {
+	dir, all := t.TempDir(), []Generation{run(1, 0, 24*4, 0, 24, 48, 80)}
+	to, err := target.Parse("file://" + dir)
+	ok(t, err)
+	g := without(all, Retention{All: 1, Daily: 30}.expired(all, anyPart))[0]
+	g.Logs = slices.DeleteFunc(g.Logs, func(p Part) bool { return p.Time.Equal(hour(60)) || p.Time.Equal(hour(90)) })
+	proof := Part{Generation: g.Name, Kind: proofPart, First: 830, Last: 830, Time: hour(82)}
+	lay(t, archive{Target: to, cluster: cluster.String()}, slices.Concat(g.Snapshots, g.Logs, []Part{proof})...)
+	for _, added := range []Part{ // they would close the last gap
+		{Generation: g.Name, Kind: snapshotPart, First: 970, Last: 970, Time: hour(200)},
+		{Generation: g.Name, Kind: logPart, First: 911, Last: 2000, Time: hour(200)},
+	} {
+		ok(t, os.WriteFile(path(dir, added), make([]byte, 1000), 0o600))
+	}
+	inventory, err := history(t, dir).Inventory(t.Context())
+	ok(t, err)
+	var got strings.Builder
+	for _, s := range inventory[0].Spans {
+		fmt.Fprintf(&got, "%v-%v", s.From.Sub(hour(0)).Hours(), s.To.Sub(hour(0)).Hours())
+		if !s.Proven.IsZero() {
+			got.WriteString(" proven")
+		}
+		if s.Gap != nil {
+			fmt.Fprintf(&got, " gap %d-%d until %v", s.Gap.First, s.Gap.Last, s.Gap.Until.Sub(hour(0)).Hours())
+		}
+		got.WriteString("; ")
+	}
+	if want := "0-0; 24-24; 48-59 gap 611-620 until 80; 80-89 proven gap 911-920 until 95; "; got.String() != want || inventory[0].Snapshots != 4 || inventory[0].Unreadable != 2 {
+		t.Errorf("%s%d snapshots, %d unreadable; want %s", &got, inventory[0].Snapshots, inventory[0].Unreadable, want)
+	}
+}

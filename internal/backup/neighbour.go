@@ -1,0 +1,96 @@
+package backup
+
+import (
+	"context"
+	"fmt"
+	"slices"
+)
+
+const (
+	// mostNeighbours is how many generations are watched on either side of a session's own. A second
+	// writer has begun one of the newest, or sends to one that was the newest before.
+	mostNeighbours = 3
+	// quietSkips is how many audits leave out a generation that is quiet: its sender may be suspended.
+	quietSkips = 60
+)
+
+// neighbour is what audits know of another generation.
+type neighbour struct {
+	looked bool
+	end    Part // of its log
+	quiet  int  // audits in a row that have not seen it grow
+	rival  bool // a second writer was seen there
+}
+
+// watchNeighbours looks for a second writer in the generations beside a session's own, which has been listed.
+func (a *auditor) watchNeighbours(ctx context.Context, own *Generation, end *audited) error {
+	all, err := generationsAt(ctx, a.at)
+	if err != nil {
+		return err
+	}
+	all = slices.DeleteFunc(all, func(g Generation) bool { return g.Name == own.Name })
+	newer := 0
+	for newer < len(all) && (all[newer].number > own.number || all[newer].number == own.number && all[newer].Name > own.Name) {
+		newer++
+	}
+	watched := map[string]*neighbour{}
+	for i := range all[:min(len(all), newer+mostNeighbours)] {
+		if i >= mostNeighbours && i < newer {
+			continue
+		}
+		g := &all[i]
+		n := a.neighbours[g.Name]
+		if n == nil {
+			n = &neighbour{}
+		}
+		watched[g.Name] = n
+		if i >= newer && !n.rival && n.quiet >= quietAudits && n.quiet%quietSkips != 0 {
+			n.quiet++
+			continue
+		}
+		if err := a.watch(ctx, own, g, i < newer, n, end); err != nil {
+			return err
+		}
+	}
+	a.neighbours = watched
+	return nil
+}
+
+// watch looks at another generation. A second writer is at work there if it grows from one audit to the
+// next, whatever the clocks say, or if it overlaps with this one and has grown since the session began.
+func (a *auditor) watch(ctx context.Context, own, g *Generation, newer bool, n *neighbour, end *audited) error {
+	if err := g.list(ctx, listingFrom{a.at, n.end.First}); err != nil {
+		return err
+	}
+	last, _ := (&Generation{Logs: g.Logs}).newest()
+	if !n.end.before(last) {
+		n.looked = true
+		if n.quiet++; !newer || n.quiet < quietAudits {
+			return nil
+		}
+		_, h, ok, err := a.at.newestAuthentic(ctx, g.Snapshots)
+		end.superseded = end.superseded || ok && !a.isOwn(h)
+		return err
+	}
+	h, active, err := a.at.authentic(ctx, last)
+	if active = active && !a.isOwn(h); active && !n.looked {
+		both := &History{at: a.at, Generations: []Generation{*own, *g}}
+		if newer {
+			slices.Reverse(both.Generations)
+		}
+		var overlaps []Overlap
+		overlaps, err = both.Overlaps(ctx)
+		active = len(overlaps) > 0 && last.Time.After(a.begun)
+	}
+	if err != nil {
+		return err
+	}
+	n.looked, n.end, n.quiet = true, last, 0
+	if active {
+		n.rival, end.rival = true, fmt.Sprintf("somebody else has sent %s", last)
+	}
+	return nil
+}
+
+// isOwn reports whether a part is of this run of a recorder, which has two generations while it begins anew.
+func (a *auditor) isOwn(h head) bool { return h.Run != "" && h.Run == a.options.Run }

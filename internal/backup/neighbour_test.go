@@ -1,0 +1,128 @@
+package backup
+
+import (
+	"errors"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+// both lets two members write 20 times in a while; the one nothing, if its value is empty.
+func both(d time.Duration, one *watched, value string, other *watched) {
+	var writing sync.WaitGroup
+	for w, value := range map[*watched]string{one: value, other: "copy"} {
+		writing.Go(func() {
+			for end := time.Now().Add(d); time.Now().Before(end); time.Sleep(d / 20) {
+				if value != "" {
+					w.put("key", value)
+				}
+			}
+		})
+	}
+	writing.Wait()
+	synctest.Wait()
+}
+
+func TestAClusterAndItsCopyAreBothTold(t *testing.T) {
+	for name, test := range map[string]struct {
+		ahead     time.Duration // for which the real one writes before the copy starts
+		value     string        // that it writes afterwards
+		snapshots int           // of both together, at most
+	}{
+		"the copy is behind, and begins a generation":    {20 * time.Second, "real", 2},
+		"the copy is behind a cluster that is idle":      {20 * time.Second, "", 2},
+		"the copy goes on with the same generation":      {0, "real", 3},
+		"the copy goes on where an idle cluster will be": {0, "", 2},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				dir, h := t.TempDir(), newSlowHome(t)
+				n := h.start(t)
+				first := n.watch(dir, nil, Options{})
+				first.write("real", 10*time.Second)
+				pass(10 * time.Second)
+				n.flush()
+				image := h.image(t)
+				first.write("real", test.ahead)
+				pass(10 * time.Second)
+				second := image.start(t).watch(dir, nil, Options{})
+				pass(2 * time.Second)
+
+				both(2*time.Minute, first, test.value, second)
+				if first.holds() != string(secondWriter) || second.holds() != string(secondWriter) {
+					t.Errorf("after two minutes the real one has the fault %q, and the copy %q", first.holds(), second.holds())
+				}
+				both(8*time.Minute, first, test.value, second)
+				if sent := first.count("sent a snapshot") + second.count("sent a snapshot"); sent > test.snapshots {
+					t.Errorf("they fight: %d snapshots", sent)
+				}
+				for _, w := range []*watched{first, second} {
+					if w.holds() != string(secondWriter) || w.count("level=ERROR") != 1 {
+						t.Errorf("fault %q, told %d times", w.holds(), w.count("level=ERROR"))
+					}
+				}
+				var overlap *OverlapError
+				if _, err := history(t, dir).Plan(t.Context(), Goal{}); !errors.As(err, &overlap) {
+					t.Fatalf("a restore does not ask: %v", err)
+				}
+
+				second.end()
+				first.write("real again", 10*time.Second)
+				pass(7 * time.Minute)
+				there := history(t, dir)
+				newest, _ := there.Generations[0].newest()
+				if got := restored(t, there, Goal{Generation: newest.Generation, Index: newest.Last}); first.holds() != "" || !strings.HasPrefix(got, "real again") {
+					t.Errorf("without the copy: fault %q, and the newest generation has %q", first.holds(), got)
+				}
+			})
+		})
+	}
+}
+
+func TestAGenerationThatHasEndedIsNoSecondWriter(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		dir, h := t.TempDir(), newSlowHome(t)
+		h.start(t).stop()
+		image := h.image(t)
+		w := h.start(t).watch(dir, nil, Options{})
+		w.write("lost", 30*time.Second)
+		w.end()
+		w = image.start(t).watch(dir, nil, Options{})
+		w.write("turned back", 10*time.Second)
+		pass(6 * time.Minute)
+		if w.isCurrent(t); w.count("level=ERROR") != 0 || w.count("sent a snapshot") != 1 {
+			t.Error("want one snapshot, and no error")
+		}
+	})
+}
+
+// The last leader's part may arrive when the next has listed the target.
+func TestALatePartOfTheSameHistoryIsNoSecondWriter(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		dir, n := t.TempDir(), newSlowHome(t).start(t)
+		last := n.watch(dir, nil, Options{})
+		last.write("value", 20*time.Second)
+		next := n.watch(dir, nil, Options{})
+		last.write("value", 8*time.Second)
+		last.end()
+		next.write("value", 2*time.Minute)
+		if next.count("level=INFO") != next.count("level=") || len(history(t, dir).Generations) != 1 {
+			t.Error("want one generation, and nothing to worry about")
+		}
+	})
+}
+
+func TestRecordersTellAnotherRunFromTheirOwn(t *testing.T) {
+	for run, want := range map[string]int{"one": 0, "other": 2} {
+		synctest.Test(t, func(t *testing.T) {
+			dir, log := t.TempDir(), &journal{}
+			older := newTestRecorder(t, dir, "one", log)
+			record(t, 20*time.Second, older)
+			if record(t, 3*time.Minute, older, newTestRecorder(t, dir, run, log)) || log.count("SECOND WRITER") != want {
+				t.Errorf("want %d errors, and no other snapshot:\n%s", want, log)
+			}
+		})
+	}
+}

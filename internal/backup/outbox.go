@@ -1,0 +1,223 @@
+package backup
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/klauspost/compress/zstd"
+
+	"kvd/internal/backup/target"
+	"kvd/internal/state"
+	"kvd/internal/wal"
+)
+
+const (
+	// slowPart is how long a part may take before the next are smaller: the backup is no newer than
+	// its last whole part, and a line that breaks loses all of one.
+	slowPart = 30 * time.Second
+	// mostHalvings bounds how small parts get: 256 KiB of 8 MiB. Below that, requests cost more than bytes.
+	mostHalvings = 5
+)
+
+// outbox is how far the log is at the target, and what waits to be sent.
+type outbox struct {
+	sent     uint64      // the last entry at the target
+	last     wal.Encoded // that entry
+	revision int64       // of the newest moment up to it
+	reached  time.Time   // the newest moment that the target has
+	lastTime time.Time   // when the newest part was sent
+
+	unsent   []wal.Encoded // behind sent; those of a tail are valid until it is asked for more
+	moments  []Moment      // behind sent
+	waiting  *encodedPart  // the first of both, which the target has not taken yet
+	halvings int           // of Options.PartBytes, for a slow line
+}
+
+// outboxBehind returns an outbox that goes on behind a part, which ends with an entry.
+func outboxBehind(p Part, last wal.Encoded) outbox {
+	last.Bytes = bytes.Clone(last.Bytes)
+	return outbox{sent: p.Last, last: last, revision: p.Revision, reached: p.Time}
+}
+
+// logRun is a run of entries, with what the head of their part says.
+type logRun struct {
+	part     Part
+	term     uint64 // of the last entry
+	previous string // as in head
+	moments  []Moment
+	bytes    int // of the entries
+}
+
+// encodedPart is a part that is ready to be sent.
+type encodedPart struct {
+	logRun
+	last wal.Encoded
+	body []byte
+}
+
+// collectMoments takes over what the timeline has noted since the last time.
+func (s *session) collectMoments() {
+	before := Moment{Index: s.sent, Time: s.reached}
+	if n := len(s.moments); n > 0 {
+		before = s.moments[n-1]
+	}
+	for _, m := range s.timeline.behind(before.Index) {
+		if !m.Since.IsZero() && m.Since.Before(before.Time) {
+			m = m.unknownSince(before.Time) // the backup knows more than this member
+		}
+		s.addMoment(m)
+		before = m
+	}
+}
+
+func (o *outbox) addMoment(m Moment) {
+	if len(o.moments) >= mostWaiting {
+		o.moments = thin(o.moments, mostWaiting/2)
+	}
+	o.moments = append(o.moments, m)
+}
+
+// sendLog sends entries up to those of the view, which has been noted. It begins no other part once
+// pause says so: a line that takes hours to catch up must not hold up the rest.
+func (s *session) sendLog(ctx context.Context, view *state.View, pause func() bool) (err error) {
+	if err := s.sendWaiting(ctx); err != nil {
+		return err
+	}
+	for s.sent < view.Applied && s.member.Replica.Status().Leading() {
+		begun := time.Now()
+		if len(s.unsent) == 0 {
+			if s.unsent, err = s.tail.Next(view.Applied, view.Term, s.options.PartBytes); err != nil {
+				return err
+			}
+		}
+		size, err := s.sendNext(ctx)
+		if err != nil {
+			return err
+		}
+		s.merge(ctx)
+		if s.sent >= view.Applied || pause() {
+			break
+		}
+		select { // what an absent target lacks must not keep the member from its work
+		case <-time.After(time.Duration(size)*time.Second/time.Duration(s.options.SnapshotRate) - time.Since(begun)):
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+	return nil
+}
+
+// sendNext sends a part with the first of the unsent entries, and returns how many bytes they have.
+func (s *session) sendNext(ctx context.Context) (size int, err error) {
+	n := 0
+	for n < len(s.unsent) && (n == 0 || size+len(s.unsent[n].Bytes) <= s.partBytes()) {
+		size += len(s.unsent[n].Bytes)
+		n++
+	}
+	if s.waiting, err = s.encode(s.unsent[:n]); err != nil {
+		return 0, err
+	}
+	return size, s.sendWaiting(ctx)
+}
+
+// partBytes returns how many bytes of entries the next part may have.
+func (s *session) partBytes() int { return s.options.PartBytes >> s.halvings }
+
+// sayIdle sends the last entry once more, with a time at which it was the newest, if nothing has been
+// written for long: else the backup could not tell an idle cluster from entries that were never sent.
+func (s *session) sayIdle(ctx context.Context, at time.Time, revision int64) (err error) {
+	if time.Since(s.lastTime) < s.options.IdleInterval {
+		return nil
+	}
+	s.moments = append([]Moment{{Time: millisecond(at), Index: s.sent, Revision: revision}}, s.moments...)
+	if s.waiting, err = s.encode([]wal.Encoded{s.last}); err != nil {
+		return err
+	}
+	return s.sendWaiting(ctx)
+}
+
+// encode makes a part of entries, with the moments that lie in it.
+func (s *session) encode(all []wal.Encoded) (*encodedPart, error) {
+	first, last := all[0], all[len(all)-1]
+	within := momentsUpTo(s.moments, last.Index)
+	run := logRun{
+		part:    Part{Generation: s.generation, Kind: logPart, First: first.Index, Last: last.Index, Revision: s.revision},
+		moments: s.moments[:within:within],
+	}
+	// The end of a part that is cut for its size lies between two moments: it had been applied
+	// at the later one, and its revision is at least that of the earlier one.
+	run.part.Time = s.moments[min(within, len(s.moments)-1)].Time
+	if within > 0 {
+		end := s.moments[within-1]
+		if run.part.Revision = end.Revision; end.Index == last.Index {
+			run.part.Time = end.Time
+		}
+	}
+	if s.last.Bytes != nil && s.last.Index+1 == first.Index {
+		run.previous = entryDigest(s.at.keys.first(), s.last.Bytes)
+	}
+	return s.encodeRun(run, all, s.encoder)
+}
+
+// encodeRun makes the part of a run out of its entries.
+func (s *stream) encodeRun(run logRun, all []wal.Encoded, encoder *zstd.Encoder) (*encodedPart, error) {
+	last, key := all[len(all)-1], s.at.keys.first()
+	last.Bytes = bytes.Clone(last.Bytes)
+	run.term, run.bytes = last.Term, 0
+	for _, e := range all {
+		run.bytes += len(e.Bytes)
+	}
+	h := s.headOf(run.part, last.Term)
+	h.Digest, h.Previous, h.Moments = digestOf(key, last.Bytes), run.previous, thin(run.moments, mostMoments)
+	body, err := encodeLog(h, key, all, encoder)
+	if err != nil {
+		return nil, err
+	}
+	run.part.Size = int64(len(body))
+	return &encodedPart{run, last, body}, nil
+}
+
+// sendWaiting sends the part that waits. One that the target does not take waits on, unless smaller
+// ones are to take its place.
+func (s *session) sendWaiting(ctx context.Context) error {
+	made, begun := s.waiting, time.Now()
+	if made == nil {
+		return nil
+	}
+	err := s.deliver(ctx, made)
+	if err != nil || time.Since(begun) > slowPart {
+		s.halvings = min(s.halvings+1, mostHalvings)
+	} else {
+		s.halvings = max(s.halvings-1, 0)
+	}
+	p := made.part
+	if err != nil {
+		if made.bytes > s.partBytes() && p.First < p.Last {
+			s.waiting = nil
+		}
+		return err
+	}
+	for len(s.unsent) > 0 && s.unsent[0].Index <= p.Last {
+		s.unsent = s.unsent[1:]
+	}
+	s.moments = append([]Moment(nil), s.moments[momentsUpTo(s.moments, p.Last):]...)
+	s.sent, s.last, s.revision, s.reached, s.lastTime, s.waiting = p.Last, made.last, p.Revision, p.Time, time.Now(), nil
+	s.uploads.logBytes += p.Size
+	s.merges.add(made.logRun)
+	s.delivered.Store(p.Last)
+	return nil
+}
+
+// deliver writes a part of the log. Repeating it is harmless: a name has one content.
+func (s *session) deliver(ctx context.Context, made *encodedPart) error {
+	p := made.part
+	s.audits.ledger.add(p)
+	if err := s.at.Create(ctx, p.name(), bytes.NewReader(made.body), p.Size); err != nil && !errors.Is(err, target.ErrExists) {
+		return fmt.Errorf("send %s: %w", p, err)
+	}
+	s.metrics.logs.Add(float64(p.Size))
+	return nil
+}

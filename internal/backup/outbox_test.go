@@ -1,0 +1,245 @@
+package backup
+
+import (
+	"context"
+	"crypto/rand"
+	"fmt"
+	"io"
+	"os"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"kvd/internal/backup/target"
+)
+
+// line is the way to a target.
+type line struct {
+	target.Target
+	rate    int64         // bytes a second; 0: any number
+	breaks  time.Duration // after which a request fails; 0: never
+	listing time.Duration // that one of a generation takes
+	down    atomic.Bool
+}
+
+func (l *line) before(at target.Target) target.Target { l.Target = at; return l }
+
+func (l *line) wait(ctx context.Context, d time.Duration) (err error) {
+	if l.down.Load() || l.breaks > 0 && d > l.breaks {
+		d, err = l.breaks, target.ErrUnavailable
+	}
+	select {
+	case <-time.After(d):
+		return err
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
+func (l *line) Create(ctx context.Context, name string, content io.Reader, size int64) error {
+	takes := time.Duration(0)
+	if l.rate > 0 {
+		takes = time.Duration(max(size, 0)) * time.Second / time.Duration(l.rate)
+	}
+	if err := l.wait(ctx, takes); err != nil {
+		return err
+	}
+	return l.Target.Create(ctx, name, content, size)
+}
+
+func (l *line) List(ctx context.Context, folder string) ([]target.Object, error) {
+	takes := l.listing
+	if folder == "" {
+		takes = 0
+	}
+	if err := l.wait(ctx, takes); err != nil {
+		return nil, err
+	}
+	return l.Target.List(ctx, folder)
+}
+
+func TestASlowLineCatchesUp(t *testing.T) {
+	for name, breaks := range map[string]time.Duration{"that holds": 0, "that breaks after 20 s": 20 * time.Second} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				l := &line{rate: 10_000, breaks: breaks} // a tenth of 100 kB/s, for a tenth of the bytes
+				w := newSlowHome(t).start(t).watch(t.TempDir(), l.before, Options{PartBytes: 800_000})
+				pass(10 * time.Second)
+				for i := range 200 {
+					value := make([]byte, 10_000)
+					rand.Read(value)
+					w.put(fmt.Sprint("large ", i), string(value))
+				}
+				w.put("key", "behind them")
+				pass(10 * time.Minute)
+				w.isCurrent(t)
+				slow := 0
+				for _, p := range history(t, w.dir).Generations[0].Logs {
+					if p.Size > 500_000 {
+						slow++
+					}
+				}
+				if slow > 1 {
+					t.Errorf("%d parts have taken 50 s or more", slow)
+				}
+			})
+		})
+	}
+}
+
+func TestAListingMayTakeLong(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		dir, n := t.TempDir(), newSlowHome(t).start(t)
+		w := n.watch(dir, nil, Options{})
+		w.write("before", 10*time.Second)
+		w.end()
+		w = n.watch(dir, (&line{listing: 3 * time.Minute}).before, Options{})
+		w.write("meanwhile", 2*time.Minute)
+		asked, want := time.Now(), w.written
+		w.write("meanwhile", 70*time.Second)
+		pass(10 * time.Second)
+		w.isCurrent(t)
+		hadAbout(t, history(t, dir), asked, want)
+	})
+}
+
+// hadAbout checks that a restore of a time has what watched.write had written then, give or take two seconds.
+func hadAbout(t *testing.T, h *History, at time.Time, want int) {
+	t.Helper()
+	_, number, _ := strings.Cut(restored(t, h, Goal{Time: at}), " ")
+	var got int
+	if fmt.Sscan(number, &got); got < want-2 || got > want+1 {
+		t.Errorf("at %v there was write %d, and a restore has %d", at, want, got)
+	}
+}
+
+// A member without a session is as one that follows: it has the times when its turn comes.
+func TestTimesAreNotedWhileNothingIsSent(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		dir, n, l := t.TempDir(), newSlowHome(t).start(t), &line{}
+		w := n.watch(dir, nil, Options{})
+		w.write("before", 10*time.Second)
+		w.end()
+		l.down.Store(true)
+		w = n.watch(dir, l.before, Options{})
+		w.write("meanwhile", 20*time.Second)
+		asked, want := time.Now(), w.written
+		w.write("meanwhile", 20*time.Second)
+		l.down.Store(false)
+		pass(2 * time.Minute)
+		hadAbout(t, history(t, dir), asked, want)
+	})
+}
+
+func TestTimesThatNobodyNotedAreSaidToBeUnknown(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		dir, n := t.TempDir(), newSlowHome(t).start(t)
+		w := n.watch(dir, nil, Options{})
+		w.write("before", 10*time.Second)
+		w.end()
+		known, _ := history(t, dir).Generations[0].newest()
+		w.write("unnoted", 10*time.Second)
+		n.watch(dir, nil, Options{}).write("after", 20*time.Second)
+		there := history(t, dir)
+		var unknown []Moment
+		for _, p := range there.Generations[0].Logs {
+			h, _, err := there.at.authentic(t.Context(), p)
+			ok(t, err)
+			for _, m := range h.Moments {
+				if !m.Since.IsZero() {
+					unknown = append(unknown, m)
+				}
+			}
+		}
+		if len(unknown) != 1 || !unknown[0].Since.Equal(known.Time) || unknown[0].Revision < known.Revision+10 {
+			t.Errorf("%+v, want one that begins with %v", unknown, known)
+		}
+	})
+}
+
+func TestMomentsThatAreLeftOutAreSaidToBeUnknown(t *testing.T) {
+	var all []Moment
+	for i := range 20 {
+		all = append(all, Moment{Time: hour(0).Add(time.Duration(i) * time.Second), Index: uint64(i)})
+	}
+	if left := thin(all, 2); !left[0].Since.Equal(all[0].Time) || !left[1].Since.Equal(all[10].Time) {
+		t.Errorf("%+v", left)
+	}
+	if left := thin(all, 10); !left[1].Since.IsZero() {
+		t.Errorf("%+v, though two seconds are as good as noted", left[1])
+	}
+}
+
+func TestPartsNameTheEntryBeforeThem(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newSlowHome(t).start(t).watch(t.TempDir(), nil, Options{MergeInterval: 50 * time.Second})
+		w.write("value", 2*time.Minute)
+		there := history(t, w.dir)
+		digests, compared := map[uint64]string{}, 0
+		for _, p := range there.Generations[0].Logs {
+			h, _, err := there.at.authentic(t.Context(), p)
+			ok(t, err)
+			if before, known := digests[p.First-1]; known {
+				if compared++; h.Previous != before {
+					t.Errorf("%s follows %q, want %q", p, h.Previous, before)
+				}
+			}
+			digests[p.Last] = h.Digest
+		}
+		if merged := there.Generations[0].redundant(anyPart); compared < 20 || len(merged) < 16 {
+			t.Errorf("%d parts compared, %d merged: too few to show anything", compared, len(merged))
+		}
+	})
+}
+
+// frozen is a target whose identity is in an archive, and that refuses to list unfinished uploads.
+type frozen struct{ target.Target }
+
+func (f frozen) Open(ctx context.Context, name string) (io.ReadCloser, error) {
+	if name == identityName {
+		return nil, target.ErrArchived
+	}
+	return f.Target.Open(ctx, name)
+}
+
+func (frozen) RemoveIncomplete(context.Context, time.Time, func(string) bool) error {
+	return target.ErrDenied
+}
+
+func TestAnArchivedIdentityAndAMissingRightStopNothing(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		dir, n := t.TempDir(), newSlowHome(t).start(t)
+		w := n.watch(dir, nil, Options{})
+		w.write("before", 10*time.Second)
+		w.end()
+		w = n.watch(dir, func(at target.Target) target.Target { return frozen{at} }, Options{SnapshotInterval: 30 * time.Second, RemovalInterval: 10 * time.Second})
+		w.write("after", 40*time.Second)
+		pass(10 * time.Second)
+		w.isCurrent(t)
+		if w.count("sent a snapshot") == 0 || w.count("level=WARN") != 1 || w.count("the backup itself is not affected") != 1 {
+			t.Error("want a snapshot, and one warning about uploads")
+		}
+
+		at, err := target.Parse("file://" + dir)
+		ok(t, err)
+		ok(t, os.Remove(dir+"/"+identityName))
+		for _, at := range []target.Target{frozen{at}, at} {
+			other := newSession(t, at, "").stream
+			other.at.cluster = "another"
+			if err := other.claim(t.Context()); err == nil || !strings.Contains(err.Error(), "cluster "+cluster.String()) {
+				t.Errorf("%v, want a refusal by the parts", err)
+			}
+		}
+	})
+}
+
+func TestOnlyTheBackupsNamesAreItsOwn(t *testing.T) {
+	p := Part{Generation: generationName(1, 2), Kind: snapshotPart, Time: hour(0)}
+	for name, own := range map[string]bool{p.name(): true, identityName: true, "films/long.mp4": false, "other/" + p.name(): false, p.Generation + "/notes": false} {
+		if isOwnName(name) != own {
+			t.Errorf("%s is its own: %v", name, !own)
+		}
+	}
+}

@@ -1,0 +1,85 @@
+package backup
+
+import (
+	"bytes"
+	"io"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/klauspost/compress/zstd"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"kvd/internal/auth"
+	"kvd/internal/state"
+)
+
+// login logs root in with a new key, and returns the secrets of that.
+func (n *node) login(number byte) (secrets [][]byte) {
+	key := auth.TokenKey{Made: time.Now().Truncate(time.Second)}
+	copy(key.Secret[:], bytes.Repeat([]byte{'k', 'e', 'y', '0' + number}, 8))
+	r := &pb.InternalAuthenticateRequest{Name: "root", SimpleToken: "theTokenNumber" + string('0'+number)}
+	state.SetTokenKey(r, key)
+	n.do(&state.Request{Authenticate: r})
+	n.flush()
+	return [][]byte{key.Secret[:], []byte(r.SimpleToken)}
+}
+
+// contentOf returns what all snapshots and parts of the log hold, uncompressed.
+func contentOf(t *testing.T, h *History) (all []byte) {
+	for _, p := range slices.Concat(h.Generations[0].Snapshots, h.Generations[0].Logs) {
+		part, err := h.at.openPart(t.Context(), p)
+		ok(t, err)
+		body, err := zstd.NewReader(part, zstd.WithDecoderConcurrency(1))
+		ok(t, err)
+		content, err := io.ReadAll(body)
+		ok(t, err)
+		body.Close()
+		ok(t, part.close())
+		all = append(all, content...)
+	}
+	return all
+}
+
+func TestNoTokenAndNoKeyLeavesTheCluster(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		dir, n := t.TempDir(), newSlowHome(t).start(t)
+		n.put("key", "a value that is found")
+		n.do(&state.Request{AuthUserAdd: &pb.AuthUserAddRequest{Name: "root", HashedPassword: "aGFzaA=="}})
+		n.do(&state.Request{AuthUserGrantRole: &pb.AuthUserGrantRoleRequest{User: "root", Role: "root"}})
+		n.do(&state.Request{AuthEnable: &pb.AuthEnableRequest{}})
+		var secrets [][]byte
+		for number := range byte(3) { // the first key is left in a free page alone
+			secrets = append(secrets, n.login(number)...)
+			pass(time.Second)
+		}
+		o := Options{MergeFrom: 2, MergeInterval: 8 * time.Second, Verify: verifyIn(t)}
+		w := n.watch(dir, nil, o)
+		for number := range byte(4) {
+			pass(5 * time.Second)
+			secrets = append(secrets, n.login(3+number)...)
+		}
+		w.end()
+		w = n.watch(dir, nil, o) // behind a login, which it sends again as the cluster is idle
+		pass(10 * time.Second)
+
+		there := history(t, dir)
+		if g := there.Generations[0]; len(there.Generations) != 1 || len(g.Proofs) == 0 || len(g.redundant(anyPart)) == 0 {
+			t.Fatalf("want one generation that is proven and has merged parts: %+v", there.Generations)
+		}
+		content := contentOf(t, there)
+		if !bytes.Contains(content, []byte("a value that is found")) {
+			t.Error("the search finds nothing at all")
+		}
+		for _, secret := range secrets {
+			if bytes.Contains(content, secret) {
+				t.Errorf("the backup has %s", secret)
+			}
+		}
+		_, view := rebuild(t, there, Goal{})
+		if view.Applied != n.View().Applied || !view.Users.Enabled() || len(view.Users.TokenKeys()) != 0 || len(n.View().Users.TokenKeys()) != 2 {
+			t.Errorf("restored: entry %d of %d, users on: %v, %d keys", view.Applied, n.View().Applied, view.Users.Enabled(), len(view.Users.TokenKeys()))
+		}
+	})
+}

@@ -1,0 +1,99 @@
+package backup
+
+import (
+	"bytes"
+	"os"
+	"slices"
+	"testing"
+	"time"
+
+	"kvd/internal/backup/target"
+)
+
+// lay writes parts that have a true head, and nothing else.
+func lay(t *testing.T, at archive, parts ...Part) {
+	t.Helper()
+	encoder, err := newEncoder()
+	ok(t, err)
+	for _, p := range parts {
+		body, err := encodeLog(head{Cluster: at.cluster, Name: p.name()}, at.keys.first(), nil, encoder)
+		ok(t, err)
+		ok(t, at.Create(t.Context(), p.name(), bytes.NewReader(body), int64(len(body))))
+	}
+}
+
+// layDays writes a generation with a snapshot for each of some days.
+func layDays(t *testing.T, at target.Target, days int) {
+	for day := range days {
+		index := uint64(day + 1)
+		lay(t, archive{Target: at, cluster: cluster.String()}, Part{Generation: generationName(1, 0), Kind: snapshotPart, First: index, Last: index, Revision: 1, Time: hour(24 * day)})
+	}
+}
+
+// Who may add files has no key, and so makes no head that counts.
+func TestAddedFilesRemoveNothing(t *testing.T) {
+	g := run(1, 0, 24*5, days(0, 5, 1)...)
+	each := func(count int, part func(i int) Part) (all []Part) {
+		for i := range count {
+			all = append(all, part(i))
+		}
+		return all
+	}
+	snapshot := func(generation string, index uint64, at time.Time) Part {
+		return Part{Generation: generation, Kind: snapshotPart, First: index, Last: index, Time: at}
+	}
+	for name, added := range map[string][]Part{
+		"snapshots of later days": each(40, func(i int) Part { return snapshot(g.Name, uint64(5000+i), hour(24*(6+i))) }),
+		"a later generation":      each(40, func(i int) Part { return snapshot(generationName(2, 0), uint64(i+1), hour(24*(6+i))) }),
+		"a log of later days": each(40, func(i int) Part {
+			return Part{Generation: g.Name, Kind: logPart, First: uint64(5000 + i), Last: uint64(5000 + i), Time: hour(24 * (6 + i))}
+		}),
+		"a later snapshot for each day":  each(5, func(i int) Part { return snapshot(g.Name, g.Snapshots[i].Last+220, hour(24*i+23)) }),
+		"a part that seems to be merged": {{Generation: g.Name, Kind: logPart, First: 1, Last: 5000, Time: hour(24*5 - 1)}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			dir, rule := t.TempDir(), Retention{All: 2, Daily: 30}
+			to, err := target.Parse("file://" + dir)
+			ok(t, err)
+			at := archive{Target: to, cluster: cluster.String(), keys: Keys{newKey(bytes.Repeat([]byte{1}, keyBytes))}}
+			lay(t, at, slices.Concat(g.Snapshots, g.Logs)...)
+			lay(t, archive{Target: to, cluster: at.cluster}, added...)
+			ok(t, os.Truncate(path(dir, added[0]), 0))
+			if len(added) == 1 {
+				ok(t, os.WriteFile(path(dir, added[0]), make([]byte, 1000), 0o600))
+			}
+			_, err = removeExpired(t.Context(), at, rule)
+			ok(t, err)
+			kept := without([]Generation{g}, rule.expired([]Generation{g}, anyPart))[0]
+			for _, p := range slices.Concat(kept.Snapshots, kept.Logs) {
+				if _, err := os.Stat(path(dir, p)); err != nil {
+					t.Fatal(err)
+				}
+			}
+		})
+	}
+}
+
+func TestPartsOfAnEarlierKeyGetOld(t *testing.T) {
+	all := []Generation{run(2, 24*3, 24*10, days(3, 10, 0)...), run(1, 0, 24*3, days(0, 3, 0)...)}
+	asked := 0
+	left := without(all, Retention{All: 2, Daily: 5}.expired(all, func(p Part) bool {
+		asked++
+		return p.Generation == all[0].Name
+	}))
+	if len(left) != 1 || asked > 40 {
+		t.Errorf("%d generations are left, after %d looks at heads", len(left), asked)
+	}
+}
+
+func TestSnapshotsOfAnIdleClusterGetOld(t *testing.T) {
+	g := Generation{Name: generationName(1, 0)}
+	for day := range 50 {
+		g.Snapshots = append(g.Snapshots, Part{Generation: g.Name, Kind: snapshotPart, First: 7, Last: 7, Time: hour(24*day + 12)})
+	}
+	for daily, want := range map[int]int{30: 31, 0: 4} { // three days, and the one that leads there
+		if left := without([]Generation{g}, Retention{All: 2, Daily: daily}.expired([]Generation{g}, anyPart))[0].Snapshots; len(left) != want || left[want-1] != g.Snapshots[49] {
+			t.Errorf("with %d daily snapshots %d are left, want the newest %d", daily, len(left), want)
+		}
+	}
+}
