@@ -183,6 +183,6 @@ func newBackupCommand(t *tool) *cobra.Command {
 		Short: "Works on continuous backups",
 	}
 	t.addFileFlags(group)
-	group.AddCommand(newBackupVerifyCommand(t), newBackupRunCommand(t), newBackupReadCommand(t))
+	group.AddCommand(newBackupListCommand(t), newBackupVerifyCommand(t), newBackupRunCommand(t), newBackupReadCommand(t))
 	return group
 }

@@ -1,0 +1,182 @@
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"os/signal"
+	"slices"
+	"strings"
+	"syscall"
+	"time"
+
+	"github.com/dustin/go-humanize"
+	"github.com/spf13/cobra"
+
+	"kvd/cmd/internal/cli"
+	"kvd/internal/backup"
+)
+
+func newBackupListCommand(t *tool) *cobra.Command {
+	var keyFile string
+	cmd := &cobra.Command{
+		Use:   "list <target>",
+		Short: "Shows what a continuous backup can restore: from when to when, gaps, proofs and size",
+		Long: `Shows the spans of time in which every moment can be restored, the oldest first, and
+the gaps where parts were lost. Of older days one snapshot each is kept, which is a
+span of one moment. If two clusters have written at the same time, both are named.
+
+It reads names and a few heads, so it is quick and needs no room; "kvd backup verify"
+shows that the content is whole. The exit code is 1 if nothing can be restored.`,
+		Example: `  kvd backup list s3://backups/kvd
+  kvd backup list file:///mnt/backup --backup-key-file backup.key -w json`,
+		Run: t.run(func(_ *cobra.Command, args []string) error { return runBackupList(t, keyFile, args) }),
+	}
+	cmd.Flags().StringVar(&keyFile, "backup-key-file", "", "File with the key of an encrypted backup")
+	return cmd
+}
+
+func runBackupList(t *tool, keyFile string, args []string) error {
+	if len(args) != 1 {
+		return cli.Failf(cli.ExitBadArgs, "list requires exactly one argument, where the backup lies")
+	}
+	if err := t.checkFormat(); err != nil {
+		return err
+	}
+	keys, err := backup.ReadKeys(keyFile)
+	if err != nil {
+		return err
+	}
+	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM, syscall.SIGINT)
+	defer stop()
+	history, err := backup.Open(ctx, args[0], keys)
+	if err != nil {
+		return err
+	}
+	inventory, err := history.Inventory(ctx)
+	if err != nil {
+		return err
+	}
+	overlaps, err := history.Overlaps(ctx)
+	if err != nil {
+		return err
+	}
+	a := newListAnswer(history.Cluster, inventory, overlaps)
+	if len(a.Spans) == 0 {
+		if _, err := history.Plan(ctx, backup.Goal{}); err != nil { // as a restore says it
+			return err
+		}
+		return fmt.Errorf("%w: no snapshot can be read; if the backup is encrypted, give --backup-key-file", backup.ErrNoBackup)
+	}
+	for _, o := range overlaps {
+		fmt.Fprintf(t.errs, "Warning: %s. Stop the copy, or set its backup to another place; a restore asks which is meant.\n", o)
+	}
+	if a.Unreadable > 0 {
+		fmt.Fprintf(t.errs, "Warning: files that are named like parts and do not count: %d. They are damaged, archived, or encrypted with another key.\n", a.Unreadable)
+	}
+	return a.print(t)
+}
+
+// listAnswer is what "kvd backup list" prints. Spans and gaps have the oldest first.
+type listAnswer struct {
+	Cluster    string       `json:"cluster"`
+	Proven     time.Time    `json:"proven,omitzero"`
+	Snapshots  int          `json:"snapshots"`
+	Parts      int          `json:"parts"`
+	Size       int64        `json:"size"`
+	Unreadable int          `json:"unreadable"`
+	Spans      []listedSpan `json:"spans"`
+	Gaps       []listedGap  `json:"gaps"`
+	Overlaps   [][2]string  `json:"overlaps"` // generations, the older first
+}
+
+type listedSpan struct {
+	Generation   string    `json:"generation"`
+	From         time.Time `json:"from"`
+	To           time.Time `json:"to"`
+	FromRevision int64     `json:"from_revision"`
+	ToRevision   int64     `json:"to_revision"`
+	Proven       time.Time `json:"proven,omitzero"`
+}
+
+type listedGap struct {
+	Generation string    `json:"generation"`
+	From       time.Time `json:"from"`
+	To         time.Time `json:"to"`
+	FirstEntry uint64    `json:"first_entry"`
+	LastEntry  uint64    `json:"last_entry"`
+}
+
+func newListAnswer(cluster string, inventory []backup.Holdings, overlaps []backup.Overlap) *listAnswer {
+	a := &listAnswer{Cluster: cluster, Gaps: []listedGap{}, Overlaps: [][2]string{}}
+	for _, held := range slices.Backward(inventory) {
+		a.Snapshots, a.Parts, a.Size, a.Unreadable = a.Snapshots+held.Snapshots, a.Parts+held.Parts, a.Size+held.Bytes, a.Unreadable+held.Unreadable
+		for _, s := range held.Spans {
+			a.Spans = append(a.Spans, listedSpan{s.Generation, s.From, s.To, s.FromRevision, s.ToRevision, s.Proven})
+			if !s.Proven.IsZero() {
+				a.Proven = s.Proven
+			}
+			if gap := s.Gap; gap != nil {
+				a.Gaps = append(a.Gaps, listedGap{s.Generation, s.To, gap.Until, gap.First, gap.Last})
+			}
+		}
+	}
+	for _, o := range overlaps {
+		a.Overlaps = append(a.Overlaps, [2]string{o.Older.Generation, o.Newer.Generation})
+	}
+	return a
+}
+
+func (a *listAnswer) print(t *tool) error {
+	if t.format == "json" {
+		line, err := json.Marshal(a)
+		if err != nil {
+			return err
+		}
+		return t.write(string(line) + "\n")
+	}
+	proven := "never"
+	if !a.Proven.IsZero() {
+		proven = a.Proven.Format(time.RFC3339)
+	}
+	summary := []field{{"cluster", a.Cluster}, {"proven", proven}, {"snapshots", a.Snapshots}, {"parts", a.Parts}, {"size", a.Size}}
+	header, rows := []string{"generation", "from", "to", "revisions", "state"}, a.rows()
+	var text strings.Builder
+	if t.format == "fields" {
+		for _, row := range rows {
+			for i, value := range row {
+				summary = append(summary, field{header[i], value})
+			}
+		}
+		for _, f := range summary {
+			fmt.Fprintf(&text, "%q : %v\n", f.name, f.value)
+		}
+		return t.write(text.String())
+	}
+	summary[len(summary)-1].value = humanize.Bytes(uint64(a.Size))
+	for _, f := range summary {
+		fmt.Fprintf(&text, "%-10s %v\n", f.name+":", f.value)
+	}
+	if err := cli.WriteTable(&text, header, rows); err != nil {
+		return err
+	}
+	return t.write(text.String())
+}
+
+// rows returns the spans, each followed by its gap. Times are as --at takes them.
+func (a *listAnswer) rows() (rows [][]string) {
+	const exact = "2006-01-02T15:04:05.000Z07:00"
+	for _, s := range a.Spans {
+		state := "restorable"
+		if !s.Proven.IsZero() {
+			state = "restorable, proven"
+		}
+		rows = append(rows, []string{s.Generation, s.From.Format(exact), s.To.Format(exact), fmt.Sprintf("%d to %d", s.FromRevision, s.ToRevision), state})
+		for _, g := range a.Gaps {
+			if g.Generation == s.Generation && g.From.Equal(s.To) {
+				rows = append(rows, []string{g.Generation, g.From.Format(exact), g.To.Format(exact), "", "GAP: parts are lost"})
+			}
+		}
+	}
+	return rows
+}
