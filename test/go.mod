@@ -6,6 +6,8 @@ toolchain go1.26.12
 
 require (
 	github.com/anishathalye/porcupine v1.3.1
+	github.com/chromedp/cdproto v0.160.1
+	github.com/chromedp/chromedp v0.24.0
 	github.com/creack/pty v1.1.24
 	github.com/google/pprof v0.0.0-20261207092506-5fc685c84086
 	github.com/summerwind/h2spec v2.2.1+incompatible
@@ -20,6 +22,7 @@ require (
 	cloud.google.com/go/compute/metadata v0.9.0 // indirect
 	github.com/cncf/xds/go v0.0.0-20260202195803-dba9d589def2 // indirect
 	github.com/envoyproxy/protoc-gen-validate v1.3.3 // indirect
+	github.com/go-json-experiment/json v0.0.0-20260213210345-44df1a37e875 // indirect
 	github.com/tidwall/btree v1.8.2 // indirect
 	golang.org/x/oauth2 v0.36.0 // indirect
 )

@@ -119,6 +119,7 @@ func allCommands() []namedCommand {
 		{"cluster", newClusterCommand},
 		{"status", newStatusCommand},
 		{"doctor", newDoctorCommand},
+		{"ui", newUICommand},
 		{"top", newTopCommand},
 		{"support", newSupportCommand},
 		{"make-mirror", newMirrorCommand},

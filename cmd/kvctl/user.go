@@ -25,8 +25,9 @@ type userAddOptions struct {
 
 func newUserCommand(p *program) *cobra.Command {
 	group := &cobra.Command{
-		Use:   "user <subcommand>",
-		Short: "Shows and changes users and their roles",
+		Use:     "user <subcommand>",
+		Aliases: []string{"u"},
+		Short:   "Shows and changes users and their roles",
 		Long: `Shows and changes users, their passwords and their roles.
 
 $ kvctl user add alice

@@ -69,6 +69,7 @@ type Listen struct {
 	Client       []url.URL
 	ClientHTTP   []url.URL // not empty: Client serves gRPC only
 	Metrics      []url.URL
+	UI           []url.URL
 	Local        string // path of the socket for users of this host; "": none
 	ReusePort    bool
 	ReuseAddress bool

@@ -171,6 +171,11 @@ func ownOptions() []*option {
 			bind: func(c *Config) value { return set{&c.Auth.SystemUsers} },
 		},
 		{
+			name: "listen-ui-urls", section: sectionOwn, flags: own,
+			help: "URLs to serve the member's page on, with the TLS and the users of the client URLs. Not set: only 'kvctl ui' opens it, on loopback.",
+			bind: func(c *Config) value { return urls{&c.Listen.UI, ""} },
+		},
+		{
 			name: "value-cache-bytes", section: sectionOwn, defaultText: "64MiB", flags: own,
 			help: "Memory for the values of the latest revisions (0 means none). Those that nobody has read take a quarter of it at most.",
 			bind: func(c *Config) value { return size{&c.Store.ValueCacheBytes, false} },

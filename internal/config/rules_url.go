@@ -18,6 +18,7 @@ func urlRules() []rule {
 		"listen-client-urls":      func(c *Config) []url.URL { return c.Listen.Client },
 		"listen-client-http-urls": func(c *Config) []url.URL { return c.Listen.ClientHTTP },
 		"listen-metrics-urls":     func(c *Config) []url.URL { return c.Listen.Metrics },
+		"listen-ui-urls":          func(c *Config) []url.URL { return c.Listen.UI },
 	} {
 		rules = append(rules, rule{[]string{option}, func(c *Config) (string, string) {
 			for _, u := range urls(c) {
@@ -29,7 +30,7 @@ func urlRules() []rule {
 		}})
 	}
 	slices.SortFunc(rules, func(a, b rule) int { return strings.Compare(a.options[0], b.options[0]) })
-	return append(rules, []rule{
+	return slices.Concat(rules, uiRules(), []rule{
 		{[]string{"initial-advertise-peer-urls"}, func(c *Config) (string, string) {
 			return hostless(c.Advertise.Peer, `--initial-advertise-peer-urls %q must be "host:port" (%s)`), ""
 		}},
@@ -75,7 +76,7 @@ func urlRules() []rule {
 			}
 			return "", ""
 		}},
-	}...)
+	})
 }
 
 // mayBeProxy reports whether the process is, or may become, a proxy: by what its

@@ -99,7 +99,13 @@ func (m *memberRole) listen(ctx context.Context) (err error) {
 	if m.certificates != nil {
 		ports = m.certificates.plain.listen(ports)
 	}
-	return m.openPorts(ctx, ports)
+	if err := m.openPorts(ctx, ports); err != nil {
+		return err
+	}
+	if err = (memberPage{m}).open(ctx); err != nil {
+		m.ports.close()
+	}
+	return err
 }
 
 // open opens or makes the member in the data directory. It asks for more time

@@ -110,6 +110,7 @@ func (m *memberRole) serve(ctx context.Context) error {
 	m.servePeers()
 	m.serveAuthority()
 	m.certificates.renew()
+	memberPage{m}.serve()
 	m.serveClients("clients", m.web, m.api)
 	m.services.start("upkeep", m.upkeep.Run)
 	if m.backup != nil {

@@ -18,10 +18,11 @@ import (
 type ports struct {
 	peer, client, http, metrics listen.Ports
 	local                       listen.Ports // one for users of this host, or none
+	page                        listen.Ports // of a member
 }
 
 func (p *ports) close() {
-	for _, role := range []listen.Ports{p.local, p.metrics, p.http, p.client, p.peer} {
+	for _, role := range []listen.Ports{p.page, p.local, p.metrics, p.http, p.client, p.peer} {
 		role.Close() //nolint:errcheck // most are closed by the service that they were for
 	}
 }

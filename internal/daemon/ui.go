@@ -1,0 +1,106 @@
+package daemon
+
+import (
+	"bytes"
+	"context"
+	"crypto/tls"
+	"errors"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"runtime"
+	"strings"
+	"syscall"
+
+	"kvd/internal/listen"
+	"kvd/internal/member"
+	"kvd/internal/ui"
+)
+
+// memberPage is a member as it shows its page.
+type memberPage struct{ *memberRole }
+
+// open opens the ports of listen-ui-urls, which have the TLS of the client ports.
+func (m memberPage) open(ctx context.Context) (err error) {
+	options := portOptions(m.config.Listen, m.tls.clients, listen.HTTP, m.log)
+	options.MaxConnections = ui.MaxConnections
+	m.ports.page, err = listen.Open(ctx, listen.Role{Option: "listen-ui-urls", URLs: m.config.Listen.UI, Options: options}, nil)
+	return err
+}
+
+// serve keeps the page's curves, serves it on its ports, and lets "kvctl ui" ask for a link. To be
+// called before the local socket is served.
+func (m memberPage) serve() {
+	c := m.config
+	page := ui.New(ui.Dependencies{
+		ID: m.opened.ID, Name: c.Member.Name, API: m.api, View: m.replica.View, Sample: m.sample, HasLeader: m.answers.hasLeader,
+		Connected: func(id member.ID) bool { return !m.transport.ActiveSince(id).IsZero() },
+		TLS:       m.tlsTowardsMembers,
+		Backup:    ui.Backup{Targets: c.Backup.Targets, KeyFile: c.Backup.KeyFile, Run: m.runPreview},
+		Hosts:     c.HTTP.HostWhitelist, Log: m.log,
+	})
+	if m.localPages == nil {
+		m.localPages = map[string]http.HandlerFunc{}
+	}
+	m.localPages["POST /kvd/cluster/ui"] = page.Link
+	m.services.start("page", page.Run)
+	m.serveHTTP("page HTTP", page.Handler(), listeners(m.ports.page), ui.Prepare)
+	if len(m.ports.page) > 0 {
+		m.log.Info("serving the page", "listen-ui-urls", addresses(m.ports.page))
+	}
+}
+
+// sample reads what the curves are made of. Gathering the metrics would read hundreds of others, too.
+func (m memberPage) sample() ui.Sample {
+	counts := m.replica.View().Counts()
+	s := ui.Sample{
+		Writes: counts.Puts + counts.Deletes, Reads: counts.Ranges, LeaderChanges: m.metrics.LeaderChanges(),
+		InUse: m.opened.Store.InUse(),
+	}
+	s.Syncs, s.Puts = m.metrics.Latencies()
+	state := m.statusKey().(memberKey)
+	if state.leader == 0 {
+		state.term = 0 // it grows with each election that fails
+	}
+	s.State = state
+	return s
+}
+
+// tlsTowardsMembers returns the TLS of a connection to another member's port for clients, or for peers.
+func (m memberPage) tlsTowardsMembers(peer bool) *tls.Config {
+	files := m.tls.clients
+	if peer {
+		files = m.tls.peers
+	}
+	if files == nil {
+		return new(tls.Config)
+	}
+	return files.Client().Clone()
+}
+
+// runPreview runs this program with the arguments of a preview, which builds a database beside the member's.
+// The caller runs one at a time.
+func (m memberPage) runPreview(ctx context.Context, args ...string) (output []byte, err error) {
+	home := filepath.Dir(filepath.Dir(m.opened.Store.Path()))
+	if err := roomBeside(home, m.opened.Store.Size()*5/4, ownSpare); err != nil {
+		return nil, err
+	}
+	dir := filepath.Join(home, "kvd", "preview")
+	if err := errors.Join(os.RemoveAll(dir), os.MkdirAll(dir, 0o700)); err != nil { // the last one may have been killed
+		return nil, err
+	}
+	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
+	runtime.LockOSThread() // the signal below comes when the thread ends that has started the process
+	defer runtime.UnlockOSThread()
+	cmd := exec.CommandContext(ctx, "/proc/self/exe", args...) // the file that runs, even after an upgrade
+	cmd.Args[0], cmd.Env = filepath.Base(os.Args[0]), append(os.Environ(), "TMPDIR="+dir)
+	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
+	var complaints bytes.Buffer
+	cmd.Stderr = &complaints
+	output, err = cmd.Output()
+	if _, said, ok := strings.Cut(complaints.String(), "Error: "); ok && err != nil {
+		err = errors.New(strings.TrimSpace(said))
+	}
+	return output, err
+}

@@ -1,0 +1,155 @@
+package ui
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net"
+	"net/http"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"kvd/internal/api"
+	"kvd/internal/doctor"
+)
+
+const (
+	previewTimeout  = 30 * time.Minute
+	previewPrefixes = 200 // that are shown
+)
+
+// backupAnswer is a backup as the leader tells of it.
+type backupAnswer struct {
+	Target string    `json:"target"`
+	State  string    `json:"state"`
+	Well   bool      `json:"well"`
+	Last   time.Time `json:"last,omitzero"`
+	Proven time.Time `json:"proven,omitzero"`
+}
+
+func backupsOf(c *doctor.Cluster) []backupAnswer {
+	all := []backupAnswer{}
+	for _, b := range c.Backups() {
+		state := b.Describe(c.At)
+		all = append(all, backupAnswer{escapeLines(b.Target), escapeLines(state), strings.HasPrefix(state, "current"), b.Last, b.Proven})
+	}
+	return all
+}
+
+// Backup is this member's own setting, which holds without a leader, too.
+type Backup struct {
+	Targets []string
+	KeyFile string
+	// Run runs kvd with arguments as a process of its own, and returns its output. The error has
+	// what it has complained of.
+	Run func(ctx context.Context, args ...string) ([]byte, error)
+}
+
+// showTargets returns the targets that can be previewed.
+func (p *Page) showTargets(_ context.Context, v api.Visitor, _ struct{}) ([]string, error) {
+	if !v.Admin() {
+		return nil, errNoAdmin
+	}
+	return append([]string{}, p.d.Backup.Targets...), nil
+}
+
+type previewQuestion struct {
+	Target string
+	At     string // a time or a moment, as "kvd restore" takes it; "": the newest
+}
+
+// previewAnswer is what "kvd restore --preview" prints, and the command that does what it shows.
+type previewAnswer struct {
+	Oldest   time.Time       `json:"oldest"`
+	Newest   time.Time       `json:"newest"`
+	Moment   string          `json:"moment"`
+	Revision int64           `json:"revision"`
+	Compared bool            `json:"compared"` // with the keys of now, which takes a leader
+	Total    prefixSummary   `json:"total"`
+	Prefixes []prefixSummary `json:"prefixes"` // those that differ first
+	Omitted  int             `json:"omitted"`  // further prefixes
+	Command  string          `json:"command"`
+}
+
+type prefixSummary struct {
+	Prefix  string `json:"prefix"`
+	Keys    int64  `json:"keys"`
+	Size    int64  `json:"size"`
+	Added   int64  `json:"added"`
+	Changed int64  `json:"changed"`
+	Gone    int64  `json:"gone"`
+}
+
+func (s prefixSummary) differences() int64 { return s.Added + s.Changed + s.Gone }
+
+func (p *Page) showPreview(ctx context.Context, v api.Visitor, q previewQuestion) (a previewAnswer, err error) {
+	done, err := p.beginJob(v)
+	if err != nil {
+		return a, err
+	}
+	defer done()
+	if !slices.Contains(p.d.Backup.Targets, q.Target) {
+		return a, errMalformed
+	}
+	restore := []string{"restore", q.Target}
+	if file := p.d.Backup.KeyFile; file != "" {
+		restore = append(restore, "--backup-key-file="+file)
+	}
+	ctx, cancel := context.WithTimeout(ctx, previewTimeout)
+	defer cancel()
+	output, err := p.preview(ctx, v, append(restore, "--preview", "--write-out=json", "--at="+q.At))
+	if err == nil {
+		err = json.Unmarshal(output, &a)
+	}
+	if err != nil {
+		return a, &refusal{status: http.StatusUnprocessableEntity, Problem: "No preview: " + escapeLines(err.Error()), Command: shellLine("kvd", append(restore, "--preview")...)}
+	}
+	slices.SortStableFunc(a.Prefixes, func(x, y prefixSummary) int { return int(min(y.differences(), 1) - min(x.differences(), 1)) })
+	a.Omitted = max(len(a.Prefixes)-previewPrefixes, 0)
+	a.Prefixes = a.Prefixes[:len(a.Prefixes)-a.Omitted]
+	for i, s := range a.Prefixes {
+		a.Prefixes[i].Prefix = escape(s.Prefix)
+	}
+	a.Command = shellLine("kvd", append(restore, "--at="+a.Moment, "--data-dir=DIRECTORY")...)
+	return a, nil
+}
+
+// preview runs a preview. The process reads the keys of now as the visitor, by a socket in a
+// directory that only the member's system user can enter.
+func (p *Page) preview(ctx context.Context, v api.Visitor, args []string) (_ []byte, err error) {
+	if self, _ := p.d.View().Members.Member(p.d.ID); self.Learner || !p.d.HasLeader() {
+		return p.d.Backup.Run(ctx, args...)
+	}
+	dir, err := os.MkdirTemp("", "kvd-preview-")
+	if err != nil {
+		return nil, err
+	}
+	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
+	socket := filepath.Join(dir, "socket")
+	l, err := new(net.ListenConfig).Listen(ctx, "unix", socket)
+	if err != nil {
+		return nil, err
+	}
+	var serving sync.WaitGroup
+	defer serving.Wait()
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	serving.Go(func() { v.Serve(ctx, l) }) //nolint:errcheck // the process says that it cannot connect
+	return p.d.Backup.Run(ctx, append(args, "--endpoints=unix://"+socket)...)
+}
+
+// shellLine returns a command as it is typed.
+func shellLine(program string, args ...string) string {
+	for _, arg := range args {
+		if strings.Trim(arg, "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789_-=/:.,+@") != "" {
+			arg = fmt.Sprintf("'%s'", strings.ReplaceAll(arg, "'", `'\''`))
+		}
+		program += " " + arg
+	}
+	return program
+}

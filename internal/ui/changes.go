@@ -1,0 +1,87 @@
+package ui
+
+import (
+	"cmp"
+	"context"
+	"slices"
+
+	"kvd/internal/api"
+	"kvd/internal/mvcc"
+)
+
+// Bounds on one answer. The page asks once a second, so it needs no watcher, and one that is not
+// looked at leaves nothing behind.
+const (
+	changesShown     = 100
+	changesRevisions = 5000 // that are looked through; older ones are skipped
+	changesBytes     = 4 << 20
+)
+
+type changesQuestion struct {
+	Prefix keyText
+	From   int64 `json:",string"` // Next of the answer before; 0: from now on
+}
+
+type changesAnswer struct {
+	Changes []change `json:"changes"` // oldest first
+	Next    int64    `json:"next,string"`
+	Skipped bool     `json:"skipped,omitempty"` // there may have been more
+}
+
+type change struct {
+	Key      keyText `json:"key"`
+	Kind     string  `json:"kind"`
+	Revision int64   `json:"revision,string"`
+	Shown    int64   `json:"shown,string"` // the revision at which the key is there
+}
+
+func showChanges(ctx context.Context, v api.Visitor, q changesQuestion) (changesAnswer, error) {
+	a := changesAnswer{Changes: []change{}}
+	parts, err := readable(v, string(q.Prefix))
+	if err != nil {
+		return a, err
+	}
+	var from int64
+	for i, part := range parts {
+		keys, err := v.Keys(ctx, part.span())
+		if err != nil {
+			return a, err
+		}
+		if i == 0 { // the views of further parts may be newer
+			a.Next = keys.Revision() + 1
+			wanted := cmp.Or(q.From, a.Next)
+			from = min(max(wanted, a.Next-changesRevisions, keys.Compacted()), a.Next)
+			a.Skipped = from > wanted
+		}
+		groups, next, err := keys.Events(part.span(), from, changesRevisions, changesBytes)
+		if err != nil {
+			return a, err
+		}
+		a.Skipped = a.Skipped || next < a.Next
+		a.add(groups)
+	}
+	return a, nil
+}
+
+// add merges events into the answer, and keeps the newest that fit.
+func (a *changesAnswer) add(groups []*mvcc.RevisionEvents) {
+	for _, group := range groups {
+		if group.Revision >= a.Next {
+			break
+		}
+		events := group.Events[:min(len(group.Events), changesShown+1)] // one delete may have millions
+		for _, e := range events {
+			c := change{Key: keyText(e.Key()), Kind: "changed", Revision: group.Revision, Shown: group.Revision}
+			if e.Delete() {
+				c.Kind, c.Shown = "deleted", group.Revision-1
+			} else if e.Created() {
+				c.Kind = "created"
+			}
+			a.Changes = append(a.Changes, c)
+		}
+	}
+	slices.SortStableFunc(a.Changes, func(x, y change) int { return cmp.Compare(x.Revision, y.Revision) })
+	if extra := len(a.Changes) - changesShown; extra > 0 {
+		a.Changes, a.Skipped = a.Changes[extra:], true
+	}
+}

@@ -1,0 +1,139 @@
+package ui
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"strconv"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/mvccpb"
+	"google.golang.org/protobuf/proto"
+
+	"kvd/internal/api"
+	"kvd/internal/lease"
+	"kvd/internal/mvcc"
+)
+
+const (
+	pageVersions = 20
+	leaderWait   = 2 * time.Second // for what only the leader knows
+)
+
+// keyQuestion asks for a key as it was at a revision.
+type keyQuestion struct {
+	Key      keyText
+	Revision int64  `json:",string"` // 0: the newest
+	Format   format // of the value; "": the one that suits it best
+}
+
+// version is a key from one change to the next. Numbers that may need all 64 bits are strings in JSON.
+type version struct {
+	Version  int64  `json:"version"`
+	Created  int64  `json:"created,string"`
+	Revision int64  `json:"revision,string"`
+	Bytes    int    `json:"bytes"`
+	Lease    string `json:"lease,omitempty"` // in hexadecimal, as kvctl has it
+}
+
+func versionOf(kv *mvccpb.KeyValue) version {
+	v := version{Version: kv.Version, Created: kv.CreateRevision, Revision: kv.ModRevision, Bytes: len(kv.Value)}
+	if kv.Lease != 0 {
+		v.Lease = fmt.Sprintf("%016x", kv.Lease)
+	}
+	return v
+}
+
+type keyAnswer struct {
+	version
+	rendering
+}
+
+var errNoKey = &refusal{
+	status: http.StatusNotFound, Command: "kvctl get KEY --backup TARGET --at TIME",
+	Problem: "There is no such key: if it was deleted, a backup still has it.",
+}
+
+func showKey(ctx context.Context, v api.Visitor, q keyQuestion) (keyAnswer, error) {
+	keys, err := v.Keys(ctx, mvcc.Span{Key: []byte(q.Key)})
+	if err != nil {
+		return keyAnswer{}, err
+	}
+	kv, err := get(keys, q.Key, q.Revision)
+	if err != nil {
+		return keyAnswer{}, err
+	}
+	return keyAnswer{versionOf(kv), render(kv.Value, q.Format)}, nil
+}
+
+func get(keys *mvcc.View, key keyText, revision int64) (*mvccpb.KeyValue, error) {
+	found, err := keys.Range(mvcc.Query{Span: mvcc.Span{Key: []byte(key)}, Revision: revision})
+	if err != nil {
+		return nil, err
+	}
+	if len(found.KVs) == 0 {
+		return nil, errNoKey
+	}
+	kv := &mvccpb.KeyValue{}
+	return kv, proto.Unmarshal(found.KVs[0], kv)
+}
+
+// pastAnswer has versions of a key, from the one at the revision of the question back.
+type pastAnswer struct {
+	Versions  []version `json:"versions"`
+	Next      int64     `json:"next,string,omitempty"` // the revision to ask for older ones
+	Compacted bool      `json:"compacted,omitempty"`   // older ones are gone
+}
+
+func showPast(ctx context.Context, v api.Visitor, q keyQuestion) (a pastAnswer, err error) {
+	keys, err := v.Keys(ctx, mvcc.Span{Key: []byte(q.Key)})
+	if err != nil {
+		return a, err
+	}
+	for revision := q.Revision; ; {
+		kv, err := get(keys, q.Key, revision)
+		if errors.Is(err, mvcc.ErrCompacted) && len(a.Versions) > 0 {
+			a.Compacted = true
+			return a, nil
+		}
+		if err != nil {
+			return a, err
+		}
+		if len(a.Versions) == pageVersions {
+			a.Next = revision
+			return a, nil
+		}
+		if a.Versions = append(a.Versions, versionOf(kv)); kv.ModRevision <= kv.CreateRevision {
+			return a, nil
+		}
+		revision = kv.ModRevision - 1
+	}
+}
+
+type leaseQuestion struct{ Lease string }
+
+// leaseAnswer is in seconds.
+type leaseAnswer struct {
+	Granted int64  `json:"granted"`        // 0: it has ended
+	Left    *int64 `json:"left,omitempty"` // nil: no leader has told
+}
+
+// showLease tells what every user may ask of any lease.
+func (p *Page) showLease(ctx context.Context, v api.Visitor, q leaseQuestion) (leaseAnswer, error) {
+	id, err := strconv.ParseInt(q.Lease, 16, 64)
+	if err != nil {
+		return leaseAnswer{}, errMalformed
+	}
+	held, ok := p.d.View().Leases.Lease(lease.ID(id))
+	if !ok {
+		return leaseAnswer{}, nil
+	}
+	a := leaseAnswer{Granted: held.TTL}
+	ctx, cancel := context.WithTimeout(ctx, leaderWait)
+	defer cancel()
+	if left, err := v.TimeToLive(ctx, id); err == nil {
+		a.Left = new(max(left, 0))
+	}
+	return a, nil
+}

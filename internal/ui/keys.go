@@ -1,0 +1,153 @@
+package ui
+
+import (
+	"cmp"
+	"context"
+	"strings"
+
+	"kvd/internal/api"
+	"kvd/internal/mvcc"
+)
+
+// Bounds on one page of the tree.
+const (
+	pageEntries = 100
+	pageBytes   = 1 << 20   // of the names in it; one entry is always there
+	pageCounted = 1_000_000 // keys that are counted for it
+	leastCount  = 1000      // keys that are counted of each further folder
+)
+
+// keysQuestion asks for a page of the keys that begin with a prefix.
+type keysQuestion struct {
+	Prefix    keyText
+	Separator keyText // "": no folders
+	From      keyText // Next of the page before
+}
+
+// keysAnswer is a page of the tree.
+type keysAnswer struct {
+	Path    []entry `json:"path"` // the folders that lead to the prefix
+	Entries []entry `json:"entries"`
+	Next    keyText `json:"next,omitempty"`    // where the next page begins; "": there is none
+	Limited bool    `json:"limited,omitempty"` // the visitor's roles leave out a part of the prefix
+}
+
+// entry is a key, or a folder: all keys that are alike up to the next separator.
+type entry struct {
+	Key    keyText `json:"key"`
+	Name   keyText `json:"name"` // the key without the folders above it, unless it is one of them
+	Folder bool    `json:"folder,omitempty"`
+	Keys   int     `json:"keys"`
+	Bytes  int     `json:"bytes"`
+	More   bool    `json:"more,omitempty"` // there are further keys, which were not counted
+}
+
+func listKeys(ctx context.Context, v api.Visitor, q keysQuestion) (keysAnswer, error) {
+	parts, err := readable(v, string(q.Prefix))
+	if err != nil {
+		return keysAnswer{}, err
+	}
+	l := newListing(q, pageCounted)
+	l.Limited = !covers(parts, below(string(q.Prefix)))
+	err = l.fill(parts, func(s mvcc.Span, visit func(string, int) bool) error {
+		keys, err := v.Keys(ctx, s)
+		if err != nil {
+			return err
+		}
+		return keys.Sizes(s, visit)
+	})
+	return l.keysAnswer, err
+}
+
+// covers reports whether parts of an interval leave nothing of it out.
+func covers(parts []interval, whole interval) bool {
+	at := whole.from
+	for _, part := range parts {
+		if part.from != at {
+			return false
+		}
+		at = part.to
+	}
+	return at == whole.to
+}
+
+// listing makes a page of the keys that it is shown in order.
+type listing struct {
+	keysAnswer
+	prefix, separator string
+	above             int    // bytes of the prefix that Path stands for
+	from              string // keys before it are not wanted
+	done              bool
+	toCount, bytes    int
+}
+
+func newListing(q keysQuestion, toCount int) *listing {
+	l := &listing{prefix: string(q.Prefix), separator: string(q.Separator), from: string(q.From), toCount: toCount}
+	l.Path, l.Entries = []entry{}, []entry{}
+	for l.separator != "" && len(l.Path) < pageEntries {
+		folder, ok := l.folderOf(l.prefix, l.above)
+		if !ok {
+			break
+		}
+		l.Path = append(l.Path, entry{Key: keyText(folder), Name: keyText(folder[l.above:]), Folder: true})
+		if l.above = len(folder); l.above*len(l.Path) > pageBytes {
+			break
+		}
+	}
+	return l
+}
+
+// folderOf returns a key up to and with the first separator from a position on.
+func (l *listing) folderOf(key string, from int) (folder string, ok bool) {
+	if from == 0 && strings.HasPrefix(key, l.separator) { // else most trees would begin with the one folder /
+		from = len(l.separator)
+	}
+	at := strings.Index(key[from:], l.separator)
+	if at < 0 || l.separator == "" {
+		return key, false
+	}
+	return key[:from+at+len(l.separator)], true
+}
+
+// fill reads the parts until the page is full. Walk shows the keys of a span to visit until that returns false.
+func (l *listing) fill(parts []interval, walk func(s mvcc.Span, visit func(key string, bytes int) bool) error) error {
+	for len(parts) > 0 && !l.done {
+		part, from := parts[0], l.from
+		if part.from = max(part.from, from); !part.empty() {
+			if err := walk(part.span(), l.add); err != nil {
+				return err
+			}
+		}
+		if l.from == from { // else the rest of a folder is skipped, and the part read on behind it
+			parts = parts[1:]
+		}
+	}
+	return nil
+}
+
+// add takes the next key, and reports whether the one after it is wanted.
+func (l *listing) add(key string, bytes int) bool {
+	l.toCount--
+	if n := len(l.Entries); n > 0 && l.Entries[n-1].Folder && strings.HasPrefix(key, string(l.Entries[n-1].Key)) {
+		return l.count(&l.Entries[n-1], bytes)
+	}
+	if len(l.Entries) == pageEntries || l.bytes > pageBytes {
+		l.Next, l.done = keyText(key), true
+		return false
+	}
+	name, folder := l.folderOf(key, len(l.prefix))
+	l.Entries = append(l.Entries, entry{Key: keyText(name), Name: keyText(cmp.Or(name[l.above:], name)), Folder: folder, Keys: 1, Bytes: bytes})
+	l.bytes += len(name)
+	return true
+}
+
+func (l *listing) count(folder *entry, bytes int) bool {
+	if l.toCount < 0 && folder.Keys >= leastCount {
+		folder.More, l.from = true, below(string(folder.Key)).to
+		l.done = l.from == ""
+		return false
+	}
+	folder.Keys++
+	folder.Bytes += bytes
+	return true
+}

@@ -1,0 +1,107 @@
+package ui
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"testing"
+
+	"kvd/internal/mvcc"
+	"kvd/internal/testseed"
+)
+
+// walkOver shows the sorted keys as a keyspace does, and counts them.
+func walkOver(keys []string, visited *int) func(mvcc.Span, func(string, int) bool) error {
+	return func(s mvcc.Span, visit func(string, int) bool) error {
+		from, _ := slices.BinarySearch(keys, string(s.Key))
+		for _, key := range keys[from:] {
+			if *visited++; !s.Contains([]byte(key)) || !visit(key, len(key)) {
+				break
+			}
+		}
+		return nil
+	}
+}
+
+func TestPagesShowEveryReadableKeyOnce(t *testing.T) {
+	r := rand.New(rand.NewPCG(testseed.New(t, "KVD_TEST_SEED"), 0))
+	word := func(least, most int) (w string) {
+		for range least + r.IntN(most-least+1) {
+			w += []string{"/", ":", "a", "b", "\x00", "\xff"}[r.IntN(6)]
+		}
+		return w
+	}
+	for range 300 {
+		var keys []string
+		var grants []mvcc.Span
+		for range 600 {
+			keys = append(keys, word(1, 6))
+		}
+		for range 1 + r.IntN(4) {
+			grants = append(grants, mvcc.Span{Key: []byte(word(1, 2)), End: []byte(word(0, 2))})
+		}
+		slices.Sort(keys)
+		keys = slices.Compact(keys)
+		slices.SortFunc(grants, func(a, b mvcc.Span) int { return strings.Compare(string(a.Key), string(b.Key)) })
+		q := keysQuestion{Prefix: keyText(word(0, 1)), Separator: keyText(word(0, 2))}
+		want := slices.DeleteFunc(slices.Clone(keys), func(key string) bool {
+			return !strings.HasPrefix(key, string(q.Prefix)) || !slices.ContainsFunc(grants, func(s mvcc.Span) bool { return s.Contains([]byte(key)) })
+		})
+		for more := true; more; {
+			l := newListing(q, pageCounted)
+			l.fill(below(string(q.Prefix)).within(grants), walkOver(keys, new(int)))
+			want = checkEntries(t, l.Entries, want)
+			q.From, more = l.Next, l.Next != ""
+		}
+		if len(want) > 0 {
+			t.Fatalf("%+q with %q leaves out %q", q, grants, want)
+		}
+	}
+}
+
+// checkEntries checks that entries stand for the first of the keys, and returns the others.
+func checkEntries(t *testing.T, entries []entry, keys []string) []string {
+	t.Helper()
+	for _, e := range entries {
+		n, bytes := 0, 0
+		for n < len(keys) && (keys[n] == string(e.Key) || e.Folder && strings.HasPrefix(keys[n], string(e.Key))) {
+			n, bytes = n+1, bytes+len(keys[n])
+		}
+		if n == 0 || e.Keys != n || e.Bytes != bytes || e.Name == "" || len(entries) > pageEntries {
+			t.Fatalf("%+v of %d entries stands for %q", e, len(entries), keys[:n])
+		}
+		keys = keys[n:]
+	}
+	return keys
+}
+
+func TestCountingIsBoundedAndHidesNoFolder(t *testing.T) {
+	var keys []string
+	for _, folder := range []string{"/a/", "/b/", "\xff/"} {
+		for i := range 5000 {
+			keys = append(keys, fmt.Sprintf("%s%04d", folder, i))
+		}
+	}
+	l, visited := newListing(keysQuestion{Separator: "/"}, 6500), 0
+	l.fill([]interval{below("")}, walkOver(keys, &visited))
+	var got []string
+	for _, e := range l.Entries {
+		got = append(got, fmt.Sprint(escape(string(e.Name)), " ", e.Keys, e.More))
+	}
+	if want := []string{"/a/ 5000 false", "/b/ 1500 true", `\xff/ 1000 true`}; !slices.Equal(got, want) || visited > 7510 {
+		t.Errorf("%q after %d keys, want %q", got, visited, want)
+	}
+}
+
+func FuzzEveryKeyHasOneVisibleText(f *testing.F) {
+	for _, key := range []string{"", "/größe", `\x41\\`, "a\x00\xff\n", "\u202egpj.exe", "\u00a0", "\ufffd"} {
+		f.Add(key)
+	}
+	f.Fuzz(func(t *testing.T, key string) {
+		text := escape(key)
+		if unescape(text) != key || strings.ToValidUTF8(text, "") != text || strings.ContainsAny(text, "\x00\n\u202e\u00a0") {
+			t.Errorf("%q is shown as %q, and read as %q", key, text, unescape(text))
+		}
+	})
+}

@@ -1,0 +1,115 @@
+package ui
+
+import (
+	"context"
+	"net/http"
+	"strings"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"kvd/internal/api"
+)
+
+// port is the page as one kind of port serves it.
+type port struct {
+	*Page
+	// linksOnly is for the loopback port. Every user of the host reaches it, whatever the client
+	// ports demand, so it takes nobody's word but the local socket's.
+	linksOnly bool
+}
+
+// identify returns who asks: the user of a session, or else whom the client ports would see.
+//
+// A session's secret comes in a header and not in a cookie: browsers send cookies to every port of a
+// host, and for other sites.
+func (at port) identify(r *http.Request) (api.Visitor, error) {
+	if secret, given := sessionOf(r); given {
+		p, ok := at.sessions.use(secret)
+		if !ok || !at.holds(p) || at.linksOnly && !p.linked {
+			return api.Visitor{}, at.either(errSessionEnded)
+		}
+		return at.d.API.Visitor(p.user, r.RemoteAddr), nil
+	}
+	name := at.d.API.CertificateUser(r.TLS)
+	if at.linksOnly || name == "" && at.d.View().Users.Enabled() {
+		return api.Visitor{}, at.either(errNoLink)
+	}
+	return at.d.API.Visitor(name, r.RemoteAddr), nil
+}
+
+// either returns a refusal that asks for a link, or one that asks for a password where that is taken.
+func (at port) either(link *refusal) *refusal {
+	if at.linksOnly || !at.d.View().Users.Enabled() {
+		return link
+	}
+	return errSignIn
+}
+
+func sessionOf(r *http.Request) (secret string, given bool) {
+	return strings.CutPrefix(r.Header.Get("Authorization"), "Bearer ")
+}
+
+// holds reports whether a proof is still good: its user is there and has the same password.
+func (p *Page) holds(of proof) bool {
+	users := p.d.View().Users
+	return !users.Enabled() || of.enforced && users.SameSince(of.revision, of.user)
+}
+
+// credentials are what a session is given for: a link, or a password.
+type credentials struct{ Link, User, Password string }
+
+func (at port) signIn(w http.ResponseWriter, r *http.Request) {
+	var c credentials
+	if err := decode(w, r, signInBytes, &c); err != nil {
+		reply(w, nil, err)
+		return
+	}
+	p, err := at.verify(r, c)
+	if err != nil {
+		reply(w, nil, err)
+		return
+	}
+	at.d.Log.Info("somebody has signed in to the page", "user", p.user, "by-link", p.linked, "remote", r.RemoteAddr)
+	reply(w, map[string]string{"session": at.sessions.issue(p)}, nil)
+}
+
+func (at port) verify(r *http.Request, c credentials) (proof, error) {
+	if c.Link == "" && !at.linksOnly {
+		return at.checkPassword(r, c)
+	}
+	p, ok := at.links.spend(c.Link)
+	if !ok || !at.holds(p) {
+		return proof{}, errLinkEnded
+	}
+	return p, nil
+}
+
+func (p *Page) checkPassword(r *http.Request, c credentials) (proof, error) {
+	revision, err := p.d.API.CheckPassword(r.Context(), c.User, c.Password, r.RemoteAddr)
+	if code := status.Code(err); code == codes.InvalidArgument || code == codes.Unknown { // a wrong one; a user without one
+		err = errPassword
+	}
+	return proof{user: c.User, revision: revision, enforced: true}, err
+}
+
+func (at port) signOut(w http.ResponseWriter, r *http.Request) {
+	secret, _ := sessionOf(r)
+	at.sessions.spend(secret)
+	reply(w, nil, at.either(errSessionEnded))
+}
+
+// visitorAnswer says who looks, and at which member.
+type visitorAnswer struct {
+	Member string `json:"member"`
+	User   string `json:"user"` // "": authentication is off
+	Admin  bool   `json:"admin"`
+}
+
+func (p *Page) whoIs(_ context.Context, v api.Visitor, _ struct{}) (visitorAnswer, error) {
+	a := visitorAnswer{Member: escape(p.d.Name), Admin: v.Admin()}
+	if p.d.View().Users.Enabled() {
+		a.User = escape(v.Name())
+	}
+	return a, nil
+}

@@ -1,0 +1,83 @@
+package ui
+
+import (
+	"context"
+	"errors"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"kvd/internal/api"
+	"kvd/internal/mvcc"
+)
+
+// lowest is the first of all keys, and as the end of a span stands for none.
+const lowest = "\x00"
+
+// interval is the keys with from <= key < to. If to is empty it has no end.
+type interval struct{ from, to string }
+
+// below returns the keys that begin with a prefix.
+func below(prefix string) interval {
+	return intervalOf(mvcc.Span{Key: []byte(max(prefix, lowest)), End: []byte(clientv3.GetPrefixRangeEnd(prefix))})
+}
+
+func intervalOf(s mvcc.Span) interval {
+	switch {
+	case s.Single():
+		return interval{string(s.Key), string(s.Key) + lowest}
+	case s.Open():
+		return interval{from: string(s.Key)}
+	}
+	return interval{string(s.Key), string(s.End)}
+}
+
+func (i interval) span() mvcc.Span {
+	return mvcc.Span{Key: []byte(i.from), End: []byte(max(i.to, lowest))}
+}
+
+func (i interval) empty() bool { return i.to != "" && i.from >= i.to }
+
+// within returns the parts of an interval that lie in any of the spans, in order and without
+// overlaps. The spans are ordered by their starts.
+func (i interval) within(spans []mvcc.Span) (parts []interval) {
+	for _, s := range spans {
+		part := intervalOf(s)
+		part.from = max(part.from, i.from)
+		if part.to == "" || i.to != "" && i.to < part.to {
+			part.to = i.to
+		}
+		if part.empty() {
+			continue
+		}
+		if parts = append(parts, part); part.to == "" {
+			break
+		}
+		i.from = part.to
+	}
+	return parts
+}
+
+// readable returns the parts of the keys with a prefix that a visitor may read, and an error if there are none.
+func readable(v api.Visitor, prefix string) ([]interval, error) {
+	parts := below(prefix).within(v.Readable())
+	if len(parts) == 0 {
+		return nil, errDenied
+	}
+	return parts, nil
+}
+
+// reads makes an answerer that reads keys wait for its turn, and begin again if a compaction has
+// overtaken it.
+func reads[Q, A any](turn turns, answer answerer[Q, A]) answerer[Q, A] {
+	return func(ctx context.Context, v api.Visitor, question Q) (a A, err error) {
+		if err := turn.take(ctx); err != nil {
+			return a, err
+		}
+		defer turn.done()
+		for {
+			if a, err = answer(ctx, v, question); !errors.Is(err, mvcc.ErrViewTooOld) || ctx.Err() != nil {
+				return a, err
+			}
+		}
+	}
+}

@@ -1,0 +1,73 @@
+// The cluster: a box for each member, the doctor's findings, and the curves.
+import { curves } from './curves.js';
+import { bytes, command, count, duration, facts, faint, fill, h, moment, plural, refill, refused } from './dom.js';
+import { ask, poll, show } from './member.js';
+
+export function clusterView(place, { visitor, watch, signal }) {
+  const members = h('ul', { class: 'boxes', id: 'members' });
+  const numbers = faint();
+  watch(cluster => {
+    refill(members, cluster.members.map(box));
+    refill(numbers, `cluster ${cluster.id}, revision ${count(cluster.revision)}`);
+  });
+  return [
+    h('h1', { class: 'spoken' }, 'Cluster'),
+    h('h2', { class: 'spoken' }, 'Members'), members, numbers,
+    h('h2', null, 'Findings'), findings(visitor, signal),
+    h('h2', null, `The last hour at ${visitor.member}`), curves(signal),
+  ];
+}
+
+function box(m) {
+  const wrong = text => text && h('span', { class: 'wrong' }, text);
+  const well = m.up && m.role !== 'leaderless';
+  return h('li', { class: m.up ? 'box' : 'box down' },
+    h('h3', null, h('span', null, m.name), ' ', h('span', { class: !well ? 'wrong' : m.role === 'leader' ? 'well' : 'faint' }, m.role)),
+    facts(
+      ['runs', m.program],
+      ['lag', m.up && (m.lag === undefined ? 'unknown' : m.lag ? plural(m.lag, 'entry', 'entries') : 'none')],
+      ['space', m.up && (m.quota > 0 ? `${bytes(m.used)} of ${bytes(m.quota)}` : bytes(m.used))],
+      ['certificate', m.certificate && certificate(m.certificate)],
+      ['address', m.endpoint.replace(/^https?:\/\//, '')],
+      ['waits for', wrong(m.waits.join(', '))],
+      ['fault', wrong(m.fault)]));
+}
+
+function certificate(end) {
+  const left = (new Date(end) - Date.now()) / 1000;
+  return h('span', { class: left <= 0 && 'wrong', title: moment(end) }, left > 0 ? `ends in ${duration(left)}` : 'has ended');
+}
+
+function findings(visitor, signal) {
+  const list = () => h('ul', { class: 'findings' });
+  const [open, passed, summary, compared] = [list(), list(), h('summary'), h('div', { role: 'status', id: 'compared' })];
+  const details = h('details', { hidden: true }, summary, passed);
+  poll(signal, 8, async () => {
+    const all = await ask('findings', {}, signal).catch(error => refill(open, h('li', null, h('span'), h('div', null, refused(error)))));
+    details.hidden = !all;
+    if (!all) return;
+    const [fine, others] = [true, false].map(ok => all.filter(f => (f.severity === 'ok') === ok));
+    refill(open, others.map(finding));
+    refill(passed, fine.map(finding));
+    refill(summary, others.length ? '' : 'Nothing to do: ', `${plural(fine.length, 'check')} passed`);
+  });
+  const compare = () => {
+    fill(compared, faint('Every member reads all of its data…'));
+    show(compared, signal, async () => {
+      const all = await ask('findings', { hashes: true }, signal, true);
+      return fill(list(), all.filter(f => f.check === 'data' || f.check === 'compaction').map(finding));
+    });
+  };
+  if (visitor.admin) details.append(h('p', null, h('button', { onclick: compare }, "Compare the members' data")), compared);
+  return h('div', { id: 'findings' }, open, details);
+}
+
+// finding shows one. In its remedy commands stand between backticks.
+function finding(f) {
+  const parts = (f.remedy ?? '').split('`');
+  const colour = { ok: 'well', note: 'faint' }[f.severity] ?? 'wrong';
+  return h('li', null, h('span', { class: colour }, f.severity), h('div', null,
+    h('p', null, `${f.check}: ${f.found}`),
+    f.remedy && faint(parts.join('')),
+    [...new Set(parts.filter((_, i) => i % 2))].map(command)));
+}

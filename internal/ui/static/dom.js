@@ -1,0 +1,79 @@
+// What all views build their elements with. Text becomes text nodes, never HTML.
+
+// h makes an element. Attributes that begin with "on" are listeners; false and undefined are left out.
+export function h(tag, attributes, ...children) {
+  const element = tag === 'svg' || tag === 'path' ? document.createElementNS('http://www.w3.org/2000/svg', tag) : document.createElement(tag);
+  for (const [name, value] of Object.entries(attributes ?? {})) {
+    if (name.startsWith('on')) element.addEventListener(name.slice(2), value);
+    else if (value !== false && value !== undefined) element.setAttribute(name, value);
+  }
+  return fill(element, children);
+}
+
+// fill replaces the children of an element.
+export function fill(element, ...children) {
+  element.replaceChildren(...children.flat(Infinity).filter(child => child || child === 0));
+  return element;
+}
+
+// refill is fill for what is asked for again and again. If nothing has changed it touches nothing, so
+// focus and selection stay, and a screen reader is silent.
+export function refill(element, ...children) {
+  const fresh = fill(element.cloneNode(), children);
+  if (!fresh.isEqualNode(element)) fill(element, [...fresh.childNodes]);
+}
+
+// link leads to another view. It is a button, as an address would have to name the key.
+export const link = (text, onclick) => h('button', { type: 'button', class: 'link', onclick }, text);
+
+export const faint = (...text) => h('p', { class: 'faint' }, text);
+
+// facts lists [name, value] pairs, but for those without a value.
+export const facts = (...pairs) => h('dl', null, pairs.filter(([, value]) => value).map(([name, value]) => [h('dt', null, name), h('dd', null, value)]));
+
+export const row = cells => h('tr', null, cells.map(cell => h('td', null, cell)));
+
+export const table = (label, names, rows) => h('table', { 'aria-label': label },
+  h('thead', null, h('tr', null, names.map(name => h('th', { scope: 'col' }, name)))), h('tbody', null, rows.map(row)));
+
+export const field = (label, input, wide) => h('label', { class: wide ? 'wide' : false }, label, input);
+
+export const form = (submit, ...children) => h('form', { onsubmit: event => { event.preventDefault(); submit(); } }, children);
+
+// command shows a command with a button that copies it.
+export function command(text) {
+  const code = h('code', null, text);
+  const copy = async ({ target }) => {
+    getSelection().selectAllChildren(code); // where there is no clipboard, Ctrl-C does the rest
+    target.textContent = await navigator.clipboard?.writeText(text).then(() => 'copied', () => null) ?? 'selected';
+  };
+  return h('div', { class: 'command' }, code, h('button', { type: 'button', class: 'link', 'aria-label': `copy ${text}`, onclick: copy }, 'copy'));
+}
+
+// refused shows why there is no answer, and the command that helps.
+export const refused = error => [h('p', { class: 'wrong' }, error.message), error.command && command(error.command)];
+
+export const count = n => BigInt(n).toLocaleString('en');
+
+export const plural = (n, one, many = `${one}s`) => `${count(n)} ${n === 1 ? one : many}`;
+
+export const round = n => n.toLocaleString('en', { maximumFractionDigits: n < 10 ? 1 : 0 });
+
+// bytes has the units of kvctl.
+export function bytes(n) {
+  const power = Math.min(Math.floor(Math.log10(Math.max(n, 1)) / 3), 4);
+  return `${round(n / 1000 ** power)} ${['B', 'kB', 'MB', 'GB', 'TB'][power]}`;
+}
+
+export function duration(seconds) {
+  for (const [unit, length] of [['day', 86400], ['hour', 3600], ['minute', 60]]) {
+    if (seconds >= 2 * length) return plural(Math.floor(seconds / length), unit);
+  }
+  return plural(Math.floor(seconds), 'second');
+}
+
+// moment writes a time in the visitor's zone, as 2026-12-18 14:03:00.
+export function moment(time) {
+  const at = new Date(time);
+  return new Date(at - at.getTimezoneOffset() * 60000).toISOString().slice(0, 19).replace('T', ' ');
+}

@@ -1,0 +1,35 @@
+// The keys as a tree, a page at a time. Keys come and go as the member has escaped them.
+import { changes } from './changes.js';
+import { bytes, count, faint, field, form, h, link, table } from './dom.js';
+import { ask, show } from './member.js';
+
+export function keysView({ prefix = '', separator = '/', from = '' }, { go, signal }) {
+  const open = (prefix, from) => go({ view: 'keys', prefix, separator, from });
+  const openKey = (key, revision) => go({ view: 'key', key, revision, above: { view: 'keys', prefix, separator, from } });
+  const input = (name, value, size) => h('input', { name, value, size, autocomplete: 'off', autocapitalize: 'off', spellcheck: 'false' });
+  const [begins, parts] = [input('prefix', prefix), input('separator', separator, 4)];
+  const page = h('div', { id: 'keys' });
+  show(page, signal, async () => {
+    const a = await ask('keys', { prefix, separator, from }, signal);
+    const cells = e => [
+      link(e.name, () => e.folder ? open(e.key) : openKey(e.key)),
+      e.folder && [e.more && 'over ', count(e.keys)],
+      [e.more && 'over ', bytes(e.bytes)],
+    ];
+    return [
+      prefix && h('nav', { 'aria-label': 'Folders above', class: 'row' }, link('all keys', () => open('')), a.path.map(e => link(e.name, () => open(e.key)))),
+      a.entries.length ? table('Keys', ['name', 'keys', 'size'], a.entries.map(cells)) : h('p', null, prefix ? 'No key begins with this.' : 'There are no keys.'),
+      a.limited && faint('These are the keys that your roles may read.'),
+      h('div', { class: 'row' },
+        from && h('button', { onclick: () => open(prefix) }, 'First page'),
+        a.next && h('button', { onclick: () => open(prefix, a.next) }, 'Next page')),
+    ];
+  });
+  return [
+    h('h1', { class: 'spoken' }, prefix ? `Keys that begin with ${prefix}` : 'Keys'),
+    form(() => go({ view: 'keys', prefix: begins.value, separator: parts.value }),
+      field('Keys that begin with', begins, true), field('Separator', parts), h('button', null, 'Show')),
+    changes(prefix, openKey, signal),
+    page,
+  ];
+}

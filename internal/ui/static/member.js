@@ -1,0 +1,58 @@
+// How the page asks the member that serves it.
+import { fill, refill, refused } from './dom.js';
+
+const patience = 30000; // milliseconds
+
+// The storage of this tab and this origin: no other port of the host sees it, as it would a cookie.
+const stored = 'session';
+
+export const hasSession = () => sessionStorage.getItem(stored) !== null;
+
+// ask returns the answer to a question, or throws an error with a sentence and a command. If the
+// visitor is not known, the frame hears of it.
+export async function ask(path, question = {}, signal, long) {
+  const headers = { 'Content-Type': 'application/json' };
+  if (hasSession()) headers.Authorization = `Bearer ${sessionStorage.getItem(stored)}`;
+  const signals = [signal, !long && AbortSignal.timeout(patience)].filter(Boolean);
+  let response, answer;
+  try {
+    response = await fetch(`api/${path}`, { method: 'POST', headers, body: JSON.stringify(question), signal: AbortSignal.any(signals) });
+    answer = await response.json();
+  } catch {
+    throw Object.assign(new Error('The member does not answer at this address: it has stopped, or has closed the port. Get a new link on its host.'),
+      { command: 'kvctl ui', silent: true });
+  }
+  if (response.ok) return answer;
+  const error = Object.assign(new Error(answer.problem), { command: answer.command, password: answer.password });
+  if (response.status === 401) {
+    sessionStorage.removeItem(stored);
+    dispatchEvent(new CustomEvent('signedout', { detail: error }));
+    error.signedOut = true;
+  }
+  throw error;
+}
+
+export async function signIn(credentials) {
+  sessionStorage.setItem(stored, (await ask('sign-in', credentials)).session);
+}
+
+// show fills an element with what make returns, or with why it could not.
+export async function show(element, signal, make, put = fill) {
+  const made = await make().catch(refused);
+  if (!signal.aborted) put(element, made);
+}
+
+// poll calls step until the signal ends, with seconds between the calls, and only while the page is in sight.
+export async function poll(signal, seconds, step) {
+  while (!signal.aborted) {
+    await step();
+    await new Promise(resolve => setTimeout(resolve, seconds * 1000));
+    while (document.hidden) await new Promise(resolve => document.addEventListener('visibilitychange', resolve, { once: true }));
+  }
+}
+
+// follow keeps an element filled with what make returns.
+export function follow(element, signal, seconds, make) {
+  poll(signal, seconds, () => show(element, signal, make, refill));
+  return element;
+}

@@ -1,0 +1,110 @@
+// The frame: who looks, the sentence on top, and which view is shown.
+//
+// A view is a function of a place and a context, which returns elements. The place says what is shown.
+// It is kept as the state of the history, so the address never changes. The context has go(place), the
+// visitor, watch(listener) for the state of the cluster, and a signal that ends when the view is left.
+import { backupView } from './backup.js';
+import { clusterView } from './cluster.js';
+import { faint, field, fill, form, h, link, moment, refill, refused } from './dom.js';
+import { keyView } from './key.js';
+import { keysView } from './keys.js';
+import { ask, hasSession, poll, signIn } from './member.js';
+
+const views = { cluster: clusterView, backup: backupView, keys: keysView, key: keyView };
+const tabs = { cluster: 'Cluster', backup: 'Backup', keys: 'Keys' };
+const [nav, main, health, who] = ['nav', 'main', '#health', '#visitor'].map(selector => document.querySelector(selector));
+
+let visitor, cluster, listener;
+let visit = new AbortController(); // ends with the session
+let stay = new AbortController(); // ends with the view
+
+function go(place) {
+  history.pushState(place, '');
+  draw();
+  main.querySelector('h1').focus();
+}
+
+function draw() {
+  if (!visitor) return;
+  stay.abort();
+  stay = new AbortController();
+  listener = null;
+  const place = history.state ?? { view: 'cluster' };
+  const tab = place.view === 'key' ? 'keys' : place.view;
+  document.title = `${tabs[tab]} · ${visitor.member} · kvd`; // the history keeps titles: no key
+  fill(nav, Object.entries(tabs).map(([view, name]) => h('button', { 'aria-current': view === tab && 'page', onclick: () => go({ view }) }, name)));
+  const watch = hear => {
+    listener = hear;
+    if (cluster) hear(cluster);
+  };
+  fill(main, views[place.view](place, { go, visitor, watch, signal: stay.signal }));
+  main.querySelector('h1').tabIndex = -1;
+}
+
+async function survey(signal) {
+  try {
+    cluster = await ask('cluster', {}, signal);
+  } catch (error) {
+    if (signal.aborted) return;
+    document.body.classList.toggle('stale', error.silent === true);
+    refill(health, refused(error));
+    return;
+  }
+  document.body.classList.remove('stale');
+  const [, state, rest] = cluster.health.match(/^([^:]*)(.*)$/s);
+  refill(health,
+    h('p', null, h('strong', { class: cluster.healthy ? 'well' : 'wrong' }, state), rest),
+    faint(`since ${moment(cluster.since).slice(0, -3)}, as ${visitor.member} sees it`));
+  listener?.(cluster);
+}
+
+function leave() {
+  visit.abort();
+  stay.abort();
+  visit = new AbortController();
+  visitor = cluster = null;
+  document.title = 'kvd';
+  document.body.classList.remove('stale');
+  for (const part of [nav, main, health, who]) fill(part);
+}
+
+// enter shows the page to whom the credentials name, or else the session or the connection.
+async function enter(credentials) {
+  try {
+    if (credentials) await signIn(credentials);
+    const known = await ask('visitor');
+    leave();
+    visitor = known;
+  } catch (error) {
+    if (!error.signedOut) askForCredentials(error);
+    return;
+  }
+  const signOut = () => ask('sign-out').catch(() => {}); // which is answered by a request to sign in
+  fill(who, visitor.user ? `${visitor.user} at ` : 'at ', visitor.member, hasSession() && [' · ', link('sign out', signOut)]);
+  fill(health, h('p', { class: 'faint' }, 'asking the members…'));
+  const { signal } = visit;
+  poll(signal, 4, () => survey(signal));
+  draw();
+}
+
+function askForCredentials(error) {
+  leave();
+  const user = h('input', { name: 'user', autocomplete: 'username', autocapitalize: 'off', required: true });
+  const password = h('input', { name: 'password', type: 'password', autocomplete: 'current-password' });
+  fill(health, refused(error));
+  fill(main, h('h1', { class: 'spoken' }, 'Sign in'), error.password &&
+    form(() => enter({ user: user.value, password: password.value }), field('User', user), field('Password', password), h('button', null, 'Sign in')));
+  user.focus();
+}
+
+// begin spends the link that the address has, if any, and removes it from there.
+function begin() {
+  const link = location.hash.slice(1);
+  history.replaceState(history.state, '', location.pathname);
+  enter(link && { link });
+}
+
+addEventListener('signedout', event => askForCredentials(event.detail));
+addEventListener('popstate', draw);
+addEventListener('hashchange', begin);
+begin();

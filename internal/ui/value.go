@@ -1,0 +1,185 @@
+package ui
+
+import (
+	"bytes"
+	"encoding/hex"
+	"encoding/json"
+	"errors"
+	"slices"
+	"strings"
+	"unicode"
+	"unicode/utf8"
+
+	"go.yaml.in/yaml/v3"
+)
+
+// Bounds on showing one value.
+const (
+	shownBytes = 256 << 10 // of text; a browser stalls on much more
+	mostDepth  = 48        // of a document: indenting takes the square of it
+	mostNodes  = 50_000    // of a document; a larger one is shown as it is stored
+)
+
+// format is a way to show a value.
+type format string
+
+const (
+	asJSON format = "json"
+	asYAML format = "yaml"
+	asText format = "text"
+	asHex  format = "hex"
+)
+
+// rendering is a value as text.
+type rendering struct {
+	Formats []format `json:"formats"` // that it can be shown in, the best first
+	Format  format   `json:"format"`
+	Text    string   `json:"text"`
+	Cut     bool     `json:"cut,omitempty"`  // the text is only its beginning
+	Note    string   `json:"note,omitempty"` // what it was recognized as
+}
+
+// render returns a value in a format, or in the best one if it cannot be shown in that.
+func render(value []byte, wanted format) (r rendering) {
+	document, err := parseJSON(value, new(budget), 0)
+	if err == nil {
+		r.Formats = []format{asJSON, asYAML}
+	} else if document, err = parseKubernetes(value); err == nil {
+		r.Formats, r.Note = []format{asYAML, asJSON}, "An object of Kubernetes, decoded from protobuf."
+	} else if bytes.HasPrefix(value, []byte("k8s:enc:")) {
+		r.Note = "Encrypted by Kubernetes' API server, which alone has the key."
+	}
+	if isText(value) {
+		r.Formats = append(r.Formats, asText, asHex)
+	} else {
+		r.Formats = append(r.Formats, asHex, asText)
+	}
+	if r.Format = r.Formats[0]; slices.Contains(r.Formats, wanted) {
+		r.Format = wanted
+	}
+	var text []byte
+	switch r.Format {
+	case asJSON:
+		text = appendJSON(nil, document, "\n")
+	case asYAML:
+		text = yamlOf(document)
+	case asText:
+		text = value
+	case asHex:
+		text = []byte(hex.Dump(value[:min(len(value), shownBytes/4)])) // which makes more than four of each
+	}
+	r.Text, r.Cut = escapeLines(string(text[:min(len(text), shownBytes)])), len(text) > shownBytes
+	return r
+}
+
+func isText(value []byte) bool {
+	return utf8.Valid(value) && !bytes.ContainsFunc(value, func(r rune) bool { return unicode.IsControl(r) && !unicode.IsSpace(r) })
+}
+
+// A document is a tree of YAML's nodes, whatever it was read from: they keep the order of fields and
+// the digits of numbers.
+
+const stringTag = "!!str"
+
+func stringNode(text string) *yaml.Node {
+	return &yaml.Node{Kind: yaml.ScalarNode, Tag: stringTag, Value: text}
+}
+
+// literalNode is a number, true, false or null.
+func literalNode(text string) *yaml.Node { return &yaml.Node{Kind: yaml.ScalarNode, Value: text} }
+
+var (
+	errNoDocument = errors.New("not a document")
+	errTooLarge   = errors.New("the document is too deep or too large")
+)
+
+// budget counts the nodes of a document while it is made.
+type budget int
+
+func (b *budget) spend(depth int) error {
+	if *b++; *b > mostNodes || depth > mostDepth {
+		return errTooLarge
+	}
+	return nil
+}
+
+// parseJSON reads an object or an array. A lone number or word is better shown as text.
+func parseJSON(value []byte, b *budget, depth int) (*yaml.Node, error) {
+	if first := bytes.TrimSpace(value); len(first) == 0 || first[0] != '{' && first[0] != '[' || !utf8.Valid(value) || !json.Valid(value) {
+		return nil, errNoDocument
+	}
+	tokens := json.NewDecoder(bytes.NewReader(value))
+	tokens.UseNumber()
+	return readJSON(tokens, b, depth)
+}
+
+func readJSON(tokens *json.Decoder, b *budget, depth int) (*yaml.Node, error) {
+	token, err := tokens.Token()
+	if err = errors.Join(err, b.spend(depth)); err != nil {
+		return nil, err
+	}
+	switch token := token.(type) {
+	case string:
+		return stringNode(token), nil
+	case json.Delim:
+		node := &yaml.Node{Kind: yaml.SequenceNode}
+		if token == '{' {
+			node.Kind = yaml.MappingNode
+		}
+		for tokens.More() {
+			child, err := readJSON(tokens, b, depth+1)
+			if err != nil {
+				return nil, err
+			}
+			node.Content = append(node.Content, child)
+		}
+		_, err := tokens.Token()
+		return node, err
+	}
+	text, err := json.Marshal(token)
+	return literalNode(string(text)), err
+}
+
+// appendJSON appends a document, indented. Line is what begins a line at its depth.
+func appendJSON(b []byte, node *yaml.Node, line string) []byte {
+	if node.Kind == yaml.ScalarNode {
+		if node.Tag != stringTag {
+			return append(b, node.Value...)
+		}
+		var quoted strings.Builder
+		encoder := json.NewEncoder(&quoted)
+		encoder.SetEscapeHTML(false) // it is shown as text
+		encoder.Encode(node.Value)   //nolint:errcheck // a string, into memory
+		return append(b, strings.TrimSuffix(quoted.String(), "\n")...)
+	}
+	brackets, inner := "[]", line+"  "
+	if node.Kind == yaml.MappingNode {
+		brackets = "{}"
+	}
+	b = append(b, brackets[0])
+	for i, child := range node.Content {
+		switch {
+		case node.Kind == yaml.MappingNode && i%2 == 1:
+			b = append(b, ": "...)
+		case i > 0:
+			b = append(append(b, ','), inner...)
+		default:
+			b = append(b, inner...)
+		}
+		b = appendJSON(b, child, inner)
+	}
+	if len(node.Content) > 0 {
+		b = append(b, line...)
+	}
+	return append(b, brackets[1])
+}
+
+func yamlOf(document *yaml.Node) []byte {
+	var text bytes.Buffer
+	encoder := yaml.NewEncoder(&text)
+	encoder.SetIndent(2)
+	if err := errors.Join(encoder.Encode(document), encoder.Close()); err != nil {
+		return appendJSON(nil, document, "\n") // which is YAML, too
+	}
+	return text.Bytes()
+}

@@ -1,0 +1,156 @@
+package ui
+
+import (
+	"encoding/json"
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"strings"
+	"testing"
+	"time"
+
+	"kvd/test/oracle"
+)
+
+// says waits until the page has the sentence of "kvctl status", and that begins as wanted.
+func (b *tab) says(m *member, beginning string, flags ...string) {
+	b.t.Helper()
+	b.sees("#health", beginning)
+	b.await("the sentence of kvctl status", func() bool {
+		var status struct{ Health string }
+		json.Unmarshal([]byte(m.kvctl("status -w json --command-timeout=2s", flags...)), &status)
+		return strings.HasPrefix(status.Health, beginning) && strings.HasPrefix(b.text("#health"), status.Health+" since 2")
+	})
+}
+
+func TestThePageFollowsAClusterThatLosesItsMajority(t *testing.T) {
+	t.Parallel()
+	b := newTab(t)
+	_, members := startThree(t, func(*member, *oracle.Options) {})
+	m := members[0]
+	m.kvctl("put /app/leased v --lease", strings.Fields(m.kvctl("lease grant 3600"))[1])
+	m.enableUsers()
+	const root = "--user=root:rootsecret"
+
+	b.open(m.link()) // by the system user, who has no token for the other members
+	b.says(m, "healthy", root)
+	b.sees("#visitor", "root at m1")
+	b.sees("#members", " leader runs kvd ", "follower", "lag none", " of 2.1 GB", members[2].Address())
+	b.sees("#curves", "writes a second", "reads a second", "put, 99th percentile", "sync, 99th percentile", "space in use", "changes of leader")
+	b.await("a curve that is drawn", func() bool { return b.eval(`document.querySelector('#curves path').getAttribute('d')`) != "" })
+	b.eval(`document.querySelector('#findings details').open = true`)
+	b.press("Compare the members' data")
+	b.sees("#compared", "ok data: 3 members have the same")
+	b.checkAccessible("cluster")
+
+	members[2].Kill()
+	b.says(m, "DEGRADED", root)
+	b.sees("#members", "m3 down", "fault connection refused")
+	var findings []struct{ Check, Found, Remedy string }
+	printed, _ := oracle.Kvctl(t).Run(t, "doctor", "-w", "json", root, "--endpoints="+m.ClientURL)
+	if json.Unmarshal([]byte(printed), &findings); len(findings) == 0 || findings[0].Check != "members" || findings[0].Remedy == "" {
+		t.Fatalf("doctor: %s", printed)
+	}
+	b.sees("#findings", findings[0].Found, strings.ReplaceAll(findings[0].Remedy, "`", ""))
+	b.press("copy")
+	b.await("a command that is selected", func() bool {
+		return b.eval(`getSelection()`) == b.text("#findings li:first-child .command:first-of-type code")
+	})
+
+	members[1].Kill()
+	b.says(m, "NO QUORUM")
+	b.sees("#members", "m1 leaderless", "waits for a leader")
+	b.checkAccessible("lost")
+	b.press("sign out")
+	b.sees("#health", "Your session has ended")
+	b.open(m.page)
+	b.signIn("alice", "alicesecret")
+	b.sees("#health", "NO QUORUM")
+	b.open(m.link())
+	b.search("/app/")
+	b.press("leased")
+	b.sees("#value", "of 60 minutes; only a leader knows what is left")
+	b.sees("#value pre", "v")
+
+	m.Kill()
+	b.sees("#health", "The member does not answer at this address", "kvctl ui")
+}
+
+func TestMembersOfEtcdAndLearnersAreShownAsSuch(t *testing.T) {
+	t.Parallel()
+	c := oracle.StartCluster(t, []oracle.Binary{oracle.Etcd(t)}, oracle.ClusterOptions{Size: 1})
+	m := newMember(t)
+	m.Member = c.AddMember(oracle.Kvd(t), oracle.Options{Learner: true, Args: m.args()})
+	c.Published(m.Member)
+	b := newTab(t)
+	b.open(m.link())
+	b.sees("#members", "m1 leader runs etcd "+oracle.Version, "m2 learner runs kvd ", "waits for its promotion")
+	b.press("Keys")
+	b.sees("#keys", "There are no keys.")
+}
+
+func TestThePreviewTellsWhatARestoreWouldChange(t *testing.T) {
+	t.Parallel()
+	b := newTab(t)
+	m := start(t, "--backup=file://"+t.TempDir())
+	m.enableUsers()
+	for _, key := range []string{"/app/x/changed", "/app/x/gone", "/app/x/too", "/<i>/y/kept"} {
+		m.kvctl("put", key, "1")
+	}
+	b.open(m.link())
+	b.press("Backup")
+	currentBeyond := func(at time.Time) (current time.Time) {
+		b.await("a backup beyond "+at.String(), func() bool {
+			_, rest, _ := strings.Cut(b.text("#backups"), "current up to ")
+			current, _ = time.ParseInLocation(time.DateTime, rest[:min(len(rest), len(time.DateTime))], time.Local)
+			return current.After(at)
+		})
+		return current
+	}
+	moment := currentBeyond(time.Now()).Add(time.Second) // the page has whole seconds
+	currentBeyond(moment)
+	b.sees("#backups", "current, proven", "proven up to 2")
+	for _, line := range []string{"put /app/x/changed 2", "del /app/x/gone", "del /app/x/too", "put /new 1"} {
+		m.kvctl(line)
+	}
+	choose := func(at time.Time) {
+		b.eval(`document.querySelector('[type=datetime-local]').value = %s`, at.Format("2006-01-02T15:04:05"))
+		b.press("Preview")
+	}
+	choose(moment.AddDate(-1, 0, 0))
+	b.sees("#preview", "No preview: ", "kvd restore file://")
+	b.await("a preview of the moment", func() bool { // the backup reaches it once it has something later
+		choose(moment)
+		b.await("an answer", func() bool { return !strings.HasPrefix(b.text("#preview"), "Restoring") })
+		return !strings.HasPrefix(b.text("#preview"), "No preview")
+	})
+	b.sees("#preview", "there were 4 keys", "brings back 2, changes 1 back and loses 1", "/<i>/", "--data-dir=DIRECTORY")
+	b.checkAccessible("backup")
+	if _, err := os.Stat(m.DataDir + "/member/kvd/preview"); !os.IsNotExist(err) {
+		t.Errorf("what the preview has built: %v", err)
+	}
+}
+
+// TestPicture makes the picture for the README: three members that have been at work for some minutes.
+func TestPicture(t *testing.T) {
+	if os.Getenv("KVD_TEST_PICTURES") == "" {
+		t.Skip("KVD_TEST_PICTURES names no directory")
+	}
+	b := newTab(t)
+	backup := "--backup=file://" + t.TempDir()
+	c, members := startThree(t, func(_ *member, o *oracle.Options) { o.Args = append(o.Args, backup) })
+	client, load := c.Client(t, 0), 40.0
+	for end := time.Now().Add(4 * time.Minute); time.Now().Before(end); time.Sleep(time.Second) {
+		load = max(load+rand.Float64()*16-8, 10)
+		for range int(load) {
+			key := fmt.Sprint("/services/", rand.IntN(1000))
+			client.Put(t.Context(), key, strings.Repeat("x", 1000))
+			for range rand.IntN(8) {
+				client.Get(t.Context(), key)
+			}
+		}
+	}
+	b.open(members[0].link())
+	b.sees("body", "healthy", "checks passed", "changes of leader")
+	b.picture("ui")
+}

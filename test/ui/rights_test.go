@@ -1,0 +1,213 @@
+package ui
+
+import (
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/rand"
+	"crypto/tls"
+	"crypto/x509"
+	"crypto/x509/pkix"
+	"encoding/pem"
+	"net"
+	"net/http"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"kvd/test/oracle"
+)
+
+func TestAUserWithFewRightsSeesNoMore(t *testing.T) {
+	t.Parallel()
+	b := newTab(t)
+	m := start(t)
+	for _, key := range []string{"/app/mine", "/one", "/one2", "/inbox", "/secret/plan"} {
+		m.put(key, "of "+key)
+	}
+	m.enableUsers()
+	b.open(m.page)
+	b.sees("#health", "Sign in as a user of the cluster")
+	b.checkAccessible("sign-in")
+	b.signIn("alice", "wrong")
+	b.sees("#health", "The name or the password is wrong", "kvctl user passwd")
+	b.signIn("alice", "alicesecret")
+	b.sees("body", "alice at m1", "healthy", "checks passed")
+	b.press("Backup")
+	b.sees("main", "This takes the role root", "kvctl user grant-role")
+	b.press("Keys")
+	b.sees("#keys", "These are the keys that your roles may read.")
+	if got := b.text("#keys button"); got != "/app/ /one" {
+		t.Errorf("alice sees %s", got)
+	}
+	b.press("Live changes")
+	b.sees("#changes", "Watching.")
+	m.kvctl("put /secret/next 1")
+	m.kvctl("put /one 2")
+	b.sees("#changes", "/one changed")
+	if strings.Contains(b.text("body"), "secret") {
+		t.Error("alice sees a change of what she may not read")
+	}
+	b.search("/secret/")
+	b.sees("#keys", "None of your roles may read these keys", "kvctl role grant-permission")
+	m.kvctl("user delete alice")
+	b.sees("#health", "Sign in as a user of the cluster")
+}
+
+var views = []string{"visitor", "cluster", "findings", "curves", "targets", "preview", "keys", "key", "past", "changes", "lease"}
+
+func TestEveryQuestionIsCheckedWhenItIsAsked(t *testing.T) {
+	t.Parallel()
+	m := start(t, "--audit-log=all")
+	m.kvctl("put /app/a hush")
+	m.kvctl("put /inbox hush")
+	anybody := m.caller()
+	anybody.gets("key", `{"key":"/inbox"}`, 200, "hush") // as by the client port
+	early, link := m.follow(m.link())
+	early = early.signedIn(link)
+	m.enableUsers()
+	for _, view := range views {
+		anybody.gets(view, `{"key":"/inbox"}`, 401, "Sign in")
+		early.gets(view, `{"key":"/inbox"}`, 401, "Your session has ended")
+	}
+
+	alice := anybody.signedIn(`{"user":"alice","password":"alicesecret"}`)
+	alice.gets("key", `{"key":"/app/a"}`, 200, "hush")
+	for _, view := range []string{"keys", "key", "past", "changes", "targets", "preview"} {
+		alice.gets(view, `{"key":"/inbox","prefix":"/inbox"}`, 403, "an administrator can grant")
+	}
+	alice.gets("findings", `{"hashes":true}`, 403, "the role root")
+	alice.gets("key", `{"key":7}`, 400, "does not understand")
+	m.kvctl("role revoke-permission app --prefix /app/")
+	alice.gets("key", `{"key":"/app/a"}`, 403, "None of your roles")
+	m.kvctl("user delete alice")
+	m.kvctl("user add alice:another")
+	alice.gets("visitor", `{}`, 401, "Sign in")
+
+	root := anybody.signedIn(`{"user":"root","password":"rootsecret"}`)
+	root.gets("preview", `{"target":"file:///elsewhere"}`, 400, "does not understand")
+	root.gets("sign-out", `{}`, 401, "")
+	root.gets("visitor", `{}`, 401, "")
+
+	m.Stop()
+	audited := false
+	for line := range strings.Lines(m.Log()) {
+		audited = audited || strings.Contains(line, "audit") && strings.Contains(line, "alice") && strings.Contains(line, "/inbox") && strings.Contains(line, "PermissionDenied")
+		for _, secret := range []string{"hush", "alicesecret", alice.session, strings.Split(link, `"`)[3]} {
+			if strings.Contains(line, secret) {
+				t.Errorf("the log has %s: %s", secret, line)
+			}
+		}
+	}
+	if !audited {
+		t.Error("the audit log does not have what alice was refused")
+	}
+}
+
+func TestTheLoopbackPortTakesOnlyLinksAndEachOnce(t *testing.T) {
+	t.Parallel()
+	m := start(t)
+	url := m.link()
+	stranger, link := m.follow(url)
+	for _, view := range views {
+		stranger.gets(view, `{}`, 401, "This address needs a link") // though authentication is off
+	}
+	stranger.signedIn(link).gets("visitor", `{}`, 200, `"admin":true`)
+	m.enableUsers()
+	stranger.gets("sign-in", `{"user":"root","password":"rootsecret"}`, 401, "kvctl ui")
+	stranger.session = m.caller().signedIn(`{"user":"root","password":"rootsecret"}`).session
+	stranger.gets("visitor", `{}`, 401, "kvctl ui")
+	alice, link := m.follow(m.link("--user=alice:alicesecret"))
+	alice.signedIn(link).gets("visitor", `{}`, 200, `"user":"alice","admin":false`)
+
+	b := newTab(t)
+	b.open(url)
+	b.sees("#health", "This link has been used or has expired", "kvctl ui")
+}
+
+func TestKvctlSaysWhyThereIsNoLink(t *testing.T) {
+	t.Parallel()
+	m := start(t, "--system-users=*=unknown")
+	if printed := m.kvctl("ui"); !strings.HasPrefix(printed, "The page of m1. The link works once, until ") || !strings.Contains(printed, "ssh -N -L") {
+		t.Errorf("kvctl ui prints %s", printed)
+	}
+	m.enableUsers()
+	for line, want := range map[string]string{
+		"--endpoints=" + m.socket:                       "system-users names no user of the cluster for you",
+		"--endpoints=" + m.socket + " --user=root:typo": "The name or the password is wrong",
+		"--endpoints=" + m.socket + "-none":             "no member answers at ",
+		"--endpoints=" + m.ClientURL:                    "on its local socket alone",
+	} {
+		if printed, err := oracle.Kvctl(t).Run(t, strings.Fields("ui "+line)...); err == nil || !strings.Contains(printed, want) {
+			t.Errorf("kvctl ui %s: %v, %s", line, err, printed)
+		}
+	}
+}
+
+func TestWithoutALinkOrTheOptionThereIsNoPage(t *testing.T) {
+	t.Parallel()
+	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{})
+	for _, path := range []string{"/", "/page.js", "/kvd/cluster/ui"} {
+		if status, _, err := m.Get(t.Context(), path); status != http.StatusNotFound {
+			t.Errorf("%s: %d, %v", path, status, err)
+		}
+	}
+	if m.Stop(); strings.Contains(m.Log(), "serving the page") {
+		t.Error(m.Log())
+	}
+}
+
+// certify returns a certificate for a name, which signs itself and is its own authority, and its file.
+func certify(t *testing.T, name string) (tls.Certificate, []byte) {
+	key, _ := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	template := &x509.Certificate{
+		Subject: pkix.Name{CommonName: name}, IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)}, IsCA: true, BasicConstraintsValid: true,
+		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().AddDate(0, 0, 90),
+	}
+	der, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key}, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})
+}
+
+func TestWithTLSACertificateSaysWhoLooks(t *testing.T) {
+	t.Parallel()
+	own, ownFile := certify(t, "member")
+	alice, aliceFile := certify(t, "alice")
+	key, _ := x509.MarshalPKCS8PrivateKey(own.PrivateKey)
+	args := []string{"--client-cert-auth"}
+	for option, text := range map[string][]byte{
+		"cert-file": ownFile, "key-file": pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key}), "trusted-ca-file": append(aliceFile, ownFile...),
+	} {
+		file := filepath.Join(t.TempDir(), option)
+		os.WriteFile(file, text, 0o600)
+		args = append(args, "--"+option+"="+file)
+	}
+	_, members := startThree(t, func(m *member, o *oracle.Options) {
+		secure := "https://" + oracle.FreeAddress(t)
+		m.page = strings.Replace(m.page, "http", "https", 1)
+		o.Args = append(append(o.Args, args...), "--listen-client-urls="+o.ClientURL+","+secure, "--advertise-client-urls="+secure, "--listen-ui-urls="+m.page)
+	})
+	m := members[0]
+	m.kvctl("put /one 1")
+	m.enableUsers()
+	roots := x509.NewCertPool()
+	roots.AppendCertsFromPEM(ownFile)
+	showing := func(certificates ...tls.Certificate) *http.Client {
+		return &http.Client{Transport: &http.Transport{TLSClientConfig: &tls.Config{RootCAs: roots, Certificates: certificates}}}
+	}
+	if _, err := showing().Get(m.page); err == nil {
+		t.Error("the page is served without a certificate")
+	}
+	c := caller{t: t, client: showing(alice), page: m.page}
+	c.gets("visitor", `{}`, 200, `"user":"alice"`)
+	c.gets("key", `{"key":"/one"}`, 200, `"text":"1"`)
+	c.gets("key", `{"key":"/inbox"}`, 403, "None of your roles")
+
+	b := newTab(t)
+	b.open(m.link())
+	b.sees("#health", "healthy")
+	b.sees("#members li:last-child", "certificate ends in 89 days")
+}
