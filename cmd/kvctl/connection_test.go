@@ -16,6 +16,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/grpclog"
+	"google.golang.org/protobuf/types/known/emptypb"
 
 	"kvd/cmd/internal/cli"
 )
@@ -64,6 +65,7 @@ func serveDenials(t *testing.T) string {
 	t.Helper()
 	return serveGRPC(t, grpc.NewServer(grpc.UnknownServiceHandler(func(_ any, s grpc.ServerStream) error {
 		if method, _ := grpc.MethodFromServerStream(s); !strings.HasSuffix(method, "/Watch") {
+			s.RecvMsg(&emptypb.Empty{}) // else the client may find the stream closed, and not hear why
 			return rpctypes.ErrGRPCUserEmpty
 		}
 		for s.RecvMsg(&pb.WatchRequest{}) == nil { // a watch is refused within its stream
@@ -166,7 +168,11 @@ type stallingLease struct {
 }
 
 func (l *stallingLease) LeaseKeepAlive(s pb.Lease_LeaseKeepAliveServer) error {
-	switch l.streams.Add(1) {
+	stream := l.streams.Add(1)
+	if _, err := s.Recv(); err != nil {
+		return nil // the client has gone
+	}
+	switch stream {
 	case 1, 3:
 		return s.Send(&pb.LeaseKeepAliveResponse{ID: 7, TTL: 60})
 	case 2:

@@ -129,7 +129,7 @@ func TestEveryCommandAndFlagOfEtcdctlIsHere(t *testing.T) {
 		theirs, ours := help(path)
 		want, got := flag.FindAllString(theirs, -1), flag.FindAllString(ours, -1)
 		if len(path) == 1 && path[0] == "get" { // kvctl's own, which read a backup
-			own := []string{"      --at string", "      --backup string", "      --backup-cache duration", "      --backup-key-file string", "      --generation string"}
+			own := []string{"      --at string", "      --backup string", "      --backup-cache duration", "(default 5m0s)", "      --backup-key-file string", "      --generation string"}
 			got = slices.DeleteFunc(got, func(f string) bool { return slices.Contains(own, f) })
 		}
 		if !slices.Equal(want, got) {

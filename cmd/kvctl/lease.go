@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"strconv"
 
 	"github.com/spf13/cobra"
@@ -179,6 +180,9 @@ func keepAlive(s *session, c *clientv3.Client, id clientv3.LeaseID) error {
 	for {
 		ctx, cancel := s.context()
 		_, err := c.KeepAliveOnce(ctx, id)
+		for errors.Is(err, io.EOF) && ctx.Err() == nil { // the stream had ended before the request was sent
+			_, err = c.KeepAliveOnce(ctx, id)
+		}
 		cancel()
 		if errors.Is(err, rpctypes.ErrLeaseNotFound) {
 			return nil

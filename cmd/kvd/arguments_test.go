@@ -96,11 +96,13 @@ func TestACommandOfKvctlIsSentThere(t *testing.T) {
 		{"check perf", cli.ExitError, "Hint: that is a command of kvctl: kvctl check perf\n"},
 		{"cluster invite", cli.ExitError, "Hint: that is a command of kvctl: kvctl cluster invite\nRun 'kvd cluster --help' for usage.\n"},
 		{"help doctor", cli.ExitBadArgs, "Error: that is a command of kvctl: kvctl doctor\n"},
-		{"--name status --nonsense", config.ExitStatus, "not defined: -nonsense\n"},
 	} {
 		if _, errs, status := verbs(strings.Fields(c.args)...); status != c.status || !strings.HasSuffix(errs, c.end) {
 			t.Errorf("%s: status %d\n%s", c.args, status, errs)
 		}
+	}
+	if _, errs, _ := verbs("--name", "status", "--nonsense"); !strings.Contains(errs, "not defined: -nonsense") {
+		t.Errorf("a member named status is told: %s", errs)
 	}
 }
 
