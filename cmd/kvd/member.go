@@ -2,6 +2,7 @@ package main
 
 import (
 	"bufio"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -17,6 +18,8 @@ import (
 	"kvd/internal/authority"
 	"kvd/internal/bootstrap"
 	"kvd/internal/config"
+	"kvd/internal/daemon"
+	"kvd/internal/member"
 )
 
 const memberUsage = `usage:
@@ -30,7 +33,7 @@ signs its members' certificates, nothing is done but to say how the host joins a
 
 options:
   --endpoints URLS      client URLs of other members; those that the member
-                        last knew
+                        last knew, or that those in initial-cluster tell
   --dry-run             say what would be done
   --yes                 do not ask
   --voter               add it as a voter at once. As it is, it is added as a
@@ -150,8 +153,8 @@ func rejoinHere(ctx context.Context, c *config.Config, o rejoinOptions, in io.Re
 		who.Fresh = earlier.Member
 	}
 	if len(o.endpoints) == 0 {
-		if o.endpoints = otherEndpoints(remains.Members, who); len(o.endpoints) == 0 {
-			return errors.New("who else is in the cluster cannot be read from the data directory; name client URLs of other members with --endpoints")
+		if o.endpoints, err = findEndpoints(ctx, c, remains.Members, who); err != nil {
+			return err
 		}
 	}
 	others, err := dialCluster(ctx, o, c)
@@ -164,6 +167,20 @@ func rejoinHere(ctx context.Context, c *config.Config, o rejoinOptions, in io.Re
 		ask: func() (bool, error) { return confirm(in, out) }, now: time.Now,
 	}
 	return r.run(ctx)
+}
+
+// findEndpoints returns client URLs of the other members: of those that the data knows, else of those
+// that the members in initial-cluster tell of.
+func findEndpoints(ctx context.Context, c *config.Config, known []member.Member, who identity) ([]string, error) {
+	if urls := otherEndpoints(known, who); len(urls) > 0 {
+		return urls, nil
+	}
+	told, err := daemon.AskInitialCluster(ctx, c, who.Cluster)
+	if urls := otherEndpoints(told, who); len(urls) > 0 {
+		return urls, nil
+	}
+	return nil, fmt.Errorf("who else is in the cluster cannot be read from the data directory, and was not told at the peer URLs (%w); name client URLs of other members with --endpoints",
+		cmp.Or(err, errors.New("no other member has run")))
 }
 
 // confirm asks whether to go on.

@@ -100,7 +100,8 @@ func (r *rejoin) run(ctx context.Context) error {
 // plan looks the member up in the cluster and decides what is to be done.
 func (r *rejoin) plan(id member.ClusterID, all []member.Member) (p plan, err error) {
 	if r.who.Cluster != 0 && r.who.Cluster != id {
-		return p, fmt.Errorf("the members that were asked are cluster %s, and this one belongs to %s; name others with --endpoints", id, r.who.Cluster)
+		return p, fmt.Errorf("the members that were asked are cluster %s, and this one belongs to %s; name others with --endpoints; "+
+			"or, if it is to give up its data for theirs, move %s away and run this again", id, r.who.Cluster, strings.Join(r.remains.Paths, " and "))
 	}
 	for i := range all {
 		m := &all[i]

@@ -114,6 +114,8 @@ type Member struct {
 	// Founding says that the log has only the entries that add the founders: no leader has reached it.
 	Founding bool
 	Origin   member.Position // what its cluster began with; unknown if no start has seen that
+	// KnownAt is where the cluster knows this member, if the options have none of those URLs.
+	KnownAt string
 	// Remotes are the members of the cluster that this one has joined and knows
 	// nothing of yet, itself included: it is they who contact it, and it must be
 	// able to answer. Empty once the log has entries.
@@ -191,6 +193,7 @@ func Open(ctx context.Context, o Options) (_ *Member, err error) {
 	if err := m.loadMachine(ctx, &o); err != nil {
 		return nil, err
 	}
+	m.warnOfStaleOptions(&o)
 	return m, m.checkMembers(&o)
 }
 

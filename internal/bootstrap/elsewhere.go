@@ -36,27 +36,29 @@ func (e *elsewhereError) Error() string {
 	case e.founding:
 		text += ", or, if it is being founded now, give all its members the same initial-cluster and initial-cluster-token"
 	case !e.waits():
-		text += ", or, if a new one is to take its place, begin that on the other hosts, too"
+		text += ", or, if a new one is to take its place, begin that on the other hosts, too, with another initial-cluster-token"
 	}
 	return text
 }
 
-// elsewhere looks for this member in a cluster that is not its own. Nil: it is not there.
-func (s survey) elsewhere(at string, cluster member.ClusterID, members []member.Member, own member.ClusterID, self member.ID) error {
-	if cluster == own {
+// elsewhere looks for this member in a cluster that is not its own. Nil: it is not there, or it has
+// run there and has been given another token since, which is how a cluster is replaced in place.
+func (s survey) elsewhere(at string, r member.Report, own member.ClusterID, self member.ID) error {
+	m, there := r.At(s.advertised)
+	switch {
+	case r.Cluster == own || !there:
+		return nil
+	case m.HasRun() && !r.HasToken(s.token):
+		s.log.Warn("a member of the initial cluster is in a cluster of another initial-cluster-token, in which this host has run; "+
+			"this member begins a new one, and waits for the others to follow", "address", at, "its-cluster-id", r.Cluster.String(), "cluster-id", own.String())
 		return nil
 	}
-	for _, m := range members {
-		if slices.ContainsFunc(m.PeerURLs, func(u string) bool { return slices.Contains(s.advertised, u) }) {
-			return &elsewhereError{at, cluster, m, m.ID == self}
-		}
-	}
-	return nil
+	return &elsewhereError{at, r.Cluster, m, m.ID == self}
 }
 
 // ask asks all others for their members at once, for a second, and returns the first
 // fault that judge finds, in the order of the URLs. A member that does not answer has none.
-func (s survey) ask(ctx context.Context, seeds []Seed, judge func(url string, cluster member.ClusterID, members []member.Member) error) error {
+func (s survey) ask(ctx context.Context, seeds []Seed, judge func(url string, r member.Report) error) error {
 	urls := s.otherURLs(seeds)
 	found := make([]error, len(urls))
 	limited, cancel := context.WithTimeout(ctx, probeTimeout)
@@ -64,8 +66,8 @@ func (s survey) ask(ctx context.Context, seeds []Seed, judge func(url string, cl
 	var asking sync.WaitGroup
 	for i, u := range urls {
 		asking.Go(func() {
-			if cluster, members, err := s.peers.Members(limited, u); err == nil {
-				found[i] = judge(u, cluster, members)
+			if r, err := s.peers.Report(limited, u); err == nil {
+				found[i] = judge(u, r)
 			}
 		})
 	}

@@ -26,6 +26,8 @@ type neighbours struct {
 	asked []string // what was asked of whom, in order
 
 	cluster   member.ClusterID
+	history   member.History
+	token     member.ID
 	members   map[string][]member.Member
 	versions  map[string]string // of the cluster
 	downgrade map[string]bool
@@ -46,15 +48,15 @@ func (n *neighbours) ask(ctx context.Context, what, url string) error {
 	return nil
 }
 
-func (n *neighbours) Members(ctx context.Context, url string) (member.ClusterID, []member.Member, error) {
+func (n *neighbours) Report(ctx context.Context, url string) (member.Report, error) {
 	if err := n.ask(ctx, "members", url); err != nil {
-		return 0, nil, err
+		return member.Report{}, err
 	}
 	all, ok := n.members[url]
 	if !ok {
-		return 0, nil, errRefused
+		return member.Report{}, errRefused
 	}
-	return n.cluster, all, nil
+	return member.Report{Cluster: n.cluster, Members: all, History: n.history, Token: n.token}, nil
 }
 
 func (n *neighbours) Versions(ctx context.Context, url string) (peer.Versions, error) {

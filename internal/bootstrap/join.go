@@ -48,7 +48,7 @@ func (c candidate) join(ctx context.Context, seeds []Seed) (*identity, error) {
 // refuseForgetful refuses a member that has run before: it would vote a second time
 // on what it has forgotten, and what it has acknowledged could be lost.
 func refuseForgetful(members []member.Member, self member.ID) error {
-	if slices.ContainsFunc(members, func(m member.Member) bool { return m.ID == self && len(m.ClientURLs) > 0 }) {
+	if slices.ContainsFunc(members, func(m member.Member) bool { return m.ID == self && m.HasRun() }) {
 		return fmt.Errorf("%w: member %s has run before, and its data is not here; put its data directory back, or run 'kvd member rejoin', which adds it again as a new one",
 			ErrCluster, self)
 	}

@@ -16,9 +16,6 @@ import (
 // originFile lies in kvd's own directory, and says what the member's cluster began with.
 const originFile = "origin"
 
-// foundingTerm is the term of the entries that add the founders. Every leader has a later one.
-const foundingTerm = 1
-
 // Pairing is what a member's database and log say about their history.
 type Pairing struct {
 	Database     member.Position // where the database is
@@ -35,9 +32,9 @@ func (p Pairing) Mismatch() error {
 	switch {
 	case p.DatabaseTerm != 0 && p.Database.Known() && p.DatabaseTerm != p.LogTerm:
 		return fmt.Errorf("the database says that entry %d is of term %d, and in the log it is of term %d", p.Database.Index, p.DatabaseTerm, p.LogTerm)
-	case p.LastTerm <= foundingTerm: // there is nothing to replay, and the origin is recorded anew
+	case p.LastTerm <= member.FoundingTerm: // there is nothing to replay, and the origin is recorded anew
 		return nil
-	case p.DatabaseTerm == foundingTerm && p.Database.HasData() && p.Origin.Revision != p.Database.Revision:
+	case p.DatabaseTerm == member.FoundingTerm && p.Database.HasData() && p.Origin.Revision != p.Database.Revision:
 		return fmt.Errorf("the database was restored at revision %d and has not run since, and the log is of a member that has run: it would undo the restore", p.Database.Revision)
 	case p.Origin.HasData() && p.LogStart == 0:
 		return fmt.Errorf("the member was restored at revision %d, and the log is of a cluster that was founded empty", p.Origin.Revision)
@@ -143,7 +140,7 @@ func (m *Member) settleOrigin(o *Options) error {
 	if err != nil {
 		return err
 	}
-	m.Founding, m.Origin = p.LastTerm == foundingTerm, p.Origin
+	m.Founding, m.Origin = p.LastTerm == member.FoundingTerm, p.Origin
 	switch {
 	case m.Founding && p.LogStart > 0:
 		m.Origin = p.Database
@@ -169,7 +166,7 @@ func (m *Member) settleOrigin(o *Options) error {
 // emptyOrigin returns the origin of a log that begins with the first entry.
 func (m *Member) emptyOrigin() (origin member.Position) {
 	for {
-		if term, err := m.Log.Term(origin.Index + 1); err != nil || term != foundingTerm {
+		if term, err := m.Log.Term(origin.Index + 1); err != nil || term != member.FoundingTerm {
 			return origin
 		}
 		origin = member.Position{Index: origin.Index + 1, Revision: 1}

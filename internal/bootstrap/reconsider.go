@@ -35,8 +35,8 @@ func (m *Member) reconsider(ctx context.Context, o *Options) (anew bool, err err
 		seeds = found
 	}
 	o.Progress("asking the other members whether they are in the cluster that this one has begun")
-	err = o.survey().ask(ctx, seeds, func(url string, cluster member.ClusterID, members []member.Member) error {
-		return o.survey().elsewhere(url, cluster, members, m.Cluster, m.ID)
+	err = o.survey().ask(ctx, seeds, func(url string, r member.Report) error {
+		return o.survey().elsewhere(url, r, m.Cluster, m.ID)
 	})
 	var other *elsewhereError
 	if !errors.As(err, &other) {

@@ -45,7 +45,7 @@ func TestOneForgottenHostKeepsNoClusterFromBeginning(t *testing.T) {
 	members := old.members["http://127.0.0.1:31193"]
 	members[0].Name, members[0].ClientURLs = "m1", []string{"http://127.0.0.1:3"}
 	o := founder(t.TempDir(), "m1")
-	o.Peers = old
+	o.Peers, old.token = old, member.TokenDigest(o.Token)
 	for range 2 { // the second time it is there, and is told that the cluster exists
 		m, err := Open(t.Context(), o)
 		must(t, err)
@@ -64,6 +64,40 @@ func TestOneForgottenHostKeepsNoClusterFromBeginning(t *testing.T) {
 	if _, err := Open(t.Context(), o); errors.Is(err, ErrCluster) {
 		t.Error(err)
 	}
+}
+
+func TestAnotherTokenBeginsAClusterInThePlaceOfOneThatRuns(t *testing.T) {
+	old := running()
+	members := old.members[at1]
+	members[2].Name, members[2].ClientURLs = "m3", []string{"http://127.0.0.1:3"}
+	members[0].ID = member.NewID(members[0].PeerURLs, "old") // the others were added later
+	o := founder(t.TempDir(), "m3")
+	o.Peers, o.Token = old, "old"
+	refused(t, o, ErrElsewhere, "with another initial-cluster-token")
+
+	out := &logged{}
+	o.Token, o.Logger = "new", out.logger()
+	for range 2 { // it may be started again before the others follow
+		m, err := Open(t.Context(), o)
+		must(t, err)
+		must(t, m.Close())
+	}
+	if !strings.Contains(out.String(), "this member begins a new one, and waits for the others to follow") {
+		t.Error(out)
+	}
+
+	members[2].ClientURLs = nil // it has never run there: its token is a slip of the pen
+	o.DataDir = t.TempDir()
+	refused(t, o, ErrElsewhere)
+}
+
+func TestAnEmptyFounderIsRefusedWhereAnotherWasRestored(t *testing.T) {
+	restored := another()
+	restored.members[at3][0].Name = "m1"
+	restored.history.Origin = member.Position{Index: 3, Revision: 1_000_000_004}
+	o := founder(t.TempDir(), "m1")
+	o.Peers = restored
+	refused(t, o, ErrCluster, at3+" was restored at revision 1000000004", "restore the same one here, too")
 }
 
 func TestFoundersThatRestartGoOnWithTheirCluster(t *testing.T) {
@@ -165,7 +199,7 @@ func TestFoundersWhoDisagreeAreTold(t *testing.T) {
 	o := founder(t.TempDir(), "m1")
 	o.complete()
 	self := member.NewID(o.Advertised, o.Token)
-	err := o.survey().elsewhere("http://m3", 42, []member.Member{{ID: self, PeerURLs: o.Advertised}}, 43, self)
+	err := o.survey().elsewhere("http://m3", member.Report{Cluster: 42, Members: []member.Member{{ID: self, PeerURLs: o.Advertised}}}, 43, self)
 	var runs *elsewhereError
 	if !errors.As(err, &runs) || !strings.Contains(err.Error(), "give all its members the same initial-cluster") {
 		t.Error(err)

@@ -209,8 +209,8 @@ func putMember(t *testing.T, o Options, row string) {
 // quarter is a cluster that knows its members.
 type quarter struct{ members []member.Member }
 
-func (q *quarter) Members(context.Context, string) (member.ClusterID, []member.Member, error) {
-	return 77, q.members, nil
+func (q *quarter) Report(context.Context, string) (member.Report, error) {
+	return member.Report{Cluster: 77, Members: q.members}, nil
 }
 
 func (q *quarter) ClusterVersion(context.Context, string) (string, error) { return "3.7.0", nil }

@@ -137,7 +137,7 @@ func (m *Member) fit(ctx context.Context, o *Options) error {
 	}
 	start := m.Log.Start()
 	switch {
-	case at.Index < start.Index && at.Term == foundingTerm && o.Paths().twoLogs():
+	case at.Index < start.Index && at.Term == member.FoundingTerm && o.Paths().twoLogs():
 		return o.Paths().twoHistories(fmt.Errorf("the database was restored and has not run since, and the log begins behind entry %d", start.Index))
 	case at.Index < start.Index:
 		return fmt.Errorf("%w: the log in %s begins behind entry %d, the database %s ends at %d, and the leader's snapshot %s is not there; the entries between are lost: put the newer database back, or the snapshot, or remove this member from its cluster and add it again with an empty directory",

@@ -22,7 +22,7 @@ const (
 // Peers asks other members, each at one of its peer URLs; *peer.Client is one. Its methods end with
 // ctx and may be called from several goroutines.
 type Peers interface {
-	Members(ctx context.Context, url string) (member.ClusterID, []member.Member, error)
+	Report(ctx context.Context, url string) (member.Report, error)
 	// Versions are in that member's words: a cluster's may be "not_decided".
 	Versions(ctx context.Context, url string) (peer.Versions, error)
 	DowngradeEnabled(ctx context.Context, url string) (bool, error)
@@ -33,8 +33,8 @@ type nobody struct{}
 
 var errNobody = errors.New("this member has no way to its peers")
 
-func (nobody) Members(context.Context, string) (member.ClusterID, []member.Member, error) {
-	return 0, nil, errNobody
+func (nobody) Report(context.Context, string) (member.Report, error) {
+	return member.Report{}, errNobody
 }
 
 func (nobody) Versions(context.Context, string) (peer.Versions, error) {
@@ -46,15 +46,16 @@ func (nobody) DowngradeEnabled(context.Context, string) (bool, error) { return f
 // survey asks the other members of a cluster that this member begins or joins.
 type survey struct {
 	peers      Peers
-	name       string        // this member's
-	advertised []string      // its peer URLs
+	name       string   // this member's
+	advertised []string // its peer URLs
+	token      string
 	timeout    time.Duration // for a version
 	log        *slog.Logger
 	progress   func(string)
 }
 
 func (o *Options) survey() survey {
-	return survey{o.Peers, o.Name, o.Advertised, o.RequestTimeout, o.Logger, o.Progress}
+	return survey{o.Peers, o.Name, o.Advertised, o.Token, o.RequestTimeout, o.Logger, o.Progress}
 }
 
 // otherURLs returns where the others are, sorted.
@@ -69,20 +70,24 @@ func (s survey) otherURLs(seeds []Seed) []string {
 	return all
 }
 
-// checkNeverRan asks the others whether they know this member as one that has run, or in
-// another cluster. It would otherwise vote a second time on what it has
-// forgotten, or stay alone. That nobody answers is how most clusters begin.
+// checkNeverRan asks the others whether they know this member as one that has run, in another
+// cluster, or as one that was to be restored. It would otherwise vote a second time on what it has
+// forgotten, stay alone, or serve an empty store. That nobody answers is how most clusters begin.
 func (s survey) checkNeverRan(ctx context.Context, seeds []Seed, as *identity) error {
 	if len(s.otherURLs(seeds)) == 0 {
 		return nil
 	}
 	s.progress("asking the other members whether this one is new")
-	return s.ask(ctx, seeds, func(url string, cluster member.ClusterID, members []member.Member) error {
-		if slices.ContainsFunc(members, func(m member.Member) bool { return m.ID == as.self && len(m.ClientURLs) > 0 }) {
+	return s.ask(ctx, seeds, func(url string, r member.Report) error {
+		if r.AwaitsRestoreAt(s.advertised) {
+			return fmt.Errorf("%w: %s was %s, with this member among its founders, and there is no data here; members do not fetch a snapshot from each other: restore the same one here, too",
+				ErrCluster, url, r.History)
+		}
+		if self, _ := r.Member(as.self); self.HasRun() {
 			return fmt.Errorf("%w: member %s has already been bootstrapped: %s knows it; put its data directory back, or remove it from the cluster and add it again (member remove, member add, initial-cluster-state=existing)",
 				ErrCluster, as.self, url)
 		}
-		return s.elsewhere(url, cluster, members, as.cluster, as.self)
+		return s.elsewhere(url, r, as.cluster, as.self)
 	})
 }
 
@@ -94,7 +99,7 @@ func (s survey) members(ctx context.Context, urls []string, limit time.Duration)
 	for _, u := range urls {
 		s.progress("asking " + u + " for the members")
 		limited, cancel := context.WithTimeout(ctx, limit)
-		id, members, err := s.peers.Members(limited, u)
+		r, err := s.peers.Report(limited, u)
 		cancel()
 		if ctx.Err() != nil {
 			return 0, nil, ctx.Err()
@@ -103,10 +108,10 @@ func (s survey) members(ctx context.Context, urls []string, limit time.Duration)
 			s.log.Warn("failed to get cluster response", "address", u+"/members", "error", err)
 			continue
 		}
-		if len(members) == 0 {
+		if len(r.Members) == 0 {
 			return 0, nil, errors.New("failed to get raft cluster member(s) from the given URLs")
 		}
-		return id, members, nil
+		return r.Cluster, r.Members, nil
 	}
 	return 0, nil, errNoMembers
 }

@@ -61,6 +61,7 @@ func (l *loader) derive(host func() (string, error)) {
 	l.deriveRetention()
 	l.deriveCredentials()
 	l.deriveLocalSocket()
+	l.derivePeerAuth()
 }
 
 // localSocket is the name of the socket in the unit's runtime directory.

@@ -72,6 +72,21 @@ func tlsRules() []rule {
 	}
 }
 
+// derivePeerAuth lets members with certificates of their own making in, as etcd does. Without a
+// file to verify them by, each would turn all others away, and there would never be a leader.
+func (l *loader) derivePeerAuth() {
+	side := l.config.PeerTLS
+	switch {
+	case !side.Auto || !side.empty():
+	case side.TrustedCAFile != "":
+		l.config.warn("with peer-auto-tls every member signs its own certificate, and is let in only if peer-trusted-ca-file has it; leave out one of the two")
+	case side.ClientCertAuth:
+		l.derived("peer-client-cert-auth", "peer-auto-tls", "false")
+		l.config.warn("peer-client-cert-auth has no effect with peer-auto-tls, whose certificates nobody can verify: whoever reaches the peer port passes for a member; " +
+			"set peer-cert-file, peer-key-file and peer-trusted-ca-file, or let the cluster sign its own (kvd cluster create)")
+	}
+}
+
 // empty reports whether no certificate of this side is given.
 func (c Certificates) empty() bool { return c.CertFile == "" && c.KeyFile == "" }
 

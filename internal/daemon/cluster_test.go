@@ -53,10 +53,12 @@ func TestMembersTrustEachOther(t *testing.T) {
 			"--peer-trusted-ca-file=" + a.path("ca.crt"), "--peer-client-cert-auth", "--peer-cert-allowed-cn=peer",
 		}},
 		"certificates of their own": {"https", []string{"--peer-auto-tls"}},
+		"their own, and asked for":  {"https", []string{"--peer-auto-tls", "--peer-client-cert-auth"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			all := clusterOf(t, 3, c.scheme, c.args...)
+			all[0].log.wait(t, "established TCP streaming connection with remote peer", 0) // start scripts wait for it
 			for i, d := range all {
 				key := fmt.Sprint("k", i)
 				c := d.dial(t)

@@ -67,6 +67,9 @@ func Run(ctx context.Context, in Inputs) error {
 	if kind == bootstrap.AMember && in.Config.Proxy.Mode != "off" {
 		p.log.Warn("the data directory is a member's, so the option proxy has no effect", "data-dir", in.Config.Member.DataDir, "proxy", in.Config.Proxy.Mode)
 	}
+	if warning := lostSettings(in.Config); warning != "" {
+		p.log.Warn(warning)
+	}
 	err = runMember(ctx, p)
 	var full *bootstrap.FullError
 	if !errors.As(err, &full) || in.Config.Discovery.Fallback != "proxy" {
@@ -110,5 +113,5 @@ const ExitReplace = 65
 
 // MustReplace reports whether a member ended because it must be replaced.
 func MustReplace(err error) bool {
-	return errors.Is(err, replica.ErrLogRegressed) || errors.Is(err, upkeep.ErrCorrupt)
+	return errors.Is(err, replica.ErrLogRegressed) || errors.Is(err, upkeep.ErrCorrupt) || errors.Is(err, upkeep.ErrHistory)
 }

@@ -44,6 +44,11 @@ func examine(c *config.Config) config.Faults {
 			e.found("data-dir", o.Paths().Writable())
 		}
 		e.found("initial-cluster", o.Foresee())
+		for _, warning := range []string{o.FoundedAlone(), lostSettings(c)} {
+			if warning != "" {
+				c.Warnings = append(c.Warnings, warning)
+			}
+		}
 		if key := c.Backup.KeyFile; len(c.Backup.Targets) > 0 && !ofService(key) {
 			_, err := backup.ReadKeys(key)
 			e.found("backup-key-file", err)

@@ -31,7 +31,7 @@ func (m *memberRole) awaitReady(ctx context.Context) error {
 	if err := m.plaintext.refuse(m.answers.authEnabled()); err != nil {
 		return err
 	}
-	m.joined = true
+	m.joined.Store(true)
 	return nil
 }
 
@@ -46,6 +46,13 @@ func (m *memberRole) join(ctx context.Context) error {
 		MemberAttributes: &membershippb.Attributes{Name: name, ClientUrls: urls},
 	}}
 	propose := func(ctx context.Context) error {
+		// A member that the others know as one that has run must have a leader's entry on its
+		// disk: without one it is taken for a restored member among living ones.
+		if m.opened.Founding {
+			if err := m.replica.Barrier(ctx); err != nil {
+				return err
+			}
+		}
 		attributes.Header = &pb.RequestHeader{}
 		_, err := m.replica.Propose(ctx, attributes, nil)
 		return err

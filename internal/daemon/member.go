@@ -47,7 +47,7 @@ type memberRole struct {
 
 	first   uint64        // entry that was applied when the member began to serve
 	removed chan struct{} // this member has applied its own removal; of one
-	joined  bool          // it was ready once; written before awaitReady returns
+	joined  atomic.Bool   // it was ready once; for any goroutine
 	corrupt atomic.Bool   // this member is alarmed as corrupt; for any goroutine
 }
 
@@ -191,7 +191,7 @@ func (m *memberRole) end(ctx context.Context, err error) error {
 	var removed *RemovedError
 	if errors.As(err, &removed) {
 		m.log.Error("server error", "error", err)
-		if m.joined { // it was removed in this life: an end in order, of which nothing is left to do
+		if m.joined.Load() { // it was removed in this life: an end in order, of which nothing is left to do
 			err = nil
 		}
 		return errors.Join(err, m.stop(context.WithoutCancel(ctx)))

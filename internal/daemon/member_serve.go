@@ -43,7 +43,9 @@ func (m *memberRole) connect() (err error) {
 		Cluster: m.opened.Cluster, ID: m.opened.ID, Room: m.space.roomToCopy, Log: m.log, Registry: m.registry,
 		Stats: tracing.handler, Tracer: tracing.tracer,
 	})
-	m.transport.Handle(m.replica, m.peerHandlers())
+	handlers := m.peerHandlers()
+	handlers.History = m.history
+	m.transport.Handle(m.replica, handlers)
 	for _, r := range m.opened.Remotes {
 		if r.ID != m.opened.ID {
 			m.transport.AddRemote(r.ID, r.PeerURLs)
@@ -110,6 +112,9 @@ func (m *memberRole) serve(ctx context.Context) error {
 	m.servePeers()
 	m.serveAuthority()
 	m.certificates.renew()
+	if err := m.watchHistory(ctx); err != nil {
+		return err
+	}
 	memberPage{m}.serve()
 	m.serveClients("clients", m.web, m.api)
 	m.services.start("upkeep", m.upkeep.Run)

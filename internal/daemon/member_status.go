@@ -34,6 +34,9 @@ func (m *memberRole) statusKey() any {
 // statusLine implements reporter.
 func (m *memberRole) statusLine(ready bool) string {
 	s, view := m.replica.Status(), m.replica.View()
+	if !ready && s.Leader == 0 && m.opened.KnownAt != "" {
+		return waitingFor(s, m.first) + "; the cluster knows this member at " + m.opened.KnownAt + ", which its configuration does not have: see the log"
+	}
 	if !ready {
 		return waitingFor(s, m.first)
 	}

@@ -1,6 +1,7 @@
 package daemon
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"log/slog"
@@ -18,7 +19,7 @@ import (
 // newUpkeep makes the upkeep of the member.
 func (m *memberRole) newUpkeep() (*upkeep.Upkeep, error) {
 	p := upkeep.Dependencies{
-		Member: m.replica, Others: m.others(), ID: m.opened.ID,
+		Member: m.replica, Others: m.others(), ID: m.opened.ID, Cluster: m.opened.Cluster, History: m.history,
 		Corrupt: m.reportCorrupt, Log: m.log, Registry: m.registry,
 		Space:  func() upkeep.Space { return m.space.measure(m.replica.Pending()) },
 		Filled: m.space.reportFill, Room: m.space.roomToDefragment, Defragment: m.api.Defragment, Renew: m.renewLease,
@@ -78,9 +79,11 @@ func (m *memberRole) checkStart(ctx context.Context) error {
 	if !m.config.Gates.On(config.InitialCorruptCheck) || m.opened.New {
 		return nil
 	}
-	return upkeep.CheckStart(ctx, upkeep.Start{
-		ID: m.opened.ID, View: m.opened.Machine.View(), Others: m.others(), Log: m.log, Progress: m.status.progress,
-	})
+	return historyRefusal(upkeep.CheckStart(ctx, upkeep.Start{
+		ID: m.opened.ID, Cluster: m.opened.Cluster, View: m.opened.Machine.View(),
+		History: m.history(), Founding: m.opened.Founding, Forced: m.config.Unsafe.ForceNewCluster,
+		Others: m.others(), Log: m.log, Progress: m.status.progress,
+	}))
 }
 
 // others returns what asks the other members for upkeep.
@@ -96,25 +99,37 @@ type others struct {
 
 // Version implements upkeep.Others.
 func (o others) Version(ctx context.Context, of member.Member) (string, error) {
+	v, err := askInTurn(ctx, of.PeerURLs, o.client.Versions)
+	return v.Server, err
+}
+
+// Report implements upkeep.Others.
+func (o others) Report(ctx context.Context, of member.Member) (member.Report, error) {
+	return askInTurn(ctx, of.PeerURLs, o.client.Report)
+}
+
+// Barrier implements upkeep.Others, by the one question that etcd answers after a linearizable read.
+func (o others) Barrier(ctx context.Context, of member.Member) error {
+	_, err := askInTurn(ctx, of.PeerURLs, o.client.DowngradeEnabled)
+	return err
+}
+
+// askInTurn returns the first answer at one of the URLs. Each gets its share of the time that is left.
+func askInTurn[T any](ctx context.Context, urls []string, ask func(context.Context, string) (T, error)) (none T, _ error) {
 	var errs []error
-	for i, url := range of.PeerURLs {
-		v, err := o.versions(ctx, url, len(of.PeerURLs)-i)
+	for i, url := range urls {
+		share, cancel := ctx, func() {}
+		if end, ok := ctx.Deadline(); ok {
+			share, cancel = context.WithTimeout(ctx, time.Until(end)/time.Duration(len(urls)-i))
+		}
+		answer, err := ask(share, url)
+		cancel()
 		if err == nil {
-			return v.Server, nil
+			return answer, nil
 		}
 		errs = append(errs, err)
 	}
-	return "", errors.Join(errs...)
-}
-
-// versions asks at one URL, and leaves as much time for each of the others that are left.
-func (o others) versions(ctx context.Context, url string, left int) (peer.Versions, error) {
-	if end, ok := ctx.Deadline(); ok {
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, time.Until(end)/time.Duration(left))
-		defer cancel()
-	}
-	return o.client.Versions(ctx, url)
+	return none, cmp.Or(errors.Join(errs...), errors.New("no URL to ask"))
 }
 
 // HashKV implements upkeep.Others.

@@ -19,6 +19,7 @@ import (
 	"kvd/internal/gateway"
 	"kvd/internal/listen"
 	"kvd/internal/logging"
+	"kvd/internal/member"
 	"kvd/internal/mvcc"
 	"kvd/internal/peer"
 	"kvd/internal/proxy"
@@ -194,6 +195,7 @@ func peerOptions(c *config.Config, opened *bootstrap.Member, secure func() *tls.
 	return peer.Options{
 		Member:       opened.ID,
 		Cluster:      opened.Cluster,
+		TokenDigest:  member.TokenDigest(c.Cluster.Token),
 		URLs:         config.URLStrings(c.Advertise.Peer),
 		TLS:          secure,
 		LocalAddress: localAddress(c),

@@ -219,9 +219,9 @@ func TestWhoRenewsACertificateIsSaidWithTheWarning(t *testing.T) {
 	c, err := listen.NewCredentials(listen.Files{Cert: a.path("now.crt"), Key: a.path("now.key")}, listen.Terms{})
 	must(t, err)
 	for want, f := range map[string]*tlsFiles{
-		"renew it, kvd takes the new one by itself":       {signed: "/var/lib/kvd/tls"},
+		"renew it, kvd takes the new one by itself":     {signed: "/var/lib/kvd/tls"},
 		"a host with the cluster's authority renews it": {signed: filepath.Dir(a.path("now.crt"))},
-		"stop this member, remove the file and its key":   {own: true},
+		"stop this member, remove the file and its key": {own: true},
 	} {
 		log := newRecords()
 		f.Credentials, f.side, f.log = c, "peer", slog.New(log)

@@ -143,21 +143,8 @@ func try[T any](ctx context.Context, urls []string, ask func(url string) (T, err
 
 // Members asks a member for the members of its cluster.
 func (c *Client) Members(ctx context.Context, url string) (member.ClusterID, []member.Member, error) {
-	patient := *c
-	patient.timeout = membersTimeout
-	a, err := patient.ask(ctx, http.MethodGet, url, "/members", nil, nil, maxAnswerBytes)
-	if err != nil {
-		return 0, nil, err
-	}
-	members, err := a.members()
-	if err != nil {
-		return 0, nil, fmt.Errorf("members according to %s: %w", url, err)
-	}
-	id, err := member.ParseID(a.header.Get(headerCluster))
-	if err != nil {
-		return 0, nil, fmt.Errorf("members according to %s: cluster ID: %w", url, err)
-	}
-	return member.ClusterID(id), members, nil
+	r, err := c.report(ctx, url, "/members")
+	return r.Cluster, r.Members, err
 }
 
 func (a *answer) members() (members []member.Member, err error) {

@@ -65,6 +65,7 @@ func (t *Transport) setOwnHeaders(h http.Header) {
 	h.Set(headerVersion, member.EtcdVersion)
 	h.Set(headerMinVersion, minClusterVersion)
 	h.Set(headerCluster, t.o.Cluster.String())
+	t.setHistory(h)
 	if t.urls != "" {
 		h.Set(headerURLs, t.urls)
 	}
@@ -86,7 +87,7 @@ func (t *Transport) compatible(r *http.Request) error {
 			"from", h.Get(headerFrom), "its-cluster-id", its, "own-cluster-id", t.o.Cluster.String())
 		return ErrMismatch
 	}
-	return nil
+	return t.sameHistory(r)
 }
 
 // requester returns a name for the sender of a request: its ID or its address.

@@ -55,6 +55,10 @@ func (t *Transport) members(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	t.setClusterHeader(w)
+	if r.URL.Query().Has(historyQuery) {
+		t.setHistory(w.Header())
+		w.Header().Set(headerToken, t.o.TokenDigest.String())
+	}
 	answerMembers(w, t.handlers.Members())
 }
 

@@ -49,6 +49,7 @@ var (
 type Options struct {
 	Member       member.ID          // this member
 	Cluster      member.ClusterID   // its cluster
+	TokenDigest  member.ID          // of its initial-cluster-token; told to founders that ask
 	URLs         []string           // where other members reach this one; sent to them
 	LocalAddress string             // IP that connections to others come from; the kernel's choice
 	TLS          func() *tls.Config // for https URLs, asked for each request; offers no protocol but http/1.1
@@ -123,6 +124,9 @@ type Handlers struct {
 	Versions  func() Versions
 	Downgrade func(context.Context) (bool, error) // after a linearizable read
 	HashKV    func(ctx context.Context, rev int64) (Hash, error)
+	// History is sent with raft's requests, and those of members that contradict it are refused. It
+	// must not block.
+	History func() member.History
 	// Promote makes a voter of a learner. Token(ctx) is the token of the client that
 	// asked for it.
 	Promote func(ctx context.Context, id member.ID) ([]member.Member, error)

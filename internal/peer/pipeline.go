@@ -157,6 +157,9 @@ func (r *remote) refusalError(answer *http.Response, text string) error {
 		r.t.limitedLog.warn("another member refuses this one: it is of another cluster", r.id.String(), "remote-peer-id", r.id.String(),
 			"its-cluster-id", answer.Header.Get(headerCluster), "own-cluster-id", r.t.o.Cluster.String())
 		return ErrMismatch
+	case ErrHistory.Error():
+		r.t.limitedLog.warn("another member refuses this one: its data is of another history", r.id.String(), "remote-peer-id", r.id.String())
+		return ErrHistory
 	default:
 		return fmt.Errorf("refused: %q", text)
 	}

@@ -25,6 +25,9 @@ const (
 	minStreamLife = time.Second // a stream that lasted so long had not been refused after all
 )
 
+// streamEstablished is the line that start scripts written for etcd wait for.
+const streamEstablished = "established TCP streaming connection with remote peer"
+
 // errNoStreams says that the other member is too old for such streams.
 var errNoStreams = errors.New("unsupported stream type")
 
@@ -86,7 +89,7 @@ func (r *reader) once() error {
 	defer body.Close()
 	r.refusals = 0
 	r.status.up()
-	r.log.Info("reading a stream of remote peer", "stream", r.kind.String())
+	r.log.Info(streamEstablished, "stream", r.kind.String(), "direction", "reading")
 	err = r.read(body)
 	if r.ctx.Err() != nil {
 		return nil

@@ -112,7 +112,7 @@ func (p *peer) write(k kind, answer http.ResponseWriter, r *http.Request) {
 		return
 	}
 	p.status.up()
-	p.log.Info("writing a stream to remote peer", "stream", k.String(), "remote-addr", r.RemoteAddr)
+	p.log.Info(streamEstablished, "stream", k.String(), "direction", "writing", "remote-addr", r.RemoteAddr)
 	tick := time.NewTicker(p.t.o.ReadTimeout / 3)
 	defer tick.Stop()
 	for {

@@ -38,7 +38,8 @@ type health struct {
 // noticePause detects that the process stood still.
 func (h *health) noticePause() {
 	now := h.loop.now
-	late := !h.lastLook.IsZero() && now.Sub(h.lastLook) > pausedHeartbeats*h.loop.r.options.Heartbeat
+	paused, interval := now.Sub(h.lastLook), h.loop.r.options.Heartbeat
+	late := !h.lastLook.IsZero() && paused > pausedHeartbeats*interval
 	h.lastLook = now
 	if late { // the disk and the applier may have stood still, too
 		h.applierSince = now
@@ -48,6 +49,8 @@ func (h *health) noticePause() {
 	}
 	if late && h.loop.core.Leading() && !h.loop.core.Alone() {
 		h.uncertain = true
+		h.loop.r.log.Warn("leader failed to send out heartbeat on time; the process stood still or got no processor",
+			"heartbeat-interval", interval, "exceeded-duration", paused-interval)
 	}
 	h.confirm()
 }

@@ -247,20 +247,22 @@ func (m *Metrics) sweeps(began time.Time) {
 
 // swept counts a piece of a removal, and after the last piece the whole removal. The
 // applier is held up for one piece at a time; the index and the batch of rows are changed
-// together.
-func (m *Metrics) swept(began, ended time.Time, last bool) {
+// together. It returns how long the removal has taken so far.
+func (m *Metrics) swept(began, ended time.Time, last bool) time.Duration {
 	m.sweeps(began)
 	s := &m.sweep
 	held := ended.Sub(began)
 	s.held += held
 	m.sweepPiece.Observe(milliseconds(held))
+	took := ended.Sub(s.began)
 	if !last {
-		return
+		return took
 	}
 	m.sweepHeld.Observe(milliseconds(s.held))
-	m.sweepsTotal.Observe(milliseconds(ended.Sub(s.began)))
+	m.sweepsTotal.Observe(milliseconds(took))
 	m.sweepLast.Set(float64(ended.Unix()))
 	*s = sweep{}
+	return took
 }
 
 func milliseconds(d time.Duration) float64 { return d.Seconds() * 1000 }

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"log/slog"
 	"os"
 	"path/filepath"
@@ -34,6 +35,7 @@ type home struct {
 	onLoad  func() // before a machine is read from another member's store
 	walPath string // instead of a folder of dir
 	verbose bool
+	logged  io.Writer // gets the lines of the log; nil: nobody
 	metrics *Metrics
 	self    uint64
 	send    func([]*raftpb.Message)
@@ -117,6 +119,9 @@ func (h *home) open(t testing.TB) *running {
 			defer reader.Close()
 			return state.Load(reader, file.Read, state.Options{MinLeaseTTL: 1})
 		},
+	}
+	if h.logged != nil {
+		p.Logger = slog.New(slog.NewTextHandler(h.logged, nil))
 	}
 	if h.verbose {
 		p.Logger = slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelDebug}))

@@ -41,7 +41,9 @@ func (a *applier) sweep() {
 	}
 	a.sweeping = a.machine.Sweep(piece)
 	if to := view.Keys.Compacted(); view.Swept < to && (a.stored >= to || !a.sweeping) { // otherwise the removal still waits for the store
-		a.r.metrics.swept(began, time.Now(), !a.sweeping)
+		if took := a.r.metrics.swept(began, time.Now(), !a.sweeping); !a.sweeping {
+			a.r.log.Info("finished scheduled compaction", "compact-revision", to, "took", took)
+		}
 	}
 	if a.publish().Counts().Removed > view.Counts().Removed {
 		a.committingRemoval = true

@@ -54,6 +54,7 @@ type fake struct {
 	view    *state.View
 	version string // that it says; empty: it does not answer
 	asleep  bool   // applies nothing
+	etcd    bool   // tells no history
 	silent  bool   // does not answer for its hash
 	hang    bool   // does not answer at all, for as long as it is asked
 	stale   uint64 // the status shows this term instead
@@ -337,10 +338,35 @@ func (c *cluster) HashKV(ctx context.Context, m member.Member, rev int64) (Hash,
 	return OwnHash(ctx, f.View, f.Flush, rev)
 }
 
+func (f *fake) history() member.History {
+	if f.etcd {
+		return member.History{}
+	}
+	v := f.View()
+	return member.History{Applied: member.Position{Index: v.Applied, Revision: v.Keys.Revision()}}
+}
+
+func (c *cluster) Report(ctx context.Context, m member.Member) (member.Report, error) {
+	if _, err := c.Version(ctx, m); err != nil {
+		return member.Report{}, err
+	}
+	f := c.find(m.ID)
+	return member.Report{Members: f.View().Members.Members(), History: f.history()}, nil
+}
+
+func (c *cluster) Barrier(_ context.Context, m member.Member) error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if f := c.find(m.ID); f.asleep || f.hang {
+		return errNoAnswer
+	}
+	return nil
+}
+
 // upkeep makes the upkeep of a member.
 func (c *cluster) upkeep(id member.ID, o Options, more ...func(*Dependencies)) *Upkeep {
 	c.t.Helper()
-	p := Dependencies{Member: c.find(id), Others: c, ID: id, Renew: c.renew}
+	p := Dependencies{Member: c.find(id), Others: c, ID: id, History: c.find(id).history, Renew: c.renew}
 	for _, change := range more {
 		change(&p)
 	}

@@ -93,6 +93,9 @@ func (u *Upkeep) findWrong(ctx context.Context, peers []member.Member, size int)
 			found.add(a.member.ID)
 		}
 	}
+	asking, cancel := context.WithTimeout(ctx, u.o.RequestTimeout)
+	defer cancel()
+	found.add(blame(u.id, diverged(asking, &u.deps, answers, own, again), answers, size)...)
 	if ruling := judge(u.id, own, answers, size); !ruling.agreed {
 		u.sayMismatch("same compact revision then hashes must match", own, answers, ruling)
 		found.add(ruling.accused()...)

@@ -404,7 +404,7 @@ func TestTheWholeClusterConcernsEveryMember(t *testing.T) {
 }
 
 func start(c *cluster, id member.ID) error {
-	return CheckStart(context.Background(), Start{ID: id, View: c.find(id).View(), Others: c})
+	return CheckStart(context.Background(), Start{ID: id, View: c.find(id).View(), History: c.find(id).history(), Others: c})
 }
 
 func TestAStartIsComparedWithThoseThatRun(t *testing.T) {

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"slices"
 	"strings"
 	"time"
 
@@ -26,7 +27,11 @@ var (
 // default named beside it.
 type Start struct {
 	ID          member.ID
+	Cluster     member.ClusterID
 	View        *state.View // as the member was loaded; all of it is on disk
+	History     member.History
+	Founding    bool // no leader has ever reached its log
+	Forced      bool // force-new-cluster has cut it off from the members that View still has
 	Others      Others
 	AskTimeout  time.Duration       // for a sign of life; members without one are left out; 1 s
 	HashTimeout time.Duration       // for a living member's hash; 30 s
@@ -36,7 +41,7 @@ type Start struct {
 
 // CheckStart compares a member that is about to start with those that run.
 // It fails if the data of this one is wrong (ErrCorrupt), or may be
-// (ErrUndecided). Members that do not answer, are behind or have compacted
+// (ErrUndecided), or is of another history (see Standing.Judge). Members that do not answer, are behind or have compacted
 // further are left out: when all start at once there may be nobody to ask.
 func CheckStart(ctx context.Context, s Start) error {
 	s.complete()
@@ -50,6 +55,20 @@ func CheckStart(ctx context.Context, s Start) error {
 		s.Log.Info("skipping the initial corruption check: no other member answers")
 		return ctx.Err()
 	}
+	self := Standing{ID: s.ID, Cluster: s.Cluster, Members: all, History: s.History, Starting: true, Founding: s.Founding}
+	var reports map[member.ID]member.Report
+	if !s.Forced {
+		reports = askReports(ctx, s.Others, peers, s.AskTimeout)
+	}
+	doubts, err := self.Judge(reports)
+	if err != nil {
+		return err
+	}
+	if len(doubts) > 0 {
+		self.warn(s.Log, doubts)
+	}
+	// The transport keeps those of another history out, so their hashes stand against nothing.
+	peers = slices.DeleteFunc(peers, func(m member.Member) bool { return s.History.Contradicts(reports[m.ID].History) })
 	s.Progress(fmt.Sprintf("comparing the data with %d of the other members", len(peers)))
 	s.Log.Info("starting initial corruption check", "timeout", s.HashTimeout)
 	ctx, cancel := context.WithTimeout(ctx, s.HashTimeout)
@@ -65,7 +84,10 @@ func CheckStart(ctx context.Context, s Start) error {
 	if err != nil {
 		return fmt.Errorf("%s failed to fetch hash: %w", s.ID, err)
 	}
-	return s.rule(own, answers, len(all))
+	if err := s.rule(own, answers, len(all)); err != nil {
+		return err
+	}
+	return s.checkNotAhead(ctx, self, reports, answers)
 }
 
 func (s *Start) complete() {

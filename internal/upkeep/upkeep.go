@@ -47,6 +47,10 @@ type Others interface {
 	// it has not reached, or has compacted, wrap mvcc.ErrFuture and
 	// mvcc.ErrCompacted.
 	HashKV(ctx context.Context, m member.Member, rev int64) (Hash, error)
+	// Report is what runs at the member's URLs tells of its cluster, which may be another.
+	Report(ctx context.Context, m member.Member) (member.Report, error)
+	// Barrier returns nil when the member has applied all that was committed before the call.
+	Barrier(ctx context.Context, m member.Member) error
 }
 
 // Hash is a member's hash of the keyspace.
@@ -110,9 +114,12 @@ func (o *Options) complete() error {
 
 // Dependencies are what an Upkeep is put together from.
 type Dependencies struct {
-	Member Member
-	Others Others
-	ID     member.ID // this member's
+	Member  Member
+	Others  Others
+	ID      member.ID // this member's
+	Cluster member.ClusterID
+	// History is this member's; nil: it is not compared.
+	History func() member.History
 	// Corrupt is told the members that are alarmed as corrupt whenever they
 	// change, 0 standing for the whole cluster; empty: none is any more. It must
 	// not block. May be nil.
@@ -169,6 +176,9 @@ func New(o Options, p Dependencies) (*Upkeep, error) {
 	}
 	if p.Log == nil {
 		p.Log = slog.New(slog.DiscardHandler)
+	}
+	if p.History == nil {
+		p.History = func() member.History { return member.History{} }
 	}
 	if p.Corrupt == nil {
 		p.Corrupt = func([]member.ID) {}
@@ -257,7 +267,7 @@ func others(all []member.Member, self member.ID) []member.Member {
 }
 
 // each asks all members at once, and returns their answers in their order.
-func each[T any](members []member.Member, ask func(member.Member) T) []T {
+func each[M, T any](members []M, ask func(M) T) []T {
 	answers := make([]T, len(members))
 	var all sync.WaitGroup
 	for i, m := range members {

@@ -1,0 +1,282 @@
+package daemon
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"kvd/internal/config"
+	"kvd/internal/freeport"
+	"kvd/internal/offline"
+	"kvd/internal/upkeep"
+)
+
+// threeHosts are places for the members of one initial-cluster.
+type threeHosts struct {
+	urls, dirs []string
+	token      string
+}
+
+func newThreeHosts(t *testing.T) *threeHosts {
+	h := &threeHosts{token: "token"}
+	for range 3 {
+		h.urls, h.dirs = append(h.urls, "http://"+freeport.Address(t)), append(h.dirs, t.TempDir())
+	}
+	return h
+}
+
+func (h *threeHosts) config(t *testing.T, i int, more ...string) *config.Config {
+	t.Helper()
+	return configured(t, append([]string{
+		fmt.Sprintf("--name=m%d", i), "--data-dir=" + h.dirs[i], "--unsafe-no-fsync",
+		"--listen-client-urls=http://127.0.0.1:0", fmt.Sprintf("--advertise-client-urls=http://127.0.0.1:%d", i+1),
+		"--listen-peer-urls=" + h.urls[i], "--initial-advertise-peer-urls=" + h.urls[i], "--initial-cluster-token=" + h.token,
+		fmt.Sprintf("--initial-cluster=m0=%s,m1=%s,m2=%s", h.urls[0], h.urls[1], h.urls[2]),
+	}, more...)...)
+}
+
+func (h *threeHosts) run(t *testing.T, i int, more ...string) *instance {
+	t.Helper()
+	return run(t, Inputs{Config: h.config(t, i, more...)})
+}
+
+// start runs members and waits until they are ready.
+func (h *threeHosts) start(t *testing.T, which ...int) (all []*instance) {
+	t.Helper()
+	for _, i := range which {
+		all = append(all, h.run(t, i))
+	}
+	for _, d := range all {
+		d.ready(t)
+	}
+	return all
+}
+
+func (h *threeHosts) wipe(t *testing.T, i int) {
+	t.Helper()
+	must(t, os.RemoveAll(filepath.Join(h.dirs[i], "member")))
+}
+
+func (h *threeHosts) restore(t *testing.T, file string, bump uint64, which ...int) {
+	t.Helper()
+	for _, i := range which {
+		h.wipe(t, i)
+		r := offline.Restore{Snapshot: file, Member: identityOptions(h.config(t, i)), Bump: bump}
+		_, err := r.Run(t.Context(), offline.Options{})
+		must(t, err)
+	}
+}
+
+func writeKey(t *testing.T, d *instance, key string) {
+	t.Helper()
+	c := d.dial(t)
+	waitFor(t, func() bool { return put(t, c, key, "v") == nil }) // on a busy machine leaders change
+}
+
+func saveSnapshot(t *testing.T, d *instance) string {
+	t.Helper()
+	from, err := d.dial(t).Snapshot(t.Context())
+	must(t, err)
+	defer from.Close()
+	content, err := io.ReadAll(from)
+	must(t, err)
+	path := filepath.Join(t.TempDir(), "snapshot.db")
+	must(t, os.WriteFile(path, content, 0o600))
+	return path
+}
+
+// foreignSnapshot is of another cluster, so that a restore makes the IDs that the token leads to, as etcdutl always does.
+func foreignSnapshot(t *testing.T) string {
+	t.Helper()
+	d := start(t, flags(t.TempDir())...)
+	writeKey(t, d, "restored")
+	defer d.stop(t)
+	return saveSnapshot(t, d)
+}
+
+func stopAll(t *testing.T, all []*instance) {
+	t.Helper()
+	for _, d := range all {
+		must(t, d.stop(t))
+	}
+}
+
+func (r *records) has(part string) bool { return strings.Contains(r.String(), part) }
+
+const serving = "now serving peer/client/metrics"
+
+func TestEmptyMembersDoNotServeBesideARestoredOne(t *testing.T) {
+	t.Parallel()
+	file := foreignSnapshot(t)
+	gaveWay := func(t *testing.T, d *instance) {
+		t.Helper()
+		err := d.wait(t)
+		if _, final := errors.AsType[*ConfigError](err); !final || !strings.Contains(err.Error(), "was restored at revision 2") {
+			t.Errorf("it ends with %v", err)
+		}
+	}
+	t.Run("that is there first", func(t *testing.T) {
+		t.Parallel()
+		h := newThreeHosts(t)
+		h.restore(t, file, 0, 0)
+		h.run(t, 0).log.wait(t, serving, 0)
+		gaveWay(t, h.run(t, 1))
+
+		h.restore(t, file, 0, 1) // as it says
+		if got := get(t, h.start(t, 1)[0].dial(t), "restored"); got != "v" {
+			t.Errorf("the key is %q", got)
+		}
+	})
+	t.Run("that comes later", func(t *testing.T) {
+		t.Parallel()
+		h := newThreeHosts(t)
+		empty := h.start(t, 1, 2)
+		h.restore(t, file, 0, 0)
+		restored := h.run(t, 0)
+		gaveWay(t, empty[0])
+		gaveWay(t, empty[1])
+if restored.log.has("ready to serve") {
+			t.Error("the restored member has taken part")
+		}
+	})
+}
+
+func TestARestoredMemberDoesNotJoinALivingCluster(t *testing.T) {
+	t.Parallel()
+	h := newThreeHosts(t)
+	all := h.start(t, 0, 1, 2)
+	writeKey(t, all[0], "k")
+	must(t, all[2].stop(t))
+
+	h.restore(t, foreignSnapshot(t), 1_000_000_000, 2)
+	if err := h.run(t, 2).wait(t); !errors.Is(err, upkeep.ErrHistory) || !MustReplace(err) || !strings.Contains(err.Error(), "kvd member rejoin") {
+		t.Errorf("with the cluster's IDs: %v", err)
+	}
+
+	h.restore(t, saveSnapshot(t, all[0]), 1_000_000_000, 2) // which gives it other IDs
+	apart := h.run(t, 2)
+	waitFor(t, func() bool { return apart.log.has("members that do not belong together") })
+	must(t, apart.stop(t))
+
+	h.wipe(t, 2) // as both say; then only the others know where they are
+	members, err := AskInitialCluster(t.Context(), h.config(t, 2), 0)
+	if err != nil || len(members) != 3 || !members[0].HasRun() {
+		t.Errorf("%v, %v", members, err)
+	}
+	writeKey(t, all[0], "on")
+}
+
+func TestAForgottenHostPutsNoOldDataBack(t *testing.T) {
+	t.Parallel()
+	h := newThreeHosts(t)
+	old := h.start(t, 0, 1, 2)
+	writeKey(t, old[2], "kept")
+	own := saveSnapshot(t, old[2])
+	writeKey(t, old[2], "mistake")
+	stopAll(t, old)
+
+	for _, c := range []struct {
+		file, key string
+		want      error
+	}{{own, "kept", upkeep.ErrSuperseded}, {foreignSnapshot(t), "restored", upkeep.ErrHistory}} {
+		h.restore(t, c.file, 0, 0, 1)
+		restored := h.start(t, 0, 1)
+		if err := h.run(t, 2).wait(t); !errors.Is(err, c.want) || !strings.Contains(err.Error(), "founded empty") || !strings.Contains(err.Error(), "restored at revision") {
+			t.Errorf("the forgotten host ends with %v", err)
+		}
+		if client := restored[0].dial(t); get(t, client, c.key) != "v" || get(t, client, "mistake") != "" {
+			t.Error("the restored data has changed")
+		}
+		stopAll(t, restored)
+	}
+
+	// Where it is up first and nobody asks at the start, the transport keeps them apart.
+	forgotten := h.run(t, 2)
+	forgotten.log.wait(t, serving, 0)
+	restored := h.start(t, 0, 1)
+	if err := forgotten.wait(t); !errors.Is(err, upkeep.ErrHistory) {
+		t.Errorf("the forgotten host ends with %v", err)
+	}
+	if get(t, restored[0].dial(t), "mistake") != "" {
+		t.Error("the old data is back")
+	}
+}
+
+func TestAClusterIsReplacedInPlaceMemberByMember(t *testing.T) {
+	t.Parallel()
+	h := newThreeHosts(t)
+	all := h.start(t, 0, 1, 2)
+	writeKey(t, all[0], "old")
+	h.token = "another"
+	for i := range all {
+		must(t, all[i].stop(t))
+		h.wipe(t, i)
+		all[i] = h.run(t, i)
+		all[i].log.wait(t, serving, 0)
+	}
+	for _, d := range all {
+		d.ready(t)
+	}
+	if writeKey(t, all[2], "new"); get(t, all[2].dial(t), "old") != "" {
+		t.Error("the old cluster's key is in the new one")
+	}
+}
+
+func TestARejoinAsksTheInitialCluster(t *testing.T) {
+	t.Parallel()
+	h := newThreeHosts(t)
+	if _, err := AskInitialCluster(t.Context(), h.config(t, 2), 0); err == nil || !strings.Contains(err.Error(), h.urls[1]) {
+		t.Errorf("nobody runs: %v", err)
+	}
+	h.run(t, 1, "--initial-cluster=m1="+h.urls[1]).ready(t) // as after force-new-cluster
+	if members, err := AskInitialCluster(t.Context(), h.config(t, 2), 0); err != nil || len(members) != 1 {
+		t.Errorf("one runs: %v, %v", members, err)
+	}
+	h.run(t, 0, "--initial-cluster=m0="+h.urls[0]).ready(t)
+	if _, err := AskInitialCluster(t.Context(), h.config(t, 2), 0); err == nil || !strings.Contains(err.Error(), "m0 is in cluster") {
+		t.Errorf("two clusters run: %v", err)
+	}
+}
+
+func TestOptionsThatTheDataOverrulesAreWarnedOf(t *testing.T) {
+	t.Parallel()
+	const alone = "initial-cluster has no effect any more"
+	checked := func(c *config.Config) string {
+		Examine(c)
+		return strings.Join(c.Warnings, "\n")
+	}
+	h := newThreeHosts(t)
+	first := h.run(t, 0, "--initial-cluster=m0="+h.urls[0])
+	first.ready(t)
+	if said := checked(h.config(t, 0)); first.log.has(alone) || !strings.Contains(said, alone) {
+		t.Errorf("beside the member that runs the check says %q", said)
+	}
+	must(t, first.stop(t))
+	again := h.start(t, 0)[0]
+	if !again.log.has(alone) {
+		t.Error("the start does not warn")
+	}
+	_, err := again.dial(t).MemberAdd(t.Context(), h.urls[1:2])
+	must(t, err)
+	if said := checked(h.config(t, 0)); strings.Contains(said, alone) {
+		t.Errorf("of a cluster that has grown the check says %q", said)
+	}
+	must(t, again.stop(t))
+
+	// The package was purged: the settings are gone, the data and the certificates are not.
+	must(t, os.Mkdir(filepath.Join(h.dirs[0], "tls"), 0o700))
+	must(t, os.WriteFile(filepath.Join(h.dirs[0], "tls", "peer.crt"), nil, 0o600))
+	purged := run(t, Inputs{Config: configured(t, flags(h.dirs[0])...)})
+	purged.log.wait(t, serving, 0)
+	const lost = "the configuration has none of its settings"
+	if !purged.log.has("the cluster knows this member at "+h.urls[0]) || !purged.log.has(lost) || !strings.Contains(checked(configured(t, flags(h.dirs[0])...)), lost) {
+		t.Error("nobody says that the settings are gone")
+	}
+	if again.log.has("the cluster knows this member at") {
+		t.Error("a member that has not moved is warned")
+	}
+}

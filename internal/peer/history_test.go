@@ -1,0 +1,53 @@
+package peer
+
+import (
+	"net/http"
+	"testing"
+
+	"kvd/internal/member"
+)
+
+func withHistory(h member.History) func(*Options, *receivers) {
+	return func(o *Options, r *receivers) {
+		o.TokenDigest = member.TokenDigest("token")
+		r.Handlers.History = func() member.History { return h }
+		r.Handlers.Members = func() []member.Member { return nil }
+	}
+}
+
+func TestRaftsRequestsOfAnotherHistoryAreRefused(t *testing.T) {
+	own := member.History{Origin: member.Position{Index: 3, Revision: 800}, Applied: member.Position{Index: 20, Revision: 810}}
+	s := newStation(t, 1, withHistory(own))
+	for told, refused := range map[string]bool{
+		"3:1,1000:900": true,  // founded empty
+		"0:0,20:811":   true,  // the same entry, another revision
+		"3:800,25:812": false, // ahead
+		"0:0,0:1":      false, // it joins
+		"":             false, // etcd
+		"3:1,":         false,
+	} {
+		for path, verb := range map[string]string{"/raft": http.MethodPost, "/raft/snapshot": http.MethodPost, "/raft/stream/message/2": http.MethodGet} {
+			request, err := http.NewRequestWithContext(t.Context(), verb, s.url+path, nil)
+			if err != nil {
+				t.Fatal(err)
+			}
+			s.setOwnHeaders(request.Header)
+			request.Header.Set(headerFrom, "2")
+			request.Header.Set(headerHistory, told)
+			answer, err := s.posts.RoundTrip(request)
+			if err != nil {
+				t.Fatal(err)
+			}
+			text := make([]byte, 64)
+			n, _ := answer.Body.Read(text)
+			answer.Body.Close()
+			if (string(text[:n]) == ErrHistory.Error()+"\n") != refused {
+				t.Errorf("%s with %q: %d %q", path, told, answer.StatusCode, text[:n])
+			}
+		}
+	}
+	r, err := s.Client().Report(t.Context(), s.url)
+	if err != nil || r.Cluster != testCluster || r.History != own || !r.HasToken("token") || r.HasToken("another") {
+		t.Errorf("%+v, %v", r, err)
+	}
+}

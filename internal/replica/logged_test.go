@@ -1,0 +1,46 @@
+package replica
+
+import (
+	"log/slog"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+// Tools that read etcd's log count these lines.
+
+func TestTheEndOfACompactionIsLogged(t *testing.T) {
+	var out strings.Builder
+	h := newHome(t)
+	h.logged = &out
+	compacting(t, h, func(_ *testing.T, r *running) {
+		for r.View().Swept < r.View().Keys.Compacted() {
+			time.Sleep(sweepPause)
+		}
+	})
+	if n := strings.Count(out.String(), `msg="finished scheduled compaction" compact-revision=501 took=`); n != 1 {
+		t.Errorf("%d times in\n%s", n, &out)
+	}
+}
+
+func TestALeaderThatStoodStillSaysSo(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		_, _, members := startCluster(t, 3)
+		leader, _ := leaderOf(t, members)
+		synctest.Wait() // nobody else uses the logger now
+		var out strings.Builder
+		said := make(chan string, 1)
+		must(t, leader.inbox.ask(func(l *loop) {
+			log := l.r.log
+			l.r.log = slog.New(slog.NewTextHandler(&out, nil))
+			l.health.lastLook = l.now.Add(-time.Minute)
+			l.health.noticePause()
+			l.r.log = log
+			said <- out.String()
+		}))
+		if line := <-said; !strings.Contains(line, "leader failed to send out heartbeat on time") {
+			t.Errorf("it says %q", line)
+		}
+	})
+}
