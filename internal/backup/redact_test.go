@@ -61,7 +61,7 @@ func TestNoTokenAndNoKeyLeavesTheCluster(t *testing.T) {
 			secrets = append(secrets, n.login(3+number)...)
 		}
 		w.end()
-		w = n.watch(dir, nil, o) // behind a login, which it sends again as the cluster is idle
+		n.watch(dir, nil, o) // behind a login, which it sends again as the cluster is idle
 		pass(10 * time.Second)
 
 		there := history(t, dir)
