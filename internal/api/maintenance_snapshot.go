@@ -1,14 +1,18 @@
 package api
 
 import (
+	"cmp"
+	"context"
 	"crypto/sha256"
 	"fmt"
 	"hash"
+	"io"
 	"time"
 
 	"google.golang.org/grpc/mem"
 	"google.golang.org/protobuf/encoding/protowire"
 
+	"kvd/internal/auth"
 	"kvd/internal/rpc"
 	"kvd/internal/store"
 )
@@ -29,13 +33,17 @@ func (m *maintenance) snapshot(c *call) error {
 	}
 	defer image.Close()
 	defer func() { m.metrics.snapshot.Observe(time.Since(began).Seconds()) }()
+	file, err := withoutTokenKeys(c.ctx, image)
+	if err != nil {
+		return err
+	}
 	s := &blobWriter{
 		call:    c,
-		left:    image.Size(),
+		left:    file.Size(),
 		version: string(image.Value(store.Meta, []byte("storageVersion"))),
 		sum:     sha256.New(),
 	}
-	if _, err := image.WriteTo(s); err != nil {
+	if _, err := file.WriteTo(s); err != nil {
 		return err
 	}
 	if err := s.flush(); err != nil {
@@ -47,8 +55,28 @@ func (m *maintenance) snapshot(c *call) error {
 	if err := s.send(s.sum.Sum(nil)); err != nil {
 		return err
 	}
-	m.log.Info("a snapshot was sent", "bytes", image.Size(), "took", time.Since(began))
+	m.log.Info("a snapshot was sent", "bytes", file.Size(), "took", time.Since(began))
 	return nil
+}
+
+// databaseFile is a whole bbolt file whose size is known in advance.
+type databaseFile interface {
+	io.WriterTo
+	Size() int64
+}
+
+// withoutTokenKeys returns the file that a client gets of an image: its reader must not be able to sign
+// tokens. Where nobody has ever logged in that is the image itself, as etcd sends it.
+func withoutTokenKeys(ctx context.Context, image *store.Copy) (databaseFile, error) {
+	if !auth.HasTokenKeyRow(image.Value) {
+		return image, nil
+	}
+	defer context.AfterFunc(ctx, image.Abort)()
+	packed, err := image.Pack(auth.IsTokenKeyRow, io.Discard)
+	if err != nil {
+		return nil, cmp.Or(ctx.Err(), err)
+	}
+	return packed, nil
 }
 
 // blobWriter splits what is written to it into messages.

@@ -9,8 +9,8 @@ import (
 )
 
 // TokenKey is a secret that all members of the cluster share. With it each member can
-// verify the tokens of the others. The secret is also in every copy of the database, so
-// it is replaced at intervals.
+// verify the tokens of the others. Backups and snapshots leave it out. It is on the disk
+// of every member, so it is replaced at intervals.
 type TokenKey struct {
 	Made   time.Time // whole seconds
 	Secret [32]byte
@@ -29,6 +29,11 @@ const (
 // valid: the next login brings a key.
 func IsTokenKeyRow(bucket store.Bucket, key []byte) bool {
 	return bucket == store.Meta && string(key) == tokenKeysRow
+}
+
+// HasTokenKeyRow reports whether a database, read by value, has that row. It stays once there was a key.
+func HasTokenKeyRow(value func(bucket store.Bucket, key []byte) []byte) bool {
+	return value(store.Meta, []byte(tokenKeysRow)) != nil
 }
 
 // Encode returns the key as it is stored and sent.
