@@ -82,6 +82,12 @@ func (r *Renewal) share(ctx context.Context, all []member.Member) (k *keys, miss
 		return k, nil, err
 	}
 	k = r.Authority.current()
+	short := k.signers == Several && len(k.holders) < holdersFor(all) && len(seen) == len(all)-1
+	if short && !r.short {
+		r.Log.Warn("too few hosts hold the keys of the cluster's authority: they go only to members of this version of kvd, and sealed ones only to hosts with the credential "+Credential,
+			"holders", len(k.holders), "wanted", holdersFor(all))
+	}
+	r.short = short
 	for _, m := range all {
 		s, answers := seen[m.ID]
 		switch {
@@ -97,15 +103,23 @@ func (r *Renewal) share(ctx context.Context, all []member.Member) (k *keys, miss
 	return k, missing, nil
 }
 
-// choose returns which members are to hold the keys. Two holders that see the same choose the same.
-func (r *Renewal) choose(k *keys, all []member.Member, seen map[member.ID]status) (chosen []member.ID) {
-	var candidates []member.ID
-	voters, away := 0, 0
+// holdersFor returns the fewest holders of which each majority of the members has one.
+func holdersFor(all []member.Member) int {
+	voters := 0
 	for _, m := range all {
-		s, answers := seen[m.ID]
 		if !m.Learner {
 			voters++
 		}
+	}
+	return (voters + 1) / 2
+}
+
+// choose returns which members are to hold the keys. Two holders that see the same choose the same.
+func (r *Renewal) choose(k *keys, all []member.Member, seen map[member.ID]status) (chosen []member.ID) {
+	var candidates []member.ID
+	away := 0
+	for _, m := range all {
+		s, answers := seen[m.ID]
 		switch listed := slices.Contains(k.holders, m.ID); {
 		case m.ID == r.Self:
 			if listed || k.signers == Several {
@@ -125,7 +139,7 @@ func (r *Renewal) choose(k *keys, all []member.Member, seen map[member.ID]status
 		}
 		return chosen
 	}
-	lacking := (voters+1)/2 - len(chosen)
+	lacking := holdersFor(all) - len(chosen)
 	if now := r.Authority.now(); away == 0 || r.awaySince.IsZero() {
 		r.awaySince = now
 	} else if now.Sub(r.awaySince) > k.life/absenceShare {

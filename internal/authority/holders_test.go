@@ -180,6 +180,9 @@ func TestSealedKeysGoOnlyWhereTheyAreSealedAgain(t *testing.T) {
 	v.holder().Files.Secret = []byte("the secret of the first host")
 	v.restart()
 	v.wantHolders("with one secret", "one")
+	if !v.renewals[v.at("one")].short {
+		t.Error("nobody is warned that the keys are on one host")
+	}
 	three := &v.hosts[urlOf("three")].Files
 	three.Secret = []byte("the secret of the third host")
 	v.restart()
@@ -252,7 +255,7 @@ func TestAllHoldersKnowWhatOneHasIssuedAndRevoked(t *testing.T) {
 // TestTwoHoldersExchangeTheAuthorityTogether has one or both begin, and then look after the members in any
 // order while questions and answers are lost. Some time one of them may be lost for good.
 func TestTwoHoldersExchangeTheAuthorityTogether(t *testing.T) {
-	for seed := range uint64(12) {
+	for seed := range uint64(8) {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
 			random, v := rand.New(rand.NewPCG(seed, 0)), newSharingVillage(t)
 			before := v.certificates(urlOf("three"))
@@ -261,7 +264,7 @@ func TestTwoHoldersExchangeTheAuthorityTogether(t *testing.T) {
 				must(t, v.at("two").Rotate())
 			}
 			v.broken = func(string, bool) bool { return random.IntN(12) == 0 }
-			for range 1 + seed {
+			for range 1 + 2*seed {
 				v.passOn(v.all[random.IntN(2)]) // who is behind says so
 				v.check("a pass")
 			}

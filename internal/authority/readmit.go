@@ -4,8 +4,6 @@ import (
 	"bytes"
 	"context"
 	"crypto/x509"
-	"errors"
-	"fmt"
 	"net"
 	"slices"
 	"strings"
@@ -21,7 +19,7 @@ const (
 	// Renewal replaces them as soon as there is a majority.
 	provisionalLife = time.Hour
 	// inquiryLimit is how long other members have to say that one was removed.
-	inquiryLimit = 3 * time.Second
+	inquiryLimit = reachLimit
 )
 
 // restore signs again for a member's host that has no token, but the key of its certificate. It needs no
@@ -199,8 +197,6 @@ func (a *applicant) answers(ctx context.Context) error {
 	address := net.JoinHostPort(a.host, a.port)
 	cert, err := shownAt(ctx, address)
 	switch {
-	case errors.Is(ctx.Err(), context.Canceled):
-		return fmt.Errorf("connect to %s: %w", address, ctx.Err())
 	case err != nil:
 		return refused("the member at %v cannot reach this host at %s (%v): members connect to each other, so look at --address, and at the firewall for port %s", a.to, address, err, a.port)
 	case !bytes.Equal(cert.RawSubjectPublicKeyInfo, a.rawKey):

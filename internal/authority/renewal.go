@@ -56,6 +56,7 @@ type Renewal struct {
 
 	behind     bool      // a member may not have heard yet of a revoked certificate
 	incomplete bool      // the last pass has left something undone
+	short      bool      // fewer hosts hold the keys than should, although all members answer
 	awaySince  time.Time // when all holders answered last
 }
 
@@ -67,7 +68,7 @@ func (r *Renewal) Run(ctx context.Context) {
 		before := r.Authority.current()
 		if err := r.pass(ctx, told); err == nil || ctx.Err() != nil {
 			failures = 0
-		} else if failures++; failures > 1 { // a first one may be a race with another holder
+		} else if failures++; failures == 2 { // a first one may be a race with another holder
 			r.Log.Warn("the cluster's certificates cannot be looked after; this is tried again", "error", err)
 		}
 		pause := min(max(before.life/100, shortestPause), longestPause)
@@ -104,7 +105,7 @@ func (r *Renewal) pass(ctx context.Context, told map[member.ID]string) error {
 		return err
 	}
 	waiting := strings.Join(missing, "\n")
-	r.incomplete, r.behind = waiting != "", waiting != "" && len(revoked) > 0
+	r.incomplete, r.behind = waiting != "" || r.short, waiting != "" && len(revoked) > 0
 	if before.plain && before.step == Replacing && waiting == "" {
 		if moved, err := r.secureNext(ctx); moved || err != nil {
 			return err

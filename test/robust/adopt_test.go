@@ -147,13 +147,14 @@ func settled(t *testing.T, holder *managed) {
 }
 
 // TestAPlainClusterGetsAnAuthorityWhileItServes turns members that speak plain text into such with
-// certificates, one after the other. Then the host with the authority's keys is lost.
+// certificates, one after the other. Then the keys are kept on one host, which is lost.
 func TestAPlainClusterGetsAnAuthorityWhileItServes(t *testing.T) {
 	t.Parallel() // it waits most of the time
 	hosts := setByHand(t, "http")
 	lead(hosts, hosts[2])
 	p := beginPrograms(t, hosts, nil)
 	adopt(t, hosts)
+	awaitSigners(t, hosts, 2)
 	if err := within(healsIn, func(context.Context) error {
 		for _, h := range hosts {
 			if answer, err := http.Get("http://127.0.0.1:" + h.peers + "/version"); err == nil {
@@ -175,6 +176,8 @@ func TestAPlainClusterGetsAnAuthorityWhileItServes(t *testing.T) {
 
 	files := filepath.Join(t.TempDir(), "root")
 	hosts[0].mustKvctl("cluster", "certificates", "--export="+files)
+	hosts[0].mustKvctl("cluster", "authority", "--signers=one")
+	awaitSigners(t, hosts, 1)
 	hosts[0].Kill()
 	hosts = hosts[1:]
 	id, _, _ := strings.Cut(lineWith(hosts[0].mustKvctl("member", "list"), ", one, "), ",")

@@ -143,3 +143,22 @@ func founded(t *testing.T) []*managed {
 	}
 	return all
 }
+
+// awaitSigners waits until so many of the hosts have the authority's keys.
+func awaitSigners(t *testing.T, hosts []*managed, want int) {
+	t.Helper()
+	if err := within(healsIn, func(context.Context) error {
+		var names []string
+		for _, h := range hosts {
+			if _, err := os.Stat(h.data("authority/keys")); err == nil {
+				names = append(names, h.name)
+			}
+		}
+		if len(names) != want {
+			return fmt.Errorf("the keys are on %v", names)
+		}
+		return nil
+	}); err != nil {
+		t.Fatal(err)
+	}
+}
