@@ -59,6 +59,7 @@ type Authority struct {
 
 	mu      sync.Mutex    // of who changes the keys
 	keys    *keys         // never changed, but replaced
+	served  *keys         // the last ones of which all members have had in service what they bring
 	waiting string        // what the exchange of the authority waits for
 	changed chan struct{} // gets one when the keys were changed; buffered
 }

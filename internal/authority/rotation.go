@@ -116,10 +116,13 @@ func (a *Authority) advance(before *keys, waiting string, log *slog.Logger) erro
 	if before.step == Steady || before != a.current() {
 		return nil
 	}
-	if waiting = cmp.Or(waiting, before.unsigned()); waiting != "" {
-		a.mu.Lock()
-		defer a.mu.Unlock()
-		a.waiting = waiting
+	waiting = cmp.Or(waiting, before.unsigned())
+	a.mu.Lock()
+	if a.waiting = waiting; waiting == "" {
+		a.served = before
+	}
+	a.mu.Unlock()
+	if waiting != "" {
 		return nil
 	}
 	if before.step == Introducing || before.step == Adopting {
@@ -191,10 +194,10 @@ func (a *Authority) Skip() error {
 // reports whether they are about to get them: the foreign one is dropped behind that.
 func (a *Authority) showClients() (behind bool, err error) {
 	a.mu.Lock()
-	all, waiting := a.keys.clients, a.waiting
+	all, underWay := a.keys.clients, a.waiting == "" && a.served != a.keys
 	a.mu.Unlock()
 	if !all[0].foreign {
-		return waiting == "" && all[len(all)-1].foreign, nil
+		return underWay && all[len(all)-1].foreign, nil
 	}
 	return true, a.change(func(k *keys) error {
 		own := signing(k.clients)
