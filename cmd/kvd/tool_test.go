@@ -52,7 +52,7 @@ func TestVerbsThatAreMisusedSayHow(t *testing.T) {
 		{"backup read file:///nowhere --at=-1", cli.ExitBadArgs, "--at=-1: a revision is 1 or more"},
 		{"backup read file:///nowhere --at=0", cli.ExitBadArgs, "--at=0: a revision is 1 or more"},
 		{"restore file:///nowhere --data-dir " + filepath.Dir(dir), cli.ExitError, "not empty"}, // before the backup is read
-		{"restore file:///nowhere --name n1", cli.ExitError, "n1"},
+		{"restore file:///nowhere --name n1 --initial-cluster n2=http://localhost:2380", cli.ExitError, "n1"},
 		{"restore file:///nowhere --at 81234", cli.ExitBadArgs, "a revision is given with --revision"},
 	} {
 		out, errs, status := verbs(strings.Fields(c.args)...)
