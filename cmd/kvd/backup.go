@@ -148,12 +148,11 @@ func (m *momentFlags) rebuild(ctx context.Context, t *tool, h *backup.History, p
 		return made, err
 	}
 	plan, err := h.Plan(ctx, goal)
+	if err == nil {
+		err = plan.CheckRoom(ctx, dir, 2)
+	}
 	if err != nil {
 		return made, err
-	}
-	// The copy has no free pages, and may be much smaller: so this is no reason to refuse.
-	if short, ok := errors.AsType[*backup.RoomError](plan.CheckRoom(ctx, dir, 2)); ok {
-		fmt.Fprintf(t.errs, "Warning: a restore holds the database twice, and may run out of room: then %s.\n", short)
 	}
 	return plan.Rebuild(ctx, path, progress)
 }

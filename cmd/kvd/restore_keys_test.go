@@ -158,6 +158,17 @@ func TestADeletedPrefixIsPutBack(t *testing.T) {
 	m.expect(0, typist{}, m.target, args("--preview"), "302 missing", "1 changed since: left alone", "1 whose lease has ended", "1 added since", "This writes 302 keys")
 	m.expect(1, typist{answer: "no\n"}, m.target, args(), "Type yes", "nothing has been changed")
 	m.expect(1, typist{}, m.target, []string{"--prefix", "none/", "--yes"}, `no key began with "none/"`)
+	silent, typing, err := os.Pipe()
+	must(t, err)
+	defer silent.Close()
+	defer typing.Close()
+	cmd := command(t, nil, append([]string{"restore", m.target, "--into", m.endpoint}, args()...)...)
+	cmd.Stdin = silent
+	asking := launch(t, cmd)
+	asking.hear(t, "This writes")
+	if asking.signal(t, os.Interrupt); asking.status(t) != 1 || !strings.Contains(asking.said(), "nothing has been changed") {
+		t.Errorf("Ctrl-C at the question: %s", asking.said())
+	}
 	m.has(map[string]string{"app/000": ""})
 
 	meanwhile := func() {
@@ -335,4 +346,32 @@ func TestAFullDiskIsExplainedForARestore(t *testing.T) {
 	if contains(t, err.Error(), "no room in data", "twice"); strings.Contains(err.Error(), "acknowledged") {
 		t.Error(err)
 	}
+}
+
+func TestAPersonChoosesAGenerationByItsName(t *testing.T) {
+	overlap := &backup.OverlapError{Spans: []backup.Span{{Generation: "000002-00000000"}, {Generation: "000001-00000000"}}}
+	for typed, want := range map[string]string{"000001-00000000\n": "000001-00000000", "yes\n": "", "": ""} {
+		var errs bytes.Buffer
+		got, err := askGeneration(t.Context(), &tool{in: strings.NewReader(typed), errs: &errs}, overlap)
+		if contains(t, errs.String(), "000002-00000000", "000001-00000000"); got != want || (err == nil) != (want != "") {
+			t.Errorf("%q: %q, %v", typed, got, err)
+		}
+	}
+}
+
+func TestCandidatesAreListedWithTheChosenOne(t *testing.T) {
+	var found backup.Candidates
+	for i := range 10 {
+		found.All = append(found.All, backup.Found{Before: backup.Goal{Generation: "000001-00000000", Index: uint64(100 - i)}, Changes: 1})
+	}
+	found.Chosen, found.All[8].Mass, found.All[8].Changes = 8, true, 3000
+	var said strings.Builder
+	reportFound(&said, backup.Change{Deleted: true}, found)
+	lines := strings.Split(strings.TrimSpace(said.String()), "\n")
+	if len(lines) != 2+mostCandidates+1 || !strings.HasPrefix(lines[len(lines)-1], "*") {
+		t.Fatal(said.String())
+	}
+	contains(t, lines[0], "Found: 3000 keys")
+	contains(t, lines[2], "1 deleted, ordinary", "--at 000001-00000000/100")
+	contains(t, lines[len(lines)-1], "3000 deleted, at once", "--at 000001-00000000/92")
 }

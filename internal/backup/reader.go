@@ -48,8 +48,9 @@ func (r *Reader) At(ctx context.Context, goal Goal) (*Database, error) {
 	if err != nil {
 		return nil, err
 	}
-	if r.leadsTo(p) {
-		err = r.catchUp(ctx, p)
+	if held, logs, ok := r.wayTo(p); ok {
+		p.Logs = logs
+		err = r.catchUp(ctx, p, held)
 	} else {
 		err = r.rebuild(ctx, p, nil)
 	}
@@ -61,23 +62,29 @@ func (r *Reader) At(ctx context.Context, goal Goal) (*Database, error) {
 	return &Database{Moment: Goal{Generation: p.Snapshot.Generation, Index: index}, Revision: revision, Cluster: cluster, view: view, past: r.replay.past}, nil
 }
 
-// leadsTo reports whether what the reader holds is as good a start as the plan's snapshot.
-func (r *Reader) leadsTo(p *Plan) bool {
-	if r.replay == nil || r.snapshot.Generation != p.Snapshot.Generation {
-		return false
+// wayTo returns where the reader's database ends, and the log from there to the moment of a plan; false if
+// there is none, or if the plan itself has less to fetch.
+func (r *Reader) wayTo(p *Plan) (held Part, logs []Part, ok bool) {
+	if r.replay == nil || r.snapshot.Generation != p.Snapshot.Generation || r.snapshot.Last > p.Snapshot.Last {
+		return held, nil, false
 	}
-	applied, _ := r.replay.machine.Applied()
-	return r.snapshot.Last <= p.Snapshot.Last && p.Snapshot.Last <= applied
+	held = Part{Generation: r.snapshot.Generation, Revision: r.replay.machine.Revision()}
+	held.Last, _ = r.replay.machine.Applied()
+	logs, err := r.history.generation(held.Generation).chain(held, p.Index, p.Revision)
+	size := func(parts []Part) (sum int64) {
+		for _, part := range parts {
+			sum += part.Size
+		}
+		return sum
+	}
+	return held, logs, err == nil && size(logs) <= p.Snapshot.Size+size(p.Logs)
 }
 
-// catchUp applies what the reader lacks of a plan.
-func (r *Reader) catchUp(ctx context.Context, p *Plan) (err error) {
-	held := Part{Generation: r.snapshot.Generation, Revision: r.replay.machine.Revision()}
-	held.Last, _ = r.replay.machine.Applied()
+// catchUp applies the log of a plan behind what the reader holds.
+func (r *Reader) catchUp(ctx context.Context, p *Plan, held Part) error {
 	if held.Last >= p.Index || p.Revision != 0 && held.Revision >= p.Revision {
 		return nil
 	}
-	p.Logs = slices.DeleteFunc(p.Logs, func(part Part) bool { return part.Last <= held.Last })
 	if _, err := p.advance(ctx, r.replay, held, r.Progress, nil); err != nil {
 		return errors.Join(err, r.Close())
 	}

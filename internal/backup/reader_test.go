@@ -52,11 +52,6 @@ func TestAReaderAnswersForEveryMomentWithOneDatabase(t *testing.T) {
 	scratch, fetched := t.TempDir(), 0
 	r := NewReader(history(t, dir), scratch)
 	defer r.Close()
-	r.Progress = func(what string, _, _ int64) {
-		if what == "fetching the snapshot" && r.Holds() {
-			t.Error("it holds two databases")
-		}
-	}
 	var held *replay
 	for goal, want := range had { // in any order
 		for _, goal := range []Goal{{Revision: want.keys.Header.Revision}, goal} {
@@ -85,6 +80,32 @@ func TestAReaderAnswersForEveryMomentWithOneDatabase(t *testing.T) {
 	}
 }
 
+func TestAReaderTakesTheLogPastANewerSnapshotIfThatIsLess(t *testing.T) {
+	dir, n := t.TempDir(), newHome(t).start(t)
+	stop := n.send(dir, quick())
+	eventually(t, "there are snapshots", func() bool {
+		n.put("key", fmt.Sprint(n.View().Keys.Revision()+1))
+		return snapshots(dir) > 2
+	})
+	stop()
+	for size, reused := range map[int64]bool{1 << 30: true, 0: false} {
+		there := history(t, dir)
+		r := NewReader(there, t.TempDir())
+		defer r.Close()
+		g := &there.Generations[0]
+		_, err := r.At(t.Context(), Goal{Generation: g.Name, Index: g.Snapshots[0].Last})
+		ok(t, err)
+		held := r.replay
+		g.Snapshots[len(g.Snapshots)-1].Size = size // as the listing has it
+		d, err := r.At(t.Context(), Goal{})
+		ok(t, err)
+		got, err := d.Range(&pb.RangeRequest{Key: []byte("key")})
+		if err != nil || string(got.Kvs[0].Value) != fmt.Sprint(n.View().Keys.Revision()) || (r.replay == held) != reused {
+			t.Errorf("a snapshot of %d bytes: %v, %v; the database was kept: %t", size, got, err, r.replay == held)
+		}
+	}
+}
+
 func TestADiskThatIsTooSmallIsNoticedFirst(t *testing.T) {
 	p := newPlanner(t)
 	p.add(Part{Generation: "000001-00000000", Kind: snapshotPart, First: 10, Last: 10, Time: minute(0)}, head{Machine: &machine{}, Bytes: 1 << 60})
@@ -94,6 +115,9 @@ func TestADiskThatIsTooSmallIsNoticedFirst(t *testing.T) {
 	_, err = plan.Rebuild(t.Context(), dir+"/db", nil)
 	if short, is := errors.AsType[*RoomError](err); !is || short.Needed != 1<<60 {
 		t.Errorf("%v, want too little room", err)
+	}
+	if short, is := errors.AsType[*RoomError](plan.CheckRoom(t.Context(), dir, 2)); !is || short.Needed != 1<<61 {
+		t.Errorf("%v, want too little room for two", short)
 	}
 	if left, _ := os.ReadDir(dir); len(left) > 0 {
 		t.Errorf("it has written %v", left)

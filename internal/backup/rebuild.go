@@ -156,7 +156,7 @@ func (p *Plan) fetch(ctx context.Context, path string, progress func(string, int
 	if part.head.Machine == nil {
 		return machine{}, part.damaged("its head lacks the settings of the cluster")
 	}
-	if err := checkRoom(filepath.Dir(path), databaseBytes(p.Snapshot, &part.head)); err != nil {
+	if err := checkRoom(filepath.Dir(path), max(part.head.Bytes, p.Snapshot.Size)); err != nil {
 		return machine{}, err
 	}
 	to, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)

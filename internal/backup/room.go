@@ -13,11 +13,8 @@ import (
 type RoomError struct{ Needed, Free int64 }
 
 func (e *RoomError) Error() string {
-	return fmt.Sprintf("the database takes %s, and the disk has %s free", humanize.Bytes(uint64(e.Needed)), humanize.Bytes(uint64(e.Free)))
+	return fmt.Sprintf("%s are needed, and the disk has %s free", humanize.Bytes(uint64(e.Needed)), humanize.Bytes(uint64(e.Free)))
 }
-
-// databaseBytes returns the size of the database in a snapshot; of kvd 1.4.0 the least that it may have.
-func databaseBytes(snapshot Part, h *head) int64 { return max(h.Bytes, snapshot.Size) }
 
 // checkRoom returns a RoomError if the disk of a directory has less than so much free. One that does not
 // tell has room.
@@ -33,11 +30,11 @@ func checkRoom(dir string, needed int64) error {
 }
 
 // CheckRoom returns a RoomError if the disk of a directory cannot hold so many copies of the plan's
-// snapshot. Rebuild itself makes sure of one.
+// snapshot. Rebuild itself makes sure of one. Snapshots of kvd 1.4.0 do not tell how large a copy is.
 func (p *Plan) CheckRoom(ctx context.Context, dir string, copies int64) error {
 	head, ok, err := p.history.at.authentic(ctx, p.Snapshot)
 	if !ok {
 		return err
 	}
-	return checkRoom(dir, copies*databaseBytes(p.Snapshot, &head))
+	return checkRoom(dir, copies*head.Bytes)
 }
