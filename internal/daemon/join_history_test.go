@@ -139,7 +139,7 @@ func TestEmptyMembersDoNotServeBesideARestoredOne(t *testing.T) {
 		restored := h.run(t, 0)
 		gaveWay(t, empty[0])
 		gaveWay(t, empty[1])
-if restored.log.has("ready to serve") {
+		if restored.log.has("ready to serve") {
 			t.Error("the restored member has taken part")
 		}
 	})
