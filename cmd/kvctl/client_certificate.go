@@ -28,6 +28,7 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/cmd/internal/company"
+	"kvd/cmd/internal/outfile"
 )
 
 // defaultClientLife is how long a program's certificate is good. Nobody renews it unasked.
@@ -312,18 +313,19 @@ func (d outputDirectory) make() error { return os.MkdirAll(string(d), 0o700) }
 
 // write replaces a file at one moment. Only its owner may read it.
 func (d outputDirectory) write(name string, text []byte) error {
-	fresh, err := os.CreateTemp(string(d), "."+name+".*") // mode 0600
+	target, err := outfile.Find(d.path(name))
+	if err != nil {
+		return fmt.Errorf("%s: %w", d.path(name), err)
+	}
+	to, err := target.Open(os.Stdout, outfile.CreateTemp)
 	if err != nil {
 		return err
 	}
-	_, err = fresh.Write(text)
-	if err = errors.Join(err, fresh.Sync(), fresh.Close()); err == nil {
-		err = os.Rename(fresh.Name(), d.path(name))
+	defer to.Discard()
+	if _, err := to.Write(text); err != nil {
+		return err
 	}
-	if err != nil {
-		return errors.Join(err, os.Remove(fresh.Name()))
-	}
-	return nil
+	return to.Commit()
 }
 
 // unsavedKey is a key whose file is written once there is a certificate for it.

@@ -122,7 +122,9 @@ func TestCompletionShowsNamesAsText(t *testing.T) {
 	a, _ := newFakes(t)
 	a.keys = slices.Sorted(slices.Values(oddNames{}.all()))
 	for _, c := range []struct{ endpoint, command, want string }{
-		{a.addr, "get", "plain\n"}, {odd, "user get", "plain\n"}, {odd, "role get", "plain\n"},
+		{a.addr, "get", "plain\n"},
+		{odd, "user get", "plain\n"},
+		{odd, "role get", "plain\n"},
 		{odd, "member remove", "plain\t1 http://plain\n1\tplain http://plain\n" +
 			"2\t" + `title\x1b]0;x\x07 http://title\x1b]0;x\x07` + "\n3\t" + `two\x0alines http://two\x0alines` +
 			"\n4\t" + `tab\x09bed http://tab\x09bed` + "\n5\t" + `c1\u009b2J http://c1\u009b2J` + "\n"},

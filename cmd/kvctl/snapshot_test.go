@@ -101,3 +101,16 @@ func TestOutputGoesThroughALinkInsteadOfReplacingIt(t *testing.T) {
 		}
 	}
 }
+
+func TestAKeyIsWrittenThroughALinkAndStaysPrivate(t *testing.T) {
+	dir := outputDirectory(t.TempDir())
+	if err := os.Symlink("kept", dir.path("ann.key")); err != nil {
+		t.Fatal(err)
+	}
+	if err := dir.write("ann.key", []byte("key")); err != nil {
+		t.Fatal(err)
+	}
+	if info, err := os.Lstat(dir.path("kept")); err != nil || info.Mode() != 0o600 || info.Size() == 0 {
+		t.Errorf("behind the link: %v, %v", info, err)
+	}
+}
