@@ -7,6 +7,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"slices"
 	"syscall"
 
 	"kvd/internal/authority"
@@ -90,7 +91,7 @@ func (d *dataDirectory) prepare(ctx context.Context, s service) error {
 			return err
 		}
 	}
-	if d.files.UID == 0 && d.member == 0 {
+	if d.files.UID == 0 && d.isUnused() {
 		if uid, gid, ok := s.user(ctx); ok {
 			if err := d.files.Root.Chown(".", uid, gid); err != nil {
 				return err
@@ -107,6 +108,15 @@ func (d *dataDirectory) prepare(ctx context.Context, s service) error {
 		}
 	}
 	return nil
+}
+
+// isUnused reports whether the directory has nothing but what the commands put there. One that has more may
+// be named by mistake, and is not given away.
+func (d *dataDirectory) isUnused() bool {
+	entries, err := fs.ReadDir(d.files.Root.FS(), ".")
+	return err == nil && !slices.ContainsFunc(entries, func(e fs.DirEntry) bool {
+		return !slices.Contains([]string{authority.TLSDirectory, authority.Directory, rejoinNote, "lost+found"}, e.Name())
+	})
 }
 
 // handOver gives a file of root to the directory's owner, who may have put links there to get others.

@@ -249,12 +249,12 @@ func (j *joining) conclude(ctx context.Context) error {
 	if err == nil {
 		state, err = lookAtCluster(ctx, h)
 	}
+	h.say(isMember)
 	if err != nil {
-		h.say("This host has the cluster's certificates, and its member waits for a majority (%v).\n"+
-			"Run the same command on the other hosts; \"kvctl doctor\" says who is missing.", err)
+		h.say("It has found no majority so far (%v).\n"+
+			"Next: \"kvctl doctor\" says who is missing. Start those, or run the same command there.", err)
 		return nil
 	}
-	h.say(isMember)
 	checkLinks(ctx, h, state)
 	h.say("%s\n%s", state, state.next())
 	return nil

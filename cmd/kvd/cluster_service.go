@@ -81,9 +81,7 @@ func (s service) await(ctx context.Context, limit time.Duration, verb ...string)
 // disable stops the service, and keeps a boot or a connection from starting it.
 func (s service) disable(ctx context.Context) error {
 	if s.unit == "kvd" {
-		if err := systemctl(ctx, "disable", "--now", "kvd.socket", "kvd-peer.socket"); err != nil {
-			return err
-		}
+		systemctl(ctx, "disable", "--now", "kvd.socket", "kvd-peer.socket") //nolint:errcheck // a unit written by hand has none
 	}
 	return systemctl(ctx, "disable", "--now", s.unit)
 }

@@ -14,6 +14,8 @@ import (
 	"testing"
 
 	"golang.org/x/sys/unix"
+
+	"kvd/internal/bootstrap"
 )
 
 // fakeSystemctl stands in for systemctl on a host of a test. It notes its arguments, and runs the member in
@@ -149,12 +151,18 @@ func TestAJoinThatARebootCutsLeavesAllToTheService(t *testing.T) {
 	}
 
 	// Where systemd says who the service is, nothing is root's at any moment.
-	first := newServiceHost(t, "first")
-	must(t, os.WriteFile(filepath.Join(first.dir, "user"), []byte("nobody\n"), 0o600))
-	must(t, os.WriteFile(first.file, []byte(read(t, first.file)+fmt.Sprintf("log-outputs = [%q]\n", filepath.Join(first.file, "log"))), 0o600))
-	ends(t, first.typed(t, "create"), 1, "journalctl -u kvd") // its start fails, as it can write no log
-	if others := notOwnedBy(t, first.data(), uid); len(others) > 0 || !first.has("tls/peer.crt")() {
-		t.Errorf("root has %q", others)
+	for name, want := range map[string][]string{"lost+found": {"lost+found"}, "etc": {"data", "etc", "tls", "member.key"}} {
+		h := newServiceHost(t, "two")
+		must(t, os.WriteFile(filepath.Join(h.dir, "user"), []byte("nobody\n"), 0o600))
+		must(t, os.MkdirAll(filepath.Join(h.data(), name), 0o700))
+		t.Setenv("PATH", filepath.Dir(h.systemctl())+":"+os.Getenv("PATH"))
+		var d dataDirectory
+		must(t, d.open(bootstrap.Options{DataDir: h.data()}))
+		defer d.close()
+		must(t, d.prepare(t.Context(), service{unit: "kvd", known: true}))
+		must(t, d.files.Write("tls/member.key", nil))
+		if others := notOwnedBy(t, h.data(), uid); !slices.Equal(others, want) {
+			t.Errorf("beside %s root has %q, want %q", name, others, want)
+		}
 	}
-	must(t, os.Remove(filepath.Join(first.dir, "pid")))
 }

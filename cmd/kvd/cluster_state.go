@@ -78,7 +78,7 @@ func (s *clusterState) next() string {
 	case s.voters%2 == 0:
 		return "Next: the same command on one more host, so that one more may fail.\n\"kvctl cluster invite\" prints a new token, if this one is used up."
 	case s.signs:
-		return "Next, a certificate for your first program: kvctl client-certificate NAME"
+		return "Next, a certificate for a program. On a host that signs, such as the first:\n\n  kvctl client-certificate NAME\n"
 	}
 	return "Next, a user for your first program: kvctl user add NAME"
 }

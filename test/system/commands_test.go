@@ -60,6 +60,14 @@ func threeCommands(one, two, three *host) {
 		two.run("systemctl start kvd-backup")
 		two.comes("journalctl -u kvd-backup", "is verified")
 	})
+	step("a second cluster on the same host needs no file beforehand, and is taken back", func() {
+		const second = " --config-file=/etc/kvd/second.toml"
+		two.says("kvd cluster create --client-port=2479 --peer-port=2480"+second, "The cluster has 1 member")
+		two.says("systemctl is-active kvd@second", "active")
+		two.says("kvd cluster reset --yes"+second, "This host is in no cluster.")
+		two.says("systemctl is-active kvd@second || true", "inactive")
+		two.says("kvctl get greeting", "hello")
+	})
 	step("a company's authority signs the cluster's", func() { one.certifies("10.78.0.2") })
 	step("a credential of systemd seals the authority's keys", func() {
 		one.seals()
