@@ -43,7 +43,7 @@ func (a *Authority) Revoke(name string) ([]Entry, error) {
 		}
 	}
 	if len(found) == 0 {
-		return nil, fmt.Errorf("this host has made no certificate for a user %s, nor one with that serial number, which has not ended: kvctl cluster certificates lists them", name)
+		return nil, fmt.Errorf("the cluster has made no certificate for a user %s, nor one with that serial number, which has not ended: kvctl cluster certificates lists them", name)
 	}
 	revoked := map[string]issued{}
 	for _, serial := range found {

@@ -28,7 +28,7 @@ const openGrace = 2 * time.Second
 type memberRole struct {
 	*process
 	auth         authentication
-	authority    *clusterAuthority // nil: the cluster's certificates come from elsewhere, or from another host
+	authority    *clusterAuthority // nil: the cluster has none
 	certificates *ownCertificates  // nil: an administrator looks after them
 	plaintext    plaintextPorts
 	answers      answers
