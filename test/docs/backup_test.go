@@ -32,7 +32,7 @@ func TestCommandsOnABackupDoAsShown(t *testing.T) {
 	}
 	dir := workshop(t)
 	cacheHome := "XDG_RUNTIME_DIR=" + dir // the process that keeps a database ends with it
-	backedUp(t, m, target) // what is before the first snapshot has no moments
+	backedUp(t, m, target)                // what is before the first snapshot has no moments
 	for _, s := range all {
 		for _, c := range s.commands {
 			c.run(t, name, dir, places{{address, m.Address()}, {"file:///mnt/backup/kvd", target}}, "KVCTL_ENDPOINTS="+m.Address(), cacheHome)
