@@ -39,8 +39,11 @@ func TestThePageFollowsAClusterThatLosesItsMajority(t *testing.T) {
 	b.sees("#curves", "writes a second", "reads a second", "put, 99th percentile", "sync, 99th percentile", "space in use", "changes of leader")
 	b.await("a curve that is drawn", func() bool { return b.eval(`document.querySelector('#curves path').getAttribute('d')`) != "" })
 	b.eval(`document.querySelector('#findings details').open = true`)
-	b.press("Compare the members' data")
-	b.sees("#compared", "ok data: 3 members have the same")
+	b.await("the data of all three", func() bool {
+		b.press("Compare the members' data")
+		b.await("an answer", func() bool { return !strings.HasPrefix(b.text("#compared"), "Every member reads") })
+		return strings.Contains(b.text("#compared"), "ok data: 3 members have the same")
+	})
 	b.checkAccessible("cluster")
 
 	members[2].Kill()
@@ -52,9 +55,9 @@ func TestThePageFollowsAClusterThatLosesItsMajority(t *testing.T) {
 		t.Fatalf("doctor: %s", printed)
 	}
 	b.sees("#findings", findings[0].Found, strings.ReplaceAll(findings[0].Remedy, "`", ""))
-	b.press("copy")
-	b.await("a command that is selected", func() bool {
-		return b.eval(`getSelection()`) == b.text("#findings li:first-child .command:first-of-type code")
+	b.await("a command that is copied", func() bool {
+		b.press("copy")
+		return b.eval(`getSelection().toString() === document.querySelector('#findings code').textContent`) == "true"
 	})
 
 	members[1].Kill()

@@ -22,7 +22,8 @@ export function keyView(place, { go, signal }) {
       show(text, signal, async () => rendering(await read(v.revision, format)));
     };
     past.hidden = false;
-    fill(past, h('h2', null, 'Past'), versions(key, v.revision, signal, revision => go({ ...place, revision }), compare));
+    fill(past, h('h2', null, 'Past'),
+      h('div', { class: 'beside' }, h('div', null, versions(key, v.revision, signal, revision => go({ ...place, revision }), compare)), comparison));
     return [
       facts(
         ['version', `${count(v.version)}, written at revision ${count(v.revision)}`],
@@ -40,11 +41,11 @@ export function keyView(place, { go, signal }) {
     show(comparison, signal, async () => {
       const b = await read(right, format);
       const a = await read(left, b.format);
-      return [h('h2', null, 'Side by side'), sideBySide(`version ${a.version}`, a.text, `version ${b.version}`, b.text), (a.cut || b.cut) && cutNote()];
+      return [sideBySide(`version ${a.version}`, a.text, `version ${b.version}`, b.text), (a.cut || b.cut) && cutNote()];
     });
   }
 
-  return [h('p', null, link('back to the keys', () => go(place.above))), h('h1', { class: 'key' }, key), value, past, comparison];
+  return [h('p', null, link('back to the keys', () => go(place.above))), h('h1', { class: 'key' }, key), value, past];
 }
 
 const rendering = v => [

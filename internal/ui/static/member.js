@@ -36,10 +36,14 @@ export async function signIn(credentials) {
   sessionStorage.setItem(stored, (await ask('sign-in', credentials)).session);
 }
 
+const awaited = new WeakMap(); // by element, what it is to show: answers may overtake each other
+
 // show fills an element with what make returns, or with why it could not.
 export async function show(element, signal, make, put = fill) {
-  const made = await make().catch(refused);
-  if (!signal.aborted) put(element, made);
+  const making = make().catch(refused);
+  awaited.set(element, making);
+  const made = await making;
+  if (!signal.aborted && awaited.get(element) === making) put(element, made);
 }
 
 // poll calls step until the signal ends, with seconds between the calls, and only while the page is in sight.
