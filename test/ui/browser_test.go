@@ -141,11 +141,14 @@ func (b *tab) text(selector string) string {
 
 func (b *tab) await(what string, holds func() bool) {
 	b.t.Helper()
-	for end := time.Now().Add(patience); !holds(); time.Sleep(50 * time.Millisecond) {
-		if time.Now().After(end) {
-			b.t.Fatalf("in vain: %s; the page has:\n%s", what, b.text("body"))
+	held := false
+	defer func() {
+		if !held {
+			b.t.Log("the page has:", b.text("body"))
 		}
-	}
+	}()
+	eventually(b.t, what, holds)
+	held = true
 }
 
 // sees waits until the elements of a selector show all of the texts.

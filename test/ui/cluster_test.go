@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -63,6 +64,10 @@ func TestThePageFollowsAClusterThatLosesItsMajority(t *testing.T) {
 	members[1].Kill()
 	b.says(m, "NO QUORUM")
 	b.sees("#members", "m1 leaderless", "waits for a leader")
+	if found := b.text("#findings"); strings.Contains(found, "no other member may fail") {
+		t.Errorf("findings from before contradict the sentence: %s", found)
+	}
+	b.sees("#findings", "m2 at ")
 	b.checkAccessible("lost")
 	b.press("sign out")
 	b.sees("#health", "Your session has ended")
@@ -77,6 +82,50 @@ func TestThePageFollowsAClusterThatLosesItsMajority(t *testing.T) {
 
 	m.Kill()
 	b.sees("#health", "The member does not answer at this address", "kvctl ui")
+}
+
+// No token can go through the log then, and the others would be taken for down.
+func TestAMemberThatStartsWithoutAMajorityAsksTheOthersAsTheVisitor(t *testing.T) {
+	t.Parallel()
+	key := filepath.Join(t.TempDir(), "key")
+	os.WriteFile(key, []byte(strings.Repeat("k", 32)), 0o600)
+	for kind, tokens := range map[string]string{"simple": "simple", "jwt": "jwt,sign-method=HS256,priv-key=" + key} {
+		t.Run(kind, func(t *testing.T) {
+			m := newMember(t)
+			c := oracle.StartCluster(t, []oracle.Binary{oracle.Kvd(t)}, oracle.ClusterOptions{
+				Size: 4, Args: []string{"--auth-token=" + tokens},
+				Member: func(i int, o *oracle.Options) {
+					if i == 0 {
+						o.Args = append(o.Args, m.args()...)
+					}
+				},
+			})
+			m.Member = c.Members[0]
+			c.Published(c.Members[1])
+			m.kvctl("put /one 1")
+			m.enableUsers()
+			m.kvctl("get /one --user=alice:alicesecret") // from the first login on there is a key for simple tokens
+			eventually(t, "the second member knows as much", func() bool {
+				_, err := oracle.Kvctl(t).Run(t, "get", "/one", "--user=alice:alicesecret", "--endpoints="+c.Members[1].ClientURL)
+				return err == nil
+			})
+			m.kvctl("put /one 2")
+			c.Members[2].Kill()
+			c.Members[3].Kill()
+			m.Stop()
+			m.Relaunch()
+			eventually(t, "a link", func() bool {
+				_, err := oracle.Kvctl(t).Run(t, "ui", "--endpoints="+m.socket)
+				return err == nil
+			})
+			alice := m.caller().signedIn(`{"user":"alice","password":"alicesecret"}`)
+			alice.gets("key", `{"key":"/one"}`, 200, `"text":"2"`)
+			eventually(t, "two answer", func() bool {
+				_, answer := alice.ask("cluster", `{}`)
+				return strings.Contains(answer, "NO QUORUM: 2 of 4")
+			})
+		})
+	}
 }
 
 func TestMembersOfEtcdAndLearnersAreShownAsSuch(t *testing.T) {
@@ -112,7 +161,8 @@ func TestThePreviewTellsWhatARestoreWouldChange(t *testing.T) {
 	}
 	moment := currentBeyond(time.Now()).Add(time.Second) // the page has whole seconds
 	currentBeyond(moment)
-	b.sees("#backups", "current, proven", "proven up to 2")
+	b.sees("#backups .well", "current, proven")
+	b.sees("#backups", "proven up to 2")
 	for _, line := range []string{"put /app/x/changed 2", "del /app/x/gone", "del /app/x/too", "put /new 1"} {
 		m.kvctl(line)
 	}

@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	"kvd/test/oracle"
 )
@@ -81,6 +82,15 @@ func (m *member) enableUsers() {
 		"auth enable",
 	} {
 		m.kvctl(line)
+	}
+}
+
+func eventually(t *testing.T, what string, holds func() bool) {
+	t.Helper()
+	for end := time.Now().Add(patience); !holds(); time.Sleep(100 * time.Millisecond) {
+		if time.Now().After(end) {
+			t.Fatal("in vain:", what)
+		}
 	}
 }
 

@@ -1,19 +1,21 @@
 // The cluster: a box for each member, the doctor's findings, and the curves.
 import { curves } from './curves.js';
 import { bytes, command, count, duration, facts, faint, fill, h, moment, plural, refill, refused } from './dom.js';
-import { ask, poll, show } from './member.js';
+import { ask, show } from './member.js';
 
 export function clusterView(place, { visitor, watch, signal }) {
   const members = h('ul', { class: 'boxes', id: 'members' });
   const numbers = faint();
+  const [found, examine] = findings(visitor, signal);
   watch(cluster => {
+    examine(cluster);
     refill(members, cluster.members.map(box));
     refill(numbers, `cluster ${cluster.id}, revision ${count(cluster.revision)}`);
   });
   return [
     h('h1', { class: 'spoken' }, 'Cluster'),
     h('h2', { class: 'spoken' }, 'Members'), members, numbers,
-    h('h2', null, 'Findings'), findings(visitor, signal),
+    h('h2', null, 'Findings'), found,
     h('h2', null, `The last hour at ${visitor.member}`), curves(signal),
   ];
 }
@@ -38,19 +40,31 @@ function certificate(end) {
   return h('span', { class: left <= 0 && 'wrong', title: moment(end) }, left > 0 ? `ends in ${duration(left)}` : 'has ended');
 }
 
+// findings returns their element, and what keeps them in step with the surveys of the cluster.
 function findings(visitor, signal) {
   const list = () => h('ul', { class: 'findings' });
   const [open, passed, summary, compared] = [list(), list(), h('summary'), h('div', { role: 'status', id: 'compared' })];
   const details = h('details', { hidden: true }, summary, passed);
-  poll(signal, 8, async () => {
-    const all = await ask('findings', {}, signal).catch(error => refill(open, h('li', null, h('span'), h('div', null, refused(error)))));
-    details.hidden = !all;
-    if (!all) return;
+  const aside = text => h('li', null, h('span'), h('div', null, text));
+  let health; // that they were asked for
+  let asking = false;
+  const update = async cluster => {
+    if (cluster.health !== health) { // the old ones would contradict it
+      fill(open, aside(faint('examining…')));
+      details.hidden = true;
+    }
+    health = cluster.health;
+    if (asking) return;
+    asking = true;
+    const all = await ask('findings', {}, signal).catch(error => refill(open, aside(refused(error))));
+    asking = false;
+    details.hidden = !all || health !== cluster.health;
+    if (details.hidden) return;
     const [fine, others] = [true, false].map(ok => all.filter(f => (f.severity === 'ok') === ok));
     refill(open, others.map(finding));
     refill(passed, fine.map(finding));
     refill(summary, others.length ? '' : 'Nothing to do: ', `${plural(fine.length, 'check')} passed`);
-  });
+  };
   const compare = () => {
     fill(compared, faint('Every member reads all of its data…'));
     show(compared, signal, async () => {
@@ -59,7 +73,7 @@ function findings(visitor, signal) {
     });
   };
   if (visitor.admin) details.append(h('p', null, h('button', { onclick: compare }, "Compare the members' data")), compared);
-  return h('div', { id: 'findings' }, open, details);
+  return [h('div', { id: 'findings' }, open, details), update];
 }
 
 // finding shows one. In its remedy commands stand between backticks.
@@ -69,5 +83,5 @@ function finding(f) {
   return h('li', null, h('span', { class: colour }, f.severity), h('div', null,
     h('p', null, `${f.check}: ${f.found}`),
     f.remedy && faint(parts.join('')),
-    [...new Set(parts.filter((_, i) => i % 2))].map(command)));
+    h('div', { class: 'commands' }, [...new Set(parts.filter((_, i) => i % 2))].map(command))));
 }

@@ -29,7 +29,7 @@ function curve({ field, name, text, summed }, points, step) {
   let path = '';
   let previous; // the time of the point that the line goes on from
   for (const p of points.filter(p => p[field] !== undefined && end - p.time <= span)) {
-    const at = `${(100 - 100 * (end - p.time) / span).toFixed(2)} ${(100 - 100 * p[field] / (highest || 1)).toFixed(1)}`;
+    const at = `${(100 - 100 * (end - p.time) / span).toFixed(2)} ${(100 - 85 * p[field] / (highest || 1)).toFixed(1)}`;
     path += p.time - previous < 2 * step ? `L${at}` : `M${at}h0`;
     previous = p.time;
   }

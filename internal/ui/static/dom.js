@@ -62,7 +62,7 @@ export const round = n => n.toLocaleString('en', { maximumFractionDigits: n < 10
 // bytes has the units of kvctl.
 export function bytes(n) {
   const power = Math.min(Math.floor(Math.log10(Math.max(n, 1)) / 3), 4);
-  return `${round(n / 1000 ** power)} ${['B', 'kB', 'MB', 'GB', 'TB'][power]}`;
+  return `${round(n / 1000 ** power)}\u00a0${['B', 'kB', 'MB', 'GB', 'TB'][power]}`;
 }
 
 export function duration(seconds) {

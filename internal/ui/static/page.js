@@ -83,7 +83,7 @@ async function enter(credentials) {
   fill(who, visitor.user ? `${visitor.user} at ` : 'at ', visitor.member, hasSession() && [' · ', link('sign out', signOut)]);
   fill(health, h('p', { class: 'faint' }, 'asking the members…'));
   const { signal } = visit;
-  poll(signal, 4, () => survey(signal));
+  poll(signal, 5, () => survey(signal));
   draw();
 }
 
