@@ -42,6 +42,9 @@ func Address(t testing.TB) string {
 func Next() (string, error) {
 	ports.Lock()
 	defer ports.Unlock()
+	// A process that another test forks meanwhile would hold the port until it executes its program.
+	syscall.ForkLock.RLock()
+	defer syscall.ForkLock.RUnlock()
 	for {
 		if ports.next == ports.end {
 			if err := takeBlock(); err != nil {
