@@ -123,6 +123,46 @@ func TestTheNextLeaderFindsWhatWasLost(t *testing.T) {
 	}
 }
 
+func TestTheNextLeaderMissesTheGenerations(t *testing.T) {
+	for name, test := range map[string]struct {
+		goesOn time.Duration // for which the last leader sends after the loss
+		kind   faultKind
+	}{"none is left": {0, wiped}, "the log has begun again": {8 * time.Second, snapshotMissing}} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				dir, n := t.TempDir(), newSlowHome(t).start(t)
+				w := n.watch(dir, nil, Options{})
+				w.write("before", 10*time.Second)
+				pass(10 * time.Second)
+				removeAll(t, dir, "0*")
+				w.write("after", test.goesOn)
+				w.end()
+				w = n.watch(dir, nil, Options{})
+				pass(10 * time.Second)
+				w.isCurrent(t)
+				if w.holds() != "" || gaugeOf(t, w.metrics.lastFault[test.kind]) == 0 || w.count("level=ERROR") != 1 {
+					t.Errorf("want one error, and a fault %s that was mended; holds: %q", test.kind, w.holds())
+				}
+			})
+		})
+	}
+}
+
+func TestAFirstSnapshotThatNeverArrivedIsNoLoss(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		dir, n, g := t.TempDir(), newSlowHome(t).start(t), &gate{}
+		g.shut.Store(true)
+		w := n.watch(dir, g.before, Options{})
+		w.write("value", 30*time.Second)
+		w.end()
+		w = n.watch(dir, nil, Options{})
+		pass(10 * time.Second)
+		if w.isCurrent(t); w.count("level=ERROR") != 0 {
+			t.Error("want no error")
+		}
+	})
+}
+
 // meter is a target that counts what audits cost.
 type meter struct {
 	target.Target

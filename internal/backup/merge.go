@@ -25,7 +25,7 @@ func (m *merges) add(run logRun) {
 		m.loose, m.since = logRun{part: run.part, previous: run.previous}, time.Now()
 	}
 	run.part.First = min(run.part.First, m.loose.part.First)
-	m.loose.part, m.loose.term = run.part, run.term
+	m.loose.part, m.loose.term, m.loose.snapshot = run.part, run.term, run.snapshot
 	m.loose.bytes += run.bytes
 	m.loose.moments = append(m.loose.moments, run.moments...)
 	m.number++

@@ -47,6 +47,7 @@ type logRun struct {
 	part     Part
 	term     uint64 // of the last entry
 	previous string // as in head
+	snapshot uint64 // as in head
 	moments  []Moment
 	bytes    int // of the entries
 }
@@ -145,7 +146,7 @@ func (s *session) encode(all []wal.Encoded) (*encodedPart, error) {
 	within := momentsUpTo(s.moments, last.Index)
 	run := logRun{
 		part:    Part{Generation: s.generation, Kind: logPart, First: first.Index, Last: last.Index, Revision: s.revision},
-		moments: s.moments[:within:within],
+		moments: s.moments[:within:within], snapshot: s.uploads.newest.Last,
 	}
 	// The end of a part that is cut for its size lies between two moments: it had been applied
 	// at the later one, and its revision is at least that of the earlier one.
@@ -171,7 +172,8 @@ func (s *stream) encodeRun(run logRun, all []wal.Encoded, encoder *zstd.Encoder)
 		run.bytes += len(e.Bytes)
 	}
 	h := s.headOf(run.part, last.Term)
-	h.Digest, h.Previous, h.Moments = digestOf(key, last.Bytes), run.previous, thin(run.moments, mostMoments)
+	h.Digest, h.Previous, h.Snapshot = digestOf(key, last.Bytes), run.previous, run.snapshot
+	h.Moments = thin(run.moments, mostMoments)
 	body, err := encodeLog(h, key, all, encoder)
 	if err != nil {
 		return nil, err

@@ -34,6 +34,9 @@ type head struct {
 	// Previous is the entryDigest of the entry before the first: it ties a part of the log to one
 	// history. Empty: not known.
 	Previous string `json:"previous,omitempty"`
+	// Snapshot is the entry of the newest snapshot that the target had taken before a part of the log: the
+	// next leader misses it by that. 0: none, or not known.
+	Snapshot uint64 `json:"snapshot,omitempty"`
 	// Run is the same in all parts that one recorder's process has sent. Empty: a member's.
 	Run string `json:"run,omitempty"`
 

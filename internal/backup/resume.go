@@ -130,15 +130,18 @@ func (s *session) takeStock(ctx context.Context, g *Generation, newest Part) err
 	if err != nil {
 		return err
 	}
+	end, _, err := s.at.authentic(ctx, newest)
+	if err != nil {
+		return err
+	}
 	g.Logs = slices.DeleteFunc(g.Logs, func(p Part) bool { return p.Size < leastPartBytes })
 	if proven && g.restores(proof.Last) {
 		s.proofs.provenAt = proof.Time
 	}
 	s.metrics.proven.Set(seconds(s.proofs.provenAt))
 	s.metrics.moment.Set(0)
-	switch {
-	case ok:
-		s.uploads.newest = snapshot
+	if ok {
+		s.uploads.newest, s.filled = snapshot, true
 		for _, p := range g.Logs {
 			if p.Last > snapshot.Last {
 				s.uploads.logBytes += p.Size
@@ -146,8 +149,9 @@ func (s *session) takeStock(ctx context.Context, g *Generation, newest Part) err
 		}
 		s.metrics.moment.Set(seconds(newest.Time))
 		s.raiseLoss(g.loss(snapshot, newest.Last))
-	case len(g.Snapshots) == 0 && len(g.Hashes) > 0: // hashes follow a snapshot; else the first was never sent whole
-		s.raiseLoss(&fault{kind: snapshotMissing, what: "generation " + g.Name + " has no snapshot"})
+	}
+	if end.Snapshot > 0 && !slices.ContainsFunc(g.Snapshots, func(p Part) bool { return p.Last >= end.Snapshot }) {
+		s.raiseLoss(&fault{snapshotMissing, fmt.Sprintf("the snapshot of entry %d is gone from generation %s", end.Snapshot, g.Name), g.reaches()})
 	}
 	s.beginAudits(g.Logs)
 	return nil

@@ -190,6 +190,7 @@ type stream struct {
 	session   *session // nil while this member does not send
 	anew      string   // why the next session must begin a generation; "": it need not
 	faults    faults
+	filled    bool // this process has seen a snapshot at the target
 	due       time.Time
 	fails     int // in a row
 	retry     time.Time

@@ -4,9 +4,11 @@ import (
 	"context"
 	"errors"
 	"math/rand/v2"
+	"time"
 
 	"github.com/klauspost/compress/zstd"
 
+	"kvd/internal/backup/target"
 	"kvd/internal/wal"
 )
 
@@ -55,6 +57,9 @@ func (s *stream) begin(ctx context.Context, term uint64) (*session, error) {
 func (s *session) open(ctx context.Context, all []Generation) (err error) {
 	if len(all) == 0 {
 		s.metrics.moment.Set(0)
+		if err := s.missGenerations(ctx); err != nil {
+			return err
+		}
 	} else {
 		reason := s.anew
 		if reason == "" {
@@ -75,6 +80,26 @@ func (s *session) open(ctx context.Context, all []Generation) (err error) {
 	s.beginAudits(nil)
 	s.metrics.proven.Set(0)
 	s.log.Info("this member sends the backup, from a snapshot on", "generation", s.generation, "behind", s.sent)
+	return nil
+}
+
+// firstPart is how long after it has claimed a target a leader has sent something there.
+const firstPart = 10 * time.Second
+
+// missGenerations raises a fault if a target without any generation has had one. Where all is gone, a
+// process that has never seen it cannot tell it from a new one.
+func (s *session) missGenerations(ctx context.Context) error {
+	id, err := identityAt(ctx, s.at)
+	if err != nil && !errors.Is(err, target.ErrArchived) {
+		return err
+	}
+	tried := time.Now() // since when this member may have claimed it
+	if s.fails > 0 {
+		tried = s.heldSince
+	}
+	if s.filled || tried.Sub(id.Created) > firstPart {
+		s.raiseLoss(&fault{kind: wiped, what: "all generations are gone"})
+	}
 	return nil
 }
 

@@ -72,7 +72,7 @@ func (s *session) adoptSnapshot(p Part) {
 	if u.wanted { // whether it has helped need not wait
 		s.audits.from, s.proofs.from = time.Time{}, time.Time{}
 	}
-	u.newest, u.logBytes, u.wanted = p, 0, false
+	u.newest, u.logBytes, u.wanted, s.filled = p, 0, false, true
 	s.metrics.snapshot.Add(float64(p.Size))
 	s.log.Info("sent a snapshot for the backup", "bytes", p.Size)
 }
