@@ -1,0 +1,35 @@
+package mvcc
+
+import (
+	"testing"
+
+	"kvd/internal/store"
+)
+
+func TestTheStoredRevisionIsNotBelowTheCompaction(t *testing.T) {
+	disk := store.NewMem()
+	for i, step := range []struct {
+		bucket     store.Bucket
+		key, value []byte
+		want       int64
+	}{
+		{store.Meta, []byte("other"), []byte("row"), 1},
+		{store.Key, Revision{Main: 5}.AppendRowKey(nil), []byte("row"), 5},
+		{store.Meta, []byte(finishedCompact), Revision{Main: 7}.AppendRowKey(nil), 7}, // it has removed the newest row
+		{store.Meta, []byte(scheduledCompact), Revision{Main: 9}.AppendRowKey(nil), 9},
+	} {
+		rows := &store.Batch{}
+		rows.Put(step.bucket, step.key, step.value)
+		if err := disk.Commit(store.Stamp{Index: uint64(i + 1)}, rows); err != nil {
+			t.Fatal(err)
+		}
+		r, err := disk.Read()
+		if err != nil {
+			t.Fatal(err)
+		}
+		if got := StoredRevision(r); got != step.want {
+			t.Errorf("step %d: revision %d, want %d", i, got, step.want)
+		}
+		r.Close()
+	}
+}
