@@ -68,7 +68,8 @@ func (t *timeline) note() *state.View {
 			t.moments = slices.Concat(thin(t.moments[:n/2], n/4), t.moments[n/2:])
 		}
 		m := Moment{Time: millisecond(now), Index: view.Applied, Revision: view.Keys.Revision()}
-		t.moments = append(t.moments, m.unknownSince(millisecond(t.current)))
+		since := now.Add(-now.Sub(t.current)) // by the monotonic clock: a step of the other hides nothing
+		t.moments = append(t.moments, m.unknownSince(millisecond(since)))
 	}
 	if t.looked = now; led {
 		t.current = now
