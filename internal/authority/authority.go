@@ -194,6 +194,7 @@ type Identity struct {
 	ID    member.ID // 0: not known yet
 	Name  string
 	Hosts []string      // names and addresses by which it is reached
+	since time.Time     // the certificates do not begin before, if that has come: members refuse older ones, and holders' clocks differ
 	until time.Time     // the certificates do not end before; zero: they live as long as all
 	life  time.Duration // 0: as the policy says
 }
@@ -243,6 +244,9 @@ func (who Identity) form(now time.Time, life time.Duration) *x509.Certificate {
 	}
 	if who.ID != 0 {
 		form.Subject.SerialNumber = who.ID.String()
+	}
+	if who.since.After(form.NotBefore) && !who.since.After(now) {
+		form.NotBefore = who.since
 	}
 	if who.until.After(form.NotAfter) {
 		form.NotAfter = who.until

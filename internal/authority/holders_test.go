@@ -288,6 +288,18 @@ func TestTwoHoldersExchangeTheAuthorityTogether(t *testing.T) {
 	}
 }
 
+func TestAHolderWhoseClockIsALittleBehindRenewsWhatAnotherHasSigned(t *testing.T) {
+	v := newSharingVillage(t)
+	v.at("two").now = func() time.Time { return v.now.Add(-clockSkew / 2) }
+	before := v.certificates(urlOf("three"))
+	v.remove("one")
+	must(t, v.at("two").Rotate())
+	v.settle()
+	if believes(before.Peer, v.certificates(urlOf("three")).Members, v.now) == nil {
+		t.Error("the exchange is held up")
+	}
+}
+
 func TestARotationThatIsLostWithItsHostHoldsNothingUp(t *testing.T) {
 	v := newSharingVillage(t)
 	v.cutOff("two")

@@ -36,7 +36,7 @@ func (d *Door) restore(ctx context.Context, a *Authority, who *applicant) (*Answ
 	if err != nil {
 		return nil, err
 	}
-	id := Identity{ID: is.ID, Name: nameIn(who.cert), Hosts: slices.Concat(hostsIn(who.cert), unnamed(who.cert, *is)), life: min(k.life, provisionalLife)}
+	id := Identity{ID: is.ID, Name: nameIn(who.cert), Hosts: slices.Concat(hostsIn(who.cert), unnamed(who.cert, *is)), since: who.cert.NotBefore, life: min(k.life, provisionalLife)}
 	if !isAt(*is, who.URL) {
 		switch err := who.checkPlace(ctx, is, all); {
 		case err == nil:
@@ -187,7 +187,7 @@ func shownAt(ctx context.Context, address string) (*x509.Certificate, error) {
 	if err != nil {
 		return nil, err
 	}
-	defer conn.Close()
+	defer conn.Close() //nolint:errcheck // nothing was said
 	return conn.ConnectionState().PeerCertificates[0], nil
 }
 

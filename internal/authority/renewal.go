@@ -355,7 +355,7 @@ func (a *Authority) succeed(c *Certificates, m member.Member) (*Certificates, er
 	if signerOf(a.current().members, was) == nil {
 		return nil, errNotMadeFor(m)
 	}
-	who := Identity{ID: m.ID, Name: nameIn(was), Hosts: slices.Concat(hostsIn(was), unnamed(was, m))}
+	who := Identity{ID: m.ID, Name: nameIn(was), Hosts: slices.Concat(hostsIn(was), unnamed(was, m)), since: was.NotBefore}
 	if a.now().Before(was.NotBefore) { // the clock was wrong then, or is now: they have to be good by both
 		who.until = was.NotAfter
 	}
