@@ -24,6 +24,7 @@ const (
 type Core struct {
 	node *raft.RawNode
 	self uint64
+	tail tailGuard
 
 	leader        uint64
 	state         raft.StateType
@@ -69,7 +70,7 @@ func NewCore(o CoreOptions, storage raft.Storage, log *slog.Logger) (*Core, erro
 	if err != nil {
 		return nil, fmt.Errorf("start raft: %w", err)
 	}
-	c := &Core{node: node, self: o.Self, conf: conf, applied: o.Applied}
+	c := &Core{node: node, self: o.Self, tail: tailGuard{log: storage}, conf: conf, applied: o.Applied}
 	c.term, c.commit = hard.GetTerm(), max(hard.GetCommit(), o.Applied)
 	return c, nil
 }
@@ -87,6 +88,9 @@ func (c *Core) Step(m *raftpb.Message) error {
 	}
 	if m.GetType() == raftpb.MsgReadIndex && !c.mayServeReads() {
 		return nil // the member that asked will ask again
+	}
+	if t := m.GetType(); t == raftpb.MsgHeartbeat || t == raftpb.MsgApp && c.tail.doubts(m) {
+		m = c.tail.check(m, c.node.BasicStatus().GetCommit())
 	}
 	err := c.node.Step(m)
 	if errors.Is(err, raft.ErrStepPeerNotFound) || errors.Is(err, raft.ErrProposalDropped) {
