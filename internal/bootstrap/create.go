@@ -48,6 +48,11 @@ func (m *Member) create(ctx context.Context, o *Options, as *identity) (err erro
 	if err := m.begin(as, 0); err != nil {
 		return err
 	}
+	if as.origin.Known() {
+		if err := o.Paths().writeOrigin(m.Log.Identity(), as.origin); err != nil {
+			return fmt.Errorf("record what the cluster began with: %w", err)
+		}
+	}
 	return m.settleOrigin(o)
 }
 

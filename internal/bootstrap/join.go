@@ -24,10 +24,11 @@ func (c candidate) join(ctx context.Context, seeds []Seed) (*identity, error) {
 		return nil, fmt.Errorf("cannot fetch cluster info from peer urls: %w: initial-cluster has only this member (%s); to join a cluster it needs the other members and their peer URLs, too, as 'kvctl member add' prints it",
 			errNoMembers, pairs(own))
 	}
-	cluster, members, err := c.o.survey().members(ctx, c.o.survey().otherURLs(seeds), membersTimeout)
+	report, err := c.o.survey().members(ctx, c.o.survey().otherURLs(seeds), membersTimeout)
 	if err != nil {
 		return nil, fmt.Errorf("cannot fetch cluster info from peer urls: %w", err)
 	}
+	members := report.Members
 	slices.SortFunc(members, func(a, b member.Member) int { return slices.Compare(sorted(a.PeerURLs), sorted(b.PeerURLs)) })
 	matched, err := c.match(ctx, members, seeds)
 	if err != nil {
@@ -42,7 +43,7 @@ func (c candidate) join(ctx context.Context, seeds []Seed) (*identity, error) {
 	if err := checkLearners(members, c.o.Machine.MaxLearners); err != nil {
 		return nil, err
 	}
-	return &identity{cluster: cluster, self: matched[own.Name], remotes: members}, nil
+	return &identity{cluster: report.Cluster, self: matched[own.Name], remotes: members, origin: report.History.Origin}, nil
 }
 
 // refuseForgetful refuses a member that has run before: it would vote a second time

@@ -45,6 +45,21 @@ func joiner(dir string, n *neighbours) Options {
 	return o
 }
 
+// No entry or snapshot tells it, and as the leader it has to keep other histories out.
+func TestAJoinerKeepsWhatItsClusterBeganWith(t *testing.T) {
+	restored := running()
+	restored.history.Origin = member.Position{Index: 2, Revision: 17}
+	dir := t.TempDir()
+	for _, n := range []*neighbours{restored, {}} { // at its second start nobody answers
+		m, err := Open(t.Context(), joiner(dir, n))
+		must(t, err)
+		if m.Origin != restored.history.Origin {
+			t.Errorf("it began with %s", m.Origin)
+		}
+		must(t, m.Close())
+	}
+}
+
 func TestAJoinerBeginsWithNothing(t *testing.T) {
 	o := joiner(t.TempDir(), running())
 	var said []string

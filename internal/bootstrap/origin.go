@@ -24,6 +24,47 @@ type Pairing struct {
 	LogStart     uint64          // the entry that the log begins behind
 	LastTerm     uint64          // of the log's last entry
 	Origin       member.Position // as a start has recorded it; unknown: none has
+	Founded      member.Position // the origin of a log that begins with the first entry; else unknown
+}
+
+// ReadPairing reads what a log and a database say. It fails if the log has not the database's last entry.
+func ReadPairing(log *wal.Log, database store.Reader, origin member.Position) (Pairing, error) {
+	at := database.Stamp()
+	p := Pairing{
+		Database: member.Position{Index: at.Index, Revision: mvcc.StoredRevision(database)}, DatabaseTerm: at.Term,
+		LogStart: log.Start().Index, Origin: origin,
+	}
+	for p.LogStart == 0 {
+		if term, err := log.Term(p.Founded.Index + 1); err != nil || term != member.FoundingTerm {
+			break
+		}
+		p.Founded = member.Position{Index: p.Founded.Index + 1, Revision: 1}
+	}
+	last, err := log.LastIndex()
+	if err != nil {
+		return p, err
+	}
+	if p.LastTerm, err = log.Term(last); err != nil {
+		return p, err
+	}
+	p.LogTerm, err = log.Term(at.Index)
+	return p, err
+}
+
+// Founding reports whether the log has only the entries that add the founders.
+func (p Pairing) Founding() bool { return p.LastTerm == member.FoundingTerm }
+
+// SettledOrigin returns what the cluster began with: by the files while they show it, else as recorded.
+func (p Pairing) SettledOrigin() member.Position {
+	switch {
+	case p.Founding() && p.LogStart > 0:
+		return p.Database
+	case p.LogStart > 0 || !p.Founding() && p.Origin.Known():
+		return p.Origin
+	case p.Founded.Contradicts(p.Database): // the database was put there by hand
+		return member.Position{}
+	}
+	return p.Founded
 }
 
 // Mismatch returns why database and log, whose entry numbers fit, are not of one history; nil:
@@ -106,20 +147,7 @@ func (m *Member) pairing(o *Options) (p Pairing, err error) {
 		return p, fmt.Errorf("read the database: %w", err)
 	}
 	defer reader.Close()
-	at := reader.Stamp()
-	p = Pairing{
-		Database: member.Position{Index: at.Index, Revision: mvcc.StoredRevision(reader)}, DatabaseTerm: at.Term,
-		LogStart: m.Log.Start().Index, Origin: o.Paths().Origin(m.Log.Identity()),
-	}
-	last, err := m.Log.LastIndex()
-	if err != nil {
-		return p, err
-	}
-	if p.LastTerm, err = m.Log.Term(last); err != nil {
-		return p, err
-	}
-	p.LogTerm, err = m.Log.Term(at.Index)
-	return p, err
+	return ReadPairing(m.Log, reader, o.Paths().Origin(m.Log.Identity()))
 }
 
 // checkPairing refuses a database and a log of two histories.
@@ -140,15 +168,7 @@ func (m *Member) settleOrigin(o *Options) error {
 	if err != nil {
 		return err
 	}
-	m.Founding, m.Origin = p.LastTerm == member.FoundingTerm, p.Origin
-	switch {
-	case m.Founding && p.LogStart > 0:
-		m.Origin = p.Database
-	case p.LogStart == 0 && (m.Founding || !p.Origin.Known()):
-		if m.Origin = m.emptyOrigin(); m.Origin.Contradicts(p.Database) { // the database was put there by hand
-			m.Origin = member.Position{}
-		}
-	}
+	m.Founding, m.Origin = p.Founding(), p.SettledOrigin()
 	if m.Origin == p.Origin {
 		return nil
 	}
@@ -161,14 +181,4 @@ func (m *Member) settleOrigin(o *Options) error {
 		o.Logger.Warn("what the cluster began with was not recorded; the next start tries again", "error", err)
 	}
 	return nil
-}
-
-// emptyOrigin returns the origin of a log that begins with the first entry.
-func (m *Member) emptyOrigin() (origin member.Position) {
-	for {
-		if term, err := m.Log.Term(origin.Index + 1); err != nil || term != member.FoundingTerm {
-			return origin
-		}
-		origin = member.Position{Index: origin.Index + 1, Revision: 1}
-	}
 }

@@ -213,9 +213,9 @@ func (m *Member) resume(ctx context.Context, o *Options) error {
 func (m *Member) wait(ctx context.Context, o *Options) error {
 	o.Logger.Info("the log has no entries yet; waiting for the cluster to contact this member", "local-member-id", m.ID.String(), "cluster-id", m.Cluster.String())
 	ask := o.survey()
-	cluster, members, err := ask.members(ctx, ask.otherURLs(o.Cluster), probeTimeout)
-	if err == nil && cluster == m.Cluster {
-		m.Remotes = members
+	report, err := ask.members(ctx, ask.otherURLs(o.Cluster), probeTimeout)
+	if err == nil && report.Cluster == m.Cluster {
+		m.Remotes = report.Members
 	}
 	return ctx.Err()
 }

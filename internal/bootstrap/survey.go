@@ -79,39 +79,47 @@ func (s survey) checkNeverRan(ctx context.Context, seeds []Seed, as *identity) e
 	}
 	s.progress("asking the other members whether this one is new")
 	return s.ask(ctx, seeds, func(url string, r member.Report) error {
-		if r.AwaitsRestoreAt(s.advertised) {
-			return fmt.Errorf("%w: %s was %s, with this member among its founders, and there is no data here; members do not fetch a snapshot from each other: restore the same one here, too",
-				ErrCluster, url, r.History)
-		}
-		if self, _ := r.Member(as.self); self.HasRun() {
-			return fmt.Errorf("%w: member %s has already been bootstrapped: %s knows it; put its data directory back, or remove it from the cluster and add it again (member remove, member add, initial-cluster-state=existing)",
-				ErrCluster, as.self, url)
+		if err := CheckNew(url, r, as.self, s.advertised); err != nil {
+			return err
 		}
 		return s.elsewhere(url, r, as.cluster, as.self)
 	})
 }
 
+// CheckNew returns why a founder must not begin with an empty directory, by the report of the member at url.
+func CheckNew(url string, r member.Report, self member.ID, advertised []string) error {
+	if r.AwaitsRestoreAt(advertised) {
+		return fmt.Errorf("%w: %s was %s, with this member among its founders, and there is no data here; members do not fetch a snapshot from each other: restore the same one here, too",
+			ErrCluster, url, r.History)
+	}
+	if m, _ := r.Member(self); m.HasRun() {
+		return fmt.Errorf("%w: member %s has already been bootstrapped: %s knows it; put its data directory back, or remove it from the cluster and add it again (member remove, member add, initial-cluster-state=existing)",
+			ErrCluster, self, url)
+	}
+	return nil
+}
+
 var errNoMembers = errors.New("could not retrieve cluster information from the given URLs")
 
-// members asks one member after the other for the members of their cluster. The
+// members asks one member after the other for its report. The
 // first answer that can be used counts.
-func (s survey) members(ctx context.Context, urls []string, limit time.Duration) (member.ClusterID, []member.Member, error) {
+func (s survey) members(ctx context.Context, urls []string, limit time.Duration) (member.Report, error) {
 	for _, u := range urls {
 		s.progress("asking " + u + " for the members")
 		limited, cancel := context.WithTimeout(ctx, limit)
 		r, err := s.peers.Report(limited, u)
 		cancel()
 		if ctx.Err() != nil {
-			return 0, nil, ctx.Err()
+			return member.Report{}, ctx.Err()
 		}
 		if err != nil {
 			s.log.Warn("failed to get cluster response", "address", u+"/members", "error", err)
 			continue
 		}
 		if len(r.Members) == 0 {
-			return 0, nil, errors.New("failed to get raft cluster member(s) from the given URLs")
+			return member.Report{}, errors.New("failed to get raft cluster member(s) from the given URLs")
 		}
-		return r.Cluster, r.Members, nil
+		return r, nil
 	}
-	return 0, nil, errNoMembers
+	return member.Report{}, errNoMembers
 }

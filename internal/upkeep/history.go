@@ -148,7 +148,7 @@ type HistoryWatch struct {
 func (w *HistoryWatch) CheckFounders(ctx context.Context) error {
 	s := w.standing()
 	// A first start has the founders in its view a moment after its replica runs.
-	for end := time.Now().Add(historyTimeout); s.History.Applied.Index < s.History.Origin.Index; s = w.standing() {
+	for end := time.Now().Add(historyTimeout); w.Founding && s.History.Applied.Index < s.History.Origin.Index; s = w.standing() {
 		if time.Now().After(end) || !pause(ctx, time.Millisecond) {
 			return nil
 		}
@@ -159,17 +159,20 @@ func (w *HistoryWatch) CheckFounders(ctx context.Context) error {
 	return w.compare(ctx, slices.DeleteFunc(others(s.Members, w.ID), func(m member.Member) bool { return m.HasRun() || !m.Started() }))
 }
 
-// Run goes on with CheckFounders, and asks all members while there is no leader. It returns
-// when ctx ends, or why this member must.
+// Run looks once a second. It returns when ctx ends, or why this member must.
 func (w *HistoryWatch) Run(ctx context.Context) (err error) {
 	for err == nil && pause(ctx, historyInterval) {
-		if w.Member.Status().Leader == 0 {
-			err = w.compare(ctx, others(w.standing().Members, w.ID))
-		} else {
-			err = w.CheckFounders(ctx)
-		}
+		err = w.Look(ctx)
 	}
 	return err
+}
+
+// Look asks all members if there is no leader, and else goes on with CheckFounders.
+func (w *HistoryWatch) Look(ctx context.Context) error {
+	if w.Member.Status().Leader == 0 {
+		return w.compare(ctx, others(w.standing().Members, w.ID))
+	}
+	return w.CheckFounders(ctx)
 }
 
 func (w *HistoryWatch) standing() Standing {
