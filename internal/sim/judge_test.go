@@ -15,9 +15,9 @@ import (
 	"kvd/internal/store"
 )
 
-// settle heals everything and lets the members come to rest: one leader, all
+// heal heals everything and lets the members come to rest: one leader, all
 // at its commit index.
-func (w *world) settle() {
+func (w *world) heal() {
 	w.note("everything heals")
 	clear(w.blocked)
 	for _, o := range w.clients {
@@ -26,26 +26,35 @@ func (w *world) settle() {
 		}
 	}
 	for _, id := range w.ids {
-		n := w.nodes[id]
-		if n.paused {
+		if n := w.nodes[id]; n.paused {
 			n.resume()
 		}
-		if !n.up && !n.removed {
-			n.start()
-		}
 	}
-	for end := w.now + settleIn; ; w.now++ {
-		if w.rests() {
-			break
+	for end := w.now + settleIn; w.mending() || w.some(mayStart) != nil || !w.rests(); {
+		if w.now%20 == 0 {
+			w.mend()
+			if n := w.some(mayStart); n != nil {
+				n.start()
+			}
 		}
-		w.check(w.now < end, "the members do not come to rest: %s", w)
-		w.round()
+		w.roundBefore(end, "the members do not come to rest")
 	}
+}
+
+// settle heals, reads all keys, and waits until the leases have ended.
+func (w *world) settle() {
+	w.heal()
 	w.finalReads()
-	for end := w.now + settleIn; w.leader() == nil || w.leader().view.Leases.Len() > 0; w.now++ {
-		w.check(w.now < end, "leases do not end: %s", w)
-		w.round()
+	for end := w.now + settleIn; w.leader() == nil || w.leader().view.Leases.Len() > 0; {
+		w.roundBefore(end, "leases do not end")
 	}
+}
+
+// roundBefore is a round and a step, in a wait that has to be over by end.
+func (w *world) roundBefore(end int64, late string) {
+	w.check(w.now < end, "%s: %s", late, w)
+	w.round()
+	w.now++
 }
 
 // round gives everybody a turn.
@@ -53,11 +62,11 @@ func (w *world) round() {
 	w.depart()
 	for _, id := range w.ids {
 		n := w.nodes[id]
+		if n.up && w.now%5 == 0 {
+			n.tick()
+		}
 		if !n.up {
 			continue
-		}
-		if w.now%5 == 0 {
-			n.tick()
 		}
 		for range 3 {
 			if len(n.appends) > 0 {

@@ -2,6 +2,7 @@ package sim
 
 import (
 	"encoding/binary"
+	"errors"
 	"fmt"
 	"log/slog"
 	"maps"
@@ -12,6 +13,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
 
+	"kvd/internal/bootstrap"
 	"kvd/internal/lease"
 	"kvd/internal/member"
 	"kvd/internal/mvcc"
@@ -33,10 +35,14 @@ type node struct {
 	w  *world
 	id uint64
 
-	disk   *disk
-	store  *store.Mem
-	images map[uint64]*store.Mem // received, by the entry they are at
+	directory
+	moved *move       // its files are from elsewhere; nil: they are its own
+	last  store.Stamp // what it held when it crashed
 
+	founding   bool   // no leader had reached its log when it started
+	joined     bool   // it has published itself since
+	began      uint64 // requests up to this one are of earlier lives
+	ticks      int
 	up, paused bool
 	sent       []delivery // snapshots that have come through or not while it was paused
 	removed    bool       // it has applied its own removal,
@@ -72,41 +78,21 @@ type order struct {
 	snapshot *raftpb.Snapshot
 }
 
-func newNode(w *world, id uint64) *node {
-	return &node{w: w, id: id, disk: newDisk(), store: store.NewMem(), images: map[uint64]*store.Mem{}}
-}
-
-// found begins the log of a first member, as a new cluster does; others is
-// everybody. A member that joins has an empty log.
-func (n *node) found(others []uint64) {
-	log, err := wal.Create("/m/wal", wal.Identity{Member: n.id, Cluster: 7}, n.walOptions())
-	must(err)
-	one, none, last := uint64(1), uint64(0), uint64(len(others))
-	var entries []*raftpb.Entry
-	for i, id := range others {
-		data, err := proto.Marshal(addition(id, false).Entry(0))
-		must(err)
-		index := uint64(i + 1)
-		entries = append(entries, &raftpb.Entry{Type: raftpb.EntryConfChange.Enum(), Term: &one, Index: &index, Data: data})
-	}
-	if len(entries) > 0 {
-		must(log.Append(&raftpb.HardState{Term: &one, Vote: &none, Commit: &last}, entries, true))
-	}
-	must(log.Close())
-}
-
-func (n *node) walOptions() wal.Options { return wal.Options{Files: n.disk, SegmentBytes: 256 << 10} }
-
-// start brings the member up from what is on its disk.
+// start brings the member up from what is on its disk, unless that is refused.
 func (n *node) start() {
-	log, err := wal.Open("/m/wal", n.walOptions())
-	must(err)
-	n.log = log
-	if start := log.Start().Index; start > n.stamp().Index { // it crashed while a snapshot was taken over
-		n.w.check(n.images[start] != nil, "member %d: the log begins behind %d, the store is at %d, and there is no image", n.id, start, n.stamp().Index)
-		n.store = n.images[start]
+	switch err := n.open(); {
+	case errors.Is(err, errAlike):
+		n.refuse("not started, beyond the limits", err)
+		return
+	case errors.Is(err, bootstrap.ErrInconsistent):
+		n.refuse("refused for its files", err)
+		return
+	case err != nil:
+		n.refuse("refused by what others tell", err)
+		return
 	}
-	n.load()
+	var err error
+	log := n.log
 	at := n.stamp()
 	log.SetConfState(n.machine.Members().ConfState())
 	n.core, err = replica.NewCore(replica.CoreOptions{
@@ -115,7 +101,7 @@ func (n *node) start() {
 	must(err)
 	n.up, n.paused = true, false
 	n.appends, n.applies, n.rows, n.led, n.behind = nil, nil, nil, 0, nil
-	n.sent = nil
+	n.sent, n.ticks, n.joined, n.began = nil, 0, false, n.w.request
 	n.inOffice, n.doubts, n.deadlines = false, 0, lease.Deadlines{}
 	n.marked, n.kept = log.Start().Index, log.Start().Index
 	n.pending, n.reads = map[uint64]*op{}, map[uint64]*op{}
@@ -129,15 +115,6 @@ func (n *node) load() {
 	must(err)
 	must(reader.Close())
 	n.view = n.machine.View()
-}
-
-func (n *node) read() (store.Reader, error) { return n.store.Read() }
-
-func (n *node) stamp() store.Stamp {
-	reader, err := n.store.Read()
-	must(err)
-	defer reader.Close()
-	return reader.Stamp()
 }
 
 // resume lets a member go on that stood still, if it is up.
@@ -161,7 +138,7 @@ func (n *node) crash() {
 	}
 	at := before + n.w.random.IntN(n.disk.Ops()-before+1)
 	n.w.note("of its operations %d to %d, %d are done", before, n.disk.Ops(), at)
-	n.disk = n.disk.crashed(n.w, at)
+	n.disk, n.last, n.w.commits[n.id] = n.disk.crashed(n.w, at), n.held(), 0
 	for _, waiting := range []map[uint64]*op{n.pending, n.reads} {
 		for _, id := range slices.Sorted(maps.Keys(waiting)) {
 			waiting[id].leave(n.w)
@@ -207,16 +184,12 @@ func (n *node) work() {
 
 // send puts a message on the network; a snapshot with a copy of the store.
 func (n *node) send(m *raftpb.Message) {
-	p := &packet{from: n.id, to: m.GetTo(), m: proto.CloneOf(m)}
+	p := &packet{from: n.id, to: m.GetTo(), m: proto.CloneOf(m), told: n.history(), of: n.dataOf}
 	if m.GetType() == raftpb.MsgSnap {
 		n.flush() // a copy is made behind a commit
 		at := n.stamp()
 		p.image = clone(n.store)
-		reader, err := p.image.Read()
-		must(err)
-		book, err := member.Load(reader)
-		must(err)
-		must(reader.Close())
+		book := membersIn(p.image)
 		p.m.Snapshot = &raftpb.Snapshot{Data: book.Tree(), Metadata: &raftpb.SnapshotMetadata{
 			ConfState: book.ConfState(), Index: &at.Index, Term: &at.Term,
 		}}
@@ -224,36 +197,19 @@ func (n *node) send(m *raftpb.Message) {
 	n.w.net = append(n.w.net, p)
 }
 
-// clone copies a store row by row.
-func clone(from *store.Mem) *store.Mem {
-	reader, err := from.Read()
-	must(err)
-	defer reader.Close()
-	rows := &store.Batch{}
-	for _, bucket := range buckets {
-		reader.Scan(bucket, nil, nil, func(key, value []byte) bool {
-			rows.Put(bucket, key, value)
-			return true
-		})
-	}
-	to := store.NewMem()
-	must(to.Commit(reader.Stamp(), rows))
-	return to
-}
-
-var buckets = []store.Bucket{
-	store.Key, store.Meta, store.Lease, store.Alarm, store.Members, store.MembersRemoved, store.Cluster,
-}
-
 // tick lets time pass.
 func (n *node) tick() {
 	n.core.Tick()
 	n.work()
 	n.expire()
+	if n.ticks++; n.ticks%lookTicks == 1 {
+		n.look()
+	}
 }
 
 // step gives raft a message.
 func (n *node) step(m *raftpb.Message) {
+	defer n.catchRegression()
 	if err := n.core.Step(m); err != nil {
 		n.w.note("member %d: %v", n.id, err)
 	}
@@ -335,7 +291,9 @@ func (n *node) apply() {
 
 // run runs one entry through the machine, as every member must in the same way.
 func (n *node) run(e *raftpb.Entry) {
-	n.w.agree(n.id, e)
+	if !n.foreign() {
+		n.w.agree(n.id, e)
+	}
 	in := state.Entry{Index: e.GetIndex(), Term: e.GetTerm()}
 	var id uint64
 	switch {
@@ -351,18 +309,22 @@ func (n *node) run(e *raftpb.Entry) {
 		must(err)
 		in.Request, id = request, request.GetHeader().GetID()
 	}
+	n.joined = n.joined || id > n.began && in.Request.ClusterMemberAttrSet.GetMember_ID() == n.id
 	waiting := n.pending[id]
 	in.NeedReply = waiting != nil
 	out := n.machine.Apply(in)
 	must(out.Fatal)
-	n.follow(in.Index, id, out.Leases)
-	n.w.happened(in, out)
+	if !n.foreign() {
+		n.follow(in.Index, id, out.Leases)
+		n.w.happened(in, out)
+	}
 	if in.Change != nil {
 		change := in.Change
 		if out.Change != nil {
 			change = out.Change
 		}
 		n.core.Change(change)
+		n.w.shrunk = n.w.shrunk || len(n.core.Voters()) == 1 && in.Term > member.FoundingTerm
 		if n.core.Superseded() {
 			n.doubts = math.MaxUint64 // for good
 		}
@@ -448,6 +410,16 @@ func addition(id uint64, learner bool) member.Change {
 	if learner {
 		c.Type = raftpb.ConfChangeAddLearnerNode
 	}
-	c.Member = member.Member{ID: c.ID, PeerURLs: []string{fmt.Sprintf("http://m%d:2380", id)}, Learner: learner}
+	c.Member = member.Member{ID: c.ID, PeerURLs: []string{peerURL(id)}, Learner: learner}
 	return c
 }
+
+// founder adds one of the first members, which have their names from the beginning.
+func founder(id uint64) member.Change {
+	c := addition(id, false)
+	c.Member.Name = name(id)
+	return c
+}
+
+func name(id uint64) string    { return fmt.Sprint("m", id) }
+func peerURL(id uint64) string { return "http://" + name(id) + ":2380" }

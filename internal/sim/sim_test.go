@@ -10,6 +10,8 @@ import (
 	"flag"
 	"os"
 	"runtime/debug"
+	"slices"
+	"strings"
 	"testing"
 	"testing/cryptotest"
 )
@@ -71,7 +73,11 @@ func TestEveryRunHolds(t *testing.T) {
 	if snapshots == 0 {
 		t.Error("no member ever needed a snapshot")
 	}
-	for _, kind := range happenings {
+	wanted := happenings
+	if *seeds >= 500 {
+		wanted = slices.Concat(happenings, rareHappenings)
+	}
+	for _, kind := range wanted {
 		if did[kind] == 0 {
 			t.Errorf("it never happened: %s", kind)
 		}
@@ -94,16 +100,42 @@ var happenings = []string{
 	"lease granted", "lease renewed", "lease ended", "read of who is alone",
 }
 
+// rareHappenings are the kinds of directories from elsewhere, and what becomes of them.
+var rareHappenings = []string{
+	"an old copy", "an empty directory", "a restored directory", "another cluster's directory",
+	"the log of an old copy", "the log of a restored directory", "the log of another cluster's directory",
+	"the database of an old copy", "the database of a restored directory", "the database of another cluster's directory",
+	"all but the log of an old copy", "all but the log of a restored directory", "all but the log of another cluster's directory",
+	"an old copy with entries that were overruled", "ended for entries that were overruled",
+	"a forgotten host", "one host not restored", "one host restored alone",
+
+	"refused for its files", "refused by what others tell", "ended among others", "ended for what it has forgotten",
+	"message of another history refused", "founder refused for a forgotten host", "kept out", "caught up", "replaced", "begun as the other founders",
+}
+
 // A simulator that finds nothing may be blind: it must see these.
 func TestPlantedBugsAreFound(t *testing.T) {
-	for name, b := range map[string]bug{"syncs that do nothing": lyingDisks, "reads that do not ask": staleReads, "leases ended by who leads no more": staleDeadlines} {
+	for name, c := range map[string]struct {
+		bug  bug
+		says string
+	}{
+		"syncs that do nothing":                {bug: lyingDisks},
+		"reads that do not ask":                {staleReads, "not linearizable"},
+		"leases ended by who leads no more":    {staleDeadlines, "early"},
+		"a start that takes any log":           {unpairedFiles, "starts with a log of one history"},
+		"a transport that takes any history":   {openTransport, "two histories meet"},
+		"founders that ask nobody of restores": {unaskedFounders, "leads a cluster of another history"},
+	} {
 		found := false
-		for s := uint64(1000); s < 1040 && !found; s++ {
-			_, fault := simulate(t, s, b)
-			found = fault != ""
+		for s := uint64(1000); s < 1200 && !found; s++ {
+			_, fault := simulate(t, s, c.bug)
+			found = fault != "" && strings.Contains(fault, c.says)
+			if found {
+				t.Logf("%s: seed %d: %s", name, s, fault)
+			}
 		}
 		if !found {
-			t.Errorf("%s: not found in 40 runs", name)
+			t.Errorf("%s: not found in 200 runs", name)
 		}
 	}
 }

@@ -23,10 +23,13 @@ import (
 type bug int
 
 const (
-	none           bug = iota
-	lyingDisks         // syncs do nothing
-	staleReads         // reads do not ask the leader
-	staleDeadlines     // who leads no more goes on to end leases
+	none            bug = iota
+	lyingDisks          // syncs do nothing
+	staleReads          // reads do not ask the leader
+	staleDeadlines      // who leads no more goes on to end leases
+	unpairedFiles       // a start does not ask whether log and database are of one history
+	openTransport       // messages of another history are let in
+	unaskedFounders     // an empty founder does not ask whether the others were restored
 )
 
 // world is all members, the network between them, and their clients.
@@ -34,6 +37,8 @@ type world struct {
 	random *rand.Rand
 	bug    bug
 	now    int64 // steps so far
+
+	elsewhere
 
 	nodes   map[uint64]*node
 	ids     []uint64 // of all nodes, in order: no choice may come from a map
@@ -62,7 +67,9 @@ type world struct {
 type packet struct {
 	from, to uint64
 	m        *raftpb.Message
-	image    *store.Mem // that comes with a snapshot
+	image    *store.Mem     // that comes with a snapshot
+	told     member.History // by the sender
+	of       lineage        // that the sender has
 }
 
 const (
@@ -72,24 +79,19 @@ const (
 )
 
 func newWorld(seed uint64, b bug) *world {
-	w := &world{
-		random: rand.New(rand.NewPCG(seed, 1)), bug: b, nodes: map[uint64]*node{}, blocked: map[[2]uint64]bool{},
-		leaders: map[uint64]uint64{}, commits: map[uint64]uint64{}, next: 4,
-		promises: newPromises(), did: map[string]int{},
-	}
-	w.least = 3
+	w := emptyWorld(rand.New(rand.NewPCG(seed, 1)), b)
 	if w.random.IntN(3) == 0 {
 		w.least = 1
 	}
-	first := []uint64{1, 2, 3}
-	for _, id := range first {
-		n := newNode(w, id)
-		n.disk.lies = b == lyingDisks
-		n.found(first)
-		w.admit(n)
-		n.start()
-	}
 	return w
+}
+
+func emptyWorld(random *rand.Rand, b bug) *world {
+	return &world{
+		random: random, bug: b, nodes: map[uint64]*node{}, blocked: map[[2]uint64]bool{},
+		leaders: map[uint64]uint64{}, commits: map[uint64]uint64{}, next: 4, least: 3,
+		promises: newPromises(), did: map[string]int{},
+	}
 }
 
 // failure ends a run.
@@ -131,8 +133,10 @@ func (w *world) run() (fault string) {
 			fault = fmt.Sprintf("panic: %v\n%s", p, debug.Stack())
 		}
 	}()
-	for ; w.now < runSteps; w.now++ {
+	w.prepare()
+	for range runSteps {
 		w.turn()
+		w.now++
 	}
 	w.settle()
 	w.compare()
@@ -147,6 +151,17 @@ func (w *world) tail() string {
 func (w *world) admit(n *node) {
 	w.nodes[n.id] = n
 	w.ids = append(w.ids, n.id)
+}
+
+// join starts a new member, which is still to be added.
+func (w *world) join(asked *node) *node {
+	n := &node{w: w, id: w.next, directory: w.emptyDirectory(w.lineage)}
+	w.next++
+	n.origin = asked.report().History.Origin
+	must(n.createLog(n.id, nil).Close())
+	w.admit(n)
+	n.start()
+	return n
 }
 
 // some picks one of the members that are fit.
@@ -164,6 +179,8 @@ func (w *world) some(fit func(*node) bool) *node {
 }
 
 func works(n *node) bool { return n.up && !n.paused }
+
+func mayStart(n *node) bool { return !n.up && !n.removed && (n.moved == nil || !n.moved.refused) }
 
 // depart stops those that were removed a while ago. Who leads lets the last
 // voter take over first, and one without whom that could not go on stays: else
@@ -200,6 +217,12 @@ func (n *node) counts(other uint64) bool { return !n.up || slices.Contains(n.cor
 func (w *world) turn() {
 	w.depart()
 	switch p := w.random.IntN(10_000); {
+	case p < 30:
+		w.keepCopy()
+	case p < 130:
+		w.move()
+	case p < 230:
+		w.mend()
 	case p < 4800:
 		w.deliver()
 	case p < 5500:
@@ -229,10 +252,9 @@ func (w *world) turn() {
 			w.note("member %d crashes", n.id)
 			w.did["crash"]++
 			n.crash()
-			w.commits[n.id] = 0
 		}
 	case p < 9945:
-		if n := w.some(func(n *node) bool { return !n.up && !n.removed }); n != nil {
+		if n := w.some(mayStart); n != nil {
 			w.note("member %d starts", n.id)
 			n.start()
 		}
@@ -327,7 +349,7 @@ func (w *world) deliver() {
 
 func (w *world) pass(p *packet, lost bool) {
 	to := w.nodes[p.to]
-	arrives := !lost && to != nil && to.up && !to.paused && !w.blocked[[2]uint64{p.from, p.to}]
+	arrives := !lost && to != nil && to.up && !to.paused && !w.blocked[[2]uint64{p.from, p.to}] && to.admits(p)
 	if arrives {
 		w.note("%d to %d: %s", p.from, p.to, raft.DescribeMessage(p.m, func([]byte) string { return "" }))
 		if p.image != nil {
@@ -357,16 +379,14 @@ func (w *world) operate() {
 		return
 	}
 	all := n.view.Members.Members()
-	switch w.random.IntN(6) {
+	choice := w.random.IntN(6)
+	if choice < 4 && w.mending() {
+		return
+	}
+	switch choice {
 	case 0, 1:
 		if len(w.nodes) < 6 && len(all) < 5 {
-			id := w.next
-			w.next++
-			fresh := newNode(w, id)
-			fresh.disk.lies = w.bug == lyingDisks
-			fresh.found(nil)
-			w.admit(fresh)
-			fresh.start()
+			id := w.join(n).id
 			learner := w.random.IntN(3) > 0
 			w.note("member %d is added, learner: %v", id, learner)
 			w.change(n, addition(id, learner))
@@ -406,6 +426,7 @@ func (w *world) operate() {
 func (w *world) watch(n *node) {
 	s := n.core.Status()
 	if s.State == raft.StateLeader {
+		w.check(!n.foreign(), "member %d leads a cluster of another history (%s)", n.id, n.dataOf)
 		other, known := w.leaders[s.Term]
 		w.check(!known || other == n.id, "members %d and %d both lead in term %d", other, n.id, s.Term)
 		w.leaders[s.Term] = n.id
@@ -416,6 +437,9 @@ func (w *world) watch(n *node) {
 	w.commits[n.id] = s.Commit
 	n.office()
 }
+
+// applied is the last entry that some member has applied.
+func (w *world) applied() uint64 { return uint64(max(len(w.entries), 1) - 1) }
 
 // agree checks that all members apply the same entry at an index.
 func (w *world) agree(id uint64, e *raftpb.Entry) {

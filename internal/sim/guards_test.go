@@ -1,0 +1,233 @@
+package sim
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"strings"
+
+	"go.etcd.io/etcd/api/v3/membershippb"
+
+	"kvd/internal/bootstrap"
+	"kvd/internal/member"
+	"kvd/internal/replica"
+	"kvd/internal/state"
+	"kvd/internal/upkeep"
+	"kvd/internal/wal"
+)
+
+// This file calls the product's judgements of histories where the daemon does, and judges them
+// by what the simulator knows.
+
+// lookTicks is the time between two looks of a member at the others: a second.
+const lookTicks = 10
+
+// errAlike keeps a member from starting that the product would start: see the limits in DESIGN.md.
+var errAlike = errors.New("nothing in log and database tells their histories apart")
+
+// open opens the directory, or says why a start refuses it.
+func (n *node) open() (err error) {
+	if !n.hasLog {
+		if err := n.checkNew(); err != nil {
+			return err
+		}
+		must(n.createLog(n.id, founders).Close())
+	}
+	n.log, err = wal.Open("/m/wal", n.walOptions())
+	must(err)
+	if start := n.log.Start().Index; start > n.stamp().Index && n.images[start] != nil { // it crashed while a snapshot was taken over
+		n.store = n.images[start]
+	}
+	if err = n.checkPairing(); err == nil {
+		n.load()
+		err = n.checkStart()
+	}
+	if err != nil {
+		must(n.log.Close())
+	}
+	return err
+}
+
+// checkNew is what a founder without a log asks.
+func (n *node) checkNew() error {
+	if n.w.bug == unaskedFounders {
+		return nil
+	}
+	for _, id := range founders {
+		if other := n.reaches(id); other != nil {
+			if err := bootstrap.CheckNew(peerURL(id), other.report(), member.ID(n.id), []string{peerURL(n.id)}); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+func (n *node) checkPairing() error {
+	reader, err := n.read()
+	must(err)
+	defer reader.Close()
+	p, err := bootstrap.ReadPairing(n.log, reader, n.origin)
+	if err == nil && n.w.bug != unpairedFiles {
+		err = p.Mismatch()
+	}
+	if err != nil {
+		return fmt.Errorf("%w: %w", bootstrap.ErrInconsistent, err)
+	}
+	n.origin, n.founding = p.SettledOrigin(), p.Founding()
+	switch { // a file that holds no more than the founders is of any history
+	case !p.Database.Known():
+		n.dataOf = n.logOf
+	case p.LastTerm <= member.FoundingTerm:
+		n.logOf = n.dataOf
+	}
+	if n.logOf != n.dataOf && n.moved.ownOrigin && p.Origin.Known() && p.LogStart > 0 && p.DatabaseTerm == p.LogTerm {
+		return errAlike
+	}
+	n.w.check(n.logOf == n.dataOf, "member %d starts with a log of one history (%s) and a database of another (%s)", n.id, n.logOf, n.dataOf)
+	return nil
+}
+
+func (n *node) checkStart() error {
+	for _, m := range n.view.Members.Members() {
+		if other := n.reaches(uint64(m.ID)); other != nil {
+			other.flush() // as it does before it tells a hash; here, because it is asked by another goroutine
+		}
+	}
+	return upkeep.CheckStart(context.Background(), upkeep.Start{
+		ID: member.ID(n.id), Cluster: cluster, View: n.view, History: n.history(), Founding: n.founding, Others: others{n},
+	})
+}
+
+// look is what a member that runs does once a second. It may end by it.
+func (n *node) look() {
+	if n.founding && n.view.Applied < n.origin.Index || n.w.bug == unaskedFounders { // the watch would wait for the founders' entries
+		return
+	}
+	watch := upkeep.HistoryWatch{
+		ID: member.ID(n.id), Cluster: cluster, Member: watched{n: n}, History: n.history, Others: others{n},
+		Joined: func() bool { return n.joined }, Founding: n.founding, Log: slog.New(slog.DiscardHandler),
+	}
+	if err := watch.Look(context.Background()); err != nil {
+		n.refuse("ended among others", err)
+		return
+	}
+	if n.joined || n.core.Status().Leader == 0 || n.founding && n.view.Term <= member.FoundingTerm {
+		return
+	}
+	n.w.propose(n, nil, &state.Request{ClusterMemberAttrSet: &membershippb.ClusterMemberAttrSetRequest{
+		Member_ID: n.id, MemberAttributes: &membershippb.Attributes{Name: name(n.id), ClientUrls: []string{"http://" + name(n.id)}},
+	}})
+}
+
+func (n *node) published() bool {
+	self, _ := n.view.Members.Member(member.ID(n.id))
+	return self.HasRun()
+}
+
+// admits is the transport's word on a message.
+func (n *node) admits(p *packet) bool {
+	own := n.history()
+	if own.Contradicts(p.told) && n.w.bug != openTransport {
+		n.w.check(p.of != n.dataOf, "member %d (%s) refuses %d (%s), which is of its history", n.id, own, p.from, p.told)
+		n.w.did["message of another history refused"]++
+		return false
+	}
+	n.w.check(p.of == n.dataOf, "two histories meet: member %d (%s; it tells %s) takes a message of %d (%s; it tells %s)", n.id, n.dataOf, own, p.from, p.of, p.told)
+	return true
+}
+
+// catchRegression is deferred where raft is given a message.
+func (n *node) catchRegression() {
+	p := recover()
+	if err, ok := p.(error); ok && errors.Is(err, replica.ErrLogRegressed) {
+		how := "ended for what it has forgotten"
+		if strings.Contains(err.Error(), "has one of term") {
+			how = "ended for entries that were overruled"
+		}
+		n.refuse(how, err)
+	} else if p != nil {
+		panic(p)
+	}
+}
+
+// refuse ends a member until an operator comes. That must not happen to one whose files nobody has
+// touched, but to a founder that a forgotten host knows as one that has run: nobody can tell which is meant.
+func (n *node) refuse(how string, why error) {
+	n.w.note("member %d is %s: %v", n.id, how, why)
+	if n.moved != nil {
+		n.moved.refused = true
+		n.w.did[how]++
+	} else {
+		forgotten := n.w.some(func(o *node) bool { return o.up && o.foreign() && o.moved.proper != nil && o.published() })
+		n.w.check(forgotten != nil && (n.founding || !n.hasLog), "member %d has its own files, and is refused: %v", n.id, why)
+		n.w.did["founder refused for a forgotten host"]++
+	}
+	if n.up {
+		n.crash()
+	}
+}
+
+func (n *node) history() member.History {
+	return member.History{Origin: n.origin, Applied: member.Position{Index: n.view.Applied, Revision: n.view.Keys.Revision()}}
+}
+
+func (n *node) report() member.Report {
+	return member.Report{Cluster: cluster, Members: n.view.Members.Members(), History: n.history()}
+}
+
+// reaches returns another member, if that would answer a question.
+func (n *node) reaches(id uint64) *node {
+	other := n.w.nodes[id]
+	if other == nil || other == n || !works(other) || n.w.blocked[[2]uint64{n.id, id}] || n.w.blocked[[2]uint64{id, n.id}] {
+		return nil
+	}
+	return other
+}
+
+// watched is as much of an upkeep.Member as a HistoryWatch uses.
+type watched struct {
+	upkeep.Member
+	n *node
+}
+
+func (m watched) View() *state.View      { return m.n.view }
+func (m watched) Status() replica.Status { return replica.Status{Leader: m.n.core.Status().Leader} }
+
+// others implements upkeep.Others. Answers take no time and change nothing, so the order in which
+// goroutines ask does not show.
+type others struct{ of *node }
+
+var errSilent = errors.New("no answer")
+
+func (o others) Version(_ context.Context, m member.Member) (string, error) {
+	if o.of.reaches(uint64(m.ID)) == nil {
+		return "", errSilent
+	}
+	return member.EtcdVersion, nil
+}
+
+func (o others) Report(_ context.Context, m member.Member) (member.Report, error) {
+	other := o.of.reaches(uint64(m.ID))
+	if other == nil {
+		return member.Report{}, errSilent
+	}
+	return other.report(), nil
+}
+
+func (o others) HashKV(ctx context.Context, m member.Member, rev int64) (upkeep.Hash, error) {
+	other := o.of.reaches(uint64(m.ID))
+	if other == nil {
+		return upkeep.Hash{}, errSilent
+	}
+	return upkeep.OwnHash(ctx, watched{n: other}.View, func(context.Context) error { return nil }, rev)
+}
+
+func (o others) Barrier(_ context.Context, m member.Member) error {
+	other := o.of.reaches(uint64(m.ID))
+	if other == nil || other.core.Status().Leader == 0 || other.view.Applied < o.of.w.applied() {
+		return errSilent
+	}
+	return nil
+}

@@ -1,0 +1,188 @@
+package robust
+
+import (
+	"context"
+	"errors"
+	"io"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"kvd/test/oracle"
+)
+
+// An outcome is what becomes of a member that starts with files from elsewhere.
+type outcome string
+
+const (
+	refused  outcome = "refused"   // it ends, and says why
+	keptOut  outcome = "kept out"  // it waits for members that never come, and says so
+	caughtUp outcome = "caught up" // it answers as the others do
+)
+
+// A swap puts files from elsewhere into a member's data directory.
+type swap struct {
+	name string
+	from string  // a data directory
+	part string  // of both
+	want outcome // "": refused or caught up, by what the leader remembers of the member
+}
+
+// One host is given each kind of files from elsewhere, in an order that the seed decides, while clients
+// use all three. What is refused is mended: by the files that it had, and in the end by kvd member rejoin.
+func TestDirectoryFromElsewhereMixesNoHistories(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, plan{size: 3})
+	l := c.load()
+	host := c.IntN(3)
+	var all []swap
+	for range rounds(t) {
+		l.moves(0, 1, 2)
+		all = c.swaps(host)
+		for _, at := range c.Perm(len(all)) {
+			own, got := l.swap(host, all[at])
+			if got != caughtUp {
+				replaceTree(t, c.members[host].options.DataDir, own)
+				c.launch(host)
+			}
+		}
+	}
+	l.swap(host, all[0])
+	o := c.members[host].options
+	mustRun(t, c.bin, "member", "rejoin", "--yes", "--name", o.Name, "--data-dir", o.DataDir, "--initial-cluster", o.Cluster,
+		"--listen-peer-urls", o.PeerURL, "--initial-advertise-peer-urls", o.PeerURL)
+	c.launch(host)
+	l.moves(0, 1, 2)
+	l.finish()
+}
+
+// swaps prepares the files for a member that runs. The first is always refused.
+func (c *cluster) swaps(host int) []swap {
+	c.t.Helper()
+	o := c.members[host].options
+	old, empty := filepath.Join(c.t.TempDir(), "old"), c.t.TempDir()
+	c.pause(host)
+	replaceTree(c.t, old, o.DataDir)
+	c.resume(host)
+
+	restore := func(snapshot string, flags ...string) string {
+		dir := filepath.Join(c.t.TempDir(), "restored")
+		mustRun(c.t, c.bin, append([]string{"snapshot", "restore", snapshot, "--data-dir", dir}, flags...)...)
+		return dir
+	}
+	asHost := []string{
+		"--skip-hash-check", "--name", o.Name, "--initial-advertise-peer-urls", o.PeerURL,
+		"--initial-cluster", o.Cluster, "--initial-cluster-token", c.members[host].Token,
+	}
+	snapshot := c.snapshot(host)
+	restored := restore(snapshot, asHost...)
+	// A restore avoids the IDs that the snapshot has. By way of a cluster of one it makes them, as etcd's does.
+	twin := restore(filepath.Join(restore(snapshot), "member/snap/db"), asHost...)
+	return []swap{
+		{"a directory restored with the cluster's IDs", twin, ".", refused},
+		{"a directory restored with other IDs", restored, ".", keptOut},
+		{"a restored database", twin, "member/snap", refused},
+		{"the log of a restore", twin, "member/wal", refused},
+		{"an empty directory", empty, ".", refused},
+		{"an old copy", old, ".", ""},
+		{"an old log", old, "member/wal", ""},
+		{"an old database", old, "member/snap", caughtUp},
+	}
+}
+
+// swap starts a member with files from elsewhere, and returns a copy of those that it had. Unless it
+// has caught up, it has ended.
+func (l *load) swap(host int, e swap) (own string, got outcome) {
+	l.t.Helper()
+	s := l.members[host]
+	l.moves(0, 1, 2)
+	l.kill(host)
+	l.moves(l.others(host)...) // both have all that it has acknowledged: raft survives no more forgetting than that
+	own = filepath.Join(l.t.TempDir(), "own")
+	replaceTree(l.t, own, s.options.DataDir)
+	replaceTree(l.t, filepath.Join(s.options.DataDir, e.part), filepath.Join(e.from, e.part))
+	m := l.launchFor(host, e)
+	keys := pb.NewKVClient(m.Dial(soonAgain))
+	l.eventually(e.name+" is refused, kept out or brought up to date", func(ctx context.Context) (err error) {
+		select {
+		case <-m.Ended():
+			got = refused
+		default:
+			if got = keptOut; e.want != keptOut || !strings.Contains(m.Log(), "members that do not belong together") {
+				got, err = caughtUp, done(keys.Range(ctx, &pb.RangeRequest{Key: []byte("k")}))
+			}
+		}
+		return err
+	})
+	l.t.Logf("%s: %s", e.name, got)
+	if e.want != "" && got != e.want {
+		l.t.Fatalf("%s: %s, not %s", e.name, got, e.want)
+	}
+	switch got {
+	case refused:
+		noTrace(l.t, m)
+		if said := lastLines(m.Log(), 3); !strings.Contains(said, "rejoin") && !strings.Contains(said, "add it again") {
+			l.t.Errorf("%s is refused without a way out:\n%s", e.name, said)
+		}
+		l.kill(host)
+	case keptOut:
+		l.moves(l.others(host)...)
+		m.Kill()
+	}
+	return own, got
+}
+
+// launchFor starts a member where the clients find it. One that is going to be kept out answers
+// serializable reads from its own history, as any cluster would at that address: it gets another.
+func (l *load) launchFor(host int, e swap) *oracle.Member {
+	l.t.Helper()
+	if e.want != keptOut {
+		l.launch(host)
+		return l.members[host].Member
+	}
+	o := l.members[host].options
+	o.ClientURL = "http://" + oracle.FreeAddress(l.t)
+	return oracle.Launch(l.t, l.bin, o)
+}
+
+// snapshot saves a member's snapshot, and returns the file.
+func (c *cluster) snapshot(i int) string {
+	c.t.Helper()
+	stream, err := pb.NewMaintenanceClient(c.dial(i)).Snapshot(c.t.Context(), &pb.SnapshotRequest{})
+	var data []byte
+	for err == nil {
+		var part *pb.SnapshotResponse
+		part, err = stream.Recv()
+		data = append(data, part.GetBlob()...)
+	}
+	path := filepath.Join(c.t.TempDir(), "snapshot.db")
+	if errors.Is(err, io.EOF) {
+		err = os.WriteFile(path, data, 0o600)
+	}
+	if err != nil {
+		c.t.Fatal(err)
+	}
+	return path
+}
+
+// replaceTree makes one directory a copy of another.
+func replaceTree(t *testing.T, to, from string) {
+	t.Helper()
+	if err := os.RemoveAll(to); err != nil {
+		t.Fatal(err)
+	}
+	if out, err := exec.Command("cp", "-a", "--sparse=always", from, to).CombinedOutput(); err != nil {
+		t.Fatalf("copy %s: %v: %s", from, err, out)
+	}
+}
+
+func mustRun(t *testing.T, kvd oracle.Binary, args ...string) {
+	t.Helper()
+	if _, err := runWith(kvd, nil, args...); err != nil {
+		t.Fatal(err)
+	}
+}
