@@ -204,7 +204,8 @@ func identifiedAt(t *testing.T, g *Guest, ip string) string {
 	must(t, err)
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
-	go func() { done <- g.Identify(ctx, l) }()
+	own := *g // tests go on to change it
+	go func() { done <- own.Identify(ctx, l) }()
 	t.Cleanup(func() {
 		cancel()
 		if err := <-done; err != nil {
