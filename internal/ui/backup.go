@@ -63,7 +63,7 @@ type previewQuestion struct {
 	At     string // a time or a moment, as "kvd restore" takes it; "": the newest
 }
 
-// previewAnswer is what "kvd restore --preview" prints, and the command that does what it shows.
+// previewAnswer is what "kvd restore --preview" prints, and the commands that restore its moment.
 type previewAnswer struct {
 	Oldest   time.Time       `json:"oldest"`
 	Newest   time.Time       `json:"newest"`
@@ -73,7 +73,8 @@ type previewAnswer struct {
 	Total    prefixSummary   `json:"total"`
 	Prefixes []prefixSummary `json:"prefixes"` // those that differ first
 	Omitted  int             `json:"omitted"`  // further prefixes
-	Command  string          `json:"command"`
+	Restore  string          `json:"restore"`
+	PutBack  string          `json:"putBack"`
 }
 
 type prefixSummary struct {
@@ -115,7 +116,8 @@ func (p *Page) showPreview(ctx context.Context, v api.Visitor, q previewQuestion
 	for i, s := range a.Prefixes {
 		a.Prefixes[i].Prefix = escape(s.Prefix)
 	}
-	a.Command = shellLine("kvd", append(restore, "--at="+a.Moment, "--data-dir=DIRECTORY")...)
+	moment := shellLine("kvd", append(restore, "--at="+a.Moment)...)
+	a.Restore, a.PutBack = moment+" --data-dir=DIRECTORY", moment+" --prefix=PREFIX --into=URL"
 	return a, nil
 }
 

@@ -177,7 +177,7 @@ func TestThePreviewTellsWhatARestoreWouldChange(t *testing.T) {
 		b.await("an answer", func() bool { return !strings.HasPrefix(b.text("#preview"), "Restoring") })
 		return !strings.HasPrefix(b.text("#preview"), "No preview")
 	})
-	b.sees("#preview", "there were 4 keys", "brings back 2, changes 1 back and loses 1", "/<i>/", "--data-dir=DIRECTORY")
+	b.sees("#preview", "there were 4 keys", "brings back 2, changes 1 back and loses 1", "/<i>/", "--into=URL", "--data-dir=DIRECTORY")
 	b.checkAccessible("backup")
 	if _, err := os.Stat(m.DataDir + "/member/kvd/preview"); !os.IsNotExist(err) {
 		t.Errorf("what the preview has built: %v", err)

@@ -42,6 +42,7 @@ function preview(p) {
     h('div', { class: 'scroll' },
       table('Prefixes', ['prefix', 'keys', 'size', ...p.compared ? ['brought back', 'changed back', 'lost'] : []], (p.prefixes ?? []).map(columns))),
     p.omitted > 0 && faint(`and ${plural(p.omitted, 'further prefix', 'further prefixes')}`),
-    faint('This makes the data directory of a new cluster as of that moment:'), command(p.command),
+    faint('To put the keys of a prefix back into the running cluster:'), command(p.putBack),
+    faint('To make the data directory of a new cluster as of that moment:'), command(p.restore),
   ];
 }
