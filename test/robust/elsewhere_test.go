@@ -36,7 +36,7 @@ type swap struct {
 // use all three. What is refused is mended: by the files that it had, and in the end by kvd member rejoin.
 func TestDirectoryFromElsewhereMixesNoHistories(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, plan{size: 3})
+	c := newCluster(t, plan{size: 3, args: []string{"--snapshot-count=1000000"}}) // the log reaches back to every old database
 	l := c.load()
 	host := c.IntN(3)
 	var all []swap
@@ -136,11 +136,11 @@ func (l *load) swap(host int, e swap) (own string, got outcome) {
 	return own, got
 }
 
-// launchFor starts a member where the clients find it. One that is going to be kept out answers
-// serializable reads from its own history, as any cluster would at that address: it gets another.
+// launchFor starts a member where the clients find it, if it is of their history. Any other gets an address
+// of its own: until it hears from the others, it answers serializable reads from its own history.
 func (l *load) launchFor(host int, e swap) *oracle.Member {
 	l.t.Helper()
-	if e.want != keptOut {
+	if e.want != keptOut && e.want != refused {
 		l.launch(host)
 		return l.members[host].Member
 	}
