@@ -19,6 +19,7 @@ import (
 	"kvd/internal/bootstrap"
 	"kvd/internal/config"
 	"kvd/internal/daemon"
+	"kvd/internal/listen"
 	"kvd/internal/member"
 )
 
@@ -140,10 +141,11 @@ func rejoinHere(ctx context.Context, c *config.Config, o rejoinOptions, in io.Re
 	}
 	if c.PeerTLS.CertFile == filepath.Join(c.Member.DataDir, authority.TLSDirectory, authority.PeerFile) {
 		return fmt.Errorf("this cluster signs its members' certificates, and refuses that of a member that was removed, so the host has to join anew: "+
-			"run 'kvctl member remove %s', 'kvctl alarm disarm' if it had an alarm, and 'kvctl cluster invite' on another host, then move %s away here and run 'kvd cluster join TOKEN'; nothing has been done",
-			c.Member.Name, c.Member.DataDir)
+			"run 'kvctl member remove %s', 'kvctl alarm disarm' if it had an alarm, and 'kvctl cluster invite' on another host, then 'kvd cluster reset' and 'kvd cluster join TOKEN' here; nothing has been done",
+			c.Member.Name)
 	}
 	who := identity{ID: remains.ID, Cluster: remains.Cluster, Name: c.Member.Name, PeerURLs: config.URLStrings(c.Advertise.Peer)}
+	who.Addresses, _ = listen.HostAddresses() // without them it is not known to have moved
 	for _, m := range remains.Members {
 		if m.ID == who.ID {
 			who.Recorded = m.PeerURLs

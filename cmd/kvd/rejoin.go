@@ -5,6 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"net"
+	"net/url"
 	"slices"
 	"strings"
 	"time"
@@ -17,17 +19,39 @@ import (
 
 // identity describes the member that is replaced.
 type identity struct {
-	ID       member.ID // of its log; 0: not known
-	Cluster  member.ClusterID
-	Name     string
-	PeerURLs []string  // that it is configured to be reached at
-	Recorded []string  // that the others knew it to be at; none: not known
-	Fresh    member.ID // as which an earlier run has added it; 0: none has, or it is not known
+	ID        member.ID // of its log; 0: not known
+	Cluster   member.ClusterID
+	Name      string
+	PeerURLs  []string  // that it is configured to be reached at
+	Addresses []string  // that its host has
+	Recorded  []string  // that the others knew it to be at; none: not known
+	Fresh     member.ID // as which an earlier run has added it; 0: none has, or it is not known
 }
 
 // isAt reports whether a member of the cluster has this member's address.
 func (who *identity) isAt(m *member.Member) bool {
 	return sameURLs(m.PeerURLs, who.PeerURLs) || sameURLs(m.PeerURLs, who.Recorded)
+}
+
+// reachedAt returns where the others reach the member: where they have known it, since the
+// configuration may be older than a "member update", unless the host has moved from there to
+// the configured address.
+func (who identity) reachedAt(known []string) []string {
+	if len(known) == 0 || slices.ContainsFunc(who.PeerURLs, who.hasAddress) && !slices.ContainsFunc(known, who.mayHaveAddress) {
+		return who.PeerURLs
+	}
+	return known
+}
+
+func (who identity) hasAddress(peerURL string) bool {
+	u, err := url.Parse(peerURL)
+	return err == nil && slices.Contains(who.Addresses, u.Hostname())
+}
+
+// mayHaveAddress is hasAddress, or that the URL has a name, which may have followed the host.
+func (who identity) mayHaveAddress(peerURL string) bool {
+	u, err := url.Parse(peerURL)
+	return err != nil || net.ParseIP(u.Hostname()) == nil || who.hasAddress(peerURL)
 }
 
 func sameURLs(a, b []string) bool {
@@ -230,13 +254,11 @@ func (r *rejoin) add(ctx context.Context, p plan) (id member.ID, err error) {
 	if p.fresh != nil {
 		return p.fresh.ID, nil
 	}
-	urls := r.who.PeerURLs
-	switch { // where the others have reached it
-	case p.old != nil && len(p.old.PeerURLs) > 0:
-		urls = p.old.PeerURLs
-	case len(r.who.Recorded) > 0:
-		urls = r.who.Recorded
+	known := r.who.Recorded
+	if p.old != nil && len(p.old.PeerURLs) > 0 {
+		known = p.old.PeerURLs
 	}
+	urls := r.who.reachedAt(known)
 	err = r.retry(ctx, func() (err error) {
 		id, err = r.cluster.add(ctx, urls, p.learner)
 		return err

@@ -375,3 +375,16 @@ func TestARejoinNamesTheFileThatOnlyTheServiceHas(t *testing.T) {
 		t.Error(err)
 	}
 }
+
+func TestAHostThatHasMovedRejoinsAtItsNewAddress(t *testing.T) {
+	who := identity{PeerURLs: []string{"http://10.0.1.2:2380"}, Addresses: []string{"10.0.1.2", "10.0.9.2"}}
+	for known, want := range map[string]string{
+		"http://10.0.0.2:2380": "http://10.0.1.2:2380", // it has moved
+		"http://10.0.9.2:2380": "http://10.0.9.2:2380", // "member update" has chosen its other address
+		"http://kvd2:2380":     "http://kvd2:2380",
+	} {
+		if got := who.reachedAt([]string{known}); !slices.Equal(got, []string{want}) {
+			t.Errorf("known at %s, it is added at %s", known, got)
+		}
+	}
+}
