@@ -164,7 +164,11 @@ func warnOfLastSigner(s *session, id uint64) {
 		return
 	}
 	v, err := doctor.Survey(ctx, client)
-	if err != nil || slices.ContainsFunc(v.Signers(), func(m *doctor.Member) bool { return m.GetID() != id }) {
+	if err != nil {
+		return
+	}
+	if slices.ContainsFunc(v.Signers(), func(m *doctor.Member) bool { return m.GetID() != id }) {
+		s.warnf("If the disk of %s may get into other hands, exchange the authority: kvctl cluster rotate\n", escaped(v.NameOf(id)))
 		return
 	}
 	s.warnf("Warning: without %s no member that answers has the authority's keys: nobody renews certificates or lets hosts join. "+

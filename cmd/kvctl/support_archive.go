@@ -15,7 +15,6 @@ import (
 	"github.com/dustin/go-humanize"
 
 	"kvd"
-
 	"kvd/internal/doctor"
 )
 

@@ -125,15 +125,16 @@ func (e *examination) checkBackup() (all []Finding) {
 	}
 	for _, b := range e.Backups() {
 		severity, text := b.judge(e.At)
+		fault, found := e.lastFault(b.Target)
 		const listed = "`kvd backup list TARGET` shows what can be restored"
 		switch {
 		case b.Fault == "second-writer":
 			all = append(all, Finding{severity, "", text, "stop the copy, or give it a backup of its own; " + listed + ", and from which history"})
 		case severity != Fine:
 			all = append(all, Finding{severity, "", text, "on the host of " + leader.Label() + ": `journalctl -u kvd -p warning`; " + listed})
-		case e.At.Sub(b.lastFound) < recentFault:
+		case e.At.Sub(found) < recentFault:
 			all = append(all, Finding{
-				Warning, "", fmt.Sprintf("%s %s, as was found %s; it is current again", b.Target, describeFault(b.lastFault), humanize.RelTime(b.lastFound, e.At, "ago", "from now")),
+				Warning, "", fmt.Sprintf("%s %s, as was found %s; it is current again", b.Target, describeFault(fault), humanize.RelTime(found, e.At, "ago", "from now")),
 				"find out who changes what lies there, such as a rule of the bucket; " + listed,
 			})
 		default:

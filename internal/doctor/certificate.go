@@ -159,7 +159,7 @@ func (e *examination) checkAuthority() []Finding {
 	case len(signers) == 0:
 		return []Finding{{Warning, "", "no member is known to have the authority's keys, which renew certificates; not told by " + Names(unknown), "start or upgrade those; if the keys are lost, " + replace}}
 	case len(signers) == 1 && len(unknown) == 0:
-		return []Finding{{Note, "", "only " + Names(signers) + " can sign and renew certificates", "keep a copy of the directory authority of its data directory elsewhere"}}
+		return []Finding{{Note, "", "only " + Names(signers) + " can sign and renew certificates", "keep a copy of the directory authority of its data directory elsewhere, or let several hosts have the keys: `kvctl cluster authority --signers=several`"}}
 	default:
 		return []Finding{{Fine, "", Names(signers) + " can sign and renew certificates", ""}}
 	}

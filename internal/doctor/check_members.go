@@ -37,7 +37,7 @@ func (e *examination) canChange() bool {
 // replacement returns how a member whose data is lost or wrong gets that of the others.
 func (e *examination) replacement() string {
 	if e.HasAuthority() {
-		return "`kvctl member remove NAME`, `kvctl cluster invite`, and on its host, with member and tls moved out of the data directory, `kvd cluster join TOKEN`"
+		return "`kvctl member remove NAME`, `kvctl cluster invite`, and on its host `kvd cluster reset` and `kvd cluster join TOKEN`"
 	}
 	return "`kvd member rejoin` on its host"
 }

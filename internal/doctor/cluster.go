@@ -171,6 +171,18 @@ func (v *Cluster) Backups() []Backup {
 	return nil
 }
 
+// lastFault returns the newest fault that any member has found at a target, when it led.
+func (v *Cluster) lastFault(target string) (kind string, found time.Time) {
+	for _, m := range v.those(func(m *Member) bool { return m.metrics != nil }) {
+		for _, b := range m.metrics.backups {
+			if b.Target == target && b.lastFound.After(found) {
+				kind, found = b.lastFault, b.lastFound
+			}
+		}
+	}
+	return kind, found
+}
+
 // Disconnected returns the pairs of members that both answer and of which one at least says
 // that it does not reach the other.
 func (v *Cluster) Disconnected() (pairs [][2]*Member) {

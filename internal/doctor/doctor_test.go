@@ -176,8 +176,8 @@ func TestTheDoctorFindsEachFaultAndKnowsItsRemedy(t *testing.T) {
 		{"a backup held up", 3, func(e *examination) { e.Backups()[0].Last = examined.Add(-time.Hour) }, Problem, "backup", "HELD UP", "kvd backup list"},
 		{"a wiped backup", 3, func(e *examination) { e.Backups()[0].Fault = "wiped" }, Problem, "backup", "file:///b was emptied", "kvd backup list"},
 		{"a second writer", 3, func(e *examination) { e.Backups()[0].Fault = "second-writer" }, Problem, "backup", "a copy of this cluster", "stop the copy"},
-		{"a gap that was mended", 3, func(e *examination) {
-			e.Backups()[0].lastFault, e.Backups()[0].lastFound = "gap", examined.Add(-time.Hour)
+		{"a gap that an earlier leader has mended", 3, func(e *examination) {
+			e.Members[1].metrics.backups[0] = Backup{Target: "file:///b", lastFault: "gap", lastFound: examined.Add(-time.Hour)}
 		}, Warning, "backup", "lost a part of the log, as was found 1 hour ago", "rule of the bucket"},
 		{"nobody signs", 3, func(e *examination) { e.authority() }, Problem, "authority", "nobody can renew", "--new-authority"},
 		{"the signer is down", 3, func(e *examination) { e.authority(3).down(2, errors.New("x")) }, Warning, "authority", "not told by m3", "start"},
