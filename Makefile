@@ -58,9 +58,9 @@ install: ## install what "make" has built, with units and manuals: PREFIX (/usr/
 run: build ## run one member on loopback, data under run/
 	@printf '\nOne member serves at $(CLIENT). In another terminal:\n\n'
 	@printf '  $(BIN)/kvctl put greeting hello\n  $(BIN)/kvctl get greeting\n  $(BIN)/kvctl watch --prefix g\n  curl $(CLIENT)/health\n\n'
-	@printf 'Its data is in $(RUN_DIR)/data; Ctrl-C stops it.\n\n'
-	@mkdir -p $(RUN_DIR)
-	$(BIN)/kvd --config-file= --name=local --data-dir=$(RUN_DIR)/data \
+	@printf 'Its data is in $(RUN_DIR)/data, its backup in $(RUN_DIR)/backup; Ctrl-C stops it.\n\n'
+	@mkdir -p $(RUN_DIR)/backup
+	$(BIN)/kvd --config-file= --name=local --data-dir=$(RUN_DIR)/data --backup=file://$(abspath $(RUN_DIR))/backup \
 		--listen-client-urls=$(CLIENT) --advertise-client-urls=$(CLIENT) \
 		--listen-peer-urls=$(PEER) --initial-advertise-peer-urls=$(PEER)
 

@@ -174,7 +174,7 @@ func (c command) run(t *testing.T, file, dir string, at places, more ...string) 
 // TestCommandsInTheDocumentsDoAsShown runs the marked blocks, in order, against
 // one member for each document.
 func TestCommandsInTheDocumentsDoAsShown(t *testing.T) {
-	for _, name := range []string{"README.md", "docs/operations.md", "docs/backup.md", "docs/clusters.md"} {
+	for _, name := range []string{"docs/operations.md", "docs/backup.md", "docs/clusters.md"} {
 		t.Run(name, func(t *testing.T) {
 			all := sessions(t, filepath.Join("../..", name), tested)
 			if len(all) == 0 {
@@ -188,6 +188,27 @@ func TestCommandsInTheDocumentsDoAsShown(t *testing.T) {
 				}
 			}
 		})
+	}
+}
+
+// TestCommandsInTheREADMEDoAsShown runs them on a member with a backup, as "make run" starts it, and waits for
+// what the text sleeps for.
+func TestCommandsInTheREADMEDoAsShown(t *testing.T) {
+	all := sessions(t, "../../README.md", tested)
+	if len(all) < 3 {
+		t.Fatalf("%d blocks are marked as tested", len(all))
+	}
+	dir := workshop(t)
+	backup := filepath.Join(dir, "run", "backup")
+	if err := os.MkdirAll(backup, 0o755); err != nil {
+		t.Fatal(err)
+	}
+	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{Name: "local", Args: []string{"--backup=file://" + backup}})
+	backedUp(t, m, "file://"+backup)
+	for _, s := range all {
+		for _, c := range s.commands {
+			c.run(t, "README.md", dir, places{{address, m.Address()}, {"sleep 10", "until ls run/backup/*/log-*-r3-* >/dev/null 2>&1; do sleep 0.1; done"}})
+		}
 	}
 }
 
