@@ -28,9 +28,10 @@ const (
 // test, and with this process if that is killed.
 type host struct {
 	t     *testing.T
-	name  string // host name, too
-	dir   string // what it has changed of the tree
-	space string // network namespace; empty: one of its own, with loopback alone
+	name  string   // host name, too
+	dir   string   // what it has changed of the tree
+	space string   // network namespace; empty: one of its own, with loopback alone
+	more  []string // options of systemd-nspawn
 
 	group  string // control group; all processes of the host are in it
 	cmd    *exec.Cmd
@@ -47,9 +48,9 @@ func newHost(t *testing.T, name string) *host {
 }
 
 // newHostIn boots a host in a network namespace.
-func newHostIn(t *testing.T, name, space string) *host {
+func newHostIn(t *testing.T, name, space string, more ...string) *host {
 	t.Helper()
-	h := &host{t: t, name: name, space: space, dir: filepath.Join(t.TempDir(), name)}
+	h := &host{t: t, name: name, space: space, more: more, dir: filepath.Join(t.TempDir(), name)}
 	for _, d := range []string{"upper", "work", "root"} {
 		if err := os.MkdirAll(filepath.Join(h.dir, d), 0o755); err != nil {
 			t.Fatal(err)
@@ -128,7 +129,7 @@ func (h *host) powerOn() {
 	} else {
 		args = append(args, "--network-namespace-path=/run/netns/"+h.space)
 	}
-	h.cmd = exec.Command("unshare", args...)
+	h.cmd = exec.Command("unshare", append(args, h.more...)...)
 	console, err := os.Create(h.console())
 	if err != nil {
 		h.t.Fatal(err)
