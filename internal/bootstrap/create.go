@@ -41,6 +41,7 @@ func (m *Member) create(ctx context.Context, o *Options, as *identity) (err erro
 		return err
 	}
 	m.ID, m.Cluster, m.Remotes = as.self, as.cluster, as.remotes
+	_ = os.Remove(filepath.Join(o.Paths().Log, logOriginFile)) // of a log that is gone; if it stays, Create names it
 	m.Log, err = wal.Create(o.Paths().Log, wal.Identity{Member: uint64(m.ID), Cluster: uint64(m.Cluster)}, o.Log)
 	if err != nil {
 		return fmt.Errorf("make the log: %w", err)

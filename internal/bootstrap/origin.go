@@ -1,6 +1,7 @@
 package bootstrap
 
 import (
+	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -13,8 +14,14 @@ import (
 	"kvd/internal/wal"
 )
 
-// originFile lies in kvd's own directory, and says what the member's cluster began with.
-const originFile = "origin"
+// These files say what the member's cluster began with.
+const (
+	originFile    = "origin"     // in kvd's own directory
+	logOriginFile = "kvd-origin" // beside a log that has a place of its own, and is moved on its own
+)
+
+// Origins are what a start has recorded beside the database and beside the log; unknown: none has.
+type Origins struct{ Origin, LogOrigin member.Position }
 
 // Pairing is what a member's database and log say about their history.
 type Pairing struct {
@@ -23,16 +30,16 @@ type Pairing struct {
 	LogTerm      uint64          // of that entry, by the log
 	LogStart     uint64          // the entry that the log begins behind
 	LastTerm     uint64          // of the log's last entry
-	Origin       member.Position // as a start has recorded it; unknown: none has
 	Founded      member.Position // the origin of a log that begins with the first entry; else unknown
+	Origins
 }
 
 // ReadPairing reads what a log and a database say. It fails if the log has not the database's last entry.
-func ReadPairing(log *wal.Log, database store.Reader, origin member.Position) (Pairing, error) {
+func ReadPairing(log *wal.Log, database store.Reader, recorded Origins) (Pairing, error) {
 	at := database.Stamp()
 	p := Pairing{
 		Database: member.Position{Index: at.Index, Revision: mvcc.StoredRevision(database)}, DatabaseTerm: at.Term,
-		LogStart: log.Start().Index, Origin: origin,
+		LogStart: log.Start().Index, Origins: recorded,
 	}
 	for p.LogStart == 0 {
 		if term, err := log.Term(p.Founded.Index + 1); err != nil || term != member.FoundingTerm {
@@ -60,7 +67,7 @@ func (p Pairing) SettledOrigin() member.Position {
 	case p.Founding() && p.LogStart > 0:
 		return p.Database
 	case p.LogStart > 0 || !p.Founding() && p.Origin.Known():
-		return p.Origin
+		return cmp.Or(p.Origin, p.LogOrigin)
 	case p.Founded.Contradicts(p.Database): // the database was put there by hand
 		return member.Position{}
 	}
@@ -81,6 +88,8 @@ func (p Pairing) Mismatch() error {
 		return fmt.Errorf("the member was restored at revision %d, and the log is of a cluster that was founded empty", p.Origin.Revision)
 	case p.Origin.Contradicts(p.Database):
 		return fmt.Errorf("the member began with %s (member/kvd/%s), which cannot lead to the database's %s", p.Origin, originFile, p.Database)
+	case p.LogOrigin.Contradicts(p.Origin) || p.LogOrigin.Contradicts(p.Database):
+		return fmt.Errorf("the log began with %s (its file %s), which cannot lead to the data directory's %s", p.LogOrigin, logOriginFile, cmp.Or(p.Origin, p.Database))
 	}
 	return nil
 }
@@ -115,15 +124,25 @@ func newOriginRow(of wal.Identity, at member.Position) originRow {
 	return originRow{member.ID(of.Member).String(), member.ClusterID(of.Cluster).String(), at}
 }
 
-// Origin returns what a start has recorded for the member of a log. The file may be removed,
-// and a crash may tear it: then the origin is unknown.
-func (p Paths) Origin(of wal.Identity) member.Position {
-	var row originRow
-	text, err := os.ReadFile(filepath.Join(p.Own, originFile))
-	if err != nil || json.Unmarshal(text, &row) != nil || row != newOriginRow(of, row.Position) {
-		return member.Position{}
+// logApart reports whether the log has a place of its own.
+func (p Paths) logApart() bool { return p.Log != p.usualLog() }
+
+// Origins returns what a start has recorded for the member of a log. The files may be removed,
+// and a crash may tear one: then that origin is unknown.
+func (p Paths) Origins(of wal.Identity) Origins {
+	read := func(path string) member.Position {
+		var row originRow
+		text, err := os.ReadFile(path)
+		if err != nil || json.Unmarshal(text, &row) != nil || row != newOriginRow(of, row.Position) {
+			return member.Position{}
+		}
+		return row.Position
 	}
-	return row.Position
+	recorded := Origins{Origin: read(filepath.Join(p.Own, originFile))}
+	if p.logApart() { // elsewhere it is not kept current
+		recorded.LogOrigin = read(filepath.Join(p.Log, logOriginFile))
+	}
+	return recorded
 }
 
 func (p Paths) writeOrigin(of wal.Identity, at member.Position) error {
@@ -131,12 +150,18 @@ func (p Paths) writeOrigin(of wal.Identity, at member.Position) error {
 	if err != nil {
 		return err
 	}
-	file, err := os.OpenFile(filepath.Join(p.Own, originFile), os.O_WRONLY|os.O_CREATE|os.O_TRUNC, 0o600)
-	if err != nil {
+	write := func(dir, name string) error {
+		file, err := os.OpenFile(filepath.Join(dir, name), os.O_WRONLY|os.O_CREATE|os.O_TRUNC, 0o600)
+		if err != nil {
+			return err
+		}
+		_, err = file.Write(append(text, '\n'))
+		return errors.Join(err, file.Sync(), file.Close(), syncDir(dir))
+	}
+	if err := write(p.Own, originFile); err != nil || !p.logApart() {
 		return err
 	}
-	_, err = file.Write(append(text, '\n'))
-	return errors.Join(err, file.Sync(), file.Close(), syncDir(p.Own))
+	return write(p.Log, logOriginFile)
 }
 
 // pairing reads what database and log say. Their entry numbers must fit.
@@ -147,7 +172,7 @@ func (m *Member) pairing(o *Options) (p Pairing, err error) {
 		return p, fmt.Errorf("read the database: %w", err)
 	}
 	defer reader.Close()
-	return ReadPairing(m.Log, reader, o.Paths().Origin(m.Log.Identity()))
+	return ReadPairing(m.Log, reader, o.Paths().Origins(m.Log.Identity()))
 }
 
 // checkPairing refuses a database and a log of two histories.
@@ -169,7 +194,7 @@ func (m *Member) settleOrigin(o *Options) error {
 		return err
 	}
 	m.Founding, m.Origin = p.Founding(), p.SettledOrigin()
-	if m.Origin == p.Origin {
+	if m.Origin == p.Origin && (m.Origin == p.LogOrigin || !o.Paths().logApart()) {
 		return nil
 	}
 	err = o.Paths().writeOrigin(m.Log.Identity(), m.Origin)

@@ -146,7 +146,7 @@ func (p Paths) checkEmpty() error {
 		return nil
 	}
 	names, err := partsIn(p.Log)
-	names = slices.DeleteFunc(names, func(name string) bool { return filepath.Join(p.Log, name) == p.logStage() })
+	names = slices.DeleteFunc(names, func(name string) bool { return filepath.Join(p.Log, name) == p.logStage() || name == logOriginFile })
 	switch {
 	case err == nil && len(names) > 0:
 		return fmt.Errorf("wal-dir %q exists and is %w; name a new directory, or move what is there away first (nothing has been changed)", p.Log, ErrOccupied)

@@ -181,12 +181,12 @@ func (c *checker) together(paths bootstrap.Paths) {
 	default:
 		pairing := bootstrap.Pairing{
 			Database: member.Position{Index: at.Index, Revision: c.Revision}, DatabaseTerm: at.Term,
-			LogStart: h.Start.Index, Origin: paths.Origin(h.Identity),
+			LogStart: h.Start.Index, Origins: paths.Origins(h.Identity),
 		}
 		pairing.LogTerm, _ = h.Term(at.Index) // both are in the log
 		pairing.LastTerm, _ = h.Term(h.Last)
 		if c.Revision == 0 { // the keys cannot be read, which is a finding already
-			pairing.Origin = member.Position{}
+			pairing.Origins = bootstrap.Origins{}
 		}
 		if err := pairing.Mismatch(); err != nil {
 			c.add(Fault, paths.Database, paths.Remedy(), "it does not go with the log in %s, they are not of one member: %v", paths.Log, err)

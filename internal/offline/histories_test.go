@@ -138,3 +138,23 @@ func TestTheLogIsRestoredOntoADiskOfItsOwn(t *testing.T) {
 	}
 	opens(t, o)
 }
+
+// A restore is taken back by moving the old data directory into its place, and wal-dir is forgotten.
+func TestAnOldDataDirectoryIsRefusedBesideTheLogOfARestore(t *testing.T) {
+	service := options(filepath.Join(t.TempDir(), "data"))
+	service.WALDir = filepath.Join(t.TempDir(), "disk")
+	aside := filepath.Join(t.TempDir(), "aside")
+	restore(t, service, 10)
+	lead(t, service, true)
+	must(t, os.Rename(service.DataDir, aside))
+	segments, err := filepath.Glob(filepath.Join(service.WALDir, "*.wal"))
+	must(t, err)
+	for _, segment := range segments { // and what else is there stays
+		must(t, os.Remove(segment))
+	}
+	restore(t, service, 1000)
+	lead(t, service, true)
+	opens(t, service)
+	must(t, errors.Join(os.RemoveAll(service.DataDir), os.Rename(aside, service.DataDir)))
+	mismatched(t, service, "the log began with revision 1055 at entry 1")
+}

@@ -33,9 +33,10 @@ type directory struct {
 
 // logFiles are what wal-dir holds.
 type logFiles struct {
-	disk   *disk
-	hasLog bool
-	logOf  lineage
+	disk      *disk
+	hasLog    bool
+	logOrigin member.Position // as a start has recorded it beside the log
+	logOf     lineage
 }
 
 // dataFiles are the database, and those that leaders have sent.

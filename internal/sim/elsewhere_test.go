@@ -24,12 +24,11 @@ const (
 
 // move is a directory from elsewhere, from when it is put on a host until the cluster is whole again.
 type move struct {
-	since     int64      // step
-	behind    uint64     // with this entry the member has all again that it has forgotten
-	proper    *directory // what a founder that has never taken part should have had; else nil
-	ownOrigin bool       // the record of the origin is that of the database
-	refused   bool
-	fresh     *node // that takes the member's place
+	since   int64      // step
+	behind  uint64     // with this entry the member has all again that it has forgotten
+	proper  *directory // what a founder that has never taken part should have had; else nil
+	refused bool
+	fresh   *node // that takes the member's place
 }
 
 // elsewhere is where directories come from.
@@ -191,7 +190,6 @@ func (w *world) move() {
 			kind, d = "the log of "+kind, directory{d.logFiles, n.dataFiles, n.origin}
 		case 1:
 			kind, d = "the database of "+kind, directory{n.logFiles, d.dataFiles, n.origin}
-			n.moved.ownOrigin = false
 		default:
 			kind, d = "all but the log of "+kind, directory{n.logFiles, d.dataFiles, d.origin}
 		}
@@ -325,7 +323,7 @@ func (w *world) retire(host *node) {
 			n.flush()
 		}
 	}
-	host.moved = &move{since: w.now, behind: w.applied(), ownOrigin: true}
+	host.moved = &move{since: w.now, behind: w.applied()}
 	w.planMove(w.moves - 1)
 }
 

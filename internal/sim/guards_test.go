@@ -23,9 +23,6 @@ import (
 // lookTicks is the time between two looks of a member at the others: a second.
 const lookTicks = 10
 
-// errAlike keeps a member from starting that the product would start: see the limits in DESIGN.md.
-var errAlike = errors.New("nothing in log and database tells their histories apart")
-
 // open opens the directory, or says why a start refuses it.
 func (n *node) open() (err error) {
 	if !n.hasLog {
@@ -68,7 +65,7 @@ func (n *node) checkPairing() error {
 	reader, err := n.read()
 	must(err)
 	defer reader.Close()
-	p, err := bootstrap.ReadPairing(n.log, reader, n.origin)
+	p, err := bootstrap.ReadPairing(n.log, reader, bootstrap.Origins{Origin: n.origin, LogOrigin: n.logOrigin})
 	if err == nil && n.w.bug != unpairedFiles {
 		err = p.Mismatch()
 	}
@@ -76,14 +73,12 @@ func (n *node) checkPairing() error {
 		return fmt.Errorf("%w: %w", bootstrap.ErrInconsistent, err)
 	}
 	n.origin, n.founding = p.SettledOrigin(), p.Founding()
+	n.logOrigin = n.origin
 	switch { // a file that holds no more than the founders is of any history
 	case !p.Database.Known():
 		n.dataOf = n.logOf
 	case p.LastTerm <= member.FoundingTerm:
 		n.logOf = n.dataOf
-	}
-	if n.logOf != n.dataOf && n.moved.ownOrigin && p.Origin.Known() && p.LogStart > 0 && p.DatabaseTerm == p.LogTerm {
-		return errAlike
 	}
 	n.w.check(n.logOf == n.dataOf, "member %d starts with a log of one history (%s) and a database of another (%s)", n.id, n.logOf, n.dataOf)
 	return nil

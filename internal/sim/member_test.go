@@ -81,9 +81,6 @@ type order struct {
 // start brings the member up from what is on its disk, unless that is refused.
 func (n *node) start() {
 	switch err := n.open(); {
-	case errors.Is(err, errAlike):
-		n.refuse("not started, beyond the limits", err)
-		return
 	case errors.Is(err, bootstrap.ErrInconsistent):
 		n.refuse("refused for its files", err)
 		return

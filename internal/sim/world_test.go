@@ -158,6 +158,7 @@ func (w *world) join(asked *node) *node {
 	n := &node{w: w, id: w.next, directory: w.emptyDirectory(w.lineage)}
 	w.next++
 	n.origin = asked.report().History.Origin
+	n.logOrigin = n.origin
 	must(n.createLog(n.id, nil).Close())
 	w.admit(n)
 	n.start()
