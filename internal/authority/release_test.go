@@ -1,0 +1,188 @@
+package authority
+
+import (
+	"bytes"
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"log/slog"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"kvd/internal/member"
+)
+
+// The directory that version 1.4.0 has written, with its member and the secret of its sealed keys.
+const (
+	released       = "testdata/1.4.0"
+	releasedMember = member.ID(0x1a228acbd56696a1)
+	releasedURL    = "https://127.0.0.1:35533"
+	releasedSecret = "the secret of this test, and of nothing else"
+)
+
+func releasedFile(t *testing.T, name string) []byte {
+	t.Helper()
+	text, err := os.ReadFile(filepath.Join(released, name))
+	must(t, err)
+	return text
+}
+
+func releasedCertificate(t *testing.T, name string) *x509.Certificate {
+	t.Helper()
+	cert, err := parseCertificate(releasedFile(t, name))
+	must(t, err)
+	return cert
+}
+
+// upgraded runs a test on a copy of that directory, with plain keys and with sealed ones. The clock
+// stands a minute after it was written, whatever the year is.
+func upgraded(t *testing.T, test func(*testing.T, *village)) {
+	t.Helper()
+	for name, secret := range map[string][]byte{"plain": nil, "sealed": []byte(releasedSecret)} {
+		t.Run(name, func(t *testing.T) {
+			files := inMemory(t)
+			must(t, os.CopyFS(files.Root.Name(), os.DirFS(released)))
+			if files.Secret = secret; secret != nil {
+				must(t, files.Root.Rename("keys.sealed", KeysFile))
+			}
+			v := &village{
+				t: t, all: []member.Member{{ID: releasedMember, Name: "one", PeerURLs: []string{releasedURL}}},
+				now:    releasedCertificate(t, "app.crt").NotBefore.Add(clockSkew + time.Minute),
+				broken: func(string, bool) bool { return false }, shown: map[string]*x509.Certificate{},
+			}
+			v.hosts = map[string]*Host{releasedURL: {
+				Files: files, InService: func(context.Context) error { return v.serve(releasedURL) }, now: func() time.Time { return v.now },
+			}}
+			must(t, v.serve(releasedURL))
+			test(t, v)
+		})
+	}
+}
+
+// checkRenewed wants a host to have new certificates for its old key, which all believe who have the old files.
+func checkRenewed(t *testing.T, h *Host, now time.Time) {
+	t.Helper()
+	c, err := h.Read()
+	must(t, err)
+	for trusted, shown := range map[string][]byte{"tls/members.crt": c.Peer, "tls/clients.crt": c.Client} {
+		must(t, believes(shown, releasedFile(t, trusted), now))
+		pair, err := tls.X509KeyPair(shown, releasedFile(t, "tls/member.key"))
+		must(t, err)
+		if cert := pair.Leaf; MemberOf(cert) != releasedMember || nameIn(cert) != "one" || !cert.NotAfter.After(releasedCertificate(t, "tls/peer.crt").NotAfter) {
+			t.Errorf("below %s it has a certificate of %v until %v", trusted, cert.Subject, cert.NotAfter)
+		}
+	}
+}
+
+func TestAnAuthorityOfVersion140KnowsItsPrograms(t *testing.T) {
+	upgraded(t, func(t *testing.T, v *village) {
+		t.Helper()
+		app, gone := releasedCertificate(t, "app.crt"), releasedCertificate(t, "gone.crt")
+		checkRefused := func(wantApp bool) {
+			t.Helper()
+			if list, err := v.holder().Revoked(); err != nil || !list.Has(gone) || list.Has(app) != wantApp {
+				t.Errorf("the member refuses %v: %v", list, err)
+			}
+		}
+		checkRefused(false)
+		a := v.open()
+		list, err := a.programs()
+		must(t, err)
+		want := []Entry{
+			{Of: "user app", Ends: app.NotAfter, Serial: app.SerialNumber.Text(16)},
+			{Of: "user gone", Ends: gone.NotAfter, Serial: gone.SerialNumber.Text(16), Note: "revoked"},
+		}
+		if !slices.EqualFunc(list, want, func(e, w Entry) bool {
+			return e.Of == w.Of && e.Serial == w.Serial && e.Note == w.Note && e.Ends.Unix() == w.Ends.Unix()
+		}) {
+			t.Errorf("it lists %+v, want %+v", list, want)
+		}
+		_, err = a.Revoke("app")
+		must(t, err)
+		must(t, v.pass(a))
+		checkRefused(true)
+	})
+}
+
+func TestAnAuthorityOfVersion140KnowsItsInvitation(t *testing.T) {
+	upgraded(t, func(t *testing.T, v *village) {
+		t.Helper()
+		token, err := ParseToken(strings.TrimSpace(string(releasedFile(t, "token"))))
+		must(t, err)
+		if !token.IsOf(trusted(v.open().current().members)) {
+			t.Error("the token is of another authority")
+		}
+		i, err := NewInvitations(v.holder().Files).find(token.Secret)
+		must(t, err)
+		must(t, i.admits(v.now, roll{}))
+		wantRefusal(t, i.admits(v.now.Add(time.Hour), roll{}), "the token ended")
+		if i.Uses != 2 {
+			t.Errorf("it is for %d hosts", i.Uses)
+		}
+	})
+}
+
+func TestAnAuthorityOfVersion140SignsAndRenews(t *testing.T) {
+	upgraded(t, func(t *testing.T, v *village) {
+		t.Helper()
+		v.open() // it may write the keys anew
+		a := v.open()
+		if k := a.current(); k.life != Life || k.signers != "" {
+			t.Errorf("certificates live for %v, and the signers are %q", k.life, k.signers)
+		}
+		key, _, err := NewKey()
+		must(t, err)
+		made, err := a.SignClient(key.Public(), "new", time.Hour)
+		must(t, err)
+		must(t, believes(made.Certificate, releasedFile(t, "tls/clients.crt"), v.now))
+		v.now = v.now.Add(Life * 3 / 4)
+		must(t, v.pass(a))
+		checkRenewed(t, v.holder(), v.now)
+		if list, err := v.holder().Revoked(); err != nil || !list.Has(releasedCertificate(t, "gone.crt")) {
+			t.Errorf("the member refuses %v: %v", list, err)
+		}
+		text, err := v.holder().Files.Read(KeysFile)
+		must(t, err)
+		if plain := bytes.Contains(text, []byte("PRIVATE KEY")); plain != (v.holder().Files.Secret == nil) {
+			t.Errorf("the keys are plain: %t", plain)
+		}
+	})
+}
+
+func TestAnAuthorityOfVersion140RenewsCertificatesThatHaveEnded(t *testing.T) {
+	upgraded(t, func(t *testing.T, v *village) {
+		t.Helper()
+		v.now = v.now.Add(8 * Life)
+		if believes(v.certificates(releasedURL).Peer, releasedFile(t, "tls/members.crt"), v.now) == nil {
+			t.Fatal("the certificate has not ended")
+		}
+		log := slog.New(slog.DiscardHandler)
+		ring, err := OpenKeyring(v.holder().Files, log)
+		must(t, err)
+		a := ring.Authority()
+		a.now = func() time.Time { return v.now }
+
+		// A host without the authority asks a signer.
+		host := &Host{Files: inMemory(t), InService: func(context.Context) error { return nil }, now: a.now}
+		must(t, os.CopyFS(filepath.Join(host.Files.Root.Name(), TLSDirectory), os.DirFS(filepath.Join(released, TLSDirectory))))
+		empty, err := OpenKeyring(host.Files, log)
+		must(t, err)
+		l := listener(t, a, Protocol)
+		cluster := &people{all: append(slices.Clone(v.all), member.Member{ID: 2, Name: "two", PeerURLs: []string{"https://" + l.Addr().String()}}), leaderless: true}
+		serve(t, NewDoor(ring, NewInvitations(v.holder().Files), cluster, log), l)
+		r := &Recovery{
+			Fleet: Fleet{Self: releasedMember, Host: host, Members: cluster.Members}, Keyring: empty, Known: cluster.Known,
+			URLs: []string{releasedURL}, Reached: func() bool { return false }, Log: log,
+		}
+		must(t, r.look(t.Context()))
+		checkRenewed(t, host, v.now)
+
+		// A signer helps itself.
+		must(t, v.holder().Revive(a))
+		checkRenewed(t, v.holder(), v.now)
+	})
+}
