@@ -45,7 +45,8 @@ type Options struct {
 	// keeping the member from its work. Nil: backups are not proven. See ErrNotTried.
 	Verify     func(ctx context.Context, url string) error
 	ProofRetry time.Duration // between two proofs, at least; 1 h
-	Keys       Keys          // encrypt what is sent; none: it is not encrypted
+	Keys       Keys          // encrypt what is sent; none, and no KeyFile: it is not encrypted
+	KeyFile    string        // has the keys, if Keys has none: a member sends nothing until it can read them
 	Run        string        // tells the Recorders of one process from those of others; empty for a member
 
 	MinLeaseTTL int64 // as in state.Options

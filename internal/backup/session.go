@@ -34,6 +34,13 @@ var errNotLeading = errors.New("this member does not lead any more")
 
 // begin goes on where the newest generation ends, or begins another.
 func (s *stream) begin(ctx context.Context, term uint64) (*session, error) {
+	if len(s.at.keys) == 0 {
+		keys, err := ReadKeys(s.options.KeyFile)
+		if err != nil {
+			return nil, err
+		}
+		s.at.keys = keys
+	}
 	if err := s.claim(ctx); err != nil {
 		return nil, err
 	}

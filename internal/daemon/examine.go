@@ -21,6 +21,7 @@ import (
 // what the configuration says itself: its files, its directories and its place in the
 // cluster. It judges by the functions that the start calls, and changes nothing. What
 // has expired does not keep a member from starting, and is a warning.
+// A key of the backup that cannot be read does not either, but is a fault: nothing is sent.
 func Examine(c *config.Config) config.Faults {
 	faults := examine(c)
 	if len(faults) == 0 {

@@ -58,6 +58,14 @@ func TestTheCheckFindsWhatAStartIsRefusedFor(t *testing.T) {
 	}
 }
 
+// A member starts without it, so the check is where a mistyped name is found.
+func TestTheCheckFindsAMissingBackupKey(t *testing.T) {
+	faults, _ := examined(t, "--backup=file://"+t.TempDir(), "--backup-key-file="+t.TempDir()+"/none")
+	if !strings.Contains(faults, "backup-key-file") || !strings.Contains(faults, "no such file") {
+		t.Errorf("found %q", faults)
+	}
+}
+
 func TestTheCheckLeavesCredentialsToTheService(t *testing.T) {
 	c, err := config.LoadForTools(flags(t.TempDir(), "--listen-client-urls=https://127.0.0.1:0", "--cert-file=credential:c", "--key-file=credential:k",
 		"--auth-token=jwt,sign-method=RS256,pub-key=credential:p,priv-key=credential:q"), nil, os.ReadFile)

@@ -18,12 +18,12 @@ func (m *memberRole) newBackup() (*backup.Sender, error) {
 		return nil, nil //nolint:nilnil // as promised
 	}
 	keys, err := backup.ReadKeys(c.KeyFile)
-	if err != nil {
-		return nil, &ConfigError{err}
+	if err != nil { // said at once, as the sender looks only when this member leads
+		m.log.Error("this member serves, but sends no backup until it can read backup-key-file: put the file there, or correct the option and restart", "error", err)
 	}
 	machine := m.machineOptions()
 	sender, err := backup.New(c.Targets, backup.Options{
-		Keys: keys, Retention: backup.Retention{All: int(c.KeepAll), Daily: int(c.KeepDaily)}, Verify: m.backupVerifier(),
+		Keys: keys, KeyFile: c.KeyFile, Retention: backup.Retention{All: int(c.KeepAll), Daily: int(c.KeepDaily)}, Verify: m.backupVerifier(),
 		MinLeaseTTL: machine.MinLeaseTTL, MaxLearners: machine.MaxLearners,
 	}, backup.Dependencies{Replica: m.replica, Log: m.opened.Log, Cluster: m.opened.Cluster, Logger: m.log, Registry: m.registry})
 	if err != nil {

@@ -59,3 +59,29 @@ func TestMissingCredentialsHoldUpTheBackupAlone(t *testing.T) {
 	waitFor(t, func() bool { return strings.Contains(d.log.String(), "AWS_SHARED_CREDENTIALS_FILE") })
 	must(t, d.stop(t))
 }
+
+func TestAMissingKeyHoldsUpTheBackupAlone(t *testing.T) {
+	dir, key := t.TempDir(), t.TempDir()+"/key"
+	d := start(t, flags(t.TempDir(), "--backup=file://"+dir, "--backup-key-file="+key)...)
+	must(t, put(t, d.dial(t), "key", "value"))
+	for _, said := range []string{"sends no backup until it can read backup-key-file", "the backup is held up"} {
+		waitFor(t, func() bool { return strings.Contains(d.log.String(), said) })
+	}
+	if sent, err := os.ReadDir(dir); err != nil || len(sent) > 0 {
+		t.Fatalf("without the key the target has %v: %v", sent, err)
+	}
+	must(t, os.WriteFile(key, []byte(strings.Repeat("5a", 32)), 0o600))
+	keys, err := backup.ReadKeys(key)
+	must(t, err)
+	var h *backup.History
+	waitFor(t, func() bool {
+		h, err = backup.Open(t.Context(), "file://"+dir, keys)
+		return err == nil && len(h.Generations) == 1 && len(h.Generations[0].Snapshots) == 1
+	})
+	must(t, d.stop(t))
+	plan, err := h.Plan(t.Context(), backup.Goal{}) // with a key it takes no part that is not encrypted
+	must(t, err)
+	if made, err := plan.Rebuild(t.Context(), t.TempDir()+"/db", nil); err != nil || made.Revision != 2 {
+		t.Errorf("restored %+v: %v", made, err)
+	}
+}
