@@ -1,6 +1,7 @@
 package system
 
 import (
+	"os"
 	"regexp"
 	"strings"
 	"time"
@@ -30,6 +31,7 @@ func (h *host) sets(command string, parts ...string) string {
 // All are powered off and on, and one is replaced by another one.
 func threeCommands(one, two, three *host) {
 	all := []*host{one, two, three}
+	secrets := map[*host]string{} // the operator's password store
 	step := func(claim string, do func()) {
 		one.step(claim, func() {
 			two.t, three.t = one.t, one.t
@@ -68,13 +70,18 @@ func threeCommands(one, two, three *host) {
 		two.says("systemctl is-active kvd@second || true", "inactive")
 		two.says("kvctl get greeting", "hello")
 	})
-	step("a company's authority signs the cluster's", func() { one.certifies("10.78.0.2") })
 	step("a credential of systemd seals the authority's keys", func() {
-		one.seals()
-		one.comes("kvctl get greeting", "hello")
-		one.says("grep -c sealed /var/lib/kvd/authority/keys", "2")
-		one.lacks("cat /var/lib/kvd/authority/keys", "PRIVATE KEY")
+		for _, h := range all {
+			secrets[h] = h.seals()
+			h.comes("kvctl get greeting", "hello")
+		}
+		one.run("kvctl cluster rotate")
+		one.comes("grep -c sealed /var/lib/kvd/authority/keys", "2")
+		for _, h := range all {
+			h.lacks("cat /var/lib/kvd/authority/keys", "PRIVATE KEY")
+		}
 	})
+	step("a company's authority signs the cluster's", func() { one.certifies("10.78.0.2") })
 	step("the cluster comes back after all hosts were without power", func() {
 		for _, h := range all {
 			h.cut()
@@ -88,6 +95,7 @@ func threeCommands(one, two, three *host) {
 		}
 	})
 	step("a fourth host takes the place of one, and is rebooted while it joins", func() { three.joinsAnew(one) })
+	step("a copy of sealed keys opens on another host with the secret of the first", func() { two.takesSealedKeys(one, secrets[one]) })
 }
 
 // joinsAnew takes the host out of its cluster, and has it join under another name. It loses its power between
@@ -112,15 +120,67 @@ func (h *host) joinsAnew(other *host) {
 	other.lacks("kvctl member list", h.name, ", true")
 }
 
-// seals seals the keys of the cluster's authority as docs/security.md says.
-func (h *host) seals() {
+// secretFile is where the commands that seal the keys leave the secret.
+const secretFile = "/dev/shm/authority.secret"
+
+// sealingRecipe returns the commands of docs/security.md that seal the keys, and what their comments say to
+// write in the editor.
+func (h *host) sealingRecipe() (commands []string, edited string) {
 	h.t.Helper()
-	h.run(`set -e
-mkdir -p /etc/systemd/system/kvd.service.d
-head -c 32 /dev/urandom | systemd-creds encrypt --name=kvd-authority - /etc/kvd/authority.cred
-printf '[Service]\nLoadCredentialEncrypted=kvd-authority:/etc/kvd/authority.cred\n' >/etc/systemd/system/kvd.service.d/authority.conf
-systemctl daemon-reload
-systemctl restart kvd`)
+	text, err := os.ReadFile("../../docs/security.md")
+	if err != nil {
+		h.t.Fatal(err)
+	}
+	_, section, _ := strings.Cut(string(text), "### Seal the keys\n")
+	parts := strings.Split(section, "```\n")
+	if len(parts) < 3 {
+		h.t.Fatal("docs/security.md has no commands that seal the keys")
+	}
+	for line := range strings.Lines(parts[1]) {
+		command, comment, _ := strings.Cut(line, "# ")
+		if command = strings.TrimSpace(command); command != "" {
+			commands = append(commands, command)
+		}
+		edited += comment
+	}
+	return commands, edited
+}
+
+// seals types the commands that seal the keys of the cluster's authority, and returns the secret in base64.
+func (h *host) seals() string {
+	h.t.Helper()
+	commands, edited := h.sealingRecipe()
+	h.write("/root/edited", edited)
+	h.write("/root/editor", `for file; do :; done; cat /root/edited >"$file"`) // the file is the last argument
+	for _, command := range commands {
+		h.types("export SYSTEMD_EDITOR='sh /root/editor'; " + command)
+	}
+	return h.run("base64 " + secretFile + " && rm " + secretFile)
+}
+
+// takesSealedKeys puts a copy of the only signer's sealed keys on this host when that one is lost, as
+// docs/security.md says.
+func (h *host) takesSealedKeys(lost *host, secret string) {
+	h.t.Helper()
+	lost.run("kvctl cluster authority --signers=one")
+	h.comes("test -e /var/lib/kvd/authority/keys || echo deleted", "deleted")
+	h.write("/root/copy", lost.run("tar -C /var/lib/kvd -cz authority | base64"))
+	lost.run("systemctl stop kvd")
+	h.run("base64 -d /root/copy | tar -C /var/lib/kvd -xz && chown -R kvd: /var/lib/kvd/authority && systemctl restart kvd")
+	h.comes("journalctl -u kvd", "this member serves without the cluster's authority", "sealed with another secret")
+	h.comes("kvctl get greeting", "hello")
+
+	h.run("echo " + secret + " | base64 -d >" + secretFile)
+	commands, _ := h.sealingRecipe()
+	for _, command := range commands {
+		if strings.HasPrefix(command, "systemd-creds encrypt") {
+			h.types(command)
+		}
+	}
+	h.run("rm " + secretFile + " && systemctl restart kvd")
+	h.comes("kvctl client-certificate moved --role=root --dir=moved", "moved.crt")
+	h.comes("curl -sS --cacert moved/ca.crt --cert moved/moved.crt --key moved/moved.key https://10.78.0.3:2379/version", "etcdserver")
+	h.lacks("cat /var/lib/kvd/authority/keys", "PRIVATE KEY")
 }
 
 // certifies has an authority of openssl sign the cluster's by the line that kvctl prints. curl, which trusts
