@@ -7,6 +7,7 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -22,6 +23,8 @@ type managed struct {
 	name, dir      string
 	file           string // configuration
 	peers, clients string // ports
+	address        string // by which the others know it
+	space          *space // nil: that of this process
 
 	// disturbances is odd while the member is down or about to be, and has grown since a call
 	// began that may have failed for that.
@@ -37,7 +40,7 @@ func newManaged(t *testing.T, name string, lines ...string) *managed {
 		dir = t.TempDir()
 	}
 	t.Cleanup(func() { os.RemoveAll(dir) })
-	h := &managed{t: t, name: name, dir: dir, file: filepath.Join(dir, "kvd.toml")}
+	h := &managed{t: t, name: name, address: "127.0.0.1", dir: dir, file: filepath.Join(dir, "kvd.toml")}
 	h.peers, h.clients = port(t), port(t)
 	h.configure(append([]string{
 		fmt.Sprintf("data-dir = %q", h.data("")), fmt.Sprintf("local-socket = %q", h.socket()),
@@ -69,8 +72,14 @@ func (h *managed) socket() string          { return filepath.Join(h.dir, "s") }
 // cluster runs "kvd cluster …", which is to succeed.
 func (h *managed) cluster(args ...string) string {
 	h.t.Helper()
-	return oracle.Kvd(h.t).MustRun(h.t, append(append([]string{"cluster"}, args...),
-		"--config-file="+h.file, "--name="+h.name, "--address=127.0.0.1", "--peer-port="+h.peers, "--client-port="+h.clients, "--no-start", "--yes")...)
+	args = append(append([]string{"cluster"}, args...),
+		"--config-file="+h.file, "--name="+h.name, "--address="+h.address, "--peer-port="+h.peers, "--client-port="+h.clients, "--no-start", "--yes")
+	kvd := oracle.Kvd(h.t)
+	if h.space != nil {
+		enter := h.space.enter()
+		kvd.Path, args = enter[0], slices.Concat(enter[1:], []string{kvd.Path}, args)
+	}
+	return kvd.MustRun(h.t, args...)
 }
 
 // kvctl runs kvctl as an administrator of the host.
@@ -91,12 +100,16 @@ func (h *managed) mustKvctl(args ...string) string {
 // launch starts the member for the first time, and does not wait for it.
 func (h *managed) launch() {
 	h.t.Helper()
-	h.Member = oracle.Launch(h.t, oracle.Kvd(h.t), oracle.Options{
+	o := oracle.Options{
 		Name: h.name, Proxy: oracle.ByFile, Args: []string{"--config-file=" + h.file}, ClientURL: "http://localhost",
 		Connect: func(ctx context.Context, _ string) (net.Conn, error) {
 			return new(net.Dialer).DialContext(ctx, "unix", h.socket())
 		},
-	})
+	}
+	if h.space != nil {
+		o.Under = h.space.enter()
+	}
+	h.Member = oracle.Launch(h.t, oracle.Kvd(h.t), o)
 }
 
 // ready waits until the member serves.
@@ -126,12 +139,17 @@ var token = regexp.MustCompile(`kvd1-\S+`)
 // founded returns a cluster that three commands have made. Its first host has the keys, and gives them to another.
 func founded(t *testing.T) []*managed {
 	t.Helper()
-	one := newManaged(t, "one")
+	return found(t, newManaged(t, "one"), newManaged(t, "two"), newManaged(t, "three"))
+}
+
+// found makes such a cluster of some hosts.
+func found(t *testing.T, all ...*managed) []*managed {
+	t.Helper()
+	one := all[0]
 	one.cluster("create")
 	one.launch()
 	one.ready()
 	word := token.FindString(one.cluster("create"))
-	all := []*managed{one, newManaged(t, "two"), newManaged(t, "three")}
 	for _, h := range all[1:] {
 		h.cluster("join", word)
 		h.launch()
