@@ -32,7 +32,8 @@ func (a clusterAnswer) simple(g *page) {
 	g.line(strings.Join(append(facts, a.At.Format(time.TimeOnly)), "  "))
 	g.wrapped("alarms: ", strings.Join(a.alarmWords(), ", "))
 	for _, b := range a.Backups() {
-		g.wrapped("backup: ", b.Describe(a.At))
+		_, state := b.Describe(a.At)
+		g.wrapped("backup: ", state)
 	}
 	for _, o := range a.Outsiders {
 		g.wrapped("not a member: ", o.Endpoint+" "+o.Why)

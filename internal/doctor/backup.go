@@ -80,13 +80,8 @@ func describeFault(kind string) string {
 	return "has the fault " + kind
 }
 
-// Describe returns how current the backup is, loudly if somebody has to look after it.
-func (b Backup) Describe(now time.Time) string {
-	_, text := b.judge(now)
-	return text
-}
-
-func (b Backup) judge(now time.Time) (Severity, string) {
+// Describe returns how bad the backup's state is, and that state in words: loudly if somebody has to look after it.
+func (b Backup) Describe(now time.Time) (Severity, string) {
 	ago := func(t time.Time) string { return humanize.RelTime(t, now, "ago", "from now") }
 	switch {
 	case b.Fault != "":
@@ -124,7 +119,7 @@ func (e *examination) checkBackup() (all []Finding) {
 		return []Finding{{Note, "", "the leader sends no continuous backup", remedy}}
 	}
 	for _, b := range e.Backups() {
-		severity, text := b.judge(e.At)
+		severity, text := b.Describe(e.At)
 		fault, found := e.lastFault(b.Target)
 		const listed = "`kvd backup list TARGET` shows what can be restored"
 		switch {

@@ -55,8 +55,8 @@ func TestStatusSaysHowCurrentTheBackupIs(t *testing.T) {
 		t.Fatalf("%+v", got)
 	}
 	for i, b := range got {
-		if b.Describe(now) != want[i] {
-			t.Errorf("%q, want %q", b.Describe(now), want[i])
+		if _, text := b.Describe(now); text != want[i] {
+			t.Errorf("%q, want %q", text, want[i])
 		}
 	}
 }

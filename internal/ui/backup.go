@@ -35,8 +35,8 @@ type backupAnswer struct {
 func backupsOf(c *doctor.Cluster) []backupAnswer {
 	all := []backupAnswer{}
 	for _, b := range c.Backups() {
-		state := b.Describe(c.At)
-		all = append(all, backupAnswer{escapeLines(b.Target), escapeLines(state), strings.HasPrefix(state, "current"), b.Last, b.Proven})
+		severity, state := b.Describe(c.At)
+		all = append(all, backupAnswer{escapeLines(b.Target), escapeLines(state), severity == doctor.Fine, b.Last, b.Proven})
 	}
 	return all
 }

@@ -239,6 +239,25 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} does not take the new TLS files and goes on with the old ones.'
           description: 'The log says what is wrong with them.'
+      - alert: KvdClientCertificateExpires
+        expr: |-
+          min by (job, user) (kvd_authority_client_certificate_expiry_timestamp_seconds{job=~"kvd.*"}) - time() < 14 * 86400
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: 'The certificate of user {{ $labels.user }} of {{ $labels.job }} ends in {{ $value | humanizeDuration }}.'
+          description: 'Renew it with `kvctl client-certificate`, or revoke it if nobody needs it.'
+      # A member of kvd 1.4.0 does not tell whether it signs, so this is silent while one is up.
+      - alert: KvdNoSigner
+        expr: |-
+          sum by (job) (kvd_authority_signer{job=~"kvd.*"}) == 0 unless on (job) (kvd_tls_expiry_timestamp_seconds{job=~"kvd.*"} unless on (job, instance) kvd_authority_signer{job=~"kvd.*"})
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: 'No member of {{ $labels.job }} that is up can sign: no certificate is renewed, and no host can join.'
+          description: 'Start a host that holds the keys of the authority; `journalctl -u kvd` there says if they are sealed with a secret that it lacks.'
       - alert: KvdPlainText
         expr: |-
           kvd_insecure_listeners{job=~"kvd.*"} > 0

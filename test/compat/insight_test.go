@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
+	"net"
 	"net/http"
 	"os"
 	"os/exec"
@@ -110,11 +111,6 @@ var selector = regexp.MustCompile(`([a-zA-Z_:][a-zA-Z0-9_:]*)\{`)
 // and one of a single member only when that is down. Another cluster does not matter.
 func TestTheAlertOfTheQuorumKnowsHowManyMayFail(t *testing.T) {
 	t.Parallel()
-	tool := promtool(t)
-	rules, err := filepath.Abs(rulesFile)
-	if err != nil {
-		t.Fatal(err)
-	}
 	var cases strings.Builder
 	for members, most := range map[int]int{1: 0, 2: 0, 3: 0, 4: 0, 5: 1, 7: 2} { // that may be down without an alert
 		for down := range members + 1 {
@@ -130,8 +126,58 @@ func TestTheAlertOfTheQuorumKnowsHowManyMayFail(t *testing.T) {
 			fmt.Fprintf(&cases, "    promql_expr_test: [{expr: 'count(ALERTS{alertname=\"KvdQuorumAtRisk\",alertstate=\"firing\"})', eval_time: 9m, exp_samples: %s}]\n", expected)
 		}
 	}
+	testRules(t, cases.String())
+}
+
+// A member of 1.4.0 may be the signer without saying so, and one of etcd never is.
+func TestTheAlertsOfTheAuthorityMindOlderMembers(t *testing.T) {
+	t.Parallel()
+	const (
+		signer  = "kvd_authority_signer"
+		tls     = "kvd_tls_expiry_timestamp_seconds"
+		program = "kvd_authority_client_certificate_expiry_timestamp_seconds"
+		day     = 86400
+	)
+	type shown map[string]int
+	signs, cannot, older, etcd := shown{signer: 1, tls: 90 * day}, shown{signer: 0, tls: 90 * day}, shown{tls: 90 * day}, shown{"etcd_server_has_leader": 1}
+	var cases strings.Builder
+	for name, c := range map[string]struct {
+		members []shown
+		alert   string
+	}{
+		"one signs":              {[]shown{signs, cannot}, ""},
+		"none signs":             {[]shown{cannot, cannot}, "KvdNoSigner"},
+		"none signs beside etcd": {[]shown{cannot, etcd}, "KvdNoSigner"},
+		"an older one may sign":  {[]shown{cannot, older}, ""},
+		"no authority":           {[]shown{older, older}, ""},
+		"a program has time":     {[]shown{{signer: 1, program: 15 * day}}, ""},
+		"a program has not":      {[]shown{{signer: 1, program: 13 * day}, {signer: 1, program: 13 * day}}, "KvdClientCertificateExpires"},
+	} {
+		fmt.Fprintf(&cases, "  - name: %s\n    interval: 1m\n    input_series:\n", name)
+		for i, metrics := range c.members {
+			for metric, value := range metrics {
+				fmt.Fprintf(&cases, "      - {series: '%s{job=\"kvd\",instance=\"%d\"}', values: '%d+0x70'}\n", metric, i, value)
+			}
+		}
+		expected := "[]"
+		if c.alert != "" {
+			expected = fmt.Sprintf("[{labels: '{alertname=%q}', value: 1}]", c.alert)
+		}
+		fmt.Fprintf(&cases, "    promql_expr_test: [{expr: 'count by (alertname) (ALERTS{alertstate=\"firing\"})', eval_time: 65m, exp_samples: %s}]\n", expected)
+	}
+	testRules(t, cases.String())
+}
+
+// testRules has promtool try cases on the shipped alerts.
+func testRules(t *testing.T, cases string) {
+	t.Helper()
+	tool := promtool(t)
+	rules, err := filepath.Abs(rulesFile)
+	if err != nil {
+		t.Fatal(err)
+	}
 	file := filepath.Join(t.TempDir(), "cases.yml")
-	text := fmt.Sprintf("rule_files: [%q]\nevaluation_interval: 1m\ntests:\n%s", rules, &cases)
+	text := fmt.Sprintf("rule_files: [%q]\nevaluation_interval: 1m\ntests:\n%s", rules, cases)
 	if err := os.WriteFile(file, []byte(text), 0o644); err != nil {
 		t.Fatal(err)
 	}
@@ -179,8 +225,8 @@ func TestAlertsAndDashboardAskForWhatIsThere(t *testing.T) {
 }
 
 // shownByMembers is every name in the metrics of a cluster that has been used,
-// and of a member with TLS. What is kvd's own must please promtool; etcd's names
-// are as they are.
+// of a member with TLS, and of one that signs. What is kvd's own must please promtool;
+// etcd's names are as they are.
 func shownByMembers(t *testing.T, tool string) map[string]bool {
 	t.Helper()
 	c := oracle.StartCluster(t, []oracle.Binary{target(t)}, oracle.ClusterOptions{Args: []string{"--metrics=extensive"}})
@@ -190,7 +236,7 @@ func shownByMembers(t *testing.T, tool string) map[string]bool {
 	oracle.Launch(t, target(t), oracle.Options{
 		ClientURL: "https://" + oracle.FreeAddress(t), Args: []string{"--auto-tls", "--listen-metrics-urls=" + secure, "--backup=file://" + t.TempDir()},
 	})
-	texts := []string{""}
+	texts := []string{"", metricsOfASigner(t)}
 	eventually(t, func() bool {
 		response, err := http.Get(secure + "/metrics") //nolint:noctx // its own server
 		if err != nil {
@@ -230,6 +276,38 @@ func shownByMembers(t *testing.T, tool string) map[string]bool {
 		}
 	}
 	return shown
+}
+
+// metricsOfASigner returns those of a member that holds its cluster's authority, and has signed for a program.
+func metricsOfASigner(t *testing.T) string {
+	t.Helper()
+	dir, err := os.MkdirTemp("", "kvd-") //nolint:usetesting // TempDir is too long for a socket
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { os.RemoveAll(dir) })
+	file, socket := filepath.Join(dir, "kvd.toml"), filepath.Join(dir, "socket")
+	settings := fmt.Sprintf("data-dir = %q\nlocal-socket = %q\nsystem-users = [\"%d=root\"]\n", filepath.Join(dir, "data"), socket, os.Getuid())
+	if err := os.WriteFile(file, []byte(settings), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	port := func() string { return strings.TrimPrefix(oracle.FreeAddress(t), "127.0.0.1:") }
+	oracle.Kvd(t).MustRun(t, "cluster", "create", "--config-file="+file, "--name=signer", "--address=127.0.0.1", "--peer-port="+port(), "--client-port="+port(), "--no-start", "--yes")
+	m := oracle.Launch(t, oracle.Kvd(t), oracle.Options{
+		Name: "signer", Proxy: oracle.ByFile, Args: []string{"--config-file=" + file}, ClientURL: "http://localhost",
+		Connect: func(ctx context.Context, _ string) (net.Conn, error) {
+			return new(net.Dialer).DialContext(ctx, "unix", socket)
+		},
+	})
+	if err := m.Ready(oracle.ReadyWithin); err != nil {
+		t.Fatal(err)
+	}
+	oracle.Kvctl(t).MustRun(t, "--endpoints=unix://"+socket, "--command-timeout=50s", "client-certificate", "app", "--role=root", "--dir="+filepath.Join(dir, "app"))
+	_, text, err := m.Get(t.Context(), "/metrics")
+	if err != nil {
+		t.Fatal(err)
+	}
+	return text
 }
 
 // use makes a cluster count what it only counts when it happens.
