@@ -49,6 +49,13 @@ func (t *trace) Answer(result any, err error) {
 		return
 	}
 	c := t.method.calls
+	if r, ok := incomplete(result); ok {
+		go func() {
+			t.respond(c.encodeIncomplete(t, r))
+			t.responder.Flush()
+		}()
+		return
+	}
 	h := c.header(c.member.View())
 	if r, ok := result.(sized); ok && r.Size(h) > bufferBytes {
 		go func() { // others wait for the goroutine that has called

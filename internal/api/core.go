@@ -70,6 +70,7 @@ type core struct {
 	memberID  member.ID
 	log       *slog.Logger
 	metrics   *metrics
+	budget    *budget
 	streams   rpc.Streams // calls that the server may have to end
 }
 
@@ -108,6 +109,9 @@ func (c *core) propose(ctx context.Context, req *state.Request, raw []byte) (any
 	result, err := c.submit(ctx, req, raw)
 	if err != nil {
 		return nil, err
+	}
+	if r, ok := incomplete(result); ok {
+		return c.encodeIncomplete(ctx, r)
 	}
 	return encode(result.(reply), c.header(c.member.View())), nil
 }

@@ -16,7 +16,6 @@ import (
 // kv serves keys.
 type kv struct {
 	*core
-	budget *budget
 }
 
 func (k *kv) register(c *calls) {
@@ -69,11 +68,13 @@ func (k *kv) rangeKeys(ctx context.Context, r *pb.RangeRequest, _ []byte) (any, 
 	if err := checkRange(r); err != nil {
 		return nil, err
 	}
+	var m *meter
 	var h *reservation
 	if len(r.RangeEnd) > 0 { // a single value is no larger than a request may be
-		h = k.budget.reserve(ctx)
+		m = k.newMeter(ctx)
+		h = m.memory
 	}
-	v, page, err := k.answerRange(ctx, r, callerMay(ctx, &state.Request{Range: r}), h)
+	v, page, err := k.answerRange(ctx, r, callerMay(ctx, &state.Request{Range: r}), m)
 	if err != nil {
 		h.release()
 		return nil, err
@@ -95,7 +96,7 @@ func callerMay(ctx context.Context, r *state.Request) permission {
 // alwaysAllowed is for calls that their rule has permitted already.
 func alwaysAllowed(*state.View) error { return nil }
 
-func (k *kv) answerRange(ctx context.Context, r *pb.RangeRequest, ok permission, h *reservation) (v *state.View, page *state.RangeReply, err error) {
+func (k *kv) answerRange(ctx context.Context, r *pb.RangeRequest, ok permission, m *meter) (v *state.View, page *state.RangeReply, err error) {
 	var began time.Time
 	t, traced := ctx.(*trace)
 	if traced {
@@ -114,7 +115,7 @@ func (k *kv) answerRange(ctx context.Context, r *pb.RangeRequest, ok permission,
 		k.metrics.rangeRequests.observe(time.Since(began), err)
 		return nil, nil, err
 	}
-	v, page, err = k.readRange(r, ok, h)
+	v, page, err = k.readRange(r, ok, m)
 	took := time.Since(began)
 	k.metrics.ranges.observe(took-waited, err)
 	k.metrics.rangeRequests.observe(took, err)
@@ -125,15 +126,15 @@ func (k *kv) answerRange(ctx context.Context, r *pb.RangeRequest, ok permission,
 }
 
 // rangeNow answers from the newest view.
-func (k *kv) rangeNow(r *pb.RangeRequest, ok permission, h *reservation) (*state.View, *state.RangeReply, error) {
+func (k *kv) rangeNow(r *pb.RangeRequest, ok permission, m *meter) (*state.View, *state.RangeReply, error) {
 	began := time.Now()
-	v, page, err := k.readRange(r, ok, h)
+	v, page, err := k.readRange(r, ok, m)
 	k.metrics.ranges.observe(time.Since(began), err)
 	return v, page, err
 }
 
-func (k *kv) readRange(r *pb.RangeRequest, ok permission, h *reservation) (*state.View, *state.RangeReply, error) {
-	return read(k.core, ok, func(v *state.View) (*state.RangeReply, error) { return v.WithBudget(h.counter()).Range(r) })
+func (k *kv) readRange(r *pb.RangeRequest, ok permission, m *meter) (*state.View, *state.RangeReply, error) {
+	return read(k.core, ok, func(v *state.View) (*state.RangeReply, error) { return m.on(v).Range(r) })
 }
 
 // read calls ask with the newest view, and again if a compaction has removed from memory
@@ -180,6 +181,9 @@ func (k *kv) txn(ctx context.Context, r *pb.TxnRequest, raw []byte) (any, error)
 	}
 	only, barrier := readsOnly(r)
 	if !only {
+		if err := k.checkWeight(ctx, req); err != nil {
+			return nil, err
+		}
 		return k.propose(ctx, req, raw)
 	}
 	if t, ok := ctx.(*trace); ok {
@@ -196,14 +200,14 @@ func (k *kv) readTxn(ctx context.Context, r *pb.TxnRequest, barrier bool) (any, 
 	}
 	req := &state.Request{Txn: r}
 	began := time.Now()
-	h := k.budget.reserve(ctx)
-	v, reply, err := read(k.core, callerMay(ctx, req), func(v *state.View) (*state.TxnReply, error) { return v.WithBudget(h.counter()).ReadTxn(r) })
+	m := k.newMeter(ctx)
+	v, reply, err := read(k.core, callerMay(ctx, req), func(v *state.View) (*state.TxnReply, error) { return m.on(v).ReadTxn(r) })
 	k.metrics.readTxns.observe(time.Since(began), err)
 	if err != nil {
-		h.release()
+		m.memory.release()
 		return nil, err
 	}
-	return encodeReservedTxn(reply, k.header(v), h), nil
+	return encodeReservedTxn(reply, k.header(v), m.memory), nil
 }
 
 func (k *kv) compact(ctx context.Context, r *pb.CompactionRequest, _ []byte) (any, error) {

@@ -72,15 +72,6 @@ func (r *reservation) add(n int) error {
 	return nil
 }
 
-// counter returns the function that a view calls for each pair that it gathers; nil if
-// nothing is counted.
-func (r *reservation) counter() func(int) error {
-	if r == nil {
-		return nil
-	}
-	return r.add
-}
-
 // release returns everything to the budget. It may be called more than once, and from any
 // goroutine once nothing is added any more.
 func (r *reservation) release() {

@@ -59,9 +59,9 @@ func (k *kv) rangeStream(c *call) error {
 // sorted sends the result of one range request in several messages. If the result is not
 // sorted by key, it cannot be read in parts, because the parts would overlap.
 func (k *kv) sorted(c *call, r *pb.RangeRequest, ok permission) error {
-	h := k.budget.reserve(c.ctx)
-	defer h.release()
-	v, page, err := k.rangeNow(r, ok, h)
+	m := k.newMeter(c.ctx)
+	defer m.memory.release()
+	v, page, err := k.rangeNow(r, ok, m)
 	if err != nil {
 		return err
 	}
@@ -102,19 +102,19 @@ func (k *kv) chunks(c *call, r *pb.RangeRequest, ok permission) error {
 			return err
 		}
 		asked := time.Now()
-		h := k.budget.reserve(c.ctx)
-		page, err := v.WithBudget(h.counter()).RangeUpToLimit(r)
+		m := k.newMeter(c.ctx)
+		page, err := m.on(v).RangeUpToLimit(r)
 		if err == nil && page.More && r.Limit == left { // the last message must count the keys beyond the limit
-			page, err = v.WithBudget(h.counter()).Range(r)
+			page, err = m.on(v).Range(r)
 		}
 		if errors.Is(err, mvcc.ErrViewTooOld) {
-			h.release()
+			m.memory.release()
 			v = k.member.View() // the next attempt may find the revision compacted
 			continue
 		}
 		k.metrics.ranges.observe(time.Since(asked), err)
 		if err != nil {
-			h.release()
+			m.memory.release()
 			return err
 		}
 		n := int64(len(page.KVs))
@@ -129,7 +129,7 @@ func (k *kv) chunks(c *call, r *pb.RangeRequest, ok permission) error {
 		}
 		size := chunk.Size(began)
 		err = c.send(encodeChunk(&chunk, began, last))
-		h.release() // gRPC may still hold a flow control window of it
+		m.memory.release() // gRPC may still hold a flow control window of it
 		if err != nil || last {
 			return err
 		}

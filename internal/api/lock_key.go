@@ -262,6 +262,11 @@ func (l *locks) runTxn(ctx context.Context, r *pb.TxnRequest) (*state.TxnReply, 
 	if err != nil {
 		return nil, err
 	}
+	if r, ok := incomplete(reply); ok {
+		m := l.newMeter(ctx)
+		defer m.memory.release()
+		return r, completeTxn(r, m)
+	}
 	return reply.(*state.TxnReply), nil
 }
 

@@ -7,6 +7,7 @@ import (
 // Options of the services. A zero field gets the default that its comment names last.
 type Options struct {
 	MaxTxnOps        int           // operations in a transaction; 128
+	MaxTxnKeys       int64         // weight of a transaction that goes through the log, in keys; 400,000; negative: no limit
 	MaxRequestBytes  int           // largest request; 1.5 MiB
 	Audit            Audit         // which calls are logged; none
 	RangeBytes       int64         // memory for the answers to range requests; 0: no limit
@@ -33,6 +34,7 @@ type Options struct {
 // Complete fills in the defaults.
 func (o Options) Complete() Options {
 	o.MaxTxnOps = or(o.MaxTxnOps, 128)
+	o.MaxTxnKeys = or(o.MaxTxnKeys, 400_000)
 	o.MaxRequestBytes = or(o.MaxRequestBytes, 3<<19)
 	o.MaxInflight = or(o.MaxInflight, 16384)
 	o.OpenRequestBytes = or(o.OpenRequestBytes, 256<<20)

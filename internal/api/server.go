@@ -68,7 +68,7 @@ func New(o Options, p Dependencies) *Server {
 	c := &core{
 		o: o.Complete(), member: timedMember{p.Member, p.Tracer}, store: p.Store,
 		clusterID: p.Cluster, memberID: p.ID, log: p.Log,
-		metrics: newMetrics(p.Registry, o.Extensive),
+		metrics: newMetrics(p.Registry, o.Extensive), budget: &budget{limit: o.RangeBytes},
 	}
 	peers := p.Peers
 	if peers == nil {
@@ -77,7 +77,7 @@ func New(o Options, p Dependencies) *Server {
 	s := &Server{core: c, health: health.NewServer()}
 	s.authn = &authenticator{core: c, tokens: p.Tokens}
 	s.calls = &calls{core: c, authn: s.authn, gate: newGate(c.o.MaxInflight), traced: p.Tracer != nil, handlers: rpc.Handlers{}}
-	s.kv = &kv{core: c, budget: &budget{limit: c.o.RangeBytes}}
+	s.kv = &kv{core: c}
 	s.watches = &watches{core: c, authn: s.authn, hub: p.Hub}
 	s.leases = &leases{core: c, peers: peers, ids: replica.NewIDs(uint64(p.ID), time.Now())}
 	s.cluster = &cluster{core: c, authn: s.authn, peers: peers}

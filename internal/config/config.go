@@ -165,6 +165,7 @@ type Store struct {
 // Limits bound what one request may ask.
 type Limits struct {
 	TxnOps            uint
+	TxnKeys           uint // that a transaction may visit; 0: no limit
 	RequestBytes      int64
 	ConcurrentStreams uint32 // of one connection
 	RangeBytes        int64  // memory of all answers to ranges at once; 0: no limit

@@ -191,6 +191,11 @@ func ownOptions() []*option {
 			bind: func(c *Config) value { return number[uint]{&c.Limits.Inflight, 0} },
 		},
 		{
+			name: "max-txn-keys", section: sectionOwn, defaultText: "400000", flags: own,
+			help: "Number of keys that a transaction which writes may visit, with the compares and operations of all its levels (0 means no limit). It may read and delete each key once besides. A larger one is refused (ResourceExhausted), because all members would write nothing else meanwhile.",
+			bind: func(c *Config) value { return number[uint]{&c.Limits.TxnKeys, 0} },
+		},
+		{
 			name: "audit-log", section: sectionOwn, defaultText: "none", values: "none, writes or all", flags: own,
 			help: "Which calls are written to the log with who made them, on which keys, and what came of it: none, what changes something or was denied, or reads too. Values never are.",
 			bind: func(c *Config) value { return text{&c.Log.Audit} },

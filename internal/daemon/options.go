@@ -158,6 +158,7 @@ func (p *process) apiOptions(plaintext []string) api.Options {
 	c := p.config
 	return api.Options{
 		MaxTxnOps:        int(c.Limits.TxnOps),
+		MaxTxnKeys:       orNone(int64(c.Limits.TxnKeys)),
 		MaxRequestBytes:  int(c.Limits.RequestBytes),
 		MaxStreams:       c.Limits.ConcurrentStreams,
 		OpenRequestBytes: p.heap.limit.part(256<<20, 4),

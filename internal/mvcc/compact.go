@@ -45,12 +45,13 @@ func (k *Keyspace) Compact(rev int64) error {
 
 // Sweep does a piece of the last compaction: it removes up to limit records from memory,
 // and up to limit rows from the store. It returns false when nothing is left to do. It
-// removes nothing before the hash of the compaction is complete, see PendingHash.
+// removes nothing before the hash of the compaction is complete, see PendingHash, and
+// while a Pin needs it.
 func (k *Keyspace) Sweep(limit int) (more bool) {
 	if k.swept >= k.compacted {
 		return false
 	}
-	if k.pendingHash != nil {
+	if k.pendingHash != nil || k.pinned() {
 		return true
 	}
 	k.removedBelow.Store(k.compacted) // before anything is removed, see View.tooOldFor

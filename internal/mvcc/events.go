@@ -85,7 +85,7 @@ func (v *View) Previous(e *Event) (kv []byte, ok bool, err error) {
 			return nil, false, nil
 		}
 	}
-	r := entry.recordAt(e.revision.Main - 1)
+	r := orPartial(entry.find(e.revision.Main - 1))
 	if r == nil || r.tombstone {
 		return nil, false, nil
 	}

@@ -57,6 +57,7 @@ type Keyspace struct {
 	queueLeft       int               // keys at the front of compactQueue that it still has to visit
 	pendingHash     *CompactionHasher // of the compaction under way; nil: none, or done
 	hashes          []CompactionHash  // of the last compactions, ascending; replaced, never edited
+	pins            []*Pin            // oldest first
 	removed         int64             // records that compactions have removed since the start
 
 	cache        *cache

@@ -61,8 +61,9 @@ func (s *valueReader) listPlain(q *Query, rev int64, result *RangeResult) (err e
 	if q.Limit > 0 {
 		limit = q.Limit
 	}
-	walk(s.view.index, s.view.hashIndex, q.Span, func(e *keyEntry) bool {
-		r := e.recordAt(rev)
+	v := s.view
+	stopped := s.walk(q.Span, func(e *keyEntry) bool {
+		r := v.recordAt(e, rev)
 		if r == nil || r.tombstone {
 			return true
 		}
@@ -76,7 +77,7 @@ func (s *valueReader) listPlain(q *Query, rev int64, result *RangeResult) (err e
 		return !q.StopAtLimit || result.Count < most
 	})
 	result.More = result.Count > limit
-	return err
+	return cmp.Or(err, stopped)
 }
 
 // match is a key that the query has found.
@@ -119,10 +120,14 @@ func (v *View) Range(q Query) (RangeResult, error) {
 			return RangeResult{}, err
 		}
 	case q.CountOnly:
-		_, result.Count = v.findMatches(&q, rev)
+		if _, result.Count, err = s.findMatches(&q, rev); err != nil {
+			return RangeResult{}, err
+		}
 	default:
 		var matches []match
-		matches, result.Count = v.findMatches(&q, rev)
+		if matches, result.Count, err = s.findMatches(&q, rev); err != nil {
+			return RangeResult{}, err
+		}
 		if matches, err = s.filterAndSort(&q, matches); err != nil {
 			return RangeResult{}, err
 		}
@@ -139,13 +144,13 @@ func (v *View) Range(q Query) (RangeResult, error) {
 	return result, nil
 }
 
-func (v *View) findMatches(q *Query, rev int64) (matches []match, count int64) {
+func (s *valueReader) findMatches(q *Query, rev int64) (matches []match, count int64, err error) {
 	limit := q.fetchLimit()
 	if q.CountOnly {
 		limit = 0
 	}
-	walk(v.index, v.hashIndex, q.Span, func(e *keyEntry) bool {
-		if m, r := e.find(rev); !m.isZero() && !m.tombstone() {
+	err = s.walk(q.Span, func(e *keyEntry) bool {
+		if m, r := s.view.find(e, rev); !m.isZero() && !m.tombstone() {
 			if count++; count <= limit {
 				if r == nil {
 					r = m.partialRecord()
@@ -155,7 +160,7 @@ func (v *View) findMatches(q *Query, rev int64) (matches []match, count int64) {
 		}
 		return !q.StopAtLimit || count < limit
 	})
-	return matches, count
+	return matches, count, err
 }
 
 // filterAndSort applies the bounds and the sort order.

@@ -91,11 +91,15 @@ func (e *keyEntry) find(rev int64) (rowRef, *record) {
 }
 
 // recordAt is find for callers that need a record; it may be a partial one.
-func (e *keyEntry) recordAt(rev int64) *record {
-	if r := e.newest.Load(); r.main <= rev {
+func (v *View) recordAt(e *keyEntry, rev int64) *record {
+	if r := e.newest.Load(); r.main <= rev && v.changes == 0 {
 		return r
 	}
-	m, r := e.find(rev)
+	return orPartial(v.find(e, rev))
+}
+
+// orPartial returns the record that find has found, or a partial one for its reference.
+func orPartial(m rowRef, r *record) *record {
 	if r == nil && !m.isZero() {
 		return m.partialRecord()
 	}

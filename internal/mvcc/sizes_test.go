@@ -31,3 +31,28 @@ func TestSizesAreThoseOfTheViewsKeyValues(t *testing.T) {
 		t.Errorf("%q, %v; want %q", got, err, want)
 	}
 }
+
+func TestCountIsThatOfAWalk(t *testing.T) {
+	k := newFlushableKeyspace(t)
+	const keys = 5000
+	name := func(i int) []byte { return fmt.Appendf(nil, "%05d", i) }
+	for i := range keys {
+		k.put(string(name(2 * i)))
+	}
+	w := k.Begin()
+	w.Delete(mvcc.Span{Key: name(100), End: name(3000)}, func(string, mvcc.Item) {}) // they still count
+	w.End()
+	v := k.View()
+	for _, from := range []int{0, 1, 126, 4001, 2*keys - 2, 2 * keys} {
+		for _, length := range []int{-200, 0, 1, 126, 127, 128, 129, 130, 5000, 20000} {
+			to := max(from+length, 0)
+			want := max(min((to+1)/2, keys)-(from+1)/2, 0)
+			if got := v.Count(mvcc.Span{Key: name(from), End: name(to)}); got != want {
+				t.Errorf("%d keys from %d to %d, want %d", got, from, to, want)
+			}
+		}
+		if got, want := v.Count(mvcc.Span{Key: name(from), End: []byte{0}}), keys-(from+1)/2; got != want {
+			t.Errorf("%d keys from %d on, want %d", got, from, want)
+		}
+	}
+}

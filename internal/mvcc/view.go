@@ -1,6 +1,7 @@
 package mvcc
 
 import (
+	"cmp"
 	"fmt"
 	"sync/atomic"
 
@@ -25,20 +26,13 @@ type View struct {
 	cache        *cache
 	removedBelow *atomic.Int64 // see tooOldFor
 	openReader   OpenReader
-	inTxn        bool                  // the view of an open WriteTxn: nothing can be removed meanwhile
-	spend        func(bytes int) error // see WithBudget; may be nil
+	inTxn        bool  // the view of an open WriteTxn: nothing can be removed meanwhile
+	changes      int64 // if not 0, the view has only so many changes of its revision; see Pin
+	meter        Meter // may be nil
 }
 
 // Prefetch makes queries of these keys, which come next, wait less for memory.
 func (v *View) Prefetch(keys [][]byte) { v.hashIndex.prefetch(keys) }
-
-// WithBudget returns the view for a single answer. It calls spend with the bytes that the
-// answer collects; an error from spend ends the answer.
-func (v *View) WithBudget(spend func(bytes int) error) *View {
-	one := *v
-	one.spend = spend
-	return &one
-}
 
 // Revision returns the newest main revision of the view.
 func (v *View) Revision() int64 { return v.revision }
@@ -99,15 +93,15 @@ func walk(index *btree.BTreeG[*keyEntry], hashIndex *hashIndex, span Span, visit
 func (v *View) Items(span Span, visit func(Item) bool) (err error) {
 	s := valueReader{view: v}
 	defer s.close()
-	walk(v.index, v.hashIndex, span, func(e *keyEntry) bool {
-		r := e.recordAt(v.revision)
+	stopped := s.walk(span, func(e *keyEntry) bool {
+		r := v.recordAt(e, v.revision)
 		if r == nil || r.tombstone {
 			return true
 		}
 		err = s.complete(r)
 		return err == nil && visit(Item{r})
 	})
-	return err
+	return cmp.Or(err, stopped)
 }
 
 // KV returns the serialized KeyValue of an item, read-only.
@@ -128,17 +122,6 @@ type valueReader struct {
 
 // slabBytes is the largest size of a slab.
 const slabBytes = 64 << 10
-
-// charge counts the bytes of a KeyValue that the answer will hold.
-func (s *valueReader) charge(kv []byte) error {
-	if s.view.spend == nil {
-		return nil
-	}
-	return s.view.spend(len(kv) + kvOverhead)
-}
-
-// kvOverhead is what a KeyValue takes in an answer in addition to its bytes.
-const kvOverhead = 32
 
 // kv returns the serialized KeyValue of r for the answer, read-only.
 func (s *valueReader) kv(r *record) ([]byte, error) {
@@ -213,5 +196,6 @@ func (s *valueReader) copy(value []byte) []byte {
 func (s *valueReader) close() {
 	if s.reader != nil {
 		s.reader.Close()
+		s.reader = nil
 	}
 }

@@ -182,6 +182,12 @@ func (s *flushableKeyspace) flush() {
 	s.MarkStored(s.Revision())
 }
 
+// afterEachValue is a Meter that calls itself when a value has been gathered.
+type afterEachValue func()
+
+func (f afterEachValue) Gathered(int) error { f(); return nil }
+func (f afterEachValue) Visited(int) error  { return nil }
+
 // A long range opens the store for the first value that is not in memory. Values that it
 // needs later may have been written to the store, and evicted, since then.
 func TestRangeReadsValuesEvictedMeanwhile(t *testing.T) {
@@ -189,10 +195,7 @@ func TestRangeReadsValuesEvictedMeanwhile(t *testing.T) {
 	k.put("a")
 	k.flush()
 	k.put("b")
-	view := k.View().WithBudget(func(int) error { // after the first value, and before the second
-		k.flush()
-		return nil
-	})
+	view := k.View().WithMeter(afterEachValue(k.flush))
 	page, err := view.Range(mvcc.Query{Span: mvcc.Span{Key: []byte("a"), End: []byte("c")}})
 	if err != nil || len(page.KVs) != 2 {
 		t.Errorf("%d values, %v; want 2", len(page.KVs), err)

@@ -189,3 +189,10 @@ func (w *WriteTxn) readView() *View {
 
 // Range answers q. The answer includes the transaction's own changes.
 func (w *WriteTxn) Range(q Query) (RangeResult, error) { return w.readView().Range(q) }
+
+// RangeWithMeter is Range for an answer that m measures.
+func (w *WriteTxn) RangeWithMeter(q Query, m Meter) (RangeResult, error) {
+	v := w.readView()
+	v.meter = m
+	return v.Range(q)
+}

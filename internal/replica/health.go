@@ -30,7 +30,8 @@ type health struct {
 	appendSince  time.Time // since when the appender owes an answer; zero: it owes none
 	applied      uint64    // the applied index at the last check
 	applierSince time.Time // since when the applier has not moved although it has work
-	muted        bool      // the disk does not answer, and the log says so
+	muted        bool      // the disk or the applier does not answer, and the log says so
+	busy         bool      // it is the applier, which does not wait for the disk to take its rows
 	uncertain    bool      // this member must ask whether it still leads
 	asking       bool
 }
@@ -109,17 +110,32 @@ func (h *health) tick() {
 	stalled := h.stalled() >= limit
 	if stalled != h.muted {
 		h.muted = stalled
-		if stalled {
-			l.r.log.Error("the disk does not answer; this member does not lead until it does", sd.Message(sd.MessageDisk), slog.Duration("waited", limit))
-		} else {
-			l.r.log.Info("the disk answers again")
-		}
+		h.report(limit)
 	}
 	if stalled && !l.core.Leading() {
 		return // without ticks this member does not stand for election
 	}
 	l.core.Tick()
 	h.advance()
+}
+
+// report logs that the member has been stalled for the time of limit, and by what, or that this
+// has ended.
+func (h *health) report(limit time.Duration) {
+	l := h.loop
+	switch {
+	case !h.muted && h.busy:
+		l.r.log.Info("the log is applied again")
+	case !h.muted:
+		l.r.log.Info("the disk answers again")
+	case !h.appendSince.IsZero() && l.now.Sub(h.appendSince) >= limit, !l.r.flusher.hasRoom():
+		h.busy = false
+		l.r.log.Error("the disk does not answer; this member does not lead until it does", sd.Message(sd.MessageDisk), slog.Duration("waited", limit))
+	default:
+		h.busy = true
+		l.r.log.Error("applying the log takes long, as for a very large deletion or transaction; this member does not lead until it is done",
+			slog.Uint64("applied-index", h.applied), slog.Duration("waited", l.now.Sub(h.applierSince)))
+	}
 }
 
 // advance puts the election clock forward once, when the other members turn out to be up:

@@ -2,6 +2,8 @@ package replica
 
 import (
 	"errors"
+	"log/slog"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -166,5 +168,28 @@ func TestStandingStillIsNoHang(t *testing.T) {
 	h.noticePause()
 	if stalled := h.stalled(); stalled != 30*time.Millisecond {
 		t.Errorf("stalled for %v, want 30 ms", stalled)
+	}
+}
+
+func TestTheLogTellsABusyApplierFromASlowDisk(t *testing.T) {
+	for cause, stall := range map[string]func(*Replica){
+		"applying the log takes long": func(*Replica) {},
+		"the disk does not answer":    func(r *Replica) { r.loop.health.appends() },
+		"the disk does not answer;":   func(r *Replica) { r.flusher.bytes = r.options.PendingBytes },
+	} {
+		r := newHome(t).open(t)
+		var log strings.Builder
+		r.Replica.log = slog.New(slog.NewTextHandler(&log, nil))
+		h := &r.loop.health
+		r.loop.lastToApply = r.applied.Load() + 1
+		stall(r.Replica)
+		h.stalled()
+		r.loop.setTime(r.loop.now.Add(time.Hour))
+		h.tick()
+		if !strings.Contains(log.String(), cause) || strings.Count(log.String(), "level=ERROR") != 1 {
+			t.Errorf("want %q, the log has %s", cause, &log)
+		}
+		r.log.Close()
+		r.store.Close()
 	}
 }

@@ -18,7 +18,7 @@ import (
 // transaction it returns the ranges of both branches. KeysOf returns the keys of a lease.
 func accesses(r *Request, keysOf func(lease.ID) []string) iter.Seq[auth.Access] {
 	return func(yield func(auth.Access) bool) {
-		w := walker{keysOf, yield}
+		w := walker{keysOf: keysOf, yield: yield}
 		switch {
 		case r.Put != nil:
 			w.put(r.Put)
@@ -39,6 +39,8 @@ func accesses(r *Request, keysOf func(lease.ID) []string) iter.Seq[auth.Access] 
 type walker struct {
 	keysOf func(lease.ID) []string
 	yield  func(auth.Access) bool
+	first  int64          // the first lease that was visited
+	others map[int64]bool // the others; most commands have none
 }
 
 func (w *walker) read(key, end []byte) bool { return w.yield(auth.Access{Key: key, End: end}) }
@@ -47,10 +49,18 @@ func (w *walker) write(key, end []byte) bool {
 	return w.yield(auth.Access{Key: key, End: end, Write: true})
 }
 
-// lease visits the keys of a lease: whoever revokes it deletes them.
+// lease visits the keys of a lease: whoever revokes it deletes them. Each lease is visited once,
+// however many puts name it.
 func (w *walker) lease(id int64) bool {
-	if id == 0 {
+	switch {
+	case id == 0, id == w.first, w.others[id]:
 		return true
+	case w.first == 0:
+		w.first = id
+	case w.others == nil:
+		w.others = map[int64]bool{id: true}
+	default:
+		w.others[id] = true
 	}
 	for _, key := range w.keysOf(lease.ID(id)) {
 		if !w.yield(auth.Access{Key: []byte(key), Write: true, OfLease: true}) {

@@ -38,7 +38,8 @@ type (
 		Revision  int64
 		Succeeded bool
 		Responses []any
-		one       [1]any // memory for Responses
+		one       [1]any         // memory for Responses
+		deferred  *deferredReads // see Incomplete
 	}
 	// CompactReply answers a Compact.
 	CompactReply struct{ Revision int64 }

@@ -67,6 +67,8 @@ type Machine struct {
 	term    uint64
 	counts  Counts
 	reads   *readCounts
+
+	allowance allowance // of the transaction that runs; here, so that it takes no allocation
 }
 
 // Entry is an entry of the log. If it has neither Request nor Change, it is the empty

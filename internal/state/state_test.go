@@ -56,25 +56,30 @@ func (c *conversation) apply(r *Request) Outcome {
 	return out
 }
 
-// flush commits all rows, as the flusher does.
-func (c *conversation) flush() {
-	for more := true; more; {
-		rev := c.machine.Revision()
-		if b := c.machine.TakeBatch(); b != nil {
-			if err := c.disk.Commit(store.Stamp{Index: c.index, Term: 1}, b); err != nil {
+// commit commits the rows so far, and computes the hash that a compaction waits for.
+func (c *conversation) commit() {
+	rev := c.machine.Revision()
+	if b := c.machine.TakeBatch(); b != nil {
+		if err := c.disk.Commit(store.Stamp{Index: c.index, Term: 1}, b); err != nil {
+			c.t.Fatal(err)
+		}
+	}
+	c.machine.MarkStored(rev)
+	if h := c.machine.PendingHash(); h != nil {
+		for left := true; left; {
+			var err error
+			if left, err = h.Step(2); err != nil {
 				c.t.Fatal(err)
 			}
 		}
-		c.machine.MarkStored(rev)
-		if h := c.machine.PendingHash(); h != nil {
-			for left := true; left; {
-				var err error
-				if left, err = h.Step(2); err != nil {
-					c.t.Fatal(err)
-				}
-			}
-			c.machine.FinishHash(h)
-		}
+		c.machine.FinishHash(h)
+	}
+}
+
+// flush commits all rows, as the flusher does.
+func (c *conversation) flush() {
+	for more := true; more; {
+		c.commit()
 		more = c.machine.Sweep(2)
 	}
 	if b := c.machine.TakeBatch(); b != nil {

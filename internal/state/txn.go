@@ -27,6 +27,7 @@ type txnRun struct {
 	write     *mvcc.WriteTxn // the source; nil: the transaction only reads
 	machine   *Machine
 	needReply bool // ranges run only if a caller waits for them
+	deferred  []deferredRange
 }
 
 // prepare runs the first two steps. Path is what evalCompares returns.
@@ -52,13 +53,18 @@ func (m *Machine) txn(r *pb.TxnRequest, needReply bool) Outcome {
 		return Outcome{Err: err}
 	}
 	defer m.counts.endTxn(m.counts.calls())
+	m.allowance = allowance{inlineKeys, inlineBytes}
 	reply, _, err := x.run(r, path)
 	if err != nil {
 		w.End()
 		return Outcome{Fatal: err}
 	}
 	reply.Revision = w.Revision()
-	return endWrite(w, reply)
+	out := endWrite(w, reply)
+	if x.deferred != nil {
+		reply.deferred = &deferredReads{m.keys.Pin(), x.deferred}
+	}
+	return out
 }
 
 // ReadTxn runs a read-only transaction on the view.
@@ -276,6 +282,9 @@ func (x *txnRun) read(r *pb.RangeRequest) (*RangeReply, error) {
 		return &RangeReply{Revision: x.source.Revision()}, nil
 	}
 	x.counts.Ranges++
+	if x.write != nil {
+		return x.readOrDefer(query(r))
+	}
 	page, err := x.source.Range(query(r))
 	if err != nil {
 		return nil, err

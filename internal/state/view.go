@@ -43,15 +43,10 @@ func (m *Machine) View() *View {
 	}
 }
 
-// WithBudget returns the view for a single answer. It calls spend with the bytes that the
-// answer collects; an error from spend ends the answer. If spend is nil, nothing is
-// counted.
-func (v *View) WithBudget(spend func(bytes int) error) *View {
-	if spend == nil {
-		return v
-	}
+// WithMeter returns the view for a single answer, which m measures.
+func (v *View) WithMeter(m mvcc.Meter) *View {
 	one := *v
-	one.Keys = v.Keys.WithBudget(spend)
+	one.Keys = v.Keys.WithMeter(m)
 	return &one
 }
 

@@ -1,0 +1,100 @@
+package api
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"kvd/internal/state"
+)
+
+// fill puts n keys with this prefix, in one revision.
+func (s *fakeMember) fill(prefix string, n int, value []byte) {
+	s.t.Helper()
+	r := &pb.TxnRequest{}
+	for i := range n {
+		r.Success = append(r.Success, putOp(fmt.Sprintf("%s%07d", prefix, i), value, 0))
+	}
+	must(s.apply(state.Entry{Request: &state.Request{Txn: r}}))(s.t)
+}
+
+// nestedCompares returns a transaction with n times n compares of all keys that begin with prefix.
+func nestedCompares(prefix string, n int) *pb.TxnRequest {
+	compare := &pb.Compare{Result: pb.Compare_NOT_EQUAL, Target: pb.Compare_VERSION, Key: []byte(prefix), RangeEnd: prefixEnd(prefix)}
+	inner := &pb.RequestOp{Request: &pb.RequestOp_RequestTxn{RequestTxn: &pb.TxnRequest{Compare: slices.Repeat([]*pb.Compare{compare}, n)}}}
+	return &pb.TxnRequest{Success: append(slices.Repeat([]*pb.RequestOp{inner}, n), putOp(prefix, nil, 0))}
+}
+
+func TestHeavyTransactionNeverReachesTheLog(t *testing.T) {
+	s := newFakeMember(t)
+	s.fill("a", 2000, nil)
+	s.fill("b", 2000, nil)
+	conn := serve(t, s, Options{})
+	enableAuth(t, conn)
+	kv, ann := pb.NewKVClient(conn), logIn(t, conn, "ann")
+	applied := s.View().Applied
+
+	_, err := kv.Txn(ann, nestedCompares("a", 62))
+	if status.Code(err) != codes.ResourceExhausted || !strings.Contains(err.Error(), "max-txn-keys (400000)") {
+		t.Errorf("62 times 62 compares of 2000 keys: %v", err)
+	}
+	// The errors that etcd has come first.
+	_, err = kv.Txn(ann, nestedCompares("b", 62))
+	expectError(t, err, codes.PermissionDenied, textDenied)
+	_, err = kv.Txn(ann, nestedCompares("a", 64))
+	expectError(t, err, codes.InvalidArgument, "etcdserver: too many operations in txn request")
+	if s.View().Applied != applied {
+		t.Error("a refused transaction is in the log")
+	}
+	must(kv.Txn(ann, nestedCompares("a", 10)))(t)
+}
+
+func TestWeightMayBeUnlimited(t *testing.T) {
+	s := newFakeMember(t)
+	s.fill("a", 2000, nil)
+	must(pb.NewKVClient(serve(t, s, Options{MaxTxnKeys: -1})).Txn(t.Context(), nestedCompares("a", 25)))(t)
+}
+
+func TestBigRangesOfAWritingTransactionAreReadWithinTheBudget(t *testing.T) {
+	const keys = 2 * bigRange
+	s := newFakeMember(t)
+	s.fill("a", keys, nil)
+	s.fill("b", keys, make([]byte, 1<<10))
+	conn, a := serving(t, s, Options{RangeBytes: 1 << 20})
+	move := func(prefix string) *pb.TxnRequest {
+		from, to := []byte(prefix), prefixEnd(prefix)
+		return &pb.TxnRequest{Success: []*pb.RequestOp{
+			rangeOp(&pb.RangeRequest{Key: from, RangeEnd: to}),
+			{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: from, RangeEnd: to}}},
+		}}
+	}
+	for name, kv := range map[string]pb.KVClient{"gRPC": pb.NewKVClient(conn), "within the process": pb.NewKVClient(a.Local())} {
+		r := must(kv.Txn(t.Context(), move("a")))(t)
+		if got := r.Responses[0].GetResponseRange(); len(got.Kvs) != keys || got.Header.Revision != r.Header.Revision-1 {
+			t.Errorf("%s: %d keys at revision %d of %d", name, len(got.Kvs), got.Header.Revision, r.Header.Revision)
+		}
+		s.fill("a", keys, nil)
+	}
+	_, err := pb.NewKVClient(conn).Txn(t.Context(), move("b"))
+	want := fmt.Sprintf("was applied (succeeded: true, revision %d)", s.View().Keys.Revision())
+	if status.Code(err) != codes.Unknown || !strings.Contains(err.Error(), want) || !strings.Contains(err.Error(), "range-memory-bytes") {
+		t.Errorf("2 MB: %v", err)
+	}
+}
+
+// Keys of earlier holders stay in the index until a compaction.
+func TestLockWithManyEarlierHolders(t *testing.T) {
+	s := newFakeMember(t)
+	s.fill("name/", 2*bigRange, nil)
+	must(s.apply(state.Entry{Request: &state.Request{DeleteRange: &pb.DeleteRangeRequest{Key: []byte("name/"), RangeEnd: prefixEnd("name/")}}}))(t)
+	_, a := serving(t, s, Options{})
+	reply := must(a.locks.putKey(t.Context(), &lockKey{prefix: "name/", key: "name/1"}, nil, false))(t)
+	if holder := must(singleKV(reply.Responses[1]))(t); string(holder.Key) != "name/1" {
+		t.Errorf("%q holds the lock", holder.Key)
+	}
+}

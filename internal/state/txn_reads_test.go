@@ -1,0 +1,99 @@
+package state
+
+import (
+	"bytes"
+	"errors"
+	"math/rand/v2"
+	"slices"
+	"testing"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"kvd/internal/testseed"
+)
+
+// randomOps returns writes of a few keys, and ranges of them in between.
+func randomOps(rng *rand.Rand, rev int64) (ops []*pb.RequestOp) {
+	key := func() string { return string(rune('a' + rng.IntN(5))) }
+	for range 1 + rng.IntN(8) {
+		switch rng.IntN(5) {
+		case 0, 1:
+			ops = append(ops, opPut(key(), []byte(key())))
+		case 2:
+			ops = append(ops, opDelete(key(), key()))
+		default:
+			op := opRange(key(), []string{"", "f"}[rng.IntN(2)])
+			r := op.GetRequestRange()
+			r.Revision, r.KeysOnly, r.SortTarget = rev*rng.Int64N(2), rng.IntN(3) == 0, pb.RangeRequest_SortTarget(rng.IntN(5))
+			ops = append(ops, op)
+		}
+	}
+	return ops
+}
+
+// Each transaction runs on two machines. On one it begins with a big range, so that all its
+// ranges are deferred; they are read when other writes and a compaction have followed.
+func TestDeferredRangesSeeWhatTheTransactionSaw(t *testing.T) {
+	rng := rand.New(rand.NewPCG(testseed.New(t, testseed.Variable), 0))
+	inline, deferring := newConversation(t), newConversation(t)
+	both := func(r *Request) { inline.apply(r); deferring.apply(r) }
+	both(&Request{Txn: txnOf(puts("z", inlineKeys+1)...)})
+	for round := range 200 {
+		ops := randomOps(rng, inline.machine.Revision())
+		want := inline.apply(&Request{Txn: txnOf(ops...)}).Reply.(*TxnReply)
+		got := deferring.apply(&Request{Txn: txnOf(slices.Insert(ops, 0, opRange("z", "\x00"))...)}).Reply.(*TxnReply)
+		if want.Incomplete() || !got.Incomplete() {
+			t.Fatalf("incomplete: with small ranges %t, with a big one %t", want.Incomplete(), got.Incomplete())
+		}
+		later := rng.IntN(4)
+		if round%20 == 0 {
+			later = 1000 // the records become history
+		}
+		for range later {
+			both(&Request{Txn: txnOf(randomOps(rng, 0)...)})
+		}
+		both(&Request{Put: &pb.PutRequest{Key: []byte("other")}})
+		both(&Request{Compaction: &pb.CompactionRequest{Revision: inline.machine.Revision()}})
+		if deferring.flushAndSweep(); deferring.machine.View().Swept == deferring.machine.Revision() {
+			t.Fatal("the compaction has not waited")
+		}
+		if err := got.Complete(nil); err != nil {
+			t.Fatal(err)
+		}
+		if n := len(got.Responses[0].(*RangeReply).KVs); n != inlineKeys+1 {
+			t.Fatalf("the big range has %d keys", n)
+		}
+		if got.Responses = got.Responses[1:]; !bytes.Equal(got.AppendTo(nil, Header{}), want.AppendTo(nil, Header{})) {
+			t.Fatalf("the replies differ for %v", txnOf(ops...))
+		}
+		deferring.flush() // it returns when the compaction is done
+	}
+}
+
+// flushAndSweep commits all rows, and does as much of a compaction as can be done.
+func (c *conversation) flushAndSweep() {
+	c.commit()
+	c.machine.Sweep(1 << 20)
+}
+
+type refusingMeter struct{ err error }
+
+func (m refusingMeter) Gathered(int) error { return m.err }
+func (m refusingMeter) Visited(int) error  { return m.err }
+
+func TestLargeValuesAreDeferredAndAFailedReadHoldsUpNoCompaction(t *testing.T) {
+	c := newConversation(t)
+	c.apply(&Request{Txn: txnOf(opPut("a", make([]byte, inlineBytes/4)))})
+	reply := c.apply(&Request{Txn: txnOf(append(times(5, opRange("a", "")), opPut("a", nil))...)}).Reply.(*TxnReply)
+	if !reply.Incomplete() {
+		t.Fatal("the applier has read all values")
+	}
+	refused := errors.New("refused")
+	if err := reply.Complete(refusingMeter{refused}); !errors.Is(err, refused) {
+		t.Fatal(err)
+	}
+	c.apply(&Request{Compaction: &pb.CompactionRequest{Revision: c.machine.Revision()}})
+	if c.flushAndSweep(); c.machine.View().Swept != c.machine.Revision() {
+		t.Error("the compaction waits")
+	}
+}

@@ -1,0 +1,157 @@
+package state
+
+import (
+	"bytes"
+	"slices"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"kvd/internal/mvcc"
+)
+
+// Weights of the parts of a transaction. The unit is the time that it takes to visit a key.
+const (
+	opWeight    = 16  // any compare or operation
+	spanWeight  = 64  // and one of a range, which must be searched for
+	valueWeight = 32  // and each value that the applier reads, perhaps from the store
+	weightBytes = 128 // of such values weigh as much as a key
+)
+
+// Weigh returns how much work a transaction is, in keys to visit. It stops at some weight above
+// limit, so that its own work is bounded, too.
+//
+// One pass over the index is free for ranges and one for deletions: a Range or a DeleteRange
+// may do as much. A transaction of single keys without nested ones weighs nothing, because the
+// number of its operations is bounded.
+func (v *View) Weigh(r *pb.TxnRequest, limit int64) int64 {
+	if isFlat(r) {
+		return 0
+	}
+	s := scale{keys: v.Keys, limit: limit}
+	if countPuts(r) > spanWeight { // fewer are covered by spanWeight
+		s.puts = appendPuts(nil, r)
+		slices.SortFunc(s.puts, bytes.Compare)
+	}
+	p := s.txn(r)
+	pass := int64(v.Keys.IndexedKeys() + len(s.puts))
+	return s.weight + max(p.read-pass, 0) + max(p.deleted-pass, 0)
+}
+
+// isFlat reports whether a transaction has neither ranges of keys nor nested transactions.
+func isFlat(r *pb.TxnRequest) bool {
+	for _, c := range r.Compare {
+		if len(c.RangeEnd) > 0 {
+			return false
+		}
+	}
+	for _, ops := range [...][]*pb.RequestOp{r.Success, r.Failure} {
+		for _, op := range ops {
+			if op.GetRequestTxn() != nil || len(op.GetRequestRange().GetRangeEnd()) > 0 || len(op.GetRequestDeleteRange().GetRangeEnd()) > 0 {
+				return false
+			}
+		}
+	}
+	return true
+}
+
+// eachPut calls visit for the puts of all branches and levels.
+func eachPut(r *pb.TxnRequest, visit func(*pb.PutRequest)) {
+	for _, ops := range [...][]*pb.RequestOp{r.Success, r.Failure} {
+		for _, op := range ops {
+			if put := op.GetRequestPut(); put != nil {
+				visit(put)
+			} else if nested := op.GetRequestTxn(); nested != nil {
+				eachPut(nested, visit)
+			}
+		}
+	}
+}
+
+func countPuts(r *pb.TxnRequest) (n int) {
+	eachPut(r, func(*pb.PutRequest) { n++ })
+	return n
+}
+
+func appendPuts(keys [][]byte, r *pb.TxnRequest) [][]byte {
+	eachPut(r, func(put *pb.PutRequest) { keys = append(keys, put.Key) })
+	return keys
+}
+
+// scale weighs one transaction.
+type scale struct {
+	keys   *mvcc.View
+	puts   [][]byte // sorted; the transaction's ranges and deletions visit these keys, too
+	limit  int64
+	weight int64 // of all branches, without the visits of ranges and deletions
+}
+
+// visits are the keys that ranges and deletions visit, each in the branch that has more.
+type visits struct{ read, deleted int64 }
+
+func (s *scale) txn(r *pb.TxnRequest) visits {
+	for _, c := range r.Compare {
+		if s.weight > s.limit {
+			break
+		}
+		s.compare(c)
+	}
+	then, otherwise := s.ops(r.Success), s.ops(r.Failure)
+	return visits{max(then.read, otherwise.read), max(then.deleted, otherwise.deleted)}
+}
+
+func (s *scale) compare(c *pb.Compare) {
+	span, keys := mvcc.Span{Key: c.Key, End: c.RangeEnd}, int64(1)
+	if !span.Single() {
+		keys = int64(s.keys.Count(span))
+		s.weight += spanWeight + keys
+	}
+	s.weight += opWeight
+	if c.Target == pb.Compare_VALUE {
+		s.values(span, keys)
+	}
+}
+
+// values weighs reading the values of a span with so many keys.
+func (s *scale) values(span mvcc.Span, keys int64) {
+	if s.weight += keys * valueWeight; s.weight <= s.limit {
+		s.weight += s.keys.NewestBytes(span) / weightBytes
+	}
+}
+
+func (s *scale) ops(ops []*pb.RequestOp) (sum visits) {
+	for _, op := range ops {
+		if s.weight > s.limit {
+			break
+		}
+		s.weight += opWeight
+		switch o := op.Request.(type) {
+		case *pb.RequestOp_RequestRange:
+			sum.read += s.span(mvcc.Span{Key: o.RequestRange.GetKey(), End: o.RequestRange.GetRangeEnd()})
+		case *pb.RequestOp_RequestDeleteRange:
+			sum.deleted += s.span(mvcc.Span{Key: o.RequestDeleteRange.GetKey(), End: o.RequestDeleteRange.GetRangeEnd()})
+		case *pb.RequestOp_RequestPut:
+			if readsPrevious(o.RequestPut) {
+				s.values(mvcc.Span{Key: o.RequestPut.Key}, 1)
+			}
+		case *pb.RequestOp_RequestTxn:
+			nested := s.txn(o.RequestTxn)
+			sum.read += nested.read
+			sum.deleted += nested.deleted
+		}
+	}
+	return sum
+}
+
+// span weighs the search for a span, and returns how many keys an operation on it visits.
+func (s *scale) span(span mvcc.Span) int64 {
+	if span.Single() {
+		return 0
+	}
+	s.weight += spanWeight
+	from, _ := slices.BinarySearchFunc(s.puts, span.Key, bytes.Compare)
+	to := len(s.puts)
+	if !span.Open() {
+		to, _ = slices.BinarySearchFunc(s.puts, span.End, bytes.Compare)
+	}
+	return int64(s.keys.Count(span) + max(to-from, 0))
+}
