@@ -71,6 +71,8 @@ type core struct {
 	log       *slog.Logger
 	metrics   *metrics
 	budget    *budget
+	bigReads  *turns
+	bigWrites *turns
 	streams   rpc.Streams // calls that the server may have to end
 }
 
@@ -110,6 +112,11 @@ func (c *core) propose(ctx context.Context, req *state.Request, raw []byte) (any
 	if err != nil {
 		return nil, err
 	}
+	return c.encodeResult(ctx, result)
+}
+
+// encodeResult encodes the result of a command.
+func (c *core) encodeResult(ctx context.Context, result any) (any, error) {
 	if r, ok := incomplete(result); ok {
 		return c.encodeIncomplete(ctx, r)
 	}

@@ -72,6 +72,7 @@ func (k *kv) rangeKeys(ctx context.Context, r *pb.RangeRequest, _ []byte) (any, 
 	var h *reservation
 	if len(r.RangeEnd) > 0 { // a single value is no larger than a request may be
 		m = k.newMeter(ctx)
+		defer m.endTurn()
 		h = m.memory
 	}
 	v, page, err := k.answerRange(ctx, r, callerMay(ctx, &state.Request{Range: r}), m)
@@ -168,7 +169,11 @@ func (k *kv) deleteRange(ctx context.Context, r *pb.DeleteRangeRequest, raw []by
 	if err := checkDelete(r); err != nil {
 		return nil, err
 	}
-	return k.propose(ctx, &state.Request{DeleteRange: r}, raw)
+	req := &state.Request{DeleteRange: r}
+	if len(r.RangeEnd) > 0 && k.member.View().Keys.Count(mvcc.Span{Key: r.Key, End: r.RangeEnd}) > bigWrite {
+		return k.proposeInTurn(ctx, req, raw)
+	}
+	return k.propose(ctx, req, raw)
 }
 
 func (k *kv) txn(ctx context.Context, r *pb.TxnRequest, raw []byte) (any, error) {
@@ -181,10 +186,7 @@ func (k *kv) txn(ctx context.Context, r *pb.TxnRequest, raw []byte) (any, error)
 	}
 	only, barrier := readsOnly(r)
 	if !only {
-		if err := k.checkWeight(ctx, req); err != nil {
-			return nil, err
-		}
-		return k.propose(ctx, req, raw)
+		return k.proposeTxn(ctx, req, raw)
 	}
 	if t, ok := ctx.(*trace); ok {
 		return t.later(ctx, func(ctx context.Context) (any, error) { return k.readTxn(ctx, r, barrier) })
@@ -201,6 +203,7 @@ func (k *kv) readTxn(ctx context.Context, r *pb.TxnRequest, barrier bool) (any, 
 	req := &state.Request{Txn: r}
 	began := time.Now()
 	m := k.newMeter(ctx)
+	defer m.endTurn()
 	v, reply, err := read(k.core, callerMay(ctx, req), func(v *state.View) (*state.TxnReply, error) { return m.on(v).ReadTxn(r) })
 	k.metrics.readTxns.observe(time.Since(began), err)
 	if err != nil {

@@ -10,11 +10,13 @@ import (
 type meter struct {
 	ctx     context.Context
 	memory  *reservation // nil: not counted
-	visited int          // keys
+	turns   *turns
+	visited int // keys, since the read or its turn began
+	hasTurn bool
 }
 
 func (c *core) newMeter(ctx context.Context) *meter {
-	return &meter{ctx: ctx, memory: c.budget.reserve(ctx)}
+	return &meter{ctx: ctx, memory: c.budget.reserve(ctx), turns: c.bigReads}
 }
 
 // on returns the view whose reads m measures. A nil meter measures nothing.
@@ -33,10 +35,31 @@ func (m *meter) Gathered(bytes int) error {
 	return m.memory.add(bytes)
 }
 
-// Visited ends a big read whose caller has gone.
-func (m *meter) Visited(keys int) error {
-	if m.visited += keys; m.visited <= bigRange {
+// turnKeys is how many keys a read visits in one turn: some milliseconds of work.
+const turnKeys = 32 << 10
+
+// Visited makes a read that turns out to be big wait for its turn, and ends it if its caller has
+// gone. A request does not tell how big it is: one with a limit counts all keys of its range.
+func (m *meter) Visited(keys int) (err error) {
+	m.visited += keys
+	switch {
+	case !m.hasTurn && m.visited > bigRange:
+		err = m.turns.acquire(m.ctx, clientOf(m.ctx))
+	case m.visited > turnKeys:
+		err = m.turns.yield(m.ctx, clientOf(m.ctx))
+	default:
 		return nil
 	}
-	return m.ctx.Err()
+	if m.visited, m.hasTurn = 0, err == nil; err != nil {
+		return err
+	}
+	return context.Cause(m.ctx)
+}
+
+// endTurn must be called when the answer is made, and before anything waits for the client.
+func (m *meter) endTurn() {
+	if m.hasTurn {
+		m.hasTurn = false
+		m.turns.release()
+	}
 }

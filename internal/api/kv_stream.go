@@ -43,7 +43,9 @@ func (k *kv) rangeStream(c *call) error {
 		}
 	}
 	if r.CountOnly {
-		v, page, err := k.rangeNow(r, ok, nil)
+		m := k.newMeter(c.ctx) // a count takes no memory
+		v, page, err := k.rangeNow(r, ok, m)
+		m.endTurn()
 		if err != nil {
 			return err
 		}
@@ -62,6 +64,7 @@ func (k *kv) sorted(c *call, r *pb.RangeRequest, ok permission) error {
 	m := k.newMeter(c.ctx)
 	defer m.memory.release()
 	v, page, err := k.rangeNow(r, ok, m)
+	m.endTurn()
 	if err != nil {
 		return err
 	}
@@ -107,6 +110,7 @@ func (k *kv) chunks(c *call, r *pb.RangeRequest, ok permission) error {
 		if err == nil && page.More && r.Limit == left { // the last message must count the keys beyond the limit
 			page, err = m.on(v).Range(r)
 		}
+		m.endTurn()
 		if errors.Is(err, mvcc.ErrViewTooOld) {
 			m.memory.release()
 			v = k.member.View() // the next attempt may find the revision compacted

@@ -9,19 +9,46 @@ import (
 	"kvd/internal/state"
 )
 
-// checkWeight refuses a transaction that would keep the appliers of all members busy for long. Once
-// it is in the log, it has to be applied. It is the last check, as etcd has none such, and a caller
-// without permission learns nothing of the number of keys.
-func (k *kv) checkWeight(ctx context.Context, req *state.Request) error {
+// bigWrite is the work, in keys, above which a command takes turns with others of its size.
+const bigWrite = 10_000
+
+// proposeTxn proposes a transaction, unless it would keep the appliers of all members busy for
+// long: once it is in the log, it has to be applied. This is the last check, as etcd has none such,
+// and a caller without permission learns nothing of the number of keys.
+func (k *kv) proposeTxn(ctx context.Context, req *state.Request, raw []byte) (any, error) {
 	v, limit := k.member.View(), k.o.MaxTxnKeys
-	if limit < 0 || v.Weigh(req.Txn, limit) <= limit {
-		return nil
+	weight, deleted := v.Weigh(req.Txn, max(limit, bigWrite))
+	switch {
+	case limit > 0 && weight > limit:
+		if err := permit(ctx, v, req); err != nil {
+			return nil, err
+		}
+		return nil, status.Errorf(codes.ResourceExhausted,
+			"etcdserver: the transaction would visit more keys than max-txn-keys (%d) allows; split it, or ask the cluster's operator to raise that option", limit)
+	case weight+deleted > bigWrite:
+		return k.proposeInTurn(ctx, req, raw)
 	}
-	if err := permit(ctx, v, req); err != nil {
-		return err
+	return k.propose(ctx, req, raw)
+}
+
+// proposeInTurn is propose for a command that takes the applier long. This member has one such in
+// the log at a time, so that other commands get in between.
+func (k *kv) proposeInTurn(ctx context.Context, req *state.Request, raw []byte) (any, error) {
+	run := func(ctx context.Context) (any, error) {
+		if err := k.bigWrites.acquire(ctx, clientOf(ctx)); err != nil {
+			return nil, err
+		}
+		result, err := k.submit(context.WithoutCancel(ctx), req, raw) // it is applied even if its caller goes
+		k.bigWrites.release()
+		if err != nil {
+			return nil, err
+		}
+		return k.encodeResult(ctx, result)
 	}
-	return status.Errorf(codes.ResourceExhausted,
-		"etcdserver: the transaction would visit more keys than max-txn-keys (%d) allows; split it, or ask the cluster's operator to raise that option", limit)
+	if t, ok := ctx.(*trace); ok {
+		return t.later(ctx, run)
+	}
+	return run(ctx)
 }
 
 // completeTxn reads the ranges that the applier has left to the caller.
@@ -41,6 +68,7 @@ func completeTxn(reply *state.TxnReply, m *meter) error {
 // encodeIncomplete completes the reply of a transaction and encodes it.
 func (c *core) encodeIncomplete(ctx context.Context, reply *state.TxnReply) (any, error) {
 	m := c.newMeter(ctx)
+	defer m.endTurn()
 	if err := completeTxn(reply, m); err != nil {
 		m.memory.release()
 		return nil, err

@@ -265,6 +265,7 @@ func (l *locks) runTxn(ctx context.Context, r *pb.TxnRequest) (*state.TxnReply, 
 	if r, ok := incomplete(reply); ok {
 		m := l.newMeter(ctx)
 		defer m.memory.release()
+		defer m.endTurn()
 		return r, completeTxn(r, m)
 	}
 	return reply.(*state.TxnReply), nil

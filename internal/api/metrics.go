@@ -106,6 +106,16 @@ func (m *metrics) watchBudget(registry prometheus.Registerer, b *budget) {
 	}, func() float64 { return float64(b.refused.Load()) }))
 }
 
+// watchTurns registers the numbers of calls that wait for their turn, by kind.
+func (m *metrics) watchTurns(registry prometheus.Registerer, kinds map[string]*turns) {
+	for kind, t := range kinds {
+		registry.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
+			Name: "kvd_big_requests_waiting", Help: "Reads and writes of many keys that wait for their turn.",
+			ConstLabels: prometheus.Labels{"kind": kind},
+		}, func() float64 { return float64(t.waiters()) }))
+	}
+}
+
 // promoted counts the result of a promotion.
 func (m *metrics) promoted(err error) {
 	if err != nil {

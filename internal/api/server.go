@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
+	"runtime"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -69,6 +70,7 @@ func New(o Options, p Dependencies) *Server {
 		o: o.Complete(), member: timedMember{p.Member, p.Tracer}, store: p.Store,
 		clusterID: p.Cluster, memberID: p.ID, log: p.Log,
 		metrics: newMetrics(p.Registry, o.Extensive), budget: &budget{limit: o.RangeBytes},
+		bigReads: newTurns(max(runtime.GOMAXPROCS(0)-1, 1)), bigWrites: newTurns(1),
 	}
 	peers := p.Peers
 	if peers == nil {
@@ -89,6 +91,7 @@ func New(o Options, p Dependencies) *Server {
 	s.locks = &locks{core: c, kv: s.kv, leases: s.leases, hub: p.Hub}
 	c.metrics.watchGate(p.Registry, s.calls.gate)
 	c.metrics.watchBudget(p.Registry, s.kv.budget)
+	c.metrics.watchTurns(p.Registry, map[string]*turns{"read": c.bigReads, "write": c.bigWrites})
 	s.register()
 	s.server = rpc.NewServer(rpc.Options{
 		Handlers: s.calls.handlers, TLS: listen.ConnectionState, User: listen.LocalUser, TryWriter: listen.TryWriter, Stats: p.Stats, Malformed: c.unreadable,

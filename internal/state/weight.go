@@ -22,10 +22,10 @@ const (
 //
 // One pass over the index is free for ranges and one for deletions: a Range or a DeleteRange
 // may do as much. A transaction of single keys without nested ones weighs nothing, because the
-// number of its operations is bounded.
-func (v *View) Weigh(r *pb.TxnRequest, limit int64) int64 {
+// number of its operations is bounded. Deleted is how many keys the deletions visit, free or not.
+func (v *View) Weigh(r *pb.TxnRequest, limit int64) (weight, deleted int64) {
 	if isFlat(r) {
-		return 0
+		return 0, 0
 	}
 	s := scale{keys: v.Keys, limit: limit}
 	if countPuts(r) > spanWeight { // fewer are covered by spanWeight
@@ -34,7 +34,7 @@ func (v *View) Weigh(r *pb.TxnRequest, limit int64) int64 {
 	}
 	p := s.txn(r)
 	pass := int64(v.Keys.IndexedKeys() + len(s.puts))
-	return s.weight + max(p.read-pass, 0) + max(p.deleted-pass, 0)
+	return s.weight + max(p.read-pass, 0) + max(p.deleted-pass, 0), p.deleted
 }
 
 // isFlat reports whether a transaction has neither ranges of keys nor nested transactions.

@@ -1,0 +1,116 @@
+package api
+
+import (
+	"context"
+	"slices"
+	"sync"
+
+	"kvd/internal/rpc"
+)
+
+// turns lets a few calls at once do long work. The others wait, round robin by client and
+// first come, first served within a client. The gate bounds how many wait.
+type turns struct {
+	mu      sync.Mutex
+	free    int                        // 0 while anybody waits
+	waiting map[string][]chan struct{} // by client; closed when it is the call's turn; no list is empty
+	order   []string                   // the clients in waiting; the first is next
+}
+
+func newTurns(atOnce int) *turns {
+	return &turns{free: atOnce, waiting: map[string][]chan struct{}{}}
+}
+
+// clientOf returns who takes turns with others: the user, or without one the connection.
+func clientOf(ctx context.Context) string {
+	if who := callerOf(ctx); who.known {
+		return "user " + who.name
+	}
+	return rpc.PeerOf(ctx).Address()
+}
+
+// acquire waits for a turn. Unless it returns an error, release must follow.
+func (t *turns) acquire(ctx context.Context, client string) error {
+	t.mu.Lock()
+	if t.free > 0 {
+		t.free--
+		t.mu.Unlock()
+		return nil
+	}
+	turn := t.enqueueLocked(client, len(t.waiting[client]))
+	t.mu.Unlock()
+	return t.wait(ctx, client, turn)
+}
+
+// yield lets other clients have a turn before the caller goes on. The client's other calls do
+// not begin meanwhile, as each would hold memory. After an error the caller has no turn.
+func (t *turns) yield(ctx context.Context, client string) error {
+	t.mu.Lock()
+	if len(t.order) == 0 {
+		t.mu.Unlock()
+		return nil
+	}
+	turn := t.enqueueLocked(client, 0)
+	t.releaseLocked()
+	t.mu.Unlock()
+	return t.wait(ctx, client, turn)
+}
+
+func (t *turns) release() {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.releaseLocked()
+}
+
+// waiters returns how many calls wait.
+func (t *turns) waiters() (n int) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for _, calls := range t.waiting {
+		n += len(calls)
+	}
+	return n
+}
+
+func (t *turns) enqueueLocked(client string, at int) chan struct{} {
+	turn := make(chan struct{})
+	if len(t.waiting[client]) == 0 {
+		t.order = append(t.order, client)
+	}
+	t.waiting[client] = slices.Insert(t.waiting[client], at, turn)
+	return turn
+}
+
+func (t *turns) releaseLocked() {
+	if len(t.order) == 0 {
+		t.free++
+		return
+	}
+	client := t.order[0]
+	t.order = append(t.order[1:], client)
+	close(t.waiting[client][0])
+	t.removeLocked(client, 0)
+}
+
+func (t *turns) removeLocked(client string, at int) {
+	if t.waiting[client] = slices.Delete(t.waiting[client], at, at+1); len(t.waiting[client]) == 0 {
+		delete(t.waiting, client)
+		t.order = slices.DeleteFunc(t.order, func(c string) bool { return c == client })
+	}
+}
+
+func (t *turns) wait(ctx context.Context, client string, turn chan struct{}) error {
+	select {
+	case <-turn:
+		return nil
+	case <-ctx.Done():
+	}
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if at := slices.Index(t.waiting[client], turn); at >= 0 {
+		t.removeLocked(client, at)
+	} else {
+		t.releaseLocked() // the turn came at the same moment
+	}
+	return context.Cause(ctx)
+}

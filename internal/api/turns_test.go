@@ -1,0 +1,159 @@
+package api
+
+import (
+	"context"
+	"errors"
+	"io"
+	"runtime"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+)
+
+func TestTurnsGoRoundByClient(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := newTurns(1)
+		var order []string // guarded by the turn
+		must(0, all.acquire(t.Context(), "first"))(t)
+		gone, leave := context.WithCancel(t.Context())
+		for _, call := range []string{"a1", "a2", "a3", "gone", "b1", "c1"} {
+			go func() {
+				ctx, client := t.Context(), call[:1]
+				if call == "gone" {
+					ctx = gone
+				}
+				if all.acquire(ctx, client) != nil {
+					return
+				}
+				defer all.release()
+				if order = append(order, call); call == "a1" && all.yield(ctx, client) == nil {
+					order = append(order, call)
+				}
+			}()
+			synctest.Wait()
+		}
+		leave()
+		synctest.Wait()
+		all.release()
+		synctest.Wait()
+		if got := strings.Join(order, " "); got != "a1 b1 c1 a1 a2 a3" {
+			t.Error(got)
+		}
+		if all.free != 1 || len(all.waiting)+len(all.order) != 0 {
+			t.Errorf("%d turns are free, and %v wait", all.free, all.order)
+		}
+	})
+}
+
+func TestALongReadLetsOthersIn(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		all := newTurns(1)
+		long := &meter{ctx: t.Context(), turns: all}
+		other := &meter{ctx: withCaller(t.Context(), caller{name: "ann", known: true}), turns: all}
+		must(0, long.Visited(bigRange+1))(t)
+		served := false
+		go func() {
+			defer other.endTurn()
+			served = other.Visited(bigRange+1) == nil
+		}()
+		synctest.Wait()
+		if must(0, long.Visited(turnKeys))(t); served {
+			t.Error("two reads have one turn")
+		}
+		if must(0, long.Visited(1))(t); !served {
+			t.Error("the long read keeps its turn")
+		}
+	})
+}
+
+// takeAll takes all turns, as soon as they are free, and returns what releases them.
+func takeAll(t *testing.T, all *turns, n int) (release func()) {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	for range n {
+		must(0, all.acquire(ctx, "test"))(t)
+	}
+	return func() {
+		for range n {
+			all.release()
+		}
+	}
+}
+
+func awaitWaiters(t *testing.T, all *turns, n int) {
+	t.Helper()
+	for end := time.Now().Add(time.Minute); all.waiters() != n; time.Sleep(time.Millisecond) {
+		if time.Now().After(end) {
+			t.Fatalf("%d calls wait for a turn, want %d", all.waiters(), n)
+		}
+	}
+}
+
+func TestBigCallsWaitForTheirTurnAndSmallOnesDoNot(t *testing.T) {
+	s := newFakeMember(t)
+	s.fill("a", bigWrite+1, nil)
+	s.fill("b", bigRange, nil)
+	s.fill("c", bigWrite+1, nil)
+	conn, a := serving(t, s, Options{})
+	kv, atOnce := pb.NewKVClient(conn), map[*turns]int{a.bigReads: max(runtime.GOMAXPROCS(0)-1, 1), a.bigWrites: 1}
+	greatest := &pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte("b"), Limit: 10, SortTarget: pb.RangeRequest_VALUE, SortOrder: pb.RangeRequest_DESCEND}
+	deletion := &pb.DeleteRangeRequest{Key: []byte("c"), RangeEnd: []byte("d")}
+	txn := func(r *pb.TxnRequest) func(context.Context) error {
+		return func(ctx context.Context) error { _, err := kv.Txn(ctx, r); return err }
+	}
+	streamed := func(r *pb.RangeRequest) func(context.Context) error {
+		r.Key, r.RangeEnd = greatest.Key, greatest.RangeEnd
+		return func(ctx context.Context) error {
+			stream, err := kv.RangeStream(ctx, r)
+			for err == nil {
+				_, err = stream.Recv()
+			}
+			if errors.Is(err, io.EOF) {
+				return nil
+			}
+			return err
+		}
+	}
+	reads := []*pb.RequestOp{rangeOp(greatest)}
+	for name, tc := range map[string]struct {
+		turns *turns
+		call  func(context.Context) error
+	}{
+		"range":                {a.bigReads, func(ctx context.Context) error { _, err := kv.Range(ctx, greatest); return err }},
+		"stream":               {a.bigReads, streamed(&pb.RangeRequest{})},
+		"streamed count":       {a.bigReads, streamed(&pb.RangeRequest{CountOnly: true})},
+		"sorted stream":        {a.bigReads, streamed(&pb.RangeRequest{SortTarget: pb.RangeRequest_MOD})},
+		"many small ranges":    {a.bigReads, txn(&pb.TxnRequest{Success: slices.Repeat([]*pb.RequestOp{rangeOp(firstCreated("a00000"))}, 20)})},
+		"compare":              {a.bigReads, txn(nestedCompares("a", 1).Success[0].GetRequestTxn())},
+		"range beside a write": {a.bigReads, txn(&pb.TxnRequest{Success: append(reads, putOp("x", nil, 0))})},
+		"compare in the log":   {a.bigWrites, txn(nestedCompares("a", 1))},
+		"deletion":             {a.bigWrites, func(ctx context.Context) error { _, err := kv.DeleteRange(ctx, deletion); return err }},
+		"deletion in a transaction": {a.bigWrites, txn(&pb.TxnRequest{Success: []*pb.RequestOp{
+			{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: deletion}},
+		}})},
+	} {
+		t.Run(name, func(t *testing.T) {
+			release := takeAll(t, tc.turns, atOnce[tc.turns])
+			gone, leave := context.WithCancel(t.Context())
+			ended := make(chan error)
+			for _, ctx := range []context.Context{gone, t.Context()} {
+				go func() { ended <- tc.call(ctx) }()
+			}
+			awaitWaiters(t, tc.turns, 2)
+			put(t, kv, "x", "v")
+			must(kv.Range(t.Context(), &pb.RangeRequest{Key: []byte("b"), RangeEnd: []byte("c")}))(t)
+			must(kv.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: []byte("x"), RangeEnd: []byte("y")}))(t)
+			leave()
+			<-ended
+			awaitWaiters(t, tc.turns, 1)
+			release()
+			must(0, <-ended)(t)
+			takeAll(t, tc.turns, atOnce[tc.turns])() // none is lost
+		})
+	}
+}
