@@ -27,11 +27,11 @@ const (
 
 // openLocal opens the socket by which users of this host reach the member. A socket that
 // nobody has asked for is not worth a start that fails.
-func (p *process) openLocal(ctx context.Context, path string, connections int) error {
+func (p *process) openLocal(ctx context.Context, path string, connections int, evicted func()) error {
 	if path == "" {
 		return nil
 	}
-	port, err := p.listenLocal(ctx, path, connections)
+	port, err := p.listenLocal(ctx, path, connections, evicted)
 	if err == nil {
 		p.ports.local = listen.Ports{port}
 		return nil
@@ -43,13 +43,17 @@ func (p *process) openLocal(ctx context.Context, path string, connections int) e
 	return nil
 }
 
-func (p *process) listenLocal(ctx context.Context, path string, connections int) (*listen.Port, error) {
+func (p *process) listenLocal(ctx context.Context, path string, connections int, evicted func()) (*listen.Port, error) {
 	users, err := credential.ParseSystemUsers(systemUsers(p.config, os.Geteuid()))
 	if err != nil {
 		return nil, err
 	}
 	warnUnseen(users, p.log)
-	port, err := listen.OpenLocal(ctx, listen.Local{Path: path, Identify: users.Find, MaxConnections: connections, Log: p.log})
+	local := listen.Local{Path: path, Identify: users.Find, MaxConnections: connections, Evicted: evicted, Log: p.log}
+	if connections < localConnections {
+		local.LimitFrom = fileLimit
+	}
+	port, err := listen.OpenLocal(ctx, local)
 	if err != nil {
 		return nil, err
 	}

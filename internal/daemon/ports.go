@@ -32,6 +32,9 @@ func (p *ports) close() {
 // can open its next file.
 const reservedShare = 10
 
+// fileLimit tells where the limits on connections come from.
+const fileLimit = "a part of the limit on open files, LimitNOFILE= in the unit"
+
 // openPorts opens all ports, or takes over those that the service manager has
 // opened. From then on connections wait in the kernel to be served.
 func (p *process) openPorts(ctx context.Context, l config.Listen) error {
@@ -51,7 +54,10 @@ func (p *process) openPorts(ctx context.Context, l config.Listen) error {
 	rejected := prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "kvd_tls_rejected_connections_total", Help: "Connections that failed their TLS handshake, by the option of their port.",
 	}, []string{"option"})
-	p.registry.MustRegister(rejected, p.in.Log.Dropped())
+	evicted := prometheus.NewCounterVec(prometheus.CounterOpts{
+		Name: "kvd_connections_evicted_total", Help: "Connections that were closed to make room for new ones, by the option of their port.",
+	}, []string{"option"})
+	p.registry.MustRegister(rejected, evicted, p.in.Log.Dropped())
 	reserved := max(limit/reservedShare, 1)
 	local := 0
 	if l.Local != "" {
@@ -77,8 +83,9 @@ func (p *process) openPorts(ctx context.Context, l config.Listen) error {
 	} {
 		r.role.Name = r.files
 		r.role.Configured = p.config.Given(r.role.Option)
-		r.role.Options.MaxConnections = r.most
+		r.role.Options.MaxConnections, r.role.Options.LimitFrom = r.most, fileLimit
 		r.role.Options.Rejected = rejected.WithLabelValues(r.role.Option).Inc
+		r.role.Options.Evicted = evicted.WithLabelValues(r.role.Option).Inc
 		*r.to, err = listen.Open(ctx, r.role, inherited[r.files])
 		if err == nil {
 			continue
@@ -89,7 +96,7 @@ func (p *process) openPorts(ctx context.Context, l config.Listen) error {
 		}
 		return explainAddress(err, p.config)
 	}
-	if err := p.openLocal(ctx, l.Local, local); err != nil {
+	if err := p.openLocal(ctx, l.Local, local, evicted.WithLabelValues("local-socket").Inc); err != nil {
 		p.ports.close()
 		return err
 	}

@@ -8,6 +8,8 @@ import (
 	"net/http"
 	"sync"
 	"time"
+
+	"kvd/internal/listen"
 )
 
 // Limits of an HTTP/1 connection.
@@ -32,6 +34,7 @@ func Serve(ctx context.Context, handler http.Handler, prepare func(*http.Server)
 	if prepare != nil {
 		prepare(server)
 	}
+	listen.TrackHTTP(server)
 	fresh := &idleConns{conns: map[net.Conn]bool{}, removed: make(chan struct{}, 1)}
 	fresh.track(server)
 	failed := make(chan error, len(listeners))

@@ -21,7 +21,8 @@ type Conn struct {
 	mu            sync.Mutex // guards the fields below, and some of each stream
 	streams       map[uint32]*Stream
 	closed        closedStreams
-	accepted      uint32 // the ID of the last request that is answered
+	accepted      uint32    // the ID of the last request that is answered
+	lastRequest   time.Time // when it came
 	out           outbox
 	recvWindow    int64        // bytes that the client may still send
 	consumed      int64        // bytes received for which no WINDOW_UPDATE has been sent yet
@@ -114,7 +115,9 @@ func (c *Conn) close() {
 func (c *Conn) closeSoon() {
 	if !c.closing {
 		c.closing = true
-		c.goAway.Stop()
+		if c.goAway != nil {
+			c.goAway.Stop()
+		}
 		c.goAway = time.AfterFunc(goAwayReadTime, c.close)
 	}
 }
@@ -130,7 +133,7 @@ const drainWait = 5 * time.Second
 func (c *Conn) drain() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.goAway != nil || c.writeFailed {
+	if c.goAway != nil || c.draining || c.writeFailed {
 		return
 	}
 	c.out.buf = appendGoAway(c.out.buf, math.MaxInt32, http2.ErrCodeNo, "graceful_stop")
@@ -143,13 +146,4 @@ func (c *Conn) drain() {
 }
 
 // refuseNewStreams sends the second GOAWAY, with the last request that is answered.
-func (c *Conn) refuseNewStreams() {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.draining || c.writeFailed {
-		return
-	}
-	c.draining = true
-	c.out.buf = appendGoAway(c.out.buf, c.accepted, http2.ErrCodeNo, "")
-	c.flushSoon()
-}
+func (c *Conn) refuseNewStreams() { c.GoAway("") }

@@ -43,6 +43,9 @@ func (c *reader) serve() {
 	if s := c.server.o.Opened; s != nil {
 		c.value = s(c.net)
 	}
+	if track := c.server.o.Track; track != nil {
+		track(c.net, &c.Conn)
+	}
 	c.mu.Lock()
 	if c.goAway == nil { // else drain has set a shorter deadline
 		c.net.SetDeadline(time.Now().Add(c.server.o.Handshake)) //nolint:errcheck // what follows fails, too

@@ -231,7 +231,7 @@ func (c *reader) startRequest(id uint32, size int, err error) error {
 	s.memory = requestOverhead + headerMemoryFactor*int64(h.listSize)
 	c.requestMemory.add(c.server, s.memory)
 	c.streams[id] = s
-	c.accepted = id
+	c.accepted, c.lastRequest = id, c.in.filledAt
 	c.lateFrames += lateFramesPerRequest
 	c.mu.Unlock()
 	e.Begin(h, c.headers.timeout, c.in.filledAt)

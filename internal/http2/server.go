@@ -40,6 +40,8 @@ type Options struct {
 	Closed  func(conn any)     // called when a connection has ended
 	// BeforeRun is told of several exchanges that Run is called of next, one after the other. May be nil.
 	BeforeRun func(conn any, exchanges []Exchange)
+	// Track is given the session of each new connection. May be nil.
+	Track func(net.Conn, Session)
 	// Faulty is called when a request or a connection ends because the client broke the protocol.
 	Faulty func(conn any, why error)
 	// TryWriter returns a function that writes to a connection as much as is possible without blocking, and

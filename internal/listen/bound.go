@@ -20,21 +20,13 @@ const (
 type bounded struct {
 	net.Listener
 	log    *slog.Logger
-	slots  chan struct{} // one element per open connection, also of other ports; nil: no bound
+	pool   *pool // shared with other ports; nil: no bound
 	closed chan struct{}
 	once   sync.Once
 }
 
-// slots returns room for so many connections; 0: there is no bound.
-func slots(most int) chan struct{} {
-	if most == 0 {
-		return nil
-	}
-	return make(chan struct{}, most)
-}
-
-func bound(l net.Listener, slots chan struct{}, log *slog.Logger) net.Listener {
-	b := &bounded{Listener: l, log: log, slots: slots, closed: make(chan struct{})}
+func bound(l net.Listener, pool *pool, log *slog.Logger) net.Listener {
+	b := &bounded{Listener: l, log: log, pool: pool, closed: make(chan struct{})}
 	if b.log == nil {
 		b.log = slog.New(slog.DiscardHandler)
 	}
@@ -44,15 +36,16 @@ func bound(l net.Listener, slots chan struct{}, log *slog.Logger) net.Listener {
 // Accept waits for a connection, then until there is room for it: a port at which
 // nobody calls takes none from the others.
 func (b *bounded) Accept() (net.Conn, error) {
-	conn, err := b.accept()
-	if err != nil || b.slots == nil {
-		return conn, err
-	}
-	select {
-	case b.slots <- struct{}{}:
-		return &counted{Conn: conn, leave: func() { <-b.slots }}, nil
-	case <-b.closed:
-		return nil, errors.Join(net.ErrClosed, conn.Close())
+	for {
+		conn, err := b.accept()
+		if err != nil || b.pool == nil {
+			return conn, err
+		}
+		c := &counted{Conn: conn, pool: b.pool, client: clientOf(conn)}
+		if b.pool.admit(c, b.closed) {
+			return c, nil
+		}
+		conn.Close() // it was never in use
 	}
 }
 
@@ -91,24 +84,4 @@ func passing(err error) bool {
 func (b *bounded) Close() error {
 	b.once.Do(func() { close(b.closed) })
 	return b.Listener.Close()
-}
-
-// counted is a connection that gives its slot back when closed.
-type counted struct {
-	net.Conn
-	once  sync.Once
-	leave func()
-}
-
-func (c *counted) Close() error {
-	defer c.once.Do(c.leave)
-	return c.Conn.Close()
-}
-
-// CloseWrite implements what servers ask of a TCP connection.
-func (c *counted) CloseWrite() error {
-	if half, ok := c.Conn.(interface{ CloseWrite() error }); ok {
-		return half.CloseWrite()
-	}
-	return errors.ErrUnsupported
 }

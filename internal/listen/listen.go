@@ -42,10 +42,15 @@ const (
 // Options say how the ports of one role are opened. The zero value opens
 // plain ports without a bound on their connections.
 type Options struct {
-	Protocol       Protocol
-	ReusePort      bool // SO_REUSEPORT
-	ReuseAddress   bool // SO_REUSEADDR; Go sets it anyway
-	MaxConnections int  // of all ports of the role, further ones wait in the backlog; 0: no bound
+	Protocol     Protocol
+	ReusePort    bool // SO_REUSEPORT
+	ReuseAddress bool // SO_REUSEADDR; Go sets it anyway
+
+	// MaxConnections is for all ports of the role; 0: no bound. A further one takes the place of the
+	// one that has been idle for the longest, or waits. So servers must call Track or TrackHTTP.
+	MaxConnections int
+	LimitFrom      string // what sets MaxConnections, for messages; "": it is fixed
+	Evicted        func() // told of each connection that had to make room; may be nil
 
 	// TLS, used by the URLs whose scheme asks for it.
 	Credentials      *Credentials
@@ -114,9 +119,10 @@ func Open(ctx context.Context, role Role, inherited []*os.File) (Ports, error) {
 	if err != nil {
 		return nil, errors.Join(err, ports.Close())
 	}
-	room := slots(role.Options.MaxConnections)
+	o := role.Options
+	room := newPool(poolOptions{limit: o.MaxConnections, source: o.LimitFrom, evicted: o.Evicted, log: o.Log})
 	for _, port := range ports {
-		port.Listener = bound(port.Listener, room, role.Options.Log)
+		port.Listener = bound(port.Listener, room, o.Log)
 		if port.Secure() {
 			port.Listener = end.begin(port.Listener, port.Mixed)
 		}

@@ -21,8 +21,12 @@ const localMode = 0o660
 type Local struct {
 	Path string
 	// Identify returns by which name the system user with a number is known; "": by none.
-	Identify       func(user uint32) string
-	MaxConnections int // further ones wait; 0: no bound
+	Identify func(user uint32) string
+	// MaxConnections, LimitFrom and Evicted are those of Options. One user may have all connections, but
+	// only until another one asks for its share.
+	MaxConnections int
+	LimitFrom      string
+	Evicted        func()
 	Log            *slog.Logger
 }
 
@@ -43,8 +47,9 @@ func OpenLocal(ctx context.Context, o Local) (*Port, error) {
 	if err := os.Chmod(o.Path, localMode); err != nil {
 		return nil, errors.Join(err, l.Close())
 	}
+	room := newPool(poolOptions{limit: o.MaxConnections, source: o.LimitFrom, shares: true, evicted: o.Evicted, log: o.Log})
 	return &Port{
-		Listener: &localListener{Listener: bound(l, slots(o.MaxConnections), o.Log), identify: o.Identify},
+		Listener: &localListener{Listener: bound(l, room, o.Log), identify: o.Identify},
 		URL:      url.URL{Scheme: "unix", Path: o.Path},
 	}, nil
 }

@@ -148,7 +148,7 @@ func TestRunEndsSoonAndLeavesNothing(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	s := newSplit(bound(l, slots(100), nil), time.Hour, 10*time.Millisecond)
+	s := newSplit(bound(l, newPool(poolOptions{limit: 100}), nil), time.Hour, 10*time.Millisecond)
 	ctx, cancel := context.WithCancel(t.Context())
 	done := make(chan error, 1)
 	go func() { done <- s.Run(ctx) }()

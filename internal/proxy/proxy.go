@@ -92,6 +92,7 @@ func New(o Options, deps Dependencies) *Proxy {
 	p.leasing = newLeasing(p)
 	p.server = rpc.NewServer(rpc.Options{
 		Handlers: p.handlers(), Otherwise: p.serveStream, Refuse: p.refuse, Context: forward, TLS: listen.ConnectionState,
+		Track: listen.Track,
 		MaxMessage: o.MaxRequestBytes, MaxStreams: o.MaxStreams, MaxOpenBytes: o.OpenRequestBytes, ReadBuffer: bufferSize,
 		KeepAliveMin: o.KeepAliveMin, KeepAlive: o.KeepAlive, KeepAliveTimeout: o.KeepAliveTimeout,
 		Grace: o.Grace, Ending: p.end, Malformed: p.unreadable,

@@ -10,6 +10,8 @@ import (
 
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/stats"
+
+	"kvd/internal/http2"
 )
 
 // Handler serves the calls of one RPC. One of the fields is set.
@@ -58,6 +60,8 @@ type Options struct {
 	// TryWriter is that of http2.Options. The answer of a Responder then needs no other goroutine. May be nil.
 	TryWriter func(net.Conn) func([]byte) int
 	Stats     stats.Handler // hears of every call over the network; nil: nobody does
+	// Track is that of http2.Options. It lets a full port end idle connections. May be nil.
+	Track func(net.Conn, http2.Session)
 	// Malformed takes what ended a call or a connection because it cannot be read, and who
 	// has sent it; nil: nobody is told.
 	Malformed func(from string, why error)

@@ -63,6 +63,7 @@ func newTransport(o Options) *transport {
 		Prepare:   func(h *http2.Header) any { return t.prepare(h) },
 		Opened:    t.opened,
 		Closed:    t.closed,
+		Track:     o.Track,
 		Faulty:    func(conn any, why error) { conn.(*clientConn).malformed(why) },
 		BeforeRun: func(conn any, next []http2.Exchange) { conn.(*clientConn).prefetch(next) },
 		TryWriter: o.TryWriter,

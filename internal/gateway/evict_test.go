@@ -1,0 +1,82 @@
+package gateway
+
+import (
+	"context"
+	"io"
+	"net"
+	"net/http"
+	"net/url"
+	"sync"
+	"testing"
+
+	"kvd/internal/listen"
+)
+
+func TestIdleConnectionsMakeRoomAndOpenRequestsStay(t *testing.T) {
+	idle := []string{
+		"",
+		"PRI * HTTP/2",
+		"GET / HTTP/1.1\r\nHost: x\r\nHalf",
+		"GET / HTTP/1.1\r\nHost: x\r\n\r\n",
+		"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00",
+	}
+	ports, err := listen.Open(t.Context(), listen.Role{
+		URLs: []url.URL{{Scheme: "http", Host: "127.0.0.1:0"}}, Options: listen.Options{MaxConnections: 2 + len(idle)},
+	}, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	address, finish := ports[0].Addr().String(), make(chan struct{})
+	handler := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.URL.Path == "/stream" {
+			w.(http.Flusher).Flush()
+			select {
+			case <-finish:
+			case <-r.Context().Done():
+			}
+		}
+		io.WriteString(w, "whole")
+	})
+	ctx, stop := context.WithCancel(t.Context())
+	var serving sync.WaitGroup
+	serving.Go(func() { Serve(ctx, handler, (&Calls{}).Prepare, ports[0]) })
+	defer serving.Wait()
+	defer stop()
+
+	var streams []*http.Response
+	stream := func(http2 bool) {
+		transport := &http.Transport{Protocols: new(http.Protocols)}
+		transport.Protocols.SetHTTP1(!http2)
+		transport.Protocols.SetUnencryptedHTTP2(http2)
+		t.Cleanup(transport.CloseIdleConnections)
+		answer, err := (&http.Client{Transport: transport}).Get("http://" + address + "/stream")
+		if err != nil {
+			t.Fatal(err)
+		}
+		streams = append(streams, answer)
+	}
+	stream(false) // the oldest connections
+	stream(true)
+	var conns []net.Conn
+	for _, text := range idle {
+		conn, err := net.Dial("tcp", address)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer conn.Close()
+		io.WriteString(conn, text)
+		conns = append(conns, conn)
+	}
+	for range idle {
+		stream(false)
+	}
+	for _, conn := range conns {
+		io.Copy(io.Discard, conn) // until it is closed
+	}
+	close(finish)
+	for i, answer := range streams {
+		if body, err := io.ReadAll(answer.Body); string(body) != "whole" {
+			t.Errorf("request %d got %q, %v", i, body, err)
+		}
+	}
+}

@@ -1,0 +1,236 @@
+package listen
+
+import (
+	"cmp"
+	"fmt"
+	"log/slog"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+)
+
+const (
+	// minIdle is how long a connection is safe after it was made or used: its client
+	// needs time to ask.
+	minIdle = time.Second
+	// scanInterval is how often a full pool looks for idle connections at most, as that
+	// takes a look at each.
+	scanInterval = 250 * time.Millisecond
+	// maxLeaving connections may be open beyond the limit while their clients read that they
+	// have to go. Their descriptors are among reservedFiles.
+	maxLeaving = 16
+	// A connection that waits for room holds up those behind it. Clients that have their share
+	// may do so for maxHoldUp in each holdUpPeriod: a burst gets through, and so does everybody else.
+	maxHoldUp    = 2 * time.Second
+	holdUpPeriod = 10 * time.Second
+	// warnInterval is how often the log says that a pool is full.
+	warnInterval = 10 * time.Minute
+	// namedClients is how many clients it names.
+	namedClients = 3
+)
+
+// pool is the open connections of the ports of one role, and decides who goes when there
+// is no room: the connection that has been without a call for the longest, whether it has
+// said nothing, half a request, or many whole ones.
+type pool struct {
+	poolOptions
+
+	mu       sync.Mutex
+	conns    map[*counted]struct{} // at most limit
+	held     map[string]int        // how many of conns each client has
+	leaving  []*counted            // evicted and still open, the oldest first
+	idle     []idleConn            // found by the last scan, the longest idle first
+	freed    chan struct{}         // closed when a connection ends; nil: nobody waits
+	scanned  time.Time
+	warned   time.Time
+	heldUpAt time.Time // start of the holdUpPeriod
+}
+
+type poolOptions struct {
+	limit   int
+	source  string // of the limit, for those who want to change it
+	shares  bool   // a client with more connections than another gives way to it, even with calls open
+	evicted func() // may be nil
+	log     *slog.Logger
+}
+
+type idleConn struct {
+	conn  *counted
+	since time.Time
+}
+
+// newPool returns nil if there is no limit.
+func newPool(o poolOptions) *pool {
+	if o.limit == 0 {
+		return nil
+	}
+	o.source, o.log = cmp.Or(o.source, "fixed"), cmp.Or(o.log, slog.New(slog.DiscardHandler))
+	return &pool{poolOptions: o, conns: map[*counted]struct{}{}, held: map[string]int{}}
+}
+
+// admit waits until there is room for a connection. It reports false if the connection is
+// refused, or stop is closed.
+func (p *pool) admit(c *counted, stop <-chan struct{}) bool {
+	for {
+		admitted, retry := p.tryAdmit(c)
+		if retry == nil {
+			return admitted
+		}
+		select {
+		case <-retry:
+		case <-time.After(scanInterval):
+		case <-stop:
+			return false
+		}
+	}
+}
+
+// tryAdmit admits or refuses a connection, or returns a channel that says when to try again.
+func (p *pool) tryAdmit(c *counted) (admitted bool, retry <-chan struct{}) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if len(p.conns) >= p.limit {
+		p.warnLocked(c)
+		if !p.evictIdleLocked() && !p.evictForShareLocked(c.client) {
+			if p.shares && !p.mayHoldUpLocked() {
+				return false, nil
+			}
+			if p.freed == nil {
+				p.freed = make(chan struct{})
+			}
+			return false, p.freed
+		}
+	}
+	c.admitted = time.Now()
+	p.conns[c] = struct{}{}
+	p.held[c.client]++
+	return true, nil
+}
+
+// evictIdleLocked evicts the connection that has been idle for the longest, if there is one.
+func (p *pool) evictIdleLocked() bool {
+	for len(p.idle) > 0 || p.scanLocked() {
+		next := p.idle[0]
+		p.idle[0], p.idle = idleConn{}, p.idle[1:]
+		if _, open := p.conns[next.conn]; !open {
+			continue
+		}
+		if since, idle := next.conn.idleSince(); idle && since.Equal(next.since) {
+			p.evictLocked(next.conn, next.conn.goAway(p.reason()))
+			return true
+		}
+	}
+	return false
+}
+
+// scanLocked looks for idle connections, unless it has just done so, and reports whether it
+// has found any. Those that become idle later come after all of them.
+func (p *pool) scanLocked() bool {
+	now := time.Now()
+	if now.Sub(p.scanned) < scanInterval {
+		return false
+	}
+	p.scanned = now
+	for c := range p.conns {
+		if since, idle := c.idleSince(); idle && now.Sub(since) >= minIdle {
+			p.idle = append(p.idle, idleConn{c, since})
+		}
+	}
+	slices.SortFunc(p.idle, func(a, b idleConn) int { return a.since.Compare(b.since) })
+	return len(p.idle) > 0
+}
+
+// evictForShareLocked closes the newest connection of the client that has most, if that
+// leaves it no fewer than the one who asks will have.
+func (p *pool) evictForShareLocked(asking string) bool {
+	if !p.shares {
+		return false
+	}
+	most := p.clientsLocked()[0]
+	if p.held[most] <= p.held[asking]+1 {
+		return false
+	}
+	var newest *counted
+	for c := range p.conns {
+		if c.client == most && (newest == nil || c.admitted.After(newest.admitted)) {
+			newest = c
+		}
+	}
+	p.evictLocked(newest, false)
+	return true
+}
+
+func (p *pool) mayHoldUpLocked() bool {
+	if time.Since(p.heldUpAt) >= holdUpPeriod {
+		p.heldUpAt = time.Now()
+	}
+	return time.Since(p.heldUpAt) < maxHoldUp
+}
+
+// evictLocked takes a connection's place away. One whose client was told stays open for
+// its server to close, until maxLeaving others have followed it.
+func (p *pool) evictLocked(c *counted, told bool) {
+	p.removeLocked(c)
+	if p.evicted != nil {
+		p.evicted()
+	}
+	if told {
+		if p.leaving = append(p.leaving, c); len(p.leaving) <= maxLeaving {
+			return
+		}
+		c = p.leaving[0]
+		p.leaving = slices.Delete(p.leaving, 0, 1)
+	}
+	c.Conn.Close() // whoever serves it reports the end
+}
+
+// release forgets a connection that was closed. It may be called more than once.
+func (p *pool) release(c *counted) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.leaving = slices.DeleteFunc(p.leaving, func(other *counted) bool { return other == c })
+	if p.removeLocked(c) && p.freed != nil {
+		close(p.freed)
+		p.freed = nil
+	}
+}
+
+func (p *pool) removeLocked(c *counted) bool {
+	if _, open := p.conns[c]; !open {
+		return false
+	}
+	delete(p.conns, c)
+	if p.held[c.client]--; p.held[c.client] == 0 {
+		delete(p.held, c.client)
+	}
+	return true
+}
+
+// clientsLocked returns the clients, the one with most connections first.
+func (p *pool) clientsLocked() []string {
+	return slices.SortedFunc(maps.Keys(p.held), func(a, b string) int {
+		return cmp.Or(cmp.Compare(p.held[b], p.held[a]), cmp.Compare(a, b))
+	})
+}
+
+// reason is what an evicted client is told.
+func (p *pool) reason() string {
+	return fmt.Sprintf("too_many_connections: this one is idle, and the limit is %d (%s)", p.limit, p.source)
+}
+
+// warnLocked logs who holds the connections that a new one has no room beside.
+func (p *pool) warnLocked(c *counted) {
+	if time.Since(p.warned) < warnInterval {
+		return
+	}
+	p.warned = time.Now()
+	clients := p.clientsLocked()
+	clients = clients[:min(len(clients), namedClients)]
+	for i, client := range clients {
+		clients[i] = fmt.Sprintf("%s has %d", client, p.held[client])
+	}
+	p.log.Warn("too many connections: idle ones are closed to make room, and without any, new ones wait",
+		"address", c.LocalAddr().String(), "limit", p.limit, "limit-from", p.source, "clients", strings.Join(clients, ", "))
+}
