@@ -95,7 +95,7 @@ func New(o Options, p Dependencies) *Server {
 	s.register()
 	s.server = rpc.NewServer(rpc.Options{
 		Handlers: s.calls.handlers, TLS: listen.ConnectionState, User: listen.LocalUser, TryWriter: listen.TryWriter, Stats: p.Stats, Malformed: c.unreadable,
-		Track: listen.Track,
+		Track: listen.Track, Unsent: c.o.Unsent,
 		MaxMessage: c.o.MaxRequestBytes + overhead, MaxHeaderBytes: headerBytes, MaxStreams: c.o.MaxStreams, MaxOpenBytes: c.o.OpenRequestBytes,
 		KeepAliveMin: c.o.KeepAliveMin, KeepAlive: c.o.KeepAlive, KeepAliveTimeout: c.o.KeepAliveTimeout,
 		Grace: c.o.Grace, Ending: s.end, Stopped: errStopped,

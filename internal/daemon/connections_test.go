@@ -1,6 +1,7 @@
 package daemon
 
 import (
+	"bytes"
 	"io"
 	"net"
 	"path/filepath"
@@ -10,6 +11,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"golang.org/x/net/http2"
+	"golang.org/x/net/http2/hpack"
 )
 
 // greetHTTP2 makes a connection that has spoken HTTP/2, and waits for the server's settings.
@@ -59,5 +61,43 @@ func TestIdleConnectionsKeepNobodyOut(t *testing.T) {
 	if n := d.metrics(t)[`kvd_connections_evicted_total{option="local-socket"}`]; n < 3 {
 		t.Errorf("%v evictions are counted", n)
 	}
+	must(t, d.stop(t))
+}
+
+func TestAnswersThatNobodyReadsAreBounded(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "s")
+	d := start(t, append(flags(t.TempDir()), "--local-socket="+path, "--range-memory-bytes=1MiB")...)
+	keys := pb.NewKVClient(dialRPC(t, "unix:"+path))
+	_, err := keys.Put(t.Context(), &pb.PutRequest{Key: []byte("k"), Value: make([]byte, 1<<20)})
+	must(t, err)
+
+	frames := greetHTTP2(t, "unix", path) // it never opens a window
+	frames.ReadMetaHeaders = hpack.NewDecoder(4096, nil)
+	var header bytes.Buffer
+	for _, f := range [][2]string{
+		{":method", "POST"}, {":scheme", "http"}, {":path", "/etcdserverpb.KV/Range"}, {":authority", "x"}, {"content-type", "application/grpc"},
+	} {
+		must(t, hpack.NewEncoder(&header).WriteField(hpack.HeaderField{Name: f[0], Value: f[1], Sensitive: true}))
+	}
+	for stream := uint32(1); stream < 200; stream += 2 {
+		must(t, frames.WriteHeaders(http2.HeadersFrameParam{StreamID: stream, BlockFragment: header.Bytes(), EndHeaders: true}))
+		must(t, frames.WriteData(stream, true, []byte("\x00\x00\x00\x00\x03\x0a\x01k")))
+	}
+	var told strings.Builder
+	for f, err := frames.ReadFrame(); err == nil; f, err = frames.ReadFrame() { // until it is closed
+		if h, ok := f.(*http2.MetaHeadersFrame); ok {
+			for _, field := range h.Fields {
+				told.WriteString(field.Value + " ")
+			}
+		}
+	}
+	if text := told.String(); !strings.Contains(text, " 14 etcdserver: the answer was dropped") || !strings.Contains(text, "range-memory-bytes") {
+		t.Errorf("the client is told %q", text)
+	}
+	if n := d.metrics(t)["kvd_connections_stalled_total"]; n != 1 {
+		t.Errorf("%v connections are counted", n)
+	}
+	_, err = keys.Range(t.Context(), &pb.RangeRequest{Key: []byte("k")})
+	must(t, err)
 	must(t, d.stop(t))
 }

@@ -164,6 +164,7 @@ func (p *process) apiOptions(plaintext []string) api.Options {
 		OpenRequestBytes: p.heap.limit.part(256<<20, 4),
 		Audit:            auditLevels[c.Log.Audit],
 		RangeBytes:       p.rangeMemory(),
+		Unsent:           p.unsentLimit(p.rangeMemory(), "a little more than range-memory-bytes"),
 		MaxInflight:      int(c.Limits.Inflight),
 		QuotaBytes:       c.Store.QuotaBytes,
 		ProgressInterval: c.Watch.ProgressInterval,
@@ -280,6 +281,7 @@ func (p *process) proxyOptions() proxy.Options {
 		OpenRequestBytes: p.heap.limit.part(256<<20, 4),
 		KeepAlive:        c.GRPC.KeepAliveInterval, KeepAliveTimeout: c.GRPC.KeepAliveTimeout, KeepAliveMin: c.GRPC.KeepAliveMinTime,
 		Grace: proxyGrace, WatchStall: c.Watch.StallTimeout,
+		Unsent: p.unsentLimit(p.heap.limit.part(1<<30, 4), "a part of the proxy's memory limit, or the most for a proxy"),
 	}
 }
 

@@ -45,7 +45,8 @@ type process struct {
 	localPages map[string]http.HandlerFunc
 	guests     *listen.Guests // hosts that want to join the cluster; nil: they cannot here
 	heap       *heap
-	unread     *unread.Budget // of clients' requests that are being read
+	unread     *unread.Budget     // of clients' requests that are being read
+	stalled    prometheus.Counter // connections that were closed for unread answers
 }
 
 // role is what a process runs as: a member or a proxy.
@@ -72,6 +73,10 @@ func newProcess(in Inputs) *process {
 	p.registry.MustRegister(prometheus.NewCounterFunc(prometheus.CounterOpts{
 		Name: "kvd_unread_requests_ended_total", Help: "Requests that were ended while they were being read, as all of them together took too much memory.",
 	}, func() float64 { return float64(p.unread.Ended()) }))
+	p.stalled = prometheus.NewCounter(prometheus.CounterOpts{
+		Name: "kvd_connections_stalled_total", Help: "Connections that were closed because their clients did not read, as all unsent answers together took too much memory.",
+	})
+	p.registry.MustRegister(p.stalled)
 	return p
 }
 

@@ -33,6 +33,7 @@ type Conn struct {
 	writeFailed   bool         // no more writes; the reading goroutine ends the connection
 	abandoned     atomic.Int32 // handlers that still run though their stream has ended; changes under mu
 	requestMemory memoryShare
+	backlog       backlog
 	goAway        *time.Timer
 	keepAlive     keepAliveTimer
 	windowPings   windowPings
@@ -81,6 +82,7 @@ func (c *Conn) closeStream(s *Stream) {
 		return
 	}
 	c.out.unsent -= s.unsent
+	c.backlog.droppable -= s.droppable
 	s.closed, s.unsent = true, 0
 	for _, b := range s.queue {
 		b.Free()
@@ -92,6 +94,7 @@ func (c *Conn) closeStream(s *Stream) {
 	delete(c.streams, s.id)
 	c.requestMemory.add(c.server, -s.memory)
 	c.closed.add(s.id, s.remoteClosed)
+	c.countBacklog(false)
 }
 
 const (

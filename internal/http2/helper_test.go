@@ -86,6 +86,9 @@ func listening(t testing.TB, o Options) (*Server, string) {
 		if n := s.requestMemory.Load(); n != 0 {
 			t.Errorf("requests that have ended still count with %d bytes", n)
 		}
+		if n, conns := s.unsent.used.Load(), s.unsent.holders.Load(); n != 0 || conns != 0 {
+			t.Errorf("%d connections that have ended still count with %d unsent bytes", conns, n)
+		}
 	})
 	return s, l.Addr().String()
 }

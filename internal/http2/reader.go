@@ -184,6 +184,7 @@ func (c *reader) end(err error) {
 	}
 	c.server.requestMemory.Add(-c.requestMemory.reported)
 	c.out.readyStreams, c.out.buf = nil, nil
+	c.countBacklog(false)
 	c.out.drained.Broadcast()
 	if c.goAway != nil {
 		c.goAway.Stop()

@@ -60,6 +60,11 @@ type Options struct {
 	StreamWindow  uint32 // bytes of a request that a client may send before they are read
 	ConnWindow    uint32 // the same for a connection
 
+	// MaxUnsentBytes limits what waits to be written on all connections; 0: no limit. Beyond it those
+	// whose clients do not read are closed, and see ErrNoMemory.
+	MaxUnsentBytes int64
+	Stalled        func(client net.Addr, bytes int) // is told of each that is closed, and what waited; may be nil
+
 	Handshake        time.Duration // limit for the client's preface
 	KeepAliveMin     time.Duration
 	KeepAlive        time.Duration
@@ -71,6 +76,7 @@ type Server struct {
 	o             Options
 	buffers       sync.Pool    // see outbox
 	requestMemory atomic.Int64 // bytes; see memoryShare
+	unsent        unsentBudget
 	headers       *sharedHeaders
 
 	mu        sync.Mutex
@@ -177,12 +183,18 @@ func (s *Server) Close() {
 // stopListening closes the listeners, and returns the open connections.
 func (s *Server) stopListening(now bool) []*Conn {
 	s.mu.Lock()
-	defer s.mu.Unlock()
 	s.draining = true
 	s.closed = s.closed || now
 	for l := range s.listeners {
 		l.Close()
 	}
+	s.mu.Unlock()
+	return s.openConns()
+}
+
+func (s *Server) openConns() []*Conn {
+	s.mu.Lock()
+	defer s.mu.Unlock()
 	open := make([]*Conn, 0, len(s.conns))
 	for c := range s.conns {
 		open = append(open, c)

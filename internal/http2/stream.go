@@ -35,6 +35,7 @@ type Stream struct {
 	endsRequest  bool // see Answer.EndsRequest
 
 	unsent         int // bytes in queue
+	droppable      int // bytes that a Droppable answer has put there
 	queue          []mem.Buffer
 	offset         int                 // bytes of the first buffer that have been sent
 	trailer        []hpack.HeaderField // is sent after the queue
@@ -64,6 +65,8 @@ type Answer struct {
 	// some proxies drop an answer that they have not passed on yet: clients of gRPC end their requests
 	// without it.
 	EndsRequest bool
+	// Droppable, of a whole answer, lets Send fail with ErrNoMemory.
+	Droppable bool
 }
 
 // Encoder makes data in the buffer that is written, which saves memory of their own. Its methods are
@@ -88,11 +91,17 @@ func (s *Stream) Send(a *Answer) error {
 		c.reset(s, http2.ErrCodeInternal)
 		return ErrTooLarge
 	}
+	if c.mustDrop(a) {
+		a.Data.Free()
+		return ErrNoMemory
+	}
 	c.sentSincePing = true
 	if a.Header != nil {
 		c.out.appendHeaders(s.id, a.Header, a.Last && a.Trailer == nil)
 	}
+	window := c.out.sendWindow
 	s.sendData(a)
+	c.countBacklog(c.out.sendWindow < window)
 	if a.Last {
 		s.trailerKnown, s.trailer, s.dataEnd, s.endsRequest = true, a.Trailer, a.Header == nil, a.EndsRequest
 		if s.unsent == 0 {
@@ -141,6 +150,10 @@ func (s *Stream) queueData(n int, a *Answer) {
 	}
 	s.unsent += n
 	s.conn.out.unsent += n
+	if a.Droppable {
+		s.droppable += n
+		s.conn.backlog.droppable += n
+	}
 }
 
 // Wait blocks while much data waits in the stream's queue, unless the last part is among it.

@@ -15,6 +15,7 @@ func (c *Conn) appendWaiting() {
 			return
 		}
 		c.out.appendQueuedData(s)
+		c.countBacklog(true)
 		c.sentSincePing = true
 		if s.unsent < maxQueuedData && s.spaceFreed != nil {
 			s.spaceFreed.Broadcast()
@@ -66,9 +67,12 @@ func (c *Conn) write(gather bool, most int) {
 		}
 		b := c.out.takeBuffer()
 		c.windowPings.sent += len(b)
+		c.backlog.writing = len(b)
 		c.mu.Unlock()
 		_, err := c.net.Write(b)
 		c.mu.Lock()
+		c.backlog.writing = 0
+		c.countBacklog(c.out.unsent == 0) // else it may have been no data
 		c.out.recycleBuffer(b)
 		c.out.drained.Broadcast()
 		if err != nil {
@@ -101,6 +105,7 @@ func (c *Conn) flushNow() (wrote bool) {
 		c.mu.Lock()
 		c.windowPings.sent += n
 		c.out.putBack(b, n)
+		c.countBacklog(n > 0 && c.out.unsent == 0)
 		c.out.drained.Broadcast()
 		c.gatherOutput() // there may have been more than one write takes
 	}

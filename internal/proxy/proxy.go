@@ -40,6 +40,7 @@ type Options struct {
 	MaxStreams      uint32 // at once on one connection of a client; 0: no limit
 	// OpenRequestBytes is the memory of open requests, without their messages; 0: 256 MiB.
 	OpenRequestBytes int64
+	Unsent           rpc.UnsentLimit // memory of answers that wait for their clients
 	// How clients are pinged, and how often they may ping.
 	KeepAlive, KeepAliveTimeout, KeepAliveMin time.Duration
 	Grace                                     time.Duration // for calls to finish when it stops
@@ -92,7 +93,7 @@ func New(o Options, deps Dependencies) *Proxy {
 	p.leasing = newLeasing(p)
 	p.server = rpc.NewServer(rpc.Options{
 		Handlers: p.handlers(), Otherwise: p.serveStream, Refuse: p.refuse, Context: forward, TLS: listen.ConnectionState,
-		Track: listen.Track,
+		Track: listen.Track, Unsent: o.Unsent,
 		MaxMessage: o.MaxRequestBytes, MaxStreams: o.MaxStreams, MaxOpenBytes: o.OpenRequestBytes, ReadBuffer: bufferSize,
 		KeepAliveMin: o.KeepAliveMin, KeepAlive: o.KeepAlive, KeepAliveTimeout: o.KeepAliveTimeout,
 		Grace: o.Grace, Ending: p.end, Malformed: p.unreadable,

@@ -83,8 +83,15 @@ func (c *call) sendReply(a *http2.Answer) error {
 		a.Data.Free()
 		return status.FromContextError(context.DeadlineExceeded).Err()
 	}
-	a.Header, a.Trailer, a.Last = c.headerFields(), c.request.trailer, true
-	return c.sendError(c.Send(a))
+	a.Header, a.Trailer, a.Last, a.Droppable = c.headerFields(), c.request.trailer, true, true
+	err := c.Send(a)
+	if errors.Is(err, http2.ErrNoMemory) {
+		c.mu.Lock()
+		c.headerSent, c.trailerSent = false, false // the caller ends the call
+		c.mu.Unlock()
+		return c.transport.o.Unsent.exceeded()
+	}
+	return c.sendError(err)
 }
 
 func messageHeader(flag byte, length int) (head [messageHeaderLen]byte) {

@@ -70,6 +70,7 @@ type Options struct {
 	MaxHeaderBytes uint32        // of the metadata of a call, unpacked; 0: 16 MiB
 	MaxStreams     uint32        // calls at once on one connection; 0: no limit
 	MaxOpenBytes   int64         // memory of open requests of all connections, without their messages; 0: 256 MiB
+	Unsent         UnsentLimit   // memory of answers that wait for their clients
 	ReadBuffer     int           // bytes read from a connection at once; 0: 32 KiB
 	KeepAliveMin   time.Duration // a client that pings more often is disconnected
 	KeepAlive      time.Duration // an idle connection is pinged after this

@@ -71,6 +71,7 @@ func newTransport(o Options) *transport {
 			{Name: "content-type", Value: contentType}, {Name: "grpc-status", Value: "0"}, {Name: "grpc-message"},
 		},
 		MaxStreams: o.MaxStreams, MaxHeaderBytes: orDefault(o.MaxHeaderBytes, standardHeaderBytes), TellMaxHeader: o.MaxHeaderBytes > 0,
+		MaxUnsentBytes: o.Unsent.Bytes, Stalled: o.Unsent.Stalled,
 		MaxOpenBytes: orDefault(o.MaxOpenBytes, standardOpenBytes),
 		ReadBuffer:   orDefault(o.ReadBuffer, standardReadBuffer), StreamWindow: streamWindow, ConnWindow: connWindow, Handshake: handshake,
 		KeepAliveMin: orDefault(o.KeepAliveMin, standardKeepAliveMin), KeepAlive: orDefault(o.KeepAlive, standardKeepAlive),

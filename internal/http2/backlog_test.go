@@ -1,0 +1,141 @@
+package http2
+
+import (
+	"errors"
+	"io"
+	"net"
+	"slices"
+	"strconv"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"golang.org/x/net/http2/hpack"
+	"google.golang.org/grpc/mem"
+)
+
+// blob answers with as many bytes as its path says, or with none if they are dropped.
+type blob struct{ page }
+
+func (b *blob) Data([]byte, bool) (run bool) { return true }
+
+func (b *blob) Run() (finished bool) {
+	size, _ := strconv.Atoi(b.header.Path[1:])
+	header := []hpack.HeaderField{{Name: ":status", Value: "200"}}
+	err := b.Send(&Answer{
+		Header: header, Data: mem.BufferSlice{mem.SliceBuffer(make([]byte, size))}, Last: true, Droppable: true,
+		Trailer: []hpack.HeaderField{{Name: "end", Value: "of page"}},
+	})
+	if errors.Is(err, ErrNoMemory) {
+		b.Send(&Answer{Header: header, Last: true})
+	}
+	return false
+}
+
+// blobs are options to serve blobs within a budget of so many bytes.
+func blobs(budget int64) Options {
+	o := pages()
+	o.New, o.MaxUnsentBytes, o.KeepAliveMin = func(any) Exchange { return &blob{} }, budget, time.Nanosecond
+	return o
+}
+
+// allow lets the server send n more bytes on a stream.
+func (c *client) allow(stream, n uint32) {
+	c.Helper()
+	c.ok(c.WriteWindowUpdate(0, n))
+	c.ok(c.WriteWindowUpdate(stream, n))
+}
+
+func TestBeyondTheBudgetWhoHasNotReadForTheLongestGoes(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		o := blobs(10_000_000)
+		var mu sync.Mutex
+		var stalled []int // in MB
+		o.Stalled = func(_ net.Addr, bytes int) {
+			mu.Lock()
+			defer mu.Unlock()
+			stalled = append(stalled, (bytes+500_000)/1_000_000)
+		}
+		s, l, end := inMemory(t, o)
+		defer end()
+		ask := func(path string) *client {
+			c := greet(t, dialWithin(t, l))
+			c.request(1, path, true)
+			synctest.Wait()
+			return c
+		}
+		slow := ask("/3000000")
+		body := make(chan string)
+		go func() { body <- slow.answer(1) }()
+		pass := func(seconds int, want []int, each func()) {
+			t.Helper()
+			for range seconds {
+				slow.allow(1, 100)
+				each()
+				time.Sleep(time.Second)
+			}
+			mu.Lock()
+			defer mu.Unlock()
+			if !slices.Equal(stalled, want) {
+				t.Errorf("closed are those with %v MB, want %v", stalled, want)
+			}
+		}
+		pinging := ask("/2000000")
+		go io.Copy(io.Discard, pinging.conn)
+		pass(10, nil, func() {})
+		blocked := ask("/5000000")
+		blocked.allow(1, 5_000_000) // its socket takes 1 MiB
+		pass(60, nil, func() { pinging.ok(pinging.WritePing(false, [8]byte{})) })
+
+		ask("/2000000")
+		pass(1, []int{2}, func() {})
+		pass(60, []int{2}, func() {})
+		ask("/20000000")
+		pass(1, []int{2, 4, 2}, func() {}) // it may be about to read
+		pass(5, []int{2, 4, 2, 20}, func() {})
+
+		slow.allow(1, 3_000_000)
+		if n := len(<-body); n != 3_000_000 {
+			t.Errorf("the client that reads slowly gets %d bytes", n)
+		}
+		synctest.Wait()
+		if n := s.unsent.used.Load(); n != 0 {
+			t.Errorf("%d bytes still count", n)
+		}
+	})
+}
+
+func TestBeyondTheBudgetAnswersAreDroppedOnlyForWhoHasItsShare(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const budget, size = 1_000_000, 30_000
+		s, l, end := inMemory(t, blobs(budget))
+		defer end()
+		greedy, modest := greet(t, dialWithin(t, l)), greet(t, dialWithin(t, l))
+		for stream := uint32(1); stream < 180; stream += 2 {
+			greedy.request(stream, "/30000", true)
+			synctest.Wait()
+		}
+		if got := greedy.answer(179); got != "" {
+			t.Errorf("the last answer has %d bytes", len(got))
+		}
+		synctest.Wait()
+		if n := s.unsent.used.Load(); n <= budget || n > budget+2*size+batchBytes {
+			t.Errorf("%d bytes wait", n)
+		}
+		for stream := uint32(1); stream <= 9; stream += 2 {
+			modest.request(stream, "/30000", true)
+		}
+		synctest.Wait()
+		modest.ok(modest.WriteWindowUpdate(0, budget))
+		if got := modest.answer(9); len(got) != size {
+			t.Errorf("another client gets %d bytes", len(got))
+		}
+		greedy.request(181, "/100", true)
+		synctest.Wait()
+		greedy.ok(greedy.WriteWindowUpdate(0, 2*budget))
+		if got := greedy.answer(181); len(got) != 100 {
+			t.Errorf("a small answer has %d bytes", len(got))
+		}
+	})
+}
