@@ -183,28 +183,37 @@ func (c *core) fits(cost int64) bool {
 	return used+maxPending < c.o.QuotaBytes || used+int64(c.member.Pending()) < c.o.QuotaBytes
 }
 
-// checkQuota refuses a request that could take the database over its quota, and raises
-// the NOSPACE alarm of this member, after which all members refuse. The alarm decides,
-// not the size, because the size differs between members.
+// checkQuota refuses a request that could take the database over its quota, or that adds to an
+// index which has reached its own. It raises the NOSPACE alarm of this member, after which all
+// members refuse. The alarm decides, not the size, because sizes and quotas differ between members.
 func (c *core) checkQuota(ctx context.Context, req *state.Request) error {
-	if c.o.QuotaBytes < 0 {
-		return nil
-	}
 	cost := state.Cost(req)
-	if cost == 0 || c.fits(cost) {
+	switch {
+	case cost == 0:
+		return nil
+	case c.o.QuotaBytes >= 0 && !c.fits(cost):
+		c.raiseNoSpace(ctx, "a request would take the database over its quota; the NOSPACE alarm is raised",
+			"in-use-bytes", c.store.InUse(), "request-bytes", cost, "quota", c.o.QuotaBytes)
+	case c.o.IndexQuotaBytes > 0 && c.member.View().Keys.IndexBytes() >= c.o.IndexQuotaBytes:
+		c.raiseNoSpace(ctx, "the index has reached quota-index-bytes; the NOSPACE alarm is raised",
+			"index-bytes", c.member.View().Keys.IndexBytes(), "quota", c.o.IndexQuotaBytes)
+	default:
 		return nil
 	}
+	return errNoSpace
+}
+
+// raiseNoSpace raises this member's NOSPACE alarm and logs why, unless it is raised already.
+func (c *core) raiseNoSpace(ctx context.Context, why string, attrs ...any) {
 	if slices.Contains(c.member.View().Alarms, state.Alarm{Member: c.memberID, Type: pb.AlarmType_NOSPACE}) {
-		return errNoSpace
+		return
 	}
 	_, err := c.member.Propose(ctx, &state.Request{Alarm: &pb.AlarmRequest{
 		MemberID: uint64(c.memberID), Action: pb.AlarmRequest_ACTIVATE, Alarm: pb.AlarmType_NOSPACE,
 	}}, nil)
 	if err != nil {
 		c.log.Error("the database is full and the alarm cannot be raised", "error", err)
-	} else {
-		c.log.Warn("a request would take the database over its quota; the NOSPACE alarm is raised",
-			"in-use-bytes", c.store.InUse(), "request-bytes", cost, "quota", c.o.QuotaBytes)
+		return
 	}
-	return errNoSpace
+	c.log.Warn(why, attrs...)
 }

@@ -98,3 +98,17 @@ func TestLockWithManyEarlierHolders(t *testing.T) {
 		t.Errorf("%q holds the lock", holder.Key)
 	}
 }
+
+func TestFullIndexRefusesPutsAndServesReadsAndDeletions(t *testing.T) {
+	s := newFakeMember(t)
+	kv := pb.NewKVClient(serve(t, s, Options{QuotaBytes: -1, IndexQuotaBytes: 10_000}))
+	put(t, kv, "b", "v")
+	s.fill("a", 100, nil)
+	_, err := kv.Put(t.Context(), &pb.PutRequest{Key: []byte("c")})
+	expectError(t, err, codes.ResourceExhausted, "etcdserver: mvcc: database space exceeded")
+	if !s.View().HasAlarm(pb.AlarmType_NOSPACE) {
+		t.Error("no alarm is raised")
+	}
+	must(kv.Range(t.Context(), rangeOfAll))(t)
+	must(kv.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: []byte("a"), RangeEnd: []byte("b")}))(t)
+}

@@ -156,6 +156,7 @@ type Store struct {
 	DefragAtStartMiB uint          // defragment at start if this much is gained; 0: never
 	WarnApply        time.Duration // log an apply that takes longer
 
+	IndexQuotaBytes   int64 // 0: half of the heap, where that is limited; negative: none
 	AutoDisarm        bool  // the NOSPACE alarm goes when there is space again
 	DefragFreePercent uint  // defragment when so much of the file is free; 0: never
 	DefragFreeBytes   int64 // and at least so much

@@ -211,6 +211,11 @@ func ownOptions() []*option {
 			bind: func(c *Config) value { return duration{&c.Watch.StallTimeout} },
 		},
 		{
+			name: "quota-index-bytes", section: sectionOwn, defaultText: "0", flags: own,
+			help: "Memory for the keys and their history, at which the alarm NOSPACE is raised and writes are refused (0 means half of the heap where memory is limited, and else no quota; negative no quota).",
+			bind: func(c *Config) value { return size{&c.Store.IndexQuotaBytes, true} },
+		},
+		{
 			name: "auto-disarm-nospace", section: sectionOwn, defaultText: "true", flags: own,
 			help: "Lower this member's NOSPACE alarm when less than nine tenths of the quota are in use. false: somebody has to, as with etcd.",
 			bind: func(c *Config) value { return boolean{&c.Store.AutoDisarm} },

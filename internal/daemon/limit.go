@@ -133,11 +133,16 @@ func (p *process) rangeMemory() int64 {
 	return p.heap.limit.option(p.config.Given("range-memory-bytes"), p.config.Limits.RangeBytes, 4)
 }
 
+// indexQuota is what the keys and their history may take, in bytes; 0: there is no quota.
+func (p *process) indexQuota() int64 {
+	return max(cmp.Or(p.config.Store.IndexQuotaBytes, p.heap.limit.heap/2), 0)
+}
+
 // sayLimit tells which limit was found, and what was made of it.
 func (p *process) sayLimit() {
 	if l := p.heap.limit; l.bytes > 0 {
 		p.log.Info("memory is limited", "limit", l.bytes, "from", l.from, "heap", l.heap,
-			"value-cache-bytes", p.valueCache(), "range-memory-bytes", p.rangeMemory())
+			"value-cache-bytes", p.valueCache(), "range-memory-bytes", p.rangeMemory(), "quota-index-bytes", p.indexQuota())
 	}
 }
 

@@ -20,7 +20,7 @@ import (
 // the replica that sends by it, the watches on the replica, the services over all of them.
 // At last the transport is told who gets what other members send. Nothing runs yet.
 func (m *memberRole) connect() (err error) {
-	m.space = &space{store: m.opened.Store, quota: m.config.Store.QuotaBytes, autoDisarm: m.config.Store.AutoDisarm, log: m.log}
+	m.space = &space{store: m.opened.Store, quota: m.config.Store.QuotaBytes, indexQuota: m.indexQuota(), autoDisarm: m.config.Store.AutoDisarm, log: m.log}
 	m.transport, err = peer.New(peerOptions(m.config, m.opened, m.tls.peers.Client), peer.Dependencies{Log: m.log, Registry: m.registry})
 	if err != nil {
 		return err

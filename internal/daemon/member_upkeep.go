@@ -31,7 +31,7 @@ func (m *memberRole) newUpkeep() (*upkeep.Upkeep, error) {
 			p.Promote = m.promoteSelf
 		}
 	}
-	return upkeep.New(upkeepOptions(m.config), p)
+	return upkeep.New(m.upkeepOptions(), p)
 }
 
 func (m *memberRole) renewLease(ctx context.Context, id lease.ID) error {

@@ -167,6 +167,7 @@ func (p *process) apiOptions(plaintext []string) api.Options {
 		Unsent:           p.unsentLimit(p.rangeMemory(), "a little more than range-memory-bytes"),
 		MaxInflight:      int(c.Limits.Inflight),
 		QuotaBytes:       c.Store.QuotaBytes,
+		IndexQuotaBytes:  p.indexQuota(),
 		ProgressInterval: c.Watch.ProgressInterval,
 		StreamStall:      neverIfZero(c.Watch.StallTimeout),
 		SlowRequest:      c.Limits.WarnUnary,
@@ -226,13 +227,15 @@ func localAddress(c *config.Config) string {
 	return ""
 }
 
-func upkeepOptions(c *config.Config) upkeep.Options {
+func (p *process) upkeepOptions() upkeep.Options {
+	c := p.config
 	o := upkeep.Options{
 		Version:        version.Version,
 		DowngradeCheck: c.Checks.DowngradeInterval,
 		CorruptCheck:   c.Checks.CorruptInterval,
 
 		QuotaBytes:        c.Store.QuotaBytes,
+		IndexQuotaBytes:   p.indexQuota(),
 		ManualDisarm:      !c.Store.AutoDisarm,
 		DefragFreePercent: int(c.Store.DefragFreePercent),
 		DefragFreeBytes:   c.Store.DefragFreeBytes,

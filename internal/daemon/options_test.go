@@ -48,3 +48,15 @@ func sameDefaults(t *testing.T, own, given any) {
 		}
 	}
 }
+
+func TestIndexQuotaFollowsTheMemoryLimit(t *testing.T) {
+	for _, tc := range []struct {
+		option     string
+		heap, want int64
+	}{{"0", 0, 0}, {"0", 120 * mib, 60 * mib}, {"100MiB", 120 * mib, 100 * mib}, {"100MiB", 0, 100 * mib}, {"-1", 120 * mib, 0}} {
+		p := &process{config: configured(t, "--quota-index-bytes="+tc.option), heap: &heap{limit: limit{heap: tc.heap}}}
+		if services, upkeep := p.apiOptions(nil).IndexQuotaBytes, p.upkeepOptions().IndexQuotaBytes; services != tc.want || upkeep != tc.want {
+			t.Errorf("%+v: %d for the services, %d for upkeep", tc, services, upkeep)
+		}
+	}
+}

@@ -20,6 +20,7 @@ import (
 type space struct {
 	store      *store.File
 	quota      int64 // bytes; 0: none
+	indexQuota int64 // the same
 	autoDisarm bool
 	log        *slog.Logger
 	fill       atomic.Uint32 // upkeep.Fill, as it was told last; for any goroutine
@@ -33,8 +34,12 @@ func (s *space) measure(pending int) upkeep.Space {
 
 // reportFill tells the operator when the database gets near its quota, and when
 // it is not any more.
-func (s *space) reportFill(fill upkeep.Fill, used int64) {
-	was := upkeep.Fill(s.fill.Swap(uint32(fill)))
+func (s *space) reportFill(fill upkeep.Fill, usage upkeep.Usage) {
+	was, used := upkeep.Fill(s.fill.Swap(uint32(fill))), usage.Database
+	if fill != upkeep.Plenty && usage.IndexIsFuller {
+		s.reportIndex(was, fill, usage.Index)
+		return
+	}
 	say := func(level slog.Level, text, id string) {
 		s.log.LogAttrs(context.Background(), level, text, sd.Message(id),
 			slog.Int64("bytes", used), slog.Int64("quota", s.quota), slog.String("in-use", amount(used)+" of "+amount(s.quota)))
@@ -48,6 +53,20 @@ func (s *space) reportFill(fill upkeep.Fill, used int64) {
 		say(slog.LevelWarn, "the database is nearly full: compact or delete keys, or raise quota-backend-bytes", sd.MessageSpaceLow)
 	case fill == upkeep.Plenty:
 		say(slog.LevelInfo, "the database is not near its quota any more", sd.MessageSpaceEnough)
+	}
+}
+
+// reportIndex is reportFill where the index is nearer to its quota than the database.
+func (s *space) reportIndex(was, fill upkeep.Fill, used int64) {
+	log := s.log.With("bytes", used, "quota", s.indexQuota, "in-use", amount(used)+" of "+amount(s.indexQuota))
+	log = log.With("advice", "delete at most a fifth of the keys at a time: a deletion needs memory, too")
+	switch {
+	case fill == upkeep.Exhausted && s.autoDisarm:
+		log.Error("the index is full: writes are refused until keys are deleted and compacted, or the memory limit or quota-index-bytes is raised")
+	case fill == upkeep.Exhausted:
+		log.Error("the index is full: writes are refused until keys are deleted and compacted, and the alarm is lowered with 'kvctl alarm disarm'")
+	case fill > was:
+		log.Warn("the index is nearly full: delete keys and compact, or raise the memory limit or quota-index-bytes")
 	}
 }
 

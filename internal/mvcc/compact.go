@@ -57,6 +57,7 @@ func (k *Keyspace) Sweep(limit int) (more bool) {
 	k.removedBelow.Store(k.compacted) // before anything is removed, see View.tooOldFor
 	if k.queueCompaction != k.compacted {
 		k.queueCompaction, k.queueLeft = k.compacted, k.compactQueue.len()
+		k.size.nextDiscount = 0
 	}
 	for left := limit; left > 0 && k.queueLeft > 0; left-- {
 		left -= k.compactNextKey(left)
@@ -72,7 +73,7 @@ func (k *Keyspace) Sweep(limit int) (more bool) {
 	if k.queueLeft > 0 || k.deadRows.due(k.compacted) {
 		return true
 	}
-	k.swept = k.compacted
+	k.swept, k.size.discount = k.compacted, k.size.nextDiscount
 	k.batch.Put(store.Meta, []byte(finishedCompact), Revision{Main: k.compacted}.AppendRowKey(nil))
 	return false
 }
@@ -96,10 +97,12 @@ func (k *Keyspace) compactNextKey(limit int) (dropped int) {
 	case head.tombstone && head.main < k.compacted:
 		k.cache.remove(head, head.main <= k.stored)
 		k.index.Delete(e)
+		k.size.names -= int64(len(e.key))
 		k.hashIndex.remove(e)
 		k.indexCopy = nil
 	case e.compactable():
 		k.compactQueue.push(e)
+		k.size.nextDiscount += discountOf(e, k.compacted)
 	}
 	return dropped
 }

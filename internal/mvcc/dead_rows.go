@@ -13,6 +13,7 @@ type deadRow struct {
 // differences, which takes about five bytes for each.
 type deadRowQueue struct {
 	chunks          [][]byte
+	count           int64
 	head            int   // bytes of the first chunk that have been taken
 	lastIn, lastOut int64 // removableAt of the last row pushed, and of the last one taken
 }
@@ -30,6 +31,7 @@ func (q *deadRowQueue) push(r deadRow) {
 	b = binary.AppendUvarint(b, uint64(r.ref.sub)<<1&^(2*tombstoneBit)|uint64(r.ref.sub>>31))
 	q.chunks[last] = b
 	q.lastIn = r.removableAt
+	q.count++
 }
 
 // pop takes the first row, if a compaction at rev may remove it.
@@ -46,6 +48,7 @@ func (q *deadRowQueue) pop(rev int64) (row rowRef, ok bool) {
 	age, m := binary.Uvarint(b[n:])
 	sub, l := binary.Uvarint(b[n+m:])
 	q.lastOut = at
+	q.count--
 	if q.head += n + m + l; q.head == len(q.chunks[0]) {
 		q.chunks[0] = nil
 		q.chunks, q.head = q.chunks[1:], 0

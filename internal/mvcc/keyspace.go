@@ -44,6 +44,7 @@ type Keyspace struct {
 	compacted int64 // revision of the last compaction, -1 before the first
 	swept     int64 // newest compaction whose removals are complete, -1 before the first
 	liveKeys  int   // keys that are not deleted
+	size      indexSize
 
 	// recent has the events of all revisions that are not on disk, and of some before
 	// them, in ascending order.
@@ -190,6 +191,7 @@ func (k *Keyspace) View() *View {
 		recent:       k.recent,
 		hashes:       k.hashes,
 		liveKeys:     k.liveKeys,
+		indexBytes:   k.indexBytes(),
 		cache:        k.cache,
 		removedBelow: k.removedBelow,
 		openReader:   k.openReader,

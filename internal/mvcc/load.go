@@ -254,13 +254,18 @@ func NewKeyspace(o Options, rows OpenReader, meta store.Reader, visit func(key s
 	k := newKeyspace(o, rows)
 	k.hashIndex = loaded.hashIndex
 	k.current = max(k.current, loaded.last)
+	if err := k.loadCompaction(meta); err != nil {
+		return nil, err
+	}
 	for _, g := range loaded.deadRows {
 		k.deadRows.push(g)
 	}
 	for _, e := range loaded.entries {
 		k.index.Load(e) // faster than Set, for entries in key order
+		k.size.names += int64(len(e.key))
 		if e.compactable() {
 			k.compactQueue.push(e)
+			k.size.discount += discountOf(e, k.swept)
 		}
 		r := e.newest.Load()
 		if r.tombstone {
@@ -270,9 +275,6 @@ func NewKeyspace(o Options, rows OpenReader, meta store.Reader, visit func(key s
 		if r.lease != 0 {
 			visit(e.key, r.lease)
 		}
-	}
-	if err := k.loadCompaction(meta); err != nil {
-		return nil, err
 	}
 	k.stored = k.current
 	return k, nil

@@ -23,6 +23,7 @@ type View struct {
 	recent       []*RevisionEvents
 	hashes       []CompactionHash
 	liveKeys     int
+	indexBytes   int64
 	cache        *cache
 	removedBelow *atomic.Int64 // see tooOldFor
 	openReader   OpenReader

@@ -104,6 +104,7 @@ func (w *WriteTxn) Put(key, value []byte, lease int64) (previous Item, existed b
 	w.addRecord(e, old, r, kv)
 	if !exists { // last, as readers find the entry from here on, and it needs a record
 		k.index.Set(e)
+		k.size.names += int64(len(key))
 		k.hashIndex.add(e)
 		k.indexCopy = nil
 	}

@@ -32,6 +32,8 @@ type metrics struct {
 	disarmed prometheus.Counter
 	tidies   *prometheus.CounterVec
 	tidy     prometheus.Gauge
+
+	index, indexQuota prometheus.Gauge
 }
 
 func newMetrics(registry prometheus.Registerer) *metrics {
@@ -47,7 +49,13 @@ func newMetrics(registry prometheus.Registerer) *metrics {
 		}),
 	}
 	m.fill = prometheus.NewGauge(prometheus.GaugeOpts{
-		Name: "kvd_quota_level", Help: "0: the database is far from its quota. 1: it is past 80 % of it. 2: it is full, and the NOSPACE alarm of this member is raised.",
+		Name: "kvd_quota_level", Help: "0: the database and the index are far from their quotas. 1: one is past 80 % of it. 2: one is full, and the NOSPACE alarm of this member is raised.",
+	})
+	m.index = prometheus.NewGauge(prometheus.GaugeOpts{
+		Name: "kvd_index_bytes", Help: "Estimated memory of the keys and their history, without values.",
+	})
+	m.indexQuota = prometheus.NewGauge(prometheus.GaugeOpts{
+		Name: "kvd_index_quota_bytes", Help: "Memory of the index that raises the alarm NOSPACE; 0 if none does.",
 	})
 	m.disarmed = prometheus.NewCounter(prometheus.CounterOpts{
 		Name: "kvd_nospace_disarmed_total", Help: "NOSPACE alarms of this member that it has lowered because there was space again.",
@@ -67,7 +75,7 @@ func newMetrics(registry prometheus.Registerer) *metrics {
 		}
 	}
 	if registry != nil {
-		registry.MustRegister(m.checks, m.agreed, m.corrupt, m.fill, m.disarmed, m.tidies, m.tidy)
+		registry.MustRegister(m.checks, m.agreed, m.corrupt, m.fill, m.disarmed, m.tidies, m.tidy, m.index, m.indexQuota)
 	}
 	return m
 }

@@ -18,7 +18,7 @@ type Space struct {
 	Free int64 // pages of the file that hold nothing
 }
 
-// Fill says how near the database is to its quota.
+// Fill says how near the database or the index is to its quota, whichever is nearer.
 type Fill uint8
 
 // From Plenty to Exhausted it is worse.
@@ -85,7 +85,10 @@ func (u *Upkeep) lookAtDisk(noted said) {
 }
 
 func (u *Upkeep) lookAtSpace(ctx context.Context, now time.Time) {
-	r, used, v := &u.room, u.deps.Space().Used, u.member.View()
+	r, v := &u.room, u.member.View()
+	used, percent := u.usage(v)
+	u.metrics.index.Set(float64(used.Index))
+	u.metrics.indexQuota.Set(float64(u.o.IndexQuotaBytes))
 	raised := slices.Contains(v.Alarms, state.Alarm{Member: u.id, Type: pb.AlarmType_NOSPACE})
 	if raised && !r.raised {
 		r.calm = 0
@@ -96,10 +99,13 @@ func (u *Upkeep) lookAtSpace(ctx context.Context, now time.Time) {
 		}
 	}
 	r.raised = raised
-	if fill := u.filled(r.fill, used, raised); fill != r.fill {
+	if fill := fillOf(r.fill, percent, raised); fill != r.fill {
 		r.fill = fill
 		u.metrics.fill.Set(float64(fill))
 		u.deps.Filled(fill, used)
+	}
+	if !raised {
+		u.raiseForIndex(ctx, used.Index)
 	}
 	if u.o.ManualDisarm {
 		return
@@ -110,7 +116,7 @@ func (u *Upkeep) lookAtSpace(ctx context.Context, now time.Time) {
 	switch {
 	case !raised:
 		return
-	case u.part(used) >= disarmPart:
+	case percent >= disarmPart:
 		r.calm = 0
 		return
 	}
@@ -126,11 +132,11 @@ func (u *Upkeep) lookAtSpace(ctx context.Context, now time.Time) {
 	}
 	r.disarmed, r.raised = now, false
 	u.metrics.disarmed.Inc()
-	u.log.Info("there is space again; the NOSPACE alarm of this member is lowered", "bytes", used, "quota", u.o.QuotaBytes)
+	u.log.Info("there is space again; the NOSPACE alarm of this member is lowered", "bytes", used.Database, "quota", u.o.QuotaBytes)
 }
 
-// filled returns how full the database is; was is what was said last.
-func (u *Upkeep) filled(was Fill, used int64, raised bool) Fill {
+// fillOf returns how full the member is; was is what was said last.
+func fillOf(was Fill, percent int64, raised bool) Fill {
 	from := int64(lowPart)
 	if was != Plenty {
 		from = lowEnds
@@ -138,18 +144,10 @@ func (u *Upkeep) filled(was Fill, used int64, raised bool) Fill {
 	switch {
 	case raised:
 		return Exhausted
-	case u.part(used) >= from:
+	case percent >= from:
 		return Low
 	}
 	return Plenty
-}
-
-// part returns how much of the quota is used, in per cent; 0 if there is none.
-func (u *Upkeep) part(used int64) int64 {
-	if u.o.QuotaBytes <= 0 {
-		return 0
-	}
-	return int64(float64(used) / float64(u.o.QuotaBytes) * 100)
 }
 
 func (u *Upkeep) disarm(ctx context.Context, id member.ID) error {

@@ -56,7 +56,7 @@ func (f *files) of(id member.ID) func(*Dependencies) {
 			defer f.mu.Unlock()
 			return f.space[id]
 		}
-		p.Filled = func(fill Fill, _ int64) {
+		p.Filled = func(fill Fill, _ Usage) {
 			f.mu.Lock()
 			defer f.mu.Unlock()
 			f.fills[id] = append(f.fills[id], fill)

@@ -74,6 +74,7 @@ type Options struct {
 	RequestTimeout   time.Duration // for proposals and barriers; 7 s
 
 	QuotaBytes        int64         // what Space.Used is judged by; 0 and below: no quota
+	IndexQuotaBytes   int64         // what the memory of the index is judged by; 0: no quota
 	ManualDisarm      bool          // the NOSPACE alarm stays until somebody lowers it
 	SpaceInterval     time.Duration // between two looks at the space; 1 s
 	DefragFreePercent int           // defragment when so much of the file is free; 0: never
@@ -133,9 +134,9 @@ type Dependencies struct {
 	Joined func()
 	// Space measures the database. Nil: nobody looks after its space.
 	Space func() Space
-	// Filled is told when the database gets near its quota, or away from it. It
+	// Filled is told when the database or the index gets near its quota, or away from it. It
 	// must not block. Nil if Space is.
-	Filled func(fill Fill, used int64)
+	Filled func(fill Fill, used Usage)
 	// Room says why the disk has no place for a copy of so many bytes, and
 	// Defragment makes one and puts it in place. Nil if Space is.
 	Room       func(bytes int64) error
