@@ -27,7 +27,7 @@ stop() { if [ -s pid ]; then kill "$(cat pid)"; flock running true; rm pid; fi; 
 start() {
 	[ -s pid ] && return
 	: >log
-	flock running sh -c 'echo $$ >pid; exec "$0" --config-file="$PWD/kvd.toml"' %q >log 2>&1 </dev/null &
+	flock running sh -c 'echo $$ >pid; exec env -i PATH="$PATH" "$0" --config-file="$PWD/kvd.toml"' %q >log 2>&1 </dev/null &
 	until grep -q 'ready to serve client requests' log; do kill -0 $! || exit 1; sleep 0.02; done
 }
 case "$*" in
