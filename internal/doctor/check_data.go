@@ -28,7 +28,7 @@ func (e *examination) checkAlarms() (all []Finding) {
 		remedy := "it is not known to this program; `kvctl alarm disarm` ends it"
 		switch a.GetAlarm() {
 		case pb.AlarmType_NOSPACE:
-			remedy = fmt.Sprintf("writes are refused until there is space: `kvctl compaction %d`, `kvctl defrag --cluster` (or a larger quota-backend-bytes), then `kvctl alarm disarm`", e.Revision())
+			remedy = fmt.Sprintf("writes are refused until there is space: `kvctl compaction %d`, `kvctl defrag --cluster` (or a larger quota-backend-bytes), then `kvctl alarm disarm`. If its journal says that the index is full: fewer keys, more memory or a larger quota-index-bytes", e.Revision())
 		case pb.AlarmType_CORRUPT:
 			remedy = "its data differs from the others': `kvctl endpoint hashkv --cluster` tells which is alone; replace that member (" + e.replacement() + "), then `kvctl alarm disarm`"
 		}
