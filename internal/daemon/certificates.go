@@ -99,9 +99,7 @@ func (c *ownCertificates) shown(f listen.Files) listen.Files {
 // lose their connections.
 func (c *ownCertificates) reload(ctx context.Context) error {
 	faults := []error{c.readRevoked()}
-	if c.m.tls.clients != nil {
-		c.m.tls.clients.Review()
-	}
+	c.m.tls.review() // also if the files have a fault
 	for _, side := range c.m.tls.all() {
 		faults = append(faults, side.renew(ctx))
 	}
@@ -131,11 +129,13 @@ func (c *ownCertificates) routes(mux *http.ServeMux) {
 	c.m.authority.invitationRoutes(mux)
 }
 
-// membersChanged has a holder look at once who is to hold the keys. It does not wait.
+// membersChanged ends the connections of members that were removed, and has a holder look at once who is
+// to hold the keys. It does not wait.
 func (c *ownCertificates) membersChanged() {
 	if c == nil {
 		return
 	}
+	c.m.tls.review()
 	if a := c.m.authority.keyring.Authority(); a != nil {
 		a.Wake()
 	}
@@ -164,7 +164,7 @@ func (c *ownCertificates) had(id member.ID) bool {
 // program if it was revoked.
 func (c *ownCertificates) refuse(cert *x509.Certificate) error {
 	if c.revoked.Load().Has(cert) {
-		return fmt.Errorf("the certificate of %s was revoked", cert.Subject.CommonName)
+		return fmt.Errorf("the certificate of %s was %w", cert.Subject.CommonName, listen.ErrRevoked)
 	}
 	id := signing.MemberOf(cert)
 	if known := c.members.Load(); id != 0 && known != nil && known.View().Members.Removed(id) {

@@ -277,6 +277,7 @@ func TestNoCallFailsWhileCertificatesAndAuthorityAreExchanged(t *testing.T) {
 		must(t, json.Unmarshal([]byte(body), &r))
 		return r
 	}
+	stolen := append(c[1].holdAsMember(t, c[2]), hold(t, c[2].client, c.program(t, "app")))
 	post(`{"begin":true}`)
 	waitLong(t, "members trust the next authority alone", func() bool {
 		r := post(`{}`)
@@ -287,6 +288,7 @@ func TestNoCallFailsWhileCertificatesAndAuthorityAreExchanged(t *testing.T) {
 	if r := post(`{"now":true}`); r.Step != signing.Steady {
 		t.Errorf("it is at %+v", r)
 	}
+	stolen.areEnded(t)
 	waitLong(t, "another authority signs", func() bool {
 		return presented(t, c[2].client)[0].CheckSignatureFrom(before[1]) != nil
 	})
@@ -305,17 +307,11 @@ func (m *securedMember) administer(t *testing.T, method, path, question string) 
 // opens reports what the certificate in a member's hands opens at another member.
 func (m *securedMember) opens(t *testing.T, other *securedMember) (peers int, clients error) {
 	t.Helper()
-	file := func(name string) string { return filepath.Join(m.dir, signing.TLSDirectory, name) }
-	pair := func(cert string) *tls.Config {
-		own, err := tls.LoadX509KeyPair(file(cert), file(signing.KeyFile))
-		must(t, err)
-		return &tls.Config{Certificates: []tls.Certificate{own}, InsecureSkipVerify: true}
-	}
-	web := &http.Client{Transport: &http.Transport{TLSClientConfig: pair(signing.PeerFile), DisableKeepAlives: true}}
+	web := &http.Client{Transport: &http.Transport{TLSClientConfig: m.shows(t, signing.PeerFile), DisableKeepAlives: true}}
 	r, err := http.NewRequestWithContext(t.Context(), http.MethodGet, "https://"+other.peer+"/members", nil)
 	must(t, err)
 	peers, _, _ = tell(t, web, r)
-	conn, err := tls.Dial("tcp", other.client, pair(signing.ClientFile))
+	conn, err := tls.Dial("tcp", other.client, m.shows(t, signing.ClientFile))
 	if err == nil { // by TLS 1.3 the client hears of a refusal later
 		defer conn.Close()
 		must(t, conn.SetDeadline(time.Now().Add(patience)))
@@ -509,6 +505,7 @@ func TestTheCertificateOfARemovedMemberOpensNothing(t *testing.T) {
 	must(t, err)
 	defer client.Close()
 	id := uint64(signing.MemberOf(presented(t, lost.client)[0]))
+	stolen := lost.holdAsMember(t, two)
 	must(t, lost.stop(t)) // the others do not tell it
 	waitLong(t, "the cluster is well for long enough to lose a member", func() bool {
 		_, err := client.MemberRemove(t.Context(), id)
@@ -520,6 +517,7 @@ func TestTheCertificateOfARemovedMemberOpensNothing(t *testing.T) {
 	}
 	waitLong(t, "one refuses it", func() bool { return refuses(one) })
 	waitLong(t, "two refuses it", func() bool { return refuses(two) })
+	stolen.areEnded(t)
 	lost.instance = run(t, Inputs{Config: configured(t, lost.flags()...)})
 	var removed *RemovedError
 	if err := lost.wait(t); !errors.As(err, &removed) {

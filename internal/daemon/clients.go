@@ -116,6 +116,7 @@ func (p *process) serveHTTP(name string, handler http.Handler, on []net.Listener
 		for _, f := range prepare {
 			f(server)
 		}
+		listen.TellDismissed(server)
 		server.ErrorLog = slog.NewLogLogger(p.log.Handler(), slog.LevelDebug)
 	}
 	p.services.start(name, func(ctx context.Context) error { return gateway.Serve(ctx, handler, prepareAll, on...) })

@@ -64,6 +64,13 @@ func (t *tlsSides) reload(ctx context.Context, c *config.Config) {
 	t.members.reload(ctx, c.ClientTLS)
 }
 
+// review ends the connections of those who are refused by now.
+func (t *tlsSides) review() {
+	for _, files := range t.all() {
+		files.Review()
+	}
+}
+
 // remark returns what the status line says of TLS; empty if all is well.
 func (t *tlsSides) remark() (text string) {
 	now := time.Now()
@@ -128,7 +135,10 @@ func (l tlsLoader) clients(judge func(file string, cert *x509.Certificate) error
 		return nil, err
 	}
 	terms := tlsTerms(c, c.ClientTLS)
-	terms.Shown, terms.RefuseClient = judge, l.refuse
+	terms.Shown, terms.RefuseClient, terms.RefuseOpen = judge, l.refuse, l.refuse
+	// The cluster's authority cannot revoke what has expired. Certificates made by hand are often
+	// found to have expired, all at once, and their connections are what keeps the cluster in service.
+	terms.EndWithCertificate = l.signed != ""
 	files, err := newTLSFiles("client", names, terms, l.log)
 	if err != nil {
 		return nil, err
@@ -146,7 +156,8 @@ func (l tlsLoader) peers() (*tlsFiles, error) {
 	}
 	terms := tlsTerms(c, c.PeerTLS)
 	// A member that was removed is told so, which takes a connection; see ownCertificates.guard.
-	terms.Guests, terms.RefuseServer = l.guests, l.refuse
+	// Expiry ends no connection here: that would stop a cluster, and a member's key gets a new certificate anyway.
+	terms.Guests, terms.RefuseServer, terms.RefuseOpen = l.guests, l.refuse, l.refuse
 	// A certificate that a member made itself is known to nobody, so others that
 	// did the same are not verified.
 	terms.SkipVerify = c.PeerTLS.Auto && c.PeerTLS.CertFile == "" && c.PeerTLS.KeyFile == ""

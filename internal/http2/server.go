@@ -1,6 +1,7 @@
 package http2
 
 import (
+	"context"
 	"errors"
 	"net"
 	"sync"
@@ -47,6 +48,8 @@ type Options struct {
 	// TryWriter returns a function that writes to a connection as much as is possible without blocking, and
 	// returns how many bytes that were; nil: the connection cannot be written that way. May be nil.
 	TryWriter func(net.Conn) func([]byte) int
+	// Dismissal returns a context at whose end a connection is drained, so that its client makes another. May be nil.
+	Dismissal func(net.Conn) context.Context
 	// Frequent are the fields of nearly every answer. They are compressed by the client's table.
 	Frequent []hpack.HeaderField
 
@@ -155,6 +158,9 @@ func (s *Server) startConn(conn net.Conn) {
 	s.conns[&c.Conn] = struct{}{}
 	s.running.Add(1) // reader.end takes it back
 	s.running.Go(c.serve)
+	if s.o.Dismissal != nil {
+		context.AfterFunc(s.o.Dismissal(conn), c.drain)
+	}
 }
 
 // removeConn removes a connection that has ended.

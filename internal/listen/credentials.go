@@ -43,14 +43,18 @@ type Terms struct {
 	// RefuseClient and RefuseServer judge the verified certificate of the other end; nil: any
 	// will do.
 	RefuseClient, RefuseServer func(cert *x509.Certificate) error
+	// RefuseOpen judges the certificate of a client that was let in; see Review. nil: any will do.
+	RefuseOpen func(cert *x509.Certificate) error
+	// EndWithCertificate ends the connection of a client when its certificate expires.
+	EndWithCertificate bool
 	// Shown judges the certificate that is shown to servers that this member connects to,
 	// and the file that it comes from; nil: any will do.
 	Shown func(file string, cert *x509.Certificate) error
 }
 
 // Credentials are the certificates, keys, trusted authorities and revocations
-// of one side. All of them are read together and replaced together, for new
-// connections; those that are open go on. The methods are for any goroutine.
+// of one side. All of them are read together and replaced together; open connections go on
+// unless the new ones refuse their clients. The methods are for any goroutine.
 type Credentials struct {
 	terms Terms
 	now   atomic.Pointer[set] // in service; never nil
@@ -69,12 +73,14 @@ type set struct {
 	guests   *tls.Certificate // shown to them; nil: what others are shown
 	revoked  revocations
 	expiries []Expiry
+	// authorities are those that are trusted; nil: the system's, if any.
+	authorities []*x509.Certificate
 }
 
 // NewCredentials reads the files. What is missing, broken or does not fit
 // together is found now.
 func NewCredentials(files Files, terms Terms) (*Credentials, error) {
-	c := &Credentials{terms: terms}
+	c := &Credentials{terms: terms, known: known{conns: map[*awaited]*admission{}, grace: dismissalGrace}}
 	return c, c.Replace(files)
 }
 
@@ -99,6 +105,7 @@ func (c *Credentials) replaceLocked(files Files) error {
 	}
 	c.now.Store(fresh)
 	c.fault.Store(nil)
+	c.Review()
 	return nil
 }
 
@@ -327,10 +334,15 @@ func (s *set) readPool(file string) (*x509.CertPool, error) {
 	if err != nil {
 		return nil, fmt.Errorf("trusted CA %s: %w", file, err)
 	}
+	s.authorities = certs
+	s.trusts(file, certs)
+	return poolOf(certs), nil
+}
+
+func poolOf(certs []*x509.Certificate) *x509.CertPool {
 	pool := x509.NewCertPool()
 	for _, cert := range certs {
 		pool.AddCert(cert)
 	}
-	s.trusts(file, certs)
-	return pool, nil
+	return pool
 }

@@ -99,7 +99,7 @@ func (s *handshakes) shake(conn net.Conn) {
 	select {
 	case s.ready <- served:
 	case <-s.ctx.Done():
-		conn.Close() // it was never in use
+		served.Close() // it was never in use
 	}
 }
 
@@ -135,7 +135,9 @@ func (s *handshakes) secure(conn net.Conn) (net.Conn, error) {
 		s.reject(secured, err)
 		return nil, err
 	}
-	s.end.credentials.keep(client, secured.ConnectionState().PeerCertificates)
+	if !s.end.credentials.isGuest(secured) {
+		s.end.credentials.keep(client, secured.ConnectionState(), s.end.log)
+	}
 	return secured, nil
 }
 

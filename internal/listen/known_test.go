@@ -1,58 +1,151 @@
 package listen
 
 import (
+	"context"
+	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
+	"encoding/pem"
 	"errors"
+	"net"
 	"net/url"
+	"os"
 	"sync/atomic"
 	"testing"
+	"time"
 )
+
+// admitted is the server's end of a connection.
+type admitted struct {
+	net.Conn
+	dismissal context.Context
+}
+
+// admit connects a client to a new port.
+func admit(t *testing.T, c *Credentials, as *tls.Config) admitted {
+	t.Helper()
+	port := openRole(t, Role{URLs: []url.URL{parseURL(t, "https://127.0.0.1:0")}, Options: Options{Credentials: c}})[0]
+	client, err := tls.Dial("tcp", port.Addr().String(), as)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { client.Close() })
+	conn, err := port.Accept()
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { conn.Close() })
+	return admitted{conn, Dismissal(conn)}
+}
+
+func (a admitted) is(t *testing.T, want string) {
+	t.Helper()
+	got := "served"
+	if a.SetDeadline(time.Time{}) != nil {
+		got = "closed"
+	} else if a.dismissal.Err() != nil {
+		got = "dismissed"
+	}
+	if got != want {
+		t.Errorf("the connection is %s, want %s", got, want)
+	}
+}
+
+// trusting returns credentials whose grace does not end, and what makes them trust another file.
+func trusting(t *testing.T, a *authority, files Files, terms Terms) (c *Credentials, trust func(file string)) {
+	c = a.credentials(t, files, terms)
+	c.known.grace = time.Hour
+	return c, func(file string) {
+		t.Helper()
+		files := c.Files()
+		files.TrustedCA = file
+		if err := c.Replace(files); err != nil {
+			t.Fatal(err)
+		}
+	}
+}
+
+// signedBy returns another certificate for the name and key of an authority, and its file.
+func (a *authority) signedBy(t *testing.T, other *authority) (der []byte, file string) {
+	t.Helper()
+	der, err := x509.CreateCertificate(rand.Reader, a.cert, other.cert, a.cert.PublicKey, other.key)
+	if err == nil {
+		err = os.WriteFile(a.file("again.pem"), pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), 0o600)
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	return der, a.file("again.pem")
+}
 
 func TestClientsThatAreRefusedLaterLoseTheirConnections(t *testing.T) {
 	a := newAuthority(t)
-	var refused atomic.Pointer[string]
-	terms := Terms{ClientCertAuth: true, RefuseClient: func(cert *x509.Certificate) error {
-		if name := refused.Load(); name != nil && cert.Subject.CommonName == *name {
-			return errors.New("refused")
+	var refusing atomic.Bool
+	c, _ := trusting(t, a, Files{TrustedCA: a.file("ca.pem")}, Terms{RefuseOpen: func(cert *x509.Certificate) error {
+		if !refusing.Load() {
+			return nil
 		}
-		return nil
-	}}
-	c := a.credentials(t, Files{TrustedCA: a.file("ca.pem")}, terms)
-	port := openRole(t, Role{URLs: []url.URL{parseURL(t, "https://127.0.0.1:0")}, Options: Options{Credentials: c}})[0]
-	connect := func(name string) (client *tls.Conn, served chan error) {
-		client, err := tls.Dial("tcp", port.Addr().String(), a.trust(a.client(t, name, nil)))
-		if err != nil {
-			t.Fatal(err)
-		}
-		t.Cleanup(func() { client.Close() })
-		conn, err := port.Accept()
-		if err != nil {
-			t.Fatal(err)
-		}
-		served = make(chan error, 1)
-		go func() {
-			_, err := conn.Read(make([]byte, 1))
-			conn.Close()
-			served <- err
-		}()
-		return client, served
-	}
-	_, thief := connect("thief")
-	friend, fine := connect("friend")
-	name := "thief"
-	refused.Store(&name)
+		return map[string]error{"thief": ErrRevoked, "former": errors.New("removed")}[cert.Subject.CommonName]
+	}})
+	connect := func(name string) admitted { return admit(t, c, a.trust(a.client(t, name, nil))) }
+	thief, former, friend := connect("thief"), connect("former"), connect("friend")
+	refusing.Store(true)
 	c.Review()
-	if err := <-thief; err == nil {
-		t.Error("a client that is refused may go on")
+	thief.is(t, "closed")
+	former.is(t, "dismissed")
+	friend.is(t, "served")
+	connect("former").is(t, "dismissed")
+	former.Close()
+	friend.Close()
+	if left := len(c.known.all()); left != 1 {
+		t.Errorf("%d connections are remembered, and one is open", left)
 	}
-	if _, err := friend.Write([]byte("x")); err != nil {
-		t.Error(err)
+}
+
+func TestAListOfRevokedCertificatesEndsOpenConnections(t *testing.T) {
+	a := newAuthority(t)
+	a.revoke(t, a.file("crl"), false)
+	c, trust := trusting(t, a, Files{TrustedCA: a.file("ca.pem"), CRL: a.file("crl")}, Terms{})
+	stolen := a.client(t, "thief", nil)
+	thief, friend := admit(t, c, a.trust(stolen)), admit(t, c, a.trust(a.client(t, "friend", nil)))
+	a.revoke(t, a.file("crl"), false, stolen.Leaf.SerialNumber)
+	trust(a.file("ca.pem"))
+	thief.is(t, "closed")
+	friend.is(t, "served")
+}
+
+func TestOpenConnectionsFollowTheAuthorities(t *testing.T) {
+	a, next := newAuthority(t), newAuthority(t)
+	c, trust := trusting(t, a, Files{}, Terms{})
+	nameless := admit(t, c, a.trust())
+	trust(a.file("ca.pem"))
+	nameless.is(t, "dismissed")
+
+	bridge, _ := a.signedBy(t, next)
+	withBridge := a.client(t, "bridged", nil)
+	withBridge.Certificate = append(withBridge.Certificate, bridge)
+	old, bridged := admit(t, c, a.trust(a.client(t, "old", nil))), admit(t, c, a.trust(withBridge))
+	_, renewed := a.signedBy(t, a)
+	trust(renewed)
+	old.is(t, "served")
+	trust(next.file("ca.pem"))
+	old.is(t, "dismissed")
+	bridged.is(t, "served")
+}
+
+func TestExpiryEndsAConnectionOnlyWhereTheTermsSaySo(t *testing.T) {
+	t.Parallel() // it waits
+	a := newAuthority(t)
+	lenient, trust := trusting(t, a, Files{TrustedCA: a.file("ca.pem")}, Terms{})
+	strict := a.credentials(t, Files{TrustedCA: a.file("ca.pem")}, Terms{EndWithCertificate: true})
+	strict.known.grace = 0
+	a.valid = 5 * time.Second
+	as := a.trust(a.client(t, "brief", nil))
+	stays, goes := admit(t, lenient, as), admit(t, strict, as)
+	goes.SetReadDeadline(time.Now().Add(time.Minute))
+	if _, err := goes.Read(make([]byte, 1)); !errors.Is(err, net.ErrClosed) {
+		t.Errorf("the connection has ended by %v", err)
 	}
-	if err := <-fine; err != nil {
-		t.Errorf("another client is cut off: %v", err)
-	}
-	if left := len(c.known.all()); left > 0 {
-		t.Errorf("%d connections are remembered that were closed", left)
-	}
+	trust(a.file("ca.pem"))
+	stays.is(t, "served")
 }

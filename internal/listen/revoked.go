@@ -61,7 +61,7 @@ func parseRevocations(text []byte) ([]*x509.RevocationList, error) {
 func (r revocations) check(certs []*x509.Certificate) error {
 	for _, cert := range certs {
 		if r.serials[string(cert.SerialNumber.Bytes())] {
-			return fmt.Errorf("the certificate with serial number %x is revoked by %s", cert.SerialNumber, r.file)
+			return fmt.Errorf("the certificate with serial number %x is %w by %s", cert.SerialNumber, ErrRevoked, r.file)
 		}
 	}
 	return nil

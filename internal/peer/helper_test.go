@@ -19,6 +19,7 @@ import (
 	dto "github.com/prometheus/client_model/go"
 	"go.etcd.io/raft/v3/raftpb"
 
+	"kvd/internal/listen"
 	"kvd/internal/member"
 	"kvd/internal/store"
 )
@@ -220,6 +221,7 @@ func (s *station) serve(l net.Listener) {
 	s.Routes(mux)
 	s.server = &http.Server{Handler: mux, ErrorLog: slog.NewLogLogger(slog.DiscardHandler, slog.LevelDebug)}
 	s.Prepare(s.server)
+	listen.TellDismissed(s.server)
 	server := s.server
 	go server.Serve(l)
 }

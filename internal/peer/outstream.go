@@ -72,6 +72,16 @@ func (s *outStream) detach(o *streamWriter) (was bool, lost int) {
 	return true, lost
 }
 
+// handOver closes the stream like detach, and returns the queue for its writer to send.
+func (s *outStream) handOver(o *streamWriter) (rest []*raftpb.Message) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.writer == o {
+		rest, s.writer, s.queue, s.signalled = s.queue, nil, nil, false
+	}
+	return rest
+}
+
 // take returns the queue and puts empty in its place. It is called after a signal of
 // wake.
 func (s *outStream) take(o *streamWriter, empty []*raftpb.Message) []*raftpb.Message {

@@ -2,9 +2,14 @@ package peer
 
 import (
 	"context"
+	"crypto/rand"
 	"crypto/tls"
+	"crypto/x509"
+	"encoding/pem"
+	"errors"
 	"io"
 	"net/url"
+	"os"
 	"slices"
 	"strings"
 	"testing"
@@ -17,7 +22,7 @@ import (
 
 // secure is a station that is reached over TLS, with a certificate that it made
 // itself.
-func secure(t *testing.T, id member.ID) *station {
+func secure(t *testing.T, id member.ID) (*station, *listen.Credentials) {
 	t.Helper()
 	at := []url.URL{{Scheme: "https", Host: "127.0.0.1:0"}}
 	own, err := listen.SelfSign(t.TempDir(), at, 1)
@@ -37,11 +42,60 @@ func secure(t *testing.T, id member.ID) *station {
 	return newStationOn(t, id, ports[0], "https", func(o *Options, p *receivers) {
 		o.TLS = credentials.Client
 		p.Handlers.Versions = func() Versions { return Versions{Server: "3.7.4"} }
-	})
+	}), credentials
+}
+
+// showClientCertificate gives credentials a certificate for clients, and returns its file.
+func showClientCertificate(t *testing.T, c *listen.Credentials) string {
+	t.Helper()
+	files := c.Files()
+	own, err := tls.LoadX509KeyPair(files.Cert, files.Key)
+	if err != nil {
+		t.Fatal(err)
+	}
+	own.Leaf.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}
+	der, err := x509.CreateCertificate(rand.Reader, own.Leaf, own.Leaf, own.Leaf.PublicKey, own.PrivateKey)
+	files.ClientCert, files.ClientKey = files.Cert+".client", files.Key
+	err = errors.Join(err, os.WriteFile(files.ClientCert, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), 0o600), c.Replace(files))
+	if err != nil {
+		t.Fatal(err)
+	}
+	return files.ClientCert
+}
+
+func TestAStreamThatIsDismissedLosesNoMessage(t *testing.T) {
+	a, ofA := secure(t, 0xa)
+	b, ofB := secure(t, 0xb)
+	shown := showClientCertificate(t, ofB)
+	acquaint(t, a, b)
+	opened := func() int { return len(a.log.lines(streamEstablished, "direction=writing")) }
+	eventually(t, "both streams are logged", func() bool { return opened() >= 2 })
+	before, since := opened(), b.ActiveSince(0xa)
+	const proposals = 40 // fewer than may wait to be posted
+	for i := range uint64(proposals) {
+		m := heartbeat(0xa, 0xb, i)
+		m.Type = raftpb.MsgProp.Enum() // raft does not repeat it
+		a.Send([]*raftpb.Message{m})
+		if i == proposals/2 {
+			files := ofA.Files()
+			files.TrustedCA = shown // b was asked for none so far
+			if err := ofA.Replace(files); err != nil {
+				t.Fatal(err)
+			}
+		}
+	}
+	eventually(t, "both streams are opened anew", func() bool { return opened() >= before+2 })
+	for i := range uint64(proposals) {
+		eventually(t, "each proposal has come", func() bool { return b.ear.heard(0xa, i) })
+	}
+	if !b.ActiveSince(0xa).Equal(since) {
+		t.Error("the member was taken for lost")
+	}
 }
 
 func TestMembersSpeakOverTLS(t *testing.T) {
-	a, b := secure(t, 0xa), secure(t, 0xb)
+	a, _ := secure(t, 0xa)
+	b, _ := secure(t, 0xb)
 	acquaint(t, a, b)
 	a.Send([]*raftpb.Message{appendTo(0xa, 0xb, 1), heartbeat(0xa, 0xb, 2)})
 	eventually(t, "messages have come", func() bool { return b.ear.heard(0xa, 1) && b.ear.heard(0xa, 2) })
@@ -71,7 +125,7 @@ func TestOtherProtocolsThanHTTP1AreRefused(t *testing.T) {
 }
 
 func TestConnectionsAreMadeWithTheCredentialsOfNow(t *testing.T) {
-	b := secure(t, 0xb)
+	b, _ := secure(t, 0xb)
 	trusting := func() *tls.Config { return &tls.Config{InsecureSkipVerify: true, MinVersion: tls.VersionTLS13} }
 	distrusting := func() *tls.Config { return &tls.Config{MinVersion: tls.VersionTLS13} }
 	now := distrusting()

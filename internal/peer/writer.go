@@ -8,6 +8,7 @@ import (
 
 	"go.etcd.io/raft/v3/raftpb"
 
+	"kvd/internal/listen"
 	"kvd/internal/member"
 )
 
@@ -115,6 +116,7 @@ func (p *peer) write(k kind, answer http.ResponseWriter, r *http.Request) {
 	p.log.Info(streamEstablished, "stream", k.String(), "direction", "writing", "remote-addr", r.RemoteAddr)
 	tick := time.NewTicker(p.t.o.ReadTimeout / 3)
 	defer tick.Stop()
+	dismissed := listen.DismissalOf(r).Done()
 	for {
 		var err error
 		sent := 0
@@ -130,6 +132,9 @@ func (p *peer) write(k kind, answer http.ResponseWriter, r *http.Request) {
 		case <-o.replaced:
 			p.log.Info("a stream to remote peer was replaced", "stream", k.String())
 			return
+		case <-dismissed:
+			w.finish(o)
+			return
 		case <-r.Context().Done():
 			err = errClosedByReader
 		case <-p.ctx.Done():
@@ -144,6 +149,15 @@ func (p *peer) write(k kind, answer http.ResponseWriter, r *http.Request) {
 			w.failed(o, err, sent)
 			return
 		}
+	}
+}
+
+// finish ends a stream without the loss of a message. The member opens another one, by the certificate
+// that it has now; until then messages are posted.
+func (w *writer) finish(o *streamWriter) {
+	w.batch = w.outStreams[w.kind].handOver(o)
+	if w.messages() != nil {
+		w.lost(len(w.batch))
 	}
 }
 

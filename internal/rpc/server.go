@@ -57,6 +57,8 @@ type Options struct {
 	// User returns by which name the client of a connection without TLS is known, as
 	// Peer.User has it; nil: by none.
 	User func(net.Conn) string
+	// Dismissal is that of http2.Options. May be nil.
+	Dismissal func(net.Conn) context.Context
 	// TryWriter is that of http2.Options. The answer of a Responder then needs no other goroutine. May be nil.
 	TryWriter func(net.Conn) func([]byte) int
 	Stats     stats.Handler // hears of every call over the network; nil: nobody does

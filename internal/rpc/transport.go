@@ -67,6 +67,7 @@ func newTransport(o Options) *transport {
 		Faulty:    func(conn any, why error) { conn.(*clientConn).malformed(why) },
 		BeforeRun: func(conn any, next []http2.Exchange) { conn.(*clientConn).prefetch(next) },
 		TryWriter: o.TryWriter,
+		Dismissal: o.Dismissal,
 		Frequent: []hpack.HeaderField{
 			{Name: "content-type", Value: contentType}, {Name: "grpc-status", Value: "0"}, {Name: "grpc-message"},
 		},

@@ -133,7 +133,8 @@ func (p *programs) put(c *connection, key string) error {
 	}
 }
 
-// watch follows all programs' keys, from where it was if the member was ended.
+// watch follows all programs' keys, from where it was if the member was ended, or has sent away a
+// connection whose certificate the program has replaced.
 func (p *programs) watch(ctx context.Context, at int) {
 	host, last := p.hosts[at], int64(0)
 	for ctx.Err() == nil {
@@ -141,7 +142,8 @@ func (p *programs) watch(ctx context.Context, at int) {
 		c := p.connect(host, nil)
 		err := p.follow(ctx, c, at, &last)
 		c.Close()
-		if ctx.Err() == nil && !host.mayFail(before) {
+		dismissed := c.by != p.files.Load() && strings.Contains(err.Error(), "graceful_stop")
+		if ctx.Err() == nil && !host.mayFail(before) && !dismissed {
 			p.t.Errorf("a watch at %s has ended: %v", host.name, err)
 			return
 		}

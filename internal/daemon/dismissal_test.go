@@ -1,0 +1,107 @@
+package daemon
+
+import (
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"os"
+	"path/filepath"
+	"testing"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/peer"
+
+	signing "kvd/internal/authority"
+)
+
+// shows returns the TLS of who has a copy of a member's files.
+func (m *securedMember) shows(t *testing.T, cert string) *tls.Config {
+	t.Helper()
+	dir := filepath.Join(m.dir, signing.TLSDirectory)
+	own, err := tls.LoadX509KeyPair(filepath.Join(dir, cert), filepath.Join(dir, signing.KeyFile))
+	must(t, err)
+	return &tls.Config{Certificates: []tls.Certificate{own}, InsecureSkipVerify: true}
+}
+
+// heldOpen are connections whose clients do not leave.
+type heldOpen []net.Conn
+
+// hold makes a connection that has been answered, and has no reason to end.
+func hold(t *testing.T, address string, as *tls.Config) net.Conn {
+	t.Helper()
+	conn, err := tls.Dial("tcp", address, as)
+	must(t, err)
+	t.Cleanup(func() { conn.Close() })
+	must(t, conn.SetDeadline(time.Now().Add(patience)))
+	fmt.Fprint(conn, "GET /version HTTP/1.1\r\nHost: x\r\n\r\n")
+	_, err = conn.Read(make([]byte, 1))
+	must(t, err)
+	return conn
+}
+
+// holdAsMember connects to both ports of another member with the certificates that this one has now.
+func (m *securedMember) holdAsMember(t *testing.T, other *securedMember) heldOpen {
+	t.Helper()
+	return heldOpen{hold(t, other.peer, m.shows(t, signing.PeerFile)), hold(t, other.client, m.shows(t, signing.ClientFile))}
+}
+
+func (h heldOpen) areEnded(t *testing.T) {
+	t.Helper()
+	for i, conn := range h {
+		must(t, conn.SetDeadline(time.Now().Add(patience)))
+		if _, err := io.Copy(io.Discard, conn); errors.Is(err, os.ErrDeadlineExceeded) {
+			t.Errorf("connection %d goes on", i)
+		}
+	}
+}
+
+func TestAProgramThatRenewsItsCertificateLosesNoCallWhenTheFirstExpires(t *testing.T) {
+	t.Parallel() // it waits most of the time
+	c := startSecured(t)
+	a, err := signing.Open(c[0].files)
+	must(t, err)
+	key, text, err := signing.NewKey()
+	must(t, err)
+	renewed := c.program(t, "app")
+	made, err := a.SignClient(key.Public(), "app", 10*time.Second)
+	must(t, err)
+	first, err := tls.X509KeyPair(made.Certificate, text)
+	must(t, err)
+	forgotten := hold(t, c[1].client, &tls.Config{Certificates: []tls.Certificate{first}, RootCAs: renewed.RootCAs})
+
+	shown := make(chan *tls.Certificate, 1)
+	shown <- &first
+	conn, err := grpc.NewClient(c[1].client, grpc.WithTransportCredentials(credentials.NewTLS(renewing(renewed.RootCAs, shown, &renewed.Certificates[0]))))
+	must(t, err)
+	defer conn.Close()
+	from := map[string]bool{}
+	waitLong(t, "the program calls by another connection", func() bool {
+		var by peer.Peer
+		_, err := pb.NewKVClient(conn).Put(t.Context(), &pb.PutRequest{Key: []byte("k")}, grpc.Peer(&by))
+		must(t, err)
+		from[by.LocalAddr.String()] = true
+		return len(from) > 1
+	})
+	if late := time.Since(first.Leaf.NotAfter); late < 0 {
+		t.Errorf("it was sent away %v early", -late)
+	}
+	heldOpen{forgotten}.areEnded(t)
+}
+
+// renewing returns the TLS of a program that shows what is in first, and then later.
+func renewing(roots *x509.CertPool, first chan *tls.Certificate, later *tls.Certificate) *tls.Config {
+	return &tls.Config{RootCAs: roots, GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
+		select {
+		case cert := <-first:
+			return cert, nil
+		default:
+			return later, nil
+		}
+	}}
+}
