@@ -20,6 +20,7 @@ func (g *Gateway) guard(next http.Handler) http.Handler {
 			r.URL.Path = "/v3/" + rest
 		}
 		if host := hostname(r.Host); r.TLS == nil && !g.hostAllowed(host) {
+			host = host[:min(len(host), maxEchoedBytes)]
 			g.log.LogAttrs(r.Context(), slog.LevelWarn, "a request is refused as its host is not on the whitelist", slog.String("host", host))
 			http.Error(w, fmt.Sprintf("\nThis server does not answer requests for the host %q: it is not on its whitelist.\n\n"+
 				"Either use TLS, where any host is accepted, or add it:\n  --host-whitelist %q\n\n"+
@@ -127,7 +128,7 @@ func (g *Gateway) refuseOrigin(w http.ResponseWriter, r *http.Request) {
 	http.Error(w, fmt.Sprintf("This server does not answer pages of the origin %q: the option cors does not list it.", origin), http.StatusForbidden)
 }
 
-// maxEchoedBytes is how much of a stranger's text is repeated in logs and answers.
+// maxEchoedBytes is how much of a stranger's text is repeated in an answer.
 const maxEchoedBytes = 200
 
 // allows reports whether a list contains name; an empty list contains every name.

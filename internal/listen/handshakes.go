@@ -182,17 +182,10 @@ func (s *handshakes) reject(conn *tls.Conn, err error) {
 	if !s.end.log.Enabled(s.ctx, level) {
 		return
 	}
-	more, silent := s.end.lines.next()
-	if silent {
-		return
-	}
 	fields := []any{"remote-addr", conn.RemoteAddr().String(), "server-name", state.ServerName, "error", err}
 	if len(state.PeerCertificates) > 0 {
 		cert := state.PeerCertificates[0]
 		fields = append(fields, "ip-addresses", cert.IPAddresses, "dns-names", cert.DNSNames)
-	}
-	if more > 0 {
-		fields = append(fields, "not-logged", more)
 	}
 	s.end.log.Log(s.ctx, level, "rejected connection on "+s.end.role+" endpoint", fields...)
 }

@@ -102,7 +102,7 @@ func TestAHandshakeThatIsDoneDoesNotMakeRoom(t *testing.T) {
 	}
 }
 
-func TestRefusalsAreCountedAndSparselyLogged(t *testing.T) {
+func TestRefusalsAreCountedAndLogged(t *testing.T) {
 	ca := newAuthority(t)
 	var logged bytes.Buffer
 	var mu sync.Mutex
@@ -127,7 +127,7 @@ func TestRefusalsAreCountedAndSparselyLogged(t *testing.T) {
 	if n := refused.Load(); n != tries {
 		t.Errorf("%d refusals were counted", n)
 	}
-	if n := strings.Count(logged.String(), "rejected connection"); n == 0 || n >= tries {
+	if n := strings.Count(logged.String(), "rejected connection"); n != tries {
 		t.Errorf("%d lines", n)
 	}
 }

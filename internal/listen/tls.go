@@ -33,7 +33,6 @@ type end struct {
 	remote      bool
 	guests      *Guests
 	rejected    func()
-	lines       sparse
 }
 
 // newEnd wants a certificate if a URL of the role is secure.

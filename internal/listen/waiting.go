@@ -120,30 +120,3 @@ func (a *awaited) plain(within time.Duration) (bool, error) {
 	a.first = first[:]
 	return first[0] != recordHandshake, a.SetReadDeadline(time.Time{})
 }
-
-// sparse bounds how many lines are logged.
-type sparse struct {
-	mu     sync.Mutex
-	begun  time.Time // of the second that is counted
-	lines  int       // in it
-	silent int       // since the last line
-}
-
-// linesASecond is how many lines a second tell of refused connections.
-const linesASecond = 10
-
-// next asks for one more line. It returns how many were kept back before it,
-// and whether it is to be kept back, too.
-func (s *sparse) next() (before int, silent bool) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if now := time.Now(); now.Sub(s.begun) > time.Second {
-		s.begun, s.lines = now, 0
-	}
-	if s.lines++; s.lines > linesASecond {
-		s.silent++
-		return 0, true
-	}
-	before, s.silent = s.silent, 0
-	return before, false
-}

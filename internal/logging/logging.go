@@ -1,6 +1,6 @@
 // Package logging writes the log of a process: to the journal under systemd, else
 // as lines for people or as JSON to streams and files. The caller of a log method
-// waits for no output.
+// waits for no output, and need not bound what it logs: see boundedHandler.
 package logging
 
 import (
@@ -44,13 +44,13 @@ func New(o Options) (*Logger, error) {
 	if err != nil {
 		return nil, errors.Join(err, l.closeOutputs())
 	}
-	l.Logger = slog.New(handler)
+	l.Logger = slog.New(newBoundedHandler(handler))
 	return l, nil
 }
 
 // To makes a log of the caller's handler, which decides by itself what it takes.
 func To(handler slog.Handler) *Logger {
-	return &Logger{Logger: slog.New(handler), level: &slog.LevelVar{}}
+	return &Logger{Logger: slog.New(newBoundedHandler(handler)), level: &slog.LevelVar{}}
 }
 
 // open opens the outputs and makes the handler that writes to them. Files and

@@ -1,0 +1,70 @@
+package daemon
+
+import (
+	"crypto/tls"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"strings"
+	"testing"
+	"time"
+
+	signing "kvd/internal/authority"
+)
+
+// wantShortLines fails if a line of the log is longer than three values of a warning may be.
+func wantShortLines(t *testing.T, log *records) {
+	t.Helper()
+	for line := range strings.Lines(log.String()) {
+		if len(line) > 4<<10 {
+			t.Errorf("a line has %d bytes: %.200s", len(line), line)
+		}
+	}
+}
+
+func TestRefusedRequestsLeaveShortLines(t *testing.T) {
+	d := start(t, flags(t.TempDir(), "--host-whitelist=127.0.0.1", "--cors=http://good.example:8080")...)
+	long := strings.Repeat("a", 100_000)
+	for message, spoil := range map[string]func(*http.Request){
+		"a request is refused as its host is not on the whitelist":                     func(r *http.Request) { r.Host = long },
+		"a request is refused as it comes from a page whose origin cors does not list": func(r *http.Request) { r.Header.Set("Origin", "http://"+long) },
+	} {
+		r, err := http.NewRequestWithContext(t.Context(), http.MethodPost, "http://"+d.client(t)+"/v3/"+long, nil)
+		must(t, err)
+		spoil(r)
+		if _, _, answer := tell(t, http.DefaultClient, r); len(answer) > 1<<10 {
+			t.Errorf("an answer has %d bytes", len(answer))
+		}
+		d.log.wait(t, message, 0)
+	}
+	wantShortLines(t, d.log)
+}
+
+func TestStrangersAtThePortForMembersLeaveFewAndShortLines(t *testing.T) {
+	t.Parallel()
+	m := startSecured(t)[0]
+	say := func(conn net.Conn, text string) {
+		defer conn.Close()
+		must(t, conn.SetDeadline(time.Now().Add(patience)))
+		fmt.Fprint(conn, text)
+		io.Copy(io.Discard, conn)
+	}
+	guest, err := tls.Dial("tcp", m.peer, &tls.Config{InsecureSkipVerify: true, NextProtos: []string{signing.Protocol}})
+	must(t, err)
+	say(guest, fmt.Sprintf(`{"name":%q}`, strings.Repeat("a", 60_000)))
+	if name := field(m.log.wait(t, "a host was not let in", 0), "name"); !strings.Contains(name, "(60000 bytes)") {
+		t.Errorf("its name is logged as %.100s", name)
+	}
+	wantShortLines(t, m.log)
+
+	began := time.Now()
+	for range 300 {
+		conn, err := net.Dial("tcp", m.peer)
+		must(t, err)
+		say(conn, "this is no TLS")
+	}
+	if lines, most := strings.Count(m.log.String(), "WARN  rejected connection"), 101+int(time.Since(began).Seconds()); lines == 0 || lines > most {
+		t.Errorf("%d lines, want up to %d", lines, most)
+	}
+}
