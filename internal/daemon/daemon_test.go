@@ -107,9 +107,9 @@ func TestHTTPIsServedAsConfigured(t *testing.T) {
 }
 
 func TestProfilesAreServedWhereAskedFor(t *testing.T) {
-	for _, flag := range []string{"--enable-pprof", "--log-level=debug"} {
+	for flag, want := range map[string]int{"--enable-pprof": http.StatusOK, "--log-level=debug": http.StatusNotFound} {
 		d := start(t, flags(t.TempDir(), flag)...)
-		if got, _, _ := ask(t, "http://"+d.client(t)+"/debug/pprof/"); got != http.StatusOK {
+		if got, _, _ := ask(t, "http://"+d.client(t)+"/debug/pprof/"); got != want {
 			t.Errorf("%s: %d", flag, got)
 		}
 		must(t, d.stop(t))

@@ -250,7 +250,7 @@ func (p *process) upkeepOptions() upkeep.Options {
 func (p *process) gatewayOptions(pages map[string]http.HandlerFunc) gateway.Options {
 	c := p.config
 	return gateway.Options{
-		Pprof:           c.HTTP.Pprof || c.Log.Level <= slog.LevelDebug, // as in etcd
+		Pprof:           c.HTTP.Pprof, // not also by log-level=debug, as in etcd: profiles need no login
 		HostWhitelist:   c.HTTP.HostWhitelist,
 		CORS:            c.HTTP.CORS,
 		MaxRequestBytes: int(c.Limits.RequestBytes),
