@@ -1,7 +1,6 @@
 package credential
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"os"
@@ -209,28 +208,6 @@ func TestARightPasswordIsRememberedForAWhileAndAWrongOneNever(t *testing.T) {
 	}
 	if cost, err := bcrypt.Cost(p.dummy); err != nil || cost != bcrypt.MinCost {
 		t.Errorf("who does not exist is told in the time of cost %d: %v", cost, err)
-	}
-}
-
-func TestPasswordsWaitInAQueueWithAnEnd(t *testing.T) {
-	p := NewPasswords(bcrypt.MinCost, nil)
-	for range cap(p.slots) {
-		release, err := p.acquire(t.Context())
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer release()
-	}
-	ctx, cancel := context.WithCancel(t.Context())
-	cancel()
-	if _, err := p.Hash(ctx, "x"); !errors.Is(err, context.Canceled) {
-		t.Errorf("who goes away: %v", err)
-	}
-	for len(p.queue) < cap(p.queue) {
-		p.queue <- struct{}{}
-	}
-	if err := p.Check(t.Context(), "ann", nil, "x"); !errors.Is(err, ErrBusy) {
-		t.Errorf("one too many: %v", err)
 	}
 }
 

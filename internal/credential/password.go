@@ -23,8 +23,8 @@ var (
 )
 
 const (
-	// passwordQueue is how many callers may wait for the pool; others are
-	// refused.
+	// passwordQueue is how many callers may wait for the pool; beyond it those of
+	// the name with the most are refused.
 	passwordQueue = 1024
 	// cacheTime is how long a password that was right need not be hashed again,
 	// and cacheSize how many such are known at once.
@@ -33,15 +33,14 @@ const (
 )
 
 // Passwords hashes and checks passwords. By design that takes tens of milliseconds of a
-// processor, so only a few are processed at once, and a password that was right recently
-// is not hashed again.
+// processor, so only a few are processed at once, users in turns, and a password that was
+// right recently is not hashed again.
 type Passwords struct {
 	cost  int
 	now   func() time.Time
-	slots chan struct{} // one element per password that is being processed
-	queue chan struct{} // the same for waiting callers
-	dummy []byte        // a valid hash of an unknown password
-	key   [32]byte      // for the digests in the cache, so that a memory dump does not help to guess passwords
+	turns *turns   // by the names that callers give, whether there are such users or not
+	dummy []byte   // a valid hash of an unknown password
+	key   [32]byte // for the digests in the cache, so that a memory dump does not help to guess passwords
 
 	mu       sync.Mutex
 	verified map[[sha256.Size]byte]time.Time // digests of verified passwords, with their expiry
@@ -55,8 +54,7 @@ func NewPasswords(cost int, now func() time.Time) *Passwords {
 	}
 	p := &Passwords{
 		cost: cost, now: now,
-		slots:    make(chan struct{}, max(1, runtime.GOMAXPROCS(0)-1)),
-		queue:    make(chan struct{}, passwordQueue),
+		turns:    newTurns(max(1, runtime.GOMAXPROCS(0)-1), passwordQueue),
 		verified: map[[sha256.Size]byte]time.Time{},
 	}
 	rand.Read(p.key[:])
@@ -64,30 +62,13 @@ func NewPasswords(cost int, now func() time.Time) *Passwords {
 	return p
 }
 
-// acquire waits for a place in the pool.
-func (p *Passwords) acquire(ctx context.Context) (release func(), err error) {
-	select {
-	case p.queue <- struct{}{}:
-	default:
-		return nil, ErrBusy
-	}
-	select {
-	case p.slots <- struct{}{}:
-		return func() { <-p.slots; <-p.queue }, nil
-	case <-ctx.Done():
-		<-p.queue
-		return nil, ctx.Err()
-	}
-}
-
 // Hash returns the hash to store for a password. If bcrypt refuses the password, the
 // error is bcrypt's.
 func (p *Passwords) Hash(ctx context.Context, password string) ([]byte, error) {
-	release, err := p.acquire(ctx)
-	if err != nil {
+	if err := p.turns.acquire(ctx, ""); err != nil { // no user has that name
 		return nil, err
 	}
-	defer release()
+	defer p.turns.release()
 	return bcrypt.GenerateFromPassword([]byte(password), p.cost)
 }
 
@@ -99,11 +80,13 @@ func (p *Passwords) Check(ctx context.Context, user string, hash []byte, passwor
 	if p.known(digest) {
 		return nil
 	}
-	release, err := p.acquire(ctx)
-	if err != nil {
+	if err := p.turns.acquire(ctx, user); err != nil {
 		return err
 	}
-	defer release()
+	defer p.turns.release()
+	if p.known(digest) { // many programs of one user have started together
+		return nil
+	}
 	against := hash
 	if len(hash) == 0 {
 		against = p.dummy

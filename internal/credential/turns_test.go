@@ -1,0 +1,92 @@
+package credential
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"testing"
+	"testing/synctest"
+
+	"golang.org/x/crypto/bcrypt"
+)
+
+// busy returns passwords whose only slot is taken.
+func busy(room int) *Passwords {
+	p := NewPasswords(bcrypt.MinCost, nil)
+	p.turns = newTurns(0, room)
+	return p
+}
+
+func TestNamesTakeTurns(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		turns := newTurns(0, 10)
+		var served []string
+		for _, name := range []string{"eve", "eve", "eve", "ann", "bob", "ann"} {
+			go func() {
+				if turns.acquire(t.Context(), name) == nil {
+					served = append(served, name)
+					turns.release()
+				}
+			}()
+			synctest.Wait()
+		}
+		turns.release()
+		synctest.Wait()
+		if want := []string{"eve", "ann", "bob", "eve", "ann", "eve"}; !slices.Equal(served, want) {
+			t.Errorf("served %v, want %v", served, want)
+		}
+		if turns.free != 1 || turns.room != 10 || len(turns.waiting)+len(turns.order) > 0 {
+			t.Errorf("it is left as %+v", turns)
+		}
+	})
+}
+
+func TestWrongPasswordsOfOneNameKeepNoOtherOut(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const room = 5
+		p := busy(room)
+		hash, err := bcrypt.GenerateFromPassword([]byte("right"), bcrypt.MinCost)
+		if err != nil {
+			t.Fatal(err)
+		}
+		wrong, right := make(chan error, room), make(chan error)
+		for range room {
+			go func() { wrong <- p.Check(t.Context(), "eve", hash, "wrong") }()
+		}
+		synctest.Wait()
+		if err := p.Check(t.Context(), "eve", hash, "wrong"); !errors.Is(err, ErrBusy) {
+			t.Errorf("one too many: %v", err)
+		}
+		go func() { right <- p.Check(t.Context(), "ann", hash, "right") }()
+		if err := <-wrong; !errors.Is(err, ErrBusy) {
+			t.Errorf("who makes room: %v", err)
+		}
+		p.turns.release()
+		if err := <-right; err != nil {
+			t.Errorf("another user: %v", err)
+		}
+		for range room - 1 {
+			if err := <-wrong; !errors.Is(err, ErrPassword) {
+				t.Errorf("who has waited: %v", err)
+			}
+		}
+	})
+}
+
+func TestWhoGoesAwayKeepsNoPlaceAndNoSlot(t *testing.T) {
+	p := busy(1)
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	if _, err := p.Hash(ctx, "x"); !errors.Is(err, context.Canceled) {
+		t.Errorf("it is told %v", err)
+	}
+	p.turns.release()
+	for range 100 { // it has a slot and has gone, and notices either
+		if p.turns.acquire(ctx, "ann") == nil {
+			p.turns.release()
+		}
+	}
+	if p.turns.free != 1 || p.turns.room != 1 {
+		t.Errorf("it is left as %+v", p.turns)
+	}
+}
