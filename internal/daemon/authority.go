@@ -3,11 +3,9 @@ package daemon
 import (
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io/fs"
-	"net/http"
 	"os"
 	"path/filepath"
 	"strings"
@@ -15,7 +13,6 @@ import (
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
-	"kvd/internal/auth"
 	signing "kvd/internal/authority"
 	"kvd/internal/bootstrap"
 	"kvd/internal/config"
@@ -63,18 +60,7 @@ func (m *memberRole) openAuthority() error {
 	if err != nil {
 		return errors.Join(refuseFile(m.config.Member.DataDir, "the cluster's authority", err), root.Close())
 	}
-	c := &clusterAuthority{m, keyring, signing.NewInvitations(files)}
-	m.authority, m.guests = c, listen.NewGuests()
-	m.localPages = map[string]http.HandlerFunc{
-		"GET /kvd/cluster/invitations":         m.administers(c.listInvitations),
-		"POST /kvd/cluster/invitations":        m.administers(c.invite),
-		"DELETE /kvd/cluster/invitations/{id}": m.administers(c.uninvite),
-	}
-	if c.elsewhere() {
-		for _, page := range []string{"GET /kvd/cluster/certificates", "POST /kvd/cluster/certificates/", "DELETE /kvd/cluster/certificates/", "POST /kvd/cluster/rotation", "/kvd/cluster/authority", "/kvd/cluster/policy"} {
-			m.localPages[page] = m.administers(func(*http.Request) (any, error) { return nil, signing.ErrElsewhere })
-		}
-	}
+	m.authority, m.guests = &clusterAuthority{m, keyring, signing.NewInvitations(files)}, listen.NewGuests()
 	return nil
 }
 
@@ -171,31 +157,3 @@ func (j joinable) Known() signing.Membership { return j.m.replica.View().Members
 
 // Settings implements authority.Cluster.
 func (j joinable) Settings() map[string]string { return sharedSettings(j.m.config) }
-
-// administers makes a page of one that only administrators may ask for. While authentication is off
-// everybody who may open the local socket may look; but tokens, certificates and authorities stay valid
-// when it is switched on, so all else is for those who are administrators then.
-func (m *memberRole) administers(page func(r *http.Request) (any, error)) http.HandlerFunc {
-	return func(w http.ResponseWriter, r *http.Request) {
-		users, name := m.replica.View().Users, listen.UserOf(r)
-		switch {
-		case users.Enabled() && (name == "" || users.Admin(auth.Caller{Name: name, Revision: users.Revision()}) != nil):
-			http.Error(w, "this takes a system user who is one with the role root (system-users)", http.StatusForbidden)
-			return
-		case r.Method != http.MethodGet && !users.WouldAdmin(name):
-			http.Error(w, "authentication is off, and a token or a certificate stays valid when it is switched on: "+
-				"this takes a system user who is one with the role root then (system-users), such as root", http.StatusBadRequest)
-			return
-		}
-		answer, err := page(r)
-		switch {
-		case errors.Is(err, errNotHeld):
-			http.Error(w, err.Error(), http.StatusNotFound)
-		case err != nil:
-			http.Error(w, err.Error(), http.StatusBadRequest)
-		default:
-			w.Header().Set("Content-Type", "application/json")
-			json.NewEncoder(w).Encode(answer) //nolint:errcheck // the client is gone
-		}
-	}
-}

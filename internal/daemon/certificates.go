@@ -64,7 +64,6 @@ func openCertificates(m *memberRole) (*ownCertificates, error) {
 	if c.plain, err = findPlainPeers(m); err != nil {
 		return nil, errors.Join(err, root.Close())
 	}
-	c.addPages()
 	return c, nil
 }
 

@@ -17,24 +17,6 @@ import (
 	"kvd/internal/member"
 )
 
-// addPages adds what administrators of this host ask for by the local socket.
-func (c *ownCertificates) addPages() {
-	for pattern, page := range map[string]func(*http.Request) (any, error){
-		"GET /kvd/cluster/certificates":           c.listCertificates,
-		"GET /kvd/cluster/files":                  c.certificateFiles,
-		"GET /kvd/cluster/policy":                 c.policy,
-		"PUT /kvd/cluster/policy":                 c.signs(c.setPolicy),
-		"POST /kvd/cluster/certificates/client":   c.signs(c.signClient),
-		"POST /kvd/cluster/certificates/member":   c.signs(c.signMember),
-		"POST /kvd/cluster/rotation":              c.signs(c.rotate),
-		"DELETE /kvd/cluster/certificates/{name}": c.signs(c.revoke),
-		"GET /kvd/cluster/authority":              c.signs(func(_ *http.Request, keys *signing.Authority) (any, error) { return keys.Company() }),
-		"PUT /kvd/cluster/authority":              c.signs(c.certify),
-	} {
-		c.m.localPages[pattern] = c.m.administers(page)
-	}
-}
-
 // signs makes a page of one that takes the authority's keys.
 func (c *ownCertificates) signs(page func(*http.Request, *signing.Authority) (any, error)) func(*http.Request) (any, error) {
 	return func(r *http.Request) (any, error) {
@@ -106,6 +88,11 @@ func (c *ownCertificates) revoke(r *http.Request, keys *signing.Authority) (any,
 		c.m.log.Info("a certificate is revoked", "of", e.Of, "serial", e.Serial, "by", listen.UserOf(r))
 	}
 	return found, nil
+}
+
+// company tells what a company's authority has signed of the cluster's, and what it is to sign.
+func (c *ownCertificates) company(_ *http.Request, keys *signing.Authority) (any, error) {
+	return keys.Company()
 }
 
 // certify takes what a company's authority has signed of the cluster's.

@@ -5,7 +5,6 @@ import (
 	"context"
 	"crypto/tls"
 	"errors"
-	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -40,10 +39,7 @@ func (m memberPage) serve() {
 		Backup:    ui.Backup{Targets: c.Backup.Targets, KeyFile: c.Backup.KeyFile, Run: m.runPreview},
 		Hosts:     c.HTTP.HostWhitelist, Log: m.log,
 	})
-	if m.localPages == nil {
-		m.localPages = map[string]http.HandlerFunc{}
-	}
-	m.localPages["POST /kvd/cluster/ui"] = page.Link
+	m.localPages = localPages{m.memberRole, page.Link}.guarded()
 	m.services.start("page", page.Run)
 	m.serveHTTP("page HTTP", page.Handler(), listeners(m.ports.page), ui.Prepare)
 	if len(m.ports.page) > 0 {

@@ -1,0 +1,119 @@
+package daemon
+
+import (
+	"encoding/json"
+	"errors"
+	"net/http"
+
+	"kvd/internal/auth"
+	signing "kvd/internal/authority"
+	"kvd/internal/listen"
+)
+
+// pageAccess says which system users may ask for a page of the local socket. The zero value is nobody.
+type pageAccess int
+
+const (
+	// toLook is for administrators, and while authentication is off for all who may open the socket.
+	toLook pageAccess = iota + 1
+	// toChange is for those who are administrators when authentication is on, also while it is off:
+	// tokens, certificates and authorities stay valid when it is switched on.
+	toChange
+	// toSignIn is for all: the page gives who asks that user's own rights, or none.
+	toSignIn
+)
+
+// localPage is a row of the table of pages.
+type localPage struct {
+	pattern string
+	access  pageAccess
+	serve   http.HandlerFunc
+}
+
+// localPages are the pages that a member has on its local socket alone.
+type localPages struct {
+	m    *memberRole
+	link http.HandlerFunc // answers "kvctl ui"
+}
+
+// table returns all of them. There is no other way to the local socket.
+func (p localPages) table() []localPage {
+	a, c := p.m.authority, p.m.certificates
+	rows := []localPage{{"POST /kvd/cluster/ui", toSignIn, p.link}}
+	if a == nil {
+		return rows
+	}
+	rows = append(rows, []localPage{
+		{"GET /kvd/cluster/invitations", toLook, inJSON(a.listInvitations)},
+		{"POST /kvd/cluster/invitations", toChange, inJSON(a.invite)},
+		{"DELETE /kvd/cluster/invitations/{id}", toChange, inJSON(a.uninvite)},
+	}...)
+	signed := []localPage{
+		{"GET /kvd/cluster/certificates", toLook, inJSON(c.listCertificates)},
+		{"POST /kvd/cluster/certificates/client", toChange, inJSON(c.signs(c.signClient))},
+		{"POST /kvd/cluster/certificates/member", toChange, inJSON(c.signs(c.signMember))},
+		{"DELETE /kvd/cluster/certificates/{name}", toChange, inJSON(c.signs(c.revoke))},
+		{"GET /kvd/cluster/policy", toLook, inJSON(c.policy)},
+		{"PUT /kvd/cluster/policy", toChange, inJSON(c.signs(c.setPolicy))},
+		{"POST /kvd/cluster/rotation", toChange, inJSON(c.signs(c.rotate))},
+		{"GET /kvd/cluster/authority", toLook, inJSON(c.signs(c.company))},
+		{"PUT /kvd/cluster/authority", toChange, inJSON(c.signs(c.certify))},
+	}
+	switch {
+	case c != nil:
+		rows = append(rows, signed...)
+		rows = append(rows, localPage{"GET /kvd/cluster/files", toLook, inJSON(c.certificateFiles)})
+	case a.elsewhere():
+		for _, row := range signed {
+			row.serve = inJSON(func(*http.Request) (any, error) { return nil, signing.ErrElsewhere })
+			rows = append(rows, row)
+		}
+	}
+	return rows
+}
+
+// guarded returns the pages by their patterns, each for those whom its row admits.
+func (p localPages) guarded() map[string]http.HandlerFunc {
+	pages := map[string]http.HandlerFunc{}
+	for _, row := range p.table() {
+		pages[row.pattern] = func(w http.ResponseWriter, r *http.Request) {
+			if status, why := row.access.refuses(p.m.replica.View().Users, listen.UserOf(r)); why != "" {
+				http.Error(w, why, status)
+				return
+			}
+			row.serve(w, r)
+		}
+	}
+	return pages
+}
+
+// refuses returns the answer for a user who may not ask; why is empty for one who may.
+func (a pageAccess) refuses(users *auth.View, name string) (status int, why string) {
+	switch {
+	case a == toSignIn:
+	case a != toLook && a != toChange:
+		return http.StatusForbidden, "this page is for nobody"
+	case users.Enabled() && (name == "" || users.Admin(auth.Caller{Name: name, Revision: users.Revision()}) != nil):
+		return http.StatusForbidden, "this takes a system user who is one with the role root (system-users)"
+	case a == toChange && !users.WouldAdmin(name):
+		return http.StatusBadRequest, "authentication is off, and a token or a certificate stays valid when it is switched on: " +
+			"this takes a system user who is one with the role root then (system-users), such as root"
+	}
+	return http.StatusOK, ""
+}
+
+// inJSON makes a page of a function that returns its answer.
+func inJSON(page func(r *http.Request) (any, error)) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		answer, err := page(r)
+		switch {
+		case errors.Is(err, errNotHeld):
+			http.Error(w, err.Error(), http.StatusNotFound)
+		case err != nil:
+			http.Error(w, err.Error(), http.StatusBadRequest)
+		default:
+			w.Header().Set("Content-Type", "application/json")
+			json.NewEncoder(w).Encode(answer) //nolint:errcheck // the client is gone
+		}
+	}
+}

@@ -1,0 +1,60 @@
+package daemon
+
+import (
+	"net/http"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
+)
+
+// walkLocalPages calls visit with each page that a member can have.
+func walkLocalPages(visit func(method, path string)) {
+	whole := &memberRole{authority: &clusterAuthority{}, certificates: &ownCertificates{}}
+	for _, row := range (localPages{m: whole}).table() {
+		method, path, _ := strings.Cut(row.pattern, " ")
+		visit(method, strings.NewReplacer("{", "", "}", "").Replace(path))
+	}
+}
+
+func TestNoLocalPageServesWhoIsNoAdministrator(t *testing.T) {
+	t.Parallel()
+	c := startSecured(t)
+	m := c[0]
+	web := &http.Client{Transport: &http.Transport{TLSClientConfig: c.program(t, "root"), DisableKeepAlives: true}}
+	walkLocalPages(func(method, path string) {
+		r, err := http.NewRequestWithContext(t.Context(), method, "https://"+m.client+path, nil)
+		must(t, err)
+		if status, _, _ := tell(t, web, r); status != http.StatusNotFound {
+			t.Errorf("%s %s on the port for clients: %d", method, path, status)
+		}
+		_, said := m.administer(t, method, path, "{}")
+		lasts := method != http.MethodGet && path != "/kvd/cluster/ui" // a link ends when authentication is switched on
+		if refused := strings.Contains(said, "stays valid when it is switched on"); refused != lasts {
+			t.Errorf("%s %s while authentication is off: %s", method, path, said)
+		}
+	})
+
+	client, err := clientv3.New(clientv3.Config{Endpoints: []string{"unix://" + filepath.Join(m.dir, "s")}, Logger: zap.NewNop()})
+	must(t, err)
+	defer client.Close()
+	_, err = client.UserAddWithOptions(t.Context(), "root", "", &clientv3.UserAddOptions{NoPassword: true})
+	must(t, err)
+	_, err = client.UserGrantRole(t.Context(), "root", "root")
+	must(t, err)
+	_, err = client.AuthEnable(t.Context())
+	must(t, err)
+	walkLocalPages(func(method, path string) {
+		if status, said := m.administer(t, method, path, "{}"); status != http.StatusForbidden {
+			t.Errorf("%s %s while authentication is on: %d %s", method, path, status, said)
+		}
+	})
+}
+
+func TestALocalPageWhoseRowNamesNobodyIsRefused(t *testing.T) {
+	if status, _ := (localPage{}).access.refuses(nil, "root"); status != http.StatusForbidden {
+		t.Errorf("it is answered %d", status)
+	}
+}
