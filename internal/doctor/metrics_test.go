@@ -1,0 +1,35 @@
+package doctor
+
+import (
+	"context"
+	"io"
+	"net/http"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+func TestAClockIsOffByWhatTheAnswersDelayCannotExplain(t *testing.T) {
+	for off, want := range map[time.Duration]time.Duration{0: 0, time.Hour: time.Hour - 10*time.Second, -time.Hour: -time.Hour + 11*time.Second} {
+		synctest.Test(t, func(t *testing.T) {
+			c := Client{Get: func(context.Context, string, string) (*http.Response, error) {
+				time.Sleep(10 * time.Second) // there
+				header := http.Header{"Date": {time.Now().Add(off).UTC().Format(http.TimeFormat)}}
+				time.Sleep(10 * time.Second) // and back
+				return &http.Response{StatusCode: http.StatusOK, Header: header, Body: io.NopCloser(strings.NewReader(""))}, nil
+			}}
+			if m, err := c.metrics(t.Context(), "member"); err != nil || m.clockAhead != want {
+				t.Errorf("a clock that is %v ahead: %+v, %v", off, m, err)
+			}
+		})
+	}
+}
+
+func TestLinesThatAreNoSamplesArePassedOver(t *testing.T) {
+	for _, line := range []string{"", "# HELP a b", "a", "a{", `a{b="c`, `a{b=c} 1`, `a{b="c"}`, `a{b="c"} x`, " 1", "<html>"} {
+		if s, ok := parseSample(line); ok {
+			t.Errorf("%q is read as %+v", line, s)
+		}
+	}
+}

@@ -1,0 +1,53 @@
+package robust
+
+import (
+	"context"
+	"fmt"
+	"os/exec"
+	"strings"
+	"testing"
+
+	"kvd/test/oracle"
+)
+
+// All three answer, and have a leader.
+func TestTheDoctorNamesTwoMembersThatDoNotReachEachOther(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, plan{size: 3, net: newNetwork(t, 3)})
+	leader := c.leader()
+	pair := c.others(leader)
+	says := func(command, want string) {
+		args := append(c.net.spaces[leader].enter(), oracle.Kvctl(t).Path, command, "--endpoints="+c.members[leader].ClientURL)
+		c.eventually(command+" says "+want, func(context.Context) error {
+			cmd := exec.Command(args[0], args[1:]...)
+			cmd.Env = oracle.Environment()
+			if out, _ := cmd.CombinedOutput(); !strings.Contains(string(out), want) {
+				return fmt.Errorf("it says\n%s", out)
+			}
+			return nil
+		})
+	}
+	says("doctor", "3 members reach each other")
+	c.net.cut([2]int{pair[0], pair[1]}, [2]int{pair[1], pair[0]})
+	apart := fmt.Sprintf("%s and %s do not reach each other", c.members[pair[0]].Name, c.members[pair[1]].Name)
+	says("status", "DEGRADED: "+apart)
+	says("doctor", "problem  network      "+apart)
+}
+
+func TestRemovingTheLastSignerWarns(t *testing.T) {
+	t.Parallel()
+	hosts := found(t, newManaged(t, "one"), newManaged(t, "two")) // the keys go to another host from the third on
+	if said := hosts[1].mustKvctl("status"); !strings.Contains(said, "can sign certificates: one\n") {
+		t.Error(said)
+	}
+	var said string
+	if err := within(healsIn, func(context.Context) (err error) { // refused until the members have been connected for a while
+		said, err = hosts[1].kvctl("member", "remove", "one")
+		return err
+	}); err != nil || !strings.Contains(said, "Warning: without one no member that answers has the authority's keys") {
+		t.Fatal(err, said)
+	}
+	if said, _ := hosts[1].kvctl("doctor"); !strings.Contains(said, "nobody can renew certificates") {
+		t.Error(said)
+	}
+}
