@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"fmt"
 	"log/slog"
+	"maps"
 	"math/rand/v2"
 	"regexp"
 	"slices"
@@ -263,7 +264,11 @@ func TestTwoHoldersExchangeTheAuthorityTogether(t *testing.T) {
 			if seed%2 == 1 {
 				must(t, v.at("two").Rotate())
 			}
-			v.broken = func(string, bool) bool { return random.IntN(12) == 0 }
+			lines := map[string]*rand.Rand{} // one each: hosts are asked at once
+			for _, url := range slices.Sorted(maps.Keys(v.hosts)) {
+				lines[url] = rand.New(rand.NewPCG(seed, random.Uint64()))
+			}
+			v.broken = func(url string, _ bool) bool { return lines[url].IntN(12) == 0 }
 			for range 1 + 2*seed {
 				v.passOn(v.all[random.IntN(2)]) // who is behind says so
 				v.check("a pass")
