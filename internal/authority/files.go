@@ -71,9 +71,13 @@ func (f Files) write(name string, data []byte) error {
 	return errors.Join(err, file.Sync(), file.Close())
 }
 
+// makeDirectory makes a directory, and those above it, so that they outlast a crash.
 func (f Files) makeDirectory(name string) error {
 	if name == "." {
 		return nil
+	}
+	if err := f.makeDirectory(filepath.Dir(name)); err != nil {
+		return err
 	}
 	err := f.Root.Mkdir(name, 0o700)
 	if errors.Is(err, fs.ErrExist) {
@@ -82,7 +86,10 @@ func (f Files) makeDirectory(name string) error {
 	if err == nil && f.UID >= 0 {
 		err = f.Root.Lchown(name, f.UID, f.GID)
 	}
-	return err
+	if err != nil {
+		return err
+	}
+	return f.syncDirectory(filepath.Dir(name))
 }
 
 func (f Files) syncDirectory(name string) error {

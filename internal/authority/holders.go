@@ -88,19 +88,24 @@ func (r *Renewal) share(ctx context.Context, all []member.Member) (k *keys, miss
 			"holders", len(k.holders), "wanted", holdersFor(all))
 	}
 	r.short = short
+	var refusals []string
 	for _, m := range all {
 		s, answers := seen[m.ID]
 		switch {
 		case m.ID == r.Self:
 		case answers:
 			if err := r.send(ctx, k, m, s); err != nil {
-				missing = append(missing, fmt.Sprintf("member %s does not take the authority's keys: %v", m.Name, err))
+				refusals = append(refusals, fmt.Sprintf("member %s does not take the authority's keys: %v", m.Name, err))
 			}
 		case slices.Contains(k.holders, m.ID):
 			missing = append(missing, fmt.Sprintf("member %s holds the authority's keys, and does not answer", m.Name))
 		}
 	}
-	return k, missing, nil
+	if len(refusals) > 0 && !r.refused && ctx.Err() == nil {
+		r.Log.Warn("the keys of the cluster's authority are not where they should be; this is tried again", "error", strings.Join(refusals, "; "))
+	}
+	r.refused = len(refusals) > 0
+	return k, append(missing, refusals...), nil
 }
 
 // holdersFor returns the fewest holders of which each majority of the members has one.

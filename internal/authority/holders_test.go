@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"log/slog"
 	"maps"
+	"math/big"
 	"math/rand/v2"
 	"regexp"
 	"slices"
@@ -356,5 +357,30 @@ func TestTheProgramWhoseCertificateEndsFirstIsKnown(t *testing.T) {
 	v.now = v.now.Add(2 * time.Hour)
 	if all, err := a.Expiries(); err != nil || len(all) != 2 || all[0].User != "next" || all[1].Life != 6*time.Hour {
 		t.Errorf("they are %+v, %v", all, err)
+	}
+}
+
+func TestKeysReachAHostAfterAProgramHasGotItsCertificate(t *testing.T) {
+	v := newVillage(t)
+	v.restart()
+	must(t, v.at("one").note(issued{User: "app", Made: v.now, Ends: v.now.Add(time.Hour)}, big.NewInt(7), v.now))
+	v.wantHolders("with a certificate on record", "one two")
+	if known, err := v.at("two").unexpired(); err != nil || known["7"].User != "app" {
+		t.Errorf("the second holder knows %v, %v", known, err)
+	}
+}
+
+func TestAHostThatCannotStoreTheKeysIsNamedOnce(t *testing.T) {
+	v := newVillage(t)
+	v.restart()
+	must(t, v.hosts[urlOf("two")].Files.Write(Directory, nil)) // a file in the directory's place
+	var log bytes.Buffer
+	r := v.renewal(v.at("one"))
+	r.Self, r.Host, r.Log = v.all[0].ID, v.holder(), slog.New(slog.NewTextHandler(&log, nil))
+	for range 3 {
+		must(t, r.pass(t.Context(), map[member.ID]string{}))
+	}
+	if n := strings.Count(log.String(), "member two does not take the authority's keys"); n != 1 {
+		t.Errorf("told %d times:\n%s", n, &log)
 	}
 }

@@ -57,6 +57,7 @@ type Renewal struct {
 	behind     bool      // a member may not have heard yet of a revoked certificate
 	incomplete bool      // the last pass has left something undone
 	short      bool      // fewer hosts hold the keys than should, although all members answer
+	refused    bool      // a member did not take the keys at the last pass
 	awaySince  time.Time // when all holders answered last
 }
 
