@@ -1,0 +1,174 @@
+// Package wire reads and writes the fields of protobuf messages, without reflection and
+// without allocating. It is for messages on hot paths, for those that are passed on undecoded,
+// and for those whose descriptions are not linked in. All others use package proto.
+package wire
+
+import (
+	"encoding/binary"
+
+	"google.golang.org/protobuf/encoding/protowire"
+)
+
+// Number is the number of a field.
+type Number = protowire.Number
+
+// The types of fields that have a value here. A Reader also steps over those of other types.
+const (
+	Varint = protowire.VarintType // integers, booleans, enums
+	Bytes  = protowire.BytesType  // strings, bytes, messages
+)
+
+// Field is one field of a message.
+type Field struct {
+	Num   Number
+	Type  protowire.Type
+	Uint  uint64 // 0 unless the type is Varint
+	Bytes []byte // nil unless the type is Bytes; aliases the message, without spare capacity
+}
+
+// IsVarint reports whether the field has this number and the type Varint.
+func (f *Field) IsVarint(num Number) bool { return f.Num == num && f.Type == Varint }
+
+// IsBytes reports whether the field has this number and the type Bytes.
+func (f *Field) IsBytes(num Number) bool { return f.Num == num && f.Type == Bytes }
+
+// Reader steps through the fields of a message:
+//
+//	r := wire.Read(message)
+//	for r.Next() {
+//		if r.IsBytes(fieldKey) {
+//			key = r.Bytes
+//		}
+//	}
+//	return key, r.Err()
+//
+// NB: a Reader stays on the stack unless it is passed to a function value; pass its Field.
+type Reader struct {
+	Field
+	message    []byte
+	start, end int // of the current field
+	failure    int // protowire's code, which is negative; 0: none
+}
+
+// Read returns a Reader that stands before the first field of a message.
+func Read(message []byte) *Reader { return &Reader{message: message} }
+
+// Next advances to the next field. It returns false at the end, and at a malformed field.
+func (r *Reader) Next() bool {
+	b := r.message[r.end:]
+	if len(b) == 0 {
+		return false
+	}
+	tag, size := 1, 0
+	if first := b[0]; first >= 1<<3 && first < 0x80 {
+		r.Num, r.Type = Number(first>>3), protowire.Type(first&7)
+	} else if r.Num, r.Type, tag = protowire.ConsumeTag(b); tag < 0 {
+		r.failure = tag
+		return false
+	}
+	r.Uint, r.Bytes, b = 0, nil, b[tag:]
+	switch r.Type {
+	case Varint:
+		r.Uint, size = protowire.ConsumeVarint(b)
+	case Bytes:
+		var value []byte
+		value, size = protowire.ConsumeBytes(b)
+		r.Bytes = value[:len(value):len(value)]
+	default:
+		size = protowire.ConsumeFieldValue(r.Num, r.Type, b)
+	}
+	if size < 0 {
+		r.failure = size
+		return false
+	}
+	r.start, r.end = r.end, r.end+tag+size
+	return true
+}
+
+// Raw returns the current field as it is encoded, with its tag.
+func (r *Reader) Raw() []byte { return r.message[r.start:r.end:r.end] }
+
+// Err returns why Next has stopped before the end of the message, or nil.
+func (r *Reader) Err() error {
+	if r.failure == 0 {
+		return nil
+	}
+	return protowire.ParseError(r.failure)
+}
+
+// Find returns the field with a number, or the zero Field. Of several it returns the last, which
+// counts in protobuf. What follows a malformed field is ignored.
+func Find(message []byte, num Number) (found Field) {
+	for r := Read(message); r.Next(); {
+		if r.Num == num {
+			found = r.Field
+		}
+	}
+	return found
+}
+
+// AppendVarint appends an integer field, also if it is 0, as proto2 does.
+func AppendVarint(b []byte, num Number, v uint64) []byte {
+	return appendField(b, uint64(num)<<3|uint64(Varint), v)
+}
+
+// AppendInt appends an integer field unless it is 0, as proto3 does.
+func AppendInt(b []byte, num Number, v uint64) []byte {
+	if v == 0 {
+		return b
+	}
+	return appendField(b, uint64(num)<<3|uint64(Varint), v)
+}
+
+// AppendBool appends a boolean field if it is true.
+func AppendBool(b []byte, num Number, v bool) []byte {
+	if !v {
+		return b
+	}
+	return appendField(b, uint64(num)<<3|uint64(Varint), 1)
+}
+
+// AppendLength appends the beginning of a field of n bytes, which must follow.
+func AppendLength(b []byte, num Number, n int) []byte {
+	return appendField(b, uint64(num)<<3|uint64(Bytes), uint64(n))
+}
+
+// AppendBytes appends a field of bytes, also if there are none: a message, or an element of a
+// list.
+func AppendBytes(b []byte, num Number, v []byte) []byte {
+	return append(AppendLength(b, num, len(v)), v...)
+}
+
+// AppendNonEmpty appends a field of bytes or a string unless it is empty, as proto3 does.
+func AppendNonEmpty[T string | []byte](b []byte, num Number, v T) []byte {
+	if len(v) == 0 {
+		return b
+	}
+	return append(AppendLength(b, num, len(v)), v...)
+}
+
+func appendField(b []byte, tag, v uint64) []byte {
+	b = binary.AppendUvarint(b, tag)
+	if v < 1<<14 {
+		return binary.AppendUvarint(b, v)
+	}
+	return protowire.AppendVarint(b, v) // one append for all of its bytes
+}
+
+// SizeVarint returns the number of bytes that AppendVarint appends.
+func SizeVarint(num Number, v uint64) int {
+	return protowire.SizeVarint(uint64(num)<<3) + protowire.SizeVarint(v)
+}
+
+// SizeInt returns the number of bytes that AppendInt appends.
+func SizeInt(num Number, v uint64) int {
+	if v == 0 {
+		return 0
+	}
+	return protowire.SizeVarint(uint64(num)<<3) + protowire.SizeVarint(v)
+}
+
+// SizeBytes returns the number of bytes that AppendBytes appends for a value of n bytes.
+func SizeBytes(num Number, n int) int {
+	return protowire.SizeVarint(uint64(num)<<3) + protowire.SizeVarint(uint64(n)) + n
+}
