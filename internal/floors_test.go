@@ -17,11 +17,11 @@ import (
 // stands on the same floor and before it: those behind it in the same package may
 // import it, and nobody else.
 var floors = [][]string{
-	{"invariant", "vfs", "sd", "freeport", "testseed", "localhost", "userpath", "hardened", "wire", "entries", "unread", "http2"}, // tools
-	{"listen", "store", "wal", "credential", "rpc", "logging"},                                                                    // devices
-	{"mvcc", "lease", "auth", "member"},                                                                                           // model: no goroutine, no lock, no I/O
-	{"state"},                                                                                                                     // machine: the same
-	{"replica", "peer", "watch"},                                                                                                  // engine
+	{"invariant", "vfs", "sd", "localhost", "userpath", "wire", "entries", "unread", "http2"}, // tools
+	{"listen", "store", "wal", "credential", "rpc", "logging"},                                // devices
+	{"mvcc", "lease", "auth", "member"},                                                       // model: no goroutine, no lock, no I/O
+	{"state"},                                                                                 // machine: the same
+	{"replica", "peer", "watch"},                                                              // engine
 	{"api", "gateway", "upkeep", "proxy/keyrange", "proxy/leasing", "proxy", "relay", "backup/target", "backup", "authority"}, // service
 	{"bootstrap", "doctor"},     // startup
 	{"config", "offline", "ui"}, // settings; files of who does not run; the page
@@ -97,6 +97,9 @@ func TestFloors(t *testing.T) {
 			continue
 		}
 		name := filepath.Dir(file)
+		if strings.HasPrefix(name, "testkit") || name == "freeport" || name == "testseed" || name == "hardened" {
+			continue // on no floor: only tests import it
+		}
 		place, known := places[name]
 		at := place[0]
 		if !known {
@@ -109,7 +112,9 @@ func TestFloors(t *testing.T) {
 		documented[name] = documented[name] || f.Doc != nil
 		for _, spec := range f.Imports {
 			path, _ := strconv.Unquote(spec.Path.Value)
-			if dep, ours := strings.CutPrefix(path, "kvd/internal/"); ours && !mayImport(name, dep, places) {
+			if strings.HasPrefix(path, "kvd/internal/testkit") {
+				t.Errorf("%s imports %s, which is for tests", name, path)
+			} else if dep, ours := strings.CutPrefix(path, "kvd/internal/"); ours && !mayImport(name, dep, places) {
 				t.Errorf("%s imports %s, which is not below it", name, dep)
 			}
 			if (at == 2 || at == 3) && slices.Contains(pure, path) {

@@ -1,4 +1,4 @@
-package freeport
+package testkit
 
 import (
 	"errors"
@@ -11,26 +11,26 @@ import (
 	"testing"
 )
 
-// TestABlockIsOfOneProcess though another has its temporary files elsewhere.
-func TestABlockIsOfOneProcess(t *testing.T) {
-	const second = "FREEPORT_SECOND"
+// TestPortBlockBelongsToOneProcess even if another has its temporary files elsewhere.
+func TestPortBlockBelongsToOneProcess(t *testing.T) {
+	const second = "KVD_TEST_PORT_BLOCK"
 	if block := os.Getenv(second); block != "" {
 		from, err := strconv.Atoi(block)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := lock(from); !errors.Is(err, syscall.EADDRINUSE) {
+		if _, err := lockBlock(from); !errors.Is(err, syscall.EADDRINUSE) {
 			t.Errorf("a second process locks the block, too: %v", err)
 		}
 		return
 	}
 	unused := lastPort + 1 + rand.IntN(1<<40) // another run of this test has another one
-	held, err := lock(unused)
+	held, err := lockBlock(unused)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer held.Close()
-	other := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^TestABlockIsOfOneProcess$")
+	other := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^TestPortBlockBelongsToOneProcess$")
 	other.Env = append(os.Environ(), fmt.Sprintf("%s=%d", second, unused), "TMPDIR="+t.TempDir())
 	if out, err := other.CombinedOutput(); err != nil {
 		t.Errorf("%v\n%s", err, out)

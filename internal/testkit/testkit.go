@@ -1,0 +1,25 @@
+// Package testkit has what the tests of both modules share: checks of errors, waiting
+// for conditions, a log buffer, a certificate authority, free ports, seeds and failing
+// system calls. It imports nothing of kvd, and only tests import it.
+package testkit
+
+import "testing"
+
+// Must ends the test if err is not nil.
+func Must(t testing.TB, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+// Value is Must for a call that also returns a value:
+//
+//	data := testkit.Value(os.ReadFile(name))(t)
+func Value[T any](v T, err error) func(testing.TB) T {
+	return func(t testing.TB) T {
+		t.Helper()
+		Must(t, err)
+		return v
+	}
+}
