@@ -17,7 +17,7 @@ import (
 // stands on the same floor and before it: those behind it in the same package may
 // import it, and nobody else.
 var floors = [][]string{
-	{"invariant", "vfs", "sd", "localhost", "userpath", "wire", "entries", "unread", "http2"}, // tools
+	{"invariant", "vfs", "atomicfile", "sd", "localhost", "userpath", "wire", "entries", "unread", "http2"}, // tools
 	{"listen", "store", "wal", "credential", "rpc", "logging"},                                // devices
 	{"mvcc", "lease", "auth", "member"},                                                       // model: no goroutine, no lock, no I/O
 	{"state"},                                                                                 // machine: the same

@@ -28,7 +28,7 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/cmd/internal/company"
-	"kvd/cmd/internal/outfile"
+	"kvd/internal/atomicfile"
 )
 
 // defaultClientLife is how long a program's certificate is good. Nobody renews it unasked.
@@ -313,19 +313,7 @@ func (d outputDirectory) make() error { return os.MkdirAll(string(d), 0o700) }
 
 // write replaces a file at one moment. Only its owner may read it.
 func (d outputDirectory) write(name string, text []byte) error {
-	target, err := outfile.Find(d.path(name))
-	if err != nil {
-		return fmt.Errorf("%s: %w", d.path(name), err)
-	}
-	to, err := target.Open(os.Stdout, outfile.CreateTemp)
-	if err != nil {
-		return err
-	}
-	defer to.Discard()
-	if _, err := to.Write(text); err != nil {
-		return err
-	}
-	return to.Commit()
+	return atomicfile.Write(d.path(name), text, atomicfile.Options{})
 }
 
 // unsavedKey is a key whose file is written once there is a certificate for it.

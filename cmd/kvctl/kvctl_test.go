@@ -83,7 +83,7 @@ func TestNothingOfTheHouseIsImported(t *testing.T) {
 		}
 		for _, spec := range f.Imports {
 			forTests := strings.HasSuffix(file, "_test.go") && slices.Contains([]string{`"kvd/internal/freeport"`, `"kvd/internal/invariant"`, `"kvd/internal/testseed"`}, spec.Path.Value)
-			if strings.HasPrefix(spec.Path.Value, `"kvd/internal`) && !forTests && !slices.Contains([]string{`"kvd/internal/localhost"`, `"kvd/internal/doctor"`}, spec.Path.Value) {
+			if strings.HasPrefix(spec.Path.Value, `"kvd/internal`) && !forTests && !slices.Contains([]string{`"kvd/internal/atomicfile"`, `"kvd/internal/localhost"`, `"kvd/internal/doctor"`}, spec.Path.Value) {
 				t.Errorf("%s imports %s; kvctl speaks the API only", file, spec.Path.Value)
 			}
 		}

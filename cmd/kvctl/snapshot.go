@@ -20,7 +20,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"kvd/cmd/internal/cli"
-	"kvd/cmd/internal/outfile"
+	"kvd/internal/atomicfile"
 )
 
 func newSnapshotCommand(p *program) *cobra.Command {
@@ -114,16 +114,17 @@ func runSnapshotSave(p *program, cmd *cobra.Command, args []string) error {
 // disk and has the right checksum. It writes directly to a path that is no regular file,
 // such as a pipe. It returns the server's storage version.
 func saveSnapshot(ctx context.Context, s *session, c *clientv3.Client, path string) (server string, err error) {
-	target, err := outfile.Find(path)
-	if err != nil {
+	if _, err := atomicfile.Find(path); err != nil {
 		return "", fmt.Errorf("could not open %s (%w)", path, err)
 	}
-	to, err := target.Open(s.out, func(path string) (*os.File, error) { return openPart(path + ".part") })
+	to, err := atomicfile.Create(path, atomicfile.Options{
+		Stdout: s.out, CreateTemp: func(path string) (*os.File, error) { return openPart(path + ".part") },
+	})
 	if err != nil {
 		return "", err
 	}
 	defer to.Discard()
-	if !target.Stream {
+	if !to.Stream {
 		s.log.Info("created temporary db file", zap.String("path", to.Temp.Name()))
 	}
 	version, err := downloadSnapshot(ctx, s, c, to)
@@ -133,7 +134,7 @@ func saveSnapshot(ctx context.Context, s *session, c *clientv3.Client, path stri
 	if err := to.Commit(); err != nil {
 		return "", fmt.Errorf("could not save %s: %w", path, err)
 	}
-	if !target.Stream {
+	if !to.Stream {
 		s.log.Info("saved", zap.String("path", path))
 	}
 	return version, nil
@@ -153,8 +154,8 @@ func outputPath(p *program, name string) (path string, err error) {
 
 // isOutput reports whether a path leads to our own standard output.
 func isOutput(path string) bool {
-	target, err := outfile.Find(path)
-	return err == nil && outfile.IsStdout(target.Path)
+	target, err := atomicfile.Find(path)
+	return err == nil && atomicfile.IsStdout(target.Path)
 }
 
 // downloadSnapshot writes a snapshot to a writer and checks what has arrived.

@@ -13,7 +13,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/internal/cli"
-	"kvd/cmd/internal/outfile"
+	"kvd/internal/atomicfile"
 	"kvd/internal/doctor"
 )
 
@@ -64,7 +64,7 @@ func runSupport(p *program, cmd *cobra.Command, o *supportOptions) error {
 	s.quietly()
 	begun := time.Now().UTC()
 	name := "kvd-support-" + begun.Format("20060102T150405Z")
-	to, target, err := openSupportOutput(s, o.output, name+".tar.gz")
+	to, err := openSupportOutput(s, o.output, name+".tar.gz")
 	if err != nil {
 		return err
 	}
@@ -85,11 +85,11 @@ func runSupport(p *program, cmd *cobra.Command, o *supportOptions) error {
 		return cli.Fail(cli.ExitIO, err)
 	}
 	there, missing := a.count()
-	text := fmt.Sprintf("Saved %s: %s, %s", target.Path, humanize.Bytes(uint64(size)), plural(there, "part"))
+	text := fmt.Sprintf("Saved %s: %s, %s", to.Path, humanize.Bytes(uint64(size)), plural(there, "part"))
 	if missing > 0 {
 		text += fmt.Sprintf("; %d could not be had, see CONTENTS in it", missing)
 	}
-	if target.Stream { // the archive is on standard output, or may be
+	if to.Stream { // the archive is on standard output, or may be
 		p.warnf("%s\n", text)
 	} else if err := p.say("%s", text); err != nil {
 		return err
@@ -115,19 +115,17 @@ func hangUpContext() (context.Context, context.CancelFunc) {
 
 // openSupportOutput opens the output before anything is collected, so that an output that
 // cannot be written is refused at once. usual is the file's name if none is given.
-func openSupportOutput(s *session, name, usual string) (to *outfile.File, target outfile.Target, err error) {
+func openSupportOutput(s *session, name, usual string) (*atomicfile.File, error) {
 	path, err := outputPath(s.program, name)
 	if err != nil {
-		return nil, target, err
+		return nil, err
 	}
 	if info, err := os.Stat(path); path == "" || err == nil && info.IsDir() {
 		path = filepath.Join(path, usual)
 	}
-	if target, err = outfile.Find(path); err != nil {
-		return nil, target, cli.Failf(cli.ExitIO, "%s: %w", path, err)
+	to, err := atomicfile.Create(path, atomicfile.Options{Stdout: s.out})
+	if err != nil {
+		return nil, cli.Fail(cli.ExitIO, err)
 	}
-	if to, err = target.Open(s.out, outfile.CreateTemp); err != nil {
-		return nil, target, cli.Fail(cli.ExitIO, err)
-	}
-	return to, target, nil
+	return to, nil
 }

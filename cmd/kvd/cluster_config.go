@@ -8,8 +8,8 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"syscall"
 
+	"kvd/internal/atomicfile"
 	"kvd/internal/config"
 )
 
@@ -68,22 +68,11 @@ func replaceFile(path string, text []byte) error {
 	} else if info, err = os.Stat(filepath.Dir(path)); err != nil {
 		return err
 	}
-	fresh, err := os.CreateTemp(filepath.Dir(path), filepath.Base(path)+".new")
-	if err != nil {
-		return err
-	}
-	owner := info.Sys().(*syscall.Stat_t)
+	o := atomicfile.Options{Mode: mode}
 	if os.Geteuid() == 0 {
-		err = fresh.Chown(int(owner.Uid), int(owner.Gid))
+		o.Owner = new(atomicfile.OwnerOf(info))
 	}
-	_, written := fresh.Write(text)
-	if err = errors.Join(err, written, fresh.Chmod(mode), fresh.Sync(), fresh.Close()); err == nil {
-		err = os.Rename(fresh.Name(), path)
-	}
-	if err != nil {
-		return errors.Join(err, os.Remove(fresh.Name()))
-	}
-	return syncDirectory(filepath.Dir(path))
+	return atomicfile.Write(path, text, o)
 }
 
 // withoutClusterLines returns a configuration without what the commands have written into it, and those

@@ -10,6 +10,7 @@ import (
 	"slices"
 	"syscall"
 
+	"kvd/internal/atomicfile"
 	"kvd/internal/authority"
 	"kvd/internal/bootstrap"
 	"kvd/internal/member"
@@ -87,7 +88,7 @@ func (d *dataDirectory) prepare(ctx context.Context, s service) error {
 			return err
 		}
 		d.made = true
-		if err := errors.Join(syncDirectory(filepath.Dir(d.path)), d.enter()); err != nil {
+		if err := errors.Join(atomicfile.SyncDir(filepath.Dir(d.path)), d.enter()); err != nil {
 			return err
 		}
 	}
@@ -177,13 +178,4 @@ func (d *dataDirectory) has(name ...string) bool {
 // tlsFile returns the path of one of the member's certificates.
 func (d *dataDirectory) tlsFile(name string) string {
 	return filepath.Join(d.path, authority.TLSDirectory, name)
-}
-
-// syncDirectory makes the names in a directory outlast a loss of power.
-func syncDirectory(path string) error {
-	dir, err := os.Open(path)
-	if err != nil {
-		return err
-	}
-	return errors.Join(dir.Sync(), dir.Close())
 }

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/atomicfile"
 	"kvd/internal/authority"
 	"kvd/internal/bootstrap"
 	"kvd/internal/config"
@@ -252,5 +253,5 @@ func (h *clusterHost) ownKey() (key crypto.Signer, made bool, err error) {
 	if err := h.files.Write(path, text); err != nil {
 		return nil, false, err
 	}
-	return key, true, syncDirectory(h.path) // the cluster is about to know the host by it
+	return key, true, atomicfile.SyncDir(h.path) // the cluster is about to know the host by it
 }

@@ -12,6 +12,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/atomicfile"
 	"kvd/internal/authority"
 	"kvd/internal/bootstrap"
 	"kvd/internal/config"
@@ -194,5 +195,5 @@ func (r *reset) setAside(date string) error {
 	if len(aside) > 0 {
 		h.say("Set aside, and yours to delete:\n  %s", strings.Join(aside, "\n  "))
 	}
-	return errors.Join(bootstrap.ForgetRejoin(h.path), syncDirectory(h.path))
+	return errors.Join(bootstrap.ForgetRejoin(h.path), atomicfile.SyncDir(h.path))
 }

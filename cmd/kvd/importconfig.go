@@ -5,12 +5,11 @@ import (
 	"io"
 	"os"
 	"strings"
-	"syscall"
 
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/internal/cli"
-	"kvd/cmd/internal/outfile"
+	"kvd/internal/atomicfile"
 	"kvd/internal/config"
 )
 
@@ -90,20 +89,16 @@ func (f *importFlags) read(args []string) (*config.Imported, error) {
 
 // put writes the file that --output names.
 func (f *importFlags) put(t *tool, made *config.Imported) error {
-	target, err := outfile.Find(f.output)
-	if err != nil {
-		return fmt.Errorf("%s: %w", f.output, err)
-	}
-	if target.Old != nil && !f.force {
-		return fmt.Errorf("%s is there already; use --force to replace it", f.output)
-	}
-	to, err := target.Open(t.out, outfile.CreateTemp)
+	to, err := atomicfile.Create(f.output, atomicfile.Options{Stdout: t.out})
 	if err != nil {
 		return err
 	}
 	defer to.Discard()
-	if !target.Stream {
-		if err := setAccess(to.Temp, target.Old, made.Secret); err != nil {
+	if to.Old != nil && !f.force {
+		return fmt.Errorf("%s is there already; use --force to replace it", f.output)
+	}
+	if !to.Stream {
+		if err := setAccess(to.Temp, to.Old, made.Secret); err != nil {
 			return err
 		}
 	}
@@ -121,8 +116,8 @@ func setAccess(file *os.File, old os.FileInfo, secret bool) error {
 		mode = 0o600
 	}
 	if old != nil {
-		owner := old.Sys().(*syscall.Stat_t)
-		if file.Chown(int(owner.Uid), int(owner.Gid)) == nil {
+		owner := atomicfile.OwnerOf(old)
+		if file.Chown(owner.UID, owner.GID) == nil {
 			mode |= old.Mode() & 0o040
 		}
 	}

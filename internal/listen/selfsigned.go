@@ -18,6 +18,8 @@ import (
 	"path/filepath"
 	"slices"
 	"time"
+
+	"kvd/internal/atomicfile"
 )
 
 // SelfSigned is a certificate that signs itself: it encrypts, and proves
@@ -61,11 +63,7 @@ func SelfSign(dir string, urls []url.URL, years uint) (SelfSigned, error) {
 		{s.KeyFile, pem.Block{Type: "EC PRIVATE KEY", Bytes: key}, 0o600},
 		{s.CertFile, pem.Block{Type: "CERTIFICATE", Bytes: cert}, 0o644},
 	} {
-		temp := f.path + ".tmp"
-		if err := os.WriteFile(temp, pem.EncodeToMemory(&f.block), f.mode); err != nil {
-			return s, fmt.Errorf("make a certificate: %w", err)
-		}
-		if err := os.Rename(temp, f.path); err != nil {
+		if err := atomicfile.Write(f.path, pem.EncodeToMemory(&f.block), atomicfile.Options{Mode: f.mode}); err != nil {
 			return s, fmt.Errorf("make a certificate: %w", err)
 		}
 	}

@@ -15,6 +15,8 @@ import (
 	"strings"
 	"sync"
 	"time"
+
+	"kvd/internal/atomicfile"
 )
 
 const (
@@ -226,17 +228,5 @@ func (p *Peers) save() error {
 	if err := os.MkdirAll(filepath.Dir(p.StateFile), 0o700); err != nil {
 		return err
 	}
-	next := p.StateFile + ".bak"
-	f, err := os.OpenFile(next, os.O_WRONLY|os.O_CREATE|os.O_TRUNC, stateFileMode)
-	if err != nil {
-		return err
-	}
-	_, err = f.Write(data)
-	if err == nil {
-		err = f.Sync()
-	}
-	if err = errors.Join(err, f.Close()); err != nil {
-		return err
-	}
-	return os.Rename(next, p.StateFile)
+	return atomicfile.Write(p.StateFile, data, atomicfile.Options{Mode: stateFileMode})
 }

@@ -1,4 +1,4 @@
-package outfile
+package atomicfile
 
 import (
 	"bytes"
@@ -21,11 +21,7 @@ func must(t *testing.T, err error) {
 
 // write writes "new" to name, and commits that or not.
 func write(name string, stdout io.Writer, commit bool) error {
-	target, err := Find(name)
-	if err != nil {
-		return err
-	}
-	f, err := target.Open(stdout, CreateTemp)
+	f, err := Create(name, Options{Stdout: stdout})
 	if err != nil {
 		return err
 	}
@@ -125,4 +121,40 @@ func TestAnotherUsersLinkIsRefused(t *testing.T) {
 	}
 	wantText(t, "file", "old")
 	wantType(t, "link", fs.ModeSymlink)
+}
+
+func TestModeAndOwnerAreAsAsked(t *testing.T) {
+	t.Chdir(t.TempDir())
+	self, owner := Owner{os.Geteuid(), os.Getegid()}, Owner{4711, 4712}
+	if self.UID != 0 {
+		owner = self
+	}
+	for _, c := range []struct {
+		options Options
+		mode    fs.FileMode
+		owner   Owner
+	}{{Options{Mode: 0o666, Owner: &owner}, 0o666, owner}, {Options{}, 0o600, self}} {
+		must(t, Write("file", []byte("new"), c.options))
+		info, err := os.Stat("file")
+		if must(t, err); info.Mode() != c.mode || OwnerOf(info) != c.owner {
+			t.Errorf("%v of %v, want %v of %v", info.Mode(), OwnerOf(info), c.mode, c.owner)
+		}
+	}
+}
+
+func TestWriteInStaysInItsDirectory(t *testing.T) {
+	t.Chdir(t.TempDir())
+	must(t, os.Mkdir("root", 0o700))
+	must(t, os.WriteFile("file", []byte("old"), 0o600))
+	must(t, os.Symlink("../file", "root/link"))
+	must(t, os.Symlink("..", "root/up"))
+	root, err := os.OpenRoot("root")
+	must(t, err)
+	defer root.Close()
+	must(t, WriteIn(root, "link", []byte("new"), Options{}))
+	wantText(t, "root/link", "new")
+	if WriteIn(root, "up/file", []byte("new"), Options{}) == nil {
+		t.Error("a link led out of the directory")
+	}
+	wantText(t, "file", "old")
 }
