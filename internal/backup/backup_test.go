@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -47,64 +48,66 @@ func change(n *node, random *rand.Rand) {
 // made of the backup has the hash that the member answered then. The member ends and starts,
 // and the sender with it.
 func TestEveryMomentComesBack(t *testing.T) {
-	random := rand.New(rand.NewPCG(testseed.New(t, testseed.Variable), 1))
-	h, dir := newHome(t), t.TempDir()
-	answers := map[int64]hashed{}
-	leases := map[int64]int{}
-	first := int64(0)
-	for range 3 {
-		n := h.start(t)
-		o := quick()
-		o.MergeFrom, o.MergeInterval = 3, 30*time.Millisecond
-		stop := n.send(dir, o)
-		eventually(t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
-		if first == 0 {
-			first = n.View().Keys.Revision()
+	synctest.Test(t, func(t *testing.T) {
+		random := rand.New(rand.NewPCG(testseed.New(t, testseed.Variable), 1))
+		h, dir := newHome(t), t.TempDir()
+		answers := map[int64]hashed{}
+		leases := map[int64]int{}
+		first := int64(0)
+		for range 3 {
+			n := h.start(t)
+			o := quick()
+			o.MergeFrom, o.MergeInterval = 3, 30*time.Millisecond
+			stop := n.send(dir, o)
+			eventually(t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
+			if first == 0 {
+				first = n.View().Keys.Revision()
+			}
+			for range 300 {
+				before := n.View().Keys.Revision()
+				change(n, random)
+				if view := n.View(); view.Keys.Revision() > before {
+					n.flush() // a hash is taken of what is in the database
+					answers[view.Keys.Revision()] = hashOf(t, view.Keys)
+					leases[view.Keys.Revision()] = view.Leases.Len()
+				}
+			}
+			stop()
+			n.stop()
 		}
-		for range 300 {
-			before := n.View().Keys.Revision()
-			change(n, random)
-			if view := n.View(); view.Keys.Revision() > before {
-				n.flush() // a hash is taken of what is in the database
-				answers[view.Keys.Revision()] = hashOf(t, view.Keys)
-				leases[view.Keys.Revision()] = view.Leases.Len()
+		there := history(t, dir)
+		if len(there.Generations) != 1 {
+			t.Errorf("%d generations: the second start did not go on with the first", len(there.Generations))
+		}
+		g := there.Generations[0]
+		t.Logf("%d snapshots, %d log parts, %d revisions", len(g.Snapshots), len(g.Logs), len(answers))
+		if len(g.Snapshots) < 2 || len(g.Logs) < 10 {
+			t.Errorf("%d snapshots and %d log parts: too few to show anything", len(g.Snapshots), len(g.Logs))
+		}
+		tried := 0
+		for rev, want := range answers { // in random order
+			if rev <= first {
+				continue
+			}
+			_, view := rebuild(t, there, Goal{Revision: rev})
+			if got := hashOf(t, view.Keys); got != want || view.Leases.Len() != leases[rev] {
+				t.Fatalf("revision %d: %+v with %d leases, the member had %+v and %d", rev, got, view.Leases.Len(), want, leases[rev])
+			}
+			if tried++; tried == 40 {
+				break
 			}
 		}
-		stop()
-		n.stop()
-	}
-	there := history(t, dir)
-	if len(there.Generations) != 1 {
-		t.Errorf("%d generations: the second start did not go on with the first", len(there.Generations))
-	}
-	g := there.Generations[0]
-	t.Logf("%d snapshots, %d log parts, %d revisions", len(g.Snapshots), len(g.Logs), len(answers))
-	if len(g.Snapshots) < 2 || len(g.Logs) < 10 {
-		t.Errorf("%d snapshots and %d log parts: too few to show anything", len(g.Snapshots), len(g.Logs))
-	}
-	tried := 0
-	for rev, want := range answers { // in random order
-		if rev <= first {
-			continue
+		made, view := rebuild(t, there, Goal{})
+		var newest int64
+		for rev := range answers {
+			newest = max(newest, rev)
 		}
-		_, view := rebuild(t, there, Goal{Revision: rev})
-		if got := hashOf(t, view.Keys); got != want || view.Leases.Len() != leases[rev] {
-			t.Fatalf("revision %d: %+v with %d leases, the member had %+v and %d", rev, got, view.Leases.Len(), want, leases[rev])
+		if got := hashOf(t, view.Keys); made.Revision != newest || got.hash != answers[newest].hash && got.compacted == answers[newest].compacted {
+			t.Errorf("the newest moment is of revision %d, want %d", made.Revision, newest)
 		}
-		if tried++; tried == 40 {
-			break
+		again, _ := rebuild(t, there, made.Moment)
+		if again.Moment != made.Moment {
+			t.Errorf("the moment %v gives %v", made.Moment, again.Moment)
 		}
-	}
-	made, view := rebuild(t, there, Goal{})
-	var newest int64
-	for rev := range answers {
-		newest = max(newest, rev)
-	}
-	if got := hashOf(t, view.Keys); made.Revision != newest || got.hash != answers[newest].hash && got.compacted == answers[newest].compacted {
-		t.Errorf("the newest moment is of revision %d, want %d", made.Revision, newest)
-	}
-	again, _ := rebuild(t, there, made.Moment)
-	if again.Moment != made.Moment {
-		t.Errorf("the moment %v gives %v", made.Moment, again.Moment)
-	}
+	})
 }

@@ -43,7 +43,7 @@ func (j *journal) count(text string) int { return strings.Count(j.String(), text
 // newSlowHome returns a home whose member has the timing of a real one, for a clock that does not wait.
 func newSlowHome(t *testing.T) *home {
 	h := newHome(t)
-	h.segmentBytes = 1 << 20
+	h.segmentBytes, h.writeTime = 1<<20, 0
 	h.tune = func(o *replica.Options) {
 		o.Heartbeat, o.Election, o.FlushInterval, o.SnapshotCount = time.Second, 10*time.Second, 0, 0
 	}

@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"testing/synctest"
 
 	"go.etcd.io/raft/v3/raftpb"
 )
@@ -16,17 +17,18 @@ import (
 func backedUp(t *testing.T, keys ...*Key) (*home, string) {
 	t.Helper()
 	h, dir := newHome(t), t.TempDir()
-	n := h.start(t)
-	o := quick()
-	o.Keys = keys
-	o.SnapshotBytes = 1 << 30 // one snapshot, many parts of the log
-	stop := n.send(dir, o)
-	eventually(t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
-	for i := range 200 {
-		n.put("key", strings.Repeat("x", i))
-	}
-	stop()
-	n.stop()
+	synctest.Test(t, func(t *testing.T) {
+		n := h.start(t)
+		o := quick()
+		o.Keys = keys
+		o.SnapshotBytes = 1 << 30 // one snapshot, many parts of the log
+		stop := n.send(dir, o)
+		eventually(t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
+		for i := range 200 {
+			n.put("key", strings.Repeat("x", i))
+		}
+		stop()
+	})
 	if logs := history(t, dir, keys...).Generations[0].Logs; len(logs) < 6 {
 		t.Fatalf("%d log parts: too few", len(logs))
 	}

@@ -17,7 +17,6 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"kvd/internal/mvcc"
-	"kvd/internal/replica"
 	"kvd/internal/state"
 )
 
@@ -32,11 +31,8 @@ func TestADayTakesLittleSpace(t *testing.T) {
 		ok(t, err)
 	}
 	synctest.Test(t, func(t *testing.T) {
-		dir, h := t.TempDir(), newHome(t)
+		dir, h := t.TempDir(), newSlowHome(t)
 		h.segmentBytes, h.keepSegments = 64<<20, 5
-		h.tune = func(o *replica.Options) {
-			o.Heartbeat, o.Election, o.FlushInterval, o.SnapshotCount = time.Second, 10*time.Second, 0, 0
-		}
 		k := newKubernetes(h.start(t))
 		stop := k.send(dir, Options{MinLeaseTTL: 1, Retention: Retention{All: 2, Daily: 30}})
 		k.written = 0 // what was there before is in the first snapshot

@@ -7,6 +7,7 @@ import (
 	"os"
 	"path/filepath"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -39,11 +40,12 @@ type home struct {
 	dir          string
 	segmentBytes int64
 	keepSegments int
+	writeTime    time.Duration          // by the test's clock, on a fast machine as on a slow one
 	tune         func(*replica.Options) // nil: nothing else
 }
 
 func newHome(t testing.TB) *home {
-	h := &home{dir: t.TempDir(), segmentBytes: 64 << 10, keepSegments: -1}
+	h := &home{dir: t.TempDir(), segmentBytes: 64 << 10, keepSegments: -1, writeTime: time.Millisecond}
 	ok(t, os.Mkdir(filepath.Join(h.dir, "snap"), 0o700))
 	id := wal.Identity{Member: self, Cluster: uint64(cluster)}
 	log, err := wal.Create(filepath.Join(h.dir, "wal"), id, h.logOptions())
@@ -61,13 +63,16 @@ func (h *home) logOptions() wal.Options {
 	return wal.Options{SegmentBytes: h.segmentBytes, NoSync: true}
 }
 
-// node is a member that runs.
+// node is a member that runs, always within synctest.Test: the clock stands while the member or its sender
+// works, so the speed of the machine decides neither how the log is cut into parts nor what a stop interrupts.
 type node struct {
 	*replica.Replica
 	t     testing.TB
 	log   *wal.Log
 	store *store.File
 	stop  func()
+
+	writeTime time.Duration
 }
 
 func (h *home) start(t testing.TB) *node {
@@ -89,7 +94,7 @@ func (h *home) start(t testing.TB) *node {
 	}
 	r, err := replica.New(options, replica.Dependencies{Member: self, Log: log, Store: file, Machine: machine, SnapDir: filepath.Join(h.dir, "snap")})
 	ok(t, err)
-	n := &node{Replica: r, t: t, log: log, store: file}
+	n := &node{Replica: r, t: t, log: log, store: file, writeTime: h.writeTime}
 	ctx, cancel := context.WithCancel(context.Background())
 	ended := make(chan error, 1)
 	go func() { ended <- r.Run(ctx) }()
@@ -112,6 +117,7 @@ func (n *node) do(r *state.Request) any {
 	n.t.Helper()
 	reply, err := n.Propose(context.Background(), r, nil)
 	ok(n.t, err)
+	time.Sleep(n.writeTime)
 	return reply
 }
 
@@ -162,20 +168,16 @@ func (n *node) sendTo(dir string, by target.Target, o Options) (s *Sender, stop 
 	ended := make(chan error, 1)
 	go func() { ended <- s.Run(ctx) }()
 	running := true
-	end := func() {
+	stop = func() {
 		if running {
 			running = false
 			cancel()
 			ok(n.t, <-ended)
 		}
 	}
-	n.t.Cleanup(end)
-	return s, func() {
-		began := time.Now()
-		if end(); by == nil && time.Since(began) >= farewell { // so long that it may have left something out
-			n.sendRest(dir, o)
-		}
-	}
+	n.t.Cleanup(stop)
+	pass(o.MomentsEvery) // its first round
+	return s, stop
 }
 
 // sendRest has another sender go on until the backup has all.
@@ -189,9 +191,11 @@ func (n *node) sendRest(dir string, o Options) {
 	stop()
 }
 
+// eventually checks a condition whenever all goroutines are blocked, so that it sees no half-written part.
 func eventually(t testing.TB, what string, ok func() bool) {
 	t.Helper()
-	for end := time.Now().Add(3 * longestPause); !ok(); time.Sleep(time.Millisecond) { // a sender pauses after a failure
+	synctest.Wait()
+	for end := time.Now().Add(3 * longestPause); !ok(); pass(time.Millisecond) { // a sender pauses after a failure
 		if time.Now().After(end) {
 			t.Fatalf("never: %s", what)
 		}

@@ -5,6 +5,7 @@ import (
 	"os"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"kvd/internal/backup/target"
@@ -12,61 +13,66 @@ import (
 
 // TestSmallPartsBecomeOne, which has every moment that they had: they can go.
 func TestSmallPartsBecomeOne(t *testing.T) {
-	dir, n := t.TempDir(), newHome(t).start(t)
-	o := quick()
-	o.SnapshotBytes = 1 << 30
-	o.PartBytes = 1 << 20
-	o.MergeFrom, o.MergeInterval = 5, 200*time.Millisecond
-	stop := n.send(dir, o)
-	eventually(t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
-	written := 0
-	redundant := func() []Part { return history(t, dir).Generations[0].redundant(anyPart) }
-	eventually(t, "parts were merged twice", func() bool {
-		written++
-		n.put("key", fmt.Sprint(written))
-		return len(redundant()) >= 10
-	})
-	stop()
-	before := history(t, dir).Generations[0]
-	middle := before.Logs[len(before.Logs)/2]
-	want := map[time.Time]string{}
-	for _, at := range []time.Time{middle.Time, middle.Time.Add(-3 * time.Millisecond), before.Snapshots[0].Time} {
-		_, view := rebuild(t, history(t, dir), Goal{Time: at})
-		want[at] = valueOf(t, view, "key")
-	}
-	small := redundant()
-	for _, p := range small {
-		ok(t, os.Remove(path(dir, p)))
-	}
-	if left := len(history(t, dir).Generations[0].Logs); len(small) < 10 || left != len(before.Logs)-len(small) {
-		t.Errorf("%d of %d parts are left without the %d that became others", left, len(before.Logs), len(small))
-	}
-	for at, value := range want {
-		_, view := rebuild(t, history(t, dir), Goal{Time: at})
-		if got := valueOf(t, view, "key"); got != value {
-			t.Errorf("%v: key is %q, and was %q before", at, got, value)
+	synctest.Test(t, func(t *testing.T) {
+		dir, n := t.TempDir(), newHome(t).start(t)
+		o := quick()
+		o.SnapshotBytes = 1 << 30
+		o.PartBytes = 1 << 20
+		o.MergeFrom, o.MergeInterval = 5, 200*time.Millisecond
+		stop := n.send(dir, o)
+		eventually(t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
+		written := 0
+		redundant := func() []Part { return history(t, dir).Generations[0].redundant(anyPart) }
+		eventually(t, "parts were merged twice", func() bool {
+			written++
+			n.put("key", fmt.Sprint(written))
+			return len(redundant()) >= 10
+		})
+		stop()
+		before := history(t, dir).Generations[0]
+		middle := before.Logs[len(before.Logs)/2]
+		want := map[time.Time]string{}
+		for _, at := range []time.Time{middle.Time, middle.Time.Add(-3 * time.Millisecond), before.Snapshots[0].Time} {
+			_, view := rebuild(t, history(t, dir), Goal{Time: at})
+			want[at] = valueOf(t, view, "key")
 		}
-	}
-	_, view := rebuild(t, history(t, dir), Goal{})
-	if got := valueOf(t, view, "key"); got != fmt.Sprint(written) {
-		t.Errorf("the newest value is %s, want %d", got, written)
-	}
+		small := redundant()
+		for _, p := range small {
+			ok(t, os.Remove(path(dir, p)))
+		}
+		if left := len(history(t, dir).Generations[0].Logs); len(small) < 10 || left != len(before.Logs)-len(small) {
+			t.Errorf("%d of %d parts are left without the %d that became others", left, len(before.Logs), len(small))
+		}
+		for at, value := range want {
+			_, view := rebuild(t, history(t, dir), Goal{Time: at})
+			if got := valueOf(t, view, "key"); got != value {
+				t.Errorf("%v: key is %q, and was %q before", at, got, value)
+			}
+		}
+		_, view := rebuild(t, history(t, dir), Goal{})
+		if got := valueOf(t, view, "key"); got != fmt.Sprint(written) {
+			t.Errorf("the newest value is %s, want %d", got, written)
+		}
+	})
 }
 
 // TestOtherPartsTakeThePlaceOfADamagedOne, whichever it is: a merged part and its small ones have the
 // same, and so have a snapshot and the one before it with the log since.
 func TestOtherPartsTakeThePlaceOfADamagedOne(t *testing.T) {
-	whole, n := t.TempDir(), newHome(t).start(t)
-	o := quick()
-	o.PartBytes, o.MergeFrom, o.MergeInterval = 1<<20, 5, 100*time.Millisecond
-	stop := n.send(whole, o)
-	written := 0
-	eventually(t, "there are two snapshots, and merged parts behind the first", func() bool {
-		written++
-		n.put("key", fmt.Sprint(written))
-		return snapshots(whole) > 1 && len(history(t, whole).Generations[0].redundant(anyPart)) >= 10
+	whole := t.TempDir()
+	synctest.Test(t, func(t *testing.T) {
+		n := newHome(t).start(t)
+		o := quick()
+		o.PartBytes, o.MergeFrom, o.MergeInterval = 1<<20, 5, 100*time.Millisecond
+		stop := n.send(whole, o)
+		written := 0
+		eventually(t, "there are two snapshots, and merged parts behind the first", func() bool {
+			written++
+			n.put("key", fmt.Sprint(written))
+			return snapshots(whole) > 1 && len(history(t, whole).Generations[0].redundant(anyPart)) >= 10
+		})
+		stop()
 	})
-	stop()
 	made, view := rebuild(t, history(t, whole), Goal{})
 	at, err := target.Parse("file://" + whole)
 	ok(t, err)

@@ -12,6 +12,7 @@ import (
 	"slices"
 	"sync"
 	"testing"
+	"testing/synctest"
 
 	"kvd/internal/backup/target"
 	"kvd/internal/store"
@@ -57,48 +58,50 @@ func hashAt(t *testing.T, dir string, goal Goal) (h hashed, err error) {
 // TestNoDamageIsASilentGap damages parts of a backup in all ways at random: whoever asks for a
 // revision gets what the cluster had, or hears what is wrong.
 func TestNoDamageIsASilentGap(t *testing.T) {
-	random := rand.New(rand.NewPCG(testseed.New(t, testseed.Variable), 1))
-	whole := t.TempDir()
-	w := &witness{newHome(t).start(t), map[int64]hashed{}}
-	o := quick()
-	o.PartBytes, o.SnapshotBytes = 400, 2000
-	stop := w.send(whole, o)
-	eventually(t, "there is a snapshot", func() bool { return snapshots(whole) > 0 })
-	first := w.View().Keys.Revision()
-	for range 5 {
-		w.write(20)
-		eventually(t, "the backup has all", func() bool {
-			newest, _ := history(t, whole).Generations[0].newest()
-			return newest.Revision == w.View().Keys.Revision()
-		})
-	}
-	stop()
-	last := w.View().Keys.Revision()
-	refused, right := 0, 0
-	for range 60 {
-		dir := t.TempDir()
-		ok(t, os.CopyFS(dir, os.DirFS(whole)))
-		var done []string
-		for range 1 + random.IntN(2) {
-			done = append(done, damage(t, random, dir))
+	synctest.Test(t, func(t *testing.T) {
+		random := rand.New(rand.NewPCG(testseed.New(t, testseed.Variable), 1))
+		whole := t.TempDir()
+		w := &witness{newHome(t).start(t), map[int64]hashed{}}
+		o := quick()
+		o.PartBytes, o.SnapshotBytes = 400, 2000
+		stop := w.send(whole, o)
+		eventually(t, "there is a snapshot", func() bool { return snapshots(whole) > 0 })
+		first := w.View().Keys.Revision()
+		for range 5 {
+			w.write(20)
+			eventually(t, "the backup has all", func() bool {
+				newest, _ := history(t, whole).Generations[0].newest()
+				return newest.Revision == w.View().Keys.Revision()
+			})
 		}
-		revision := first + 1 + random.Int64N(last-first)
-		got, err := hashAt(t, dir, Goal{Revision: revision})
-		var damage *DamagedError
-		var gap *GapError
-		switch {
-		case err == nil && got == w.answers[revision]:
-			right++
-		case errors.As(err, &damage), errors.As(err, &gap), errors.Is(err, ErrNoMoment), errors.Is(err, ErrNoBackup):
-			refused++
-		default:
-			t.Errorf("revision %d after %q: %+v, %v; the member had %+v", revision, done, got, err, w.answers[revision])
+		stop()
+		last := w.View().Keys.Revision()
+		refused, right := 0, 0
+		for range 60 {
+			dir := t.TempDir()
+			ok(t, os.CopyFS(dir, os.DirFS(whole)))
+			var done []string
+			for range 1 + random.IntN(2) {
+				done = append(done, damage(t, random, dir))
+			}
+			revision := first + 1 + random.Int64N(last-first)
+			got, err := hashAt(t, dir, Goal{Revision: revision})
+			var damage *DamagedError
+			var gap *GapError
+			switch {
+			case err == nil && got == w.answers[revision]:
+				right++
+			case errors.As(err, &damage), errors.As(err, &gap), errors.Is(err, ErrNoMoment), errors.Is(err, ErrNoBackup):
+				refused++
+			default:
+				t.Errorf("revision %d after %q: %+v, %v; the member had %+v", revision, done, got, err, w.answers[revision])
+			}
 		}
-	}
-	t.Logf("%d refused, %d right", refused, right)
-	if refused == 0 || right == 0 {
-		t.Error("all ended alike, which shows nothing")
-	}
+		t.Logf("%d refused, %d right", refused, right)
+		if refused == 0 || right == 0 {
+			t.Error("all ended alike, which shows nothing")
+		}
+	})
 }
 
 // damage does something to a part, and says what.
@@ -207,48 +210,50 @@ func (broken) Read([]byte) (int, error) { return 0, errMishap }
 // TestNoStepOfASenderLosesAnything lets each request of a sender fail in turn, in each way. The
 // next sender goes on, and at the end every revision is in the backup.
 func TestNoStepOfASenderLosesAnything(t *testing.T) {
-	dir := t.TempDir()
-	w := &witness{newHome(t).start(t), map[int64]hashed{}}
-	first := int64(0)
-	for _, what := range []mishap{refusal, silence, half, death} {
-		for step := 1; step <= 9; step++ {
-			at, err := target.Parse("file://" + dir)
-			ok(t, err)
-			c := &clumsy{Target: at, what: what, left: step}
-			_, stop := w.sendTo(dir, c, quick())
-			eventually(t, fmt.Sprintf("%s at step %d", what, step), func() bool {
-				w.write(1)
-				c.mu.Lock()
-				defer c.mu.Unlock()
-				return c.met
-			})
-			stop()
-			if first == 0 && snapshots(dir) > 0 {
-				first = history(t, dir).Generations[0].Snapshots[0].Revision
+	synctest.Test(t, func(t *testing.T) {
+		dir := t.TempDir()
+		w := &witness{newHome(t).start(t), map[int64]hashed{}}
+		first := int64(0)
+		for _, what := range []mishap{refusal, silence, half, death} {
+			for step := 1; step <= 9; step++ {
+				at, err := target.Parse("file://" + dir)
+				ok(t, err)
+				c := &clumsy{Target: at, what: what, left: step}
+				_, stop := w.sendTo(dir, c, quick())
+				eventually(t, fmt.Sprintf("%s at step %d", what, step), func() bool {
+					w.write(1)
+					c.mu.Lock()
+					defer c.mu.Unlock()
+					return c.met
+				})
+				stop()
+				if first == 0 && snapshots(dir) > 0 {
+					first = history(t, dir).Generations[0].Snapshots[0].Revision
+				}
 			}
 		}
-	}
-	w.write(1)
-	stop := w.send(dir, quick())
-	eventually(t, "the backup has all", func() bool {
-		newest, _ := history(t, dir).Generations[0].newest()
-		return newest.Revision == w.View().Keys.Revision()
+		w.write(1)
+		stop := w.send(dir, quick())
+		eventually(t, "the backup has all", func() bool {
+			newest, _ := history(t, dir).Generations[0].newest()
+			return newest.Revision == w.View().Keys.Revision()
+		})
+		stop()
+		there := history(t, dir)
+		t.Logf("%d generations, %d revisions", len(there.Generations), len(w.answers))
+		var all []int64
+		for revision := range w.answers {
+			if revision > first {
+				all = append(all, revision)
+			}
+		}
+		slices.Sort(all)
+		for i := 0; i < len(all); i += 1 + len(all)/40 {
+			if got, err := hashAt(t, dir, Goal{Revision: all[i]}); err != nil || got != w.answers[all[i]] {
+				t.Errorf("revision %d: %+v, %v; the member had %+v", all[i], got, err, w.answers[all[i]])
+			}
+		}
 	})
-	stop()
-	there := history(t, dir)
-	t.Logf("%d generations, %d revisions", len(there.Generations), len(w.answers))
-	var all []int64
-	for revision := range w.answers {
-		if revision > first {
-			all = append(all, revision)
-		}
-	}
-	slices.Sort(all)
-	for i := 0; i < len(all); i += 1 + len(all)/40 {
-		if got, err := hashAt(t, dir, Goal{Revision: all[i]}); err != nil || got != w.answers[all[i]] {
-			t.Errorf("revision %d: %+v, %v; the member had %+v", all[i], got, err, w.answers[all[i]])
-		}
-	}
 }
 
 // TestOfTwoClustersThatBeginAtOnceOneIsRefused lets two clusters claim a target at the same moment.

@@ -11,6 +11,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -32,22 +33,24 @@ func verifyIn(t *testing.T) func(context.Context, string) error {
 }
 
 func TestTheLeaderProvesTheBackup(t *testing.T) {
-	dir, n := t.TempDir(), newHome(t).start(t)
-	for i := range 20 {
-		n.put("key", strings.Repeat("x", i))
-	}
-	o := quick()
-	o.Verify = verifyIn(t)
-	stop := n.send(dir, o)
-	eventually(t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
-	eventually(t, "the backup is proven", func() bool { return len(history(t, dir).Generations[0].Proofs) == 1 })
-	n.put("key", "later")
-	stop()
-	made, err := history(t, dir).Verify(t.Context(), t.TempDir(), nil)
-	ok(t, err)
-	if made.KeysHash.Revision != 21 || made.Rest == 0 {
-		t.Errorf("%+v, want revision 21 and a part behind it", made)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		dir, n := t.TempDir(), newHome(t).start(t)
+		for i := range 20 {
+			n.put("key", strings.Repeat("x", i))
+		}
+		o := quick()
+		o.Verify = verifyIn(t)
+		stop := n.send(dir, o)
+		eventually(t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
+		eventually(t, "the backup is proven", func() bool { return len(history(t, dir).Generations[0].Proofs) == 1 })
+		n.put("key", "later")
+		stop()
+		made, err := history(t, dir).Verify(t.Context(), t.TempDir(), nil)
+		ok(t, err)
+		if made.KeysHash.Revision != 21 || made.Rest == 0 {
+			t.Errorf("%+v, want revision 21 and a part behind it", made)
+		}
+	})
 }
 
 // TestABackupThatDiffersFromTheClusterIsNotProven: every part is whole, and yet the keys are others.
@@ -70,63 +73,67 @@ func TestABackupThatDiffersFromTheClusterIsNotProven(t *testing.T) {
 
 // TestNothingIsRemovedFromABackupThatIsBroken, and the next proof that succeeds lets it go on.
 func TestNothingIsRemovedFromABackupThatIsBroken(t *testing.T) {
-	dir := t.TempDir()
-	at, err := target.Parse("file://" + dir)
-	ok(t, err)
-	ok(t, newSession(t, at, "").claim(t.Context()))
-	layDays(t, at, 6)
-	var tried atomic.Int64
-	var whole atomic.Bool
-	o := quick()
-	o.Retention, o.RemovalInterval, o.ProofRetry = Retention{All: 1, Daily: 3}, time.Millisecond, time.Millisecond
-	o.Verify = func(context.Context, string) error {
-		tried.Add(1)
-		if whole.Load() {
-			return nil
+	synctest.Test(t, func(t *testing.T) {
+		dir := t.TempDir()
+		at, err := target.Parse("file://" + dir)
+		ok(t, err)
+		ok(t, newSession(t, at, "").claim(t.Context()))
+		layDays(t, at, 6)
+		var tried atomic.Int64
+		var whole atomic.Bool
+		o := quick()
+		o.Retention, o.RemovalInterval, o.ProofRetry = Retention{All: 1, Daily: 3}, time.Millisecond, time.Millisecond
+		o.Verify = func(context.Context, string) error {
+			tried.Add(1)
+			if whole.Load() {
+				return nil
+			}
+			return errors.New("broken")
 		}
-		return errors.New("broken")
-	}
-	newHome(t).start(t).send(dir, o)
-	old := func() int {
-		all := history(t, dir).Generations
-		return len(all[len(all)-1].Snapshots)
-	}
-	eventually(t, "it was tried three times", func() bool { return tried.Load() >= 3 })
-	if left := old(); left != 6 {
-		t.Errorf("%d old snapshots are left, want all 6", left)
-	}
-	whole.Store(true)
-	eventually(t, "the old snapshots go", func() bool { return old() == 3 })
+		newHome(t).start(t).send(dir, o)
+		old := func() int {
+			all := history(t, dir).Generations
+			return len(all[len(all)-1].Snapshots)
+		}
+		eventually(t, "it was tried three times", func() bool { return tried.Load() >= 3 })
+		if left := old(); left != 6 {
+			t.Errorf("%d old snapshots are left, want all 6", left)
+		}
+		whole.Store(true)
+		eventually(t, "the old snapshots go", func() bool { return old() == 3 })
+	})
 }
 
 // TestADamagedBackupMendsItself: the snapshot that follows a failed proof makes it whole. It is marked as this
 // cluster's again, too.
 func TestADamagedBackupMendsItself(t *testing.T) {
-	dir, n := t.TempDir(), newHome(t).start(t)
-	n.put("key", "value")
-	o := quick()
-	o.SnapshotBytes = 1 << 30 // no other reason for a snapshot comes up
-	tried, verify := 0, verifyIn(t)
-	o.Verify = func(ctx context.Context, url string) error {
-		if tried++; tried == 1 {
-			ok(t, os.Truncate(path(dir, history(t, dir).Generations[0].Snapshots[0]), 700))
-			ok(t, os.Remove(filepath.Join(dir, identityName)))
+	synctest.Test(t, func(t *testing.T) {
+		dir, n := t.TempDir(), newHome(t).start(t)
+		n.put("key", "value")
+		o := quick()
+		o.SnapshotBytes = 1 << 30 // no other reason for a snapshot comes up
+		tried, verify := 0, verifyIn(t)
+		o.Verify = func(ctx context.Context, url string) error {
+			if tried++; tried == 1 {
+				ok(t, os.Truncate(path(dir, history(t, dir).Generations[0].Snapshots[0]), 700))
+				ok(t, os.Remove(filepath.Join(dir, identityName)))
+			}
+			err := verify(ctx, url)
+			if (err != nil) != (tried == 1) {
+				t.Errorf("attempt %d: %v", tried, err)
+			}
+			return err
 		}
-		err := verify(ctx, url)
-		if (err != nil) != (tried == 1) {
-			t.Errorf("attempt %d: %v", tried, err)
+		n.send(dir, o)
+		eventually(t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
+		eventually(t, "the backup is proven", func() bool { return len(history(t, dir).Generations[0].Proofs) == 1 })
+		if made := snapshots(dir); made != 2 {
+			t.Errorf("%d snapshots, want 2", made)
 		}
-		return err
-	}
-	n.send(dir, o)
-	eventually(t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
-	eventually(t, "the backup is proven", func() bool { return len(history(t, dir).Generations[0].Proofs) == 1 })
-	if made := snapshots(dir); made != 2 {
-		t.Errorf("%d snapshots, want 2", made)
-	}
-	if _, err := os.Stat(filepath.Join(dir, identityName)); err != nil {
-		t.Error(err)
-	}
+		if _, err := os.Stat(filepath.Join(dir, identityName)); err != nil {
+			t.Error(err)
+		}
+	})
 }
 
 // full is a target without room for the note that a proof begins with.
@@ -147,81 +154,87 @@ func (f *full) Create(ctx context.Context, name string, content io.Reader, size 
 func TestABackupThatCannotBeProvenNowIsNotBroken(t *testing.T) {
 	for name, hostFull := range map[string]bool{"the target is full": false, "the host is full": true} {
 		t.Run(name, func(t *testing.T) {
-			dir := t.TempDir()
-			at, err := target.Parse("file://" + dir)
-			ok(t, err)
-			var tried atomic.Int64
-			if !hostFull {
-				at = &full{Target: at, tried: &tried}
-			}
-			o := quick()
-			o.SnapshotBytes, o.ProofRetry = 1<<30, time.Millisecond
-			o.Verify = func(context.Context, string) error {
-				tried.Add(1)
-				return fmt.Errorf("%w: no room", ErrNotTried)
-			}
-			_, stop := newHome(t).start(t).sendTo(dir, at, o)
-			eventually(t, "it was tried three times", func() bool { return tried.Load() >= 3 })
-			stop()
-			if made := snapshots(dir); made != 1 {
-				t.Errorf("%d snapshots, want 1", made)
-			}
+			synctest.Test(t, func(t *testing.T) {
+				dir := t.TempDir()
+				at, err := target.Parse("file://" + dir)
+				ok(t, err)
+				var tried atomic.Int64
+				if !hostFull {
+					at = &full{Target: at, tried: &tried}
+				}
+				o := quick()
+				o.SnapshotBytes, o.ProofRetry = 1<<30, time.Millisecond
+				o.Verify = func(context.Context, string) error {
+					tried.Add(1)
+					return fmt.Errorf("%w: no room", ErrNotTried)
+				}
+				_, stop := newHome(t).start(t).sendTo(dir, at, o)
+				eventually(t, "it was tried three times", func() bool { return tried.Load() >= 3 })
+				stop()
+				if made := snapshots(dir); made != 1 {
+					t.Errorf("%d snapshots, want 1", made)
+				}
+			})
 		})
 	}
 }
 
 // TestABackupThatStaysBrokenGetsOneSnapshot, and not another after each proof that fails.
 func TestABackupThatStaysBrokenGetsOneSnapshot(t *testing.T) {
-	dir, n := t.TempDir(), newHome(t).start(t)
-	o := quick()
-	o.SnapshotBytes, o.ProofRetry = 1<<30, time.Millisecond
-	var tried atomic.Int64
-	o.Verify = func(context.Context, string) error { tried.Add(1); return errors.New("broken") }
-	n.send(dir, o)
-	eventually(t, "another snapshot was sent", func() bool { return snapshots(dir) >= 2 })
-	before := tried.Load()
-	eventually(t, "it was tried six times more", func() bool { return tried.Load() >= before+6 })
-	if made := snapshots(dir); made != 2 {
-		t.Errorf("%d snapshots, want 2", made)
-	}
+	synctest.Test(t, func(t *testing.T) {
+		dir, n := t.TempDir(), newHome(t).start(t)
+		o := quick()
+		o.SnapshotBytes, o.ProofRetry = 1<<30, time.Millisecond
+		var tried atomic.Int64
+		o.Verify = func(context.Context, string) error { tried.Add(1); return errors.New("broken") }
+		n.send(dir, o)
+		eventually(t, "another snapshot was sent", func() bool { return snapshots(dir) >= 2 })
+		before := tried.Load()
+		eventually(t, "it was tried six times more", func() bool { return tried.Load() >= before+6 })
+		if made := snapshots(dir); made != 2 {
+			t.Errorf("%d snapshots, want 2", made)
+		}
+	})
 }
 
 // TestTheNextLeaderKnowsWhatTheBackupHas, and does not prove it again.
 func TestTheNextLeaderKnowsWhatTheBackupHas(t *testing.T) {
-	dir, n := t.TempDir(), newHome(t).start(t)
-	o := quick()
-	o.Verify = verifyIn(t)
-	stop := n.send(dir, o)
-	eventually(t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
-	eventually(t, "the backup is proven", func() bool { return len(history(t, dir).Generations[0].Proofs) == 1 })
-	stop()
-	proof := history(t, dir).Generations[0].Proofs[0]
+	synctest.Test(t, func(t *testing.T) {
+		dir, n := t.TempDir(), newHome(t).start(t)
+		o := quick()
+		o.Verify = verifyIn(t)
+		stop := n.send(dir, o)
+		eventually(t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
+		eventually(t, "the backup is proven", func() bool { return len(history(t, dir).Generations[0].Proofs) == 1 })
+		stop()
+		proof := history(t, dir).Generations[0].Proofs[0]
 
-	registry := prometheus.NewRegistry()
-	o.Verify = func(context.Context, string) error { t.Error("it is proven again"); return nil }
-	o.Interval = time.Hour // nothing is sent that would say the same
-	s, err := New([]string{"file://" + dir}, o, Dependencies{Replica: n.Replica, Log: n.log, Cluster: cluster, Logger: slog.New(slog.DiscardHandler), Registry: registry})
-	ok(t, err)
-	ctx, cancel := context.WithCancel(t.Context())
-	ended := make(chan error, 1)
-	go func() { ended <- s.Run(ctx) }()
-	value := func(name string) float64 {
-		all, err := registry.Gather()
+		registry := prometheus.NewRegistry()
+		o.Verify = func(context.Context, string) error { t.Error("it is proven again"); return nil }
+		o.Interval = time.Hour // nothing is sent that would say the same
+		s, err := New([]string{"file://" + dir}, o, Dependencies{Replica: n.Replica, Log: n.log, Cluster: cluster, Logger: slog.New(slog.DiscardHandler), Registry: registry})
 		ok(t, err)
-		for _, f := range all {
-			if f.GetName() == name {
-				return f.GetMetric()[0].GetGauge().GetValue()
+		ctx, cancel := context.WithCancel(t.Context())
+		ended := make(chan error, 1)
+		go func() { ended <- s.Run(ctx) }()
+		value := func(name string) float64 {
+			all, err := registry.Gather()
+			ok(t, err)
+			for _, f := range all {
+				if f.GetName() == name {
+					return f.GetMetric()[0].GetGauge().GetValue()
+				}
 			}
+			return -1
 		}
-		return -1
-	}
-	eventually(t, "the leader sends", func() bool { return value("kvd_backup_sending") == 1 })
-	if got := value("kvd_backup_proven_timestamp_seconds"); got != seconds(proof.Time) {
-		t.Errorf("proven at %f, want %f", got, seconds(proof.Time))
-	}
-	if got := value("kvd_backup_last_timestamp_seconds"); got < seconds(proof.Time)-60 {
-		t.Errorf("it has all until %f", got)
-	}
-	cancel()
-	ok(t, <-ended)
+		eventually(t, "the leader sends", func() bool { return value("kvd_backup_sending") == 1 })
+		if got := value("kvd_backup_proven_timestamp_seconds"); got != seconds(proof.Time) {
+			t.Errorf("proven at %f, want %f", got, seconds(proof.Time))
+		}
+		if got := value("kvd_backup_last_timestamp_seconds"); got < seconds(proof.Time)-60 {
+			t.Errorf("it has all until %f", got)
+		}
+		cancel()
+		ok(t, <-ended)
+	})
 }

@@ -6,6 +6,7 @@ import (
 	"math/rand/v2"
 	"os"
 	"testing"
+	"testing/synctest"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
@@ -17,93 +18,97 @@ import (
 
 // TestAReaderAnswersForEveryMomentWithOneDatabase, back and forth, and across compactions.
 func TestAReaderAnswersForEveryMomentWithOneDatabase(t *testing.T) {
-	random := rand.New(rand.NewPCG(testseed.New(t, testseed.Variable), 1))
-	dir, n := t.TempDir(), newHome(t).start(t)
-	o := quick()
-	o.SnapshotBytes = 1 << 30
-	stop := n.send(dir, o)
-	eventually(t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
-	all := &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}
-	type truth struct {
-		keys      *pb.RangeResponse
-		compacted int64
-	}
-	had := map[Goal]truth{}
-	generation := history(t, dir).Generations[0].Name
-	n.do(&state.Request{LeaseGrant: &pb.LeaseGrantRequest{ID: 7, TTL: 1000}})
-	for i := range 120 {
-		key := fmt.Sprint("key-", random.IntN(6))
-		switch {
-		case i%25 == 24:
-			n.do(&state.Request{Compaction: &pb.CompactionRequest{Revision: n.View().Keys.Revision()}})
-		case i == 60:
-			n.do(&state.Request{LeaseRevoke: &pb.LeaseRevokeRequest{ID: 7}})
-		case i%4 == 3:
-			n.do(&state.Request{DeleteRange: &pb.DeleteRangeRequest{Key: []byte(key)}})
-		default:
-			n.put(key, fmt.Sprint(i))
+	synctest.Test(t, func(t *testing.T) {
+		random := rand.New(rand.NewPCG(testseed.New(t, testseed.Variable), 1))
+		dir, n := t.TempDir(), newHome(t).start(t)
+		o := quick()
+		o.SnapshotBytes = 1 << 30
+		stop := n.send(dir, o)
+		eventually(t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
+		all := &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}
+		type truth struct {
+			keys      *pb.RangeResponse
+			compacted int64
 		}
-		view := n.View()
-		keys, err := (&Database{Revision: view.Keys.Revision(), Cluster: uint64(cluster), view: view}).Range(all)
-		ok(t, err)
-		had[Goal{Generation: generation, Index: view.Applied}] = truth{keys, view.Keys.Compacted()}
-	}
-	stop()
-	scratch, fetched := t.TempDir(), 0
-	r := NewReader(history(t, dir), scratch)
-	defer r.Close()
-	var held *replay
-	for goal, want := range had { // in any order
-		for _, goal := range []Goal{{Revision: want.keys.Header.Revision}, goal} {
-			d, err := r.At(t.Context(), goal)
+		had := map[Goal]truth{}
+		generation := history(t, dir).Generations[0].Name
+		n.do(&state.Request{LeaseGrant: &pb.LeaseGrantRequest{ID: 7, TTL: 1000}})
+		for i := range 120 {
+			key := fmt.Sprint("key-", random.IntN(6))
+			switch {
+			case i%25 == 24:
+				n.do(&state.Request{Compaction: &pb.CompactionRequest{Revision: n.View().Keys.Revision()}})
+			case i == 60:
+				n.do(&state.Request{LeaseRevoke: &pb.LeaseRevokeRequest{ID: 7}})
+			case i%4 == 3:
+				n.do(&state.Request{DeleteRange: &pb.DeleteRangeRequest{Key: []byte(key)}})
+			default:
+				n.put(key, fmt.Sprint(i))
+			}
+			view := n.View()
+			keys, err := (&Database{Revision: view.Keys.Revision(), Cluster: uint64(cluster), view: view}).Range(all)
 			ok(t, err)
-			if r.replay != held {
-				held, fetched = r.replay, fetched+1
-			}
-			if got, err := d.Range(all); err != nil || !proto.Equal(got, want.keys) {
-				t.Fatalf("%v: %v, %v; want %v", goal, got, err, want.keys)
-			}
-			if _, err := d.Range(&pb.RangeRequest{Key: []byte("a"), Revision: d.Revision + 1}); !errors.Is(err, mvcc.ErrFuture) {
-				t.Errorf("%v: a later revision: %v", goal, err)
-			}
-			if ttl, ok := d.LeaseTTL(7); !ok || ttl != 1000 {
-				t.Errorf("%v: the lease has %d s, %t", goal, ttl, ok)
-			}
-			_, err = d.Range(&pb.RangeRequest{Key: []byte("a"), Revision: 1})
-			if goal.Index != 0 && (d.Moment != goal || errors.Is(err, mvcc.ErrCompacted) != (want.compacted > 1)) {
-				t.Errorf("%v: it is %v, and revision 1: %v; compacted at %d", goal, d.Moment, err, want.compacted)
+			had[Goal{Generation: generation, Index: view.Applied}] = truth{keys, view.Keys.Compacted()}
+		}
+		stop()
+		scratch, fetched := t.TempDir(), 0
+		r := NewReader(history(t, dir), scratch)
+		defer r.Close()
+		var held *replay
+		for goal, want := range had { // in any order
+			for _, goal := range []Goal{{Revision: want.keys.Header.Revision}, goal} {
+				d, err := r.At(t.Context(), goal)
+				ok(t, err)
+				if r.replay != held {
+					held, fetched = r.replay, fetched+1
+				}
+				if got, err := d.Range(all); err != nil || !proto.Equal(got, want.keys) {
+					t.Fatalf("%v: %v, %v; want %v", goal, got, err, want.keys)
+				}
+				if _, err := d.Range(&pb.RangeRequest{Key: []byte("a"), Revision: d.Revision + 1}); !errors.Is(err, mvcc.ErrFuture) {
+					t.Errorf("%v: a later revision: %v", goal, err)
+				}
+				if ttl, ok := d.LeaseTTL(7); !ok || ttl != 1000 {
+					t.Errorf("%v: the lease has %d s, %t", goal, ttl, ok)
+				}
+				_, err = d.Range(&pb.RangeRequest{Key: []byte("a"), Revision: 1})
+				if goal.Index != 0 && (d.Moment != goal || errors.Is(err, mvcc.ErrCompacted) != (want.compacted > 1)) {
+					t.Errorf("%v: it is %v, and revision 1: %v; compacted at %d", goal, d.Moment, err, want.compacted)
+				}
 			}
 		}
-	}
-	if left, err := os.ReadDir(scratch); fetched != 1 || len(left) > 0 || err != nil {
-		t.Errorf("%d databases were made, and %v have a name, %v", fetched, left, err)
-	}
+		if left, err := os.ReadDir(scratch); fetched != 1 || len(left) > 0 || err != nil {
+			t.Errorf("%d databases were made, and %v have a name, %v", fetched, left, err)
+		}
+	})
 }
 
 func TestAReaderTakesTheLogPastANewerSnapshotIfThatIsLess(t *testing.T) {
-	dir, n := t.TempDir(), newHome(t).start(t)
-	stop := n.send(dir, quick())
-	eventually(t, "there are snapshots", func() bool {
-		n.put("key", fmt.Sprint(n.View().Keys.Revision()+1))
-		return snapshots(dir) > 2
-	})
-	stop()
-	for size, reused := range map[int64]bool{1 << 30: true, 0: false} {
-		there := history(t, dir)
-		r := NewReader(there, t.TempDir())
-		defer r.Close()
-		g := &there.Generations[0]
-		_, err := r.At(t.Context(), Goal{Generation: g.Name, Index: g.Snapshots[0].Last})
-		ok(t, err)
-		held := r.replay
-		g.Snapshots[len(g.Snapshots)-1].Size = size // as the listing has it
-		d, err := r.At(t.Context(), Goal{})
-		ok(t, err)
-		got, err := d.Range(&pb.RangeRequest{Key: []byte("key")})
-		if err != nil || string(got.Kvs[0].Value) != fmt.Sprint(n.View().Keys.Revision()) || (r.replay == held) != reused {
-			t.Errorf("a snapshot of %d bytes: %v, %v; the database was kept: %t", size, got, err, r.replay == held)
+	synctest.Test(t, func(t *testing.T) {
+		dir, n := t.TempDir(), newHome(t).start(t)
+		stop := n.send(dir, quick())
+		eventually(t, "there are snapshots", func() bool {
+			n.put("key", fmt.Sprint(n.View().Keys.Revision()+1))
+			return snapshots(dir) > 2
+		})
+		stop()
+		for size, reused := range map[int64]bool{1 << 30: true, 0: false} {
+			there := history(t, dir)
+			r := NewReader(there, t.TempDir())
+			defer r.Close()
+			g := &there.Generations[0]
+			_, err := r.At(t.Context(), Goal{Generation: g.Name, Index: g.Snapshots[0].Last})
+			ok(t, err)
+			held := r.replay
+			g.Snapshots[len(g.Snapshots)-1].Size = size // as the listing has it
+			d, err := r.At(t.Context(), Goal{})
+			ok(t, err)
+			got, err := d.Range(&pb.RangeRequest{Key: []byte("key")})
+			if err != nil || string(got.Kvs[0].Value) != fmt.Sprint(n.View().Keys.Revision()) || (r.replay == held) != reused {
+				t.Errorf("a snapshot of %d bytes: %v, %v; the database was kept: %t", size, got, err, r.replay == held)
+			}
 		}
-	}
+	})
 }
 
 func TestADiskThatIsTooSmallIsNoticedFirst(t *testing.T) {

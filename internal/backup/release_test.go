@@ -5,6 +5,7 @@ import (
 	"os"
 	"path/filepath"
 	"testing"
+	"testing/synctest"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
@@ -16,32 +17,34 @@ import (
 func TestABackupOf140IsRestoredAndResumed(t *testing.T) {
 	for name, keys := range map[string]Keys{"plain": nil, "encrypted": {newKey(bytes.Repeat([]byte{1}, keyBytes))}} {
 		t.Run(name, func(t *testing.T) {
-			h := &home{dir: t.TempDir(), segmentBytes: 64 << 10, keepSegments: -1}
-			ok(t, os.CopyFS(h.dir, os.DirFS(filepath.Join("testdata", "1.4.0", name))))
-			ok(t, os.Mkdir(filepath.Join(h.dir, "snap"), 0o700))
-			dir := filepath.Join(h.dir, "backup")
-			check := func(values ...string) {
-				t.Helper()
-				there := history(t, dir, keys...)
-				for i, want := range values {
-					if got := restored(t, there, Goal{Revision: int64(2 + i)}); got != want {
-						t.Errorf("revision %d has %q, want %q", 2+i, got, want)
+			synctest.Test(t, func(t *testing.T) {
+				h := &home{dir: t.TempDir(), segmentBytes: 64 << 10, keepSegments: -1}
+				ok(t, os.CopyFS(h.dir, os.DirFS(filepath.Join("testdata", "1.4.0", name))))
+				ok(t, os.Mkdir(filepath.Join(h.dir, "snap"), 0o700))
+				dir := filepath.Join(h.dir, "backup")
+				check := func(values ...string) {
+					t.Helper()
+					there := history(t, dir, keys...)
+					for i, want := range values {
+						if got := restored(t, there, Goal{Revision: int64(2 + i)}); got != want {
+							t.Errorf("revision %d has %q, want %q", 2+i, got, want)
+						}
+					}
+					if _, err := there.Verify(t.Context(), t.TempDir(), nil); err != nil || len(there.Generations) != 1 {
+						t.Errorf("%v, %d generations", err, len(there.Generations))
 					}
 				}
-				if _, err := there.Verify(t.Context(), t.TempDir(), nil); err != nil || len(there.Generations) != 1 {
-					t.Errorf("%v, %d generations", err, len(there.Generations))
-				}
-			}
-			check("first", "second")
+				check("first", "second")
 
-			n, o := h.start(t), quick()
-			o.Keys, o.SnapshotInterval = keys, 1<<62 // the old snapshot has to lead there
-			n.do(&state.Request{
-				Header: &pb.RequestHeader{Username: "root", AuthRevision: n.View().Users.Revision()},
-				Put:    &pb.PutRequest{Key: []byte("key"), Value: []byte("third")},
+				n, o := h.start(t), quick()
+				o.Keys, o.SnapshotInterval = keys, 1<<62 // the old snapshot has to lead there
+				n.do(&state.Request{
+					Header: &pb.RequestHeader{Username: "root", AuthRevision: n.View().Users.Revision()},
+					Put:    &pb.PutRequest{Key: []byte("key"), Value: []byte("third")},
+				})
+				n.sendRest(dir, o)
+				check("first", "second", "third")
 			})
-			n.sendRest(dir, o)
-			check("first", "second", "third")
 		})
 	}
 }

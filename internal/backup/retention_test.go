@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"kvd/internal/backup/target"
@@ -240,22 +241,24 @@ func TestARemovedMomentIsRefused(t *testing.T) {
 
 // TestASenderRemovesWhatIsOld, beside its other work.
 func TestASenderRemovesWhatIsOld(t *testing.T) {
-	dir := t.TempDir()
-	at, err := target.Parse("file://" + dir)
-	ok(t, err)
-	ok(t, newSession(t, at, "").claim(t.Context()))
-	layDays(t, at, 6)
-	o := quick()
-	o.Retention, o.RemovalInterval = Retention{All: 1, Daily: 3}, time.Millisecond
-	n := newHome(t).start(t)
-	n.send(dir, o)
-	eventually(t, "three old snapshots are left", func() bool {
-		h := history(t, dir)
-		return len(h.Generations) == 2 && len(h.Generations[0].Snapshots) > 0 && len(h.Generations[1].Snapshots) == 3
-	})
-	n.put("key", "value")
-	eventually(t, "the backup goes on", func() bool {
-		newest, _ := history(t, dir).Generations[0].newest()
-		return newest.Revision == 2
+	synctest.Test(t, func(t *testing.T) {
+		dir := t.TempDir()
+		at, err := target.Parse("file://" + dir)
+		ok(t, err)
+		ok(t, newSession(t, at, "").claim(t.Context()))
+		layDays(t, at, 6)
+		o := quick()
+		o.Retention, o.RemovalInterval = Retention{All: 1, Daily: 3}, time.Millisecond
+		n := newHome(t).start(t)
+		n.send(dir, o)
+		eventually(t, "three old snapshots are left", func() bool {
+			h := history(t, dir)
+			return len(h.Generations) == 2 && len(h.Generations[0].Snapshots) > 0 && len(h.Generations[1].Snapshots) == 3
+		})
+		n.put("key", "value")
+		eventually(t, "the backup goes on", func() bool {
+			newest, _ := history(t, dir).Generations[0].newest()
+			return newest.Revision == 2
+		})
 	})
 }

@@ -10,6 +10,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/klauspost/compress/zstd"
@@ -32,88 +33,96 @@ func newSession(t testing.TB, at target.Target, generation string) *session {
 // TestAClusterThatWasTurnedBackBeginsAGeneration: the entries behind an old disk image have
 // the indexes, and here the terms, of entries that the backup has.
 func TestAClusterThatWasTurnedBackBeginsAGeneration(t *testing.T) {
-	h, dir := newHome(t), t.TempDir()
-	h.start(t).stop()
-	image := filepath.Join(t.TempDir(), "image")
-	ok(t, os.CopyFS(image, os.DirFS(h.dir)))
+	synctest.Test(t, func(t *testing.T) {
+		h, dir := newHome(t), t.TempDir()
+		h.start(t).stop()
+		image := filepath.Join(t.TempDir(), "image")
+		ok(t, os.CopyFS(image, os.DirFS(h.dir)))
 
-	n := h.start(t)
-	stop := n.send(dir, quick())
-	eventually(t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
-	for range 50 {
-		n.put("key", "of the first life")
-	}
-	old := n.View().Keys.Revision()
-	stop()
-	n.stop()
+		n := h.start(t)
+		stop := n.send(dir, quick())
+		eventually(t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
+		for range 50 {
+			n.put("key", "of the first life")
+		}
+		old := n.View().Keys.Revision()
+		stop()
+		n.stop()
 
-	back := &home{dir: image, segmentBytes: h.segmentBytes, keepSegments: -1}
-	n = back.start(t)
-	for range 60 {
-		n.put("key", "of the second life")
-	}
-	stop = n.send(dir, quick())
-	eventually(t, "the next generation has a snapshot", func() bool {
-		return snapshots(dir) > 0 && len(history(t, dir).Generations) == 2
+		back := &home{dir: image, segmentBytes: h.segmentBytes, keepSegments: -1}
+		n = back.start(t)
+		for range 60 {
+			n.put("key", "of the second life")
+		}
+		stop = n.send(dir, quick())
+		eventually(t, "the next generation has a snapshot", func() bool {
+			all := history(t, dir).Generations
+			return len(all) == 2 && len(all[0].Snapshots) > 0
+		})
+		n.put("last", "one")
+		stop()
+		there := history(t, dir)
+		value := func(goal Goal) string {
+			_, view := rebuild(t, there, goal)
+			return valueOf(t, view, "key")
+		}
+		if got := value(Goal{}); got != "of the second life" {
+			t.Errorf("the newest moment is %s", got)
+		}
+		if got := value(Goal{Revision: old}); got != "of the first life" {
+			t.Errorf("revision %d is %s", old, got)
+		}
 	})
-	n.put("last", "one")
-	stop()
-	there := history(t, dir)
-	value := func(goal Goal) string {
-		_, view := rebuild(t, there, goal)
-		return valueOf(t, view, "key")
-	}
-	if got := value(Goal{}); got != "of the second life" {
-		t.Errorf("the newest moment is %s", got)
-	}
-	if got := value(Goal{Revision: old}); got != "of the first life" {
-		t.Errorf("revision %d is %s", old, got)
-	}
 }
 
 func TestALogThatWasPurgedBeginsAGeneration(t *testing.T) {
-	h, dir := newHome(t), t.TempDir()
-	h.segmentBytes, h.keepSegments = 4<<10, 1
-	n := h.start(t)
-	stop := n.send(dir, quick())
-	eventually(t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
-	stop()
-	for range 500 {
-		n.put("key", "while the target was away")
-	}
-	n.flush()
-	ok(t, n.log.Purge(1))
-	stop = n.send(dir, quick())
-	eventually(t, "the next generation has a snapshot", func() bool {
-		return snapshots(dir) > 0 && len(history(t, dir).Generations) == 2
+	synctest.Test(t, func(t *testing.T) {
+		h, dir := newHome(t), t.TempDir()
+		h.segmentBytes, h.keepSegments = 4<<10, 1
+		n := h.start(t)
+		stop := n.send(dir, quick())
+		eventually(t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
+		stop()
+		for range 500 {
+			n.put("key", "while the target was away")
+		}
+		n.flush()
+		ok(t, n.log.Purge(1))
+		stop = n.send(dir, quick())
+		eventually(t, "the next generation has a snapshot", func() bool {
+			all := history(t, dir).Generations
+			return len(all) == 2 && len(all[0].Snapshots) > 0
+		})
+		stop()
 	})
-	stop()
 }
 
 // The sender of a snapshot ended before it had sent the log up to there. Since then the key of the log before
 // was taken out of the file with the keys.
 func TestALogWhoseKeyIsGoneHoldsNothingUp(t *testing.T) {
-	before, now := newKey(bytes.Repeat([]byte{1}, keyBytes)), newKey(bytes.Repeat([]byte{2}, keyBytes))
-	n, dir, o := newHome(t).start(t), t.TempDir(), quick()
-	o.Keys = Keys{before}
-	stop := n.send(dir, o)
-	eventually(t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
-	n.put("key", "value")
-	stop()
-	first := history(t, dir, before).Generations[0]
-	o.Keys = Keys{now, before}
-	stop = n.send(dir, o)
-	eventually(t, "there is another snapshot", func() bool {
-		n.put("key", strings.Repeat("value", 100))
-		return snapshots(dir) > len(first.Snapshots)
+	synctest.Test(t, func(t *testing.T) {
+		before, now := newKey(bytes.Repeat([]byte{1}, keyBytes)), newKey(bytes.Repeat([]byte{2}, keyBytes))
+		n, dir, o := newHome(t).start(t), t.TempDir(), quick()
+		o.Keys = Keys{before}
+		stop := n.send(dir, o)
+		eventually(t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
+		n.put("key", "value")
+		stop()
+		first := history(t, dir, before).Generations[0]
+		o.Keys = Keys{now, before}
+		stop = n.send(dir, o)
+		eventually(t, "there is another snapshot", func() bool {
+			n.put("key", strings.Repeat("value", 100))
+			return snapshots(dir) > len(first.Snapshots)
+		})
+		stop()
+		for _, p := range history(t, dir, before, now).Generations[0].Logs[len(first.Logs):] {
+			ok(t, os.Remove(filepath.Join(dir, p.name())))
+		}
+		o.Keys = Keys{now}
+		n.put("key", "last")
+		n.sendRest(dir, o)
 	})
-	stop()
-	for _, p := range history(t, dir, before, now).Generations[0].Logs[len(first.Logs):] {
-		ok(t, os.Remove(filepath.Join(dir, p.name())))
-	}
-	o.Keys = Keys{now}
-	n.put("key", "last")
-	n.sendRest(dir, o)
 }
 
 func TestAnotherClustersTargetIsRefused(t *testing.T) {
@@ -149,59 +158,63 @@ func TestATargetOfAnotherMachineIsRefused(t *testing.T) {
 }
 
 func TestTheBackupOfAnIdleClusterReachesToThePresent(t *testing.T) {
-	dir := t.TempDir()
-	n := newHome(t).start(t)
-	n.put("key", "value")
-	o := quick()
-	o.IdleInterval = time.Millisecond
-	n.send(dir, o)
-	eventually(t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
-	asked := time.Now()
-	eventually(t, "the backup reaches further", func() bool {
-		_, to := history(t, dir).Range()
-		return to.After(asked)
+	synctest.Test(t, func(t *testing.T) {
+		dir := t.TempDir()
+		n := newHome(t).start(t)
+		n.put("key", "value")
+		o := quick()
+		o.IdleInterval = time.Millisecond
+		n.send(dir, o)
+		eventually(t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
+		asked := time.Now()
+		eventually(t, "the backup reaches further", func() bool {
+			_, to := history(t, dir).Range()
+			return to.After(asked)
+		})
+		made, view := rebuild(t, history(t, dir), Goal{Time: asked})
+		if valueOf(t, view, "key") != "value" || made.Revision != 2 {
+			t.Errorf("%+v, key is %q", made, valueOf(t, view, "key"))
+		}
 	})
-	made, view := rebuild(t, history(t, dir), Goal{Time: asked})
-	if valueOf(t, view, "key") != "value" || made.Revision != 2 {
-		t.Errorf("%+v, key is %q", made, valueOf(t, view, "key"))
-	}
 }
 
 // TestATargetThatWasAwayIsCaughtUp: no moment is missing, although the log would have been purged.
 func TestATargetThatWasAwayIsCaughtUp(t *testing.T) {
-	h, dir := newHome(t), t.TempDir()
-	h.segmentBytes, h.keepSegments = 4<<10, 1
-	n := h.start(t)
-	var sender atomic.Pointer[Sender]
-	n.log.Reserve(1<<30, func() uint64 {
-		if s := sender.Load(); s != nil {
-			return s.Delivered()
+	synctest.Test(t, func(t *testing.T) {
+		h, dir := newHome(t), t.TempDir()
+		h.segmentBytes, h.keepSegments = 4<<10, 1
+		n := h.start(t)
+		var sender atomic.Pointer[Sender]
+		n.log.Reserve(1<<30, func() uint64 {
+			if s := sender.Load(); s != nil {
+				return s.Delivered()
+			}
+			return 0
+		})
+		s, stop := n.sender(dir, quick())
+		sender.Store(s)
+		eventually(t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
+		ok(t, os.Rename(dir, dir+"-away"))
+		before := n.View().Keys.Revision()
+		for range 500 {
+			n.put("key", "while the target was away")
 		}
-		return 0
+		n.flush()
+		ok(t, n.log.Purge(1))
+		ok(t, os.Rename(dir+"-away", dir))
+		eventually(t, "the target has all", func() bool {
+			newest, _ := history(t, dir).Generations[0].newest()
+			return newest.Revision == before+500
+		})
+		stop()
+		there := history(t, dir)
+		if len(there.Generations) != 1 {
+			t.Errorf("%d generations: there is a gap", len(there.Generations))
+		}
+		if made, _ := rebuild(t, there, Goal{Revision: before + 250}); made.Revision != before+250 {
+			t.Errorf("revision %d, want %d", made.Revision, before+250)
+		}
 	})
-	s, stop := n.sender(dir, quick())
-	sender.Store(s)
-	eventually(t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
-	ok(t, os.Rename(dir, dir+"-away"))
-	before := n.View().Keys.Revision()
-	for range 500 {
-		n.put("key", "while the target was away")
-	}
-	n.flush()
-	ok(t, n.log.Purge(1))
-	ok(t, os.Rename(dir+"-away", dir))
-	eventually(t, "the target has all", func() bool {
-		newest, _ := history(t, dir).Generations[0].newest()
-		return newest.Revision == before+500
-	})
-	stop()
-	there := history(t, dir)
-	if len(there.Generations) != 1 {
-		t.Errorf("%d generations: there is a gap", len(there.Generations))
-	}
-	if made, _ := rebuild(t, there, Goal{Revision: before + 250}); made.Revision != before+250 {
-		t.Errorf("revision %d, want %d", made.Revision, before+250)
-	}
 }
 
 func TestMomentsAreThinnedAndTheLastStays(t *testing.T) {
@@ -245,28 +258,30 @@ func TestEachCauseOfAFailureIsToldOnce(t *testing.T) {
 
 // TestAPauseAfterAFailureIsNoSuccess: a target that stays away is told of once.
 func TestAPauseAfterAFailureIsNoSuccess(t *testing.T) {
-	var log bytes.Buffer
-	dir := filepath.Join(t.TempDir(), "absent")
-	n := newHome(t).start(t)
-	sender, err := New([]string{"file://" + dir}, quick(), Dependencies{
-		Replica: n.Replica, Log: n.log, Cluster: cluster, Logger: slog.New(slog.NewTextHandler(&log, nil)),
-	})
-	ok(t, err)
-	s := sender.streams[0]
-	for i := range 3 { // each time it fails, and then waits
+	synctest.Test(t, func(t *testing.T) {
+		var log bytes.Buffer
+		dir := filepath.Join(t.TempDir(), "absent")
+		n := newHome(t).start(t)
+		sender, err := New([]string{"file://" + dir}, quick(), Dependencies{
+			Replica: n.Replica, Log: n.log, Cluster: cluster, Logger: slog.New(slog.NewTextHandler(&log, nil)),
+		})
+		ok(t, err)
+		s := sender.streams[0]
+		for i := range 3 { // each time it fails, and then waits
+			s.retry = time.Time{}
+			s.round(t.Context(), false)
+			s.retry = time.Now().Add(time.Hour)
+			s.round(t.Context(), false)
+			if s.fails != i+1 {
+				t.Errorf("after %d failures there are %d", i+1, s.fails)
+			}
+		}
+		ok(t, os.Mkdir(dir, 0o700))
 		s.retry = time.Time{}
 		s.round(t.Context(), false)
-		s.retry = time.Now().Add(time.Hour)
-		s.round(t.Context(), false)
-		if s.fails != i+1 {
-			t.Errorf("after %d failures there are %d", i+1, s.fails)
+		defer s.end()
+		if text := log.String(); strings.Count(text, "held up") != 1 || strings.Count(text, "goes on") != 1 || s.fails != 0 {
+			t.Errorf("%d failures:\n%s", s.fails, text)
 		}
-	}
-	ok(t, os.Mkdir(dir, 0o700))
-	s.retry = time.Time{}
-	s.round(t.Context(), false)
-	defer s.end()
-	if text := log.String(); strings.Count(text, "held up") != 1 || strings.Count(text, "goes on") != 1 || s.fails != 0 {
-		t.Errorf("%d failures:\n%s", s.fails, text)
-	}
+	})
 }

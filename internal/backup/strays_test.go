@@ -10,6 +10,7 @@ import (
 	"strings"
 	"testing"
 	"testing/iotest"
+	"testing/synctest"
 	"time"
 
 	"kvd/internal/backup/target"
@@ -75,39 +76,41 @@ func (m meddling) OpenHead(_ context.Context, name string, _ int64) (io.ReadClos
 }
 
 func TestARestoreGoesOnWhileSmallPartsAreRemoved(t *testing.T) {
-	whole, n := t.TempDir(), newHome(t).start(t)
-	o := quick()
-	o.PartBytes, o.MergeFrom, o.MergeInterval, o.SnapshotBytes = 1<<20, 5, 100*time.Millisecond, 1<<30
-	stop := n.send(whole, o)
-	eventually(t, "there are merged parts", func() bool {
-		n.put("key", fmt.Sprint(n.View().Applied))
-		return snapshots(whole) > 0 && len(history(t, whole).Generations[0].redundant(anyPart)) >= 10
-	})
-	stop()
-	g := history(t, whole).Generations[0]
-	small := g.redundant(anyPart)
-	for _, goal := range []Goal{{}, {Time: small[2].Time}} {
-		want, _ := rebuild(t, history(t, whole), goal)
-		for removedAt := range 6 { // before so many reads
-			dir := t.TempDir()
-			ok(t, os.CopyFS(dir, os.DirFS(whole)))
-			there := history(t, dir)
-			there.Generations[0].Logs = append(small[:len(small):len(small)], g.Logs[len(g.Logs)-1:]...) // listed before the merges
-			at, reads := there.at.Target, make(chan int, 1)
-			reads <- 0
-			there.at.Target = meddling{at, func(name string) (io.ReadCloser, error) {
-				n := <-reads
-				defer func() { reads <- n + 1 }()
-				for i := 0; n == removedAt && i < len(small); i++ {
-					os.Remove(path(dir, small[i]))
+	synctest.Test(t, func(t *testing.T) {
+		whole, n := t.TempDir(), newHome(t).start(t)
+		o := quick()
+		o.PartBytes, o.MergeFrom, o.MergeInterval, o.SnapshotBytes = 1<<20, 5, 100*time.Millisecond, 1<<30
+		stop := n.send(whole, o)
+		eventually(t, "there are merged parts", func() bool {
+			n.put("key", fmt.Sprint(n.View().Applied))
+			return snapshots(whole) > 0 && len(history(t, whole).Generations[0].redundant(anyPart)) >= 10
+		})
+		stop()
+		g := history(t, whole).Generations[0]
+		small := g.redundant(anyPart)
+		for _, goal := range []Goal{{}, {Time: small[2].Time}} {
+			want, _ := rebuild(t, history(t, whole), goal)
+			for removedAt := range 6 { // before so many reads
+				dir := t.TempDir()
+				ok(t, os.CopyFS(dir, os.DirFS(whole)))
+				there := history(t, dir)
+				there.Generations[0].Logs = append(small[:len(small):len(small)], g.Logs[len(g.Logs)-1:]...) // listed before the merges
+				at, reads := there.at.Target, make(chan int, 1)
+				reads <- 0
+				there.at.Target = meddling{at, func(name string) (io.ReadCloser, error) {
+					n := <-reads
+					defer func() { reads <- n + 1 }()
+					for i := 0; n == removedAt && i < len(small); i++ {
+						os.Remove(path(dir, small[i]))
+					}
+					return at.Open(t.Context(), name)
+				}}
+				if got, _ := rebuild(t, there, goal); got != want || len(there.Damaged) > 0 {
+					t.Errorf("%v, removed at read %d: %+v, %v; want %+v", goal, removedAt, got, there.Damaged, want)
 				}
-				return at.Open(t.Context(), name)
-			}}
-			if got, _ := rebuild(t, there, goal); got != want || len(there.Damaged) > 0 {
-				t.Errorf("%v, removed at read %d: %+v, %v; want %+v", goal, removedAt, got, there.Damaged, want)
 			}
 		}
-	}
+	})
 }
 
 func TestABrokenConnectionIsNoDamage(t *testing.T) {
