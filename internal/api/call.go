@@ -82,12 +82,13 @@ func (m *method) checkCall(ctx context.Context, kind string, request any) (led b
 func unary[R any](c *calls, name string, decode func([]byte) (R, error), serve func(ctx context.Context, r R, raw []byte) (any, error), checks ...func(R) error) {
 	m := c.method(name)
 	m.handle = func(t *trace, in []byte) (any, error) {
+		t.payer, t.in = c.accounts.payerOf(t.Context), len(in)
 		r, err := decode(in)
 		if err != nil {
 			return nil, c.malformed(t, err)
 		}
 		m.received.Add(1)
-		t.request, t.in = r, len(in)
+		t.request = r
 		if err := t.acquireSlot(); err != nil {
 			return nil, err
 		}
@@ -102,6 +103,7 @@ func unary[R any](c *calls, name string, decode func([]byte) (R, error), serve f
 			}
 			return nil
 		})
+		c.chargeUser(&t.payer, t.caller)
 		if err != nil {
 			return nil, m.rule.refusal(err)
 		}
@@ -118,11 +120,11 @@ func unary[R any](c *calls, name string, decode func([]byte) (R, error), serve f
 func (m *method) answer(ctx context.Context, request *rpc.Message) (*rpc.Message, error) {
 	t := &trace{Context: ctx, method: m, began: time.Now()}
 	m.started.Add(1)
-	reply, err := m.handle(t, m.calls.requestBytes(request.Take()))
+	reply, err := m.handle(t, request.Take())
 	if t.record(reply, err); err != nil {
 		return nil, err
 	}
-	return m.calls.replyMessage(reply)
+	return m.calls.replyMessage(t.account, reply)
 }
 
 // start begins a call. If it proposes a command, the call is answered when that has been
@@ -134,7 +136,7 @@ func (m *method) start(ctx context.Context, request []byte, to rpc.Responder) rp
 	}
 	t.Context, t.method, t.began, t.responder, t.responds, t.mayDefer = ctx, m, time.Now(), to, true, !m.calls.traced
 	m.started.Add(1)
-	reply, err := m.handle(t, m.calls.requestBytes(request))
+	reply, err := m.handle(t, request)
 	if reply == any(deferred) {
 		return t
 	}
@@ -198,7 +200,7 @@ func (m *method) serve(s rpc.Stream, serve func(*call) error) error {
 }
 
 func (m *method) stream(s rpc.Stream, serve func(*call) error) (err error) {
-	c := &call{ctx: s.Context(), stream: s, method: m}
+	c := &call{ctx: s.Context(), stream: s, method: m, payer: m.calls.accounts.payerOf(s.Context())}
 	defer func() {
 		if m.info.Priority == rpc.Last || err != nil { // other streams are audited message by message
 			m.audit(c.ctx, c.request, err)
@@ -218,12 +220,15 @@ func (m *method) stream(s rpc.Stream, serve func(*call) error) (err error) {
 	}
 	ctx, done := m.calls.streams.Add(s.Context(), ends)
 	defer done()
-	if m.rule.marks&checkEachMessage == 0 {
-		if ctx, err = m.rule.authorize(ctx, m.calls.authn, nil, noCheck); err != nil {
+	identified, err := m.rule.authorize(ctx, m.calls.authn, nil, noCheck)
+	if m.rule.marks&checkEachMessage == 0 { // otherwise each message is refused by itself
+		if err != nil {
 			return m.rule.refusal(err)
 		}
+		ctx = identified
 	}
-	c.ctx = ctx
+	m.calls.chargeUser(&c.payer, callerOf(identified))
+	c.ctx = context.WithValue(ctx, accountKey{}, c.account)
 	return toStatus(serve(c))
 }
 
@@ -233,6 +238,7 @@ type call struct {
 	stream    rpc.Stream
 	request   any  // the request, once it is decoded
 	holdsSlot bool // only a call of the last priority does
+	payer
 	*method
 }
 
@@ -255,7 +261,9 @@ func (c *call) receive() ([]byte, error) {
 		c.holdsSlot = true
 	}
 	c.received.Add(1)
-	return c.calls.requestBytes(in.Take()), nil
+	request := in.Take()
+	c.calls.countReceived(c.account, len(request))
+	return request, nil
 }
 
 func (c *call) releaseSlot() {
@@ -265,7 +273,7 @@ func (c *call) releaseSlot() {
 }
 
 func (c *call) send(m *rpc.Message) error {
-	c.calls.countSent(m)
+	c.calls.countSent(c.account, m.Data.Len())
 	err := c.stream.Send(m)
 	if err == nil {
 		c.sent.Add(1)
@@ -275,7 +283,7 @@ func (c *call) send(m *rpc.Message) error {
 
 // queue is send without a flush; see rpc.Stream.Queue.
 func (c *call) queue(m *rpc.Message) error {
-	c.calls.countSent(m)
+	c.calls.countSent(c.account, m.Data.Len())
 	err := c.stream.Queue(m)
 	if err == nil {
 		c.sent.Add(1)

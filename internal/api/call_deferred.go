@@ -84,6 +84,7 @@ func (t *trace) Cancel(why error) {
 func (t *trace) record(reply any, err error) {
 	m := t.method
 	t.releaseSlot()
+	m.calls.countReceived(t.account, t.in)
 	if err == nil {
 		m.sent.Add(1)
 	}
@@ -94,7 +95,11 @@ func (t *trace) record(reply any, err error) {
 	if took == 0 {
 		took = time.Since(t.began)
 	}
-	if took > m.calls.o.SlowRequest && m.rule.marks&mayBlock == 0 {
+	if m.rule.marks&mayBlock != 0 {
+		return
+	}
+	t.account.busy.Add(int64(max(took-t.barrier-t.log, 0)))
+	if took > m.calls.o.SlowRequest {
 		m.slow(t, took, reply, err)
 	}
 }
@@ -108,7 +113,7 @@ func (t *trace) respond(reply any, err error) {
 	}
 	var m *rpc.Message
 	if err == nil {
-		m, err = t.method.calls.replyMessage(reply)
+		m, err = t.method.calls.replyMessage(t.account, reply)
 	}
 	t.responder.Reply(m, err)
 }
@@ -134,7 +139,7 @@ func (t *trace) Size() int { return t.size }
 func (t *trace) AppendTo(b []byte) []byte {
 	before := len(b)
 	b = t.reply.AppendTo(b, t.header)
-	t.method.calls.metrics.sentBytes.Add(float64(len(b) - before))
+	t.method.calls.countSent(t.account, len(b)-before)
 	return b
 }
 

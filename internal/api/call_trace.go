@@ -16,9 +16,10 @@ import (
 // goroutine owns it.
 type trace struct {
 	context.Context
-	method  *method
-	began   time.Time
-	caller  caller
+	method *method
+	began  time.Time
+	caller caller
+	payer
 	request any           // the decoded request; nil until it is decoded
 	in      int           // size of the request in bytes
 	took    time.Duration // until now, if what follows takes no time; else 0
@@ -41,13 +42,15 @@ type trace struct {
 
 type traceKey struct{}
 
-// Value returns the trace itself, or its caller, to functions that have only the context.
+// Value returns the trace itself, its caller or its account to functions that have only the context.
 func (t *trace) Value(key any) any {
 	switch key {
 	case traceKey{}:
 		return t
 	case callerKey{}:
 		return &t.caller
+	case accountKey{}:
+		return t.account
 	}
 	return t.Context.Value(key)
 }

@@ -14,15 +14,9 @@ import (
 	"kvd/internal/state"
 )
 
-// requestBytes counts the bytes of a request, and returns them.
-func (c *core) requestBytes(in []byte) []byte {
-	c.metrics.receivedBytes.Add(float64(len(in)))
-	return in
-}
-
 // replyMessage returns a reply as a message, and counts its bytes. A reply that is not a
 // message yet is encoded by package proto.
-func (c *core) replyMessage(reply any) (*rpc.Message, error) {
+func (c *core) replyMessage(to *account, reply any) (*rpc.Message, error) {
 	m, ready := reply.(*rpc.Message)
 	if !ready {
 		b, err := proto.Marshal(reply.(proto.Message))
@@ -31,11 +25,21 @@ func (c *core) replyMessage(reply any) (*rpc.Message, error) {
 		}
 		m = newMessage(b)
 	}
-	c.countSent(m)
+	c.countSent(to, m.Data.Len())
 	return m, nil
 }
 
-func (c *core) countSent(m *rpc.Message) { c.metrics.sentBytes.Add(float64(m.Data.Len())) }
+func (c *core) countSent(to *account, bytes int) {
+	c.metrics.sentBytes.Add(float64(bytes))
+	to.sent.Add(int64(bytes))
+}
+
+// countReceived counts a request, or a message to a stream.
+func (c *core) countReceived(from *account, bytes int) {
+	c.metrics.receivedBytes.Add(float64(bytes))
+	from.calls.Add(1)
+	from.received.Add(int64(bytes))
+}
 
 // newMessage returns a message of these bytes.
 func newMessage(b []byte) *rpc.Message {

@@ -73,6 +73,7 @@ type core struct {
 	budget    *budget
 	bigReads  *turns
 	bigWrites *turns
+	accounts  accounts
 	streams   rpc.Streams // calls that the server may have to end
 }
 

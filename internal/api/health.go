@@ -47,7 +47,7 @@ type healthStream struct {
 func (s healthStream) Context() context.Context { return s.call.ctx }
 
 func (s healthStream) SendMsg(reply any) error {
-	m, err := s.call.calls.replyMessage(reply)
+	m, err := s.call.calls.replyMessage(s.call.account, reply)
 	if err != nil {
 		return err
 	}

@@ -95,7 +95,7 @@ func New(o Options, p Dependencies) *Server {
 	s.register()
 	s.server = rpc.NewServer(rpc.Options{
 		Handlers: s.calls.handlers, TLS: listen.ConnectionState, User: listen.LocalUser, TryWriter: listen.TryWriter, Stats: p.Stats, Malformed: c.unreadable,
-		Track: listen.Track, Unsent: c.o.Unsent,
+		Track: listen.Track, Connect: c.accounts.connect, Unsent: c.o.Unsent,
 		MaxMessage: c.o.MaxRequestBytes + overhead, MaxHeaderBytes: headerBytes, MaxStreams: c.o.MaxStreams, MaxOpenBytes: c.o.OpenRequestBytes,
 		KeepAliveMin: c.o.KeepAliveMin, KeepAlive: c.o.KeepAlive, KeepAliveTimeout: c.o.KeepAliveTimeout,
 		Grace: c.o.Grace, Ending: s.end, Stopped: errStopped, Dismissal: listen.Dismissal,
@@ -171,6 +171,7 @@ func (s *Server) watchMember(ctx context.Context) {
 			users = v.Users
 			s.watches.open.wake() // so that quiet streams check their permissions, too
 		}
+		s.accounts.prune(users)
 		if s.corrupt(v) {
 			s.streams.End(errCorrupt, endsWhenCorrupt)
 		}

@@ -139,6 +139,12 @@ func mustMarshal(m proto.Message) []byte {
 // Users returns the names of all users, in order.
 func (v *View) Users() []string { return v.users.Keys() }
 
+// Exists reports whether there is such a user.
+func (v *View) Exists(name string) bool {
+	_, ok := v.users.Get(name)
+	return ok
+}
+
 // RolesOf returns the roles of a user, in order. The caller must not change them.
 func (v *View) RolesOf(name string) (roles []string, ok bool) {
 	u, ok := v.users.Get(name)

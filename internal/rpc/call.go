@@ -239,6 +239,8 @@ func (c *call) Value(key any) any {
 		return c.request.metadata
 	case c.transport.keys.peer:
 		return c.conn.peer
+	case connKey{}:
+		return c.conn.value
 	}
 	// Package context looks for a parent of its own types by an internal key. If it finds one, a
 	// derived context needs no goroutine.

@@ -3,6 +3,7 @@ package rpc
 import (
 	"context"
 	"crypto/tls"
+	"io"
 
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/metadata"
@@ -55,6 +56,18 @@ type localUser string
 
 // AuthType implements credentials.AuthInfo.
 func (localUser) AuthType() string { return "local" }
+
+// ConnOf returns what Options.Connect has made for the connection of a call; nil if the call comes
+// from within the process.
+func ConnOf(ctx context.Context) io.Closer {
+	if c, ok := ctx.(*call); ok {
+		return c.conn.value
+	}
+	value, _ := ctx.Value(connKey{}).(io.Closer)
+	return value
+}
+
+type connKey struct{}
 
 // metadataKey is the key of a call's metadata, which gRPC would copy.
 type metadataKey struct{}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"net"
 	"sync"
 	"time"
@@ -57,6 +58,9 @@ type Options struct {
 	// User returns by which name the client of a connection without TLS is known, as
 	// Peer.User has it; nil: by none.
 	User func(net.Conn) string
+	// Connect is called for each new connection. Its calls get the result by ConnOf, and it is
+	// closed with the connection. May be nil.
+	Connect func(Peer) io.Closer
 	// Dismissal is that of http2.Options. May be nil.
 	Dismissal func(net.Conn) context.Context
 	// TryWriter is that of http2.Options. The answer of a Responder then needs no other goroutine. May be nil.

@@ -3,6 +3,7 @@ package rpc
 import (
 	"context"
 	"errors"
+	"io"
 	"net"
 	"net/http"
 	"sync"
@@ -103,6 +104,7 @@ type clientConn struct {
 	peer        *peer.Peer
 	ctx         context.Context              // parent of the calls' contexts, with the tags of Options.Stats
 	onMalformed func(from string, why error) // Options.Malformed
+	value       io.Closer                    // from Options.Connect; may be nil
 	deadlines   deadlines
 	requests    [][]byte // for prefetch, whose memory it keeps
 }
@@ -152,6 +154,9 @@ func (t *transport) opened(conn net.Conn) any {
 			c.peer.AuthInfo = localUser(name)
 		}
 	}
+	if t.o.Connect != nil {
+		c.value = t.o.Connect(Peer{c.peer})
+	}
 	if t.o.Stats != nil {
 		c.ctx = t.o.Stats.TagConn(peer.NewContext(c.ctx, c.peer), &stats.ConnTagInfo{RemoteAddr: c.peer.Addr, LocalAddr: c.peer.LocalAddr})
 		t.o.Stats.HandleConn(c.ctx, &stats.ConnBegin{})
@@ -161,6 +166,9 @@ func (t *transport) opened(conn net.Conn) any {
 
 func (t *transport) closed(conn any) {
 	conn.(*clientConn).deadlines.stop()
+	if value := conn.(*clientConn).value; value != nil {
+		value.Close()
+	}
 	if t.o.Stats != nil {
 		t.o.Stats.HandleConn(conn.(*clientConn).ctx, &stats.ConnEnd{})
 	}

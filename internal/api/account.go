@@ -1,0 +1,199 @@
+package api
+
+import (
+	"context"
+	"io"
+	"net"
+	"sync"
+	"sync/atomic"
+
+	"kvd/internal/auth"
+	"kvd/internal/rpc"
+)
+
+// account is what one caller uses of this member. A caller is a user, or for calls without one the
+// host that they come from. Any goroutine may use it.
+type account struct {
+	user, host string // one of them is set
+
+	// Since the account was opened.
+	calls          atomic.Int64 // a message to a stream counts as a call
+	received, sent atomic.Int64 // bytes of messages
+	busy           atomic.Int64 // nanoseconds of serving its calls and applying its commands
+
+	// At present.
+	running     atomic.Int64 // calls that hold a slot
+	memory      atomic.Int64 // bytes of answers
+	connections atomic.Int64
+	watchers    atomic.Int64
+	leases      atomic.Int64
+}
+
+// idle reports whether the caller holds nothing.
+func (a *account) idle() bool {
+	return a.running.Load()|a.memory.Load()|a.connections.Load()|a.watchers.Load()|a.leases.Load() == 0
+}
+
+// Names of hosts that have no address.
+const (
+	localHost  = "(local)"  // by a Unix socket, or within the process
+	otherHosts = "(others)" // all for which there is no room
+)
+
+// maxHosts is how many hosts have accounts of their own.
+const maxHosts = 8192
+
+// accounts has the accounts of all callers. Those of users are bounded by the users that exist.
+// The zero value is ready.
+type accounts struct {
+	users, hosts sync.Map // of *account, by name
+	hostCount    atomic.Int64
+}
+
+// ofUser returns the account of a user, who must exist.
+func (all *accounts) ofUser(name string) *account {
+	a, ok := all.users.Load(name)
+	if !ok {
+		a, _ = all.users.LoadOrStore(name, &account{user: name})
+	}
+	return a.(*account)
+}
+
+// ofPeer returns the account of the host that a client is on.
+func (all *accounts) ofPeer(p rpc.Peer) *account {
+	host, _, err := net.SplitHostPort(p.Address())
+	if err != nil {
+		host = localHost
+	}
+	a, ok := all.hosts.Load(host)
+	if ok {
+		return a.(*account)
+	}
+	if all.hostCount.Load() >= maxHosts {
+		host = otherHosts
+	}
+	if a, ok = all.hosts.LoadOrStore(host, &account{host: host}); !ok {
+		all.hostCount.Add(1)
+	}
+	return a.(*account)
+}
+
+// each visits all accounts, in no order.
+func (all *accounts) each(visit func(*account)) {
+	for _, m := range []*sync.Map{&all.users, &all.hosts} {
+		for _, a := range m.Range {
+			visit(a.(*account))
+		}
+	}
+}
+
+// prune closes the idle accounts of deleted users, and those of hosts when room runs short.
+func (all *accounts) prune(users *auth.View) {
+	for name, a := range all.users.Range {
+		if !users.Exists(name.(string)) && a.(*account).idle() {
+			all.users.Delete(name)
+		}
+	}
+	if all.hostCount.Load() < maxHosts/2 {
+		return
+	}
+	for host, a := range all.hosts.Range {
+		if a.(*account).idle() {
+			all.hosts.Delete(host)
+			all.hostCount.Add(-1)
+		}
+	}
+}
+
+// connection is a client's connection. It counts for its host until a user calls on it, and from
+// then on for each user who has.
+type connection struct {
+	host *account
+	last atomic.Pointer[account] // of the user who has called last
+
+	mu     sync.Mutex
+	users  map[*account]struct{}
+	closed bool
+}
+
+// connect is rpc.Options.Connect.
+func (all *accounts) connect(p rpc.Peer) io.Closer {
+	c := &connection{host: all.ofPeer(p)}
+	c.host.connections.Add(1)
+	return c
+}
+
+// addUser makes the connection count for a user.
+func (c *connection) addUser(a *account) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if _, counted := c.users[a]; !counted && !c.closed {
+		a.connections.Add(1)
+		if c.users == nil {
+			c.users = map[*account]struct{}{}
+			c.host.connections.Add(-1)
+		}
+		c.users[a] = struct{}{}
+	}
+	c.last.Store(a)
+}
+
+// Close implements io.Closer.
+func (c *connection) Close() error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.closed = true
+	if c.users == nil {
+		c.host.connections.Add(-1)
+	}
+	for a := range c.users {
+		a.connections.Add(-1)
+	}
+	return nil
+}
+
+// payer is whose account a call is charged to.
+type payer struct {
+	account *account
+	conn    *connection // nil: the call comes from within the process
+}
+
+// payerOf returns the host of a call, which pays unless the call turns out to be a user's.
+func (all *accounts) payerOf(ctx context.Context) payer {
+	if conn, ok := rpc.ConnOf(ctx).(*connection); ok {
+		return payer{conn.host, conn}
+	}
+	return payer{account: all.ofPeer(rpc.PeerOf(ctx))}
+}
+
+// chargeUser makes the caller pay for a call, if that is a user.
+func (c *core) chargeUser(p *payer, who caller) {
+	if !who.known {
+		return
+	}
+	if p.conn != nil {
+		if a := p.conn.last.Load(); a != nil && a.user == who.name {
+			p.account = a
+			return
+		}
+	}
+	if !c.member.View().Users.Exists(who.name) { // a certificate may have any name
+		return
+	}
+	if p.account = c.accounts.ofUser(who.name); p.conn != nil {
+		p.conn.addUser(p.account)
+	}
+}
+
+// accountKey is the key of the account in the context of a call.
+type accountKey struct{}
+
+// accountOf returns the account that pays for a call.
+func (c *core) accountOf(ctx context.Context) *account {
+	if a, ok := ctx.Value(accountKey{}).(*account); ok {
+		return a
+	}
+	p := c.accounts.payerOf(ctx)
+	c.chargeUser(&p, callerOf(ctx))
+	return p.account
+}
