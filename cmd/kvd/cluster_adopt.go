@@ -50,7 +50,7 @@ func newAdoption(h *clusterHost) (*adoption, []error) {
 	file := h.tlsFile
 	a := &adoption{host: h, own: c.PeerTLS.CertFile == file(authority.PeerFile), urls: withTLS(c.Advertise.Peer)}
 	if present, err := (&authority.Host{Files: h.files}).Read(); a.own && err == nil {
-		a.lapsed = present.Ended(time.Now())
+		a.lapsed = present.Expired(time.Now())
 	}
 	a.plain = !slices.Equal(a.urls, config.URLStrings(c.Advertise.Peer))
 	settings := []config.Setting{
@@ -115,8 +115,8 @@ func (a *adoption) agree() error {
 }
 
 // before returns whom members and clients trust so far.
-func (a *adoption) before() (authority.Before, error) {
-	b := authority.Before{Plain: a.plain}
+func (a *adoption) before() (authority.PreviousTrust, error) {
+	b := authority.PreviousTrust{Plain: a.plain}
 	if a.plain {
 		return b, nil
 	}
@@ -136,9 +136,9 @@ func (a *adoption) take(made *authority.Certificates) error {
 	if a.own {
 		return present.Refresh(made, time.Now())
 	}
-	name, text := authority.PlainFile, []byte("The port for members speaks plain text, too, until all members are reached by TLS.\n")
+	name, text := authority.PlaintextFile, []byte("The port for members speaks plain text, too, until all members are reached by TLS.\n")
 	if !a.plain {
-		name, text = authority.BeforeFile, nil
+		name, text = authority.PreviousCertFile, nil
 		for _, file := range []string{h.config.PeerTLS.CertFile, h.config.PeerTLS.KeyFile} {
 			part, err := os.ReadFile(file)
 			if err != nil {
@@ -256,7 +256,7 @@ func (a *adoption) adopt(ctx context.Context) error {
 	if hosts == 0 {
 		hosts, where = 2, "each of the next two hosts"
 	}
-	token, _, err := authority.NewInvitations(h.files).Make(addresses, invitationLife, hosts, time.Now())
+	token, _, err := authority.NewTokenStore(h.files).Create(addresses, invitationLife, hosts, time.Now())
 	if err != nil {
 		return err
 	}
@@ -272,7 +272,7 @@ func (a *adoption) begin() error {
 	if err != nil {
 		return fmt.Errorf("whom members trust so far: %w", err)
 	}
-	if err := authority.Adopt(h.files, before, time.Now()); err != nil {
+	if err := authority.CreateForMigration(h.files, before, time.Now()); err != nil {
 		return err
 	}
 	signer, err := authority.Open(h.files)
@@ -287,7 +287,7 @@ func (a *adoption) begin() error {
 	if err != nil {
 		return err
 	}
-	if err := h.files.Write(filepath.Join(authority.TLSDirectory, authority.GuestsFile), made.Peer); err != nil {
+	if err := h.files.Write(filepath.Join(authority.TLSDirectory, authority.JoinCertFile), made.Peer); err != nil {
 		return err
 	}
 	return a.take(made)

@@ -31,7 +31,7 @@ func (h *clusterHost) planCreate(ctx context.Context) []error {
 	key, err := h.read(authority.KeysFile)
 	adopted := false
 	if key != nil && err == nil {
-		adopted, err = authority.Adopted(h.files)
+		adopted, err = authority.Migrated(h.files)
 	}
 	if err != nil {
 		return []error{err}
@@ -189,7 +189,7 @@ func (h *clusterHost) askPage(ctx context.Context, method, path string, question
 // makeAuthority makes the cluster's authority, and this member's certificates.
 func (h *clusterHost) makeAuthority() error {
 	if h.options.own != nil {
-		return authority.CreateElsewhere(h.files, h.options.own.certFile)
+		return authority.CreateExternal(h.files, h.options.own.certFile)
 	}
 	if err := authority.Create(h.files, time.Now()); err != nil {
 		return err
@@ -215,7 +215,7 @@ func (h *clusterHost) makeAuthority() error {
 // inviteTwo makes the token for the next two hosts.
 func inviteTwo(h *clusterHost) (authority.Token, error) {
 	at := net.JoinHostPort(h.options.address, fmt.Sprint(h.options.peerPort))
-	token, _, err := authority.NewInvitations(h.files).Make([]string{at}, invitationLife, 2, time.Now())
+	token, _, err := authority.NewTokenStore(h.files).Create([]string{at}, invitationLife, 2, time.Now())
 	return token, err
 }
 

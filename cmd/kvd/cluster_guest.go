@@ -18,12 +18,12 @@ import (
 // askAgain is the time between two questions how far the member is.
 const askAgain = time.Second
 
-func isSigned(a *authority.Answer) bool { return a.Certificates != nil }
+func isSigned(a *authority.JoinResponse) bool { return a.Certificates != nil }
 
 // newGuest returns this host as it speaks to the cluster. made says that its key is new.
-func (j *joining) newGuest() (guest *authority.Guest, made bool, err error) {
+func (j *joining) newGuest() (guest *authority.JoinClient, made bool, err error) {
 	h := j.host
-	guest = &authority.Guest{Token: j.token, Name: h.options.name, PeerURL: j.peerURL, Member: h.member, Judge: h.options.own.judge()}
+	guest = &authority.JoinClient{Token: j.token, Name: h.options.name, PeerURL: j.peerURL, Member: h.member, VerifyServer: h.options.own.judge()}
 	if h.member != 0 {
 		if guest.Certificate, err = h.read(authority.TLSDirectory, authority.PeerFile); err != nil {
 			return nil, false, err
@@ -36,7 +36,7 @@ func (j *joining) newGuest() (guest *authority.Guest, made bool, err error) {
 // checkToken tries the token, and changes nothing here or in the cluster: nobody is to say yes in vain.
 func (j *joining) checkToken(ctx context.Context) error {
 	h := j.host
-	guest := &authority.Guest{Token: j.token, Name: h.options.name, PeerURL: j.peerURL, Member: h.member, Judge: h.options.own.judge()}
+	guest := &authority.JoinClient{Token: j.token, Name: h.options.name, PeerURL: j.peerURL, Member: h.member, VerifyServer: h.options.own.judge()}
 	var err error
 	if h.options.own != nil || j.replaced == nil && h.has(authority.TLSDirectory, authority.KeyFile) {
 		guest, _, err = j.newGuest()
@@ -52,7 +52,7 @@ func (j *joining) checkToken(ctx context.Context) error {
 // askFirst asks until the cluster has signed for this host. The cluster connects to a host that it does not
 // know yet, so the command answers at the member's address, unless that would take the port from a member
 // that is starting.
-func (j *joining) askFirst(ctx context.Context, guest *authority.Guest) (*authority.Answer, error) {
+func (j *joining) askFirst(ctx context.Context, guest *authority.JoinClient) (*authority.JoinResponse, error) {
 	h := j.host
 	if h.has(rejoinNote) || h.member != 0 && len(h.moves) == 0 && guest.Certificate != nil {
 		answer, err := j.ask(ctx, guest, nil, isSigned)
@@ -71,7 +71,7 @@ func (j *joining) askFirst(ctx context.Context, guest *authority.Guest) (*author
 	if err == nil {
 		identifying, stop := context.WithCancel(ctx)
 		ended := make(chan error, 1)
-		go func() { ended <- guest.Identify(identifying, l) }()
+		go func() { ended <- guest.ServeIdentity(identifying, l) }()
 		defer func() { stop(); <-ended }() //nolint:errcheck // if it failed, the cluster has said so
 	}
 	return j.ask(ctx, guest, nil, isSigned)
@@ -79,15 +79,15 @@ func (j *joining) askFirst(ctx context.Context, guest *authority.Guest) (*author
 
 // ask asks until an answer will do, and says what it waits for. Who has answered once may
 // be away for a while, and so may a member that has heard the question. It returns the last answer.
-func (j *joining) ask(ctx context.Context, guest *authority.Guest, last *authority.Answer, enough func(*authority.Answer) bool) (*authority.Answer, error) {
+func (j *joining) ask(ctx context.Context, guest *authority.JoinClient, last *authority.JoinResponse, enough func(*authority.JoinResponse) bool) (*authority.JoinResponse, error) {
 	for told := ""; ; {
-		answer, err := guest.Ask(ctx)
+		answer, err := guest.Join(ctx)
 		var refused *authority.RefusedError
 		switch {
-		case errors.As(err, &refused), err != nil && last == nil && !guest.Heard:
+		case errors.As(err, &refused), err != nil && last == nil && !guest.Sent:
 			return last, explainUnreachable(err)
 		case err != nil && last == nil:
-			last = &authority.Answer{Wait: err.Error()}
+			last = &authority.JoinResponse{Wait: err.Error()}
 			j.host.say("Trying again: %v.", err)
 		case err == nil && enough(answer):
 			return answer, nil
@@ -121,7 +121,7 @@ func explainUnreachable(err error) error {
 func (j *joining) votes(ctx context.Context) bool {
 	h := j.host
 	trusted, err := h.read(authority.TLSDirectory, authority.MembersCAFile)
-	if err != nil || !j.token.IsOf(trusted) || !h.serves() {
+	if err != nil || !j.token.MatchesCA(trusted) || !h.serves() {
 		return false
 	}
 	err = h.atMember(ctx, func(ctx context.Context, c *clientv3.Client) error {
@@ -139,13 +139,13 @@ func (j *joining) votes(ctx context.Context) bool {
 
 // forgetKey removes the host's key if the cluster does not know it, so that a refused host is
 // left as it was. made says that the key is new.
-func (j *joining) forgetKey(guest *authority.Guest, made bool, why error) error {
+func (j *joining) forgetKey(guest *authority.JoinClient, made bool, why error) error {
 	h := j.host
 	var refused *authority.RefusedError
 	switch {
-	case !guest.Heard && !made:
+	case !guest.Sent && !made:
 		return nil // an earlier run may have been heard
-	case guest.Heard && (!errors.As(why, &refused) || refused.Known):
+	case guest.Sent && (!errors.As(why, &refused) || refused.Known):
 		return nil
 	case h.has(authority.TLSDirectory, authority.PeerFile):
 		return nil

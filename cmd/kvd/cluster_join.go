@@ -34,7 +34,7 @@ func (j *joining) plan(ctx context.Context, h *clusterHost) []error {
 		return []error{err}
 	}
 	// A token that cannot be read is a fault already, and says nothing about the host.
-	foreign := j.token.Addresses != nil && !j.token.IsOf(trusted) && h.options.own == nil
+	foreign := j.token.Addresses != nil && !j.token.MatchesCA(trusted) && h.options.own == nil
 	switch {
 	case h.member == 0 && trusted != nil && foreign:
 		return append(j.planNew(), fmt.Errorf("%s has the certificates of another cluster: %q sets them aside; or choose another data-dir", h.path, resetCommand(h.options)))
@@ -137,7 +137,7 @@ func (j *joining) run(ctx context.Context) error {
 		h.say(startByHand)
 		return nil
 	}
-	if _, err := j.ask(ctx, guest, answer, func(a *authority.Answer) bool { return a.Votes }); err != nil {
+	if _, err := j.ask(ctx, guest, answer, func(a *authority.JoinResponse) bool { return a.Votes }); err != nil {
 		return fmt.Errorf("the member has no vote yet: %w\n%s", err, safeToRepeat)
 	}
 	return j.conclude(ctx)
@@ -182,7 +182,7 @@ func (j *joining) makeRoom(ctx context.Context) error {
 }
 
 // enter puts into place what the cluster has answered, and starts the member.
-func (j *joining) enter(ctx context.Context, answer *authority.Answer) error {
+func (j *joining) enter(ctx context.Context, answer *authority.JoinResponse) error {
 	h := j.host
 	if err := j.keep(answer); err != nil {
 		return err
@@ -215,7 +215,7 @@ func (j *joining) enter(ctx context.Context, answer *authority.Answer) error {
 }
 
 // keep writes the certificates and, for a member without data, how it is to start.
-func (j *joining) keep(answer *authority.Answer) error {
+func (j *joining) keep(answer *authority.JoinResponse) error {
 	h := j.host
 	certificates := &authority.Host{Files: h.files}
 	var err error

@@ -22,7 +22,7 @@ import (
 )
 
 // unreachable returns the members that take a connection from this host at none of their URLs.
-func unreachable(all []authority.Place) (closed []authority.Place) {
+func unreachable(all []authority.Peer) (closed []authority.Peer) {
 	open := make([]bool, len(all))
 	var asking sync.WaitGroup
 	for i, place := range all {
@@ -44,8 +44,8 @@ func unreachable(all []authority.Place) (closed []authority.Place) {
 
 // warnOfClosedPorts says, before the member starts, whom it is going to wait for in vain. Only the way to
 // the host that has invited has been tried so far.
-func warnOfClosedPorts(h *clusterHost, cluster []authority.Place, self string) {
-	others := slices.DeleteFunc(slices.Clone(cluster), func(p authority.Place) bool { return len(p.PeerURLs) == 0 || slices.Contains(p.PeerURLs, self) })
+func warnOfClosedPorts(h *clusterHost, cluster []authority.Peer, self string) {
+	others := slices.DeleteFunc(slices.Clone(cluster), func(p authority.Peer) bool { return len(p.PeerURLs) == 0 || slices.Contains(p.PeerURLs, self) })
 	for _, place := range unreachable(others) {
 		h.say("%s", brokenLink("this host", place))
 	}
@@ -70,7 +70,7 @@ func certifiesAddress(h *clusterHost, address string) bool {
 }
 
 // brokenLink says that somebody does not reach a member, and what to do on which host.
-func brokenLink(from string, to authority.Place) string {
+func brokenLink(from string, to authority.Peer) string {
 	text := fmt.Sprintf("Warning: %s does not reach %s at %s.", from, to.Name, strings.Join(to.PeerURLs, ","))
 	if u, err := url.Parse(to.PeerURLs[0]); err == nil {
 		text += fmt.Sprintf("\nSee that kvd runs on %s, and open port %s there:\n%s", u.Hostname(), u.Port(), firewallCommands(u.Port()))
@@ -109,8 +109,8 @@ func checkLinks(ctx context.Context, h *clusterHost, s *clusterState) {
 
 // explainPair says what to do about two members that are not connected; "": it has been said.
 func explainPair(pair [2]*doctor.Member, s *clusterState) string {
-	place := func(m *doctor.Member) authority.Place {
-		return authority.Place{Name: m.GetName(), PeerURLs: m.GetPeerURLs()}
+	place := func(m *doctor.Member) authority.Peer {
+		return authority.Peer{Name: m.GetName(), PeerURLs: m.GetPeerURLs()}
 	}
 	here, there := pair[0], pair[1]
 	if there.GetID() == s.self {
@@ -126,7 +126,7 @@ func explainPair(pair [2]*doctor.Member, s *clusterState) string {
 }
 
 func (s *clusterState) isClosed(name string) bool {
-	return slices.ContainsFunc(s.closed, func(p authority.Place) bool { return p.Name == name })
+	return slices.ContainsFunc(s.closed, func(p authority.Peer) bool { return p.Name == name })
 }
 
 // surveyMembers asks the members at their ports for clients, with this host's certificates.

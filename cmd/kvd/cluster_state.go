@@ -15,10 +15,10 @@ type clusterState struct {
 	members []*pb.Member
 	self    uint64
 	voters  int
-	closed  []authority.Place // voters whose port takes no connection from this host
-	cut     bool              // two members that are up are not connected
-	users   bool              // authentication is on
-	signs   bool              // the cluster signs certificates
+	closed  []authority.Peer // voters whose port takes no connection from this host
+	cut     bool             // two members that are up are not connected
+	users   bool             // authentication is on
+	signs   bool             // the cluster signs certificates
 }
 
 // lookAtCluster asks the member of this host, which has to have a majority.
@@ -34,13 +34,13 @@ func lookAtCluster(ctx context.Context, h *clusterHost) (*clusterState, error) {
 		s.users = err != nil || status.Enabled // only then does it take a role to ask
 		return nil
 	})
-	var others []authority.Place
+	var others []authority.Peer
 	for _, m := range s.members {
 		if m.IsLearner {
 			continue
 		}
 		if s.voters++; m.ID != s.self {
-			others = append(others, authority.Place{Name: m.Name, PeerURLs: m.PeerURLs})
+			others = append(others, authority.Peer{Name: m.Name, PeerURLs: m.PeerURLs})
 		}
 	}
 	s.closed = unreachable(others)

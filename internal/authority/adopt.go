@@ -20,30 +20,30 @@ import (
 // Files in TLSDirectory while the members of a cluster that was there before its authority take
 // certificates from it.
 const (
-	// BeforeFile has the certificate that this member has shown others so far, and its key. It goes
+	// PreviousCertFile has the certificate that this member has shown others so far, and its key. It goes
 	// on showing that until all of them trust the authority.
-	BeforeFile = "before.pem"
-	// GuestsFile has the authority's certificate for this member's key meanwhile. Hosts with a token are
+	PreviousCertFile = "before.pem"
+	// JoinCertFile has the authority's certificate for this member's key meanwhile. Hosts with a token are
 	// shown it.
-	GuestsFile = "guests.crt"
-	// PlainFile is there while the port for members speaks plain text, too.
-	PlainFile = "plain"
+	JoinCertFile = "guests.crt"
+	// PlaintextFile is there while the port for members speaks plain text, too.
+	PlaintextFile = "plain"
 )
 
-// Before is how the members of a cluster trust each other that gets an authority.
-type Before struct {
+// PreviousTrust is how the members of a cluster trust each other that gets an authority.
+type PreviousTrust struct {
 	Members, Clients []byte // authorities whose keys are elsewhere or lost, in PEM; nil: none
 	Plain            bool   // members speak plain text
 }
 
-// Adopt makes an authority for a cluster that is there already. What was trusted before stays
+// CreateForMigration makes an authority for a cluster that is there already. What was trusted before stays
 // trusted beside it. Keys that are there stay.
-func Adopt(files Files, before Before, now time.Time) error {
+func CreateForMigration(files Files, before PreviousTrust, now time.Time) error {
 	if Exists(files) {
 		return nil
 	}
 	k := newKeys(now)
-	k.step, k.adopted, k.plain = Adopting, true, before.Plain
+	k.step, k.adopted, k.plain = Migrating, true, before.Plain
 	for _, kind := range []struct {
 		name    string
 		trusted []byte
@@ -67,8 +67,8 @@ func Adopt(files Files, before Before, now time.Time) error {
 	return k.write(files)
 }
 
-// Adopted reports whether a data directory has the keys of an authority that Adopt has made.
-func Adopted(files Files) (bool, error) {
+// Migrated reports whether a data directory has the keys of an authority that Adopt has made.
+func Migrated(files Files) (bool, error) {
 	k, err := readKeys(files)
 	if errors.Is(err, fs.ErrNotExist) {
 		return false, nil
@@ -81,9 +81,9 @@ func trusts(text []byte, cert *x509.Certificate) bool {
 	return bytes.Contains(text, encode("CERTIFICATE", cert.Raw))
 }
 
-// Settle forgets what this member has shown so far, as soon as whom it trusts first is the authority
+// FinishMigration forgets what this member has shown so far, as soon as whom it trusts first is the authority
 // that has signed its own certificate: all others trust that, too.
-func (h *Host) Settle() error {
+func (h *Host) FinishMigration() error {
 	c, err := h.Read()
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
@@ -95,7 +95,7 @@ func (h *Host) Settle() error {
 	if err != nil {
 		return err
 	}
-	guests, err := h.Files.Read(filepath.Join(TLSDirectory, GuestsFile))
+	guests, err := h.Files.Read(filepath.Join(TLSDirectory, JoinCertFile))
 	if errors.Is(err, fs.ErrNotExist) {
 		guests, err = c.Peer, nil
 	}
@@ -107,11 +107,11 @@ func (h *Host) Settle() error {
 			return err
 		}
 	}
-	return errors.Join(h.Files.remove(filepath.Join(TLSDirectory, BeforeFile)), h.Files.remove(filepath.Join(TLSDirectory, GuestsFile)))
+	return errors.Join(h.Files.remove(filepath.Join(TLSDirectory, PreviousCertFile)), h.Files.remove(filepath.Join(TLSDirectory, JoinCertFile)))
 }
 
-// Ended reports whether one of the certificates has ended.
-func (c *Certificates) Ended(now time.Time) bool {
+// Expired reports whether one of the certificates has ended.
+func (c *Certificates) Expired(now time.Time) bool {
 	return slices.ContainsFunc([][]byte{c.Peer, c.Client}, func(text []byte) bool {
 		cert, err := parseCertificate(text)
 		return err != nil || now.After(cert.NotAfter)
@@ -138,7 +138,7 @@ func secured(text string) string {
 
 // admitPresent refuses a certificate to who is not the member's host, and to the others while one of
 // them takes its own.
-func (d *Door) admitPresent(ctx context.Context, who *applicant, is *member.Member, known bool, now time.Time) error {
+func (d *JoinServer) admitPresent(ctx context.Context, who *applicant, is *member.Member, known bool, now time.Time) error {
 	if !known && !comesFrom(ctx, who.from, is.PeerURLs) {
 		return refused("this comes from %v, and member %s %s is at %s: run the command on its host", who.from, is.ID, is.Name, strings.Join(is.PeerURLs, ","))
 	}
@@ -199,7 +199,7 @@ func (r *Renewal) secureNext(ctx context.Context) (bool, error) {
 		if slices.Equal(urls, m.PeerURLs) {
 			continue
 		}
-		if _, err := r.Shown(ctx, urls); err != nil {
+		if _, err := r.ServedCertificate(ctx, urls); err != nil {
 			return true, fmt.Errorf("member %s cannot be reached at %s: %w", m.Name, strings.Join(urls, ","), err)
 		}
 		r.Log.Info("members reach a member by TLS from now on", "name", m.Name, "remote-peer-id", m.ID.String(), "peer-urls", urls)

@@ -16,19 +16,19 @@ func TestALostAuthorityIsReplacedWhileAllBelieveEachOther(t *testing.T) {
 	must(t, v.pass(a))
 	key, _, err := NewKey()
 	must(t, err)
-	app, err := a.SignClient(key.Public(), "app", Life)
+	app, err := a.SignClient(key.Public(), "app", DefaultValidity)
 	must(t, err)
 	lost := v.certificates(v.all[0].PeerURLs[0])
 	must(t, v.holder().Files.remove(KeysFile)) // what it has issued is known still, as on a host that was a holder once
 	v.now = v.now.Add(time.Second)
-	must(t, Adopt(v.holder().Files, Before{Members: lost.Members, Clients: lost.Clients}, v.now))
+	must(t, CreateForMigration(v.holder().Files, PreviousTrust{Members: lost.Members, Clients: lost.Clients}, v.now))
 	for _, m := range v.all {
 		a = v.open()
 		must(t, v.pass(a))
-		if r, err := a.Rotation(); err != nil || r.Step != Adopting || !strings.Contains(r.Waiting, "member "+m.Name+": it has not taken") {
+		if r, err := a.Rotation(); err != nil || r.Step != Migrating || !strings.Contains(r.Waiting, "member "+m.Name+": it has not taken") {
 			t.Errorf("before %s: %+v, %v", m.Name, r, err)
 		}
-		if err := a.Skip(); err == nil || !strings.Contains(err.Error(), "would be cut off") {
+		if err := a.ForceStep(); err == nil || !strings.Contains(err.Error(), "would be cut off") {
 			t.Errorf("members can be left behind: %v", err)
 		}
 		now := v.certificates(m.PeerURLs[0])
@@ -44,15 +44,15 @@ func TestALostAuthorityIsReplacedWhileAllBelieveEachOther(t *testing.T) {
 		v.check("a pass")
 	}
 	url := v.all[1].PeerURLs[0]
-	if r, err := a.Rotation(); err != nil || r.Step != Replacing || r.Members || len(r.Elsewhere) != 1 {
+	if r, err := a.Rotation(); err != nil || r.Step != SignNew || r.Members || len(r.ExternalCAs) != 1 {
 		t.Errorf("it is at %+v, %v", r, err)
 	}
 	if c := v.certificates(url); believes(app.Certificate, c.Clients, v.now) != nil || believes(c.Client, app.Clients, v.now) != nil || believes(lost.Peer, c.Members, v.now) == nil {
 		t.Error("programs are cut off, or members still trust the lost authority")
 	}
-	must(t, a.Skip())
+	must(t, a.ForceStep())
 	for range 3 {
-		must(t, a.Skip()) // changes nothing while members get other certificates
+		must(t, a.ForceStep()) // changes nothing while members get other certificates
 		must(t, v.pass(a))
 		v.check("the end")
 	}
@@ -63,12 +63,12 @@ func TestALostAuthorityIsReplacedWhileAllBelieveEachOther(t *testing.T) {
 
 // TestAMembersHostTakesCertificatesOneAtATime has hosts ask that are members already.
 func TestAMembersHostTakesCertificatesOneAtATime(t *testing.T) {
-	i := newInnWith(t, func(files Files) error { return Adopt(files, Before{Plain: true}, time.Now()) })
+	i := newInnWith(t, func(files Files) error { return CreateForMigration(files, PreviousTrust{Plain: true}, time.Now()) })
 	token, _ := i.invite(t, time.Hour, 3)
 	i.cluster.all = append(i.cluster.all,
 		member.Member{ID: 2, Name: "two", PeerURLs: []string{"http://127.0.0.1:2"}}, member.Member{ID: 3, Name: "three", PeerURLs: []string{"http://127.0.0.1:3"}},
 		member.Member{ID: 4, Name: "four", PeerURLs: []string{"http://127.0.0.2:4"}})
-	asks := func(g *Guest, id member.ID, url string) (*Answer, error) {
+	asks := func(g *JoinClient, id member.ID, url string) (*JoinResponse, error) {
 		g.Member, g.PeerURL = id, url
 		return ask(t, g)
 	}

@@ -31,8 +31,8 @@ const Directory = "authority"
 
 const (
 	authorityLife = 10 * 365 * 24 * time.Hour
-	// Life is how long a certificate is good.
-	Life = 90 * 24 * time.Hour
+	// DefaultValidity is how long a certificate is good.
+	DefaultValidity = 90 * 24 * time.Hour
 	// backdating is how long before its making an authority is good: nobody renews it when a clock
 	// that was ahead is set.
 	backdating = authorityLife

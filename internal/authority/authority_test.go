@@ -89,10 +89,10 @@ func (p *people) remove() {
 // inn is a host that lets others join.
 type inn struct {
 	files       Files
-	invitations *Invitations
+	invitations *TokenStore
 	cluster     *people
 	authority   *Authority
-	door        *Door
+	door        *JoinServer
 	address     string
 }
 
@@ -132,8 +132,8 @@ func newInnWith(t *testing.T, authority func(Files) error) *inn {
 	log := slog.New(slog.DiscardHandler)
 	ring, err := OpenKeyring(i.files, log)
 	must(t, err)
-	i.authority, i.invitations = ring.Authority(), NewInvitations(i.files)
-	i.door = NewDoor(ring, i.invitations, i.cluster, log)
+	i.authority, i.invitations = ring.Authority(), NewTokenStore(i.files)
+	i.door = NewJoinServer(ring, i.invitations, i.cluster, log)
 	l := listener(t, i.authority, Protocol)
 	i.address = l.Addr().String()
 	serve(t, i.door, l)
@@ -141,7 +141,7 @@ func newInnWith(t *testing.T, authority func(Files) error) *inn {
 }
 
 // serve has a door answer until the test ends.
-func serve(t *testing.T, door *Door, l net.Listener) {
+func serve(t *testing.T, door *JoinServer, l net.Listener) {
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
 	go func() { done <- door.Serve(ctx, l) }()
@@ -153,39 +153,39 @@ func serve(t *testing.T, door *Door, l net.Listener) {
 	})
 }
 
-func (i *inn) invite(t *testing.T, life time.Duration, uses int) (Token, *Invitation) {
+func (i *inn) invite(t *testing.T, life time.Duration, uses int) (Token, *TokenRecord) {
 	t.Helper()
-	token, made, err := i.invitations.Make([]string{i.address}, life, uses, time.Now())
+	token, made, err := i.invitations.Create([]string{i.address}, life, uses, time.Now())
 	must(t, err)
 	return token, made
 }
 
 // end has an invitation end.
-func (i *inn) end(t *testing.T, made *Invitation) {
+func (i *inn) end(t *testing.T, made *TokenRecord) {
 	t.Helper()
 	now, err := i.invitations.read(made.ID())
 	must(t, err)
-	now.Ends = time.Now().Add(-time.Second)
+	now.Expires = time.Now().Add(-time.Second)
 	must(t, i.invitations.write(now))
 }
 
 // guest is a host that members can connect to.
-func guest(t *testing.T, token Token, name string) *Guest {
+func guest(t *testing.T, token Token, name string) *JoinClient {
 	t.Helper()
 	key, _, err := NewKey()
 	must(t, err)
-	g := &Guest{Token: token, Key: key, Name: name}
+	g := &JoinClient{Token: token, Key: key, Name: name}
 	g.PeerURL = "https://" + identified(t, g)
 	return g
 }
 
 // ask asks the cluster to let a host in. It asks again if that took so long that the host or the
 // cluster may have given up: the same question has the same answer.
-func ask(t *testing.T, g *Guest) (a *Answer, err error) {
+func ask(t *testing.T, g *JoinClient) (a *JoinResponse, err error) {
 	t.Helper()
 	for range 20 {
 		began := time.Now()
-		if a, err = g.Ask(t.Context()); time.Since(began) < min(questionLimit, reachLimit) {
+		if a, err = g.Join(t.Context()); time.Since(began) < min(questionLimit, reachLimit) {
 			break
 		}
 	}
@@ -193,19 +193,19 @@ func ask(t *testing.T, g *Guest) (a *Answer, err error) {
 }
 
 // identified has a host answer at an address until the test ends.
-func identified(t *testing.T, g *Guest) string {
+func identified(t *testing.T, g *JoinClient) string {
 	t.Helper()
 	return identifiedAt(t, g, "127.0.0.1")
 }
 
-func identifiedAt(t *testing.T, g *Guest, ip string) string {
+func identifiedAt(t *testing.T, g *JoinClient, ip string) string {
 	t.Helper()
 	l, err := net.Listen("tcp", ip+":0")
 	must(t, err)
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
 	own := *g // tests go on to change it
-	go func() { done <- own.Identify(ctx, l) }()
+	go func() { done <- own.ServeIdentity(ctx, l) }()
 	t.Cleanup(func() {
 		cancel()
 		if err := <-done; err != nil {
@@ -263,7 +263,7 @@ func TestHostsThatJoinWaitForEachOther(t *testing.T) {
 
 func TestWhoMayNotJoinIsToldWhy(t *testing.T) {
 	i := newInn(t)
-	refuses := func(g *Guest, want string) {
+	refuses := func(g *JoinClient, want string) {
 		t.Helper()
 		_, err := ask(t, g)
 		var refused *RefusedError
@@ -304,7 +304,7 @@ func TestWhoMayNotJoinIsToldWhy(t *testing.T) {
 	refuses(guest(t, token, "two"), "the clocks of the two hosts are 5h")
 	left, err := i.invitations.List(time.Now())
 	must(t, err)
-	if at := slices.IndexFunc(left, func(i *Invitation) bool { return i.ID() == made.ID() }); len(left) != 2 || at < 0 || len(left[at].Joiners) > 0 {
+	if at := slices.IndexFunc(left, func(i *TokenRecord) bool { return i.ID() == made.ID() }); len(left) != 2 || at < 0 || len(left[at].Hosts) > 0 {
 		t.Errorf("the invitations are %+v", left)
 	}
 }
@@ -333,7 +333,7 @@ func TestAStrangerLearnsNothing(t *testing.T) {
 			heard <- all
 		}()
 		token.Addresses = []string{l.Addr().String()}
-		if _, err := guest(t, token, "two").Ask(t.Context()); err == nil {
+		if _, err := guest(t, token, "two").Join(t.Context()); err == nil {
 			t.Errorf("%s: it is believed", what)
 		}
 		if all := <-heard; len(all) > 0 {

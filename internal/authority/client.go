@@ -10,15 +10,15 @@ import (
 	"time"
 )
 
-// LongestClientLife is how long a certificate for a program can be good: nobody renews it
+// MaxClientValidity is how long a certificate for a program can be good: nobody renews it
 // unasked.
-const LongestClientLife = 5 * 365 * 24 * time.Hour
+const MaxClientValidity = 5 * 365 * 24 * time.Hour
 
 // ClientCertificate is what a program needs beside its key, in PEM.
 type ClientCertificate struct {
 	Certificate []byte    `json:"certificate"`
 	Clients     []byte    `json:"authorities"` // whom it trusts
-	Ends        time.Time `json:"ends"`
+	NotAfter    time.Time `json:"ends"`
 }
 
 // SignClient signs the key of a program that calls the cluster as a user.
@@ -27,8 +27,8 @@ func (a *Authority) SignClient(key crypto.PublicKey, user string, life time.Dura
 	if user == "" || strings.ContainsAny(user, " \t\r\n") {
 		faults = append(faults, fmt.Errorf("%q is no name for the user of a certificate", user))
 	}
-	if life <= 0 || life > LongestClientLife {
-		faults = append(faults, fmt.Errorf("a certificate cannot live for %v: want up to %v", life, LongestClientLife))
+	if life <= 0 || life > MaxClientValidity {
+		faults = append(faults, fmt.Errorf("a certificate cannot live for %v: want up to %v", life, MaxClientValidity))
 	}
 	if len(faults) > 0 {
 		return nil, errors.Join(faults...)
@@ -49,6 +49,6 @@ func (a *Authority) SignClient(key crypto.PublicKey, user string, life time.Dura
 		return nil, err
 	}
 	return &ClientCertificate{
-		Certificate: append(cert, chain(by)...), Clients: append(trusted(k.clients), companyRoots(k.clients)...), Ends: form.NotAfter,
+		Certificate: append(cert, chain(by)...), Clients: append(trusted(k.clients), companyRoots(k.clients)...), NotAfter: form.NotAfter,
 	}, nil
 }

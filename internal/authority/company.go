@@ -14,15 +14,15 @@ import (
 	"time"
 )
 
-// CompanyState is what a company's authority has signed of this one, and may sign.
-type CompanyState struct {
+// ParentCAState is what a company's authority has signed of this one, and may sign.
+type ParentCAState struct {
 	Request []byte `json:"request"`          // PKCS #10 in PEM, of the newest authority for clients
 	Signed  []byte `json:"signed,omitempty"` // what Certify was given for it, in PEM
 }
 
-// Company returns what a company's authority has to sign, so that programs which trust the company
+// ParentCA returns what a company's authority has to sign, so that programs which trust the company
 // believe the members. Nobody else does: members trust their own authorities alone.
-func (a *Authority) Company() (*CompanyState, error) {
+func (a *Authority) ParentCA() (*ParentCAState, error) {
 	s := a.current().newestForClients()
 	// The extensions say that it signs others, and name its key.
 	form := &x509.CertificateRequest{RawSubject: s.cert.RawSubject, ExtraExtensions: s.cert.Extensions}
@@ -30,12 +30,12 @@ func (a *Authority) Company() (*CompanyState, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &CompanyState{Request: encode("CERTIFICATE REQUEST", der), Signed: encodeAll(s.company)}, nil
+	return &ParentCAState{Request: encode("CERTIFICATE REQUEST", der), Signed: encodeAll(s.company)}, nil
 }
 
 // newestForClients returns the authority that signs for clients, or is going to.
 func (k *keys) newestForClients() *signer {
-	if k.step == Introducing {
+	if k.step == TrustNew {
 		return &k.clients[len(k.clients)-1]
 	}
 	return &signing(k.clients)[0]
@@ -88,7 +88,7 @@ func (s *signer) checkCompany(way []*x509.Certificate, hosts []string, now time.
 	if len(faults) > 0 {
 		return errors.Join(faults...)
 	}
-	form := Identity{Name: "example", Hosts: hosts}.form(now, Life)
+	form := Identity{Name: "example", Hosts: hosts}.form(now, DefaultValidity)
 	omitForbidden(form, []signer{{company: way}})
 	text, err := s.sign(form, s.key.Public())
 	if err != nil {
@@ -133,7 +133,7 @@ func forbids[C any](permitted, excluded []C, has func(C) bool) bool {
 // unsigned returns what an exchange of the authority waits for; "": the company has signed the
 // next one, or has not signed this one.
 func (k *keys) unsigned() string {
-	if k.step != Introducing || k.clients[0].company == nil || k.newestForClients().company != nil {
+	if k.step != TrustNew || k.clients[0].company == nil || k.newestForClients().company != nil {
 		return ""
 	}
 	return "the company has to sign the next authority, too: kvctl cluster certify --ca-cert=FILE"
@@ -160,7 +160,7 @@ func (k *keys) companyEntries(now time.Time) (list []Entry) {
 			continue
 		}
 		first := slices.MinFunc(s.company, func(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.NotAfter) })
-		e := Entry{Of: s.cert.Subject.CommonName, For: "programs that trust " + nameOf(s.company[len(s.company)-1]), Ends: first.NotAfter}
+		e := Entry{Of: s.cert.Subject.CommonName, For: "programs that trust " + nameOf(s.company[len(s.company)-1]), NotAfter: first.NotAfter}
 		if first.NotAfter.Sub(now) < companyWarning {
 			e.Note = "have the company sign again: kvctl cluster certify --ca-cert=FILE"
 		}

@@ -43,7 +43,7 @@ func newCorporation(t *testing.T, depth int) *corporation {
 // signs signs the authority's request, changed by edit.
 func (c *corporation) signs(t *testing.T, a *Authority, edit func(*x509.Certificate)) []byte {
 	t.Helper()
-	asked, err := a.Company()
+	asked, err := a.ParentCA()
 	must(t, err)
 	block, _ := pem.Decode(asked.Request)
 	request, err := x509.ParseCertificateRequest(block.Bytes)
@@ -118,7 +118,7 @@ func TestProgramsThatTrustTheCompanyBelieveTheMembers(t *testing.T) {
 		check("signed")
 		key, _, err := NewKey()
 		must(t, err)
-		_, err = v.open().SignClient(key.Public(), "app", Life) // so that the authority before stays
+		_, err = v.open().SignClient(key.Public(), "app", DefaultValidity) // so that the authority before stays
 		must(t, err)
 
 		must(t, v.open().Rotate())
@@ -127,7 +127,7 @@ func TestProgramsThatTrustTheCompanyBelieveTheMembers(t *testing.T) {
 			must(t, v.pass(a))
 			check("waiting")
 		}
-		if r, err := a.Rotation(); err != nil || r.Step != Introducing || !strings.Contains(r.Waiting, "kvctl cluster certify") {
+		if r, err := a.Rotation(); err != nil || r.Step != TrustNew || !strings.Contains(r.Waiting, "kvctl cluster certify") {
 			t.Errorf("it does not wait for the company: %+v, %v", r, err)
 		}
 		must(t, a.Certify(c.signs(t, a, asIs)))
@@ -137,14 +137,14 @@ func TestProgramsThatTrustTheCompanyBelieveTheMembers(t *testing.T) {
 			check("exchanging")
 		}
 		a = v.open()
-		must(t, a.Skip())
+		must(t, a.ForceStep())
 		must(t, v.pass(v.open()))
 		for url := range v.hosts {
 			if err := followsFirst(v.certificates(url).Client, c.root); err != nil {
 				t.Errorf("depth %d: after the exchange: %v", depth, err)
 			}
 		}
-		if r, err := v.open().Rotation(); err != nil || r.Step != Steady {
+		if r, err := v.open().Rotation(); err != nil || r.Step != Idle {
 			t.Errorf("it is at %+v, %v", r, err)
 		}
 	}
@@ -171,11 +171,11 @@ func TestWhatACompanyHasSignedIsChecked(t *testing.T) {
 			t.Errorf("want %q, got %v", want, err)
 		}
 	}
-	if now, err := a.Company(); err != nil || now.Signed != nil {
+	if now, err := a.ParentCA(); err != nil || now.Signed != nil {
 		t.Errorf("it keeps what it has refused: %s, %v", now.Signed, err)
 	}
 	must(t, a.Certify(good))
-	if now, err := v.open().Company(); err != nil || !bytes.Equal(now.Signed, good) {
+	if now, err := v.open().ParentCA(); err != nil || !bytes.Equal(now.Signed, good) {
 		t.Errorf("it keeps %s, %v", now.Signed, err)
 	}
 }

@@ -35,14 +35,14 @@ func dial(ctx context.Context, address string, protocols []string, verify func(t
 }
 
 // converse puts one question to a door, and closes the connection.
-func converse(ctx context.Context, conn net.Conn, q *question) (*Answer, error) {
+func converse(ctx context.Context, conn net.Conn, q *question) (*JoinResponse, error) {
 	defer conn.Close()
 	stop := context.AfterFunc(ctx, func() { conn.Close() }) // what is under way fails, and ends
 	defer stop()
 	if err := json.NewEncoder(conn).Encode(q); err != nil {
 		return nil, err
 	}
-	answer := &Answer{}
+	answer := &JoinResponse{}
 	if err := json.NewDecoder(io.LimitReader(conn, pageBytes)).Decode(answer); err != nil {
 		return nil, err
 	}

@@ -40,25 +40,25 @@ type Cluster interface {
 	Settings() map[string]string
 }
 
-// Door answers hosts that have no good certificate: those with a token, and members that have the key
+// JoinServer answers hosts that have no good certificate: those with a token, and members that have the key
 // of an old one. Without the authority's keys it only tells who was removed.
-type Door struct {
+type JoinServer struct {
 	keyring     *Keyring
-	invitations *Invitations
+	invitations *TokenStore
 	cluster     Cluster
 	log         *slog.Logger
 	entering    sync.Mutex // hosts with a token come in one after the other
 	taking      taking     // under entering
 }
 
-// NewDoor makes the door of a host.
-func NewDoor(keyring *Keyring, invitations *Invitations, cluster Cluster, log *slog.Logger) *Door {
-	return &Door{keyring: keyring, invitations: invitations, cluster: cluster, log: log}
+// NewJoinServer makes the door of a host.
+func NewJoinServer(keyring *Keyring, invitations *TokenStore, cluster Cluster, log *slog.Logger) *JoinServer {
+	return &JoinServer{keyring: keyring, invitations: invitations, cluster: cluster, log: log}
 }
 
 // Serve answers on connections that have spoken TLS and offered Protocol, until ctx ends.
 // It closes the listener.
-func (d *Door) Serve(ctx context.Context, l net.Listener) error {
+func (d *JoinServer) Serve(ctx context.Context, l net.Listener) error {
 	stop := context.AfterFunc(ctx, func() { l.Close() }) // the accept that fails now reports it
 	defer stop()
 	var running sync.WaitGroup
@@ -81,7 +81,7 @@ func (d *Door) Serve(ctx context.Context, l net.Listener) error {
 }
 
 // exchange answers one question.
-func (d *Door) exchange(ctx context.Context, conn net.Conn) {
+func (d *JoinServer) exchange(ctx context.Context, conn net.Conn) {
 	defer conn.Close()
 	ctx, cancel := context.WithTimeout(ctx, exchangeLimit)
 	defer cancel()
@@ -99,10 +99,10 @@ func (d *Door) exchange(ctx context.Context, conn net.Conn) {
 	}
 	answer, err := d.answer(ctx, &q, conn)
 	if told := asRefusal(err); told != nil {
-		answer = &Answer{Refused: told.Reason, Known: told.Known}
+		answer = &JoinResponse{Refused: told.Reason, Known: told.Known}
 		d.log.Warn("a host was not let in", "remote", from, "name", q.Name, "peer-url", q.PeerURL, "reason", told.Reason)
 	} else if err != nil {
-		answer = &Answer{Wait: err.Error()}
+		answer = &JoinResponse{Wait: err.Error()}
 		d.log.Warn("a host cannot join at the moment", "remote", from, "name", q.Name, "error", err)
 	}
 	if err := json.NewEncoder(conn).Encode(answer); err != nil {
@@ -111,9 +111,9 @@ func (d *Door) exchange(ctx context.Context, conn net.Conn) {
 }
 
 // answer does what is next for a host. What refuses it comes before anything is changed.
-func (d *Door) answer(ctx context.Context, q *question, conn net.Conn) (*Answer, error) {
+func (d *JoinServer) answer(ctx context.Context, q *question, conn net.Conn) (*JoinResponse, error) {
 	if q.Inquiry != 0 {
-		return &Answer{Removed: d.cluster.Known().Removed(q.Inquiry)}, nil
+		return &JoinResponse{Removed: d.cluster.Known().Removed(q.Inquiry)}, nil
 	}
 	who, err := q.applicant(conn)
 	if err != nil {
@@ -123,8 +123,8 @@ func (d *Door) answer(ctx context.Context, q *question, conn net.Conn) (*Answer,
 	switch {
 	case q.Secret == nil && d.cluster.Known().Removed(who.data):
 		return nil, errRemoved(who.data)
-	case q.Secret == nil && (a == nil || a.Elsewhere()):
-		return &Answer{Wait: "this host does not hold the cluster's authority"}, nil
+	case q.Secret == nil && (a == nil || a.External()):
+		return &JoinResponse{Wait: "this host does not hold the cluster's authority"}, nil
 	case q.Secret == nil:
 		return d.restore(ctx, a, who)
 	case a == nil:
@@ -134,7 +134,7 @@ func (d *Door) answer(ctx context.Context, q *question, conn net.Conn) (*Answer,
 }
 
 // enter answers a host that has a token.
-func (d *Door) enter(ctx context.Context, a *Authority, secret [secretBytes]byte, who *applicant) (_ *Answer, err error) {
+func (d *JoinServer) enter(ctx context.Context, a *Authority, secret [secretBytes]byte, who *applicant) (_ *JoinResponse, err error) {
 	d.entering.Lock()
 	defer d.entering.Unlock()
 	invitation, err := d.invitations.find(secret)
@@ -156,27 +156,27 @@ func (d *Door) enter(ctx context.Context, a *Authority, secret [secretBytes]byte
 		}
 	}
 	switch {
-	case who.data != 0 && !a.Elsewhere():
+	case who.data != 0 && !a.External():
 		return d.readmit(ctx, a, invitation, who)
 	case who.trial:
 		_, err := who.find(d.cluster.Known().Members(), earlier)
-		return &Answer{}, err
-	case k.step == Adopting:
+		return &JoinResponse{}, err
+	case k.step == Migrating:
 		return nil, errors.New("the cluster's members take their certificates first, each by this command")
 	}
 	is, all, err := d.place(ctx, invitation, who, now)
 	if err != nil {
 		return nil, err
 	}
-	if err := d.invitations.note(invitation.ID(), who.Joiner.as(is.ID)); err != nil {
+	if err := d.invitations.note(invitation.ID(), who.JoinedHost.as(is.ID)); err != nil {
 		return nil, err
 	}
 	return d.welcome(a, who, is, all, 0)
 }
 
 // welcome signs for a host that is a member, and tells how far that is. life is as in Identity.
-func (d *Door) welcome(a *Authority, who *applicant, is *member.Member, all []member.Member, life time.Duration) (_ *Answer, err error) {
-	answer := &Answer{Member: is.ID, Cluster: places(all, is.ID, who.Name), Votes: is.Started() && !is.Learner, Settings: d.cluster.Settings()}
+func (d *JoinServer) welcome(a *Authority, who *applicant, is *member.Member, all []member.Member, life time.Duration) (_ *JoinResponse, err error) {
+	answer := &JoinResponse{Member: is.ID, Cluster: places(all, is.ID, who.Name), Votes: is.Started() && !is.Learner, Settings: d.cluster.Settings()}
 	switch {
 	case !is.Started():
 		answer.Wait = "the member has not started"
@@ -192,7 +192,7 @@ func (d *Door) welcome(a *Authority, who *applicant, is *member.Member, all []me
 }
 
 // place returns the member that a host is, which is added if it is new, and all members.
-func (d *Door) place(ctx context.Context, i *Invitation, who *applicant, now time.Time) (*member.Member, []member.Member, error) {
+func (d *JoinServer) place(ctx context.Context, i *TokenRecord, who *applicant, now time.Time) (*member.Member, []member.Member, error) {
 	all, err := d.cluster.Members(ctx)
 	if err != nil {
 		return nil, nil, err
@@ -205,26 +205,26 @@ func (d *Door) place(ctx context.Context, i *Invitation, who *applicant, now tim
 	if all, err = d.admit(ctx, all, i, who, now); err != nil {
 		return nil, nil, err
 	}
-	if is, err = who.find(all, &who.Joiner); err != nil || is == nil {
+	if is, err = who.find(all, &who.JoinedHost); err != nil || is == nil {
 		return nil, nil, errors.Join(errors.New("the host has been removed from the cluster at this moment"), err)
 	}
 	return is, all, nil
 }
 
 // admit adds a new host to the cluster. It is written down first, so that it may ask again.
-func (d *Door) admit(ctx context.Context, all []member.Member, i *Invitation, who *applicant, now time.Time) ([]member.Member, error) {
+func (d *JoinServer) admit(ctx context.Context, all []member.Member, i *TokenRecord, who *applicant, now time.Time) ([]member.Member, error) {
 	if earlier := i.joiner(who.Key); earlier != nil {
 		if earlier.Member != 0 {
 			return nil, errRemoved(earlier.Member)
 		}
-		if !now.Before(i.Ends) {
+		if !now.Before(i.Expires) {
 			return nil, i.ended()
 		}
 	}
 	if err := who.answers(ctx); err != nil {
 		return nil, err
 	}
-	if err := d.invitations.note(i.ID(), who.Joiner); err != nil {
+	if err := d.invitations.note(i.ID(), who.JoinedHost); err != nil {
 		return nil, err
 	}
 	if err := d.cluster.AddLearner(ctx, who.URL); err != nil {

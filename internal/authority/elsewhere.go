@@ -8,28 +8,28 @@ import (
 	"time"
 )
 
-// ErrElsewhere means that a cluster's hosts bring certificates of their own, so it has none to give out,
+// ErrExternal means that a cluster's hosts bring certificates of their own, so it has none to give out,
 // to renew or to revoke.
-var ErrElsewhere = errors.New("this cluster signs no certificates: its hosts bring those of your company (kvd cluster create --cert), " +
+var ErrExternal = errors.New("this cluster signs no certificates: its hosts bring those of your company (kvd cluster create --cert), " +
 	"which also renews and revokes them. A program takes one whose common name is its user's")
 
-// CreateElsewhere notes that a new cluster's hosts bring certificates of their own. shown is the file of
+// CreateExternal notes that a new cluster's hosts bring certificates of their own. shown is the file of
 // this host's, by which hosts that join know it. Keys that are there stay.
-func CreateElsewhere(files Files, shown string) error {
+func CreateExternal(files Files, shown string) error {
 	if Exists(files) {
 		return nil
 	}
-	return (&keys{life: Life, shown: shown}).write(files)
+	return (&keys{life: DefaultValidity, shown: shown}).write(files)
 }
 
-// Elsewhere reports whether the cluster's certificates come from elsewhere.
-func (a *Authority) Elsewhere() bool { return a.current().shown != "" }
+// External reports whether the cluster's certificates come from elsewhere.
+func (a *Authority) External() bool { return a.current().shown != "" }
 
 // knownBy returns the certificate by which a host that joins knows this one: that of the authority, or,
 // without one, this host's own. Others may have certificates of the same company.
 func (k *keys) knownBy() (*x509.Certificate, error) {
 	switch {
-	case k.step == Adopting: // the foreign ones have not signed what guests are shown
+	case k.step == Migrating: // the foreign ones have not signed what guests are shown
 		return signing(k.members)[0].cert, nil
 	case k.shown == "":
 		return k.members[0].cert, nil

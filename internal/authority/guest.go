@@ -18,8 +18,8 @@ import (
 	"kvd/internal/member"
 )
 
-// Guest is a host that wants to join.
-type Guest struct {
+// JoinClient is a host that wants to join.
+type JoinClient struct {
 	Token   Token
 	Key     crypto.Signer // the host's own
 	Name    string
@@ -29,20 +29,20 @@ type Guest struct {
 	// Certificate is what that member shows others, in PEM, ended or not; nil: it is lost. If it is for
 	// Key, no use of the token is spent.
 	Certificate []byte
-	// Judge says whether the host believes a member, by the certificates that it shows. nil: the
+	// VerifyServer says whether the host believes a member, by the certificates that it shows. nil: the
 	// cluster is to sign for the host, which has none of its own.
-	Judge func(shown []*x509.Certificate) error
-	// Heard is set as soon as a member may have heard the question.
-	Heard bool
+	VerifyServer func(shown []*x509.Certificate) error
+	// Sent is set as soon as a member may have heard the question.
+	Sent bool
 }
 
-// Ask asks the cluster to let the host in, or how far that is. It may be repeated. A host that has a
+// Join asks the cluster to let the host in, or how far that is. It may be repeated. A host that has a
 // member's data gets certificates for that member, also at a new address, and needs no majority.
-func (g *Guest) Ask(ctx context.Context) (*Answer, error) { return g.ask(ctx, false) }
+func (g *JoinClient) Join(ctx context.Context) (*JoinResponse, error) { return g.ask(ctx, false) }
 
 // Check returns why Ask would be refused, as far as that is known without a look at the host. It changes
 // nothing on either side. A member that knows no such question has no objection.
-func (g *Guest) Check(ctx context.Context) error {
+func (g *JoinClient) Check(ctx context.Context) error {
 	_, err := g.ask(ctx, true)
 	if told := asRefusal(err); told != nil && told.Reason == unreadable {
 		return nil
@@ -52,7 +52,7 @@ func (g *Guest) Check(ctx context.Context) error {
 
 // ask asks at the first address where a member of the token's cluster answers. To anybody else nothing
 // is said but the protocol's name.
-func (g *Guest) ask(ctx context.Context, trial bool) (*Answer, error) {
+func (g *JoinClient) ask(ctx context.Context, trial bool) (*JoinResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, exchangeLimit)
 	defer cancel()
 	var all []error
@@ -66,7 +66,7 @@ func (g *Guest) ask(ctx context.Context, trial bool) (*Answer, error) {
 		if err != nil {
 			return nil, errors.Join(err, conn.Close())
 		}
-		q.Secret, g.Heard = g.Token.Secret[:], g.Heard || !trial
+		q.Secret, g.Sent = g.Token.Secret[:], g.Sent || !trial
 		if trial {
 			q.Trial, q.Request = q.Request, nil
 		}
@@ -81,7 +81,7 @@ func (g *Guest) ask(ctx context.Context, trial bool) (*Answer, error) {
 
 // askAgain asks a door for certificates without a token; nil: it cannot sign now. Anybody may answer:
 // the question has no secret, and the delivery is signed.
-func (g *Guest) askAgain(ctx context.Context, address string, now time.Time) (*delivery, error) {
+func (g *JoinClient) askAgain(ctx context.Context, address string, now time.Time) (*delivery, error) {
 	ctx, cancel := context.WithTimeout(ctx, exchangeLimit)
 	defer cancel()
 	conn, err := dial(ctx, address, []string{Protocol}, nil)
@@ -100,15 +100,15 @@ func (g *Guest) askAgain(ctx context.Context, address string, now time.Time) (*d
 }
 
 // question returns what the host says of itself on a connection.
-func (g *Guest) question(conn net.Conn, now time.Time) (*question, error) {
+func (g *JoinClient) question(conn net.Conn, now time.Time) (*question, error) {
 	form := &x509.CertificateRequest{Subject: pkix.Name{CommonName: g.Name, SerialNumber: channelBinding(conn)}}
 	request, err := x509.CreateCertificateRequest(rand.Reader, form, g.Key)
 	return &question{Name: g.Name, PeerURL: g.PeerURL, Request: request, Clock: now, Member: g.Member, Serves: g.Serves, Certificate: g.Certificate}, err
 }
 
 // verify wants the certificate of a member to be signed by the token's authority.
-func (g *Guest) verify(state tls.ConnectionState, address string) error {
-	stranger := &RefusedError{Known: g.Heard, Reason: fmt.Sprintf("who answers at %s is not of the token's cluster, and has been told nothing: is the token current, and does that address lead there?", address)}
+func (g *JoinClient) verify(state tls.ConnectionState, address string) error {
+	stranger := &RefusedError{Known: g.Sent, Reason: fmt.Sprintf("who answers at %s is not of the token's cluster, and has been told nothing: is the token current, and does that address lead there?", address)}
 	if state.NegotiatedProtocol != Protocol {
 		return stranger
 	}
@@ -117,11 +117,11 @@ func (g *Guest) verify(state tls.ConnectionState, address string) error {
 		return stranger
 	}
 	root := state.PeerCertificates[at]
-	if at == 0 && g.Judge == nil {
+	if at == 0 && g.VerifyServer == nil {
 		return refused("the hosts of this cluster bring certificates of their own: give --ca-cert, --cert and --key")
 	}
-	if g.Judge != nil {
-		if err := g.Judge(state.PeerCertificates); err != nil {
+	if g.VerifyServer != nil {
+		if err := g.VerifyServer(state.PeerCertificates); err != nil {
 			return refused("%s is not believed, and has been told nothing: %v", address, err)
 		}
 	}
@@ -144,9 +144,9 @@ func (g *Guest) verify(state tls.ConnectionState, address string) error {
 	return err
 }
 
-// Identify answers for the host where members are going to look for it, until ctx ends: it
+// ServeIdentity answers for the host where members are going to look for it, until ctx ends: it
 // shows that the host has its key, and says nothing. It closes the listener.
-func (g *Guest) Identify(ctx context.Context, l net.Listener) error {
+func (g *JoinClient) ServeIdentity(ctx context.Context, l net.Listener) error {
 	now := time.Now()
 	form := &x509.Certificate{SerialNumber: serial(), Subject: pkix.Name{CommonName: g.Name}, NotBefore: now.Add(-clockSkew), NotAfter: now.Add(time.Hour)}
 	der, err := x509.CreateCertificate(rand.Reader, form, form, g.Key.Public(), g.Key)

@@ -26,7 +26,7 @@ func (f *Fleet) survey(ctx context.Context, all []member.Member, own version) ma
 			continue
 		}
 		asking.Go(func() {
-			s, err := AskPage[status](ctx, f.Remote, m.PeerURLs, statusPage, own)
+			s, err := CallPage[status](ctx, f.Remote, m.PeerURLs, statusPage, own)
 			if err == nil || errors.Is(err, errors.ErrUnsupported) {
 				mu.Lock()
 				defer mu.Unlock()
@@ -62,7 +62,7 @@ func (f *Fleet) Holders(ctx context.Context, all []member.Member, own *Keyring) 
 // shared reports whether the keys may go to other hosts: somebody has chosen a policy, and members
 // know each other by this authority alone.
 func (k *keys) shared() bool {
-	return k.signers != "" && k.step != Adopting && !k.plain && !slices.ContainsFunc(k.members, func(s signer) bool { return s.foreign })
+	return k.signers != "" && k.step != Migrating && !k.plain && !slices.ContainsFunc(k.members, func(s signer) bool { return s.foreign })
 }
 
 // share sees to it that the right hosts have this one's keys, and know what it has issued. It
@@ -195,7 +195,7 @@ func (r *Renewal) send(ctx context.Context, k *keys, m member.Member, s status) 
 	if err != nil {
 		return err
 	}
-	theirs, err := AskPage[map[string]issued](ctx, r.Remote, m.PeerURLs, keysPage, d)
+	theirs, err := CallPage[map[string]issued](ctx, r.Remote, m.PeerURLs, keysPage, d)
 	if err != nil {
 		return err
 	}
@@ -209,7 +209,7 @@ func (r *Renewal) send(ctx context.Context, k *keys, m member.Member, s status) 
 // may be lost before it has told this one.
 func (a *Authority) catchUp(k *keys, c *Certificates) error {
 	switch {
-	case k.step != Replacing || k.signers == "":
+	case k.step != SignNew || k.signers == "":
 		return nil
 	case len(k.clients) > 1 && string(c.Clients) == string(trusted(signing(k.clients)[:1])):
 		return a.drop(true)

@@ -119,9 +119,9 @@ func TestAHolderThatIsRemovedIsReplaced(t *testing.T) {
 	v := newSharingVillage(t, "four")
 	v.remove("one")
 	v.wantHolders("after the removal", "two three")
-	v.now = v.now.Add(Life * 3 / 4)
+	v.now = v.now.Add(DefaultValidity * 3 / 4)
 	v.settle()
-	v.now = v.now.Add(Life / 2)
+	v.now = v.now.Add(DefaultValidity / 2)
 	v.check("the first certificates have ended")
 }
 
@@ -155,11 +155,11 @@ func TestAnOperatorChoosesOneHost(t *testing.T) {
 
 func TestThePolicyIsCheckedAndCertificatesFollowIt(t *testing.T) {
 	v := newSharingVillage(t)
-	err := v.at("one").SetPolicy(Policy{Signers: "all", Life: "1s"}, 1)
+	err := v.at("one").SetPolicy(Policy{Signers: "all", Validity: "1s"}, 1)
 	if err == nil || !strings.Contains(err.Error(), `"all": want one or several`) || !strings.Contains(err.Error(), `"1s": want 30s to`) {
 		t.Errorf("it is %v", err)
 	}
-	must(t, v.at("two").SetPolicy(Policy{Life: "8760h"}, 2))
+	must(t, v.at("two").SetPolicy(Policy{Validity: "8760h"}, 2))
 	v.settle()
 	if p, left := v.at("one").Policy(), v.end(urlOf("three")).Sub(v.now); p != (Policy{Several, "8760h0m0s"}) || left < 8759*time.Hour {
 		t.Errorf("the policy is %+v, and a certificate has %v left", p, left)
@@ -235,7 +235,7 @@ func TestAllHoldersKnowWhatOneHasIssuedAndRevoked(t *testing.T) {
 			}
 		}
 	}
-	_, err = v.at("one").SignClient(key.Public(), "app", Life)
+	_, err = v.at("one").SignClient(key.Public(), "app", DefaultValidity)
 	must(t, err)
 	refused("issued", 0)
 	_, err = v.at("two").Revoke("app")
@@ -243,14 +243,14 @@ func TestAllHoldersKnowWhatOneHasIssuedAndRevoked(t *testing.T) {
 	refused("revoked on the other holder", 1)
 
 	v.cutOff("two")
-	_, err = v.at("one").SignClient(key.Public(), "thief", Life)
+	_, err = v.at("one").SignClient(key.Public(), "thief", DefaultValidity)
 	must(t, err)
 	_, err = v.at("one").Revoke("thief")
 	must(t, err)
 	v.settle()
 	v.remove("one")
 	v.cutOff()
-	v.now = v.now.Add(Life * 3 / 4) // so that all get new certificates
+	v.now = v.now.Add(DefaultValidity * 3 / 4) // so that all get new certificates
 	refused("the only holder that knew is lost", 2)
 }
 
@@ -313,9 +313,9 @@ func TestARotationThatIsLostWithItsHostHoldsNothingUp(t *testing.T) {
 	v.settle()
 	v.remove("one")
 	v.cutOff()
-	v.now = v.now.Add(Life * 3 / 4)
+	v.now = v.now.Add(DefaultValidity * 3 / 4)
 	v.settle()
-	v.now = v.now.Add(Life / 2)
+	v.now = v.now.Add(DefaultValidity / 2)
 	v.check("the first certificates have ended")
 }
 
@@ -323,12 +323,12 @@ func TestAHolderThatWasAwayBringsNoAuthorityBack(t *testing.T) {
 	v := newSharingVillage(t)
 	key, _, err := NewKey()
 	must(t, err)
-	app, err := v.at("one").SignClient(key.Public(), "app", Life)
+	app, err := v.at("one").SignClient(key.Public(), "app", DefaultValidity)
 	must(t, err)
 	must(t, v.at("one").Rotate())
 	v.settle()
 	v.cutOff("two")
-	must(t, v.at("one").Skip())
+	must(t, v.at("one").ForceStep())
 	v.settle()
 	v.cutOff("one")
 	v.settle()
@@ -355,7 +355,7 @@ func TestTheProgramWhoseCertificateEndsFirstIsKnown(t *testing.T) {
 	_, err = a.Revoke("revoked")
 	must(t, err)
 	v.now = v.now.Add(2 * time.Hour)
-	if all, err := a.Expiries(); err != nil || len(all) != 2 || all[0].User != "next" || all[1].Life != 6*time.Hour {
+	if all, err := a.Expiries(); err != nil || len(all) != 2 || all[0].User != "next" || all[1].Validity != 6*time.Hour {
 		t.Errorf("they are %+v, %v", all, err)
 	}
 }

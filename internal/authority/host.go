@@ -34,8 +34,8 @@ const (
 // replaces it in time.
 type Host struct {
 	Files Files
-	// InService takes the files into service that are there. It returns once they are.
-	InService func(ctx context.Context) error
+	// Reload takes the files into service that are there. It returns once they are.
+	Reload func(ctx context.Context) error
 
 	now     func() time.Time // nil: the clock's
 	mu      sync.Mutex       // of who replaces them
@@ -120,9 +120,9 @@ func (h *Host) replace(ctx context.Context, c *Certificates) error {
 
 // serve takes the files into service. Needs mu.
 func (h *Host) serve(ctx context.Context) error {
-	err := h.Settle()
+	err := h.FinishMigration()
 	if err == nil {
-		err = h.InService(ctx)
+		err = h.Reload(ctx)
 	}
 	h.behind, h.refused = err != nil, nil
 	return err

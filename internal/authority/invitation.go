@@ -22,18 +22,18 @@ const invitationDirectory = Directory + "/invitations"
 // shortID is how much of a secret's hash names an invitation.
 const shortID = 12
 
-// Invitation lets hosts join until it ends. It does not have the token's secret.
-type Invitation struct {
-	Hash    string    `json:"hash"` // of the secret
-	Ends    time.Time `json:"ends"`
-	Uses    int       `json:"uses"` // hosts that it is for
-	Joiners []Joiner  `json:"joiners,omitempty"`
+// TokenRecord lets hosts join until it ends. It does not have the token's secret.
+type TokenRecord struct {
+	Hash    string       `json:"hash"` // of the secret
+	Expires time.Time    `json:"ends"`
+	Uses    int          `json:"uses"` // hosts that it is for
+	Hosts   []JoinedHost `json:"joiners,omitempty"`
 	// By is the member on whose host it was asked for, with which it ends; 0: this host.
 	By member.ID `json:"by,omitempty"`
 }
 
-// Joiner is a host that has used an invitation.
-type Joiner struct {
+// JoinedHost is a host that has used an invitation.
+type JoinedHost struct {
 	Key    string    `json:"key"` // hash of its public key
 	Name   string    `json:"name"`
 	URL    string    `json:"url"`              // at which other members reach it
@@ -41,36 +41,36 @@ type Joiner struct {
 }
 
 // as returns the joiner as a member of the cluster.
-func (j Joiner) as(id member.ID) Joiner {
+func (j JoinedHost) as(id member.ID) JoinedHost {
 	j.Member = id
 	return j
 }
 
 // ID names the invitation in lists.
-func (i *Invitation) ID() string { return i.Hash[:shortID] }
+func (i *TokenRecord) ID() string { return i.Hash[:shortID] }
 
-func (i *Invitation) joiner(key string) *Joiner {
-	at := slices.IndexFunc(i.Joiners, func(j Joiner) bool { return j.Key == key })
+func (i *TokenRecord) joiner(key string) *JoinedHost {
+	at := slices.IndexFunc(i.Hosts, func(j JoinedHost) bool { return j.Key == key })
 	if at < 0 {
 		return nil
 	}
-	return &i.Joiners[at]
+	return &i.Hosts[at]
 }
 
 // ended refuses hosts because of the time.
-func (i *Invitation) ended() error {
-	return refused("the token ended at %s; get a new one: kvctl cluster invite", i.Ends.Format(time.RFC3339))
+func (i *TokenRecord) ended() error {
+	return refused("the token ended at %s; get a new one: kvctl cluster invite", i.Expires.Format(time.RFC3339))
 }
 
 // admits refuses a host that has not used the invitation before, if it is too late for that.
-func (i *Invitation) admits(now time.Time, known Membership) error {
+func (i *TokenRecord) admits(now time.Time, known Membership) error {
 	switch {
 	case i.By != 0 && known.Removed(i.By):
 		return refused("the token is from the host of member %s, which has been removed; get a new one: kvctl cluster invite", i.By)
-	case !now.Before(i.Ends):
+	case !now.Before(i.Expires):
 		return i.ended()
-	case len(i.Joiners) >= i.Uses:
-		return refused("the token is used up: %d of %d hosts have joined by it; get a new one: kvctl cluster invite", len(i.Joiners), i.Uses)
+	case len(i.Hosts) >= i.Uses:
+		return refused("the token is used up: %d of %d hosts have joined by it; get a new one: kvctl cluster invite", len(i.Hosts), i.Uses)
 	}
 	return nil
 }
@@ -78,22 +78,22 @@ func (i *Invitation) admits(now time.Time, known Membership) error {
 // keptFor is how long an invitation is kept when it has ended, for hosts that are about to join.
 const keptFor = 24 * time.Hour
 
-// Invitations are those of a host. Another process may add some.
-type Invitations struct {
+// TokenStore are those of a host. Another process may add some.
+type TokenStore struct {
 	files Files
 	mu    sync.Mutex // of who changes or removes one
 }
 
-// NewInvitations returns the invitations in a data directory.
-func NewInvitations(files Files) *Invitations { return &Invitations{files: files} }
+// NewTokenStore returns the invitations in a data directory.
+func NewTokenStore(files Files) *TokenStore { return &TokenStore{files: files} }
 
-// Make makes an invitation and the token for it. addresses are where hosts can join.
-func (s *Invitations) Make(addresses []string, life time.Duration, uses int, now time.Time) (Token, *Invitation, error) {
-	return s.MakeFor(0, addresses, life, uses, now)
+// Create makes an invitation and the token for it. addresses are where hosts can join.
+func (s *TokenStore) Create(addresses []string, life time.Duration, uses int, now time.Time) (Token, *TokenRecord, error) {
+	return s.CreateFor(0, addresses, life, uses, now)
 }
 
-// MakeFor is Make for another member, whose host cannot sign.
-func (s *Invitations) MakeFor(by member.ID, addresses []string, life time.Duration, uses int, now time.Time) (Token, *Invitation, error) {
+// CreateFor is Make for another member, whose host cannot sign.
+func (s *TokenStore) CreateFor(by member.ID, addresses []string, life time.Duration, uses int, now time.Time) (Token, *TokenRecord, error) {
 	k, err := readKeys(s.files)
 	if err != nil {
 		return Token{}, nil, fmt.Errorf("this host does not have the cluster's authority: %w", err)
@@ -103,17 +103,17 @@ func (s *Invitations) MakeFor(by member.ID, addresses []string, life time.Durati
 		return Token{}, nil, err
 	}
 	t := Token{Fingerprint: sha256.Sum256(known.Raw), Secret: newSecret(), Addresses: addresses}
-	i := &Invitation{Hash: hashOf(t.Secret), Ends: now.Add(life).UTC().Truncate(time.Second), Uses: uses, By: by}
+	i := &TokenRecord{Hash: hashOf(t.Secret), Expires: now.Add(life).UTC().Truncate(time.Second), Uses: uses, By: by}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return t, i, errors.Join(s.write(i), s.clean(now))
 }
 
 // clean removes invitations that ended long ago.
-func (s *Invitations) clean(now time.Time) error {
+func (s *TokenStore) clean(now time.Time) error {
 	all, err := s.all()
 	for _, i := range all {
-		if now.After(i.Ends.Add(keptFor)) {
+		if now.After(i.Expires.Add(keptFor)) {
 			err = errors.Join(err, s.files.remove(filepath.Join(invitationDirectory, i.ID())))
 		}
 	}
@@ -121,17 +121,17 @@ func (s *Invitations) clean(now time.Time) error {
 }
 
 // List returns those that have not ended, the first to end first.
-func (s *Invitations) List(now time.Time) ([]*Invitation, error) {
+func (s *TokenStore) List(now time.Time) ([]*TokenRecord, error) {
 	all, err := s.all()
-	all = slices.DeleteFunc(all, func(i *Invitation) bool { return !now.Before(i.Ends) })
-	slices.SortFunc(all, func(a, b *Invitation) int {
-		return cmp.Or(a.Ends.Compare(b.Ends), cmp.Compare(a.Hash, b.Hash))
+	all = slices.DeleteFunc(all, func(i *TokenRecord) bool { return !now.Before(i.Expires) })
+	slices.SortFunc(all, func(a, b *TokenRecord) int {
+		return cmp.Or(a.Expires.Compare(b.Expires), cmp.Compare(a.Hash, b.Hash))
 	})
 	return all, err
 }
 
 // all returns the invitations, those too that have ended.
-func (s *Invitations) all() (all []*Invitation, err error) {
+func (s *TokenStore) all() (all []*TokenRecord, err error) {
 	entries, err := fs.ReadDir(s.files.Root.FS(), invitationDirectory)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
@@ -148,11 +148,11 @@ func (s *Invitations) all() (all []*Invitation, err error) {
 	return all, err
 }
 
-// ErrNoInvitation means that this host has no such invitation.
-var ErrNoInvitation = errors.New("there is no invitation")
+// ErrNoSuchToken means that this host has no such invitation.
+var ErrNoSuchToken = errors.New("there is no invitation")
 
 // Revoke removes an invitation. Hosts that have begun to join by it cannot go on.
-func (s *Invitations) Revoke(id string) error {
+func (s *TokenStore) Revoke(id string) error {
 	if len(id) != shortID || filepath.Base(id) != id {
 		return fmt.Errorf("%q is no ID of an invitation: it has %d characters", id, shortID)
 	}
@@ -160,13 +160,13 @@ func (s *Invitations) Revoke(id string) error {
 	defer s.mu.Unlock()
 	err := s.files.Root.Remove(filepath.Join(invitationDirectory, id))
 	if errors.Is(err, fs.ErrNotExist) {
-		return fmt.Errorf("%w %s", ErrNoInvitation, id)
+		return fmt.Errorf("%w %s", ErrNoSuchToken, id)
 	}
 	return err
 }
 
 // note writes down that a host uses an invitation, unless that has been revoked meanwhile.
-func (s *Invitations) note(id string, who Joiner) error {
+func (s *TokenStore) note(id string, who JoinedHost) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	i, err := s.read(id)
@@ -179,7 +179,7 @@ func (s *Invitations) note(id string, who Joiner) error {
 	at := i.joiner(who.Key)
 	switch {
 	case at == nil:
-		i.Joiners = append(i.Joiners, who)
+		i.Hosts = append(i.Hosts, who)
 	case *at == who:
 		return nil
 	default:
@@ -188,7 +188,7 @@ func (s *Invitations) note(id string, who Joiner) error {
 	return s.write(i)
 }
 
-func (s *Invitations) write(i *Invitation) error {
+func (s *TokenStore) write(i *TokenRecord) error {
 	text, err := json.Marshal(i)
 	if err != nil {
 		return err
@@ -197,7 +197,7 @@ func (s *Invitations) write(i *Invitation) error {
 }
 
 // read returns an invitation; nil: there is none.
-func (s *Invitations) read(id string) (*Invitation, error) {
+func (s *TokenStore) read(id string) (*TokenRecord, error) {
 	text, err := s.files.Read(filepath.Join(invitationDirectory, id))
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
@@ -205,7 +205,7 @@ func (s *Invitations) read(id string) (*Invitation, error) {
 	if err != nil {
 		return nil, err
 	}
-	i := &Invitation{}
+	i := &TokenRecord{}
 	if err := json.Unmarshal(text, i); err != nil {
 		return nil, fmt.Errorf("invitation %s cannot be read: %w", id, err)
 	}
@@ -216,7 +216,7 @@ func (s *Invitations) read(id string) (*Invitation, error) {
 }
 
 // find returns the invitation of a secret.
-func (s *Invitations) find(secret [secretBytes]byte) (*Invitation, error) {
+func (s *TokenStore) find(secret [secretBytes]byte) (*TokenRecord, error) {
 	hash := hashOf(secret)
 	i, err := s.read(hash[:shortID])
 	if err != nil {

@@ -92,9 +92,9 @@ func (a *Authority) unexpired() (map[string]issued, error) {
 
 // Expiry is when a user's newest certificate ends.
 type Expiry struct {
-	User string
-	At   time.Time
-	Life time.Duration
+	User     string
+	At       time.Time
+	Validity time.Duration
 }
 
 // Expiries returns when the certificates of programs end that are not replaced, revoked or over,
@@ -109,7 +109,7 @@ func (a *Authority) Expiries() ([]Expiry, error) {
 	}
 	var all []Expiry
 	for user, i := range latest {
-		all = append(all, Expiry{User: user, At: i.Ends, Life: i.Ends.Sub(i.Made)})
+		all = append(all, Expiry{User: user, At: i.Ends, Validity: i.Ends.Sub(i.Made)})
 	}
 	slices.SortFunc(all, func(a, b Expiry) int { return cmp.Or(a.At.Compare(b.At), cmp.Compare(a.User, b.User)) })
 	return all, err

@@ -40,15 +40,15 @@ type question struct {
 	Inquiry member.ID `json:"inquiry,omitempty"`
 }
 
-// Answer is what it is told.
-type Answer struct {
+// JoinResponse is what it is told.
+type JoinResponse struct {
 	Refused string `json:"refused,omitempty"` // why, and what to do
 	Known   bool   `json:"known,omitempty"`   // with Refused: see RefusedError
 	// Wait says what has to come first; the same question will do later.
 	Wait         string        `json:"wait,omitempty"`
 	Certificates *Certificates `json:"certificates,omitempty"`
 	Member       member.ID     `json:"member,omitempty"` // which the host is
-	Cluster      []Place       `json:"cluster,omitempty"`
+	Cluster      []Peer        `json:"cluster,omitempty"`
 	Votes        bool          `json:"votes,omitempty"`
 	// Settings are options that are to be the same on all members, by their names.
 	Settings map[string]string `json:"settings,omitempty"`
@@ -57,8 +57,8 @@ type Answer struct {
 	Removed  bool      `json:"removed,omitempty"`  // answers an inquiry
 }
 
-// Place is where a member of the cluster is. No two have the same name.
-type Place struct {
+// Peer is where a member of the cluster is. No two have the same name.
+type Peer struct {
 	Name     string   `json:"name"`
 	PeerURLs []string `json:"peer-urls"`
 }
@@ -81,7 +81,7 @@ const unreadable = "the request cannot be read: do both hosts have the same vers
 
 // applicant is a host whose question has been read.
 type applicant struct {
-	Joiner
+	JoinedHost
 	host, port string // of its URL
 	key        crypto.PublicKey
 	rawKey     []byte // in DER
@@ -102,7 +102,7 @@ func (q *question) applicant(conn net.Conn) (*applicant, error) {
 	}
 	sum := sha256.Sum256(request.RawSubjectPublicKeyInfo)
 	a := &applicant{
-		Joiner: Joiner{Key: hex.EncodeToString(sum[:]), Name: q.Name, URL: q.PeerURL}, key: request.PublicKey, rawKey: request.RawSubjectPublicKeyInfo,
+		JoinedHost: JoinedHost{Key: hex.EncodeToString(sum[:]), Name: q.Name, URL: q.PeerURL}, key: request.PublicKey, rawKey: request.RawSubjectPublicKeyInfo,
 		clock: q.Clock, data: q.Member, serves: q.Serves, trial: q.Trial != nil, from: conn.RemoteAddr(), to: conn.LocalAddr(),
 	}
 	binding := channelBinding(conn)
@@ -139,7 +139,7 @@ func ValidName(name string) bool {
 
 // find returns the member that the host is already; nil: none. earlier is what the host
 // said when it was let in; nil: it is new.
-func (a *applicant) find(all []member.Member, earlier *Joiner) (*member.Member, error) {
+func (a *applicant) find(all []member.Member, earlier *JoinedHost) (*member.Member, error) {
 	if earlier != nil && (earlier.Name != a.Name || earlier.URL != a.URL) {
 		return nil, refused("this host has begun to join as %s at %s: run the command as before, or %s", earlier.Name, earlier.URL, beginAnew)
 	}
@@ -162,7 +162,7 @@ func (a *applicant) find(all []member.Member, earlier *Joiner) (*member.Member, 
 }
 
 // places returns where all members are, with names that differ.
-func places(all []member.Member, self member.ID, own string) (list []Place) {
+func places(all []member.Member, self member.ID, own string) (list []Peer) {
 	taken := map[string]bool{own: true}
 	for _, m := range all {
 		name := m.Name
@@ -173,7 +173,7 @@ func places(all []member.Member, self member.ID, own string) (list []Place) {
 			name = m.ID.String()
 		}
 		taken[name] = true
-		list = append(list, Place{name, m.PeerURLs})
+		list = append(list, Peer{name, m.PeerURLs})
 	}
 	return list
 }

@@ -107,8 +107,8 @@ func HandlePage[Q any](mux *http.ServeMux, page string, answer func(*http.Reques
 	})
 }
 
-// AskPage asks a member for a page that HandlePage has added.
-func AskPage[A any](ctx context.Context, remote Remote, urls []string, page string, question any) (answer A, err error) {
+// CallPage asks a member for a page that HandlePage has added.
+func CallPage[A any](ctx context.Context, remote Remote, urls []string, page string, question any) (answer A, err error) {
 	text, err := json.Marshal(question)
 	if err != nil {
 		return answer, err

@@ -42,7 +42,9 @@ type keys struct {
 }
 
 // newKeys returns the keys of a new authority, without signers.
-func newKeys(now time.Time) *keys { return &keys{life: Life, signers: Several, generation: now.Unix()} }
+func newKeys(now time.Time) *keys {
+	return &keys{life: DefaultValidity, signers: Several, generation: now.Unix()}
+}
 
 // signer is one certificate that signs others, and its key.
 type signer struct {

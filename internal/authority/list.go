@@ -10,10 +10,10 @@ import (
 
 // Entry is a certificate in a list.
 type Entry struct {
-	Of   string    `json:"of"`             // a member, a user or an authority
-	For  string    `json:"for"`            // whom it is shown to, or what it signs
-	Ends time.Time `json:"ends,omitzero"`  // zero: see Note
-	Note string    `json:"note,omitempty"` // what is to be known or done
+	Of       string    `json:"of"`             // a member, a user or an authority
+	For      string    `json:"for"`            // whom it is shown to, or what it signs
+	NotAfter time.Time `json:"ends,omitzero"`  // zero: see Note
+	Note     string    `json:"note,omitempty"` // what is to be known or done
 	// Serial is the serial number of a program's certificate, which can be revoked by it.
 	Serial string `json:"serial,omitempty"`
 }
@@ -29,7 +29,7 @@ func (f *Fleet) List(ctx context.Context, a *Authority) ([]Entry, error) {
 	for _, m := range all {
 		c, err := f.read(ctx, m)
 		if a != nil {
-			if k := a.current(); k.step == Adopting && (errors.Is(err, errors.ErrUnsupported) || err == nil && !trusts(c.Members, signing(k.members)[0].cert)) {
+			if k := a.current(); k.step == Migrating && (errors.Is(err, errors.ErrUnsupported) || err == nil && !trusts(c.Members, signing(k.members)[0].cert)) {
 				err = errNotTaken
 			}
 		}
@@ -55,7 +55,7 @@ func (f *Fleet) List(ctx context.Context, a *Authority) ([]Entry, error) {
 			return nil, err
 		}
 		for _, cert := range trusted {
-			list = append(list, Entry{Of: cert.Subject.CommonName, For: "signing for " + kind.name, Ends: cert.NotAfter})
+			list = append(list, Entry{Of: cert.Subject.CommonName, For: "signing for " + kind.name, NotAfter: cert.NotAfter})
 		}
 	}
 	if a == nil {
@@ -70,7 +70,7 @@ func entry(of, whom string, text []byte) Entry {
 	if err != nil {
 		return Entry{Of: of, For: whom, Note: err.Error()}
 	}
-	return Entry{Of: of, For: whom, Ends: cert.NotAfter}
+	return Entry{Of: of, For: whom, NotAfter: cert.NotAfter}
 }
 
 // programs returns the certificates of programs that have not ended.
@@ -82,7 +82,7 @@ func (a *Authority) programs() ([]Entry, error) {
 		if a.now().After(i.Ends) {
 			continue
 		}
-		e := Entry{Of: "user " + cmp.Or(i.User, "(not known here)"), For: "calling the cluster", Ends: i.Ends, Serial: serial}
+		e := Entry{Of: "user " + cmp.Or(i.User, "(not known here)"), For: "calling the cluster", NotAfter: i.Ends, Serial: serial}
 		switch {
 		case i.Revoked:
 			e.Note = "revoked"
@@ -91,6 +91,6 @@ func (a *Authority) programs() ([]Entry, error) {
 		}
 		list = append(list, e)
 	}
-	slices.SortFunc(list, func(a, b Entry) int { return cmp.Or(cmp.Compare(a.Of, b.Of), a.Ends.Compare(b.Ends)) })
+	slices.SortFunc(list, func(a, b Entry) int { return cmp.Or(cmp.Compare(a.Of, b.Of), a.NotAfter.Compare(b.NotAfter)) })
 	return list, err
 }

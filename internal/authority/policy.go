@@ -27,14 +27,14 @@ const (
 
 // Policy is what an operator decides about the authority. It is kept with the keys.
 type Policy struct {
-	Signers Signers `json:"signers,omitempty"`
-	Life    string  `json:"life,omitempty"` // of members' certificates, as a duration
+	Signers  Signers `json:"signers,omitempty"`
+	Validity string  `json:"life,omitempty"` // of members' certificates, as a duration
 }
 
 // Policy returns the policy in force. Signers is empty if nobody has chosen.
 func (a *Authority) Policy() Policy {
 	k := a.current()
-	return Policy{Signers: k.signers, Life: k.life.String()}
+	return Policy{Signers: k.signers, Validity: k.life.String()}
 }
 
 // SetPolicy changes what is not empty in p. With One the keys stay on the host of self, and the
@@ -44,9 +44,9 @@ func (a *Authority) SetPolicy(p Policy, self member.ID) error {
 	if p.Signers != "" && p.Signers != One && p.Signers != Several {
 		faults = append(faults, fmt.Errorf("signers cannot be %q: want %s or %s", p.Signers, One, Several))
 	}
-	life, err := time.ParseDuration(cmp.Or(p.Life, Life.String()))
+	life, err := time.ParseDuration(cmp.Or(p.Validity, DefaultValidity.String()))
 	if err != nil || life < shortestLife || life > longestLife {
-		faults = append(faults, fmt.Errorf("a member's certificate cannot live for %q: want %v to %v", p.Life, shortestLife, longestLife))
+		faults = append(faults, fmt.Errorf("a member's certificate cannot live for %q: want %v to %v", p.Validity, shortestLife, longestLife))
 	}
 	if len(faults) > 0 {
 		return errors.Join(faults...)
@@ -57,7 +57,7 @@ func (a *Authority) SetPolicy(p Policy, self member.ID) error {
 		if p.Signers == One {
 			k.holders = []member.ID{self}
 		}
-		if p.Life != "" {
+		if p.Validity != "" {
 			k.life = life
 		}
 		return nil

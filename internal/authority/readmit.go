@@ -24,7 +24,7 @@ const (
 
 // restore signs again for a member's host that has no token, but the key of its certificate. It needs no
 // majority, which ended certificates prevent.
-func (d *Door) restore(ctx context.Context, a *Authority, who *applicant) (*Answer, error) {
+func (d *JoinServer) restore(ctx context.Context, a *Authority, who *applicant) (*JoinResponse, error) {
 	k, now := a.current(), a.now()
 	if !who.proves(k) {
 		return nil, refused("this host's certificate is not one that the cluster's authority has made for member %s: %s", who.data, joinAgain)
@@ -55,7 +55,7 @@ func (d *Door) restore(ctx context.Context, a *Authority, who *applicant) (*Answ
 	}
 	d.log.Info("signed again for a member whose certificate was of no use", "name", is.Name, "remote-peer-id", is.ID.String(), "peer-url", who.URL)
 	a.Wake()
-	return &Answer{Member: is.ID, Delivery: sealed}, nil
+	return &JoinResponse{Member: is.ID, Delivery: sealed}, nil
 }
 
 // joinAgain is the remedy for a member's host that cannot help itself.
@@ -63,18 +63,18 @@ const joinAgain = `run "kvd cluster join TOKEN" on it, which keeps its data (for
 
 // readmit signs for a host that has a token and the data of a member, whatever its key is. It needs
 // no majority either.
-func (d *Door) readmit(ctx context.Context, a *Authority, i *Invitation, who *applicant) (*Answer, error) {
+func (d *JoinServer) readmit(ctx context.Context, a *Authority, i *TokenRecord, who *applicant) (*JoinResponse, error) {
 	is, all, err := d.knownMember(ctx, who)
 	if err != nil {
 		return nil, err
 	}
 	k, earlier := a.current(), i.joiner(who.Key)
-	adopts := k.adopted && isAt(*is, who.URL) && (earlier != nil || k.step == Adopting)
+	adopts := k.adopted && isAt(*is, who.URL) && (earlier != nil || k.step == Migrating)
 	switch {
 	case earlier != nil && earlier.Member != is.ID:
 		return nil, refused("this host has used the token for another member than %s: get a new one: kvctl cluster invite", is.ID)
 	case who.trial:
-		return &Answer{}, nil
+		return &JoinResponse{}, nil
 	case adopts:
 		err = d.admitPresent(ctx, who, is, earlier != nil, a.now())
 	case earlier == nil || earlier.URL != who.URL:
@@ -84,14 +84,14 @@ func (d *Door) readmit(ctx context.Context, a *Authority, i *Invitation, who *ap
 		return nil, err
 	}
 	if earlier != nil || !who.proves(k) {
-		if err := d.invitations.note(i.ID(), who.Joiner.as(is.ID)); err != nil {
+		if err := d.invitations.note(i.ID(), who.JoinedHost.as(is.ID)); err != nil {
 			return nil, err
 		}
 	}
 	if earlier == nil {
 		d.log.Info("signed for a member's host by a token", "name", who.Name, "remote-peer-id", is.ID.String(), "peer-url", who.URL, "invitation", i.ID())
 	}
-	if a.now().Before(i.Ends) {
+	if a.now().Before(i.Expires) {
 		return d.welcome(a, who, is, all, 0)
 	}
 	return d.welcome(a, who, is, all, min(k.life, provisionalLife)) // it has come in by its key alone
@@ -99,7 +99,7 @@ func (d *Door) readmit(ctx context.Context, a *Authority, i *Invitation, who *ap
 
 // knownMember returns the member whose data a host has, and all members, as this one knows them. This one
 // may have slept through a removal, so the others are asked, too.
-func (d *Door) knownMember(ctx context.Context, who *applicant) (*member.Member, []member.Member, error) {
+func (d *JoinServer) knownMember(ctx context.Context, who *applicant) (*member.Member, []member.Member, error) {
 	known := d.cluster.Known()
 	all := known.Members()
 	at := slices.IndexFunc(all, func(m member.Member) bool { return m.ID == who.data })

@@ -19,7 +19,7 @@ import (
 type sleeper struct {
 	*Recovery
 	inn   *inn
-	guest *Guest
+	guest *JoinClient
 }
 
 // newSleeper makes one with the certificates that the inn has signed at some time.
@@ -27,7 +27,7 @@ func newSleeper(t *testing.T, i *inn, signed time.Time) *sleeper {
 	t.Helper()
 	key, text, err := NewKey()
 	must(t, err)
-	g := &Guest{Key: key, Name: "two", Member: 2}
+	g := &JoinClient{Key: key, Name: "two", Member: 2}
 	g.PeerURL = "https://" + identified(t, g)
 	i.cluster.all = []member.Member{{ID: 1, Name: "one", PeerURLs: []string{"https://" + i.address}}, {ID: 2, Name: "two", PeerURLs: []string{g.PeerURL}}}
 	i.cluster.leaderless = true
@@ -37,7 +37,7 @@ func newSleeper(t *testing.T, i *inn, signed time.Time) *sleeper {
 	made, err := then.SignMember(key.Public(), Identity{ID: 2, Name: "two", Hosts: []string{"two.example.com"}})
 	must(t, err)
 	g.Certificate = made.Peer
-	host := &Host{Files: newFiles(t), InService: func(context.Context) error { return nil }}
+	host := &Host{Files: newFiles(t), Reload: func(context.Context) error { return nil }}
 	must(t, host.Files.Write(filepath.Join(TLSDirectory, KeyFile), text))
 	must(t, host.Write(made))
 	log := slog.New(slog.DiscardHandler)
@@ -50,7 +50,7 @@ func newSleeper(t *testing.T, i *inn, signed time.Time) *sleeper {
 	}}
 }
 
-func longAgo() time.Time { return time.Now().Add(-4 * Life) }
+func longAgo() time.Time { return time.Now().Add(-4 * DefaultValidity) }
 
 // believed returns why the others do not believe the host now.
 func (s *sleeper) believed(t *testing.T) error {
@@ -76,7 +76,7 @@ func (s *sleeper) running(t *testing.T) string {
 	must(t, err)
 	l, err := tls.Listen("tcp", "127.0.0.1:0", &tls.Config{Certificates: []tls.Certificate{pair}})
 	must(t, err)
-	serve(t, NewDoor(s.Keyring, nil, &people{}, s.Log), l)
+	serve(t, NewJoinServer(s.Keyring, nil, &people{}, s.Log), l)
 	return "https://" + l.Addr().String()
 }
 
@@ -88,7 +88,7 @@ func wantRefusal(t *testing.T, err error, want string) {
 }
 
 func TestAHostWithItsKeyGetsCertificatesWithoutAMajority(t *testing.T) {
-	for what, signed := range map[string]time.Time{"ended": longAgo(), "from the future": time.Now().Add(Life)} {
+	for what, signed := range map[string]time.Time{"ended": longAgo(), "from the future": time.Now().Add(DefaultValidity)} {
 		s := newSleeper(t, newInn(t), signed)
 		if s.believed(t) == nil {
 			t.Fatalf("%s: it is believed", what)
@@ -111,7 +111,7 @@ func TestARemovedMemberGetsNoCertificates(t *testing.T) {
 		s := newSleeper(t, i, longAgo())
 		if slept { // only a third member knows, which cannot sign
 			l := listener(t, i.authority, Protocol)
-			serve(t, NewDoor(s.Keyring, nil, &people{removed: []member.ID{2}}, s.Log), l)
+			serve(t, NewJoinServer(s.Keyring, nil, &people{removed: []member.ID{2}}, s.Log), l)
 			i.cluster.all = append(i.cluster.all, member.Member{ID: 3, Name: "three", PeerURLs: []string{"https://" + l.Addr().String()}})
 		} else {
 			i.cluster.remove()
@@ -126,11 +126,11 @@ func TestARemovedMemberGetsNoCertificates(t *testing.T) {
 func TestAStrangerGetsNoCertificates(t *testing.T) {
 	i := newInn(t)
 	foreign, s := newSleeper(t, newInn(t), longAgo()), newSleeper(t, i, longAgo())
-	for what, change := range map[string]func(*Guest){
-		"another key":       func(g *Guest) { g.Key = foreign.guest.Key },
-		"another authority": func(g *Guest) { g.Key, g.Certificate = foreign.guest.Key, foreign.guest.Certificate },
-		"another member":    func(g *Guest) { g.Member = 1 },
-		"no certificate":    func(g *Guest) { g.Certificate = nil },
+	for what, change := range map[string]func(*JoinClient){
+		"another key":       func(g *JoinClient) { g.Key = foreign.guest.Key },
+		"another authority": func(g *JoinClient) { g.Key, g.Certificate = foreign.guest.Key, foreign.guest.Certificate },
+		"another member":    func(g *JoinClient) { g.Member = 1 },
+		"no certificate":    func(g *JoinClient) { g.Certificate = nil },
 	} {
 		t.Run(what, func(t *testing.T) {
 			g := *s.guest
@@ -199,13 +199,13 @@ func TestATokenGivesAMembersHostCertificatesAgain(t *testing.T) {
 	i := newInn(t)
 	s := newSleeper(t, i, longAgo())
 	token, _ := i.invite(t, time.Hour, 1)
-	gets := func(g *Guest) {
+	gets := func(g *JoinClient) {
 		t.Helper()
 		g.Token, g.Member = token, 2
 		must(t, g.Check(t.Context()))
 		a, err := ask(t, g)
 		must(t, err)
-		if !a.Votes || a.Member != 2 || a.Settings["shared"] != "yes" || believes(a.Certificates.Peer, a.Certificates.Members, time.Now().Add(Life/2)) != nil {
+		if !a.Votes || a.Member != 2 || a.Settings["shared"] != "yes" || believes(a.Certificates.Peer, a.Certificates.Members, time.Now().Add(DefaultValidity/2)) != nil {
 			t.Errorf("it is answered %+v", a)
 		}
 	}
@@ -234,7 +234,7 @@ func TestATokenIsTriedWithoutBeingUsed(t *testing.T) {
 	wantRefusal(t, g.Check(t.Context()), "there is a member called one already")
 	g.Name = "two"
 	must(t, g.Check(t.Context()))
-	if left, err := i.invitations.List(time.Now()); err != nil || len(left[0].Joiners) > 0 || len(i.cluster.Known().Members()) != 1 || g.Heard {
+	if left, err := i.invitations.List(time.Now()); err != nil || len(left[0].Hosts) > 0 || len(i.cluster.Known().Members()) != 1 || g.Sent {
 		t.Errorf("something has changed: %+v, %v", left[0], err)
 	}
 }
@@ -242,7 +242,7 @@ func TestATokenIsTriedWithoutBeingUsed(t *testing.T) {
 func TestATokenEndsWithTheMemberThatAskedForIt(t *testing.T) {
 	i := newInn(t)
 	i.cluster.removed = []member.ID{7}
-	token, _, err := i.invitations.MakeFor(7, []string{i.address}, time.Hour, 1, time.Now())
+	token, _, err := i.invitations.CreateFor(7, []string{i.address}, time.Hour, 1, time.Now())
 	must(t, err)
 	_, err = ask(t, guest(t, token, "two"))
 	wantRefusal(t, err, "member 7, which has been removed")
@@ -262,7 +262,7 @@ func TestHostsJoinAClusterThatWasMadeByAClockThatWasAhead(t *testing.T) {
 
 func TestCertificatesNameTheAddressesThatHostsConnectFrom(t *testing.T) {
 	i := newInn(t)
-	who := &applicant{Joiner: Joiner{Name: "two"}, host: "10.9.0.102", from: &net.TCPAddr{IP: net.IPv4(10, 9, 0, 2)}}
+	who := &applicant{JoinedHost: JoinedHost{Name: "two"}, host: "10.9.0.102", from: &net.TCPAddr{IP: net.IPv4(10, 9, 0, 2)}}
 	key, _, err := NewKey()
 	must(t, err)
 	who.key = key.Public()

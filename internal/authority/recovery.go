@@ -103,7 +103,7 @@ func (r *Recovery) ask(ctx context.Context, cert []byte, all []member.Member) er
 	if err != nil {
 		return err
 	}
-	guest := &Guest{PeerURL: secured(r.URLs[0]), Member: r.Self, Certificate: cert}
+	guest := &JoinClient{PeerURL: secured(r.URLs[0]), Member: r.Self, Certificate: cert}
 	if guest.Key, err = ParseKey(text); err != nil {
 		return fmt.Errorf("%s: %w", KeyFile, err)
 	}
@@ -162,10 +162,10 @@ func validAt(cert *x509.Certificate, now time.Time) bool {
 	return !now.Before(cert.NotBefore) && now.Before(cert.NotAfter)
 }
 
-// Revive signs this host's certificates anew if they have ended, as they do while a host is off
+// ReissueExpired signs this host's certificates anew if they have ended, as they do while a host is off
 // for long, or are good from later on, as a clock that was ahead makes them. Without good ones it
 // could not ask the others for anything.
-func (h *Host) Revive(a *Authority) error {
+func (h *Host) ReissueExpired(a *Authority) error {
 	_, err := h.revive(a)
 	return err
 }

@@ -12,7 +12,7 @@ import (
 // they will do: other members may not trust the authority of the new ones yet.
 func (h *Host) Refresh(made *Certificates, now time.Time) error {
 	next := *made
-	if present, err := h.Read(); err == nil && !present.Ended(now) && present.serveAs(made, now) {
+	if present, err := h.Read(); err == nil && !present.Expired(now) && present.serveAs(made, now) {
 		next.Peer, next.Client = present.Peer, present.Client
 	}
 	return h.Write(&next)

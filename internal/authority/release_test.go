@@ -55,7 +55,7 @@ func upgraded(t *testing.T, test func(*testing.T, *village)) {
 				broken: func(string, bool) bool { return false }, shown: map[string]*x509.Certificate{},
 			}
 			v.hosts = map[string]*Host{releasedURL: {
-				Files: files, InService: func(context.Context) error { return v.serve(releasedURL) }, now: func() time.Time { return v.now },
+				Files: files, Reload: func(context.Context) error { return v.serve(releasedURL) }, now: func() time.Time { return v.now },
 			}}
 			must(t, v.serve(releasedURL))
 			test(t, v)
@@ -93,11 +93,11 @@ func TestAnAuthorityOfVersion140KnowsItsPrograms(t *testing.T) {
 		list, err := a.programs()
 		must(t, err)
 		want := []Entry{
-			{Of: "user app", Ends: app.NotAfter, Serial: app.SerialNumber.Text(16)},
-			{Of: "user gone", Ends: gone.NotAfter, Serial: gone.SerialNumber.Text(16), Note: "revoked"},
+			{Of: "user app", NotAfter: app.NotAfter, Serial: app.SerialNumber.Text(16)},
+			{Of: "user gone", NotAfter: gone.NotAfter, Serial: gone.SerialNumber.Text(16), Note: "revoked"},
 		}
 		if !slices.EqualFunc(list, want, func(e, w Entry) bool {
-			return e.Of == w.Of && e.Serial == w.Serial && e.Note == w.Note && e.Ends.Unix() == w.Ends.Unix()
+			return e.Of == w.Of && e.Serial == w.Serial && e.Note == w.Note && e.NotAfter.Unix() == w.NotAfter.Unix()
 		}) {
 			t.Errorf("it lists %+v, want %+v", list, want)
 		}
@@ -113,10 +113,10 @@ func TestAnAuthorityOfVersion140KnowsItsInvitation(t *testing.T) {
 		t.Helper()
 		token, err := ParseToken(strings.TrimSpace(string(releasedFile(t, "token"))))
 		must(t, err)
-		if !token.IsOf(trusted(v.open().current().members)) {
+		if !token.MatchesCA(trusted(v.open().current().members)) {
 			t.Error("the token is of another authority")
 		}
-		i, err := NewInvitations(v.holder().Files).find(token.Secret)
+		i, err := NewTokenStore(v.holder().Files).find(token.Secret)
 		must(t, err)
 		must(t, i.admits(v.now, roll{}))
 		wantRefusal(t, i.admits(v.now.Add(time.Hour), roll{}), "the token ended")
@@ -131,7 +131,7 @@ func TestAnAuthorityOfVersion140SignsAndRenews(t *testing.T) {
 		t.Helper()
 		v.open() // it may write the keys anew
 		a := v.open()
-		if k := a.current(); k.life != Life || k.signers != "" {
+		if k := a.current(); k.life != DefaultValidity || k.signers != "" {
 			t.Errorf("certificates live for %v, and the signers are %q", k.life, k.signers)
 		}
 		key, _, err := NewKey()
@@ -139,7 +139,7 @@ func TestAnAuthorityOfVersion140SignsAndRenews(t *testing.T) {
 		made, err := a.SignClient(key.Public(), "new", time.Hour)
 		must(t, err)
 		must(t, believes(made.Certificate, releasedFile(t, "tls/clients.crt"), v.now))
-		v.now = v.now.Add(Life * 3 / 4)
+		v.now = v.now.Add(DefaultValidity * 3 / 4)
 		must(t, v.pass(a))
 		checkRenewed(t, v.holder(), v.now)
 		if list, err := v.holder().Revoked(); err != nil || !list.Has(releasedCertificate(t, "gone.crt")) {
@@ -156,7 +156,7 @@ func TestAnAuthorityOfVersion140SignsAndRenews(t *testing.T) {
 func TestAnAuthorityOfVersion140RenewsCertificatesThatHaveEnded(t *testing.T) {
 	upgraded(t, func(t *testing.T, v *village) {
 		t.Helper()
-		v.now = v.now.Add(8 * Life)
+		v.now = v.now.Add(8 * DefaultValidity)
 		if believes(v.certificates(releasedURL).Peer, releasedFile(t, "tls/members.crt"), v.now) == nil {
 			t.Fatal("the certificate has not ended")
 		}
@@ -167,13 +167,13 @@ func TestAnAuthorityOfVersion140RenewsCertificatesThatHaveEnded(t *testing.T) {
 		a.now = func() time.Time { return v.now }
 
 		// A host without the authority asks a signer.
-		host := &Host{Files: inMemory(t), InService: func(context.Context) error { return nil }, now: a.now}
+		host := &Host{Files: inMemory(t), Reload: func(context.Context) error { return nil }, now: a.now}
 		must(t, os.CopyFS(filepath.Join(host.Files.Root.Name(), TLSDirectory), os.DirFS(filepath.Join(released, TLSDirectory))))
 		empty, err := OpenKeyring(host.Files, log)
 		must(t, err)
 		l := listener(t, a, Protocol)
 		cluster := &people{all: append(slices.Clone(v.all), member.Member{ID: 2, Name: "two", PeerURLs: []string{"https://" + l.Addr().String()}}), leaderless: true}
-		serve(t, NewDoor(ring, NewInvitations(v.holder().Files), cluster, log), l)
+		serve(t, NewJoinServer(ring, NewTokenStore(v.holder().Files), cluster, log), l)
 		r := &Recovery{
 			Fleet: Fleet{Self: releasedMember, Host: host, Members: cluster.Members}, Keyring: empty, Known: cluster.Known,
 			URLs: []string{releasedURL}, Reached: func() bool { return false }, Log: log,
@@ -182,7 +182,7 @@ func TestAnAuthorityOfVersion140RenewsCertificatesThatHaveEnded(t *testing.T) {
 		checkRenewed(t, host, v.now)
 
 		// A signer helps itself.
-		must(t, v.holder().Revive(a))
+		must(t, v.holder().ReissueExpired(a))
 		checkRenewed(t, v.holder(), v.now)
 	})
 }

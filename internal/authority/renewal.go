@@ -35,13 +35,13 @@ type Remote interface {
 
 // Fleet is the hosts of all members.
 type Fleet struct {
-	Members func(ctx context.Context) ([]member.Member, error)
-	Had     func(member.ID) bool // whether an ID is or was that of a member
-	Self    member.ID
-	Host    *Host // this one
-	Remote  Remote
-	// Shown returns the certificate that a member shows on its port for members.
-	Shown func(ctx context.Context, urls []string) (*x509.Certificate, error)
+	Members    func(ctx context.Context) ([]member.Member, error)
+	EverMember func(member.ID) bool // whether an ID is or was that of a member
+	Self       member.ID
+	Host       *Host // this one
+	Remote     Remote
+	// ServedCertificate returns the certificate that a member shows on its port for members.
+	ServedCertificate func(ctx context.Context, urls []string) (*x509.Certificate, error)
 	// Sources is SourceAddresses.
 	Sources func(ctx context.Context, urls []string) []string
 	// Move tells the cluster that a member is at other URLs.
@@ -74,7 +74,7 @@ func (r *Renewal) Run(ctx context.Context) {
 		}
 		pause := min(max(before.life/100, shortestPause), longestPause)
 		switch {
-		case before.step != Steady || r.behind:
+		case before.step != Idle || r.behind:
 			pause = min(pause, time.Second)
 		case r.incomplete:
 			pause, retry = min(pause, retry), min(2*retry, longestPause)
@@ -107,7 +107,7 @@ func (r *Renewal) pass(ctx context.Context, told map[member.ID]string) error {
 	}
 	waiting := strings.Join(missing, "\n")
 	r.incomplete, r.behind = waiting != "" || r.short, waiting != "" && len(revoked) > 0
-	if before.plain && before.step == Replacing && waiting == "" {
+	if before.plain && before.step == SignNew && waiting == "" {
 		if moved, err := r.secureNext(ctx); moved || err != nil {
 			return err
 		}
@@ -139,7 +139,7 @@ func (r *Renewal) lookAtAll(ctx context.Context, all []member.Member, told map[m
 			m = r.withSources(ctx, m, all)
 		}
 		_, err := r.look(ctx, m)
-		if errors.Is(err, errors.ErrUnsupported) && r.Authority.current().step == Adopting {
+		if errors.Is(err, errors.ErrUnsupported) && r.Authority.current().step == Migrating {
 			err = errNotTaken
 		}
 		if errors.Is(err, errors.ErrUnsupported) {
@@ -203,7 +203,7 @@ func (r *Renewal) look(ctx context.Context, m member.Member) (*Certificates, err
 	if err := k.checkNewest(now, r.Authority.now()); err != nil {
 		return nil, err
 	}
-	if k.step == Adopting && !trusts(now.Members, signing(k.members)[0].cert) {
+	if k.step == Migrating && !trusts(now.Members, signing(k.members)[0].cert) {
 		return nil, errNotTaken
 	}
 	why, err := k.due(now, m, r.Authority.now())
@@ -252,7 +252,7 @@ func (f *Fleet) checkOwner(c *Certificates, m member.Member) error {
 	if err != nil {
 		return err
 	}
-	if id := MemberOf(cert); id != 0 && id != m.ID && f.Had(id) {
+	if id := MemberOf(cert); id != 0 && id != m.ID && f.EverMember(id) {
 		return errNotMadeFor(m)
 	}
 	return nil
@@ -265,10 +265,10 @@ func errNotMadeFor(m member.Member) error {
 // showsOld returns why a member would be cut off if the authority before were trusted no more; "": it would
 // not be. What it has on disk does not tell: a command on its host may write there, too.
 func (r *Renewal) showsOld(ctx context.Context, m member.Member, k *keys) (why string, err error) {
-	if k.step != Replacing {
+	if k.step != SignNew {
 		return "", nil // who trusts the authority before alone believes the next one by its bridge
 	}
-	cert, err := r.Shown(ctx, m.PeerURLs)
+	cert, err := r.ServedCertificate(ctx, m.PeerURLs)
 	if err == nil && cert.CheckSignatureFrom(k.members[0].cert) != nil {
 		why = "it shows a certificate of the authority before"
 	}

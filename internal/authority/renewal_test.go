@@ -18,8 +18,8 @@ func TestCertificatesAreRenewedAtTwoThirds(t *testing.T) {
 	for _, c := range []struct {
 		after   time.Duration
 		renewed bool
-	}{{Life / 2, false}, {2*Life/3 - 24*time.Hour, false}, {2 * Life / 3, true}} {
-		v.now = first.Add(-Life + c.after)
+	}{{DefaultValidity / 2, false}, {2*DefaultValidity/3 - 24*time.Hour, false}, {2 * DefaultValidity / 3, true}} {
+		v.now = first.Add(-DefaultValidity + c.after)
 		must(t, v.pass(a))
 		for url := range v.hosts {
 			if renewed := v.end(url).After(first.Add(time.Minute)); renewed != c.renewed {
@@ -60,8 +60,8 @@ func TestMembersOfARestoredClusterGetCertificatesForTheirNewIDs(t *testing.T) {
 
 func TestAHostThatWasOffForLongRevivesItself(t *testing.T) {
 	v := newVillage(t)
-	v.now = v.now.Add(2 * Life)
-	must(t, v.holder().Revive(v.open()))
+	v.now = v.now.Add(2 * DefaultValidity)
+	must(t, v.holder().ReissueExpired(v.open()))
 	if end := v.end(v.all[0].PeerURLs[0]); !end.After(v.now) {
 		t.Errorf("its certificate ended at %v", end)
 	}
@@ -70,10 +70,10 @@ func TestAHostThatWasOffForLongRevivesItself(t *testing.T) {
 func TestAHostWhoseClockWasAheadRevivesItself(t *testing.T) {
 	v := newVillage(t)
 	a, right := v.open(), v.now
-	v.now = right.Add(2 * Life)
-	must(t, v.holder().Revive(a))
+	v.now = right.Add(2 * DefaultValidity)
+	must(t, v.holder().ReissueExpired(a))
 	v.now = right
-	must(t, v.holder().Revive(a))
+	must(t, v.holder().ReissueExpired(a))
 	v.check("the clock was set")
 }
 
@@ -81,7 +81,7 @@ func TestAClockThatIsBehindCostsNoCertificate(t *testing.T) {
 	v := newVillage(t)
 	v.all = v.all[:1] // the others would not be reached
 	a, right := v.open(), v.now
-	v.now = right.Add(-2 * Life) // as a host without a battery starts
+	v.now = right.Add(-2 * DefaultValidity) // as a host without a battery starts
 	must(t, v.pass(a))
 	v.now = right
 	v.check("the clock was set")
@@ -89,7 +89,7 @@ func TestAClockThatIsBehindCostsNoCertificate(t *testing.T) {
 
 func TestAHostThatHasSleptForLongRevivesItselfWithoutTheOthers(t *testing.T) {
 	v := newVillage(t)
-	v.now = v.now.Add(2 * Life)
+	v.now = v.now.Add(2 * DefaultValidity)
 	v.restart()
 	r := &Recovery{Fleet: Fleet{Self: 1, Host: v.holder()}, Keyring: v.rings[urlOf("one")], Known: (&people{all: v.all}).Known}
 	must(t, r.look(t.Context()))

@@ -63,7 +63,7 @@ func TestARevokedCertificateIsKnownToAllMembersUntilItEnds(t *testing.T) {
 		v.now = v.now.Add(time.Second)
 		must(t, v.pass(a))
 	}
-	if r, err := a.Rotation(); err != nil || r.Step != Steady {
+	if r, err := a.Rotation(); err != nil || r.Step != Idle {
 		t.Errorf("the exchange waits for a program that is refused: %+v, %v", r, err)
 	}
 	v.now = v.now.Add(2 * time.Hour)

@@ -18,10 +18,10 @@ type Step string
 
 // The steps. Each ends when all members have in service what it brings.
 const (
-	Steady      Step = ""
-	Adopting    Step = "adopting"    // members that were there before the authority take its certificates, each by a command
-	Introducing Step = "introducing" // the next authority is trusted, too, and does not sign yet
-	Replacing   Step = "replacing"   // the next one signs, and the one before is trusted still
+	Idle      Step = ""
+	Migrating Step = "adopting"    // members that were there before the authority take its certificates, each by a command
+	TrustNew  Step = "introducing" // the next authority is trusted, too, and does not sign yet
+	SignNew   Step = "replacing"   // the next one signs, and the one before is trusted still
 )
 
 // Rotation is how far the exchange of the authority is, for people.
@@ -35,8 +35,8 @@ type Rotation struct {
 	// Until is when the authority before is forgotten, if all programs have new certificates: they
 	// have to take them into service. Zero: that waits for something else.
 	Until time.Time `json:"until,omitzero"`
-	// Elsewhere are authorities without keys that programs may have certificates from, and trust.
-	Elsewhere []string `json:"elsewhere,omitempty"`
+	// ExternalCAs are authorities without keys that programs may have certificates from, and trust.
+	ExternalCAs []string `json:"elsewhere,omitempty"`
 }
 
 // change replaces the keys on disk, and then in memory, if edit changes them. It runs under mu.
@@ -72,14 +72,14 @@ func (a *Authority) Wake() {
 // Rotate begins to exchange the authority. Renewal goes on with it, step by step. If that is
 // under way, nothing changes.
 func (a *Authority) Rotate() error {
-	if a.current().step != Steady {
+	if a.current().step != Idle {
 		return nil
 	}
 	return a.change(func(k *keys) error {
-		if k.step != Steady {
+		if k.step != Idle {
 			return nil
 		}
-		k.step = Introducing
+		k.step = TrustNew
 		k.generation++
 		for name, all := range map[string]*[]signer{members: &k.members, clients: &k.clients} {
 			next, err := newSigner(name, a.now(), *all)
@@ -113,7 +113,7 @@ func (s *signer) bridgeFrom(before signer) error {
 
 // advance goes to the next step, if all members have what the keys before them brought.
 func (a *Authority) advance(before *keys, waiting string, log *slog.Logger) error {
-	if before.step == Steady || before != a.current() {
+	if before.step == Idle || before != a.current() {
 		return nil
 	}
 	waiting = cmp.Or(waiting, before.unsigned())
@@ -125,7 +125,7 @@ func (a *Authority) advance(before *keys, waiting string, log *slog.Logger) erro
 	if waiting != "" {
 		return nil
 	}
-	if before.step == Introducing || before.step == Adopting {
+	if before.step == TrustNew || before.step == Migrating {
 		log.Info("all members trust the next authority; it signs from now on")
 		return a.replace()
 	}
@@ -141,10 +141,10 @@ func (a *Authority) advance(before *keys, waiting string, log *slog.Logger) erro
 // replace lets the next authority sign.
 func (a *Authority) replace() error {
 	return a.change(func(k *keys) error {
-		if k.step == Replacing || k.step == Steady {
+		if k.step == SignNew || k.step == Idle {
 			return nil
 		}
-		k.step = Replacing
+		k.step = SignNew
 		slices.Reverse(k.members)
 		if !k.clients[0].foreign { // else programs would believe no member any more
 			slices.Reverse(k.clients)
@@ -156,7 +156,7 @@ func (a *Authority) replace() error {
 // drop ends the trust in the authority before.
 func (a *Authority) drop(forPrograms bool) error {
 	return a.change(func(k *keys) error {
-		if k.step != Replacing {
+		if k.step != SignNew {
 			return nil
 		}
 		only := func(all []signer) []signer {
@@ -166,21 +166,21 @@ func (a *Authority) drop(forPrograms bool) error {
 		}
 		k.members, k.plain = only(k.members), false
 		if forPrograms {
-			k.clients, k.step = only(k.clients), Steady
+			k.clients, k.step = only(k.clients), Idle
 		}
 		return nil
 	})
 }
 
-// Skip goes to the next step, whoever does not have yet what this one brings. Members that were
+// ForceStep goes to the next step, whoever does not have yet what this one brings. Members that were
 // away for the last step, and programs with old certificates, are cut off by it.
-func (a *Authority) Skip() error {
+func (a *Authority) ForceStep() error {
 	switch a.current().step {
-	case Adopting:
+	case Migrating:
 		return errors.New("members have not taken the cluster's certificates yet, and would be cut off: run \"kvd cluster join\" on their hosts, or remove them")
-	case Introducing:
+	case TrustNew:
 		return a.replace()
-	case Replacing:
+	case SignNew:
 		if behind, err := a.showClients(); behind || err != nil {
 			return err
 		}
@@ -247,11 +247,11 @@ func (a *Authority) Rotation() (Rotation, error) {
 	r := Rotation{Step: a.keys.step, Waiting: a.waiting, Members: len(a.keys.members) > 1 || a.keys.plain}
 	for _, s := range a.keys.clients {
 		if a.keys.clients[0].foreign && s.foreign {
-			r.Elsewhere = append(r.Elsewhere, s.cert.Subject.CommonName)
+			r.ExternalCAs = append(r.ExternalCAs, s.cert.Subject.CommonName)
 		}
 	}
 	a.mu.Unlock()
-	if r.Step != Replacing {
+	if r.Step != SignNew {
 		return r, nil
 	}
 	programs, until, err := a.outdated()

@@ -18,7 +18,7 @@ func (v *village) rotate() (passes int) {
 		v.now = v.now.Add(time.Second)
 		must(v.t, v.pass(a))
 		v.check(fmt.Sprintf("pass %d", passes))
-		if r, err := a.Rotation(); err != nil || !r.Members && (r.Step == Steady || len(r.Programs) > 0) {
+		if r, err := a.Rotation(); err != nil || !r.Members && (r.Step == Idle || len(r.Programs) > 0) {
 			must(v.t, err)
 			return passes
 		}
@@ -65,7 +65,7 @@ func TestAnExchangeWaitsUntilMembersShowWhatTheyHave(t *testing.T) {
 	late := v.all[2].PeerURLs[0]
 	a := v.open()
 	must(t, a.Rotate())
-	for a.current().step == Introducing {
+	for a.current().step == TrustNew {
 		must(t, v.pass(a))
 	}
 	const times = 3
@@ -93,7 +93,7 @@ func TestAMemberTellsWhatItHasInService(t *testing.T) {
 	v := newVillage(t)
 	a, m := v.open(), v.all[2]
 	host, serves := v.hosts[m.PeerURLs[0]], 0
-	host.InService = func(context.Context) error {
+	host.Reload = func(context.Context) error {
 		if serves++; serves < 3 {
 			return errors.New("busy")
 		}
@@ -123,15 +123,15 @@ func TestAnExchangeWaitsForWhoIsAway(t *testing.T) {
 	for range 5 {
 		must(t, v.pass(a))
 	}
-	if r, err := a.Rotation(); err != nil || r.Step != Introducing || !strings.Contains(r.Waiting, "member three") {
+	if r, err := a.Rotation(); err != nil || r.Step != TrustNew || !strings.Contains(r.Waiting, "member three") {
 		t.Errorf("it is at %+v, %v", r, err)
 	}
-	must(t, a.Skip())
+	must(t, a.ForceStep())
 	for range 5 {
 		must(t, v.pass(a))
 		v.check("a member was away")
 	}
-	if r, err := a.Rotation(); err != nil || r.Step != Replacing || !r.Members {
+	if r, err := a.Rotation(); err != nil || r.Step != SignNew || !r.Members {
 		t.Errorf("it is at %+v, %v", r, err)
 	}
 	v.broken = func(string, bool) bool { return false }
@@ -143,7 +143,7 @@ func TestProgramsAreNotCutOffByAnExchange(t *testing.T) {
 	a := v.open()
 	key, _, err := NewKey()
 	must(t, err)
-	app, err := a.SignClient(key.Public(), "app", Life)
+	app, err := a.SignClient(key.Public(), "app", DefaultValidity)
 	must(t, err)
 	v.rotate()
 	url := v.all[1].PeerURLs[0]
@@ -159,7 +159,7 @@ func TestProgramsAreNotCutOffByAnExchange(t *testing.T) {
 		t.Errorf("it is at %+v, %v", r, err)
 	}
 	v.now = v.now.Add(time.Second)
-	fresh, err := a.SignClient(key.Public(), "app", Life)
+	fresh, err := a.SignClient(key.Public(), "app", DefaultValidity)
 	must(t, err)
 	for range 3 {
 		must(t, v.pass(a))
@@ -171,7 +171,7 @@ func TestProgramsAreNotCutOffByAnExchange(t *testing.T) {
 	for range 3 {
 		must(t, v.pass(a))
 	}
-	if r, err := a.Rotation(); err != nil || r.Step != Steady {
+	if r, err := a.Rotation(); err != nil || r.Step != Idle {
 		t.Errorf("it does not end when the program has a new certificate: %+v, %v", r, err)
 	}
 	if err := works(fresh); err != nil {

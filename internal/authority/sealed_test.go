@@ -22,13 +22,13 @@ func TestSealedKeysAreOfUseWithTheirSecretAlone(t *testing.T) {
 	a.now = func() time.Time { return v.now }
 	must(t, a.Rotate())
 	must(t, v.pass(a))
-	if again, err := Open(sealed); err != nil || again.current().step != Replacing {
+	if again, err := Open(sealed); err != nil || again.current().step != SignNew {
 		t.Errorf("it is not read again: %v", err)
 	}
-	if _, err := NewInvitations(files).List(v.now); err != nil {
+	if _, err := NewTokenStore(files).List(v.now); err != nil {
 		t.Error(err)
 	}
-	if _, _, err := NewInvitations(files).Make([]string{"127.0.0.1:1"}, time.Hour, 1, v.now); err != nil {
+	if _, _, err := NewTokenStore(files).Create([]string{"127.0.0.1:1"}, time.Hour, 1, v.now); err != nil {
 		t.Errorf("an invitation takes no key: %v", err)
 	}
 	for want, secret := range map[string][]byte{

@@ -61,8 +61,8 @@ func ParseToken(word string) (t Token, err error) {
 	return t, nil
 }
 
-// IsOf reports whether the token is of the cluster whose authorities are in a text in PEM.
-func (t Token) IsOf(trusted []byte) bool {
+// MatchesCA reports whether the token is of the cluster whose authorities are in a text in PEM.
+func (t Token) MatchesCA(trusted []byte) bool {
 	for block, rest := pem.Decode(trusted); block != nil; block, rest = pem.Decode(rest) {
 		if sha256.Sum256(block.Bytes) == t.Fingerprint {
 			return true

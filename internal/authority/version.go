@@ -32,9 +32,9 @@ func (k *keys) version() version {
 // progress grows with each step of a rotation.
 func (k *keys) progress() int {
 	switch {
-	case k.step == Steady:
+	case k.step == Idle:
 		return 4
-	case k.step != Replacing:
+	case k.step != SignNew:
 		return 0
 	}
 	progress := 1

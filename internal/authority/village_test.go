@@ -55,7 +55,7 @@ func newVillage(t *testing.T, more ...string) *village {
 		url := "https://" + name + ":2380"
 		v.all = append(v.all, member.Member{ID: member.ID(i + 1), Name: name, PeerURLs: []string{url}})
 		v.hosts[url] = &Host{
-			Files: inMemory(t), InService: func(context.Context) error { return v.serve(url) }, now: func() time.Time { return v.now },
+			Files: inMemory(t), Reload: func(context.Context) error { return v.serve(url) }, now: func() time.Time { return v.now },
 		}
 	}
 	must(t, Create(v.holder().Files, v.now))
@@ -154,7 +154,7 @@ func (v *village) Authority(_ context.Context, urls []string, page string, body 
 // renewal returns what runs on the first host.
 func (v *village) renewal(a *Authority) *Renewal {
 	return &Renewal{
-		Fleet:     Fleet{Members: v.Members, Had: v.Had, Self: v.all[0].ID, Host: v.holder(), Remote: v, Shown: v.Shown, Sources: func(context.Context, []string) []string { return nil }},
+		Fleet:     Fleet{Members: v.Members, EverMember: v.Had, Self: v.all[0].ID, Host: v.holder(), Remote: v, ServedCertificate: v.Shown, Sources: func(context.Context, []string) []string { return nil }},
 		Authority: a, Log: slog.New(slog.DiscardHandler),
 	}
 }

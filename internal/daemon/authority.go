@@ -29,7 +29,7 @@ const surveyLimit = 2 * time.Second
 type clusterAuthority struct {
 	m           *memberRole
 	keyring     *signing.Keyring
-	invitations *signing.Invitations
+	invitations *signing.TokenStore
 }
 
 // hasOwnCertificates reports whether the member shows what its cluster's authority signs.
@@ -60,14 +60,14 @@ func (m *memberRole) openAuthority() error {
 	if err != nil {
 		return errors.Join(refuseFile(m.config.Member.DataDir, "the cluster's authority", err), root.Close())
 	}
-	m.authority, m.guests = &clusterAuthority{m, keyring, signing.NewInvitations(files)}, listen.NewGuests()
+	m.authority, m.guests = &clusterAuthority{m, keyring, signing.NewTokenStore(files)}, listen.NewGuests()
 	return nil
 }
 
 // elsewhere reports whether the cluster's hosts bring certificates of their own.
 func (c *clusterAuthority) elsewhere() bool {
 	a := c.keyring.Authority()
-	return a != nil && a.Elsewhere()
+	return a != nil && a.External()
 }
 
 // holders returns the members that can sign and answer in time, and their policy.
@@ -128,7 +128,7 @@ func (m *memberRole) serveAuthority() {
 	if m.authority == nil {
 		return
 	}
-	door := signing.NewDoor(m.authority.keyring, m.authority.invitations, joinable{m}, m.log)
+	door := signing.NewJoinServer(m.authority.keyring, m.authority.invitations, joinable{m}, m.log)
 	m.services.start("joining hosts", func(ctx context.Context) error { return door.Serve(ctx, m.guests) })
 }
 

@@ -80,7 +80,7 @@ func (c *clusterAuthority) invite(r *http.Request) (any, error) {
 	}
 	var faults []error
 	for _, m := range c.otherHolders(r.Context()) {
-		made, err := signing.AskPage[*invitationAnswer](r.Context(), c.m.transport.Client(), m.PeerURLs, invitePage, wanted)
+		made, err := signing.CallPage[*invitationAnswer](r.Context(), c.m.transport.Client(), m.PeerURLs, invitePage, wanted)
 		if err == nil {
 			c.m.log.Info("hosts may join the cluster", "invitation", made.ID, "at", m.Name, "by", listen.UserOf(r))
 			return made, nil
@@ -119,12 +119,12 @@ func (c *clusterAuthority) inviteHere(wanted invitationRequest, from member.ID, 
 	for _, u := range c.m.config.Advertise.Peer {
 		addresses = append(addresses, u.Host)
 	}
-	token, made, err := c.invitations.MakeFor(from, addresses, life, wanted.Uses, time.Now())
+	token, made, err := c.invitations.CreateFor(from, addresses, life, wanted.Uses, time.Now())
 	if err != nil {
 		return nil, err
 	}
-	c.m.log.Info("hosts may join the cluster", "invitation", made.ID(), "until", made.Ends, "hosts", made.Uses, "by", by)
-	return &invitationAnswer{ID: made.ID(), Token: token.String(), Ends: made.Ends, Uses: made.Uses}, nil
+	c.m.log.Info("hosts may join the cluster", "invitation", made.ID(), "until", made.Expires, "hosts", made.Uses, "by", by)
+	return &invitationAnswer{ID: made.ID(), Token: token.String(), Ends: made.Expires, Uses: made.Uses}, nil
 }
 
 // listInvitations returns those of all holders that answer.
@@ -135,7 +135,7 @@ func (c *clusterAuthority) listInvitations(r *http.Request) (any, error) {
 	}
 	all, err := c.invitationsHere()
 	for _, m := range others {
-		theirs, failed := signing.AskPage[[]invitationAnswer](r.Context(), c.m.transport.Client(), m.PeerURLs, invitationsPage, struct{}{})
+		theirs, failed := signing.CallPage[[]invitationAnswer](r.Context(), c.m.transport.Client(), m.PeerURLs, invitationsPage, struct{}{})
 		all, err = append(all, theirs...), errors.Join(err, failed)
 	}
 	slices.SortStableFunc(all, func(a, b invitationAnswer) int { return a.Ends.Compare(b.Ends) })
@@ -146,8 +146,8 @@ func (c *clusterAuthority) invitationsHere() ([]invitationAnswer, error) {
 	found, err := c.invitations.List(time.Now())
 	all := []invitationAnswer{}
 	for _, i := range found {
-		a := invitationAnswer{ID: i.ID(), Ends: i.Ends, Uses: i.Uses}
-		for _, j := range i.Joiners {
+		a := invitationAnswer{ID: i.ID(), Ends: i.Expires, Uses: i.Uses}
+		for _, j := range i.Hosts {
 			a.Joiners = append(a.Joiners, strings.Join([]string{j.Name, j.URL}, "="))
 		}
 		all = append(all, a)
@@ -159,11 +159,11 @@ func (c *clusterAuthority) invitationsHere() ([]invitationAnswer, error) {
 func (c *clusterAuthority) uninvite(r *http.Request) (any, error) {
 	id := r.PathValue("id")
 	done, err := c.uninviteHere(id, listen.UserOf(r))
-	if !errors.Is(err, signing.ErrNoInvitation) {
+	if !errors.Is(err, signing.ErrNoSuchToken) {
 		return done, err
 	}
 	for _, m := range c.otherHolders(r.Context()) {
-		if done, err := signing.AskPage[*invitationAnswer](r.Context(), c.m.transport.Client(), m.PeerURLs, uninvitePage, id); err == nil {
+		if done, err := signing.CallPage[*invitationAnswer](r.Context(), c.m.transport.Client(), m.PeerURLs, uninvitePage, id); err == nil {
 			return done, nil
 		}
 	}

@@ -114,7 +114,7 @@ func TestEachHostInvites(t *testing.T) {
 	must(t, err)
 	key, _, err := signing.NewKey()
 	must(t, err)
-	guest := &signing.Guest{Token: token, Key: key, Name: "four", PeerURL: "https://127.0.0.1:1"}
+	guest := &signing.JoinClient{Token: token, Key: key, Name: "four", PeerURL: "https://127.0.0.1:1"}
 	must(t, guest.Check(t.Context()))
 	for _, m := range c {
 		answers(m, http.MethodGet, "invitations", "", http.StatusOK, made.ID)
@@ -160,9 +160,9 @@ func TestCertificatesOfProgramsThatEndAreWarnedOf(t *testing.T) {
 	must(t, err)
 	made, err := a.SignClient(key.Public(), "app", 365*24*time.Hour)
 	must(t, err)
-	want := fmt.Sprintf("kvd_authority_client_certificate_expiry_timestamp_seconds app %d\nkvd_authority_signer 1\n", made.Ends.Unix())
+	want := fmt.Sprintf("kvd_authority_client_certificate_expiry_timestamp_seconds app %d\nkvd_authority_signer 1\n", made.NotAfter.Unix())
 	for left, warned := range map[time.Duration]bool{expiryNotice + time.Hour: false, expiryNotice - time.Hour: true} {
-		warnings, metrics := watched(t, files, made.Ends.Add(-left))
+		warnings, metrics := watched(t, files, made.NotAfter.Add(-left))
 		if strings.Contains(warnings, "kvctl client-certificate app") != warned || metrics != want {
 			t.Errorf("%v before the end: %s\n%s", left, warnings, metrics)
 		}

@@ -50,7 +50,7 @@ func (c *clusterAuthority) warn(ctx context.Context, now time.Time, members int)
 		log.Warn("it is not known when the certificates of programs end", "error", err)
 	}
 	for _, e := range ending {
-		if left := e.At.Sub(now); left < notice(e.Life) {
+		if left := e.At.Sub(now); left < notice(e.Validity) {
 			log.LogAttrs(ctx, slog.LevelWarn, fmt.Sprintf("the certificate of user %s expires soon: renew it (kvctl client-certificate %[1]s), or revoke it if nobody needs it", e.User),
 				sd.Message(sd.MessageExpires), slog.Time("not-after", e.At), slog.Int("days-left", days(left)))
 		}

@@ -49,16 +49,16 @@ func openCertificates(m *memberRole) (*ownCertificates, error) {
 		return nil, err
 	}
 	c := &ownCertificates{m: m}
-	c.host = &signing.Host{Files: signing.Files{Root: root, UID: -1, GID: -1}, InService: c.reload}
+	c.host = &signing.Host{Files: signing.Files{Root: root, UID: -1, GID: -1}, Reload: c.reload}
 	if a := m.authority.keyring.Authority(); a != nil {
-		if err := c.host.Revive(a); err != nil {
+		if err := c.host.ReissueExpired(a); err != nil {
 			return nil, errors.Join(refuseFile(m.config.Member.DataDir, "renew this member's own certificates", err), root.Close())
 		}
 	}
 	if err := c.readRevoked(); err != nil {
 		return nil, errors.Join(refuseFile(m.config.Member.DataDir, "this member's own certificates", err), root.Close())
 	}
-	if err := c.host.Settle(); err != nil {
+	if err := c.host.FinishMigration(); err != nil {
 		return nil, errors.Join(err, root.Close())
 	}
 	if c.plain, err = findPlainPeers(m); err != nil {
@@ -84,11 +84,11 @@ func (c *ownCertificates) shown(f listen.Files) listen.Files {
 		_, err := os.Stat(filepath.Join(dir, name))
 		return err == nil
 	}
-	if there(signing.GuestsFile) {
-		f.GuestCert, f.GuestKey = filepath.Join(dir, signing.GuestsFile), filepath.Join(dir, signing.KeyFile)
+	if there(signing.JoinCertFile) {
+		f.GuestCert, f.GuestKey = filepath.Join(dir, signing.JoinCertFile), filepath.Join(dir, signing.KeyFile)
 	}
-	if there(signing.BeforeFile) {
-		f.Cert = filepath.Join(dir, signing.BeforeFile)
+	if there(signing.PreviousCertFile) {
+		f.Cert = filepath.Join(dir, signing.PreviousCertFile)
 		f.Key = f.Cert
 	}
 	return f
@@ -143,7 +143,7 @@ func (c *ownCertificates) membersChanged() {
 // fleet returns the hosts of all members.
 func (c *ownCertificates) fleet() signing.Fleet {
 	return signing.Fleet{
-		Members: joinable{c.m}.Members, Had: c.had, Self: c.m.opened.ID, Host: c.host, Remote: c.m.transport.Client(), Shown: c.shownBy,
+		Members: joinable{c.m}.Members, EverMember: c.had, Self: c.m.opened.ID, Host: c.host, Remote: c.m.transport.Client(), ServedCertificate: c.shownBy,
 		Sources: signing.SourceAddresses, Move: c.m.api.MoveMember,
 	}
 }

@@ -51,7 +51,7 @@ func (c *ownCertificates) setPolicy(r *http.Request, keys *signing.Authority) (a
 		return nil, err
 	}
 	now := keys.Policy()
-	c.m.log.Info("the policy of the cluster's authority is set", "signers", now.Signers, "life", now.Life, "by", listen.UserOf(r))
+	c.m.log.Info("the policy of the cluster's authority is set", "signers", now.Signers, "life", now.Validity, "by", listen.UserOf(r))
 	return now, nil
 }
 
@@ -67,7 +67,7 @@ func (c *ownCertificates) rotate(r *http.Request, keys *signing.Authority) (any,
 	case wanted.Begin:
 		err = keys.Rotate()
 	case wanted.Now:
-		err = keys.Skip()
+		err = keys.ForceStep()
 	}
 	if err != nil {
 		return nil, err
@@ -92,12 +92,12 @@ func (c *ownCertificates) revoke(r *http.Request, keys *signing.Authority) (any,
 
 // company tells what a company's authority has signed of the cluster's, and what it is to sign.
 func (c *ownCertificates) company(_ *http.Request, keys *signing.Authority) (any, error) {
-	return keys.Company()
+	return keys.ParentCA()
 }
 
 // certify takes what a company's authority has signed of the cluster's.
 func (c *ownCertificates) certify(r *http.Request, keys *signing.Authority) (any, error) {
-	var made signing.CompanyState
+	var made signing.ParentCAState
 	if err := json.NewDecoder(http.MaxBytesReader(nil, r.Body, 64<<10)).Decode(&made); err != nil {
 		return nil, err
 	}
@@ -109,7 +109,7 @@ func (c *ownCertificates) certify(r *http.Request, keys *signing.Authority) (any
 		return nil, err
 	}
 	c.m.log.Info("a company's authority has signed the cluster's", "by", listen.UserOf(r))
-	return keys.Company()
+	return keys.ParentCA()
 }
 
 func (c *ownCertificates) listCertificates(r *http.Request) (any, error) {
@@ -161,7 +161,7 @@ func (c *ownCertificates) signClient(r *http.Request, keys *signing.Authority) (
 	if err != nil {
 		return nil, err
 	}
-	c.m.log.Info("made a certificate for a program", "user", q.User, "not-after", made.Ends, "by", listen.UserOf(r))
+	c.m.log.Info("made a certificate for a program", "user", q.User, "not-after", made.NotAfter, "by", listen.UserOf(r))
 	return made, nil
 }
 

@@ -117,7 +117,7 @@ func startSecured(t *testing.T) securedCluster {
 		c, all = append(c, m), append(all, name+"=https://"+m.peer)
 	}
 	must(t, signing.Create(c[0].files, time.Now()))
-	c[0].setLife(t, signing.Life, firstLife)
+	c[0].setLife(t, signing.DefaultValidity, firstLife)
 	a, err := signing.Open(c[0].files)
 	must(t, err)
 	for _, m := range c {
@@ -281,11 +281,11 @@ func TestNoCallFailsWhileCertificatesAndAuthorityAreExchanged(t *testing.T) {
 	post(`{"begin":true}`)
 	waitLong(t, "members trust the next authority alone", func() bool {
 		r := post(`{}`)
-		return r.Step == signing.Replacing && !r.Members && slices.Equal(r.Programs, []string{"app"})
+		return r.Step == signing.SignNew && !r.Members && slices.Equal(r.Programs, []string{"app"})
 	})
 	l.goesOn() // by the certificate that the authority before has signed
 	l.end()
-	if r := post(`{"now":true}`); r.Step != signing.Steady {
+	if r := post(`{"now":true}`); r.Step != signing.Idle {
 		t.Errorf("it is at %+v", r)
 	}
 	stolen.areEnded(t)

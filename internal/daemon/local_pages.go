@@ -65,7 +65,7 @@ func (p localPages) table() []localPage {
 		rows = append(rows, localPage{"GET /kvd/cluster/files", toLook, inJSON(c.certificateFiles)})
 	case a.elsewhere():
 		for _, row := range signed {
-			row.serve = inJSON(func(*http.Request) (any, error) { return nil, signing.ErrElsewhere })
+			row.serve = inJSON(func(*http.Request) (any, error) { return nil, signing.ErrExternal })
 			rows = append(rows, row)
 		}
 	}

@@ -35,7 +35,7 @@ type plainPeers struct {
 
 // findPlainPeers returns nil if the port speaks what its URLs say.
 func findPlainPeers(m *memberRole) (*plainPeers, error) {
-	file := filepath.Join(m.config.Member.DataDir, signing.TLSDirectory, signing.PlainFile)
+	file := filepath.Join(m.config.Member.DataDir, signing.TLSDirectory, signing.PlaintextFile)
 	if _, err := os.Stat(file); errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
 	} else if err != nil {
