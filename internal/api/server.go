@@ -98,7 +98,7 @@ func New(o Options, p Dependencies) *Server {
 		Track: listen.Track, Connect: c.accounts.connect, Unsent: c.o.Unsent,
 		MaxMessage: c.o.MaxRequestBytes + overhead, MaxHeaderBytes: headerBytes, MaxStreams: c.o.MaxStreams, MaxOpenBytes: c.o.OpenRequestBytes,
 		KeepAliveMin: c.o.KeepAliveMin, KeepAlive: c.o.KeepAlive, KeepAliveTimeout: c.o.KeepAliveTimeout,
-		Grace: c.o.Grace, Ending: s.end, Stopped: errStopped, Dismissal: listen.Dismissal,
+		Grace: c.o.Grace, Ending: s.end, Stopped: errStopped, Dismissal: listen.Dismissal, MayPing: listen.OffersHTTP1,
 	})
 	return s
 }

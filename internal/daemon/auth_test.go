@@ -93,9 +93,9 @@ func TestACertificateSaysWhoCalls(t *testing.T) {
 	says(t, "ghost compacts", compact(ctx, ghost), codes.FailedPrecondition, "etcdserver: user name not found")
 	says(t, "a certificate without a name", put(ctx, nameless, "a"), codes.InvalidArgument, userEmpty)
 
-	versatile := ca.dialAs(t, "ann", d.client(t), "http/1.1") // as a proxy for gRPC and for other things
-	must(t, put(ctx, versatile, "a"))
-	says(t, "ann puts z as one that offers HTTP/1, too", put(ctx, versatile, "z"), codes.PermissionDenied, denied)
+	offersBoth := ca.dialAs(t, "ann", d.client(t), "http/1.1") // as a proxy for gRPC and for other things
+	must(t, put(ctx, offersBoth, "a"))
+	says(t, "ann puts z as one that offers HTTP/1, too", put(ctx, offersBoth, "z"), codes.PermissionDenied, denied)
 
 	// What comes through the JSON gateway has the gateway's certificate, and no name.
 	gateway := metadata.AppendToOutgoingContext(ctx, "grpcgateway-accept", "application/json")

@@ -19,11 +19,11 @@ import (
 )
 
 // stranger connects to a port over TLS; h2 says to speak HTTP/2.
-func stranger(t *testing.T, a *authority, address string, h2 bool) *tls.Conn {
+func stranger(t *testing.T, a *authority, address string, h2 bool, also ...string) *tls.Conn {
 	t.Helper()
 	config := &tls.Config{RootCAs: a.pool}
 	if h2 {
-		config.NextProtos = []string{"h2"}
+		config.NextProtos = append(also, "h2")
 	}
 	conn, err := tls.DialWithDialer(&net.Dialer{Timeout: patience}, "tcp", address, config)
 	must(t, err)
@@ -43,9 +43,9 @@ func ends(t *testing.T, conn net.Conn, subject string) string {
 }
 
 // greeted has sent the beginning of HTTP/2.
-func greeted(t *testing.T, a *authority, address string) (*tls.Conn, *http2.Framer) {
+func greeted(t *testing.T, a *authority, address string, also ...string) (*tls.Conn, *http2.Framer) {
 	t.Helper()
-	conn := stranger(t, a, address, true)
+	conn := stranger(t, a, address, true, also...)
 	_, err := io.WriteString(conn, http2.ClientPreface)
 	must(t, err)
 	f := http2.NewFramer(conn, conn)

@@ -37,7 +37,9 @@ func (p *process) serveClients(name string, web *gateway.Gateway, server rpcServ
 	if len(p.ports.http) == 0 { // else the other ports are for gRPC alone
 		server.Web(p.logPanics(handler))
 	}
-	listeners := append(p.serveWeb(handler), p.serveLocal(handler)...)
+	listeners, forWeb := p.splitClients()
+	p.serveHTTP("client HTTP", handler, forWeb, nil)
+	listeners = append(listeners, p.serveLocal(handler)...)
 	p.services.start(name, func(ctx context.Context) error { return server.Run(ctx, listeners...) })
 }
 
@@ -52,23 +54,6 @@ func (p *process) logPanics(handler http.Handler) http.Handler {
 		}()
 		handler.ServeHTTP(w, r)
 	})
-}
-
-// serveWeb serves on the client ports what is not gRPC, and returns the listeners for
-// what is. Where one port has both, so may one connection.
-func (p *process) serveWeb(handler http.Handler) (forRPCs []net.Listener) {
-	forRPCs, web := p.splitClients()
-	if len(p.splits) == 0 {
-		p.serveHTTP("client HTTP", handler, web)
-		return forRPCs
-	}
-	c, inside := p.config, listen.NewInside()
-	calls := &gateway.Calls{
-		Dial: inside.Dial, Stall: c.Watch.StallTimeout, MaxStreams: c.Limits.ConcurrentStreams,
-		Ping: c.GRPC.KeepAliveInterval, PingWait: c.GRPC.KeepAliveTimeout,
-	}
-	p.serveHTTP("client HTTP", handler, web, calls.Prepare)
-	return append(forRPCs, p.budgeted(inside))
 }
 
 // splitClients returns the listeners for gRPC and for HTTP/1 behind the client ports.
@@ -102,21 +87,19 @@ func (p *process) budgeted(l net.Listener) net.Listener {
 
 // serveMetrics answers on the metrics ports, which say how far a start has come.
 func (p *process) serveMetrics(web *gateway.Gateway) {
-	p.serveHTTP("metrics", web.Metrics(), listeners(p.ports.metrics))
+	p.serveHTTP("metrics", web.Metrics(), listeners(p.ports.metrics), nil)
 }
 
-// serveHTTP answers on listeners. Each of prepare, if given, changes the server before
+// serveHTTP answers on listeners. Prepare, if not nil, changes the server before
 // it serves.
-func (p *process) serveHTTP(name string, handler http.Handler, on []net.Listener, prepare ...func(*http.Server)) {
+func (p *process) serveHTTP(name string, handler http.Handler, on []net.Listener, prepare func(*http.Server)) {
 	if len(on) == 0 {
 		return
 	}
 	prepareAll := func(server *http.Server) {
-		listen.KeepTLS(server)
-		for _, f := range prepare {
-			f(server)
+		if prepare != nil {
+			prepare(server)
 		}
-		listen.TellDismissed(server)
 		server.ErrorLog = slog.NewLogLogger(p.log.Handler(), slog.LevelDebug)
 	}
 	p.services.start(name, func(ctx context.Context) error { return gateway.Serve(ctx, handler, prepareAll, on...) })

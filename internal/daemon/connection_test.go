@@ -48,10 +48,11 @@ func TestWhoPingsTooOftenIsSentAway(t *testing.T) {
 	a.leaf(t, "now", "127.0.0.1")
 	for _, c := range []struct {
 		least string
+		also  []string // protocols that the client offers: a reverse proxy has its own rules for pings
 		away  bool
-	}{{"1h", true}, {"1ns", false}} {
+	}{{"1h", nil, true}, {"1ns", nil, false}, {"1h", []string{"http/1.1"}, false}} {
 		d := start(t, append(secureFlags(a, t.TempDir()), "--grpc-keepalive-min-time="+c.least)...)
-		conn, f := greeted(t, a, d.client(t))
+		conn, f := greeted(t, a, d.client(t), c.also...)
 		must(t, f.WriteSettingsAck())
 		must(t, f.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: headers("/etcdserverpb.Watch/Watch"), EndHeaders: true}))
 		pings, away := 0, false

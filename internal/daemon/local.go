@@ -90,7 +90,7 @@ func (p *process) serveLocal(handler http.Handler) (forRPCs []net.Listener) {
 		for path, page := range p.localPages {
 			mux.Handle(path, page)
 		}
-		p.serveHTTP("local HTTP", mux, []net.Listener{split.HTTP}, listen.KeepUser)
+		p.serveHTTP("local HTTP", mux, []net.Listener{split.HTTP}, nil)
 		forRPCs = append(forRPCs, p.budgeted(split.GRPC))
 	}
 	return forRPCs

@@ -7,6 +7,10 @@ import (
 	"net/http"
 	"strings"
 	"testing"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 )
 
 // onlyHTTP2 returns a client that offers nothing but h2, as health checks of some load balancers do.
@@ -92,5 +96,62 @@ func TestPortsForGRPCAloneStaySo(t *testing.T) {
 	must(t, err)
 	if status, _, body := tell(t, onlyHTTP2(ca), r); status != http.StatusUnsupportedMediaType {
 		t.Errorf("%d: %s", status, body)
+	}
+}
+
+// TestWhoOffersBothProtocolsMayCallAndRequestOnOneConnection, as reverse proxies do.
+func TestWhoOffersBothProtocolsMayCallAndRequestOnOneConnection(t *testing.T) {
+	ca := newAuthority(t)
+	ca.leaf(t, "now", "127.0.0.1")
+	d := start(t, secureFlags(ca, t.TempDir())...)
+	transport := ca.web().Transport.(*http.Transport)
+	transport.ForceAttemptHTTP2 = true
+	conn, err := transport.NewClientConn(t.Context(), "https", d.client(t))
+	must(t, err)
+	defer conn.Close()
+	for _, q := range []struct{ method, path, kind, body, part, status string }{
+		{"GET", "/health", "", "", `"true"`, ""},
+		{"POST", "/etcdserverpb.KV/Put", "application/grpc", "\x00\x00\x00\x00\x06\x0a\x01k\x12\x01v", "", "0"},
+		{"POST", "/v3/kv/range", "application/json", `{"key":"aw=="}`, `"value":"dg=="`, ""},
+		{"POST", "/etcdserverpb.KV/Put", "application/grpc", "\x00\x00\x00\x00\x00", "", "3"},
+	} {
+		r, err := http.NewRequestWithContext(t.Context(), q.method, "https://"+d.client(t)+q.path, strings.NewReader(q.body))
+		must(t, err)
+		r.Header.Set("Content-Type", q.kind)
+		answer, err := conn.RoundTrip(r)
+		must(t, err)
+		body, err := io.ReadAll(answer.Body)
+		if code := answer.Header.Get("Grpc-Status") + answer.Trailer.Get("Grpc-Status"); err != nil || code != q.status || !strings.Contains(string(body), q.part) {
+			t.Errorf("%s: %q with status %q, %v", q.path, body, code, err)
+		}
+	}
+}
+
+func TestStreamsOfWhoOffersBothProtocolsEndWithEitherSide(t *testing.T) {
+	ca := newAuthority(t)
+	ca.leaf(t, "now", "127.0.0.1")
+	d := start(t, secureFlags(ca, t.TempDir())...)
+	conn := ca.dialAs(t, "proxy", d.client(t), "http/1.1")
+	watch := func(ctx context.Context) pb.Watch_WatchClient {
+		w, err := pb.NewWatchClient(conn).Watch(ctx)
+		must(t, err)
+		must(t, w.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte("a")}}}))
+		_, err = w.Recv()
+		must(t, err)
+		return w
+	}
+	ctx, cancel := context.WithCancel(t.Context())
+	watch(ctx)
+	stays := watch(t.Context())
+	cancel()
+	waitFor(t, func() bool { return d.metrics(t)["etcd_debugging_mvcc_watcher_total"] == 1 })
+	_, err := pb.NewKVClient(conn).Put(t.Context(), &pb.PutRequest{Key: []byte("a"), Value: make([]byte, 1<<19)})
+	must(t, err)
+	if got, err := stays.Recv(); err != nil || len(got.Events[0].Kv.Value) != 1<<19 {
+		t.Errorf("the watch gets no large event: %v", err)
+	}
+	must(t, d.stop(t))
+	if _, err := stays.Recv(); status.Code(err) != codes.Unavailable {
+		t.Errorf("a stop ends the watch with %v", err)
 	}
 }

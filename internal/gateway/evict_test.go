@@ -18,10 +18,9 @@ func TestIdleConnectionsMakeRoomAndOpenRequestsStay(t *testing.T) {
 		"PRI * HTTP/2",
 		"GET / HTTP/1.1\r\nHost: x\r\nHalf",
 		"GET / HTTP/1.1\r\nHost: x\r\n\r\n",
-		"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00",
 	}
 	ports, err := listen.Open(t.Context(), listen.Role{
-		URLs: []url.URL{{Scheme: "http", Host: "127.0.0.1:0"}}, Options: listen.Options{MaxConnections: 2 + len(idle)},
+		URLs: []url.URL{{Scheme: "http", Host: "127.0.0.1:0"}}, Options: listen.Options{MaxConnections: 1 + len(idle)},
 	}, nil)
 	if err != nil {
 		t.Fatal(err)
@@ -39,15 +38,13 @@ func TestIdleConnectionsMakeRoomAndOpenRequestsStay(t *testing.T) {
 	})
 	ctx, stop := context.WithCancel(t.Context())
 	var serving sync.WaitGroup
-	serving.Go(func() { Serve(ctx, handler, (&Calls{}).Prepare, ports[0]) })
+	serving.Go(func() { Serve(ctx, handler, nil, ports[0]) })
 	defer serving.Wait()
 	defer stop()
 
 	var streams []*http.Response
-	stream := func(http2 bool) {
-		transport := &http.Transport{Protocols: new(http.Protocols)}
-		transport.Protocols.SetHTTP1(!http2)
-		transport.Protocols.SetUnencryptedHTTP2(http2)
+	stream := func() {
+		transport := &http.Transport{}
 		t.Cleanup(transport.CloseIdleConnections)
 		answer, err := (&http.Client{Transport: transport}).Get("http://" + address + "/stream")
 		if err != nil {
@@ -55,8 +52,7 @@ func TestIdleConnectionsMakeRoomAndOpenRequestsStay(t *testing.T) {
 		}
 		streams = append(streams, answer)
 	}
-	stream(false) // the oldest connections
-	stream(true)
+	stream() // the oldest connection
 	var conns []net.Conn
 	for _, text := range idle {
 		conn, err := net.Dial("tcp", address)
@@ -68,7 +64,7 @@ func TestIdleConnectionsMakeRoomAndOpenRequestsStay(t *testing.T) {
 		conns = append(conns, conn)
 	}
 	for range idle {
-		stream(false)
+		stream()
 	}
 	for _, conn := range conns {
 		io.Copy(io.Discard, conn) // until it is closed

@@ -4,7 +4,6 @@ import (
 	"bufio"
 	"context"
 	"io"
-	"net"
 	"net/http"
 	"testing"
 	"testing/synctest"
@@ -17,24 +16,16 @@ import (
 func TestWhoHasConnectedIsAnsweredThoughTheServerStops(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		listener := bufconn.Listen(1 << 16)
-		accepted := make(chan struct{}, 1)
 		ctx, stop := context.WithCancel(t.Context())
 		ended := make(chan error, 1)
 		handler := http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { io.WriteString(w, "here") })
-		go func() {
-			ended <- Serve(ctx, handler, func(s *http.Server) {
-				s.ConnContext = func(ctx context.Context, _ net.Conn) context.Context {
-					accepted <- struct{}{}
-					return ctx
-				}
-			}, listener)
-		}()
+		go func() { ended <- Serve(ctx, handler, nil, listener) }()
 		conn, err := listener.Dial()
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer conn.Close()
-		<-accepted
+		synctest.Wait()
 		stop()
 		synctest.Wait()
 		select {

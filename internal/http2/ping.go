@@ -11,6 +11,7 @@ import (
 type pingPolicy struct {
 	last    time.Time
 	strikes int
+	exempt  bool // see Options.MayPing
 }
 
 const maxStrikes = 2
@@ -50,7 +51,7 @@ func (c *reader) ping(f *frame) error {
 	c.mu.Unlock()
 	now := time.Now()
 	switch {
-	case sent:
+	case sent || c.pings.exempt:
 		c.pings.strikes = 0
 	case c.pings.last.Add(c.server.o.KeepAliveMin).After(now):
 		c.pings.strikes++

@@ -33,6 +33,7 @@ func newReader(s *Server, conn net.Conn) *reader {
 		emptyFrames: tokenBucket{burst: emptyFramesBurst, perSecond: emptyFramesPerSecond, usedAt: now},
 		resets:      tokenBucket{burst: resetsBurst, perSecond: resetsPerSecond, usedAt: now},
 	}
+	c.pings.exempt = s.o.MayPing != nil && s.o.MayPing(conn)
 	c.init(s, conn)
 	c.handoff.init(c)
 	return c

@@ -50,6 +50,8 @@ type Options struct {
 	TryWriter func(net.Conn) func([]byte) int
 	// Dismissal returns a context at whose end a connection is drained, so that its client makes another. May be nil.
 	Dismissal func(net.Conn) context.Context
+	// MayPing reports whether KeepAliveMin does not hold for the client of a connection. May be nil.
+	MayPing func(net.Conn) bool
 	// Frequent are the fields of nearly every answer. They are compressed by the client's table.
 	Frequent []hpack.HeaderField
 

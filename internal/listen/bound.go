@@ -1,6 +1,7 @@
 package listen
 
 import (
+	"cmp"
 	"errors"
 	"log/slog"
 	"net"
@@ -25,38 +26,31 @@ type bounded struct {
 	once   sync.Once
 }
 
-func bound(l net.Listener, pool *pool, log *slog.Logger) net.Listener {
-	b := &bounded{Listener: l, log: log, pool: pool, closed: make(chan struct{})}
-	if b.log == nil {
-		b.log = slog.New(slog.DiscardHandler)
-	}
-	return b
+func bound(l net.Listener, pool *pool, log *slog.Logger) *bounded {
+	return &bounded{Listener: l, log: cmp.Or(log, slog.New(slog.DiscardHandler)), pool: pool, closed: make(chan struct{})}
 }
 
 // Accept waits for a connection, then until there is room for it: a port at which
 // nobody calls takes none from the others.
 func (b *bounded) Accept() (net.Conn, error) {
 	for {
-		conn, err := b.accept()
-		if err != nil || b.pool == nil {
-			return conn, err
+		socket, err := b.accept()
+		if err != nil {
+			return nil, err
 		}
-		c := &counted{Conn: conn, pool: b.pool, client: clientOf(conn)}
-		if b.pool.admit(c, b.closed) {
+		c := newConn(socket, b.pool, b.log)
+		if b.pool == nil || b.pool.admit(c, b.closed) {
 			return c, nil
 		}
-		conn.Close() // it was never in use
+		socket.Close() // it was never in use
 	}
 }
 
 func (b *bounded) accept() (net.Conn, error) {
 	for pause := firstPause; ; pause = min(2*pause, lastPause) {
 		conn, err := b.Listener.Accept()
-		if err == nil {
-			return Direct(conn), nil
-		}
-		if !passing(err) {
-			return nil, err
+		if !temporary(err) {
+			return conn, err
 		}
 		b.log.Warn("cannot accept a connection, trying again", "address", b.Addr().String(),
 			"pause", pause, "error", err)
@@ -68,8 +62,8 @@ func (b *bounded) accept() (net.Conn, error) {
 	}
 }
 
-// passing reports whether an accept may succeed later.
-func passing(err error) bool {
+// temporary reports whether an accept may succeed later.
+func temporary(err error) bool {
 	for _, errno := range []error{
 		syscall.EMFILE, syscall.ENFILE, syscall.ENOBUFS, syscall.ENOMEM, syscall.ECONNABORTED, syscall.EINTR,
 	} {

@@ -11,6 +11,7 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
+	"time"
 )
 
 // ErrNoCertificate means that a URL asks for TLS and no certificate is given.
@@ -58,7 +59,8 @@ type Terms struct {
 type Credentials struct {
 	terms Terms
 	now   atomic.Pointer[set] // in service; never nil
-	known known
+	open  connSet[*conn]      // of clients, which are judged again when the judgement changes
+	grace time.Duration       // see dismissalGrace
 
 	mu    sync.Mutex // of who replaces them
 	files Files      // that are to be in service
@@ -80,7 +82,7 @@ type set struct {
 // NewCredentials reads the files. What is missing, broken or does not fit
 // together is found now.
 func NewCredentials(files Files, terms Terms) (*Credentials, error) {
-	c := &Credentials{terms: terms, known: known{conns: map[*awaited]*admission{}, grace: dismissalGrace}}
+	c := &Credentials{terms: terms, grace: dismissalGrace}
 	return c, c.Replace(files)
 }
 
@@ -221,9 +223,7 @@ func (c *Credentials) choose(s *set, hello *tls.ClientHelloInfo) (*tls.Config, e
 	if !c.modern(hello) {
 		return s.server[HTTP], nil
 	}
-	if client, ok := hello.Conn.(*awaited); ok {
-		client.versatile = true
-	}
+	connOf(hello.Conn).offersHTTP1 = true
 	return nil, nil
 }
 

@@ -43,7 +43,7 @@ func (c *Credentials) follow(last *string) (read bool, err error) {
 	is := stamp(c.files)
 	still := is == *last
 	*last = is
-	if !still || is == c.tried && !passing(c.Fault()) { // too many open files are no fault of theirs
+	if !still || is == c.tried && !temporary(c.Fault()) { // too many open files are no fault of theirs
 		return false, nil
 	}
 	return true, c.replaceLocked(c.files)

@@ -46,9 +46,9 @@ func (c *Credentials) isGuest(conn net.Conn) bool {
 	return ok && c.terms.Guests != "" && secured.ConnectionState().NegotiatedProtocol == c.terms.Guests
 }
 
-// take hands a guest over. It never waits, so guests hold up nobody's handshake: who finds
+// offer hands a guest over. It never waits, so guests hold up nobody's handshake: who finds
 // no room is sent away. Without a listener for guests that is everybody.
-func (g *Guests) take(conn net.Conn) {
+func (g *Guests) offer(conn net.Conn) {
 	if g != nil {
 		g.mu.Lock()
 		defer g.mu.Unlock()

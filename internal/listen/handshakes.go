@@ -1,6 +1,7 @@
 package listen
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -15,29 +16,43 @@ import (
 	"time"
 )
 
+const (
+	defaultHandshakeTimeout = 10 * time.Second
+	defaultMaxHandshakes    = 1024
+	// defaultPatience is how long a client may keep a handshake waiting while
+	// others wait for its slot.
+	defaultPatience = time.Second
+	// slotRetry is how soon a port without a free slot looks again for a handshake to end.
+	slotRetry = 10 * time.Millisecond
+	// recordHandshake is the first byte of a TLS connection.
+	recordHandshake = 0x16
+)
+
 // handshakes is a listener whose connections have passed their handshake. Each
 // handshake has a goroutine, so that a slow client delays nobody else.
 type handshakes struct {
 	net.Listener
-	end     *end
-	mixed   bool            // plain connections are let through
-	ready   chan net.Conn   // unbuffered: a connection not taken is closed at the end
-	slots   chan struct{}   // one element per handshake; full: see room
-	ctx     context.Context // ends with Close; handshakes hang on it
-	cancel  context.CancelFunc
-	running sync.WaitGroup
-	failed  chan struct{} // closed when accepting ended
-	err     error         // why; readable after failed
-	waiting waiting
+	o        Options
+	role     string
+	mixed    bool            // plain connections are let through
+	patience time.Duration   // see defaultPatience
+	ready    chan net.Conn   // unbuffered: a connection not taken is closed at the end
+	slots    chan struct{}   // one element per handshake; full: see awaitSlot
+	ctx      context.Context // ends with Close, and handshakes with it
+	cancel   context.CancelFunc
+	running  sync.WaitGroup
+	failed   chan struct{} // closed when accepting ended
+	err      error         // why; readable after failed
+	underWay connSet[*conn]
 }
 
-// begin starts the handshakes of a port; Close ends them.
-func (e *end) begin(l net.Listener, mixed bool) net.Listener {
+// startHandshakes ends the TLS of a port, until Close.
+func startHandshakes(l *bounded, role Role, mixed bool, patience time.Duration) *handshakes {
 	s := &handshakes{
-		Listener: l, end: e, mixed: mixed, ready: make(chan net.Conn),
-		slots: make(chan struct{}, e.slots), failed: make(chan struct{}),
-		waiting: waiting{conns: map[*awaited]bool{}},
+		Listener: l, o: role.Options, role: cmp.Or(role.Name, role.Option), mixed: mixed, patience: patience, ready: make(chan net.Conn),
+		slots: make(chan struct{}, cmp.Or(role.Options.MaxHandshakes, defaultMaxHandshakes)), failed: make(chan struct{}),
 	}
+	s.o.Log, s.o.HandshakeTimeout = l.log, cmp.Or(s.o.HandshakeTimeout, defaultHandshakeTimeout)
 	s.ctx, s.cancel = context.WithCancel(context.Background())
 	s.running.Go(s.run)
 	return s
@@ -51,49 +66,68 @@ func (s *handshakes) run() {
 			s.err = err
 			return
 		}
-		if !s.room() {
+		if !s.awaitSlot() {
 			conn.Close() // it was never in use
 			s.err = net.ErrClosed
 			return
 		}
-		s.running.Go(func() { s.shake(conn) })
+		s.running.Go(func() { s.handOver(connOf(conn)) })
 	}
 }
 
-// room waits for a slot; false once the port is closed. When all are taken, the
+// awaitSlot waits for a slot; false once the port is closed. When all are taken, the
 // handshake ends that has waited for its client the longest, once that is longer
 // than the patience: many silent clients do not keep out the others.
-func (s *handshakes) room() bool {
+func (s *handshakes) awaitSlot() bool {
 	for {
 		select {
 		case s.slots <- struct{}{}:
 			return true
 		default:
 		}
-		again := time.NewTimer(s.waiting.end(s.end.patience))
 		select {
 		case s.slots <- struct{}{}:
-			again.Stop()
 			return true
 		case <-s.ctx.Done():
-			again.Stop()
 			return false
-		case <-again.C:
+		case <-time.After(s.abortSlowest()):
 		}
 	}
 }
 
-// shake does one handshake and hands the connection over. It keeps its slot
+// abortSlowest closes the connection that has been waited for the longest, if that is
+// longer than the patience. It returns when to try again.
+func (s *handshakes) abortSlowest() time.Duration {
+	var slowest *conn
+	var from int64
+	for _, c := range s.underWay.all() {
+		if since := c.readSince.Load(); since != 0 && (slowest == nil || since < from) {
+			slowest, from = c, since
+		}
+	}
+	if slowest == nil {
+		return slotRetry
+	}
+	if left := s.patience - time.Since(time.Unix(0, from)); left > 0 {
+		return max(left, slotRetry)
+	}
+	if s.underWay.remove(slowest) { // else its handshake has just ended
+		slowest.Conn.Close() // the handshake fails now, and reports it
+	}
+	return slotRetry
+}
+
+// handOver does one handshake and hands the connection over. It keeps its slot
 // until then, so that a port that nobody accepts from yet stays bounded too.
-func (s *handshakes) shake(conn net.Conn) {
+func (s *handshakes) handOver(c *conn) {
 	defer func() { <-s.slots }()
-	served, err := s.secure(conn)
+	served, err := s.secure(c)
 	if err != nil {
-		dismiss(conn)
+		closeGently(c)
 		return
 	}
-	if s.end.credentials.isGuest(served) {
-		s.end.guests.take(served)
+	if s.o.Credentials.isGuest(served) {
+		s.o.Guests.offer(served)
 		return
 	}
 	select {
@@ -103,42 +137,54 @@ func (s *handshakes) shake(conn net.Conn) {
 	}
 }
 
-// hearing is how long a client that was refused may take to read why.
-const hearing = 500 * time.Millisecond
+// lingerTimeout is how long a client that was refused may take to read why.
+const lingerTimeout = 500 * time.Millisecond
 
-// dismiss closes a connection once its client has had the time to read the alert: one
+// closeGently closes a connection once its client has had the time to read the alert: one
 // that is closed with unread bytes takes back what was sent. Clients that were let in
 // as far as they know, by TLS 1.3, have sent their first request already.
-func dismiss(conn net.Conn) {
-	defer conn.Close() // it was never in use
-	half, ok := conn.(interface{ CloseWrite() error })
-	if !ok || half.CloseWrite() != nil || conn.SetReadDeadline(time.Now().Add(hearing)) != nil {
-		return
+func closeGently(c *conn) {
+	defer c.abort()
+	if c.CloseWrite() == nil && c.SetReadDeadline(time.Now().Add(lingerTimeout)) == nil {
+		io.CopyN(io.Discard, c, 64<<10) //nolint:errcheck // a courtesy
 	}
-	io.CopyN(io.Discard, conn, 64<<10) //nolint:errcheck // a courtesy
 }
 
 // secure returns the connection as it is to be served.
-func (s *handshakes) secure(conn net.Conn) (net.Conn, error) {
-	client := s.waiting.add(conn)
-	defer s.waiting.remove(client)
-	ctx, cancel := context.WithTimeout(s.ctx, s.end.timeout)
+func (s *handshakes) secure(c *conn) (net.Conn, error) {
+	c.handshaking = true
+	s.underWay.add(c)
+	defer func() {
+		c.handshaking = false
+		s.underWay.remove(c)
+	}()
+	ctx, cancel := context.WithTimeout(s.ctx, s.o.HandshakeTimeout)
 	defer cancel()
 	if s.mixed {
-		plain, err := client.plain(s.end.timeout)
-		if err != nil || plain {
-			return client, err
+		if plain, err := peekPlain(ctx, c); err != nil || plain {
+			return c, err
 		}
 	}
-	secured := tls.Server(client, s.end.credentials.now.Load().server[s.end.protocol])
-	if err := s.handshake(ctx, secured); err != nil {
-		s.reject(secured, err)
+	c.secured = tls.Server(c, s.o.Credentials.now.Load().server[s.o.Protocol])
+	if err := s.handshake(ctx, c.secured); err != nil {
+		s.reject(c.secured, err)
 		return nil, err
 	}
-	if !s.end.credentials.isGuest(secured) {
-		s.end.credentials.keep(client, secured.ConnectionState(), s.end.log)
+	if !s.o.Credentials.isGuest(c.secured) {
+		s.o.Credentials.track(c)
 	}
-	return secured, nil
+	return c.secured, nil
+}
+
+// peekPlain reports whether the client's first byte is not that of a TLS connection.
+func peekPlain(ctx context.Context, c *conn) (bool, error) {
+	defer context.AfterFunc(ctx, c.abort)()
+	first := make([]byte, 1)
+	if _, err := io.ReadFull(c, first); err != nil {
+		return false, err
+	}
+	c.peeked = first
+	return first[0] != recordHandshake, nil
 }
 
 func (s *handshakes) handshake(ctx context.Context, conn *tls.Conn) error {
@@ -146,11 +192,11 @@ func (s *handshakes) handshake(ctx context.Context, conn *tls.Conn) error {
 		return err
 	}
 	state := conn.ConnectionState()
-	if suite := tls.CipherSuiteName(state.CipherSuite); s.end.protocol == Both && state.NegotiatedProtocol == "h2" && !modern(suite) {
+	if suite := tls.CipherSuiteName(state.CipherSuite); s.o.Protocol == Both && state.NegotiatedProtocol == "h2" && !modern(suite) {
 		return fmt.Errorf("the cipher suite %s is not good enough for HTTP/2", suite) // RFC 9113; package http, and so etcd, does the same
 	}
 	certs := state.PeerCertificates
-	if len(certs) == 0 || !s.end.remote {
+	if len(certs) == 0 || !s.o.CheckRemote {
 		return nil
 	}
 	return checkRemote(ctx, certs[0], conn.RemoteAddr())
@@ -167,8 +213,8 @@ func (s *handshakes) reject(conn *tls.Conn, err error) {
 	if s.ctx.Err() != nil {
 		return
 	}
-	if s.end.rejected != nil {
-		s.end.rejected()
+	if s.o.Rejected != nil {
+		s.o.Rejected()
 	}
 	var record tls.RecordHeaderError
 	if errors.As(err, &record) && record.Conn != nil && looksLikeHTTP(record.RecordHeader) {
@@ -179,7 +225,7 @@ func (s *handshakes) reject(conn *tls.Conn, err error) {
 	if errors.Is(err, io.EOF) || errors.Is(err, syscall.ECONNRESET) && state.Version == 0 {
 		level = slog.LevelDebug
 	}
-	if !s.end.log.Enabled(s.ctx, level) {
+	if !s.o.Log.Enabled(s.ctx, level) {
 		return
 	}
 	fields := []any{"remote-addr", conn.RemoteAddr().String(), "server-name", state.ServerName, "error", err}
@@ -187,7 +233,7 @@ func (s *handshakes) reject(conn *tls.Conn, err error) {
 		cert := state.PeerCertificates[0]
 		fields = append(fields, "ip-addresses", cert.IPAddresses, "dns-names", cert.DNSNames)
 	}
-	s.end.log.Log(s.ctx, level, "rejected connection on "+s.end.role+" endpoint", fields...)
+	s.o.Log.Log(s.ctx, level, "rejected connection on "+s.role+" endpoint", fields...)
 }
 
 // plainAnswer tells a person who forgot the s in https what to do.
@@ -213,7 +259,6 @@ func (s *handshakes) Accept() (net.Conn, error) {
 func (s *handshakes) Close() error {
 	s.cancel()
 	err := s.Listener.Close()
-	s.waiting.endAll()
 	s.running.Wait()
 	return err
 }

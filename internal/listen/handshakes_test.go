@@ -2,6 +2,7 @@ package listen
 
 import (
 	"bytes"
+	"context"
 	"crypto/tls"
 	"errors"
 	"io"
@@ -36,16 +37,11 @@ func silent(t *testing.T, port *Port, n int) []net.Conn {
 // while.
 func portWithPatience(t *testing.T, role Role, patience time.Duration) *Port {
 	t.Helper()
-	end, err := newEnd(role)
-	if err != nil {
-		t.Fatal(err)
-	}
-	end.patience = patience
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
-	port := &Port{Listener: end.begin(l, false), URL: role.URLs[0]}
+	port := &Port{Listener: startHandshakes(bound(l, nil, nil), role, false, patience), URL: role.URLs[0]}
 	t.Cleanup(func() { port.Close() })
 	return port
 }
@@ -239,11 +235,11 @@ func TestCloseEndsWhoSaysNothingOnAMixedPort(t *testing.T) {
 }
 
 func TestAConnectionAcceptedWhileThePortClosesHoldsNobodyUp(t *testing.T) {
-	w := waiting{conns: map[*awaited]bool{}}
-	w.endAll()
+	closed, cancel := context.WithCancel(t.Context())
+	cancel()
 	client, server := net.Pipe()
 	defer client.Close()
-	if _, err := w.add(server).plain(time.Second); !errors.Is(err, io.ErrClosedPipe) {
+	if _, err := peekPlain(closed, newConn(server, nil, nil)); !errors.Is(err, io.ErrClosedPipe) {
 		t.Errorf("a client that says nothing is waited for: %v", err)
 	}
 }

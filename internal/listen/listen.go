@@ -47,7 +47,7 @@ type Options struct {
 	ReuseAddress bool // SO_REUSEADDR; Go sets it anyway
 
 	// MaxConnections is for all ports of the role; 0: no bound. A further one takes the place of the
-	// one that has been idle for the longest, or waits. So servers must call Track or TrackHTTP.
+	// one that has been idle for the longest, or waits. So servers must call Track or PrepareHTTP.
 	MaxConnections int
 	LimitFrom      string // what sets MaxConnections, for messages; "": it is fixed
 	Evicted        func() // told of each connection that had to make room; may be nil
@@ -105,12 +105,12 @@ func (p Ports) Close() error {
 // are any, else opened at the URLs. All of them or none; the files are closed
 // either way. Connections are accepted by the kernel from now on, and wait.
 func Open(ctx context.Context, role Role, inherited []*os.File) (Ports, error) {
-	end, err := newEnd(role)
-	if err != nil {
+	if slices.ContainsFunc(role.URLs, secure) && !role.Options.Credentials.serves() {
 		closeFiles(inherited)
-		return nil, fmt.Errorf("%s: %w", role.Option, err)
+		return nil, fmt.Errorf("%s: %w", role.Option, ErrNoCertificate)
 	}
 	var ports Ports
+	var err error
 	if len(inherited) > 0 {
 		ports, err = adopt(role, inherited)
 	} else {
@@ -122,9 +122,9 @@ func Open(ctx context.Context, role Role, inherited []*os.File) (Ports, error) {
 	o := role.Options
 	room := newPool(poolOptions{limit: o.MaxConnections, source: o.LimitFrom, evicted: o.Evicted, log: o.Log})
 	for _, port := range ports {
-		port.Listener = bound(port.Listener, room, o.Log)
-		if port.Secure() {
-			port.Listener = end.begin(port.Listener, port.Mixed)
+		l := bound(port.Listener, room, o.Log)
+		if port.Listener = l; port.Secure() {
+			port.Listener = startHandshakes(l, role, port.Mixed, defaultPatience)
 		}
 	}
 	return ports, nil
@@ -204,16 +204,15 @@ func secure(u url.URL) bool { return u.Scheme == "https" || u.Scheme == "unixs" 
 
 // setOptions sets the socket options before the socket is bound.
 func setOptions(c syscall.RawConn, o Options) error {
-	var failed error
-	err := c.Control(func(fd uintptr) {
+	return onDescriptor(c, func(fd int) (err error) {
 		if o.ReuseAddress {
-			failed = unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_REUSEADDR, 1)
+			err = unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_REUSEADDR, 1)
 		}
-		if o.ReusePort && failed == nil {
-			failed = unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_REUSEPORT, 1)
+		if o.ReusePort && err == nil {
+			err = unix.SetsockoptInt(fd, unix.SOL_SOCKET, unix.SO_REUSEPORT, 1)
 		}
+		return err
 	})
-	return errors.Join(err, failed)
 }
 
 // removeStale removes a socket that an earlier process left behind. A socket

@@ -143,7 +143,7 @@ func TestConnectionsBeyondTheBoundWait(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	countedOf(first).setBusy(true)
+	connOf(first).setBusy(true)
 	accepted := make(chan net.Conn, 1)
 	go func() {
 		conn, err := ports[1].Accept()

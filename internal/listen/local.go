@@ -81,16 +81,16 @@ type localListener struct {
 
 func (l *localListener) Accept() (net.Conn, error) {
 	for {
-		conn, err := l.Listener.Accept()
+		accepted, err := l.Listener.Accept()
 		if err != nil {
 			return nil, err
 		}
-		who, err := caller(conn)
-		if err != nil {
-			conn.Close() // nobody is served who is not known
-			continue
+		c := connOf(accepted)
+		if who, err := peerCredentials(c.Conn); err == nil {
+			c.local, c.user = (*localAddress)(&who), l.identify(who.Uid)
+			return c, nil
 		}
-		return &localConn{Conn: conn, user: l.identify(who.Uid), address: localAddress(who)}, nil
+		accepted.Close() // an unknown client is not served
 	}
 }
 
@@ -101,11 +101,8 @@ func (l *localListener) Close() error {
 	return l.Listener.Close()
 }
 
-// caller returns who has made a connection, as the kernel noted it then.
-func caller(conn net.Conn) (who unix.Ucred, err error) {
-	for next := inner(conn); next != nil; next = inner(conn) {
-		conn = next
-	}
+// peerCredentials returns who has made a connection, as the kernel noted it then.
+func peerCredentials(conn net.Conn) (who unix.Ucred, err error) {
 	socket, ok := conn.(syscall.Conn)
 	if !ok {
 		return who, errors.ErrUnsupported
@@ -130,36 +127,7 @@ func onDescriptor(c syscall.RawConn, do func(fd int) error) error {
 	return errors.Join(err, failed)
 }
 
-// localConn is a connection of a user of this host.
-type localConn struct {
-	net.Conn
-	user    string
-	address localAddress
-}
-
-// RemoteAddr says who the client is, as it has no address.
-func (c *localConn) RemoteAddr() net.Addr { return c.address }
-
-// CloseWrite implements what servers ask of a TCP connection.
-func (c *localConn) CloseWrite() error {
-	if half, ok := c.Conn.(interface{ CloseWrite() error }); ok {
-		return half.CloseWrite()
-	}
-	return errors.ErrUnsupported
-}
-
 type localAddress unix.Ucred
 
 func (localAddress) Network() string  { return "unix" }
 func (a localAddress) String() string { return fmt.Sprintf("uid=%d,pid=%d", a.Uid, a.Pid) }
-
-// LocalUser returns the name by which the client of a connection is known, because it
-// came by a local socket; "": by none.
-func LocalUser(conn net.Conn) string {
-	for ; conn != nil; conn = inner(conn) {
-		if c, ok := conn.(*localConn); ok {
-			return c.user
-		}
-	}
-	return ""
-}

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"log/slog"
 	"maps"
+	"net"
 	"slices"
 	"strings"
 	"sync"
@@ -38,11 +39,11 @@ type pool struct {
 	poolOptions
 
 	mu       sync.Mutex
-	conns    map[*counted]struct{} // at most limit
-	held     map[string]int        // how many of conns each client has
-	leaving  []*counted            // evicted and still open, the oldest first
-	idle     []idleConn            // found by the last scan, the longest idle first
-	freed    chan struct{}         // closed when a connection ends; nil: nobody waits
+	conns    map[*conn]struct{} // at most limit
+	held     map[string]int     // how many of conns each client has
+	leaving  []*conn            // evicted and still open, the oldest first
+	idle     []idleConn         // found by the last scan, the longest idle first
+	freed    chan struct{}      // closed when a connection ends; nil: nobody waits
 	scanned  time.Time
 	warned   time.Time
 	heldUpAt time.Time // start of the holdUpPeriod
@@ -57,7 +58,7 @@ type poolOptions struct {
 }
 
 type idleConn struct {
-	conn  *counted
+	conn  *conn
 	since time.Time
 }
 
@@ -67,12 +68,12 @@ func newPool(o poolOptions) *pool {
 		return nil
 	}
 	o.source, o.log = cmp.Or(o.source, "fixed"), cmp.Or(o.log, slog.New(slog.DiscardHandler))
-	return &pool{poolOptions: o, conns: map[*counted]struct{}{}, held: map[string]int{}}
+	return &pool{poolOptions: o, conns: map[*conn]struct{}{}, held: map[string]int{}}
 }
 
 // admit waits until there is room for a connection. It reports false if the connection is
 // refused, or stop is closed.
-func (p *pool) admit(c *counted, stop <-chan struct{}) bool {
+func (p *pool) admit(c *conn, stop <-chan struct{}) bool {
 	for {
 		admitted, retry := p.tryAdmit(c)
 		if retry == nil {
@@ -88,7 +89,7 @@ func (p *pool) admit(c *counted, stop <-chan struct{}) bool {
 }
 
 // tryAdmit admits or refuses a connection, or returns a channel that says when to try again.
-func (p *pool) tryAdmit(c *counted) (admitted bool, retry <-chan struct{}) {
+func (p *pool) tryAdmit(c *conn) (admitted bool, retry <-chan struct{}) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if len(p.conns) >= p.limit {
@@ -152,7 +153,7 @@ func (p *pool) evictForShareLocked(asking string) bool {
 	if p.held[most] <= p.held[asking]+1 {
 		return false
 	}
-	var newest *counted
+	var newest *conn
 	for c := range p.conns {
 		if c.client == most && (newest == nil || c.admitted.After(newest.admitted)) {
 			newest = c
@@ -171,7 +172,7 @@ func (p *pool) mayHoldUpLocked() bool {
 
 // evictLocked takes a connection's place away. One whose client was told stays open for
 // its server to close, until maxLeaving others have followed it.
-func (p *pool) evictLocked(c *counted, told bool) {
+func (p *pool) evictLocked(c *conn, told bool) {
 	p.removeLocked(c)
 	if p.evicted != nil {
 		p.evicted()
@@ -187,17 +188,17 @@ func (p *pool) evictLocked(c *counted, told bool) {
 }
 
 // release forgets a connection that was closed. It may be called more than once.
-func (p *pool) release(c *counted) {
+func (p *pool) release(c *conn) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.leaving = slices.DeleteFunc(p.leaving, func(other *counted) bool { return other == c })
+	p.leaving = slices.DeleteFunc(p.leaving, func(other *conn) bool { return other == c })
 	if p.removeLocked(c) && p.freed != nil {
 		close(p.freed)
 		p.freed = nil
 	}
 }
 
-func (p *pool) removeLocked(c *counted) bool {
+func (p *pool) removeLocked(c *conn) bool {
 	if _, open := p.conns[c]; !open {
 		return false
 	}
@@ -221,7 +222,7 @@ func (p *pool) reason() string {
 }
 
 // warnLocked logs who holds the connections that a new one has no room beside.
-func (p *pool) warnLocked(c *counted) {
+func (p *pool) warnLocked(c *conn) {
 	if time.Since(p.warned) < warnInterval {
 		return
 	}
@@ -233,4 +234,53 @@ func (p *pool) warnLocked(c *counted) {
 	}
 	p.log.Warn("too many connections: idle ones are closed to make room, and without any, new ones wait",
 		"address", c.LocalAddr().String(), "limit", p.limit, "limit-from", p.source, "clients", strings.Join(clients, ", "))
+}
+
+// Session is a connection as its server knows it. Its methods neither block nor close
+// the connection themselves.
+type Session = interface {
+	// IdleSince reports whether no call is open, and when the last one began: the zero
+	// time if there was none.
+	IdleSince() (time.Time, bool)
+	// GoAway tells the client to connect anew. The connection ends after its open calls.
+	GoAway(reason string)
+}
+
+// Track has a port ask a connection's session whether it is idle, when there is no room for
+// another. That costs calls nothing. Without Track or PrepareHTTP a connection is idle from its start.
+func Track(conn net.Conn, s Session) {
+	c := connOf(conn)
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.session = s
+}
+
+func (c *conn) setBusy(busy bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.busy, c.used = busy, time.Now()
+}
+
+// idleSince reports whether the connection has no call, and since when. Needs pool.mu.
+func (c *conn) idleSince() (time.Time, bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	since, idle := c.used, !c.busy
+	if c.session != nil {
+		since, idle = c.session.IdleSince()
+	}
+	if since.IsZero() {
+		since = c.admitted
+	}
+	return since, idle
+}
+
+// goAway tells the client to go, and reports whether its server has a way to.
+func (c *conn) goAway(reason string) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.session != nil {
+		c.session.GoAway(reason)
+	}
+	return c.session != nil
 }

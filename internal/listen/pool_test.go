@@ -19,11 +19,11 @@ type fakeConn struct {
 }
 
 func (c *fakeConn) Close() error        { c.closed.Store(true); return nil }
-func (c *fakeConn) LocalAddr() net.Addr { return inside{} }
+func (c *fakeConn) LocalAddr() net.Addr { return &net.TCPAddr{} }
 
 // connect returns a connection of a client when the pool has decided on it; nil: it was refused.
-func connect(p *pool, client string, busy bool) *counted {
-	c := &counted{Conn: &fakeConn{}, pool: p, client: client, busy: busy}
+func connect(p *pool, client string, busy bool) *conn {
+	c := &conn{Conn: &fakeConn{}, pool: p, client: client, busy: busy}
 	if !p.admit(c, nil) {
 		return nil
 	}
@@ -31,7 +31,7 @@ func connect(p *pool, client string, busy bool) *counted {
 }
 
 // wantClosed checks which of the connections are closed.
-func wantClosed(t *testing.T, conns []*counted, want ...int) {
+func wantClosed(t *testing.T, conns []*conn, want ...int) {
 	t.Helper()
 	var got []int
 	for i, c := range conns {
@@ -49,7 +49,7 @@ func TestTheConnectionThatIsIdleForTheLongestMakesRoom(t *testing.T) {
 		var log bytes.Buffer
 		evicted := 0
 		p := newPool(poolOptions{limit: 5, source: "a file", evicted: func() { evicted++ }, log: slog.New(slog.NewTextHandler(&log, nil))})
-		var conns []*counted
+		var conns []*conn
 		for i, client := range []string{"b", "a", "b", "b", "b"} {
 			conns = append(conns, connect(p, client, i == 0))
 			time.Sleep(time.Minute)
@@ -75,7 +75,7 @@ func TestTheConnectionThatIsIdleForTheLongestMakesRoom(t *testing.T) {
 func TestAConnectionWaitsWhileNoneIsIdle(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := newPool(poolOptions{limit: 2})
-		conns := []*counted{connect(p, "a", true), connect(p, "a", true)}
+		conns := []*conn{connect(p, "a", true), connect(p, "a", true)}
 		began := time.Now()
 		time.AfterFunc(time.Hour, func() { conns[1].setBusy(false) })
 		connect(p, "b", true)
@@ -95,7 +95,7 @@ func (s *deafSession) GoAway(reason string)       { s.told = reason }
 func TestFewConnectionsStayOpenToReadThatTheyHaveToGo(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := newPool(poolOptions{limit: 1, source: "a file"})
-		var conns []*counted
+		var conns []*conn
 		var session deafSession
 		for range 1 + maxLeaving + 2 {
 			c := connect(p, "a", false)
@@ -118,7 +118,7 @@ func TestFewConnectionsStayOpenToReadThatTheyHaveToGo(t *testing.T) {
 func TestAUserHasAllConnectionsUntilAnotherAsksForItsShare(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := newPool(poolOptions{limit: 4, shares: true})
-		var conns []*counted
+		var conns []*conn
 		for range 4 {
 			conns = append(conns, connect(p, "greedy", true))
 			time.Sleep(time.Second)

@@ -99,17 +99,9 @@ func (s *socket) Write(p []byte) (int, error) {
 // connections with TLS, which cannot write a record in parts, and for those without a socket. Nobody else
 // may write meanwhile.
 func TryWriter(conn net.Conn) func([]byte) int {
-	for conn != nil {
-		switch c := conn.(type) {
-		case *socket:
-			return c.tryWrite
-		case *localConn:
-			conn = c.Conn
-		case *passage:
-			return nil // what it is like has a socket, which is not its own
-		default:
-			conn = inner(conn)
-		}
+	c := connOf(conn)
+	if s, ok := c.Conn.(*socket); ok && c.secured == nil {
+		return s.tryWrite
 	}
 	return nil
 }

@@ -32,7 +32,7 @@ func socketPair(t *testing.T, network string) (accepted *socket, client net.Conn
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { conn.Close(); client.Close() })
-	return conn.(*socket), client
+	return connOf(conn).Conn.(*socket), client
 }
 
 func TestASocketMovesAnyNumberOfBytes(t *testing.T) {

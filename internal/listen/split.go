@@ -2,7 +2,6 @@ package listen
 
 import (
 	"context"
-	"crypto/tls"
 	"errors"
 	"io"
 	"net"
@@ -17,37 +16,35 @@ import (
 // speaks. HTTP/1 clients dial ahead of need, so it is not short.
 const sniffTimeout = time.Minute
 
-// lastWords bounds how long a closed port waits for the first bytes of the
+// drainTimeout bounds how long a closed port waits for the first bytes of the
 // connections that it has accepted. A client that has just connected is about to
 // send them; a silent client costs a stop this much.
-const lastWords = time.Second
+const drainTimeout = time.Second
 
-// Split hands the connections of one port to two listeners, by their first
-// bytes: HTTP/2 to GRPC, everything else to HTTP. HTTP also gets the connections over
-// HTTP/2 of clients that offered HTTP/1 as well: they may want the one, the other or both.
-// Closing either, or ending Run, closes the port: what no longer accepts the one should not accept the
-// other. Connections that were accepted until then are still handed over, once
+// Split hands the connections of one port to two listeners, by their first bytes: HTTP/2 to GRPC,
+// everything else to HTTP. Closing either, or ending Run, closes the port: what no longer accepts the
+// one should not accept the other. Connections that were accepted until then are still handed over, once
 // they speak. Afterwards a connection costs one more method call for each read.
 type Split struct {
 	GRPC net.Listener
 	HTTP net.Listener
 
-	root *protocolDetector
+	root *splitRoot
 	mux  cmux.CMux
 }
 
 // NewSplit prepares a split of l; Run begins it.
-func NewSplit(l net.Listener) *Split { return newSplit(l, sniffTimeout, lastWords) }
+func NewSplit(l net.Listener) *Split { return newSplit(l, sniffTimeout, drainTimeout) }
 
-func newSplit(l net.Listener, limit, last time.Duration) *Split {
-	root := &protocolDetector{Listener: l, last: last, conns: map[*candidate]bool{}, quiet: make(chan struct{})}
+func newSplit(l net.Listener, sniff, drain time.Duration) *Split {
+	root := &splitRoot{Listener: l, timeout: drain, drained: make(chan struct{})}
 	mux := cmux.New(root)
-	mux.SetReadTimeout(limit)
+	mux.SetReadTimeout(sniff)
 	return &Split{
 		root: root,
 		mux:  mux,
-		GRPC: &branch{Listener: mux.MatchWithWriters(saysGRPC(cmux.HTTP2())), root: root, reads: true, closed: make(chan struct{})},
-		HTTP: &branch{Listener: mux.Match(saysAnything), root: root, closed: make(chan struct{})},
+		GRPC: &branch{Listener: mux.Match(cmux.HTTP2()), root: root, closed: make(chan struct{})},
+		HTTP: &branch{Listener: mux.MatchWithWriters(root.matchAny), root: root, closed: make(chan struct{})},
 	}
 }
 
@@ -74,175 +71,72 @@ func (s *Split) Run(ctx context.Context) error {
 // too long. A server that is stopped before throws away what it accepts. For the
 // servers nothing has happened until they close their side.
 func (s *Split) Drain() {
-	s.root.drained.Store(true)
+	s.root.draining.Store(true)
 	s.root.Close() //nolint:errcheck // the accept that fails now reports it
-	<-s.root.quiet
+	<-s.root.drained
 }
 
-// saysGRPC matches HTTP/2 of clients that want nothing else. The writer is the
-// connection.
-func saysGRPC(saysHTTP2 cmux.Matcher) cmux.MatchWriter {
-	return func(conn io.Writer, r io.Reader) bool {
-		c, ok := conn.(*candidate)
-		return !(ok && versatile(c.Conn)) && saysHTTP2(r)
+// splitRoot is the port as cmux sees it. cmux closes the connections that are not with a server
+// when Accept fails, so Accept waits for them before it does.
+type splitRoot struct {
+	net.Listener
+	timeout  time.Duration     // see drainTimeout
+	pending  connSet[net.Conn] // not accepted from a branch yet
+	arriving connSet[net.Conn] // these, and those that a server has accepted and not begun to serve
+	draining atomic.Bool       // Drain was called
+	drained  chan struct{}     // closed once there are no such connections, and will be none
+}
+
+func (r *splitRoot) Accept() (net.Conn, error) {
+	conn, err := r.Listener.Accept()
+	if err == nil {
+		r.pending.add(conn)
+		r.arriving.add(conn)
+		return conn, nil
 	}
-}
-
-// versatile reports whether a client may speak gRPC and other things on one
-// connection.
-func versatile(conn net.Conn) bool {
-	secured, ok := conn.(*tls.Conn)
-	if !ok {
-		return false
+	r.Close() //nolint:errcheck // it has failed, or is closed
+	r.arriving.awaitEmpty(r.timeout)
+	for _, silent := range r.pending.all() {
+		if r.pending.remove(silent) {
+			silent.Close() // it was never in use
+		}
 	}
-	client, ok := secured.NetConn().(*awaited)
-	return ok && client.versatile
+	close(r.drained)
+	return nil, errors.Join(err) // cmux would accept again after an error that calls itself temporary
 }
 
-// saysAnything matches a connection on which at least one byte came.
-func saysAnything(r io.Reader) bool {
-	var first [1]byte
-	_, err := io.ReadFull(r, first[:])
+// matchAny matches a connection on which at least one byte came. cmux closes the others. The writer is
+// the connection.
+func (r *splitRoot) matchAny(w io.Writer, sent io.Reader) bool {
+	_, err := io.ReadFull(sent, make([]byte, 1))
+	if err != nil {
+		r.pending.remove(w.(net.Conn))
+		r.arriving.remove(w.(net.Conn))
+	}
 	return err == nil
 }
 
-// protocolDetector is the port, and the connections that are not with a server yet: cmux
-// closes them when Accept fails, so that waits for them.
-type protocolDetector struct {
-	net.Listener
-	last    time.Duration // for connections to speak after Close
-	drained atomic.Bool   // by Drain
-
-	mu     sync.Mutex
-	conns  map[*candidate]bool
-	closed bool
-	ended  bool          // nothing more is accepted
-	quiet  chan struct{} // closed once there are no conns and will be none
-	late   *time.Timer   // since Close
-}
-
-func (s *protocolDetector) Accept() (net.Conn, error) {
-	conn, err := s.Listener.Accept()
-	if err != nil {
-		s.Close() //nolint:errcheck // it has failed, or is closed
-		s.mu.Lock()
-		s.ended = true
-		s.settleLocked()
-		s.mu.Unlock()
-		<-s.quiet
-		return nil, err
-	}
-	c := &candidate{Conn: conn, root: s}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.conns[c] = true
-	return c, nil
-}
-
-// Close closes the port. The connections of which nobody knows what they speak
-// may still say so for a while.
-func (s *protocolDetector) Close() error {
-	s.mu.Lock()
-	first := !s.closed
-	if first {
-		s.closed = true
-		s.late = time.AfterFunc(s.last, s.abandon)
-	}
-	s.mu.Unlock()
-	return s.Listener.Close()
-}
-
-// abandon closes the connections that have not spoken in time.
-func (s *protocolDetector) abandon() {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for c := range s.conns {
-		if !c.handed.Load() {
-			c.Conn.Close() // nobody will use it
-		}
-	}
-	clear(s.conns)
-	s.settleLocked()
-}
-
-func (s *protocolDetector) forget(c *candidate) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.conns[c] {
-		delete(s.conns, c)
-		s.settleLocked()
-	}
-}
-
-// settleLocked says so when the last connection of a closed port has gone.
-func (s *protocolDetector) settleLocked() {
-	if !s.ended || len(s.conns) > 0 {
-		return
-	}
-	s.late.Stop()
-	select {
-	case <-s.quiet:
-	default:
-		close(s.quiet)
-	}
-}
-
-// candidate is a connection that leaves the list of its port when a server has
-// it, or cmux closes it.
-type candidate struct {
-	net.Conn
-	root   *protocolDetector
-	handed atomic.Bool // a server has accepted it; read without root.mu
-	known  atomic.Bool // root.forget was called
-}
-
-// Read implements net.Conn. gRPC looks once more whether it stops between
-// accepting and reading.
-func (c *candidate) Read(p []byte) (int, error) {
-	if c.handed.Load() && !c.known.Load() {
-		c.forget()
-	}
-	return c.Conn.Read(p)
-}
-
-func (c *candidate) Close() error {
-	c.forget()
-	return c.Conn.Close()
-}
-
-func (c *candidate) forget() {
-	c.known.Store(true)
-	c.root.forget(c)
-}
-
-// branch is one side of a split.
+// branch is one side of a split. One goroutine accepts from it.
 type branch struct {
 	net.Listener // cmux's
-	root         *protocolDetector
-	reads        bool // its server has a connection only once it reads from it
+	root         *splitRoot
+	last         net.Conn // that was accepted; its server has begun to serve it when it accepts again
 	once         sync.Once
 	closed       chan struct{} // by its server
 }
 
 func (b *branch) Accept() (net.Conn, error) {
+	b.root.arriving.remove(b.last)
+	b.last = nil
 	conn, err := b.Listener.Accept()
-	if errors.Is(err, cmux.ErrServerClosed) || errors.Is(err, cmux.ErrListenerClosed) {
-		if b.root.drained.Load() {
+	if err != nil { // cmux has stopped
+		if b.root.draining.Load() {
 			<-b.closed
 		}
 		return nil, net.ErrClosed
 	}
-	if err != nil {
-		return nil, err
-	}
-	if mux, ok := conn.(*cmux.MuxConn); ok {
-		if c, ok := mux.Conn.(*candidate); ok {
-			c.handed.Store(true)
-			if !b.reads {
-				c.forget()
-			}
-		}
-	}
+	b.last = conn.(*cmux.MuxConn).Conn
+	b.root.pending.remove(b.last)
 	return conn, nil
 }
 

@@ -130,7 +130,7 @@ func TestWhoIsRefusedReadsWhy(t *testing.T) {
 		} else if _, err = client.Read(make([]byte, 1)); err == nil {
 			t.Fatal("it is let in")
 		}
-		if !strings.Contains(err.Error(), "certificate required") && time.Since(began) < hearing {
+		if !strings.Contains(err.Error(), "certificate required") && time.Since(began) < lingerTimeout {
 			t.Fatalf("it hears %v", err)
 		}
 	}
@@ -351,8 +351,8 @@ func TestALPNSendsClientsToTheirProtocol(t *testing.T) {
 	}{
 		{[]string{"h2"}, preface, split.GRPC},
 		{[]string{"http/1.1"}, "GET / HTTP/1.1\r\n\r\n", split.HTTP},
-		{[]string{"h2", "http/1.1"}, preface, split.HTTP}, // gRPC, JSON or both
-		{[]string{"http/1.1", "h2"}, preface, split.HTTP},
+		{[]string{"h2", "http/1.1"}, preface, split.GRPC}, // gRPC, JSON or both
+		{[]string{"http/1.1", "h2"}, preface, split.GRPC},
 		{nil, "GET / HTTP/1.1\r\n\r\n", split.HTTP},
 		{nil, preface, split.GRPC}, // clients of gRPC that know nothing of ALPN
 	} {
@@ -378,6 +378,9 @@ func TestALPNSendsClientsToTheirProtocol(t *testing.T) {
 		}
 		if _, ok := ConnectionState(server); !ok {
 			t.Error("the TLS state was lost in the split")
+		}
+		if got := OffersHTTP1(server); got != (len(c.offers) == 2) {
+			t.Errorf("offered %v, and HTTP/1 beside HTTP/2: %t", c.offers, got)
 		}
 		server.Close()
 	}

@@ -10,8 +10,6 @@ import (
 	"time"
 
 	"github.com/soheilhy/cmux"
-
-	"kvd/internal/unread"
 )
 
 // TestTryWriterTakesWhatHasRoom and does not wait for the client.
@@ -19,7 +17,7 @@ func TestTryWriterTakesWhatHasRoom(t *testing.T) {
 	for _, network := range []string{"tcp", "unix"} {
 		t.Run(network, func(t *testing.T) {
 			accepted, client := socketPair(t, network)
-			try := TryWriter(unread.NewConn(&cmux.MuxConn{Conn: &candidate{Conn: &localConn{Conn: &counted{Conn: accepted}}}}, nil, 0))
+			try := TryWriter(&cmux.MuxConn{Conn: &conn{Conn: accepted}})
 			if try == nil {
 				t.Fatal("it finds no socket")
 			}
@@ -55,12 +53,11 @@ func TestTryWriterTakesWhatHasRoom(t *testing.T) {
 
 func TestTryWriterIsForPlainSockets(t *testing.T) {
 	accepted, _ := socketPair(t, "tcp")
-	for what, conn := range map[string]net.Conn{
-		"TLS":                      &counted{Conn: tls.Server(accepted, &tls.Config{})},
-		"a passage in the process": unread.NewConn(&passage{like: accepted}, nil, 0),
-	} {
-		if TryWriter(conn) != nil {
-			t.Errorf("%s has one", what)
-		}
+	c := &conn{Conn: accepted}
+	if c.secured = tls.Server(c, &tls.Config{}); TryWriter(c.secured) != nil {
+		t.Error("TLS has one")
+	}
+	if pipe, _ := net.Pipe(); TryWriter(pipe) != nil {
+		t.Error("a pipe has one")
 	}
 }

@@ -20,12 +20,11 @@ func TestRequestsBehindASplitKnowTheirTLS(t *testing.T) {
 			return
 		}
 		fmt.Fprint(w, r.TLS.PeerCertificates[0].Subject.CommonName)
-	}), Protocols: new(http.Protocols)}
-	server.Protocols.SetUnencryptedHTTP2(true) // the client offers it, and the TLS has ended before
-	KeepTLS(server)
+	})}
+	PrepareHTTP(server)
 	go func() { served <- server.Serve(split.HTTP) }()
 
-	transport := &http.Transport{TLSClientConfig: ca.trust(ca.client(t, "alice", nil)), ForceAttemptHTTP2: true}
+	transport := &http.Transport{TLSClientConfig: ca.trust(ca.client(t, "alice", nil))}
 	defer transport.CloseIdleConnections()
 	response, err := (&http.Client{Transport: transport}).Get("https://" + port.Addr().String() + "/")
 	if err != nil {

@@ -221,7 +221,7 @@ func (s *station) serve(l net.Listener) {
 	s.Routes(mux)
 	s.server = &http.Server{Handler: mux, ErrorLog: slog.NewLogLogger(slog.DiscardHandler, slog.LevelDebug)}
 	s.Prepare(s.server)
-	listen.TellDismissed(s.server)
+	listen.PrepareHTTP(s.server)
 	server := s.server
 	go server.Serve(l)
 }

@@ -96,7 +96,7 @@ func New(o Options, deps Dependencies) *Proxy {
 		Track: listen.Track, Unsent: o.Unsent,
 		MaxMessage: o.MaxRequestBytes, MaxStreams: o.MaxStreams, MaxOpenBytes: o.OpenRequestBytes, ReadBuffer: bufferSize,
 		KeepAliveMin: o.KeepAliveMin, KeepAlive: o.KeepAlive, KeepAliveTimeout: o.KeepAliveTimeout,
-		Grace: o.Grace, Ending: p.end, Malformed: p.unreadable, Dismissal: listen.Dismissal,
+		Grace: o.Grace, Ending: p.end, Malformed: p.unreadable, Dismissal: listen.Dismissal, MayPing: listen.OffersHTTP1,
 	})
 	return p
 }

@@ -63,6 +63,8 @@ type Options struct {
 	Connect func(Peer) io.Closer
 	// Dismissal is that of http2.Options. May be nil.
 	Dismissal func(net.Conn) context.Context
+	// MayPing is that of http2.Options. May be nil.
+	MayPing func(net.Conn) bool
 	// TryWriter is that of http2.Options. The answer of a Responder then needs no other goroutine. May be nil.
 	TryWriter func(net.Conn) func([]byte) int
 	Stats     stats.Handler // hears of every call over the network; nil: nobody does

@@ -69,6 +69,7 @@ func newTransport(o Options) *transport {
 		BeforeRun: func(conn any, next []http2.Exchange) { conn.(*clientConn).prefetch(next) },
 		TryWriter: o.TryWriter,
 		Dismissal: o.Dismissal,
+		MayPing:   o.MayPing,
 		Frequent: []hpack.HeaderField{
 			{Name: "content-type", Value: contentType}, {Name: "grpc-status", Value: "0"}, {Name: "grpc-message"},
 		},

@@ -13,10 +13,10 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/test/bufconn"
 
 	"kvd/internal/api"
 	"kvd/internal/doctor"
-	"kvd/internal/listen"
 	"kvd/internal/localhost"
 )
 
@@ -66,7 +66,7 @@ func (p *Page) survey(ctx context.Context, v api.Visitor) (survey, error) {
 // within the process, the others at their client ports. There the token says who asks, and the host's
 // certificate opens the connection, as it does for kvctl on this host.
 func (p *Page) doctorClient(ctx context.Context, v api.Visitor, token string) (_ *doctor.Client, done func()) {
-	r := &routes{tls: p.d.TLS, token: token, inside: listen.NewInside()}
+	r := &routes{tls: p.d.TLS, token: token, inside: bufconn.Listen(64 << 10)}
 	c := &doctor.Client{
 		Timeout: surveyTimeout, Named: v.Name() != "",
 		Dial: r.dial, Reach: r.reach, Get: r.get,
@@ -96,7 +96,7 @@ func (p *Page) doctorClient(ctx context.Context, v api.Visitor, token string) (_
 // routes are the ways to the members.
 type routes struct {
 	self   string // the endpoint that stands for this member
-	inside *listen.Inside
+	inside *bufconn.Listener
 	tls    func(peer bool) *tls.Config
 	token  string
 }
@@ -106,10 +106,7 @@ func (r *routes) dial(endpoints ...string) (*clientv3.Client, error) {
 	dial := localhost.DialTarget
 	if slices.Equal(endpoints, []string{r.self}) {
 		config.Endpoints = []string{"http://localhost"}
-		dial = func(context.Context, string) (net.Conn, error) {
-			like, _ := net.Pipe() // for its addresses
-			return r.inside.Dial(like)
-		}
+		dial = func(ctx context.Context, _ string) (net.Conn, error) { return r.inside.DialContext(ctx) }
 	} else {
 		config.TLS, config.Token = r.tls(false), r.token
 	}

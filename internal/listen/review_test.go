@@ -54,7 +54,7 @@ func (a admitted) is(t *testing.T, want string) {
 // trusting returns credentials whose grace does not end, and what makes them trust another file.
 func trusting(t *testing.T, a *authority, files Files, terms Terms) (c *Credentials, trust func(file string)) {
 	c = a.credentials(t, files, terms)
-	c.known.grace = time.Hour
+	c.grace = time.Hour
 	return c, func(file string) {
 		t.Helper()
 		files := c.Files()
@@ -97,7 +97,7 @@ func TestClientsThatAreRefusedLaterLoseTheirConnections(t *testing.T) {
 	connect("former").is(t, "dismissed")
 	former.Close()
 	friend.Close()
-	if left := len(c.known.all()); left != 1 {
+	if left := len(c.open.all()); left != 1 {
 		t.Errorf("%d connections are remembered, and one is open", left)
 	}
 }
@@ -138,7 +138,7 @@ func TestExpiryEndsAConnectionOnlyWhereTheTermsSaySo(t *testing.T) {
 	a := newAuthority(t)
 	lenient, trust := trusting(t, a, Files{TrustedCA: a.file("ca.pem")}, Terms{})
 	strict := a.credentials(t, Files{TrustedCA: a.file("ca.pem")}, Terms{EndWithCertificate: true})
-	strict.known.grace = 0
+	strict.grace = 0
 	a.valid = 5 * time.Second
 	as := a.trust(a.client(t, "brief", nil))
 	stays, goes := admit(t, lenient, as), admit(t, strict, as)
