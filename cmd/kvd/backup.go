@@ -15,6 +15,7 @@ import (
 	"kvd/cmd/internal/cli"
 	"kvd/internal/backup"
 	"kvd/internal/bootstrap"
+	"kvd/internal/datadir"
 	"kvd/internal/offline"
 )
 
@@ -171,10 +172,10 @@ func explainMemberRoom(err error, dataDir string) error {
 
 // besideMember calls do with a directory on the disk that the member's data is going to be on, and removes it.
 func besideMember(dataDir string, do func(scratch string) error) error {
-	scratch, err := bootstrap.NewScratch(dataDir)
+	scratch, err := datadir.NewScratch(dataDir)
 	if err != nil {
 		return err
 	}
 	defer scratch.Remove() //nolint:errcheck // its name says what it is, and the next restore removes it
-	return scratch.Explain(do(scratch.Path))
+	return scratch.Explain(do(scratch.Path(".")))
 }

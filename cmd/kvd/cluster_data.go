@@ -8,11 +8,11 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
-	"syscall"
 
 	"kvd/internal/atomicfile"
 	"kvd/internal/authority"
 	"kvd/internal/bootstrap"
+	"kvd/internal/datadir"
 	"kvd/internal/member"
 	"kvd/internal/wal"
 )
@@ -41,11 +41,11 @@ func (d *dataDirectory) open(at bootstrap.Options) error {
 	if err != nil {
 		return err
 	}
-	kind, err := bootstrap.Identify(d.path)
+	kind, err := datadir.Identify(d.path)
 	if err != nil {
 		return err
 	}
-	if kind == bootstrap.Proxy {
+	if kind == datadir.Proxy {
 		return fmt.Errorf("%s is a proxy's: choose another data-dir", d.path)
 	}
 	log := at.Paths().Log
@@ -61,23 +61,8 @@ func (d *dataDirectory) open(at bootstrap.Options) error {
 }
 
 func (d *dataDirectory) enter() (err error) {
-	if d.files.Root, err = bootstrap.OpenPlace(d.path); err != nil {
-		return err
-	}
-	return d.findOwner()
-}
-
-// findOwner sees to it that what is written belongs to the directory's owner.
-func (d *dataDirectory) findOwner() error {
-	info, err := d.files.Root.Stat(".")
-	if err != nil {
-		return err
-	}
-	d.files.UID, d.files.GID = -1, -1
-	if owner := info.Sys().(*syscall.Stat_t); os.Geteuid() == 0 {
-		d.files.UID, d.files.GID = int(owner.Uid), int(owner.Gid)
-	}
-	return nil
+	d.files.Dir, err = datadir.Open(d.path)
+	return err
 }
 
 // prepare makes the directory if there is none, and gives the service what root has put there. systemd
@@ -92,19 +77,15 @@ func (d *dataDirectory) prepare(ctx context.Context, s service) error {
 			return err
 		}
 	}
-	if d.files.UID == 0 && d.isUnused() {
+	if os.Geteuid() == 0 && d.files.Owner == nil && d.isUnused() {
 		if uid, gid, ok := s.user(ctx); ok {
-			if err := d.files.Root.Chown(".", uid, gid); err != nil {
+			if err := errors.Join(d.files.Root.Chown(".", uid, gid), d.files.FindOwner()); err != nil {
 				return err
 			}
-			d.files.UID, d.files.GID = uid, gid
 		}
 	}
-	if d.files.UID <= 0 {
-		return nil
-	}
 	for _, top := range []string{authority.TLSDirectory, authority.Directory, rejoinNote} {
-		if err := fs.WalkDir(d.files.Root.FS(), top, d.handOver); err != nil {
+		if err := d.files.ChownAll(top); err != nil {
 			return fmt.Errorf("give what is in %s to its owner: %w", d.path, err)
 		}
 	}
@@ -118,29 +99,6 @@ func (d *dataDirectory) isUnused() bool {
 	return err == nil && !slices.ContainsFunc(entries, func(e fs.DirEntry) bool {
 		return !slices.Contains([]string{authority.TLSDirectory, authority.Directory, rejoinNote, "lost+found"}, e.Name())
 	})
-}
-
-// handOver gives a file of root to the directory's owner, who may have put links there to get others.
-func (d *dataDirectory) handOver(name string, entry fs.DirEntry, err error) error {
-	var f *os.File
-	if err == nil && (entry.IsDir() || entry.Type().IsRegular()) {
-		f, err = d.files.Root.OpenFile(name, os.O_RDONLY|syscall.O_NONBLOCK, 0)
-	}
-	if errors.Is(err, fs.ErrNotExist) {
-		return nil
-	}
-	if f == nil {
-		return err
-	}
-	defer f.Close()
-	info, err := f.Stat()
-	if err != nil {
-		return err
-	}
-	if is := info.Sys().(*syscall.Stat_t); is.Uid != 0 || !info.IsDir() && (!info.Mode().IsRegular() || is.Nlink != 1) {
-		return nil
-	}
-	return f.Chown(d.files.UID, d.files.GID)
 }
 
 // close closes the directory, and removes it if it is new and nothing came into it.

@@ -138,8 +138,8 @@ func (h *clusterHost) planSettings(plan []config.Setting) (faults []error) {
 	h.lines, faults = h.config.Amend(plan)
 	if h.options.own != nil {
 		uid, gid := -1, -1 // who owns the data directory is not known before it is there
-		if h.files.Root != nil {
-			uid, gid = h.files.UID, h.files.GID
+		if h.files.Owner != nil {
+			uid, gid = h.files.Owner.UID, h.files.Owner.GID
 		}
 		faults = append(faults, h.options.own.check(h.options.address, uid, gid)...)
 	}
@@ -228,7 +228,7 @@ func (h *clusterHost) start(ctx context.Context, limit time.Duration) error {
 	if err := s.await(ctx, limit, verb); err != nil {
 		return err
 	}
-	return h.findOwner() // systemd gives the service a data directory that is root's
+	return h.files.FindOwner() // systemd gives the service a data directory that is root's
 }
 
 // ownKey returns the host's own key, which is made if there is none.

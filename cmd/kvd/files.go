@@ -94,7 +94,7 @@ func runDefrag(t *tool, at bootstrap.Options) error {
 	defer stop()
 	named := at
 	var d offline.Defragmented
-	if err = becomeOwner(&at); err == nil {
+	if err = at.DropPrivileges(); err == nil {
 		d, err = offline.Defrag(ctx, at, o)
 	}
 	switch {

@@ -8,15 +8,15 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"kvd"
 	"log/slog"
 	"os"
 	"strings"
 
-	"kvd"
 	"kvd/cmd/internal/cli"
-	"kvd/internal/bootstrap"
 	"kvd/internal/config"
 	"kvd/internal/daemon"
+	"kvd/internal/datadir"
 	"kvd/internal/member"
 	"kvd/internal/sd"
 )
@@ -113,7 +113,7 @@ func runDaemon(args []string, out, errs io.Writer) int {
 		return config.ExitStatus
 	}
 	var strict error // why timers have no slack
-	if kind, err := daemon.KindOf(c); err == nil && kind == bootstrap.Proxy {
+	if kind, err := daemon.KindOf(c); err == nil && kind == datadir.Proxy {
 		strict = setTimerSlack()
 	}
 	log, err := daemon.OpenLog(c.Log)

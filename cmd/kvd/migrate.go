@@ -55,7 +55,7 @@ func runMigrate(t *tool, m *offline.Migration, target string) error {
 	if err != nil {
 		return err
 	}
-	if err := becomeOwner(&m.Member); err != nil {
+	if err := m.Member.DropPrivileges(); err != nil {
 		return err
 	}
 	done, err := m.Run(o)

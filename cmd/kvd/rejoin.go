@@ -14,6 +14,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"kvd/internal/bootstrap"
+	"kvd/internal/datadir"
 	"kvd/internal/member"
 )
 
@@ -75,7 +76,7 @@ type rejoin struct {
 	who     identity
 	options rejoinOptions
 	cluster cluster
-	remains *bootstrap.Remains
+	remains *bootstrap.OldMember
 	most    int // learners that the cluster may have
 	dataDir string
 	out     io.Writer
@@ -319,7 +320,7 @@ func (r *rejoin) setDataAside() error {
 			r.say("The old data is in %s; delete it when nobody wants to look into it any more.", path)
 			continue
 		}
-		if err := bootstrap.RemoveAll(path); err != nil {
+		if err := datadir.RemoveAll(path); err != nil {
 			return fmt.Errorf("delete the old data: %w", err)
 		}
 		r.say("The old data is deleted.")

@@ -279,7 +279,7 @@ func TestItRefusesWhatWouldHurt(t *testing.T) {
 		}
 	}
 	s := newScene(t)
-	r := &rejoin{cluster: s.town, remains: &bootstrap.Remains{Paths: []string{"/there/is/no/member"}}, options: s.rejoin, out: &s.said}
+	r := &rejoin{cluster: s.town, remains: &bootstrap.OldMember{Paths: []string{"/there/is/no/member"}}, options: s.rejoin, out: &s.said}
 	if err := r.run(t.Context()); err == nil || !strings.Contains(err.Error(), "nothing has been done") || len(s.town.done) > 0 {
 		t.Errorf("data that cannot be moved: %v, done is %v", err, s.town.done)
 	}

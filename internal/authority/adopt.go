@@ -107,7 +107,7 @@ func (h *Host) FinishMigration() error {
 			return err
 		}
 	}
-	return errors.Join(h.Files.remove(filepath.Join(TLSDirectory, PreviousCertFile)), h.Files.remove(filepath.Join(TLSDirectory, JoinCertFile)))
+	return errors.Join(h.Files.Remove(filepath.Join(TLSDirectory, PreviousCertFile)), h.Files.Remove(filepath.Join(TLSDirectory, JoinCertFile)))
 }
 
 // Expired reports whether one of the certificates has ended.

@@ -19,7 +19,7 @@ func TestALostAuthorityIsReplacedWhileAllBelieveEachOther(t *testing.T) {
 	app, err := a.SignClient(key.Public(), "app", DefaultValidity)
 	must(t, err)
 	lost := v.certificates(v.all[0].PeerURLs[0])
-	must(t, v.holder().Files.remove(KeysFile)) // what it has issued is known still, as on a host that was a holder once
+	must(t, v.holder().Files.Remove(KeysFile)) // what it has issued is known still, as on a host that was a holder once
 	v.now = v.now.Add(time.Second)
 	must(t, CreateForMigration(v.holder().Files, PreviousTrust{Members: lost.Members, Clients: lost.Clients}, v.now))
 	for _, m := range v.all {

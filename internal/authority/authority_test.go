@@ -16,6 +16,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/internal/datadir"
 	"kvd/internal/freeport"
 	"kvd/internal/member"
 )
@@ -116,7 +117,7 @@ func newFiles(t *testing.T) Files {
 	root, err := os.OpenRoot(t.TempDir())
 	must(t, err)
 	t.Cleanup(func() { root.Close() })
-	return Files{Root: root, UID: -1, GID: -1}
+	return Files{Dir: datadir.Dir{Root: root}}
 }
 
 func newInn(t *testing.T) *inn {

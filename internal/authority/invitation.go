@@ -114,7 +114,7 @@ func (s *TokenStore) clean(now time.Time) error {
 	all, err := s.all()
 	for _, i := range all {
 		if now.After(i.Expires.Add(keptFor)) {
-			err = errors.Join(err, s.files.remove(filepath.Join(invitationDirectory, i.ID())))
+			err = errors.Join(err, s.files.Remove(filepath.Join(invitationDirectory, i.ID())))
 		}
 	}
 	return err

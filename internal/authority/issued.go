@@ -34,7 +34,7 @@ func (a *Authority) note(i issued, serial *big.Int, now time.Time) error {
 	old, err := a.issued()
 	for name, it := range old {
 		if now.After(it.Ends) {
-			err = errors.Join(err, a.files.remove(filepath.Join(issuedDirectory, name)))
+			err = errors.Join(err, a.files.Remove(filepath.Join(issuedDirectory, name)))
 		}
 	}
 	return errors.Join(err, a.merge(map[string]issued{serial.Text(16): i}))

@@ -255,11 +255,11 @@ func (a *Authority) retire(newer version) (retired bool, err error) {
 	if newer.compare(a.keys.version()) <= 0 {
 		return false, nil
 	}
-	if err := a.files.remove(KeysFile); err != nil {
+	if err := a.files.Remove(KeysFile); err != nil {
 		return false, err
 	}
 	close(a.retired)
-	return true, a.files.syncDirectory(Directory)
+	return true, a.files.Sync(Directory)
 }
 
 func (a *Authority) isRetired() bool {

@@ -6,6 +6,8 @@ import (
 	"os"
 	"testing"
 	"time"
+
+	"kvd/internal/datadir"
 )
 
 func TestAMemberKeepsItsCertificatesWhileTheyWillDo(t *testing.T) {
@@ -13,7 +15,7 @@ func TestAMemberKeepsItsCertificatesWhileTheyWillDo(t *testing.T) {
 		root, err := os.OpenRoot(t.TempDir())
 		must(t, err)
 		t.Cleanup(func() { root.Close() })
-		return Files{Root: root, UID: -1, GID: -1}
+		return Files{Dir: datadir.Dir{Root: root}}
 	}
 	newAuthority := func() *Authority {
 		files := newFiles()

@@ -16,6 +16,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/internal/datadir"
 	"kvd/internal/member"
 )
 
@@ -45,7 +46,7 @@ func inMemory(t *testing.T) Files {
 	root, err := os.OpenRoot(dir)
 	must(t, err)
 	t.Cleanup(func() { root.Close() })
-	return Files{Root: root, UID: -1, GID: -1}
+	return Files{Dir: datadir.Dir{Root: root}}
 }
 
 func newVillage(t *testing.T, more ...string) *village {

@@ -14,6 +14,7 @@ import (
 	"net"
 	"time"
 
+	"kvd/internal/datadir"
 	"kvd/internal/member"
 	"kvd/internal/state"
 	"kvd/internal/store"
@@ -23,8 +24,6 @@ import (
 var (
 	// ErrNotAMember says that the directory belongs to something else.
 	ErrNotAMember = errors.New("not a member's data directory")
-	// ErrHeld says that another process uses the data directory.
-	ErrHeld = errors.New("the data directory is in use")
 	// ErrInconsistent says that log and database do not fit together.
 	ErrInconsistent = errors.New("log and database do not fit together")
 	// ErrCluster says that the options describe no cluster that this member
@@ -84,7 +83,7 @@ type Options struct {
 	Progress func(status string)
 
 	log    string // where the log is, once settlePaths has found it
-	member string // where the member's directory is, once Enter has gone there
+	member string // where the member's directory is, once DropPrivileges has gone there
 }
 
 func (o *Options) complete() {
@@ -124,7 +123,7 @@ type Member struct {
 	Store   *store.File
 	Machine *state.Machine
 	SnapDir string // where snapshots of the log go
-	lock    *Lock
+	lock    *datadir.Lock
 	machine state.Options
 	log     *slog.Logger
 }
@@ -140,12 +139,12 @@ func (m *Member) Close() error {
 // It gives up between two steps when ctx ends.
 func Open(ctx context.Context, o Options) (_ *Member, err error) {
 	o.complete()
-	defer func() { err = Explain(err) }()
-	kind, err := Identify(o.DataDir)
+	defer func() { err = datadir.Explain(err) }()
+	kind, err := datadir.Identify(o.DataDir)
 	if err != nil {
 		return nil, err
 	}
-	if kind == Proxy {
+	if kind == datadir.Proxy {
 		return nil, fmt.Errorf("%s: it holds the state of a proxy: %w; give the member a directory of its own", o.DataDir, ErrNotAMember)
 	}
 	old, err := hasLog(o.Paths().Log)
@@ -161,7 +160,7 @@ func Open(ctx context.Context, o Options) (_ *Member, err error) {
 	if err := o.Paths().makeDirs(o.Logger); err != nil {
 		return nil, err
 	}
-	lock, err := Hold(o.Paths().Own)
+	lock, err := datadir.Acquire(o.Paths().Own)
 	if err != nil {
 		return nil, err
 	}

@@ -12,6 +12,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"golang.org/x/sys/unix"
 
+	"kvd/internal/datadir"
 	"kvd/internal/store"
 	"kvd/internal/vfs"
 	"kvd/internal/wal"
@@ -85,7 +86,7 @@ func TestAFirstStartThatDiedIsAFirstStartAgain(t *testing.T) {
 		{"all directories", mkdirs},
 		{"lock", func(t *testing.T, o Options) {
 			mkdirs(t, o)
-			l, err := Hold(o.Paths().Own)
+			l, err := datadir.Acquire(o.Paths().Own)
 			must(t, err)
 			must(t, l.Release())
 		}},
@@ -279,8 +280,8 @@ func TestTheHolderOfTheDirectoryIsNamed(t *testing.T) {
 	m, err := Open(t.Context(), o)
 	must(t, err)
 	self := "process " + pid() + " ("
-	if _, err := Open(t.Context(), o); !errors.Is(err, ErrHeld) || !strings.Contains(err.Error(), self) {
-		t.Errorf("%v\nis not ErrHeld by %q", err, self)
+	if _, err := Open(t.Context(), o); !errors.Is(err, datadir.ErrHeld) || !strings.Contains(err.Error(), self) {
+		t.Errorf("%v\nis not datadir.ErrHeld by %q", err, self)
 	}
 	must(t, m.Close())
 
@@ -289,8 +290,8 @@ func TestTheHolderOfTheDirectoryIsNamed(t *testing.T) {
 	must(t, err)
 	defer db.Close()
 	must(t, unix.Flock(int(db.Fd()), unix.LOCK_EX))
-	if _, err := Open(t.Context(), o); !errors.Is(err, ErrHeld) || !strings.Contains(err.Error(), self) {
-		t.Errorf("%v\nis not ErrHeld by %q", err, self)
+	if _, err := Open(t.Context(), o); !errors.Is(err, datadir.ErrHeld) || !strings.Contains(err.Error(), self) {
+		t.Errorf("%v\nis not datadir.ErrHeld by %q", err, self)
 	}
 }
 
@@ -302,7 +303,7 @@ func TestALogInUseIsRefused(t *testing.T) {
 	defer m.Close()
 	other := alone(t.TempDir())
 	other.WALDir = o.WALDir
-	if _, err := Open(t.Context(), other); !errors.Is(err, ErrHeld) || !strings.Contains(err.Error(), o.WALDir) {
+	if _, err := Open(t.Context(), other); !errors.Is(err, datadir.ErrHeld) || !strings.Contains(err.Error(), o.WALDir) {
 		t.Errorf("%v", err)
 	}
 }

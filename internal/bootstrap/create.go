@@ -8,10 +8,11 @@ import (
 	"path/filepath"
 
 	"go.etcd.io/raft/v3/raftpb"
-	"google.golang.org/protobuf/encoding/protowire"
 
+	"kvd/internal/atomicfile"
 	"kvd/internal/store"
 	"kvd/internal/wal"
+	"kvd/internal/wire"
 )
 
 // create makes a new member: the database first, the log last, each by rename,
@@ -66,7 +67,7 @@ func (m *Member) makeStore(o *Options) error {
 		if err != nil {
 			return fmt.Errorf("make the database: %w", err)
 		}
-		if err := errors.Join(made.Close(), os.Rename(temp, o.Paths().Database), syncDir(o.Paths().Snap)); err != nil {
+		if err := errors.Join(made.Close(), atomicfile.Rename(temp, o.Paths().Database)); err != nil {
 			return fmt.Errorf("make the database: %w", err)
 		}
 	}
@@ -104,10 +105,7 @@ func encodeChange(c *raftpb.ConfChange) ([]byte, error) {
 	if c.GetId() != 0 {
 		return nil, errors.New("a change that founds a cluster has no request ID")
 	}
-	b := protowire.AppendTag(nil, 2, protowire.VarintType)
-	b = protowire.AppendVarint(b, uint64(c.GetType()))
-	b = protowire.AppendTag(b, 3, protowire.VarintType)
-	b = protowire.AppendVarint(b, c.GetNodeId())
-	b = protowire.AppendTag(b, 4, protowire.BytesType)
-	return protowire.AppendBytes(b, c.GetContext()), nil
+	b := wire.AppendVarint(nil, 2, uint64(c.GetType()))
+	b = wire.AppendVarint(b, 3, c.GetNodeId())
+	return wire.AppendBytes(b, 4, c.GetContext()), nil
 }

@@ -9,6 +9,7 @@ import (
 
 	"go.etcd.io/raft/v3/raftpb"
 
+	"kvd/internal/datadir"
 	"kvd/internal/member"
 	"kvd/internal/store"
 	"kvd/internal/wal"
@@ -27,10 +28,6 @@ type Source struct {
 	Visit func(bucket store.Bucket, key, value []byte) error
 }
 
-// buildSuffix ends the names of what is being built. It gets its own name when
-// it is whole.
-const buildSuffix = ".restoring"
-
 // CreateFrom makes a member of the initial cluster in an empty data directory,
 // with the data of a snapshot: what a new cluster of old data begins with. Every
 // member restores the same snapshot with the same initial cluster. It returns
@@ -40,7 +37,7 @@ const buildSuffix = ".restoring"
 // before that leaves the directory as it was. Before anything is written the
 // options are checked.
 func CreateFrom(ctx context.Context, o Options, from Source) (_ member.ID, _ member.ClusterID, err error) {
-	defer func() { err = Explain(err) }()
+	defer func() { err = datadir.Explain(err) }()
 	as, err := o.founder(ctx)
 	if err != nil {
 		return 0, 0, err
@@ -65,7 +62,7 @@ func MayCreate(ctx context.Context, o Options) error {
 	if err == nil {
 		err = o.Paths().Writable()
 	}
-	return Explain(err)
+	return datadir.Explain(err)
 }
 
 // founder completes the options, checks them, and returns who the member is going to be.
@@ -94,44 +91,31 @@ type build struct {
 	paths  Paths // that it gets
 	wal    wal.Options
 	as     *identity
-	owner  heir     // whom it is going to belong to
-	made   []string // directories that were made for it, those inside of others first
-	member *stage   // becomes the member's directory
-	apart  *stage   // becomes the log's directory; nil: the log is in the member's
+	member *datadir.Stage // becomes the member's directory
+	log    *datadir.Stage // becomes the log's directory; nil: the log is in the member's
+	// logInside says that the log's stage lies within the log's directory, which stays.
+	logInside bool
 }
 
-// begin makes the places where all is built, and keeps another restore out of them.
-func (b *build) begin() (err error) {
-	if b.owner, err = heirOf(b.paths.Data); err != nil {
+// begin makes the stages, and keeps another restore out of them.
+func (b *build) begin() error {
+	owner, err := datadir.OwnerOf(b.paths.Data)
+	if err != nil {
 		return err
 	}
-	apart := b.paths.Log != b.paths.usualLog()
-	dirs, logStage := []string{b.paths.Data}, b.paths.logStage()
-	if apart {
-		dirs = append(dirs, filepath.Dir(logStage))
-	}
-	for _, dir := range dirs {
-		made, err := b.owner.make(dir)
-		b.made = append(made, b.made...)
-		if err != nil {
-			return fmt.Errorf("make the data directory: %w", err)
-		}
-		if err := writable(dir); err != nil {
-			return err
-		}
-	}
-	if b.member, err = newStage(b.paths.Member + buildSuffix); err != nil || !apart {
+	if b.member, err = datadir.NewStage(b.paths.Member+datadir.StageSuffix, owner); err != nil || !b.paths.logApart() {
 		return err
 	}
-	b.apart, err = newStage(logStage)
+	b.logInside = b.paths.logStays()
+	b.log, err = datadir.NewStage(b.paths.logStage(), owner)
 	return err
 }
 
 // make builds the database, then the log.
 func (b *build) make(ctx context.Context, from Source) error {
-	snap := b.member.inside("snap")
-	if err := os.Mkdir(snap, dirMode); err != nil {
-		return b.member.explain(err)
+	snap := b.member.Path("snap")
+	if err := os.Mkdir(snap, datadir.Mode); err != nil {
+		return b.member.Explain(err)
 	}
 	rows := from.Rows
 	if rows == nil {
@@ -154,16 +138,16 @@ func (b *build) make(ctx context.Context, from Source) error {
 		Rows:     rows, Stamp: store.Stamp{Index: last, Term: 1}, Visit: from.Visit,
 	})
 	if err != nil {
-		return b.member.explain(err)
+		return b.member.Explain(err)
 	}
-	if b.apart == nil {
-		return b.member.explain(b.makeLog(b.member.inside("wal"), snap, last, book))
+	if b.log == nil {
+		return b.member.Explain(b.makeLog(b.member.Path("wal"), snap, last, book))
 	}
-	err = b.makeLog(b.apart.inside("wal"), snap, last, book)
+	err = b.makeLog(b.log.Path("wal"), snap, last, book)
 	if err == nil {
-		err = b.apart.lift("wal")
+		err = b.log.Flatten("wal")
 	}
-	return b.member.explain(b.apart.explain(err))
+	return b.member.Explain(b.log.Explain(err))
 }
 
 // makeLog writes the log that adds the members of the cluster, and says that
@@ -192,44 +176,38 @@ func (b *build) makeLog(dir, snap string, last uint64, book *member.Members) (er
 
 // moveIntoPlace gives the member its name. The log is what makes it one, and is last.
 func (b *build) moveIntoPlace() error {
-	if err := b.member.give(b.owner); err != nil {
+	name := filepath.Base(b.paths.Member)
+	err := b.member.Chown()
+	if err == nil && b.log != nil {
+		err = b.log.Chown()
+	}
+	if err != nil {
 		return err
 	}
-	if b.apart == nil {
-		return b.member.become(filepath.Base(b.paths.Member))
-	}
-	if err := errors.Join(b.apart.give(b.owner), b.member.become(filepath.Base(b.paths.Member))); err != nil {
+	if err := b.member.Rename(name); err != nil || b.log == nil {
 		return err
 	}
-	if err := b.moveLogIntoPlace(); err != nil {
-		return errors.Join(err, b.member.become(filepath.Base(b.member.path)))
+	if b.logInside {
+		err = b.log.MoveUp()
+	} else {
+		err = b.log.Rename(filepath.Base(b.paths.Log))
+	}
+	if err != nil {
+		return errors.Join(err, b.member.Rename(name+datadir.StageSuffix))
 	}
 	return nil
 }
 
-func (b *build) moveLogIntoPlace() error {
-	if filepath.Dir(b.apart.path) != b.paths.Log {
-		return b.apart.become(filepath.Base(b.paths.Log))
-	}
-	return b.apart.dissolve(b.owner)
-}
-
-// end lets go of the places, and leaves nothing there if it has failed.
+// end releases the stages, and removes them if the restore has failed.
 func (b *build) end(failed error) error {
-	for _, s := range []*stage{b.member, b.apart} {
-		if s == nil {
-			continue
+	for _, s := range []*datadir.Stage{b.log, b.member} { // the first may lie in a directory that was made for the second
+		switch {
+		case s == nil:
+		case failed != nil:
+			failed = errors.Join(failed, s.Remove())
+		default:
+			s.Close()
 		}
-		if failed != nil {
-			failed = errors.Join(failed, s.discard())
-		}
-		s.close()
-	}
-	if failed == nil {
-		return nil
-	}
-	for _, dir := range b.made {
-		failed = errors.Join(failed, removeEmpty(dir))
 	}
 	return failed
 }

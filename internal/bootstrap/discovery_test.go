@@ -20,6 +20,7 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/grpc"
 
+	"kvd/internal/datadir"
 	"kvd/internal/freeport"
 	"kvd/internal/member"
 )
@@ -465,7 +466,7 @@ func TestDiscoveryThatCannotBeginWritesNothing(t *testing.T) {
 		if wantCluster := d.Token == ".."; errors.Is(err, ErrCluster) != wantCluster {
 			t.Errorf("%+v: %v", d, err)
 		}
-		if kind, err := Identify(o.DataDir); kind != Empty || err != nil {
+		if kind, err := datadir.Identify(o.DataDir); kind != datadir.Empty || err != nil {
 			t.Errorf("%+v: %v, %v", d, kind, err)
 		}
 	}

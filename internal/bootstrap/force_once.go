@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+
+	"kvd/internal/atomicfile"
 )
 
 // forcedFile lies in kvd's own directory while ForceNew has no effect any more.
@@ -22,7 +24,7 @@ func (o *Options) forceOnce() error {
 	case err != nil:
 		return fmt.Errorf("look whether force-new-cluster was carried out: %w", err)
 	case !o.ForceNew:
-		return errors.Join(os.Remove(mark), syncDir(o.Paths().Own))
+		return errors.Join(os.Remove(mark), atomicfile.SyncDir(o.Paths().Own))
 	}
 	o.Logger.Warn("force-new-cluster was carried out by an earlier start and has no effect until there was one without it: take it out of the configuration", "path", mark)
 	o.ForceNew = false
@@ -34,9 +36,8 @@ func (o *Options) noteForced() error {
 	if !o.ForceNew {
 		return nil
 	}
-	file, err := os.OpenFile(filepath.Join(o.Paths().Own, forcedFile), os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
-	if err != nil {
+	if err := atomicfile.Write(filepath.Join(o.Paths().Own, forcedFile), nil, atomicfile.Options{}); err != nil {
 		return fmt.Errorf("note that force-new-cluster was carried out: %w", err)
 	}
-	return errors.Join(file.Sync(), file.Close(), syncDir(o.Paths().Own))
+	return nil
 }

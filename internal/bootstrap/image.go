@@ -8,6 +8,7 @@ import (
 	"strconv"
 	"strings"
 
+	"kvd/internal/atomicfile"
 	"kvd/internal/store"
 	"kvd/internal/vfs"
 )
@@ -45,7 +46,7 @@ func (m *Member) recoverImage(o *Options) error {
 			return fmt.Errorf("close the database: %w", err)
 		}
 	}
-	if err := errors.Join(os.Rename(image, o.Paths().Database), syncDir(o.Paths().Snap)); err != nil {
+	if err := atomicfile.Rename(image, o.Paths().Database); err != nil {
 		return fmt.Errorf("put the leader's snapshot in place: %w", err)
 	}
 	return m.openStore(o)

@@ -9,14 +9,10 @@ import (
 	"slices"
 	"strings"
 
-	"golang.org/x/sys/unix"
-
+	"kvd/internal/datadir"
 	"kvd/internal/vfs"
 	"kvd/internal/wal"
 )
-
-// dirMode keeps everybody else from reading the data.
-const dirMode = 0o700
 
 // makeDirs makes the directories that are missing and looks whether all of them
 // can be written to. The log's own is made with the log, and may be a disk below a
@@ -28,54 +24,15 @@ func (p Paths) makeDirs(log *slog.Logger) error {
 		dirs = append(dirs, filepath.Dir(p.Log))
 	}
 	for _, dir := range dirs {
-		if err := makeDir(dir); err != nil {
+		if err := datadir.MkdirAllOwn(dir); err != nil {
 			return fmt.Errorf("make the data directory: %w", err)
 		}
-		if err := writable(dir); err != nil {
+		if err := datadir.CheckWritable(dir); err != nil {
 			return err
 		}
 	}
 	if _, err := os.Stat(p.Log); err == nil {
-		return writable(p.Log)
-	}
-	return nil
-}
-
-// makeDir makes a directory and what is missing above it. Each is durable in
-// the one above before anything is put into it.
-func makeDir(dir string) error {
-	info, err := os.Stat(dir)
-	switch {
-	case err == nil && !info.IsDir():
-		return &os.PathError{Op: "mkdir", Path: dir, Err: unix.ENOTDIR}
-	case err == nil:
-		return nil
-	case !errors.Is(err, os.ErrNotExist):
-		return err
-	}
-	above := filepath.Dir(dir)
-	if err := makeDir(above); err != nil {
-		return err
-	}
-	if err := os.Mkdir(dir, dirMode); err != nil && !errors.Is(err, os.ErrExist) {
-		return err
-	}
-	return syncDir(above)
-}
-
-func syncDir(dir string) error {
-	d, err := os.Open(dir)
-	if err != nil {
-		return err
-	}
-	return errors.Join(d.Sync(), d.Close())
-}
-
-// writable asks the kernel, without trying.
-func writable(dir string) error {
-	err := unix.Faccessat(unix.AT_FDCWD, dir, unix.W_OK|unix.X_OK, unix.AT_EACCESS)
-	if err != nil {
-		return fmt.Errorf("the directory cannot be written to: %w", &os.PathError{Op: "access", Path: dir, Err: err})
+		return datadir.CheckWritable(p.Log)
 	}
 	return nil
 }
@@ -84,9 +41,9 @@ func writable(dir string) error {
 func (p Paths) warnOfOddities(log *slog.Logger) {
 	for _, dir := range []string{p.Data, p.Member} {
 		info, err := os.Stat(dir)
-		if err == nil && info.Mode().Perm() != dirMode {
+		if err == nil && info.Mode().Perm() != datadir.Mode {
 			log.Warn("check file permission", "error", fmt.Errorf(
-				"directory %q has mode %s; with %s nobody else can read the data", dir, info.Mode().Perm(), os.FileMode(dirMode)))
+				"directory %q has mode %s; with %s nobody else can read the data", dir, info.Mode().Perm(), os.FileMode(datadir.Mode)))
 		}
 	}
 	entries, err := os.ReadDir(p.Data)

@@ -3,11 +3,11 @@ package bootstrap
 import (
 	"cmp"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
 
+	"kvd/internal/atomicfile"
 	"kvd/internal/member"
 	"kvd/internal/mvcc"
 	"kvd/internal/store"
@@ -127,8 +127,8 @@ func newOriginRow(of wal.Identity, at member.Position) originRow {
 // logApart reports whether the log has a place of its own.
 func (p Paths) logApart() bool { return p.Log != p.usualLog() }
 
-// Origins returns what a start has recorded for the member of a log. The files may be removed,
-// and a crash may tear one: then that origin is unknown.
+// Origins returns what a start has recorded for the member of a log. Where a file is
+// missing or damaged, that origin is unknown.
 func (p Paths) Origins(of wal.Identity) Origins {
 	read := func(path string) member.Position {
 		var row originRow
@@ -151,12 +151,7 @@ func (p Paths) writeOrigin(of wal.Identity, at member.Position) error {
 		return err
 	}
 	write := func(dir, name string) error {
-		file, err := os.OpenFile(filepath.Join(dir, name), os.O_WRONLY|os.O_CREATE|os.O_TRUNC, 0o600)
-		if err != nil {
-			return err
-		}
-		_, err = file.Write(append(text, '\n'))
-		return errors.Join(err, file.Sync(), file.Close(), syncDir(dir))
+		return atomicfile.Write(filepath.Join(dir, name), append(text, '\n'), atomicfile.Options{})
 	}
 	if err := write(p.Own, originFile); err != nil || !p.logApart() {
 		return err

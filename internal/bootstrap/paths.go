@@ -9,8 +9,7 @@ import (
 	"slices"
 	"strings"
 
-	"golang.org/x/sys/unix"
-
+	"kvd/internal/datadir"
 	"kvd/internal/vfs"
 )
 
@@ -44,18 +43,30 @@ func (o *Options) Paths() Paths {
 	return p
 }
 
+// DropPrivileges is datadir.DropPrivileges for this member, whose paths change with it.
+func (o *Options) DropPrivileges() error {
+	path, inMember, err := datadir.DropPrivileges(o.DataDir)
+	if err != nil {
+		return err
+	}
+	if o.DataDir = path; inMember {
+		o.member = "."
+	}
+	return nil
+}
+
 // settlePaths finds out once where the log is, for a caller that is going to move or
-// replace it, and refuses a way there, or to the data, that OpenPlace would not go.
+// replace it, and refuses a way there, or to the data, that datadir.Open refuses.
 func (o *Options) settlePaths() error {
-	if place, err := OpenPlace(o.DataDir); err == nil {
-		place.Close()
+	if dir, err := datadir.Open(o.DataDir); err == nil {
+		dir.Close()
 	} else if os.Geteuid() == 0 && !errors.Is(err, os.ErrNotExist) {
 		return err
 	}
 	if o.WALDir == "" {
 		return nil
 	}
-	real, err := realPath(o.WALDir)
+	real, err := datadir.RealPath(o.WALDir)
 	if errors.Is(err, os.ErrNotExist) {
 		real, err = filepath.Clean(o.WALDir), nil
 	}
@@ -69,16 +80,16 @@ func (p Paths) usualLog() string { return filepath.Join(p.Member, "wal") }
 // logStays reports whether a restore puts the log into a directory that is there. It may be a
 // disk of its own, or lie in a directory of root's, so it is not replaced.
 func (p Paths) logStays() bool {
-	there, err := isDir(p.Log)
-	return err == nil && there
+	info, err := os.Stat(p.Log)
+	return err == nil && info.IsDir()
 }
 
 // logStage returns where a restore builds a log that has a place of its own.
 func (p Paths) logStage() string {
 	if p.logStays() {
-		return filepath.Join(p.Log, "wal"+buildSuffix)
+		return filepath.Join(p.Log, "wal"+datadir.StageSuffix)
 	}
-	return p.Log + buildSuffix
+	return p.Log + datadir.StageSuffix
 }
 
 // Image returns where the database is that a leader has sent, with all up to index.
@@ -134,7 +145,7 @@ func (p Paths) checkEmpty() error {
 	}
 	for _, e := range entries {
 		switch name := e.Name(); {
-		case name == "lost+found", name == "member"+buildSuffix, name == scratchName, strings.HasPrefix(name, AsidePrefix):
+		case name == "lost+found", name == "member"+datadir.StageSuffix, name == datadir.ScratchName, strings.HasPrefix(name, AsidePrefix):
 		case name == "tls", name == "authority", name == "fixtures":
 		case e.IsDir() && livesIn(filepath.Join(p.Data, name)):
 		default:
@@ -158,28 +169,15 @@ func (p Paths) checkEmpty() error {
 
 // livesIn reports whether a directory is the data directory of a member or a proxy.
 func livesIn(dir string) bool {
-	kind, err := Identify(dir)
-	return err == nil && kind != Empty
+	kind, err := datadir.Identify(dir)
+	return err == nil && kind != datadir.Empty
 }
 
 // Writable returns why the data could not be written. What is missing is made by a
 // start, in what there is above it.
 func (p Paths) Writable() error {
 	for _, dir := range []string{p.Data, p.Member, p.Snap, p.Log} {
-		for {
-			info, err := os.Stat(dir)
-			if err == nil && !info.IsDir() {
-				return &os.PathError{Op: "mkdir", Path: dir, Err: unix.ENOTDIR}
-			}
-			if err == nil {
-				break
-			}
-			if !errors.Is(err, os.ErrNotExist) {
-				return err
-			}
-			dir = filepath.Dir(dir)
-		}
-		if err := writable(dir); err != nil {
+		if err := datadir.CheckUsable(dir); err != nil {
 			return err
 		}
 	}

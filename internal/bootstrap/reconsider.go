@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"slices"
 
+	"kvd/internal/atomicfile"
 	"kvd/internal/member"
 	"kvd/internal/store"
 	"kvd/internal/vfs"
@@ -87,7 +88,7 @@ func (m *Member) remove(o *Options) error {
 		return err
 	}
 	m.Log, m.Store = nil, nil
-	if err := errors.Join(os.Remove(o.Paths().Database), syncDir(o.Paths().Snap)); err != nil {
+	if err := errors.Join(os.Remove(o.Paths().Database), atomicfile.SyncDir(o.Paths().Snap)); err != nil {
 		return err
 	}
 	segments, err := vfs.Glob(filepath.Join(o.Paths().Log, "*.wal"))
@@ -101,5 +102,5 @@ func (m *Member) remove(o *Options) error {
 			return err
 		}
 	}
-	return syncDir(o.Paths().Log)
+	return atomicfile.SyncDir(o.Paths().Log)
 }

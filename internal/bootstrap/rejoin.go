@@ -12,6 +12,8 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"kvd/internal/atomicfile"
+	"kvd/internal/datadir"
 	"kvd/internal/member"
 	"kvd/internal/store"
 	"kvd/internal/wal"
@@ -109,40 +111,18 @@ func (r *Rejoin) Write(dataDir string) error {
 	if err != nil {
 		return err
 	}
-	owner, err := heirOf(dataDir)
-	if err == nil {
-		_, err = owner.make(dataDir) // it may have gone with the data
-	}
-	if err != nil {
+	if _, err := datadir.MkdirAll(dataDir); err != nil { // it may have gone with the data
 		return fmt.Errorf("make the data directory: %w", err)
 	}
-	if err := owner.write(dataDir, rejoinFile, append(text, '\n')); err != nil {
+	dir, err := datadir.Open(dataDir)
+	if err == nil {
+		defer dir.Close()
+		err = dir.Write(rejoinFile, append(text, '\n'))
+	}
+	if err != nil {
 		return fmt.Errorf("write how to rejoin the cluster: %w", err)
 	}
 	return nil
-}
-
-// write writes a file that is the heir's, in one step and durably. What has been left
-// under the name that the file has until then is removed, not written to.
-func (h heir) write(dir, name string, text []byte) error {
-	place, err := OpenPlace(dir)
-	if err != nil {
-		return err
-	}
-	defer place.Close()
-	temp := name + ".tmp"
-	if err := place.Remove(temp); err != nil && !errors.Is(err, os.ErrNotExist) {
-		return err
-	}
-	file, err := place.OpenFile(temp, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
-	if err != nil {
-		return err
-	}
-	_, err = file.Write(text)
-	if err := errors.Join(err, h.take(file), file.Sync(), file.Close()); err != nil {
-		return err
-	}
-	return errors.Join(place.Rename(temp, name), syncPlace(place))
 }
 
 // ForgetRejoin removes what was left, if anything was.
@@ -154,12 +134,12 @@ func ForgetRejoin(dataDir string) error {
 	if err != nil {
 		return err
 	}
-	return syncDir(dataDir)
+	return atomicfile.SyncDir(dataDir)
 }
 
-// Remains are what a member that must be replaced has left: its directories,
+// OldMember is what a member that must be replaced has left: its directories,
 // which nobody else uses as long as they are held, and what can still be read.
-type Remains struct {
+type OldMember struct {
 	ID      member.ID        // 0: cannot be read
 	Cluster member.ClusterID // with ID
 	Members []member.Member  // as its database last knew them
@@ -172,20 +152,20 @@ type Remains struct {
 
 // Inspect looks at the member in the data directory and keeps other processes
 // out until Release. It changes nothing. If a process uses the directory, the
-// error is ErrHeld and says which.
-func Inspect(o Options) (_ *Remains, err error) {
+// error is datadir.ErrHeld and says which.
+func Inspect(o Options) (_ *OldMember, err error) {
 	o.complete()
 	if err := o.settlePaths(); err != nil {
 		return nil, err
 	}
-	kind, err := Identify(o.DataDir)
+	kind, err := datadir.Identify(o.DataDir)
 	if err != nil {
 		return nil, err
 	}
-	if kind == Proxy {
+	if kind == datadir.Proxy {
 		return nil, fmt.Errorf("%s: it holds the state of a proxy: %w", o.DataDir, ErrNotAMember)
 	}
-	r := &Remains{log: o.Paths().Log, member: o.Paths().Member}
+	r := &OldMember{log: o.Paths().Log, member: o.Paths().Member}
 	defer func() {
 		if err != nil {
 			r.Release()
@@ -194,7 +174,7 @@ func Inspect(o Options) (_ *Remains, err error) {
 	for _, path := range []string{r.log, r.member} { // the log names the member, and goes first
 		_, err := os.Stat(path)
 		switch {
-		case errors.Is(err, os.ErrNotExist) || path == o.Paths().usualLog() && !mountPoint(path):
+		case errors.Is(err, os.ErrNotExist) || path == o.Paths().usualLog() && !datadir.IsMountPoint(path):
 		case err != nil:
 			return nil, fmt.Errorf("look for the member: %w", err)
 		case r.isEmpty(path):
@@ -218,7 +198,7 @@ func Inspect(o Options) (_ *Remains, err error) {
 
 // keepOut takes the locks that a running member holds: kvd's own and that of
 // the database, which etcd has, too. It makes no file.
-func (r *Remains) keepOut(paths ...string) error {
+func (r *OldMember) keepOut(paths ...string) error {
 	for _, path := range paths {
 		file, err := os.Open(path)
 		if errors.Is(err, os.ErrNotExist) {
@@ -233,7 +213,7 @@ func (r *Remains) keepOut(paths ...string) error {
 			if !errors.Is(err, unix.EWOULDBLOCK) {
 				return fmt.Errorf("lock the data directory %s: %w", path, err)
 			}
-			return fmt.Errorf("%w: %s holds %s; stop it first", ErrHeld, HolderOf(path), path)
+			return fmt.Errorf("%w: %s holds %s; stop it first", datadir.ErrHeld, datadir.HolderOf(path), path)
 		}
 	}
 	return nil
@@ -263,7 +243,7 @@ func lastMembers(path string) (members []member.Member, err error) {
 }
 
 // Release lets other processes at the directories.
-func (r *Remains) Release() {
+func (r *OldMember) Release() {
 	for _, file := range r.locks {
 		file.Close() // it was only read
 	}

@@ -10,6 +10,7 @@ import (
 	"strings"
 	"testing"
 
+	"kvd/internal/datadir"
 	"kvd/internal/member"
 	"kvd/internal/peer"
 	"kvd/internal/store"
@@ -47,7 +48,7 @@ func TestInspectReadsWhatIsThereAndChangesNothing(t *testing.T) {
 	m, err := Open(t.Context(), o)
 	must(t, err)
 	id, cluster := m.ID, m.Cluster
-	if _, err := Inspect(o); !errors.Is(err, ErrHeld) || !strings.Contains(err.Error(), "stop it first") {
+	if _, err := Inspect(o); !errors.Is(err, datadir.ErrHeld) || !strings.Contains(err.Error(), "stop it first") {
 		t.Errorf("while it runs: %v", err)
 	}
 	must(t, m.Close())
@@ -58,7 +59,7 @@ func TestInspectReadsWhatIsThereAndChangesNothing(t *testing.T) {
 	if r.ID != id || r.Cluster != cluster || len(r.Members) != 1 || r.Members[0].Name != "n7" || len(r.Faults) != 0 {
 		t.Errorf("got %+v", r)
 	}
-	if _, err := Open(t.Context(), o); !errors.Is(err, ErrHeld) {
+	if _, err := Open(t.Context(), o); !errors.Is(err, datadir.ErrHeld) {
 		t.Errorf("a member starts meanwhile: %v", err)
 	}
 	r.Release()
@@ -160,7 +161,7 @@ func TestTheNextMemberIsOnTheSameDisk(t *testing.T) {
 }
 
 func TestWhatCannotBeSetAsideIsKnownBefore(t *testing.T) {
-	r := &Remains{Paths: []string{filepath.Join(t.TempDir(), "gone", "member")}}
+	r := &OldMember{Paths: []string{filepath.Join(t.TempDir(), "gone", "member")}}
 	if err := r.MaySetAside(); err == nil || !strings.Contains(err.Error(), "cannot be written to") {
 		t.Errorf("got %v", err)
 	}
@@ -168,7 +169,7 @@ func TestWhatCannotBeSetAsideIsKnownBefore(t *testing.T) {
 
 func TestAMountPointStays(t *testing.T) {
 	const mount = "/proc" // the one that every host has
-	for name, r := range map[string]*Remains{"the log": {log: mount}, "the member": {member: mount}} {
+	for name, r := range map[string]*OldMember{"the log": {log: mount}, "the member": {member: mount}} {
 		if got := r.Aside(mount, ".bad-1"); got != "/proc/proc.bad-1" {
 			t.Errorf("%s would become %s", name, got)
 		}

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 
+	"kvd/internal/datadir"
 	"kvd/internal/member"
 	"kvd/internal/state"
 	"kvd/internal/store"
@@ -74,7 +75,7 @@ func (m *Member) openLog(o *Options) (err error) {
 	o.Progress("reading the log")
 	m.Log, err = wal.Open(o.Paths().Log, o.Log)
 	if errors.Is(err, vfs.ErrLocked) {
-		return fmt.Errorf("%w: another process writes to the log in %s; stop it first, or give this member a wal-dir of its own", ErrHeld, o.Paths().Log)
+		return fmt.Errorf("%w: another process writes to the log in %s; stop it first, or give this member a wal-dir of its own", datadir.ErrHeld, o.Paths().Log)
 	}
 	if err != nil {
 		return fmt.Errorf("open the log: %w", err)
@@ -91,7 +92,7 @@ func (m *Member) openStore(o *Options) (err error) {
 	m.Store, err = store.Open(o.Paths().Database, o.Store)
 	if errors.Is(err, store.ErrLocked) {
 		return fmt.Errorf("%w: %s has %s open; stop it first, or give this member a data directory of its own",
-			ErrHeld, HolderOf(o.Paths().Database), o.Paths().Database)
+			datadir.ErrHeld, datadir.HolderOf(o.Paths().Database), o.Paths().Database)
 	}
 	if err != nil {
 		return fmt.Errorf("open the database: %w", err)
@@ -252,3 +253,7 @@ func (m *Member) stamp() (_ store.Stamp, err error) {
 	defer reader.Close()
 	return reader.Stamp(), nil
 }
+
+// replaceOrRestore is the way out for a member that has lost a file. A snapshot is for a whole
+// cluster: restored beside living members it would be a second history.
+const replaceOrRestore = "let the member fetch the data from the others (kvd member rejoin); only if there are none, restore the cluster from a snapshot into an empty directory"

@@ -7,7 +7,7 @@ import (
 	"slices"
 	"strings"
 
-	"kvd/internal/bootstrap"
+	"kvd/internal/datadir"
 )
 
 // serviceLink matches what Kubernetes puts into the environment of a pod
@@ -67,11 +67,11 @@ func (l *loader) judgeLeftData() {
 	if l.aside || l.environ[name] == "" || c.Given("data-dir") || c.Proxy.Mode != "off" {
 		return
 	}
-	left, err := bootstrap.Identify(l.environ[name])
-	if err != nil || left != bootstrap.AMember {
+	left, err := datadir.Identify(l.environ[name])
+	if err != nil || left != datadir.Member {
 		return
 	}
-	if kind, err := bootstrap.Identify(c.Member.DataDir); err != nil || kind != bootstrap.Empty {
+	if kind, err := datadir.Identify(c.Member.DataDir); err != nil || kind != datadir.Empty {
 		return
 	}
 	l.faults = append(l.faults, atVariable(name).fault("data-dir",

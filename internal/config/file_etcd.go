@@ -4,7 +4,7 @@ import (
 	"fmt"
 	"slices"
 
-	"kvd/internal/bootstrap"
+	"kvd/internal/datadir"
 )
 
 // parseEtcds takes the options of etcd's own kind of file over, as import-config
@@ -49,9 +49,9 @@ func (l *loader) judgeBirth() {
 	if len(l.births) == 0 {
 		return
 	}
-	kind, err := bootstrap.Identify(l.config.Member.DataDir)
+	kind, err := datadir.Identify(l.config.Member.DataDir)
 	for _, lost := range l.births {
-		if err == nil && kind != bootstrap.Empty {
+		if err == nil && kind != datadir.Empty {
 			l.config.warn("%s: of no effect, as there is data", lost.from.Place)
 			continue
 		}

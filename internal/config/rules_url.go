@@ -7,7 +7,7 @@ import (
 	"slices"
 	"strings"
 
-	"kvd/internal/bootstrap"
+	"kvd/internal/datadir"
 	"kvd/internal/localhost"
 )
 
@@ -82,7 +82,7 @@ func urlRules() []rule {
 // mayBeProxy reports whether the process is, or may become, a proxy: by what its
 // data directory holds, by the option, or if the cluster to discover is full.
 func mayBeProxy(c *Config) bool {
-	if kind, err := bootstrap.Identify(c.Member.DataDir); err == nil && kind == bootstrap.Proxy {
+	if kind, err := datadir.Identify(c.Member.DataDir); err == nil && kind == datadir.Proxy {
 		return true
 	}
 	return c.Proxy.Mode != "off" || len(c.Discovery.Endpoints) > 0 && c.Discovery.Fallback == "proxy"

@@ -14,8 +14,8 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	signing "kvd/internal/authority"
-	"kvd/internal/bootstrap"
 	"kvd/internal/config"
+	"kvd/internal/datadir"
 	"kvd/internal/listen"
 	"kvd/internal/member"
 	"kvd/internal/sd"
@@ -47,7 +47,7 @@ func (m *memberRole) openAuthority() error {
 	if err != nil {
 		return err
 	}
-	files := signing.Files{Root: root, UID: -1, GID: -1}
+	files := signing.Files{Dir: datadir.Dir{Root: root}}
 	if !signing.Exists(files) && !hasOwnCertificates(m.config) {
 		return root.Close()
 	}
@@ -118,7 +118,7 @@ func refuseFile(dataDir, what string, err error) error {
 		if !filepath.IsAbs(file.Path) {
 			file = &fs.PathError{Op: file.Op, Path: filepath.Join(dataDir, file.Path), Err: file.Err}
 		}
-		err = bootstrap.Explain(file)
+		err = datadir.Explain(file)
 	}
 	return refusal(fmt.Errorf("%s: %w", what, err))
 }

@@ -19,6 +19,7 @@ import (
 	"go.uber.org/zap"
 
 	signing "kvd/internal/authority"
+	"kvd/internal/datadir"
 )
 
 // holders waits until two members hold the keys, and returns them and the third.
@@ -61,7 +62,7 @@ func newFiles(t *testing.T) signing.Files {
 	root, err := os.OpenRoot(t.TempDir())
 	must(t, err)
 	t.Cleanup(func() { root.Close() })
-	return signing.Files{Root: root, UID: -1, GID: -1}
+	return signing.Files{Dir: datadir.Dir{Root: root}}
 }
 
 // TestAClusterComesBackAfterAllCertificatesHaveEnded loses the host that made the authority meanwhile, and

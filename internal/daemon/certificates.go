@@ -16,6 +16,7 @@ import (
 
 	signing "kvd/internal/authority"
 	"kvd/internal/config"
+	"kvd/internal/datadir"
 	"kvd/internal/listen"
 	"kvd/internal/localhost"
 	"kvd/internal/member"
@@ -49,7 +50,7 @@ func openCertificates(m *memberRole) (*ownCertificates, error) {
 		return nil, err
 	}
 	c := &ownCertificates{m: m}
-	c.host = &signing.Host{Files: signing.Files{Root: root, UID: -1, GID: -1}, Reload: c.reload}
+	c.host = &signing.Host{Files: signing.Files{Dir: datadir.Dir{Root: root}}, Reload: c.reload}
 	if a := m.authority.keyring.Authority(); a != nil {
 		if err := c.host.ReissueExpired(a); err != nil {
 			return nil, errors.Join(refuseFile(m.config.Member.DataDir, "renew this member's own certificates", err), root.Close())

@@ -24,6 +24,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	signing "kvd/internal/authority"
+	"kvd/internal/datadir"
 	"kvd/internal/freeport"
 	"kvd/internal/hardened"
 	"kvd/internal/member"
@@ -113,7 +114,7 @@ func startSecured(t *testing.T) securedCluster {
 		root, err := os.OpenRoot(m.dir)
 		must(t, err)
 		t.Cleanup(func() { root.Close() })
-		m.files = signing.Files{Root: root, UID: -1, GID: -1}
+		m.files = signing.Files{Dir: datadir.Dir{Root: root}}
 		c, all = append(c, m), append(all, name+"=https://"+m.peer)
 	}
 	must(t, signing.Create(c[0].files, time.Now()))
@@ -355,7 +356,7 @@ func TestARenewalLeavesAReloadedConfigurationInForce(t *testing.T) {
 	root, err := os.OpenRoot(m.dir)
 	must(t, err)
 	defer root.Close()
-	m.files = signing.Files{Root: root, UID: -1, GID: -1}
+	m.files = signing.Files{Dir: datadir.Dir{Root: root}}
 	must(t, signing.Create(m.files, time.Now()))
 	a, err := signing.Open(m.files)
 	must(t, err)
@@ -381,7 +382,7 @@ func TestAFullDiskIsNoFaultOfTheConfiguration(t *testing.T) {
 	root, err := os.OpenRoot(dir)
 	must(t, err)
 	defer root.Close()
-	must(t, signing.Create(signing.Files{Root: root, UID: -1, GID: -1}, time.Now()))
+	must(t, signing.Create(signing.Files{Dir: datadir.Dir{Root: root}}, time.Now()))
 	must(t, os.WriteFile(filepath.Join(secrets, signing.Credential), []byte("32 bytes that would be random..."), 0o600))
 	t.Setenv("CREDENTIALS_DIRECTORY", secrets) // by which the keys are sealed at the start
 	m := &memberRole{process: &process{config: configured(t, "--data-dir="+dir)}}
@@ -396,7 +397,7 @@ func TestKeysThatAreNotTheServicesAreNamedWithWhereTheyAre(t *testing.T) {
 	root, err := os.OpenRoot(dir)
 	must(t, err)
 	defer root.Close()
-	files := signing.Files{Root: root, UID: -1, GID: -1}
+	files := signing.Files{Dir: datadir.Dir{Root: root}}
 	must(t, signing.Create(files, time.Now()))
 	m := &memberRole{process: &process{config: configured(t, "--data-dir="+dir)}}
 	hardened.Do(t, func() {

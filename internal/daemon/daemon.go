@@ -15,6 +15,7 @@ import (
 
 	"kvd/internal/bootstrap"
 	"kvd/internal/config"
+	"kvd/internal/datadir"
 	"kvd/internal/logging"
 	"kvd/internal/replica"
 	"kvd/internal/sd"
@@ -57,14 +58,14 @@ func Run(ctx context.Context, in Inputs) error {
 	p.sayLimit()
 	kind, err := KindOf(in.Config)
 	if err != nil {
-		err = refusal(bootstrap.Explain(err))
+		err = refusal(datadir.Explain(err))
 		p.status.tell("not started: " + err.Error())
 		return err
 	}
-	if kind == bootstrap.Proxy {
+	if kind == datadir.Proxy {
 		return runProxy(ctx, p, nil)
 	}
-	if kind == bootstrap.AMember && in.Config.Proxy.Mode != "off" {
+	if kind == datadir.Member && in.Config.Proxy.Mode != "off" {
 		p.log.Warn("the data directory is a member's, so the option proxy has no effect", "data-dir", in.Config.Member.DataDir, "proxy", in.Config.Proxy.Mode)
 	}
 	if warning := lostSettings(in.Config); warning != "" {
@@ -82,10 +83,10 @@ func Run(ctx context.Context, in Inputs) error {
 // KindOf returns what a process with this configuration is to be, as far as can be told
 // before discovery: what the data directory holds decides, and the option only where
 // it holds nothing.
-func KindOf(c *config.Config) (bootstrap.Kind, error) {
-	kind, err := bootstrap.Identify(c.Member.DataDir)
-	if err == nil && kind == bootstrap.Empty && c.Proxy.Mode != "off" {
-		kind = bootstrap.Proxy
+func KindOf(c *config.Config) (datadir.Kind, error) {
+	kind, err := datadir.Identify(c.Member.DataDir)
+	if err == nil && kind == datadir.Empty && c.Proxy.Mode != "off" {
+		kind = datadir.Proxy
 	}
 	return kind, err
 }

@@ -12,8 +12,8 @@ import (
 	"time"
 
 	"kvd/internal/backup"
-	"kvd/internal/bootstrap"
 	"kvd/internal/config"
+	"kvd/internal/datadir"
 	"kvd/internal/listen"
 )
 
@@ -39,12 +39,12 @@ func examine(c *config.Config) config.Faults {
 		e.found("auth-token", err)
 	}
 	e.certificates(kind)
-	if err == nil && kind != bootstrap.Proxy {
+	if err == nil && kind != datadir.Proxy {
 		o := identityOptions(c)
 		if c.Origin("data-dir").Layer != config.Derived || !filepath.IsAbs(o.DataDir) { // else systemd makes it
 			e.found("data-dir", o.Paths().Writable())
 		}
-		e.found("initial-cluster", o.Foresee())
+		e.found("initial-cluster", o.Precheck())
 		for _, warning := range []string{o.FoundedAlone(), lostSettings(c)} {
 			if warning != "" {
 				c.Warnings = append(c.Warnings, warning)
@@ -86,7 +86,7 @@ func (e *examination) found(option string, err error) {
 }
 
 // certificates reads the files of TLS that a start reads.
-func (e *examination) certificates(kind bootstrap.Kind) {
+func (e *examination) certificates(kind datadir.Kind) {
 	c := e.config
 	clients := slices.Concat(c.Listen.Client, c.Listen.ClientHTTP, c.Listen.Metrics)
 	for _, side := range []struct {
@@ -94,7 +94,7 @@ func (e *examination) certificates(kind bootstrap.Kind) {
 		files        config.Certificates
 		read         bool
 	}{
-		{"cert-file", "client", c.ClientTLS, slices.ContainsFunc(clients, secure) || kind == bootstrap.Proxy},
+		{"cert-file", "client", c.ClientTLS, slices.ContainsFunc(clients, secure) || kind == datadir.Proxy},
 		{"peer-cert-file", "peer", c.PeerTLS, true},
 	} {
 		f := tlsFileNames(side.files)

@@ -5,22 +5,22 @@ import (
 	"path/filepath"
 	"testing"
 
-	"kvd/internal/bootstrap"
 	"kvd/internal/config"
+	"kvd/internal/datadir"
 )
 
 // TestWhatTheDirectoryHoldsDecides, and the option where it holds nothing.
 func TestWhatTheDirectoryHoldsDecides(t *testing.T) {
 	for _, test := range []struct {
 		holds, mode string
-		want        bootstrap.Kind
+		want        datadir.Kind
 	}{
-		{"", "off", bootstrap.Empty},
-		{"", "on", bootstrap.Proxy},
-		{"", "readonly", bootstrap.Proxy},
-		{"proxy", "off", bootstrap.Proxy},
-		{"member", "on", bootstrap.AMember},
-		{"member", "off", bootstrap.AMember},
+		{"", "off", datadir.Empty},
+		{"", "on", datadir.Proxy},
+		{"", "readonly", datadir.Proxy},
+		{"proxy", "off", datadir.Proxy},
+		{"member", "on", datadir.Member},
+		{"member", "off", datadir.Member},
 	} {
 		c := &config.Config{}
 		c.Member.DataDir, c.Proxy.Mode = t.TempDir(), test.mode

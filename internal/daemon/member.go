@@ -13,6 +13,7 @@ import (
 	signing "kvd/internal/authority"
 	"kvd/internal/backup"
 	"kvd/internal/bootstrap"
+	"kvd/internal/datadir"
 	"kvd/internal/gateway"
 	"kvd/internal/peer"
 	"kvd/internal/replica"
@@ -197,7 +198,7 @@ func (m *memberRole) end(ctx context.Context, err error) error {
 		return errors.Join(err, m.stop(context.WithoutCancel(ctx)))
 	}
 	if err != nil {
-		err = bootstrap.Explain(err)
+		err = datadir.Explain(err)
 		m.log.LogAttrs(ctx, slog.LevelError, "the member failed", sd.Message(sd.MessageFailed), slog.Any("error", err))
 		m.status.tell("failed: " + err.Error())
 		return err // the disk or the machine cannot be trusted any more: no farewell
@@ -213,7 +214,7 @@ func (m *memberRole) stop(ctx context.Context) error {
 	m.stopServices()
 	m.status.progress("stopping: closing log and database")
 	if err := errors.Join(m.services.failure(), m.opened.Close()); err != nil {
-		return fmt.Errorf("stop: %w", bootstrap.Explain(err))
+		return fmt.Errorf("stop: %w", datadir.Explain(err))
 	}
 	m.status.tell("stopped")
 	m.log.Info("stopped")

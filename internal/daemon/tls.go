@@ -12,8 +12,8 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
-	"kvd/internal/bootstrap"
 	"kvd/internal/config"
+	"kvd/internal/datadir"
 	"kvd/internal/listen"
 )
 
@@ -198,7 +198,7 @@ func (l tlsLoader) names(side string, c config.Certificates, named, users []url.
 	}
 	made, err := listen.SelfSign(filepath.Join(l.config.Member.DataDir, "fixtures", side), named, l.config.TLS.SelfSignedValidity)
 	if err != nil {
-		return f, false, fmt.Errorf("%s auto TLS: %w", side, bootstrap.Explain(err))
+		return f, false, fmt.Errorf("%s auto TLS: %w", side, datadir.Explain(err))
 	}
 	log := l.log.With("cert-file", made.CertFile, "not-after", made.NotAfter)
 	switch {

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"kvd/internal/bootstrap"
+	"kvd/internal/datadir"
 	"kvd/internal/member"
 	"kvd/internal/store"
 	"kvd/internal/vfs"
@@ -118,8 +119,8 @@ func CheckMember(ctx context.Context, at bootstrap.Options, o Options) (*Report,
 }
 
 // hold keeps other processes out of a member's directory.
-func hold(ctx context.Context, at bootstrap.Options, wait time.Duration) (remains *bootstrap.Remains, err error) {
-	err = await(ctx, wait, bootstrap.ErrHeld, func() error {
+func hold(ctx context.Context, at bootstrap.Options, wait time.Duration) (remains *bootstrap.OldMember, err error) {
+	err = await(ctx, wait, datadir.ErrHeld, func() error {
 		remains, err = bootstrap.Inspect(at)
 		return err
 	})

@@ -8,7 +8,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/bootstrap"
+	"kvd/internal/datadir"
 	"kvd/internal/member"
 	"kvd/internal/state"
 	"kvd/internal/vfs"
@@ -22,7 +22,7 @@ func (c *checker) log() error {
 	damage, damaged := errors.AsType[*wal.CorruptError](err)
 	switch {
 	case errors.Is(err, vfs.ErrLocked):
-		return fmt.Errorf("%w: another process writes to the log in %s; stop it first", bootstrap.ErrHeld, c.Log)
+		return fmt.Errorf("%w: another process writes to the log in %s; stop it first", datadir.ErrHeld, c.Log)
 	case damaged:
 		c.damage(Fault, damage)
 		return nil

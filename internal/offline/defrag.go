@@ -8,6 +8,7 @@ import (
 	"os"
 
 	"kvd/internal/bootstrap"
+	"kvd/internal/datadir"
 	"kvd/internal/store"
 )
 
@@ -20,7 +21,7 @@ type Defragmented struct {
 // pages. The new file is written beside and takes the name when it is on disk;
 // whatever fails before leaves the old one.
 func Defrag(ctx context.Context, at bootstrap.Options, o Options) (d Defragmented, err error) {
-	defer func() { err = bootstrap.Explain(err) }()
+	defer func() { err = datadir.Explain(err) }()
 	paths := at.Paths()
 	if _, err := os.Stat(paths.Database); err != nil { // or it would be made
 		return d, err
@@ -31,7 +32,7 @@ func Defrag(ctx context.Context, at bootstrap.Options, o Options) (d Defragmente
 	}
 	remains.Release() // of the shared locks; what follows excludes everybody
 	if _, err := os.Stat(paths.Own); err == nil {
-		lock, err := bootstrap.Hold(paths.Own)
+		lock, err := datadir.Acquire(paths.Own)
 		if err != nil {
 			return d, err
 		}
@@ -45,7 +46,7 @@ func Defrag(ctx context.Context, at bootstrap.Options, o Options) (d Defragmente
 		o.progress("rewriting the database", done, total)
 	}})
 	if errors.Is(err, store.ErrLocked) {
-		return d, fmt.Errorf("%w: %s has %s open; stop it first", bootstrap.ErrHeld, bootstrap.HolderOf(paths.Database), paths.Database)
+		return d, fmt.Errorf("%w: %s has %s open; stop it first", datadir.ErrHeld, datadir.HolderOf(paths.Database), paths.Database)
 	}
 	if err != nil {
 		return d, err

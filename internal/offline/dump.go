@@ -10,7 +10,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/bootstrap"
+	"kvd/internal/datadir"
 	"kvd/internal/member"
 	"kvd/internal/state"
 	"kvd/internal/vfs"
@@ -46,7 +46,7 @@ type Line struct {
 func (d *Dump) Run(visit func(Line) error) error {
 	release, err := wal.Lock(d.Dir)
 	if errors.Is(err, vfs.ErrLocked) {
-		return fmt.Errorf("%w: another process writes to the log in %s; stop it first", bootstrap.ErrHeld, d.Dir)
+		return fmt.Errorf("%w: another process writes to the log in %s; stop it first", datadir.ErrHeld, d.Dir)
 	}
 	if err != nil {
 		return err

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"kvd/internal/bootstrap"
+	"kvd/internal/datadir"
 	"kvd/internal/member"
 	"kvd/internal/state"
 	"kvd/internal/store"
@@ -42,7 +43,7 @@ type Migrated struct {
 
 // Run migrates. The log is read first: an older version must understand it.
 func (m *Migration) Run(o Options) (done Migrated, err error) {
-	defer func() { err = bootstrap.Explain(err) }()
+	defer func() { err = datadir.Explain(err) }()
 	paths := m.Member.Paths()
 	if _, err := os.Stat(paths.Database); err != nil { // or it would be made
 		return done, err
@@ -53,7 +54,7 @@ func (m *Migration) Run(o Options) (done Migrated, err error) {
 	}
 	remains.Release() // of the shared locks; what follows excludes everybody
 	if _, err := os.Stat(paths.Own); err == nil {
-		lock, err := bootstrap.Hold(paths.Own)
+		lock, err := datadir.Acquire(paths.Own)
 		if err != nil {
 			return done, err
 		}
@@ -65,7 +66,7 @@ func (m *Migration) Run(o Options) (done Migrated, err error) {
 	}
 	file, err := store.Open(paths.Database, store.Options{Timeout: wait})
 	if errors.Is(err, store.ErrLocked) {
-		return done, fmt.Errorf("%w: %s has %s open; stop it first", bootstrap.ErrHeld, bootstrap.HolderOf(paths.Database), paths.Database)
+		return done, fmt.Errorf("%w: %s has %s open; stop it first", datadir.ErrHeld, datadir.HolderOf(paths.Database), paths.Database)
 	}
 	if err != nil {
 		return done, err

@@ -17,7 +17,7 @@ import (
 	"strings"
 	"time"
 
-	"kvd/internal/bootstrap"
+	"kvd/internal/datadir"
 	"kvd/internal/store"
 )
 
@@ -69,7 +69,7 @@ func (o *Options) open(ctx context.Context, path string) (file *store.File, err 
 	})
 	if errors.Is(err, store.ErrLocked) {
 		return nil, fmt.Errorf("%w: %s has %s open; stop it first, or work on a snapshot (kvctl snapshot save)",
-			bootstrap.ErrHeld, bootstrap.HolderOf(path), path)
+			datadir.ErrHeld, datadir.HolderOf(path), path)
 	}
 	return file, err
 }

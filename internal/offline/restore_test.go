@@ -12,6 +12,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"kvd/internal/bootstrap"
+	"kvd/internal/datadir"
 	"kvd/internal/store"
 )
 
@@ -81,7 +82,7 @@ func TestRestoreKeepsAnotherOneOut(t *testing.T) {
 	defer other.Close()
 	must(t, unix.Flock(int(other.Fd()), unix.LOCK_EX))
 	r := Restore{Snapshot: snapshot(t), Member: options(dir)}
-	if _, err := r.Run(t.Context(), Options{}); !errors.Is(err, bootstrap.ErrHeld) {
+	if _, err := r.Run(t.Context(), Options{}); !errors.Is(err, datadir.ErrHeld) {
 		t.Errorf("error %v", err)
 	}
 }

@@ -14,7 +14,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"kvd/internal/bootstrap"
+	"kvd/internal/datadir"
 )
 
 func must(t testing.TB, err error) {
@@ -79,7 +79,7 @@ func TestFileThatIsOpenElsewhereIsRefused(t *testing.T) {
 	defer file.Close()
 	must(t, unix.Flock(int(file.Fd()), unix.LOCK_EX))
 	_, err = StatusOf(path, Options{Timeout: time.Millisecond})
-	if !errors.Is(err, bootstrap.ErrHeld) || !strings.Contains(err.Error(), fmt.Sprint("process ", os.Getpid(), " ")) {
+	if !errors.Is(err, datadir.ErrHeld) || !strings.Contains(err.Error(), fmt.Sprint("process ", os.Getpid(), " ")) {
 		t.Errorf("error %v", err)
 	}
 }

@@ -1,4 +1,4 @@
-package bootstrap
+package datadir
 
 import (
 	"errors"
@@ -6,24 +6,16 @@ import (
 	"os"
 	"os/user"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"syscall"
 )
-
-// replaceOrRestore is the way out for a member that has lost a file. A snapshot is for a whole
-// cluster: restored beside living members it would be a second history.
-const replaceOrRestore = "let the member fetch the data from the others (kvd member rejoin); only if there are none, restore the cluster from a snapshot into an empty directory"
 
 // Explain adds to an error of the file system what the operator can do. Other
 // errors, and nil, stay as they are.
 func Explain(err error) error {
 	is := func(numbers ...syscall.Errno) bool {
-		for _, n := range numbers {
-			if errors.Is(err, n) {
-				return true
-			}
-		}
-		return false
+		return slices.ContainsFunc(numbers, func(n syscall.Errno) bool { return errors.Is(err, n) })
 	}
 	switch {
 	case is(syscall.ENOSPC, syscall.EDQUOT):
@@ -31,7 +23,7 @@ func Explain(err error) error {
 	case is(syscall.EROFS):
 		return fmt.Errorf("%w; the file system is mounted read-only, or protected by the unit (ReadWritePaths=)", err)
 	case is(syscall.EACCES, syscall.EPERM):
-		return fmt.Errorf("%w; it must belong to the user that kvd runs as (user ID %d)%s", err, os.Geteuid(), whose(err))
+		return fmt.Errorf("%w; it must belong to the user that kvd runs as (user ID %d)%s", err, os.Geteuid(), describeOwner(err))
 	case is(syscall.ELOOP):
 		return fmt.Errorf("%w; it is a link where kvd makes none: look who has left it there, and remove it", err)
 	case is(syscall.EBUSY):
@@ -42,9 +34,9 @@ func Explain(err error) error {
 	return err
 }
 
-// whose names the owner of what an error is about, or of what that is in, if it is
+// describeOwner names the owner of what an error is about, or of what that is in, if it is
 // another user.
-func whose(err error) string {
+func describeOwner(err error) string {
 	var at *os.PathError
 	if !errors.As(err, &at) {
 		return ""
@@ -54,11 +46,11 @@ func whose(err error) string {
 		if err != nil && path != filepath.Dir(path) {
 			continue
 		}
-		if err != nil || int(ownerOf(info).Uid) == os.Geteuid() {
+		if err != nil || uidOf(info) == os.Geteuid() {
 			return ""
 		}
-		owner := "user ID " + strconv.Itoa(int(ownerOf(info).Uid))
-		if known, err := user.LookupId(strconv.Itoa(int(ownerOf(info).Uid))); err == nil {
+		owner := "user ID " + strconv.Itoa(uidOf(info))
+		if known, err := user.LookupId(strconv.Itoa(uidOf(info))); err == nil {
 			owner = known.Username
 		}
 		return fmt.Sprintf(", and %s belongs to %s; chown changes that", path, owner)

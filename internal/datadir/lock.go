@@ -1,4 +1,4 @@
-package bootstrap
+package datadir
 
 import (
 	"bufio"
@@ -13,13 +13,16 @@ import (
 	"golang.org/x/sys/unix"
 )
 
+// ErrHeld says that another process uses the data directory.
+var ErrHeld = errors.New("the data directory is in use")
+
 // Lock keeps other processes out of a data directory as long as this one
 // lives.
 type Lock struct{ file *os.File }
 
-// Hold takes the lock in dir. If another process has it, the error is ErrHeld
+// Acquire takes the lock in dir. If another process has it, the error is ErrHeld
 // and says which.
-func Hold(dir string) (*Lock, error) {
+func Acquire(dir string) (*Lock, error) {
 	path := filepath.Join(dir, "lock")
 	file, err := os.OpenFile(path, os.O_RDWR|os.O_CREATE|unix.O_NOFOLLOW, 0o600)
 	if err != nil {

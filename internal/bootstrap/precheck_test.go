@@ -24,7 +24,7 @@ func TestAFirstStartIsForeseen(t *testing.T) {
 		{[]Seed{{"a", []string{"http://127.0.0.1:1"}}, {"b", []string{"http://127.0.0.1:1"}}}, "http://127.0.0.1:1", false, "duplicate url"},
 	} {
 		o := &Options{DataDir: dir, Name: "a", Cluster: c.cluster, Advertised: []string{c.advertised}, Existing: c.existing}
-		err := o.Foresee()
+		err := o.Precheck()
 		if (err == nil) != (c.want == "") || err != nil && !strings.Contains(err.Error(), c.want) {
 			t.Errorf("%v: %v, want %q", c.cluster, err, c.want)
 		}
@@ -38,11 +38,11 @@ func TestAFirstStartIsForeseen(t *testing.T) {
 // from what the options say of a first start.
 func TestAPreparedRejoinIsForeseen(t *testing.T) {
 	o := &Options{DataDir: t.TempDir(), Name: "d", Cluster: []Seed{{"a", []string{"http://127.0.0.1:1"}}}}
-	if o.Foresee() == nil {
+	if o.Precheck() == nil {
 		t.Error("a first start without this member is foreseen to succeed")
 	}
 	must(t, (&Rejoin{Member: 7, Name: "d", Cluster: []Seed{{"d", []string{"http://127.0.0.1:4"}}}}).Write(o.DataDir))
-	must(t, o.Foresee())
+	must(t, o.Precheck())
 }
 
 func TestADirectoryThatCannotBeMadeIsForeseen(t *testing.T) {

@@ -5,6 +5,10 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"kvd/internal/atomicfile"
+	"kvd/internal/datadir"
+	"kvd/internal/testkit"
 )
 
 // runner is the user that a member runs as in these tests.
@@ -40,47 +44,8 @@ func belongs(t testing.TB, path string, user int) {
 	t.Helper()
 	info, err := os.Lstat(path)
 	must(t, err)
-	if at := ownerOf(info); int(at.Uid) != user || int(at.Gid) != user {
-		t.Errorf("%s belongs to %d:%d, want %d", path, at.Uid, at.Gid, user)
-	}
-}
-
-func TestRootFollowsNoLinkToWhatIsNotItsMakers(t *testing.T) {
-	asRoot(t)
-	top := t.TempDir()
-	his, precious := owned(t, runner, top, "his"), owned(t, 0, top, "precious")
-	disk := owned(t, runner, top, "disk")
-	must(t, os.Mkdir(filepath.Join(disk, "below"), 0o700))
-	for _, c := range []struct {
-		name, path string
-		followed   bool
-	}{
-		{"the administrator's, to the service's disk", linked(t, 0, disk, top, "a"), true},
-		{"the administrator's, to root's directory", linked(t, 0, "precious", top, "b"), true},
-		{"the service's, to its own disk", linked(t, runner, "../disk", his, "c"), true},
-		{"the administrator's in the service's directory, to its disk", linked(t, 0, disk, his, "d"), true},
-		{"the service's, to root's directory", linked(t, runner, precious, his, "e"), false},
-		{"one that root seems to have made in the service's directory", linked(t, 0, "../precious", his, "f"), false},
-		{"the service's in root's directory", linked(t, runner, "precious", top, "g"), false},
-		{"on the way, not at its end", filepath.Join(linked(t, runner, top, his, "h"), "precious"), false},
-		{"a chain", linked(t, 0, filepath.Join(his, "e"), top, "i"), false},
-	} {
-		place, err := OpenPlace(c.path)
-		switch {
-		case err == nil:
-			must(t, place.Close())
-			if !c.followed {
-				t.Errorf("%s: followed", c.name)
-			}
-		case c.followed:
-			t.Errorf("%s: %v", c.name, err)
-		case !strings.Contains(err.Error(), "is a link to") || !strings.Contains(err.Error(), "remove the link"):
-			t.Errorf("%s: the refusal is %v", c.name, err)
-		}
-	}
-	linked(t, 0, "round", top, "round")
-	if _, err := OpenPlace(filepath.Join(top, "round")); err == nil || !strings.Contains(err.Error(), "too many levels") {
-		t.Errorf("a link to itself: %v", err)
+	if at := atomicfile.OwnerOf(info); at.UID != user || at.GID != user {
+		t.Errorf("%s belongs to %d:%d, want %d", path, at.UID, at.GID, user)
 	}
 }
 
@@ -89,7 +54,7 @@ func TestARejoinWritesToNoFileBehindALink(t *testing.T) {
 	top := t.TempDir()
 	data, victim := owned(t, runner, top, "data"), filepath.Join(top, "victim")
 	must(t, os.WriteFile(victim, []byte("precious"), 0o600))
-	linked(t, runner, victim, data, rejoinFile+".tmp")
+	linked(t, runner, victim, data, rejoinFile)
 	must(t, (&Rejoin{Name: "n1"}).Write(data))
 	if text, err := os.ReadFile(victim); err != nil || string(text) != "precious" {
 		t.Errorf("the file elsewhere holds %q, %v", text, err)
@@ -123,21 +88,15 @@ func TestARejoinMovesNoDirectoryBehindALink(t *testing.T) {
 	if len(aside) != 1 || aside[0] != log+".bad" {
 		t.Errorf("set aside: %v", aside)
 	}
-	must(t, RemoveAll(aside[0]))
+	must(t, datadir.RemoveAll(aside[0]))
 	if left, _ := os.ReadDir(disk); len(left) != 1 {
 		t.Errorf("left: %v", left)
 	}
 	belongs(t, log, runner) // who could not make it
 }
 
-func TestTheLockIsNoLink(t *testing.T) {
+func TestAScratchDirectoryDoesNotOccupyTheDataDirectory(t *testing.T) {
 	dir := t.TempDir()
-	victim := filepath.Join(t.TempDir(), "made")
-	must(t, os.Symlink(victim, filepath.Join(dir, "lock")))
-	if _, err := Hold(dir); err == nil || !strings.Contains(Explain(err).Error(), "it is a link where kvd makes none") {
-		t.Errorf("error %v", err)
-	}
-	if _, err := os.Lstat(victim); err == nil {
-		t.Error("a file is made elsewhere")
-	}
+	defer testkit.Value(datadir.NewScratch(dir))(t).Close()
+	must(t, (&Options{DataDir: dir}).Paths().checkEmpty())
 }

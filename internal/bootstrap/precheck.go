@@ -8,10 +8,10 @@ import (
 	"strings"
 )
 
-// Foresee returns why a first start with these options would be refused, as far as that
+// Precheck returns why a first start with these options would be refused, as far as that
 // can be told without asking anybody: by the checks of that start. A member that has
 // a log is not born again.
-func (o *Options) Foresee() error {
+func (o *Options) Precheck() error {
 	if born, err := hasLog(o.Paths().Log); err != nil || born {
 		return err
 	}

@@ -1,9 +1,11 @@
-package bootstrap
+package datadir
 
 import (
 	"os"
 	"path/filepath"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 func TestAScratchIsWhereTheDataWillBeAndLeavesNothing(t *testing.T) {
@@ -12,22 +14,21 @@ func TestAScratchIsWhereTheDataWillBeAndLeavesNothing(t *testing.T) {
 	use := func() {
 		t.Helper()
 		s, err := NewScratch(dir)
-		must(t, err)
-		if left, err := os.ReadDir(s.Path); err != nil || len(left) > 0 {
+		testkit.Must(t, err)
+		if left, err := os.ReadDir(s.Path(".")); err != nil || len(left) > 0 {
 			t.Errorf("in a new one: %v, %v", left, err)
 		}
-		must(t, os.WriteFile(filepath.Join(s.Path, "db"), []byte("x"), 0o600))
-		if _, err := os.Stat(filepath.Join(dir, scratchName, "db")); err != nil {
+		testkit.Must(t, os.WriteFile(s.Path("db"), []byte("x"), 0o600))
+		if _, err := os.Stat(filepath.Join(dir, ScratchName, "db")); err != nil {
 			t.Error(err)
 		}
-		must(t, (&Options{DataDir: dir}).Paths().checkEmpty())
-		must(t, s.Remove())
+		testkit.Must(t, s.Remove())
 	}
 	use()
 	if left, err := os.ReadDir(top); err != nil || len(left) > 0 {
 		t.Errorf("left: %v, %v", left, err)
 	}
-	must(t, os.MkdirAll(filepath.Join(dir, scratchName, "half"), 0o700)) // an earlier one was killed
+	testkit.Must(t, os.MkdirAll(filepath.Join(dir, ScratchName, "half"), 0o700)) // an earlier one was killed
 	use()
 	if left, err := os.ReadDir(dir); err != nil || len(left) > 0 {
 		t.Errorf("left: %v, %v", left, err)

@@ -1,4 +1,4 @@
-package bootstrap
+package datadir
 
 import (
 	"errors"
@@ -13,7 +13,7 @@ type Kind int
 // The kinds of data directories.
 const (
 	Empty Kind = iota
-	AMember
+	Member
 	Proxy
 )
 
@@ -31,7 +31,7 @@ func Identify(dir string) (Kind, error) {
 	case isMember && isProxy:
 		return Empty, fmt.Errorf("invalid data directory %s: both member and proxy directories exist; move the one that does not belong there away", dir)
 	case isMember:
-		return AMember, nil
+		return Member, nil
 	case isProxy:
 		return Proxy, nil
 	}

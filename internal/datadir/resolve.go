@@ -1,0 +1,183 @@
+package datadir
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"golang.org/x/sys/unix"
+)
+
+// openRoot opens a directory by the rules of Open.
+func openRoot(dir string) (*os.Root, error) {
+	if os.Geteuid() != 0 {
+		return os.OpenRoot(dir)
+	}
+	w, err := walk(dir)
+	if err != nil {
+		return nil, err
+	}
+	defer w.at.Close()
+	root, err := os.OpenRoot(w.real)
+	if err != nil {
+		return nil, err
+	}
+	meant, err := w.at.Stat()
+	if err == nil {
+		var found os.FileInfo
+		if found, err = root.Stat("."); err == nil && !os.SameFile(meant, found) {
+			err = fmt.Errorf("%s is being moved by somebody else; look who that is, and try again", dir)
+		}
+	}
+	if err != nil {
+		return nil, errors.Join(err, root.Close())
+	}
+	return root, nil
+}
+
+// RealPath returns a directory's path without links, by the rules of Open.
+func RealPath(dir string) (string, error) {
+	if os.Geteuid() != 0 {
+		return filepath.EvalSymlinks(dir)
+	}
+	w, err := walk(dir)
+	if err != nil {
+		return "", err
+	}
+	return w.real, w.at.Close()
+}
+
+// walker resolves a path one element at a time.
+type walker struct {
+	at    *os.File // opened with O_PATH; the caller closes it
+	real  string   // where that is, without links
+	links []link   // that a user other than root may have made
+}
+
+type link struct {
+	path, to string
+	user     int
+}
+
+// maxLinks is how many the kernel follows for one path.
+const maxLinks = 40
+
+// walk goes to a directory step by step, so that it sees each link and who made it.
+func walk(dir string) (_ *walker, err error) {
+	w := &walker{}
+	defer func() {
+		if err != nil && w.at != nil {
+			w.at.Close()
+		}
+	}()
+	if err := w.start(dir); err != nil {
+		return nil, err
+	}
+	left := strings.Split(dir, "/")
+	for followed := 0; len(left) > 0; {
+		name := left[0]
+		left = left[1:]
+		if name == "" || name == "." {
+			continue
+		}
+		to, err := w.step(name)
+		if err != nil {
+			return nil, err
+		}
+		if to == "" {
+			continue
+		}
+		if followed++; followed > maxLinks {
+			return nil, &os.PathError{Op: "open", Path: dir, Err: unix.ELOOP}
+		}
+		if filepath.IsAbs(to) {
+			if err := w.start(to); err != nil {
+				return nil, err
+			}
+		}
+		left = slices.Concat(strings.Split(to, "/"), left)
+	}
+	return w, w.checkLinkOwners()
+}
+
+// start goes to where a path begins.
+func (w *walker) start(path string) error {
+	from := "."
+	if filepath.IsAbs(path) {
+		from = "/"
+	}
+	at, err := os.OpenFile(from, unix.O_PATH|unix.O_DIRECTORY, 0)
+	if err != nil {
+		return err
+	}
+	w.move(at, from)
+	return nil
+}
+
+func (w *walker) move(at *os.File, real string) {
+	if w.at != nil {
+		w.at.Close()
+	}
+	w.at, w.real = at, real
+}
+
+// step goes to what has the name here. Of a link it says where that leads, and stays.
+func (w *walker) step(name string) (to string, err error) {
+	path := filepath.Join(w.real, name)
+	fd, err := unix.Openat(int(w.at.Fd()), name, unix.O_PATH|unix.O_NOFOLLOW|unix.O_CLOEXEC, 0)
+	if err != nil {
+		return "", &os.PathError{Op: "open", Path: path, Err: err}
+	}
+	next := os.NewFile(uintptr(fd), path)
+	info, err := next.Stat()
+	switch {
+	case err != nil:
+	case info.IsDir():
+		w.move(next, path)
+		return "", nil
+	case info.Mode()&os.ModeSymlink == 0:
+		err = &os.PathError{Op: "open", Path: path, Err: unix.ENOTDIR}
+	default:
+		to, err = w.readLink(path, next)
+	}
+	return to, errors.Join(err, next.Close())
+}
+
+// readLink reads a link, and records it if a user other than root may have made it: that user
+// owns the link, or its directory.
+func (w *walker) readLink(path string, at *os.File) (to string, err error) {
+	text := make([]byte, unix.PathMax)
+	n, err := unix.Readlinkat(int(at.Fd()), "", text)
+	if err != nil {
+		return "", &os.PathError{Op: "readlink", Path: path, Err: err}
+	}
+	to = string(text[:n])
+	for _, file := range []*os.File{at, w.at} {
+		info, err := file.Stat()
+		if err != nil {
+			return "", err
+		}
+		if user := uidOf(info); user != 0 {
+			w.links = append(w.links, link{path, to, user})
+		}
+	}
+	return to, nil
+}
+
+// checkLinkOwners refuses a path that leads through a user's link to a directory of another owner.
+func (w *walker) checkLinkOwners() error {
+	info, err := w.at.Stat()
+	if err != nil {
+		return err
+	}
+	for _, l := range w.links {
+		if at := uidOf(info); at != l.user {
+			return fmt.Errorf("%s is a link to %s that user %d may have made, and %s belongs to user %d: root does not follow it, and nothing there has been touched; remove the link, or name the directory itself",
+				l.path, l.to, l.user, w.real, at)
+		}
+	}
+	return nil
+}

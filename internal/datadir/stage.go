@@ -1,0 +1,214 @@
+package datadir
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"golang.org/x/sys/unix"
+)
+
+const (
+	// StageSuffix ends the name of a directory in which something is being built.
+	StageSuffix = ".restoring"
+	// ScratchName is the name of the scratch directory within the data directory.
+	ScratchName = "backup" + StageSuffix
+)
+
+// Stage is a directory in which something is built, beside the place that it gets. While root
+// builds there nobody else can enter, so nothing in it is another user's link.
+type Stage struct {
+	parent Dir      // its Owner gets what is built
+	name   string   // within parent
+	path   string   // as it was given, for messages
+	dir    *os.File // holds the lock that keeps others from building here
+	made   []string // directories above that were made for it, the innermost first
+}
+
+// NewStage makes a stage for an owner, and the directories above it. It empties one that a
+// process has left which died.
+func NewStage(path string, owner *Owner) (_ *Stage, err error) {
+	s := &Stage{name: filepath.Base(path), path: path}
+	defer func() {
+		if err != nil {
+			s.Close()
+			s.removeParents()
+		}
+	}()
+	above := filepath.Dir(path)
+	if s.made, err = mkdirAll(above, func(dir string) error { return mkdir(dir, owner) }); err != nil {
+		return nil, fmt.Errorf("make the data directory: %w", err)
+	}
+	if err := CheckWritable(above); err != nil {
+		return nil, err
+	}
+	if s.parent.Root, err = openRoot(above); err != nil {
+		return nil, err
+	}
+	s.parent.Owner = owner
+	if err := s.lock(); err != nil {
+		return nil, err
+	}
+	return s, s.empty()
+}
+
+// NewScratch makes a stage for what a restore needs only while it runs. It lies within the data
+// directory, which often is a disk of its own with room for the data.
+func NewScratch(dataDir string) (*Stage, error) {
+	owner, err := OwnerOf(dataDir)
+	if err != nil {
+		return nil, err
+	}
+	return NewStage(filepath.Join(dataDir, ScratchName), owner)
+}
+
+// lock makes or opens the directory, and keeps other processes and users out.
+func (s *Stage) lock() error {
+	if err := s.parent.Root.Mkdir(s.name, Mode); err != nil && !errors.Is(err, os.ErrExist) {
+		return &os.PathError{Op: "mkdir", Path: s.path, Err: errors.Unwrap(err)}
+	}
+	info, err := s.parent.Root.Lstat(s.name)
+	if err != nil {
+		return err
+	}
+	if !info.IsDir() {
+		return fmt.Errorf("%s is in the way: it is no directory of an earlier restore, but %s of user %d; nothing has been changed: remove it",
+			s.path, describeType(info.Mode()), uidOf(info))
+	}
+	if s.dir, err = s.parent.Root.OpenFile(s.name, unix.O_DIRECTORY, 0); err != nil {
+		return err
+	}
+	if err := unix.Flock(int(s.dir.Fd()), unix.LOCK_EX|unix.LOCK_NB); err != nil {
+		return fmt.Errorf("%w: %s restores into %s", ErrHeld, HolderOf(s.path), filepath.Dir(s.path))
+	}
+	if os.Geteuid() != 0 {
+		return nil
+	}
+	return errors.Join(s.dir.Chown(0, 0), s.dir.Chmod(Mode))
+}
+
+func describeType(mode fs.FileMode) string {
+	switch {
+	case mode&fs.ModeSymlink != 0:
+		return "a link"
+	case mode.IsRegular():
+		return "a file"
+	}
+	return "a special file"
+}
+
+// Path returns a path to a name in the stage. Root's leads there whatever has the stage's name
+// meanwhile.
+func (s *Stage) Path(name string) string {
+	if os.Geteuid() != 0 {
+		return filepath.Join(s.path, name)
+	}
+	return filepath.Join(s.descriptor(), name)
+}
+
+func (s *Stage) descriptor() string { return fmt.Sprintf("/proc/self/fd/%d", s.dir.Fd()) }
+
+// Explain puts the stage's own name into an error that has one of its paths.
+func (s *Stage) Explain(err error) error {
+	if err == nil || !strings.Contains(err.Error(), s.descriptor()) {
+		return err
+	}
+	return &rewordedError{err, strings.ReplaceAll(err.Error(), s.descriptor(), s.path)}
+}
+
+type rewordedError struct {
+	error
+	text string
+}
+
+func (r *rewordedError) Error() string { return r.text }
+func (r *rewordedError) Unwrap() error { return r.error }
+
+func (s *Stage) empty() error {
+	left, err := os.ReadDir(s.Path("."))
+	for _, e := range left {
+		err = errors.Join(err, os.RemoveAll(s.Path(e.Name())))
+	}
+	return s.Explain(err)
+}
+
+// Flatten replaces a directory of the stage by its entries.
+func (s *Stage) Flatten(name string) error {
+	all, err := os.ReadDir(s.Path(name))
+	for _, e := range all {
+		err = errors.Join(err, os.Rename(s.Path(filepath.Join(name, e.Name())), s.Path(e.Name())))
+	}
+	return s.Explain(errors.Join(err, os.Remove(s.Path(name)), s.dir.Sync()))
+}
+
+// Chown gives all of it to its owner. The stage itself is last: from then on the owner can
+// change what is below.
+func (s *Stage) Chown() error {
+	to := s.parent.Owner
+	if to == nil {
+		return nil
+	}
+	var all []string
+	err := filepath.WalkDir(s.descriptor()+"/.", func(path string, _ fs.DirEntry, err error) error {
+		all = append(all, path)
+		return err
+	})
+	for _, path := range slices.Backward(all) {
+		err = errors.Join(err, os.Lchown(path, to.UID, to.GID))
+	}
+	return s.Explain(err)
+}
+
+// Rename gives the stage another name in its directory, durably.
+func (s *Stage) Rename(name string) error {
+	if err := s.parent.Root.Rename(s.name, name); err != nil {
+		return &os.LinkError{Op: "rename", Old: s.path, New: filepath.Join(filepath.Dir(s.path), name), Err: errors.Unwrap(err)}
+	}
+	s.name = name
+	return s.parent.Sync(".")
+}
+
+// MoveUp moves the stage's files into its parent directory, durably. If that is root's, as a
+// new file system is, the owner gets it.
+func (s *Stage) MoveUp() error {
+	if s.parent.Owner != nil {
+		if err := s.parent.chownRoots("."); err != nil {
+			return err
+		}
+	}
+	files, err := os.ReadDir(s.Path("."))
+	for _, file := range files {
+		err = errors.Join(err, s.parent.Root.Rename(filepath.Join(s.name, file.Name()), file.Name()))
+	}
+	return s.Explain(errors.Join(err, s.parent.Root.Remove(s.name), s.parent.Sync(".")))
+}
+
+// Remove removes and closes the stage. Directories that were made for it go, too, if they are empty.
+func (s *Stage) Remove() error {
+	err := errors.Join(s.empty(), s.parent.Root.Remove(s.name))
+	s.Close()
+	s.removeParents()
+	return err
+}
+
+func (s *Stage) removeParents() {
+	for _, dir := range s.made {
+		if within(filepath.Dir(dir), func(d Dir) error { return d.Remove(filepath.Base(dir)) }) != nil {
+			return // something has come into it
+		}
+	}
+}
+
+// Close releases the stage, and leaves what is in it.
+func (s *Stage) Close() {
+	if s.dir != nil {
+		s.dir.Close()
+	}
+	if s.parent.Root != nil {
+		s.parent.Close()
+	}
+}
