@@ -30,7 +30,7 @@ func (h *Hub) nextUnsynced() *Watcher {
 		switch {
 		case w == nil:
 			h.moreUnsynced.Wait()
-		case w.state == stateUnsynced && !w.sink.blockIfFull(w): // the sink may have become full since w was queued
+		case w.state == stateUnsynced && !w.sink.blockIfFull(w) && !h.blockIfOverdrawn(w): // the sink may have become full since w was queued
 			return w
 		}
 	}
@@ -55,10 +55,17 @@ func (h *Hub) catchUpOnce(w *Watcher) {
 		h.cancelFailed(w, err)
 		return
 	}
-	if b.count > 0 {
-		w.sink.pushHistory(w, &b, next-1)
+	if w.nextIsLarge = len(b.bytes) > guaranteedBytes; h.blockIfOverdrawn(w) {
+		return
 	}
-	w.next = next
+	overdraft := w.nextIsLarge && h.overTotal()
+	if overdraft {
+		h.overdrafts.owners[w.sink.owner] = struct{}{}
+	}
+	if b.count > 0 {
+		w.sink.pushHistory(w, &b, next-1, overdraft)
+	}
+	w.next, w.nextIsLarge = next, false
 	if w.next > h.distributed {
 		h.addSynced(w)
 	} else {
@@ -69,7 +76,8 @@ func (h *Hub) catchUpOnce(w *Watcher) {
 // readHistory reads at most one message of history for w. The result next is the first
 // revision that it has not read.
 func (h *Hub) readHistory(view *mvcc.View, w *Watcher) (b batch, next int64, err error) {
-	groups, next, err := view.Events(w.spec.Span, w.next, h.o.MessageRevisions, h.o.MessageBytes)
+	limit := h.historyBytes()
+	groups, next, err := view.Events(w.spec.Span, w.next, h.o.MessageRevisions, limit)
 	if err != nil {
 		return b, next, err
 	}
@@ -86,7 +94,7 @@ func (h *Hub) readHistory(view *mvcc.View, w *Watcher) (b batch, next int64, err
 	}
 	enc := encoder{view: view, events: events, log: h.log}
 	all := enc.allEvents()
-	if n := enc.fitting(all, w.spec.PrevKV, h.o.MessageBytes); n < len(all) {
+	if n := enc.fitting(all, w.spec.PrevKV, limit); n < len(all) {
 		all, next = all[:n], events[n].Revision().Main
 	}
 	return enc.batch(all, w.spec.PrevKV), next, nil

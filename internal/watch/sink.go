@@ -17,6 +17,7 @@ const maxReplies = 64
 type Sink struct {
 	hub        *Hub
 	limit      int                     // Options.SinkBytes
+	owner      any                     // see SetOwner
 	notify     func()                  // called when there is a message to take
 	wake       chan struct{}           // signalled by notify; nil after NewSinkFunc
 	replyTaken chan struct{}           // wakes Throttle
@@ -29,9 +30,11 @@ type Sink struct {
 	mu              sync.Mutex
 	queue           []*Message // from head on
 	head            int
-	bytes           int // events in the queue
-	replies         int // replies in the queue
-	pendingProgress int // progress requests that the hub has not answered yet
+	bytes           int  // events in the queue
+	sending         int  // events of the message that was taken last; it counts until the next Take
+	overdrawn       bool // it holds its owner's overdraft until it has sent everything
+	replies         int  // replies in the queue
+	pendingProgress int  // progress requests that the hub has not answered yet
 	// epoch grows with each message for the whole stream. No events are added to a message of
 	// an earlier epoch: they would be sent before a Progress message that does not cover them.
 	epoch   int
@@ -54,8 +57,14 @@ func (h *Hub) NewSink() *Sink {
 // it holds locks: notify must neither block nor use the sink or the hub.
 func (h *Hub) NewSinkFunc(notify func()) *Sink {
 	h.metrics.streams.Inc()
-	return &Sink{hub: h, limit: h.o.SinkBytes, notify: notify, replyTaken: make(chan struct{}, 1)}
+	s := &Sink{hub: h, limit: h.o.SinkBytes, notify: notify, replyTaken: make(chan struct{}, 1)}
+	s.owner = s
+	return s
 }
+
+// SetOwner names the client, a comparable value, before the sink has a watcher. When memory is
+// short, the sinks of one owner take turns with large events. Without it the sink is its own owner.
+func (s *Sink) SetOwner(owner any) { s.owner = owner }
 
 // Ready returns a channel that is signalled when there is a message to take, and by Wake.
 func (s *Sink) Ready() <-chan struct{} { return s.wake }
@@ -70,14 +79,18 @@ func (s *Sink) Take() *Message {
 	if s.head == len(s.queue) {
 		s.queue, s.head = s.queue[:0], 0
 		s.sentLocked()
+		sent, overdraft := s.sending, s.overdrawn
+		s.sending, s.overdrawn = 0, false
 		s.mu.Unlock()
+		s.hub.release(s, sent, overdraft)
 		return nil
 	}
 	m := s.queue[s.head]
 	s.queue[s.head] = nil
 	s.head++
 	s.bytes -= m.Bytes
-	s.hub.queuedBytes.Add(-int64(m.Bytes))
+	sent := s.sending
+	s.sending = m.Bytes
 	if m.Watcher != nil {
 		m.Watcher.queued--
 		if m.Watcher.lastMessage == m {
@@ -93,6 +106,7 @@ func (s *Sink) Take() *Message {
 		unblocked, s.blocked = s.blocked, nil
 	}
 	s.mu.Unlock()
+	s.hub.release(s, sent, false)
 	s.hub.metrics.countTaken(m)
 	if unblocked != nil {
 		s.hub.unblock(unblocked)
@@ -147,14 +161,16 @@ func (s *Sink) Close() {
 	h.metrics.streams.Dec()
 
 	s.mu.Lock()
-	defer s.mu.Unlock()
 	s.closed = true
 	for _, m := range s.queue[s.head:] {
 		h.metrics.countTaken(m)
 	}
-	h.queuedBytes.Add(-int64(s.bytes))
-	s.queue, s.head, s.blocked, s.bytes = nil, 0, nil, 0
+	held, overdraft := s.bytes+s.sending, s.overdrawn
+	s.queue, s.head, s.blocked = nil, 0, nil
+	s.bytes, s.sending, s.overdrawn = 0, 0, false
 	s.sentLocked()
+	s.mu.Unlock()
+	h.release(s, held, overdraft)
 }
 
 // sentLocked tells the hub that everything has been sent.
@@ -210,11 +226,11 @@ func (s *Sink) appendLocked(m *Message) {
 }
 
 // tryPushEvents queues a batch for a synced watcher if there is room. A batch that is larger
-// than the limit has room in an empty sink. The caller must call Wake if needsWake is true.
+// than the limit has room in an empty sink, unless the total is reached. The caller must call Wake if needsWake is true.
 func (s *Sink) tryPushEvents(w *Watcher, b *batch) (ok, needsWake bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if len(s.blocked) > 0 || s.bytes > 0 && s.bytes+len(b.bytes) > s.limit || s.overTotalLocked() {
+	if len(s.blocked) > 0 || s.bytes > 0 && s.bytes+len(b.bytes) > s.limit || s.bytes+len(b.bytes) > guaranteedBytes && s.hub.overTotal() {
 		return false, false
 	}
 	if s.head == len(s.queue) && !s.awaited && !s.closed {
@@ -225,9 +241,10 @@ func (s *Sink) tryPushEvents(w *Watcher, b *batch) (ok, needsWake bool) {
 
 // pushHistory queues a batch for an unsynced watcher, which then has all events up to revision at. The client must not be
 // told of a newer one: some ask for what follows that.
-func (s *Sink) pushHistory(w *Watcher, b *batch, at int64) {
+func (s *Sink) pushHistory(w *Watcher, b *batch, at int64, overdraft bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	s.overdrawn = s.overdrawn || overdraft
 	if s.pushEventsLocked(w, b, at) {
 		s.notify()
 	}
@@ -261,18 +278,12 @@ func (s *Sink) pushEventsLocked(w *Watcher, b *batch, at int64) (newMessage bool
 	return newMessage
 }
 
-// overTotalLocked reports whether the sink gets no more events because all sinks together
-// have reached Options.TotalBytes.
-func (s *Sink) overTotalLocked() bool {
-	return s.bytes > guaranteedBytes && s.hub.queuedBytes.Load() > int64(s.hub.o.TotalBytes)
-}
-
 // blockIfFull returns false if the sink has room for an unsynced watcher. Otherwise it keeps
 // the watcher until Take has made room: history is not read for a client that does not read.
 func (s *Sink) blockIfFull(w *Watcher) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.closed || s.bytes <= s.limit/2 && !s.overTotalLocked() {
+	if s.closed || s.bytes <= s.limit/2 && (s.bytes < smallMessageBytes || !s.hub.overTotal()) {
 		return false
 	}
 	s.blocked = append(s.blocked, w)

@@ -11,9 +11,11 @@
 package watch
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"log/slog"
+	"runtime"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -32,39 +34,29 @@ type Options struct {
 
 	// Events that may wait to be sent. A watcher without room becomes unsynced.
 	SinkBytes  int // in one sink; 4 MiB
-	TotalBytes int // in all sinks; a sink below guaranteedBytes still takes events; 256 MiB
+	TotalBytes int // in all sinks, and being sent; see budget.go; 256 MiB
 
 	// Limits of one message. It always takes at least one whole revision.
 	MessageRevisions int // 1000
 	MessageBytes     int // of events, with what precedes them; 1 MiB
 
-	Workers int // goroutines that read history for unsynced watchers; 4
+	Workers int // goroutines that read history for unsynced watchers; the processors less one, 4 at most
 
 	// Events gather while those before them are being sent, but no longer than this.
 	MaxBatchDelay time.Duration // 10 ms
 }
 
 func (o Options) complete() Options {
-	set := func(field *int, value int) {
-		if *field == 0 {
-			*field = value
-		}
-	}
-	set(&o.QueueEvents, 1<<16)
-	set(&o.QueueBytes, 64<<20)
-	set(&o.SinkBytes, 4<<20)
-	set(&o.TotalBytes, 256<<20)
-	set(&o.MessageRevisions, 1000)
-	set(&o.MessageBytes, 1<<20)
-	set(&o.Workers, 4)
-	if o.MaxBatchDelay == 0 {
-		o.MaxBatchDelay = 10 * time.Millisecond
-	}
+	o.QueueEvents = cmp.Or(o.QueueEvents, 1<<16)
+	o.QueueBytes = cmp.Or(o.QueueBytes, 64<<20)
+	o.SinkBytes = cmp.Or(o.SinkBytes, 4<<20)
+	o.TotalBytes = cmp.Or(o.TotalBytes, 256<<20)
+	o.MessageRevisions = cmp.Or(o.MessageRevisions, 1000)
+	o.MessageBytes = cmp.Or(o.MessageBytes, 1<<20)
+	o.Workers = cmp.Or(o.Workers, min(4, max(1, runtime.GOMAXPROCS(0)-1)))
+	o.MaxBatchDelay = cmp.Or(o.MaxBatchDelay, 10*time.Millisecond)
 	return o
 }
-
-// guaranteedBytes may wait in each sink even when Options.TotalBytes is reached.
-const guaranteedBytes = 64 << 10
 
 // Hub distributes events to all watchers of this member.
 type Hub struct {
@@ -81,10 +73,11 @@ type Hub struct {
 	unsynced         fifo // watchers that wait for a catch-up worker
 	progressRequests []*progressRequest
 	moreUnsynced     *sync.Cond // signals catch-up workers
+	overdrafts       overdrafts
 	closed           bool
 
 	unsyncedCount atomic.Int64 // all unsynced watchers, also those that wait for room in their sink
-	queuedBytes   atomic.Int64 // events in all sinks
+	queuedBytes   atomic.Int64 // events in all sinks, and those being sent
 	inbox         inbox
 	sending       sendingSinks
 	matchedGroups []*group // reused by distributeChunk
@@ -96,6 +89,7 @@ type Hub struct {
 func New(o Options, source func() *mvcc.View, log *slog.Logger, registry prometheus.Registerer) *Hub {
 	h := &Hub{o: o.complete(), source: source, log: log, distributed: source().Revision()}
 	h.moreUnsynced = sync.NewCond(&h.mu)
+	h.overdrafts.owners = map[any]struct{}{}
 	h.groups.singles = map[string][]*group{}
 	h.inbox.wake, h.sending.done = make(chan struct{}, 1), make(chan struct{}, 1)
 	h.metrics = newMetrics(h, registry)

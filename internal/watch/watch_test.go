@@ -525,6 +525,9 @@ func TestTotalBytesLimitsUnreadStreams(t *testing.T) {
 		}
 	}
 	k.settle()
+	for _, s := range sinks {
+		s.Take() // the last message is sent
+	}
 	if held := k.hub.queuedBytes.Load(); held != 0 {
 		t.Errorf("%d bytes are counted for empty sinks", held)
 	}

@@ -42,6 +42,8 @@ type Watcher struct {
 	group    *group // while synced
 	groupPos int    // position in group.watchers
 	sinkPos  int    // position in sink.watchers
+	// nextIsLarge says that the history at next was read, and is more than guaranteedBytes.
+	nextIsLarge bool
 
 	// guarded by Sink.mu
 	lastMessage *Message // in the sink's queue, if events may be added to it

@@ -1,0 +1,59 @@
+package watch
+
+import (
+	"strings"
+	"testing"
+
+	"kvd/internal/testkit"
+)
+
+func TestManyStreamsOfOneClientKeepWithinTheTotal(t *testing.T) {
+	const total, size, streams = 1 << 20, 200 << 10, 100
+	k := newKeyspace(t, Options{TotalBytes: total, Workers: 2})
+	k.run()
+	k.put("a", strings.Repeat("v", size))
+	k.put("b", "small")
+	open := func(owner, key string) *Sink {
+		s := k.hub.NewSink()
+		s.SetOwner(owner)
+		k.watch(s, Spec{Span: prefix(key), From: 1})
+		return s
+	}
+	var unread []*Sink
+	for range streams {
+		unread = append(unread, open("greedy", "a"))
+	}
+	testkit.Eventually(t, "all watchers have history or wait for memory", func() bool {
+		k.hub.mu.Lock()
+		defer k.hub.mu.Unlock()
+		n := len(k.hub.overdrafts.waiting)
+		for _, s := range unread {
+			if s.bytes > 0 { // nobody takes, and workers push under Hub.mu
+				n++
+			}
+		}
+		return n == streams
+	})
+	if held := k.hub.queuedBytes.Load(); held > total+3*size {
+		t.Errorf("%d bytes wait, the total is %d", held, total)
+	}
+
+	// Its own small events flow, and the large ones of another client.
+	for _, s := range []*Sink{open("greedy", "b"), open("other", "a")} {
+		k.expect(s, Created, s.watchers[0])
+		k.expect(s, Events, s.watchers[0])
+		s.Close()
+	}
+	got := 0
+	testkit.Eventually(t, "each stream gets its event once it is read", func() bool {
+		for _, s := range unread {
+			for m := s.Take(); m != nil; m = s.Take() {
+				got += m.Count
+			}
+		}
+		return got == streams
+	})
+	if held, owners := k.hub.queuedBytes.Load(), len(k.hub.overdrafts.owners); held != 0 || owners != 0 {
+		t.Errorf("%d bytes and %d overdrafts are left", held, owners)
+	}
+}
