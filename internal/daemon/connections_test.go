@@ -4,8 +4,11 @@ import (
 	"bytes"
 	"io"
 	"net"
+	"net/http"
 	"path/filepath"
 	"strings"
+	"sync"
+	"syscall"
 	"testing"
 	"time"
 
@@ -62,6 +65,32 @@ func TestIdleConnectionsKeepNobodyOut(t *testing.T) {
 		t.Errorf("%v evictions are counted", n)
 	}
 	must(t, d.stop(t))
+}
+
+func TestConnectionsWithAWatchEachKeepNobodyOut(t *testing.T) {
+	var files syscall.Rlimit
+	must(t, syscall.Getrlimit(syscall.RLIMIT_NOFILE, &files))
+	must(t, syscall.Setrlimit(syscall.RLIMIT_NOFILE, &syscall.Rlimit{Cur: 650, Max: files.Max})) // room for 400 clients
+	restore := sync.OnceFunc(func() { must(t, syscall.Setrlimit(syscall.RLIMIT_NOFILE, &files)) })
+	defer restore()
+	d := start(t, flags(t.TempDir())...)
+	restore()
+	var newest *http2.Framer
+	for range 400 {
+		newest = greetHTTP2(t, "tcp", d.client(t))
+		must(t, newest.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: headers("/etcdserverpb.Watch/Watch"), EndHeaders: true}))
+		must(t, newest.WriteData(1, false, []byte("\x00\x00\x00\x00\x05\x0a\x03\x0a\x01a")))
+		heard(t, newest, func(*http2.DataFrame) bool { return true }) // it is created
+	}
+	other := &net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, 2)}}
+	client := &http.Client{Timeout: patience, Transport: &http.Transport{DialContext: other.DialContext, DisableKeepAlives: true}}
+	answer, err := client.Get("http://" + d.client(t) + "/health")
+	must(t, err)
+	answer.Body.Close()
+	away := heard(t, newest, func(*http2.GoAwayFrame) bool { return true })
+	if text := string(away.DebugData()); !strings.Contains(text, "127.0.0.1 holds most, and the limit is 400") || !strings.Contains(text, "LimitNOFILE") {
+		t.Errorf("GOAWAY says %q", text)
+	}
 }
 
 func TestAnswersThatNobodyReadsAreBounded(t *testing.T) {

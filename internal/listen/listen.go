@@ -47,7 +47,8 @@ type Options struct {
 	ReuseAddress bool // SO_REUSEADDR; Go sets it anyway
 
 	// MaxConnections is for all ports of the role; 0: no bound. A further one takes the place of the
-	// one that has been idle for the longest, or waits. So servers must call Track or PrepareHTTP.
+	// one that has been idle for the longest, or of one of the client that holds most. So servers must call
+	// Track or PrepareHTTP.
 	MaxConnections int
 	LimitFrom      string // what sets MaxConnections, for messages; "": it is fixed
 	Evicted        func() // told of each connection that had to make room; may be nil

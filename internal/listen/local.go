@@ -22,8 +22,7 @@ type Local struct {
 	Path string
 	// Identify returns by which name the system user with a number is known; "": by none.
 	Identify func(user uint32) string
-	// MaxConnections, LimitFrom and Evicted are those of Options. One user may have all connections, but
-	// only until another one asks for its share.
+	// MaxConnections, LimitFrom and Evicted are those of Options.
 	MaxConnections int
 	LimitFrom      string
 	Evicted        func()
@@ -47,7 +46,7 @@ func OpenLocal(ctx context.Context, o Local) (*Port, error) {
 	if err := os.Chmod(o.Path, localMode); err != nil {
 		return nil, errors.Join(err, l.Close())
 	}
-	room := newPool(poolOptions{limit: o.MaxConnections, source: o.LimitFrom, shares: true, evicted: o.Evicted, log: o.Log})
+	room := newPool(poolOptions{limit: o.MaxConnections, source: o.LimitFrom, evicted: o.Evicted, log: o.Log})
 	return &Port{
 		Listener: &localListener{Listener: bound(l, room, o.Log), identify: o.Identify},
 		URL:      url.URL{Scheme: "unix", Path: o.Path},

@@ -22,8 +22,8 @@ const (
 	// maxLeaving connections may be open beyond the limit while their clients read that they
 	// have to go. Their descriptors are among reservedFiles.
 	maxLeaving = 16
-	// A connection that waits for room holds up those behind it. Clients that have their share
-	// may do so for maxHoldUp in each holdUpPeriod: a burst gets through, and so does everybody else.
+	// A connection that waits for room holds up those behind it. A client that has the pool to itself
+	// may do so for maxHoldUp in each holdUpPeriod: its burst gets through, and so does the next client.
 	maxHoldUp    = 2 * time.Second
 	holdUpPeriod = 10 * time.Second
 	// warnInterval is how often the log says that a pool is full.
@@ -34,7 +34,8 @@ const (
 
 // pool is the open connections of the ports of one role, and decides who goes when there
 // is no room: the connection that has been without a call for the longest, whether it has
-// said nothing, half a request, or many whole ones.
+// said nothing, half a request, or many whole ones. If there is none, the client that holds most
+// loses one; a new connection of a client that has its share is refused.
 type pool struct {
 	poolOptions
 
@@ -52,7 +53,6 @@ type pool struct {
 type poolOptions struct {
 	limit   int
 	source  string // of the limit, for those who want to change it
-	shares  bool   // a client with more connections than another gives way to it, even with calls open
 	evicted func() // may be nil
 	log     *slog.Logger
 }
@@ -95,7 +95,7 @@ func (p *pool) tryAdmit(c *conn) (admitted bool, retry <-chan struct{}) {
 	if len(p.conns) >= p.limit {
 		p.warnLocked(c)
 		if !p.evictIdleLocked() && !p.evictForShareLocked(c.client) {
-			if p.shares && !p.mayHoldUpLocked() {
+			if !p.mayWaitLocked(c.client) {
 				return false, nil
 			}
 			if p.freed == nil {
@@ -119,7 +119,7 @@ func (p *pool) evictIdleLocked() bool {
 			continue
 		}
 		if since, idle := next.conn.idleSince(); idle && since.Equal(next.since) {
-			p.evictLocked(next.conn, next.conn.goAway(p.reason()))
+			p.evictLocked(next.conn, "this one is idle")
 			return true
 		}
 	}
@@ -143,27 +143,40 @@ func (p *pool) scanLocked() bool {
 	return len(p.idle) > 0
 }
 
-// evictForShareLocked closes the newest connection of the client that has most, if that
-// leaves it no fewer than the one who asks will have.
+// evictForShareLocked evicts a connection of the client that holds most, if that leaves it no fewer
+// than the one who asks will have: its newest without a call, or else its newest.
 func (p *pool) evictForShareLocked(asking string) bool {
-	if !p.shares {
-		return false
+	most := asking
+	for client, held := range p.held {
+		if held > p.held[most] {
+			most = client
+		}
 	}
-	most := p.clientsLocked()[0]
 	if p.held[most] <= p.held[asking]+1 {
 		return false
 	}
-	var newest *conn
+	var victim *conn
+	var victimIdle bool
 	for c := range p.conns {
-		if c.client == most && (newest == nil || c.admitted.After(newest.admitted)) {
-			newest = c
+		if c.client != most {
+			continue
+		}
+		if _, idle := c.idleSince(); victim == nil || idle && !victimIdle || idle == victimIdle && c.admitted.After(victim.admitted) {
+			victim, victimIdle = c, idle
 		}
 	}
-	p.evictLocked(newest, false)
+	p.evictLocked(victim, most+" holds most")
 	return true
 }
 
-func (p *pool) mayHoldUpLocked() bool {
+// mayWaitLocked reports whether a connection that gets no room now may wait for it.
+func (p *pool) mayWaitLocked(asking string) bool {
+	if len(p.held) == len(p.conns) { // no client has one to spare, so those behind it would wait as well
+		return true
+	}
+	if p.held[asking] < len(p.conns) {
+		return false
+	}
 	if time.Since(p.heldUpAt) >= holdUpPeriod {
 		p.heldUpAt = time.Now()
 	}
@@ -172,12 +185,12 @@ func (p *pool) mayHoldUpLocked() bool {
 
 // evictLocked takes a connection's place away. One whose client was told stays open for
 // its server to close, until maxLeaving others have followed it.
-func (p *pool) evictLocked(c *conn, told bool) {
+func (p *pool) evictLocked(c *conn, why string) {
 	p.removeLocked(c)
 	if p.evicted != nil {
 		p.evicted()
 	}
-	if told {
+	if c.goAway(fmt.Sprintf("too_many_connections: %s, and the limit is %d (%s)", why, p.limit, p.source)) {
 		if p.leaving = append(p.leaving, c); len(p.leaving) <= maxLeaving {
 			return
 		}
@@ -209,30 +222,20 @@ func (p *pool) removeLocked(c *conn) bool {
 	return true
 }
 
-// clientsLocked returns the clients, the one with most connections first.
-func (p *pool) clientsLocked() []string {
-	return slices.SortedFunc(maps.Keys(p.held), func(a, b string) int {
-		return cmp.Or(cmp.Compare(p.held[b], p.held[a]), cmp.Compare(a, b))
-	})
-}
-
-// reason is what an evicted client is told.
-func (p *pool) reason() string {
-	return fmt.Sprintf("too_many_connections: this one is idle, and the limit is %d (%s)", p.limit, p.source)
-}
-
 // warnLocked logs who holds the connections that a new one has no room beside.
 func (p *pool) warnLocked(c *conn) {
 	if time.Since(p.warned) < warnInterval {
 		return
 	}
 	p.warned = time.Now()
-	clients := p.clientsLocked()
+	clients := slices.SortedFunc(maps.Keys(p.held), func(a, b string) int {
+		return cmp.Or(cmp.Compare(p.held[b], p.held[a]), cmp.Compare(a, b))
+	})
 	clients = clients[:min(len(clients), namedClients)]
 	for i, client := range clients {
 		clients[i] = fmt.Sprintf("%s has %d", client, p.held[client])
 	}
-	p.log.Warn("too many connections: idle ones are closed to make room, and without any, new ones wait",
+	p.log.Warn("too many connections: idle ones are closed to make room, then those of the client that holds most",
 		"address", c.LocalAddr().String(), "limit", p.limit, "limit-from", p.source, "clients", strings.Join(clients, ", "))
 }
 

@@ -72,10 +72,10 @@ func TestTheConnectionThatIsIdleForTheLongestMakesRoom(t *testing.T) {
 	})
 }
 
-func TestAConnectionWaitsWhileNoneIsIdle(t *testing.T) {
+func TestAConnectionWaitsWhileNoneIsIdleAndNoClientHasTwo(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := newPool(poolOptions{limit: 2})
-		conns := []*conn{connect(p, "a", true), connect(p, "a", true)}
+		conns := []*conn{connect(p, "a", true), connect(p, "c", true)}
 		began := time.Now()
 		time.AfterFunc(time.Hour, func() { conns[1].setBusy(false) })
 		connect(p, "b", true)
@@ -115,9 +115,9 @@ func TestFewConnectionsStayOpenToReadThatTheyHaveToGo(t *testing.T) {
 	})
 }
 
-func TestAUserHasAllConnectionsUntilAnotherAsksForItsShare(t *testing.T) {
+func TestAClientHasAllConnectionsUntilAnotherAsksForItsShare(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := newPool(poolOptions{limit: 4, shares: true})
+		p := newPool(poolOptions{limit: 4})
 		var conns []*conn
 		for range 4 {
 			conns = append(conns, connect(p, "greedy", true))
@@ -142,5 +142,22 @@ func TestAUserHasAllConnectionsUntilAnotherAsksForItsShare(t *testing.T) {
 			t.Error("root gets more than its share")
 		}
 		wantClosed(t, conns, 0, 3) // the newest
+	})
+}
+
+func TestAFloodOfOneClientHoldsUpNoOther(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		p := newPool(poolOptions{limit: 4})
+		began := time.Now()
+		conns := []*conn{connect(p, "app", true), connect(p, "flood", true), connect(p, "flood", false), connect(p, "flood", true)}
+		for range 100 {
+			if connect(p, "flood", true) != nil {
+				t.Fatal("admitted beyond the limit")
+			}
+		}
+		if connect(p, "app", true) == nil || time.Since(began) > 0 {
+			t.Errorf("the other client is refused, or has waited %v", time.Since(began))
+		}
+		wantClosed(t, conns, 2) // the one without a call
 	})
 }
