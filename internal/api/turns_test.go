@@ -126,7 +126,7 @@ func TestBigCallsWaitForTheirTurnAndSmallOnesDoNot(t *testing.T) {
 	}{
 		"range":                {a.bigReads, func(ctx context.Context) error { _, err := kv.Range(ctx, greatest); return err }},
 		"stream":               {a.bigReads, streamed(&pb.RangeRequest{})},
-		"streamed count":       {a.bigReads, streamed(&pb.RangeRequest{CountOnly: true})},
+		"streamed old count":   {a.bigReads, streamed(&pb.RangeRequest{CountOnly: true, Revision: 1})},
 		"sorted stream":        {a.bigReads, streamed(&pb.RangeRequest{SortTarget: pb.RangeRequest_MOD})},
 		"many small ranges":    {a.bigReads, txn(&pb.TxnRequest{Success: slices.Repeat([]*pb.RequestOp{rangeOp(firstCreated("a00000"))}, 20)})},
 		"compare":              {a.bigReads, txn(nestedCompares("a", 1).Success[0].GetRequestTxn())},

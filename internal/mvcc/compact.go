@@ -96,10 +96,9 @@ func (k *Keyspace) compactNextKey(limit int) (dropped int) {
 	switch head := e.newest.Load(); {
 	case head.tombstone && head.main < k.compacted:
 		k.cache.remove(head, head.main <= k.stored)
-		k.index.Delete(e)
+		k.index.remove(e)
 		k.size.names -= int64(len(e.key))
 		k.hashIndex.remove(e)
-		k.indexCopy = nil
 	case e.compactable():
 		k.compactQueue.push(e)
 		k.size.nextDiscount += discountOf(e, k.compacted)

@@ -4,8 +4,6 @@ import (
 	"fmt"
 	"hash/crc32"
 
-	"github.com/tidwall/btree"
-
 	"kvd/internal/store"
 )
 
@@ -18,7 +16,7 @@ const hashStepBytes = 256 << 10
 // removes nothing until the hash is complete. One goroutine at a time may use it.
 type CompactionHasher struct {
 	result     CompactionHash
-	index      *btree.BTreeG[*keyEntry] // nil until all rows before the compaction are on disk
+	index      *node // nil until all rows before the compaction are on disk
 	hashIndex  *hashIndex
 	openReader OpenReader
 	started    bool

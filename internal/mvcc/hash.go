@@ -5,8 +5,6 @@ import (
 	"hash/crc32"
 	"slices"
 
-	"github.com/tidwall/btree"
-
 	"kvd/internal/store"
 )
 
@@ -84,7 +82,7 @@ func (v *View) CompactionHashes() []CompactionHash {
 
 // historyHash computes a hash of the history up to revision rev.
 type historyHash struct {
-	index          *btree.BTreeG[*keyEntry]
+	index          *node
 	hashIndex      *hashIndex
 	rev, compacted int64
 	anyLive        bool // the result of hasLiveKey
@@ -95,7 +93,7 @@ type historyHash struct {
 // hashes every row that is still there. For the hash of a compaction, etcd also counts
 // tombstones of revision rev as kept.
 func (h *historyHash) hasLiveKey(tombstones bool) (found bool) {
-	h.index.Scan(func(e *keyEntry) bool {
+	walk(h.index, h.hashIndex, Span{End: []byte{0}}, func(e *keyEntry) bool {
 		m := keptRef(e, h.rev)
 		found = !m.isZero() && (!m.tombstone() || tombstones)
 		return !found

@@ -28,6 +28,9 @@ func (m rowRef) tombstone() bool    { return m.sub&tombstoneBit != 0 }
 func (m rowRef) isZero() bool       { return m == rowRef{} }
 func (m rowRef) revision() Revision { return Revision{m.main(), int64(m.sub &^ tombstoneBit)} }
 
+// live reports whether there is a row, and it is no tombstone.
+func (m rowRef) live() bool { return !m.isZero() && !m.tombstone() }
+
 // appendRowKey appends the key of the row.
 func (m rowRef) appendRowKey(b []byte) []byte {
 	b = m.revision().AppendRowKey(b)

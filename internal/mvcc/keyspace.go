@@ -5,16 +5,10 @@ import (
 	"slices"
 	"sync/atomic"
 
-	"github.com/tidwall/btree"
-
 	"kvd/internal/store"
 )
 
 const (
-	// indexDegree is the degree of the B-tree. With 32, copying the path to a changed
-	// key takes about 3 KiB.
-	indexDegree = 32
-
 	// defaultRecentRevisions and recentBytes limit what stays in memory of revisions that
 	// are on disk already, so that a watcher that is slightly behind needs no disk reads.
 	defaultRecentRevisions = 512
@@ -35,15 +29,13 @@ type OpenReader func() (store.Reader, error)
 // Keyspace holds every key with its revisions since the last compaction. One goroutine,
 // the writer, owns it; any other goroutine reads a View.
 type Keyspace struct {
-	index     *btree.BTreeG[*keyEntry] // for ranges
-	hashIndex *hashIndex               // for single keys
-	indexCopy *btree.BTreeG[*keyEntry] // the copy of index that views share; nil after a change
+	index     index      // for ranges
+	hashIndex *hashIndex // for single keys
 
 	current   int64 // newest main revision
 	stored    int64 // newest main revision whose rows are on disk
 	compacted int64 // revision of the last compaction, -1 before the first
 	swept     int64 // newest compaction whose removals are complete, -1 before the first
-	liveKeys  int   // keys that are not deleted
 	size      indexSize
 
 	// recent has the events of all revisions that are not on disk, and of some before
@@ -78,7 +70,7 @@ func newKeyspace(o Options, rows OpenReader) *Keyspace {
 	}
 	return &Keyspace{
 		keepRecent:   o.RecentRevisions,
-		index:        btree.NewBTreeGOptions(lessByKey, btree.Options{Degree: indexDegree, NoLocks: true}),
+		index:        newIndex(nil),
 		current:      1,
 		compacted:    -1,
 		swept:        -1,
@@ -180,17 +172,13 @@ func (k *Keyspace) Prefetch(keys [][]byte) { k.hashIndex.prefetch(keys) }
 // View returns the current state of the keyspace. It is immutable and may be used by any
 // goroutine.
 func (k *Keyspace) View() *View {
-	if k.indexCopy == nil {
-		k.indexCopy = k.index.Copy()
-	}
 	return &View{
-		index:        k.indexCopy,
+		index:        k.index.snapshot(),
 		hashIndex:    k.hashIndex,
 		revision:     k.current,
 		compacted:    k.compacted,
 		recent:       k.recent,
 		hashes:       k.hashes,
-		liveKeys:     k.liveKeys,
 		indexBytes:   k.indexBytes(),
 		cache:        k.cache,
 		removedBelow: k.removedBelow,

@@ -260,19 +260,14 @@ func NewKeyspace(o Options, rows OpenReader, meta store.Reader, visit func(key s
 	for _, g := range loaded.deadRows {
 		k.deadRows.push(g)
 	}
+	k.index = newIndex(loaded.entries)
 	for _, e := range loaded.entries {
-		k.index.Load(e) // faster than Set, for entries in key order
 		k.size.names += int64(len(e.key))
 		if e.compactable() {
 			k.compactQueue.push(e)
 			k.size.discount += discountOf(e, k.swept)
 		}
-		r := e.newest.Load()
-		if r.tombstone {
-			continue
-		}
-		k.liveKeys++
-		if r.lease != 0 {
+		if r := e.newest.Load(); !r.tombstone && r.lease != 0 {
 			visit(e.key, r.lease)
 		}
 	}

@@ -16,36 +16,48 @@ func (v *View) WithMeter(m Meter) *View {
 	return &one
 }
 
-// meterKeys is how many keys are visited between two calls of Meter.Visited.
+// meterKeys is about how many keys are visited between two calls of Meter.Visited.
 const meterKeys = 256
 
 // walk visits the entries of span in key order until visit returns false, and tells the meter.
-func (s *valueReader) walk(span Span, visit func(*keyEntry) bool) (err error) {
-	v := s.view
-	if v.meter == nil || span.Single() {
-		walk(v.index, v.hashIndex, span, visit)
+func (s *valueReader) walk(span Span, visit func(*keyEntry) bool) error {
+	if span.Single() {
+		walk(s.view.index, s.view.hashIndex, span, visit)
 		return nil
 	}
-	end, open, n := string(span.End), span.Open(), 0
-	v.index.Ascend(&keyEntry{key: string(span.Key)}, func(e *keyEntry) bool {
-		if !open && e.key >= end {
-			return false
+	return s.scan(span, nil, func(leaf *node, from, to int) (int, bool) {
+		for i, e := range leaf.entries[from:to] {
+			if !visit(e) {
+				return i + 1, false
+			}
 		}
-		if n == meterKeys {
-			if n, err = 0, s.visited(n); err != nil {
+		return to - from, true
+	})
+}
+
+// scan is node.scan that tells the meter how many keys visit says that it has looked at.
+func (s *valueReader) scan(span Span, skip func(*node) bool, visit func(leaf *node, from, to int) (keys int, more bool)) (err error) {
+	unreported := 0
+	s.view.index.scan(span, skip, func(leaf *node, from, to int) bool {
+		if unreported >= meterKeys {
+			if unreported, err = 0, s.visited(unreported); err != nil {
 				return false
 			}
 		}
-		n++
-		return visit(e)
+		keys, more := visit(leaf, from, to)
+		unreported += keys
+		return more
 	})
 	if err != nil {
 		return err
 	}
-	return s.visited(n)
+	return s.visited(unreported)
 }
 
 func (s *valueReader) visited(keys int) error {
+	if s.view.meter == nil {
+		return nil
+	}
 	s.close() // an open reader holds up commits that grow the file
 	return s.view.meter.Visited(keys)
 }

@@ -13,6 +13,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"slices"
 )
 
 var (
@@ -74,6 +75,14 @@ func (s Span) Single() bool { return len(s.End) == 0 }
 
 // Open reports whether the span has no upper end.
 func (s Span) Open() bool { return len(s.End) == 1 && s.End[0] == 0 }
+
+// asRange returns the same keys as a span with an End.
+func (s Span) asRange() Span {
+	if s.Single() {
+		s.End = append(slices.Clip(s.Key), 0)
+	}
+	return s
+}
 
 // Contains reports whether key lies in the span.
 func (s Span) Contains(key []byte) bool {

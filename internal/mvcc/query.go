@@ -74,7 +74,7 @@ func (s *valueReader) listPlain(q *Query, rev int64, result *RangeResult) (err e
 			}
 			result.KVs = append(result.KVs, kv)
 		}
-		return !q.StopAtLimit || result.Count < most
+		return result.Count < most
 	})
 	result.More = result.Count > limit
 	return cmp.Or(err, stopped)
@@ -120,14 +120,15 @@ func (v *View) Range(q Query) (RangeResult, error) {
 			return RangeResult{}, err
 		}
 	case q.CountOnly:
-		if _, result.Count, err = s.findMatches(&q, rev); err != nil {
+		if result.Count, err = s.count(q.Span, rev); err != nil {
 			return RangeResult{}, err
 		}
 	default:
 		var matches []match
-		if matches, result.Count, err = s.findMatches(&q, rev); err != nil {
+		if matches, err = s.findMatches(&q, rev); err != nil {
 			return RangeResult{}, err
 		}
+		result.Count = int64(len(matches))
 		if matches, err = s.filterAndSort(&q, matches); err != nil {
 			return RangeResult{}, err
 		}
@@ -138,29 +139,59 @@ func (v *View) Range(q Query) (RangeResult, error) {
 			return RangeResult{}, err
 		}
 	}
+	if result.Count == q.fetchLimit() && !q.CountOnly && !q.StopAtLimit { // the search has ended early
+		if result.Count, err = s.count(q.Span, rev); err != nil {
+			return RangeResult{}, err
+		}
+	}
 	if v.tooOldFor(rev) {
 		return RangeResult{}, ErrViewTooOld
 	}
 	return result, nil
 }
 
-func (s *valueReader) findMatches(q *Query, rev int64) (matches []match, count int64, err error) {
+// findMatches returns the keys that exist at rev, up to the fetchLimit.
+func (s *valueReader) findMatches(q *Query, rev int64) (matches []match, err error) {
 	limit := q.fetchLimit()
-	if q.CountOnly {
-		limit = 0
-	}
 	err = s.walk(q.Span, func(e *keyEntry) bool {
-		if m, r := s.view.find(e, rev); !m.isZero() && !m.tombstone() {
-			if count++; count <= limit {
-				if r == nil {
-					r = m.partialRecord()
-				}
-				matches = append(matches, match{e, r})
-			}
+		if m, r := s.view.find(e, rev); m.live() {
+			matches = append(matches, match{e, orPartial(m, r)})
 		}
-		return !q.StopAtLimit || count < limit
+		return int64(len(matches)) < limit
 	})
-	return matches, count, err
+	return matches, err
+}
+
+// count returns how many keys of span exist at rev. It takes the sums of the index, and visits only
+// the leaves in which a key was created or deleted after rev.
+func (s *valueReader) count(span Span, rev int64) (n int64, err error) {
+	v, complete := s.view, rev
+	if v.changes > 0 && rev == v.revision { // the sums include the rest of the transaction
+		complete--
+	}
+	countEntry := func(e *keyEntry) bool {
+		if m, _ := v.find(e, rev); m.live() {
+			n++
+		}
+		return true
+	}
+	if span.Single() {
+		err = s.walk(span, countEntry)
+		return n, err
+	}
+	err = s.scan(span, func(whole *node) bool {
+		if whole.changed <= complete {
+			n += int64(whole.live)
+		}
+		return whole.changed <= complete
+	}, func(leaf *node, from, to int) (int, bool) {
+		if leaf.changed <= complete {
+			n += int64(leaf.liveIn(from, to))
+			return 0, true
+		}
+		return to - from, visitEach(leaf.entries[from:to], countEntry)
+	})
+	return n, err
 }
 
 // filterAndSort applies the bounds and the sort order.

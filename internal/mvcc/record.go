@@ -2,7 +2,6 @@ package mvcc
 
 import (
 	"fmt"
-	"strings"
 	"sync/atomic"
 	"unsafe"
 
@@ -127,8 +126,6 @@ func (e *keyEntry) compactable() bool {
 	r := e.newest.Load()
 	return r.tombstone || r.previous.Load() != nil || e.history.Load() != nil
 }
-
-func lessByKey(a, b *keyEntry) bool { return strings.Compare(a.key, b.key) < 0 }
 
 // The fields of mvccpb.KeyValue.
 const (

@@ -56,3 +56,43 @@ func TestCountIsThatOfAWalk(t *testing.T) {
 		}
 	}
 }
+
+// keyCounter is a Meter that counts visits.
+type keyCounter struct{ keys int }
+
+func (*keyCounter) Gathered(int) error { return nil }
+
+func (c *keyCounter) Visited(keys int) error {
+	c.keys += keys
+	return nil
+}
+
+func TestCountOfAPageVisitsOnlyWhatChangedSinceItsRevision(t *testing.T) {
+	k := newFlushableKeyspace(t)
+	const keys = 20_000
+	name := func(i int) []byte { return fmt.Appendf(nil, "%05d", i) }
+	for i := range keys {
+		k.put(string(name(i)))
+	}
+	first := k.Revision()
+	k.put("05000") // overwritten
+	k.put("07000+")
+	w := k.Begin()
+	w.Delete(mvcc.Span{Key: name(9000), End: name(9010)}, func(string, mvcc.Item) {})
+	w.End()
+	span := mvcc.Span{Key: name(1000), End: name(keys)}
+	for rev, want := range map[int64]int64{first: 19_000, first + 2: 19_001, 0: 18_991} {
+		for _, q := range []mvcc.Query{{Limit: 100}, {Limit: 100, KeysOnly: true}, {CountOnly: true}} {
+			var visited keyCounter
+			q.Span, q.Revision = span, rev
+			page, err := k.View().WithMeter(&visited).Range(q)
+			if err != nil || page.Count != want || len(page.KVs) != int(q.Limit) || visited.keys > 300 {
+				t.Errorf("%+v: count %d after %d visits, %v; want %d", q, page.Count, visited.keys, err, want)
+			}
+		}
+	}
+	v := k.View()
+	if all, one, none := v.CountLive(span), v.CountLive(mvcc.Span{Key: name(7000)}), v.CountLive(mvcc.Span{Key: name(9000)}); all != 18_991 || one != 1 || none != 0 {
+		t.Errorf("live keys: %d, %d, %d", all, one, none)
+	}
+}

@@ -5,8 +5,6 @@ import (
 	"fmt"
 	"sync/atomic"
 
-	"github.com/tidwall/btree"
-
 	"kvd/internal/store"
 )
 
@@ -16,13 +14,12 @@ import (
 // A later compaction may remove what an old view shows. All methods that read keys notice
 // that and return ErrViewTooOld; then the caller must take a newer view.
 type View struct {
-	index        *btree.BTreeG[*keyEntry]
+	index        *node
 	hashIndex    *hashIndex
 	revision     int64
 	compacted    int64
 	recent       []*RevisionEvents
 	hashes       []CompactionHash
-	liveKeys     int
 	indexBytes   int64
 	cache        *cache
 	removedBelow *atomic.Int64 // see tooOldFor
@@ -43,10 +40,10 @@ func (v *View) Compacted() int64 { return v.compacted }
 
 // IndexedKeys returns the number of keys in the index, with deleted ones that no compaction
 // has removed yet.
-func (v *View) IndexedKeys() int { return v.index.Len() }
+func (v *View) IndexedKeys() int { return int(v.index.keys) }
 
 // LiveKeys returns the number of keys that are not deleted.
-func (v *View) LiveKeys() int { return v.liveKeys }
+func (v *View) LiveKeys() int { return int(v.index.live) }
 
 // CacheBytes returns the current size of the value cache, whatever the age of the view.
 func (v *View) CacheBytes() int64 { return v.cache.used.Load() }
@@ -77,17 +74,24 @@ func (v *View) tooOldFor(rev int64) bool {
 func (v *View) TooOld() bool { return v.tooOldFor(v.revision) }
 
 // walk visits the entries of span in key order until visit returns false.
-func walk(index *btree.BTreeG[*keyEntry], hashIndex *hashIndex, span Span, visit func(*keyEntry) bool) {
+func walk(index *node, hashIndex *hashIndex, span Span, visit func(*keyEntry) bool) {
 	if span.Single() {
 		if e := hashIndex.find(span.Key); e != nil {
 			visit(e)
 		}
 		return
 	}
-	end, open := string(span.End), span.Open()
-	index.Ascend(&keyEntry{key: string(span.Key)}, func(e *keyEntry) bool {
-		return (open || e.key < end) && visit(e)
-	})
+	index.scan(span, nil, func(leaf *node, from, to int) bool { return visitEach(leaf.entries[from:to], visit) })
+}
+
+// visitEach reports whether visit has returned true for all entries.
+func visitEach(entries []*keyEntry, visit func(*keyEntry) bool) bool {
+	for _, e := range entries {
+		if !visit(e) {
+			return false
+		}
+	}
+	return true
 }
 
 // Items visits the existing keys of span, in order, until visit returns false.

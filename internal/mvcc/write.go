@@ -64,7 +64,7 @@ func (w *WriteTxn) Item(key []byte) (Item, bool) {
 
 // Items visits the existing keys of span, in order, until visit returns false.
 func (w *WriteTxn) Items(span Span, visit func(Item) bool) error {
-	walk(w.keyspace.index, w.keyspace.hashIndex, span, func(e *keyEntry) bool {
+	walk(w.keyspace.index.root, w.keyspace.hashIndex, span, func(e *keyEntry) bool {
 		r := e.newest.Load()
 		return r.tombstone || visit(Item{r})
 	})
@@ -102,11 +102,13 @@ func (w *WriteTxn) Put(key, value []byte, lease int64) (previous Item, existed b
 	}
 	kv := encode(e.key, r.create, r.main, r.version, value, lease)
 	w.addRecord(e, old, r, kv)
+	if exists && !existed {
+		k.index.toggleLive([]*keyEntry{e}, w.main)
+	}
 	if !exists { // last, as readers find the entry from here on, and it needs a record
-		k.index.Set(e)
+		k.index.insert(e, w.main)
 		k.size.names += int64(len(key))
 		k.hashIndex.add(e)
-		k.indexCopy = nil
 	}
 	return previous, existed
 }
@@ -114,13 +116,17 @@ func (w *WriteTxn) Put(key, value []byte, lease int64) (previous Item, existed b
 // Delete deletes every existing key of span, and passes each to visit with its previous
 // state, in key order.
 func (w *WriteTxn) Delete(span Span, visit func(key string, previous Item)) (deleted int64) {
+	k := w.keyspace
 	var live []*keyEntry
-	walk(w.keyspace.index, w.keyspace.hashIndex, span, func(e *keyEntry) bool {
-		if !e.newest.Load().tombstone {
-			live = append(live, e)
-		}
-		return true
-	})
+	if !span.Single() {
+		live = k.index.root.liveEntries(span)
+	} else if e := k.hashIndex.find(span.Key); e != nil && !e.newest.Load().tombstone {
+		live = []*keyEntry{e}
+	}
+	if len(live) == 0 {
+		return 0
+	}
+	k.index.toggleLive(live, w.main)
 	for _, e := range live {
 		old := e.newest.Load()
 		r := &record{main: w.main, sub: int32(w.changes), tombstone: true}
@@ -143,12 +149,9 @@ func (w *WriteTxn) addRecord(e *keyEntry, old, r *record, kv []byte) {
 	k.batch.Put(store.Key, k.newRowKey(r.ref()), kv)
 	if old != nil && !old.tombstone {
 		k.deadRows.push(deadRow{old.ref(), w.main})
-		k.liveKeys--
 	}
 	if r.tombstone {
 		w.tombstones = append(w.tombstones, r.ref())
-	} else {
-		k.liveKeys++
 	}
 	if w.group == nil {
 		w.group = newRevisionEvents(e, r, kv)
@@ -183,7 +186,7 @@ func (w *WriteTxn) End() (rev int64, events []*Event) {
 func (w *WriteTxn) readView() *View {
 	k := w.keyspace
 	return &View{
-		index: k.index, hashIndex: k.hashIndex, revision: w.Revision(), compacted: k.compacted,
+		index: k.index.root, hashIndex: k.hashIndex, revision: w.Revision(), compacted: k.compacted,
 		cache: k.cache, removedBelow: k.removedBelow, openReader: k.openReader, inTxn: true,
 	}
 }

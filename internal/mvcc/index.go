@@ -1,0 +1,308 @@
+package mvcc
+
+import (
+	"math/bits"
+	"slices"
+	"sort"
+)
+
+const (
+	// splitSize is the number of entries or children at which a node is split. The entries of a
+	// leaf must fit into node.liveBits.
+	splitSize = 64
+	// mergeSize is the size below which a node is merged with a neighbour, if both fit into one.
+	mergeSize = splitSize / 4
+	// spareEntries is the room that a leaf gets for further entries when it is copied.
+	spareEntries = 4
+)
+
+// index is a B+ tree of all keys, deleted ones included. Each node knows how many keys below it
+// are live, so that they can be counted without a visit. Only the writer uses an index; readers
+// have the root of a snapshot.
+type index struct {
+	root       *node
+	generation uint64 // nodes of earlier generations belong to snapshots, and are copied before a change
+}
+
+// node is a leaf if it has no children. All leaves are at the same depth; one may be empty.
+type node struct {
+	generation uint64
+	keys, live int32 // entries below the node, and those of them that are not deleted
+	changed    int64 // no key below the node was created or deleted after this revision
+
+	entries       []*keyEntry // of a leaf, by key
+	liveBits      uint64      // bit i is set if entries[i] is not deleted
+	sharesEntries bool        // with a node of a snapshot
+
+	children []*node
+	bounds   []string // children[i] < bounds[i] <= children[i+1]; replaced, never edited
+}
+
+// newIndex returns the index of entries, which are sorted by key.
+func newIndex(entries []*keyEntry) index {
+	var level []*node
+	var firstKeys []string
+	for part := range slices.Chunk(entries, splitSize-1) {
+		leaf := &node{entries: slices.Clone(part)}
+		for i, e := range part {
+			if r := e.newest.Load(); r.tombstone {
+				leaf.changed = max(leaf.changed, r.main)
+			} else {
+				leaf.changed = max(leaf.changed, r.create)
+				leaf.liveBits |= 1 << i
+			}
+		}
+		level, firstKeys = append(level, leaf.recount()), append(firstKeys, part[0].key)
+	}
+	for len(level) > 1 {
+		var parents []*node
+		var parentKeys []string
+		for from := 0; from < len(level); from += splitSize - 1 {
+			to := min(from+splitSize-1, len(level))
+			parent := &node{children: slices.Clone(level[from:to]), bounds: slices.Clone(firstKeys[from+1 : to])}
+			parents, parentKeys = append(parents, parent.recount()), append(parentKeys, firstKeys[from])
+		}
+		level, firstKeys = parents, parentKeys
+	}
+	if len(level) == 0 {
+		return index{root: &node{}}
+	}
+	return index{root: level[0]}
+}
+
+// snapshot returns the root of a tree that never changes.
+func (x *index) snapshot() *node {
+	x.generation++
+	return x.root
+}
+
+// mutable returns the node at *place for a change, after replacing it by a copy if a snapshot has it.
+func (x *index) mutable(place **node) *node {
+	if n := *place; n.generation != x.generation {
+		fresh := *n
+		fresh.generation, fresh.children, fresh.sharesEntries = x.generation, slices.Clone(n.children), true
+		*place = &fresh
+	}
+	return *place
+}
+
+// insert adds a key that was created at revision rev.
+func (x *index) insert(e *keyEntry, rev int64) {
+	root := x.mutable(&x.root)
+	if x.insertBelow(root, e, rev); root.size() == splitSize {
+		right, bound := root.split()
+		x.root = (&node{generation: x.generation, children: []*node{root, right}, bounds: []string{bound}}).recount()
+	}
+}
+
+func (x *index) insertBelow(n *node, e *keyEntry, rev int64) {
+	n.keys, n.live, n.changed = n.keys+1, n.live+1, rev
+	if n.isLeaf() {
+		i := searchEntries(n.entries, e.key)
+		if n.sharesEntries || len(n.entries) == cap(n.entries) {
+			n.copyEntries()
+		}
+		n.entries = slices.Insert(n.entries, i, e)
+		n.liveBits = n.liveBits&lowBits(i) | 1<<i | n.liveBits>>i<<(i+1)
+		return
+	}
+	i := n.childFor(e.key)
+	child := x.mutable(&n.children[i])
+	if x.insertBelow(child, e, rev); child.size() == splitSize {
+		right, bound := child.split()
+		n.children = slices.Insert(n.children, i+1, right)
+		n.bounds = slices.Concat(n.bounds[:i], []string{bound}, n.bounds[i:])
+	}
+}
+
+// toggleLive records that keys of the index were deleted, or created again, at revision rev. The
+// entries are sorted by key.
+func (x *index) toggleLive(entries []*keyEntry, rev int64) { x.toggleBelow(&x.root, entries, rev) }
+
+// toggleBelow returns by how much the number of live keys has changed.
+func (x *index) toggleBelow(place **node, entries []*keyEntry, rev int64) (added int32) {
+	n := x.mutable(place)
+	if n.isLeaf() {
+		i := 0
+		for _, e := range entries {
+			for n.entries[i] != e { // pointers are compared, because each key would be fetched from memory
+				i++
+			}
+			n.liveBits ^= 1 << i
+		}
+		added = int32(bits.OnesCount64(n.liveBits)) - n.live
+	} else {
+		for len(entries) > 0 {
+			i, below := n.childFor(entries[0].key), len(entries)
+			if i < len(n.bounds) {
+				below = 1 + searchEntries(entries[1:min(below, int(n.children[i].keys))], n.bounds[i])
+			}
+			added += x.toggleBelow(&n.children[i], entries[:below], rev)
+			entries = entries[below:]
+		}
+	}
+	n.live, n.changed = n.live+added, rev
+	return added
+}
+
+// remove removes a deleted key.
+func (x *index) remove(e *keyEntry) {
+	x.removeBelow(x.mutable(&x.root), e)
+	for len(x.root.children) == 1 {
+		x.root = x.root.children[0]
+	}
+}
+
+func (x *index) removeBelow(n *node, e *keyEntry) {
+	n.keys--
+	if n.isLeaf() {
+		i := slices.Index(n.entries, e)
+		if n.sharesEntries {
+			n.copyEntries()
+		}
+		n.entries = slices.Delete(n.entries, i, i+1)
+		n.liveBits = n.liveBits&lowBits(i) | n.liveBits>>(i+1)<<i
+		return
+	}
+	i := n.childFor(e.key)
+	child := x.mutable(&n.children[i])
+	if x.removeBelow(child, e); child.size() >= mergeSize || len(n.children) == 1 {
+		return
+	}
+	i = max(i-1, 0)
+	if right := n.children[i+1]; n.children[i].size()+right.size() < splitSize {
+		x.mutable(&n.children[i]).merge(n.bounds[i], right)
+		n.children = slices.Delete(n.children, i+1, i+2)
+		n.bounds = slices.Concat(n.bounds[:i], n.bounds[i+1:])
+	}
+}
+
+func (n *node) isLeaf() bool { return n.children == nil }
+
+func (n *node) size() int { return len(n.entries) + len(n.children) }
+
+// childFor returns the number of the child in which key is, or would be.
+func (n *node) childFor(key string) int {
+	return sort.Search(len(n.bounds), func(i int) bool { return n.bounds[i] > key })
+}
+
+// searchEntries returns how many of the sorted entries are less than key.
+func searchEntries(entries []*keyEntry, key string) int {
+	return sort.Search(len(entries), func(i int) bool { return entries[i].key >= key })
+}
+
+func lowBits(n int) uint64 { return 1<<n - 1 }
+
+func (n *node) copyEntries() {
+	n.entries, n.sharesEntries = append(make([]*keyEntry, 0, min(len(n.entries)+spareEntries, splitSize)), n.entries...), false
+}
+
+// recount sets the sums of n from what it holds, and returns it.
+func (n *node) recount() *node {
+	n.keys, n.live = int32(len(n.entries)), int32(bits.OnesCount64(n.liveBits))
+	for _, child := range n.children {
+		n.keys, n.live, n.changed = n.keys+child.keys, n.live+child.live, max(n.changed, child.changed)
+	}
+	return n
+}
+
+// split moves the upper half of n into a new node, and returns that with its lower bound.
+func (n *node) split() (right *node, bound string) {
+	const half = splitSize / 2
+	right = &node{generation: n.generation}
+	if n.isLeaf() {
+		bound, right.changed = n.entries[half].key, n.changed
+		n.entries, right.entries = slices.Clone(n.entries[:half]), slices.Clone(n.entries[half:])
+		n.liveBits, right.liveBits = n.liveBits&lowBits(half), n.liveBits>>half
+	} else {
+		bound = n.bounds[half-1]
+		n.children, right.children = slices.Clone(n.children[:half]), slices.Clone(n.children[half:])
+		n.bounds, right.bounds = slices.Clone(n.bounds[:half-1]), slices.Clone(n.bounds[half:])
+	}
+	n.recount()
+	return right.recount(), bound
+}
+
+// merge adds to n what its right neighbour holds.
+func (n *node) merge(bound string, right *node) {
+	if n.isLeaf() {
+		n.liveBits |= right.liveBits << len(n.entries)
+		n.entries, n.sharesEntries = slices.Concat(n.entries, right.entries), false
+	} else {
+		n.children = slices.Concat(n.children, right.children)
+		n.bounds = slices.Concat(n.bounds, []string{bound}, right.bounds)
+	}
+	n.changed = max(n.changed, right.changed)
+	n.recount()
+}
+
+// scan visits the keys of span, which is not a single key, leaf by leaf until visit returns false:
+// they are leaf.entries[from:to]. A node that lies within span as a whole is first passed to skip,
+// which may be nil, and is left out if that returns true.
+func (n *node) scan(span Span, skip func(*node) bool, visit func(leaf *node, from, to int) bool) {
+	end := ""
+	if !span.Open() {
+		end = string(span.End)
+	}
+	n.scanBetween(string(span.Key), end, skip, visit)
+}
+
+// scanBetween is scan for start <= key < end. An empty start or end is no bound.
+func (n *node) scanBetween(start, end string, skip func(*node) bool, visit func(leaf *node, from, to int) bool) bool {
+	if start == "" && end == "" && skip != nil && skip(n) {
+		return true
+	}
+	from, to := 0, n.size()
+	if n.isLeaf() {
+		if start != "" {
+			from = searchEntries(n.entries, start)
+		}
+		if end != "" {
+			to = from + searchEntries(n.entries[from:], end)
+		}
+		return from == to || visit(n, from, to)
+	}
+	if start != "" {
+		from = n.childFor(start)
+	}
+	if end != "" {
+		to = n.childFor(end) + 1
+	}
+	for i := from; i < to-1; i++ {
+		if !n.children[i].scanBetween(start, "", skip, visit) {
+			return false
+		}
+		start = ""
+	}
+	return from >= to || n.children[to-1].scanBetween(start, end, skip, visit)
+}
+
+// liveIn returns how many of the leaf's entries[from:to] are not deleted.
+func (n *node) liveIn(from, to int) int { return bits.OnesCount64(n.liveBits & lowBits(to) >> from) }
+
+// count returns how many keys lie in span, which is not a single key, and how many of them are live.
+func (n *node) count(span Span) (keys, live int) {
+	n.scan(span, func(whole *node) bool {
+		keys, live = keys+int(whole.keys), live+int(whole.live)
+		return true
+	}, func(leaf *node, from, to int) bool {
+		keys, live = keys+to-from, live+leaf.liveIn(from, to)
+		return true
+	})
+	return keys, live
+}
+
+// liveEntries returns the live keys of span, which is not a single key, in order.
+func (n *node) liveEntries(span Span) []*keyEntry {
+	_, live := n.count(span)
+	entries := make([]*keyEntry, 0, live)
+	n.scan(span, func(whole *node) bool { return whole.live == 0 }, func(leaf *node, from, to int) bool {
+		for i := from; i < to; i++ {
+			if leaf.liveBits&(1<<i) != 0 {
+				entries = append(entries, leaf.entries[i])
+			}
+		}
+		return true
+	})
+	return entries
+}

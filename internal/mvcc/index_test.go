@@ -1,0 +1,137 @@
+package mvcc
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"testing"
+
+	"kvd/internal/testkit"
+)
+
+// plainKey is a key of an index, kept in a sorted slice.
+type plainKey struct {
+	entry   *keyEntry
+	live    bool
+	changed int64
+}
+
+// checkNode compares a subtree with the keys that it begins with, and returns the rest and its height.
+func checkNode(t *testing.T, n *node, keys []plainKey) (rest []plainKey, height int) {
+	t.Helper()
+	rest = keys[len(n.entries):]
+	for i, e := range n.entries {
+		if e != keys[i].entry || keys[i].live != (n.liveBits&(1<<i) != 0) {
+			t.Fatalf("entry %s with bits %b, want %+v", e.key, n.liveBits, keys[i])
+		}
+	}
+	for i, child := range n.children {
+		if at := len(keys) - len(rest); i > 0 && (at > 0 && keys[at-1].entry.key >= n.bounds[i-1] || len(rest) > 0 && rest[0].entry.key < n.bounds[i-1]) {
+			t.Fatalf("bound %s does not separate its children", n.bounds[i-1])
+		}
+		var below int
+		if rest, below = checkNode(t, child, rest); i > 0 && below+1 != height {
+			t.Fatal("leaves at different depths")
+		}
+		height = below + 1
+	}
+	own, live := keys[:len(keys)-len(rest)], 0
+	for _, k := range own {
+		if k.changed > n.changed {
+			t.Fatalf("%s changed at %d, its node at %d", k.entry.key, k.changed, n.changed)
+		}
+		if k.live {
+			live++
+		}
+	}
+	if int(n.keys) != len(own) || int(n.live) != live || n.size() >= splitSize {
+		t.Fatalf("node of size %d counts %d keys, %d live; want %d, %d", n.size(), n.keys, n.live, len(own), live)
+	}
+	return rest, height
+}
+
+func checkIndex(t *testing.T, r *rand.Rand, root *node, keys []plainKey) (height int) {
+	t.Helper()
+	rest, height := checkNode(t, root, keys)
+	if len(rest) > 0 {
+		t.Fatalf("%d keys are missing", len(rest))
+	}
+	for i := range 10 {
+		span := Span{Key: []byte(randomName(r)), End: []byte(randomName(r))}
+		if i == 0 {
+			span.End = []byte{0}
+		}
+		var all, live, walked []*keyEntry
+		for _, k := range keys {
+			if span.containsString(k.entry.key) {
+				if all = append(all, k.entry); k.live {
+					live = append(live, k.entry)
+				}
+			}
+		}
+		walk(root, nil, span, func(e *keyEntry) bool { walked = append(walked, e); return true })
+		n, nLive := root.count(span)
+		if n != len(all) || nLive != len(live) || !slices.Equal(walked, all) || !slices.Equal(root.liveEntries(span), live) {
+			t.Fatalf("%q: %d keys, %d live, %d walked; want %d, %d live", span, n, nLive, len(walked), len(all), len(live))
+		}
+	}
+	return height
+}
+
+func randomName(r *rand.Rand) string { return fmt.Sprintf("%05d", r.IntN(30_000)) }
+
+func TestIndexAndItsSnapshotsMatchASortedList(t *testing.T) {
+	t.Parallel()
+	r := rand.New(rand.NewPCG(testkit.FirstSeed(), 2))
+	var keys []plainKey
+	var loaded []*keyEntry
+	for i := range r.IntN(5000) {
+		e := &keyEntry{key: fmt.Sprintf("%05d", 5*i)}
+		e.newest.Store(&record{main: 1, create: 1, tombstone: i%3 == 0})
+		keys, loaded = append(keys, plainKey{e, i%3 != 0, 1}), append(loaded, e)
+	}
+	x, rev, highest := newIndex(loaded), int64(1), 0
+	insert := func() {
+		e := &keyEntry{key: randomName(r)}
+		if i, found := slices.BinarySearchFunc(keys, e.key, func(k plainKey, key string) int { return strings.Compare(k.entry.key, key) }); !found {
+			rev++
+			x.insert(e, rev)
+			keys = slices.Insert(keys, i, plainKey{e, true, rev})
+		}
+	}
+	toggle := func() {
+		var entries []*keyEntry
+		rev++
+		for i, step, n := r.IntN(len(keys)), 1+r.IntN(1<<r.IntN(9)), r.IntN(1<<r.IntN(13)); i < len(keys) && len(entries) <= n; i += step {
+			keys[i].live, keys[i].changed, entries = !keys[i].live, rev, append(entries, keys[i].entry)
+		}
+		x.toggleLive(entries, rev)
+	}
+	remove := func(i int) {
+		if keys[i].live {
+			x.toggleLive([]*keyEntry{keys[i].entry}, rev)
+		}
+		x.remove(keys[i].entry)
+		keys = slices.Delete(keys, i, i+1)
+	}
+	for round := 0; round < 30 || len(keys) > 0; round++ {
+		snapshot, before := x.snapshot(), slices.Clone(keys)
+		for range 300 {
+			if round < 30 || r.IntN(10) == 0 {
+				insert()
+			}
+			if len(keys) > 0 && r.IntN(30) == 0 {
+				toggle()
+			}
+			if round >= 30 && len(keys) > 0 { // at random, or from the front
+				remove(r.IntN(len(keys)) * (round % 2))
+			}
+		}
+		highest = max(highest, checkIndex(t, r, x.root, keys))
+		checkIndex(t, r, snapshot, before)
+	}
+	if highest < 2 || !x.root.isLeaf() {
+		t.Errorf("the height was at most %d; the empty tree has %d children", highest, len(x.root.children))
+	}
+}
