@@ -19,39 +19,25 @@ func newAlarmCommand(p *program) *cobra.Command {
 		Short:   "Shows and ends the cluster's alarms",
 		GroupID: groupCluster,
 	}
-	list := func(ctx context.Context, c *clientv3.Client) (*clientv3.AlarmResponse, error) {
-		return c.AlarmList(ctx)
-	}
-	disarm := func(ctx context.Context, c *clientv3.Client) (*clientv3.AlarmResponse, error) {
-		return c.AlarmDisarm(ctx, &clientv3.AlarmMember{}) // of no member: all of them
-	}
 	group.AddCommand(
-		&cobra.Command{Use: "list", Short: "Lists all alarms", Run: p.run(func(p *program, cmd *cobra.Command, args []string) error {
-			return runAlarm(p, cmd, args, list)
-		})},
-		&cobra.Command{Use: "disarm", Short: "Ends all alarms", Run: p.run(func(p *program, cmd *cobra.Command, args []string) error {
-			return runAlarm(p, cmd, args, disarm)
-		})},
+		&cobra.Command{Use: "list", Short: "Lists all alarms", Run: p.run(runAlarm)},
+		&cobra.Command{Use: "disarm", Short: "Ends all alarms", Run: p.run(runAlarm)},
 	)
 	return group
 }
 
-func runAlarm(p *program, cmd *cobra.Command, args []string, call func(context.Context, *clientv3.Client) (*clientv3.AlarmResponse, error)) error {
+func runAlarm(p *program, cmd *cobra.Command, args []string) error {
 	if len(args) != 0 {
 		return cli.Failf(cli.ExitBadArgs, "alarm %s command accepts no arguments", cmd.Name())
 	}
-	s, c, err := p.open(cmd, alarmAnswer{})
-	if err != nil {
-		return err
-	}
-	defer closeClient(c)
-	ctx, cancel := s.context()
-	defer cancel()
-	resp, err := call(ctx, c)
-	if err != nil {
-		return s.refused(cli.ExitError, err)
-	}
-	return p.print(alarmAnswer{(*pb.AlarmResponse)(resp)})
+	return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (alarmAnswer, error) {
+		if cmd.Name() == "disarm" {
+			resp, err := c.AlarmDisarm(ctx, &clientv3.AlarmMember{}) // of no member: all of them
+			return alarmAnswer{(*pb.AlarmResponse)(resp)}, err
+		}
+		resp, err := c.AlarmList(ctx)
+		return alarmAnswer{(*pb.AlarmResponse)(resp)}, err
+	})
 }
 
 type alarmAnswer struct{ *pb.AlarmResponse }

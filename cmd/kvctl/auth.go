@@ -9,8 +9,6 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/protobuf/proto"
-
-	"kvd/cmd/internal/cli"
 )
 
 // rootName is both the user and the role that may do everything.
@@ -53,28 +51,14 @@ that has not been done; the user root itself must exist.
 	return group
 }
 
-func noArguments(what string, args []string) error {
-	if len(args) != 0 {
-		return cli.Failf(cli.ExitBadArgs, "%s command does not accept any arguments", what)
-	}
-	return nil
-}
-
 // runAuthSwitch turns authentication on or off: name is the command and done says what
 // it has done.
-func runAuthSwitch(p *program, cmd *cobra.Command, args []string, name, done string, change func(context.Context, *clientv3.Client) error) error {
+func runAuthSwitch(p *program, cmd *cobra.Command, args []string, name, done string, change request) error {
 	if err := noArguments(name, args); err != nil {
 		return err
 	}
-	s, c, err := p.open(cmd)
-	if err != nil {
+	if err := p.call(cmd, change); err != nil {
 		return err
-	}
-	defer closeClient(c)
-	ctx, cancel := s.context()
-	defer cancel()
-	if err := change(ctx, c); err != nil {
-		return s.refused(cli.ExitError, err)
 	}
 	return p.say("%s", done)
 }
@@ -108,27 +92,10 @@ func runAuthStatus(p *program, cmd *cobra.Command, args []string) error {
 	if err := noArguments("auth status", args); err != nil {
 		return err
 	}
-	return runRequest(p, cmd, authStatusAnswer{}, func(ctx context.Context, c *clientv3.Client) (answer, error) {
+	return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (authStatusAnswer, error) {
 		resp, err := c.AuthStatus(ctx)
 		return authStatusAnswer{(*pb.AuthStatusResponse)(resp)}, err
 	})
-}
-
-// runRequest sends one request and prints the answer, which is what most commands do.
-// kind is an empty answer of the type that will come.
-func runRequest(p *program, cmd *cobra.Command, kind answer, ask func(context.Context, *clientv3.Client) (answer, error)) error {
-	s, c, err := p.open(cmd, kind)
-	if err != nil {
-		return err
-	}
-	defer closeClient(c)
-	ctx, cancel := s.context()
-	defer cancel()
-	a, err := ask(ctx, c)
-	if err != nil {
-		return s.refused(cli.ExitError, err)
-	}
-	return p.print(a)
 }
 
 type authStatusAnswer struct{ *pb.AuthStatusResponse }
@@ -144,12 +111,14 @@ func (a authStatusAnswer) message() proto.Message { return a.AuthStatusResponse 
 // emptyAnswer answers a change of users or roles. It holds only a header, so the simple
 // form says what was done.
 type emptyAnswer struct {
-	proto.Message
-	head *pb.ResponseHeader
+	resp interface {
+		proto.Message
+		GetHeader() *pb.ResponseHeader
+	}
 	text string
 }
 
 func (a emptyAnswer) simple(g *page)         { g.line(a.text) }
-func (a emptyAnswer) fields(g *page)         { g.header(a.head) }
-func (a emptyAnswer) json(bool) any          { return a.Message }
-func (a emptyAnswer) message() proto.Message { return a.Message }
+func (a emptyAnswer) fields(g *page)         { g.header(a.resp.GetHeader()) }
+func (a emptyAnswer) json(bool) any          { return a.resp }
+func (a emptyAnswer) message() proto.Message { return a.resp }

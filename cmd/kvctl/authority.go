@@ -31,18 +31,12 @@ stay on this host, and the others delete theirs: keep a copy of <data-dir>/autho
 		Example: `  kvctl cluster authority
   kvctl cluster authority --signers=one
   kvctl cluster authority --certificate-life=8760h`,
-		Run: p.run(func(p *program, cmd *cobra.Command, args []string) error {
-			if err := noArguments("authority", args); err != nil {
-				return err
-			}
-			s, err := p.prepare(cmd)
-			if err != nil {
-				return err
-			}
+		Run: p.runInSession(func(s *session, cmd *cobra.Command) error {
 			if cmd.Flags().Changed("certificate-life") {
 				wanted.Life = life.String()
 			}
 			var now authorityPolicy
+			var err error
 			if wanted.Signers == "" && wanted.Life == "" {
 				err = s.administer(http.MethodGet, "/policy", nil, &now)
 			} else {

@@ -2,14 +2,9 @@ package main
 
 import (
 	"bytes"
-	"cmp"
-	"encoding/json"
-	"errors"
 	"fmt"
 	"net/http"
-	"path/filepath"
 	"strings"
-	"sync"
 	"text/tabwriter"
 	"time"
 
@@ -56,14 +51,7 @@ has to be added first, and gets new files this way before the old ones end.`,
 		Example: `  kvctl cluster certificates
   kvctl member add four --peer-urls=https://10.0.0.4:2380
   kvctl cluster certificates --export=/root/four --name=four --host=10.0.0.4`,
-		Run: p.run(func(p *program, cmd *cobra.Command, args []string) error {
-			if err := noArguments("certificates", args); err != nil {
-				return err
-			}
-			s, err := p.prepare(cmd)
-			if err != nil {
-				return err
-			}
+		Run: p.runInSession(func(s *session, _ *cobra.Command) error {
 			if export.dir != "" {
 				return export.run(s)
 			}
@@ -100,49 +88,6 @@ func listCertificates(s *session) error {
 	return s.say("%s", strings.TrimRight(b.String(), "\n"))
 }
 
-// givenSocket returns the local socket that is given as the endpoint, as where several members
-// run on a host.
-func (s *session) givenSocket() (path string, given bool) {
-	if len(s.spec.Endpoints) != 1 {
-		return "", false
-	}
-	return socketPath(s.spec.Endpoints[0])
-}
-
-// socket returns the local socket of the member that is meant.
-func (s *session) socket() string {
-	if path, given := s.givenSocket(); given {
-		return path
-	}
-	return filepath.Join(s.member.dir, localSocket)
-}
-
-// notHeld begins the answer of a member that cannot sign.
-const notHeld = "this host does not hold the cluster's authority"
-
-// administer asks the member on this host for a page that it has on its local socket alone.
-func (s *session) administer(method, path string, question, answer any) error {
-	ctx, cancel := s.context()
-	defer cancel()
-	status, body, err := cli.AskLocal(ctx, s.socket(), method, path, question)
-	switch {
-	case err != nil:
-		return &cli.Error{
-			Code: cli.ExitBadConnection, Err: fmt.Errorf("ask the member on this host: %w", err),
-			Hint: "run it as root on the host of a member that runs",
-		}
-	case status == http.StatusNotFound && bytes.HasPrefix(body, []byte(notHeld)): // it says who does
-		return cli.Fail(cli.ExitError, errors.New(strings.TrimSpace(string(body))))
-	case status == http.StatusNotFound && path == "/certificates":
-		return cli.Fail(cli.ExitError, errors.New("this cluster does not make its certificates itself: \"kvd cluster create\" has not founded it"))
-	case status == http.StatusNotFound || status == http.StatusMethodNotAllowed:
-		return cli.Fail(cli.ExitError, errors.New(notHeld+": ask on the one where \"kvd cluster create\" ran (a cluster that was set up by hand has none)"))
-	case status != http.StatusOK:
-		return cli.Fail(cli.ExitError, errors.New(strings.TrimSpace(string(body))))
-	}
-	return json.Unmarshal(body, answer)
-}
-
 // exportOptions say for whom files are written.
 type exportOptions struct {
 	dir        string
@@ -164,13 +109,9 @@ func (o *exportOptions) run(s *session) error {
 	if err := checkFilesOf(o.user, taken...); err != nil {
 		return cli.Failf(cli.ExitBadArgs, "--user-name: %w", err)
 	}
-	at, err := filepath.Abs(o.dir)
+	out, err := makeOutputDirectory(o.dir)
 	if err != nil {
 		return err
-	}
-	out := outputDirectory(at)
-	if err := out.make(); err != nil {
-		return cli.Fail(cli.ExitIO, err)
 	}
 	if o.name != "" {
 		if err := o.exportMember(s, out); err != nil {
@@ -181,7 +122,7 @@ func (o *exportOptions) run(s *session) error {
 	if err != nil {
 		return err
 	}
-	endpoints, err := clientURLs(s)
+	endpoints, err := clientURLs(s, "", clientv3.WithSerializable()) // before there is a majority, too
 	if err != nil {
 		return err
 	}
@@ -214,71 +155,3 @@ func (o *exportOptions) exportMember(s *session, out outputDirectory) error {
 }
 
 func flagLines(flags ...string) string { return "  " + strings.Join(flags, " \\\n  ") + "\n" }
-
-// clientURLs returns where clients reach the members.
-func clientURLs(s *session) ([]string, error) {
-	c, err := s.dial(s.log.Named("etcd-client"), s.spec.Endpoints...)
-	if err != nil {
-		return nil, err
-	}
-	defer closeClient(c)
-	ctx, cancel := s.context()
-	defer cancel()
-	list, err := c.MemberList(ctx, clientv3.WithSerializable()) // before there is a majority, too
-	if err != nil {
-		return nil, s.refused(cli.ExitError, err)
-	}
-	var all []string
-	for _, m := range list.Members {
-		all = append(all, m.GetClientURLs()...)
-	}
-	return all, nil
-}
-
-// hostFiles are the certificates by which this host calls other members, and their key.
-type hostFiles struct {
-	Key                              string
-	Certificate, Authorities         string // for the ports of clients
-	PeerCertificate, PeerAuthorities string // for the ports of members
-}
-
-// hostFiles asks the member on this host for its files; the socket leads to it alone.
-func (s *session) hostFiles() (files hostFiles) {
-	if _, given := s.givenSocket(); !given && !s.local || s.administer(http.MethodGet, "/files", nil, &files) != nil {
-		return hostFiles{}
-	}
-	return files
-}
-
-// showing returns a session that shows a certificate; s itself if the caller may not read it.
-func (s *session) showing(certificate, key, authorities string) *session {
-	if _, err := doctor.ReadValidity(certificate); err != nil {
-		return s
-	}
-	other := *s
-	other.spec = s.spec.Clone()
-	other.spec.Secure.Cert, other.spec.Secure.Key, other.spec.Secure.Cacert = certificate, key, authorities
-	return &other
-}
-
-// towards returns the session by which each member is called. Who came by this host's socket and
-// has no certificate of their own calls the members' TLS ports as this host does.
-func (s *session) towards() func(endpoint string) *session {
-	asHost := sync.OnceValue(func() *session {
-		files := s.hostFiles()
-		return s.showing(files.Certificate, files.Key, cmp.Or(s.spec.Secure.Cacert, files.Authorities))
-	})
-	return func(endpoint string) *session {
-		if s.globals.cert != "" || !strings.HasPrefix(endpoint, "https://") {
-			return s
-		}
-		return asHost()
-	}
-}
-
-// asPeer returns the session by which the members' own ports are called as this host does; s itself
-// if the caller may not.
-func (s *session) asPeer() *session {
-	files := s.hostFiles()
-	return s.showing(files.PeerCertificate, files.Key, files.PeerAuthorities)
-}

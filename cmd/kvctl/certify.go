@@ -22,20 +22,13 @@ The key of --ca-key is read once and kept nowhere. Without it the command writes
 beside the certificate, says how to sign it, and goes on when it is run again.`,
 		Example: `  kvctl cluster certify --ca-cert=company.crt --ca-key=company.key
   kvctl cluster certify --ca-cert=company.crt`,
-		Run: p.run(func(p *program, cmd *cobra.Command, args []string) error {
-			if err := noArguments("certify", args); err != nil {
-				return err
-			}
+		Run: p.runInSession(func(s *session, _ *cobra.Command) error {
 			if certFile == "" {
 				return cli.Failf(cli.ExitBadArgs, "--ca-cert is needed: the certificate of the company's authority, and those above it")
 			}
 			by, err := company.Read(certFile, keyFile, time.Now())
 			if err != nil {
 				return cli.Fail(cli.ExitBadArgs, err)
-			}
-			s, err := p.prepare(cmd)
-			if err != nil {
-				return err
 			}
 			ask := func(method string, question, answer any) error {
 				return s.administer(method, company.Page, question, answer)

@@ -4,10 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os"
-	"os/signal"
 	"slices"
-	"syscall"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -116,17 +113,14 @@ clients      50      200        500        1000
 }
 
 // checkPrefixEmpty refuses to write among keys that are there already.
-func checkPrefixEmpty(s *session, c *clientv3.Client, prefix string) error {
-	ctx, cancel := s.context()
-	defer cancel()
-	resp, err := c.Get(ctx, prefix, clientv3.WithPrefix(), clientv3.WithLimit(1), clientv3.WithKeysOnly())
-	if err != nil {
-		return s.refused(cli.ExitError, err)
+func checkPrefixEmpty(prefix string) request {
+	return func(ctx context.Context, c *clientv3.Client) error {
+		resp, err := c.Get(ctx, prefix, clientv3.WithPrefix(), clientv3.WithLimit(1), clientv3.WithKeysOnly())
+		if err == nil && len(resp.Kvs) > 0 {
+			return cli.Failf(cli.ExitInvalidInput, "prefix %q has keys. Delete with 'kvctl del --prefix %s' first", prefix, prefix)
+		}
+		return err
 	}
-	if len(resp.Kvs) > 0 {
-		return cli.Failf(cli.ExitInvalidInput, "prefix %q has keys. Delete with 'kvctl del --prefix %s' first", prefix, prefix)
-	}
-	return nil
 }
 
 // deleteCheckKeys deletes what a check wrote and gives the space back if it was asked.
@@ -176,7 +170,7 @@ func startCheck(p *program, cmd *cobra.Command, prefix string, clients int) (*se
 	if err != nil {
 		return nil, nil, err
 	}
-	if err := checkPrefixEmpty(s, all[0], prefix); err != nil {
+	if err := s.callWith(all[0], checkPrefixEmpty(prefix)); err != nil {
 		all.close()
 		return nil, nil, err
 	}
@@ -193,7 +187,7 @@ func runCheckPerf(p *program, cmd *cobra.Command, o *checkOptions) error {
 		return err
 	}
 	defer all.close()
-	ctx, cancel := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	ctx, cancel := signalContext()
 	defer cancel()
 	shown := s.bar("writing", int64(o.duration), cli.Time())
 	tokens := paced(ctx, load.writesPerSecond, o.duration, load.clients, func(passed time.Duration) { shown.Set(int64(passed)) })
@@ -236,7 +230,7 @@ func runCheckScale(p *program, cmd *cobra.Command, o *checkOptions) error {
 		load.keys, scaleKeyBytes+scaleValBytes, load.clients); err != nil {
 		return err
 	}
-	ctx, cancel := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
+	ctx, cancel := signalContext()
 	defer cancel()
 	shown := s.bar("writing", int64(load.keys), cli.Count("keys"))
 	t := all.load(ctx, numberOf(ctx, load.keys), o.prefix, scaleKeyBytes, scaleValBytes, func() { shown.Add(1) })

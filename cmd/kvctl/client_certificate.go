@@ -3,21 +3,11 @@ package main
 import (
 	"bytes"
 	"context"
-	"crypto"
-	"crypto/ecdsa"
-	"crypto/elliptic"
-	"crypto/rand"
-	"crypto/x509"
-	"crypto/x509/pkix"
 	"encoding/json"
-	"encoding/pem"
 	"errors"
 	"fmt"
-	"io/fs"
 	"net/http"
-	"os"
 	"os/exec"
-	"path/filepath"
 	"slices"
 	"strings"
 	"time"
@@ -28,7 +18,6 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/cmd/internal/company"
-	"kvd/internal/atomicfile"
 )
 
 // defaultClientLife is how long a program's certificate is good. Nobody renews it unasked.
@@ -42,12 +31,6 @@ type clientCertificateOptions struct {
 	purpose string
 	sealed  bool
 }
-
-// kubernetes is what kube-apiserver reads and writes.
-const (
-	kubernetes       = "kubernetes"
-	kubernetesPrefix = "/registry/"
-)
 
 func newClientCertificateCommand(p *program) *cobra.Command {
 	var o clientCertificateOptions
@@ -105,31 +88,15 @@ func (o *clientCertificateOptions) check(args []string) error {
 	return errors.Join(faults...)
 }
 
-// checkFilesOf returns why a user cannot have the files NAME.crt and NAME.key. taken are names that others have
-// beside them.
-func checkFilesOf(user string, taken ...string) error {
-	if user == "" || strings.ContainsAny(user, "/ \t\n") || user[0] == '.' {
-		return fmt.Errorf("%q is no name for a user with files", user)
-	}
-	if user == "ca" || slices.Contains(taken, user) {
-		return fmt.Errorf("the files of a user %s would replace others of that name: choose another name", user)
-	}
-	return nil
-}
-
 func (o *clientCertificateOptions) run(s *session, user string) error {
 	if err := s.administer(http.MethodGet, company.Page, nil, new(json.RawMessage)); err != nil {
 		return err // before there is a user whom nobody can be
 	}
-	at, err := filepath.Abs(o.dir)
+	out, err := makeOutputDirectory(o.dir)
 	if err != nil {
 		return err
 	}
-	out := outputDirectory(at)
-	if err := out.make(); err != nil {
-		return cli.Fail(cli.ExitIO, err)
-	}
-	if err := o.makeUser(s, user); err != nil {
+	if err := s.call(func(ctx context.Context, c *clientv3.Client) error { return o.makeUser(ctx, c, user) }); err != nil {
 		return err
 	}
 	if o.sealed {
@@ -145,7 +112,7 @@ func (o *clientCertificateOptions) run(s *session, user string) error {
 	if o.purpose == "" {
 		return nil
 	}
-	endpoints, err := clientURLs(s)
+	endpoints, err := clientURLs(s, "", clientv3.WithSerializable()) // before there is a majority, too
 	if err != nil {
 		return err
 	}
@@ -156,24 +123,17 @@ func (o *clientCertificateOptions) run(s *session, user string) error {
 }
 
 // makeUser makes the user and gives it the role. What is there already stays.
-func (o *clientCertificateOptions) makeUser(s *session, user string) error {
-	c, err := s.dial(s.log.Named("etcd-client"), s.spec.Endpoints...)
-	if err != nil {
-		return err
-	}
-	defer closeClient(c)
-	ctx, cancel := s.context()
-	defer cancel()
+func (o *clientCertificateOptions) makeUser(ctx context.Context, c *clientv3.Client, user string) error {
 	role := o.role
 	if role == "" && o.purpose == kubernetes {
 		role = kubernetes
 		if err := makeKubernetesRole(ctx, c); err != nil {
-			return s.refused(cli.ExitError, fmt.Errorf("role %s: %w", role, err))
+			return fmt.Errorf("role %s: %w", role, err)
 		}
 	}
 	if role != "" && role != rootName { // root is there without being made
 		if _, err := c.RoleGet(ctx, role); err != nil { // else there would be a user without it
-			return s.refused(cli.ExitError, fmt.Errorf("role %s: %w", role, err))
+			return fmt.Errorf("role %s: %w", role, err)
 		}
 	}
 	users, err := c.UserList(ctx) // etcd's client would log a warning if it had to be told that the user is there
@@ -181,30 +141,13 @@ func (o *clientCertificateOptions) makeUser(s *session, user string) error {
 		_, err = c.UserAddWithOptions(ctx, user, "", &clientv3.UserAddOptions{NoPassword: true})
 	}
 	if err != nil && !errors.Is(err, rpctypes.ErrUserAlreadyExist) {
-		return s.refused(cli.ExitError, fmt.Errorf("user %s: %w", user, err))
+		return fmt.Errorf("user %s: %w", user, err)
 	}
 	if role == "" {
 		return nil
 	}
 	if _, err := c.UserGrantRole(ctx, user, role); err != nil {
-		return s.refused(cli.ExitError, fmt.Errorf("role %s for user %s: %w", role, user, err))
-	}
-	return nil
-}
-
-// makeKubernetesRole makes a role for the keys of kube-apiserver.
-func makeKubernetesRole(ctx context.Context, c *clientv3.Client) error {
-	roles, err := c.RoleList(ctx)
-	if err == nil && !slices.Contains(roles.Roles, kubernetes) {
-		_, err = c.RoleAdd(ctx, kubernetes)
-	}
-	if err != nil && !errors.Is(err, rpctypes.ErrRoleAlreadyExist) {
-		return err
-	}
-	for _, keys := range [][2]string{{kubernetesPrefix, clientv3.GetPrefixRangeEnd(kubernetesPrefix)}, {"compact_rev_key", ""}} {
-		if _, err := c.RoleGrantPermission(ctx, kubernetes, keys[0], keys[1], clientv3.PermissionType(clientv3.PermReadWrite)); err != nil {
-			return err
-		}
+		return fmt.Errorf("role %s for user %s: %w", role, user, err)
 	}
 	return nil
 }
@@ -250,15 +193,6 @@ func (f *clientFiles) etcdctlFlags(endpoints []string) string {
 	return flagLines("--endpoints="+strings.Join(endpoints, ","), "--cacert="+f.authorities, "--cert="+f.cert, "--key="+f.key)
 }
 
-// kubernetesFlags returns kube-apiserver's flags, and what the members need beside them: compaction
-// takes the role root, so it is theirs, and they do none unless they are told to.
-func (f *clientFiles) kubernetesFlags(endpoints []string) string {
-	return flagLines("--etcd-servers="+strings.Join(endpoints, ","), "--etcd-cafile="+f.authorities, "--etcd-certfile="+f.cert,
-		"--etcd-keyfile="+f.key, "--etcd-compaction-interval=0") +
-		"\nWith these flags the members remove old revisions, not kube-apiserver. Without this line in the\n" +
-		"kvd.toml of each member nobody does, and the database grows until it is full:\n\n  auto-compaction-retention = \"5m\"\n"
-}
-
 // clientAnswer is what the authority has signed for a program.
 type clientAnswer struct {
 	Certificate []byte
@@ -284,71 +218,4 @@ func issueClient(s *session, out outputDirectory, user string, life time.Duratio
 		return nil, cli.Fail(cli.ExitIO, err)
 	}
 	return &clientFiles{cert: out.path(user + ".crt"), key: out.path(user + ".key"), authorities: out.path("ca.crt"), ends: made.Ends}, nil
-}
-
-// newClientKey makes a key in PEM, and a request for its certificate.
-func newClientKey(name string) (key, request []byte, err error) {
-	made, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	if err != nil {
-		return nil, nil, err
-	}
-	der, err := x509.MarshalPKCS8PrivateKey(made)
-	if err != nil {
-		return nil, nil, err
-	}
-	request, err = requestFor(made, name)
-	return pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: der}), request, err
-}
-
-func requestFor(key crypto.Signer, name string) ([]byte, error) {
-	return x509.CreateCertificateRequest(rand.Reader, &x509.CertificateRequest{Subject: pkix.Name{CommonName: name}}, key)
-}
-
-// outputDirectory is where files with secrets are written.
-type outputDirectory string
-
-func (d outputDirectory) path(name string) string { return filepath.Join(string(d), name) }
-
-func (d outputDirectory) make() error { return os.MkdirAll(string(d), 0o700) }
-
-// write replaces a file at one moment. Only its owner may read it.
-func (d outputDirectory) write(name string, text []byte) error {
-	return atomicfile.Write(d.path(name), text, atomicfile.Options{})
-}
-
-// unsavedKey is a key whose file is written once there is a certificate for it.
-type unsavedKey struct {
-	dir  outputDirectory
-	name string
-	text []byte // nil: it is there
-}
-
-func (k *unsavedKey) save() error {
-	if k.text == nil {
-		return nil
-	}
-	return k.dir.write(k.name, k.text)
-}
-
-// key returns the key in a file, or a new one, and a request for its certificate.
-func (d outputDirectory) key(name, of string) (*unsavedKey, []byte, error) {
-	text, err := os.ReadFile(d.path(name))
-	if errors.Is(err, fs.ErrNotExist) {
-		fresh, request, err := newClientKey(of)
-		return &unsavedKey{d, name, fresh}, request, err
-	}
-	if err != nil {
-		return nil, nil, err
-	}
-	block, _ := pem.Decode(text)
-	if block == nil {
-		return nil, nil, fmt.Errorf("%s is no key in PEM: move it away, or choose another directory", d.path(name))
-	}
-	parsed, err := x509.ParsePKCS8PrivateKey(block.Bytes)
-	signer, ok := parsed.(crypto.Signer)
-	if err != nil || !ok {
-		return nil, nil, fmt.Errorf("%s is no key that can be used (%w): move it away, or choose another directory", d.path(name), err)
-	}
-	request, err := requestFor(signer, of)
-	return &unsavedKey{dir: d, name: name}, request, err
 }

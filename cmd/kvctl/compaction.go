@@ -1,6 +1,7 @@
 package main
 
 import (
+	"context"
 	"errors"
 	"strconv"
 
@@ -35,19 +36,14 @@ func runCompaction(p *program, cmd *cobra.Command, args []string, physical bool)
 	if err != nil {
 		return cli.Fail(cli.ExitError, err)
 	}
-	s, c, err := p.open(cmd)
-	if err != nil {
-		return err
-	}
-	defer closeClient(c)
-	ctx, cancel := s.context()
-	defer cancel()
 	var opts []clientv3.CompactOption
 	if physical {
 		opts = append(opts, clientv3.WithCompactPhysical())
 	}
-	if _, err := c.Compact(ctx, rev, opts...); err != nil {
-		return s.refused(cli.ExitError, err)
-	}
-	return p.say("compacted revision %d", rev)
+	return p.call(cmd, func(ctx context.Context, c *clientv3.Client) error {
+		if _, err := c.Compact(ctx, rev, opts...); err != nil {
+			return err
+		}
+		return p.say("compacted revision %d", rev)
+	})
 }

@@ -87,29 +87,20 @@ func runLock(p *program, cmd *cobra.Command, args []string, ttl int) error {
 	if err := m.Lock(ctx); err != nil {
 		return s.refused(cli.ExitError, err)
 	}
+	unlock := func(ctx context.Context, _ *clientv3.Client) error { return m.Unlock(ctx) }
 	if len(args) > 1 {
 		err = runUnderLock(s, held, m, args[1:])
-		return errors.Join(err, unlock(s, m))
+		return errors.Join(err, s.callWith(c, unlock))
 	}
 	if err := printHeldKey(ctx, s, c, m.Key(), "lock lost on init"); err != nil {
 		return err
 	}
 	select {
 	case <-ctx.Done():
-		return unlock(s, m)
+		return s.callWith(c, unlock)
 	case <-held.Done():
 		return cli.Failf(cli.ExitError, "session expired")
 	}
-}
-
-// unlock releases the lock. It takes no longer than any request.
-func unlock(s *session, m *concurrency.Mutex) error {
-	ctx, cancel := s.context()
-	defer cancel()
-	if err := m.Unlock(ctx); err != nil {
-		return s.refused(cli.ExitError, err)
-	}
-	return nil
 }
 
 // printHeldKey prints the pair whose key is held.
@@ -228,12 +219,7 @@ func runElect(p *program, cmd *cobra.Command, args []string, listen bool) error 
 		return cli.Failf(cli.ExitError, "elect: session expired")
 	case <-ctx.Done():
 	}
-	resign, cancel := s.context()
-	defer cancel()
-	if err := e.Resign(resign); err != nil {
-		return s.refused(cli.ExitError, err)
-	}
-	return nil
+	return s.callWith(c, func(ctx context.Context, _ *clientv3.Client) error { return e.Resign(ctx) })
 }
 
 // observeElection prints each winner until ctx ends.

@@ -37,9 +37,7 @@ func (s *session) reportWaiting(c *clientv3.Client) {
 		return
 	}
 	s.warnf("Waiting for %s (%v)\n", strings.Join(s.spec.Endpoints, ", "), why)
-	if hint := s.hint(why); hint != "" && s.terminal {
-		s.warnf("Hint: %s\n", hint)
-	}
+	s.printHint(s.hint(why))
 }
 
 // streamFailed is refused for an error of a stream. Of those the library logs no reason, which

@@ -90,10 +90,10 @@ func defragmentEndpoint(s *session, cmd *cobra.Command, endpoint string) (took t
 	begun := time.Now()
 	_, err = c.Defragment(ctx, endpoint)
 	took = time.Since(begun)
-	if ctx.Err() != nil { // nobody is busy where nobody is
-		look, cancel := s.context()
+	if ctx.Err() != nil { // a member that cannot be reached is not busy
+		probe, cancel := s.context()
 		defer cancel()
-		busy = s.reach(look, endpoint) == nil
+		busy = s.reach(probe, endpoint) == nil
 	}
 	return took, busy, err
 }

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"context"
 	"fmt"
 	"io"
 	"time"
@@ -87,18 +88,10 @@ func runDel(p *program, cmd *cobra.Command, args []string, o *delOptions) error 
 	if p.terminal { // scripts go on at once, as with etcdctl
 		o.hesitate(args[0], p.errs)
 	}
-	s, c, err := p.open(cmd, delAnswer{})
-	if err != nil {
-		return err
-	}
-	defer closeClient(c)
-	ctx, cancel := s.context()
-	defer cancel()
-	resp, err := c.Delete(ctx, key, opts...)
-	if err != nil {
-		return s.refused(cli.ExitError, err)
-	}
-	return p.print(delAnswer{(*pb.DeleteRangeResponse)(resp)})
+	return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (delAnswer, error) {
+		resp, err := c.Delete(ctx, key, opts...)
+		return delAnswer{(*pb.DeleteRangeResponse)(resp)}, err
+	})
 }
 
 type delAnswer struct{ *pb.DeleteRangeResponse }

@@ -11,7 +11,7 @@ import (
 )
 
 func newDoctorCommand(p *program) *cobra.Command {
-	cmd := &cobra.Command{
+	return &cobra.Command{
 		Use:   "doctor",
 		Short: "Examines a cluster and says what to do about what it finds",
 		Long: `Examines a cluster as an expert would, and says what to do about each thing that is
@@ -23,21 +23,11 @@ the addresses that members advertise. It changes nothing.
 The exit code is 1 if there is a problem, 0 if there are warnings at most. With
 authentication on, use a user who has the role root: others may see less.`,
 		GroupID: groupCluster,
-		Run: p.run(func(p *program, cmd *cobra.Command, args []string) error {
-			if err := noArguments("doctor", args); err != nil {
-				return err
-			}
-			return runDoctor(p, cmd)
-		}),
+		Run:     p.runInSession(runDoctor, diagnosis{}),
 	}
-	return cmd
 }
 
-func runDoctor(p *program, cmd *cobra.Command) error {
-	s, err := p.prepare(cmd, diagnosis{})
-	if err != nil {
-		return err
-	}
+func runDoctor(s *session, _ *cobra.Command) error {
 	ctx, cancel := signalContext()
 	defer cancel()
 	client := s.quietly().doctorClient()
@@ -46,12 +36,12 @@ func runDoctor(p *program, cmd *cobra.Command) error {
 		return err
 	}
 	shown := s.bar("comparing the members' data", 0, nil)
-	d := newDiagnosis(doctor.Examine(ctx, client, v, doctor.Options{Hashes: true, CertificateFile: p.globals.cert}))
+	d := newDiagnosis(doctor.Examine(ctx, client, v, doctor.Options{Hashes: true, CertificateFile: s.globals.cert}))
 	shown.Clear()
 	if ctx.Err() != nil { // what was not answered by then would look like faults
 		return cli.Failf(cli.ExitInterrupted, "interrupted")
 	}
-	if err := p.print(d); err != nil {
+	if err := s.print(d); err != nil {
 		return err
 	}
 	if d.count(doctor.Problem) > 0 {

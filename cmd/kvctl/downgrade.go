@@ -1,6 +1,8 @@
 package main
 
 import (
+	"context"
+
 	"github.com/spf13/cobra"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -55,18 +57,10 @@ func runDowngradeTo(p *program, cmd *cobra.Command, args []string, action client
 }
 
 func runDowngrade(p *program, cmd *cobra.Command, action clientv3.DowngradeAction, name, version string) error {
-	s, c, err := p.open(cmd, downgradeAnswer{})
-	if err != nil {
-		return err
-	}
-	defer closeClient(c)
-	ctx, cancel := s.context()
-	defer cancel()
-	resp, err := c.Downgrade(ctx, action, version)
-	if err != nil {
-		return s.refused(cli.ExitError, err)
-	}
-	return p.print(downgradeAnswer{(*pb.DowngradeResponse)(resp), name})
+	return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (downgradeAnswer, error) {
+		resp, err := c.Downgrade(ctx, action, version)
+		return downgradeAnswer{(*pb.DowngradeResponse)(resp), name}, err
+	})
 }
 
 // downgradeAnswer has no fields form; neither has etcdctl's.

@@ -62,22 +62,23 @@ func targetEndpoints(s *session, cmd *cobra.Command) ([]string, error) {
 	if !cluster {
 		return s.spec.Endpoints, nil
 	}
-	c, err := s.dial(s.log.Named("etcd-client"), s.spec.Endpoints...)
-	if err != nil {
-		return nil, endingWith(cli.ExitError, err)
-	}
-	defer closeClient(c)
-	ctx, cancel := s.context()
-	defer cancel()
-	list, err := c.MemberList(ctx)
-	if err != nil {
-		return nil, s.refused(cli.ExitError, fmt.Errorf("failed to fetch endpoints from etcd cluster member list: %w", err))
-	}
-	var endpoints []string
-	for _, m := range list.Members {
-		endpoints = append(endpoints, m.GetClientURLs()...)
-	}
-	return endpoints, nil
+	endpoints, err := clientURLs(s, "failed to fetch endpoints from etcd cluster member list: ")
+	return endpoints, withExitCode(cli.ExitError, err)
+}
+
+// clientURLs returns where clients reach the members. The error of the request follows a prefix.
+func clientURLs(s *session, prefix string, opts ...clientv3.OpOption) (urls []string, err error) {
+	err = s.call(func(ctx context.Context, c *clientv3.Client) error {
+		list, err := c.MemberList(ctx, opts...)
+		if err != nil {
+			return fmt.Errorf("%s%w", prefix, err)
+		}
+		for _, m := range list.Members {
+			urls = append(urls, m.GetClientURLs()...)
+		}
+		return nil
+	})
+	return urls, err
 }
 
 func runEndpointHealth(p *program, cmd *cobra.Command, _ []string) error {

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"strings"
@@ -208,29 +209,24 @@ func runGet(p *program, cmd *cobra.Command, args []string, o *getOptions) error 
 	if o.past.wanted() {
 		return runGetPast(p, cmd, o, key, opts)
 	}
-	s, c, err := p.open(cmd, getAnswer{})
-	if err != nil {
-		return err
-	}
-	defer closeClient(c)
-	if err := o.checkFormat(p); err != nil {
-		return err
-	}
-	ctx, cancel := s.context()
-	defer cancel()
-	var resp *clientv3.GetResponse
-	if o.stream {
-		var pieces clientv3.GetStreamChan
-		if pieces, err = c.GetStream(ctx, key, opts...); err == nil {
-			resp, err = clientv3.GetStreamToGetResponse(pieces)
+	return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (getAnswer, error) {
+		if err := o.checkFormat(p); err != nil {
+			return getAnswer{}, err
 		}
-	} else {
-		resp, err = c.Get(ctx, key, opts...)
+		resp, err := o.get(ctx, c, key, opts)
+		return getAnswer{(*pb.RangeResponse)(resp), o.valueOnly}, err
+	})
+}
+
+func (o *getOptions) get(ctx context.Context, c *clientv3.Client, key string, opts []clientv3.OpOption) (*clientv3.GetResponse, error) {
+	if !o.stream {
+		return c.Get(ctx, key, opts...)
 	}
+	pieces, err := c.GetStream(ctx, key, opts...)
 	if err != nil {
-		return s.refused(cli.ExitError, err)
+		return nil, err
 	}
-	return p.print(getAnswer{(*pb.RangeResponse)(resp), o.valueOnly})
+	return clientv3.GetStreamToGetResponse(pieces)
 }
 
 // checkFormat refuses flags that do not go with the output format.

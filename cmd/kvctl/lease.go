@@ -48,8 +48,12 @@ func newLeaseCommand(p *program) *cobra.Command {
 	return group
 }
 
-func parseLease(arg string) (clientv3.LeaseID, error) {
-	id, err := strconv.ParseInt(arg, 16, 64)
+// leaseArgument returns the only argument of a command; usage is the error if there is not exactly one.
+func leaseArgument(args []string, usage string) (clientv3.LeaseID, error) {
+	if len(args) != 1 {
+		return 0, cli.Fail(cli.ExitBadArgs, errors.New(usage))
+	}
+	id, err := strconv.ParseInt(args[0], 16, 64)
 	if err != nil {
 		return 0, cli.Failf(cli.ExitBadArgs, "bad lease ID arg (%w), expecting ID in Hex", err)
 	}
@@ -64,88 +68,53 @@ func runLeaseGrant(p *program, cmd *cobra.Command, args []string) error {
 	if err != nil {
 		return &cli.Error{Code: cli.ExitBadArgs, Err: fmt.Errorf("bad TTL (%w)", err), Hint: "it is a number of seconds, like 60"}
 	}
-	s, c, err := p.open(cmd, grantAnswer{})
-	if err != nil {
-		return err
-	}
-	defer closeClient(c)
-	ctx, cancel := s.context()
-	defer cancel()
-	resp, err := c.Grant(ctx, ttl)
-	if err != nil {
-		return s.refused(cli.ExitError, fmt.Errorf("failed to grant lease (%w)", err))
-	}
-	return p.print(grantAnswer{resp})
+	return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (grantAnswer, error) {
+		resp, err := c.Grant(ctx, ttl)
+		if err != nil {
+			err = fmt.Errorf("failed to grant lease (%w)", err)
+		}
+		return grantAnswer{resp}, err
+	})
 }
 
 func runLeaseRevoke(p *program, cmd *cobra.Command, args []string) error {
-	if len(args) != 1 {
-		return cli.Failf(cli.ExitBadArgs, "lease revoke command needs 1 argument")
-	}
-	id, err := parseLease(args[0])
+	id, err := leaseArgument(args, "lease revoke command needs 1 argument")
 	if err != nil {
 		return err
 	}
-	s, c, err := p.open(cmd, revokeAnswer{})
-	if err != nil {
-		return err
-	}
-	defer closeClient(c)
-	ctx, cancel := s.context()
-	defer cancel()
-	resp, err := c.Revoke(ctx, id)
-	if err != nil {
-		return s.refused(cli.ExitError, fmt.Errorf("failed to revoke lease (%w)", err))
-	}
-	return p.print(revokeAnswer{(*pb.LeaseRevokeResponse)(resp), id})
+	return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (revokeAnswer, error) {
+		resp, err := c.Revoke(ctx, id)
+		if err != nil {
+			err = fmt.Errorf("failed to revoke lease (%w)", err)
+		}
+		return revokeAnswer{(*pb.LeaseRevokeResponse)(resp), id}, err
+	})
 }
 
 func runLeaseTimeToLive(p *program, cmd *cobra.Command, args []string, keys bool) error {
-	if len(args) != 1 {
-		return cli.Failf(cli.ExitBadArgs, "lease timetolive command needs lease ID as argument")
-	}
-	id, err := parseLease(args[0])
+	id, err := leaseArgument(args, "lease timetolive command needs lease ID as argument")
 	if err != nil {
 		return err
 	}
-	s, c, err := p.open(cmd, timeToLiveAnswer{})
-	if err != nil {
-		return err
-	}
-	defer closeClient(c)
-	ctx, cancel := s.context()
-	defer cancel()
 	var opts []clientv3.LeaseOption
 	if keys {
 		opts = append(opts, clientv3.WithAttachedKeys())
 	}
-	resp, err := c.TimeToLive(ctx, id, opts...)
-	if err != nil {
-		return s.refused(cli.ExitBadConnection, err)
-	}
-	return p.print(timeToLiveAnswer{resp, keys})
+	return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (timeToLiveAnswer, error) {
+		resp, err := c.TimeToLive(ctx, id, opts...)
+		return timeToLiveAnswer{resp, keys}, withExitCode(cli.ExitBadConnection, err)
+	})
 }
 
 func runLeaseList(p *program, cmd *cobra.Command, _ []string) error {
-	s, c, err := p.open(cmd, leasesAnswer{})
-	if err != nil {
-		return err
-	}
-	defer closeClient(c)
-	ctx, cancel := s.context()
-	defer cancel()
-	resp, err := c.Leases(ctx)
-	if err != nil {
-		return s.refused(cli.ExitBadConnection, err)
-	}
-	return p.print(leasesAnswer{resp})
+	return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (leasesAnswer, error) {
+		resp, err := c.Leases(ctx)
+		return leasesAnswer{resp}, withExitCode(cli.ExitBadConnection, err)
+	})
 }
 
 func runLeaseKeepAlive(p *program, cmd *cobra.Command, args []string, once bool) error {
-	if len(args) != 1 {
-		return cli.Failf(cli.ExitBadArgs, "lease keep-alive command needs lease ID as argument")
-	}
-	id, err := parseLease(args[0])
+	id, err := leaseArgument(args, "lease keep-alive command needs lease ID as argument")
 	if err != nil {
 		return err
 	}

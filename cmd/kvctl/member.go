@@ -1,6 +1,7 @@
 package main
 
 import (
+	"context"
 	"fmt"
 	"strconv"
 	"strings"
@@ -9,8 +10,6 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/protobuf/proto"
-
-	"kvd/cmd/internal/cli"
 )
 
 func newMemberCommand(p *program) *cobra.Command {
@@ -39,18 +38,10 @@ func runMemberList(p *program, cmd *cobra.Command, consistency string) error {
 	} else if serializable {
 		opts = append(opts, clientv3.WithSerializable())
 	}
-	s, c, err := p.open(cmd, membersAnswer{})
-	if err != nil {
-		return err
-	}
-	defer closeClient(c)
-	ctx, cancel := s.context()
-	defer cancel()
-	resp, err := c.MemberList(ctx, opts...)
-	if err != nil {
-		return s.refused(cli.ExitError, err)
-	}
-	return p.print(membersAnswer{(*pb.MemberListResponse)(resp)})
+	return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (membersAnswer, error) {
+		resp, err := c.MemberList(ctx, opts...)
+		return membersAnswer{(*pb.MemberListResponse)(resp)}, err
+	})
 }
 
 var memberColumns = []string{"ID", "Status", "Name", "Peer Addrs", "Client Addrs", "Is Learner"}

@@ -51,14 +51,20 @@ func runMemberAdd(p *program, cmd *cobra.Command, args []string, peerURLs string
 	case peerURLs == "":
 		return cli.Failf(cli.ExitBadArgs, "member peer urls not provided")
 	}
-	return runMemberChange(p, cmd, nil, memberAdded{}, func(ctx context.Context, c *clientv3.Client, _ uint64) (answer, error) {
+	var added memberAdded
+	err := callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (memberAdded, error) {
 		add := c.MemberAdd
 		if learner {
 			add = c.MemberAddAsLearner
 		}
 		resp, err := add(ctx, strings.Split(peerURLs, ","))
-		return memberAdded{(*pb.MemberAddResponse)(resp), args[0], peerURLs}, err
+		added = memberAdded{(*pb.MemberAddResponse)(resp), args[0], peerURLs}
+		return added, err
 	})
+	if err == nil && p.globals.format == "simple" {
+		p.printHint(added.hint())
+	}
+	return err
 }
 
 func newMemberUpdateCommand(p *program) *cobra.Command {
@@ -67,13 +73,10 @@ func newMemberUpdateCommand(p *program) *cobra.Command {
 		Use:   "update <id or name>",
 		Short: "Tells the cluster a member's new peer URLs",
 		Run: p.run(func(p *program, cmd *cobra.Command, args []string) error {
-			if len(args) != 1 {
-				return errNoMember()
-			}
-			if peerURLs == "" {
+			if len(args) == 1 && peerURLs == "" {
 				return cli.Failf(cli.ExitBadArgs, "member peer urls not provided")
 			}
-			return runMemberChange(p, cmd, args, memberChanged{}, func(ctx context.Context, c *clientv3.Client, id uint64) (answer, error) {
+			return runMemberChange(p, cmd, args, func(ctx context.Context, c *clientv3.Client, id uint64) (memberChanged, error) {
 				resp, err := c.MemberUpdate(ctx, id, strings.Split(peerURLs, ","))
 				return memberChanged{(*pb.MemberUpdateResponse)(resp), id, "updated in"}, err
 			})
@@ -90,10 +93,7 @@ func newMemberRemoveCommand(p *program) *cobra.Command {
 		Long: `Takes a member out of the cluster, for good. Where the cluster signs its own
 certificates, it warns first if no other member that answers has the keys.`,
 		Run: p.run(func(p *program, cmd *cobra.Command, args []string) error {
-			if len(args) != 1 {
-				return errNoMember()
-			}
-			return runMemberChange(p, cmd, args, memberChanged{}, func(ctx context.Context, c *clientv3.Client, id uint64) (answer, error) {
+			return runMemberChange(p, cmd, args, func(ctx context.Context, c *clientv3.Client, id uint64) (memberChanged, error) {
 				resp, err := c.MemberRemove(ctx, id)
 				return memberChanged{(*pb.MemberRemoveResponse)(resp), id, "removed from"}, err
 			})
@@ -106,18 +106,13 @@ func newMemberPromoteCommand(p *program) *cobra.Command {
 		Use:   "promote <id or name>",
 		Short: "Gives a learner its vote",
 		Run: p.run(func(p *program, cmd *cobra.Command, args []string) error {
-			if len(args) != 1 {
-				return errNoMember()
-			}
-			return runMemberChange(p, cmd, args, memberChanged{}, func(ctx context.Context, c *clientv3.Client, id uint64) (answer, error) {
+			return runMemberChange(p, cmd, args, func(ctx context.Context, c *clientv3.Client, id uint64) (memberChanged, error) {
 				resp, err := c.MemberPromote(ctx, id)
 				return memberChanged{(*pb.MemberPromoteResponse)(resp), id, "promoted in"}, err
 			})
 		}),
 	}
 }
-
-func errNoMember() error { return cli.Failf(cli.ExitBadArgs, "member ID is not provided") }
 
 // memberID returns the ID of the member that word names, by its ID in hexadecimal or by
 // its name. A name such as "a" or "db1" reads as an ID, too: it is one only if a member has it.
@@ -179,44 +174,37 @@ func warnOfLastSigner(s *session, id uint64) {
 	}
 }
 
-// runMemberChange requests one change of the members and prints the answer. which holds
-// the ID or name of the member to change, if there is one; kind is an empty answer of the
-// type that will come.
-func runMemberChange(p *program, cmd *cobra.Command, which []string, kind answer, change func(context.Context, *clientv3.Client, uint64) (answer, error)) error {
-	s, c, err := p.open(cmd, kind)
+// runMemberChange changes the member whose ID or name is the only argument, and prints the answer.
+func runMemberChange(p *program, cmd *cobra.Command, args []string, change func(context.Context, *clientv3.Client, uint64) (memberChanged, error)) error {
+	if len(args) != 1 {
+		return cli.Failf(cli.ExitBadArgs, "member ID is not provided")
+	}
+	s, err := p.prepare(cmd, memberChanged{})
 	if err != nil {
 		return err
 	}
-	defer closeClient(c)
-	ctx, cancel := s.context()
-	defer cancel()
-	var id uint64
-	if len(which) > 0 {
-		if id, err = memberID(ctx, c, which[0]); errors.Is(err, context.DeadlineExceeded) {
-			return s.refused(cli.ExitError, err)
+	return s.call(func(ctx context.Context, c *clientv3.Client) error {
+		id, err := memberID(ctx, c, args[0])
+		if errors.Is(err, context.DeadlineExceeded) {
+			return err
 		} else if err != nil {
 			return &cli.Error{
 				Code: cli.ExitBadArgs, Err: fmt.Errorf("bad member ID arg (%w), expecting ID in Hex", err),
 				Hint: "\"kvctl member list\" shows the members' IDs and names; either will do",
 			}
 		}
-	}
-	if cmd.Name() == "remove" {
-		warnOfLastSigner(s, id)
-		ctx, cancel = s.context()
-		defer cancel()
-	}
-	a, err := change(ctx, c, id)
-	if err != nil {
-		return s.refused(cli.ExitError, err)
-	}
-	if err := p.print(a); err != nil {
-		return err
-	}
-	if added, ok := a.(memberAdded); ok && p.terminal && p.globals.format == "simple" {
-		fmt.Fprintln(p.errs, "Hint:", added.hint())
-	}
-	return nil
+		if cmd.Name() == "remove" {
+			warnOfLastSigner(s, id)
+			var cancel context.CancelFunc
+			ctx, cancel = s.context() // the warning has used up some of the time
+			defer cancel()
+		}
+		changed, err := change(ctx, c, id)
+		if err != nil {
+			return err
+		}
+		return p.print(changed)
+	})
 }
 
 // memberAdded has no fields form; neither has etcdctl's.

@@ -73,24 +73,6 @@ Keys that the destination has and the source has not stay; leases are not mirror
 	return cmd
 }
 
-// destinationUser returns as whom the cluster to copy to is called, or nil.
-func (o *mirrorOptions) destinationUser(p *program) (*clientv3.AuthConfig, error) {
-	if o.user == "" {
-		return nil, nil
-	}
-	name, password, given := o.user, o.password, o.password != ""
-	if !given {
-		name, password, given = strings.Cut(o.user, ":")
-	}
-	if !given {
-		var err error
-		if password, err = askPassword("Destination Password: ", p.in, p.out); err != nil {
-			return nil, cli.Fail(cli.ExitError, err)
-		}
-	}
-	return &clientv3.AuthConfig{Username: name, Password: password}, nil
-}
-
 // newDestination returns a session with the cluster to copy to.
 func newDestination(s *session, endpoints []string, user *clientv3.AuthConfig, o *mirrorOptions) *session {
 	spec := s.spec.Clone()
@@ -112,7 +94,7 @@ func runMakeMirror(p *program, cmd *cobra.Command, args []string, o *mirrorOptio
 	if o.destPrefix == "" && !o.noDestPrefix {
 		o.destPrefix = o.prefix
 	}
-	user, err := o.destinationUser(p) // first: who pipes both passwords does so in etcdctl's order
+	user, err := p.login(o.user, o.password, "Destination Password: ") // first, as etcdctl reads two piped passwords
 	if err != nil {
 		return err
 	}
@@ -122,11 +104,11 @@ func runMakeMirror(p *program, cmd *cobra.Command, args []string, o *mirrorOptio
 	}
 	there := newDestination(s, strings.Split(args[0], ","), user, o)
 	m := &mirroring{mirrorOptions: o, here: s, there: there}
-	if m.to, err = there.dial(s.log.Named("etcd-client"), there.spec.Endpoints...); err != nil {
+	if m.to, err = there.connect(); err != nil {
 		return err
 	}
 	defer closeClient(m.to)
-	if m.from, err = s.dial(s.log.Named("etcd-client"), s.spec.Endpoints...); err != nil {
+	if m.from, err = s.connect(); err != nil {
 		return err
 	}
 	defer closeClient(m.from)

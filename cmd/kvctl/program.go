@@ -54,9 +54,7 @@ func (p *program) report(err error) int {
 	if e.Err != nil {
 		p.warnf("Error: %v\n", e.Err)
 	}
-	if e.Hint != "" && p.terminal {
-		p.warnf("Hint: %s\n", e.Hint)
-	}
+	p.printHint(e.Hint)
 	return e.Code
 }
 

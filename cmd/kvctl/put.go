@@ -1,6 +1,7 @@
 package main
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io"
@@ -105,18 +106,10 @@ func runPut(p *program, cmd *cobra.Command, args []string, o *putOptions) error 
 	if err != nil {
 		return err
 	}
-	s, c, err := p.open(cmd, putAnswer{})
-	if err != nil {
-		return err
-	}
-	defer closeClient(c)
-	ctx, cancel := s.context()
-	defer cancel()
-	resp, err := c.Put(ctx, key, value, opts...)
-	if err != nil {
-		return s.refused(cli.ExitError, err)
-	}
-	return p.print(putAnswer{(*pb.PutResponse)(resp)})
+	return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (putAnswer, error) {
+		resp, err := c.Put(ctx, key, value, opts...)
+		return putAnswer{(*pb.PutResponse)(resp)}, err
+	})
 }
 
 type putAnswer struct{ *pb.PutResponse }

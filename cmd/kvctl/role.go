@@ -105,10 +105,9 @@ func runRoleAdd(p *program, cmd *cobra.Command, args []string) error {
 	if err != nil {
 		return err
 	}
-	return runRequest(p, cmd, emptyAnswer{}, func(ctx context.Context, c *clientv3.Client) (answer, error) {
+	return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (emptyAnswer, error) {
 		resp, err := c.RoleAdd(ctx, name)
-		m := (*pb.AuthRoleAddResponse)(resp)
-		return emptyAnswer{m, m.GetHeader(), fmt.Sprintf("Role %s created", name)}, err
+		return emptyAnswer{(*pb.AuthRoleAddResponse)(resp), fmt.Sprintf("Role %s created", name)}, err
 	})
 }
 
@@ -117,10 +116,9 @@ func runRoleDelete(p *program, cmd *cobra.Command, args []string) error {
 	if err != nil {
 		return err
 	}
-	return runRequest(p, cmd, emptyAnswer{}, func(ctx context.Context, c *clientv3.Client) (answer, error) {
+	return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (emptyAnswer, error) {
 		resp, err := c.RoleDelete(ctx, name)
-		m := (*pb.AuthRoleDeleteResponse)(resp)
-		return emptyAnswer{m, m.GetHeader(), fmt.Sprintf("Role %s deleted", name)}, err
+		return emptyAnswer{(*pb.AuthRoleDeleteResponse)(resp), fmt.Sprintf("Role %s deleted", name)}, err
 	})
 }
 
@@ -129,7 +127,7 @@ func runRoleGet(p *program, cmd *cobra.Command, args []string) error {
 	if err != nil {
 		return err
 	}
-	return runRequest(p, cmd, roleAnswer{}, func(ctx context.Context, c *clientv3.Client) (answer, error) {
+	return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (roleAnswer, error) {
 		resp, err := c.RoleGet(ctx, name)
 		return roleAnswer{(*pb.AuthRoleGetResponse)(resp), name}, err
 	})
@@ -139,7 +137,7 @@ func runRoleList(p *program, cmd *cobra.Command, args []string) error {
 	if len(args) != 0 {
 		return cli.Failf(cli.ExitBadArgs, "role list command requires no arguments")
 	}
-	return runRequest(p, cmd, rolesAnswer{}, func(ctx context.Context, c *clientv3.Client) (answer, error) {
+	return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (rolesAnswer, error) {
 		resp, err := c.RoleList(ctx)
 		return rolesAnswer{(*pb.AuthRoleListResponse)(resp)}, err
 	})
@@ -157,10 +155,9 @@ func runRoleGrant(p *program, cmd *cobra.Command, args []string, o *rangeFlags) 
 	if err != nil {
 		return err
 	}
-	return runRequest(p, cmd, emptyAnswer{}, func(ctx context.Context, c *clientv3.Client) (answer, error) {
+	return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (emptyAnswer, error) {
 		resp, err := c.RoleGrantPermission(ctx, args[0], key, end, kind)
-		m := (*pb.AuthRoleGrantPermissionResponse)(resp)
-		return emptyAnswer{m, m.GetHeader(), fmt.Sprintf("Role %s updated", args[0])}, err
+		return emptyAnswer{(*pb.AuthRoleGrantPermissionResponse)(resp), fmt.Sprintf("Role %s updated", args[0])}, err
 	})
 }
 
@@ -179,10 +176,9 @@ func runRoleRevoke(p *program, cmd *cobra.Command, args []string, o *rangeFlags)
 	case noRangeEnd:
 		done = fmt.Sprintf("Permission of range [%s, <open ended> is revoked from role %s", args[1], args[0])
 	}
-	return runRequest(p, cmd, emptyAnswer{}, func(ctx context.Context, c *clientv3.Client) (answer, error) {
+	return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (emptyAnswer, error) {
 		resp, err := c.RoleRevokePermission(ctx, args[0], key, end)
-		m := (*pb.AuthRoleRevokePermissionResponse)(resp)
-		return emptyAnswer{m, m.GetHeader(), done}, err
+		return emptyAnswer{(*pb.AuthRoleRevokePermissionResponse)(resp), done}, err
 	})
 }
 

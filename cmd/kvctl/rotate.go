@@ -42,14 +42,7 @@ The command may be stopped and run again at any point: the members go on by them
 Programs keep their certificates until they have new ones ("kvctl client-certificate"), and
 the authority before is trusted for them alone. With --now it is not: programs with old
 certificates, and members that are away, are cut off.`,
-		Run: p.run(func(p *program, cmd *cobra.Command, args []string) error {
-			if err := noArguments("rotate", args); err != nil {
-				return err
-			}
-			s, err := p.prepare(cmd)
-			if err != nil {
-				return err
-			}
+		Run: p.runInSession(func(s *session, _ *cobra.Command) error {
 			ctx, cancel := signalContext()
 			defer cancel()
 			return rotate(ctx, s, now)

@@ -66,17 +66,19 @@ func (p *program) prepare(cmd *cobra.Command, answers ...answer) (*session, erro
 	return s, nil
 }
 
-// open calls prepare and connects one client, as most commands need.
+// open calls prepare and connects one client, for commands that make more than one request.
 func (p *program) open(cmd *cobra.Command, answers ...answer) (*session, *clientv3.Client, error) {
 	s, err := p.prepare(cmd, answers...)
 	if err != nil {
 		return nil, nil, err
 	}
-	c, err := s.dial(s.log.Named("etcd-client"), s.spec.Endpoints...)
-	if err != nil {
-		return nil, nil, err
-	}
-	return s, c, nil
+	c, err := s.connect()
+	return s, c, err
+}
+
+// connect returns a client of the session's endpoints, which the caller closes.
+func (s *session) connect() (*clientv3.Client, error) {
+	return s.dial(s.log.Named("etcd-client"), s.spec.Endpoints...)
 }
 
 func (s *session) dial(log *zap.Logger, endpoints ...string) (*clientv3.Client, error) {
@@ -121,13 +123,6 @@ func (s *session) about(endpoints []string) *session {
 	other.spec = s.spec.Clone()
 	other.spec.Endpoints = endpoints
 	return &other
-}
-
-// endingWith returns an error of dial with the exit code that etcdctl has for it in some commands.
-func endingWith(code int, err error) error {
-	e := *cli.AsError(err)
-	e.Code = code
-	return &e
 }
 
 // quietly stops the client library's log, for commands that report errors in their
@@ -203,29 +198,30 @@ func connectionSpec(p *program) (*clientv3.ConfigSpec, error) {
 	if !g.insecureDiscovery {
 		spec.Secure.ServerName = g.srvDomain
 	}
-	spec.Auth, err = authConfig(p)
+	if g.token != "" {
+		spec.Auth = &clientv3.AuthConfig{Token: g.token}
+		return spec, nil
+	}
+	spec.Auth, err = p.login(g.user, g.password, "Password: ")
 	return spec, err
 }
 
-// authConfig returns the user that the flags name, or nil.
-func authConfig(p *program) (*clientv3.AuthConfig, error) {
-	g := &p.globals
-	switch {
-	case g.token != "":
-		return &clientv3.AuthConfig{Token: g.token}, nil
-	case g.user == "":
+// login returns the user that two flags name, or nil. It prompts for a password that is in neither.
+func (p *program) login(user, password, prompt string) (*clientv3.AuthConfig, error) {
+	if user == "" {
 		return nil, nil
-	case g.password != "":
-		return &clientv3.AuthConfig{Username: g.user, Password: g.password}, nil
 	}
-	name, password, given := strings.Cut(g.user, ":")
+	given := password != ""
+	if !given {
+		user, password, given = strings.Cut(user, ":")
+	}
 	if !given {
 		var err error
-		if password, err = askPassword("Password: ", p.in, p.out); err != nil {
+		if password, err = askPassword(prompt, p.in, p.out); err != nil {
 			return nil, cli.Fail(cli.ExitError, err)
 		}
 	}
-	return &clientv3.AuthConfig{Username: name, Password: password}, nil
+	return &clientv3.AuthConfig{Username: user, Password: password}, nil
 }
 
 // findEndpoints returns the endpoints from DNS, or else those of --endpoints.

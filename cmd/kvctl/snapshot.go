@@ -81,7 +81,7 @@ func runSnapshotSave(p *program, cmd *cobra.Command, args []string) error {
 
 	c, err := s.dial(s.log.Named("client"), s.spec.Endpoints...)
 	if err != nil {
-		return endingWith(cli.ExitInterrupted, err)
+		return withExitCode(cli.ExitInterrupted, err)
 	}
 	defer closeClient(c)
 	c.ActiveConnection().Connect() // so that it knows the reason, should the time pass with other requests

@@ -36,26 +36,19 @@ is drawn anew every --interval until Ctrl-C. "kvctl doctor" says what to do abou
 what is seen here.`,
 		Example: "  kvctl status --watch",
 		GroupID: groupCluster,
-		Run: p.run(func(p *program, cmd *cobra.Command, args []string) error {
-			if err := noArguments("status", args); err != nil {
-				return err
-			}
+		Run: p.runInSession(func(s *session, _ *cobra.Command) error {
 			if interval <= 0 {
 				return cli.Failf(cli.ExitBadArgs, "--interval must be more than 0, for example 2s")
 			}
-			return runStatus(p, cmd, watch, interval)
-		}),
+			return runStatus(s, watch, interval)
+		}, clusterAnswer{}),
 	}
 	cmd.Flags().BoolVar(&watch, "watch", false, "draw the screen again and again, until Ctrl-C")
 	cmd.Flags().DurationVar(&interval, "interval", 2*time.Second, "time between two screens of --watch")
 	return cmd
 }
 
-func runStatus(p *program, cmd *cobra.Command, watch bool, interval time.Duration) error {
-	s, err := p.prepare(cmd, clusterAnswer{})
-	if err != nil {
-		return err
-	}
+func runStatus(s *session, watch bool, interval time.Duration) error {
 	s.quietly()
 	ctx, cancel := signalContext()
 	defer cancel()
@@ -64,10 +57,10 @@ func runStatus(p *program, cmd *cobra.Command, watch bool, interval time.Duratio
 		if err != nil {
 			return err
 		}
-		return p.print(clusterAnswer{v})
+		return s.print(clusterAnswer{v})
 	}
-	screen, onScreen := p.out.(*os.File)
-	onScreen = onScreen && cli.IsTerminal(screen) && p.globals.format != "json"
+	screen, onScreen := s.out.(*os.File)
+	onScreen = onScreen && cli.IsTerminal(screen) && s.globals.format != "json"
 	if onScreen {
 		fmt.Fprint(screen, hideCursor)
 		defer fmt.Fprint(screen, showCursor)

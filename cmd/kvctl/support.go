@@ -42,12 +42,7 @@ and addresses of members and hosts are not. The archive has 20 MB at most.`,
   kvctl support --endpoints=https://10.0.0.1:2379 --cacert=ca.crt -o /tmp/report.tar.gz
   kvctl support -o - | ssh admin@desk 'cat > report.tar.gz'`,
 		GroupID: groupCluster,
-		Run: p.run(func(p *program, cmd *cobra.Command, args []string) error {
-			if err := noArguments("support", args); err != nil {
-				return err
-			}
-			return runSupport(p, cmd, &o)
-		}),
+		Run:     p.runInSession(o.run),
 	}
 	fs := cmd.Flags()
 	fs.StringVarP(&o.output, "output", "o", "", "file to write, or directory for it; -: standard output (kvd-support-TIME.tar.gz)")
@@ -56,11 +51,7 @@ and addresses of members and hosts are not. The archive has 20 MB at most.`,
 	return cmd
 }
 
-func runSupport(p *program, cmd *cobra.Command, o *supportOptions) error {
-	s, err := p.prepare(cmd)
-	if err != nil {
-		return err
-	}
+func (o *supportOptions) run(s *session, _ *cobra.Command) error {
 	s.quietly()
 	begun := time.Now().UTC()
 	name := "kvd-support-" + begun.Format("20060102T150405Z")
@@ -90,13 +81,13 @@ func runSupport(p *program, cmd *cobra.Command, o *supportOptions) error {
 		text += fmt.Sprintf("; %d could not be had, see CONTENTS in it", missing)
 	}
 	if to.Stream { // the archive is on standard output, or may be
-		p.warnf("%s\n", text)
-	} else if err := p.say("%s", text); err != nil {
+		s.warnf("%s\n", text)
+	} else if err := s.say("%s", text); err != nil {
 		return err
 	}
 	for _, part := range a.parts {
-		if doctor.IsPermission(part.err) && p.terminal {
-			fmt.Fprintln(p.errs, "Hint:", s.hint(part.err))
+		if doctor.IsPermission(part.err) {
+			s.printHint(s.hint(part.err))
 			break
 		}
 	}

@@ -24,6 +24,13 @@ func (p *program) warnf(format string, args ...any) {
 	fmt.Fprint(p.errs, text)
 }
 
+// printHint writes what to do next to a terminal; scripts get no hints.
+func (p *program) printHint(hint string) {
+	if hint != "" && p.terminal {
+		p.warnf("Hint: %s\n", hint)
+	}
+}
+
 // bar shows the progress of work on a terminal; total is 0 if it is not known.
 func (p *program) bar(label string, total int64, u *cli.Unit) *cli.Bar {
 	if !p.terminal {

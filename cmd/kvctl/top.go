@@ -83,7 +83,7 @@ func runTop(p *program, cmd *cobra.Command, o *topOptions) error {
 	if s.spec.MaxCallRecvMsgSize == 0 {
 		s.spec.MaxCallRecvMsgSize = topPageBytes
 	}
-	c, err := s.dial(s.log.Named("etcd-client"), s.spec.Endpoints...)
+	c, err := s.connect()
 	if err != nil {
 		return err
 	}

@@ -2,6 +2,7 @@ package main
 
 import (
 	"bufio"
+	"context"
 	"fmt"
 	"io"
 	"strconv"
@@ -87,13 +88,13 @@ func runTxn(p *program, cmd *cobra.Command, args []string, interactive bool) err
 		return err
 	}
 
-	ctx, cancel := s.context()
-	defer cancel()
-	resp, err := c.Txn(ctx).If(conditions...).Then(branches[0]...).Else(branches[1]...).Commit()
-	if err != nil {
-		return s.refused(cli.ExitError, err)
-	}
-	return p.print(txnAnswer{(*pb.TxnResponse)(resp)})
+	return s.callWith(c, func(ctx context.Context, c *clientv3.Client) error {
+		resp, err := c.Txn(ctx).If(conditions...).Then(branches[0]...).Else(branches[1]...).Commit()
+		if err != nil {
+			return err
+		}
+		return p.print(txnAnswer{(*pb.TxnResponse)(resp)})
+	})
 }
 
 // txnInput is where the lines of a transaction come from.

@@ -105,10 +105,9 @@ func runUserAdd(p *program, cmd *cobra.Command, args []string, o *userAddOptions
 	if err != nil {
 		return cli.Fail(cli.ExitBadArgs, err)
 	}
-	return runRequest(p, cmd, emptyAnswer{}, func(ctx context.Context, c *clientv3.Client) (answer, error) {
+	return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (emptyAnswer, error) {
 		resp, err := c.UserAddWithOptions(ctx, user, password, &clientv3.UserAddOptions{NoPassword: o.none})
-		m := (*pb.AuthUserAddResponse)(resp)
-		return emptyAnswer{m, m.GetHeader(), fmt.Sprintf("User %s created", user)}, err
+		return emptyAnswer{(*pb.AuthUserAddResponse)(resp), fmt.Sprintf("User %s created", user)}, err
 	})
 }
 
@@ -147,10 +146,9 @@ func runUserPassword(p *program, cmd *cobra.Command, args []string, interactive 
 	if err != nil {
 		return cli.Fail(cli.ExitBadArgs, err)
 	}
-	return runRequest(p, cmd, emptyAnswer{}, func(ctx context.Context, c *clientv3.Client) (answer, error) {
+	return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (emptyAnswer, error) {
 		resp, err := c.UserChangePassword(ctx, user, password)
-		m := (*pb.AuthUserChangePasswordResponse)(resp)
-		return emptyAnswer{m, m.GetHeader(), "Password updated"}, err
+		return emptyAnswer{(*pb.AuthUserChangePasswordResponse)(resp), "Password updated"}, err
 	})
 }
 
@@ -159,10 +157,9 @@ func runUserDelete(p *program, cmd *cobra.Command, args []string) error {
 	if err != nil {
 		return err
 	}
-	return runRequest(p, cmd, emptyAnswer{}, func(ctx context.Context, c *clientv3.Client) (answer, error) {
+	return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (emptyAnswer, error) {
 		resp, err := c.UserDelete(ctx, user)
-		m := (*pb.AuthUserDeleteResponse)(resp)
-		return emptyAnswer{m, m.GetHeader(), fmt.Sprintf("User %s deleted", user)}, err
+		return emptyAnswer{(*pb.AuthUserDeleteResponse)(resp), fmt.Sprintf("User %s deleted", user)}, err
 	})
 }
 
@@ -170,7 +167,7 @@ func runUserList(p *program, cmd *cobra.Command, args []string) error {
 	if len(args) != 0 {
 		return cli.Failf(cli.ExitBadArgs, "user list command requires no arguments")
 	}
-	return runRequest(p, cmd, usersAnswer{}, func(ctx context.Context, c *clientv3.Client) (answer, error) {
+	return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (usersAnswer, error) {
 		resp, err := c.UserList(ctx)
 		return usersAnswer{(*pb.AuthUserListResponse)(resp)}, err
 	})
@@ -180,10 +177,9 @@ func runUserGrant(p *program, cmd *cobra.Command, args []string) error {
 	if len(args) != 2 {
 		return cli.Failf(cli.ExitBadArgs, "user grant command requires user name and role name as its argument")
 	}
-	return runRequest(p, cmd, emptyAnswer{}, func(ctx context.Context, c *clientv3.Client) (answer, error) {
+	return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (emptyAnswer, error) {
 		resp, err := c.UserGrantRole(ctx, args[0], args[1])
-		m := (*pb.AuthUserGrantRoleResponse)(resp)
-		return emptyAnswer{m, m.GetHeader(), fmt.Sprintf("Role %s is granted to user %s", args[1], args[0])}, err
+		return emptyAnswer{(*pb.AuthUserGrantRoleResponse)(resp), fmt.Sprintf("Role %s is granted to user %s", args[1], args[0])}, err
 	})
 }
 
@@ -191,10 +187,9 @@ func runUserRevoke(p *program, cmd *cobra.Command, args []string) error {
 	if len(args) != 2 {
 		return cli.Failf(cli.ExitBadArgs, "user revoke-role requires user name and role name as its argument")
 	}
-	return runRequest(p, cmd, emptyAnswer{}, func(ctx context.Context, c *clientv3.Client) (answer, error) {
+	return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (emptyAnswer, error) {
 		resp, err := c.UserRevokeRole(ctx, args[0], args[1])
-		m := (*pb.AuthUserRevokeRoleResponse)(resp)
-		return emptyAnswer{m, m.GetHeader(), fmt.Sprintf("Role %s is revoked from user %s", args[1], args[0])}, err
+		return emptyAnswer{(*pb.AuthUserRevokeRoleResponse)(resp), fmt.Sprintf("Role %s is revoked from user %s", args[1], args[0])}, err
 	})
 }
 
@@ -204,38 +199,33 @@ func runUserGet(p *program, cmd *cobra.Command, args []string, detail bool) erro
 		return err
 	}
 	if !detail {
-		return runRequest(p, cmd, userAnswer{}, func(ctx context.Context, c *clientv3.Client) (answer, error) {
+		return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (userAnswer, error) {
 			resp, err := c.UserGet(ctx, user)
 			return userAnswer{(*pb.AuthUserGetResponse)(resp), user}, err
 		})
 	}
-	s, c, err := p.open(cmd, roleAnswer{})
-	if err != nil {
-		return err
-	}
-	defer closeClient(c)
-	ctx, cancel := s.context()
-	defer cancel()
-	resp, err := c.UserGet(ctx, user)
-	if err != nil {
-		return s.refused(cli.ExitError, err)
-	}
-	if err := p.say("User: %s", user); err != nil {
-		return err
-	}
-	for _, role := range resp.Roles {
-		if err := p.say(""); err != nil {
-			return err
-		}
-		resp, err := c.RoleGet(ctx, role)
+	return p.call(cmd, func(ctx context.Context, c *clientv3.Client) error {
+		resp, err := c.UserGet(ctx, user)
 		if err != nil {
-			return s.refused(cli.ExitError, err)
-		}
-		if err := p.print(roleAnswer{(*pb.AuthRoleGetResponse)(resp), role}); err != nil {
 			return err
 		}
-	}
-	return nil
+		if err := p.say("User: %s", user); err != nil {
+			return err
+		}
+		for _, role := range resp.Roles {
+			if err := p.say(""); err != nil {
+				return err
+			}
+			resp, err := c.RoleGet(ctx, role)
+			if err != nil {
+				return err
+			}
+			if err := p.print(roleAnswer{(*pb.AuthRoleGetResponse)(resp), role}); err != nil {
+				return err
+			}
+		}
+		return nil
+	}, roleAnswer{})
 }
 
 type userAnswer struct {

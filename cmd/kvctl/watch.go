@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"os/exec"
-	"strings"
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
@@ -51,15 +50,7 @@ type watchRequest struct {
 // watchedRange returns the key and range end from the environment, ours before etcdctl's.
 func watchedRange(p *program) (span []string, err error) {
 	for _, prefix := range envPrefixes {
-		var key, end string
-		for _, e := range p.environ {
-			if v, ok := strings.CutPrefix(e, prefix+"WATCH_KEY="); ok {
-				key = v
-			}
-			if v, ok := strings.CutPrefix(e, prefix+"WATCH_RANGE_END="); ok {
-				end = v
-			}
-		}
+		key, end := p.getenv(prefix+"WATCH_KEY"), p.getenv(prefix+"WATCH_RANGE_END")
 		switch {
 		case key == "" && end != "":
 			return nil, cli.Failf(cli.ExitBadArgs, "%sWATCH_KEY is empty but got %sWATCH_RANGE_END=%q", prefix, prefix, end)
@@ -190,9 +181,7 @@ func printWatchResponse(s *session, resp clientv3.WatchResponse) error {
 		if resp.CompactRevision > 0 {
 			hint = fmt.Sprintf("what was before revision %d is forgotten: --rev=%[1]d begins there", resp.CompactRevision)
 		}
-		if hint != "" && s.terminal {
-			s.warnf("Hint: %s\n", hint)
-		}
+		s.printHint(hint)
 	}
 	if resp.IsProgressNotify() {
 		if err := s.say("progress notify: %d", resp.Header.GetRevision()); err != nil {
