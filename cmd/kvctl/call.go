@@ -1,7 +1,6 @@
 package main
 
 import (
-	"cmp"
 	"context"
 
 	"github.com/spf13/cobra"
@@ -54,7 +53,9 @@ func (s *session) callWith(c *clientv3.Client, do request) error {
 		return nil
 	}
 	e := *cli.AsError(err)
-	e.Hint = cmp.Or(e.Hint, s.hint(err))
+	if e.Hint == "" && (e.Code == cli.ExitError || e.Code == cli.ExitBadConnection) {
+		e.Hint = s.hint(err)
+	}
 	return &e
 }
 

@@ -13,11 +13,10 @@ import (
 
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 
 	"kvd/cmd/internal/cli"
 )
@@ -27,7 +26,6 @@ const (
 	// cluster.
 	topCounters = 4096
 
-	topPageKeys  = 500      // keys of a page of the scan, at most
 	topPageBytes = 32 << 20 // of a page; a larger one is asked for again in parts
 )
 
@@ -172,60 +170,38 @@ func sampleWrites(ctx context.Context, s *session, c *clientv3.Client, o *topOpt
 	}
 }
 
-// scanKeys reads all keys at one revision, page by page. If that revision is compacted
-// meanwhile, it continues at the present one.
+// scanKeys counts all keys and their sizes.
 func scanKeys(ctx context.Context, s *session, c *clientv3.Client, o *topOptions, a *topAnswer) error {
 	a.sizes = newCounters(topCounters, byBytes)
-	from, span := o.keyRange()
-	end := clientv3.OpGet(from, span...).RangeBytes()
-	var rev int64
-	var shown *cli.Bar
-	defer func() {
-		if shown != nil {
-			shown.Clear()
+	serializable := true // each member answers without asking the leader
+	read := func(r *pb.RangeRequest) (*pb.RangeResponse, error) {
+		ctx, cancel := context.WithTimeout(ctx, s.globals.commandTimeout)
+		defer cancel()
+		opts := []clientv3.OpOption{clientv3.WithRange(string(r.RangeEnd)), clientv3.WithRev(r.Revision), clientv3.WithLimit(r.Limit)}
+		if serializable {
+			resp, err := c.Get(ctx, string(r.Key), append(opts, clientv3.WithSerializable())...)
+			if serializable = !errors.Is(err, rpctypes.ErrFutureRev); serializable { // else a member that lags has answered
+				return (*pb.RangeResponse)(resp), err
+			}
 		}
-	}()
-	alone := true // each member answers without asking the leader
-	for limit := int64(topPageKeys); ; {
-		resp, err := readKeys(ctx, s, c, from, string(end), rev, limit, alone)
-		switch {
-		case errors.Is(err, rpctypes.ErrFutureRev) && alone: // another one has answered, which is behind
-			alone = false
-			continue
-		case errors.Is(err, rpctypes.ErrCompacted):
-			rev = 0
-			continue
-		case status.Code(err) == codes.ResourceExhausted && limit > 1:
-			limit /= 2
-			continue
-		case err != nil:
+		resp, err := c.Get(ctx, string(r.Key), opts...)
+		return (*pb.RangeResponse)(resp), err
+	}
+	shown := &cli.Bar{}
+	defer func() { shown.Clear() }()
+	for page, err := range cli.Pages(read, o.prefix) {
+		if err != nil {
 			return err
 		}
-		if shown == nil {
-			shown = s.bar("reading", resp.Count, cli.Count("keys"))
+		if a.keys == 0 {
+			shown = s.bar("reading", page.Count, cli.Count("keys"))
 		}
-		rev = resp.Header.GetRevision()
-		for _, kv := range resp.Kvs {
+		for _, kv := range page.Kvs {
 			a.count(kv)
 		}
-		shown.Add(int64(len(resp.Kvs)))
-		if !resp.More || len(resp.Kvs) == 0 {
-			return nil
-		}
-		from = string(resp.Kvs[len(resp.Kvs)-1].GetKey()) + "\x00"
-		limit = min(2*limit, topPageKeys)
+		shown.Add(int64(len(page.Kvs)))
 	}
-}
-
-// readKeys reads one page of keys, within the time limit of a request.
-func readKeys(ctx context.Context, s *session, c *clientv3.Client, from, end string, rev, limit int64, alone bool) (*clientv3.GetResponse, error) {
-	ctx, cancel := context.WithTimeout(ctx, s.globals.commandTimeout)
-	defer cancel()
-	opts := []clientv3.OpOption{clientv3.WithRange(end), clientv3.WithRev(rev), clientv3.WithLimit(limit)}
-	if alone {
-		opts = append(opts, clientv3.WithSerializable())
-	}
-	return c.Get(ctx, from, opts...)
+	return nil
 }
 
 // topAnswer is the result of "top".

@@ -93,7 +93,7 @@ func TestOnlyTheLargestKeysAreKept(t *testing.T) {
 func TestTopReadsOnAtAMemberThatIsBehind(t *testing.T) {
 	a, _ := newFakes(t)
 	a.late = true
-	for i := range topPageKeys + 1 {
+	for i := range 501 { // several pages
 		a.keys = append(a.keys, fmt.Sprintf("%04d", i))
 	}
 	if r := runHere(t, talk{}, []string{"top", "--time=0", "--endpoints", a.addr}); r.code != 0 || !strings.Contains(r.out, " 501 keys") {

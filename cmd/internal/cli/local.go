@@ -9,8 +9,8 @@ import (
 	"net/http"
 )
 
-// pageBytes is how long a page can be.
-const pageBytes = 16 << 20
+// localAnswerBytes bounds an answer of the local socket.
+const localAnswerBytes = 16 << 20
 
 // AskLocal asks the member on this host for a page below /kvd/cluster, which it has on its local
 // socket alone. The question is sent in JSON; the answer is returned as it comes.
@@ -31,6 +31,6 @@ func AskLocal(ctx context.Context, socket, method, path string, question any) (s
 		return 0, nil, err
 	}
 	defer resp.Body.Close()
-	answer, err = io.ReadAll(io.LimitReader(resp.Body, pageBytes))
+	answer, err = io.ReadAll(io.LimitReader(resp.Body, localAnswerBytes))
 	return resp.StatusCode, answer, err
 }

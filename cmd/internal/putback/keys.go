@@ -2,68 +2,26 @@ package putback
 
 import (
 	"bytes"
-	"errors"
 	"iter"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-	clientv3 "go.etcd.io/etcd/client/v3"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
+
+	"kvd/cmd/internal/cli"
 )
 
-const (
-	// firstPageKeys are read at once before anything is known of their size, and pageKeys at most.
-	firstPageKeys, pageKeys = 16, 1024
-	// pageBytes is what a page should stay below.
-	pageBytes = 4 << 20
-)
-
-// RangeFunc reads keys, of a cluster or of a backup.
-type RangeFunc func(*pb.RangeRequest) (*pb.RangeResponse, error)
-
-// rangeOf returns the request for the keys that begin with a prefix.
-func rangeOf(prefix string) *pb.RangeRequest {
-	if prefix == "" {
-		return &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}
-	}
-	return &pb.RangeRequest{Key: []byte(prefix), RangeEnd: []byte(clientv3.GetPrefixRangeEnd(prefix))}
-}
-
-// Keys returns the keys with a prefix in order, page by page, of one revision if that is not compacted
-// meanwhile.
-func Keys(read RangeFunc, prefix string) iter.Seq2[*mvccpb.KeyValue, error] {
+// Keys returns the keys with a prefix in order, as cli.Pages reads them.
+func Keys(read cli.RangeFunc, prefix string) iter.Seq2[*mvccpb.KeyValue, error] {
 	return func(yield func(*mvccpb.KeyValue, error) bool) {
-		r := rangeOf(prefix)
-		r.Limit = firstPageKeys
-		for {
-			page, err := read(r)
-			switch {
-			case errors.Is(rpctypes.Error(err), rpctypes.ErrCompacted) && r.Revision > 0:
-				r.Revision = 0
-				continue
-			case status.Code(err) == codes.ResourceExhausted && r.Limit > 1:
-				r.Limit /= 2
-				continue
-			case err != nil:
+		for page, err := range cli.Pages(read, prefix) {
+			if err != nil {
 				yield(nil, err)
 				return
 			}
-			size := 1
 			for _, kv := range page.GetKvs() {
-				if size += len(kv.GetKey()) + len(kv.GetValue()); !yield(kv, nil) {
+				if !yield(kv, nil) {
 					return
 				}
 			}
-			if !page.GetMore() || len(page.GetKvs()) == 0 {
-				return
-			}
-			r.Key = append(bytes.Clone(page.Kvs[len(page.Kvs)-1].GetKey()), 0)
-			if r.Revision == 0 {
-				r.Revision = page.GetHeader().GetRevision()
-			}
-			r.Limit = max(1, min(2*r.Limit, pageKeys, r.Limit*pageBytes/int64(size)))
 		}
 	}
 }
@@ -77,7 +35,7 @@ func (p Pair) Changed() bool {
 }
 
 // Pairs returns every key with a prefix that existed or exists, in order.
-func Pairs(then, now RangeFunc, prefix string) iter.Seq2[Pair, error] {
+func Pairs(then, now cli.RangeFunc, prefix string) iter.Seq2[Pair, error] {
 	return func(yield func(Pair, error) bool) {
 		nextNow, stop := iter.Pull2(Keys(now, prefix))
 		defer stop()
