@@ -43,7 +43,7 @@ func runAlarm(p *program, cmd *cobra.Command, args []string) error {
 type alarmAnswer struct{ *pb.AlarmResponse }
 
 // simple prints protobuf's text form with a single space between the fields. The library
-// writes one or two, differently in each build, so that nobody relies on it.
+// writes one or two, differently in each build, so that programs do not rely on it.
 func (a alarmAnswer) simple(g *page) {
 	for _, m := range a.GetAlarms() {
 		var words []string

@@ -60,7 +60,7 @@ func runAuthSwitch(p *program, cmd *cobra.Command, args []string, name, done str
 	if err := p.call(cmd, change); err != nil {
 		return err
 	}
-	return p.say("%s", done)
+	return p.printLine("%s", done)
 }
 
 // enableAuth turns authentication on. It makes the role root first if that is missing.

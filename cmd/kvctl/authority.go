@@ -38,14 +38,14 @@ stay on this host, and the others delete theirs: keep a copy of <data-dir>/autho
 			var now authorityPolicy
 			var err error
 			if wanted.Signers == "" && wanted.Life == "" {
-				err = s.administer(http.MethodGet, "/policy", nil, &now)
+				err = s.callLocalAPI(http.MethodGet, "/policy", nil, &now)
 			} else {
-				err = s.administer(http.MethodPut, "/policy", wanted, &now)
+				err = s.callLocalAPI(http.MethodPut, "/policy", wanted, &now)
 			}
 			if err != nil {
 				return err
 			}
-			return s.say("%s", now.describe())
+			return s.printLine("%s", now.describe())
 		}),
 	}
 	cmd.Flags().StringVar(&wanted.Signers, "signers", "", "how many hosts hold the keys: one or several")

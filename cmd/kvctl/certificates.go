@@ -70,7 +70,7 @@ has to be added first, and gets new files this way before the old ones end.`,
 
 func listCertificates(s *session) error {
 	var all []certificateEntry
-	if err := s.administer(http.MethodGet, "/certificates", nil, &all); err != nil {
+	if err := s.callLocalAPI(http.MethodGet, "/certificates", nil, &all); err != nil {
 		return err
 	}
 	var b bytes.Buffer
@@ -85,7 +85,7 @@ func listCertificates(s *session) error {
 		fmt.Fprintf(t, "%s\t%s\t%s\t%s\t%s\n", e.Of, e.For, ends, doctor.Remaining(e.Ends, now), e.remark())
 	}
 	t.Flush() //nolint:errcheck // a buffer takes everything
-	return s.say("%s", strings.TrimRight(b.String(), "\n"))
+	return s.printLine("%s", strings.TrimRight(b.String(), "\n"))
 }
 
 // exportOptions say for whom files are written.
@@ -118,7 +118,7 @@ func (o *exportOptions) run(s *session) error {
 			return err
 		}
 	}
-	files, err := issueClient(s, out, o.user, defaultClientLife)
+	files, err := issueClient(s, out, o.user, defaultClientValidity)
 	if err != nil {
 		return err
 	}
@@ -126,7 +126,7 @@ func (o *exportOptions) run(s *session) error {
 	if err != nil {
 		return err
 	}
-	return s.say("etcdctl, as %s:\n\n%s\nkube-apiserver, as %[1]s:\n\n%[3]s", o.user, files.etcdctlFlags(endpoints), files.kubernetesFlags(endpoints))
+	return s.printLine("etcdctl, as %s:\n\n%s\nkube-apiserver, as %[1]s:\n\n%[3]s", o.user, files.etcdctlFlags(endpoints), files.kubernetesFlags(endpoints))
 }
 
 // exportMember writes the files of a member of etcd, and prints their flags.
@@ -136,7 +136,7 @@ func (o *exportOptions) exportMember(s *session, out outputDirectory) error {
 		return cli.Fail(cli.ExitIO, err)
 	}
 	var made memberCertificates
-	if err := s.administer(http.MethodPost, "/certificates/member", map[string]any{"request": request, "name": o.name, "host": o.host}, &made); err != nil {
+	if err := s.callLocalAPI(http.MethodPost, "/certificates/member", map[string]any{"request": request, "name": o.name, "host": o.host}, &made); err != nil {
 		return err
 	}
 	for name, text := range map[string][]byte{"members.crt": made.Members, "clients.crt": made.Clients, "peer.crt": made.Peer, "client.crt": made.Client} {
@@ -147,7 +147,7 @@ func (o *exportOptions) exportMember(s *session, out outputDirectory) error {
 	if err := key.save(); err != nil {
 		return cli.Fail(cli.ExitIO, err)
 	}
-	return s.say("etcd, as member %s:\n\n%s", o.name, flagLines(
+	return s.printLine("etcd, as member %s:\n\n%s", o.name, flagLines(
 		"--peer-cert-file="+out.path("peer.crt"), "--peer-key-file="+out.path("member.key"),
 		"--peer-trusted-ca-file="+out.path("members.crt"), "--peer-client-cert-auth",
 		"--cert-file="+out.path("client.crt"), "--key-file="+out.path("member.key"),

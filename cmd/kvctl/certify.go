@@ -31,9 +31,9 @@ beside the certificate, says how to sign it, and goes on when it is run again.`,
 				return cli.Fail(cli.ExitBadArgs, err)
 			}
 			ask := func(method string, question, answer any) error {
-				return s.administer(method, company.Page, question, answer)
+				return s.callLocalAPI(method, company.Page, question, answer)
 			}
-			return by.Certify(company.Member{Ask: ask, Say: s.say}, false)
+			return by.Certify(company.Member{Ask: ask, Say: s.printLine}, false)
 		}),
 	}
 	cmd.Flags().StringVar(&certFile, "ca-cert", "", "certificates of the company's authority, up to its root")

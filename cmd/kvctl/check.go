@@ -132,13 +132,13 @@ func deleteCheckKeys(s *session, c *clientv3.Client, o *checkOptions) error {
 		return fmt.Errorf("cleanup failed during key deletion, \"kvctl del --prefix %s\" does it again: %w", o.prefix, err)
 	}
 	if o.compact {
-		if err := s.say("Compacting with revision %d", resp.Header.GetRevision()); err != nil {
+		if err := s.printLine("Compacting with revision %d", resp.Header.GetRevision()); err != nil {
 			return err
 		}
 		if _, err := c.Compact(ctx, resp.Header.GetRevision(), clientv3.WithCompactPhysical()); err != nil {
 			return err
 		}
-		if err := s.say("Compacted with revision %d", resp.Header.GetRevision()); err != nil {
+		if err := s.printLine("Compacted with revision %d", resp.Header.GetRevision()); err != nil {
 			return err
 		}
 	}
@@ -146,13 +146,13 @@ func deleteCheckKeys(s *session, c *clientv3.Client, o *checkOptions) error {
 		return nil
 	}
 	for _, e := range s.spec.Endpoints {
-		if err := s.say("Defragmenting %q", e); err != nil {
+		if err := s.printLine("Defragmenting %q", e); err != nil {
 			return err
 		}
 		if _, err := c.Defragment(ctx, e); err != nil {
 			return err
 		}
-		if err := s.say("Defragmented %q", e); err != nil {
+		if err := s.printLine("Defragmented %q", e); err != nil {
 			return err
 		}
 	}
@@ -194,7 +194,7 @@ func runCheckPerf(p *program, cmd *cobra.Command, o *checkOptions) error {
 	t := all.load(ctx, tokens, o.prefix, perfKeyBytes, perfValBytes, func() {})
 	shown.Clear()
 	if err := deleteCheckKeys(s, all[0], o); err != nil {
-		return s.refused(cli.ExitError, err)
+		return s.clusterError(cli.ExitError, err)
 	}
 	if ctx.Err() != nil {
 		return cli.Failf(cli.ExitInterrupted, "interrupted; what was written is deleted again")
@@ -202,7 +202,7 @@ func runCheckPerf(p *program, cmd *cobra.Command, o *checkOptions) error {
 	lines, passed := t.verdict(load.writesPerSecond)
 	end := map[bool]string{true: "PASS", false: "FAIL"}[passed]
 	for _, l := range append(lines, end) {
-		if err := p.say("%s", l); err != nil {
+		if err := p.printLine("%s", l); err != nil {
 			return err
 		}
 	}
@@ -226,7 +226,7 @@ func runCheckScale(p *program, cmd *cobra.Command, o *checkOptions) error {
 	if err != nil {
 		return cli.Failf(cli.ExitError, "could not read process_resident_memory_bytes before the put operations: %w", err)
 	}
-	if err := p.say("Start data scale check for work load [%v key-value pairs, %v bytes per key-value, %v concurrent clients].",
+	if err := p.printLine("Start data scale check for work load [%v key-value pairs, %v bytes per key-value, %v concurrent clients].",
 		load.keys, scaleKeyBytes+scaleValBytes, load.clients); err != nil {
 		return err
 	}
@@ -239,16 +239,16 @@ func runCheckScale(p *program, cmd *cobra.Command, o *checkOptions) error {
 	err = errors.Join(err, deleteCheckKeys(s, all[0], o))
 	switch {
 	case err != nil:
-		return s.refused(cli.ExitError, err)
+		return s.clusterError(cli.ExitError, err)
 	case ctx.Err() != nil:
 		return cli.Failf(cli.ExitInterrupted, "interrupted; what was written is deleted again")
 	case len(t.errors) > 0:
-		for _, l := range t.complaints() {
-			if err := p.say("%s", l); err != nil {
+		for _, l := range t.errorLines() {
+			if err := p.printLine("%s", l); err != nil {
 				return err
 			}
 		}
 		return &cli.Error{Code: cli.ExitError}
 	}
-	return p.say("PASS: Approximate system memory used : %.2f MB.", (after-before)/(1<<20))
+	return p.printLine("PASS: Approximate system memory used : %.2f MB.", (after-before)/(1<<20))
 }

@@ -20,8 +20,8 @@ import (
 	"kvd/cmd/internal/company"
 )
 
-// defaultClientLife is how long a program's certificate is good. Nobody renews it unasked.
-const defaultClientLife = 365 * 24 * time.Hour
+// defaultClientValidity is how long a client certificate is valid. It is not renewed automatically.
+const defaultClientValidity = 365 * 24 * time.Hour
 
 // clientCertificateOptions are the flags of "client-certificate".
 type clientCertificateOptions struct {
@@ -61,7 +61,7 @@ curl, is refused with it while authentication is on: that takes a password and i
 	}
 	cmd.Flags().StringVar(&o.dir, "dir", ".", "directory to write into")
 	cmd.Flags().StringVar(&o.role, "role", "", "role that the user gets")
-	cmd.Flags().DurationVar(&o.life, "ttl", defaultClientLife, "time until the certificate ends")
+	cmd.Flags().DurationVar(&o.life, "ttl", defaultClientValidity, "time until the certificate ends")
 	cmd.Flags().StringVar(&o.purpose, "for", "", "program to print the flags of: etcdctl or kubernetes")
 	cmd.Flags().BoolVar(&o.sealed, "systemd", false, "write the key as an encrypted credential of systemd, which only units of this host can read")
 	_ = cmd.RegisterFlagCompletionFunc("for", cli.OneOf("etcdctl", kubernetes)) // the flag is there
@@ -89,8 +89,8 @@ func (o *clientCertificateOptions) check(args []string) error {
 }
 
 func (o *clientCertificateOptions) run(s *session, user string) error {
-	if err := s.administer(http.MethodGet, company.Page, nil, new(json.RawMessage)); err != nil {
-		return err // before there is a user whom nobody can be
+	if err := s.callLocalAPI(http.MethodGet, company.Page, nil, new(json.RawMessage)); err != nil {
+		return err // before a user is created that cannot get a certificate
 	}
 	out, err := makeOutputDirectory(o.dir)
 	if err != nil {
@@ -106,7 +106,7 @@ func (o *clientCertificateOptions) run(s *session, user string) error {
 	if err != nil {
 		return err
 	}
-	if err := s.say("%s, until %s:\n\n  %s\n  %s\n  %s\n", user, files.ends.Local().Format(time.DateTime), files.cert, files.key, files.authorities); err != nil {
+	if err := s.printLine("%s, until %s:\n\n  %s\n  %s\n  %s\n", user, files.ends.Local().Format(time.DateTime), files.cert, files.key, files.authorities); err != nil {
 		return err
 	}
 	if o.purpose == "" {
@@ -117,9 +117,9 @@ func (o *clientCertificateOptions) run(s *session, user string) error {
 		return err
 	}
 	if o.purpose == kubernetes {
-		return s.say("kube-apiserver:\n\n%s", files.kubernetesFlags(endpoints))
+		return s.printLine("kube-apiserver:\n\n%s", files.kubernetesFlags(endpoints))
 	}
-	return s.say("etcdctl:\n\n%s", files.etcdctlFlags(endpoints))
+	return s.printLine("etcdctl:\n\n%s", files.etcdctlFlags(endpoints))
 }
 
 // makeUser makes the user and gives it the role. What is there already stays.
@@ -136,7 +136,7 @@ func (o *clientCertificateOptions) makeUser(ctx context.Context, c *clientv3.Cli
 			return fmt.Errorf("role %s: %w", role, err)
 		}
 	}
-	users, err := c.UserList(ctx) // etcd's client would log a warning if it had to be told that the user is there
+	users, err := c.UserList(ctx) // etcd's client would log a warning for ErrUserAlreadyExist
 	if err == nil && !slices.Contains(users.Users, user) {
 		_, err = c.UserAddWithOptions(ctx, user, "", &clientv3.UserAddOptions{NoPassword: true})
 	}
@@ -169,7 +169,7 @@ func (o *clientCertificateOptions) seal(s *session, out outputDirectory, user st
 			Hint: "run it as root, with systemd 250 or later; without --systemd the key is written as a file",
 		}
 	}
-	made, err := askClient(s, request, user, o.life)
+	made, err := signClientCertificate(s, request, user, o.life)
 	if err != nil {
 		return err
 	}
@@ -178,12 +178,12 @@ func (o *clientCertificateOptions) seal(s *session, out outputDirectory, user st
 			return cli.Fail(cli.ExitIO, err)
 		}
 	}
-	return s.say("%s, until %s. Lines for the program's unit; it finds the files in $CREDENTIALS_DIRECTORY:\n\n"+
+	return s.printLine("%s, until %s. Lines for the program's unit; it finds the files in $CREDENTIALS_DIRECTORY:\n\n"+
 		"  LoadCredential=%[1]s.crt:%[3]s\n  LoadCredential=ca.crt:%[4]s\n  LoadCredentialEncrypted=%[1]s.key:%[5]s\n",
 		user, made.Ends.Local().Format(time.DateTime), out.path(user+".crt"), out.path("ca.crt"), out.path(name+".cred"))
 }
 
-// clientFiles are where a program's certificate is, its key, and whom it trusts.
+// clientFiles are where a program's certificate is, its key, and the CAs that it trusts.
 type clientFiles struct {
 	cert, key, authorities string
 	ends                   time.Time
@@ -193,15 +193,15 @@ func (f *clientFiles) etcdctlFlags(endpoints []string) string {
 	return flagLines("--endpoints="+strings.Join(endpoints, ","), "--cacert="+f.authorities, "--cert="+f.cert, "--key="+f.key)
 }
 
-// clientAnswer is what the authority has signed for a program.
-type clientAnswer struct {
+// signedCertificate is what the authority has signed for a program.
+type signedCertificate struct {
 	Certificate []byte
 	Authorities []byte
 	Ends        time.Time
 }
 
-func askClient(s *session, request []byte, user string, life time.Duration) (made clientAnswer, err error) {
-	return made, s.administer(http.MethodPost, "/certificates/client", map[string]any{"request": request, "user": user, "life": life.String()}, &made)
+func signClientCertificate(s *session, request []byte, user string, life time.Duration) (made signedCertificate, err error) {
+	return made, s.callLocalAPI(http.MethodPost, "/certificates/client", map[string]any{"request": request, "user": user, "life": life.String()}, &made)
 }
 
 // issueClient writes the certificate of a user. A key that is there stays.
@@ -210,7 +210,7 @@ func issueClient(s *session, out outputDirectory, user string, life time.Duratio
 	if err != nil {
 		return nil, cli.Fail(cli.ExitIO, err)
 	}
-	made, err := askClient(s, request, user, life)
+	made, err := signClientCertificate(s, request, user, life)
 	if err != nil {
 		return nil, err
 	}

@@ -43,7 +43,7 @@ host invites; what signs or revokes takes one with the keys ("kvctl cluster auth
 	return group
 }
 
-// invitation is what the member tells of one.
+// invitation is a join token as the local API returns it.
 type invitation struct {
 	ID      string    `json:"id"`
 	Token   string    `json:"token"`
@@ -53,12 +53,12 @@ type invitation struct {
 }
 
 func showToken(p *program, i invitation) error {
-	return p.say("On the next host, until %s:\n\n  kvd cluster join %s\n", i.Ends.Local().Format(time.DateTime), i.Token)
+	return p.printLine("On the next host, until %s:\n\n  kvd cluster join %s\n", i.Ends.Local().Format(time.DateTime), i.Token)
 }
 
 func showInvitations(p *program, all []invitation) error {
 	for _, i := range all {
-		if err := p.say("%s, until %s, %d of %d used %s", i.ID, i.Ends.Local().Format(time.DateTime), len(i.Joiners), i.Uses, strings.Join(i.Joiners, " ")); err != nil {
+		if err := p.printLine("%s, until %s, %d of %d used %s", i.ID, i.Ends.Local().Format(time.DateTime), len(i.Joiners), i.Uses, strings.Join(i.Joiners, " ")); err != nil {
 			return err
 		}
 	}
@@ -66,7 +66,7 @@ func showInvitations(p *program, all []invitation) error {
 }
 
 func showRevoked(p *program, i invitation) error {
-	return p.say("Invitation %s is revoked", i.ID)
+	return p.printLine("Invitation %s is revoked", i.ID)
 }
 
 // manageInvitations asks the member on this host about invitations, and shows its answer.
@@ -79,7 +79,7 @@ func manageInvitations[A any](p *program, cmd *cobra.Command, args []string, wan
 		return err
 	}
 	var answer A
-	if err := s.administer(method, "/invitations"+path, question, &answer); err != nil {
+	if err := s.callLocalAPI(method, "/invitations"+path, question, &answer); err != nil {
 		return err
 	}
 	return show(p, answer)

@@ -44,6 +44,6 @@ func runCompaction(p *program, cmd *cobra.Command, args []string, physical bool)
 		if _, err := c.Compact(ctx, rev, opts...); err != nil {
 			return err
 		}
-		return p.say("compacted revision %d", rev)
+		return p.printLine("compacted revision %d", rev)
 	})
 }

@@ -39,7 +39,7 @@ func completeFromCluster(p *program, cmd *cobra.Command, places ...completer) *c
 			return nil, none
 		}
 		s.spec.DialTimeout = completeTimeout
-		c, err := s.quietly().dial(s.log, s.spec.Endpoints...)
+		c, err := s.silenceLog().dial(s.log, s.spec.Endpoints...)
 		if err != nil {
 			return nil, none
 		}

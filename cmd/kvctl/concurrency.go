@@ -80,12 +80,12 @@ func runLock(p *program, cmd *cobra.Command, args []string, ttl int) error {
 	defer cancel()
 	held, err := newLockSession(s, c, ttl)
 	if err != nil {
-		return s.refused(cli.ExitError, err)
+		return s.clusterError(cli.ExitError, err)
 	}
 	defer held.Close() //nolint:errcheck // the lease ends by itself, too
 	m := concurrency.NewMutex(held, args[0])
 	if err := m.Lock(ctx); err != nil {
-		return s.refused(cli.ExitError, err)
+		return s.clusterError(cli.ExitError, err)
 	}
 	unlock := func(ctx context.Context, _ *clientv3.Client) error { return m.Unlock(ctx) }
 	if len(args) > 1 {
@@ -107,7 +107,7 @@ func runLock(p *program, cmd *cobra.Command, args []string, ttl int) error {
 func printHeldKey(ctx context.Context, s *session, c *clientv3.Client, key, lost string) error {
 	resp, err := c.Get(ctx, key)
 	if err != nil {
-		return s.refused(cli.ExitError, err)
+		return s.clusterError(cli.ExitError, err)
 	}
 	if len(resp.Kvs) == 0 {
 		return cli.Fail(cli.ExitError, errors.New(lost))
@@ -126,15 +126,15 @@ func runUnderLock(s *session, held *concurrency.Session, m *concurrency.Mutex, c
 	}
 	ended := make(chan error, 1)
 	go func() { ended <- cmd.Wait() }()
-	told := make(chan os.Signal, 1)
-	signal.Notify(told, syscall.SIGTERM)
-	defer signal.Stop(told)
+	terminated := make(chan os.Signal, 1)
+	signal.Notify(terminated, syscall.SIGTERM)
+	defer signal.Stop(terminated)
 	lost := held.Done()
 	for {
 		select {
 		case err := <-ended:
 			return commandFailure(err)
-		case <-told:
+		case <-terminated:
 			_ = cmd.Process.Signal(syscall.SIGTERM) // it may have ended
 		case <-lost:
 			lost = nil
@@ -201,7 +201,7 @@ func runElect(p *program, cmd *cobra.Command, args []string, listen bool) error 
 	defer cancel()
 	held, err := newLockSession(s, c, defaultTTL)
 	if err != nil {
-		return s.refused(cli.ExitError, err)
+		return s.clusterError(cli.ExitError, err)
 	}
 	defer held.Close() //nolint:errcheck // the lease ends by itself, too
 	e := concurrency.NewElection(held, args[0])
@@ -209,7 +209,7 @@ func runElect(p *program, cmd *cobra.Command, args []string, listen bool) error 
 		return observeElection(ctx, s, e)
 	}
 	if err := e.Campaign(ctx, args[1]); err != nil {
-		return s.refused(cli.ExitError, err)
+		return s.clusterError(cli.ExitError, err)
 	}
 	if err := printHeldKey(ctx, s, c, e.Key(), "elect: office lost on init"); err != nil {
 		return err

@@ -29,7 +29,7 @@ func (s *session) awaitConnection(c *clientv3.Client) error {
 	return s.connectionError(c)
 }
 
-// reportWaiting says so if c reaches nobody. It is for commands that may be started before
+// reportWaiting warns if c reaches no endpoint. It is for commands that may be started before
 // their cluster.
 func (s *session) reportWaiting(c *clientv3.Client) {
 	why := s.awaitConnection(c)
@@ -40,11 +40,11 @@ func (s *session) reportWaiting(c *clientv3.Client) {
 	s.printHint(s.hint(why))
 }
 
-// streamFailed is refused for an error of a stream. Of those the library logs no reason, which
+// streamFailed is clusterError for an error of a stream. Of those the library logs no reason, which
 // the hint needs.
 func (s *session) streamFailed(c *clientv3.Client, code int, err error) error {
 	_ = s.connectionError(c) // kept for the hint
-	return s.refused(code, err)
+	return s.clusterError(code, err)
 }
 
 // connectionError returns why all attempts of c to connect have failed, and keeps that for hints;
@@ -54,7 +54,7 @@ func (s *session) connectionError(c *clientv3.Client) error {
 	if conn.GetState() != connectivity.TransientFailure {
 		return nil
 	}
-	// gRPC tells the reason only to a call that does not wait.
+	// gRPC returns the reason only to a call that does not wait.
 	ctx, cancel := s.context()
 	defer cancel()
 	_, err := pb.NewWatchClient(conn).Watch(ctx, grpc.WaitForReady(false))

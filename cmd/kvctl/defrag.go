@@ -42,33 +42,33 @@ func runDefrag(p *program, cmd *cobra.Command, args []string) error {
 	if err != nil {
 		return err
 	}
-	var broken error
+	var failure error
 	var left []string
 	for _, e := range endpoints {
 		took, busy, err := defragmentEndpoint(s, cmd, e)
-		if endsAll(err, endpoints) {
+		if isFatal(err, endpoints) {
 			return err
 		}
 		if err != nil {
 			p.warnf("Failed to defragment etcd member[%s]. took %s. (%v)\n", e, took, err)
-			broken, left = err, append(left, e)
+			failure, left = err, append(left, e)
 			if busy {
 				break
 			}
 			continue
 		}
-		if err := p.say("Finished defragmenting etcd member[%s]. took %s", e, took); err != nil {
+		if err := p.printLine("Finished defragmenting etcd member[%s]. took %s", e, took); err != nil {
 			return err
 		}
 	}
-	if broken != nil {
-		return &cli.Error{Code: cli.ExitError, Hint: s.about(left).hint(broken)} // already told, line by line
+	if failure != nil {
+		return &cli.Error{Code: cli.ExitError, Hint: s.withEndpoints(left).hint(failure)} // printed already, line by line
 	}
 	return nil
 }
 
 // defragmentEndpoint defragments one member. busy reports that the member was asked and
-// may still be working, although nobody waits for it.
+// may still be working, although the request has timed out.
 func defragmentEndpoint(s *session, cmd *cobra.Command, endpoint string) (took time.Duration, busy bool, err error) {
 	ctx, cancel, err := s.longContext(cmd, endpoint)
 	if err != nil {
@@ -93,7 +93,7 @@ func defragmentEndpoint(s *session, cmd *cobra.Command, endpoint string) (took t
 	if ctx.Err() != nil { // a member that cannot be reached is not busy
 		probe, cancel := s.context()
 		defer cancel()
-		busy = s.reach(probe, endpoint) == nil
+		busy = s.checkReachable(probe, endpoint) == nil
 	}
 	return took, busy, err
 }

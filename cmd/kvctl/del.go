@@ -60,8 +60,8 @@ func (o *delOptions) request(args []string, errs io.Writer) (key string, opts []
 	return key, opts, nil
 }
 
-// hesitate waits before it deletes all keys: the key may have been a variable that is empty.
-func (o *delOptions) hesitate(key string, errs io.Writer) {
+// delayDeleteAll waits before it deletes all keys: the key may have been a variable that is empty.
+func (o *delOptions) delayDeleteAll(key string, errs io.Writer) {
 	if key == "" && (o.prefix || o.fromKey) && !o.ranged {
 		fmt.Fprintln(errs, "Warning: ALL keys will be deleted. Interrupt the command within 2 seconds to keep them; --range avoids the delay.")
 		time.Sleep(rangeDelay)
@@ -86,7 +86,7 @@ func runDel(p *program, cmd *cobra.Command, args []string, o *delOptions) error 
 		return err
 	}
 	if p.terminal { // scripts go on at once, as with etcdctl
-		o.hesitate(args[0], p.errs)
+		o.delayDeleteAll(args[0], p.errs)
 	}
 	return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (delAnswer, error) {
 		resp, err := c.Delete(ctx, key, opts...)

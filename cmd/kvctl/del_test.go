@@ -23,7 +23,7 @@ func TestThereIsTimeToKeepAllKeys(t *testing.T) {
 		} {
 			var said strings.Builder
 			begun := time.Now()
-			c.how.hesitate(c.key, &said)
+			c.how.delayDeleteAll(c.key, &said)
 			if took := time.Since(begun); took != c.waits || strings.Contains(said.String(), "ALL keys") != (c.waits > 0) {
 				t.Errorf("%q, %+v: %v, %q", c.key, c.how, took, &said)
 			}

@@ -30,7 +30,7 @@ authentication on, use a user who has the role root: others may see less.`,
 func runDoctor(s *session, _ *cobra.Command) error {
 	ctx, cancel := signalContext()
 	defer cancel()
-	client := s.quietly().doctorClient()
+	client := s.silenceLog().doctorClient()
 	v, err := s.survey(ctx, client)
 	if err != nil {
 		return err

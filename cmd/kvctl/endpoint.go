@@ -56,8 +56,8 @@ func targetEndpoints(s *session, cmd *cobra.Command) ([]string, error) {
 	if err != nil {
 		return nil, cli.Fail(cli.ExitError, err)
 	}
-	if len(s.spec.Endpoints) == 0 { // else nobody would be asked, and all be well
-		return nil, s.refused(cli.ExitBadConnection, clientv3.ErrNoAvailableEndpoints)
+	if len(s.spec.Endpoints) == 0 { // else the command would succeed without a request
+		return nil, s.clusterError(cli.ExitBadConnection, clientv3.ErrNoAvailableEndpoints)
 	}
 	if !cluster {
 		return s.spec.Endpoints, nil
@@ -95,19 +95,19 @@ func runEndpointHealth(p *program, cmd *cobra.Command, _ []string) error {
 	}
 	var asked sync.WaitGroup
 	found := make([]endpointHealth, len(endpoints))
-	towards := s.towards()
+	sessionFor := s.sessionPerEndpoint()
 	for i, e := range endpoints {
-		asked.Go(func() { found[i] = checkHealth(towards(e), e) })
+		asked.Go(func() { found[i] = checkHealth(sessionFor(e), e) })
 	}
 	asked.Wait()
 
 	var a healthAnswer
-	var broken error
-	var unwell []string
+	var failure error
+	var unhealthy []string
 	for _, h := range found {
 		a = append(a, h)
 		if h.err != nil {
-			broken, unwell = h.err, append(unwell, h.Endpoint)
+			failure, unhealthy = h.err, append(unhealthy, h.Endpoint)
 		}
 	}
 	if p.globals.format == "simple" {
@@ -120,8 +120,8 @@ func runEndpointHealth(p *program, cmd *cobra.Command, _ []string) error {
 	if err := p.print(a); err != nil {
 		return err
 	}
-	if broken != nil {
-		return &cli.Error{Code: cli.ExitError, Err: errors.New("unhealthy cluster"), Hint: s.about(unwell).hint(broken)}
+	if failure != nil {
+		return &cli.Error{Code: cli.ExitError, Err: errors.New("unhealthy cluster"), Hint: s.withEndpoints(unhealthy).hint(failure)}
 	}
 	return nil
 }
@@ -169,34 +169,34 @@ func checkHealth(s *session, endpoint string) endpointHealth {
 }
 
 func runEndpointStatus(p *program, cmd *cobra.Command, _ []string) error {
-	s, broken, err := printFromEndpoints[statusAnswer](p, cmd, "status", func(ctx context.Context, c *clientv3.Client, endpoint string) (endpointStatus, error) {
+	s, failure, err := printFromEndpoints[statusAnswer](p, cmd, "status", func(ctx context.Context, c *clientv3.Client, endpoint string) (endpointStatus, error) {
 		resp, err := c.Status(ctx, endpoint)
 		return endpointStatus{endpoint, (*pb.StatusResponse)(resp)}, err
 	})
-	if err != nil || broken == nil {
+	if err != nil || failure == nil {
 		return err
 	}
-	return &cli.Error{Code: cli.ExitError, Hint: s.hint(broken)} // already told, line by line
+	return &cli.Error{Code: cli.ExitError, Hint: s.hint(failure)} // printed already, line by line
 }
 
 func runEndpointHash(p *program, cmd *cobra.Command, rev int64) error {
-	s, broken, err := printFromEndpoints[hashAnswer](p, cmd, "hash", func(ctx context.Context, c *clientv3.Client, endpoint string) (endpointHash, error) {
+	s, failure, err := printFromEndpoints[hashAnswer](p, cmd, "hash", func(ctx context.Context, c *clientv3.Client, endpoint string) (endpointHash, error) {
 		resp, err := c.HashKV(ctx, endpoint, rev)
 		return endpointHash{endpoint, (*pb.HashKVResponse)(resp)}, err
 	})
-	if err != nil || broken == nil {
+	if err != nil || failure == nil {
 		return err
 	}
-	return s.refused(cli.ExitError, broken)
+	return s.clusterError(cli.ExitError, failure)
 }
 
 // printFromEndpoints puts a question to each endpoint in turn, prints the answers
-// together, and says which endpoints did not answer; broken is the last reason, and the
+// together, and says which endpoints did not answer; failure is the last reason, and the
 // session is about them.
 func printFromEndpoints[A interface {
 	~[]E
 	answer
-}, E any](p *program, cmd *cobra.Command, what string, question func(context.Context, *clientv3.Client, string) (E, error)) (s *session, broken, err error) {
+}, E any](p *program, cmd *cobra.Command, what string, question func(context.Context, *clientv3.Client, string) (E, error)) (s *session, failure, err error) {
 	var answers A
 	if s, err = p.prepare(cmd, answers); err != nil {
 		return nil, nil, err
@@ -206,9 +206,9 @@ func printFromEndpoints[A interface {
 		return nil, nil, err
 	}
 	var silent []string
-	towards := s.towards()
-	ask := func(endpoint string) (one E, err error) {
-		c, err := towards(endpoint).dial(s.log.Named("etcd-client"), endpoint)
+	sessionFor := s.sessionPerEndpoint()
+	query := func(endpoint string) (one E, err error) {
+		c, err := sessionFor(endpoint).dial(s.log.Named("etcd-client"), endpoint)
 		if err != nil {
 			return one, err
 		}
@@ -218,18 +218,18 @@ func printFromEndpoints[A interface {
 		return question(ctx, c, endpoint)
 	}
 	for _, endpoint := range endpoints {
-		one, err := ask(endpoint)
-		if endsAll(err, endpoints) {
+		one, err := query(endpoint)
+		if isFatal(err, endpoints) {
 			return nil, nil, err
 		}
 		if err != nil {
 			s.warnf("Failed to get the %s of endpoint %s (%v)\n", what, endpoint, err)
-			broken, silent = err, append(silent, endpoint)
+			failure, silent = err, append(silent, endpoint)
 			continue
 		}
 		answers = append(answers, one)
 	}
-	return s.about(silent), broken, p.print(answers)
+	return s.withEndpoints(silent), failure, p.print(answers)
 }
 
 type endpointHealth struct {

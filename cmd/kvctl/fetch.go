@@ -34,9 +34,9 @@ func (s *session) tlsConfig(endpoint string) (*tls.Config, error) {
 	return cfg.TLS, nil
 }
 
-// reach connects to an endpoint and disconnects. The client library would retry without
+// checkReachable connects to an endpoint and disconnects. The client library would retry without
 // end and not return a reason.
-func (s *session) reach(ctx context.Context, endpoint string) error {
+func (s *session) checkReachable(ctx context.Context, endpoint string) error {
 	network, address := "tcp", endpoint
 	switch u, err := url.Parse(endpoint); {
 	case strings.HasPrefix(endpoint, "unix:"), strings.HasPrefix(endpoint, "unixs:"):

@@ -34,7 +34,7 @@ func makeKubernetesRole(ctx context.Context, c *clientv3.Client) error {
 }
 
 // kubernetesFlags returns kube-apiserver's flags, and what the members need beside them: compaction
-// takes the role root, so it is theirs, and they do none unless they are told to.
+// takes the role root, so the members have to do it, and by default they do not.
 func (f *clientFiles) kubernetesFlags(endpoints []string) string {
 	return flagLines("--etcd-servers="+strings.Join(endpoints, ","), "--etcd-cafile="+f.authorities, "--etcd-certfile="+f.cert,
 		"--etcd-keyfile="+f.key, "--etcd-compaction-interval=0") +

@@ -28,7 +28,7 @@ func kvdProgram() (string, error) {
 	return exec.LookPath("kvd")
 }
 
-// runKvd has the program kvd do what takes files. When ctx ends it is told to end, too, and removes what it has begun.
+// runKvd runs the program kvd, for work on files. When ctx ends it gets SIGTERM, and removes its partial output.
 func runKvd(ctx context.Context, p *program, in io.Reader, out io.Writer, args ...string) error {
 	kvd, err := kvdProgram()
 	if err != nil {

@@ -136,7 +136,7 @@ func runLeaseKeepAlive(p *program, cmd *cobra.Command, args []string, once bool)
 		return err
 	}
 	if p.globals.format == "simple" {
-		if err := p.say("lease %016x expired or revoked.", id); err != nil {
+		if err := p.printLine("lease %016x expired or revoked.", id); err != nil {
 			return err
 		}
 	}
@@ -144,7 +144,7 @@ func runLeaseKeepAlive(p *program, cmd *cobra.Command, args []string, once bool)
 }
 
 // keepAlive renews a lease, and returns nil when the cluster says that it is gone. The library
-// ends its renewals in the same way when nobody answers, so a single one tells the two apart.
+// ends its renewals in the same way on a timeout, so a single one tells the two apart.
 func keepAlive(s *session, c *clientv3.Client, id clientv3.LeaseID) error {
 	for {
 		ctx, cancel := s.context()
@@ -161,7 +161,7 @@ func keepAlive(s *session, c *clientv3.Client, id clientv3.LeaseID) error {
 		}
 		renewals, err := c.KeepAlive(context.Background(), id)
 		if err != nil {
-			return s.refused(cli.ExitError, err)
+			return s.clusterError(cli.ExitError, err)
 		}
 		for resp := range renewals {
 			if err := s.print(keepAliveAnswer{resp}); err != nil {

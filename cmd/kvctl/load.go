@@ -34,9 +34,9 @@ func (all loadClients) close() {
 	}
 }
 
-// lastAnswers is how long an interrupted load waits for the answers to its last writes: a member
+// drainTimeout is how long an interrupted load waits for the answers to its last writes: a member
 // answers within seven seconds, if only to say that it has given up.
-const lastAnswers = 10 * time.Second
+const drainTimeout = 10 * time.Second
 
 // load lets all clients write values under prefix, one for each token. It returns when
 // the tokens or ctx end and every write is answered.
@@ -47,7 +47,7 @@ func (all loadClients) load(ctx context.Context, tokens <-chan struct{}, prefix 
 	// ones are waited for.
 	putting, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	defer cancel()
-	defer context.AfterFunc(ctx, func() { time.AfterFunc(lastAnswers, cancel) })()
+	defer context.AfterFunc(ctx, func() { time.AfterFunc(drainTimeout, cancel) })()
 	var working sync.WaitGroup
 	for _, c := range all {
 		working.Go(func() {
@@ -119,7 +119,7 @@ func (t *tally) deviation() float64 {
 // verdict returns the report of "check perf", line by line.
 func (t *tally) verdict(wanted int) (lines []string, ok bool) {
 	ok = true
-	say := func(good bool, pass, bad string, args ...any) {
+	judge := func(good bool, pass, bad string, args ...any) {
 		text := pass
 		if !good {
 			text, ok = bad, false
@@ -127,16 +127,16 @@ func (t *tally) verdict(wanted int) (lines []string, ok bool) {
 		lines = append(lines, fmt.Sprintf(text, args...))
 	}
 	if len(t.errors) > 0 {
-		lines, ok = t.complaints(), false
+		lines, ok = t.errorLines(), false
 	}
-	say(t.rate()/float64(wanted) > 0.9, "PASS: Throughput is %d writes/s", "FAIL: Throughput too low: %d writes/s", int(t.rate())+1)
-	say(t.slowest() <= 0.5, "PASS: Slowest request took %fs", "Slowest request took too long: %fs", t.slowest())
-	say(t.deviation() <= 0.1, "PASS: Stddev is %fs", "Stddev too high: %fs", t.deviation())
+	judge(t.rate()/float64(wanted) > 0.9, "PASS: Throughput is %d writes/s", "FAIL: Throughput too low: %d writes/s", int(t.rate())+1)
+	judge(t.slowest() <= 0.5, "PASS: Slowest request took %fs", "Slowest request took too long: %fs", t.slowest())
+	judge(t.deviation() <= 0.1, "PASS: Stddev is %fs", "Stddev too high: %fs", t.deviation())
 	return lines, ok
 }
 
-// complaints returns the errors of the load, each with its count.
-func (t *tally) complaints() []string {
+// errorLines returns the errors of the load, each with its count.
+func (t *tally) errorLines() []string {
 	lines := []string{"FAIL: too many errors"}
 	for err, n := range t.errors {
 		lines = append(lines, fmt.Sprintf("FAIL: ERROR(%v) -> %d", err, n))
@@ -147,7 +147,7 @@ func (t *tally) complaints() []string {
 
 // paced sends tokens at a steady pace for the given time. Tokens that are not taken in
 // time are lost. It closes the channel at the end.
-func paced(ctx context.Context, perSecond int, lasts time.Duration, room int, tell func(time.Duration)) <-chan struct{} {
+func paced(ctx context.Context, perSecond int, lasts time.Duration, room int, progress func(time.Duration)) <-chan struct{} {
 	tokens := make(chan struct{}, room)
 	go func() { // ends after lasts, or with ctx
 		defer close(tokens)
@@ -163,11 +163,11 @@ func paced(ctx context.Context, perSecond int, lasts time.Duration, room int, te
 				return
 			case <-tick.C:
 			}
-			tell(time.Since(begun))
+			progress(time.Since(begun))
 			for due := int(time.Since(begun).Seconds() * float64(perSecond)); given < due; given++ {
 				select {
 				case tokens <- struct{}{}:
-					tell(time.Since(begun))
+					progress(time.Since(begun))
 				case <-end: // a slow cluster takes fewer
 					return
 				case <-ctx.Done():

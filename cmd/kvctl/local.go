@@ -21,8 +21,8 @@ const defaultEndpoint = "127.0.0.1:2379"
 
 // localMember is where the member on this host is. The zero value is none.
 type localMember struct {
-	endpoint string // that its clients take who are told nothing
-	// dir has the member's local socket, which knows by the system user who connects. Its
+	endpoint string // the default of clients
+	// dir has the member's local socket, which authenticates by the system user. Its
 	// second name there is the endpoint, if the same member serves that.
 	dir string
 }
@@ -31,7 +31,7 @@ type localMember struct {
 const localSocket = "kvd.sock"
 
 // wantsLocalMember reports whether a command line leaves it to kvctl how the member on
-// this host is reached. Who names an endpoint, or says anything about TLS, means a port.
+// this host is reached. An endpoint or any TLS flag selects a TCP port.
 func wantsLocalMember(flags *pflag.FlagSet) bool {
 	return !slices.ContainsFunc([]string{
 		"endpoints", "discovery-srv", "cacert", "cert", "key", "insecure-skip-tls-verify", "insecure-transport",
@@ -40,9 +40,8 @@ func wantsLocalMember(flags *pflag.FlagSet) bool {
 
 // dialNetwork connects to an address of a server.
 //
-// The default endpoint may be anybody's: the socket stands for it if the member at the
-// socket says that it serves that endpoint, too, or else if nobody else answers there. So a
-// command line reaches whom it reached before there was a socket.
+// Any server may listen at the default endpoint: the socket stands for it if the member at the
+// socket says that it serves that endpoint, too, or else if the endpoint refuses connections.
 func (s *session) dialNetwork(ctx context.Context, network, address string) (net.Conn, error) {
 	if !s.local || address != s.member.endpoint {
 		return localhost.Dial(ctx, new(net.Dialer), network, address)

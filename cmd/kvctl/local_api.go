@@ -35,8 +35,8 @@ func (s *session) socket() string {
 // notHeld begins the answer of a member that cannot sign.
 const notHeld = "this host does not hold the cluster's authority"
 
-// administer asks the member on this host for a page that it has on its local socket alone.
-func (s *session) administer(method, path string, question, answer any) error {
+// callLocalAPI sends a request to the administrative API of the member on this host, at its local socket.
+func (s *session) callLocalAPI(method, path string, question, answer any) error {
 	ctx, cancel := s.context()
 	defer cancel()
 	status, body, err := cli.AskLocal(ctx, s.socket(), method, path, question)
@@ -46,7 +46,7 @@ func (s *session) administer(method, path string, question, answer any) error {
 			Code: cli.ExitBadConnection, Err: fmt.Errorf("ask the member on this host: %w", err),
 			Hint: "run it as root on the host of a member that runs",
 		}
-	case status == http.StatusNotFound && bytes.HasPrefix(body, []byte(notHeld)): // it says who does
+	case status == http.StatusNotFound && bytes.HasPrefix(body, []byte(notHeld)): // the text names the hosts that do
 		return cli.Fail(cli.ExitError, errors.New(strings.TrimSpace(string(body))))
 	case status == http.StatusNotFound && path == "/certificates":
 		return cli.Fail(cli.ExitError, errors.New("this cluster does not make its certificates itself: \"kvd cluster create\" has not founded it"))
@@ -67,14 +67,14 @@ type hostFiles struct {
 
 // hostFiles asks the member on this host for its files; the socket leads to it alone.
 func (s *session) hostFiles() (files hostFiles) {
-	if _, given := s.givenSocket(); !given && !s.local || s.administer(http.MethodGet, "/files", nil, &files) != nil {
+	if _, given := s.givenSocket(); !given && !s.local || s.callLocalAPI(http.MethodGet, "/files", nil, &files) != nil {
 		return hostFiles{}
 	}
 	return files
 }
 
-// showing returns a session that shows a certificate; s itself if the caller may not read it.
-func (s *session) showing(certificate, key, authorities string) *session {
+// withCertificate returns a session that presents a certificate; s itself if the caller may not read it.
+func (s *session) withCertificate(certificate, key, authorities string) *session {
 	if _, err := doctor.ReadValidity(certificate); err != nil {
 		return s
 	}
@@ -84,12 +84,12 @@ func (s *session) showing(certificate, key, authorities string) *session {
 	return &other
 }
 
-// towards returns the session by which each member is called. Who came by this host's socket and
-// has no certificate of their own calls the members' TLS ports as this host does.
-func (s *session) towards() func(endpoint string) *session {
+// sessionPerEndpoint returns the session by which each member is called. A user of this host's
+// socket without --cert calls the members' TLS ports with this host's certificate.
+func (s *session) sessionPerEndpoint() func(endpoint string) *session {
 	asHost := sync.OnceValue(func() *session {
 		files := s.hostFiles()
-		return s.showing(files.Certificate, files.Key, cmp.Or(s.spec.Secure.Cacert, files.Authorities))
+		return s.withCertificate(files.Certificate, files.Key, cmp.Or(s.spec.Secure.Cacert, files.Authorities))
 	})
 	return func(endpoint string) *session {
 		if s.globals.cert != "" || !strings.HasPrefix(endpoint, "https://") {
@@ -103,5 +103,5 @@ func (s *session) towards() func(endpoint string) *session {
 // if the caller may not.
 func (s *session) asPeer() *session {
 	files := s.hostFiles()
-	return s.showing(files.PeerCertificate, files.Key, files.PeerAuthorities)
+	return s.withCertificate(files.PeerCertificate, files.Key, files.PeerAuthorities)
 }

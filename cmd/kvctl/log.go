@@ -12,7 +12,7 @@ import (
 )
 
 // newLogger returns the log of the client library. Scripts get etcdctl's JSON lines on
-// stderr. On a terminal they are dropped, as nobody would read them, and only the last
+// stderr. On a terminal they are dropped, and only the last
 // warning is kept for the hint that follows the error.
 func newLogger(p *program) (*zap.Logger, *lastWarning) {
 	last := &lastWarning{Core: zapcore.NewNopCore()}

@@ -144,15 +144,15 @@ func memberID(ctx context.Context, c *clientv3.Client, word string) (uint64, err
 	return id, err
 }
 
-// signerPatience is how long a member that is down delays a removal.
-const signerPatience = time.Second
+// signerTimeout is how long a member that is down delays a removal.
+const signerTimeout = time.Second
 
-// warnOfLastSigner warns if nobody is known to renew the cluster's certificates without the
-// member id. On a terminal it leaves time to think better of it.
+// warnOfLastSigner warns if no other member is known to renew the cluster's certificates without the
+// member id. On a terminal it leaves time to interrupt.
 func warnOfLastSigner(s *session, id uint64) {
 	quiet := *s
-	client := quiet.quietly().doctorClient()
-	client.Timeout = min(client.Timeout, signerPatience)
+	client := quiet.silenceLog().doctorClient()
+	client.Timeout = min(client.Timeout, signerTimeout)
 	ctx, cancel := s.context()
 	defer cancel()
 	if !client.SignsCertificates(ctx) {

@@ -143,7 +143,7 @@ func runMakeMirror(p *program, cmd *cobra.Command, args []string, o *mirrorOptio
 	return &cli.Error{Code: exitInterruptedMirror}
 }
 
-// endByTerm ends the process as SIGTERM does where nobody handles it. To a service's manager that is a success, and
+// endByTerm ends the process as an unhandled SIGTERM does. To a service's manager that is a success, and
 // an exit code a failure.
 func endByTerm() {
 	signal.Reset(syscall.SIGTERM)
@@ -175,7 +175,7 @@ func (m *mirroring) reportProgress(ctx context.Context) {
 			if m.here.terminal {
 				fmt.Fprint(m.here.errs, cli.EraseLine)
 			}
-			_ = m.here.say("%d", m.changes.Load()) // the copy matters more than what is said about it
+			_ = m.here.printLine("%d", m.changes.Load()) // the copy matters more than what is said about it
 		case <-ctx.Done():
 			return
 		}
@@ -231,7 +231,7 @@ func (m *mirroring) copy(ctx context.Context, sync mirror.Syncer) error {
 		shown.Add(int64(len(ops)))
 	}
 	if err := <-failed; err != nil {
-		return m.here.refused(cli.ExitError, err)
+		return m.here.clusterError(cli.ExitError, err)
 	}
 	return nil
 }
@@ -243,10 +243,10 @@ func (m *mirroring) follow(ctx context.Context, sync mirror.Syncer) error {
 	defer shown.Clear()
 	for resp := range sync.SyncUpdates(ctx) {
 		if resp.CompactRevision != 0 {
-			return m.here.refused(cli.ExitError, rpctypes.ErrCompacted)
+			return m.here.clusterError(cli.ExitError, rpctypes.ErrCompacted)
 		}
 		if err := resp.Err(); err != nil {
-			return m.here.refused(cli.ExitError, err)
+			return m.here.clusterError(cli.ExitError, err)
 		}
 		var ops []clientv3.Op
 		var rev int64
@@ -282,7 +282,7 @@ func (m *mirroring) commit(ctx context.Context, ops []clientv3.Op) error {
 		return nil
 	}
 	if _, err := m.to.Txn(ctx).Then(ops...).Commit(); err != nil {
-		return m.there.refused(cli.ExitError, fmt.Errorf("write to the destination: %w", err))
+		return m.there.clusterError(cli.ExitError, fmt.Errorf("write to the destination: %w", err))
 	}
 	m.changes.Add(int64(len(ops)))
 	return nil

@@ -40,7 +40,7 @@ func runMoveLeader(p *program, cmd *cobra.Command, args []string) error {
 	defer cancel()
 	target, err := memberID(ctx, anyone, args[0])
 	if errors.Is(err, context.DeadlineExceeded) {
-		return s.refused(cli.ExitError, err)
+		return s.clusterError(cli.ExitError, err)
 	} else if err != nil {
 		return cli.Fail(cli.ExitBadArgs, err)
 	}
@@ -53,7 +53,7 @@ func runMoveLeader(p *program, cmd *cobra.Command, args []string) error {
 		defer closeClient(c)
 		status, err := c.Status(ctx, e)
 		if err != nil {
-			return s.refused(cli.ExitError, err)
+			return s.clusterError(cli.ExitError, err)
 		}
 		leader = (*pb.StatusResponse)(status).GetLeader()
 		if status.Header.GetMemberId() != leader {
@@ -61,7 +61,7 @@ func runMoveLeader(p *program, cmd *cobra.Command, args []string) error {
 		}
 		resp, err := c.MoveLeader(ctx, target)
 		if err != nil {
-			return s.refused(cli.ExitError, err)
+			return s.clusterError(cli.ExitError, err)
 		}
 		return p.print(moveAnswer{resp, leader, target})
 	}

@@ -91,8 +91,8 @@ func (p *program) write(text []byte) error {
 	return nil
 }
 
-// say prints a line that is the same in every format.
-func (p *program) say(format string, args ...any) error {
+// printLine prints a line that is the same in every format.
+func (p *program) printLine(format string, args ...any) error {
 	return p.write(fmt.Appendf(nil, format+"\n", args...))
 }
 

@@ -29,11 +29,11 @@ The user stays. If somebody else may have the program's key, remove the file of 
 				return err
 			}
 			var revoked []certificateEntry
-			if err := s.administer(http.MethodDelete, "/certificates/"+url.PathEscape(args[0]), nil, &revoked); err != nil {
+			if err := s.callLocalAPI(http.MethodDelete, "/certificates/"+url.PathEscape(args[0]), nil, &revoked); err != nil {
 				return err
 			}
 			for _, e := range revoked {
-				if err := s.say("Revoked: %s, until %s, serial %s", e.Of, e.Ends.Local().Format(time.DateTime), e.Serial); err != nil {
+				if err := s.printLine("Revoked: %s, until %s, serial %s", e.Of, e.Ends.Local().Format(time.DateTime), e.Serial); err != nil {
 					return err
 				}
 			}

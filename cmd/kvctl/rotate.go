@@ -11,7 +11,7 @@ import (
 	"kvd/cmd/internal/cli"
 )
 
-// rotation is how far the exchange of the authority is.
+// rotation is the progress of a CA rotation.
 type rotation struct {
 	Step     string
 	Waiting  string
@@ -22,11 +22,11 @@ type rotation struct {
 	Elsewhere []string
 }
 
-// Steps of an exchange.
+// Steps of a CA rotation, as the local API names them.
 const (
-	rotationSteady      = ""
-	rotationIntroducing = "introducing"
-	rotationReplacing   = "replacing"
+	rotationIdle     = ""
+	rotationTrustNew = "introducing"
+	rotationSignNew  = "replacing"
 )
 
 func newRotateCommand(p *program) *cobra.Command {
@@ -53,32 +53,32 @@ certificates, and members that are away, are cut off.`,
 }
 
 func rotate(ctx context.Context, s *session, now bool) error {
-	ask := func(question map[string]bool) (r rotation, err error) {
-		return r, s.administer(http.MethodPost, "/rotation", question, &r)
+	post := func(question map[string]bool) (r rotation, err error) {
+		return r, s.callLocalAPI(http.MethodPost, "/rotation", question, &r)
 	}
-	r, err := ask(map[string]bool{"begin": true})
-	told := ""
-	for ; err == nil; r, err = ask(nil) {
+	r, err := post(map[string]bool{"begin": true})
+	reported := ""
+	for ; err == nil; r, err = post(nil) {
 		switch {
-		case r.Step == rotationSteady:
-			return s.say("The cluster has another authority. The one before is trusted no more.")
-		case now && (r.Waiting != "" || !r.Members): // who is there has what the step brings
-			if _, err := ask(map[string]bool{"now": true}); err != nil {
+		case r.Step == rotationIdle:
+			return s.printLine("The cluster has another authority. The one before is trusted no more.")
+		case now && (r.Waiting != "" || !r.Members): // the members that are up have completed the step
+			if _, err := post(map[string]bool{"now": true}); err != nil {
 				return err
 			}
-		case r.Step == rotationReplacing && !r.Members && len(r.Elsewhere) > 0:
-			return s.say("Members trust the next authority alone. Programs are still known by certificates of %s. Make new ones for all of them\n"+
+		case r.Step == rotationSignNew && !r.Members && len(r.Elsewhere) > 0:
+			return s.printLine("Members trust the next authority alone. Programs are still known by certificates of %s. Make new ones for all of them\n"+
 				"(kvctl client-certificate), and run this with --now when they use them.", strings.Join(r.Elsewhere, ", "))
-		case r.Step == rotationReplacing && !r.Members && !r.Until.IsZero():
-			return s.say("Members trust the next authority alone, and programs have certificates from it. The one before is trusted until\n"+
+		case r.Step == rotationSignNew && !r.Members && !r.Until.IsZero():
+			return s.printLine("Members trust the next authority alone, and programs have certificates from it. The one before is trusted until\n"+
 				"%s for programs that do not use them yet; --now ends that.", r.Until.Local().Format(time.DateTime))
-		case r.Step != rotationIntroducing && !r.Members && len(r.Programs) > 0:
-			return s.say("Members trust the next authority alone. The one before is trusted still for programs that have certificates from it.\n"+
+		case r.Step != rotationTrustNew && !r.Members && len(r.Programs) > 0:
+			return s.printLine("Members trust the next authority alone. The one before is trusted still for programs that have certificates from it.\n"+
 				"Make new ones: kvctl client-certificate %s", strings.Join(r.Programs, "\n                kvctl client-certificate "))
 		}
-		if r.Waiting != "" && r.Waiting != told {
-			told = r.Waiting
-			s.warnf("Waiting: %s\n", told)
+		if r.Waiting != "" && r.Waiting != reported {
+			reported = r.Waiting
+			s.warnf("Waiting: %s\n", reported)
 		}
 		select {
 		case <-time.After(500 * time.Millisecond):

@@ -109,25 +109,25 @@ func (s *session) checkFiles() error {
 	return nil
 }
 
-// endsAll reports whether an error that came from one endpoint ends a command that asks several: dial has failed, and would
+// isFatal reports whether an error that came from one endpoint ends a command that asks several: dial has failed, and would
 // for the others, too. A wrong password is wrong for all. Other errors are about the endpoint: it is down, or a learner,
-// where nobody can log in.
-func endsAll(err error, endpoints []string) bool {
-	var undialled *cli.Error
-	return errors.As(err, &undialled) && (len(endpoints) == 1 || undialled.Code == cli.ExitBadArgs || errors.Is(err, rpctypes.ErrAuthFailed))
+// which accepts no login.
+func isFatal(err error, endpoints []string) bool {
+	var dialErr *cli.Error
+	return errors.As(err, &dialErr) && (len(endpoints) == 1 || dialErr.Code == cli.ExitBadArgs || errors.Is(err, rpctypes.ErrAuthFailed))
 }
 
-// about returns a session whose hints are about endpoints that --cluster may have found.
-func (s *session) about(endpoints []string) *session {
+// withEndpoints returns a session whose hints are about endpoints that --cluster may have found.
+func (s *session) withEndpoints(endpoints []string) *session {
 	other := *s
 	other.spec = s.spec.Clone()
 	other.spec.Endpoints = endpoints
 	return &other
 }
 
-// quietly stops the client library's log, for commands that report errors in their
+// silenceLog stops the client library's log, for commands that report errors in their
 // answer.
-func (s *session) quietly() *session {
+func (s *session) silenceLog() *session {
 	s.log = zap.New(s.last)
 	return s
 }
@@ -151,15 +151,15 @@ func (s *session) longContext(cmd *cobra.Command, endpoint string) (context.Cont
 		return ctx, cancel, nil
 	}
 	defer cancel()
-	if err := s.reach(ctx, endpoint); err != nil {
+	if err := s.checkReachable(ctx, endpoint); err != nil {
 		return nil, nil, err
 	}
 	ctx, cancel = context.WithCancel(context.Background())
 	return ctx, cancel, nil
 }
 
-// refused returns an error from the cluster with an exit code and a hint.
-func (s *session) refused(code int, err error) error {
+// clusterError returns an error from the cluster with an exit code and a hint.
+func (s *session) clusterError(code int, err error) error {
 	return &cli.Error{Code: code, Err: err, Hint: s.hint(err)}
 }
 
@@ -217,7 +217,7 @@ func (p *program) login(user, password, prompt string) (*clientv3.AuthConfig, er
 	}
 	if !given {
 		var err error
-		if password, err = askPassword(prompt, p.in, p.out); err != nil {
+		if password, err = promptPassword(prompt, p.in, p.out); err != nil {
 			return nil, cli.Fail(cli.ExitError, err)
 		}
 	}

@@ -73,7 +73,7 @@ func runSnapshotSave(p *program, cmd *cobra.Command, args []string) error {
 	}
 	ctx, cancel, err := s.longContext(cmd, s.spec.Endpoints[0])
 	if err != nil {
-		return s.refused(cli.ExitInterrupted, err)
+		return s.clusterError(cli.ExitInterrupted, err)
 	}
 	defer cancel()
 	ctx, stop := signal.NotifyContext(ctx, os.Interrupt, syscall.SIGTERM) // leave no .part behind
@@ -87,7 +87,7 @@ func runSnapshotSave(p *program, cmd *cobra.Command, args []string) error {
 	c.ActiveConnection().Connect() // so that it knows the reason, should the time pass with other requests
 	if _, limited := ctx.Deadline(); !limited {
 		if err := s.awaitConnection(c); err != nil {
-			return s.refused(cli.ExitInterrupted, err)
+			return s.clusterError(cli.ExitInterrupted, err)
 		}
 	}
 	server, err := saveSnapshot(ctx, s, c, path)
@@ -97,15 +97,15 @@ func runSnapshotSave(p *program, cmd *cobra.Command, args []string) error {
 	if err != nil {
 		return s.streamFailed(c, cli.ExitInterrupted, err)
 	}
-	say := p.say
+	report := p.printLine
 	if isOutput(path) { // the snapshot is there
-		say = func(format string, args ...any) error { p.warnf(format+"\n", args...); return nil }
+		report = func(format string, args ...any) error { p.warnf(format+"\n", args...); return nil }
 	}
-	if err := say("Snapshot saved at %s", path); err != nil {
+	if err := report("Snapshot saved at %s", path); err != nil {
 		return err
 	}
 	if server != "" {
-		return say("Server version %s", server)
+		return report("Server version %s", server)
 	}
 	return nil
 }

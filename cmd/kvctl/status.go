@@ -49,7 +49,7 @@ what is seen here.`,
 }
 
 func runStatus(s *session, watch bool, interval time.Duration) error {
-	s.quietly()
+	s.silenceLog()
 	ctx, cancel := signalContext()
 	defer cancel()
 	if !watch {
@@ -79,7 +79,7 @@ func runStatus(s *session, watch bool, interval time.Duration) error {
 	}
 }
 
-// drawStatus shows the cluster once. If nobody answers, it shows that and goes on, as it
+// drawStatus shows the cluster once. If no endpoint answers, it shows that and goes on, as it
 // may pass.
 func drawStatus(ctx context.Context, s *session, screen *os.File, onScreen bool) error {
 	v, err := s.survey(ctx, s.doctorClient())

@@ -52,7 +52,7 @@ and addresses of members and hosts are not. The archive has 20 MB at most.`,
 }
 
 func (o *supportOptions) run(s *session, _ *cobra.Command) error {
-	s.quietly()
+	s.silenceLog()
 	begun := time.Now().UTC()
 	name := "kvd-support-" + begun.Format("20060102T150405Z")
 	to, err := openSupportOutput(s, o.output, name+".tar.gz")
@@ -82,7 +82,7 @@ func (o *supportOptions) run(s *session, _ *cobra.Command) error {
 	}
 	if to.Stream { // the archive is on standard output, or may be
 		s.warnf("%s\n", text)
-	} else if err := s.say("%s", text); err != nil {
+	} else if err := s.printLine("%s", text); err != nil {
 		return err
 	}
 	for _, part := range a.parts {

@@ -109,17 +109,17 @@ func endpointName(endpoint string) string {
 // endpointParts asks one endpoint for all that it reports, within the time limit of a
 // request.
 func endpointParts(ctx context.Context, s *session, endpoint string) []supportPart {
-	s = s.towards()(endpoint)
+	s = s.sessionPerEndpoint()(endpoint)
 	dir := "endpoints/" + endpointName(endpoint)
 	ctx, cancel := context.WithTimeout(ctx, s.globals.commandTimeout)
 	defer cancel()
-	if err := s.reach(ctx, endpoint); err != nil {
+	if err := s.checkReachable(ctx, endpoint); err != nil {
 		return []supportPart{{name: dir, about: "all of " + endpoint, err: err}}
 	}
 	questions := []struct {
 		file, about string
 		limit       int
-		ask         func() ([]byte, error)
+		fetch       func() ([]byte, error)
 	}{
 		{"status.json", "its status, by the API", answerBytes, nil},
 		{"members.json", "the members that it knows", answerBytes, nil},
@@ -137,17 +137,17 @@ func endpointParts(ctx context.Context, s *session, endpoint string) []supportPa
 	var asking sync.WaitGroup
 	for i, q := range questions {
 		parts[i] = supportPart{name: dir + "/" + q.file, about: q.about, limit: q.limit}
-		if q.ask != nil {
-			asking.Go(func() { parts[i].text, parts[i].err = q.ask() })
+		if q.fetch != nil {
+			asking.Go(func() { parts[i].text, parts[i].err = q.fetch() })
 		}
 	}
-	asking.Go(func() { askAPI(ctx, s, endpoint, parts[:3]) })
+	asking.Go(func() { queryAPI(ctx, s, endpoint, parts[:3]) })
 	asking.Wait()
 	return parts
 }
 
-// askAPI fills the parts for status, members and alarms.
-func askAPI(ctx context.Context, s *session, endpoint string, parts []supportPart) {
+// queryAPI fills the parts for status, members and alarms.
+func queryAPI(ctx context.Context, s *session, endpoint string, parts []supportPart) {
 	c, err := s.dial(s.log, endpoint)
 	if err != nil {
 		for i := range parts {

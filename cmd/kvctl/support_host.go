@@ -183,7 +183,7 @@ func runProgram(ctx context.Context, program string, args ...string) ([]byte, er
 // fileFacts reports the file systems that members use, and their files.
 func fileFacts(dirs []string) []byte {
 	var text bytes.Buffer
-	mounts, _ := os.ReadFile("/proc/self/mountinfo") // without it they are not told
+	mounts, _ := os.ReadFile("/proc/self/mountinfo") // without it they are left out
 	for _, dir := range append(dirs, "/var/lib/kvd", "/var/log/journal", ".") {
 		var fs unix.Statfs_t
 		if err := unix.Statfs(dir, &fs); err != nil {

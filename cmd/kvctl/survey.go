@@ -17,27 +17,29 @@ import (
 // doctorClient returns how package doctor reaches the members: as the command line says, or
 // as this host does.
 func (s *session) doctorClient() *doctor.Client {
-	g, towards, asPeer := &s.globals, s.towards(), sync.OnceValue(s.asPeer)
+	g, sessionFor, asPeer := &s.globals, s.sessionPerEndpoint(), sync.OnceValue(s.asPeer)
 	return &doctor.Client{
 		Endpoints: s.spec.Endpoints,
 		Timeout:   g.commandTimeout,
 		Named:     g.user != "" || g.token != "" || g.cert != "",
 		Dial: func(endpoints ...string) (*clientv3.Client, error) {
 			if len(endpoints) == 1 && !slices.Contains(s.spec.Endpoints, endpoints[0]) {
-				return towards(endpoints[0]).dial(s.log.Named("client"), endpoints...)
+				return sessionFor(endpoints[0]).dial(s.log.Named("client"), endpoints...)
 			}
 			return s.dial(s.log.Named("etcd-client"), endpoints...)
 		},
-		Reach: func(ctx context.Context, endpoint string) error { return towards(endpoint).reach(ctx, endpoint) },
+		Reach: func(ctx context.Context, endpoint string) error {
+			return sessionFor(endpoint).checkReachable(ctx, endpoint)
+		},
 		Get: func(ctx context.Context, endpoint, path string) (*http.Response, error) {
-			return towards(endpoint).request(ctx, endpoint, path)
+			return sessionFor(endpoint).request(ctx, endpoint, path)
 		},
 		TLS: func(url string, peer bool) *tls.Config {
-			as := towards(url)
+			as := sessionFor(url)
 			if peer {
 				as = asPeer()
 			}
-			config, _ := as.tlsConfig(url) // Dial tells what is wrong with the files
+			config, _ := as.tlsConfig(url) // Dial reports unusable files
 			return config
 		},
 		AskPeer: func(url string, r *http.Request) (*http.Response, error) {
@@ -52,12 +54,12 @@ func (s *session) doctorClient() *doctor.Client {
 // survey asks all members how they are.
 func (s *session) survey(ctx context.Context, client *doctor.Client) (*doctor.Cluster, error) {
 	v, err := doctor.Survey(ctx, client)
-	var undialled *cli.Error
+	var dialErr *cli.Error
 	switch {
-	case ctx.Err() != nil: // who had not answered by then would be shown as down
+	case ctx.Err() != nil: // members that had not answered by then would be shown as down
 		return nil, cli.Failf(cli.ExitInterrupted, "interrupted")
-	case err != nil && !errors.As(err, &undialled):
-		return nil, s.refused(cli.ExitError, err)
+	case err != nil && !errors.As(err, &dialErr):
+		return nil, s.clusterError(cli.ExitError, err)
 	}
 	return v, err
 }

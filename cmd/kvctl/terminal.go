@@ -52,9 +52,9 @@ func (p *program) expectTyping(what string) {
 	}
 }
 
-// askPassword reads one line, without echo if in is a terminal. It prints the prompt to
+// promptPassword reads one line, without echo if in is a terminal. It prints the prompt to
 // out, as etcdctl does.
-func askPassword(prompt string, in io.Reader, out io.Writer) (string, error) {
+func promptPassword(prompt string, in io.Reader, out io.Writer) (string, error) {
 	fmt.Fprint(out, prompt)
 	defer fmt.Fprintln(out)
 	if f, ok := in.(*os.File); ok && cli.IsTerminal(f) {

@@ -66,7 +66,7 @@ func runTxn(p *program, cmd *cobra.Command, args []string, interactive bool) err
 		if !interactive {
 			return nil
 		}
-		return p.say("%s", text)
+		return p.printLine("%s", text)
 	}
 	if err := prompt("compares:"); err != nil {
 		return err
@@ -133,7 +133,7 @@ func readPart[T any](in *txnInput, parse func(line string) (T, error)) (items []
 }
 
 // confirm asks before a transaction is sent of which a line was left out. If it was pasted,
-// nobody has typed that line again, and it may have been the condition.
+// that line was not typed again, and it may have been the condition.
 func (in *txnInput) confirm() error {
 	if !in.skipped {
 		return nil

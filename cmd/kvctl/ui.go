@@ -48,14 +48,14 @@ func runUI(p *program, cmd *cobra.Command, args []string) error {
 			Hint: "on the member's host: sudo kvctl ui",
 		}
 	}
-	link, err := s.askForLink()
+	link, err := s.requestLink()
 	if err != nil {
 		return err
 	}
 	return p.print(link)
 }
 
-func (s *session) askForLink() (link pageLink, err error) {
+func (s *session) requestLink() (link pageLink, err error) {
 	question := map[string]string{}
 	if user := s.spec.Auth; user != nil {
 		if user.Token != "" {

@@ -120,14 +120,14 @@ func readNewPassword(p *program, user string, interactive bool) (password string
 		}
 		return password, nil
 	}
-	password, err = askPassword(fmt.Sprintf("Password of %s: ", user), p.in, p.out)
+	password, err = promptPassword(fmt.Sprintf("Password of %s: ", user), p.in, p.out)
 	if err != nil {
 		return "", fmt.Errorf("failed to ask password: %w", err)
 	}
 	if password == "" {
 		return "", errEmptyPassword
 	}
-	again, err := askPassword(fmt.Sprintf("Type password of %s again for confirmation: ", user), p.in, p.out)
+	again, err := promptPassword(fmt.Sprintf("Type password of %s again for confirmation: ", user), p.in, p.out)
 	if err != nil {
 		return "", fmt.Errorf("failed to ask password: %w", err)
 	}
@@ -209,11 +209,11 @@ func runUserGet(p *program, cmd *cobra.Command, args []string, detail bool) erro
 		if err != nil {
 			return err
 		}
-		if err := p.say("User: %s", user); err != nil {
+		if err := p.printLine("User: %s", user); err != nil {
 			return err
 		}
 		for _, role := range resp.Roles {
-			if err := p.say(""); err != nil {
+			if err := p.printLine(""); err != nil {
 				return err
 			}
 			resp, err := c.RoleGet(ctx, role)

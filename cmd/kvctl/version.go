@@ -18,7 +18,7 @@ func newVersionCommand(p *program) *cobra.Command {
 				return err
 			}
 			version, commit := kvd.Release(version, commit)
-			return p.say("kvctl version: %s\nAPI version: %s\nGit SHA: %s", version, etcd.APIVersion, commit)
+			return p.printLine("kvctl version: %s\nAPI version: %s\nGit SHA: %s", version, etcd.APIVersion, commit)
 		}),
 	}
 }

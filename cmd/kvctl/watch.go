@@ -184,7 +184,7 @@ func printWatchResponse(s *session, resp clientv3.WatchResponse) error {
 		s.printHint(hint)
 	}
 	if resp.IsProgressNotify() {
-		if err := s.say("progress notify: %d", resp.Header.GetRevision()); err != nil {
+		if err := s.printLine("progress notify: %d", resp.Header.GetRevision()); err != nil {
 			return err
 		}
 	}

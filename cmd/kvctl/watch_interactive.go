@@ -74,7 +74,7 @@ func runWatchInteractive(p *program, cmd *cobra.Command, fromEnv []string) error
 	}
 }
 
-// interactiveWatches are the ways from the watches to who prints.
+// interactiveWatches are the channels from the watches to the goroutine that prints.
 type interactiveWatches struct {
 	events chan watchEvent // unbuffered: a slow terminal slows the watches
 	failed chan error      // ends all; with nil, in order
@@ -142,7 +142,7 @@ func runWatchLine(ctx context.Context, s *session, c *clientv3.Client, line stri
 		return nil
 	case words[0] == "progress":
 		if err := c.RequestProgress(ctx); err != nil {
-			return s.refused(cli.ExitError, err)
+			return s.clusterError(cli.ExitError, err)
 		}
 		return nil
 	case words[0] != "watch":

@@ -14,7 +14,7 @@ const (
 	oldBackup = time.Minute
 	// oldProof is the age from which a backup is unproven: the leader restores it each night.
 	oldProof = 48 * time.Hour
-	// recentFault is for how long a fault that the leader has mended is still told.
+	// recentFault is for how long a fault that the leader has repaired is still reported.
 	recentFault = 24 * time.Hour
 )
 
@@ -80,7 +80,7 @@ func describeFault(kind string) string {
 	return "has the fault " + kind
 }
 
-// Describe returns how bad the backup's state is, and that state in words: loudly if somebody has to look after it.
+// Describe returns how bad the backup's state is, and that state in words: in capitals if it needs attention.
 func (b Backup) Describe(now time.Time) (Severity, string) {
 	ago := func(t time.Time) string { return humanize.RelTime(t, now, "ago", "from now") }
 	switch {

@@ -43,9 +43,9 @@ func ReadValidity(file string) (Validity, error) {
 	return Validity{c.NotBefore, c.NotAfter}, nil
 }
 
-// shownValidity returns when all certificates that are shown at an address are good. It sends
+// servedValidity returns when all certificates that are shown at an address are good. It sends
 // nothing, and does not need to trust them.
-func (c *Client) shownValidity(ctx context.Context, address string, peer bool) (v Validity) {
+func (c *Client) servedValidity(ctx context.Context, address string, peer bool) (v Validity) {
 	u, err := url.Parse(address)
 	if err != nil || u.Scheme != "https" {
 		return v
@@ -150,7 +150,7 @@ func (e *examination) checkAuthority() []Finding {
 		return nil
 	}
 	const replace = "put a copy of the directory authority into a member's data directory and restart it; without a copy: `kvd cluster create --new-authority`"
-	unknown := e.those(func(m *Member) bool {
+	unknown := e.filter(func(m *Member) bool {
 		return m.GetName() != "" && (m.metrics == nil || m.isKvd() && !m.metrics.hasAuthority)
 	})
 	switch signers := e.Signers(); {

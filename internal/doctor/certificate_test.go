@@ -19,11 +19,11 @@ func TestCertificatesAreSeenWithoutTrust(t *testing.T) {
 		server.StartTLS()
 		ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 		want := server.Certificate().NotAfter
-		if got := c.shownValidity(ctx, server.URL, false).NotAfter; !got.Equal(want) {
+		if got := c.servedValidity(ctx, server.URL, false).NotAfter; !got.Equal(want) {
 			t.Errorf("%s: the certificate ends %v, seen was %v", name, want, got)
 		}
 		for _, none := range []string{"http://127.0.0.1:1", "https://127.0.0.1:1", "::", ""} {
-			if got := c.shownValidity(ctx, none, false).NotAfter; !got.IsZero() {
+			if got := c.servedValidity(ctx, none, false).NotAfter; !got.IsZero() {
 				t.Errorf("%q shows a certificate until %v", none, got)
 			}
 		}

@@ -194,7 +194,7 @@ func (e *examination) checkNetwork() (all []Finding) {
 			fmt.Sprintf("open %s and %s between their hosts, in both directions; `journalctl -u kvd` says if certificates are refused", strings.Join(p[0].GetPeerURLs(), ","), strings.Join(p[1].GetPeerURLs(), ",")),
 		})
 	}
-	if told := e.those(func(m *Member) bool { return m.metrics != nil }); len(all) == 0 && len(told) > 1 {
+	if told := e.filter(func(m *Member) bool { return m.metrics != nil }); len(all) == 0 && len(told) > 1 {
 		all = append(all, Finding{Fine, "", fmt.Sprintf("%d members reach each other", len(told)), ""})
 	}
 	return all
@@ -246,7 +246,7 @@ func (e *examination) checkLatency() (all []Finding) {
 }
 
 func (e *examination) checkClocks() (all []Finding) {
-	told := e.those(func(m *Member) bool { return m.metrics != nil })
+	told := e.filter(func(m *Member) bool { return m.metrics != nil })
 	for _, m := range told {
 		if off := m.metrics.clockAhead; off.Abs() > clockTolerance {
 			direction := "ahead of"

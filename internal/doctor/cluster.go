@@ -39,7 +39,7 @@ type Member struct {
 	PeerCertificate   Validity // the same for the other members
 
 	position position
-	metrics  *metrics // nil: it does not tell
+	metrics  *metrics // nil: unavailable
 }
 
 // position says that a member had a revision at some entry between two of its log. Status
@@ -108,12 +108,12 @@ func (m *Member) CertificateEnd() time.Time {
 	return end
 }
 
-func (v *Cluster) up() []*Member { return v.those((*Member).Up) }
+func (v *Cluster) up() []*Member { return v.filter((*Member).Up) }
 
 // Signers returns the members that answer and can sign the cluster's certificates.
-func (v *Cluster) Signers() []*Member { return v.those((*Member).Signs) }
+func (v *Cluster) Signers() []*Member { return v.filter((*Member).Signs) }
 
-func (v *Cluster) those(are func(*Member) bool) []*Member {
+func (v *Cluster) filter(are func(*Member) bool) []*Member {
 	return slices.DeleteFunc(slices.Clone(v.Members), func(m *Member) bool { return !are(m) })
 }
 
@@ -173,7 +173,7 @@ func (v *Cluster) Backups() []Backup {
 
 // lastFault returns the newest fault that any member has found at a target, when it led.
 func (v *Cluster) lastFault(target string) (kind string, found time.Time) {
-	for _, m := range v.those(func(m *Member) bool { return m.metrics != nil }) {
+	for _, m := range v.filter(func(m *Member) bool { return m.metrics != nil }) {
 		for _, b := range m.metrics.backups {
 			if b.Target == target && b.lastFound.After(found) {
 				kind, found = b.lastFault, b.lastFound

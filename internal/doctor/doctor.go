@@ -2,7 +2,7 @@
 // is, and Examine says what is wrong and what to do about it. The members may be kvd or etcd.
 //
 // It changes nothing and has no rights but those of the Client that it is given. Its texts
-// hold names that others have chosen: who shows them escapes them.
+// hold names that others have chosen: escape them for display.
 package doctor
 
 import (
@@ -23,7 +23,7 @@ import (
 type Client struct {
 	Endpoints []string      // where to begin; the other members are found through them
 	Timeout   time.Duration // for one round of questions
-	Named     bool          // the client has said who it is
+	Named     bool          // the client has credentials
 
 	// Dial returns a client for endpoints, which the caller closes.
 	Dial func(endpoints ...string) (*clientv3.Client, error)
@@ -33,7 +33,7 @@ type Client struct {
 	// would try until its time is over, and not say why.
 	Reach func(ctx context.Context, endpoint string) error
 	// TLS, if set, returns the certificate to show at a URL for clients or for peers: a
-	// member logs whom it refuses.
+	// member logs refused handshakes.
 	TLS func(url string, peer bool) *tls.Config
 	// AskPeer, if set, sends a request to a port for peers as a member would.
 	AskPeer func(url string, r *http.Request) (*http.Response, error)
@@ -50,7 +50,7 @@ const (
 	Problem Severity = "problem"
 )
 
-// Finding is one thing that was looked at. All but Fine ones have a remedy.
+// Finding is a result of a check. All but Fine ones have a remedy.
 type Finding struct {
 	Severity Severity `json:"severity"`
 	Check    string   `json:"check"`
@@ -71,7 +71,7 @@ func (f Finding) Commands() (all []string) {
 // PlainRemedy returns the remedy without the marks around its commands.
 func (f Finding) PlainRemedy() string { return strings.ReplaceAll(f.Remedy, "`", "") }
 
-// Options say what Examine looks at besides the survey.
+// Options select what Examine checks besides the survey.
 type Options struct {
 	Hashes          bool   // compare the members' data, for which each reads all of it
 	CertificateFile string // the client's own certificate, if it has one
@@ -90,7 +90,7 @@ type examination struct {
 // Examine asks the members of a surveyed cluster what the checks need, and runs them.
 func Examine(ctx context.Context, c *Client, v *Cluster, o Options) []Finding {
 	e := examination{Cluster: v, named: c.Named}
-	e.reads = askEach(v, func(m *Member) readTime { return timeRead(ctx, c, m) })
+	e.reads = queryMembers(v, func(m *Member) readTime { return timeRead(ctx, c, m) })
 	if o.Hashes {
 		e.hashes = hashMembers(ctx, c, v)
 	}
@@ -133,20 +133,20 @@ func (e *examination) diagnose() (all []Finding) {
 	return all
 }
 
-// askEach asks all members that are up at once, and returns the answers by their IDs.
-func askEach[T any](v *Cluster, ask func(*Member) T) map[uint64]T {
+// queryMembers asks all members that are up at once, and returns the answers by their IDs.
+func queryMembers[T any](v *Cluster, query func(*Member) T) map[uint64]T {
 	var mu sync.Mutex
-	var asking sync.WaitGroup
+	var queries sync.WaitGroup
 	all := map[uint64]T{}
 	for _, m := range v.up() {
-		asking.Go(func() {
-			answer := ask(m)
+		queries.Go(func() {
+			answer := query(m)
 			mu.Lock()
 			defer mu.Unlock()
 			all[m.GetID()] = answer
 		})
 	}
-	asking.Wait()
+	queries.Wait()
 	return all
 }
 

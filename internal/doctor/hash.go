@@ -27,7 +27,7 @@ func hashMembers(ctx context.Context, c *Client, v *Cluster) map[uint64]memberHa
 	}
 	ctx, cancel := context.WithTimeout(ctx, 6*c.Timeout) // a large store takes its time
 	defer cancel()
-	return askEach(v, func(m *Member) memberHash {
+	return queryMembers(v, func(m *Member) memberHash {
 		h := c.hash(ctx, m.Endpoint, oldest)
 		if urls := m.GetPeerURLs(); IsPermission(h.err) && c.AskPeer != nil && len(urls) > 0 {
 			if asked := c.hashAsPeer(ctx, urls[0], v.ID, oldest); asked.err == nil {
@@ -49,7 +49,7 @@ func (c *Client) hash(ctx context.Context, endpoint string, revision int64) memb
 }
 
 // hashAsPeer asks at the port for members, as they do to compare their data. With authentication on,
-// a client needs the role root for it; who may read this host's certificate does not.
+// a client needs the role root for it; this host's certificate does not.
 func (c *Client) hashAsPeer(ctx context.Context, url string, cluster uint64, revision int64) (h memberHash) {
 	question, err := json.Marshal(&pb.HashKVRequest{Revision: revision})
 	if err != nil {

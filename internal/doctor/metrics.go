@@ -56,8 +56,8 @@ func (c *Client) metrics(ctx context.Context, endpoint string) (*metrics, error)
 // its own certificates. It costs one request, where Survey waits for members that are down.
 func (c *Client) SignsCertificates(ctx context.Context) bool {
 	for _, endpoint := range c.Endpoints {
-		asking, cancel := context.WithTimeout(ctx, c.Timeout)
-		m, err := c.metrics(asking, endpoint)
+		queries, cancel := context.WithTimeout(ctx, c.Timeout)
+		m, err := c.metrics(queries, endpoint)
 		cancel()
 		if err == nil {
 			return m.hasAuthority
@@ -77,7 +77,7 @@ func readMetrics(page io.Reader) (*metrics, error) {
 		}
 		switch s.name {
 		case "etcd_server_id":
-			m.serverID, _ = strconv.ParseUint(s.labels["server_id"], 16, 64) // else it is nobody's
+			m.serverID, _ = strconv.ParseUint(s.labels["server_id"], 16, 64) // 0 is no member
 		case "process_start_time_seconds":
 			m.started = timeOf(s.value)
 		case "kvd_build_info":

@@ -17,8 +17,8 @@ import (
 // A member that has just started connects to the others within moments, so a missing
 // connection is asked for again.
 const (
-	connectPatience = 3 * time.Second
-	connectPoll     = 200 * time.Millisecond
+	connectTimeout = 3 * time.Second
+	connectPoll    = 200 * time.Millisecond
 )
 
 // Survey asks for the member list and then every member, at every address that it advertises
@@ -29,7 +29,7 @@ func Survey(ctx context.Context, c *Client) (*Cluster, error) {
 	if err != nil || len(v.Outsiders) == 0 {
 		return v, err
 	}
-	// Chance chose whom the first questions went to.
+	// The first requests went to a random endpoint.
 	for _, a := range answers {
 		if a.members != nil && slices.Contains(c.Endpoints, a.endpoint) {
 			v, _, err = survey(ctx, c, []string{a.endpoint})
@@ -63,32 +63,32 @@ func survey(ctx context.Context, c *Client, sources []string) (*Cluster, []endpo
 	})
 	asked, cancel := context.WithTimeout(ctx, c.Timeout)
 	defer cancel()
-	var asking sync.WaitGroup
-	asking.Go(func() {
+	var queries sync.WaitGroup
+	queries.Go(func() {
 		resp, err := client.AlarmList(asked)
 		v.Alarms, v.AlarmsErr = (*pb.AlarmResponse)(resp).GetAlarms(), err
 	})
-	asking.Go(func() {
+	queries.Go(func() {
 		resp, err := client.AuthStatus(asked)
 		v.Auth, v.AuthErr = (*pb.AuthStatusResponse)(resp), err
 	})
-	answers := askEndpoints(asked, c, endpoints)
+	answers := queryEndpoints(asked, c, endpoints)
 	v.assign(answers, c.Endpoints, list.Header.GetMemberId())
 
 	// One that does not answer has taken all of that time.
-	looked, cancel := context.WithTimeout(ctx, c.Timeout)
+	probeCtx, cancel := context.WithTimeout(ctx, c.Timeout)
 	defer cancel()
 	for _, m := range v.Members {
 		if errors.Is(m.Err, context.DeadlineExceeded) {
 			continue // and would take all of this one, too
 		}
-		asking.Go(func() { m.ClientCertificate = c.shownValidity(looked, m.Endpoint, false) })
+		queries.Go(func() { m.ClientCertificate = c.servedValidity(probeCtx, m.Endpoint, false) })
 		if urls := m.GetPeerURLs(); len(urls) > 0 {
-			asking.Go(func() { m.PeerCertificate = c.shownValidity(looked, urls[0], true) })
+			queries.Go(func() { m.PeerCertificate = c.servedValidity(probeCtx, urls[0], true) })
 		}
 	}
-	v.awaitConnections(looked, c)
-	asking.Wait()
+	v.awaitConnections(probeCtx, c)
+	queries.Wait()
 	v.At = time.Now()
 	return v, answers, nil
 }
@@ -99,42 +99,42 @@ type endpointAnswer struct {
 	status   *pb.StatusResponse // nil: err says why
 	err      error
 	position position
-	members  []*pb.Member // as it knows them; a learner does not tell
+	members  []*pb.Member // as it knows them; nil for a learner
 	metrics  *metrics
 }
 
-// askEndpoints asks all endpoints at once, each of them once, and keeps their order.
-func askEndpoints(ctx context.Context, c *Client, endpoints []string) (answers []endpointAnswer) {
+// queryEndpoints asks all endpoints at once, each of them once, and keeps their order.
+func queryEndpoints(ctx context.Context, c *Client, endpoints []string) (answers []endpointAnswer) {
 	for i, e := range endpoints {
 		if slices.Index(endpoints, e) == i {
 			answers = append(answers, endpointAnswer{endpoint: e})
 		}
 	}
-	var asking sync.WaitGroup
+	var queries sync.WaitGroup
 	for i := range answers {
-		asking.Go(func() { answers[i].ask(ctx, c) })
+		queries.Go(func() { answers[i].query(ctx, c) })
 	}
-	asking.Wait()
+	queries.Wait()
 	return answers
 }
 
-func (a *endpointAnswer) ask(ctx context.Context, c *Client) {
+func (a *endpointAnswer) query(ctx context.Context, c *Client) {
 	if c.Reach != nil {
 		if a.err = c.Reach(ctx, a.endpoint); a.err != nil {
 			return
 		}
 	}
-	var asking sync.WaitGroup
+	var queries sync.WaitGroup
 	var pageErr error
-	asking.Go(func() { a.metrics, pageErr = c.metrics(ctx, a.endpoint) })
-	a.err = a.askStatus(ctx, c)
-	asking.Wait()
+	queries.Go(func() { a.metrics, pageErr = c.metrics(ctx, a.endpoint) })
+	a.err = a.queryStatus(ctx, c)
+	queries.Wait()
 	if errors.Is(a.err, context.DeadlineExceeded) && isTLSAlert(pageErr) {
 		a.err = pageErr // which gRPC keeps to itself
 	}
 }
 
-func (a *endpointAnswer) askStatus(ctx context.Context, c *Client) error {
+func (a *endpointAnswer) queryStatus(ctx context.Context, c *Client) error {
 	client, err := c.Dial(a.endpoint)
 	if err != nil {
 		return err
@@ -229,9 +229,9 @@ func (m *Member) choose(answers []endpointAnswer) {
 }
 
 // awaitConnections reads the metrics of members that miss another one again, until they do
-// not or patience ends.
+// not or connectTimeout has passed.
 func (v *Cluster) awaitConnections(ctx context.Context, c *Client) {
-	ctx, cancel := context.WithTimeout(ctx, connectPatience)
+	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
 	for len(v.Disconnected()) > 0 {
 		select {
@@ -239,7 +239,7 @@ func (v *Cluster) awaitConnections(ctx context.Context, c *Client) {
 			return
 		case <-time.After(connectPoll):
 		}
-		fresh := askEach(v, func(m *Member) *metrics {
+		fresh := queryMembers(v, func(m *Member) *metrics {
 			read, _ := c.metrics(ctx, m.Endpoint) // without them, those from before stay
 			return read
 		})

@@ -22,7 +22,7 @@ const barWidth = 24
 // Bar shows on a terminal how far long work has come, and redraws itself until Clear.
 // Nothing else may write to the terminal meanwhile. The zero Bar shows nothing.
 type Bar struct {
-	to    io.Writer // nil: nobody looks
+	to    io.Writer // nil: nothing is drawn
 	label string
 	total int64 // 0: not known
 	unit  *Unit // nil: the work reports nothing until it is done

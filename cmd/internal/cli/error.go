@@ -23,7 +23,7 @@ const (
 // Error is an error with the exit code that it ends the process with.
 type Error struct {
 	Code int
-	Err  error  // nil: everything is told already
+	Err  error  // nil: it has been printed already
 	Hint string // what to do next; shown to people only
 }
 

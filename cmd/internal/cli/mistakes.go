@@ -16,7 +16,7 @@ import (
 func unknownCommand(root *cobra.Command, args []string) (group *cobra.Command, err error) {
 	group, rest, err := root.Find(args)
 	if err != nil || group == root || group.Runnable() {
-		return nil, nil // cobra tells
+		return nil, nil // cobra reports it
 	}
 	group.FParseErrWhitelist.UnknownFlags = true // they belong to what is not there
 	err = group.ParseFlags(rest)

@@ -17,7 +17,7 @@ type Streams struct {
 	Terminal  bool // Errs is a person's
 }
 
-// Execute runs the command of root that args name. It reports false, and has told why,
+// Execute runs the command of root that args name. It reports false, and has printed why,
 // if they could not be read. That takes a few lines, so that the reason stays on the screen.
 func Execute(root *cobra.Command, args []string, s Streams) bool {
 	root.SetArgs(args)
