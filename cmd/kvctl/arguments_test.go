@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/testkit"
 )
 
 // leaves calls f for every command that does something, with the words that name it.
@@ -19,9 +20,7 @@ func leaves(t *testing.T, f func(cmd *cobra.Command, path []string)) {
 	for _, name := range commands(root) {
 		path := strings.Fields(name)
 		cmd, _, err := root.Find(path)
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		f(cmd, path)
 	}
 }
@@ -45,7 +44,7 @@ func TestNoCommandIgnoresAnArgument(t *testing.T) {
 		}
 		r := runHere(t, talk{}, append(withArguments(cmd, path), "extra", "--endpoints", a.addr))
 		refused := r.code == cli.ExitBadArgs || cmd.Args != nil && r.code == cli.ExitError
-		if asked := a.take(); !refused || len(asked) > 0 || r.out != "" {
+		if asked := a.takeCalls(); !refused || len(asked) > 0 || r.out != "" {
 			t.Errorf("%s with an argument too many asks %q: %+v", path, asked, r)
 		}
 	})

@@ -3,7 +3,6 @@ package main
 import (
 	"context"
 	"fmt"
-	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -12,7 +11,9 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-	"google.golang.org/grpc"
+
+	"kvd/internal/testkit"
+	"kvd/internal/testkit/fakeetcd"
 )
 
 // nobody is an address at which nothing listens.
@@ -23,14 +24,9 @@ const nobody = "127.0.0.1:1"
 func backup(t *testing.T, dir, endpoint string) (said string, err error) {
 	t.Helper()
 	bin := t.TempDir()
-	self, err := os.Executable()
-	if err != nil {
-		t.Fatal(err)
-	}
+	self := testkit.Value(os.Executable())(t)
 	for name, text := range map[string]string{"kvctl": fmt.Sprintf("%s=1 exec %s \"$@\"", asKvctl, self), "kvd": "exit 0"} {
-		if err := os.WriteFile(filepath.Join(bin, name), []byte("#!/bin/sh\n"+text+"\n"), 0o755); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, os.WriteFile(filepath.Join(bin, name), []byte("#!/bin/sh\n"+text+"\n"), 0o755))
 	}
 	limit := "1m" // the machine may be busy
 	if endpoint == nobody {
@@ -65,24 +61,14 @@ func TestABackupIsTakenWhenTheQuotaIsFull(t *testing.T) {
 }
 
 // wantsUser is a member with authentication on, asked by somebody whom it does not know.
-type wantsUser struct {
-	pb.UnimplementedMaintenanceServer
-}
+type wantsUser struct{ fakeetcd.Unimplemented }
 
 func (wantsUser) Status(context.Context, *pb.StatusRequest) (*pb.StatusResponse, error) {
 	return nil, rpctypes.ErrGRPCUserEmpty
 }
 
 func TestABackupWithoutAUserDoesNotBlameTheMember(t *testing.T) {
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	server := grpc.NewServer()
-	pb.RegisterMaintenanceServer(server, wantsUser{})
-	go server.Serve(l)
-	defer server.Stop()
-	said, err := backup(t, t.TempDir(), l.Addr().String())
+	said, err := backup(t, t.TempDir(), fakeetcd.Start(t, wantsUser{}).Addr)
 	if err == nil || !strings.Contains(said, `=root" to system-users`) || strings.Contains(said, "does not answer") {
 		t.Errorf("%v\n%s", err, said)
 	}

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/grpclog"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/testkit"
 )
 
 // atMember runs a command on a host whose member answers its local socket with a status and
@@ -21,10 +22,7 @@ func atMember(t *testing.T, status int, text string, args ...string) (code int, 
 	t.Helper()
 	dir := t.TempDir()
 	if status != 0 {
-		l, err := net.Listen("unix", filepath.Join(dir, localSocket))
-		if err != nil {
-			t.Fatal(err)
-		}
+		l := testkit.Value(net.Listen("unix", filepath.Join(dir, localSocket)))(t)
 		server := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 			body, _ := io.ReadAll(r.Body) // what is missing shows
 			asked = r.Method + " " + r.URL.Path + " " + string(body)
@@ -96,7 +94,7 @@ func TestCertificatesAreRevokedAndShown(t *testing.T) {
 	}
 }
 
-func TestNobodyIsMadeAUserWhereThereIsNoCertificate(t *testing.T) {
+func TestNoUserIsCreatedWithoutACertificate(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "pki")
 	code, said, asked := atMember(t, 404, "", "client-certificate", "app", "--dir="+dir)
 	if code != cli.ExitError || !strings.Contains(said, "this host does not hold the cluster's authority") || !strings.HasPrefix(asked, "GET /kvd/cluster/authority ") {

@@ -4,13 +4,13 @@ import (
 	"errors"
 	"strings"
 	"testing"
-	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/testkit"
 )
 
 // step is one or more command lines for both programs. {kv}, {lease}, {all},
@@ -60,10 +60,7 @@ func run(lines ...string) (steps []step) {
 
 func grant(id int64) step {
 	return step{prepare: func(t *testing.T, c *clientv3.Client) {
-		_, err := pb.NewLeaseClient(c.ActiveConnection()).LeaseGrant(t.Context(), &pb.LeaseGrantRequest{ID: id, TTL: 10000})
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Value(pb.NewLeaseClient(c.ActiveConnection()).LeaseGrant(t.Context(), &pb.LeaseGrantRequest{ID: id, TTL: 10000}))(t)
 	}}
 }
 
@@ -121,17 +118,10 @@ func formatsScript() []step {
 		"downgrade enable 3.6 -w table",
 	), step{prepare: func(t *testing.T, c *clientv3.Client) {
 		_, _ = c.Downgrade(t.Context(), clientv3.DowngradeCancel, "") // not where kvctl did nothing
-		for {                                                         // where it has begun, the cluster's version takes a while to come back
+		testkit.Eventually(t, "the cluster's version is back", func() bool {
 			_, err := c.Downgrade(t.Context(), clientv3.DowngradeValidate, "3.6")
-			if !errors.Is(err, rpctypes.ErrInvalidDowngradeTargetVersion) {
-				return
-			}
-			select {
-			case <-time.After(50 * time.Millisecond):
-			case <-t.Context().Done():
-				t.Fatal(err)
-			}
-		}
+			return !errors.Is(err, rpctypes.ErrInvalidDowngradeTargetVersion)
+		})
 	}}, step{line: "downgrade enable 3.6 -w fields"})...)
 }
 
@@ -139,10 +129,7 @@ func formatsScript() []step {
 // is empty. No two have one URL: in one second they would have the same ID.
 func oneOther(url string) step {
 	return step{prepare: func(t *testing.T, c *clientv3.Client) {
-		list, err := c.MemberList(t.Context())
-		if err != nil {
-			t.Fatal(err)
-		}
+		list := testkit.Value(c.MemberList(t.Context()))(t)
 		for _, m := range list.Members {
 			if m.GetName() == "" {
 				if _, err := c.MemberRemove(t.Context(), m.GetID()); err != nil {
@@ -316,9 +303,7 @@ func memberScript() []step {
 			_, err := pb.NewMaintenanceClient(c.ActiveConnection()).Alarm(t.Context(), &pb.AlarmRequest{
 				Action: pb.AlarmRequest_ACTIVATE, MemberID: 0x58a88bf978398f80, Alarm: pb.AlarmType_NOSPACE,
 			})
-			if err != nil {
-				t.Fatal(err)
-			}
+			testkit.Must(t, err)
 		}},
 		{line: "alarm list", etcdOnly: true, hide: []string{` +`}},
 		{line: "alarm list -w json", etcdOnly: true},

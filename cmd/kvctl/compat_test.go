@@ -1,7 +1,6 @@
 package main
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -20,8 +19,8 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 
-	"kvd/internal/freeport"
 	"kvd/internal/invariant"
+	"kvd/internal/testkit"
 )
 
 // serversAnswerIn bounds a start and a command: forty servers share the machine.
@@ -33,14 +32,12 @@ const serversAnswerIn = 5 * time.Minute
 // alike: alone in their clusters, and with the same identities, as they claim
 // the same peer address.
 func TestEqualsEtcdctl(t *testing.T) {
+	t.Parallel()
 	etcd, etcdctl := os.Getenv("KVD_TEST_ETCD"), os.Getenv("KVD_TEST_ETCDCTL")
 	if etcd == "" || etcdctl == "" {
 		t.Skip("KVD_TEST_ETCD and KVD_TEST_ETCDCTL do not name an etcd and an etcdctl 3.7.4 to compare with")
 	}
-	self, err := os.Executable()
-	if err != nil {
-		t.Fatal(err)
-	}
+	self := testkit.Value(os.Executable())(t)
 	kvd := filepath.Join(t.TempDir(), "kvd")
 	words := []string{"build", "-ldflags=-s -w", "-o", kvd}
 	if invariant.On { // its packages are compiled so for the unit tests
@@ -98,7 +95,7 @@ func TestEqualsEtcdctl(t *testing.T) {
 func compareTwins(t *testing.T, all []*twin, line string, s step) (differ []string) {
 	t.Helper()
 	type end struct {
-		told
+		result
 		files []string
 		err   error
 	}
@@ -112,7 +109,7 @@ func compareTwins(t *testing.T, all []*twin, line string, s step) (differ []stri
 		if s.shared && !w.kvd { // one member for both, for what differs between twins
 			m = all[0].member
 		}
-		running.Go(func() { ends[i].told, ends[i].files, ends[i].err = w.run(t, m, line, s) })
+		running.Go(func() { ends[i].result, ends[i].files, ends[i].err = w.run(t, m, line, s) })
 	}
 	running.Wait()
 	for i, w := range all {
@@ -128,7 +125,7 @@ func compareTwins(t *testing.T, all []*twin, line string, s step) (differ []stri
 				*text = anyNumber.ReplaceAllString(*text, "N")
 			}
 		}
-		if want.told != got.told {
+		if want.result != got.result {
 			differ = append(differ, fmt.Sprintf("%s (environment %q, input %q)\n--- %s: exit %d\n%s%s--- %s: exit %d\n%s%s",
 				line, s.env, s.input, all[0].name, want.code, want.out, want.errs, w.name, got.code, got.out, got.errs))
 		}
@@ -174,27 +171,27 @@ func (m *member) other(ctx context.Context) (string, error) {
 
 // run gives line to the program and returns what it said, without what no two
 // runs share, and the files it left.
-func (w *twin) run(t *testing.T, m *member, line string, s step) (told, []string, error) {
+func (w *twin) run(t *testing.T, m *member, line string, s step) (result, []string, error) {
 	ctx, cancel := context.WithTimeout(t.Context(), serversAnswerIn)
 	defer cancel()
 	var other string
 	if strings.Contains(line, "{other}") {
 		var err error
 		if other, err = m.other(ctx); err != nil {
-			return told{}, nil, err
+			return result{}, nil, err
 		}
 	}
 	words, err := splitWords(strings.ReplaceAll(line, "{other}", other))
 	if err != nil {
-		return told{}, nil, err
+		return result{}, nil, err
 	}
 	environ := w.environ(m, line, s)
-	var ran told
+	var ran result
 	var files []string
 	if w.env != nil && s.until == "" && !strings.Contains(line, "snapshot") { // it leaves no file where it runs
 		ran = runWith(environ, s.input, words)
 	} else if ran, files, err = w.start(ctx, t.TempDir(), environ, words, s); err != nil {
-		return told{}, nil, err
+		return result{}, nil, err
 	}
 	hide := func(text string) string {
 		text = strings.ReplaceAll(text, m.addr, "MEMBER")
@@ -213,7 +210,7 @@ func (w *twin) run(t *testing.T, m *member, line string, s step) (told, []string
 		}
 		return steady(text)
 	}
-	return told{hide(ran.out), hide(ourNames.Replace(plainErrors(ran.errs))), ran.code}, files, nil
+	return result{hide(ran.out), hide(ourNames.Replace(plainErrors(ran.errs))), ran.code}, files, nil
 }
 
 // environ is what the program finds in its environment.
@@ -235,18 +232,18 @@ func (w *twin) environ(m *member, line string, s step) []string {
 }
 
 // start runs the program as a process in dir, and tells which files it left there.
-func (w *twin) start(ctx context.Context, dir string, environ, words []string, s step) (told, []string, error) {
+func (w *twin) start(ctx context.Context, dir string, environ, words []string, s step) (result, []string, error) {
 	cmd := exec.CommandContext(ctx, w.binary, words...)
 	cmd.Dir = dir
 	cmd.Env = slices.Concat(environ, w.env, quickStart())
-	var out, errs watched
+	var out, errs testkit.Log
 	cmd.Stdout, cmd.Stderr = &out, &errs
 	stdin, err := cmd.StdinPipe()
 	if err != nil {
-		return told{}, nil, err
+		return result{}, nil, err
 	}
 	if err := cmd.Start(); err != nil {
-		return told{}, nil, err
+		return result{}, nil, err
 	}
 	if s.until == "" {
 		_, _ = io.WriteString(stdin, s.input) // it may have exited without reading
@@ -255,7 +252,7 @@ func (w *twin) start(ctx context.Context, dir string, environ, words []string, s
 		for l := range strings.Lines(s.input) {
 			word, isWait := strings.CutPrefix(l, "wait ")
 			if isWait {
-				err = out.wait(strings.TrimSuffix(word, "\n"))
+				err = awaitOutput(&out, strings.TrimSuffix(word, "\n"))
 			} else {
 				_, err = io.WriteString(stdin, l)
 			}
@@ -264,98 +261,61 @@ func (w *twin) start(ctx context.Context, dir string, environ, words []string, s
 			}
 		}
 		if err == nil {
-			err = out.wait(s.until)
+			err = awaitOutput(&out, s.until)
 		}
 		_ = cmd.Process.Kill() // it may have ended
 		if err != nil {
 			_ = cmd.Wait() // it was killed
-			return told{}, nil, fmt.Errorf("%w\n%s", err, &errs)
+			return result{}, nil, fmt.Errorf("%w\n%s", err, &errs)
 		}
 	}
 	err = cmd.Wait()
 	var exit *exec.ExitError
 	if err != nil && !errors.As(err, &exit) {
-		return told{}, nil, err
+		return result{}, nil, err
 	}
 	files, err := filepath.Glob(filepath.Join(cmd.Dir, "*"))
 	if err != nil {
-		return told{}, nil, err
+		return result{}, nil, err
 	}
 	for i, f := range files {
 		info, err := os.Stat(f)
 		if err != nil {
-			return told{}, nil, err
+			return result{}, nil, err
 		}
 		files[i] = fmt.Sprintf("%s %v", filepath.Base(f), info.Mode())
 	}
-	return told{out.String(), errs.String(), cmd.ProcessState.ExitCode()}, files, nil
+	return result{out.String(), errs.String(), cmd.ProcessState.ExitCode()}, files, nil
 }
 
-// watched is output that can be waited for.
-type watched struct {
-	mu      sync.Mutex
-	text    bytes.Buffer
-	changed chan struct{}
-}
-
-func (w *watched) Write(b []byte) (int, error) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	if w.changed != nil {
-		close(w.changed)
-		w.changed = nil
-	}
-	return w.text.Write(b)
-}
-
-func (w *watched) String() string {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	return w.text.String()
-}
-
-func (w *watched) wait(word string) error {
-	for deadline := time.After(serversAnswerIn); ; {
-		w.mu.Lock()
-		if strings.Contains(w.text.String(), word) {
-			w.mu.Unlock()
-			return nil
+// awaitOutput waits until an output contains a text, which may have several lines.
+func awaitOutput(out *testkit.Log, text string) error {
+	return testkit.RetryFor(serversAnswerIn, func(context.Context) error {
+		if !strings.Contains(out.String(), text) {
+			return fmt.Errorf("no %q in the output:\n%s", text, out)
 		}
-		if w.changed == nil {
-			w.changed = make(chan struct{})
-		}
-		changed := w.changed
-		w.mu.Unlock()
-		select {
-		case <-changed:
-		case <-deadline:
-			return fmt.Errorf("no %q in the output:\n%s", word, w)
-		}
-	}
+		return nil
+	})
 }
 
 // startServer runs an etcd, or a kvd, on free ports until the test ends.
 func startServer(t *testing.T, binary string, flags ...string) *member {
 	t.Helper()
 	dir := t.TempDir()
-	m := &member{addr: freeport.Address(t)}
+	m := &member{addr: testkit.FreeAddress(t)}
 	logs, err := os.Create(filepath.Join(dir, "log"))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	const claimed = "http://127.0.0.1:1" // the identities are made of it; nobody dials it
 	cmd := exec.Command(binary, append(flags,
 		"--name=default", "--data-dir="+filepath.Join(dir, "data"),
 		"--listen-client-urls=http://"+m.addr, "--advertise-client-urls=http://"+m.addr,
-		"--listen-peer-urls=http://"+freeport.Address(t), "--initial-advertise-peer-urls="+claimed,
-		"--initial-cluster=default="+claimed, "--bcrypt-cost=4",
+		"--listen-peer-urls=http://"+testkit.FreeAddress(t), "--initial-advertise-peer-urls="+claimed,
+		"--initial-cluster=default="+claimed, "--bcrypt-cost=4", "--unsafe-no-fsync",
 	)...)
 	// Nothing that configures a server. On one processor it takes less CPU.
 	cmd.Env = []string{"PATH=" + os.Getenv("PATH"), "HOME=" + dir, "GOMAXPROCS=1"}
 	cmd.Stdout, cmd.Stderr = logs, logs
-	if err := cmd.Start(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, cmd.Start())
 	t.Cleanup(func() {
 		_ = cmd.Process.Kill() // it may have ended
 		_ = cmd.Wait()
@@ -365,21 +325,14 @@ func startServer(t *testing.T, binary string, flags ...string) *member {
 		}
 	})
 	m.client, err = clientv3.New(clientv3.Config{Endpoints: []string{m.addr}, Logger: zap.NewNop()})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	t.Cleanup(func() { m.client.Close() })
-	ctx, cancel := context.WithTimeout(t.Context(), serversAnswerIn)
-	defer cancel()
-	for { // until its first own entries are in the log
+	testkit.Must(t, testkit.RetryFor(serversAnswerIn, func(ctx context.Context) error {
 		status, err := m.client.Status(ctx, m.addr)
-		if err == nil && status.StorageVersion != "" && strings.HasPrefix(status.Version, status.StorageVersion[:3]) {
-			return m
+		if err == nil && (status.StorageVersion == "" || !strings.HasPrefix(status.Version, status.StorageVersion[:3])) {
+			return errors.New("the server's first own entries are not in its log yet")
 		}
-		select {
-		case <-time.After(20 * time.Millisecond):
-		case <-ctx.Done():
-			t.Fatalf("the server at %s does not serve: %v", m.addr, err)
-		}
-	}
+		return err
+	}))
+	return m
 }

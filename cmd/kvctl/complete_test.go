@@ -7,9 +7,9 @@ import (
 	"testing"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"google.golang.org/grpc"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/testkit/fakeetcd"
 )
 
 // completion is what the shell is told for a command line that is not done.
@@ -27,6 +27,7 @@ func completion(t *testing.T, endpoint string, words ...string) (found []string,
 }
 
 func TestCompletionAsksTheCluster(t *testing.T) {
+	t.Parallel()
 	a, _ := newFakes(t)
 	a.keys = []string{"-flag", "a b", "config/a", "config/b", "config/sub/x", "config/sub/y", "d", "\xff/x", "\xff\xff/y"}
 	const noFiles, noSpaceEither = ":4", ":6"
@@ -72,7 +73,7 @@ func TestMembersMayBeNamed(t *testing.T) {
 	if r := runHere(t, talk{}, []string{"member", "remove", "n1", "--endpoints", a.addr}); r.code != 0 || !strings.Contains(r.out, "a11ce removed from") {
 		t.Errorf("exit %d: %s%s", r.code, r.out, r.errs)
 	}
-	if asked := a.take(); !slices.ContainsFunc(asked, func(s string) bool { return strings.Contains(s, "MemberRemove") && strings.Contains(s, "659918") }) {
+	if asked := a.takeCalls(); !slices.ContainsFunc(asked, func(s string) bool { return strings.Contains(s, "MemberRemove") && strings.Contains(s, "659918") }) {
 		t.Errorf("asked: %q", asked)
 	}
 	for _, word := range []string{"nobody", ""} {
@@ -80,7 +81,7 @@ func TestMembersMayBeNamed(t *testing.T) {
 		if r.code != cli.ExitBadArgs || !strings.Contains(r.errs, "expecting ID in Hex") {
 			t.Errorf("%q: exit %d: %s%s", word, r.code, r.out, r.errs)
 		}
-		for _, asked := range a.take() {
+		for _, asked := range a.takeCalls() {
 			if strings.Contains(asked, "MemberRemove") {
 				t.Errorf("%q: %s", word, asked)
 			}
@@ -89,10 +90,7 @@ func TestMembersMayBeNamed(t *testing.T) {
 }
 
 // oddNames is a cluster in which every name would steer a terminal, or a shell's completion.
-type oddNames struct {
-	pb.UnimplementedClusterServer
-	pb.UnimplementedAuthServer
-}
+type oddNames struct{ fakeetcd.Unimplemented }
 
 func (oddNames) all() []string {
 	return []string{"plain", "title\x1b]0;x\a", "two\nlines", "tab\tbed", "c1\u009b2J"}
@@ -115,10 +113,7 @@ func (o oddNames) RoleList(context.Context, *pb.AuthRoleListRequest) (*pb.AuthRo
 }
 
 func TestCompletionShowsNamesAsText(t *testing.T) {
-	server := grpc.NewServer()
-	pb.RegisterClusterServer(server, oddNames{})
-	pb.RegisterAuthServer(server, oddNames{})
-	odd := serveGRPC(t, server)
+	odd := fakeetcd.Start(t, oddNames{}).Addr
 	a, _ := newFakes(t)
 	a.keys = slices.Sorted(slices.Values(oddNames{}.all()))
 	for _, c := range []struct{ endpoint, command, want string }{

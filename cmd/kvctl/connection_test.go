@@ -10,7 +10,6 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
-	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -19,25 +18,21 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/testkit"
+	"kvd/internal/testkit/fakeetcd"
 )
 
 func listenOnLoopback(t *testing.T) net.Listener {
 	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+	l := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
 	t.Cleanup(func() { l.Close() })
 	return l
 }
 
-// serveGRPC runs a server until the test ends, and returns its address.
-func serveGRPC(t *testing.T, s *grpc.Server) string {
+// serveGRPC answers all calls with one handler until the test ends, and returns its address.
+func serveGRPC(t *testing.T, handle func(grpc.ServerStream) error) string {
 	t.Helper()
-	l := listenOnLoopback(t)
-	go func() { _ = s.Serve(l) }() // ends with Stop
-	t.Cleanup(s.Stop)
-	return l.Addr().String()
+	return fakeetcd.Start(t, nil, grpc.UnknownServiceHandler(func(_ any, s grpc.ServerStream) error { return handle(s) })).Addr
 }
 
 // serveHTTP1 returns the address of a port that answers as one for HTTP/1 does, like that for peers.
@@ -63,7 +58,7 @@ func serveHTTP1(t *testing.T) string {
 // serveDenials returns the address of a cluster that has authentication on, as a caller without a name meets it.
 func serveDenials(t *testing.T) string {
 	t.Helper()
-	return serveGRPC(t, grpc.NewServer(grpc.UnknownServiceHandler(func(_ any, s grpc.ServerStream) error {
+	return serveGRPC(t, func(s grpc.ServerStream) error {
 		if method, _ := grpc.MethodFromServerStream(s); !strings.HasSuffix(method, "/Watch") {
 			s.RecvMsg(&emptypb.Empty{}) // else the client may find the stream closed, and not hear why
 			return rpctypes.ErrGRPCUserEmpty
@@ -72,13 +67,15 @@ func serveDenials(t *testing.T) string {
 			s.SendMsg(&pb.WatchResponse{Header: &pb.ResponseHeader{}, WatchId: -1, Created: true, Canceled: true, CancelReason: rpctypes.ErrGRPCUserEmpty.Error()})
 		}
 		return nil
-	})))
+	})
 }
 
 func TestEveryCommandSaysWhyItReachesNoCluster(t *testing.T) {
+	t.Parallel()
 	for name, address := range map[string]string{"nothing-runs": refusing(t), "wrong-port": serveHTTP1(t), "no-rights": serveDenials(t)} {
 		t.Run(name, func(t *testing.T) {
-			checkGolden(t, goldens(t, "testdata/unreachable/"+name+".golden")[0], *update, func(t *testing.T, k talk, args []string) told {
+			t.Parallel()
+			checkGolden(t, goldens(t, "testdata/unreachable/"+name+".golden")[0], *update, func(t *testing.T, k talk, args []string) result {
 				k.env = []string{"TERMINAL=1"}
 				r := runHere(t, k, slices.Concat([]string{"--endpoints", address}, args[2:]))
 				r.errs = strings.ReplaceAll(r.errs, address, "HOST:PORT")
@@ -91,7 +88,7 @@ func TestEveryCommandSaysWhyItReachesNoCluster(t *testing.T) {
 	}
 }
 
-func TestWorkWithoutATimeLimitDoesNotWaitForNobody(t *testing.T) {
+func TestWorkWithoutATimeLimitFailsAtAnUnreachableEndpoint(t *testing.T) {
 	t.Chdir(t.TempDir())
 	for address, hint := range map[string]string{refusing(t): "Hint: nothing listens at", serveHTTP1(t): "Hint: what listens at"} {
 		for _, line := range []string{"defrag", "snapshot save s.db"} {
@@ -105,17 +102,12 @@ func TestWorkWithoutATimeLimitDoesNotWaitForNobody(t *testing.T) {
 }
 
 // startKvctl runs kvctl as a process, which ends with the test at the latest.
-func startKvctl(t *testing.T, args ...string) (cmd *exec.Cmd, out, errs *watched) {
+func startKvctl(t *testing.T, args ...string) (cmd *exec.Cmd, out, errs *testkit.Log) {
 	t.Helper()
-	self, err := os.Executable()
-	if err != nil {
-		t.Fatal(err)
-	}
-	cmd, out, errs = exec.CommandContext(t.Context(), self, args...), &watched{}, &watched{}
+	self := testkit.Value(os.Executable())(t)
+	cmd, out, errs = exec.CommandContext(t.Context(), self, args...), &testkit.Log{}, &testkit.Log{}
 	cmd.Env, cmd.Stdout, cmd.Stderr = []string{asKvctl + "=1"}, out, errs
-	if err := cmd.Start(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, cmd.Start())
 	t.Cleanup(func() { _ = cmd.Wait() }) // the test may have waited
 	return cmd, out, errs
 }
@@ -124,14 +116,14 @@ func startKvctl(t *testing.T, args ...string) (cmd *exec.Cmd, out, errs *watched
 func silent(t *testing.T) (address string, asked <-chan struct{}) {
 	t.Helper()
 	calls := make(chan struct{}, 1)
-	return serveGRPC(t, grpc.NewServer(grpc.UnknownServiceHandler(func(_ any, s grpc.ServerStream) error {
+	return serveGRPC(t, func(s grpc.ServerStream) error {
 		select {
 		case calls <- struct{}{}:
 		default:
 		}
 		<-s.Context().Done()
 		return nil
-	}))), calls
+	}), calls
 }
 
 func TestInterruptedWorkHasOneStatus(t *testing.T) {
@@ -139,14 +131,8 @@ func TestInterruptedWorkHasOneStatus(t *testing.T) {
 	for _, line := range []string{"top", "top --time=0", "status", "doctor", "snapshot save s.db"} {
 		address, asked := silent(t)
 		cmd, _, errs := startKvctl(t, append(strings.Fields(line), "--endpoints", address, "--command-timeout=5m")...)
-		select {
-		case <-asked:
-		case <-time.After(serversAnswerIn):
-			t.Fatalf("%s asks nothing: %s", line, errs)
-		}
-		if err := cmd.Process.Signal(os.Interrupt); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Receive(t, "a request of "+line, asked)
+		testkit.Must(t, cmd.Process.Signal(os.Interrupt))
 		if _ = cmd.Wait(); cmd.ProcessState.ExitCode() != cli.ExitInterrupted || !strings.HasSuffix(errs.String(), "Error: interrupted\n") {
 			t.Errorf("%s: %v: %s", line, cmd.ProcessState, errs)
 		}
@@ -163,7 +149,7 @@ func TestTopEndsWhenAMemberDoesNotAnswer(t *testing.T) {
 // stallingLease answers single renewals three times, the last time that the lease is gone. It never
 // answers on the library's stream, which is the second one.
 type stallingLease struct {
-	pb.UnimplementedLeaseServer
+	fakeetcd.Unimplemented
 	streams atomic.Int32
 }
 
@@ -182,11 +168,11 @@ func (l *stallingLease) LeaseKeepAlive(s pb.Lease_LeaseKeepAliveServer) error {
 	return s.Send(&pb.LeaseKeepAliveResponse{ID: 7})
 }
 
-func TestKeepAliveTakesNoSilenceForTheEndOfItsLease(t *testing.T) {
-	server, lease := grpc.NewServer(), &stallingLease{}
-	pb.RegisterLeaseServer(server, lease)
+func TestKeepAliveTellsATimeoutFromAnExpiredLease(t *testing.T) {
+	t.Parallel()
+	lease := &stallingLease{}
 	// The library gives up a second after the time for dialling.
-	r := runHere(t, talk{}, []string{"lease", "keep-alive", "7", "--endpoints", serveGRPC(t, server), "--dial-timeout=1ms"})
+	r := runHere(t, talk{}, []string{"lease", "keep-alive", "7", "--endpoints", fakeetcd.Start(t, lease).Addr, "--dial-timeout=1ms"})
 	if r.code != cli.ExitBadConnection || r.out != "lease 0000000000000007 expired or revoked.\n" || lease.streams.Load() < 4 {
 		t.Errorf("after %d streams: %+v", lease.streams.Load(), r)
 	}

@@ -18,6 +18,8 @@ import (
 	"unicode/utf8"
 
 	"google.golang.org/grpc/grpclog"
+
+	"kvd/internal/testkit"
 )
 
 var update = flag.Bool("update", false, "write the goldens anew; those of etcdctl by running the one that KVD_TEST_ETCDCTL names")
@@ -41,20 +43,22 @@ type talk struct {
 	text         string // the whole case
 }
 
-type told struct {
+type result struct {
 	out, errs string
 	code      int
 }
 
 func TestOutputAndRequestsEqualEtcdctls(t *testing.T) {
+	t.Parallel()
 	etcdctl := os.Getenv("KVD_TEST_ETCDCTL")
 	if *update && etcdctl == "" {
 		t.Fatal("-update needs KVD_TEST_ETCDCTL, the etcdctl 3.7.4 to ask")
 	}
 	for _, golden := range goldens(t, "testdata/etcdctl/*.golden") {
 		t.Run(filepath.Base(golden), func(t *testing.T) {
+			t.Parallel()
 			if etcdctl != "" {
-				checkGolden(t, golden, *update, func(t *testing.T, k talk, args []string) told {
+				checkGolden(t, golden, *update, func(t *testing.T, k talk, args []string) result {
 					return runProcess(t, k, args, etcdctl)
 				})
 			}
@@ -64,18 +68,18 @@ func TestOutputAndRequestsEqualEtcdctls(t *testing.T) {
 }
 
 func TestOwnBehaviour(t *testing.T) {
+	t.Parallel()
 	for _, golden := range goldens(t, "testdata/kvctl/*.golden") {
-		t.Run(filepath.Base(golden), func(t *testing.T) { checkGolden(t, golden, *update, runHere) })
+		t.Run(filepath.Base(golden), func(t *testing.T) {
+			t.Parallel()
+			checkGolden(t, golden, *update, runHere)
+		})
 	}
 }
 
 func goldens(t *testing.T, pattern string) []string {
 	t.Helper()
-	here, err := os.Getwd()
-	if err != nil {
-		t.Fatal(err)
-	}
-	files, err := filepath.Glob(filepath.Join(here, pattern))
+	files, err := filepath.Glob(pattern)
 	if err != nil || len(files) == 0 {
 		t.Fatalf("no goldens at %s (%v)", pattern, err)
 	}
@@ -84,20 +88,17 @@ func goldens(t *testing.T, pattern string) []string {
 
 // checkGolden has run hold the conversation in the file and compares, or
 // writes it.
-func checkGolden(t *testing.T, file string, write bool, run func(*testing.T, talk, []string) told) {
+func checkGolden(t *testing.T, file string, write bool, run func(*testing.T, talk, []string) result) {
 	t.Helper()
-	want, err := os.ReadFile(file)
-	if err != nil {
-		t.Fatal(err)
-	}
+	want := testkit.Value(os.ReadFile(file))(t)
 	a, b := newFakes(t)
-	t.Chdir(t.TempDir()) // for commands that write files
+	dir := t.TempDir() + "/" // for commands that write files
 	var got strings.Builder
 	for _, k := range parseTalks(string(want)) {
-		text := k.hold(t, a, b, "", run)
+		text := k.hold(t, a, b, dir, "", run)
 		for _, longer := range patience {
 			if text != k.text && slices.ContainsFunc(k.words, hurry.MatchString) {
-				text = k.hold(t, a, b, longer, run)
+				text = k.hold(t, a, b, dir, longer, run)
 			}
 		}
 		got.WriteString(text)
@@ -106,9 +107,7 @@ func checkGolden(t *testing.T, file string, write bool, run func(*testing.T, tal
 		return
 	}
 	if write {
-		if err := os.WriteFile(file, []byte(got.String()), 0o644); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, os.WriteFile(file, []byte(got.String()), 0o644))
 		return
 	}
 	t.Errorf("differs from %s:\n%s", filepath.Base(file), difference(string(want), got.String()))
@@ -121,13 +120,19 @@ var (
 	patience = []string{"1s", "10s"}
 )
 
-var namesMember = regexp.MustCompile(`^(member (remove|update|promote)|move-leader) `)
+var (
+	namesMember  = regexp.MustCompile(`^(member (remove|update|promote)|move-leader) `)
+	snapshotFile = regexp.MustCompile(`^\w\.db$`)
+)
 
 // hold has run hold one conversation with a and b and returns what came of it.
-func (k talk) hold(t *testing.T, a, b *fake, longer string, run func(*testing.T, talk, []string) told) string {
+func (k talk) hold(t *testing.T, a, b *fake, dir, longer string, run func(*testing.T, talk, []string) result) string {
 	t.Helper()
 	var args []string
 	for _, word := range k.words {
+		if snapshotFile.MatchString(word) {
+			word = dir + word
+		}
 		if longer != "" {
 			word = hurry.ReplaceAllString(word, longer)
 		}
@@ -139,11 +144,11 @@ func (k talk) hold(t *testing.T, a, b *fake, longer string, run func(*testing.T,
 		args = append([]string{"--endpoints", a.addr}, args...)
 	}
 	r := run(t, k, args)
-	asked := append(a.take(), b.take()...)
+	asked := append(a.takeCalls(), b.takeCalls()...)
 	if namesMember.MatchString(k.source) { // kvctl looks whether the ID is a name; etcdctl knows no names
 		asked = slices.DeleteFunc(asked, func(call string) bool { return strings.HasSuffix(call, ".MemberList {}") })
 	}
-	return k.format(asked, r, strings.NewReplacer(a.addr, "$A", b.addr, "$B"))
+	return k.format(asked, r, strings.NewReplacer(a.addr, "$A", b.addr, "$B", dir, ""))
 }
 
 // difference shows the first lines where two texts part.
@@ -197,7 +202,7 @@ func (k talk) stdin() string {
 	return strings.Join(k.input, "\n") + "\n"
 }
 
-func (k talk) format(asked []string, r told, places *strings.Replacer) string {
+func (k talk) format(asked []string, r result, places *strings.Replacer) string {
 	var s strings.Builder
 	put := func(mark string, lines ...string) {
 		for _, l := range lines {
@@ -284,18 +289,18 @@ func plainErrors(text string) string {
 }
 
 // runHere runs kvctl in this process.
-func runHere(_ *testing.T, k talk, args []string) told {
+func runHere(_ *testing.T, k talk, args []string) result {
 	return runWith(k.env, k.stdin(), args)
 }
 
-func runWith(environ []string, stdin string, args []string) told {
+func runWith(environ []string, stdin string, args []string) result {
 	var out, errs bytes.Buffer
 	p := &program{
 		in: strings.NewReader(stdin), out: &out, errs: &errs, environ: unhurried(environ, args),
 		terminal: slices.Contains(environ, "TERMINAL=1"), grpcLog: func(grpclog.LoggerV2) {},
 	}
 	code := p.execute(args)
-	return told{out.String(), errs.String(), code}
+	return result{out.String(), errs.String(), code}
 }
 
 // unhurried has a command wait longer for members than by default, as the machine may be busy, unless
@@ -321,7 +326,7 @@ func quickStart() []string { return []string{"GOMAXPROCS=1", "GOGC=off"} }
 
 // runProcess runs another program with the same arguments, under etcdctl's
 // names for the environment.
-func runProcess(t *testing.T, k talk, args []string, path string) told {
+func runProcess(t *testing.T, k talk, args []string, path string) result {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), serversAnswerIn)
 	defer cancel()
@@ -338,5 +343,5 @@ func runProcess(t *testing.T, k talk, args []string, path string) told {
 	if err != nil && !errors.As(err, &exit) {
 		t.Fatalf("%s %q: %v", path, args, err)
 	}
-	return told{out.String(), ourNames.Replace(errs.String()), cmd.ProcessState.ExitCode()}
+	return result{out.String(), ourNames.Replace(errs.String()), cmd.ProcessState.ExitCode()}
 }

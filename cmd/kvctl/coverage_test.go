@@ -8,6 +8,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/testkit"
 )
 
 // notCompared are commands, or what begins so, that TestEqualsEtcdctl leaves out.
@@ -62,10 +63,7 @@ func commands(c *cobra.Command) (names []string) {
 // commandIn is the command of a line and its format.
 func commandIn(t *testing.T, line string) string {
 	t.Helper()
-	words, err := splitWords(line)
-	if err != nil {
-		t.Fatal(err)
-	}
+	words := testkit.Value(splitWords(line))(t)
 	cmd, rest, err := newRootCommand(&program{}, "").Find(words)
 	if err != nil || !cmd.HasParent() {
 		return ""

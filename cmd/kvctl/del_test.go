@@ -8,7 +8,7 @@ import (
 )
 
 // With an empty variable, kvctl del --prefix "$PREFIX" deletes everything.
-func TestThereIsTimeToKeepAllKeys(t *testing.T) {
+func TestDeletingAllKeysIsDelayed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for _, c := range []struct {
 			key   string

@@ -45,12 +45,12 @@ var (
 )
 
 func (f *fake) MemberList(_ context.Context, r *pb.MemberListRequest) (*pb.MemberListResponse, error) {
-	f.ask("MemberList", r)
+	f.record("MemberList", r)
 	return &pb.MemberListResponse{Header: f.header(0), Members: f.members()}, nil
 }
 
 func (f *fake) MemberAdd(_ context.Context, r *pb.MemberAddRequest) (*pb.MemberAddResponse, error) {
-	f.ask("MemberAdd", r)
+	f.record("MemberAdd", r)
 	if err := refusals[r.PeerURLs[0]]; err != nil {
 		return nil, err
 	}
@@ -62,7 +62,7 @@ func (f *fake) MemberAdd(_ context.Context, r *pb.MemberAddRequest) (*pb.MemberA
 }
 
 func (f *fake) MemberRemove(_ context.Context, r *pb.MemberRemoveRequest) (*pb.MemberRemoveResponse, error) {
-	f.ask("MemberRemove", r)
+	f.record("MemberRemove", r)
 	if err := refusedIDs[r.ID]; err != nil {
 		return nil, err
 	}
@@ -71,7 +71,7 @@ func (f *fake) MemberRemove(_ context.Context, r *pb.MemberRemoveRequest) (*pb.M
 }
 
 func (f *fake) MemberUpdate(_ context.Context, r *pb.MemberUpdateRequest) (*pb.MemberUpdateResponse, error) {
-	f.ask("MemberUpdate", r)
+	f.record("MemberUpdate", r)
 	if err := refusals[r.PeerURLs[0]]; err != nil {
 		return nil, err
 	}
@@ -88,7 +88,7 @@ func (f *fake) MemberUpdate(_ context.Context, r *pb.MemberUpdateRequest) (*pb.M
 }
 
 func (f *fake) MemberPromote(_ context.Context, r *pb.MemberPromoteRequest) (*pb.MemberPromoteResponse, error) {
-	f.ask("MemberPromote", r)
+	f.record("MemberPromote", r)
 	if err := refusedIDs[r.ID]; err != nil {
 		return nil, err
 	}
@@ -100,7 +100,7 @@ func (f *fake) MemberPromote(_ context.Context, r *pb.MemberPromoteRequest) (*pb
 }
 
 func (f *fake) Downgrade(_ context.Context, r *pb.DowngradeRequest) (*pb.DowngradeResponse, error) {
-	f.ask("Downgrade", r)
+	f.record("Downgrade", r)
 	resp := &pb.DowngradeResponse{Header: f.header(0), Version: "3.7.0"}
 	switch {
 	case r.Action == pb.DowngradeRequest_CANCEL && f.name == "B":

@@ -7,7 +7,6 @@ import (
 	"crypto/sha256"
 	"encoding/json"
 	"fmt"
-	"net"
 	"slices"
 	"strings"
 	"sync"
@@ -17,17 +16,14 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-	"google.golang.org/grpc"
+
+	"kvd/internal/testkit/fakeetcd"
 )
 
 // fake is a member whose answers depend on the request alone. It shows what
 // kvctl asked for, and answers what no healthy cluster would.
 type fake struct {
-	pb.UnimplementedKVServer
-	pb.UnimplementedWatchServer
-	pb.UnimplementedLeaseServer
-	pb.UnimplementedMaintenanceServer
-	pb.UnimplementedClusterServer
+	fakeetcd.Unimplemented
 
 	name string // "A" leads and is well; "B" is a learner and is not
 	addr string
@@ -50,32 +46,13 @@ type fake struct {
 func newFakes(t *testing.T) (a, b *fake) {
 	t.Helper()
 	a, b = &fake{name: "A"}, &fake{name: "B"}
-	var listeners []net.Listener
-	var ends []string
-	for _, f := range []*fake{a, b} {
-		l, err := net.Listen("tcp", "127.0.0.1:0")
-		if err != nil {
-			t.Fatal(err)
-		}
-		f.addr = l.Addr().String()
-		listeners, ends = append(listeners, l), append(ends, "http://"+f.addr)
-	}
-	for i, f := range []*fake{a, b} {
-		f.ends = ends
-		l := listeners[i]
-		s := grpc.NewServer()
-		pb.RegisterKVServer(s, f)
-		pb.RegisterWatchServer(s, f)
-		pb.RegisterLeaseServer(s, f)
-		pb.RegisterMaintenanceServer(s, f)
-		pb.RegisterClusterServer(s, f)
-		go func() { _ = s.Serve(l) }() // ends with Stop
-		t.Cleanup(s.Stop)
-	}
+	a.addr, b.addr = fakeetcd.Start(t, a).Addr, fakeetcd.Start(t, b).Addr
+	a.ends = []string{"http://" + a.addr, "http://" + b.addr}
+	b.ends = a.ends
 	return a, b
 }
 
-func (f *fake) ask(method string, req any) {
+func (f *fake) record(method string, req any) {
 	text, err := json.Marshal(req)
 	if err != nil {
 		panic(err)
@@ -85,8 +62,8 @@ func (f *fake) ask(method string, req any) {
 	f.asked = append(f.asked, fmt.Sprintf("%s.%s %s", f.name, method, text))
 }
 
-// take returns what was asked since the last take.
-func (f *fake) take() []string {
+// takeCalls returns what was asked since its last call.
+func (f *fake) takeCalls() []string {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	asked := f.asked
@@ -157,12 +134,12 @@ func (f *fake) rangeAnswer(r *pb.RangeRequest) (*pb.RangeResponse, error) {
 }
 
 func (f *fake) Range(_ context.Context, r *pb.RangeRequest) (*pb.RangeResponse, error) {
-	f.ask("Range", r)
+	f.record("Range", r)
 	return f.rangeAnswer(r)
 }
 
 func (f *fake) RangeStream(r *pb.RangeRequest, s pb.KV_RangeStreamServer) error {
-	f.ask("RangeStream", r)
+	f.record("RangeStream", r)
 	resp, err := f.rangeAnswer(r)
 	if err != nil {
 		return err
@@ -189,7 +166,7 @@ func (f *fake) putAnswer(r *pb.PutRequest) (*pb.PutResponse, error) {
 }
 
 func (f *fake) Put(_ context.Context, r *pb.PutRequest) (*pb.PutResponse, error) {
-	f.ask("Put", r)
+	f.record("Put", r)
 	return f.putAnswer(r)
 }
 
@@ -206,12 +183,12 @@ func (f *fake) deleteAnswer(r *pb.DeleteRangeRequest) *pb.DeleteRangeResponse {
 }
 
 func (f *fake) DeleteRange(_ context.Context, r *pb.DeleteRangeRequest) (*pb.DeleteRangeResponse, error) {
-	f.ask("DeleteRange", r)
+	f.record("DeleteRange", r)
 	return f.deleteAnswer(r), nil
 }
 
 func (f *fake) Txn(_ context.Context, r *pb.TxnRequest) (*pb.TxnResponse, error) {
-	f.ask("Txn", plainTxn(r))
+	f.record("Txn", plainTxn(r))
 	resp := &pb.TxnResponse{Header: f.header(12), Succeeded: true}
 	ops := r.Success
 	for _, c := range r.Compare {
@@ -254,7 +231,7 @@ func plainTxn(r *pb.TxnRequest) any {
 }
 
 func (f *fake) Compact(_ context.Context, r *pb.CompactionRequest) (*pb.CompactionResponse, error) {
-	f.ask("Compact", r)
+	f.record("Compact", r)
 	if r.Revision > 1000 {
 		return nil, rpctypes.ErrGRPCFutureRev
 	}
@@ -273,7 +250,7 @@ func (f *fake) Watch(s pb.Watch_WatchServer) error {
 			continue
 		}
 		c := r.GetCreateRequest()
-		f.ask("Watch", c)
+		f.record("Watch", c)
 		put := &mvccpb.Event{Type: mvccpb.Event_PUT, Kv: pair(string(c.Key))}
 		del := &mvccpb.Event{Type: mvccpb.Event_DELETE, Kv: &mvccpb.KeyValue{Key: c.Key, ModRevision: 8}}
 		if c.PrevKv {
@@ -297,7 +274,7 @@ func (f *fake) Watch(s pb.Watch_WatchServer) error {
 }
 
 func (f *fake) LeaseGrant(_ context.Context, r *pb.LeaseGrantRequest) (*pb.LeaseGrantResponse, error) {
-	f.ask("LeaseGrant", r)
+	f.record("LeaseGrant", r)
 	if r.TTL > 9000000000 {
 		return nil, rpctypes.ErrGRPCLeaseTTLTooLarge
 	}
@@ -305,7 +282,7 @@ func (f *fake) LeaseGrant(_ context.Context, r *pb.LeaseGrantRequest) (*pb.Lease
 }
 
 func (f *fake) LeaseRevoke(_ context.Context, r *pb.LeaseRevokeRequest) (*pb.LeaseRevokeResponse, error) {
-	f.ask("LeaseRevoke", r)
+	f.record("LeaseRevoke", r)
 	if r.ID == 1 {
 		return nil, rpctypes.ErrGRPCLeaseNotFound
 	}
@@ -327,7 +304,7 @@ func (f *fake) LeaseKeepAlive(s pb.Lease_LeaseKeepAliveServer) error {
 		if r.ID == 1 || left <= 0 || r.ID == 2 && f.renewals.Add(1)%3 == 0 {
 			resp.TTL = 0
 		} else {
-			f.ask("LeaseKeepAlive", r)
+			f.record("LeaseKeepAlive", r)
 		}
 		if err := s.Send(resp); err != nil {
 			return err
@@ -336,7 +313,7 @@ func (f *fake) LeaseKeepAlive(s pb.Lease_LeaseKeepAliveServer) error {
 }
 
 func (f *fake) LeaseTimeToLive(_ context.Context, r *pb.LeaseTimeToLiveRequest) (*pb.LeaseTimeToLiveResponse, error) {
-	f.ask("LeaseTimeToLive", r)
+	f.record("LeaseTimeToLive", r)
 	resp := &pb.LeaseTimeToLiveResponse{Header: f.header(9), ID: r.ID, TTL: 41, GrantedTTL: 60}
 	if r.ID == 1 {
 		resp.TTL, resp.GrantedTTL = -1, 0
@@ -348,12 +325,12 @@ func (f *fake) LeaseTimeToLive(_ context.Context, r *pb.LeaseTimeToLiveRequest) 
 }
 
 func (f *fake) LeaseLeases(_ context.Context, r *pb.LeaseLeasesRequest) (*pb.LeaseLeasesResponse, error) {
-	f.ask("LeaseLeases", r)
+	f.record("LeaseLeases", r)
 	return &pb.LeaseLeasesResponse{Header: f.header(9), Leases: []*pb.LeaseStatus{{ID: 0x32695410dcc0ca0}, {ID: 7}}}, nil
 }
 
 func (f *fake) Status(_ context.Context, r *pb.StatusRequest) (*pb.StatusResponse, error) {
-	f.ask("Status", r)
+	f.record("Status", r)
 	resp := &pb.StatusResponse{
 		Header: f.header(9), Version: "3.7.4", StorageVersion: "3.7.0", Leader: 0xa11ce,
 		DbSize: cmp.Or(f.size, 25_000_000), DbSizeInUse: 9_000_001, DbSizeQuota: 2 << 30,
@@ -371,7 +348,7 @@ func (f *fake) Status(_ context.Context, r *pb.StatusRequest) (*pb.StatusRespons
 }
 
 func (f *fake) HashKV(_ context.Context, r *pb.HashKVRequest) (*pb.HashKVResponse, error) {
-	f.ask("HashKV", r)
+	f.record("HashKV", r)
 	if r.Revision == 1 {
 		return nil, rpctypes.ErrGRPCCompacted
 	}
@@ -379,7 +356,7 @@ func (f *fake) HashKV(_ context.Context, r *pb.HashKVRequest) (*pb.HashKVRespons
 }
 
 func (f *fake) Alarm(_ context.Context, r *pb.AlarmRequest) (*pb.AlarmResponse, error) {
-	f.ask("Alarm", r)
+	f.record("Alarm", r)
 	if f.refuses != nil {
 		return nil, f.refuses
 	}
@@ -404,7 +381,7 @@ func (f *fake) halfway() {
 }
 
 func (f *fake) Defragment(_ context.Context, r *pb.DefragmentRequest) (*pb.DefragmentResponse, error) {
-	f.ask("Defragment", r)
+	f.record("Defragment", r)
 	f.halfway()
 	if f.name == "B" {
 		return nil, rpctypes.ErrGRPCNotSupportedForLearner
@@ -413,7 +390,7 @@ func (f *fake) Defragment(_ context.Context, r *pb.DefragmentRequest) (*pb.Defra
 }
 
 func (f *fake) MoveLeader(_ context.Context, r *pb.MoveLeaderRequest) (*pb.MoveLeaderResponse, error) {
-	f.ask("MoveLeader", r)
+	f.record("MoveLeader", r)
 	if r.TargetID == 1 {
 		return nil, rpctypes.ErrGRPCBadLeaderTransferee
 	}
@@ -422,7 +399,7 @@ func (f *fake) MoveLeader(_ context.Context, r *pb.MoveLeaderRequest) (*pb.MoveL
 
 // Snapshot of A is well; that of B has a byte changed on its way.
 func (f *fake) Snapshot(r *pb.SnapshotRequest, s pb.Maintenance_SnapshotServer) error {
-	f.ask("Snapshot", r)
+	f.record("Snapshot", r)
 	database := bytes.Repeat([]byte(strings.Repeat("page", 128)), 100)
 	sum := sha256.Sum256(database)
 	if f.name == "B" {

@@ -15,7 +15,6 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -23,7 +22,7 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/cmd/internal/manual"
-	"kvd/internal/testseed"
+	"kvd/internal/testkit"
 )
 
 //go:generate go test -run ^TestTheReferenceIsCurrent$ -update .
@@ -52,37 +51,23 @@ func TestCommandsAreFoundByTheirNames(t *testing.T) {
 
 func TestTheReferenceIsCurrent(t *testing.T) {
 	const file = "../../docs/commands.md"
-	page, err := os.ReadFile(file)
-	if err != nil {
-		t.Fatal(err)
-	}
+	page := testkit.Value(os.ReadFile(file))(t)
 	var chapter strings.Builder
 	manual.Markdown(&chapter, newRootCommand(&program{}, ""), 2)
-	want, err := manual.Fill(string(page), "kvctl", chapter.String())
-	if err != nil {
-		t.Fatal(err)
-	}
+	want := testkit.Value(manual.Fill(string(page), "kvctl", chapter.String()))(t)
 	if *update {
-		if err := os.WriteFile(file, []byte(want), 0o644); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, os.WriteFile(file, []byte(want), 0o644))
 	} else if want != string(page) {
 		t.Errorf("%s is not current; run go generate ./cmd/kvctl", file)
 	}
 }
 
 func TestNothingOfTheHouseIsImported(t *testing.T) {
-	files, err := filepath.Glob("*.go")
-	if err != nil {
-		t.Fatal(err)
-	}
+	files := testkit.Value(filepath.Glob("*.go"))(t)
 	for _, file := range files {
-		f, err := parser.ParseFile(token.NewFileSet(), file, nil, parser.ImportsOnly)
-		if err != nil {
-			t.Fatal(err)
-		}
+		f := testkit.Value(parser.ParseFile(token.NewFileSet(), file, nil, parser.ImportsOnly))(t)
 		for _, spec := range f.Imports {
-			forTests := strings.HasSuffix(file, "_test.go") && slices.Contains([]string{`"kvd/internal/freeport"`, `"kvd/internal/invariant"`, `"kvd/internal/testseed"`}, spec.Path.Value)
+			forTests := strings.HasSuffix(file, "_test.go") && slices.Contains([]string{`"kvd/internal/invariant"`, `"kvd/internal/testkit"`, `"kvd/internal/testkit/fakeetcd"`}, spec.Path.Value)
 			if strings.HasPrefix(spec.Path.Value, `"kvd/internal`) && !forTests && !slices.Contains([]string{`"kvd/internal/atomicfile"`, `"kvd/internal/localhost"`, `"kvd/internal/doctor"`}, spec.Path.Value) {
 				t.Errorf("%s imports %s; kvctl speaks the API only", file, spec.Path.Value)
 			}
@@ -93,6 +78,7 @@ func TestNothingOfTheHouseIsImported(t *testing.T) {
 // TestEveryCommandAndFlagOfEtcdctlIsHere walks etcdctl's help from command to
 // command, and compares flags, their types and defaults with those of ours.
 func TestEveryCommandAndFlagOfEtcdctlIsHere(t *testing.T) {
+	t.Parallel()
 	etcdctl := os.Getenv("KVD_TEST_ETCDCTL")
 	if etcdctl == "" {
 		t.Skip("KVD_TEST_ETCDCTL does not name an etcdctl 3.7.4 to compare with")
@@ -168,16 +154,11 @@ func TestSnapshotIsWholePrivateAndAlone(t *testing.T) {
 	a, b := newFakes(t)
 	dir := t.TempDir()
 	path := filepath.Join(dir, "s.db")
-	if err := os.WriteFile(path+".part", []byte("left by an earlier run"), 0o644); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, os.WriteFile(path+".part", []byte("left by an earlier run"), 0o644))
 	if r := runHere(t, talk{}, []string{"snapshot", "save", path, "--endpoints", a.addr}); r.code != 0 {
 		t.Fatal(r)
 	}
-	good, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
+	good := testkit.Value(os.ReadFile(path))(t)
 	body := len(good) - sha256.Size
 	if sum := sha256.Sum256(good[:body]); !bytes.Equal(sum[:], good[body:]) {
 		t.Error("what was saved does not end in the hash of what precedes it")
@@ -205,7 +186,7 @@ func TestTwoSnapshotsDoNotShareAFile(t *testing.T) {
 	quick, _ := newFakes(t)
 	slow.pause = make(chan struct{})
 	path := filepath.Join(t.TempDir(), "s.db")
-	first := make(chan told, 1)
+	first := make(chan result, 1)
 	go func() { first <- runHere(t, talk{}, []string{"snapshot", "save", path, "--endpoints", slow.addr}) }()
 	<-slow.pause
 	if r := runHere(t, talk{}, []string{"snapshot", "save", path, "--endpoints", quick.addr}); r.code != cli.ExitInterrupted || !strings.Contains(r.errs, "another") {
@@ -218,24 +199,21 @@ func TestTwoSnapshotsDoNotShareAFile(t *testing.T) {
 }
 
 // The library would wait for ever, and say nothing.
-func TestSnapshotOfNobodyIsRefused(t *testing.T) {
+func TestSnapshotOfAnUnreachableEndpointFails(t *testing.T) {
+	t.Parallel()
 	path := filepath.Join(t.TempDir(), "s.db")
-	ended := make(chan told, 1)
+	ended := make(chan result, 1)
 	go func() {
 		ended <- runHere(t, talk{}, []string{"snapshot", "save", path, "--endpoints", nobody, "--dial-timeout=2s", "--command-timeout=5s"})
 	}()
-	select {
-	case r := <-ended:
-		if r.code != cli.ExitInterrupted || !strings.Contains(r.errs, "connection refused") {
-			t.Errorf("%+v", r)
-		}
-	case <-time.After(time.Minute):
-		t.Error("it waits")
+	if r := testkit.Receive(t, "the end of the command", ended); r.code != cli.ExitInterrupted || !strings.Contains(r.errs, "connection refused") {
+		t.Errorf("%+v", r)
 	}
 }
 
 // A member goes on with its database when nobody waits for it any more.
 func TestDefragLeavesTheOthersAloneWhileOneIsBusy(t *testing.T) {
+	t.Parallel()
 	var fault string
 	for _, limit := range slices.Concat([]string{"500ms"}, patience) {
 		if fault = defragBesideABusyOne(t, limit); fault == "" {
@@ -253,27 +231,27 @@ func defragBesideABusyOne(t *testing.T, limit string) (fault string) {
 	b, _ := newFakes(t)
 	a.pause = make(chan struct{})
 	r := runHere(t, talk{}, []string{"defrag", "--endpoints", a.addr + "," + b.addr, "--command-timeout=" + limit})
-	if first, second := a.take(), b.take(); r.code != cli.ExitError || len(first) == 0 || len(second) > 0 {
+	if first, second := a.takeCalls(), b.takeCalls(); r.code != cli.ExitError || len(first) == 0 || len(second) > 0 {
 		return fmt.Sprintf("the first one is busy and was asked %q, and the second was asked %q: %+v", first, second, r)
 	}
 	<-a.pause
 	a.pause <- struct{}{}
 
 	r = runHere(t, talk{}, []string{"defrag", "--endpoints", nobody + "," + b.addr, "--command-timeout=" + limit})
-	if asked := b.take(); r.code != cli.ExitError || len(asked) != 1 {
+	if asked := b.takeCalls(); r.code != cli.ExitError || len(asked) != 1 {
 		return fmt.Sprintf("the first one is not there, and the second was asked %q: %+v", asked, r)
 	}
 	return ""
 }
 
 // A mirror or a watch may be started before its cluster, but not wait without a word.
-func TestWhatWaitsSaysForWhom(t *testing.T) {
+func TestWatchAndMirrorNameUnreachableEndpoints(t *testing.T) {
 	a, _ := newFakes(t)
 	for _, line := range []string{
 		"make-mirror --endpoints " + a.addr + " " + nobody, "make-mirror --endpoints " + nobody + " " + a.addr, "watch a --endpoints " + nobody,
 	} {
 		cmd, _, errs := startKvctl(t, strings.Fields(line)...)
-		if err := errs.wait("\n"); err != nil || !strings.HasPrefix(errs.String(), "Waiting for "+nobody+" (") {
+		if err := awaitOutput(errs, "\n"); err != nil || !strings.HasPrefix(errs.String(), "Waiting for "+nobody+" (") {
 			t.Errorf("%s says %q", line, errs)
 		}
 		_ = cmd.Process.Kill() // it may have ended
@@ -281,7 +259,7 @@ func TestWhatWaitsSaysForWhom(t *testing.T) {
 }
 
 func TestTrailingHashIsFoundHoweverThePiecesFall(t *testing.T) {
-	seed := testseed.New(t, testseed.Variable)
+	seed := testkit.Seed(t)
 	r := rand.New(rand.NewPCG(seed, 0))
 	for range 200 {
 		body := make([]byte, 512*r.IntN(20))

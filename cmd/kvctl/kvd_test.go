@@ -8,15 +8,15 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 // standIn puts a script in the place of the program kvd, and returns the directory that it is in.
 func standIn(t *testing.T, script string) string {
 	t.Helper()
 	dir := t.TempDir()
-	if err := os.WriteFile(filepath.Join(dir, "kvd"), []byte("#!/bin/sh\n"+script+"\n"), 0o755); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, os.WriteFile(filepath.Join(dir, "kvd"), []byte("#!/bin/sh\n"+script+"\n"), 0o755))
 	return dir
 }
 
@@ -39,30 +39,20 @@ func TestWhatOlderEtcdctlsDidWithFilesIsDoneByKvd(t *testing.T) {
 }
 
 // A restore takes as much space as the database; what is made of it has to go when nobody waits for it.
-func TestWhoIsInterruptedLetsKvdTidyUp(t *testing.T) {
+func TestAnInterruptLetsKvdCleanUp(t *testing.T) {
 	// It has no children, which a signal could miss, and ends in any case.
 	dir := standIn(t, `ulimit -t 20; trap 'echo tidied; exit 1' TERM; echo begun >&2; while :; do :; done`)
-	self, err := os.Executable()
-	if err != nil {
-		t.Fatal(err)
-	}
+	self := testkit.Value(os.Executable())(t)
 	cmd := exec.CommandContext(t.Context(), self, "snapshot", "status", "s.db")
 	cmd.Env = []string{asKvctl + "=1", "PATH=" + dir + ":" + os.Getenv("PATH")}
 	var out strings.Builder
 	cmd.Stdout = &out
-	errs, err := cmd.StderrPipe()
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := cmd.Start(); err != nil {
-		t.Fatal(err)
-	}
+	errs := testkit.Value(cmd.StderrPipe())(t)
+	testkit.Must(t, cmd.Start())
 	if line, err := bufio.NewReader(errs).ReadString('\n'); line != "begun\n" {
 		t.Fatalf("it says %q, %v", line, err)
 	}
-	if err := cmd.Process.Signal(syscall.SIGTERM); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, cmd.Process.Signal(syscall.SIGTERM))
 	if err := cmd.Wait(); err == nil || out.String() != "tidied\n" {
 		t.Errorf("%v, %q", err, out.String())
 	}

@@ -18,15 +18,14 @@ import (
 	"github.com/spf13/cobra"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"golang.org/x/sys/unix"
+
+	"kvd/internal/testkit"
 )
 
 // answering listens and says a word to everybody who connects, until end is called.
 func answering(t *testing.T, network, address, word string) (at string, end func()) {
 	t.Helper()
-	l, err := net.Listen(network, address)
-	if err != nil {
-		t.Fatal(err)
-	}
+	l := testkit.Value(net.Listen(network, address))(t)
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
@@ -48,18 +47,10 @@ func answering(t *testing.T, network, address, word string) (at string, end func
 // nobody listens.
 func refusing(t *testing.T) string {
 	t.Helper()
-	fd, err := unix.Socket(unix.AF_INET, unix.SOCK_STREAM|unix.SOCK_CLOEXEC, 0)
-	if err != nil {
-		t.Fatal(err)
-	}
+	fd := testkit.Value(unix.Socket(unix.AF_INET, unix.SOCK_STREAM|unix.SOCK_CLOEXEC, 0))(t)
 	t.Cleanup(func() { unix.Close(fd) })
-	if err := unix.Bind(fd, &unix.SockaddrInet4{Addr: [4]byte{127, 0, 0, 1}}); err != nil {
-		t.Fatal(err)
-	}
-	at, err := unix.Getsockname(fd)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, unix.Bind(fd, &unix.SockaddrInet4{Addr: [4]byte{127, 0, 0, 1}}))
+	at := testkit.Value(unix.Getsockname(fd))(t)
 	return fmt.Sprint("127.0.0.1:", at.(*unix.SockaddrInet4).Port)
 }
 
@@ -96,7 +87,7 @@ func TestTheSocketStandsForTheDefaultEndpointOfItsMember(t *testing.T) {
 	}
 }
 
-func TestWhoNamesAPortMeansIt(t *testing.T) {
+func TestEndpointAndTLSFlagsTurnOffTheLocalSocket(t *testing.T) {
 	for _, c := range []struct {
 		args, environ []string
 		want          bool
@@ -120,9 +111,7 @@ func TestWhoNamesAPortMeansIt(t *testing.T) {
 		}}
 		root.AddCommand(cmd)
 		root.SetArgs(append([]string{"x"}, c.args...))
-		if err := root.Execute(); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, root.Execute())
 	}
 }
 
@@ -136,12 +125,10 @@ func onOwnThread(f func() error) error {
 	return <-done
 }
 
-func TestWhoMayNotOpenTheSocketIsToldOfIt(t *testing.T) {
+func TestADeniedLocalSocketHasAHint(t *testing.T) {
 	dir, endpoint := t.TempDir(), refusing(t)
 	answering(t, "unix", filepath.Join(dir, localSocket), "socket")
-	if err := os.Chmod(filepath.Join(dir, localSocket), 0); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, os.Chmod(filepath.Join(dir, localSocket), 0))
 	s := &session{program: &program{member: localMember{endpoint: endpoint, dir: dir}}, local: true, last: &lastWarning{}, spec: &clientv3.ConfigSpec{}}
 	err := onOwnThread(func() error {
 		_ = unix.Setfsuid(4711) // root may open anything; for others this changes nothing

@@ -2,45 +2,30 @@ package main
 
 import (
 	"context"
-	"net"
 	"strings"
 	"testing"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-	"google.golang.org/grpc"
+
+	"kvd/internal/testkit/fakeetcd"
 )
 
-// porter is a member where one has to log in first.
-type porter struct {
-	pb.UnimplementedAuthServer
+// loginMember is a member where one has to log in first.
+type loginMember struct {
 	fake
 	refuses error // nobody can
 }
 
-func (p *porter) Authenticate(context.Context, *pb.AuthenticateRequest) (*pb.AuthenticateResponse, error) {
-	p.ask("Authenticate", nil)
+func (p *loginMember) Authenticate(context.Context, *pb.AuthenticateRequest) (*pb.AuthenticateResponse, error) {
+	p.record("Authenticate", nil)
 	return &pb.AuthenticateResponse{Token: "t"}, p.refuses
 }
 
-func (p *porter) serve(t *testing.T) (address string) {
-	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	s := grpc.NewServer()
-	pb.RegisterAuthServer(s, p)
-	pb.RegisterMaintenanceServer(s, &p.fake)
-	go func() { _ = s.Serve(l) }() // ends with Stop
-	t.Cleanup(s.Stop)
-	return l.Addr().String()
-}
-
 // Nobody can log in at a learner, nor where nobody is.
-func TestAnEndpointWhereNobodyCanLogInHidesNoOther(t *testing.T) {
-	learner, well := &porter{fake: fake{name: "B"}, refuses: rpctypes.ErrGRPCNotSupportedForLearner}, &porter{fake: fake{name: "A"}}
-	at, wellAt := learner.serve(t), well.serve(t)
+func TestAFailedLoginAtOneEndpointHidesNoOther(t *testing.T) {
+	learner, well := &loginMember{fake: fake{name: "B"}, refuses: rpctypes.ErrGRPCNotSupportedForLearner}, &loginMember{fake: fake{name: "A"}}
+	at, wellAt := fakeetcd.Start(t, learner).Addr, fakeetcd.Start(t, well).Addr
 	for command, want := range map[string]string{
 		"endpoint status": wellAt + ", a11ce, ", "endpoint hashkv": wellAt + ", 3456789012", "defrag": "Finished defragmenting etcd member[" + wellAt + "]",
 	} {
@@ -50,8 +35,8 @@ func TestAnEndpointWhereNobodyCanLogInHidesNoOther(t *testing.T) {
 		}
 	}
 	well.refuses = rpctypes.ErrGRPCAuthFailed // which is so everywhere
-	learner.take()
-	if r := runWith(nil, "", []string{"endpoint", "status", "--user=root:pw", "--endpoints=" + wellAt + "," + at}); r.code != 2 || len(learner.take()) > 0 {
+	learner.takeCalls()
+	if r := runWith(nil, "", []string{"endpoint", "status", "--user=root:pw", "--endpoints=" + wellAt + "," + at}); r.code != 2 || len(learner.takeCalls()) > 0 {
 		t.Errorf("with a wrong password: %+v", r)
 	}
 }

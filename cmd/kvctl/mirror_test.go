@@ -2,9 +2,6 @@ package main
 
 import (
 	"context"
-	"net"
-	"os"
-	"os/exec"
 	"strings"
 	"syscall"
 	"testing"
@@ -13,19 +10,20 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-	"google.golang.org/grpc"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/testkit"
+	"kvd/internal/testkit/fakeetcd"
 )
 
-// doorkeeper remembers who came with which password. It lets nobody in, but for
+// loginRecorder remembers who came with which password. It lets nobody in, but for
 // "there" it is no matter who comes.
-type doorkeeper struct {
-	pb.UnimplementedAuthServer
+type loginRecorder struct {
+	fakeetcd.Unimplemented
 	came chan string
 }
 
-func (d *doorkeeper) Authenticate(_ context.Context, r *pb.AuthenticateRequest) (*pb.AuthenticateResponse, error) {
+func (d *loginRecorder) Authenticate(_ context.Context, r *pb.AuthenticateRequest) (*pb.AuthenticateResponse, error) {
 	d.came <- r.Name + ":" + r.Password
 	if r.Name == "there" {
 		return nil, rpctypes.ErrGRPCAuthNotEnabled
@@ -35,17 +33,8 @@ func (d *doorkeeper) Authenticate(_ context.Context, r *pb.AuthenticateRequest) 
 
 // A script gives both passwords by standard input, in the order in which etcdctl asks for them.
 func TestAMirrorAsksForTheDestinationsPasswordFirst(t *testing.T) {
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	door := &doorkeeper{came: make(chan string, 9)}
-	server := grpc.NewServer()
-	pb.RegisterAuthServer(server, door)
-	go func() { _ = server.Serve(l) }() // ends with Stop
-	defer server.Stop()
-
-	at := l.Addr().String()
+	door := &loginRecorder{came: make(chan string, 9)}
+	at := fakeetcd.Start(t, door).Addr
 	r := runWith(nil, "one\ntwo\n", []string{"make-mirror", "--endpoints", at, "--user=here", "--dest-user=there", at})
 	if r.out != "Destination Password: \nPassword: \n" || len(door.came) != 2 {
 		t.Fatalf("%d came: %+v", len(door.came), r)
@@ -70,7 +59,7 @@ func TestAMirrorsReportHasALineOfItsOwn(t *testing.T) {
 
 // busy never ends a transaction.
 type busy struct {
-	pb.UnimplementedKVServer
+	fakeetcd.Unimplemented
 	asked chan struct{}
 }
 
@@ -83,28 +72,10 @@ func (b *busy) Txn(ctx context.Context, _ *pb.TxnRequest) (*pb.TxnResponse, erro
 // systemd takes the end by SIGTERM for a success when it stops a service, and an exit code for a failure.
 func TestAMirrorIsStoppedAsAService(t *testing.T) {
 	a, _ := newFakes(t)
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
 	to := &busy{asked: make(chan struct{}, 9)}
-	server := grpc.NewServer()
-	pb.RegisterKVServer(server, to)
-	go func() { _ = server.Serve(l) }() // ends with Stop
-	defer server.Stop()
-	self, err := os.Executable()
-	if err != nil {
-		t.Fatal(err)
-	}
-	cmd := exec.CommandContext(t.Context(), self, "make-mirror", "--endpoints", a.addr, l.Addr().String())
-	cmd.Env = append(os.Environ(), asKvctl+"=1")
-	if err := cmd.Start(); err != nil {
-		t.Fatal(err)
-	}
-	<-to.asked
-	if err := cmd.Process.Signal(syscall.SIGTERM); err != nil {
-		t.Fatal(err)
-	}
+	cmd, _, _ := startKvctl(t, "make-mirror", "--endpoints", a.addr, fakeetcd.Start(t, to).Addr)
+	testkit.Receive(t, "a write at the destination", to.asked)
+	testkit.Must(t, cmd.Process.Signal(syscall.SIGTERM))
 	_ = cmd.Wait() // the state says it
 	if state := cmd.ProcessState; state.Sys().(syscall.WaitStatus).Signal() != syscall.SIGTERM {
 		t.Errorf("it ends with %v", state)

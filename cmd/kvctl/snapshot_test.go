@@ -11,6 +11,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/testkit"
 )
 
 // whole says whether b is a snapshot, by the hash at its end.
@@ -23,9 +24,7 @@ func TestASnapshotGoesIntoAPipeInsteadOfReplacingIt(t *testing.T) {
 	a, _ := newFakes(t)
 	dir := t.TempDir()
 	path := filepath.Join(dir, "pipe")
-	if err := unix.Mkfifo(path, 0o600); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, unix.Mkfifo(path, 0o600))
 	read := make(chan []byte, 1)
 	go func() {
 		pipe, err := os.Open(path)
@@ -59,7 +58,7 @@ func TestASnapshotGoesIntoAPipeInsteadOfReplacingIt(t *testing.T) {
 func TestADirectoryIsRefusedBeforeTheSnapshotComes(t *testing.T) {
 	a, _ := newFakes(t)
 	r := runHere(t, talk{}, []string{"snapshot", "save", t.TempDir(), "--endpoints", a.addr})
-	if r.code != cli.ExitInterrupted || !strings.Contains(r.errs, "name a file in it") || len(a.take()) > 0 {
+	if r.code != cli.ExitInterrupted || !strings.Contains(r.errs, "name a file in it") || len(a.takeCalls()) > 0 {
 		t.Errorf("%+v", r)
 	}
 }
@@ -68,12 +67,8 @@ func TestAPartFileThatIsALinkIsNotFollowed(t *testing.T) {
 	a, _ := newFakes(t)
 	dir := t.TempDir()
 	path, victim := filepath.Join(dir, "s.db"), filepath.Join(dir, "victim")
-	if err := os.WriteFile(victim, []byte("precious"), 0o600); err != nil {
-		t.Fatal(err)
-	}
-	if err := os.Symlink(victim, path+".part"); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, os.WriteFile(victim, []byte("precious"), 0o600))
+	testkit.Must(t, os.Symlink(victim, path+".part"))
 	if r := runHere(t, talk{}, []string{"snapshot", "save", path, "--endpoints", a.addr}); r.code != 0 {
 		t.Fatalf("%+v", r)
 	}
@@ -89,9 +84,7 @@ func TestOutputGoesThroughALinkInsteadOfReplacingIt(t *testing.T) {
 	a, _ := newFakes(t)
 	for _, command := range []string{"snapshot save", "support --config-file=none.toml -o"} {
 		t.Chdir(t.TempDir())
-		if err := os.Symlink("kept", "link"); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, os.Symlink("kept", "link"))
 		if r := runHere(t, talk{}, append(strings.Fields(command), "link", "--endpoints", a.addr)); r.code != 0 {
 			t.Fatalf("%s: %+v", command, r)
 		}
@@ -104,12 +97,8 @@ func TestOutputGoesThroughALinkInsteadOfReplacingIt(t *testing.T) {
 
 func TestAKeyIsWrittenThroughALinkAndStaysPrivate(t *testing.T) {
 	dir := outputDirectory(t.TempDir())
-	if err := os.Symlink("kept", dir.path("ann.key")); err != nil {
-		t.Fatal(err)
-	}
-	if err := dir.write("ann.key", []byte("key")); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, os.Symlink("kept", dir.path("ann.key")))
+	testkit.Must(t, dir.write("ann.key", []byte("key")))
 	if info, err := os.Lstat(dir.path("kept")); err != nil || info.Mode() != 0o600 || info.Size() == 0 {
 		t.Errorf("behind the link: %v, %v", info, err)
 	}

@@ -21,30 +21,23 @@ import (
 	"testing"
 	"time"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-	"google.golang.org/grpc"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/testseed"
+	"kvd/internal/testkit"
+	"kvd/internal/testkit/fakeetcd"
 )
 
 // secretWord stands for every secret that is put where support looks.
 const secretWord = "S3CRETword"
 
-// newTalkative is a member with pages as a member has them, and secrets in them.
-func newTalkative(t *testing.T) *fake {
+// newFakeWithPages is a member with pages as a member has them, and secrets in them.
+func newFakeWithPages(t *testing.T) *fake {
 	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+	l := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
 	f := &fake{name: "A", addr: l.Addr().String()}
 	f.ends = []string{"http://" + f.addr, "http://root:" + secretWord + "@127.0.0.1:1"}
-	calls := grpc.NewServer()
-	pb.RegisterKVServer(calls, f)
-	pb.RegisterMaintenanceServer(calls, f)
-	pb.RegisterClusterServer(calls, f)
+	calls := fakeetcd.New(f)
 	pages := map[string]string{
 		"/version":     `{"etcdserver":"3.7.4"}`,
 		"/kvd/version": `{"version":"1.2.3","token":"` + secretWord + `"}`,
@@ -97,9 +90,7 @@ func newHost(t *testing.T) {
 END
 esac`,
 	} {
-		if err := os.WriteFile(filepath.Join(dir, name), []byte("#!/bin/sh\n"+script+"\n"), 0o755); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, os.WriteFile(filepath.Join(dir, name), []byte("#!/bin/sh\n"+script+"\n"), 0o755))
 	}
 	t.Setenv("PATH", dir+":"+os.Getenv("PATH"))
 }
@@ -107,30 +98,22 @@ esac`,
 // unpack returns the files of an archive by their names below its directory.
 func unpack(t *testing.T, packed []byte) map[string]string {
 	t.Helper()
-	plain, err := gzip.NewReader(bytes.NewReader(packed))
-	if err != nil {
-		t.Fatal(err)
-	}
+	plain := testkit.Value(gzip.NewReader(bytes.NewReader(packed)))(t)
 	files := map[string]string{}
 	for in := tar.NewReader(plain); ; {
 		header, err := in.Next()
 		if errors.Is(err, io.EOF) {
 			return files
 		}
-		if err != nil {
-			t.Fatal(err)
-		}
-		text, err := io.ReadAll(in)
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
+		text := testkit.Value(io.ReadAll(in))(t)
 		_, name, _ := strings.Cut(header.Name, "/")
 		files[name] = string(text)
 	}
 }
 
 func TestSupportCollectsAllButSecrets(t *testing.T) {
-	f := newTalkative(t)
+	f := newFakeWithPages(t)
 	newHost(t)
 	var found map[string]string
 	var missing string
@@ -169,10 +152,7 @@ func supportOf(t *testing.T, endpoints string) map[string]string {
 	if info, err := os.Stat(files[0]); err != nil || info.Mode() != 0o600 {
 		t.Errorf("mode %v (%v)", info.Mode(), err)
 	}
-	packed, err := os.ReadFile(files[0])
-	if err != nil {
-		t.Fatal(err)
-	}
+	packed := testkit.Value(os.ReadFile(files[0]))(t)
 	return unpack(t, packed)
 }
 
@@ -210,7 +190,7 @@ func missingParts(found map[string]string, addr string) (missing string) {
 }
 
 func TestSupportSaysWhoShouldAsk(t *testing.T) {
-	f := newTalkative(t)
+	f := newFakeWithPages(t)
 	f.refuses = rpctypes.ErrGRPCUserEmpty
 	newHost(t)
 	r := runHere(t, talk{env: []string{"TERMINAL=1"}}, []string{"support", "-o", t.TempDir(), "--endpoints", f.addr, "--command-timeout", "1m"})
@@ -243,28 +223,19 @@ func TestSupportWritesIntoAPipe(t *testing.T) {
 }
 
 func TestAnInterruptedSupportLeavesNothing(t *testing.T) {
-	self, err := os.Executable()
-	if err != nil {
-		t.Fatal(err)
-	}
+	self := testkit.Value(os.Executable())(t)
 	newHost(t)
 	for _, sig := range []os.Signal{syscall.SIGINT, syscall.SIGTERM, syscall.SIGHUP} {
 		if signal.Ignored(sig) {
 			continue // the tests run under nohup, and so does what they start
 		}
-		mute, err := net.Listen("tcp", "127.0.0.1:0")
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer mute.Close()
+		mute := listenOnLoopback(t)
 		cmd := exec.CommandContext(t.Context(), self, "support", "--endpoints", mute.Addr().String(), "--command-timeout", "1m")
 		cmd.Dir = t.TempDir()
 		cmd.Env = append(os.Environ(), asKvctl+"=1")
 		var errs bytes.Buffer
 		cmd.Stderr = &errs
-		if err := cmd.Start(); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, cmd.Start())
 		files := func() []os.DirEntry {
 			all, err := os.ReadDir(cmd.Dir)
 			if err != nil {
@@ -272,17 +243,12 @@ func TestAnInterruptedSupportLeavesNothing(t *testing.T) {
 			}
 			return all
 		}
-		conn, err := mute.Accept() // it collects, and is not answered
-		if err != nil {
-			t.Fatal(err)
-		}
+		conn := testkit.Value(mute.Accept())(t) // it collects, and is not answered
 		defer conn.Close()
 		if len(files()) == 0 {
 			t.Error("it collects before it has made its file")
 		}
-		if err := cmd.Process.Signal(sig); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, cmd.Process.Signal(sig))
 		_ = cmd.Wait() // the exit code says it
 		if code := cmd.ProcessState.ExitCode(); code != cli.ExitInterrupted || len(files()) > 0 {
 			t.Errorf("%v: exit %d, left are %v; %s", sig, code, files(), &errs)
@@ -306,7 +272,8 @@ func TestSupportIsRefusedBeforeItCollects(t *testing.T) {
 
 // However large the cluster is, and however little of it can be compressed.
 func TestASupportArchiveIsNeverLargerThan20MB(t *testing.T) {
-	seed := testseed.New(t, testseed.Variable)
+	t.Parallel()
+	seed := testkit.Seed(t)
 	noise := rand.NewChaCha8([32]byte{byte(seed), byte(seed >> 8)})
 	a := &supportArchive{name: "kvd-support-x", begun: time.Now(), scrub: newScrubber(&session{program: &program{}})}
 	for i := range 30_000 {

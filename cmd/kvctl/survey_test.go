@@ -3,7 +3,6 @@ package main
 import (
 	"context"
 	"errors"
-	"net"
 	"os"
 	"os/exec"
 	"os/signal"
@@ -16,19 +15,17 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/doctor"
+	"kvd/internal/testkit"
 )
 
 // A member that is there and says nothing must not keep the others from being
 // shown, nor what they are asked later, such as the leader for its backups.
 func TestOneThatHangsDoesNotHideTheOthers(t *testing.T) {
-	a := newTalkative(t)
-	mute, err := net.Listen("tcp", "127.0.0.1:0") // accepts, and never answers
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer mute.Close()
+	t.Parallel()
+	a := newFakeWithPages(t)
+	mute := listenOnLoopback(t) // accepts, and never answers
 	a.ends = []string{"http://" + a.addr, "http://" + mute.Addr().String()}
-	var r told
+	var r result
 	for _, limit := range patience { // for who answers; the other takes all of it
 		r = runHere(t, talk{}, []string{"status", "--endpoints", a.addr, "--command-timeout", limit})
 		if r.code == 0 && strings.Contains(r.out, "n1 ") && strings.Contains(r.out, "no answer") && strings.Contains(r.out, "current, file:///b") {
@@ -39,21 +36,14 @@ func TestOneThatHangsDoesNotHideTheOthers(t *testing.T) {
 }
 
 // Who had not answered by then would be taken for down.
-func TestAnInterruptedLookTellsNothing(t *testing.T) {
+func TestAnInterruptedSurveyPrintsNothing(t *testing.T) {
 	if signal.Ignored(os.Interrupt) {
 		t.Skip("the tests run where SIGINT is ignored, and so does what they start")
 	}
-	self, err := os.Executable()
-	if err != nil {
-		t.Fatal(err)
-	}
+	self := testkit.Value(os.Executable())(t)
 	for _, command := range []string{"status", "doctor"} {
 		a, _ := newFakes(t)
-		mute, err := net.Listen("tcp", "127.0.0.1:0")
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer mute.Close()
+		mute := listenOnLoopback(t)
 		a.mu.Lock() // the race detector sees no order between two processes
 		a.ends = []string{"http://" + a.addr, "http://" + mute.Addr().String()}
 		a.mu.Unlock()
@@ -61,17 +51,10 @@ func TestAnInterruptedLookTellsNothing(t *testing.T) {
 		cmd.Env = append(os.Environ(), asKvctl+"=1")
 		var out, errs strings.Builder
 		cmd.Stdout, cmd.Stderr = &out, &errs
-		if err := cmd.Start(); err != nil {
-			t.Fatal(err)
-		}
-		conn, err := mute.Accept() // it knows the members, and asks them
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, cmd.Start())
+		conn := testkit.Value(mute.Accept())(t) // it knows the members, and asks them
 		defer conn.Close()
-		if err := cmd.Process.Signal(os.Interrupt); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, cmd.Process.Signal(os.Interrupt))
 		_ = cmd.Wait() // the exit code says it
 		if code := cmd.ProcessState.ExitCode(); code != cli.ExitInterrupted || out.Len() > 0 {
 			t.Errorf("%s: exit %d\n%s%s", command, code, &out, &errs)

@@ -8,7 +8,7 @@ import (
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
-	"kvd/internal/testseed"
+	"kvd/internal/testkit"
 )
 
 func TestCountersAreExactWhileTheyAreFew(t *testing.T) {
@@ -24,7 +24,7 @@ func TestCountersAreExactWhileTheyAreFew(t *testing.T) {
 // A prefix with more than its share of all, one in so many as there are
 // counters, is never lost, and no counter shows less than there was.
 func TestLargePrefixesAreNeverLost(t *testing.T) {
-	seed := testseed.New(t, testseed.Variable)
+	seed := testkit.Seed(t)
 	r := rand.New(rand.NewPCG(seed, 0))
 	const counters = 20
 	s, exact, sum := newCounters(counters, byCount), map[string]int64{}, int64(0)

@@ -10,17 +10,16 @@ import (
 	"google.golang.org/grpc/grpclog"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/testkit"
 )
 
 // The first one waits for what the second one has to say.
 func TestTheCommandOfAWatchDoesNotHoldUpTheOthers(t *testing.T) {
 	a, _ := newFakes(t)
 	pipe := filepath.Join(t.TempDir(), "pipe")
-	if err := unix.Mkfifo(pipe, 0o600); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, unix.Mkfifo(pipe, 0o600))
 	in, typed := io.Pipe()
-	var out, errs watched
+	var out, errs testkit.Log
 	p := &program{
 		in: in, out: &out, errs: &errs, grpcLog: func(grpclog.LoggerV2) {},
 		environ: unhurried([]string{"PATH=" + os.Getenv("PATH"), "PIPE=" + pipe, "KVCTL_ENDPOINTS=" + a.addr}, nil),
@@ -32,7 +31,7 @@ func TestTheCommandOfAWatchDoesNotHoldUpTheOthers(t *testing.T) {
 		_, _ = io.WriteString(typed, "watch a -- sh -c '"+once+"read word <$PIPE; echo heard $word;; esac'\n"+
 			"watch b -- sh -c '"+once+"echo hello >$PIPE;; esac'\n") // fails when nobody reads
 	}()
-	if err := out.wait("heard hello\n"); err != nil {
+	if err := awaitOutput(&out, "heard hello\n"); err != nil {
 		t.Error(err, errs.String())
 	}
 	typed.Close()

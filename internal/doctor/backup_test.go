@@ -9,6 +9,8 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
+
+	"kvd/internal/testkit"
 )
 
 func TestStatusSaysHowCurrentTheBackupIs(t *testing.T) {
@@ -45,10 +47,7 @@ func TestStatusSaysHowCurrentTheBackupIs(t *testing.T) {
 		"NOTHING that can be restored was sent yet by this leader to s3://c/d",
 		"FAULT, t:wiped was emptied; the leader's journal says more",
 	}
-	read, err := readMetrics(page.Body)
-	if err != nil {
-		t.Fatal(err)
-	}
+	read := testkit.Value(readMetrics(page.Body))(t)
 	got := read.backups
 	slices.SortFunc(got, func(a, b Backup) int { return strings.Compare(a.Target, b.Target) })
 	if len(got) != len(want) {

@@ -9,6 +9,8 @@ import (
 	"path/filepath"
 	"testing"
 	"time"
+
+	"kvd/internal/testkit"
 )
 
 func TestCertificatesAreSeenWithoutTrust(t *testing.T) {
@@ -28,9 +30,7 @@ func TestCertificatesAreSeenWithoutTrust(t *testing.T) {
 			}
 		}
 		file := filepath.Join(t.TempDir(), "me.crt")
-		if err := os.WriteFile(file, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw}), 0o600); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, os.WriteFile(file, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw}), 0o600))
 		if got, err := ReadValidity(file); err != nil || !got.NotAfter.Equal(want) {
 			t.Errorf("our own certificate ends %v (%v), not %v", got, err, want)
 		}

@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"kvd/internal/testkit"
 )
 
 // Of a line that has become two, the first would stay on the screen each time.
@@ -21,18 +23,12 @@ func TestTheBarFitsIntoANarrowTerminal(t *testing.T) {
 	if err == nil {
 		err = unix.IoctlSetPointerInt(int(side.Fd()), unix.TIOCSPTLCK, 0)
 	}
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	screen, err := os.OpenFile(fmt.Sprintf("/dev/pts/%d", number), os.O_RDWR|unix.O_NOCTTY, 0)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer screen.Close()
 	const columns = 40
-	if err := unix.IoctlSetWinsize(int(screen.Fd()), unix.TIOCSWINSZ, &unix.Winsize{Row: 24, Col: columns}); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, unix.IoctlSetWinsize(int(screen.Fd()), unix.TIOCSWINSZ, &unix.Winsize{Row: 24, Col: columns}))
 	now := time.Unix(0, 0)
 	s := NewSteps(screen, func() time.Time { return now })
 	s.Show("reading the database", 0, 100)
@@ -41,9 +37,7 @@ func TestTheBarFitsIntoANarrowTerminal(t *testing.T) {
 
 	shown := make([]byte, 1000)
 	n, err := side.Read(shown)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	if line := strings.TrimPrefix(string(shown[:n]), "\r"); !strings.HasPrefix(line, "reading the database [#") || len(line) >= columns {
 		t.Errorf("%d columns have %q", columns, line)
 	}

@@ -6,6 +6,8 @@ import (
 
 	"github.com/olekukonko/tablewriter"
 	"github.com/olekukonko/tablewriter/tw"
+
+	"kvd/internal/testkit"
 )
 
 // etcdctlTable makes a table as etcdctl does.
@@ -15,13 +17,9 @@ func etcdctlTable(t *testing.T, header []string, rows [][]string) string {
 	table := tablewriter.NewTable(&text, tablewriter.WithConfig(tablewriter.NewConfigBuilder().WithRowAlignment(tw.AlignRight).Build()))
 	table.Header(header)
 	for _, row := range rows {
-		if err := table.Append(row); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, table.Append(row))
 	}
-	if err := table.Render(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, table.Render())
 	return text.String()
 }
 
@@ -41,9 +39,7 @@ func TestTablesLookLikeEtcdctls(t *testing.T) {
 		{nil, nil},
 	} {
 		var text strings.Builder
-		if err := WriteTable(&text, c.header, c.rows); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, WriteTable(&text, c.header, c.rows))
 		if want := etcdctlTable(t, c.header, c.rows); text.String() != want {
 			t.Errorf("%q %q:\n%swant\n%s", c.header, c.rows, text.String(), want)
 		}

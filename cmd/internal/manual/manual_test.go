@@ -10,6 +10,8 @@ import (
 	"testing"
 
 	"github.com/spf13/cobra"
+
+	"kvd/internal/testkit"
 )
 
 func tree() *cobra.Command {
@@ -35,23 +37,15 @@ func TestPagesHaveWhatHelpHas(t *testing.T) {
 	dir := t.TempDir()
 	root := tree()
 	root.SetArgs([]string{"gen-man", dir})
-	if err := root.Execute(); err != nil {
-		t.Fatal(err)
-	}
-	files, err := filepath.Glob(filepath.Join(dir, "*"))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, root.Execute())
+	files := testkit.Value(filepath.Glob(filepath.Join(dir, "*")))(t)
 	for i := range files {
 		files[i] = filepath.Base(files[i])
 	}
 	if want := []string{"tool-file-save.1", "tool-file.1", "tool.1"}; !slices.Equal(files, want) {
 		t.Errorf("pages %q, not %q", files, want)
 	}
-	page, err := os.ReadFile(filepath.Join(dir, "tool-file-save.1"))
-	if err != nil {
-		t.Fatal(err)
-	}
+	page := testkit.Value(os.ReadFile(filepath.Join(dir, "tool-file-save.1")))(t)
 	for _, want := range []string{
 		`.TH "TOOL\-FILE\-SAVE" 1`, `tool\-file\-save \- saves a file`, "\n\\&.it is there_later.\n",
 		".nf\n$ tool file save \\-\\- it\\(aqs\n\nname   size\na      b\\ec\n.fi", "\n.PP\nAn end.\n",

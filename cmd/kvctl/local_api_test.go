@@ -2,35 +2,30 @@ package main
 
 import (
 	"crypto/tls"
-	"crypto/x509"
 	"encoding/json"
-	"encoding/pem"
 	"errors"
 	"fmt"
 	"net"
 	"net/http"
 	"net/http/httptest"
-	"os"
 	"path/filepath"
 	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
-	"google.golang.org/grpc"
+
+	"kvd/internal/testkit"
+	"kvd/internal/testkit/fakeetcd"
 )
 
 // On a host of a cluster that signs its own certificates nobody has one at hand: who may open
 // the socket asks the other members, too.
 func TestTheSocketOpensTheMembersThatWantACertificate(t *testing.T) {
 	f := &fake{name: "A"}
-	calls := grpc.NewServer()
-	pb.RegisterKVServer(calls, f)
-	pb.RegisterMaintenanceServer(calls, f)
-	pb.RegisterClusterServer(calls, f)
+	calls := fakeetcd.New(f)
 
 	pages := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == "/metrics" {
@@ -42,7 +37,9 @@ func TestTheSocketOpensTheMembersThatWantACertificate(t *testing.T) {
 	member := httptest.NewUnstartedServer(pages)
 	member.EnableHTTP2 = true
 	var refused atomic.Int32
-	member.TLS = &tls.Config{ClientAuth: tls.RequestClientCert, VerifyConnection: func(c tls.ConnectionState) error {
+	ca := testkit.NewCA(t)
+	cert := ca.Issue("member")
+	member.TLS = &tls.Config{Certificates: []tls.Certificate{cert.TLS}, ClientAuth: tls.RequestClientCert, VerifyConnection: func(c tls.ConnectionState) error {
 		if len(c.PeerCertificates) == 0 {
 			refused.Add(1)
 			return errors.New("no certificate")
@@ -54,19 +51,7 @@ func TestTheSocketOpensTheMembersThatWantACertificate(t *testing.T) {
 	f.ends = []string{member.URL}
 
 	dir := t.TempDir()
-	write := func(name, kind string, der []byte) string {
-		path := filepath.Join(dir, name)
-		if err := os.WriteFile(path, pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der}), 0o600); err != nil {
-			t.Fatal(err)
-		}
-		return path
-	}
-	key, err := x509.MarshalPKCS8PrivateKey(member.TLS.Certificates[0].PrivateKey)
-	if err != nil {
-		t.Fatal(err)
-	}
-	files := hostFiles{Certificate: write("crt", "CERTIFICATE", member.Certificate().Raw), Key: write("key", "PRIVATE KEY", key)}
-	files.Authorities, files.PeerCertificate, files.PeerAuthorities = files.Certificate, files.Certificate, files.Certificate
+	files := hostFiles{Key: cert.KeyFile, Certificate: cert.CertFile, Authorities: ca.CertFile, PeerCertificate: cert.CertFile, PeerAuthorities: ca.CertFile}
 
 	socket := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == "/kvd/cluster/files" {
@@ -76,9 +61,7 @@ func TestTheSocketOpensTheMembersThatWantACertificate(t *testing.T) {
 		pages(w, r)
 	}))
 	socket.Listener.Close()
-	if socket.Listener, err = net.Listen("unix", filepath.Join(dir, localSocket)); err != nil {
-		t.Fatal(err)
-	}
+	socket.Listener = testkit.Value(net.Listen("unix", filepath.Join(dir, localSocket)))(t)
 	socket.Config.Protocols = new(http.Protocols)
 	socket.Config.Protocols.SetHTTP1(true)
 	socket.Config.Protocols.SetUnencryptedHTTP2(true)
