@@ -20,7 +20,7 @@ import (
 )
 
 func newRestoreCommand(t *tool) *cobra.Command {
-	f, m, p := &restoreFlags{}, &momentFlags{}, &liveFlags{}
+	f, m, p := &restoreFlags{}, &pointInTimeFlags{}, &liveFlags{}
 	cmd := &cobra.Command{
 		Use:   "restore <target> --data-dir {output dir} [options]",
 		Short: "Restores a continuous backup as of any moment: a new member, or keys into a running cluster",
@@ -62,7 +62,7 @@ much space again for as long as the command runs.`,
 	return cmd
 }
 
-func runRestore(t *tool, cmd *cobra.Command, f *restoreFlags, m *momentFlags, p *liveFlags, args []string) error {
+func runRestore(t *tool, cmd *cobra.Command, f *restoreFlags, m *pointInTimeFlags, p *liveFlags, args []string) error {
 	if len(args) != 1 {
 		return cli.Failf(cli.ExitBadArgs, "restore requires exactly one argument, where the backup lies")
 	}
@@ -83,9 +83,9 @@ func runRestore(t *tool, cmd *cobra.Command, f *restoreFlags, m *momentFlags, p 
 	case len(p.into) > 0:
 		return restoreKeys(ctx, t, from, m, p, o)
 	case p.preview:
-		return givenUp(runPreview(ctx, t, from, m, p, o))
+		return explainCancel(runPreview(ctx, t, from, m, p, o))
 	}
-	return givenUp(restoreMember(ctx, t, from, f, m, o))
+	return explainCancel(restoreMember(ctx, t, from, f, m, o))
 }
 
 // snapshotFile returns the path of the file that names a backup; false if that is no file.
@@ -95,8 +95,8 @@ func snapshotFile(from string) (path string, is bool) {
 	return path, err == nil && info.Mode().IsRegular()
 }
 
-// givenUp says of an error whether a person has ended a restore.
-func givenUp(err error) error {
+// explainCancel says of an error whether a person has ended a restore.
+func explainCancel(err error) error {
 	if errors.Is(err, context.Canceled) {
 		return errors.New("given up; nothing has been changed")
 	}
@@ -104,7 +104,7 @@ func givenUp(err error) error {
 }
 
 // restoreMember makes the data directory of a member.
-func restoreMember(ctx context.Context, t *tool, from string, f *restoreFlags, m *momentFlags, o offline.Options) error {
+func restoreMember(ctx context.Context, t *tool, from string, f *restoreFlags, m *pointInTimeFlags, o offline.Options) error {
 	r := offline.Restore{Bump: f.bump, Unverified: true} // the backup has digests of its own
 	if err := f.memberOptions(&r.Member); err != nil {
 		return err
@@ -115,7 +115,7 @@ func restoreMember(ctx context.Context, t *tool, from string, f *restoreFlags, m
 	var history *backup.History
 	var made backup.Rebuilt
 	var outcome offline.Outcome
-	err := besideMember(r.Member.DataDir, func(scratch string) (err error) {
+	err := withScratchDir(r.Member.DataDir, func(scratch string) (err error) {
 		if history, err = m.list(ctx, from); err != nil {
 			return err
 		}
@@ -127,10 +127,10 @@ func restoreMember(ctx context.Context, t *tool, from string, f *restoreFlags, m
 		return err
 	})
 	if err != nil {
-		return explainMemberRoom(err, r.Member.DataDir)
+		return explainMemberSpace(err, r.Member.DataDir)
 	}
 	r.Snapshot = from
-	reportRestored(t, &r, outcome, "moment (--at "+made.Moment.String()+")")
+	reportRestored(t, &r, outcome, "moment (--at "+made.At.String()+")")
 	if outcome.Cluster.String() != history.Cluster {
 		fmt.Fprintf(t.errs, "Is it to be backed up, too, set backup to another place on its members, like %s: this one stays with the old cluster.\n", backup.Beside(from))
 	}
@@ -138,8 +138,8 @@ func restoreMember(ctx context.Context, t *tool, from string, f *restoreFlags, m
 }
 
 // rebuild makes a database file of the moment that the flags name, of which a member gets a copy.
-func (m *momentFlags) rebuild(ctx context.Context, t *tool, h *backup.History, path string, progress func(string, int64, int64)) (made backup.Rebuilt, err error) {
-	defer collectSeldom()()
+func (m *pointInTimeFlags) rebuild(ctx context.Context, t *tool, h *backup.History, path string, progress func(string, int64, int64)) (made backup.Rebuilt, err error) {
+	defer tuneGC()()
 	defer reportSkipped(t.errs, h)
 	dir := filepath.Dir(path)
 	reader := backup.NewReader(h, dir)
@@ -150,7 +150,7 @@ func (m *momentFlags) rebuild(ctx context.Context, t *tool, h *backup.History, p
 	}
 	plan, err := h.Plan(ctx, goal)
 	if err == nil {
-		err = plan.CheckRoom(ctx, dir, 2)
+		err = plan.CheckSpace(ctx, dir, 2)
 	}
 	if err != nil {
 		return made, err
@@ -158,20 +158,20 @@ func (m *momentFlags) rebuild(ctx context.Context, t *tool, h *backup.History, p
 	return plan.Rebuild(ctx, path, progress)
 }
 
-// explainMemberRoom replaces what is said about a full disk, which is meant for a member that runs.
-func explainMemberRoom(err error, dataDir string) error {
-	if !lacksRoom(err) {
+// explainMemberSpace replaces what is said about a full disk, which is meant for a member that runs.
+func explainMemberSpace(err error, dataDir string) error {
+	if !isNoSpace(err) {
 		return err
 	}
 	reason := "the disk is full"
-	if short, ok := errors.AsType[*backup.RoomError](err); ok {
+	if short, ok := errors.AsType[*backup.NoSpaceError](err); ok {
 		reason = short.Error()
 	}
 	return fmt.Errorf("no room in %s: %s. A restore needs room for the database twice: make room, or name another --data-dir; nothing has been changed", dataDir, reason)
 }
 
-// besideMember calls do with a directory on the disk that the member's data is going to be on, and removes it.
-func besideMember(dataDir string, do func(scratch string) error) error {
+// withScratchDir calls do with a directory on the disk that the member's data is going to be on, and removes it.
+func withScratchDir(dataDir string, do func(scratch string) error) error {
 	scratch, err := datadir.NewScratch(dataDir)
 	if err != nil {
 		return err

@@ -26,13 +26,13 @@ import (
 )
 
 // defaultCacheTime and longestCacheTime are how long the process waits for the next question.
-const defaultCacheTime, longestCacheTime = 5 * time.Minute, time.Hour
+const defaultCacheTime, maxCacheTime = 5 * time.Minute, time.Hour
 
 // errNoCache says that no process keeps a database, and the caller has to make its own.
 var errNoCache = errors.New("no cache of the backup")
 
-// cacheQuestion is what the process is asked, one for each connection.
-type cacheQuestion struct {
+// cacheRequest is what the process is asked, one for each connection.
+type cacheRequest struct {
 	Setting                [sha256.Size]byte // see cacheSetting; the process ends if it is not that of the first question
 	At, Before, Generation string
 	Revision               int64
@@ -52,9 +52,9 @@ type cacheReply struct {
 	Code   int // of the error
 }
 
-// askCache has the user's process answer a request, and starts one if need be. With keep 0 it ends the
+// queryCache has the user's process answer a request, and starts one if need be. With keep 0 it ends the
 // one that there is.
-func askCache(ctx context.Context, t *tool, target string, m *momentFlags, request []byte, keep time.Duration, progress func(string, int64, int64)) ([]byte, error) {
+func queryCache(ctx context.Context, t *tool, target string, m *pointInTimeFlags, request []byte, keep time.Duration, progress func(string, int64, int64)) ([]byte, error) {
 	setting, reusable := cacheSetting(target, m.keyFile)
 	dir, err := lockCacheDir(ctx, t)
 	if err != nil {
@@ -64,16 +64,16 @@ func askCache(ctx context.Context, t *tool, target string, m *momentFlags, reque
 	if !reusable {
 		keep = 0
 	}
-	q := cacheQuestion{Setting: setting, At: m.at, Before: m.before, Generation: m.generation, Revision: m.revision, Request: request, Keep: keep}
+	q := cacheRequest{Setting: setting, At: m.at, Before: m.before, Generation: m.generation, Revision: m.revision, Request: request, Keep: keep}
 	socket := filepath.Join(dir.Name(), "backup.sock")
-	answer, err := q.ask(ctx, t, socket, progress)
+	answer, err := q.send(ctx, t, socket, progress)
 	if !errors.Is(err, errNoCache) || keep == 0 {
 		return answer, err
 	}
 	if startCache(socket, target, m.keyFile) != nil {
 		return nil, errNoCache
 	}
-	return q.ask(ctx, t, socket, progress)
+	return q.send(ctx, t, socket, progress)
 }
 
 // cacheSetting returns a digest of all that decides what a question may see: the process has the
@@ -176,8 +176,8 @@ func startCache(socket, target, keyFile string) error {
 	return cmd.Process.Release()
 }
 
-// ask asks the process at a socket; errNoCache if there is none, or if it ends without an answer.
-func (q *cacheQuestion) ask(ctx context.Context, t *tool, socket string, progress func(string, int64, int64)) ([]byte, error) {
+// send asks the process at a socket; errNoCache if there is none, or if it ends without an answer.
+func (q *cacheRequest) send(ctx context.Context, t *tool, socket string, progress func(string, int64, int64)) ([]byte, error) {
 	conn, err := new(net.Dialer).DialContext(ctx, "unix", socket)
 	if err == nil {
 		defer conn.Close()

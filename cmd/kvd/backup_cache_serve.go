@@ -18,11 +18,11 @@ import (
 )
 
 const (
-	// cacheLook is how often the process looks whether its socket is still there. That of a session goes
+	// socketCheckInterval is how often the process looks whether its socket is still there. That of a session goes
 	// when the user logs out.
-	cacheLook = time.Second
-	// questionTime is how long it waits for the first question, and for each to arrive or be taken.
-	questionTime = time.Minute
+	socketCheckInterval = time.Second
+	// cacheIOTimeout is how long it waits for the first question, and for each to arrive or be taken.
+	cacheIOTimeout = time.Minute
 )
 
 // cacheProcess keeps one database of one backup, and answers questions one after the other.
@@ -54,14 +54,14 @@ func serveCache(ctx context.Context, target, keyFile string) error {
 		now, err := os.Stat(socket)
 		return err == nil && os.SameFile(own, now)
 	}
-	c := &cacheProcess{target: target, keyFile: keyFile, until: time.Now().Add(questionTime)}
+	c := &cacheProcess{target: target, keyFile: keyFile, until: time.Now().Add(cacheIOTimeout)}
 	if c.scratch, err = makeTemp("", "kvd-restore-*"); err != nil {
 		return err
 	}
 	c.reader = backup.NewReader(nil, c.scratch)
 	defer os.RemoveAll(c.scratch) //nolint:errcheck // its name says what it is
 	for ctx.Err() == nil && time.Now().Before(c.until) && reachable() {
-		if err := listener.SetDeadline(time.Now().Add(min(cacheLook, time.Until(c.until)))); err != nil {
+		if err := listener.SetDeadline(time.Now().Add(min(socketCheckInterval, time.Until(c.until)))); err != nil {
 			return err
 		}
 		conn, err := listener.Accept()
@@ -69,7 +69,7 @@ func serveCache(ctx context.Context, target, keyFile string) error {
 		case errors.Is(err, os.ErrDeadlineExceeded):
 		case err != nil:
 			return err
-		case c.serve(ctx, conn):
+		case c.serveConn(ctx, conn):
 			conn.Close()
 		default:
 			defer conn.Close() // who asks learns of the end when the database is gone
@@ -79,10 +79,10 @@ func serveCache(ctx context.Context, target, keyFile string) error {
 	return c.reader.Close() // the socket's name stays: to remove it could hit the next process's
 }
 
-// serve answers the question of a connection. It reports whether the process goes on.
-func (c *cacheProcess) serve(ctx context.Context, conn net.Conn) bool {
-	var q cacheQuestion
-	if conn.SetReadDeadline(time.Now().Add(questionTime)) != nil || gob.NewDecoder(conn).Decode(&q) != nil {
+// serveConn answers the question of a connection. It reports whether the process goes on.
+func (c *cacheProcess) serveConn(ctx context.Context, conn net.Conn) bool {
+	var q cacheRequest
+	if conn.SetReadDeadline(time.Now().Add(cacheIOTimeout)) != nil || gob.NewDecoder(conn).Decode(&q) != nil {
 		return false
 	}
 	first := c.setting == [sha256.Size]byte{}
@@ -98,7 +98,7 @@ func (c *cacheProcess) serve(ctx context.Context, conn net.Conn) bool {
 	})
 	replies := &cacheReplies{conn: conn, to: gob.NewEncoder(conn)}
 	held := c.reader.Holds()
-	answer, err := c.answer(ctx, &q, replies)
+	answer, err := c.serveRange(ctx, &q, replies)
 	if c.keyFile != "" && !held && c.reader.Holds() {
 		fmt.Fprintf(replies, "A decrypted copy of the database stays in %s, in a file without a name, until you have not asked for %v. --backup-cache=0 drops it.\n",
 			filepath.Dir(c.scratch), q.Keep)
@@ -113,42 +113,42 @@ func (c *cacheProcess) serve(ctx context.Context, conn net.Conn) bool {
 	}
 	_ = conn.SetReadDeadline(time.Now()) // fails only if the read has ended anyway
 	watching.Wait()
-	c.until = time.Now().Add(min(q.Keep, longestCacheTime))
+	c.until = time.Now().Add(min(q.Keep, maxCacheTime))
 	return !interrupted && c.reader.Holds()
 }
 
-// answer lists the backup anew for each question: the newest moment moves on, and credentials end.
-func (c *cacheProcess) answer(ctx context.Context, q *cacheQuestion, replies *cacheReplies) ([]byte, error) {
-	m := &momentFlags{at: q.At, revision: q.Revision, before: q.Before, generation: q.Generation, keyFile: c.keyFile}
+// serveRange lists the backup anew for each question: the newest moment moves on, and credentials end.
+func (c *cacheProcess) serveRange(ctx context.Context, q *cacheRequest, replies *cacheReplies) ([]byte, error) {
+	m := &pointInTimeFlags{at: q.At, revision: q.Revision, before: q.Before, generation: q.Generation, keyFile: c.keyFile}
 	history, err := m.list(ctx, c.target)
 	if err != nil {
 		return nil, err
 	}
 	if !c.reader.Holds() {
-		defer collectSeldom()()
+		defer tuneGC()()
 	}
 	c.reader.Use(history)
 	c.reader.Progress = replies.progress
 	then, err := m.open(ctx, &tool{errs: replies, now: time.Now}, history, c.reader)
 	if err != nil {
-		return nil, explainTempRoom(err, c.scratch)
+		return nil, explainTempSpace(err, c.scratch)
 	}
-	return then.answer(q.Request)
+	return then.serveRange(q.Request)
 }
 
 // cacheReplies sends replies, for any goroutine.
 type cacheReplies struct {
-	mu   sync.Mutex
-	conn net.Conn
-	to   *gob.Encoder
-	told time.Time // of progress
+	mu           sync.Mutex
+	conn         net.Conn
+	to           *gob.Encoder
+	lastProgress time.Time // of progress
 }
 
 // send closes the connection if a reply is not taken, which ends the question.
 func (r *cacheReplies) send(reply cacheReply) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	if r.conn.SetWriteDeadline(time.Now().Add(questionTime)) != nil || r.to.Encode(reply) != nil {
+	if r.conn.SetWriteDeadline(time.Now().Add(cacheIOTimeout)) != nil || r.to.Encode(reply) != nil {
 		r.conn.Close()
 	}
 }
@@ -160,8 +160,8 @@ func (r *cacheReplies) Write(note []byte) (int, error) {
 }
 
 func (r *cacheReplies) progress(step string, made, total int64) {
-	if made >= total || time.Since(r.told) > 50*time.Millisecond {
-		r.told = time.Now()
+	if made >= total || time.Since(r.lastProgress) > 50*time.Millisecond {
+		r.lastProgress = time.Now()
 		r.send(cacheReply{Step: step, Made: made, Total: total})
 	}
 }

@@ -63,7 +63,7 @@ func runBackupList(t *tool, keyFile string, args []string) error {
 	}
 	a := newListAnswer(history.Cluster, inventory, overlaps)
 	if len(a.Spans) == 0 {
-		if _, err := history.Plan(ctx, backup.Goal{}); err != nil { // as a restore says it
+		if _, err := history.Plan(ctx, backup.PointInTime{}); err != nil { // as a restore says it
 			return err
 		}
 		return fmt.Errorf("%w: no snapshot can be read; if the backup is encrypted, give --backup-key-file", backup.ErrNoBackup)
@@ -80,7 +80,7 @@ func runBackupList(t *tool, keyFile string, args []string) error {
 // listAnswer is what "kvd backup list" prints. Spans and gaps have the oldest first.
 type listAnswer struct {
 	Cluster    string       `json:"cluster"`
-	Proven     time.Time    `json:"proven,omitzero"`
+	Verified   time.Time    `json:"proven,omitzero"`
 	Snapshots  int          `json:"snapshots"`
 	Parts      int          `json:"parts"`
 	Size       int64        `json:"size"`
@@ -96,7 +96,7 @@ type listedSpan struct {
 	To           time.Time `json:"to"`
 	FromRevision int64     `json:"from_revision"`
 	ToRevision   int64     `json:"to_revision"`
-	Proven       time.Time `json:"proven,omitzero"`
+	Verified     time.Time `json:"proven,omitzero"`
 }
 
 type listedGap struct {
@@ -107,14 +107,14 @@ type listedGap struct {
 	LastEntry  uint64    `json:"last_entry"`
 }
 
-func newListAnswer(cluster string, inventory []backup.Holdings, overlaps []backup.Overlap) *listAnswer {
+func newListAnswer(cluster string, inventory []backup.GenerationInventory, overlaps []backup.Overlap) *listAnswer {
 	a := &listAnswer{Cluster: cluster, Gaps: []listedGap{}, Overlaps: [][2]string{}}
 	for _, held := range slices.Backward(inventory) {
 		a.Snapshots, a.Parts, a.Size, a.Unreadable = a.Snapshots+held.Snapshots, a.Parts+held.Parts, a.Size+held.Bytes, a.Unreadable+held.Unreadable
 		for _, s := range held.Spans {
-			a.Spans = append(a.Spans, listedSpan{s.Generation, s.From, s.To, s.FromRevision, s.ToRevision, s.Proven})
-			if !s.Proven.IsZero() {
-				a.Proven = s.Proven
+			a.Spans = append(a.Spans, listedSpan{s.Generation, s.From, s.To, s.FromRevision, s.ToRevision, s.Verified})
+			if !s.Verified.IsZero() {
+				a.Verified = s.Verified
 			}
 			if gap := s.Gap; gap != nil {
 				a.Gaps = append(a.Gaps, listedGap{s.Generation, s.To, gap.Until, gap.First, gap.Last})
@@ -136,8 +136,8 @@ func (a *listAnswer) print(t *tool) error {
 		return t.write(string(line) + "\n")
 	}
 	proven := "never"
-	if !a.Proven.IsZero() {
-		proven = a.Proven.Format(time.RFC3339)
+	if !a.Verified.IsZero() {
+		proven = a.Verified.Format(time.RFC3339)
 	}
 	summary := []field{{"cluster", a.Cluster}, {"proven", proven}, {"snapshots", a.Snapshots}, {"parts", a.Parts}, {"size", a.Size}}
 	header, rows := []string{"generation", "from", "to", "revisions", "state"}, a.rows()
@@ -168,7 +168,7 @@ func (a *listAnswer) rows() (rows [][]string) {
 	const exact = "2006-01-02T15:04:05.000Z07:00"
 	for _, s := range a.Spans {
 		state := "restorable"
-		if !s.Proven.IsZero() {
+		if !s.Verified.IsZero() {
 			state = "restorable, proven"
 		}
 		rows = append(rows, []string{s.Generation, s.From.Format(exact), s.To.Format(exact), fmt.Sprintf("%d to %d", s.FromRevision, s.ToRevision), state})

@@ -20,7 +20,7 @@ import (
 // newBackupReadCommand returns what "kvctl get --backup" runs: a RangeRequest comes on standard
 // input, and its answer goes to standard output, as protobuf.
 func newBackupReadCommand(t *tool) *cobra.Command {
-	m := &momentFlags{}
+	m := &pointInTimeFlags{}
 	var keep time.Duration
 	var serve bool
 	cmd := &cobra.Command{
@@ -43,15 +43,15 @@ func newBackupReadCommand(t *tool) *cobra.Command {
 	return cmd
 }
 
-func runBackupRead(ctx context.Context, t *tool, m *momentFlags, target string, keep time.Duration) error {
+func runBackupRead(ctx context.Context, t *tool, m *pointInTimeFlags, target string, keep time.Duration) error {
 	if revision, err := strconv.ParseInt(m.at, 10, 64); err == nil {
 		if revision < 1 {
 			return cli.Failf(cli.ExitBadArgs, "--at=%s: a revision is 1 or more", m.at)
 		}
 		m.at, m.revision = "", revision
 	}
-	if keep < 0 || keep > longestCacheTime {
-		return cli.Failf(cli.ExitBadArgs, "--backup-cache=%v: want a time from 0 to %v", keep, longestCacheTime)
+	if keep < 0 || keep > maxCacheTime {
+		return cli.Failf(cli.ExitBadArgs, "--backup-cache=%v: want a time from 0 to %v", keep, maxCacheTime)
 	}
 	if _, err := m.goal(); err != nil {
 		return err
@@ -64,7 +64,7 @@ func runBackupRead(ctx context.Context, t *tool, m *momentFlags, target string, 
 	if err != nil {
 		return err
 	}
-	answer, err := askCache(ctx, t, target, m, request, keep, o.Progress)
+	answer, err := queryCache(ctx, t, target, m, request, keep, o.Progress)
 	if errors.Is(err, errNoCache) {
 		answer, err = readOnce(ctx, t, target, m, request, o.Progress)
 	}
@@ -78,20 +78,20 @@ func runBackupRead(ctx context.Context, t *tool, m *momentFlags, target string, 
 }
 
 // readOnce answers a request with a database that is made for it alone.
-func readOnce(ctx context.Context, t *tool, target string, m *momentFlags, request []byte, progress func(string, int64, int64)) (answer []byte, err error) {
+func readOnce(ctx context.Context, t *tool, target string, m *pointInTimeFlags, request []byte, progress func(string, int64, int64)) (answer []byte, err error) {
 	history, err := m.list(ctx, target)
 	if err != nil {
 		return nil, err
 	}
-	err = m.read(ctx, t, history, progress, func(then *moment) (err error) {
-		answer, err = then.answer(request)
+	err = m.read(ctx, t, history, progress, func(then *pastDatabase) (err error) {
+		answer, err = then.serveRange(request)
 		return err
 	})
 	return answer, err
 }
 
-// answer returns the RangeResponse to a RangeRequest, both as protobuf.
-func (m *moment) answer(request []byte) ([]byte, error) {
+// serveRange returns the RangeResponse to a RangeRequest, both as protobuf.
+func (m *pastDatabase) serveRange(request []byte) ([]byte, error) {
 	r := &pb.RangeRequest{}
 	if err := proto.Unmarshal(request, r); err != nil {
 		return nil, fmt.Errorf("read the request: %w", err)

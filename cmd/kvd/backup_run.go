@@ -25,8 +25,8 @@ import (
 	"kvd/internal/member"
 )
 
-// mostWaiting is how much a target that does not answer may leave in memory.
-const mostWaiting = 256 << 20
+// maxBuffered is how much a target that does not answer may leave in memory.
+const maxBuffered = 256 << 20
 
 // backupRun is one run of the command.
 type backupRun struct {
@@ -102,11 +102,11 @@ func (r *backupRun) run() error {
 // errOtherCluster says that the endpoints do not lead to the cluster any more that is backed up.
 var errOtherCluster = errors.New("the endpoints lead to another cluster now; start this command again with a place of its own for the backup")
 
-// longestPause is the most that is waited after failures.
-const longestPause = time.Minute
+// maxBackupBackoff is the most that is waited after failures.
+const maxBackupBackoff = time.Minute
 
-// isOf reports whether an answer is of the cluster that is backed up. Proxies may leave out which it is of.
-func (r *backupRun) isOf(h *pb.ResponseHeader) bool {
+// sameCluster reports whether an answer is of the cluster that is backed up. Proxies may leave out which it is of.
+func (r *backupRun) sameCluster(h *pb.ResponseHeader) bool {
 	id := member.ClusterID(h.GetClusterId())
 	return id == 0 || id.String() == r.cluster
 }
@@ -139,7 +139,7 @@ func (r *backupRun) generations(ctx context.Context) error {
 			}
 			r.log.Warn("the backup begins anew with a snapshot", "error", end.err)
 			select {
-			case <-time.After(min(time.Second<<min(failures, 10), longestPause)):
+			case <-time.After(min(time.Second<<min(failures, 10), maxBackupBackoff)):
 			case <-ctx.Done():
 				return nil
 			}
@@ -171,9 +171,9 @@ type generation struct {
 	due     chan struct{} // closed when another snapshot is due
 	saidDue bool
 
-	begun time.Time
-	took  time.Duration // for the snapshot
-	look  time.Time     // when to look next for what a watch does not show
+	begun    time.Time
+	took     time.Duration // for the snapshot
+	nextPoll time.Time     // when to look next for what a watch does not show
 }
 
 // end lets another generation begin, while this one goes on until that is current.
@@ -200,7 +200,7 @@ func (g *generation) run(ctx context.Context) (err error) {
 	}
 	defer func() { err = errors.Join(err, recorder.Close()) }()
 	g.begun = time.Now()
-	revision, err := g.begin(ctx, recorder)
+	revision, err := g.sendSnapshot(ctx, recorder)
 	if err != nil {
 		return err
 	}
@@ -221,11 +221,11 @@ func (g *generation) run(ctx context.Context) (err error) {
 			if err := answer.Err(); err != nil || !ok {
 				return errors.Join(fmt.Errorf("watch the cluster: %w", errors.Join(err, ctx.Err())), recorder.Flush(context.WithoutCancel(ctx), heard))
 			}
-			if !g.isOf(answer.Header) {
+			if !g.sameCluster(answer.Header) {
 				return errOtherCluster
 			}
 			heard = time.Now()
-			if err := g.take(ctx, recorder, answer.Events); err != nil {
+			if err := g.addEvents(ctx, recorder, answer.Events); err != nil {
 				return err
 			}
 			if answer.IsProgressNotify() && !asked.IsZero() {
@@ -236,7 +236,7 @@ func (g *generation) run(ctx context.Context) (err error) {
 				asked = time.Time{}
 			}
 		case <-tick.C:
-			g.seeUnwatched(ctx, recorder)
+			g.pollUnwatched(ctx, recorder)
 			if !asked.IsZero() { // it has not answered, but what was heard can go
 				if err := g.flush(ctx, recorder, heard); err != nil {
 					return err
@@ -250,13 +250,13 @@ func (g *generation) run(ctx context.Context) (err error) {
 	}
 }
 
-// begin saves the database of a member and sends it.
-func (g *generation) begin(ctx context.Context, recorder *backup.Recorder) (revision int64, err error) {
-	answer, err := g.client.Get(ctx, none, clientv3.WithCountOnly())
+// sendSnapshot saves the database of a member and sends it.
+func (g *generation) sendSnapshot(ctx context.Context, recorder *backup.Recorder) (revision int64, err error) {
+	answer, err := g.client.Get(ctx, absentKey, clientv3.WithCountOnly())
 	if err != nil {
 		return 0, fmt.Errorf("ask the cluster who it is: %w", err)
 	}
-	if !g.isOf(answer.Header) {
+	if !g.sameCluster(answer.Header) {
 		return 0, errOtherCluster
 	}
 	scratch, err := makeTemp("", "kvd-backup-*")
@@ -265,14 +265,14 @@ func (g *generation) begin(ctx context.Context, recorder *backup.Recorder) (revi
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(scratch)) }()
 	path := filepath.Join(scratch, "db")
-	if err := g.save(ctx, path); err != nil {
+	if err := g.saveSnapshot(ctx, path); err != nil {
 		return 0, fmt.Errorf("save a snapshot: %w", err)
 	}
 	return recorder.Begin(ctx, path)
 }
 
-// save writes a snapshot without its digest to path, and compares that.
-func (g *generation) save(ctx context.Context, path string) (err error) {
+// saveSnapshot writes a snapshot without its digest to path, and compares that.
+func (g *generation) saveSnapshot(ctx context.Context, path string) (err error) {
 	from, err := g.client.Snapshot(ctx)
 	if err != nil {
 		return err
@@ -304,8 +304,8 @@ func (g *generation) save(ctx context.Context, path string) (err error) {
 	return file.Truncate(content)
 }
 
-// take adds events, which come in whole revisions.
-func (g *generation) take(ctx context.Context, recorder *backup.Recorder, events []*clientv3.Event) error {
+// addEvents adds events, which come in whole revisions.
+func (g *generation) addEvents(ctx context.Context, recorder *backup.Recorder, events []*clientv3.Event) error {
 	ttl := func(lease int64) int64 {
 		ctx, cancel := context.WithTimeout(ctx, callLimit)
 		defer cancel()
@@ -339,7 +339,7 @@ func (g *generation) flush(ctx context.Context, recorder *backup.Recorder, at ti
 			g.end()
 		}
 	case ctx.Err() != nil:
-	case recorder.Waiting() > mostWaiting:
+	case recorder.Waiting() > maxBuffered:
 		return fmt.Errorf("the target was away for too long: %w", err)
 	default:
 		g.log.Warn("the backup is held up; what is missing is sent when the target takes it again", "error", err)

@@ -13,8 +13,8 @@ import (
 )
 
 const (
-	// lookEvery is how many intervals pass between two looks at what a watch does not show: a minute.
-	lookEvery = 12
+	// pollEvery is how many intervals pass between two looks at what a watch does not show: a minute.
+	pollEvery = 12
 	// usersEvery is how many intervals a generation lasts at least before changed users end it: 5 minutes.
 	usersEvery = 60
 	// restAfter is for how many times as long as its snapshot took a generation lasts at least, before
@@ -22,25 +22,25 @@ const (
 	restAfter = 5
 )
 
-// none is a key that there is not.
-const none = "\x00"
+// absentKey is a key that there is not.
+const absentKey = "\x00"
 
-// seeUnwatched looks now and then for changes that a watch of the keys does not show.
-func (g *generation) seeUnwatched(ctx context.Context, recorder *backup.Recorder) {
-	if time.Now().Before(g.look) {
+// pollUnwatched looks now and then for changes that a watch of the keys does not show.
+func (g *generation) pollUnwatched(ctx context.Context, recorder *backup.Recorder) {
+	if time.Now().Before(g.nextPoll) {
 		return
 	}
-	g.look = time.Now().Add(lookEvery * g.interval)
+	g.nextPoll = time.Now().Add(pollEvery * g.interval)
 	ctx, cancel := context.WithTimeout(ctx, callLimit)
 	defer cancel()
-	if err := errors.Join(g.seeCompaction(ctx, recorder), g.seeUsers(ctx, recorder)); err != nil && ctx.Err() == nil {
+	if err := errors.Join(g.pollCompaction(ctx, recorder), g.pollUsers(ctx, recorder)); err != nil && ctx.Err() == nil {
 		g.log.Warn("the backup may lack changes of users and roles, and compactions; they are looked for again", "error", err)
 	}
 }
 
-// seeUsers ends the generation if users or roles have changed since its snapshot: passwords are in
+// pollUsers ends the generation if users or roles have changed since its snapshot: passwords are in
 // nothing but a snapshot.
-func (g *generation) seeUsers(ctx context.Context, recorder *backup.Recorder) error {
+func (g *generation) pollUsers(ctx context.Context, recorder *backup.Recorder) error {
 	now, err := g.client.AuthStatus(ctx)
 	if err != nil {
 		return fmt.Errorf("ask whether users have changed: %w", err)
@@ -51,10 +51,10 @@ func (g *generation) seeUsers(ctx context.Context, recorder *backup.Recorder) er
 	return nil
 }
 
-// seeCompaction backs up that the cluster has forgotten its past up to a revision.
-func (g *generation) seeCompaction(ctx context.Context, recorder *backup.Recorder) error {
+// pollCompaction backs up that the cluster has forgotten its past up to a revision.
+func (g *generation) pollCompaction(ctx context.Context, recorder *backup.Recorder) error {
 	known := max(recorder.Compacted(), 1)
-	_, err := g.client.Get(ctx, none, clientv3.WithRev(known), clientv3.WithCountOnly())
+	_, err := g.client.Get(ctx, absentKey, clientv3.WithRev(known), clientv3.WithCountOnly())
 	if !errors.Is(err, rpctypes.ErrCompacted) {
 		if err != nil {
 			err = fmt.Errorf("ask whether the cluster was compacted: %w", err)
@@ -64,7 +64,7 @@ func (g *generation) seeCompaction(ctx context.Context, recorder *backup.Recorde
 	// Only the refusal of a watch says up to where. To ask this way each time would let the member read its history.
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	for answer := range g.client.Watch(ctx, none, clientv3.WithRev(known)) {
+	for answer := range g.client.Watch(ctx, absentKey, clientv3.WithRev(known)) {
 		if answer.CompactRevision > 0 {
 			return recorder.Compact(answer.CompactRevision)
 		}

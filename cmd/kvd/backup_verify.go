@@ -24,9 +24,9 @@ import (
 
 // verifyFlags are the flags of "kvd backup verify".
 type verifyFlags struct {
-	keyFile string
-	dir     string
-	gently  bool // a member runs it beside its work
+	keyFile  string
+	dir      string
+	throttle bool // a member runs it beside its work
 }
 
 func newBackupVerifyCommand(t *tool) *cobra.Command {
@@ -48,7 +48,7 @@ its log what came of it.`,
 	flags := cmd.Flags()
 	flags.StringVar(&f.keyFile, "backup-key-file", "", "File with the key of an encrypted backup")
 	flags.StringVar(&f.dir, "dir", "", "Where to make the scratch directory, which needs room for the database (default: $TMPDIR, else /var/tmp)")
-	flags.BoolVar(&f.gently, "gently", false, "Take a quarter of a processor at most, on the host of a member")
+	flags.BoolVar(&f.throttle, "gently", false, "Take a quarter of a processor at most, on the host of a member")
 	_ = cmd.MarkFlagDirname("dir") // fails only for an unknown flag
 	return cmd
 }
@@ -65,8 +65,8 @@ func runBackupVerify(t *tool, f *verifyFlags, args []string) error {
 		return err
 	}
 	progress := o.Progress
-	if f.gently {
-		progress = gently(progress)
+	if f.throttle {
+		progress = throttle(progress)
 	}
 	keys, err := backup.ReadKeys(f.keyFile)
 	if err != nil {
@@ -91,13 +91,13 @@ func runBackupVerify(t *tool, f *verifyFlags, args []string) error {
 		return err
 	}
 	return t.print(verifyAnswer{
-		Cluster: history.Cluster, Moment: made.Moment.String(), Time: made.Time, Revision: made.KeysHash.Revision, Hash: made.Hash,
+		Cluster: history.Cluster, At: made.At.String(), Time: made.Time, Revision: made.KeysHash.Revision, Hash: made.Hash,
 	})
 }
 
-// gently keeps this process from getting in the way of a member on the same host. A service may
+// throttle keeps this process from getting in the way of a member on the same host. A service may
 // not lower its own priority, so it rests three times as long as it has worked, too.
-func gently(told func(string, int64, int64)) func(string, int64, int64) {
+func throttle(told func(string, int64, int64)) func(string, int64, int64) {
 	runtime.GOMAXPROCS(1)
 	debug.SetGCPercent(50)
 	threads, _ := os.ReadDir("/proc/self/task") // each has a priority of its own, and new ones inherit it
@@ -131,7 +131,7 @@ func processorTime() time.Duration {
 // verifyAnswer is what "kvd backup verify" prints.
 type verifyAnswer struct {
 	Cluster  string    `json:"cluster"`
-	Moment   string    `json:"moment"`
+	At       string    `json:"moment"`
 	Time     time.Time `json:"time"`
 	Revision int64     `json:"revision"`
 	Hash     uint32    `json:"hash"`
@@ -140,7 +140,7 @@ type verifyAnswer struct {
 func (a verifyAnswer) fields() []field {
 	return []field{
 		{"Cluster", a.Cluster},
-		{"Moment", a.Moment},
+		{"Moment", a.At},
 		{"Time", a.Time.Format(time.RFC3339Nano)},
 		{"Revision", a.Revision},
 		{"Hash", a.Hash},
@@ -149,7 +149,7 @@ func (a verifyAnswer) fields() []field {
 
 func (a verifyAnswer) row() (header, row []string) {
 	return []string{"cluster", "moment", "time", "revision", "hash"},
-		[]string{a.Cluster, a.Moment, a.Time.Format(time.RFC3339Nano), fmt.Sprint(a.Revision), fmt.Sprint(a.Hash)}
+		[]string{a.Cluster, a.At, a.Time.Format(time.RFC3339Nano), fmt.Sprint(a.Revision), fmt.Sprint(a.Hash)}
 }
 
 // verifyBackup runs "kvd backup verify" in a process of its own, for a member: what it takes of

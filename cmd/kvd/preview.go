@@ -37,14 +37,14 @@ func (c *connection) dial(ctx context.Context, endpoints []string) (*clusterClie
 }
 
 // runPreview prints what a moment holds, and how a running cluster differs from it.
-func runPreview(ctx context.Context, t *tool, from string, m *momentFlags, p *liveFlags, o offline.Options) error {
+func runPreview(ctx context.Context, t *tool, from string, m *pointInTimeFlags, p *liveFlags, o offline.Options) error {
 	history, err := m.list(ctx, from)
 	if err != nil {
 		return err
 	}
-	return m.read(ctx, t, history, o.Progress, func(then *moment) error {
+	return m.read(ctx, t, history, o.Progress, func(then *pastDatabase) error {
 		a := &previewAnswer{
-			Cluster: history.Cluster, Moment: then.Moment.String(), Revision: then.Revision, Candidates: then.candidates, Compared: len(p.endpoints) > 0,
+			Cluster: history.Cluster, At: then.At.String(), Revision: then.Revision, Candidates: then.candidates, Compared: len(p.endpoints) > 0,
 		}
 		a.Oldest, a.Newest = history.Range()
 		now := func(*pb.RangeRequest) (*pb.RangeResponse, error) { return &pb.RangeResponse{}, nil }
@@ -72,7 +72,7 @@ type previewAnswer struct {
 	Cluster  string           `json:"cluster"`
 	Oldest   time.Time        `json:"oldest"`
 	Newest   time.Time        `json:"newest"`
-	Moment   string           `json:"moment"`
+	At       string           `json:"moment"`
 	Revision int64            `json:"revision"`
 	Compared bool             `json:"compared"` // with a running cluster
 	Total    prefixSummary    `json:"total"`
@@ -92,7 +92,7 @@ type prefixSummary struct {
 	Gone    int64  `json:"gone"`
 }
 
-func (s *prefixSummary) holds(kv *mvccpb.KeyValue) {
+func (s *prefixSummary) add(kv *mvccpb.KeyValue) {
 	s.Keys++
 	s.Size += int64(len(kv.GetKey()) + len(kv.GetValue()))
 }
@@ -139,7 +139,7 @@ func (a *previewAnswer) count(pairs iter.Seq2[putback.Pair, error]) error {
 			continue
 		}
 		s := a.prefix(pair.Then)
-		s.holds(pair.Then)
+		s.add(pair.Then)
 		switch {
 		case pair.Changed():
 			s.Changed++
@@ -150,8 +150,8 @@ func (a *previewAnswer) count(pairs iter.Seq2[putback.Pair, error]) error {
 	return nil
 }
 
-// mostPrefixes are shown to people.
-const mostPrefixes = 30
+// maxPrefixes are shown to people.
+const maxPrefixes = 30
 
 func (a *previewAnswer) print(t *tool) error {
 	for _, s := range a.Prefixes {
@@ -170,7 +170,7 @@ func (a *previewAnswer) print(t *tool) error {
 		{"cluster", a.Cluster},
 		{"oldest moment", a.Oldest.Format(time.RFC3339)},
 		{"newest moment", a.Newest.Format(time.RFC3339)},
-		{"previewed", a.Moment},
+		{"previewed", a.At},
 		{"revision", a.Revision},
 	} {
 		if t.format == "fields" {
@@ -211,13 +211,13 @@ func (a *previewAnswer) rows(short bool) (header []string, rows [][]string) {
 		rows = append(rows, row)
 	}
 	shown := a.Prefixes
-	if short && len(shown) > mostPrefixes {
+	if short && len(shown) > maxPrefixes {
 		differences := func(s *prefixSummary) int64 { return s.Added + s.Changed + s.Gone }
 		shown = slices.Clone(shown)
 		slices.SortStableFunc(shown, func(a, b *prefixSummary) int {
 			return cmp.Or(cmp.Compare(differences(b), differences(a)), cmp.Compare(b.Size, a.Size))
 		})
-		shown = shown[:mostPrefixes]
+		shown = shown[:maxPrefixes]
 	}
 	for _, s := range shown {
 		name := s.Prefix

@@ -85,7 +85,7 @@ type keyRestore struct {
 }
 
 // restoreKeys puts keys of a backup or a snapshot file back into a cluster that runs.
-func restoreKeys(ctx context.Context, t *tool, from string, m *momentFlags, p *liveFlags, o offline.Options) (err error) {
+func restoreKeys(ctx context.Context, t *tool, from string, m *pointInTimeFlags, p *liveFlags, o offline.Options) (err error) {
 	if _, err := m.goal(); err != nil {
 		return err
 	}
@@ -95,28 +95,28 @@ func restoreKeys(ctx context.Context, t *tool, from string, m *momentFlags, p *l
 	}
 	r := &keyRestore{liveFlags: p, tool: t, files: o, endpoint: strings.Join(p.into, ", ")}
 	if r.running, err = p.dial(ctx, p.into); err != nil {
-		return givenUp(err)
+		return explainCancel(err)
 	}
 	defer r.running.close()
 	// The backup takes longer to read than a wrong certificate to notice.
 	r.cluster = putback.NewCluster(r.running.client.ActiveConnection())
 	header, err := r.cluster.Probe(ctx, p.Prefix)
 	if err != nil {
-		return givenUp(fmt.Errorf("read the cluster at %s: %w; it takes --cacert, --cert, --key and --user as kvctl does, and on a member's host --into unix:///run/kvd/kvd.sock needs none of them",
+		return explainCancel(fmt.Errorf("read the cluster at %s: %w; it takes --cacert, --cert, --key and --user as kvctl does, and on a member's host --into unix:///run/kvd/kvd.sock needs none of them",
 			r.endpoint, cmp.Or(ctx.Err(), err)))
 	}
 	r.id = member.ClusterID(header.GetClusterId())
 	if isFile {
-		return givenUp(r.fromSnapshot(ctx, path, m.revision))
+		return explainCancel(r.fromSnapshot(ctx, path, m.revision))
 	}
 	history, err := m.list(ctx, from)
 	if err != nil {
-		return givenUp(err)
+		return explainCancel(err)
 	}
 	if history.Cluster != r.id.String() && !p.otherCluster {
 		return r.refuseOther("the backup is of cluster " + history.Cluster)
 	}
-	return givenUp(m.read(ctx, t, history, o.Progress, func(then *moment) error { return r.run(ctx, then) }))
+	return explainCancel(m.read(ctx, t, history, o.Progress, func(then *pastDatabase) error { return r.run(ctx, then) }))
 }
 
 func (r *keyRestore) refuseOther(found string) error {
@@ -137,14 +137,14 @@ func (r *keyRestore) fromSnapshot(ctx context.Context, path string, revision int
 				return r.refuseOther(path + " is of a cluster with other members")
 			}
 		}
-		return r.run(ctx, &moment{Database: d})
+		return r.run(ctx, &pastDatabase{Database: d})
 	})
 }
 
 // keysAnswer is what --into prints as JSON.
 type keysAnswer struct {
 	Cluster    string          `json:"cluster"` // that runs
-	Moment     string          `json:"moment,omitempty"`
+	At         string          `json:"moment,omitempty"`
 	Revision   int64           `json:"revision"`
 	Prefix     string          `json:"prefix"`
 	Candidates []candidate     `json:"candidates,omitempty"`
@@ -153,10 +153,10 @@ type keysAnswer struct {
 }
 
 // run shows what is to be put back, asks, and does it.
-func (r *keyRestore) run(ctx context.Context, then *moment) (err error) {
+func (r *keyRestore) run(ctx context.Context, then *pastDatabase) (err error) {
 	a := keysAnswer{Cluster: r.id.String(), Revision: then.Revision, Prefix: r.Prefix, Candidates: then.candidates}
 	if then.history != nil {
-		a.Moment = then.Moment.String()
+		a.At = then.At.String()
 	}
 	if a.Plan, err = putback.Compare(ctx, then, r.cluster, r.Options); err != nil {
 		return fmt.Errorf("cluster at %s: %w", r.endpoint, err)
@@ -170,12 +170,12 @@ func (r *keyRestore) run(ctx context.Context, then *moment) (err error) {
 	}
 	r.showPlan(say, &a)
 	if a.Plan.Writes > 0 && !r.preview {
-		if err := r.ask(ctx); err != nil {
+		if err := r.confirm(ctx); err != nil {
 			return err
 		}
 		result, failed := a.Plan.Apply(ctx, r.files.Progress)
 		showResult(say, &result)
-		a.Result, err = &result, r.verdict(&a, &result, failed)
+		a.Result, err = &result, r.resultError(&a, &result, failed)
 	}
 	if r.tool.format != "json" {
 		return err
@@ -184,7 +184,7 @@ func (r *keyRestore) run(ctx context.Context, then *moment) (err error) {
 	return cmp.Or(failed, r.tool.write(string(line)+"\n"), err)
 }
 
-func (r *keyRestore) ask(ctx context.Context) error {
+func (r *keyRestore) confirm(ctx context.Context) error {
 	if r.yes {
 		return nil
 	}
@@ -195,11 +195,11 @@ func (r *keyRestore) ask(ctx context.Context) error {
 	return err
 }
 
-// verdict returns why not all is as it was asked for; nil if it is.
-func (r *keyRestore) verdict(a *keysAnswer, result *putback.Result, failed error) error {
+// resultError returns why not all is as it was asked for; nil if it is.
+func (r *keyRestore) resultError(a *keysAnswer, result *putback.Result, failed error) error {
 	again := "the same command again"
-	if a.Moment != "" { // --before and the newest moment move on
-		again = "the command again with --at " + a.Moment + " as its moment"
+	if a.At != "" { // --before and the newest moment move on
+		again = "the command again with --at " + a.At + " as its moment"
 	}
 	switch left := a.Plan.Writes - result.Tried(); {
 	case errors.Is(failed, context.Canceled):

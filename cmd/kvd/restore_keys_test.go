@@ -55,7 +55,7 @@ func (m *backedUpMember) sent(keyFile string) {
 	awaitTrue(m.t, "the backup has all", func() bool {
 		h, err := backup.Open(m.t.Context(), m.target, keys)
 		must(m.t, err)
-		_, err = h.Plan(m.t.Context(), backup.Goal{Revision: now.Header.Revision})
+		_, err = h.Plan(m.t.Context(), backup.PointInTime{Revision: now.Header.Revision})
 		return err == nil
 	})
 }
@@ -104,13 +104,13 @@ func (m *backedUpMember) has(want map[string]string) {
 	}
 }
 
-// typist answers a question, after doing something.
-type typist struct {
+// scriptedInput answers a question, after doing something.
+type scriptedInput struct {
 	first  func()
 	answer string
 }
 
-func (p typist) Read(b []byte) (int, error) {
+func (p scriptedInput) Read(b []byte) (int, error) {
 	if p.first != nil {
 		p.first()
 	}
@@ -118,7 +118,7 @@ func (p typist) Read(b []byte) (int, error) {
 }
 
 // into runs "kvd restore FROM --into" the member.
-func (m *backedUpMember) into(in typist, from string, more ...string) (said string, status int) {
+func (m *backedUpMember) into(in scriptedInput, from string, more ...string) (said string, status int) {
 	var out bytes.Buffer
 	t := newTool(&out, &out)
 	t.in = in
@@ -126,7 +126,7 @@ func (m *backedUpMember) into(in typist, from string, more ...string) (said stri
 	return out.String(), status
 }
 
-func (m *backedUpMember) expect(status int, in typist, from string, args []string, words ...string) {
+func (m *backedUpMember) expect(status int, in scriptedInput, from string, args []string, words ...string) {
 	m.t.Helper()
 	said, got := m.into(in, from, args...)
 	if contains(m.t, said, words...); got != status {
@@ -155,9 +155,9 @@ func TestADeletedPrefixIsPutBack(t *testing.T) {
 		return append([]string{"--before", "deleted app/", "--prefix", "app/"}, more...)
 	}
 
-	m.expect(0, typist{}, m.target, args("--preview"), "302 missing", "1 changed since: left alone", "1 whose lease has ended", "1 added since", "This writes 302 keys")
-	m.expect(1, typist{answer: "no\n"}, m.target, args(), "Type yes", "nothing has been changed")
-	m.expect(1, typist{}, m.target, []string{"--prefix", "none/", "--yes"}, `no key began with "none/"`)
+	m.expect(0, scriptedInput{}, m.target, args("--preview"), "302 missing", "1 changed since: left alone", "1 whose lease has ended", "1 added since", "This writes 302 keys")
+	m.expect(1, scriptedInput{answer: "no\n"}, m.target, args(), "Type yes", "nothing has been changed")
+	m.expect(1, scriptedInput{}, m.target, []string{"--prefix", "none/", "--yes"}, `no key began with "none/"`)
 	silent, typing, err := os.Pipe()
 	must(t, err)
 	defer silent.Close()
@@ -176,15 +176,15 @@ func TestADeletedPrefixIsPutBack(t *testing.T) {
 		_, err := m.Revoke(limited(t), 9)
 		must(t, err)
 	}
-	m.expect(0, typist{meanwhile, "yes\n"}, m.target, args(), "Put back 300 keys", "1 written by somebody meanwhile", "1 whose lease has ended meanwhile")
+	m.expect(0, scriptedInput{meanwhile, "yes\n"}, m.target, args(), "Put back 300 keys", "1 written by somebody meanwhile", "1 whose lease has ended meanwhile")
 	m.has(map[string]string{
 		"app/000": "old 0", "app/001": "new 0", "app/002": "new 0", "app/299": "old 0", "app/\xff\x00": "old 0", "app/added": "new 0", "app0": "",
 		"app/leased-7": "old 7", "app/leased-8": "", "app/leased-9": "",
 	})
-	m.expect(0, typist{}, m.target, args(), "There is nothing to put back")
+	m.expect(0, scriptedInput{}, m.target, args(), "There is nothing to put back")
 
 	again := func() { m.do(clientv3.OpPut("app/002", "newer")) }
-	m.expect(1, typist{again, "yes\n"}, m.target, args("--overwrite", "--regrant-leases"), "grants 2 leases again", "Put back 3 keys", "somebody has written 1 key meanwhile")
+	m.expect(1, scriptedInput{again, "yes\n"}, m.target, args("--overwrite", "--regrant-leases"), "grants 2 leases again", "Put back 3 keys", "somebody has written 1 key meanwhile")
 	m.has(map[string]string{"app/001": "old 0", "app/002": "newer 0", "app/leased-8": "old 8", "app/leased-9": "old 9"})
 	if left, err := m.TimeToLive(limited(t), 8); err != nil || left.GrantedTTL != 900 {
 		t.Errorf("the lease: %+v, %v", left, err)
@@ -221,23 +221,23 @@ func TestKeysGoIntoAnotherClusterWithinItsLimits(t *testing.T) {
 
 	other := startBackedUp(t, "--initial-cluster-token=other", "--max-txn-ops=10", "--max-request-bytes=100000")
 	all := []string{"--prefix", "", "--yes"}
-	other.expect(1, typist{}, m.target, all, "the backup is of cluster", "--other-cluster")
-	other.expect(1, typist{}, file, all, "a cluster with other members", "--other-cluster")
+	other.expect(1, scriptedInput{}, m.target, all, "the backup is of cluster", "--other-cluster")
+	other.expect(1, scriptedInput{}, file, all, "a cluster with other members", "--other-cluster")
 	other.has(map[string]string{"app/000": ""})
 	all = append(all, "--other-cluster")
-	other.expect(0, typist{}, file, append(all, "--revision", fmt.Sprint(early)), "Put back 100 keys")
-	other.expect(1, typist{}, file, all, "Put back 6 keys", "1 too large", `"app/huge"`, "max-request-bytes")
+	other.expect(0, scriptedInput{}, file, append(all, "--revision", fmt.Sprint(early)), "Put back 100 keys")
+	other.expect(1, scriptedInput{}, file, all, "Put back 6 keys", "1 too large", `"app/huge"`, "max-request-bytes")
 	other.has(map[string]string{"app/099": "old 0", "app/large-5": "xxxxxxxxxx 0", "app/huge": ""})
 
 	m.do(clientv3.OpDelete("app/", clientv3.WithPrefix()))
-	m.expect(0, typist{}, file, []string{"--prefix", "app/", "--yes"}, "Put back 107 keys")
-	m.expect(cli.ExitBadArgs, typist{}, file, []string{"--prefix", "app/", "--before", "deleted app/"}, "is a snapshot")
-	m.expect(1, typist{}, file, []string{"--prefix", "app/", "--revision", "999"}, "has the revisions from 1 to")
+	m.expect(0, scriptedInput{}, file, []string{"--prefix", "app/", "--yes"}, "Put back 107 keys")
+	m.expect(cli.ExitBadArgs, scriptedInput{}, file, []string{"--prefix", "app/", "--before", "deleted app/"}, "is a snapshot")
+	m.expect(1, scriptedInput{}, file, []string{"--prefix", "app/", "--revision", "999"}, "has the revisions from 1 to")
 	content, err := os.ReadFile(file)
 	must(t, err)
 	content[bytes.Index(content, []byte("xxxxxxxx"))] = 'y'
 	must(t, os.WriteFile(file, content, 0o600))
-	m.expect(1, typist{}, file, []string{"--prefix", "app/", "--overwrite", "--yes"}, "it was damaged")
+	m.expect(1, scriptedInput{}, file, []string{"--prefix", "app/", "--overwrite", "--yes"}, "it was damaged")
 }
 
 // unreliableKV calls a function after each transaction, which may lose its answer.
@@ -304,9 +304,9 @@ func TestKeysArePutBackWithAUsersRights(t *testing.T) {
 	check(m.RoleGrantPermission(limited(t), "app", "app/", "app0", clientv3.PermissionType(clientv3.PermReadWrite)))
 	check(m.RoleGrantPermission(limited(t), "app", "other/", "other0", clientv3.PermissionType(clientv3.PermRead)))
 	check(m.AuthEnable(limited(t)))
-	m.expect(1, typist{}, file, []string{"--prefix=app/", "--yes"}, "user name is empty", "--user")
-	m.expect(1, typist{}, file, []string{"--prefix=other/", "--yes", "--user=app:secret"}, "Put back 0 keys", "permission denied", "the other 3 keys")
-	m.expect(0, typist{}, file, []string{"--prefix=app/", "--yes", "--user=app:secret"}, "Put back 3 keys")
+	m.expect(1, scriptedInput{}, file, []string{"--prefix=app/", "--yes"}, "user name is empty", "--user")
+	m.expect(1, scriptedInput{}, file, []string{"--prefix=other/", "--yes", "--user=app:secret"}, "Put back 0 keys", "permission denied", "the other 3 keys")
+	m.expect(0, scriptedInput{}, file, []string{"--prefix=app/", "--yes", "--user=app:secret"}, "Put back 3 keys")
 }
 
 func TestFlagsOfARestoreThatHaveNoEffectAreRefused(t *testing.T) {
@@ -342,7 +342,7 @@ func TestARestoreSaysThatTheBackupIsOld(t *testing.T) {
 }
 
 func TestAFullDiskIsExplainedForARestore(t *testing.T) {
-	err := explainMemberRoom(fmt.Errorf("%w; nothing that was acknowledged is lost", syscall.ENOSPC), "data")
+	err := explainMemberSpace(fmt.Errorf("%w; nothing that was acknowledged is lost", syscall.ENOSPC), "data")
 	if contains(t, err.Error(), "no room in data", "twice"); strings.Contains(err.Error(), "acknowledged") {
 		t.Error(err)
 	}
@@ -352,7 +352,7 @@ func TestAPersonChoosesAGenerationByItsName(t *testing.T) {
 	overlap := &backup.OverlapError{Spans: []backup.Span{{Generation: "000002-00000000"}, {Generation: "000001-00000000"}}}
 	for typed, want := range map[string]string{"000001-00000000\n": "000001-00000000", "yes\n": "", "": ""} {
 		var errs bytes.Buffer
-		got, err := askGeneration(t.Context(), &tool{in: strings.NewReader(typed), errs: &errs}, overlap)
+		got, err := promptGeneration(t.Context(), &tool{in: strings.NewReader(typed), errs: &errs}, overlap)
 		if contains(t, errs.String(), "000002-00000000", "000001-00000000"); got != want || (err == nil) != (want != "") {
 			t.Errorf("%q: %q, %v", typed, got, err)
 		}
@@ -362,13 +362,13 @@ func TestAPersonChoosesAGenerationByItsName(t *testing.T) {
 func TestCandidatesAreListedWithTheChosenOne(t *testing.T) {
 	var found backup.Candidates
 	for i := range 10 {
-		found.All = append(found.All, backup.Found{Before: backup.Goal{Generation: "000001-00000000", Index: uint64(100 - i)}, Changes: 1})
+		found.All = append(found.All, backup.Match{Before: backup.PointInTime{Generation: "000001-00000000", Index: uint64(100 - i)}, Changes: 1})
 	}
 	found.Chosen, found.All[8].Mass, found.All[8].Changes = 8, true, 3000
 	var said strings.Builder
 	reportFound(&said, backup.Change{Deleted: true}, found)
 	lines := strings.Split(strings.TrimSpace(said.String()), "\n")
-	if len(lines) != 2+mostCandidates+1 || !strings.HasPrefix(lines[len(lines)-1], "*") {
+	if len(lines) != 2+maxCandidates+1 || !strings.HasPrefix(lines[len(lines)-1], "*") {
 		t.Fatal(said.String())
 	}
 	contains(t, lines[0], "Found: 3000 keys")

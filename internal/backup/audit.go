@@ -18,21 +18,21 @@ const quietAudits = 4
 
 // audits compare what is at the target with what was sent there.
 type audits struct {
-	task[audited]
+	task[auditResult]
 	auditor *auditor // the task's while one runs
 	ledger  ledger
 	from    time.Time // when the next begins
 	failing bool      // the last could not be done
 }
 
-// audited is what came of an audit.
-type audited struct {
-	snapshot   Part   // that it has looked for; its size is 0 if there was none yet
-	loss       *fault // nil: the target leads from there to the last entry that was sent
-	rival      string // what shows that a second writer is at work; "": nothing
-	forked     bool   // it writes to this generation
-	superseded bool   // a restore would take a newer generation, to which nobody sends
-	err        error
+// auditResult is what came of an audit.
+type auditResult struct {
+	snapshot     Part   // that it has looked for; its size is 0 if there was none yet
+	loss         *fault // nil: the target leads from there to the last entry that was sent
+	secondWriter string // what shows that a second writer is at work; "": nothing
+	forked       bool   // it writes to this generation
+	superseded   bool   // a restore would take a newer generation, to which nobody sends
+	err          error
 }
 
 // ledger has the parts of the log that a session has begun to send since the last audit. For any goroutine.
@@ -47,7 +47,7 @@ func (l *ledger) add(p Part) {
 	l.parts = append(l.parts, p)
 }
 
-func (l *ledger) take() (parts []Part) {
+func (l *ledger) drain() (parts []Part) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	parts, l.parts = l.parts, nil
@@ -74,15 +74,15 @@ func (s *session) beginAudits(logs []Part) {
 func (s *session) audit(ctx context.Context) (anew string) {
 	a := &s.audits
 	if end, ok := a.poll(); ok {
-		if anew = s.heed(end); anew != "" {
+		if anew = s.applyAudit(end); anew != "" {
 			return anew
 		}
 	}
 	if now := time.Now(); !a.running() && !now.Before(a.from) {
 		a.from = now.Add(s.options.AuditInterval)
 		snapshot, sent := s.uploads.newest, s.sent
-		a.start(ctx, func(ctx context.Context) audited {
-			end := audited{snapshot: snapshot}
+		a.start(ctx, func(ctx context.Context) auditResult {
+			end := auditResult{snapshot: snapshot}
 			end.err = a.auditor.run(ctx, sent, &end)
 			return end
 		})
@@ -90,8 +90,8 @@ func (s *session) audit(ctx context.Context) (anew string) {
 	return ""
 }
 
-// heed raises and clears faults by what an audit has found.
-func (s *session) heed(end audited) (anew string) {
+// applyAudit raises and clears faults by what an audit has found.
+func (s *session) applyAudit(end auditResult) (anew string) {
 	failing := s.audits.failing
 	if s.audits.failing = end.err != nil; end.err != nil {
 		s.metrics.failures.Inc()
@@ -100,8 +100,8 @@ func (s *session) heed(end audited) (anew string) {
 		}
 		return ""
 	}
-	if s.faults.calm++; end.rival != "" {
-		s.raiseRival(end.rival)
+	if s.faults.calm++; end.secondWriter != "" {
+		s.raiseRival(end.secondWriter)
 	}
 	calm := s.faults.calm >= quietAudits
 	switch {
@@ -139,7 +139,7 @@ type auditor struct {
 }
 
 // run audits a target that was sent a snapshot and the log up to an entry.
-func (a *auditor) run(ctx context.Context, sent uint64, end *audited) error {
+func (a *auditor) run(ctx context.Context, sent uint64, end *auditResult) error {
 	a.floor = max(a.floor, end.snapshot.Last)
 	g, err := a.listOwn(ctx, a.first)
 	if err != nil {
@@ -157,11 +157,11 @@ func (a *auditor) run(ctx context.Context, sent uint64, end *audited) error {
 		}
 	}
 	a.advance(g.Logs)
-	end.rival, end.forked = a.fork, a.fork != ""
+	end.secondWriter, end.forked = a.fork, a.fork != ""
 	if err := a.watchNeighbours(ctx, g, end); err != nil {
 		return err
 	}
-	if end.rival != "" && a.member.Replica != nil {
+	if end.secondWriter != "" && a.member.Replica != nil {
 		return a.member.confirm(ctx) // else the other is the next leader, and this member has not heard of it yet
 	}
 	return nil
@@ -183,7 +183,7 @@ func (a *auditor) listOwn(ctx context.Context, first uint64) (*Generation, error
 	_, number, _ := parseGeneration(a.generation + "/")
 	g := &Generation{Name: a.generation, number: number}
 	err := g.list(ctx, listingFrom{a.at, first})
-	sending := a.ledger.take() // after the listing: all that it has of this session is in there
+	sending := a.ledger.drain() // after the listing: all that it has of this session is in there
 	if err != nil {
 		a.sending = sending
 		return nil, err
@@ -223,15 +223,15 @@ func (a *auditor) examine(ctx context.Context, p Part) (size int64, err error) {
 	if err := a.member.confirm(ctx); err != nil {
 		return -1, err
 	}
-	err = errOther
+	err = errDiverged
 	if view := a.member.Replica.View(); p.Last <= view.Applied {
 		var tail *wal.Tail
-		if tail, _, err = a.tailBehind(p, h, view); err == nil {
+		if tail, _, err = a.tailAfter(p, h, view); err == nil {
 			err = tail.Close()
 		}
 	}
 	switch {
-	case errors.Is(err, errOther):
+	case errors.Is(err, errDiverged):
 		a.fork = fmt.Sprintf("%s has entries that this cluster has not written", p)
 	case err != nil && !errors.Is(err, wal.ErrMissing):
 		return -1, err

@@ -61,20 +61,20 @@ func TestWhatIsLostIsToldAndMended(t *testing.T) {
 				dir, g := t.TempDir(), &gate{}
 				w := newSlowHome(t).start(t).watch(dir, g.before, Options{Verify: verifyIn(t)})
 				w.write("before", 70*time.Second)
-				if w.holds() != "" || gaugeOf(t, w.metrics.proven) == 0 {
-					t.Fatalf("before the loss: fault %q, proven at %f", w.holds(), gaugeOf(t, w.metrics.proven))
+				if w.holds() != "" || gaugeOf(t, w.metrics.verified) == 0 {
+					t.Fatalf("before the loss: fault %q, proven at %f", w.holds(), gaugeOf(t, w.metrics.verified))
 				}
 				g.shut.Store(true)
 				lost := seconds(time.Now())
 				loss.do(t, dir, history(t, dir).Generations[0])
 				w.write("after", 62*time.Second)
-				if w.holds() != string(loss.kind) || gaugeOf(t, w.metrics.moment) > lost || gaugeOf(t, w.metrics.proven) != 0 {
-					t.Errorf("a minute after the loss at %f: fault %q, current until %f, proven at %f", lost, w.holds(), gaugeOf(t, w.metrics.moment), gaugeOf(t, w.metrics.proven))
+				if w.holds() != string(loss.kind) || gaugeOf(t, w.metrics.last) > lost || gaugeOf(t, w.metrics.verified) != 0 {
+					t.Errorf("a minute after the loss at %f: fault %q, current until %f, proven at %f", lost, w.holds(), gaugeOf(t, w.metrics.last), gaugeOf(t, w.metrics.verified))
 				}
 				g.shut.Store(false)
 				w.write("mended", 15*time.Second)
-				if w.holds() != "" || gaugeOf(t, w.metrics.moment) < lost || gaugeOf(t, w.metrics.proven) < lost || gaugeOf(t, w.metrics.lastFault[loss.kind]) < lost {
-					t.Errorf("after the snapshot: fault %q, current until %f, proven at %f", w.holds(), gaugeOf(t, w.metrics.moment), gaugeOf(t, w.metrics.proven))
+				if w.holds() != "" || gaugeOf(t, w.metrics.last) < lost || gaugeOf(t, w.metrics.verified) < lost || gaugeOf(t, w.metrics.lastFault[loss.kind]) < lost {
+					t.Errorf("after the snapshot: fault %q, current until %f, proven at %f", w.holds(), gaugeOf(t, w.metrics.last), gaugeOf(t, w.metrics.verified))
 				}
 				pass(3 * time.Minute)
 				w.isCurrent(t)
@@ -89,7 +89,7 @@ func TestWhatIsLostIsToldAndMended(t *testing.T) {
 func TestTheEndOfTheLogIsMissed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()
-		w := newSlowHome(t).start(t).watch(dir, nil, Options{IdleInterval: time.Hour})
+		w := newSlowHome(t).start(t).watch(dir, nil, Options{HeartbeatInterval: time.Hour})
 		w.write("before", 20*time.Second)
 		pass(10 * time.Second)
 		end, _ := history(t, dir).Generations[0].newest()
@@ -112,8 +112,8 @@ func TestTheNextLeaderFindsWhatWasLost(t *testing.T) {
 				lost := seconds(time.Now().Add(-10 * time.Second))
 				w = n.watch(dir, g.before, Options{Verify: verifyIn(t)})
 				w.write("after", 10*time.Second)
-				if w.holds() != string(losses[loss].kind) || gaugeOf(t, w.metrics.moment) > lost || gaugeOf(t, w.metrics.proven) != 0 {
-					t.Errorf("fault %q, current until %f, proven at %f", w.holds(), gaugeOf(t, w.metrics.moment), gaugeOf(t, w.metrics.proven))
+				if w.holds() != string(losses[loss].kind) || gaugeOf(t, w.metrics.last) > lost || gaugeOf(t, w.metrics.verified) != 0 {
+					t.Errorf("fault %q, current until %f, proven at %f", w.holds(), gaugeOf(t, w.metrics.last), gaugeOf(t, w.metrics.verified))
 				}
 				g.shut.Store(false)
 				pass(10 * time.Second)
@@ -261,7 +261,7 @@ func record(t *testing.T, d time.Duration, all ...*Recorder) (anew bool) {
 	for end := time.Now().Add(d); time.Now().Before(end); pass(5 * time.Second) {
 		for _, r := range all {
 			put := []*mvccpb.Event{{Kv: &mvccpb.KeyValue{Key: []byte("key"), Value: []byte("value")}}}
-			ok(t, errors.Join(r.Add(r.noted+1, put, nil), r.Flush(t.Context(), time.Now())))
+			ok(t, errors.Join(r.Add(r.lastRevision+1, put, nil), r.Flush(t.Context(), time.Now())))
 			anew = r.Maintain(t.Context()) || anew
 		}
 	}

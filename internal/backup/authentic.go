@@ -11,14 +11,14 @@ import (
 // part under that name. Anybody who may add files can make a name; the head of an encrypted part
 // takes the key. A part that is gone, archived or of an unknown key shows nothing. An error says
 // that the target did not tell.
-func (a *archive) authentic(ctx context.Context, p Part) (h head, ok bool, err error) {
-	if p.Size < leastPartBytes {
+func (a *archive) authentic(ctx context.Context, p Part) (h header, ok bool, err error) {
+	if p.Size < minPartBytes {
 		return h, false, nil
 	}
 	r, err := a.openPart(ctx, p)
 	switch {
 	case err == nil:
-		return r.head, true, r.close()
+		return r.header, true, r.close()
 	case errors.As(err, new(*DamagedError)), errors.As(err, new(*KeyError)), errors.Is(err, target.ErrNotFound), errors.Is(err, target.ErrArchived):
 		return h, false, nil
 	}
@@ -27,8 +27,8 @@ func (a *archive) authentic(ctx context.Context, p Part) (h head, ok bool, err e
 
 // newestAuthentic returns the last of some parts that is authentic, and its head; false if none of the
 // last mostHeads is.
-func (a *archive) newestAuthentic(ctx context.Context, parts []Part) (p Part, h head, ok bool, err error) {
-	for i := len(parts) - 1; i >= max(len(parts)-mostHeads, 0); i-- {
+func (a *archive) newestAuthentic(ctx context.Context, parts []Part) (p Part, h header, ok bool, err error) {
+	for i := len(parts) - 1; i >= max(len(parts)-maxHeaderReads, 0); i-- {
 		if h, ok, err = a.authentic(ctx, parts[i]); ok || err != nil {
 			return parts[i], h, ok, err
 		}
@@ -37,9 +37,9 @@ func (a *archive) newestAuthentic(ctx context.Context, parts []Part) (p Part, h 
 }
 
 const (
-	// leastPartBytes is less than any part has: two digests and its own name.
-	leastPartBytes = 64 + 32 + 80
-	// mostHeads is how many heads are read in search of one that is authentic: a generation whose key
+	// minPartBytes is less than any part has: two digests and its own name.
+	minPartBytes = 64 + 32 + 80
+	// maxHeaderReads is how many heads are read in search of one that is authentic: a generation whose key
 	// is gone has thousands that are not.
-	mostHeads = 64
+	maxHeaderReads = 64
 )

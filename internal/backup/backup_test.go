@@ -89,7 +89,7 @@ func TestEveryMomentComesBack(t *testing.T) {
 			if rev <= first {
 				continue
 			}
-			_, view := rebuild(t, there, Goal{Revision: rev})
+			_, view := rebuild(t, there, PointInTime{Revision: rev})
 			if got := hashOf(t, view.Keys); got != want || view.Leases.Len() != leases[rev] {
 				t.Fatalf("revision %d: %+v with %d leases, the member had %+v and %d", rev, got, view.Leases.Len(), want, leases[rev])
 			}
@@ -97,7 +97,7 @@ func TestEveryMomentComesBack(t *testing.T) {
 				break
 			}
 		}
-		made, view := rebuild(t, there, Goal{})
+		made, view := rebuild(t, there, PointInTime{})
 		var newest int64
 		for rev := range answers {
 			newest = max(newest, rev)
@@ -105,9 +105,9 @@ func TestEveryMomentComesBack(t *testing.T) {
 		if got := hashOf(t, view.Keys); made.Revision != newest || got.hash != answers[newest].hash && got.compacted == answers[newest].compacted {
 			t.Errorf("the newest moment is of revision %d, want %d", made.Revision, newest)
 		}
-		again, _ := rebuild(t, there, made.Moment)
-		if again.Moment != made.Moment {
-			t.Errorf("the moment %v gives %v", made.Moment, again.Moment)
+		again, _ := rebuild(t, there, made.At)
+		if again.At != made.At {
+			t.Errorf("the moment %v gives %v", made.At, again.At)
 		}
 	})
 }

@@ -39,7 +39,7 @@ func BenchmarkSend(b *testing.B) {
 	b.ResetTimer()
 	before := cpuTime(b)
 	for s.sent < uint64(b.N) {
-		s.moments = []Moment{{Time: minute(1), Index: uint64(b.N), Revision: 1}}
+		s.timestamps = []Timestamp{{Time: minute(1), Index: uint64(b.N), Revision: 1}}
 		all, err := s.tail.Next(uint64(b.N), 1, 5<<20) // five seconds of a thousand writes
 		ok(b, err)
 		s.waiting, err = s.encode(all)

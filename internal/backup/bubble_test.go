@@ -122,7 +122,7 @@ func (w *watched) holds() (kinds string) {
 }
 
 // restored returns the key as a restore has it.
-func restored(t *testing.T, h *History, goal Goal) string {
+func restored(t *testing.T, h *History, goal PointInTime) string {
 	t.Helper()
 	_, view := rebuild(t, h, goal)
 	return valueOf(t, view, "key")
@@ -131,7 +131,7 @@ func restored(t *testing.T, h *History, goal Goal) string {
 // isCurrent checks that a restore has what the member has.
 func (w *watched) isCurrent(t *testing.T) {
 	t.Helper()
-	if got, want := restored(t, history(t, w.dir), Goal{}), valueOf(t, w.View(), "key"); got != want {
+	if got, want := restored(t, history(t, w.dir), PointInTime{}), valueOf(t, w.View(), "key"); got != want {
 		t.Errorf("a restore has %q, the member %q", got, want)
 	}
 }

@@ -38,7 +38,7 @@ func backedUp(t *testing.T, keys ...*Key) (*home, string) {
 func path(dir string, p Part) string { return filepath.Join(dir, p.name()) }
 
 // planned makes a database of a moment, and returns the error of the first step that has one.
-func planned(t *testing.T, dir string, goal Goal, keys ...*Key) error {
+func planned(t *testing.T, dir string, goal PointInTime, keys ...*Key) error {
 	t.Helper()
 	plan, err := history(t, dir, keys...).Plan(context.Background(), goal)
 	if err != nil {
@@ -53,7 +53,7 @@ func TestALostPartIsNamedAndAnEarlierMomentOffered(t *testing.T) {
 	logs := history(t, dir).Generations[0].Logs
 	ok(t, os.Remove(path(dir, logs[3])))
 	var gap *GapError
-	if err := planned(t, dir, Goal{}); !errors.As(err, &gap) {
+	if err := planned(t, dir, PointInTime{}); !errors.As(err, &gap) {
 		t.Fatalf("%v, want a gap", err)
 	}
 	if gap.First != logs[3].First || gap.Last != logs[3].Last {
@@ -63,11 +63,11 @@ func TestALostPartIsNamedAndAnEarlierMomentOffered(t *testing.T) {
 	if !found {
 		t.Fatalf("%v offers nothing", gap)
 	}
-	goal, err := ParseGoal(offer)
+	goal, err := ParsePointInTime(offer)
 	ok(t, err)
 	made, _ := rebuild(t, history(t, dir), goal)
-	if made.Moment.Index != logs[2].Last {
-		t.Errorf("the offer is entry %d, want %d", made.Moment.Index, logs[2].Last)
+	if made.At.Index != logs[2].Last {
+		t.Errorf("the offer is entry %d, want %d", made.At.Index, logs[2].Last)
 	}
 }
 
@@ -96,7 +96,7 @@ func testDamage(t *testing.T, keys ...*Key) {
 		} {
 			t.Run(name+" "+what, func(t *testing.T) {
 				ok(t, os.WriteFile(path(whole, victim), damaged, 0o600))
-				err := planned(t, whole, Goal{}, keys...)
+				err := planned(t, whole, PointInTime{}, keys...)
 				var damage *DamagedError
 				if !errors.As(err, &damage) || damage.Part.name() != victim.name() {
 					t.Errorf("%v, want the damage of %v", err, victim)
@@ -105,12 +105,12 @@ func testDamage(t *testing.T, keys ...*Key) {
 		}
 		ok(t, os.WriteFile(path(whole, victim), content, 0o600))
 	}
-	ok(t, planned(t, whole, Goal{}, keys...))
+	ok(t, planned(t, whole, PointInTime{}, keys...))
 
 	// A bucket has removed the oldest object.
 	before := history(t, whole, keys...)
 	ok(t, os.Remove(filepath.Join(whole, identityName)))
-	ok(t, planned(t, whole, Goal{}, keys...))
+	ok(t, planned(t, whole, PointInTime{}, keys...))
 	if after := history(t, whole, keys...); after.Cluster != before.Cluster {
 		t.Errorf("the backup is of cluster %q, want %q", after.Cluster, before.Cluster)
 	}
@@ -119,7 +119,7 @@ func testDamage(t *testing.T, keys ...*Key) {
 func TestPartsThatOverlapDoNoHarm(t *testing.T) {
 	_, dir := backedUp(t)
 	there := history(t, dir)
-	before, _ := rebuild(t, there, Goal{})
+	before, _ := rebuild(t, there, PointInTime{})
 	// Another sender has cut the log in other places.
 	g := there.Generations[0]
 	reader, err := newLogReader(there.at)
@@ -133,12 +133,12 @@ func TestPartsThatOverlapDoNoHarm(t *testing.T) {
 	}
 	all = all[1 : len(all)-1]
 	s := newSession(t, there.at, g.Name)
-	s.moments = []Moment{{Time: g.Logs[4].Time, Index: g.Logs[4].Last, Revision: g.Logs[4].Revision}}
+	s.timestamps = []Timestamp{{Time: g.Logs[4].Time, Index: g.Logs[4].Last, Revision: g.Logs[4].Revision}}
 	s.waiting, err = s.encode(encoded(all))
 	ok(t, err)
 	ok(t, s.sendWaiting(context.Background()))
 	ok(t, os.Remove(path(dir, g.Logs[3])))
-	if after, _ := rebuild(t, history(t, dir), Goal{}); after != before {
+	if after, _ := rebuild(t, history(t, dir), PointInTime{}); after != before {
 		t.Errorf("%+v, want %+v", after, before)
 	}
 }

@@ -15,7 +15,7 @@ import (
 
 // Database is the keys of a moment, for reading.
 type Database struct {
-	Moment   Goal // exactly; zero for a snapshot file
+	At       PointInTime // exactly; zero for a snapshot file
 	Revision int64
 	Cluster  uint64 // 0: not known, as of a snapshot file
 
@@ -25,14 +25,14 @@ type Database struct {
 
 // ReadSnapshot calls read with the keys in a snapshot file as of a revision; 0 is the newest.
 func ReadSnapshot(path string, revision int64, read func(*Database) error) error {
-	r, err := openReplay(path, store.Options{ReadOnly: true}, machine{})
+	r, err := openReplay(path, store.Options{ReadOnly: true}, stateOptions{})
 	if err != nil {
 		return err
 	}
 	defer r.close() //nolint:errcheck // nothing was written
 	d := &Database{Revision: r.machine.Revision(), view: r.machine.View()}
 	if oldest := max(d.view.Keys.Compacted(), 1); revision != 0 && (revision < oldest || revision > d.Revision) {
-		return fmt.Errorf("%w: %s has the revisions from %d to %d", ErrNoMoment, path, oldest, d.Revision)
+		return fmt.Errorf("%w: %s has the revisions from %d to %d", ErrNoPointInTime, path, oldest, d.Revision)
 	}
 	if revision != 0 {
 		d.Revision = revision

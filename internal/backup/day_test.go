@@ -57,7 +57,7 @@ func TestADayTakesLittleSpace(t *testing.T) {
 		if share(there[logPart]) > 8 {
 			t.Error("the log takes more than 8 %")
 		}
-		if made, _ := rebuild(t, history(t, dir), Goal{}); made.Revision != k.View().Keys.Revision() {
+		if made, _ := rebuild(t, history(t, dir), PointInTime{}); made.Revision != k.View().Keys.Revision() {
 			t.Errorf("the backup has revision %d, the member %d", made.Revision, k.View().Keys.Revision())
 		}
 		if hours >= 24 && share(there[logPart]+there[snapshotPart]) > 15 {

@@ -10,22 +10,22 @@ import (
 )
 
 const (
-	// together is how far apart deletions are that belong to each other: somebody deletes many keys
+	// groupGap is how far apart deletions are that belong to each other: somebody deletes many keys
 	// one by one.
-	together = time.Minute
+	groupGap = time.Minute
 	// massKeys is how many keys a mass deletion has at least.
 	massKeys = 10
 	// burstPause is the longest pause within one.
 	burstPause = 2500 * time.Millisecond
-	// surroundings is the time before and behind one in which fewer keys are deleted than by it.
-	surroundings = 10 * time.Second
-	// dwarfs is how many times larger something is that makes another thing look ordinary.
-	dwarfs = 10
+	// contextWindow is the time before and behind one in which fewer keys are deleted than by it.
+	contextWindow = 10 * time.Second
+	// outlierFactor is how many times larger something is that makes another thing look ordinary.
+	outlierFactor = 10
 )
 
 // step is the deletions of one second, or those of one revision that has massKeys by itself.
 type step struct {
-	Found
+	Match
 	atomic bool // it is such a revision
 }
 
@@ -36,15 +36,15 @@ type changes struct {
 	steps      []step
 }
 
-// note is an observer.
-func (c *changes) note(index uint64, at time.Time, events []*mvcc.Event) {
+// observe is an observer.
+func (c *changes) observe(index uint64, at time.Time, events []*mvcc.Event) {
 	var next step
 	for _, e := range events {
 		if !c.wanted.matches(e) {
 			continue
 		}
 		if next.Changes == 0 {
-			next.Found = Found{Before: Goal{Generation: c.generation, Index: index - 1}, Revision: e.Revision().Main, First: at, Last: at, Key: e.Key()}
+			next.Match = Match{Before: PointInTime{Generation: c.generation, Index: index - 1}, Revision: e.Revision().Main, First: at, Last: at, Key: e.Key()}
 		}
 		next.Changes++
 	}
@@ -55,20 +55,20 @@ func (c *changes) note(index uint64, at time.Time, events []*mvcc.Event) {
 	case !c.wanted.Deleted:
 		c.steps = append(c.steps[:0], next)
 	case last >= 0 && !next.atomic && !c.steps[last].atomic && at.Unix() == c.steps[last].Last.Unix():
-		c.steps[last].add(next.Found)
+		c.steps[last].add(next.Match)
 	default:
 		c.steps = append(c.steps, next)
 	}
 }
 
 // add adds later changes.
-func (f *Found) add(later Found) {
+func (f *Match) add(later Match) {
 	f.Last = later.Last
 	f.Changes += later.Changes
 }
 
-// apart returns the time between two steps, whatever a clock did.
-func apart(earlier, later Found) time.Duration { return later.First.Sub(earlier.Last).Abs() }
+// gapBetween returns the time between two steps, whatever a clock did.
+func gapBetween(earlier, later Match) time.Duration { return later.First.Sub(earlier.Last).Abs() }
 
 // candidatesOf groups the steps, of which there is one at least, and chooses among the groups. They were
 // found in so much time.
@@ -78,28 +78,28 @@ func candidatesOf(c Change, steps []step, searched time.Duration) Candidates {
 		bursts = massDeletions(steps, searched)
 	}
 	// Mass deletions that follow each other are one, and so are ordinary ones.
-	var all []Found
+	var all []Match
 	lastMass, lastOrdinary := -1, -1
 	for i := 0; i < len(steps); i++ {
-		next, last := steps[i].Found, &lastOrdinary
+		next, last := steps[i].Match, &lastOrdinary
 		if len(bursts) > 0 && bursts[0].from == i {
 			next, last, lastOrdinary = sumOf(steps[i:bursts[0].to]), &lastMass, -1
 			next.Mass, i, bursts = true, bursts[0].to-1, bursts[1:]
 		}
-		if *last >= 0 && apart(all[*last], next) <= together {
+		if *last >= 0 && gapBetween(all[*last], next) <= groupGap {
 			all[*last].add(next)
 			continue
 		}
 		*last, all = len(all), append(all, next)
 	}
 	slices.Reverse(all)
-	return Candidates{All: all, Chosen: max(0, slices.IndexFunc(all, func(f Found) bool { return f.Mass }))}
+	return Candidates{All: all, Chosen: max(0, slices.IndexFunc(all, func(f Match) bool { return f.Mass }))}
 }
 
-func sumOf(steps []step) Found {
-	sum := steps[0].Found
+func sumOf(steps []step) Match {
+	sum := steps[0].Match
 	for _, s := range steps[1:] {
-		sum.add(s.Found)
+		sum.add(s.Match)
 	}
 	return sum
 }
@@ -118,7 +118,7 @@ func massDeletions(steps []step, searched time.Duration) (all []burst) {
 			continue
 		}
 		last := from
-		for i := from + 1; i < len(steps) && apart(steps[last].Found, steps[i].Found) <= burstPause; i++ {
+		for i := from + 1; i < len(steps) && gapBetween(steps[last].Match, steps[i].Match) <= burstPause; i++ {
 			if heavy(steps[i]) {
 				last = i
 			}
@@ -128,7 +128,7 @@ func massDeletions(steps []step, searched time.Duration) (all []burst) {
 		}
 		from = last
 	}
-	return slices.DeleteFunc(all, func(b burst) bool { return b.keys*dwarfs < largest })
+	return slices.DeleteFunc(all, func(b burst) bool { return b.keys*outlierFactor < largest })
 }
 
 // usualRate returns how many keys are deleted in a quiet second: the lower quartile.
@@ -150,11 +150,11 @@ func usualRate(steps []step, searched time.Duration) float64 {
 // burstOf finds where the heavy steps from <= i < to really begin, which is not before the step least.
 func burstOf(steps []step, least, from, to int) burst {
 	peak := slices.MaxFunc(steps[from:to], func(a, b step) int { return cmp.Compare(a.Changes, b.Changes) })
-	for steps[from].Changes*dwarfs <= peak.Changes {
+	for steps[from].Changes*outlierFactor <= peak.Changes {
 		from++
 	}
 	// Who deletes one by one begins somewhere within a second, and that second looks ordinary.
-	if from > least && !steps[from].atomic && apart(steps[from-1].Found, steps[from].Found) <= burstPause {
+	if from > least && !steps[from].atomic && gapBetween(steps[from-1].Match, steps[from].Match) <= burstPause {
 		from--
 	}
 	return burst{from, to, sumOf(steps[from:to]).Changes}
@@ -167,10 +167,10 @@ func deletedAround(steps []step, b burst) (keys int) {
 			keys += s.Changes
 		}
 	}
-	for i := b.from - 1; i >= 0 && apart(steps[i].Found, steps[b.from].Found) <= surroundings; i-- {
+	for i := b.from - 1; i >= 0 && gapBetween(steps[i].Match, steps[b.from].Match) <= contextWindow; i-- {
 		count(steps[i])
 	}
-	for i := b.to; i < len(steps) && apart(steps[b.to-1].Found, steps[i].Found) <= surroundings; i++ {
+	for i := b.to; i < len(steps) && gapBetween(steps[b.to-1].Match, steps[i].Match) <= contextWindow; i++ {
 		count(steps[i])
 	}
 	return keys

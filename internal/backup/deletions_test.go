@@ -13,7 +13,7 @@ import (
 func deletions(keys, from, until, every int) (all []step) {
 	for s := from; s < until; s += every {
 		at := minute(0).Add(time.Duration(s) * time.Second)
-		all = append(all, step{Found: Found{Revision: int64(s), First: at, Last: at, Changes: keys}})
+		all = append(all, step{Match: Match{Revision: int64(s), First: at, Last: at, Changes: keys}})
 	}
 	return all
 }

@@ -22,9 +22,9 @@ const (
 
 // fault is such a difference.
 type fault struct {
-	kind    faultKind
-	what    string
-	reaches time.Time // the newest moment that the generation still restores; zero: none
+	kind            faultKind
+	what            string
+	restorableUntil time.Time // the newest moment that the generation still restores; zero: none
 }
 
 // faults are those of a target that are not mended yet. They outlast a session that ends to mend them.
@@ -41,7 +41,7 @@ func (g *Generation) loss(snapshot Part, index uint64) *fault {
 	named := func(p Part) bool { return p.name() == snapshot.name() }
 	if at := slices.IndexFunc(g.Snapshots, named); at < 0 || g.Snapshots[at].Size != snapshot.Size {
 		rest := Generation{Snapshots: slices.DeleteFunc(slices.Clone(g.Snapshots), named), Logs: g.Logs}
-		return &fault{snapshotMissing, fmt.Sprintf("%s is gone, or has not the %d bytes that were sent", snapshot, snapshot.Size), rest.reaches()}
+		return &fault{snapshotMissing, fmt.Sprintf("%s is gone, or has not the %d bytes that were sent", snapshot, snapshot.Size), rest.restorableUntil()}
 	}
 	logs, err := g.chain(snapshot, index, 0)
 	if gap, ok := errors.AsType[*GapError](err); ok {
@@ -69,7 +69,7 @@ func (s *session) raiseLoss(f *fault) {
 			"'kvd backup list' shows which moments are left", sd.Message(sd.MessageBackupFault), slog.String("kind", string(f.kind)), slog.String("error", f.what))
 	}
 	s.metrics.lastFault[s.faults.loss.kind].SetToCurrentTime()
-	s.metrics.moment.Set(seconds(f.reaches))
+	s.metrics.last.Set(seconds(f.restorableUntil))
 	s.uploads.wanted = true
 	s.forgetProof()
 }

@@ -136,7 +136,7 @@ func (n *node) flush() {
 // quick sends parts and snapshots often.
 func quick() Options {
 	return Options{
-		Interval: 10 * time.Millisecond, MomentsEvery: time.Millisecond, PartBytes: 2000, SnapshotBytes: 3000,
+		Interval: 10 * time.Millisecond, TimestampInterval: time.Millisecond, PartBytes: 2000, SnapshotBytes: 3000,
 		SnapshotRate: 1 << 30, MinLeaseTTL: 1, MergeFrom: 1 << 30,
 	}
 }
@@ -176,7 +176,7 @@ func (n *node) sendTo(dir string, by target.Target, o Options) (s *Sender, stop 
 		}
 	}
 	n.t.Cleanup(stop)
-	pass(o.MomentsEvery) // its first round
+	pass(o.TimestampInterval) // its first round
 	return s, stop
 }
 
@@ -195,7 +195,7 @@ func (n *node) sendRest(dir string, o Options) {
 func eventually(t testing.TB, what string, ok func() bool) {
 	t.Helper()
 	synctest.Wait()
-	for end := time.Now().Add(3 * longestPause); !ok(); pass(time.Millisecond) { // a sender pauses after a failure
+	for end := time.Now().Add(3 * maxBackoff); !ok(); pass(time.Millisecond) { // a sender pauses after a failure
 		if time.Now().After(end) {
 			t.Fatalf("never: %s", what)
 		}
@@ -238,7 +238,7 @@ func hashOf(t testing.TB, keys *mvcc.View) hashed {
 }
 
 // rebuild makes a database of a moment, and returns what it holds.
-func rebuild(t testing.TB, h *History, goal Goal) (Rebuilt, *state.View) {
+func rebuild(t testing.TB, h *History, goal PointInTime) (Rebuilt, *state.View) {
 	t.Helper()
 	plan, err := h.Plan(context.Background(), goal)
 	ok(t, err)

@@ -25,7 +25,7 @@ const identityName = "kvd-backup.json"
 type identity struct {
 	Format  int       `json:"format"`
 	Cluster string    `json:"cluster"`
-	Machine string    `json:"machine,omitempty"` // which the cluster had for itself; see machineOf
+	HostID  string    `json:"machine,omitempty"` // which the cluster had for itself; see machineOf
 	Created time.Time `json:"created"`
 }
 
@@ -63,14 +63,14 @@ type History struct {
 
 // Generation is an unbroken run of the log, as far as no part is missing.
 type Generation struct {
-	Name      string
-	Snapshots []Part // in the order of the log, as the log parts
-	Logs      []Part
-	Hashes    []Part // that the cluster had
-	Proofs    []Part // that it can be restored
+	Name          string
+	Snapshots     []Part // in the order of the log, as the log parts
+	Logs          []Part
+	Hashes        []Part // that the cluster had
+	Verifications []Part // that it can be restored
 
-	number   int
-	verified bool // its end is a true part; see dropStrays
+	number        int
+	straysDropped bool // its end is a true part; see dropStrays
 }
 
 // Open reads what lies at the target that a URL names. Keys are needed if it is encrypted.
@@ -135,7 +135,7 @@ func (h *History) identify(ctx context.Context) error {
 	var archived error
 	for _, g := range h.Generations {
 		for _, p := range slices.Backward(slices.Concat(g.Logs, g.Snapshots)) {
-			head, err := h.head(ctx, p)
+			head, err := h.readHeader(ctx, p)
 			switch {
 			case errors.Is(err, target.ErrArchived):
 				archived = cmp.Or(archived, err)
@@ -182,13 +182,13 @@ func (g *Generation) list(ctx context.Context, at target.Target) error {
 			g.Snapshots = append(g.Snapshots, p)
 		case p.Kind == hashPart:
 			g.Hashes = append(g.Hashes, p)
-		case p.Kind == proofPart:
-			g.Proofs = append(g.Proofs, p)
+		case p.Kind == verificationPart:
+			g.Verifications = append(g.Verifications, p)
 		default:
 			g.Logs = append(g.Logs, p)
 		}
 	}
-	for _, all := range [][]Part{g.Snapshots, g.Hashes, g.Proofs} {
+	for _, all := range [][]Part{g.Snapshots, g.Hashes, g.Verifications} {
 		slices.SortFunc(all, func(a, b Part) int { return cmp.Or(cmp.Compare(a.Last, b.Last), a.Time.Compare(b.Time)) })
 	}
 	// Of parts that begin at one entry the longest comes first: the others are left out.
@@ -227,7 +227,7 @@ func newGap(before, after Part) *GapError {
 
 func (e *GapError) Error() string {
 	return fmt.Sprintf("entries %d to %d are missing from the backup, between %s and %s: they were removed as old, or lost; the newest moment before them is --at %s",
-		e.First, e.Last, e.Before, e.After, Goal{Generation: e.Generation, Index: e.Before.Last})
+		e.First, e.Last, e.Before, e.After, PointInTime{Generation: e.Generation, Index: e.Before.Last})
 }
 
 // chain returns the log parts that lead from a snapshot to an entry, or to a revision if
@@ -247,16 +247,16 @@ func (g *Generation) chain(from Part, index uint64, revision int64) (logs []Part
 		before = p
 	}
 	if before.Last < index || revision != 0 && before.Revision < revision {
-		if next, ok := g.behind(before.Last); ok { // a snapshot, whose log is not there
+		if next, ok := g.partAfter(before.Last); ok { // a snapshot, whose log is not there
 			return nil, newGap(before, next)
 		}
 	}
 	return logs, nil
 }
 
-// behind returns the part that has the entry behind this one, or, if none has it, the next
+// partAfter returns the part that has the entry behind this one, or, if none has it, the next
 // part; false if there is nothing.
-func (g *Generation) behind(index uint64) (next Part, ok bool) {
+func (g *Generation) partAfter(index uint64) (next Part, ok bool) {
 	for _, p := range slices.Concat(g.Logs, g.Snapshots) {
 		if p.Last > index && (!ok || p.First < next.First) {
 			next, ok = p, true
@@ -265,10 +265,10 @@ func (g *Generation) behind(index uint64) (next Part, ok bool) {
 	return next, ok
 }
 
-// gapBehind returns the gap that a time lies in, if the entries behind the last one before it are
+// gapAfter returns the gap that a time lies in, if the entries behind the last one before it are
 // not there: nobody knows then which of them was the newest. Nil if it lies in none.
-func (g *Generation) gapBehind(index uint64, at time.Time) error {
-	next, ok := g.behind(index)
+func (g *Generation) gapAfter(index uint64, at time.Time) error {
+	next, ok := g.partAfter(index)
 	if !ok || next.Kind == logPart && next.First <= index+1 {
 		return nil
 	}

@@ -6,20 +6,20 @@ import (
 	"time"
 )
 
-// Holdings is what a generation can restore.
-type Holdings struct {
-	Spans      []HeldSpan // the oldest first
+// GenerationInventory is what a generation can restore.
+type GenerationInventory struct {
+	Spans      []RestorableSpan // the oldest first
 	Snapshots  int
 	Parts      int   // of all kinds
 	Bytes      int64 // of them
 	Unreadable int   // files that count for nothing: damaged, archived, of another key, or no parts at all
 }
 
-// HeldSpan is a span in which every moment can be restored.
-type HeldSpan struct {
+// RestorableSpan is a span in which every moment can be restored.
+type RestorableSpan struct {
 	Span
-	Proven time.Time // the generation's newest moment that was restored to prove it, if that lies here
-	Gap    *Gap      // behind it; nil: none
+	Verified time.Time // the generation's newest moment that was restored to prove it, if that lies here
+	Gap      *Gap      // behind it; nil: none
 }
 
 // Gap is a run of entries that was lost. The log between old snapshots is removed on purpose, and is none.
@@ -30,9 +30,9 @@ type Gap struct {
 
 // Inventory returns what each generation can restore, the newest first. It verifies the heads of the snapshots, of
 // the newest proof and of the parts with which spans end. Whether all parts are whole takes Verify.
-func (h *History) Inventory(ctx context.Context) (all []Holdings, err error) {
+func (h *History) Inventory(ctx context.Context) (all []GenerationInventory, err error) {
 	for _, g := range h.Generations {
-		held, err := h.holdingsOf(ctx, g)
+		held, err := h.inventoryOf(ctx, g)
 		if err != nil {
 			return nil, err
 		}
@@ -41,8 +41,8 @@ func (h *History) Inventory(ctx context.Context) (all []Holdings, err error) {
 	return all, nil
 }
 
-func (h *History) holdingsOf(ctx context.Context, g Generation) (held Holdings, err error) {
-	for _, p := range slices.Concat(g.Snapshots, g.Logs, g.Hashes, g.Proofs) {
+func (h *History) inventoryOf(ctx context.Context, g Generation) (held GenerationInventory, err error) {
+	for _, p := range slices.Concat(g.Snapshots, g.Logs, g.Hashes, g.Verifications) {
 		held.Parts++
 		held.Bytes += p.Size
 	}
@@ -55,7 +55,7 @@ func (h *History) holdingsOf(ctx context.Context, g Generation) (held Holdings, 
 		return !ok
 	}
 	g.Snapshots = slices.DeleteFunc(slices.Clone(g.Snapshots), unreadable)
-	g.Logs = slices.DeleteFunc(slices.Clone(g.Logs), func(p Part) bool { return p.Size < leastPartBytes })
+	g.Logs = slices.DeleteFunc(slices.Clone(g.Logs), func(p Part) bool { return p.Size < minPartBytes })
 	runs := g.runs()
 	for i := 0; i < len(runs) && err == nil; {
 		if end := runs[i].end; end.Kind == logPart && unreadable(end) {
@@ -69,14 +69,14 @@ func (h *History) holdingsOf(ctx context.Context, g Generation) (held Holdings, 
 		return held, err
 	}
 	held.Snapshots, held.Unreadable = len(g.Snapshots), listed-len(g.Snapshots)-len(g.Logs)
-	proof, _, proven, err := h.at.newestAuthentic(ctx, g.Proofs)
+	proof, _, proven, err := h.at.newestAuthentic(ctx, g.Verifications)
 	for i, r := range runs {
-		s := HeldSpan{Span: Span{g.Name, r.from.Time, r.end.Time, r.from.Revision, r.end.Revision}, Gap: g.lostBehind(r.end)}
+		s := RestorableSpan{Span: Span{g.Name, r.from.Time, r.end.Time, r.from.Revision, r.end.Revision}, Gap: g.lostAfter(r.end)}
 		if s.Gap != nil && i+1 < len(runs) {
 			s.Gap.Until = runs[i+1].from.Time
 		}
 		if proven && r.has(proof.Last) {
-			s.Proven = proof.Time
+			s.Verified = proof.Time
 		}
 		held.Spans = append(held.Spans, s)
 	}
@@ -113,8 +113,8 @@ func (g *Generation) restores(index uint64) bool {
 	return slices.ContainsFunc(g.runs(), func(r unbrokenRun) bool { return r.has(index) })
 }
 
-// reaches returns the newest moment that the generation restores; zero if there is none.
-func (g *Generation) reaches() time.Time {
+// restorableUntil returns the newest moment that the generation restores; zero if there is none.
+func (g *Generation) restorableUntil() time.Time {
 	runs := g.runs()
 	if len(runs) == 0 {
 		return time.Time{}
@@ -122,10 +122,10 @@ func (g *Generation) reaches() time.Time {
 	return runs[len(runs)-1].end.Time
 }
 
-// lostBehind returns the gap behind the end of a run; nil if nothing follows, or if the run is one of the
+// lostAfter returns the gap behind the end of a run; nil if nothing follows, or if the run is one of the
 // snapshots that are kept without their log.
-func (g *Generation) lostBehind(end Part) *Gap {
-	next, ok := g.behind(end.Last)
+func (g *Generation) lostAfter(end Part) *Gap {
+	next, ok := g.partAfter(end.Last)
 	based := slices.ContainsFunc(g.Snapshots, func(s Part) bool { return next.First <= s.Last+1 && s.Last <= next.Last })
 	if !ok || end.Kind == snapshotPart && based {
 		return nil

@@ -16,7 +16,7 @@ func TestTheInventoryTellsGapsFromWhatWasRemovedAsOld(t *testing.T) {
 	ok(t, err)
 	g := without(all, Retention{All: 1, Daily: 30}.expired(all, anyPart))[0]
 	g.Logs = slices.DeleteFunc(g.Logs, func(p Part) bool { return p.Time.Equal(hour(60)) || p.Time.Equal(hour(90)) })
-	proof := Part{Generation: g.Name, Kind: proofPart, First: 830, Last: 830, Time: hour(82)}
+	proof := Part{Generation: g.Name, Kind: verificationPart, First: 830, Last: 830, Time: hour(82)}
 	lay(t, archive{Target: to, cluster: cluster.String()}, slices.Concat(g.Snapshots, g.Logs, []Part{proof})...)
 	for _, added := range []Part{ // they would close the last gap
 		{Generation: g.Name, Kind: snapshotPart, First: 970, Last: 970, Time: hour(200)},
@@ -29,7 +29,7 @@ func TestTheInventoryTellsGapsFromWhatWasRemovedAsOld(t *testing.T) {
 	var got strings.Builder
 	for _, s := range inventory[0].Spans {
 		fmt.Fprintf(&got, "%v-%v", s.From.Sub(hour(0)).Hours(), s.To.Sub(hour(0)).Hours())
-		if !s.Proven.IsZero() {
+		if !s.Verified.IsZero() {
 			got.WriteString(" proven")
 		}
 		if s.Gap != nil {

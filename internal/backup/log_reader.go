@@ -16,9 +16,9 @@ import (
 
 // logReader reads parts of the log, one after the other.
 type logReader struct {
-	from    archive
-	decoder *zstd.Decoder
-	room    int // what the entries of the largest part so far have taken
+	from       archive
+	decoder    *zstd.Decoder
+	bufferSize int // what the entries of the largest part so far have taken
 }
 
 func newLogReader(from archive) (*logReader, error) {
@@ -30,7 +30,7 @@ func (r *logReader) close() { r.decoder.Close() }
 
 // readLog is a part of the log that was read, or why it could not be.
 type readLog struct {
-	head    head
+	header  header
 	entries []*raftpb.Entry
 	err     error
 }
@@ -46,31 +46,31 @@ func (r *logReader) begin(ctx context.Context, part Part) chan readLog {
 }
 
 // read returns the entries of a part, and its head.
-func (r *logReader) read(ctx context.Context, p Part) (h head, all []*raftpb.Entry, err error) {
+func (r *logReader) read(ctx context.Context, p Part) (h header, all []*raftpb.Entry, err error) {
 	part, err := r.from.openPart(ctx, p)
 	if err != nil {
-		return head{}, nil, err
+		return header{}, nil, err
 	}
 	defer func() { err = errors.Join(err, part.close()) }()
 	body := &bytes.Buffer{}
-	body.Grow(int(min(p.Size, mostGrown)) + bytes.MinRead)
+	body.Grow(int(min(p.Size, maxPrealloc)) + bytes.MinRead)
 	if _, err := body.ReadFrom(part); err != nil {
-		return head{}, nil, err
+		return header{}, nil, err
 	}
 	all, err = r.decode(p, body.Bytes())
-	return part.head, all, err
+	return part.header, all, err
 }
 
-// mostGrown is how much memory a part gets for what its name or size says, before it is read.
-const mostGrown = 16 << 20
+// maxPrealloc is how much memory a part gets for what its name or size says, before it is read.
+const maxPrealloc = 16 << 20
 
 // decode returns the entries in the body of a part, which must be those that its name says. They
 // share their memory.
 func (r *logReader) decode(p Part, body []byte) ([]*raftpb.Entry, error) {
-	rest, broken := r.decoder.DecodeAll(body, make([]byte, 0, r.room))
-	r.room = max(r.room, min(len(rest)+len(rest)/8, mostGrown))
+	rest, broken := r.decoder.DecodeAll(body, make([]byte, 0, r.bufferSize))
+	r.bufferSize = max(r.bufferSize, min(len(rest)+len(rest)/8, maxPrealloc))
 	var slots []entries.Slot
-	all := make([]*raftpb.Entry, 0, min(p.Last-p.First+1, mostGrown/64))
+	all := make([]*raftpb.Entry, 0, min(p.Last-p.First+1, maxPrealloc/64))
 	for index := p.First; len(rest) > 0; index++ {
 		size, n := binary.Uvarint(rest)
 		if n <= 0 || size > uint64(len(rest)-n) {

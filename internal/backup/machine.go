@@ -12,10 +12,10 @@ import (
 	"kvd/internal/member"
 )
 
-// machineOf names the machine of a cluster whose only member is at localhost: that of another machine has the
+// hostIDOf names the machine of a cluster whose only member is at localhost: that of another machine has the
 // same ID, as it is made of the address. "": the cluster is another one, or the machine has no name, as in
 // most containers.
-func machineOf(all []member.Member) string {
+func hostIDOf(all []member.Member) string {
 	if len(all) != 1 {
 		return ""
 	}

@@ -27,7 +27,7 @@ func (m *merges) add(run logRun) {
 	run.part.First = min(run.part.First, m.loose.part.First)
 	m.loose.part, m.loose.term, m.loose.snapshot = run.part, run.term, run.snapshot
 	m.loose.bytes += run.bytes
-	m.loose.moments = append(m.loose.moments, run.moments...)
+	m.loose.timestamps = append(m.loose.timestamps, run.timestamps...)
 	m.number++
 }
 

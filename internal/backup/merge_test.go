@@ -33,7 +33,7 @@ func TestSmallPartsBecomeOne(t *testing.T) {
 		middle := before.Logs[len(before.Logs)/2]
 		want := map[time.Time]string{}
 		for _, at := range []time.Time{middle.Time, middle.Time.Add(-3 * time.Millisecond), before.Snapshots[0].Time} {
-			_, view := rebuild(t, history(t, dir), Goal{Time: at})
+			_, view := rebuild(t, history(t, dir), PointInTime{Time: at})
 			want[at] = valueOf(t, view, "key")
 		}
 		small := redundant()
@@ -44,12 +44,12 @@ func TestSmallPartsBecomeOne(t *testing.T) {
 			t.Errorf("%d of %d parts are left without the %d that became others", left, len(before.Logs), len(small))
 		}
 		for at, value := range want {
-			_, view := rebuild(t, history(t, dir), Goal{Time: at})
+			_, view := rebuild(t, history(t, dir), PointInTime{Time: at})
 			if got := valueOf(t, view, "key"); got != value {
 				t.Errorf("%v: key is %q, and was %q before", at, got, value)
 			}
 		}
-		_, view := rebuild(t, history(t, dir), Goal{})
+		_, view := rebuild(t, history(t, dir), PointInTime{})
 		if got := valueOf(t, view, "key"); got != fmt.Sprint(written) {
 			t.Errorf("the newest value is %s, want %d", got, written)
 		}
@@ -73,11 +73,11 @@ func TestOtherPartsTakeThePlaceOfADamagedOne(t *testing.T) {
 		})
 		stop()
 	})
-	made, view := rebuild(t, history(t, whole), Goal{})
+	made, view := rebuild(t, history(t, whole), PointInTime{})
 	at, err := target.Parse("file://" + whole)
 	ok(t, err)
 	g, hash := history(t, whole).Generations[0], hashOf(t, view.Keys)
-	said := Part{Generation: g.Name, Kind: hashPart, First: made.Moment.Index, Last: made.Moment.Index, Revision: made.Revision}
+	said := Part{Generation: g.Name, Kind: hashPart, First: made.At.Index, Last: made.At.Index, Revision: made.Revision}
 	ok(t, newSession(t, at, "").sendNote(t.Context(), said, view.Term, KeysHash{hash.revision, hash.compacted, hash.hash}))
 	small := g.redundant(anyPart)[2]
 	victims := map[string]Part{"a small part": small, "the newest snapshot": g.Snapshots[len(g.Snapshots)-1]}
@@ -96,14 +96,14 @@ func TestOtherPartsTakeThePlaceOfADamagedOne(t *testing.T) {
 				content[at] ^= 1
 				ok(t, os.WriteFile(path(dir, victim), content, 0o600))
 				named := 0
-				for _, goal := range []Goal{{}, {Revision: small.Revision}, {Time: small.Time}, {Time: small.Time.Add(-time.Millisecond)}, {Revision: victim.Revision}} {
+				for _, goal := range []PointInTime{{}, {Revision: small.Revision}, {Time: small.Time}, {Time: small.Time.Add(-time.Millisecond)}, {Revision: victim.Revision}} {
 					want, _ := rebuild(t, history(t, whole), goal)
 					there := history(t, dir)
 					got, view := rebuild(t, there, goal)
-					if !goal.Time.IsZero() && want.Moment.Index == victim.Last && victim.Kind == snapshotPart && got.Moment.Index < victim.Last {
+					if !goal.Time.IsZero() && want.At.Index == victim.Last && victim.Kind == snapshotPart && got.At.Index < victim.Last {
 						want = got // only the snapshot knew that time, and its name alone does not count
 					}
-					if got.Moment != want.Moment || got.Revision != want.Revision || valueOf(t, view, "key") != fmt.Sprint(got.Revision-1) {
+					if got.At != want.At || got.Revision != want.Revision || valueOf(t, view, "key") != fmt.Sprint(got.Revision-1) {
 						t.Errorf("%s: %+v, key is %s; want %+v", goal, got, valueOf(t, view, "key"), want)
 					}
 					named += len(there.Damaged)

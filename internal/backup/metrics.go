@@ -8,7 +8,7 @@ import (
 
 // metrics are those of all targets.
 type metrics struct {
-	sending, moment, proven, broken *prometheus.GaugeVec
+	sending, last, verified, broken *prometheus.GaugeVec
 	fault, lastFault                *prometheus.GaugeVec
 	bytes, failures                 *prometheus.CounterVec
 }
@@ -21,10 +21,10 @@ func newMetrics(registry prometheus.Registerer, proofs bool) *metrics {
 		sending: prometheus.NewGaugeVec(prometheus.GaugeOpts{
 			Name: "kvd_backup_sending", Help: "1 if this member sends the cluster's backup to the target, which the leader does, else 0.",
 		}, labels),
-		moment: prometheus.NewGaugeVec(prometheus.GaugeOpts{
+		last: prometheus.NewGaugeVec(prometheus.GaugeOpts{
 			Name: "kvd_backup_last_timestamp_seconds", Help: "When everything that this member had applied could last be restored from the target.",
 		}, labels),
-		proven: prometheus.NewGaugeVec(prometheus.GaugeOpts{
+		verified: prometheus.NewGaugeVec(prometheus.GaugeOpts{
 			Name: "kvd_backup_proven_timestamp_seconds", Help: "The newest moment that was restored from the target to prove the backup, and had the hash that the cluster had; 0 if this member knows of none.",
 		}, labels),
 		broken: prometheus.NewGaugeVec(prometheus.GaugeOpts{
@@ -44,9 +44,9 @@ func newMetrics(registry prometheus.Registerer, proofs bool) *metrics {
 		}, labels),
 	}
 	if registry != nil {
-		registry.MustRegister(m.sending, m.moment, m.fault, m.lastFault, m.bytes, m.failures)
+		registry.MustRegister(m.sending, m.last, m.fault, m.lastFault, m.bytes, m.failures)
 		if proofs {
-			registry.MustRegister(m.proven, m.broken)
+			registry.MustRegister(m.verified, m.broken)
 		}
 	}
 	return m
@@ -54,14 +54,14 @@ func newMetrics(registry prometheus.Registerer, proofs bool) *metrics {
 
 // targetMetrics are those of one target.
 type targetMetrics struct {
-	sending, moment, proven, broken prometheus.Gauge
+	sending, last, verified, broken prometheus.Gauge
 	failures, logs, snapshot        prometheus.Counter
 	fault, lastFault                map[faultKind]prometheus.Gauge
 }
 
 func (m *metrics) of(name string) targetMetrics {
 	t := targetMetrics{
-		sending: m.sending.WithLabelValues(name), moment: m.moment.WithLabelValues(name), proven: m.proven.WithLabelValues(name), broken: m.broken.WithLabelValues(name), failures: m.failures.WithLabelValues(name),
+		sending: m.sending.WithLabelValues(name), last: m.last.WithLabelValues(name), verified: m.verified.WithLabelValues(name), broken: m.broken.WithLabelValues(name), failures: m.failures.WithLabelValues(name),
 		logs: m.bytes.WithLabelValues(name, string(logPart)), snapshot: m.bytes.WithLabelValues(name, string(snapshotPart)),
 		fault: map[faultKind]prometheus.Gauge{}, lastFault: map[faultKind]prometheus.Gauge{},
 	}

@@ -12,10 +12,10 @@ import (
 type kind string
 
 const (
-	snapshotPart kind = "snapshot" // the database as of an entry
-	logPart      kind = "log"      // entries
-	hashPart     kind = "hash"     // the hash that the cluster had
-	proofPart    kind = "proof"    // the same, once a restore had it, too
+	snapshotPart     kind = "snapshot" // the database as of an entry
+	logPart          kind = "log"      // entries
+	hashPart         kind = "hash"     // the hash that the cluster had
+	verificationPart kind = "proof"    // the same, once a restore had it, too
 )
 
 // Part is a part of a backup, as its name describes it.

@@ -7,23 +7,23 @@ import (
 )
 
 const (
-	// mostNeighbours is how many generations are watched on either side of a session's own. A second
+	// maxNeighbours is how many generations are watched on either side of a session's own. A second
 	// writer has begun one of the newest, or sends to one that was the newest before.
-	mostNeighbours = 3
+	maxNeighbours = 3
 	// quietSkips is how many audits leave out a generation that is quiet: its sender may be suspended.
 	quietSkips = 60
 )
 
 // neighbour is what audits know of another generation.
 type neighbour struct {
-	looked bool
-	end    Part // of its log
-	quiet  int  // audits in a row that have not seen it grow
-	rival  bool // a second writer was seen there
+	listed       bool
+	end          Part // of its log
+	quiet        int  // audits in a row that have not seen it grow
+	secondWriter bool // a second writer was seen there
 }
 
 // watchNeighbours looks for a second writer in the generations beside a session's own, which has been listed.
-func (a *auditor) watchNeighbours(ctx context.Context, own *Generation, end *audited) error {
+func (a *auditor) watchNeighbours(ctx context.Context, own *Generation, end *auditResult) error {
 	all, err := generationsAt(ctx, a.at)
 	if err != nil {
 		return err
@@ -34,8 +34,8 @@ func (a *auditor) watchNeighbours(ctx context.Context, own *Generation, end *aud
 		newer++
 	}
 	watched := map[string]*neighbour{}
-	for i := range all[:min(len(all), newer+mostNeighbours)] {
-		if i >= mostNeighbours && i < newer {
+	for i := range all[:min(len(all), newer+maxNeighbours)] {
+		if i >= maxNeighbours && i < newer {
 			continue
 		}
 		g := &all[i]
@@ -44,7 +44,7 @@ func (a *auditor) watchNeighbours(ctx context.Context, own *Generation, end *aud
 			n = &neighbour{}
 		}
 		watched[g.Name] = n
-		if i >= newer && !n.rival && n.quiet >= quietAudits && n.quiet%quietSkips != 0 {
+		if i >= newer && !n.secondWriter && n.quiet >= quietAudits && n.quiet%quietSkips != 0 {
 			n.quiet++
 			continue
 		}
@@ -58,13 +58,13 @@ func (a *auditor) watchNeighbours(ctx context.Context, own *Generation, end *aud
 
 // watch looks at another generation. A second writer is at work there if it grows from one audit to the
 // next, whatever the clocks say, or if it overlaps with this one and has grown since the session began.
-func (a *auditor) watch(ctx context.Context, own, g *Generation, newer bool, n *neighbour, end *audited) error {
+func (a *auditor) watch(ctx context.Context, own, g *Generation, newer bool, n *neighbour, end *auditResult) error {
 	if err := g.list(ctx, listingFrom{a.at, n.end.First}); err != nil {
 		return err
 	}
 	last, _ := (&Generation{Logs: g.Logs}).newest()
 	if !n.end.before(last) {
-		n.looked = true
+		n.listed = true
 		if n.quiet++; !newer || n.quiet < quietAudits {
 			return nil
 		}
@@ -73,7 +73,7 @@ func (a *auditor) watch(ctx context.Context, own, g *Generation, newer bool, n *
 		return err
 	}
 	h, active, err := a.at.authentic(ctx, last)
-	if active = active && !a.isOwn(h); active && !n.looked {
+	if active = active && !a.isOwn(h); active && !n.listed {
 		both := &History{at: a.at, Generations: []Generation{*own, *g}}
 		if newer {
 			slices.Reverse(both.Generations)
@@ -85,12 +85,12 @@ func (a *auditor) watch(ctx context.Context, own, g *Generation, newer bool, n *
 	if err != nil {
 		return err
 	}
-	n.looked, n.end, n.quiet = true, last, 0
+	n.listed, n.end, n.quiet = true, last, 0
 	if active {
-		n.rival, end.rival = true, fmt.Sprintf("somebody else has sent %s", last)
+		n.secondWriter, end.secondWriter = true, fmt.Sprintf("somebody else has sent %s", last)
 	}
 	return nil
 }
 
 // isOwn reports whether a part is of this run of a recorder, which has two generations while it begins anew.
-func (a *auditor) isOwn(h head) bool { return h.Run != "" && h.Run == a.options.Run }
+func (a *auditor) isOwn(h header) bool { return h.Run != "" && h.Run == a.options.Run }

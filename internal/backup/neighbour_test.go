@@ -64,7 +64,7 @@ func TestAClusterAndItsCopyAreBothTold(t *testing.T) {
 					}
 				}
 				var overlap *OverlapError
-				if _, err := history(t, dir).Plan(t.Context(), Goal{}); !errors.As(err, &overlap) {
+				if _, err := history(t, dir).Plan(t.Context(), PointInTime{}); !errors.As(err, &overlap) {
 					t.Fatalf("a restore does not ask: %v", err)
 				}
 
@@ -73,7 +73,7 @@ func TestAClusterAndItsCopyAreBothTold(t *testing.T) {
 				pass(7 * time.Minute)
 				there := history(t, dir)
 				newest, _ := there.Generations[0].newest()
-				if got := restored(t, there, Goal{Generation: newest.Generation, Index: newest.Last}); first.holds() != "" || !strings.HasPrefix(got, "real again") {
+				if got := restored(t, there, PointInTime{Generation: newest.Generation, Index: newest.Last}); first.holds() != "" || !strings.HasPrefix(got, "real again") {
 					t.Errorf("without the copy: fault %q, and the newest generation has %q", first.holds(), got)
 				}
 			})

@@ -52,7 +52,7 @@ func (o Overlap) String() string {
 
 // precedes reports whether the overlap began by the goal. It does not end: who went on afterwards may be
 // the copy.
-func (o Overlap) precedes(goal Goal) bool {
+func (o Overlap) precedes(goal PointInTime) bool {
 	switch {
 	case goal.Revision != 0:
 		return goal.Revision >= o.Newer.FromRevision
@@ -90,14 +90,14 @@ func (h *History) verifiedOverlap(ctx context.Context, older, newer *Generation)
 	if overlap, ok = overlapOf(older, newer); !ok {
 		return overlap, false, nil
 	}
-	var heads [2]head
+	var heads [2]header
 	for i, g := range []*Generation{older, newer} {
 		if _, heads[i], _, err = h.at.newestAuthentic(ctx, g.Snapshots); err != nil {
 			return overlap, false, err
 		}
 	}
 	// A Recorder goes on with a generation until its next has caught up.
-	recorded := func(h head) bool { return h.Machine != nil && h.Machine.Recorded }
+	recorded := func(h header) bool { return h.StateOptions != nil && h.StateOptions.Recorded }
 	return overlap, !recorded(heads[0]) || !recorded(heads[1]) || heads[0].Run != heads[1].Run, nil
 }
 
@@ -133,7 +133,7 @@ func (e *OverlapError) Error() string {
 }
 
 // checkOverlaps returns an OverlapError if two clusters wrote to the backup before the goal.
-func (h *History) checkOverlaps(ctx context.Context, goal Goal) error {
+func (h *History) checkOverlaps(ctx context.Context, goal PointInTime) error {
 	overlaps, err := h.Overlaps(ctx)
 	overlaps = slices.DeleteFunc(overlaps, func(o Overlap) bool { return !o.precedes(goal) })
 	if err != nil || len(overlaps) == 0 {
@@ -162,17 +162,17 @@ type ForkError struct {
 }
 
 func (e *ForkError) Error() string {
-	before := Goal{Generation: e.One.Generation, Index: min(e.One.First, e.Other.First) - 1}
+	before := PointInTime{Generation: e.One.Generation, Index: min(e.One.First, e.Other.First) - 1}
 	return fmt.Sprintf("two clusters have written to this backup at the same time: %s and %s have different entries at index %d; the newest moment before both is --at %s",
 		e.One, e.Other, e.Index, before)
 }
 
-// checkSequel makes sure that a part of the log was written behind an entry, the last of the part before.
-func (h *History) checkSequel(before Part, last *raftpb.Entry, part Part, head *head) error {
+// checkContinuity makes sure that a part of the log was written behind an entry, the last of the part before.
+func (h *History) checkContinuity(before Part, last *raftpb.Entry, part Part, head *header) error {
 	if last == nil || head.Previous == "" || part.First != last.GetIndex()+1 {
 		return nil
 	}
-	key, err := h.at.keys.of(part, head.Seal)
+	key, err := h.at.keys.of(part, head.Encryption)
 	if err == nil && entryDigest(key, entries.Append(nil, last)) != head.Previous {
 		return &ForkError{last.GetIndex(), before, part}
 	}
@@ -183,7 +183,7 @@ func (h *History) checkSequel(before Part, last *raftpb.Entry, part Part, head *
 // may be one. Each has the digest of its last entry in its head.
 func (h *History) checkFork(ctx context.Context, before, part Part, log readLog) error {
 	noted := map[uint64]time.Time{}
-	for _, m := range log.head.Moments {
+	for _, m := range log.header.Timestamps {
 		noted[m.Index] = m.Time
 	}
 	compared := map[uint64]bool{}
@@ -223,5 +223,5 @@ func (h *History) endsWith(ctx context.Context, p Part, e *raftpb.Entry) (bool, 
 	if err != nil {
 		return false, err
 	}
-	return r.head.Digest == "" || r.head.Digest == digestOf(r.key, entries.Append(nil, e)), r.close()
+	return r.header.Digest == "" || r.header.Digest == digestOf(r.key, entries.Append(nil, e)), r.close()
 }

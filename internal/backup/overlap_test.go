@@ -19,15 +19,15 @@ func TestARestoreAsksWhichOfTwoClustersIsMeant(t *testing.T) {
 	const original, copied, later = "000001-00000000", "000002-00000000", "000003-00000000"
 	p := newPlanner(t)
 	p.snapshot(original, 10, 5, minute(0))
-	p.log(original, 11, Moment{Time: minute(1), Index: 15, Revision: 9}, Moment{Time: minute(2), Index: 20, Revision: 14})
+	p.log(original, 11, Timestamp{Time: minute(1), Index: 15, Revision: 9}, Timestamp{Time: minute(2), Index: 20, Revision: 14})
 	p.snapshot(copied, 16, 10, minute(3))
-	p.log(copied, 17, Moment{Time: minute(5), Index: 19, Revision: 12})
-	p.log(original, 21, Moment{Time: minute(3).Add(time.Second), Index: 21, Revision: 15})
-	if got, err := p.plan(Goal{}); err != nil || got.Snapshot.Generation != copied {
+	p.log(copied, 17, Timestamp{Time: minute(5), Index: 19, Revision: 12})
+	p.log(original, 21, Timestamp{Time: minute(3).Add(time.Second), Index: 21, Revision: 15})
+	if got, err := p.plan(PointInTime{}); err != nil || got.Snapshot.Generation != copied {
 		t.Fatalf("an old leader that sends a second more: %+v, %v", got, err)
 	}
-	p.log(original, 22, Moment{Time: minute(6), Index: 30, Revision: 24})
-	asked := func(goal Goal, want ...string) {
+	p.log(original, 22, Timestamp{Time: minute(6), Index: 30, Revision: 24})
+	asked := func(goal PointInTime, want ...string) {
 		t.Helper()
 		_, err := p.plan(goal)
 		overlap, is := errors.AsType[*OverlapError](err)
@@ -35,10 +35,10 @@ func TestARestoreAsksWhichOfTwoClustersIsMeant(t *testing.T) {
 			t.Errorf("%v: %v; want a choice of %v", goal, err, want)
 		}
 	}
-	for _, goal := range []Goal{{}, {Time: minute(3)}, {Time: minute(6)}, {Revision: 11}, {Revision: 24}} {
+	for _, goal := range []PointInTime{{}, {Time: minute(3)}, {Time: minute(6)}, {Revision: 11}, {Revision: 24}} {
 		asked(goal, copied, original)
 	}
-	for goal, want := range map[Goal]Goal{
+	for goal, want := range map[PointInTime]PointInTime{
 		{Time: minute(2)}:                       {Generation: original, Index: 20},
 		{Generation: original}:                  {Generation: original, Index: 30},
 		{Generation: copied}:                    {Generation: copied, Index: 19},
@@ -49,11 +49,11 @@ func TestARestoreAsksWhichOfTwoClustersIsMeant(t *testing.T) {
 			t.Errorf("%+v: %+v, %v; want %v", goal, got, err, want)
 		}
 	}
-	if _, err := p.plan(Goal{Generation: later}); !errors.Is(err, ErrNoMoment) {
+	if _, err := p.plan(PointInTime{Generation: later}); !errors.Is(err, ErrNoPointInTime) {
 		t.Errorf("a generation that is not there: %v", err)
 	}
 	p.snapshot(later, 25, 18, minute(10)) // of the one that is left, which may be the copy
-	asked(Goal{}, later, copied, original)
+	asked(PointInTime{}, later, copied, original)
 }
 
 func TestGenerationsOfOneWriterDoNotOverlap(t *testing.T) {
@@ -68,10 +68,10 @@ func TestGenerationsOfOneWriterDoNotOverlap(t *testing.T) {
 		"a member beside the recorder": {"000002-00000000", "", false, ""},
 	} {
 		p := newPlanner(t)
-		p.add(Part{Generation: "000001-00000000", Kind: snapshotPart, First: 10, Last: 10, Time: minute(0)}, head{Machine: &machine{Recorded: true}, Run: "a"})
-		p.log("000001-00000000", 11, Moment{Time: minute(5), Index: 20, Revision: 9})
-		p.add(Part{Generation: c.newer, Kind: snapshotPart, First: 12, Last: 12, Time: minute(1)}, head{Machine: &machine{Recorded: c.recorded}, Run: c.run})
-		got, err := p.plan(Goal{})
+		p.add(Part{Generation: "000001-00000000", Kind: snapshotPart, First: 10, Last: 10, Time: minute(0)}, header{StateOptions: &stateOptions{Recorded: true}, Run: "a"})
+		p.log("000001-00000000", 11, Timestamp{Time: minute(5), Index: 20, Revision: 9})
+		p.add(Part{Generation: c.newer, Kind: snapshotPart, First: 12, Last: 12, Time: minute(1)}, header{StateOptions: &stateOptions{Recorded: c.recorded}, Run: c.run})
+		got, err := p.plan(PointInTime{})
 		if _, asks := errors.AsType[*OverlapError](err); asks != (c.want == "") || !asks && (err != nil || got.Snapshot.Generation != c.want) {
 			t.Errorf("%s: %+v, %v", name, got, err)
 		}
@@ -105,7 +105,7 @@ func TestTwoWritersOfOneGenerationAreNotMixed(t *testing.T) {
 		for index := c.first; index <= c.last; index++ {
 			all = append(all, other(index))
 		}
-		written := head{Cluster: there.Cluster, Name: part.name(), Term: h.Term, Previous: c.previous}
+		written := header{Cluster: there.Cluster, Name: part.name(), Term: h.Term, Previous: c.previous}
 		if c.previous == "" {
 			written.Digest = digestOf(nil, entries.Append(nil, other(c.last)))
 		} else { // it alone has these entries
@@ -118,12 +118,12 @@ func TestTwoWritersOfOneGenerationAreNotMixed(t *testing.T) {
 		body, err := encodeLog(written, nil, encoded(all), encoder)
 		ok(t, err)
 		ok(t, os.WriteFile(filepath.Join(dir, part.name()), body, 0o600))
-		err = planned(t, dir, Goal{})
+		err = planned(t, dir, PointInTime{})
 		if _, fork := errors.AsType[*ForkError](err); !fork || len(own) < 2 {
 			t.Errorf("%s: %v", name, err)
 			continue
 		}
-		offer := Goal{Generation: g.Name, Index: victim.First - 1}
+		offer := PointInTime{Generation: g.Name, Index: victim.First - 1}
 		if !strings.HasSuffix(err.Error(), fmt.Sprint("--at ", offer)) {
 			t.Errorf("%s: %v; want the offer %v", name, err, offer)
 		}

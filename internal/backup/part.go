@@ -19,18 +19,18 @@ import (
 // magic begins every part and names the format's version.
 const magic = "kvd backup 1\n"
 
-// mostHead is how long a part's head may be.
-const mostHead = 1 << 20
+// maxHeaderBytes is how long a part's head may be.
+const maxHeaderBytes = 1 << 20
 
-// head is the line of JSON at the beginning of a part. It repeats the name, so that a part
+// header is the line of JSON at the beginning of a part. It repeats the name, so that a part
 // that was renamed is noticed. Readers skip fields that they do not know.
-type head struct {
-	Cluster string   `json:"cluster"`
-	Name    string   `json:"name"`
-	Seal    *seal    `json:"seal,omitempty"`   // nil: the part is not encrypted
-	Term    uint64   `json:"term"`             // of the last entry
-	Digest  string   `json:"digest,omitempty"` // of the last entry; not known to a snapshot
-	Moments []Moment `json:"moments,omitempty"`
+type header struct {
+	Cluster    string            `json:"cluster"`
+	Name       string            `json:"name"`
+	Encryption *encryptionHeader `json:"seal,omitempty"`   // nil: the part is not encrypted
+	Term       uint64            `json:"term"`             // of the last entry
+	Digest     string            `json:"digest,omitempty"` // of the last entry; not known to a snapshot
+	Timestamps []Timestamp       `json:"moments,omitempty"`
 	// Previous is the entryDigest of the entry before the first: it ties a part of the log to one
 	// history. Empty: not known.
 	Previous string `json:"previous,omitempty"`
@@ -40,14 +40,14 @@ type head struct {
 	// Run is the same in all parts that one recorder's process has sent. Empty: a member's.
 	Run string `json:"run,omitempty"`
 
-	Machine *machine  `json:"machine,omitempty"` // of a snapshot
-	Bytes   int64     `json:"bytes,omitempty"`   // of the database in a snapshot
-	Hash    *KeysHash `json:"hash,omitempty"`    // of the keys, when the last entry was the newest
+	StateOptions *stateOptions `json:"machine,omitempty"` // of a snapshot
+	Bytes        int64         `json:"bytes,omitempty"`   // of the database in a snapshot
+	Hash         *KeysHash     `json:"hash,omitempty"`    // of the keys, when the last entry was the newest
 }
 
 // timeOf returns the first time at which an entry of the part is known to have been applied.
-func (h *head) timeOf(p Part, index uint64) time.Time {
-	for _, m := range h.Moments {
+func (h *header) timeOf(p Part, index uint64) time.Time {
+	for _, m := range h.Timestamps {
 		if m.Index >= index {
 			return m.Time
 		}
@@ -55,8 +55,8 @@ func (h *head) timeOf(p Part, index uint64) time.Time {
 	return p.Time
 }
 
-// Moment says which entry was the newest at a time, by the sender's clock.
-type Moment struct {
+// Timestamp says which entry was the newest at a time, by the sender's clock.
+type Timestamp struct {
 	Time     time.Time `json:"time"`
 	Index    uint64    `json:"index"`
 	Revision int64     `json:"revision"`
@@ -65,8 +65,8 @@ type Moment struct {
 	Since time.Time `json:"since,omitzero"`
 }
 
-// machine is the part of state.Options that decides what entries do.
-type machine struct {
+// stateOptions is the part of state.Options that decides what entries do.
+type stateOptions struct {
 	MinLeaseTTL int64 `json:"min_lease_ttl"`
 	MaxLearners int   `json:"max_learners"`
 	// Recorded says that the entries were made of events: each that makes a revision names it as
@@ -84,24 +84,24 @@ func (e *DamagedError) Error() string { return fmt.Sprintf("%s is damaged: %s", 
 
 // partWriter writes a part: what it is given is compressed, and encrypted if there is a key.
 type partWriter struct {
-	to   io.Writer
-	sum  hash.Hash
-	body *zstd.Encoder
-	seal *sealer // nil: not encrypted
+	to        io.Writer
+	sum       hash.Hash
+	body      *zstd.Encoder
+	encrypter *encrypter // nil: not encrypted
 }
 
 // newPartWriter writes the head. The encoder is for this part alone until close.
-func newPartWriter(to io.Writer, h head, key *Key, body *zstd.Encoder) (*partWriter, error) {
+func newPartWriter(to io.Writer, h header, key *Key, body *zstd.Encoder) (*partWriter, error) {
 	w := &partWriter{to: to, sum: sha256.New(), body: body}
 	if key != nil {
-		h.Seal = newSeal(key)
+		h.Encryption = newEncryptionHeader(key)
 	}
 	line, err := json.Marshal(h)
 	if err != nil {
 		return nil, err
 	}
 	start := fmt.Appendf(nil, "%s%s\n", magic, line)
-	tag := tagOf(start, key, h.Seal)
+	tag := tagOf(start, key, h.Encryption)
 	whole := io.MultiWriter(to, w.sum)
 	if _, err := whole.Write(fmt.Appendf(start, "%x\n", tag)); err != nil {
 		return nil, err
@@ -110,13 +110,13 @@ func newPartWriter(to io.Writer, h head, key *Key, body *zstd.Encoder) (*partWri
 		body.Reset(whole)
 		return w, nil
 	}
-	w.seal = newSealer(whole, key, h.Seal, tag)
-	body.Reset(w.seal)
+	w.encrypter = newEncrypter(whole, key, h.Encryption, tag)
+	body.Reset(w.encrypter)
 	return w, nil
 }
 
 // tagOf returns what proves a head: a digest, or what only an owner of the key can make.
-func tagOf(start []byte, key *Key, s *seal) []byte {
+func tagOf(start []byte, key *Key, s *encryptionHeader) []byte {
 	if key == nil {
 		sum := sha256.Sum256(start)
 		return sum[:]
@@ -133,8 +133,8 @@ func (w *partWriter) close() error {
 	if err := w.body.Close(); err != nil {
 		return err
 	}
-	if w.seal != nil {
-		if err := w.seal.close(); err != nil {
+	if w.encrypter != nil {
+		if err := w.encrypter.close(); err != nil {
 			return err
 		}
 	}
@@ -143,7 +143,7 @@ func (w *partWriter) close() error {
 }
 
 // encodeLog returns a part of entries, without their tokens.
-func encodeLog(h head, key *Key, all []wal.Encoded, body *zstd.Encoder) ([]byte, error) {
+func encodeLog(h header, key *Key, all []wal.Encoded, body *zstd.Encoder) ([]byte, error) {
 	var to bytes.Buffer
 	w, err := newPartWriter(&to, h, key, body)
 	if err != nil {

@@ -26,13 +26,13 @@ type archive struct {
 
 // partReader reads a part. Its content can be trusted once Read has returned io.EOF.
 type partReader struct {
-	head head
-	part Part
-	key  *Key // nil: it is not encrypted
-	from io.ReadCloser
-	in   *bufio.Reader
-	sum  hash.Hash
-	body io.Reader // the compressed content
+	header header
+	part   Part
+	key    *Key // nil: it is not encrypted
+	from   io.ReadCloser
+	in     *bufio.Reader
+	sum    hash.Hash
+	body   io.Reader // the compressed content
 }
 
 // openPart reads the head of a part, and compares it with the name.
@@ -41,22 +41,22 @@ func (a *archive) openPart(ctx context.Context, p Part) (*partReader, error) {
 	if err != nil {
 		return nil, fmt.Errorf("read %s: %w", p, err)
 	}
-	r := &partReader{part: p, from: from, in: bufio.NewReaderSize(&sized{from: from, left: p.Size}, 64<<10), sum: sha256.New()}
-	if err := r.readHead(a); err != nil {
+	r := &partReader{part: p, from: from, in: bufio.NewReaderSize(&sizedReader{from: from, left: p.Size}, 64<<10), sum: sha256.New()}
+	if err := r.parseHeader(a); err != nil {
 		return nil, errors.Join(err, from.Close())
 	}
 	return r, nil
 }
 
-// sized reads an object whose size a listing has told. An answer that ends before is a broken
+// sizedReader reads an object whose size a listing has told. An answer that ends before is a broken
 // connection, and says nothing about the object.
-type sized struct {
+type sizedReader struct {
 	from   io.Reader
 	left   int64
 	failed error
 }
 
-func (s *sized) Read(b []byte) (n int, _ error) {
+func (s *sizedReader) Read(b []byte) (n int, _ error) {
 	if s.failed != nil {
 		return 0, s.failed
 	}
@@ -68,7 +68,7 @@ func (s *sized) Read(b []byte) (n int, _ error) {
 	return n, s.failed
 }
 
-func (r *partReader) readHead(a *archive) error {
+func (r *partReader) parseHeader(a *archive) error {
 	start := make([]byte, len(magic))
 	if _, err := io.ReadFull(r.in, start); err != nil {
 		return r.failed(err)
@@ -90,25 +90,25 @@ func (r *partReader) readHead(a *archive) error {
 	}
 	r.sum.Write(start)
 	r.sum.Write(written)
-	if err := json.Unmarshal(line, &r.head); err != nil {
+	if err := json.Unmarshal(line, &r.header); err != nil {
 		return r.damaged("its head cannot be read: " + err.Error())
 	}
-	if r.key, err = a.keys.of(r.part, r.head.Seal); err != nil {
+	if r.key, err = a.keys.of(r.part, r.header.Encryption); err != nil {
 		return err
 	}
-	tag := tagOf(start, r.key, r.head.Seal)
+	tag := tagOf(start, r.key, r.header.Encryption)
 	if given, err := hex.DecodeString(strings.TrimSpace(string(written))); err != nil || !hmac.Equal(given, tag) {
 		return r.damaged("its head was changed")
 	}
-	if r.head.Name != r.part.name() {
-		return r.damaged("it was written as " + r.head.Name)
+	if r.header.Name != r.part.name() {
+		return r.damaged("it was written as " + r.header.Name)
 	}
-	if a.cluster != "" && r.head.Cluster != a.cluster {
-		return r.damaged("it is of cluster " + r.head.Cluster)
+	if a.cluster != "" && r.header.Cluster != a.cluster {
+		return r.damaged("it is of cluster " + r.header.Cluster)
 	}
 	r.body = rawReader{r}
 	if r.key != nil {
-		r.body = newUnsealer(rawReader{r}, r.key, r.head.Seal, tag)
+		r.body = newDecrypter(rawReader{r}, r.key, r.header.Encryption, tag)
 	}
 	return nil
 }
@@ -120,7 +120,7 @@ func (r *partReader) line() (line []byte, err error) {
 		if err != nil {
 			return nil, r.failed(err)
 		}
-		if line = append(line, b); len(line) > mostHead {
+		if line = append(line, b); len(line) > maxHeaderBytes {
 			return nil, r.damaged("its head has no end")
 		}
 	}
@@ -139,7 +139,7 @@ func (r *partReader) failed(err error) error {
 // Read returns the compressed content. At its end it compares the digest.
 func (r *partReader) Read(b []byte) (int, error) {
 	n, err := r.body.Read(b)
-	if errors.Is(err, errUnsealed) {
+	if errors.Is(err, errDecrypt) {
 		err = r.damaged(err.Error())
 	}
 	return n, err

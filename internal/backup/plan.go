@@ -12,34 +12,34 @@ import (
 	"kvd/internal/backup/target"
 )
 
-// ErrNoMoment says that a backup does not hold the moment that was asked for.
-var ErrNoMoment = errors.New("the backup does not hold that moment")
+// ErrNoPointInTime says that a backup does not hold the moment that was asked for.
+var ErrNoPointInTime = errors.New("the backup does not hold that moment")
 
-// Goal is the moment that is wanted. The zero value is the newest one.
-type Goal struct {
+// PointInTime is the moment that is wanted. The zero value is the newest one.
+type PointInTime struct {
 	Revision   int64     // right after the entry that made it; 0: any
 	Time       time.Time // what the cluster had then; zero: any
 	Generation string    // in which it lies; "": the newest that has it
 	Index      uint64    // with Generation: right after that entry; 0: any
 }
 
-// ParseGoal reads a time (RFC 3339), or a moment as Goal.String writes it.
-func ParseGoal(text string) (Goal, error) {
+// ParsePointInTime reads a time (RFC 3339), or a moment as Goal.String writes it.
+func ParsePointInTime(text string) (PointInTime, error) {
 	if generation, index, ok := strings.Cut(text, "/"); ok {
 		n, err := strconv.ParseUint(index, 10, 64)
 		if _, _, known := parseGeneration(generation + "/"); err == nil && known && n > 0 {
-			return Goal{Generation: generation, Index: n}, nil
+			return PointInTime{Generation: generation, Index: n}, nil
 		}
 	}
 	at, err := time.Parse(time.RFC3339Nano, text)
 	if err != nil || at.IsZero() {
-		return Goal{}, fmt.Errorf("%q is no time; write it like 2026-12-18T14:03:00Z, or 2026-12-18T15:03:00+01:00", text)
+		return PointInTime{}, fmt.Errorf("%q is no time; write it like 2026-12-18T14:03:00Z, or 2026-12-18T15:03:00+01:00", text)
 	}
-	return Goal{Time: at}, nil
+	return PointInTime{Time: at}, nil
 }
 
 // String returns the moment as ParseGoal reads it, or in words.
-func (g Goal) String() string {
+func (g PointInTime) String() string {
 	switch {
 	case g.Index != 0:
 		return g.Generation + "/" + strconv.FormatUint(g.Index, 10)
@@ -61,12 +61,12 @@ type Plan struct {
 	history *History
 }
 
-// mostListings is how often a generation is listed for one plan, while the leader changes it.
-const mostListings = 4
+// maxListings is how often a generation is listed for one plan, while the leader changes it.
+const maxListings = 4
 
 // Plan chooses the parts that lead to a moment. The newest generation that has it counts, as
 // the cluster went on from there.
-func (h *History) Plan(ctx context.Context, goal Goal) (*Plan, error) {
+func (h *History) Plan(ctx context.Context, goal PointInTime) (*Plan, error) {
 	if goal.Generation == "" {
 		if err := h.checkOverlaps(ctx, goal); err != nil {
 			return nil, err
@@ -80,7 +80,7 @@ func (h *History) Plan(ctx context.Context, goal Goal) (*Plan, error) {
 		}
 		p, err := h.planListed(ctx, g, goal)
 		switch {
-		case errors.Is(err, ErrNoMoment) && len(all) > 0:
+		case errors.Is(err, ErrNoPointInTime) && len(all) > 0:
 			return nil, fmt.Errorf("%w; the backup begins again at %s", err, all[len(all)-1].From.Format(time.RFC3339Nano))
 		case err != nil:
 			return nil, err
@@ -93,21 +93,21 @@ func (h *History) Plan(ctx context.Context, goal Goal) (*Plan, error) {
 	}
 	switch {
 	case len(all) == 0 && goal.Generation != "":
-		return nil, fmt.Errorf("%w: it has no generation %s with a snapshot; \"kvd backup list\" shows those that it has", ErrNoMoment, goal.Generation)
+		return nil, fmt.Errorf("%w: it has no generation %s with a snapshot; \"kvd backup list\" shows those that it has", ErrNoPointInTime, goal.Generation)
 	case len(all) == 0:
 		return nil, fmt.Errorf("%w: no snapshot of the database has been sent whole", ErrNoBackup)
 	}
 	oldest, newest := all[len(all)-1], all[0]
-	return nil, fmt.Errorf("%w: it reaches from %s, revision %d, to %s, revision %d", ErrNoMoment,
+	return nil, fmt.Errorf("%w: it reaches from %s, revision %d, to %s, revision %d", ErrNoPointInTime,
 		oldest.From.Format(time.RFC3339Nano), oldest.FromRevision, newest.To.Format(time.RFC3339Nano), newest.ToRevision)
 }
 
 // planListed is planIn with a new listing whenever a part is missing: a listing may be older than a merge,
 // or have seen half of one.
-func (h *History) planListed(ctx context.Context, g *Generation, goal Goal) (*Plan, error) {
+func (h *History) planListed(ctx context.Context, g *Generation, goal PointInTime) (*Plan, error) {
 	for listings := 1; ; listings++ {
 		p, err := h.planIn(ctx, g, goal)
-		if _, gap := errors.AsType[*GapError](err); !gap && !errors.Is(err, target.ErrNotFound) || listings == mostListings {
+		if _, gap := errors.AsType[*GapError](err); !gap && !errors.Is(err, target.ErrNotFound) || listings == maxListings {
 			return p, err
 		}
 		if changed, failed := h.relist(ctx, g); failed != nil || !changed {
@@ -117,7 +117,7 @@ func (h *History) planListed(ctx context.Context, g *Generation, goal Goal) (*Pl
 }
 
 // planIn returns the plan within a generation; nil if that does not have the moment.
-func (h *History) planIn(ctx context.Context, g *Generation, goal Goal) (_ *Plan, err error) {
+func (h *History) planIn(ctx context.Context, g *Generation, goal PointInTime) (_ *Plan, err error) {
 	if len(g.Snapshots) > 0 && (goal.Index == 0 || g.Name == goal.Generation) {
 		err = h.dropStrays(ctx, g)
 	}
@@ -139,7 +139,7 @@ func (h *History) planIn(ctx context.Context, g *Generation, goal Goal) (_ *Plan
 		p.Revision = goal.Revision
 	case !goal.Time.IsZero():
 		if goal.Time.After(end.Time) {
-			return nil, fmt.Errorf("%w: the newest before %s is --at %s", ErrNoMoment, goal, end.Time.Format(time.RFC3339Nano))
+			return nil, fmt.Errorf("%w: the newest before %s is --at %s", ErrNoPointInTime, goal, end.Time.Format(time.RFC3339Nano))
 		}
 		if p.Index, err = h.entryAt(ctx, g, goal.Time); err != nil || p.Index == 0 {
 			return nil, err
@@ -170,11 +170,11 @@ func (p *Plan) snapshotOf(g *Generation) (newest Part, ok bool) {
 
 // entryAt returns the entry that was the newest at a time; 0 if that was before the first snapshot.
 func (h *History) entryAt(ctx context.Context, g *Generation, at time.Time) (uint64, error) {
-	moment, head, err := h.momentAt(ctx, g, at)
+	moment, head, err := h.timestampAt(ctx, g, at)
 	if err != nil || moment.Index == 0 {
 		return 0, err
 	}
-	if gap := g.gapBehind(moment.Index, at); gap != nil {
+	if gap := g.gapAfter(moment.Index, at); gap != nil {
 		return 0, gap
 	}
 	return moment.Index, h.checkKnown(ctx, g, at, moment, head.Term)

@@ -32,11 +32,11 @@ func newPlanner(t *testing.T) planner {
 func (p planner) snapshot(generation string, index uint64, revision int64, at time.Time) {
 	p.t.Helper()
 	part := Part{Generation: generation, Kind: snapshotPart, First: index, Last: index, Revision: revision, Time: at}
-	p.add(part, head{Term: 1, Machine: &machine{}})
+	p.add(part, header{Term: 1, StateOptions: &stateOptions{}})
 }
 
 // add adds a part that has a true head, and nothing in it.
-func (p planner) add(part Part, h head) {
+func (p planner) add(part Part, h header) {
 	p.t.Helper()
 	encoder, err := newEncoder()
 	ok(p.t, err)
@@ -47,10 +47,10 @@ func (p planner) add(part Part, h head) {
 }
 
 // log adds a part that ends with the last of the moments.
-func (p planner) log(generation string, first uint64, moments ...Moment) {
+func (p planner) log(generation string, first uint64, moments ...Timestamp) {
 	p.t.Helper()
 	s := newSession(p.t, p.at, generation)
-	s.moments = moments
+	s.timestamps = moments
 	var all []*raftpb.Entry
 	for i := first; i <= moments[len(moments)-1].Index; i++ {
 		all = append(all, &raftpb.Entry{Index: &i, Term: new(uint64(1))})
@@ -61,7 +61,7 @@ func (p planner) log(generation string, first uint64, moments ...Moment) {
 	ok(p.t, s.sendWaiting(context.Background()))
 }
 
-func (p planner) plan(goal Goal) (*Plan, error) {
+func (p planner) plan(goal PointInTime) (*Plan, error) {
 	p.t.Helper()
 	h, err := List(context.Background(), p.at, nil)
 	ok(p.t, err)
@@ -72,32 +72,32 @@ func TestAMomentIsFoundWhateverTheClocksDid(t *testing.T) {
 	const one, two = "000001-00000000", "000002-00000000"
 	p := newPlanner(t)
 	p.snapshot(one, 10, 5, minute(0))
-	p.log(one, 11, Moment{Time: minute(1), Index: 11, Revision: 6}, Moment{Time: minute(2), Index: 15, Revision: 9})
-	p.log(one, 16, Moment{Time: minute(58), Index: 20, Revision: 12}, Moment{Time: minute(59), Index: 25, Revision: 15}) // the clock was far ahead
-	p.log(one, 26, Moment{Time: minute(4), Index: 30, Revision: 18}, Moment{Time: minute(5), Index: 35, Revision: 20})
+	p.log(one, 11, Timestamp{Time: minute(1), Index: 11, Revision: 6}, Timestamp{Time: minute(2), Index: 15, Revision: 9})
+	p.log(one, 16, Timestamp{Time: minute(58), Index: 20, Revision: 12}, Timestamp{Time: minute(59), Index: 25, Revision: 15}) // the clock was far ahead
+	p.log(one, 26, Timestamp{Time: minute(4), Index: 30, Revision: 18}, Timestamp{Time: minute(5), Index: 35, Revision: 20})
 	p.snapshot(one, 28, 17, minute(3))
-	p.log(one, 36, Moment{Time: minute(6), Index: 40, Revision: 25})
+	p.log(one, 36, Timestamp{Time: minute(6), Index: 40, Revision: 25})
 	p.snapshot(two, 3, 100, minute(8)) // restored, and begun anew
-	p.log(two, 4, Moment{Time: minute(9), Index: 9, Revision: 101})
+	p.log(two, 4, Timestamp{Time: minute(9), Index: 9, Revision: 101})
 
 	for _, test := range []struct {
-		goal       Goal
+		goal       PointInTime
 		generation string
 		snapshot   uint64
 		index      uint64
 		logs       int
 	}{
-		{Goal{}, two, 3, 9, 1},
-		{Goal{Time: minute(0)}, one, 10, 10, 0},
-		{Goal{Time: minute(1)}, one, 10, 11, 1},
-		{Goal{Time: minute(1).Add(30 * time.Second)}, one, 10, 11, 1},
-		{Goal{Time: minute(2)}, one, 10, 15, 1},
-		{Goal{Time: minute(4)}, one, 28, 30, 1},
-		{Goal{Time: minute(6)}, one, 28, 40, 2},
-		{Goal{Time: minute(8)}, two, 3, 3, 0},
-		{Goal{Time: minute(9)}, two, 3, 9, 1},
-		{Goal{Generation: one, Index: 27}, one, 10, 27, 3},
-		{Goal{Generation: one, Index: 28}, one, 28, 28, 0},
+		{PointInTime{}, two, 3, 9, 1},
+		{PointInTime{Time: minute(0)}, one, 10, 10, 0},
+		{PointInTime{Time: minute(1)}, one, 10, 11, 1},
+		{PointInTime{Time: minute(1).Add(30 * time.Second)}, one, 10, 11, 1},
+		{PointInTime{Time: minute(2)}, one, 10, 15, 1},
+		{PointInTime{Time: minute(4)}, one, 28, 30, 1},
+		{PointInTime{Time: minute(6)}, one, 28, 40, 2},
+		{PointInTime{Time: minute(8)}, two, 3, 3, 0},
+		{PointInTime{Time: minute(9)}, two, 3, 9, 1},
+		{PointInTime{Generation: one, Index: 27}, one, 10, 27, 3},
+		{PointInTime{Generation: one, Index: 28}, one, 28, 28, 0},
 	} {
 		got, err := p.plan(test.goal)
 		if err != nil {
@@ -108,7 +108,7 @@ func TestAMomentIsFoundWhateverTheClocksDid(t *testing.T) {
 			t.Errorf("%v: snapshot %v, entry %d, %d logs; want %+v", test.goal, got.Snapshot, got.Index, len(got.Logs), test)
 		}
 	}
-	for _, goal := range []Goal{
+	for _, goal := range []PointInTime{
 		{Time: minute(0).Add(-time.Second)},
 		{Time: minute(7)},
 		{Time: minute(10)},
@@ -119,7 +119,7 @@ func TestAMomentIsFoundWhateverTheClocksDid(t *testing.T) {
 		{Generation: one, Index: 41},
 		{Generation: "000003-00000000", Index: 5},
 	} {
-		if got, err := p.plan(goal); !errors.Is(err, ErrNoMoment) {
+		if got, err := p.plan(goal); !errors.Is(err, ErrNoPointInTime) {
 			t.Errorf("%v: %+v, %v", goal, got, err)
 		}
 	}
@@ -129,17 +129,17 @@ func TestAMomentIsFoundWhateverTheClocksDid(t *testing.T) {
 func TestATimeBeforeTheFirstSnapshotIsFound(t *testing.T) {
 	const one = "000001-00000000"
 	p := newPlanner(t)
-	p.log(one, 5, Moment{Time: minute(28), Index: 9, Revision: 4}) // no snapshot leads there
+	p.log(one, 5, Timestamp{Time: minute(28), Index: 9, Revision: 4}) // no snapshot leads there
 	p.snapshot(one, 10, 5, minute(30))
-	p.log(one, 10, Moment{Time: minute(31), Index: 12, Revision: 6})
-	p.log(one, 13, Moment{Time: minute(1), Index: 15, Revision: 7}, Moment{Time: minute(2), Index: 18, Revision: 9}) // the clock was turned back
-	p.log(one, 19, Moment{Time: minute(33), Index: 20, Revision: 10})
+	p.log(one, 10, Timestamp{Time: minute(31), Index: 12, Revision: 6})
+	p.log(one, 13, Timestamp{Time: minute(1), Index: 15, Revision: 7}, Timestamp{Time: minute(2), Index: 18, Revision: 9}) // the clock was turned back
+	p.log(one, 19, Timestamp{Time: minute(33), Index: 20, Revision: 10})
 	for at, index := range map[int]uint64{1: 15, 2: 18, 29: 18, 31: 18, 33: 20} {
-		if got, err := p.plan(Goal{Time: minute(at)}); err != nil || got.Index != index {
+		if got, err := p.plan(PointInTime{Time: minute(at)}); err != nil || got.Index != index {
 			t.Errorf("minute %d: %+v, %v; want entry %d", at, got, err, index)
 		}
 	}
-	if got, err := p.plan(Goal{Time: minute(0)}); !errors.Is(err, ErrNoMoment) {
+	if got, err := p.plan(PointInTime{Time: minute(0)}); !errors.Is(err, ErrNoPointInTime) {
 		t.Errorf("%+v, %v, before all", got, err)
 	}
 }
@@ -149,22 +149,22 @@ func TestATimeThatNobodyNotedIsRefusedWithBothMoments(t *testing.T) {
 	const one = "000001-00000000"
 	second := func(n int) time.Time { return minute(1).Add(time.Duration(n) * time.Second) }
 	for name, c := range map[string]struct {
-		next    head
+		next    header
 		unknown []int // of the seconds from 0 to 9
 	}{
-		"a sender that says since when": {head{Term: 1, Previous: "x", Moments: []Moment{{Time: second(8), Index: 30, Revision: 20, Since: second(3)}}}, []int{5, 6, 7}},
-		"a new leader of 1.4.0":         {head{Term: 2, Moments: []Moment{{Time: second(8), Index: 30, Revision: 20}}}, []int{2, 3, 4, 5, 6, 7}},
-		"a new leader that took notes":  {head{Term: 2, Previous: "x", Moments: []Moment{{Time: second(8), Index: 30, Revision: 20}}}, nil},
-		"an idle cluster":               {head{Term: 1, Moments: []Moment{{Time: second(8), Index: 30, Revision: 20}}}, nil},
-		"no key was changed":            {head{Term: 2, Moments: []Moment{{Time: second(8), Index: 30, Revision: 9, Since: second(0)}}}, nil},
+		"a sender that says since when": {header{Term: 1, Previous: "x", Timestamps: []Timestamp{{Time: second(8), Index: 30, Revision: 20, Since: second(3)}}}, []int{5, 6, 7}},
+		"a new leader of 1.4.0":         {header{Term: 2, Timestamps: []Timestamp{{Time: second(8), Index: 30, Revision: 20}}}, []int{2, 3, 4, 5, 6, 7}},
+		"a new leader that took notes":  {header{Term: 2, Previous: "x", Timestamps: []Timestamp{{Time: second(8), Index: 30, Revision: 20}}}, nil},
+		"an idle cluster":               {header{Term: 1, Timestamps: []Timestamp{{Time: second(8), Index: 30, Revision: 20}}}, nil},
+		"no key was changed":            {header{Term: 2, Timestamps: []Timestamp{{Time: second(8), Index: 30, Revision: 9, Since: second(0)}}}, nil},
 	} {
 		p := newPlanner(t)
 		p.snapshot(one, 10, 5, minute(0))
-		p.log(one, 11, Moment{Time: second(0), Index: 15, Revision: 9})
+		p.log(one, 11, Timestamp{Time: second(0), Index: 15, Revision: 9})
 		p.add(Part{Generation: one, Kind: logPart, First: 16, Last: 40, Revision: 25, Time: second(20)}, c.next)
 		var unknown []int
 		for n := range 10 {
-			got, err := p.plan(Goal{Time: second(n)})
+			got, err := p.plan(PointInTime{Time: second(n)})
 			if _, is := errors.AsType[*UnknownTimeError](err); is {
 				unknown = append(unknown, n)
 				if text := err.Error(); !strings.Contains(text, "--at "+one+"/15 (revision 9") || !strings.Contains(text, "--at "+one+"/30 (revision 20") {

@@ -43,12 +43,12 @@ func (r *Reader) Close() error {
 }
 
 // At returns the keys of a moment. They can be read until the next call of a method of the reader.
-func (r *Reader) At(ctx context.Context, goal Goal) (*Database, error) {
+func (r *Reader) At(ctx context.Context, goal PointInTime) (*Database, error) {
 	p, err := r.history.Plan(ctx, goal)
 	if err != nil {
 		return nil, err
 	}
-	if held, logs, ok := r.wayTo(p); ok {
+	if held, logs, ok := r.logTo(p); ok {
 		p.Logs = logs
 		err = r.catchUp(ctx, p, held)
 	} else {
@@ -59,12 +59,12 @@ func (r *Reader) At(ctx context.Context, goal Goal) (*Database, error) {
 	}
 	index, revision, view := r.replay.past.find(r.replay.machine, p)
 	cluster, _ := strconv.ParseUint(r.history.Cluster, 16, 64) // 0 is none
-	return &Database{Moment: Goal{Generation: p.Snapshot.Generation, Index: index}, Revision: revision, Cluster: cluster, view: view, past: r.replay.past}, nil
+	return &Database{At: PointInTime{Generation: p.Snapshot.Generation, Index: index}, Revision: revision, Cluster: cluster, view: view, past: r.replay.past}, nil
 }
 
-// wayTo returns where the reader's database ends, and the log from there to the moment of a plan; false if
+// logTo returns where the reader's database ends, and the log from there to the moment of a plan; false if
 // there is none, or if the plan itself has less to fetch.
-func (r *Reader) wayTo(p *Plan) (held Part, logs []Part, ok bool) {
+func (r *Reader) logTo(p *Plan) (held Part, logs []Part, ok bool) {
 	if r.replay == nil || r.snapshot.Generation != p.Snapshot.Generation || r.snapshot.Last > p.Snapshot.Last {
 		return held, nil, false
 	}
@@ -120,8 +120,8 @@ type past struct {
 	leaseTTLs map[int64]int64 // of the leases that have ended
 }
 
-// note is called before the machine applies an entry.
-func (p *past) note(m *state.Machine, next state.Entry) {
+// record is called before the machine applies an entry.
+func (p *past) record(m *state.Machine, next state.Entry) {
 	p.revisions = append(p.revisions, m.Revision())
 	if next.Request.GetCompaction() != nil {
 		p.views = append(p.views, m.View())

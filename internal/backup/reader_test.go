@@ -30,7 +30,7 @@ func TestAReaderAnswersForEveryMomentWithOneDatabase(t *testing.T) {
 			keys      *pb.RangeResponse
 			compacted int64
 		}
-		had := map[Goal]truth{}
+		had := map[PointInTime]truth{}
 		generation := history(t, dir).Generations[0].Name
 		n.do(&state.Request{LeaseGrant: &pb.LeaseGrantRequest{ID: 7, TTL: 1000}})
 		for i := range 120 {
@@ -48,7 +48,7 @@ func TestAReaderAnswersForEveryMomentWithOneDatabase(t *testing.T) {
 			view := n.View()
 			keys, err := (&Database{Revision: view.Keys.Revision(), Cluster: uint64(cluster), view: view}).Range(all)
 			ok(t, err)
-			had[Goal{Generation: generation, Index: view.Applied}] = truth{keys, view.Keys.Compacted()}
+			had[PointInTime{Generation: generation, Index: view.Applied}] = truth{keys, view.Keys.Compacted()}
 		}
 		stop()
 		scratch, fetched := t.TempDir(), 0
@@ -56,7 +56,7 @@ func TestAReaderAnswersForEveryMomentWithOneDatabase(t *testing.T) {
 		defer r.Close()
 		var held *replay
 		for goal, want := range had { // in any order
-			for _, goal := range []Goal{{Revision: want.keys.Header.Revision}, goal} {
+			for _, goal := range []PointInTime{{Revision: want.keys.Header.Revision}, goal} {
 				d, err := r.At(t.Context(), goal)
 				ok(t, err)
 				if r.replay != held {
@@ -72,8 +72,8 @@ func TestAReaderAnswersForEveryMomentWithOneDatabase(t *testing.T) {
 					t.Errorf("%v: the lease has %d s, %t", goal, ttl, ok)
 				}
 				_, err = d.Range(&pb.RangeRequest{Key: []byte("a"), Revision: 1})
-				if goal.Index != 0 && (d.Moment != goal || errors.Is(err, mvcc.ErrCompacted) != (want.compacted > 1)) {
-					t.Errorf("%v: it is %v, and revision 1: %v; compacted at %d", goal, d.Moment, err, want.compacted)
+				if goal.Index != 0 && (d.At != goal || errors.Is(err, mvcc.ErrCompacted) != (want.compacted > 1)) {
+					t.Errorf("%v: it is %v, and revision 1: %v; compacted at %d", goal, d.At, err, want.compacted)
 				}
 			}
 		}
@@ -97,11 +97,11 @@ func TestAReaderTakesTheLogPastANewerSnapshotIfThatIsLess(t *testing.T) {
 			r := NewReader(there, t.TempDir())
 			defer r.Close()
 			g := &there.Generations[0]
-			_, err := r.At(t.Context(), Goal{Generation: g.Name, Index: g.Snapshots[0].Last})
+			_, err := r.At(t.Context(), PointInTime{Generation: g.Name, Index: g.Snapshots[0].Last})
 			ok(t, err)
 			held := r.replay
 			g.Snapshots[len(g.Snapshots)-1].Size = size // as the listing has it
-			d, err := r.At(t.Context(), Goal{})
+			d, err := r.At(t.Context(), PointInTime{})
 			ok(t, err)
 			got, err := d.Range(&pb.RangeRequest{Key: []byte("key")})
 			if err != nil || string(got.Kvs[0].Value) != fmt.Sprint(n.View().Keys.Revision()) || (r.replay == held) != reused {
@@ -113,15 +113,15 @@ func TestAReaderTakesTheLogPastANewerSnapshotIfThatIsLess(t *testing.T) {
 
 func TestADiskThatIsTooSmallIsNoticedFirst(t *testing.T) {
 	p := newPlanner(t)
-	p.add(Part{Generation: "000001-00000000", Kind: snapshotPart, First: 10, Last: 10, Time: minute(0)}, head{Machine: &machine{}, Bytes: 1 << 60})
-	plan, err := p.plan(Goal{})
+	p.add(Part{Generation: "000001-00000000", Kind: snapshotPart, First: 10, Last: 10, Time: minute(0)}, header{StateOptions: &stateOptions{}, Bytes: 1 << 60})
+	plan, err := p.plan(PointInTime{})
 	ok(t, err)
 	dir := t.TempDir()
 	_, err = plan.Rebuild(t.Context(), dir+"/db", nil)
-	if short, is := errors.AsType[*RoomError](err); !is || short.Needed != 1<<60 {
+	if short, is := errors.AsType[*NoSpaceError](err); !is || short.Needed != 1<<60 {
 		t.Errorf("%v, want too little room", err)
 	}
-	if short, is := errors.AsType[*RoomError](plan.CheckRoom(t.Context(), dir, 2)); !is || short.Needed != 1<<61 {
+	if short, is := errors.AsType[*NoSpaceError](plan.CheckSpace(t.Context(), dir, 2)); !is || short.Needed != 1<<61 {
 		t.Errorf("%v, want too little room for two", short)
 	}
 	if left, _ := os.ReadDir(dir); len(left) > 0 {

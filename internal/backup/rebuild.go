@@ -19,7 +19,7 @@ import (
 
 // Rebuilt is what a database holds that was made out of a backup.
 type Rebuilt struct {
-	Moment   Goal // exactly; for the other members of a new cluster
+	At       PointInTime // exactly; for the other members of a new cluster
 	Revision int64
 	Entries  uint64 // that were applied behind the snapshot
 }
@@ -71,9 +71,9 @@ func (p *Plan) advance(ctx context.Context, r *replay, from Part, progress func(
 		return made, err
 	}
 	index, _ := r.machine.Applied()
-	made = Rebuilt{Goal{Generation: from.Generation, Index: index}, r.machine.Revision(), index - from.Last}
+	made = Rebuilt{PointInTime{Generation: from.Generation, Index: index}, r.machine.Revision(), index - from.Last}
 	if p.Revision > made.Revision || p.Revision == 0 && p.Index != index {
-		return made, fmt.Errorf("%w: the log ends at %s, revision %d", ErrNoMoment, made.Moment, made.Revision)
+		return made, fmt.Errorf("%w: the log ends at %s, revision %d", ErrNoPointInTime, made.At, made.Revision)
 	}
 	return made, nil
 }
@@ -114,11 +114,11 @@ func (p *Plan) applyLogs(ctx context.Context, r *replay, before Part, progress f
 		if i+1 < len(p.Logs) {
 			next = reader.begin(ctx, p.Logs[i+1])
 		}
-		if err := cmp.Or(ctx.Err(), p.history.checkSequel(before, last, part, &log.head), p.history.checkFork(ctx, before, part, log)); err != nil {
+		if err := cmp.Or(ctx.Err(), p.history.checkContinuity(before, last, part, &log.header), p.history.checkFork(ctx, before, part, log)); err != nil {
 			return err
 		}
 		if observe != nil {
-			r.observe = func(index uint64, events []*mvcc.Event) { observe(index, log.head.timeOf(part, index), events) }
+			r.observe = func(index uint64, events []*mvcc.Event) { observe(index, log.header.timeOf(part, index), events) }
 		}
 		if err := r.apply(log.entries, p.Index, p.Revision); err != nil {
 			return fmt.Errorf("%s: %w", part, err)
@@ -131,7 +131,7 @@ func (p *Plan) applyLogs(ctx context.Context, r *replay, before Part, progress f
 
 // fetchAny writes the snapshot's database to path. If it is damaged or was removed, an older one with the
 // log since takes its place.
-func (p *Plan) fetchAny(ctx context.Context, path string, progress func(string, int64, int64)) (machine, error) {
+func (p *Plan) fetchAny(ctx context.Context, path string, progress func(string, int64, int64)) (stateOptions, error) {
 	for {
 		settings, err := p.fetch(ctx, path, progress)
 		if err == nil {
@@ -147,55 +147,55 @@ func (p *Plan) fetchAny(ctx context.Context, path string, progress func(string, 
 }
 
 // fetch writes the snapshot's database to path.
-func (p *Plan) fetch(ctx context.Context, path string, progress func(string, int64, int64)) (_ machine, err error) {
+func (p *Plan) fetch(ctx context.Context, path string, progress func(string, int64, int64)) (_ stateOptions, err error) {
 	part, err := p.history.at.openPart(ctx, p.Snapshot)
 	if err != nil {
-		return machine{}, err
+		return stateOptions{}, err
 	}
 	defer func() { err = errors.Join(err, part.close()) }()
-	if part.head.Machine == nil {
-		return machine{}, part.damaged("its head lacks the settings of the cluster")
+	if part.header.StateOptions == nil {
+		return stateOptions{}, part.damaged("its head lacks the settings of the cluster")
 	}
-	if err := checkRoom(filepath.Dir(path), max(part.head.Bytes, p.Snapshot.Size)); err != nil {
-		return machine{}, err
+	if err := checkSpace(filepath.Dir(path), max(part.header.Bytes, p.Snapshot.Size)); err != nil {
+		return stateOptions{}, err
 	}
 	to, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 	if err != nil {
-		return machine{}, err
+		return stateOptions{}, err
 	}
 	defer func() { err = errors.Join(err, to.Close()) }()
-	from := &counted{from: interruptible{ctx, part}, told: func(n int64) { progress("fetching the snapshot", n, p.Snapshot.Size) }}
+	from := &countingReader{from: interruptible{ctx, part}, report: func(n int64) { progress("fetching the snapshot", n, p.Snapshot.Size) }}
 	body, err := zstd.NewReader(from, zstd.WithDecoderLowmem(true))
 	if err != nil {
-		return machine{}, err
+		return stateOptions{}, err
 	}
 	defer body.Close()
 	_, err = io.Copy(to, body)
 	var write *os.PathError
 	switch {
 	case errors.As(err, &write) && write.Path == path:
-		return machine{}, fmt.Errorf("write %s: %w", filepath.Base(path), err)
+		return stateOptions{}, fmt.Errorf("write %s: %w", filepath.Base(path), err)
 	case from.failed != nil:
-		return machine{}, from.failed
+		return stateOptions{}, from.failed
 	case err != nil:
-		return machine{}, part.damaged(err.Error())
+		return stateOptions{}, part.damaged(err.Error())
 	}
-	return *part.head.Machine, nil
+	return *part.header.StateOptions, nil
 }
 
-// counted tells how much was read, and keeps the error that ended it: a decoder makes
+// countingReader tells how much was read, and keeps the error that ended it: a decoder makes
 // another one of that.
-type counted struct {
+type countingReader struct {
 	from   io.Reader
-	told   func(n int64)
+	report func(n int64)
 	n      int64
 	failed error
 }
 
-func (c *counted) Read(b []byte) (int, error) {
+func (c *countingReader) Read(b []byte) (int, error) {
 	n, err := c.from.Read(b)
 	c.n += int64(n)
-	c.told(c.n)
+	c.report(c.n)
 	if err != nil && !errors.Is(err, io.EOF) {
 		c.failed = err
 	}

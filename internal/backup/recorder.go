@@ -23,10 +23,10 @@ import (
 // for one goroutine.
 type Recorder struct {
 	*session
-	header *pb.RequestHeader // of a user who may do everything
-	leases map[int64]bool    // that the entries so far know
-	bytes  int               // of the entries that were not sent yet
-	noted  int64             // revision of the newest entry
+	header       *pb.RequestHeader // of a user who may do everything
+	leases       map[int64]bool    // that the entries so far know
+	bytes        int               // of the entries that were not sent yet
+	lastRevision int64             // revision of the newest entry
 
 	compacted int64 // up to here the past is gone
 	users     users
@@ -66,7 +66,7 @@ func (r *Recorder) Begin(ctx context.Context, path string) (revision int64, err 
 		return 0, err
 	}
 	defer func() { err = errors.Join(err, file.Close()) }()
-	settings := machine{MinLeaseTTL: 1, Recorded: true}
+	settings := stateOptions{MinLeaseTTL: 1, Recorded: true}
 	known, err := newReplay(file, settings)
 	if err != nil {
 		return 0, err
@@ -84,17 +84,17 @@ func (r *Recorder) Begin(ctx context.Context, path string) (revision int64, err 
 	if p.Size, err = send(ctx, r.at, p, h, image, r.options.SnapshotRate); err != nil {
 		return 0, fmt.Errorf("send %s: %w", p, err)
 	}
-	r.uploads.newest, r.noted, r.term = p, p.Revision, h.Term
-	r.outbox = outboxBehind(p, encodeEntry(&raftpb.Entry{Index: &p.Last, Term: &h.Term}))
+	r.uploads.newest, r.lastRevision, r.term = p, p.Revision, h.Term
+	r.outbox = outboxAfter(p, encodeEntry(&raftpb.Entry{Index: &p.Last, Term: &h.Term}))
 	r.lastTime = time.Now()
 	r.beginAudits(nil)
 	r.log.Info("sent a snapshot for the backup", "target", r.name, "generation", r.generation, "revision", p.Revision)
-	return p.Revision, r.adopt(known.machine.View())
+	return p.Revision, r.initFrom(known.machine.View())
 }
 
-// adopt begins with what the cluster had. Whatever an alarm refused then, the events that come
+// initFrom begins with what the cluster had. Whatever an alarm refused then, the events that come
 // were allowed.
-func (r *Recorder) adopt(view *state.View) error {
+func (r *Recorder) initFrom(view *state.View) error {
 	r.header, r.leases = nil, map[int64]bool{}
 	r.compacted, r.users = view.Keys.Compacted(), users{view.Users.Enabled(), view.Users.Revision()}
 	if view.Users.Enabled() {
@@ -142,7 +142,7 @@ func encodeEntry(e *raftpb.Entry) wal.Encoded {
 // Add takes the events of one revision. TTL returns for how long a lease was granted; it is
 // asked for leases that are new.
 func (r *Recorder) Add(revision int64, events []*mvccpb.Event, ttl func(lease int64) int64) error {
-	if revision <= r.noted {
+	if revision <= r.lastRevision {
 		return nil
 	}
 	txn := &pb.TxnRequest{}
@@ -164,7 +164,7 @@ func (r *Recorder) Add(revision int64, events []*mvccpb.Event, ttl func(lease in
 			RequestPut: &pb.PutRequest{Key: kv.GetKey(), Value: kv.GetValue(), Lease: kv.GetLease()},
 		}})
 	}
-	r.noted = revision
+	r.lastRevision = revision
 	return r.append(revision, &state.Request{Txn: txn})
 }
 
@@ -174,7 +174,7 @@ func (r *Recorder) Compacted() int64 { return r.compacted }
 // Compact takes notice that the cluster has compacted its past. What it has not heard of yet it leaves
 // for the next time.
 func (r *Recorder) Compact(revision int64) error {
-	if revision <= r.compacted || revision > r.noted {
+	if revision <= r.compacted || revision > r.lastRevision {
 		return nil
 	}
 	r.compacted = revision
@@ -192,8 +192,8 @@ func (r *Recorder) Waiting() int { return r.bytes }
 // Flush sends what waits. The cluster had nothing newer at that time. What could not be sent
 // waits on.
 func (r *Recorder) Flush(ctx context.Context, at time.Time) error {
-	if n := len(r.moments); len(r.unsent) > 0 && (n == 0 || r.moments[n-1].Index < r.newest()) {
-		r.addMoment(Moment{Time: millisecond(at), Index: r.newest(), Revision: r.noted})
+	if n := len(r.timestamps); len(r.unsent) > 0 && (n == 0 || r.timestamps[n-1].Index < r.newest()) {
+		r.addTimestamp(Timestamp{Time: millisecond(at), Index: r.newest(), Revision: r.lastRevision})
 	}
 	defer func() {
 		r.bytes = 0
@@ -210,7 +210,7 @@ func (r *Recorder) Flush(ctx context.Context, at time.Time) error {
 		}
 	}
 	r.unsent, r.merges = nil, merges{} // it has no log to merge parts from
-	return r.sayIdle(ctx, at, r.noted)
+	return r.heartbeat(ctx, at, r.lastRevision)
 }
 
 // Maintain audits the target and removes old parts now and then, beside the caller's work. It reports

@@ -65,7 +65,7 @@ func TestNoTokenAndNoKeyLeavesTheCluster(t *testing.T) {
 		pass(10 * time.Second)
 
 		there := history(t, dir)
-		if g := there.Generations[0]; len(there.Generations) != 1 || len(g.Proofs) == 0 || len(g.redundant(anyPart)) == 0 {
+		if g := there.Generations[0]; len(there.Generations) != 1 || len(g.Verifications) == 0 || len(g.redundant(anyPart)) == 0 {
 			t.Fatalf("want one generation that is proven and has merged parts: %+v", there.Generations)
 		}
 		content := contentOf(t, there)
@@ -77,7 +77,7 @@ func TestNoTokenAndNoKeyLeavesTheCluster(t *testing.T) {
 				t.Errorf("the backup has %s", secret)
 			}
 		}
-		_, view := rebuild(t, there, Goal{})
+		_, view := rebuild(t, there, PointInTime{})
 		if view.Applied != n.View().Applied || !view.Users.Enabled() || len(view.Users.TokenKeys()) != 0 || len(n.View().Users.TokenKeys()) != 2 {
 			t.Errorf("restored: entry %d of %d, users on: %v, %d keys", view.Applied, n.View().Applied, view.Users.Enabled(), len(view.Users.TokenKeys()))
 		}

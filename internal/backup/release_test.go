@@ -26,7 +26,7 @@ func TestABackupOf140IsRestoredAndResumed(t *testing.T) {
 					t.Helper()
 					there := history(t, dir, keys...)
 					for i, want := range values {
-						if got := restored(t, there, Goal{Revision: int64(2 + i)}); got != want {
+						if got := restored(t, there, PointInTime{Revision: int64(2 + i)}); got != want {
 							t.Errorf("revision %d has %q, want %q", 2+i, got, want)
 						}
 					}

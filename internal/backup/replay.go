@@ -15,8 +15,8 @@ import (
 const (
 	// commitBytes of rows are written at once.
 	commitBytes = 8 << 20
-	// takeBytes of them are taken from the machine at once: a short list grows with less copying.
-	takeBytes = 64 << 10
+	// collectBytes of them are taken from the machine at once: a short list grows with less copying.
+	collectBytes = 64 << 10
 	// rebuildCache is the memory for values that transactions compare.
 	rebuildCache = 16 << 20
 	// eventBytes is what an event needs in addition to the bytes of its entry.
@@ -26,14 +26,14 @@ const (
 // replay applies entries to a database as a member does, without raft. While entries are applied a
 // goroutine writes the rows of those before.
 type replay struct {
-	file    *store.File
-	machine *state.Machine
-	batches []*store.Batch                           // for the next commit
-	bytes   int                                      // of them
-	untaken int                                      // about how many bytes of rows the machine still has
-	writing *commit                                  // nil: none
-	observe func(index uint64, events []*mvcc.Event) // nil: nobody does
-	past    *past                                    // nil: earlier moments are not wanted
+	file        *store.File
+	machine     *state.Machine
+	batches     []*store.Batch                           // for the next commit
+	bytes       int                                      // of them
+	uncollected int                                      // about how many bytes of rows the machine still has
+	writing     *commit                                  // nil: none
+	observe     func(index uint64, events []*mvcc.Event) // nil: nobody does
+	past        *past                                    // nil: earlier moments are not wanted
 
 	recorded bool // see machine.Recorded
 }
@@ -44,7 +44,7 @@ type commit struct {
 	done     chan error
 }
 
-func newReplay(file *store.File, m machine) (_ *replay, err error) {
+func newReplay(file *store.File, m stateOptions) (_ *replay, err error) {
 	defer store.Catch(&err)
 	reader, err := file.Read()
 	if err != nil {
@@ -59,7 +59,7 @@ func newReplay(file *store.File, m machine) (_ *replay, err error) {
 }
 
 // openReplay opens the database at path; close closes it.
-func openReplay(path string, o store.Options, m machine) (*replay, error) {
+func openReplay(path string, o store.Options, m stateOptions) (*replay, error) {
 	file, err := store.Open(path, o)
 	if err != nil {
 		return nil, err
@@ -93,7 +93,7 @@ func (r *replay) apply(all []*raftpb.Entry, index uint64, revision int64) (err e
 			return err
 		}
 		if r.past != nil {
-			r.past.note(r.machine, in)
+			r.past.record(r.machine, in)
 		}
 		out := r.machine.Apply(in)
 		if out.Fatal != nil {
@@ -105,8 +105,8 @@ func (r *replay) apply(all []*raftpb.Entry, index uint64, revision int64) (err e
 		if r.observe != nil && len(out.Events) > 0 {
 			r.observe(in.Index, out.Events)
 		}
-		if r.untaken += len(e.GetData()) + eventBytes*len(out.Events); r.untaken >= takeBytes {
-			r.take()
+		if r.uncollected += len(e.GetData()) + eventBytes*len(out.Events); r.uncollected >= collectBytes {
+			r.collectRows()
 		}
 		if r.bytes >= commitBytes {
 			if err := r.beginCommit(); err != nil {
@@ -135,13 +135,13 @@ func commandOf(e *raftpb.Entry) (in state.Entry, err error) {
 	return in, nil
 }
 
-// take takes the rows that the machine has.
-func (r *replay) take() {
+// collectRows takes the rows that the machine has.
+func (r *replay) collectRows() {
 	if rows := r.machine.TakeBatch(); rows != nil {
 		r.batches = append(r.batches, rows)
 		r.bytes += rows.Bytes()
 	}
-	r.untaken = 0
+	r.uncollected = 0
 }
 
 // beginCommit begins to write the rows that wait, once those before are written.
@@ -149,7 +149,7 @@ func (r *replay) beginCommit() error {
 	if err := r.endCommit(); err != nil {
 		return err
 	}
-	r.take()
+	r.collectRows()
 	rows := r.batches
 	index, term := r.machine.Applied()
 	c := &commit{r.machine.Revision(), make(chan error, 1)}

@@ -41,7 +41,7 @@ func (s *session) resume(ctx context.Context, g *Generation) (reason string, err
 			return "", err
 		}
 	}
-	return "", s.takeStock(ctx, g, newest)
+	return "", s.loadGeneration(ctx, g, newest)
 }
 
 // logEnd returns the part with which the log of a generation ends: its first snapshot, if there is none behind that.
@@ -75,8 +75,8 @@ func (s *session) followPart(ctx context.Context, p Part, view *state.View) (rea
 	if view.Applied < p.Last {
 		return fmt.Sprintf("the cluster was turned back to before entry %d, which is in the backup", p.Last), nil
 	}
-	switch err := s.follow(p, part.head, view); {
-	case errors.Is(err, errOther):
+	switch err := s.follow(p, part.header, view); {
+	case errors.Is(err, errDiverged):
 		return fmt.Sprintf("entry %d of the backup is another one than the cluster's", p.Last), nil
 	case errors.Is(err, wal.ErrMissing):
 		return "the entries since its end are not in the log any more", nil
@@ -86,26 +86,26 @@ func (s *session) followPart(ctx context.Context, p Part, view *state.View) (rea
 }
 
 // follow begins to read the log behind a part, whose last entry must be in it.
-func (s *session) follow(p Part, h head, view *state.View) error {
-	tail, last, err := s.tailBehind(p, h, view)
+func (s *session) follow(p Part, h header, view *state.View) error {
+	tail, last, err := s.tailAfter(p, h, view)
 	if err != nil {
 		return err
 	}
 	if s.tail != nil {
 		err = s.tail.Close()
 	}
-	s.tail, s.outbox = tail, outboxBehind(p, last)
+	s.tail, s.outbox = tail, outboxAfter(p, last)
 	s.delivered.Store(p.Last)
 	return err
 }
 
-// errOther says that a part is not of this member's history.
-var errOther = errors.New("it is another entry")
+// errDiverged says that a part is not of this member's history.
+var errDiverged = errors.New("it is another entry")
 
-// tailBehind returns a reader of the log behind a part, and the entry with which the part ends. The
+// tailAfter returns a reader of the log behind a part, and the entry with which the part ends. The
 // view must have that.
-func (s *stream) tailBehind(p Part, h head, view *state.View) (*wal.Tail, wal.Encoded, error) {
-	key, _ := s.at.keys.of(p, h.Seal) // a head with a digest was read, so its key is known
+func (s *stream) tailAfter(p Part, h header, view *state.View) (*wal.Tail, wal.Encoded, error) {
+	key, _ := s.at.keys.of(p, h.Encryption) // a head with a digest was read, so its key is known
 	tail := s.member.Log.Tail(p.Last)
 	first, err := tail.Next(view.Applied, view.Term, 1)
 	switch {
@@ -113,20 +113,20 @@ func (s *stream) tailBehind(p Part, h head, view *state.View) (*wal.Tail, wal.En
 	case len(first) != 1 || first[0].Index != p.Last:
 		err = fmt.Errorf("%w: entry %d", wal.ErrMissing, p.Last)
 	case first[0].Term != h.Term || h.Digest != "" && digestOf(key, first[0].Bytes) != h.Digest:
-		err = errOther
+		err = errDiverged
 	default:
 		return tail, first[0], nil
 	}
 	return nil, wal.Encoded{}, errors.Join(err, tail.Close())
 }
 
-// takeStock finds out what the generation that goes on can restore, and whether that was proven.
-func (s *session) takeStock(ctx context.Context, g *Generation, newest Part) error {
+// loadGeneration finds out what the generation that goes on can restore, and whether that was proven.
+func (s *session) loadGeneration(ctx context.Context, g *Generation, newest Part) error {
 	snapshot, _, ok, err := s.at.newestAuthentic(ctx, g.Snapshots)
 	if err != nil {
 		return err
 	}
-	proof, _, proven, err := s.at.newestAuthentic(ctx, g.Proofs)
+	proof, _, proven, err := s.at.newestAuthentic(ctx, g.Verifications)
 	if err != nil {
 		return err
 	}
@@ -134,24 +134,24 @@ func (s *session) takeStock(ctx context.Context, g *Generation, newest Part) err
 	if err != nil {
 		return err
 	}
-	g.Logs = slices.DeleteFunc(g.Logs, func(p Part) bool { return p.Size < leastPartBytes })
+	g.Logs = slices.DeleteFunc(g.Logs, func(p Part) bool { return p.Size < minPartBytes })
 	if proven && g.restores(proof.Last) {
 		s.proofs.provenAt = proof.Time
 	}
-	s.metrics.proven.Set(seconds(s.proofs.provenAt))
-	s.metrics.moment.Set(0)
+	s.metrics.verified.Set(seconds(s.proofs.provenAt))
+	s.metrics.last.Set(0)
 	if ok {
-		s.uploads.newest, s.filled = snapshot, true
+		s.uploads.newest, s.hadSnapshot = snapshot, true
 		for _, p := range g.Logs {
 			if p.Last > snapshot.Last {
 				s.uploads.logBytes += p.Size
 			}
 		}
-		s.metrics.moment.Set(seconds(newest.Time))
+		s.metrics.last.Set(seconds(newest.Time))
 		s.raiseLoss(g.loss(snapshot, newest.Last))
 	}
 	if end.Snapshot > 0 && !slices.ContainsFunc(g.Snapshots, func(p Part) bool { return p.Last >= end.Snapshot }) {
-		s.raiseLoss(&fault{snapshotMissing, fmt.Sprintf("the snapshot of entry %d is gone from generation %s", end.Snapshot, g.Name), g.reaches()})
+		s.raiseLoss(&fault{snapshotMissing, fmt.Sprintf("the snapshot of entry %d is gone from generation %s", end.Snapshot, g.Name), g.restorableUntil()})
 	}
 	s.beginAudits(g.Logs)
 	return nil

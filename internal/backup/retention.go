@@ -62,7 +62,7 @@ func (r Retention) expiredLogs(g *Generation, ages map[string]int, base uint64, 
 			old = append(old, p)
 		}
 	}
-	for _, p := range slices.Concat(g.Hashes, g.Proofs) {
+	for _, p := range slices.Concat(g.Hashes, g.Verifications) {
 		if p.Last < base {
 			old = append(old, p)
 		}
@@ -95,8 +95,8 @@ func (r Retention) base(g *Generation, ages map[string]int, authentic func(Part)
 // day returns the day on which a part was sent.
 func (p Part) day() time.Time { return p.Time.UTC().Truncate(24 * time.Hour) }
 
-// mostWitnesses is how many parts of a day are asked whether they are authentic.
-const mostWitnesses = 8
+// maxChecksPerDay is how many parts of a day are asked whether they are authentic.
+const maxChecksPerDay = 8
 
 // calendar has the days of all parts that are newer than those it is asked for next.
 type calendar struct {
@@ -117,7 +117,7 @@ func (c calendar) agesOf(g *Generation) map[string]int {
 		if p.Last < g.Snapshots[0].Last {
 			break
 		}
-		if day := p.day(); first >= 0 && p.Last >= g.Snapshots[first].Last && !c.counted[day] && c.tried[day] < mostWitnesses {
+		if day := p.day(); first >= 0 && p.Last >= g.Snapshots[first].Last && !c.counted[day] && c.tried[day] < maxChecksPerDay {
 			if c.authentic(p) {
 				c.counted[day] = true
 			} else {

@@ -218,12 +218,12 @@ func TestARemovedMomentIsRefused(t *testing.T) {
 	p.snapshot(name, 10, 5, minute(0))
 	p.snapshot(name, 50, 40, minute(20))
 	p.snapshot(name, 90, 80, minute(40))
-	p.log(name, 91, Moment{Time: minute(41), Index: 95, Revision: 85})
+	p.log(name, 91, Timestamp{Time: minute(41), Index: 95, Revision: 85})
 	for _, test := range []struct {
 		at    time.Time
 		index uint64 // 0: refused
 	}{{minute(0), 10}, {minute(1), 0}, {minute(19), 0}, {minute(20), 50}, {minute(30), 0}, {minute(40), 90}, {minute(41), 95}} {
-		got, err := p.plan(Goal{Time: test.at})
+		got, err := p.plan(PointInTime{Time: test.at})
 		var gap *GapError
 		switch {
 		case test.index == 0 && !errors.As(err, &gap), test.index != 0 && err != nil:
@@ -232,7 +232,7 @@ func TestARemovedMomentIsRefused(t *testing.T) {
 			t.Errorf("%v: entry %d, want %d", test.at, got.Index, test.index)
 		}
 	}
-	for _, goal := range []Goal{{Generation: name, Index: 30}, {Revision: 20}, {Revision: 60}} {
+	for _, goal := range []PointInTime{{Generation: name, Index: 30}, {Revision: 20}, {Revision: 60}} {
 		if got, err := p.plan(goal); !errors.As(err, new(*GapError)) {
 			t.Errorf("%v: %+v, %v", goal, got, err)
 		}

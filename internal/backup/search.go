@@ -49,19 +49,19 @@ func (c Change) matches(e *mvcc.Event) bool {
 	return (e.Key() == c.Key || c.Prefix && strings.HasPrefix(e.Key(), c.Key)) && (e.Delete() || !c.Deleted)
 }
 
-// Found is a change of keys, or deletions that belong together.
-type Found struct {
-	Before      Goal      // right before the first of them
-	Revision    int64     // of the first
-	First, Last time.Time // as exactly as the backup knows
-	Key         string    // that was changed first
+// Match is a change of keys, or deletions that belong together.
+type Match struct {
+	Before      PointInTime // right before the first of them
+	Revision    int64       // of the first
+	First, Last time.Time   // as exactly as the backup knows
+	Key         string      // that was changed first
 	Changes     int
 	Mass        bool // many deletions at once, which stand out from those around them
 }
 
 // Candidates are what a search has found, the newest first.
 type Candidates struct {
-	All    []Found
+	All    []Match
 	Chosen int // the position of what is most likely meant
 }
 
@@ -70,7 +70,7 @@ const lookBack = time.Hour
 
 // Before searches back from a moment for a change. It chooses the newest, and of the deletions under a
 // prefix the newest mass deletion, if there is one.
-func (r *Reader) Before(ctx context.Context, c Change, until Goal) (found Candidates, err error) {
+func (r *Reader) Before(ctx context.Context, c Change, until PointInTime) (found Candidates, err error) {
 	p, err := r.history.Plan(ctx, until)
 	if err != nil {
 		return found, err
@@ -79,7 +79,7 @@ func (r *Reader) Before(ctx context.Context, c Change, until Goal) (found Candid
 	end := p.end().Time
 	for {
 		earlier := &changes{wanted: c, generation: p.Snapshot.Generation}
-		if err := r.rebuild(ctx, p, earlier.note); err != nil {
+		if err := r.rebuild(ctx, p, earlier.observe); err != nil {
 			return found, err
 		}
 		steps = append(earlier.steps, steps...)
@@ -97,7 +97,7 @@ func (r *Reader) Before(ctx context.Context, c Change, until Goal) (found Candid
 		case err != nil:
 			return found, fmt.Errorf("since %s there was not %s; %w", begun.Format(time.RFC3339Nano), c, err)
 		default:
-			return found, fmt.Errorf("%w: since %s there was not %s; --at names an earlier moment to search back from", ErrNoMoment, begun.Format(time.RFC3339Nano), c)
+			return found, fmt.Errorf("%w: since %s there was not %s; --at names an earlier moment to search back from", ErrNoPointInTime, begun.Format(time.RFC3339Nano), c)
 		}
 	}
 }
@@ -110,7 +110,7 @@ func (f Candidates) settled(c Change, begun, end time.Time) bool {
 	case chosen.Mass:
 		return chosen.First.Sub(begun) > burstPause
 	default:
-		return chosen.First.Sub(begun) > together && (!c.Prefix || end.Sub(begun) >= lookBack)
+		return chosen.First.Sub(begun) > groupGap && (!c.Prefix || end.Sub(begun) >= lookBack)
 	}
 }
 

@@ -13,12 +13,12 @@ import (
 )
 
 // search returns what a search chooses.
-func search(t *testing.T, dir, scratch string, c Change) (Found, error) {
+func search(t *testing.T, dir, scratch string, c Change) (Match, error) {
 	r := NewReader(history(t, dir), scratch)
 	defer r.Close()
-	found, err := r.Before(t.Context(), c, Goal{})
+	found, err := r.Before(t.Context(), c, PointInTime{})
 	if err != nil {
-		return Found{}, err
+		return Match{}, err
 	}
 	return found.All[found.Chosen], nil
 }
@@ -85,7 +85,7 @@ func TestTheMomentBeforeAChangeIsFound(t *testing.T) {
 		}
 		c, err := ParseChange("deleted filler")
 		ok(t, err)
-		if found, err := search(t, dir, t.TempDir(), c); !errors.Is(err, ErrNoMoment) {
+		if found, err := search(t, dir, t.TempDir(), c); !errors.Is(err, ErrNoPointInTime) {
 			t.Errorf("a deletion that never was: %+v, %v", found, err)
 		}
 		gone := filepath.Join(t.TempDir(), "gone")

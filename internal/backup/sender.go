@@ -28,26 +28,26 @@ import (
 
 // Options tune a sender. A zero field takes the default named beside it.
 type Options struct {
-	Interval         time.Duration // between two parts of the log; 5 s
-	IdleInterval     time.Duration // between two parts while nothing is written; 1 min
-	PartBytes        int           // of entries in a part, unless one is larger; 8 MiB
-	SnapshotBytes    int64         // of log parts at least, before another snapshot; 128 MiB
-	SnapshotRate     int64         // bytes a second at which a snapshot is read; 32 MiB
-	SnapshotInterval time.Duration // after which there is another in any case; 23 h
-	AuditInterval    time.Duration // between two looks at what is at the target; 1 min
-	RemovalInterval  time.Duration // between two removals of what is too old; 1 h
-	MergeInterval    time.Duration // after which the small parts of the log become one, unless they have PartBytes before; 1 h
-	MergeFrom        int           // parts that become one, at least; 8
-	MomentsEvery     time.Duration // how finely times are told apart; 1 s
+	Interval          time.Duration // between two parts of the log; 5 s
+	HeartbeatInterval time.Duration // between two parts while nothing is written; 1 min
+	PartBytes         int           // of entries in a part, unless one is larger; 8 MiB
+	SnapshotBytes     int64         // of log parts at least, before another snapshot; 128 MiB
+	SnapshotRate      int64         // bytes a second at which a snapshot is read; 32 MiB
+	SnapshotInterval  time.Duration // after which there is another in any case; 23 h
+	AuditInterval     time.Duration // between two looks at what is at the target; 1 min
+	RemovalInterval   time.Duration // between two removals of what is too old; 1 h
+	MergeInterval     time.Duration // after which the small parts of the log become one, unless they have PartBytes before; 1 h
+	MergeFrom         int           // parts that become one, at least; 8
+	TimestampInterval time.Duration // how finely times are told apart; 1 s
 
 	Retention Retention // as it is: its zero value removes nothing
 	// Verify restores the backup at a URL and compares its hash, as History.Verify does, without
 	// keeping the member from its work. Nil: backups are not proven. See ErrNotTried.
-	Verify     func(ctx context.Context, url string) error
-	ProofRetry time.Duration // between two proofs, at least; 1 h
-	Keys       Keys          // encrypt what is sent; none, and no KeyFile: it is not encrypted
-	KeyFile    string        // has the keys, if Keys has none: a member sends nothing until it can read them
-	Run        string        // tells the Recorders of one process from those of others; empty for a member
+	Verify      func(ctx context.Context, url string) error
+	VerifyRetry time.Duration // between two proofs, at least; 1 h
+	Keys        Keys          // encrypt what is sent; none, and no KeyFile: it is not encrypted
+	KeyFile     string        // has the keys, if Keys has none: a member sends nothing until it can read them
+	Run         string        // tells the Recorders of one process from those of others; empty for a member
 
 	MinLeaseTTL int64 // as in state.Options
 	MaxLearners int
@@ -55,7 +55,7 @@ type Options struct {
 
 func (o *Options) complete() {
 	fill(&o.Interval, 5*time.Second)
-	fill(&o.IdleInterval, time.Minute)
+	fill(&o.HeartbeatInterval, time.Minute)
 	fill(&o.PartBytes, 8<<20)
 	fill(&o.SnapshotBytes, 128<<20)
 	fill(&o.SnapshotRate, 32<<20)
@@ -64,8 +64,8 @@ func (o *Options) complete() {
 	fill(&o.RemovalInterval, time.Hour)
 	fill(&o.MergeInterval, time.Hour)
 	fill(&o.MergeFrom, 8)
-	fill(&o.ProofRetry, proofRetry)
-	fill(&o.MomentsEvery, time.Second)
+	fill(&o.VerifyRetry, proofRetry)
+	fill(&o.TimestampInterval, time.Second)
 }
 
 func fill[T comparable](field *T, value T) {
@@ -125,7 +125,7 @@ func New(urls []string, o Options, d Dependencies) (*Sender, error) {
 		name := target.Shown(url)
 		s.streams = append(s.streams, &stream{
 			options: o, member: d, at: archive{at, d.Cluster.String(), o.Keys}, url: url, name: name, metrics: metrics.of(name), log: d.Logger.With("target", name),
-			timeline: newTimeline(d.Replica, o.MomentsEvery),
+			timeline: newTimeline(d.Replica, o.TimestampInterval),
 		})
 	}
 	return s, nil
@@ -157,7 +157,7 @@ func (s *Sender) Run(ctx context.Context) error {
 	}
 	select {
 	case <-ended:
-	case <-time.After(2 * farewell): // a file system that does not answer holds them, until the process ends
+	case <-time.After(2 * shutdownTimeout): // a file system that does not answer holds them, until the process ends
 	}
 	return nil
 }
@@ -165,14 +165,14 @@ func (s *Sender) Run(ctx context.Context) error {
 const (
 	// memberTimeout is how long the member may take to answer. Targets bound their requests themselves.
 	memberTimeout = time.Minute
-	// farewell is how long a stop may take to send what is left.
-	farewell = 3 * time.Second
-	// longestPause is the most that is waited after failures.
-	longestPause = time.Minute
-	// oldAge is how long a target may be away before that is an error, and oldAgain how often it is
+	// shutdownTimeout is how long a stop may take to send what is left.
+	shutdownTimeout = 3 * time.Second
+	// maxBackoff is the most that is waited after failures.
+	maxBackoff = time.Minute
+	// staleAfter is how long a target may be away before that is an error, and oldAgain how often it is
 	// told then.
-	oldAge   = 10 * time.Minute
-	oldAgain = time.Hour
+	staleAfter  = 10 * time.Minute
+	staleRepeat = time.Hour
 )
 
 // stream sends to one target. Its goroutine owns it.
@@ -188,77 +188,77 @@ type stream struct {
 	timeline  *timeline     // nil for a Recorder
 	delivered atomic.Uint64 // the last entry at the target; 0 while this member does not know
 
-	session   *session // nil while this member does not send
-	anew      string   // why the next session must begin a generation; "": it need not
-	faults    faults
-	filled    bool // this process has seen a snapshot at the target
-	due       time.Time
-	fails     int // in a row
-	retry     time.Time
-	heldSince time.Time // the first of those failures
-	oldFrom   time.Time // when the next is an error
-	told      []error   // their causes
+	session       *session // nil while this member does not send
+	restartReason string   // why the next session must begin a generation; "": it need not
+	faults        faults
+	hadSnapshot   bool // this process has seen a snapshot at the target
+	due           time.Time
+	failures      int // in a row
+	retry         time.Time
+	failingSince  time.Time // the first of those failures
+	nextStale     time.Time // when the next is an error
+	logged        []error   // their causes
 }
 
 func (s *stream) run(ctx context.Context) {
-	tick := time.NewTicker(s.options.MomentsEvery)
+	tick := time.NewTicker(s.options.TimestampInterval)
 	defer tick.Stop()
 	for {
 		select {
 		case <-tick.C:
-			s.round(ctx, false)
+			s.tick(ctx, false)
 		case <-ctx.Done():
-			last, cancel := context.WithTimeout(context.WithoutCancel(ctx), farewell)
+			last, cancel := context.WithTimeout(context.WithoutCancel(ctx), shutdownTimeout)
 			defer cancel()
 			if s.session != nil {
-				s.round(last, true) // a member that is alone has nobody who would send it
+				s.tick(last, true) // a member that is alone has nobody who would send it
 			}
-			s.end()
+			s.endSession()
 			return
 		}
 	}
 }
 
-// round does what is due, and notes what came of it.
-func (s *stream) round(ctx context.Context, now bool) {
+// tick does what is due, and notes what came of it.
+func (s *stream) tick(ctx context.Context, now bool) {
 	paused := !now && time.Now().Before(s.retry)
 	err := s.work(ctx, now)
 	switch {
 	case err == nil && paused: // nothing was tried
-	case err == nil && s.fails > 0:
-		s.log.Info("the backup goes on", "failures", s.fails)
-		s.fails = 0
+	case err == nil && s.failures > 0:
+		s.log.Info("the backup goes on", "failures", s.failures)
+		s.failures = 0
 	case err == nil || ctx.Err() != nil:
 	default:
 		s.metrics.failures.Inc()
-		s.retry = time.Now().Add(min(time.Second<<min(s.fails, 10), longestPause))
-		s.fails++
-		s.report(time.Now(), err)
+		s.retry = time.Now().Add(min(time.Second<<min(s.failures, 10), maxBackoff))
+		s.failures++
+		s.logFailure(time.Now(), err)
 	}
 }
 
-// report tells of a failure when it is the first with its cause, and again when the backup gets old.
-func (s *stream) report(now time.Time, err error) {
-	if s.fails == 1 {
-		s.heldSince, s.oldFrom, s.told = now, now.Add(oldAge), nil
+// logFailure tells of a failure when it is the first with its cause, and again when the backup gets old.
+func (s *stream) logFailure(now time.Time, err error) {
+	if s.failures == 1 {
+		s.failingSince, s.nextStale, s.logged = now, now.Add(staleAfter), nil
 	}
 	switch cause := causeOf(err); {
-	case !slices.Contains(s.told, cause):
-		s.told = append(s.told, cause)
+	case !slices.Contains(s.logged, cause):
+		s.logged = append(s.logged, cause)
 		s.log.Warn("the backup is held up; what is missing is sent when the target takes it again", "error", err)
-	case now.After(s.oldFrom):
-		s.oldFrom = now.Add(oldAgain)
+	case now.After(s.nextStale):
+		s.nextStale = now.Add(staleRepeat)
 		s.log.Error("the backup is OLD: what was written since is lost if the cluster is. Mend what the error names, or name another target in the option backup and start the members again, one by one",
-			sd.Message(sd.MessageBackupOld), slog.Time("since", s.heldSince), slog.Any("error", err))
+			sd.Message(sd.MessageBackupOld), slog.Time("since", s.failingSince), slog.Any("error", err))
 	default:
-		s.log.Debug("the backup is held up", "error", err, "failures", s.fails)
+		s.log.Debug("the backup is held up", "error", err, "failures", s.failures)
 	}
 }
 
 // causeOf returns which of a few causes a failure has, each with another remedy; nil for any other. The text
 // does not tell, as it names a part.
 func causeOf(err error) error {
-	for _, cause := range []error{errTaken, target.ErrDenied, target.ErrUnavailable, target.ErrNotFound, os.ErrNotExist, os.ErrPermission, syscall.ENOSPC} {
+	for _, cause := range []error{errForeignTarget, target.ErrDenied, target.ErrUnavailable, target.ErrNotFound, os.ErrNotExist, os.ErrPermission, syscall.ENOSPC} {
 		if errors.Is(err, cause) {
 			return cause
 		}
@@ -268,15 +268,15 @@ func causeOf(err error) error {
 
 // work sends what is due, if this member leads.
 func (s *stream) work(ctx context.Context, now bool) error {
-	seen, view := time.Now(), s.timeline.note()
+	seen, view := time.Now(), s.timeline.record()
 	if !s.member.leads(view) || s.session != nil && s.session.term != view.Term { // another may have sent in between
 		s.resign()
 		return nil
 	}
 	if s.session != nil {
-		s.session.collectMoments()
+		s.session.collectTimestamps()
 		if !now && !s.session.maintain(ctx) {
-			s.end()
+			s.endSession()
 		}
 	}
 	switch {
@@ -300,7 +300,7 @@ func (s *stream) work(ctx context.Context, now bool) error {
 	if errors.Is(err, wal.ErrMissing) {
 		s.log.Warn("the backup was away for longer than the log is kept: it begins anew with a snapshot, and moments since are not in it; "+
 			"a larger backup-keep-log keeps more of the log", "error", err)
-		s.end()
+		s.endSession()
 		return nil
 	}
 	return err
@@ -311,7 +311,7 @@ func (s *stream) send(ctx context.Context, view *state.View, seen time.Time, all
 	session := s.session
 	err := session.sendLog(ctx, view, func() bool { return !all && time.Since(seen) >= s.options.Interval })
 	if err == nil && session.sent == view.Applied {
-		err = session.sayIdle(ctx, seen, view.Keys.Revision())
+		err = session.heartbeat(ctx, seen, view.Keys.Revision())
 		session.merge(ctx)
 	}
 	if err != nil {
@@ -323,13 +323,13 @@ func (s *stream) send(ctx context.Context, view *state.View, seen time.Time, all
 		s.due = time.Now().Add(s.options.Interval)
 	}
 	if session.uploads.newest.Size > 0 && s.faults.loss == nil { // else it cannot be restored
-		s.metrics.moment.Set(seconds(seen))
+		s.metrics.last.Set(seconds(seen))
 	}
 	return nil
 }
 
-// end ends the session; the next round begins another if this member leads.
-func (s *stream) end() {
+// endSession ends the session; the next round begins another if this member leads.
+func (s *stream) endSession() {
 	if s.session == nil {
 		return
 	}
@@ -344,7 +344,7 @@ func (s *stream) end() {
 
 // resign leaves the target to the next leader.
 func (s *stream) resign() {
-	s.end()
+	s.endSession()
 	s.forgetFaults()
-	s.anew = ""
+	s.restartReason = ""
 }

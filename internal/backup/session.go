@@ -56,19 +56,19 @@ func (s *stream) begin(ctx context.Context, term uint64) (*session, error) {
 	if err := next.open(ctx, all); err != nil {
 		return nil, errors.Join(err, next.close())
 	}
-	s.anew = ""
+	s.restartReason = ""
 	return next, nil
 }
 
 // open finds the session's generation, given those at the target.
 func (s *session) open(ctx context.Context, all []Generation) (err error) {
 	if len(all) == 0 {
-		s.metrics.moment.Set(0)
-		if err := s.missGenerations(ctx); err != nil {
+		s.metrics.last.Set(0)
+		if err := s.checkWiped(ctx); err != nil {
 			return err
 		}
 	} else {
-		reason := s.anew
+		reason := s.restartReason
 		if reason == "" {
 			if reason, err = s.resume(ctx, &all[0]); err != nil {
 				return err
@@ -85,7 +85,7 @@ func (s *session) open(ctx context.Context, all []Generation) (err error) {
 		return err
 	}
 	s.beginAudits(nil)
-	s.metrics.proven.Set(0)
+	s.metrics.verified.Set(0)
 	s.log.Info("this member sends the backup, from a snapshot on", "generation", s.generation, "behind", s.sent)
 	return nil
 }
@@ -93,18 +93,18 @@ func (s *session) open(ctx context.Context, all []Generation) (err error) {
 // firstPart is how long after it has claimed a target a leader has sent something there.
 const firstPart = 10 * time.Second
 
-// missGenerations raises a fault if a target without any generation has had one. Where all is gone, a
+// checkWiped raises a fault if a target without any generation has had one. Where all is gone, a
 // process that has never seen it cannot tell it from a new one.
-func (s *session) missGenerations(ctx context.Context) error {
+func (s *session) checkWiped(ctx context.Context) error {
 	id, err := identityAt(ctx, s.at)
 	if err != nil && !errors.Is(err, target.ErrArchived) {
 		return err
 	}
 	tried := time.Now() // since when this member may have claimed it
-	if s.fails > 0 {
-		tried = s.heldSince
+	if s.failures > 0 {
+		tried = s.failingSince
 	}
-	if s.filled || tried.Sub(id.Created) > firstPart {
+	if s.hadSnapshot || tried.Sub(id.Created) > firstPart {
 		s.raiseLoss(&fault{kind: wiped, what: "all generations are gone"})
 	}
 	return nil
@@ -123,9 +123,9 @@ func newEncoder() (*zstd.Encoder, error) {
 	return zstd.NewWriter(nil, zstd.WithEncoderConcurrency(1), zstd.WithLowerEncoderMem(true))
 }
 
-// headOf returns what the heads of all parts have.
-func (s *stream) headOf(p Part, term uint64) head {
-	return head{Cluster: s.at.cluster, Name: p.name(), Term: term, Run: s.options.Run}
+// newHeader returns what the heads of all parts have.
+func (s *stream) newHeader(p Part, term uint64) header {
+	return header{Cluster: s.at.cluster, Name: p.name(), Term: term, Run: s.options.Run}
 }
 
 // maintain starts the work that is due beside the log, and takes the results of what has ended.
@@ -134,7 +134,7 @@ func (s *session) maintain(ctx context.Context) bool {
 	if !s.snapshots(ctx) {
 		return false
 	}
-	if s.anew = s.audit(ctx); s.anew != "" {
+	if s.restartReason = s.audit(ctx); s.restartReason != "" {
 		return false
 	}
 	s.removeOld(ctx)

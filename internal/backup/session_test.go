@@ -62,14 +62,14 @@ func TestAClusterThatWasTurnedBackBeginsAGeneration(t *testing.T) {
 		n.put("last", "one")
 		stop()
 		there := history(t, dir)
-		value := func(goal Goal) string {
+		value := func(goal PointInTime) string {
 			_, view := rebuild(t, there, goal)
 			return valueOf(t, view, "key")
 		}
-		if got := value(Goal{}); got != "of the second life" {
+		if got := value(PointInTime{}); got != "of the second life" {
 			t.Errorf("the newest moment is %s", got)
 		}
-		if got := value(Goal{Revision: old}); got != "of the first life" {
+		if got := value(PointInTime{Revision: old}); got != "of the first life" {
 			t.Errorf("revision %d is %s", old, got)
 		}
 	})
@@ -151,7 +151,7 @@ func TestATargetOfAnotherMachineIsRefused(t *testing.T) {
 	}
 	for url, alone := range map[string]bool{"http://localhost:2380": true, "http://127.0.0.1:2380": true, "http://[::1]:2380": true, "https://10.0.0.1:2380": false} {
 		one := []member.Member{{PeerURLs: []string{url}}}
-		if name := machineOf(one); !alone && name != "" || machineOf(append(one, one...)) != "" {
+		if name := hostIDOf(one); !alone && name != "" || hostIDOf(append(one, one...)) != "" {
 			t.Errorf("%s: on machine %q", url, name)
 		}
 	}
@@ -163,7 +163,7 @@ func TestTheBackupOfAnIdleClusterReachesToThePresent(t *testing.T) {
 		n := newHome(t).start(t)
 		n.put("key", "value")
 		o := quick()
-		o.IdleInterval = time.Millisecond
+		o.HeartbeatInterval = time.Millisecond
 		n.send(dir, o)
 		eventually(t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
 		asked := time.Now()
@@ -171,7 +171,7 @@ func TestTheBackupOfAnIdleClusterReachesToThePresent(t *testing.T) {
 			_, to := history(t, dir).Range()
 			return to.After(asked)
 		})
-		made, view := rebuild(t, history(t, dir), Goal{Time: asked})
+		made, view := rebuild(t, history(t, dir), PointInTime{Time: asked})
 		if valueOf(t, view, "key") != "value" || made.Revision != 2 {
 			t.Errorf("%+v, key is %q", made, valueOf(t, view, "key"))
 		}
@@ -211,16 +211,16 @@ func TestATargetThatWasAwayIsCaughtUp(t *testing.T) {
 		if len(there.Generations) != 1 {
 			t.Errorf("%d generations: there is a gap", len(there.Generations))
 		}
-		if made, _ := rebuild(t, there, Goal{Revision: before + 250}); made.Revision != before+250 {
+		if made, _ := rebuild(t, there, PointInTime{Revision: before + 250}); made.Revision != before+250 {
 			t.Errorf("revision %d, want %d", made.Revision, before+250)
 		}
 	})
 }
 
 func TestMomentsAreThinnedAndTheLastStays(t *testing.T) {
-	var all []Moment
+	var all []Timestamp
 	for i := range 1000 {
-		all = append(all, Moment{Index: uint64(i)})
+		all = append(all, Timestamp{Index: uint64(i)})
 	}
 	for _, most := range []int{1, 7, 999, 1000, 2000} {
 		left := thin(all, most)
@@ -235,8 +235,8 @@ func TestABackupThatGetsOldIsAnError(t *testing.T) {
 	var log bytes.Buffer
 	s := &stream{log: slog.New(slog.NewTextHandler(&log, nil))}
 	for i := range 90 { // a failure a minute
-		s.fails++
-		s.report(minute(i), errors.New("the disk is full"))
+		s.failures++
+		s.logFailure(minute(i), errors.New("the disk is full"))
 	}
 	if warned, old := strings.Count(log.String(), "level=WARN"), strings.Count(log.String(), "level=ERROR"); warned != 1 || old != 2 {
 		t.Errorf("%d warnings and %d errors:\n%s", warned, old, &log)
@@ -246,10 +246,10 @@ func TestABackupThatGetsOldIsAnError(t *testing.T) {
 func TestEachCauseOfAFailureIsToldOnce(t *testing.T) {
 	var log bytes.Buffer
 	s := &stream{log: slog.New(slog.NewTextHandler(&log, nil))}
-	taken := takenError{errors.New("the lasting cause")}
+	taken := foreignTargetError{errors.New("the lasting cause")}
 	for _, err := range []error{target.ErrNotFound, taken, target.ErrNotFound, taken} {
-		s.fails++
-		s.report(minute(0), err)
+		s.failures++
+		s.logFailure(minute(0), err)
 	}
 	if text := log.String(); strings.Count(text, "level=WARN") != 2 || !strings.Contains(text, "the lasting cause") {
 		t.Error(text)
@@ -269,19 +269,19 @@ func TestAPauseAfterAFailureIsNoSuccess(t *testing.T) {
 		s := sender.streams[0]
 		for i := range 3 { // each time it fails, and then waits
 			s.retry = time.Time{}
-			s.round(t.Context(), false)
+			s.tick(t.Context(), false)
 			s.retry = time.Now().Add(time.Hour)
-			s.round(t.Context(), false)
-			if s.fails != i+1 {
-				t.Errorf("after %d failures there are %d", i+1, s.fails)
+			s.tick(t.Context(), false)
+			if s.failures != i+1 {
+				t.Errorf("after %d failures there are %d", i+1, s.failures)
 			}
 		}
 		ok(t, os.Mkdir(dir, 0o700))
 		s.retry = time.Time{}
-		s.round(t.Context(), false)
-		defer s.end()
-		if text := log.String(); strings.Count(text, "held up") != 1 || strings.Count(text, "goes on") != 1 || s.fails != 0 {
-			t.Errorf("%d failures:\n%s", s.fails, text)
+		s.tick(t.Context(), false)
+		defer s.endSession()
+		if text := log.String(); strings.Count(text, "held up") != 1 || strings.Count(text, "goes on") != 1 || s.failures != 0 {
+			t.Errorf("%d failures:\n%s", s.failures, text)
 		}
 	})
 }

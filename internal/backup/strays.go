@@ -9,17 +9,17 @@ import (
 	"kvd/internal/backup/target"
 )
 
-// mostStrays is how many heads are read in search of a generation's end. Behind so many bad ones it
+// maxStrays is how many heads are read in search of a generation's end. Behind so many bad ones it
 // counts as damaged.
-const mostStrays = 1000
+const maxStrays = 1000
 
-// head returns the verified head of a part.
-func (h *History) head(ctx context.Context, p Part) (head, error) {
+// readHeader returns the verified head of a part.
+func (h *History) readHeader(ctx context.Context, p Part) (header, error) {
 	r, err := h.at.openPart(ctx, p)
 	if err != nil {
-		return head{}, err
+		return header{}, err
 	}
-	return r.head, r.close()
+	return r.header, r.close()
 }
 
 // damageOf returns the damage that an error is about; nil if it is another one.
@@ -38,7 +38,7 @@ func unreadable(err error) bool {
 // anybody who may add a file could else move the end of the backup. One that continues the log stays, as
 // it is more likely a damaged part, which a restore must not pass over.
 func (h *History) dropStrays(ctx context.Context, g *Generation) error {
-	if g.verified {
+	if g.straysDropped {
 		return nil
 	}
 	all := slices.Concat(g.Snapshots, g.Logs)
@@ -46,7 +46,7 @@ func (h *History) dropStrays(ctx context.Context, g *Generation) error {
 	var bad []*DamagedError
 	var end uint64 // of the newest true part; 0: there is none
 	for _, p := range all {
-		_, err := h.head(ctx, p)
+		_, err := h.readHeader(ctx, p)
 		damage := damageOf(err)
 		if damage == nil {
 			if err != nil && !unreadable(err) { // who needs that part says what is wrong with it
@@ -55,7 +55,7 @@ func (h *History) dropStrays(ctx context.Context, g *Generation) error {
 			end = p.Last
 			break
 		}
-		if bad = append(bad, damage); len(bad) > mostStrays {
+		if bad = append(bad, damage); len(bad) > maxStrays {
 			return damage
 		}
 	}
@@ -68,7 +68,7 @@ func (h *History) dropStrays(ctx context.Context, g *Generation) error {
 		g.remove(p)
 		h.Strays = append(h.Strays, damage)
 	}
-	g.verified = true
+	g.straysDropped = true
 	return nil
 }
 
@@ -94,9 +94,9 @@ func (h *History) relist(ctx context.Context, g *Generation) (changed bool, err 
 	return changed, nil
 }
 
-// removed handles an error about a part. It returns nil if the part was removed since the listing, and the
+// relistIfRemoved handles an error about a part. It returns nil if the part was removed since the listing, and the
 // history is up to date again; else the error.
-func (h *History) removed(ctx context.Context, p Part, cause error) error {
+func (h *History) relistIfRemoved(ctx context.Context, p Part, cause error) error {
 	if !errors.Is(cause, target.ErrNotFound) {
 		return cause
 	}

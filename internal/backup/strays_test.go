@@ -41,13 +41,13 @@ func TestFilesNamedLikePartsDoNotMisleadARestore(t *testing.T) {
 				ok(t, os.MkdirAll(filepath.Dir(path(dir, p)), 0o700))
 				ok(t, os.WriteFile(path(dir, p), nil, 0o600))
 			}
-			for _, goal := range []Goal{{}, {Time: middle.Time}, {Revision: middle.Revision}} {
+			for _, goal := range []PointInTime{{}, {Time: middle.Time}, {Revision: middle.Revision}} {
 				want, _ := rebuild(t, history(t, whole), goal)
 				if got, _ := rebuild(t, history(t, dir), goal); got != want {
 					t.Errorf("%v: %+v, want %+v", goal, got, want)
 				}
 			}
-			if err := planned(t, dir, Goal{Time: tomorrow}); !errors.Is(err, ErrNoMoment) {
+			if err := planned(t, dir, PointInTime{Time: tomorrow}); !errors.Is(err, ErrNoPointInTime) {
 				t.Errorf("tomorrow: %v", err)
 			}
 		})
@@ -58,7 +58,7 @@ func TestADamagedLastPartIsNoStray(t *testing.T) {
 	_, dir := backedUp(t)
 	logs := history(t, dir).Generations[0].Logs
 	ok(t, os.WriteFile(path(dir, logs[len(logs)-1]), nil, 0o600))
-	if err := planned(t, dir, Goal{}); damageOf(err) == nil {
+	if err := planned(t, dir, PointInTime{}); damageOf(err) == nil {
 		t.Errorf("%v, want the damage", err)
 	}
 }
@@ -88,7 +88,7 @@ func TestARestoreGoesOnWhileSmallPartsAreRemoved(t *testing.T) {
 		stop()
 		g := history(t, whole).Generations[0]
 		small := g.redundant(anyPart)
-		for _, goal := range []Goal{{}, {Time: small[2].Time}} {
+		for _, goal := range []PointInTime{{}, {Time: small[2].Time}} {
 			want, _ := rebuild(t, history(t, whole), goal)
 			for removedAt := range 6 { // before so many reads
 				dir := t.TempDir()
@@ -132,7 +132,7 @@ func TestABrokenConnectionIsNoDamage(t *testing.T) {
 							io.Closer
 						}{io.MultiReader(io.LimitReader(from, cut), iotest.ErrReader(end)), from}, nil
 					}}
-					plan, err := there.Plan(t.Context(), Goal{})
+					plan, err := there.Plan(t.Context(), PointInTime{})
 					if err == nil {
 						_, err = plan.Rebuild(t.Context(), filepath.Join(t.TempDir(), "db"), nil)
 					}
@@ -158,8 +158,8 @@ func TestARestoreNeedsNoArchivedName(t *testing.T) {
 	}
 	there, err := archive(func(name string) bool { return name == identityName })
 	ok(t, err)
-	want, _ := rebuild(t, before, Goal{})
-	if got, _ := rebuild(t, there, Goal{}); got != want || there.Cluster != before.Cluster {
+	want, _ := rebuild(t, before, PointInTime{})
+	if got, _ := rebuild(t, there, PointInTime{}); got != want || there.Cluster != before.Cluster {
 		t.Errorf("%+v of cluster %s, want %+v", got, there.Cluster, want)
 	}
 	if _, err := archive(func(string) bool { return true }); !errors.Is(err, target.ErrArchived) {

@@ -12,10 +12,10 @@ func (h *History) generation(name string) *Generation {
 	return &h.Generations[slices.IndexFunc(h.Generations, func(g Generation) bool { return g.Name == name })]
 }
 
-// leaveOut takes a damaged part out of the history, if the log without it still leads from the end
+// skipDamaged takes a damaged part out of the history, if the log without it still leads from the end
 // of a part to an entry, or to a revision if that is not 0. Else it returns the damage, with the
 // newest moment that can be had.
-func (h *History) leaveOut(damage *DamagedError, from Part, index uint64, revision int64) error {
+func (h *History) skipDamaged(damage *DamagedError, from Part, index uint64, revision int64) error {
 	g := h.generation(damage.Part.Generation)
 	rest := *g
 	rest.remove(damage.Part)
@@ -27,7 +27,7 @@ func (h *History) leaveOut(damage *DamagedError, from Part, index uint64, revisi
 		end = logs[len(logs)-1]
 	}
 	if reached := end.Last >= index || revision != 0 && end.Revision >= revision; err != nil || !reached {
-		return fmt.Errorf("%w; no other part has the same, and the newest moment before it is --at %s", damage, Goal{Generation: rest.Name, Index: end.Last})
+		return fmt.Errorf("%w; no other part has the same, and the newest moment before it is --at %s", damage, PointInTime{Generation: rest.Name, Index: end.Last})
 	}
 	*g = rest
 	h.Damaged = append(h.Damaged, damage)
@@ -38,9 +38,9 @@ func (h *History) leaveOut(damage *DamagedError, from Part, index uint64, revisi
 // damaged or was removed. Else it returns the error.
 func (p *Plan) replaceLog(ctx context.Context, cause error, before Part, position int) (err error) {
 	if damage := damageOf(cause); damage != nil {
-		err = p.history.leaveOut(damage, before, p.Index, p.Revision)
+		err = p.history.skipDamaged(damage, before, p.Index, p.Revision)
 	} else {
-		err = p.history.removed(ctx, p.Logs[position], cause)
+		err = p.history.relistIfRemoved(ctx, p.Logs[position], cause)
 	}
 	if err != nil {
 		return err
@@ -54,7 +54,7 @@ func (p *Plan) replaceLog(ctx context.Context, cause error, before Part, positio
 func (p *Plan) replaceSnapshot(ctx context.Context, cause error) (err error) {
 	damage := damageOf(cause)
 	if damage == nil {
-		if err := p.history.removed(ctx, p.Snapshot, cause); err != nil {
+		if err := p.history.relistIfRemoved(ctx, p.Snapshot, cause); err != nil {
 			return err
 		}
 	}
@@ -65,7 +65,7 @@ func (p *Plan) replaceSnapshot(ctx context.Context, cause error) (err error) {
 		return cause
 	}
 	if damage != nil {
-		if err := p.history.leaveOut(damage, other, p.Index, p.Revision); err != nil {
+		if err := p.history.skipDamaged(damage, other, p.Index, p.Revision); err != nil {
 			return err
 		}
 	}

@@ -15,20 +15,20 @@ const precision = time.Second
 type UnknownTimeError struct {
 	Generation    string
 	At            time.Time
-	Before, After Moment
+	Before, After Timestamp
 }
 
 func (e *UnknownTimeError) Error() string {
-	shown := func(m Moment) string {
-		return fmt.Sprintf("--at %s (revision %d, as of %s)", Goal{Generation: e.Generation, Index: m.Index}, m.Revision, m.Time.Format(time.RFC3339Nano))
+	shown := func(m Timestamp) string {
+		return fmt.Sprintf("--at %s (revision %d, as of %s)", PointInTime{Generation: e.Generation, Index: m.Index}, m.Revision, m.Time.Format(time.RFC3339Nano))
 	}
 	return fmt.Sprintf("the backup has every change around %s, but not when each was made, as around the end of a leader: that time lies between %s and %s; take one of them, or a --revision in between",
 		e.At.Format(time.RFC3339Nano), shown(e.Before), shown(e.After))
 }
 
-// momentAt returns the last moment, in the order of the log, that a clock of the cluster has seen at or
+// timestampAt returns the last moment, in the order of the log, that a clock of the cluster has seen at or
 // before a time, and the part that says so. Its index is 0 if there is none behind the first snapshot.
-func (h *History) momentAt(ctx context.Context, g *Generation, at time.Time) (found Moment, in head, err error) {
+func (h *History) timestampAt(ctx context.Context, g *Generation, at time.Time) (found Timestamp, in header, err error) {
 	first := g.Snapshots[0].Last
 	if found, in, err = h.lastPartUntil(ctx, g, at); err != nil {
 		return found, in, err
@@ -38,9 +38,9 @@ func (h *History) momentAt(ctx context.Context, g *Generation, at time.Time) (fo
 	var before time.Time
 	for _, p := range g.Logs {
 		if p.Last > max(found.Index, first) && (before.IsZero() || p.Time.Before(before)) {
-			head, err := h.head(ctx, p)
+			head, err := h.readHeader(ctx, p)
 			if damage := damageOf(err); damage != nil {
-				if h.leaveOut(damage, Part{Generation: g.Name, Last: p.First - 1}, p.Last, 0) != nil {
+				if h.skipDamaged(damage, Part{Generation: g.Name, Last: p.First - 1}, p.Last, 0) != nil {
 					return found, in, err
 				}
 				continue // the parts that follow have the same moments
@@ -48,7 +48,7 @@ func (h *History) momentAt(ctx context.Context, g *Generation, at time.Time) (fo
 			if err != nil {
 				return found, in, err
 			}
-			for _, m := range head.Moments {
+			for _, m := range head.Timestamps {
 				if !m.Time.After(at) && m.Index >= found.Index {
 					found, in = m, head
 				}
@@ -59,41 +59,41 @@ func (h *History) momentAt(ctx context.Context, g *Generation, at time.Time) (fo
 		}
 	}
 	if found.Index < first {
-		return Moment{}, head{}, nil
+		return Timestamp{}, header{}, nil
 	}
 	return found, in, nil
 }
 
 // lastPartUntil returns the end and the head of the part that reaches the furthest of those that ended by
 // a time. A name counts only if the head confirms it.
-func (h *History) lastPartUntil(ctx context.Context, g *Generation, at time.Time) (Moment, head, error) {
+func (h *History) lastPartUntil(ctx context.Context, g *Generation, at time.Time) (Timestamp, header, error) {
 	ended := slices.DeleteFunc(slices.Concat(g.Snapshots, g.Logs), func(p Part) bool { return p.Time.After(at) })
 	slices.SortFunc(ended, func(a, b Part) int { return cmp.Or(cmp.Compare(b.Last, a.Last), b.Time.Compare(a.Time)) })
 	for _, p := range ended {
-		if head, err := h.head(ctx, p); damageOf(err) == nil {
-			return Moment{Time: p.Time, Index: p.Last, Revision: p.Revision}, head, err
+		if head, err := h.readHeader(ctx, p); damageOf(err) == nil {
+			return Timestamp{Time: p.Time, Index: p.Last, Revision: p.Revision}, head, err
 		}
 	}
-	return Moment{}, head{}, nil
+	return Timestamp{}, header{}, nil
 }
 
 // checkKnown returns an UnknownTimeError unless the keys are known to have been at a time what they were at
 // the moment before it, which is of a term.
-func (h *History) checkKnown(ctx context.Context, g *Generation, at time.Time, before Moment, term uint64) error {
-	part, ok := g.behind(before.Index)
+func (h *History) checkKnown(ctx context.Context, g *Generation, at time.Time, before Timestamp, term uint64) error {
+	part, ok := g.partAfter(before.Index)
 	if !ok || at.Sub(before.Time) <= precision {
 		return nil
 	}
-	head, err := h.head(ctx, part)
+	head, err := h.readHeader(ctx, part)
 	if damageOf(err) != nil {
 		return nil // momentAt has found others with the same moments
 	}
 	if err != nil {
 		return err
 	}
-	after := Moment{Time: part.Time, Index: part.Last, Revision: part.Revision}
-	if i := slices.IndexFunc(head.Moments, func(m Moment) bool { return m.Index > before.Index }); i >= 0 {
-		after = head.Moments[i]
+	after := Timestamp{Time: part.Time, Index: part.Last, Revision: part.Revision}
+	if i := slices.IndexFunc(head.Timestamps, func(m Timestamp) bool { return m.Index > before.Index }); i >= 0 {
+		after = head.Timestamps[i]
 	}
 	unknownFrom := after.Since
 	if unknownFrom.IsZero() && head.Previous == "" && head.Term != term { // kvd 1.4.0, whose notes end with a leader

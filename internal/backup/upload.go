@@ -22,8 +22,8 @@ const slowestUpload = 256 << 10
 // compressed or written then.
 const packSpeedup = 4
 
-// mostPatience is how often the time that a snapshot may take is doubled for a slow line.
-const mostPatience = 4
+// maxTimeoutDoublings is how often the time that a snapshot may take is doubled for a slow line.
+const maxTimeoutDoublings = 4
 
 // uploads send snapshots.
 type uploads struct {
@@ -49,30 +49,30 @@ func (s *session) snapshots(ctx context.Context) bool {
 	end, ended := u.poll()
 	err := end.err
 	switch now := time.Now(); {
-	case errors.Is(err, errTaken):
+	case errors.Is(err, errForeignTarget):
 		return false
 	case end.overdue:
-		u.overdue = min(u.overdue+1, mostPatience)
+		u.overdue = min(u.overdue+1, maxTimeoutDoublings)
 	case ended && err == nil:
-		s.adoptSnapshot(end.part)
+		s.snapshotSent(end.part)
 	case !ended && !u.running() && now.After(u.from) && s.snapshotDue(now):
 		err = s.beginUpload(ctx)
 	}
 	if err != nil && ctx.Err() == nil {
 		s.metrics.failures.Inc()
-		u.from = time.Now().Add(longestPause)
-		s.log.Warn("no snapshot for the backup; it is tried again", "error", err, "in", longestPause)
+		u.from = time.Now().Add(maxBackoff)
+		s.log.Warn("no snapshot for the backup; it is tried again", "error", err, "in", maxBackoff)
 	}
 	return true
 }
 
-// adoptSnapshot takes notice of a snapshot that was sent.
-func (s *session) adoptSnapshot(p Part) {
+// snapshotSent takes notice of a snapshot that was sent.
+func (s *session) snapshotSent(p Part) {
 	u := &s.uploads
 	if u.wanted { // whether it has helped need not wait
 		s.audits.from, s.proofs.from = time.Time{}, time.Time{}
 	}
-	u.newest, u.logBytes, u.wanted, s.filled = p, 0, false, true
+	u.newest, u.logBytes, u.wanted, s.hadSnapshot = p, 0, false, true
 	s.metrics.snapshot.Add(float64(p.Size))
 	s.log.Info("sent a snapshot for the backup", "bytes", p.Size)
 }
@@ -94,7 +94,7 @@ func (s *session) beginUpload(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("open a snapshot: %w", err)
 	}
-	p, h, err := s.describe(image, machine{MinLeaseTTL: s.options.MinLeaseTTL, MaxLearners: s.options.MaxLearners})
+	p, h, err := s.describe(image, stateOptions{MinLeaseTTL: s.options.MinLeaseTTL, MaxLearners: s.options.MaxLearners})
 	if err == nil && s.tail == nil {
 		err = s.follow(p, h, s.member.Replica.View())
 	}
@@ -118,20 +118,20 @@ func (s *session) beginUpload(ctx context.Context) error {
 }
 
 // describe returns the part that an image becomes, and its head.
-func (s *session) describe(image *store.Copy, settings machine) (p Part, h head, err error) {
+func (s *session) describe(image *store.Copy, settings stateOptions) (p Part, h header, err error) {
 	defer store.Catch(&err)
 	at := image.Stamp()
 	p = Part{
 		Generation: s.generation, Kind: snapshotPart, First: at.Index, Last: at.Index,
 		Revision: mvcc.LastRevision(image), Time: millisecond(time.Now()),
 	}
-	h = s.headOf(p, at.Term)
-	h.Machine = &settings
+	h = s.newHeader(p, at.Term)
+	h.StateOptions = &settings
 	return p, h, nil
 }
 
 // send writes a snapshot to the target, and returns its size there.
-func send(ctx context.Context, at archive, p Part, h head, image *store.Copy, rate int64) (int64, error) {
+func send(ctx context.Context, at archive, p Part, h header, image *store.Copy, rate int64) (int64, error) {
 	packed, err := pack(ctx, image, rate)
 	if err != nil {
 		return 0, err
@@ -144,7 +144,7 @@ func send(ctx context.Context, at archive, p Part, h head, image *store.Copy, ra
 		in.CloseWithError(err)
 		written <- err
 	}()
-	size := &counted{from: out, told: func(int64) {}}
+	size := &countingReader{from: out, report: func(int64) {}}
 	err = at.Create(ctx, p.name(), size, -1)
 	out.CloseWithError(errors.Join(err, io.ErrClosedPipe))
 	if broken := <-written; err == nil && broken != nil {
@@ -156,11 +156,11 @@ func send(ctx context.Context, at archive, p Part, h head, image *store.Copy, ra
 // pack lays out the rows of an image without the keys that sign tokens. The file itself would have
 // them, and its free pages the earlier ones.
 func pack(ctx context.Context, image *store.Copy, rate int64) (*store.Packed, error) {
-	return image.Pack(auth.IsTokenKeyRow, &paced{ctx: ctx, to: io.Discard, rate: rate * packSpeedup, begun: time.Now()})
+	return image.Pack(auth.IsTokenKeyRow, &rateLimitedWriter{ctx: ctx, to: io.Discard, rate: rate * packSpeedup, begun: time.Now()})
 }
 
 // compress writes the part of an image.
-func compress(ctx context.Context, to io.Writer, h head, key *Key, image io.WriterTo, rate int64) error {
+func compress(ctx context.Context, to io.Writer, h header, key *Key, image io.WriterTo, rate int64) error {
 	encoder, err := zstd.NewWriter(nil, zstd.WithEncoderConcurrency(1), zstd.WithLowerEncoderMem(true), zstd.WithEncoderLevel(zstd.SpeedFastest))
 	if err != nil {
 		return err
@@ -169,15 +169,15 @@ func compress(ctx context.Context, to io.Writer, h head, key *Key, image io.Writ
 	if err != nil {
 		return err
 	}
-	if _, err := image.WriteTo(&paced{ctx: ctx, to: w, rate: rate, begun: time.Now()}); err != nil {
+	if _, err := image.WriteTo(&rateLimitedWriter{ctx: ctx, to: w, rate: rate, begun: time.Now()}); err != nil {
 		return err
 	}
 	return w.close()
 }
 
-// paced passes on no more than so many bytes a second: a snapshot must not keep a member from
+// rateLimitedWriter passes on no more than so many bytes a second: a snapshot must not keep a member from
 // its work.
-type paced struct {
+type rateLimitedWriter struct {
 	ctx   context.Context
 	to    io.Writer
 	rate  int64
@@ -185,7 +185,7 @@ type paced struct {
 	n     int64
 }
 
-func (p *paced) Write(b []byte) (int, error) {
+func (p *rateLimitedWriter) Write(b []byte) (int, error) {
 	n, err := p.to.Write(b)
 	p.n += int64(n)
 	if err != nil {

@@ -26,13 +26,13 @@ var ErrNoHash = errors.New("the cluster has not sent a hash to compare the backu
 
 // HashError says that a backup can be restored, and is not what the cluster had.
 type HashError struct {
-	Moment   Goal
+	At       PointInTime
 	Got, Had KeysHash
 }
 
 func (e *HashError) Error() string {
 	return fmt.Sprintf("the backup is wrong: at --at %s its keys have the hash %d (revision %d, compacted at %d), and the cluster said %d (revision %d, compacted at %d)",
-		e.Moment, e.Got.Hash, e.Got.Revision, e.Got.Compacted, e.Had.Hash, e.Had.Revision, e.Had.Compacted)
+		e.At, e.Got.Hash, e.Got.Revision, e.Got.Compacted, e.Had.Hash, e.Had.Revision, e.Had.Compacted)
 }
 
 // Verified is what has been compared.
@@ -53,7 +53,7 @@ func (h *History) Verify(ctx context.Context, dir string, progress func(what str
 		return v, err
 	}
 	v.Time = said.Time
-	plan, err := h.Plan(ctx, Goal{Generation: said.Generation, Index: said.Last})
+	plan, err := h.Plan(ctx, PointInTime{Generation: said.Generation, Index: said.Last})
 	if err != nil {
 		return v, err
 	}
@@ -65,7 +65,7 @@ func (h *History) Verify(ctx context.Context, dir string, progress func(what str
 		return v, fmt.Errorf("the database that was made of the backup: %w", err)
 	}
 	if v.KeysHash != had {
-		return v, &HashError{v.Moment, v.KeysHash, had}
+		return v, &HashError{v.At, v.KeysHash, had}
 	}
 	if v.Rest, err = h.readRest(ctx, said); err != nil {
 		return v, err
@@ -80,7 +80,7 @@ func (h *History) Verify(ctx context.Context, dir string, progress func(what str
 // readRest reads the log from the newest snapshot on, but for what leads up to a part, and returns how
 // many parts that were.
 func (h *History) readRest(ctx context.Context, applied Part) (n int, err error) {
-	var newest Goal // names its generation: each of two that overlap is whole
+	var newest PointInTime // names its generation: each of two that overlap is whole
 	for _, g := range h.Generations {
 		if len(g.Snapshots) > 0 {
 			newest.Generation = g.Name
@@ -129,7 +129,7 @@ func (h *History) newestHash(ctx context.Context) (Part, KeysHash, error) {
 			if p.Last < g.Snapshots[0].Last {
 				return p, KeysHash{}, ErrNoHash
 			}
-			head, err := h.head(ctx, p)
+			head, err := h.readHeader(ctx, p)
 			switch damage := damageOf(err); {
 			case damage != nil && p.Last > end.Last:
 				h.Strays = append(h.Strays, damage)

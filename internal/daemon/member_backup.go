@@ -58,7 +58,7 @@ func (m *memberRole) backupVerifier() func(ctx context.Context, target string) e
 			return ctx.Err()
 		}
 		if err := roomBeside(home, m.opened.Store.Size()*5/4, ownSpare); err != nil {
-			return fmt.Errorf("%w: %w; make room, or set backup-verify = false and let \"kvd backup verify\" do it on another host", backup.ErrNotTried, err)
+			return fmt.Errorf("%w: %w; make room, or set backup-verify = false and let \"kvd backup verify\" do it on another host", backup.ErrVerifySkipped, err)
 		}
 		return m.in.VerifyBackup(ctx, target, m.config.Backup.KeyFile, filepath.Join(home, "kvd", "backup-verify"))
 	}

@@ -33,7 +33,7 @@ func TestAStopSendsWhatIsMissingInTheBackup(t *testing.T) {
 		took := time.Since(began)
 		h, err := backup.Open(t.Context(), target, keys)
 		must(t, err)
-		plan, err := h.Plan(t.Context(), backup.Goal{})
+		plan, err := h.Plan(t.Context(), backup.PointInTime{})
 		must(t, err)
 		made, err := plan.Rebuild(t.Context(), t.TempDir()+"/db", nil)
 		must(t, err)
@@ -79,7 +79,7 @@ func TestAMissingKeyHoldsUpTheBackupAlone(t *testing.T) {
 		return err == nil && len(h.Generations) == 1 && len(h.Generations[0].Snapshots) == 1
 	})
 	must(t, d.stop(t))
-	plan, err := h.Plan(t.Context(), backup.Goal{}) // with a key it takes no part that is not encrypted
+	plan, err := h.Plan(t.Context(), backup.PointInTime{}) // with a key it takes no part that is not encrypted
 	must(t, err)
 	if made, err := plan.Rebuild(t.Context(), t.TempDir()+"/db", nil); err != nil || made.Revision != 2 {
 		t.Errorf("restored %+v: %v", made, err)

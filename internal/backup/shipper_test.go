@@ -108,7 +108,7 @@ func TestAListingMayTakeLong(t *testing.T) {
 // hadAbout checks that a restore of a time has what watched.write had written then, give or take two seconds.
 func hadAbout(t *testing.T, h *History, at time.Time, want int) {
 	t.Helper()
-	_, number, _ := strings.Cut(restored(t, h, Goal{Time: at}), " ")
+	_, number, _ := strings.Cut(restored(t, h, PointInTime{Time: at}), " ")
 	var got int
 	if fmt.Sscan(number, &got); got < want-2 || got > want+1 {
 		t.Errorf("at %v there was write %d, and a restore has %d", at, want, got)
@@ -143,11 +143,11 @@ func TestTimesThatNobodyNotedAreSaidToBeUnknown(t *testing.T) {
 		w.write("unnoted", 10*time.Second)
 		n.watch(dir, nil, Options{}).write("after", 20*time.Second)
 		there := history(t, dir)
-		var unknown []Moment
+		var unknown []Timestamp
 		for _, p := range there.Generations[0].Logs {
 			h, _, err := there.at.authentic(t.Context(), p)
 			ok(t, err)
-			for _, m := range h.Moments {
+			for _, m := range h.Timestamps {
 				if !m.Since.IsZero() {
 					unknown = append(unknown, m)
 				}
@@ -160,9 +160,9 @@ func TestTimesThatNobodyNotedAreSaidToBeUnknown(t *testing.T) {
 }
 
 func TestMomentsThatAreLeftOutAreSaidToBeUnknown(t *testing.T) {
-	var all []Moment
+	var all []Timestamp
 	for i := range 20 {
-		all = append(all, Moment{Time: hour(0).Add(time.Duration(i) * time.Second), Index: uint64(i)})
+		all = append(all, Timestamp{Time: hour(0).Add(time.Duration(i) * time.Second), Index: uint64(i)})
 	}
 	if left := thin(all, 2); !left[0].Since.Equal(all[0].Time) || !left[1].Since.Equal(all[10].Time) {
 		t.Errorf("%+v", left)

@@ -10,9 +10,9 @@ import (
 )
 
 const (
-	// mostRemoved is how many parts a removal takes at most: as much as ten hours bring. What
+	// maxRemoved is how many parts a removal takes at most: as much as ten hours bring. What
 	// is left is for the next.
-	mostRemoved = 8000
+	maxRemoved = 8000
 	// leftoverAge is how old something half written has to be before it is removed.
 	leftoverAge = 24 * time.Hour
 )
@@ -97,7 +97,7 @@ func removeExpired(ctx context.Context, at archive, rule Retention) (parts int, 
 	if err != nil {
 		return 0, err
 	}
-	for _, p := range old[:min(len(old), mostRemoved)] {
+	for _, p := range old[:min(len(old), maxRemoved)] {
 		if err := at.Remove(ctx, p.name()); err != nil {
 			return parts, fmt.Errorf("remove %s: %w", p, err)
 		}

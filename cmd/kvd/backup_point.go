@@ -22,8 +22,8 @@ import (
 	"kvd/internal/backup"
 )
 
-// momentFlags say which moment of a backup is meant.
-type momentFlags struct {
+// pointInTimeFlags say which moment of a backup is meant.
+type pointInTimeFlags struct {
 	at         string
 	revision   int64
 	before     string
@@ -31,7 +31,7 @@ type momentFlags struct {
 	keyFile    string
 }
 
-func (m *momentFlags) add(flags *pflag.FlagSet) {
+func (m *pointInTimeFlags) add(flags *pflag.FlagSet) {
 	flags.StringVar(&m.at, "at", "", "The moment, like 2026-12-18T14:03:00Z, or as another run printed it (default: the newest)")
 	flags.Int64Var(&m.revision, "revision", 0, "The moment right after this revision was written")
 	flags.StringVar(&m.before, "before", "", "The moment right before 'deleted KEY' or 'changed KEY', searched back from the newest one or --at; a KEY that ends in / or * stands for all that begin so")
@@ -40,19 +40,19 @@ func (m *momentFlags) add(flags *pflag.FlagSet) {
 }
 
 // goal returns the moment that the flags name, or from which --before searches back.
-func (m *momentFlags) goal() (backup.Goal, error) {
+func (m *pointInTimeFlags) goal() (backup.PointInTime, error) {
 	if _, err := backup.ParseChange(m.before); err != nil && m.before != "" {
-		return backup.Goal{}, cli.Failf(cli.ExitBadArgs, "--before: %v", err)
+		return backup.PointInTime{}, cli.Failf(cli.ExitBadArgs, "--before: %v", err)
 	}
 	switch {
 	case m.revision < 0:
-		return backup.Goal{}, cli.Failf(cli.ExitBadArgs, "--revision must be 1 or more, and is %d", m.revision)
+		return backup.PointInTime{}, cli.Failf(cli.ExitBadArgs, "--revision must be 1 or more, and is %d", m.revision)
 	case m.revision > 0 && m.at != "":
-		return backup.Goal{}, cli.Failf(cli.ExitBadArgs, "--at and --revision each name a moment; give one of them")
+		return backup.PointInTime{}, cli.Failf(cli.ExitBadArgs, "--at and --revision each name a moment; give one of them")
 	case m.at == "":
-		return backup.Goal{Revision: m.revision, Generation: m.generation}, nil
+		return backup.PointInTime{Revision: m.revision, Generation: m.generation}, nil
 	}
-	goal, err := backup.ParseGoal(m.at)
+	goal, err := backup.ParsePointInTime(m.at)
 	if _, number := strconv.ParseInt(m.at, 10, 64); err != nil && number == nil { // or a date without hyphens
 		err = fmt.Errorf("%w; a revision is given with --revision", err)
 	}
@@ -68,7 +68,7 @@ func (m *momentFlags) goal() (backup.Goal, error) {
 }
 
 // list reads what lies at a target, if the flags make sense.
-func (m *momentFlags) list(ctx context.Context, target string) (*backup.History, error) {
+func (m *pointInTimeFlags) list(ctx context.Context, target string) (*backup.History, error) {
 	if _, err := m.goal(); err != nil {
 		return nil, err
 	}
@@ -85,13 +85,13 @@ const staleAfter = 5 * time.Minute
 
 // find returns the moment that the flags name, and the candidates if it was searched for. It tells a
 // person what there is to know about the choice.
-func (m *momentFlags) find(ctx context.Context, t *tool, h *backup.History, reader *backup.Reader) (goal backup.Goal, found backup.Candidates, err error) {
+func (m *pointInTimeFlags) find(ctx context.Context, t *tool, h *backup.History, reader *backup.Reader) (goal backup.PointInTime, found backup.Candidates, err error) {
 	if goal, err = m.goal(); err != nil {
 		return goal, found, err
 	}
 	plan, err := h.Plan(ctx, goal)
 	if overlap, ok := errors.AsType[*backup.OverlapError](err); ok && t.interactive() {
-		if goal.Generation, err = askGeneration(ctx, t, overlap); err == nil {
+		if goal.Generation, err = promptGeneration(ctx, t, overlap); err == nil {
 			plan, err = h.Plan(ctx, goal)
 		}
 	}
@@ -122,8 +122,8 @@ func (t *tool) interactive() bool {
 	return ok && t.terminal && cli.IsTerminal(in)
 }
 
-// askGeneration lets a person choose among generations that overlap.
-func askGeneration(ctx context.Context, t *tool, overlap *backup.OverlapError) (string, error) {
+// promptGeneration lets a person choose among generations that overlap.
+func promptGeneration(ctx context.Context, t *tool, overlap *backup.OverlapError) (string, error) {
 	fmt.Fprintf(t.errs, "Note: %s.\nWhich generation is the real cluster's? Type its name: ", overlap)
 	line, err := untilDone(ctx, func() (string, error) { return bufio.NewReader(t.in).ReadString('\n') })
 	if err != nil && !errors.Is(err, io.EOF) {
@@ -159,7 +159,7 @@ func untilDone[T any](ctx context.Context, read func() (T, error)) (answer T, er
 // candidate is a moment that --before may mean. Its JSON has no name of the answer around it, in which
 // scripts search.
 type candidate struct {
-	Moment   string    `json:"at"`
+	At       string    `json:"at"`
 	Time     time.Time `json:"time"`
 	Revision int64     `json:"first_revision"`
 	Keys     int       `json:"changes"`
@@ -167,14 +167,14 @@ type candidate struct {
 	Chosen   bool      `json:"chosen"`
 }
 
-// mostCandidates are shown of each kind, beside the chosen one.
-const mostCandidates = 4
+// maxCandidates are shown of each kind, beside the chosen one.
+const maxCandidates = 4
 
 // shortlist returns the newest mass deletions and the newest ordinary ones, the newest first.
 func shortlist(found backup.Candidates) (all []candidate) {
 	shown := map[bool]int{}
 	for i, f := range found.All {
-		if shown[f.Mass]++; shown[f.Mass] <= mostCandidates || i == found.Chosen {
+		if shown[f.Mass]++; shown[f.Mass] <= maxCandidates || i == found.Chosen {
 			all = append(all, candidate{f.Before.String(), f.First, f.Revision, f.Changes, f.Mass, i == found.Chosen})
 		}
 	}
@@ -205,7 +205,7 @@ func reportFound(to io.Writer, change backup.Change, found backup.Candidates) {
 		if c.Mass {
 			kind = "at once"
 		}
-		fmt.Fprintf(to, "%s %s  revision %-10d %7d deleted, %-8s  --at %s\n", mark, c.Time.Format(time.RFC3339), c.Revision, c.Keys, kind, c.Moment)
+		fmt.Fprintf(to, "%s %s  revision %-10d %7d deleted, %-8s  --at %s\n", mark, c.Time.Format(time.RFC3339), c.Revision, c.Keys, kind, c.At)
 	}
 }
 
@@ -219,26 +219,26 @@ func reportSkipped(to io.Writer, h *backup.History) {
 	}
 }
 
-// moment is a moment of a backup, open for reading.
-type moment struct {
+// pastDatabase is a moment of a backup, open for reading.
+type pastDatabase struct {
 	*backup.Database
 	history    *backup.History // nil for a snapshot file
 	candidates []candidate
 }
 
 // open reads the moment that the flags name.
-func (m *momentFlags) open(ctx context.Context, t *tool, h *backup.History, reader *backup.Reader) (*moment, error) {
+func (m *pointInTimeFlags) open(ctx context.Context, t *tool, h *backup.History, reader *backup.Reader) (*pastDatabase, error) {
 	defer reportSkipped(t.errs, h)
 	goal, found, err := m.find(ctx, t, h, reader)
 	if err != nil {
 		return nil, err
 	}
 	database, err := reader.At(ctx, goal)
-	return &moment{database, h, shortlist(found)}, err
+	return &pastDatabase{database, h, shortlist(found)}, err
 }
 
 // read makes the database of that moment where it is needed only for a while, and calls do with it.
-func (m *momentFlags) read(ctx context.Context, t *tool, h *backup.History, progress func(string, int64, int64), do func(*moment) error) error {
+func (m *pointInTimeFlags) read(ctx context.Context, t *tool, h *backup.History, progress func(string, int64, int64), do func(*pastDatabase) error) error {
 	scratch, err := makeTemp("", "kvd-restore-*")
 	if err != nil {
 		return err
@@ -247,31 +247,31 @@ func (m *momentFlags) read(ctx context.Context, t *tool, h *backup.History, prog
 	reader := backup.NewReader(h, scratch)
 	reader.Progress = progress
 	defer reader.Close() //nolint:errcheck // its file is thrown away
-	end := collectSeldom()
+	end := tuneGC()
 	opened, err := m.open(ctx, t, h, reader)
 	if end(); err != nil {
-		return explainTempRoom(err, scratch)
+		return explainTempSpace(err, scratch)
 	}
 	return do(opened)
 }
 
-// lacksRoom reports whether an error says that a disk is too small.
-func lacksRoom(err error) bool {
-	_, foreseen := errors.AsType[*backup.RoomError](err)
+// isNoSpace reports whether an error says that a disk is too small.
+func isNoSpace(err error) bool {
+	_, foreseen := errors.AsType[*backup.NoSpaceError](err)
 	return foreseen || errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT)
 }
 
-func explainTempRoom(err error, dir string) error {
-	if lacksRoom(err) {
+func explainTempSpace(err error, dir string) error {
+	if isNoSpace(err) {
 		return fmt.Errorf("no room in %s: %w; name a directory on a larger disk in the variable TMPDIR", dir, err)
 	}
 	return err
 }
 
-// collectSeldom lets garbage gather while a database is made, 60 MiB and a quarter of what lives: a small
+// tuneGC lets garbage gather while a database is made, 60 MiB and a quarter of what lives: a small
 // heap would be collected again and again. The collector counts what is reserved here as part of the heap, but
 // as nobody writes to it, it takes no memory.
-func collectSeldom() (end func()) {
+func tuneGC() (end func()) {
 	percent, reserved := debug.SetGCPercent(25), []byte(nil)
 	if os.Getenv("GOMEMLIMIT") == "" { // which would count it, too
 		reserved = make([]byte, 240<<20)

@@ -22,8 +22,8 @@ const (
 	proofRetry = time.Hour
 )
 
-// ErrNotTried says that a backup could not be restored for a reason that has nothing to do with it.
-var ErrNotTried = errors.New("the backup was not restored")
+// ErrVerifySkipped says that a backup could not be restored for a reason that has nothing to do with it.
+var ErrVerifySkipped = errors.New("the backup was not restored")
 
 // proofs restore the backup to show that it can be done.
 type proofs struct {
@@ -45,7 +45,7 @@ type proven struct {
 func (s *session) prove(ctx context.Context) {
 	p, now := &s.proofs, time.Now()
 	if end, ok := p.poll(); ok {
-		p.from = now.Add(s.options.ProofRetry)
+		p.from = now.Add(s.options.VerifyRetry)
 		s.reportProof(end, now)
 	}
 	if s.options.Verify == nil || p.running() || s.uploads.newest.Size == 0 || s.faults.any() || !now.After(p.from) || !proofDue(now, p.provenAt) {
@@ -63,12 +63,12 @@ func (s *session) reportProof(end proven, now time.Time) {
 	switch {
 	case end.err == nil:
 		p.provenAt, p.broken = end.moment, false
-		s.metrics.proven.Set(seconds(end.moment))
+		s.metrics.verified.Set(seconds(end.moment))
 		s.metrics.broken.Set(0)
 		s.log.Info("the backup was restored, and has the keys that the cluster had", sd.Message(sd.MessageBackupProven), slog.Time("moment", end.moment))
 	case !end.broken:
 		s.metrics.failures.Inc()
-		s.log.Warn("the backup cannot be proven now; that is tried again, and nothing old is removed if the last proof is two days old", "error", end.err, "in", s.options.ProofRetry)
+		s.log.Warn("the backup cannot be proven now; that is tried again, and nothing old is removed if the last proof is two days old", "error", end.err, "in", s.options.VerifyRetry)
 	default:
 		p.broken = true
 		s.metrics.broken.Set(1)
@@ -94,7 +94,7 @@ func (s *session) forgetProof() {
 	s.proofs.cancel()
 	s.removals.cancel()
 	s.proofs.provenAt = time.Time{}
-	s.metrics.proven.Set(0)
+	s.metrics.verified.Set(0)
 }
 
 // proofDue reports whether a backup has to be proven: each night, or when it was not for a day.
@@ -112,7 +112,7 @@ func (s *session) proveOnce(ctx context.Context) proven {
 	}
 	for s.delivered.Load() < view.Applied {
 		select {
-		case <-time.After(s.options.MomentsEvery):
+		case <-time.After(s.options.TimestampInterval):
 		case <-ctx.Done():
 			return proven{err: ctx.Err()}
 		}
@@ -125,9 +125,9 @@ func (s *session) proveOnce(ctx context.Context) proven {
 		return proven{err: err}
 	}
 	if err := s.options.Verify(ctx, s.url); err != nil {
-		return proven{err: err, broken: !errors.Is(err, ErrNotTried)}
+		return proven{err: err, broken: !errors.Is(err, ErrVerifySkipped)}
 	}
-	said.Kind = proofPart
+	said.Kind = verificationPart
 	return proven{moment: said.Time, err: s.sendNote(ctx, said, view.Term, hash)}
 }
 
@@ -152,7 +152,7 @@ func (s *session) sendNote(ctx context.Context, p Part, term uint64, hash KeysHa
 	if err != nil {
 		return err
 	}
-	h := s.headOf(p, term)
+	h := s.newHeader(p, term)
 	h.Hash = &hash
 	body, err := encodeLog(h, s.at.keys.first(), nil, encoder)
 	if err == nil {

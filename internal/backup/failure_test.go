@@ -36,7 +36,7 @@ func (w *witness) write(times int) {
 }
 
 // hashAt makes a database of a moment, and returns the hash of its keys.
-func hashAt(t *testing.T, dir string, goal Goal) (h hashed, err error) {
+func hashAt(t *testing.T, dir string, goal PointInTime) (h hashed, err error) {
 	t.Helper()
 	plan, err := history(t, dir).Plan(context.Background(), goal)
 	if err != nil {
@@ -85,13 +85,13 @@ func TestNoDamageIsASilentGap(t *testing.T) {
 				done = append(done, damage(t, random, dir))
 			}
 			revision := first + 1 + random.Int64N(last-first)
-			got, err := hashAt(t, dir, Goal{Revision: revision})
+			got, err := hashAt(t, dir, PointInTime{Revision: revision})
 			var damage *DamagedError
 			var gap *GapError
 			switch {
 			case err == nil && got == w.answers[revision]:
 				right++
-			case errors.As(err, &damage), errors.As(err, &gap), errors.Is(err, ErrNoMoment), errors.Is(err, ErrNoBackup):
+			case errors.As(err, &damage), errors.As(err, &gap), errors.Is(err, ErrNoPointInTime), errors.Is(err, ErrNoBackup):
 				refused++
 			default:
 				t.Errorf("revision %d after %q: %+v, %v; the member had %+v", revision, done, got, err, w.answers[revision])
@@ -249,7 +249,7 @@ func TestNoStepOfASenderLosesAnything(t *testing.T) {
 		}
 		slices.Sort(all)
 		for i := 0; i < len(all); i += 1 + len(all)/40 {
-			if got, err := hashAt(t, dir, Goal{Revision: all[i]}); err != nil || got != w.answers[all[i]] {
+			if got, err := hashAt(t, dir, PointInTime{Revision: all[i]}); err != nil || got != w.answers[all[i]] {
 				t.Errorf("revision %d: %+v, %v; the member had %+v", all[i], got, err, w.answers[all[i]])
 			}
 		}

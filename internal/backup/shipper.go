@@ -18,8 +18,8 @@ const (
 	// slowPart is how long a part may take before the next are smaller: the backup is no newer than
 	// its last whole part, and a line that breaks loses all of one.
 	slowPart = 30 * time.Second
-	// mostHalvings bounds how small parts get: 256 KiB of 8 MiB. Below that, requests cost more than bytes.
-	mostHalvings = 5
+	// maxHalvings bounds how small parts get: 256 KiB of 8 MiB. Below that, requests cost more than bytes.
+	maxHalvings = 5
 )
 
 // outbox is how far the log is at the target, and what waits to be sent.
@@ -30,26 +30,26 @@ type outbox struct {
 	reached  time.Time   // the newest moment that the target has
 	lastTime time.Time   // when the newest part was sent
 
-	unsent   []wal.Encoded // behind sent; those of a tail are valid until it is asked for more
-	moments  []Moment      // behind sent
-	waiting  *encodedPart  // the first of both, which the target has not taken yet
-	halvings int           // of Options.PartBytes, for a slow line
+	unsent     []wal.Encoded // behind sent; those of a tail are valid until it is asked for more
+	timestamps []Timestamp   // behind sent
+	waiting    *encodedPart  // the first of both, which the target has not taken yet
+	halvings   int           // of Options.PartBytes, for a slow line
 }
 
-// outboxBehind returns an outbox that goes on behind a part, which ends with an entry.
-func outboxBehind(p Part, last wal.Encoded) outbox {
+// outboxAfter returns an outbox that goes on behind a part, which ends with an entry.
+func outboxAfter(p Part, last wal.Encoded) outbox {
 	last.Bytes = bytes.Clone(last.Bytes)
 	return outbox{sent: p.Last, last: last, revision: p.Revision, reached: p.Time}
 }
 
 // logRun is a run of entries, with what the head of their part says.
 type logRun struct {
-	part     Part
-	term     uint64 // of the last entry
-	previous string // as in head
-	snapshot uint64 // as in head
-	moments  []Moment
-	bytes    int // of the entries
+	part       Part
+	term       uint64 // of the last entry
+	previous   string // as in head
+	snapshot   uint64 // as in head
+	timestamps []Timestamp
+	bytes      int // of the entries
 }
 
 // encodedPart is a part that is ready to be sent.
@@ -59,26 +59,26 @@ type encodedPart struct {
 	body []byte
 }
 
-// collectMoments takes over what the timeline has noted since the last time.
-func (s *session) collectMoments() {
-	before := Moment{Index: s.sent, Time: s.reached}
-	if n := len(s.moments); n > 0 {
-		before = s.moments[n-1]
+// collectTimestamps takes over what the timeline has noted since the last time.
+func (s *session) collectTimestamps() {
+	before := Timestamp{Index: s.sent, Time: s.reached}
+	if n := len(s.timestamps); n > 0 {
+		before = s.timestamps[n-1]
 	}
-	for _, m := range s.timeline.behind(before.Index) {
+	for _, m := range s.timeline.after(before.Index) {
 		if !m.Since.IsZero() && m.Since.Before(before.Time) {
 			m = m.unknownSince(before.Time) // the backup knows more than this member
 		}
-		s.addMoment(m)
+		s.addTimestamp(m)
 		before = m
 	}
 }
 
-func (o *outbox) addMoment(m Moment) {
-	if len(o.moments) >= mostWaiting {
-		o.moments = thin(o.moments, mostWaiting/2)
+func (o *outbox) addTimestamp(m Timestamp) {
+	if len(o.timestamps) >= maxPendingTimestamps {
+		o.timestamps = thin(o.timestamps, maxPendingTimestamps/2)
 	}
-	o.moments = append(o.moments, m)
+	o.timestamps = append(o.timestamps, m)
 }
 
 // sendLog sends entries up to those of the view, which has been noted. It begins no other part once
@@ -127,13 +127,13 @@ func (s *session) sendNext(ctx context.Context) (size int, err error) {
 // partBytes returns how many bytes of entries the next part may have.
 func (s *session) partBytes() int { return s.options.PartBytes >> s.halvings }
 
-// sayIdle sends the last entry once more, with a time at which it was the newest, if nothing has been
+// heartbeat sends the last entry once more, with a time at which it was the newest, if nothing has been
 // written for long: else the backup could not tell an idle cluster from entries that were never sent.
-func (s *session) sayIdle(ctx context.Context, at time.Time, revision int64) (err error) {
-	if time.Since(s.lastTime) < s.options.IdleInterval {
+func (s *session) heartbeat(ctx context.Context, at time.Time, revision int64) (err error) {
+	if time.Since(s.lastTime) < s.options.HeartbeatInterval {
 		return nil
 	}
-	s.moments = append([]Moment{{Time: millisecond(at), Index: s.sent, Revision: revision}}, s.moments...)
+	s.timestamps = append([]Timestamp{{Time: millisecond(at), Index: s.sent, Revision: revision}}, s.timestamps...)
 	if s.waiting, err = s.encode([]wal.Encoded{s.last}); err != nil {
 		return err
 	}
@@ -143,16 +143,16 @@ func (s *session) sayIdle(ctx context.Context, at time.Time, revision int64) (er
 // encode makes a part of entries, with the moments that lie in it.
 func (s *session) encode(all []wal.Encoded) (*encodedPart, error) {
 	first, last := all[0], all[len(all)-1]
-	within := momentsUpTo(s.moments, last.Index)
+	within := countUpTo(s.timestamps, last.Index)
 	run := logRun{
-		part:    Part{Generation: s.generation, Kind: logPart, First: first.Index, Last: last.Index, Revision: s.revision},
-		moments: s.moments[:within:within], snapshot: s.uploads.newest.Last,
+		part:       Part{Generation: s.generation, Kind: logPart, First: first.Index, Last: last.Index, Revision: s.revision},
+		timestamps: s.timestamps[:within:within], snapshot: s.uploads.newest.Last,
 	}
 	// The end of a part that is cut for its size lies between two moments: it had been applied
 	// at the later one, and its revision is at least that of the earlier one.
-	run.part.Time = s.moments[min(within, len(s.moments)-1)].Time
+	run.part.Time = s.timestamps[min(within, len(s.timestamps)-1)].Time
 	if within > 0 {
-		end := s.moments[within-1]
+		end := s.timestamps[within-1]
 		if run.part.Revision = end.Revision; end.Index == last.Index {
 			run.part.Time = end.Time
 		}
@@ -171,9 +171,9 @@ func (s *stream) encodeRun(run logRun, all []wal.Encoded, encoder *zstd.Encoder)
 	for _, e := range all {
 		run.bytes += len(e.Bytes)
 	}
-	h := s.headOf(run.part, last.Term)
+	h := s.newHeader(run.part, last.Term)
 	h.Digest, h.Previous, h.Snapshot = digestOf(key, last.Bytes), run.previous, run.snapshot
-	h.Moments = thin(run.moments, mostMoments)
+	h.Timestamps = thin(run.timestamps, maxPartTimestamps)
 	body, err := encodeLog(h, key, all, encoder)
 	if err != nil {
 		return nil, err
@@ -191,7 +191,7 @@ func (s *session) sendWaiting(ctx context.Context) error {
 	}
 	err := s.deliver(ctx, made)
 	if err != nil || time.Since(begun) > slowPart {
-		s.halvings = min(s.halvings+1, mostHalvings)
+		s.halvings = min(s.halvings+1, maxHalvings)
 	} else {
 		s.halvings = max(s.halvings-1, 0)
 	}
@@ -205,7 +205,7 @@ func (s *session) sendWaiting(ctx context.Context) error {
 	for len(s.unsent) > 0 && s.unsent[0].Index <= p.Last {
 		s.unsent = s.unsent[1:]
 	}
-	s.moments = append([]Moment(nil), s.moments[momentsUpTo(s.moments, p.Last):]...)
+	s.timestamps = append([]Timestamp(nil), s.timestamps[countUpTo(s.timestamps, p.Last):]...)
 	s.sent, s.last, s.revision, s.reached, s.lastTime, s.waiting = p.Last, made.last, p.Revision, p.Time, time.Now(), nil
 	s.uploads.logBytes += p.Size
 	s.merges.add(made.logRun)

@@ -24,7 +24,7 @@ func TestAWrongOrMissingKeyIsNamed(t *testing.T) {
 		{sealed, []*Key{wrong, right}, ""},
 		{plain, []*Key{right}, "leave out the key"},
 	} {
-		err := planned(t, test.dir, Goal{}, test.keys...)
+		err := planned(t, test.dir, PointInTime{}, test.keys...)
 		var key *KeyError
 		if test.want == "" && err != nil || test.want != "" && (!errors.As(err, &key) || !strings.Contains(err.Error(), test.want)) {
 			t.Errorf("%v, want ... %s", err, test.want)
@@ -40,7 +40,7 @@ func TestNothingOfAnEncryptedBackupCanBeRead(t *testing.T) {
 		secret := bytes.Repeat([]byte("0123456789abcdefghijklm"), 3)[:60]
 		var b bytes.Buffer
 		s := newSession(t, nil, "")
-		w, err := newPartWriter(&b, head{}, keys.first(), s.encoder)
+		w, err := newPartWriter(&b, header{}, keys.first(), s.encoder)
 		ok(t, err)
 		_, err = w.Write(secret)
 		ok(t, errors.Join(err, w.close()))
@@ -60,13 +60,13 @@ func TestChunksCannotBeChanged(t *testing.T) {
 		for i := range plain {
 			plain[i] = byte(i * 7 / 3)
 		}
-		salt, tag := newSeal(key), []byte("tag of the head")
+		salt, tag := newEncryptionHeader(key), []byte("tag of the head")
 		var to bytes.Buffer
-		s := newSealer(&to, key, salt, tag)
+		s := newEncrypter(&to, key, salt, tag)
 		_, err := io.Copy(struct{ io.Writer }{s}, bytes.NewReader(plain))
 		ok(t, errors.Join(err, s.close()))
 		read := func(sealed, tag []byte) ([]byte, error) {
-			return io.ReadAll(newUnsealer(bytes.NewReader(sealed), key, salt, tag))
+			return io.ReadAll(newDecrypter(bytes.NewReader(sealed), key, salt, tag))
 		}
 		full := to.Bytes()
 		if got, err := read(full, tag); err != nil || !bytes.Equal(got, plain) {
@@ -83,11 +83,11 @@ func TestChunksCannotBeChanged(t *testing.T) {
 			changed["swapped"] = append(append(bytes.Clone(full[whole:2*whole]), full[:whole]...), full[2*whole:]...)
 		}
 		for what, sealed := range changed {
-			if _, err := read(sealed, tag); !errors.Is(err, errUnsealed) {
+			if _, err := read(sealed, tag); !errors.Is(err, errDecrypt) {
 				t.Errorf("%d bytes, %s: %v", size, what, err)
 			}
 		}
-		if _, err := read(full, []byte("another head")); !errors.Is(err, errUnsealed) {
+		if _, err := read(full, []byte("another head")); !errors.Is(err, errDecrypt) {
 			t.Errorf("%d bytes below another head: %v", size, err)
 		}
 	}

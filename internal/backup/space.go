@@ -9,32 +9,32 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// RoomError says that a disk is too small for the database of a backup.
-type RoomError struct{ Needed, Free int64 }
+// NoSpaceError says that a disk is too small for the database of a backup.
+type NoSpaceError struct{ Needed, Free int64 }
 
-func (e *RoomError) Error() string {
+func (e *NoSpaceError) Error() string {
 	return fmt.Sprintf("%s are needed, and the disk has %s free", humanize.Bytes(uint64(e.Needed)), humanize.Bytes(uint64(e.Free)))
 }
 
-// checkRoom returns a RoomError if the disk of a directory has less than so much free. One that does not
+// checkSpace returns a RoomError if the disk of a directory has less than so much free. One that does not
 // tell has room.
-func checkRoom(dir string, needed int64) error {
+func checkSpace(dir string, needed int64) error {
 	var disk unix.Statfs_t
 	if unix.Statfs(dir, &disk) != nil || disk.Blocks == 0 {
 		return nil //nolint:nilerr // a write says more
 	}
 	if free := int64(disk.Bavail) * cmp.Or(disk.Frsize, disk.Bsize); free < needed {
-		return &RoomError{needed, free}
+		return &NoSpaceError{needed, free}
 	}
 	return nil
 }
 
-// CheckRoom returns a RoomError if the disk of a directory cannot hold so many copies of the plan's
+// CheckSpace returns a RoomError if the disk of a directory cannot hold so many copies of the plan's
 // snapshot. Rebuild itself makes sure of one. Snapshots of kvd 1.4.0 do not tell how large a copy is.
-func (p *Plan) CheckRoom(ctx context.Context, dir string, copies int64) error {
+func (p *Plan) CheckSpace(ctx context.Context, dir string, copies int64) error {
 	head, ok, err := p.history.at.authentic(ctx, p.Snapshot)
 	if !ok {
 		return err
 	}
-	return checkRoom(dir, copies*head.Bytes)
+	return checkSpace(dir, copies*head.Bytes)
 }

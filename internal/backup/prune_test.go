@@ -16,7 +16,7 @@ func lay(t *testing.T, at archive, parts ...Part) {
 	encoder, err := newEncoder()
 	ok(t, err)
 	for _, p := range parts {
-		body, err := encodeLog(head{Cluster: at.cluster, Name: p.name()}, at.keys.first(), nil, encoder)
+		body, err := encodeLog(header{Cluster: at.cluster, Name: p.name()}, at.keys.first(), nil, encoder)
 		ok(t, err)
 		ok(t, at.Create(t.Context(), p.name(), bytes.NewReader(body), int64(len(body))))
 	}

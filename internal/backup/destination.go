@@ -12,19 +12,19 @@ import (
 	"kvd/internal/backup/target"
 )
 
-// errTaken says that a target has the backup of another cluster.
-var errTaken = errors.New("the target is another cluster's")
+// errForeignTarget says that a target has the backup of another cluster.
+var errForeignTarget = errors.New("the target is another cluster's")
 
-// takenError is errTaken in words that say whose it is, and what to do.
-type takenError struct{ error }
+// foreignTargetError is errTaken in words that say whose it is, and what to do.
+type foreignTargetError struct{ error }
 
-func (takenError) Is(other error) bool { return other == errTaken }
+func (foreignTargetError) Is(other error) bool { return other == errForeignTarget }
 
 // claim makes sure that the target is for this cluster.
 func (s *stream) claim(ctx context.Context) error {
 	machine := ""
 	if s.member.Replica != nil {
-		machine = machineOf(s.member.Replica.View().Members.Members())
+		machine = hostIDOf(s.member.Replica.View().Members.Members())
 	}
 	return s.claimFor(ctx, machine)
 }
@@ -36,10 +36,10 @@ func (s *stream) claimFor(ctx context.Context, machine string) error {
 	case err != nil:
 		return err
 	case id.Cluster != s.at.cluster:
-		return takenError{fmt.Errorf("%s has the backups of cluster %s, and this is cluster %s: give each cluster a prefix of its own, also one that was restored from there: set backup to another place, like %s, and start the members again one by one",
+		return foreignTargetError{fmt.Errorf("%s has the backups of cluster %s, and this is cluster %s: give each cluster a prefix of its own, also one that was restored from there: set backup to another place, like %s, and start the members again one by one",
 			s.name, id.Cluster, s.at.cluster, target.Beside(s.url))}
-	case machine != "" && id.Machine != "" && id.Machine != machine:
-		return takenError{fmt.Errorf("%s has the backups of another machine's cluster, which has the same ID as this one, %s, as both have a member at localhost alone: give each a prefix of its own, also where a new machine has taken over the disk: set backup to another place, like %s, and start the member again",
+	case machine != "" && id.HostID != "" && id.HostID != machine:
+		return foreignTargetError{fmt.Errorf("%s has the backups of another machine's cluster, which has the same ID as this one, %s, as both have a member at localhost alone: give each a prefix of its own, also where a new machine has taken over the disk: set backup to another place, like %s, and start the member again",
 			s.name, id.Cluster, target.Beside(s.url))}
 	}
 	return nil
@@ -53,7 +53,7 @@ func (s *stream) owner(ctx context.Context, machine string) (identity, error) {
 	if !archived && !errors.Is(err, target.ErrNotFound) {
 		return id, err
 	}
-	id = identity{Format: format, Machine: machine, Created: time.Now().UTC().Truncate(time.Second)}
+	id = identity{Format: format, HostID: machine, Created: time.Now().UTC().Truncate(time.Second)}
 	if id.Cluster, err = s.ownerByParts(ctx); err != nil || archived || id.Cluster != s.at.cluster {
 		return id, err
 	}

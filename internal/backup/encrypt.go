@@ -95,7 +95,7 @@ func (e *KeyError) Error() string {
 }
 
 // of returns the key of a part; nil if it needs none.
-func (k Keys) of(p Part, s *seal) (*Key, error) {
+func (k Keys) of(p Part, s *encryptionHeader) (*Key, error) {
 	if s == nil {
 		if len(k) > 0 {
 			return nil, &KeyError{Part: p, Have: k}
@@ -134,14 +134,14 @@ func digestOf(key *Key, encoded []byte) string {
 	return hex.EncodeToString(mac.Sum(nil)[:16])
 }
 
-// seal says in a part's head how it is encrypted.
-type seal struct {
+// encryptionHeader says in a part's head how it is encrypted.
+type encryptionHeader struct {
 	Key  string `json:"key"`
 	Salt []byte `json:"salt"` // makes the part's own key
 }
 
-func newSeal(key *Key) *seal {
-	s := &seal{Key: key.name, Salt: make([]byte, 32)}
+func newEncryptionHeader(key *Key) *encryptionHeader {
+	s := &encryptionHeader{Key: key.name, Salt: make([]byte, 32)}
 	rand.Read(s.Salt)
 	return s
 }
@@ -149,8 +149,8 @@ func newSeal(key *Key) *seal {
 // chunkBytes of content are encrypted at once.
 const chunkBytes = 64 << 10
 
-// errUnsealed says that content was not encrypted with the part's key, or changed since.
-var errUnsealed = errors.New("its content cannot be decrypted: it was changed")
+// errDecrypt says that content was not encrypted with the part's key, or changed since.
+var errDecrypt = errors.New("its content cannot be decrypted: it was changed")
 
 // chunks encrypts or decrypts the content of a part, in pieces that can be neither changed,
 // nor moved, nor left out at the end (the STREAM construction, as in age): the nonce counts
@@ -161,7 +161,7 @@ type chunks struct {
 	count uint64
 }
 
-func newChunks(key *Key, s *seal, tag []byte) chunks {
+func newChunks(key *Key, s *encryptionHeader, tag []byte) chunks {
 	block, err := aes.NewCipher(key.derive(s.Salt, "content"))
 	if err != nil {
 		panic(err) // only for lengths that are not allowed
@@ -183,18 +183,18 @@ func (c *chunks) nonce(last bool) []byte {
 	return append(n, 0)
 }
 
-// sealer encrypts what is written to it.
-type sealer struct {
+// encrypter encrypts what is written to it.
+type encrypter struct {
 	chunks
-	to          io.Writer
-	plain, full []byte
+	to                io.Writer
+	plain, ciphertext []byte
 }
 
-func newSealer(to io.Writer, key *Key, s *seal, tag []byte) *sealer {
-	return &sealer{chunks: newChunks(key, s, tag), to: to, plain: make([]byte, 0, chunkBytes)}
+func newEncrypter(to io.Writer, key *Key, s *encryptionHeader, tag []byte) *encrypter {
+	return &encrypter{chunks: newChunks(key, s, tag), to: to, plain: make([]byte, 0, chunkBytes)}
 }
 
-func (s *sealer) Write(b []byte) (n int, err error) {
+func (s *encrypter) Write(b []byte) (n int, err error) {
 	for len(b) > 0 {
 		if len(s.plain) == chunkBytes { // more follows: it is not the last
 			if err := s.flush(false); err != nil {
@@ -208,36 +208,36 @@ func (s *sealer) Write(b []byte) (n int, err error) {
 	return n, nil
 }
 
-func (s *sealer) flush(last bool) error {
-	s.full = s.aead.Seal(s.full[:0], s.nonce(last), s.plain, s.tag)
+func (s *encrypter) flush(last bool) error {
+	s.ciphertext = s.aead.Seal(s.ciphertext[:0], s.nonce(last), s.plain, s.tag)
 	s.plain = s.plain[:0]
-	_, err := s.to.Write(s.full)
+	_, err := s.to.Write(s.ciphertext)
 	return err
 }
 
-func (s *sealer) close() error { return s.flush(true) }
+func (s *encrypter) close() error { return s.flush(true) }
 
-// unsealer decrypts what it reads.
-type unsealer struct {
+// decrypter decrypts what it reads.
+type decrypter struct {
 	chunks
-	in    *bufio.Reader
-	full  []byte
-	plain []byte // not read yet
-	ended bool
+	in         *bufio.Reader
+	ciphertext []byte
+	plain      []byte // not read yet
+	ended      bool
 }
 
-func newUnsealer(from io.Reader, key *Key, s *seal, tag []byte) *unsealer {
+func newDecrypter(from io.Reader, key *Key, s *encryptionHeader, tag []byte) *decrypter {
 	c := newChunks(key, s, tag)
 	size := chunkBytes + c.aead.Overhead()
-	return &unsealer{chunks: c, in: bufio.NewReaderSize(from, size+1), full: make([]byte, size)}
+	return &decrypter{chunks: c, in: bufio.NewReaderSize(from, size+1), ciphertext: make([]byte, size)}
 }
 
-func (u *unsealer) Read(b []byte) (int, error) {
+func (u *decrypter) Read(b []byte) (int, error) {
 	for len(u.plain) == 0 {
 		if u.ended {
 			return 0, io.EOF
 		}
-		n, err := io.ReadFull(u.in, u.full)
+		n, err := io.ReadFull(u.in, u.ciphertext)
 		if err == nil {
 			_, err = u.in.Peek(1)
 		}
@@ -245,9 +245,9 @@ func (u *unsealer) Read(b []byte) (int, error) {
 		if u.ended = errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF); err != nil && !u.ended {
 			return 0, err
 		}
-		u.plain, err = u.aead.Open(u.full[:0], u.nonce(u.ended), u.full[:n], u.tag)
+		u.plain, err = u.aead.Open(u.ciphertext[:0], u.nonce(u.ended), u.ciphertext[:n], u.tag)
 		if err != nil {
-			return 0, errUnsealed
+			return 0, errDecrypt
 		}
 	}
 	n := copy(b, u.plain)

@@ -42,7 +42,7 @@ func TestTheLeaderProvesTheBackup(t *testing.T) {
 		o.Verify = verifyIn(t)
 		stop := n.send(dir, o)
 		eventually(t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
-		eventually(t, "the backup is proven", func() bool { return len(history(t, dir).Generations[0].Proofs) == 1 })
+		eventually(t, "the backup is proven", func() bool { return len(history(t, dir).Generations[0].Verifications) == 1 })
 		n.put("key", "later")
 		stop()
 		made, err := history(t, dir).Verify(t.Context(), t.TempDir(), nil)
@@ -82,7 +82,7 @@ func TestNothingIsRemovedFromABackupThatIsBroken(t *testing.T) {
 		var tried atomic.Int64
 		var whole atomic.Bool
 		o := quick()
-		o.Retention, o.RemovalInterval, o.ProofRetry = Retention{All: 1, Daily: 3}, time.Millisecond, time.Millisecond
+		o.Retention, o.RemovalInterval, o.VerifyRetry = Retention{All: 1, Daily: 3}, time.Millisecond, time.Millisecond
 		o.Verify = func(context.Context, string) error {
 			tried.Add(1)
 			if whole.Load() {
@@ -126,7 +126,7 @@ func TestADamagedBackupMendsItself(t *testing.T) {
 		}
 		n.send(dir, o)
 		eventually(t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
-		eventually(t, "the backup is proven", func() bool { return len(history(t, dir).Generations[0].Proofs) == 1 })
+		eventually(t, "the backup is proven", func() bool { return len(history(t, dir).Generations[0].Verifications) == 1 })
 		if made := snapshots(dir); made != 2 {
 			t.Errorf("%d snapshots, want 2", made)
 		}
@@ -163,10 +163,10 @@ func TestABackupThatCannotBeProvenNowIsNotBroken(t *testing.T) {
 					at = &full{Target: at, tried: &tried}
 				}
 				o := quick()
-				o.SnapshotBytes, o.ProofRetry = 1<<30, time.Millisecond
+				o.SnapshotBytes, o.VerifyRetry = 1<<30, time.Millisecond
 				o.Verify = func(context.Context, string) error {
 					tried.Add(1)
-					return fmt.Errorf("%w: no room", ErrNotTried)
+					return fmt.Errorf("%w: no room", ErrVerifySkipped)
 				}
 				_, stop := newHome(t).start(t).sendTo(dir, at, o)
 				eventually(t, "it was tried three times", func() bool { return tried.Load() >= 3 })
@@ -184,7 +184,7 @@ func TestABackupThatStaysBrokenGetsOneSnapshot(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir, n := t.TempDir(), newHome(t).start(t)
 		o := quick()
-		o.SnapshotBytes, o.ProofRetry = 1<<30, time.Millisecond
+		o.SnapshotBytes, o.VerifyRetry = 1<<30, time.Millisecond
 		var tried atomic.Int64
 		o.Verify = func(context.Context, string) error { tried.Add(1); return errors.New("broken") }
 		n.send(dir, o)
@@ -205,9 +205,9 @@ func TestTheNextLeaderKnowsWhatTheBackupHas(t *testing.T) {
 		o.Verify = verifyIn(t)
 		stop := n.send(dir, o)
 		eventually(t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
-		eventually(t, "the backup is proven", func() bool { return len(history(t, dir).Generations[0].Proofs) == 1 })
+		eventually(t, "the backup is proven", func() bool { return len(history(t, dir).Generations[0].Verifications) == 1 })
 		stop()
-		proof := history(t, dir).Generations[0].Proofs[0]
+		proof := history(t, dir).Generations[0].Verifications[0]
 
 		registry := prometheus.NewRegistry()
 		o.Verify = func(context.Context, string) error { t.Error("it is proven again"); return nil }
