@@ -93,7 +93,12 @@ compat: build oracle etcdctl34 promtool ## differential and interchange tests, w
 
 .PHONY: test-e2e
 test-e2e: build oracle etcd34 ## clusters under faults and mixed with etcd, the documents' commands, other clients
-	cd test && $(BUILT) $(GO) $(TEST) -count=1 -timeout 30m ./robust $$($(GO) list ./... | grep -v '/compat$$') # the longest first
+	cd test && $(BUILT) $(GO) $(TEST) -count=1 -timeout 30m ./robust \
+		$$($(GO) list ./... | grep -Ev '/(compat|packages|system|neighbours)$$') # the longest first; these four have targets of their own
+
+.PHONY: neighbours
+neighbours: build oracle ## what one client's load costs the others; needs root and a quiet machine; FULL=1 for all of it
+	cd test && $(BUILT) $(GO) test -vet=off -count=1 -timeout 30m -v ./neighbours $(if $(FULL),-full)
 
 # What a member says of itself (its pages, metrics, files, peers, TLS) is not
 # looked for behind a proxy.
@@ -221,7 +226,7 @@ test/.cache/packages-$(OLDEST):
 	mkdir $@.make/packages && mv $@.make/dist/kvd* $@.make/packages/
 	mv -T $@.make/packages $@ && rm -rf $@.make
 
-# With PACKAGED=1 the hosts get the packages that "make package" has left in DIST.
+# With PACKAGED=1 this and test-packages take the packages that "make package" has left in DIST.
 .PHONY: test-system
 test-system: test/.cache/packages-$(OLDEST) ## install the packages on booted Debians and use them there; needs root, debootstrap, systemd-nspawn
 	mkdir -p $(DIST) && rm -rf $(DIST)/previous $(DIST)/system && cp -r $< $(DIST)/previous
@@ -230,18 +235,18 @@ ifdef PACKAGED
 else
 	$(MAKE) package ARCHES=$(ARCH) DIST=$(DIST)/system
 endif
-	cd test && KVD_TEST_PACKAGES=$(abspath $(DIST)) $(GO) test -parallel 4 -count=1 -timeout 20m ./system
+	cd test && KVD_TEST_PACKAGES=$(abspath $(DIST)) $(GO) test -parallel 16 -count=1 -timeout 20m ./system # which has its own limit
 
 .PHONY: system-needs
 system-needs: system-tree test/.cache/packages-$(OLDEST) ## what "make test-system" makes first, and keeps
 
 .PHONY: system-tree
 system-tree:
-	cd test && KVD_TEST_PACKAGES=$(abspath $(DIST)) $(GO) test -count=1 -run '^TestHostsShareATree$$' ./system
+	cd test && KVD_TEST_PACKAGES=$(abspath $(DIST)) $(GO) test -count=1 -timeout 1h -run '^TestHostsShareATree$$' ./system
 
 .PHONY: test-packages
-test-packages: package ## what the packages' scripts do, interrupted ones too; needs root
-	cd test && KVD_TEST_PACKAGES=$(abspath $(DIST)) $(GO) test -count=1 -timeout 30m ./packages
+test-packages: $(if $(PACKAGED),,package) ## what the packages' scripts do, interrupted ones too; needs root
+	cd test && KVD_TEST_PACKAGES=$(abspath $(DIST)) $(GO) test -parallel 4 -count=1 -timeout 30m ./packages
 
 .PHONY: bench
 bench: build $(if $(BASE),bench-base) ## measure kvd and etcd side by side, with BASE=COMMIT also kvd as it was then; see test/bench
