@@ -102,8 +102,8 @@ neighbours: build oracle ## what one client's load costs the others; needs root 
 
 # What a member says of itself (its pages, metrics, files, peers, TLS) is not
 # looked for behind a proxy.
-THROUGH := EveryAnswerIsEtcds|EtcdctlSees|KvctlTells|EveryCallIs|TokensAreFound|TokensPass|TestClients|^TestNamespaces \
-	AMirrorFollows|AMirrorOf|MirrorsAre|OlderAnswer|ClaimsNeed|ElectionAndLock|ALockHolds|AnObserver|AWaiter|WaitersLeave|ExpiredLease|KeepAliveKeeps|Progress \
+THROUGH := EveryAnswerMatchesEtcd|EtcdctlSees|KvctlTells|EveryCallIs|TokensAreFound|TokensPass|TestClients|^TestNamespaces \
+	AMirrorFollows|AMirrorOf|MirrorsMatch|OlderAnswer|ClaimsNeed|ElectionAndLock|ALockHolds|ElectionObserver|AWaiter|WaitersLeave|ExpiredLease|KeepAliveKeeps|Progress \
 	SlowWatcher|AWebsocket|QuotaIsHeld|HealthService|WatchOutlives|LargeRevision|ManyKeys|RangeStreamWith|SnapshotStream \
 	TheGatewayObeys|OnlyListedHosts|NoCallIs
 # Where neither revisions nor leases are counted: a proxy that leases has its own.

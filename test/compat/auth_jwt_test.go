@@ -19,6 +19,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc/metadata"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -27,13 +28,9 @@ func keyFiles(t *testing.T, key crypto.Signer) (private, public string) {
 	t.Helper()
 	dir := t.TempDir()
 	write := func(name, kind string, der []byte, err error) string {
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		path := filepath.Join(dir, name)
-		if err := os.WriteFile(path, pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der}), 0o600); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, os.WriteFile(path, pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der}), 0o600))
 		return path
 	}
 	der, err := x509.MarshalPKCS8PrivateKey(key)
@@ -59,12 +56,10 @@ func must[T any](v T, err error) T {
 
 // A token that one of the two has signed is good for the other, by each method; after a new password it is old for both.
 // Any other change of users makes it old for etcd alone.
-func TestSignedTokensAreEtcds(t *testing.T) {
+func TestSignedTokensMatchEtcd(t *testing.T) {
 	t.Parallel()
 	secret := filepath.Join(t.TempDir(), "secret")
-	if err := os.WriteFile(secret, []byte("a secret of thirty-two bytes and more\n"), 0o600); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, os.WriteFile(secret, []byte("a secret of thirty-two bytes and more\n"), 0o600))
 	rsaPrivate, rsaPublic := keyFiles(t, must(rsa.GenerateKey(rand.Reader, 2048)))
 	options := map[string]string{}
 	for _, bits := range []string{"256", "384", "512"} {
@@ -77,9 +72,7 @@ func TestSignedTokensAreEtcds(t *testing.T) {
 		options[name] = "priv-key=" + private + ",pub-key=" + public
 	}
 	_, edKey, err := ed25519.GenerateKey(rand.Reader)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	edPrivate, edPublic := keyFiles(t, edKey)
 	options["EdDSA"] = "priv-key=" + edPrivate + ",pub-key=" + edPublic
 	var held sync.WaitGroup
@@ -203,10 +196,7 @@ func TestTokenOptionsAreRefusedAsInEtcd(t *testing.T) {
 	} {
 		for _, binary := range []oracle.Binary{oracle.Etcd(t), target(t)} {
 			m := oracle.Launch(t, binary, oracle.Options{Args: []string{"--auth-token=" + option}})
-			exit, err := m.Wait(oracle.ReadyWithin)
-			if err != nil {
-				t.Fatal(err)
-			}
+			exit := m.WaitExit()
 			if exit.InOrder() || !strings.Contains(m.Log(), "auth") {
 				t.Errorf("%s with --auth-token=%s ends with %v:\n%s", binary.Name, option, exit, m.Log())
 			}

@@ -19,6 +19,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/proto"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -422,9 +423,7 @@ func (u *users) compareStores() {
 func authRows(t testing.TB, path string) map[string]string {
 	t.Helper()
 	db, err := bolt.Open(path, 0o600, &bolt.Options{ReadOnly: true, Timeout: 10 * time.Second})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer db.Close()
 	rows := map[string]string{}
 	err = db.View(func(tx *bolt.Tx) error {
@@ -450,8 +449,6 @@ func authRows(t testing.TB, path string) map[string]string {
 		}
 		return nil
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	return rows
 }

@@ -4,13 +4,14 @@ import (
 	"context"
 	"fmt"
 	"testing"
-	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/server/v3/etcdserver/api/v3election/v3electionpb"
 	"go.etcd.io/etcd/server/v3/etcdserver/api/v3lock/v3lockpb"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
+
+	"kvd/internal/testkit"
 )
 
 // TestClaimsNeedPermissions has users lock and campaign under names that they may
@@ -78,9 +79,9 @@ func claimAs(t *testing.T, s *side, md metadata.MD, name string) (told []string)
 	return told
 }
 
-// TestAWaiterThatGoesLeavesNothingWithUsers is where etcd leaves the key: it
+// TestAWaiterThatCancelsLeavesNoKeyWithAuthOn is where etcd leaves the key: it
 // removes it in nobody's name.
-func TestAWaiterThatGoesLeavesNothingWithUsers(t *testing.T) {
+func TestAWaiterThatCancelsLeavesNoKeyWithAuthOn(t *testing.T) {
 	t.Parallel()
 	u := newUsers(t)
 	u.prepareClaims()
@@ -89,23 +90,15 @@ func TestAWaiterThatGoesLeavesNothingWithUsers(t *testing.T) {
 	defer cancel()
 	conn := kvd.member.Dial()
 	locks, kv := v3lockpb.NewLockClient(conn), pb.NewKVClient(conn)
-	if _, err := locks.Lock(ctx, &v3lockpb.LockRequest{Name: []byte("mine"), Lease: 0xa1}); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Value(locks.Lock(ctx, &v3lockpb.LockRequest{Name: []byte("mine"), Lease: 0xa1}))(t)
 	keys := func() int64 {
 		r, err := kv.Range(ctx, &pb.RangeRequest{Key: []byte("mine/"), RangeEnd: []byte("mine0"), CountOnly: true})
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		return r.Count
 	}
 	wait := func(n int64) {
 		t.Helper()
-		for late := time.Now().Add(answerWithin); keys() != n; time.Sleep(5 * time.Millisecond) {
-			if time.Now().After(late) {
-				t.Fatalf("%d keys, want %d", keys(), n)
-			}
-		}
+		testkit.Eventually(t, fmt.Sprint(n, " keys"), func() bool { return keys() == n })
 	}
 	waiting, leave := context.WithCancel(ctx)
 	ended := make(chan error, 1)

@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -33,8 +34,8 @@ type claims struct {
 	judge    bool
 }
 
-// TestElectionAndLockAreEtcds holds one conversation with both servers.
-func TestElectionAndLockAreEtcds(t *testing.T) {
+// TestElectionAndLockMatchEtcd holds one conversation with both servers.
+func TestElectionAndLockMatchEtcd(t *testing.T) {
 	t.Parallel()
 	judge, judged := pair(t)
 	var told [2][]string
@@ -49,7 +50,7 @@ func TestElectionAndLockAreEtcds(t *testing.T) {
 		}
 		c.locks()
 		c.elections()
-		c.oddities()
+		c.edgeCases()
 		told[i] = c.told
 	}
 	if len(told[0]) < 40 {
@@ -68,26 +69,24 @@ func TestElectionAndLockAreEtcds(t *testing.T) {
 	}
 }
 
-func (c *claims) say(format string, args ...any) {
+func (c *claims) record(format string, args ...any) {
 	c.told = append(c.told, fmt.Sprintf(format, args...))
 }
 
 // answer writes down what an RPC came to.
 func (c *claims) answer(what string, h *pb.ResponseHeader, rest any, err error) {
 	if err != nil {
-		c.say("%s: %s %q", what, status.Code(err), status.Convert(err).Message())
+		c.record("%s: %s %q", what, status.Code(err), status.Convert(err).Message())
 		return
 	}
 	if h.GetMemberId() == 0 || h.GetClusterId() == 0 || h.GetRaftTerm() == 0 {
-		c.say("%s: a header that is not whole: %v", what, h)
+		c.record("%s: a header that is not whole: %v", what, h)
 	}
-	c.say("%s: at %d: %v", what, h.GetRevision(), rest)
+	c.record("%s: at %d: %v", what, h.GetRevision(), rest)
 }
 
 func (c *claims) grant(id int64) {
-	if _, err := c.lease.LeaseGrant(c.ctx, &pb.LeaseGrantRequest{ID: id, TTL: 600}); err != nil {
-		c.t.Fatal(err)
-	}
+	testkit.Value(c.lease.LeaseGrant(c.ctx, &pb.LeaseGrantRequest{ID: id, TTL: 600}))(c.t)
 }
 
 // repeated follows a claim that its caller has made before. kvd has written the key
@@ -96,9 +95,7 @@ func (c *claims) repeated(key string) {
 	if !c.judge {
 		return
 	}
-	if _, err := c.kv.Put(c.ctx, &pb.PutRequest{Key: []byte(key), IgnoreValue: true, IgnoreLease: true}); err != nil {
-		c.t.Fatal(err)
-	}
+	testkit.Value(c.kv.Put(c.ctx, &pb.PutRequest{Key: []byte(key), IgnoreValue: true, IgnoreLease: true}))(c.t)
 }
 
 // keys writes down what lies under a prefix.
@@ -106,22 +103,16 @@ func (c *claims) keys(prefix string) []*mvccpb.KeyValue {
 	r, err := c.kv.Range(c.ctx, &pb.RangeRequest{
 		Key: []byte(prefix), RangeEnd: []byte(prefix[:len(prefix)-1] + "0"), SortTarget: pb.RangeRequest_CREATE, SortOrder: pb.RangeRequest_ASCEND,
 	})
-	if err != nil {
-		c.t.Fatal(err)
-	}
+	testkit.Must(c.t, err)
 	return r.Kvs
 }
 
 // settle waits until n keys lie under a prefix, and writes them down.
 func (c *claims) settle(prefix string, n int) {
 	c.t.Helper()
-	for late := time.Now().Add(answerWithin); len(c.keys(prefix)) != n; time.Sleep(5 * time.Millisecond) {
-		if time.Now().After(late) {
-			c.t.Fatalf("%d keys under %s, want %d", len(c.keys(prefix)), prefix, n)
-		}
-	}
+	testkit.Eventually(c.t, fmt.Sprint(n, " keys under ", prefix), func() bool { return len(c.keys(prefix)) == n })
 	for _, kv := range c.keys(prefix) {
-		c.say("%s = %q, lease %x, created at %d, modified at %d", kv.Key, kv.Value, kv.Lease, kv.CreateRevision, kv.ModRevision)
+		c.record("%s = %q, lease %x, created at %d, modified at %d", kv.Key, kv.Value, kv.Lease, kv.CreateRevision, kv.ModRevision)
 	}
 }
 
@@ -134,7 +125,7 @@ func (c *claims) claiming(ctx context.Context, prefix string, n int, call func(c
 	return func() {
 		select {
 		case line := <-done:
-			c.say("%s", line)
+			c.record("%s", line)
 		case <-c.ctx.Done():
 			c.t.Error("a waiter has not been answered")
 		}
@@ -174,9 +165,7 @@ func (c *claims) locks() {
 	cancel()
 	third()
 	c.settle("l/", 4)
-	if _, err := c.lease.LeaseRevoke(c.ctx, &pb.LeaseRevokeRequest{ID: 0xa4}); err != nil {
-		c.t.Fatal(err)
-	}
+	testkit.Value(c.lease.LeaseRevoke(c.ctx, &pb.LeaseRevokeRequest{ID: 0xa4}))(c.t)
 	c.settle("l/", 3)
 	unlock("l/a1")
 	second()
@@ -260,16 +249,14 @@ func (c *claims) elections() {
 // observe begins to observe; what it returns writes down what is heard next.
 func (c *claims) observe(name string) (heard func()) {
 	s, err := c.election.Observe(c.ctx, &v3electionpb.LeaderRequest{Name: []byte(name)})
-	if err != nil {
-		c.t.Fatal(err)
-	}
+	testkit.Must(c.t, err)
 	return func() {
 		r, err := s.Recv()
 		c.answer("observe", r.GetHeader(), fmt.Sprintf("%s %s", r.GetKv().GetKey(), r.GetKv().GetValue()), err)
 	}
 }
 
-func (c *claims) oddities() {
+func (c *claims) edgeCases() {
 	c.grant(0xc1)
 	for _, l := range []*v3electionpb.LeaderKey{
 		nil,
@@ -288,7 +275,7 @@ func (c *claims) oddities() {
 	c.answer("lock without a lease", r.GetHeader(), len(r.GetKey()) > len("own/"), err)
 	for _, kv := range c.keys("own/") {
 		ttl, err := c.lease.LeaseTimeToLive(c.ctx, &pb.LeaseTimeToLiveRequest{ID: kv.Lease})
-		c.say("its key is its lease %v, of %d s (%v)", string(kv.Key) == fmt.Sprintf("own/%x", kv.Lease), ttl.GetGrantedTTL(), err)
+		c.record("its key is its lease %v, of %d s (%v)", string(kv.Key) == fmt.Sprintf("own/%x", kv.Lease), ttl.GetGrantedTTL(), err)
 	}
 	// A call that has a deadline ends with it.
 	for limit := 300 * time.Millisecond; limit < answerWithin; limit *= 4 { // a busy machine may not come to wait in time
@@ -299,12 +286,8 @@ func (c *claims) oddities() {
 			break
 		}
 	}
-	c.say("lock with a deadline: %s", status.Code(err))
-	for late := time.Now().Add(answerWithin); len(c.keys("own/")) != 1; time.Sleep(5 * time.Millisecond) {
-		if time.Now().After(late) {
-			c.t.Fatal("a waiter that is late stays")
-		}
-	}
+	c.record("lock with a deadline: %s", status.Code(err))
+	testkit.Eventually(c.t, "a waiter that is late goes", func() bool { return len(c.keys("own/")) == 1 })
 }
 
 // TestWaitersLeaveNoLeaseBehind is where kvd does more than etcd, which keeps the
@@ -314,14 +297,10 @@ func TestWaitersLeaveNoLeaseBehind(t *testing.T) {
 	m := oracle.Start(t, target(t), oracle.Options{})
 	conn := m.Dial()
 	lock, leases := v3lockpb.NewLockClient(conn), pb.NewLeaseClient(conn)
-	if _, err := lock.Lock(t.Context(), &v3lockpb.LockRequest{Name: []byte("l")}); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Value(lock.Lock(t.Context(), &v3lockpb.LockRequest{Name: []byte("l")}))(t)
 	count := func() int {
 		r, err := leases.LeaseLeases(t.Context(), &pb.LeaseLeasesRequest{})
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		return len(r.Leases)
 	}
 	ctx, cancel := context.WithCancel(t.Context())
@@ -332,11 +311,7 @@ func TestWaitersLeaveNoLeaseBehind(t *testing.T) {
 	}()
 	wait := func(n int) {
 		t.Helper()
-		for late := time.Now().Add(answerWithin); count() != n; time.Sleep(5 * time.Millisecond) {
-			if time.Now().After(late) {
-				t.Fatalf("%d leases, want %d", count(), n)
-			}
-		}
+		testkit.Eventually(t, fmt.Sprint(n, " leases"), func() bool { return count() == n })
 	}
 	wait(2)
 	cancel()
@@ -382,9 +357,7 @@ func TestALockHoldsAcrossMembers(t *testing.T) {
 		}()
 	}
 	for range c.Members {
-		if err := <-done; err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, <-done)
 	}
 	close(turns)
 	next := map[int]int{}
@@ -396,19 +369,15 @@ func TestALockHoldsAcrossMembers(t *testing.T) {
 	}
 }
 
-// TestAnObserverHearsTheLast is told of a leader that is there already, and hears
+// TestElectionObserverGetsTheLastValue is told of a leader that is there already, and hears
 // the end of the server.
-func TestAnObserverHearsTheLast(t *testing.T) {
+func TestElectionObserverGetsTheLastValue(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, target(t), oracle.Options{})
 	e := v3electionpb.NewElectionClient(m.Dial())
-	if _, err := e.Campaign(t.Context(), &v3electionpb.CampaignRequest{Name: []byte("e"), Value: []byte("v")}); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Value(e.Campaign(t.Context(), &v3electionpb.CampaignRequest{Name: []byte("e"), Value: []byte("v")}))(t)
 	s, err := e.Observe(t.Context(), &v3electionpb.LeaderRequest{Name: []byte("e")})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	if r, err := s.Recv(); err != nil || string(r.Kv.Value) != "v" {
 		t.Fatalf("heard %v, %v", r, err)
 	}

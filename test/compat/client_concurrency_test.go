@@ -13,26 +13,26 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/concurrency"
+
+	"kvd/internal/testkit"
 )
 
-func session1(t *testing.T, c *clientv3.Client, opts ...concurrency.SessionOption) *concurrency.Session {
+func mustSession(t *testing.T, c *clientv3.Client, opts ...concurrency.SessionOption) *concurrency.Session {
 	t.Helper()
 	s, err := concurrency.NewSession(c, append([]concurrency.SessionOption{concurrency.WithTTL(60)}, opts...)...)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	t.Cleanup(s.Orphan)
 	return s
 }
 
 func TestClientsElectLockAndTransact(t *testing.T) {
 	t.Parallel()
-	l := newLibrary(t)
+	l := newSharedCluster(t)
 	// Alone: others ask for a key and watch from the answer's revision on, which must not be compacted in between.
 	t.Run("an observer hears of a leader behind a compaction", func(t *testing.T) { electionCompacted(t, l) })
 	for _, c := range []struct {
 		name string
-		run  func(*testing.T, *library)
+		run  func(*testing.T, *sharedCluster)
 	}{
 		{"one at a time is elected, and observers hear of each", electionsInTurn},
 		{"an election passes on when its leader's lease ends", electionFailover},
@@ -60,12 +60,12 @@ func TestClientsElectLockAndTransact(t *testing.T) {
 	}
 }
 
-func electionsInTurn(t *testing.T, l *library) {
+func electionsInTurn(t *testing.T, l *sharedCluster) {
 	const candidates, observers = 3, 3
 	heard := make(chan string, candidates*observers)
-	ctx := bounded(t)
+	ctx := testContext(t)
 	for i := range observers {
-		e := concurrency.NewElection(session1(t, l.client(t, i)), "turn")
+		e := concurrency.NewElection(mustSession(t, l.client(t, i)), "turn")
 		ch := e.Observe(ctx)
 		go func() {
 			for r := range ch {
@@ -76,7 +76,7 @@ func electionsInTurn(t *testing.T, l *library) {
 	var leads atomic.Int32
 	elected := make(chan *concurrency.Election, candidates)
 	for i := range candidates {
-		e := concurrency.NewElection(session1(t, l.client(t, i)), "turn")
+		e := concurrency.NewElection(mustSession(t, l.client(t, i)), "turn")
 		go func() {
 			if err := e.Campaign(ctx, strconv.Itoa(i)); err != nil {
 				t.Error(err)
@@ -112,79 +112,63 @@ func electionsInTurn(t *testing.T, l *library) {
 	}
 }
 
-func electionFailover(t *testing.T, l *library) {
-	ctx := bounded(t)
-	first := session1(t, l.client(t, 0))
+func electionFailover(t *testing.T, l *sharedCluster) {
+	ctx := testContext(t)
+	first := mustSession(t, l.client(t, 0))
 	e := concurrency.NewElection(first, "failover")
-	if err := e.Campaign(ctx, "foo"); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, e.Campaign(ctx, "foo"))
 	r, ok := <-e.Observe(ctx)
 	if !ok || string(r.Kvs[0].Value) != "foo" {
 		t.Fatalf("heard %v", r)
 	}
 	next := make(chan error, 1)
-	second := concurrency.NewElection(session1(t, l.client(t, 1)), "failover")
+	second := concurrency.NewElection(mustSession(t, l.client(t, 1)), "failover")
 	go func() { next <- second.Campaign(ctx, "bar") }()
-	if err := first.Close(); err != nil {
-		t.Fatal(err)
-	}
-	if err := <-next; err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, first.Close())
+	testkit.Must(t, <-next)
 	if r, ok := <-second.Observe(ctx); !ok || string(r.Kvs[0].Value) != "bar" {
 		t.Errorf("heard %v", r)
 	}
 }
 
-func electionAgain(t *testing.T, l *library) {
-	ctx := bounded(t)
-	s := session1(t, l.client(t, 0))
+func electionAgain(t *testing.T, l *sharedCluster) {
+	ctx := testContext(t)
+	s := mustSession(t, l.client(t, 0))
 	one, two := concurrency.NewElection(s, "again"), concurrency.NewElection(s, "again")
-	if err := one.Campaign(ctx, "foo"); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, one.Campaign(ctx, "foo"))
 	watching, stop := context.WithCancel(ctx)
 	defer stop()
 	r := <-one.Observe(watching)
 	if string(r.Kvs[0].Value) != "foo" {
 		t.Errorf("heard %v", r)
 	}
-	if err := two.Campaign(ctx, "bar"); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, two.Campaign(ctx, "bar"))
 	if r := <-two.Observe(ctx); string(r.Kvs[0].Value) != "bar" {
 		t.Errorf("heard %v", r)
 	}
 }
 
-func electionOnPrefix(t *testing.T, l *library) {
+func electionOnPrefix(t *testing.T, l *sharedCluster) {
 	c := l.client(t, 0)
 	mustPut(t, c, "onprefix", "")
-	if err := concurrency.NewElection(session1(t, c), "onprefi").Campaign(bounded(t), "v"); err != nil {
+	if err := concurrency.NewElection(mustSession(t, c), "onprefi").Campaign(testContext(t), "v"); err != nil {
 		t.Error(err)
 	}
 }
 
-func electionResumed(t *testing.T, l *library) {
-	ctx := bounded(t)
-	s := session1(t, l.client(t, 0))
+func electionResumed(t *testing.T, l *sharedCluster) {
+	ctx := testContext(t)
+	s := mustSession(t, l.client(t, 0))
 	first := concurrency.NewElection(s, "resumed")
-	if err := first.Campaign(ctx, "candidate1"); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, first.Campaign(ctx, "candidate1"))
 	leader, err := first.Leader(ctx)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	again := concurrency.ResumeElection(s, "resumed/", string(leader.Kvs[0].Key), leader.Kvs[0].CreateRevision)
 	heard := again.Observe(ctx)
 	if r := <-heard; string(r.Kvs[0].Value) != "candidate1" {
 		t.Errorf("heard %v", r)
 	}
-	if err := again.Proclaim(ctx, "candidate2"); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, again.Proclaim(ctx, "candidate2"))
 	r := <-heard
 	if string(r.Kvs[0].Value) != "candidate2" || r.Kvs[0].CreateRevision != leader.Kvs[0].CreateRevision {
 		t.Errorf("heard %v", r)
@@ -197,14 +181,12 @@ func electionResumed(t *testing.T, l *library) {
 	}
 }
 
-func electionCompacted(t *testing.T, l *library) {
-	ctx := bounded(t)
+func electionCompacted(t *testing.T, l *sharedCluster) {
+	ctx := testContext(t)
 	c := l.client(t, 0)
-	s := session1(t, c)
+	s := mustSession(t, c)
 	e := concurrency.NewElection(s, "compacted")
-	if err := e.Campaign(ctx, "abc"); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, e.Campaign(ctx, "abc"))
 	r := mustPut(t, c, "compacted-by", "x")
 	if _, err := c.Compact(ctx, r.Header.Revision); err != nil && !strings.Contains(err.Error(), "compacted") {
 		t.Fatal(err)
@@ -214,11 +196,11 @@ func electionCompacted(t *testing.T, l *library) {
 	}
 }
 
-func mutexExcludes(t *testing.T, l *library) {
-	ctx := bounded(t)
+func mutexExcludes(t *testing.T, l *sharedCluster) {
+	ctx := testContext(t)
 	var held atomic.Int32
-	for _, err := range all(9, func(i int) error {
-		m := concurrency.NewMutex(session1(t, l.client(t, i%3)), "mutex")
+	for _, err := range concurrently(9, func(i int) error {
+		m := concurrency.NewMutex(mustSession(t, l.client(t, i%3)), "mutex")
 		if err := m.Lock(ctx); err != nil {
 			return err
 		}
@@ -238,11 +220,11 @@ func mutexExcludes(t *testing.T, l *library) {
 	}
 }
 
-func mutexTried(t *testing.T, l *library) {
-	ctx := bounded(t)
+func mutexTried(t *testing.T, l *sharedCluster) {
+	ctx := testContext(t)
 	got := atomic.Int32{}
-	for _, err := range all(6, func(i int) error {
-		err := concurrency.NewMutex(session1(t, l.client(t, i%3)), "tried").TryLock(ctx)
+	for _, err := range concurrently(6, func(i int) error {
+		err := concurrency.NewMutex(mustSession(t, l.client(t, i%3)), "tried").TryLock(ctx)
 		if err == nil {
 			got.Add(1)
 		}
@@ -260,15 +242,13 @@ func mutexTried(t *testing.T, l *library) {
 	}
 }
 
-func mutexReleasedOnce(t *testing.T, l *library) {
-	ctx := bounded(t)
-	m := concurrency.NewMutex(session1(t, l.client(t, 0)), "once")
+func mutexReleasedOnce(t *testing.T, l *sharedCluster) {
+	ctx := testContext(t)
+	m := concurrency.NewMutex(mustSession(t, l.client(t, 0)), "once")
 	if err := m.Unlock(ctx); !errors.Is(err, concurrency.ErrLockReleased) {
 		t.Errorf("before it is locked: %v", err)
 	}
-	if err := m.Lock(ctx); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, m.Lock(ctx))
 	if err := m.Unlock(ctx); err != nil {
 		t.Error(err)
 	}
@@ -277,55 +257,45 @@ func mutexReleasedOnce(t *testing.T, l *library) {
 	}
 }
 
-func mutexAgain(t *testing.T, l *library) {
-	ctx := bounded(t)
-	s := session1(t, l.client(t, 1))
-	if err := concurrency.NewMutex(s, "relock").Lock(ctx); err != nil {
-		t.Fatal(err)
-	}
+func mutexAgain(t *testing.T, l *sharedCluster) {
+	ctx := testContext(t)
+	s := mustSession(t, l.client(t, 1))
+	testkit.Must(t, concurrency.NewMutex(s, "relock").Lock(ctx))
 	if err := concurrency.NewMutex(s, "relock").Lock(ctx); err != nil {
 		t.Error(err)
 	}
 }
 
-func mutexSessionEnds(t *testing.T, l *library) {
-	ctx := bounded(t)
-	holder := concurrency.NewMutex(session1(t, l.client(t, 0)), "expires")
-	if err := holder.Lock(ctx); err != nil {
-		t.Fatal(err)
-	}
+func mutexSessionEnds(t *testing.T, l *sharedCluster) {
+	ctx := testContext(t)
+	holder := concurrency.NewMutex(mustSession(t, l.client(t, 0)), "expires")
+	testkit.Must(t, holder.Lock(ctx))
 	c := l.client(t, 1)
-	s := session1(t, c)
+	s := mustSession(t, c)
 	waiter := concurrency.NewMutex(s, "expires")
 	ended := make(chan error, 1)
 	go func() { ended <- waiter.Lock(ctx) }()
-	comesTrue(t, "the waiter's key", func() bool {
+	testkit.Eventually(t, "the waiter's key", func() bool {
 		r, err := c.Get(ctx, "expires/", clientv3.WithPrefix(), clientv3.WithCountOnly())
 		return err == nil && r.Count == 2
 	})
-	if err := s.Close(); err != nil {
-		t.Fatal(err)
-	}
-	if err := holder.Unlock(ctx); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, s.Close())
+	testkit.Must(t, holder.Unlock(ctx))
 	if err := <-ended; !errors.Is(err, concurrency.ErrSessionExpired) {
 		t.Errorf("the waiter ends with %v", err)
 	}
 }
 
-func mutexWaitsForHolder(t *testing.T, l *library) {
-	ctx := bounded(t)
+func mutexWaitsForHolder(t *testing.T, l *sharedCluster) {
+	ctx := testContext(t)
 	c := l.client(t, 0)
-	holding := session1(t, c)
+	holding := mustSession(t, c)
 	holder := concurrency.NewMutex(holding, "holder")
-	if err := holder.Lock(ctx); err != nil {
-		t.Fatal(err)
-	}
-	waiter := concurrency.NewMutex(session1(t, l.client(t, 2)), "holder")
+	testkit.Must(t, holder.Lock(ctx))
+	waiter := concurrency.NewMutex(mustSession(t, l.client(t, 2)), "holder")
 	got := make(chan error, 1)
 	go func() { got <- waiter.Lock(ctx) }()
-	comesTrue(t, "the waiter's key", func() bool {
+	testkit.Eventually(t, "the waiter's key", func() bool {
 		r, err := c.Get(ctx, "holder/", clientv3.WithPrefix(), clientv3.WithCountOnly())
 		return err == nil && r.Count == 2
 	})
@@ -334,43 +304,39 @@ func mutexWaitsForHolder(t *testing.T, l *library) {
 		t.Fatalf("the waiter does not wait: %v", err)
 	default:
 	}
-	if err := holding.Close(); err != nil { // the lease takes the key with it
-		t.Fatal(err)
-	}
+	testkit.Must(t, holding.Close()) // the lease takes the key with it
 	if err := <-got; err != nil {
 		t.Error(err)
 	}
 }
 
-func sessionEnds(t *testing.T, l *library) {
+func sessionEnds(t *testing.T, l *sharedCluster) {
 	c := l.client(t, 0)
-	s := session1(t, c, concurrency.WithTTL(3))                                                              // it hears of its end when it next renews
-	if _, err := c.Revoke(bounded(t), s.Lease()); err != nil && !errors.Is(err, rpctypes.ErrLeaseNotFound) { // it has ended by itself
+	s := mustSession(t, c, concurrency.WithTTL(3))                                                               // it hears of its end when it next renews
+	if _, err := c.Revoke(testContext(t), s.Lease()); err != nil && !errors.Is(err, rpctypes.ErrLeaseNotFound) { // it has ended by itself
 		t.Fatal(err)
 	}
 	select {
 	case <-s.Done():
-	case <-bounded(t).Done():
+	case <-testContext(t).Done():
 		t.Error("the session does not end")
 	}
 	// One that takes over another's lease keeps it.
-	grant, err := c.Grant(bounded(t), 60)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if s := session1(t, c, concurrency.WithLease(grant.ID)); s.Lease() != grant.ID {
+	grant, err := c.Grant(testContext(t), 60)
+	testkit.Must(t, err)
+	if s := mustSession(t, c, concurrency.WithLease(grant.ID)); s.Lease() != grant.ID {
 		t.Errorf("the session's lease is %x", s.Lease())
 	}
 }
 
-func stmConflict(t *testing.T, l *library) {
+func stmConflict(t *testing.T, l *sharedCluster) {
 	c := l.client(t, 0)
 	const keys, each = 5, 100
 	key := func(i int) string { return fmt.Sprintf("stm/%d", i) }
 	for i := range keys {
 		mustPut(t, c, key(i), strconv.Itoa(each))
 	}
-	for _, err := range all(keys*2, func(i int) error {
+	for _, err := range concurrently(keys*2, func(i int) error {
 		rng := rand.New(rand.NewPCG(1, uint64(i)))
 		from, to := key(i%keys), key(rng.IntN(keys))
 		if from == to {
@@ -392,14 +358,10 @@ func stmConflict(t *testing.T, l *library) {
 	}
 	sum := 0
 	for i := range keys {
-		r, err := c.Get(bounded(t), key(i))
-		if err != nil {
-			t.Fatal(err)
-		}
+		r, err := c.Get(testContext(t), key(i))
+		testkit.Must(t, err)
 		n, err := strconv.Atoi(string(r.Kvs[0].Value))
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		sum += n
 	}
 	if sum != keys*each {
@@ -407,17 +369,15 @@ func stmConflict(t *testing.T, l *library) {
 	}
 }
 
-func stmPutsNew(t *testing.T, l *library) {
+func stmPutsNew(t *testing.T, l *sharedCluster) {
 	c := l.client(t, 0)
-	if _, err := concurrency.NewSTM(c, func(s concurrency.STM) error { s.Put("stm-new", "bar"); return nil }); err != nil {
-		t.Fatal(err)
-	}
-	has(t, c, "stm-new", "bar")
+	testkit.Value(concurrency.NewSTM(c, func(s concurrency.STM) error { s.Put("stm-new", "bar"); return nil }))(t)
+	wantValue(t, c, "stm-new", "bar")
 }
 
-func stmAborted(t *testing.T, l *library) {
+func stmAborted(t *testing.T, l *sharedCluster) {
 	c := l.client(t, 0)
-	ctx, cancel := context.WithCancel(bounded(t))
+	ctx, cancel := context.WithCancel(testContext(t))
 	_, err := concurrency.NewSTM(c, func(s concurrency.STM) error {
 		s.Put("stm-abort", "baz")
 		cancel()
@@ -427,14 +387,14 @@ func stmAborted(t *testing.T, l *library) {
 	if err == nil {
 		t.Error("a transaction whose context has ended is committed")
 	}
-	has(t, c, "stm-abort", "")
+	wantValue(t, c, "stm-abort", "")
 }
 
-func stmSerialize(t *testing.T, l *library) {
+func stmSerialize(t *testing.T, l *sharedCluster) {
 	for _, level := range []concurrency.Isolation{concurrency.SerializableSnapshot, concurrency.Serializable} {
 		c := l.client(t, 0)
 		keys := []string{fmt.Sprintf("ser%d/a", level), fmt.Sprintf("ser%d/b", level), fmt.Sprintf("ser%d/c", level)}
-		ctx, stop := context.WithCancel(bounded(t))
+		ctx, stop := context.WithCancel(testContext(t))
 		wrote := make(chan error, 1)
 		go func() {
 			for i := 0; ; i++ {
@@ -448,7 +408,7 @@ func stmSerialize(t *testing.T, l *library) {
 				}
 			}
 		}()
-		for _, err := range all(3, func(i int) error {
+		for _, err := range concurrently(3, func(i int) error {
 			for range 5 {
 				same := true
 				_, err := concurrency.NewSTM(l.client(t, i), func(s concurrency.STM) error {
@@ -476,34 +436,32 @@ func stmSerialize(t *testing.T, l *library) {
 	}
 }
 
-func stmSeesDeletion(t *testing.T, l *library) {
+func stmSeesDeletion(t *testing.T, l *sharedCluster) {
 	c := l.client(t, 0)
 	mustPut(t, c, "stm-del", "bar")
 	// Repeatable reads are serializable: that member may not have the key yet, and
 	// then the deletion changes nothing of what was read.
-	has(t, l.client(t, 1), "stm-del", "bar")
+	wantValue(t, l.client(t, 1), "stm-del", "bar")
 	tries := 0
 	_, err := concurrency.NewSTM(l.client(t, 1), func(s concurrency.STM) error {
 		tries++
 		s.Get("stm-del")
 		if tries == 1 {
-			if _, err := c.Delete(bounded(t), "stm-del"); err != nil {
+			if _, err := c.Delete(testContext(t), "stm-del"); err != nil {
 				return err
 			}
 		}
 		s.Put("stm-del2", "baz")
 		return nil
 	}, concurrency.WithIsolation(concurrency.RepeatableReads))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	if tries < 2 {
 		t.Errorf("it was tried %d times", tries)
 	}
-	has(t, c, "stm-del2", "baz")
+	wantValue(t, c, "stm-del2", "baz")
 }
 
-func stmSnapshotPut(t *testing.T, l *library) {
+func stmSnapshotPut(t *testing.T, l *sharedCluster) {
 	c := l.client(t, 0)
 	mustPut(t, c, "stm-snap", "")
 	mustPut(t, c, "stm-snap", "")
@@ -512,7 +470,7 @@ func stmSnapshotPut(t *testing.T, l *library) {
 		tries++
 		s.Get("stm-snap")
 		if tries == 1 {
-			if _, err := c.Put(bounded(t), "stm-snap", "other"); err != nil {
+			if _, err := c.Put(testContext(t), "stm-snap", "other"); err != nil {
 				return err
 			}
 		}
@@ -522,7 +480,7 @@ func stmSnapshotPut(t *testing.T, l *library) {
 	if err != nil || tries != 2 {
 		t.Errorf("%v after %d tries", err, tries)
 	}
-	r, err := c.Get(bounded(t), "stm-snap")
+	r, err := c.Get(testContext(t), "stm-snap")
 	if err != nil || string(r.Kvs[0].Value) != "mine" || r.Kvs[0].Version != 4 {
 		t.Errorf("got %v, %v", r, err)
 	}

@@ -13,17 +13,16 @@ import (
 	"go.etcd.io/etcd/client/v3/concurrency"
 	"go.etcd.io/etcd/client/v3/leasing"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
-// lessee is a client whose reads are cached for as long as it holds leases on
+// leasingKV is a client whose reads are cached for as long as it holds leases on
 // keys.
-func lessee(t *testing.T, c *clientv3.Client, prefix string, opts ...concurrency.SessionOption) clientv3.KV {
+func leasingKV(t *testing.T, c *clientv3.Client, prefix string, opts ...concurrency.SessionOption) clientv3.KV {
 	t.Helper()
 	kv, end, err := leasing.NewKV(c, prefix, opts...)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	t.Cleanup(end)
 	return kv
 }
@@ -31,10 +30,10 @@ func lessee(t *testing.T, c *clientv3.Client, prefix string, opts ...concurrency
 func TestClientsLeaseKeys(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, target(t), oracle.Options{})
-	l := &library{&oracle.Cluster{Members: []*oracle.Member{m}}}
+	l := &sharedCluster{&oracle.Cluster{Members: []*oracle.Member{m}}}
 	for _, c := range []struct {
 		name string
-		run  func(t *testing.T, l *library, p string)
+		run  func(t *testing.T, l *sharedCluster, p string)
 	}{
 		{"what one puts another gets", leasingPutGet},
 		{"ranges are of now", leasingRanges},
@@ -57,23 +56,23 @@ func TestClientsLeaseKeys(t *testing.T) {
 	}
 }
 
-func leasingPutGet(t *testing.T, l *library, p string) {
+func leasingPutGet(t *testing.T, l *sharedCluster, p string) {
 	c := l.client(t, 0)
-	one, two := lessee(t, c, "leases/"+p), lessee(t, l.client(t, 0), "leases/"+p)
-	has(t, one, p+"k", "")
+	one, two := leasingKV(t, c, "leases/"+p), leasingKV(t, l.client(t, 0), "leases/"+p)
+	wantValue(t, one, p+"k", "")
 	mustPut(t, two, p+"k", "def")
-	r, err := one.Get(bounded(t), p+"k")
+	r, err := one.Get(testContext(t), p+"k")
 	if err != nil || string(r.Kvs[0].Value) != "def" || string(r.Kvs[0].Key) != p+"k" {
 		t.Fatalf("got %v, %v", r, err)
 	}
 }
 
-func leasingRanges(t *testing.T, l *library, p string) {
+func leasingRanges(t *testing.T, l *sharedCluster, p string) {
 	c := l.client(t, 0)
-	kv := lessee(t, c, "leases/"+p)
+	kv := leasingKV(t, c, "leases/"+p)
 	for i := range 5 {
 		mustPut(t, c, fmt.Sprintf("%s%d", p, i), "x")
-		has(t, kv, fmt.Sprintf("%s%d", p, i), "x")
+		wantValue(t, kv, fmt.Sprintf("%s%d", p, i), "x")
 	}
 	for _, o := range [][]clientv3.OpOption{
 		{clientv3.WithPrefix()},
@@ -81,24 +80,24 @@ func leasingRanges(t *testing.T, l *library, p string) {
 		{clientv3.WithPrefix(), clientv3.WithCountOnly()},
 		{clientv3.WithPrefix(), clientv3.WithKeysOnly()},
 	} {
-		want, errWant := c.Get(bounded(t), p, o...)
-		got, errGot := kv.Get(bounded(t), p, o...)
+		want, errWant := c.Get(testContext(t), p, o...)
+		got, errGot := kv.Get(testContext(t), p, o...)
 		if errWant != nil || errGot != nil || fmt.Sprint(want.Kvs) != fmt.Sprint(got.Kvs) || want.Count != got.Count || want.More != got.More {
 			t.Errorf("got %v, %v\nwant %v, %v", got, errGot, want, errWant)
 		}
 	}
 }
 
-func leasingInvalidates(t *testing.T, l *library, p string) {
+func leasingInvalidates(t *testing.T, l *sharedCluster, p string) {
 	c := l.client(t, 0)
-	owner, other := lessee(t, c, "leases/"+p), lessee(t, l.client(t, 0), "leases/"+p)
-	has(t, owner, p+"new", "") // a key that is not there is leased, too
+	owner, other := leasingKV(t, c, "leases/"+p), leasingKV(t, l.client(t, 0), "leases/"+p)
+	wantValue(t, owner, p+"new", "") // a key that is not there is leased, too
 	mustPut(t, other, p+"new", "1")
-	has(t, owner, p+"new", "1")
+	wantValue(t, owner, p+"new", "1")
 	mustPut(t, other, p+"new", "2")
-	has(t, owner, p+"new", "2")
+	wantValue(t, owner, p+"new", "2")
 	// Concurrently, the owner never sees a value go back.
-	ctx := bounded(t)
+	ctx := testContext(t)
 	done := make(chan error, 1)
 	go func() {
 		for i := range 20 {
@@ -111,9 +110,7 @@ func leasingInvalidates(t *testing.T, l *library, p string) {
 	}()
 	for last := ""; last != "0019"; {
 		r, err := owner.Get(ctx, p+"count")
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		if len(r.Kvs) == 0 {
 			continue
 		}
@@ -128,9 +125,9 @@ func leasingInvalidates(t *testing.T, l *library, p string) {
 	}
 }
 
-func leasingCached(t *testing.T, l *library, p string) {
+func leasingCached(t *testing.T, l *sharedCluster, p string) {
 	c := l.client(t, 0)
-	kv := lessee(t, c, "leases/"+p)
+	kv := leasingKV(t, c, "leases/"+p)
 	mustPut(t, kv, p+"k", "abc")
 	mustPut(t, kv, p+"k", "def")
 	for _, o := range [][]clientv3.OpOption{
@@ -145,8 +142,8 @@ func leasingCached(t *testing.T, l *library, p string) {
 		{clientv3.WithMinModRev(1 << 40)},
 		{clientv3.WithMaxCreateRev(1 << 40)},
 	} {
-		want, errWant := c.Get(bounded(t), p+"k", o...)
-		got, errGot := kv.Get(bounded(t), p+"k", o...)
+		want, errWant := c.Get(testContext(t), p+"k", o...)
+		got, errGot := kv.Get(testContext(t), p+"k", o...)
 		if errWant != nil || errGot != nil || fmt.Sprint(want.Kvs) != fmt.Sprint(got.Kvs) {
 			t.Errorf("got %v, %v\nwant %v, %v", got, errGot, want, errWant)
 		}
@@ -155,71 +152,65 @@ func leasingCached(t *testing.T, l *library, p string) {
 	if put.PrevKv == nil || string(put.PrevKv.Value) != "def" {
 		t.Errorf("the value before is %v", put.PrevKv)
 	}
-	if r, err := kv.Get(bounded(t), p+"k", clientv3.WithRev(put.Header.Revision-1)); err != nil || string(r.Kvs[0].Value) != "def" {
+	if r, err := kv.Get(testContext(t), p+"k", clientv3.WithRev(put.Header.Revision-1)); err != nil || string(r.Kvs[0].Value) != "def" {
 		t.Errorf("at the revision before: %v, %v", r, err)
 	}
-	if r, err := kv.Get(bounded(t), p+"k"); err != nil || string(r.Kvs[0].Value) != "ghi" {
+	if r, err := kv.Get(testContext(t), p+"k"); err != nil || string(r.Kvs[0].Value) != "ghi" {
 		t.Errorf("now: %v, %v", r, err)
 	}
 }
 
-func leasingDisconnected(t *testing.T, l *library, p string) {
+func leasingDisconnected(t *testing.T, l *sharedCluster, p string) {
 	own := oracle.Start(t, l.cluster.Members[0].Binary, oracle.Options{}) // it is stopped for a while
-	mine := &library{&oracle.Cluster{Members: []*oracle.Member{own}}}
+	mine := &sharedCluster{&oracle.Cluster{Members: []*oracle.Member{own}}}
 	c := mine.client(t, 0)
-	kv := lessee(t, c, "leases/"+p)
+	kv := leasingKV(t, c, "leases/"+p)
 	mustPut(t, c, p+"k", "abc")
-	has(t, kv, p+"k", "abc")
-	if err := own.Pause(); err != nil {
-		t.Fatal(err)
-	}
-	has(t, kv, p+"k", "abc")
-	if err := own.Resume(); err != nil {
-		t.Fatal(err)
-	}
+	wantValue(t, kv, p+"k", "abc")
+	testkit.Must(t, own.Pause())
+	wantValue(t, kv, p+"k", "abc")
+	testkit.Must(t, own.Resume())
 	mustPut(t, kv, p+"k", "def")
-	has(t, c, p+"k", "def")
+	wantValue(t, c, p+"k", "def")
 }
 
-func leasingDeletes(t *testing.T, l *library, p string) {
+func leasingDeletes(t *testing.T, l *sharedCluster, p string) {
 	c := l.client(t, 0)
-	owner, other := lessee(t, c, "leases/"+p), lessee(t, l.client(t, 0), "leases/"+p)
+	owner, other := leasingKV(t, c, "leases/"+p), leasingKV(t, l.client(t, 0), "leases/"+p)
 	mustPut(t, c, p+"k", "abc")
-	has(t, owner, p+"k", "abc")
-	r, err := owner.Delete(bounded(t), p+"k", clientv3.WithPrevKV())
+	wantValue(t, owner, p+"k", "abc")
+	r, err := owner.Delete(testContext(t), p+"k", clientv3.WithPrevKV())
 	if err != nil || r.Deleted != 1 || string(r.PrevKvs[0].Value) != "abc" {
 		t.Errorf("the owner's: %v, %v", r, err)
 	}
-	has(t, owner, p+"k", "")
-	if r, err := owner.Delete(bounded(t), p+"k"); err != nil || r.Deleted != 0 {
+	wantValue(t, owner, p+"k", "")
+	if r, err := owner.Delete(testContext(t), p+"k"); err != nil || r.Deleted != 0 {
 		t.Errorf("the second: %v, %v", r, err)
 	}
 	mustPut(t, other, p+"k", "def") // not past the leases, which the owner holds still
-	has(t, owner, p+"k", "def")
-	if _, err := other.Delete(bounded(t), p+"k"); err != nil {
-		t.Fatal(err)
-	}
-	has(t, owner, p+"k", "")
+	wantValue(t, owner, p+"k", "def")
+	testkit.Value(other.Delete(testContext(t), p+"k"))(t)
+	wantValue(t, owner, p+"k", "")
 	for _, o := range []clientv3.OpOption{clientv3.WithPrefix(), clientv3.WithRange(p + "s9")} {
 		for i := range 5 {
 			mustPut(t, other, fmt.Sprintf("%ss%d", p, i), "x")
-			has(t, owner, fmt.Sprintf("%ss%d", p, i), "x")
+			wantValue(t, owner, fmt.Sprintf("%ss%d", p, i), "x")
 		}
-		if r, err := other.Delete(bounded(t), p+"s", o); err != nil || r.Deleted != 5 {
+		if r, err := other.Delete(testContext(t), p+"s", o); err != nil || r.Deleted != 5 {
 			t.Errorf("of a range: %v, %v", r, err)
 		}
 		for i := range 5 {
-			has(t, owner, fmt.Sprintf("%ss%d", p, i), "")
+			wantValue(t, owner, fmt.Sprintf("%ss%d", p, i), "")
 		}
 	}
 }
 
-func leasingTxns(t *testing.T, l *library, p string) {
+func leasingTxns(t *testing.T, l *sharedCluster, p string) {
 	c := l.client(t, 0)
-	kv := lessee(t, c, "leases/"+p)
-	ctx := bounded(t)
+	kv := leasingKV(t, c, "leases/"+p)
+	ctx := testContext(t)
 	mustPut(t, c, p+"k", "abc")
-	has(t, kv, p+"k", "abc")
+	wantValue(t, kv, p+"k", "abc")
 	for _, one := range []struct {
 		compare []clientv3.Cmp
 		want    bool
@@ -241,13 +232,13 @@ func leasingTxns(t *testing.T, l *library, p string) {
 	if err != nil || !r.Succeeded {
 		t.Fatal(r, err)
 	}
-	has(t, kv, p+"k", "def")
-	has(t, kv, p+"new", "1")
+	wantValue(t, kv, p+"k", "def")
+	wantValue(t, kv, p+"new", "1")
 	r, err = kv.Txn(ctx).Then(clientv3.OpDelete(p+"k"), clientv3.OpGet(p+"new")).Commit()
 	if err != nil || r.Responses[0].GetResponseDeleteRange().Deleted != 1 {
 		t.Fatal(r, err)
 	}
-	has(t, kv, p+"k", "")
+	wantValue(t, kv, p+"k", "")
 	ended, cancel := context.WithCancel(ctx)
 	cancel()
 	if _, err := kv.Txn(ended).Then(clientv3.OpPut(p+"k", "x")).Commit(); err == nil {
@@ -255,14 +246,14 @@ func leasingTxns(t *testing.T, l *library, p string) {
 	}
 }
 
-func leasingOtherTxns(t *testing.T, l *library, p string) {
+func leasingOtherTxns(t *testing.T, l *sharedCluster, p string) {
 	c := l.client(t, 0)
-	owner, other := lessee(t, c, "leases/"+p), lessee(t, l.client(t, 0), "leases/"+p)
+	owner, other := leasingKV(t, c, "leases/"+p), leasingKV(t, l.client(t, 0), "leases/"+p)
 	for i := range 5 {
 		mustPut(t, c, fmt.Sprintf("%s%d", p, i), "a")
-		has(t, owner, fmt.Sprintf("%s%d", p, i), "a")
+		wantValue(t, owner, fmt.Sprintf("%s%d", p, i), "a")
 	}
-	r, err := other.Txn(bounded(t)).
+	r, err := other.Txn(testContext(t)).
 		If(clientv3.Compare(clientv3.Value(p+"0"), "=", "a")).
 		Then(clientv3.OpPut(p+"0", "b"), clientv3.OpTxn(nil, []clientv3.Op{clientv3.OpPut(p+"1", "b")}, nil), clientv3.OpDelete(p+"2", clientv3.WithRange(p+"4"))).
 		Commit()
@@ -270,22 +261,22 @@ func leasingOtherTxns(t *testing.T, l *library, p string) {
 		t.Fatal(r, err)
 	}
 	for i, want := range []string{"b", "b", "", "", "a"} {
-		has(t, owner, fmt.Sprintf("%s%d", p, i), want)
+		wantValue(t, owner, fmt.Sprintf("%s%d", p, i), want)
 	}
 }
 
 // leasingRandom has an owner and another client run random transactions, and
 // looks whether the owner sees what is there.
-func leasingRandom(t *testing.T, l *library, p string) {
+func leasingRandom(t *testing.T, l *sharedCluster, p string) {
 	c := l.client(t, 0)
-	owner, other := lessee(t, c, "leases/"+p), lessee(t, l.client(t, 0), "leases/"+p)
+	owner, other := leasingKV(t, c, "leases/"+p), leasingKV(t, l.client(t, 0), "leases/"+p)
 	const keys = 6
 	key := func(i int) string { return fmt.Sprintf("%s%d", p, i) }
 	for i := range keys {
 		mustPut(t, c, key(i), "0")
 	}
-	ctx := bounded(t)
-	for _, err := range all(4, func(who int) error {
+	ctx := testContext(t)
+	for _, err := range concurrently(4, func(who int) error {
 		rng := rand.New(rand.NewPCG(7, uint64(who)))
 		kv := owner
 		if who%2 == 1 {
@@ -316,9 +307,7 @@ func leasingRandom(t *testing.T, l *library, p string) {
 	}
 	for i := range keys {
 		want, err := c.Get(ctx, key(i))
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		for _, kv := range []clientv3.KV{owner, other} {
 			if got, err := kv.Get(ctx, key(i)); err != nil || fmt.Sprint(got.Kvs) != fmt.Sprint(want.Kvs) {
 				t.Errorf("%s: got %v, %v; want %v", key(i), got, err, want.Kvs)
@@ -327,10 +316,10 @@ func leasingRandom(t *testing.T, l *library, p string) {
 	}
 }
 
-func leasingErrors(t *testing.T, l *library, p string) {
-	kv := lessee(t, l.client(t, 0), "leases/"+p)
-	has(t, kv, p+"k", "")
-	ended, cancel := context.WithCancel(bounded(t))
+func leasingErrors(t *testing.T, l *sharedCluster, p string) {
+	kv := leasingKV(t, l.client(t, 0), "leases/"+p)
+	wantValue(t, kv, p+"k", "")
+	ended, cancel := context.WithCancel(testContext(t))
 	cancel()
 	if _, err := kv.Put(ended, p+"k", "v"); !errors.Is(err, context.Canceled) {
 		t.Errorf("put: %v", err)
@@ -343,13 +332,13 @@ func leasingErrors(t *testing.T, l *library, p string) {
 	}
 }
 
-func leasingAtOnce(t *testing.T, l *library, p string) {
-	ctx := bounded(t)
+func leasingAtOnce(t *testing.T, l *sharedCluster, p string) {
+	ctx := testContext(t)
 	kvs := make([]clientv3.KV, 4)
 	for i := range kvs {
-		kvs[i] = lessee(t, l.client(t, 0), "leases/"+p)
+		kvs[i] = leasingKV(t, l.client(t, 0), "leases/"+p)
 	}
-	for _, err := range all(len(kvs), func(i int) error {
+	for _, err := range concurrently(len(kvs), func(i int) error {
 		for range 10 {
 			if _, err := kvs[i].Put(ctx, p+"k", "abc"); err != nil {
 				return err
@@ -367,12 +356,12 @@ func leasingAtOnce(t *testing.T, l *library, p string) {
 			t.Error(err)
 		}
 	}
-	has(t, kvs[0], p+"k", "")
+	wantValue(t, kvs[0], p+"k", "")
 }
 
-func leasingDo(t *testing.T, l *library, p string) {
-	ctx := bounded(t)
-	kv := lessee(t, l.client(t, 0), "leases/"+p)
+func leasingDo(t *testing.T, l *sharedCluster, p string) {
+	ctx := testContext(t)
+	kv := leasingKV(t, l.client(t, 0), "leases/"+p)
 	r, err := kv.Do(ctx, clientv3.OpTxn(
 		[]clientv3.Cmp{clientv3.Compare(clientv3.Version(p+"k"), "=", 0)},
 		[]clientv3.Op{clientv3.OpPut(p+"k", "1"), clientv3.OpGet(p + "k")}, nil))
@@ -388,20 +377,18 @@ func leasingDo(t *testing.T, l *library, p string) {
 	if r, err := kv.Do(ctx, clientv3.OpPut(p+"k", "2")); err != nil || r.Put() == nil {
 		t.Error(r, err)
 	}
-	has(t, kv, p+"k", "2")
+	wantValue(t, kv, p+"k", "2")
 }
 
-func leasingSessionEnds(t *testing.T, l *library, p string) {
-	ctx := bounded(t)
+func leasingSessionEnds(t *testing.T, l *sharedCluster, p string) {
+	ctx := testContext(t)
 	c := l.client(t, 0)
-	owner := lessee(t, c, "leases/"+p, concurrency.WithTTL(3))
-	other := lessee(t, l.client(t, 0), "leases/"+p)
-	comesTrue(t, "the end of a session that owns", func() bool { // on a busy machine it may end by itself
-		has(t, owner, p+"k", "")
+	owner := leasingKV(t, c, "leases/"+p, concurrency.WithTTL(3))
+	other := leasingKV(t, l.client(t, 0), "leases/"+p)
+	testkit.Eventually(t, "the end of a session that owns", func() bool { // on a busy machine it may end by itself
+		wantValue(t, owner, p+"k", "")
 		leased, err := c.Get(ctx, "leases/"+p, clientv3.WithPrefix())
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		if len(leased.Kvs) != 1 {
 			return false
 		}
@@ -412,7 +399,7 @@ func leasingSessionEnds(t *testing.T, l *library, p string) {
 		return err == nil
 	})
 	mustPut(t, other, p+"k", "1") // nobody has the key any more
-	comesTrue(t, "the owner's new session", func() bool {
+	testkit.Eventually(t, "the owner's new session", func() bool {
 		r, err := owner.Get(ctx, p+"k")
 		return err == nil && len(r.Kvs) == 1 && string(r.Kvs[0].Value) == "1"
 	})

@@ -13,19 +13,20 @@ import (
 	"go.etcd.io/etcd/client/v3/namespace"
 	"go.etcd.io/etcd/client/v3/ordering"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
-func TestNamespacesPutAPrefixBefore(t *testing.T) {
+func TestNamespacesPrefixEveryKey(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, target(t), oracle.Options{})
-	l := &library{&oracle.Cluster{Members: []*oracle.Member{m}}}
+	l := &sharedCluster{&oracle.Cluster{Members: []*oracle.Member{m}}}
 	c := l.client(t, 0)
-	ctx := bounded(t)
+	ctx := testContext(t)
 	kv := namespace.NewKV(c.KV, "foo/")
 	mustPut(t, kv, "abc", "bar")
-	has(t, kv, "abc", "bar")
-	has(t, c, "foo/abc", "bar")
+	wantValue(t, kv, "abc", "bar")
+	wantValue(t, c, "foo/abc", "bar")
 	r, err := kv.Get(ctx, "abc")
 	if err != nil || string(r.Kvs[0].Key) != "abc" {
 		t.Errorf("got %v, %v", r, err)
@@ -42,7 +43,7 @@ func TestNamespacesPutAPrefixBefore(t *testing.T) {
 	if err != nil || !txn.Succeeded || string(txn.Responses[1].GetResponseTxn().Responses[0].GetResponseRange().Kvs[0].Key) != "abc" {
 		t.Errorf("got %v, %v", txn, err)
 	}
-	has(t, c, "foo/def", "1")
+	wantValue(t, c, "foo/def", "1")
 
 	w := namespace.NewWatcher(c.Watcher, "foo/")
 	events := w.Watch(ctx, "abc", clientv3.WithRev(1))
@@ -66,29 +67,25 @@ func TestNamespacesPutAPrefixBefore(t *testing.T) {
 
 	leases := namespace.NewLease(c.Lease, "foo/")
 	grant, err := leases.Grant(ctx, 60)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	mustPut(t, kv, "leased", "x", clientv3.WithLease(grant.ID))
 	mustPut(t, c, "outside", "x", clientv3.WithLease(grant.ID))
 	ttl, err := leases.TimeToLive(ctx, grant.ID, clientv3.WithAttachedKeys())
 	if err != nil || len(ttl.Keys) != 1 || string(ttl.Keys[0]) != "leased" {
 		t.Errorf("the lease's keys are %q, %v", ttl.Keys, err)
 	}
-	if _, err := kv.Delete(ctx, "", clientv3.WithPrefix()); err != nil {
-		t.Fatal(err)
-	}
-	has(t, c, "foo/abc", "")
-	has(t, c, "outside", "x")
+	testkit.Value(kv.Delete(ctx, "", clientv3.WithPrefix()))(t)
+	wantValue(t, c, "foo/abc", "")
+	wantValue(t, c, "outside", "x")
 }
 
 // TestAMirrorFollows copies a keyspace and keeps up with it.
 func TestAMirrorFollows(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, target(t), oracle.Options{})
-	l := &library{&oracle.Cluster{Members: []*oracle.Member{m}}}
+	l := &sharedCluster{&oracle.Cluster{Members: []*oracle.Member{m}}}
 	c := l.client(t, 0)
-	ctx, cancel := context.WithCancel(bounded(t))
+	ctx, cancel := context.WithCancel(testContext(t))
 	defer cancel()
 	const keys = 2500 // more than one page of the syncer
 	for i := 0; i < keys; i += 100 {
@@ -96,9 +93,7 @@ func TestAMirrorFollows(t *testing.T) {
 		for j := range 100 {
 			ops = append(ops, clientv3.OpPut(fmt.Sprintf("m/%05d", i+j), fmt.Sprint(i+j)))
 		}
-		if _, err := c.Txn(ctx).Then(ops...).Commit(); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Value(c.Txn(ctx).Then(ops...).Commit())(t)
 	}
 	mustPut(t, c, "n", "not mirrored")
 	s := mirror.NewSyncer(c, "m/", 0)
@@ -118,9 +113,7 @@ func TestAMirrorFollows(t *testing.T) {
 	updates := s.SyncUpdates(ctx)
 	mustPut(t, c, "n", "neither")
 	mustPut(t, c, "m/new", "1")
-	if _, err := c.Delete(ctx, "m/00000"); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Value(c.Delete(ctx, "m/00000"))(t)
 	var heard []string
 	for len(heard) < 2 {
 		r, ok := <-updates
@@ -144,9 +137,9 @@ func TestAMirrorFollows(t *testing.T) {
 func TestAMirrorOfEverythingBeginsAtARevision(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, target(t), oracle.Options{})
-	l := &library{&oracle.Cluster{Members: []*oracle.Member{m}}}
+	l := &sharedCluster{&oracle.Cluster{Members: []*oracle.Member{m}}}
 	c := l.client(t, 0)
-	ctx, cancel := context.WithCancel(bounded(t))
+	ctx, cancel := context.WithCancel(testContext(t))
 	defer cancel()
 	mustPut(t, c, "a", "1")
 	at := mustPut(t, c, "b", "2").Header.Revision
@@ -175,8 +168,8 @@ func TestAMirrorOfEverythingBeginsAtARevision(t *testing.T) {
 // it: answers that are older than what the client has seen are found out.
 func TestAnOlderAnswerIsDetected(t *testing.T) {
 	t.Parallel()
-	l := newLibrary(t)
-	ctx := bounded(t)
+	l := newSharedCluster(t)
+	ctx := testContext(t)
 	behind := l.cluster.Members[2]
 	if l.cluster.Leader() == behind {
 		behind = l.cluster.Members[1]
@@ -189,7 +182,7 @@ func TestAnOlderAnswerIsDetected(t *testing.T) {
 	}
 	c := l.connect(t, ahead...)
 	mustPut(t, c, "foo", "bar")
-	comesTrue(t, "the put at the member that falls behind", func() bool {
+	testkit.Eventually(t, "the put at the member that falls behind", func() bool {
 		r, err := l.connect(t, behind.ClientURL).Get(ctx, "foo", clientv3.WithSerializable())
 		return err == nil && len(r.Kvs) == 1
 	})
@@ -198,12 +191,8 @@ func TestAnOlderAnswerIsDetected(t *testing.T) {
 
 	violated := errors.New("detected an ordering violation")
 	kv := ordering.NewKV(c.KV, func(clientv3.Op, clientv3.OpResponse, int64) error { return violated })
-	if _, err := kv.Get(ctx, "foo"); err != nil {
-		t.Fatal(err)
-	}
-	if _, err := kv.Txn(ctx).If(clientv3.Compare(clientv3.Value("foo"), ">", "b")).Then(clientv3.OpGet("foo")).Commit(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Value(kv.Get(ctx, "foo"))(t)
+	testkit.Value(kv.Txn(ctx).If(clientv3.Compare(clientv3.Value("foo"), ">", "b")).Then(clientv3.OpGet("foo")).Commit())(t)
 	// The others are gone when the one that is behind comes back, so it stays
 	// behind.
 	for _, m := range l.cluster.Members {
@@ -213,7 +202,7 @@ func TestAnOlderAnswerIsDetected(t *testing.T) {
 	}
 	behind.Relaunch()
 	c.SetEndpoints(behind.ClientURL)
-	comesTrue(t, "an answer of the member that is behind", func() bool {
+	testkit.Eventually(t, "an answer of the member that is behind", func() bool {
 		_, err := kv.Get(ctx, "foo", clientv3.WithSerializable())
 		if err == nil {
 			t.Fatal("an older answer is taken")

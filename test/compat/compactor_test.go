@@ -13,19 +13,19 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/server/v3/etcdserver/api/v3compactor"
+
+	"kvd/internal/testkit"
 )
 
 // compactions is what kvd's compactor is held to in its own tests: when one of
 // etcd's compacts, and to which revision. Its headings say what is played.
 const compactions = "../../internal/replica/testdata/compactions.txt"
 
-// TestCompactionModesAreEtcds plays all that the file plays with etcd's own
+// TestCompactionModesMatchEtcd plays all that the file plays with etcd's own
 // compactor, by a clock of its own.
-func TestCompactionModesAreEtcds(t *testing.T) {
+func TestCompactionModesMatchEtcd(t *testing.T) {
 	kept, err := os.ReadFile(compactions)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	var played bytes.Buffer
 	cases := 0
 	for line := range strings.Lines(string(kept)) {
@@ -44,16 +44,12 @@ func TestCompactionModesAreEtcds(t *testing.T) {
 			retention := time.Duration(0)
 			if words[0] == v3compactor.ModeRevision {
 				_, err := fmt.Sscan(words[1], &retention)
-				if err != nil {
-					t.Fatal(err)
-				}
+				testkit.Must(t, err)
 			} else {
 				retention = span(t, words[1])
 			}
 			c, err := v3compactor.New(nil, words[0], retention, e, e)
-			if err != nil {
-				t.Fatal(err)
-			}
+			testkit.Must(t, err)
 			c.Run()
 			time.Sleep(span(t, words[3]) + time.Millisecond)
 			c.Stop()
@@ -70,9 +66,7 @@ func TestCompactionModesAreEtcds(t *testing.T) {
 func span(t *testing.T, text string) time.Duration {
 	t.Helper()
 	d, err := time.ParseDuration(text)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	return d
 }
 

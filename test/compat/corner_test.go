@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -83,9 +84,7 @@ func TestServerChoosesALeaseIDThatIsFree(t *testing.T) {
 	leases, seen := pb.NewLeaseClient(m.Dial()), map[int64]bool{}
 	for range 50 {
 		resp, err := leases.LeaseGrant(context.Background(), &pb.LeaseGrantRequest{TTL: 100})
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		if resp.ID <= 0 || seen[resp.ID] || resp.TTL != 100 {
 			t.Fatalf("granted id %d, %d s", resp.ID, resp.TTL)
 		}
@@ -155,9 +154,7 @@ func TestWatchOutlivesTheEndOfRequests(t *testing.T) {
 	s := sessionOf(t)
 	s.play(watchCreate(0, &pb.WatchCreateRequest{Key: []byte("a")}))
 	for _, one := range s.sides() {
-		if err := one.streams[0].stream.CloseSend(); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, one.streams[0].stream.CloseSend())
 	}
 	s.play(put("a", "1"), put("a", "2"))
 	if d := s.settleWatchers(); d != nil {
@@ -171,26 +168,18 @@ func TestSlowWatcherLosesNothing(t *testing.T) {
 	m := oracle.Start(t, target(t), oracle.Options{})
 	ctx := t.Context() // 3,000 puts, one after the other, may take many minutes
 	stream, err := pb.NewWatchClient(m.Dial()).Watch(ctx)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	for range 3 {
 		err := stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{
 			CreateRequest: &pb.WatchCreateRequest{Key: []byte("s"), RangeEnd: []byte("t"), PrevKv: true},
 		}})
-		if err != nil {
-			t.Fatal(err)
-		}
-		if _, err := stream.Recv(); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
+		testkit.Value(stream.Recv())(t)
 	}
 	const n = 3000
 	keys, value := pb.NewKVClient(m.Dial()), bytes.Repeat([]byte{'v'}, 4<<10)
 	for i := range n { // 36 MB of events, nobody reading
-		if _, err := keys.Put(ctx, &pb.PutRequest{Key: fmt.Appendf(nil, "s/%d", i%7), Value: value}); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Value(keys.Put(ctx, &pb.PutRequest{Key: fmt.Appendf(nil, "s/%d", i%7), Value: value}))(t)
 	}
 	next := map[int64]int64{0: 2, 1: 2, 2: 2}
 	for left := 3 * n; left > 0; {
@@ -268,19 +257,11 @@ func TestPeriodicCompactionHappens(t *testing.T) {
 	judge, judged := pair(t, "--auto-compaction-mode=periodic", "--auto-compaction-retention=2s")
 	for _, m := range []*oracle.Member{judge, judged} {
 		keys := pb.NewKVClient(m.Dial())
-		for end := time.Now().Add(oracle.SettleWithin); ; time.Sleep(100 * time.Millisecond) {
-			if _, err := keys.Put(context.Background(), &pb.PutRequest{Key: []byte("a")}); err != nil {
-				t.Fatal(err)
-			}
-			_, err := keys.Range(context.Background(), &pb.RangeRequest{Key: []byte("a"), Revision: 2})
-			if status.Code(err) == codes.OutOfRange {
-				break
-			}
-			if time.Now().After(end) {
-				t.Errorf("%s: revision 2 is not compacted", m.Binary.Name)
-				break
-			}
-		}
+		testkit.Eventually(t, m.Binary.Name+" compacts revision 2", func() bool {
+			testkit.Value(keys.Put(t.Context(), &pb.PutRequest{Key: []byte("a")}))(t)
+			_, err := keys.Range(t.Context(), &pb.RangeRequest{Key: []byte("a"), Revision: 2})
+			return status.Code(err) == codes.OutOfRange
+		})
 	}
 }
 
@@ -290,9 +271,7 @@ func TestPutThatKeepsWhatTheTxnDeleted(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, target(t), oracle.Options{})
 	keys := pb.NewKVClient(m.Dial())
-	if _, err := keys.Put(context.Background(), &pb.PutRequest{Key: []byte("k"), Value: []byte("v")}); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Value(keys.Put(context.Background(), &pb.PutRequest{Key: []byte("k"), Value: []byte("v")}))(t)
 	_, err := keys.Txn(context.Background(), &pb.TxnRequest{Success: []*pb.RequestOp{
 		{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: []byte("a"), RangeEnd: []byte{0}}}},
 		{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte("k"), IgnoreValue: true}}},
@@ -301,9 +280,7 @@ func TestPutThatKeepsWhatTheTxnDeleted(t *testing.T) {
 		t.Errorf("refused: %v", err)
 	}
 	r, err := keys.Range(context.Background(), &pb.RangeRequest{Key: []byte("k")})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	if len(r.Kvs) != 1 || len(r.Kvs[0].Value) != 0 || r.Kvs[0].Version != 1 {
 		t.Errorf("the key is %v, not a new one without a value: there was none to keep", r.Kvs)
 	}
@@ -321,13 +298,9 @@ func TestCompactionKeepsWhatItsRevisionPutAgain(t *testing.T) {
 			{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte("k"), Value: []byte("2")}}},
 		}},
 	} {
-		if _, err := keys.Txn(context.Background(), o); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Value(keys.Txn(context.Background(), o))(t)
 	}
-	if _, err := keys.Compact(context.Background(), &pb.CompactionRequest{Revision: 3, Physical: true}); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Value(keys.Compact(context.Background(), &pb.CompactionRequest{Revision: 3, Physical: true}))(t)
 	for range 2 {
 		r, err := keys.Range(context.Background(), &pb.RangeRequest{Key: []byte("k")})
 		if err != nil || len(r.Kvs) != 1 || string(r.Kvs[0].Value) != "2" {
@@ -353,9 +326,7 @@ func TestAlarmWithAnUnknownAction(t *testing.T) {
 // survives checks that a server still serves, and does so after a restart.
 func survives(t *testing.T, m *oracle.Member) {
 	t.Helper()
-	if _, err := pb.NewKVClient(m.Dial()).Put(context.Background(), &pb.PutRequest{Key: []byte("after")}); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Value(pb.NewKVClient(m.Dial()).Put(context.Background(), &pb.PutRequest{Key: []byte("after")}))(t)
 	before := stateOf(t, m)
 	m.Kill()
 	compareStates(t, before, stateOf(t, oracle.Start(t, m.Binary, m.Options)))

@@ -10,20 +10,20 @@ import (
 	"strings"
 	"testing"
 
-	"kvd/internal/testseed"
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
-// harm is what happens to a file.
-type harm struct {
+// corruption is what happens to a file.
+type corruption struct {
 	name string
 	do   func(rng *rand.Rand, content []byte, used int) []byte // used: without the zeros at the end
 }
 
 var (
-	emptied = harm{"emptied", func(*rand.Rand, []byte, int) []byte { return nil }}
-	cut     = harm{"cut", func(rng *rand.Rand, b []byte, used int) []byte { return b[:rng.IntN(used)] }}
-	flipped = harm{"flipped", func(rng *rand.Rand, b []byte, used int) []byte {
+	emptied = corruption{"emptied", func(*rand.Rand, []byte, int) []byte { return nil }}
+	cut     = corruption{"cut", func(rng *rand.Rand, b []byte, used int) []byte { return b[:rng.IntN(used)] }}
+	flipped = corruption{"flipped", func(rng *rand.Rand, b []byte, used int) []byte {
 		b = slices.Clone(b)
 		b[rng.IntN(used)] ^= 1 << rng.IntN(8)
 		return b
@@ -34,15 +34,15 @@ var (
 // them ends with an answer, or with status 1 and what is wrong with which file.
 func TestDamagedFilesOfEtcdAreDiagnosed(t *testing.T) {
 	t.Parallel()
-	seed := testseed.New(t, testseed.Variable)
+	seed := testkit.Seed(t)
 	rng := rand.New(rand.NewPCG(seed, 0))
 	whole := t.TempDir()
 	unpackDataDir(t, whole)
 	snapshot := kubernetesSnapshot(t)
 	others := oracle.Start(t, target(t), oracle.Options{})
 	for _, one := range []struct {
-		file string // of the data directory; empty: the snapshot
-		harm harm
+		file       string // of the data directory; empty: the snapshot
+		corruption corruption
 		// A database has no checksums: that of etcd cannot tell of every bit.
 		certain bool
 	}{
@@ -62,38 +62,32 @@ func TestDamagedFilesOfEtcdAreDiagnosed(t *testing.T) {
 	} {
 		if one.file == "" {
 			path := filepath.Join(t.TempDir(), "snapshot.db")
-			damage(t, rng, snapshot, path, one.harm)
-			examineSnapshot(t, path, one.harm.name)
+			damage(t, rng, snapshot, path, one.corruption)
+			examineSnapshot(t, path, one.corruption.name)
 			continue
 		}
 		dir := filepath.Join(t.TempDir(), "data")
-		path := copyDamaged(t, rng, whole, dir, one.file, one.harm)
-		examineMember(t, dir, path, one.harm.name, one.certain)
-		examine(t, filepath.Base(path)+" "+one.harm.name, "kvd member rejoin: ", "member", "rejoin", "--dry-run", "--data-dir", dir,
+		path := copyDamaged(t, rng, whole, dir, one.file, one.corruption)
+		examineMember(t, dir, path, one.corruption.name, one.certain)
+		examine(t, filepath.Base(path)+" "+one.corruption.name, "kvd member rejoin: ", "member", "rejoin", "--dry-run", "--data-dir", dir,
 			"--endpoints", others.ClientURL, "--name", "m", "--initial-advertise-peer-urls", "http://127.0.0.1:2")
 	}
 }
 
 // damage writes a file's content to path, with harm done to it.
-func damage(t *testing.T, rng *rand.Rand, file, path string, h harm) {
+func damage(t *testing.T, rng *rand.Rand, file, path string, h corruption) {
 	t.Helper()
 	content, err := os.ReadFile(file)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	content = h.do(rng, content, len(bytes.TrimRight(content, "\x00")))
 	used := bytes.TrimRight(content, "\x00")
-	if err := os.WriteFile(path, used, 0o600); err != nil {
-		t.Fatal(err)
-	}
-	if err := os.Truncate(path, int64(len(content))); err != nil { // zeros take no space
-		t.Fatal(err)
-	}
+	testkit.Must(t, os.WriteFile(path, used, 0o600))
+	testkit.Must(t, os.Truncate(path, int64(len(content)))) // zeros take no space
 }
 
 // copyDamaged makes a data directory of another one, in which one file is
 // damaged, and returns the path of that.
-func copyDamaged(t *testing.T, rng *rand.Rand, from, to, pattern string, h harm) (damaged string) {
+func copyDamaged(t *testing.T, rng *rand.Rand, from, to, pattern string, h corruption) (damaged string) {
 	t.Helper()
 	err := filepath.WalkDir(from, func(path string, d os.DirEntry, err error) error {
 		if err != nil || d.IsDir() {
@@ -121,9 +115,9 @@ func copyDamaged(t *testing.T, rng *rand.Rand, from, to, pattern string, h harm)
 }
 
 // examine runs a verb and judges how it speaks of damage in or below about.
-func examine(t *testing.T, what, about string, args ...string) spoken {
+func examine(t *testing.T, what, about string, args ...string) toolResult {
 	t.Helper()
-	said := ask(t, oracle.Kvd(t), args...)
+	said := runTool(t, oracle.Kvd(t), args...)
 	all := said.out + said.errs
 	switch {
 	case said.status != 0 && said.status != 1, strings.Contains(said.errs, "panic"), strings.Contains(said.errs, "goroutine "):
@@ -134,23 +128,23 @@ func examine(t *testing.T, what, about string, args ...string) spoken {
 	return said
 }
 
-func examineSnapshot(t *testing.T, path, harm string) {
+func examineSnapshot(t *testing.T, path, corruption string) {
 	t.Helper()
 	restored := filepath.Join(t.TempDir(), "restored")
 	for _, args := range [][]string{{"check", path}, {"snapshot", "status", path}, {"snapshot", "restore", path, "--data-dir", restored}} {
-		if said := examine(t, "snapshot "+harm, path, args...); said.status != 1 {
-			t.Errorf("snapshot %s: %q is content:\n%s", harm, args, said.out+said.errs)
+		if said := examine(t, "snapshot "+corruption, path, args...); said.status != 1 {
+			t.Errorf("snapshot %s: %q is content:\n%s", corruption, args, said.out+said.errs)
 		}
 	}
-	examine(t, "snapshot "+harm, path, "hashkv", path)
+	examine(t, "snapshot "+corruption, path, "hashkv", path)
 	if _, err := os.Stat(restored); err == nil {
-		t.Errorf("snapshot %s: something was restored", harm)
+		t.Errorf("snapshot %s: something was restored", corruption)
 	}
 }
 
-func examineMember(t *testing.T, dir, path, harm string, certain bool) {
+func examineMember(t *testing.T, dir, path, corruption string, certain bool) {
 	t.Helper()
-	what := fmt.Sprintf("%s %s", filepath.Base(path), harm)
+	what := fmt.Sprintf("%s %s", filepath.Base(path), corruption)
 	where, inLog := path, strings.HasSuffix(path, ".wal")
 	if inLog { // where entries are missing, the log is named
 		where = filepath.Dir(path)
@@ -175,13 +169,11 @@ func examineMember(t *testing.T, dir, path, harm string, certain bool) {
 		}
 	}
 	dump := examine(t, what, filepath.Base(path), "wal", "dump", "--data-dir", dir, "--all")
-	if !inLog && dump.status != 0 || inLog && harm == emptied.name && dump.status != 1 {
+	if !inLog && dump.status != 0 || inLog && corruption == emptied.name && dump.status != 1 {
 		t.Errorf("%s: wal dump: status %d\n%s", what, dump.status, dump.errs)
 	}
 	before, err := os.ReadFile(db)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	if said := examine(t, what, dir, "defrag", "--data-dir", dir); said.status != 0 {
 		if after, err := os.ReadFile(db); err != nil || !bytes.Equal(before, after) {
 			t.Errorf("%s: a defragmentation that failed has changed the database (%v)", what, err)

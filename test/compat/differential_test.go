@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"kvd/internal/testseed"
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -28,25 +28,23 @@ var variants = []struct {
 	{"often a snapshot", []string{"--snapshot-count=50", "--snapshot-catchup-entries=20"}, limits{txnOps: 128, requestBytes: 1_572_864}},
 }
 
-// TestEveryAnswerIsEtcds sends generated sequences to etcd and to kvd in
+// TestEveryAnswerMatchesEtcd sends generated sequences to etcd and to kvd in
 // lockstep and compares every answer. KVD_COMPAT_SEED replays the sequence of
 // that seed alone, KVD_COMPAT_OPS sets how many operations are sent in all,
 // KVD_COMPAT_TARGET names the program to judge, KVD_COMPAT_DIFFERENCES how many
 // differences end a sequence, KVD_COMPAT_SCRIPT how many operations before a
 // difference are shown, and with KVD_COMPAT_SHRINK=1 fewer operations are
 // looked for that make the first difference.
-func TestEveryAnswerIsEtcds(t *testing.T) {
+func TestEveryAnswerMatchesEtcd(t *testing.T) {
 	judge, judged := oracle.Etcd(t), target(t)
 	if text := os.Getenv("KVD_COMPAT_SEED"); text != "" {
 		seed, err := strconv.ParseUint(text, 10, 64)
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		runSequence(t, judge, judged, seed, min(number(t, "KVD_COMPAT_OPS", opsOfASequence), opsOfASequence))
 		return
 	}
 	total := number(t, "KVD_COMPAT_OPS", opsInAll)
-	first := testseed.First()
+	first := testkit.FirstSeed()
 	for i := 0; total > 0; i++ {
 		seed, n := first+uint64(i), min(total, opsOfASequence)
 		total -= n

@@ -10,10 +10,10 @@ import (
 	"strings"
 	"syscall"
 	"testing"
-	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -37,9 +37,7 @@ func newRegistry(t *testing.T, bin oracle.Binary, size string) *registry {
 
 func (r *registry) put(t *testing.T, key, value string) {
 	t.Helper()
-	if _, err := r.kv.Put(t.Context(), &pb.PutRequest{Key: []byte(key), Value: []byte(value)}); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Value(r.kv.Put(t.Context(), &pb.PutRequest{Key: []byte(key), Value: []byte(value)}))(t)
 }
 
 // rows are what members have registered, in key order.
@@ -47,9 +45,7 @@ func (r *registry) rows(t *testing.T) []string {
 	t.Helper()
 	const from, to = "/_etcd/registry/T/members/", "/_etcd/registry/T/members0"
 	answer, err := r.kv.Range(t.Context(), &pb.RangeRequest{Key: []byte(from), RangeEnd: []byte(to)})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	var rows []string
 	for _, kv := range answer.Kvs {
 		rows = append(rows, fmt.Sprintf("%s %s", kv.Key, kv.Value))
@@ -61,9 +57,7 @@ func (r *registry) rows(t *testing.T) []string {
 func (r *registry) registered(t *testing.T, n int) []string {
 	t.Helper()
 	var rows []string
-	eventually(t, func() bool { rows = r.rows(t); return len(rows) == n }, func() string {
-		return fmt.Sprintf("%d members registered: %q", n, rows)
-	})
+	testkit.Eventually(t, fmt.Sprint(n, " members register"), func() bool { rows = r.rows(t); return len(rows) == n })
 	return rows
 }
 
@@ -76,30 +70,10 @@ func (r *registry) clear(t *testing.T) {
 	}
 }
 
-// eventually looks until something is so.
-func eventually(t *testing.T, is func() bool, what func() string) {
-	t.Helper()
-	look := time.NewTicker(20 * time.Millisecond)
-	defer look.Stop()
-	for limit := time.After(oracle.ReadyWithin); !is(); {
-		select {
-		case <-look.C:
-		case <-limit:
-			t.Fatalf("it never came to be: %s", what())
-		}
-	}
-}
-
-// logs waits until a server has written something.
-func logs(t *testing.T, m *oracle.Member, text string) {
-	t.Helper()
-	eventually(t, func() bool { return strings.Contains(m.Log(), text) }, func() string { return m.Name + " writes " + text })
-}
-
 // discovering are the options of a member that finds the others there.
 func discovering(t *testing.T, r *registry, name string, more ...string) oracle.Options {
 	return oracle.Options{
-		Name: name, PeerURL: "http://" + oracle.FreeAddress(t),
+		Name: name, PeerURL: "http://" + testkit.FreeAddress(t),
 		Args: append([]string{"--initial-cluster=", "--discovery-token=T", "--discovery-endpoints=" + r.ClientURL}, more...),
 	}
 }
@@ -118,10 +92,8 @@ func TestMembersRegisterAsEtcdsDo(t *testing.T) {
 			for i, bin := range []oracle.Binary{oracle.Etcd(t), target(t)} {
 				m := oracle.Launch(t, bin, o)
 				rows[i] = r.registered(t, 1)[0]
-				logs(t, m, "waiting for peers from discovery service")
-				if err := m.Signal(syscall.SIGTERM); err != nil {
-					t.Fatal(err)
-				}
+				m.WaitLog("waiting for peers from discovery service")
+				testkit.Must(t, m.Signal(syscall.SIGTERM))
 				if _, err := m.Wait(oracle.ReadyWithin); err != nil {
 					t.Errorf("%s waits and cannot be stopped: %v", bin.Name, err)
 				}
@@ -142,7 +114,7 @@ func TestMembersOfBothKindsDiscoverEachOther(t *testing.T) {
 	r.registered(t, 1)
 	theirs := oracle.Launch(t, oracle.Etcd(t), discovering(t, r, "m2"))
 	for _, m := range []*oracle.Member{ours, theirs} {
-		logs(t, m, "starting local member")
+		m.WaitLog("starting local member")
 	}
 	ids := []string{memberID(ours.PeerURL, "T"), memberID(theirs.PeerURL, "T")}
 	rows := r.rows(t)
@@ -159,12 +131,8 @@ func TestMembersOfBothKindsDiscoverEachOther(t *testing.T) {
 		t.Errorf("kvd is in cluster %q, etcd in %q", cluster, clusterOf(theirs))
 	}
 	for _, m := range []*oracle.Member{ours, theirs} {
-		if err := m.Ready(oracle.ReadyWithin); err != nil {
-			t.Fatal(err)
-		}
-		eventually(t, func() bool { return slices.Equal(namesOf(t, m), []string{"m1", "m2"}) }, func() string {
-			return fmt.Sprintf("%s knows both: %q", m.Name, namesOf(t, m))
-		})
+		m.WaitReady()
+		testkit.Eventually(t, m.Name+" knows both", func() bool { return slices.Equal(namesOf(t, m), []string{"m1", "m2"}) })
 	}
 }
 
@@ -248,7 +216,7 @@ func TestAMemberDiscoversItself(t *testing.T) {
 // a user.
 func TestDiscoveryLogsInOverTLS(t *testing.T) {
 	t.Parallel()
-	plain, secure := "http://"+oracle.FreeAddress(t), "https://"+oracle.FreeAddress(t)
+	plain, secure := "http://"+testkit.FreeAddress(t), "https://"+testkit.FreeAddress(t)
 	m := oracle.Start(t, oracle.Etcd(t), oracle.Options{ClientURL: plain, Args: []string{
 		"--auto-tls", "--listen-client-urls=" + plain + "," + secure, "--advertise-client-urls=" + secure,
 	}})
@@ -273,7 +241,7 @@ func TestDiscoveryLogsInOverTLS(t *testing.T) {
 			o := discovering(t, r, "m1", c.args...)
 			o.Args = append(o.Args, "--discovery-endpoints="+secure)
 			if c.fail != "" {
-				logs(t, oracle.Launch(t, target(t), o), c.fail)
+				oracle.Launch(t, target(t), o).WaitLog(c.fail)
 				return
 			}
 			member := oracle.Start(t, target(t), o)

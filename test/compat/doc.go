@@ -3,5 +3,5 @@
 // tools against kvd, and passes data directories from one to the other.
 //
 // It holds tests only. KVD_COMPAT_SEED, KVD_COMPAT_OPS and KVD_COMPAT_TARGET
-// (see TestEveryAnswerIsEtcds) replay a difference that was found.
+// (see TestEveryAnswerMatchesEtcd) replay a difference that was found.
 package compat

@@ -12,6 +12,7 @@ import (
 	"strings"
 	"testing"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -131,9 +132,7 @@ func TestDebiansEtcdctlSeesNoDifference(t *testing.T) {
 	if err != nil && os.Getenv("KVD_TEST_SKIP_DEBIAN") == "1" {
 		t.Skip(err)
 	}
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	compareSessions(t, old, common)
 }
 

@@ -4,43 +4,25 @@ import (
 	"context"
 	"os"
 	"path/filepath"
-	"strings"
 	"syscall"
 	"testing"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
-// trio starts a cluster of three members of etcd.
-func trio(t *testing.T) []*oracle.Member {
+// startEtcdCluster starts a cluster of three members of etcd.
+func startEtcdCluster(t *testing.T) []*oracle.Member {
 	t.Helper()
-	var options []oracle.Options
-	var cluster []string
-	for _, name := range []string{"m1", "m2", "m3"} {
-		o := oracle.Options{Name: name, PeerURL: "http://" + oracle.FreeAddress(t), ClientURL: "http://" + oracle.FreeAddress(t)}
-		options, cluster = append(options, o), append(cluster, name+"="+o.PeerURL)
-	}
-	var all []*oracle.Member
-	for _, o := range options {
-		o.Args = []string{"--initial-cluster=" + strings.Join(cluster, ",")}
-		all = append(all, oracle.Launch(t, oracle.Etcd(t), o))
-	}
-	for _, m := range all {
-		if err := m.Ready(oracle.ReadyWithin); err != nil {
-			t.Fatal(err)
-		}
-	}
-	return all
+	return oracle.StartCluster(t, []oracle.Binary{oracle.Etcd(t)}, oracle.ClusterOptions{}).Members
 }
 
 func membersOf(t *testing.T, m *oracle.Member) (answer *pb.MemberListResponse) {
 	t.Helper()
 	answer, err := pb.NewClusterClient(m.Dial()).MemberList(context.Background(), &pb.MemberListRequest{})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	return answer
 }
 
@@ -54,19 +36,17 @@ func TestForceNewClusterFreesAMemberOfEtcds(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			all := trio(t)
+			all := startEtcdCluster(t)
 			write(t, all[0])
 			survivor := all[1]
 			if name == "in order" { // a killed one may not know of the last entries
-				eventually(t, func() bool { return keysOf(t, survivor) == keysOf(t, all[0]) }, func() string { return "all have all" })
+				testkit.Eventually(t, "all have all", func() bool { return keysOf(t, survivor) == keysOf(t, all[0]) })
 			}
 			for _, m := range all {
 				end(m)
 			}
 			copied := filepath.Join(t.TempDir(), "data")
-			if err := os.CopyFS(copied, os.DirFS(survivor.DataDir)); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Must(t, os.CopyFS(copied, os.DirFS(survivor.DataDir)))
 			forced := survivor.Options
 			forced.Args = append(forced.Args, "--force-new-cluster")
 			theirs := forced
@@ -81,16 +61,14 @@ func TestForceNewClusterFreesAMemberOfEtcds(t *testing.T) {
 			if len(ours.Members) != 1 || len(members.Members) != 1 || ours.Members[0].String() != members.Members[0].String() || ours.Header.ClusterId != members.Header.ClusterId {
 				t.Errorf("etcd has\n%v\nkvd has\n%v", members, ours)
 			}
-			logs(t, kvd, "forcing restart member")
+			kvd.WaitLog("forcing restart member")
 			write(t, kvd)
 			before := stateOf(t, kvd)
 			kvd.Stop()
 
 			etcd = oracle.Start(t, oracle.Etcd(t), kvd.Options) // the option may stay
 			compareStates(t, before, stateOf(t, etcd))
-			if err := etcd.Signal(syscall.SIGKILL); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Must(t, etcd.Signal(syscall.SIGKILL))
 			<-etcd.Ended()
 			again := kvd.Options
 			again.Args = survivor.Args
@@ -103,8 +81,6 @@ func TestForceNewClusterFreesAMemberOfEtcds(t *testing.T) {
 func keysOf(t *testing.T, m *oracle.Member) int64 {
 	t.Helper()
 	answer, err := pb.NewKVClient(m.Dial()).Range(t.Context(), &pb.RangeRequest{Key: []byte("x"), Serializable: true})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	return answer.Header.Revision
 }

@@ -14,28 +14,29 @@ import (
 	"github.com/gorilla/websocket"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
 // TestTheGatewayObeysItsFlags asks both servers under flags that concern it.
 func TestTheGatewayObeysItsFlags(t *testing.T) {
 	t.Parallel()
-	put := letter{path: "/v3/kv/put", body: `{"key":"Zm9v"}`}
-	from := func(l letter, header ...string) letter { l.header = header; return l }
+	put := gatewayRequest{path: "/v3/kv/put", body: `{"key":"Zm9v"}`}
+	from := func(l gatewayRequest, header ...string) gatewayRequest { l.header = header; return l }
 	for _, c := range []struct {
-		flag    string
-		letters []letter
+		flag            string
+		gatewayRequests []gatewayRequest
 	}{
-		{"--enable-grpc-gateway=false", []letter{put, {path: "/v3/"}, {path: "/v3beta/kv/put"}}},
-		{"--cors=http://good.example:80", []letter{
+		{"--enable-grpc-gateway=false", []gatewayRequest{put, {path: "/v3/"}, {path: "/v3beta/kv/put"}}},
+		{"--cors=http://good.example:80", []gatewayRequest{
 			put, from(put, "Origin", "http://good.example:80"),
 		}},
-		{"--max-request-bytes=100", []letter{put, {path: "/v3/kv/put", body: `{"key":"` + strings.Repeat("Zm9v", 50) + `"}`}}},
-		{"--max-txn-ops=1", []letter{{path: "/v3/kv/txn", body: `{"success":[{"request_put":{"key":"YQ=="}},{"request_put":{"key":"Yg=="}}]}`}}},
+		{"--max-request-bytes=100", []gatewayRequest{put, {path: "/v3/kv/put", body: `{"key":"` + strings.Repeat("Zm9v", 50) + `"}`}}},
+		{"--max-txn-ops=1", []gatewayRequest{{path: "/v3/kv/txn", body: `{"success":[{"request_put":{"key":"YQ=="}},{"request_put":{"key":"Yg=="}}]}`}}},
 	} {
 		judge, judged := pair(t, c.flag)
-		desks := [2]desk{newDesk(t, judge), newDesk(t, judged)}
-		for _, l := range c.letters {
+		desks := [2]gatewayClient{newGatewayClient(t, judge), newGatewayClient(t, judged)}
+		for _, l := range c.gatewayRequests {
 			if a, b := desks[0].send(l), desks[1].send(l); a != b {
 				t.Errorf("%s: POST %s %s %q\n--- etcd\n%s\n--- kvd\n%s", c.flag, l.path, clip(l.body, 100), l.header, a, b)
 			}
@@ -51,14 +52,10 @@ func TestOnlyListedHostsReachTheGateway(t *testing.T) {
 	for host, want := range map[string]int{"good.example": 200, "good.example:2379": 200, "bad.example": 421, "127.0.0.1": 200, "127.0.0.2": 421} {
 		for _, m := range []*oracle.Member{judge, judged} {
 			req, err := http.NewRequestWithContext(t.Context(), http.MethodPost, m.ClientURL+"/v3/kv/put", strings.NewReader(`{"key":"Zm9v"}`))
-			if err != nil {
-				t.Fatal(err)
-			}
+			testkit.Must(t, err)
 			req.Host = host
 			resp, err := http.DefaultTransport.RoundTrip(req)
-			if err != nil {
-				t.Fatal(err)
-			}
+			testkit.Must(t, err)
 			resp.Body.Close()
 			if resp.StatusCode != want || resp.Header.Get("Access-Control-Allow-Origin") == "" != (want == 421) {
 				t.Errorf("%s, host %s: %s, want %d", m.Binary.Name, host, resp.Status, want)
@@ -87,8 +84,8 @@ func TestTokensPassTheGateway(t *testing.T) {
 
 func withTokens(t *testing.T, m *oracle.Member) (told []string) {
 	t.Helper()
-	d := newDesk(t, m)
-	for _, l := range []letter{
+	d := newGatewayClient(t, m)
+	for _, l := range []gatewayRequest{
 		{path: "/v3/auth/user/add", body: `{"name":"root","password":"pw"}`},
 		{path: "/v3/auth/user/add", body: `{"name":"u","password":"pw"}`},
 		{path: "/v3/auth/role/add", body: `{"name":"root"}`},
@@ -107,7 +104,7 @@ func withTokens(t *testing.T, m *oracle.Member) (told []string) {
 		if token := users[name]; token != "" {
 			header = []string{"Authorization", token}
 		}
-		for _, l := range []letter{
+		for _, l := range []gatewayRequest{
 			{path: "/v3/kv/put", body: `{"key":"Zm9v","value":"MQ=="}`},
 			{path: "/v3/kv/put", body: `{"key":"bm8=","value":"MQ=="}`},
 			{path: "/v3/kv/range", body: `{"key":"Zm9v"}`},
@@ -133,13 +130,9 @@ func tokenFor(t *testing.T, m *oracle.Member, name string) string {
 	defer cancel()
 	body := fmt.Sprintf(`{"name":%q,"password":"pw"}`, name)
 	req, err := http.NewRequestWithContext(ctx, http.MethodPost, m.ClientURL+"/v3/auth/authenticate", strings.NewReader(body))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	resp, err := http.DefaultTransport.RoundTrip(req)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer resp.Body.Close()
 	var r struct{ Token string }
 	if err := json.NewDecoder(resp.Body).Decode(&r); err != nil || r.Token == "" {
@@ -150,24 +143,18 @@ func tokenFor(t *testing.T, m *oracle.Member, name string) string {
 
 // overSocketAs watches a key over a websocket with a token, and tells the first
 // answer.
-func overSocketAs(t *testing.T, d desk, m *oracle.Member, protocol string) string {
+func overSocketAs(t *testing.T, d gatewayClient, m *oracle.Member, protocol string) string {
 	t.Helper()
 	header := http.Header{}
 	if protocol != "" {
 		header.Set("Sec-WebSocket-Protocol", protocol)
 	}
 	conn, r, err := websocket.DefaultDialer.Dial("ws"+strings.TrimPrefix(m.ClientURL, "http")+"/v3/watch", header)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer conn.Close()
 	defer r.Body.Close()
-	if err := conn.SetReadDeadline(time.Now().Add(answerWithin)); err != nil {
-		t.Fatal(err)
-	}
-	if err := conn.WriteMessage(websocket.TextMessage, []byte(`{"create_request":{"key":"Zm9v"}}`)); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, conn.SetReadDeadline(time.Now().Add(answerWithin)))
+	testkit.Must(t, conn.WriteMessage(websocket.TextMessage, []byte(`{"create_request":{"key":"Zm9v"}}`)))
 	_, frame, err := conn.ReadMessage()
 	return fmt.Sprint("socket ", canonical(local.ReplaceAllString(d.names.Replace(string(frame)), `"$1":"N"`)), err != nil)
 }
@@ -175,13 +162,13 @@ func overSocketAs(t *testing.T, d desk, m *oracle.Member, protocol string) strin
 // TestACertificateIsNoUserAtTheGateway shows root's certificate to both gateways.
 func TestACertificateIsNoUserAtTheGateway(t *testing.T) {
 	t.Parallel()
-	a := newAuthority(t)
-	a.both("server")
+	a := testkit.NewCA(t)
+	a.Issue("server")
 	flags := []string{
-		"--cert-file=" + a.file("server.crt"), "--key-file=" + a.file("server.key"),
-		"--trusted-ca-file=" + a.file("ca.crt"), "--client-cert-auth", "--bcrypt-cost=4",
+		"--cert-file=" + a.File("server.crt"), "--key-file=" + a.File("server.key"),
+		"--trusted-ca-file=" + a.File("ca.crt"), "--client-cert-auth", "--bcrypt-cost=4",
 	}
-	root := a.trust(a.both("root"))
+	root := a.ClientConfig(a.Issue("root"))
 	var told [2][]string
 	for i, bin := range []oracle.Binary{oracle.Etcd(t), target(t)} {
 		m, address := startSecure(t, bin, flags...)
@@ -212,9 +199,7 @@ func TestACertificateIsNoUserAtTheGateway(t *testing.T) {
 			},
 			func() error { _, err := auth.AuthEnable(ctx, &pb.AuthEnableRequest{}); return err },
 		} {
-			if err := do(); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Must(t, do())
 		}
 		ask()
 	}
@@ -231,9 +216,7 @@ func TestACertificateIsNoUserAtTheGateway(t *testing.T) {
 func answerOf(t *testing.T, client *http.Client, method, url string) string {
 	t.Helper()
 	req, err := http.NewRequestWithContext(t.Context(), method, url, strings.NewReader(`{}`))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	resp, err := client.Do(req)
 	if err != nil {
 		return err.Error()

@@ -23,11 +23,12 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
-// A letter is one POST to the JSON gateway.
-type letter struct {
+// A gatewayRequest is one POST to the JSON gateway.
+type gatewayRequest struct {
 	path, body string
 	header     []string // names and values in turn
 	lines      int      // of a stream; else the whole answer is read
@@ -36,10 +37,10 @@ type letter struct {
 // b64 is a byte field's JSON.
 func b64(s string) string { return base64.StdEncoding.EncodeToString([]byte(s)) }
 
-// letters are sent in this order; every path is there at least once.
-func letters() []letter {
+// gatewayRequests are sent in this order; every path is there at least once.
+func gatewayRequests() []gatewayRequest {
 	foo := fmt.Sprintf(`"key":%q`, b64("foo"))
-	return []letter{
+	return []gatewayRequest{
 		{path: "/v3/kv/put", body: `{` + foo + `,"value":"YmFy"}`},
 		{path: "/v3/kv/put", body: `{` + foo + `,"value":"YmFyMg","prev_kv":true}`},
 		{path: "/v3/kv/put", body: `{` + foo + `,"value":"YmFyMw==","prevKv":true}`},
@@ -189,13 +190,13 @@ func letters() []letter {
 	}
 }
 
-// TestEveryPathIsEtcds sends the same letters to both servers and compares the
+// TestEveryGatewayPathMatchesEtcd sends the same requests to both servers and compares the
 // answers as JSON.
-func TestEveryPathIsEtcds(t *testing.T) {
+func TestEveryGatewayPathMatchesEtcd(t *testing.T) {
 	t.Parallel()
 	judge, judged := pair(t)
-	desks := [2]desk{newDesk(t, judge), newDesk(t, judged)}
-	for _, l := range letters() {
+	desks := [2]gatewayClient{newGatewayClient(t, judge), newGatewayClient(t, judged)}
+	for _, l := range gatewayRequests() {
 		a, b := desks[0].send(l), desks[1].send(l)
 		if a != b {
 			t.Errorf("POST %s %s %q\n--- etcd\n%s\n--- kvd\n%s", l.path, clip(l.body, 300), l.header, clip(a, 3000), clip(b, 3000))
@@ -215,10 +216,10 @@ func TestEveryPathIsEtcds(t *testing.T) {
 // not in another, so that nobody relies on them.
 func tight(page string) string { return strings.ReplaceAll(page, `, "`, `,"`) }
 
-// TestEveryPathHasALetter keeps the list above whole.
-func TestEveryPathHasALetter(t *testing.T) {
+// TestEveryGatewayPathHasARequest keeps the list above whole.
+func TestEveryGatewayPathHasARequest(t *testing.T) {
 	sent := map[string]bool{}
-	for _, l := range letters() {
+	for _, l := range gatewayRequests() {
 		sent[l.path] = true
 	}
 	for _, path := range gatewayPaths(t) {
@@ -259,23 +260,21 @@ func lockFile() protoreflect.FileDescriptor {
 	return (&v3lockpb.LockRequest{}).ProtoReflect().Descriptor().ParentFile()
 }
 
-// A desk writes down what one server answers, with its own names for what
+// A gatewayClient writes down what one server answers, with its own names for what
 // differs between servers.
-type desk struct {
+type gatewayClient struct {
 	t     *testing.T
 	url   string
 	names *strings.Replacer
 }
 
-func newDesk(t *testing.T, m *oracle.Member) desk {
+func newGatewayClient(t *testing.T, m *oracle.Member) gatewayClient {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), answerWithin)
 	defer cancel()
 	s, err := pb.NewMaintenanceClient(m.Dial()).Status(ctx, &pb.StatusRequest{})
-	if err != nil {
-		t.Fatal(err)
-	}
-	return desk{t: t, url: m.ClientURL, names: strings.NewReplacer(
+	testkit.Must(t, err)
+	return gatewayClient{t: t, url: m.ClientURL, names: strings.NewReplacer(
 		fmt.Sprint(s.Header.ClusterId), "CLUSTER", fmt.Sprint(s.Header.MemberId), "MEMBER",
 		m.ClientURL, "CLIENT", m.PeerURL, "PEER", m.ClientURL[len("http://"):], "CLIENTADDRESS",
 	)}
@@ -290,13 +289,11 @@ var left = regexp.MustCompile(`"TTL":"5[0-9][0-9]","grantedTTL":"600"`)
 // hash is of the rows on disk, which hold what is each server's own.
 var hash = regexp.MustCompile(`"hash": ?[0-9]+`)
 
-func (d desk) send(l letter) string {
+func (d gatewayClient) send(l gatewayRequest) string {
 	ctx, cancel := context.WithTimeout(context.Background(), answerWithin)
 	defer cancel()
 	req, err := http.NewRequestWithContext(ctx, http.MethodPost, d.url+l.path, strings.NewReader(l.body))
-	if err != nil {
-		d.t.Fatal(err)
-	}
+	testkit.Must(d.t, err)
 	for i := 0; i+1 < len(l.header); i += 2 {
 		req.Header.Set(l.header[i], l.header[i+1])
 	}
@@ -391,8 +388,8 @@ func snapshotShape(body string) string {
 	return fmt.Sprintf("several %v, first %v, last %v of %d\n", n > 1, slices.Sorted(maps.Keys(first)), slices.Sorted(maps.Keys(last)), len(fmt.Sprint(last["blob"])))
 }
 
-// TestAWebsocketIsEtcds speaks to both through a websocket.
-func TestAWebsocketIsEtcds(t *testing.T) {
+// TestAWebsocketMatchesEtcd speaks to both through a websocket.
+func TestAWebsocketMatchesEtcd(t *testing.T) {
 	t.Parallel()
 	judge, judged := pair(t)
 	var told [2][]string
@@ -406,29 +403,21 @@ func TestAWebsocketIsEtcds(t *testing.T) {
 
 func overSocket(t *testing.T, m *oracle.Member) (told []string) {
 	t.Helper()
-	d := newDesk(t, m)
+	d := newGatewayClient(t, m)
 	open := func(path string, header http.Header) *websocket.Conn {
 		conn, r, err := websocket.DefaultDialer.Dial("ws"+strings.TrimPrefix(m.ClientURL, "http")+path, header)
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		r.Body.Close()
 		told = append(told, fmt.Sprint(r.Status, r.Header["Sec-Websocket-Protocol"]))
-		if err := conn.SetReadDeadline(time.Now().Add(answerWithin)); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, conn.SetReadDeadline(time.Now().Add(answerWithin)))
 		return conn
 	}
 	say := func(conn *websocket.Conn, text string) {
-		if err := conn.WriteMessage(websocket.TextMessage, []byte(text)); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, conn.WriteMessage(websocket.TextMessage, []byte(text)))
 	}
 	hear := func(conn *websocket.Conn) {
 		kind, frame, err := conn.ReadMessage()
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		told = append(told, fmt.Sprint(kind, canonical(local.ReplaceAllString(d.names.Replace(string(frame)), `"$1":"N"`))))
 	}
 	watch := open("/v3/watch", nil)
@@ -441,7 +430,7 @@ func overSocket(t *testing.T, m *oracle.Member) (told []string) {
 	hear(keep)
 	say(keep, `{"ID":6}`)
 	hear(keep)
-	told = append(told, d.send(letter{path: "/v3/kv/put", body: `{"key":"d3M=","value":"Mg=="}`}))
+	told = append(told, d.send(gatewayRequest{path: "/v3/kv/put", body: `{"key":"d3M=","value":"Mg=="}`}))
 	hear(watch)
 	say(watch, `{"progress_request":{}}`)
 	hear(watch)

@@ -15,6 +15,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc/health/grpc_health_v1"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -69,7 +70,7 @@ var pages = []page{
 // healthPages are those that an alarm changes.
 var healthPages = pages[:18]
 
-func TestPagesAreEtcds(t *testing.T) {
+func TestPagesMatchEtcd(t *testing.T) {
 	t.Parallel()
 	judge, judged := pair(t)
 	comparePages(t, "", judge, judged, pages)
@@ -77,9 +78,7 @@ func TestPagesAreEtcds(t *testing.T) {
 		for _, action := range []pb.AlarmRequest_AlarmAction{pb.AlarmRequest_ACTIVATE, pb.AlarmRequest_DEACTIVATE} {
 			for _, m := range []*oracle.Member{judge, judged} {
 				req := &pb.AlarmRequest{Action: action, Alarm: kind, MemberID: 77}
-				if _, err := pb.NewMaintenanceClient(m.Dial()).Alarm(context.Background(), req); err != nil {
-					t.Fatal(err)
-				}
+				testkit.Value(pb.NewMaintenanceClient(m.Dial()).Alarm(context.Background(), req))(t)
 			}
 			comparePages(t, fmt.Sprintf("after %s %s: ", action, kind), judge, judged, healthPages)
 		}
@@ -111,9 +110,7 @@ func fetch(t *testing.T, url string, p page) string {
 	ctx, cancel := context.WithTimeout(context.Background(), answerWithin)
 	defer cancel()
 	req, err := http.NewRequestWithContext(ctx, p.method, url+p.path, nil)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	if p.origin != "" {
 		req.Header.Set("Origin", p.origin)
 	}
@@ -161,9 +158,9 @@ func withoutMore(a, b string) string {
 	return head + "\n\n" + want
 }
 
-func TestMetricsPortIsEtcds(t *testing.T) {
+func TestMetricsPortMatchesEtcd(t *testing.T) {
 	t.Parallel()
-	at := [2]string{"http://" + oracle.FreeAddress(t), "http://" + oracle.FreeAddress(t)}
+	at := [2]string{"http://" + testkit.FreeAddress(t), "http://" + testkit.FreeAddress(t)}
 	oracle.Start(t, oracle.Etcd(t), oracle.Options{Args: []string{"--listen-metrics-urls", at[0]}})
 	oracle.Start(t, target(t), oracle.Options{Args: []string{"--listen-metrics-urls", at[1]}})
 	for _, path := range []string{"/health", "/livez", "/readyz?verbose", "/version", "/debug/pprof/", "/", "/v3/kv/range"} {
@@ -235,9 +232,7 @@ var (
 func series(t *testing.T, m *oracle.Member) map[string]bool {
 	t.Helper()
 	_, text, err := m.Get(context.Background(), "/metrics")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	all := map[string]bool{}
 	for line := range strings.Lines(text) {
 		line = strings.TrimSpace(line)
@@ -254,7 +249,7 @@ func series(t *testing.T, m *oracle.Member) map[string]bool {
 	return all
 }
 
-func TestHealthServiceIsEtcds(t *testing.T) {
+func TestHealthServiceMatchesEtcd(t *testing.T) {
 	t.Parallel()
 	judge, judged := pair(t)
 	for _, service := range []string{"", "etcdserverpb.KV", "nosuch"} {

@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
-	"net"
 	"net/http"
 	"os"
 	"os/exec"
@@ -19,6 +18,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -37,9 +37,7 @@ func promtool(t *testing.T) string {
 	for _, place := range places {
 		if _, err := os.Stat(place); err == nil {
 			path, err := filepath.Abs(place)
-			if err != nil {
-				t.Fatal(err)
-			}
+			testkit.Must(t, err)
 			return path
 		}
 	}
@@ -48,8 +46,8 @@ func promtool(t *testing.T) string {
 	return ""
 }
 
-// check runs promtool and returns what it says.
-func check(t *testing.T, tool, in string, args ...string) (said string, err error) {
+// runPromtool runs promtool and returns what it says.
+func runPromtool(t *testing.T, tool, in string, args ...string) (said string, err error) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
@@ -64,9 +62,7 @@ func check(t *testing.T, tool, in string, args ...string) (said string, err erro
 func ruleExpressions(t *testing.T) (all []string) {
 	t.Helper()
 	text, err := os.ReadFile(rulesFile)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	lines := strings.Split(string(text), "\n")
 	for i, line := range lines {
 		if strings.TrimSpace(line) == "expr: |-" {
@@ -80,18 +76,14 @@ func ruleExpressions(t *testing.T) (all []string) {
 func panelExpressions(t *testing.T) (all []string) {
 	t.Helper()
 	text, err := os.ReadFile(dashboardFile)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	var board struct {
 		Panels []struct {
 			Type, Title string
 			Targets     []struct{ Expr string }
 		}
 	}
-	if err := json.Unmarshal(text, &board); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, json.Unmarshal(text, &board))
 	filled := strings.NewReplacer("$job", "kvd", "$instance", "all", "$__rate_interval", "5m")
 	for _, p := range board.Panels {
 		if p.Type != "row" && len(p.Targets) == 0 {
@@ -130,7 +122,7 @@ func TestTheAlertOfTheQuorumKnowsHowManyMayFail(t *testing.T) {
 }
 
 // A member of 1.4.0 may be the signer without saying so, and one of etcd never is.
-func TestTheAlertsOfTheAuthorityMindOlderMembers(t *testing.T) {
+func TestAuthorityAlertsAllowForOlderMembers(t *testing.T) {
 	t.Parallel()
 	const (
 		signer  = "kvd_authority_signer"
@@ -173,14 +165,10 @@ func testRules(t *testing.T, cases string) {
 	t.Helper()
 	tool := promtool(t)
 	rules, err := filepath.Abs(rulesFile)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	file := filepath.Join(t.TempDir(), "cases.yml")
 	text := fmt.Sprintf("rule_files: [%q]\nevaluation_interval: 1m\ntests:\n%s", rules, cases)
-	if err := os.WriteFile(file, []byte(text), 0o644); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, os.WriteFile(file, []byte(text), 0o644))
 	if out, err := exec.CommandContext(t.Context(), tool, "test", "rules", file).CombinedOutput(); err != nil {
 		t.Errorf("%v\n%s", err, out)
 	}
@@ -188,14 +176,14 @@ func testRules(t *testing.T, cases string) {
 
 // Whatever the shipped alerts and the dashboard ask for is shown by members that
 // have done something, and Prometheus understands the question.
-func TestAlertsAndDashboardAskForWhatIsThere(t *testing.T) {
+func TestAlertsAndDashboardQueryMetricsThatExist(t *testing.T) {
 	t.Parallel()
 	tool := promtool(t)
 	rules, panels := ruleExpressions(t), panelExpressions(t)
 	if len(rules) < 20 || len(panels) < 30 {
 		t.Fatalf("%d alerts and %d questions of the dashboard were found", len(rules), len(panels))
 	}
-	if said, err := check(t, tool, "", "rules", rulesFile); err != nil {
+	if said, err := runPromtool(t, tool, "", "rules", rulesFile); err != nil {
 		t.Errorf("promtool check rules: %v\n%s", err, said)
 	}
 	var asked strings.Builder
@@ -204,10 +192,8 @@ func TestAlertsAndDashboardAskForWhatIsThere(t *testing.T) {
 		fmt.Fprintf(&asked, "  - record: panel:%d\n    expr: %q\n", i, expr)
 	}
 	file := filepath.Join(t.TempDir(), "dashboard.yml")
-	if err := os.WriteFile(file, []byte(asked.String()), 0o600); err != nil {
-		t.Fatal(err)
-	}
-	if said, err := check(t, tool, "", "rules", file); err != nil {
+	testkit.Must(t, os.WriteFile(file, []byte(asked.String()), 0o600))
+	if said, err := runPromtool(t, tool, "", "rules", file); err != nil {
 		t.Errorf("promtool check rules, of the dashboard: %v\n%s", err, said)
 	}
 	shown := shownByMembers(t, tool)
@@ -231,13 +217,13 @@ func shownByMembers(t *testing.T, tool string) map[string]bool {
 	t.Helper()
 	c := oracle.StartCluster(t, []oracle.Binary{target(t)}, oracle.ClusterOptions{Args: []string{"--metrics=extensive"}})
 	client := c.Client(t, 0)
-	use(t, client)
-	secure := "http://" + oracle.FreeAddress(t)
+	exerciseMetrics(t, client)
+	secure := "http://" + testkit.FreeAddress(t)
 	oracle.Launch(t, target(t), oracle.Options{
-		ClientURL: "https://" + oracle.FreeAddress(t), Args: []string{"--auto-tls", "--listen-metrics-urls=" + secure, "--backup=file://" + t.TempDir()},
+		ClientURL: "https://" + testkit.FreeAddress(t), Args: []string{"--auto-tls", "--listen-metrics-urls=" + secure, "--backup=file://" + t.TempDir()},
 	})
 	texts := []string{"", metricsOfASigner(t)}
-	eventually(t, func() bool {
+	testkit.Eventually(t, "a member shows when its certificate ends, and its backup", func() bool {
 		response, err := http.Get(secure + "/metrics") //nolint:noctx // its own server
 		if err != nil {
 			return false
@@ -246,17 +232,15 @@ func shownByMembers(t *testing.T, tool string) map[string]bool {
 		text, err := io.ReadAll(response.Body)
 		texts[0] = string(text)
 		return err == nil && strings.Contains(texts[0], "kvd_tls_expiry") && strings.Contains(texts[0], "kvd_backup_")
-	}, func() string { return "a member shows when its certificate ends, and its backup" })
+	})
 	for _, m := range c.Members {
 		_, text, err := m.Get(t.Context(), "/metrics")
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		texts = append(texts, text)
 	}
 	shown := map[string]bool{}
 	for _, text := range texts {
-		said, _ := check(t, tool, text, "metrics") // an error for etcd's names, too
+		said, _ := runPromtool(t, tool, text, "metrics") // an error for etcd's names, too
 		for line := range strings.Lines(said) {
 			if !strings.HasPrefix(line, "etcd_") {
 				t.Errorf("promtool check metrics: %s", line)
@@ -271,7 +255,7 @@ func shownByMembers(t *testing.T, tool string) map[string]bool {
 				shown[line[:strings.IndexAny(line, "{ ")]] = true
 			}
 		}
-		if said, err := check(t, tool, own.String(), "metrics"); err != nil {
+		if said, err := runPromtool(t, tool, own.String(), "metrics"); err != nil {
 			t.Errorf("promtool check metrics, of kvd's own: %v\n%s", err, said)
 		}
 	}
@@ -281,37 +265,18 @@ func shownByMembers(t *testing.T, tool string) map[string]bool {
 // metricsOfASigner returns those of a member that holds its cluster's authority, and has signed for a program.
 func metricsOfASigner(t *testing.T) string {
 	t.Helper()
-	dir, err := os.MkdirTemp("", "kvd-") //nolint:usetesting // TempDir is too long for a socket
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { os.RemoveAll(dir) })
-	file, socket := filepath.Join(dir, "kvd.toml"), filepath.Join(dir, "socket")
-	settings := fmt.Sprintf("data-dir = %q\nlocal-socket = %q\nsystem-users = [\"%d=root\"]\n", filepath.Join(dir, "data"), socket, os.Getuid())
-	if err := os.WriteFile(file, []byte(settings), 0o600); err != nil {
-		t.Fatal(err)
-	}
-	port := func() string { return strings.TrimPrefix(oracle.FreeAddress(t), "127.0.0.1:") }
-	oracle.Kvd(t).MustRun(t, "cluster", "create", "--config-file="+file, "--name=signer", "--address=127.0.0.1", "--peer-port="+port(), "--client-port="+port(), "--no-start", "--yes")
-	m := oracle.Launch(t, oracle.Kvd(t), oracle.Options{
-		Name: "signer", Proxy: oracle.ByFile, Args: []string{"--config-file=" + file}, ClientURL: "http://localhost",
-		Connect: func(ctx context.Context, _ string) (net.Conn, error) {
-			return new(net.Dialer).DialContext(ctx, "unix", socket)
-		},
-	})
-	if err := m.Ready(oracle.ReadyWithin); err != nil {
-		t.Fatal(err)
-	}
-	oracle.Kvctl(t).MustRun(t, "--endpoints=unix://"+socket, "--command-timeout=50s", "client-certificate", "app", "--role=root", "--dir="+filepath.Join(dir, "app"))
-	_, text, err := m.Get(t.Context(), "/metrics")
-	if err != nil {
-		t.Fatal(err)
-	}
+	h := oracle.NewHost(t, "signer")
+	h.KvdCluster("create")
+	h.Launch()
+	h.WaitReady()
+	h.MustKvctl("client-certificate", "app", "--role=root", "--dir="+filepath.Join(t.TempDir(), "app"))
+	_, text, err := h.Get(t.Context(), "/metrics")
+	testkit.Must(t, err)
 	return text
 }
 
-// use makes a cluster count what it only counts when it happens.
-func use(t *testing.T, c *clientv3.Client) {
+// exerciseMetrics makes a cluster count what it only counts when it happens.
+func exerciseMetrics(t *testing.T, c *clientv3.Client) {
 	t.Helper()
 	var err error
 	did := func(_ any, e error) {
@@ -326,13 +291,11 @@ func use(t *testing.T, c *clientv3.Client) {
 	did(c.Compact(t.Context(), 2))
 	did(c.AlarmList(t.Context()))
 	// An alarm of nobody: only alarms that are raised are shown.
-	did(raise(t, c))
-	if err != nil {
-		t.Fatal(err)
-	}
+	did(raiseAlarm(t, c))
+	testkit.Must(t, err)
 }
 
-func raise(t *testing.T, c *clientv3.Client) (any, error) {
+func raiseAlarm(t *testing.T, c *clientv3.Client) (any, error) {
 	t.Helper()
 	return pb.NewMaintenanceClient(c.ActiveConnection()).Alarm(t.Context(), &pb.AlarmRequest{
 		Action: pb.AlarmRequest_ACTIVATE, MemberID: 77, Alarm: pb.AlarmType_NOSPACE,

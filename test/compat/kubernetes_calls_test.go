@@ -25,11 +25,7 @@ type apiServer struct {
 // with those of an etcd that asks nobody who he is.
 func checkKubernetesCalls(t *testing.T, user *clientv3.Client) {
 	t.Helper()
-	etcd, err := clientv3.New(clientv3.Config{Endpoints: []string{oracle.Start(t, oracle.Etcd(t), oracle.Options{}).ClientURL}})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer etcd.Close()
+	etcd := oracle.Start(t, oracle.Etcd(t), oracle.Options{}).Client()
 	var notes [2][]string
 	for i, c := range []*clientv3.Client{etcd, user} {
 		ctx, cancel := context.WithTimeout(t.Context(), answerWithin)
@@ -49,7 +45,7 @@ func checkKubernetesCalls(t *testing.T, user *clientv3.Client) {
 	}
 }
 
-func (a *apiServer) note(format string, args ...any) {
+func (a *apiServer) record(format string, args ...any) {
 	a.notes = append(a.notes, fmt.Sprintf(format, args...))
 }
 
@@ -63,7 +59,7 @@ func (a *apiServer) play(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("status: %w", err)
 	}
-	a.note("version %s", status.Version) // by which it knows what the store can do
+	a.record("version %s", status.Version) // by which it knows what the store can do
 	for _, step := range []func(context.Context) error{a.writes, a.lists, a.watches, a.compacts} {
 		if err := step(ctx); err != nil {
 			return err
@@ -83,23 +79,23 @@ func (a *apiServer) writes(ctx context.Context) error {
 		if err != nil {
 			return fmt.Errorf("create: %w", err)
 		}
-		a.note("create %t %d", r.Succeeded, r.Revision-a.first)
+		a.record("create %t %d", r.Succeeded, r.Revision-a.first)
 	}
 	event, err := a.client.OptimisticPut(ctx, "/registry/events/e", []byte("e"), 0, kubernetes.PutOptions{LeaseID: lease.ID})
 	if err != nil {
 		return fmt.Errorf("event: %w", err)
 	}
-	a.note("event %t", event.Succeeded)
+	a.record("event %t", event.Succeeded)
 	stale, err := a.client.OptimisticPut(ctx, "/registry/pods/0", []byte("b"), a.first, kubernetes.PutOptions{GetOnFailure: true})
 	if err != nil {
 		return fmt.Errorf("update: %w", err)
 	}
-	a.note("stale %t %s", stale.Succeeded, stale.KV.GetValue())
+	a.record("stale %t %s", stale.Succeeded, stale.KV.GetValue())
 	gone, err := a.client.OptimisticDelete(ctx, "/registry/pods/0", stale.KV.GetModRevision(), kubernetes.DeleteOptions{GetOnFailure: true})
 	if err != nil {
 		return fmt.Errorf("delete: %w", err)
 	}
-	a.note("delete %t", gone.Succeeded)
+	a.record("delete %t", gone.Succeeded)
 	return nil
 }
 
@@ -113,7 +109,7 @@ func (a *apiServer) lists(ctx context.Context) error {
 		}
 		o.Revision = page.Revision
 		for _, kv := range page.Kvs {
-			a.note("%s of %d", kv.Key, page.Count)
+			a.record("%s of %d", kv.Key, page.Count)
 			o.Continue = string(kv.Key) + "\x00"
 		}
 		more = int64(len(page.Kvs)) < page.Count
@@ -122,7 +118,7 @@ func (a *apiServer) lists(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("count: %w", err)
 	}
-	a.note("count %d", count)
+	a.record("count %d", count)
 	stream, err := a.client.GetStream(ctx, "/registry/pods/", clientv3.WithPrefix())
 	if err != nil {
 		return fmt.Errorf("stream: %w", err)
@@ -132,7 +128,7 @@ func (a *apiServer) lists(ctx context.Context) error {
 			return fmt.Errorf("stream: %w", err)
 		}
 		for _, kv := range part.RangeResponse.Kvs {
-			a.note("streamed %s", kv.Key)
+			a.record("streamed %s", kv.Key)
 		}
 	}
 	return nil
@@ -149,7 +145,7 @@ func (a *apiServer) watches(ctx context.Context) error {
 			return fmt.Errorf("watch: %w", err)
 		}
 		for _, e := range r.Events {
-			a.note("%s %s", e.Type, e.Kv.Key)
+			a.record("%s %s", e.Type, e.Kv.Key)
 			seen++
 		}
 	}
@@ -157,7 +153,7 @@ func (a *apiServer) watches(ctx context.Context) error {
 		return fmt.Errorf("progress: %w", err)
 	}
 	r := <-events
-	a.note("progress %t %d", r.IsProgressNotify(), r.Header.Revision-a.first)
+	a.record("progress %t %d", r.IsProgressNotify(), r.Header.Revision-a.first)
 	return r.Err()
 }
 
@@ -168,6 +164,6 @@ func (a *apiServer) compacts(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("turn: %w", err)
 	}
-	a.note("turn %t", r.Succeeded)
+	a.record("turn %t", r.Succeeded)
 	return nil
 }

@@ -20,6 +20,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -52,9 +53,7 @@ func readRecorded(t *testing.T) recorded {
 	}
 	slices.Sort(r.leases)
 	f, err := os.Open(filepath.Join(kubernetesFiles, "keys.tsv"))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer f.Close()
 	lines := bufio.NewScanner(f)
 	lines.Scan() // the heading
@@ -71,9 +70,7 @@ func readRecorded(t *testing.T) recorded {
 func readJSON(t *testing.T, name string, into any) {
 	t.Helper()
 	b, err := os.ReadFile(filepath.Join(kubernetesFiles, name))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	if err := json.Unmarshal(b, into); err != nil {
 		t.Fatalf("%s: %v", name, err)
 	}
@@ -92,9 +89,7 @@ func checkRecorded(t *testing.T, m *oracle.Member, want recorded) {
 	t.Helper()
 	kv := pb.NewKVClient(m.Dial())
 	all, err := kv.Range(context.Background(), everything())
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	if all.Header.Revision != want.revision {
 		t.Errorf("revision %d, recorded %d", all.Header.Revision, want.revision)
 	}
@@ -111,9 +106,7 @@ func checkRecorded(t *testing.T, m *oracle.Member, want recorded) {
 		}
 	}
 	hash, err := pb.NewMaintenanceClient(m.Dial()).HashKV(context.Background(), &pb.HashKVRequest{})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	if hash.Hash != want.hash || hash.CompactRevision != want.compacted {
 		t.Errorf("hash %d compacted %d, recorded %d and %d", hash.Hash, hash.CompactRevision, want.hash, want.compacted)
 	}
@@ -139,9 +132,7 @@ func line(kv *mvccpb.KeyValue) string {
 func leaseIDsOf(t *testing.T, m *oracle.Member) (ids []int64) {
 	t.Helper()
 	resp, err := pb.NewLeaseClient(m.Dial()).LeaseLeases(context.Background(), &pb.LeaseLeasesRequest{})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	for _, l := range resp.Leases {
 		ids = append(ids, l.ID)
 	}
@@ -156,9 +147,7 @@ func TestKubernetesDirectoryIsServedAsRecorded(t *testing.T) {
 	checkRecorded(t, m, want)
 	for _, id := range want.leases {
 		ttl, err := pb.NewLeaseClient(m.Dial()).LeaseTimeToLive(context.Background(), &pb.LeaseTimeToLiveRequest{ID: id, Keys: true})
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		var bound []string
 		for key, rest := range want.keys {
 			if strings.Split(rest, "\t")[3] == strconv.FormatInt(id, 10) {
@@ -199,9 +188,7 @@ func watched(t *testing.T, m *oracle.Member, from, to int64) (events []event) {
 	ctx, cancel := context.WithTimeout(context.Background(), answerWithin)
 	defer cancel()
 	stream, err := pb.NewWatchClient(m.Dial()).Watch(ctx)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	err = stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{
 		Key: []byte{0}, RangeEnd: []byte{0}, StartRevision: from, PrevKv: true,
 	}}})
@@ -237,7 +224,7 @@ func TestKubernetesDirectoryReturnsToEtcd(t *testing.T) {
 }
 
 // A directory that kvd made goes to etcd and back, stopped in order and not.
-func TestDirectoryOfKvdIsEtcds(t *testing.T) {
+func TestDirectoryOfKvdIsOpenedByEtcd(t *testing.T) {
 	for name, end := range map[string]func(*oracle.Member){"stopped": (*oracle.Member).Stop, "killed": (*oracle.Member).Kill} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

@@ -11,6 +11,7 @@ import (
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -99,11 +100,11 @@ func checkTop(t *testing.T, run func(string) (string, error)) {
 
 // make-mirror of either client leaves the same at the destination, whichever
 // server is at which end.
-func TestMirrorsAreEtcdctls(t *testing.T) {
+func TestMirrorsMatchEtcdctl(t *testing.T) {
 	t.Parallel()
 	connected := func(server oracle.Binary) (url string, c *clientv3.Client) {
 		url = oracle.Start(t, server, oracle.Options{}).ClientURL
-		return url, new(library).connect(t, url)
+		return url, new(sharedCluster).connect(t, url)
 	}
 	url, source := connected(target(t))
 	mustPut(t, source, "before", "1")
@@ -116,7 +117,7 @@ func TestMirrorsAreEtcdctls(t *testing.T) {
 		ends := []func(){startMirror(t, oracle.Etcdctl(t), url, theirURL, flags), startMirror(t, oracle.Kvctl(t), url, ourURL, flags)}
 		same := func(word string) {
 			t.Helper()
-			comesTrue(t, fmt.Sprintf("%q: the same, with %q", flags, word), func() bool {
+			testkit.Eventually(t, fmt.Sprintf("%q: the same, with %q", flags, word), func() bool {
 				a := content(t, theirs)
 				return strings.Contains(a, word) && a == content(t, ours)
 			})
@@ -148,9 +149,7 @@ func startMirror(t *testing.T, client oracle.Binary, from, to, flags string) (en
 	args := append([]string{"make-mirror", to, "--endpoints", from}, strings.Fields(flags)...)
 	cmd := exec.CommandContext(ctx, client.Path, append(args, patient...)...)
 	cmd.Env = append(oracle.Environment(), oracle.Quick()...)
-	if err := cmd.Start(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, cmd.Start())
 	end = sync.OnceFunc(func() {
 		cancel()
 		_ = cmd.Wait() // it was killed
@@ -162,10 +161,8 @@ func startMirror(t *testing.T, client oracle.Binary, from, to, flags string) (en
 // content is all that a server has, a line for each key and value.
 func content(t *testing.T, c *clientv3.Client) string {
 	t.Helper()
-	r, err := c.Get(bounded(t), "", clientv3.WithPrefix())
-	if err != nil {
-		t.Fatal(err)
-	}
+	r, err := c.Get(testContext(t), "", clientv3.WithPrefix())
+	testkit.Must(t, err)
 	var all strings.Builder
 	for _, kv := range r.Kvs {
 		fmt.Fprintf(&all, "%s\n%s\n", kv.Key, kv.Value)
@@ -175,7 +172,5 @@ func content(t *testing.T, c *clientv3.Client) string {
 
 func mustDelete(t *testing.T, kv clientv3.KV, key string, opts ...clientv3.OpOption) {
 	t.Helper()
-	if _, err := kv.Delete(bounded(t), key, opts...); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Value(kv.Delete(testContext(t), key, opts...))(t)
 }

@@ -11,6 +11,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -26,20 +27,20 @@ type secured struct {
 
 // The flags of TLS, and the variables, have the effect that they have on
 // etcdctl, with either server.
-func TestTLSFlagsOfKvctlAreEtcdctls(t *testing.T) {
+func TestTLSFlagsOfKvctlMatchEtcdctl(t *testing.T) {
 	t.Parallel()
-	a, stranger := newAuthority(t), newAuthority(t)
-	a.both("server")
-	a.both("client")
-	stranger.both("client")
+	a, stranger := testkit.NewCA(t), testkit.NewCA(t)
+	a.Issue("server")
+	a.Issue("client")
+	stranger.Issue("client")
 	var all []*secured
 	for _, server := range []oracle.Binary{oracle.Etcd(t), target(t)} {
 		for _, client := range []secured{{client: oracle.Etcdctl(t), prefix: "ETCDCTL_"}, {client: oracle.Kvctl(t), prefix: "KVCTL_"}, {client: oracle.Kvctl(t), prefix: "ETCDCTL_"}} {
-			m, address := startSecure(t, server, "--cert-file="+a.file("server.crt"), "--key-file="+a.file("server.key"),
-				"--trusted-ca-file="+a.file("ca.crt"), "--client-cert-auth")
+			m, address := startSecure(t, server, "--cert-file="+a.File("server.crt"), "--key-file="+a.File("server.key"),
+				"--trusted-ca-file="+a.File("ca.crt"), "--client-cert-auth")
 			client.server, client.self = m, newSide(t, m).self
-			client.places = strings.NewReplacer("$SERVER", address, "$CA", a.file("ca.crt"), "$CERT", a.file("client.crt"), "$KEY", a.file("client.key"),
-				"$OTHERCA", stranger.file("ca.crt"), "$OTHERCERT", stranger.file("client.crt"), "$OTHERKEY", stranger.file("client.key"))
+			client.places = strings.NewReplacer("$SERVER", address, "$CA", a.File("ca.crt"), "$CERT", a.File("client.crt"), "$KEY", a.File("client.key"),
+				"$OTHERCA", stranger.File("ca.crt"), "$OTHERCERT", stranger.File("client.crt"), "$OTHERKEY", stranger.File("client.key"))
 			all = append(all, &client)
 		}
 	}
@@ -59,7 +60,7 @@ func TestTLSFlagsOfKvctlAreEtcdctls(t *testing.T) {
 		"get a --endpoints=https://$SERVER --cacert=$CA --cert=$CERT --key=$OTHERKEY", "get a --endpoints=https://$SERVER --cacert=$CA --cert=$KEY --key=$CERT",
 		"get a | ENDPOINTS=https://$SERVER CACERT=$CA COMMAND_TIMEOUT=1s",
 	} {
-		said := make([]spoken, len(all))
+		said := make([]toolResult, len(all))
 		var running sync.WaitGroup // most lines wait
 		for i, one := range all {
 			running.Go(func() { said[i] = one.run(t, line) })
@@ -82,7 +83,7 @@ func TestTLSFlagsOfKvctlAreEtcdctls(t *testing.T) {
 
 // run gives a line to the client; behind a bar are variables. Of the error
 // output there is the last line, without the names of files.
-func (s *secured) run(t *testing.T, line string) spoken {
+func (s *secured) run(t *testing.T, line string) toolResult {
 	t.Helper()
 	line, variables, _ := strings.Cut(line, " | ")
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
@@ -100,10 +101,10 @@ func (s *secured) run(t *testing.T, line string) spoken {
 	cmd.Stdout, cmd.Stderr = &out, &errs
 	var exit *exec.ExitError
 	if err := cmd.Run(); err != nil && !errors.As(err, &exit) {
-		return spoken{errs: err.Error(), status: -1}
+		return toolResult{errs: err.Error(), status: -1}
 	}
 	lines := strings.Split(strings.TrimSpace(errs.String()), "\n")
-	said := spoken{out.String(), lines[len(lines)-1], cmd.ProcessState.ExitCode()}
+	said := toolResult{out.String(), lines[len(lines)-1], cmd.ProcessState.ExitCode()}
 	p := &terminal{t: t, self: s.self, file: "no file"}
 	said.out, said.errs = p.comparable(said.out), p.comparable(said.errs)
 	return said
@@ -112,19 +113,19 @@ func (s *secured) run(t *testing.T, line string) spoken {
 // make-mirror writes to a destination that wants a certificate.
 func TestAMirrorWritesOverTLS(t *testing.T) {
 	t.Parallel()
-	a := newAuthority(t)
-	a.both("server")
-	a.both("client")
-	there, address := startSecure(t, target(t), "--cert-file="+a.file("server.crt"), "--key-file="+a.file("server.key"),
-		"--trusted-ca-file="+a.file("ca.crt"), "--client-cert-auth")
+	a := testkit.NewCA(t)
+	a.Issue("server")
+	a.Issue("client")
+	there, address := startSecure(t, target(t), "--cert-file="+a.File("server.crt"), "--key-file="+a.File("server.key"),
+		"--trusted-ca-file="+a.File("ca.crt"), "--client-cert-auth")
 	here := oracle.Start(t, target(t), oracle.Options{})
-	source, destination := new(library).connect(t, here.ClientURL), new(library).connect(t, there.ClientURL)
+	source, destination := new(sharedCluster).connect(t, here.ClientURL), new(sharedCluster).connect(t, there.ClientURL)
 	for i, client := range []oracle.Binary{oracle.Etcdctl(t), oracle.Kvctl(t)} {
 		key := []string{"one", "two"}[i]
 		mustPut(t, source, key, "mirrored")
 		end := startMirror(t, client, here.ClientURL, "https://"+address, "--prefix="+key+" --dest-insecure-transport=false"+
-			" --dest-cacert="+a.file("ca.crt")+" --dest-cert="+a.file("client.crt")+" --dest-key="+a.file("client.key"))
-		comesTrue(t, client.Name+" mirrors", func() bool { return strings.Contains(content(t, destination), key+"\nmirrored\n") })
+			" --dest-cacert="+a.File("ca.crt")+" --dest-cert="+a.File("client.crt")+" --dest-key="+a.File("client.key"))
+		testkit.Eventually(t, client.Name+" mirrors", func() bool { return strings.Contains(content(t, destination), key+"\nmirrored\n") })
 		end()
 	}
 }

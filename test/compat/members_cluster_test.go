@@ -43,10 +43,8 @@ func (s *membership) direct(m *oracle.Member) *clientv3.Client {
 // that has not been started has no name yet: it is known by its peer URL.
 func (s *membership) learnIDs() {
 	for _, m := range s.cluster.Members {
-		select {
-		case <-m.Ended():
+		if !m.Running() {
 			continue
-		default:
 		}
 		ctx, cancel := context.WithTimeout(s.t.Context(), 5*time.Second)
 		list, err := s.direct(m).MemberList(ctx, clientv3.WithSerializable()) // without a majority, too
@@ -68,8 +66,8 @@ func (s *membership) learnIDs() {
 	}
 }
 
-// ledBy waits until one of the members leads and all others know it.
-func (s *membership) ledBy(names ...string) {
+// waitLeader waits until one of the members leads and all others know it.
+func (s *membership) waitLeader(names ...string) {
 	s.t.Helper()
 	s.poll("the leader "+strings.Join(names, " or "), func(ctx context.Context) error { return s.follow(ctx, names) })
 }
@@ -91,8 +89,8 @@ func (s *membership) follow(ctx context.Context, names []string) error {
 	return nil
 }
 
-// lead gives the leadership to a member, if it does not have it. On a busy machine another may be elected meanwhile.
-func (s *membership) lead(name string) {
+// moveLeaderTo gives the leadership to a member, if it does not have it. On a busy machine another may be elected meanwhile.
+func (s *membership) moveLeaderTo(name string) {
 	s.t.Helper()
 	s.poll("the lead of "+name, func(ctx context.Context) error {
 		s.learnIDs()
@@ -105,8 +103,8 @@ func (s *membership) lead(name string) {
 	})
 }
 
-// sees waits until m1 is connected with a member, or is not.
-func (s *membership) sees(name string, connected bool) {
+// waitPeerActive waits until m1 is connected with a member, or is not.
+func (s *membership) waitPeerActive(name string, connected bool) {
 	s.t.Helper()
 	line := regexp.MustCompile(fmt.Sprintf(`(?m)^etcd_network_active_peers\{Local="%x",Remote="%x"\} (\d)$`, s.ids["m1"], s.ids[name]))
 	s.poll(fmt.Sprintf("a view of %s: %v", name, connected), func(ctx context.Context) error {
@@ -135,7 +133,7 @@ func (s *membership) start(name, added, peer, client string, learner bool) {
 			settings[key] = text
 		}
 	}
-	if settings["ETCD_INITIAL_CLUSTER_STATE"] != "existing" || settings["ETCD_INITIAL_ADVERTISE_PEER_URLS"] != s.words(peer) {
+	if settings["ETCD_INITIAL_CLUSTER_STATE"] != "existing" || settings["ETCD_INITIAL_ADVERTISE_PEER_URLS"] != s.expand(peer) {
 		s.t.Fatalf("not the settings of a member that joins: %q", settings)
 	}
 	m := oracle.Launch(s.t, s.server, oracle.Options{
@@ -143,9 +141,7 @@ func (s *membership) start(name, added, peer, client string, learner bool) {
 		ClientURL: s.spare[client], Existing: true, Learner: learner,
 	})
 	s.cluster.Members = append(s.cluster.Members, m)
-	if err := m.Ready(oracle.ReadyWithin); err != nil {
-		s.t.Fatal(err)
-	}
+	m.WaitReady()
 	s.cluster.Published(m)
 	if m.Name != name {
 		s.t.Fatalf("the settings are of %s, not of %s", m.Name, name)
@@ -185,18 +181,15 @@ func (s *membership) storage(version string) {
 	})
 }
 
-// ends waits for a member that was removed and keeps how its process ended.
-func (s *membership) ends(name string) {
+// waitRemoved waits for a member that was removed and keeps how its process ended.
+func (s *membership) waitRemoved(name string) {
 	s.t.Helper()
-	exit, err := s.member(name).Wait(oracle.SettleWithin)
-	if err != nil {
-		s.t.Fatal(err)
-	}
+	exit := s.member(name).WaitExit()
 	s.said = append(s.said, said{name + " was removed", exit.String() + "\n"})
 }
 
-// words puts names and addresses of this cluster into a command.
-func (s *membership) words(command string) string {
+// expand puts names and addresses of this cluster into a command.
+func (s *membership) expand(command string) string {
 	pairs := []string{"$all", strings.Join(s.clientURLs(), ",")}
 	for _, word := range slices.Sorted(maps.Keys(s.spare)) {
 		pairs = append(pairs, word, s.spare[word])
@@ -223,7 +216,7 @@ func (s *membership) clientURLs() (urls []string) {
 // status.
 func (s *membership) run(command string) string {
 	s.t.Helper()
-	args := strings.Fields(s.words(command))
+	args := strings.Fields(s.expand(command))
 	if !slices.Contains(args, "--endpoints") {
 		args = append(args, "--endpoints", s.cluster.Members[0].ClientURL)
 	}

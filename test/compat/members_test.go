@@ -11,6 +11,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -21,12 +22,12 @@ import (
 func TestMembershipSessionsSeeNoDifference(t *testing.T) {
 	t.Parallel()
 	compareMemberships(t, 3, func(s *membership) {
-		s.look()
+		s.queryAll()
 		s.refuseNonsense()
 		s.moveLeader()
 		s.refuseWhileOneIsDown()
 		s.refuseWhileOneIsYoung()
-		s.learn()
+		s.addLearner()
 		s.grow()
 		s.alarm()
 		s.downgrade()
@@ -46,10 +47,10 @@ func TestOneMemberGrowsAsEtcdDoes(t *testing.T) {
 		s.playInTime("get a --command-timeout 1s")
 		s.start("m5", added, "$peer5", "$client5", false)
 		s.play("member list", "get a", "get a --endpoints $m5", "endpoint hashkv --cluster", "move-leader $m5id")
-		s.ledBy("m5")
+		s.waitLeader("m5")
 		s.play("put a 2")
 		s.playOnceHealthy("member remove $m1id --endpoints $m5")
-		s.ends("m1")
+		s.waitRemoved("m1")
 		s.play("member list --endpoints $m5", "get a --endpoints $m5 -w json", "member add m5 --peer-urls $peer5 --endpoints $m5")
 	})
 }
@@ -93,7 +94,7 @@ type said struct{ command, output string }
 
 // A membership session has a cluster whose members are called m1, m2, … The
 // client asks m1, which leads, unless a command names others by $m2 or $all. On a
-// busy machine another may have been elected: each part begins with lead.
+// busy machine another may have been elected: each part begins with moveLeaderTo.
 type membership struct {
 	server, client oracle.Binary
 
@@ -121,16 +122,16 @@ func (s *membership) begin(t *testing.T, size int) {
 	s.clients = map[*oracle.Member]*clientv3.Client{}
 	s.ids, s.spare = map[string]uint64{}, map[string]string{}
 	for _, word := range []string{"$peer4", "$peer5", "$peer6", "$peer7", "$client4", "$client5"} {
-		s.spare[word] = "http://" + oracle.FreeAddress(t)
+		s.spare[word] = "http://" + testkit.FreeAddress(t)
 	}
-	s.lead("m1")
+	s.moveLeaderTo("m1")
 }
 
 // everyFormat of what has a table.
 var everyFormat = []string{"simple", "json", "fields", "table"}
 
-// look asks all that can be asked.
-func (s *membership) look() {
+// queryAll asks all that can be asked.
+func (s *membership) queryAll() {
 	s.play("put a 1", "put b 2 --lease=0")
 	for _, format := range everyFormat {
 		for _, command := range []string{"member list", "endpoint status", "endpoint status --cluster", "endpoint health --cluster", "endpoint hashkv --cluster"} {
@@ -160,9 +161,9 @@ func (s *membership) refuseNonsense() {
 
 func (s *membership) moveLeader() {
 	s.play("move-leader $m2id --endpoints $all")
-	s.ledBy("m2")
+	s.waitLeader("m2")
 	s.play("endpoint status --cluster", "move-leader $m3id --endpoints $m1", "move-leader $m1id --endpoints $m2 -w json")
-	s.ledBy("m1")
+	s.waitLeader("m1")
 	s.play("move-leader $m1id")
 }
 
@@ -172,13 +173,13 @@ func (s *membership) refuseWhileOneIsDown() {
 	s.lacks = true
 	defer func() { s.lacks = false }()
 	s.member("m3").Kill()
-	s.sees("m3", false)
+	s.waitPeerActive("m3", false)
 	s.play(
 		"member add four --peer-urls $peer4", "member remove $m2id", "member remove $m1id -w json",
 		"endpoint status --cluster", "endpoint hashkv --cluster", "endpoint health --cluster --command-timeout 1s", "member list", "put c 3",
 	)
 	s.playInTime("move-leader $m3id --command-timeout 1s")
-	s.lead("m1")
+	s.moveLeaderTo("m1")
 }
 
 // refuseWhileOneIsYoung: a member counts when it has been connected for five
@@ -187,7 +188,7 @@ func (s *membership) refuseWhileOneIsYoung() {
 	m3 := s.member("m3")
 	for {
 		m3.Relaunch()
-		s.sees("m3", true)
+		s.waitPeerActive("m3", true)
 		seen := time.Now()
 		output := s.run("member add four --peer-urls $peer4")
 		if time.Since(seen) < 4*time.Second {
@@ -195,16 +196,14 @@ func (s *membership) refuseWhileOneIsYoung() {
 			break
 		}
 		m3.Kill() // the machine is too busy for it
-		s.sees("m3", false)
+		s.waitPeerActive("m3", false)
 	}
-	if err := m3.Ready(oracle.ReadyWithin); err != nil {
-		s.t.Fatal(err)
-	}
+	m3.WaitReady()
 }
 
-// learn adds a learner and gives it its vote.
-func (s *membership) learn() {
-	s.lead("m1")
+// addLearner adds a learner and gives it its vote.
+func (s *membership) addLearner() {
+	s.moveLeaderTo("m1")
 	added := s.playOnceHealthy("member add m4 --learner --peer-urls $peer4")
 	s.play("member list", "member list -w json", "member list -w fields", "member list -w table",
 		"member add five --learner --peer-urls $peer5")
@@ -219,15 +218,13 @@ func (s *membership) learn() {
 	s.playOnceHealthy("member promote $m4id --endpoints $m2")
 	s.play("member promote $m4id", "member list -w table", "member list -w json")
 	s.member("m4").Learner = false
-	if err := s.member("m4").Ready(oracle.ReadyWithin); err != nil {
-		s.t.Fatal(err)
-	}
+	s.member("m4").WaitReady()
 	s.play("endpoint hashkv --cluster", "endpoint health --cluster")
 }
 
 // grow adds a voter, which changes its peer URLs before and after its start.
 func (s *membership) grow() {
-	s.lead("m1")
+	s.moveLeaderTo("m1")
 	added := s.playOnceHealthy("member add m5 --peer-urls $peer5,$peer6")
 	s.play("member list", "member list --hex -w json", "member list -w table", "endpoint status --cluster")
 	s.playOnceHealthy("member add six --peer-urls $peer6")
@@ -241,14 +238,12 @@ func (s *membership) grow() {
 // alarm raises one after the other, as of several etcd tells in no order. None
 // of the five is corrupt: it would answer with no more keys, if it is kvd.
 func (s *membership) alarm() {
-	s.lead("m1")
+	s.moveLeaderTo("m1")
 	for _, alarm := range []*pb.AlarmRequest{
 		{Action: pb.AlarmRequest_ACTIVATE, MemberID: s.ids["m2"], Alarm: pb.AlarmType_NOSPACE},
 		{Action: pb.AlarmRequest_ACTIVATE, MemberID: 7, Alarm: pb.AlarmType_CORRUPT},
 	} {
-		if _, err := pb.NewMaintenanceClient(s.direct(s.member("m1")).ActiveConnection()).Alarm(s.t.Context(), alarm); err != nil {
-			s.t.Fatal(err)
-		}
+		testkit.Value(pb.NewMaintenanceClient(s.direct(s.member("m1")).ActiveConnection()).Alarm(s.t.Context(), alarm))(s.t)
 		s.play("alarm list", "alarm list -w json", "alarm list -w fields --hex", "put a full", "get a", "endpoint health --cluster", "endpoint health --cluster -w json",
 			"endpoint status -w fields", "endpoint status -w table", "member update $m5id --peer-urls $peer5", "downgrade validate 3.6.0",
 			"alarm disarm -w json", "alarm list", "alarm disarm", "put a fits", "endpoint health --cluster")
@@ -256,7 +251,7 @@ func (s *membership) alarm() {
 }
 
 func (s *membership) downgrade() {
-	s.lead("m1")
+	s.moveLeaderTo("m1")
 	s.play("downgrade enable 3.5.0", "downgrade enable 3.6.0")
 	s.storage("3.6.0") // what is refused meanwhile depends on how far the members have come
 	s.play("downgrade enable 3.6.0", "downgrade validate 3.6.0", "downgrade validate 3.5.0")
@@ -267,15 +262,15 @@ func (s *membership) downgrade() {
 
 // shrink removes a follower, and the leader in the end.
 func (s *membership) shrink() {
-	s.lead("m1")
+	s.moveLeaderTo("m1")
 	s.playOnceHealthy("member remove $m5id")
-	s.ends("m5")
+	s.waitRemoved("m5")
 	s.play("member list", "member remove $m5id", "member update $m5id --peer-urls $peer5", "member add five --peer-urls $peer4,$peer7", "endpoint status --cluster")
 	s.playOnceHealthy("member remove $m4id --hex -w json --endpoints $m2")
-	s.ends("m4")
+	s.waitRemoved("m4")
 	s.playOnceHealthy("member remove $m1id --endpoints $m2")
-	s.ends("m1")
-	s.ledBy("m2", "m3")
+	s.waitRemoved("m1")
+	s.waitLeader("m2", "m3")
 	s.play("member list --endpoints $m2", "member list -w table --endpoints $m3", "endpoint hashkv --cluster --endpoints $m2", "get a --endpoints $m2")
 	s.lacks = true
 	s.member("m3").Stop()
@@ -330,20 +325,10 @@ func (s *membership) record(command, output string) {
 	s.said = append(s.said, said{command, s.comparable(command, output)})
 }
 
-// poll tries until it goes well or the time is over.
+// poll retries until it succeeds. An attempt may run a client, or wait for a leader.
 func (s *membership) poll(what string, try func(context.Context) error) {
 	s.t.Helper()
-	ctx, cancel := context.WithTimeout(s.t.Context(), 2*oracle.SettleWithin)
-	defer cancel()
-	for {
-		err := try(ctx)
-		if err == nil {
-			return
-		}
-		select {
-		case <-ctx.Done():
-			s.t.Fatalf("waited in vain for %s: %v", what, err)
-		case <-time.After(50 * time.Millisecond):
-		}
+	if err := testkit.RetryFor(2*testkit.Timeout, func(context.Context) error { return try(testContext(s.t)) }); err != nil {
+		s.t.Fatalf("%s: %v", what, err)
 	}
 }

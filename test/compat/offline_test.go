@@ -15,6 +15,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -22,13 +23,9 @@ import (
 func copied(t *testing.T, path string) string {
 	t.Helper()
 	b, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	to := filepath.Join(t.TempDir(), filepath.Base(path))
-	if err := os.WriteFile(to, b, 0o600); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, os.WriteFile(to, b, 0o600))
 	return to
 }
 
@@ -54,7 +51,7 @@ func TestHashKVIsPrintedAsEtcdutlPrintsIt(t *testing.T) {
 			{"--rev=x"},
 		} {
 			args := append([]string{"hashkv"}, flags...)
-			ours, theirs := ask(t, oracle.Kvd(t), append(args, path)...), ask(t, oracle.Etcdutl(t), append(args, copied(t, before))...)
+			ours, theirs := runTool(t, oracle.Kvd(t), append(args, path)...), runTool(t, oracle.Etcdutl(t), append(args, copied(t, before))...)
 			if ours.out != theirs.out || ours.status != theirs.status {
 				t.Errorf("%q: status %d and\n%s%setcdutl %d and\n%s%s", args, ours.status, ours.out, ours.errs, theirs.status, theirs.out, theirs.errs)
 			}
@@ -79,14 +76,14 @@ func TestFilesOfEtcdAreCheckedDumpedAndDefragmented(t *testing.T) {
 		Revision, Keys, Applied, Last int64
 		Findings                      []struct{ Weight, Problem string }
 	}
-	said := ask(t, oracle.Kvd(t), "check", "--data-dir", ours, "-w", "json")
+	said := runTool(t, oracle.Kvd(t), "check", "--data-dir", ours, "-w", "json")
 	if err := json.Unmarshal([]byte(said.out), &report); err != nil {
 		t.Fatalf("%v\n%+v", err, said)
 	}
 	if said.status != 0 || len(report.Findings) > 0 || report.Revision != 2252 || report.Keys != 1289 || report.Applied != 2309 || report.Last != 2309 {
 		t.Errorf("%+v", said)
 	}
-	dump := strings.Split(strings.TrimSpace(ask(t, oracle.Kvd(t), "wal", "dump", "--data-dir", ours, "-w=json").out), "\n")
+	dump := strings.Split(strings.TrimSpace(runTool(t, oracle.Kvd(t), "wal", "dump", "--data-dir", ours, "-w=json").out), "\n")
 	if len(dump) != 2309 {
 		t.Errorf("%d entries", len(dump))
 	}
@@ -99,7 +96,7 @@ func TestFilesOfEtcdAreCheckedDumpedAndDefragmented(t *testing.T) {
 			t.Fatalf("line %d: %s: %v", i, line, err)
 		}
 	}
-	part := ask(t, oracle.Kvd(t), "wal", "dump", "--wal-dir", filepath.Join(ours, "member/wal"), "--start-index=2306", "--end-index=2308", "--entry-type=put").out
+	part := runTool(t, oracle.Kvd(t), "wal", "dump", "--wal-dir", filepath.Join(ours, "member/wal"), "--start-index=2306", "--end-index=2308", "--entry-type=put").out
 	if !strings.Contains(part, `put:{key:"/app/feature" value:"on"}`) || !strings.HasSuffix(part, "\n2 records\n") {
 		t.Errorf("a part of the dump:\n%s", part)
 	}
@@ -119,7 +116,7 @@ func TestFilesOfEtcdAreCheckedDumpedAndDefragmented(t *testing.T) {
 	if a.Hash != b.Hash || a.TotalSize > b.TotalSize {
 		t.Errorf("%+v, etcdutl %+v", a, b)
 	}
-	if said := ask(t, oracle.Kvd(t), "check", "--data-dir", ours); said.status != 0 {
+	if said := runTool(t, oracle.Kvd(t), "check", "--data-dir", ours); said.status != 0 {
 		t.Errorf("after the defragmentation: %+v", said)
 	}
 }
@@ -141,7 +138,7 @@ func TestFilesOfAMemberThatRunsAreRefused(t *testing.T) {
 			{"snapshot", "restore", db, "--skip-hash-check", "--timeout=100ms", "--data-dir", filepath.Join(t.TempDir(), "x")},
 			{"snapshot", "restore", kubernetesSnapshot(t), "--data-dir", m.DataDir},
 		} {
-			said := ask(t, oracle.Kvd(t), args...)
+			said := runTool(t, oracle.Kvd(t), args...)
 			names := strings.Contains(said.errs, "stop it first") && (args[0] == "wal" || strings.Contains(said.errs, strconv.Itoa(m.Pid())))
 			if said.status == 0 || !names && !strings.Contains(said.errs, "not empty") {
 				t.Errorf("%s: %q: status %d, %s", bin.Name, args, said.status, said.errs)
@@ -149,7 +146,7 @@ func TestFilesOfAMemberThatRunsAreRefused(t *testing.T) {
 		}
 		write(t, m) // it has not been disturbed
 		m.Stop()
-		if said := ask(t, oracle.Kvd(t), "check", "--data-dir", m.DataDir); said.status != 0 {
+		if said := runTool(t, oracle.Kvd(t), "check", "--data-dir", m.DataDir); said.status != 0 {
 			t.Errorf("%s, after it was stopped: %+v", bin.Name, said)
 		}
 	}
@@ -161,13 +158,11 @@ func TestAMemberStartsByEtcdsFile(t *testing.T) {
 	t.Parallel()
 	for _, bin := range []oracle.Binary{oracle.Etcd(t), target(t)} {
 		dir := t.TempDir()
-		o := oracle.Options{ClientURL: "http://" + oracle.FreeAddress(t), PeerURL: "http://" + oracle.FreeAddress(t), DataDir: filepath.Join(dir, "data")}
+		o := oracle.Options{ClientURL: "http://" + testkit.FreeAddress(t), PeerURL: "http://" + testkit.FreeAddress(t), DataDir: filepath.Join(dir, "data")}
 		file := filepath.Join(dir, "etcd.yml")
 		text := fmt.Sprintf("name: by-file\ndata-dir: %s\nlisten-client-urls: %[2]s\nadvertise-client-urls: %[2]s\nlisten-peer-urls: %[3]s\ninitial-advertise-peer-urls: %[3]s\n"+
 			"initial-cluster: by-file=%[3]s\ninitial-cluster-token: tk\nmax-txn-ops: 3\ngrpc-keepalive-min-time: 5000000000\nlogger: zap\n", o.DataDir, o.ClientURL, o.PeerURL)
-		if err := os.WriteFile(file, []byte(text), 0o600); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, os.WriteFile(file, []byte(text), 0o600))
 		if bin.Name != oracle.Etcd(t).Name {
 			made := filepath.Join(dir, "kvd.toml")
 			oracle.Kvd(t).MustRun(t, "import-config", file, "-o", made)
@@ -203,7 +198,7 @@ func TestEveryVerbAndFlagOfEtcdutlIsHere(t *testing.T) {
 	compared := 0
 	var walk func(path ...string)
 	walk = func(path ...string) {
-		theirs := ask(t, oracle.Etcdutl(t), append(path, "--help")...).out
+		theirs := runTool(t, oracle.Etcdutl(t), append(path, "--help")...).out
 		_, list, hasVerbs := strings.Cut(theirs, "Available Commands:\n")
 		if hasVerbs {
 			list, _, _ = strings.Cut(list, "\n\n")
@@ -214,7 +209,7 @@ func TestEveryVerbAndFlagOfEtcdutlIsHere(t *testing.T) {
 			}
 			return
 		}
-		ours := ask(t, oracle.Kvd(t), append(path, "--help")...)
+		ours := runTool(t, oracle.Kvd(t), append(path, "--help")...)
 		has := flags(ours.out)
 		for _, f := range flags(theirs) {
 			everywhere := f == "--help" || strings.HasPrefix(f, "--timeout") || strings.HasPrefix(f, "--write-out") // also where they mean nothing
@@ -232,13 +227,13 @@ func TestEveryVerbAndFlagOfEtcdutlIsHere(t *testing.T) {
 
 // A directory of etcd's is taken to other versions and back by either tool, and
 // refused alike; then it is served.
-func TestMigrateIsEtcdutls(t *testing.T) {
+func TestMigrateMatchesEtcdutl(t *testing.T) {
 	t.Parallel()
 	ours, theirs := t.TempDir(), t.TempDir()
 	for _, dir := range []string{ours, theirs} {
 		unpackDataDir(t, dir)
 	}
-	mistake := func(s spoken) string {
+	mistake := func(s toolResult) string {
 		for line := range strings.Lines(s.errs) {
 			if strings.HasPrefix(line, "Error: ") {
 				return line
@@ -252,13 +247,13 @@ func TestMigrateIsEtcdutls(t *testing.T) {
 		"--target-version=3.6", "--target-version=3.5", "--target-version=3.8", "--target-version=3.7 --timeout=1s", "--target-version=3.5",
 		"--target-version=3.8 --force", "--target-version=3.7", "--target-version=3.7 --force",
 	} {
-		var said [2]spoken
+		var said [2]toolResult
 		for i, dir := range []string{ours, theirs} {
 			words := append([]string{"migrate"}, strings.Fields(args)...)
 			if args != "" {
 				words = append(words, "--data-dir="+dir)
 			}
-			said[i] = ask(t, []oracle.Binary{oracle.Kvd(t), oracle.Etcdutl(t)}[i], words...)
+			said[i] = runTool(t, []oracle.Binary{oracle.Kvd(t), oracle.Etcdutl(t)}[i], words...)
 		}
 		if said[0].status != said[1].status || mistake(said[0]) != mistake(said[1]) || said[0].out != said[1].out {
 			t.Errorf("migrate %s: status %d, %s; etcdutl: status %d, %s", args, said[0].status, said[0].errs, said[1].status, mistake(said[1]))
@@ -268,7 +263,7 @@ func TestMigrateIsEtcdutls(t *testing.T) {
 			t.Errorf("migrate %s: version %q in the database, etcdutl %q", args, a[`meta "storageVersion"`], b[`meta "storageVersion"`])
 		}
 	}
-	if said := ask(t, oracle.Kvd(t), "check", "--data-dir", ours); said.status != 0 {
+	if said := runTool(t, oracle.Kvd(t), "check", "--data-dir", ours); said.status != 0 {
 		t.Errorf("after it all: %+v", said)
 	}
 }

@@ -12,6 +12,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -25,25 +26,17 @@ func churn(t *testing.T, m *oracle.Member) {
 	var revision int64
 	for i := range 100 {
 		resp, err := keys.Put(context.Background(), &pb.PutRequest{Key: fmt.Appendf(nil, "%03d", i), Value: bytes.Repeat([]byte("x"), 64<<10)})
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		revision = resp.Header.Revision
 	}
-	if _, err := keys.DeleteRange(context.Background(), &pb.DeleteRangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}); err != nil {
-		t.Fatal(err)
-	}
-	if _, err := keys.Compact(context.Background(), &pb.CompactionRequest{Revision: revision + 1, Physical: true}); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Value(keys.DeleteRange(context.Background(), &pb.DeleteRangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}))(t)
+	testkit.Value(keys.Compact(context.Background(), &pb.CompactionRequest{Revision: revision + 1, Physical: true}))(t)
 }
 
 func sizeOf(t *testing.T, m *oracle.Member) int64 {
 	t.Helper()
 	resp, err := pb.NewMaintenanceClient(m.Dial()).Status(context.Background(), &pb.StatusRequest{})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	return resp.DbSize
 }
 
@@ -80,9 +73,7 @@ func TestHealthDuringDefragmentationFollowsItsGate(t *testing.T) {
 			ctx, cancel := context.WithTimeout(context.Background(), 2*oracle.SettleWithin)
 			defer cancel()
 			health, err := healthpb.NewHealthClient(conn).Watch(ctx, &healthpb.HealthCheckRequest{})
-			if err != nil {
-				t.Fatal(err)
-			}
+			testkit.Must(t, err)
 			heard := make(chan healthpb.HealthCheckResponse_ServingStatus, 100)
 			go func() {
 				defer close(heard)
@@ -101,9 +92,7 @@ func TestHealthDuringDefragmentationFollowsItsGate(t *testing.T) {
 				t.Errorf("%s: %s before", m.Binary.Name, s)
 			}
 			defragment := func() {
-				if _, err := pb.NewMaintenanceClient(conn).Defragment(ctx, &pb.DefragmentRequest{}); err != nil {
-					t.Fatal(err)
-				}
+				testkit.Value(pb.NewMaintenanceClient(conn).Defragment(ctx, &pb.DefragmentRequest{}))(t)
 			}
 			defragment()
 			if on {
@@ -155,14 +144,12 @@ func TestDatabaseIsLockedInMemory(t *testing.T) {
 	}
 }
 
-func TestFullLogFileIsPutAside(t *testing.T) {
+func TestFullLogFileIsRotated(t *testing.T) {
 	t.Parallel()
 	for _, bin := range []oracle.Binary{oracle.Etcd(t), target(t)} {
 		dir := t.TempDir()
 		log := filepath.Join(dir, "member.log")
-		if err := os.WriteFile(log, bytes.Repeat([]byte("old line\n"), 1<<17), 0o600); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, os.WriteFile(log, bytes.Repeat([]byte("old line\n"), 1<<17), 0o600))
 		oracle.Start(t, bin, oracle.Options{Args: []string{
 			"--log-outputs", log, "--enable-log-rotation", `--log-rotation-config-json={"maxsize": 1, "maxbackups": 3}`,
 		}})
@@ -177,15 +164,13 @@ func TestFullLogFileIsPutAside(t *testing.T) {
 	}
 }
 
-func TestAllGatesMayBeOpen(t *testing.T) {
+func TestAllFeatureGatesMayBeOn(t *testing.T) {
 	t.Parallel()
 	judge, judged := pair(t, "--feature-gates=AllAlpha=true,AllBeta=true")
 	for _, m := range []*oracle.Member{judge, judged} {
 		leases, keys := pb.NewLeaseClient(m.Dial()), pb.NewKVClient(m.Dial())
 		granted, err := leases.LeaseGrant(context.Background(), &pb.LeaseGrantRequest{TTL: 3600})
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		if _, err := keys.Put(context.Background(), &pb.PutRequest{Key: []byte("a"), Lease: granted.ID}); err != nil {
 			t.Error(err)
 		}

@@ -30,8 +30,7 @@ import (
 	"kvd/internal/member"
 	"kvd/internal/peer"
 	"kvd/internal/store"
-	"kvd/internal/testseed"
-	"kvd/test/oracle"
+	"kvd/internal/testkit"
 )
 
 // The two members of the tests in this file: one has the transport of etcd 3.7.4,
@@ -92,13 +91,13 @@ func (l *listener) Receive(_ context.Context, m *raftpb.Message, image io.Reader
 	return nil
 }
 
-func (l *listener) heard() []*raftpb.Message {
+func (l *listener) received() []*raftpb.Message {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return slices.Clone(l.messages)
 }
 
-func (l *listener) fates() []bool {
+func (l *listener) snapshotResults() []bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return slices.Clone(l.snapshots)
@@ -140,14 +139,10 @@ func newTwoSides(t *testing.T) *twoSides {
 		ClusterID: types.ID(peerCluster), Raft: p.etcdHears, Snapshotter: snap.New(zap.NewNop(), p.etcdHears.dir),
 		ServerStats: stats.NewServerStats("", ""), LeaderStats: stats.NewLeaderStats(zap.NewNop(), "1"), ErrorC: p.etcdFailed,
 	}
-	if err := p.etcd.Start(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, p.etcd.Start())
 	var err error
 	p.kvd, err = peer.New(peer.Options{Member: kvdSide, Cluster: peerCluster, URLs: []string{p.kvdURL}}, peer.Dependencies{})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	p.kvd.Handle(p.kvdHears, peer.Handlers{})
 	ctx, stop := context.WithCancel(context.Background())
 	go func() { p.kvdEnded <- p.kvd.Run(ctx) }()
@@ -164,8 +159,8 @@ func newTwoSides(t *testing.T) *twoSides {
 		etcdServer.Close()
 		kvdServer.Close()
 	})
-	soon(t, "kvd's transport runs", func() bool {
-		return strings.HasPrefix(p.ask(t, p.kvdURL, "POST", "/raft", nil, []byte{0xff}), "400")
+	testkit.Eventually(t, "kvd's transport runs", func() bool {
+		return strings.HasPrefix(p.request(t, p.kvdURL, "POST", "/raft", nil, []byte{0xff}), "400")
 	})
 	return p
 }
@@ -174,13 +169,9 @@ func newTwoSides(t *testing.T) *twoSides {
 func (p *twoSides) view(t *testing.T, removed ...member.ID) member.View {
 	t.Helper()
 	reader, err := store.NewMem().Read()
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	book, err := member.Load(reader)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	for id, url := range map[member.ID]string{etcdSide: p.etcdURL, kvdSide: p.kvdURL, removedOne: "http://127.0.0.1:1"} {
 		m := member.Member{ID: id, PeerURLs: []string{url}}
 		book.Apply(member.Change{Type: raftpb.ConfChangeAddNode, ID: id, Member: m}, &store.Batch{})
@@ -191,22 +182,13 @@ func (p *twoSides) view(t *testing.T, removed ...member.ID) member.View {
 	return book.View()
 }
 
-func (p *twoSides) acquaint(t *testing.T) {
+func (p *twoSides) addPeers(t *testing.T) {
 	t.Helper()
 	p.etcd.AddPeer(types.ID(kvdSide), []string{p.kvdURL})
 	p.kvd.Follow(p.view(t))
-	soon(t, "both sides are connected", func() bool {
+	testkit.Eventually(t, "both sides are connected", func() bool {
 		return !p.etcd.ActiveSince(types.ID(kvdSide)).IsZero() && !p.kvd.ActiveSince(etcdSide).IsZero()
 	})
-}
-
-func soon(t *testing.T, claim string, holds func() bool) {
-	t.Helper()
-	for end := time.Now().Add(oracle.SettleWithin); !holds(); time.Sleep(5 * time.Millisecond) {
-		if time.Now().After(end) {
-			t.Fatalf("not in time: %s", claim)
-		}
-	}
 }
 
 // traffic is what a leader and its followers send, with all that raft puts into
@@ -262,7 +244,7 @@ func noise(r *rand.Rand, n int) []byte {
 // order.
 func compare(t *testing.T, sent []*raftpb.Message, by *listener) {
 	t.Helper()
-	soon(t, "all messages have come", func() bool { return len(by.heard()) >= len(sent) })
+	testkit.Eventually(t, "all messages have come", func() bool { return len(by.received()) >= len(sent) })
 	byKind := func(all []*raftpb.Message) (apps, props, rest []*raftpb.Message) {
 		for _, m := range all {
 			switch m.GetType() {
@@ -277,7 +259,7 @@ func compare(t *testing.T, sent []*raftpb.Message, by *listener) {
 		return apps, props, rest
 	}
 	wantApps, wantProps, wantRest := byKind(sent)
-	gotApps, gotProps, gotRest := byKind(by.heard())
+	gotApps, gotProps, gotRest := byKind(by.received())
 	for _, c := range [][2][]*raftpb.Message{{wantApps, gotApps}, {wantProps, gotProps}, {wantRest, gotRest}} {
 		if len(c[0]) != len(c[1]) {
 			t.Fatalf("%d messages of a kind have come, of %d", len(c[1]), len(c[0]))
@@ -292,8 +274,8 @@ func compare(t *testing.T, sent []*raftpb.Message, by *listener) {
 
 func TestPeersOfBothKindsUnderstandEachOther(t *testing.T) {
 	p := newTwoSides(t)
-	p.acquaint(t)
-	seed := testseed.New(t, testseed.Variable)
+	p.addPeers(t)
+	seed := testkit.Seed(t)
 	r := rand.New(rand.NewPCG(seed, 0))
 	// Streams may not be open yet on both sides; what is posted may overtake.
 	p.settle(t)
@@ -318,13 +300,13 @@ func (p *twoSides) settle(t *testing.T) {
 		}
 	}
 	sent := 0
-	soon(t, "nothing is posted any more", func() bool {
+	testkit.Eventually(t, "nothing is posted any more", func() bool {
 		before := p.posts.Load()
 		p.kvd.Send(probes(kvdSide, etcdSide))
 		p.etcd.Send(probes(etcdSide, kvdSide))
 		sent += 2
-		soon(t, "two messages have come each way", func() bool {
-			return len(p.etcdHears.heard()) >= sent && len(p.kvdHears.heard()) >= sent
+		testkit.Eventually(t, "two messages have come each way", func() bool {
+			return len(p.etcdHears.received()) >= sent && len(p.kvdHears.received()) >= sent
 		})
 		return p.posts.Load() == before
 	})
@@ -335,8 +317,8 @@ func (p *twoSides) settle(t *testing.T) {
 	}
 }
 
-// TestPeersPostToWhoIsNotKnown has both sides send before the other knows them.
-func TestPeersPostToWhoIsNotKnown(t *testing.T) {
+// TestPeersPostToUnknownMembers has both sides send before the other knows them.
+func TestPeersPostToUnknownMembers(t *testing.T) {
 	for _, knows := range []string{"etcd", "kvd"} {
 		t.Run(knows+" knows the other", func(t *testing.T) {
 			p := newTwoSides(t)
@@ -369,29 +351,21 @@ func snapshotFor(from, to member.ID) *raftpb.Message {
 
 func TestPeersOfBothKindsExchangeSnapshots(t *testing.T) {
 	p := newTwoSides(t)
-	p.acquaint(t)
+	p.addPeers(t)
 	f, err := store.Open(filepath.Join(t.TempDir(), "db"), store.Options{})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer f.Close()
 	rows := &store.Batch{}
 	for i := range 3 {
 		rows.Put(store.Key, fmt.Appendf(nil, "%d", i), bytes.Repeat([]byte{byte(i)}, 1<<20))
 	}
-	if err := f.Commit(store.Stamp{Index: 7, Term: 2}, rows); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, f.Commit(store.Stamp{Index: 7, Term: 2}, rows))
 	image, err := f.Copy()
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	var want bytes.Buffer
-	if _, err := image.WriteTo(&want); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Value(image.WriteTo(&want))(t)
 	p.kvd.SendSnapshot(snapshotFor(kvdSide, etcdSide), image)
-	soon(t, "etcd has taken it", func() bool { return slices.Equal(p.kvdHears.fates(), []bool{true}) })
+	testkit.Eventually(t, "etcd has taken it", func() bool { return slices.Equal(p.kvdHears.snapshotResults(), []bool{true}) })
 	got, err := os.ReadFile(filepath.Join(p.etcdHears.dir, fmt.Sprintf("%016x.snap.db", 7)))
 	if err != nil || !bytes.Equal(got, want.Bytes()) {
 		t.Errorf("etcd has saved %d bytes of %d: %v", len(got), want.Len(), err)
@@ -399,7 +373,7 @@ func TestPeersOfBothKindsExchangeSnapshots(t *testing.T) {
 	compare(t, []*raftpb.Message{snapshotFor(kvdSide, etcdSide)}, p.etcdHears)
 
 	p.etcd.SendSnapshot(etcdSnapshot(want.Bytes()))
-	soon(t, "kvd has taken it", func() bool { return slices.Equal(p.etcdHears.fates(), []bool{true}) })
+	testkit.Eventually(t, "kvd has taken it", func() bool { return slices.Equal(p.etcdHears.snapshotResults(), []bool{true}) })
 	got, err = os.ReadFile(filepath.Join(p.kvdHears.dir, "received"))
 	if err != nil || !bytes.Equal(got, want.Bytes()) {
 		t.Errorf("kvd has saved %d bytes of %d: %v", len(got), want.Len(), err)
@@ -414,7 +388,7 @@ func etcdSnapshot(image []byte) *snap.Message {
 func TestPeersOfBothKindsLearnThatTheyAreRemoved(t *testing.T) {
 	t.Run("kvd", func(t *testing.T) {
 		p := newTwoSides(t)
-		p.acquaint(t)
+		p.addPeers(t)
 		p.etcdHears.mu.Lock()
 		p.etcdHears.removed = true
 		p.etcdHears.mu.Unlock()
@@ -425,7 +399,7 @@ func TestPeersOfBothKindsLearnThatTheyAreRemoved(t *testing.T) {
 	})
 	t.Run("etcd", func(t *testing.T) {
 		p := newTwoSides(t)
-		p.acquaint(t)
+		p.addPeers(t)
 		p.kvd.Follow(p.view(t, etcdSide))
 		if err := <-p.etcdFailed; !strings.Contains(err.Error(), "removed") {
 			t.Errorf("etcd says %v", err)
@@ -437,7 +411,7 @@ func TestPeersOfBothKindsLearnThatTheyAreRemoved(t *testing.T) {
 // answers with a panic is not among them.
 func TestPeerPortsAnswerAlike(t *testing.T) {
 	p := newTwoSides(t)
-	p.acquaint(t)
+	p.addPeers(t)
 	for name, c := range map[string]struct {
 		verb, path string
 		change     []string // of headers
@@ -467,7 +441,7 @@ func TestPeerPortsAnswerAlike(t *testing.T) {
 		"probing/":                   {"GET", "/raft/probing/", nil, nil},
 		"raft/":                      {"GET", "/raft/", nil, nil},
 	} {
-		etcd, kvd := p.ask(t, p.etcdURL, c.verb, c.path, c.change, c.body), p.ask(t, p.kvdURL, c.verb, c.path, c.change, c.body)
+		etcd, kvd := p.request(t, p.etcdURL, c.verb, c.path, c.change, c.body), p.request(t, p.kvdURL, c.verb, c.path, c.change, c.body)
 		if etcd != kvd {
 			t.Errorf("%s: etcd answers\n%s\nkvd answers\n%s", name, etcd, kvd)
 		}
@@ -476,21 +450,19 @@ func TestPeerPortsAnswerAlike(t *testing.T) {
 		url string
 		id  member.ID // who reads from it
 	}{{p.etcdURL, kvdSide}, {p.kvdURL, etcdSide}} {
-		answer := p.ask(t, side.url, "GET", "/raft/stream/message/"+side.id.String(), []string{"X-Raft-To", "1"}, nil)
+		answer := p.request(t, side.url, "GET", "/raft/stream/message/"+side.id.String(), []string{"X-Raft-To", "1"}, nil)
 		if !strings.HasPrefix(answer, "412") || !strings.HasSuffix(answer, "to field mismatch\n") {
 			t.Errorf("a stream for another one: %s", answer)
 		}
 	}
 }
 
-// ask sends a request of a stranger, and returns all of the answer that should be
+// request sends a request of a stranger, and returns all of the answer that should be
 // the same.
-func (p *twoSides) ask(t *testing.T, url, verb, path string, change []string, body []byte) string {
+func (p *twoSides) request(t *testing.T, url, verb, path string, change []string, body []byte) string {
 	t.Helper()
 	r, err := http.NewRequestWithContext(t.Context(), verb, url+path, bytes.NewReader(body))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	for name, value := range map[string]string{
 		"X-Server-From": "1", "X-Server-Version": "3.7.4", "X-Min-Cluster-Version": "3.0.0", "X-Etcd-Cluster-Id": peerCluster.String(),
 	} {
@@ -500,18 +472,12 @@ func (p *twoSides) ask(t *testing.T, url, verb, path string, change []string, bo
 		r.Header.Set(change[i], change[i+1])
 	}
 	answer, err := (&http.Transport{DisableKeepAlives: true}).RoundTrip(r)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer answer.Body.Close()
 	text, err := io.ReadAll(answer.Body)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	answer.Header.Del("Date")
 	var head bytes.Buffer
-	if err := answer.Header.Write(&head); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, answer.Header.Write(&head))
 	return fmt.Sprintf("%d\n%s\n%s", answer.StatusCode, head.String(), text)
 }

@@ -13,11 +13,12 @@ import (
 	"github.com/anishathalye/porcupine"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
-// stressed is what a client did to one key.
-type stressed struct {
+// keyOp is what a client did to one key.
+type keyOp struct {
 	key    int
 	write  bool
 	value  string // written, or read
@@ -30,7 +31,7 @@ var register = porcupine.Model{
 	Partition: func(all []porcupine.Operation) [][]porcupine.Operation {
 		byKey := map[int][]porcupine.Operation{}
 		for _, o := range all {
-			key := o.Input.(stressed).key
+			key := o.Input.(keyOp).key
 			byKey[key] = append(byKey[key], o)
 		}
 		var parts [][]porcupine.Operation
@@ -41,7 +42,7 @@ var register = porcupine.Model{
 	},
 	Init: func() any { return "" },
 	Step: func(state, in, _ any) (bool, any) {
-		if o := in.(stressed); o.write {
+		if o := in.(keyOp); o.write {
 			return true, o.value
 		} else {
 			return o.value == state, state
@@ -64,7 +65,7 @@ func TestLeasedReadsAreLinearizable(t *testing.T) {
 		p, _ := leasingProxy(t, c.Members[i], fmt.Sprintf("proxy%d", i), "--proxy-leasing-ttl=2s", "--proxy-failure-wait=300ms")
 		proxies = append(proxies, p)
 		for range clients {
-			kvs = append(kvs, (&library{}).connect(t, p.ClientURL))
+			kvs = append(kvs, (&sharedCluster{}).connect(t, p.ClientURL))
 		}
 	}
 	running, stop := context.WithCancel(t.Context())
@@ -78,7 +79,7 @@ func TestLeasedReadsAreLinearizable(t *testing.T) {
 		work.Go(func() {
 			rng := rand.New(rand.NewPCG(11, uint64(who)))
 			for n := 0; running.Err() == nil; n++ {
-				o := stressed{key: rng.IntN(keys), write: rng.IntN(40) == 0, value: fmt.Sprintf("%d.%d", who, n)}
+				o := keyOp{key: rng.IntN(keys), write: rng.IntN(40) == 0, value: fmt.Sprintf("%d.%d", who, n)}
 				ctx, cancel := context.WithTimeout(t.Context(), 4*time.Second)
 				at := time.Since(begin)
 				var err error
@@ -179,26 +180,24 @@ func readTxn(ctx context.Context, kv clientv3.KV, key string) (value string, err
 	return value, nil
 }
 
-// TestAProxyThatWasStoppedAnswersNothingOld stops a proxy until another has written
+// TestAPausedProxyAnswersNothingStale stops a proxy until another has written
 // the keys that it owned, asks it for them, and lets it go on.
-func TestAProxyThatWasStoppedAnswersNothingOld(t *testing.T) {
+func TestAPausedProxyAnswersNothingStale(t *testing.T) {
 	t.Parallel()
 	bothKinds(t, func(t *testing.T, m *oracle.Member) {
 		owner, c := leasingProxy(t, m, "owner", "--proxy-leasing-ttl=2s")
 		_, other := leasingProxy(t, m, "other")
-		direct := (&library{}).connect(t, m.ClientURL)
+		direct := (&sharedCluster{}).connect(t, m.ClientURL)
 		mustPut(t, other, "k", "old")
-		owns(t, c, direct, "k")
-		comesTrue(t, "the owner answers", func() bool {
-			has(t, c, "k", "old")
+		readUntilLeased(t, c, direct, "k")
+		testkit.Eventually(t, "the owner answers", func() bool {
+			wantValue(t, c, "k", "old")
 			return metricOf(t, owner, "kvd_proxy_leased_ranges_total") > 0
 		})
-		if err := owner.Pause(); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, owner.Pause())
 		mustPut(t, other, "k", "new") // once the session has ended
 		const asked = 200
-		ctx := bounded(t)
+		ctx := testContext(t)
 		sent := make(chan struct{}, asked)
 		answers := make(chan error, asked)
 		for range asked {
@@ -214,9 +213,7 @@ func TestAProxyThatWasStoppedAnswersNothingOld(t *testing.T) {
 		for range asked {
 			<-sent
 		}
-		if err := owner.Resume(); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, owner.Resume())
 		for range asked {
 			if err := <-answers; err != nil {
 				t.Error(err)
@@ -229,10 +226,8 @@ func TestAProxyThatWasStoppedAnswersNothingOld(t *testing.T) {
 // metricOf is the value of a metric without labels.
 func metricOf(t *testing.T, m *oracle.Member, name string) (value int) {
 	t.Helper()
-	_, body, err := m.Get(bounded(t), "/metrics")
-	if err != nil {
-		t.Fatal(err)
-	}
+	_, body, err := m.Get(testContext(t), "/metrics")
+	testkit.Must(t, err)
 	var f float64
 	for line := range strings.Lines(body) {
 		if _, err := fmt.Sscanf(line, name+" %g", &f); err == nil {

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -25,49 +26,39 @@ const leasedBelow = "leases/"
 func leasingProxy(t *testing.T, m *oracle.Member, name string, more ...string) (*oracle.Member, *clientv3.Client) {
 	t.Helper()
 	p := proxyBefore(t, m, oracle.Options{Name: name, Args: append([]string{"--proxy-leasing-prefix=" + leasedBelow}, more...)})
-	return p, (&library{}).connect(t, p.ClientURL)
+	return p, (&sharedCluster{}).connect(t, p.ClientURL)
 }
 
 // owner is the lease that owns a key, as a member tells; 0: nobody does.
 func owner(t *testing.T, direct *clientv3.Client, key string) int64 {
 	t.Helper()
-	r, err := direct.Get(bounded(t), leasedBelow+key)
-	if err != nil {
-		t.Fatal(err)
-	}
+	r, err := direct.Get(testContext(t), leasedBelow+key)
+	testkit.Must(t, err)
 	if len(r.Kvs) == 0 {
 		return 0
 	}
 	return r.Kvs[0].Lease
 }
 
-// owns reads a key until somebody owns it.
-func owns(t *testing.T, kv clientv3.KV, direct *clientv3.Client, key string) {
+// readUntilLeased reads a key until somebody owns it.
+func readUntilLeased(t *testing.T, kv clientv3.KV, direct *clientv3.Client, key string) {
 	t.Helper()
-	comesTrue(t, key+" is owned", func() bool {
-		if _, err := kv.Get(bounded(t), key); err != nil {
-			t.Fatal(err)
-		}
+	testkit.Eventually(t, key+" is owned", func() bool {
+		testkit.Value(kv.Get(testContext(t), key))(t)
 		return owner(t, direct, key) != 0
 	})
 }
 
-// posted is what the JSON gateway of a server answers.
-func posted(t *testing.T, m *oracle.Member, path, body string) string {
+// postJSON is what the JSON gateway of a server answers.
+func postJSON(t *testing.T, m *oracle.Member, path, body string) string {
 	t.Helper()
-	r, err := http.NewRequestWithContext(bounded(t), http.MethodPost, m.ClientURL+path, strings.NewReader(body))
-	if err != nil {
-		t.Fatal(err)
-	}
+	r, err := http.NewRequestWithContext(testContext(t), http.MethodPost, m.ClientURL+path, strings.NewReader(body))
+	testkit.Must(t, err)
 	answer, err := http.DefaultClient.Do(r)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer answer.Body.Close()
 	text, err := io.ReadAll(answer.Body)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	return string(text)
 }
 
@@ -87,24 +78,18 @@ func TestALeasingProxyAnswersWithoutTheMember(t *testing.T) {
 	t.Parallel()
 	bothKinds(t, func(t *testing.T, m *oracle.Member) {
 		p, c := leasingProxy(t, m, "proxy", "--proxy-leasing-ttl=600s")
-		direct := (&library{}).connect(t, m.ClientURL)
+		direct := (&sharedCluster{}).connect(t, m.ClientURL)
 		put := mustPut(t, c, "k", "v")
 		for _, key := range []string{"k", "absent"} {
-			owns(t, c, direct, key)
+			readUntilLeased(t, c, direct, key)
 		}
-		has(t, c, "k", "v")
-		want, err := direct.Get(bounded(t), "k")
-		if err != nil {
-			t.Fatal(err)
-		}
-		if err := m.Pause(); err != nil {
-			t.Fatal(err)
-		}
+		wantValue(t, c, "k", "v")
+		want, err := direct.Get(testContext(t), "k")
+		testkit.Must(t, err)
+		testkit.Must(t, m.Pause())
 		for _, o := range [][]clientv3.OpOption{nil, {clientv3.WithKeysOnly()}, {clientv3.WithCountOnly()}, {clientv3.WithSerializable()}, {clientv3.WithLimit(1)}} {
-			got, err := c.Get(bounded(t), "k", o...)
-			if err != nil {
-				t.Fatal(err)
-			}
+			got, err := c.Get(testContext(t), "k", o...)
+			testkit.Must(t, err)
 			keysOnly, countOnly := len(o) > 0 && clientv3.OpGet("k", o...).IsKeysOnly(), len(o) > 0 && clientv3.OpGet("k", o...).IsCountOnly()
 			switch {
 			case got.Count != 1 || got.More || (len(got.Kvs) == 1) == countOnly:
@@ -117,9 +102,9 @@ func TestALeasingProxyAnswersWithoutTheMember(t *testing.T) {
 				t.Errorf("%v: %v", o, got.Kvs)
 			}
 		}
-		has(t, c, "absent", "")
+		wantValue(t, c, "absent", "")
 		for _, one := range leasedTxns(put.Header.Revision) {
-			got, err := one.do(c.Txn(bounded(t))).Commit()
+			got, err := one.do(c.Txn(testContext(t))).Commit()
 			if err != nil {
 				t.Fatal(one.what, err)
 			}
@@ -131,7 +116,7 @@ func TestALeasingProxyAnswersWithoutTheMember(t *testing.T) {
 		if n := metricOf(t, p, "kvd_proxy_leased_txns_total"); n != len(leasedTxns(0)) {
 			t.Errorf("%d transactions are counted", n)
 		}
-		if text := posted(t, p, "/v3/kv/range", `{"key":"aw=="}`); !strings.Contains(text, `"value":"dg=="`) {
+		if text := postJSON(t, p, "/v3/kv/range", `{"key":"aw=="}`); !strings.Contains(text, `"value":"dg=="`) {
 			t.Errorf("over JSON: %s", text)
 		}
 		// Who has a token is not answered from it, and what is past needs the member.
@@ -140,17 +125,15 @@ func TestALeasingProxyAnswersWithoutTheMember(t *testing.T) {
 		if r, err := pb.NewKVClient(p.Dial()).Range(soon, &pb.RangeRequest{Key: []byte("k")}); err == nil {
 			t.Errorf("with a token: %v", r)
 		}
-		if err := m.Resume(); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, m.Resume())
 		for _, one := range leasedTxns(put.Header.Revision) { // a member says the same
-			if got, err := one.do(direct.Txn(bounded(t))).Commit(); err != nil || got.Succeeded != one.succeeded || got.Responses[0].GetResponseRange().Count != one.count {
+			if got, err := one.do(direct.Txn(testContext(t))).Commit(); err != nil || got.Succeeded != one.succeeded || got.Responses[0].GetResponseRange().Count != one.count {
 				t.Errorf("a member, %s: %v, %v", one.what, got, err)
 			}
 		}
 		mustPut(t, c, "k", "w")
-		has(t, direct, "k", "w")
-		has(t, c, "k", "w")
+		wantValue(t, direct, "k", "w")
+		wantValue(t, c, "k", "w")
 	})
 }
 
@@ -188,42 +171,38 @@ func leasedTxns(revision int64) []leasedTxn {
 	return all
 }
 
-// TestLeasingIsEtcds has a proxy of ours and etcd's leasing client take keys from
+// TestLeasingMatchesEtcd has a proxy of ours and etcd's leasing client take keys from
 // each other, in every way that there is to write.
-func TestLeasingIsEtcds(t *testing.T) {
+func TestLeasingMatchesEtcd(t *testing.T) {
 	t.Parallel()
 	bothKinds(t, func(t *testing.T, m *oracle.Member) {
 		_, ours := leasingProxy(t, m, "proxy")
-		direct := (&library{}).connect(t, m.ClientURL)
-		etcds := lessee(t, (&library{}).connect(t, m.ClientURL), leasedBelow)
+		direct := (&sharedCluster{}).connect(t, m.ClientURL)
+		etcds := leasingKV(t, (&sharedCluster{}).connect(t, m.ClientURL), leasedBelow)
 		_, second := leasingProxy(t, m, "second")
 		takeTurns(t, direct, map[string]clientv3.KV{"our proxy": ours, "etcd's client": etcds, "another proxy": second})
 	})
 }
 
-// TestLeasingIsTheGRPCProxys does so with etcd's own proxy.
-func TestLeasingIsTheGRPCProxys(t *testing.T) {
+// TestLeasingMatchesTheGRPCProxy does so with etcd's own proxy.
+func TestLeasingMatchesTheGRPCProxy(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{})
-	address := oracle.FreeAddress(t)
+	address := testkit.FreeAddress(t)
 	theirs := exec.Command(oracle.Etcd(t).Path, "grpc-proxy", "start", "--endpoints="+m.Address(), "--listen-addr="+address,
 		"--advertise-client-url="+address, "--data-dir="+t.TempDir(), "--experimental-leasing-prefix="+leasedBelow)
-	if err := theirs.Start(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, theirs.Start())
 	t.Cleanup(func() { theirs.Process.Kill(); theirs.Wait() })
 	_, ours := leasingProxy(t, m, "proxy")
-	etcds := (&library{}).connect(t, "http://"+address)
-	if err := settles(t, func() error { _, err := etcds.Get(bounded(t), "k"); return err }); err != nil {
-		t.Fatal(err)
-	}
-	takeTurns(t, (&library{}).connect(t, m.ClientURL), map[string]clientv3.KV{"our proxy": ours, "etcd's proxy": etcds})
+	etcds := (&sharedCluster{}).connect(t, "http://"+address)
+	testkit.Must(t, testkit.RetryFor(2*testkit.Timeout, func(context.Context) error { _, err := etcds.Get(testContext(t), "k"); return err }))
+	takeTurns(t, (&sharedCluster{}).connect(t, m.ClientURL), map[string]clientv3.KV{"our proxy": ours, "etcd's proxy": etcds})
 }
 
 // takeTurns has each own keys that the others write.
 func takeTurns(t *testing.T, direct *clientv3.Client, all map[string]clientv3.KV) {
 	t.Helper()
-	ctx := bounded(t)
+	ctx := testContext(t)
 	n := 0
 	for holder, owning := range all {
 		for writer, writing := range all {
@@ -253,7 +232,7 @@ func takeTurns(t *testing.T, direct *clientv3.Client, all map[string]clientv3.KV
 				if key != "absent" {
 					mustPut(t, writing, p+key, "1")
 				}
-				owns(t, owning, direct, p+key)
+				readUntilLeased(t, owning, direct, p+key)
 			}
 			mustPut(t, writing, p+"absent", "1")
 			see("a put of what was not there", p+"absent", "1")
@@ -264,9 +243,7 @@ func takeTurns(t *testing.T, direct *clientv3.Client, all map[string]clientv3.KV
 			}
 			see("a delete", p+"a", "")
 			before, err := direct.Get(ctx, p+"b")
-			if err != nil {
-				t.Fatal(err)
-			}
+			testkit.Must(t, err)
 			txn, err := writing.Txn(ctx).If(clientv3.Compare(clientv3.ModRevision(p+"b"), "=", before.Kvs[0].ModRevision)).
 				Then(clientv3.OpPut(p+"b", "2"), clientv3.OpTxn(nil, []clientv3.Op{clientv3.OpPut(p+"c", "2"), clientv3.OpDelete(p + "d")}, nil)).
 				Else(clientv3.OpPut(p+"e", "2")).Commit()
@@ -277,7 +254,7 @@ func takeTurns(t *testing.T, direct *clientv3.Client, all map[string]clientv3.KV
 				see("a transaction", p+key, want)
 			}
 			for key := range map[string]bool{"b": true, "c": true, "e": true} {
-				owns(t, owning, direct, p+key)
+				readUntilLeased(t, owning, direct, p+key)
 			}
 			if r, err := writing.Delete(ctx, p, clientv3.WithPrefix()); err != nil || r.Deleted != 4 {
 				t.Errorf("%sdelete of a range: %v, %v", say, r, err)
@@ -299,37 +276,31 @@ func TestALeasingProxyGivesUpWhatItMayNotKeep(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{})
 	p, c := leasingProxy(t, m, "proxy", "--proxy-namespace=ns/")
-	outside := (&library{}).connect(t, m.ClientURL)
-	ctx := bounded(t)
+	outside := (&sharedCluster{}).connect(t, m.ClientURL)
+	ctx := testContext(t)
 	lease, err := c.Grant(ctx, 60)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	mustPut(t, c, "k", "v")
-	comesTrue(t, "k is owned, inside the namespace", func() bool {
-		has(t, c, "k", "v")
+	testkit.Eventually(t, "k is owned, inside the namespace", func() bool {
+		wantValue(t, c, "k", "v")
 		r, err := outside.Get(ctx, "ns/"+leasedBelow+"k")
 		return err == nil && len(r.Kvs) == 1 && r.Kvs[0].Lease != 0
 	})
 	mustPut(t, c, "k", "v", clientv3.WithLease(lease.ID))
-	has(t, c, "k", "v")
-	if _, err := c.Revoke(ctx, lease.ID); err != nil {
-		t.Fatal(err)
-	}
-	has(t, c, "k", "")
-	has(t, c, "once", "")
+	wantValue(t, c, "k", "v")
+	testkit.Value(c.Revoke(ctx, lease.ID))(t)
+	wantValue(t, c, "k", "")
+	wantValue(t, c, "once", "")
 	if r, err := outside.Get(ctx, "ns/"+leasedBelow+"once"); err != nil || len(r.Kvs) != 0 {
 		t.Errorf("what is read once is owned: %v, %v", r, err)
 	}
 	// All, the ownership keys too.
-	if _, err := c.Delete(ctx, "", clientv3.WithFromKey()); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Value(c.Delete(ctx, "", clientv3.WithFromKey()))(t)
 	if r, err := outside.Get(ctx, "", clientv3.WithFromKey()); err != nil || len(r.Kvs) != 0 {
 		t.Errorf("after all is deleted there are %v, %v", r, err)
 	}
-	comesTrue(t, "another is owned", func() bool {
-		has(t, c, "j", "")
+	testkit.Eventually(t, "another is owned", func() bool {
+		wantValue(t, c, "j", "")
 		r, err := outside.Get(ctx, "ns/"+leasedBelow, clientv3.WithPrefix())
 		return err == nil && len(r.Kvs) > 0
 	})
@@ -348,41 +319,33 @@ func TestLeasingNeedsNoTrustOnceThereAreUsers(t *testing.T) {
 	t.Parallel()
 	bothKinds(t, func(t *testing.T, m *oracle.Member) {
 		p, c := leasingProxy(t, m, "proxy")
-		direct := (&library{}).connect(t, m.ClientURL)
-		ctx := bounded(t)
+		direct := (&sharedCluster{}).connect(t, m.ClientURL)
+		ctx := testContext(t)
 		mustPut(t, c, "k", "v")
-		owns(t, c, direct, "k")
-		has(t, c, "k", "v")
+		readUntilLeased(t, c, direct, "k")
+		wantValue(t, c, "k", "v")
 		for _, err := range []error{
 			func() error { _, err := c.UserAdd(ctx, "root", "root"); return err }(),
 			func() error { _, err := c.UserGrantRole(ctx, "root", "root"); return err }(),
 			func() error { _, err := c.AuthEnable(ctx); return err }(),
 		} {
-			if err != nil {
-				t.Fatal(err)
-			}
+			testkit.Must(t, err)
 		}
 		plain := pb.NewKVClient(p.Dial())
-		comesTrue(t, "who has no token is refused", func() bool {
+		testkit.Eventually(t, "who has no token is refused", func() bool {
 			_, err := plain.Range(ctx, &pb.RangeRequest{Key: []byte("k")})
 			return status.Code(err) == codes.InvalidArgument
 		})
 		token, err := pb.NewAuthClient(p.Dial()).Authenticate(ctx, &pb.AuthenticateRequest{Name: "root", Password: "root"})
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		as := metadata.AppendToOutgoingContext(ctx, "token", token.Token)
-		if _, err := plain.Put(as, &pb.PutRequest{Key: []byte("k"), Value: []byte("w")}); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Value(plain.Put(as, &pb.PutRequest{Key: []byte("k"), Value: []byte("w")}))(t)
 		r, err := plain.Range(as, &pb.RangeRequest{Key: []byte("k")})
 		if err != nil || string(r.Kvs[0].Value) != "w" {
 			t.Errorf("root reads %v, %v", r, err)
 		}
-		if _, err := pb.NewAuthClient(p.Dial()).AuthDisable(as, &pb.AuthDisableRequest{}); err != nil {
-			t.Fatal(err)
-		}
-		owns(t, c, direct, "k")
-		has(t, c, "k", "w")
+		testkit.Value(pb.NewAuthClient(p.Dial()).AuthDisable(as, &pb.AuthDisableRequest{}))(t)
+		readUntilLeased(t, c, direct, "k")
+		wantValue(t, c, "k", "w")
 	})
 }

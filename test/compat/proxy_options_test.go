@@ -11,6 +11,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/naming/endpoints"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -20,17 +21,15 @@ func TestANamespaceIsSeenFromOutsideOnly(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{})
 	p := proxyBefore(t, m, oracle.Options{Name: "proxy", Args: []string{"--proxy-namespace=ns/"}})
-	lib := &library{}
+	lib := &sharedCluster{}
 	inside, outside := lib.connect(t, p.ClientURL), lib.connect(t, m.ClientURL)
-	ctx := bounded(t)
+	ctx := testContext(t)
 	mustPut(t, outside, "a", "outside")
 	mustPut(t, outside, "ns0", "behind")
 	events := inside.Watch(ctx, "", clientv3.WithFromKey(), clientv3.WithPrevKV(), clientv3.WithCreatedNotify())
 	<-events
 	lease, err := inside.Grant(ctx, 60)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	mustPut(t, inside, "a", "1", clientv3.WithLease(lease.ID))
 	txn, err := inside.Txn(ctx).If(clientv3.Compare(clientv3.Value("a"), "=", "1")).
 		Then(clientv3.OpPut("b", "2"), clientv3.OpTxn(nil, []clientv3.Op{clientv3.OpGet("", clientv3.WithFromKey())}, nil), clientv3.OpDelete("a", clientv3.WithPrevKV())).Commit()
@@ -66,13 +65,9 @@ func TestANamespaceIsSeenFromOutsideOnly(t *testing.T) {
 	if err != nil || len(ttl.Keys) != 1 || string(ttl.Keys[0]) != "c" {
 		t.Errorf("the lease holds %v, %v", ttl, err)
 	}
-	if _, err := inside.Delete(ctx, "", clientv3.WithFromKey()); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Value(inside.Delete(ctx, "", clientv3.WithFromKey()))(t)
 	all, err := outside.Get(ctx, "", clientv3.WithFromKey(), clientv3.WithKeysOnly())
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	keys = nil
 	for _, kv := range all.Kvs {
 		keys = append(keys, string(kv.Key))
@@ -81,24 +76,24 @@ func TestANamespaceIsSeenFromOutsideOnly(t *testing.T) {
 		t.Errorf("after all of the namespace is deleted there are %q, want %q", keys, want)
 	}
 	// And the same over JSON.
-	d := newDesk(t, p)
-	d.send(letter{path: "/v3/kv/put", body: `{"key":"ag==","value":"dg=="}`})
+	d := newGatewayClient(t, p)
+	d.send(gatewayRequest{path: "/v3/kv/put", body: `{"key":"ag==","value":"dg=="}`})
 	if r, err := outside.Get(ctx, "ns/j"); err != nil || len(r.Kvs) != 1 {
 		t.Errorf("over JSON: %v, %v", r, err)
 	}
 }
 
-// TestProxiesAreToldAsMembers registers two proxies; etcd's own resolver reads
+// TestProxiesAreListedAsMembers registers two proxies; etcd's own resolver reads
 // where they are, and clients that ask for the members stay with them.
-func TestProxiesAreToldAsMembers(t *testing.T) {
+func TestProxiesAreListedAsMembers(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{})
-	lib := &library{}
+	lib := &sharedCluster{}
 	direct := lib.connect(t, m.ClientURL)
 	var proxies []*oracle.Member
 	var want []string
 	for _, name := range []string{"p1", "p2"} {
-		url := "http://" + oracle.FreeAddress(t)
+		url := "http://" + testkit.FreeAddress(t)
 		proxies = append(proxies, proxyBefore(t, m, oracle.Options{
 			Name: name, ClientURL: url,
 			Args: []string{"--advertise-client-urls", url, "--proxy-resolver-prefix=proxies", "--proxy-resolver-ttl=30s"},
@@ -108,14 +103,10 @@ func TestProxiesAreToldAsMembers(t *testing.T) {
 	slices.Sort(want)
 	told := func() (addresses []string) {
 		t.Helper()
-		list, err := lib.connect(t, proxies[0].ClientURL).MemberList(bounded(t))
-		if err != nil {
-			t.Fatal(err)
-		}
+		list, err := lib.connect(t, proxies[0].ClientURL).MemberList(testContext(t))
+		testkit.Must(t, err)
 		host, err := os.Hostname()
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		for _, m := range list.Members {
 			addresses = append(addresses, m.ClientURLs...)
 			if m.Name != host || m.ID != 0 {
@@ -125,20 +116,16 @@ func TestProxiesAreToldAsMembers(t *testing.T) {
 		slices.Sort(addresses)
 		return addresses
 	}
-	eventually(t, func() bool { return slices.Equal(told(), want) }, func() string { return "both proxies are told" })
+	testkit.Eventually(t, "both proxies are told", func() bool { return slices.Equal(told(), want) })
 	manager, err := endpoints.NewManager(direct, "proxies")
-	if err != nil {
-		t.Fatal(err)
-	}
-	found, err := manager.List(bounded(t))
+	testkit.Must(t, err)
+	found, err := manager.List(testContext(t))
 	if err != nil || len(found) != 2 || found["proxies/"+want[0]].Addr != want[0] {
 		t.Errorf("etcd's resolver finds %v, %v", found, err)
 	}
 	// The metadata is text, as etcd's proxies write it.
-	rows, err := direct.Get(bounded(t), "proxies/", clientv3.WithPrefix())
-	if err != nil {
-		t.Fatal(err)
-	}
+	rows, err := direct.Get(testContext(t), "proxies/", clientv3.WithPrefix())
+	testkit.Must(t, err)
 	for _, kv := range rows.Kvs {
 		var row struct {
 			Op             int
@@ -153,7 +140,7 @@ func TestProxiesAreToldAsMembers(t *testing.T) {
 	if got, want := told(), []string{proxies[0].Address()}; !slices.Equal(got, want) {
 		t.Errorf("after one has ended, %q are told", got)
 	}
-	list, err := pb.NewClusterClient(m.Dial()).MemberList(bounded(t), &pb.MemberListRequest{})
+	list, err := pb.NewClusterClient(m.Dial()).MemberList(testContext(t), &pb.MemberListRequest{})
 	if err != nil || len(list.Members) != 1 || list.Members[0].ID == 0 {
 		t.Errorf("the member itself tells %v, %v", list, err)
 	}

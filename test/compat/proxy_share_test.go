@@ -13,6 +13,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -22,17 +23,15 @@ func TestACachedRangeIsNeverTakenBack(t *testing.T) {
 	t.Parallel()
 	bothKinds(t, func(t *testing.T, m *oracle.Member) {
 		p := proxyBefore(t, m, oracle.Options{Name: "proxy", Args: []string{"--proxy-cache-bytes=1MiB"}})
-		through, direct := (&library{}).connect(t, p.ClientURL), (&library{}).connect(t, m.ClientURL)
+		through, direct := (&sharedCluster{}).connect(t, p.ClientURL), (&sharedCluster{}).connect(t, m.ClientURL)
 		hits := func() int { return metricOf(t, p, "etcd_grpc_proxy_cache_hits_total") }
-		ctx := bounded(t)
+		ctx := testContext(t)
 		newest := int64(0)
 		for round := range 5 {
 			put := mustPut(t, direct, "c/a", fmt.Sprint(round))
-			comesTrue(t, "the write is seen", func() bool {
+			testkit.Eventually(t, "the write is seen", func() bool {
 				r, err := through.Get(ctx, "c/", clientv3.WithPrefix(), clientv3.WithSerializable())
-				if err != nil {
-					t.Fatal(err)
-				}
+				testkit.Must(t, err)
 				if r.Header.Revision < newest {
 					t.Fatalf("revision %d comes after %d", r.Header.Revision, newest)
 				}
@@ -40,14 +39,14 @@ func TestACachedRangeIsNeverTakenBack(t *testing.T) {
 				return newest >= put.Header.Revision
 			})
 			before := hits()
-			comesTrue(t, "it is answered from what is kept", func() bool {
+			testkit.Eventually(t, "it is answered from what is kept", func() bool {
 				r, err := through.Get(ctx, "c/", clientv3.WithPrefix(), clientv3.WithSerializable())
 				if err != nil || len(r.Kvs) != 1 || string(r.Kvs[0].Value) != fmt.Sprint(round) {
 					t.Fatalf("round %d: %v, %v", round, r, err)
 				}
 				return hits() > before
 			})
-			text := posted(t, p, "/v3/kv/range", `{"key":"Yy8=","range_end":"YzA=","serializable":true}`)
+			text := postJSON(t, p, "/v3/kv/range", `{"key":"Yy8=","range_end":"YzA=","serializable":true}`)
 			if want := b64(fmt.Sprint(round)); !strings.Contains(text, want) {
 				t.Errorf("over JSON: %s, want %s", text, want)
 			}
@@ -67,13 +66,11 @@ func TestOrderedReadsAreNeverOlderThanWhatWasSeen(t *testing.T) {
 	p := proxyBefore(t, c.Members[0], oracle.Options{Name: "proxy", Args: []string{
 		"--proxy-serializable-ordering", "--proxy-endpoints=" + strings.Join(urls, ","),
 	}})
-	client := (&library{}).connect(t, p.ClientURL)
-	ctx := bounded(t)
+	client := (&sharedCluster{}).connect(t, p.ClientURL)
+	ctx := testContext(t)
 	for i := range 300 {
 		var put *clientv3.PutResponse
-		if err := settles(t, func() (err error) { put, err = client.Put(ctx, "k", fmt.Sprint(i)); return err }); err != nil { // there may be an election
-			t.Fatal(err)
-		}
+		testkit.Must(t, testkit.RetryFor(2*testkit.Timeout, func(context.Context) (err error) { put, err = client.Put(ctx, "k", fmt.Sprint(i)); return err })) // there may be an election
 		r, err := client.Get(ctx, "k", clientv3.WithSerializable())
 		if err != nil { // no member has it yet that is not asked
 			if !strings.Contains(err.Error(), "no cluster members have a revision higher") {
@@ -94,41 +91,27 @@ func TestRenewalsOfALeaseAreJoinedAtAProxy(t *testing.T) {
 	bothKinds(t, func(t *testing.T, m *oracle.Member) {
 		const holders = 50
 		p := proxyBefore(t, m, oracle.Options{Name: "proxy"})
-		client := (&library{}).connect(t, p.ClientURL)
-		lease, err := client.Grant(bounded(t), 60)
-		if err != nil {
-			t.Fatal(err)
-		}
+		client := (&sharedCluster{}).connect(t, p.ClientURL)
+		lease, err := client.Grant(testContext(t), 60)
+		testkit.Must(t, err)
 		renewed := func() int { return metricOf(t, m, "etcd_debugging_lease_renewed_total") }
 		var streams []pb.Lease_LeaseKeepAliveClient
 		for range holders {
-			s, err := pb.NewLeaseClient(p.Dial()).LeaseKeepAlive(bounded(t))
-			if err != nil {
-				t.Fatal(err)
-			}
-			if err := s.Send(&pb.LeaseKeepAliveRequest{ID: int64(lease.ID)}); err != nil {
-				t.Fatal(err)
-			}
-			if _, err := s.Recv(); err != nil { // it is open
-				t.Fatal(err)
-			}
+			s, err := pb.NewLeaseClient(p.Dial()).LeaseKeepAlive(testContext(t))
+			testkit.Must(t, err)
+			testkit.Must(t, s.Send(&pb.LeaseKeepAliveRequest{ID: int64(lease.ID)}))
+			testkit.Value(s.Recv())(t) // it is open
 			streams = append(streams, s)
 		}
 		took := 0
 		for range 10 { // on a busy machine many may come late
 			before := renewed()
-			if err := m.Pause(); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Must(t, m.Pause())
 			for _, s := range streams {
-				if err := s.Send(&pb.LeaseKeepAliveRequest{ID: int64(lease.ID)}); err != nil {
-					t.Fatal(err)
-				}
+				testkit.Must(t, s.Send(&pb.LeaseKeepAliveRequest{ID: int64(lease.ID)}))
 			}
 			time.Sleep(300 * time.Millisecond) // they arrive at the proxy; who comes late costs one renewal more
-			if err := m.Resume(); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Must(t, m.Resume())
 			for _, s := range streams {
 				if r, err := s.Recv(); err != nil || r.TTL != 60 || r.ID != int64(lease.ID) {
 					t.Fatal(r, err)
@@ -147,8 +130,8 @@ func TestWatchesOverJSONAreJoinedToo(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{})
 	p := proxyBefore(t, m, oracle.Options{Name: "proxy"})
-	client := (&library{}).connect(t, p.ClientURL)
-	ctx, cancel := context.WithCancel(bounded(t))
+	client := (&sharedCluster{}).connect(t, p.ClientURL)
+	ctx, cancel := context.WithCancel(testContext(t))
 	defer cancel()
 	if r := <-client.Watch(ctx, "k", clientv3.WithCreatedNotify()); !r.Created {
 		t.Fatal(r)
@@ -157,13 +140,9 @@ func TestWatchesOverJSONAreJoinedToo(t *testing.T) {
 	var answers []*json.Decoder
 	for range readers {
 		r, err := http.NewRequestWithContext(ctx, http.MethodPost, p.ClientURL+"/v3/watch", strings.NewReader(`{"create_request":{"key":"aw=="}}`))
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		answer, err := http.DefaultClient.Do(r)
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		defer answer.Body.Close()
 		answers = append(answers, json.NewDecoder(answer.Body))
 	}
@@ -179,7 +158,7 @@ func TestWatchesOverJSONAreJoinedToo(t *testing.T) {
 			t.Fatalf("%+v, %v", one, err)
 		}
 	}
-	comesTrue(t, "they share a watch", func() bool {
+	testkit.Eventually(t, "they share a watch", func() bool {
 		return metricOf(t, p, "kvd_proxy_member_watches") == 1 && metricOf(t, p, "etcd_grpc_proxy_watchers_coalescing_total") == readers+1
 	})
 	mustPut(t, client, "k", "v")
@@ -190,7 +169,7 @@ func TestWatchesOverJSONAreJoinedToo(t *testing.T) {
 		}
 	}
 	cancel()
-	comesTrue(t, "nothing of them is left", func() bool { return metricOf(t, p, "kvd_proxy_member_watches") == 0 })
+	testkit.Eventually(t, "nothing of them is left", func() bool { return metricOf(t, p, "kvd_proxy_member_watches") == 0 })
 }
 
 // addedAtMost is what a proxy adds to a call at the median, as docs/proxy.md
@@ -204,7 +183,7 @@ func TestAProxyAddsNoMoreThanItSays(t *testing.T) {
 	p := proxyBefore(t, m, oracle.Options{Name: "proxy"})
 	mustWrite(t, m, "k", "v")
 	direct, through := pb.NewKVClient(m.Dial()), pb.NewKVClient(p.Dial())
-	ctx := bounded(t)
+	ctx := testContext(t)
 	for what, call := range map[string]func(kv pb.KVClient) error{
 		"Range": func(kv pb.KVClient) error { _, err := kv.Range(ctx, &pb.RangeRequest{Key: []byte("k")}); return err },
 		"Put": func(kv pb.KVClient) error {
@@ -218,9 +197,7 @@ func TestAProxyAddsNoMoreThanItSays(t *testing.T) {
 			for range 50 {
 				for i, kv := range []pb.KVClient{direct, through} {
 					at := time.Now()
-					if err := call(kv); err != nil {
-						t.Fatal(err)
-					}
+					testkit.Must(t, call(kv))
 					took[i] = append(took[i], time.Since(at))
 				}
 			}

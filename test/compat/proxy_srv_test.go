@@ -1,6 +1,7 @@
 package compat
 
 import (
+	"context"
 	"fmt"
 	"math/rand/v2"
 	"net"
@@ -10,6 +11,7 @@ import (
 	"path/filepath"
 	"testing"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -26,18 +28,14 @@ func TestAProxyFindsTheMembersByDNS(t *testing.T) {
 		t.Run(service, func(t *testing.T) {
 			t.Parallel()
 			u, err := url.Parse(at)
-			if err != nil {
-				t.Fatal(err)
-			}
+			testkit.Must(t, err)
 			resolv := serveNames(t, "--srv-host=_"+service+"._tcp.ex.test,n1.ex.test,"+u.Port(), "--host-record=n1.ex.test,127.0.0.1")
 			p := oracle.Launch(t, oracle.Kvd(t), oracle.Options{
 				Name: "proxy", Proxy: "on", Args: []string{"--discovery-srv=ex.test", "--proxy-refresh-interval=200ms"},
 				Under: []string{"unshare", "--mount", "/bin/sh", "-c", `mount --bind "` + resolv + `" /etc/resolv.conf && exec "$0" "$@"`},
 			})
-			if err := settles(t, func() error { return isReady(p) }); err != nil {
-				t.Fatal(err)
-			}
-			serves(t, p, "k", "v")
+			testkit.Must(t, testkit.RetryFor(2*testkit.Timeout, func(context.Context) error { return isReady(p) }))
+			wantServed(t, p, "k", "v")
 		})
 	}
 }
@@ -57,16 +55,12 @@ func serveNames(t *testing.T, records ...string) (resolv string) {
 		"--listen-address=" + address, "--bind-interfaces", "--port=53",
 	}, records...)...)
 	process.Stderr = os.Stderr
-	if err := process.Start(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, process.Start())
 	t.Cleanup(func() {
 		_ = process.Process.Kill()
 		_ = process.Wait()
 	})
 	resolv = filepath.Join(t.TempDir(), "resolv.conf")
-	if err := os.WriteFile(resolv, fmt.Appendf(nil, "nameserver %s\n", address), 0o644); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, os.WriteFile(resolv, fmt.Appendf(nil, "nameserver %s\n", address), 0o644))
 	return resolv
 }

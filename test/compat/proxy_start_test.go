@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
 	"slices"
@@ -13,6 +14,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -29,8 +31,8 @@ func proxyBefore(t *testing.T, m *oracle.Member, o oracle.Options) *oracle.Membe
 	return oracle.Start(t, oracle.Kvd(t), o)
 }
 
-// serves asks for a key through a server.
-func serves(t *testing.T, m *oracle.Member, key, want string) {
+// wantServed asks for a key through a server.
+func wantServed(t *testing.T, m *oracle.Member, key, want string) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), oracle.SettleWithin)
 	defer cancel()
@@ -44,29 +46,27 @@ func mustWrite(t *testing.T, m *oracle.Member, key, value string) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), oracle.SettleWithin)
 	defer cancel()
-	if _, err := pb.NewKVClient(m.Dial()).Put(ctx, &pb.PutRequest{Key: []byte(key), Value: []byte(value)}); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Value(pb.NewKVClient(m.Dial()).Put(ctx, &pb.PutRequest{Key: []byte(key), Value: []byte(value)}))(t)
 }
 
-// learned waits for a proxy's state file and returns the peer URLs in it.
-func learned(t *testing.T, dir string, done func(urls []string) bool) []string {
+// waitProxyState waits for a proxy's state file and returns the peer URLs in it.
+func waitProxyState(t *testing.T, dir string, done func(urls []string) bool) []string {
 	t.Helper()
 	var state struct{ PeerURLs []string }
-	for end := time.Now().Add(oracle.SettleWithin); ; time.Sleep(10 * time.Millisecond) {
+	testkit.Retry(t, "the state file", func(context.Context) error {
 		data, err := os.ReadFile(filepath.Join(dir, "proxy", "cluster"))
-		if err == nil {
-			if err := json.Unmarshal(data, &state); err != nil {
-				t.Fatalf("the state file is half written: %v: %q", err, data)
-			}
-			if done(state.PeerURLs) {
-				return state.PeerURLs
-			}
+		if err != nil {
+			return err
 		}
-		if time.Now().After(end) {
-			t.Fatalf("the state file tells of %q (%v)", state.PeerURLs, err)
+		if err := json.Unmarshal(data, &state); err != nil {
+			t.Fatalf("the state file is half written: %v: %q", err, data)
 		}
-	}
+		if !done(state.PeerURLs) {
+			return fmt.Errorf("it has %q", state.PeerURLs)
+		}
+		return nil
+	})
+	return state.PeerURLs
 }
 
 func exists(path string) bool {
@@ -81,8 +81,8 @@ func TestTheDataDirectoryDecidesWhetherItIsAProxy(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "data")
 
 	p := proxyBefore(t, m, oracle.Options{Name: "empty", DataDir: dir})
-	serves(t, p, "k", "v")
-	if urls := learned(t, dir, func(urls []string) bool { return len(urls) > 0 }); !slices.Equal(urls, []string{m.PeerURL}) {
+	wantServed(t, p, "k", "v")
+	if urls := waitProxyState(t, dir, func(urls []string) bool { return len(urls) > 0 }); !slices.Equal(urls, []string{m.PeerURL}) {
 		t.Errorf("the state file tells of %q", urls)
 	}
 	if exists(filepath.Join(dir, "member")) {
@@ -94,23 +94,19 @@ func TestTheDataDirectoryDecidesWhetherItIsAProxy(t *testing.T) {
 	p = oracle.Launch(t, oracle.Kvd(t), oracle.Options{
 		Name: "off", DataDir: dir, Proxy: "off", Cluster: p.Cluster,
 	})
-	if err := p.Ready(oracle.ReadyWithin); err != nil {
-		t.Fatal(err)
-	}
-	serves(t, p, "k", "v")
+	p.WaitReady()
+	wantServed(t, p, "k", "v")
 	p.Stop()
 
 	// And so does what is a member.
 	m.Stop()
 	m.Args = append(m.Args, "--proxy=on")
 	m.Restart()
-	serves(t, m, "k", "v")
-	logs(t, m, "the option proxy has no effect")
+	wantServed(t, m, "k", "v")
+	m.WaitLog("the option proxy has no effect")
 	m.Stop()
 
-	if err := os.Mkdir(filepath.Join(m.DataDir, "proxy"), 0o700); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, os.Mkdir(filepath.Join(m.DataDir, "proxy"), 0o700))
 	m.Relaunch()
 	exit, err := m.Wait(oracle.ReadyWithin)
 	if err != nil || exit.ExitCode() != 78 || !strings.Contains(m.Log(), "both member and proxy directories exist") {
@@ -126,12 +122,8 @@ func TestTheDataDirectoryDecidesWhetherItIsAProxy(t *testing.T) {
 func TestABrokenStateFileIsRefused(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	if err := os.Mkdir(filepath.Join(dir, "proxy"), 0o700); err != nil {
-		t.Fatal(err)
-	}
-	if err := os.WriteFile(filepath.Join(dir, "proxy", "cluster"), []byte(`{"PeerURLs":[`), 0o600); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, os.Mkdir(filepath.Join(dir, "proxy"), 0o700))
+	testkit.Must(t, os.WriteFile(filepath.Join(dir, "proxy", "cluster"), []byte(`{"PeerURLs":[`), 0o600))
 	p := oracle.Launch(t, oracle.Kvd(t), oracle.Options{DataDir: dir, Proxy: "on", Cluster: "m=http://127.0.0.1:1"})
 	exit, err := p.Wait(oracle.ReadyWithin)
 	if err != nil || exit.ExitCode() != 78 || !strings.Contains(p.Log(), filepath.Join(dir, "proxy", "cluster")) || !strings.Contains(p.Log(), "remove the file") {
@@ -144,13 +136,11 @@ func TestADirectoryIsOfAProxyByItsTOML(t *testing.T) {
 	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{})
 	mustWrite(t, m, "k", "v")
 	file := filepath.Join(t.TempDir(), "kvd.toml")
-	address := "http://" + oracle.FreeAddress(t)
+	address := "http://" + testkit.FreeAddress(t)
 	text := "data-dir = \"" + filepath.Join(t.TempDir(), "data") + "\"\nproxy = \"readonly\"\ninitial-cluster = \"m1=" + m.PeerURL + "\"\nlisten-client-urls = [\"" + address + "\"]\n"
-	if err := os.WriteFile(file, []byte(text), 0o600); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, os.WriteFile(file, []byte(text), 0o600))
 	p := oracle.Start(t, oracle.Kvd(t), oracle.Options{Proxy: oracle.ByFile, ClientURL: address, Args: []string{"--config-file", file}})
-	serves(t, p, "k", "v")
+	wantServed(t, p, "k", "v")
 }
 
 func TestAFullDiscoveryMakesAProxyOrEnds(t *testing.T) {
@@ -169,11 +159,11 @@ func TestAFullDiscoveryMakesAProxyOrEnds(t *testing.T) {
 
 	// The default is to become a proxy, which finds the members by what discovery says.
 	p := oracle.Launch(t, oracle.Kvd(t), discovering(t, r, "m3"))
-	if err := settles(t, func() error { return isReady(p) }); err != nil {
+	if err := testkit.RetryFor(2*testkit.Timeout, func(context.Context) error { return isReady(p) }); err != nil {
 		t.Fatalf("%v\n%s", err, p.Log())
 	}
-	serves(t, p, "k", "v")
-	learned(t, p.DataDir, func(urls []string) bool { return slices.Equal(urls, []string{m.PeerURL}) })
+	wantServed(t, p, "k", "v")
+	waitProxyState(t, p.DataDir, func(urls []string) bool { return slices.Equal(urls, []string{m.PeerURL}) })
 	if exists(filepath.Join(p.DataDir, "member")) {
 		t.Error("a member's directory is left behind")
 	}
@@ -185,10 +175,10 @@ func TestAFullDiscoveryMakesAProxyOrEnds(t *testing.T) {
 	p.Kill()
 	r.Kill()
 	p.Relaunch()
-	if err := settles(t, func() error { return isReady(p) }); err != nil {
+	if err := testkit.RetryFor(2*testkit.Timeout, func(context.Context) error { return isReady(p) }); err != nil {
 		t.Fatalf("%v\n%s", err, p.Log())
 	}
-	serves(t, p, "k", "v")
+	wantServed(t, p, "k", "v")
 }
 
 // Whoever is a proxy by its option only reads what has been registered.
@@ -199,23 +189,11 @@ func TestAProxyObservesDiscovery(t *testing.T) {
 	p := oracle.Launch(t, oracle.Kvd(t), oracle.Options{Proxy: "on", Args: o.Args})
 	m := oracle.Start(t, oracle.Kvd(t), discovering(t, r, "m1"))
 	mustWrite(t, m, "k", "v")
-	if err := settles(t, func() error { return isReady(p) }); err != nil {
-		t.Fatal(err)
-	}
-	serves(t, p, "k", "v")
+	testkit.Must(t, testkit.RetryFor(2*testkit.Timeout, func(context.Context) error { return isReady(p) }))
+	wantServed(t, p, "k", "v")
 	if rows := r.registered(t, 1); len(rows) != 1 || !strings.Contains(rows[0], "m1=") {
 		t.Errorf("registered are %q", rows)
 	}
-}
-
-func settles(t *testing.T, try func() error) (err error) {
-	t.Helper()
-	for end := time.Now().Add(2 * oracle.SettleWithin); time.Now().Before(end); time.Sleep(20 * time.Millisecond) {
-		if err = try(); err == nil {
-			return nil
-		}
-	}
-	return err
 }
 
 // isReady asks for the page alone: a proxy's versions are not told.
@@ -234,23 +212,19 @@ func TestAProxyWhoseClusterMovedFindsIt(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{})
 	mustWrite(t, m, "k", "v")
-	gone := "http://" + oracle.FreeAddress(t)
+	gone := "http://" + testkit.FreeAddress(t)
 	for _, c := range []struct{ name, state, configured string }{
 		{"the file is stale", gone, m.PeerURL},
 		{"the configured cluster is stale", m.PeerURL, gone},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			dir := t.TempDir()
-			if err := os.Mkdir(filepath.Join(dir, "proxy"), 0o700); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Must(t, os.Mkdir(filepath.Join(dir, "proxy"), 0o700))
 			state := []byte(`{"PeerURLs":["` + c.state + `"]}`)
-			if err := os.WriteFile(filepath.Join(dir, "proxy", "cluster"), state, 0o600); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Must(t, os.WriteFile(filepath.Join(dir, "proxy", "cluster"), state, 0o600))
 			p := proxyBefore(t, m, oracle.Options{DataDir: dir, Cluster: "x=" + c.configured})
-			serves(t, p, "k", "v")
-			learned(t, dir, func(urls []string) bool { return slices.Equal(urls, []string{m.PeerURL}) })
+			wantServed(t, p, "k", "v")
+			waitProxyState(t, dir, func(urls []string) bool { return slices.Equal(urls, []string{m.PeerURL}) })
 		})
 	}
 }

@@ -23,7 +23,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
-	"kvd/internal/testseed"
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -79,16 +79,16 @@ func TestAReadOnlyProxyRefusesEveryRPCThatWrites(t *testing.T) {
 	}
 	calls.Wait()
 	put := &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte("k")}}}
-	_, err := pb.NewKVClient(conn).Txn(bounded(t), &pb.TxnRequest{Failure: []*pb.RequestOp{put}})
+	_, err := pb.NewKVClient(conn).Txn(testContext(t), &pb.TxnRequest{Failure: []*pb.RequestOp{put}})
 	if status.Code(err) != codes.PermissionDenied {
 		t.Errorf("a transaction that writes: %v", err)
 	}
-	_, err = pb.NewMaintenanceClient(conn).Alarm(bounded(t), &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, Alarm: pb.AlarmType_NOSPACE})
+	_, err = pb.NewMaintenanceClient(conn).Alarm(testContext(t), &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, Alarm: pb.AlarmType_NOSPACE})
 	if status.Code(err) != codes.PermissionDenied {
 		t.Errorf("an alarm that is raised: %v", err)
 	}
-	serves(t, p, "k", "v")
-	if r, err := pb.NewKVClient(conn).Range(bounded(t), &pb.RangeRequest{Key: []byte("k")}); err != nil || r.Header.Revision != 2 {
+	wantServed(t, p, "k", "v")
+	if r, err := pb.NewKVClient(conn).Range(testContext(t), &pb.RangeRequest{Key: []byte("k")}); err != nil || r.Header.Revision != 2 {
 		t.Errorf("something was written: %v, %v", r, err)
 	}
 }
@@ -128,10 +128,10 @@ func readOnlyPath(t *testing.T, p *oracle.Member, path string) {
 	}
 }
 
-// TestEveryAnswerThroughAProxyIsEtcds plays a generated sequence on a proxy
+// TestEveryAnswerThroughAProxyMatchesEtcd plays a generated sequence on a proxy
 // before etcd and on one before kvd.
-func TestEveryAnswerThroughAProxyIsEtcds(t *testing.T) {
-	first := testseed.First()
+func TestEveryAnswerThroughAProxyMatchesEtcd(t *testing.T) {
+	first := testkit.FirstSeed()
 	for i, bin := range []oracle.Binary{oracle.Etcd(t), oracle.Kvd(t)} {
 		t.Run("before "+bin.Name, func(t *testing.T) {
 			t.Parallel()
@@ -150,7 +150,7 @@ func TestAProxyServesClustersOfBothKinds(t *testing.T) {
 			t.Parallel()
 			c := oracle.StartCluster(t, []oracle.Binary{bin}, oracle.ClusterOptions{Size: 3})
 			p := proxyBefore(t, c.Members[0], oracle.Options{Name: "proxy"})
-			client := (&library{}).connect(t, p.ClientURL)
+			client := (&sharedCluster{}).connect(t, p.ClientURL)
 			useAll(t, client, "all up")
 			c.Members[1].Kill()
 			useAll(t, client, "one down")
@@ -162,7 +162,7 @@ func TestAProxyServesClustersOfBothKinds(t *testing.T) {
 // useAll uses every service once and more.
 func useAll(t *testing.T, client *clientv3.Client, prefix string) {
 	t.Helper()
-	ctx := bounded(t)
+	ctx := testContext(t)
 	fail := func(what string, err error) {
 		t.Helper()
 		if err != nil {
@@ -174,7 +174,7 @@ func useAll(t *testing.T, client *clientv3.Client, prefix string) {
 		t.Fatalf("%s: the watch: %v", prefix, r)
 	}
 	var lease *clientv3.LeaseGrantResponse
-	settled := settles(t, func() (err error) { lease, err = client.Grant(ctx, 60); return err })
+	settled := testkit.RetryFor(2*testkit.Timeout, func(context.Context) (err error) { lease, err = client.Grant(ctx, 60); return err })
 	fail("grant", settled)
 	_, err := client.Put(ctx, prefix+"/a", "1", clientv3.WithLease(lease.ID))
 	fail("put", err)
@@ -230,7 +230,7 @@ func TestAProxyOutlivesAllMembersThatItKnew(t *testing.T) {
 	c := oracle.StartCluster(t, []oracle.Binary{oracle.Kvd(t)}, oracle.ClusterOptions{Size: 3, Args: []string{"--strict-reconfig-check=false"}})
 	first := slices.Clone(c.Members)
 	p := proxyBefore(t, first[0], oracle.Options{Name: "proxy"})
-	client := (&library{}).connect(t, p.ClientURL)
+	client := (&sharedCluster{}).connect(t, p.ClientURL)
 	events := client.Watch(t.Context(), "k", clientv3.WithCreatedNotify())
 	if r := <-events; !r.Created {
 		t.Fatal(r)
@@ -238,7 +238,7 @@ func TestAProxyOutlivesAllMembersThatItKnew(t *testing.T) {
 	var revisions []int64
 	write := func() {
 		t.Helper()
-		if err := settles(t, func() error {
+		if err := testkit.RetryFor(2*testkit.Timeout, func(context.Context) error {
 			ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 			defer cancel()
 			_, err := client.Put(ctx, "k", "v")
@@ -249,10 +249,10 @@ func TestAProxyOutlivesAllMembersThatItKnew(t *testing.T) {
 	}
 	for _, gone := range first {
 		m := c.AddMember(oracle.Kvd(t), oracle.Options{})
-		learned(t, p.DataDir, func(urls []string) bool { return slices.Contains(urls, m.PeerURL) })
+		waitProxyState(t, p.DataDir, func(urls []string) bool { return slices.Contains(urls, m.PeerURL) })
 		write()
 		id := memberOf(t, client, gone.Name)
-		if err := settles(t, func() error {
+		if err := testkit.RetryFor(2*testkit.Timeout, func(context.Context) error {
 			ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 			defer cancel()
 			_, err := client.MemberRemove(ctx, id)
@@ -264,13 +264,11 @@ func TestAProxyOutlivesAllMembersThatItKnew(t *testing.T) {
 			t.Fatal(err)
 		}
 		gone.Kill()
-		learned(t, p.DataDir, func(urls []string) bool { return !slices.Contains(urls, gone.PeerURL) })
+		waitProxyState(t, p.DataDir, func(urls []string) bool { return !slices.Contains(urls, gone.PeerURL) })
 		write()
 	}
-	get, err := client.Get(bounded(t), "k")
-	if err != nil {
-		t.Fatal(err)
-	}
+	get, err := client.Get(testContext(t), "k")
+	testkit.Must(t, err)
 	for version := int64(0); version < get.Kvs[0].Version; {
 		r, ok := <-events
 		if !ok || r.Err() != nil {
@@ -286,16 +284,14 @@ func TestAProxyOutlivesAllMembersThatItKnew(t *testing.T) {
 	// What it was told to begin with is all gone; its file leads to the members.
 	p.Stop()
 	p.Restart()
-	serves(t, p, "k", "v")
+	wantServed(t, p, "k", "v")
 	write()
 }
 
 func memberOf(t *testing.T, client *clientv3.Client, name string) uint64 {
 	t.Helper()
-	list, err := client.MemberList(bounded(t))
-	if err != nil {
-		t.Fatal(err)
-	}
+	list, err := client.MemberList(testContext(t))
+	testkit.Must(t, err)
 	for _, m := range list.Members {
 		if m.Name == name {
 			return m.ID
@@ -325,32 +321,30 @@ func usersShareNothing(t *testing.T, p *oracle.Member) {
 	auth, kv := pb.NewAuthClient(conn), pb.NewKVClient(conn)
 	tokens := map[string]string{}
 	as := func(user string) context.Context {
-		return metadata.AppendToOutgoingContext(bounded(t), "token", tokens[user])
+		return metadata.AppendToOutgoingContext(testContext(t), "token", tokens[user])
 	}
 	must := func(err error) {
 		t.Helper()
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 	}
-	_, err := auth.RoleAdd(bounded(t), &pb.AuthRoleAddRequest{Name: "reader"})
+	_, err := auth.RoleAdd(testContext(t), &pb.AuthRoleAddRequest{Name: "reader"})
 	must(err)
-	_, err = auth.RoleAdd(bounded(t), &pb.AuthRoleAddRequest{Name: "root"})
+	_, err = auth.RoleAdd(testContext(t), &pb.AuthRoleAddRequest{Name: "root"})
 	must(err)
-	_, err = auth.RoleGrantPermission(bounded(t), &pb.AuthRoleGrantPermissionRequest{Name: "reader", Perm: &authpb.Permission{Key: []byte("k")}})
+	_, err = auth.RoleGrantPermission(testContext(t), &pb.AuthRoleGrantPermissionRequest{Name: "reader", Perm: &authpb.Permission{Key: []byte("k")}})
 	must(err)
 	for user, role := range map[string]string{"root": "root", "alice": "reader", "bob": ""} {
-		_, err := auth.UserAdd(bounded(t), &pb.AuthUserAddRequest{Name: user, Password: user})
+		_, err := auth.UserAdd(testContext(t), &pb.AuthUserAddRequest{Name: user, Password: user})
 		must(err)
 		if role != "" {
-			_, err = auth.UserGrantRole(bounded(t), &pb.AuthUserGrantRoleRequest{User: user, Role: role})
+			_, err = auth.UserGrantRole(testContext(t), &pb.AuthUserGrantRoleRequest{User: user, Role: role})
 			must(err)
 		}
 	}
-	_, err = auth.AuthEnable(bounded(t), &pb.AuthEnableRequest{})
+	_, err = auth.AuthEnable(testContext(t), &pb.AuthEnableRequest{})
 	must(err)
 	for _, user := range slices.Sorted(maps.Keys(map[string]bool{"root": true, "alice": true, "bob": true})) {
-		r, err := auth.Authenticate(bounded(t), &pb.AuthenticateRequest{Name: user, Password: user})
+		r, err := auth.Authenticate(testContext(t), &pb.AuthenticateRequest{Name: user, Password: user})
 		must(err)
 		tokens[user] = r.Token
 	}
@@ -361,7 +355,7 @@ func usersShareNothing(t *testing.T, p *oracle.Member) {
 	if r, err := kv.Range(as("bob"), &pb.RangeRequest{Key: []byte("k"), Serializable: true}); status.Code(err) != codes.PermissionDenied {
 		t.Errorf("bob reads %v, %v", r, err)
 	}
-	if r, err := kv.Range(bounded(t), &pb.RangeRequest{Key: []byte("k"), Serializable: true}); err == nil {
+	if r, err := kv.Range(testContext(t), &pb.RangeRequest{Key: []byte("k"), Serializable: true}); err == nil {
 		t.Errorf("nobody reads %v", r)
 	}
 	watch := func(user string) *pb.WatchResponse {

@@ -10,6 +10,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -23,28 +24,20 @@ func TestAProxyHoldsNoBigRange(t *testing.T) {
 	kv := pb.NewKVClient(m.Dial())
 	value := bytes.Repeat([]byte("0123456789abcdef"), 1<<16)
 	for i := range values {
-		if _, err := kv.Put(bounded(t), &pb.PutRequest{Key: fmt.Appendf(nil, "big/%03d", i), Value: value}); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Value(kv.Put(testContext(t), &pb.PutRequest{Key: fmt.Appendf(nil, "big/%03d", i), Value: value}))(t)
 	}
 	before := mostMemory(t, p)
-	s, err := pb.NewKVClient(p.Dial()).RangeStream(bounded(t), &pb.RangeRequest{Key: []byte("big/"), RangeEnd: []byte("big0")})
-	if err != nil {
-		t.Fatal(err)
-	}
+	s, err := pb.NewKVClient(p.Dial()).RangeStream(testContext(t), &pb.RangeRequest{Key: []byte("big/"), RangeEnd: []byte("big0")})
+	testkit.Must(t, err)
 	got := 0
 	for first := true; ; first = false {
 		part, err := s.Recv()
 		if errors.Is(err, io.EOF) {
 			break
 		}
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		if first { // what the member would push into the proxy meanwhile is there by then
-			if _, err := kv.Range(bounded(t), &pb.RangeRequest{Key: []byte("big/"), RangeEnd: []byte("big0"), Limit: 100}); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Value(kv.Range(testContext(t), &pb.RangeRequest{Key: []byte("big/"), RangeEnd: []byte("big0"), Limit: 100}))(t)
 		}
 		got += len(part.RangeResponse.Kvs)
 	}
@@ -60,12 +53,8 @@ func TestAProxyHoldsNoBigRange(t *testing.T) {
 func mostMemory(t *testing.T, m *oracle.Member) (kib int) {
 	t.Helper()
 	text, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", m.Pid()))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	_, rest, _ := bytes.Cut(text, []byte("VmHWM:"))
-	if _, err := fmt.Sscan(string(rest), &kib); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Value(fmt.Sscan(string(rest), &kib))(t)
 	return kib
 }

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -13,11 +14,12 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
-// victims are clusters whose last member is kvd's, and goes wrong.
-func victims(t *testing.T, run func(t *testing.T, c *oracle.Cluster, bad *oracle.Member, good *clientv3.Client)) {
+// withFaultyMember are clusters whose last member is kvd's, and goes wrong.
+func withFaultyMember(t *testing.T, run func(t *testing.T, c *oracle.Cluster, bad *oracle.Member, good *clientv3.Client)) {
 	t.Parallel()
 	for name, make := range map[string]func() []oracle.Binary{
 		"among kvd's":  func() []oracle.Binary { return []oracle.Binary{oracle.Kvd(t)} },
@@ -30,29 +32,18 @@ func victims(t *testing.T, run func(t *testing.T, c *oracle.Cluster, bad *oracle
 			}})
 			good := c.Client(t, 0)
 			for i := range 20 {
-				putIn(t, good, fmt.Sprint("k", i))
+				mustPut(t, good, fmt.Sprint("k", i), "v")
 			}
 			run(t, c, c.Members[2], good)
 		})
 	}
 }
 
-func putIn(t *testing.T, c *clientv3.Client, key string) {
-	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), oracle.SettleWithin)
-	defer cancel()
-	if _, err := c.Put(ctx, key, "v"); err != nil {
-		t.Fatalf("put %s: %v", key, err)
-	}
-}
-
-// spoil changes one byte of the newest value in a database.
-func spoil(t *testing.T, m *oracle.Member) {
+// corruptValue changes one byte of the newest value in a database.
+func corruptValue(t *testing.T, m *oracle.Member) {
 	t.Helper()
 	db, err := bolt.Open(filepath.Join(m.DataDir, "member", "snap", "db"), 0o600, &bolt.Options{Timeout: 5 * time.Second})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer db.Close()
 	err = db.Update(func(tx *bolt.Tx) error {
 		b := tx.Bucket([]byte("key"))
@@ -61,18 +52,13 @@ func spoil(t *testing.T, m *oracle.Member) {
 		spoilt[len(spoilt)-1] ^= 1
 		return b.Put(append([]byte(nil), k...), spoilt)
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 }
 
 // wantUnfit waits for the end of a member that must be replaced.
 func wantUnfit(t *testing.T, m *oracle.Member, said string) {
 	t.Helper()
-	exit, err := m.Wait(oracle.SettleWithin)
-	if err != nil {
-		t.Fatal(err)
-	}
+	exit := m.WaitExit()
 	if exit.ExitCode() != 65 || !strings.Contains(m.Log(), said) || strings.Contains(m.Log(), "goroutine ") {
 		t.Fatalf("it ended with %s and without %q, or with a trace", exit, said)
 	}
@@ -87,20 +73,9 @@ func rejoin(t *testing.T, m *oracle.Member, good *clientv3.Client) {
 		"--listen-peer-urls="+m.PeerURL, "--initial-advertise-peer-urls="+m.PeerURL)
 	t.Log(out)
 	m.Restart() // with the options that it was founded with
-	until(t, "its vote", func(ctx context.Context) error {
-		list, err := good.MemberList(ctx)
-		if err != nil {
-			return err
-		}
-		for _, member := range list.Members {
-			if member.IsLearner {
-				return fmt.Errorf("%x is a learner", member.ID)
-			}
-		}
-		return nil
-	})
-	putIn(t, good, "after")
-	until(t, "equal hashes", func(ctx context.Context) error {
+	waitForVoters(t, good)
+	mustPut(t, good, "after", "v")
+	testkit.Retry(t, "equal hashes", func(ctx context.Context) error {
 		first, err := good.HashKV(ctx, good.Endpoints()[0], 0)
 		if err != nil {
 			return err
@@ -114,40 +89,28 @@ func rejoin(t *testing.T, m *oracle.Member, good *clientv3.Client) {
 		}
 		return nil
 	})
-	until(t, "the end of the note", func(context.Context) error {
-		if _, err := os.Stat(filepath.Join(m.DataDir, "kvd-rejoin.json")); err == nil {
-			return fmt.Errorf("it is there")
-		}
-		return nil
-	})
+	testkit.Eventually(t, "kvd-rejoin.json is removed", func() bool { return !exists(filepath.Join(m.DataDir, "kvd-rejoin.json")) })
 	if aside, err := filepath.Glob(filepath.Join(m.DataDir, "member.bad-*")); err != nil || len(aside) != 1 {
 		t.Errorf("set aside are %v, %v", aside, err)
 	}
 }
 
-func until(t *testing.T, what string, try func(context.Context) error) {
+// waitForVoters waits until no member is a learner.
+func waitForVoters(t *testing.T, c *clientv3.Client) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), oracle.SettleWithin)
-	defer cancel()
-	look := time.NewTicker(100 * time.Millisecond)
-	defer look.Stop()
-	for {
-		err := try(ctx)
-		if err == nil {
-			return
+	testkit.Retry(t, "all members vote", func(ctx context.Context) error {
+		list, err := c.MemberList(ctx)
+		if err == nil && slices.ContainsFunc(list.Members, (*pb.Member).GetIsLearner) {
+			err = fmt.Errorf("the members are %v", list.Members)
 		}
-		select {
-		case <-ctx.Done():
-			t.Fatalf("waited for %s: %v", what, err)
-		case <-look.C:
-		}
-	}
+		return err
+	})
 }
 
 func TestAMemberWithOtherDataDoesNotStartAndRejoins(t *testing.T) {
-	victims(t, func(t *testing.T, _ *oracle.Cluster, bad *oracle.Member, good *clientv3.Client) {
+	withFaultyMember(t, func(t *testing.T, _ *oracle.Cluster, bad *oracle.Member, good *clientv3.Client) {
 		bad.Stop()
-		spoil(t, bad)
+		corruptValue(t, bad)
 		bad.Relaunch()
 		wantUnfit(t, bad, "this member's data differs from that of most members")
 		rejoin(t, bad, good)
@@ -155,17 +118,15 @@ func TestAMemberWithOtherDataDoesNotStartAndRejoins(t *testing.T) {
 }
 
 func TestAMemberWithAnOldCopyOfItsDataEndsAndRejoins(t *testing.T) {
-	victims(t, func(t *testing.T, _ *oracle.Cluster, bad *oracle.Member, good *clientv3.Client) {
+	withFaultyMember(t, func(t *testing.T, _ *oracle.Cluster, bad *oracle.Member, good *clientv3.Client) {
 		bad.Stop()
 		old := filepath.Join(t.TempDir(), "old")
-		if err := os.CopyFS(old, os.DirFS(bad.DataDir)); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, os.CopyFS(old, os.DirFS(bad.DataDir)))
 		bad.Restart()
 		for i := range 20 {
-			putIn(t, good, fmt.Sprint("late", i))
+			mustPut(t, good, fmt.Sprint("late", i), "v")
 		}
-		until(t, "the member to have all", func(ctx context.Context) error {
+		testkit.Retry(t, "the member to have all", func(ctx context.Context) error {
 			first, err := good.Status(ctx, good.Endpoints()[0])
 			if err != nil {
 				return err
@@ -177,12 +138,8 @@ func TestAMemberWithAnOldCopyOfItsDataEndsAndRejoins(t *testing.T) {
 			return err
 		})
 		bad.Kill()
-		if err := os.RemoveAll(bad.DataDir); err != nil {
-			t.Fatal(err)
-		}
-		if err := os.CopyFS(bad.DataDir, os.DirFS(old)); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, os.RemoveAll(bad.DataDir))
+		testkit.Must(t, os.CopyFS(bad.DataDir, os.DirFS(old)))
 		bad.Relaunch()
 		wantUnfit(t, bad, "this member's log has lost what it acknowledged")
 		rejoin(t, bad, good)
@@ -190,13 +147,13 @@ func TestAMemberWithAnOldCopyOfItsDataEndsAndRejoins(t *testing.T) {
 }
 
 func TestAMemberThatIsFoundCorruptStopsTheClusterUntilItRejoins(t *testing.T) {
-	victims(t, func(t *testing.T, c *oracle.Cluster, bad *oracle.Member, good *clientv3.Client) {
+	withFaultyMember(t, func(t *testing.T, c *oracle.Cluster, bad *oracle.Member, good *clientv3.Client) {
 		bad.Stop()
-		spoil(t, bad)
+		corruptValue(t, bad)
 		bad.Args = append(bad.Args, "--feature-gates=InitialCorruptCheck=false")
 		bad.Restart()
 		id := uint64(0)
-		until(t, "the alarm", func(ctx context.Context) error {
+		testkit.Retry(t, "the alarm", func(ctx context.Context) error {
 			alarms, err := good.AlarmList(ctx)
 			if err != nil || len(alarms.Alarms) == 0 {
 				return fmt.Errorf("%v, %w", alarms, err)
@@ -214,12 +171,7 @@ func TestAMemberThatIsFoundCorruptStopsTheClusterUntilItRejoins(t *testing.T) {
 		if _, err := good.Put(t.Context(), "k", "v"); err == nil || !strings.Contains(err.Error(), "corrupt cluster") {
 			t.Errorf("a put: %v", err)
 		}
-		until(t, "the member to say so", func(context.Context) error {
-			if !strings.Contains(bad.Log(), "the data of this member is not what the other members hold") {
-				return fmt.Errorf("it does not")
-			}
-			return nil
-		})
+		bad.WaitLog("the data of this member is not what the other members hold")
 		bad.Stop()
 		rejoin(t, bad, good)
 	})
@@ -232,36 +184,15 @@ func TestMemberRejoinsAClusterWithUsers(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), oracle.SettleWithin)
 	defer cancel()
 	good := c.Client(t, 0)
-	if _, err := good.UserAdd(ctx, "root", "pw"); err != nil {
-		t.Fatal(err)
-	}
-	if _, err := good.UserGrantRole(ctx, "root", "root"); err != nil {
-		t.Fatal(err)
-	}
-	if _, err := good.AuthEnable(ctx); err != nil {
-		t.Fatal(err)
-	}
-	root, err := clientv3.New(clientv3.Config{Endpoints: good.Endpoints(), Username: "root", Password: "pw"})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer root.Close()
+	testkit.Value(good.UserAdd(ctx, "root", "pw"))(t)
+	testkit.Value(good.UserGrantRole(ctx, "root", "root"))(t)
+	testkit.Value(good.AuthEnable(ctx))(t)
+	root := oracle.NewClient(t, clientv3.Config{Endpoints: good.Endpoints(), Username: "root", Password: "pw"})
 	m := c.Members[2]
 	m.Stop()
 	m.Binary.MustRun(t, "member", "rejoin", "--yes", "--user=root:pw", "--name="+m.Name, "--data-dir="+m.DataDir,
 		"--listen-client-urls="+m.ClientURL, "--advertise-client-urls="+m.ClientURL,
 		"--listen-peer-urls="+m.PeerURL, "--initial-advertise-peer-urls="+m.PeerURL)
 	m.Restart()
-	until(t, "its vote", func(ctx context.Context) error {
-		list, err := root.MemberList(ctx)
-		if err != nil {
-			return err
-		}
-		for _, member := range list.Members {
-			if member.IsLearner {
-				return fmt.Errorf("%x is a learner", member.ID)
-			}
-		}
-		return nil
-	})
+	waitForVoters(t, root)
 }

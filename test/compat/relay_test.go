@@ -1,38 +1,23 @@
 package compat
 
 import (
-	"bytes"
-	"crypto/x509"
+	"context"
 	"fmt"
-	"os/exec"
 	"strings"
-	"syscall"
 	"testing"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
 // runGateway runs `gateway start` of a binary until the test ends.
 func runGateway(t *testing.T, bin oracle.Binary, flags ...string) (address string) {
 	t.Helper()
-	address = oracle.FreeAddress(t)
-	var said bytes.Buffer
-	cmd := exec.Command(bin.Path, append([]string{"gateway", "start", "--listen-addr=" + address}, flags...)...)
-	cmd.Stdout, cmd.Stderr = &said, &said
-	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	if err := cmd.Start(); err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() {
-		cmd.Process.Kill()
-		cmd.Wait()
-		if t.Failed() {
-			t.Logf("the gateway of %s said:\n%s", bin.Name, said.String())
-		}
-	})
+	address = testkit.FreeAddress(t)
+	oracle.Launch(t, bin, oracle.Options{Name: "gateway", Proxy: oracle.ByFile, Args: append([]string{"gateway", "start", "--listen-addr=" + address}, flags...)})
 	return address
 }
 
@@ -40,22 +25,18 @@ func runGateway(t *testing.T, bin oracle.Binary, flags ...string) (address strin
 // the member sees the client's certificate, and the client the member's.
 func TestGatewaysPassTLSThrough(t *testing.T) {
 	t.Parallel()
-	a := newAuthority(t)
-	a.both("server", func(c *x509.Certificate) { c.DNSNames = []string{"localhost"} })
+	a := testkit.NewCA(t)
+	a.Issue("server", testkit.Hosts("127.0.0.1", "localhost"))
 	var members []string
 	for _, bin := range []oracle.Binary{oracle.Etcd(t), target(t)} {
 		_, address := startSecure(t, bin,
-			"--cert-file="+a.file("server.crt"), "--key-file="+a.file("server.key"), "--trusted-ca-file="+a.file("ca.crt"), "--client-cert-auth")
+			"--cert-file="+a.File("server.crt"), "--key-file="+a.File("server.key"), "--trusted-ca-file="+a.File("ca.crt"), "--client-cert-auth")
 		members = append(members, address)
 	}
 	for _, member := range members {
 		for _, bin := range []oracle.Binary{oracle.Etcd(t), target(t)} {
-			gateway := runGateway(t, bin, "--endpoints=https://"+member, "--trusted-ca-file="+a.file("ca.crt"), "--retry-delay=100ms")
-			c, err := clientv3.New(clientv3.Config{Endpoints: []string{"https://" + gateway}, TLS: a.trust(a.both("visitor")), DialTimeout: answerWithin})
-			if err != nil {
-				t.Fatal(err)
-			}
-			defer c.Close()
+			gateway := runGateway(t, bin, "--endpoints=https://"+member, "--trusted-ca-file="+a.File("ca.crt"), "--retry-delay=100ms")
+			c := oracle.NewClient(t, clientv3.Config{Endpoints: []string{"https://" + gateway}, TLS: a.ClientConfig(a.Issue("visitor")), DialTimeout: answerWithin})
 			watch := c.Watch(t.Context(), "key")
 			value := fmt.Sprint("by ", bin.Name)
 			if _, err := c.Put(t.Context(), "key", value); err != nil {
@@ -69,8 +50,8 @@ func TestGatewaysPassTLSThrough(t *testing.T) {
 			case <-time.After(answerWithin):
 				t.Errorf("through %s's: nothing is heard", bin.Name)
 			}
-			stranger := a.trust() // the member wants a certificate
-			if got := over(t, "tcp", gateway, stranger); got != "refused" {
+			stranger := a.ClientConfig() // the member wants a certificate
+			if got := getOverTLS(t, "tcp", gateway, stranger); got != "refused" {
 				t.Errorf("through %s's, without a certificate: %s", bin.Name, got)
 			}
 		}
@@ -88,22 +69,10 @@ func TestAGatewayLeavesAMemberThatStops(t *testing.T) {
 		endpoints = append(endpoints, strings.TrimPrefix(m.ClientURL, "http://"))
 	}
 	gateway := runGateway(t, target(t), "--endpoints="+strings.Join(endpoints, ","), "--retry-delay=50ms")
-	c, err := clientv3.New(clientv3.Config{Endpoints: []string{"http://" + gateway}, DialTimeout: answerWithin})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer c.Close()
+	c := oracle.NewClient(t, clientv3.Config{Endpoints: []string{"http://" + gateway}, DialTimeout: answerWithin})
 	put := func(value string) {
 		t.Helper()
-		for limit := time.Now().Add(answerWithin); ; {
-			_, err := c.Put(t.Context(), "key", value)
-			if err == nil {
-				return
-			}
-			if time.Now().After(limit) {
-				t.Fatalf("put %s: %v", value, err)
-			}
-		}
+		testkit.Must(t, testkit.RetryFor(answerWithin, func(ctx context.Context) error { _, err := c.Put(ctx, "key", value); return err }))
 	}
 	put("first")
 	for i, m := range cluster.Members {

@@ -19,6 +19,7 @@ import (
 	"golang.org/x/sys/unix"
 	"google.golang.org/protobuf/proto"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -28,9 +29,7 @@ func bigSnapshot(t *testing.T, n, valueBytes int) string {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "big.db")
 	db, err := bolt.Open(path, 0o600, &bolt.Options{NoSync: true, NoFreelistSync: true, NoGrowSync: true})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	value := make([]byte, valueBytes)
 	for at := 0; at < n; {
 		err := db.Update(func(tx *bolt.Tx) error {
@@ -63,13 +62,9 @@ func bigSnapshot(t *testing.T, n, valueBytes int) string {
 				meta.Put([]byte("consistent_index"), binary.BigEndian.AppendUint64(nil, uint64(at+5))),
 				meta.Put([]byte("term"), binary.BigEndian.AppendUint64(nil, 2)))
 		})
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 	}
-	if err := db.Close(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, db.Close())
 	addDigest(t, path)
 	return path
 }
@@ -78,17 +73,11 @@ func bigSnapshot(t *testing.T, n, valueBytes int) string {
 func addDigest(t *testing.T, path string) {
 	t.Helper()
 	f, err := os.OpenFile(path, os.O_RDWR, 0)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer f.Close()
 	sum := sha256.New()
-	if _, err := io.Copy(sum, f); err != nil {
-		t.Fatal(err)
-	}
-	if _, err := f.Write(sum.Sum(nil)); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Value(io.Copy(sum, f))(t)
+	testkit.Value(f.Write(sum.Sum(nil)))(t)
 }
 
 // peak runs a program and returns the most memory that it ever had resident,
@@ -102,9 +91,7 @@ func peak(t *testing.T, bin oracle.Binary, writes string, args ...string) (bytes
 	defer terminal.Close()
 	cmd.Stderr, cmd.Dir = screen, t.TempDir()
 	cmd.Env = []string{"PATH=" + os.Getenv("PATH")} // no GOMEMLIMIT
-	if err := cmd.Start(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, cmd.Start())
 	screen.Close()
 	written := make(chan string, 1)
 	go func() {
@@ -140,20 +127,12 @@ func peak(t *testing.T, bin oracle.Binary, writes string, args ...string) (bytes
 func pseudoTerminal(t *testing.T) (terminal, screen *os.File) {
 	t.Helper()
 	terminal, err := os.OpenFile("/dev/ptmx", os.O_RDWR, 0)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := unix.IoctlSetPointerInt(int(terminal.Fd()), unix.TIOCSPTLCK, 0); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
+	testkit.Must(t, unix.IoctlSetPointerInt(int(terminal.Fd()), unix.TIOCSPTLCK, 0))
 	number, err := unix.IoctlGetInt(int(terminal.Fd()), unix.TIOCGPTN)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	screen, err = os.OpenFile(fmt.Sprintf("/dev/pts/%d", number), os.O_RDWR|unix.O_NOCTTY, 0)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	return terminal, screen
 }
 
@@ -182,9 +161,7 @@ func TestAMillionKeysAreRestoredWithinHalfAGibibyte(t *testing.T) {
 	const keys, limit = 1_000_000, 512 << 20
 	file := bigSnapshot(t, keys, 120)
 	info, err := os.Stat(file)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	dir := filepath.Join(t.TempDir(), "data")
 	began := time.Now()
 	got, shown := peak(t, oracle.Kvd(t), filepath.Join(dir, "member.restoring/snap/db"), "snapshot", "restore", file, "--data-dir", dir)
@@ -196,7 +173,7 @@ func TestAMillionKeysAreRestoredWithinHalfAGibibyte(t *testing.T) {
 		t.Errorf("no progress on the terminal: %q", shown)
 	}
 	var s snapshotStatus
-	status := ask(t, oracle.Kvd(t), "snapshot", "status", filepath.Join(dir, "member/snap/db"))
+	status := runTool(t, oracle.Kvd(t), "snapshot", "status", filepath.Join(dir, "member/snap/db"))
 	if _, err := fmt.Sscanf(status.out, "%x, %d, %d,", &s.Hash, &s.Revision, &s.TotalKey); err != nil {
 		t.Fatalf("%v\n%s%s", err, status.out, status.errs)
 	}

@@ -18,17 +18,18 @@ import (
 	bolt "go.etcd.io/bbolt"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
-// spoken is what a program wrote and how it ended.
-type spoken struct {
+// toolResult is what a program wrote and how it ended.
+type toolResult struct {
 	out, errs string
 	status    int
 }
 
-// ask runs a tool that works on files.
-func ask(t *testing.T, bin oracle.Binary, args ...string) (s spoken) {
+// runTool runs a tool that works on files.
+func runTool(t *testing.T, bin oracle.Binary, args ...string) (s toolResult) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Minute)
 	defer cancel()
@@ -39,7 +40,7 @@ func ask(t *testing.T, bin oracle.Binary, args ...string) (s spoken) {
 	if err := cmd.Run(); err != nil && !errors.As(err, &exit) {
 		t.Fatal(err)
 	}
-	return spoken{out.String(), errs.String(), cmd.ProcessState.ExitCode()}
+	return toolResult{out.String(), errs.String(), cmd.ProcessState.ExitCode()}
 }
 
 // kubernetesSnapshot is the recorded one.
@@ -54,9 +55,7 @@ func kubernetesSnapshot(t *testing.T) string {
 func rowsOf(t *testing.T, path string) map[string]string {
 	t.Helper()
 	db, err := bolt.Open(path, 0o600, &bolt.Options{ReadOnly: true})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer db.Close()
 	rows := map[string]string{}
 	err = db.View(func(tx *bolt.Tx) error {
@@ -68,9 +67,7 @@ func rowsOf(t *testing.T, path string) map[string]string {
 			})
 		})
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	return rows
 }
 
@@ -99,9 +96,7 @@ func wantSameMember(t *testing.T, ours, theirs, ourWAL, theirWAL string) {
 	var names [2][]string
 	for i, dir := range []string{ours, theirs} {
 		all, err := filepath.Glob(filepath.Join(dir, "member/*/*"))
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		for _, name := range all {
 			names[i] = append(names[i], strings.TrimPrefix(name, dir))
 		}
@@ -119,9 +114,7 @@ func read(t *testing.T, pattern string) string {
 		t.Fatalf("%s: %q, %v", pattern, names, err)
 	}
 	b, err := os.ReadFile(names[0])
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	return string(b)
 }
 
@@ -176,19 +169,13 @@ func TestRestoreRefusesWhatEtcdutlRefuses(t *testing.T) {
 	file := kubernetesSnapshot(t)
 	bad := filepath.Join(t.TempDir(), "bad")
 	b, err := os.ReadFile(file)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	plain := filepath.Join(t.TempDir(), "plain")
 	for path, content := range map[string][]byte{bad: append(slices.Clone(b[:len(b)-1]), ^b[len(b)-1]), plain: b[:len(b)-32]} {
-		if err := os.WriteFile(path, content, 0o600); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, os.WriteFile(path, content, 0o600))
 	}
 	occupied := t.TempDir()
-	if err := os.WriteFile(filepath.Join(occupied, "x"), nil, 0o600); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, os.WriteFile(filepath.Join(occupied, "x"), nil, 0o600))
 	for name, c := range map[string]struct {
 		args []string
 		word string
@@ -210,12 +197,12 @@ func TestRestoreRefusesWhatEtcdutlRefuses(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			dir := t.TempDir()
-			run := func(bin oracle.Binary, dir string) spoken {
+			run := func(bin oracle.Binary, dir string) toolResult {
 				args := append([]string{"snapshot", "restore"}, c.args...)
 				if !slices.ContainsFunc(args, func(a string) bool { return strings.HasPrefix(a, "--data-dir") }) {
 					args = append(args, "--data-dir="+filepath.Join(dir, "d"))
 				}
-				return ask(t, bin, args...)
+				return runTool(t, bin, args...)
 			}
 			ours, theirs := run(oracle.Kvd(t), dir), run(oracle.Etcdutl(t), t.TempDir())
 			if !strings.Contains(theirs.errs, c.word) {
@@ -243,7 +230,7 @@ func TestWholeClusterIsRestoredFromOneSnapshot(t *testing.T) {
 	for _, name := range []string{"r1", "r2", "r3"} {
 		o := oracle.Options{
 			Name: name, Token: "restored", DataDir: filepath.Join(t.TempDir(), "data"),
-			PeerURL: "http://" + oracle.FreeAddress(t), ClientURL: "http://" + oracle.FreeAddress(t),
+			PeerURL: "http://" + testkit.FreeAddress(t), ClientURL: "http://" + testkit.FreeAddress(t),
 		}
 		options, initial = append(options, o), append(initial, name+"="+o.PeerURL)
 	}
@@ -260,18 +247,14 @@ func TestWholeClusterIsRestoredFromOneSnapshot(t *testing.T) {
 		all = append(all, oracle.Launch(t, bin, o))
 	}
 	for _, m := range all {
-		if err := m.Ready(oracle.ReadyWithin); err != nil {
-			t.Fatal(err)
-		}
+		m.WaitReady()
 	}
 	for _, m := range all {
 		if got, want := revisionOf(t, m), before.keys.Header.Revision+1_000_000_000; got != want {
 			t.Errorf("%s: revision %d, want %d", m.Name, got, want)
 		}
 		r, err := pb.NewKVClient(m.Dial()).Range(context.Background(), &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		for i, kv := range r.Kvs { // the row that raised the revision is a key of no length, as with etcd
 			if len(kv.Key) == 0 {
 				r.Kvs = slices.Delete(r.Kvs, i, i+1)
@@ -305,7 +288,7 @@ func TestSnapshotStatusIsPrintedAsEtcdutlPrintsIt(t *testing.T) {
 			if len(flags) != 1 {
 				args = append([]string{"snapshot", "status", path}, flags...)
 			}
-			ours, theirs := ask(t, oracle.Kvd(t), args...), ask(t, oracle.Etcdutl(t), args...)
+			ours, theirs := runTool(t, oracle.Kvd(t), args...), runTool(t, oracle.Etcdutl(t), args...)
 			if ours.out != theirs.out || ours.status != theirs.status {
 				t.Errorf("%q: status %d and\n%setcdutl %d and\n%s", args, ours.status, ours.out, theirs.status, theirs.out)
 			}
@@ -313,7 +296,7 @@ func TestSnapshotStatusIsPrintedAsEtcdutlPrintsIt(t *testing.T) {
 	}
 	for _, args := range [][]string{{}, {"/none"}, {file, file}, {file, "--nope"}, {t.TempDir()}, {os.DevNull}} {
 		args = append([]string{"snapshot", "status"}, args...)
-		if ours, theirs := ask(t, oracle.Kvd(t), args...), ask(t, oracle.Etcdutl(t), args...); ours.status != theirs.status || ours.out != theirs.out {
+		if ours, theirs := runTool(t, oracle.Kvd(t), args...), runTool(t, oracle.Etcdutl(t), args...); ours.status != theirs.status || ours.out != theirs.out {
 			t.Errorf("%q: status %d and %q, etcdutl %d and %q", args, ours.status, ours.errs, theirs.status, theirs.errs)
 		}
 	}

@@ -25,6 +25,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/types/dynamicpb"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -125,13 +126,9 @@ func TestNoFlagIsUnknown(t *testing.T) {
 		t.Fatalf("etcd's help names only %d flags", len(flags))
 	}
 	page, err := os.ReadFile("../../docs/configuration.md")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	differences, err := os.ReadFile("../../docs/compatibility.md")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	for _, f := range flags {
 		if !bytes.Contains(differences, []byte("`"+f+"`")) {
 			t.Errorf("--%s is not in docs/compatibility.md", f)
@@ -169,9 +166,7 @@ func unknownFlag(path, flag string) bool {
 // that says how kvd behaves.
 func TestCompatibilityListsEverything(t *testing.T) {
 	page, err := os.ReadFile("../../docs/compatibility.md")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	for _, path := range gatewayPaths(t) {
 		if !bytes.Contains(page, []byte("`"+path+"`")) {
 			t.Errorf("%s is not listed", path)

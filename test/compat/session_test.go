@@ -10,6 +10,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -56,9 +57,7 @@ func pairOf(t testing.TB, judge, judged oracle.Binary, flags []string) (m, n *or
 	both.Go(func() { m, fault[0] = oracle.TryStart(t, judge, oracle.Options{Args: flags, Env: environment}) })
 	both.Go(func() { n, fault[1] = oracle.TryStart(t, judged, oracle.Options{Args: flags, Env: environment}) })
 	both.Wait()
-	if err := errors.Join(fault[:]...); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, errors.Join(fault[:]...))
 	return m, n
 }
 

@@ -13,6 +13,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -39,7 +40,7 @@ func statusOf(t *testing.T, file string) (s snapshotStatus) {
 func restored(t *testing.T, file string, flags ...string) oracle.Options {
 	t.Helper()
 	o := oracle.Options{
-		Name: "r1", Token: "restored", PeerURL: "http://" + oracle.FreeAddress(t),
+		Name: "r1", Token: "restored", PeerURL: "http://" + testkit.FreeAddress(t),
 		DataDir: filepath.Join(t.TempDir(), "data"),
 	}
 	oracle.Etcdutl(t).MustRun(t, append([]string{
@@ -115,9 +116,7 @@ func TestRestoreWithABumpedRevisionIsAsEtcdServesIt(t *testing.T) {
 func revisionOf(t *testing.T, m *oracle.Member) int64 {
 	t.Helper()
 	r, err := pb.NewKVClient(m.Dial()).Range(context.Background(), &pb.RangeRequest{Key: []byte("a")})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	return r.Header.Revision
 }
 
@@ -136,9 +135,7 @@ func TestSnapshotStreamIsCutAsEtcdCutsIt(t *testing.T) {
 		m := oracle.Start(t, bin, oracle.Options{})
 		write(t, m)
 		stream, err := pb.NewMaintenanceClient(m.Dial()).Snapshot(context.Background(), &pb.SnapshotRequest{})
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		var parts []*pb.SnapshotResponse
 		for {
 			part, err := stream.Recv()
@@ -187,13 +184,9 @@ func TestSnapshotWithAWrongDigestIsRefused(t *testing.T) {
 	t.Parallel()
 	file, _ := saved(t)
 	b, err := os.ReadFile(file)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	b[len(b)-1] ^= 1
-	if err := os.WriteFile(file, b, 0o600); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, os.WriteFile(file, b, 0o600))
 	if out, err := oracle.Etcdutl(t).Run(t, "snapshot", "restore", file, "--data-dir", filepath.Join(t.TempDir(), "data")); err == nil {
 		t.Errorf("etcdutl restores a snapshot whose digest is wrong:\n%s", out)
 	}

@@ -11,8 +11,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"go.uber.org/zap"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -120,24 +120,14 @@ func TestACorruptAlarmOutlivesARestart(t *testing.T) {
 func metric(t testing.TB, m *oracle.Member, name string) float64 {
 	t.Helper()
 	_, text, err := m.Get(context.Background(), "/metrics")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	found := regexp.MustCompile(`(?m)^` + regexp.QuoteMeta(name) + ` (\S+)$`).FindStringSubmatch(text)
 	if found == nil {
 		t.Fatalf("%s shows no %s", m.Name, name)
 	}
 	v, err := strconv.ParseFloat(found[1], 64)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	return v
-}
-
-// comesToBe waits for what takes members a while.
-func comesToBe(t *testing.T, what string, is func() bool) {
-	t.Helper()
-	eventually(t, is, func() string { return what })
 }
 
 // fill puts values of 100 KiB until there is no space.
@@ -178,16 +168,14 @@ func TestAFullClusterServesAgainWhenThereIsSpace(t *testing.T) {
 			t.Errorf("%s takes a put", m.Name)
 		}
 	}
-	if _, err := client.Compact(t.Context(), last); err != nil {
-		t.Fatal(err)
-	}
-	comesToBe(t, "the alarms go", func() bool {
+	testkit.Value(client.Compact(t.Context(), last))(t)
+	testkit.Eventually(t, "the alarms go", func() bool {
 		alarms, err := client.AlarmList(t.Context())
 		return err == nil && len(alarms.Alarms) == 0
 	})
 	for i, m := range c.Members { // who refused may be behind
 		other := c.Client(t, i)
-		comesToBe(t, m.Name+" takes puts", func() bool {
+		testkit.Eventually(t, m.Name+" takes puts", func() bool {
 			_, err := other.Put(t.Context(), "a", "b")
 			return err == nil
 		})
@@ -204,16 +192,6 @@ func TestAFullClusterServesAgainWhenThereIsSpace(t *testing.T) {
 	}
 }
 
-func clientTo(t *testing.T, m *oracle.Member) *clientv3.Client {
-	t.Helper()
-	c, err := clientv3.New(clientv3.Config{Endpoints: []string{m.ClientURL}, Logger: zap.NewNop()})
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { c.Close() })
-	return c
-}
-
 func alarmed(t *testing.T, c *clientv3.Client) bool {
 	alarms, err := c.AlarmList(t.Context())
 	return err != nil || len(alarms.Alarms) > 0
@@ -221,14 +199,14 @@ func alarmed(t *testing.T, c *clientv3.Client) bool {
 
 // A member that compacts of its own accord comes back from a full database without
 // anybody's hand: no compaction, no defragmentation, no alarm to lower.
-func TestAFullMemberThatCompactsItselfNeedsNobody(t *testing.T) {
+func TestAFullMemberWithAutoCompactionRecoversByItself(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, target(t), oracle.Options{Args: []string{
 		"--quota-backend-bytes=4000000", "--auto-compaction-mode=periodic", "--auto-compaction-retention=5s",
 	}})
-	c := clientTo(t, m)
+	c := m.Client()
 	fillBy(t, c, 1<<20) // four of them: a compaction must not come between
-	comesToBe(t, "it takes puts again", func() bool {
+	testkit.Eventually(t, "it takes puts again", func() bool {
 		_, err := c.Put(t.Context(), "again", "v")
 		return err == nil
 	})
@@ -239,28 +217,24 @@ func TestAFullMemberThatCompactsItselfNeedsNobody(t *testing.T) {
 
 // With auto-disarm-nospace = false the alarm is somebody's to lower, as with etcd,
 // though another member with as much space has lowered its own by itself.
-func TestAnAlarmStaysWhereItIsNotToGoByItself(t *testing.T) {
+func TestAnAlarmStaysWhereAutomaticDisarmingIsOff(t *testing.T) {
 	t.Parallel()
 	const quota = "--quota-backend-bytes=4000000"
 	full := func(args ...string) *clientv3.Client {
-		c := clientTo(t, oracle.Start(t, target(t), oracle.Options{Args: append(args, quota)}))
-		if _, err := c.Compact(t.Context(), fill(t, c), clientv3.WithCompactPhysical()); err != nil {
-			t.Fatal(err)
-		}
+		c := oracle.Start(t, target(t), oracle.Options{Args: append(args, quota)}).Client()
+		testkit.Value(c.Compact(t.Context(), fill(t, c), clientv3.WithCompactPhysical()))(t)
 		return c
 	}
 	kept := full("--auto-disarm-nospace=false")
 	other := full()
-	comesToBe(t, "the other's alarm goes", func() bool { return !alarmed(t, other) })
+	testkit.Eventually(t, "the other's alarm goes", func() bool { return !alarmed(t, other) })
 	if !alarmed(t, kept) {
 		t.Fatal("the alarm has gone by itself")
 	}
 	if _, err := kept.Put(t.Context(), "again", "v"); err == nil || !strings.Contains(err.Error(), "database space exceeded") {
 		t.Errorf("a put while the alarm is raised: %v", err)
 	}
-	if _, err := kept.AlarmDisarm(t.Context(), &clientv3.AlarmMember{}); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Value(kept.AlarmDisarm(t.Context(), &clientv3.AlarmMember{}))(t)
 	if _, err := kept.Put(t.Context(), "again", "v"); err != nil {
 		t.Errorf("a put after the alarm was lowered: %v", err)
 	}
@@ -273,17 +247,17 @@ func TestAnAlarmStaysWhereItIsNotToGoByItself(t *testing.T) {
 func TestARaisedQuotaEndsTheAlarm(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, target(t), oracle.Options{Args: []string{"--quota-backend-bytes=4000000"}})
-	fill(t, clientTo(t, m))
+	fill(t, m.Client())
 	m.Stop()
 	m.Restart()
-	if !alarmed(t, clientTo(t, m)) {
+	if !alarmed(t, m.Client()) {
 		t.Error("a restart alone has ended the alarm")
 	}
 	m.Stop()
 	m.Args = []string{"--quota-backend-bytes=40000000"}
 	m.Restart()
-	c := clientTo(t, m)
-	comesToBe(t, "the alarm goes", func() bool { return !alarmed(t, c) })
+	c := m.Client()
+	testkit.Eventually(t, "the alarm goes", func() bool { return !alarmed(t, c) })
 	if _, err := c.Put(t.Context(), "again", "v"); err != nil {
 		t.Error(err)
 	}
@@ -298,16 +272,12 @@ func TestMembersDefragmentThemselvesOneByOne(t *testing.T) {
 	var last int64
 	for range 100 {
 		r, err := client.Put(t.Context(), "fill", strings.Repeat("x", 100<<10))
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		last = r.Header.Revision
 	}
 	leader := c.Leader()
-	if _, err := client.Compact(t.Context(), last); err != nil {
-		t.Fatal(err)
-	}
-	comesToBe(t, "all members defragment", func() bool {
+	testkit.Value(client.Compact(t.Context(), last))(t)
+	testkit.Eventually(t, "all members defragment", func() bool {
 		return !slices.ContainsFunc(c.Members, func(m *oracle.Member) bool {
 			return metric(t, m, `kvd_auto_defragmentations_total{result="done"}`) == 0
 		})
@@ -321,7 +291,7 @@ func TestMembersDefragmentThemselvesOneByOne(t *testing.T) {
 			t.Errorf("the leader was not last, but %s", m.Name)
 		}
 	}
-	comesToBe(t, "the last turn is given back", func() bool {
+	testkit.Eventually(t, "the last turn is given back", func() bool {
 		leases, err := client.Leases(t.Context())
 		return err == nil && len(leases.Leases) == 0
 	})

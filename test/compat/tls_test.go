@@ -20,6 +20,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -27,25 +28,21 @@ import (
 // one that speaks TLS.
 func startSecure(t *testing.T, bin oracle.Binary, flags ...string) (m *oracle.Member, address string) {
 	t.Helper()
-	plain, address := oracle.FreeAddress(t), oracle.FreeAddress(t)
+	plain, address := testkit.FreeAddress(t), testkit.FreeAddress(t)
 	return oracle.Start(t, bin, oracle.Options{
 		ClientURL: "http://" + plain,
 		Args:      append([]string{"--listen-client-urls=http://" + plain + ",https://" + address}, flags...),
 	}), address
 }
 
-// over asks for a page over TLS and HTTP/1, and writes down what came of it.
-func over(t *testing.T, network, address string, config *tls.Config) string {
+// getOverTLS asks for a page over TLS and HTTP/1, and writes down what came of it.
+func getOverTLS(t *testing.T, network, address string, config *tls.Config) string {
 	t.Helper()
 	dialer := &net.Dialer{Timeout: answerWithin}
 	raw, err := dialer.Dial(network, address)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer raw.Close()
-	if err := raw.SetDeadline(time.Now().Add(answerWithin)); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, raw.SetDeadline(time.Now().Add(answerWithin)))
 	conn := tls.Client(raw, config)
 	if err := conn.Handshake(); err != nil {
 		return "refused"
@@ -66,9 +63,7 @@ func over(t *testing.T, network, address string, config *tls.Config) string {
 func callOver(t *testing.T, address string, how credentials.TransportCredentials) string {
 	t.Helper()
 	conn, err := grpc.NewClient(address, grpc.WithTransportCredentials(how), grpc.WithDisableRetry(), grpc.WithDisableServiceConfig())
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer conn.Close()
 	ctx, cancel := context.WithTimeout(t.Context(), answerWithin)
 	defer cancel()
@@ -76,12 +71,12 @@ func callOver(t *testing.T, address string, how credentials.TransportCredentials
 	return status.Code(err).String()
 }
 
-// visitors are clients of every kind; those that show something that is not in
+// clientConfigs are clients of every kind; those that show something that is not in
 // order, too.
-func visitors(a *authority) map[string]*tls.Config {
-	stranger := newAuthority(a.t)
+func clientConfigs(t *testing.T, a *testkit.CA) map[string]*tls.Config {
+	stranger := testkit.NewCA(t)
 	version := func(of uint16) *tls.Config {
-		c := a.trust(a.both("visitor"))
+		c := a.ClientConfig(a.Issue("visitor"))
 		c.MinVersion, c.MaxVersion = of, of
 		return c
 	}
@@ -91,28 +86,25 @@ func visitors(a *authority) map[string]*tls.Config {
 		return c
 	}
 	offers := func(protocols ...string) *tls.Config {
-		c := a.trust(a.both("visitor"))
+		c := a.ClientConfig(a.Issue("visitor"))
 		c.NextProtos = protocols
 		return c
 	}
-	kind := func(of ...x509.ExtKeyUsage) func(*x509.Certificate) {
-		return func(c *x509.Certificate) { c.ExtKeyUsage = of }
-	}
 	return map[string]*tls.Config{
-		"shows nothing":                      a.trust(),
-		"shows a certificate":                a.trust(a.both("visitor")),
-		"of another authority":               a.trust(stranger.both("visitor")),
-		"that has expired":                   a.trust(a.both("visitor", func(c *x509.Certificate) { c.NotAfter = time.Now().Add(-time.Minute) })),
-		"that is not valid yet":              a.trust(a.both("visitor", func(c *x509.Certificate) { c.NotAfter = time.Now().Add(3 * time.Hour) })),
-		"for servers":                        a.trust(a.both("visitor", kind(x509.ExtKeyUsageServerAuth))),
-		"for clients":                        a.trust(a.both("visitor", kind(x509.ExtKeyUsageClientAuth))),
-		"of no name":                         a.trust(a.sign("nameless", &x509.Certificate{ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}})),
-		"of another address":                 a.trust(a.both("visitor", func(c *x509.Certificate) { c.IPAddresses = []net.IP{net.IPv4(192, 0, 2, 1)} })),
-		"with the right host name":           a.trust(a.both("visitor", func(c *x509.Certificate) { c.DNSNames = []string{"good.example", "localhost"} })),
-		"with a wrong host name":             a.trust(a.both("visitor", func(c *x509.Certificate) { c.DNSNames = []string{"bad.example", "localhost"} })),
-		"with a wildcard":                    a.trust(a.both("visitor", func(c *x509.Certificate) { c.DNSNames = []string{"*.example", "localhost"} })),
-		"with the right common name":         a.trust(a.both("good")),
-		"trusts another authority":           stranger.trust(a.both("visitor")),
+		"shows nothing":                      a.ClientConfig(),
+		"shows a certificate":                a.ClientConfig(a.Issue("visitor")),
+		"of another authority":               a.ClientConfig(stranger.Issue("visitor")),
+		"that has expired":                   a.ClientConfig(a.Issue("visitor", testkit.Valid(-time.Hour, -time.Minute))),
+		"that is not valid yet":              a.ClientConfig(a.Issue("visitor", testkit.Valid(time.Hour, 3*time.Hour))),
+		"for servers":                        a.ClientConfig(a.Issue("visitor", testkit.Usage(x509.ExtKeyUsageServerAuth))),
+		"for clients":                        a.ClientConfig(a.Issue("visitor", testkit.Usage(x509.ExtKeyUsageClientAuth))),
+		"of no name":                         a.ClientConfig(a.Issue("nameless", testkit.Hosts(), testkit.Usage(x509.ExtKeyUsageClientAuth))),
+		"of another address":                 a.ClientConfig(a.Issue("visitor", testkit.Hosts("192.0.2.1"))),
+		"with the right host name":           a.ClientConfig(a.Issue("visitor", testkit.Hosts("127.0.0.1", "good.example", "localhost"))),
+		"with a wrong host name":             a.ClientConfig(a.Issue("visitor", testkit.Hosts("127.0.0.1", "bad.example", "localhost"))),
+		"with a wildcard":                    a.ClientConfig(a.Issue("visitor", testkit.Hosts("127.0.0.1", "*.example", "localhost"))),
+		"with the right common name":         a.ClientConfig(a.Issue("good")),
+		"trusts another authority":           stranger.ClientConfig(a.Issue("visitor")),
 		"speaks TLS 1.1":                     version(tls.VersionTLS11),
 		"speaks TLS 1.2":                     version(tls.VersionTLS12),
 		"speaks TLS 1.3":                     version(tls.VersionTLS13),
@@ -126,9 +118,9 @@ func visitors(a *authority) map[string]*tls.Config {
 	}
 }
 
-// TestWhoIsLetInOverTLS has real handshakes of clients of every kind with ports
+// TestClientCertificatesAreAcceptedAsInEtcd has real handshakes of clients of every kind with ports
 // of every kind.
-func TestWhoIsLetInOverTLS(t *testing.T) {
+func TestClientCertificatesAreAcceptedAsInEtcd(t *testing.T) {
 	t.Parallel()
 	for name, more := range map[string][]string{
 		"certificate":      nil,
@@ -142,20 +134,21 @@ func TestWhoIsLetInOverTLS(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			a := newAuthority(t)
-			a.both("server")
-			who := visitors(a)
-			who["revoked"] = a.trust(a.both("revoked"))
-			a.revoke("revoked.crl", who["revoked"].Certificates[0])
-			flags := []string{"--cert-file=" + a.file("server.crt"), "--key-file=" + a.file("server.key")}
+			a := testkit.NewCA(t)
+			a.Issue("server")
+			who := clientConfigs(t, a)
+			revoked := a.Issue("revoked")
+			who["revoked"] = a.ClientConfig(revoked)
+			a.Revoke("revoked.crl", revoked)
+			flags := []string{"--cert-file=" + a.File("server.crt"), "--key-file=" + a.File("server.key")}
 			for _, flag := range more {
-				flags = append(flags, strings.NewReplacer("CA", a.file("ca.crt"), "CRL", a.file("revoked.crl")).Replace(flag))
+				flags = append(flags, strings.NewReplacer("CA", a.File("ca.crt"), "CRL", a.File("revoked.crl")).Replace(flag))
 			}
 			_, judge := startSecure(t, oracle.Etcd(t), flags...)
 			_, judged := startSecure(t, target(t), flags...)
 			in := 0
 			for visitor, config := range who {
-				want, got := over(t, "tcp", judge, config), over(t, "tcp", judged, config)
+				want, got := getOverTLS(t, "tcp", judge, config), getOverTLS(t, "tcp", judged, config)
 				if want != got {
 					t.Errorf("%s, by HTTP/1: etcd %q, kvd %q", visitor, want, got)
 				}
@@ -185,9 +178,7 @@ func TestWhoIsLetInOverTLS(t *testing.T) {
 func plainOver(t *testing.T, address string) string {
 	t.Helper()
 	conn, err := net.DialTimeout("tcp", address, answerWithin)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer conn.Close()
 	conn.SetDeadline(time.Now().Add(answerWithin)) // the read tells
 	if _, err := io.WriteString(conn, "GET /health HTTP/1.1\r\nHost: x\r\n\r\n"); err != nil {
@@ -197,9 +188,9 @@ func plainOver(t *testing.T, address string) string {
 	return string(b)
 }
 
-// TestWhoIsLetInAsAMember does the same at the ports of members, which look at
+// TestPeerCertificatesAreAcceptedAsInEtcd does the same at the ports of members, which look at
 // the address that a certificate comes from, too.
-func TestWhoIsLetInAsAMember(t *testing.T) {
+func TestPeerCertificatesAreAcceptedAsInEtcd(t *testing.T) {
 	t.Parallel()
 	for name, more := range map[string][]string{
 		"certificate":       nil,
@@ -211,22 +202,23 @@ func TestWhoIsLetInAsAMember(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			a := newAuthority(t)
-			a.both("server", func(c *x509.Certificate) { c.DNSNames = []string{"good.example"} })
-			who := visitors(a)
-			who["revoked"] = a.trust(a.both("revoked"))
-			a.revoke("revoked.crl", who["revoked"].Certificates[0])
-			flags := []string{"--peer-cert-file=" + a.file("server.crt"), "--peer-key-file=" + a.file("server.key")}
+			a := testkit.NewCA(t)
+			a.Issue("server", testkit.Hosts("127.0.0.1", "good.example"))
+			who := clientConfigs(t, a)
+			revoked := a.Issue("revoked")
+			who["revoked"] = a.ClientConfig(revoked)
+			a.Revoke("revoked.crl", revoked)
+			flags := []string{"--peer-cert-file=" + a.File("server.crt"), "--peer-key-file=" + a.File("server.key")}
 			for _, flag := range more {
-				flags = append(flags, strings.NewReplacer("CA", a.file("ca.crt"), "CRL", a.file("revoked.crl")).Replace(flag))
+				flags = append(flags, strings.NewReplacer("CA", a.File("ca.crt"), "CRL", a.File("revoked.crl")).Replace(flag))
 			}
 			var at [2]string
 			for i, bin := range []oracle.Binary{oracle.Etcd(t), target(t)} {
-				at[i] = oracle.FreeAddress(t)
+				at[i] = testkit.FreeAddress(t)
 				oracle.Start(t, bin, oracle.Options{PeerURL: "https://" + at[i], Args: flags})
 			}
 			for visitor, config := range who {
-				if want, got := over(t, "tcp", at[0], config), over(t, "tcp", at[1], config); want != got {
+				if want, got := getOverTLS(t, "tcp", at[0], config), getOverTLS(t, "tcp", at[1], config); want != got {
 					t.Errorf("%s: etcd %q, kvd %q", visitor, want, got)
 				}
 			}
@@ -236,23 +228,23 @@ func TestWhoIsLetInAsAMember(t *testing.T) {
 
 func TestUnixSocketsServeClients(t *testing.T) {
 	t.Parallel()
-	a := newAuthority(t)
-	a.both("server", func(c *x509.Certificate) { c.DNSNames = []string{"localhost"} })
+	a := testkit.NewCA(t)
+	a.Issue("server", testkit.Hosts("127.0.0.1", "localhost"))
 	for _, bin := range []oracle.Binary{oracle.Etcd(t), target(t)} {
 		dir := t.TempDir()
 		plain, secure := filepath.Join(dir, "plain"), filepath.Join(dir, "secure")
-		tcp := "http://" + oracle.FreeAddress(t)
+		tcp := "http://" + testkit.FreeAddress(t)
 		oracle.Start(t, bin, oracle.Options{ClientURL: tcp, Args: []string{
 			"--listen-client-urls=" + tcp + ",unix://" + plain + ",unixs://" + secure,
-			"--cert-file=" + a.file("server.crt"), "--key-file=" + a.file("server.key"),
+			"--cert-file=" + a.File("server.crt"), "--key-file=" + a.File("server.key"),
 		}})
 		if got := callOver(t, "unix:"+plain, insecure.NewCredentials()); got != "OK" {
 			t.Errorf("%s: %s on a plain socket", bin.Name, got)
 		}
-		if got := callOver(t, "unix:"+secure, credentials.NewTLS(a.trust())); got != "OK" {
+		if got := callOver(t, "unix:"+secure, credentials.NewTLS(a.ClientConfig())); got != "OK" {
 			t.Errorf("%s: %s on a socket with TLS", bin.Name, got)
 		}
-		if got := over(t, "unix", secure, a.trust()); !strings.HasPrefix(got, "200 ") {
+		if got := getOverTLS(t, "unix", secure, a.ClientConfig()); !strings.HasPrefix(got, "200 ") {
 			t.Errorf("%s: HTTP/1 on a socket with TLS: %s", bin.Name, got)
 		}
 	}
@@ -260,29 +252,29 @@ func TestUnixSocketsServeClients(t *testing.T) {
 
 func TestHTTPAndGRPCMayHaveSecurePortsOfTheirOwn(t *testing.T) {
 	t.Parallel()
-	a := newAuthority(t)
-	a.both("server")
+	a := testkit.NewCA(t)
+	a.Issue("server")
 	for _, bin := range []oracle.Binary{oracle.Etcd(t), target(t)} {
-		calls, web, plain := oracle.FreeAddress(t), oracle.FreeAddress(t), "http://"+oracle.FreeAddress(t)
+		calls, web, plain := testkit.FreeAddress(t), testkit.FreeAddress(t), "http://"+testkit.FreeAddress(t)
 		oracle.Start(t, bin, oracle.Options{ClientURL: plain, Args: []string{
 			"--listen-client-urls=https://" + calls, "--listen-client-http-urls=" + plain + ",https://" + web,
-			"--cert-file=" + a.file("server.crt"), "--key-file=" + a.file("server.key"),
-			"--trusted-ca-file=" + a.file("ca.crt"),
+			"--cert-file=" + a.File("server.crt"), "--key-file=" + a.File("server.key"),
+			"--trusted-ca-file=" + a.File("ca.crt"),
 		}})
-		shown := func() *tls.Config { return a.trust(a.both("visitor")) }
+		shown := func() *tls.Config { return a.ClientConfig(a.Issue("visitor")) }
 		if got := callOver(t, calls, credentials.NewTLS(shown())); got != "OK" {
 			t.Errorf("%s: gRPC on its port: %s", bin.Name, got)
 		}
 		if got := callOver(t, web, credentials.NewTLS(shown())); got == "OK" { // etcd says Unimplemented, kvd speaks no HTTP/2 there
 			t.Errorf("%s: gRPC on the port of HTTP/1", bin.Name)
 		}
-		if got := over(t, "tcp", web, shown()); !strings.HasPrefix(got, "200 ") {
+		if got := getOverTLS(t, "tcp", web, shown()); !strings.HasPrefix(got, "200 ") {
 			t.Errorf("%s: HTTP/1 on its port: %s", bin.Name, got)
 		}
-		if got := over(t, "tcp", calls, shown()); got != "refused" {
+		if got := getOverTLS(t, "tcp", calls, shown()); got != "refused" {
 			t.Errorf("%s: HTTP/1 on the port of gRPC: %s", bin.Name, got)
 		}
-		if got := over(t, "tcp", web, a.trust()); got != "refused" {
+		if got := getOverTLS(t, "tcp", web, a.ClientConfig()); got != "refused" {
 			t.Errorf("%s: without a certificate: %s", bin.Name, got)
 		}
 	}
@@ -290,20 +282,20 @@ func TestHTTPAndGRPCMayHaveSecurePortsOfTheirOwn(t *testing.T) {
 
 func TestOneAddressServesBothSchemes(t *testing.T) {
 	t.Parallel()
-	a := newAuthority(t)
-	a.both("server")
+	a := testkit.NewCA(t)
+	a.Issue("server")
 	for _, bin := range []oracle.Binary{oracle.Etcd(t), target(t)} {
-		address := oracle.FreeAddress(t)
+		address := testkit.FreeAddress(t)
 		oracle.Start(t, bin, oracle.Options{ClientURL: "http://" + address, Args: []string{
 			"--listen-client-urls=http://" + address + ",https://" + address,
-			"--cert-file=" + a.file("server.crt"), "--key-file=" + a.file("server.key"),
+			"--cert-file=" + a.File("server.crt"), "--key-file=" + a.File("server.key"),
 		}})
-		for name, how := range map[string]credentials.TransportCredentials{"plain": insecure.NewCredentials(), "TLS": credentials.NewTLS(a.trust())} {
+		for name, how := range map[string]credentials.TransportCredentials{"plain": insecure.NewCredentials(), "TLS": credentials.NewTLS(a.ClientConfig())} {
 			if got := callOver(t, address, how); got != "OK" {
 				t.Errorf("%s: %s: %s", bin.Name, name, got)
 			}
 		}
-		if got := over(t, "tcp", address, a.trust()); !strings.HasPrefix(got, "200 ") {
+		if got := getOverTLS(t, "tcp", address, a.ClientConfig()); !strings.HasPrefix(got, "200 ") {
 			t.Errorf("%s: HTTP/1 over TLS: %s", bin.Name, got)
 		}
 	}
@@ -313,12 +305,12 @@ func TestOneAddressServesBothSchemes(t *testing.T) {
 // of one authority, and others that they made themselves.
 func TestMembersOfBothKindsMeetOverTLS(t *testing.T) {
 	t.Parallel()
-	a := newAuthority(t)
-	a.both("server")
+	a := testkit.NewCA(t)
+	a.Issue("server")
 	for name, flags := range map[string][]string{
 		"of an authority": {
-			"--peer-cert-file=" + a.file("server.crt"), "--peer-key-file=" + a.file("server.key"),
-			"--peer-trusted-ca-file=" + a.file("ca.crt"), "--peer-client-cert-auth", "--peer-cert-allowed-cn=server",
+			"--peer-cert-file=" + a.File("server.crt"), "--peer-key-file=" + a.File("server.key"),
+			"--peer-trusted-ca-file=" + a.File("ca.crt"), "--peer-client-cert-auth", "--peer-cert-allowed-cn=server",
 		},
 		"of their own": {"--peer-auto-tls"},
 	} {
@@ -352,9 +344,7 @@ func writeThroughAll(t *testing.T, c *oracle.Cluster) {
 	t.Helper()
 	for i := range c.Members {
 		key := fmt.Sprint("through-", i)
-		if _, err := c.Client(t, i).Put(t.Context(), key, "v"); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Value(c.Client(t, i).Put(t.Context(), key, "v"))(t)
 		for j := range c.Members {
 			if resp, err := c.Client(t, j).Get(t.Context(), key); err != nil || len(resp.Kvs) != 1 {
 				t.Errorf("%s through member %d: %v", key, j, err)

@@ -13,6 +13,8 @@ import (
 	"testing"
 
 	"github.com/ulikunitz/xz"
+
+	"kvd/internal/testkit"
 )
 
 // packed is a file of an archive without the zeros at its end, of which the log
@@ -57,16 +59,10 @@ var dataDir = sync.OnceValues(func() (all []packed, err error) {
 func unpackDataDir(t *testing.T, dir string) {
 	t.Helper()
 	all, err := dataDir()
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := os.MkdirAll(dir, 0o700); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
+	testkit.Must(t, os.MkdirAll(dir, 0o700))
 	root, err := os.OpenRoot(dir)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer root.Close()
 	for _, one := range all {
 		if err := one.writeTo(root); err != nil {
@@ -94,18 +90,14 @@ func (p packed) writeTo(root *os.Root) error {
 func unpackFile(t *testing.T, archive, file string) {
 	t.Helper()
 	f, err := os.Open(archive)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer f.Close()
 	plain, err := xz.NewReader(bufio.NewReader(f)) // which reads one byte at a time
 	if err != nil {
 		t.Fatalf("%s: %v", archive, err)
 	}
 	out, err := os.Create(file)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer out.Close()
 	if _, err := io.Copy(out, plain); err != nil {
 		t.Fatalf("%s: %v", archive, err)

@@ -10,6 +10,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -75,7 +76,7 @@ func TestRangeStreamWithATargetIsWhatRangeAnswers(t *testing.T) {
 
 // A compaction removes thousands of records in batches; nothing but the past
 // may change, then, later, and after a restart in the middle of it.
-func TestLargeCompactionIsEtcds(t *testing.T) {
+func TestLargeCompactionMatchesEtcd(t *testing.T) {
 	t.Parallel()
 	s := sessionOf(t)
 	for round := range 80 {
@@ -117,9 +118,7 @@ func TestManySegmentsAreReadByTheOther(t *testing.T) {
 		keys := pb.NewKVClient(m.Dial())
 		for i := range 150 { // of a megabyte: past two segments of 64 MB
 			put := &pb.PutRequest{Key: fmt.Appendf(nil, "big/%d", i%5), Value: bytes.Repeat([]byte{byte(i)}, 1<<20)}
-			if _, err := keys.Put(context.Background(), put); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Value(keys.Put(context.Background(), put))(t)
 		}
 		before := stateOf(t, m)
 		m.Kill()
@@ -165,9 +164,7 @@ func TestSnapshotUnderLoadIsOfOneMoment(t *testing.T) {
 	for _, file := range files {
 		r := oracle.Start(t, oracle.Etcd(t), restored(t, file))
 		got, err := pb.NewKVClient(r.Dial()).Range(context.Background(), everything())
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		values := map[string]string{}
 		for _, kv := range got.Kvs {
 			values[string(kv.Key)] = string(kv.Value)

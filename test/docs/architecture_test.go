@@ -6,6 +6,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 // TestArchitectureHasTheFloorsThatAreKept compares the picture of the floors
@@ -45,8 +47,6 @@ func floorsShown(t *testing.T) (floors [][]string) {
 func lines(t *testing.T, path string) []string {
 	t.Helper()
 	b, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	return strings.Split(string(b), "\n")
 }

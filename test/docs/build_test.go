@@ -6,15 +6,15 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 // TestAPlainBuildIsTheReleased builds kvd without the Makefile and looks for the
 // version of VERSION and for the profile.
 func TestAPlainBuildIsTheReleased(t *testing.T) {
 	version, err := os.ReadFile("../../VERSION")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	program := filepath.Join(t.TempDir(), "kvd")
 	run := func(name string, args ...string) string {
 		cmd := exec.CommandContext(t.Context(), name, args...)

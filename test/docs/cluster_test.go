@@ -1,6 +1,7 @@
 package docs
 
 import (
+	"context"
 	"fmt"
 	"net"
 	"net/netip"
@@ -11,9 +12,8 @@ import (
 	"strconv"
 	"syscall"
 	"testing"
-	"time"
 
-	"kvd/test/oracle"
+	"kvd/internal/testkit"
 )
 
 // trialCluster is what make cluster runs, on other ports.
@@ -28,7 +28,7 @@ type trialCluster struct {
 func firstPort(t *testing.T) (first int) {
 	t.Helper()
 	for next := 0; next <= first+21; {
-		port := int(netip.MustParseAddrPort(oracle.FreeAddress(t)).Port())
+		port := int(netip.MustParseAddrPort(testkit.FreeAddress(t)).Port())
 		if port != next {
 			first = port
 		}
@@ -39,70 +39,60 @@ func firstPort(t *testing.T) (first int) {
 
 func startTrialCluster(t *testing.T, first int) *trialCluster {
 	t.Helper()
-	dir := workshop(t)
+	dir := newClone(t)
 	c := &trialCluster{t: t, log: filepath.Join(dir, "output"), ended: make(chan error, 1)}
 	out, err := os.Create(c.log)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer out.Close()
 	c.cmd = exec.CommandContext(t.Context(), "../../tools/cluster", "3")
 	c.cmd.Env = append(environment(dir, ""), "BIN="+filepath.Join(dir, "bin"), "DIR="+dir, fmt.Sprint("FIRST=", first))
 	c.cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
 	c.cmd.Cancel = func() error { return syscall.Kill(-c.cmd.Process.Pid, syscall.SIGKILL) }
 	c.cmd.Stdout, c.cmd.Stderr = out, out
-	if err := c.cmd.Start(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, c.cmd.Start())
 	go func() { c.ended <- c.cmd.Wait() }()
 	return c
 }
 
-// says waits until the output has a match of pattern, and returns its last group.
-func (c *trialCluster) says(pattern string) string {
+// waitOutput waits until the output has a match of pattern, and returns its last group.
+func (c *trialCluster) waitOutput(pattern string) string {
 	c.t.Helper()
-	for deadline := time.Now().Add(oracle.ReadyWithin); ; time.Sleep(20 * time.Millisecond) {
-		text, err := os.ReadFile(c.log)
-		if match := regexp.MustCompile(pattern).FindSubmatch(text); match != nil {
-			return string(match[len(match)-1])
+	var match [][]byte
+	testkit.Retry(c.t, pattern, func(context.Context) error {
+		text := testkit.Value(os.ReadFile(c.log))(c.t)
+		if match = regexp.MustCompile(pattern).FindSubmatch(text); match == nil {
+			return fmt.Errorf("the output is\n%s", text)
 		}
-		if time.Now().After(deadline) {
-			c.t.Fatalf("nothing like %q (%v) in\n%s", pattern, err, text)
-		}
-	}
+		return nil
+	})
+	return string(match[len(match)-1])
 }
 
 func (c *trialCluster) kill(member string) {
 	c.t.Helper()
-	pid, err := strconv.Atoi(c.says("member " + member + `: pid (\d+),`))
+	pid, err := strconv.Atoi(c.waitOutput("member " + member + `: pid (\d+),`))
 	if err == nil {
 		err = syscall.Kill(pid, syscall.SIGKILL)
 	}
-	if err != nil {
-		c.t.Fatal(err)
-	}
-	c.says("member " + member + " has ended by SIGKILL")
+	testkit.Must(c.t, err)
+	c.waitOutput("member " + member + " has ended by SIGKILL")
 }
 
-func (c *trialCluster) serves(ports ...int) {
+func (c *trialCluster) waitHealthy(ports ...int) {
 	c.t.Helper()
 	for _, port := range ports {
-		if err := healthy(c.t, fmt.Sprint("127.0.0.1:", port), c.ended); err != nil {
-			c.t.Fatal(err)
-		}
+		testkit.Must(c.t, healthy(c.t, fmt.Sprint("127.0.0.1:", port), c.ended))
 	}
 }
 
 func TestMakeClusterServesAndOutlivesAMember(t *testing.T) {
 	first := firstPort(t)
 	c := startTrialCluster(t, first)
-	c.serves(first, first+10, first+20)
-	c.says("kvctl member list")
+	c.waitHealthy(first, first+10, first+20)
+	c.waitOutput("kvctl member list")
 	c.kill("c")
-	c.serves(first, first+10)
-	if err := syscall.Kill(-c.cmd.Process.Pid, syscall.SIGINT); err != nil { // as a terminal does
-		t.Fatal(err)
-	}
+	c.waitHealthy(first, first+10)
+	testkit.Must(t, syscall.Kill(-c.cmd.Process.Pid, syscall.SIGINT)) // as a terminal does
 	if err := <-c.ended; err != nil {
 		t.Errorf("Ctrl-C: %v", err)
 	}
@@ -111,13 +101,11 @@ func TestMakeClusterServesAndOutlivesAMember(t *testing.T) {
 func TestMakeClusterSaysWhichPortIsInUse(t *testing.T) {
 	first := firstPort(t)
 	taken, err := net.Listen("tcp", fmt.Sprint("127.0.0.1:", first))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer taken.Close()
 	c := startTrialCluster(t, first)
-	c.says(fmt.Sprintf(`member a has ended with status \d+: .*:%d.* in use.*\nFor other ports: make cluster FIRST=`, first))
-	c.says(fmt.Sprintf(`KVCTL_ENDPOINTS=127.0.0.1:%d,127.0.0.1:%d\n`, first+10, first+20)) // not the stranger's
+	c.waitOutput(fmt.Sprintf(`member a has ended with status \d+: .*:%d.* in use.*\nFor other ports: make cluster FIRST=`, first))
+	c.waitOutput(fmt.Sprintf(`KVCTL_ENDPOINTS=127.0.0.1:%d,127.0.0.1:%d\n`, first+10, first+20)) // not the stranger's
 	c.kill("b")
 	c.kill("c")
 	if err := <-c.ended; err == nil {

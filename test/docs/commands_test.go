@@ -15,6 +15,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -28,8 +29,8 @@ const untilInterrupt = "# until Ctrl-C"
 // address is where the README's member serves its clients.
 const address = "127.0.0.1:2379"
 
-// within bounds one command.
-const within = 3 * time.Minute
+// commandTimeout bounds one command.
+const commandTimeout = 3 * time.Minute
 
 // A session is one block: commands and what they write.
 type session struct {
@@ -43,14 +44,10 @@ type command struct {
 	want []string // lines; "..." stands for anything within one
 }
 
-// sessions reads the blocks that are marked so.
+// sessions reads the blocks of a document that have a mark. There must be one.
 func sessions(t *testing.T, path, mark string) (all []session) {
 	t.Helper()
-	b, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
-	lines := strings.Split(string(b), "\n")
+	lines := lines(t, filepath.Join("../..", path))
 	for i := 0; i < len(lines); i++ {
 		if lines[i] != mark {
 			continue
@@ -72,7 +69,34 @@ func sessions(t *testing.T, path, mark string) (all []session) {
 		}
 		all = append(all, s)
 	}
+	if len(all) == 0 {
+		t.Fatalf("%s has no block behind %s", path, mark)
+	}
 	return all
+}
+
+// runAll runs the commands of the sessions in order.
+func runAll(t *testing.T, all []session, file, dir string, at places, more ...string) {
+	t.Helper()
+	for _, s := range all {
+		for _, c := range s.commands {
+			c.run(t, file, dir, at, more...)
+		}
+	}
+}
+
+// killWithTest kills the server that a document's commands start, which they give the
+// files NAME.pid and NAME.log.
+func killWithTest(t *testing.T, dir, name string) {
+	t.Cleanup(func() {
+		text, _ := os.ReadFile(filepath.Join(dir, name+".pid")) // it may not have come to that
+		if pid, err := strconv.Atoi(strings.TrimSpace(string(text))); err == nil {
+			syscall.Kill(pid, syscall.SIGKILL) // it has ended if all went well
+		}
+		if log, err := os.ReadFile(filepath.Join(dir, name+".log")); err == nil && t.Failed() {
+			t.Logf("%s wrote:\n%s", name, log)
+		}
+	})
 }
 
 // A place is an address as a document has it, and where that is here.
@@ -100,21 +124,15 @@ func matches(want, got string) bool {
 	return regexp.MustCompile("^" + strings.Join(parts, ".*") + "$").MatchString(squeeze(got))
 }
 
-// workshop is a directory like a clone in which make build has run.
-func workshop(t *testing.T) string {
+// newClone is a directory like a clone in which make build has run.
+func newClone(t *testing.T) string {
 	t.Helper()
 	dir := t.TempDir()
-	if err := os.Mkdir(filepath.Join(dir, "bin"), 0o755); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, os.Mkdir(filepath.Join(dir, "bin"), 0o755))
 	for _, b := range []oracle.Binary{oracle.Kvd(t), oracle.Kvctl(t), oracle.Etcdctl(t), oracle.Etcdutl(t)} {
 		path, err := filepath.Abs(b.Path)
-		if err != nil {
-			t.Fatal(err)
-		}
-		if err := os.Symlink(path, filepath.Join(dir, "bin", b.Name)); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
+		testkit.Must(t, os.Symlink(path, filepath.Join(dir, "bin", b.Name)))
 	}
 	return dir
 }
@@ -137,31 +155,25 @@ func (c command) run(t *testing.T, file, dir string, at places, more ...string) 
 	t.Helper()
 	member := at[0].here
 	theirs, ours := at.replacers()
-	ctx, cancel := context.WithTimeout(t.Context(), within)
+	ctx, cancel := context.WithTimeout(t.Context(), commandTimeout)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, "bash", "-c", "exec 2>&1; "+theirs.Replace(c.text))
 	cmd.Dir, cmd.Env = dir, append(environment(dir, member), more...)
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
 	out, err := cmd.StdoutPipe()
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := cmd.Start(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
+	testkit.Must(t, cmd.Start())
 	endless := strings.HasSuffix(c.text, untilInterrupt)
 	var got []string
 	for lines := bufio.NewScanner(out); lines.Scan(); {
 		got = append(got, ours.Replace(lines.Text()))
 		if endless && len(got) == len(c.want) {
-			if err := syscall.Kill(-cmd.Process.Pid, syscall.SIGINT); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Must(t, syscall.Kill(-cmd.Process.Pid, syscall.SIGINT))
 		}
 	}
 	cmd.Wait() // the text shows what is written, not how it ends
 	if ctx.Err() != nil {
-		t.Fatalf("%s:%d: %s: not ended after %s; it wrote %q", file, c.line, c.text, within, got)
+		t.Fatalf("%s:%d: %s: not ended after %s; it wrote %q", file, c.line, c.text, commandTimeout, got)
 	}
 	for i := range max(len(got), len(c.want)) {
 		if i >= len(got) || i >= len(c.want) || !matches(c.want[i], got[i]) {
@@ -176,17 +188,10 @@ func (c command) run(t *testing.T, file, dir string, at places, more ...string) 
 func TestCommandsInTheDocumentsDoAsShown(t *testing.T) {
 	for _, name := range []string{"docs/operations.md", "docs/backup.md", "docs/clusters.md"} {
 		t.Run(name, func(t *testing.T) {
-			all := sessions(t, filepath.Join("../..", name), tested)
-			if len(all) == 0 {
-				t.Fatal("no block is marked as tested")
-			}
-			dir := workshop(t)
+			all := sessions(t, name, tested)
+			dir := newClone(t)
 			m := oracle.Start(t, oracle.Kvd(t), oracle.Options{Name: "local"})
-			for _, s := range all {
-				for _, c := range s.commands {
-					c.run(t, name, dir, places{{address, m.Address()}})
-				}
-			}
+			runAll(t, all, name, dir, places{{address, m.Address()}})
 		})
 	}
 }
@@ -194,48 +199,27 @@ func TestCommandsInTheDocumentsDoAsShown(t *testing.T) {
 // TestCommandsInTheREADMEDoAsShown runs them on a member with a backup, as "make run" starts it, and waits for
 // what the text sleeps for.
 func TestCommandsInTheREADMEDoAsShown(t *testing.T) {
-	all := sessions(t, "../../README.md", tested)
+	all := sessions(t, "README.md", tested)
 	if len(all) < 3 {
 		t.Fatalf("%d blocks are marked as tested", len(all))
 	}
-	dir := workshop(t)
+	dir := newClone(t)
 	backup := filepath.Join(dir, "run", "backup")
-	if err := os.MkdirAll(backup, 0o755); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, os.MkdirAll(backup, 0o755))
 	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{Name: "local", Args: []string{"--backup=file://" + backup}})
-	backedUp(t, m, "file://"+backup)
-	for _, s := range all {
-		for _, c := range s.commands {
-			c.run(t, "README.md", dir, places{{address, m.Address()}, {"sleep 10", "until ls run/backup/*/log-*-r3-* >/dev/null 2>&1; do sleep 0.1; done"}})
-		}
-	}
+	waitBackup(t, m, "file://"+backup)
+	runAll(t, all, "README.md", dir, places{{address, m.Address()}, {"sleep 10", "until ls run/backup/*/log-*-r3-* >/dev/null 2>&1; do sleep 0.1; done"}})
 }
 
 // TestCommandsWithTLSDoAsShown runs the blocks that begin with nothing, and start
 // a member of their own.
 func TestCommandsWithTLSDoAsShown(t *testing.T) {
 	const name = "docs/security.md"
-	all := sessions(t, filepath.Join("../..", name), "<!-- tested with TLS -->")
-	if len(all) == 0 {
-		t.Fatal("no block is marked")
-	}
-	dir := workshop(t)
-	t.Cleanup(func() {
-		text, _ := os.ReadFile(filepath.Join(dir, "kvd.pid")) // it may not have come to that
-		if pid, err := strconv.Atoi(strings.TrimSpace(string(text))); err == nil {
-			syscall.Kill(pid, syscall.SIGKILL) // it has ended if all went well
-		}
-		if log, err := os.ReadFile(filepath.Join(dir, "kvd.log")); err == nil && t.Failed() {
-			t.Logf("kvd wrote:\n%s", log)
-		}
-	})
-	at := places{{address, oracle.FreeAddress(t)}, {"127.0.0.1:2380", oracle.FreeAddress(t)}}
-	for _, s := range all {
-		for _, c := range s.commands {
-			c.run(t, name, dir, at)
-		}
-	}
+	all := sessions(t, name, "<!-- tested with TLS -->")
+	dir := newClone(t)
+	killWithTest(t, dir, "kvd")
+	at := places{{address, testkit.FreeAddress(t)}, {"127.0.0.1:2380", testkit.FreeAddress(t)}}
+	runAll(t, all, name, dir, at)
 }
 
 // TestCommandsOfAProxyDoAsShown runs the blocks on a proxy and a gateway
@@ -243,33 +227,17 @@ func TestCommandsWithTLSDoAsShown(t *testing.T) {
 func TestCommandsOfAProxyDoAsShown(t *testing.T) {
 	const name = "docs/proxy.md"
 	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{Name: "local"})
-	dir := workshop(t)
-	t.Cleanup(func() {
-		for _, name := range []string{"front", "gateway"} {
-			text, _ := os.ReadFile(filepath.Join(dir, name+".pid")) // it may not have come to that
-			if pid, err := strconv.Atoi(strings.TrimSpace(string(text))); err == nil {
-				syscall.Kill(pid, syscall.SIGKILL) // it has ended if all went well
-			}
-			if log, err := os.ReadFile(filepath.Join(dir, name+".log")); err == nil && t.Failed() {
-				t.Logf("%s wrote:\n%s", name, log)
-			}
-		}
-	})
-	all := sessions(t, filepath.Join("../..", name), "<!-- tested with a proxy -->")
-	if len(all) == 0 {
-		t.Fatal("no block is marked")
-	}
+	dir := newClone(t)
+	killWithTest(t, dir, "front")
+	killWithTest(t, dir, "gateway")
+	all := sessions(t, name, "<!-- tested with a proxy -->")
 	at := places{
 		{address, m.Address()},
 		{"127.0.0.1:2380", strings.TrimPrefix(m.PeerURL, "http://")},
-		{"127.0.0.1:12379", oracle.FreeAddress(t)},
-		{"127.0.0.1:13790", oracle.FreeAddress(t)},
+		{"127.0.0.1:12379", testkit.FreeAddress(t)},
+		{"127.0.0.1:13790", testkit.FreeAddress(t)},
 	}
-	for _, s := range all {
-		for _, c := range s.commands {
-			c.run(t, name, dir, at, "KVCTL_ENDPOINTS="+m.Address())
-		}
-	}
+	runAll(t, all, name, dir, at, "KVCTL_ENDPOINTS="+m.Address())
 }
 
 // TestCommandsOnAClusterDoAsShown runs the blocks on a cluster of three.
@@ -285,22 +253,15 @@ func TestCommandsOnAClusterDoAsShown(t *testing.T) {
 			place{fmt.Sprintf("127.0.0.1:%d", 2380+10*i), strings.TrimPrefix(m.PeerURL, "http://")})
 		endpoints = append(endpoints, m.Address())
 	}
-	all := sessions(t, filepath.Join("../..", name), "<!-- tested on a cluster -->")
-	if len(all) == 0 {
-		t.Fatal("no block is marked")
-	}
-	dir := workshop(t)
-	for _, s := range all {
-		for _, one := range s.commands {
-			one.run(t, name, dir, at, "KVCTL_ENDPOINTS="+strings.Join(endpoints, ","))
-		}
-	}
+	all := sessions(t, name, "<!-- tested on a cluster -->")
+	dir := newClone(t)
+	runAll(t, all, name, dir, at, "KVCTL_ENDPOINTS="+strings.Join(endpoints, ","))
 }
 
 // TestMakeRunServes runs the README's first command, on other ports and
 // directories than a person who tries it would use.
 func TestMakeRunServes(t *testing.T) {
-	dir, client, peer := t.TempDir(), oracle.FreeAddress(t), oracle.FreeAddress(t)
+	dir, client, peer := t.TempDir(), testkit.FreeAddress(t), testkit.FreeAddress(t)
 	cmd := exec.CommandContext(t.Context(), "make", "-C", "../..", "run", "BIN="+filepath.Join(dir, "bin"),
 		"RUN_DIR="+filepath.Join(dir, "run"), "CLIENT=http://"+client, "PEER=http://"+peer)
 	cmd.Env = environment(dir, client)
@@ -308,17 +269,11 @@ func TestMakeRunServes(t *testing.T) {
 	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
 	var out strings.Builder
 	cmd.Stdout, cmd.Stderr = &out, &out
-	if err := cmd.Start(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, cmd.Start())
 	ended := make(chan error, 1)
 	go func() { ended <- cmd.Wait() }()
-	if err := healthy(t, client, ended); err != nil {
-		t.Fatal(err)
-	}
-	if err := syscall.Kill(-cmd.Process.Pid, syscall.SIGINT); err != nil { // as a terminal does
-		t.Fatal(err)
-	}
+	testkit.Must(t, healthy(t, client, ended))
+	testkit.Must(t, syscall.Kill(-cmd.Process.Pid, syscall.SIGINT)) // as a terminal does
 	if err := <-ended; err != nil && !strings.Contains(out.String(), "stopped") {
 		t.Errorf("Ctrl-C: %v\n%s", err, out.String())
 	}
@@ -333,22 +288,14 @@ func TestMakeRunServes(t *testing.T) {
 // healthy waits until the member answers.
 func healthy(t *testing.T, client string, ended <-chan error) error {
 	t.Helper()
-	deadline := time.After(5 * time.Minute) // the first build
-	for {
-		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
-		err := health(ctx, client)
-		cancel()
-		if err == nil {
-			return nil
-		}
+	return testkit.RetryFor(5*time.Minute, func(ctx context.Context) error { // "make run" builds first
 		select {
-		case end := <-ended:
-			return fmt.Errorf("make run ended: %w", end)
-		case <-deadline:
-			return fmt.Errorf("no answer: %w", err)
-		case <-time.After(50 * time.Millisecond):
+		case err := <-ended:
+			t.Fatalf("it has ended: %v", err)
+		default:
 		}
-	}
+		return health(ctx, client)
+	})
 }
 
 func health(ctx context.Context, client string) error {

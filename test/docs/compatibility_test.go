@@ -6,6 +6,8 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 // TestTestsOfAdvisoriesExist looks for each test that docs/compatibility.md names
@@ -42,15 +44,11 @@ func TestTestsOfAdvisoriesExist(t *testing.T) {
 func testsOf(t *testing.T, pkg string) string {
 	t.Helper()
 	files, err := filepath.Glob("../../internal/" + pkg + "/*_test.go")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	var all strings.Builder
 	for _, file := range files {
 		text, err := os.ReadFile(file)
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		all.Write(text)
 	}
 	return all.String()

@@ -7,6 +7,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 // install runs make install with the programs in bin.
@@ -18,7 +20,7 @@ func install(t *testing.T, bin, destination string) (string, error) {
 }
 
 func TestMakeInstallPutsAUnitThatFindsItsProgramAndKeepsTheConfiguration(t *testing.T) {
-	bin, root := filepath.Join(workshop(t), "bin"), t.TempDir()
+	bin, root := filepath.Join(newClone(t), "bin"), t.TempDir()
 	if out, err := install(t, bin, root); err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}
@@ -30,9 +32,7 @@ func TestMakeInstallPutsAUnitThatFindsItsProgramAndKeepsTheConfiguration(t *test
 		t.Errorf("%v\n%s", err, out)
 	}
 	configuration := filepath.Join(root, "etc/kvd/kvd.toml")
-	if err := os.WriteFile(configuration, []byte("name = \"mine\"\n"), 0o640); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, os.WriteFile(configuration, []byte("name = \"mine\"\n"), 0o640))
 	if out, err := install(t, bin, root); err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}
@@ -42,17 +42,13 @@ func TestMakeInstallPutsAUnitThatFindsItsProgramAndKeepsTheConfiguration(t *test
 }
 
 func TestAMakeInstallThatFailsLeavesNoFileHalfWritten(t *testing.T) {
-	bin, root := filepath.Join(workshop(t), "bin"), t.TempDir()
+	bin, root := filepath.Join(newClone(t), "bin"), t.TempDir()
 	kvctl := filepath.Join(bin, "kvctl")
-	if err := os.Remove(kvctl); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, os.Remove(kvctl))
 	if out, err := install(t, bin, root); err == nil || !strings.Contains(out, `run "make" first`) {
 		t.Errorf("without kvctl: %v\n%s", err, out)
 	}
-	if err := os.WriteFile(kvctl, []byte("#!/bin/sh\nexit 1\n"), 0o755); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, os.WriteFile(kvctl, []byte("#!/bin/sh\nexit 1\n"), 0o755))
 	if out, err := install(t, bin, root); err == nil {
 		t.Errorf("with a kvctl that fails: %s", out)
 	}
@@ -62,9 +58,7 @@ func TestAMakeInstallThatFailsLeavesNoFileHalfWritten(t *testing.T) {
 		}
 		return err
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 }
 
 // The host is a mount namespace in which /etc, /var and /opt keep their changes to themselves.
@@ -94,7 +88,7 @@ readlink /etc/systemd/system/multi-user.target.wants/kvd.service
 	if exec.CommandContext(t.Context(), "unshare", "--mount", "true").Run() != nil {
 		t.Skip("no mount namespace can be made here")
 	}
-	cmd := exec.CommandContext(t.Context(), "unshare", "--mount", "sh", "-ec", script, "sh", t.TempDir(), filepath.Join(workshop(t), "bin"))
+	cmd := exec.CommandContext(t.Context(), "unshare", "--mount", "sh", "-ec", script, "sh", t.TempDir(), filepath.Join(newClone(t), "bin"))
 	var errs strings.Builder
 	cmd.Stderr = &errs
 	out, err := cmd.Output()

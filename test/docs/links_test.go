@@ -8,6 +8,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 // TestLinksLeadSomewhere follows every relative link in every document, to the heading that it names.
@@ -72,8 +74,6 @@ func documents(t *testing.T) (paths []string) {
 		}
 		return nil
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	return paths
 }

@@ -8,6 +8,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 // called finds a call of one of our programs in code, where a command begins, and up to
@@ -75,9 +77,7 @@ func TestCommandsThatDocumentsNameExist(t *testing.T) {
 	t.Parallel()
 	root := filepath.Join("..", "..")
 	documents, err := filepath.Glob(filepath.Join(root, "docs", "*.md"))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	for _, name := range []string{"README.md", "CONTRIBUTING.md", "SECURITY.md", "CHANGELOG.md"} {
 		documents = append(documents, filepath.Join(root, name))
 	}
@@ -85,9 +85,7 @@ func TestCommandsThatDocumentsNameExist(t *testing.T) {
 	tried := 0
 	for _, path := range documents {
 		text, err := os.ReadFile(path)
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		for _, c := range calls(string(text)) {
 			tried++
 			line := strings.Join(slices.Concat([]string{c.program}, c.words), " ")

@@ -9,6 +9,8 @@ import (
 	"sync"
 	"syscall"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 // A Binary is a program that the tests run.
@@ -105,14 +107,10 @@ func build(t testing.TB, name string, make func(dir, cache string) (string, erro
 		t.Fatalf("build %s: %v", name, err)
 	}
 	dir, err := root()
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	cache := filepath.Join(dir, ".cache", "bin")
 	unlock, err := lock(cache)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer unlock()
 	path, err := make(dir, cache)
 	if err != nil {

@@ -1,6 +1,7 @@
 package oracle
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -13,12 +14,13 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"go.uber.org/zap"
+
+	"kvd/internal/testkit"
 )
 
 // SettleWithin bounds the waits of a Cluster for what takes elections and
 // heartbeats: a leader, a change of the membership that is allowed by now.
-const SettleWithin = 2 * time.Minute
+const SettleWithin = testkit.Timeout
 
 // ClusterOptions say how a cluster is started. A zero field takes the default
 // named beside it.
@@ -48,9 +50,7 @@ func StartCluster(t testing.TB, binaries []Binary, o ClusterOptions) *Cluster {
 	t.Helper()
 	c := LaunchCluster(t, binaries, o)
 	for _, m := range c.Members {
-		if err := m.Ready(ReadyWithin); err != nil {
-			t.Fatalf("start of the cluster: %s: %v", m.Name, err)
-		}
+		m.WaitReady()
 	}
 	for _, m := range c.Members {
 		c.Published(m)
@@ -72,7 +72,7 @@ func LaunchCluster(t testing.TB, binaries []Binary, o ClusterOptions) *Cluster {
 		m := &options[i]
 		*m = Options{Name: fmt.Sprintf("m%d", i+1), Token: o.Token, Args: slices.Clone(o.Args)}
 		for _, url := range []*string{&m.ClientURL, &m.PeerURL} {
-			*url = "http://" + FreeAddress(t)
+			*url = "http://" + testkit.FreeAddress(t)
 		}
 		if o.Member != nil {
 			o.Member(i, m)
@@ -90,48 +90,45 @@ func LaunchCluster(t testing.TB, binaries []Binary, o ClusterOptions) *Cluster {
 // retries nothing at another member, as it knows no other.
 func (c *Cluster) Client(t testing.TB, i int) *clientv3.Client {
 	t.Helper()
-	client, err := connect(c.Members[i])
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { _ = client.Close() })
-	return client
-}
-
-func connect(m *Member) (*clientv3.Client, error) {
-	return clientv3.New(clientv3.Config{
-		Endpoints:   []string{m.ClientURL},
-		DialTimeout: 5 * time.Second,
-		Logger:      zap.NewNop(),
-	})
+	return NewClient(t, clientv3.Config{Endpoints: []string{c.Members[i].ClientURL}})
 }
 
 // conn is the client of our own questions to a member.
 func (c *Cluster) conn(m *Member) *clientv3.Client {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if client, ok := c.conns[m]; ok {
-		return client
+	if c.conns[m] == nil {
+		c.conns[m] = NewClient(c.t, clientv3.Config{Endpoints: []string{m.ClientURL}})
 	}
-	client, err := connect(m)
-	if err != nil {
-		panic(fmt.Sprintf("connect to %s: %v", m.Name, err)) // nothing is dialled yet: our options are wrong
-	}
-	c.t.Cleanup(func() { _ = client.Close() })
-	c.conns[m] = client
-	return client
+	return c.conns[m]
 }
 
 // Leader waits for a leader that runs and returns it.
 func (c *Cluster) Leader() *Member {
 	c.t.Helper()
 	var leader *Member
-	c.settle("a leader", func(ctx context.Context) error {
+	testkit.Retry(c.t, "a leader", func(ctx context.Context) error {
 		var err error
 		leader, err = c.leader(ctx)
 		return err
 	})
 	return leader
+}
+
+// MoveLeader makes member i the leader, if it is not.
+func (c *Cluster) MoveLeader(i int) {
+	c.t.Helper()
+	testkit.Retry(c.t, c.Members[i].Name+" leads", func(ctx context.Context) error {
+		status, err := c.conn(c.Members[i]).Status(ctx, c.Members[i].ClientURL)
+		if err != nil || status.Leader == status.Header.GetMemberId() {
+			return err
+		}
+		leader, err := c.leader(ctx)
+		if err == nil {
+			_, err = c.conn(leader).MoveLeader(ctx, status.Header.GetMemberId())
+		}
+		return cmp.Or(err, errors.New("another member leads"))
+	})
 }
 
 var errNoLeader = errors.New("no member leads")
@@ -161,13 +158,12 @@ func (c *Cluster) Statuses(ctx context.Context) []*pb.StatusResponse {
 	answers := make([]*pb.StatusResponse, len(c.Members))
 	var asked sync.WaitGroup
 	for i, m := range c.Members {
-		select {
-		case <-m.Ended():
+		if !m.Running() {
 			continue
-		default:
 		}
+		client := c.conn(m)
 		asked.Go(func() {
-			if s, err := c.conn(m).Status(ctx, m.ClientURL); err == nil {
+			if s, err := client.Status(ctx, m.ClientURL); err == nil {
 				answers[i] = (*pb.StatusResponse)(s)
 			}
 		})
@@ -182,7 +178,7 @@ func (c *Cluster) Statuses(ctx context.Context) []*pb.StatusResponse {
 func (c *Cluster) AddMember(bin Binary, o Options) *Member {
 	c.t.Helper()
 	o = c.named(o)
-	c.settle("the addition of "+o.Name, func(ctx context.Context) error {
+	testkit.Retry(c.t, "the addition of "+o.Name, func(ctx context.Context) error {
 		leader, err := c.leader(ctx)
 		if err != nil {
 			return err
@@ -209,7 +205,7 @@ func (c *Cluster) Join(bin Binary, o Options) *Member {
 
 func (c *Cluster) join(bin Binary, o Options) *Member {
 	c.t.Helper()
-	c.settle("the member list", func(ctx context.Context) error {
+	testkit.Retry(c.t, "the member list", func(ctx context.Context) error {
 		leader, err := c.leader(ctx)
 		if err != nil {
 			return err
@@ -231,7 +227,7 @@ func (c *Cluster) join(bin Binary, o Options) *Member {
 // kvd serves clients before that.
 func (c *Cluster) Published(m *Member) {
 	c.t.Helper()
-	c.settle("the name of "+m.Name, func(ctx context.Context) error {
+	testkit.Retry(c.t, "the name of "+m.Name, func(ctx context.Context) error {
 		leader, err := c.leader(ctx)
 		if err != nil {
 			return err
@@ -256,7 +252,7 @@ func (c *Cluster) named(o Options) Options {
 		o.Name = fmt.Sprintf("m%d", len(c.Members)+1)
 	}
 	if o.PeerURL == "" {
-		o.PeerURL = "http://" + FreeAddress(c.t)
+		o.PeerURL = "http://" + testkit.FreeAddress(c.t)
 	}
 	if o.Token == "" {
 		o.Token = c.Token
@@ -286,22 +282,4 @@ func initialCluster(members []*pb.Member, o Options) (string, error) {
 		return "", fmt.Errorf("nobody has added a member with peer URL %s", o.PeerURL)
 	}
 	return strings.Join(parts, ","), nil
-}
-
-// settle tries until it goes well or the time is over.
-func (c *Cluster) settle(what string, try func(context.Context) error) {
-	c.t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), SettleWithin)
-	defer cancel()
-	for {
-		err := try(ctx)
-		if err == nil {
-			return
-		}
-		select {
-		case <-ctx.Done():
-			c.t.Fatalf("waited %s for %s: %v", SettleWithin, what, err)
-		case <-time.After(50 * time.Millisecond):
-		}
-	}
 }

@@ -5,28 +5,22 @@ import (
 	"os/exec"
 	"syscall"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 func TestAMembersChildrenHaveEndedWithIt(t *testing.T) {
 	read, write, err := os.Pipe()
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer read.Close()
 	cmd := exec.Command("sh", "-c", "sleep 0.3 & exit")
 	cmd.Stdout = write // open for as long as the child runs
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
-	if err := cmd.Run(); err != nil {
-		t.Fatal(err)
-	}
-	if err := write.Close(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, cmd.Run())
+	testkit.Must(t, write.Close())
 	awaitChildren(cmd.Process.Pid)
 	raw, err := read.SyscallConn()
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	err = raw.Read(func(fd uintptr) bool {
 		n, err := syscall.Read(int(fd), make([]byte, 1))
 		if n != 0 || err != nil {
@@ -34,7 +28,5 @@ func TestAMembersChildrenHaveEndedWithIt(t *testing.T) {
 		}
 		return true
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 }

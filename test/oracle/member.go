@@ -19,9 +19,13 @@ import (
 	"testing"
 	"time"
 
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
 	"golang.org/x/sys/unix"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
+
+	"kvd/internal/testkit"
 )
 
 // A Member is one server, as one process after another. One goroutine at a
@@ -50,9 +54,7 @@ type process struct {
 func Launch(t testing.TB, bin Binary, o Options) *Member {
 	t.Helper()
 	m, err := launch(t, bin, o)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	return m
 }
 
@@ -86,13 +88,9 @@ func launch(t testing.TB, bin Binary, o Options) (*Member, error) {
 
 // start runs the server's program with its options as they are now.
 func (m *Member) start() error {
-	if m.Front != nil {
-		select {
-		case <-m.Front.Ended():
-			if err := m.Front.start(); err != nil {
-				return err
-			}
-		default:
+	if m.Front != nil && !m.Front.Running() {
+		if err := m.Front.start(); err != nil {
+			return err
 		}
 	}
 	out, err := os.OpenFile(m.log, os.O_CREATE|os.O_WRONLY|os.O_APPEND, 0o644)
@@ -138,8 +136,8 @@ func (m *Member) start() error {
 	return nil
 }
 
-// running returns the process of now.
-func (m *Member) running() process {
+// current returns the latest process.
+func (m *Member) current() process {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.process
@@ -149,22 +147,24 @@ func (m *Member) running() process {
 // options as they are now, and does not wait for it.
 func (m *Member) Relaunch() {
 	m.t.Helper()
-	select {
-	case <-m.Ended():
-	default:
+	if m.Running() {
 		m.t.Fatalf("%s %s is to start again while it runs", m.Binary.Name, m.Name)
 	}
-	if err := m.start(); err != nil {
-		m.t.Fatal(err)
-	}
+	testkit.Must(m.t, m.start())
 }
 
 // Restart is Relaunch that waits until the member is ready.
 func (m *Member) Restart() {
 	m.t.Helper()
 	m.Relaunch()
+	m.WaitReady()
+}
+
+// WaitReady is Ready that fails the test.
+func (m *Member) WaitReady() {
+	m.t.Helper()
 	if err := m.Ready(ReadyWithin); err != nil {
-		m.t.Fatalf("restart %s: %v", m.Name, err)
+		m.t.Fatalf("%s: %v", m.Name, err)
 	}
 }
 
@@ -186,7 +186,7 @@ func Environment() []string {
 func (m *Member) Ready(within time.Duration) error {
 	ctx, cancel := context.WithTimeout(context.Background(), within)
 	defer cancel()
-	p := m.running()
+	p := m.current()
 	for {
 		err := m.ready(ctx)
 		select {
@@ -271,18 +271,32 @@ func (m *Member) Dial(more ...grpc.DialOption) *grpc.ClientConn {
 		grpc.WithContextDialer(m.Connect),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(1<<30), grpc.MaxCallSendMsgSize(1<<30)),
 	}, more...)...)
-	if err != nil {
-		m.t.Fatal(err)
-	}
+	testkit.Must(m.t, err)
 	m.t.Cleanup(func() { conn.Close() })
 	return conn
 }
 
+// Client returns a client of etcd's library that knows this member alone, and so
+// retries nothing at another. It ends with the test.
+func (m *Member) Client() *clientv3.Client {
+	m.t.Helper()
+	return NewClient(m.t, clientv3.Config{Endpoints: []string{m.ClientURL}})
+}
+
+// NewClient returns a client of etcd's library that logs nothing and ends with the test.
+func NewClient(t testing.TB, config clientv3.Config) *clientv3.Client {
+	t.Helper()
+	config.Logger = zap.NewNop()
+	client := testkit.Value(clientv3.New(config))(t)
+	t.Cleanup(func() { _ = client.Close() })
+	return client
+}
+
 // Pid of the process.
-func (m *Member) Pid() int { return m.running().cmd.Process.Pid }
+func (m *Member) Pid() int { return m.current().cmd.Process.Pid }
 
 // Signal sends a signal to the process.
-func (m *Member) Signal(s syscall.Signal) error { return m.running().cmd.Process.Signal(s) }
+func (m *Member) Signal(s syscall.Signal) error { return m.current().cmd.Process.Signal(s) }
 
 // Pause stops the process without ending it; Resume lets it go on. On a busy
 // machine its threads run on for a while after the signal: that is waited for.
@@ -291,7 +305,7 @@ func (m *Member) Pause() error {
 		return err
 	}
 	for {
-		err := unix.Waitid(unix.P_PID, m.running().cmd.Process.Pid, nil, unix.WSTOPPED|unix.WNOWAIT, nil)
+		err := unix.Waitid(unix.P_PID, m.current().cmd.Process.Pid, nil, unix.WSTOPPED|unix.WNOWAIT, nil)
 		if !errors.Is(err, unix.EINTR) {
 			return os.NewSyscallError("waitid", err)
 		}
@@ -303,7 +317,7 @@ func (m *Member) Resume() error { return m.Signal(syscall.SIGCONT) }
 
 // Kill ends the process at once, as kill -9 does, and waits until it is gone.
 func (m *Member) Kill() {
-	p := m.running()
+	p := m.current()
 	select {
 	case <-p.ended:
 		return
@@ -320,17 +334,23 @@ func (m *Member) Stop() {
 	if err := m.Signal(syscall.SIGTERM); err != nil {
 		m.t.Fatalf("stop %s: %v", m.Binary.Name, err)
 	}
-	exit, err := m.Wait(SettleWithin)
-	if err != nil {
-		m.t.Fatalf("stop %s: %v", m.Binary.Name, err)
-	}
-	if !exit.InOrder() {
+	if exit := m.WaitExit(); !exit.InOrder() {
 		m.t.Fatalf("stop %s: ended with %s", m.Binary.Name, exit)
 	}
 }
 
 // Ended is closed when the process has ended.
-func (m *Member) Ended() <-chan struct{} { return m.running().ended }
+func (m *Member) Ended() <-chan struct{} { return m.current().ended }
+
+// Running reports whether the process is there, paused or not.
+func (m *Member) Running() bool {
+	select {
+	case <-m.Ended():
+		return false
+	default:
+		return true
+	}
+}
 
 // An Exit is how a process ended.
 type Exit struct{ *os.ProcessState }
@@ -344,13 +364,26 @@ func (e Exit) InOrder() bool {
 // Wait returns how the process ended, or an error if it is still there after
 // the time given.
 func (m *Member) Wait(within time.Duration) (Exit, error) {
-	p := m.running()
+	p := m.current()
 	select {
 	case <-p.ended:
 		return Exit{p.cmd.ProcessState}, nil
 	case <-time.After(within):
 		return Exit{}, fmt.Errorf("%s has not ended after %s", m.Binary.Name, within)
 	}
+}
+
+// WaitExit is Wait that fails the test.
+func (m *Member) WaitExit() Exit {
+	m.t.Helper()
+	return testkit.Value(m.Wait(SettleWithin))(m.t)
+}
+
+// WaitLog waits until the log has a text. A member does not wait for its log, so a
+// line may come after the answer to the call that it is about.
+func (m *Member) WaitLog(text string) {
+	m.t.Helper()
+	testkit.Eventually(m.t, fmt.Sprintf("%s logs %q", m.Name, text), func() bool { return strings.Contains(m.Log(), text) })
 }
 
 // LogFile names the file that holds what all processes of the member wrote.

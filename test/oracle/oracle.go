@@ -15,17 +15,16 @@ import (
 	"strings"
 	"syscall"
 	"testing"
-	"time"
 
-	"kvd/internal/freeport"
 	"kvd/internal/member"
+	"kvd/internal/testkit"
 )
 
 // Version of etcd that is the judge.
 const Version = member.EtcdVersion
 
 // ReadyWithin bounds the wait of Start for a server to become ready.
-const ReadyWithin = 2 * time.Minute
+const ReadyWithin = testkit.Timeout
 
 // Options say how a server is started. A zero field takes the default named
 // beside it.
@@ -59,8 +58,8 @@ type Options struct {
 	listen string // where the server itself listens for clients; ClientURL
 }
 
-// ByFile is the Proxy of Options whose Args name a configuration file that says
-// all the rest.
+// ByFile is the Proxy of Options whose Args are the whole command line: one that
+// names a configuration file, for instance.
 const ByFile = "by the file"
 
 // A Socket is a listener that a server inherits.
@@ -88,7 +87,7 @@ func (o *Options) complete(t testing.TB) error {
 	}
 	for _, url := range []*string{&o.ClientURL, &o.PeerURL} {
 		if *url == "" {
-			address, err := freeport.Next()
+			address, err := testkit.ReserveAddress()
 			if err != nil {
 				return err
 			}
@@ -136,9 +135,7 @@ func (o *Options) flags() []string {
 func Start(t testing.TB, bin Binary, o Options) *Member {
 	t.Helper()
 	m, err := TryStart(t, bin, o)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	return m
 }
 

@@ -6,14 +6,14 @@ import (
 	"testing"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"kvd/internal/testkit"
 )
 
 func TestEtcdStartsAnswersAndStops(t *testing.T) {
 	m := Start(t, Etcd(t), Options{})
 	resp, err := pb.NewMaintenanceClient(m.Dial()).Status(context.Background(), &pb.StatusRequest{})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	if resp.Version != Version {
 		t.Errorf("etcd says it is %s, not %s", resp.Version, Version)
 	}
@@ -29,7 +29,7 @@ func TestClusterOfEtcdLosesItsLeaderAndGrows(t *testing.T) {
 	}
 	leader.Restart()
 	learner := c.AddMember(Etcd(t), Options{Learner: true})
-	c.settle(learner.Name+" to be a learner", func(ctx context.Context) error { // a busy one does not answer in time
+	testkit.Retry(t, learner.Name+" to be a learner", func(ctx context.Context) error { // a busy one does not answer in time
 		s := c.Statuses(ctx)
 		if last := s[len(s)-1]; !last.GetIsLearner() {
 			return fmt.Errorf("it says %v", last)
@@ -38,9 +38,7 @@ func TestClusterOfEtcdLosesItsLeaderAndGrows(t *testing.T) {
 	})
 	c.AddMember(Etcd(t), Options{})
 	list, err := c.Client(t, 4).MemberList(context.Background())
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	if len(list.Members) != 5 {
 		t.Errorf("5 members are wanted: %v", list.Members)
 	}

@@ -3,11 +3,8 @@ package oracle
 import (
 	"testing"
 
-	"kvd/internal/freeport"
+	"kvd/internal/testkit"
 )
 
-// FreeAddress returns a loopback address that nobody else will be given.
-func FreeAddress(t testing.TB) string {
-	t.Helper()
-	return freeport.Address(t)
-}
+// FreeAddress is testkit's.
+func FreeAddress(t testing.TB) string { return testkit.FreeAddress(t) }

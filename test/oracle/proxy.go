@@ -5,6 +5,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 // between starts the proxy that is to stand before a server, at the server's
@@ -17,7 +19,7 @@ func between(t testing.TB, bin Binary, o *Options) (*Member, error) {
 	if bin.Through == "" || o.Proxy != "" || !strings.HasPrefix(o.ClientURL, "http://") || len(o.Sockets) > 0 {
 		return nil, nil
 	}
-	o.listen = "http://" + FreeAddress(t)
+	o.listen = "http://" + testkit.FreeAddress(t)
 	return launch(t, Binary{Name: "kvd", Path: bin.Through}, Options{
 		Name: o.Name + "-proxy", ClientURL: o.ClientURL, Proxy: "on", Under: o.Under, Connect: o.Connect, Env: o.Env,
 		Args: slices.Concat(slices.DeleteFunc(slices.Clone(o.Args), ofTheMemberAlone), []string{"--proxy-endpoints", o.listen},

@@ -10,6 +10,7 @@ import (
 	"syscall"
 	"testing"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -43,15 +44,13 @@ func TestTheProgramsOfThePackagesServe(t *testing.T) {
 // the repository: clone, make, make install, here without being root.
 func TestACloneBuildsAndInstallsWhatServes(t *testing.T) {
 	t.Parallel()
-	dir(t) // it takes a minute, and belongs to the tests of what is handed out
+	packageDir(t) // it takes a minute, and belongs to the tests of what is handed out
 	top, err := exec.CommandContext(t.Context(), "git", "rev-parse", "--show-toplevel").Output()
 	if err != nil {
 		t.Skip("these sources are no repository")
 	}
 	base, err := os.MkdirTemp("", "kvd-clone-") //nolint:usetesting // another user looks into it
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	t.Cleanup(func() { os.RemoveAll(base) })
 	clone, home := filepath.Join(base, "clone"), filepath.Join(base, "home")
 	output(t, "chmod", "0755", base)

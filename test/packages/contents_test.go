@@ -15,6 +15,8 @@ import (
 	"strings"
 	"sync"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 // files are what the packages hold: "mode owner:group path", with patterns where
@@ -94,8 +96,8 @@ func TestThePackagesHoldWhatTheyPromiseAndNothingElse(t *testing.T) {
 	t.Parallel()
 	for debian, rpm := range architectures {
 		for kind, found := range map[string][]string{
-			"deb": debFiles(t, one(t, "kvd_*_"+debian+".deb")),
-			"rpm": rpmFiles(t, one(t, "kvd-*."+rpm+".rpm")),
+			"deb": debFiles(t, findPackage(t, "kvd_*_"+debian+".deb")),
+			"rpm": rpmFiles(t, findPackage(t, "kvd-*."+rpm+".rpm")),
 		} {
 			expected := map[string]int{}
 			for _, f := range files {
@@ -147,11 +149,11 @@ func TestConfigurationIsTheAdministrators(t *testing.T) {
 	for _, packed := range []string{deb + "/usr/share/kvd/kvd.toml", rpm + "/usr/share/kvd/kvd.toml", rpm + "/etc/kvd/kvd.toml"} {
 		output(t, "cmp", "../../etc/kvd.toml", packed)
 	}
-	if got := output(t, "dpkg-deb", "-I", one(t, "kvd_*_amd64.deb"), "conffiles"); got != "/etc/kvd/backup.env\n" {
+	if got := output(t, "dpkg-deb", "-I", findPackage(t, "kvd_*_amd64.deb"), "conffiles"); got != "/etc/kvd/backup.env\n" {
 		t.Errorf("conffiles: %q", got)
 	}
-	out := output(t, "rpm", "-qp", "--qf", `[%{FILEFLAGS:fflags} %{FILENAMES}\n]`, one(t, "kvd-*.x86_64.rpm"))
-	has(t, out, "cn /etc/kvd/kvd.toml", "cn /etc/kvd/backup.env")
+	out := output(t, "rpm", "-qp", "--qf", `[%{FILEFLAGS:fflags} %{FILENAMES}\n]`, findPackage(t, "kvd-*.x86_64.rpm"))
+	wantLines(t, out, "cn /etc/kvd/kvd.toml", "cn /etc/kvd/backup.env")
 	if n := len(regexp.MustCompile(`(?m)^[a-z]*c`).FindAllString(out, -1)); n != 2 {
 		t.Errorf("%d files are configuration:\n%s", n, out)
 	}
@@ -166,9 +168,9 @@ func unpack(t *testing.T, debian string) (deb, rpm string) {
 	if _, err := os.Stat(rpm); err == nil {
 		return deb, rpm
 	}
-	output(t, "dpkg-deb", "-x", one(t, "kvd_*_"+debian+".deb"), deb)
+	output(t, "dpkg-deb", "-x", findPackage(t, "kvd_*_"+debian+".deb"), deb)
 	output(t, "sh", "-euc", `mkdir "$1.part"; rpm2cpio "$0" | (cd "$1.part" && cpio -id --quiet --no-absolute-filenames); mv "$1.part" "$1"`,
-		one(t, "kvd-*."+architectures[debian]+".rpm"), rpm)
+		findPackage(t, "kvd-*."+architectures[debian]+".rpm"), rpm)
 	return deb, rpm
 }
 
@@ -183,21 +185,17 @@ func TestTheProgramsAreStaticPositionIndependentAndKnowTheirVersion(t *testing.T
 		for _, name := range []string{"kvd", "kvctl"} {
 			path := filepath.Join(deb, "usr/bin", name)
 			program, err := os.ReadFile(path)
-			if err != nil {
-				t.Fatal(err)
-			}
+			testkit.Must(t, err)
 			if same, err := os.ReadFile(filepath.Join(rpm, "usr/bin", name)); err != nil || !bytes.Equal(program, same) {
 				t.Errorf("%s of the rpm for %s is another one (%v)", name, debian, err)
 			}
 			info, err := buildinfo.Read(bytes.NewReader(program))
-			if err != nil {
-				t.Fatal(err)
-			}
+			testkit.Must(t, err)
 			settings := ""
 			for _, s := range info.Settings {
 				settings += s.Key + "=" + s.Value + "\n"
 			}
-			has(t, settings, "-buildmode=pie", "-trimpath=true", "CGO_ENABLED=0", "GOARCH="+debian)
+			wantLines(t, settings, "-buildmode=pie", "-trimpath=true", "CGO_ENABLED=0", "GOARCH="+debian)
 			if file, err := elf.NewFile(bytes.NewReader(program)); err != nil || file.Type != elf.ET_DYN {
 				t.Errorf("%s for %s is no position-independent program: %v", name, debian, err)
 			} else if libraries, err := file.ImportedLibraries(); err != nil || len(libraries) > 0 {
@@ -248,8 +246,8 @@ func TestManPagesAndCompletionsAreOfThisVersion(t *testing.T) {
 			deb, deb, program, strings.Join(words, " "), strings.Join(words, " "), len(words)-1, program)
 		return output(t, "bash", "-c", script)
 	}
-	has(t, completes("kvctl", "endp"), `endpoint\s*`)
-	has(t, completes("kvd", "sna"), `snapshot\s*`)
+	wantLines(t, completes("kvctl", "endp"), `endpoint\s*`)
+	wantLines(t, completes("kvd", "sna"), `snapshot\s*`)
 	for shell, path := range map[string]string{"zsh": "zsh/vendor-completions/_", "fish": "fish/vendor_completions.d/"} {
 		for _, name := range []string{"kvd", "kvctl"} {
 			if shell == "fish" {
@@ -276,7 +274,7 @@ func TestRulesAndDashboardCanBeRead(t *testing.T) {
 		t.Errorf("the rules are %.300s", rules)
 	}
 	changes := output(t, "gzip", "-dc", filepath.Join(deb, "usr/share/doc/kvd/changelog.Debian.gz"))
-	control := output(t, "dpkg-deb", "-f", one(t, "kvd_*_"+runtime.GOARCH+".deb"), "Version")
+	control := output(t, "dpkg-deb", "-f", findPackage(t, "kvd_*_"+runtime.GOARCH+".deb"), "Version")
 	if !strings.HasPrefix(changes, "kvd ("+strings.TrimSpace(control)+") ") {
 		t.Errorf("version %sbut the changelog begins %.100s", control, changes)
 	}

@@ -7,22 +7,22 @@ import (
 
 func TestInstallingStartsNothing(t *testing.T) {
 	t.Parallel()
-	out := runs(t, `
+	out := runScript(t, `
 dpkg -i "$deb"
 state
 cat /told
 `)
-	has(t, out, "/etc/kvd 750 root:kvd", "/etc/kvd/kvd.toml 640 root:kvd", "/etc/kvd/backup.env 640 root:kvd",
+	wantLines(t, out, "/etc/kvd 750 root:kvd", "/etc/kvd/kvd.toml 640 root:kvd", "/etc/kvd/backup.env 640 root:kvd",
 		"/var/lib/kvd 700 kvd:kvd", "/var/backups/kvd 700 kvd:kvd", "install ok installed",
 		"kvd:kvd key-value store:/var/lib/kvd:/usr/sbin/nologin", "systemctl --system daemon-reload")
-	lacks(t, out, "systemctl start", "systemctl restart", "systemctl enable", "try-restart")
+	wantAbsent(t, out, "systemctl start", "systemctl restart", "systemctl enable", "try-restart")
 }
 
 // Debian has either program of systemd also by itself, and one may be there without
 // the other.
 func TestWhatPostinstCallsIsDependedOn(t *testing.T) {
 	t.Parallel()
-	out := runs(t, `
+	out := runScript(t, `
 mkdir -p /alone/updates /alone/info
 known() { printf 'Package: %s\nStatus: install ok installed\nVersion: 252\nArchitecture: amd64\nMaintainer: nobody\nDescription: none\n\n' "$1"; }
 {
@@ -32,13 +32,13 @@ known() { printf 'Package: %s\nStatus: install ok installed\nVersion: 252\nArchi
 } >/alone/status
 command dpkg --admindir=/alone --no-act --configure kvd 2>&1 || true
 `)
-	has(t, out, ` kvd depends on systemd \| systemd-standalone-tmpfiles; however:`)
-	lacks(t, out, "depends on libc6", "depends on systemd | systemd-standalone-sysusers")
+	wantLines(t, out, ` kvd depends on systemd \| systemd-standalone-tmpfiles; however:`)
+	wantAbsent(t, out, "depends on libc6", "depends on systemd | systemd-standalone-sysusers")
 }
 
 func TestAnUpgradeRestartsWhatRunsAndKeepsTheRest(t *testing.T) {
 	t.Parallel()
-	out := runs(t, `
+	out := runScript(t, `
 older
 dpkg -i /older.deb
 echo 'name = "mine"' >>/etc/kvd/kvd.toml
@@ -52,13 +52,13 @@ diff /before /after
 tail -1 /etc/kvd/kvd.toml
 cat /told
 `)
-	has(t, out, `name = "mine"`, `systemctl try-restart kvd.service kvd@second.service`)
-	lacks(t, out, "systemctl stop", "systemctl start", "systemctl restart")
+	wantLines(t, out, `name = "mine"`, `systemctl try-restart kvd.service kvd@second.service`)
+	wantAbsent(t, out, "systemctl stop", "systemctl start", "systemctl restart")
 }
 
 func TestAnUpgradeAsksNothingAboutAChangedConfiguration(t *testing.T) {
 	t.Parallel()
-	out := runs(t, `
+	out := runScript(t, `
 older
 dpkg -i /older.deb
 cmp /usr/share/kvd/kvd.toml /etc/kvd/kvd.toml
@@ -72,12 +72,12 @@ rm /etc/kvd/kvd.toml
 dpkg -i /newer.deb </dev/null
 [ -e /etc/kvd/kvd.toml ] || echo 'not made again'
 `)
-	has(t, out, `name = "mine"`, "# another-option = 1", "not made again")
+	wantLines(t, out, `name = "mine"`, "# another-option = 1", "not made again")
 }
 
 func TestAnUpgradeLeavesAloneWhatWouldNotStartAgain(t *testing.T) {
 	t.Parallel()
-	out := runs(t, `
+	out := runScript(t, `
 printf '#!/bin/sh\ncase "$*" in *second.toml) echo "fault: name"; exit 78 ;; */kvd.toml) [ -e /etc/kvd/kvd.toml ] ;; esac\n' >/small/usr/bin/kvd
 dpkg-deb -Znone -b /small "$deb" >/dev/null
 older
@@ -87,12 +87,12 @@ run kvd.service kvd@second.service kvd@third.service
 dpkg -i "$deb"
 cat /told /log
 `)
-	has(t, out, "systemctl try-restart kvd.service kvd@third.service", "fault: name", "Mend that, then: systemctl restart kvd@second.service")
+	wantLines(t, out, "systemctl try-restart kvd.service kvd@third.service", "fault: name", "Mend that, then: systemctl restart kvd@second.service")
 }
 
 func TestARestartThatFailsDoesNotBreakTheUpgrade(t *testing.T) {
 	t.Parallel()
-	out := runs(t, `
+	out := runScript(t, `
 older
 dpkg -i /older.deb
 run kvd.service
@@ -101,12 +101,12 @@ dpkg -i "$deb"
 cat /log
 state
 `)
-	has(t, out, "kvd did not start; 'systemctl status kvd.service' says why.", "install ok installed")
+	wantLines(t, out, "kvd did not start; 'systemctl status kvd.service' says why.", "install ok installed")
 }
 
 func TestPolicyRcDIsAsked(t *testing.T) {
 	t.Parallel()
-	out := runs(t, `
+	out := runScript(t, `
 older
 dpkg -i /older.deb
 printf '#!/bin/sh\nexit 101\n' >/usr/sbin/policy-rc.d
@@ -117,12 +117,12 @@ dpkg -i "$deb"
 dpkg -r kvd
 cat /told
 `)
-	lacks(t, out, "systemctl try-restart", "systemctl stop")
+	wantAbsent(t, out, "systemctl try-restart", "systemctl stop")
 }
 
 func TestARemovalStopsEverythingAndKeepsConfigurationAndData(t *testing.T) {
 	t.Parallel()
-	out := runs(t, `
+	out := runScript(t, `
 dpkg -i "$deb"
 echo 'name = "mine"' >>/etc/kvd/kvd.toml
 echo data >/var/lib/kvd/data
@@ -135,14 +135,14 @@ dpkg -i "$deb"
 tail -1 /etc/kvd/kvd.toml
 cat /var/lib/kvd/data
 `)
-	has(t, out, `systemctl stop .*kvd.socket kvd-peer.socket kvd.service kvd@\*.service`, "/var/lib/kvd/data 644 root:root",
+	wantLines(t, out, `systemctl stop .*kvd.socket kvd-peer.socket kvd.service kvd@\*.service`, "/var/lib/kvd/data 644 root:root",
 		"/var/backups/kvd/kvd-20260101T000000Z.db 644 root:root", "/etc/kvd/kvd.toml 640 root:kvd", "deinstall ok config-files",
 		`name = "mine"`, "data")
 }
 
 func TestAPurgeTakesTheConfigurationAndKeepsTheData(t *testing.T) {
 	t.Parallel()
-	out := runs(t, `
+	out := runScript(t, `
 dpkg -i "$deb"
 echo second >/etc/kvd/second.toml
 echo data >/var/lib/kvd/data
@@ -153,13 +153,13 @@ grep stays /log
 state
 ls /etc/systemd/system/multi-user.target.wants
 `)
-	has(t, out, "The data in /var/lib/kvd stays; /etc/kvd/purge-data was not there.", "/var/lib/kvd/data 644 root:root", "not known", "kvd:kvd key-value store:.*")
-	lacks(t, out, "/etc/kvd/kvd.toml", "/etc/kvd/second", "/etc/kvd 750", "deb-systemd-helper-enabled/", "kvd@second")
+	wantLines(t, out, "The data in /var/lib/kvd stays; /etc/kvd/purge-data was not there.", "/var/lib/kvd/data 644 root:root", "not known", "kvd:kvd key-value store:.*")
+	wantAbsent(t, out, "/etc/kvd/kvd.toml", "/etc/kvd/second", "/etc/kvd 750", "deb-systemd-helper-enabled/", "kvd@second")
 }
 
 func TestAPurgeTakesTheDataThatItWasAskedToTakeBeforehand(t *testing.T) {
 	t.Parallel()
-	out := runs(t, `
+	out := runScript(t, `
 dpkg -i "$deb"
 touch /etc/kvd/purge-data
 mkdir /elsewhere /var/lib/kvd/member
@@ -175,19 +175,19 @@ dpkg -P kvd
 state
 find /elsewhere
 `)
-	has(t, out, "kept by the removal", "/var/backups/kvd/kvd-20260101T000000Z.db 644 root:root", "not known", "/elsewhere/kvd")
-	lacks(t, out, "/elsewhere/kvd/member", "/var/lib/kvd ", "/etc/kvd")
+	wantLines(t, out, "kept by the removal", "/var/backups/kvd/kvd-20260101T000000Z.db 644 root:root", "not known", "/elsewhere/kvd")
+	wantAbsent(t, out, "/elsewhere/kvd/member", "/var/lib/kvd ", "/etc/kvd")
 }
 
 func TestAnOverrideOfTheAdministratorStays(t *testing.T) {
 	t.Parallel()
-	out := runs(t, `
+	out := runScript(t, `
 dpkg -i "$deb"
 dpkg-statoverride --update --add root root 0600 /etc/kvd/kvd.toml
 dpkg -i "$deb"
 state
 `)
-	has(t, out, "/etc/kvd/kvd.toml 600 root:root", "/etc/kvd/backup.env 640 root:kvd")
+	wantLines(t, out, "/etc/kvd/kvd.toml 600 root:root", "/etc/kvd/backup.env 640 root:kvd")
 }
 
 // steps are what dpkg calls the maintainer scripts with, each with what is before
@@ -207,7 +207,7 @@ func TestWhatIsCutShortIsFinishedByTheNextRun(t *testing.T) {
 	for name, s := range steps {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			out := runs(t, cut+s.before+`
+			out := runScript(t, cut+s.before+`
 export DPKG_MAINTSCRIPT_PACKAGE=kvd DPKG_MAINTSCRIPT_NAME=script
 call() { /var/lib/dpkg/info/`+s.call+`; }
 cut_everywhere

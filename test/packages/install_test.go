@@ -7,18 +7,18 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
-// sketch writes programs that say a version wherever kvd and kvctl are asked for
+// stubPrograms writes programs that say a version wherever kvd and kvctl are asked for
 // text.
-func sketch(t *testing.T, version string) string {
+func stubPrograms(t *testing.T, version string) string {
 	t.Helper()
 	bin := t.TempDir()
 	for program, page := range map[string]string{"kvd": "kvd.8", "kvctl": "kvctl.1"} {
 		script := fmt.Sprintf("#!/bin/sh\n[ \"$1\" != gen-man ] || exec >\"$2/%s\"\necho %s\n", page, version)
-		if err := os.WriteFile(filepath.Join(bin, program), []byte(script), 0o755); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, os.WriteFile(filepath.Join(bin, program), []byte(script), 0o755))
 	}
 	return bin
 }
@@ -28,8 +28,8 @@ func sketch(t *testing.T, version string) string {
 // that it cannot.
 func TestAMakeInstallThatIsInterruptedLeavesOneVersionWhole(t *testing.T) {
 	t.Parallel()
-	dir(t) // with the other tests of what is handed out
-	older, newer, cuts := sketch(t, "older"), sketch(t, "newer"), t.TempDir()
+	packageDir(t) // with the other tests of what is handed out
+	older, newer, cuts := stubPrograms(t, "older"), stubPrograms(t, "newer"), t.TempDir()
 	for _, name := range []string{"install", "mv"} { // each is called once for a file
 		script := fmt.Sprintf(`#!/bin/sh
 read -r n <"$COUNT"
@@ -37,16 +37,12 @@ echo $((n + 1)) >"$COUNT"
 [ $n != "$CUT" ] || kill -"$SIGNAL" $PPID
 PATH=%s exec %s "$@"
 `, os.Getenv("PATH"), name)
-		if err := os.WriteFile(filepath.Join(cuts, name), []byte(script), 0o755); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, os.WriteFile(filepath.Join(cuts, name), []byte(script), 0o755))
 	}
 	// install returns how often it called the two.
 	install := func(bin, root, signal string, cut int) (calls int) {
 		count := filepath.Join(t.TempDir(), "count")
-		if err := os.WriteFile(count, []byte("0\n"), 0o644); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, os.WriteFile(count, []byte("0\n"), 0o644))
 		cmd := exec.CommandContext(t.Context(), "packaging/install", bin)
 		cmd.Dir = "../.."
 		cmd.Env = append(os.Environ(), "DESTDIR="+root, "PREFIX=/usr", "PATH="+cuts+":"+os.Getenv("PATH"),

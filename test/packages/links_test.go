@@ -8,6 +8,8 @@ import (
 	"runtime"
 	"strings"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 // TestLinksInThePackagedDocumentsLeadSomewhere follows the relative links of the
@@ -38,9 +40,7 @@ func TestLinksInThePackagedDocumentsLeadSomewhere(t *testing.T) {
 			}
 			return nil
 		})
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		if documents < 8 || links < 20 {
 			t.Errorf("%s: only %d documents with %d links", root, documents, links)
 		}

@@ -13,13 +13,15 @@ import (
 	"sync"
 	"testing"
 	"time"
+
+	"kvd/internal/testkit"
 )
 
 // patience is what one script of a test may take, on a machine that is busy.
 const patience = 10 * time.Minute
 
-// dir is where "make package" has put the packages.
-func dir(t *testing.T) string {
+// packageDir is where "make package" has put the packages.
+func packageDir(t *testing.T) string {
 	t.Helper()
 	dir := os.Getenv("KVD_TEST_PACKAGES")
 	if dir == "" {
@@ -29,9 +31,7 @@ func dir(t *testing.T) string {
 		t.Fatal("only root can install packages")
 	}
 	dir, err := filepath.Abs(dir)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	return dir
 }
 
@@ -49,9 +49,9 @@ func TestMain(m *testing.M) {
 	os.Exit(status)
 }
 
-func one(t *testing.T, pattern string) string {
+func findPackage(t *testing.T, pattern string) string {
 	t.Helper()
-	found, err := filepath.Glob(filepath.Join(dir(t), pattern))
+	found, err := filepath.Glob(filepath.Join(packageDir(t), pattern))
 	if err != nil || len(found) != 1 {
 		t.Fatalf("packages %s: %q, %v", pattern, found, err)
 	}
@@ -134,19 +134,15 @@ dpkg-deb -Znone -b "$2" "$3"`, "sh", os.Getenv("KVD_TEST_PACKAGES"), filepath.Jo
 	return path, nil
 })
 
-// in runs a script in a root of its own, and returns what it printed.
-func in(t *testing.T, script string) (string, error) {
+// tryScript runs a script in a root of its own, and returns what it printed.
+func tryScript(t *testing.T, script string) (string, error) {
 	t.Helper()
-	rpm := one(t, "kvd-*.x86_64.rpm")
+	rpm := findPackage(t, "kvd-*.x86_64.rpm")
 	deb, err := slim()
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	scratch := t.TempDir()
 	file := filepath.Join(t.TempDir(), "script")
-	if err := os.WriteFile(file, []byte(library+script), 0o755); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, os.WriteFile(file, []byte(library+script), 0o755))
 	ctx, cancel := context.WithTimeout(t.Context(), patience)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, "unshare", "--mount", "--pid", "--fork", "--kill-child", "sh", "-c", setup)
@@ -157,17 +153,17 @@ func in(t *testing.T, script string) (string, error) {
 	return out.String(), err
 }
 
-// runs is in, and the script must not fail.
-func runs(t *testing.T, script string) string {
+// runScript is in, and the script must not fail.
+func runScript(t *testing.T, script string) string {
 	t.Helper()
-	out, err := in(t, script)
+	out, err := tryScript(t, script)
 	if err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}
 	return out
 }
 
-func has(t *testing.T, out string, lines ...string) {
+func wantLines(t *testing.T, out string, lines ...string) {
 	t.Helper()
 	for _, line := range lines {
 		if !regexp.MustCompile(`(?m)^` + line + `$`).MatchString(out) {
@@ -176,7 +172,7 @@ func has(t *testing.T, out string, lines ...string) {
 	}
 }
 
-func lacks(t *testing.T, out string, parts ...string) {
+func wantAbsent(t *testing.T, out string, parts ...string) {
 	t.Helper()
 	for _, part := range parts {
 		if strings.Contains(out, part) {

@@ -15,20 +15,20 @@ links() { find /etc/systemd/system -name '*kvd*' 2>/dev/null | LC_ALL=C sort; }
 
 func TestInstallingTheRPMStartsNothing(t *testing.T) {
 	t.Parallel()
-	out := runs(t, byRPM+`
+	out := runScript(t, byRPM+`
 rpm -i "$rpm"
 state
 cat /told
 `)
-	has(t, out, "/etc/kvd 750 root:kvd", "/etc/kvd/kvd.toml 640 root:kvd", "/var/lib/kvd 700 kvd:kvd", "/var/backups/kvd 700 kvd:kvd",
+	wantLines(t, out, "/etc/kvd 750 root:kvd", "/etc/kvd/kvd.toml 640 root:kvd", "/var/lib/kvd 700 kvd:kvd", "/var/backups/kvd 700 kvd:kvd",
 		"kvd:kvd key-value store:/var/lib/kvd:/usr/sbin/nologin", "systemctl daemon-reload")
-	lacks(t, out, "systemctl start", "systemctl restart", "systemctl enable", "try-restart")
+	wantAbsent(t, out, "systemctl start", "systemctl restart", "systemctl enable", "try-restart")
 }
 
 // An older version enabled them for sockets.target alone.
 func TestAnUpgradeOfTheRPMHasTheServiceWantItsSockets(t *testing.T) {
 	t.Parallel()
-	out := runs(t, byRPM+`
+	out := runScript(t, byRPM+`
 rpm -i "$rpm"
 sed -i 's/^\*is-enabled\*)/*is-enabled*kvd-peer*)/' /usr/bin/systemctl
 : >/told
@@ -36,13 +36,13 @@ command rpm -qp --qf '%{POSTIN}' "$rpm" >/scriptlet
 sh /scriptlet 2
 cat /told
 `)
-	has(t, out, "systemctl --no-reload enable kvd.socket")
-	lacks(t, out, "enable kvd-peer.socket")
+	wantLines(t, out, "systemctl --no-reload enable kvd.socket")
+	wantAbsent(t, out, "enable kvd-peer.socket")
 }
 
 func TestAnRPMWithoutItsUserIsNotInstalledByHalves(t *testing.T) {
 	t.Parallel()
-	out := runs(t, byRPM+`
+	out := runScript(t, byRPM+`
 cp /usr/bin/systemd-sysusers /kept 2>/dev/null || cp /bin/systemd-sysusers /kept
 printf '#!/bin/sh\nexit 1\n' >$(command -v systemd-sysusers)
 if rpm -i "$rpm"; then echo 'it succeeds'; fi
@@ -51,13 +51,13 @@ cp /kept $(command -v systemd-sysusers)
 rpm -i "$rpm"
 state
 `)
-	has(t, out, "/etc/kvd/kvd.toml 640 root:kvd", "/var/lib/kvd 700 kvd:kvd")
-	lacks(t, out, "it succeeds", "unpacked")
+	wantLines(t, out, "/etc/kvd/kvd.toml 640 root:kvd", "/var/lib/kvd 700 kvd:kvd")
+	wantAbsent(t, out, "it succeeds", "unpacked")
 }
 
 func TestARemovalOfTheRPMKeepsConfigurationAndData(t *testing.T) {
 	t.Parallel()
-	out := runs(t, byRPM+`
+	out := runScript(t, byRPM+`
 rpm -i "$rpm"
 echo 'name = "mine"' >>/etc/kvd/kvd.toml
 echo data >/var/lib/kvd/data
@@ -71,7 +71,7 @@ echo "links: $(links)"
 [ -e /usr/bin/kvd ] || echo gone
 tail -1 /etc/kvd/kvd.toml.rpmsave
 `)
-	has(t, out, `systemctl stop .*kvd.socket kvd-peer.socket kvd.service .*kvd@\*.service`, `systemctl --no-reload disable .*kvd.service.*`,
+	wantLines(t, out, `systemctl stop .*kvd.socket kvd-peer.socket kvd.service .*kvd@\*.service`, `systemctl --no-reload disable .*kvd.service.*`,
 		"/var/lib/kvd/data 644 root:root", `name = "mine"`, "links: ", "gone", "kvd:kvd key-value store:.*")
 }
 
@@ -92,7 +92,7 @@ func TestAScriptOfTheRPMThatIsCutShortIsFinishedByTheNextRun(t *testing.T) {
 	for name, s := range rpmSteps {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			out := runs(t, byRPM+cut+`
+			out := runScript(t, byRPM+cut+`
 saved="$saved etc/systemd/system"
 command rpm -qp --qf '%{`+s.script+`}' "$rpm" >/scriptlet
 `+s.before+`

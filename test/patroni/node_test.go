@@ -19,6 +19,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -58,18 +59,11 @@ func installed(t *testing.T) programs {
 		t.Skipf("skipped, as PostgreSQL does not run as root: %v", err)
 	}
 	uid, err := strconv.ParseUint(nobody.Uid, 10, 32)
-	must(t, err)
+	testkit.Must(t, err)
 	gid, err := strconv.ParseUint(nobody.Gid, 10, 32)
-	must(t, err)
+	testkit.Must(t, err)
 	p.as = &syscall.Credential{Uid: uint32(uid), Gid: uint32(gid)}
 	return p
-}
-
-func must(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
 }
 
 // node is a PostgreSQL with the Patroni that looks after it.
@@ -87,8 +81,8 @@ type node struct {
 func newNode(t *testing.T, p programs, name string, store map[string]any) *node {
 	t.Helper()
 	dir, err := os.MkdirTemp("", "kvd-patroni-") //nolint:usetesting // into the test's own only its user may look
-	must(t, err)
-	n := &node{t: t, programs: p, name: name, dir: dir, web: oracle.FreeAddress(t), sql: oracle.FreeAddress(t)}
+	testkit.Must(t, err)
+	n := &node{t: t, programs: p, name: name, dir: dir, web: testkit.FreeAddress(t), sql: testkit.FreeAddress(t)}
 	t.Cleanup(func() {
 		n.kill()
 		if t.Failed() {
@@ -100,7 +94,7 @@ func newNode(t *testing.T, p programs, name string, store map[string]any) *node 
 		}
 	})
 	if p.as != nil {
-		must(t, os.Chown(dir, int(p.as.Uid), int(p.as.Gid)))
+		testkit.Must(t, os.Chown(dir, int(p.as.Uid), int(p.as.Gid)))
 	}
 	text, err := json.Marshal(map[string]any{ // which is YAML
 		"scope": "kvd", "name": name, "etcd3": store,
@@ -124,8 +118,8 @@ func newNode(t *testing.T, p programs, name string, store map[string]any) *node 
 			"pg_hba":     []any{"host all all 127.0.0.1/32 trust", "host replication all 127.0.0.1/32 trust", "local all all trust"},
 		},
 	})
-	must(t, err)
-	must(t, os.WriteFile(n.path("patroni.yml"), text, 0o644))
+	testkit.Must(t, err)
+	testkit.Must(t, os.WriteFile(n.path("patroni.yml"), text, 0o644))
 	return n
 }
 
@@ -135,7 +129,7 @@ func (n *node) path(name string) string { return filepath.Join(n.dir, name) }
 func (n *node) start() {
 	n.t.Helper()
 	log, err := os.OpenFile(n.path("log"), os.O_CREATE|os.O_WRONLY|os.O_APPEND, 0o644)
-	must(n.t, err)
+	testkit.Must(n.t, err)
 	defer log.Close()
 	cmd := exec.Command(n.programs.patroni, n.path("patroni.yml"))
 	cmd.Dir, cmd.Stdout, cmd.Stderr = n.dir, log, log
@@ -155,7 +149,7 @@ func (n *node) start() {
 		}
 		close(ended)
 	}()
-	must(n.t, <-started)
+	testkit.Must(n.t, <-started)
 	n.patroni, n.ended = cmd, ended
 }
 
@@ -174,10 +168,10 @@ func (n *node) kill() {
 	if errors.Is(err, fs.ErrNotExist) {
 		return
 	}
-	must(n.t, err)
+	testkit.Must(n.t, err)
 	first, _, _ := strings.Cut(string(text), "\n")
 	pid, err := strconv.Atoi(first)
-	must(n.t, err)
+	testkit.Must(n.t, err)
 	if where, err := os.Readlink(fmt.Sprintf("/proc/%d/cwd", pid)); err != nil || where != n.path("data") {
 		return // it has ended, and the ID may be another's
 	}
@@ -186,7 +180,7 @@ func (n *node) kill() {
 	}
 	n.eventually("PostgreSQL has ended", func() bool { // its other processes see that, and end
 		all, err := filepath.Glob("/proc/[0-9]*/cwd")
-		must(n.t, err)
+		testkit.Must(n.t, err)
 		return !slices.ContainsFunc(all, func(link string) bool {
 			where, err := os.Readlink(link)
 			return err == nil && where == n.path("data")
@@ -199,7 +193,7 @@ func (n *node) is(role string) bool {
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 	defer cancel()
 	r, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+n.web+"/"+role, nil)
-	must(n.t, err)
+	testkit.Must(n.t, err)
 	answer, err := http.DefaultClient.Do(r)
 	if err != nil {
 		return false
@@ -214,12 +208,12 @@ func (n *node) leads() bool {
 	if !n.is("primary") {
 		return false
 	}
-	reads, err := n.ask("SELECT pg_is_in_recovery()")
+	reads, err := n.query("SELECT pg_is_in_recovery()")
 	return err == nil && reads == "f"
 }
 
-// ask runs a statement and returns what it yields.
-func (n *node) ask(statement string) (string, error) {
+// query runs a statement and returns what it yields.
+func (n *node) query(statement string) (string, error) {
 	host, port, _ := strings.Cut(n.sql, ":")
 	ctx, cancel := context.WithTimeout(context.Background(), patience)
 	defer cancel()
@@ -232,16 +226,12 @@ func (n *node) ask(statement string) (string, error) {
 
 func (n *node) do(statement string) {
 	n.t.Helper()
-	if out, err := n.ask(statement); err != nil {
+	if out, err := n.query(statement); err != nil {
 		n.t.Fatalf("%s at %s: %v: %s", statement, n.name, err, out)
 	}
 }
 
-func (n *node) eventually(what string, true func() bool) {
+func (n *node) eventually(what string, holds func() bool) {
 	n.t.Helper()
-	for end := time.Now().Add(patience); !true(); time.Sleep(50 * time.Millisecond) {
-		if time.Now().After(end) {
-			n.t.Fatalf("%s: not in time: %s", n.name, what)
-		}
-	}
+	testkit.Within(n.t, patience, n.name+": "+what, holds)
 }

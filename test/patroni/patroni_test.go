@@ -43,7 +43,7 @@ func TestPatroniFailsOver(t *testing.T) {
 			old.do("CREATE TABLE said (word text); INSERT INTO said VALUES ('before')")
 			said := func(n *node, want string) func() bool {
 				return func() bool {
-					got, err := n.ask("SELECT string_agg(word, ' ' ORDER BY word) FROM said")
+					got, err := n.query("SELECT string_agg(word, ' ' ORDER BY word) FROM said")
 					return err == nil && got == want
 				}
 			}

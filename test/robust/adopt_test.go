@@ -3,17 +3,8 @@ package robust
 import (
 	"bytes"
 	"context"
-	"crypto/ecdsa"
-	"crypto/elliptic"
-	"crypto/rand"
 	"crypto/tls"
-	"crypto/x509"
-	"crypto/x509/pkix"
-	"encoding/pem"
-	"errors"
 	"fmt"
-	"math/big"
-	"net"
 	"net/http"
 	"os"
 	"os/exec"
@@ -22,6 +13,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -32,39 +24,36 @@ func setByHand(t *testing.T, scheme string, lines ...string) (hosts []*managed) 
 	var all []string
 	for _, name := range []string{"one", "two", "three"} {
 		h := newManaged(t, name)
-		hosts, all = append(hosts, h), append(all, name+"="+scheme+"://127.0.0.1:"+h.peers)
+		hosts, all = append(hosts, h), append(all, name+"="+scheme+"://127.0.0.1:"+h.PeerPort)
 	}
 	for _, h := range hosts {
-		before, err := os.ReadFile(h.file)
-		if err != nil {
-			t.Fatal(err)
-		}
-		h.configure(append([]string{
-			string(before), fmt.Sprintf("name = %q", h.name), fmt.Sprintf("initial-cluster = %q", strings.Join(all, ",")),
-			fmt.Sprintf("listen-peer-urls = %q", scheme+"://127.0.0.1:"+h.peers), fmt.Sprintf("initial-advertise-peer-urls = %q", scheme+"://127.0.0.1:"+h.peers),
-			fmt.Sprintf("listen-client-urls = %q", scheme+"://127.0.0.1:"+h.clients), fmt.Sprintf("advertise-client-urls = %q", scheme+"://127.0.0.1:"+h.clients),
-		}, lines...)...)
-		h.launch()
+		before, err := os.ReadFile(h.ConfigFile)
+		testkit.Must(t, err)
+		config := append([]string{
+			string(before), fmt.Sprintf("name = %q", h.Name), fmt.Sprintf("initial-cluster = %q", strings.Join(all, ",")),
+			fmt.Sprintf("listen-peer-urls = %q", scheme+"://127.0.0.1:"+h.PeerPort), fmt.Sprintf("initial-advertise-peer-urls = %q", scheme+"://127.0.0.1:"+h.PeerPort),
+			fmt.Sprintf("listen-client-urls = %q", scheme+"://127.0.0.1:"+h.ClientPort), fmt.Sprintf("advertise-client-urls = %q", scheme+"://127.0.0.1:"+h.ClientPort),
+		}, lines...)
+		testkit.Must(t, os.WriteFile(h.ConfigFile, []byte(strings.Join(config, "\n")+"\n"), 0o600))
+		h.Launch()
 	}
 	for _, h := range hosts {
-		h.ready()
+		h.WaitReady()
 	}
 	return hosts
 }
 
-// cut kills a command of "kvd cluster" as soon as a file is in the data directory, unless it has
+// killCommandAt kills a command of "kvd cluster" as soon as a file is in the data directory, unless it has
 // ended before.
-func (h *managed) cut(file string, args ...string) {
+func (h *managed) killCommandAt(file string, args ...string) {
 	h.t.Helper()
-	cmd := exec.Command(oracle.Kvd(h.t).Path, append(append([]string{"cluster"}, args...), "--config-file="+h.file, "--address=127.0.0.1", "--no-start", "--yes")...)
+	cmd := exec.Command(oracle.Kvd(h.t).Path, append(append([]string{"cluster"}, args...), "--config-file="+h.ConfigFile, "--address=127.0.0.1", "--no-start", "--yes")...)
 	var said bytes.Buffer
 	cmd.Env, cmd.Stdout, cmd.Stderr = oracle.Environment(), &said, &said
-	if err := cmd.Start(); err != nil {
-		h.t.Fatal(err)
-	}
+	testkit.Must(h.t, cmd.Start())
 	ended := make(chan struct{})
 	go func() { defer close(ended); cmd.Wait() }() // the file counts
-	there := func() bool { _, err := os.Stat(h.data(file)); return err == nil }
+	there := func() bool { _, err := os.Stat(h.DataFile(file)); return err == nil }
 	for !there() {
 		select {
 		case <-ended:
@@ -78,31 +67,31 @@ func (h *managed) cut(file string, args ...string) {
 	<-ended
 }
 
-// takes has a host's member take certificates by a command that is cut off at each step, and restarts
+// adoptCertificates has a host's member take certificates by a command that is cut off at each step, and restarts
 // the member.
-func (h *managed) takes(want string, args ...string) string {
+func (h *managed) adoptCertificates(want string, args ...string) string {
 	h.t.Helper()
 	for _, step := range []string{"tls/member.key", "tls/members.crt", "tls/peer.crt"} {
-		h.cut(step, args...)
+		h.killCommandAt(step, args...)
 	}
-	if said := h.cluster(args...); !strings.Contains(said, "Restart the member now") {
-		h.t.Fatalf("%s: %q says\n%s", h.name, args, said)
+	if said := h.KvdCluster(args...); !strings.Contains(said, "Restart the member now") {
+		h.t.Fatalf("%s: %q says\n%s", h.Name, args, said)
 	}
 	h.disturb(h.Stop)
-	said := h.cluster(args...)
+	said := h.KvdCluster(args...)
 	if !strings.Contains(said, want) {
-		h.t.Errorf("%s: %q says\n%s", h.name, args, said)
+		h.t.Errorf("%s: %q says\n%s", h.Name, args, said)
 	}
 	return said
 }
 
-// leadAnew makes a host's member the leader while programs write: what is on its way to the one before
+// moveLeaderUnderLoad makes a host's member the leader while programs write: what is on its way to the one before
 // may be lost, which etcd tells as an error.
-func leadAnew(hosts []*managed, next *managed) {
+func moveLeaderUnderLoad(hosts []*managed, next *managed) {
 	for _, h := range hosts {
 		h.disturbances.Add(1)
 	}
-	lead(hosts, next)
+	moveLeader(hosts, next)
 	for _, h := range hosts {
 		h.disturbances.Add(1)
 	}
@@ -112,38 +101,36 @@ func leadAnew(hosts []*managed, next *managed) {
 // else is trusted.
 func adopt(t *testing.T, hosts []*managed) {
 	t.Helper()
-	word := token.FindString(hosts[0].takes("kvd cluster join kvd1-", "create"))
+	word := token.FindString(hosts[0].adoptCertificates("kvd cluster join kvd1-", "create"))
 	for i, h := range hosts[1:] {
 		if i == len(hosts)-2 { // it leads
-			leadAnew(hosts, hosts[0])
+			moveLeaderUnderLoad(hosts, hosts[0])
 		}
-		h.takes("has taken the cluster's certificates", "join", word)
+		h.adoptCertificates("has taken the cluster's certificates", "join", word)
 	}
 	for _, h := range hosts[1:] { // whoever runs it once more, while the members exchange what they trust, breaks nothing
 		for range 5 {
-			h.cluster("join", word)
+			h.KvdCluster("join", word)
 		}
 	}
-	settled(t, hosts[0])
+	waitOneAuthority(t, hosts[0])
 	for _, h := range hosts {
-		if _, err := os.Stat(h.data("tls/before.pem")); err == nil {
-			t.Errorf("%s shows what it has shown before", h.name)
+		if _, err := os.Stat(h.DataFile("tls/before.pem")); err == nil {
+			t.Errorf("%s shows what it has shown before", h.Name)
 		}
 	}
 }
 
-// settled waits until members trust one authority alone.
-func settled(t *testing.T, holder *managed) {
+// waitOneAuthority waits until members trust one authority alone.
+func waitOneAuthority(t *testing.T, holder *managed) {
 	t.Helper()
-	if err := within(healsIn, func(context.Context) error {
-		if at := holder.exchange(); !strings.HasSuffix(at, " 1 1") && !strings.HasSuffix(at, " 1 2") {
-			said, _ := holder.kvctl("cluster", "certificates")
+	testkit.Retry(t, "members trust one authority", func(context.Context) error {
+		if at := holder.rotationState(); !strings.HasSuffix(at, " 1 1") && !strings.HasSuffix(at, " 1 2") {
+			said, _ := holder.Kvctl("cluster", "certificates")
 			return fmt.Errorf("it is at %q: %s", at, said)
 		}
 		return nil
-	}); err != nil {
-		t.Fatal(err)
-	}
+	})
 }
 
 // TestAPlainClusterGetsAnAuthorityWhileItServes turns members that speak plain text into such with
@@ -151,60 +138,56 @@ func settled(t *testing.T, holder *managed) {
 func TestAPlainClusterGetsAnAuthorityWhileItServes(t *testing.T) {
 	t.Parallel() // it waits most of the time
 	hosts := setByHand(t, "http")
-	lead(hosts, hosts[2])
+	moveLeader(hosts, hosts[2])
 	p := beginPrograms(t, hosts, nil)
 	adopt(t, hosts)
 	awaitSigners(t, hosts, 2)
-	if err := within(healsIn, func(context.Context) error {
+	testkit.Retry(t, "members refuse plain text", func(context.Context) error {
 		for _, h := range hosts {
-			if answer, err := http.Get("http://127.0.0.1:" + h.peers + "/version"); err == nil {
+			if answer, err := http.Get("http://127.0.0.1:" + h.PeerPort + "/version"); err == nil {
 				answer.Body.Close()
 				if answer.StatusCode == http.StatusOK {
-					return fmt.Errorf("%s speaks plain text with members", h.name)
+					return fmt.Errorf("%s speaks plain text with members", h.Name)
 				}
 			}
 		}
 		return nil
-	}); err != nil {
-		t.Error(err)
-	}
-	if said := hosts[1].mustKvctl("member", "list"); strings.Count(said, "https://") != len(hosts) {
+	})
+	if said := hosts[1].MustKvctl("member", "list"); strings.Count(said, "https://") != len(hosts) {
 		t.Errorf("the members are\n%s", said)
 	}
-	p.moves()
+	p.waitWrites()
 	p.finish()
 
 	files := filepath.Join(t.TempDir(), "root")
-	hosts[0].mustKvctl("cluster", "certificates", "--export="+files)
-	hosts[0].mustKvctl("cluster", "authority", "--signers=one")
+	hosts[0].MustKvctl("cluster", "certificates", "--export="+files)
+	hosts[0].MustKvctl("cluster", "authority", "--signers=one")
 	awaitSigners(t, hosts, 1)
 	hosts[0].Kill()
 	hosts = hosts[1:]
-	id, _, _ := strings.Cut(lineWith(hosts[0].mustKvctl("member", "list"), ", one, "), ",")
-	if err := within(healsIn, func(context.Context) error { _, err := hosts[0].kvctl("member", "remove", id); return err }); err != nil {
-		t.Fatal(err)
-	}
+	id, _, _ := strings.Cut(lineWith(hosts[0].MustKvctl("member", "list"), ", one, "), ",")
+	testkit.Retry(t, "the lost member is removed", func(context.Context) error { _, err := hosts[0].Kvctl("member", "remove", id); return err })
 	p = beginPrograms(t, hosts, exported(t, files))
-	p.moves()
-	if said := hosts[0].cluster("create", "--new-authority"); !strings.Contains(said, "Restart the member now") {
+	p.waitWrites()
+	if said := hosts[0].KvdCluster("create", "--new-authority"); !strings.Contains(said, "Restart the member now") {
 		t.Errorf("it says\n%s", said)
 	}
 	hosts[1].disturbances.Add(1) // two members do nothing while one is restarted
 	hosts[0].disturb(hosts[0].Stop)
 	hosts[1].disturbances.Add(1)
-	word := token.FindString(hosts[0].cluster("create"))
-	hosts[1].cluster("join", word)
-	settled(t, hosts[0])
-	p.moves() // by certificates of the authority that is lost
+	word := token.FindString(hosts[0].KvdCluster("create"))
+	hosts[1].KvdCluster("join", word)
+	waitOneAuthority(t, hosts[0])
+	p.waitWrites() // by certificates of the authority that is lost
 	p.files.Store(func() *tls.Config {
-		hosts[0].mustKvctl("cluster", "certificates", "--export="+files)
+		hosts[0].MustKvctl("cluster", "certificates", "--export="+files)
 		return exported(t, files)
 	}())
-	p.moves()
-	if said := hosts[0].mustKvctl("cluster", "rotate", "--now"); !strings.Contains(said, "is trusted no more") {
+	p.waitWrites()
+	if said := hosts[0].MustKvctl("cluster", "rotate", "--now"); !strings.Contains(said, "is trusted no more") {
 		t.Errorf("it says\n%s", said)
 	}
-	p.moves()
+	p.waitWrites()
 	p.finish()
 }
 
@@ -221,36 +204,13 @@ func lineWith(text, part string) string {
 // returns the lines of the configuration, and how programs connect.
 func sharedCertificate(t *testing.T) (lines []string, files *tls.Config) {
 	t.Helper()
-	dir := t.TempDir()
-	sign := func(name string, form, by *x509.Certificate, with *ecdsa.PrivateKey) (*x509.Certificate, *ecdsa.PrivateKey) {
-		key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-		form.SerialNumber, form.Subject = big.NewInt(time.Now().UnixNano()), pkix.Name{CommonName: name}
-		form.NotBefore, form.NotAfter, form.BasicConstraintsValid = time.Now().Add(-time.Hour), time.Now().Add(time.Hour), true
-		if by == nil {
-			by, with = form, key
-		}
-		der, signed := x509.CreateCertificate(rand.Reader, form, by, key.Public(), with)
-		cert, parsed := x509.ParseCertificate(der)
-		text, encoded := x509.MarshalECPrivateKey(key)
-		err = errors.Join(err, signed, parsed, encoded,
-			os.WriteFile(filepath.Join(dir, name+".crt"), pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), 0o600),
-			os.WriteFile(filepath.Join(dir, name+".key"), pem.EncodeToMemory(&pem.Block{Type: "EC PRIVATE KEY", Bytes: text}), 0o600))
-		if err != nil {
-			t.Fatal(err)
-		}
-		return cert, key
-	}
-	ca, key := sign("ca", &x509.Certificate{IsCA: true, KeyUsage: x509.KeyUsageCertSign}, nil, nil)
-	cert, own := sign("all", &x509.Certificate{
-		IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)}, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
-	}, ca, key)
+	ca := testkit.NewCA(t)
+	cert := ca.Issue("all")
 	for _, side := range []string{"", "peer-"} {
-		lines = append(lines, fmt.Sprintf("%scert-file = %q", side, filepath.Join(dir, "all.crt")), fmt.Sprintf("%skey-file = %q", side, filepath.Join(dir, "all.key")),
-			fmt.Sprintf("%strusted-ca-file = %q", side, filepath.Join(dir, "ca.crt")), side+"client-cert-auth = true")
+		lines = append(lines, fmt.Sprintf("%scert-file = %q", side, cert.CertFile), fmt.Sprintf("%skey-file = %q", side, cert.KeyFile),
+			fmt.Sprintf("%strusted-ca-file = %q", side, ca.CertFile), side+"client-cert-auth = true")
 	}
-	roots := x509.NewCertPool()
-	roots.AddCert(ca)
-	return lines, &tls.Config{RootCAs: roots, Certificates: []tls.Certificate{{Certificate: [][]byte{cert.Raw}, PrivateKey: own}}}
+	return lines, ca.ClientConfig(cert)
 }
 
 // TestAClusterWithCertificatesByHandGetsAnAuthorityWhileItServes does so with members that have one certificate
@@ -259,17 +219,17 @@ func TestAClusterWithCertificatesByHandGetsAnAuthorityWhileItServes(t *testing.T
 	t.Parallel() // it waits most of the time
 	lines, files := sharedCertificate(t)
 	hosts := setByHand(t, "https", lines...)
-	lead(hosts, hosts[2])
+	moveLeader(hosts, hosts[2])
 	p := beginPrograms(t, hosts, files)
 	adopt(t, hosts)
-	p.moves()
+	p.waitWrites()
 	p.finish()
 	stranger := &http.Client{Transport: &http.Transport{TLSClientConfig: &tls.Config{InsecureSkipVerify: true, Certificates: files.Certificates}, DisableKeepAlives: true}}
-	if err := within(healsIn, func(context.Context) error { // each member forgets it when it has heard of the last step
+	if err := testkit.RetryFor(recoveryTimeout, func(context.Context) error { // each member forgets it when it has heard of the last step
 		for _, h := range hosts {
-			if answer, err := stranger.Get("https://127.0.0.1:" + h.peers + "/members"); err == nil {
+			if answer, err := stranger.Get("https://127.0.0.1:" + h.PeerPort + "/members"); err == nil {
 				answer.Body.Close()
-				return fmt.Errorf("%s takes the certificate from before for a member's: %s", h.name, answer.Status)
+				return fmt.Errorf("%s takes the certificate from before for a member's: %s", h.Name, answer.Status)
 			}
 		}
 		return nil

@@ -14,18 +14,18 @@ import (
 // asking anybody, and applies what it has written to its log by itself.
 func TestAMemberThatIsAloneSurvivesKills(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, plan{size: 1, args: []string{"--snapshot-count=100"}})
+	c := newCluster(t, clusterConfig{size: 1, args: []string{"--snapshot-count=100"}})
 	l := c.load()
 	for range rounds(t) {
-		l.moves(0)
+		l.waitWrites(0)
 		c.kill(0)
 		c.launch(0)
-		guest := c.admit(l)
+		guest := c.addSecond(l)
 		c.kill(0)
 		c.launch(0)
-		c.dismiss(l, guest)
+		c.removeSecond(l, guest)
 	}
-	l.moves(0)
+	l.waitWrites(0)
 	l.finish()
 }
 
@@ -37,11 +37,11 @@ func TestSoakOfAMemberThatIsAlone(t *testing.T) {
 		t.Skip("KVD_ROBUST_SOAK says for how long; see make soak")
 	}
 	for end := time.Now().Add(limit); time.Now().Before(end) && !t.Failed(); {
-		c := newCluster(t, plan{size: 1, args: []string{"--snapshot-count=500", "--snapshot-catchup-entries=200"}})
+		c := newCluster(t, clusterConfig{size: 1, args: []string{"--snapshot-count=500", "--snapshot-catchup-entries=200"}})
 		l := c.load()
 		kills := 0
 		for over := time.Now().Add(min(epoch, time.Until(end))); time.Now().Before(over); {
-			l.lasts(c.some(election))
+			l.runFor(c.randomDuration(election))
 			switch n := c.IntN(12); {
 			case n < 7:
 				c.kill(0)
@@ -50,37 +50,37 @@ func TestSoakOfAMemberThatIsAlone(t *testing.T) {
 			case n == 7: // it is not ready yet, or just so
 				c.kill(0)
 				c.launch(0)
-				l.lasts(c.some(200 * time.Millisecond))
+				l.runFor(c.randomDuration(200 * time.Millisecond))
 				c.kill(0)
 				c.launch(0)
 				kills += 2
 			case n == 8:
 				c.pause(0)
-				l.lasts(c.some(3 * election))
+				l.runFor(c.randomDuration(3 * election))
 				c.resume(0)
 			case n == 9:
-				l.moves(0)
+				l.waitWrites(0)
 				c.compact(l, 0)
 			case n == 10:
-				c.bulk(0, 1500)
+				c.putMany(0, 1500)
 			case len(c.members) < 4:
-				guest := c.admit(l)
-				l.lasts(c.some(election))
-				c.dismiss(l, guest)
+				guest := c.addSecond(l)
+				l.runFor(c.randomDuration(election))
+				c.removeSecond(l, guest)
 			}
 		}
-		l.moves(0)
+		l.waitWrites(0)
 		l.finish()
 		c.kill(0)
 		t.Logf("killed %d times, with %d guests", kills, len(c.members)-1)
 	}
 }
 
-// admit adds a learner to a member that is alone, and makes it a voter half of the time.
-func (c *cluster) admit(l *load) (guest int) {
+// addSecond adds a learner to a member that is alone, and makes it a voter half of the time.
+func (c *cluster) addSecond(l *load) (guest int) {
 	c.t.Helper()
-	fresh := &seat{options: c.settle(len(c.members))}
-	added := c.settles("a learner is added", fresh, func(ctx context.Context, cluster pb.ClusterClient, m *pb.Member) error {
+	fresh := &node{options: c.memberOptions(len(c.members))}
+	added := c.reconcileMember("a learner is added", fresh, func(ctx context.Context, cluster pb.ClusterClient, m *pb.Member) error {
 		if m != nil {
 			return nil
 		}
@@ -100,41 +100,41 @@ func (c *cluster) admit(l *load) (guest int) {
 		return err
 	})
 	if c.IntN(2) == 0 {
-		c.settles("the learner is promoted", fresh, func(ctx context.Context, cluster pb.ClusterClient, m *pb.Member) error {
+		c.reconcileMember("the learner is promoted", fresh, func(ctx context.Context, cluster pb.ClusterClient, m *pb.Member) error {
 			if !m.GetIsLearner() {
 				return nil
 			}
 			return asked(cluster.MemberPromote(ctx, &pb.MemberPromoteRequest{ID: added.ID}))
 		})
-		l.moves(guest)
+		l.waitWrites(guest)
 	}
 	return guest
 }
 
-// dismiss removes the guest, which ends by itself and in order.
-func (c *cluster) dismiss(l *load, guest int) {
+// removeSecond removes the guest, which ends by itself and in order.
+func (c *cluster) removeSecond(l *load, guest int) {
 	c.t.Helper()
 	s := c.members[guest]
 	c.mu.Lock()
 	s.gone, s.up = true, false
 	c.mu.Unlock()
-	c.settles("the guest is removed", s, func(ctx context.Context, cluster pb.ClusterClient, m *pb.Member) error {
+	c.reconcileMember("the guest is removed", s, func(ctx context.Context, cluster pb.ClusterClient, m *pb.Member) error {
 		if m == nil {
 			return nil
 		}
 		return asked(cluster.MemberRemove(ctx, &pb.MemberRemoveRequest{ID: m.ID}))
 	})
 	const useless = 78 // to start it again: it was removed before the cluster had accepted it
-	exit, err := s.Wait(healsIn)
+	exit, err := s.Wait(recoveryTimeout)
 	if err != nil || !exit.InOrder() && exit.ExitCode() != useless {
 		c.t.Errorf("the removed member ended with %s, %v", exit, err)
 	}
-	l.moves(0)
+	l.waitWrites(0)
 }
 
-// settles calls change with a member as the first one lists it, nil if it does not, until that has nothing left to
+// reconcileMember calls change with a member as the first one lists it, nil if it does not, until that has nothing left to
 // ask for: the answer to a change may get lost. It returns the member as it was listed last.
-func (c *cluster) settles(what string, s *seat, change func(context.Context, pb.ClusterClient, *pb.Member) error) (last *pb.Member) {
+func (c *cluster) reconcileMember(what string, s *node, change func(context.Context, pb.ClusterClient, *pb.Member) error) (last *pb.Member) {
 	c.t.Helper()
 	conn := c.dial(0)
 	defer conn.Close()

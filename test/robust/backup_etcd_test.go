@@ -11,7 +11,7 @@ import (
 	"go.etcd.io/bbolt"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"kvd/internal/testseed"
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -22,9 +22,7 @@ func startBackup(t *testing.T, kvd oracle.Binary, target string, m *oracle.Membe
 	run := exec.Command(kvd.Path, "backup", "run", target, "--endpoints="+m.ClientURL, "--interval="+interval)
 	run.Env = oracle.Environment()
 	run.Stderr = &log
-	if err := run.Start(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, run.Start())
 	ended := false
 	end = func() {
 		if !ended {
@@ -40,19 +38,15 @@ func startBackup(t *testing.T, kvd oracle.Binary, target string, m *oracle.Membe
 	return end
 }
 
-// TestEtcdIsBackedUpFromBesideIt kills "kvd backup run" while etcd is written to, and begins it
+// TestBackupRunBacksUpAClusterOfEtcd kills "kvd backup run" while etcd is written to, and begins it
 // again. What it has seen comes back with the hash that etcd answered; between its two lives it
 // names the gap.
-func TestEtcdIsBackedUpFromBesideIt(t *testing.T) {
+func TestBackupRunBacksUpAClusterOfEtcd(t *testing.T) {
 	t.Parallel()
 	kvd, target := oracle.Kvd(t), "file://"+t.TempDir()
 	m := oracle.Start(t, oracle.Etcd(t), oracle.Options{Args: quick})
-	client, err := clientv3.New(clientv3.Config{Endpoints: []string{m.ClientURL}})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer client.Close()
-	w := &backupWriter{random: rand.New(rand.NewPCG(testseed.New(t, "KVD_ROBUST_SEED"), 2)), answers: map[int64]keyHash{}, keeps: true}
+	client := m.Client()
+	w := &backupWriter{random: rand.New(rand.NewPCG(testkit.SeedFrom(t, "KVD_ROBUST_SEED"), 2)), answers: map[int64]keyHash{}, keeps: true}
 	write := func(times int) (from, to int64) {
 		from = w.newest
 		for range times {
@@ -64,12 +58,12 @@ func TestEtcdIsBackedUpFromBesideIt(t *testing.T) {
 	var seen [][2]int64
 	for range 2 {
 		end := startBackup(t, kvd, target, m, "200ms")
-		until(t, "the backup has all", func() bool {
+		testkit.Eventually(t, "the backup has all", func() bool {
 			revision, err := restored(t, kvd, nil, target)
 			return err == nil && revision >= w.newest
 		})
 		from, to := write(60)
-		until(t, "the backup has all", func() bool {
+		testkit.Eventually(t, "the backup has all", func() bool {
 			revision, err := restored(t, kvd, nil, target)
 			return err == nil && revision >= to
 		})
@@ -99,42 +93,30 @@ func TestEtcdIsBackedUpFromBesideIt(t *testing.T) {
 		t.Errorf("revision %d, which nobody has seen: %s, %v", lost, out, err)
 	}
 	defer startBackup(t, kvd, target, m, "50ms")()
-	seesWhatNoWatchShows(t, kvd, target, client, w)
+	checkCompactionAndUserAreBackedUp(t, kvd, target, client, w)
 }
 
-// seesWhatNoWatchShows compacts the cluster and makes a user, and waits until the backup has both.
-func seesWhatNoWatchShows(t *testing.T, kvd oracle.Binary, target string, client *clientv3.Client, w *backupWriter) {
+// checkCompactionAndUserAreBackedUp compacts the cluster and makes a user, and waits until the backup has both.
+func checkCompactionAndUserAreBackedUp(t *testing.T, kvd oracle.Binary, target string, client *clientv3.Client, w *backupWriter) {
 	last, err := client.Put(t.Context(), "last", "") // before it, calls may have been given up that were done
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	w.newest = last.Header.Revision
-	until(t, "the backup has all", func() bool {
+	testkit.Eventually(t, "the backup has all", func() bool {
 		revision, err := restored(t, kvd, nil, target)
 		return err == nil && revision == w.newest
 	})
-	if _, err := client.Compact(t.Context(), w.newest-5); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Value(client.Compact(t.Context(), w.newest-5))(t)
 	answer, err := client.HashKV(t.Context(), client.Endpoints()[0], w.newest)
-	if err != nil {
-		t.Fatal(err)
-	}
-	until(t, "the backup is compacted", func() bool {
+	testkit.Must(t, err)
+	testkit.Eventually(t, "the backup is compacted", func() bool {
 		return restoreAt(t, kvd, nil, target, 0) == keyHash{answer.Hash, answer.CompactRevision}
 	})
-	if _, err := client.UserAdd(t.Context(), "alice", "secret"); err != nil {
-		t.Fatal(err)
-	}
-	until(t, "the backup has the user", func() bool {
+	testkit.Value(client.UserAdd(t.Context(), "alice", "secret"))(t)
+	testkit.Eventually(t, "the backup has the user", func() bool {
 		dir := filepath.Join(t.TempDir(), "restored")
-		if _, err := runWith(kvd, nil, "restore", target, "--data-dir", dir); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Value(runWith(kvd, nil, "restore", target, "--data-dir", dir))(t)
 		db, err := bbolt.Open(filepath.Join(dir, "member", "snap", "db"), 0o600, &bbolt.Options{ReadOnly: true})
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		defer db.Close()
 		found := false
 		err = db.View(func(tx *bbolt.Tx) error {

@@ -6,24 +6,21 @@ import (
 	"strings"
 	"testing"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
-// TestAMemberProvesItsBackup, by a process of its own, and says so; "kvd backup verify" finds what is
+// TestAMemberVerifiesItsBackup, by a process of its own, and says so; "kvd backup verify" finds what is
 // damaged afterwards.
-func TestAMemberProvesItsBackup(t *testing.T) {
+func TestAMemberVerifiesItsBackup(t *testing.T) {
 	t.Parallel()
 	kvd, kvctl, dir, key := oracle.Kvd(t), oracle.Kvctl(t), t.TempDir(), filepath.Join(t.TempDir(), "key")
-	if err := os.WriteFile(key, []byte(strings.Repeat("7b", 32)), 0o600); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, os.WriteFile(key, []byte(strings.Repeat("7b", 32)), 0o600))
 	c := oracle.StartCluster(t, []oracle.Binary{kvd}, oracle.ClusterOptions{Args: []string{"--backup=file://" + dir, "--backup-key-file=" + key}})
 	client := c.Client(t, 0)
-	if _, err := client.Put(t.Context(), "key", "value"); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Value(client.Put(t.Context(), "key", "value"))(t)
 	var said []byte
-	until(t, "the status says that the backup is proven", func() bool {
+	testkit.Eventually(t, "the status says that the backup is proven", func() bool {
 		said, _ = runWith(kvctl, nil, "--endpoints="+client.Endpoints()[0], "status")
 		return strings.Contains(string(said), "backup: current, proven ")
 	})
@@ -35,9 +32,7 @@ func TestAMemberProvesItsBackup(t *testing.T) {
 	if err != nil || len(snapshots) == 0 {
 		t.Fatalf("%q, %v", snapshots, err)
 	}
-	if err := os.Truncate(snapshots[0], 700); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, os.Truncate(snapshots[0], 700))
 	if _, err := runWith(kvd, nil, verify...); err == nil || !strings.Contains(err.Error(), filepath.Base(snapshots[0])+" is damaged") {
 		t.Errorf("%v, want the damaged snapshot", err)
 	}

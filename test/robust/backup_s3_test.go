@@ -1,18 +1,17 @@
 package robust
 
 import (
-	"net"
 	"net/http"
+	"net/http/httptest"
 	"net/http/httputil"
 	"net/url"
 	"os"
-	"os/exec"
 	"path/filepath"
-	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -21,54 +20,35 @@ import (
 type bucket struct {
 	directory string   // where the server keeps its objects
 	variables []string // by which kvd finds the server. They always name it: nothing else may be asked
-	mishap    atomic.Pointer[mishap]
+	s3Fault   atomic.Pointer[s3Fault]
 }
 
-// mishap is what happens to a request: it answers itself and returns true, or lets the server
+// s3Fault is what happens to a request: it answers itself and returns true, or lets the server
 // answer.
-type mishap func(answer http.ResponseWriter, r *http.Request, server http.Handler) bool
+type s3Fault func(answer http.ResponseWriter, r *http.Request, server http.Handler) bool
 
-// misbehave lets all requests from now on meet a mishap; nil ends that.
-func (b *bucket) misbehave(f mishap) {
+// inject lets all further requests meet a fault; nil ends that.
+func (b *bucket) inject(f s3Fault) {
 	if f == nil {
-		b.mishap.Store(nil)
+		b.s3Fault.Store(nil)
 		return
 	}
-	b.mishap.Store(&f)
+	b.s3Fault.Store(&f)
 }
 
 // startS3 runs the server, with the bucket "backups".
 func startS3(t *testing.T) *bucket {
 	t.Helper()
-	address, home := oracle.FreeAddress(t), t.TempDir()
+	address, home := testkit.FreeAddress(t), t.TempDir()
 	b := &bucket{directory: filepath.Join(home, "objects", "backups")}
 	for _, dir := range []string{b.directory, filepath.Join(home, "about")} {
-		if err := os.MkdirAll(dir, 0o700); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, os.MkdirAll(dir, 0o700))
 	}
-	var log strings.Builder
-	server := exec.Command(oracle.S3(t).Path, "--access", "key", "--secret", "secret", "--region", "test", "--port", address,
-		"posix", "--sidecar", filepath.Join(home, "about"), filepath.Join(home, "objects"))
-	server.Env = oracle.Environment()
-	server.Stdout, server.Stderr = &log, &log
-	if err := server.Start(); err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() {
-		server.Process.Kill() // it may have ended
-		server.Wait()         // it was killed
-		if t.Failed() {
-			t.Logf("the S3 server wrote:\n%s", lastLines(log.String(), 20))
-		}
-	})
-	until(t, "the S3 server listens", func() bool {
-		c, err := net.Dial("tcp", address)
-		if err == nil {
-			c.Close()
-		}
-		return err == nil
-	})
+	oracle.Launch(t, oracle.S3(t), oracle.Options{Name: "S3", Proxy: oracle.ByFile, Args: []string{
+		"--access", "key", "--secret", "secret", "--region", "test", "--port", address,
+		"posix", "--sidecar", filepath.Join(home, "about"), filepath.Join(home, "objects"),
+	}})
+	testkit.Eventually(t, "the S3 server listens", func() bool { return listens(address) })
 	front := b.front(t, address)
 	b.variables = []string{
 		"AWS_ENDPOINT_URL=" + front, "AWS_ENDPOINT_URL_S3=" + front,
@@ -88,22 +68,17 @@ func (b *bucket) front(t *testing.T, server string) string {
 		},
 		ErrorHandler: func(answer http.ResponseWriter, _ *http.Request, _ error) { answer.WriteHeader(http.StatusBadGateway) },
 	}
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	s := &http.Server{Handler: http.HandlerFunc(func(answer http.ResponseWriter, r *http.Request) {
-		if f := b.mishap.Load(); f == nil || !(*f)(answer, r, pass) {
+	s := httptest.NewServer(http.HandlerFunc(func(answer http.ResponseWriter, r *http.Request) {
+		if f := b.s3Fault.Load(); f == nil || !(*f)(answer, r, pass) {
 			pass.ServeHTTP(answer, r)
 		}
-	})}
-	go s.Serve(l) // it ends with the test
-	t.Cleanup(func() { s.Close() })
-	return "http://" + l.Addr().String()
+	}))
+	t.Cleanup(func() { s.Config.Close() }) // s.Close would wait for members that still send
+	return s.URL
 }
 
 // refusing answers every request with an error of S3's.
-func refusing(status int, code string) mishap {
+func refusing(status int, code string) s3Fault {
 	return func(answer http.ResponseWriter, r *http.Request, _ http.Handler) bool {
 		answer.Header().Set("Content-Type", "application/xml")
 		answer.WriteHeader(status)
@@ -114,8 +89,8 @@ func refusing(status int, code string) mishap {
 	}
 }
 
-// slowly answers later than an impatient client would wait.
-func slowly(_ http.ResponseWriter, r *http.Request, _ http.Handler) bool {
+// delaying answers later than an impatient client would wait.
+func delaying(_ http.ResponseWriter, r *http.Request, _ http.Handler) bool {
 	select {
 	case <-time.After(700 * time.Millisecond):
 	case <-r.Context().Done():
@@ -128,16 +103,9 @@ func losing(_ http.ResponseWriter, r *http.Request, server http.Handler) bool {
 	if r.Method != http.MethodPut {
 		return false
 	}
-	server.ServeHTTP(nowhere{http.Header{}}, r)
+	server.ServeHTTP(httptest.NewRecorder(), r)
 	panic(http.ErrAbortHandler)
 }
-
-// nowhere takes an answer that nobody reads.
-type nowhere struct{ header http.Header }
-
-func (n nowhere) Header() http.Header       { return n.header }
-func (nowhere) Write(b []byte) (int, error) { return len(b), nil }
-func (nowhere) WriteHeader(int)             {}
 
 // breaking is an answer whose connection breaks after some bytes.
 type breaking struct {

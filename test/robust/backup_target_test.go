@@ -10,6 +10,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -20,46 +21,44 @@ func TestOfTwoClustersWithOnePrefixOneIsRefused(t *testing.T) {
 	var both []*oracle.Member
 	for i := range 2 {
 		both = append(both, oracle.Launch(t, oracle.Kvd(t), oracle.Options{
-			Token: fmt.Sprint("cluster ", i), Env: s3.variables, Args: append([]string{"--backup=s3://backups/shared"}, patient...),
+			Token: fmt.Sprint("cluster ", i), Env: s3.variables, Args: append([]string{"--backup=s3://backups/shared"}, slowElections...),
 		}))
 	}
-	until(t, "one is refused", func() bool {
+	testkit.Eventually(t, "one is refused", func() bool {
 		first, second := strings.Contains(both[0].Log(), "a prefix of its own"), strings.Contains(both[1].Log(), "a prefix of its own")
 		if first && second {
 			t.Fatal("both are refused")
 		}
 		return first || second
 	})
-	until(t, "the other is backed up", func() bool {
+	testkit.Eventually(t, "the other is backed up", func() bool {
 		_, err := restored(t, oracle.Kvd(t), s3.variables, "s3://backups/shared")
 		return err == nil
 	})
 }
 
-// TestALargeSnapshotComesBackOverALineThatBreaks: a real server checks the pieces on their way up, and answers the ranges.
-func TestALargeSnapshotComesBackOverALineThatBreaks(t *testing.T) {
+// TestLargeSnapshotIsRestoredOverBreakingConnections: a real server checks the pieces on their way up, and answers the ranges.
+func TestLargeSnapshotIsRestoredOverBreakingConnections(t *testing.T) {
 	t.Parallel()
 	const target = "s3://backups/large"
 	s3, kvd := startS3(t), oracle.Kvd(t)
-	s3.misbehave(refusing(http.StatusServiceUnavailable, "SlowDown")) // until there is much for a snapshot
-	m := oracle.Start(t, kvd, oracle.Options{Env: s3.variables, Args: append([]string{"--backup=" + target}, patient...)})
+	s3.inject(refusing(http.StatusServiceUnavailable, "SlowDown")) // until there is much for a snapshot
+	m := oracle.Start(t, kvd, oracle.Options{Env: s3.variables, Args: append([]string{"--backup=" + target}, slowElections...)})
 	newest := putNoise(t, m, 20, 1<<20)
 	var pieces, breaks atomic.Int64
-	s3.misbehave(func(answer http.ResponseWriter, r *http.Request, server http.Handler) bool {
+	s3.inject(func(answer http.ResponseWriter, r *http.Request, server http.Handler) bool {
 		if r.URL.Query().Has("partNumber") {
 			pieces.Add(1)
 		}
 		server.ServeHTTP(&breaking{ResponseWriter: answer, left: 3 << 20, breaks: &breaks}, r)
 		return true
 	})
-	until(t, "the backup has all", func() bool {
+	testkit.Eventually(t, "the backup has all", func() bool {
 		revision, err := restored(t, kvd, s3.variables, target)
 		return err == nil && revision == newest
 	})
 	hash, err := pb.NewMaintenanceClient(m.Dial()).HashKV(t.Context(), &pb.HashKVRequest{Revision: newest})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	if got := restoreAt(t, kvd, s3.variables, target, newest); got.Hash != hash.GetHash() {
 		t.Errorf("the backup has the hash %d, the member answered %d", got.Hash, hash.GetHash())
 	}
@@ -76,34 +75,30 @@ func putNoise(t *testing.T, m *oracle.Member, values, size int) (newest int64) {
 		value := make([]byte, size)
 		random.Read(value) // it never fails
 		put, err := keys.Put(t.Context(), &pb.PutRequest{Key: fmt.Appendf(nil, "%d", i), Value: value})
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		newest = put.GetHeader().GetRevision()
 	}
 	return newest
 }
 
-// TestAFullDirectoryIsCaughtUp writes more than a target has room for, which holds up no write.
-func TestAFullDirectoryIsCaughtUp(t *testing.T) {
+// TestBackupCatchesUpAfterItsDiskWasFull writes more than a target has room for, which holds up no write.
+func TestBackupCatchesUpAfterItsDiskWasFull(t *testing.T) {
 	dir, grow := smallDisk(t, "1m")
 	target := "file://" + dir
-	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{Args: append([]string{"--backup=" + target}, patient...)})
-	until(t, "there is a snapshot", func() bool {
+	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{Args: append([]string{"--backup=" + target}, slowElections...)})
+	testkit.Eventually(t, "there is a snapshot", func() bool {
 		_, err := restored(t, oracle.Kvd(t), nil, target)
 		return err == nil
 	})
 	newest := putNoise(t, m, 40, 64<<10)
-	says(t, m, "no space left on device")
+	m.WaitLog("no space left on device")
 	grow("64m")
-	until(t, "the backup has all", func() bool {
+	testkit.Eventually(t, "the backup has all", func() bool {
 		revision, err := restored(t, oracle.Kvd(t), nil, target)
 		return err == nil && revision == newest
 	})
 	hash, err := pb.NewMaintenanceClient(m.Dial()).HashKV(t.Context(), &pb.HashKVRequest{Revision: newest - 20})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	if got := restoreAt(t, oracle.Kvd(t), nil, target, newest-20); got.Hash != hash.GetHash() {
 		t.Errorf("revision %d has the hash %d, the member answered %d", newest-20, got.Hash, hash.GetHash())
 	}

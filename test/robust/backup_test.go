@@ -17,18 +17,9 @@ import (
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"kvd/internal/testseed"
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
-
-func until(t *testing.T, what string, is func() bool) {
-	t.Helper()
-	for end := time.Now().Add(2 * time.Minute); !is(); time.Sleep(200 * time.Millisecond) { // most start a process to ask
-		if time.Now().After(end) {
-			t.Fatalf("not within two minutes: %s", what)
-		}
-	}
-}
 
 // keyHash is what a member, or a restored database, says of its keys.
 type keyHash struct {
@@ -75,10 +66,10 @@ func (w *backupWriter) write(ctx context.Context, c *clientv3.Client) {
 	}
 }
 
-// trouble is what happens while a round of changes is written.
-type trouble struct {
+// backupFault is what happens while a round of changes is written.
+type backupFault struct {
 	what   string
-	bucket mishap
+	bucket s3Fault
 	begin  func(t *testing.T, c *oracle.Cluster, leader *oracle.Member) // in the midst of the round
 	end    func(leader *oracle.Member)
 }
@@ -108,18 +99,18 @@ func replace(t *testing.T, c *oracle.Cluster, leader *oracle.Member) {
 	}
 }
 
-var troubles = []trouble{
+var backupFaults = []backupFault{
 	{what: "the sender is killed, and the bucket throttles", bucket: refusing(http.StatusServiceUnavailable, "SlowDown"), begin: kill, end: (*oracle.Member).Relaunch},
-	{what: "the sender is cut off, and the bucket is slow", bucket: slowly, begin: pause, end: resume},
+	{what: "the sender is cut off, and the bucket is slow", bucket: delaying, begin: pause, end: resume},
 	{what: "the sender is replaced, and answers of the bucket are lost", bucket: losing, begin: replace},
 	{what: "the sender is killed, and the bucket is full", bucket: refusing(http.StatusInsufficientStorage, "XMinioStorageFull"), begin: kill, end: (*oracle.Member).Relaunch},
 	{what: "nothing happens"},
 }
 
-// TestEveryMomentOfABackupComesBack makes trouble for the leader, which sends the backup, and
-// for the target, while much is written; then it restores moments at random and compares their
+// TestAnyRevisionOfABackupIsRestored injects faults into the leader, which sends the backup, and
+// the target, while much is written; then it restores moments at random and compares their
 // hash with what the cluster had answered. KVD_BACKUP_MOMENTS says how many.
-func TestEveryMomentOfABackupComesBack(t *testing.T) {
+func TestAnyRevisionOfABackupIsRestored(t *testing.T) {
 	t.Parallel()
 	most := number(t, "KVD_BACKUP_MOMENTS", 12)
 	directory, s3 := t.TempDir(), startS3(t)
@@ -129,17 +120,17 @@ func TestEveryMomentOfABackupComesBack(t *testing.T) {
 		Args:   []string{"--backup=" + strings.Join(targets, ",")},
 		Member: func(_ int, o *oracle.Options) { o.Env = s3.variables },
 	})
-	w := &backupWriter{random: rand.New(rand.NewPCG(testseed.New(t, "KVD_ROBUST_SEED"), 1)), answers: map[int64]keyHash{}}
+	w := &backupWriter{random: rand.New(rand.NewPCG(testkit.SeedFrom(t, "KVD_ROBUST_SEED"), 1)), answers: map[int64]keyHash{}}
 	for _, target := range targets {
-		until(t, target+" has a snapshot", func() bool {
+		testkit.Eventually(t, target+" has a snapshot", func() bool {
 			_, err := restored(t, kvd, s3.variables, target)
 			return err == nil
 		})
 	}
-	for _, now := range troubles {
+	for _, now := range backupFaults {
 		leader := cluster.Leader()
 		client := cluster.Client(t, (slices.Index(cluster.Members, leader)+1)%len(cluster.Members))
-		s3.misbehave(now.bucket)
+		s3.inject(now.bucket)
 		changes := max(150, 2*most)
 		for i := range changes {
 			if i == changes/2 && now.begin != nil {
@@ -147,14 +138,14 @@ func TestEveryMomentOfABackupComesBack(t *testing.T) {
 			}
 			w.write(t.Context(), client)
 		}
-		s3.misbehave(nil)
+		s3.inject(nil)
 		if now.end != nil {
 			now.end(leader)
 		}
 		t.Logf("revision %d: %s", w.newest, now.what)
 	}
 	for _, target := range targets {
-		until(t, target+" has all", func() bool {
+		testkit.Eventually(t, target+" has all", func() bool {
 			revision, err := restored(t, kvd, s3.variables, target)
 			return err == nil && revision >= w.newest
 		})
@@ -231,21 +222,21 @@ func restoreAt(t *testing.T, kvd oracle.Binary, variables []string, target strin
 	return hash
 }
 
-// TestTheNextLeaderHasTheTimesOfTheLast kills the leader between two parts. The next one has followed, and
+// TestBackupKeepsWriteTimesAcrossALeaderChange kills the leader between two parts. The next one has followed, and
 // says when each of the writes that it sends was made.
-func TestTheNextLeaderHasTheTimesOfTheLast(t *testing.T) {
+func TestBackupKeepsWriteTimesAcrossALeaderChange(t *testing.T) {
 	t.Parallel()
 	directory, kvd := t.TempDir(), oracle.Kvd(t)
 	target := "file://" + directory
 	cluster := oracle.StartCluster(t, []oracle.Binary{kvd}, oracle.ClusterOptions{Args: []string{"--backup=" + target, "--backup-verify=false"}})
-	until(t, "there is a snapshot", func() bool {
+	testkit.Eventually(t, "there is a snapshot", func() bool {
 		_, err := restored(t, kvd, nil, target)
 		return err == nil
 	})
 	leader := cluster.Leader()
 	client := cluster.Client(t, (slices.Index(cluster.Members, leader)+1)%len(cluster.Members))
 	put := func() (revision int64) {
-		until(t, "a put succeeds", func() bool {
+		testkit.Eventually(t, "a put succeeds", func() bool {
 			ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 			defer cancel()
 			answer, err := client.Put(ctx, "key", "value")
@@ -262,13 +253,13 @@ func TestTheNextLeaderHasTheTimesOfTheLast(t *testing.T) {
 	}
 	put()
 	before := parts()
-	until(t, "a part was sent", func() bool { return parts() > before })
+	testkit.Eventually(t, "a part was sent", func() bool { return parts() > before })
 	want, written := put(), time.Now()
-	until(t, "times are told apart", func() bool { return time.Since(written) > 3*time.Second })
+	testkit.Eventually(t, "times are told apart", func() bool { return time.Since(written) > 3*time.Second })
 	asked := time.Now()
 	leader.Kill()
 	last := put()
-	until(t, "the backup has all", func() bool {
+	testkit.Eventually(t, "the backup has all", func() bool {
 		revision, err := restored(t, kvd, nil, target)
 		return err == nil && revision >= last
 	})

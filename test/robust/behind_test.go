@@ -11,6 +11,8 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"kvd/internal/testkit"
 )
 
 // farBehind is how many entries a follower misses.
@@ -21,33 +23,33 @@ const farBehind = 10_500
 // killed in the middle of them. Writes go on all the time.
 func TestFollowerFarBehindComesBackBySnapshot(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, plan{
+	c := newCluster(t, clusterConfig{
 		size: 3, net: newNetwork(t, 3),
 		args: []string{"--snapshot-count=2000", "--snapshot-catchup-entries=1000"},
 	})
 	l := c.load()
 	for range rounds(t) {
-		l.moves(0, 1, 2)
+		l.waitWrites(0, 1, 2)
 		i := c.follower()
 		c.kill(i)
-		c.bulk(c.leader(), farBehind)
+		c.putMany(c.leader(), farBehind)
 		c.compact(l, c.leader())
 		c.net.slow(i, "8mbit") // a snapshot takes ten seconds: a busy machine does not miss its middle
 		for range 2 {
 			c.launch(i)
-			c.receives(i)
+			c.waitReceivingSnapshot(i)
 			c.kill(i)
-			l.moves(c.others(i)...)
+			l.waitWrites(c.others(i)...)
 		}
 		c.net.fast(i)
 		c.launch(i)
-		l.moves(0, 1, 2)
+		l.waitWrites(0, 1, 2)
 	}
 	l.finish()
 }
 
-// bulk puts so many keys of a kilobyte through a member.
-func (c *cluster) bulk(through, entries int) {
+// putMany puts so many keys of a kilobyte through a member.
+func (c *cluster) putMany(through, entries int) {
 	c.t.Helper()
 	const callers = 64
 	conn := c.dial(through)
@@ -57,8 +59,8 @@ func (c *cluster) bulk(through, entries int) {
 			for n := i; n < entries; n += callers {
 				key := fmt.Appendf(nil, "bulk/%06d", n)
 				value := bytes.Repeat(key, 1000/len(key))
-				err := within(healsIn, func(ctx context.Context) error {
-					return done(pb.NewKVClient(conn).Put(ctx, &pb.PutRequest{Key: key, Value: value}))
+				err := testkit.RetryFor(recoveryTimeout, func(ctx context.Context) error {
+					return errOf(pb.NewKVClient(conn).Put(ctx, &pb.PutRequest{Key: key, Value: value}))
 				})
 				if err != nil {
 					c.t.Errorf("put %s: %v", key, err)
@@ -79,9 +81,7 @@ func (c *cluster) compact(l *load, through int) {
 	c.t.Helper()
 	conn := c.dial(through)
 	r, err := pb.NewKVClient(conn).Range(c.t.Context(), &pb.RangeRequest{Key: []byte("k")})
-	if err != nil {
-		c.t.Fatal(err)
-	}
+	testkit.Must(c.t, err)
 	c.eventually("watchers are told", func(context.Context) error {
 		if told := l.observers[0].told.Load(); told < r.Header.Revision {
 			return fmt.Errorf("up to %d of %d", told, r.Header.Revision)
@@ -89,14 +89,12 @@ func (c *cluster) compact(l *load, through int) {
 		return nil
 	})
 	l.mayMiss += r.Header.Revision
-	if err := done(pb.NewKVClient(conn).Compact(c.t.Context(), &pb.CompactionRequest{Revision: r.Header.Revision})); err != nil {
-		c.t.Fatal(err)
-	}
+	testkit.Must(c.t, errOf(pb.NewKVClient(conn).Compact(c.t.Context(), &pb.CompactionRequest{Revision: r.Header.Revision})))
 }
 
-// receives waits until a member is in the middle of taking a snapshot: a part
+// waitReceivingSnapshot waits until a member is in the middle of taking a snapshot: a part
 // of it lies beside its database.
-func (c *cluster) receives(i int) {
+func (c *cluster) waitReceivingSnapshot(i int) {
 	c.t.Helper()
 	o := c.members[i].options
 	c.eventually("a snapshot comes in", func(context.Context) error {

@@ -20,19 +20,19 @@ const overlap = 30
 // acknowledged before it, and settles what was in doubt.
 func (l *lane) check(m *oracle.Member, when string) {
 	l.t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), answerIn)
+	ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
 	defer cancel()
 	conn := m.Dial()
 	all, err := pb.NewKVClient(conn).Range(ctx, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})
 	if err != nil {
 		l.t.Fatalf("%s: %v", when, err)
 	}
-	held, err := pb.NewLeaseClient(conn).LeaseLeases(ctx, &pb.LeaseLeasesRequest{})
+	keyState, err := pb.NewLeaseClient(conn).LeaseLeases(ctx, &pb.LeaseLeasesRequest{})
 	if err != nil {
 		l.t.Fatalf("%s: %v", when, err)
 	}
 	leases := map[int64]bool{}
-	for _, one := range held.Leases {
+	for _, one := range keyState.Leases {
 		leases[one.ID] = true
 	}
 	revision := l.revision
@@ -140,7 +140,7 @@ func (l *lane) catchUp(ctx context.Context, m *oracle.Member, when string, revis
 		var r *pb.WatchResponse
 		if r, err = stream.Recv(); err == nil && len(r.Events) > 0 {
 			last = r.Events[len(r.Events)-1].Kv.ModRevision
-			tell(fresh, r)
+			recordEvents(fresh, r)
 		}
 	}
 	if err != nil {

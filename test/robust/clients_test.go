@@ -18,8 +18,8 @@ const (
 	callsEnd = 1500 * time.Millisecond // a call that has no answer by then is given up
 )
 
-// soonAgain makes a connection try again soon after a member was gone.
-var soonAgain = grpc.WithConnectParams(grpc.ConnectParams{
+// fastReconnect makes a connection try again soon after a member was gone.
+var fastReconnect = grpc.WithConnectParams(grpc.ConnectParams{
 	Backoff:           backoff.Config{BaseDelay: 50 * time.Millisecond, Multiplier: 1.5, MaxDelay: 300 * time.Millisecond},
 	MinConnectTimeout: 5 * time.Second, // of a member that is there, on a busy machine
 })
@@ -40,9 +40,9 @@ type client struct {
 // are not used for the next.
 type connections map[int]*grpc.ClientConn
 
-func (c connections) to(d door) *grpc.ClientConn {
+func (c connections) to(d endpoint) *grpc.ClientConn {
 	if c[d.number] == nil {
-		c[d.number] = d.Dial(soonAgain)
+		c[d.number] = d.Dial(fastReconnect)
 	}
 	return c[d.number]
 }
@@ -57,24 +57,24 @@ func (c connections) close() {
 // what it wrote, through another member: that is where an old answer shows.
 func (c *client) run() {
 	defer c.conns.close()
-	for !c.load.over() {
-		doors := c.load.doors()
-		d := doors[c.number%len(doors)]
+	for !c.load.stopped() {
+		endpoints := c.load.endpoints()
+		d := endpoints[c.number%len(endpoints)]
 		if c.IntN(8) == 0 {
-			d = doors[c.IntN(len(doors))]
+			d = endpoints[c.IntN(len(endpoints))]
 		}
 		one := c.choose()
 		c.pass(one, d)
 		if one.answered() && !one.reads() && c.IntN(2) == 0 {
-			look := &call{Group: one.Group, Succeeded: true, Then: []act{{Do: "get", Key: whole}}}
-			c.pass(look, doors[c.IntN(len(doors))])
+			look := &call{Group: one.Group, Succeeded: true, Then: []subOp{{Do: "get", Key: whole}}}
+			c.pass(look, endpoints[c.IntN(len(endpoints))])
 		}
-		c.load.rest(time.Duration(c.Int64N(int64(2 * pauseOf))))
+		c.load.sleep(time.Duration(c.Int64N(int64(2 * pauseOf))))
 	}
 }
 
-// pass sends a call through a door and keeps it if it counts.
-func (c *client) pass(one *call, d door) {
+// pass sends a call to an endpoint and keeps it if it counts.
+func (c *client) pass(one *call, d endpoint) {
 	one.Client, one.Member, one.Life = c.number, d.number, d.life
 	if c.do(one, c.conns.to(d)) {
 		c.calls = append(c.calls, one)
@@ -90,27 +90,27 @@ func (c *client) choose() *call {
 	}
 	switch n := c.IntN(20); {
 	case n < 6:
-		one.Then = []act{c.put(a)}
+		one.Then = []subOp{c.put(a)}
 	case n < 8:
-		one.Then = []act{{Do: "delete", Key: a}}
+		one.Then = []subOp{{Do: "delete", Key: a}}
 	case n < 11:
-		one.Then = []act{{Do: "get", Key: a}}
+		one.Then = []subOp{{Do: "get", Key: a}}
 	case n < 13:
-		one.Then = []act{{Do: "get", Key: whole}}
+		one.Then = []subOp{{Do: "get", Key: whole}}
 	case n < 15:
-		one.Then, one.Serializable = []act{{Do: "get", Key: whole}}, true
+		one.Then, one.Serializable = []subOp{{Do: "get", Key: whole}}, true
 	case n < 18: // compare and swap, and learn from a failure
 		one.If = &guard{Key: a, Mod: c.mods[one.Group][a]}
-		one.Then, one.Else = []act{c.put(a), c.put(b)}, []act{{Do: "get", Key: whole}}
+		one.Then, one.Else = []subOp{c.put(a), c.put(b)}, []subOp{{Do: "get", Key: whole}}
 	default:
-		one.Then = []act{{Do: "get", Key: whole}, c.put(a), {Do: "delete", Key: b}, {Do: "get", Key: whole}}
+		one.Then = []subOp{{Do: "get", Key: whole}, c.put(a), {Do: "delete", Key: b}, {Do: "get", Key: whole}}
 	}
 	return one
 }
 
-func (c *client) put(key int) act {
+func (c *client) put(key int) subOp {
 	c.count++
-	return act{Do: "put", Key: key, Value: fmt.Sprintf("c%d-%d", c.number, c.count)}
+	return subOp{Do: "put", Key: key, Value: fmt.Sprintf("c%d-%d", c.number, c.count)}
 }
 
 // do sends a call. It returns false if that cannot have had any effect nor
@@ -155,7 +155,7 @@ func (c *call) send(ctx context.Context, conn *grpc.ClientConn) error {
 	if c.If != nil || len(c.Then) > 1 {
 		r, err := kv.Txn(ctx, c.request())
 		if err == nil {
-			c.took(r)
+			c.recordTxn(r)
 		}
 		return err
 	}
@@ -171,7 +171,7 @@ func (c *call) send(ctx context.Context, conn *grpc.ClientConn) error {
 		return err
 	default:
 		r, err := kv.Range(ctx, op.GetRequestRange())
-		c.Revision, c.Got = r.GetHeader().GetRevision(), [][inGroup]held{holding(r.GetKvs())}
+		c.Revision, c.Got = r.GetHeader().GetRevision(), [][inGroup]keyState{keyStates(r.GetKvs())}
 		return err
 	}
 }

@@ -17,7 +17,7 @@ import (
 // it, a static program takes nothing preloaded, and the machine's own is not
 // ours to set. What a member does with wall time is tested where it is passed
 // in.
-func TestClocksOfMembersAndLivesMayDiffer(t *testing.T) {
+func TestClocksMayDifferBetweenMembersAndRestarts(t *testing.T) {
 	t.Parallel()
 	if out, err := exec.Command("unshare", "--time", "--monotonic", "60", "true").CombinedOutput(); err != nil {
 		t.Skipf("time namespaces cannot be made here: %v: %s", err, out)
@@ -28,17 +28,17 @@ func TestClocksOfMembersAndLivesMayDiffer(t *testing.T) {
 	}
 	const day = 24 * time.Hour
 	offsets := []time.Duration{0, 3 * day, 500 * day}
-	c := newCluster(t, plan{size: 3, place: func(i int, o *oracle.Options) { o.Under = ahead(offsets[i]) }})
+	c := newCluster(t, clusterConfig{size: 3, place: func(i int, o *oracle.Options) { o.Under = ahead(offsets[i]) }})
 	l := c.load()
 	for turn := range 2 {
-		l.moves(0, 1, 2)
+		l.waitWrites(0, 1, 2)
 		i := c.leader()
 		c.kill(i)
-		l.moves(c.others(i)...)
+		l.waitWrites(c.others(i)...)
 		c.members[i].options.Under = ahead(offsets[(i+turn+1)%len(offsets)])
 		c.launch(i)
 	}
-	l.moves(0, 1, 2)
-	l.lasts((leaseTTL + 1) * time.Second)
+	l.waitWrites(0, 1, 2)
+	l.runFor((leaseTTL + 1) * time.Second)
 	l.finish()
 }

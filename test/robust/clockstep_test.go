@@ -13,8 +13,7 @@ import (
 	"testing"
 	"time"
 
-	clientv3 "go.etcd.io/etcd/client/v3"
-
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -45,10 +44,8 @@ func stepClock(t *testing.T, m *oracle.Member, ahead time.Duration) {
 	from, size := clockFunction(t, process, memory)
 	code := bytes.Clone(steppedClock)
 	binary.LittleEndian.PutUint32(code[len(code)-5:], uint32(int32(ahead/time.Second)))
-	until(t, "no thread asks for the time", func() bool {
-		if err := m.Pause(); err != nil {
-			t.Fatal(err)
-		}
+	testkit.Eventually(t, "no thread asks for the time", func() bool {
+		testkit.Must(t, m.Pause())
 		defer m.Resume() // a test that needs it fails without
 		if runsIn(t, process, from, from+size) {
 			return false
@@ -64,26 +61,18 @@ func stepClock(t *testing.T, m *oracle.Member, ahead time.Duration) {
 func clockFunction(t *testing.T, process string, memory *os.File) (from, size uint64) {
 	t.Helper()
 	maps, err := os.ReadFile(filepath.Join(process, "maps"))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	for line := range strings.Lines(string(maps)) {
 		var begin, end uint64
 		if _, err := fmt.Sscanf(line, "%x-%x", &begin, &end); err != nil || !strings.HasSuffix(strings.TrimSpace(line), "[vdso]") {
 			continue
 		}
 		image := make([]byte, end-begin)
-		if _, err := memory.ReadAt(image, int64(begin)); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Value(memory.ReadAt(image, int64(begin)))(t)
 		library, err := elf.NewFile(bytes.NewReader(image))
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		symbols, err := library.DynamicSymbols()
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		for _, s := range symbols {
 			if s.Name == "__vdso_clock_gettime" && s.Size >= uint64(len(steppedClock)) {
 				return begin + s.Value, s.Size
@@ -98,9 +87,7 @@ func clockFunction(t *testing.T, process string, memory *os.File) (from, size ui
 func runsIn(t *testing.T, process string, from, to uint64) bool {
 	t.Helper()
 	threads, err := filepath.Glob(filepath.Join(process, "task", "*", "syscall"))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	for _, thread := range threads {
 		text, err := os.ReadFile(thread)
 		if err != nil {
@@ -119,12 +106,8 @@ func runsIn(t *testing.T, process string, from, to uint64) bool {
 func TestABackupOutlivesStepsOfTheClock(t *testing.T) {
 	t.Parallel()
 	kvd, target := oracle.Kvd(t), "file://"+t.TempDir()
-	m := oracle.Start(t, kvd, oracle.Options{Args: append([]string{"--backup=" + target, "--backup-verify=false"}, patient...)})
-	client, err := clientv3.New(clientv3.Config{Endpoints: []string{m.ClientURL}})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer client.Close()
+	m := oracle.Start(t, kvd, oracle.Options{Args: append([]string{"--backup=" + target, "--backup-verify=false"}, slowElections...)})
+	client := m.Client()
 	type step struct {
 		revision int64
 		hash     keyHash
@@ -136,11 +119,9 @@ func TestABackupOutlivesStepsOfTheClock(t *testing.T) {
 			stepClock(t, m, ahead)
 		}
 		put, err := client.Put(t.Context(), "key", ahead.String())
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		s := step{revision: put.Header.Revision}
-		until(t, "the backup has the change", func() bool {
+		testkit.Eventually(t, "the backup has the change", func() bool {
 			there, err := previewed(t, kvd, nil, target)
 			s.at = there.Newest
 			return err == nil && there.Revision == s.revision
@@ -149,9 +130,7 @@ func TestABackupOutlivesStepsOfTheClock(t *testing.T) {
 			t.Fatalf("the clock was set %v ahead, and the backup is of %v", ahead, s.at)
 		}
 		hash, err := client.HashKV(t.Context(), m.ClientURL, s.revision)
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		s.hash = keyHash{hash.Hash, hash.CompactRevision}
 		steps = append(steps, s)
 	}

@@ -14,7 +14,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 
-	"kvd/internal/testseed"
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -26,11 +26,11 @@ const (
 
 	// calm is the election timeout of tests that allow no new term: a busy machine
 	// holds a process up for longer than the other one.
-	calm = 5 * time.Second
+	longElection = 5 * time.Second
 
 	// healsIn bounds how long a cluster that has its quorum may be without a
 	// leader, or a member behind the others.
-	healsIn = 2 * time.Minute
+	recoveryTimeout = testkit.Timeout
 )
 
 // A cluster is some servers that are members of one another, each a process.
@@ -41,23 +41,23 @@ type cluster struct {
 	t    *testing.T
 	bin  oracle.Binary
 	seed int
-	plan
+	clusterConfig
 
 	mu      sync.Mutex
-	members []*seat // never shrinks: a number means the same member for ever
+	members []*node // never shrinks: a number means the same member for ever
 }
 
-// A plan is what a cluster is to be.
-type plan struct {
+// A clusterConfig is what a cluster is to be.
+type clusterConfig struct {
 	size  int
 	net   *network                       // nil: all on loopback
 	args  []string                       // more flags
 	place func(i int, o *oracle.Options) // changes a member's options; nil: it does not
 }
 
-// A seat is a member's place: its name, addresses and directory, and the
+// A node is a member's place: its name, addresses and directory, and the
 // process that is there now.
-type seat struct {
+type node struct {
 	*oracle.Member
 	options oracle.Options
 	life    int  // how often it was started
@@ -65,21 +65,21 @@ type seat struct {
 	gone    bool // no longer a member
 }
 
-// electing is the flag for another election timeout.
-func electing(after time.Duration) []string {
+// electionFlag is the flag for another election timeout.
+func electionFlag(after time.Duration) []string {
 	return []string{fmt.Sprintf("--election-timeout=%d", after.Milliseconds())}
 }
 
 // newCluster starts the members and returns when each has served a read.
-func newCluster(t *testing.T, p plan) *cluster {
+func newCluster(t *testing.T, p clusterConfig) *cluster {
 	t.Helper()
-	seed := number(t, "KVD_ROBUST_SEED", int(testseed.First()))
+	seed := number(t, "KVD_ROBUST_SEED", int(testkit.FirstSeed()))
 	t.Logf("KVD_ROBUST_SEED=%d go test -run '^%s$' ./robust", seed, strings.ReplaceAll(t.Name(), "/", "$/^"))
 	c := &cluster{
-		Rand: rand.New(rand.NewPCG(uint64(seed), 0)), t: t, bin: judged(t), seed: seed, plan: p,
+		Rand: rand.New(rand.NewPCG(uint64(seed), 0)), t: t, bin: underTest(t), seed: seed, clusterConfig: p,
 	}
 	for range p.size {
-		c.members = append(c.members, &seat{options: c.settle(len(c.members))})
+		c.members = append(c.members, &node{options: c.memberOptions(len(c.members))})
 	}
 	for _, s := range c.members {
 		s.options.Cluster = c.names()
@@ -88,13 +88,13 @@ func newCluster(t *testing.T, p plan) *cluster {
 		c.launch(i)
 	}
 	for i := range c.members {
-		c.serves(i)
+		c.waitServing(i)
 	}
 	return c
 }
 
-// settle chooses a new member's name, addresses and directory.
-func (c *cluster) settle(i int) oracle.Options {
+// memberOptions chooses a new member's name, addresses and directory.
+func (c *cluster) memberOptions(i int) oracle.Options {
 	o := oracle.Options{
 		Name: fmt.Sprintf("m%d", i+1), DataDir: filepath.Join(c.t.TempDir(), "data"),
 		Args: append([]string{
@@ -112,7 +112,7 @@ func (c *cluster) settle(i int) oracle.Options {
 		c.net.place(i, &o)
 		return o
 	}
-	o.ClientURL, o.PeerURL = "http://"+oracle.FreeAddress(c.t), "http://"+oracle.FreeAddress(c.t)
+	o.ClientURL, o.PeerURL = "http://"+testkit.FreeAddress(c.t), "http://"+testkit.FreeAddress(c.t)
 	return o
 }
 
@@ -155,9 +155,7 @@ func (c *cluster) kill(which ...int) {
 // pause stops a member's process; it knows nothing of the time that passes.
 func (c *cluster) pause(i int) {
 	c.t.Helper()
-	if err := c.members[i].Pause(); err != nil {
-		c.t.Fatal(err)
-	}
+	testkit.Must(c.t, c.members[i].Pause())
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.members[i].up = false
@@ -165,29 +163,27 @@ func (c *cluster) pause(i int) {
 
 func (c *cluster) resume(i int) {
 	c.t.Helper()
-	if err := c.members[i].Resume(); err != nil {
-		c.t.Fatal(err)
-	}
+	testkit.Must(c.t, c.members[i].Resume())
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.members[i].up = true
 }
 
-// A door is a member as clients see it.
-type door struct {
+// An endpoint is a member as clients see it.
+type endpoint struct {
 	*oracle.Member
 	number int
 	life   int
 }
 
-// doors returns all that are members, dead or alive.
-func (c *cluster) doors() []door {
+// endpoints returns all that are members, dead or alive.
+func (c *cluster) endpoints() []endpoint {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	var all []door
+	var all []endpoint
 	for i, s := range c.members {
 		if !s.gone && s.Member != nil {
-			all = append(all, door{s.Member, i, s.life})
+			all = append(all, endpoint{s.Member, i, s.life})
 		}
 	}
 	return all
@@ -205,40 +201,20 @@ func (c *cluster) running() (which []int) {
 	return which
 }
 
-// eventually asks until the answer is yes, and fails the test if that takes
-// too long.
-func (c *cluster) eventually(what string, ask func(ctx context.Context) error) {
+// eventually retries until it succeeds, and fails the test if that takes too long.
+func (c *cluster) eventually(what string, try func(ctx context.Context) error) {
 	c.t.Helper()
-	if err := within(healsIn, ask); err != nil {
-		c.t.Fatalf("%s: %v", what, err)
-	}
+	testkit.Retry(c.t, what, try)
 }
 
-// within asks until there is no error any more or the time is over.
-func within(limit time.Duration, ask func(ctx context.Context) error) error {
-	for end := time.Now().Add(limit); ; time.Sleep(20 * time.Millisecond) {
-		ctx, cancel := context.WithTimeout(context.Background(), 3*time.Second)
-		err := ask(ctx)
-		cancel()
-		if err == nil {
-			return nil
-		}
-		if time.Now().After(end) {
-			return fmt.Errorf("not within %s: %w", limit, err)
-		}
-	}
-}
-
-// serves waits until a member answers a linearizable read.
-func (c *cluster) serves(i int) {
+// waitServing waits until a member answers a linearizable read.
+func (c *cluster) waitServing(i int) {
 	c.t.Helper()
 	conn := c.dial(i)
 	defer conn.Close()
 	c.eventually(fmt.Sprintf("member %d serves", i), func(ctx context.Context) error {
-		select {
-		case <-c.members[i].Ended():
+		if !c.members[i].Running() {
 			c.t.Fatalf("member %d has ended", i)
-		default:
 		}
 		_, err := pb.NewKVClient(conn).Range(ctx, &pb.RangeRequest{Key: []byte("k")})
 		return err
@@ -250,7 +226,7 @@ func (c *cluster) dial(i int) *grpc.ClientConn {
 	c.mu.Lock()
 	m := c.members[i].Member
 	c.mu.Unlock()
-	return m.Dial(soonAgain, grpc.WithDefaultCallOptions(grpc.WaitForReady(true)))
+	return m.Dial(fastReconnect, grpc.WithDefaultCallOptions(grpc.WaitForReady(true)))
 }
 
 // status asks a member about itself.
@@ -306,9 +282,9 @@ func (c *cluster) others(but ...int) (rest []int) {
 	return rest
 }
 
-// agree waits until all members have come to the same revision and then
+// checkHashes waits until all members have come to the same revision and then
 // compares their hashes of everything.
-func (c *cluster) agree() (revision int64) {
+func (c *cluster) checkHashes() (revision int64) {
 	c.t.Helper()
 	which := c.running()
 	hashes := make([]*pb.HashKVResponse, len(which))

@@ -17,7 +17,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/testseed"
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -25,12 +25,12 @@ const (
 	lanes       = 4 // servers that are killed at the same time
 	writers     = 8 // of a lane
 	roundsInAll = 30
-	answerIn    = time.Minute
+	callTimeout = time.Minute
 )
 
-// patient lets a member that is alone wait longer for a disk that others use, too: a write may take
+// slowElections lets a member that is alone wait longer for a disk that others use, too: a write may take
 // five seconds and two election timeouts.
-var patient = []string{"--heartbeat-interval=100", "--election-timeout=5000"}
+var slowElections = []string{"--heartbeat-interval=100", "--election-timeout=5000"}
 
 // quick makes an etcd that is alone lead soon after its start. A kvd does so anyway.
 var quick = []string{"--heartbeat-interval=20", "--election-timeout=200"}
@@ -41,7 +41,7 @@ var quick = []string{"--heartbeat-interval=20", "--election-timeout=200"}
 // once. At the end etcd must read the same from the directory.
 func TestKillLosesNothingAcknowledged(t *testing.T) {
 	rounds := number(t, "KVD_CRASH_ROUNDS", roundsInAll)
-	seed := uint64(number(t, "KVD_CRASH_SEED", int(testseed.First())))
+	seed := uint64(number(t, "KVD_CRASH_SEED", int(testkit.FirstSeed())))
 	for i := range lanes {
 		t.Run(fmt.Sprintf("lane %d", i), func(t *testing.T) {
 			t.Parallel()
@@ -64,8 +64,8 @@ func number(t testing.TB, name string, otherwise int) int {
 	return n
 }
 
-// judged is the program under test: kvd, or what KVD_COMPAT_TARGET names.
-func judged(t testing.TB) oracle.Binary {
+// underTest is the program under test: kvd, or what KVD_COMPAT_TARGET names.
+func underTest(t testing.TB) oracle.Binary {
 	if path := os.Getenv("KVD_COMPAT_TARGET"); path != "" {
 		return oracle.Binary{Name: "target", Path: path}
 	}
@@ -88,8 +88,8 @@ type lane struct {
 func crash(t *testing.T, random *rand.Rand, rounds int) {
 	l := &lane{Rand: random, t: t, told: map[int64][]string{}, revision: 1}
 	l.options = oracle.Options{
-		DataDir: filepath.Join(t.TempDir(), "data"), Args: append([]string{"--snapshot-count=500"}, patient...),
-		ClientURL: "http://" + oracle.FreeAddress(t), PeerURL: "http://" + oracle.FreeAddress(t),
+		DataDir: filepath.Join(t.TempDir(), "data"), Args: append([]string{"--snapshot-count=500"}, slowElections...),
+		ClientURL: "http://" + testkit.FreeAddress(t), PeerURL: "http://" + testkit.FreeAddress(t),
 	}
 	for i := range writers {
 		l.writers = append(l.writers, &writer{
@@ -99,18 +99,18 @@ func crash(t *testing.T, random *rand.Rand, rounds int) {
 	}
 	for round := range rounds {
 		if l.IntN(10) == 0 { // not even ready
-			m := oracle.Launch(t, judged(t), l.options)
+			m := oracle.Launch(t, underTest(t), l.options)
 			time.Sleep(time.Duration(l.IntN(150)) * time.Millisecond)
 			m.Kill()
 		}
-		m := oracle.Start(t, judged(t), l.options)
+		m := oracle.Start(t, underTest(t), l.options)
 		l.check(m, fmt.Sprintf("round %d", round))
 		if t.Failed() {
 			return
 		}
 		l.load(m)
 	}
-	m := oracle.Start(t, judged(t), l.options)
+	m := oracle.Start(t, underTest(t), l.options)
 	l.check(m, "last start")
 	hash := hashOf(t, m)
 	m.Stop()
@@ -127,9 +127,7 @@ func crash(t *testing.T, random *rand.Rand, rounds int) {
 func hashOf(t *testing.T, m *oracle.Member) *pb.HashKVResponse {
 	t.Helper()
 	h, err := pb.NewMaintenanceClient(m.Dial()).HashKV(context.Background(), &pb.HashKVRequest{})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	return h
 }
 
@@ -176,7 +174,7 @@ func (w *writer) write(conn *grpc.ClientConn) error {
 		if s.empty() {
 			continue
 		}
-		ctx, cancel := context.WithTimeout(context.Background(), answerIn)
+		ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
 		revision, err := s.send(ctx, conn)
 		cancel()
 		if status.Code(err) == codes.Unavailable {
@@ -206,7 +204,7 @@ func follow(m *oracle.Member, from int64) map[int64][]string {
 	for err = stream.Send(watchFrom(from)); err == nil; {
 		var r *pb.WatchResponse
 		if r, err = stream.Recv(); err == nil {
-			tell(told, r)
+			recordEvents(told, r)
 		}
 	}
 	return told
@@ -218,9 +216,9 @@ func watchFrom(revision int64) *pb.WatchRequest {
 	}}}
 }
 
-// tell files the events of a message by their revision. A revision that comes
+// recordEvents files the events of a message by their revision. A revision that comes
 // in two messages is marked, and so differs from any other account of it.
-func tell(told map[int64][]string, r *pb.WatchResponse) {
+func recordEvents(told map[int64][]string, r *pb.WatchResponse) {
 	fresh := map[int64][]string{}
 	for _, e := range r.Events {
 		text := fmt.Sprintf("put %s %s", e.Kv.Key, e.Kv.Value)

@@ -10,6 +10,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -17,7 +18,7 @@ import (
 // the change of files, to the end. The bench measures how much slower they are.
 func TestPutsGoOnWhileADatabaseIsDefragmented(t *testing.T) {
 	t.Parallel()
-	m := oracle.Start(t, judged(t), oracle.Options{Args: patient})
+	m := oracle.Start(t, underTest(t), oracle.Options{Args: slowElections})
 	conn := m.Dial()
 	keys := pb.NewKVClient(conn)
 	const txns, ops, size = 64, 64, 16 << 10 // 64 MiB
@@ -27,9 +28,7 @@ func TestPutsGoOnWhileADatabaseIsDefragmented(t *testing.T) {
 			put := &pb.PutRequest{Key: fmt.Appendf(nil, "fill/%d/%d", i, j), Value: make([]byte, size)}
 			all = append(all, &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: put}})
 		}
-		if _, err := keys.Txn(t.Context(), &pb.TxnRequest{Success: all}); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Value(keys.Txn(t.Context(), &pb.TxnRequest{Success: all}))(t)
 	}
 	for try := 1; ; try++ { // on a busy machine a disk may hold up everything once
 		said := putWhileDefragmented(t, conn)
@@ -77,9 +76,7 @@ func putWhileDefragmented(t *testing.T, conn *grpc.ClientConn) (fault string) {
 	ended := time.Now()
 	stop()
 	putting.Wait()
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	meanwhile, last, longest := 0, began, time.Duration(0)
 	for _, at := range append(acked, ended) {
 		if at.Before(began) || at.After(ended) {

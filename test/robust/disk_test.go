@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -29,37 +30,31 @@ func smallDisk(t *testing.T, size string) (dir string, grow func(size string)) {
 	if errors.Is(err, syscall.EPERM) || errors.Is(err, syscall.EACCES) {
 		t.Skipf("mounting a small file system needs root: %v", err)
 	}
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	t.Cleanup(func() {
-		if err := patiently(func() error { return syscall.Unmount(dir, 0) }); err != nil {
+		if err := retryUnmount(func() error { return syscall.Unmount(dir, 0) }); err != nil {
 			t.Errorf("unmount %s: %v", dir, err)
 		}
 	})
 	return dir, func(size string) {
-		if err := syscall.Mount("tmpfs", dir, "tmpfs", syscall.MS_REMOUNT, "mode=0700,size="+size); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, syscall.Mount("tmpfs", dir, "tmpfs", syscall.MS_REMOUNT, "mode=0700,size="+size))
 	}
 }
 
-// patiently tries to unmount a file system until nobody uses it. A loop device may use its image for a moment
+// retryUnmount tries to unmount a file system until nobody uses it. A loop device may use its image for a moment
 // after it was unmounted itself: the kernel frees it later, and udev looks at it.
-func patiently(unmount func() error) error {
-	return within(answerIn, func(context.Context) error { return unmount() })
+func retryUnmount(unmount func() error) error {
+	return testkit.RetryFor(callTimeout, func(context.Context) error { return unmount() })
 }
 
 func TestFullDiskEndsTheProcessWithoutAcknowledging(t *testing.T) {
 	t.Parallel()
 	dir, grow := smallDisk(t, "200m")
-	o := oracle.Options{DataDir: filepath.Join(dir, "data"), Args: patient}
-	m := oracle.Start(t, judged(t), o)
+	o := oracle.Options{DataDir: filepath.Join(dir, "data"), Args: slowElections}
+	m := oracle.Start(t, underTest(t), o)
 	acked := fill(t, m)
-	exit, err := m.Wait(answerIn)
-	if err != nil {
-		t.Fatal(err)
-	}
+	exit, err := m.Wait(callTimeout)
+	testkit.Must(t, err)
 	if exit.InOrder() {
 		t.Errorf("the process ended with %s on a full disk", exit)
 	}
@@ -68,24 +63,20 @@ func TestFullDiskEndsTheProcessWithoutAcknowledging(t *testing.T) {
 			t.Errorf("the log does not say %q", word)
 		}
 	}
-	noTrace(t, m)
+	checkNoPanic(t, m)
 
 	grow("600m")
-	m = oracle.Start(t, judged(t), o)
+	m = oracle.Start(t, underTest(t), o)
 	keys := pb.NewKVClient(m.Dial())
 	for i := range acked {
 		r, err := keys.Range(context.Background(), &pb.RangeRequest{Key: fillKey(i)})
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		if len(r.Kvs) != 1 || !bytes.Equal(r.Kvs[0].Value, fillValue(i)) {
 			t.Fatalf("key %d of %d acknowledged is lost or another", i, acked)
 		}
 	}
 	all, err := keys.Range(context.Background(), &pb.RangeRequest{Key: []byte("fill/"), RangeEnd: []byte("fill0"), CountOnly: true})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	if all.Count > int64(acked+1) { // the last may have been done without being acknowledged
 		t.Errorf("%d keys, %d were acknowledged", all.Count, acked)
 	}
@@ -103,7 +94,7 @@ func fill(t *testing.T, m *oracle.Member) (acked int) {
 	t.Helper()
 	keys := pb.NewKVClient(m.Dial())
 	for i := range 4000 {
-		ctx, cancel := context.WithTimeout(context.Background(), answerIn)
+		ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
 		_, err := keys.Put(ctx, &pb.PutRequest{Key: fillKey(i), Value: fillValue(i)})
 		cancel()
 		if status.Code(err) == codes.Unavailable {
@@ -117,9 +108,9 @@ func fill(t *testing.T, m *oracle.Member) (acked int) {
 	return 0
 }
 
-// noTrace checks that a server spoke of a fault of the world in words, and did
+// checkNoPanic checks that a server spoke of a fault of the world in words, and did
 // not fall over it.
-func noTrace(t *testing.T, m *oracle.Member) {
+func checkNoPanic(t *testing.T, m *oracle.Member) {
 	t.Helper()
 	for _, word := range []string{"goroutine ", "panic: ", "SIGBUS"} {
 		if strings.Contains(m.Log(), word) {
@@ -128,22 +119,29 @@ func noTrace(t *testing.T, m *oracle.Member) {
 	}
 }
 
-// filled is a data directory with a log and a database worth breaking, and how
+// filledDataDir is a data directory with a log and a database worth breaking, and how
 // many keys are in it.
-func filled(t *testing.T) (o oracle.Options, keys int) {
+func filledDataDir(t *testing.T) (o oracle.Options, keys int) {
 	t.Helper()
-	o = oracle.Options{DataDir: filepath.Join(t.TempDir(), "data"), Args: patient}
-	m := oracle.Start(t, judged(t), o)
+	o = oracle.Options{DataDir: filepath.Join(t.TempDir(), "data"), Args: slowElections}
+	m := oracle.Start(t, underTest(t), o)
 	kv := pb.NewKVClient(m.Dial())
 	const n = 500
 	for i := range n {
 		put := &pb.PutRequest{Key: fillKey(i), Value: bytes.Repeat([]byte{byte(i)}, 2000)}
-		if _, err := kv.Put(context.Background(), put); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Value(kv.Put(context.Background(), put))(t)
 	}
 	m.Stop()
 	return o, n
+}
+
+// withCopyOfData returns options whose data directory is a copy of that of o.
+func withCopyOfData(t *testing.T, o oracle.Options) oracle.Options {
+	t.Helper()
+	from := o.DataDir
+	o.DataDir = filepath.Join(t.TempDir(), "data")
+	replaceTree(t, o.DataDir, from)
+	return o
 }
 
 // A fault is one way to break a file of a data directory.
@@ -186,23 +184,20 @@ func used(b []byte) int { return len(bytes.TrimRight(b, "\x00")) }
 
 func TestBrokenFileIsRefused(t *testing.T) {
 	t.Parallel()
+	sound, _ := filledDataDir(t)
 	for _, f := range faults {
 		t.Run(f.name, func(t *testing.T) {
-			o, _ := filled(t)
+			o := withCopyOfData(t, sound)
 			names, err := filepath.Glob(filepath.Join(o.DataDir, f.file))
 			if err != nil || len(names) == 0 {
 				t.Fatalf("no %s: %v", f.file, err)
 			}
 			content, err := os.ReadFile(names[0])
-			if err != nil {
-				t.Fatal(err)
-			}
-			if err := os.WriteFile(names[0], f.smash(content), 0o600); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Must(t, err)
+			testkit.Must(t, os.WriteFile(names[0], f.smash(content), 0o600))
 			before := contents(t, o.DataDir)
-			m := oracle.Launch(t, judged(t), o)
-			exit, err := m.Wait(answerIn)
+			m := oracle.Launch(t, underTest(t), o)
+			exit, err := m.Wait(callTimeout)
 			if err != nil {
 				t.Fatalf("started on it: %v", err)
 			}
@@ -214,7 +209,7 @@ func TestBrokenFileIsRefused(t *testing.T) {
 					t.Errorf("the log does not say %q", word)
 				}
 			}
-			noTrace(t, m)
+			checkNoPanic(t, m)
 			after := contents(t, o.DataDir)
 			for name, was := range before {
 				if now, there := after[name]; !there || !bytes.Equal(now, was) {
@@ -243,9 +238,7 @@ func contents(t *testing.T, dir string) map[string][]byte {
 		all[path] = b
 		return err
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	return all
 }
 
@@ -253,6 +246,7 @@ func contents(t *testing.T, dir string) map[string][]byte {
 // acknowledged, so the log is repaired and the member goes on.
 func TestTornTailOfTheLogIsRepaired(t *testing.T) {
 	t.Parallel()
+	sound, n := filledDataDir(t)
 	for name, tear := range map[string]func(content []byte, at int) []byte{
 		"the rest is zeroes":    func(b []byte, at int) []byte { clear(b[at:]); return b },
 		"the file ends":         func(b []byte, at int) []byte { return b[:at] },
@@ -261,34 +255,22 @@ func TestTornTailOfTheLogIsRepaired(t *testing.T) {
 		"only its first sector": func(b []byte, _ int) []byte { at := large(b); clear(b[at-at%512+512:]); return b },
 	} {
 		t.Run(name, func(t *testing.T) {
-			o, n := filled(t)
-			spare := filepath.Join(t.TempDir(), "spare")
-			if err := os.CopyFS(spare, os.DirFS(o.DataDir)); err != nil {
-				t.Fatal(err)
-			}
-			m := oracle.Start(t, judged(t), o)
+			o, spare := withCopyOfData(t, sound), withCopyOfData(t, sound).DataDir
+			m := oracle.Start(t, underTest(t), o)
 			put := &pb.PutRequest{Key: []byte("large"), Value: bytes.Repeat([]byte("large "), 5000)}
-			if _, err := pb.NewKVClient(m.Dial()).Put(context.Background(), put); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Value(pb.NewKVClient(m.Dial()).Put(context.Background(), put))(t)
 			m.Kill()
 			// The database from before, and the log as if its last write had
 			// been cut short.
 			log := logOf(t, o.DataDir)
 			content, err := os.ReadFile(log)
-			if err != nil {
-				t.Fatal(err)
-			}
+			testkit.Must(t, err)
 			content = tear(content, large(content)+15_000)
 			o.DataDir = spare
-			if err := os.WriteFile(logOf(t, spare), content, 0o600); err != nil {
-				t.Fatal(err)
-			}
-			m = oracle.Start(t, judged(t), o)
+			testkit.Must(t, os.WriteFile(logOf(t, spare), content, 0o600))
+			m = oracle.Start(t, underTest(t), o)
 			all, err := pb.NewKVClient(m.Dial()).Range(context.Background(), &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, CountOnly: true})
-			if err != nil {
-				t.Fatal(err)
-			}
+			testkit.Must(t, err)
 			if all.Count != int64(n) {
 				t.Errorf("%d keys, not the %d from before", all.Count, n)
 			}

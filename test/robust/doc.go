@@ -7,10 +7,14 @@
 // a network namespace of its own, that are killed, stopped, cut off, replaced
 // and overtaken while clients write, read, watch and hold leases. A cluster
 // (cluster_test.go) is used by a load (load_test.go); what its clients,
-// observers and tenants saw is an account, which judge_test.go checks: by the
+// observers and lease holders saw is an account, which judge_test.go checks: by the
 // order that revisions give, by replay, and by porcupine, which knows of
 // revisions only what the model says. verdict_test.go shows that each check can
 // fail.
+//
+// The files mixed_*_test.go run clusters whose members are partly etcd, and migrate
+// clusters from etcd and back: members agree on every revision, nothing acknowledged is
+// lost, and watchers get every change once.
 //
 // It holds tests only. KVD_CRASH_ROUNDS says how often the crash test kills,
 // KVD_CRASH_SEED repeats its choices, KVD_TEST_KVD names the program to test.

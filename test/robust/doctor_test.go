@@ -7,13 +7,14 @@ import (
 	"strings"
 	"testing"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
 // All three answer, and have a leader.
 func TestTheDoctorNamesTwoMembersThatDoNotReachEachOther(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, plan{size: 3, net: newNetwork(t, 3)})
+	c := newCluster(t, clusterConfig{size: 3, net: newNetwork(t, 3)})
 	leader := c.leader()
 	pair := c.others(leader)
 	says := func(command, want string) {
@@ -36,18 +37,18 @@ func TestTheDoctorNamesTwoMembersThatDoNotReachEachOther(t *testing.T) {
 
 func TestRemovingTheLastSignerWarns(t *testing.T) {
 	t.Parallel()
-	hosts := found(t, newManaged(t, "one"), newManaged(t, "two")) // the keys go to another host from the third on
-	if said := hosts[1].mustKvctl("status"); !strings.Contains(said, "can sign certificates: one\n") {
+	hosts := formCluster(t, newManaged(t, "one"), newManaged(t, "two")) // the keys go to another host from the third on
+	if said := hosts[1].MustKvctl("status"); !strings.Contains(said, "can sign certificates: one\n") {
 		t.Error(said)
 	}
 	var said string
-	if err := within(healsIn, func(context.Context) (err error) { // refused until the members have been connected for a while
-		said, err = hosts[1].kvctl("member", "remove", "one")
+	if err := testkit.RetryFor(recoveryTimeout, func(context.Context) (err error) { // refused until the members have been connected for a while
+		said, err = hosts[1].Kvctl("member", "remove", "one")
 		return err
 	}); err != nil || !strings.Contains(said, "Warning: without one no member that answers has the authority's keys") {
 		t.Fatal(err, said)
 	}
-	if said, _ := hosts[1].kvctl("doctor"); !strings.Contains(said, "nobody can renew certificates") {
+	if said, _ := hosts[1].Kvctl("doctor"); !strings.Contains(said, "nobody can renew certificates") {
 		t.Error(said)
 	}
 }

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -34,9 +35,7 @@ func TestAuthenticationAndPlainPortsDoNotGoTogether(t *testing.T) {
 	}
 	ready := func(m *oracle.Member) {
 		t.Helper()
-		if err := m.Ready(oracle.ReadyWithin); err != nil {
-			t.Fatal(err)
-		}
+		m.WaitReady()
 	}
 	enable := func(m *oracle.Member) error {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
@@ -48,14 +47,10 @@ func TestAuthenticationAndPlainPortsDoNotGoTogether(t *testing.T) {
 
 	m := begin("", plain)
 	ready(m)
-	says(t, m, warning)
+	m.WaitLog(warning)
 	users := pb.NewAuthClient(m.Dial())
-	if _, err := users.UserAdd(t.Context(), &pb.AuthUserAddRequest{Name: "root", Password: "x"}); err != nil {
-		t.Fatal(err)
-	}
-	if _, err := users.UserGrantRole(t.Context(), &pb.AuthUserGrantRoleRequest{User: "root", Role: "root"}); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Value(users.UserAdd(t.Context(), &pb.AuthUserAddRequest{Name: "root", Password: "x"}))(t)
+	testkit.Value(users.UserGrantRole(t.Context(), &pb.AuthUserGrantRoleRequest{User: "root", Role: "root"}))(t)
 	if err := enable(m); status.Code(err) != codes.FailedPrecondition {
 		t.Errorf("with a plain port: %v", err)
 	}

@@ -21,6 +21,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
+	"kvd/internal/testkit"
 )
 
 const (
@@ -31,23 +33,21 @@ const (
 // Strangers on every peer port send headers without an end, bodies without an
 // end and messages that are none, some of them under a member's name. The
 // cluster must not notice, and nothing of them may stay.
-func TestGarbageFromStrangersHarmsNoCluster(t *testing.T) {
+func TestGarbageOnPeerPortsHarmsNoCluster(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, plan{size: 3, args: electing(calm)})
+	c := newCluster(t, clusterConfig{size: 3, args: electionFlag(longElection)})
 	l := c.load()
-	l.moves(0, 1, 2)
+	l.waitWrites(0, 1, 2)
 	term := c.term()
 	before := c.footprints()
 	status, err := c.status(t.Context(), 1)
-	if err != nil {
-		t.Fatal(err)
-	}
-	crowd := throng(c, fmt.Sprintf("%x", status.Header.ClusterId), fmt.Sprintf("%x", status.Header.MemberId))
+	testkit.Must(t, err)
+	crowd := startGarbageClients(c, fmt.Sprintf("%x", status.Header.ClusterId), fmt.Sprintf("%x", status.Header.MemberId))
 	for range 4 * rounds(t) {
-		l.lasts(time.Second)
+		l.runFor(time.Second)
 		c.bounded(before, strangers)
 	}
-	l.moves(0, 1, 2)
+	l.waitWrites(0, 1, 2)
 	sent := crowd()
 	c.eventually("strangers are forgotten", func(context.Context) error {
 		for i, now := range c.footprints() {
@@ -57,7 +57,7 @@ func TestGarbageFromStrangersHarmsNoCluster(t *testing.T) {
 		}
 		return nil
 	})
-	l.moves(0, 1, 2)
+	l.waitWrites(0, 1, 2)
 	if after := c.term(); after != term {
 		t.Errorf("term %d, before the strangers came %d", after, term)
 	}
@@ -73,17 +73,11 @@ func (c *cluster) footprints() (all []footprint) {
 	for _, i := range c.running() {
 		proc := filepath.Join("/proc", strconv.Itoa(c.members[i].Pid()))
 		files, err := os.ReadDir(filepath.Join(proc, "fd"))
-		if err != nil {
-			c.t.Fatal(err)
-		}
+		testkit.Must(c.t, err)
 		statm, err := os.ReadFile(filepath.Join(proc, "statm"))
-		if err != nil {
-			c.t.Fatal(err)
-		}
+		testkit.Must(c.t, err)
 		resident, err := strconv.ParseInt(strings.Fields(string(statm))[1], 10, 64)
-		if err != nil {
-			c.t.Fatal(err)
-		}
+		testkit.Must(c.t, err)
 		all = append(all, footprint{bytes: resident * int64(os.Getpagesize()), files: int64(len(files))})
 	}
 	return all
@@ -104,13 +98,13 @@ func (c *cluster) bounded(before []footprint, more int) {
 	c.t.Logf("bytes and files before %v, now %v", before, all)
 }
 
-// A tally is what strangers got rid of.
-type tally struct{ bytes, ends atomic.Int64 }
+// A garbageStats is what strangers got rid of.
+type garbageStats struct{ bytes, ends atomic.Int64 }
 
-// throng lets strangers at all members, until they are told to go.
-func throng(c *cluster, clusterID, memberID string) (end func() *tally) {
+// startGarbageClients lets strangers at all members, until they are told to go.
+func startGarbageClients(c *cluster, clusterID, memberID string) (end func() *garbageStats) {
 	ctx, cancel := context.WithCancel(context.Background())
-	sum := &tally{}
+	sum := &garbageStats{}
 	var all sync.WaitGroup
 	noise := make([]byte, 64<<10)
 	for i := range noise {
@@ -140,29 +134,29 @@ func throng(c *cluster, clusterID, memberID string) (end func() *tally) {
 		{"POST /members/promote/1 HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n", []byte("10000\r\n" + strings.Repeat("a", 0x10000) + "\r\n")},
 	}
 	for i := range strangers {
-		act := acts[i%len(acts)]
+		subOp := acts[i%len(acts)]
 		for _, s := range c.members {
 			address := strings.TrimPrefix(s.options.PeerURL, "http://")
 			all.Go(func() {
 				for ctx.Err() == nil {
-					pester(ctx, address, act.once, act.then, sum)
+					sendGarbage(ctx, address, subOp.once, subOp.then, sum)
 				}
 			})
 		}
 	}
-	return func() *tally {
+	return func() *garbageStats {
 		cancel()
 		all.Wait()
 		return sum
 	}
 }
 
-// pester is one connection of a stranger: it ends when the server hangs up.
-func pester(ctx context.Context, address, once string, then []byte, sum *tally) {
+// sendGarbage is one connection of a stranger: it ends when the server hangs up.
+func sendGarbage(ctx context.Context, address, once string, then []byte, sum *garbageStats) {
 	var dialer net.Dialer
 	conn, err := dialer.DialContext(ctx, "tcp", address)
 	if err != nil {
-		rest(ctx, 100*time.Millisecond)
+		sleep(ctx, 100*time.Millisecond)
 		return
 	}
 	defer conn.Close()
@@ -176,7 +170,7 @@ func pester(ctx context.Context, address, once string, then []byte, sum *tally) 
 		conn.Close()
 		<-gone
 		sum.ends.Add(1)
-		rest(ctx, 50*time.Millisecond)
+		sleep(ctx, 50*time.Millisecond)
 	}()
 	io.WriteString(conn, once)
 	for len(then) > 0 && ctx.Err() == nil {
@@ -185,7 +179,7 @@ func pester(ctx context.Context, address, once string, then []byte, sum *tally) 
 		if err != nil {
 			return
 		}
-		rest(ctx, 50*time.Millisecond) // the machine is not what is tested
+		sleep(ctx, 50*time.Millisecond) // the machine is not what is tested
 	}
 	select {
 	case <-ctx.Done():
@@ -193,7 +187,7 @@ func pester(ctx context.Context, address, once string, then []byte, sum *tally) 
 	}
 }
 
-func rest(ctx context.Context, pause time.Duration) {
+func sleep(ctx context.Context, pause time.Duration) {
 	select {
 	case <-ctx.Done():
 	case <-time.After(pause):
@@ -205,16 +199,14 @@ func rest(ctx context.Context, pause time.Duration) {
 // it.
 func TestMemberThatAnswersGarbageHarmsNoCluster(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, plan{size: 3, args: electing(calm)})
+	c := newCluster(t, clusterConfig{size: 3, args: electionFlag(longElection)})
 	l := c.load()
-	l.moves(0, 1, 2)
+	l.waitWrites(0, 1, 2)
 	term := c.term()
 	before := c.footprints()
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	r := &rogue{listener: listener, random: rand.New(rand.NewPCG(c.Uint64(), 0))}
+	testkit.Must(t, err)
+	r := &garbageServer{listener: listener, random: rand.New(rand.NewPCG(c.Uint64(), 0))}
 	served := make(chan struct{})
 	go func() {
 		r.run(c.bin.Name != "etcd" && c.bin.Name != "target")
@@ -226,31 +218,31 @@ func TestMemberThatAnswersGarbageHarmsNoCluster(t *testing.T) {
 	})
 	members := pb.NewClusterClient(c.dial(c.leader()))
 	var id uint64
-	c.eventually("the rogue is added", func(ctx context.Context) (err error) {
+	c.eventually("the garbage server is added", func(ctx context.Context) (err error) {
 		id, err = add(ctx, members, "http://"+listener.Addr().String(), true)
 		return err
 	})
 	for range 6 * rounds(t) {
-		l.lasts(time.Second)
+		l.runFor(time.Second)
 		c.bounded(before, strangers)
 	}
-	l.moves(0, 1, 2)
-	c.eventually("the rogue is removed", func(ctx context.Context) error {
-		return unless(rpctypes.ErrMemberNotFound, done(members.MemberRemove(ctx, &pb.MemberRemoveRequest{ID: id})))
+	l.waitWrites(0, 1, 2)
+	c.eventually("the garbage server is removed", func(ctx context.Context) error {
+		return ignoring(rpctypes.ErrMemberNotFound, errOf(members.MemberRemove(ctx, &pb.MemberRemoveRequest{ID: id})))
 	})
-	l.moves(0, 1, 2)
+	l.waitWrites(0, 1, 2)
 	if after := c.term(); after != term {
-		t.Errorf("term %d, before the rogue came %d", after, term)
+		t.Errorf("term %d, before the garbage server came %d", after, term)
 	}
 	l.finish()
 	if r.answers.Load() < 10 {
-		t.Errorf("the rogue was asked %d times only", r.answers.Load())
+		t.Errorf("the garbage server was asked %d times only", r.answers.Load())
 	}
-	t.Logf("the rogue gave %d answers", r.answers.Load())
+	t.Logf("the garbage server gave %d answers", r.answers.Load())
 }
 
-// A rogue answers each request with one of its kinds of garbage.
-type rogue struct {
+// A garbageServer answers each request with one of its kinds of garbage.
+type garbageServer struct {
 	listener net.Listener
 	random   *rand.Rand // of the accepting goroutine
 	answers  atomic.Int64
@@ -258,7 +250,7 @@ type rogue struct {
 
 // run serves until the listener is closed. A version that is no version ends
 // the process of etcd 3.7.4, and so is left out for it.
-func (r *rogue) run(badVersions bool) {
+func (r *garbageServer) run(badVersions bool) {
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
 	var all sync.WaitGroup
@@ -281,13 +273,13 @@ func (r *rogue) run(badVersions bool) {
 				return
 			}
 			r.answers.Add(1)
-			answer(ctx, conn, request, which, rand.New(rand.NewPCG(seed, 0)))
+			writeGarbage(ctx, conn, request, which, rand.New(rand.NewPCG(seed, 0)))
 		})
 	}
 }
 
-// answer writes one kind of garbage.
-func answer(ctx context.Context, conn net.Conn, request *http.Request, kind int, random *rand.Rand) {
+// writeGarbage writes one kind of garbage.
+func writeGarbage(ctx context.Context, conn net.Conn, request *http.Request, kind int, random *rand.Rand) {
 	version := "3.7.4"
 	if kind == 0 {
 		version = "3.7" // and no third number
@@ -307,14 +299,14 @@ func answer(ctx context.Context, conn net.Conn, request *http.Request, kind int,
 	case 3: // one that could be, and never comes
 		io.WriteString(conn, begin)
 		chunk("\x00\x00\x00\x00\x1f\xff\xff\xff")
-		rest(ctx, 3*time.Second)
+		sleep(ctx, 3*time.Second)
 	case 4: // so many entries
 		io.WriteString(conn, begin)
 		chunk("\x01\x00\x00\x00\x00\x7f\xff\xff\xff")
-		rest(ctx, 3*time.Second)
+		sleep(ctx, 3*time.Second)
 	case 5: // headers without an end
 		io.WriteString(conn, "HTTP/1.1 200 OK\r\n")
-		for line := "X-A: " + strings.Repeat("a", 4000) + "\r\n"; ctx.Err() == nil; rest(ctx, time.Millisecond) {
+		for line := "X-A: " + strings.Repeat("a", 4000) + "\r\n"; ctx.Err() == nil; sleep(ctx, time.Millisecond) {
 			if _, err := io.WriteString(conn, line); err != nil {
 				return
 			}
@@ -322,7 +314,7 @@ func answer(ctx context.Context, conn net.Conn, request *http.Request, kind int,
 	case 6: // no HTTP
 		io.WriteString(conn, "\x16\x03\x01 what?\r\n\r\n")
 	case 7: // nothing
-		rest(ctx, 3*time.Second)
+		sleep(ctx, 3*time.Second)
 	default: // an end in the middle
 		io.WriteString(conn, begin[:len(begin)/2])
 	}

@@ -20,8 +20,8 @@ const (
 // forever is the end of a call that was never answered.
 const forever = time.Duration(1<<63 - 1)
 
-// An act is a part of a request.
-type act struct {
+// A subOp is a part of a request.
+type subOp struct {
 	Do    string // put, get, delete
 	Key   int    // in the group; whole: all of it
 	Value string `json:",omitempty"`
@@ -36,8 +36,8 @@ type guard struct {
 	Mod int64
 }
 
-// held is a key-value as the model knows it; zero if the key is not there.
-type held struct {
+// keyState is a key-value as the model knows it; zero if the key is not there.
+type keyState struct {
 	Value                string
 	Create, Mod, Version int64
 }
@@ -49,14 +49,14 @@ type call struct {
 	Group                int
 	Serializable         bool   `json:",omitempty"`
 	If                   *guard `json:",omitempty"`
-	Then                 []act
-	Else                 []act `json:",omitempty"`
+	Then                 []subOp
+	Else                 []subOp `json:",omitempty"`
 
-	Fault     string          `json:",omitempty"` // why there is no answer
-	Revision  int64           // of the answer's header, or of what the watch said of it
-	Succeeded bool            // the first branch was taken
-	Got       [][inGroup]held `json:",omitempty"` // of each get
-	Deleted   []int64         `json:",omitempty"` // of each delete
+	Fault     string              `json:",omitempty"` // why there is no answer
+	Revision  int64               // of the answer's header, or of what the watch said of it
+	Succeeded bool                // the first branch was taken
+	Got       [][inGroup]keyState `json:",omitempty"` // of each get
+	Deleted   []int64             `json:",omitempty"` // of each delete
 }
 
 // answered tells whether the client knows what came of it.
@@ -64,7 +64,7 @@ func (c *call) answered() bool { return c.Fault == "" }
 
 // reads tells whether it cannot change anything.
 func (c *call) reads() bool {
-	for _, branch := range [][]act{c.Then, c.Else} {
+	for _, branch := range [][]subOp{c.Then, c.Else} {
 		for _, a := range branch {
 			if a.Do != "get" {
 				return false
@@ -75,7 +75,7 @@ func (c *call) reads() bool {
 }
 
 // taken is the branch that was done.
-func (c *call) taken() []act {
+func (c *call) taken() []subOp {
 	if c.Succeeded {
 		return c.Then
 	}
@@ -85,7 +85,7 @@ func (c *call) taken() []act {
 func keyOf(group, i int) string { return fmt.Sprintf("%s%d/%d", keySpace, group, i) }
 
 // span is what an act asks for.
-func (a act) span(group int) (key, end []byte) {
+func (a subOp) span(group int) (key, end []byte) {
 	if a.Key == whole {
 		return fmt.Appendf(nil, "%s%d/", keySpace, group), fmt.Appendf(nil, "%s%d0", keySpace, group)
 	}
@@ -114,7 +114,7 @@ func (c *call) request() *pb.TxnRequest {
 	return r
 }
 
-func (c *call) ops(acts []act) (ops []*pb.RequestOp) {
+func (c *call) ops(acts []subOp) (ops []*pb.RequestOp) {
 	for _, a := range acts {
 		key, end := a.span(c.Group)
 		switch a.Do {
@@ -133,12 +133,12 @@ func (c *call) ops(acts []act) (ops []*pb.RequestOp) {
 	return ops
 }
 
-// took files a transaction's answer.
-func (c *call) took(r *pb.TxnResponse) {
+// recordTxn files a transaction's answer.
+func (c *call) recordTxn(r *pb.TxnResponse) {
 	c.Revision, c.Succeeded = r.Header.Revision, r.Succeeded
 	for _, one := range r.Responses {
 		if got := one.GetResponseRange(); got != nil {
-			c.Got = append(c.Got, holding(got.Kvs))
+			c.Got = append(c.Got, keyStates(got.Kvs))
 		}
 		if gone := one.GetResponseDeleteRange(); gone != nil {
 			c.Deleted = append(c.Deleted, gone.Deleted)
@@ -146,11 +146,11 @@ func (c *call) took(r *pb.TxnResponse) {
 	}
 }
 
-// holding is a range's answer as the model sees it.
-func holding(kvs []*mvccpb.KeyValue) (all [inGroup]held) {
+// keyStates is a range's answer as the model sees it.
+func keyStates(kvs []*mvccpb.KeyValue) (all [inGroup]keyState) {
 	for _, kv := range kvs {
 		if _, i, ok := placeOf(kv.Key); ok && i < inGroup {
-			all[i] = held{string(kv.Value), kv.CreateRevision, kv.ModRevision, kv.Version}
+			all[i] = keyState{string(kv.Value), kv.CreateRevision, kv.ModRevision, kv.Version}
 		}
 	}
 	return all

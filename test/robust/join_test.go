@@ -14,19 +14,19 @@ func TestAHostJoinsByItsSecondAddress(t *testing.T) {
 	n := newNetwork(t, 3)
 	hosts := []*managed{newManaged(t, "one"), newManaged(t, "two"), newManaged(t, "three")}
 	for i, h := range hosts {
-		h.space, h.address = n.spaces[i], n.spaces[i].address
+		h.Under, h.IP = n.spaces[i].enter(), n.spaces[i].address
 	}
 	two := hosts[1]
-	two.address = "10.77.0.102"
-	n.ip("-n", two.space.name, "address", "add", two.address+"/24", "dev", "eth0")
-	found(t, hosts...)
-	if said := hosts[0].mustKvctl("member", "list"); !strings.Contains(said, "two, https://"+two.address+":") || strings.Contains(said, "true") {
+	two.IP = "10.77.0.102"
+	n.ip("-n", n.spaces[1].name, "address", "add", two.IP+"/24", "dev", "eth0")
+	formCluster(t, hosts...)
+	if said := hosts[0].MustKvctl("member", "list"); !strings.Contains(said, "two, https://"+two.IP+":") || strings.Contains(said, "true") {
 		t.Errorf("the members are\n%s", said)
 	}
-	two.mustKvctl("put", "greeting", "hello")
+	two.MustKvctl("put", "greeting", "hello")
 	for _, h := range hosts {
-		if said := h.mustKvctl("get", "greeting"); !strings.Contains(said, "hello") {
-			t.Errorf("%s has %q", h.name, said)
+		if said := h.MustKvctl("get", "greeting"); !strings.Contains(said, "hello") {
+			t.Errorf("%s has %q", h.Name, said)
 		}
 	}
 }
@@ -37,29 +37,29 @@ func TestAHostThatMissedARotationJoinsAgain(t *testing.T) {
 	for name, signs := range map[string]bool{"a signer": true, "no signer": false} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			hosts := founded(t)
+			hosts := newManagedCluster(t)
 			awaitSigners(t, hosts, 2)
 			one := hosts[0]
 			away := hosts[1+slices.IndexFunc(hosts[1:], func(h *managed) bool {
-				_, err := os.Stat(h.data("authority/keys"))
+				_, err := os.Stat(h.DataFile("authority/keys"))
 				return (err == nil) == signs
 			})]
-			members := one.mustKvctl("member", "list")
-			lead(hosts, one)
+			members := one.MustKvctl("member", "list")
+			moveLeader(hosts, one)
 			away.Kill()
-			one.mustKvctl("cluster", "rotate", "--now")
-			one.mustKvctl("put", "greeting", "hello")
-			away.launch()
+			one.MustKvctl("cluster", "rotate", "--now")
+			one.MustKvctl("put", "greeting", "hello")
+			away.Launch()
 			away.awaitSocket()
-			if said, err := away.kvctl("get", "greeting", "--command-timeout=2s"); err == nil {
+			if said, err := away.Kvctl("get", "greeting", "--command-timeout=2s"); err == nil {
 				t.Fatalf("it is believed without a token: %q", said)
 			}
-			away.cluster("join", token.FindString(one.mustKvctl("cluster", "invite")))
-			away.ready()
-			if said := away.mustKvctl("get", "greeting"); !strings.Contains(said, "hello") {
+			away.KvdCluster("join", token.FindString(one.MustKvctl("cluster", "invite")))
+			away.WaitReady()
+			if said := away.MustKvctl("get", "greeting"); !strings.Contains(said, "hello") {
 				t.Errorf("it has %q", said)
 			}
-			if said := away.mustKvctl("member", "list"); said != members {
+			if said := away.MustKvctl("member", "list"); said != members {
 				t.Errorf("the members are\n%s\nwant\n%s", said, members)
 			}
 		})

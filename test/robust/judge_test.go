@@ -22,10 +22,10 @@ const (
 // on: what is judged.
 type account struct {
 	From, Last int64 // the first revision after the beginning, and the last
-	Begin      [groups][inGroup]held
+	Begin      [groups][inGroup]keyState
 	Calls      []*call
 	Changes    map[int64][]change // as the watcher that asks any member was told
-	Tenancies  []*tenancy         `json:",omitempty"`
+	Leases     []*heldLease       `json:",omitempty"`
 	Lapsed     map[string]time.Duration
 }
 
@@ -33,7 +33,7 @@ type account struct {
 // last and that.
 type state struct {
 	Revision int64
-	Keys     [inGroup]held
+	Keys     [inGroup]keyState
 }
 
 // step is what a call makes of a state, and how its answer does not follow
@@ -51,12 +51,12 @@ func (s state) step(c *call) (then state, fault string) {
 			if was.Version == 0 {
 				was.Create = c.Revision
 			}
-			then.Keys[a.Key] = held{Value: a.Value, Create: was.Create, Mod: c.Revision, Version: was.Version + 1}
+			then.Keys[a.Key] = keyState{Value: a.Value, Create: was.Create, Mod: c.Revision, Version: was.Version + 1}
 			changes = true
 		case "delete":
 			gone := int64(0)
 			if then.Keys[a.Key].Version > 0 {
-				then.Keys[a.Key], gone, changes = held{}, 1, true
+				then.Keys[a.Key], gone, changes = keyState{}, 1, true
 			}
 			if deletes < len(c.Deleted) && c.Deleted[deletes] != gone && c.answered() {
 				return s, fmt.Sprintf("deleted %d, not %d", gone, c.Deleted[deletes])
@@ -79,7 +79,7 @@ func (s state) step(c *call) (then state, fault string) {
 }
 
 // shows returns how a get's answer differs from the state.
-func (s state) shows(key int, got [inGroup]held) string {
+func (s state) shows(key int, got [inGroup]keyState) string {
 	for i := range s.Keys {
 		if (key == whole || key == i) && s.Keys[i] != got[i] {
 			return fmt.Sprintf("key %d was %+v, got %+v", i, s.Keys[i], got[i])
@@ -155,7 +155,7 @@ func (a *account) contiguous() (faults []string) {
 			faults = append(faults, fmt.Sprintf("revision %d was not told", at))
 		}
 	}
-	return few(faults)
+	return firstFew(faults)
 }
 
 // settle finds out by the watch which of the calls without an answer were done,
@@ -276,7 +276,7 @@ func (a *account) explained() (faults []string) {
 			faults = append(faults, fmt.Sprintf("nobody asked for revision %d, %v", at, changes))
 		}
 	}
-	return few(faults)
+	return firstFew(faults)
 }
 
 // changes is what a call did, in order. Whether a delete of a transaction
@@ -328,7 +328,7 @@ func (a *account) inTime() (faults []string) {
 			}
 		}
 	}
-	return few(faults)
+	return firstFew(faults)
 }
 
 // replayed checks every answer, linearizable or not, against the state at its
@@ -350,7 +350,7 @@ func (a *account) replayed() (faults []string) {
 			faults = append(faults, fmt.Sprintf("%s: %s", c, fault))
 		}
 	}
-	return few(faults)
+	return firstFew(faults)
 }
 
 // states is each group after each of its changes.
@@ -365,13 +365,13 @@ func (a *account) states() (states [groups][]state) {
 				continue
 			}
 			last := states[group][len(states[group])-1]
-			kv := held{}
+			kv := keyState{}
 			if !one.Delete {
 				kv = last.Keys[i]
 				if kv.Version == 0 {
 					kv.Create = at
 				}
-				kv = held{one.Value, kv.Create, at, kv.Version + 1}
+				kv = keyState{one.Value, kv.Create, at, kv.Version + 1}
 			}
 			last.Revision, last.Keys[i] = at, kv
 			states[group] = append(states[group], last)
@@ -382,7 +382,7 @@ func (a *account) states() (states [groups][]state) {
 
 // kept checks that no lease ended before its time.
 func (a *account) kept() (faults []string) {
-	for _, one := range a.Tenancies {
+	for _, one := range a.Leases {
 		if one.Lost != "" {
 			faults = append(faults, fmt.Sprintf("lease %d lived at least to %s, but was %s", one.ID, one.Until, one.Lost))
 		}
@@ -390,11 +390,11 @@ func (a *account) kept() (faults []string) {
 			faults = append(faults, fmt.Sprintf("lease %d lived at least to %s, but its key was gone at %s", one.ID, one.Until, at))
 		}
 	}
-	return few(faults)
+	return firstFew(faults)
 }
 
-// few leaves the first ones and says how many there were.
-func few(faults []string) []string {
+// firstFew leaves the first ones and says how many there were.
+func firstFew(faults []string) []string {
 	if len(faults) > shown {
 		return append(faults[:shown:shown], fmt.Sprintf("and %d more", len(faults)-shown))
 	}
@@ -436,8 +436,8 @@ func (l *load) judge(last int64) {
 	for _, c := range l.clients {
 		a.Calls = append(a.Calls, c.calls...)
 	}
-	for _, one := range l.tenants {
-		a.Tenancies = append(a.Tenancies, one.tenancies...)
+	for _, one := range l.leaseHolders {
+		a.Leases = append(a.Leases, one.tenancies...)
 	}
 	var faults []string
 	for i, o := range l.observers {
@@ -451,7 +451,7 @@ func (l *load) judge(last int64) {
 		}
 	}
 	asked := len(a.Calls)
-	path := l.file(a) // as it was seen: settling changes it
+	path := l.saveAccount(a) // as it was seen: settling changes it
 	faults = append(faults, a.faults()...)
 	faults = append(faults, a.linearizable(path)...)
 	for _, fault := range faults {
@@ -463,11 +463,11 @@ func (l *load) judge(last int64) {
 		os.Remove(path + ".json")
 	}
 	l.t.Logf("%s: %d calls of which %d were done, %d revisions, %d leases, %s",
-		l.now().Round(time.Millisecond), asked, len(a.Calls), last-a.From+1, len(a.Tenancies), l.told())
+		l.now().Round(time.Millisecond), asked, len(a.Calls), last-a.From+1, len(a.Leases), l.watchSummary())
 }
 
-// told is how many streams the observers needed.
-func (l *load) told() string {
+// watchSummary is how many streams the observers needed.
+func (l *load) watchSummary() string {
 	streams := 0
 	for _, o := range l.observers {
 		streams += o.streams
@@ -475,9 +475,9 @@ func (l *load) told() string {
 	return fmt.Sprintf("%d watches of %d observers", streams, len(l.observers))
 }
 
-// file writes an account below the module's cache and returns where, without
+// saveAccount writes an account below the module's cache and returns where, without
 // the ending.
-func (l *load) file(a *account) string {
+func (l *load) saveAccount(a *account) string {
 	name := strings.ReplaceAll(fmt.Sprintf("%s-%d", l.t.Name(), l.seed), "/", "-")
 	path := filepath.Join("..", ".cache", "robust", name)
 	text, err := json.Marshal(a)
@@ -509,5 +509,5 @@ func (o *observer) compare(scribe *observer, number int, last int64) (faults []s
 			faults = append(faults, fmt.Sprintf("observer %d: revision %d is %v, and was %v elsewhere", number, at, changes, scribe.changes[at]))
 		}
 	}
-	return few(faults)
+	return firstFew(faults)
 }

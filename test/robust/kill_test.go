@@ -9,6 +9,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
+	"kvd/internal/testkit"
 )
 
 // rounds is how often a test of a cluster repeats its fault.
@@ -16,51 +18,51 @@ func rounds(t *testing.T) int { return number(t, "KVD_ROBUST_ROUNDS", 1) }
 
 func TestClusterSurvivesKillOfAnyMember(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, plan{size: 3})
+	c := newCluster(t, clusterConfig{size: 3})
 	l := c.load()
 	for range rounds(t) {
 		for _, i := range c.Perm(3) {
-			l.moves(0, 1, 2)
+			l.waitWrites(0, 1, 2)
 			c.kill(i)
-			l.moves(c.others(i)...)
+			l.waitWrites(c.others(i)...)
 			c.launch(i)
 		}
 	}
-	l.moves(0, 1, 2)
+	l.waitWrites(0, 1, 2)
 	l.finish()
 }
 
 func TestClusterSurvivesKillOfItsLeader(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, plan{size: 5})
+	c := newCluster(t, clusterConfig{size: 5})
 	l := c.load()
 	for range rounds(t) {
-		l.moves(0, 1, 2, 3, 4)
+		l.waitWrites(0, 1, 2, 3, 4)
 		first := c.leader()
 		c.kill(first)
-		l.moves(c.others(first)...)
+		l.waitWrites(c.others(first)...)
 		second := c.leader()
 		c.kill(second)
-		l.moves(c.others(first, second)...) // three of five
+		l.waitWrites(c.others(first, second)...) // three of five
 		c.launch(first)
 		c.launch(second)
 	}
-	l.moves(0, 1, 2, 3, 4)
+	l.waitWrites(0, 1, 2, 3, 4)
 	l.finish()
 }
 
 func TestClusterSurvivesKillOfAllAtOnce(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, plan{size: 3, args: []string{"--snapshot-count=300"}})
+	c := newCluster(t, clusterConfig{size: 3, args: []string{"--snapshot-count=300"}})
 	l := c.load()
 	for range 1 + rounds(t) {
-		l.moves(0, 1, 2)
+		l.waitWrites(0, 1, 2)
 		c.kill(0, 1, 2)
 		for _, i := range c.Perm(3) {
 			c.launch(i)
 		}
 	}
-	l.moves(0, 1, 2)
+	l.waitWrites(0, 1, 2)
 	l.finish()
 }
 
@@ -68,7 +70,7 @@ func TestClusterSurvivesKillOfAllAtOnce(t *testing.T) {
 // ones is left. Every other one comes as a learner.
 func TestMembersAreReplacedWhileWritesGoOn(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, plan{size: 3})
+	c := newCluster(t, clusterConfig{size: 3})
 	l := c.load()
 	for old := range 3 {
 		c.replace(l, old, old%2 == 1)
@@ -82,28 +84,26 @@ func (c *cluster) replace(l *load, old int, learner bool) {
 	c.t.Helper()
 	ctx := context.Background()
 	rest := c.others(old)
-	l.moves(rest...)
+	l.waitWrites(rest...)
 	status, err := c.status(ctx, old)
-	if err != nil {
-		c.t.Fatal(err)
-	}
+	testkit.Must(c.t, err)
 	c.mu.Lock()
 	c.members[old].gone, c.members[old].up = true, false
 	c.mu.Unlock()
 	through := pb.NewClusterClient(c.dial(rest[c.IntN(len(rest))]))
 	c.eventually(fmt.Sprintf("member %d is removed", old), func(ctx context.Context) error {
-		return unless(rpctypes.ErrMemberNotFound, done(through.MemberRemove(ctx, &pb.MemberRemoveRequest{ID: status.Header.MemberId})))
+		return ignoring(rpctypes.ErrMemberNotFound, errOf(through.MemberRemove(ctx, &pb.MemberRemoveRequest{ID: status.Header.MemberId})))
 	})
-	exit, err := c.members[old].Wait(healsIn)
+	exit, err := c.members[old].Wait(recoveryTimeout)
 	if err != nil {
 		c.t.Fatalf("removed member: %v", err)
 	}
 	if !exit.InOrder() {
 		c.t.Errorf("removed member ended with %s", exit)
 	}
-	l.moves(rest...)
+	l.waitWrites(rest...)
 
-	fresh := &seat{options: c.settle(len(c.members))}
+	fresh := &node{options: c.memberOptions(len(c.members))}
 	var id uint64
 	c.eventually("a member is added", func(ctx context.Context) (err error) {
 		id, err = add(ctx, through, fresh.options.PeerURL, learner)
@@ -118,10 +118,10 @@ func (c *cluster) replace(l *load, old int, learner bool) {
 	c.launch(i)
 	if learner {
 		c.eventually("the learner is promoted", func(ctx context.Context) error {
-			return unless(rpctypes.ErrMemberNotLearner, done(through.MemberPromote(ctx, &pb.MemberPromoteRequest{ID: id})))
+			return ignoring(rpctypes.ErrMemberNotLearner, errOf(through.MemberPromote(ctx, &pb.MemberPromoteRequest{ID: id})))
 		})
 	}
-	l.moves(c.others()...)
+	l.waitWrites(c.others()...)
 }
 
 // add adds a member and returns its identity. The cluster may have it already: a busy one does not answer in time.
@@ -139,13 +139,13 @@ func add(ctx context.Context, members pb.ClusterClient, url string, learner bool
 	return 0, err
 }
 
-// unless returns err, but nothing for what a change says that was made before and not answered in time.
-func unless(made, err error) error {
+// ignoring returns err, but nothing for what a change says that was made before and not answered in time.
+func ignoring(made, err error) error {
 	if errors.Is(rpctypes.Error(err), made) {
 		return nil
 	}
 	return err
 }
 
-// done drops an answer of which only the error is wanted.
-func done[Answer any](_ Answer, err error) error { return err }
+// errOf drops an answer of which only the error is wanted.
+func errOf[Answer any](_ Answer, err error) error { return err }

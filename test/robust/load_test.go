@@ -10,6 +10,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
+
+	"kvd/internal/testkit"
 )
 
 // A load is concurrent clients, watchers and holders of leases, and all that
@@ -17,7 +19,7 @@ import (
 type load struct {
 	*cluster
 	begin time.Time
-	stop  chan struct{} // closed when clients and tenants are to end
+	stop  chan struct{} // closed when clients and lease holders are to end
 	ended atomic.Bool
 	last  atomic.Int64 // observers end when they were told of this revision; 0: not yet
 	acked [16]atomic.Int64
@@ -25,14 +27,14 @@ type load struct {
 	listening context.Context
 	hurry     context.CancelFunc
 
-	before  [groups][inGroup]held // what is there at the beginning
-	mayMiss int64                 // revisions that an observer may not see for compactions
+	before  [groups][inGroup]keyState // what is there at the beginning
+	mayMiss int64                     // revisions that an observer may not see for compactions
 
-	clients   []*client
-	tenants   []*tenant
-	observers []*observer // the first asks any member
-	callers   sync.WaitGroup
-	watchers  sync.WaitGroup
+	clients      []*client
+	leaseHolders []*leaseHolder
+	observers    []*observer // the first asks any member
+	callers      sync.WaitGroup
+	watchers     sync.WaitGroup
 }
 
 // load begins to use the cluster. It must be ended.
@@ -44,12 +46,10 @@ func (c *cluster) load() *load {
 	defer cancel()
 	r, err := pb.NewKVClient(c.dial(c.running()[0])).Range(ctx, &pb.RangeRequest{Key: []byte(keySpace), RangeEnd: []byte("k0")},
 		grpc.WaitForReady(true)) // on a busy machine the first connection may take its time
-	if err != nil {
-		c.t.Fatal(err)
-	}
+	testkit.Must(c.t, err)
 	for _, kv := range r.Kvs {
 		if group, i, ok := placeOf(kv.Key); ok {
-			l.before[group][i] = held{string(kv.Value), kv.CreateRevision, kv.ModRevision, kv.Version}
+			l.before[group][i] = keyState{string(kv.Value), kv.CreateRevision, kv.ModRevision, kv.Version}
 		}
 	}
 	from := r.Header.Revision + 1
@@ -57,8 +57,8 @@ func (c *cluster) load() *load {
 	for i := range clients {
 		l.clients = append(l.clients, &client{Rand: random(), load: l, number: i, conns: connections{}})
 	}
-	for range tenants {
-		l.tenants = append(l.tenants, &tenant{Rand: random(), load: l, conns: connections{}})
+	for range leaseHolders {
+		l.leaseHolders = append(l.leaseHolders, &leaseHolder{Rand: random(), load: l, conns: connections{}})
 	}
 	l.observers = append(l.observers, newObserver(l, random(), anyone, from))
 	for i := range c.members {
@@ -70,7 +70,7 @@ func (c *cluster) load() *load {
 	for _, one := range l.clients {
 		l.callers.Go(one.run)
 	}
-	for _, one := range l.tenants {
+	for _, one := range l.leaseHolders {
 		l.callers.Go(one.run)
 	}
 	c.t.Cleanup(func() { // a test that gave up
@@ -85,11 +85,11 @@ func (c *cluster) load() *load {
 // now is the time since the load began.
 func (l *load) now() time.Duration { return time.Since(l.begin) }
 
-// over tells whether clients are to end.
-func (l *load) over() bool { return l.ended.Load() }
+// stopped tells whether clients are to end.
+func (l *load) stopped() bool { return l.ended.Load() }
 
-// rest pauses, but not past the end.
-func (l *load) rest(pause time.Duration) {
+// sleep pauses, but not past the end.
+func (l *load) sleep(pause time.Duration) {
 	select {
 	case <-l.stop:
 	case <-time.After(pause):
@@ -105,9 +105,9 @@ func (l *load) watched(revision int64) bool {
 // acknowledged counts a write that a member acknowledged.
 func (l *load) acknowledged(member int) { l.acked[member].Add(1) }
 
-// moves waits until each of the members given has acknowledged some more
+// waitWrites waits until each of the members given has acknowledged some more
 // writes of those that begin now.
-func (l *load) moves(members ...int) {
+func (l *load) waitWrites(members ...int) {
 	l.t.Helper()
 	const some = 2 + clients // at most so many have begun already
 	var at [len(l.acked)]int64
@@ -124,10 +124,10 @@ func (l *load) moves(members ...int) {
 	})
 }
 
-// lasts lets the load run for a while.
-func (l *load) lasts(d time.Duration) { l.rest(d) }
+// runFor lets the load run for a while.
+func (l *load) runFor(d time.Duration) { l.sleep(d) }
 
-// end stops clients and tenants and waits for their last answers.
+// end stops clients and lease holders and waits for their last answers.
 func (l *load) end() {
 	if l.ended.CompareAndSwap(false, true) {
 		close(l.stop)
@@ -142,10 +142,10 @@ func (l *load) finish() {
 	l.end()
 	which := l.running()
 	for _, i := range which {
-		l.serves(i)
+		l.waitServing(i)
 	}
-	l.lapse(which[0])
-	revision := l.agree()
+	l.waitLeasesExpire(which[0])
+	revision := l.checkHashes()
 	l.last.Store(revision)
 	l.hurry()
 	done := make(chan struct{})
@@ -155,7 +155,7 @@ func (l *load) finish() {
 	}()
 	select {
 	case <-done:
-	case <-time.After(healsIn):
+	case <-time.After(recoveryTimeout):
 		l.last.Store(1)
 		<-done
 	}
@@ -171,8 +171,8 @@ func (l *load) streams() context.Context {
 	return l.listening
 }
 
-// lapse waits until nothing of the leases is left.
-func (l *load) lapse(member int) {
+// waitLeasesExpire waits until nothing of the leases is left.
+func (l *load) waitLeasesExpire(member int) {
 	l.t.Helper()
 	conn := l.dial(member)
 	defer conn.Close()

@@ -8,39 +8,37 @@ import (
 	"net/http"
 	"strings"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 // Such a cluster has a root without a password, who gets no token: the host's certificates are all that the others see.
 func TestThePageOfAManagedHostSeesAllMembers(t *testing.T) {
 	t.Parallel()
-	one := founded(t)[0]
-	if said := one.mustKvctl("auth", "status"); !strings.Contains(said, "true") {
+	one := newManagedCluster(t)[0]
+	if said := one.MustKvctl("auth", "status"); !strings.Contains(said, "true") {
 		t.Fatal(said)
 	}
 	var link struct{ URL string }
 	var signedIn struct{ Session string }
-	json.Unmarshal([]byte(one.mustKvctl("ui", "-w", "json")), &link)
+	json.Unmarshal([]byte(one.MustKvctl("ui", "-w", "json")), &link)
 	page, secret, _ := strings.Cut(link.URL, "#")
 	ask := func(path, question string) []byte {
 		r, _ := http.NewRequestWithContext(t.Context(), http.MethodPost, page+"api/"+path, strings.NewReader(question))
 		r.Header = http.Header{"Content-Type": {"application/json"}, "Authorization": {"Bearer " + signedIn.Session}}
 		response, err := http.DefaultClient.Do(r)
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		defer response.Body.Close()
 		answer, _ := io.ReadAll(response.Body)
 		return answer
 	}
 	json.Unmarshal(ask("sign-in", `{"link":"`+secret+`"}`), &signedIn)
 	for path, want := range map[string]string{"cluster": "healthy: all 3 ", "findings": "3 members have the same"} {
-		if err := within(healsIn, func(context.Context) error {
+		testkit.Retry(t, "the page", func(context.Context) error {
 			if answer := string(ask(path, `{"hashes":true}`)); !strings.Contains(answer, want) {
 				return fmt.Errorf("%s: %s", path, answer)
 			}
 			return nil
-		}); err != nil {
-			t.Error(err)
-		}
+		})
 	}
 }

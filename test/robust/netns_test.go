@@ -17,6 +17,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -266,9 +267,7 @@ func TestNetworkCutsOneWay(t *testing.T) {
 				return err
 			})
 		}()
-		if err := <-done; err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, <-done)
 		t.Cleanup(func() { l.Close() })
 		return l
 	}
@@ -282,7 +281,7 @@ func TestNetworkCutsOneWay(t *testing.T) {
 		}
 		return err
 	}
-	if err := dial(answerIn); err != nil {
+	if err := dial(callTimeout); err != nil {
 		t.Fatalf("before: %v", err)
 	}
 	for _, pair := range [][2]int{{0, 1}, {1, 0}} { // a handshake needs both ways
@@ -291,7 +290,7 @@ func TestNetworkCutsOneWay(t *testing.T) {
 			t.Errorf("connected while %v was cut", pair)
 		}
 		n.heal()
-		if err := dial(answerIn); err != nil {
+		if err := dial(callTimeout); err != nil {
 			t.Errorf("after %v was cut: %v", pair, err)
 		}
 	}

@@ -51,17 +51,17 @@ func newObserver(l *load, random *rand.Rand, home int, from int64) *observer {
 // revision was told, or the time for that is over.
 func (o *observer) run() {
 	for len(o.faults) == 0 && !o.load.watched(o.next-1) {
-		doors := o.load.doors()
-		d := doors[o.IntN(len(doors))]
-		for _, one := range doors {
+		endpoints := o.load.endpoints()
+		d := endpoints[o.IntN(len(endpoints))]
+		for _, one := range endpoints {
 			if one.number == o.home {
 				d = one
 			}
 		}
-		conn := d.Dial(soonAgain)
+		conn := d.Dial(fastReconnect)
 		o.watch(conn)
 		conn.Close()
-		o.load.rest(20 * time.Millisecond)
+		o.load.sleep(20 * time.Millisecond)
 	}
 }
 
@@ -83,7 +83,7 @@ func (o *observer) watch(conn *grpc.ClientConn) {
 		if err != nil || o.load.watched(o.next-1) {
 			return
 		}
-		if !o.take(r) {
+		if !o.record(r) {
 			return
 		}
 		if time.Since(asked) > 100*time.Millisecond {
@@ -95,8 +95,8 @@ func (o *observer) watch(conn *grpc.ClientConn) {
 	}
 }
 
-// take files an answer and returns whether the stream goes on.
-func (o *observer) take(r *pb.WatchResponse) bool {
+// record files an answer and returns whether the stream goes on.
+func (o *observer) record(r *pb.WatchResponse) bool {
 	at := o.load.now()
 	if r.CompactRevision > 0 {
 		if r.CompactRevision <= o.next {

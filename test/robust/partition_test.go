@@ -6,39 +6,41 @@ import (
 	"testing"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"kvd/internal/testkit"
 )
 
 // The leader and one more are cut off from three others.
 func TestMinorityNeitherWritesNorReadsLinearizably(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, plan{size: 5, net: newNetwork(t, 5)})
+	c := newCluster(t, clusterConfig{size: 5, net: newNetwork(t, 5)})
 	l := c.load()
 	for range rounds(t) {
-		l.moves(0, 1, 2, 3, 4)
+		l.waitWrites(0, 1, 2, 3, 4)
 		leader := c.leader()
 		few := []int{leader, (leader + 1) % 5}
 		many := c.others(few...)
 		c.net.split(few, many)
-		l.moves(many...)
+		l.waitWrites(many...)
 		var asked sync.WaitGroup
 		for _, i := range few {
-			asked.Go(func() { c.refuses(i) })
+			asked.Go(func() { c.checkNoQuorum(i) })
 			get := &pb.RangeRequest{Key: []byte("k"), Serializable: true}
-			if err := done(pb.NewKVClient(c.dial(i)).Range(t.Context(), get)); err != nil {
+			if err := errOf(pb.NewKVClient(c.dial(i)).Range(t.Context(), get)); err != nil {
 				t.Errorf("serializable read of member %d in the minority: %v", i, err)
 			}
 		}
 		asked.Wait()
-		l.moves(many...)
+		l.waitWrites(many...)
 		c.net.heal()
 	}
-	l.moves(0, 1, 2, 3, 4)
+	l.waitWrites(0, 1, 2, 3, 4)
 	l.finish()
 }
 
-// refuses checks that a member without a quorum does not answer what needs
+// checkNoQuorum checks that a member without a quorum does not answer what needs
 // one.
-func (c *cluster) refuses(i int) {
+func (c *cluster) checkNoQuorum(i int) {
 	c.t.Helper()
 	kv := pb.NewKVClient(c.dial(i))
 	ctx, cancel := context.WithTimeout(context.Background(), 2*election)
@@ -54,23 +56,23 @@ func (c *cluster) refuses(i int) {
 }
 
 // No side has three of five. Nobody may go on; afterwards all do.
-func TestWithoutMajorityNobodyWrites(t *testing.T) {
+func TestNoWriteWithoutQuorum(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, plan{size: 5, net: newNetwork(t, 5)})
+	c := newCluster(t, clusterConfig{size: 5, net: newNetwork(t, 5)})
 	l := c.load()
 	for range rounds(t) {
-		l.moves(0, 1, 2, 3, 4)
+		l.waitWrites(0, 1, 2, 3, 4)
 		p := c.Perm(5)
 		c.net.split(p[:2], p[2:4], p[4:])
-		l.lasts(2 * callsEnd) // calls that were half done are over
+		l.runFor(2 * callsEnd) // calls that were half done are over
 		before := l.writes()
-		l.lasts(2 * election)
+		l.runFor(2 * election)
 		if after := l.writes(); after != before {
 			t.Errorf("%d writes were acknowledged without a majority", after-before)
 		}
 		c.net.heal()
 	}
-	l.moves(0, 1, 2, 3, 4)
+	l.waitWrites(0, 1, 2, 3, 4)
 	l.finish()
 }
 
@@ -86,29 +88,25 @@ func (l *load) writes() (n int64) {
 // majority, and it stays with one leader.
 func TestBridgeBetweenTwoSidesKeepsOneLeader(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, plan{size: 5, net: newNetwork(t, 5), args: electing(calm)})
+	c := newCluster(t, clusterConfig{size: 5, net: newNetwork(t, 5), args: electionFlag(longElection)})
 	l := c.load()
 	for range rounds(t) {
-		l.moves(0, 1, 2, 3, 4)
+		l.waitWrites(0, 1, 2, 3, 4)
 		p := c.Perm(5)
 		c.net.split(p[:2], p[3:])
-		l.moves(p[2])
+		l.waitWrites(p[2])
 		before, err := c.status(t.Context(), p[2])
-		if err != nil {
-			t.Fatal(err)
-		}
-		l.lasts(2 * calm)
+		testkit.Must(t, err)
+		l.runFor(2 * longElection)
 		after, err := c.status(t.Context(), p[2])
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		if before.Leader != 0 && before.RaftTerm != after.RaftTerm {
 			t.Errorf("the sides depose each other's leaders: term %d, then %d", before.RaftTerm, after.RaftTerm)
 		}
-		l.moves(p[2])
+		l.waitWrites(p[2])
 		c.net.heal()
 	}
-	l.moves(0, 1, 2, 3, 4)
+	l.waitWrites(0, 1, 2, 3, 4)
 	l.finish()
 }
 
@@ -120,19 +118,19 @@ func TestOneWayCutOfTheLeaderIsSurvived(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			c := newCluster(t, plan{size: 3, net: newNetwork(t, 3)})
+			c := newCluster(t, clusterConfig{size: 3, net: newNetwork(t, 3)})
 			l := c.load()
 			for range rounds(t) {
-				l.moves(0, 1, 2)
+				l.waitWrites(0, 1, 2)
 				leader := c.leader()
 				rest := c.others(leader)
 				for _, other := range rest {
 					c.net.cut(turn(leader, other))
 				}
-				l.moves(rest...)
+				l.waitWrites(rest...)
 				c.net.heal()
 			}
-			l.moves(0, 1, 2)
+			l.waitWrites(0, 1, 2)
 			l.finish()
 		})
 	}
@@ -141,14 +139,14 @@ func TestOneWayCutOfTheLeaderIsSurvived(t *testing.T) {
 // A follower of which one other does not hear: the rest must not suffer.
 func TestCutBetweenFollowersIsHardlyNoticed(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, plan{size: 3, net: newNetwork(t, 3), args: electing(calm)})
+	c := newCluster(t, clusterConfig{size: 3, net: newNetwork(t, 3), args: electionFlag(longElection)})
 	l := c.load()
-	l.moves(0, 1, 2)
+	l.waitWrites(0, 1, 2)
 	rest := c.others(c.leader())
 	before := c.term()
 	c.net.split(rest[:1], rest[1:])
-	l.lasts(2 * calm)
-	l.moves(0, 1, 2)
+	l.runFor(2 * longElection)
+	l.waitWrites(0, 1, 2)
 	if after := c.term(); after != before {
 		t.Errorf("term %d, before the cut %d", after, before)
 	}

@@ -8,61 +8,57 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"kvd/internal/testkit"
 )
 
 // A leader that was stopped for longer than it takes to elect another does not
 // know of it when it goes on. It must neither answer from what it had nor end
 // leases that were renewed meanwhile. (etcd 3.7.4 sometimes ends them.)
-func TestLeaderThatWasStoppedDoesNotActOnOldKnowledge(t *testing.T) {
+func TestPausedLeaderActsOnNoStaleState(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, plan{size: 3})
+	c := newCluster(t, clusterConfig{size: 3})
 	l := c.load()
 	const ttl = 8 // seconds: so long may a busy machine keep from a renewal
 	for range rounds(t) {
-		l.moves(0, 1, 2)
+		l.waitWrites(0, 1, 2)
 		old := c.leader()
 		rest := c.others(old)
 		key := []byte("pause/key")
 		lease := int64(c.Uint32()) | 1
 		conn := c.dial(old)
-		if err := done(pb.NewLeaseClient(conn).LeaseGrant(t.Context(), &pb.LeaseGrantRequest{ID: lease, TTL: ttl})); err != nil {
-			t.Fatal(err)
-		}
-		if err := done(pb.NewKVClient(conn).Put(t.Context(), &pb.PutRequest{Key: key, Value: []byte("old"), Lease: lease})); err != nil {
-			t.Fatal(err)
-		}
-		end := c.holds(lease, rest)
+		testkit.Must(t, errOf(pb.NewLeaseClient(conn).LeaseGrant(t.Context(), &pb.LeaseGrantRequest{ID: lease, TTL: ttl})))
+		testkit.Must(t, errOf(pb.NewKVClient(conn).Put(t.Context(), &pb.PutRequest{Key: key, Value: []byte("old"), Lease: lease})))
+		end := c.keepAlive(lease, rest)
 		c.pause(old)
 		c.leader(rest...)
 		c.eventually("the new leader takes a write", func(ctx context.Context) error {
-			return done(pb.NewKVClient(c.dial(rest[0])).Put(ctx, &pb.PutRequest{Key: key, Value: []byte("new"), Lease: lease}))
+			return errOf(pb.NewKVClient(c.dial(rest[0])).Put(ctx, &pb.PutRequest{Key: key, Value: []byte("new"), Lease: lease}))
 		})
-		reads := c.ask(old, key)
-		l.moves(rest...)
-		l.lasts((ttl + 1) * time.Second) // the old leader would have ended the lease by now
+		reads := c.queueReads(old, key)
+		l.waitWrites(rest...)
+		l.runFor((ttl + 1) * time.Second) // the old leader would have ended the lease by now
 		c.resume(old)
 		reads()
-		l.moves(0, 1, 2)
-		l.lasts(leaseTTL * time.Second)
+		l.waitWrites(0, 1, 2)
+		l.runFor(leaseTTL * time.Second)
 		end()
 		r, err := pb.NewKVClient(c.dial(rest[0])).Range(t.Context(), &pb.RangeRequest{Key: key})
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		if len(r.Kvs) != 1 {
 			t.Error("a lease that was renewed all the time has ended")
 		}
-		if err := done(pb.NewLeaseClient(c.dial(rest[0])).LeaseRevoke(t.Context(), &pb.LeaseRevokeRequest{ID: lease})); err != nil {
+		if err := errOf(pb.NewLeaseClient(c.dial(rest[0])).LeaseRevoke(t.Context(), &pb.LeaseRevokeRequest{ID: lease})); err != nil {
 			t.Error(err)
 		}
 	}
 	l.finish()
 }
 
-// ask sends linearizable reads to a member that is stopped: they lie in its
+// queueReads sends linearizable reads to a member that is stopped: they lie in its
 // sockets when it goes on. The function returned waits for the answers, each of
 // which must be the new value or none.
-func (c *cluster) ask(member int, key []byte) (answers func()) {
+func (c *cluster) queueReads(member int, key []byte) (answers func()) {
 	var all sync.WaitGroup
 	for range 20 {
 		conn := c.members[member].Dial()
@@ -80,9 +76,9 @@ func (c *cluster) ask(member int, key []byte) (answers func()) {
 	return all.Wait
 }
 
-// holds renews a lease through the members given until the end that it
+// keepAlive renews a lease through the members given until the end that it
 // returns.
-func (c *cluster) holds(lease int64, through []int) (end func()) {
+func (c *cluster) keepAlive(lease int64, through []int) (end func()) {
 	ctx, cancel := context.WithCancel(context.Background())
 	var both sync.WaitGroup
 	for _, i := range through {
@@ -120,17 +116,17 @@ func renewOnce(ctx context.Context, client pb.LeaseClient, lease int64) error {
 }
 
 // A follower that was stopped goes on as one: nobody is deposed for it.
-func TestFollowerThatWasStoppedDeposesNobody(t *testing.T) {
+func TestPausedFollowerCausesNoElection(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, plan{size: 3, args: electing(calm)})
+	c := newCluster(t, clusterConfig{size: 3, args: electionFlag(longElection)})
 	l := c.load()
-	l.moves(0, 1, 2)
+	l.waitWrites(0, 1, 2)
 	i := c.follower()
 	before := c.term()
 	c.pause(i)
-	l.lasts(2 * calm)
+	l.runFor(2 * longElection)
 	c.resume(i)
-	l.moves(0, 1, 2)
+	l.waitWrites(0, 1, 2)
 	if after := c.term(); after != before {
 		t.Errorf("term %d, before it was stopped %d", after, before)
 	}
@@ -141,8 +137,6 @@ func TestFollowerThatWasStoppedDeposesNobody(t *testing.T) {
 func (c *cluster) term() uint64 {
 	c.t.Helper()
 	s, err := c.status(context.Background(), c.leader())
-	if err != nil {
-		c.t.Fatal(err)
-	}
+	testkit.Must(c.t, err)
 	return s.RaftTerm
 }

@@ -20,17 +20,16 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
 func TestSecondProcessSaysWhoHoldsTheDirectory(t *testing.T) {
 	t.Parallel()
-	first := oracle.Start(t, judged(t), oracle.Options{Args: patient})
-	second := oracle.Launch(t, judged(t), oracle.Options{DataDir: first.DataDir, Args: patient})
-	exit, err := second.Wait(answerIn)
-	if err != nil {
-		t.Fatal(err)
-	}
+	first := oracle.Start(t, underTest(t), oracle.Options{Args: slowElections})
+	second := oracle.Launch(t, underTest(t), oracle.Options{DataDir: first.DataDir, Args: slowElections})
+	exit, err := second.Wait(callTimeout)
+	testkit.Must(t, err)
 	if exit.Success() {
 		t.Errorf("the second process ended with %s", exit)
 	}
@@ -65,27 +64,19 @@ func TestStopFinishesWhatIsUnderWay(t *testing.T) {
 // was cut off.
 func stopWhileItAnswers(t *testing.T) (took time.Duration, cutOff error) {
 	t.Helper()
-	m := oracle.Start(t, judged(t), oracle.Options{Args: patient})
+	m := oracle.Start(t, underTest(t), oracle.Options{Args: slowElections})
 	const n, size = 100, 50 << 10
 	keys, value := pb.NewKVClient(m.Dial(grpc.WithInitialWindowSize(2*size))), make([]byte, size) // most of the answer stays with the member
 	for i := range n {
-		if _, err := keys.Put(context.Background(), &pb.PutRequest{Key: fillKey(i), Value: value}); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Value(keys.Put(context.Background(), &pb.PutRequest{Key: fillKey(i), Value: value}))(t)
 	}
 	stream, err := keys.RangeStream(context.Background(), &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	first, err := stream.Recv()
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	told := time.Now() // before it is: the member counts from a little later
-	if err := m.Signal(syscall.SIGTERM); err != nil {
-		t.Fatal(err)
-	}
-	refusedSoon(t, m)
+	testkit.Must(t, m.Signal(syscall.SIGTERM))
+	waitRefusing(t, m)
 	got := len(first.RangeResponse.Kvs)
 	for {
 		part, err := stream.Recv()
@@ -100,38 +91,37 @@ func stopWhileItAnswers(t *testing.T) (took time.Duration, cutOff error) {
 	if got != n {
 		t.Errorf("%d keys of %d", got, n)
 	}
-	if exit, err := m.Wait(answerIn); err != nil || !exit.InOrder() {
+	if exit, err := m.Wait(callTimeout); err != nil || !exit.InOrder() {
 		t.Errorf("ended with %s, %v", exit, err)
 	}
 	return time.Since(told), nil
 }
 
-// refusedSoon waits until a server that is stopping takes no new connection.
-func refusedSoon(t *testing.T, m *oracle.Member) {
+// waitRefusing waits until a server that is stopping takes no new connection.
+func waitRefusing(t *testing.T, m *oracle.Member) {
 	t.Helper()
-	for end := time.Now().Add(time.Minute); time.Now().Before(end); time.Sleep(10 * time.Millisecond) {
-		conn, err := net.DialTimeout("tcp", m.Address(), time.Second)
-		if err != nil {
-			return
-		}
+	testkit.Eventually(t, "a stopping server refuses new connections", func() bool { return !listens(m.Address()) })
+}
+
+func listens(address string) bool {
+	conn, err := net.DialTimeout("tcp", address, time.Second)
+	if err == nil {
 		conn.Close()
 	}
-	t.Error("a stopping server takes new connections")
+	return err == nil
 }
 
 // Streams that have no end of their own do not hold up the stop, and every
 // write that was acknowledged while it stopped is there after.
 func TestStopUnderLoadLosesNothing(t *testing.T) {
 	t.Parallel()
-	o := oracle.Options{DataDir: filepath.Join(t.TempDir(), "data"), Args: patient}
-	m := oracle.Start(t, judged(t), o)
+	o := oracle.Options{DataDir: filepath.Join(t.TempDir(), "data"), Args: slowElections}
+	m := oracle.Start(t, underTest(t), o)
 	stream, err := pb.NewWatchClient(m.Dial()).Watch(context.Background())
 	if err == nil {
 		err = stream.Send(watchFrom(0))
 	}
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	const callers = 8
 	var acked [callers]int
 	var all sync.WaitGroup
@@ -153,13 +143,11 @@ func TestStopUnderLoadLosesNothing(t *testing.T) {
 	time.Sleep(300 * time.Millisecond) // some load, so that something is under way
 	m.Stop()
 	all.Wait()
-	m = oracle.Start(t, judged(t), o)
+	m = oracle.Start(t, underTest(t), o)
 	for i, n := range acked {
 		r, err := pb.NewKVClient(m.Dial()).Range(context.Background(),
 			&pb.RangeRequest{Key: fmt.Appendf(nil, "%d/", i), RangeEnd: fmt.Appendf(nil, "%d0", i), CountOnly: true})
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		if r.Count < int64(n) || r.Count > int64(n)+1 {
 			t.Errorf("caller %d: %d keys, %d were acknowledged", i, r.Count, n)
 		}
@@ -171,12 +159,10 @@ func TestHangupReloadsTheLogLevel(t *testing.T) {
 	t.Parallel()
 	file := filepath.Join(t.TempDir(), "kvd.toml")
 	level := func(name string) {
-		if err := os.WriteFile(file, []byte("log-level = \""+name+"\"\n"), 0o600); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, os.WriteFile(file, []byte("log-level = \""+name+"\"\n"), 0o600))
 	}
 	level("error")
-	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{Args: append([]string{"--config-file", file}, patient...)})
+	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{Args: append([]string{"--config-file", file}, slowElections...)})
 	stream, err := pb.NewWatchClient(m.Dial()).Watch(context.Background())
 	if err == nil {
 		err = stream.Send(watchFrom(0))
@@ -184,25 +170,15 @@ func TestHangupReloadsTheLogLevel(t *testing.T) {
 	if err == nil {
 		_, err = stream.Recv()
 	}
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	quiet := m.Log()
 	if strings.Contains(quiet, "ready to serve client requests") {
 		t.Errorf("at level error the log has:\n%s", quiet)
 	}
 	level("debug")
-	if err := m.Signal(syscall.SIGHUP); err != nil {
-		t.Fatal(err)
-	}
-	for end := time.Now().Add(time.Minute); m.Log() == quiet; time.Sleep(20 * time.Millisecond) {
-		if time.Now().After(end) {
-			t.Fatal("nothing is logged after the level was set to debug")
-		}
-	}
-	if _, err := pb.NewKVClient(m.Dial()).Put(context.Background(), &pb.PutRequest{Key: []byte("a")}); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, m.Signal(syscall.SIGHUP))
+	testkit.Eventually(t, "something is logged at level debug", func() bool { return m.Log() != quiet })
+	testkit.Value(pb.NewKVClient(m.Dial()).Put(context.Background(), &pb.PutRequest{Key: []byte("a")}))(t)
 	if r, err := stream.Recv(); err != nil || len(r.Events) != 1 {
 		t.Errorf("the watch from before: %v, %v", r, err)
 	}
@@ -210,35 +186,23 @@ func TestHangupReloadsTheLogLevel(t *testing.T) {
 }
 
 // systemd is told when the member has joined, and when it stops.
-func TestSystemdIsTold(t *testing.T) {
+func TestSystemdIsNotified(t *testing.T) {
 	t.Parallel()
 	path := filepath.Join(t.TempDir(), "notify")
 	socket, err := net.ListenUnixgram("unixgram", &net.UnixAddr{Name: path, Net: "unixgram"})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer socket.Close()
-	m := oracle.Launch(t, judged(t), oracle.Options{Args: patient, Env: []string{"NOTIFY_SOCKET=" + path}})
-	hear(t, socket, "READY=1")                   // read from the start: the socket keeps a few messages only
-	says(t, m, "ready to serve client requests") // the phrase that alerts read
-	if err := m.Signal(syscall.SIGTERM); err != nil {
-		t.Fatal(err)
-	}
-	hear(t, socket, "STOPPING=1")
+	m := oracle.Launch(t, underTest(t), oracle.Options{Args: slowElections, Env: []string{"NOTIFY_SOCKET=" + path}})
+	waitNotify(t, socket, "READY=1")            // read from the start: the socket keeps a few messages only
+	m.WaitLog("ready to serve client requests") // the phrase that alerts read
+	testkit.Must(t, m.Signal(syscall.SIGTERM))
+	waitNotify(t, socket, "STOPPING=1")
 }
 
-// says waits until a text is in the log of a member that runs: it logs without waiting for its output.
-func says(t *testing.T, m *oracle.Member, text string) {
+// waitNotify waits for a message that has a line.
+func waitNotify(t *testing.T, socket *net.UnixConn, line string) {
 	t.Helper()
-	until(t, fmt.Sprintf("the log says %q", text), func() bool { return strings.Contains(m.Log(), text) })
-}
-
-// hear waits for a message that has a line.
-func hear(t *testing.T, socket *net.UnixConn, line string) {
-	t.Helper()
-	if err := socket.SetReadDeadline(time.Now().Add(answerIn)); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, socket.SetReadDeadline(time.Now().Add(callTimeout)))
 	message := make([]byte, 4096)
 	for {
 		n, err := socket.Read(message)
@@ -260,7 +224,7 @@ func TestInheritedListenersAreServed(t *testing.T) {
 	client, clientURL := inherited(t, "client")
 	metrics, metricsURL := inherited(t, "metrics")
 	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{
-		ClientURL: clientURL, Args: append([]string{"--listen-metrics-urls", metricsURL}, patient...),
+		ClientURL: clientURL, Args: append([]string{"--listen-metrics-urls", metricsURL}, slowElections...),
 		Sockets: []oracle.Socket{client, metrics},
 	})
 	if _, err := pb.NewKVClient(m.Dial()).Put(context.Background(), &pb.PutRequest{Key: []byte("a")}); err != nil {
@@ -278,16 +242,14 @@ func TestInheritedListenerThatFitsNothingIsRefused(t *testing.T) {
 	t.Parallel()
 	for _, name := range []string{"client", "clyent"} {
 		odd, url := inherited(t, name)
-		m := oracle.Launch(t, oracle.Kvd(t), oracle.Options{Args: patient, Sockets: []oracle.Socket{odd}})
-		exit, err := m.Wait(answerIn)
-		if err != nil {
-			t.Fatal(err)
-		}
+		m := oracle.Launch(t, oracle.Kvd(t), oracle.Options{Args: slowElections, Sockets: []oracle.Socket{odd}})
+		exit, err := m.Wait(callTimeout)
+		testkit.Must(t, err)
 		told := m.Log()
 		if exit.Success() || !strings.Contains(told, name) || name == "client" && !strings.Contains(told, strings.TrimPrefix(url, "http://")) {
 			t.Errorf("%s: ended with %s, saying:\n%s", name, exit, lastLines(told, 3))
 		}
-		noTrace(t, m)
+		checkNoPanic(t, m)
 	}
 }
 
@@ -295,14 +257,10 @@ func TestInheritedListenerThatFitsNothingIsRefused(t *testing.T) {
 func inherited(t *testing.T, name string) (s oracle.Socket, url string) {
 	t.Helper()
 	l, err := net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer l.Close()
 	f, err := l.File()
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	t.Cleanup(func() { f.Close() })
 	return oracle.Socket{Name: name, File: f}, "http://" + l.Addr().String()
 }

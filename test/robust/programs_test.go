@@ -18,6 +18,8 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
+
+	"kvd/internal/testkit"
 )
 
 // Programs call a cluster of managed hosts, one program for each, which writes and watches there.
@@ -41,13 +43,9 @@ type programs struct {
 func exported(t *testing.T, dir string) *tls.Config {
 	t.Helper()
 	pair, err := tls.LoadX509KeyPair(filepath.Join(dir, "root.crt"), filepath.Join(dir, "root.key"))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	text, err := os.ReadFile(filepath.Join(dir, "ca.crt"))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	roots := x509.NewCertPool()
 	roots.AppendCertsFromPEM(text)
 	return &tls.Config{Certificates: []tls.Certificate{pair}, RootCAs: roots}
@@ -89,8 +87,8 @@ func (p *programs) connect(host *managed, c *connection) *connection {
 	if files != nil {
 		security = credentials.NewTLS(files)
 	}
-	conn, err := grpc.NewClient("passthrough:///127.0.0.1:"+host.clients, grpc.WithTransportCredentials(security),
-		grpc.WithDisableRetry(), soonAgain, grpc.WithDefaultCallOptions(grpc.WaitForReady(true)))
+	conn, err := grpc.NewClient("passthrough:///127.0.0.1:"+host.ClientPort, grpc.WithTransportCredentials(security),
+		grpc.WithDisableRetry(), fastReconnect, grpc.WithDefaultCallOptions(grpc.WaitForReady(true)))
 	if err != nil {
 		panic(err) // it does not connect yet
 	}
@@ -110,7 +108,7 @@ func (p *programs) write(at int) {
 			p.acked[key] = true
 			p.mu.Unlock()
 		case !host.mayFail(before):
-			p.t.Errorf("a write by %s has failed: %v", host.name, err)
+			p.t.Errorf("a write by %s has failed: %v", host.Name, err)
 		}
 		time.Sleep(10 * time.Millisecond) // certificates are tested, not the machine
 	}
@@ -123,7 +121,7 @@ func (p *programs) write(at int) {
 // asked twice more: those that a certificate has cut off will not answer then either.
 func (p *programs) put(c *connection, key string) error {
 	for tries := 1; ; tries++ {
-		ctx, cancel := context.WithTimeout(context.Background(), healsIn)
+		ctx, cancel := context.WithTimeout(context.Background(), recoveryTimeout)
 		_, err := pb.NewKVClient(c).Put(ctx, &pb.PutRequest{Key: []byte(key), Value: []byte("v")})
 		cancel()
 		if err == nil || tries == 3 || !strings.Contains(err.Error(), "etcdserver: request timed out") {
@@ -144,7 +142,7 @@ func (p *programs) watch(ctx context.Context, at int) {
 		c.Close()
 		dismissed := c.by != p.files.Load() && strings.Contains(err.Error(), "graceful_stop")
 		if ctx.Err() == nil && !host.mayFail(before) && !dismissed {
-			p.t.Errorf("a watch at %s has ended: %v", host.name, err)
+			p.t.Errorf("a watch at %s has ended: %v", host.Name, err)
 			return
 		}
 	}
@@ -168,7 +166,7 @@ func (p *programs) follow(ctx context.Context, c *connection, at int, last *int6
 		p.mu.Lock()
 		for _, e := range r.Events {
 			if e.Type != mvccpb.Event_PUT || e.Kv.ModRevision <= *last || p.seen[at][string(e.Kv.Key)] {
-				p.t.Errorf("the watch at %s is told %v after revision %d", p.hosts[at].name, e, *last)
+				p.t.Errorf("the watch at %s is told %v after revision %d", p.hosts[at].Name, e, *last)
 			}
 			*last, p.seen[at][string(e.Kv.Key)] = e.Kv.ModRevision, true
 		}
@@ -193,7 +191,7 @@ func (p *programs) finish() {
 	p.t.Helper()
 	p.stop()
 	for i, host := range p.hosts {
-		if err := within(healsIn, func(ctx context.Context) error {
+		if err := testkit.RetryFor(recoveryTimeout, func(ctx context.Context) error {
 			c := p.connect(host, nil)
 			defer c.Close()
 			r, err := pb.NewKVClient(c).Range(ctx, &pb.RangeRequest{Key: []byte(p.space), RangeEnd: []byte("program0"), KeysOnly: true})
@@ -209,7 +207,7 @@ func (p *programs) finish() {
 			}
 			return nil
 		}); err != nil {
-			p.t.Errorf("%s: %v", host.name, err)
+			p.t.Errorf("%s: %v", host.Name, err)
 		}
 	}
 	p.end()
@@ -217,17 +215,10 @@ func (p *programs) finish() {
 	p.t.Logf("%d acknowledged writes", len(p.acked))
 }
 
-// moves waits until each program has written some more.
-func (p *programs) moves() {
+// waitWrites waits until each program has written some more.
+func (p *programs) waitWrites() {
 	p.t.Helper()
 	count := func() int { p.mu.Lock(); defer p.mu.Unlock(); return len(p.acked) }
 	before := count()
-	if err := within(healsIn, func(context.Context) error {
-		if n := count() - before; n < 10*len(p.hosts) {
-			return fmt.Errorf("%d more writes", n)
-		}
-		return nil
-	}); err != nil {
-		p.t.Fatal(err)
-	}
+	testkit.Eventually(p.t, "the programs write", func() bool { return count()-before >= 10*len(p.hosts) })
 }

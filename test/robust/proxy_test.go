@@ -13,6 +13,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -35,18 +36,15 @@ func TestAThousandWatchersThroughAProxyMissAndRepeatNothing(t *testing.T) {
 	for i := range proxyStreams {
 		crowd = append(crowd, watchMany(t, ctx, conns[i%len(conns)], proxyWatchers/proxyStreams))
 	}
-	until(t, "all watchers of one key have one watch at a member", func() bool { return memberWatches(t, p) == "1" })
+	testkit.Eventually(t, "all watchers of one key have one watch at a member", func() bool { return memberWatches(t, p) == "1" })
 
 	stop := make(chan struct{})
 	var writing sync.WaitGroup
 	var written atomic.Int64
 	more := func() {
 		t.Helper()
-		for aim, end := written.Load()+30, time.Now().Add(oracle.SettleWithin); written.Load() < aim; time.Sleep(time.Millisecond) {
-			if time.Now().After(end) {
-				t.Fatal("writes do not come through")
-			}
-		}
+		aim := written.Load() + 30
+		testkit.Eventually(t, "writes come through", func() bool { return written.Load() >= aim })
 	}
 	writing.Go(func() {
 		kv := pb.NewKVClient(p.Dial())
@@ -100,15 +98,11 @@ type watching struct {
 func watchMany(t *testing.T, ctx context.Context, conn *grpc.ClientConn, n int) *watching {
 	t.Helper()
 	stream, err := pb.NewWatchClient(conn).Watch(ctx)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	w := &watching{t: t, stream: stream, seen: map[int64][]int64{}, moved: make(chan struct{}, 1)}
 	for range n {
 		create := &pb.WatchCreateRequest{Key: []byte("k")}
-		if err := stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}))
 	}
 	for range n {
 		r, err := stream.Recv()
@@ -197,18 +191,12 @@ func history(t *testing.T, m *oracle.Member, last int64) (revisions []int64) {
 	ctx, cancel := context.WithTimeout(t.Context(), oracle.SettleWithin)
 	defer cancel()
 	s, err := pb.NewWatchClient(m.Dial()).Watch(ctx)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	create := &pb.WatchCreateRequest{Key: []byte("k"), StartRevision: 1}
-	if err := s.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, s.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}))
 	for len(revisions) == 0 || revisions[len(revisions)-1] < last {
 		r, err := s.Recv()
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		for _, e := range r.Events {
 			revisions = append(revisions, e.Kv.ModRevision)
 		}
@@ -219,9 +207,7 @@ func history(t *testing.T, m *oracle.Member, last int64) (revisions []int64) {
 func memberWatches(t *testing.T, p *oracle.Member) string {
 	t.Helper()
 	_, body, err := p.Get(t.Context(), "/metrics")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	for line := range strings.Lines(body) {
 		if n, ok := strings.CutPrefix(line, "kvd_proxy_member_watches "); ok {
 			return strings.TrimSpace(n)

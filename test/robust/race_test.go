@@ -10,6 +10,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -18,7 +19,7 @@ import (
 // and no read may be older than what was acknowledged before it began.
 func TestCompareAndPutLosesNoCount(t *testing.T) {
 	t.Parallel()
-	m := oracle.Start(t, judged(t), oracle.Options{Args: patient})
+	m := oracle.Start(t, underTest(t), oracle.Options{Args: slowElections})
 	var known, done atomic.Int64 // counts acknowledged at least; counts in all
 	ctx := t.Context()
 	const callers, each = 8, 150
@@ -41,9 +42,7 @@ func TestCompareAndPutLosesNoCount(t *testing.T) {
 	}
 	all.Wait()
 	r, err := pb.NewKVClient(m.Dial()).Range(ctx, &pb.RangeRequest{Key: []byte("count")})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	if string(r.Kvs[0].Value) != strconv.FormatInt(done.Load(), 10) || r.Kvs[0].Version != done.Load() {
 		t.Errorf("the count is %s, version %d, after %d counts", r.Kvs[0].Value, r.Kvs[0].Version, done.Load())
 	}

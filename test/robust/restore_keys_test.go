@@ -12,18 +12,9 @@ import (
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
-
-func clientOf(t *testing.T, m *oracle.Member) *clientv3.Client {
-	t.Helper()
-	client, err := clientv3.New(clientv3.Config{Endpoints: []string{m.ClientURL}})
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { client.Close() })
-	return client
-}
 
 // commitAll applies operations, so many in a transaction, and returns the last revision.
 func commitAll(t *testing.T, c *clientv3.Client, total, each int, op func(i int) clientv3.Op) (revision int64) {
@@ -34,9 +25,7 @@ func commitAll(t *testing.T, c *clientv3.Client, total, each int, op func(i int)
 			ops = append(ops, op(i))
 		}
 		answer, err := c.Txn(t.Context()).Then(ops...).Commit()
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		revision = answer.Header.Revision
 	}
 	return revision
@@ -45,7 +34,7 @@ func commitAll(t *testing.T, c *clientv3.Client, total, each int, op func(i int)
 // awaitRevision waits until a backup in a directory has a part that ends at a revision.
 func awaitRevision(t *testing.T, dir, kind string, revision int64) {
 	t.Helper()
-	until(t, fmt.Sprintf("the backup has a %s of revision %d", kind, revision), func() bool {
+	testkit.Eventually(t, fmt.Sprintf("the backup has a %s of revision %d", kind, revision), func() bool {
 		found, _ := filepath.Glob(fmt.Sprintf("%s/*/%s-*-r%d-*", dir, kind, revision))
 		return len(found) > 0
 	})
@@ -55,17 +44,15 @@ func awaitRevision(t *testing.T, dir, kind string, revision int64) {
 func TestKeysArePutBackIntoEtcd(t *testing.T) {
 	t.Parallel()
 	kvd, dir := oracle.Kvd(t), t.TempDir()
-	plain, secure := "http://"+oracle.FreeAddress(t), "https://"+oracle.FreeAddress(t)
+	plain, secure := "http://"+testkit.FreeAddress(t), "https://"+testkit.FreeAddress(t)
 	m := oracle.Start(t, oracle.Etcd(t), oracle.Options{ClientURL: plain, Args: append([]string{
 		"--listen-client-urls=" + plain + "," + secure, "--auto-tls", "--max-txn-ops=50", "--max-request-bytes=200000",
 	}, quick...)})
-	client := clientOf(t, m)
+	client := m.Client()
 	var leases [2]clientv3.LeaseID
 	for i := range leases {
 		granted, err := client.Grant(t.Context(), 900)
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		leases[i] = granted.ID
 	}
 	filled := commitAll(t, client, 200, 5, func(i int) clientv3.Op {
@@ -74,9 +61,7 @@ func TestKeysArePutBackIntoEtcd(t *testing.T) {
 	startBackup(t, kvd, "file://"+dir, m, "200ms")
 	awaitRevision(t, dir, "snapshot", filled)
 	awaitRevision(t, dir, "log", commitAll(t, client, 1, 1, func(int) clientv3.Op { return clientv3.OpDelete("app/", clientv3.WithPrefix()) }))
-	if _, err := client.Revoke(t.Context(), leases[0]); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Value(client.Revoke(t.Context(), leases[0]))(t)
 	args := []string{"restore", "file://" + dir, "--before=deleted app/", "--prefix=app/", "--into=" + secure, "--yes"}
 	if _, err := runWith(kvd, nil, args...); err == nil || !strings.Contains(err.Error(), "certificate") || !strings.Contains(err.Error(), "--cacert") {
 		t.Errorf("without the authority: %v", err)
@@ -110,7 +95,7 @@ func TestHowFastKeysAreBack(t *testing.T) {
 	}
 	kvd, dir := oracle.Kvd(t), t.TempDir()
 	m := oracle.Start(t, kvd, oracle.Options{Args: []string{"--backup=file://" + dir, "--backup-verify=false", "--quota-backend-bytes=8589934592"}})
-	client := clientOf(t, m)
+	client := m.Client()
 	awaitRevision(t, dir, "snapshot", 0) // it has no row
 	value := make([]byte, valueBytes)
 	filled := commitAll(t, client, keys, 50, func(i int) clientv3.Op {
@@ -122,11 +107,9 @@ func TestHowFastKeysAreBack(t *testing.T) {
 	})
 	awaitRevision(t, dir, "log", filled)
 	accident := commitAll(t, client, 1, 1, func(int) clientv3.Op { return clientv3.OpDelete("/registry/secrets/", clientv3.WithPrefix()) })
-	if _, err := client.Compact(t.Context(), accident, clientv3.WithCompactPhysical()); err != nil { // as Kubernetes does
-		t.Fatal(err)
-	}
+	testkit.Value(client.Compact(t.Context(), accident, clientv3.WithCompactPhysical()))(t) // as Kubernetes does
 	awaitRevision(t, dir, "log", commitAll(t, client, 1, 1, func(int) clientv3.Op { return clientv3.OpPut("later", "x") }))
-	until(t, "no snapshot is under way", func() bool {
+	testkit.Eventually(t, "no snapshot is under way", func() bool {
 		writing, _ := filepath.Glob(dir + "/*/.writing-*")
 		return len(writing) == 0
 	})

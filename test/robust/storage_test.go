@@ -14,11 +14,12 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
-// leads makes a member the leader, or another one if it is not to be.
-func (c *cluster) leads(i int, yes bool) {
+// setLeader makes a member the leader, or another one if it is not to be.
+func (c *cluster) setLeader(i int, yes bool) {
 	c.t.Helper()
 	c.eventually(fmt.Sprintf("member %d leads: %t", i, yes), func(ctx context.Context) error {
 		leader := c.leader()
@@ -35,7 +36,7 @@ func (c *cluster) leads(i int, yes bool) {
 		}
 		conn := c.dial(leader)
 		defer conn.Close()
-		if err := done(pb.NewMaintenanceClient(conn).MoveLeader(ctx, &pb.MoveLeaderRequest{TargetID: s.Header.MemberId})); err != nil {
+		if err := errOf(pb.NewMaintenanceClient(conn).MoveLeader(ctx, &pb.MoveLeaderRequest{TargetID: s.Header.MemberId})); err != nil {
 			return err
 		}
 		return errors.New("the leader was asked to go")
@@ -61,35 +62,33 @@ func TestMemberWhoseDiskFailsIsSurvived(t *testing.T) {
 			t.Run(fmt.Sprintf("%s, leader %t", name, leads), func(t *testing.T) {
 				t.Parallel()
 				d := make(t)
-				c := newCluster(t, plan{size: 3, place: func(i int, o *oracle.Options) {
+				c := newCluster(t, clusterConfig{size: 3, place: func(i int, o *oracle.Options) {
 					if i == 0 {
 						o.DataDir = filepath.Join(d.dir, "data")
 					}
 				}})
 				l := c.load()
-				l.moves(0, 1, 2)
-				c.leads(0, leads)
+				l.waitWrites(0, 1, 2)
+				c.setLeader(0, leads)
 				d.smash()
-				c.stumbles(0, d.says)
-				l.moves(1, 2)
+				c.waitFailure(0, d.says)
+				l.waitWrites(1, 2)
 				d.mend()
 				c.launch(0)
-				l.moves(0, 1, 2)
+				l.waitWrites(0, 1, 2)
 				l.finish()
 			})
 		}
 	}
 }
 
-// stumbles waits until a member has ended by itself, which must be a failure
+// waitFailure waits until a member has ended by itself, which must be a failure
 // and said in words.
-func (c *cluster) stumbles(i int, says []string) {
+func (c *cluster) waitFailure(i int, says []string) {
 	c.t.Helper()
 	m := c.members[i].Member
-	exit, err := m.Wait(healsIn)
-	if err != nil {
-		c.t.Fatal(err)
-	}
+	exit, err := m.Wait(recoveryTimeout)
+	testkit.Must(c.t, err)
 	c.kill(i)
 	if exit.InOrder() {
 		c.t.Errorf("member %d ended with %s on a broken disk", i, exit)
@@ -103,7 +102,7 @@ func (c *cluster) stumbles(i int, says []string) {
 		c.t.Errorf("the log of member %d says none of %q", i, says)
 	}
 	if c.bin.Name == "kvd" {
-		noTrace(c.t, m)
+		checkNoPanic(c.t, m)
 	}
 }
 
@@ -113,11 +112,9 @@ func fullDisk(t *testing.T) disk {
 	ballast := filepath.Join(dir, "ballast")
 	return disk{
 		dir:   dir,
-		smash: func() { stuff(t, ballast) },
+		smash: func() { fillDisk(t, ballast) },
 		mend: func() {
-			if err := os.Remove(ballast); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Must(t, os.Remove(ballast))
 		},
 		says: []string{syscall.ENOSPC.Error()},
 	}
@@ -132,17 +129,13 @@ func failingDisk(t *testing.T) disk {
 	umount := func() error { return run("umount", dir) }
 	return disk{
 		dir:   dir,
-		smash: func() { stuff(t, ballast) },
+		smash: func() { fillDisk(t, ballast) },
 		mend: func() {
-			if err := errors.Join(os.Remove(ballast), patiently(umount)); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Must(t, errors.Join(os.Remove(ballast), retryUnmount(umount)))
 			if err := run("e2fsck", "-fy", image); err != nil {
 				t.Log(err) // it says 1 when it had to repair something
 			}
-			if err := run("mount", "-o", "loop", image, dir); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Must(t, run("mount", "-o", "loop", image, dir))
 		},
 		says: []string{syscall.EIO.Error(), syscall.EROFS.Error(), syscall.ENOSPC.Error()}, // as the kernel passes it on
 	}
@@ -151,36 +144,34 @@ func failingDisk(t *testing.T) disk {
 // A leader whose disk does not answer any more gives way to one whose disk
 // does, and follows when its own is back. The file system is frozen: what is
 // written to it waits.
-func TestLeaderWhoseDiskStallsGivesWay(t *testing.T) {
+func TestLeaderWhoseDiskStallsStepsDown(t *testing.T) {
 	t.Parallel()
 	if _, err := exec.LookPath("fsfreeze"); err != nil {
 		t.Skipf("a disk that stalls: %v (Debian: util-linux)", err)
 	}
 	dir, _ := loopDisk(t)
-	c := newCluster(t, plan{size: 3, place: func(i int, o *oracle.Options) {
+	c := newCluster(t, clusterConfig{size: 3, place: func(i int, o *oracle.Options) {
 		if i == 0 {
 			o.DataDir = filepath.Join(dir, "data")
 		}
 	}})
 	l := c.load()
 	for range rounds(t) {
-		l.moves(0, 1, 2)
-		c.leads(0, true)
-		if err := run("fsfreeze", "-f", dir); err != nil {
-			t.Fatal(err)
-		}
+		l.waitWrites(0, 1, 2)
+		c.setLeader(0, true)
+		testkit.Must(t, run("fsfreeze", "-f", dir))
 		thaw := sync.OnceFunc(func() {
 			if err := run("fsfreeze", "-u", dir); err != nil {
 				t.Error(err)
 			}
 		})
 		t.Cleanup(thaw) // a process that waits for it cannot even be killed
-		l.moves(1, 2)
+		l.waitWrites(1, 2)
 		c.leader(1, 2)
-		l.lasts(2 * election)
+		l.runFor(2 * election)
 		thaw()
 	}
-	l.moves(0, 1, 2)
+	l.waitWrites(0, 1, 2)
 	l.finish()
 }
 
@@ -204,9 +195,7 @@ func loopDisk(t *testing.T) (dir, image string) {
 	dir, image = t.TempDir(), filepath.Join(below, "image")
 	must := func(err error) {
 		t.Helper()
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 	}
 	must(os.WriteFile(image, nil, 0o600))
 	must(os.Truncate(image, 512<<20))
@@ -215,20 +204,18 @@ func loopDisk(t *testing.T) (dir, image string) {
 		t.Skipf("loop devices cannot be mounted here: %v", err)
 	}
 	t.Cleanup(func() {
-		if err := patiently(func() error { return run("umount", dir) }); err != nil {
+		if err := retryUnmount(func() error { return run("umount", dir) }); err != nil {
 			t.Error(err)
 		}
 	})
 	return dir, image
 }
 
-// stuff writes a file until the file system has no room any more.
-func stuff(t *testing.T, path string) {
+// fillDisk writes a file until the file system has no room any more.
+func fillDisk(t *testing.T, path string) {
 	t.Helper()
 	f, err := os.Create(path)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer f.Close()
 	for size := 1 << 20; size >= 512; { // to the last byte
 		_, err := f.Write(make([]byte, size))

@@ -14,6 +14,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -21,35 +22,31 @@ import (
 // behind, and nobody else may notice.
 func TestBrokenStreamsLeaveNothingBehind(t *testing.T) {
 	t.Parallel()
-	m := oracle.Start(t, judged(t), oracle.Options{Args: patient})
+	m := oracle.Start(t, underTest(t), oracle.Options{Args: slowElections})
 	keys := pb.NewKVClient(m.Dial())
 	for i := range 200 {
-		if _, err := keys.Put(context.Background(), &pb.PutRequest{Key: fillKey(i), Value: make([]byte, 20<<10)}); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Value(keys.Put(context.Background(), &pb.PutRequest{Key: fillKey(i), Value: make([]byte, 20<<10)}))(t)
 	}
 	baseline := gauge(t, m, "go_goroutines")
 	for range 40 {
-		leave(t, m)
+		abandonStreams(t, m)
 	}
 	const slack = 30 // of the idle connection that asks, and of the runtime
-	for end := time.Now().Add(answerIn); ; time.Sleep(50 * time.Millisecond) {
+	testkit.Must(t, testkit.RetryFor(callTimeout, func(context.Context) error {
 		watchers, goroutines := gauge(t, m, "etcd_debugging_mvcc_watcher_total"), gauge(t, m, "go_goroutines")
-		if watchers == 0 && goroutines <= baseline+slack {
-			break
+		if watchers != 0 || goroutines > baseline+slack {
+			return fmt.Errorf("%v watchers and %v goroutines are left; %v goroutines before", watchers, goroutines, baseline)
 		}
-		if time.Now().After(end) {
-			t.Fatalf("%v watchers and %v goroutines are left; %v goroutines before", watchers, goroutines, baseline)
-		}
-	}
+		return nil
+	}))
 	if _, err := keys.Put(context.Background(), &pb.PutRequest{Key: []byte("after")}); err != nil {
 		t.Error(err)
 	}
 }
 
-// leave opens streams of every kind on one connection and cuts it off while
+// abandonStreams opens streams of every kind on one connection and cuts it off while
 // answers are on their way.
-func leave(t *testing.T, m *oracle.Member) {
+func abandonStreams(t *testing.T, m *oracle.Member) {
 	t.Helper()
 	var socket net.Conn
 	conn := m.Dial(grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
@@ -58,37 +55,25 @@ func leave(t *testing.T, m *oracle.Member) {
 		return socket, err
 	}))
 	defer conn.Close()
-	ctx, cancel := context.WithTimeout(context.Background(), answerIn)
+	ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
 	defer cancel()
 	watch, err := pb.NewWatchClient(conn).Watch(ctx)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	for range 5 {
-		if err := watch.Send(watchFrom(2)); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, watch.Send(watchFrom(2)))
 	}
-	if _, err := watch.Recv(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Value(watch.Recv())(t)
 	alive, err := pb.NewLeaseClient(conn).LeaseKeepAlive(ctx)
 	if err == nil {
 		err = alive.Send(&pb.LeaseKeepAliveRequest{ID: 1})
 	}
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	list, err := pb.NewKVClient(conn).RangeStream(ctx, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})
 	if err == nil {
 		_, err = list.Recv()
 	}
-	if err != nil {
-		t.Fatal(err)
-	}
-	if _, err := pb.NewMaintenanceClient(conn).Snapshot(ctx, &pb.SnapshotRequest{}); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
+	testkit.Value(pb.NewMaintenanceClient(conn).Snapshot(ctx, &pb.SnapshotRequest{}))(t)
 	socket.(*net.TCPConn).SetLinger(0) // a reset instead of an orderly end
 	socket.Close()
 }
@@ -97,15 +82,11 @@ func leave(t *testing.T, m *oracle.Member) {
 func gauge(t *testing.T, m *oracle.Member, name string) float64 {
 	t.Helper()
 	_, text, err := m.Get(context.Background(), "/metrics")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	for line := range strings.Lines(text) {
 		if value, ok := strings.CutPrefix(line, name+" "); ok {
 			number, err := strconv.ParseFloat(strings.TrimSpace(value), 64)
-			if err != nil {
-				t.Fatal(err)
-			}
+			testkit.Must(t, err)
 			return number
 		}
 	}
@@ -115,9 +96,9 @@ func gauge(t *testing.T, m *oracle.Member, name string) float64 {
 
 // What is no protocol at all, on the port for clients and on that for peers,
 // is turned away.
-func TestGarbageOnThePortsHarmsNobody(t *testing.T) {
+func TestGarbageOnThePortsHarmsNoMember(t *testing.T) {
 	t.Parallel()
-	m := oracle.Start(t, judged(t), oracle.Options{Args: patient})
+	m := oracle.Start(t, underTest(t), oracle.Options{Args: slowElections})
 	preface := "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 	noise := make([]byte, 64<<10)
 	random := rand.New(rand.NewPCG(1, 2))
@@ -146,7 +127,7 @@ func TestGarbageOnThePortsHarmsNobody(t *testing.T) {
 		}
 	}
 	for i := range 20 {
-		ctx, cancel := context.WithTimeout(context.Background(), answerIn)
+		ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
 		if _, err := pb.NewKVClient(m.Dial()).Put(ctx, &pb.PutRequest{Key: fmt.Appendf(nil, "%d", i)}); err != nil {
 			t.Errorf("put beside garbage: %v", err)
 		}

@@ -10,12 +10,12 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 )
 
-// honest is an account of two clients that saw nothing wrong, one of whose
+// validAccount is an account of two clients that saw nothing wrong, one of whose
 // calls has no answer.
-func honest() *account {
+func validAccount() *account {
 	at := func(n int) time.Duration { return time.Duration(n) * time.Millisecond }
-	kv := func(value string, create, mod, version int64) held { return held{value, create, mod, version} }
-	get := []act{{Do: "get", Key: whole}}
+	kv := func(value string, create, mod, version int64) keyState { return keyState{value, create, mod, version} }
+	get := []subOp{{Do: "get", Key: whole}}
 	a := &account{
 		From: 2, Last: 6,
 		Changes: map[int64][]change{
@@ -26,29 +26,29 @@ func honest() *account {
 			6: {{Key: "lease/7", Delete: true}},
 		},
 		Calls: []*call{
-			{Client: 0, Start: at(0), End: at(1), Then: []act{{Do: "put", Key: 0, Value: "a"}}, Succeeded: true, Revision: 2},
-			{Client: 0, Start: at(2), End: at(3), Then: get, Succeeded: true, Revision: 2, Got: [][inGroup]held{{kv("a", 2, 2, 1)}}},
+			{Client: 0, Start: at(0), End: at(1), Then: []subOp{{Do: "put", Key: 0, Value: "a"}}, Succeeded: true, Revision: 2},
+			{Client: 0, Start: at(2), End: at(3), Then: get, Succeeded: true, Revision: 2, Got: [][inGroup]keyState{{kv("a", 2, 2, 1)}}},
 			{
 				Client: 0, Start: at(4), End: at(5), If: &guard{Key: 0, Mod: 2}, Succeeded: true, Revision: 3,
-				Then: []act{{Do: "put", Key: 0, Value: "b"}, {Do: "put", Key: 1, Value: "c"}}, Else: get,
+				Then: []subOp{{Do: "put", Key: 0, Value: "b"}, {Do: "put", Key: 1, Value: "c"}}, Else: get,
 			},
-			{Client: 1, Start: at(6), End: at(7), Then: get, Succeeded: true, Revision: 3, Got: [][inGroup]held{{kv("b", 2, 3, 2), kv("c", 3, 3, 1)}}},
-			{Client: 1, Start: at(8), End: forever, Then: []act{{Do: "delete", Key: 1}}, Succeeded: true, Fault: "timed out"},
-			{Client: 0, Start: at(8), End: forever, Then: []act{{Do: "put", Key: 2, Value: "d"}}, Succeeded: true, Fault: "timed out"},
-			{Client: 0, Start: at(9), End: at(11), Then: get, Succeeded: true, Revision: 4, Got: [][inGroup]held{{kv("b", 2, 3, 2)}}},
+			{Client: 1, Start: at(6), End: at(7), Then: get, Succeeded: true, Revision: 3, Got: [][inGroup]keyState{{kv("b", 2, 3, 2), kv("c", 3, 3, 1)}}},
+			{Client: 1, Start: at(8), End: forever, Then: []subOp{{Do: "delete", Key: 1}}, Succeeded: true, Fault: "timed out"},
+			{Client: 0, Start: at(8), End: forever, Then: []subOp{{Do: "put", Key: 2, Value: "d"}}, Succeeded: true, Fault: "timed out"},
+			{Client: 0, Start: at(9), End: at(11), Then: get, Succeeded: true, Revision: 4, Got: [][inGroup]keyState{{kv("b", 2, 3, 2)}}},
 			{
 				Client: 1, Start: at(10), End: at(11), Then: get, Succeeded: true, Serializable: true, Member: 1, Revision: 2,
-				Got: [][inGroup]held{{kv("a", 2, 2, 1)}},
+				Got: [][inGroup]keyState{{kv("a", 2, 2, 1)}},
 			},
 		},
-		Tenancies: []*tenancy{{ID: 7, Key: "lease/7", Until: at(20)}},
-		Lapsed:    map[string]time.Duration{"lease/7": at(21)},
+		Leases: []*heldLease{{ID: 7, Key: "lease/7", Until: at(20)}},
+		Lapsed: map[string]time.Duration{"lease/7": at(21)},
 	}
 	return a
 }
 
-func TestHonestAccountIsAccepted(t *testing.T) {
-	a := honest()
+func TestCheckerAcceptsAValidHistory(t *testing.T) {
+	a := validAccount()
 	faults := append(a.faults(), a.linearizable(filepath.Join(t.TempDir(), "x"))...)
 	if len(faults) > 0 {
 		t.Errorf("%q", faults)
@@ -59,7 +59,7 @@ func TestHonestAccountIsAccepted(t *testing.T) {
 }
 
 // Every check must be able to fail.
-func TestPlantedFaultsAreFound(t *testing.T) {
+func TestCheckerFindsPlantedFaults(t *testing.T) {
 	for name, test := range map[string]struct {
 		plant func(a *account)
 		says  string // by our own checks
@@ -74,8 +74,8 @@ func TestPlantedFaultsAreFound(t *testing.T) {
 		}, "lost or another", false},
 		"a lost write that reads do not show either": {func(a *account) {
 			a.Calls[2].If = nil
-			a.Calls[3].Got[0][0] = held{"a", 2, 2, 1}
-			a.Calls[6].Got[0][0] = held{"a", 2, 2, 1}
+			a.Calls[3].Got[0][0] = keyState{"a", 2, 2, 1}
+			a.Calls[6].Got[0][0] = keyState{"a", 2, 2, 1}
 		}, "key 0 was", true},
 		"half a transaction": {func(a *account) { a.Changes[3] = a.Changes[3][:1] }, "lost or another", false},
 		"a write done twice": {func(a *account) { a.Changes[5] = a.Changes[2] }, "put twice", false},
@@ -91,10 +91,10 @@ func TestPlantedFaultsAreFound(t *testing.T) {
 		}, "went back", false},
 		"a serializable read of what never was": {func(a *account) { a.Calls[7].Got[0][1].Value = "z" }, "key 1 was", false},
 		"a lease that ended early":              {func(a *account) { a.Lapsed["lease/7"] = 19 * time.Millisecond }, "its key was gone", false},
-		"a lease said to be gone":               {func(a *account) { a.Tenancies[0].Lost = "said to be gone" }, "lived at least", false},
+		"a lease said to be gone":               {func(a *account) { a.Leases[0].Lost = "said to be gone" }, "lived at least", false},
 	} {
 		t.Run(name, func(t *testing.T) {
-			a := honest()
+			a := validAccount()
 			test.plant(a)
 			if faults := strings.Join(a.faults(), "\n"); !strings.Contains(faults, test.says) {
 				t.Errorf("not found: %q; found: %q", test.says, faults)
@@ -135,7 +135,7 @@ func TestObserverFindsFaults(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			o := newObserver(&load{begin: time.Now()}, nil, anyone, 2)
 			for _, r := range test.told {
-				o.take(r)
+				o.record(r)
 			}
 			if said := strings.Join(o.faults, "; "); test.says == "" && said != "" || !strings.Contains(said, test.says) {
 				t.Errorf("%q instead of %q", said, test.says)

@@ -19,15 +19,15 @@ import (
 // lose, delay, put in another order or send twice. (netem does the same in
 // the kernel, but is not in every kernel.)
 type wire struct {
-	mu      sync.Mutex
-	random  *rand.Rand
-	weather weather
-	ends    map[[4]byte]*end // by address
-	sum     struct{ passed, lost, delayed, overtaken, twice atomic.Int64 }
+	mu         sync.Mutex
+	random     *rand.Rand
+	impairment impairment
+	ends       map[[4]byte]*end // by address
+	sum        struct{ passed, lost, delayed, overtaken, twice atomic.Int64 }
 }
 
-// weather is what happens to packets.
-type weather struct {
+// impairment is what happens to packets.
+type impairment struct {
 	lose, twice float64       // how many of them, 0 to 1
 	late        float64       // how many are delayed by more than base
 	base        time.Duration // the delay of all
@@ -56,11 +56,11 @@ func (w *wire) seed(seed uint64) {
 	w.random = rand.New(rand.NewPCG(seed, 1))
 }
 
-// set changes the weather.
-func (w *wire) set(now weather) {
+// set changes the impairment.
+func (w *wire) set(now impairment) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.weather = now
+	w.impairment = now
 }
 
 // join makes the device eth0 in a namespace.
@@ -127,7 +127,7 @@ func (w *wire) carry(from *end) {
 // pass decides about a packet.
 func (w *wire) pass(address [4]byte, packet []byte) {
 	w.mu.Lock()
-	to, now := w.ends[address], w.weather
+	to, now := w.ends[address], w.impairment
 	lost, late, twice := w.random.Float64() < now.lose, w.random.Float64() < now.late, w.random.Float64() < now.twice
 	delay := now.base
 	if late && now.spread > 0 {

@@ -17,20 +17,19 @@ advertise-client-urls = "http://10.78.0.$N:2379"
 allow-insecure-listen = true
 `
 
-// getAnAuthority sets up a cluster of three hosts by hand, in plain text, and turns it into one that makes its
+// adoptAuthority sets up a cluster of three hosts by hand, in plain text, and turns it into one that makes its
 // certificates, as docs/clusters.md says. Each command restarts the member of its host while a program writes.
-func getAnAuthority(one, two, three *host) {
-	all := []*host{one, two, three}
-	one.step("a cluster that was set up by hand gets an authority while it serves", func() {
-		two.t, three.t = one.t, one.t
-		_, p := need(one.t)
+func adoptAuthority(one, two, three *host) {
+	all := hostGroup{one, two, three}
+	all.step("a cluster that was set up by hand gets an authority while it serves", func() {
+		_, p := fixtures(one.t)
 		for i, h := range all {
 			h.run("apt-get install -y " + p.deb)
 			h.write("/root/more.toml", strings.ReplaceAll(plainConfig, "$N", fmt.Sprint(i+1)))
 			h.run("cat /root/more.toml >>/etc/kvd/kvd.toml && systemctl enable kvd && systemctl start --no-block kvd")
 		}
 		for _, h := range all {
-			h.comes("systemctl status kvd", "Active: active (running)", "3 of 3 members up")
+			h.waitFor("systemctl status kvd", "Active: active (running)", "3 of 3 members up")
 		}
 		one.run(`set -e
 kvctl put greeting hello
@@ -39,28 +38,28 @@ kvctl role add app; kvctl role grant-permission app readwrite --prefix app/
 kvctl user add app:secret; kvctl user grant-role app app
 kvctl auth enable`)
 		const program = "kvctl --user=app:secret --endpoints=http://10.78.0.1:2379,http://10.78.0.2:2379,http://10.78.0.3:2379 "
-		one.comes(program+"put app/0 before", "OK")
+		one.waitFor(program+"put app/0 before", "OK")
 
-		next := joinCommand.FindString(one.says("kvd cluster create --yes", "This host holds the cluster's authority")) + " --yes"
-		one.comes(program+"put app/1 created", "OK")
+		next := joinCommand.FindString(one.expect("kvd cluster create --yes", "This host holds the cluster's authority")) + " --yes"
+		one.waitFor(program+"put app/1 created", "OK")
 		three.run("systemctl stop kvd")
 		if out, status := two.try(next); status != 1 || !strings.Contains(out, "member kvd3 at http://10.78.0.3:2380 does not answer, and this one has to be restarted") {
 			two.t.Fatalf("while another member is down, joining ends with %d:\n%s", status, out)
 		}
-		two.lacks("grep ^peer-cert-file /etc/kvd/kvd.toml", "peer-cert-file")
+		two.expectNot("grep ^peer-cert-file /etc/kvd/kvd.toml", "peer-cert-file")
 		three.run("systemctl start kvd")
 		for i, h := range []*host{two, three} {
-			h.says(next, "This member has taken the cluster's certificates.")
-			one.comes(fmt.Sprintf("%sput app/%d joined", program, i+2), "OK")
+			h.expect(next, "This member has taken the cluster's certificates.")
+			one.waitFor(fmt.Sprintf("%sput app/%d joined", program, i+2), "OK")
 		}
 
-		one.comes("kvctl member list | grep -c ', https://[^,]*:2380,'", "3")
+		one.waitFor("kvctl member list | grep -c ', https://[^,]*:2380,'", "3")
 		for _, h := range all {
-			h.comes("curl -s http://"+h.name+":2380/version", "members speak TLS here")
-			h.comes("systemctl status kvd", "Active: active (running)", "3 of 3 members up")
-			h.comes("kvctl get greeting", "hello")
-			h.comes("kvctl auth status", "Authentication Status: true")
-			h.comes("kvctl --user=app:secret --endpoints=http://"+h.name+":2379 get --prefix app/", "before", "created", "app/2", "app/3")
+			h.waitFor("curl -s http://"+h.name+":2380/version", "members speak TLS here")
+			h.waitFor("systemctl status kvd", "Active: active (running)", "3 of 3 members up")
+			h.waitFor("kvctl get greeting", "hello")
+			h.waitFor("kvctl auth status", "Authentication Status: true")
+			h.waitFor("kvctl --user=app:secret --endpoints=http://"+h.name+":2379 get --prefix app/", "before", "created", "app/2", "app/3")
 		}
 		one.t.Log(one.run("kvctl cluster certificates"))
 		for _, h := range all {

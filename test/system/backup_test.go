@@ -1,15 +1,15 @@
 package system
 
-// provesItsBackup lets the service send a continuous backup to a directory, as docs/backup.md says,
+// checkBackupVerification lets the service send a continuous backup to a directory, as docs/backup.md says,
 // and restore it by itself: with the rights, the walls and the limits of its unit, and the memory of a
 // small host.
-func (h *host) provesItsBackup() {
+func (h *host) checkBackupVerification() {
 	h.run("install -d -o kvd -g kvd /mnt/backup/kvd")
 	h.write("/etc/systemd/system/kvd.service.d/backup.conf", "[Service]\nReadWritePaths=-/mnt/backup/kvd\nMemoryMax=256M\n")
 	h.run(`echo 'backup = ["file:///mnt/backup/kvd"]' >>/etc/kvd/kvd.toml; systemctl daemon-reload && systemctl restart kvd`)
-	h.comes("kvctl status; journalctl -u kvd", "backup: current, proven ", "the backup was restored, and has the keys that the cluster had")
-	h.lacks("journalctl -u kvd; ls -R /var/lib/kvd", "NOT PROVEN", "kvd-verify")
-	h.says("kvd restore file:///mnt/backup/kvd --preview", "previewed: ")
+	h.waitFor("kvctl status; journalctl -u kvd", "backup: current, proven ", "the backup was restored, and has the keys that the cluster had")
+	h.expectNot("journalctl -u kvd; ls -R /var/lib/kvd", "NOT PROVEN", "kvd-verify")
+	h.expect("kvd restore file:///mnt/backup/kvd --preview", "previewed: ")
 	h.run("mv /mnt/backup /mnt/away; systemctl restart kvd") // as if it was not mounted
-	h.says("kvctl get greeting", "hello")
+	h.expect("kvctl get greeting", "hello")
 }

@@ -93,8 +93,8 @@ func on(hosts ...string) string {
 func TestAClusterOfHosts(t *testing.T) {
 	t.Parallel()
 	net := newNetwork(t)
-	_, p := need(t)
-	hosts := make([]*host, 3)
+	_, p := fixtures(t)
+	hosts := make(hostGroup, 3)
 	for i := range hosts {
 		name, address := fmt.Sprintf("kvd%d", i+1), fmt.Sprintf("10.78.0.%d", i+1)
 		hosts[i] = newHostIn(t, name, net.join(name, address))
@@ -111,69 +111,66 @@ func TestAClusterOfHosts(t *testing.T) {
 		h.write("/root/more.toml", strings.ReplaceAll(memberConfig, "$N", fmt.Sprint(i+1)))
 		h.run("cat /root/more.toml >>/etc/kvd/kvd.toml && kvd config check; systemctl daemon-reload && systemctl enable kvd && systemctl start --no-block kvd")
 		if i == 0 {
-			h.comes("systemctl status kvd", "Active: activating (start)", `Status: "waiting for a leader"`)
-			h.comes("journalctl -u kvd --catalog MESSAGE_ID=6e9a3b0c51f14c0e9d2d1f7f0a5b7c0f", "waiting for the cluster to accept this member", "Start the other members.")
+			h.waitFor("systemctl status kvd", "Active: activating (start)", `Status: "waiting for a leader"`)
+			h.waitFor("journalctl -u kvd --catalog MESSAGE_ID=6e9a3b0c51f14c0e9d2d1f7f0a5b7c0f", "waiting for the cluster to accept this member", "Start the other members.")
 		}
 	}
 	for _, h := range hosts {
-		h.comes("systemctl status kvd", "Active: active (running)", "3 of 3 members up")
+		h.waitFor("systemctl status kvd", "Active: active (running)", "3 of 3 members up")
 	}
 	stop := one.writer(on("kvd1", "kvd2"))
 	one.run("systemd-run --unit=watcher kvctl --endpoints=" + on("kvd2", "kvd1") + " watch mark")
 
-	one.step("leadership moves before a leader that is upgraded stops", func() {
+	hosts.step("leadership moves before a leader that is upgraded stops", func() {
 		for i, h := range []*host{three, two, one} {
-			h.t = one.t
-			h.leads(on("kvd1", "kvd2", "kvd3"))
+			h.becomeLeader(on("kvd1", "kvd2", "kvd3"))
 			h.run("apt-get install -y " + p.deb)
-			h.comes("systemctl status kvd", "Active: active (running)", `Status: "follower of kvd`, "3 of 3 members up", " in use, revision ")
-			h.comes("journalctl -u kvd", "handed leadership over", "version="+olderVersion, "Stopped kvd.service")
-			one.says(fmt.Sprintf("kvctl --endpoints=%s put mark %d", on("kvd1", "kvd2", "kvd3"), i), "OK")
+			h.waitFor("systemctl status kvd", "Active: active (running)", `Status: "follower of kvd`, "3 of 3 members up", " in use, revision ")
+			h.waitFor("journalctl -u kvd", "handed leadership over", "version="+olderVersion, "Stopped kvd.service")
+			one.expect(fmt.Sprintf("kvctl --endpoints=%s put mark %d", on("kvd1", "kvd2", "kvd3"), i), "OK")
 		}
-		one.comes("journalctl -u watcher -o cat", "mark\n0\n", "mark\n1\n", "mark\n2")
+		one.waitFor("journalctl -u watcher -o cat", "mark\n0\n", "mark\n1\n", "mark\n2")
 	})
-	one.step("a host that is powered off is missed, and comes back by itself", func() {
-		two.t, three.t = one.t, one.t
-		three.leads(on("kvd1", "kvd2", "kvd3"))
+	hosts.step("a host that is powered off is missed, and comes back by itself", func() {
+		three.becomeLeader(on("kvd1", "kvd2", "kvd3"))
 		id := one.run("kvctl member list | grep kvd3 | cut -d, -f1")
-		three.cut()
-		one.comes("systemctl status kvd", "2 of 3 members up", ", term ")
-		one.comes("journalctl -u kvd PEER="+id, "peer became inactive")
+		three.powerOff()
+		one.waitFor("systemctl status kvd", "2 of 3 members up", ", term ")
+		one.waitFor("journalctl -u kvd PEER="+id, "peer became inactive")
 		one.acknowledgedBeyond(one.acknowledged())
-		one.says("kvctl --endpoints="+on("kvd1", "kvd2")+" put while away", "OK")
+		one.expect("kvctl --endpoints="+on("kvd1", "kvd2")+" put while away", "OK")
 		three.boot()
-		three.comes("systemctl status kvd", "Active: active (running)", `Status: "follower of kvd`, "3 of 3 members up")
-		one.comes("systemctl status kvd", "3 of 3 members up")
-		three.says("kvctl get while", "away")
+		three.waitFor("systemctl status kvd", "Active: active (running)", `Status: "follower of kvd`, "3 of 3 members up")
+		one.waitFor("systemctl status kvd", "3 of 3 members up")
+		three.expect("kvctl get while", "away")
 	})
-	one.step("a member is replaced as the catalogue says", func() {
-		two.t = one.t
+	hosts.step("a member is replaced as the catalogue says", func() {
 		before := two.run("kvctl member list | grep kvd2 | cut -d, -f1")
 		two.run("systemctl stop kvd")
-		two.says("kvd member rejoin --dry-run --cacert=/etc/kvd/tls/tls.crt", before)
+		two.expect("kvd member rejoin --dry-run --cacert=/etc/kvd/tls/tls.crt", before)
 		two.run("kvd member rejoin --yes --cacert=/etc/kvd/tls/tls.crt")
 		two.run("systemctl start kvd")
 		// It is a learner, which answers nobody, until it has the data.
-		two.comes("systemctl status kvd", "Active: active (running)", `Status: "follower of kvd`, "3 of 3 members up")
-		two.comes("kvctl get while", "away")
-		two.says("ls -d /var/lib/kvd/member.bad-*", "/var/lib/kvd/member.bad-")
-		two.lacks("kvctl member list", before)
+		two.waitFor("systemctl status kvd", "Active: active (running)", `Status: "follower of kvd`, "3 of 3 members up")
+		two.waitFor("kvctl get while", "away")
+		two.expect("ls -d /var/lib/kvd/member.bad-*", "/var/lib/kvd/member.bad-")
+		two.expectNot("kvctl member list", before)
 		// The note of the rejoining, kvd-rejoin.json, may go while find looks.
-		two.comes(`test -z "$(find /var/lib/kvd -not -user kvd 2>&1)" && echo none`, "none")
+		two.waitFor(`test -z "$(find /var/lib/kvd -not -user kvd 2>&1)" && echo none`, "none")
 	})
 	t.Logf("%d writes acknowledged", stop())
-	one.says("kvctl --endpoints="+on("kvd1", "kvd2", "kvd3")+" endpoint health", "kvd1:2379 is healthy", "kvd2:2379 is healthy", "kvd3:2379 is healthy")
+	one.expect("kvctl --endpoints="+on("kvd1", "kvd2", "kvd3")+" endpoint health", "kvd1:2379 is healthy", "kvd2:2379 is healthy", "kvd3:2379 is healthy")
 	one.run("systemctl stop watcher")
 	for _, h := range hosts {
 		h.wipe()
 	}
-	getAnAuthority(one, two, three)
+	adoptAuthority(one, two, three)
 	threeCommands(one, two, three)
 }
 
-// leads has the member of the host lead. On a busy machine another may be elected meanwhile.
-func (h *host) leads(endpoints string) {
+// becomeLeader has the member of the host lead. On a busy machine another may be elected meanwhile.
+func (h *host) becomeLeader(endpoints string) {
 	h.t.Helper()
-	h.comes("kvctl move-leader $(kvctl member list | grep "+h.name+" | cut -d, -f1) --endpoints="+endpoints+"; systemctl status kvd",
+	h.waitFor("kvctl move-leader $(kvctl member list | grep "+h.name+" | cut -d, -f1) --endpoints="+endpoints+"; systemctl status kvd",
 		`Status: "leader, term `)
 }

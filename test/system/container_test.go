@@ -14,6 +14,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"kvd/internal/testkit"
 )
 
 const (
@@ -41,9 +43,15 @@ type host struct {
 
 var booted atomic.Int64 // numbers the control groups
 
+// singleHosts limits the tests with one host that run at once. Those with three hosts take
+// longest, and so begin without waiting for anything.
+var singleHosts = make(chan struct{}, 2)
+
 // newHost boots a host with nothing but loopback.
 func newHost(t *testing.T, name string) *host {
 	t.Helper()
+	singleHosts <- struct{}{}
+	t.Cleanup(func() { <-singleHosts })
 	return newHostIn(t, name, "")
 }
 
@@ -52,24 +60,18 @@ func newHostIn(t *testing.T, name, space string, more ...string) *host {
 	t.Helper()
 	h := &host{t: t, name: name, space: space, more: more, dir: filepath.Join(t.TempDir(), name)}
 	for _, d := range []string{"upper", "work", "root"} {
-		if err := os.MkdirAll(filepath.Join(h.dir, d), 0o755); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, os.MkdirAll(filepath.Join(h.dir, d), 0o755))
 	}
 	// What is lost with the power of the real machine is lost with the test.
 	quick := filepath.Join(h.dir, "upper/etc/dpkg/dpkg.cfg.d/quick")
-	if err := os.MkdirAll(filepath.Dir(quick), 0o755); err != nil {
-		t.Fatal(err)
-	}
-	if err := os.WriteFile(quick, []byte("force-unsafe-io\n"), 0o644); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, os.MkdirAll(filepath.Dir(quick), 0o755))
+	testkit.Must(t, os.WriteFile(quick, []byte("force-unsafe-io\n"), 0o644))
 	h.boot()
 	t.Cleanup(func() {
 		if t.Failed() {
-			h.tell()
+			h.logState()
 		}
-		h.cut()
+		h.powerOff()
 	})
 	return h
 }
@@ -77,10 +79,24 @@ func newHostIn(t *testing.T, name, space string, more ...string) *host {
 // step runs a part of a test that stands on what the parts before have left.
 func (h *host) step(claim string, do func()) {
 	h.t.Helper()
-	outer := h.t
-	defer func() { h.t = outer }()
-	if !outer.Run(claim, func(t *testing.T) { h.t = t; do() }) {
-		h.t = outer
+	hostGroup{h}.step(claim, do)
+}
+
+// hostGroup is the hosts of one test.
+type hostGroup []*host
+
+// step is a host's, for all of them.
+func (g hostGroup) step(claim string, do func()) {
+	outer := g[0].t
+	outer.Helper()
+	use := func(t *testing.T) {
+		for _, h := range g {
+			h.t = t
+		}
+	}
+	passed := outer.Run(claim, func(t *testing.T) { use(t); do() })
+	use(outer)
+	if !passed {
 		outer.FailNow()
 	}
 }
@@ -106,19 +122,13 @@ func (h *host) boot() {
 // powerOn starts the host.
 func (h *host) powerOn() {
 	h.t.Helper()
-	root, packages := need(h.t)
+	root, packages := fixtures(h.t)
 	groups, err := controlGroups()
-	if err != nil {
-		h.t.Fatal(err)
-	}
+	testkit.Must(h.t, err)
 	h.group = filepath.Join(groups, fmt.Sprintf("%s%d-%d", groupNames, os.Getpid(), booted.Add(1)))
-	if err := os.Mkdir(h.group, 0o755); err != nil {
-		h.t.Fatal(err)
-	}
+	testkit.Must(h.t, os.Mkdir(h.group, 0o755))
 	group, err := os.Open(h.group)
-	if err != nil {
-		h.t.Fatal(err)
-	}
+	testkit.Must(h.t, err)
 	defer group.Close()
 	args := []string{
 		"--mount", "--propagation=private", "sh", "-c", start, "sh", root, h.dir,
@@ -131,15 +141,11 @@ func (h *host) powerOn() {
 	}
 	h.cmd = exec.Command("unshare", append(args, h.more...)...)
 	console, err := os.Create(h.console())
-	if err != nil {
-		h.t.Fatal(err)
-	}
+	testkit.Must(h.t, err)
 	defer console.Close()
 	h.cmd.Stdout, h.cmd.Stderr = console, console
 	h.cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL, Setpgid: true, UseCgroupFD: true, CgroupFD: int(group.Fd())}
-	if err := h.cmd.Start(); err != nil {
-		h.t.Fatal(err)
-	}
+	testkit.Must(h.t, h.cmd.Start())
 	ended := make(chan struct{})
 	h.ended = ended
 	go func(cmd *exec.Cmd) {
@@ -187,8 +193,8 @@ func child(pid int) int {
 	return first
 }
 
-// cut ends the host as a power cut does: at once and without its knowledge.
-func (h *host) cut() {
+// powerOff ends the host as a power cut does: at once and without its knowledge.
+func (h *host) powerOff() {
 	h.t.Helper()
 	if h.group == "" {
 		return
@@ -220,12 +226,7 @@ func removeGroup(path string) error {
 	if err := os.WriteFile(filepath.Join(path, "cgroup.kill"), []byte("1"), 0); err != nil {
 		return err
 	}
-	for deadline := time.Now().Add(patience); ; time.Sleep(20 * time.Millisecond) {
-		err := removeTree(path)
-		if err == nil || time.Now().After(deadline) {
-			return err
-		}
-	}
+	return testkit.RetryFor(patience, func(context.Context) error { return removeTree(path) })
 }
 
 // removeTree removes the directories of a control group, the innermost first;
@@ -297,8 +298,8 @@ func (h *host) write(path, content string) {
 	}
 }
 
-// says runs a script that must say all the parts.
-func (h *host) says(script string, parts ...string) string {
+// expect runs a script that must say all the parts.
+func (h *host) expect(script string, parts ...string) string {
 	h.t.Helper()
 	out := h.run(script)
 	for _, part := range parts {
@@ -309,8 +310,8 @@ func (h *host) says(script string, parts ...string) string {
 	return out
 }
 
-// lacks runs a script that must say none of the parts, whatever its status.
-func (h *host) lacks(script string, parts ...string) {
+// expectNot runs a script that must say none of the parts, whatever its status.
+func (h *host) expectNot(script string, parts ...string) {
 	h.t.Helper()
 	out, _ := h.try(script)
 	for _, part := range parts {
@@ -320,9 +321,9 @@ func (h *host) lacks(script string, parts ...string) {
 	}
 }
 
-// comes repeats a script until it says all the parts. It rests for longer than the script takes:
+// waitFor repeats a script until it says all the parts. It rests for longer than the script takes:
 // questions are not to keep busy what they wait for.
-func (h *host) comes(script string, parts ...string) string {
+func (h *host) waitFor(script string, parts ...string) string {
 	h.t.Helper()
 	var took time.Duration
 	for deadline := time.Now().Add(patience); ; time.Sleep(max(100*time.Millisecond, min(3*took, time.Second))) {
@@ -350,8 +351,8 @@ func (h *host) property(unit, name string) string {
 	return h.run("systemctl show --value -p " + name + " " + unit)
 }
 
-// tell logs what a person would look at.
-func (h *host) tell() {
+// logState logs what a person would look at.
+func (h *host) logState() {
 	if h.leader == 0 {
 		return
 	}

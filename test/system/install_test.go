@@ -4,6 +4,8 @@ import (
 	"os"
 	"strings"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 // The lines before a block of docs/install.md that runs here.
@@ -16,9 +18,7 @@ const (
 func blocks(t *testing.T, mark string) []string {
 	t.Helper()
 	b, err := os.ReadFile("../../docs/install.md")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	var all []string
 	for _, part := range strings.Split(string(b), mark+"\n")[1:] {
 		text, ok := strings.CutPrefix(part, "```sh\n")
@@ -31,9 +31,9 @@ func blocks(t *testing.T, mark string) []string {
 	return all
 }
 
-// TestTheInstallationHoldsWordForWord runs the document's blocks on a
+// TestDebInstallsAsDocumented runs the document's blocks on a
 // host that has the clone's dist directory, one after the other.
-func TestTheInstallationHoldsWordForWord(t *testing.T) {
+func TestDebInstallsAsDocumented(t *testing.T) {
 	t.Parallel()
 	all := blocks(t, onBooted)
 	if len(all) < 5 {
@@ -53,12 +53,12 @@ func TestTheInstallationHoldsWordForWord(t *testing.T) {
 			}
 		})
 	}
-	h.says("test -e /etc/kvd || test -e /var/lib/kvd || test -e /usr/bin/kvd || echo gone", "gone")
+	h.expect("test -e /etc/kvd || test -e /var/lib/kvd || test -e /usr/bin/kvd || echo gone", "gone")
 }
 
-// TestTheInstallationHoldsForRPM is the same with the other package: installed,
+// TestRPMInstallsAsDocumented is the same with the other package: installed,
 // upgraded and removed.
-func TestTheInstallationHoldsForRPM(t *testing.T) {
+func TestRPMInstallsAsDocumented(t *testing.T) {
 	t.Parallel()
 	all := blocks(t, withRPM)
 	if len(all) != 3 {
@@ -70,12 +70,12 @@ func TestTheInstallationHoldsForRPM(t *testing.T) {
 	h.run("chmod +x /usr/local/sbin/rpm; ln -s /packages/previous /root/dist")
 	block := func(text string) { h.run("PATH=/usr/local/sbin:$PATH; " + text) }
 	block(all[0])
-	h.says("systemctl is-active kvd || true; kvd version", "inactive", "kvd Version: "+olderVersion+"\n")
+	h.expect("systemctl is-active kvd || true; kvd version", "inactive", "kvd Version: "+olderVersion+"\n")
 	h.run(configure + "; systemctl start kvd; kvctl put greeting hello; ln -sfn /packages/dist /root/dist")
 	block(all[1])
-	h.comes("kvctl get greeting; journalctl -u kvd -t kvd -o cat --grep 'starting kvd' | grep -vc version="+olderVersion, "hello", "1")
+	h.waitFor("kvctl get greeting; journalctl -u kvd -t kvd -o cat --grep 'starting kvd' | grep -vc version="+olderVersion, "hello", "1")
 	block(all[2])
-	h.says("systemctl is-active kvd || true; test -e /usr/bin/kvd || echo gone; ls /etc/kvd; ls -d /var/lib/kvd/member", "inactive", "gone", "kvd.toml.rpmsave", "/var/lib/kvd/member")
+	h.expect("systemctl is-active kvd || true; test -e /usr/bin/kvd || echo gone; ls /etc/kvd; ls -d /var/lib/kvd/member", "inactive", "gone", "kvd.toml.rpmsave", "/var/lib/kvd/member")
 }
 
 // shows is what commands of the document print, among other things.

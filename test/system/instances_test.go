@@ -27,32 +27,32 @@ func TestInstancesAreMembersOfTheirOwn(t *testing.T) {
 	h.step("each has its data, its status line and its journal", func() {
 		h.run("systemctl enable --now kvd@east kvd@west")
 		for i, name := range []string{"east", "west"} {
-			h.says("systemctl status kvd@"+name, "Active: active (running)", `Status: "leader, term 2, 1 of 1 members up, `)
-			h.says(fmt.Sprintf("kvctl --endpoints=127.0.0.1:%d2379 put whose %s", i+1, name), "OK")
-			h.says("stat -c '%a %U' /var/lib/kvd/"+name+"; ls /var/lib/kvd/"+name, "700 kvd", "member")
-			h.says("kvd config explain --config-file=/etc/kvd/"+name+".toml", "/var/lib/kvd/"+name)
+			h.expect("systemctl status kvd@"+name, "Active: active (running)", `Status: "leader, term 2, 1 of 1 members up, `)
+			h.expect(fmt.Sprintf("kvctl --endpoints=127.0.0.1:%d2379 put whose %s", i+1, name), "OK")
+			h.expect("stat -c '%a %U' /var/lib/kvd/"+name+"; ls /var/lib/kvd/"+name, "700 kvd", "member")
+			h.expect("kvd config explain --config-file=/etc/kvd/"+name+".toml", "/var/lib/kvd/"+name)
 		}
-		h.lacks("journalctl -u kvd@east -o cat", "127.0.0.1:22379")
-		h.says("kvctl --endpoints=127.0.0.1:12379 get whose", "east")
-		h.says("kvctl --endpoints=127.0.0.1:22379 get whose", "west")
-		h.lacks("kvctl get whose", "whose")
+		h.expectNot("journalctl -u kvd@east -o cat", "127.0.0.1:22379")
+		h.expect("kvctl --endpoints=127.0.0.1:12379 get whose", "east")
+		h.expect("kvctl --endpoints=127.0.0.1:22379 get whose", "west")
+		h.expectNot("kvctl get whose", "whose")
 	})
 	h.step("one is reloaded and restarted without the others", func() {
 		main, west, east := h.property("kvd", "MainPID"), h.property("kvd@west", "MainPID"), h.property("kvd@east", "MainPID")
 		h.run("systemctl reload kvd@east")
-		h.comes("journalctl -u kvd@east -o cat", "reloaded the configuration")
-		h.lacks("journalctl -u kvd@west -u kvd -o cat", "reloaded the configuration")
+		h.waitFor("journalctl -u kvd@east -o cat", "reloaded the configuration")
+		h.expectNot("journalctl -u kvd@west -u kvd -o cat", "reloaded the configuration")
 		h.run("systemctl restart kvd@east")
 		if h.property("kvd@east", "MainPID") == east || h.property("kvd@west", "MainPID") != west || h.property("kvd", "MainPID") != main {
 			h.t.Error("another one was restarted")
 		}
-		h.says("kvctl --endpoints=127.0.0.1:12379 get whose", "east")
+		h.expect("kvctl --endpoints=127.0.0.1:12379 get whose", "east")
 	})
 	h.step("its snapshots are kept apart", func() {
 		h.write("/etc/kvd/east.backup.env", "KVCTL_ENDPOINTS=http://127.0.0.1:12379\n")
 		h.run("systemctl start kvd-backup@east")
-		h.comes("journalctl -u kvd-backup@east -o cat", "/var/backups/kvd/east/kvd-", "is verified")
-		h.says("kvd snapshot status /var/backups/kvd/east/kvd-*.db -w json", `"revision":2`)
+		h.waitFor("journalctl -u kvd-backup@east -o cat", "/var/backups/kvd/east/kvd-", "is verified")
+		h.expect("kvd snapshot status /var/backups/kvd/east/kvd-*.db -w json", `"revision":2`)
 		if _, status := h.try("systemctl start kvd-backup@west"); status == 0 {
 			h.t.Error("a snapshot of west was taken without a word where it is")
 		}
@@ -61,36 +61,36 @@ func TestInstancesAreMembersOfTheirOwn(t *testing.T) {
 		if _, status := h.try("systemctl start kvd@nowhere"); status == 0 {
 			h.t.Error("kvd@nowhere starts")
 		}
-		h.says("systemctl status kvd@nowhere || true", "Active: failed (Result: exit-code)", "status=78/CONFIG", "cannot read /etc/kvd/nowhere.toml")
+		h.expect("systemctl status kvd@nowhere || true", "Active: failed (Result: exit-code)", "status=78/CONFIG", "cannot read /etc/kvd/nowhere.toml")
 		h.run("cp -p /etc/kvd/east.toml /etc/kvd/member.toml")
 		for _, name := range []string{"kvd@member", "kvd@proxy"} {
 			if out, status := h.try("systemctl start " + name); status == 0 || !strings.Contains(out, "Assertion failed") {
 				h.t.Errorf("%s: %d %s", name, status, out)
 			}
 		}
-		h.says("kvctl get whose; ls /var/lib/kvd/member; systemctl is-active kvd", "snap", "wal", "active")
+		h.expect("kvctl get whose; ls /var/lib/kvd/member; systemctl is-active kvd", "snap", "wal", "active")
 	})
 	h.step("a credential that the unit does not pass is named", func() {
 		h.run(`cp -p /etc/kvd/west.toml /root/good.toml; printf 'cert-file = "credential:tls.crt"\nkey-file = "credential:tls.key"\n' >>/etc/kvd/west.toml`)
 		if _, status := h.try("systemctl restart kvd@west"); status == 0 {
 			h.t.Error("it starts")
 		}
-		h.says("systemctl status kvd@west || true", "status=78/CONFIG")
-		h.comes("journalctl -u kvd@west -n 20 --catalog", "/etc/kvd/west.toml:", "tls.key", "LoadCredential=", "systemd does not try again")
+		h.expect("systemctl status kvd@west || true", "status=78/CONFIG")
+		h.waitFor("journalctl -u kvd@west -n 20 --catalog", "/etc/kvd/west.toml:", "tls.key", "LoadCredential=", "systemd does not try again")
 		// Whoever asks at a terminal is not the service.
-		h.says("kvd config check --config-file=/etc/kvd/west.toml", "the service alone", "the configuration is valid")
+		h.expect("kvd config check --config-file=/etc/kvd/west.toml", "the service alone", "the configuration is valid")
 		h.run("cat /root/good.toml >/etc/kvd/west.toml; systemctl start kvd@west")
 	})
 	h.step("an upgrade restarts those that run, and a removal stops them", func() {
-		_, p := need(h.t)
+		_, p := fixtures(h.t)
 		h.run("systemctl stop kvd@west")
 		main, east := h.property("kvd", "MainPID"), h.property("kvd@east", "MainPID")
 		h.run("apt-get install -y --reinstall " + p.deb)
 		if h.property("kvd", "MainPID") == main || h.property("kvd@east", "MainPID") == east || h.property("kvd@west", "MainPID") != "0" {
 			h.t.Error("not those that ran, and those alone, were restarted")
 		}
-		h.says("kvctl --endpoints=127.0.0.1:12379 get whose", "east")
+		h.expect("kvctl --endpoints=127.0.0.1:12379 get whose", "east")
 		h.run("apt-get remove -y kvd")
-		h.says("systemctl is-active kvd@east || true; ls -d /var/lib/kvd/east/member /etc/kvd/east.toml", "inactive", "/var/lib/kvd/east/member", "/etc/kvd/east.toml")
+		h.expect("systemctl is-active kvd@east || true; ls -d /var/lib/kvd/east/member /etc/kvd/east.toml", "inactive", "/var/lib/kvd/east/member", "/etc/kvd/east.toml")
 	})
 }

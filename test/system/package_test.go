@@ -5,6 +5,8 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 // configure gives a host's member a name.
@@ -13,7 +15,7 @@ const configure = `sed -i 's/^# name = .*/name = "one"/' /etc/kvd/kvd.toml`
 // install installs the package as apt does.
 func (h *host) install() {
 	h.t.Helper()
-	_, p := need(h.t)
+	_, p := fixtures(h.t)
 	h.run("apt-get install -y " + p.deb)
 }
 
@@ -57,22 +59,22 @@ func inOrder(t *testing.T, lines []string, parts ...string) {
 func TestThePackageFromInstallationToPurge(t *testing.T) {
 	t.Parallel()
 	h := newHost(t, "kvd1")
-	h.step("apt installs it and starts nothing", h.installed)
-	h.step("it starts, and each phase has its line", h.starts)
-	h.step("the status line follows", h.follows)
-	h.step("it knows who is on the host", h.knows)
-	h.step("it has the limits, and the walls, of its unit", h.walled)
-	h.step("it reloads, but no faulty configuration", h.reloads)
-	h.step("the journal has fields and explains", h.explains)
-	h.step("a process that hangs is killed and started again", h.hangs)
-	h.step("a process that crashes is started again", h.crashes)
-	h.step("a stop has its lines, too", h.stops)
-	h.step("a faulty configuration is refused once", h.refuses)
-	h.step("a removal keeps configuration and data", h.removed)
-	h.step("a purge takes the configuration, and the data only if told so", h.purged)
+	h.step("apt installs it and starts nothing", h.checkInstall)
+	h.step("it starts, and each phase has its line", h.checkStart)
+	h.step("the status line follows", h.checkStatusLine)
+	h.step("it knows who is on the host", h.checkLocalUsers)
+	h.step("it has the limits, and the walls, of its unit", h.checkSandbox)
+	h.step("it reloads, but no faulty configuration", h.checkReload)
+	h.step("the journal has fields and explains", h.checkJournal)
+	h.step("a process that hangs is killed and started again", h.checkWatchdog)
+	h.step("a process that crashes is started again", h.checkCrashRestart)
+	h.step("a stop has its lines, too", h.checkStop)
+	h.step("a faulty configuration is refused once", h.checkBadConfig)
+	h.step("a removal keeps configuration and data", h.checkRemove)
+	h.step("a purge takes the configuration, and the data only if told so", h.checkPurge)
 }
 
-func (h *host) installed() {
+func (h *host) checkInstall() {
 	h.install()
 	for _, unit := range []string{"kvd.service", "kvd.socket", "kvd-peer.socket", "kvd-backup.timer"} {
 		if got := h.property(unit, "ActiveState"); got != "inactive" {
@@ -82,132 +84,132 @@ func (h *host) installed() {
 			h.t.Errorf("%s is %s", unit, got)
 		}
 	}
-	h.says("id kvd", "(kvd)")
-	h.says("stat -c '%a %U:%G' /etc/kvd/kvd.toml", "640 root:kvd")
-	h.lacks("journalctl -u kvd", "Starting kvd.service")
-	h.says("dpkg --verify kvd; dpkg --audit; echo end", "end")
+	h.expect("id kvd", "(kvd)")
+	h.expect("stat -c '%a %U:%G' /etc/kvd/kvd.toml", "640 root:kvd")
+	h.expectNot("journalctl -u kvd", "Starting kvd.service")
+	h.expect("dpkg --verify kvd; dpkg --audit; echo end", "end")
 }
 
-func (h *host) starts() {
+func (h *host) checkStart() {
 	h.run("systemctl log-level debug")
 	h.run(configure)
 	h.run("systemctl enable --now kvd")
-	h.says("systemctl status kvd", "Active: active (running)", `Status: "leader, term 2, 1 of 1 members up, `, " of 2 GiB in use, revision 1")
-	h.says("stat -c '%a %U' /var/lib/kvd", "700 kvd")
+	h.expect("systemctl status kvd", "Active: active (running)", `Status: "leader, term 2, 1 of 1 members up, `, " of 2 GiB in use, revision 1")
+	h.expect("stat -c '%a %U' /var/lib/kvd", "700 kvd")
 	inOrder(h.t, h.notices(), "STATUS=opening the ports", "EXTEND_TIMEOUT_USEC=", "STATUS=making the log and the database",
 		"READY=1, STATUS=leader, term 2, 1 of 1 members up")
-	h.says("kvctl put greeting hello", "OK")
-	h.says("kvctl get greeting", "hello")
+	h.expect("kvctl put greeting hello", "OK")
+	h.expect("kvctl get greeting", "hello")
 }
 
-func (h *host) follows() {
+func (h *host) checkStatusLine() {
 	h.run("for i in 1 2 3 4 5; do kvctl put key$i value; done")
-	h.comes("systemctl status kvd", "revision 7")
+	h.waitFor("systemctl status kvd", "revision 7")
 }
 
-// knows is what kvctl may do without a password once authentication is on.
-func (h *host) knows() {
-	h.says("stat -c '%a %U:%G %N' /run/kvd/*", "660 kvd:kvd '/run/kvd/kvd.sock'", "'/run/kvd/127.0.0.1:2379' -> 'kvd.sock'")
+// checkLocalUsers is what kvctl may do without a password once authentication is on.
+func (h *host) checkLocalUsers() {
+	h.expect("stat -c '%a %U:%G %N' /run/kvd/*", "660 kvd:kvd '/run/kvd/kvd.sock'", "'/run/kvd/127.0.0.1:2379' -> 'kvd.sock'")
 	h.run("kvctl user add root:secret && kvctl user grant-role root root && kvctl auth enable")
-	h.says("kvctl get greeting", "hello")
+	h.expect("kvctl get greeting", "hello")
 	h.run("useradd -G kvd alice && useradd bob")
 	for _, refused := range []string{"kvctl --endpoints=127.0.0.1:2379 get greeting", "runuser -u alice -- kvctl get greeting", "runuser -u bob -- kvctl get greeting"} {
 		if out, status := h.try(refused); status == 0 || !strings.Contains(out, "user name is empty") {
 			h.t.Errorf("%s: %d %s", refused, status, out)
 		}
 	}
-	h.says("runuser -u bob -- kvctl --user=root:secret get greeting", "hello")
+	h.expect("runuser -u bob -- kvctl --user=root:secret get greeting", "hello")
 	h.run("kvctl auth disable")
 }
 
-func (h *host) walled() {
+func (h *host) checkSandbox() {
 	pid := h.property("kvd", "MainPID")
 	// What the kernel makes of the limits depends on what the container may do.
-	h.says("systemctl show kvd", "LimitNOFILE=65536\n", "OOMScoreAdjust=-500\n", "Type=notify\n", "TimeoutStartUSec=infinity\n", "TimeoutStopUSec=1min 30s\n", "WatchdogUSec=30s\n", "Restart=on-failure\n",
+	h.expect("systemctl show kvd", "LimitNOFILE=65536\n", "OOMScoreAdjust=-500\n", "Type=notify\n", "TimeoutStartUSec=infinity\n", "TimeoutStopUSec=1min 30s\n", "WatchdogUSec=30s\n", "Restart=on-failure\n",
 		"RestartPreventExitStatus=65 78\n", "StateDirectoryMode=0700\n", "NoNewPrivileges=yes\n", "ProtectSystem=strict\n")
-	h.says("grep -E '^(Cap|NoNewPrivs|Seccomp:)' /proc/"+pid+"/status", "CapEff:\t0000000000000000", "CapBnd:\t0000000000000000", "NoNewPrivs:\t1", "Seccomp:\t2")
+	h.expect("grep -E '^(Cap|NoNewPrivs|Seccomp:)' /proc/"+pid+"/status", "CapEff:\t0000000000000000", "CapBnd:\t0000000000000000", "NoNewPrivs:\t1", "Seccomp:\t2")
 	// The queue of connections is as long as the kernel allows: kvd could read how long.
 	if somaxconn := h.run("cat /proc/sys/net/core/somaxconn"); somaxconn == "128" {
 		h.t.Error("this kernel allows 128, so nothing is shown")
 	} else {
-		h.says("ss -ltnH 'sport = :2379' | awk '{ print \"queue\", $3 }'", "queue "+somaxconn)
+		h.expect("ss -ltnH 'sport = :2379' | awk '{ print \"queue\", $3 }'", "queue "+somaxconn)
 	}
 	h.run("systemd-analyze security --threshold=12 kvd")
-	h.says("kvd config explain", "/var/lib/kvd ")
+	h.expect("kvd config explain", "/var/lib/kvd ")
 }
 
-func (h *host) reloads() {
+func (h *host) checkReload() {
 	pid := h.property("kvd", "MainPID")
 	h.run(`sed -i 's/^# log-level = .*/log-level = "debug"/' /etc/kvd/kvd.toml`)
 	h.run("systemctl reload kvd")
-	h.comes("journalctl -u kvd", "reloaded the configuration", "log-level", "Reloaded kvd.service")
-	h.comes("systemctl status kvd", "Active: active (running)", "Status: \"leader, term 2")
+	h.waitFor("journalctl -u kvd", "reloaded the configuration", "log-level", "Reloaded kvd.service")
+	h.waitFor("systemctl status kvd", "Active: active (running)", "Status: \"leader, term 2")
 	inOrder(h.t, h.notices(), "READY=1", "RELOADING=1, MONOTONIC_USEC=", "READY=1, STATUS=leader")
 
 	h.run(`cp /etc/kvd/kvd.toml /root/good.toml; echo 'max-txn-ops = "many"' >>/etc/kvd/kvd.toml`)
 	h.run("systemctl reload kvd")
-	h.comes("journalctl -u kvd -p err", "the configuration was not reloaded, the old one stays in force", "max-txn-ops")
+	h.waitFor("journalctl -u kvd -p err", "the configuration was not reloaded, the old one stays in force", "max-txn-ops")
 	h.run("cat /root/good.toml >/etc/kvd/kvd.toml")
-	h.says("kvctl get greeting", "hello")
+	h.expect("kvctl get greeting", "hello")
 	if got := h.property("kvd", "MainPID"); got != pid {
 		h.t.Errorf("process %s became %s", pid, got)
 	}
 }
 
-func (h *host) explains() {
-	ready := h.comes("journalctl -u kvd -o verbose MESSAGE_ID=6e9a3b0c51f14c0e9d2d1f7f0a5b7c01", "MESSAGE=ready to serve client requests",
+func (h *host) checkJournal() {
+	ready := h.waitFor("journalctl -u kvd -o verbose MESSAGE_ID=6e9a3b0c51f14c0e9d2d1f7f0a5b7c01", "MESSAGE=ready to serve client requests",
 		"PRIORITY=6", "SYSLOG_IDENTIFIER=kvd", "_SYSTEMD_UNIT=kvd.service", "REVISION=", "TERM=2")
 	for _, field := range []string{"MEMBER_ID", "CLUSTER_ID"} {
 		if !regexp.MustCompile(`(?m)^ *` + field + `=[0-9a-f]{1,16}$`).MatchString(ready) {
 			h.t.Errorf("no %s in\n%s", field, ready)
 		}
 	}
-	h.comes("journalctl -u kvd --catalog MESSAGE_ID=6e9a3b0c51f14c0e9d2d1f7f0a5b7c05", "the configuration was not reloaded",
+	h.waitFor("journalctl -u kvd --catalog MESSAGE_ID=6e9a3b0c51f14c0e9d2d1f7f0a5b7c05", "the configuration was not reloaded",
 		"Defined-By: kvd", "max-txn-ops: wrong type", `"kvd config check" says when all faults are gone`)
 }
 
-// again waits until the service runs in another process than before, with all
+// waitRestarted waits until the service runs in another process than before, with all
 // its data.
-func (h *host) again(before string, why ...string) {
+func (h *host) waitRestarted(before string, why ...string) {
 	h.t.Helper()
-	h.comes("journalctl -u kvd", append(why, "Scheduled restart job")...)
-	h.comes("systemctl is-active kvd; test $(systemctl show --value -p MainPID kvd) != "+before+" && echo another", "active", "another")
-	h.says("kvctl get greeting", "hello")
+	h.waitFor("journalctl -u kvd", append(why, "Scheduled restart job")...)
+	h.waitFor("systemctl is-active kvd; test $(systemctl show --value -p MainPID kvd) != "+before+" && echo another", "active", "another")
+	h.expect("kvctl get greeting", "hello")
 }
 
-func (h *host) hangs() {
+func (h *host) checkWatchdog() {
 	h.write("/etc/systemd/system/kvd.service.d/soon.conf", "[Service]\nWatchdogSec=5s\nRestartSec=1s\n")
 	h.run("systemctl daemon-reload && systemctl restart kvd")
 	pid := h.property("kvd", "MainPID")
 	h.run("kill -STOP " + pid)
-	h.again(pid, "Watchdog timeout (limit 5s)!")
+	h.waitRestarted(pid, "Watchdog timeout (limit 5s)!")
 	h.run("rm -r /etc/systemd/system/kvd.service.d && systemctl daemon-reload")
 	h.run("systemctl restart kvd")
 }
 
-func (h *host) crashes() {
+func (h *host) checkCrashRestart() {
 	h.run("journalctl --rotate && journalctl --vacuum-time=1us")
 	pid := h.property("kvd", "MainPID")
 	h.run("kill -KILL " + pid)
-	h.again(pid, "code=killed, status=9/KILL")
+	h.waitRestarted(pid, "code=killed, status=9/KILL")
 }
 
-func (h *host) stops() {
+func (h *host) checkStop() {
 	h.run("systemctl stop kvd")
-	h.says("systemctl status kvd || true", "Active: inactive (dead)", "status=0/SUCCESS", `Status: "stopped"`)
+	h.expect("systemctl status kvd || true", "Active: inactive (dead)", "status=0/SUCCESS", `Status: "stopped"`)
 	inOrder(h.t, h.notices(), "STOPPING=1, STATUS=stopping", "STATUS=stopping: taking no more clients", "STATUS=stopping: clients", "STATUS=stopping: replica",
 		"STATUS=stopping: closing log and database", "STATUS=stopped")
 	h.run("systemctl log-level info")
 }
 
-func (h *host) refuses() {
+func (h *host) checkBadConfig() {
 	h.run(`cp -p /etc/kvd/kvd.toml /root/good.toml; echo 'listen-client-urls = "nowhere"' >>/etc/kvd/kvd.toml`)
 	if out, status := h.try("systemctl start kvd"); status == 0 {
 		h.t.Errorf("it starts: %s", out)
 	}
-	h.says("systemctl status kvd || true", "Active: failed (Result: exit-code)", "status=78/CONFIG")
-	h.comes("journalctl -u kvd -n 20", "listen-client-urls", "nowhere", "/etc/kvd/kvd.toml")
-	h.comes("journalctl -u kvd --catalog MESSAGE_ID=6e9a3b0c51f14c0e9d2d1f7f0a5b7c0a", "listen-client-urls", "systemd does not try again", `"kvd config check"`)
+	h.expect("systemctl status kvd || true", "Active: failed (Result: exit-code)", "status=78/CONFIG")
+	h.waitFor("journalctl -u kvd -n 20", "listen-client-urls", "nowhere", "/etc/kvd/kvd.toml")
+	h.waitFor("journalctl -u kvd --catalog MESSAGE_ID=6e9a3b0c51f14c0e9d2d1f7f0a5b7c0a", "listen-client-urls", "systemd does not try again", `"kvd config check"`)
 	if out, status := h.try("kvd config check"); status != 78 || !strings.Contains(out, "nowhere") {
 		h.t.Errorf("kvd config check: %d %s", status, out)
 	}
@@ -218,22 +220,22 @@ func (h *host) refuses() {
 	h.run("cat /root/good.toml >/etc/kvd/kvd.toml && systemctl start kvd")
 }
 
-func (h *host) removed() {
+func (h *host) checkRemove() {
 	h.run("apt-get remove -y kvd")
-	h.says("systemctl is-active kvd || true; ls /etc/kvd/kvd.toml; ls -d /var/lib/kvd/member", "inactive", "/etc/kvd/kvd.toml", "/var/lib/kvd/member")
-	h.says("test -e /usr/bin/kvd || echo gone", "gone")
+	h.expect("systemctl is-active kvd || true; ls /etc/kvd/kvd.toml; ls -d /var/lib/kvd/member", "inactive", "/etc/kvd/kvd.toml", "/var/lib/kvd/member")
+	h.expect("test -e /usr/bin/kvd || echo gone", "gone")
 	h.install()
-	h.says("grep '^name' /etc/kvd/kvd.toml; systemctl is-enabled kvd", `name = "one"`, "enabled")
+	h.expect("grep '^name' /etc/kvd/kvd.toml; systemctl is-enabled kvd", `name = "one"`, "enabled")
 	h.run("systemctl start kvd")
-	h.says("kvctl get greeting", "hello")
+	h.expect("kvctl get greeting", "hello")
 }
 
-func (h *host) purged() {
-	h.says("apt-get purge -y kvd", "/var/lib/kvd")
-	h.says("test -e /etc/kvd || echo gone; ls -d /var/lib/kvd/member; id kvd; systemctl list-unit-files 'kvd*' || true", "gone", "/var/lib/kvd/member", "(kvd)", "0 unit files")
+func (h *host) checkPurge() {
+	h.expect("apt-get purge -y kvd", "/var/lib/kvd")
+	h.expect("test -e /etc/kvd || echo gone; ls -d /var/lib/kvd/member; id kvd; systemctl list-unit-files 'kvd*' || true", "gone", "/var/lib/kvd/member", "(kvd)", "0 unit files")
 	h.install()
 	h.run("touch /etc/kvd/purge-data && apt-get purge -y kvd")
-	h.says("test -e /etc/kvd || test -e /var/lib/kvd || echo gone", "gone")
+	h.expect("test -e /etc/kvd || test -e /var/lib/kvd || echo gone", "gone")
 }
 
 // writer is a client on a host that writes one key after the other, and keeps
@@ -251,36 +253,30 @@ while [ ! -e /root/enough ]; do
 done
 `)
 	h.run("rm -f /root/acknowledged /root/enough; systemd-run --unit=writer sh /root/writer")
-	h.comes("wc -l </root/acknowledged || true; tail -n 1 /root/acknowledged", "5")
+	h.waitFor("wc -l </root/acknowledged || true; tail -n 1 /root/acknowledged", "5")
 	return func() int {
 		h.t.Helper()
 		h.run("touch /root/enough")
-		h.comes("systemctl is-active writer || true", "inactive")
+		h.waitFor("systemctl is-active writer || true", "inactive")
 		lost := h.run("kvctl --endpoints=" + endpoints + " get written/ --prefix --print-value-only | sort >/root/there; sort /root/acknowledged | comm -23 - /root/there")
 		if lost != "" {
 			h.t.Fatalf("acknowledged and lost: %s", lost)
 		}
-		n, err := strconv.Atoi(h.run("wc -l </root/acknowledged"))
-		if err != nil {
-			h.t.Fatal(err)
-		}
-		return n
+		return h.acknowledged()
 	}
 }
 
 // acknowledgedBeyond waits until a host's writer has had n more writes acknowledged.
 func (h *host) acknowledgedBeyond(n int) {
 	h.t.Helper()
-	h.comes("test $(wc -l </root/acknowledged) -gt "+strconv.Itoa(n)+" && echo more || wc -l /root/acknowledged", "more")
+	h.waitFor("test $(wc -l </root/acknowledged) -gt "+strconv.Itoa(n)+" && echo more || wc -l /root/acknowledged", "more")
 }
 
 // acknowledged is how many writes of the writer were.
 func (h *host) acknowledged() int {
 	h.t.Helper()
 	n, err := strconv.Atoi(h.run("wc -l </root/acknowledged"))
-	if err != nil {
-		h.t.Fatal(err)
-	}
+	testkit.Must(h.t, err)
 	return n
 }
 
@@ -288,12 +284,12 @@ func (h *host) acknowledged() int {
 // writes, and goes back.
 func TestAnUpgradeLosesNoAcknowledgedWrite(t *testing.T) {
 	t.Parallel()
-	_, p := need(t)
+	_, p := fixtures(t)
 	h := newHost(t, "upgraded")
 	h.run("apt-get install -y " + p.olderDeb)
 	h.write("/etc/systemd/system/kvd.service.d/mine.conf", "[Service]\nNice=1\n")
 	h.run(configure + "; systemctl daemon-reload; systemctl enable --now kvd")
-	h.comes("journalctl -u kvd", "version="+olderVersion)
+	h.waitFor("journalctl -u kvd", "version="+olderVersion)
 	before := h.property("kvd", "MainPID")
 	stop := h.writer("127.0.0.1:2379")
 	h.run("apt-get install -y " + p.deb)
@@ -301,19 +297,19 @@ func TestAnUpgradeLosesNoAcknowledgedWrite(t *testing.T) {
 	if after := h.property("kvd", "MainPID"); after == before || after == "0" {
 		t.Errorf("process %s became %s", before, after)
 	}
-	out := h.comes("journalctl -u kvd -t kvd -o cat --grep 'starting kvd'", "version="+olderVersion)
+	out := h.waitFor("journalctl -u kvd -t kvd -o cat --grep 'starting kvd'", "version="+olderVersion)
 	if strings.Count(out, "starting kvd") != 2 {
 		t.Errorf("not one restart:\n%s", out)
 	}
 	kept := func() {
 		h.t.Helper()
-		h.says("grep '^name' /etc/kvd/kvd.toml; stat -c '%a %U:%G' /etc/kvd/kvd.toml", `name = "one"`, "640 root:kvd")
-		h.says("systemctl is-enabled kvd; systemctl show -p Nice kvd; systemctl is-system-running", "enabled", "Nice=1", "running")
+		h.expect("grep '^name' /etc/kvd/kvd.toml; stat -c '%a %U:%G' /etc/kvd/kvd.toml", `name = "one"`, "640 root:kvd")
+		h.expect("systemctl is-enabled kvd; systemctl show -p Nice kvd; systemctl is-system-running", "enabled", "Nice=1", "running")
 	}
 	kept()
 	h.step("the older version goes on with the data of the newer", func() {
 		h.run("apt-get install -y --allow-downgrades -o Dpkg::Options::=--force-confold " + p.olderDeb)
-		h.says("kvd version; systemctl is-active kvd", "Version: "+olderVersion, "active")
+		h.expect("kvd version; systemctl is-active kvd", "Version: "+olderVersion, "active")
 		h.acknowledgedBeyond(h.acknowledged())
 		kept()
 	})
@@ -321,10 +317,10 @@ func TestAnUpgradeLosesNoAcknowledgedWrite(t *testing.T) {
 	h.step("a member whose file the new version refuses goes on as it is", func() {
 		before := h.property("kvd", "MainPID")
 		h.run("echo 'no-such-option = 1' >>/etc/kvd/kvd.toml")
-		h.says("apt-get install -y --reinstall "+p.deb+" 2>&1", "no-such-option", "systemctl restart kvd.service")
+		h.expect("apt-get install -y --reinstall "+p.deb+" 2>&1", "no-such-option", "systemctl restart kvd.service")
 		if after := h.property("kvd", "MainPID"); after != before {
 			t.Errorf("process %s became %s", before, after)
 		}
-		h.says("kvctl put greeting hello", "OK")
+		h.expect("kvctl put greeting hello", "OK")
 	})
 }

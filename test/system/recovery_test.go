@@ -6,11 +6,12 @@ import (
 	"strings"
 	"testing"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
-// TestEachWayOfRecoveryHoldsWordForWord has each loss of docs/recovery.md happen, and types what the page says.
-func TestEachWayOfRecoveryHoldsWordForWord(t *testing.T) {
+// TestEveryRecoveryWorksAsDocumented has each loss of docs/recovery.md happen, and types what the page says.
+func TestEveryRecoveryWorksAsDocumented(t *testing.T) {
 	t.Parallel()
 	book := readRunbook(t)
 	ran := 0
@@ -34,107 +35,107 @@ func lossesWithAnAuthority(s *site) {
 	next := joinCommand.FindString(one.run("kvd cluster create --yes"))
 	two.run(next + " --yes")
 	three.run(next + " --yes")
-	s.serves()
-	s.step("a first look", func() { s.follow("Recovery") })
-	s.step("the wrong keys were deleted", s.deletesTheWrongKeys)
-	s.step("the backup was emptied", func() {
+	s.checkServing()
+	s.hosts.step("a first look", func() { s.follow("Recovery") })
+	s.hosts.step("the wrong keys were deleted", s.deleteAndRestoreKeys)
+	s.hosts.step("the backup was emptied", func() {
 		one.run("rm -r /mnt/backup/kvd/0*")
-		one.movesLeadership("host2") // a new leader looks at once
-		one.comes("kvctl doctor", "file:///mnt/backup/kvd was emptied")
-		s.isBackedUp()
+		one.moveLeader("host2") // a new leader looks at once
+		one.waitFor("kvctl doctor", "file:///mnt/backup/kvd was emptied")
+		s.waitBackup()
 		s.follow("The backup has a fault")
 	})
-	s.step("the cluster is restored", func() {
-		s.isBackedUp()
+	s.hosts.step("the cluster is restored", func() {
+		s.waitBackup()
 		s.follow("Restore a cluster")
 		s.follow("Restore a cluster" + kind)
-		s.serves()
+		s.checkServing()
 	})
-	s.step("a member's data is bad", func() {
-		three.damagesItsData()
+	s.hosts.step("a member's data is bad", func() {
+		three.damageData()
 		s.follow("One member's data is bad" + kind)
-		s.serves()
+		s.checkServing()
 	})
-	s.step("the first host is gone", func() {
-		one.comes("kvctl status | grep '^can sign'", ", ")
-		one.losesItsDisk()
+	s.hosts.step("the first host is gone", func() {
+		one.waitFor("kvctl status | grep '^can sign'", ", ")
+		one.loseDisk()
 		s.follow("A host is gone" + kind)
-		s.serves()
+		s.checkServing()
 	})
-	s.step("a host has another address, and has lost its certificates", func() {
+	s.hosts.step("a host has another address, and has lost its certificates", func() {
 		three.run("systemctl stop kvd; rm -r /var/lib/kvd/tls; touch /var/lib/kvd/member/stays")
-		three.moves("10.0.0.13")
+		three.changeAddress("10.0.0.13")
 		s.follow("A host is not believed" + kind)
-		s.serves()
+		s.checkServing()
 		three.run("rm /var/lib/kvd/member/stays")
 	})
-	s.step("the keys are lost", func() {
+	s.hosts.step("the keys are lost", func() {
 		for _, h := range s.hosts {
 			h.run("systemctl stop kvd; rm -rf /var/lib/kvd/authority")
 		}
 		for _, h := range s.hosts {
 			h.run("systemctl start --no-block kvd")
 		}
-		one.comes("kvctl doctor", "nobody can renew certificates")
+		one.waitFor("kvctl doctor", "nobody can renew certificates")
 		s.follow("The authority's keys are lost")
-		s.serves()
-		one.comes("kvctl doctor", "can sign and renew certificates")
+		s.checkServing()
+		one.waitFor("kvctl doctor", "can sign and renew certificates")
 	})
-	s.step("the majority is gone", func() {
-		two.losesItsDisk()
-		three.losesItsDisk()
+	s.hosts.step("the majority is gone", func() {
+		two.loseDisk()
+		three.loseDisk()
 		s.follow("The majority is gone")
 		s.follow("The majority is gone" + kind)
-		s.serves()
+		s.checkServing()
 	})
-	s.step("all hosts have moved", func() { s.moves(kind) })
+	s.hosts.step("all hosts have moved", func() { s.changeAddress(kind) })
 }
 
 func lossesByHand(s *site) {
 	const kind = "/By hand"
 	one, two, three := s.hosts[0], s.hosts[1], s.hosts[2]
-	s.step("each host has run alone", func() {
+	s.hosts.step("each host has run alone", func() {
 		for i, h := range s.hosts {
 			h.run("cp /etc/kvd/kvd.toml own.toml; cp default.toml /etc/kvd/kvd.toml; systemctl start kvd; systemctl stop kvd")
 			h.write("/root/more.toml", strings.NewReplacer("$N", fmt.Sprint(i+1), "10.78.0.", "10.0.0.", "kvd", "host").Replace(plainConfig))
 			h.run("cat own.toml more.toml >/etc/kvd/kvd.toml; cp /etc/kvd/kvd.toml own.toml; systemctl start kvd")
-			h.comes("journalctl -u kvd -p warning", "initial-cluster")
+			h.waitFor("journalctl -u kvd -p warning", "initial-cluster")
 		}
 		if said := s.follow("There are several clusters"); !strings.Contains(said, "SEVERAL CLUSTERS") {
-			s.t.Error(said)
+			s.hosts[0].t.Error(said)
 		}
-		s.serves()
+		s.checkServing()
 	})
-	s.step("a member's data is bad", func() {
-		three.damagesItsData()
+	s.hosts.step("a member's data is bad", func() {
+		three.damageData()
 		s.follow("One member's data is bad" + kind)
-		s.serves()
+		s.checkServing()
 	})
-	s.step("a host is gone", func() {
-		one.losesItsDisk()
+	s.hosts.step("a host is gone", func() {
+		one.loseDisk()
 		s.follow("A host is gone" + kind)
-		s.serves()
+		s.checkServing()
 	})
-	s.step("the majority is gone", func() {
-		two.losesItsDisk()
-		three.losesItsDisk()
+	s.hosts.step("the majority is gone", func() {
+		two.loseDisk()
+		three.loseDisk()
 		s.follow("The majority is gone")
 		s.follow("The majority is gone" + kind)
-		s.serves()
+		s.checkServing()
 	})
-	s.step("the cluster is restored", func() {
-		s.isBackedUp()
+	s.hosts.step("the cluster is restored", func() {
+		s.waitBackup()
 		s.follow("Restore a cluster")
 		s.follow("Restore a cluster" + kind)
-		s.serves()
+		s.checkServing()
 	})
 	lossesBesideEtcd(s)
-	s.step("a host has another address", func() {
-		three.moves("10.0.0.13")
+	s.hosts.step("a host has another address", func() {
+		three.changeAddress("10.0.0.13")
 		s.follow("A host is not believed" + kind)
-		s.serves()
+		s.checkServing()
 	})
-	s.step("all hosts have moved", func() { s.moves(kind) })
+	s.hosts.step("all hosts have moved", func() { s.changeAddress(kind) })
 }
 
 // etcdUnit is Debian's, as far as it matters here.
@@ -158,57 +159,54 @@ ETCD_QUOTA_BACKEND_BYTES=8388608
 // lossesBesideEtcd lets etcd be the third member of a cluster by hand, and then kvd again.
 func lossesBesideEtcd(s *site) {
 	one, two, three := s.hosts[0], s.hosts[1], s.hosts[2]
-	s.step("a member of etcd loses its data", func() {
+	s.hosts.step("a member of etcd loses its data", func() {
 		three.write("/etc/systemd/system/etcd.service", etcdUnit)
 		three.write("/etc/default/etcd", etcdSettings)
 		three.run("systemctl stop kvd; mkdir -m 0700 /var/lib/etcd; mv /var/lib/kvd/member /var/lib/etcd/; systemctl start etcd")
-		s.serves()
+		s.checkServing()
 		s.follow("One member's data is bad/A member of etcd")
-		s.serves()
+		s.checkServing()
 	})
-	s.step("the wrong keys were deleted beside etcd", func() {
+	s.hosts.step("the wrong keys were deleted beside etcd", func() {
 		for _, h := range []*host{one, two} { // the page begins with a backup at this place
 			h.run("sed -i s#/kvd-2#/kvd# /etc/kvd/kvd.toml /etc/systemd/system/kvd.service.d/*.conf; systemctl daemon-reload")
 		}
 		one.run("rm -r /mnt/backup/kvd/*")
 		one.run("systemctl restart kvd")
 		two.run("systemctl restart kvd")
-		one.movesLeadership("host1")
-		s.deletesTheWrongKeys()
+		one.moveLeader("host1")
+		s.deleteAndRestoreKeys()
 	})
-	s.step("the mixed cluster is restored", func() {
-		s.isBackedUp()
+	s.hosts.step("the mixed cluster is restored", func() {
+		s.waitBackup()
 		one.run("rm -r /mnt/backup/kvd-2")
 		s.follow("Restore a cluster", one, two)
 		s.follow("Restore a cluster/Mixed with etcd")
 		s.follow("Restore a cluster/By hand", one, two)
-		s.serves()
+		s.checkServing()
 	})
-	s.step("the database is full", func() {
-		one.comes("head -c 1000000 /dev/zero | kvctl put junk/$(date +%N)", "database space exceeded")
+	s.hosts.step("the database is full", func() {
+		one.waitFor("head -c 1000000 /dev/zero | kvctl put junk/$(date +%N)", "database space exceeded")
 		s.follow("The database is full")
 		s.follow("The database is full/Mixed with etcd")
-		s.serves()
+		s.checkServing()
 		three.run("systemctl stop etcd; mv /var/lib/etcd/member /var/lib/kvd/; chown -R kvd: /var/lib/kvd; systemctl start kvd")
-		s.serves()
+		s.checkServing()
 	})
 }
 
 // site is the three hosts of docs/recovery.md, which share a directory for backups.
 type site struct {
-	t      *testing.T
 	book   *runbook
-	hosts  []*host
+	hosts  hostGroup
 	writes int // keys below app/ that were acknowledged
 }
 
 func newSite(t *testing.T, book *runbook) *site {
-	s := &site{t: t, book: book}
+	s := &site{book: book}
 	net, shared := newNetwork(t), t.TempDir()
-	if err := os.Chmod(shared, 0o755); err != nil {
-		t.Fatal(err)
-	}
-	_, p := need(t)
+	testkit.Must(t, os.Chmod(shared, 0o755))
+	_, p := fixtures(t)
 	for i := range 3 {
 		name := fmt.Sprint("host", i+1)
 		h := newHostIn(t, name, net.join(name, fmt.Sprint("10.0.0.", i+1)), "--bind="+shared+":/mnt/backup", "--bind-ro="+oracle.Etcd(t).Path+":/opt/etcd")
@@ -220,80 +218,65 @@ func newSite(t *testing.T, book *runbook) *site {
 	return s
 }
 
-func (s *site) step(claim string, do func()) {
-	outer := s.t
-	use := func(t *testing.T) {
-		s.t = t
-		for _, h := range s.hosts {
-			h.t = t
-		}
-	}
-	passed := outer.Run(claim, func(t *testing.T) { use(t); do() })
-	use(outer)
-	if !passed {
-		outer.FailNow()
-	}
-}
-
-// serves wants one healthy cluster of three that takes a write, and has all that it took before.
-func (s *site) serves() {
-	s.t.Helper()
-	s.hosts[0].comes("kvctl status --command-timeout=2s", "healthy: all 3 voting members answer")
+// checkServing wants one healthy cluster of three that takes a write, and has all that it took before.
+func (s *site) checkServing() {
+	s.hosts[0].t.Helper()
+	s.hosts[0].waitFor("kvctl status --command-timeout=2s", "healthy: all 3 voting members answer")
 	s.writes++
-	s.hosts[0].comes(fmt.Sprintf("kvctl put app/%d kept", s.writes), "OK")
+	s.hosts[0].waitFor(fmt.Sprintf("kvctl put app/%d kept", s.writes), "OK")
 	for _, h := range s.hosts {
-		h.comes("echo keys: $(kvctl get --prefix app/ | grep -c kept).", fmt.Sprintf("keys: %d.", s.writes))
+		h.waitFor("echo keys: $(kvctl get --prefix app/ | grep -c kept).", fmt.Sprintf("keys: %d.", s.writes))
 	}
 }
 
-// isBackedUp waits until the backup has the present revision.
-func (s *site) isBackedUp() {
-	s.t.Helper()
+// waitBackup waits until the backup has the present revision.
+func (s *site) waitBackup() {
+	s.hosts[0].t.Helper()
 	one := s.hosts[0]
 	revision := one.run(`kvctl get app/ -w fields | sed -n 's/^"Revision" : //p'`)
-	one.comes("kvd restore file:///mnt/backup/kvd --preview", "revision:      "+revision+"\n")
+	one.waitFor("kvd restore file:///mnt/backup/kvd --preview", "revision:      "+revision+"\n")
 }
 
-func (s *site) deletesTheWrongKeys() {
+func (s *site) deleteAndRestoreKeys() {
 	one := s.hosts[0]
-	s.isBackedUp()
-	one.says("kvctl del --prefix app/", fmt.Sprint(s.writes))
-	s.isBackedUp()
+	s.waitBackup()
+	one.expect("kvctl del --prefix app/", fmt.Sprint(s.writes))
+	s.waitBackup()
 	s.follow("The wrong keys were deleted")
-	s.serves()
+	s.checkServing()
 }
 
-// moves gives all hosts addresses in another network.
-func (s *site) moves(kind string) {
+// changeAddress gives all hosts addresses in another network.
+func (s *site) changeAddress(kind string) {
 	for _, h := range s.hosts {
-		h.moves(strings.Replace(h.run("hostname -I"), "10.0.0.", "10.0.1.", 1))
+		h.changeAddress(strings.Replace(h.run("hostname -I"), "10.0.0.", "10.0.1.", 1))
 	}
 	s.follow("All hosts have new addresses" + kind)
-	s.serves()
+	s.checkServing()
 }
 
-// moves gives the host another address, from outside: the host has no right to.
-func (h *host) moves(address string) {
+// changeAddress gives the host another address, from outside: the host has no right to.
+func (h *host) changeAddress(address string) {
 	n := network{t: h.t}
 	n.ip("-n", h.space, "-4", "address", "flush", "dev", "host0")
 	n.ip("-n", h.space, "address", "add", address+"/24", "dev", "host0")
 }
 
-// movesLeadership lets a member lead.
-func (h *host) movesLeadership(name string) {
+// moveLeader lets a member lead.
+func (h *host) moveLeader(name string) {
 	h.t.Helper()
-	h.comes("kvctl client-certificate root --dir=root && tls='--cacert=root/ca.crt --cert=root/root.crt --key=root/root.key'; "+
+	h.waitFor("kvctl client-certificate root --dir=root && tls='--cacert=root/ca.crt --cert=root/root.crt --key=root/root.key'; "+
 		"kvctl move-leader "+name+" $tls --endpoints=$(kvctl member list | cut -d, -f5 | xargs | tr ' ' ,); rm -rf root; kvctl status", "leader "+name)
 }
 
-func (h *host) damagesItsData() {
+func (h *host) damageData() {
 	h.t.Helper()
 	h.run("systemctl stop kvd; truncate -s 5000 /var/lib/kvd/member/snap/db; systemctl start --no-block kvd")
-	h.comes("journalctl -u kvd -n 20", "kvd member rejoin")
+	h.waitFor("journalctl -u kvd -n 20", "kvd member rejoin")
 }
 
-// losesItsDisk makes it a new host with the package, and the settings that an administrator had given the old one.
-func (h *host) losesItsDisk() {
+// loseDisk makes it a new host with the package, and the settings that an administrator had given the old one.
+func (h *host) loseDisk() {
 	h.t.Helper()
 	h.run("systemctl kill -s KILL kvd; systemctl disable --now kvd; rm -rf /var/lib/kvd/*; cat own.toml >/etc/kvd/kvd.toml")
 }

@@ -6,6 +6,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 const (
@@ -30,11 +32,9 @@ func newRepository(t *testing.T) *repository {
 			t.Skipf("%v (Debian: apt-utils, createrepo-c, gpg, rpm)", err)
 		}
 	}
-	_, p := need(t)
+	_, p := fixtures(t)
 	home, err := os.MkdirTemp("", "kvd-gpg-") //nolint:usetesting // a socket in it needs a short path
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	r := &repository{t: t, dir: filepath.Join(p.dir, "repository"), home: home, path: os.Getenv("PATH")}
 	t.Cleanup(func() {
 		r.sh(`GNUPGHOME=$1 gpgconf --kill all; rm -rf "$1"`, home) // the agent removes its sockets meanwhile
@@ -98,12 +98,12 @@ func TestHostsInstallFromARepository(t *testing.T) {
 		h.run("rm /etc/apt/sources.list") // there is no network
 		h.write("/root/block", strings.ReplaceAll(blocks(t, withRepository)[0], published, "file:///packages/repository"))
 		h.run("sh -e /root/block </dev/null")
-		h.lacks("kvd version", "Version: "+olderVersion)
+		h.expectNot("kvd version", "Version: "+olderVersion)
 		// The older packages have kvd.toml as a file that dpkg asks about.
 		h.run("apt-get install -y --allow-downgrades -o Dpkg::Options::=--force-confold kvd=" + strings.Replace(olderVersion, "-", "~", 1) + "-1")
-		h.says("kvd version", "Version: "+olderVersion)
+		h.expect("kvd version", "Version: "+olderVersion)
 		r.sh(`sed -i 's/^Origin: kvd/Origin: another/' "$1/deb/InRelease"`, r.dir)
-		h.says("apt-get update 2>&1 || true", "BADSIG")
+		h.expect("apt-get update 2>&1 || true", "BADSIG")
 	})
 	t.Run("dnf", func(t *testing.T) { r.dnf(t) })
 }

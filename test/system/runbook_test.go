@@ -8,6 +8,8 @@ import (
 	"sync"
 	"testing"
 	"time"
+
+	"kvd/internal/testkit"
 )
 
 // runbook is docs/recovery.md: its blocks of commands, by the headings above them.
@@ -21,9 +23,7 @@ type runbook struct {
 func readRunbook(t *testing.T) *runbook {
 	t.Helper()
 	text, err := os.ReadFile("../../docs/recovery.md")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	r := &runbook{blocks: map[string][]string{}, typed: map[string]bool{}}
 	var section, where string
 	fenced := false
@@ -58,10 +58,10 @@ var token = regexp.MustCompile(`kvd1-\S+`)
 // follow types the commands below a heading on the hosts that they name, as a person would who
 // says yes to each question, and returns what they have printed. each is who "each#" stands for.
 func (s *site) follow(where string, each ...*host) string {
-	s.t.Helper()
+	s.hosts[0].t.Helper()
 	lines := s.book.blocks[where]
 	if len(lines) == 0 {
-		s.t.Fatalf("docs/recovery.md has no commands below %q", where)
+		s.hosts[0].t.Fatalf("docs/recovery.md has no commands below %q", where)
 	}
 	s.book.mu.Lock()
 	s.book.typed[where] = true
@@ -80,15 +80,15 @@ func (s *site) follow(where string, each ...*host) string {
 			on = []*host{s.hosts[slices.IndexFunc(s.hosts, func(h *host) bool { return h.name == name })]}
 		}
 		for _, h := range on {
-			said.WriteString(h.types(command) + "\n")
+			said.WriteString(h.runOnTerminal(command) + "\n")
 		}
 	}
 	return said.String()
 }
 
-// types runs a command on a terminal, which must succeed. The page says that a change of members is
+// runOnTerminal runs a command on a terminal, which must succeed. The page says that a change of members is
 // typed again if it has come too soon.
-func (h *host) types(command string) string {
+func (h *host) runOnTerminal(command string) string {
 	h.t.Helper()
 	h.write("/root/typed", command+"\n")
 	for deadline := time.Now().Add(patience); ; time.Sleep(500 * time.Millisecond) {

@@ -17,11 +17,11 @@ func TestSocketsStartTheServiceAndStayOpen(t *testing.T) {
 		if got := h.property("kvd", "ActiveState"); got != "inactive" {
 			h.t.Fatalf("it is %s before anybody came", got)
 		}
-		h.says("kvctl --command-timeout=60s put greeting hello", "OK")
-		h.comes("systemctl status kvd", "Active: active (running)", "TriggeredBy:", "kvd.socket", `Status: "leader`)
+		h.expect("kvctl --command-timeout=60s put greeting hello", "OK")
+		h.waitFor("systemctl status kvd", "Active: active (running)", "TriggeredBy:", "kvd.socket", `Status: "leader`)
 	})
 	h.step("the sockets are systemd's", func() {
-		out := h.says("ss -ltnpH", ":2379", ":2380")
+		out := h.expect("ss -ltnpH", ":2379", ":2380")
 		for line := range strings.SplitSeq(out, "\n") {
 			if strings.Contains(line, ":2379") && !strings.Contains(line, `"systemd",pid=1`) {
 				h.t.Errorf("%s", line)
@@ -51,31 +51,31 @@ echo "$n calls answered"
 			}
 		}
 		h.run("touch /root/enough")
-		h.comes("journalctl -u caller -o cat", "calls answered")
-		h.comes("journalctl -u raw -o cat", "done")
-		h.lacks("journalctl -t sh -o cat", "refused")
-		h.lacks("journalctl -u caller -o cat", "\n0 calls answered")
+		h.waitFor("journalctl -u caller -o cat", "calls answered")
+		h.waitFor("journalctl -u raw -o cat", "done")
+		h.expectNot("journalctl -t sh -o cat", "refused")
+		h.expectNot("journalctl -u caller -o cat", "\n0 calls answered")
 	})
 	h.step("a connection starts it again after a stop", func() {
 		h.run("systemctl stop kvd")
-		h.says("systemctl is-active kvd.socket", "active")
-		h.says("kvctl --command-timeout=60s get greeting", "hello")
+		h.expect("systemctl is-active kvd.socket", "active")
+		h.expect("kvctl --command-timeout=60s get greeting", "hello")
 	})
 	h.step("a fault in the configuration starts nothing in a loop, and is over once it is mended", func() {
 		h.run("systemctl stop kvd; cp -p /etc/kvd/kvd.toml sound.toml; echo 'max-txn-op = 5' >>/etc/kvd/kvd.toml")
 		h.try("curl -s --max-time 60 http://127.0.0.1:2379/health") // waits at the socket
-		h.comes("systemctl is-active kvd.socket || true", "failed")
+		h.waitFor("systemctl is-active kvd.socket || true", "failed")
 		h.run("test $(journalctl -u kvd -o cat --grep 'did you mean' | wc -l) -le 5")
 		h.run("cp -p sound.toml /etc/kvd/kvd.toml; systemctl restart kvd")
-		h.says("systemctl is-active kvd.socket kvd-peer.socket kvd", "active\nactive\nactive")
-		h.says("kvctl --command-timeout=60s get greeting", "hello")
+		h.expect("systemctl is-active kvd.socket kvd-peer.socket kvd", "active\nactive\nactive")
+		h.expect("kvctl --command-timeout=60s get greeting", "hello")
 	})
 	h.step("a socket that is not configured is refused by name", func() {
 		h.run(`systemctl stop 'kvd*.socket' kvd; systemctl is-active kvd.socket kvd-peer.socket && exit 1; cp -p /etc/kvd/kvd.toml good.toml
 			printf 'listen-client-urls = "http://127.0.0.1:4001"\nadvertise-client-urls = "http://127.0.0.1:4001"\n' >>/etc/kvd/kvd.toml`)
 		h.run("systemctl start kvd.socket")
 		h.try("systemctl start kvd")
-		h.says("systemctl status kvd || true", "status=78/CONFIG")
-		h.comes("journalctl -u kvd -n 10", "127.0.0.1:2379", "listen-client-urls", "ListenStream=")
+		h.expect("systemctl status kvd || true", "status=78/CONFIG")
+		h.waitFor("journalctl -u kvd -n 10", "127.0.0.1:2379", "listen-client-urls", "ListenStream=")
 	})
 }

@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -21,9 +22,7 @@ func shell(t *testing.T, kvctl oracle.Binary, endpoint string) *screen {
 	script := filepath.Join(t.TempDir(), "rc")
 	text := "PS1='ready> '\nbind 'set bell-style none'\nbind 'set enable-bracketed-paste off'\nexport KVCTL_ENDPOINTS=" + endpoint +
 		"\nkvctl() { " + kvctl.Path + " \"$@\"; }\nsource <(kvctl completion bash)\n"
-	if err := os.WriteFile(script, []byte(text), 0o600); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, os.WriteFile(script, []byte(text), 0o600))
 	s := open(t, oracle.Binary{Name: "bash", Path: bash}, 200, "--noprofile", "--rcfile", script, "-i")
 	s.expect("ready> ")
 	return s

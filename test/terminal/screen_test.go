@@ -15,6 +15,7 @@ import (
 	"github.com/creack/pty"
 	"golang.org/x/sys/unix"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -54,12 +55,8 @@ func TestMain(m *testing.M) {
 func open(t *testing.T, bin oracle.Binary, columns uint16, args ...string) *screen {
 	t.Helper()
 	side, other, err := pty.Open()
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := pty.Setsize(side, &pty.Winsize{Rows: 24, Cols: columns}); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
+	testkit.Must(t, pty.Setsize(side, &pty.Winsize{Rows: 24, Cols: columns}))
 	s := &screen{t: t, side: side, other: other, ended: make(chan struct{}), changed: make(chan struct{})}
 	s.cmd = exec.Command(bin.Path, args...)
 	s.cmd.Dir = t.TempDir()
@@ -69,9 +66,7 @@ func open(t *testing.T, bin oracle.Binary, columns uint16, args ...string) *scre
 	}
 	s.cmd.Stdin, s.cmd.Stdout, s.cmd.Stderr = other, other, other
 	s.cmd.SysProcAttr = &syscall.SysProcAttr{Setsid: true, Setctty: true}
-	if err := s.cmd.Start(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, s.cmd.Start())
 	read := make(chan struct{})
 	go func() { defer close(read); s.read() }()
 	go func() {
@@ -142,9 +137,7 @@ func (s *screen) expectMatch(want string) {
 // typed is as if somebody typed it.
 func (s *screen) typed(text string) {
 	s.t.Helper()
-	if _, err := s.side.WriteString(text); err != nil {
-		s.t.Fatal(err)
-	}
+	testkit.Value(s.side.WriteString(text))(s.t)
 }
 
 // end waits for the program's end and returns its exit code, and all that was
@@ -165,9 +158,7 @@ func (s *screen) end() (code int, text string) {
 func (s *screen) drained() {
 	s.t.Helper()
 	const mark = "\x1b[0m<end>"
-	if _, err := s.other.WriteString(mark); err != nil {
-		s.t.Fatal(err)
-	}
+	testkit.Value(s.other.WriteString(mark))(s.t)
 	s.expect(mark)
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -179,20 +170,14 @@ func (s *screen) drained() {
 func (s *screen) echoes() bool {
 	s.t.Helper()
 	state, err := unix.IoctlGetTermios(int(s.other.Fd()), unix.TCGETS)
-	if err != nil {
-		s.t.Fatal(err)
-	}
+	testkit.Must(s.t, err)
 	return state.Lflag&unix.ECHO != 0
 }
 
 // hidden waits until the terminal shows nothing that is typed.
 func (s *screen) hidden() {
 	s.t.Helper()
-	for over := time.Now().Add(within); s.echoes(); time.Sleep(5 * time.Millisecond) {
-		if time.Now().After(over) {
-			s.t.Fatal("the terminal shows what is typed where a password is asked for")
-		}
-	}
+	testkit.Eventually(s.t, "the terminal stops echoing for a password", func() bool { return !s.echoes() })
 }
 
 // mustEnd is end for a program that must do well.

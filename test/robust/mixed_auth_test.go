@@ -1,4 +1,4 @@
-package mixed
+package robust
 
 import (
 	"context"
@@ -19,22 +19,22 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/testseed"
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
-// guarded is a cluster of both kinds that asks who calls.
-type guarded struct {
+// authCluster is a cluster of both kinds that asks who calls.
+type authCluster struct {
 	t       *testing.T
 	cluster *oracle.Cluster
 	conns   []*grpc.ClientConn
 	tokens  map[string]string
 }
 
-func newGuarded(t *testing.T, kinds string) *guarded {
+func newAuthCluster(t *testing.T, kinds string) *authCluster {
 	t.Helper()
-	c := oracle.StartCluster(t, seats(t, kinds), oracle.ClusterOptions{Args: []string{"--bcrypt-cost=4", steady}})
-	g := &guarded{t: t, cluster: c, tokens: map[string]string{}}
+	c := oracle.StartCluster(t, binariesOf(t, kinds), oracle.ClusterOptions{Args: []string{"--bcrypt-cost=4", stableLeader}})
+	g := &authCluster{t: t, cluster: c, tokens: map[string]string{}}
 	for _, m := range c.Members {
 		g.conns = append(g.conns, m.Dial())
 	}
@@ -42,8 +42,8 @@ func newGuarded(t *testing.T, kinds string) *guarded {
 }
 
 // call makes a call through a member in the name of a user; nobody is "".
-func (g *guarded) call(at int, who, method string, request, reply any) error {
-	ctx, cancel := context.WithTimeout(g.t.Context(), patience)
+func (g *authCluster) call(at int, who, method string, request, reply any) error {
+	ctx, cancel := context.WithTimeout(g.t.Context(), testkit.Timeout)
 	defer cancel()
 	if who != "" {
 		ctx = metadata.AppendToOutgoingContext(ctx, "token", g.tokens[who])
@@ -51,29 +51,29 @@ func (g *guarded) call(at int, who, method string, request, reply any) error {
 	return g.conns[at].Invoke(ctx, "/etcdserverpb."+method, request, reply)
 }
 
-func (g *guarded) must(at int, who, method string, request, reply any) {
+func (g *authCluster) must(at int, who, method string, request, reply any) {
 	g.t.Helper()
 	if err := g.call(at, who, method, request, reply); err != nil {
 		g.t.Fatalf("%s as %q at member %d: %v", method, who, at, err)
 	}
 }
 
-func (g *guarded) logIn(at int, who string) {
+func (g *authCluster) logIn(at int, who string) {
 	g.t.Helper()
 	got := &pb.AuthenticateResponse{}
 	g.must(at, "", "Auth/Authenticate", &pb.AuthenticateRequest{Name: who, Password: who + "pw"}, got)
 	g.tokens[who] = got.Token
 }
 
-func (g *guarded) grant(at int, who, role string, kind authpb.Permission_Type, key, end string) {
+func (g *authCluster) grant(at int, who, role string, kind authpb.Permission_Type, key, end string) {
 	g.t.Helper()
 	g.must(at, who, "Auth/RoleGrantPermission", &pb.AuthRoleGrantPermissionRequest{
 		Name: role, Perm: &authpb.Permission{PermType: kind, Key: []byte(key), RangeEnd: []byte(end)},
 	}, &pb.AuthRoleGrantPermissionResponse{})
 }
 
-// enforce makes the users through members of either kind.
-func (g *guarded) enforce() {
+// enableAuth makes the users through members of either kind.
+func (g *authCluster) enableAuth() {
 	for i, name := range []string{"root", "ann", "bob"} {
 		g.must(i, "", "Auth/UserAdd", &pb.AuthUserAddRequest{Name: name, Password: name + "pw"}, &pb.AuthUserAddResponse{})
 	}
@@ -91,10 +91,10 @@ func (g *guarded) enforce() {
 
 // Whatever is allowed and denied, by whom and through which member, leaves the
 // same keys, users and roles on members of both kinds.
-func TestUsersAndPermissionsAreOneToBothKinds(t *testing.T) {
+func TestMixedClusterAgreesOnUsersAndPermissions(t *testing.T) {
 	t.Parallel()
-	g := newGuarded(t, "ekk")
-	g.enforce()
+	g := newAuthCluster(t, "ekk")
+	g.enableAuth()
 	for at := range g.conns { // each member's tokens are good at all of them
 		for _, who := range []string{"root", "ann", "bob"} {
 			g.logIn(at, who)
@@ -107,13 +107,13 @@ func TestUsersAndPermissionsAreOneToBothKinds(t *testing.T) {
 			}
 		}
 	}
-	seed := testseed.New(t, testseed.Variable)
+	seed := testkit.Seed(t)
 	random := rand.New(rand.NewPCG(seed, 1))
 	for round := range 6 {
-		g.leadBy(round % len(g.conns))
+		g.moveLeader(round % len(g.conns))
 		allowed := 0
 		for range 60 {
-			if g.something(random) == nil {
+			if g.randomCall(random) == nil {
 				allowed++
 			}
 		}
@@ -121,15 +121,15 @@ func TestUsersAndPermissionsAreOneToBothKinds(t *testing.T) {
 			t.Errorf("%d of 60 were allowed", allowed)
 		}
 	}
-	g.leasesEnd()
+	g.checkLeasesExpire()
 	g.must(1, "root", "Auth/AuthDisable", &pb.AuthDisableRequest{}, &pb.AuthDisableResponse{})
-	agree(t, g.cluster)
-	g.sameRows()
+	checkHashes(t, g.cluster)
+	g.checkAuthRows()
 }
 
-func (g *guarded) leadBy(to int) {
+func (g *authCluster) moveLeader(to int) {
 	g.t.Helper()
-	eventually(g.t, fmt.Sprintf("member %d leads", to), func(context.Context) error {
+	testkit.Retry(g.t, fmt.Sprintf("member %d leads", to), func(context.Context) error {
 		at := make([]*pb.StatusResponse, len(g.conns))
 		for i := range g.conns {
 			at[i] = &pb.StatusResponse{}
@@ -150,8 +150,8 @@ func (g *guarded) leadBy(to int) {
 	})
 }
 
-// something is done by somebody somewhere: a write, or a change of permissions.
-func (g *guarded) something(random *rand.Rand) error {
+// randomCall is done by somebody somewhere: a write, or a change of permissions.
+func (g *authCluster) randomCall(random *rand.Rand) error {
 	at, who := random.IntN(len(g.conns)), []string{"ann", "ann", "ann", "root", "bob", ""}[random.IntN(6)]
 	key := func() []byte { return []byte{byte('a' + random.IntN(8))} }
 	end := func() []byte { return []byte([]string{"", "", "c", "e", "g", "\x00", "a", "b"}[random.IntN(8)]) }
@@ -180,21 +180,20 @@ func (g *guarded) something(random *rand.Rand) error {
 	}
 }
 
-// leasesEnd sees keys go with their lease, whichever kind leads.
-func (g *guarded) leasesEnd() {
+// checkLeasesExpire sees keys go with their lease, whichever kind leads.
+func (g *authCluster) checkLeasesExpire() {
 	g.t.Helper()
 	for to := range g.conns[:2] {
-		g.leadBy(to)
+		g.moveLeader(to)
 		got := &pb.LeaseGrantResponse{}
 		g.must(1, "root", "Lease/LeaseGrant", &pb.LeaseGrantRequest{TTL: 1}, got)
 		g.must(2, "root", "KV/Put", &pb.PutRequest{Key: []byte("leased"), Lease: got.ID}, &pb.PutResponse{})
-		eventually(g.t, fmt.Sprintf("the lease ends while member %d leads", to), func(context.Context) error {
+		testkit.Retry(g.t, fmt.Sprintf("the lease ends while member %d leads", to), func(context.Context) error {
 			r := &pb.RangeResponse{}
 			if err := g.call(0, "root", "KV/Range", &pb.RangeRequest{Key: []byte("leased")}, r); err != nil {
 				return err
 			}
 			if r.Count > 0 {
-				time.Sleep(100 * time.Millisecond)
 				return errors.New("the key is there")
 			}
 			return nil
@@ -202,9 +201,9 @@ func (g *guarded) leasesEnd() {
 	}
 }
 
-// sameRows compares what the members have on disk of users and roles, byte for
+// checkAuthRows compares what the members have on disk of users and roles, byte for
 // byte.
-func (g *guarded) sameRows() {
+func (g *authCluster) checkAuthRows() {
 	g.t.Helper()
 	var all []map[string]string
 	for _, m := range g.cluster.Members {
@@ -224,9 +223,7 @@ func (g *guarded) sameRows() {
 func authRows(t *testing.T, path string) map[string]string {
 	t.Helper()
 	db, err := bolt.Open(path, 0o600, &bolt.Options{ReadOnly: true, Timeout: 10 * time.Second})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer db.Close()
 	rows := map[string]string{}
 	err = db.View(func(tx *bolt.Tx) error {
@@ -241,22 +238,20 @@ func authRows(t *testing.T, path string) map[string]string {
 		}
 		return nil
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	return rows
 }
 
 // A cluster of etcd with users becomes one of kvd, member by member on its data,
 // and goes back.
-func TestDataWithUsersChangesItsKindAndBack(t *testing.T) {
+func TestUsersSurviveMigrationFromEtcdAndBack(t *testing.T) {
 	t.Parallel()
-	g := newGuarded(t, "eee")
-	g.enforce()
+	g := newAuthCluster(t, "eee")
+	g.enableAuth()
 	for _, kinds := range []string{"kkk", "eek"} {
 		for i, m := range g.cluster.Members {
 			m.Stop()
-			m.Binary = kind(t, rune(kinds[i]))
+			m.Binary = binaryOf(t, rune(kinds[i]))
 			m.Restart()
 			g.conns[i] = m.Dial()
 		}
@@ -275,6 +270,6 @@ func TestDataWithUsersChangesItsKindAndBack(t *testing.T) {
 		}
 	}
 	g.must(0, "root", "Auth/AuthDisable", &pb.AuthDisableRequest{}, &pb.AuthDisableResponse{})
-	agree(t, g.cluster)
-	g.sameRows()
+	checkHashes(t, g.cluster)
+	g.checkAuthRows()
 }

@@ -1,4 +1,4 @@
-package mixed
+package robust
 
 import (
 	"context"
@@ -14,19 +14,20 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
 const (
-	writers = 4
-	pause   = 4 * time.Millisecond // of a writer between two calls
-	callEnd = 5 * time.Second      // what has no answer by then may have happened or not
+	mixedWriters = 4
+	writePause   = 4 * time.Millisecond // of a writer between two calls
+	writeTimeout = 5 * time.Second      // what has no answer by then may have happened or not
 )
 
-// A load writes through all members that are there, one key for each
+// A mixedLoad writes through all members that are there, one key for each
 // acknowledged write and others that are changed, deleted and compacted, and
 // watches.
-type load struct {
+type mixedLoad struct {
 	t       *testing.T
 	c       *oracle.Cluster
 	ctx     context.Context
@@ -44,12 +45,12 @@ type load struct {
 	faults  []string
 }
 
-// begin starts a load. It must be finished.
-func begin(t *testing.T, c *oracle.Cluster) *load {
-	l := &load{t: t, c: c, places: map[string]*clientv3.Client{}, written: map[string]string{}, events: map[int64]int{}}
+// startMixedLoad starts a load. It must be finished.
+func startMixedLoad(t *testing.T, c *oracle.Cluster) *mixedLoad {
+	l := &mixedLoad{t: t, c: c, places: map[string]*clientv3.Client{}, written: map[string]string{}, events: map[int64]int{}}
 	l.ctx, l.end = context.WithCancel(context.Background())
 	l.watched.Go(l.watch)
-	for i := range writers {
+	for i := range mixedWriters {
 		l.done.Go(func() { l.write(i) })
 	}
 	t.Cleanup(func() {
@@ -61,11 +62,11 @@ func begin(t *testing.T, c *oracle.Cluster) *load {
 	return l
 }
 
-// through is a client of some member that runs.
-func (l *load) through(random *rand.Rand) (*clientv3.Client, error) {
+// anyClient is a client of some member that runs.
+func (l *mixedLoad) anyClient(random *rand.Rand) (*clientv3.Client, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	which := live(l.c)
+	which := runningMembers(l.c)
 	m := l.c.Members[which[random.IntN(len(which))]]
 	if client := l.places[m.ClientURL]; client != nil {
 		return client, nil
@@ -79,16 +80,16 @@ func (l *load) through(random *rand.Rand) (*clientv3.Client, error) {
 }
 
 // write makes every kind of change until the load ends.
-func (l *load) write(number int) {
+func (l *mixedLoad) write(number int) {
 	random := rand.New(rand.NewPCG(uint64(number), 7))
 	for n := 0; l.ctx.Err() == nil; n++ {
-		time.Sleep(pause)
-		client, err := l.through(random)
+		time.Sleep(writePause)
+		client, err := l.anyClient(random)
 		if err != nil {
 			l.fault("client: %v", err)
 			return
 		}
-		ctx, cancel := context.WithTimeout(context.Background(), callEnd)
+		ctx, cancel := context.WithTimeout(context.Background(), writeTimeout)
 		own, value := fmt.Sprintf("own/%d-%d", number, n), fmt.Sprint(random.Uint64())
 		shared := fmt.Sprintf("shared/%d", random.IntN(40))
 		var rev int64
@@ -126,18 +127,18 @@ func (l *load) write(number int) {
 		}
 		cancel()
 		if err != nil {
-			time.Sleep(10 * pause) // the member is down, or has no leader
+			time.Sleep(10 * writePause) // the member is down, or has no leader
 		}
 	}
 }
 
 // watch follows the own keys through any member, from where it was, until it was
 // told of all.
-func (l *load) watch() {
+func (l *mixedLoad) watch() {
 	random := rand.New(rand.NewPCG(9, 9))
 	next := int64(1)
 	for l.last.Load() == 0 || next <= l.last.Load() {
-		client, err := l.through(random)
+		client, err := l.anyClient(random)
 		if err != nil {
 			l.fault("client: %v", err)
 			return
@@ -171,52 +172,47 @@ func (l *load) watch() {
 	}
 }
 
-func (l *load) fault(format string, args ...any) {
+func (l *mixedLoad) fault(format string, args ...any) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.faults = append(l.faults, fmt.Sprintf(format, args...))
 }
 
-// moves waits until so many more writes were acknowledged.
-func (l *load) moves(more int) {
+// waitWrites waits until so many more writes were acknowledged.
+func (l *mixedLoad) waitWrites(more int) {
 	l.t.Helper()
 	count := func() int {
 		l.mu.Lock()
 		defer l.mu.Unlock()
 		return len(l.written)
 	}
-	for from, end := count(), time.Now().Add(patience); count() < from+more; time.Sleep(10 * time.Millisecond) {
-		if time.Now().After(end) {
-			l.t.Fatalf("%d writes were acknowledged within %s, not %d", count()-from, patience, more)
-		}
-	}
+	from := count()
+	testkit.Eventually(l.t, fmt.Sprint(more, " more writes are acknowledged"), func() bool { return count() >= from+more })
 }
 
-// change does something to the members while nobody looks for one.
-func (l *load) change(do func()) {
+// changeMembers does something to the members while nobody looks for one.
+func (l *mixedLoad) changeMembers(do func()) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	do()
 }
 
 // finish ends the load, on a cluster of which every member runs, and judges.
-func (l *load) finish() {
+func (l *mixedLoad) finish() {
 	l.t.Helper()
 	l.end()
 	l.done.Wait()
-	agree(l.t, l.c)
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	checkHashes(l.t, l.c)
+	ctx, cancel := context.WithTimeout(context.Background(), testkit.Timeout)
 	defer cancel()
-	mark, err := l.c.Client(l.t, live(l.c)[0]).Put(ctx, "own/last", "")
-	if err != nil {
-		l.t.Fatal(err)
-	}
+	mark, err := l.c.Client(l.t, runningMembers(l.c)[0]).Put(ctx, "own/last", "")
+	testkit.Must(l.t, err)
 	l.last.Store(mark.Header.Revision)
 	told := make(chan struct{})
 	go func() { l.watched.Wait(); close(told) }()
 	select {
 	case <-told:
-	case <-time.After(patience):
+	case <-time.After(testkit.Timeout):
 		l.t.Error("the watcher is not told of everything")
 		l.last.Store(1)
 		<-told
@@ -224,18 +220,16 @@ func (l *load) finish() {
 	for _, f := range l.faults {
 		l.t.Error(f)
 	}
-	l.judge(ctx)
+	l.verify(ctx)
 }
 
-// judge looks for what was acknowledged, and whether the watcher was told of it
+// verify looks for what was acknowledged, and whether the watcher was told of it
 // once.
-func (l *load) judge(ctx context.Context) {
+func (l *mixedLoad) verify(ctx context.Context) {
 	l.t.Helper()
-	for _, i := range live(l.c) {
+	for _, i := range runningMembers(l.c) {
 		got, err := l.c.Client(l.t, i).Get(ctx, "own/", clientv3.WithPrefix())
-		if err != nil {
-			l.t.Fatal(err)
-		}
+		testkit.Must(l.t, err)
 		there := map[string]string{}
 		for _, kv := range got.Kvs {
 			there[string(kv.Key)] = string(kv.Value)

@@ -12,6 +12,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -34,14 +35,14 @@ type swap struct {
 
 // One host is given each kind of files from elsewhere, in an order that the seed decides, while clients
 // use all three. What is refused is mended: by the files that it had, and in the end by kvd member rejoin.
-func TestDirectoryFromElsewhereMixesNoHistories(t *testing.T) {
+func TestForeignDataDirectoryMixesNoHistories(t *testing.T) {
 	t.Parallel()
-	c := newCluster(t, plan{size: 3, args: []string{"--snapshot-count=1000000"}}) // the log reaches back to every old database
+	c := newCluster(t, clusterConfig{size: 3, args: []string{"--snapshot-count=1000000"}}) // the log reaches back to every old database
 	l := c.load()
 	host := c.IntN(3)
 	var all []swap
 	for range rounds(t) {
-		l.moves(0, 1, 2)
+		l.waitWrites(0, 1, 2)
 		all = c.swaps(host)
 		for _, at := range c.Perm(len(all)) {
 			own, got := l.swap(host, all[at])
@@ -56,7 +57,7 @@ func TestDirectoryFromElsewhereMixesNoHistories(t *testing.T) {
 	mustRun(t, c.bin, "member", "rejoin", "--yes", "--name", o.Name, "--data-dir", o.DataDir, "--initial-cluster", o.Cluster,
 		"--listen-peer-urls", o.PeerURL, "--initial-advertise-peer-urls", o.PeerURL)
 	c.launch(host)
-	l.moves(0, 1, 2)
+	l.waitWrites(0, 1, 2)
 	l.finish()
 }
 
@@ -99,21 +100,21 @@ func (c *cluster) swaps(host int) []swap {
 func (l *load) swap(host int, e swap) (own string, got outcome) {
 	l.t.Helper()
 	s := l.members[host]
-	l.moves(0, 1, 2)
+	l.waitWrites(0, 1, 2)
 	l.kill(host)
-	l.moves(l.others(host)...) // both have all that it has acknowledged: raft survives no more forgetting than that
+	l.waitWrites(l.others(host)...) // both have all that it has acknowledged: raft survives no more forgetting than that
 	own = filepath.Join(l.t.TempDir(), "own")
 	replaceTree(l.t, own, s.options.DataDir)
 	replaceTree(l.t, filepath.Join(s.options.DataDir, e.part), filepath.Join(e.from, e.part))
 	m := l.launchFor(host, e)
-	keys := pb.NewKVClient(m.Dial(soonAgain))
+	keys := pb.NewKVClient(m.Dial(fastReconnect))
 	l.eventually(e.name+" is refused, kept out or brought up to date", func(ctx context.Context) (err error) {
 		select {
 		case <-m.Ended():
 			got = refused
 		default:
 			if got = keptOut; e.want != keptOut || !strings.Contains(m.Log(), "members that do not belong together") {
-				got, err = caughtUp, done(keys.Range(ctx, &pb.RangeRequest{Key: []byte("k")}))
+				got, err = caughtUp, errOf(keys.Range(ctx, &pb.RangeRequest{Key: []byte("k")}))
 			}
 		}
 		return err
@@ -124,13 +125,14 @@ func (l *load) swap(host int, e swap) (own string, got outcome) {
 	}
 	switch got {
 	case refused:
-		noTrace(l.t, m)
-		if said := lastLines(m.Log(), 3); !strings.Contains(said, "rejoin") && !strings.Contains(said, "add it again") {
+		checkNoPanic(l.t, m)
+		log := m.Log() // connections that are just being made may log after the last error
+		if said := log[strings.LastIndex(log, " ERROR ")+1:]; !strings.Contains(said, "rejoin") && !strings.Contains(said, "add it again") {
 			l.t.Errorf("%s is refused without a way out:\n%s", e.name, said)
 		}
 		l.kill(host)
 	case keptOut:
-		l.moves(l.others(host)...)
+		l.waitWrites(l.others(host)...)
 		m.Kill()
 	}
 	return own, got
@@ -145,7 +147,7 @@ func (l *load) launchFor(host int, e swap) *oracle.Member {
 		return l.members[host].Member
 	}
 	o := l.members[host].options
-	o.ClientURL = "http://" + oracle.FreeAddress(l.t)
+	o.ClientURL = "http://" + testkit.FreeAddress(l.t)
 	return oracle.Launch(l.t, l.bin, o)
 }
 
@@ -163,18 +165,14 @@ func (c *cluster) snapshot(i int) string {
 	if errors.Is(err, io.EOF) {
 		err = os.WriteFile(path, data, 0o600)
 	}
-	if err != nil {
-		c.t.Fatal(err)
-	}
+	testkit.Must(c.t, err)
 	return path
 }
 
 // replaceTree makes one directory a copy of another.
 func replaceTree(t *testing.T, to, from string) {
 	t.Helper()
-	if err := os.RemoveAll(to); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, os.RemoveAll(to))
 	if out, err := exec.Command("cp", "-a", "--sparse=always", from, to).CombinedOutput(); err != nil {
 		t.Fatalf("copy %s: %v: %s", from, err, out)
 	}
@@ -182,7 +180,5 @@ func replaceTree(t *testing.T, to, from string) {
 
 func mustRun(t *testing.T, kvd oracle.Binary, args ...string) {
 	t.Helper()
-	if _, err := runWith(kvd, nil, args...); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Value(runWith(kvd, nil, args...))(t)
 }

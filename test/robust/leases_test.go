@@ -11,13 +11,13 @@ import (
 )
 
 const (
-	tenants    = 2
-	leaseSpace = "lease/"
-	leaseTTL   = 2 // seconds; the least that the election timeout allows
+	leaseHolders = 2
+	leaseSpace   = "lease/"
+	leaseTTL     = 2 // seconds; the least that the election timeout allows
 )
 
-// A tenancy is a lease as its holder knows it: alive at least until Until.
-type tenancy struct {
+// A heldLease is a lease as its holder knows it: alive at least until Until.
+type heldLease struct {
 	ID      int64
 	Key     string
 	Until   time.Duration // the start of the last successful grant or renewal, and the TTL
@@ -25,28 +25,28 @@ type tenancy struct {
 	Lost    string `json:",omitempty"` // why it is known to be gone too early
 }
 
-// A tenant takes one lease after the other, renews it a few times through any
+// A leaseHolder takes one lease after the other, renews it a few times through any
 // member, and lets it lapse.
-type tenant struct {
+type leaseHolder struct {
 	*rand.Rand
 	load      *load
 	conns     connections
-	tenancies []*tenancy
+	tenancies []*heldLease
 }
 
-func (n *tenant) run() {
+func (n *leaseHolder) run() {
 	defer n.conns.close()
-	for !n.load.over() {
-		one := &tenancy{ID: n.Int64()>>1 | 1}
+	for !n.load.stopped() {
+		one := &heldLease{ID: n.Int64()>>1 | 1}
 		one.Key = fmt.Sprintf("%s%d", leaseSpace, one.ID)
 		if !n.grant(one) {
-			n.load.rest(100 * time.Millisecond)
+			n.load.sleep(100 * time.Millisecond)
 			continue
 		}
 		n.tenancies = append(n.tenancies, one)
 		for range n.IntN(6) {
-			n.load.rest(200*time.Millisecond + time.Duration(n.Int64N(int64(800*time.Millisecond))))
-			if n.load.over() || !n.renew(one) {
+			n.load.sleep(200*time.Millisecond + time.Duration(n.Int64N(int64(800*time.Millisecond))))
+			if n.load.stopped() || !n.renew(one) {
 				break
 			}
 		}
@@ -55,7 +55,7 @@ func (n *tenant) run() {
 
 // grant takes the lease and attaches its key. It may be there without the key
 // if that fails, and lapses.
-func (n *tenant) grant(one *tenancy) bool {
+func (n *leaseHolder) grant(one *heldLease) bool {
 	ctx, cancel := context.WithTimeout(context.Background(), callsEnd)
 	defer cancel()
 	start := n.load.now()
@@ -70,7 +70,7 @@ func (n *tenant) grant(one *tenancy) bool {
 
 // renew keeps the lease alive, on a stream of its own, and returns whether it
 // is still there as far as is known.
-func (n *tenant) renew(one *tenancy) bool {
+func (n *leaseHolder) renew(one *heldLease) bool {
 	ctx, cancel := context.WithTimeout(context.Background(), callsEnd)
 	defer cancel()
 	start := n.load.now()
@@ -96,7 +96,7 @@ func (n *tenant) renew(one *tenancy) bool {
 	return true
 }
 
-func (n *tenant) any() *grpc.ClientConn {
-	doors := n.load.doors()
-	return n.conns.to(doors[n.IntN(len(doors))])
+func (n *leaseHolder) any() *grpc.ClientConn {
+	endpoints := n.load.endpoints()
+	return n.conns.to(endpoints[n.IntN(len(endpoints))])
 }

@@ -7,44 +7,44 @@ import (
 )
 
 // Packets between members are lost, late, out of order and twice.
-func TestRoughNetworkLosesNothing(t *testing.T) {
+func TestLossDelayAndReorderingLoseNoWrite(t *testing.T) {
 	t.Parallel()
 	c, w := newRoughCluster(t, 3)
 	l := c.load()
 	for range rounds(t) {
-		for _, now := range []weather{
+		for _, now := range []impairment{
 			{lose: 0.05},
 			{base: 15 * time.Millisecond},
 			{base: time.Millisecond, late: 0.3, spread: 20 * time.Millisecond, twice: 0.05},
 			{lose: 0.02, base: 2 * time.Millisecond, late: 0.2, spread: 60 * time.Millisecond, twice: 0.02},
 		} {
 			w.set(now)
-			l.lasts(2 * time.Second)
-			l.moves(0, 1, 2)
+			l.runFor(2 * time.Second)
+			l.waitWrites(0, 1, 2)
 		}
-		w.set(weather{})
+		w.set(impairment{})
 	}
-	l.moves(0, 1, 2)
+	l.waitWrites(0, 1, 2)
 	l.finish()
 	t.Log(w)
 	if w.sum.lost.Load() == 0 || w.sum.twice.Load() == 0 || w.sum.overtaken.Load() == 0 {
-		t.Error("the weather was fine")
+		t.Error("no packet was lost, duplicated or reordered")
 	}
 }
 
-// A gale now and then: half of the packets are lost for a while, so that
+// Now and then half of the packets are lost for a while, so that
 // leaders come and go.
-func TestGalesLoseNothing(t *testing.T) {
+func TestHeavyPacketLossLosesNoWrite(t *testing.T) {
 	t.Parallel()
 	c, w := newRoughCluster(t, 5)
 	l := c.load()
 	for range 2 * rounds(t) {
-		l.moves(0, 1, 2, 3, 4)
-		w.set(weather{lose: 0.5, base: time.Millisecond, late: 0.5, spread: 200 * time.Millisecond, twice: 0.1})
-		l.lasts(3 * election)
-		w.set(weather{})
+		l.waitWrites(0, 1, 2, 3, 4)
+		w.set(impairment{lose: 0.5, base: time.Millisecond, late: 0.5, spread: 200 * time.Millisecond, twice: 0.1})
+		l.runFor(3 * election)
+		w.set(impairment{})
 	}
-	l.moves(0, 1, 2, 3, 4)
+	l.waitWrites(0, 1, 2, 3, 4)
 	l.finish()
 	t.Log(w)
 }
@@ -53,10 +53,10 @@ func TestGalesLoseNothing(t *testing.T) {
 func newRoughCluster(t *testing.T, members int) (*cluster, *wire) {
 	t.Helper()
 	w := newWire()
-	return newCluster(t, plan{size: members, net: makeNetwork(t, members, w)}), w
+	return newCluster(t, clusterConfig{size: members, net: makeNetwork(t, members, w)}), w
 }
 
-// String says what the weather did.
+// String says what was done to the packets.
 func (w *wire) String() string {
 	return fmt.Sprintf("%d packets passed, %d lost, %d delayed, %d overtaken, %d twice",
 		w.sum.passed.Load(), w.sum.lost.Load(), w.sum.delayed.Load(), w.sum.overtaken.Load(), w.sum.twice.Load())

@@ -1,4 +1,4 @@
-package mixed
+package robust
 
 import (
 	"cmp"
@@ -14,27 +14,27 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
 // A cluster that began as etcd 3.5 has requests of the v2 API in its log, which its leader
 // sends to whoever is added.
-func TestAKvdJoinsAClusterThatBeganAs35(t *testing.T) {
+func TestMixedClusterThatBeganAsEtcd35IsJoined(t *testing.T) {
+	t.Parallel()
 	for _, leader := range []string{"e", "k"} {
 		t.Run(leader, func(t *testing.T) {
 			t.Parallel()
 			dir := filepath.Join(t.TempDir(), "data")
 			began := os.DirFS(filepath.Join("..", "..", "internal", "offline", "testdata", "etcd-3.5"))
-			if err := os.CopyFS(dir, began); err != nil {
-				t.Fatal(err)
-			}
-			c := oracle.StartCluster(t, seats(t, leader), oracle.ClusterOptions{
+			testkit.Must(t, os.CopyFS(dir, began))
+			c := oracle.StartCluster(t, binariesOf(t, leader), oracle.ClusterOptions{
 				Size: 1, Member: func(_ int, o *oracle.Options) { o.Name, o.DataDir = "n1", dir },
 			})
-			joins := oracle.Options{Name: "n2", PeerURL: "http://" + oracle.FreeAddress(t), Existing: true, Learner: true}
+			joins := oracle.Options{Name: "n2", PeerURL: "http://" + testkit.FreeAddress(t), Existing: true, Learner: true}
 			joins.Cluster = "n1=" + c.Members[0].PeerURL + ",n2=" + joins.PeerURL
 			first := c.Client(t, 0)
-			eventually(t, "a learner is added", func(ctx context.Context) error {
+			testkit.Retry(t, "a learner is added", func(ctx context.Context) error {
 				id := c.Statuses(ctx)[0].GetHeader().GetMemberId()
 				if _, err := first.MemberUpdate(ctx, id, []string{c.Members[0].PeerURL}); err != nil {
 					return err
@@ -52,7 +52,7 @@ func TestAKvdJoinsAClusterThatBeganAs35(t *testing.T) {
 			joined := oracle.Launch(t, oracle.Kvd(t), joins)
 			c.Members = append(c.Members, joined)
 			for _, when := range []string{"is added", "starts again"} {
-				eventually(t, "the new member has the keys when it "+when, func(ctx context.Context) error {
+				testkit.Retry(t, "the new member has the keys when it "+when, func(ctx context.Context) error {
 					r, err := c.Client(t, 1).Get(ctx, "b", clientv3.WithSerializable())
 					if err == nil && (len(r.Kvs) != 1 || string(r.Kvs[0].Value) != "2") {
 						err = fmt.Errorf("it has %v", r.Kvs)
@@ -79,11 +79,11 @@ func etcd34(t *testing.T) oracle.Binary {
 	return oracle.Binary{Name: "etcd-3.4", Path: path}
 }
 
-// contents describes all that a member holds: keys now and at revision 5, their hash, leases, users and members.
-func contents(t *testing.T, c *oracle.Cluster, i int) (text string) {
+// describeData describes all that a member holds: keys now and at revision 5, their hash, leases, users and members.
+func describeData(t *testing.T, c *oracle.Cluster, i int) (text string) {
 	t.Helper()
 	client := c.Client(t, i)
-	eventually(t, "a member tells what it holds", func(ctx context.Context) error {
+	testkit.Retry(t, "a member tells what it holds", func(ctx context.Context) error {
 		now, err := client.Get(ctx, "", clientv3.WithPrefix())
 		if err != nil {
 			return err
@@ -102,44 +102,44 @@ func contents(t *testing.T, c *oracle.Cluster, i int) (text string) {
 	return text
 }
 
-// fill writes some of everything. What is tried twice does no harm.
-func fill(t *testing.T, client *clientv3.Client) {
+// writeSampleData writes some of everything. What is tried twice does no harm.
+func writeSampleData(t *testing.T, client *clientv3.Client) {
 	t.Helper()
 	for i := range 12 {
-		eventually(t, "a key is put", func(ctx context.Context) error {
+		testkit.Retry(t, "a key is put", func(ctx context.Context) error {
 			_, err := client.Put(ctx, fmt.Sprint("k", i%4), fmt.Sprint("v", i))
 			return err
 		})
 	}
-	eventually(t, "a key is deleted, and one gets a lease", func(ctx context.Context) error {
+	testkit.Retry(t, "a key is deleted, and one gets a lease", func(ctx context.Context) error {
 		lease, err := client.Grant(ctx, 9999)
 		if err == nil {
 			_, err = client.Txn(ctx).Then(clientv3.OpDelete("k2"), clientv3.OpPut("leased", "x", clientv3.WithLease(lease.ID))).Commit()
 		}
 		return err
 	})
-	eventually(t, "a user is added", func(ctx context.Context) error {
+	testkit.Retry(t, "a user is added", func(ctx context.Context) error {
 		_, err := client.UserAdd(ctx, "ann", "password")
-		return unless(rpctypes.ErrUserAlreadyExist, err)
+		return ignoring(rpctypes.ErrUserAlreadyExist, err)
 	})
-	eventually(t, "history is compacted", func(ctx context.Context) error {
+	testkit.Retry(t, "history is compacted", func(ctx context.Context) error {
 		_, err := client.Compact(ctx, 4, clientv3.WithCompactPhysical())
-		return unless(rpctypes.ErrCompacted, err)
+		return ignoring(rpctypes.ErrCompacted, err)
 	})
 }
 
-func TestAClusterOfEtcd34BecomesOneOfKvdAtOnce(t *testing.T) {
+func TestMigrationFromEtcd34AllAtOnce(t *testing.T) {
 	t.Parallel()
 	c := oracle.LaunchCluster(t, []oracle.Binary{etcd34(t)}, oracle.ClusterOptions{Member: func(i int, o *oracle.Options) {
 		o.Args = []string{"--bcrypt-cost=4", fmt.Sprint("--snapshot-count=", []int{5, 7, 100000}[i])} // with snapshots of the log, and without
 	}})
-	fill(t, c.Client(t, 0))
+	writeSampleData(t, c.Client(t, 0))
 	for _, m := range c.Members {
 		c.Published(m)
 	}
 	var before []string
 	for i := range c.Members {
-		before = append(before, contents(t, c, i))
+		before = append(before, describeData(t, c, i))
 	}
 	for _, m := range c.Members {
 		m.Kill()
@@ -149,18 +149,18 @@ func TestAClusterOfEtcd34BecomesOneOfKvdAtOnce(t *testing.T) {
 		m.Relaunch()
 	}
 	for i := range c.Members {
-		if after := contents(t, c, i); after != before[i] {
+		if after := describeData(t, c, i); after != before[i] {
 			t.Errorf("etcd had\n%s\nand kvd has\n%s", before[i], after)
 		}
 	}
-	fill(t, c.Client(t, 1))
-	agree(t, c)
+	writeSampleData(t, c.Client(t, 1))
+	checkHashes(t, c)
 }
 
-func TestAWriteOfTheV2APIInTheLogIsNamed(t *testing.T) {
+func TestMigrationRefusesV2WritesInTheLog(t *testing.T) {
 	t.Parallel()
 	m := oracle.Launch(t, etcd34(t), oracle.Options{Args: []string{"--enable-v2"}})
-	eventually(t, "a key is set by the v2 API", func(ctx context.Context) error {
+	testkit.Retry(t, "a key is set by the v2 API", func(ctx context.Context) error {
 		r, err := http.NewRequestWithContext(ctx, http.MethodPut, m.ClientURL+"/v2/keys/service/leader?value=a", nil)
 		if err != nil {
 			return err

@@ -13,6 +13,8 @@ import (
 	"testing"
 
 	"golang.org/x/sys/unix"
+
+	"kvd/internal/testkit"
 )
 
 const (
@@ -58,14 +60,14 @@ func makeTree() (string, error) {
 	if out, err := exec.Command("debootstrap", "--variant=minbase", "--include="+included, suite, making).CombinedOutput(); err != nil {
 		return "", fmt.Errorf("debootstrap: %w\n%s", err, out)
 	}
-	if err := furnish(making); err != nil {
+	if err := configureTree(making); err != nil {
 		return "", err
 	}
 	return path, os.Rename(making, path)
 }
 
-// furnish makes a host of what debootstrap has left.
-func furnish(root string) error {
+// configureTree makes a host of what debootstrap has left.
+func configureTree(root string) error {
 	for _, name := range []string{"var/lib/dbus/machine-id", "etc/hostname", "etc/resolv.conf"} {
 		if err := os.Remove(filepath.Join(root, name)); err != nil && !errors.Is(err, os.ErrNotExist) {
 			return err
@@ -184,25 +186,19 @@ func runAll(m *testing.M) int {
 // system-needs" runs this test beforehand.
 func TestHostsShareATree(t *testing.T) {
 	root, err := tree()
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	if _, err := os.Stat(filepath.Join(root, "usr/lib/systemd/systemd")); err != nil {
 		t.Error(err)
 	}
 }
 
-// need returns the tree and the packages.
-func need(t testing.TB) (string, packages) {
+// fixtures returns the tree and the packages.
+func fixtures(t testing.TB) (string, packages) {
 	t.Helper()
 	root, err := tree()
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	p, err := built()
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	return root, p
 }
 

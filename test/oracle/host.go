@@ -1,0 +1,103 @@
+package oracle
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"kvd/internal/testkit"
+)
+
+// A Host has a member that is started by its configuration file, as the service is,
+// and is set up by the commands that administrators use.
+type Host struct {
+	*Member // its process; nil before Launch
+
+	Name                 string
+	IP                   string // by which the others know it; 127.0.0.1
+	PeerPort, ClientPort string
+	ConfigFile           string
+	Under                []string // as in Options; for "kvd cluster", too
+
+	t   testing.TB
+	dir string
+}
+
+// NewHost makes a host whose configuration has some more lines. Its files are in memory,
+// so that no slow disk delays the renewal of short-lived certificates.
+func NewHost(t testing.TB, name string, lines ...string) *Host {
+	t.Helper()
+	dir, err := os.MkdirTemp("/dev/shm", "kvd-test-") //nolint:usetesting // TempDir is on a disk
+	if err != nil {
+		dir = t.TempDir()
+	}
+	t.Cleanup(func() { _ = os.RemoveAll(dir) })
+	h := &Host{
+		Name: name, IP: "127.0.0.1", PeerPort: testkit.FreePort(t), ClientPort: testkit.FreePort(t),
+		ConfigFile: filepath.Join(dir, "kvd.toml"), t: t, dir: dir,
+	}
+	lines = append([]string{
+		fmt.Sprintf("data-dir = %q", h.DataFile("")), fmt.Sprintf("local-socket = %q", h.Socket()),
+		fmt.Sprintf("system-users = [\"%d=root\"]", os.Getuid()),
+	}, lines...)
+	testkit.Must(t, os.WriteFile(h.ConfigFile, []byte(strings.Join(lines, "\n")+"\n"), 0o600))
+	return h
+}
+
+// DataFile is the path of a file in the data directory.
+func (h *Host) DataFile(name string) string { return filepath.Join(h.dir, "data", name) }
+
+// Socket is the path of the member's local socket.
+func (h *Host) Socket() string { return filepath.Join(h.dir, "s") }
+
+// KvdCluster runs "kvd cluster …", which must succeed. It starts no member.
+func (h *Host) KvdCluster(args ...string) string {
+	h.t.Helper()
+	command := slices.Concat(h.Under, []string{Kvd(h.t).Path, "cluster"}, args, []string{
+		"--config-file=" + h.ConfigFile, "--name=" + h.Name, "--address=" + h.IP,
+		"--peer-port=" + h.PeerPort, "--client-port=" + h.ClientPort, "--no-start", "--yes",
+	})
+	return Binary{Name: "kvd", Path: command[0]}.MustRun(h.t, command[1:]...)
+}
+
+// Kvctl runs kvctl as an administrator of the host.
+func (h *Host) Kvctl(args ...string) (string, error) {
+	h.t.Helper()
+	return Kvctl(h.t).Run(h.t, append([]string{"--endpoints=unix://" + h.Socket(), "--dial-timeout=20s", "--command-timeout=50s"}, args...)...)
+}
+
+// MustKvctl is Kvctl that fails the test if the command does.
+func (h *Host) MustKvctl(args ...string) string {
+	h.t.Helper()
+	out, err := h.Kvctl(args...)
+	if err != nil {
+		h.t.Fatalf("%s: kvctl %q: %v\n%s", h.Name, args, err, out)
+	}
+	return out
+}
+
+// Launch starts the member, and does not wait for it.
+func (h *Host) Launch() {
+	h.t.Helper()
+	h.Member = Launch(h.t, Kvd(h.t), Options{
+		Name: h.Name, Proxy: ByFile, Args: []string{"--config-file=" + h.ConfigFile}, ClientURL: "http://localhost", Under: h.Under,
+		Connect: func(ctx context.Context, _ string) (net.Conn, error) {
+			return new(net.Dialer).DialContext(ctx, "unix", h.Socket())
+		},
+	})
+}
+
+// CreateCluster founds a cluster on the host, and returns what the command prints once
+// the member serves, with authentication on.
+func (h *Host) CreateCluster() string {
+	h.t.Helper()
+	h.KvdCluster("create")
+	h.Launch()
+	h.WaitReady()
+	return h.KvdCluster("create")
+}

@@ -1,0 +1,62 @@
+package robust
+
+import (
+	"context"
+	"testing"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
+	"kvd/internal/testkit"
+	"kvd/test/oracle"
+)
+
+// A cluster of etcds becomes one of kvds and back, each member in its place, on
+// its own data, while clients go on.
+func TestMigrationInPlaceFromEtcdAndBack(t *testing.T) {
+	t.Parallel()
+	c := oracle.StartCluster(t, binariesOf(t, "eee"), oracle.ClusterOptions{Args: frequentSnapshots})
+	l := startMixedLoad(t, c)
+	for _, to := range "ke" {
+		for _, m := range c.Members {
+			l.waitWrites(60)
+			l.changeMembers(func() {
+				m.Stop()
+				m.Binary = binaryOf(t, to)
+				m.Relaunch()
+			})
+			m.WaitReady()
+			l.waitWrites(30)
+			checkHashes(t, c)
+		}
+	}
+	l.finish()
+}
+
+// A cluster of etcds becomes one of kvds and back, each member removed and
+// another one added, while clients go on.
+func TestMigrationByReplacementFromEtcdAndBack(t *testing.T) {
+	t.Parallel()
+	c := oracle.StartCluster(t, binariesOf(t, "eee"), oracle.ClusterOptions{Args: frequentSnapshots})
+	l := startMixedLoad(t, c)
+	for _, to := range "ke" {
+		for range 3 {
+			l.waitWrites(60)
+			l.changeMembers(func() {
+				old := c.Members[0]
+				status, err := c.Client(t, 0).Status(t.Context(), old.ClientURL)
+				testkit.Must(t, err)
+				testkit.Retry(t, "a member is removed", func(ctx context.Context) error {
+					_, err := c.Client(t, 1).MemberRemove(ctx, status.Header.MemberId)
+					return ignoring(rpctypes.ErrMemberNotFound, err)
+				})
+				if _, err := old.Wait(testkit.Timeout); err != nil {
+					t.Errorf("the removed member: %v", err)
+				}
+				c.Members = c.Members[1:]
+				c.AddMember(binaryOf(t, to), oracle.Options{Name: old.Name + string(to)})
+			})
+			checkHashes(t, c)
+		}
+	}
+	l.finish()
+}
