@@ -181,6 +181,8 @@ var rules = map[string]rule{
 	rpc.Lock:   {access: authenticated, marks: reads | mayBlock | noStatusCode},
 	rpc.Unlock: {access: authenticated, marks: noStatusCode},
 
+	rpc.Usage: {access: admin, marks: onLearner},
+
 	rpc.HealthCheck: {access: public, marks: onLearner},
 	rpc.HealthList:  {access: public, marks: onLearner},
 	rpc.HealthWatch: {access: public, marks: onLearner},

@@ -6,9 +6,11 @@ import (
 	"net"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"kvd/internal/auth"
 	"kvd/internal/rpc"
+	"kvd/internal/usage"
 )
 
 // account is what one caller uses of this member. A caller is a user, or for calls without one the
@@ -22,11 +24,14 @@ type account struct {
 	busy           atomic.Int64 // nanoseconds of serving its calls and applying its commands
 
 	// At present.
-	running     atomic.Int64 // calls that hold a slot
-	memory      atomic.Int64 // bytes of answers
-	connections atomic.Int64
-	watchers    atomic.Int64
-	leases      atomic.Int64
+	running       atomic.Int64 // calls that hold a slot
+	memory        atomic.Int64 // bytes of answers
+	connections   atomic.Int64
+	watchers      atomic.Int64
+	watcherWeight atomic.Int64
+	leases        atomic.Int64
+
+	writes rateLimiter
 }
 
 // idle reports whether the caller holds nothing.
@@ -44,8 +49,8 @@ const (
 const maxHosts = 8192
 
 // accounts has the accounts of all callers. Those of users are bounded by the users that exist.
-// The zero value is ready.
 type accounts struct {
+	since        time.Time
 	users, hosts sync.Map // of *account, by name
 	hostCount    atomic.Int64
 }
@@ -123,12 +128,14 @@ func (all *accounts) connect(p rpc.Peer) io.Closer {
 	return c
 }
 
-// addUser makes the connection count for a user.
-func (c *connection) addUser(a *account) {
+// addUser makes the connection count for a user, unless that has as many as its limits allow.
+func (c *connection) addUser(a *account, limits []auth.Limit) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if _, counted := c.users[a]; !counted && !c.closed {
-		a.connections.Add(1)
+		if err := addWithin(&a.connections, limits, usage.Connections); err != nil {
+			return err
+		}
 		if c.users == nil {
 			c.users = map[*account]struct{}{}
 			c.host.connections.Add(-1)
@@ -136,6 +143,7 @@ func (c *connection) addUser(a *account) {
 		c.users[a] = struct{}{}
 	}
 	c.last.Store(a)
+	return nil
 }
 
 // Close implements io.Closer.
@@ -166,23 +174,26 @@ func (all *accounts) payerOf(ctx context.Context) payer {
 	return payer{account: all.ofPeer(rpc.PeerOf(ctx))}
 }
 
-// chargeUser makes the caller pay for a call, if that is a user.
-func (c *core) chargeUser(p *payer, who caller) {
+// chargeUser makes the caller pay for a call, if that is a user. It refuses a call on one connection
+// more than the user may have.
+func (c *core) chargeUser(p *payer, who caller) error {
 	if !who.known {
-		return
+		return nil
 	}
 	if p.conn != nil {
 		if a := p.conn.last.Load(); a != nil && a.user == who.name {
 			p.account = a
-			return
+			return nil
 		}
 	}
-	if !c.member.View().Users.Exists(who.name) { // a certificate may have any name
-		return
+	users := c.member.View().Users
+	if !users.Exists(who.name) { // a certificate may have any name
+		return nil
 	}
-	if p.account = c.accounts.ofUser(who.name); p.conn != nil {
-		p.conn.addUser(p.account)
+	if p.account = c.accounts.ofUser(who.name); p.conn == nil {
+		return nil
 	}
+	return p.conn.addUser(p.account, users.LimitsOf(who.name))
 }
 
 // accountKey is the key of the account in the context of a call.
@@ -193,7 +204,8 @@ func (c *core) accountOf(ctx context.Context) *account {
 	if a, ok := ctx.Value(accountKey{}).(*account); ok {
 		return a
 	}
-	p := c.accounts.payerOf(ctx)
-	c.chargeUser(&p, callerOf(ctx))
-	return p.account
+	if name := callerOf(ctx).name; c.member.View().Users.Exists(name) {
+		return c.accounts.ofUser(name)
+	}
+	return c.accounts.payerOf(ctx).account
 }

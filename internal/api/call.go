@@ -1,6 +1,7 @@
 package api
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"log/slog"
@@ -103,8 +104,7 @@ func unary[R any](c *calls, name string, decode func([]byte) (R, error), serve f
 			}
 			return nil
 		})
-		c.chargeUser(&t.payer, t.caller)
-		if err != nil {
+		if err := cmp.Or(err, c.chargeUser(&t.payer, t.caller)); err != nil {
 			return nil, m.rule.refusal(err)
 		}
 		reply, err := serve(ctx, r, in)
@@ -227,7 +227,14 @@ func (m *method) stream(s rpc.Stream, serve func(*call) error) (err error) {
 		}
 		ctx = identified
 	}
-	m.calls.chargeUser(&c.payer, callerOf(identified))
+	who := callerOf(identified)
+	if err := m.calls.chargeUser(&c.payer, who); err != nil {
+		return err
+	}
+	if c.account.user != "" && m.name != rpc.Watch { // which cancels each watcher with a reason, and stays open
+		ctx, done = m.calls.whilePermitted(ctx, who, m.rule.review)
+		defer done()
+	}
 	c.ctx = context.WithValue(ctx, accountKey{}, c.account)
 	return toStatus(serve(c))
 }
@@ -273,6 +280,10 @@ func (c *call) releaseSlot() {
 }
 
 func (c *call) send(m *rpc.Message) error {
+	if c.ctx.Err() != nil && errors.Is(context.Cause(c.ctx), errPermissionDenied) { // for other causes a call may finish
+		m.Free()
+		return errPermissionDenied
+	}
 	c.calls.countSent(c.account, m.Data.Len())
 	err := c.stream.Send(m)
 	if err == nil {

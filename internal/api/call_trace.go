@@ -8,6 +8,7 @@ import (
 	otelcodes "go.opentelemetry.io/otel/codes"
 	oteltrace "go.opentelemetry.io/otel/trace"
 
+	"kvd/internal/replica"
 	"kvd/internal/rpc"
 	"kvd/internal/state"
 )
@@ -51,6 +52,8 @@ func (t *trace) Value(key any) any {
 		return &t.caller
 	case accountKey{}:
 		return t.account
+	case replica.ApplyTimeKey{}:
+		return &t.account.busy
 	}
 	return t.Context.Value(key)
 }

@@ -63,18 +63,21 @@ type Store interface {
 
 // core has what all services use.
 type core struct {
-	o         Options
-	member    Member
-	store     Store
-	clusterID member.ClusterID
-	memberID  member.ID
-	log       *slog.Logger
-	metrics   *metrics
-	budget    *budget
-	bigReads  *turns
-	bigWrites *turns
-	accounts  accounts
-	streams   rpc.Streams // calls that the server may have to end
+	o           Options
+	member      Member
+	store       Store
+	clusterID   member.ClusterID
+	memberID    member.ID
+	log         *slog.Logger
+	metrics     *metrics
+	budget      *budget
+	bigReads    *turns
+	bigWrites   *turns
+	accounts    accounts
+	space       spaceLimits
+	leaseOwners leaseOwners
+	reviews     reviews
+	streams     rpc.Streams // calls that the server may have to end
 }
 
 // header returns the header of a reply from view v.
@@ -99,6 +102,9 @@ func (c *core) sign(ctx context.Context, req *state.Request) {
 // submit runs a command in the caller's name.
 func (c *core) submit(ctx context.Context, req *state.Request, raw []byte) (any, error) {
 	c.sign(ctx, req)
+	if limits := c.limitsOf(ctx); limits != nil {
+		return c.submitWithin(ctx, limits, req, raw)
+	}
 	return c.member.Propose(ctx, req, raw)
 }
 
@@ -106,6 +112,9 @@ func (c *core) submit(ctx context.Context, req *state.Request, raw []byte) (any,
 // whoever calls it returns what it returns.
 func (c *core) propose(ctx context.Context, req *state.Request, raw []byte) (any, error) {
 	if t, ok := ctx.(*trace); ok && t.mayDefer {
+		if t.caller.known && c.limitsOf(t) != nil { // checking them may take a while
+			return t.later(t, func(ctx context.Context) (any, error) { return c.propose(ctx, req, raw) })
+		}
 		c.sign(ctx, req)
 		return c.proposeDeferred(t, req, raw)
 	}

@@ -47,6 +47,7 @@ type fakeMember struct {
 	matches map[member.ID]uint64
 	peers   Peers
 	tokens  Tokens
+	server  *Server            // the last that services has made
 	heard   func(entry []byte) // what is proposed; nil: nobody listens
 	pending atomic.Int64       // what was applied and not flushed, as it is reckoned
 }
@@ -98,6 +99,7 @@ func (s *fakeMember) apply(e state.Entry) (any, error) {
 	for _, l := range out.Leases {
 		if s.granted[l.Lease.ID] = time.Now().Add(time.Duration(l.Lease.TTL) * time.Second); l.Ended {
 			delete(s.granted, l.Lease.ID)
+			s.server.LeaseEnded(l.Lease.ID)
 		}
 	}
 	s.tokens.Changed(out.Tokens)
@@ -302,11 +304,12 @@ func serving(t testing.TB, s *fakeMember, o Options, dial ...grpc.DialOption) (*
 
 // services returns the services of a member without serving them.
 func (s *fakeMember) services(m Member, o Options, log *slog.Logger) *Server {
-	return New(o, Dependencies{
+	s.server = New(o, Dependencies{
 		Member: m, Peers: s.peers, Hub: s.hub, Store: s.file,
 		Passwords: credential.NewPasswords(4, nil), Tokens: s.tokens, Cluster: 0xc1, ID: fakeMemberID,
 		Log: log, Registry: prometheus.NewRegistry(),
 	})
+	return s.server
 }
 
 // servingMember serves s with m in its place.

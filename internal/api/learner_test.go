@@ -26,6 +26,7 @@ func TestLearnerRefusesMostCalls(t *testing.T) {
 	served := map[string]bool{
 		"/etcdserverpb.Maintenance/Status":   true,
 		"/etcdserverpb.Maintenance/Snapshot": true,
+		"/kvd.Usage/Report":                  true,
 		"/grpc.health.v1.Health/Check":       true, // or clients that look at it never connect
 		"/grpc.health.v1.Health/List":        true,
 		"/grpc.health.v1.Health/Watch":       true,

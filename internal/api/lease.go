@@ -40,6 +40,9 @@ func (l *leases) leaseGrant(ctx context.Context, r *pb.LeaseGrantRequest, _ []by
 	if r.ID == 0 {
 		r.ID = l.newLease()
 	}
+	if err := l.checkLease(ctx, r); err != nil {
+		return nil, err
+	}
 	return l.propose(ctx, req, nil)
 }
 

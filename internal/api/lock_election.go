@@ -142,6 +142,14 @@ func (l *locks) observe(c *call) error {
 		return c.malformed(err)
 	}
 	o := observer{locks: l, call: c, prefix: string(r.name) + "/"}
+	weight := watcherWeight(r.name, r.name)
+	if err := l.shares.acquire(c.account, l.limitsOf(c.ctx), weight); err != nil {
+		return withoutCode(err)
+	}
+	defer l.shares.release(c.account, weight)
+	var done func()
+	c.ctx, done = l.whileReadable(c.ctx, o.prefix)
+	defer done()
 	for {
 		if err := o.observeLeader(); err != nil {
 			return withoutCode(err)
@@ -196,6 +204,7 @@ func (o *observer) observeLeader() error {
 // has removed events that were not read yet.
 func (o *observer) follow(span mvcc.Span, rev int64, see func(rev int64, e *mvccpb.Event) (over bool, err error)) error {
 	sink := o.locks.hub.NewSink()
+	sink.SetOwner(o.call.account)
 	defer sink.Close()
 	defer context.AfterFunc(o.call.ctx, sink.Wake)()
 	if _, err := o.locks.hub.Watch(watch.Spec{Span: span, From: rev + 1}, sink, nil); err != nil {

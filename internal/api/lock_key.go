@@ -109,6 +109,8 @@ var errKeyGone = errors.New("the claim's key is gone")
 // waitTurn waits until every key that was created before k is deleted. It returns
 // errKeyGone if k is deleted first.
 func (l *locks) waitTurn(ctx context.Context, k *lockKey) error {
+	ctx, done := l.whileReadable(ctx, k.prefix)
+	defer done()
 	for {
 		before, rev, err := l.predecessor(ctx, k)
 		if err != nil {
@@ -277,6 +279,9 @@ func (l *locks) grantLease(ctx context.Context) (lease int64, err error) {
 	if err := l.checkQuota(ctx, req); err != nil {
 		return 0, err
 	}
+	if err := l.checkLease(ctx, r); err != nil {
+		return 0, err
+	}
 	_, err = l.runCommand(ctx, rpc.LeaseGrant, req)
 	return r.ID, err
 }
@@ -286,6 +291,13 @@ func (l *locks) checkRead(ctx context.Context, r *pb.RangeRequest) error {
 		return err
 	}
 	return permit(ctx, l.member.View(), &state.Request{Range: r})
+}
+
+// whileReadable returns a context that is cancelled when its caller may no longer read the keys of a name.
+func (l *locks) whileReadable(ctx context.Context, prefix string) (_ context.Context, done func()) {
+	return l.whilePermitted(ctx, callerOf(ctx), func(v *state.View, who auth.Caller) error {
+		return v.Permit(who, &state.Request{Range: firstCreated(prefix)})
+	})
 }
 
 // headerAt returns the header of a reply at a revision.

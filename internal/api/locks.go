@@ -19,6 +19,7 @@ type locks struct {
 	kv     *kv
 	leases *leases
 	hub    *watch.Hub
+	shares *watcherShares
 }
 
 func (l *locks) registerLocks(c *calls) {

@@ -14,6 +14,9 @@ type Options struct {
 	Audit            Audit         // which calls are logged; none
 	RangeBytes       int64         // memory for the answers to range requests; 0: no limit
 	MaxInflight      int           // calls of all clients at the same time; 16384
+	MaxWatchers      int64         // of all clients, beyond which only callers with few get more; 0: no limit
+	MaxLeases        int64         // of the cluster, likewise
+	MetricsCallers   int           // how many of the busiest callers the metrics name; none
 	MaxStreams       uint32        // streams of one connection at the same time; no limit
 	OpenRequestBytes int64         // memory of open requests, without their messages; 256 MiB
 	QuotaBytes       int64         // bytes in use in the database that raise the alarm; 2 GiB; negative: none

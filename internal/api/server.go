@@ -71,6 +71,7 @@ func New(o Options, p Dependencies) *Server {
 		clusterID: p.Cluster, memberID: p.ID, log: p.Log,
 		metrics: newMetrics(p.Registry, o.Extensive), budget: &budget{limit: o.RangeBytes},
 		bigReads: newTurns(max(runtime.GOMAXPROCS(0)-1, 1)), bigWrites: newTurns(1),
+		accounts: accounts{since: time.Now()},
 	}
 	peers := p.Peers
 	if peers == nil {
@@ -80,7 +81,7 @@ func New(o Options, p Dependencies) *Server {
 	s.authn = &authenticator{core: c, tokens: p.Tokens}
 	s.calls = &calls{core: c, authn: s.authn, gate: newGate(c.o.MaxInflight), traced: p.Tracer != nil, handlers: rpc.Handlers{}}
 	s.kv = &kv{core: c}
-	s.watches = &watches{core: c, authn: s.authn, hub: p.Hub}
+	s.watches = &watches{core: c, authn: s.authn, hub: p.Hub, shares: watcherShares{bound: o.MaxWatchers}}
 	s.leases = &leases{core: c, peers: peers, ids: replica.NewIDs(uint64(p.ID), time.Now())}
 	s.cluster = &cluster{core: c, authn: s.authn, peers: peers}
 	s.maintenance = &maintenance{core: c, health: s.health, room: p.Room}
@@ -88,7 +89,10 @@ func New(o Options, p Dependencies) *Server {
 		s.maintenance.room = func(int64) error { return nil }
 	}
 	s.users = &users{core: c, authn: s.authn, passwords: p.Passwords}
-	s.locks = &locks{core: c, kv: s.kv, leases: s.leases, hub: p.Hub}
+	s.locks = &locks{core: c, kv: s.kv, leases: s.leases, hub: p.Hub, shares: &s.watches.shares}
+	if o.MetricsCallers > 0 {
+		p.Registry.MustRegister(newCallerMetrics(&c.accounts, o.MetricsCallers))
+	}
 	c.metrics.watchGate(p.Registry, s.calls.gate)
 	c.metrics.watchBudget(p.Registry, s.kv.budget)
 	c.metrics.watchTurns(p.Registry, map[string]*turns{"read": c.bigReads, "write": c.bigWrites})
@@ -116,6 +120,7 @@ func (s *Server) register() {
 	s.cluster.register(s.calls)
 	s.maintenance.register(s.calls)
 	s.users.register(s.calls)
+	registerUsage(s.calls)
 	registerHealth(s.calls, s.health)
 	s.locks.registerElections(s.calls)
 	s.locks.registerLocks(s.calls)
@@ -147,7 +152,8 @@ const (
 )
 
 // watchMember ends the streams that need a leader when there has been none for three
-// election timeouts, and the streams that read when this member is found to be corrupt.
+// election timeouts, and the streams that read when this member is found to be corrupt. It has open calls
+// checked again when users and roles have changed, and prunes the accounts.
 func (s *Server) watchMember(ctx context.Context) {
 	tick := time.NewTicker(s.o.Election)
 	defer tick.Stop()
@@ -169,9 +175,10 @@ func (s *Server) watchMember(ctx context.Context) {
 		v := s.member.View()
 		if v.Users != users {
 			users = v.Users
-			s.watches.open.wake() // so that quiet streams check their permissions, too
+			s.reviews.run()
 		}
 		s.accounts.prune(users)
+		s.leaseOwners.prune(v.Leases, time.Now())
 		if s.corrupt(v) {
 			s.streams.End(errCorrupt, endsWhenCorrupt)
 		}

@@ -18,6 +18,7 @@ import (
 	"kvd/internal/mvcc"
 	"kvd/internal/rpc"
 	"kvd/internal/state"
+	"kvd/internal/usage"
 )
 
 // Visitor is somebody who reads through this process and not by RPCs of their own: who looks
@@ -117,6 +118,15 @@ func (v Visitor) Readable() (all []mvcc.Span) {
 	}
 	slices.SortFunc(all, func(a, b mvcc.Span) int { return bytes.Compare(a.Key, b.Key) })
 	return all
+}
+
+// Usage returns what the callers of this member use.
+func (v Visitor) Usage(ctx context.Context) (usage.Report, error) {
+	err := toStatus(v.s.member.View().Users.Admin(auth.Caller{Name: v.name}))
+	if v.audit(v.calling(ctx), rpc.Usage, nil, err); err != nil {
+		return usage.Report{}, err
+	}
+	return v.s.usageReport(), nil
 }
 
 // TimeToLive asks the leader how many seconds a lease has left; -1: it has ended.

@@ -25,7 +25,7 @@ type watches struct {
 	hub      *watch.Hub
 	senders  rpc.SendPool // shared by all streams
 	lastSent atomic.Pointer[lastEvents]
-	open     openSinks
+	shares   watcherShares
 }
 
 func (w *watches) register(c *calls) {
@@ -73,6 +73,7 @@ type tag struct {
 	progress bool
 	fragment bool
 	owner    caller
+	account  *account
 	key, end []byte
 	revoked  string // why the owner lost the permission; the sender owns it
 }
@@ -89,8 +90,10 @@ func (w *watches) watchKeys(c *call) error {
 	}
 	s.sender.JoinQueueing(&w.senders, c.stream, s.sendPending)
 	s.sink = w.hub.NewSinkFunc(s.sender.Ready)
+	s.sink.SetOwner(c.account)
+	defer s.guard.close()
 	defer s.sink.Close()
-	defer w.open.add(s.sink)()
+	defer w.reviews.add(s.sink.Wake)() // so that a quiet stream checks its permissions, too
 	defer context.AfterFunc(ctx, s.sender.Ready)()
 	// Reading ends with the stream, that is when this function returns.
 	go func() {

@@ -10,7 +10,8 @@ import (
 	"kvd/internal/watch"
 )
 
-// watchGuard cancels the watchers of a stream when users and roles change so that their
+// watchGuard counts the watchers of a stream in their owners' accounts, and cancels them
+// when users and roles change so that their
 // owners lose the permission. etcd checks only when a watcher is created.
 type watchGuard struct {
 	watches *watches
@@ -42,13 +43,21 @@ func rangeRequest(key, end []byte) *state.Request {
 	return &state.Request{Range: &pb.RangeRequest{Key: key, RangeEnd: end}}
 }
 
-// watch creates a watcher that was permitted by these users and roles. If they have
-// changed since, the next recheck looks at it again, before the first message is sent.
+// watch creates a watcher that was permitted by these users and roles, unless its owner has too many. If
+// they have changed since, the next recheck looks at it again, before the first message is sent.
 func (g *watchGuard) watch(spec watch.Spec, sink *watch.Sink, t *tag, by *auth.View) (*watch.Watcher, error) {
+	if t.account = g.call.account; t.account.user != t.owner.name && by.Exists(t.owner.name) {
+		t.account = g.watches.accounts.ofUser(t.owner.name) // the stream is older than authentication
+	}
+	weight := watcherWeight(t.key, t.end)
+	if err := g.watches.shares.acquire(t.account, by.LimitsOf(t.owner.name), weight); err != nil {
+		return nil, err
+	}
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	w, err := g.watches.hub.Watch(spec, sink, t)
 	if err != nil {
+		g.watches.shares.release(t.account, weight)
 		return nil, err
 	}
 	g.watchers[w] = struct{}{}
@@ -61,7 +70,24 @@ func (g *watchGuard) watch(spec watch.Spec, sink *watch.Sink, t *tag, by *auth.V
 func (g *watchGuard) remove(w *watch.Watcher) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	delete(g.watchers, w)
+	g.removeLocked(w)
+}
+
+func (g *watchGuard) removeLocked(w *watch.Watcher) {
+	if _, ok := g.watchers[w]; ok {
+		t := w.Tag.(*tag)
+		g.watches.shares.release(t.account, watcherWeight(t.key, t.end))
+		delete(g.watchers, w)
+	}
+}
+
+// close removes all watchers. The sink must be closed, so that no more are created.
+func (g *watchGuard) close() {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	for w := range g.watchers {
+		g.removeLocked(w)
+	}
 }
 
 // recheck cancels the watchers whose owners have lost the permission. The sender calls it
@@ -78,7 +104,7 @@ func (g *watchGuard) recheck() {
 		t := w.Tag.(*tag)
 		if err := g.checkWatcher(v, t); err != nil {
 			t.revoked = toStatus(err).Error()
-			delete(g.watchers, w)
+			g.removeLocked(w)
 			w.Cancel()
 		}
 	}
@@ -100,33 +126,4 @@ func (g *watchGuard) checkWatcher(v *state.View, t *tag) error {
 	}
 	who.hasRevision = false
 	return v.Permit(who.asOf(v.Users), rangeRequest(t.key, t.end))
-}
-
-// openSinks are the sinks of the open watch streams, which are woken when users and roles
-// change. The zero value is ready.
-type openSinks struct {
-	mu   sync.Mutex
-	open map[*watch.Sink]struct{}
-}
-
-func (s *openSinks) add(one *watch.Sink) (remove func()) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.open == nil {
-		s.open = map[*watch.Sink]struct{}{}
-	}
-	s.open[one] = struct{}{}
-	return func() {
-		s.mu.Lock()
-		defer s.mu.Unlock()
-		delete(s.open, one)
-	}
-}
-
-func (s *openSinks) wake() {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for one := range s.open {
-		one.Wake()
-	}
 }

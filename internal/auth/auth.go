@@ -67,15 +67,17 @@ type View struct {
 	revision uint64
 	users    *btree.Map[string, *user]
 	roles    *btree.Map[string, *role]
-	keys     []TokenKey // replaced, not edited
-	since    uint64     // the revision at the start, or when authentication was last disabled
+	limits   map[string][]Limit // by user; only in views that Users.View has returned
+	keys     []TokenKey         // replaced, not edited
+	since    uint64             // the revision at the start, or when authentication was last disabled
 }
 
 // Users holds the users and roles.
 type Users struct {
 	now        View
-	minKeyTime int64 // token keys must be newer than this; Unix seconds
-	lastView   *View // the last view that was returned; nil after a change
+	roleLimits map[string][]Limit // of the roles that have any
+	minKeyTime int64              // token keys must be newer than this; Unix seconds
+	lastView   *View              // the last view that was returned; nil after a change
 }
 
 // user is a stored user. It is replaced, not edited.
@@ -107,7 +109,7 @@ func newRole(record *authpb.Role) *role {
 // Load reads the users and roles. In a new store authentication is disabled and the
 // revision is 0.
 func Load(r store.Reader) (*Users, error) {
-	us := &Users{now: View{users: btree.NewMap[string, *user](8), roles: btree.NewMap[string, *role](8)}}
+	us := &Users{now: View{users: btree.NewMap[string, *user](8), roles: btree.NewMap[string, *role](8)}, roleLimits: map[string][]Limit{}}
 	switch v := r.Value(store.Auth, []byte(enabledKey)); {
 	case len(v) == 0:
 	case len(v) == 1 && v[0] <= 1:
@@ -152,6 +154,7 @@ func (us *Users) loadRoles(r store.Reader) (err error) {
 			return false
 		}
 		us.now.roles.Set(string(key), newRole(record))
+		us.indexLimits(string(key), record.KeyPermission)
 		return true
 	})
 	return err
@@ -173,6 +176,7 @@ func (us *Users) View() *View {
 	if us.lastView == nil {
 		view := us.now
 		view.users, view.roles = us.now.users.Copy(), us.now.roles.Copy()
+		view.limits = us.userLimits()
 		us.lastView = &view
 	}
 	return us.lastView

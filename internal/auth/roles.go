@@ -31,6 +31,7 @@ func (us *Users) DeleteRole(name string, rows *store.Batch) error {
 	if _, ok := us.now.roles.Delete(name); !ok {
 		return ErrRoleNotFound
 	}
+	delete(us.roleLimits, name)
 	rows.Delete(store.AuthRoles, []byte(name))
 	var changed []*authpb.User
 	us.now.users.Scan(func(_ string, u *user) bool {
@@ -100,6 +101,7 @@ func (us *Users) Revoke(name string, key, end []byte, rows *store.Batch) error {
 // setRole stores a record.
 func (us *Users) setRole(record *authpb.Role, rows *store.Batch) {
 	us.now.roles.Set(string(record.Name), newRole(record))
+	us.indexLimits(string(record.Name), record.KeyPermission)
 	rows.Put(store.AuthRoles, record.Name, mustMarshal(record))
 }
 

@@ -170,6 +170,7 @@ type Limits struct {
 	RequestBytes      int64
 	ConcurrentStreams uint32 // of one connection
 	RangeBytes        int64  // memory of all answers to ranges at once; 0: no limit
+	Watchers, Leases  int    // 0: by the memory limit; negative: no limit
 	Inflight          uint   // calls at once, of all clients together
 	WarnUnary         time.Duration
 }
@@ -183,11 +184,12 @@ type GRPC struct {
 
 // HTTP is what is served over HTTP/1 besides gRPC.
 type HTTP struct {
-	Gateway       bool
-	CORS          []string // origins, or "*"
-	HostWhitelist []string // host names, or "*"
-	Pprof         bool
-	Metrics       string // "basic" or "extensive"
+	MetricsCallers uint // how many callers the metrics name
+	Gateway        bool
+	CORS           []string // origins, or "*"
+	HostWhitelist  []string // host names, or "*"
+	Pprof          bool
+	Metrics        string // "basic" or "extensive"
 }
 
 // TLS is what certificates of clients and peers have in common.

@@ -196,6 +196,21 @@ func ownOptions() []*option {
 			bind: func(c *Config) value { return number[uint]{&c.Limits.TxnKeys, 0} },
 		},
 		{
+			name: "max-watchers", section: sectionOwn, defaultText: "0", flags: own,
+			help: "Number of watchers of all clients together (0 means as many as fit into a sixteenth of the heap where memory is limited, and else no limit; negative no limit). One user or host may have them all; a quarter more is kept for those who have few.",
+			bind: func(c *Config) value { return number[int]{&c.Limits.Watchers, 0} },
+		},
+		{
+			name: "max-leases", section: sectionOwn, defaultText: "0", flags: own,
+			help: "Number of leases in the cluster up to which this member grants more to anybody. It is derived and shared as max-watchers is.",
+			bind: func(c *Config) value { return number[int]{&c.Limits.Leases, 0} },
+		},
+		{
+			name: "metrics-callers", section: sectionOwn, defaultText: "0", flags: own,
+			help: "Number of users and hosts, the busiest first, for which /metrics shows what they use. Everybody who can read /metrics then learns their names.",
+			bind: func(c *Config) value { return number[uint]{&c.HTTP.MetricsCallers, 0} },
+		},
+		{
 			name: "audit-log", section: sectionOwn, defaultText: "none", values: "none, writes or all", flags: own,
 			help: "Which calls are written to the log with who made them, on which keys, and what came of it: none, what changes something or was denied, or reads too. Values never are.",
 			bind: func(c *Config) value { return text{&c.Log.Audit} },

@@ -10,6 +10,8 @@ import (
 	"runtime/debug"
 	"strconv"
 	"strings"
+
+	"kvd/internal/api"
 )
 
 // limit is how much memory the process may take, and what is made of that.
@@ -138,11 +140,22 @@ func (p *process) indexQuota() int64 {
 	return max(cmp.Or(p.config.Store.IndexQuotaBytes, p.heap.limit.heap/2), 0)
 }
 
+// maxWatchers is how many watchers take a sixteenth of the heap, unless the operator says; 0: no limit.
+func (p *process) maxWatchers() int64 {
+	return max(cmp.Or(int64(p.config.Limits.Watchers), p.heap.limit.heap/16/api.WatcherBytes), 0)
+}
+
+// maxLeases is the same for leases.
+func (p *process) maxLeases() int64 {
+	return max(cmp.Or(int64(p.config.Limits.Leases), p.heap.limit.heap/16/api.LeaseBytes), 0)
+}
+
 // sayLimit tells which limit was found, and what was made of it.
 func (p *process) sayLimit() {
 	if l := p.heap.limit; l.bytes > 0 {
 		p.log.Info("memory is limited", "limit", l.bytes, "from", l.from, "heap", l.heap,
-			"value-cache-bytes", p.valueCache(), "range-memory-bytes", p.rangeMemory(), "quota-index-bytes", p.indexQuota())
+			"value-cache-bytes", p.valueCache(), "range-memory-bytes", p.rangeMemory(), "quota-index-bytes", p.indexQuota(),
+			"max-watchers", p.maxWatchers(), "max-leases", p.maxLeases())
 	}
 }
 

@@ -7,6 +7,7 @@ import (
 
 	"kvd/internal/api"
 	"kvd/internal/config"
+	"kvd/internal/lease"
 	"kvd/internal/member"
 	"kvd/internal/mvcc"
 	"kvd/internal/peer"
@@ -88,10 +89,11 @@ func (m *memberRole) newReplica() (*replica.Replica, error) {
 			m.auth.tokens.Changed([]state.TokenChange{{}}) // what voided some of them is not known
 			m.hub.Reset()
 		},
-		Tokens:  m.auth.tokens.Changed,
-		Publish: func(view *mvcc.View, rev int64, events []*mvcc.Event) { m.hub.Publish(view, rev, events) },
-		Logger:  m.log,
-		Metrics: m.metrics,
+		Tokens:     m.auth.tokens.Changed,
+		LeaseEnded: func(id lease.ID) { m.api.LeaseEnded(id) },
+		Publish:    func(view *mvcc.View, rev int64, events []*mvcc.Event) { m.hub.Publish(view, rev, events) },
+		Logger:     m.log,
+		Metrics:    m.metrics,
 	})
 }
 

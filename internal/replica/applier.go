@@ -281,6 +281,9 @@ func (a *applier) execute() (events []*mvcc.Event, err error) {
 			a.r.log.Warn("apply request took too long", "took", took, "expected-duration", a.r.options.SlowApply,
 				"request", operationOf(in.Request).String(), "index", in.Index)
 		}
+		if w != nil && w.applyTime != nil {
+			w.applyTime.Add(int64(end.Sub(begin)))
+		}
 		begin = end
 		if out.Err != nil && w == nil && in.Request != nil && in.Request.LeaseRevoke != nil {
 			a.note.refused = append(a.note.refused, revocation{id: lease.ID(in.Request.LeaseRevoke.ID), entry: a.ids[i]})
@@ -300,6 +303,11 @@ func (a *applier) collect(i int, out state.Outcome) {
 		a.note.changes = append(a.note.changes, change)
 	}
 	a.note.leases = append(a.note.leases, out.Leases...)
+	for _, l := range out.Leases {
+		if l.Ended {
+			a.r.deps.LeaseEnded(l.Lease.ID)
+		}
+	}
 	a.tokens = append(a.tokens, out.Tokens...)
 	w := a.claimed[i]
 	if w == nil {

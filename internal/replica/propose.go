@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"runtime"
+	"sync/atomic"
 	"time"
 
 	"go.etcd.io/raft/v3/raftpb"
@@ -92,6 +93,7 @@ func (r *Replica) propose(ctx context.Context, p proposal, request *state.Reques
 	w := r.inbox.newWaiter()
 	w.request = request
 	w.due = r.dueTime()
+	w.applyTime, _ = ctx.Value(ApplyTimeKey{}).(*atomic.Int64)
 	if err := r.inbox.propose(p, w); err != nil {
 		r.inbox.freeWaiter(w)
 		return nil, err

@@ -21,6 +21,7 @@ import (
 	"go.etcd.io/raft/v3"
 	"go.etcd.io/raft/v3/raftpb"
 
+	"kvd/internal/lease"
 	"kvd/internal/member"
 	"kvd/internal/mvcc"
 	"kvd/internal/sd"
@@ -173,6 +174,8 @@ type Dependencies struct {
 	// Tokens is called with the tokens that entries have created or revoked, before a
 	// view shows those entries. It must not block. May be nil.
 	Tokens func([]state.TokenChange)
+	// LeaseEnded is called for each lease that an entry has revoked, likewise. May be nil.
+	LeaseEnded func(lease.ID)
 	// Publish is called with the changes up to revision rev, in order, after the view
 	// that shows them has become the current one. It must not block. May be nil.
 	Publish func(view *mvcc.View, rev int64, events []*mvcc.Event)
@@ -260,6 +263,9 @@ func New(o Options, p Dependencies) (*Replica, error) {
 	}
 	if p.Tokens == nil {
 		p.Tokens = func([]state.TokenChange) {}
+	}
+	if p.LeaseEnded == nil {
+		p.LeaseEnded = func(lease.ID) {}
 	}
 	if p.Metrics == nil {
 		p.Metrics = NewMetrics(nil)

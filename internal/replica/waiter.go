@@ -2,6 +2,7 @@ package replica
 
 import (
 	"context"
+	"sync/atomic"
 	"time"
 
 	"kvd/internal/state"
@@ -15,7 +16,13 @@ type waiter struct {
 	due     int64          // on the loop's clock, in nanoseconds
 	done    chan answer    // holds one
 	started *Proposal      // takes the answer instead of done, if it is not nil
+
+	applyTime *atomic.Int64 // see ApplyTimeKey; may be nil
 }
+
+// ApplyTimeKey is the key of an *atomic.Int64 in the context of a proposal, to which the nanoseconds are
+// added that applying it takes.
+type ApplyTimeKey struct{}
 
 type answer struct {
 	reply any
@@ -91,6 +98,7 @@ func (r *Replica) Start(ctx context.Context, p *Proposal, request *state.Request
 	if err = r.checkEntry(ctx, &entry); err == nil {
 		p.replica, p.proposer, p.began = r, to, began
 		p.waiter = waiter{request: request, due: r.dueTime(), started: p}
+		p.waiter.applyTime, _ = ctx.Value(ApplyTimeKey{}).(*atomic.Int64)
 		err = r.inbox.propose(entry, &p.waiter)
 	}
 	if err != nil {

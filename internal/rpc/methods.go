@@ -4,6 +4,8 @@ import (
 	"iter"
 	"maps"
 	"strings"
+
+	"kvd/internal/usage"
 )
 
 // The RPCs that etcd's clients call, by the names that they have on the wire.
@@ -64,6 +66,8 @@ const (
 
 	Lock   = "/v3lockpb.Lock/Lock"
 	Unlock = "/v3lockpb.Lock/Unlock"
+
+	Usage = usage.Method // kvd's own
 
 	HealthCheck = "/grpc.health.v1.Health/Check"
 	HealthList  = "/grpc.health.v1.Health/List"
@@ -173,6 +177,8 @@ var methods = map[string]Method{
 
 	Lock:   {Kind: Unary, Writes: true},
 	Unlock: {Kind: Unary, Writes: true, Priority: First},
+
+	Usage: {Kind: Unary, Idempotent: true, Routine: true, Priority: First},
 
 	HealthCheck: {Kind: Unary, Idempotent: true, Routine: true, Priority: First},
 	HealthList:  {Kind: Unary, Idempotent: true, Routine: true, Priority: First},

@@ -1,0 +1,94 @@
+package api
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"google.golang.org/protobuf/types/known/emptypb"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"kvd/internal/rpc"
+	"kvd/internal/usage"
+)
+
+// callers returns what all callers use, the busiest first.
+func (all *accounts) callers() []usage.Caller {
+	callers := []usage.Caller{}
+	all.each(func(a *account) {
+		callers = append(callers, usage.Caller{
+			User: a.user, Host: a.host,
+			Calls: a.calls.Load(), ReceivedBytes: a.received.Load(), SentBytes: a.sent.Load(), BusySeconds: time.Duration(a.busy.Load()).Seconds(),
+			Connections: a.connections.Load(), Watches: a.watchers.Load(), Leases: a.leases.Load(),
+			MemoryBytes: a.memory.Load() + a.watcherWeight.Load()*WatcherBytes,
+		})
+	})
+	usage.Sort(callers)
+	return callers
+}
+
+func (c *core) usageReport() usage.Report {
+	return usage.Report{Member: fmt.Sprintf("%x", uint64(c.memberID)), Seconds: time.Since(c.accounts.since).Seconds(), Callers: c.accounts.callers()}
+}
+
+func registerUsage(c *calls) {
+	unary(c, rpc.Usage, decodeProto[emptypb.Empty], func(context.Context, *emptypb.Empty, []byte) (any, error) {
+		report, err := json.Marshal(c.usageReport())
+		return wrapperspb.Bytes(report), err
+	})
+}
+
+// callerMetrics shows the accounts of the busiest callers.
+type callerMetrics struct {
+	accounts *accounts
+	most     int
+	families []callerFamily
+}
+
+type callerFamily struct {
+	desc  *prometheus.Desc
+	kind  prometheus.ValueType
+	value func(usage.Caller) float64
+}
+
+func newCallerMetrics(all *accounts, most int) *callerMetrics {
+	m := &callerMetrics{accounts: all, most: most}
+	add := func(name, help string, value func(usage.Caller) float64) {
+		kind := prometheus.GaugeValue
+		if strings.HasSuffix(name, "_total") {
+			kind = prometheus.CounterValue
+		}
+		m.families = append(m.families, callerFamily{prometheus.NewDesc(name, help, []string{"user", "host"}, nil), kind, value})
+	}
+	add("kvd_caller_calls_total", "Calls, and messages to streams.", func(c usage.Caller) float64 { return float64(c.Calls) })
+	add("kvd_caller_received_bytes_total", "Bytes of the caller's requests.", func(c usage.Caller) float64 { return float64(c.ReceivedBytes) })
+	add("kvd_caller_sent_bytes_total", "Bytes of the answers to the caller.", func(c usage.Caller) float64 { return float64(c.SentBytes) })
+	add("kvd_caller_busy_seconds_total", "Time of serving the caller's calls and applying its commands.", func(c usage.Caller) float64 { return c.BusySeconds })
+	add("kvd_caller_connections", "Connections of gRPC that the caller has.", func(c usage.Caller) float64 { return float64(c.Connections) })
+	add("kvd_caller_watchers", "Watchers that the caller has.", func(c usage.Caller) float64 { return float64(c.Watches) })
+	add("kvd_caller_leases", "Leases that this member has granted to the caller.", func(c usage.Caller) float64 { return float64(c.Leases) })
+	add("kvd_caller_memory_bytes", "Memory of the caller's requests, answers and watchers.", func(c usage.Caller) float64 { return float64(c.MemoryBytes) })
+	return m
+}
+
+// Describe implements prometheus.Collector.
+func (m *callerMetrics) Describe(to chan<- *prometheus.Desc) {
+	for _, f := range m.families {
+		to <- f.desc
+	}
+}
+
+// Collect implements prometheus.Collector.
+func (m *callerMetrics) Collect(to chan<- prometheus.Metric) {
+	callers := m.accounts.callers()
+	for _, c := range callers[:min(len(callers), m.most)] {
+		for _, f := range m.families {
+			if series, err := prometheus.NewConstMetric(f.desc, f.kind, f.value(c), c.User, c.Host); err == nil { // the name is UTF-8
+				to <- series
+			}
+		}
+	}
+}

@@ -1,0 +1,158 @@
+package api
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"net"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/emptypb"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"kvd/internal/rpc"
+	"kvd/internal/testkit"
+	"kvd/internal/usage"
+)
+
+// usageOf asks the member what a caller uses.
+func usageOf(ctx context.Context, t *testing.T, conn *grpc.ClientConn, name string) usage.Caller {
+	t.Helper()
+	var reply wrapperspb.BytesValue
+	var report usage.Report
+	testkit.Must(t, conn.Invoke(ctx, rpc.Usage, &emptypb.Empty{}, &reply))
+	testkit.Must(t, json.Unmarshal(reply.Value, &report))
+	if at := slices.IndexFunc(report.Callers, func(c usage.Caller) bool { return c.Name() == name }); at >= 0 {
+		return report.Callers[at]
+	}
+	return usage.Caller{}
+}
+
+func TestAUserIsChargedForWhatItUses(t *testing.T) {
+	u := serveUsers(t, Options{})
+	conn := u.dial()
+	kv := pb.NewKVClient(conn)
+	must(kv.Put(u.ann, &pb.PutRequest{Key: []byte("a"), Value: make([]byte, 10_000)}))(t)
+	for range 2 {
+		must(kv.Range(u.ann, &pb.RangeRequest{Key: []byte("a")}))(t)
+	}
+	must(pb.NewLeaseClient(conn).LeaseGrant(u.ann, &pb.LeaseGrantRequest{TTL: 60}))(t)
+	stream := must(pb.NewWatchClient(conn).Watch(u.ann))(t)
+	testkit.Must(t, stream.Send(watchRequest("a", "")))
+	must(stream.Recv())(t)
+
+	got := usageOf(u.root, t, u.conn, "ann")
+	if got.Calls != 5 || got.ReceivedBytes/1000 != 10 || got.SentBytes/1000 != 20 || got.BusySeconds <= 0 ||
+		got.Connections != 1 || got.Watches != 1 || got.Leases != 1 || got.MemoryBytes < WatcherBytes {
+		t.Errorf("ann uses %+v", got)
+	}
+	if host := usageOf(u.root, t, u.conn, "127.0.0.1"); host.Calls == 0 || host.Connections != 0 {
+		t.Errorf("her host, which has logged in, uses %+v", host)
+	}
+	if err := u.conn.Invoke(u.ann, rpc.Usage, &emptypb.Empty{}, &wrapperspb.BytesValue{}); status.Convert(err).Message() != textDenied {
+		t.Errorf("ann asks for the report: %v", err)
+	}
+	if _, err := u.member.server.Visitor("ann", "").Usage(t.Context()); status.Convert(err).Message() != textDenied {
+		t.Errorf("ann asks the page for the report: %v", err)
+	}
+}
+
+func TestAccountsOfDeletedUsersAreClosed(t *testing.T) {
+	u := serveUsers(t, Options{Election: 10 * time.Millisecond})
+	conn := u.dial()
+	stream := must(pb.NewWatchClient(conn).Watch(u.ann))(t)
+	createWatchers(t, stream, "a")
+	conn.Close()
+	must(u.users.UserDelete(u.root, &pb.AuthUserDeleteRequest{Name: "ann"}))(t)
+	testkit.Eventually(t, "the end of her account", func() bool { return usageOf(u.root, t, u.conn, "ann").User == "" })
+}
+
+// fromHost returns the context of a call within the process for a client at 10.x.y.z.
+func fromHost(ctx context.Context, n int) context.Context {
+	return peer.NewContext(ctx, &peer.Peer{Addr: &net.TCPAddr{IP: net.IPv4(10, byte(n>>16), byte(n>>8), byte(n)), Port: n}})
+}
+
+func TestAccountsOfHostsAreBounded(t *testing.T) {
+	var all accounts
+	for n := range 2 * maxHosts {
+		all.payerOf(fromHost(t.Context(), n)).account.calls.Add(1)
+	}
+	all.payerOf(fromHost(t.Context(), 7)).account.leases.Add(1)
+	callers := all.callers()
+	if len(callers) != maxHosts+1 || !slices.Contains(callers, usage.Caller{Host: otherHosts, Calls: maxHosts}) {
+		t.Errorf("%d accounts, want %d and one for the others", len(callers), maxHosts)
+	}
+	all.prune(newFakeMember(t).View().Users)
+	if got, want := all.callers(), []usage.Caller{{Host: "10.0.0.7", Calls: 1, Leases: 1}}; !slices.Equal(got, want) {
+		t.Errorf("%d accounts are left, want %+v", len(got), want)
+	}
+}
+
+func TestMetricsNameOnlyTheBusiestCallers(t *testing.T) {
+	var all accounts
+	for n := range 5 {
+		all.ofUser(fmt.Sprint("u", n)).busy.Add(int64(n))
+	}
+	registry := prometheus.NewPedanticRegistry()
+	registry.MustRegister(newCallerMetrics(&all, 2))
+	families := must(registry.Gather())(t)
+	for _, f := range families {
+		if len(f.Metric) != 2 || f.Metric[0].Label[1].GetValue() != "u3" || f.Metric[1].Label[1].GetValue() != "u4" {
+			t.Errorf("%v", f)
+		}
+	}
+	if len(families) != 8 {
+		t.Errorf("%d families", len(families))
+	}
+}
+
+func TestOthersGetWatchersWhenOneHasTakenAll(t *testing.T) {
+	_, server := serving(t, newFakeMember(t), Options{MaxWatchers: 64})
+	for n, c := range []struct {
+		key  string
+		want int
+	}{{"a", 64}, {strings.Repeat("a", 2*WatcherBytes), 1}, {"a", 5}, {"a", 3}, {"a", 1}, {"a", 1}, {"a", 0}} {
+		got, reason := createWatchers(t, must(pb.NewWatchClient(server.Local()).Watch(fromHost(t.Context(), n)))(t), c.key)
+		if got != c.want || !strings.Contains(fmt.Sprint(reason), "max-watchers (64)") {
+			t.Errorf("host %d got %d watchers, want %d, and then: %v", n, got, c.want, reason)
+		}
+	}
+}
+
+func TestOthersGetLeasesWhenOneHasTakenAll(t *testing.T) {
+	_, server := serving(t, newFakeMember(t), Options{MaxLeases: 64})
+	for n, want := range []int{64, 8, 4, 2, 1, 0} {
+		var err error
+		got := -1
+		for ; err == nil && got < 1000; got++ {
+			_, err = pb.NewLeaseClient(server.Local()).LeaseGrant(fromHost(t.Context(), n), &pb.LeaseGrantRequest{TTL: 600})
+		}
+		if got != want || !strings.Contains(fmt.Sprint(err), "max-leases (64)") {
+			t.Errorf("host %d got %d leases, want %d, and then: %v", n, got, want, err)
+		}
+	}
+}
+
+func TestALeaseThatWasNeverGrantedCountsUntilItsGrantIsOverdue(t *testing.T) {
+	var owners leaseOwners
+	var a account
+	now, none := time.Now(), newFakeMember(t).View().Leases
+	a.leases.Add(1)
+	owners.add(7, leaseOwner{account: &a, due: now.Unix()})
+	owners.regrant(7, now.Unix())
+	owners.remove(7)
+	if owners.prune(none, now); a.leases.Load() != 1 {
+		t.Error("it does not count while it may still be granted")
+	}
+	if owners.prune(none, now.Add(time.Second)); !a.idle() {
+		t.Error("it counts for ever")
+	}
+}

@@ -1,0 +1,248 @@
+package api
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/authpb"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/status"
+
+	"kvd/internal/testkit"
+	"kvd/internal/usage"
+)
+
+// withUsers is a member with the users of enableAuth.
+type withUsers struct {
+	t         *testing.T
+	member    *fakeMember
+	conn      *grpc.ClientConn
+	users     pb.AuthClient
+	root, ann context.Context
+}
+
+func serveUsers(t *testing.T, o Options) *withUsers {
+	t.Helper()
+	u := &withUsers{t: t, member: newFakeMember(t)}
+	u.conn = serve(t, u.member, o)
+	enableAuth(t, u.conn)
+	u.users, u.root, u.ann = pb.NewAuthClient(u.conn), logIn(t, u.conn, "root"), logIn(t, u.conn, "ann")
+	return u
+}
+
+func (u *withUsers) limit(role string, kind usage.Kind, value int64, prefix string) {
+	u.t.Helper()
+	key := usage.Limit{Kind: kind, Value: value, Prefix: prefix}.Key()
+	must(u.users.RoleGrantPermission(u.root, &pb.AuthRoleGrantPermissionRequest{Name: role, Perm: &authpb.Permission{PermType: usage.PermissionType, Key: []byte(key)}}))(u.t)
+}
+
+func (u *withUsers) put(ctx context.Context, key string, bytes int) error {
+	_, err := pb.NewKVClient(u.conn).Put(ctx, &pb.PutRequest{Key: []byte(key), Value: make([]byte, bytes)})
+	return err
+}
+
+func (u *withUsers) dial(options ...grpc.DialOption) *grpc.ClientConn {
+	conn := must(grpc.NewClient(u.conn.Target(), append(options, grpc.WithTransportCredentials(insecure.NewCredentials()))...))(u.t)
+	u.t.Cleanup(func() { conn.Close() })
+	return conn
+}
+
+func wantLimit(t *testing.T, err error, limit string) {
+	t.Helper()
+	if want := "the limit " + limit + " is reached; a user with the role root can change it"; err == nil || !strings.Contains(err.Error(), want) {
+		t.Fatalf("got %v, want %s", err, want)
+	}
+}
+
+func TestKeysBelowAPrefixAreLimited(t *testing.T) {
+	u := serveUsers(t, Options{})
+	const limit = `keys=2 below "a/" of role "r"`
+	u.limit("r", usage.Keys, 2, "a/")
+	testkit.Must(t, u.put(u.root, "a/1", 1)) // it counts, whoever has written it
+	testkit.Must(t, u.put(u.ann, "a/2", 1))
+	err := u.put(u.ann, "a/3", 1)
+	if wantLimit(t, err, limit); status.Code(err) != codes.ResourceExhausted {
+		t.Errorf("the code is %v", status.Code(err))
+	}
+	kv := pb.NewKVClient(u.conn)
+	nested := &pb.RequestOp{Request: &pb.RequestOp_RequestTxn{RequestTxn: &pb.TxnRequest{Failure: []*pb.RequestOp{putOp("a/3", nil, 0)}}}}
+	_, err = kv.Txn(u.ann, &pb.TxnRequest{Success: []*pb.RequestOp{nested}})
+	wantLimit(t, err, limit)
+	wantLimit(t, u.conn.Invoke(u.ann, "/v3lockpb.Lock/Lock", &pb.RangeRequest{Key: []byte("a/lock")}, &pb.StatusResponse{}), limit)
+	_, err = pb.NewKVClient(u.member.server.Local()).Put(u.ann, &pb.PutRequest{Key: []byte("a/3")})
+	wantLimit(t, err, limit)
+
+	testkit.Must(t, u.put(u.ann, "a/2", 9))
+	testkit.Must(t, u.put(u.ann, "a-elsewhere", 1))
+	testkit.Must(t, u.put(u.root, "a/3", 1))
+	testkit.Must(t, u.put(u.ann, "a/3", 1)) // beyond the limit, too
+	must(kv.DeleteRange(u.ann, &pb.DeleteRangeRequest{Key: []byte("a/2"), RangeEnd: []byte("a/4")}))(t)
+	must(kv.Txn(u.ann, &pb.TxnRequest{Success: []*pb.RequestOp{putOp("a/4", nil, 0)}, Failure: []*pb.RequestOp{putOp("a/5", nil, 0)}}))(t)
+}
+
+func TestPutsAtTheSameTimeDoNotExceedALimit(t *testing.T) {
+	u := serveUsers(t, Options{})
+	u.limit("r", usage.Keys, 10, "a/")
+	var writers sync.WaitGroup
+	var accepted atomic.Int64
+	for i := range 100 {
+		writers.Go(func() {
+			if u.put(u.ann, fmt.Sprint("a/", i), 1) == nil {
+				accepted.Add(1)
+			}
+		})
+	}
+	writers.Wait()
+	for i := 100; u.put(u.ann, fmt.Sprint("a/", i), 1) == nil && i < 200; i++ {
+		accepted.Add(1)
+	}
+	if n := accepted.Load(); n != 10 {
+		t.Errorf("%d keys were accepted, want 10", n)
+	}
+}
+
+func TestShrinkingWritesGoOnAtALimitOfBytes(t *testing.T) {
+	u := serveUsers(t, Options{})
+	const limit = `bytes=1000 below "a" of role "r"`
+	u.limit("r", usage.Bytes, 1000, "a")
+	testkit.Must(t, u.put(u.ann, "a1", 600))
+	wantLimit(t, u.put(u.ann, "a2", 400), limit)
+	testkit.Must(t, u.put(u.ann, "a1", 900))
+	testkit.Must(t, u.put(u.root, "a2", 5000))
+	wantLimit(t, u.put(u.ann, "a1", 901), limit)
+	testkit.Must(t, u.put(u.ann, "a1", 900))
+	testkit.Must(t, u.put(u.ann, "a2", 10))
+	testkit.Must(t, u.put(u.ann, "a1", 901))
+}
+
+func TestEveryLimitOfEveryRoleHoldsUntilTheRoleGoes(t *testing.T) {
+	u := serveUsers(t, Options{})
+	u.limit("r", usage.Keys, 2, "a")
+	must(u.users.RoleAdd(u.root, &pb.AuthRoleAddRequest{Name: "small"}))(t)
+	u.limit("small", usage.Keys, 1, "a")
+	for _, user := range []string{"ann", "root"} {
+		must(u.users.UserGrantRole(u.root, &pb.AuthUserGrantRoleRequest{User: user, Role: "small"}))(t)
+	}
+	testkit.Must(t, u.put(u.ann, "a1", 1))
+	wantLimit(t, u.put(u.ann, "a2", 1), `keys=1 below "a" of role "small"`)
+
+	stored := []byte(usage.Limit{Kind: usage.Keys, Value: 1, Prefix: "a"}.Key())
+	_, lifted := u.users.RoleRevokePermission(u.ann, &pb.AuthRoleRevokePermissionRequest{Role: "small", Key: stored})
+	_, read := pb.NewKVClient(u.conn).Range(u.ann, &pb.RangeRequest{Key: stored})
+	u.limit("small", usage.Keys, 0, "b")
+	for what, err := range map[string]error{"lifting it": lifted, "reading its key": read, "a put without permission": u.put(u.ann, "b", 1)} {
+		if status.Convert(err).Message() != textDenied {
+			t.Errorf("%s: %v", what, err)
+		}
+	}
+	testkit.Must(t, u.put(u.root, "b", 1))
+
+	must(u.users.RoleDelete(u.root, &pb.AuthRoleDeleteRequest{Role: "small"}))(t)
+	must(u.users.RoleAdd(u.root, &pb.AuthRoleAddRequest{Name: "small"}))(t)
+	must(u.users.UserGrantRole(u.root, &pb.AuthUserGrantRoleRequest{User: "ann", Role: "small"}))(t)
+	testkit.Must(t, u.put(u.ann, "a2", 1))
+	wantLimit(t, u.put(u.ann, "a3", 1), `keys=2 below "a" of role "r"`)
+}
+
+func TestWritesASecondAreLimitedAndDeletesGoOn(t *testing.T) {
+	u := serveUsers(t, Options{MaxTxnOps: 1000})
+	const limit = `writes-per-second=1 of role "r"`
+	u.limit("r", usage.Writes, 1, "")
+	txn, kv := &pb.TxnRequest{}, pb.NewKVClient(u.conn)
+	for i := range 1000 { // the writes of so many seconds
+		txn.Success = append(txn.Success, putOp(fmt.Sprint("a", i), nil, 0))
+	}
+	must(kv.Txn(u.ann, txn))(t)
+	wantLimit(t, u.put(u.ann, "a", 1), limit)
+	_, err := pb.NewLeaseClient(u.conn).LeaseGrant(u.ann, &pb.LeaseGrantRequest{TTL: 60})
+	wantLimit(t, err, limit)
+	must(kv.DeleteRange(u.ann, &pb.DeleteRangeRequest{Key: []byte("a1")}))(t)
+	must(kv.Txn(u.ann, &pb.TxnRequest{Success: []*pb.RequestOp{deleteOp("a2")}}))(t)
+}
+
+func TestRateLimiterAllowsASecondsWritesAtOnce(t *testing.T) {
+	var r rateLimiter
+	now := time.Now()
+	for _, step := range []struct {
+		after time.Duration
+		want  int
+	}{{0, 10}, {99 * time.Millisecond, 0}, {time.Millisecond, 1}, {time.Hour, 10}} {
+		now = now.Add(step.after)
+		n := 0
+		for n < 100 && r.allow(1, 10, now) {
+			n++
+		}
+		if n != step.want {
+			t.Errorf("%d writes after %v, want %d", n, step.after, step.want)
+		}
+	}
+}
+
+func TestConnectionsOfAUserAreLimited(t *testing.T) {
+	u := serveUsers(t, Options{})
+	u.limit("r", usage.Connections, 1, "")
+	get := func(ctx context.Context, conn *grpc.ClientConn) error {
+		_, err := pb.NewKVClient(conn).Range(ctx, &pb.RangeRequest{Key: []byte("a")})
+		return err
+	}
+	first, second := u.dial(), u.dial()
+	testkit.Must(t, get(u.ann, first))
+	wantLimit(t, get(u.ann, second), `connections=1 of role "r"`)
+	wantLimit(t, watchEnds(u.ann, second), `connections=1 of role "r"`)
+	for _, ctx := range []context.Context{u.root, u.ann} { // as through a proxy
+		testkit.Must(t, get(ctx, first))
+	}
+	first.Close()
+	testkit.Eventually(t, "room for the second", func() bool { return get(u.ann, second) == nil })
+}
+
+// createWatchers creates watchers until one is refused, and returns their number and the reason.
+func createWatchers(t *testing.T, stream pb.Watch_WatchClient, key string) (n int, reason error) {
+	t.Helper()
+	for ; n < 1000; n++ {
+		testkit.Must(t, stream.Send(watchRequest(key, "")))
+		if r := must(stream.Recv())(t); r.Canceled {
+			return n, fmt.Errorf("%s", r.CancelReason)
+		}
+	}
+	return n, nil
+}
+
+func TestWatchesOfAUserAreLimited(t *testing.T) {
+	u := serveUsers(t, Options{})
+	const limit = `watches=2 of role "r"`
+	u.limit("r", usage.Watches, 2, "")
+	w := &watchClient{t: t, stream: must(pb.NewWatchClient(u.conn).Watch(u.ann))(t)}
+	n, err := createWatchers(t, w.stream, "a")
+	if wantLimit(t, err, limit); n != 2 {
+		t.Errorf("%d watchers", n)
+	}
+	wantLimit(t, callOnce(u.ann, t, u.conn, "v3electionpb.Election", "Observe"), limit)
+	w.cancel(0)
+	must(w.stream.Recv())(t)
+	if n, _ := createWatchers(t, w.stream, "a"); n != 1 {
+		t.Errorf("%d more watchers after one was cancelled", n)
+	}
+}
+
+func TestLeasesOfAUserAreLimited(t *testing.T) {
+	u := serveUsers(t, Options{})
+	const limit = `leases=1 of role "r"`
+	u.limit("r", usage.Leases, 1, "")
+	leases := pb.NewLeaseClient(u.conn)
+	for range 2 {
+		id := must(leases.LeaseGrant(u.ann, &pb.LeaseGrantRequest{TTL: 60}))(t).ID
+		_, err := leases.LeaseGrant(u.ann, &pb.LeaseGrantRequest{TTL: 60})
+		wantLimit(t, err, limit)
+		wantLimit(t, callOnce(u.ann, t, u.conn, "v3lockpb.Lock", "Lock"), limit)
+		must(leases.LeaseRevoke(u.root, &pb.LeaseRevokeRequest{ID: id}))(t)
+	}
+}

@@ -1,0 +1,155 @@
+package api
+
+import (
+	"context"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"kvd/internal/auth"
+	"kvd/internal/lease"
+	"kvd/internal/usage"
+)
+
+// withinShare reports whether a caller may have what it holds, the new thing included, when all
+// together hold total. Up to the bound anybody may, so a caller who is alone can have all of it. Watchers
+// and leases cannot be taken back, so there is a reserve of a quarter beyond the bound, of which a caller
+// gets no more than it leaves to others. A bound of 0 is none.
+func withinShare(held, total, bound int64) bool {
+	return bound == 0 || total <= bound || held <= bound+bound/4-total
+}
+
+func shareError(things, option string, bound int64) error {
+	return status.Errorf(codes.ResourceExhausted,
+		"etcdserver: there are more %s than %s (%d) allows, and this caller has its share of them; the cluster's operator can raise that option", things, option, bound)
+}
+
+// The memory that a member needs for each, about. A watcher with long keys counts as several.
+const (
+	WatcherBytes = 1 << 10
+	LeaseBytes   = 256
+)
+
+// watcherShares bounds the watchers of this member.
+type watcherShares struct {
+	bound int64
+	total atomic.Int64 // weight of all
+}
+
+// watcherWeight returns for how many watchers one of this range counts. Its keys are held twice.
+func watcherWeight(key, end []byte) int64 { return 1 + int64(2*(len(key)+len(end)))/WatcherBytes }
+
+// acquire counts a watcher, or refuses it. Unless it returns an error, release must follow.
+func (s *watcherShares) acquire(a *account, limits []auth.Limit, weight int64) error {
+	if err := addWithin(&a.watchers, limits, usage.Watches); err != nil {
+		return err
+	}
+	if !withinShare(a.watcherWeight.Add(weight), s.total.Add(weight), s.bound) {
+		s.release(a, weight)
+		return shareError("watchers", "max-watchers", s.bound)
+	}
+	return nil
+}
+
+func (s *watcherShares) release(a *account, weight int64) {
+	s.total.Add(-weight)
+	a.watcherWeight.Add(-weight)
+	a.watchers.Add(-1)
+}
+
+// leaseOwners knows for whom this member has granted leases since it started. The cluster's data does
+// not say whose a lease is. The zero value is ready.
+type leaseOwners struct {
+	mu   sync.Mutex
+	byID map[lease.ID]leaseOwner
+}
+
+type leaseOwner struct {
+	account   *account
+	due       int64 // by when the grant is applied if it ever is, in Unix seconds
+	regranted bool  // the end of the lease may be followed by its grant; see regrant
+}
+
+// checkLease counts a lease that is about to be granted to the caller of ctx, or refuses it.
+func (c *core) checkLease(ctx context.Context, r *pb.LeaseGrantRequest) error {
+	a, limits, all := c.accountOf(ctx), c.limitsOf(ctx), c.member.View().Leases
+	if err := a.writes.check(limits, 1); err != nil || r.TTL > lease.MaxTTL {
+		return err
+	}
+	id, due := lease.ID(r.ID), time.Now().Add(c.o.RequestTimeout).Unix()
+	if _, exists := all.Lease(id); exists {
+		c.leaseOwners.regrant(id, due)
+		return nil
+	}
+	if !withinShare(a.leases.Load()+1, int64(all.Len())+1, c.o.MaxLeases) {
+		return shareError("leases", "max-leases", c.o.MaxLeases)
+	}
+	if err := addWithin(&a.leases, limits, usage.Leases); err != nil {
+		return err
+	}
+	c.leaseOwners.add(id, leaseOwner{account: a, due: due})
+	return nil
+}
+
+// add notes the owner of a lease, whose account counts it already.
+func (o *leaseOwners) add(id lease.ID, owner leaseOwner) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if o.byID == nil {
+		o.byID = map[lease.ID]leaseOwner{}
+	}
+	o.removeLocked(id)
+	o.byID[id] = owner
+}
+
+// regrant notes the grant of a lease that exists. It will fail, unless the lease is revoked just
+// before. So the lease counts until prune finds it gone.
+func (o *leaseOwners) regrant(id lease.ID, due int64) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if owner, ok := o.byID[id]; ok {
+		o.byID[id] = leaseOwner{owner.account, due, true}
+	}
+}
+
+func (o *leaseOwners) remove(id lease.ID) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if !o.byID[id].regranted {
+		o.removeLocked(id)
+	}
+}
+
+func (o *leaseOwners) removeLocked(id lease.ID) {
+	if owner, ok := o.byID[id]; ok {
+		owner.account.leases.Add(-1)
+		delete(o.byID, id)
+	}
+}
+
+// leasesPruned is how many leases prune looks at.
+const leasesPruned = 2048
+
+// prune looks at some leases, chosen at random, and removes those that do not exist although nothing
+// has reported their end: the grant has failed, or a snapshot has replaced the data.
+func (o *leaseOwners) prune(all lease.View, now time.Time) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	seen := 0
+	for id, owner := range o.byID {
+		if _, exists := all.Lease(id); !exists && owner.due < now.Unix() {
+			o.removeLocked(id)
+		}
+		if seen++; seen == leasesPruned {
+			return
+		}
+	}
+}
+
+// LeaseEnded must be called for each lease that is revoked or has expired, before the caller who has
+// revoked it is answered.
+func (s *Server) LeaseEnded(id lease.ID) { s.leaseOwners.remove(id) }

@@ -1,0 +1,103 @@
+package usage
+
+import (
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+)
+
+// Kind is what a limit bounds. The names are stored.
+type Kind string
+
+// The kinds of limits. Keys and Bytes are of the cluster's keys below a prefix, whoever has written
+// them. The others are for each user of the role, at each member.
+const (
+	Keys        Kind = "keys"
+	Bytes       Kind = "bytes"
+	Writes      Kind = "writes-per-second"
+	Connections Kind = "connections"
+	Watches     Kind = "watches"
+	Leases      Kind = "leases"
+)
+
+// Kinds returns all kinds.
+func Kinds() []Kind { return []Kind{Keys, Bytes, Writes, Connections, Watches, Leases} }
+
+// HasPrefix reports whether limits of this kind are for the keys below a prefix.
+func (k Kind) HasPrefix() bool { return k == Keys || k == Bytes }
+
+// Limit is a limit of a role.
+type Limit struct {
+	Kind   Kind   `json:"kind"`
+	Value  int64  `json:"value"`
+	Prefix string `json:"prefix,omitempty"` // of Keys and Bytes; empty: all keys
+}
+
+// String returns the limit as kvctl takes it.
+func (l Limit) String() string {
+	if l.Prefix == "" {
+		return fmt.Sprintf("%s=%d", l.Kind, l.Value)
+	}
+	return fmt.Sprintf("%s=%d below %q", l.Kind, l.Value, l.Prefix)
+}
+
+// A limit is stored as a permission of its role that grants nothing: it has this type, which is
+// none of etcd's, and the limit as its key. internal/api/DESIGN.md says why.
+const (
+	PermissionType = 100
+	keyStart       = "kvd-limit:"
+)
+
+// Key returns the key of the permission that stores the limit.
+func (l Limit) Key() string { return fmt.Sprintf("%s%s=%d:%s", keyStart, l.Kind, l.Value, l.Prefix) }
+
+// Parse returns the limit that a permission stores. It returns false for other permissions, and for
+// limits that this version does not know.
+func Parse(permissionType int32, key []byte) (l Limit, ok bool) {
+	if permissionType != PermissionType {
+		return Limit{}, false
+	}
+	setting, prefix, _ := strings.Cut(strings.TrimPrefix(string(key), keyStart), ":")
+	kind, number, _ := strings.Cut(setting, "=")
+	value, err := strconv.ParseInt(number, 10, 64)
+	l = Limit{Kind: Kind(kind), Value: value, Prefix: prefix}
+	return l, err == nil && l.check() == nil && l.Key() == string(key)
+}
+
+// check returns an error if a limit makes no sense by itself.
+func (l Limit) check() error {
+	switch {
+	case !slices.Contains(Kinds(), l.Kind):
+		return fmt.Errorf("there is no limit %q", l.Kind)
+	case l.Prefix != "" && !l.Kind.HasPrefix():
+		return fmt.Errorf("%s is not counted by prefix: only %s and %s are", l.Kind, Keys, Bytes)
+	case l.Value < 0:
+		return fmt.Errorf("%v is negative", l)
+	case l.Value == 0 && (l.Kind == Writes || l.Kind == Connections):
+		return fmt.Errorf("%v would allow nothing: revoke the role's permissions instead", l)
+	}
+	return nil
+}
+
+// Check returns an error if one of a role's limits makes no sense, or can never be reached because
+// of another one.
+func Check(limits []Limit) error {
+	for _, l := range limits {
+		if err := l.check(); err != nil {
+			return err
+		}
+		for _, outer := range limits {
+			if !strings.HasPrefix(l.Prefix, outer.Prefix) {
+				continue
+			}
+			if l.Kind == outer.Kind && l.Value > outer.Value {
+				return fmt.Errorf("%v contradicts %v, which counts the same and allows less", l, outer)
+			}
+			if l.Kind == Keys && outer.Kind == Bytes && l.Value > outer.Value/int64(max(len(l.Prefix), 1)) {
+				return fmt.Errorf("%v contradicts %v: the names of so many keys alone take more", l, outer)
+			}
+		}
+	}
+	return nil
+}
