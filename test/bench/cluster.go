@@ -186,9 +186,6 @@ func (c *contest) clusterRounds(ctx context.Context) error {
 	}
 	for round := 1; round <= c.options.rounds; round++ {
 		for _, sub := range c.results.Subjects {
-			if sub.Name == floorName {
-				continue // it has no members
-			}
 			if err := c.playCluster(ctx, round, sub, chosen); err != nil {
 				err = fmt.Errorf("round %d on three of %s: %w", round, sub.Name, err)
 				if err := c.record(ctx, measurement{Workload: "cluster", Subject: sub.Name, Round: round}, err); err != nil {

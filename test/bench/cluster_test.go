@@ -9,6 +9,8 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"kvd/internal/testkit"
 )
 
 var threeAddrs = []string{"h:1", "h:2", "h:3", "h:4", "h:5", "h:6"}
@@ -77,9 +79,7 @@ func TestSplitLeavesTheMembersAsTheyAre(t *testing.T) {
 
 func TestConnectionsAreSpreadOverTheMembers(t *testing.T) {
 	conns, closeAll, err := dialAll(newCluster(&subject{}, "/data", threeAddrs, false).members, 6)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer closeAll()
 	count := map[string]int{}
 	for _, c := range conns {
@@ -147,41 +147,5 @@ func TestPacedEndsAtAnError(t *testing.T) {
 func TestLearnerSpaceHoldsSoManyMiB(t *testing.T) {
 	if s := learnerSpace(3); s.n*s.bytes != 3<<20 {
 		t.Errorf("%d values of %d bytes", s.n, s.bytes)
-	}
-}
-
-func TestCPUOfAllMembersCounts(t *testing.T) {
-	st := serve(t, newLimit())
-	one, err := usageOfAll(st.servers())
-	if err != nil {
-		t.Fatal(err)
-	}
-	st.others = []*process{st.process, st.process}
-	three, err := usageOfAll(st.servers())
-	if err != nil {
-		t.Fatal(err)
-	}
-	if three.CPU < 3*one.CPU || one.CPU == 0 {
-		t.Errorf("three times %v make %v", one.CPU, three.CPU)
-	}
-}
-
-func TestFollowersServeTheReads(t *testing.T) {
-	st := serve(t, newLimit())
-	cs := &clusterStage{stage: *st}
-	cs.others = []*process{st.process}
-	cs.process = &process{subject: st.process.subject, addr: "127.0.0.1:1", cmd: st.process.cmd} // nobody listens
-	for _, w := range clusterWorkloads() {
-		m, err := metrics(nil), error(nil)
-		switch w.name {
-		case "get3":
-			if m, err = w.run(t.Context(), cs); err != nil || m[cpuPerOp] <= 0 {
-				t.Errorf("%s: %v, %v", w.name, m, err)
-			}
-		case "put3":
-			if m, err = w.run(t.Context(), cs); err == nil {
-				t.Errorf("%s did without the leader: %v", w.name, m)
-			}
-		}
 	}
 }

@@ -40,9 +40,6 @@ func defragSpace(mib int) space {
 func (c *contest) defrags(ctx context.Context) error {
 	for round := 1; round <= c.options.rounds; round++ {
 		for _, sub := range c.results.Subjects {
-			if sub.Name == floorName {
-				continue // it keeps nothing
-			}
 			m, err := c.defrag(ctx, round, sub)
 			if err := c.record(ctx, measurement{defragName, sub.Name, round, m, ""}, err); err != nil {
 				return err

@@ -6,6 +6,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/protobuf/proto"
+
+	"kvd/internal/testkit"
 )
 
 func TestEncodingsAreWhatTheAPIDefines(t *testing.T) {
@@ -51,9 +53,7 @@ func TestModRevisionIsFoundWithoutDecoding(t *testing.T) {
 		Kvs:    []*mvccpb.KeyValue{{Key: []byte("k"), CreateRevision: 3, ModRevision: 700, Version: 2, Value: []byte("v"), Lease: 5}},
 		Count:  1,
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	if got, err := modRevision(body); err != nil || got != 700 {
 		t.Errorf("found %d, %v; want 700", got, err)
 	}

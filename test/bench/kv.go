@@ -7,8 +7,6 @@ import (
 	"fmt"
 	"io"
 	"math/rand/v2"
-	"slices"
-	"strings"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
@@ -48,16 +46,7 @@ func workloads() []workload {
 		{"keepalive", "10,000 keep-alives a second, as etcd's clients send them", keepBursts},
 		{"keepalive1", "10,000 keep-alives a second, one at a time", keepEvenly},
 		callers("lease", "LeaseGrant, 64 callers", 64, 8, leaseOp),
-		{"toolput", "etcd's benchmark: put, 64 clients", toolPut},
-		{"toolrange", "etcd's benchmark: range, 64 clients", toolRange},
 	}
-}
-
-// beyondLimit reports whether a workload asks for more than the floor can answer,
-// which knows no user, no HTTP/1, no TLS, and not all that etcd's client sends.
-func beyondLimit(w workload) bool {
-	return strings.HasPrefix(w.name, "tool") ||
-		slices.Contains([]string{"gateway", "tlsput", "authput", "authputmax", "login"}, w.name)
 }
 
 // unary calls one method again and again with one request's memory.

@@ -21,8 +21,9 @@ type tally struct {
 }
 
 // drive lets every op be called again and again by a caller of its own, until
-// the duration has passed or the limit of operations is reached. Every
-// operation begun is finished and counted before it returns.
+// the duration has passed or the limit of operations is reached; a caller that
+// gets a processor only after the duration still calls once. Every operation
+// begun is finished and counted before it returns.
 func drive(ctx context.Context, ops []op, duration time.Duration, limit int64) (tally, error) {
 	ctx, cancel := context.WithTimeout(ctx, duration+time.Minute) // a server that hangs
 	defer cancel()
@@ -38,7 +39,7 @@ func drive(ctx context.Context, ops []op, duration time.Duration, limit int64) (
 	defer alarm.Stop()
 	for i, do := range ops {
 		callers.Go(func() {
-			for !stop.Load() && began.Add(1) <= limit {
+			for (each[i] == nil || !stop.Load()) && began.Add(1) <= limit {
 				at := time.Now()
 				if err := do(ctx); err != nil {
 					failure.CompareAndSwap(nil, &err)

@@ -14,6 +14,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"kvd/test/oracle"
 )
 
 // machine describes where the figures come from.
@@ -127,7 +129,9 @@ func newSubject(name, path string) (*subject, error) {
 		return nil, err
 	}
 	sum := sha256.Sum256(content)
-	version, err := exec.Command(path, "--version").Output()
+	cmd := exec.Command(path, "--version")
+	cmd.Env = oracle.Environment()
+	version, err := cmd.Output()
 	if err != nil {
 		return nil, fmt.Errorf("%s --version: %w", path, err)
 	}
@@ -140,6 +144,5 @@ func newSubject(name, path string) (*subject, error) {
 		SHA256:  hex.EncodeToString(sum[:]),
 		Version: strings.Join(lines, "; "),
 		args:    etcdArgs,
-		pprof:   true,
 	}, nil
 }

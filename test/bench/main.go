@@ -32,9 +32,6 @@ func main() {
 }
 
 func run(args []string) error {
-	if len(args) > 0 && args[0] == limitCommand {
-		return serveLimit(args[1:])
-	}
 	o, err := parseOptions(args, os.Stderr)
 	if err != nil {
 		return err
@@ -144,13 +141,6 @@ func (c *contest) gather() error {
 		}
 		c.results.Subjects = append(c.results.Subjects, sub)
 	}
-	if c.options.limit {
-		sub, err := limitSubject()
-		if err != nil {
-			return err
-		}
-		c.results.Subjects = append(c.results.Subjects, sub)
-	}
 	return nil
 }
 
@@ -192,10 +182,7 @@ func (m *measurement) summary() string {
 
 // rounds plays the workloads on one subject after the other, again and again.
 func (c *contest) rounds(ctx context.Context) error {
-	chosen := chosenOf(workloads(), func(w workload) bool {
-		needsTool := w.name == "toolput" || w.name == "toolrange"
-		return c.options.wants(w.name) && (!needsTool || c.options.tool != "")
-	})
+	chosen := chosenOf(workloads(), func(w workload) bool { return c.options.wants(w.name) })
 	if len(chosen) == 0 {
 		return nil
 	}
@@ -227,9 +214,6 @@ func (c *contest) play(ctx context.Context, round int, sub *subject, chosen []wo
 	st := c.stage(round)
 	st.process = p
 	for _, w := range chosen {
-		if sub.Name == floorName && beyondLimit(w) {
-			continue
-		}
 		m, err := w.run(ctx, &st)
 		if err := c.record(ctx, measurement{w.name, sub.Name, round, m, ""}, err); err != nil {
 			return err
@@ -252,7 +236,6 @@ func (c *contest) stage(round int) stage {
 		limit:    2_000_000,
 		seed:     uint64(round),
 		profile:  c.profiler(round),
-		tool:     c.options.tool,
 	}
 }
 
@@ -283,9 +266,6 @@ func (s *subject) startFilled(ctx context.Context, dir string, profiling bool) (
 func (c *contest) restarts(ctx context.Context) error {
 	var trials []*trial
 	for _, sub := range c.results.Subjects {
-		if sub.Name == floorName {
-			continue // it keeps nothing
-		}
 		t := &trial{
 			subject: sub,
 			dir:     filepath.Join(c.dir, "restart-"+sub.Name),

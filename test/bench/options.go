@@ -16,8 +16,6 @@ const restartName = "restart" // names the fill and the restarts together
 type options struct {
 	etcd, kvd string // binaries; either may be empty
 	base      string // kvd's binary of an older commit, or empty
-	limit     bool
-	tool      string // etcd's benchmark
 	only      string
 	rounds    int
 	duration  time.Duration
@@ -43,8 +41,6 @@ func parseOptions(args []string, output io.Writer) (options, error) {
 	f.StringVar(&o.etcd, "etcd", "", "etcd's `binary`")
 	f.StringVar(&o.kvd, "kvd", "", "kvd's `binary`")
 	f.StringVar(&o.base, "base", "", "an older `binary` of kvd, to be compared with")
-	f.BoolVar(&o.limit, "limit", false, "also measure a server whose handlers do nothing")
-	f.StringVar(&o.tool, "etcd-benchmark", "", "`binary` of etcd's own tools/benchmark, to run that too")
 	f.StringVar(&o.only, "only", "", "`names` of the workloads to run, with commas: "+strings.Join(workloadNames(), ","))
 	f.IntVar(&o.rounds, "rounds", 3, "how often each server is measured, in turn")
 	f.DurationVar(&o.duration, "duration", 4*time.Second, "of each workload in each round")
@@ -102,8 +98,8 @@ func (o *options) check(rest []string) error {
 	if len(rest) > 0 {
 		faults = append(faults, fmt.Errorf("unexpected argument %q", rest[0]))
 	}
-	if o.from == "" && o.etcd == "" && o.kvd == "" && o.base == "" && !o.limit {
-		faults = append(faults, errors.New("nothing to measure: give -etcd, -kvd, -base or -limit"))
+	if o.from == "" && o.etcd == "" && o.kvd == "" && o.base == "" {
+		faults = append(faults, errors.New("nothing to measure: give -etcd, -kvd or -base"))
 	}
 	if o.rounds < 1 || o.duration < 100*time.Millisecond || o.fillKeys < 1000 || o.settle < 0 {
 		faults = append(faults, errors.New("at least: -rounds 1, -duration 100ms, -fill-keys 1000, -settle 0s"))

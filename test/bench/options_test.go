@@ -5,23 +5,21 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"kvd/internal/testkit"
 )
 
 func TestQuickYieldsToWhatIsGiven(t *testing.T) {
-	o, err := parseOptions([]string{"-limit", "-quick", "-rounds", "5"}, io.Discard)
-	if err != nil {
-		t.Fatal(err)
-	}
+	o, err := parseOptions([]string{"-kvd=kvd", "-quick", "-rounds", "5"}, io.Discard)
+	testkit.Must(t, err)
 	if o.rounds != 5 || o.duration != 1500*time.Millisecond || o.fillKeys != 200_000 || o.kills != 3 || o.learnerMB != 128 || o.defragMB != 128 {
 		t.Errorf("options are %+v", o)
 	}
 }
 
 func TestQuickLearnerYieldsToWhatIsGiven(t *testing.T) {
-	o, err := parseOptions([]string{"-limit", "-quick", "-kills", "7", "-learner-mb", "256", "-only", "learner,failover"}, io.Discard)
-	if err != nil {
-		t.Fatal(err)
-	}
+	o, err := parseOptions([]string{"-kvd=kvd", "-quick", "-kills", "7", "-learner-mb", "256", "-only", "learner,failover"}, io.Discard)
+	testkit.Must(t, err)
 	if o.kills != 7 || o.learnerMB != 256 || o.wants("put3") || !o.wants("learner") {
 		t.Errorf("options are %+v", o)
 	}
@@ -40,10 +38,8 @@ func TestAllFaultsOfTheCommandLineAreNamed(t *testing.T) {
 }
 
 func TestOnlyChoosesWorkloads(t *testing.T) {
-	o, err := parseOptions([]string{"-limit", "-only", "put,restart"}, io.Discard)
-	if err != nil {
-		t.Fatal(err)
-	}
+	o, err := parseOptions([]string{"-kvd=kvd", "-only", "put,restart"}, io.Discard)
+	testkit.Must(t, err)
 	for name, want := range map[string]bool{"put": true, "restart": true, "get": false} {
 		if o.wants(name) != want {
 			t.Errorf("wants(%s) is %t", name, !want)

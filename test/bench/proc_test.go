@@ -4,6 +4,8 @@ import (
 	"os"
 	"testing"
 	"time"
+
+	"kvd/internal/testkit"
 )
 
 func TestStatOfACommandWithSpacesAndParentheses(t *testing.T) {
@@ -44,17 +46,11 @@ func TestCPUClockAgreesWithStat(t *testing.T) {
 		burnt++
 	}
 	clock, err := cpuClock(os.Getpid())
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	text, err := os.ReadFile("/proc/self/stat")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	stat, err := parseStat(text)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	const ticks = 100 * time.Millisecond // stat rounds, and time passes between the two
 	if difference := (stat - clock).Abs(); clock <= 0 || difference > ticks {
 		t.Errorf("the clock says %v, stat says %v, after %d loops", clock, stat, burnt)

@@ -5,14 +5,14 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
-	"slices"
-	"strings"
 	"syscall"
 	"time"
+
+	"kvd/internal/testkit"
+	"kvd/test/oracle"
 )
 
 // subject is a server to be measured: a binary and the name of its column.
@@ -21,9 +21,8 @@ type subject struct {
 	SHA256  string `json:"sha256,omitempty"`
 	Version string `json:"version"`
 
-	path  string
-	args  func(p *process, profiling bool) []string
-	pprof bool // it serves profiles
+	path string
+	args func(p *process, profiling bool) []string
 }
 
 // process is a subject that runs, on loopback, with a data directory.
@@ -109,9 +108,7 @@ func (p *process) launch(profiling bool) error {
 	ended := make(chan struct{})
 	p.cmd = exec.Command(s.path, s.args(p, profiling)...)
 	p.cmd.Stdout, p.cmd.Stderr = log, log
-	p.cmd.Env = slices.DeleteFunc(os.Environ(), func(v string) bool {
-		return strings.HasPrefix(v, "ETCD_") || strings.HasPrefix(v, "KVD_")
-	})
+	p.cmd.Env = oracle.Environment()
 	// It must not outlive this process, however that ends.
 	p.cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	p.started = time.Now()
@@ -194,16 +191,11 @@ func (p *process) logTail() string {
 	return string(bytes.Join(all[max(0, len(all)-lines):], []byte("\n")))
 }
 
-// freeAddrs finds loopback addresses on which nothing listens now.
-func freeAddrs(n int) ([]string, error) {
-	var addrs []string
-	for range n {
-		l, err := net.Listen("tcp", "127.0.0.1:0")
-		if err != nil {
-			return nil, err
-		}
-		defer l.Close() // all held until all are found, so that they differ
-		addrs = append(addrs, l.Addr().String())
+// freeAddrs reserves loopback addresses.
+func freeAddrs(n int) (addrs []string, err error) {
+	addrs = make([]string, n)
+	for i := 0; i < n && err == nil; i++ {
+		addrs[i], err = testkit.ReserveAddress()
 	}
-	return addrs, nil
+	return addrs, err
 }

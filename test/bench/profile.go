@@ -26,7 +26,7 @@ func (f profiler) on() bool { return f.dir != "" }
 // begin fetches a CPU profile for the length of a workload; the function that
 // it returns waits until it has come.
 func (f profiler) begin(p *process, workload string, d time.Duration) (wait func()) {
-	if !f.on() || !p.subject.pprof {
+	if !f.on() {
 		return func() {}
 	}
 	var fetch sync.WaitGroup

@@ -8,32 +8,24 @@ import (
 	"testing"
 
 	"github.com/google/pprof/profile"
+
+	"kvd/internal/testkit"
 )
 
 func TestMergedProfilesDoNotTellWhereTheProgramLay(t *testing.T) {
 	dir := t.TempDir()
 	for _, name := range []string{"kvd-a.cpu.pprof", "kvd-b.cpu.pprof"} {
 		var b bytes.Buffer
-		if err := pprof.StartCPUProfile(&b); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, pprof.StartCPUProfile(&b))
 		pprof.StopCPUProfile()
-		if err := os.WriteFile(filepath.Join(dir, name), b.Bytes(), 0o644); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, os.WriteFile(filepath.Join(dir, name), b.Bytes(), 0o644))
 	}
 	into := filepath.Join(dir, "merged")
-	if err := mergeProfiles(into, filepath.Join(dir, "kvd-*.cpu.pprof")); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, mergeProfiles(into, filepath.Join(dir, "kvd-*.cpu.pprof")))
 	data, err := os.ReadFile(into)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	merged, err := profile.ParseData(data)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	if len(merged.Mapping) == 0 {
 		t.Error("nothing is known of the program")
 	}

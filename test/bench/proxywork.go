@@ -177,7 +177,7 @@ func proxyArgs(name, member string) func(p *process, profiling bool) []string {
 // front of one member, of the first subject.
 func (c *contest) proxyRounds(ctx context.Context) error {
 	chosen := chosenOf(proxyWorkloads(), func(w proxyWorkload) bool { return c.options.wants(w.name) })
-	subjects := chosenOf(slices.Clone(c.results.Subjects), func(s *subject) bool { return s.Name != floorName })
+	subjects := c.results.Subjects
 	if len(chosen) == 0 || len(subjects) == 0 {
 		return nil
 	}

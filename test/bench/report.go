@@ -14,10 +14,9 @@ import (
 
 // Names of the columns.
 const (
-	etcdName  = "etcd"
-	kvdName   = "kvd"
-	floorName = "floor"
-	baseName  = "base" // an older build of kvd
+	etcdName = "etcd"
+	kvdName  = "kvd"
+	baseName = "base" // an older build of kvd
 )
 
 // results is all that a run has found, and what -out keeps.
@@ -61,7 +60,7 @@ func (r *results) faults() []string {
 	return all
 }
 
-var header = []string{"work", "figure", etcdName, kvdName, "ratio", "by round", "goal", "reached?", floorName}
+var header = []string{"work", "figure", etcdName, kvdName, "ratio", "by round", "goal", "reached?"}
 
 // baseHeader follows if an older build was measured, too.
 var baseHeader = []string{baseName, kvdName + " / " + baseName, "by round"}
@@ -92,9 +91,8 @@ func (r *results) table() [][]string {
 		}
 		etcd := r.values(l.workload, etcdName, l.metric)
 		kvd := r.values(l.workload, kvdName, l.metric)
-		floor := r.values(l.workload, floorName, l.metric)
 		base := r.values(l.workload, baseName, l.metric)
-		if len(etcd)+len(kvd)+len(floor)+len(base) == 0 {
+		if len(etcd)+len(kvd)+len(base) == 0 {
 			continue
 		}
 		ratio := median(kvd) / median(etcd)
@@ -107,7 +105,6 @@ func (r *results) table() [][]string {
 			figure(l.metric, median(etcd)), figure(l.metric, median(kvd)),
 			figure("", ratio), byRound(kvd, etcd),
 			l.goal.String(), l.goal.reached(judged),
-			figure(l.metric, median(floor)),
 		}
 		if hasBase {
 			row = append(row, figure(l.metric, median(base)), figure("", median(kvd)/median(base)), byRound(kvd, base))

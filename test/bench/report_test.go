@@ -6,6 +6,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 func TestGoalIsReachedAtItsValue(t *testing.T) {
@@ -57,7 +59,7 @@ func TestTableShowsTheRatioOfMedians(t *testing.T) {
 	if len(table) != 1 {
 		t.Fatalf("%d lines where one workload was measured: %v", len(table), table)
 	}
-	want := []string{"Put 256 B, 64 callers, 8 connections", "server CPU per op", "75.0 µs", "25.0 µs", "0.33", "0.28 – 0.42", "≤ 0.28", "NO", "–"}
+	want := []string{"Put 256 B, 64 callers, 8 connections", "server CPU per op", "75.0 µs", "25.0 µs", "0.33", "0.28 – 0.42", "≤ 0.28", "NO"}
 	if !slices.Equal(table[0], want) {
 		t.Errorf("got  %q\nwant %q", table[0], want)
 	}
@@ -79,9 +81,7 @@ func TestAGoalOfItsOwnIsJudgedByKvdsFigure(t *testing.T) {
 
 func TestFaultsAreShown(t *testing.T) {
 	var b strings.Builder
-	if err := twoRounds().print(&b); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, twoRounds().print(&b))
 	if !strings.Contains(b.String(), "FAULT: get, kvd, round 1: garbage") {
 		t.Errorf("no fault in:\n%s", b.String())
 	}
@@ -90,9 +90,7 @@ func TestFaultsAreShown(t *testing.T) {
 func TestDocumentKeepsWhatIsOutsideTheMarkers(t *testing.T) {
 	document := "before\n" + markerBegin + "\nold\n" + markerEnd + "\nafter\n"
 	got, err := intoDocument(document, "new\n")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	if want := "before\n" + markerBegin + "\nnew\n" + markerEnd + "\nafter\n"; got != want {
 		t.Errorf("got %q, want %q", got, want)
 	}
@@ -106,13 +104,9 @@ func TestDocumentKeepsWhatIsOutsideTheMarkers(t *testing.T) {
 func TestResultsSurviveTheirFile(t *testing.T) {
 	name := filepath.Join(t.TempDir(), "results.json")
 	r := twoRounds()
-	if err := r.save(name); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, r.save(name))
 	loaded, err := loadResults(name)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	if got, want := loaded.markdown(), r.markdown(); got != want {
 		t.Errorf("after the file:\n%s\nbefore:\n%s", got, want)
 	}
@@ -134,22 +128,6 @@ func TestFiguresCarryTheirUnit(t *testing.T) {
 	} {
 		if got := figure(c.metric, c.v); got != c.want {
 			t.Errorf("%s %v is written %q, want %q", c.metric, c.v, got, c.want)
-		}
-	}
-}
-
-func TestToolSummaryIsParsed(t *testing.T) {
-	summary := "\nSummary:\n  Total:\t0.9 secs.\n  Requests/sec:\t10860.5\n\nLatency distribution:\n  50% in 0.0041 secs.\n  99% in 0.0200 secs.\n  99.9% in 0.03 secs.\n"
-	m, err := parseTool(summary)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if m[opsPerSecond] != 10860.5 || math.Abs(m[latencyMedian]-4100) > 1e-6 || math.Abs(m[latencyTail]-20000) > 1e-6 {
-		t.Errorf("parsed %v", m)
-	}
-	for _, bad := range []string{"", summary + "Error distribution:\n  [3]\tunavailable\n"} {
-		if m, err := parseTool(bad); err == nil {
-			t.Errorf("parsed %v from %q", m, bad)
 		}
 	}
 }

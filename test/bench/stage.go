@@ -41,7 +41,6 @@ type stage struct {
 	limit    int64 // of operations
 	seed     uint64
 	profile  profiler
-	tool     string // path of etcd's benchmark, or empty
 }
 
 // workload is one row of the table.

@@ -2,192 +2,115 @@ package main
 
 import (
 	"context"
-	"crypto/ecdsa"
-	"crypto/elliptic"
-	"crypto/rand"
-	"crypto/tls"
-	"crypto/x509"
-	"fmt"
-	"math/big"
-	"net"
-	"net/http"
-	"net/http/httptest"
 	"os"
-	"os/exec"
-	"slices"
 	"strings"
-	"sync"
 	"testing"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/protobuf/proto"
+
+	"kvd/internal/testkit"
+	"kvd/test/oracle"
 )
 
-// selfSigned makes a certificate that nobody verifies.
-func selfSigned(t *testing.T) tls.Certificate {
-	t.Helper()
-	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	if err != nil {
-		t.Fatal(err)
+// TestWorkloads runs on one filled member, which its last parts spoil.
+func TestWorkloads(t *testing.T) {
+	ctx := t.Context()
+	kvd := testkit.Value(newSubject(kvdName, oracle.Kvd(t).Path))(t)
+	kvd.args = func(p *process, _ bool) []string {
+		return append(etcdArgs(p, false), "--unsafe-no-fsync", "--bcrypt-cost=4")
 	}
-	form := &x509.Certificate{SerialNumber: big.NewInt(1), NotAfter: time.Now().Add(time.Hour)}
-	der, err := x509.CreateCertificate(rand.Reader, form, form, &key.PublicKey, key)
-	if err != nil {
-		t.Fatal(err)
-	}
-	return tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key}
-}
+	member := testkit.Value(kvd.startFilled(ctx, t.TempDir(), false))(t)
+	t.Cleanup(member.kill)
+	st := &stage{process: member, duration: 200 * time.Millisecond, warm: 40 * time.Millisecond, limit: 1000, seed: 1}
+	kv := oracle.NewClient(t, clientv3.Config{Endpoints: []string{member.addr}})
 
-// serve runs l inside the test and returns a stage on it.
-func serve(t *testing.T, l *limit) *stage {
-	t.Helper()
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	secure, err := tls.Listen("tcp", "127.0.0.1:0", &tls.Config{Certificates: []tls.Certificate{selfSigned(t)}, NextProtos: []string{"h2"}})
-	if err != nil {
-		t.Fatal(err)
-	}
-	server := l.register()
-	var serving sync.WaitGroup
-	for _, on := range []net.Listener{listener, secure} {
-		serving.Go(func() { _ = server.Serve(on) })
-	}
-	t.Cleanup(func() {
-		server.Stop()
-		serving.Wait()
-	})
-	self, err := os.FindProcess(os.Getpid())
-	if err != nil {
-		t.Fatal(err)
-	}
-	return &stage{
-		process: &process{
-			subject: &subject{Name: floorName}, addr: listener.Addr().String(), secure: secure.Addr().String(), cmd: &exec.Cmd{Process: self},
-		},
-		duration: 200 * time.Millisecond, // of paced events enough for one sample
-		warm:     40 * time.Millisecond,
-		limit:    1000,
-		seed:     1,
-	}
-}
-
-func TestEveryWorkloadRunsOnTheLimit(t *testing.T) {
-	st := serve(t, newLimit())
 	for _, w := range workloads() {
-		if beyondLimit(w) {
-			continue
+		if strings.HasPrefix(w.name, "authput") {
+			continue // "put" twelve times, with what "login" sets up
 		}
 		t.Run(w.name, func(t *testing.T) {
-			m, err := w.run(t.Context(), st)
-			if err != nil {
-				t.Fatal(err)
+			m := testkit.Value(w.run(ctx, st))(t)
+			wantFigures(t, m, cpuPerOp, opsPerSecond, residentAfter)
+			if !strings.HasPrefix(w.name, "keepalive") { // see keep
+				wantFigures(t, m, latencyMedian, latencyTail)
 			}
-			for _, name := range []string{cpuPerOp, opsPerSecond, latencyMedian, latencyTail, residentAfter} {
-				if strings.HasPrefix(w.name, "keepalive") && (name == latencyMedian || name == latencyTail) {
-					continue // see keep
-				}
-				if m[name] <= 0 {
-					t.Errorf("%s is %v", name, m[name])
+			if want := floodPerS * st.duration.Seconds() * watchers; w.name == "watchflood" && m["ops"] != want {
+				t.Errorf("%v events, want %v", m["ops"], want)
+			}
+		})
+	}
+	t.Run("through a proxy", func(t *testing.T) { testProxyWorkloads(t, *st) })
+	t.Run("the CPU of all members counts", func(t *testing.T) {
+		one := testkit.Value(usageOfAll(st.servers()))(t)
+		three := testkit.Value(usageOfAll((&stage{process: member, others: []*process{member, member}}).servers()))(t)
+		if three.CPU < 3*one.CPU || one.CPU == 0 {
+			t.Errorf("three times %v make %v", one.CPU, three.CPU)
+		}
+	})
+	t.Run("followers serve the reads", func(t *testing.T) {
+		cs := &clusterStage{stage: *st}
+		cs.others = []*process{member}
+		cs.process = &process{subject: kvd, addr: testkit.FreeAddress(t), cmd: member.cmd} // a leader that does not listen
+		for _, w := range chosenOf(clusterWorkloads(), func(w clusterWorkload) bool { return w.name == "get3" || w.name == "put3" }) {
+			if m, err := w.run(ctx, cs); (err == nil) != (w.name == "get3") {
+				t.Errorf("%s without the leader: %v, %v", w.name, m, err)
+			}
+		}
+	})
+	t.Run("the answer for another key is found", func(t *testing.T) {
+		body := testkit.Value(proto.Marshal((*pb.RangeResponse)(testkit.Value(kv.Get(ctx, string(small.key(7))))(t))))(t)
+		testkit.Must(t, checkGet(body, small, 7))
+		if checkGet(body, small, 8) == nil {
+			t.Error("the answer for key 7 was taken for key 8")
+		}
+	})
+	for _, fault := range []struct {
+		name string
+		op   clientv3.Op
+	}{
+		{"a wrong value of the right length", clientv3.OpPut(string(large.key(1)), string(large.value(2)))},
+		{"a short answer", clientv3.OpDelete(string(large.key(2)), clientv3.WithRange(string(large.end())))},
+	} {
+		t.Run(fault.name+" is found", func(t *testing.T) {
+			testkit.Value(kv.Do(ctx, fault.op))(t)
+			for _, w := range chosenOf(workloads(), func(w workload) bool { return w.name == "range" || w.name == "stream" }) {
+				if m, err := w.run(ctx, st); err == nil {
+					t.Errorf("%s was measured: %v", w.name, m)
 				}
 			}
 		})
 	}
 }
 
-func TestEveryProxyWorkloadRunsOnTheLimit(t *testing.T) {
-	told := 7
-	member := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
-		fmt.Fprintf(w, "# TYPE etcd_debugging_mvcc_watcher_total gauge\netcd_debugging_mvcc_watcher_total %d\n", told)
-		told++
-	}))
-	defer member.Close()
-	st := serve(t, newLimit())
-	ps := &proxyStage{stage: *st, member: st.process.addr, metrics: member.URL}
+func testProxyWorkloads(t *testing.T, st stage) {
+	ps := &proxyStage{stage: st, member: st.process.addr, metrics: "http://" + st.process.addr + "/metrics"}
+	proxy := *st.process.subject
+	proxy.args = proxyArgs(kvdName, ps.member)
+	ps.process = testkit.Value(proxy.start(t.TempDir(), false))(t)
+	t.Cleanup(ps.process.kill)
+	testkit.Value(ps.process.ready(t.Context(), small.key(0)))(t)
+	testkit.Eventually(t, "the watches of earlier workloads end", func() bool { return testkit.Value(watchesAt(t.Context(), ps.metrics))(t) == 0 })
 	for _, w := range proxyWorkloads() {
-		t.Run(w.name, func(t *testing.T) {
-			m, err := w.run(t.Context(), ps)
-			if err != nil {
-				t.Fatal(err)
-			}
-			want := []string{cpuPerOp, opsPerSecond, latencyMedian, latencyTail, residentAfter}
-			switch w.name {
-			case "proxyadds":
-				want = append(want, directMedian)
-			case "proxywatch":
-				if m[watchesBehind] != 1 || m["ops"] != proxyWatchers*float64(int64(proxyPuts*st.duration.Seconds())) {
-					t.Errorf("%v watches at the member, %v events", m[watchesBehind], m["ops"])
-				}
-			}
-			for _, name := range want {
-				if m[name] <= 0 {
-					t.Errorf("%s is %v", name, m[name])
-				}
-			}
-		})
-	}
-}
-
-func TestEveryWatcherCountsEveryEvent(t *testing.T) {
-	st := serve(t, newLimit())
-	m, err := watchFlood(t.Context(), st)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if want := floodPerS * st.duration.Seconds() * watchers; m["ops"] != want {
-		t.Errorf("%v events, want %v", m["ops"], want)
-	}
-}
-
-// named finds a workload.
-func named(t *testing.T, name string) workload {
-	t.Helper()
-	all := workloads()
-	i := slices.IndexFunc(all, func(w workload) bool { return w.name == name })
-	if i < 0 {
-		t.Fatalf("no workload %s", name)
-	}
-	return all[i]
-}
-
-func TestGarbageOfTheRightLengthIsFound(t *testing.T) {
-	l := newLimit()
-	var r pb.RangeResponse
-	if err := proto.Unmarshal(l.listing, &r); err != nil {
-		t.Fatal(err)
-	}
-	r.Kvs[1].Value = r.Kvs[2].Value
-	listing, err := proto.Marshal(&r)
-	if err != nil {
-		t.Fatal(err)
-	}
-	l.listing = listing
-	st := serve(t, l)
-	for _, name := range []string{"range", "stream"} {
-		if m, err := named(t, name).run(t.Context(), st); err == nil {
-			t.Errorf("%s was measured: %v", name, m)
+		m := testkit.Value(w.run(t.Context(), ps))(t)
+		wantFigures(t, m, cpuPerOp, opsPerSecond, latencyMedian, latencyTail, residentAfter)
+		if w.name == "proxyadds" {
+			wantFigures(t, m, directMedian)
+		}
+		if w.name == "proxywatch" && (m[watchesBehind] < 1 || m["ops"] != proxyWatchers*float64(int64(proxyPuts*st.duration.Seconds()))) {
+			t.Errorf("%v watches at the member, %v events", m[watchesBehind], m["ops"])
 		}
 	}
 }
 
-func TestShortAnswerIsFound(t *testing.T) {
-	l := newLimit()
-	l.listing = l.listing[:1000]
-	st := serve(t, l)
-	if m, err := named(t, "range").run(t.Context(), st); err == nil {
-		t.Errorf("measured: %v", m)
-	}
-}
-
-func TestWrongKeyIsFound(t *testing.T) {
-	body := newLimit().get(appendRange(nil, small.key(7), nil, 0, false))
-	if err := checkGet(body, small, 7); err != nil {
-		t.Errorf("the right key: %v", err)
-	}
-	if checkGet(body, small, 8) == nil {
-		t.Error("the answer for key 7 was taken for key 8")
+func wantFigures(t *testing.T, m metrics, names ...string) {
+	t.Helper()
+	for _, name := range names {
+		if m[name] <= 0 {
+			t.Errorf("%s is %v in %v", name, m[name], m)
+		}
 	}
 }
 
