@@ -11,12 +11,12 @@ import (
 	"strings"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/lease"
 	"kvd/internal/member"
 	"kvd/internal/mvcc"
+	"kvd/internal/wire"
 )
 
 // maxQuestionBytes is the size of the largest question that another member may ask.
@@ -253,28 +253,17 @@ func answerLease(w http.ResponseWriter, answer proto.Message, wrap func([]byte) 
 
 // wrap makes b the field 1 of a message. The members' own messages about leases add
 // nothing else to those of the API.
-func wrap(b []byte) []byte {
-	return protowire.AppendBytes([]byte{1<<3 | byte(protowire.BytesType)}, b)
-}
+func wrap(b []byte) []byte { return wire.AppendBytes(nil, 1, b) }
 
 // unwrap returns the field 1 of a message, and joins it if it occurs several times.
 func unwrap(b []byte) (inner []byte, err error) {
-	for len(b) > 0 {
-		num, typ, n := protowire.ConsumeTag(b)
-		if n < 0 {
-			return nil, errMalformed
+	r := wire.Read(b)
+	for r.Next() {
+		if r.IsBytes(1) {
+			inner = append(inner, r.Bytes...)
 		}
-		size := protowire.ConsumeFieldValue(num, typ, b[n:])
-		if size < 0 {
-			return nil, errMalformed
-		}
-		if num == 1 && typ == protowire.BytesType {
-			v, _ := protowire.ConsumeBytes(b[n:])
-			inner = append(inner, v...)
-		}
-		b = b[n+size:]
 	}
-	return inner, nil
+	return inner, r.Err()
 }
 
 func (t *Transport) versions(w http.ResponseWriter, r *http.Request) {

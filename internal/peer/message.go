@@ -8,6 +8,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/entries"
+	"kvd/internal/wire"
 )
 
 // Field numbers of raftpb.Message. Its codec is written by hand: a put costs two or
@@ -31,11 +32,11 @@ const (
 
 var errMalformed = errors.New("malformed message")
 
-func appendVarint(b []byte, num protowire.Number, v *uint64) []byte {
+func appendVarint(b []byte, num wire.Number, v *uint64) []byte {
 	if v == nil {
 		return b
 	}
-	return protowire.AppendVarint(append(b, byte(num)<<3|byte(protowire.VarintType)), *v)
+	return wire.AppendVarint(b, num, *v)
 }
 
 // appendMessage appends the encoding of m, as package proto would.
@@ -44,7 +45,7 @@ func appendMessage(b []byte, m *raftpb.Message) ([]byte, error) {
 		return proto.MarshalOptions{}.MarshalAppend(b, m) // our own raft never sends such a message
 	}
 	if m.Type != nil {
-		b = protowire.AppendVarint(append(b, messageType<<3), uint64(*m.Type))
+		b = wire.AppendVarint(b, messageType, uint64(*m.Type))
 	}
 	b = appendVarint(b, messageTo, m.To)
 	b = appendVarint(b, messageFrom, m.From)
@@ -52,8 +53,7 @@ func appendMessage(b []byte, m *raftpb.Message) ([]byte, error) {
 	b = appendVarint(b, messageLogTerm, m.LogTerm)
 	b = appendVarint(b, messageIndex, m.Index)
 	for _, e := range m.Entries {
-		b = append(b, messageEntries<<3|byte(protowire.BytesType))
-		b = entries.Append(protowire.AppendVarint(b, uint64(entries.Size(e))), e)
+		b = entries.Append(wire.AppendLength(b, messageEntries, entries.Size(e)), e)
 	}
 	b = appendVarint(b, messageCommit, m.Commit)
 	if m.Snapshot != nil {
@@ -61,14 +61,14 @@ func appendMessage(b []byte, m *raftpb.Message) ([]byte, error) {
 		if err != nil {
 			return b, err
 		}
-		b = protowire.AppendBytes(append(b, messageSnapshot<<3|byte(protowire.BytesType)), snapshot)
+		b = wire.AppendBytes(b, messageSnapshot, snapshot)
 	}
 	if m.Reject != nil {
-		b = protowire.AppendVarint(append(b, messageReject<<3), protowire.EncodeBool(*m.Reject))
+		b = wire.AppendVarint(b, messageReject, protowire.EncodeBool(*m.Reject))
 	}
 	b = appendVarint(b, messageRejectHint, m.RejectHint)
 	if m.Context != nil {
-		b = protowire.AppendBytes(append(b, messageContext<<3|byte(protowire.BytesType)), m.Context)
+		b = wire.AppendBytes(b, messageContext, m.Context)
 	}
 	return appendVarint(b, messageVote, m.Vote), nil
 }
@@ -84,50 +84,31 @@ type messageBox struct {
 // parseMessage decodes a message, which aliases b from then on.
 func parseMessage(b []byte) (*raftpb.Message, error) {
 	count := 0
-	for rest := b; len(rest) > 0; {
-		num, typ, n := protowire.ConsumeTag(rest)
-		if n < 0 {
-			return nil, errMalformed
-		}
-		size := protowire.ConsumeFieldValue(num, typ, rest[n:])
-		if size < 0 {
-			return nil, errMalformed
-		}
-		if num == messageEntries {
+	r := wire.Read(b)
+	for r.Next() {
+		if r.Num == messageEntries {
 			count++
 		}
-		rest = rest[n+size:]
+	}
+	if r.Err() != nil {
+		return nil, errMalformed
 	}
 	box := &messageBox{}
 	if count > 0 {
 		box.message.Entries = make([]*raftpb.Entry, 0, count)
 	}
 	slots := make([]entries.Slot, count)
-	for rest := b; len(rest) > 0; {
-		num, typ, n := protowire.ConsumeTag(rest)
-		rest = rest[n:]
-		switch typ {
-		case protowire.VarintType:
-			v, n := protowire.ConsumeVarint(rest)
-			if !box.number(num, v) {
-				return parseOddMessage(b)
+	for r := wire.Read(b); r.Next(); {
+		switch {
+		case r.Type == wire.Varint && box.number(r.Num, r.Uint):
+		case r.IsBytes(messageEntries):
+			e, err := slots[0].Parse(r.Bytes)
+			if err != nil {
+				return nil, err
 			}
-			rest = rest[n:]
-		case protowire.BytesType:
-			v, n := protowire.ConsumeBytes(rest)
-			rest = rest[n:]
-			switch num {
-			case messageEntries:
-				e, err := slots[0].Parse(v)
-				if err != nil {
-					return nil, err
-				}
-				box.message.Entries, slots = append(box.message.Entries, e), slots[1:]
-			case messageContext:
-				box.message.Context = v[:len(v):len(v)]
-			default:
-				return parseOddMessage(b)
-			}
+			box.message.Entries, slots = append(box.message.Entries, e), slots[1:]
+		case r.IsBytes(messageContext):
+			box.message.Context = r.Bytes
 		default:
 			return parseOddMessage(b)
 		}
@@ -136,7 +117,7 @@ func parseMessage(b []byte) (*raftpb.Message, error) {
 }
 
 // number sets a numeric field. It returns false for an unknown one.
-func (box *messageBox) number(num protowire.Number, v uint64) bool {
+func (box *messageBox) number(num wire.Number, v uint64) bool {
 	m := &box.message
 	set := func(to *uint64, field **uint64) { *to, *field = v, to }
 	switch num {
@@ -159,7 +140,7 @@ func (box *messageBox) number(num protowire.Number, v uint64) bool {
 	case messageCommit:
 		set(&box.commit, &m.Commit)
 	case messageReject:
-		box.reject = protowire.DecodeBool(v)
+		box.reject = v != 0
 		m.Reject = &box.reject
 	case messageRejectHint:
 		set(&box.rejectHint, &m.RejectHint)

@@ -7,10 +7,10 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/rpc"
+	"kvd/internal/wire"
 )
 
 // errOlder has the text of etcd's client library.
@@ -94,16 +94,5 @@ func (o *ordering) behind(revision int64) bool { return o.on && revision < o.new
 
 // headerOf returns the revision in an answer's header; 0 if there is none.
 func headerOf(answer []byte) (revision int64) {
-	_ = fields(answer, func(number protowire.Number, _ uint64, header, _ []byte) error { // 0, then
-		if number != responseHeader {
-			return nil
-		}
-		return fields(header, func(number protowire.Number, varint uint64, _, _ []byte) error {
-			if number == headerRevision {
-				revision = int64(varint)
-			}
-			return nil
-		})
-	})
-	return revision
+	return int64(wire.Find(wire.Find(answer, responseHeader).Bytes, headerRevision).Uint)
 }

@@ -2,11 +2,11 @@ package proxy
 
 import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/proxy/keyrange"
 	"kvd/internal/rpc"
+	"kvd/internal/wire"
 )
 
 const (
@@ -105,12 +105,4 @@ func rangesWritten(method string, request *frame) []keyrange.Range {
 }
 
 // field returns a field of a message that holds bytes; "": there is none.
-func field(data []byte, wanted protowire.Number) (text string) {
-	_ = fields(data, func(number protowire.Number, _ uint64, bytes, _ []byte) error {
-		if number == wanted {
-			text = string(bytes)
-		}
-		return nil
-	})
-	return text
-}
+func field(data []byte, num wire.Number) string { return string(wire.Find(data, num).Bytes) }

@@ -6,11 +6,11 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc/mem"
-	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/proxy/keyrange"
 	"kvd/internal/rpc"
+	"kvd/internal/wire"
 )
 
 func framed(t *testing.T, m proto.Message) *frame {
@@ -82,8 +82,8 @@ func TestAnAnswerOnItsWayIsNotKeptPastAWrite(t *testing.T) {
 
 // TestWhatAnswersAreOutdatedBy: every call that writes, and no other key's.
 func TestWhatAnswersAreOutdatedBy(t *testing.T) {
-	one := func(number protowire.Number, text string) []byte {
-		return protowire.AppendString(protowire.AppendTag(nil, number, protowire.BytesType), text)
+	one := func(number wire.Number, text string) []byte {
+		return wire.AppendBytes(nil, number, []byte(text))
 	}
 	encoded := func(data ...byte) *frame { return &frame{mem.BufferSlice{mem.SliceBuffer(data)}} }
 	put := &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte("k")}}}

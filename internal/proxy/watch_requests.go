@@ -7,7 +7,8 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"google.golang.org/protobuf/encoding/protowire"
+
+	"kvd/internal/wire"
 )
 
 // headerPatience is how long a cancellation waits for a header of now.
@@ -229,7 +230,5 @@ func (s *watchStream) reachesLocked(revision int64) bool {
 
 // refusal is the tail of a response to a watch that is not created.
 func refusal(reason string) []byte {
-	tail := flag(responseCreated, responseCanceled)
-	tail = protowire.AppendTag(tail, responseReason, protowire.BytesType)
-	return protowire.AppendString(tail, reason)
+	return wire.AppendNonEmpty(flag(responseCreated, responseCanceled), responseReason, reason)
 }

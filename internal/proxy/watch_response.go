@@ -1,30 +1,33 @@
 package proxy
 
 import (
+	"cmp"
 	"errors"
 	"slices"
 	"strings"
 
+	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/grpc/mem"
-	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/rpc"
+	"kvd/internal/wire"
 )
 
 // Fields of a WatchResponse, of an Event in it, of its KeyValue, and of the
 // header, that the proxy looks at.
 const (
-	responseHeader   protowire.Number = 1
-	responseWatchID  protowire.Number = 2
-	responseCreated  protowire.Number = 3
-	responseCanceled protowire.Number = 4
-	responseCompact  protowire.Number = 5
-	responseReason   protowire.Number = 6
-	responseFragment protowire.Number = 7
-	responseEvents   protowire.Number = 11
-	eventKV          protowire.Number = 2
-	kvModRevision    protowire.Number = 3
-	headerRevision   protowire.Number = 3
+	responseHeader   wire.Number = 1
+	responseWatchID  wire.Number = 2
+	responseCreated  wire.Number = 3
+	responseCanceled wire.Number = 4
+	responseCompact  wire.Number = 5
+	responseReason   wire.Number = 6
+	responseFragment wire.Number = 7
+	responseEvents   wire.Number = 11
+	eventKV          wire.Number = 2
+	kvModRevision    wire.Number = 3
+	headerRevision   wire.Number = 3
 )
 
 var errWire = errors.New("kvd proxy: a member's watch response is malformed")
@@ -54,58 +57,41 @@ const noID = -1 << 63
 // parseResponse takes a response apart. It keeps nothing of data.
 func parseResponse(data []byte) (*response, error) {
 	r := &response{sameID: noID}
-	err := fields(data, func(number protowire.Number, varint uint64, bytes, whole []byte) error {
-		switch number {
+	f := wire.Read(data)
+	for f.Next() {
+		switch f.Num {
 		case responseHeader:
-			r.header = slices.Clone(bytes)
-			return fields(bytes, func(number protowire.Number, varint uint64, _, _ []byte) error {
-				if number == headerRevision {
-					r.revision = int64(varint)
-				}
-				return nil
-			})
+			r.header, r.revision = slices.Clone(f.Bytes), int64(wire.Find(f.Bytes, headerRevision).Uint)
+			continue
 		case responseWatchID:
-			r.id = int64(varint)
-			return nil
+			r.id = int64(f.Uint)
+			continue
 		case responseCreated:
-			r.created = varint != 0
+			r.created = f.Uint != 0
 		case responseCanceled:
-			r.canceled = varint != 0
+			r.canceled = f.Uint != 0
 		case responseCompact:
-			r.compact = int64(varint)
+			r.compact = int64(f.Uint)
 		case responseFragment:
-			r.fragment = varint != 0
+			r.fragment = f.Uint != 0
 		case responseEvents:
-			revision, err := revisionOf(bytes)
-			if err != nil {
-				return err
+			if r.last = revisionOf(f.Bytes); r.last == 0 && proto.Unmarshal(f.Bytes, &mvccpb.Event{}) != nil {
+				return nil, errWire
 			}
-			if r.events == 0 {
-				r.first = revision
-			}
+			r.first = cmp.Or(r.first, r.last)
 			r.events++
-			r.last = revision
 		}
-		r.tail = append(r.tail, whole...)
-		return nil
-	})
-	return r, err
+		r.tail = append(r.tail, f.Raw()...)
+	}
+	if f.Err() != nil {
+		return nil, errWire
+	}
+	return r, nil
 }
 
-// revisionOf returns the revision of an event.
-func revisionOf(event []byte) (revision int64, err error) {
-	err = fields(event, func(number protowire.Number, _ uint64, kv, _ []byte) error {
-		if number != eventKV {
-			return nil
-		}
-		return fields(kv, func(number protowire.Number, varint uint64, _, _ []byte) error {
-			if number == kvModRevision {
-				revision = int64(varint)
-			}
-			return nil
-		})
-	})
-	return revision, err
+// revisionOf returns the revision of an event; 0 if it has none, or is malformed.
+func revisionOf(event []byte) int64 {
+	return int64(wire.Find(wire.Find(event, eventKV).Bytes, kvModRevision).Uint)
 }
 
 // staleToken reports whether a watch is refused for a token that was good once: it has
@@ -116,58 +102,23 @@ func (r *response) staleToken() bool {
 }
 
 // since returns the tail without the events before a revision.
-func (r *response) since(revision int64) ([]byte, error) {
-	var tail []byte
-	err := fields(r.tail, func(number protowire.Number, _ uint64, bytes, whole []byte) error {
-		if number == responseEvents {
-			at, err := revisionOf(bytes)
-			if err != nil || at < revision {
-				return err
-			}
+func (r *response) since(revision int64) (tail []byte) {
+	for f := wire.Read(r.tail); f.Next(); {
+		if f.Num != responseEvents || revisionOf(f.Bytes) >= revision {
+			tail = append(tail, f.Raw()...)
 		}
-		tail = append(tail, whole...)
-		return nil
-	})
-	return tail, err
-}
-
-// without returns the tail without a field.
-func (r *response) without(unwanted protowire.Number) (tail []byte) {
-	_ = fields(r.tail, func(number protowire.Number, _ uint64, _, whole []byte) error { // it was parsed before
-		if number != unwanted {
-			tail = append(tail, whole...)
-		}
-		return nil
-	})
+	}
 	return tail
 }
 
-// fields visits the fields of a message: the value of a number, or the bytes,
-// and the whole field as it stands.
-func fields(data []byte, visit func(number protowire.Number, varint uint64, bytes, whole []byte) error) error {
-	for len(data) > 0 {
-		number, kind, n := protowire.ConsumeTag(data)
-		if n < 0 {
-			return errWire
+// without returns the tail without a field.
+func (r *response) without(unwanted wire.Number) (tail []byte) {
+	for f := wire.Read(r.tail); f.Next(); {
+		if f.Num != unwanted {
+			tail = append(tail, f.Raw()...)
 		}
-		size := protowire.ConsumeFieldValue(number, kind, data[n:])
-		if size < 0 {
-			return errWire
-		}
-		var varint uint64
-		var bytes []byte
-		switch kind {
-		case protowire.VarintType:
-			varint, _ = protowire.ConsumeVarint(data[n:])
-		case protowire.BytesType:
-			bytes, _ = protowire.ConsumeBytes(data[n:])
-		}
-		if err := visit(number, varint, bytes, data[:n+size]); err != nil {
-			return err
-		}
-		data = data[n+size:]
 	}
-	return nil
+	return tail
 }
 
 // reply is a watch response as it is sent, to many clients if they share it.
@@ -180,10 +131,7 @@ type reply struct {
 // shared.
 func newReply(header []byte, id int64, tail []byte) *reply {
 	own := make([]byte, 0, len(header)+16)
-	own = protowire.AppendTag(own, responseHeader, protowire.BytesType)
-	own = protowire.AppendBytes(own, header)
-	own = protowire.AppendTag(own, responseWatchID, protowire.VarintType)
-	own = protowire.AppendVarint(own, uint64(id))
+	own = wire.AppendVarint(wire.AppendBytes(own, responseHeader, header), responseWatchID, uint64(id))
 	data := mem.BufferSlice{mem.SliceBuffer(own)}
 	if len(tail) > 0 {
 		data = append(data, mem.SliceBuffer(tail))
@@ -192,11 +140,10 @@ func newReply(header []byte, id int64, tail []byte) *reply {
 }
 
 // flag returns a tail in which some fields are true.
-func flag(numbers ...protowire.Number) []byte {
+func flag(numbers ...wire.Number) []byte {
 	var tail []byte
 	for _, number := range numbers {
-		tail = protowire.AppendTag(tail, number, protowire.VarintType)
-		tail = protowire.AppendVarint(tail, 1)
+		tail = wire.AppendBool(tail, number, true)
 	}
 	return tail
 }

@@ -85,9 +85,8 @@ var errStaleToken = status.Error(codes.Unavailable, "kvd proxy: the watch had to
 func (w *clientWatch) events(r *response, first bool) bool {
 	tail := r.tail
 	if r.events > 0 && r.first < w.next {
-		var err error
-		if tail, err = r.since(w.next); err != nil || len(tail) == 0 {
-			return true // it was parsed before
+		if tail = r.since(w.next); len(tail) == 0 {
+			return true
 		}
 	}
 	m := r.same

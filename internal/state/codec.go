@@ -6,8 +6,9 @@ import (
 	"unicode/utf8"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
+
+	"kvd/internal/wire"
 )
 
 // Request is a command in the log. It is etcd's own message, with exactly one field set
@@ -37,132 +38,109 @@ func DecodeLeaseGrant(b []byte) (*pb.LeaseGrantRequest, error) {
 	return decodeFast(b, &pb.LeaseGrantRequest{}, grantFields)
 }
 
-// field is a field of a message: its number, and either a varint or bytes.
-type field struct {
-	num    protowire.Number
-	varint bool
-	number uint64
-	bytes  []byte
-}
-
 // decodeFast decodes b with set. If set returns false for a field, package proto decodes
 // the whole message.
-func decodeFast[M proto.Message](b []byte, m M, set func(M, field) bool) (M, error) {
-	if eachField(b, func(f field) bool { return set(m, f) }) {
+func decodeFast[M proto.Message](b []byte, m M, set func(M, wire.Field) bool) (M, error) {
+	if eachField(b, func(f wire.Field) bool { return set(m, f) }) {
 		return m, nil
 	}
 	proto.Reset(m)
 	return m, proto.Unmarshal(b, m) // clients see the text of its error
 }
 
-// eachField passes the fields of b to take. It returns false if b has a field that it
-// cannot read, or that take refuses.
-func eachField(b []byte, take func(field) bool) bool {
-	for len(b) > 0 {
-		num, typ, n := protowire.ConsumeTag(b)
-		if n < 0 {
+// eachField passes the fields of b to set. It returns false if b has a field that is neither a
+// varint nor bytes, or that set refuses.
+func eachField(b []byte, set func(wire.Field) bool) bool {
+	r := wire.Read(b)
+	for r.Next() {
+		if r.Type != wire.Varint && r.Type != wire.Bytes || !set(r.Field) {
 			return false
 		}
-		b = b[n:]
-		f := field{num: num}
-		switch typ {
-		case protowire.VarintType:
-			f.varint = true
-			f.number, n = protowire.ConsumeVarint(b)
-		case protowire.BytesType:
-			f.bytes, n = protowire.ConsumeBytes(b)
-		default:
-			return false
-		}
-		if n < 0 || !take(f) {
-			return false
-		}
-		b = b[n:]
 	}
-	return true
+	return r.Err() == nil
 }
 
-func putFields(r *pb.PutRequest, f field) bool {
+func putFields(r *pb.PutRequest, f wire.Field) bool {
 	switch {
-	case f.num == 1 && !f.varint:
-		r.Key = f.bytes
-	case f.num == 2 && !f.varint:
-		r.Value = f.bytes
-	case f.num == 3 && f.varint:
-		r.Lease = int64(f.number)
-	case f.num == 4 && f.varint:
-		r.PrevKv = f.number != 0
-	case f.num == 5 && f.varint:
-		r.IgnoreValue = f.number != 0
-	case f.num == 6 && f.varint:
-		r.IgnoreLease = f.number != 0
+	case f.IsBytes(1):
+		r.Key = f.Bytes
+	case f.IsBytes(2):
+		r.Value = f.Bytes
+	case f.IsVarint(3):
+		r.Lease = int64(f.Uint)
+	case f.IsVarint(4):
+		r.PrevKv = f.Uint != 0
+	case f.IsVarint(5):
+		r.IgnoreValue = f.Uint != 0
+	case f.IsVarint(6):
+		r.IgnoreLease = f.Uint != 0
 	default:
 		return false
 	}
 	return true
 }
 
-func rangeFields(r *pb.RangeRequest, f field) bool {
-	if !f.varint {
-		switch f.num {
+func rangeFields(r *pb.RangeRequest, f wire.Field) bool {
+	if f.Type == wire.Bytes {
+		switch f.Num {
 		case 1:
-			r.Key = f.bytes
+			r.Key = f.Bytes
 		case 2:
-			r.RangeEnd = f.bytes
+			r.RangeEnd = f.Bytes
 		default:
 			return false
 		}
 		return true
 	}
-	switch f.num {
+	switch f.Num {
 	case 3:
-		r.Limit = int64(f.number)
+		r.Limit = int64(f.Uint)
 	case 4:
-		r.Revision = int64(f.number)
+		r.Revision = int64(f.Uint)
 	case 5:
-		r.SortOrder = pb.RangeRequest_SortOrder(f.number)
+		r.SortOrder = pb.RangeRequest_SortOrder(f.Uint)
 	case 6:
-		r.SortTarget = pb.RangeRequest_SortTarget(f.number)
+		r.SortTarget = pb.RangeRequest_SortTarget(f.Uint)
 	case 7:
-		r.Serializable = f.number != 0
+		r.Serializable = f.Uint != 0
 	case 8:
-		r.KeysOnly = f.number != 0
+		r.KeysOnly = f.Uint != 0
 	case 9:
-		r.CountOnly = f.number != 0
+		r.CountOnly = f.Uint != 0
 	case 10:
-		r.MinModRevision = int64(f.number)
+		r.MinModRevision = int64(f.Uint)
 	case 11:
-		r.MaxModRevision = int64(f.number)
+		r.MaxModRevision = int64(f.Uint)
 	case 12:
-		r.MinCreateRevision = int64(f.number)
+		r.MinCreateRevision = int64(f.Uint)
 	case 13:
-		r.MaxCreateRevision = int64(f.number)
+		r.MaxCreateRevision = int64(f.Uint)
 	default:
 		return false
 	}
 	return true
 }
 
-func deleteFields(r *pb.DeleteRangeRequest, f field) bool {
+func deleteFields(r *pb.DeleteRangeRequest, f wire.Field) bool {
 	switch {
-	case f.num == 1 && !f.varint:
-		r.Key = f.bytes
-	case f.num == 2 && !f.varint:
-		r.RangeEnd = f.bytes
-	case f.num == 3 && f.varint:
-		r.PrevKv = f.number != 0
+	case f.IsBytes(1):
+		r.Key = f.Bytes
+	case f.IsBytes(2):
+		r.RangeEnd = f.Bytes
+	case f.IsVarint(3):
+		r.PrevKv = f.Uint != 0
 	default:
 		return false
 	}
 	return true
 }
 
-func grantFields(r *pb.LeaseGrantRequest, f field) bool {
+func grantFields(r *pb.LeaseGrantRequest, f wire.Field) bool {
 	switch {
-	case f.num == 1 && f.varint:
-		r.TTL = int64(f.number)
-	case f.num == 2 && f.varint:
-		r.ID = int64(f.number)
+	case f.IsVarint(1):
+		r.TTL = int64(f.Uint)
+	case f.IsVarint(2):
+		r.ID = int64(f.Uint)
 	default:
 		return false
 	}
@@ -188,14 +166,11 @@ func Encode(r *Request, raw []byte) ([]byte, error) {
 // AppendEncoded appends what Encode returns.
 func AppendEncoded(b []byte, r *Request, raw []byte) ([]byte, error) {
 	if num := spliceField(r); raw != nil && num != 0 {
-		b = protowire.AppendTag(b, num, protowire.BytesType)
-		b = protowire.AppendBytes(b, raw)
-		return appendHeader(b, r.Header), nil
+		return appendHeader(wire.AppendBytes(b, num, raw), r.Header), nil
 	}
 	if g := r.LeaseGrant; g != nil {
 		var inner [2 * (1 + binary.MaxVarintLen64)]byte
-		b = protowire.AppendTag(b, fieldLeaseGrant, protowire.BytesType)
-		b = protowire.AppendBytes(b, appendInt(appendInt(inner[:0], 1, uint64(g.TTL)), 2, uint64(g.ID)))
+		b = wire.AppendBytes(b, fieldLeaseGrant, wire.AppendInt(wire.AppendInt(inner[:0], 1, uint64(g.TTL)), 2, uint64(g.ID)))
 		return appendHeader(b, r.Header), nil
 	}
 	b, err := proto.MarshalOptions{}.MarshalAppend(b, r)
@@ -207,7 +182,7 @@ func AppendEncoded(b []byte, r *Request, raw []byte) ([]byte, error) {
 
 // spliceField returns the number of the request's field if Encode may copy its raw bytes,
 // else 0.
-func spliceField(r *Request) protowire.Number {
+func spliceField(r *Request) wire.Number {
 	switch {
 	case r.Put != nil:
 		return fieldPut
@@ -221,62 +196,48 @@ func spliceField(r *Request) protowire.Number {
 }
 
 func appendHeader(b []byte, h *pb.RequestHeader) []byte {
-	size := protowire.SizeTag(1) + protowire.SizeVarint(h.GetID())
+	size := wire.SizeVarint(1, h.GetID()) + wire.SizeInt(3, h.GetAuthRevision())
 	if h.GetUsername() != "" {
-		size += protowire.SizeTag(2) + protowire.SizeBytes(len(h.Username))
+		size += wire.SizeBytes(2, len(h.Username))
 	}
-	if h.GetAuthRevision() != 0 {
-		size += protowire.SizeTag(3) + protowire.SizeVarint(h.AuthRevision)
-	}
-	b = protowire.AppendTag(b, fieldHeader, protowire.BytesType)
-	b = protowire.AppendVarint(b, uint64(size))
-	b = protowire.AppendTag(b, 1, protowire.VarintType)
-	b = protowire.AppendVarint(b, h.GetID())
-	if h.GetUsername() != "" {
-		b = protowire.AppendTag(b, 2, protowire.BytesType)
-		b = protowire.AppendString(b, h.Username)
-	}
-	if h.GetAuthRevision() != 0 {
-		b = protowire.AppendTag(b, 3, protowire.VarintType)
-		b = protowire.AppendVarint(b, h.AuthRevision)
-	}
-	return b
+	b = wire.AppendVarint(wire.AppendLength(b, fieldHeader, size), 1, h.GetID())
+	return wire.AppendInt(wire.AppendNonEmpty(b, 2, h.GetUsername()), 3, h.GetAuthRevision())
 }
 
-func requestFields(r *Request, f field) bool {
-	if f.varint {
+func requestFields(r *Request, f wire.Field) bool {
+	if f.Type == wire.Varint {
 		return false
 	}
 	taken := r.Put != nil || r.Txn != nil || r.DeleteRange != nil
-	switch f.num {
+	switch f.Num {
 	case fieldPut:
 		r.Put = &pb.PutRequest{}
-		return !taken && eachField(f.bytes, func(f field) bool { return putFields(r.Put, f) })
+		return !taken && eachField(f.Bytes, func(f wire.Field) bool { return putFields(r.Put, f) })
 	case fieldTxn:
 		m := &txnMessages{}
 		r.Txn = &m.request
-		return !taken && eachField(f.bytes, m.field)
+		return !taken && eachField(f.Bytes, m.field)
 	case fieldDeleteRange:
 		r.DeleteRange = &pb.DeleteRangeRequest{}
-		return !taken && eachField(f.bytes, func(f field) bool { return deleteFields(r.DeleteRange, f) })
+		return !taken && eachField(f.Bytes, func(f wire.Field) bool { return deleteFields(r.DeleteRange, f) })
 	case fieldHeader:
 		if r.Header != nil {
 			return false
 		}
 		r.Header = &pb.RequestHeader{}
-		return eachField(f.bytes, func(f field) bool { return headerFields(r.Header, f) })
+		return eachField(f.Bytes, func(f wire.Field) bool { return headerFields(r.Header, f) })
 	}
 	return false
 }
 
-func headerFields(h *pb.RequestHeader, f field) bool {
+func headerFields(h *pb.RequestHeader, f wire.Field) bool {
 	switch {
-	case f.num == 1 && f.varint:
-		h.ID = f.number
-	case f.num == 2 && !f.varint && utf8.Valid(f.bytes):
-		h.Username = string(f.bytes)
-	case f.num == 3 && f.varint:
-		h.AuthRevision = f.number
+	case f.IsVarint(1):
+		h.ID = f.Uint
+	case f.IsBytes(2) && utf8.Valid(f.Bytes):
+		h.Username = string(f.Bytes)
+	case f.IsVarint(3):
+		h.AuthRevision = f.Uint
 	default:
 		return false
 	}

@@ -3,6 +3,8 @@ package state
 import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
+
+	"kvd/internal/wire"
 )
 
 // txnMessages is a TxnRequest together with room for the messages that most of them have: a compare,
@@ -48,51 +50,51 @@ func DecodeTxn(b []byte) (*pb.TxnRequest, error) {
 }
 
 // field takes a field of the TxnRequest.
-func (m *txnMessages) field(f field) bool {
-	if f.varint {
+func (m *txnMessages) field(f wire.Field) bool {
+	if f.Type == wire.Varint {
 		return false
 	}
 	r := &m.request
-	switch f.num {
+	switch f.Num {
 	case 1:
 		c := &m.compare
 		if len(r.Compare) > 0 {
 			c = &pb.Compare{}
 		}
 		r.Compare = appendFirst(r.Compare, &m.compares, c)
-		return eachField(f.bytes, func(f field) bool { return compareField(c, f) })
+		return eachField(f.Bytes, func(f wire.Field) bool { return compareField(c, f) })
 	case 2:
-		op := m.requestOp(f.bytes)
+		op := m.requestOp(f.Bytes)
 		r.Success = appendFirst(r.Success, &m.success, op)
 		return op != nil
 	case 3:
-		op := m.requestOp(f.bytes)
+		op := m.requestOp(f.Bytes)
 		r.Failure = appendFirst(r.Failure, &m.failure, op)
 		return op != nil
 	}
 	return false
 }
 
-func compareField(c *pb.Compare, f field) bool {
+func compareField(c *pb.Compare, f wire.Field) bool {
 	switch {
-	case f.num == 1 && f.varint:
-		c.Result = pb.Compare_CompareResult(f.number)
-	case f.num == 2 && f.varint:
-		c.Target = pb.Compare_CompareTarget(f.number)
-	case f.num == 3 && !f.varint:
-		c.Key = f.bytes
-	case f.num == 4 && f.varint:
-		c.TargetUnion = &pb.Compare_Version{Version: int64(f.number)}
-	case f.num == 5 && f.varint:
-		c.TargetUnion = &pb.Compare_CreateRevision{CreateRevision: int64(f.number)}
-	case f.num == 6 && f.varint:
-		c.TargetUnion = &pb.Compare_ModRevision{ModRevision: int64(f.number)}
-	case f.num == 7 && !f.varint:
-		c.TargetUnion = &pb.Compare_Value{Value: f.bytes}
-	case f.num == 8 && f.varint:
-		c.TargetUnion = &pb.Compare_Lease{Lease: int64(f.number)}
-	case f.num == 64 && !f.varint:
-		c.RangeEnd = f.bytes
+	case f.IsVarint(1):
+		c.Result = pb.Compare_CompareResult(f.Uint)
+	case f.IsVarint(2):
+		c.Target = pb.Compare_CompareTarget(f.Uint)
+	case f.IsBytes(3):
+		c.Key = f.Bytes
+	case f.IsVarint(4):
+		c.TargetUnion = &pb.Compare_Version{Version: int64(f.Uint)}
+	case f.IsVarint(5):
+		c.TargetUnion = &pb.Compare_CreateRevision{CreateRevision: int64(f.Uint)}
+	case f.IsVarint(6):
+		c.TargetUnion = &pb.Compare_ModRevision{ModRevision: int64(f.Uint)}
+	case f.IsBytes(7):
+		c.TargetUnion = &pb.Compare_Value{Value: f.Bytes}
+	case f.IsVarint(8):
+		c.TargetUnion = &pb.Compare_Lease{Lease: int64(f.Uint)}
+	case f.IsBytes(64):
+		c.RangeEnd = f.Bytes
 	default:
 		return false
 	}
@@ -102,11 +104,11 @@ func compareField(c *pb.Compare, f field) bool {
 // requestOp reads a RequestOp with at most one request, and returns nil for any other.
 func (m *txnMessages) requestOp(b []byte) *pb.RequestOp {
 	var op *pb.RequestOp
-	ok := eachField(b, func(f field) bool {
-		if f.varint || op != nil { // package proto would merge a second request
+	ok := eachField(b, func(f wire.Field) bool {
+		if f.Type == wire.Varint || op != nil { // package proto would merge a second request
 			return false
 		}
-		switch f.num {
+		switch f.Num {
 		case 1:
 			get := &m.get
 			if get.op.Request != nil {
@@ -114,7 +116,7 @@ func (m *txnMessages) requestOp(b []byte) *pb.RequestOp {
 			}
 			op = &get.op
 			op.Request, get.kind.RequestRange = &get.kind, &get.request
-			return eachField(f.bytes, func(f field) bool { return rangeFields(&get.request, f) })
+			return eachField(f.Bytes, func(f wire.Field) bool { return rangeFields(&get.request, f) })
 		case 2:
 			put := &m.put
 			if put.op.Request != nil {
@@ -122,11 +124,11 @@ func (m *txnMessages) requestOp(b []byte) *pb.RequestOp {
 			}
 			op = &put.op
 			op.Request, put.kind.RequestPut = &put.kind, &put.request
-			return eachField(f.bytes, func(f field) bool { return putFields(&put.request, f) })
+			return eachField(f.Bytes, func(f wire.Field) bool { return putFields(&put.request, f) })
 		case 3:
 			r := &pb.DeleteRangeRequest{}
 			op = &pb.RequestOp{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: r}}
-			return eachField(f.bytes, func(f field) bool { return deleteFields(r, f) })
+			return eachField(f.Bytes, func(f wire.Field) bool { return deleteFields(r, f) })
 		}
 		return false // nested transactions are rare: package proto decodes them
 	})

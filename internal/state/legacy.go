@@ -6,7 +6,7 @@ import (
 	"slices"
 	"strings"
 
-	"google.golang.org/protobuf/encoding/protowire"
+	"kvd/internal/wire"
 )
 
 // ErrV2 says that a log holds keys of the v2 API.
@@ -49,33 +49,20 @@ func (l *Legacy) known() bool {
 
 func decodeLegacy(b []byte) (l *Legacy, ok bool) {
 	l = &Legacy{}
-	for len(b) > 0 {
-		num, typ, n := protowire.ConsumeTag(b)
-		if n < 0 {
-			return nil, false
-		}
-		b = b[n:]
-		size := protowire.ConsumeFieldValue(num, typ, b)
-		if size < 0 {
-			return nil, false
-		}
-		var text []byte
-		if typ == protowire.BytesType {
-			text, _ = protowire.ConsumeBytes(b)
-		}
+	r := wire.Read(b)
+	for r.Next() {
 		switch {
-		case num == 1 && typ == protowire.VarintType:
-			l.ID, _ = protowire.ConsumeVarint(b)
-		case num == 2 && typ == protowire.BytesType:
-			l.Method = string(text)
-		case num == 3 && typ == protowire.BytesType:
-			l.Path = string(text)
-		case num == 4 && typ == protowire.BytesType:
-			l.Value = string(text)
-		case num <= 4:
+		case r.IsVarint(1):
+			l.ID = r.Uint
+		case r.IsBytes(2):
+			l.Method = string(r.Bytes)
+		case r.IsBytes(3):
+			l.Path = string(r.Bytes)
+		case r.IsBytes(4):
+			l.Value = string(r.Bytes)
+		case r.Num <= 4:
 			return nil, false
 		}
-		b = b[size:]
 	}
-	return l, true
+	return l, r.Err() == nil
 }

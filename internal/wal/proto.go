@@ -5,10 +5,10 @@ import (
 	"fmt"
 
 	"go.etcd.io/raft/v3/raftpb"
-	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/entries"
+	"kvd/internal/wire"
 )
 
 // Identity is the ID of the member that the log belongs to, and of its cluster.
@@ -37,20 +37,16 @@ func (s State) message() *raftpb.HardState {
 
 var errMalformed = errors.New("malformed")
 
-func appendVarintField(b []byte, num protowire.Number, v uint64) []byte {
-	return protowire.AppendVarint(append(b, byte(num)<<3|byte(protowire.VarintType)), v)
-}
-
 func appendIdentity(b []byte, id Identity) []byte {
-	return appendVarintField(appendVarintField(b, 1, id.Member), 2, id.Cluster)
+	return wire.AppendVarint(wire.AppendVarint(b, 1, id.Member), 2, id.Cluster)
 }
 
 func appendState(b []byte, s State) []byte {
-	return appendVarintField(appendVarintField(appendVarintField(b, 1, s.Term), 2, s.Vote), 3, s.Commit)
+	return wire.AppendVarint(wire.AppendVarint(wire.AppendVarint(b, 1, s.Term), 2, s.Vote), 3, s.Commit)
 }
 
 func appendSnapshot(b []byte, s Snapshot) ([]byte, error) {
-	b = appendVarintField(appendVarintField(b, 1, s.Index), 2, s.Term)
+	b = wire.AppendVarint(wire.AppendVarint(b, 1, s.Index), 2, s.Term)
 	if s.ConfState == nil {
 		return b, nil
 	}
@@ -58,46 +54,22 @@ func appendSnapshot(b []byte, s Snapshot) ([]byte, error) {
 	if err != nil {
 		return nil, fmt.Errorf("encode conf state: %w", err)
 	}
-	return protowire.AppendBytes(append(b, 3<<3|byte(protowire.BytesType)), conf), nil
-}
-
-// eachField calls visit for each field of a protobuf message, with the value of a varint or
-// the bytes of a length-delimited field.
-func eachField(b []byte, visit func(num protowire.Number, typ protowire.Type, v uint64, data []byte)) error {
-	for len(b) > 0 {
-		num, typ, n := protowire.ConsumeTag(b)
-		if n < 0 {
-			return errMalformed
-		}
-		b = b[n:]
-		var v uint64
-		var data []byte
-		switch typ {
-		case protowire.VarintType:
-			v, n = protowire.ConsumeVarint(b)
-		case protowire.BytesType:
-			data, n = protowire.ConsumeBytes(b)
-		default:
-			n = protowire.ConsumeFieldValue(num, typ, b)
-		}
-		if n < 0 {
-			return errMalformed
-		}
-		b = b[n:]
-		visit(num, typ, v, data)
-	}
-	return nil
+	return wire.AppendBytes(b, 3, conf), nil
 }
 
 func parseIdentity(b []byte) (id Identity, err error) {
-	err = eachField(b, func(num protowire.Number, typ protowire.Type, v uint64, _ []byte) {
+	r := wire.Read(b)
+	for r.Next() {
 		switch {
-		case num == 1 && typ == protowire.VarintType:
-			id.Member = v
-		case num == 2 && typ == protowire.VarintType:
-			id.Cluster = v
+		case r.IsVarint(1):
+			id.Member = r.Uint
+		case r.IsVarint(2):
+			id.Cluster = r.Uint
 		}
-	})
+	}
+	if r.Err() != nil {
+		err = errMalformed
+	}
 	return id, err
 }
 
@@ -105,41 +77,42 @@ func parseIdentity(b []byte) (id Identity, err error) {
 // not its kind, so an entry could otherwise be taken for a state.
 func parseState(b []byte) (s State, err error) {
 	var seen [5]bool
-	err = eachField(b, func(num protowire.Number, typ protowire.Type, v uint64, _ []byte) {
+	r := wire.Read(b)
+	for r.Next() {
 		switch {
-		case num == 1 && typ == protowire.VarintType:
-			s.Term = v
-		case num == 2 && typ == protowire.VarintType:
-			s.Vote = v
-		case num == 3 && typ == protowire.VarintType:
-			s.Commit = v
+		case r.IsVarint(1):
+			s.Term = r.Uint
+		case r.IsVarint(2):
+			s.Vote = r.Uint
+		case r.IsVarint(3):
+			s.Commit = r.Uint
 		}
-		seen[min(num, 4)] = true
-	})
-	if err == nil && seen != [5]bool{false, true, true, true, false} {
+		seen[min(r.Num, 4)] = true
+	}
+	if r.Err() != nil || seen != [5]bool{false, true, true, true, false} {
 		err = errMalformed
 	}
 	return s, err
 }
 
 func parseSnapshot(b []byte) (s Snapshot, err error) {
-	var inner error
 	var index, term bool
-	err = eachField(b, func(num protowire.Number, typ protowire.Type, v uint64, data []byte) {
+	r := wire.Read(b)
+	for r.Next() {
 		switch {
-		case num == 1 && typ == protowire.VarintType:
-			s.Index, index = v, true
-		case num == 2 && typ == protowire.VarintType:
-			s.Term, term = v, true
-		case num == 3 && typ == protowire.BytesType:
+		case r.IsVarint(1):
+			s.Index, index = r.Uint, true
+		case r.IsVarint(2):
+			s.Term, term = r.Uint, true
+		case r.IsBytes(3):
 			s.ConfState = &raftpb.ConfState{}
-			inner = proto.Unmarshal(data, s.ConfState)
+			err = proto.Unmarshal(r.Bytes, s.ConfState)
 		}
-	})
-	if err == nil && !(index && term) {
-		err = errMalformed
 	}
-	return s, errors.Join(err, inner)
+	if r.Err() != nil || !index || !term {
+		err = errors.Join(errMalformed, err)
+	}
+	return s, err
 }
 
 // parseEntry decodes an entry. The result does not refer to b.

@@ -11,6 +11,7 @@ import (
 
 	"kvd/internal/entries"
 	"kvd/internal/invariant"
+	"kvd/internal/wire"
 )
 
 // Kind is the type of a record.
@@ -65,20 +66,15 @@ func (e *encoder) addFrame(kind Kind, head, body []byte) {
 		e.crc = crc32.Update(e.crc, castagnoli, body)
 	}
 	data := len(head) + len(body)
-	size := 1 + protowire.SizeVarint(uint64(kind)) + 1 + protowire.SizeVarint(uint64(e.crc))
+	size := wire.SizeVarint(1, uint64(kind)) + wire.SizeVarint(2, uint64(e.crc))
 	if head != nil {
-		size += 1 + protowire.SizeVarint(uint64(data)) + data
+		size += wire.SizeBytes(3, data)
 	}
 	pad := -size & (alignment - 1)
 	e.buf = binary.LittleEndian.AppendUint64(e.buf, packLength(size, pad))
-	e.buf = append(e.buf, 1<<3|byte(protowire.VarintType))
-	e.buf = protowire.AppendVarint(e.buf, uint64(kind))
-	e.buf = append(e.buf, 2<<3|byte(protowire.VarintType))
-	e.buf = protowire.AppendVarint(e.buf, uint64(e.crc))
+	e.buf = wire.AppendVarint(wire.AppendVarint(e.buf, 1, uint64(kind)), 2, uint64(e.crc))
 	if head != nil {
-		e.buf = append(e.buf, 3<<3|byte(protowire.BytesType))
-		e.buf = protowire.AppendVarint(e.buf, uint64(data))
-		e.buf = append(e.buf, head...)
+		e.buf = append(wire.AppendLength(e.buf, 3, data), head...)
 		e.buf = append(e.buf, body...)
 	}
 	e.buf = append(e.buf, zeros[:pad]...)
@@ -162,38 +158,19 @@ var errMalformedRecord = errors.New("not a log record")
 // parseRecord decodes a record. As in protobuf, unknown fields are skipped, and the last value
 // of a repeated field counts.
 func parseRecord(b []byte) (r record, err error) {
-	for len(b) > 0 {
-		num, typ, n := protowire.ConsumeTag(b)
-		if n < 0 {
-			return record{}, errMalformedRecord
-		}
-		b = b[n:]
+	f := wire.Read(b)
+	for f.Next() {
 		switch {
-		case num == 1 && typ == protowire.VarintType:
-			v, n := protowire.ConsumeVarint(b)
-			if n < 0 {
-				return record{}, errMalformedRecord
-			}
-			r.kind, b = Kind(v), b[n:]
-		case num == 2 && typ == protowire.VarintType:
-			v, n := protowire.ConsumeVarint(b)
-			if n < 0 {
-				return record{}, errMalformedRecord
-			}
-			r.crc, b = uint32(v), b[n:]
-		case num == 3 && typ == protowire.BytesType:
-			v, n := protowire.ConsumeBytes(b)
-			if n < 0 {
-				return record{}, errMalformedRecord
-			}
-			r.data, b = v, b[n:]
-		default:
-			n := protowire.ConsumeFieldValue(num, typ, b)
-			if n < 0 {
-				return record{}, errMalformedRecord
-			}
-			b = b[n:]
+		case f.IsVarint(1):
+			r.kind = Kind(f.Uint)
+		case f.IsVarint(2):
+			r.crc = uint32(f.Uint)
+		case f.IsBytes(3):
+			r.data = f.Bytes
 		}
+	}
+	if f.Err() != nil {
+		return record{}, errMalformedRecord
 	}
 	return r, nil
 }

@@ -11,10 +11,10 @@ import (
 
 	"go.etcd.io/raft/v3"
 	"go.etcd.io/raft/v3/raftpb"
-	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/vfs"
+	"kvd/internal/wire"
 )
 
 const (
@@ -58,24 +58,17 @@ func CheckSnap(path string) error {
 	}
 	var crc uint64
 	var data []byte
-	for len(content) > 0 {
-		field, kind, n := protowire.ConsumeTag(content)
-		if n < 0 {
-			return errors.New("it is cut short, or no such file")
-		}
-		content = content[n:]
+	r := wire.Read(content)
+	for r.Next() {
 		switch {
-		case field == 1 && kind == protowire.VarintType:
-			crc, n = protowire.ConsumeVarint(content)
-		case field == 2 && kind == protowire.BytesType:
-			data, n = protowire.ConsumeBytes(content)
-		default:
-			n = protowire.ConsumeFieldValue(field, kind, content)
+		case r.IsVarint(1):
+			crc = r.Uint
+		case r.IsBytes(2):
+			data = r.Bytes
 		}
-		if n < 0 {
-			return errors.New("it is cut short, or no such file")
-		}
-		content = content[n:]
+	}
+	if r.Err() != nil {
+		return errors.New("it is cut short, or no such file")
 	}
 	if sum := crc32.Checksum(data, castagnoli); uint64(sum) != crc {
 		return fmt.Errorf("its CRC is %08x, and that of its content %08x", crc, sum)
@@ -90,8 +83,8 @@ func encodeSnap(s *raftpb.Snapshot) ([]byte, error) {
 		return nil, err
 	}
 	b := make([]byte, 0, len(data)+16)
-	b = appendVarintField(b, 1, uint64(crc32.Checksum(data, castagnoli)))
-	return protowire.AppendBytes(append(b, 2<<3|byte(protowire.BytesType)), data), nil
+	b = wire.AppendVarint(b, 1, uint64(crc32.Checksum(data, castagnoli)))
+	return wire.AppendBytes(b, 2, data), nil
 }
 
 func writeSynced(files vfs.FS, path string, content []byte) (err error) {

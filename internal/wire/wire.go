@@ -67,10 +67,16 @@ func (r *Reader) Next() bool {
 		return false
 	}
 	r.Uint, r.Bytes, b = 0, nil, b[tag:]
-	switch r.Type {
-	case Varint:
+	short := len(b) > 0 && b[0] < 0x80 // the value or length is one byte
+	switch {
+	case r.Type == Varint && short:
+		r.Uint, size = uint64(b[0]), 1
+	case r.Type == Varint:
 		r.Uint, size = protowire.ConsumeVarint(b)
-	case Bytes:
+	case r.Type == Bytes && short && int(b[0]) < len(b):
+		size = 1 + int(b[0])
+		r.Bytes = b[1:size:size]
+	case r.Type == Bytes:
 		var value []byte
 		value, size = protowire.ConsumeBytes(b)
 		r.Bytes = value[:len(value):len(value)]

@@ -8,6 +8,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
+
+	"kvd/internal/wire"
 )
 
 const (
@@ -122,7 +124,7 @@ func (o *ownedKeys) setWatching(on bool) {
 
 // noteHeader keeps the newest header of any answer, for answers from owned keys.
 func (o *ownedKeys) noteHeader(head []byte) {
-	revision := revisionIn(head)
+	revision := int64(wire.Find(head, headerRevision).Uint)
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	if revision > o.revision {
@@ -149,7 +151,7 @@ func (o *ownedKeys) read(key string, r *pb.RangeRequest) (answer []byte, revisio
 		return rangeResponse(o.head, requestedFields(e.kv, r), e.kv != nil), o.revision, nil
 	}
 	answer = make([]byte, 0, len(o.head)+len(e.whole)+8)
-	return append(withHeader(answer, o.head), e.whole...), o.revision, nil
+	return append(wire.AppendBytes(answer, responseHeader, o.head), e.whole...), o.revision, nil
 }
 
 // learn keeps what a reader with a token was told, unless the key was written meanwhile.

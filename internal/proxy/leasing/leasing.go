@@ -18,11 +18,11 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/mem"
-	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/proxy/keyrange"
 	"kvd/internal/rpc"
+	"kvd/internal/wire"
 )
 
 // Members is how the cluster is reached: through the proxy.
@@ -113,10 +113,8 @@ func (l *Leasing) leasable(r *pb.RangeRequest) bool {
 // what the key holds.
 func (l *Leasing) Learn(t *ReadToken, answer mem.BufferSlice) {
 	if len(answer) > 0 {
-		if number, kind, n := protowire.ConsumeTag(answer[0].ReadOnlyData()); n > 0 && number == responseHeader && kind == protowire.BytesType {
-			if head, size := protowire.ConsumeBytes(answer[0].ReadOnlyData()[n:]); size > 0 {
-				l.keys.noteHeader(head)
-			}
+		if f := wire.Read(answer[0].ReadOnlyData()); f.Next() && f.IsBytes(responseHeader) {
+			l.keys.noteHeader(f.Bytes)
 		}
 	}
 	if t == nil {
