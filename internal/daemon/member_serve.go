@@ -22,7 +22,7 @@ import (
 // At last the transport is told who gets what other members send. Nothing runs yet.
 func (m *memberRole) connect() (err error) {
 	m.space = &space{store: m.opened.Store, quota: m.config.Store.QuotaBytes, indexQuota: m.indexQuota(), autoDisarm: m.config.Store.AutoDisarm, log: m.log}
-	m.transport, err = peer.New(peerOptions(m.config, m.opened, m.tls.peers.Client), peer.Dependencies{Log: m.log, Registry: m.registry})
+	m.transport, err = peer.New(peerOptions(m.config, m.opened, m.tls.peers), peer.Dependencies{Log: m.log, Registry: m.registry})
 	if err != nil {
 		return err
 	}

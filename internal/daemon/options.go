@@ -197,13 +197,14 @@ func neverIfZero(d time.Duration) time.Duration {
 	return d
 }
 
-func peerOptions(c *config.Config, opened *bootstrap.Member, secure func() *tls.Config) peer.Options {
+func peerOptions(c *config.Config, opened *bootstrap.Member, secure *tlsFiles) peer.Options {
 	return peer.Options{
 		Member:       opened.ID,
 		Cluster:      opened.Cluster,
 		TokenDigest:  member.TokenDigest(c.Cluster.Token),
 		URLs:         config.URLStrings(c.Advertise.Peer),
-		TLS:          secure,
+		TLS:          secure.Client,
+		ReviewServer: secure.ReviewServer,
 		LocalAddress: localAddress(c),
 		ReadTimeout:  c.Raft.ReadTimeout,
 		WriteTimeout: c.Raft.WriteTimeout,

@@ -158,6 +158,7 @@ func (l tlsLoader) peers() (*tlsFiles, error) {
 	// A member that was removed is told so, which takes a connection; see ownCertificates.guard.
 	// Expiry ends no connection here: that would stop a cluster, and a member's key gets a new certificate anyway.
 	terms.Guests, terms.RefuseServer, terms.RefuseOpen = l.guests, l.refuse, l.refuse
+	terms.Mutual = true
 	// A certificate that a member made itself is known to nobody, so others that
 	// did the same are not verified.
 	terms.SkipVerify = c.PeerTLS.Auto && c.PeerTLS.CertFile == "" && c.PeerTLS.KeyFile == ""

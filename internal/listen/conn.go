@@ -3,7 +3,6 @@ package listen
 import (
 	"context"
 	"crypto/tls"
-	"crypto/x509"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -47,13 +46,13 @@ type conn struct {
 	admitted time.Time // guarded by pool.mu
 
 	// Set before a server has the connection.
-	local       *localAddress // who has connected to a local socket; nil: it is another port
-	user        string        // by which name that client is known; "": by none
-	secured     *tls.Conn     // around this one; nil: it is plain
-	offersHTTP1 bool          // the client has offered it beside HTTP/2
-	certs       []*x509.Certificate
-	chains      [][]*x509.Certificate // from the first of certs to authorities
-	reviewedIn  *connSet[*conn]       // has the connection until it is closed; may be nil
+	local       *localAddress   // who has connected to a local socket; nil: it is another port
+	user        string          // by which name that client is known; "": by none
+	secured     *tls.Conn       // around this one; nil: it is plain
+	offersHTTP1 bool            // the client has offered it beside HTTP/2
+	shown       verified        // by the client
+	served      verified        // to the client; see Terms.Mutual
+	reviewedIn  *connSet[*conn] // has the connection until it is closed; may be nil
 
 	handshaking bool
 	peeked      []byte       // read ahead of the handshake

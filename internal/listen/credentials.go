@@ -46,6 +46,9 @@ type Terms struct {
 	RefuseClient, RefuseServer func(cert *x509.Certificate) error
 	// RefuseOpen judges the certificate of a client that was let in; see Review. nil: any will do.
 	RefuseOpen func(cert *x509.Certificate) error
+	// Mutual says that clients judge this side by the same authorities; see ReviewServer. A connection that
+	// they are about to cut is dismissed, which loses nothing that is on its way.
+	Mutual bool
 	// EndWithCertificate ends the connection of a client when its certificate expires.
 	EndWithCertificate bool
 	// Shown judges the certificate that is shown to servers that this member connects to,
@@ -73,6 +76,7 @@ type set struct {
 	server   [HTTP + 1]*tls.Config // by protocol; all nil without a certificate
 	client   *tls.Config
 	guests   *tls.Certificate // shown to them; nil: what others are shown
+	served   verified         // the own certificate, if Terms.Mutual
 	revoked  revocations
 	expiries []Expiry
 	// authorities are those that are trusted; nil: the system's, if any.
@@ -169,6 +173,10 @@ func (c *Credentials) read(files Files) (*set, error) {
 		if s.revoked, err = s.readRevocations(files.CRL); err != nil {
 			return nil, err
 		}
+	}
+	if own != nil && c.terms.Mutual {
+		s.served.certs = chainOf(own)
+		s.served.chains, _ = s.verify(s.served.certs, x509.ExtKeyUsageServerAuth) // none: other authorities vouch for it
 	}
 	s.client = c.clientConfig(s, shown, pool)
 	if own != nil {
@@ -335,7 +343,7 @@ func (s *set) readPool(file string) (*x509.CertPool, error) {
 		return nil, fmt.Errorf("trusted CA %s: %w", file, err)
 	}
 	s.authorities = certs
-	s.trusts(file, certs)
+	s.ends("trusted CA", file, slices.MaxFunc(certs, byExpiry))
 	return poolOf(certs), nil
 }
 

@@ -6,6 +6,7 @@ import (
 	"encoding/pem"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 )
 
@@ -26,23 +27,20 @@ func (s *set) expires(what, file string, pair *tls.Certificate) {
 	if pair == nil {
 		return
 	}
-	first := pair.Leaf
-	for _, der := range pair.Certificate[1:] {
-		if cert, err := x509.ParseCertificate(der); err == nil && cert.NotAfter.Before(first.NotAfter) {
-			first = cert
-		}
-	}
-	s.ends(what, file, first)
+	s.ends(what, file, slices.MinFunc(chainOf(pair), byExpiry))
 }
 
-func (s *set) trusts(file string, certs []*x509.Certificate) {
-	last := certs[0]
-	for _, cert := range certs {
-		if cert.NotAfter.After(last.NotAfter) {
-			last = cert
+func byExpiry(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.NotAfter) }
+
+// chainOf returns the certificates of a pair, without those that cannot be read.
+func chainOf(pair *tls.Certificate) []*x509.Certificate {
+	chain := []*x509.Certificate{pair.Leaf}
+	for _, der := range pair.Certificate[1:] {
+		if cert, err := x509.ParseCertificate(der); err == nil {
+			chain = append(chain, cert)
 		}
 	}
-	s.ends("trusted CA", file, last)
+	return chain
 }
 
 func (s *set) ends(what, file string, cert *x509.Certificate) {

@@ -165,7 +165,8 @@ func (s *handshakes) secure(c *conn) (net.Conn, error) {
 			return c, err
 		}
 	}
-	c.secured = tls.Server(c, s.o.Credentials.now.Load().server[s.o.Protocol])
+	now := s.o.Credentials.now.Load()
+	c.secured, c.served = tls.Server(c, now.server[s.o.Protocol]), now.served
 	if err := s.handshake(ctx, c.secured); err != nil {
 		s.reject(c.secured, err)
 		return nil, err

@@ -2,6 +2,7 @@ package listen
 
 import (
 	"bytes"
+	"crypto/tls"
 	"crypto/x509"
 	"errors"
 	"fmt"
@@ -20,9 +21,9 @@ const dismissalGrace = 5 * time.Second
 // track keeps a connection for Review, and judges it by what has changed during its handshake.
 func (c *Credentials) track(conn *conn) {
 	state := conn.secured.ConnectionState()
-	conn.certs, conn.chains, conn.reviewedIn = state.PeerCertificates, state.VerifiedChains, &c.open
-	if c.terms.EndWithCertificate && len(conn.certs) > 0 {
-		expiry := conn.certs[0].NotAfter
+	conn.shown, conn.reviewedIn = verified{state.PeerCertificates, state.VerifiedChains}, &c.open
+	if c.terms.EndWithCertificate && len(conn.shown.certs) > 0 {
+		expiry := conn.shown.certs[0].NotAfter
 		conn.mu.Lock()
 		conn.setTimerLocked(time.Until(expiry), func() {
 			c.disconnect(conn, fmt.Errorf("the certificate has expired at %s", expiry.Format(time.RFC3339)))
@@ -47,30 +48,62 @@ func (c *Credentials) review(conn *conn) {
 	}
 }
 
+// verified is a certificate, first among those that came with it, and its chains to the authorities that
+// were trusted at the time.
+type verified struct {
+	certs  []*x509.Certificate
+	chains [][]*x509.Certificate
+}
+
 // judgeOpen returns why a connection that was let in may not stay.
-func (c *Credentials) judgeOpen(s *set, by *conn) error {
-	if len(by.certs) == 0 {
-		if s.authorities != nil {
-			return errors.New("clients have to show a certificate")
+func (c *Credentials) judgeOpen(s *set, conn *conn) error {
+	if len(conn.shown.certs) == 0 && s.authorities != nil {
+		return errors.New("clients have to show a certificate")
+	}
+	if len(conn.served.chains) > 0 {
+		if err := s.reverify(conn.served, x509.ExtKeyUsageServerAuth); err != nil {
+			return fmt.Errorf("the certificate that this member has shown on it: %w", err)
 		}
+	}
+	return s.rejudge(conn.shown, c.terms.RefuseOpen, x509.ExtKeyUsageClientAuth)
+}
+
+// ReviewServer returns why the server of an open connection, made with Client, is not accepted any more.
+// Its certificate may have expired since.
+func (c *Credentials) ReviewServer(state *tls.ConnectionState) error {
+	if c.terms.SkipVerify {
 		return nil
 	}
-	if err := s.revoked.check(by.certs); err != nil {
+	return c.now.Load().rejudge(verified{state.PeerCertificates, state.VerifiedChains}, c.terms.RefuseServer, x509.ExtKeyUsageServerAuth)
+}
+
+// rejudge returns why the certificate of a connection's other end is refused by now. Refuse may be nil.
+func (s *set) rejudge(v verified, refuse func(*x509.Certificate) error, usage x509.ExtKeyUsage) error {
+	if len(v.certs) == 0 {
+		return nil
+	}
+	if err := s.revoked.check(v.certs); err != nil {
 		return err
 	}
-	if c.terms.RefuseOpen != nil {
-		if err := c.terms.RefuseOpen(by.certs[0]); err != nil {
+	if refuse != nil {
+		if err := refuse(v.certs[0]); err != nil {
 			return err
 		}
 	}
-	if s.authorities == nil || slices.ContainsFunc(by.chains, s.anchors) {
+	return s.reverify(v, usage)
+}
+
+// reverify returns why a certificate does not lead to a trusted authority any more.
+func (s *set) reverify(v verified, usage x509.ExtKeyUsage) error {
+	if s.authorities == nil || slices.ContainsFunc(v.chains, s.anchors) {
 		return nil
 	}
-	// The client may have shown a way to an authority that was not trusted then.
-	_, err := by.certs[0].Verify(x509.VerifyOptions{
-		Roots: poolOf(s.authorities), Intermediates: poolOf(by.certs[1:]), KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth},
-	})
+	_, err := s.verify(v.certs, usage) // they may show a way to an authority that was not trusted then
 	return err
+}
+
+func (s *set) verify(certs []*x509.Certificate, usage x509.ExtKeyUsage) ([][]*x509.Certificate, error) {
+	return certs[0].Verify(x509.VerifyOptions{Roots: poolOf(s.authorities), Intermediates: poolOf(certs[1:]), KeyUsages: []x509.ExtKeyUsage{usage}})
 }
 
 // anchors reports whether a chain that was verified once has an authority that is trusted. Name and key
@@ -96,8 +129,8 @@ func (c *Credentials) disconnect(conn *conn, why error) {
 		return
 	}
 	name := ""
-	if len(conn.certs) > 0 {
-		name = conn.certs[0].Subject.CommonName
+	if len(conn.shown.certs) > 0 {
+		name = conn.shown.certs[0].Subject.CommonName
 	}
 	conn.log.Info("a connection is ended: its certificate is not accepted any more", "remote-addr", conn.RemoteAddr().String(), "common-name", name, "error", why)
 }

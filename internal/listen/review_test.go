@@ -13,6 +13,8 @@ import (
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"kvd/internal/testkit"
 )
 
 // admitted is the server's end of a connection.
@@ -148,4 +150,16 @@ func TestExpiryEndsAConnectionOnlyWhereTheTermsSaySo(t *testing.T) {
 	}
 	trust(a.file("ca.pem"))
 	stays.is(t, "served")
+}
+
+func TestAMemberDismissesWhatItsClientIsAboutToCut(t *testing.T) {
+	old, next := newAuthority(t), newAuthority(t)
+	both := old.file("both.pem")
+	testkit.Must(t, os.WriteFile(both, append(testkit.Value(os.ReadFile(old.file("ca.pem")))(t), testkit.Value(os.ReadFile(next.file("ca.pem")))(t)...), 0o600))
+	c, trust := trusting(t, old, Files{TrustedCA: both}, Terms{Mutual: true})
+	renewed := admit(t, c, old.trust(next.client(t, "renewed", nil)))
+	trust(both)
+	renewed.is(t, "served")
+	trust(next.file("ca.pem"))
+	renewed.is(t, "dismissed")
 }

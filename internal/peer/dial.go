@@ -25,9 +25,10 @@ const (
 
 // dialOptions say how to connect to other members.
 type dialOptions struct {
-	tls     func() *tls.Config // the current configuration for TLS; nil: Go's default
-	local   string             // IP address that connections come from; empty: any
-	timeout time.Duration      // to connect
+	tls     func() *tls.Config               // the current configuration for TLS; nil: Go's default
+	local   string                           // IP address that connections come from; empty: any
+	timeout time.Duration                    // to connect
+	review  func(*tls.ConnectionState) error // see Options.ReviewServer
 }
 
 func newDialOptions(config func() *tls.Config, local string, election time.Duration) dialOptions {
@@ -57,6 +58,17 @@ type connector struct {
 // RoundTrip implements http.RoundTripper. It also knows the schemes unix and unixs, where
 // host and port are the name of a socket.
 func (r *connector) RoundTrip(request *http.Request) (*http.Response, error) {
+	answer, err := r.send(request)
+	if err == nil && answer.TLS != nil && r.options.review != nil {
+		if r.options.review(answer.TLS) != nil { // it has come by a connection that was kept
+			r.CloseIdleConnections()
+		}
+		answer.Body = &reviewedBody{ReadCloser: answer.Body, state: answer.TLS, review: r.options.review}
+	}
+	return answer, err
+}
+
+func (r *connector) send(request *http.Request) (*http.Response, error) {
 	tcp, local := r.current()
 	scheme, isLocal := strings.CutPrefix(request.URL.Scheme, "unix")
 	if !isLocal {

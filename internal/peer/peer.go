@@ -53,6 +53,8 @@ type Options struct {
 	URLs         []string           // where other members reach this one; sent to them
 	LocalAddress string             // IP that connections to others come from; the kernel's choice
 	TLS          func() *tls.Config // for https URLs, asked for each request; offers no protocol but http/1.1
+	// ReviewServer returns why the other end of an open connection is not accepted any more; it always is.
+	ReviewServer func(*tls.ConnectionState) error
 
 	ReadTimeout  time.Duration // a connection that is silent for so long is lost; 5 s
 	WriteTimeout time.Duration // a connection that accepts nothing for so long is lost, too; 5 s

@@ -58,6 +58,7 @@ func New(o Options, p Dependencies) (*Transport, error) {
 		return nil, err
 	}
 	w := newDialOptions(o.TLS, o.LocalAddress, o.Election)
+	w.review = o.ReviewServer
 	t := &Transport{
 		o: o, log: p.Log, limitedLog: newLimitedLog(p.Log), metrics: metrics,
 		urls:     strings.Join(usable(o.URLs), ","),

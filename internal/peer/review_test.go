@@ -1,0 +1,41 @@
+package peer
+
+import (
+	"net/url"
+	"testing"
+	"time"
+
+	"kvd/internal/listen"
+	"kvd/internal/testkit"
+)
+
+// The member at the other end stands for an impostor: it never ends a stream by itself.
+func TestStreamsOfAMemberWhoseCertificateIsRefusedEnd(t *testing.T) {
+	t.Parallel()
+	for why, change := range map[string]func(*testing.T, *listen.Files, *testkit.CA, testkit.Cert){
+		"unknown authority": func(t *testing.T, f *listen.Files, _ *testkit.CA, _ testkit.Cert) {
+			f.TrustedCA = testkit.NewCA(t).CertFile
+		},
+		"is revoked": func(_ *testing.T, f *listen.Files, ca *testkit.CA, shown testkit.Cert) {
+			f.CRL = ca.Revoke("crl", shown)
+		},
+	} {
+		t.Run(why, func(t *testing.T) {
+			t.Parallel()
+			ca := testkit.NewCA(t)
+			shown, files := ca.Issue("b"), listen.Files{TrustedCA: ca.CertFile}
+			ofA := testkit.Value(listen.NewCredentials(files, listen.Terms{}))(t)
+			ofB := testkit.Value(listen.NewCredentials(listen.Files{Cert: shown.CertFile, Key: shown.KeyFile}, listen.Terms{}))(t)
+			ports := testkit.Value(listen.Open(t.Context(), listen.Role{
+				URLs: []url.URL{{Scheme: "https", Host: "127.0.0.1:0"}}, Options: listen.Options{Protocol: listen.HTTP, Credentials: ofB},
+			}, nil))(t)
+			a := newStation(t, 0xa, func(o *Options, _ *receivers) { o.TLS, o.ReviewServer = ofA.Client, ofA.ReviewServer })
+			acquaint(t, a, newStationOn(t, 0xb, ports[0], "https", func(o *Options, _ *receivers) {
+				o.ReadTimeout = 3 * time.Second // for a heartbeat each second
+			}))
+			change(t, &files, ca, shown)
+			testkit.Must(t, ofA.Replace(files))
+			testkit.Eventually(t, "both streams are cut", func() bool { return len(a.log.lines("lost a stream", "not accepted any more", why)) == 2 })
+		})
+	}
+}
