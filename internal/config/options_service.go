@@ -166,7 +166,7 @@ func ownOptions() []*option {
 			bind: func(c *Config) value { return text{&c.Listen.Local} },
 		},
 		{
-			name: "system-users", section: sectionOwn, defaultText: "root=root", values: "list of SYSTEMUSER=USER", flags: own,
+			name: "system-users", section: sectionOwn, defaultText: "root=root", values: "list of SYSTEMUSER=USER", flags: own | reloadable,
 			help: "Which user of the cluster a system user is who comes by local-socket, once authentication is on. A system user is a name or a number; * is everybody else who may open the socket. Who is not in it needs a password. Not set: where the cluster signs its own certificates, the user that the member runs as is root, too.",
 			bind: func(c *Config) value { return set{&c.Auth.SystemUsers} },
 		},

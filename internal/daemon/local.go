@@ -44,11 +44,10 @@ func (p *process) openLocal(ctx context.Context, path string, connections int, e
 }
 
 func (p *process) listenLocal(ctx context.Context, path string, connections int, evicted func()) (*listen.Port, error) {
-	users, err := credential.ParseSystemUsers(systemUsers(p.config, os.Geteuid()))
+	users, err := p.readSystemUsers(p.config)
 	if err != nil {
 		return nil, err
 	}
-	warnUnseen(users, p.log)
 	local := listen.Local{Path: path, Identify: users.Find, MaxConnections: connections, Evicted: evicted, Log: p.log}
 	if connections < localConnections {
 		local.LimitFrom = fileLimit
@@ -63,6 +62,29 @@ func (p *process) listenLocal(ctx context.Context, path string, connections int,
 		}
 	}
 	return port, nil
+}
+
+// readSystemUsers returns who is who on the local socket by a configuration.
+func (p *process) readSystemUsers(c *config.Config) (*credential.SystemUsers, error) {
+	table := systemUsers(c, os.Geteuid())
+	users, err := credential.ParseSystemUsers(table)
+	if err == nil {
+		p.systemUsers = table
+		warnUnseen(users, p.log)
+	}
+	return users, err
+}
+
+// reloadSystemUsers judges the clients of the local socket anew, those that are connected too, and reports
+// whether the table has changed. The users of the host may have changed without it.
+func (p *process) reloadSystemUsers(c *config.Config) (changed bool) {
+	before := p.systemUsers
+	for _, port := range p.ports.local {
+		if users, err := p.readSystemUsers(c); err == nil { // else the configuration would have been refused
+			port.Reidentify(users.Find)
+		}
+	}
+	return !slices.Equal(before, p.systemUsers)
 }
 
 // systemUsers returns who is who on the local socket of a member that runs as user self. Where the

@@ -9,6 +9,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
@@ -64,6 +65,38 @@ func TestAUserOfThisHostNeedsNoPassword(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestOpenConnectionsFollowAReloadOfSystemUsers(t *testing.T) {
+	dir, path := t.TempDir(), filepath.Join(socketDir(t), "s")
+	as := func(user string) []string {
+		return flags(dir, "--bcrypt-cost=4", "--local-socket="+path, fmt.Sprintf("--system-users=%d=%s", os.Getuid(), user))
+	}
+	d := start(t, as("root")...)
+	conn := dialRPC(t, "unix:"+path)
+	usersOf(t, conn)
+	watch, err := pb.NewWatchClient(conn).Watch(t.Context())
+	must(t, err)
+	watchZ := func() error {
+		watch.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte("z")}}})
+		_, err := watch.Recv()
+		return err
+	}
+	must(t, watchZ())
+	for i, c := range []struct {
+		user, changed string
+		code          codes.Code
+	}{{"root", "[]", codes.OK}, {"ann", "[system-users]", codes.Unavailable}} {
+		d.reload <- Reload{Config: configured(t, as(c.user)...)}
+		if got := field(d.log.wait(t, "reloaded the configuration", i), "changed"); got != c.changed {
+			t.Errorf("as %s: changed are %s", c.user, got)
+		}
+		if err := watchZ(); status.Code(err) != c.code {
+			t.Errorf("as %s the stream that root has opened says %v", c.user, err)
+		}
+	}
+	_, err = pb.NewKVClient(dialRPC(t, "unix:"+path)).Put(t.Context(), &pb.PutRequest{Key: []byte("z")})
+	says(t, "a new connection", err, codes.PermissionDenied, denied)
 }
 
 func TestASocketThatNobodyAskedForFailsNoStart(t *testing.T) {

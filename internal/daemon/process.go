@@ -42,11 +42,12 @@ type process struct {
 	ports  ports
 	splits []*listen.Split // of the client ports
 	// localPages are served on the local socket alone, by their patterns.
-	localPages map[string]http.HandlerFunc
-	guests     *listen.Guests // hosts that want to join the cluster; nil: they cannot here
-	heap       *heap
-	unread     *unread.Budget     // of clients' requests that are being read
-	stalled    prometheus.Counter // connections that were closed for unread answers
+	localPages  map[string]http.HandlerFunc
+	systemUsers []string       // the table that is in force on the local socket
+	guests      *listen.Guests // hosts that want to join the cluster; nil: they cannot here
+	heap        *heap
+	unread      *unread.Budget     // of clients' requests that are being read
+	stalled     prometheus.Counter // connections that were closed for unread answers
 }
 
 // role is what a process runs as: a member or a proxy.
@@ -178,7 +179,7 @@ func (p *process) logTraffic(ports listen.Ports, traffic string) {
 	}
 }
 
-// reload applies what may change while the process runs: the level of the log, and
+// reload applies what may change while the process runs: the level of the log, system-users, and
 // the files of TLS, which are read again whether their names have changed or not.
 // A configuration that could not be started with changes nothing. What needs a
 // restart is named each time until there is one. reload returns the status line that
@@ -201,6 +202,9 @@ func (p *process) reload(ctx context.Context, again Reload, r role) (told string
 	p.tls.reload(ctx, again.Config)
 	_, later := config.Changes(p.config, again.Config)
 	changed := []string{}
+	if p.reloadSystemUsers(again.Config) {
+		changed = append(changed, "system-users")
+	}
 	was, is := p.in.Log.Level(), again.Config.Log.Level
 	if was != is {
 		changed = append(changed, "log-level")

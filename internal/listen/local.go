@@ -9,6 +9,7 @@ import (
 	"net/url"
 	"os"
 	"path/filepath"
+	"sync"
 	"syscall"
 
 	"golang.org/x/sys/unix"
@@ -71,11 +72,32 @@ func (p *Port) Alias(name string) error {
 	return nil
 }
 
+// Reidentify replaces Local.Identify of a local socket. Connections of users whom it knows by another name
+// end: at once, or if they had none, like those that are dismissed.
+func (p *Port) Reidentify(identify func(user uint32) string) {
+	l := p.Listener.(*localListener)
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.identify = identify
+	for _, c := range l.open.all() {
+		name := identify(c.local.Uid)
+		if name != c.user && c.closeAfter(dismissalGrace) {
+			c.log.Info("a connection is ended: its system user stands for another user", "remote-addr", c.local.String(), "was", c.user, "is", name)
+			if c.user != "" {
+				c.abort()
+			}
+		}
+	}
+}
+
 // localListener accepts connections with the name of the user who made them.
 type localListener struct {
 	net.Listener
+	aliases []string // links to the socket
+	open    connSet[*conn]
+
+	mu       sync.Mutex // keeps a new connection from missing a change
 	identify func(user uint32) string
-	aliases  []string // links to the socket
 }
 
 func (l *localListener) Accept() (net.Conn, error) {
@@ -86,7 +108,10 @@ func (l *localListener) Accept() (net.Conn, error) {
 		}
 		c := connOf(accepted)
 		if who, err := peerCredentials(c.Conn); err == nil {
-			c.local, c.user = (*localAddress)(&who), l.identify(who.Uid)
+			l.mu.Lock()
+			defer l.mu.Unlock()
+			c.local, c.user, c.reviewedIn = (*localAddress)(&who), l.identify(who.Uid), &l.open
+			l.open.add(c)
 			return c, nil
 		}
 		accepted.Close() // an unknown client is not served
