@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net"
 	"net/url"
+	"os"
 	"path/filepath"
 	"strings"
 	"time"
@@ -75,6 +76,10 @@ func (s *session) hint(err error) string {
 func (s *session) hintAfter(err error, flag string, limit time.Duration) string {
 	if u := s.spec.Auth; errors.Is(err, rpctypes.ErrUserEmpty) && u != nil && u.Username != "" {
 		return "the password for " + u.Username + " is empty, so nobody has logged in: is it made of a variable that is empty?"
+	}
+	if errors.Is(err, rpctypes.ErrUserEmpty) && s.usesLocalSocket() {
+		return fmt.Sprintf("on its local socket the member knows you as system user %d, whom its system-users does not name: "+
+			"run this with sudo, or give --user name", os.Geteuid())
 	}
 	var noURL *url.Error
 	if errors.As(err, &noURL) && noURL.Op == "parse" {

@@ -68,6 +68,20 @@ func (s *session) dialNetwork(ctx context.Context, network, address string) (net
 	return nil, err
 }
 
+// usesLocalSocket reports whether the commands of the session go to a member's local socket.
+func (s *session) usesLocalSocket() bool {
+	if !s.local {
+		path, given := s.givenSocket()
+		return given && filepath.Base(path) == localSocket
+	}
+	conn, err := s.dialNetwork(context.Background(), "tcp", s.member.endpoint)
+	if err != nil {
+		return false
+	}
+	defer conn.Close()
+	return conn.RemoteAddr().Network() == "unix"
+}
+
 // errSocketDenied is found by its text, as gRPC keeps nothing else of an error.
 var errSocketDenied = errors.New("this user may not open the member's local socket")
 

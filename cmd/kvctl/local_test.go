@@ -16,6 +16,7 @@ import (
 	"testing"
 
 	"github.com/spf13/cobra"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"golang.org/x/sys/unix"
 
@@ -174,5 +175,19 @@ func TestTheDefaultEndpointIsFoundOnAHostWithoutIPv4(t *testing.T) {
 	}
 	if dialled != nil {
 		t.Error(dialled)
+	}
+}
+
+func TestASystemUserWithoutANameIsToldOfSystemUsers(t *testing.T) {
+	dir := t.TempDir()
+	endpoint, _ := answering(t, "tcp", "127.0.0.1:0", "port")
+	s := &session{program: &program{member: localMember{endpoint: endpoint, dir: dir}}, local: true, last: &lastWarning{}, spec: &clientv3.ConfigSpec{}}
+	want := fmt.Sprintf("system user %d, whom its system-users does not name: run this with sudo, or give --user", os.Geteuid())
+	if hint := s.hint(rpctypes.ErrUserEmpty); strings.Contains(hint, want) {
+		t.Errorf("by the port: %q", hint)
+	}
+	answering(t, "unix", filepath.Join(dir, endpoint), "socket")
+	if hint := s.hint(rpctypes.ErrUserEmpty); !strings.Contains(hint, want) {
+		t.Errorf("by the socket: %q", hint)
 	}
 }
