@@ -162,7 +162,7 @@ func addCompletions(p *program, root *cobra.Command, only string) {
 		"member remove": {members}, "member promote": {members}, "member update": {members}, "move-leader": {members},
 		"user get": {users}, "user delete": {users}, "user passwd": {users},
 		"user grant-role": {users, roles}, "user revoke-role": {users, roles},
-		"role get": {roles}, "role delete": {roles},
+		"role get": {roles}, "role delete": {roles}, "role limit": {roles},
 		"role grant-permission":  {roles, words("read", "write", "readwrite"), keys, keys},
 		"role revoke-permission": {roles, keys, keys},
 	} {

@@ -16,7 +16,7 @@ var notCompared = map[string]string{
 	"status": "kvctl's own", "doctor": "kvctl's own", "ui": "kvctl's own", "top": "kvctl's own", "support": "kvctl's own",
 	"cluster invite": "kvctl's own", "cluster invitations": "kvctl's own", "cluster uninvite": "kvctl's own",
 	"cluster certificates": "kvctl's own", "cluster rotate": "kvctl's own", "cluster revoke": "kvctl's own", "cluster certify": "kvctl's own",
-	"cluster authority": "kvctl's own", "client-certificate": "kvctl's own",
+	"cluster authority": "kvctl's own", "client-certificate": "kvctl's own", "role limit": "kvctl's own",
 	"snapshot restore": "etcdctl 3.5 had it", "snapshot status": "etcdctl 3.5 had it",
 	"options": "its words are kvctl's", "version": "its words are kvctl's",
 	"lease grant -w protobuf":      "etcdctl writes the header alone",

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/usage"
 )
 
 // noRangeEnd marks a range without an end.
@@ -87,7 +88,7 @@ shows it): a part of a range cannot be taken back.
 		&cobra.Command{Use: "delete <role name>", Short: "Deletes a role", Run: p.run(runRoleDelete)},
 		&cobra.Command{Use: "get <role name>", Short: "Shows what a role permits", Run: p.run(runRoleGet)},
 		&cobra.Command{Use: "list", Short: "Lists all roles", Run: p.run(runRoleList)},
-		grant, revoke,
+		grant, revoke, newRoleLimitCommand(p),
 	)
 	return group
 }
@@ -204,6 +205,12 @@ func (a roleAnswer) simple(g *page) {
 			}
 		}
 	}
+	for i, l := range limitsIn(a.GetPerm()) {
+		if i == 0 {
+			g.line("Limits:")
+		}
+		g.linef("\t%v", l)
+	}
 }
 
 // permission prints the keys that a permission is for.
@@ -231,7 +238,13 @@ func (a roleAnswer) fields(g *page) {
 	}
 }
 
-func (a roleAnswer) json(bool) any          { return a.AuthRoleGetResponse }
+func (a roleAnswer) json(bool) any {
+	return struct {
+		*pb.AuthRoleGetResponse
+		Limits []usage.Limit `json:"limits,omitempty"`
+	}{a.AuthRoleGetResponse, limitsIn(a.GetPerm())}
+}
+
 func (a roleAnswer) message() proto.Message { return a.AuthRoleGetResponse }
 
 type rolesAnswer struct{ *pb.AuthRoleListResponse }

@@ -36,13 +36,14 @@ type topOptions struct {
 	depth     int
 	count     int
 	duration  time.Duration
+	users     bool
 }
 
 func newTopCommand(p *program) *cobra.Command {
 	var o topOptions
 	cmd := &cobra.Command{
 		Use:   "top [options]",
-		Short: "Shows the busiest prefixes and the largest keys",
+		Short: "Shows the busiest prefixes, the largest keys, or who uses what",
 		Long: `Shows which prefixes are written to most, by watching for --time, and which prefixes
 and keys are largest, by reading all keys once, page by page. A prefix is what a
 key begins with up to its second (--depth) separator: /registry/pods/ in
@@ -50,9 +51,15 @@ key begins with up to its second (--depth) separator: /registry/pods/ in
 
 It takes little memory however large the cluster is: with more than 4,096 prefixes
 the small ones are guessed. Reading all keys is work for the cluster. Reads
-leave no trace that could be watched: busy means written to.`,
+leave no trace that could be watched: busy means written to.
+
+With --users it shows instead what each user uses of the endpoints together, or
+each host for calls without a user: calls, bytes and the members' time during
+--time (0: since they started), and what it holds. This takes the role root.
+JSON has all callers, also by endpoint.`,
 		Example: `  kvctl top
-  kvctl top --prefix /registry/ --depth 3 --time 1m`,
+  kvctl top --prefix /registry/ --depth 3 --time 1m
+  kvctl top --users --cluster`,
 		GroupID: groupCluster,
 		Run: p.run(func(p *program, cmd *cobra.Command, args []string) error {
 			if err := noArguments("top", args); err != nil {
@@ -60,6 +67,14 @@ leave no trace that could be watched: busy means written to.`,
 			}
 			if o.depth < 1 || o.count < 1 || o.separator == "" {
 				return cli.Failf(cli.ExitBadArgs, "--depth and --count must be at least 1, and --separator not empty")
+			}
+			switch fs := cmd.Flags(); {
+			case o.users && (fs.Changed("prefix") || fs.Changed("separator") || fs.Changed("depth")):
+				return cli.Failf(cli.ExitBadArgs, "--prefix, --separator and --depth are about keys, and do not go with --users")
+			case o.users:
+				return runTopUsers(p, cmd, &o)
+			case fs.Changed("cluster"):
+				return cli.Failf(cli.ExitBadArgs, "--cluster goes with --users: all members have the same keys")
 			}
 			return runTop(p, cmd, &o)
 		}),
@@ -70,6 +85,8 @@ leave no trace that could be watched: busy means written to.`,
 	fs.IntVar(&o.depth, "depth", 2, "how many parts a prefix has, beyond --prefix")
 	fs.IntVar(&o.count, "count", 10, "how many lines of each kind to show")
 	fs.DurationVar(&o.duration, "time", 5*time.Second, "how long to watch (0: do not)")
+	fs.BoolVar(&o.users, "users", false, "show what each user or host uses")
+	fs.Bool("cluster", false, "with --users: ask all members, not only the endpoints")
 	return cmd
 }
 

@@ -1,0 +1,188 @@
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"text/tabwriter"
+	"time"
+
+	"github.com/dustin/go-humanize"
+	"github.com/spf13/cobra"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/emptypb"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"kvd/cmd/internal/cli"
+	"kvd/internal/usage"
+)
+
+var errNoUsage = errors.New("it runs etcd, or kvd up to 1.4.0, which do not count what their callers use")
+
+// fetchUsage asks a member what its callers use.
+func fetchUsage(ctx context.Context, c *clientv3.Client) (report usage.Report, err error) {
+	var reply wrapperspb.BytesValue
+	err = c.ActiveConnection().Invoke(ctx, usage.Method, &emptypb.Empty{}, &reply)
+	switch {
+	case status.Code(err) == codes.Unimplemented:
+		return report, errNoUsage
+	case err != nil:
+		return report, rpctypes.Error(err)
+	}
+	return report, json.Unmarshal(reply.Value, &report)
+}
+
+// endpointUsage is the report of one endpoint, or why there is none.
+type endpointUsage struct {
+	Endpoint string `json:"endpoint"`
+	*usage.Report
+	Error string `json:"error,omitempty"`
+	err   error
+}
+
+func runTopUsers(p *program, cmd *cobra.Command, o *topOptions) error {
+	s, err := p.prepare(cmd, usageAnswer{})
+	if err != nil {
+		return err
+	}
+	endpoints, err := targetEndpoints(s.silenceLog(), cmd)
+	if err != nil {
+		return err
+	}
+	ctx, cancel := signalContext()
+	defer cancel()
+	a := usageAnswer{topOptions: o, endpoints: make([]endpointUsage, len(endpoints))}
+	sessionFor := s.sessionPerEndpoint()
+	var sampling sync.WaitGroup
+	for i, endpoint := range endpoints {
+		sampling.Go(func() {
+			e := endpointUsage{Endpoint: endpoint}
+			if e.Report, e.err = sampleUsage(ctx, sessionFor(endpoint), endpoint, o.duration); e.err != nil {
+				e.Error = e.err.Error()
+			}
+			a.endpoints[i] = e
+		})
+	}
+	sampling.Wait()
+	var failure error
+	for _, e := range a.endpoints {
+		if e.err == nil {
+			continue
+		}
+		s.warnf("Endpoint %s is left out: %v\n", e.Endpoint, e.err)
+		if !errors.Is(e.err, errNoUsage) || len(a.reports()) == 0 {
+			failure = &cli.Error{Code: cli.ExitError, Hint: s.withEndpoints([]string{e.Endpoint}).hint(e.err)} // printed already
+		}
+	}
+	if len(a.reports()) == 0 {
+		return failure
+	}
+	return errors.Join(p.print(a), failure)
+}
+
+// sampleUsage returns what the callers of a member use during some time, which ends early with ctx. For no
+// time it returns what they have used since the member started.
+func sampleUsage(ctx context.Context, s *session, endpoint string, during time.Duration) (*usage.Report, error) {
+	c, err := s.dial(s.log, endpoint)
+	if err != nil {
+		return nil, err
+	}
+	defer closeClient(c)
+	fetch := func() (usage.Report, error) {
+		ctx, cancel := s.context()
+		defer cancel()
+		return fetchUsage(ctx, c)
+	}
+	first, err := fetch()
+	if err != nil {
+		return nil, err
+	}
+	if during <= 0 {
+		return &first, nil
+	}
+	select {
+	case <-ctx.Done():
+	case <-time.After(during):
+	}
+	second, err := fetch()
+	if err != nil {
+		return nil, err
+	}
+	if second.Member != first.Member {
+		return nil, errors.New("it passes calls on to several members: give their own endpoints")
+	}
+	return new(second.Since(first)), nil
+}
+
+// usageAnswer is the result of "top --users".
+type usageAnswer struct {
+	*topOptions
+	endpoints []endpointUsage
+}
+
+// reports returns one report for each member, which may have several endpoints.
+func (a usageAnswer) reports() (all []usage.Report) {
+	for _, e := range a.endpoints {
+		if e.Report != nil && !slices.ContainsFunc(all, func(r usage.Report) bool { return r.Member == e.Member }) {
+			all = append(all, *e.Report)
+		}
+	}
+	return all
+}
+
+func (a usageAnswer) table() (header []string, rows [][]string) {
+	header = []string{"CALLER", "CALLS", "IN", "OUT", "BUSY", "CONNECTIONS", "WATCHES", "LEASES", "MEMORY"}
+	reports, seconds := a.reports(), 1.0
+	if a.duration > 0 {
+		copy(header[1:], []string{"CALLS/S", "IN/S", "OUT/S", "BUSY/S"})
+		seconds = 0
+		for _, r := range reports {
+			seconds = max(seconds, r.Seconds)
+		}
+	}
+	callers := usage.Sum(reports)
+	for _, c := range callers[:min(len(callers), a.count)] {
+		name := "user " + printable(c.User)
+		if c.User == "" {
+			name = "host " + printable(c.Host)
+		}
+		bytes := func(n int64) string { return cli.Bytes().Text(int64(float64(n) / seconds)) }
+		busy := time.Duration(c.BusySeconds / seconds * float64(time.Second))
+		rows = append(rows, []string{
+			name, humanize.CommafWithDigits(float64(c.Calls)/seconds, 1), bytes(c.ReceivedBytes), bytes(c.SentBytes), busy.Round(100 * time.Microsecond).String(),
+			humanize.Comma(c.Connections), humanize.Comma(c.Watches), humanize.Comma(c.Leases), cli.Bytes().Text(c.MemoryBytes),
+		})
+	}
+	return header, rows
+}
+
+func (a usageAnswer) simple(g *page) {
+	members, when := "1 member", "since the start"
+	if n := len(a.reports()); n != 1 {
+		members = fmt.Sprint(n, " members")
+	}
+	if a.duration > 0 {
+		when = fmt.Sprint("watched for ", time.Duration(a.reports()[0].Seconds*float64(time.Second)).Round(100*time.Millisecond))
+	}
+	g.linef("Busiest callers of %s, %s:", members, when)
+	header, rows := a.table()
+	t := tabwriter.NewWriter(g, 0, 0, 2, ' ', 0)
+	for _, row := range append([][]string{header}, rows...) {
+		fmt.Fprintln(t, strings.Join(row, "\t"))
+	}
+	t.Flush() //nolint:errcheck // a buffer takes everything
+}
+
+func (a usageAnswer) json(bool) any {
+	return struct {
+		Callers   []usage.Caller  `json:"callers"`
+		Endpoints []endpointUsage `json:"endpoints"`
+	}{usage.Sum(a.reports()), a.endpoints}
+}

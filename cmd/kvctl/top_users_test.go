@@ -1,0 +1,57 @@
+package main
+
+import (
+	"encoding/json"
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	"google.golang.org/grpc"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	"kvd/internal/testkit"
+	"kvd/internal/testkit/fakeetcd"
+	"kvd/internal/usage"
+)
+
+// startCounting starts a member whose counters grow by the same amount from report to report, as in two seconds.
+func startCounting(t *testing.T, member string) string {
+	var reports atomic.Int64
+	return fakeetcd.Start(t, nil, grpc.UnknownServiceHandler(func(_ any, s grpc.ServerStream) error {
+		n := reports.Add(1)
+		return s.SendMsg(wrapperspb.Bytes(testkit.Value(json.Marshal(usage.Report{Member: member, Seconds: float64(2 * n), Callers: []usage.Caller{
+			{Host: "10.0.0.1", Calls: n, Connections: 1},
+			{User: "a\tb", Calls: 3000 * n, ReceivedBytes: 4000 * n, SentBytes: 5e6 * n, BusySeconds: float64(n) / 4, Connections: 2, Watches: 3, Leases: 4, MemoryBytes: 5},
+		}}))(t)))
+	})).Addr
+}
+
+func TestTopSumsWhatUsersUseOverTheMembers(t *testing.T) {
+	etcd := fakeetcd.Start(t, nil).Addr
+	endpoints := strings.Join([]string{startCounting(t, "1"), startCounting(t, "2"), startCounting(t, "2"), etcd}, ",")
+	r := runWith(nil, "", []string{"top", "--users", "--time=1ms", "--endpoints", endpoints})
+	want := `Busiest callers of 2 members, watched for 2s:
+CALLER         CALLS/S  IN/S    OUT/S   BUSY/S  CONNECTIONS  WATCHES  LEASES  MEMORY
+user a\tb      3,000    4.0 kB  5.0 MB  250ms   4            6        8       10 B
+host 10.0.0.1  1        0 B     0 B     0s      2            0        0       0 B
+`
+	if r.code != 0 || r.out != want || r.errs != "Endpoint "+etcd+" is left out: "+errNoUsage.Error()+"\n" {
+		t.Errorf("%d\n%s%s", r.code, r.out, r.errs)
+	}
+
+	r = runWith(nil, "", []string{"top", "--users", "--time=0", "-w", "json", "--endpoints", startCounting(t, "1") + "," + etcd})
+	var got struct {
+		Callers   []usage.Caller
+		Endpoints []struct{ Member, Error string }
+	}
+	testkit.Must(t, json.Unmarshal([]byte(r.out), &got))
+	if got.Callers[0].Calls != 3000 || got.Endpoints[0].Member != "1" || got.Endpoints[1].Error != errNoUsage.Error() {
+		t.Errorf("%+v", r)
+	}
+
+	for _, args := range [][]string{{"--users"}, {"--users", "--depth=3"}, {"--cluster"}} {
+		if r := runWith(nil, "", append([]string{"top", "--endpoints", etcd}, args...)); r.code == 0 || r.out != "" {
+			t.Errorf("%v: %+v", args, r)
+		}
+	}
+}
