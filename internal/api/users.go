@@ -87,7 +87,7 @@ func (u *users) checkPassword(ctx context.Context, users *auth.View, r *pb.Authe
 	}
 	hash, err := users.Password(r.Name)
 	if err == nil || errors.Is(err, auth.ErrFailed) { // a client must not learn which users exist
-		err = u.passwords.Check(ctx, r.Name, hash, r.Password)
+		err = u.passwords.Check(ctx, credential.Login{Host: u.accounts.payerOf(ctx).account.host, Name: r.Name}, hash, r.Password)
 	}
 	switch {
 	case errors.Is(err, credential.ErrPassword):

@@ -52,11 +52,10 @@ func (s *Server) CertificateUser(state *tls.ConnectionState) string {
 // returns the revision of users and roles at which the password was right.
 func (s *Server) CheckPassword(ctx context.Context, name, password, address string) (revision uint64, err error) {
 	users, r := s.member.View().Users, &pb.AuthenticateRequest{Name: name, Password: password}
-	if err = s.users.checkPassword(ctx, users, r); err != nil {
-		err = toStatus(err)
-	}
 	v := s.Visitor(name, address)
-	v.audit(v.calling(ctx), rpc.Authenticate, r, err)
+	ctx = v.calling(ctx)
+	err = toStatus(s.users.checkPassword(ctx, users, r))
+	v.audit(ctx, rpc.Authenticate, r, err)
 	return users.Revision(), err
 }
 

@@ -24,7 +24,7 @@ var (
 
 const (
 	// passwordQueue is how many callers may wait for the pool; beyond it those of
-	// the name with the most are refused.
+	// the host or name with the most are refused.
 	passwordQueue = 1024
 	// cacheTime is how long a password that was right need not be hashed again,
 	// and cacheSize how many such are known at once.
@@ -33,7 +33,7 @@ const (
 )
 
 // Passwords hashes and checks passwords. By design that takes tens of milliseconds of a
-// processor, so only a few are processed at once, users in turns, and a password that was
+// processor, so only a few are processed at once, hosts and users in turns, and a password that was
 // right recently is not hashed again.
 type Passwords struct {
 	cost  int
@@ -65,7 +65,7 @@ func NewPasswords(cost int, now func() time.Time) *Passwords {
 // Hash returns the hash to store for a password. If bcrypt refuses the password, the
 // error is bcrypt's.
 func (p *Passwords) Hash(ctx context.Context, password string) ([]byte, error) {
-	if err := p.turns.acquire(ctx, ""); err != nil { // no user has that name
+	if err := p.turns.acquire(ctx, Login{}); err != nil { // no login is that one
 		return nil, err
 	}
 	defer p.turns.release()
@@ -75,12 +75,12 @@ func (p *Passwords) Hash(ctx context.Context, password string) ([]byte, error) {
 // Check compares a password with the stored hash. For an unknown user hash is empty, and
 // the check takes as long as for a known one. The errors are ErrPassword, ErrBusy and
 // those of ctx.
-func (p *Passwords) Check(ctx context.Context, user string, hash []byte, password string) error {
-	digest := p.digest(user, hash, password)
+func (p *Passwords) Check(ctx context.Context, who Login, hash []byte, password string) error {
+	digest := p.digest(who.Name, hash, password)
 	if p.known(digest) {
 		return nil
 	}
-	if err := p.turns.acquire(ctx, user); err != nil {
+	if err := p.turns.acquire(ctx, who); err != nil {
 		return err
 	}
 	defer p.turns.release()

@@ -23,7 +23,7 @@ func TestNamesTakeTurns(t *testing.T) {
 		var served []string
 		for _, name := range []string{"eve", "eve", "eve", "ann", "bob", "ann"} {
 			go func() {
-				if turns.acquire(t.Context(), name) == nil {
+				if turns.acquire(t.Context(), Login{Name: name}) == nil {
 					served = append(served, name)
 					turns.release()
 				}
@@ -35,7 +35,7 @@ func TestNamesTakeTurns(t *testing.T) {
 		if want := []string{"eve", "ann", "bob", "eve", "ann", "eve"}; !slices.Equal(served, want) {
 			t.Errorf("served %v, want %v", served, want)
 		}
-		if turns.free != 1 || turns.room != 10 || len(turns.waiting)+len(turns.order) > 0 {
+		if turns.free != 1 || turns.room != 10 || len(turns.waiting) > 0 {
 			t.Errorf("it is left as %+v", turns)
 		}
 	})
@@ -51,13 +51,13 @@ func TestWrongPasswordsOfOneNameKeepNoOtherOut(t *testing.T) {
 		}
 		wrong, right := make(chan error, room), make(chan error)
 		for range room {
-			go func() { wrong <- p.Check(t.Context(), "eve", hash, "wrong") }()
+			go func() { wrong <- p.Check(t.Context(), Login{Name: "eve"}, hash, "wrong") }()
 		}
 		synctest.Wait()
-		if err := p.Check(t.Context(), "eve", hash, "wrong"); !errors.Is(err, ErrBusy) {
+		if err := p.Check(t.Context(), Login{Name: "eve"}, hash, "wrong"); !errors.Is(err, ErrBusy) {
 			t.Errorf("one too many: %v", err)
 		}
-		go func() { right <- p.Check(t.Context(), "ann", hash, "right") }()
+		go func() { right <- p.Check(t.Context(), Login{Name: "ann"}, hash, "right") }()
 		if err := <-wrong; !errors.Is(err, ErrBusy) {
 			t.Errorf("who makes room: %v", err)
 		}
@@ -82,11 +82,34 @@ func TestWhoGoesAwayKeepsNoPlaceAndNoSlot(t *testing.T) {
 	}
 	p.turns.release()
 	for range 100 { // it has a slot and has gone, and notices either
-		if p.turns.acquire(ctx, "ann") == nil {
+		if p.turns.acquire(ctx, Login{Name: "ann"}) == nil {
 			p.turns.release()
 		}
 	}
 	if p.turns.free != 1 || p.turns.room != 1 {
 		t.Errorf("it is left as %+v", p.turns)
 	}
+}
+
+func TestManyNamesOfOneHostHoldUpAnotherHostForOneTurn(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		turns := newTurns(0, 4)
+		var served, refused string
+		for _, who := range []Login{{"bad", "1"}, {"bad", "2"}, {"bad", "3"}, {"bad", "4"}, {"bad", "5"}, {"good", "a"}, {"good", "b"}, {"good", "c"}} {
+			go func() {
+				if turns.acquire(t.Context(), who) != nil {
+					refused += who.Name
+					return
+				}
+				served += who.Name
+				turns.release()
+			}()
+			synctest.Wait()
+		}
+		turns.release()
+		synctest.Wait()
+		if served != "1a2b" || refused != "543c" {
+			t.Errorf("served %s, refused %s", served, refused)
+		}
+	})
 }
