@@ -115,9 +115,9 @@ func encodeReservedRange(r *state.RangeReply, h state.Header, of *reservation) *
 	return &rpc.Message{Data: append(s.out, mem.NewBuffer(s.buf, of.whenSent()))}
 }
 
-// encodeReservedTxn encodes the reply of a transaction with a reservation, which is
+// encodeReserved encodes a reply with a reservation, which is
 // released when the reply is sent.
-func encodeReservedTxn(r *state.TxnReply, h state.Header, of *reservation) *rpc.Message {
+func encodeReserved(r sized, h state.Header, of *reservation) *rpc.Message {
 	size := r.Size(h)
 	if size <= bufferBytes {
 		of.release()

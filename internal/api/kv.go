@@ -210,7 +210,7 @@ func (k *kv) readTxn(ctx context.Context, r *pb.TxnRequest, barrier bool) (any, 
 		m.memory.release()
 		return nil, err
 	}
-	return encodeReservedTxn(reply, k.header(v), m.memory), nil
+	return encodeReserved(reply, k.header(v), m.memory), nil
 }
 
 func (k *kv) compact(ctx context.Context, r *pb.CompactionRequest, _ []byte) (any, error) {

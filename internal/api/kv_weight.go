@@ -6,6 +6,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"kvd/internal/mvcc"
 	"kvd/internal/state"
 )
 
@@ -51,8 +52,14 @@ func (k *kv) proposeInTurn(ctx context.Context, req *state.Request, raw []byte) 
 	return run(ctx)
 }
 
-// completeTxn reads the ranges that the applier has left to the caller.
-func completeTxn(reply *state.TxnReply, m *meter) error {
+// deferringReply is a reply of which the applier may leave big reads to the caller.
+type deferringReply interface {
+	sized
+	Complete(mvcc.Meter) error
+}
+
+// completeReply reads the ranges and previous values that the applier has left to the caller.
+func completeReply(reply deferringReply, m *meter) error {
 	err := reply.Complete(m)
 	if err == nil {
 		return nil
@@ -61,23 +68,34 @@ func completeTxn(reply *state.TxnReply, m *meter) error {
 		return m.ctx.Err()
 	}
 	// Unknown, because clients and proxies take other codes to mean that nothing was written.
+	why := status.Convert(err).Message()
+	if r, ok := reply.(*state.DeleteReply); ok {
+		return status.Errorf(codes.Unknown, "etcdserver: the deletion was applied (%d keys, revision %d), but their previous values could not be read: %s",
+			r.Deleted, r.Revision, why)
+	}
+	r := reply.(*state.TxnReply)
 	return status.Errorf(codes.Unknown, "etcdserver: the transaction was applied (succeeded: %t, revision %d), but its ranges could not be read: %s",
-		reply.Succeeded, reply.Revision, status.Convert(err).Message())
+		r.Succeeded, r.Revision, why)
 }
 
-// encodeIncomplete completes the reply of a transaction and encodes it.
-func (c *core) encodeIncomplete(ctx context.Context, reply *state.TxnReply) (any, error) {
+// encodeIncomplete completes a reply and encodes it.
+func (c *core) encodeIncomplete(ctx context.Context, reply deferringReply) (any, error) {
 	m := c.newMeter(ctx)
 	defer m.endTurn()
-	if err := completeTxn(reply, m); err != nil {
+	if err := completeReply(reply, m); err != nil {
 		m.memory.release()
 		return nil, err
 	}
-	return encodeReservedTxn(reply, c.header(c.member.View()), m.memory), nil
+	return encodeReserved(reply, c.header(c.member.View()), m.memory), nil
 }
 
 // incomplete returns the result of a command if it is a reply that must be completed.
-func incomplete(result any) (*state.TxnReply, bool) {
-	reply, ok := result.(*state.TxnReply)
-	return reply, ok && reply.Incomplete()
+func incomplete(result any) (deferringReply, bool) {
+	switch reply := result.(type) {
+	case *state.TxnReply:
+		return reply, reply.Incomplete()
+	case *state.DeleteReply:
+		return reply, reply.Incomplete()
+	}
+	return nil, false
 }

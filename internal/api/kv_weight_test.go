@@ -87,6 +87,22 @@ func TestBigRangesOfAWritingTransactionAreReadWithinTheBudget(t *testing.T) {
 	}
 }
 
+func TestPreviousValuesOfABigDeletionAreReadWithinTheBudget(t *testing.T) {
+	const keys = 2 * bigRange
+	s := newFakeMember(t)
+	s.fill("a", keys, nil)
+	s.fill("b", keys, make([]byte, 1<<10))
+	kv := pb.NewKVClient(serve(t, s, Options{RangeBytes: 1 << 20}))
+	r, err := kv.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: []byte("a"), RangeEnd: []byte("b"), PrevKv: true})
+	if r.GetDeleted() != keys || len(r.GetPrevKvs()) != keys {
+		t.Errorf("%d keys are deleted, and %d returned: %v", r.GetDeleted(), len(r.GetPrevKvs()), err)
+	}
+	_, err = kv.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: []byte("b"), RangeEnd: []byte("c"), PrevKv: true})
+	if status.Code(err) != codes.Unknown || !strings.Contains(err.Error(), fmt.Sprintf("was applied (%d keys", keys)) || s.View().Keys.LiveKeys() != 0 {
+		t.Errorf("2 MB: %v", err)
+	}
+}
+
 // Keys of earlier holders stay in the index until a compaction.
 func TestLockWithManyEarlierHolders(t *testing.T) {
 	s := newFakeMember(t)

@@ -117,7 +117,7 @@ func (l *leases) localTimeToLive(ctx context.Context, id lease.ID, keys bool) (*
 	}
 	reply := &pb.LeaseTimeToLiveResponse{ID: int64(id), TTL: int64(left / time.Second), GrantedTTL: granted.TTL}
 	if keys {
-		for _, key := range v.Leases.Keys(id) {
+		for key := range v.LeaseKeys(id) {
 			reply.Keys = append(reply.Keys, []byte(key))
 		}
 	}

@@ -268,7 +268,7 @@ func (l *locks) runTxn(ctx context.Context, r *pb.TxnRequest) (*state.TxnReply, 
 		m := l.newMeter(ctx)
 		defer m.memory.release()
 		defer m.endTurn()
-		return r, completeTxn(r, m)
+		return reply.(*state.TxnReply), completeReply(r, m)
 	}
 	return reply.(*state.TxnReply), nil
 }

@@ -53,7 +53,7 @@ func newReplay(file *store.File, m stateOptions) (_ *replay, err error) {
 	defer reader.Close()
 	r := &replay{file: file, recorded: m.Recorded}
 	r.machine, err = state.Load(reader, file.Read, state.Options{
-		Keys: mvcc.Options{CacheBytes: rebuildCache}, MinLeaseTTL: m.MinLeaseTTL, MaxLearners: m.MaxLearners,
+		Keys: mvcc.Options{CacheBytes: rebuildCache, BulkKeys: -1}, MinLeaseTTL: m.MinLeaseTTL, MaxLearners: m.MaxLearners,
 	})
 	return r, err
 }

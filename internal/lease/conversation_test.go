@@ -99,7 +99,7 @@ func (s *scene) do(c []string, rows *store.Batch) string {
 		}
 		return fmt.Sprintf("%d for %d s\n", l.ID, l.TTL)
 	case "revoke":
-		keys, err := s.leases.Revoke(ID(n(1)), rows)
+		keys, err := revoke(s.leases, ID(n(1)), rows)
 		if err != nil {
 			return err.Error() + "\n"
 		}
@@ -137,7 +137,7 @@ func (s *scene) do(c []string, rows *store.Batch) string {
 func show(v View) string {
 	var out strings.Builder
 	for _, l := range v.All() {
-		fmt.Fprintf(&out, "%d: %d s, %d left %v\n", l.ID, l.TTL, l.Remaining, v.Keys(l.ID))
+		fmt.Fprintf(&out, "%d: %d s, %d left %v\n", l.ID, l.TTL, l.Remaining, slices.Collect(v.Attached(l.ID)))
 	}
 	fmt.Fprintf(&out, "%d leases\n", v.Len())
 	return out.String()
@@ -174,7 +174,7 @@ func (s *scene) lead(c []string, n func(int) int64) string {
 	case "checkpoints": // on
 		d.Checkpoints = c[1] == "on"
 	case "schedule":
-		l, _ := s.leases.Lease(ID(n(1)))
+		l, _ := s.leases.Now().Lease(ID(n(1)))
 		d.Schedule(l, s.clock.now)
 	case "at":
 		s.clock.now = s.clock.at(c[1])

@@ -122,20 +122,15 @@ func (ls *Leases) Grant(id ID, ttl, minTTL int64, rows *store.Batch) (Lease, err
 	return l, nil
 }
 
-// Revoke ends a lease and returns the keys to delete with it, in key order. They are
-// detached.
-func (ls *Leases) Revoke(id ID, rows *store.Batch) (keys []string, err error) {
+// Revoke ends a lease. Its keys stay attached until the caller, who deletes them, detaches them.
+func (ls *Leases) Revoke(id ID, rows *store.Batch) error {
 	if _, ok := ls.leases.Get(id); !ok {
-		return nil, fmt.Errorf("revoke lease %x: %w", id, ErrNotFound)
-	}
-	keys = ls.Keys(id)
-	for _, key := range keys {
-		ls.Detach(id, key)
+		return fmt.Errorf("revoke lease %x: %w", id, ErrNotFound)
 	}
 	ls.leases.Delete(id)
 	ls.view = View{}
 	rows.Delete(store.Lease, rowKey(id))
-	return keys, nil
+	return nil
 }
 
 // Checkpoint records how many seconds a lease has left; 0 removes the record. It ignores
@@ -177,14 +172,8 @@ func (ls *Leases) Detach(id ID, key string) {
 	}
 }
 
-// Lease finds a lease.
-func (ls *Leases) Lease(id ID) (Lease, bool) { return ls.leases.Get(id) }
-
-// Keys returns the keys of a lease in key order.
-func (ls *Leases) Keys(id ID) []string { return keysOf(ls.keys, id) }
-
-// Len returns the number of leases.
-func (ls *Leases) Len() int { return ls.leases.Len() }
+// Now returns a view that costs nothing, but is valid only until the next change.
+func (ls *Leases) Now() View { return View{leases: ls.leases, keys: ls.keys} }
 
 // View returns the leases and keys as they are now. It costs the same for any number of
 // them, and nothing if nothing has changed since the last call.

@@ -8,6 +8,7 @@ import (
 	"math/rand/v2"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
@@ -42,7 +43,7 @@ func TestLeasesOfEtcdAreRead(t *testing.T) {
 	if fmt.Sprint(ttls) != "map[100:2 6000:1 9000000000:1]" {
 		t.Errorf("leases by TTL: %v", ttls)
 	}
-	if l, ok := b.Lease(-1000); !ok || l.TTL != 100 {
+	if l, ok := b.Now().Lease(-1000); !ok || l.TTL != 100 {
 		t.Errorf("lease -1000: %v, %v", l, ok)
 	}
 }
@@ -144,7 +145,7 @@ func TestBookAgreesWithASlowOne(t *testing.T) {
 			if random.IntN(4) > 0 {
 				continue
 			}
-			keys, err := s.leases.Revoke(id, &rows)
+			keys, err := revoke(s.leases, id, &rows)
 			if (err == nil) != (slow[id] != nil) || len(keys) != len(slow[id]) {
 				t.Fatalf("revoke %d: %v, %v; want %v", id, keys, err, slow[id])
 			}
@@ -156,8 +157,8 @@ func TestBookAgreesWithASlowOne(t *testing.T) {
 		}
 	}
 	for id, want := range slow {
-		keys := s.leases.Keys(id)
-		if len(keys) != len(want) {
+		keys := slices.Collect(s.leases.Now().Attached(id))
+		if len(keys) != len(want) || len(keys) > 0 && s.leases.Now().LastAttached(id) != keys[len(keys)-1] {
 			t.Fatalf("lease %d has %v, want %v", id, keys, want)
 		}
 		for i, key := range keys {
@@ -166,8 +167,8 @@ func TestBookAgreesWithASlowOne(t *testing.T) {
 			}
 		}
 	}
-	if s.leases.Len() != len(slow) {
-		t.Fatalf("%d leases, want %d", s.leases.Len(), len(slow))
+	if s.leases.Now().Len() != len(slow) {
+		t.Fatalf("%d leases, want %d", s.leases.Now().Len(), len(slow))
 	}
 	for want, v := range taken {
 		if got := show(v); got != want {
@@ -206,7 +207,7 @@ func TestEveryChangeShowsInTheNextView(t *testing.T) {
 		"checkpoint": func(b *Leases) { b.Checkpoint(1, 5, nil) },
 		"raise":      func(b *Leases) { b.Raise(100) },
 		"grant":      func(b *Leases) { _, _ = b.Grant(2, 60, 1, &store.Batch{}) },
-		"revoke":     func(b *Leases) { _, _ = b.Revoke(1, &store.Batch{}) },
+		"revoke":     func(b *Leases) { _ = b.Revoke(1, &store.Batch{}) },
 	} {
 		b := alone(t)
 		b.Attach(1, "a")
@@ -215,4 +216,13 @@ func TestEveryChangeShowsInTheNextView(t *testing.T) {
 			t.Errorf("%s: still\n%s", name, before)
 		}
 	}
+}
+
+// revoke ends a lease as the machine does, and returns its keys.
+func revoke(ls *Leases, id ID, rows *store.Batch) ([]string, error) {
+	keys := slices.Collect(ls.Now().Attached(id))
+	for _, key := range keys {
+		ls.Detach(id, key)
+	}
+	return keys, ls.Revoke(id, rows)
 }

@@ -1,6 +1,11 @@
 package lease
 
-import "github.com/tidwall/btree"
+import (
+	"iter"
+	"math"
+
+	"github.com/tidwall/btree"
+)
 
 // View is the content of Leases at one moment. It never changes and may be used by any
 // goroutine.
@@ -12,8 +17,24 @@ type View struct {
 // Lease finds a lease.
 func (v View) Lease(id ID) (Lease, bool) { return v.leases.Get(id) }
 
-// Keys returns the keys of a lease in key order.
-func (v View) Keys(id ID) []string { return keysOf(v.keys, id) }
+// Attached returns the keys that are attached to a lease, in key order. Keys that were deleted in bulk
+// are detached some time later: state.View.LeaseKeys leaves them out.
+func (v View) Attached(id ID) iter.Seq[string] {
+	return func(yield func(string) bool) {
+		v.keys.Ascend(attachment{id: id}, func(a attachment) bool { return a.id == id && yield(a.key) })
+	}
+}
+
+// LastAttached returns the last key that Attached returns, of which there must be one.
+func (v View) LastAttached(id ID) (key string) {
+	stop := func(a attachment) bool { key = a.key; return a.id != id }
+	if id == math.MaxInt64 {
+		v.keys.Reverse(stop)
+	} else {
+		v.keys.Descend(attachment{id: id + 1}, stop)
+	}
+	return key
+}
 
 // All returns every lease, by ID.
 func (v View) All() []Lease {
@@ -27,15 +48,3 @@ func (v View) All() []Lease {
 
 // Len returns the number of leases.
 func (v View) Len() int { return v.leases.Len() }
-
-func keysOf(tree *btree.BTreeG[attachment], id ID) []string {
-	var keys []string
-	tree.Ascend(attachment{id: id}, func(a attachment) bool {
-		if a.id != id {
-			return false
-		}
-		keys = append(keys, a.key)
-		return true
-	})
-	return keys
-}

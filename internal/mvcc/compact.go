@@ -45,13 +45,13 @@ func (k *Keyspace) Compact(rev int64) error {
 
 // Sweep does a piece of the last compaction: it removes up to limit records from memory,
 // and up to limit rows from the store. It returns false when nothing is left to do. It
-// removes nothing before the hash of the compaction is complete, see PendingHash, and
-// while a Pin needs it.
+// removes nothing before the hash of the compaction is complete, see PendingHash, while a Pin
+// needs it, and before the bulk deletions up to its revision are settled.
 func (k *Keyspace) Sweep(limit int) (more bool) {
 	if k.swept >= k.compacted {
 		return false
 	}
-	if k.pendingHash != nil || k.pinned() {
+	if k.pendingHash != nil || k.pinned() || k.unsettledUpTo(k.compacted) {
 		return true
 	}
 	k.removedBelow.Store(k.compacted) // before anything is removed, see View.tooOldFor
@@ -63,14 +63,14 @@ func (k *Keyspace) Sweep(limit int) (more bool) {
 		left -= k.compactNextKey(left)
 	}
 	for range limit {
-		row, ok := k.deadRows.pop(k.compacted)
-		if !ok {
+		queue := k.deadRows.next(k.compacted)
+		if queue == nil {
 			break
 		}
 		k.removed++
-		k.batch.Delete(store.Key, row.appendRowKey(make([]byte, 0, tombstoneBytes)))
+		k.batch.Delete(store.Key, queue.pop().appendRowKey(make([]byte, 0, tombstoneBytes)))
 	}
-	if k.queueLeft > 0 || k.deadRows.due(k.compacted) {
+	if k.queueLeft > 0 || k.deadRows.next(k.compacted) != nil {
 		return true
 	}
 	k.swept, k.size.discount = k.compacted, k.size.nextDiscount
@@ -78,11 +78,20 @@ func (k *Keyspace) Sweep(limit int) (more bool) {
 	return false
 }
 
+// queueForCompaction puts a key into compactQueue whose newest record is about to be overwritten,
+// unless it is there.
+func (k *Keyspace) queueForCompaction(e *keyEntry, newest *record) {
+	if !e.compactable(newest) {
+		k.compactQueue.push(e)
+	}
+}
+
 // compactNextKey removes from memory what the compaction removes of the first key in
 // compactQueue. The key goes to the end of the queue if a later compaction may remove more.
 // A key with a long history stays in front, and loses limit references at a time.
 func (k *Keyspace) compactNextKey(limit int) (dropped int) {
 	e, _ := k.compactQueue.front()
+	k.unshare(e)
 	dropped, more := e.compactHistory(k.compacted, limit)
 	if more {
 		return dropped
@@ -99,7 +108,7 @@ func (k *Keyspace) compactNextKey(limit int) (dropped int) {
 		k.index.remove(e)
 		k.size.names -= int64(len(e.key))
 		k.hashIndex.remove(e)
-	case e.compactable():
+	case e.compactable(head):
 		k.compactQueue.push(e)
 		k.size.nextDiscount += discountOf(e, k.compacted)
 	}

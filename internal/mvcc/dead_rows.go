@@ -9,6 +9,25 @@ type deadRow struct {
 	removableAt int64 // the first compaction that may remove it
 }
 
+// deadRows has all dead rows. Those of bulk deletions are queued late, and so need queues of their
+// own to be in order.
+type deadRows struct{ single, bulkDeleted, bulkTombstones deadRowQueue }
+
+func (d *deadRows) count() int64 {
+	return d.single.count + d.bulkDeleted.count + d.bulkTombstones.count
+}
+
+// next returns the queue with the row that a compaction at rev removes next; nil if there is none.
+// The order matters: if a tombstone went before what it has deleted, a crash would revive the key.
+func (d *deadRows) next(rev int64) (first *deadRowQueue) {
+	for _, q := range [...]*deadRowQueue{&d.single, &d.bulkDeleted, &d.bulkTombstones} {
+		if q.count > 0 && q.frontRemovableAt() <= rev {
+			first, rev = q, q.frontRemovableAt()
+		}
+	}
+	return first
+}
+
 // deadRowQueue is a queue of dead rows, ascending by removableAt. The rows are encoded as
 // differences, which takes about five bytes for each.
 type deadRowQueue struct {
@@ -34,17 +53,11 @@ func (q *deadRowQueue) push(r deadRow) {
 	q.count++
 }
 
-// pop takes the first row, if a compaction at rev may remove it.
-func (q *deadRowQueue) pop(rev int64) (row rowRef, ok bool) {
-	if len(q.chunks) == 0 {
-		return rowRef{}, false
-	}
+// pop takes the first row, of which there must be one.
+func (q *deadRowQueue) pop() rowRef {
 	b := q.chunks[0][q.head:]
 	step, n := binary.Uvarint(b)
 	at := q.lastOut + int64(step)
-	if at > rev {
-		return rowRef{}, false
-	}
 	age, m := binary.Uvarint(b[n:])
 	sub, l := binary.Uvarint(b[n+m:])
 	q.lastOut = at
@@ -53,14 +66,10 @@ func (q *deadRowQueue) pop(rev int64) (row rowRef, ok bool) {
 		q.chunks[0] = nil
 		q.chunks, q.head = q.chunks[1:], 0
 	}
-	return newRowRef(at-int64(age), int32(sub>>1), sub&1 != 0), true
+	return newRowRef(at-int64(age), int32(sub>>1), sub&1 != 0)
 }
 
-// due reports whether pop would return a row.
-func (q *deadRowQueue) due(rev int64) bool {
-	if len(q.chunks) == 0 {
-		return false
-	}
+func (q *deadRowQueue) frontRemovableAt() int64 {
 	step, _ := binary.Uvarint(q.chunks[0][q.head:])
-	return q.lastOut+int64(step) <= rev
+	return q.lastOut + int64(step)
 }

@@ -2,23 +2,23 @@ package mvcc
 
 import (
 	"fmt"
-	"sync/atomic"
 
 	"google.golang.org/protobuf/encoding/protowire"
 
 	"kvd/internal/store"
+	"kvd/internal/wire"
 )
 
-// Event is a change of a key, for watchers. It never changes and may be used by any
-// goroutine.
+// Event is a change of a key, for watchers, or the deletion of many: see Len. It never changes
+// and may be used by any goroutine.
 type Event struct {
 	entry     *keyEntry // nil if the event was read from a row
 	key       string
 	revision  Revision
 	create    int64
 	tombstone bool
-	rowValue  []byte                 // a serialized KeyValue; of a tombstone it has only the key
-	deleteKV  atomic.Pointer[[]byte] // what KV returns for a tombstone, once it was asked for
+	rowValue  []byte        // a serialized KeyValue; not used of a tombstone
+	bulk      *bulkDeletion // nil if the event is that of a single key
 }
 
 // RevisionEvents has the events of one main revision, in order.
@@ -29,22 +29,18 @@ type RevisionEvents struct {
 	bytes    int       // of the rows; only for the writer
 }
 
-// newRevisionEvents returns the events of a revision, of which r is the first. Most revisions have
+// newRevisionEvents returns the events of a revision, beginning with that of r. Most revisions have
 // no more, so that takes a single allocation.
-func newRevisionEvents(e *keyEntry, r *record, kv []byte) *RevisionEvents {
+func newRevisionEvents(first Event, r *record) *RevisionEvents {
 	one := &struct {
 		group   RevisionEvents
 		event   Event
 		events  [1]*Event
 		records [1]*record
-	}{event: newEvent(e, r, kv)}
+	}{event: first}
 	one.events[0], one.records[0] = &one.event, r
 	one.group = RevisionEvents{Revision: r.main, Events: one.events[:], records: one.records[:]}
 	return &one.group
-}
-
-func newEvent(e *keyEntry, r *record, kv []byte) Event {
-	return Event{entry: e, key: e.key, revision: r.revision(), create: r.create, tombstone: r.tombstone, rowValue: kv}
 }
 
 // Key returns the key that was changed.
@@ -65,12 +61,15 @@ func (e *Event) KV() []byte {
 	if !e.tombstone {
 		return e.rowValue
 	}
-	if kv := e.deleteKV.Load(); kv != nil {
-		return *kv
+	return encode(e.key, 0, e.revision.Main, 0, nil, 0)
+}
+
+// kvSize returns the length of KV.
+func (e *Event) kvSize() int {
+	if !e.tombstone {
+		return len(e.rowValue)
 	}
-	kv := encode(e.key, 0, e.revision.Main, 0, nil, 0)
-	e.deleteKV.Store(&kv)
-	return kv
+	return encodedSize(len(e.key), 0, e.revision.Main, 0, 0, 0)
 }
 
 // Previous returns the serialized KeyValue that the key had before the event's revision.
@@ -98,7 +97,7 @@ func (v *View) Previous(e *Event) (kv []byte, ok bool, err error) {
 	return kv, err == nil, err
 }
 
-// Events returns the events of keys in span, from revision from on, in whole revisions. It
+// Events returns the events of single keys in span, from revision from on, in whole revisions. It
 // stops after maxRevisions revisions with such events, or after about maxBytes. Next is
 // where to continue; it is greater than Revision once everything was read.
 func (v *View) Events(span Span, from int64, maxRevisions, maxBytes int) (groups []*RevisionEvents, next int64, err error) {
@@ -123,8 +122,8 @@ func (v *View) Events(span Span, from int64, maxRevisions, maxBytes int) (groups
 			break
 		}
 		for _, e := range group.Events {
-			if span.containsString(e.key) {
-				g.add(e)
+			for one := range e.Within(span) {
+				g.add(one)
 			}
 		}
 		g.endRevision(group.Revision)
@@ -148,7 +147,7 @@ type eventCollector struct {
 
 func (g *eventCollector) add(e *Event) {
 	g.current = append(g.current, e)
-	g.bytes += len(e.rowValue)
+	g.bytes += e.kvSize()
 }
 
 // endRevision completes revision rev.
@@ -211,9 +210,11 @@ const (
 // Append appends the serialized mvccpb.Event, with previous if it is not nil.
 func (e *Event) Append(b, previous []byte) []byte {
 	if e.tombstone {
-		b = appendInt(b, eventType, 1)
+		b = wire.AppendLength(appendInt(b, eventType, 1), eventKV, e.kvSize())
+		b = appendInt(appendBytes(b, fieldKey, e.key), fieldMod, e.revision.Main)
+	} else {
+		b = appendMessage(b, eventKV, e.rowValue)
 	}
-	b = appendMessage(b, eventKV, e.KV())
 	if previous != nil {
 		b = appendMessage(b, eventPrevious, previous)
 	}
@@ -222,7 +223,7 @@ func (e *Event) Append(b, previous []byte) []byte {
 
 // Size returns the number of bytes that Append appends.
 func (e *Event) Size(previous []byte) int {
-	n := 1 + protowire.SizeBytes(len(e.KV()))
+	n := 1 + protowire.SizeBytes(e.kvSize())
 	if e.tombstone {
 		n += 2
 	}

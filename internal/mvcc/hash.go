@@ -93,7 +93,7 @@ type historyHash struct {
 // hashes every row that is still there. For the hash of a compaction, etcd also counts
 // tombstones of revision rev as kept.
 func (h *historyHash) hasLiveKey(tombstones bool) (found bool) {
-	walk(h.index, h.hashIndex, Span{End: []byte{0}}, func(e *keyEntry) bool {
+	walk(h.index, h.hashIndex, AllKeys(), func(e *keyEntry) bool {
 		m := keptRef(e, h.rev)
 		found = !m.isZero() && (!m.tombstone() || tombstones)
 		return !found

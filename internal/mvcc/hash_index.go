@@ -2,6 +2,7 @@ package mvcc
 
 import (
 	"hash/maphash"
+	"iter"
 	"sync/atomic"
 	"unsafe"
 )
@@ -21,6 +22,8 @@ const (
 	shardBits  = 8
 	shardCount = 1 << shardBits
 	minSlots   = 8
+
+	prefetchKeys = 16 // so many are fetched from memory at the same time
 )
 
 // shard is a hash table with open addressing. A slot is nil, an entry or deletedSlot.
@@ -113,7 +116,7 @@ func (s *shard) find(key []byte, tag uint32, at uint64) *keyEntry {
 // prefetch has the processor fetch from memory what find needs for some keys. A key alone needs four
 // fetches, each of which begins only when the one before has ended; here they overlap.
 func (p *hashIndex) prefetch(keys [][]byte) {
-	var places [16]struct {
+	var places [prefetchKeys]struct {
 		shard *shard
 		tag   uint32
 		at    uint64
@@ -141,6 +144,27 @@ func (p *hashIndex) prefetch(keys [][]byte) {
 			}
 		}
 	}
+}
+
+// findAll visits the entries of those keys that have one. It is faster than find for each.
+func (p *hashIndex) findAll(keys iter.Seq[string], visit func(*keyEntry)) {
+	group := make([][]byte, 0, prefetchKeys)
+	flush := func() {
+		p.prefetch(group)
+		for _, key := range group {
+			if e := p.find(key); e != nil {
+				visit(e)
+			}
+		}
+		group = group[:0]
+	}
+	for key := range keys {
+		prefetchLine(unsafe.Pointer(unsafe.StringData(key)))
+		if group = append(group, unsafe.Slice(unsafe.StringData(key), len(key))); len(group) == prefetchKeys { // only read
+			flush()
+		}
+	}
+	flush()
 }
 
 // candidate returns the first entry that may be the one with this hash, or nil.

@@ -65,11 +65,14 @@ func countUpTo(refs []rowRef, rev int64) int {
 }
 
 // appendHistory adds a reference. Only the writer calls it.
-func (e *keyEntry) appendHistory(m rowRef) {
+func (e *keyEntry) appendHistory(m rowRef) { e.appendHistoryWithRoom(m, 4) }
+
+// appendHistoryWithRoom is appendHistory that grows a full history by at least room.
+func (e *keyEntry) appendHistoryWithRoom(m rowRef, room int) {
 	p := e.history.Load()
 	old := p.all()
 	if p == nil || len(old) == len(p.refs) {
-		p = &history{refs: make([]rowRef, len(old)+len(old)/2+4)}
+		p = &history{refs: make([]rowRef, len(old)+len(old)/2+room)}
 		copy(p.refs, old)
 		defer e.history.Store(p)
 	}

@@ -117,32 +117,33 @@ func (x *index) insertBelow(n *node, e *keyEntry, rev int64) {
 
 // toggleLive records that keys of the index were deleted, or created again, at revision rev. The
 // entries are sorted by key.
-func (x *index) toggleLive(entries []*keyEntry, rev int64) { x.toggleBelow(&x.root, entries, rev) }
+func (x *index) toggleLive(entries []*keyEntry, rev int64) { x.toggleBelow(&x.root, "", entries, rev) }
 
-// toggleBelow returns by how much the number of live keys has changed.
-func (x *index) toggleBelow(place **node, entries []*keyEntry, rev int64) (added int32) {
-	n := x.mutable(place)
+// toggleBelow toggles the entries that a node holds, whose keys are less than end unless that is
+// empty. It returns the rest, and by how much the number of live keys has changed.
+func (x *index) toggleBelow(place **node, end string, entries []*keyEntry, rev int64) (rest []*keyEntry, added int32) {
+	n, rest := x.mutable(place), entries
 	if n.isLeaf() {
-		i := 0
-		for _, e := range entries {
-			for n.entries[i] != e { // pointers are compared, because each key would be fetched from memory
-				i++
+		for i := 0; i < len(n.entries) && len(rest) > 0; i++ {
+			if n.entries[i] == rest[0] { // pointers are compared, because each key would be fetched from memory
+				n.liveBits, rest = n.liveBits^(1<<i), rest[1:]
 			}
-			n.liveBits ^= 1 << i
+		}
+		if len(rest) == len(entries) {
+			panic("mvcc: a key to be deleted is not in its leaf")
 		}
 		added = int32(bits.OnesCount64(n.liveBits)) - n.live
-	} else {
-		for len(entries) > 0 {
-			i, below := n.childFor(entries[0].key), len(entries)
-			if i < len(n.bounds) {
-				below = 1 + searchEntries(entries[1:min(below, int(n.children[i].keys))], n.bounds[i])
-			}
-			added += x.toggleBelow(&n.children[i], entries[:below], rev)
-			entries = entries[below:]
+	}
+	for !n.isLeaf() && len(rest) > 0 && (end == "" || rest[0].key < end) {
+		i, childEnd, more := n.childFor(rest[0].key), end, int32(0)
+		if i < len(n.bounds) {
+			childEnd = n.bounds[i]
 		}
+		rest, more = x.toggleBelow(&n.children[i], childEnd, rest, rev)
+		added += more
 	}
 	n.live, n.changed = n.live+added, rev
-	return added
+	return rest, added
 }
 
 // remove removes a deleted key.

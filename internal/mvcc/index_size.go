@@ -25,7 +25,7 @@ func discountOf(e *keyEntry, rev int64) int64 {
 }
 
 func (k *Keyspace) indexBytes() int64 {
-	all := int64(k.index.root.keys)*entryBytes + k.size.names + int64(k.compactQueue.len())*historyBytes + k.deadRows.count*rowBytes
+	all := int64(k.index.root.keys)*entryBytes + k.size.names + int64(k.compactQueue.len())*historyBytes + k.deadRows.count()*rowBytes
 	return max(all-k.size.discount, 0)
 }
 

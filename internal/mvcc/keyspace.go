@@ -1,6 +1,7 @@
 package mvcc
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"sync/atomic"
@@ -15,12 +16,16 @@ const (
 	recentBytes            = 8 << 20
 
 	defaultCacheBytes = 64 << 20
+	defaultBulkKeys   = 1000
 )
 
 // Options tune a keyspace. A zero field takes the default named beside it.
 type Options struct {
 	CacheBytes      int64 // values kept in memory, by their serialized size; 64 MiB; negative: none
 	RecentRevisions int   // revisions kept in memory for watchers after they are on disk; 512
+	// A deletion of several keys is made in bulk if its transaction then has more than BulkKeys
+	// changes. The owner must then expand events (Event.Within) and call Settle. 1000; negative: never.
+	BulkKeys int
 }
 
 // OpenReader opens the rows as they are on disk now.
@@ -44,7 +49,10 @@ type Keyspace struct {
 	keepRecent  int // how many revisions stay in recent after they are on disk
 	storedBytes int // bytes of the revisions in recent that are on disk
 
-	deadRows        deadRowQueue      // rows that a compaction will remove from the store
+	bulkKeys  int64
+	unsettled fifo[*bulkDeletion] // oldest first
+
+	deadRows        deadRows          // rows that a compaction will remove from the store
 	compactQueue    fifo[*keyEntry]   // keys of which a compaction could remove anything from memory
 	queueCompaction int64             // the compaction that queueLeft belongs to
 	queueLeft       int               // keys at the front of compactQueue that it still has to visit
@@ -71,6 +79,7 @@ func newKeyspace(o Options, rows OpenReader) *Keyspace {
 	return &Keyspace{
 		keepRecent:   o.RecentRevisions,
 		index:        newIndex(nil),
+		bulkKeys:     int64(cmp.Or(o.BulkKeys, defaultBulkKeys)),
 		current:      1,
 		compacted:    -1,
 		swept:        -1,
@@ -125,27 +134,35 @@ func (k *Keyspace) MarkStored(rev int64) {
 		k.storedBytes += g.bytes
 	}
 	k.stored = rev
-	cut := 0
+	cut, before := 0, k.storedBytes
 	for have := k.recentIndex(rev + 1); cut < have && (have-cut > k.keepRecent || k.storedBytes > recentBytes); cut++ {
 		k.storedBytes -= k.recent[cut].bytes
-		k.moveToHistory(k.recent[cut])
+		k.retire(k.recent[cut])
 	}
-	k.recent = k.recent[cut:]
+	if k.recent = k.recent[cut:]; before-k.storedBytes > recentBytes/8 {
+		k.recent = slices.Clone(k.recent) // the array, which views share, would keep what was cut off
+	}
 	k.cache.evict()
 }
 
-// moveToHistory replaces the records that g has overwritten by references to their rows.
-// Until g leaves recent, watchers may ask for the previous values.
-func (k *Keyspace) moveToHistory(g *RevisionEvents) {
+// retire lets go of the records that g has overwritten. Until g leaves recent, watchers may ask for
+// the previous values.
+func (k *Keyspace) retire(g *RevisionEvents) {
 	for i, r := range g.records {
-		if old := r.previous.Load(); old != nil {
-			g.Events[i].entry.appendHistory(old.ref())
-			r.previous.Store(nil)
-			k.cache.remove(old, true)
-		}
+		k.moveToHistory(g.Events[i].entry, r)
 	}
 	clear(g.records) // they may be in the memory of g, which lives on
 	g.records = nil
+}
+
+// moveToHistory replaces the records of e before r by references to their rows, which are on disk.
+func (k *Keyspace) moveToHistory(e *keyEntry, r *record) {
+	if old := r.previous.Load(); old != nil {
+		k.moveToHistory(e, old)
+		e.appendHistory(old.ref())
+		r.previous.Store(nil)
+		k.cache.remove(old, true)
+	}
 }
 
 // EvictCache brings the value cache back below its budget.
@@ -180,6 +197,7 @@ func (k *Keyspace) View() *View {
 		recent:       k.recent,
 		hashes:       k.hashes,
 		indexBytes:   k.indexBytes(),
+		unsettled:    k.Unsettled(),
 		cache:        k.cache,
 		removedBelow: k.removedBelow,
 		openReader:   k.openReader,

@@ -258,12 +258,12 @@ func NewKeyspace(o Options, rows OpenReader, meta store.Reader, visit func(key s
 		return nil, err
 	}
 	for _, g := range loaded.deadRows {
-		k.deadRows.push(g)
+		k.deadRows.single.push(g)
 	}
 	k.index = newIndex(loaded.entries)
 	for _, e := range loaded.entries {
 		k.size.names += int64(len(e.key))
-		if e.compactable() {
+		if e.compactable(e.newest.Load()) {
 			k.compactQueue.push(e)
 			k.size.discount += discountOf(e, k.swept)
 		}

@@ -210,7 +210,7 @@ func (p *modelTest) load() {
 		}
 		parts = append(parts, part)
 	}
-	o := mvcc.Options{CacheBytes: int64(p.rand.IntN(2000)) + 1, RecentRevisions: p.rand.IntN(20)}
+	o := mvcc.Options{CacheBytes: int64(p.rand.IntN(2000)) + 1, RecentRevisions: p.rand.IntN(20), BulkKeys: p.rand.IntN(4)}
 	whole := mvcc.MergeParts(hash, parts...)
 	var hashing sync.WaitGroup
 	for i := range parts {
@@ -239,7 +239,7 @@ func (p *modelTest) change() {
 			continue
 		}
 		end := p.key()
-		w.Delete(mvcc.Span{Key: []byte(key), End: []byte(end)}, func(string, mvcc.Item) {})
+		w.Delete(mvcc.Span{Key: []byte(key), End: []byte(end)}, func(string, int64) {})
 		for _, k := range p.model.keys() {
 			if k >= key && k < end && p.model.remove(sub, k) {
 				sub++
@@ -250,8 +250,12 @@ func (p *modelTest) change() {
 	if sub > 0 {
 		p.model.current++
 	}
-	if rev != p.model.current || len(events) != int(sub) {
-		p.t.Fatalf("write ended at %d with %d events; want %d with %d", rev, len(events), p.model.current, sub)
+	changes := 0
+	for _, e := range events {
+		changes += e.Len()
+	}
+	if rev != p.model.current || changes != int(sub) {
+		p.t.Fatalf("write ended at %d with %d events; want %d with %d", rev, changes, p.model.current, sub)
 	}
 }
 

@@ -70,6 +70,9 @@ func ParseRowKey(k []byte) (rev Revision, tombstone bool, err error) {
 // End = {0} all keys from Key on, otherwise Key <= k < End.
 type Span struct{ Key, End []byte }
 
+// AllKeys returns the span of all keys.
+func AllKeys() Span { return Span{End: []byte{0}} }
+
 // Single reports whether the span is a single key.
 func (s Span) Single() bool { return len(s.End) == 0 }
 

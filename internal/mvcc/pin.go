@@ -69,7 +69,7 @@ func (v *View) find(e *keyEntry, rev int64) (rowRef, *record) {
 	seen := func(m rowRef) bool {
 		return m.main() < rev || m.main() == rev && m.revision().Sub < v.changes
 	}
-	for r := e.newest.Load(); r != nil; r = r.previous.Load() {
+	for r := e.newest.Load(); r != nil; r = e.before(r) {
 		if seen(r.ref()) {
 			return r.ref(), r
 		}

@@ -26,6 +26,7 @@ type record struct {
 	sub       int32
 	accessed  atomic.Bool // was read since the cache last looked at it, or overwrote a record that was
 	tombstone bool
+	bulk      bool // is the tombstone within a bulkDeletion, and stands for all its keys; see keyEntry.before
 	kept      bool // is in the cache's queue of values that were read; only for the writer
 	partial   bool // made from a rowRef for one reader: create, version and lease are only in the row
 }
@@ -77,7 +78,7 @@ type keyEntry struct {
 // find returns the newest change whose main revision is at most rev. The record is nil if
 // only a reference to the row is left.
 func (e *keyEntry) find(rev int64) (rowRef, *record) {
-	for r := e.newest.Load(); r != nil; r = r.previous.Load() {
+	for r := e.newest.Load(); r != nil; r = e.before(r) {
 		if r.main <= rev {
 			return r.ref(), r
 		}
@@ -107,7 +108,7 @@ func orPartial(m rowRef, r *record) *record {
 
 // tombstoneAt returns the newest tombstone of main revision rev.
 func (e *keyEntry) tombstoneAt(rev int64) rowRef {
-	for r := e.newest.Load(); r != nil && r.main >= rev; r = r.previous.Load() {
+	for r := e.newest.Load(); r != nil && r.main >= rev; r = e.before(r) {
 		if r.main == rev && r.tombstone {
 			return r.ref()
 		}
@@ -121,10 +122,9 @@ func (e *keyEntry) tombstoneAt(rev int64) rowRef {
 	return rowRef{}
 }
 
-// compactable reports whether a compaction could remove anything of the key.
-func (e *keyEntry) compactable() bool {
-	r := e.newest.Load()
-	return r.tombstone || r.previous.Load() != nil || e.history.Load() != nil
+// compactable reports whether a compaction could remove anything of the key with this newest record.
+func (e *keyEntry) compactable(newest *record) bool {
+	return newest.tombstone || newest.previous.Load() != nil || e.history.Load() != nil
 }
 
 // The fields of mvccpb.KeyValue.
@@ -161,17 +161,22 @@ func appendBytes[T string | []byte](b []byte, field protowire.Number, v T) []byt
 	return append(b, v...)
 }
 
+// encodedSize returns the length of what encode returns for a key and a value of these lengths.
+func encodedSize(key int, create, mod, version int64, value int, lease int64) int {
+	n := sizeInt(fieldCreate, create) + sizeInt(fieldMod, mod) + sizeInt(fieldVersion, version) + sizeInt(fieldLease, lease)
+	if key > 0 {
+		n += 1 + protowire.SizeBytes(key)
+	}
+	if value > 0 {
+		n += 1 + protowire.SizeBytes(value)
+	}
+	return n
+}
+
 // encode serializes a KeyValue as etcd does: fields in ascending order,
 // default values left out.
 func encode(key string, create, mod, version int64, value []byte, lease int64) []byte {
-	n := sizeInt(fieldCreate, create) + sizeInt(fieldMod, mod) + sizeInt(fieldVersion, version) + sizeInt(fieldLease, lease)
-	if len(key) > 0 {
-		n += 1 + protowire.SizeBytes(len(key))
-	}
-	if len(value) > 0 {
-		n += 1 + protowire.SizeBytes(len(value))
-	}
-	b := make([]byte, 0, n)
+	b := make([]byte, 0, encodedSize(len(key), create, mod, version, len(value), lease))
 	b = appendBytes(b, fieldKey, key)
 	b = appendInt(b, fieldCreate, create)
 	b = appendInt(b, fieldMod, mod)

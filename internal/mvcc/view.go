@@ -3,6 +3,7 @@ package mvcc
 import (
 	"cmp"
 	"fmt"
+	"slices"
 	"sync/atomic"
 
 	"kvd/internal/store"
@@ -21,6 +22,7 @@ type View struct {
 	recent       []*RevisionEvents
 	hashes       []CompactionHash
 	indexBytes   int64
+	unsettled    bool
 	cache        *cache
 	removedBelow *atomic.Int64 // see tooOldFor
 	openReader   OpenReader
@@ -122,11 +124,8 @@ type valueReader struct {
 	view   *View
 	reader store.Reader
 	key    []byte
-	slab   []byte // values are copied here, because the reader's memory is valid only until Close
+	slab   byteSlab // values are copied here, because the reader's memory is valid only until Close
 }
-
-// slabBytes is the largest size of a slab.
-const slabBytes = 64 << 10
 
 // kv returns the serialized KeyValue of r for the answer, read-only.
 func (s *valueReader) kv(r *record) ([]byte, error) {
@@ -164,7 +163,7 @@ func (s *valueReader) load(r *record) ([]byte, error) {
 		}
 		return nil, fmt.Errorf("read values: the index knows revision %v, the store has no row for it: the database file is damaged; restore it from a snapshot or another member", r.revision())
 	}
-	kv := s.copy(value)
+	kv := s.slab.copy(value)
 	s.view.cache.restore(r, kv)
 	return kv, nil
 }
@@ -186,21 +185,27 @@ func (s *valueReader) complete(r *record) error {
 	return nil
 }
 
-func (s *valueReader) copy(value []byte) []byte {
-	if len(value) > slabBytes/8 {
-		return append([]byte(nil), value...)
-	}
-	if len(value) > cap(s.slab)-len(s.slab) { // starts small: most calls read a single value
-		s.slab = make([]byte, 0, max(len(value), min(4*cap(s.slab), slabBytes)))
-	}
-	at := len(s.slab)
-	s.slab = append(s.slab, value...)
-	return s.slab[at:len(s.slab):len(s.slab)]
-}
-
 func (s *valueReader) close() {
 	if s.reader != nil {
 		s.reader.Close()
 		s.reader = nil
 	}
+}
+
+// byteSlab holds copies of small values, so that they share allocations.
+type byteSlab []byte
+
+// slabBytes is the largest size of a byteSlab.
+const slabBytes = 64 << 10
+
+func (s *byteSlab) copy(value []byte) []byte {
+	if len(value) > slabBytes/8 {
+		return append([]byte(nil), value...)
+	}
+	if len(value) > cap(*s)-len(*s) { // starts small: most calls read a single value
+		*s = make([]byte, 0, max(len(value), min(4*cap(*s), slabBytes)))
+	}
+	at := len(*s)
+	*s = append(*s, value...)
+	return slices.Clip((*s)[at:])
 }

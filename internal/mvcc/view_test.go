@@ -21,7 +21,7 @@ func TestViewsAreConsistentDuringWrites(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	k, err := mvcc.Load(mvcc.Options{CacheBytes: 500, RecentRevisions: 3}, disk.Read, reader, nil)
+	k, err := mvcc.Load(mvcc.Options{CacheBytes: 500, RecentRevisions: 3, BulkKeys: 10}, disk.Read, reader, nil)
 	reader.Close()
 	if err != nil {
 		t.Fatal(err)
@@ -105,8 +105,8 @@ type writer struct {
 
 func (w *writer) round(round, keys int) {
 	tx := w.keys.Begin()
-	if round%7 == 6 {
-		tx.Delete(mvcc.Span{Key: []byte("k"), End: []byte("l")}, func(string, mvcc.Item) {})
+	if round%7 == 6 || round%35 < 5 { // the next puts come before the deletion is settled, or after
+		tx.Delete(mvcc.Span{Key: []byte("k"), End: []byte("l")}, func(string, int64) {})
 	} else {
 		for i := range keys {
 			tx.Put(fmt.Appendf(nil, "k/%02d", i), fmt.Append(nil, w.keys.Revision()+1), 0)
@@ -143,6 +143,7 @@ func hashAndSweep(t *testing.T, k *mvcc.Keyspace, limit int) (more bool) {
 		}
 		return true
 	}
+	k.Settle(limit, func(string, int64) {})
 	return k.Sweep(limit)
 }
 

@@ -2,6 +2,7 @@ package mvcc
 
 import (
 	"fmt"
+	"iter"
 
 	"kvd/internal/store"
 )
@@ -92,7 +93,7 @@ func (w *WriteTxn) Put(key, value []byte, lease int64) (previous Item, existed b
 		e = &keyEntry{key: string(key)}
 	}
 	r := &record{main: w.main, sub: int32(w.changes), create: w.main, version: 1, lease: lease}
-	old := e.newest.Load()
+	old := k.unshare(e)
 	if old != nil && !old.tombstone {
 		r.create, r.version = old.create, old.version+1
 		previous, existed = Item{old}, true
@@ -113,54 +114,86 @@ func (w *WriteTxn) Put(key, value []byte, lease int64) (previous Item, existed b
 	return previous, existed
 }
 
-// Delete deletes every existing key of span, and passes each to visit with its previous
-// state, in key order.
-func (w *WriteTxn) Delete(span Span, visit func(key string, previous Item)) (deleted int64) {
-	k := w.keyspace
-	var live []*keyEntry
+// Delete deletes every existing key of span. Those that have a lease are passed to detach: at once,
+// or by Settle if they are deleted in bulk.
+func (w *WriteTxn) Delete(span Span, detach func(key string, lease int64)) (deleted int64) {
 	if !span.Single() {
-		live = k.index.root.liveEntries(span)
-	} else if e := k.hashIndex.find(span.Key); e != nil && !e.newest.Load().tombstone {
-		live = []*keyEntry{e}
+		return w.deleteEntries(w.keyspace.index.root.liveEntries(span), detach)
 	}
-	if len(live) == 0 {
+	e := w.keyspace.hashIndex.find(span.Key)
+	if e == nil || e.newest.Load().tombstone {
+		return 0
+	}
+	w.keyspace.index.toggleLive([]*keyEntry{e}, w.main)
+	w.deleteOne(e, detach)
+	return 1
+}
+
+// DeleteLeased is Delete for those of the keys, which are sorted, that exist with this lease.
+func (w *WriteTxn) DeleteLeased(keys iter.Seq[string], lease int64, detach func(key string, lease int64)) (deleted int64) {
+	var live []*keyEntry
+	w.keyspace.hashIndex.findAll(keys, func(e *keyEntry) {
+		if e.newest.Load().lease == lease {
+			live = append(live, e)
+		}
+	})
+	return w.deleteEntries(live, detach)
+}
+
+// deleteEntries deletes live keys, which are sorted.
+func (w *WriteTxn) deleteEntries(live []*keyEntry, detach func(key string, lease int64)) (deleted int64) {
+	k, n := w.keyspace, int64(len(live))
+	if n == 0 {
 		return 0
 	}
 	k.index.toggleLive(live, w.main)
-	for _, e := range live {
-		old := e.newest.Load()
-		r := &record{main: w.main, sub: int32(w.changes), tombstone: true}
-		w.addRecord(e, old, r, encode(e.key, 0, 0, 0, nil, 0))
-		visit(e.key, Item{old})
+	if n > 1 && k.bulkKeys > 0 && w.changes+n > k.bulkKeys {
+		w.deleteBulk(live)
+		return n
 	}
-	return int64(len(live))
+	for _, e := range live {
+		w.deleteOne(e, detach)
+	}
+	return n
+}
+
+func (w *WriteTxn) deleteOne(e *keyEntry, detach func(key string, lease int64)) {
+	old := e.newest.Load()
+	w.addRecord(e, old, &record{main: w.main, sub: int32(w.changes), tombstone: true}, encode(e.key, 0, 0, 0, nil, 0))
+	if old.lease != 0 {
+		detach(e.key, old.lease)
+	}
 }
 
 // addRecord makes r the newest record of e, and adds its row and its event.
 func (w *WriteTxn) addRecord(e *keyEntry, old, r *record, kv []byte) {
 	k := w.keyspace
 	r.setKV(kv)
-	if old != nil && !e.compactable() {
-		k.compactQueue.push(e)
+	if old != nil {
+		k.queueForCompaction(e, old)
 	}
 	r.previous.Store(old)
 	e.newest.Store(r)
 	w.changes++
 	k.batch.Put(store.Key, k.newRowKey(r.ref()), kv)
 	if old != nil && !old.tombstone {
-		k.deadRows.push(deadRow{old.ref(), w.main})
+		k.deadRows.single.push(deadRow{old.ref(), w.main})
 	}
 	if r.tombstone {
 		w.tombstones = append(w.tombstones, r.ref())
 	}
+	w.addEvent(Event{entry: e, key: e.key, revision: r.revision(), create: r.create, tombstone: r.tombstone, rowValue: kv}, r, len(kv))
+}
+
+// addEvent adds the event of record r, which keeps so many bytes in memory.
+func (w *WriteTxn) addEvent(event Event, r *record, bytes int) {
 	if w.group == nil {
-		w.group = newRevisionEvents(e, r, kv)
+		w.group = newRevisionEvents(event, r)
 	} else {
-		event := newEvent(e, r, kv)
-		w.group.Events = append(w.group.Events, &event)
+		w.group.Events = append(w.group.Events, new(event))
 		w.group.records = append(w.group.records, r)
 	}
-	w.group.bytes += len(kv)
+	w.group.bytes += bytes
 }
 
 // End closes the transaction and returns its revision and events. If nothing was changed,
@@ -172,7 +205,7 @@ func (w *WriteTxn) End() (rev int64, events []*Event) {
 		return w.main - 1, nil
 	}
 	for _, g := range w.tombstones {
-		k.deadRows.push(deadRow{g, w.main + 1})
+		k.deadRows.single.push(deadRow{g, w.main + 1})
 	}
 	if w.main != k.current+1 {
 		panic(fmt.Sprintf("mvcc: revision %d after %d", w.main, k.current))

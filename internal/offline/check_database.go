@@ -139,12 +139,12 @@ func (c *checker) leases(r store.Reader) *lease.Leases {
 	r.Scan(store.Lease, nil, nil, func(key, _ []byte) bool {
 		if len(key) != 8 {
 			c.add(Fault, c.bucket(store.Lease), c.remedy, "row %x is of no lease", key)
-		} else if _, ok := book.Lease(lease.ID(binary.BigEndian.Uint64(key))); !ok {
+		} else if _, ok := book.Now().Lease(lease.ID(binary.BigEndian.Uint64(key))); !ok {
 			c.add(Fault, c.bucket(store.Lease), c.remedy, "row %x is about another lease", key)
 		}
 		return true
 	})
-	c.Leases = book.Len()
+	c.Leases = book.Now().Len()
 	return book
 }
 

@@ -120,7 +120,7 @@ func (k *keys) end() (alive int) {
 		}
 		alive++
 		if n.lease != 0 && k.leases != nil {
-			if _, ok := k.leases.Lease(lease.ID(n.lease)); !ok {
+			if _, ok := k.leases.Now().Lease(lease.ID(n.lease)); !ok {
 				k.loose++
 			}
 		}

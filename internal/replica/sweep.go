@@ -15,19 +15,19 @@ const maxPieceBatches = 16
 
 // scheduleSweep sets the timer for the next piece of a removal, if there is one to come.
 func (a *applier) scheduleSweep() {
-	if a.sweeping && !a.timed && !a.committingRemoval {
+	if (a.sweeping || a.machine.Unsettled()) && !a.timed && !a.committingRemoval {
 		a.timed = true
 		a.sweepTimer.Reset(a.rest)
 		a.rest = a.r.options.CompactionPause
 	}
 }
 
-// sweep removes a piece of what a compaction has left, so small that no caller has to
-// wait for it. The next piece follows some time after the rows of this one are committed:
+// sweep does a piece of what a compaction or a bulk deletion has left, so small that no caller
+// has to wait for it. The next piece follows some time after the rows of this one are committed:
 // they lie all over the file, and writing many of them at once would hold up the log on
 // the same disk.
 func (a *applier) sweep() {
-	if !a.sweeping {
+	if !a.sweeping && !a.machine.Unsettled() {
 		return
 	}
 	a.reportStored() // a hash is computed from what is on disk

@@ -11,6 +11,7 @@ import (
 
 	"kvd/internal/state"
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 )
 
 // Time does not go by while the members of these tests work, or wait for the disk,
@@ -235,4 +236,30 @@ func TestARemovalRestsForMostOfTheTimeButFallsNotBehind(t *testing.T) {
 			t.Errorf("after %v it rests for %v, want %v", took, got, want)
 		}
 	}
+}
+
+func TestABulkDeletionHoldsUpNoPutAndIsSettledUnasked(t *testing.T) {
+	h := newHome(t)
+	h.options.PendingBytes, h.options.FlushBytes = 32<<10, 16<<10
+	inFakeTime(t, h, func(t *testing.T, r *running) {
+		r.grant(7, 1000)
+		for i := range 2000 {
+			r.putWith(fmt.Sprint("k", i), 7)
+		}
+		must(t, r.flusher.do(t.Context(), func(context.Context) error { return nil }))
+		resume := make(chan struct{})
+		r.flusher.afterFlush(func(error) { <-resume })
+		synctest.Wait()
+		_, err := r.Propose(t.Context(), &state.Request{DeleteRange: &pb.DeleteRangeRequest{Key: []byte("k"), RangeEnd: []byte("l")}}, nil)
+		must(t, err)
+		r.mustPut("k0", "while the flusher stands still")
+		if !r.View().Keys.Unsettled() {
+			t.Error("the deletion is settled before its rows are stored")
+		}
+		close(resume)
+		testkit.Eventually(t, "the deletion is settled", func() bool { return !r.View().Keys.Unsettled() })
+		for key := range r.View().Leases.Attached(7) {
+			t.Fatalf("%s is still attached", key)
+		}
+	})
 }

@@ -56,7 +56,7 @@ func (w *world) lease() {
 	case 3:
 		w.propose(n, nil, &state.Request{LeaseRevoke: &pb.LeaseRevokeRequest{ID: int64(id)}})
 	case 4:
-		w.propose(n, nil, &state.Request{Put: &pb.PutRequest{Key: fmt.Append(nil, "leased", id), Lease: int64(id)}})
+		w.propose(n, nil, &state.Request{Put: &pb.PutRequest{Key: fmt.Append(nil, "leased", id, w.request%3), Lease: int64(id)}})
 	default:
 		n.renew(id)
 	}

@@ -5,18 +5,20 @@ import (
 	"errors"
 	"fmt"
 	"iter"
+	"slices"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/encoding/protowire"
 
 	"kvd/internal/auth"
 	"kvd/internal/lease"
+	"kvd/internal/mvcc"
 )
 
 // accesses returns the ranges that a command reads or writes, in the order in which etcd
 // checks them. No other code knows which ranges a command touches. For a nested
 // transaction it returns the ranges of both branches. KeysOf returns the keys of a lease.
-func accesses(r *Request, keysOf func(lease.ID) []string) iter.Seq[auth.Access] {
+func accesses(r *Request, keysOf func(lease.ID) iter.Seq[string]) iter.Seq[auth.Access] {
 	return func(yield func(auth.Access) bool) {
 		w := walker{keysOf: keysOf, yield: yield}
 		switch {
@@ -37,7 +39,7 @@ func accesses(r *Request, keysOf func(lease.ID) []string) iter.Seq[auth.Access] 
 
 // walker passes accesses to yield. Its methods return false once yield has returned false.
 type walker struct {
-	keysOf func(lease.ID) []string
+	keysOf func(lease.ID) iter.Seq[string]
 	yield  func(auth.Access) bool
 	first  int64          // the first lease that was visited
 	others map[int64]bool // the others; most commands have none
@@ -62,7 +64,7 @@ func (w *walker) lease(id int64) bool {
 	default:
 		w.others[id] = true
 	}
-	for _, key := range w.keysOf(lease.ID(id)) {
+	for key := range w.keysOf(lease.ID(id)) {
 		if !w.yield(auth.Access{Key: []byte(key), Write: true, OfLease: true}) {
 			return false
 		}
@@ -111,7 +113,9 @@ func (v *View) Permit(c auth.Caller, r *Request) error {
 	if !v.Users.Enabled() {
 		return nil
 	}
-	return v.Users.Permit(c, accesses(r, v.Leases.Keys))
+	return v.Users.Permit(c, accesses(r, func(id lease.ID) iter.Seq[string] {
+		return keysToCheck(v.Users, c, v.Leases, v.Keys, id)
+	}))
 }
 
 // PermitLeases returns an error if the caller may not read, or write, the keys of leases.
@@ -121,7 +125,7 @@ func (v *View) PermitLeases(c auth.Caller, write bool, ids ...lease.ID) error {
 	}
 	return v.Users.Permit(c, func(yield func(auth.Access) bool) {
 		for _, id := range ids {
-			for _, key := range v.Leases.Keys(id) {
+			for key := range v.LeaseKeys(id) {
 				if !yield(auth.Access{Key: []byte(key), Write: write, OfLease: true}) {
 					return
 				}
@@ -151,7 +155,26 @@ func (m *Machine) checkPermission(r *Request) error {
 			return err
 		}
 	}
-	return users.Permit(c, accesses(r, m.leases.Keys))
+	return users.Permit(c, accesses(r, func(id lease.ID) iter.Seq[string] {
+		var keys *mvcc.View
+		if m.keys.Unsettled() {
+			keys = m.keys.View()
+		}
+		return keysToCheck(users, c, m.leases.Now(), keys, id)
+	}))
+}
+
+// keysToCheck is leaseKeys for a check that c may write them all. There are none to check if c may write
+// the whole range from the first to the last: a lease may have millions.
+func keysToCheck(users *auth.View, c auth.Caller, leases lease.View, keys *mvcc.View, id lease.ID) iter.Seq[string] {
+	for first := range leases.Attached(id) {
+		all := auth.Access{Key: []byte(first), End: []byte(leases.LastAttached(id) + "\x00"), Write: true, OfLease: true}
+		if users.Permit(c, slices.Values([]auth.Access{all})) != nil {
+			return leaseKeys(leases, keys, id)
+		}
+		break
+	}
+	return func(func(string) bool) {}
 }
 
 // needsAdmin reports whether only an administrator may run a command.

@@ -61,7 +61,7 @@ func (m *Machine) put(r *pb.PutRequest) Outcome {
 // checkPut returns an error if a put must be refused. It reads the current state from w.
 func (m *Machine) checkPut(w *mvcc.WriteTxn, r *pb.PutRequest) error {
 	if r.Lease != 0 {
-		if _, ok := m.leases.Lease(lease.ID(r.Lease)); !ok {
+		if _, ok := m.leases.Now().Lease(lease.ID(r.Lease)); !ok {
 			return lease.ErrNotFound
 		}
 	}
@@ -122,39 +122,33 @@ func (m *Machine) runPut(w *mvcc.WriteTxn, r *pb.PutRequest) (*PutReply, error) 
 	return reply, nil
 }
 
-func (m *Machine) deleteRange(r *pb.DeleteRangeRequest) Outcome {
+func (m *Machine) deleteRange(r *pb.DeleteRangeRequest, needReply bool) Outcome {
 	defer m.counts.endTxn(m.counts.calls())
-	w := m.keys.Begin()
-	reply, err := m.runDelete(w, r)
+	x := m.beginRun(needReply)
+	reply, err := x.delete(r)
 	if err != nil {
-		w.End()
+		x.write.End()
 		return Outcome{Fatal: err}
 	}
-	return endWrite(w, reply)
+	out := endWrite(x.write, reply)
+	reply.deferredReads = x.pinDeferred()
+	return out
 }
 
-func (m *Machine) runDelete(w *mvcc.WriteTxn, r *pb.DeleteRangeRequest) (*DeleteReply, error) {
-	m.counts.Deletes++
+// delete runs a deletion. The previous KeyValues are a range like any other, just before it.
+func (x *txnRun) delete(r *pb.DeleteRangeRequest) (*DeleteReply, error) {
+	span, reply := mvcc.Span{Key: r.Key, End: r.RangeEnd}, &DeleteReply{}
+	x.counts.Deletes++
 	if r.PrevKv {
-		m.counts.Ranges++
+		x.counts.Ranges++
 	}
-	var previous []mvcc.Item
-	deleted := w.Delete(mvcc.Span{Key: r.Key, End: r.RangeEnd}, func(key string, before mvcc.Item) {
-		if id := before.Lease(); id != 0 {
-			m.leases.Detach(lease.ID(id), key)
-		}
-		if r.PrevKv {
-			previous = append(previous, before)
-		}
-	})
-	reply := &DeleteReply{Revision: w.Revision(), Deleted: deleted}
-	for _, item := range previous {
-		kv, err := w.KV(item)
-		if err != nil {
+	if r.PrevKv && x.needReply {
+		if err := x.readOrDefer(mvcc.Query{Span: span}, reply); err != nil {
 			return nil, err
 		}
-		reply.Previous = append(reply.Previous, kv)
 	}
+	reply.Deleted = x.write.Delete(span, x.machine.detach)
+	reply.Revision = x.write.Revision()
 	return reply, nil
 }
 

@@ -1,6 +1,8 @@
 package state
 
 import (
+	"iter"
+
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"kvd/internal/lease"
@@ -22,28 +24,42 @@ func (m *Machine) grant(r *pb.LeaseGrantRequest) Outcome {
 // revoke ends a lease and deletes its keys in one revision.
 func (m *Machine) revoke(r *pb.LeaseRevokeRequest) Outcome {
 	id := lease.ID(r.ID)
-	keys, err := m.leases.Revoke(id, m.batch)
-	if err != nil {
+	if err := m.leases.Revoke(id, m.batch); err != nil {
 		return Outcome{Err: err}
 	}
 	m.counts.Revoked++
 	defer m.counts.endTxn(m.counts.calls())
 	w := m.keys.Begin()
-	for _, key := range keys {
-		m.counts.Deletes++
-		w.Delete(mvcc.Span{Key: []byte(key)}, func(string, mvcc.Item) {})
-	}
+	m.counts.Deletes += uint64(w.DeleteLeased(m.leases.Now().Attached(id), r.ID, m.detach))
 	out := endWrite(w, nil)
 	out.Reply = &RevokeReply{Revision: out.Revision}
 	out.Leases = []LeaseChange{{Lease: lease.Lease{ID: id}, Ended: true}}
 	return out
 }
 
+func (m *Machine) detach(key string, id int64) { m.leases.Detach(lease.ID(id), key) }
+
+// LeaseKeys returns the keys of a lease, in order.
+func (v *View) LeaseKeys(id lease.ID) iter.Seq[string] { return leaseKeys(v.Leases, v.Keys, id) }
+
+// leaseKeys leaves out the attached keys that were deleted in bulk. When those are detached differs
+// between members, so nothing may depend on it. Keys may be nil if there are none.
+func leaseKeys(leases lease.View, keys *mvcc.View, id lease.ID) iter.Seq[string] {
+	return func(yield func(string) bool) {
+		filter := keys != nil && keys.Unsettled()
+		for key := range leases.Attached(id) {
+			if (!filter || keys.HasLease(key, int64(id))) && !yield(key) {
+				return
+			}
+		}
+	}
+}
+
 func (m *Machine) checkpoint(r *pb.LeaseCheckpointRequest) Outcome {
 	out := Outcome{Reply: m.emptyReply()}
 	for _, c := range r.Checkpoints {
 		m.leases.Checkpoint(lease.ID(c.ID), c.Remaining_TTL, m.batch)
-		if l, ok := m.leases.Lease(lease.ID(c.ID)); ok {
+		if l, ok := m.leases.Now().Lease(lease.ID(c.ID)); ok {
 			out.Leases = append(out.Leases, LeaseChange{Lease: l})
 		}
 	}

@@ -32,14 +32,15 @@ type (
 	DeleteReply struct {
 		Revision, Deleted int64
 		Previous          [][]byte
+		*deferredReads
 	}
 	// TxnReply answers a Txn; Responses are the replies of the executed ops.
 	TxnReply struct {
 		Revision  int64
 		Succeeded bool
 		Responses []any
-		one       [1]any         // memory for Responses
-		deferred  *deferredReads // see Incomplete
+		one       [1]any // memory for Responses
+		*deferredReads
 	}
 	// CompactReply answers a Compact.
 	CompactReply struct{ Revision int64 }

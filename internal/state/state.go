@@ -86,7 +86,7 @@ type Outcome struct {
 	Err      error              // the command was refused; nothing changed
 	Fatal    error              // the member must stop before it applies anything else
 	Revision int64              // of Events
-	Events   []*mvcc.Event      // changes of keys, in order
+	Events   []*mvcc.Event      // changes of keys, in order; one may stand for many, see mvcc.Event.Len
 	Change   *raftpb.ConfChange // for raft; its node is 0 if the change was refused
 	Leases   []LeaseChange      // for the leader, which keeps the deadlines
 	Tokens   []TokenChange      // for the component that checks tokens
@@ -171,8 +171,14 @@ func (m *Machine) Revision() int64 { return m.keys.Revision() }
 
 // Sweep removes up to limit records that the last compaction has made obsolete, and reports
 // whether there are more. No reply depends on when it runs. It removes nothing before the
-// hash of the compaction is complete.
-func (m *Machine) Sweep(limit int) (more bool) { return m.keys.Sweep(limit) }
+// hash of the compaction is complete. It also settles up to limit keys of bulk deletions.
+func (m *Machine) Sweep(limit int) (more bool) {
+	m.keys.Settle(limit, m.detach)
+	return m.keys.Sweep(limit)
+}
+
+// Unsettled reports whether Sweep has bulk deletions to settle.
+func (m *Machine) Unsettled() bool { return m.keys.Unsettled() }
 
 // PendingHash returns the hash of a compaction that has to be computed now, or nil. The
 // caller computes it in another goroutine and passes it to FinishHash.
@@ -220,7 +226,7 @@ func (m *Machine) runCommand(e Entry) Outcome {
 	case r.Txn != nil:
 		return m.txn(r.Txn, e.NeedReply)
 	case r.DeleteRange != nil:
-		return m.deleteRange(r.DeleteRange)
+		return m.deleteRange(r.DeleteRange, e.NeedReply)
 	case r.Compaction != nil:
 		return m.compact(r.Compaction)
 	case r.LeaseGrant != nil:

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -22,14 +23,17 @@ var update = flag.Bool("update", false, "rewrite the golden files")
 // conversation runs the commands of a golden file on a machine and prints the results.
 type conversation struct {
 	t       *testing.T
+	options mvcc.Options
 	machine *Machine
 	disk    *store.Mem
 	index   uint64
 	out     strings.Builder
 }
 
-func newConversation(t *testing.T) *conversation {
-	c := &conversation{t: t, disk: store.NewMem()}
+func newConversation(t *testing.T) *conversation { return newConversationWith(t, mvcc.Options{}) }
+
+func newConversationWith(t *testing.T, o mvcc.Options) *conversation {
+	c := &conversation{t: t, options: o, disk: store.NewMem()}
 	c.load()
 	return c
 }
@@ -41,7 +45,7 @@ func (c *conversation) load() {
 		c.t.Fatal(err)
 	}
 	defer reader.Close()
-	if c.machine, err = Load(reader, c.disk.Read, Options{MinLeaseTTL: 2}); err != nil {
+	if c.machine, err = Load(reader, c.disk.Read, Options{Keys: c.options, MinLeaseTTL: 2}); err != nil {
 		c.t.Fatal(err)
 	}
 	c.index, _ = c.machine.Applied()
@@ -196,7 +200,7 @@ func (c *conversation) command(line string) {
 	case "revoke":
 		c.printOutcome(c.apply(&Request{LeaseRevoke: &pb.LeaseRevokeRequest{ID: number(0)}}))
 	case "keys":
-		c.printf("%v", c.machine.View().Leases.Keys(lease.ID(number(0))))
+		c.printf("%v", slices.Collect(c.machine.View().LeaseKeys(lease.ID(number(0)))))
 	case "alarm":
 		action := map[string]pb.AlarmRequest_AlarmAction{"list": 0, "raise": 1, "lower": 2}[words[0]]
 		c.printOutcome(c.apply(&Request{Alarm: &pb.AlarmRequest{Action: action, MemberID: uint64(option("member")), Alarm: pb.AlarmType(pb.AlarmType_value[options["type"]])}}))

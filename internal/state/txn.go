@@ -41,9 +41,16 @@ func (x *txnRun) prepare(r *pb.TxnRequest, room []bool) (path []bool, err error)
 // pathRoom is how many transactions, nested ones included, need no memory for their path.
 const pathRoom = 8
 
-func (m *Machine) txn(r *pb.TxnRequest, needReply bool) Outcome {
+// beginRun begins a write transaction of the applier.
+func (m *Machine) beginRun(needReply bool) txnRun {
 	w := m.keys.Begin()
-	x := txnRun{source: w, counts: &m.counts, write: w, machine: m, needReply: needReply}
+	m.allowance = allowance{inlineKeys, inlineBytes}
+	return txnRun{source: w, counts: &m.counts, write: w, machine: m, needReply: needReply}
+}
+
+func (m *Machine) txn(r *pb.TxnRequest, needReply bool) Outcome {
+	x := m.beginRun(needReply)
+	w := x.write
 	began := m.counts.calls()
 	var room [pathRoom]bool
 	path, err := x.prepare(r, room[:0])
@@ -53,7 +60,6 @@ func (m *Machine) txn(r *pb.TxnRequest, needReply bool) Outcome {
 		return Outcome{Err: err}
 	}
 	defer m.counts.endTxn(m.counts.calls())
-	m.allowance = allowance{inlineKeys, inlineBytes}
 	reply, _, err := x.run(r, path)
 	if err != nil {
 		w.End()
@@ -61,9 +67,7 @@ func (m *Machine) txn(r *pb.TxnRequest, needReply bool) Outcome {
 	}
 	reply.Revision = w.Revision()
 	out := endWrite(w, reply)
-	if x.deferred != nil {
-		reply.deferred = &deferredReads{m.keys.Pin(), x.deferred}
-	}
+	reply.deferredReads = x.pinDeferred()
 	return out
 }
 
@@ -263,7 +267,7 @@ func (x *txnRun) run(r *pb.TxnRequest, path []bool) (reply *TxnReply, rest []boo
 			}
 			response, err = x.machine.runPut(x.write, o.RequestPut)
 		case *pb.RequestOp_RequestDeleteRange:
-			response, err = x.machine.runDelete(x.write, o.RequestDeleteRange)
+			response, err = x.delete(o.RequestDeleteRange)
 		case *pb.RequestOp_RequestTxn:
 			response, rest, err = x.run(o.RequestTxn, rest)
 		default:
@@ -283,7 +287,8 @@ func (x *txnRun) read(r *pb.RangeRequest) (*RangeReply, error) {
 	}
 	x.counts.Ranges++
 	if x.write != nil {
-		return x.readOrDefer(query(r))
+		reply := &RangeReply{}
+		return reply, x.readOrDefer(query(r), reply)
 	}
 	page, err := x.source.Range(query(r))
 	if err != nil {

@@ -34,51 +34,63 @@ func (a *allowance) check() error {
 	return nil
 }
 
-// deferredReads are the ranges of a transaction that the applier has left to the caller.
+// deferredReads are the ranges of a write that the applier has left to the caller; nil if there are none.
 type deferredReads struct {
-	pin    *mvcc.Pin
+	pin    *mvcc.Pin // nil once they are read
 	ranges []deferredRange
 }
 
 type deferredRange struct {
 	query mvcc.Query
 	at    mvcc.Position
-	reply *RangeReply // in the reply of the transaction; empty until it is read
+	reply rangeHolder // the reply of the write, or a part of it
 }
 
-// readOrDefer answers a range of a transaction that the applier runs. Beyond the allowance it
-// returns a reply that TxnReply.Complete fills in.
-func (x *txnRun) readOrDefer(q mvcc.Query) (*RangeReply, error) {
+// rangeHolder is a reply that holds the result of a range.
+type rangeHolder interface{ setRange(mvcc.RangeResult) }
+
+func (r *RangeReply) setRange(p mvcc.RangeResult) { *r = *rangeReply(p) }
+
+func (r *DeleteReply) setRange(p mvcc.RangeResult) { r.Previous = p.KVs }
+
+// readOrDefer answers a range of a write that the applier runs. Beyond the allowance it leaves the
+// reply to Complete.
+func (x *txnRun) readOrDefer(q mvcc.Query, reply rangeHolder) error {
 	if left := &x.machine.allowance; left.check() == nil {
 		page, err := x.write.RangeWithMeter(q, left)
-		if err == nil {
-			return rangeReply(page), nil
-		}
 		if !errors.Is(err, errSpent) {
-			return nil, err
+			reply.setRange(page)
+			return err
 		}
 	}
-	reply := &RangeReply{}
 	x.deferred = append(x.deferred, deferredRange{q, x.write.Position(), reply})
-	return reply, nil
+	return nil
 }
 
-// Incomplete reports whether the reply lacks the answers to ranges. Then whoever has got it must
-// call Complete, because compactions wait for that.
-func (r *TxnReply) Incomplete() bool { return r.deferred != nil }
+// pinDeferred returns the deferred reads of a write that has just ended.
+func (x *txnRun) pinDeferred() *deferredReads {
+	if x.deferred == nil {
+		return nil
+	}
+	return &deferredReads{x.machine.keys.Pin(), x.deferred}
+}
 
-// Complete reads the ranges of an incomplete reply, each as the transaction saw it. Any goroutine
-// may call it, once. The transaction has been applied, whatever it returns. The meter may be nil.
-func (r *TxnReply) Complete(m mvcc.Meter) error {
-	d := r.deferred
-	r.deferred = nil
-	defer d.pin.Release()
+// Incomplete reports whether the reply lacks the answers to ranges, or previous KeyValues. Then whoever
+// has got it must call Complete, because compactions wait for that.
+func (d *deferredReads) Incomplete() bool { return d != nil && d.pin != nil }
+
+// Complete reads what an incomplete reply lacks, each range as the write saw it. Any goroutine may call
+// it, once. The write has been applied, whatever it returns. The meter may be nil.
+func (d *deferredReads) Complete(m mvcc.Meter) error {
+	pin := d.pin
+	d.pin = nil
+	defer pin.Release()
 	for _, read := range d.ranges {
-		page, err := d.pin.View(read.at).WithMeter(m).Range(read.query)
+		page, err := pin.View(read.at).WithMeter(m).Range(read.query)
 		if err != nil {
 			return err
 		}
-		*read.reply = *rangeReply(page)
+		read.reply.setRange(page)
 	}
 	return nil
 }

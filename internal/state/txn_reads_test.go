@@ -9,6 +9,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"kvd/internal/mvcc"
 	"kvd/internal/testseed"
 )
 
@@ -20,7 +21,9 @@ func randomOps(rng *rand.Rand, rev int64) (ops []*pb.RequestOp) {
 		case 0, 1:
 			ops = append(ops, opPut(key(), []byte(key())))
 		case 2:
-			ops = append(ops, opDelete(key(), key()))
+			op := opDelete(key(), key())
+			op.GetRequestDeleteRange().PrevKv = true
+			ops = append(ops, op)
 		default:
 			op := opRange(key(), []string{"", "f"}[rng.IntN(2)])
 			r := op.GetRequestRange()
@@ -35,7 +38,7 @@ func randomOps(rng *rand.Rand, rev int64) (ops []*pb.RequestOp) {
 // ranges are deferred; they are read when other writes and a compaction have followed.
 func TestDeferredRangesSeeWhatTheTransactionSaw(t *testing.T) {
 	rng := rand.New(rand.NewPCG(testseed.New(t, testseed.Variable), 0))
-	inline, deferring := newConversation(t), newConversation(t)
+	inline, deferring := newConversation(t), newConversationWith(t, mvcc.Options{BulkKeys: 1})
 	both := func(r *Request) { inline.apply(r); deferring.apply(r) }
 	both(&Request{Txn: txnOf(puts("z", inlineKeys+1)...)})
 	for round := range 200 {

@@ -2,6 +2,7 @@ package state
 
 import (
 	"fmt"
+	"iter"
 	"slices"
 	"testing"
 
@@ -83,7 +84,10 @@ func TestKeysOfALeaseAreCheckedOncePerCommand(t *testing.T) {
 		op.GetRequestPut().Lease = int64(1 + i%3)
 	}
 	var asked []lease.ID
-	for range accesses(&Request{Txn: txnOf(ops...)}, func(id lease.ID) []string { asked = append(asked, id); return nil }) {
+	for range accesses(&Request{Txn: txnOf(ops...)}, func(id lease.ID) iter.Seq[string] {
+		asked = append(asked, id)
+		return slices.Values([]string{})
+	}) {
 		continue
 	}
 	if !slices.Equal(asked, []lease.ID{1, 2, 3}) {

@@ -2,6 +2,7 @@ package store
 
 import (
 	"bytes"
+	"iter"
 	"slices"
 )
 
@@ -18,9 +19,10 @@ type Batch struct {
 
 // group has the changes of a bucket, in the order they were made.
 type group struct {
-	bucket Bucket
-	rows   []row
-	sorted bool // the keys ascend, without repetitions
+	bucket   Bucket
+	rows     []row
+	sorted   bool                      // the keys ascend, without repetitions
+	sequence iter.Seq2[[]byte, []byte] // in place of rows, see PutSequence
 }
 
 type row struct {
@@ -31,6 +33,15 @@ type row struct {
 // Put sets a row.
 func (b *Batch) Put(bucket Bucket, key, value []byte) {
 	b.add(bucket, row{key: key, value: value})
+}
+
+// PutSequence sets rows that are made only while they are committed, in the committer's goroutine and
+// perhaps more than once. Their keys ascend, and each may be overwritten by the next. They count as a
+// single empty row in Len and Bytes.
+func (b *Batch) PutSequence(bucket Bucket, rows iter.Seq2[[]byte, []byte]) {
+	b.groups = append(b.groups, group{bucket: bucket, sequence: rows})
+	b.rows++
+	b.bytes += rowOverhead
 }
 
 // Delete removes a row; the row need not exist.
@@ -58,24 +69,6 @@ func (b *Batch) Next() *Batch {
 	return next
 }
 
-// Append moves the rows of more to the end of b and leaves more empty.
-func (b *Batch) Append(more *Batch) {
-	for _, from := range more.groups {
-		to := b.group(from.bucket)
-		switch {
-		case len(to.rows) == 0:
-			to.rows, to.sorted = from.rows, from.sorted
-		case len(from.rows) > 0:
-			last := to.rows[len(to.rows)-1].key
-			to.sorted = to.sorted && from.sorted && bytes.Compare(last, from.rows[0].key) < 0
-			to.rows = append(to.rows, from.rows...)
-		}
-	}
-	b.rows += more.rows
-	b.bytes += more.bytes
-	*more = Batch{}
-}
-
 func (b *Batch) add(bucket Bucket, r row) {
 	g := b.group(bucket)
 	if n := len(g.rows); n > 0 && bytes.Compare(g.rows[n-1].key, r.key) >= 0 {
@@ -90,12 +83,25 @@ func (b *Batch) add(bucket Bucket, r row) {
 // because most calls are for the same bucket as the one before.
 func (b *Batch) group(bucket Bucket) *group {
 	for i := len(b.groups) - 1; i >= 0; i-- {
-		if b.groups[i].bucket == bucket {
-			return &b.groups[i]
+		if g := &b.groups[i]; g.bucket == bucket {
+			if g.sequence != nil { // later changes must be written after it
+				break
+			}
+			return g
 		}
 	}
 	b.groups = append(b.groups, group{bucket: bucket, sorted: true})
 	return &b.groups[len(b.groups)-1]
+}
+
+// all yields the last change of each row, in key order. A key is valid until the next one is yielded.
+func (g *group) all(yield func(row) bool) {
+	if g.sequence != nil {
+		g.sequence(func(key, value []byte) bool { return yield(row{key: key, value: value}) })
+		return
+	}
+	g.sortRows()
+	slices.Values(g.rows)(yield)
 }
 
 // sortRows sorts the changes by key and keeps only the last one of each key, so that a commit

@@ -12,6 +12,7 @@ import (
 	"strings"
 	"testing"
 
+	"kvd/internal/testkit"
 	"kvd/internal/testseed"
 )
 
@@ -154,15 +155,33 @@ func TestMemBehavesLikeFile(t *testing.T) {
 					b.Put(Bucket(op[0]), []byte(op[1]), []byte(op[2]))
 				}
 			}
-			if index%2 == 0 { // as two, and as one
-				batches[0].Append(&batches[1])
-			}
 			if err := s.Commit(Stamp{Index: index}, &batches[0], &batches[1]); err != nil {
 				t.Fatal(err)
 			}
 		}
 		if a, b := allRows(t, file), allRows(t, mem); !slices.Equal(a, b) {
 			t.Fatalf("after commit %d the file holds\n%q\nand the memory\n%q", index, a, b)
+		}
+	}
+}
+
+func TestSequenceIsWrittenInItsPlaceInTheBatch(t *testing.T) {
+	for kind, open := range kinds {
+		s := open(t)
+		var b Batch
+		b.Put(Key, []byte("a"), []byte("before"))
+		b.PutSequence(Key, func(yield func(key, value []byte) bool) {
+			for key := []byte("a"); key[0] <= 'c' && yield(key, []byte("sequence")); {
+				key[0]++
+			}
+		})
+		b.Delete(Key, []byte("b"))
+		testkit.Must(t, s.Commit(Stamp{Index: 1}, &b))
+		r := testkit.Value(s.Read())(t)
+		got := ""
+		r.Scan(Key, nil, nil, func(key, value []byte) bool { got += fmt.Sprintf("%s=%s ", key, value); return true })
+		if r.Close(); got != "a=sequence c=sequence " {
+			t.Errorf("%s holds %s", kind, got)
 		}
 	}
 }
@@ -211,15 +230,12 @@ func TestClosedStoreAnswersErrClosed(t *testing.T) {
 }
 
 func TestBatchCountsRowsAndBytes(t *testing.T) {
-	var a, b Batch
-	a.Put(Key, []byte("k"), []byte("value"))
+	var b Batch
+	b.Put(Key, []byte("k"), []byte("value"))
 	b.Delete(Key, []byte("kk"))
 	b.Put(Meta, []byte("m"), nil)
-	if a.Append(&b); a.Len() != 3 || a.Bytes() != len("k"+"value"+"kk"+"m")+3*rowOverhead {
-		t.Errorf("%d rows, %d bytes", a.Len(), a.Bytes())
-	}
-	if b.Len() != 0 || b.Bytes() != 0 || len(b.groups) != 0 {
-		t.Errorf("%d rows, %d bytes are left", b.Len(), b.Bytes())
+	if b.Len() != 3 || b.Bytes() != len("k"+"value"+"kk"+"m")+3*rowOverhead {
+		t.Errorf("%d rows, %d bytes", b.Len(), b.Bytes())
 	}
 }
 

@@ -202,9 +202,8 @@ func write(tx *bolt.Tx, s Stamp, batches []*Batch) error {
 }
 
 func (g *group) write(b *bolt.Bucket) error {
-	g.sortRows()
 	var removal *bolt.Cursor // for all rows: Bucket.Delete allocates a cursor for each
-	for _, r := range g.rows {
+	for r := range g.all {
 		var err error
 		switch {
 		case !r.deleted:

@@ -43,8 +43,8 @@ func (m *Mem) Commit(s Stamp, batches ...*Batch) error {
 	for _, b := range batches {
 		for i := range b.groups {
 			g := &b.groups[i]
-			g.sortRows()
-			for _, r := range g.rows {
+			for r := range g.all {
+				r.key = slices.Clone(r.key)
 				m.live.set(g.bucket, r)
 			}
 		}

@@ -141,7 +141,7 @@ func (w *Defragmentation) openSource() (err error) {
 func (w *Defragmentation) recordCommit(batches []*Batch) {
 	for _, b := range batches {
 		for i := range b.groups {
-			for _, r := range b.groups[i].rows {
+			for r := range b.groups[i].all {
 				w.recordRow(b.groups[i].bucket, r)
 			}
 		}

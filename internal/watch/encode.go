@@ -3,9 +3,8 @@ package watch
 import (
 	"log/slog"
 
-	"google.golang.org/protobuf/encoding/protowire"
-
 	"kvd/internal/mvcc"
+	"kvd/internal/wire"
 )
 
 // eventsField is the field number of WatchResponse.events. Events are encoded with their tag,
@@ -29,11 +28,23 @@ type encoder struct {
 	log         *slog.Logger
 	withoutPrev [][]byte // encoded events, by index; nil if not needed yet
 	withPrev    [][]byte // the same with prev_kv
+
+	span mvcc.Span             // of the group whose batches are being made
+	bulk map[int32]encodedBulk // for that group, by index
+}
+
+// encodedBulk has the events of a bulk deletion that one group wants.
+type encodedBulk struct {
+	bytes []byte
+	count int
 }
 
 // event returns the encoded event i.
 func (x *encoder) event(i int32, previous bool) []byte {
 	e := x.events[i]
+	if e.Len() > 1 {
+		return x.bulkEvents(i, previous)
+	}
 	previous = previous && !e.Created()
 	cache := &x.withoutPrev
 	if previous {
@@ -42,20 +53,38 @@ func (x *encoder) event(i int32, previous bool) []byte {
 	if *cache == nil {
 		*cache = make([][]byte, len(x.events))
 	}
-	if b := (*cache)[i]; b != nil {
-		return b
+	if (*cache)[i] == nil {
+		(*cache)[i] = x.appendEvent(nil, e, previous)
 	}
+	return (*cache)[i]
+}
+
+// bulkEvents returns the encoded events of those keys of bulk deletion i that lie in x.span.
+func (x *encoder) bulkEvents(i int32, previous bool) []byte {
+	b, done := x.bulk[i]
+	if done {
+		return b.bytes
+	}
+	for e := range x.events[i].Within(x.span) {
+		b = encodedBulk{x.appendEvent(b.bytes, e, previous), b.count + 1}
+	}
+	if x.bulk == nil {
+		x.bulk = map[int32]encodedBulk{}
+	}
+	x.bulk[i] = b
+	return b.bytes
+}
+
+func (x *encoder) appendEvent(b []byte, e *mvcc.Event, previous bool) []byte {
 	var before []byte
 	if previous {
 		before = x.prevKV(e)
 	}
 	size := e.Size(before)
-	b := make([]byte, 0, protowire.SizeTag(eventsField)+protowire.SizeBytes(size))
-	b = protowire.AppendTag(b, eventsField, protowire.BytesType)
-	b = protowire.AppendVarint(b, uint64(size))
-	b = e.Append(b, before)
-	(*cache)[i] = b
-	return b
+	if b == nil {
+		b = make([]byte, 0, wire.SizeBytes(eventsField, size))
+	}
+	return e.Append(wire.AppendLength(b, eventsField, size), before)
 }
 
 // prevKV returns nil if a compaction has removed the previous key-value pair, as in etcd.
@@ -96,11 +125,11 @@ func (x *encoder) batch(matched []int32, previous bool) batch {
 		matched: matched,
 		first:   first.Revision().Main,
 		last:    last.Revision().Main,
-		count:   len(matched),
 	}
 	size, rev := 0, int64(0)
 	for _, i := range matched {
 		size += len(x.event(i, previous))
+		b.count += max(x.bulk[i].count, 1)
 		if r := x.events[i].Revision().Main; r != rev {
 			b.revisions++
 			rev = r

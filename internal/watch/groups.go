@@ -12,6 +12,7 @@ import (
 // encoded once for all of them. A group of a key range is also a node of the tree in
 // groupIndex.
 type group struct {
+	span              mvcc.Span
 	key, end          string // range; end is "" for a single key, and if openEnd
 	openEnd           bool   // the range has no upper end
 	noPuts, noDeletes bool
@@ -61,7 +62,7 @@ type groupIndex struct {
 // group returns the group of a spec, and creates it if necessary.
 func (x *groupIndex) group(s *Spec) *group {
 	want := &group{
-		key: string(s.Span.Key), noPuts: s.NoPuts, noDeletes: s.NoDeletes, prevKV: s.PrevKV,
+		span: s.Span, key: string(s.Span.Key), noPuts: s.NoPuts, noDeletes: s.NoDeletes, prevKV: s.PrevKV,
 	}
 	if s.Span.Single() {
 		for _, g := range x.singles[want.key] {
@@ -107,24 +108,48 @@ func (x *groupIndex) remove(g *group) {
 
 // visit calls f with every group whose range contains key.
 func (x *groupIndex) visit(key string, f func(*group)) {
+	x.visitSingles(key, f)
+	x.ranges.visit(key, key, f)
+}
+
+func (x *groupIndex) visitSingles(key string, f func(*group)) {
 	for _, g := range x.singles[key] {
 		f(g)
 	}
-	x.ranges.visit(key, f)
 }
 
-func (g *group) visit(key string, f func(*group)) {
-	if g == nil || !g.maxEndOpen && g.maxEnd <= key {
+// visitBulk calls f once with every group whose range contains a key of a bulk deletion.
+func (x *groupIndex) visitBulk(e *mvcc.Event, f func(*group)) {
+	ifTouched := func(g *group) {
+		if e.Touches(g.span) {
+			f(g)
+		}
+	}
+	x.ranges.visit(e.Key(), e.LastKey(), ifTouched)
+	if len(x.singles) < e.Len() {
+		for key := range x.singles {
+			x.visitSingles(key, ifTouched)
+		}
 		return
 	}
-	g.left.visit(key, f)
-	if g.key > key {
+	for one := range e.Within(mvcc.AllKeys()) {
+		x.visitSingles(one.Key(), f)
+	}
+}
+
+// visit calls f with every group of the subtree whose range overlaps first <= key <= last.
+func (g *group) visit(first, last string, f func(*group)) {
+	if g == nil || !g.maxEndOpen && g.maxEnd <= first {
+		return
+	}
+	g.left.visit(first, last, f)
+	if g.key > last {
 		return // and the ranges to the right begin even later
 	}
-	if g.openEnd || key < g.end {
+	if g.openEnd || first < g.end {
 		f(g)
 	}
-	g.right.visit(key, f)
+	g.right.visit(first, last, f)
 }
 
 func (x *groupIndex) all() []*group {

@@ -3,6 +3,7 @@ package watch
 import (
 	"context"
 	"log/slog"
+	"slices"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -36,7 +37,7 @@ func newKeyspace(t testing.TB, o Options) *keyspace {
 	}
 	defer r.Close()
 	// Without a cache, stored events are read from the store.
-	k.keys, err = mvcc.Load(mvcc.Options{CacheBytes: -1}, k.mem.Read, r, func(string, int64) {})
+	k.keys, err = mvcc.Load(mvcc.Options{CacheBytes: -1, BulkKeys: 2}, k.mem.Read, r, func(string, int64) {})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -65,7 +66,9 @@ func (k *keyspace) write(change func(*mvcc.WriteTxn)) int64 {
 	rev, events := w.End()
 	view := k.keys.View()
 	k.shown.Store(view)
-	k.history = append(k.history, events...)
+	for _, e := range events {
+		k.history = slices.AppendSeq(k.history, e.Within(mvcc.AllKeys()))
+	}
 	if len(events) > 0 {
 		k.hub.Publish(view, rev, events)
 	}
@@ -77,7 +80,7 @@ func (k *keyspace) put(key, value string) int64 {
 }
 
 func (k *keyspace) remove(key string) int64 {
-	return k.write(func(w *mvcc.WriteTxn) { w.Delete(mvcc.Span{Key: []byte(key)}, func(string, mvcc.Item) {}) })
+	return k.write(func(w *mvcc.WriteTxn) { w.Delete(mvcc.Span{Key: []byte(key)}, func(string, int64) {}) })
 }
 
 // flush stores all events, so that history is read from the store.
@@ -89,6 +92,7 @@ func (k *keyspace) flush() {
 		k.t.Fatal(err)
 	}
 	k.keys.MarkStored(k.keys.Revision())
+	k.keys.Settle(1000, nil)
 	k.shown.Store(k.keys.View())
 }
 

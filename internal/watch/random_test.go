@@ -31,7 +31,7 @@ func testRandomWatchers(t *testing.T, r *rand.Rand) {
 		sink *Sink
 		w    *Watcher
 		from int64
-		got  []mvcc.Revision
+		got  []string
 	}
 	var all []*reader
 	takeOne := func(x *reader) bool {
@@ -40,7 +40,7 @@ func testRandomWatchers(t *testing.T, r *rand.Rand) {
 			return false
 		}
 		for _, e := range k.decode(m) {
-			x.got = append(x.got, mvcc.Revision{Main: e.Kv.ModRevision})
+			x.got = append(x.got, fmt.Sprintf("%d %s", e.Kv.ModRevision, e.Kv.Key))
 		}
 		x.sink.Recycle(m)
 		return true
@@ -51,7 +51,7 @@ func testRandomWatchers(t *testing.T, r *rand.Rand) {
 			k.write(func(w *mvcc.WriteTxn) {
 				for range 1 + r.IntN(3) {
 					if r.IntN(4) == 0 {
-						w.Delete(mvcc.Span{Key: key()}, func(string, mvcc.Item) {})
+						w.Delete(mvcc.Span{Key: key(), End: [][]byte{nil, key(), {0}}[r.IntN(3)]}, func(string, int64) {})
 					} else {
 						w.Put(key(), make([]byte, r.IntN(50)), 0)
 					}
@@ -83,10 +83,10 @@ func testRandomWatchers(t *testing.T, r *rand.Rand) {
 		}
 	}
 	for _, x := range all {
-		var want []mvcc.Revision
+		var want []string
 		for _, e := range k.history {
 			if e.Revision().Main >= x.from && x.w.spec.Span.Contains([]byte(e.Key())) && x.w.spec.wants(e) {
-				want = append(want, mvcc.Revision{Main: e.Revision().Main})
+				want = append(want, fmt.Sprintf("%d %s", e.Revision().Main, e.Key()))
 			}
 		}
 		deadline := time.Now().Add(waitLimit)

@@ -229,7 +229,7 @@ func (h *Hub) distributeChunk(view *mvcc.View, events []*mvcc.Event) {
 	}
 	enc := encoder{view: view, events: events, log: h.log}
 	for i, e := range events {
-		h.groups.visit(e.Key(), func(g *group) {
+		match := func(g *group) {
 			if !g.wants(e) {
 				return
 			}
@@ -237,9 +237,15 @@ func (h *Hub) distributeChunk(view *mvcc.View, events []*mvcc.Event) {
 				h.matchedGroups = append(h.matchedGroups, g)
 			}
 			g.matched = append(g.matched, int32(i))
-		})
+		}
+		if e.Len() == 1 {
+			h.groups.visit(e.Key(), match)
+		} else {
+			h.groups.visitBulk(e, match)
+		}
 	}
 	for _, g := range h.matchedGroups {
+		enc.span, enc.bulk = g.span, nil
 		for rest := g.matched; len(rest) > 0; {
 			n := enc.fitting(rest, g.prevKV, h.o.MessageBytes)
 			b := enc.batch(rest[:n], g.prevKV)

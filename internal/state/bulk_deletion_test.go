@@ -1,0 +1,238 @@
+package state
+
+import (
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"runtime"
+	"slices"
+	"testing"
+
+	"go.etcd.io/etcd/api/v3/authpb"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"kvd/internal/auth"
+	"kvd/internal/lease"
+	"kvd/internal/mvcc"
+	"kvd/internal/store"
+	"kvd/internal/testkit"
+)
+
+// randomRequest returns a write, a grant or a revoke among 40 keys and 3 leases.
+func randomRequest(rng *rand.Rand) *Request {
+	key := func() string { return fmt.Sprintf("%02d", rng.IntN(40)) }
+	var ops []*pb.RequestOp
+	for range 1 + rng.IntN(12) {
+		op := opPut(key(), []byte(key()))
+		switch rng.IntN(16) {
+		case 0:
+			op = opDelete(key(), []string{"", "\x00", key(), key()}[rng.IntN(4)])
+			op.GetRequestDeleteRange().PrevKv = rng.IntN(2) == 0
+		case 1:
+			op = opRange(key(), key())
+			op.GetRequestRange().Limit = rng.Int64N(4)
+		default:
+			op.GetRequestPut().Lease = rng.Int64N(4) * rng.Int64N(2)
+		}
+		ops = append(ops, op)
+	}
+	switch rng.IntN(12) {
+	case 0:
+		return &Request{LeaseRevoke: &pb.LeaseRevokeRequest{ID: 1 + rng.Int64N(3)}}
+	case 1, 2, 3, 4:
+		return &Request{LeaseGrant: &pb.LeaseGrantRequest{ID: 1 + rng.Int64N(3), TTL: 10}}
+	case 5:
+		return &Request{DeleteRange: &pb.DeleteRangeRequest{Key: []byte(key()), RangeEnd: []byte(key()), PrevKv: true}}
+	}
+	return &Request{Txn: txnOf(ops...)}
+}
+
+// describeEvents returns what a watcher of all keys with prev_kv gets.
+func describeEvents(t *testing.T, v *mvcc.View, events []*mvcc.Event) (lines []string) {
+	for _, many := range events {
+		for e := range many.Within(mvcc.AllKeys()) {
+			previous, _, err := v.Previous(e)
+			testkit.Must(t, err)
+			lines = append(lines, fmt.Sprintf("%v %q", e.Revision(), e.Append(nil, previous)))
+		}
+	}
+	return lines
+}
+
+func describeOutcome(c *conversation, out Outcome) []string {
+	lines := append(describeEvents(c.t, c.machine.View().Keys, out.Events), fmt.Sprint(out.Err))
+	if reply, ok := out.Reply.(interface{ AppendTo([]byte, Header) []byte }); ok {
+		lines = append(lines, fmt.Sprintf("%q", reply.AppendTo(nil, Header{})))
+	}
+	return lines
+}
+
+// describeView returns what clients can read at revision rev, and of the revisions after it.
+func describeView(t *testing.T, v *View, rev int64) (lines []string) {
+	for _, limit := range []int64{0, 2} {
+		page := testkit.Value(v.Keys.Range(mvcc.Query{Span: mvcc.AllKeys(), Revision: rev, Limit: limit}))(t)
+		lines = append(lines, fmt.Sprintf("%d %q", page.Count, page.KVs))
+	}
+	groups, _, err := v.Keys.Events(mvcc.Span{Key: []byte("1"), End: []byte("3")}, rev+1, 10, 1<<20)
+	testkit.Must(t, err)
+	for _, g := range groups {
+		lines = append(lines, describeEvents(t, v.Keys, g.Events)...)
+	}
+	for id := range lease.ID(4) {
+		lines = append(lines, fmt.Sprint(id, slices.Collect(v.LeaseKeys(id))))
+	}
+	return append(lines, fmt.Sprint(v.Keys.LiveKeys(), v.Keys.CompactionHashes()))
+}
+
+// describeStore finishes all work, and returns the rows and what is left in memory.
+func describeStore(c *conversation) (lines []string) {
+	for c.flush(); c.machine.Unsettled(); {
+		c.flush()
+	}
+	testkit.Must(c.t, c.disk.Commit(store.Stamp{Index: c.index, Term: 1}))
+	r := testkit.Value(c.disk.Read())(c.t)
+	defer r.Close()
+	for _, bucket := range []store.Bucket{store.Key, store.Lease, store.Meta} {
+		r.Scan(bucket, nil, nil, func(key, value []byte) bool { lines = append(lines, fmt.Sprintf("%q %q", key, value)); return true })
+	}
+	v := c.machine.View()
+	for id := range lease.ID(4) {
+		lines = append(lines, fmt.Sprint(id, slices.Collect(v.Leases.Attached(id))))
+	}
+	return append(lines, fmt.Sprint(v.Keys.IndexedKeys()))
+}
+
+// Two machines get the same entries. One deletes key by key; the other in bulk, and settles at random.
+func TestBulkDeletionsDifferInNothingFromPlainOnes(t *testing.T) {
+	t.Parallel()
+	for seed := testkit.FirstSeed(); seed < testkit.FirstSeed()+10; seed++ {
+		rng := rand.New(rand.NewPCG(seed, 0))
+		plain := newConversationWith(t, mvcc.Options{BulkKeys: -1})
+		bulk := newConversationWith(t, mvcc.Options{BulkKeys: 1 + rng.IntN(4), RecentRevisions: 1 + rng.IntN(8), CacheBytes: 1 + rng.Int64N(2000)})
+		same := func(what string, describe func(*conversation) []string) {
+			t.Helper()
+			if got, want := describe(bulk), describe(plain); !slices.Equal(got, want) {
+				for len(got) > 0 && len(want) > 0 && got[0] == want[0] {
+					got, want = got[1:], want[1:]
+				}
+				t.Fatalf("seed %d, entry %d, %s, from the first difference:\n got %v\nwant %v", seed, plain.index, what, got, want)
+			}
+		}
+		apply := func(r *Request) {
+			same(r.String(), func(c *conversation) []string { return describeOutcome(c, c.apply(r)) })
+		}
+		for range 500 {
+			oldest := max(plain.machine.View().Keys.Compacted(), 1)
+			rev := max(plain.machine.Revision()-rng.Int64N(15), oldest)
+			switch n := rng.IntN(100); {
+			case n < 65:
+				apply(randomRequest(rng))
+			case n < 75:
+				plain.commit()
+				bulk.commit()
+			case n < 92:
+				bulk.machine.Sweep(1 + rng.IntN(20))
+			case n < 95:
+				plain.flush() // whether a compaction is hashed depends on the one before it
+				bulk.flush()
+				apply(&Request{Compaction: &pb.CompactionRequest{Revision: rev}})
+			case n < 97:
+				same("hash", func(c *conversation) []string {
+					c.commit()
+					return []string{fmt.Sprint(c.machine.View().Keys.HashKV(rev))}
+				})
+			case n < 99:
+				if same("store", describeStore); rev > oldest {
+					apply(&Request{Compaction: &pb.CompactionRequest{Revision: rev}})
+					same("index", func(c *conversation) []string {
+						return append(describeStore(c), fmt.Sprint(c.machine.View().Keys.IndexBytes()))
+					})
+				}
+			default: // a crash, perhaps within a compaction
+				for _, c := range []*conversation{plain, bulk} {
+					c.commit()
+					testkit.Must(t, c.disk.Commit(store.Stamp{Index: c.index, Term: 1}))
+					c.load()
+				}
+			}
+			same("view", func(c *conversation) []string { return describeView(t, c.machine.View(), rev) })
+		}
+	}
+}
+
+// newFilledConversation returns a machine with n keys from k0 on, all of lease 7.
+func newFilledConversation(t *testing.T, n int) *conversation {
+	c := newConversation(t)
+	c.apply(&Request{LeaseGrant: &pb.LeaseGrantRequest{ID: 7, TTL: 100}})
+	ops := puts("k", n)
+	for _, op := range ops {
+		op.GetRequestPut().Lease = 7
+	}
+	c.apply(&Request{Txn: txnOf(ops...)})
+	c.commit()
+	c.machine.View()
+	return c
+}
+
+// allocated returns how many objects and bytes f allocates.
+func allocated(f func()) (objects, bytes uint64) {
+	var before, after runtime.MemStats
+	runtime.ReadMemStats(&before)
+	f()
+	runtime.ReadMemStats(&after)
+	return after.Mallocs - before.Mallocs, after.TotalAlloc - before.TotalAlloc
+}
+
+func TestTheApplierAllocatesNothingForEachKeyOfABigDeletion(t *testing.T) {
+	const keys = 50_000
+	all := &pb.DeleteRangeRequest{Key: []byte("k"), RangeEnd: []byte("l"), PrevKv: true}
+	var tenths []*pb.RequestOp
+	for digit := '0'; digit <= '9'; digit++ {
+		tenths = append(tenths, opDelete("k"+string(digit), "k"+string(digit+1)))
+	}
+	for name, r := range map[string]*Request{
+		"range": {DeleteRange: all}, "transaction": {Txn: txnOf(tenths...)}, "revoke": {LeaseRevoke: &pb.LeaseRevokeRequest{ID: 7}},
+	} {
+		c := newFilledConversation(t, keys)
+		var out Outcome
+		if objects, bytes := allocated(func() { out = c.apply(r) }); objects > keys/10 || bytes > keys*64 {
+			t.Errorf("%s: %d objects, %d bytes", name, objects, bytes)
+		}
+		if left := c.machine.View().Keys.LiveKeys(); left != 0 || c.machine.batch.Bytes() > 1000 {
+			t.Errorf("%s: %d keys are left, %d bytes wait for the store", name, left, c.machine.batch.Bytes())
+		}
+		if reply, ok := out.Reply.(*DeleteReply); ok {
+			if testkit.Must(t, reply.Complete(nil)); reply.Deleted != keys || len(reply.Previous) != keys {
+				t.Errorf("%d keys are deleted, and %d returned", reply.Deleted, len(reply.Previous))
+			}
+		}
+	}
+}
+
+func TestPermissionForALeaseCoversItsExistingKeysWithoutAVisitToEach(t *testing.T) {
+	c := newFilledConversation(t, 5000)
+	for _, name := range []string{auth.Root, "ann"} {
+		c.apply(&Request{AuthUserAdd: &pb.AuthUserAddRequest{Name: name, Options: &authpb.UserAddOptions{NoPassword: true}}})
+		c.apply(&Request{AuthRoleAdd: &pb.AuthRoleAddRequest{Name: name}})
+		c.apply(&Request{AuthUserGrantRole: &pb.AuthUserGrantRoleRequest{User: name, Role: name}})
+	}
+	c.apply(&Request{AuthRoleGrantPermission: &pb.AuthRoleGrantPermissionRequest{
+		Name: "ann", Perm: &authpb.Permission{PermType: authpb.Permission_WRITE, Key: []byte("j"), RangeEnd: []byte("k")},
+	}})
+	c.apply(&Request{AuthEnable: &pb.AuthEnableRequest{}})
+	as := func(user string, r *Request) error {
+		r.Header = &pb.RequestHeader{Username: user, AuthRevision: c.machine.View().Users.Revision()}
+		return c.apply(r).Err
+	}
+	put := func(user string) error { return as(user, &Request{Put: &pb.PutRequest{Key: []byte("j"), Lease: 7}}) }
+	if err := put("ann"); !errors.Is(err, auth.ErrDenied) {
+		t.Errorf("with the keys of others: %v", err)
+	}
+	testkit.Must(t, as(auth.Root, &Request{DeleteRange: &pb.DeleteRangeRequest{Key: []byte("k"), RangeEnd: []byte("l")}}))
+	if err := put("ann"); err != nil || !c.machine.Unsettled() {
+		t.Errorf("when they are deleted but still attached: %v", err)
+	}
+	if objects, _ := allocated(func() { testkit.Must(t, as(auth.Root, &Request{LeaseRevoke: &pb.LeaseRevokeRequest{ID: 7}})) }); objects > 500 {
+		t.Errorf("%d allocations for a revoke", objects)
+	}
+}
