@@ -19,9 +19,8 @@ const quietAudits = 4
 // audits compare what is at the target with what was sent there.
 type audits struct {
 	task[auditResult]
-	auditor *auditor // the task's while one runs
-	ledger  ledger
-	from    time.Time // when the next begins
+	auditor *auditor  // the task's while one runs
+	next    time.Time // when the next begins
 	failing bool      // the last could not be done
 }
 
@@ -54,11 +53,11 @@ func (l *ledger) drain() (parts []Part) {
 	return parts
 }
 
-// beginAudits prepares the audits of a generation that has these parts of the log.
-func (s *session) beginAudits(logs []Part) {
-	a := &auditor{stream: s.stream, generation: s.generation, ledger: &s.audits.ledger, begun: time.Now(), floor: s.sent, sizes: map[string]int64{}}
-	if s.uploads.newest.Size > 0 {
-		a.floor = s.uploads.newest.Last
+// startAudits schedules the audits of a generation that has these log parts.
+func (s *session) startAudits(logs []Part) {
+	a := &auditor{destination: s.destination, generation: s.shipper.generation, ledger: &s.shipper.ledger, begun: time.Now(), floor: s.shipper.sent, sizes: map[string]int64{}}
+	if s.shipper.hasSnapshot() {
+		a.floor = s.shipper.snapshot.Last
 	}
 	a.advance(logs)
 	for _, p := range logs {
@@ -66,58 +65,59 @@ func (s *session) beginAudits(logs []Part) {
 			a.sizes[p.name()] = p.Size
 		}
 	}
-	s.audits.auditor, s.audits.from = a, time.Now().Add(s.options.AuditInterval)
+	s.audits.auditor, s.audits.next = a, time.Now().Add(s.options.AuditInterval)
 }
 
-// audit begins an audit if one is due, and takes notice of the end of one. If the backup has to go
-// on in another generation, it returns the reason.
-func (s *session) audit(ctx context.Context) (anew string) {
+// maintainAudits starts an audit if one is due, and handles the result of the last. If the backup must
+// continue in a new generation, it returns the reason.
+func (s *session) maintainAudits(ctx context.Context) (restartReason string) {
 	a := &s.audits
-	if end, ok := a.poll(); ok {
-		if anew = s.applyAudit(end); anew != "" {
-			return anew
+	if result, ok := a.poll(); ok {
+		if restartReason = s.applyAudit(result); restartReason != "" {
+			return restartReason
 		}
 	}
-	if now := time.Now(); !a.running() && !now.Before(a.from) {
-		a.from = now.Add(s.options.AuditInterval)
-		snapshot, sent := s.uploads.newest, s.sent
+	if now := time.Now(); !a.running() && !now.Before(a.next) {
+		a.next = now.Add(s.options.AuditInterval)
+		result, sent := auditResult{snapshot: s.shipper.snapshot}, s.shipper.sent
 		a.start(ctx, func(ctx context.Context) auditResult {
-			end := auditResult{snapshot: snapshot}
-			end.err = a.auditor.run(ctx, sent, &end)
-			return end
+			result.err = a.auditor.run(ctx, sent, &result)
+			return result
 		})
 	}
 	return ""
 }
 
-// applyAudit raises and clears faults by what an audit has found.
-func (s *session) applyAudit(end auditResult) (anew string) {
-	failing := s.audits.failing
-	if s.audits.failing = end.err != nil; end.err != nil {
+// applyAudit raises and clears faults by the result of an audit.
+func (s *session) applyAudit(result auditResult) (restartReason string) {
+	generation, wasFailing := s.shipper.generation, s.audits.failing
+	if s.audits.failing = result.err != nil; result.err != nil {
 		s.metrics.failures.Inc()
-		if !failing {
-			s.log.Warn("the backup cannot be checked for parts that are missing; it is tried again", "error", end.err, "in", s.options.AuditInterval)
+		if !wasFailing {
+			s.log.Warn("the backup cannot be checked for parts that are missing; it is tried again", "error", result.err, "in", s.options.AuditInterval)
 		}
 		return ""
 	}
-	if s.faults.calm++; end.secondWriter != "" {
-		s.raiseRival(end.secondWriter)
+	if s.faults.quiet++; result.secondWriter != "" {
+		s.faults.raiseSecondWriter(generation, result.secondWriter)
+		s.verifier.cancel()
+		s.pruner.cancel()
 	}
-	calm := s.faults.calm >= quietAudits
+	quiet := s.faults.quiet >= quietAudits
 	switch {
-	case end.forked:
-		return "a second writer has sent other entries to generation " + s.generation
-	case end.superseded && calm: // not while the other goes on: each would begin anew for ever
-		return "a generation to which nobody sends is newer than " + s.generation
-	case end.snapshot.Size == 0 || end.snapshot != s.uploads.newest: // what is missing is on its way
+	case result.forked:
+		return "a second writer has sent other entries to generation " + generation
+	case result.superseded && quiet: // not while the other writer is active: both would restart for ever
+		return "a generation to which nobody sends is newer than " + generation
+	case result.snapshot.Size == 0 || result.snapshot != s.shipper.snapshot: // the result is out of date
 		return ""
-	case end.loss != nil:
-		s.raiseLoss(end.loss)
+	case result.loss != nil:
+		s.raiseLoss(result.loss)
 	default:
-		s.clearLoss()
+		s.faults.clearLoss(result.snapshot)
 	}
-	if calm {
-		s.clearRival()
+	if quiet {
+		s.faults.clearSecondWriter(generation)
 	}
 	return ""
 }
@@ -125,7 +125,7 @@ func (s *session) applyAudit(end auditResult) (anew string) {
 // auditor remembers enough from one audit to the next for each to list little. Of the stream it uses
 // only what does not change.
 type auditor struct {
-	*stream
+	*destination
 	generation string
 	ledger     *ledger
 	begun      time.Time
@@ -139,30 +139,30 @@ type auditor struct {
 }
 
 // run audits a target that was sent a snapshot and the log up to an entry.
-func (a *auditor) run(ctx context.Context, sent uint64, end *auditResult) error {
-	a.floor = max(a.floor, end.snapshot.Last)
+func (a *auditor) run(ctx context.Context, sent uint64, result *auditResult) error {
+	a.floor = max(a.floor, result.snapshot.Last)
 	g, err := a.listOwn(ctx, a.first)
 	if err != nil {
 		return err
 	}
-	if end.snapshot.Size > 0 && g.loss(end.snapshot, sent) != nil {
+	if result.snapshot.Size > 0 && g.loss(result.snapshot, sent) != nil {
 		// A merged part that begins earlier may have taken the place of those that are missing.
 		if g, err = a.listOwn(ctx, 0); err != nil {
 			return err
 		}
-		if end.loss = g.loss(end.snapshot, sent); end.loss != nil && len(g.Snapshots) == 0 {
+		if result.loss = g.loss(result.snapshot, sent); result.loss != nil && len(g.Snapshots) == 0 {
 			if _, err := identityAt(ctx, a.at); errors.Is(err, target.ErrNotFound) || len(g.Logs) == 0 {
-				end.loss = &fault{kind: wiped, what: "all that was sent to generation " + g.Name + " is gone"}
+				result.loss = &fault{kind: wiped, what: "all that was sent to generation " + g.Name + " is gone"}
 			}
 		}
 	}
 	a.advance(g.Logs)
-	end.secondWriter, end.forked = a.fork, a.fork != ""
-	if err := a.watchNeighbours(ctx, g, end); err != nil {
+	result.secondWriter, result.forked = a.fork, a.fork != ""
+	if err := a.watchNeighbours(ctx, g, result); err != nil {
 		return err
 	}
-	if end.secondWriter != "" && a.member.Replica != nil {
-		return a.member.confirm(ctx) // else the other is the next leader, and this member has not heard of it yet
+	if result.secondWriter != "" && a.member.Replica != nil {
+		return a.member.barrier(ctx) // else the other is the next leader, and this member has not heard of it yet
 	}
 	return nil
 }
@@ -220,7 +220,7 @@ func (a *auditor) examine(ctx context.Context, p Part) (size int64, err error) {
 	if a.member.Replica == nil || a.fork != "" {
 		return p.Size, nil
 	}
-	if err := a.member.confirm(ctx); err != nil {
+	if err := a.member.barrier(ctx); err != nil {
 		return -1, err
 	}
 	err = errDiverged

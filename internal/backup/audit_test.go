@@ -17,6 +17,7 @@ import (
 
 	"kvd/internal/backup/target"
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 )
 
 // losses are ways in which a backup loses parts.
@@ -28,14 +29,14 @@ var losses = []struct {
 	{"all is removed", wiped, func(t *testing.T, dir string, _ Generation) { removeAll(t, dir, "*") }},
 	{"the snapshot is removed", snapshotMissing, func(t *testing.T, dir string, _ Generation) { removeAll(t, dir, "*/snapshot-*") }},
 	{"the snapshot is cut short", snapshotMissing, func(t *testing.T, dir string, g Generation) {
-		ok(t, os.Truncate(path(dir, g.Snapshots[0]), g.Snapshots[0].Size-1))
+		testkit.Must(t, os.Truncate(path(dir, g.Snapshots[0]), g.Snapshots[0].Size-1))
 	}},
-	{"a part of the log is removed", logGap, func(t *testing.T, dir string, g Generation) { ok(t, os.Remove(path(dir, g.Logs[3]))) }},
-	{"a part of the log is emptied", logGap, func(t *testing.T, dir string, g Generation) { ok(t, os.Truncate(path(dir, g.Logs[3]), 0)) }},
+	{"a part of the log is removed", logGap, func(t *testing.T, dir string, g Generation) { testkit.Must(t, os.Remove(path(dir, g.Logs[3]))) }},
+	{"a part of the log is emptied", logGap, func(t *testing.T, dir string, g Generation) { testkit.Must(t, os.Truncate(path(dir, g.Logs[3]), 0)) }},
 	{"a file takes the place of a part", logGap, func(t *testing.T, dir string, g Generation) {
 		other := g.Logs[3]
 		other.Time = other.Time.Add(time.Millisecond)
-		ok(t, os.Rename(path(dir, g.Logs[3]), path(dir, other)))
+		testkit.Must(t, os.Rename(path(dir, g.Logs[3]), path(dir, other)))
 	}},
 }
 
@@ -78,7 +79,7 @@ func TestWhatIsLostIsToldAndMended(t *testing.T) {
 				}
 				pass(3 * time.Minute)
 				w.isCurrent(t)
-				if errs, sent := w.count("level=ERROR"), w.count("sent a snapshot"); errs != 1 || sent != 2 {
+				if errs, sent := w.logs.Count("level=ERROR"), w.logs.Count("sent a snapshot"); errs != 1 || sent != 2 {
 					t.Errorf("%d errors and %d snapshots, want 1 and 2", errs, sent)
 				}
 			})
@@ -93,7 +94,7 @@ func TestTheEndOfTheLogIsMissed(t *testing.T) {
 		w.write("before", 20*time.Second)
 		pass(10 * time.Second)
 		end, _ := history(t, dir).Generations[0].newest()
-		ok(t, os.Remove(path(dir, end)))
+		testkit.Must(t, os.Remove(path(dir, end)))
 		pass(time.Minute)
 		w.isCurrent(t)
 	})
@@ -106,7 +107,7 @@ func TestTheNextLeaderFindsWhatWasLost(t *testing.T) {
 				dir, n, g := t.TempDir(), newSlowHome(t).start(t), &gate{}
 				w := n.watch(dir, nil, Options{Verify: verifyIn(t)})
 				w.write("before", 40*time.Second)
-				w.end()
+				w.stop()
 				losses[loss].do(t, dir, history(t, dir).Generations[0])
 				g.shut.Store(true)
 				lost := seconds(time.Now().Add(-10 * time.Second))
@@ -136,11 +137,11 @@ func TestTheNextLeaderMissesTheGenerations(t *testing.T) {
 				pass(10 * time.Second)
 				removeAll(t, dir, "0*")
 				w.write("after", test.goesOn)
-				w.end()
+				w.stop()
 				w = n.watch(dir, nil, Options{})
 				pass(10 * time.Second)
 				w.isCurrent(t)
-				if w.holds() != "" || gaugeOf(t, w.metrics.lastFault[test.kind]) == 0 || w.count("level=ERROR") != 1 {
+				if w.holds() != "" || gaugeOf(t, w.metrics.lastFault[test.kind]) == 0 || w.logs.Count("level=ERROR") != 1 {
 					t.Errorf("want one error, and a fault %s that was mended; holds: %q", test.kind, w.holds())
 				}
 			})
@@ -154,10 +155,10 @@ func TestAFirstSnapshotThatNeverArrivedIsNoLoss(t *testing.T) {
 		g.shut.Store(true)
 		w := n.watch(dir, g.before, Options{})
 		w.write("value", 30*time.Second)
-		w.end()
+		w.stop()
 		w = n.watch(dir, nil, Options{})
 		pass(10 * time.Second)
-		if w.isCurrent(t); w.count("level=ERROR") != 0 {
+		if w.isCurrent(t); w.logs.Count("level=ERROR") != 0 {
 			t.Error("want no error")
 		}
 	})
@@ -211,16 +212,16 @@ func TestTidyingUpIsNoFault(t *testing.T) {
 			SnapshotInterval: 170 * time.Second, MergeInterval: 130 * time.Second, RemovalInterval: 20 * time.Second, Retention: Retention{All: 1},
 		})
 		w.write("value", 10*time.Minute)
-		if w.count("removed old parts") < 3 || w.count("level=INFO") != w.count("level=") {
+		if w.logs.Count("removed old parts") < 3 || w.logs.Count("level=INFO") != w.logs.Count("level=") {
 			t.Error("want removals, and nothing to worry about")
 		}
 	})
 }
 
 func TestAnIdleClusterSendsASnapshotEachDay(t *testing.T) {
-	s := newSession(t, nil, "")
+	s := newSession(testShipper(nil, "").destination, 1, nil, nil)
 	s.options.complete()
-	s.sent, s.uploads.newest = 7, Part{Last: 7, Size: 1000, Time: hour(0)}
+	s.shipper.snapshot = Part{Last: 7, Size: 1000, Time: hour(0)}
 	if s.snapshotDue(hour(22)) || !s.snapshotDue(hour(23)) {
 		t.Error("want another after 23 hours, before a rule of the bucket removes the only one")
 	}
@@ -232,27 +233,27 @@ func TestATargetThatAnotherClusterHasTakenIsLeft(t *testing.T) {
 		w := newSlowHome(t).start(t).watch(dir, nil, Options{})
 		w.write("before", 20*time.Second)
 		removeAll(t, dir, "*")
-		ok(t, os.WriteFile(filepath.Join(dir, identityName), []byte(`{"format":1,"cluster":"another"}`), 0o600))
+		testkit.Must(t, os.WriteFile(filepath.Join(dir, identityName), []byte(`{"format":1,"cluster":"another"}`), 0o600))
 		w.write("after", time.Minute)
 		removeAll(t, dir, "0*")
 		w.write("after", 2*time.Minute)
-		if left, _ := os.ReadDir(dir); len(left) != 1 || w.holds() == "" || w.count("a prefix of its own") == 0 {
+		if left, _ := os.ReadDir(dir); len(left) != 1 || w.holds() == "" || w.logs.Count("a prefix of its own") == 0 {
 			t.Errorf("fault %q, and at the target: %v", w.holds(), left)
 		}
 	})
 }
 
 // newTestRecorder returns a recorder that has sent the snapshot of an empty database.
-func newTestRecorder(t *testing.T, dir, run string, log *journal) *Recorder {
+func newTestRecorder(t *testing.T, dir, run string, log *testkit.Log) *Recorder {
 	database := filepath.Join(t.TempDir(), "db")
 	file, err := store.Open(database, store.Options{NoSync: true})
-	ok(t, err)
-	ok(t, file.Close())
+	testkit.Must(t, err)
+	testkit.Must(t, file.Close())
 	r, err := NewRecorder(t.Context(), "file://"+dir, cluster.String(), Options{Run: run}, slog.New(slog.NewTextHandler(log, nil)))
-	ok(t, err)
-	t.Cleanup(func() { ok(t, r.Close()) })
+	testkit.Must(t, err)
+	t.Cleanup(func() { testkit.Must(t, r.Close()) })
 	_, err = r.Begin(t.Context(), database)
-	ok(t, err)
+	testkit.Must(t, err)
 	return r
 }
 
@@ -261,7 +262,7 @@ func record(t *testing.T, d time.Duration, all ...*Recorder) (anew bool) {
 	for end := time.Now().Add(d); time.Now().Before(end); pass(5 * time.Second) {
 		for _, r := range all {
 			put := []*mvccpb.Event{{Kv: &mvccpb.KeyValue{Key: []byte("key"), Value: []byte("value")}}}
-			ok(t, errors.Join(r.Add(r.lastRevision+1, put, nil), r.Flush(t.Context(), time.Now())))
+			testkit.Must(t, errors.Join(r.Add(r.lastRevision+1, put, nil), r.Flush(t.Context(), time.Now())))
 			anew = r.Maintain(t.Context()) || anew
 		}
 	}
@@ -272,13 +273,13 @@ func TestARecorderBeginsAnewWhenPartsAreLost(t *testing.T) {
 	for _, loss := range losses {
 		t.Run(loss.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				dir, log := t.TempDir(), &journal{}
+				dir, log := t.TempDir(), &testkit.Log{}
 				r := newTestRecorder(t, dir, "run", log)
 				if record(t, 70*time.Second, r) {
 					t.Fatalf("it begins anew without a loss:\n%s", log)
 				}
 				loss.do(t, dir, history(t, dir).Generations[0])
-				if !record(t, 65*time.Second, r) || log.count("kind="+string(loss.kind)) != 1 {
+				if !record(t, 65*time.Second, r) || log.Count("kind="+string(loss.kind)) != 1 {
 					t.Errorf("it goes on:\n%s", log)
 				}
 			})

@@ -15,14 +15,10 @@ func (a *archive) authentic(ctx context.Context, p Part) (h header, ok bool, err
 	if p.Size < minPartBytes {
 		return h, false, nil
 	}
-	r, err := a.openPart(ctx, p)
-	switch {
-	case err == nil:
-		return r.header, true, r.close()
-	case errors.As(err, new(*DamagedError)), errors.As(err, new(*KeyError)), errors.Is(err, target.ErrNotFound), errors.Is(err, target.ErrArchived):
+	if h, err = a.readHeader(ctx, p); unreadable(err) || errors.Is(err, target.ErrNotFound) {
 		return h, false, nil
 	}
-	return h, false, err
+	return h, err == nil, err
 }
 
 // newestAuthentic returns the last of some parts that is authentic, and its head; false if none of the

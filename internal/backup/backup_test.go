@@ -8,13 +8,10 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/state"
-	"kvd/internal/testseed"
+	"kvd/internal/testkit"
 )
-
-func protoMarshal(m proto.Message) ([]byte, error) { return proto.Marshal(m) }
 
 // change makes a random change.
 func change(n *node, random *rand.Rand) {
@@ -49,9 +46,9 @@ func change(n *node, random *rand.Rand) {
 // and the sender with it.
 func TestEveryMomentComesBack(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		random := rand.New(rand.NewPCG(testseed.New(t, testseed.Variable), 1))
+		random := rand.New(rand.NewPCG(testkit.Seed(t), 1))
 		h, dir := newHome(t), t.TempDir()
-		answers := map[int64]hashed{}
+		answers := map[int64]KeysHash{}
 		leases := map[int64]int{}
 		first := int64(0)
 		for range 3 {
@@ -59,7 +56,6 @@ func TestEveryMomentComesBack(t *testing.T) {
 			o := quick()
 			o.MergeFrom, o.MergeInterval = 3, 30*time.Millisecond
 			stop := n.send(dir, o)
-			eventually(t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
 			if first == 0 {
 				first = n.View().Keys.Revision()
 			}
@@ -102,7 +98,7 @@ func TestEveryMomentComesBack(t *testing.T) {
 		for rev := range answers {
 			newest = max(newest, rev)
 		}
-		if got := hashOf(t, view.Keys); made.Revision != newest || got.hash != answers[newest].hash && got.compacted == answers[newest].compacted {
+		if got := hashOf(t, view.Keys); made.Revision != newest || got.Hash != answers[newest].Hash && got.Compacted == answers[newest].Compacted {
 			t.Errorf("the newest moment is of revision %d, want %d", made.Revision, newest)
 		}
 		again, _ := rebuild(t, there, made.At)

@@ -13,6 +13,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/backup/target"
+	"kvd/internal/testkit"
 	"kvd/internal/wal"
 )
 
@@ -20,19 +21,19 @@ import (
 // Kubernetes writes: it is read from the log, compressed and written to a directory.
 func BenchmarkSend(b *testing.B) {
 	log, err := wal.Create(b.TempDir()+"/wal", wal.Identity{Member: 1, Cluster: 1}, wal.Options{NoSync: true})
-	ok(b, err)
+	testkit.Must(b, err)
 	defer log.Close()
 	random := rand.New(rand.NewPCG(1, 1))
 	for i := range uint64(b.N) {
 		lease, err := json.Marshal(map[string]any{
 			"kind": "Lease", "name": fmt.Sprintf("node-%d", i*7919%5000), "renewTime": i, "managedFields": string(bytes.Repeat([]byte("f:spec{} "), 80)), "uid": fmt.Sprintf("%x", random.Uint64N(1<<62)), "resourceVersion": random.Uint32(),
 		})
-		ok(b, err)
-		ok(b, log.Append(&raftpb.HardState{Term: new(uint64(1)), Commit: new(i)}, []*raftpb.Entry{{Index: new(i + 1), Term: new(uint64(1)), Data: lease}}, true))
+		testkit.Must(b, err)
+		testkit.Must(b, log.Append(&raftpb.HardState{Term: new(uint64(1)), Commit: new(i)}, []*raftpb.Entry{{Index: new(i + 1), Term: new(uint64(1)), Data: lease}}, true))
 	}
 	at, err := target.Parse("file://" + b.TempDir())
-	ok(b, err)
-	s := newSession(b, at, "000001-00000000")
+	testkit.Must(b, err)
+	s := testShipper(at, "000001-00000000")
 	s.tail = log.Tail(1)
 	defer s.tail.Close()
 	sent := int64(0)
@@ -41,12 +42,12 @@ func BenchmarkSend(b *testing.B) {
 	for s.sent < uint64(b.N) {
 		s.timestamps = []Timestamp{{Time: minute(1), Index: uint64(b.N), Revision: 1}}
 		all, err := s.tail.Next(uint64(b.N), 1, 5<<20) // five seconds of a thousand writes
-		ok(b, err)
+		testkit.Must(b, err)
 		s.waiting, err = s.encode(all)
-		ok(b, err)
+		testkit.Must(b, err)
 		s.sent = s.waiting.part.Last
 		sent += s.waiting.part.Size
-		ok(b, s.sendWaiting(context.Background()))
+		testkit.Must(b, s.sendWaiting(context.Background()))
 	}
 	b.ReportMetric(float64(cpuTime(b)-before)/float64(b.N), "cpu-ns/op")
 	b.ReportMetric(float64(sent)/float64(b.N), "B-sent/op")
@@ -56,6 +57,6 @@ func BenchmarkSend(b *testing.B) {
 // does other things.
 func cpuTime(b *testing.B) time.Duration {
 	var u syscall.Rusage
-	ok(b, syscall.Getrusage(syscall.RUSAGE_SELF, &u))
+	testkit.Must(b, syscall.Getrusage(syscall.RUSAGE_SELF, &u))
 	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }

@@ -1,7 +1,6 @@
 package backup
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"os"
@@ -11,6 +10,8 @@ import (
 	"testing/synctest"
 
 	"go.etcd.io/raft/v3/raftpb"
+
+	"kvd/internal/testkit"
 )
 
 // backedUp returns a directory with a backup of several parts, and the member's home.
@@ -23,7 +24,6 @@ func backedUp(t *testing.T, keys ...*Key) (*home, string) {
 		o.Keys = keys
 		o.SnapshotBytes = 1 << 30 // one snapshot, many parts of the log
 		stop := n.send(dir, o)
-		eventually(t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
 		for i := range 200 {
 			n.put("key", strings.Repeat("x", i))
 		}
@@ -37,23 +37,12 @@ func backedUp(t *testing.T, keys ...*Key) (*home, string) {
 
 func path(dir string, p Part) string { return filepath.Join(dir, p.name()) }
 
-// planned makes a database of a moment, and returns the error of the first step that has one.
-func planned(t *testing.T, dir string, goal PointInTime, keys ...*Key) error {
-	t.Helper()
-	plan, err := history(t, dir, keys...).Plan(context.Background(), goal)
-	if err != nil {
-		return err
-	}
-	_, err = plan.Rebuild(context.Background(), filepath.Join(t.TempDir(), "db"), nil)
-	return err
-}
-
 func TestALostPartIsNamedAndAnEarlierMomentOffered(t *testing.T) {
 	_, dir := backedUp(t)
 	logs := history(t, dir).Generations[0].Logs
-	ok(t, os.Remove(path(dir, logs[3])))
+	testkit.Must(t, os.Remove(path(dir, logs[3])))
 	var gap *GapError
-	if err := planned(t, dir, PointInTime{}); !errors.As(err, &gap) {
+	if err := restoreError(t, dir, PointInTime{}); !errors.As(err, &gap) {
 		t.Fatalf("%v, want a gap", err)
 	}
 	if gap.First != logs[3].First || gap.Last != logs[3].Last {
@@ -63,8 +52,7 @@ func TestALostPartIsNamedAndAnEarlierMomentOffered(t *testing.T) {
 	if !found {
 		t.Fatalf("%v offers nothing", gap)
 	}
-	goal, err := ParsePointInTime(offer)
-	ok(t, err)
+	goal := testkit.Value(ParsePointInTime(offer))(t)
 	made, _ := rebuild(t, history(t, dir), goal)
 	if made.At.Index != logs[2].Last {
 		t.Errorf("the offer is entry %d, want %d", made.At.Index, logs[2].Last)
@@ -73,17 +61,15 @@ func TestALostPartIsNamedAndAnEarlierMomentOffered(t *testing.T) {
 
 func TestADamagedPartIsNamedAndRefused(t *testing.T) {
 	t.Run("plain", func(t *testing.T) { testDamage(t) })
-	t.Run("encrypted", func(t *testing.T) { testDamage(t, newKey(bytes.Repeat([]byte{7}, keyBytes))) })
+	t.Run("encrypted", func(t *testing.T) { testDamage(t, testKey(7)) })
 }
 
 func testDamage(t *testing.T, keys ...*Key) {
 	_, whole := backedUp(t, keys...)
 	g := history(t, whole, keys...).Generations[0]
 	for name, victim := range map[string]Part{"snapshot": g.Snapshots[0], "log": g.Logs[2]} {
-		content, err := os.ReadFile(path(whole, victim))
-		ok(t, err)
-		other, err := os.ReadFile(path(whole, g.Logs[4]))
-		ok(t, err)
+		content := testkit.Value(os.ReadFile(path(whole, victim)))(t)
+		other := testkit.Value(os.ReadFile(path(whole, g.Logs[4])))(t)
 		flipped := func(at int) []byte {
 			b := append([]byte(nil), content...)
 			b[at] ^= 4
@@ -95,22 +81,22 @@ func testDamage(t *testing.T, keys ...*Key) {
 			"another part": other, "longer": append(append([]byte(nil), content...), 'x'),
 		} {
 			t.Run(name+" "+what, func(t *testing.T) {
-				ok(t, os.WriteFile(path(whole, victim), damaged, 0o600))
-				err := planned(t, whole, PointInTime{}, keys...)
+				testkit.Must(t, os.WriteFile(path(whole, victim), damaged, 0o600))
+				err := restoreError(t, whole, PointInTime{}, keys...)
 				var damage *DamagedError
 				if !errors.As(err, &damage) || damage.Part.name() != victim.name() {
 					t.Errorf("%v, want the damage of %v", err, victim)
 				}
 			})
 		}
-		ok(t, os.WriteFile(path(whole, victim), content, 0o600))
+		testkit.Must(t, os.WriteFile(path(whole, victim), content, 0o600))
 	}
-	ok(t, planned(t, whole, PointInTime{}, keys...))
+	testkit.Must(t, restoreError(t, whole, PointInTime{}, keys...))
 
 	// A bucket has removed the oldest object.
 	before := history(t, whole, keys...)
-	ok(t, os.Remove(filepath.Join(whole, identityName)))
-	ok(t, planned(t, whole, PointInTime{}, keys...))
+	testkit.Must(t, os.Remove(filepath.Join(whole, identityName)))
+	testkit.Must(t, restoreError(t, whole, PointInTime{}, keys...))
 	if after := history(t, whole, keys...); after.Cluster != before.Cluster {
 		t.Errorf("the backup is of cluster %q, want %q", after.Cluster, before.Cluster)
 	}
@@ -123,21 +109,21 @@ func TestPartsThatOverlapDoNoHarm(t *testing.T) {
 	// Another sender has cut the log in other places.
 	g := there.Generations[0]
 	reader, err := newLogReader(there.at)
-	ok(t, err)
+	testkit.Must(t, err)
 	defer reader.close()
 	var all []*raftpb.Entry
 	for _, p := range g.Logs[2:5] {
 		_, some, err := reader.read(context.Background(), p)
-		ok(t, err)
+		testkit.Must(t, err)
 		all = append(all, some...)
 	}
 	all = all[1 : len(all)-1]
-	s := newSession(t, there.at, g.Name)
+	s := testShipper(there.at, g.Name)
 	s.timestamps = []Timestamp{{Time: g.Logs[4].Time, Index: g.Logs[4].Last, Revision: g.Logs[4].Revision}}
 	s.waiting, err = s.encode(encoded(all))
-	ok(t, err)
-	ok(t, s.sendWaiting(context.Background()))
-	ok(t, os.Remove(path(dir, g.Logs[3])))
+	testkit.Must(t, err)
+	testkit.Must(t, s.sendWaiting(context.Background()))
+	testkit.Must(t, os.Remove(path(dir, g.Logs[3])))
 	if after, _ := rebuild(t, history(t, dir), PointInTime{}); after != before {
 		t.Errorf("%+v, want %+v", after, before)
 	}

@@ -18,6 +18,7 @@ import (
 
 	"kvd/internal/mvcc"
 	"kvd/internal/state"
+	"kvd/internal/testkit"
 )
 
 // TestADayTakesLittleSpace lets a member and its sender live through hours of a Kubernetes cluster
@@ -28,13 +29,13 @@ func TestADayTakesLittleSpace(t *testing.T) {
 	if text := os.Getenv("KVD_BACKUP_HOURS"); text != "" {
 		var err error
 		hours, err = strconv.ParseFloat(text, 64)
-		ok(t, err)
+		testkit.Must(t, err)
 	}
 	synctest.Test(t, func(t *testing.T) {
 		dir, h := t.TempDir(), newSlowHome(t)
 		h.segmentBytes, h.keepSegments = 64<<20, 5
 		k := newKubernetes(h.start(t))
-		stop := k.send(dir, Options{MinLeaseTTL: 1, Retention: Retention{All: 2, Daily: 30}})
+		stop := k.watch(dir, nil, Options{Retention: Retention{All: 2, Daily: 30}}).stop
 		k.written = 0 // what was there before is in the first snapshot
 		for begun := time.Now(); time.Since(begun) < time.Duration(hours*float64(time.Hour)); time.Sleep(time.Second) {
 			k.second()
@@ -42,10 +43,9 @@ func TestADayTakesLittleSpace(t *testing.T) {
 		time.Sleep(2 * time.Hour) // small parts that became one are removed
 		stop()
 		there := map[kind]int64{}
-		ok(t, filepath.WalkDir(dir, func(path string, d fs.DirEntry, err error) error {
+		testkit.Must(t, filepath.WalkDir(dir, func(path string, d fs.DirEntry, err error) error {
 			if err == nil && !d.IsDir() {
-				info, err := d.Info()
-				ok(t, err)
+				info := testkit.Value(d.Info())(t)
 				what, _, _ := strings.Cut(d.Name(), "-")
 				there[kind(what)] += info.Size()
 			}
@@ -137,8 +137,7 @@ func (k *kubernetes) minute() {
 // change writes an object as Kubernetes does, if nobody else has meanwhile; nil deletes it.
 func (k *kubernetes) change(key string, object []byte, lease int64) {
 	revision := int64(0)
-	reply, err := k.View().Range(&pb.RangeRequest{Key: []byte(key)})
-	ok(k.t, err)
+	reply := testkit.Value(k.View().Range(&pb.RangeRequest{Key: []byte(key)}))(k.t)
 	if len(reply.KVs) > 0 {
 		revision = modRevision(k.t, reply.KVs[0])
 	}
@@ -264,7 +263,6 @@ func (k *kubernetes) event(pod, step int) {
 }
 
 func modRevision(t testing.TB, kv []byte) int64 {
-	parsed, err := mvcc.Parse(kv)
-	ok(t, err)
+	parsed := testkit.Value(mvcc.Parse(kv))(t)
 	return parsed.Mod
 }

@@ -3,14 +3,53 @@ package backup
 import (
 	"bytes"
 	"context"
+	"crypto/sha256"
+	"encoding/hex"
 	"encoding/json"
 	"errors"
 	"fmt"
+	"log/slog"
+	"net"
+	"net/url"
+	"os"
 	"slices"
 	"time"
 
 	"kvd/internal/backup/target"
+	"kvd/internal/localhost"
+	"kvd/internal/member"
 )
+
+// destination is a target and all that is needed to write to it. It does not change while a session
+// runs, so tasks in other goroutines may use it.
+type destination struct {
+	options Options
+	member  Dependencies // zero for a Recorder
+	at      archive
+	url     string
+	name    string // the URL without its query
+	metrics targetMetrics
+	log     *slog.Logger
+}
+
+func newDestination(url, cluster string, o Options, m *metrics, log *slog.Logger) (*destination, error) {
+	at, err := target.Parse(url)
+	if err != nil {
+		return nil, err
+	}
+	name := target.Shown(url)
+	return &destination{options: o, at: archive{at, cluster, o.Keys}, url: url, name: name, metrics: m.of(name), log: log}, nil
+}
+
+// newHeader returns the fields that the headers of all parts have.
+func (d *destination) newHeader(p Part, term uint64) header {
+	return header{Cluster: d.at.cluster, Name: p.name(), Term: term, Run: d.options.Run}
+}
+
+// create writes an object of known content.
+func (d *destination) create(ctx context.Context, name string, content []byte) error {
+	return d.at.Create(ctx, name, bytes.NewReader(content), int64(len(content)))
+}
 
 // errForeignTarget says that a target has the backup of another cluster.
 var errForeignTarget = errors.New("the target is another cluster's")
@@ -21,67 +60,87 @@ type foreignTargetError struct{ error }
 func (foreignTargetError) Is(other error) bool { return other == errForeignTarget }
 
 // claim makes sure that the target is for this cluster.
-func (s *stream) claim(ctx context.Context) error {
-	machine := ""
-	if s.member.Replica != nil {
-		machine = hostIDOf(s.member.Replica.View().Members.Members())
+func (d *destination) claim(ctx context.Context) error {
+	hostID := ""
+	if d.member.Replica != nil {
+		hostID = hostIDOf(d.member.Replica.View().Members.Members())
 	}
-	return s.claimFor(ctx, machine)
+	return d.claimFor(ctx, hostID)
 }
 
 // claimFor is claim for a cluster that has a machine for itself, or "".
-func (s *stream) claimFor(ctx context.Context, machine string) error {
-	id, err := s.owner(ctx, machine)
+func (d *destination) claimFor(ctx context.Context, hostID string) error {
+	id, err := d.owner(ctx, hostID)
 	switch {
 	case err != nil:
 		return err
-	case id.Cluster != s.at.cluster:
+	case id.Cluster != d.at.cluster:
 		return foreignTargetError{fmt.Errorf("%s has the backups of cluster %s, and this is cluster %s: give each cluster a prefix of its own, also one that was restored from there: set backup to another place, like %s, and start the members again one by one",
-			s.name, id.Cluster, s.at.cluster, target.Beside(s.url))}
-	case machine != "" && id.HostID != "" && id.HostID != machine:
+			d.name, id.Cluster, d.at.cluster, target.Beside(d.url))}
+	case hostID != "" && id.HostID != "" && id.HostID != hostID:
 		return foreignTargetError{fmt.Errorf("%s has the backups of another machine's cluster, which has the same ID as this one, %s, as both have a member at localhost alone: give each a prefix of its own, also where a new machine has taken over the disk: set backup to another place, like %s, and start the member again",
-			s.name, id.Cluster, target.Beside(s.url))}
+			d.name, id.Cluster, target.Beside(d.url))}
 	}
 	return nil
 }
 
 // owner returns whose target it is; one that is nobody's becomes this cluster's. The object that says
 // so is the oldest, and the first that a rule of the bucket removes or archives: then the parts tell.
-func (s *stream) owner(ctx context.Context, machine string) (identity, error) {
-	id, err := identityAt(ctx, s.at)
+func (d *destination) owner(ctx context.Context, hostID string) (identity, error) {
+	id, err := identityAt(ctx, d.at)
 	archived := errors.Is(err, target.ErrArchived)
 	if !archived && !errors.Is(err, target.ErrNotFound) {
 		return id, err
 	}
-	id = identity{Format: format, HostID: machine, Created: time.Now().UTC().Truncate(time.Second)}
-	if id.Cluster, err = s.ownerByParts(ctx); err != nil || archived || id.Cluster != s.at.cluster {
+	id = identity{Format: format, HostID: hostID, Created: time.Now().UTC().Truncate(time.Second)}
+	if id.Cluster, err = d.ownerByParts(ctx); err != nil || archived || id.Cluster != d.at.cluster {
 		return id, err
 	}
 	text, err := json.Marshal(id)
 	if err != nil {
 		return id, err
 	}
-	text = append(text, '\n')
-	if err := s.at.Create(ctx, identityName, bytes.NewReader(text), int64(len(text))); err != nil && !errors.Is(err, target.ErrExists) {
+	if err := d.create(ctx, identityName, append(text, '\n')); err != nil && !errors.Is(err, target.ErrExists) {
 		return id, fmt.Errorf("write %s: %w", identityName, err)
 	}
-	return identityAt(ctx, s.at) // another cluster may have been faster
+	return identityAt(ctx, d.at) // another cluster may have been faster
 }
 
 // ownerByParts returns the cluster that has written the newest generation; this one if nothing says otherwise.
-func (s *stream) ownerByParts(ctx context.Context) (string, error) {
-	all, err := generationsAt(ctx, s.at)
+func (d *destination) ownerByParts(ctx context.Context) (string, error) {
+	all, err := generationsAt(ctx, d.at)
 	if err != nil || len(all) == 0 {
-		return s.at.cluster, err
+		return d.at.cluster, err
 	}
-	g, anybody := &all[0], s.at
-	if err := g.list(ctx, s.at); err != nil {
+	g, anybody := &all[0], d.at
+	if err := g.list(ctx, d.at); err != nil {
 		return "", err
 	}
 	anybody.cluster = ""
 	_, h, ok, err := anybody.newestAuthentic(ctx, slices.Concat(g.Snapshots, g.Logs))
 	if !ok {
-		return s.at.cluster, err
+		return d.at.cluster, err
 	}
 	return h.Cluster, err
+}
+
+// hostIDOf identifies the host of a cluster whose only member is at localhost. Cluster IDs derive from
+// addresses, so all such clusters have the same one. "": any other cluster, or a host without a
+// machine ID, as most containers.
+func hostIDOf(all []member.Member) string {
+	if len(all) != 1 {
+		return ""
+	}
+	for _, text := range all[0].PeerURLs {
+		u, err := url.Parse(text)
+		if err != nil || !localhost.Is(u.Hostname()) && !net.ParseIP(u.Hostname()).IsLoopback() {
+			return ""
+		}
+	}
+	id, err := os.ReadFile("/etc/machine-id")
+	if id = bytes.TrimSpace(id); err != nil || len(id) == 0 {
+		return ""
+	}
+	sum := sha256.Sum256(append([]byte("kvd backup "), id...)) // the ID itself is not for others
+	return hex.EncodeToString(sum[:8])
 }

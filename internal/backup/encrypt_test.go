@@ -8,10 +8,12 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 func TestAWrongOrMissingKeyIsNamed(t *testing.T) {
-	right, wrong := newKey(bytes.Repeat([]byte{1}, keyBytes)), newKey(bytes.Repeat([]byte{2}, keyBytes))
+	right, wrong := testKey(1), testKey(2)
 	_, sealed := backedUp(t, right)
 	_, plain := backedUp(t)
 	for _, test := range []struct {
@@ -24,7 +26,7 @@ func TestAWrongOrMissingKeyIsNamed(t *testing.T) {
 		{sealed, []*Key{wrong, right}, ""},
 		{plain, []*Key{right}, "leave out the key"},
 	} {
-		err := planned(t, test.dir, PointInTime{}, test.keys...)
+		err := restoreError(t, test.dir, PointInTime{}, test.keys...)
 		var key *KeyError
 		if test.want == "" && err != nil || test.want != "" && (!errors.As(err, &key) || !strings.Contains(err.Error(), test.want)) {
 			t.Errorf("%v, want ... %s", err, test.want)
@@ -35,15 +37,14 @@ func TestAWrongOrMissingKeyIsNamed(t *testing.T) {
 // TestNothingOfAnEncryptedBackupCanBeRead also shows that the values would be found in one that
 // is not encrypted.
 func TestNothingOfAnEncryptedBackupCanBeRead(t *testing.T) {
-	key := newKey(bytes.Repeat([]byte{1}, keyBytes))
+	key := testKey(1)
 	for _, keys := range []Keys{nil, {key}} {
 		secret := bytes.Repeat([]byte("0123456789abcdefghijklm"), 3)[:60]
 		var b bytes.Buffer
-		s := newSession(t, nil, "")
-		w, err := newPartWriter(&b, header{}, keys.first(), s.encoder)
-		ok(t, err)
+		w, err := newPartWriter(&b, header{}, keys.first(), newEncoder())
+		testkit.Must(t, err)
 		_, err = w.Write(secret)
-		ok(t, errors.Join(err, w.close()))
+		testkit.Must(t, errors.Join(err, w.close()))
 		if found := bytes.Contains(b.Bytes(), secret[:20]); found != (len(keys) == 0) {
 			t.Errorf("with %d keys the value is readable: %v", len(keys), found)
 		}
@@ -53,7 +54,7 @@ func TestNothingOfAnEncryptedBackupCanBeRead(t *testing.T) {
 // TestChunksCannotBeChanged takes the outer digest for granted: who can write to a target can make
 // that anew.
 func TestChunksCannotBeChanged(t *testing.T) {
-	key := newKey(bytes.Repeat([]byte{1}, keyBytes))
+	key := testKey(1)
 	const whole = chunkBytes + 16
 	for _, size := range []int{0, 1, chunkBytes - 1, chunkBytes, chunkBytes + 1, 3 * chunkBytes} {
 		plain := make([]byte, size)
@@ -64,7 +65,7 @@ func TestChunksCannotBeChanged(t *testing.T) {
 		var to bytes.Buffer
 		s := newEncrypter(&to, key, salt, tag)
 		_, err := io.Copy(struct{ io.Writer }{s}, bytes.NewReader(plain))
-		ok(t, errors.Join(err, s.close()))
+		testkit.Must(t, errors.Join(err, s.close()))
 		read := func(sealed, tag []byte) ([]byte, error) {
 			return io.ReadAll(newDecrypter(bytes.NewReader(sealed), key, salt, tag))
 		}
@@ -106,7 +107,7 @@ func TestAFileOfKeysIsReadOrSaysWhatItShouldHold(t *testing.T) {
 		one[:60]:                              {fault: "want 64 hexadecimal digits"},
 	} {
 		path := filepath.Join(t.TempDir(), "keys")
-		ok(t, os.WriteFile(path, []byte(text), 0o600))
+		testkit.Must(t, os.WriteFile(path, []byte(text), 0o600))
 		keys, err := ReadKeys(path)
 		if len(keys) != want.keys || (err == nil) != (want.fault == "") || err != nil && !strings.Contains(err.Error(), want.fault) {
 			t.Errorf("%q: %d keys, %v, want %+v", text, len(keys), err, want)

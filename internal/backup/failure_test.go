@@ -12,17 +12,17 @@ import (
 	"slices"
 	"sync"
 	"testing"
+	"testing/iotest"
 	"testing/synctest"
 
 	"kvd/internal/backup/target"
-	"kvd/internal/store"
-	"kvd/internal/testseed"
+	"kvd/internal/testkit"
 )
 
 // witness writes to a member, and notes what it answers about its keys.
 type witness struct {
 	*node
-	answers map[int64]hashed
+	answers map[int64]KeysHash
 }
 
 func (w *witness) write(times int) {
@@ -35,51 +35,36 @@ func (w *witness) write(times int) {
 	}
 }
 
-// hashAt makes a database of a moment, and returns the hash of its keys.
-func hashAt(t *testing.T, dir string, goal PointInTime) (h hashed, err error) {
+// hashAt restores a point in time, and returns the hash of its keys.
+func hashAt(t *testing.T, dir string, goal PointInTime) (KeysHash, error) {
 	t.Helper()
-	plan, err := history(t, dir).Plan(context.Background(), goal)
+	_, view, err := tryRebuild(t, history(t, dir), goal)
 	if err != nil {
-		return h, err
+		return KeysHash{}, err
 	}
-	path := filepath.Join(t.TempDir(), "db")
-	if _, err := plan.Rebuild(context.Background(), path, nil); err != nil {
-		return h, err
-	}
-	file, err := store.Open(path, store.Options{})
-	ok(t, err)
-	defer file.Close()
-	reader, err := file.Read()
-	ok(t, err)
-	defer reader.Close()
-	return hashOf(t, viewOf(t, file, reader).Keys), nil
+	return hashOf(t, view.Keys), nil
 }
 
 // TestNoDamageIsASilentGap damages parts of a backup in all ways at random: whoever asks for a
 // revision gets what the cluster had, or hears what is wrong.
 func TestNoDamageIsASilentGap(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		random := rand.New(rand.NewPCG(testseed.New(t, testseed.Variable), 1))
+		random := rand.New(rand.NewPCG(testkit.Seed(t), 1))
 		whole := t.TempDir()
-		w := &witness{newHome(t).start(t), map[int64]hashed{}}
+		w := &witness{newHome(t).start(t), map[int64]KeysHash{}}
 		o := quick()
 		o.PartBytes, o.SnapshotBytes = 400, 2000
 		stop := w.send(whole, o)
-		eventually(t, "there is a snapshot", func() bool { return snapshots(whole) > 0 })
 		first := w.View().Keys.Revision()
 		for range 5 {
 			w.write(20)
-			eventually(t, "the backup has all", func() bool {
-				newest, _ := history(t, whole).Generations[0].newest()
-				return newest.Revision == w.View().Keys.Revision()
-			})
+			w.awaitSent(whole)
 		}
 		stop()
 		last := w.View().Keys.Revision()
 		refused, right := 0, 0
 		for range 60 {
-			dir := t.TempDir()
-			ok(t, os.CopyFS(dir, os.DirFS(whole)))
+			dir := copyDir(t, whole)
 			var done []string
 			for range 1 + random.IntN(2) {
 				done = append(done, damage(t, random, dir))
@@ -107,30 +92,27 @@ func TestNoDamageIsASilentGap(t *testing.T) {
 // damage does something to a part, and says what.
 func damage(t *testing.T, random *rand.Rand, dir string) string {
 	t.Helper()
-	parts, err := filepath.Glob(filepath.Join(dir, "0*", "*-*"))
-	ok(t, err)
+	parts := testkit.Value(filepath.Glob(filepath.Join(dir, "0*", "*-*")))(t)
 	one, other := parts[random.IntN(len(parts))], parts[random.IntN(len(parts))]
-	content, err := os.ReadFile(one)
-	ok(t, err)
+	content := testkit.Value(os.ReadFile(one))(t)
 	name := filepath.Base(one)
 	switch random.IntN(5) {
 	case 0:
-		ok(t, os.Remove(one))
+		testkit.Must(t, os.Remove(one))
 		return "lost " + name
 	case 1:
-		ok(t, os.WriteFile(one, content[:random.IntN(len(content))], 0o600))
+		testkit.Must(t, os.WriteFile(one, content[:random.IntN(len(content))], 0o600))
 		return "cut " + name
 	case 2:
 		content[random.IntN(len(content))] ^= 1 << random.IntN(8)
-		ok(t, os.WriteFile(one, content, 0o600))
+		testkit.Must(t, os.WriteFile(one, content, 0o600))
 		return "flipped a bit of " + name
 	case 3:
-		ok(t, os.WriteFile(other, content, 0o600))
+		testkit.Must(t, os.WriteFile(other, content, 0o600))
 		return "copied " + name + " over " + filepath.Base(other)
 	}
-	second, err := os.ReadFile(other)
-	ok(t, err)
-	ok(t, errors.Join(os.WriteFile(one, second, 0o600), os.WriteFile(other, content, 0o600)))
+	second := testkit.Value(os.ReadFile(other))(t)
+	testkit.Must(t, errors.Join(os.WriteFile(one, second, 0o600), os.WriteFile(other, content, 0o600)))
 	return "exchanged " + name + " and " + filepath.Base(other)
 }
 
@@ -197,29 +179,23 @@ func (c *clumsy) Create(ctx context.Context, name string, content io.Reader, siz
 		if err != nil {
 			return err
 		}
-		some := io.MultiReader(bytes.NewReader(all[:len(all)/2]), broken{})
+		some := io.MultiReader(bytes.NewReader(all[:len(all)/2]), iotest.ErrReader(errMishap))
 		return c.Target.Create(ctx, name, some, size)
 	}
 	return errMishap
 }
-
-type broken struct{}
-
-func (broken) Read([]byte) (int, error) { return 0, errMishap }
 
 // TestNoStepOfASenderLosesAnything lets each request of a sender fail in turn, in each way. The
 // next sender goes on, and at the end every revision is in the backup.
 func TestNoStepOfASenderLosesAnything(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()
-		w := &witness{newHome(t).start(t), map[int64]hashed{}}
+		w := &witness{newHome(t).start(t), map[int64]KeysHash{}}
 		first := int64(0)
 		for _, what := range []mishap{refusal, silence, half, death} {
 			for step := 1; step <= 9; step++ {
-				at, err := target.Parse("file://" + dir)
-				ok(t, err)
-				c := &clumsy{Target: at, what: what, left: step}
-				_, stop := w.sendTo(dir, c, quick())
+				c := &clumsy{what: what, left: step}
+				stop := w.watch(dir, func(at target.Target) target.Target { c.Target = at; return c }, quick()).stop
 				eventually(t, fmt.Sprintf("%s at step %d", what, step), func() bool {
 					w.write(1)
 					c.mu.Lock()
@@ -233,12 +209,7 @@ func TestNoStepOfASenderLosesAnything(t *testing.T) {
 			}
 		}
 		w.write(1)
-		stop := w.send(dir, quick())
-		eventually(t, "the backup has all", func() bool {
-			newest, _ := history(t, dir).Generations[0].newest()
-			return newest.Revision == w.View().Keys.Revision()
-		})
-		stop()
+		w.sendRest(dir, quick())
 		there := history(t, dir)
 		t.Logf("%d generations, %d revisions", len(there.Generations), len(w.answers))
 		var all []int64
@@ -259,11 +230,10 @@ func TestNoStepOfASenderLosesAnything(t *testing.T) {
 // TestOfTwoClustersThatBeginAtOnceOneIsRefused lets two clusters claim a target at the same moment.
 func TestOfTwoClustersThatBeginAtOnceOneIsRefused(t *testing.T) {
 	for range 20 {
-		at, err := target.Parse("file://" + t.TempDir())
-		ok(t, err)
+		at := dirTarget(t, t.TempDir())
 		refused := make(chan error, 2)
 		for _, cluster := range []string{"one", "other"} {
-			s := newSession(t, at, "").stream
+			s := testShipper(at, "")
 			s.at.cluster = cluster
 			go func() { refused <- s.claim(context.Background()) }()
 		}

@@ -27,14 +27,15 @@ type fault struct {
 	restorableUntil time.Time // the newest moment that the generation still restores; zero: none
 }
 
-// faults are those of a target that are not mended yet. They outlast a session that ends to mend them.
+// faults are the unrepaired faults of a target, and report changes in the log and in metrics.
 type faults struct {
-	loss  *fault // of parts; nil: none
-	rival bool   // there is a second writer
-	calm  int    // audits in a row that have seen nothing of one
+	*destination
+	loss         *fault // nil: no parts are lost
+	secondWriter bool
+	quiet        int // audits in a row that have not seen a second writer
 }
 
-func (f faults) any() bool { return f.loss != nil || f.rival }
+func (f *faults) any() bool { return f.loss != nil || f.secondWriter }
 
 // loss returns what keeps the generation from leading from a snapshot to an entry; nil if nothing does.
 func (g *Generation) loss(snapshot Part, index uint64) *fault {
@@ -47,69 +48,55 @@ func (g *Generation) loss(snapshot Part, index uint64) *fault {
 	if gap, ok := errors.AsType[*GapError](err); ok {
 		return &fault{logGap, fmt.Sprintf("entries %d to %d are missing, behind %s", gap.First, gap.Last, gap.Before), gap.Before.Time}
 	}
-	end := snapshot
-	if len(logs) > 0 {
-		end = logs[len(logs)-1]
-	}
-	if end.Last < index {
+	if end := lastOf(snapshot, logs); end.Last < index {
 		return &fault{logGap, fmt.Sprintf("entries %d to %d are missing, behind %s", end.Last+1, index, end), end.Time}
 	}
 	return nil
 }
 
-// raiseLoss tells of parts that are gone, unless the fault is nil, and has another snapshot sent.
-func (s *session) raiseLoss(f *fault) {
-	if f == nil {
-		return
+func (f *faults) raiseLoss(loss *fault) {
+	if f.loss == nil {
+		f.loss = loss
+		f.metrics.fault[loss.kind].Set(1)
+		f.log.Error("the backup has LOST PARTS; another snapshot is sent at once. Find out what removed them, such as a rule of the bucket; "+
+			"'kvd backup list' shows which moments are left", sd.Message(sd.MessageBackupFault), slog.String("kind", string(loss.kind)), slog.String("error", loss.what))
 	}
-	if s.faults.loss == nil {
-		s.faults.loss = f
-		s.metrics.fault[f.kind].Set(1)
-		s.log.Error("the backup has LOST PARTS; another snapshot is sent at once. Find out what removed them, such as a rule of the bucket; "+
-			"'kvd backup list' shows which moments are left", sd.Message(sd.MessageBackupFault), slog.String("kind", string(f.kind)), slog.String("error", f.what))
-	}
-	s.metrics.lastFault[s.faults.loss.kind].SetToCurrentTime()
-	s.metrics.last.Set(seconds(f.restorableUntil))
-	s.uploads.wanted = true
-	s.forgetProof()
+	f.metrics.lastFault[f.loss.kind].SetToCurrentTime()
+	f.metrics.last.Set(seconds(loss.restorableUntil))
 }
 
-// clearLoss notes that the target leads from the newest snapshot to the present.
-func (s *session) clearLoss() {
-	if f := s.faults.loss; f != nil {
-		s.faults.loss = nil
-		s.metrics.fault[f.kind].Set(0)
-		s.log.Info("the backup is whole again, from its newest snapshot on", "snapshot", s.uploads.newest.name())
+// clearLoss records that the target restores the present again, from a snapshot on.
+func (f *faults) clearLoss(snapshot Part) {
+	if f.loss != nil {
+		f.metrics.fault[f.loss.kind].Set(0)
+		f.loss = nil
+		f.log.Info("the backup is whole again, from its newest snapshot on", "snapshot", snapshot.name())
 	}
 }
 
-// raiseRival tells of a second writer, by what shows that there is one.
-func (s *session) raiseRival(what string) {
-	if !s.faults.rival {
-		s.log.Error("a SECOND WRITER sends to this backup: a copy of this cluster, or the cluster that this is a copy of. Stop the copy, or set its backup to another place. "+
+func (f *faults) raiseSecondWriter(generation, evidence string) {
+	if !f.secondWriter {
+		f.log.Error("a SECOND WRITER sends to this backup: a copy of this cluster, or the cluster that this is a copy of. Stop the copy, or set its backup to another place. "+
 			"Until then nothing is proven or removed, and a restore asks which of the two is meant", sd.Message(sd.MessageBackupFault),
-			slog.String("kind", string(secondWriter)), slog.String("generation", s.generation), slog.String("error", what))
+			slog.String("kind", string(secondWriter)), slog.String("generation", generation), slog.String("error", evidence))
 	}
-	s.faults.rival, s.faults.calm = true, 0
-	s.metrics.fault[secondWriter].Set(1)
-	s.metrics.lastFault[secondWriter].SetToCurrentTime()
-	s.proofs.cancel()
-	s.removals.cancel()
+	f.secondWriter, f.quiet = true, 0
+	f.metrics.fault[secondWriter].Set(1)
+	f.metrics.lastFault[secondWriter].SetToCurrentTime()
 }
 
-// clearRival notes that the second writer has stopped, and that this generation is the newest.
-func (s *session) clearRival() {
-	if s.faults.rival {
-		s.faults.rival = false
-		s.metrics.fault[secondWriter].Set(0)
-		s.log.Info("the second writer of the backup has stopped", "generation", s.generation)
+// clearSecondWriter records that the second writer has stopped, and that a generation is the newest.
+func (f *faults) clearSecondWriter(generation string) {
+	if f.secondWriter {
+		f.secondWriter = false
+		f.metrics.fault[secondWriter].Set(0)
+		f.log.Info("the second writer of the backup has stopped", "generation", generation)
 	}
 }
 
-// forgetFaults leaves them to the next leader, who looks for itself.
-func (s *stream) forgetFaults() {
-	s.faults = faults{}
-	for _, holds := range s.metrics.fault {
-		holds.Set(0)
+func (f *faults) reset() {
+	*f = faults{destination: f.destination}
+	for _, gauge := range f.metrics.fault {
+		gauge.Set(0)
 	}
 }

@@ -1,25 +1,28 @@
 package backup
 
 import (
+	"bytes"
 	"context"
 	"errors"
-	"log/slog"
 	"os"
 	"path/filepath"
+	"sync"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/raft/v3/raftpb"
+	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/backup/target"
-	"kvd/internal/entries"
 	"kvd/internal/member"
 	"kvd/internal/mvcc"
 	"kvd/internal/replica"
 	"kvd/internal/state"
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 	"kvd/internal/wal"
 )
 
@@ -27,13 +30,6 @@ const (
 	self    = 0x8e9e05c52164694d
 	cluster = member.ClusterID(0xcdf818194e3a8c32)
 )
-
-func ok(t testing.TB, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
 
 // home is the data directory of a member that is alone.
 type home struct {
@@ -46,16 +42,14 @@ type home struct {
 
 func newHome(t testing.TB) *home {
 	h := &home{dir: t.TempDir(), segmentBytes: 64 << 10, keepSegments: -1, writeTime: time.Millisecond}
-	ok(t, os.Mkdir(filepath.Join(h.dir, "snap"), 0o700))
+	testkit.Must(t, os.Mkdir(filepath.Join(h.dir, "snap"), 0o700))
 	id := wal.Identity{Member: self, Cluster: uint64(cluster)}
-	log, err := wal.Create(filepath.Join(h.dir, "wal"), id, h.logOptions())
-	ok(t, err)
+	log := testkit.Value(wal.Create(filepath.Join(h.dir, "wal"), id, h.logOptions()))(t)
 	change := &raftpb.ConfChange{Type: new(raftpb.ConfChangeAddNode), NodeId: new(uint64(self)), Context: []byte(`{"id":10276657743932975437,"peerURLs":["http://localhost:2380"],"name":"m"}`)}
-	data, err := protoMarshal(change)
-	ok(t, err)
+	data := testkit.Value(proto.Marshal(change))(t)
 	first := &raftpb.Entry{Type: new(raftpb.EntryConfChange), Term: new(uint64(1)), Index: new(uint64(1)), Data: data}
-	ok(t, log.Append(&raftpb.HardState{Term: new(uint64(1)), Commit: new(uint64(1))}, []*raftpb.Entry{first}, true))
-	ok(t, log.Close())
+	testkit.Must(t, log.Append(&raftpb.HardState{Term: new(uint64(1)), Commit: new(uint64(1))}, []*raftpb.Entry{first}, true))
+	testkit.Must(t, log.Close())
 	return h
 }
 
@@ -77,14 +71,11 @@ type node struct {
 
 func (h *home) start(t testing.TB) *node {
 	t.Helper()
-	file, err := store.Open(filepath.Join(h.dir, "snap", "db"), store.Options{InitialMmapBytes: 64 << 20, NoSync: true})
-	ok(t, err)
-	reader, err := file.Read()
-	ok(t, err)
+	file := testkit.Value(store.Open(filepath.Join(h.dir, "snap", "db"), store.Options{InitialMmapBytes: 64 << 20, NoSync: true}))(t)
+	reader := testkit.Value(file.Read())(t)
 	machine, err := state.Load(reader, file.Read, state.Options{MinLeaseTTL: 1})
-	ok(t, errors.Join(err, reader.Close()))
-	log, err := wal.Open(filepath.Join(h.dir, "wal"), h.logOptions())
-	ok(t, err)
+	testkit.Must(t, errors.Join(err, reader.Close()))
+	log := testkit.Value(wal.Open(filepath.Join(h.dir, "wal"), h.logOptions()))(t)
 	options := replica.Options{
 		Heartbeat: 10 * time.Millisecond, Election: 100 * time.Millisecond, FlushInterval: 5 * time.Millisecond,
 		SnapshotCount: 50, MaxSegments: h.keepSegments,
@@ -92,22 +83,17 @@ func (h *home) start(t testing.TB) *node {
 	if h.tune != nil {
 		h.tune(&options)
 	}
-	r, err := replica.New(options, replica.Dependencies{Member: self, Log: log, Store: file, Machine: machine, SnapDir: filepath.Join(h.dir, "snap")})
-	ok(t, err)
+	r := testkit.Value(replica.New(options, replica.Dependencies{Member: self, Log: log, Store: file, Machine: machine, SnapDir: filepath.Join(h.dir, "snap")}))(t)
 	n := &node{Replica: r, t: t, log: log, store: file, writeTime: h.writeTime}
 	ctx, cancel := context.WithCancel(context.Background())
 	ended := make(chan error, 1)
 	go func() { ended <- r.Run(ctx) }()
-	running := true
-	n.stop = func() {
-		if running {
-			running = false
-			cancel()
-			if err := errors.Join(<-ended, log.Close(), file.Close()); err != nil {
-				t.Error(err)
-			}
+	n.stop = sync.OnceFunc(func() {
+		cancel()
+		if err := errors.Join(<-ended, log.Close(), file.Close()); err != nil {
+			t.Error(err)
 		}
-	}
+	})
 	t.Cleanup(n.stop)
 	eventually(t, "the member leads", func() bool { return r.Status().Leading() && r.View().Term == r.Status().Term })
 	return n
@@ -115,8 +101,7 @@ func (h *home) start(t testing.TB) *node {
 
 func (n *node) do(r *state.Request) any {
 	n.t.Helper()
-	reply, err := n.Propose(context.Background(), r, nil)
-	ok(n.t, err)
+	reply := testkit.Value(n.Propose(context.Background(), r, nil))(n.t)
 	time.Sleep(n.writeTime)
 	return reply
 }
@@ -128,9 +113,8 @@ func (n *node) put(key, value string) {
 
 func (n *node) flush() {
 	n.t.Helper()
-	image, err := n.Copy(context.Background())
-	ok(n.t, err)
-	ok(n.t, image.Close())
+	image := testkit.Value(n.Copy(context.Background()))(n.t)
+	testkit.Must(n.t, image.Close())
 }
 
 // quick sends parts and snapshots often.
@@ -141,145 +125,132 @@ func quick() Options {
 	}
 }
 
-// send backs up the member to a directory, and returns what ends that.
+// send backs up the member to a directory until it has a snapshot, and returns what stops the sender.
 func (n *node) send(dir string, o Options) (stop func()) {
 	n.t.Helper()
-	_, stop = n.sender(dir, o)
-	return stop
+	w := n.watch(dir, nil, o)
+	eventually(n.t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
+	return w.stop
 }
 
-func (n *node) sender(dir string, o Options) (s *Sender, stop func()) {
-	return n.sendTo(dir, nil, o)
-}
-
-// sendTo backs up the member to a directory by way of a target, unless that is nil.
-func (n *node) sendTo(dir string, by target.Target, o Options) (s *Sender, stop func()) {
-	n.t.Helper()
-	logger := slog.New(slog.DiscardHandler)
-	if os.Getenv("KVD_TEST_LOG") != "" {
-		logger = slog.New(slog.NewTextHandler(os.Stderr, nil))
-	}
-	s, err := New([]string{"file://" + dir}, o, Dependencies{Replica: n.Replica, Log: n.log, Cluster: cluster, Logger: logger})
-	ok(n.t, err)
-	if by != nil {
-		s.streams[0].at.Target = by
-	}
-	ctx, cancel := context.WithCancel(context.Background())
-	ended := make(chan error, 1)
-	go func() { ended <- s.Run(ctx) }()
-	running := true
-	stop = func() {
-		if running {
-			running = false
-			cancel()
-			ok(n.t, <-ended)
-		}
-	}
-	n.t.Cleanup(stop)
-	pass(o.TimestampInterval) // its first round
-	return s, stop
-}
-
-// sendRest has another sender go on until the backup has all.
+// sendRest runs a sender until the backup has all entries.
 func (n *node) sendRest(dir string, o Options) {
 	n.t.Helper()
-	_, stop := n.sender(dir, o)
-	eventually(n.t, "the backup has all", func() bool {
-		newest, _ := history(n.t, dir, o.Keys...).Generations[0].newest()
-		return newest.Last >= n.View().Applied
-	})
+	stop := n.send(dir, o)
+	n.awaitSent(dir, o.Keys...)
 	stop()
 }
 
+// awaitSent waits until the newest generation has all that the member has applied.
+func (n *node) awaitSent(dir string, keys ...*Key) {
+	n.t.Helper()
+	eventually(n.t, "the backup has all entries", func() bool {
+		newest, _ := history(n.t, dir, keys...).Generations[0].newest()
+		return newest.Last >= n.View().Applied
+	})
+}
+
 // eventually checks a condition whenever all goroutines are blocked, so that it sees no half-written part.
-func eventually(t testing.TB, what string, ok func() bool) {
+func eventually(t testing.TB, what string, holds func() bool) {
 	t.Helper()
-	synctest.Wait()
-	for end := time.Now().Add(3 * maxBackoff); !ok(); pass(time.Millisecond) { // a sender pauses after a failure
+	for end := time.Now().Add(3 * maxBackoff); ; time.Sleep(time.Millisecond) { // testkit's growing pauses would thin out the writes of some conditions
+		if synctest.Wait(); holds() {
+			return
+		}
 		if time.Now().After(end) {
 			t.Fatalf("never: %s", what)
 		}
 	}
 }
 
+func dirTarget(t testing.TB, dir string) target.Target {
+	t.Helper()
+	return testkit.Value(target.Parse("file://" + dir))(t)
+}
+
 func history(t testing.TB, dir string, keys ...*Key) *History {
 	t.Helper()
-	at, err := target.Parse("file://" + dir)
-	ok(t, err)
-	h, err := List(context.Background(), at, keys)
-	ok(t, err)
-	return h
+	return testkit.Value(List(t.Context(), dirTarget(t, dir), keys))(t)
+}
+
+// copyDir returns a temporary copy of a directory.
+func copyDir(t testing.TB, from string) string {
+	dir := t.TempDir()
+	testkit.Must(t, os.CopyFS(dir, os.DirFS(from)))
+	return dir
+}
+
+func testKey(n byte) *Key { return newKey(bytes.Repeat([]byte{n}, keyBytes)) }
+
+// testShipper returns a shipper without a member.
+func testShipper(at target.Target, generation string) *shipper {
+	s := newShipper(&destination{at: archive{at, cluster.String(), nil}, name: "test", metrics: newMetrics(nil, true).of("test")}, new(atomic.Uint64))
+	s.generation = generation
+	return s
 }
 
 // snapshots counts those of the newest generation.
 func snapshots(dir string) int {
-	at, err := target.Parse("file://" + dir)
-	if err != nil {
-		return 0
-	}
-	h, err := List(context.Background(), at, nil)
+	h, err := Open(context.Background(), "file://"+dir, nil)
 	if err != nil || len(h.Generations) == 0 {
 		return 0
 	}
 	return len(h.Generations[0].Snapshots)
 }
 
-// hashed is what a member answers about its keys.
-type hashed struct {
-	hash                uint32
-	revision, compacted int64
-}
-
-func hashOf(t testing.TB, keys *mvcc.View) hashed {
+func hashOf(t testing.TB, keys *mvcc.View) KeysHash {
 	t.Helper()
 	hash, compacted, revision, err := keys.HashKV(0)
-	ok(t, err)
-	return hashed{hash, revision, compacted}
+	testkit.Must(t, err)
+	return KeysHash{revision, compacted, hash}
 }
 
-// rebuild makes a database of a moment, and returns what it holds.
+// tryRebuild restores a point in time, and returns what the database holds.
+func tryRebuild(t testing.TB, h *History, goal PointInTime) (made Rebuilt, _ *state.View, _ error) {
+	t.Helper()
+	path := filepath.Join(t.TempDir(), "db")
+	plan, err := h.Plan(t.Context(), goal)
+	if err == nil {
+		made, err = plan.Rebuild(t.Context(), path, nil)
+	}
+	if err != nil {
+		return made, nil, err
+	}
+	r := testkit.Value(openReplay(path, store.Options{InitialMmapBytes: 64 << 20}, stateOptions{MinLeaseTTL: 1}))(t)
+	t.Cleanup(func() { testkit.Must(t, r.close()) })
+	return made, r.machine.View(), nil
+}
+
 func rebuild(t testing.TB, h *History, goal PointInTime) (Rebuilt, *state.View) {
 	t.Helper()
-	plan, err := h.Plan(context.Background(), goal)
-	ok(t, err)
-	path := filepath.Join(t.TempDir(), "db")
-	made, err := plan.Rebuild(context.Background(), path, nil)
+	made, view, err := tryRebuild(t, h, goal)
 	if err != nil {
 		t.Fatalf("%v: %v", goal, err)
 	}
-	file, err := store.Open(path, store.Options{InitialMmapBytes: 64 << 20})
-	ok(t, err)
-	t.Cleanup(func() { ok(t, file.Close()) })
-	reader, err := file.Read()
-	ok(t, err)
-	defer reader.Close()
-	return made, viewOf(t, file, reader)
+	return made, view
 }
 
-// viewOf returns what a database holds.
-func viewOf(t testing.TB, file *store.File, reader store.Reader) *state.View {
+// restoreError returns why a point in time cannot be restored.
+func restoreError(t testing.TB, dir string, goal PointInTime, keys ...*Key) error {
 	t.Helper()
-	machine, err := state.Load(reader, file.Read, state.Options{MinLeaseTTL: 1})
-	ok(t, err)
-	return machine.View()
+	_, _, err := tryRebuild(t, history(t, dir, keys...), goal)
+	return err
 }
 
 func valueOf(t testing.TB, view *state.View, key string) string {
 	t.Helper()
-	reply, err := view.Range(&pb.RangeRequest{Key: []byte(key)})
-	ok(t, err)
+	reply := testkit.Value(view.Range(&pb.RangeRequest{Key: []byte(key)}))(t)
 	if len(reply.KVs) == 0 {
 		return ""
 	}
-	kv, err := mvcc.Parse(reply.KVs[0])
-	ok(t, err)
+	kv := testkit.Value(mvcc.Parse(reply.KVs[0]))(t)
 	return string(kv.Value)
 }
 
 // encoded returns entries as the log has them.
 func encoded(all []*raftpb.Entry) (out []wal.Encoded) {
 	for _, e := range all {
-		out = append(out, wal.Encoded{Index: e.GetIndex(), Term: e.GetTerm(), Bytes: entries.Append(nil, e)})
+		out = append(out, encodeEntry(e))
 	}
 	return out
 }

@@ -108,15 +108,8 @@ func List(ctx context.Context, at target.Target, keys Keys) (*History, error) {
 		return nil, err
 	}
 	h := &History{at: archive{at, id.Cluster, keys}}
-	all, err := generationsAt(ctx, at)
-	if err != nil {
+	if h.Generations, err = listGenerations(ctx, at); err != nil {
 		return nil, err
-	}
-	for _, g := range all {
-		if err := g.list(ctx, at); err != nil {
-			return nil, err
-		}
-		h.Generations = append(h.Generations, g)
 	}
 	// Of two leaders that began at once, the one that went on counts.
 	slices.SortStableFunc(h.Generations, func(a, b Generation) int {
@@ -135,7 +128,7 @@ func (h *History) identify(ctx context.Context) error {
 	var archived error
 	for _, g := range h.Generations {
 		for _, p := range slices.Backward(slices.Concat(g.Logs, g.Snapshots)) {
-			head, err := h.readHeader(ctx, p)
+			head, err := h.at.readHeader(ctx, p)
 			switch {
 			case errors.Is(err, target.ErrArchived):
 				archived = cmp.Or(archived, err)
@@ -168,6 +161,15 @@ func generationsAt(ctx context.Context, at target.Target) (all []Generation, err
 	return all, nil
 }
 
+// listGenerations is generationsAt with their parts.
+func listGenerations(ctx context.Context, at target.Target) ([]Generation, error) {
+	all, err := generationsAt(ctx, at)
+	for i := 0; i < len(all) && err == nil; i++ {
+		err = all[i].list(ctx, at)
+	}
+	return all, err
+}
+
 // list reads the names of the generation's parts.
 func (g *Generation) list(ctx context.Context, at target.Target) error {
 	names, err := at.List(ctx, g.Name)
@@ -189,7 +191,7 @@ func (g *Generation) list(ctx context.Context, at target.Target) error {
 		}
 	}
 	for _, all := range [][]Part{g.Snapshots, g.Hashes, g.Verifications} {
-		slices.SortFunc(all, func(a, b Part) int { return cmp.Or(cmp.Compare(a.Last, b.Last), a.Time.Compare(b.Time)) })
+		slices.SortFunc(all, Part.compare)
 	}
 	// Of parts that begin at one entry the longest comes first: the others are left out.
 	slices.SortFunc(g.Logs, func(a, b Part) int {
@@ -202,11 +204,26 @@ func (g *Generation) list(ctx context.Context, at target.Target) error {
 // none.
 func (g *Generation) newest() (newest Part, ok bool) {
 	for _, p := range slices.Concat(g.Snapshots, g.Logs) {
-		if !ok || p.Last > newest.Last || p.Last == newest.Last && !p.Time.Before(newest.Time) {
+		if !ok || !p.before(newest) {
 			newest, ok = p, true
 		}
 	}
 	return newest, ok
+}
+
+// newestFirst returns the snapshots and log parts, those that reach the furthest first.
+func (g *Generation) newestFirst() []Part {
+	all := slices.Concat(g.Snapshots, g.Logs)
+	slices.SortFunc(all, func(a, b Part) int { return b.compare(a) })
+	return all
+}
+
+// lastOf returns the last of the log parts that follow a part, or that part if there are none.
+func lastOf(from Part, logs []Part) Part {
+	if len(logs) == 0 {
+		return from
+	}
+	return logs[len(logs)-1]
 }
 
 // GapError says that entries are missing from a backup.

@@ -7,13 +7,12 @@ import (
 	"strings"
 	"testing"
 
-	"kvd/internal/backup/target"
+	"kvd/internal/testkit"
 )
 
 func TestTheInventoryTellsGapsFromWhatWasRemovedAsOld(t *testing.T) {
 	dir, all := t.TempDir(), []Generation{run(1, 0, 24*4, 0, 24, 48, 80)}
-	to, err := target.Parse("file://" + dir)
-	ok(t, err)
+	to := dirTarget(t, dir)
 	g := without(all, Retention{All: 1, Daily: 30}.expired(all, anyPart))[0]
 	g.Logs = slices.DeleteFunc(g.Logs, func(p Part) bool { return p.Time.Equal(hour(60)) || p.Time.Equal(hour(90)) })
 	proof := Part{Generation: g.Name, Kind: verificationPart, First: 830, Last: 830, Time: hour(82)}
@@ -22,10 +21,9 @@ func TestTheInventoryTellsGapsFromWhatWasRemovedAsOld(t *testing.T) {
 		{Generation: g.Name, Kind: snapshotPart, First: 970, Last: 970, Time: hour(200)},
 		{Generation: g.Name, Kind: logPart, First: 911, Last: 2000, Time: hour(200)},
 	} {
-		ok(t, os.WriteFile(path(dir, added), make([]byte, 1000), 0o600))
+		testkit.Must(t, os.WriteFile(path(dir, added), make([]byte, 1000), 0o600))
 	}
-	inventory, err := history(t, dir).Inventory(t.Context())
-	ok(t, err)
+	inventory := testkit.Value(history(t, dir).Inventory(t.Context()))(t)
 	var got strings.Builder
 	for _, s := range inventory[0].Spans {
 		fmt.Fprintf(&got, "%v-%v", s.From.Sub(hour(0)).Hours(), s.To.Sub(hour(0)).Hours())

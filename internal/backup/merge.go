@@ -33,7 +33,7 @@ func (m *merges) add(run logRun) {
 
 // merge sends the entries of the loose parts as one, if there is enough of them. The parts are
 // removed with what is old. It may fail, or be left out on a slow line: they are still there.
-func (s *session) merge(ctx context.Context) {
+func (s *shipper) merge(ctx context.Context) {
 	m := &s.merges
 	if m.loose.bytes < s.options.PartBytes && time.Since(m.since) < s.options.MergeInterval {
 		return
@@ -52,7 +52,7 @@ func (s *session) merge(ctx context.Context) {
 	})
 }
 
-func (s *session) sendMerged(ctx context.Context, run logRun) (err error) {
+func (s *shipper) sendMerged(ctx context.Context, run logRun) (err error) {
 	first, last := run.part.First, run.part.Last
 	tail := s.member.Log.Tail(first)
 	defer func() { err = errors.Join(err, tail.Close()) }()
@@ -63,11 +63,7 @@ func (s *session) sendMerged(ctx context.Context, run logRun) (err error) {
 	if len(all) == 0 || all[0].Index != first || all[len(all)-1].Index != last {
 		return fmt.Errorf("%w: entries %d to %d", wal.ErrMissing, first, last)
 	}
-	encoder, err := newEncoder()
-	if err != nil {
-		return err
-	}
-	made, err := s.encodeRun(run, all, encoder)
+	made, err := s.encodeRun(run, all, newEncoder())
 	if err != nil {
 		return err
 	}

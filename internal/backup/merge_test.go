@@ -8,7 +8,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"kvd/internal/backup/target"
+	"kvd/internal/testkit"
 )
 
 // TestSmallPartsBecomeOne, which has every moment that they had: they can go.
@@ -20,7 +20,6 @@ func TestSmallPartsBecomeOne(t *testing.T) {
 		o.PartBytes = 1 << 20
 		o.MergeFrom, o.MergeInterval = 5, 200*time.Millisecond
 		stop := n.send(dir, o)
-		eventually(t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
 		written := 0
 		redundant := func() []Part { return history(t, dir).Generations[0].redundant(anyPart) }
 		eventually(t, "parts were merged twice", func() bool {
@@ -33,24 +32,21 @@ func TestSmallPartsBecomeOne(t *testing.T) {
 		middle := before.Logs[len(before.Logs)/2]
 		want := map[time.Time]string{}
 		for _, at := range []time.Time{middle.Time, middle.Time.Add(-3 * time.Millisecond), before.Snapshots[0].Time} {
-			_, view := rebuild(t, history(t, dir), PointInTime{Time: at})
-			want[at] = valueOf(t, view, "key")
+			want[at] = restored(t, history(t, dir), PointInTime{Time: at})
 		}
 		small := redundant()
 		for _, p := range small {
-			ok(t, os.Remove(path(dir, p)))
+			testkit.Must(t, os.Remove(path(dir, p)))
 		}
 		if left := len(history(t, dir).Generations[0].Logs); len(small) < 10 || left != len(before.Logs)-len(small) {
 			t.Errorf("%d of %d parts are left without the %d that became others", left, len(before.Logs), len(small))
 		}
 		for at, value := range want {
-			_, view := rebuild(t, history(t, dir), PointInTime{Time: at})
-			if got := valueOf(t, view, "key"); got != value {
+			if got := restored(t, history(t, dir), PointInTime{Time: at}); got != value {
 				t.Errorf("%v: key is %q, and was %q before", at, got, value)
 			}
 		}
-		_, view := rebuild(t, history(t, dir), PointInTime{})
-		if got := valueOf(t, view, "key"); got != fmt.Sprint(written) {
+		if got := restored(t, history(t, dir), PointInTime{}); got != fmt.Sprint(written) {
 			t.Errorf("the newest value is %s, want %d", got, written)
 		}
 	})
@@ -74,11 +70,10 @@ func TestOtherPartsTakeThePlaceOfADamagedOne(t *testing.T) {
 		stop()
 	})
 	made, view := rebuild(t, history(t, whole), PointInTime{})
-	at, err := target.Parse("file://" + whole)
-	ok(t, err)
+	at := dirTarget(t, whole)
 	g, hash := history(t, whole).Generations[0], hashOf(t, view.Keys)
 	said := Part{Generation: g.Name, Kind: hashPart, First: made.At.Index, Last: made.At.Index, Revision: made.Revision}
-	ok(t, newSession(t, at, "").sendNote(t.Context(), said, view.Term, KeysHash{hash.revision, hash.compacted, hash.hash}))
+	testkit.Must(t, testShipper(at, "").sendHash(t.Context(), said, view.Term, hash))
 	small := g.redundant(anyPart)[2]
 	victims := map[string]Part{"a small part": small, "the newest snapshot": g.Snapshots[len(g.Snapshots)-1]}
 	for _, p := range g.Logs {
@@ -89,12 +84,10 @@ func TestOtherPartsTakeThePlaceOfADamagedOne(t *testing.T) {
 	for what, victim := range victims {
 		for place, at := range map[string]int64{"head": 30, "content": victim.Size - 40} {
 			t.Run(what+" in its "+place, func(t *testing.T) {
-				dir := t.TempDir()
-				ok(t, os.CopyFS(dir, os.DirFS(whole)))
-				content, err := os.ReadFile(path(dir, victim))
-				ok(t, err)
+				dir := copyDir(t, whole)
+				content := testkit.Value(os.ReadFile(path(dir, victim)))(t)
 				content[at] ^= 1
-				ok(t, os.WriteFile(path(dir, victim), content, 0o600))
+				testkit.Must(t, os.WriteFile(path(dir, victim), content, 0o600))
 				named := 0
 				for _, goal := range []PointInTime{{}, {Revision: small.Revision}, {Time: small.Time}, {Time: small.Time.Add(-time.Millisecond)}, {Revision: victim.Revision}} {
 					want, _ := rebuild(t, history(t, whole), goal)

@@ -15,37 +15,26 @@ type metrics struct {
 
 // newMetrics registers the metrics, without those of proofs if nobody makes any: else they would
 // look overdue.
-func newMetrics(registry prometheus.Registerer, proofs bool) *metrics {
-	labels := []string{"target"}
+func newMetrics(registry prometheus.Registerer, verifies bool) *metrics {
+	gauge := func(name, help string, labels ...string) *prometheus.GaugeVec {
+		return prometheus.NewGaugeVec(prometheus.GaugeOpts{Name: name, Help: help}, append([]string{"target"}, labels...))
+	}
+	counter := func(name, help string, labels ...string) *prometheus.CounterVec {
+		return prometheus.NewCounterVec(prometheus.CounterOpts{Name: name, Help: help}, append([]string{"target"}, labels...))
+	}
 	m := &metrics{
-		sending: prometheus.NewGaugeVec(prometheus.GaugeOpts{
-			Name: "kvd_backup_sending", Help: "1 if this member sends the cluster's backup to the target, which the leader does, else 0.",
-		}, labels),
-		last: prometheus.NewGaugeVec(prometheus.GaugeOpts{
-			Name: "kvd_backup_last_timestamp_seconds", Help: "When everything that this member had applied could last be restored from the target.",
-		}, labels),
-		verified: prometheus.NewGaugeVec(prometheus.GaugeOpts{
-			Name: "kvd_backup_proven_timestamp_seconds", Help: "The newest moment that was restored from the target to prove the backup, and had the hash that the cluster had; 0 if this member knows of none.",
-		}, labels),
-		broken: prometheus.NewGaugeVec(prometheus.GaugeOpts{
-			Name: "kvd_backup_broken", Help: "1 if this member sends the backup, and the last attempt to restore it to prove it failed, else 0.",
-		}, labels),
-		fault: prometheus.NewGaugeVec(prometheus.GaugeOpts{
-			Name: "kvd_backup_fault", Help: "1 if this member sends the backup, and has found a fault at the target that is not mended yet, by kind: wiped, snapshot-missing, gap or second-writer; else 0.",
-		}, []string{"target", "kind"}),
-		lastFault: prometheus.NewGaugeVec(prometheus.GaugeOpts{
-			Name: "kvd_backup_last_fault_timestamp_seconds", Help: "When this member last saw a fault of that kind at the target, mended or not; 0 if it never did.",
-		}, []string{"target", "kind"}),
-		bytes: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "kvd_backup_sent_bytes_total", Help: "Bytes that this member has sent to the target, by what they are: log or snapshot.",
-		}, []string{"target", "kind"}),
-		failures: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "kvd_backup_failures_total", Help: "Attempts to send that have failed; they are repeated.",
-		}, labels),
+		sending:   gauge("kvd_backup_sending", "1 if this member sends the cluster's backup to the target, which the leader does, else 0."),
+		last:      gauge("kvd_backup_last_timestamp_seconds", "When everything that this member had applied could last be restored from the target."),
+		verified:  gauge("kvd_backup_proven_timestamp_seconds", "The newest moment that was restored from the target to prove the backup, and had the hash that the cluster had; 0 if this member knows of none."),
+		broken:    gauge("kvd_backup_broken", "1 if this member sends the backup, and the last attempt to restore it to prove it failed, else 0."),
+		fault:     gauge("kvd_backup_fault", "1 if this member sends the backup, and has found a fault at the target that is not mended yet, by kind: wiped, snapshot-missing, gap or second-writer; else 0.", "kind"),
+		lastFault: gauge("kvd_backup_last_fault_timestamp_seconds", "When this member last saw a fault of that kind at the target, mended or not; 0 if it never did.", "kind"),
+		bytes:     counter("kvd_backup_sent_bytes_total", "Bytes that this member has sent to the target, by what they are: log or snapshot.", "kind"),
+		failures:  counter("kvd_backup_failures_total", "Attempts to send that have failed; they are repeated."),
 	}
 	if registry != nil {
 		registry.MustRegister(m.sending, m.last, m.fault, m.lastFault, m.bytes, m.failures)
-		if proofs {
+		if verifies {
 			registry.MustRegister(m.verified, m.broken)
 		}
 	}

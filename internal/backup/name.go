@@ -1,6 +1,7 @@
 package backup
 
 import (
+	"cmp"
 	"fmt"
 	"regexp"
 	"strconv"
@@ -39,10 +40,12 @@ func (p Part) name() string {
 // String returns the name, for messages.
 func (p Part) String() string { return p.name() }
 
-// before reports whether a part ends before another: by the log, and at one entry by the time.
-func (p Part) before(other Part) bool {
-	return p.Last < other.Last || p.Last == other.Last && p.Time.Before(other.Time)
+// compare orders parts by their ends: by the log, and at the same entry by time.
+func (p Part) compare(other Part) int {
+	return cmp.Or(cmp.Compare(p.Last, other.Last), p.Time.Compare(other.Time))
 }
+
+func (p Part) before(other Part) bool { return p.compare(other) < 0 }
 
 var partName = regexp.MustCompile(`^(snapshot|log|hash|proof)-([0-9]{20})-([0-9]{20})-r([0-9]+)-([0-9]{8}T[0-9]{6}\.[0-9]{3}Z)$`)
 

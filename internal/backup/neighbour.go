@@ -23,7 +23,7 @@ type neighbour struct {
 }
 
 // watchNeighbours looks for a second writer in the generations beside a session's own, which has been listed.
-func (a *auditor) watchNeighbours(ctx context.Context, own *Generation, end *auditResult) error {
+func (a *auditor) watchNeighbours(ctx context.Context, own *Generation, result *auditResult) error {
 	all, err := generationsAt(ctx, a.at)
 	if err != nil {
 		return err
@@ -48,7 +48,7 @@ func (a *auditor) watchNeighbours(ctx context.Context, own *Generation, end *aud
 			n.quiet++
 			continue
 		}
-		if err := a.watch(ctx, own, g, i < newer, n, end); err != nil {
+		if err := a.watch(ctx, own, g, i < newer, n, result); err != nil {
 			return err
 		}
 	}
@@ -58,7 +58,7 @@ func (a *auditor) watchNeighbours(ctx context.Context, own *Generation, end *aud
 
 // watch looks at another generation. A second writer is at work there if it grows from one audit to the
 // next, whatever the clocks say, or if it overlaps with this one and has grown since the session began.
-func (a *auditor) watch(ctx context.Context, own, g *Generation, newer bool, n *neighbour, end *auditResult) error {
+func (a *auditor) watch(ctx context.Context, own, g *Generation, newer bool, n *neighbour, result *auditResult) error {
 	if err := g.list(ctx, listingFrom{a.at, n.end.First}); err != nil {
 		return err
 	}
@@ -69,7 +69,7 @@ func (a *auditor) watch(ctx context.Context, own, g *Generation, newer bool, n *
 			return nil
 		}
 		_, h, ok, err := a.at.newestAuthentic(ctx, g.Snapshots)
-		end.superseded = end.superseded || ok && !a.isOwn(h)
+		result.superseded = result.superseded || ok && !a.isOwn(h)
 		return err
 	}
 	h, active, err := a.at.authentic(ctx, last)
@@ -87,7 +87,7 @@ func (a *auditor) watch(ctx context.Context, own, g *Generation, newer bool, n *
 	}
 	n.listed, n.end, n.quiet = true, last, 0
 	if active {
-		n.secondWriter, end.secondWriter = true, fmt.Sprintf("somebody else has sent %s", last)
+		n.secondWriter, result.secondWriter = true, fmt.Sprintf("somebody else has sent %s", last)
 	}
 	return nil
 }

@@ -7,6 +7,8 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"kvd/internal/testkit"
 )
 
 // both lets two members write 20 times in a while; the one nothing, if its value is empty.
@@ -55,12 +57,12 @@ func TestAClusterAndItsCopyAreBothTold(t *testing.T) {
 					t.Errorf("after two minutes the real one has the fault %q, and the copy %q", first.holds(), second.holds())
 				}
 				both(8*time.Minute, first, test.value, second)
-				if sent := first.count("sent a snapshot") + second.count("sent a snapshot"); sent > test.snapshots {
+				if sent := first.logs.Count("sent a snapshot") + second.logs.Count("sent a snapshot"); sent > test.snapshots {
 					t.Errorf("they fight: %d snapshots", sent)
 				}
 				for _, w := range []*watched{first, second} {
-					if w.holds() != string(secondWriter) || w.count("level=ERROR") != 1 {
-						t.Errorf("fault %q, told %d times", w.holds(), w.count("level=ERROR"))
+					if w.holds() != string(secondWriter) || w.logs.Count("level=ERROR") != 1 {
+						t.Errorf("fault %q, told %d times", w.holds(), w.logs.Count("level=ERROR"))
 					}
 				}
 				var overlap *OverlapError
@@ -68,7 +70,7 @@ func TestAClusterAndItsCopyAreBothTold(t *testing.T) {
 					t.Fatalf("a restore does not ask: %v", err)
 				}
 
-				second.end()
+				second.stop()
 				first.write("real again", 10*time.Second)
 				pass(7 * time.Minute)
 				there := history(t, dir)
@@ -88,11 +90,11 @@ func TestAGenerationThatHasEndedIsNoSecondWriter(t *testing.T) {
 		image := h.image(t)
 		w := h.start(t).watch(dir, nil, Options{})
 		w.write("lost", 30*time.Second)
-		w.end()
+		w.stop()
 		w = image.start(t).watch(dir, nil, Options{})
 		w.write("turned back", 10*time.Second)
 		pass(6 * time.Minute)
-		if w.isCurrent(t); w.count("level=ERROR") != 0 || w.count("sent a snapshot") != 1 {
+		if w.isCurrent(t); w.logs.Count("level=ERROR") != 0 || w.logs.Count("sent a snapshot") != 1 {
 			t.Error("want one snapshot, and no error")
 		}
 	})
@@ -106,9 +108,9 @@ func TestALatePartOfTheSameHistoryIsNoSecondWriter(t *testing.T) {
 		last.write("value", 20*time.Second)
 		next := n.watch(dir, nil, Options{})
 		last.write("value", 8*time.Second)
-		last.end()
+		last.stop()
 		next.write("value", 2*time.Minute)
-		if next.count("level=INFO") != next.count("level=") || len(history(t, dir).Generations) != 1 {
+		if next.logs.Count("level=INFO") != next.logs.Count("level=") || len(history(t, dir).Generations) != 1 {
 			t.Error("want one generation, and nothing to worry about")
 		}
 	})
@@ -117,10 +119,10 @@ func TestALatePartOfTheSameHistoryIsNoSecondWriter(t *testing.T) {
 func TestRecordersTellAnotherRunFromTheirOwn(t *testing.T) {
 	for run, want := range map[string]int{"one": 0, "other": 2} {
 		synctest.Test(t, func(t *testing.T) {
-			dir, log := t.TempDir(), &journal{}
+			dir, log := t.TempDir(), &testkit.Log{}
 			older := newTestRecorder(t, dir, "one", log)
 			record(t, 20*time.Second, older)
-			if record(t, 3*time.Minute, older, newTestRecorder(t, dir, run, log)) || log.count("SECOND WRITER") != want {
+			if record(t, 3*time.Minute, older, newTestRecorder(t, dir, run, log)) || log.Count("SECOND WRITER") != want {
 				t.Errorf("want %d errors, and no other snapshot:\n%s", want, log)
 			}
 		})

@@ -1,7 +1,6 @@
 package backup
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -106,7 +105,7 @@ func overlapOf(older, newer *Generation) (Overlap, bool) {
 	if len(older.Snapshots) == 0 || len(older.Logs) == 0 || len(newer.Snapshots) == 0 {
 		return Overlap{}, false
 	}
-	end := slices.MaxFunc(older.Logs, func(a, b Part) int { return cmp.Or(cmp.Compare(a.Last, b.Last), a.Time.Compare(b.Time)) })
+	end := slices.MaxFunc(older.Logs, Part.compare)
 	rival := older.number == newer.number && len(newer.Logs) == 0 // two leaders began at once, and this one lost
 	if rival || end.Time.Sub(newer.Snapshots[0].Time) <= handover {
 		return Overlap{}, false
@@ -213,7 +212,7 @@ func (h *History) checkFork(ctx context.Context, before, part Part, log readLog)
 
 // endsWith reports whether the entry may be the last of a part. One that cannot be read says nothing against it.
 func (h *History) endsWith(ctx context.Context, p Part, e *raftpb.Entry) (bool, error) {
-	if hasField(e.GetData(), fieldAuthenticate) { // the digest is of the login before it was redacted
+	if isLogin(e) { // the digest is of the login before it was redacted
 		return true, nil
 	}
 	r, err := h.at.openPart(ctx, p)

@@ -13,6 +13,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/entries"
+	"kvd/internal/testkit"
 )
 
 func TestARestoreAsksWhichOfTwoClustersIsMeant(t *testing.T) {
@@ -84,11 +85,11 @@ func TestTwoWritersOfOneGenerationAreNotMixed(t *testing.T) {
 	there := history(t, whole)
 	g := there.Generations[0]
 	reader, err := newLogReader(there.at)
-	ok(t, err)
+	testkit.Must(t, err)
 	defer reader.close()
 	victim := g.Logs[3]
 	h, own, err := reader.read(t.Context(), victim)
-	ok(t, err)
+	testkit.Must(t, err)
 	other := func(index uint64) *raftpb.Entry { return &raftpb.Entry{Index: &index, Term: &h.Term} }
 	for name, c := range map[string]struct {
 		first, last uint64
@@ -98,8 +99,7 @@ func TestTwoWritersOfOneGenerationAreNotMixed(t *testing.T) {
 		"a longer part":           {victim.First, victim.Last + 1, ""},
 		"one that follows others": {victim.Last + 1, g.Logs[len(g.Logs)-1].Last + 1, entryDigest(nil, entries.Append(nil, other(victim.Last)))},
 	} {
-		dir := t.TempDir()
-		ok(t, os.CopyFS(dir, os.DirFS(whole)))
+		dir := copyDir(t, whole)
 		part := Part{Generation: g.Name, Kind: logPart, First: c.first, Last: c.last, Revision: victim.Revision, Time: victim.Time.Add(time.Hour)}
 		var all []*raftpb.Entry
 		for index := c.first; index <= c.last; index++ {
@@ -110,15 +110,13 @@ func TestTwoWritersOfOneGenerationAreNotMixed(t *testing.T) {
 			written.Digest = digestOf(nil, entries.Append(nil, other(c.last)))
 		} else { // it alone has these entries
 			for _, p := range g.Logs[4:] {
-				ok(t, os.Remove(path(dir, p)))
+				testkit.Must(t, os.Remove(path(dir, p)))
 			}
 		}
-		encoder, err := newEncoder()
-		ok(t, err)
-		body, err := encodeLog(written, nil, encoded(all), encoder)
-		ok(t, err)
-		ok(t, os.WriteFile(filepath.Join(dir, part.name()), body, 0o600))
-		err = planned(t, dir, PointInTime{})
+		body, err := encodeLog(written, nil, encoded(all), newEncoder())
+		testkit.Must(t, err)
+		testkit.Must(t, os.WriteFile(filepath.Join(dir, part.name()), body, 0o600))
+		err = restoreError(t, dir, PointInTime{})
 		if _, fork := errors.AsType[*ForkError](err); !fork || len(own) < 2 {
 			t.Errorf("%s: %v", name, err)
 			continue
@@ -127,6 +125,6 @@ func TestTwoWritersOfOneGenerationAreNotMixed(t *testing.T) {
 		if !strings.HasSuffix(err.Error(), fmt.Sprint("--at ", offer)) {
 			t.Errorf("%s: %v; want the offer %v", name, err, offer)
 		}
-		ok(t, planned(t, dir, offer))
+		testkit.Must(t, restoreError(t, dir, offer))
 	}
 }

@@ -66,12 +66,6 @@ func (t ownersTarget) Open(ctx context.Context, name string) (io.ReadCloser, err
 	return t.Target.Open(ctx, name)
 }
 
-// OpenHead implements target.Target.
-func (t ownersTarget) OpenHead(ctx context.Context, name string, n int64) (io.ReadCloser, error) {
-	defer t.become()()
-	return t.Target.OpenHead(ctx, name, n)
-}
-
 // become gives this goroutine the user's rights to files, until it calls back. If the kernel refuses,
 // the rights stay as they are, and the file system says so.
 func (t ownersTarget) become() (back func()) {

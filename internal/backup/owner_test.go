@@ -9,6 +9,8 @@ import (
 	"testing"
 
 	"golang.org/x/sys/unix"
+
+	"kvd/internal/testkit"
 )
 
 // TestRootReadsAnExportAsItsOwner: a thread of root's that may not pass over permissions is what root is on
@@ -18,10 +20,10 @@ func TestRootReadsAnExportAsItsOwner(t *testing.T) {
 		t.Skip("only root can read as another user")
 	}
 	_, dir := backedUp(t)
-	ok(t, filepath.WalkDir(dir, func(path string, _ fs.DirEntry, err error) error {
+	testkit.Must(t, filepath.WalkDir(dir, func(path string, _ fs.DirEntry, err error) error {
 		return errors.Join(err, os.Chown(path, 12345, 12345))
 	}))
-	ok(t, os.Chmod(filepath.Dir(dir), 0o755))
+	testkit.Must(t, os.Chmod(filepath.Dir(dir), 0o755))
 	done := make(chan error)
 	go func() {
 		runtime.LockOSThread() // the thread ends with the goroutine
@@ -46,5 +48,5 @@ func TestRootReadsAnExportAsItsOwner(t *testing.T) {
 		}
 		done <- err
 	}()
-	ok(t, <-done)
+	testkit.Must(t, <-done)
 }

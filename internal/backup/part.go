@@ -82,6 +82,15 @@ type DamagedError struct {
 
 func (e *DamagedError) Error() string { return fmt.Sprintf("%s is damaged: %s", e.Part, e.Reason) }
 
+// newEncoder returns a compressor that takes little memory and starts no goroutines.
+func newEncoder(more ...zstd.EOption) *zstd.Encoder {
+	encoder, err := zstd.NewWriter(nil, append(more, zstd.WithEncoderConcurrency(1), zstd.WithLowerEncoderMem(true))...)
+	if err != nil {
+		panic(err) // only for invalid options
+	}
+	return encoder
+}
+
 // partWriter writes a part: what it is given is compressed, and encrypted if there is a key.
 type partWriter struct {
 	to        io.Writer

@@ -12,6 +12,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/backup/target"
+	"kvd/internal/testkit"
 )
 
 func minute(n int) time.Time { return time.Date(2026, 12, 20, 10, n, 0, 0, time.UTC) }
@@ -23,9 +24,8 @@ type planner struct {
 }
 
 func newPlanner(t *testing.T) planner {
-	at, err := target.Parse("file://" + t.TempDir())
-	ok(t, err)
-	ok(t, newSession(t, at, "").claim(context.Background()))
+	at := dirTarget(t, t.TempDir())
+	testkit.Must(t, testShipper(at, "").claim(context.Background()))
 	return planner{t, at}
 }
 
@@ -38,18 +38,15 @@ func (p planner) snapshot(generation string, index uint64, revision int64, at ti
 // add adds a part that has a true head, and nothing in it.
 func (p planner) add(part Part, h header) {
 	p.t.Helper()
-	encoder, err := newEncoder()
-	ok(p.t, err)
 	h.Cluster, h.Name = cluster.String(), part.name()
-	body, err := encodeLog(h, nil, nil, encoder)
-	ok(p.t, err)
-	ok(p.t, p.at.Create(p.t.Context(), part.name(), bytes.NewReader(body), int64(len(body))))
+	body := testkit.Value(encodeLog(h, nil, nil, newEncoder()))(p.t)
+	testkit.Must(p.t, p.at.Create(p.t.Context(), part.name(), bytes.NewReader(body), int64(len(body))))
 }
 
 // log adds a part that ends with the last of the moments.
 func (p planner) log(generation string, first uint64, moments ...Timestamp) {
 	p.t.Helper()
-	s := newSession(p.t, p.at, generation)
+	s := testShipper(p.at, generation)
 	s.timestamps = moments
 	var all []*raftpb.Entry
 	for i := first; i <= moments[len(moments)-1].Index; i++ {
@@ -57,15 +54,13 @@ func (p planner) log(generation string, first uint64, moments ...Timestamp) {
 	}
 	var err error
 	s.waiting, err = s.encode(encoded(all))
-	ok(p.t, err)
-	ok(p.t, s.sendWaiting(context.Background()))
+	testkit.Must(p.t, err)
+	testkit.Must(p.t, s.sendWaiting(context.Background()))
 }
 
 func (p planner) plan(goal PointInTime) (*Plan, error) {
 	p.t.Helper()
-	h, err := List(context.Background(), p.at, nil)
-	ok(p.t, err)
-	return h.Plan(context.Background(), goal)
+	return testkit.Value(List(p.t.Context(), p.at, nil))(p.t).Plan(p.t.Context(), goal)
 }
 
 func TestAMomentIsFoundWhateverTheClocksDid(t *testing.T) {

@@ -17,59 +17,52 @@ const (
 	leftoverAge = 24 * time.Hour
 )
 
-// removals remove what is too old.
-type removals struct {
-	task[removed]
-	from   time.Time // when the next may begin
-	denied bool      // it was said that a right is missing to remove what is half written
+// pruner removes expired parts in the background.
+type pruner struct {
+	*destination
+	task[pruneResult]
+	next   time.Time // the earliest start of the next removal
+	denied bool      // the missing right to remove incomplete uploads has been logged
 }
 
-// removed is what came of a removal.
-type removed struct {
+type pruneResult struct {
 	parts     int
 	err       error
-	leftovers error // of removing what is half written
+	leftovers error // of removing incomplete uploads
 }
 
-// removeOld begins to remove old parts if that is due, and takes notice of the end of it.
-func (s *session) removeOld(ctx context.Context) {
-	r := &s.removals
-	if end, ok := r.poll(); ok {
-		r.from = time.Now().Add(s.options.RemovalInterval)
-		s.reportRemoval(end)
-	}
-	if r.running() || s.uploads.newest.Size == 0 || !s.trusted() || time.Now().Before(r.from) {
+func (p *pruner) startIfDue(ctx context.Context) {
+	if p.running() || time.Now().Before(p.next) {
 		return
 	}
-	r.start(ctx, func(ctx context.Context) (end removed) {
-		if end.parts, end.err = removeExpired(ctx, s.at, s.options.Retention); end.err == nil {
-			end.leftovers = s.at.RemoveIncomplete(ctx, time.Now().Add(-leftoverAge), isOwnName)
+	p.start(ctx, func(ctx context.Context) (result pruneResult) {
+		if result.parts, result.err = removeExpired(ctx, p.at, p.options.Retention); result.err == nil {
+			result.leftovers = p.at.RemoveIncomplete(ctx, time.Now().Add(-leftoverAge), isOwnName)
 		}
-		return end
+		return result
 	})
 }
 
-func (s *session) reportRemoval(end removed) {
+// collect reports the result of a removal that has ended.
+func (p *pruner) collect() {
+	result, ended := p.poll()
+	if !ended {
+		return
+	}
+	p.next = time.Now().Add(p.options.RemovalInterval)
 	switch {
-	case end.err != nil:
-		s.metrics.failures.Inc()
-		s.log.Warn("old parts of the backup cannot be removed, and it grows; this needs the right to delete, or backup-keep-all=0 if something else removes them",
-			"error", end.err, "removed", end.parts)
-	case end.parts > 0:
-		s.log.Info("removed old parts of the backup", "parts", end.parts)
+	case result.err != nil:
+		p.metrics.failures.Inc()
+		p.log.Warn("old parts of the backup cannot be removed, and it grows; this needs the right to delete, or backup-keep-all=0 if something else removes them",
+			"error", result.err, "removed", result.parts)
+	case result.parts > 0:
+		p.log.Info("removed old parts of the backup", "parts", result.parts)
 	}
-	denied := errors.Is(end.leftovers, target.ErrDenied)
-	if end.leftovers != nil && (!denied || !s.removals.denied) {
-		s.log.Warn("uploads that were cut off cannot be removed, and may take room at the target; the backup itself is not affected", "error", end.leftovers)
+	denied := errors.Is(result.leftovers, target.ErrDenied)
+	if result.leftovers != nil && (!denied || !p.denied) {
+		p.log.Warn("uploads that were cut off cannot be removed, and may take room at the target; the backup itself is not affected", "error", result.leftovers)
 	}
-	s.removals.denied = denied
-}
-
-// trusted reports whether something newer than what is old can be restored for sure, as far as
-// anybody tries that. Where nothing can be sent since, as the target is full, an old proof is enough.
-func (s *session) trusted() bool {
-	p := &s.proofs
-	return !s.faults.any() && (s.options.Verify == nil || !p.broken && !p.provenAt.IsZero() && s.reached.Sub(p.provenAt).Abs() < proofAge)
+	p.denied = denied
 }
 
 // removeExpired removes what a rule does not keep. Each step leaves a whole backup, so it may end
@@ -78,14 +71,9 @@ func removeExpired(ctx context.Context, at archive, rule Retention) (parts int, 
 	if rule.All <= 0 {
 		return 0, nil // without listing what only grows
 	}
-	generations, err := generationsAt(ctx, at)
+	generations, err := listGenerations(ctx, at)
 	if err != nil {
 		return 0, err
-	}
-	for i := range generations {
-		if err := generations[i].list(ctx, at); err != nil {
-			return 0, err
-		}
 	}
 	verdicts := map[Part]bool{}
 	old := rule.expired(generations, func(p Part) bool {

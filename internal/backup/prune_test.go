@@ -8,17 +8,16 @@ import (
 	"time"
 
 	"kvd/internal/backup/target"
+	"kvd/internal/testkit"
 )
 
 // lay writes parts that have a true head, and nothing else.
 func lay(t *testing.T, at archive, parts ...Part) {
 	t.Helper()
-	encoder, err := newEncoder()
-	ok(t, err)
+	encoder := newEncoder()
 	for _, p := range parts {
-		body, err := encodeLog(header{Cluster: at.cluster, Name: p.name()}, at.keys.first(), nil, encoder)
-		ok(t, err)
-		ok(t, at.Create(t.Context(), p.name(), bytes.NewReader(body), int64(len(body))))
+		body := testkit.Value(encodeLog(header{Cluster: at.cluster, Name: p.name()}, at.keys.first(), nil, encoder))(t)
+		testkit.Must(t, at.Create(t.Context(), p.name(), bytes.NewReader(body), int64(len(body))))
 	}
 }
 
@@ -53,17 +52,15 @@ func TestAddedFilesRemoveNothing(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			dir, rule := t.TempDir(), Retention{All: 2, Daily: 30}
-			to, err := target.Parse("file://" + dir)
-			ok(t, err)
-			at := archive{Target: to, cluster: cluster.String(), keys: Keys{newKey(bytes.Repeat([]byte{1}, keyBytes))}}
+			to := dirTarget(t, dir)
+			at := archive{Target: to, cluster: cluster.String(), keys: Keys{testKey(1)}}
 			lay(t, at, slices.Concat(g.Snapshots, g.Logs)...)
 			lay(t, archive{Target: to, cluster: at.cluster}, added...)
-			ok(t, os.Truncate(path(dir, added[0]), 0))
+			testkit.Must(t, os.Truncate(path(dir, added[0]), 0))
 			if len(added) == 1 {
-				ok(t, os.WriteFile(path(dir, added[0]), make([]byte, 1000), 0o600))
+				testkit.Must(t, os.WriteFile(path(dir, added[0]), make([]byte, 1000), 0o600))
 			}
-			_, err = removeExpired(t.Context(), at, rule)
-			ok(t, err)
+			testkit.Value(removeExpired(t.Context(), at, rule))(t)
 			kept := without([]Generation{g}, rule.expired([]Generation{g}, anyPart))[0]
 			for _, p := range slices.Concat(kept.Snapshots, kept.Logs) {
 				if _, err := os.Stat(path(dir, p)); err != nil {

@@ -15,8 +15,7 @@ import (
 // needed: a moment within that costs nothing, a later one the entries since. Its file has no name once it
 // is open, so it goes with the process. A Reader is for one goroutine.
 type Reader struct {
-	// Progress is told what is done, and how far; it may be nil.
-	Progress func(what string, done, total int64)
+	Progress Progress
 
 	history  *History
 	dir      string

@@ -13,18 +13,17 @@ import (
 
 	"kvd/internal/mvcc"
 	"kvd/internal/state"
-	"kvd/internal/testseed"
+	"kvd/internal/testkit"
 )
 
 // TestAReaderAnswersForEveryMomentWithOneDatabase, back and forth, and across compactions.
 func TestAReaderAnswersForEveryMomentWithOneDatabase(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		random := rand.New(rand.NewPCG(testseed.New(t, testseed.Variable), 1))
+		random := rand.New(rand.NewPCG(testkit.Seed(t), 1))
 		dir, n := t.TempDir(), newHome(t).start(t)
 		o := quick()
 		o.SnapshotBytes = 1 << 30
 		stop := n.send(dir, o)
-		eventually(t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
 		all := &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}
 		type truth struct {
 			keys      *pb.RangeResponse
@@ -47,7 +46,7 @@ func TestAReaderAnswersForEveryMomentWithOneDatabase(t *testing.T) {
 			}
 			view := n.View()
 			keys, err := (&Database{Revision: view.Keys.Revision(), Cluster: uint64(cluster), view: view}).Range(all)
-			ok(t, err)
+			testkit.Must(t, err)
 			had[PointInTime{Generation: generation, Index: view.Applied}] = truth{keys, view.Keys.Compacted()}
 		}
 		stop()
@@ -58,7 +57,7 @@ func TestAReaderAnswersForEveryMomentWithOneDatabase(t *testing.T) {
 		for goal, want := range had { // in any order
 			for _, goal := range []PointInTime{{Revision: want.keys.Header.Revision}, goal} {
 				d, err := r.At(t.Context(), goal)
-				ok(t, err)
+				testkit.Must(t, err)
 				if r.replay != held {
 					held, fetched = r.replay, fetched+1
 				}
@@ -97,12 +96,10 @@ func TestAReaderTakesTheLogPastANewerSnapshotIfThatIsLess(t *testing.T) {
 			r := NewReader(there, t.TempDir())
 			defer r.Close()
 			g := &there.Generations[0]
-			_, err := r.At(t.Context(), PointInTime{Generation: g.Name, Index: g.Snapshots[0].Last})
-			ok(t, err)
+			testkit.Value(r.At(t.Context(), PointInTime{Generation: g.Name, Index: g.Snapshots[0].Last}))(t)
 			held := r.replay
 			g.Snapshots[len(g.Snapshots)-1].Size = size // as the listing has it
-			d, err := r.At(t.Context(), PointInTime{})
-			ok(t, err)
+			d := testkit.Value(r.At(t.Context(), PointInTime{}))(t)
 			got, err := d.Range(&pb.RangeRequest{Key: []byte("key")})
 			if err != nil || string(got.Kvs[0].Value) != fmt.Sprint(n.View().Keys.Revision()) || (r.replay == held) != reused {
 				t.Errorf("a snapshot of %d bytes: %v, %v; the database was kept: %t", size, got, err, r.replay == held)
@@ -115,7 +112,7 @@ func TestADiskThatIsTooSmallIsNoticedFirst(t *testing.T) {
 	p := newPlanner(t)
 	p.add(Part{Generation: "000001-00000000", Kind: snapshotPart, First: 10, Last: 10, Time: minute(0)}, header{StateOptions: &stateOptions{}, Bytes: 1 << 60})
 	plan, err := p.plan(PointInTime{})
-	ok(t, err)
+	testkit.Must(t, err)
 	dir := t.TempDir()
 	_, err = plan.Rebuild(t.Context(), dir+"/db", nil)
 	if short, is := errors.AsType[*NoSpaceError](err); !is || short.Needed != 1<<60 {

@@ -27,7 +27,7 @@ type Rebuilt struct {
 // Rebuild makes a database of the moment in a file at path, which must not exist. Progress is
 // told what is done, and how far; it may be nil. What an error leaves there is for the caller
 // to remove.
-func (p *Plan) Rebuild(ctx context.Context, path string, progress func(what string, done, total int64)) (made Rebuilt, err error) {
+func (p *Plan) Rebuild(ctx context.Context, path string, progress Progress) (made Rebuilt, err error) {
 	r, err := p.load(ctx, path, progress)
 	if err != nil {
 		return made, err
@@ -40,8 +40,8 @@ func (p *Plan) Rebuild(ctx context.Context, path string, progress func(what stri
 type observer func(index uint64, at time.Time, events []*mvcc.Event)
 
 // load writes the snapshot's database to path, and opens it.
-func (p *Plan) load(ctx context.Context, path string, progress func(string, int64, int64)) (*replay, error) {
-	settings, err := p.fetchAny(ctx, path, orSilent(progress))
+func (p *Plan) load(ctx context.Context, path string, progress Progress) (*replay, error) {
+	settings, err := p.fetchAny(ctx, path, progress)
 	if err != nil {
 		return nil, err
 	}
@@ -55,16 +55,9 @@ func (p *Plan) load(ctx context.Context, path string, progress func(string, int6
 	return r, nil
 }
 
-func orSilent(progress func(string, int64, int64)) func(string, int64, int64) {
-	if progress == nil {
-		return func(string, int64, int64) {}
-	}
-	return progress
-}
-
 // advance applies the log to a database that has all up to the end of a part, and writes the rows.
-func (p *Plan) advance(ctx context.Context, r *replay, from Part, progress func(string, int64, int64), observe observer) (made Rebuilt, err error) {
-	if err := p.applyLogs(ctx, r, from, orSilent(progress), observe); err != nil {
+func (p *Plan) advance(ctx context.Context, r *replay, from Part, progress Progress, observe observer) (made Rebuilt, err error) {
+	if err := p.applyLogs(ctx, r, from, progress, observe); err != nil {
 		return made, err
 	}
 	if err := errors.Join(r.beginCommit(), r.endCommit()); err != nil {
@@ -80,7 +73,7 @@ func (p *Plan) advance(ctx context.Context, r *replay, from Part, progress func(
 
 // applyLogs applies the parts of the log. In place of one that is damaged or was removed it takes others,
 // if they have the same entries.
-func (p *Plan) applyLogs(ctx context.Context, r *replay, before Part, progress func(string, int64, int64), observe observer) error {
+func (p *Plan) applyLogs(ctx context.Context, r *replay, before Part, progress Progress, observe observer) error {
 	reader, err := newLogReader(p.history.at)
 	if err != nil {
 		return err
@@ -98,7 +91,7 @@ func (p *Plan) applyLogs(ctx context.Context, r *replay, before Part, progress f
 	var last *raftpb.Entry // of the part before; nil: that was not read here
 	for i := 0; i < len(p.Logs); i++ {
 		part := p.Logs[i]
-		progress("applying the log", int64(i), int64(len(p.Logs)))
+		progress.report("applying the log", int64(i), int64(len(p.Logs)))
 		if next == nil {
 			next = reader.begin(ctx, part)
 		}
@@ -125,13 +118,13 @@ func (p *Plan) applyLogs(ctx context.Context, r *replay, before Part, progress f
 		}
 		before, last = part, log.entries[len(log.entries)-1]
 	}
-	progress("applying the log", int64(len(p.Logs)), int64(len(p.Logs)))
+	progress.report("applying the log", int64(len(p.Logs)), int64(len(p.Logs)))
 	return nil
 }
 
 // fetchAny writes the snapshot's database to path. If it is damaged or was removed, an older one with the
 // log since takes its place.
-func (p *Plan) fetchAny(ctx context.Context, path string, progress func(string, int64, int64)) (stateOptions, error) {
+func (p *Plan) fetchAny(ctx context.Context, path string, progress Progress) (stateOptions, error) {
 	for {
 		settings, err := p.fetch(ctx, path, progress)
 		if err == nil {
@@ -147,7 +140,7 @@ func (p *Plan) fetchAny(ctx context.Context, path string, progress func(string, 
 }
 
 // fetch writes the snapshot's database to path.
-func (p *Plan) fetch(ctx context.Context, path string, progress func(string, int64, int64)) (_ stateOptions, err error) {
+func (p *Plan) fetch(ctx context.Context, path string, progress Progress) (_ stateOptions, err error) {
 	part, err := p.history.at.openPart(ctx, p.Snapshot)
 	if err != nil {
 		return stateOptions{}, err
@@ -164,7 +157,7 @@ func (p *Plan) fetch(ctx context.Context, path string, progress func(string, int
 		return stateOptions{}, err
 	}
 	defer func() { err = errors.Join(err, to.Close()) }()
-	from := &countingReader{from: interruptible{ctx, part}, report: func(n int64) { progress("fetching the snapshot", n, p.Snapshot.Size) }}
+	from := &countingReader{ctx: ctx, from: part, report: func(n int64) { progress.report("fetching the snapshot", n, p.Snapshot.Size) }}
 	body, err := zstd.NewReader(from, zstd.WithDecoderLowmem(true))
 	if err != nil {
 		return stateOptions{}, err
@@ -186,6 +179,7 @@ func (p *Plan) fetch(ctx context.Context, path string, progress func(string, int
 // countingReader tells how much was read, and keeps the error that ended it: a decoder makes
 // another one of that.
 type countingReader struct {
+	ctx    context.Context
 	from   io.Reader
 	report func(n int64)
 	n      int64
@@ -193,6 +187,10 @@ type countingReader struct {
 }
 
 func (c *countingReader) Read(b []byte) (int, error) {
+	if err := c.ctx.Err(); err != nil {
+		c.failed = err
+		return 0, err
+	}
 	n, err := c.from.Read(b)
 	c.n += int64(n)
 	c.report(c.n)
@@ -200,17 +198,4 @@ func (c *countingReader) Read(b []byte) (int, error) {
 		c.failed = err
 	}
 	return n, err
-}
-
-// interruptible reads until its context ends, of which a file knows nothing.
-type interruptible struct {
-	ctx  context.Context
-	from io.Reader
-}
-
-func (i interruptible) Read(b []byte) (int, error) {
-	if err := i.ctx.Err(); err != nil {
-		return 0, err
-	}
-	return i.from.Read(b)
 }

@@ -5,13 +5,13 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"sync/atomic"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/raft/v3/raftpb"
 
-	"kvd/internal/backup/target"
 	"kvd/internal/entries"
 	"kvd/internal/state"
 	"kvd/internal/store"
@@ -22,10 +22,10 @@ import (
 // away, and the events since. It makes entries of the events, which change the keys alike. It is
 // for one goroutine.
 type Recorder struct {
-	*session
+	*shipper
+	session      *session
 	header       *pb.RequestHeader // of a user who may do everything
 	leases       map[int64]bool    // that the entries so far know
-	bytes        int               // of the entries that were not sent yet
 	lastRevision int64             // revision of the newest entry
 
 	compacted int64 // up to here the past is gone
@@ -41,17 +41,12 @@ type users struct {
 // NewRecorder makes the target that a URL names the cluster's.
 func NewRecorder(ctx context.Context, url, cluster string, o Options, log *slog.Logger) (*Recorder, error) {
 	o.complete()
-	at, err := target.Parse(url)
+	d, err := newDestination(url, cluster, o, newMetrics(nil, false), log)
 	if err != nil {
 		return nil, err
 	}
-	encoder, err := newEncoder()
-	if err != nil {
-		return nil, err
-	}
-	name := target.Shown(url)
-	s := &stream{options: o, at: archive{at, cluster, o.Keys}, url: url, name: name, metrics: newMetrics(nil, false).of(name), log: log}
-	return &Recorder{session: &session{stream: s, encoder: encoder}}, s.claim(ctx)
+	s := newSession(d, 0, &faults{destination: d}, new(atomic.Uint64))
+	return &Recorder{shipper: s.shipper, session: s}, d.claim(ctx)
 }
 
 // Begin begins a generation with the database at path, and returns the revision that it has.
@@ -77,17 +72,17 @@ func (r *Recorder) Begin(ctx context.Context, path string) (revision int64, err 
 	}
 	defer func() { err = errors.Join(err, image.Close()) }()
 	r.generation = nextGeneration(all)
-	p, h, err := r.describe(image, settings)
+	p, h, err := r.describeSnapshot(r.generation, image, settings)
 	if err != nil {
 		return 0, err
 	}
-	if p.Size, err = send(ctx, r.at, p, h, image, r.options.SnapshotRate); err != nil {
+	if p.Size, err = r.sendSnapshot(ctx, p, h, image); err != nil {
 		return 0, fmt.Errorf("send %s: %w", p, err)
 	}
-	r.uploads.newest, r.lastRevision, r.term = p, p.Revision, h.Term
+	r.snapshot, r.lastRevision, r.session.term = p, p.Revision, h.Term
 	r.outbox = outboxAfter(p, encodeEntry(&raftpb.Entry{Index: &p.Last, Term: &h.Term}))
 	r.lastTime = time.Now()
-	r.beginAudits(nil)
+	r.session.startAudits(nil)
 	r.log.Info("sent a snapshot for the backup", "target", r.name, "generation", r.generation, "revision", p.Revision)
 	return p.Revision, r.initFrom(known.machine.View())
 }
@@ -124,10 +119,8 @@ func (r *Recorder) append(revision int64, request *state.Request) error {
 	if err != nil {
 		return err
 	}
-	index, term := r.newest()+1, r.term
-	e := encodeEntry(&raftpb.Entry{Index: &index, Term: &term, Data: data})
-	r.unsent = append(r.unsent, e)
-	r.bytes += len(e.Bytes)
+	index, term := r.newest()+1, r.session.term
+	r.unsent = append(r.unsent, encodeEntry(&raftpb.Entry{Index: &index, Term: &term, Data: data}))
 	return nil
 }
 
@@ -187,7 +180,7 @@ func (r *Recorder) HasUsers(enabled bool, revision uint64) bool {
 }
 
 // Waiting returns how many bytes of entries wait in memory.
-func (r *Recorder) Waiting() int { return r.bytes }
+func (r *Recorder) Waiting() int { return sizeOf(r.unsent) }
 
 // Flush sends what waits. The cluster had nothing newer at that time. What could not be sent
 // waits on.
@@ -195,12 +188,6 @@ func (r *Recorder) Flush(ctx context.Context, at time.Time) error {
 	if n := len(r.timestamps); len(r.unsent) > 0 && (n == 0 || r.timestamps[n-1].Index < r.newest()) {
 		r.addTimestamp(Timestamp{Time: millisecond(at), Index: r.newest(), Revision: r.lastRevision})
 	}
-	defer func() {
-		r.bytes = 0
-		for _, e := range r.unsent {
-			r.bytes += len(e.Bytes)
-		}
-	}()
 	if err := r.sendWaiting(ctx); err != nil {
 		return err
 	}
@@ -217,13 +204,13 @@ func (r *Recorder) Flush(ctx context.Context, at time.Time) error {
 // whether another Recorder should begin a generation: the target has lost parts, or a restore would have
 // much to apply.
 func (r *Recorder) Maintain(ctx context.Context) (anew bool) {
-	if reason := r.audit(ctx); reason != "" && !r.uploads.wanted {
+	if reason := r.session.maintainAudits(ctx); reason != "" && !r.session.uploader.wanted {
 		r.log.Warn("the backup begins anew with a snapshot", "reason", reason)
-		r.uploads.wanted = true
+		r.session.uploader.wanted = true
 	}
-	r.removeOld(ctx)
-	return r.snapshotDue(time.Now())
+	r.session.maintainRetention(ctx)
+	return r.session.snapshotDue(time.Now())
 }
 
 // Close ends the recorder.
-func (r *Recorder) Close() error { return r.close() }
+func (r *Recorder) Close() error { return r.session.close() }

@@ -5,11 +5,11 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/raft/v3/raftpb"
-	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/entries"
 	"kvd/internal/state"
+	"kvd/internal/wire"
 )
 
 // fieldAuthenticate is the field of a state.Request that has a login.
@@ -21,7 +21,7 @@ const fieldAuthenticate = 1012
 func redact(encoded []byte) []byte {
 	var slot entries.Slot
 	e, err := slot.Parse(encoded)
-	if err != nil || e.GetType() != raftpb.EntryNormal || !hasField(e.GetData(), fieldAuthenticate) {
+	if err != nil || e.GetType() != raftpb.EntryNormal || !isLogin(e) {
 		return encoded
 	}
 	var request state.Request
@@ -36,20 +36,7 @@ func redact(encoded []byte) []byte {
 	return entries.Append(nil, &raftpb.Entry{Term: new(e.GetTerm()), Index: new(e.GetIndex()), Data: data})
 }
 
-// hasField reports whether a message has a field, without decoding any.
-func hasField(message []byte, field protowire.Number) bool {
-	for len(message) > 0 {
-		number, _, n := protowire.ConsumeField(message)
-		if n < 0 {
-			return false
-		}
-		if number == field {
-			return true
-		}
-		message = message[n:]
-	}
-	return false
-}
+func isLogin(e *raftpb.Entry) bool { return wire.Find(e.GetData(), fieldAuthenticate).Num != 0 }
 
 // entryDigest is the same for an entry of the log and for that entry in any part, redacted or not.
 func entryDigest(key *Key, encoded []byte) string { return digestOf(key, redact(encoded)) }

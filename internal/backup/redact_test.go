@@ -13,6 +13,7 @@ import (
 
 	"kvd/internal/auth"
 	"kvd/internal/state"
+	"kvd/internal/testkit"
 )
 
 // login logs root in with a new key, and returns the secrets of that.
@@ -29,14 +30,11 @@ func (n *node) login(number byte) (secrets [][]byte) {
 // contentOf returns what all snapshots and parts of the log hold, uncompressed.
 func contentOf(t *testing.T, h *History) (all []byte) {
 	for _, p := range slices.Concat(h.Generations[0].Snapshots, h.Generations[0].Logs) {
-		part, err := h.at.openPart(t.Context(), p)
-		ok(t, err)
-		body, err := zstd.NewReader(part, zstd.WithDecoderConcurrency(1))
-		ok(t, err)
-		content, err := io.ReadAll(body)
-		ok(t, err)
+		part := testkit.Value(h.at.openPart(t.Context(), p))(t)
+		body := testkit.Value(zstd.NewReader(part, zstd.WithDecoderConcurrency(1)))(t)
+		content := testkit.Value(io.ReadAll(body))(t)
 		body.Close()
-		ok(t, part.close())
+		testkit.Must(t, part.close())
 		all = append(all, content...)
 	}
 	return all
@@ -60,7 +58,7 @@ func TestNoTokenAndNoKeyLeavesTheCluster(t *testing.T) {
 			pass(5 * time.Second)
 			secrets = append(secrets, n.login(3+number)...)
 		}
-		w.end()
+		w.stop()
 		n.watch(dir, nil, o) // behind a login, which it sends again as the cluster is idle
 		pass(10 * time.Second)
 

@@ -1,7 +1,6 @@
 package backup
 
 import (
-	"bytes"
 	"os"
 	"path/filepath"
 	"testing"
@@ -10,17 +9,18 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"kvd/internal/state"
+	"kvd/internal/testkit"
 )
 
 // testdata/1.4.0 has what that version left of a member that was alone: its backup, and its log without the zeros
 // at the end. It put "first" and, as root, "second" to "key". The last entry is a login, with its token.
 func TestABackupOf140IsRestoredAndResumed(t *testing.T) {
-	for name, keys := range map[string]Keys{"plain": nil, "encrypted": {newKey(bytes.Repeat([]byte{1}, keyBytes))}} {
+	for name, keys := range map[string]Keys{"plain": nil, "encrypted": {testKey(1)}} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				h := &home{dir: t.TempDir(), segmentBytes: 64 << 10, keepSegments: -1}
-				ok(t, os.CopyFS(h.dir, os.DirFS(filepath.Join("testdata", "1.4.0", name))))
-				ok(t, os.Mkdir(filepath.Join(h.dir, "snap"), 0o700))
+				testkit.Must(t, os.CopyFS(h.dir, os.DirFS(filepath.Join("testdata", "1.4.0", name))))
+				testkit.Must(t, os.Mkdir(filepath.Join(h.dir, "snap"), 0o700))
 				dir := filepath.Join(h.dir, "backup")
 				check := func(values ...string) {
 					t.Helper()

@@ -5,11 +5,15 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	"kvd/internal/backup/target"
 	"kvd/internal/state"
 	"kvd/internal/wal"
 )
+
+// errNotLeading says that another member has become the leader meanwhile.
+var errNotLeading = errors.New("this member does not lead any more")
 
 // resume goes on behind the last entry of a generation. If that cannot be, it returns the
 // reason.
@@ -19,7 +23,7 @@ func (s *session) resume(ctx context.Context, g *Generation) (reason string, err
 	}
 	// Everything at the target was applied before it was listed. A leader that has been
 	// confirmed since has it, too, unless the cluster was turned back.
-	if err := s.member.confirm(ctx); err != nil {
+	if err := s.member.barrier(ctx); err != nil {
 		return "", err
 	}
 	view := s.member.Replica.View()
@@ -30,14 +34,14 @@ func (s *session) resume(ctx context.Context, g *Generation) (reason string, err
 	if !ok {
 		return "the last attempt did not come far", nil
 	}
-	if reason, err := s.followPart(ctx, newest, view); reason != "" || err != nil {
+	if reason, err := s.shipper.tryContinueAfter(ctx, newest, view); reason != "" || err != nil {
 		return reason, err
 	}
-	s.generation = g.Name
+	s.shipper.generation = g.Name
 	// The sender of a snapshot may have ended before it had sent the entries up to there. If they are
 	// gone here, too, they stay missing.
 	if end := g.logEnd(); end.Last < newest.Last {
-		if _, err := s.followPart(ctx, end, view); err != nil {
+		if _, err := s.shipper.tryContinueAfter(ctx, end, view); err != nil {
 			return "", err
 		}
 	}
@@ -57,25 +61,22 @@ func (g *Generation) logEnd() (end Part) {
 	return end
 }
 
-// followPart begins to read the log behind a part. If that cannot be, it returns the reason and
+// tryContinueAfter begins to read the log behind a part. If that cannot be, it returns the reason and
 // changes nothing.
-func (s *session) followPart(ctx context.Context, p Part, view *state.View) (reason string, err error) {
-	part, err := s.at.openPart(ctx, p)
+func (s *shipper) tryContinueAfter(ctx context.Context, p Part, view *state.View) (reason string, err error) {
+	h, err := s.at.readHeader(ctx, p)
 	switch {
-	case errors.As(err, new(*DamagedError)), errors.Is(err, target.ErrArchived):
+	case damageOf(err) != nil, errors.Is(err, target.ErrArchived):
 		return err.Error(), nil
 	case errors.As(err, new(*KeyError)):
 		return "encryption was switched on or off, or its key replaced", nil
 	case err != nil:
 		return "", err
 	}
-	if err := part.close(); err != nil {
-		return "", err
-	}
 	if view.Applied < p.Last {
 		return fmt.Sprintf("the cluster was turned back to before entry %d, which is in the backup", p.Last), nil
 	}
-	switch err := s.follow(p, part.header, view); {
+	switch err := s.continueAfter(p, h, view); {
 	case errors.Is(err, errDiverged):
 		return fmt.Sprintf("entry %d of the backup is another one than the cluster's", p.Last), nil
 	case errors.Is(err, wal.ErrMissing):
@@ -85,28 +86,14 @@ func (s *session) followPart(ctx context.Context, p Part, view *state.View) (rea
 	}
 }
 
-// follow begins to read the log behind a part, whose last entry must be in it.
-func (s *session) follow(p Part, h header, view *state.View) error {
-	tail, last, err := s.tailAfter(p, h, view)
-	if err != nil {
-		return err
-	}
-	if s.tail != nil {
-		err = s.tail.Close()
-	}
-	s.tail, s.outbox = tail, outboxAfter(p, last)
-	s.delivered.Store(p.Last)
-	return err
-}
-
 // errDiverged says that a part is not of this member's history.
 var errDiverged = errors.New("it is another entry")
 
 // tailAfter returns a reader of the log behind a part, and the entry with which the part ends. The
 // view must have that.
-func (s *stream) tailAfter(p Part, h header, view *state.View) (*wal.Tail, wal.Encoded, error) {
-	key, _ := s.at.keys.of(p, h.Encryption) // a head with a digest was read, so its key is known
-	tail := s.member.Log.Tail(p.Last)
+func (d *destination) tailAfter(p Part, h header, view *state.View) (*wal.Tail, wal.Encoded, error) {
+	key, _ := d.at.keys.of(p, h.Encryption) // a head with a digest was read, so its key is known
+	tail := d.member.Log.Tail(p.Last)
 	first, err := tail.Next(view.Applied, view.Term, 1)
 	switch {
 	case err != nil:
@@ -126,7 +113,7 @@ func (s *session) loadGeneration(ctx context.Context, g *Generation, newest Part
 	if err != nil {
 		return err
 	}
-	proof, _, proven, err := s.at.newestAuthentic(ctx, g.Verifications)
+	verification, _, verified, err := s.at.newestAuthentic(ctx, g.Verifications)
 	if err != nil {
 		return err
 	}
@@ -135,16 +122,17 @@ func (s *session) loadGeneration(ctx context.Context, g *Generation, newest Part
 		return err
 	}
 	g.Logs = slices.DeleteFunc(g.Logs, func(p Part) bool { return p.Size < minPartBytes })
-	if proven && g.restores(proof.Last) {
-		s.proofs.provenAt = proof.Time
+	var verifiedAt time.Time
+	if verified && g.restores(verification.Last) {
+		verifiedAt = verification.Time
 	}
-	s.metrics.verified.Set(seconds(s.proofs.provenAt))
+	s.verifier.setVerified(verifiedAt)
 	s.metrics.last.Set(0)
 	if ok {
-		s.uploads.newest, s.hadSnapshot = snapshot, true
+		s.shipper.snapshot = snapshot
 		for _, p := range g.Logs {
 			if p.Last > snapshot.Last {
-				s.uploads.logBytes += p.Size
+				s.shipper.logBytes += p.Size
 			}
 		}
 		s.metrics.last.Set(seconds(newest.Time))
@@ -153,6 +141,6 @@ func (s *session) loadGeneration(ctx context.Context, g *Generation, newest Part
 	if end.Snapshot > 0 && !slices.ContainsFunc(g.Snapshots, func(p Part) bool { return p.Last >= end.Snapshot }) {
 		s.raiseLoss(&fault{snapshotMissing, fmt.Sprintf("the snapshot of entry %d is gone from generation %s", end.Snapshot, g.Name), g.restorableUntil()})
 	}
-	s.beginAudits(g.Logs)
+	s.startAudits(g.Logs)
 	return nil
 }

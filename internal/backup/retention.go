@@ -1,7 +1,6 @@
 package backup
 
 import (
-	"cmp"
 	"math"
 	"slices"
 	"time"
@@ -109,8 +108,7 @@ type calendar struct {
 // order of the log. Parts that no snapshot leads to do not count: what cannot be restored
 // replaces nothing.
 func (c calendar) agesOf(g *Generation) map[string]int {
-	all := slices.Concat(g.Snapshots, g.Logs)
-	slices.SortFunc(all, func(a, b Part) int { return cmp.Or(cmp.Compare(b.Last, a.Last), b.Time.Compare(a.Time)) })
+	all := g.newestFirst()
 	first := slices.IndexFunc(g.Snapshots, c.authentic)
 	ages := make(map[string]int, len(all))
 	for _, p := range all {

@@ -12,8 +12,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"kvd/internal/backup/target"
-	"kvd/internal/testseed"
+	"kvd/internal/testkit"
 )
 
 // hour returns a time so many hours after the first.
@@ -118,7 +117,7 @@ func TestAllOfTwoDaysIsKeptAndOneSnapshotOfThirtyMore(t *testing.T) {
 // TestARemovalMayEndAnywhere: whatever is left can be restored, and nothing that is to be kept
 // is ever out of reach.
 func TestARemovalMayEndAnywhere(t *testing.T) {
-	random := rand.New(rand.NewPCG(testseed.New(t, testseed.Variable), 1))
+	random := rand.New(rand.NewPCG(testkit.Seed(t), 1))
 	for range 30 {
 		var all []Generation
 		at := 0
@@ -196,9 +195,9 @@ func TestOldPartsLeaveATarget(t *testing.T) {
 		lay(t, at, slices.Concat(g.Snapshots, g.Logs)...)
 	}
 	parts, err := removeExpired(context.Background(), at, Retention{All: 1, Daily: 5})
-	ok(t, err)
+	testkit.Must(t, err)
 	h, err := List(context.Background(), p.at, nil)
-	ok(t, err)
+	testkit.Must(t, err)
 	var left []string
 	for _, g := range h.Generations {
 		left = append(left, fmt.Sprintf("%d: %d snapshots, %d logs", g.number, len(g.Snapshots), len(g.Logs)))
@@ -243,9 +242,8 @@ func TestARemovedMomentIsRefused(t *testing.T) {
 func TestASenderRemovesWhatIsOld(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()
-		at, err := target.Parse("file://" + dir)
-		ok(t, err)
-		ok(t, newSession(t, at, "").claim(t.Context()))
+		at := dirTarget(t, dir)
+		testkit.Must(t, testShipper(at, "").claim(t.Context()))
 		layDays(t, at, 6)
 		o := quick()
 		o.Retention, o.RemovalInterval = Retention{All: 1, Daily: 3}, time.Millisecond
@@ -256,9 +254,6 @@ func TestASenderRemovesWhatIsOld(t *testing.T) {
 			return len(h.Generations) == 2 && len(h.Generations[0].Snapshots) > 0 && len(h.Generations[1].Snapshots) == 3
 		})
 		n.put("key", "value")
-		eventually(t, "the backup goes on", func() bool {
-			newest, _ := history(t, dir).Generations[0].newest()
-			return newest.Revision == 2
-		})
+		n.awaitSent(dir)
 	})
 }

@@ -76,7 +76,7 @@ func (r *Reader) Before(ctx context.Context, c Change, until PointInTime) (found
 		return found, err
 	}
 	var steps []step
-	end := p.end().Time
+	end := lastOf(p.Snapshot, p.Logs).Time
 	for {
 		earlier := &changes{wanted: c, generation: p.Snapshot.Generation}
 		if err := r.rebuild(ctx, p, earlier.observe); err != nil {
@@ -112,14 +112,6 @@ func (f Candidates) settled(c Change, begun, end time.Time) bool {
 	default:
 		return chosen.First.Sub(begun) > groupGap && (!c.Prefix || end.Sub(begun) >= lookBack)
 	}
-}
-
-// end returns the last part that the plan reads.
-func (p *Plan) end() Part {
-	if len(p.Logs) == 0 {
-		return p.Snapshot
-	}
-	return p.Logs[len(p.Logs)-1]
 }
 
 // planBefore returns the plan from the snapshot before that of p up to it; nil if there is none in

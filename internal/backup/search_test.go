@@ -10,6 +10,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"kvd/internal/state"
+	"kvd/internal/testkit"
 )
 
 // search returns what a search chooses.
@@ -30,7 +31,6 @@ func TestTheMomentBeforeAChangeIsFound(t *testing.T) {
 		o := quick()
 		o.SnapshotBytes = 2000 // several: what is searched for lies behind one of the first
 		stop := n.send(dir, o)
-		eventually(t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
 		remove := func(key, end string) int64 {
 			before := n.View().Keys.Revision()
 			n.do(&state.Request{DeleteRange: &pb.DeleteRangeRequest{Key: []byte(key), RangeEnd: []byte(end)}})
@@ -71,8 +71,7 @@ func TestTheMomentBeforeAChangeIsFound(t *testing.T) {
 			"changed app/a*":  {all, 1},
 			"changed filler*": {n.View().Keys.Revision() - 1, 1},
 		} {
-			c, err := ParseChange(text)
-			ok(t, err)
+			c := testkit.Value(ParseChange(text))(t)
 			found, err := search(t, dir, t.TempDir(), c)
 			if err != nil || found.Changes != want.changes {
 				t.Errorf("%s: %+v, %v, want %d changes", text, found, err, want.changes)
@@ -83,8 +82,7 @@ func TestTheMomentBeforeAChangeIsFound(t *testing.T) {
 				t.Errorf("%s: revision %d, want %d", text, made.Revision, want.revision)
 			}
 		}
-		c, err := ParseChange("deleted filler")
-		ok(t, err)
+		c := testkit.Value(ParseChange("deleted filler"))(t)
 		if found, err := search(t, dir, t.TempDir(), c); !errors.Is(err, ErrNoPointInTime) {
 			t.Errorf("a deletion that never was: %+v, %v", found, err)
 		}

@@ -1,6 +1,3 @@
-// Package backup sends the log and snapshots of a running member to targets, and makes
-// databases of any past moment out of them. DESIGN.md says what lies at a target and why it
-// can be trusted.
 package backup
 
 import (
@@ -16,123 +13,46 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/prometheus/client_golang/prometheus"
-
 	"kvd/internal/backup/target"
-	"kvd/internal/member"
-	"kvd/internal/replica"
 	"kvd/internal/sd"
 	"kvd/internal/state"
 	"kvd/internal/wal"
 )
 
-// Options tune a sender. A zero field takes the default named beside it.
-type Options struct {
-	Interval          time.Duration // between two parts of the log; 5 s
-	HeartbeatInterval time.Duration // between two parts while nothing is written; 1 min
-	PartBytes         int           // of entries in a part, unless one is larger; 8 MiB
-	SnapshotBytes     int64         // of log parts at least, before another snapshot; 128 MiB
-	SnapshotRate      int64         // bytes a second at which a snapshot is read; 32 MiB
-	SnapshotInterval  time.Duration // after which there is another in any case; 23 h
-	AuditInterval     time.Duration // between two looks at what is at the target; 1 min
-	RemovalInterval   time.Duration // between two removals of what is too old; 1 h
-	MergeInterval     time.Duration // after which the small parts of the log become one, unless they have PartBytes before; 1 h
-	MergeFrom         int           // parts that become one, at least; 8
-	TimestampInterval time.Duration // how finely times are told apart; 1 s
-
-	Retention Retention // as it is: its zero value removes nothing
-	// Verify restores the backup at a URL and compares its hash, as History.Verify does, without
-	// keeping the member from its work. Nil: backups are not proven. See ErrNotTried.
-	Verify      func(ctx context.Context, url string) error
-	VerifyRetry time.Duration // between two proofs, at least; 1 h
-	Keys        Keys          // encrypt what is sent; none, and no KeyFile: it is not encrypted
-	KeyFile     string        // has the keys, if Keys has none: a member sends nothing until it can read them
-	Run         string        // tells the Recorders of one process from those of others; empty for a member
-
-	MinLeaseTTL int64 // as in state.Options
-	MaxLearners int
-}
-
-func (o *Options) complete() {
-	fill(&o.Interval, 5*time.Second)
-	fill(&o.HeartbeatInterval, time.Minute)
-	fill(&o.PartBytes, 8<<20)
-	fill(&o.SnapshotBytes, 128<<20)
-	fill(&o.SnapshotRate, 32<<20)
-	fill(&o.SnapshotInterval, 23*time.Hour)
-	fill(&o.AuditInterval, time.Minute)
-	fill(&o.RemovalInterval, time.Hour)
-	fill(&o.MergeInterval, time.Hour)
-	fill(&o.MergeFrom, 8)
-	fill(&o.VerifyRetry, proofRetry)
-	fill(&o.TimestampInterval, time.Second)
-}
-
-func fill[T comparable](field *T, value T) {
-	var zero T
-	if *field == zero {
-		*field = value
-	}
-}
-
-// Dependencies are the member that is backed up.
-type Dependencies struct {
-	Replica  *replica.Replica
-	Log      *wal.Log
-	Cluster  member.ClusterID
-	Logger   *slog.Logger
-	Registry prometheus.Registerer // nil: not measured
-}
-
-// leads reports whether the member leads, and a view of it has an entry of its own term: then
-// it has every entry that was ever committed.
-func (d *Dependencies) leads(view *state.View) bool {
-	status := d.Replica.Status()
-	return status.Leading() && view.Term == status.Term
-}
-
-// confirm returns once the member has applied all that the cluster had committed before.
-func (d *Dependencies) confirm(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, memberTimeout)
-	defer cancel()
-	if err := d.Replica.Barrier(ctx); err != nil {
-		return fmt.Errorf("ask whether this member still leads: %w", err)
-	}
-	return nil
-}
+const (
+	// shutdownTimeout bounds sending the rest of the log at shutdown.
+	shutdownTimeout = 3 * time.Second
+	// maxBackoff is the longest pause after failures.
+	maxBackoff = time.Minute
+	// A target that fails for staleAfter is logged as an error, and again every staleRepeat.
+	staleAfter, staleRepeat = 10 * time.Minute, time.Hour
+	// firstPartDelay is how long after claiming a target a leader has sent something there.
+	firstPartDelay = 10 * time.Second
+)
 
 // Sender sends backups while this member leads.
 type Sender struct {
 	streams []*stream
 }
 
-// CheckTarget says what is wrong with the URL of a target, without looking at what it names.
-func CheckTarget(url string) error { return target.Check(url) }
-
-// Beside returns the URL of another place beside a target, for another cluster.
-func Beside(url string) string { return target.Beside(url) }
-
-// New makes a sender to the targets that URLs name. It connects to nobody.
+// New returns a sender to the targets at the URLs. It does not connect to them.
 func New(urls []string, o Options, d Dependencies) (*Sender, error) {
 	o.complete()
 	metrics := newMetrics(d.Registry, o.Verify != nil)
 	s := &Sender{}
 	for _, url := range urls {
-		at, err := target.Parse(url)
+		to, err := newDestination(url, d.Cluster.String(), o, metrics, d.Logger.With("target", target.Shown(url)))
 		if err != nil {
 			return nil, fmt.Errorf("backup: %w", err)
 		}
-		name := target.Shown(url)
-		s.streams = append(s.streams, &stream{
-			options: o, member: d, at: archive{at, d.Cluster.String(), o.Keys}, url: url, name: name, metrics: metrics.of(name), log: d.Logger.With("target", name),
-			timeline: newTimeline(d.Replica, o.TimestampInterval),
-		})
+		to.member = d
+		s.streams = append(s.streams, &stream{destination: to, timeline: newTimeline(d.Replica, o.TimestampInterval), faults: faults{destination: to}})
 	}
 	return s, nil
 }
 
-// Delivered returns the last entry that all targets have; 0 if this member does not know. What
-// follows has to stay in the log.
+// Delivered returns the last entry that all targets have; 0 if this member does not know. Later
+// entries must stay in the log.
 func (s *Sender) Delivered() uint64 {
 	least := uint64(math.MaxUint64)
 	for _, one := range s.streams {
@@ -141,7 +61,7 @@ func (s *Sender) Delivered() uint64 {
 	return least
 }
 
-// Run sends until ctx ends. No failure of a target ends it.
+// Run sends until ctx ends. Failures of a target are retried for ever.
 func (s *Sender) Run(ctx context.Context) error {
 	var running sync.WaitGroup
 	for _, one := range s.streams {
@@ -150,68 +70,46 @@ func (s *Sender) Run(ctx context.Context) error {
 	}
 	ended := make(chan struct{})
 	go func() { running.Wait(); close(ended) }()
+	<-ctx.Done()
 	select {
 	case <-ended:
-		return nil
-	case <-ctx.Done():
-	}
-	select {
-	case <-ended:
-	case <-time.After(2 * shutdownTimeout): // a file system that does not answer holds them, until the process ends
+	case <-time.After(2 * shutdownTimeout): // a hung file system blocks them until the process exits
 	}
 	return nil
 }
 
-const (
-	// memberTimeout is how long the member may take to answer. Targets bound their requests themselves.
-	memberTimeout = time.Minute
-	// shutdownTimeout is how long a stop may take to send what is left.
-	shutdownTimeout = 3 * time.Second
-	// maxBackoff is the most that is waited after failures.
-	maxBackoff = time.Minute
-	// staleAfter is how long a target may be away before that is an error, and oldAgain how often it is
-	// told then.
-	staleAfter  = 10 * time.Minute
-	staleRepeat = time.Hour
-)
-
-// stream sends to one target. Its goroutine owns it.
+// stream sends to one target: it starts a session whenever this member becomes the leader, and retries
+// failures with backoff. Its goroutine owns it.
 type stream struct {
-	options Options
-	member  Dependencies
-	at      archive
-	url     string
-	name    string // without what stands behind a question mark
-	metrics targetMetrics
-	log     *slog.Logger
-
-	timeline  *timeline     // nil for a Recorder
+	*destination
+	timeline  *timeline
 	delivered atomic.Uint64 // the last entry at the target; 0 while this member does not know
 
 	session       *session // nil while this member does not send
-	restartReason string   // why the next session must begin a generation; "": it need not
+	restartReason string   // why the next session must start a new generation; "": it may resume
 	faults        faults
-	hadSnapshot   bool // this process has seen a snapshot at the target
-	due           time.Time
-	failures      int // in a row
-	retry         time.Time
-	failingSince  time.Time // the first of those failures
-	nextStale     time.Time // when the next is an error
-	logged        []error   // their causes
+	hadSnapshot   bool      // an earlier session of this process has seen a snapshot at the target
+	due           time.Time // of the next log part
+
+	failures     int // in a row
+	retry        time.Time
+	failingSince time.Time
+	nextStale    time.Time // when a failure is next logged as an error
+	logged       []error   // causes of these failures
 }
 
 func (s *stream) run(ctx context.Context) {
-	tick := time.NewTicker(s.options.TimestampInterval)
-	defer tick.Stop()
+	ticker := time.NewTicker(s.options.TimestampInterval)
+	defer ticker.Stop()
 	for {
 		select {
-		case <-tick.C:
+		case <-ticker.C:
 			s.tick(ctx, false)
 		case <-ctx.Done():
 			last, cancel := context.WithTimeout(context.WithoutCancel(ctx), shutdownTimeout)
 			defer cancel()
 			if s.session != nil {
-				s.tick(last, true) // a member that is alone has nobody who would send it
+				s.tick(last, true) // in a cluster of one no other leader sends the rest
 			}
 			s.endSession()
 			return
@@ -219,17 +117,15 @@ func (s *stream) run(ctx context.Context) {
 	}
 }
 
-// tick does what is due, and notes what came of it.
-func (s *stream) tick(ctx context.Context, now bool) {
-	paused := !now && time.Now().Before(s.retry)
-	err := s.work(ctx, now)
+// tick does the work that is due, and backs off if it fails. The final one sends the whole log at once.
+func (s *stream) tick(ctx context.Context, final bool) {
+	paused := !final && time.Now().Before(s.retry)
+	err := s.work(ctx, final, paused)
 	switch {
-	case err == nil && paused: // nothing was tried
-	case err == nil && s.failures > 0:
+	case err == nil && s.failures > 0 && !paused:
 		s.log.Info("the backup goes on", "failures", s.failures)
 		s.failures = 0
-	case err == nil || ctx.Err() != nil:
-	default:
+	case err != nil && ctx.Err() == nil:
 		s.metrics.failures.Inc()
 		s.retry = time.Now().Add(min(time.Second<<min(s.failures, 10), maxBackoff))
 		s.failures++
@@ -237,7 +133,7 @@ func (s *stream) tick(ctx context.Context, now bool) {
 	}
 }
 
-// logFailure tells of a failure when it is the first with its cause, and again when the backup gets old.
+// logFailure warns once for each cause, and logs an error when the backup becomes stale.
 func (s *stream) logFailure(now time.Time, err error) {
 	if s.failures == 1 {
 		s.failingSince, s.nextStale, s.logged = now, now.Add(staleAfter), nil
@@ -255,8 +151,8 @@ func (s *stream) logFailure(now time.Time, err error) {
 	}
 }
 
-// causeOf returns which of a few causes a failure has, each with another remedy; nil for any other. The text
-// does not tell, as it names a part.
+// causeOf classifies a failure by its remedy; nil for any other. The text is no use for that, as it
+// names a part.
 func causeOf(err error) error {
 	for _, cause := range []error{errForeignTarget, target.ErrDenied, target.ErrUnavailable, target.ErrNotFound, os.ErrNotExist, os.ErrPermission, syscall.ENOSPC} {
 		if errors.Is(err, cause) {
@@ -266,37 +162,33 @@ func causeOf(err error) error {
 	return nil
 }
 
-// work sends what is due, if this member leads.
-func (s *stream) work(ctx context.Context, now bool) error {
+// work starts or ends the session as leadership changes, and sends what is due. While paused it sends no log.
+func (s *stream) work(ctx context.Context, final, paused bool) error {
 	seen, view := time.Now(), s.timeline.record()
-	if !s.member.leads(view) || s.session != nil && s.session.term != view.Term { // another may have sent in between
-		s.resign()
+	if !s.member.leads(view) || s.session != nil && s.session.term != view.Term { // another leader may have sent in between
+		s.endSession()
+		s.faults.reset() // the next leader audits for itself
+		s.restartReason = ""
 		return nil
 	}
 	if s.session != nil {
-		s.session.collectTimestamps()
-		if !now && !s.session.maintain(ctx) {
-			s.endSession()
+		s.session.shipper.collectTimestamps(s.timeline)
+		if !final {
+			s.maintain(ctx)
 		}
 	}
 	switch {
-	case !now && seen.Before(s.retry):
+	case paused:
 		return nil
 	case s.session == nil:
-		session, err := s.begin(ctx, view.Term)
-		if errors.Is(err, errNotLeading) {
-			return nil
-		}
-		if err != nil {
+		if err := s.startSession(ctx, view.Term); !errors.Is(err, errNotLeading) {
 			return err
 		}
-		s.session, s.due = session, time.Now().Add(s.options.Interval)
-		s.metrics.sending.Set(1)
 		return nil
-	case !now && seen.Before(s.due):
+	case !final && seen.Before(s.due):
 		return nil
 	}
-	err := s.send(ctx, view, seen, now)
+	err := s.send(ctx, view, seen, final)
 	if errors.Is(err, wal.ErrMissing) {
 		s.log.Warn("the backup was away for longer than the log is kept: it begins anew with a snapshot, and moments since are not in it; "+
 			"a larger backup-keep-log keeps more of the log", "error", err)
@@ -306,29 +198,92 @@ func (s *stream) work(ctx context.Context, now bool) error {
 	return err
 }
 
-// send sends the log up to a view, which was seen at a time: all of it, or for about an interval.
-func (s *stream) send(ctx context.Context, view *state.View, seen time.Time, all bool) error {
-	session := s.session
-	err := session.sendLog(ctx, view, func() bool { return !all && time.Since(seen) >= s.options.Interval })
-	if err == nil && session.sent == view.Applied {
-		err = session.heartbeat(ctx, seen, view.Keys.Revision())
-		session.merge(ctx)
+// maintain runs the session's background tasks, and ends it if the target has become another cluster's
+// or needs a new generation.
+func (s *stream) maintain(ctx context.Context) {
+	if !s.session.maintainSnapshots(ctx) {
+		s.endSession()
+		return
 	}
-	if err != nil {
+	if s.restartReason = s.session.maintainAudits(ctx); s.restartReason != "" {
+		s.endSession()
+		return
+	}
+	s.session.maintainRetention(ctx)
+	s.session.maintainVerification(ctx)
+}
+
+// send sends the log up to a view that was current at seen: all of it, or for about an interval.
+func (s *stream) send(ctx context.Context, view *state.View, seen time.Time, all bool) error {
+	shipper := s.session.shipper
+	if err := shipper.sendLog(ctx, view, func() bool { return !all && time.Since(seen) >= s.options.Interval }); err != nil {
 		return err
 	}
-	if session.sent < view.Applied {
-		seen = session.reached
+	if shipper.sent == view.Applied {
+		err := shipper.heartbeat(ctx, seen, view.Keys.Revision())
+		if shipper.merge(ctx); err != nil {
+			return err
+		}
+	}
+	if shipper.sent < view.Applied {
+		seen = shipper.reached
 	} else {
 		s.due = time.Now().Add(s.options.Interval)
 	}
-	if session.uploads.newest.Size > 0 && s.faults.loss == nil { // else it cannot be restored
+	if shipper.hasSnapshot() && s.faults.loss == nil { // else it cannot be restored
 		s.metrics.last.Set(seconds(seen))
 	}
 	return nil
 }
 
-// endSession ends the session; the next round begins another if this member leads.
+// startSession claims the target, and resumes its newest generation or starts a new one.
+func (s *stream) startSession(ctx context.Context, term uint64) (err error) {
+	if len(s.at.keys) == 0 {
+		if s.at.keys, err = ReadKeys(s.options.KeyFile); err != nil {
+			return err
+		}
+	}
+	if err := s.claim(ctx); err != nil {
+		return err
+	}
+	all, err := generationsAt(ctx, s.at)
+	if err != nil {
+		return err
+	}
+	next := newSession(s.destination, term, &s.faults, &s.delivered)
+	if len(all) == 0 {
+		s.metrics.last.Set(0)
+		err = s.checkWiped(ctx, next)
+	}
+	if err == nil {
+		err = next.open(ctx, all, s.restartReason)
+	}
+	if err != nil {
+		return errors.Join(err, next.close())
+	}
+	s.session, s.restartReason, s.due = next, "", time.Now().Add(s.options.Interval)
+	s.metrics.sending.Set(1)
+	return nil
+}
+
+// checkWiped raises a fault if a target without generations has had one. If even the identity is gone, a
+// process that has never used the target cannot tell it from a new one.
+func (s *stream) checkWiped(ctx context.Context, next *session) error {
+	id, err := identityAt(ctx, s.at)
+	if err != nil && !errors.Is(err, target.ErrArchived) {
+		return err
+	}
+	claimed := time.Now() // by this member, at the earliest
+	if s.failures > 0 {
+		claimed = s.failingSince
+	}
+	if s.hadSnapshot || claimed.Sub(id.Created) > firstPartDelay {
+		next.raiseLoss(&fault{kind: wiped, what: "all generations are gone"})
+	}
+	return nil
+}
+
+// endSession ends the session, if any. The next tick starts another if this member leads.
 func (s *stream) endSession() {
 	if s.session == nil {
 		return
@@ -336,15 +291,9 @@ func (s *stream) endSession() {
 	if err := s.session.close(); err != nil {
 		s.log.Debug("the log was not closed", "error", err)
 	}
+	s.hadSnapshot = s.hadSnapshot || s.session.shipper.hasSnapshot()
 	s.session = nil
-	s.delivered.Store(0) // somebody else may go on, and tells nobody how far
+	s.delivered.Store(0) // the next leader does not report how far it is
 	s.metrics.sending.Set(0)
-	s.metrics.broken.Set(0) // who sends knows
-}
-
-// resign leaves the target to the next leader.
-func (s *stream) resign() {
-	s.endSession()
-	s.forgetFaults()
-	s.restartReason = ""
+	s.metrics.broken.Set(0)
 }

@@ -3,114 +3,59 @@ package backup
 import (
 	"context"
 	"errors"
+	"fmt"
 	"math/rand/v2"
+	"sync/atomic"
 	"time"
-
-	"github.com/klauspost/compress/zstd"
-
-	"kvd/internal/backup/target"
-	"kvd/internal/wal"
 )
 
-// session is a generation that this member goes on with, for as long as it leads. The stream's
-// goroutine owns it; a task uses only what does not change.
+// session writes one generation during one term of this member as the leader. It decides when each
+// of its parts runs, and passes results between them; they do not know each other. The stream's
+// goroutine owns it.
 type session struct {
-	*stream
-	generation string
-	term       uint64 // of this leader
-	tail       *wal.Tail
-	encoder    *zstd.Encoder
+	*destination
+	term   uint64
+	faults *faults // outlast the session
 
-	outbox
-	merges   merges
-	uploads  uploads
-	audits   audits
-	proofs   proofs
-	removals removals
+	shipper  *shipper // sends the log, and knows what is at the target
+	uploader uploader // sends snapshots
+	audits   audits   // compare the target with what was sent
+	verifier verifier // restores the backup as a test
+	pruner   pruner   // removes expired parts
 }
 
-// errNotLeading says that another member has taken over meanwhile.
-var errNotLeading = errors.New("this member does not lead any more")
-
-// begin goes on where the newest generation ends, or begins another.
-func (s *stream) begin(ctx context.Context, term uint64) (*session, error) {
-	if len(s.at.keys) == 0 {
-		keys, err := ReadKeys(s.options.KeyFile)
-		if err != nil {
-			return nil, err
-		}
-		s.at.keys = keys
+func newSession(d *destination, term uint64, f *faults, delivered *atomic.Uint64) *session {
+	return &session{
+		destination: d, term: term, faults: f,
+		shipper: newShipper(d, delivered), uploader: uploader{destination: d}, verifier: verifier{destination: d}, pruner: pruner{destination: d},
 	}
-	if err := s.claim(ctx); err != nil {
-		return nil, err
-	}
-	all, err := generationsAt(ctx, s.at)
-	if err != nil {
-		return nil, err
-	}
-	encoder, err := newEncoder()
-	if err != nil {
-		return nil, err
-	}
-	next := &session{stream: s, term: term, encoder: encoder}
-	if err := next.open(ctx, all); err != nil {
-		return nil, errors.Join(err, next.close())
-	}
-	s.restartReason = ""
-	return next, nil
 }
 
-// open finds the session's generation, given those at the target.
-func (s *session) open(ctx context.Context, all []Generation) (err error) {
-	if len(all) == 0 {
-		s.metrics.last.Set(0)
-		if err := s.checkWiped(ctx); err != nil {
-			return err
-		}
-	} else {
-		reason := s.restartReason
-		if reason == "" {
-			if reason, err = s.resume(ctx, &all[0]); err != nil {
+// open resumes the newest of the generations, unless there is a reason to start a new one.
+func (s *session) open(ctx context.Context, all []Generation, restartReason string) (err error) {
+	if len(all) > 0 {
+		if restartReason == "" {
+			if restartReason, err = s.resume(ctx, &all[0]); err != nil {
 				return err
 			}
 		}
-		if reason == "" {
-			s.log.Info("this member sends the backup, and goes on with it", "generation", s.generation, "behind", s.sent)
+		if restartReason == "" {
+			s.log.Info("this member sends the backup, and goes on with it", "generation", s.shipper.generation, "behind", s.shipper.sent)
 			return nil
 		}
-		s.log.Warn("the backup begins anew with a snapshot", "reason", reason)
+		s.log.Warn("the backup begins anew with a snapshot", "reason", restartReason)
 	}
-	s.generation = nextGeneration(all)
-	if err := s.beginUpload(ctx); err != nil {
+	s.shipper.generation = nextGeneration(all)
+	if err := s.startSnapshot(ctx); err != nil {
 		return err
 	}
-	s.beginAudits(nil)
+	s.startAudits(nil)
 	s.metrics.verified.Set(0)
-	s.log.Info("this member sends the backup, from a snapshot on", "generation", s.generation, "behind", s.sent)
+	s.log.Info("this member sends the backup, from a snapshot on", "generation", s.shipper.generation, "behind", s.shipper.sent)
 	return nil
 }
 
-// firstPart is how long after it has claimed a target a leader has sent something there.
-const firstPart = 10 * time.Second
-
-// checkWiped raises a fault if a target without any generation has had one. Where all is gone, a
-// process that has never seen it cannot tell it from a new one.
-func (s *session) checkWiped(ctx context.Context) error {
-	id, err := identityAt(ctx, s.at)
-	if err != nil && !errors.Is(err, target.ErrArchived) {
-		return err
-	}
-	tried := time.Now() // since when this member may have claimed it
-	if s.failures > 0 {
-		tried = s.failingSince
-	}
-	if s.hadSnapshot || tried.Sub(id.Created) > firstPart {
-		s.raiseLoss(&fault{kind: wiped, what: "all generations are gone"})
-	}
-	return nil
-}
-
-// nextGeneration returns a name behind those of all generations, which have the newest first.
+// nextGeneration returns a name that sorts after all generations, which have the newest first.
 func nextGeneration(all []Generation) string {
 	number := 1
 	if len(all) > 0 {
@@ -119,39 +64,97 @@ func nextGeneration(all []Generation) string {
 	return generationName(number, rand.Uint32()) //nolint:gosec // it tells names apart, and is no secret
 }
 
-func newEncoder() (*zstd.Encoder, error) {
-	return zstd.NewWriter(nil, zstd.WithEncoderConcurrency(1), zstd.WithLowerEncoderMem(true))
-}
-
-// newHeader returns what the heads of all parts have.
-func (s *stream) newHeader(p Part, term uint64) header {
-	return header{Cluster: s.at.cluster, Name: p.name(), Term: term, Run: s.options.Run}
-}
-
-// maintain starts the work that is due beside the log, and takes the results of what has ended.
-// It returns false if the session cannot go on.
-func (s *session) maintain(ctx context.Context) bool {
-	if !s.snapshots(ctx) {
+// maintainSnapshots starts an upload if one is due, and handles the result of the last. It returns false
+// if the target has become another cluster's.
+func (s *session) maintainSnapshots(ctx context.Context) bool {
+	u := &s.uploader
+	result, ended := u.poll()
+	err := result.err
+	switch now := time.Now(); {
+	case errors.Is(err, errForeignTarget):
 		return false
+	case result.timedOut:
+		u.timeouts = min(u.timeouts+1, maxTimeoutDoublings)
+	case ended && err == nil:
+		if u.wanted { // check at once whether it has repaired the backup
+			s.audits.next, s.verifier.next = time.Time{}, time.Time{}
+		}
+		s.shipper.snapshot, s.shipper.logBytes, u.wanted = result.part, 0, false
+		s.metrics.snapshot.Add(float64(result.part.Size))
+		s.log.Info("sent a snapshot for the backup", "bytes", result.part.Size)
+	case !ended && !u.running() && now.After(u.next) && s.snapshotDue(now):
+		err = s.startSnapshot(ctx)
 	}
-	if s.restartReason = s.audit(ctx); s.restartReason != "" {
-		return false
+	if err != nil && ctx.Err() == nil {
+		s.metrics.failures.Inc()
+		u.next = time.Now().Add(maxBackoff)
+		s.log.Warn("no snapshot for the backup; it is tried again", "error", err, "in", maxBackoff)
 	}
-	s.removeOld(ctx)
-	s.prove(ctx)
 	return true
 }
 
-// close gives up what is under way, and lets go of the log.
-func (s *session) close() error {
-	s.proofs.cancel()
-	s.removals.cancel()
-	s.audits.cancel()
-	s.merges.cancel()
-	s.uploads.cancel()
-	err := s.encoder.Close()
-	if s.tail != nil {
-		err = errors.Join(err, s.tail.Close())
+// snapshotDue reports whether the generation needs another snapshot: to keep the replay of a restore
+// short, and daily, as retention and the lifecycle rules of buckets remove by age.
+func (s *session) snapshotDue(now time.Time) bool {
+	last := s.shipper.snapshot
+	return last.Size == 0 || s.uploader.wanted || s.shipper.logBytes >= max(last.Size, s.options.SnapshotBytes) ||
+		now.Sub(last.Time).Abs() >= s.options.SnapshotInterval // the clock may have been set back
+}
+
+// startSnapshot starts the upload of the current database. In a new generation the log continues from there.
+func (s *session) startSnapshot(ctx context.Context) error {
+	limited, cancel := context.WithTimeout(ctx, memberTimeout)
+	defer cancel()
+	image, err := s.member.Replica.Copy(limited)
+	if err != nil {
+		return fmt.Errorf("open a snapshot: %w", err)
 	}
-	return err
+	p, h, err := s.describeSnapshot(s.shipper.generation, image, stateOptions{MinLeaseTTL: s.options.MinLeaseTTL, MaxLearners: s.options.MaxLearners})
+	if err == nil && s.shipper.tail == nil {
+		err = s.shipper.continueAfter(p, h, s.member.Replica.View())
+	}
+	if err != nil {
+		return errors.Join(fmt.Errorf("begin a snapshot: %w", err), image.Close())
+	}
+	s.uploader.upload(ctx, p, h, image)
+	return nil
+}
+
+// maintainVerification starts a verification if one is due, and handles the result of the last.
+func (s *session) maintainVerification(ctx context.Context) {
+	if s.verifier.collect() {
+		s.uploader.wanted = true
+	}
+	if s.shipper.hasSnapshot() && !s.faults.any() {
+		s.verifier.startIfDue(ctx, s.shipper.generation, s.shipper.delivered)
+	}
+}
+
+// maintainRetention removes expired parts, as long as newer ones are known to be restorable.
+func (s *session) maintainRetention(ctx context.Context) {
+	s.pruner.collect()
+	if s.shipper.hasSnapshot() && !s.faults.any() && s.verifier.vouchesFor(s.shipper.reached) {
+		s.pruner.startIfDue(ctx)
+	}
+}
+
+// raiseLoss records lost parts, unless f is nil, and requests a snapshot. The last verification is void.
+func (s *session) raiseLoss(f *fault) {
+	if f == nil {
+		return
+	}
+	s.faults.raiseLoss(f)
+	s.uploader.wanted = true
+	s.verifier.cancel()
+	s.pruner.cancel()
+	s.verifier.setVerified(time.Time{})
+}
+
+// close cancels all tasks and releases the log.
+func (s *session) close() error {
+	s.verifier.cancel()
+	s.pruner.cancel()
+	s.audits.cancel()
+	s.uploader.cancel()
+	return s.shipper.close()
 }

@@ -1,7 +1,6 @@
 package backup
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"log/slog"
@@ -13,22 +12,10 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/klauspost/compress/zstd"
-
 	"kvd/internal/backup/target"
 	"kvd/internal/member"
+	"kvd/internal/testkit"
 )
-
-// newSession returns a session without a member.
-func newSession(t testing.TB, at target.Target, generation string) *session {
-	t.Helper()
-	encoder, err := zstd.NewWriter(nil)
-	ok(t, err)
-	return &session{
-		stream:     &stream{member: Dependencies{Cluster: cluster}, at: archive{at, cluster.String(), nil}, name: "test", metrics: newMetrics(nil, true).of("test")},
-		generation: generation, encoder: encoder,
-	}
-}
 
 // TestAClusterThatWasTurnedBackBeginsAGeneration: the entries behind an old disk image have
 // the indexes, and here the terms, of entries that the backup has.
@@ -36,12 +23,10 @@ func TestAClusterThatWasTurnedBackBeginsAGeneration(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		h, dir := newHome(t), t.TempDir()
 		h.start(t).stop()
-		image := filepath.Join(t.TempDir(), "image")
-		ok(t, os.CopyFS(image, os.DirFS(h.dir)))
+		image := h.image(t)
 
 		n := h.start(t)
 		stop := n.send(dir, quick())
-		eventually(t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
 		for range 50 {
 			n.put("key", "of the first life")
 		}
@@ -49,8 +34,7 @@ func TestAClusterThatWasTurnedBackBeginsAGeneration(t *testing.T) {
 		stop()
 		n.stop()
 
-		back := &home{dir: image, segmentBytes: h.segmentBytes, keepSegments: -1}
-		n = back.start(t)
+		n = image.start(t)
 		for range 60 {
 			n.put("key", "of the second life")
 		}
@@ -62,14 +46,10 @@ func TestAClusterThatWasTurnedBackBeginsAGeneration(t *testing.T) {
 		n.put("last", "one")
 		stop()
 		there := history(t, dir)
-		value := func(goal PointInTime) string {
-			_, view := rebuild(t, there, goal)
-			return valueOf(t, view, "key")
-		}
-		if got := value(PointInTime{}); got != "of the second life" {
+		if got := restored(t, there, PointInTime{}); got != "of the second life" {
 			t.Errorf("the newest moment is %s", got)
 		}
-		if got := value(PointInTime{Revision: old}); got != "of the first life" {
+		if got := restored(t, there, PointInTime{Revision: old}); got != "of the first life" {
 			t.Errorf("revision %d is %s", old, got)
 		}
 	})
@@ -81,13 +61,12 @@ func TestALogThatWasPurgedBeginsAGeneration(t *testing.T) {
 		h.segmentBytes, h.keepSegments = 4<<10, 1
 		n := h.start(t)
 		stop := n.send(dir, quick())
-		eventually(t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
 		stop()
 		for range 500 {
 			n.put("key", "while the target was away")
 		}
 		n.flush()
-		ok(t, n.log.Purge(1))
+		testkit.Must(t, n.log.Purge(1))
 		stop = n.send(dir, quick())
 		eventually(t, "the next generation has a snapshot", func() bool {
 			all := history(t, dir).Generations
@@ -101,11 +80,10 @@ func TestALogThatWasPurgedBeginsAGeneration(t *testing.T) {
 // was taken out of the file with the keys.
 func TestALogWhoseKeyIsGoneHoldsNothingUp(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		before, now := newKey(bytes.Repeat([]byte{1}, keyBytes)), newKey(bytes.Repeat([]byte{2}, keyBytes))
+		before, now := testKey(1), testKey(2)
 		n, dir, o := newHome(t).start(t), t.TempDir(), quick()
 		o.Keys = Keys{before}
 		stop := n.send(dir, o)
-		eventually(t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
 		n.put("key", "value")
 		stop()
 		first := history(t, dir, before).Generations[0]
@@ -117,7 +95,7 @@ func TestALogWhoseKeyIsGoneHoldsNothingUp(t *testing.T) {
 		})
 		stop()
 		for _, p := range history(t, dir, before, now).Generations[0].Logs[len(first.Logs):] {
-			ok(t, os.Remove(filepath.Join(dir, p.name())))
+			testkit.Must(t, os.Remove(filepath.Join(dir, p.name())))
 		}
 		o.Keys = Keys{now}
 		n.put("key", "last")
@@ -127,11 +105,10 @@ func TestALogWhoseKeyIsGoneHoldsNothingUp(t *testing.T) {
 
 func TestAnotherClustersTargetIsRefused(t *testing.T) {
 	dir := t.TempDir()
-	at, err := target.Parse("file://" + dir)
-	ok(t, err)
-	s := newSession(t, at, "").stream
-	ok(t, s.claim(context.Background()))
-	ok(t, s.claim(context.Background()))
+	at := dirTarget(t, dir)
+	s := testShipper(at, "")
+	testkit.Must(t, s.claim(context.Background()))
+	testkit.Must(t, s.claim(context.Background()))
 	s.at.cluster = "another"
 	if err := s.claim(context.Background()); err == nil || !strings.Contains(err.Error(), "a prefix of its own") {
 		t.Errorf("%v, want a refusal", err)
@@ -140,12 +117,11 @@ func TestAnotherClustersTargetIsRefused(t *testing.T) {
 
 // Members that were never told of an address have one cluster ID.
 func TestATargetOfAnotherMachineIsRefused(t *testing.T) {
-	at, err := target.Parse("file://" + t.TempDir())
-	ok(t, err)
-	s := newSession(t, at, "").stream
-	ok(t, s.claimFor(t.Context(), "one"))
-	ok(t, s.claimFor(t.Context(), "one"))
-	ok(t, s.claimFor(t.Context(), "")) // it has got other members
+	at := dirTarget(t, t.TempDir())
+	s := testShipper(at, "")
+	testkit.Must(t, s.claimFor(t.Context(), "one"))
+	testkit.Must(t, s.claimFor(t.Context(), "one"))
+	testkit.Must(t, s.claimFor(t.Context(), "")) // it has got other members
 	if err := s.claimFor(t.Context(), "other"); err == nil || !strings.Contains(err.Error(), "another machine's cluster") {
 		t.Errorf("%v, want a refusal", err)
 	}
@@ -165,7 +141,6 @@ func TestTheBackupOfAnIdleClusterReachesToThePresent(t *testing.T) {
 		o := quick()
 		o.HeartbeatInterval = time.Millisecond
 		n.send(dir, o)
-		eventually(t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
 		asked := time.Now()
 		eventually(t, "the backup reaches further", func() bool {
 			_, to := history(t, dir).Range()
@@ -191,22 +166,18 @@ func TestATargetThatWasAwayIsCaughtUp(t *testing.T) {
 			}
 			return 0
 		})
-		s, stop := n.sender(dir, quick())
-		sender.Store(s)
-		eventually(t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
-		ok(t, os.Rename(dir, dir+"-away"))
+		w := n.watch(dir, nil, quick())
+		sender.Store(w.sender)
+		testkit.Must(t, os.Rename(dir, dir+"-away"))
 		before := n.View().Keys.Revision()
 		for range 500 {
 			n.put("key", "while the target was away")
 		}
 		n.flush()
-		ok(t, n.log.Purge(1))
-		ok(t, os.Rename(dir+"-away", dir))
-		eventually(t, "the target has all", func() bool {
-			newest, _ := history(t, dir).Generations[0].newest()
-			return newest.Revision == before+500
-		})
-		stop()
+		testkit.Must(t, n.log.Purge(1))
+		testkit.Must(t, os.Rename(dir+"-away", dir))
+		n.awaitSent(dir)
+		w.stop()
 		there := history(t, dir)
 		if len(there.Generations) != 1 {
 			t.Errorf("%d generations: there is a gap", len(there.Generations))
@@ -232,40 +203,40 @@ func TestMomentsAreThinnedAndTheLastStays(t *testing.T) {
 
 // TestABackupThatGetsOldIsAnError, an hour later again, and nothing but the first failure in between.
 func TestABackupThatGetsOldIsAnError(t *testing.T) {
-	var log bytes.Buffer
-	s := &stream{log: slog.New(slog.NewTextHandler(&log, nil))}
+	var log testkit.Log
+	s := &stream{destination: &destination{log: slog.New(slog.NewTextHandler(&log, nil))}}
 	for i := range 90 { // a failure a minute
 		s.failures++
 		s.logFailure(minute(i), errors.New("the disk is full"))
 	}
-	if warned, old := strings.Count(log.String(), "level=WARN"), strings.Count(log.String(), "level=ERROR"); warned != 1 || old != 2 {
+	if warned, old := log.Count("level=WARN"), log.Count("level=ERROR"); warned != 1 || old != 2 {
 		t.Errorf("%d warnings and %d errors:\n%s", warned, old, &log)
 	}
 }
 
 func TestEachCauseOfAFailureIsToldOnce(t *testing.T) {
-	var log bytes.Buffer
-	s := &stream{log: slog.New(slog.NewTextHandler(&log, nil))}
+	var log testkit.Log
+	s := &stream{destination: &destination{log: slog.New(slog.NewTextHandler(&log, nil))}}
 	taken := foreignTargetError{errors.New("the lasting cause")}
 	for _, err := range []error{target.ErrNotFound, taken, target.ErrNotFound, taken} {
 		s.failures++
 		s.logFailure(minute(0), err)
 	}
-	if text := log.String(); strings.Count(text, "level=WARN") != 2 || !strings.Contains(text, "the lasting cause") {
-		t.Error(text)
+	if log.Count("level=WARN") != 2 || log.Count("the lasting cause") == 0 {
+		t.Error(&log)
 	}
 }
 
 // TestAPauseAfterAFailureIsNoSuccess: a target that stays away is told of once.
 func TestAPauseAfterAFailureIsNoSuccess(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var log bytes.Buffer
+		var log testkit.Log
 		dir := filepath.Join(t.TempDir(), "absent")
 		n := newHome(t).start(t)
 		sender, err := New([]string{"file://" + dir}, quick(), Dependencies{
 			Replica: n.Replica, Log: n.log, Cluster: cluster, Logger: slog.New(slog.NewTextHandler(&log, nil)),
 		})
-		ok(t, err)
+		testkit.Must(t, err)
 		s := sender.streams[0]
 		for i := range 3 { // each time it fails, and then waits
 			s.retry = time.Time{}
@@ -276,7 +247,7 @@ func TestAPauseAfterAFailureIsNoSuccess(t *testing.T) {
 				t.Errorf("after %d failures there are %d", i+1, s.failures)
 			}
 		}
-		ok(t, os.Mkdir(dir, 0o700))
+		testkit.Must(t, os.Mkdir(dir, 0o700))
 		s.retry = time.Time{}
 		s.tick(t.Context(), false)
 		defer s.endSession()

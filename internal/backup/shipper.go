@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"sync/atomic"
 	"time"
 
 	"github.com/klauspost/compress/zstd"
@@ -21,6 +22,50 @@ const (
 	// maxHalvings bounds how small parts get: 256 KiB of 8 MiB. Below that, requests cost more than bytes.
 	maxHalvings = 5
 )
+
+// shipper sends the log of one generation in parts. The session's goroutine owns it.
+type shipper struct {
+	*destination
+	generation string
+	tail       *wal.Tail      // nil for a Recorder, and before the first part
+	encoder    *zstd.Encoder  // reused for each part
+	delivered  *atomic.Uint64 // publishes sent to other goroutines
+	ledger     ledger
+	merges     merges
+	outbox
+
+	snapshot Part  // the newest at the target; its size is 0 if there is none
+	logBytes int64 // of the log parts after it
+}
+
+func newShipper(d *destination, delivered *atomic.Uint64) *shipper {
+	return &shipper{destination: d, delivered: delivered, encoder: newEncoder()}
+}
+
+func (s *shipper) hasSnapshot() bool { return s.snapshot.Size > 0 }
+
+// continueAfter reads the log from the end of a part on. The log must have the part's last entry.
+func (s *shipper) continueAfter(p Part, h header, view *state.View) error {
+	tail, last, err := s.tailAfter(p, h, view)
+	if err != nil {
+		return err
+	}
+	if s.tail != nil {
+		err = s.tail.Close()
+	}
+	s.tail, s.outbox = tail, outboxAfter(p, last)
+	s.delivered.Store(p.Last)
+	return err
+}
+
+func (s *shipper) close() error {
+	s.merges.cancel()
+	err := s.encoder.Close()
+	if s.tail != nil {
+		err = errors.Join(err, s.tail.Close())
+	}
+	return err
+}
 
 // outbox is how far the log is at the target, and what waits to be sent.
 type outbox struct {
@@ -60,12 +105,12 @@ type encodedPart struct {
 }
 
 // collectTimestamps takes over what the timeline has noted since the last time.
-func (s *session) collectTimestamps() {
+func (s *shipper) collectTimestamps(from *timeline) {
 	before := Timestamp{Index: s.sent, Time: s.reached}
 	if n := len(s.timestamps); n > 0 {
 		before = s.timestamps[n-1]
 	}
-	for _, m := range s.timeline.after(before.Index) {
+	for _, m := range from.after(before.Index) {
 		if !m.Since.IsZero() && m.Since.Before(before.Time) {
 			m = m.unknownSince(before.Time) // the backup knows more than this member
 		}
@@ -83,7 +128,7 @@ func (o *outbox) addTimestamp(m Timestamp) {
 
 // sendLog sends entries up to those of the view, which has been noted. It begins no other part once
 // pause says so: a line that takes hours to catch up must not hold up the rest.
-func (s *session) sendLog(ctx context.Context, view *state.View, pause func() bool) (err error) {
+func (s *shipper) sendLog(ctx context.Context, view *state.View, pause func() bool) (err error) {
 	if err := s.sendWaiting(ctx); err != nil {
 		return err
 	}
@@ -102,17 +147,16 @@ func (s *session) sendLog(ctx context.Context, view *state.View, pause func() bo
 		if s.sent >= view.Applied || pause() {
 			break
 		}
-		select { // what an absent target lacks must not keep the member from its work
-		case <-time.After(time.Duration(size)*time.Second/time.Duration(s.options.SnapshotRate) - time.Since(begun)):
-		case <-ctx.Done():
-			return ctx.Err()
+		// Catching up must not slow the member down.
+		if err := sleep(ctx, time.Duration(size)*time.Second/time.Duration(s.options.SnapshotRate)-time.Since(begun)); err != nil {
+			return err
 		}
 	}
 	return nil
 }
 
 // sendNext sends a part with the first of the unsent entries, and returns how many bytes they have.
-func (s *session) sendNext(ctx context.Context) (size int, err error) {
+func (s *shipper) sendNext(ctx context.Context) (size int, err error) {
 	n := 0
 	for n < len(s.unsent) && (n == 0 || size+len(s.unsent[n].Bytes) <= s.partBytes()) {
 		size += len(s.unsent[n].Bytes)
@@ -125,11 +169,11 @@ func (s *session) sendNext(ctx context.Context) (size int, err error) {
 }
 
 // partBytes returns how many bytes of entries the next part may have.
-func (s *session) partBytes() int { return s.options.PartBytes >> s.halvings }
+func (s *shipper) partBytes() int { return s.options.PartBytes >> s.halvings }
 
 // heartbeat sends the last entry once more, with a time at which it was the newest, if nothing has been
 // written for long: else the backup could not tell an idle cluster from entries that were never sent.
-func (s *session) heartbeat(ctx context.Context, at time.Time, revision int64) (err error) {
+func (s *shipper) heartbeat(ctx context.Context, at time.Time, revision int64) (err error) {
 	if time.Since(s.lastTime) < s.options.HeartbeatInterval {
 		return nil
 	}
@@ -141,12 +185,12 @@ func (s *session) heartbeat(ctx context.Context, at time.Time, revision int64) (
 }
 
 // encode makes a part of entries, with the moments that lie in it.
-func (s *session) encode(all []wal.Encoded) (*encodedPart, error) {
+func (s *shipper) encode(all []wal.Encoded) (*encodedPart, error) {
 	first, last := all[0], all[len(all)-1]
 	within := countUpTo(s.timestamps, last.Index)
 	run := logRun{
 		part:       Part{Generation: s.generation, Kind: logPart, First: first.Index, Last: last.Index, Revision: s.revision},
-		timestamps: s.timestamps[:within:within], snapshot: s.uploads.newest.Last,
+		timestamps: s.timestamps[:within:within], snapshot: s.snapshot.Last,
 	}
 	// The end of a part that is cut for its size lies between two moments: it had been applied
 	// at the later one, and its revision is at least that of the earlier one.
@@ -164,14 +208,11 @@ func (s *session) encode(all []wal.Encoded) (*encodedPart, error) {
 }
 
 // encodeRun makes the part of a run out of its entries.
-func (s *stream) encodeRun(run logRun, all []wal.Encoded, encoder *zstd.Encoder) (*encodedPart, error) {
-	last, key := all[len(all)-1], s.at.keys.first()
+func (d *destination) encodeRun(run logRun, all []wal.Encoded, encoder *zstd.Encoder) (*encodedPart, error) {
+	last, key := all[len(all)-1], d.at.keys.first()
 	last.Bytes = bytes.Clone(last.Bytes)
-	run.term, run.bytes = last.Term, 0
-	for _, e := range all {
-		run.bytes += len(e.Bytes)
-	}
-	h := s.newHeader(run.part, last.Term)
+	run.term, run.bytes = last.Term, sizeOf(all)
+	h := d.newHeader(run.part, last.Term)
 	h.Digest, h.Previous, h.Snapshot = digestOf(key, last.Bytes), run.previous, run.snapshot
 	h.Timestamps = thin(run.timestamps, maxPartTimestamps)
 	body, err := encodeLog(h, key, all, encoder)
@@ -182,9 +223,16 @@ func (s *stream) encodeRun(run logRun, all []wal.Encoded, encoder *zstd.Encoder)
 	return &encodedPart{run, last, body}, nil
 }
 
+func sizeOf(all []wal.Encoded) (bytes int) {
+	for _, e := range all {
+		bytes += len(e.Bytes)
+	}
+	return bytes
+}
+
 // sendWaiting sends the part that waits. One that the target does not take waits on, unless smaller
 // ones are to take its place.
-func (s *session) sendWaiting(ctx context.Context) error {
+func (s *shipper) sendWaiting(ctx context.Context) error {
 	made, begun := s.waiting, time.Now()
 	if made == nil {
 		return nil
@@ -207,17 +255,17 @@ func (s *session) sendWaiting(ctx context.Context) error {
 	}
 	s.timestamps = append([]Timestamp(nil), s.timestamps[countUpTo(s.timestamps, p.Last):]...)
 	s.sent, s.last, s.revision, s.reached, s.lastTime, s.waiting = p.Last, made.last, p.Revision, p.Time, time.Now(), nil
-	s.uploads.logBytes += p.Size
+	s.logBytes += p.Size
 	s.merges.add(made.logRun)
 	s.delivered.Store(p.Last)
 	return nil
 }
 
 // deliver writes a part of the log. Repeating it is harmless: a name has one content.
-func (s *session) deliver(ctx context.Context, made *encodedPart) error {
+func (s *shipper) deliver(ctx context.Context, made *encodedPart) error {
 	p := made.part
-	s.audits.ledger.add(p)
-	if err := s.at.Create(ctx, p.name(), bytes.NewReader(made.body), p.Size); err != nil && !errors.Is(err, target.ErrExists) {
+	s.ledger.add(p)
+	if err := s.create(ctx, p.name(), made.body); err != nil && !errors.Is(err, target.ErrExists) {
 		return fmt.Errorf("send %s: %w", p, err)
 	}
 	s.metrics.logs.Add(float64(p.Size))

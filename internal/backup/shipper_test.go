@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"kvd/internal/backup/target"
+	"kvd/internal/testkit"
 )
 
 // line is the way to a target.
@@ -94,7 +95,7 @@ func TestAListingMayTakeLong(t *testing.T) {
 		dir, n := t.TempDir(), newSlowHome(t).start(t)
 		w := n.watch(dir, nil, Options{})
 		w.write("before", 10*time.Second)
-		w.end()
+		w.stop()
 		w = n.watch(dir, (&line{listing: 3 * time.Minute}).before, Options{})
 		w.write("meanwhile", 2*time.Minute)
 		asked, want := time.Now(), w.written
@@ -121,7 +122,7 @@ func TestTimesAreNotedWhileNothingIsSent(t *testing.T) {
 		dir, n, l := t.TempDir(), newSlowHome(t).start(t), &line{}
 		w := n.watch(dir, nil, Options{})
 		w.write("before", 10*time.Second)
-		w.end()
+		w.stop()
 		l.down.Store(true)
 		w = n.watch(dir, l.before, Options{})
 		w.write("meanwhile", 20*time.Second)
@@ -138,7 +139,7 @@ func TestTimesThatNobodyNotedAreSaidToBeUnknown(t *testing.T) {
 		dir, n := t.TempDir(), newSlowHome(t).start(t)
 		w := n.watch(dir, nil, Options{})
 		w.write("before", 10*time.Second)
-		w.end()
+		w.stop()
 		known, _ := history(t, dir).Generations[0].newest()
 		w.write("unnoted", 10*time.Second)
 		n.watch(dir, nil, Options{}).write("after", 20*time.Second)
@@ -146,7 +147,7 @@ func TestTimesThatNobodyNotedAreSaidToBeUnknown(t *testing.T) {
 		var unknown []Timestamp
 		for _, p := range there.Generations[0].Logs {
 			h, _, err := there.at.authentic(t.Context(), p)
-			ok(t, err)
+			testkit.Must(t, err)
 			for _, m := range h.Timestamps {
 				if !m.Since.IsZero() {
 					unknown = append(unknown, m)
@@ -180,7 +181,7 @@ func TestPartsNameTheEntryBeforeThem(t *testing.T) {
 		digests, compared := map[uint64]string{}, 0
 		for _, p := range there.Generations[0].Logs {
 			h, _, err := there.at.authentic(t.Context(), p)
-			ok(t, err)
+			testkit.Must(t, err)
 			if before, known := digests[p.First-1]; known {
 				if compared++; h.Previous != before {
 					t.Errorf("%s follows %q, want %q", p, h.Previous, before)
@@ -213,20 +214,19 @@ func TestAnArchivedIdentityAndAMissingRightStopNothing(t *testing.T) {
 		dir, n := t.TempDir(), newSlowHome(t).start(t)
 		w := n.watch(dir, nil, Options{})
 		w.write("before", 10*time.Second)
-		w.end()
+		w.stop()
 		w = n.watch(dir, func(at target.Target) target.Target { return frozen{at} }, Options{SnapshotInterval: 30 * time.Second, RemovalInterval: 10 * time.Second})
 		w.write("after", 40*time.Second)
 		pass(10 * time.Second)
 		w.isCurrent(t)
-		if w.count("sent a snapshot") == 0 || w.count("level=WARN") != 1 || w.count("the backup itself is not affected") != 1 {
+		if w.logs.Count("sent a snapshot") == 0 || w.logs.Count("level=WARN") != 1 || w.logs.Count("the backup itself is not affected") != 1 {
 			t.Error("want a snapshot, and one warning about uploads")
 		}
 
-		at, err := target.Parse("file://" + dir)
-		ok(t, err)
-		ok(t, os.Remove(dir+"/"+identityName))
+		at := dirTarget(t, dir)
+		testkit.Must(t, os.Remove(dir+"/"+identityName))
 		for _, at := range []target.Target{frozen{at}, at} {
-			other := newSession(t, at, "").stream
+			other := testShipper(at, "")
 			other.at.cluster = "another"
 			if err := other.claim(t.Context()); err == nil || !strings.Contains(err.Error(), "cluster "+cluster.String()) {
 				t.Errorf("%v, want a refusal by the parts", err)

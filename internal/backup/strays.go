@@ -1,7 +1,6 @@
 package backup
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -14,8 +13,8 @@ import (
 const maxStrays = 1000
 
 // readHeader returns the verified head of a part.
-func (h *History) readHeader(ctx context.Context, p Part) (header, error) {
-	r, err := h.at.openPart(ctx, p)
+func (a *archive) readHeader(ctx context.Context, p Part) (header, error) {
+	r, err := a.openPart(ctx, p)
 	if err != nil {
 		return header{}, err
 	}
@@ -41,12 +40,10 @@ func (h *History) dropStrays(ctx context.Context, g *Generation) error {
 	if g.straysDropped {
 		return nil
 	}
-	all := slices.Concat(g.Snapshots, g.Logs)
-	slices.SortFunc(all, func(a, b Part) int { return cmp.Or(cmp.Compare(b.Last, a.Last), b.Time.Compare(a.Time)) })
 	var bad []*DamagedError
 	var end uint64 // of the newest true part; 0: there is none
-	for _, p := range all {
-		_, err := h.readHeader(ctx, p)
+	for _, p := range g.newestFirst() {
+		_, err := h.at.readHeader(ctx, p)
 		damage := damageOf(err)
 		if damage == nil {
 			if err != nil && !unreadable(err) { // who needs that part says what is wrong with it

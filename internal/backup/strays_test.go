@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"kvd/internal/backup/target"
+	"kvd/internal/testkit"
 )
 
 func TestFilesNamedLikePartsDoNotMisleadARestore(t *testing.T) {
@@ -35,11 +36,10 @@ func TestFilesNamedLikePartsDoNotMisleadARestore(t *testing.T) {
 		"an early revision":           {stray(g.Name, snapshotPart, end.Last-1, end.Last-1, 2, end.Time)},
 	} {
 		t.Run(name, func(t *testing.T) {
-			dir := t.TempDir()
-			ok(t, os.CopyFS(dir, os.DirFS(whole)))
+			dir := copyDir(t, whole)
 			for _, p := range strays {
-				ok(t, os.MkdirAll(filepath.Dir(path(dir, p)), 0o700))
-				ok(t, os.WriteFile(path(dir, p), nil, 0o600))
+				testkit.Must(t, os.MkdirAll(filepath.Dir(path(dir, p)), 0o700))
+				testkit.Must(t, os.WriteFile(path(dir, p), nil, 0o600))
 			}
 			for _, goal := range []PointInTime{{}, {Time: middle.Time}, {Revision: middle.Revision}} {
 				want, _ := rebuild(t, history(t, whole), goal)
@@ -47,7 +47,7 @@ func TestFilesNamedLikePartsDoNotMisleadARestore(t *testing.T) {
 					t.Errorf("%v: %+v, want %+v", goal, got, want)
 				}
 			}
-			if err := planned(t, dir, PointInTime{Time: tomorrow}); !errors.Is(err, ErrNoPointInTime) {
+			if err := restoreError(t, dir, PointInTime{Time: tomorrow}); !errors.Is(err, ErrNoPointInTime) {
 				t.Errorf("tomorrow: %v", err)
 			}
 		})
@@ -57,8 +57,8 @@ func TestFilesNamedLikePartsDoNotMisleadARestore(t *testing.T) {
 func TestADamagedLastPartIsNoStray(t *testing.T) {
 	_, dir := backedUp(t)
 	logs := history(t, dir).Generations[0].Logs
-	ok(t, os.WriteFile(path(dir, logs[len(logs)-1]), nil, 0o600))
-	if err := planned(t, dir, PointInTime{}); damageOf(err) == nil {
+	testkit.Must(t, os.WriteFile(path(dir, logs[len(logs)-1]), nil, 0o600))
+	if err := restoreError(t, dir, PointInTime{}); damageOf(err) == nil {
 		t.Errorf("%v, want the damage", err)
 	}
 }
@@ -70,10 +70,6 @@ type meddling struct {
 }
 
 func (m meddling) Open(_ context.Context, name string) (io.ReadCloser, error) { return m.open(name) }
-
-func (m meddling) OpenHead(_ context.Context, name string, _ int64) (io.ReadCloser, error) {
-	return m.open(name)
-}
 
 func TestARestoreGoesOnWhileSmallPartsAreRemoved(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -91,8 +87,7 @@ func TestARestoreGoesOnWhileSmallPartsAreRemoved(t *testing.T) {
 		for _, goal := range []PointInTime{{}, {Time: small[2].Time}} {
 			want, _ := rebuild(t, history(t, whole), goal)
 			for removedAt := range 6 { // before so many reads
-				dir := t.TempDir()
-				ok(t, os.CopyFS(dir, os.DirFS(whole)))
+				dir := copyDir(t, whole)
 				there := history(t, dir)
 				there.Generations[0].Logs = append(small[:len(small):len(small)], g.Logs[len(g.Logs)-1:]...) // listed before the merges
 				at, reads := there.at.Target, make(chan int, 1)
@@ -132,10 +127,7 @@ func TestABrokenConnectionIsNoDamage(t *testing.T) {
 							io.Closer
 						}{io.MultiReader(io.LimitReader(from, cut), iotest.ErrReader(end)), from}, nil
 					}}
-					plan, err := there.Plan(t.Context(), PointInTime{})
-					if err == nil {
-						_, err = plan.Rebuild(t.Context(), filepath.Join(t.TempDir(), "db"), nil)
-					}
+					_, _, err := tryRebuild(t, there, PointInTime{})
 					if !errors.Is(err, target.ErrUnavailable) || strings.Contains(err.Error(), "damaged") || len(there.Damaged)+len(there.Strays) > 0 {
 						t.Errorf("%s, %v after %d bytes: %v", victim, end, cut, err)
 					}
@@ -156,8 +148,7 @@ func TestARestoreNeedsNoArchivedName(t *testing.T) {
 			return before.at.Open(t.Context(), name)
 		}}, nil)
 	}
-	there, err := archive(func(name string) bool { return name == identityName })
-	ok(t, err)
+	there := testkit.Value(archive(func(name string) bool { return name == identityName }))(t)
 	want, _ := rebuild(t, before, PointInTime{})
 	if got, _ := rebuild(t, there, PointInTime{}); got != want || there.Cluster != before.Cluster {
 		t.Errorf("%+v of cluster %s, want %+v", got, there.Cluster, want)

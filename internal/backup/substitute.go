@@ -19,12 +19,10 @@ func (h *History) skipDamaged(damage *DamagedError, from Part, index uint64, rev
 	g := h.generation(damage.Part.Generation)
 	rest := *g
 	rest.remove(damage.Part)
-	end := from
 	logs, err := rest.chain(from, index, revision)
-	if gap := (*GapError)(nil); errors.As(err, &gap) {
+	end := lastOf(from, logs)
+	if gap, ok := errors.AsType[*GapError](err); ok {
 		end = gap.Before
-	} else if len(logs) > 0 {
-		end = logs[len(logs)-1]
 	}
 	if reached := end.Last >= index || revision != 0 && end.Revision >= revision; err != nil || !reached {
 		return fmt.Errorf("%w; no other part has the same, and the newest moment before it is --at %s", damage, PointInTime{Generation: rest.Name, Index: end.Last})

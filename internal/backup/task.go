@@ -1,6 +1,9 @@
 package backup
 
-import "context"
+import (
+	"context"
+	"time"
+)
 
 // task is work that a session does beside sending the log, in a goroutine of its own and one at a
 // time. The session's goroutine owns it, and polls for the result. The zero value is idle.
@@ -43,5 +46,15 @@ func (t *task[T]) cancel() {
 		t.stop()
 		<-t.done
 		t.done = nil
+	}
+}
+
+// sleep waits for a duration, or returns the error of ctx when that ends.
+func sleep(ctx context.Context, d time.Duration) error {
+	select {
+	case <-time.After(d):
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
 	}
 }

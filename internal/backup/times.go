@@ -1,7 +1,6 @@
 package backup
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -38,7 +37,7 @@ func (h *History) timestampAt(ctx context.Context, g *Generation, at time.Time) 
 	var before time.Time
 	for _, p := range g.Logs {
 		if p.Last > max(found.Index, first) && (before.IsZero() || p.Time.Before(before)) {
-			head, err := h.readHeader(ctx, p)
+			head, err := h.at.readHeader(ctx, p)
 			if damage := damageOf(err); damage != nil {
 				if h.skipDamaged(damage, Part{Generation: g.Name, Last: p.First - 1}, p.Last, 0) != nil {
 					return found, in, err
@@ -67,10 +66,8 @@ func (h *History) timestampAt(ctx context.Context, g *Generation, at time.Time) 
 // lastPartUntil returns the end and the head of the part that reaches the furthest of those that ended by
 // a time. A name counts only if the head confirms it.
 func (h *History) lastPartUntil(ctx context.Context, g *Generation, at time.Time) (Timestamp, header, error) {
-	ended := slices.DeleteFunc(slices.Concat(g.Snapshots, g.Logs), func(p Part) bool { return p.Time.After(at) })
-	slices.SortFunc(ended, func(a, b Part) int { return cmp.Or(cmp.Compare(b.Last, a.Last), b.Time.Compare(a.Time)) })
-	for _, p := range ended {
-		if head, err := h.readHeader(ctx, p); damageOf(err) == nil {
+	for _, p := range slices.DeleteFunc(g.newestFirst(), func(p Part) bool { return p.Time.After(at) }) {
+		if head, err := h.at.readHeader(ctx, p); damageOf(err) == nil {
 			return Timestamp{Time: p.Time, Index: p.Last, Revision: p.Revision}, head, err
 		}
 	}
@@ -84,7 +81,7 @@ func (h *History) checkKnown(ctx context.Context, g *Generation, at time.Time, b
 	if !ok || at.Sub(before.Time) <= precision {
 		return nil
 	}
-	head, err := h.readHeader(ctx, part)
+	head, err := h.at.readHeader(ctx, part)
 	if damageOf(err) != nil {
 		return nil // momentAt has found others with the same moments
 	}

@@ -1,6 +1,7 @@
 package backup
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -25,114 +26,56 @@ const packSpeedup = 4
 // maxTimeoutDoublings is how often the time that a snapshot may take is doubled for a slow line.
 const maxTimeoutDoublings = 4
 
-// uploads send snapshots.
-type uploads struct {
-	task[uploaded]
-	newest   Part      // at the target; its size is 0 if there is none
-	logBytes int64     // of the log parts behind it
-	wanted   bool      // another is due, as what is there does not lead to the present
-	from     time.Time // when the next may begin, after one that failed
-	overdue  int       // that were given up for their time
+// uploader sends snapshots in the background, while the log goes on.
+type uploader struct {
+	*destination
+	task[uploadResult]
+	wanted   bool      // the target does not restore the present, so a snapshot is due at once
+	next     time.Time // the earliest retry after a failure
+	timeouts int       // uploads that have timed out
 }
 
-// uploaded is what came of an upload.
-type uploaded struct {
-	part    Part
-	err     error
-	overdue bool
+type uploadResult struct {
+	part     Part
+	err      error
+	timedOut bool
 }
 
-// snapshots begins to send a snapshot if one is due, and takes notice of the end of one. The log goes
-// on meanwhile. It returns false if the target has become another cluster's.
-func (s *session) snapshots(ctx context.Context) bool {
-	u := &s.uploads
-	end, ended := u.poll()
-	err := end.err
-	switch now := time.Now(); {
-	case errors.Is(err, errForeignTarget):
-		return false
-	case end.overdue:
-		u.overdue = min(u.overdue+1, maxTimeoutDoublings)
-	case ended && err == nil:
-		s.snapshotSent(end.part)
-	case !ended && !u.running() && now.After(u.from) && s.snapshotDue(now):
-		err = s.beginUpload(ctx)
-	}
-	if err != nil && ctx.Err() == nil {
-		s.metrics.failures.Inc()
-		u.from = time.Now().Add(maxBackoff)
-		s.log.Warn("no snapshot for the backup; it is tried again", "error", err, "in", maxBackoff)
-	}
-	return true
-}
-
-// snapshotSent takes notice of a snapshot that was sent.
-func (s *session) snapshotSent(p Part) {
-	u := &s.uploads
-	if u.wanted { // whether it has helped need not wait
-		s.audits.from, s.proofs.from = time.Time{}, time.Time{}
-	}
-	u.newest, u.logBytes, u.wanted, s.hadSnapshot = p, 0, false, true
-	s.metrics.snapshot.Add(float64(p.Size))
-	s.log.Info("sent a snapshot for the backup", "bytes", p.Size)
-}
-
-// snapshotDue reports whether the generation needs another snapshot: for a restore that has little
-// to apply, and one a day, as both retention and rules of buckets remove what is old.
-func (s *session) snapshotDue(now time.Time) bool {
-	u := &s.uploads
-	return u.newest.Size == 0 || u.wanted || u.logBytes >= max(u.newest.Size, s.options.SnapshotBytes) ||
-		now.Sub(u.newest.Time).Abs() >= s.options.SnapshotInterval // the clock may have been turned back
-}
-
-// beginUpload sends a snapshot of the database as it is. A session that has sent nothing yet
-// goes on behind it.
-func (s *session) beginUpload(ctx context.Context) error {
-	asking, cancel := context.WithTimeout(ctx, memberTimeout)
-	defer cancel()
-	image, err := s.member.Replica.Copy(asking)
-	if err != nil {
-		return fmt.Errorf("open a snapshot: %w", err)
-	}
-	p, h, err := s.describe(image, stateOptions{MinLeaseTTL: s.options.MinLeaseTTL, MaxLearners: s.options.MaxLearners})
-	if err == nil && s.tail == nil {
-		err = s.follow(p, h, s.member.Replica.View())
-	}
-	if err != nil {
-		return errors.Join(fmt.Errorf("begin a snapshot: %w", err), image.Close())
-	}
-	limit := (10*time.Minute + time.Duration(image.Size()/slowestUpload)*time.Second) << s.uploads.overdue
-	s.uploads.start(ctx, func(ctx context.Context) uploaded {
+// upload starts to send an image, and closes it afterwards.
+func (u *uploader) upload(ctx context.Context, p Part, h header, image *store.Copy) {
+	limit := (10*time.Minute + time.Duration(image.Size()/slowestUpload)*time.Second) << u.timeouts
+	u.start(ctx, func(ctx context.Context) uploadResult {
 		ctx, cancel := context.WithTimeout(ctx, limit)
 		defer cancel()
-		err := s.claim(ctx) // again, as the bucket may remove what is old
+		err := u.claim(ctx) // again: a lifecycle rule may have removed the identity
 		if err == nil {
-			p.Size, err = send(ctx, s.at, p, h, image, s.options.SnapshotRate)
+			p.Size, err = u.sendSnapshot(ctx, p, h, image)
 		}
 		if err = errors.Join(err, image.Close()); err != nil {
-			return uploaded{err: fmt.Errorf("send %s: %w", p, err), overdue: ctx.Err() != nil}
+			return uploadResult{err: fmt.Errorf("send %s: %w", p, err), timedOut: ctx.Err() != nil}
 		}
-		return uploaded{part: p}
+		return uploadResult{part: p}
 	})
-	return nil
 }
 
-// describe returns the part that an image becomes, and its head.
-func (s *session) describe(image *store.Copy, settings stateOptions) (p Part, h header, err error) {
+// describeSnapshot returns the part that an image becomes, and its header.
+func (d *destination) describeSnapshot(generation string, image *store.Copy, settings stateOptions) (p Part, h header, err error) {
 	defer store.Catch(&err)
 	at := image.Stamp()
 	p = Part{
-		Generation: s.generation, Kind: snapshotPart, First: at.Index, Last: at.Index,
+		Generation: generation, Kind: snapshotPart, First: at.Index, Last: at.Index,
 		Revision: mvcc.LastRevision(image), Time: millisecond(time.Now()),
 	}
-	h = s.newHeader(p, at.Term)
+	h = d.newHeader(p, at.Term)
 	h.StateOptions = &settings
 	return p, h, nil
 }
 
-// send writes a snapshot to the target, and returns its size there.
-func send(ctx context.Context, at archive, p Part, h header, image *store.Copy, rate int64) (int64, error) {
-	packed, err := pack(ctx, image, rate)
+// sendSnapshot writes a snapshot to the target, and returns its size there. It repacks the rows without
+// the keys that sign tokens: the file itself has those, and earlier ones in its free pages.
+func (d *destination) sendSnapshot(ctx context.Context, p Part, h header, image *store.Copy) (int64, error) {
+	rate := d.options.SnapshotRate
+	packed, err := image.Pack(auth.IsTokenKeyRow, &rateLimitedWriter{ctx: ctx, to: io.Discard, rate: rate * packSpeedup, begun: time.Now()})
 	if err != nil {
 		return 0, err
 	}
@@ -140,32 +83,19 @@ func send(ctx context.Context, at archive, p Part, h header, image *store.Copy, 
 	out, in := io.Pipe()
 	written := make(chan error, 1)
 	go func() {
-		err := compress(ctx, in, h, at.keys.first(), packed, rate)
+		err := compress(ctx, in, h, d.at.keys.first(), packed, rate)
 		in.CloseWithError(err)
 		written <- err
 	}()
-	size := &countingReader{from: out, report: func(int64) {}}
-	err = at.Create(ctx, p.name(), size, -1)
+	size := &countingReader{ctx: ctx, from: out, report: func(int64) {}}
+	err = d.at.Create(ctx, p.name(), size, -1)
 	out.CloseWithError(errors.Join(err, io.ErrClosedPipe))
-	if broken := <-written; err == nil && broken != nil {
-		err = broken
-	}
-	return size.n, err
-}
-
-// pack lays out the rows of an image without the keys that sign tokens. The file itself would have
-// them, and its free pages the earlier ones.
-func pack(ctx context.Context, image *store.Copy, rate int64) (*store.Packed, error) {
-	return image.Pack(auth.IsTokenKeyRow, &rateLimitedWriter{ctx: ctx, to: io.Discard, rate: rate * packSpeedup, begun: time.Now()})
+	return size.n, cmp.Or(err, <-written)
 }
 
 // compress writes the part of an image.
 func compress(ctx context.Context, to io.Writer, h header, key *Key, image io.WriterTo, rate int64) error {
-	encoder, err := zstd.NewWriter(nil, zstd.WithEncoderConcurrency(1), zstd.WithLowerEncoderMem(true), zstd.WithEncoderLevel(zstd.SpeedFastest))
-	if err != nil {
-		return err
-	}
-	w, err := newPartWriter(to, h, key, encoder)
+	w, err := newPartWriter(to, h, key, newEncoder(zstd.WithEncoderLevel(zstd.SpeedFastest)))
 	if err != nil {
 		return err
 	}
@@ -195,10 +125,5 @@ func (p *rateLimitedWriter) Write(b []byte) (int, error) {
 	if ahead < 10*time.Millisecond {
 		return n, p.ctx.Err()
 	}
-	select {
-	case <-time.After(ahead):
-		return n, nil
-	case <-p.ctx.Done():
-		return n, p.ctx.Err()
-	}
+	return n, sleep(p.ctx, ahead)
 }

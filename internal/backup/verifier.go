@@ -1,11 +1,11 @@
 package backup
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
 	"log/slog"
+	"sync/atomic"
 	"time"
 
 	"kvd/internal/mvcc"
@@ -14,128 +14,114 @@ import (
 )
 
 const (
-	// proofTimeout is how long it may take to restore a backup to prove it.
-	proofTimeout = 6 * time.Hour
-	// proofAge is how old the newest proof may be for old parts to be removed.
-	proofAge = 48 * time.Hour
-	// proofRetry is how long a proof that failed is waited for.
-	proofRetry = time.Hour
+	verifyTimeout = 6 * time.Hour
+	// maxVerifiedAge is how old the last verification may be for expired parts to be removed.
+	maxVerifiedAge = 48 * time.Hour
 )
 
-// ErrVerifySkipped says that a backup could not be restored for a reason that has nothing to do with it.
+// ErrVerifySkipped says that a verification did not run, for a reason other than the backup.
 var ErrVerifySkipped = errors.New("the backup was not restored")
 
-// proofs restore the backup to show that it can be done.
-type proofs struct {
-	task[proven]
-	from     time.Time // when the next may begin
-	provenAt time.Time // the newest moment that was restored to prove it; zero: none
-	broken   bool      // the last failed
-	mendFrom time.Time // when the next snapshot may be sent because of that
+// verifier restores the backup each night, and compares it with the cluster.
+type verifier struct {
+	*destination
+	task[verifyResult]
+	next       time.Time // the earliest start of the next one
+	verifiedAt time.Time // the newest point in time that was verified; zero: none
+	broken     bool      // the last verification failed
+	nextRepair time.Time // the earliest snapshot because of that
 }
 
-// proven is what came of a proof.
-type proven struct {
-	moment time.Time // that was restored
+type verifyResult struct {
+	at     time.Time // that was restored
 	err    error
-	broken bool // it could not be restored; else the error is why that was not tried, or not noted
+	broken bool // the restore failed; else err is why it did not run, or was not recorded
 }
 
-// prove begins a proof if one is due, and takes notice of the end of one.
-func (s *session) prove(ctx context.Context) {
-	p, now := &s.proofs, time.Now()
-	if end, ok := p.poll(); ok {
-		p.from = now.Add(s.options.VerifyRetry)
-		s.reportProof(end, now)
-	}
-	if s.options.Verify == nil || p.running() || s.uploads.newest.Size == 0 || s.faults.any() || !now.After(p.from) || !proofDue(now, p.provenAt) {
+func (v *verifier) setVerified(at time.Time) {
+	v.verifiedAt = at
+	v.metrics.verified.Set(seconds(at))
+}
+
+// vouchesFor reports whether a backup that reaches to a time is verified recently enough, if it is
+// verified at all. It asks no clock: a full target gets nothing new, and must still be pruned.
+func (v *verifier) vouchesFor(reached time.Time) bool {
+	return v.options.Verify == nil || !v.broken && !v.verifiedAt.IsZero() && reached.Sub(v.verifiedAt).Abs() < maxVerifiedAge
+}
+
+// startIfDue starts a verification each night, or after a day without one. delivered is the shipper's.
+func (v *verifier) startIfDue(ctx context.Context, generation string, delivered *atomic.Uint64) {
+	now := time.Now()
+	age := now.Sub(v.verifiedAt).Abs() // the clock may have been set back
+	due := age >= 25*time.Hour || age >= 20*time.Hour && now.Hour() >= 1 && now.Hour() < 5
+	if v.options.Verify == nil || v.running() || !now.After(v.next) || !due {
 		return
 	}
-	p.start(ctx, func(ctx context.Context) proven {
-		ctx, cancel := context.WithTimeout(ctx, proofTimeout)
+	v.start(ctx, func(ctx context.Context) verifyResult {
+		ctx, cancel := context.WithTimeout(ctx, verifyTimeout)
 		defer cancel()
-		return s.proveOnce(ctx)
+		return v.verify(ctx, generation, delivered)
 	})
 }
 
-func (s *session) reportProof(end proven, now time.Time) {
-	p := &s.proofs
+// collect reports the result of a verification that has ended. It returns true if a snapshot should repair
+// the backup, which it does for any damage before it. If that does not help, the next waits a SnapshotInterval.
+func (v *verifier) collect() (wantSnapshot bool) {
+	result, ended := v.poll()
+	if !ended {
+		return false
+	}
+	now := time.Now()
+	v.next = now.Add(v.options.VerifyRetry)
 	switch {
-	case end.err == nil:
-		p.provenAt, p.broken = end.moment, false
-		s.metrics.verified.Set(seconds(end.moment))
-		s.metrics.broken.Set(0)
-		s.log.Info("the backup was restored, and has the keys that the cluster had", sd.Message(sd.MessageBackupProven), slog.Time("moment", end.moment))
-	case !end.broken:
-		s.metrics.failures.Inc()
-		s.log.Warn("the backup cannot be proven now; that is tried again, and nothing old is removed if the last proof is two days old", "error", end.err, "in", s.options.VerifyRetry)
+	case result.err == nil:
+		v.broken = false
+		v.setVerified(result.at)
+		v.metrics.broken.Set(0)
+		v.log.Info("the backup was restored, and has the keys that the cluster had", sd.Message(sd.MessageBackupProven), slog.Time("moment", result.at))
+	case !result.broken:
+		v.metrics.failures.Inc()
+		v.log.Warn("the backup cannot be proven now; that is tried again, and nothing old is removed if the last proof is two days old", "error", result.err, "in", v.options.VerifyRetry)
 	default:
-		p.broken = true
-		s.metrics.broken.Set(1)
-		s.log.Error("the backup is NOT PROVEN: it could not be restored as the cluster was; nothing old is removed from it until it can. "+
-			"Run 'kvd backup verify' on another host; if that fails, too, let the backup begin anew at another prefix, and keep this one", sd.Message(sd.MessageBackupBroken), slog.Any("error", end.err))
-		s.mend(now)
-	}
-}
-
-// mend lets a snapshot be sent after a failed proof: what is damaged before it is not needed for the
-// newest moments any more. If that does not help, the next such snapshot is due as late as one that
-// needs no reason.
-func (s *session) mend(now time.Time) {
-	if now.Before(s.proofs.mendFrom) {
-		return
-	}
-	s.uploads.wanted, s.proofs.mendFrom = true, now.Add(s.options.SnapshotInterval)
-	s.log.Info("another snapshot is sent for the backup, and proven, as the last proof failed")
-}
-
-// forgetProof takes notice that parts are gone: a proof was of those, and nothing is removed before the next.
-func (s *session) forgetProof() {
-	s.proofs.cancel()
-	s.removals.cancel()
-	s.proofs.provenAt = time.Time{}
-	s.metrics.verified.Set(0)
-}
-
-// proofDue reports whether a backup has to be proven: each night, or when it was not for a day.
-func proofDue(now, last time.Time) bool {
-	age := now.Sub(last).Abs() // the clock may have been turned back
-	return age >= 25*time.Hour || age >= 20*time.Hour && now.Hour() >= 1 && now.Hour() < 5
-}
-
-// proveOnce sends the hash that the cluster has, lets the backup be restored, and notes at the
-// target that it could be. Of the session it uses only what does not change, and what was sent.
-func (s *session) proveOnce(ctx context.Context) proven {
-	view, hash, err := s.hashNow(ctx)
-	if err != nil {
-		return proven{err: fmt.Errorf("hash the keys: %w", err)}
-	}
-	for s.delivered.Load() < view.Applied {
-		select {
-		case <-time.After(s.options.TimestampInterval):
-		case <-ctx.Done():
-			return proven{err: ctx.Err()}
+		v.broken = true
+		v.metrics.broken.Set(1)
+		v.log.Error("the backup is NOT PROVEN: it could not be restored as the cluster was; nothing old is removed from it until it can. "+
+			"Run 'kvd backup verify' on another host; if that fails, too, let the backup begin anew at another prefix, and keep this one", sd.Message(sd.MessageBackupBroken), slog.Any("error", result.err))
+		if wantSnapshot = !now.Before(v.nextRepair); wantSnapshot {
+			v.nextRepair = now.Add(v.options.SnapshotInterval)
+			v.log.Info("another snapshot is sent for the backup, and proven, as the last proof failed")
 		}
 	}
-	said := Part{
-		Generation: s.generation, Kind: hashPart, First: view.Applied, Last: view.Applied, Revision: hash.Revision,
-		Time: millisecond(time.Now()),
+	return wantSnapshot
+}
+
+// verify sends the cluster's hash, has the backup restored, and records the success at the target.
+func (d *destination) verify(ctx context.Context, generation string, delivered *atomic.Uint64) verifyResult {
+	view, hash, err := d.hashNow(ctx)
+	if err != nil {
+		return verifyResult{err: fmt.Errorf("hash the keys: %w", err)}
 	}
-	if err := s.sendNote(ctx, said, view.Term, hash); err != nil {
-		return proven{err: err}
+	for delivered.Load() < view.Applied {
+		if err := sleep(ctx, d.options.TimestampInterval); err != nil {
+			return verifyResult{err: err}
+		}
 	}
-	if err := s.options.Verify(ctx, s.url); err != nil {
-		return proven{err: err, broken: !errors.Is(err, ErrVerifySkipped)}
+	p := Part{Generation: generation, Kind: hashPart, First: view.Applied, Last: view.Applied, Revision: hash.Revision, Time: millisecond(time.Now())}
+	if err := d.sendHash(ctx, p, view.Term, hash); err != nil {
+		return verifyResult{err: err}
 	}
-	said.Kind = verificationPart
-	return proven{moment: said.Time, err: s.sendNote(ctx, said, view.Term, hash)}
+	if err := d.options.Verify(ctx, d.url); err != nil {
+		return verifyResult{err: err, broken: !errors.Is(err, ErrVerifySkipped)}
+	}
+	p.Kind = verificationPart
+	return verifyResult{at: p.Time, err: d.sendHash(ctx, p, view.Term, hash)}
 }
 
 // hashNow returns the hash of the cluster's keys, and the moment at which they had it.
-func (s *session) hashNow(ctx context.Context) (*state.View, KeysHash, error) {
+func (d *destination) hashNow(ctx context.Context) (*state.View, KeysHash, error) {
 	for {
-		view := s.member.Replica.View()
-		if err := s.member.Replica.Flush(ctx); err != nil { // only what is on disk has a hash
+		view := d.member.Replica.View()
+		if err := d.member.Replica.Flush(ctx); err != nil { // only what is on disk has a hash
 			return nil, KeysHash{}, err
 		}
 		hash, compacted, revision, err := view.Keys.HashKV(0)
@@ -146,17 +132,13 @@ func (s *session) hashNow(ctx context.Context) (*state.View, KeysHash, error) {
 	}
 }
 
-// sendNote sends a part that has nothing but its head.
-func (s *session) sendNote(ctx context.Context, p Part, term uint64, hash KeysHash) error {
-	encoder, err := newEncoder()
-	if err != nil {
-		return err
-	}
-	h := s.newHeader(p, term)
+// sendHash sends a part that has only a header, with the hash.
+func (d *destination) sendHash(ctx context.Context, p Part, term uint64, hash KeysHash) error {
+	h := d.newHeader(p, term)
 	h.Hash = &hash
-	body, err := encodeLog(h, s.at.keys.first(), nil, encoder)
+	body, err := encodeLog(h, d.at.keys.first(), nil, newEncoder())
 	if err == nil {
-		err = s.at.Create(ctx, p.name(), bytes.NewReader(body), int64(len(body)))
+		err = d.create(ctx, p.name(), body)
 	}
 	if err != nil {
 		return fmt.Errorf("send %s: %w", p, err)

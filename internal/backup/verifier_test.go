@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"log/slog"
 	"os"
 	"path/filepath"
 	"strings"
@@ -18,6 +17,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"kvd/internal/backup/target"
+	"kvd/internal/testkit"
 )
 
 // verifyIn returns what proves a backup, in this process.
@@ -41,12 +41,10 @@ func TestTheLeaderProvesTheBackup(t *testing.T) {
 		o := quick()
 		o.Verify = verifyIn(t)
 		stop := n.send(dir, o)
-		eventually(t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
 		eventually(t, "the backup is proven", func() bool { return len(history(t, dir).Generations[0].Verifications) == 1 })
 		n.put("key", "later")
 		stop()
-		made, err := history(t, dir).Verify(t.Context(), t.TempDir(), nil)
-		ok(t, err)
+		made := testkit.Value(history(t, dir).Verify(t.Context(), t.TempDir(), nil))(t)
 		if made.KeysHash.Revision != 21 || made.Rest == 0 {
 			t.Errorf("%+v, want revision 21 and a part behind it", made)
 		}
@@ -60,11 +58,10 @@ func TestABackupThatDiffersFromTheClusterIsNotProven(t *testing.T) {
 	if _, err := h.Verify(t.Context(), t.TempDir(), nil); !errors.Is(err, ErrNoHash) {
 		t.Errorf("%v without a hash", err)
 	}
-	at, err := target.Parse("file://" + dir)
-	ok(t, err)
+	at := dirTarget(t, dir)
 	p := h.Generations[0].Logs[3]
 	p.Kind, p.First = hashPart, p.Last
-	ok(t, newSession(t, at, "").sendNote(t.Context(), p, 1, KeysHash{Revision: p.Revision, Hash: 1}))
+	testkit.Must(t, testShipper(at, "").sendHash(t.Context(), p, 1, KeysHash{Revision: p.Revision, Hash: 1}))
 	var wrong *HashError
 	if _, err := history(t, dir).Verify(t.Context(), t.TempDir(), nil); !errors.As(err, &wrong) || wrong.Had.Hash != 1 || wrong.Got.Hash == 1 {
 		t.Errorf("%v, want another hash", err)
@@ -75,9 +72,8 @@ func TestABackupThatDiffersFromTheClusterIsNotProven(t *testing.T) {
 func TestNothingIsRemovedFromABackupThatIsBroken(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()
-		at, err := target.Parse("file://" + dir)
-		ok(t, err)
-		ok(t, newSession(t, at, "").claim(t.Context()))
+		at := dirTarget(t, dir)
+		testkit.Must(t, testShipper(at, "").claim(t.Context()))
 		layDays(t, at, 6)
 		var tried atomic.Int64
 		var whole atomic.Bool
@@ -115,8 +111,8 @@ func TestADamagedBackupMendsItself(t *testing.T) {
 		tried, verify := 0, verifyIn(t)
 		o.Verify = func(ctx context.Context, url string) error {
 			if tried++; tried == 1 {
-				ok(t, os.Truncate(path(dir, history(t, dir).Generations[0].Snapshots[0]), 700))
-				ok(t, os.Remove(filepath.Join(dir, identityName)))
+				testkit.Must(t, os.Truncate(path(dir, history(t, dir).Generations[0].Snapshots[0]), 700))
+				testkit.Must(t, os.Remove(filepath.Join(dir, identityName)))
 			}
 			err := verify(ctx, url)
 			if (err != nil) != (tried == 1) {
@@ -125,7 +121,6 @@ func TestADamagedBackupMendsItself(t *testing.T) {
 			return err
 		}
 		n.send(dir, o)
-		eventually(t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
 		eventually(t, "the backup is proven", func() bool { return len(history(t, dir).Generations[0].Verifications) == 1 })
 		if made := snapshots(dir); made != 2 {
 			t.Errorf("%d snapshots, want 2", made)
@@ -156,11 +151,10 @@ func TestABackupThatCannotBeProvenNowIsNotBroken(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				dir := t.TempDir()
-				at, err := target.Parse("file://" + dir)
-				ok(t, err)
 				var tried atomic.Int64
-				if !hostFull {
-					at = &full{Target: at, tried: &tried}
+				wrap := func(at target.Target) target.Target { return &full{Target: at, tried: &tried} }
+				if hostFull {
+					wrap = nil
 				}
 				o := quick()
 				o.SnapshotBytes, o.VerifyRetry = 1<<30, time.Millisecond
@@ -168,7 +162,7 @@ func TestABackupThatCannotBeProvenNowIsNotBroken(t *testing.T) {
 					tried.Add(1)
 					return fmt.Errorf("%w: no room", ErrVerifySkipped)
 				}
-				_, stop := newHome(t).start(t).sendTo(dir, at, o)
+				stop := newHome(t).start(t).watch(dir, wrap, o).stop
 				eventually(t, "it was tried three times", func() bool { return tried.Load() >= 3 })
 				stop()
 				if made := snapshots(dir); made != 1 {
@@ -204,22 +198,15 @@ func TestTheNextLeaderKnowsWhatTheBackupHas(t *testing.T) {
 		o := quick()
 		o.Verify = verifyIn(t)
 		stop := n.send(dir, o)
-		eventually(t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
 		eventually(t, "the backup is proven", func() bool { return len(history(t, dir).Generations[0].Verifications) == 1 })
 		stop()
 		proof := history(t, dir).Generations[0].Verifications[0]
 
-		registry := prometheus.NewRegistry()
 		o.Verify = func(context.Context, string) error { t.Error("it is proven again"); return nil }
 		o.Interval = time.Hour // nothing is sent that would say the same
-		s, err := New([]string{"file://" + dir}, o, Dependencies{Replica: n.Replica, Log: n.log, Cluster: cluster, Logger: slog.New(slog.DiscardHandler), Registry: registry})
-		ok(t, err)
-		ctx, cancel := context.WithCancel(t.Context())
-		ended := make(chan error, 1)
-		go func() { ended <- s.Run(ctx) }()
+		registry := n.watch(dir, nil, o).sender.streams[0].member.Registry.(prometheus.Gatherer)
 		value := func(name string) float64 {
-			all, err := registry.Gather()
-			ok(t, err)
+			all := testkit.Value(registry.Gather())(t)
 			for _, f := range all {
 				if f.GetName() == name {
 					return f.GetMetric()[0].GetGauge().GetValue()
@@ -234,7 +221,5 @@ func TestTheNextLeaderKnowsWhatTheBackupHas(t *testing.T) {
 		if got := value("kvd_backup_last_timestamp_seconds"); got < seconds(proof.Time)-60 {
 			t.Errorf("it has all until %f", got)
 		}
-		cancel()
-		ok(t, <-ended)
 	})
 }

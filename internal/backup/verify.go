@@ -4,13 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os"
 	"path/filepath"
 	"slices"
 	"time"
 
-	"kvd/internal/mvcc"
-	"kvd/internal/state"
 	"kvd/internal/store"
 )
 
@@ -47,7 +44,7 @@ type Verified struct {
 // and compares them. It reads the log behind that, too. A part that is damaged is an error even if
 // others have the same: those may be removed, as the log has them twice. The directory has to be emptied by the
 // caller.
-func (h *History) Verify(ctx context.Context, dir string, progress func(what string, done, total int64)) (v Verified, err error) {
+func (h *History) Verify(ctx context.Context, dir string, progress Progress) (v Verified, err error) {
 	said, had, err := h.newestHash(ctx)
 	if err != nil {
 		return v, err
@@ -129,7 +126,7 @@ func (h *History) newestHash(ctx context.Context) (Part, KeysHash, error) {
 			if p.Last < g.Snapshots[0].Last {
 				return p, KeysHash{}, ErrNoHash
 			}
-			head, err := h.readHeader(ctx, p)
+			head, err := h.at.readHeader(ctx, p)
 			switch damage := damageOf(err); {
 			case damage != nil && p.Last > end.Last:
 				h.Strays = append(h.Strays, damage)
@@ -147,22 +144,11 @@ func (h *History) newestHash(ctx context.Context) (Part, KeysHash, error) {
 
 func hashOfFile(path string) (hash KeysHash, err error) {
 	defer store.Catch(&err)
-	if _, err := os.Stat(path); err != nil {
-		return hash, err
-	}
-	file, err := store.Open(path, store.Options{NoSync: true})
+	r, err := openReplay(path, store.Options{NoSync: true}, stateOptions{MinLeaseTTL: 1})
 	if err != nil {
 		return hash, err
 	}
-	defer func() { err = errors.Join(err, file.Close()) }()
-	reader, err := file.Read()
-	if err != nil {
-		return hash, err
-	}
-	machine, err := state.Load(reader, file.Read, state.Options{Keys: mvcc.Options{CacheBytes: rebuildCache}, MinLeaseTTL: 1})
-	if err = errors.Join(err, reader.Close()); err != nil {
-		return hash, err
-	}
-	hash.Hash, hash.Compacted, hash.Revision, err = machine.View().Keys.HashKV(0)
+	defer func() { err = errors.Join(err, r.close()) }()
+	hash.Hash, hash.Compacted, hash.Revision, err = r.machine.View().Keys.HashKV(0)
 	return hash, err
 }

@@ -10,6 +10,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"kvd/internal/testkit"
 )
 
 // issuer is the rule that the store is also all the services that give out credentials. Each
@@ -51,7 +53,7 @@ func issuer(s *store) rule {
 func offerAll(t *testing.T) {
 	t.Helper()
 	token := filepath.Join(t.TempDir(), "token")
-	ok(t, os.WriteFile(token, []byte("token\n"), 0o600))
+	testkit.Must(t, os.WriteFile(token, []byte("token\n"), 0o600))
 	t.Setenv("AWS_WEB_IDENTITY_TOKEN_FILE", token)
 	t.Setenv("AWS_ROLE_ARN", "role")
 	t.Setenv("AWS_EC2_METADATA_SERVICE_ENDPOINT", "http://instance.test")
@@ -131,11 +133,11 @@ func TestAMissingFileOfCredentialsIsWaitedFor(t *testing.T) {
 		if _, err := at.Open(t.Context(), "a"); !strings.Contains(fmt.Sprint(err), file) || errors.Is(err, ErrNotFound) {
 			t.Errorf("%v, want the file", err)
 		}
-		ok(t, os.WriteFile(file, []byte("[default]\nhush\n"), 0o600))
+		testkit.Must(t, os.WriteFile(file, []byte("[default]\nhush\n"), 0o600))
 		if _, err := at.Open(t.Context(), "a"); !strings.Contains(fmt.Sprint(err), file) || strings.Contains(err.Error(), "hush") {
 			t.Errorf("%v, want the file and nothing of it", err)
 		}
-		ok(t, os.WriteFile(file, []byte("[default]\naws_access_key_id = key\naws_secret_access_key = secret\n"), 0o600))
+		testkit.Must(t, os.WriteFile(file, []byte("[default]\naws_access_key_id = key\naws_secret_access_key = secret\n"), 0o600))
 		if got := names(t, at, ""); !slices.Equal(got, []string{"a"}) {
 			t.Errorf("%q", got)
 		}

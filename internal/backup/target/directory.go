@@ -83,18 +83,6 @@ func (d directory) Open(_ context.Context, name string) (io.ReadCloser, error) {
 	return f, nil
 }
 
-// OpenHead implements Target.
-func (d directory) OpenHead(ctx context.Context, name string, n int64) (io.ReadCloser, error) {
-	f, err := d.Open(ctx, name)
-	if err != nil {
-		return nil, err
-	}
-	return struct {
-		io.Reader
-		io.Closer
-	}{io.LimitReader(f, n), f}, nil
-}
-
 // Create implements Target. The content is on disk before it has its name, and the name
 // before Create returns.
 func (d directory) Create(ctx context.Context, name string, content io.Reader, _ int64) error {

@@ -17,12 +17,7 @@ const mostFailures = 4
 
 // Open implements Target.
 func (b *bucket) Open(ctx context.Context, name string) (io.ReadCloser, error) {
-	return b.OpenHead(ctx, name, math.MaxInt64)
-}
-
-// OpenHead implements Target.
-func (b *bucket) OpenHead(ctx context.Context, name string, n int64) (io.ReadCloser, error) {
-	d := &download{ctx: ctx, bucket: b, name: name, end: n}
+	d := &download{ctx: ctx, bucket: b, name: name, end: math.MaxInt64}
 	if err := d.connect(); err != nil {
 		return nil, err
 	}
@@ -37,8 +32,8 @@ type download struct {
 
 	body        io.ReadCloser // nil between two answers
 	etag        string        // of the first answer: the rest has to be of the same content
-	offset, end int64         // offset <= end; end is math.MaxInt64 while nothing limits it
-	sized       bool          // the server has told the object's size, and end is within it
+	offset, end int64         // offset <= end; end is math.MaxInt64 until the size is known
+	sized       bool          // the server has told the object's size
 	failures    int           // since the last byte
 	failing     time.Time     // when the first of them began
 	err         error         // ends all reading
@@ -126,8 +121,8 @@ func (d *download) backOff(began time.Time, failure error) error {
 // request makes one attempt. It begins with no HEAD, whose refusals have no body that says why.
 func (d *download) request() error {
 	var o minio.GetObjectOptions
-	ranged := d.offset > 0 || d.end < math.MaxInt64
-	if d.end < math.MaxInt64 {
+	ranged := d.offset > 0 || d.sized
+	if d.sized {
 		o.Set("Range", fmt.Sprintf("bytes=%d-%d", d.offset, d.end-1))
 	} else if ranged {
 		o.Set("Range", fmt.Sprintf("bytes=%d-", d.offset))
@@ -162,7 +157,7 @@ func (d *download) accept(info minio.ObjectInfo, contentRange string) error {
 		}
 	}
 	if !d.sized && size >= d.offset {
-		d.end, d.sized = min(d.end, size), true
+		d.end, d.sized = size, true
 	}
 	if _, err := io.CopyN(io.Discard, d.body, d.offset-first); err != nil {
 		return unavailable(err)

@@ -14,6 +14,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"kvd/internal/testkit"
 )
 
 func noise(n int) []byte {
@@ -77,7 +79,7 @@ func TestEveryStoreTakesABackup(t *testing.T) {
 			withStore(t, func(t *testing.T, s *store) {
 				s.follow(c.rule)
 				at := s.bucketAt("s3://backups/p?region=test&endpoint=http://store.test" + c.query)
-				ok(t, at.Create(t.Context(), "g/snapshot", stream(large), -1))
+				testkit.Must(t, at.Create(t.Context(), "g/snapshot", stream(large), -1))
 				has(t, at, "g/snapshot", large)
 				keepsTheContract(t, at)
 			})
@@ -90,9 +92,9 @@ func keepsTheContract(t *testing.T, at Target) {
 	t.Helper()
 	ctx := t.Context()
 	for _, name := range []string{"f/a", "f/b", "f/c", "f/d", "f/e"} {
-		ok(t, at.Create(ctx, name, strings.NewReader("is "+name), 6))
+		testkit.Must(t, at.Create(ctx, name, strings.NewReader("is "+name), 6))
 	}
-	ok(t, at.Create(ctx, "f/empty", stream(nil), -1))
+	testkit.Must(t, at.Create(ctx, "f/empty", stream(nil), -1))
 	if err := at.Create(ctx, "f/a", strings.NewReader("other"), 5); !errors.Is(err, ErrExists) {
 		t.Errorf("%v, want ErrExists", err)
 	}
@@ -100,17 +102,9 @@ func keepsTheContract(t *testing.T, at Target) {
 		t.Errorf("%v, want the reader's error", err)
 	}
 	has(t, at, "f/a", []byte("is f/a"))
-	for _, c := range []struct {
-		name string
-		n    int64
-		want string
-	}{{"f/a", 2, "is"}, {"f/a", 6, "is f/a"}, {"f/a", 100, "is f/a"}, {"f/empty", 1, ""}} {
-		if got, err := readAll(at.OpenHead(ctx, c.name, c.n)); err != nil || string(got) != c.want {
-			t.Errorf("%d bytes of %s: %q, %v", c.n, c.name, got, err)
-		}
-	}
-	ok(t, errors.Join(at.Remove(ctx, "f/d"), at.Remove(ctx, "f/d")))
-	if _, err := at.OpenHead(ctx, "f/d", 1); !errors.Is(err, ErrNotFound) {
+	has(t, at, "f/empty", nil)
+	testkit.Must(t, errors.Join(at.Remove(ctx, "f/d"), at.Remove(ctx, "f/d")))
+	if _, err := at.Open(ctx, "f/d"); !errors.Is(err, ErrNotFound) {
 		t.Errorf("%v, want ErrNotFound", err)
 	}
 	got, err := at.ListAfter(ctx, "f", "a")
@@ -126,9 +120,9 @@ func TestAStoreWithoutConditionsIsGivenOneOnce(t *testing.T) {
 	withStore(t, func(t *testing.T, s *store) {
 		s.follow(refusing(http.StatusNotImplemented, "NotImplemented", conditional))
 		at := s.bucket()
-		ok(t, at.Create(t.Context(), "a", strings.NewReader("x"), 1))
+		testkit.Must(t, at.Create(t.Context(), "a", strings.NewReader("x"), 1))
 		s.asked()
-		ok(t, at.Create(t.Context(), "b", strings.NewReader("x"), 1))
+		testkit.Must(t, at.Create(t.Context(), "b", strings.NewReader("x"), 1))
 		if got := s.asked(); !slices.Equal(got, []string{"HEAD store.test/backups/p/b", "PUT store.test/backups/p/b"}) {
 			t.Errorf("%q", got)
 		}
@@ -142,11 +136,11 @@ func TestGoogleGetsAllOfASnapshotAfterAHiccup(t *testing.T) {
 		for _, size := range []int{1000, smallPiece} {
 			s.follow(times(1, http.MethodPut, refusing(http.StatusServiceUnavailable, "SlowDown", always)))
 			name, content := fmt.Sprint(size), noise(size)
-			ok(t, at.Create(t.Context(), name, stream(content), -1))
+			testkit.Must(t, at.Create(t.Context(), name, stream(content), -1))
 			has(t, at, name, content)
 		}
 		s.follow(refusing(http.StatusNotFound, "NoSuchKey", always))
-		ok(t, at.Remove(t.Context(), "none"))
+		testkit.Must(t, at.Remove(t.Context(), "none"))
 	})
 }
 
@@ -154,14 +148,14 @@ func TestWhatArrivedCountsThoughTheAnswerIsLost(t *testing.T) {
 	withStore(t, func(t *testing.T, s *store) {
 		at, large := s.bucket(), noise(smallPiece+1)
 		s.follow(times(1, http.MethodPut, losing))
-		ok(t, at.Create(t.Context(), "small", stream(large[:9]), -1))
+		testkit.Must(t, at.Create(t.Context(), "small", stream(large[:9]), -1))
 		s.follow(func(w http.ResponseWriter, r *http.Request, next http.HandlerFunc) {
 			if r.Method == http.MethodPost && r.URL.Query().Has("uploadId") {
 				losing(w, r, next)
 			}
 			next(w, r)
 		})
-		ok(t, at.Create(t.Context(), "large", stream(large), -1))
+		testkit.Must(t, at.Create(t.Context(), "large", stream(large), -1))
 		has(t, at, "large", large)
 		if err := at.Create(t.Context(), "small", stream(large), -1); !errors.Is(err, ErrExists) {
 			t.Errorf("%v, want ErrExists", err)
@@ -196,7 +190,7 @@ func TestUploadsOfOthersGoOn(t *testing.T) {
 			"3": {key: "p/g/snapshot", begun: time.Now()}, "4": {key: "g/snapshot", begun: old}, "5": {key: "p/g/snapshot", begun: old},
 		}
 		ours := func(name string) bool { return name == "g/snapshot" }
-		ok(t, s.bucket().RemoveIncomplete(t.Context(), time.Now().Add(-time.Minute), ours))
+		testkit.Must(t, s.bucket().RemoveIncomplete(t.Context(), time.Now().Add(-time.Minute), ours))
 		s.change(func() {
 			if left := slices.Sorted(maps.Keys(s.uploads)); !slices.Equal(left, []string{"1", "3", "4"}) {
 				t.Errorf("%q are left", left)
@@ -260,7 +254,7 @@ func TestTheHostOfAWSIsTheOneThatIsMeant(t *testing.T) {
 	}
 }
 
-func TestLookingCostsLittle(t *testing.T) {
+func TestListAfterFetchesOnlyLaterNames(t *testing.T) {
 	withStore(t, func(t *testing.T, s *store) {
 		for i := range 20 {
 			s.objects[fmt.Sprintf("p/g/%02d", i)] = noise(1000)
@@ -269,10 +263,6 @@ func TestLookingCostsLittle(t *testing.T) {
 		got, err := at.ListAfter(t.Context(), "g", "17")
 		if asked := s.asked(); err != nil || len(got) != 2 || len(asked) != 1 {
 			t.Errorf("%v, %v by %q", got, err, asked)
-		}
-		head, err := readAll(at.OpenHead(t.Context(), "g/00", 10))
-		if asked := s.asked(); err != nil || len(head) != 10 || !slices.Equal(asked, []string{"GET store.test/backups/p/g/00 bytes=0-9"}) {
-			t.Errorf("%d bytes, %v by %q", len(head), err, asked)
 		}
 	})
 }

@@ -11,6 +11,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 // TestAServerWithAPrivateCertificateIsTrustedByItsBundle, and by nothing else.
@@ -22,30 +24,30 @@ func TestAServerWithAPrivateCertificateIsTrustedByItsBundle(t *testing.T) {
 	server.StartTLS()
 	defer server.Close()
 	bundle := filepath.Join(t.TempDir(), "ca.pem")
-	ok(t, os.WriteFile(bundle, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw}), 0o600))
+	testkit.Must(t, os.WriteFile(bundle, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw}), 0o600))
 	t.Setenv("AWS_ACCESS_KEY_ID", "key")
 	t.Setenv("AWS_SECRET_ACCESS_KEY", "secret")
 	url := "s3://backups/p?region=test&endpoint=" + server.URL
 
 	t.Setenv("AWS_CA_BUNDLE", bundle)
 	at, err := Parse(url)
-	ok(t, err)
+	testkit.Must(t, err)
 	if got := names(t, at, ""); len(got) != 1 || got[0] != "a" {
 		t.Errorf("%q", got)
 	}
 	t.Setenv("AWS_CA_BUNDLE", filepath.Join(t.TempDir(), "none"))
 	at, err = Parse(url)
-	ok(t, err)
+	testkit.Must(t, err)
 	if _, err := at.List(t.Context(), ""); err == nil || !strings.Contains(err.Error(), "AWS_CA_BUNDLE") {
 		t.Errorf("%v, want the variable", err)
 	}
-	ok(t, os.Rename(bundle, os.Getenv("AWS_CA_BUNDLE")))
+	testkit.Must(t, os.Rename(bundle, os.Getenv("AWS_CA_BUNDLE")))
 	if got := names(t, at, ""); len(got) != 1 {
 		t.Errorf("once the bundle is there: %q", got)
 	}
 	t.Setenv("AWS_CA_BUNDLE", "")
 	at, err = Parse(url)
-	ok(t, err)
+	testkit.Must(t, err)
 	if _, err := at.List(t.Context(), ""); err == nil || !strings.Contains(err.Error(), "certificate") {
 		t.Errorf("%v, want a certificate that nobody knows", err)
 	}
@@ -64,15 +66,14 @@ func TestNewCredentialsAreTakenFromTheirFile(t *testing.T) {
 	defer server.Close()
 	file := filepath.Join(t.TempDir(), "credentials")
 	write := func(key string) {
-		ok(t, os.WriteFile(file, []byte("[default]\naws_access_key_id = "+key+"\naws_secret_access_key = secret\n"), 0o600))
+		testkit.Must(t, os.WriteFile(file, []byte("[default]\naws_access_key_id = "+key+"\naws_secret_access_key = secret\n"), 0o600))
 	}
 	for _, name := range []string{"AWS_ACCESS_KEY_ID", "AWS_ACCESS_KEY", "AWS_SECRET_ACCESS_KEY", "AWS_SECRET_KEY"} {
 		t.Setenv(name, "")
 	}
 	t.Setenv("AWS_SHARED_CREDENTIALS_FILE", file)
 	write("old")
-	at, err := Parse("s3://backups?region=test&endpoint=" + server.URL)
-	ok(t, err)
+	at := testkit.Value(Parse("s3://backups?region=test&endpoint=" + server.URL))(t)
 	if _, err := at.List(t.Context(), ""); err == nil || !strings.Contains(err.Error(), "refuses the credentials") {
 		t.Errorf("with old ones: %v", err)
 	}

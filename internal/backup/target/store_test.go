@@ -21,6 +21,8 @@ import (
 	"time"
 
 	"github.com/minio/minio-go/v7/pkg/signer"
+
+	"kvd/internal/testkit"
 )
 
 // store is a server with S3's API and the bucket "backups". It is reached through pipes, under
@@ -106,10 +108,8 @@ func (s *store) bucket() *bucket {
 
 func (s *store) bucketAt(text string) *bucket {
 	s.t.Helper()
-	u, err := parseURL(text)
-	ok(s.t, err)
-	b, err := newBucket(u, &http.Transport{DialContext: s.dial, DialTLSContext: s.dial, DisableCompression: true})
-	ok(s.t, err)
+	u := testkit.Value(parseURL(text))(s.t)
+	b := testkit.Value(newBucket(u, &http.Transport{DialContext: s.dial, DialTLSContext: s.dial, DisableCompression: true}))(s.t)
 	b.pieceBytes = smallPiece
 	return b
 }

@@ -54,8 +54,6 @@ type Target interface {
 	// reader goes on where a connection broke. It returns io.EOF at the object's end alone,
 	// and never io.ErrUnexpectedEOF.
 	Open(ctx context.Context, name string) (io.ReadCloser, error)
-	// OpenHead is Open for the first n > 0 bytes, or all of a shorter object. No others are fetched.
-	OpenHead(ctx context.Context, name string, n int64) (io.ReadCloser, error)
 	// Create writes an object. It appears whole or not at all; one that is there already is
 	// not replaced, and ErrExists is returned, or nil if it is known to have this content. A
 	// negative size is not known yet.

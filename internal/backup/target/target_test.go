@@ -10,14 +10,9 @@ import (
 	"strings"
 	"testing"
 	"time"
-)
 
-func ok(t testing.TB, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
+	"kvd/internal/testkit"
+)
 
 func TestAWrongURLIsRefusedWithWhatWouldBeRight(t *testing.T) {
 	for url, want := range map[string]string{
@@ -71,15 +66,14 @@ func TestThePlaceBesideATargetIsAnother(t *testing.T) {
 		if got := Beside(url); got != want {
 			t.Errorf("%s: %s, want %s", url, got, want)
 		}
-		ok(t, Check(want))
+		testkit.Must(t, Check(want))
 	}
 }
 
 // names returns what lies in a folder, sorted.
 func names(t testing.TB, at Target, folder string) (all []string) {
 	t.Helper()
-	objects, err := at.List(context.Background(), folder)
-	ok(t, err)
+	objects := testkit.Value(at.List(context.Background(), folder))(t)
 	for _, o := range objects {
 		all = append(all, o.Name)
 	}
@@ -89,10 +83,9 @@ func names(t testing.TB, at Target, folder string) (all []string) {
 
 func TestADirectoryKeepsWhatWasCreated(t *testing.T) {
 	ctx, dir := context.Background(), t.TempDir()
-	at, err := Parse("file://" + dir)
-	ok(t, err)
-	ok(t, at.Create(ctx, "a", strings.NewReader("one"), 3))
-	ok(t, at.Create(ctx, "f/b", strings.NewReader("two"), -1))
+	at := testkit.Value(Parse("file://" + dir))(t)
+	testkit.Must(t, at.Create(ctx, "a", strings.NewReader("one"), 3))
+	testkit.Must(t, at.Create(ctx, "f/b", strings.NewReader("two"), -1))
 	if err := at.Create(ctx, "f/b", strings.NewReader("other"), 5); !errors.Is(err, ErrExists) {
 		t.Errorf("%v, want ErrExists", err)
 	}
@@ -100,10 +93,9 @@ func TestADirectoryKeepsWhatWasCreated(t *testing.T) {
 	if err := at.Create(ctx, "f/c", io.MultiReader(strings.NewReader("half"), failing{broken}), -1); !errors.Is(err, broken) {
 		t.Errorf("%v, want the reader's error", err)
 	}
-	from, err := at.Open(ctx, "f/b")
-	ok(t, err)
+	from := testkit.Value(at.Open(ctx, "f/b"))(t)
 	text, err := io.ReadAll(from)
-	ok(t, errors.Join(err, from.Close()))
+	testkit.Must(t, errors.Join(err, from.Close()))
 	if string(text) != "two" {
 		t.Errorf("f/b has %q", text)
 	}
@@ -119,9 +111,8 @@ func TestADirectoryKeepsWhatWasCreated(t *testing.T) {
 	if _, err := at.Open(ctx, "none"); !errors.Is(err, ErrNotFound) {
 		t.Errorf("%v, want ErrNotFound", err)
 	}
-	ok(t, errors.Join(at.Remove(ctx, "a"), at.Remove(ctx, "a")))
-	left, err := os.ReadDir(filepath.Join(dir, "f"))
-	ok(t, err)
+	testkit.Must(t, errors.Join(at.Remove(ctx, "a"), at.Remove(ctx, "a")))
+	left := testkit.Value(os.ReadDir(filepath.Join(dir, "f")))(t)
 	if len(left) != 1 {
 		t.Errorf("%d files in f: something was left over", len(left))
 	}
@@ -130,22 +121,21 @@ func TestADirectoryKeepsWhatWasCreated(t *testing.T) {
 // TestWhatADeadWriterHasLeftIsRemoved, but not what somebody is writing.
 func TestWhatADeadWriterHasLeftIsRemoved(t *testing.T) {
 	ctx, dir := context.Background(), t.TempDir()
-	at, err := Parse("file://" + dir)
-	ok(t, err)
-	ok(t, at.Create(ctx, "f/a", strings.NewReader("x"), 1))
+	at := testkit.Value(Parse("file://" + dir))(t)
+	testkit.Must(t, at.Create(ctx, "f/a", strings.NewReader("x"), 1))
 	old := time.Now().Add(-time.Hour)
 	for name, age := range map[string]time.Time{"f/.writing-1": old, ".writing-2": old, "f/.writing-3": time.Now(), "f/a": old} {
 		path := filepath.Join(dir, name)
 		f, err := os.OpenFile(path, os.O_CREATE, 0o600)
-		ok(t, errors.Join(err, f.Close(), os.Chtimes(path, age, age)))
+		testkit.Must(t, errors.Join(err, f.Close(), os.Chtimes(path, age, age)))
 	}
-	ok(t, at.RemoveIncomplete(ctx, time.Now().Add(-time.Minute), func(string) bool { return true }))
+	testkit.Must(t, at.RemoveIncomplete(ctx, time.Now().Add(-time.Minute), func(string) bool { return true }))
 	for folder, want := range map[string]int{"f": 2, "": 1} {
 		if left, err := os.ReadDir(filepath.Join(dir, folder)); err != nil || len(left) != want {
 			t.Errorf("%q: %d files are left, %v", folder, len(left), err)
 		}
 	}
-	ok(t, errors.Join(os.Remove(filepath.Join(dir, "f/.writing-3")), at.Remove(ctx, "f/a")))
+	testkit.Must(t, errors.Join(os.Remove(filepath.Join(dir, "f/.writing-3")), at.Remove(ctx, "f/a")))
 	if _, err := os.Stat(filepath.Join(dir, "f")); !errors.Is(err, os.ErrNotExist) {
 		t.Errorf("the folder is left over: %v", err)
 	}
@@ -158,7 +148,7 @@ func (f failing) Read([]byte) (int, error) { return 0, f.err }
 // TestADirectoryThatIsNotMountedIsNotMade: the backup would fill the disk below it.
 func TestADirectoryThatIsNotMountedIsNotMade(t *testing.T) {
 	at, err := Parse("file://" + t.TempDir() + "/not-mounted")
-	ok(t, err)
+	testkit.Must(t, err)
 	err = at.Create(context.Background(), "f/a", strings.NewReader("x"), 1)
 	if !errors.Is(err, os.ErrNotExist) || !strings.Contains(err.Error(), "mount") {
 		t.Errorf("%v", err)

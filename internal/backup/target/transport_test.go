@@ -10,6 +10,8 @@ import (
 	"slices"
 	"testing"
 	"time"
+
+	"kvd/internal/testkit"
 )
 
 // rangeless is the rule that every answer has all of noise(1000).
@@ -101,7 +103,7 @@ func TestAReaderMayTakeItsTime(t *testing.T) {
 	withStore(t, func(t *testing.T, s *store) {
 		s.objects["p/a"] = noise(100_000)
 		from, err := s.bucket().Open(t.Context(), "a")
-		ok(t, err)
+		testkit.Must(t, err)
 		_, err = from.Read(make([]byte, 1))
 		time.Sleep(time.Hour)
 		rest, err := readAll(from, err)
@@ -168,7 +170,7 @@ func TestAnUploadTakesAsLongAsItMoves(t *testing.T) {
 				})
 				at := s.bucket()
 				at.pieceBytes = pieceBytes
-				ok(t, at.Create(t.Context(), "a", bytes.NewReader(content), int64(len(content))))
+				testkit.Must(t, at.Create(t.Context(), "a", bytes.NewReader(content), int64(len(content))))
 				if asked := s.asked(); len(asked) != 1 {
 					t.Errorf("%q", asked)
 				}
@@ -181,7 +183,7 @@ func TestAnUploadThatStallsIsMadeAgainAndAtLastGivenUp(t *testing.T) {
 	withStore(t, func(t *testing.T, s *store) {
 		at := s.bucket()
 		s.follow(times(1, http.MethodPut, silent))
-		ok(t, at.Create(t.Context(), "a", stream(noise(1000)), 1000))
+		testkit.Must(t, at.Create(t.Context(), "a", stream(noise(1000)), 1000))
 		has(t, at, "a", noise(1000))
 		s.follow(silent)
 		if err := at.Create(t.Context(), "b", stream(noise(1000)), 1000); !errors.Is(err, ErrUnavailable) {

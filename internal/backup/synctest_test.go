@@ -1,13 +1,11 @@
 package backup
 
 import (
-	"bytes"
 	"context"
 	"fmt"
 	"log/slog"
 	"os"
 	"path/filepath"
-	"strings"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -18,27 +16,8 @@ import (
 
 	"kvd/internal/backup/target"
 	"kvd/internal/replica"
+	"kvd/internal/testkit"
 )
-
-// journal is a log that a test reads while it is written.
-type journal struct {
-	mu   sync.Mutex
-	text bytes.Buffer
-}
-
-func (j *journal) Write(b []byte) (int, error) {
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	return j.text.Write(b)
-}
-
-func (j *journal) String() string {
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	return j.text.String()
-}
-
-func (j *journal) count(text string) int { return strings.Count(j.String(), text) }
 
 // newSlowHome returns a home whose member has the timing of a real one, for a clock that does not wait.
 func newSlowHome(t *testing.T) *home {
@@ -53,18 +32,18 @@ func newSlowHome(t *testing.T) *home {
 // image returns a copy of a home whose member does not run.
 func (h *home) image(t *testing.T) *home {
 	image := *h
-	image.dir = t.TempDir()
-	ok(t, os.CopyFS(image.dir, os.DirFS(h.dir)))
+	image.dir = copyDir(t, h.dir)
 	return &image
 }
 
-// watched is a member and its sender with the default intervals, within synctest.Test.
+// watched is a member and its sender.
 type watched struct {
 	*node
-	journal
+	logs    testkit.Log
+	sender  *Sender
 	dir     string
 	metrics targetMetrics
-	end     func() // ends the sender
+	stop    func() // ends the sender
 	written int
 }
 
@@ -72,20 +51,20 @@ type watched struct {
 func (n *node) watch(dir string, by func(target.Target) target.Target, o Options) *watched {
 	w := &watched{node: n, dir: dir}
 	o.MinLeaseTTL = 1
-	s, err := New([]string{"file://" + dir}, o, Dependencies{Replica: n.Replica, Log: n.log, Cluster: cluster, Logger: slog.New(slog.NewTextHandler(&w.journal, nil))})
-	ok(n.t, err)
-	if w.metrics = s.streams[0].metrics; by != nil {
+	s := testkit.Value(New([]string{"file://" + dir}, o, Dependencies{Replica: n.Replica, Log: n.log, Cluster: cluster, Logger: slog.New(slog.NewTextHandler(&w.logs, nil)), Registry: prometheus.NewRegistry()}))(n.t)
+	if w.sender, w.metrics = s, s.streams[0].metrics; by != nil {
 		s.streams[0].at.Target = by(s.streams[0].at.Target)
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	var running sync.WaitGroup
 	running.Go(func() { s.Run(ctx) })
-	w.end = func() { cancel(); running.Wait() }
+	w.stop = func() { cancel(); running.Wait() }
 	n.t.Cleanup(func() {
-		if w.end(); n.t.Failed() {
-			n.t.Logf("the journal:\n%s", &w.journal)
+		if w.stop(); n.t.Failed() {
+			n.t.Logf("the log:\n%s", &w.logs)
 		}
 	})
+	pass(o.TimestampInterval) // the first tick, if the options set one
 	return w
 }
 
@@ -107,7 +86,7 @@ func pass(d time.Duration) {
 func gaugeOf(t testing.TB, g prometheus.Gauge) float64 {
 	t.Helper()
 	var m dto.Metric
-	ok(t, g.Write(&m))
+	testkit.Must(t, g.Write(&m))
 	return m.GetGauge().GetValue()
 }
 
@@ -139,10 +118,9 @@ func (w *watched) isCurrent(t *testing.T) {
 // removeAll removes what a pattern matches in a directory.
 func removeAll(t *testing.T, dir, pattern string) {
 	t.Helper()
-	all, err := filepath.Glob(filepath.Join(dir, pattern))
-	ok(t, err)
+	all := testkit.Value(filepath.Glob(filepath.Join(dir, pattern)))(t)
 	for _, one := range all {
-		ok(t, os.RemoveAll(one))
+		testkit.Must(t, os.RemoveAll(one))
 	}
 }
 
