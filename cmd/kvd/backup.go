@@ -19,6 +19,25 @@ import (
 	"kvd/internal/offline"
 )
 
+func newBackupCommand(t *tool) *cobra.Command {
+	group := &cobra.Command{
+		Use:   "backup <subcommand>",
+		Short: "Works on continuous backups",
+	}
+	t.addFileFlags(group)
+	group.AddCommand(newBackupListCommand(t), newBackupVerifyCommand(t), newBackupRunCommand(t), newBackupReadCommand(t))
+	return group
+}
+
+// openBackup lists the backup at a target, with the keys in a file unless that is "".
+func openBackup(ctx context.Context, target, keyFile string) (*backup.History, error) {
+	keys, err := backup.ReadKeys(keyFile)
+	if err != nil {
+		return nil, err
+	}
+	return backup.Open(ctx, target, keys)
+}
+
 func newRestoreCommand(t *tool) *cobra.Command {
 	f, m, p := &restoreFlags{}, &pointInTimeFlags{}, &liveFlags{}
 	cmd := &cobra.Command{
@@ -77,7 +96,7 @@ func runRestore(t *tool, cmd *cobra.Command, f *restoreFlags, m *pointInTimeFlag
 	if err != nil {
 		return err
 	}
-	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM, syscall.SIGINT)
+	ctx, stop := interruptContext()
 	defer stop()
 	switch {
 	case len(p.into) > 0:
@@ -86,6 +105,11 @@ func runRestore(t *tool, cmd *cobra.Command, f *restoreFlags, m *pointInTimeFlag
 		return explainCancel(runPreview(ctx, t, from, m, p, o))
 	}
 	return explainCancel(restoreMember(ctx, t, from, f, m, o))
+}
+
+// interruptContext returns a context that SIGINT and SIGTERM cancel.
+func interruptContext() (context.Context, context.CancelFunc) {
+	return signal.NotifyContext(context.Background(), syscall.SIGTERM, syscall.SIGINT)
 }
 
 // snapshotFile returns the path of the file that names a backup; false if that is no file.
@@ -138,7 +162,7 @@ func restoreMember(ctx context.Context, t *tool, from string, f *restoreFlags, m
 }
 
 // rebuild makes a database file of the moment that the flags name, of which a member gets a copy.
-func (m *pointInTimeFlags) rebuild(ctx context.Context, t *tool, h *backup.History, path string, progress func(string, int64, int64)) (made backup.Rebuilt, err error) {
+func (m *pointInTimeFlags) rebuild(ctx context.Context, t *tool, h *backup.History, path string, progress backup.Progress) (made backup.Rebuilt, err error) {
 	defer tuneGC()()
 	defer reportSkipped(t.errs, h)
 	dir := filepath.Dir(path)

@@ -23,6 +23,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/backup"
 )
 
 // defaultCacheTime and longestCacheTime are how long the process waits for the next question.
@@ -54,7 +55,7 @@ type cacheReply struct {
 
 // queryCache has the user's process answer a request, and starts one if need be. With keep 0 it ends the
 // one that there is.
-func queryCache(ctx context.Context, t *tool, target string, m *pointInTimeFlags, request []byte, keep time.Duration, progress func(string, int64, int64)) ([]byte, error) {
+func queryCache(ctx context.Context, t *tool, target string, m *pointInTimeFlags, request []byte, keep time.Duration, progress backup.Progress) ([]byte, error) {
 	setting, reusable := cacheSetting(target, m.keyFile)
 	dir, err := lockCacheDir(ctx, t)
 	if err != nil {
@@ -177,7 +178,7 @@ func startCache(socket, target, keyFile string) error {
 }
 
 // send asks the process at a socket; errNoCache if there is none, or if it ends without an answer.
-func (q *cacheRequest) send(ctx context.Context, t *tool, socket string, progress func(string, int64, int64)) ([]byte, error) {
+func (q *cacheRequest) send(ctx context.Context, t *tool, socket string, progress backup.Progress) ([]byte, error) {
 	conn, err := new(net.Dialer).DialContext(ctx, "unix", socket)
 	if err == nil {
 		defer conn.Close()

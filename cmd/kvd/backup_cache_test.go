@@ -13,31 +13,32 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/protobuf/proto"
+
+	"kvd/internal/testkit"
 )
 
 func TestTheDatabaseOfAGetIsKeptForTheNext(t *testing.T) {
 	t.Parallel()
 	key := filepath.Join(t.TempDir(), "key")
-	must(t, os.WriteFile(key, []byte(strings.Repeat("ab", 32)), 0o600))
+	testkit.Must(t, os.WriteFile(key, []byte(strings.Repeat("ab", 32)), 0o600))
 	m := startBackedUp(t, "--backup-key-file="+key)
 	first := m.do(clientv3.OpPut("color", "red"))
 	m.do(clientv3.OpPut("color", "green"))
 	m.sent(key)
 	m.do(clientv3.OpPut("color", "blue"))
 	temp, err := os.MkdirTemp("", "") //nolint:usetesting // the name of a socket has to be short
-	must(t, err)
+	testkit.Must(t, err)
 	t.Cleanup(func() { os.RemoveAll(temp) })
 	socket := filepath.Join(temp, fmt.Sprint("kvd-cache-", os.Geteuid()), "backup.sock")
 	get := func(args ...string) (value, said string) {
 		t.Helper()
-		request, err := proto.Marshal(&pb.RangeRequest{Key: []byte("color")})
-		must(t, err)
+		request := testkit.Value(proto.Marshal(&pb.RangeRequest{Key: []byte("color")}))(t)
 		var errs bytes.Buffer
 		cmd := command(t, []string{"TMPDIR=" + temp}, append([]string{"backup", "read", m.target, "--backup-key-file=" + key}, args...)...)
 		cmd.Stdin, cmd.Stderr = bytes.NewReader(request), &errs
 		out, _ := cmd.Output()
 		answer := &pb.RangeResponse{}
-		must(t, proto.Unmarshal(out, answer))
+		testkit.Must(t, proto.Unmarshal(out, answer))
 		for _, kv := range answer.Kvs {
 			value = string(kv.Value)
 		}
@@ -56,8 +57,8 @@ func TestTheDatabaseOfAGetIsKeptForTheNext(t *testing.T) {
 	const made = "A decrypted copy" // is said whenever one is made
 
 	expect("green", made, "--at", fmt.Sprint(first+1))
-	must(t, filepath.WalkDir(temp, func(path string, d fs.DirEntry, err error) error {
-		must(t, err)
+	testkit.Must(t, filepath.WalkDir(temp, func(path string, d fs.DirEntry, err error) error {
+		testkit.Must(t, err)
 		if info, err := d.Info(); err != nil || d.Type().IsRegular() || d.IsDir() && info.Mode().Perm() != 0o700 {
 			t.Errorf("%s lies about: %v, %v", path, info, err)
 		}
@@ -71,17 +72,17 @@ func TestTheDatabaseOfAGetIsKeptForTheNext(t *testing.T) {
 	expect("", "is encrypted", "--backup-key-file=") // who has no key gets nothing of the copy
 	expect("blue", made)
 	expect("blue", "", "--backup-cache=1ms")
-	awaitTrue(t, "the process ends by itself", gone)
+	testkit.Eventually(t, "the process ends by itself", gone)
 
 	expect("blue", made)
 	expect("blue", "", "--backup-cache=0")
-	awaitTrue(t, "the process ends when it is told", gone)
+	testkit.Eventually(t, "the process ends when it is told", gone)
 
 	expect("blue", made)
-	must(t, os.Remove(socket))
-	awaitTrue(t, "the process ends with its socket", gone)
+	testkit.Must(t, os.Remove(socket))
+	testkit.Eventually(t, "the process ends with its socket", gone)
 
-	must(t, os.Chmod(filepath.Dir(socket), 0o777))
+	testkit.Must(t, os.Chmod(filepath.Dir(socket), 0o777))
 	expect("blue", "")
 	if conn, err := net.Dial("unix", socket); err == nil {
 		conn.Close()

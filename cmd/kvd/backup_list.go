@@ -1,13 +1,10 @@
 package main
 
 import (
-	"context"
 	"encoding/json"
 	"fmt"
-	"os/signal"
 	"slices"
 	"strings"
-	"syscall"
 	"time"
 
 	"github.com/dustin/go-humanize"
@@ -43,13 +40,9 @@ func runBackupList(t *tool, keyFile string, args []string) error {
 	if err := t.checkFormat(); err != nil {
 		return err
 	}
-	keys, err := backup.ReadKeys(keyFile)
-	if err != nil {
-		return err
-	}
-	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM, syscall.SIGINT)
+	ctx, stop := interruptContext()
 	defer stop()
-	history, err := backup.Open(ctx, args[0], keys)
+	history, err := openBackup(ctx, args[0], keyFile)
 	if err != nil {
 		return err
 	}
@@ -128,21 +121,26 @@ func newListAnswer(cluster string, inventory []backup.GenerationInventory, overl
 }
 
 func (a *listAnswer) print(t *tool) error {
-	if t.format == "json" {
-		line, err := json.Marshal(a)
-		if err != nil {
+	verified, size := "never", humanize.Bytes(uint64(a.Size))
+	if !a.Verified.IsZero() {
+		verified = a.Verified.Format(time.RFC3339)
+	}
+	if t.format == "fields" {
+		size = fmt.Sprint(a.Size)
+	}
+	summary := []field{{"cluster", a.Cluster}, {"proven", verified}, {"snapshots", a.Snapshots}, {"parts", a.Parts}, {"size", size}}
+	return t.printReport(a, summary, []string{"generation", "from", "to", "revisions", "state"}, a.rows())
+}
+
+// printReport prints a summary and a table below it, or the whole as JSON.
+func (t *tool) printReport(whole any, summary []field, header []string, rows [][]string) error {
+	var text strings.Builder
+	switch t.format {
+	case "json":
+		if err := json.NewEncoder(&text).Encode(whole); err != nil {
 			return err
 		}
-		return t.write(string(line) + "\n")
-	}
-	proven := "never"
-	if !a.Verified.IsZero() {
-		proven = a.Verified.Format(time.RFC3339)
-	}
-	summary := []field{{"cluster", a.Cluster}, {"proven", proven}, {"snapshots", a.Snapshots}, {"parts", a.Parts}, {"size", a.Size}}
-	header, rows := []string{"generation", "from", "to", "revisions", "state"}, a.rows()
-	var text strings.Builder
-	if t.format == "fields" {
+	case "fields":
 		for _, row := range rows {
 			for i, value := range row {
 				summary = append(summary, field{header[i], value})
@@ -151,14 +149,14 @@ func (a *listAnswer) print(t *tool) error {
 		for _, f := range summary {
 			fmt.Fprintf(&text, "%q : %v\n", f.name, f.value)
 		}
-		return t.write(text.String())
-	}
-	summary[len(summary)-1].value = humanize.Bytes(uint64(a.Size))
-	for _, f := range summary {
-		fmt.Fprintf(&text, "%-10s %v\n", f.name+":", f.value)
-	}
-	if err := cli.WriteTable(&text, header, rows); err != nil {
-		return err
+	default:
+		longest := slices.MaxFunc(summary, func(a, b field) int { return len(a.name) - len(b.name) })
+		for _, f := range summary {
+			fmt.Fprintf(&text, "%-*s %v\n", len(longest.name)+1, f.name+":", f.value)
+		}
+		if err := cli.WriteTable(&text, header, rows); err != nil {
+			return err
+		}
 	}
 	return t.write(text.String())
 }

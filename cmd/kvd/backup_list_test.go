@@ -6,6 +6,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 func TestBackupListShowsWhatCanBeRestored(t *testing.T) {
@@ -16,13 +18,12 @@ func TestBackupListShowsWhatCanBeRestored(t *testing.T) {
 	}
 	copyOf := func(name string) string {
 		dir := t.TempDir()
-		must(t, os.CopyFS(dir, os.DirFS(filepath.Join("..", "..", "internal", "backup", "testdata", "1.4.0", name, "backup"))))
+		testkit.Must(t, os.CopyFS(dir, os.DirFS(filepath.Join("..", "..", "internal", "backup", "testdata", "1.4.0", name, "backup"))))
 		return dir
 	}
 	remove := func(dir, pattern string) {
-		all, err := filepath.Glob(filepath.Join(dir, "*", pattern))
-		must(t, err)
-		must(t, os.Remove(all[0]))
+		all := testkit.Value(filepath.Glob(filepath.Join(dir, "*", pattern)))(t)
+		testkit.Must(t, os.Remove(all[0]))
 	}
 	dir := copyOf("plain")
 	want := `cluster:   cdf818194e3a8c32
@@ -46,7 +47,7 @@ size:      2.7 kB
 	}
 	var answer listAnswer
 	_, out, _ := list(dir, "-w", "json")
-	must(t, json.Unmarshal([]byte(out), &answer))
+	testkit.Must(t, json.Unmarshal([]byte(out), &answer))
 	if len(answer.Gaps) != 1 || answer.Gaps[0].FirstEntry != 5 || answer.Gaps[0].LastEntry != 5 || !answer.Spans[0].To.Equal(answer.Spans[0].From) {
 		t.Errorf("without a part of the log: %s", out)
 	}

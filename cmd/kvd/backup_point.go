@@ -72,11 +72,7 @@ func (m *pointInTimeFlags) list(ctx context.Context, target string) (*backup.His
 	if _, err := m.goal(); err != nil {
 		return nil, err
 	}
-	keys, err := backup.ReadKeys(m.keyFile)
-	if err != nil {
-		return nil, err
-	}
-	return backup.Open(ctx, target, keys)
+	return openBackup(ctx, target, m.keyFile)
 }
 
 // staleAfter is the age of a backup's newest moment at which that is said: an idle cluster sends one
@@ -238,7 +234,7 @@ func (m *pointInTimeFlags) open(ctx context.Context, t *tool, h *backup.History,
 }
 
 // read makes the database of that moment where it is needed only for a while, and calls do with it.
-func (m *pointInTimeFlags) read(ctx context.Context, t *tool, h *backup.History, progress func(string, int64, int64), do func(*pastDatabase) error) error {
+func (m *pointInTimeFlags) read(ctx context.Context, t *tool, h *backup.History, progress backup.Progress, do func(*pastDatabase) error) error {
 	scratch, err := makeTemp("", "kvd-restore-*")
 	if err != nil {
 		return err

@@ -5,9 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"os/signal"
 	"strconv"
-	"syscall"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -15,6 +13,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/backup"
 )
 
 // newBackupReadCommand returns what "kvctl get --backup" runs: a RangeRequest comes on standard
@@ -29,7 +28,7 @@ func newBackupReadCommand(t *tool) *cobra.Command {
 		Hidden: true,
 		Args:   cobra.ExactArgs(1),
 		Run: t.run(func(_ *cobra.Command, args []string) error {
-			ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM, syscall.SIGINT)
+			ctx, stop := interruptContext()
 			defer stop()
 			if serve {
 				return serveCache(ctx, args[0], m.keyFile)
@@ -78,7 +77,7 @@ func runBackupRead(ctx context.Context, t *tool, m *pointInTimeFlags, target str
 }
 
 // readOnce answers a request with a database that is made for it alone.
-func readOnce(ctx context.Context, t *tool, target string, m *pointInTimeFlags, request []byte, progress func(string, int64, int64)) (answer []byte, err error) {
+func readOnce(ctx context.Context, t *tool, target string, m *pointInTimeFlags, request []byte, progress backup.Progress) (answer []byte, err error) {
 	history, err := m.list(ctx, target)
 	if err != nil {
 		return nil, err

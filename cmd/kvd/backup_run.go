@@ -10,9 +10,8 @@ import (
 	"io"
 	"log/slog"
 	"os"
-	"os/signal"
 	"path/filepath"
-	"syscall"
+	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -83,7 +82,7 @@ func (r *backupRun) run() error {
 		return err
 	}
 	r.options = backup.Options{Keys: keys, Retention: r.retention, Run: rand.Text()}
-	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM, syscall.SIGINT)
+	ctx, stop := interruptContext()
 	defer stop()
 	connected, err := r.dial(context.Background(), r.endpoints) // it outlives the signal for the last events
 	if err != nil {
@@ -111,77 +110,83 @@ func (r *backupRun) sameCluster(h *pb.ResponseHeader) bool {
 	return id == 0 || id.String() == r.cluster
 }
 
-// generations runs one generation after the other. The next has caught up before the last ends. What has
-// worked once is tried again for ever: clusters and targets come back.
+// generations backs up until ctx ends. Once that has worked, failures are retried for ever: clusters and
+// targets come back.
 func (r *backupRun) generations(ctx context.Context) error {
-	type ended struct{ err error }
-	begin := func() (g *generation, done chan ended, stop context.CancelFunc) {
-		running, stop := context.WithCancel(ctx)
-		g = &generation{backupRun: r, current: make(chan struct{}), due: make(chan struct{})}
-		done = make(chan ended, 1)
-		go func() { done <- ended{g.run(running)} }()
-		return g, done, stop
-	}
-	g, done, stop := begin()
 	worked := false
 	for failures := 0; ; {
+		last := r.runUntilFailure(ctx)
+		if ctx.Err() != nil {
+			return nil
+		}
+		if last.isCurrent() {
+			failures, worked = 0, true
+		}
+		if failures++; errors.Is(last.err, errOtherCluster) || failures > 3 && !worked {
+			return last.err
+		}
+		r.log.Warn("the backup begins anew with a snapshot", "error", last.err)
 		select {
-		case end := <-done:
-			stop()
-			if ctx.Err() != nil {
-				return nil
-			}
-			if g.isCurrent() {
-				failures, worked = 0, true
-			}
-			if failures++; errors.Is(end.err, errOtherCluster) || failures > 3 && !worked {
-				return end.err
-			}
-			r.log.Warn("the backup begins anew with a snapshot", "error", end.err)
-			select {
-			case <-time.After(min(time.Second<<min(failures, 10), maxBackupBackoff)):
-			case <-ctx.Done():
-				return nil
-			}
-			g, done, stop = begin()
-		case <-g.due:
-			next, nextDone, nextStop := begin()
-			select {
-			case <-next.current:
-				stop()
-				<-done
-				g, done, stop = next, nextDone, nextStop
-			case end := <-nextDone: // the old one goes on
-				nextStop()
-				if ctx.Err() == nil {
-					r.log.Warn("no snapshot for the backup; it is tried again", "error", end.err)
-				}
-				due := make(chan struct{})
-				g.due = due
-				time.AfterFunc(time.Minute, func() { close(due) }) // by then another generation may run
-			}
+		case <-time.After(min(time.Second<<min(failures, 10), maxBackupBackoff)):
+		case <-ctx.Done():
+			return nil
 		}
 	}
 }
 
-// generation is a snapshot and the events since.
-type generation struct {
-	*backupRun
-	current chan struct{} // closed when the backup has what the cluster has
-	due     chan struct{} // closed when another snapshot is due
-	saidDue bool
-
-	begun    time.Time
-	took     time.Duration // for the snapshot
-	nextPoll time.Time     // when to look next for what a watch does not show
+// runUntilFailure runs a generation, and replaces it whenever a snapshot is due. It runs on until its
+// successor has caught up. The result is the generation that was active when it ended.
+func (r *backupRun) runUntilFailure(ctx context.Context) *generation {
+	active := r.startGeneration(ctx)
+	var retry <-chan time.Time
+	for {
+		select {
+		case <-active.done:
+			return active
+		case <-active.due:
+		case <-retry:
+		}
+		next := r.startGeneration(ctx)
+		select {
+		case <-next.current:
+			active.cancel()
+			<-active.done
+			active, retry = next, nil
+		case <-next.done:
+			if ctx.Err() == nil {
+				r.log.Warn("no snapshot for the backup; it is tried again", "error", next.err)
+			}
+			retry = time.After(time.Minute)
+		}
+	}
 }
 
-// end lets another generation begin, while this one goes on until that is current.
-func (g *generation) end() {
-	if !g.saidDue {
-		g.saidDue = true
-		close(g.due)
-	}
+// generation is a snapshot and the events since. It has a goroutine of its own.
+type generation struct {
+	*backupRun
+	cancel  context.CancelFunc
+	current chan struct{} // closed when the backup has caught up with the cluster
+	due     chan struct{} // receives once, by requestSuccessor
+	done    chan struct{} // closed when the goroutine has ended
+	err     error         // why it has; valid after done
+
+	requestSuccessor func()
+	recorder         *backup.Recorder
+	begun            time.Time
+	took             time.Duration // for the snapshot
+	nextPoll         time.Time     // for the changes that a watch does not show
+}
+
+func (r *backupRun) startGeneration(ctx context.Context) *generation {
+	g := &generation{backupRun: r, current: make(chan struct{}), due: make(chan struct{}, 1), done: make(chan struct{})}
+	g.requestSuccessor = sync.OnceFunc(func() { g.due <- struct{}{} })
+	ctx, g.cancel = context.WithCancel(ctx)
+	go func() {
+		defer close(g.done)
+		defer g.cancel()
+		g.err = g.run(ctx)
+	}()
+	return g
 }
 
 func (g *generation) isCurrent() bool {
@@ -194,13 +199,12 @@ func (g *generation) isCurrent() bool {
 }
 
 func (g *generation) run(ctx context.Context) (err error) {
-	recorder, err := backup.NewRecorder(ctx, g.target, g.cluster, g.options, g.log)
-	if err != nil {
+	if g.recorder, err = backup.NewRecorder(ctx, g.target, g.cluster, g.options, g.log); err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, recorder.Close()) }()
+	defer func() { err = errors.Join(err, g.recorder.Close()) }()
 	g.begun = time.Now()
-	revision, err := g.sendSnapshot(ctx, recorder)
+	revision, err := g.sendSnapshot(ctx)
 	if err != nil {
 		return err
 	}
@@ -216,29 +220,29 @@ func (g *generation) run(ctx context.Context) (err error) {
 		case <-ctx.Done():
 			last, cancel := context.WithTimeout(context.WithoutCancel(ctx), callLimit)
 			defer cancel()
-			return recorder.Flush(last, heard)
+			return g.recorder.Flush(last, heard)
 		case answer, ok := <-events:
 			if err := answer.Err(); err != nil || !ok {
-				return errors.Join(fmt.Errorf("watch the cluster: %w", errors.Join(err, ctx.Err())), recorder.Flush(context.WithoutCancel(ctx), heard))
+				return errors.Join(fmt.Errorf("watch the cluster: %w", errors.Join(err, ctx.Err())), g.recorder.Flush(context.WithoutCancel(ctx), heard))
 			}
 			if !g.sameCluster(answer.Header) {
 				return errOtherCluster
 			}
 			heard = time.Now()
-			if err := g.addEvents(ctx, recorder, answer.Events); err != nil {
+			if err := g.addEvents(ctx, answer.Events); err != nil {
 				return err
 			}
 			if answer.IsProgressNotify() && !asked.IsZero() {
 				heard = asked
-				if err := g.flush(ctx, recorder, heard); err != nil {
+				if err := g.flush(ctx, heard); err != nil {
 					return err
 				}
 				asked = time.Time{}
 			}
 		case <-tick.C:
-			g.pollUnwatched(ctx, recorder)
+			g.pollUnwatched(ctx)
 			if !asked.IsZero() { // it has not answered, but what was heard can go
-				if err := g.flush(ctx, recorder, heard); err != nil {
+				if err := g.flush(ctx, heard); err != nil {
 					return err
 				}
 			}
@@ -251,7 +255,7 @@ func (g *generation) run(ctx context.Context) (err error) {
 }
 
 // sendSnapshot saves the database of a member and sends it.
-func (g *generation) sendSnapshot(ctx context.Context, recorder *backup.Recorder) (revision int64, err error) {
+func (g *generation) sendSnapshot(ctx context.Context) (revision int64, err error) {
 	answer, err := g.client.Get(ctx, absentKey, clientv3.WithCountOnly())
 	if err != nil {
 		return 0, fmt.Errorf("ask the cluster who it is: %w", err)
@@ -268,7 +272,7 @@ func (g *generation) sendSnapshot(ctx context.Context, recorder *backup.Recorder
 	if err := g.saveSnapshot(ctx, path); err != nil {
 		return 0, fmt.Errorf("save a snapshot: %w", err)
 	}
-	return recorder.Begin(ctx, path)
+	return g.recorder.Begin(ctx, path)
 }
 
 // saveSnapshot writes a snapshot without its digest to path, and compares that.
@@ -305,7 +309,7 @@ func (g *generation) saveSnapshot(ctx context.Context, path string) (err error) 
 }
 
 // addEvents adds events, which come in whole revisions.
-func (g *generation) addEvents(ctx context.Context, recorder *backup.Recorder, events []*clientv3.Event) error {
+func (g *generation) addEvents(ctx context.Context, events []*clientv3.Event) error {
 	ttl := func(lease int64) int64 {
 		ctx, cancel := context.WithTimeout(ctx, callLimit)
 		defer cancel()
@@ -320,7 +324,7 @@ func (g *generation) addEvents(ctx context.Context, recorder *backup.Recorder, e
 		for len(events) > 0 && events[0].GetKv().GetModRevision() == revision {
 			group, events = append(group, events[0]), events[1:]
 		}
-		if err := recorder.Add(revision, group, ttl); err != nil {
+		if err := g.recorder.Add(revision, group, ttl); err != nil {
 			return err
 		}
 	}
@@ -328,18 +332,18 @@ func (g *generation) addEvents(ctx context.Context, recorder *backup.Recorder, e
 }
 
 // flush sends what waits. A target that fails is tried again, until too much waits.
-func (g *generation) flush(ctx context.Context, recorder *backup.Recorder, at time.Time) error {
-	err := recorder.Flush(ctx, at)
+func (g *generation) flush(ctx context.Context, at time.Time) error {
+	err := g.recorder.Flush(ctx, at)
 	switch {
 	case err == nil:
 		if !g.isCurrent() {
 			close(g.current)
 		}
-		if recorder.Maintain(ctx) {
-			g.end()
+		if g.recorder.Maintain(ctx) {
+			g.requestSuccessor()
 		}
 	case ctx.Err() != nil:
-	case recorder.Waiting() > maxBuffered:
+	case g.recorder.Waiting() > maxBuffered:
 		return fmt.Errorf("the target was away for too long: %w", err)
 	default:
 		g.log.Warn("the backup is held up; what is missing is sent when the target takes it again", "error", err)

@@ -18,6 +18,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 )
 
 // watchedCluster is a cluster whose users have changed since each of its snapshots. Nothing is written to it.
@@ -66,10 +67,10 @@ func (c *watchedCluster) backedUp(t *testing.T, test func(ended <-chan error)) {
 	t.Helper()
 	dir := t.TempDir()
 	file, err := store.Open(filepath.Join(dir, "db"), store.Options{})
-	must(t, err)
-	must(t, file.Close())
+	testkit.Must(t, err)
+	testkit.Must(t, file.Close())
 	c.database, err = os.ReadFile(filepath.Join(dir, "db"))
-	must(t, err)
+	testkit.Must(t, err)
 	c.id.Store(1)
 	synctest.Test(t, func(t *testing.T) {
 		client := clientv3.NewCtxClient(t.Context())
@@ -80,7 +81,7 @@ func (c *watchedCluster) backedUp(t *testing.T, test func(ended <-chan error)) {
 		go func() { ended <- r.generations(ctx); close(ended) }()
 		test(ended)
 		stop()
-		must(t, <-ended)
+		testkit.Must(t, <-ended)
 	})
 }
 

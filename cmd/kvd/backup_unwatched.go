@@ -8,8 +8,6 @@ import (
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
-
-	"kvd/internal/backup"
 )
 
 const (
@@ -26,34 +24,34 @@ const (
 const absentKey = "\x00"
 
 // pollUnwatched looks now and then for changes that a watch of the keys does not show.
-func (g *generation) pollUnwatched(ctx context.Context, recorder *backup.Recorder) {
+func (g *generation) pollUnwatched(ctx context.Context) {
 	if time.Now().Before(g.nextPoll) {
 		return
 	}
 	g.nextPoll = time.Now().Add(pollEvery * g.interval)
 	ctx, cancel := context.WithTimeout(ctx, callLimit)
 	defer cancel()
-	if err := errors.Join(g.pollCompaction(ctx, recorder), g.pollUsers(ctx, recorder)); err != nil && ctx.Err() == nil {
+	if err := errors.Join(g.pollCompaction(ctx), g.pollUsers(ctx)); err != nil && ctx.Err() == nil {
 		g.log.Warn("the backup may lack changes of users and roles, and compactions; they are looked for again", "error", err)
 	}
 }
 
 // pollUsers ends the generation if users or roles have changed since its snapshot: passwords are in
 // nothing but a snapshot.
-func (g *generation) pollUsers(ctx context.Context, recorder *backup.Recorder) error {
+func (g *generation) pollUsers(ctx context.Context) error {
 	now, err := g.client.AuthStatus(ctx)
 	if err != nil {
 		return fmt.Errorf("ask whether users have changed: %w", err)
 	}
-	if !recorder.HasUsers(now.Enabled, now.AuthRevision) && time.Since(g.begun) > max(usersEvery*g.interval, restAfter*g.took) {
-		g.end()
+	if !g.recorder.HasUsers(now.Enabled, now.AuthRevision) && time.Since(g.begun) > max(usersEvery*g.interval, restAfter*g.took) {
+		g.requestSuccessor()
 	}
 	return nil
 }
 
 // pollCompaction backs up that the cluster has forgotten its past up to a revision.
-func (g *generation) pollCompaction(ctx context.Context, recorder *backup.Recorder) error {
-	known := max(recorder.Compacted(), 1)
+func (g *generation) pollCompaction(ctx context.Context) error {
+	known := max(g.recorder.Compacted(), 1)
 	_, err := g.client.Get(ctx, absentKey, clientv3.WithRev(known), clientv3.WithCountOnly())
 	if !errors.Is(err, rpctypes.ErrCompacted) {
 		if err != nil {
@@ -66,7 +64,7 @@ func (g *generation) pollCompaction(ctx context.Context, recorder *backup.Record
 	defer cancel()
 	for answer := range g.client.Watch(ctx, absentKey, clientv3.WithRev(known)) {
 		if answer.CompactRevision > 0 {
-			return recorder.Compact(answer.CompactRevision)
+			return g.recorder.Compact(answer.CompactRevision)
 		}
 	}
 	return fmt.Errorf("ask up to where the cluster was compacted: %w", ctx.Err())

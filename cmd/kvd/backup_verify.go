@@ -1,18 +1,13 @@
 package main
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
 	"os"
-	"os/exec"
-	"os/signal"
-	"path/filepath"
 	"runtime"
 	"runtime/debug"
 	"strconv"
-	"strings"
 	"syscall"
 	"time"
 
@@ -20,6 +15,7 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/backup"
+	"kvd/internal/daemon"
 )
 
 // verifyFlags are the flags of "kvd backup verify".
@@ -68,13 +64,9 @@ func runBackupVerify(t *tool, f *verifyFlags, args []string) error {
 	if f.throttle {
 		progress = throttle(progress)
 	}
-	keys, err := backup.ReadKeys(f.keyFile)
-	if err != nil {
-		return err
-	}
-	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM, syscall.SIGINT)
+	ctx, stop := interruptContext()
 	defer stop()
-	history, err := backup.Open(ctx, args[0], keys)
+	history, err := openBackup(ctx, args[0], f.keyFile)
 	if err != nil {
 		return err
 	}
@@ -97,7 +89,7 @@ func runBackupVerify(t *tool, f *verifyFlags, args []string) error {
 
 // throttle keeps this process from getting in the way of a member on the same host. A service may
 // not lower its own priority, so it rests three times as long as it has worked, too.
-func throttle(told func(string, int64, int64)) func(string, int64, int64) {
+func throttle(progress backup.Progress) backup.Progress {
 	runtime.GOMAXPROCS(1)
 	debug.SetGCPercent(50)
 	threads, _ := os.ReadDir("/proc/self/task") // each has a priority of its own, and new ones inherit it
@@ -109,8 +101,8 @@ func throttle(told func(string, int64, int64)) func(string, int64, int64) {
 	_ = os.WriteFile("/proc/self/oom_score_adj", []byte("1000"), 0) // without memory this ends, and not the member
 	since := processorTime()
 	return func(what string, done, total int64) {
-		if told != nil {
-			told(what, done, total)
+		if progress != nil {
+			progress(what, done, total)
 		}
 		if worked := processorTime() - since; worked > 5*time.Millisecond {
 			since += worked // what goes on during the rest counts for the next
@@ -155,34 +147,6 @@ func (a verifyAnswer) row() (header, row []string) {
 // verifyBackup runs "kvd backup verify" in a process of its own, for a member: what it takes of
 // memory is not the member's, and ends with it.
 func verifyBackup(ctx context.Context, target, keyFile, dir string) error {
-	if err := os.RemoveAll(dir); err != nil { // another one may have been killed
-		return err
-	}
-	if err := os.MkdirAll(dir, 0o700); err != nil {
-		return err
-	}
-	defer os.RemoveAll(dir) //nolint:errcheck // the next one does it
-	runtime.LockOSThread()  // the signal below comes when the thread ends that has started it
-	defer runtime.UnlockOSThread()
-	// The file that runs, even if an upgrade has put another one in its place.
-	cmd := exec.CommandContext(ctx, "/proc/self/exe", "backup", "verify", target, "--gently", "--backup-key-file="+keyFile, "--dir="+dir)
-	cmd.Args[0] = filepath.Base(os.Args[0])
-	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	var errs bytes.Buffer
-	cmd.Stderr = &errs
-	err := cmd.Run()
-	if said := strings.TrimPrefix(strings.TrimSpace(errs.String()), "Error: "); err != nil && ctx.Err() == nil && said != "" {
-		return errors.New(said)
-	}
+	_, err := daemon.RunSelf(ctx, dir, "backup", "verify", target, "--gently", "--backup-key-file="+keyFile, "--dir="+dir)
 	return err
-}
-
-func newBackupCommand(t *tool) *cobra.Command {
-	group := &cobra.Command{
-		Use:   "backup <subcommand>",
-		Short: "Works on continuous backups",
-	}
-	t.addFileFlags(group)
-	group.AddCommand(newBackupListCommand(t), newBackupVerifyCommand(t), newBackupRunCommand(t), newBackupReadCommand(t))
-	return group
 }

@@ -3,9 +3,7 @@ package main
 import (
 	"cmp"
 	"context"
-	"encoding/json"
 	"fmt"
-	"iter"
 	"slices"
 	"strings"
 	"time"
@@ -15,7 +13,6 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
-	"kvd/cmd/internal/cli"
 	"kvd/cmd/internal/putback"
 	"kvd/internal/config"
 	"kvd/internal/offline"
@@ -60,8 +57,11 @@ func runPreview(ctx context.Context, t *tool, from string, m *pointInTimeFlags, 
 			}
 			now = cluster.Reader(ctx)
 		}
-		if err := a.count(putback.Pairs(then.Range, now, p.Prefix)); err != nil {
-			return fmt.Errorf("read the keys: %w", err)
+		for pair, err := range putback.Pairs(then.Range, now, p.Prefix) {
+			if err != nil {
+				return fmt.Errorf("read the keys: %w", err)
+			}
+			a.count(pair)
 		}
 		return a.print(t)
 	})
@@ -90,11 +90,6 @@ type prefixSummary struct {
 	Added   int64  `json:"added"`
 	Changed int64  `json:"changed"`
 	Gone    int64  `json:"gone"`
-}
-
-func (s *prefixSummary) add(kv *mvccpb.KeyValue) {
-	s.Keys++
-	s.Size += int64(len(kv.GetKey()) + len(kv.GetValue()))
 }
 
 // prefixOf returns what a key begins with up to its second slash behind the first character, as
@@ -128,26 +123,21 @@ func (a *previewAnswer) prefix(kv *mvccpb.KeyValue) *prefixSummary {
 	return a.Prefixes[at]
 }
 
-// count counts what there was then, and what has happened to it since.
-func (a *previewAnswer) count(pairs iter.Seq2[putback.Pair, error]) error {
-	for pair, err := range pairs {
-		if err != nil {
-			return err
-		}
-		if pair.Then == nil {
-			a.prefix(pair.Now).Added++
-			continue
-		}
-		s := a.prefix(pair.Then)
-		s.add(pair.Then)
-		switch {
-		case pair.Changed():
-			s.Changed++
-		case pair.Now == nil && a.Compared:
-			s.Gone++
-		}
+// count adds a key to the summary of its prefix.
+func (a *previewAnswer) count(pair putback.Pair) {
+	if pair.Then == nil {
+		a.prefix(pair.Now).Added++
+		return
 	}
-	return nil
+	s := a.prefix(pair.Then)
+	s.Keys++
+	s.Size += int64(len(pair.Then.GetKey()) + len(pair.Then.GetValue()))
+	switch {
+	case pair.Changed():
+		s.Changed++
+	case pair.Now == nil && a.Compared:
+		s.Gone++
+	}
 }
 
 // maxPrefixes are shown to people.
@@ -158,40 +148,14 @@ func (a *previewAnswer) print(t *tool) error {
 		a.Total.Keys, a.Total.Size = a.Total.Keys+s.Keys, a.Total.Size+s.Size
 		a.Total.Added, a.Total.Changed, a.Total.Gone = a.Total.Added+s.Added, a.Total.Changed+s.Changed, a.Total.Gone+s.Gone
 	}
-	if t.format == "json" {
-		line, err := json.Marshal(a)
-		if err != nil {
-			return err
-		}
-		return t.write(string(line) + "\n")
-	}
-	var text strings.Builder
-	for _, f := range []field{
+	header, rows := a.rows(t.format != "fields")
+	return t.printReport(a, []field{
 		{"cluster", a.Cluster},
 		{"oldest moment", a.Oldest.Format(time.RFC3339)},
 		{"newest moment", a.Newest.Format(time.RFC3339)},
 		{"previewed", a.At},
 		{"revision", a.Revision},
-	} {
-		if t.format == "fields" {
-			fmt.Fprintf(&text, "%q : %v\n", f.name, f.value)
-		} else {
-			fmt.Fprintf(&text, "%-14s %v\n", f.name+":", f.value)
-		}
-	}
-	header, rows := a.rows(t.format != "fields")
-	if t.format == "fields" {
-		for _, row := range rows {
-			for i, value := range row {
-				fmt.Fprintf(&text, "%q : %v\n", header[i], value)
-			}
-		}
-		return t.write(text.String())
-	}
-	if err := cli.WriteTable(&text, header, rows); err != nil {
-		return err
-	}
-	return t.write(text.String())
+	}, header, rows)
 }
 
 // rows returns the table of prefixes. For people the largest are enough.
@@ -220,11 +184,7 @@ func (a *previewAnswer) rows(short bool) (header []string, rows [][]string) {
 		shown = shown[:maxPrefixes]
 	}
 	for _, s := range shown {
-		name := s.Prefix
-		if name == "" {
-			name = "(no prefix)"
-		}
-		add(s, name)
+		add(s, cmp.Or(s.Prefix, "(no prefix)"))
 	}
 	add(&a.Total, "all")
 	return header, rows

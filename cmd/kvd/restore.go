@@ -1,14 +1,10 @@
 package main
 
 import (
-	"context"
-	"errors"
 	"fmt"
 	"os"
-	"os/signal"
 	"slices"
 	"strings"
-	"syscall"
 
 	"github.com/spf13/cobra"
 
@@ -99,14 +95,11 @@ func runSnapshotRestore(t *tool, cmd *cobra.Command, f *restoreFlags, args []str
 	if err != nil {
 		return err
 	}
-	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM, syscall.SIGINT)
+	ctx, stop := interruptContext()
 	defer stop()
 	made, err := r.Run(ctx, o)
-	switch {
-	case errors.Is(err, context.Canceled):
-		return errors.New("given up; nothing has been changed")
-	case err != nil:
-		return err
+	if err != nil {
+		return explainCancel(err)
 	}
 	reportRestored(t, &r, made, "file")
 	return nil

@@ -23,6 +23,7 @@ import (
 	"kvd/cmd/internal/cli"
 	"kvd/cmd/internal/putback"
 	"kvd/internal/backup"
+	"kvd/internal/testkit"
 )
 
 // backedUpMember is a member with a continuous backup.
@@ -38,7 +39,7 @@ func startBackedUp(t *testing.T, more ...string) *backedUpMember {
 	args := flags(t.TempDir(), append(more, "--backup="+m.target, "--backup-verify=false")...)
 	m.endpoint = "http://" + launch(t, command(t, nil, args...)).client(t)
 	m.Client = dial(t, m.endpoint)
-	awaitTrue(t, "there is a snapshot", func() bool {
+	testkit.Eventually(t, "there is a snapshot", func() bool {
 		found, _ := filepath.Glob(strings.TrimPrefix(m.target, "file://") + "/*/snapshot-*")
 		return len(found) > 0
 	})
@@ -49,30 +50,20 @@ func startBackedUp(t *testing.T, more ...string) *backedUpMember {
 func (m *backedUpMember) sent(keyFile string) {
 	m.t.Helper()
 	now, err := m.Get(limited(m.t), "any")
-	must(m.t, err)
+	testkit.Must(m.t, err)
 	keys, err := backup.ReadKeys(keyFile)
-	must(m.t, err)
-	awaitTrue(m.t, "the backup has all", func() bool {
+	testkit.Must(m.t, err)
+	testkit.Eventually(m.t, "the backup has all", func() bool {
 		h, err := backup.Open(m.t.Context(), m.target, keys)
-		must(m.t, err)
+		testkit.Must(m.t, err)
 		_, err = h.Plan(m.t.Context(), backup.PointInTime{Revision: now.Header.Revision})
 		return err == nil
 	})
 }
 
-func awaitTrue(t *testing.T, what string, is func() bool) {
-	t.Helper()
-	for end := time.Now().Add(patience); !is(); time.Sleep(20 * time.Millisecond) {
-		if time.Now().After(end) {
-			t.Fatalf("never: %s", what)
-		}
-	}
-}
-
 func (m *backedUpMember) do(ops ...clientv3.Op) (revision int64) {
 	m.t.Helper()
-	answer, err := m.Txn(limited(m.t)).Then(ops...).Commit()
-	must(m.t, err)
+	answer := testkit.Value(m.Txn(limited(m.t)).Then(ops...).Commit())(m.t)
 	return answer.Header.Revision
 }
 
@@ -92,8 +83,7 @@ func (m *backedUpMember) fill(prefix string, keys int) (revision int64) {
 func (m *backedUpMember) has(want map[string]string) {
 	m.t.Helper()
 	for key, want := range want {
-		answer, err := m.Get(limited(m.t), key)
-		must(m.t, err)
+		answer := testkit.Value(m.Get(limited(m.t), key))(m.t)
 		got := ""
 		for _, kv := range answer.Kvs {
 			got = fmt.Sprintf("%s %d", cli.Cut(string(kv.Value), 10), kv.Lease)
@@ -139,16 +129,16 @@ func TestADeletedPrefixIsPutBack(t *testing.T) {
 	m := startBackedUp(t)
 	for _, id := range []int64{7, 8, 9} {
 		_, err := pb.NewLeaseClient(m.ActiveConnection()).LeaseGrant(limited(t), &pb.LeaseGrantRequest{ID: id, TTL: 900})
-		must(t, err)
+		testkit.Must(t, err)
 		m.do(clientv3.OpPut(fmt.Sprint("app/leased-", id), "old", clientv3.WithLease(clientv3.LeaseID(id))))
 	}
 	m.fill("app/", 300)
 	m.do(clientv3.OpPut("app/\xff\x00", "old"), clientv3.OpPut("app0", "old"))
 	revision := m.do(clientv3.OpDelete("app/", clientv3.WithPrefix()), clientv3.OpDelete("app0"))
 	_, err := m.Compact(limited(t), revision)
-	must(t, err)
+	testkit.Must(t, err)
 	_, err = m.Revoke(limited(t), 8)
-	must(t, err)
+	testkit.Must(t, err)
 	m.do(clientv3.OpPut("app/001", "new"), clientv3.OpPut("app/added", "new"))
 	m.sent("")
 	args := func(more ...string) []string {
@@ -159,7 +149,7 @@ func TestADeletedPrefixIsPutBack(t *testing.T) {
 	m.expect(1, scriptedInput{answer: "no\n"}, m.target, args(), "Type yes", "nothing has been changed")
 	m.expect(1, scriptedInput{}, m.target, []string{"--prefix", "none/", "--yes"}, `no key began with "none/"`)
 	silent, typing, err := os.Pipe()
-	must(t, err)
+	testkit.Must(t, err)
 	defer silent.Close()
 	defer typing.Close()
 	cmd := command(t, nil, append([]string{"restore", m.target, "--into", m.endpoint}, args()...)...)
@@ -173,8 +163,7 @@ func TestADeletedPrefixIsPutBack(t *testing.T) {
 
 	meanwhile := func() {
 		m.do(clientv3.OpPut("app/002", "new"))
-		_, err := m.Revoke(limited(t), 9)
-		must(t, err)
+		testkit.Value(m.Revoke(limited(t), 9))(t)
 	}
 	m.expect(0, scriptedInput{meanwhile, "yes\n"}, m.target, args(), "Put back 300 keys", "1 written by somebody meanwhile", "1 whose lease has ended meanwhile")
 	m.has(map[string]string{
@@ -199,13 +188,11 @@ func TestADeletedPrefixIsPutBack(t *testing.T) {
 
 // saveSnapshot returns a file with a snapshot of the member.
 func (m *backedUpMember) saveSnapshot() string {
-	from, err := m.Snapshot(limited(m.t))
-	must(m.t, err)
+	from := testkit.Value(m.Snapshot(limited(m.t)))(m.t)
 	defer from.Close()
-	content, err := io.ReadAll(from)
-	must(m.t, err)
+	content := testkit.Value(io.ReadAll(from))(m.t)
 	path := filepath.Join(m.t.TempDir(), "snapshot.db")
-	must(m.t, os.WriteFile(path, content, 0o600))
+	testkit.Must(m.t, os.WriteFile(path, content, 0o600))
 	return path
 }
 
@@ -233,10 +220,9 @@ func TestKeysGoIntoAnotherClusterWithinItsLimits(t *testing.T) {
 	m.expect(0, scriptedInput{}, file, []string{"--prefix", "app/", "--yes"}, "Put back 107 keys")
 	m.expect(cli.ExitBadArgs, scriptedInput{}, file, []string{"--prefix", "app/", "--before", "deleted app/"}, "is a snapshot")
 	m.expect(1, scriptedInput{}, file, []string{"--prefix", "app/", "--revision", "999"}, "has the revisions from 1 to")
-	content, err := os.ReadFile(file)
-	must(t, err)
+	content := testkit.Value(os.ReadFile(file))(t)
 	content[bytes.Index(content, []byte("xxxxxxxx"))] = 'y'
-	must(t, os.WriteFile(file, content, 0o600))
+	testkit.Must(t, os.WriteFile(file, content, 0o600))
 	m.expect(1, scriptedInput{}, file, []string{"--prefix", "app/", "--overwrite", "--yes"}, "it was damaged")
 }
 
@@ -265,7 +251,7 @@ func TestPuttingBackSurvivesLostAnswersAndAnInterrupt(t *testing.T) {
 		cluster.KV = unreliableKV{cluster.KV, after}
 		err = backup.ReadSnapshot(file, 0, func(d *backup.Database) error {
 			plan, err := putback.Compare(ctx, d, cluster, putback.Options{Prefix: "app/"})
-			must(t, err)
+			testkit.Must(t, err)
 			result, err = plan.Apply(ctx, nil)
 			return err
 		})
@@ -295,7 +281,7 @@ func TestKeysArePutBackWithAUsersRights(t *testing.T) {
 	m.fill("other/", 3)
 	file := m.saveSnapshot()
 	m.do(clientv3.OpDelete("", clientv3.WithPrefix()))
-	check := func(_ any, err error) { must(t, err) }
+	check := func(_ any, err error) { testkit.Must(t, err) }
 	for _, name := range []string{"root", "app"} {
 		check(m.UserAdd(limited(t), name, "secret"))
 		check(m.RoleAdd(limited(t), name))

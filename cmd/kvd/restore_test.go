@@ -7,24 +7,24 @@ import (
 
 	"kvd/internal/bootstrap"
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 )
 
 func emptyDatabase(t *testing.T) string {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "db")
-	file, err := store.Open(path, store.Options{InitialMmapBytes: 1 << 20})
-	must(t, err)
-	must(t, file.Close())
+	file := testkit.Value(store.Open(path, store.Options{InitialMmapBytes: 1 << 20}))(t)
+	testkit.Must(t, file.Close())
 	return path
 }
 
 func TestARestoreTakesTheWALDirOfTheConfiguration(t *testing.T) {
 	dir := t.TempDir()
 	data, disk, file := filepath.Join(dir, "data"), filepath.Join(dir, "disk"), filepath.Join(dir, "kvd.toml")
-	must(t, os.WriteFile(file, []byte("data-dir = '"+data+"'\nwal-dir = '"+disk+"'\n"), 0o600))
-	must(t, os.Mkdir(disk, 0o700))
+	testkit.Must(t, os.WriteFile(file, []byte("data-dir = '"+data+"'\nwal-dir = '"+disk+"'\n"), 0o600))
+	testkit.Must(t, os.Mkdir(disk, 0o700))
 	old := filepath.Join(disk, "0000000000000000-0000000000000000.wal")
-	must(t, os.WriteFile(old, nil, 0o600))
+	testkit.Must(t, os.WriteFile(old, nil, 0o600))
 	environ, database := []string{"KVD_CONFIG_FILE=" + file}, emptyDatabase(t)
 	restore := func(want int, into string, parts ...string) {
 		t.Helper()
@@ -36,7 +36,7 @@ func TestARestoreTakesTheWALDirOfTheConfiguration(t *testing.T) {
 	}
 	restore(1, data, disk, "move what is there away first")
 	restore(0, filepath.Join(dir, "another"))
-	must(t, os.Remove(old))
+	testkit.Must(t, os.Remove(old))
 	restore(0, data+"/", "Its log is in "+disk)
 	status, said := outcome(t, environ, "check", "--data-dir="+data)
 	if contains(t, said, disk); status != 0 {
@@ -62,8 +62,8 @@ func TestAMemberThatIsAloneIsRestoredByItsName(t *testing.T) {
 	cmd, f := newRestoreCommand(&tool{}), &restoreFlags{}
 	cmd.ResetFlags()
 	f.addMemberFlags(cmd)
-	must(t, cmd.ParseFlags([]string{"--name=b", "--wal-dir=", "--data-dir=" + t.TempDir()}))
+	testkit.Must(t, cmd.ParseFlags([]string{"--name=b", "--wal-dir=", "--data-dir=" + t.TempDir()}))
 	var o bootstrap.Options
-	must(t, f.memberOptions(&o))
-	must(t, bootstrap.MayCreate(t.Context(), o))
+	testkit.Must(t, f.memberOptions(&o))
+	testkit.Must(t, bootstrap.MayCreate(t.Context(), o))
 }

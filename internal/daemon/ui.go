@@ -1,16 +1,9 @@
 package daemon
 
 import (
-	"bytes"
 	"context"
 	"crypto/tls"
-	"errors"
-	"os"
-	"os/exec"
 	"path/filepath"
-	"runtime"
-	"strings"
-	"syscall"
 
 	"kvd/internal/listen"
 	"kvd/internal/member"
@@ -82,21 +75,5 @@ func (m memberPage) runPreview(ctx context.Context, args ...string) (output []by
 	if err := roomBeside(home, m.opened.Store.Size()*5/4, ownSpare); err != nil {
 		return nil, err
 	}
-	dir := filepath.Join(home, "kvd", "preview")
-	if err := errors.Join(os.RemoveAll(dir), os.MkdirAll(dir, 0o700)); err != nil { // the last one may have been killed
-		return nil, err
-	}
-	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
-	runtime.LockOSThread() // the signal below comes when the thread ends that has started the process
-	defer runtime.UnlockOSThread()
-	cmd := exec.CommandContext(ctx, "/proc/self/exe", args...) // the file that runs, even after an upgrade
-	cmd.Args[0], cmd.Env = filepath.Base(os.Args[0]), append(os.Environ(), "TMPDIR="+dir)
-	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	var complaints bytes.Buffer
-	cmd.Stderr = &complaints
-	output, err = cmd.Output()
-	if _, said, ok := strings.Cut(complaints.String(), "Error: "); ok && err != nil {
-		err = errors.New(strings.TrimSpace(said))
-	}
-	return output, err
+	return RunSelf(ctx, filepath.Join(home, "kvd", "preview"), args...)
 }

@@ -72,6 +72,23 @@ func TestAllKeysAreReadWhateverMembersRefuse(t *testing.T) {
 	}
 }
 
+func TestPairsMatchKeysAcrossPages(t *testing.T) {
+	then, now := shelf{}, shelf{}
+	for i := range 1300 {
+		then[fmt.Sprint(i)], now[fmt.Sprint(i)] = "same", "same"
+	}
+	then["7"], then["50-gone"], now["!"], now["60-added"], now["zebra"] = "old", "1", "2", "3", "4"
+	var got []string
+	for pair, err := range Pairs(then.read, now.read, "") {
+		if err != nil || pair.Then == nil || pair.Now == nil || pair.Changed() {
+			got = append(got, fmt.Sprintf("%s>%s %v", pair.Then.GetKey(), pair.Now.GetKey(), err))
+		}
+	}
+	if want := []string{">! <nil>", "50-gone> <nil>", ">60-added <nil>", "7>7 <nil>", ">zebra <nil>"}; !slices.Equal(got, want) {
+		t.Errorf("%q, want %q", got, want)
+	}
+}
+
 // A page that cannot be read must not pass for the end of the keys: all behind it would be missing.
 func TestNoKeyIsMissingBecauseOfAnError(t *testing.T) {
 	all := shelf{}
