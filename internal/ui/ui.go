@@ -1,5 +1,5 @@
 // Package ui is the page that a member shows in a browser: the state of the cluster, curves of the
-// last hour, the backup, and the keys. It changes nothing and has no rights of its own: whatever it
+// last hour, the backup, the keys, and who uses the member. It changes nothing and has no rights of its own: whatever it
 // reads, it reads as an api.Visitor. It needs no majority.
 //
 // The files in static are the whole page. They ask for data by POST below /api/, so that no key is
@@ -107,6 +107,7 @@ func (p *Page) handler(at port) http.Handler {
 	mux.Handle("POST /api/targets", view(at, p.showTargets))
 	mux.Handle("POST /api/preview", view(at, p.showPreview))
 	mux.Handle("POST /api/curves", view(at, p.showCurves))
+	mux.Handle("POST /api/usage", view(at, showUsage))
 	mux.Handle("POST /api/keys", view(at, reads(p.reading, listKeys)))
 	mux.Handle("POST /api/key", view(at, reads(p.reading, showKey)))
 	mux.Handle("POST /api/past", view(at, reads(p.reading, showPast)))

@@ -55,7 +55,7 @@ func TestAUserWithFewRightsSeesNoMore(t *testing.T) {
 	b.sees("#health", "Sign in as a user of the cluster")
 }
 
-var views = []string{"visitor", "cluster", "findings", "curves", "targets", "preview", "keys", "key", "past", "changes", "lease"}
+var views = []string{"visitor", "cluster", "findings", "curves", "targets", "preview", "keys", "key", "past", "changes", "lease", "usage"}
 
 func TestEveryQuestionIsCheckedWhenItIsAsked(t *testing.T) {
 	t.Parallel()
@@ -74,7 +74,7 @@ func TestEveryQuestionIsCheckedWhenItIsAsked(t *testing.T) {
 
 	alice := anybody.signedIn(`{"user":"alice","password":"alicesecret"}`)
 	alice.gets("key", `{"key":"/app/a"}`, 200, "hush")
-	for _, view := range []string{"keys", "key", "past", "changes", "targets", "preview"} {
+	for _, view := range []string{"keys", "key", "past", "changes", "targets", "preview", "usage"} {
 		alice.gets(view, `{"key":"/inbox","prefix":"/inbox"}`, 403, "an administrator can grant")
 	}
 	alice.gets("findings", `{"hashes":true}`, 403, "the role root")

@@ -9,9 +9,10 @@ import { faint, field, fill, form, h, link, moment, refill, refused } from './do
 import { keyView } from './key.js';
 import { keysView } from './keys.js';
 import { ask, hasSession, poll, signIn } from './member.js';
+import { usageView } from './usage.js';
 
-const views = { cluster: clusterView, backup: backupView, keys: keysView, key: keyView };
-const tabs = { cluster: 'Cluster', backup: 'Backup', keys: 'Keys' };
+const views = { cluster: clusterView, backup: backupView, keys: keysView, key: keyView, usage: usageView };
+const tabs = { cluster: 'Cluster', backup: 'Backup', keys: 'Keys', usage: 'Usage' };
 const [nav, main, health, who] = ['nav', 'main', '#health', '#visitor'].map(selector => document.querySelector(selector));
 
 let visitor, cluster, listener;
