@@ -147,6 +147,19 @@ func (c *Client) Members(ctx context.Context, url string) (member.ClusterID, []m
 	return r.Cluster, r.Members, err
 }
 
+// ListMembers is Members for a caller that is no member, and has connections of its own.
+func ListMembers(ctx context.Context, over *http.Client, url string) ([]member.Member, error) {
+	a, err := (&Client{http: over, timeout: membersTimeout}).ask(ctx, http.MethodGet, url, "/members", nil, nil, maxAnswerBytes)
+	if err != nil {
+		return nil, err
+	}
+	members, err := a.members()
+	if err != nil {
+		return nil, fmt.Errorf("members according to %s: %w", url, err)
+	}
+	return members, nil
+}
+
 func (a *answer) members() (members []member.Member, err error) {
 	if a.status != http.StatusOK {
 		return nil, a.unexpected()

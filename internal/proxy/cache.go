@@ -27,7 +27,10 @@ const (
 // as a watch of the range has told of no change and its member is connected. It
 // does not hold its lock when it attaches or detaches a guard.
 type cache struct {
-	proxy *Proxy
+	limit   int // bytes; 0: nothing is kept
+	watches *watches
+	metrics *Metrics
+
 	mu    sync.Mutex
 	all   map[string]*cached // by request
 	order *list.List         // of *cached, those used last in front
@@ -53,8 +56,8 @@ type cached struct {
 	place  *list.Element // nil: it is out
 }
 
-func newCache(p *Proxy) *cache {
-	return &cache{proxy: p, all: map[string]*cached{}, order: list.New(), seed: maphash.MakeSeed(), once: map[uint64]bool{}}
+func newCache(limit int, watches *watches, metrics *Metrics) *cache {
+	return &cache{limit: limit, watches: watches, metrics: metrics, all: map[string]*cached{}, order: list.New(), seed: maphash.MakeSeed(), once: map[uint64]bool{}}
 }
 
 // size returns what an entry takes of the budget.
@@ -62,7 +65,7 @@ func (e *cached) size() int { return len(e.request) + len(e.answer) + 512 }
 
 // cacheable returns the range of a call and its request, if the answer may be kept.
 func (c *cache) cacheable(ctx context.Context, name string, request *frame) (*pb.RangeRequest, string) {
-	if c.proxy.o.CacheBytes == 0 || name != rpc.Range || identityOf(ctx) != "" {
+	if c.limit == 0 || name != rpc.Range || identityOf(ctx) != "" {
 		return nil, ""
 	}
 	data := request.Data.Materialize()
@@ -79,11 +82,11 @@ func (c *cache) get(request string) (mem.BufferSlice, bool) {
 	defer c.mu.Unlock()
 	e := c.all[request]
 	if e == nil || !e.proved || time.Now().After(e.until) || c.outdatedLocked(e) {
-		c.proxy.deps.Metrics.misses.Inc()
+		c.metrics.misses.Inc()
 		return nil, false
 	}
 	c.order.MoveToFront(e.place)
-	c.proxy.deps.Metrics.hits.Inc()
+	c.metrics.hits.Inc()
 	return mem.BufferSlice{mem.SliceBuffer(e.answer)}, true
 }
 
@@ -106,7 +109,7 @@ func (c *cache) put(r *pb.RangeRequest, request string, answer []byte) {
 		request: request, answer: answer, until: time.Now().Add(cachedFor),
 		keys: keyrange.Range{Key: string(r.Key), End: string(r.RangeEnd)}, revision: revision,
 	}
-	if revision == 0 || e.size() > c.proxy.o.CacheBytes/4 {
+	if revision == 0 || e.size() > c.limit/4 {
 		return
 	}
 	e.guard = newCacheGuard(c, e)
@@ -134,13 +137,13 @@ func (c *cache) put(r *pb.RangeRequest, request string, answer []byte) {
 	c.all[request], e.place = e, c.order.PushFront(e)
 	c.bytes += e.size()
 	var out []*cacheGuard
-	for c.bytes > c.proxy.o.CacheBytes || c.order.Len() > maxCached {
+	for c.bytes > c.limit || c.order.Len() > maxCached {
 		out = append(out, c.removeLocked(c.order.Back().Value.(*cached)))
 	}
 	c.count()
 	c.mu.Unlock()
 	c.detach(out...)
-	c.proxy.watches.attach(&e.guard.subscription, revision+1)
+	c.watches.attach(&e.guard.subscription, revision+1)
 	c.mu.Lock()
 	gone := e.place == nil // meanwhile, when there was nothing to detach yet
 	c.mu.Unlock()
@@ -152,7 +155,7 @@ func (c *cache) put(r *pb.RangeRequest, request string, answer []byte) {
 func (c *cache) detach(out ...*cacheGuard) {
 	for _, g := range out {
 		if g != nil {
-			c.proxy.watches.detach(&g.subscription)
+			c.watches.detach(&g.subscription)
 		}
 	}
 }
@@ -185,7 +188,7 @@ func (c *cache) removeLocked(e *cached) *cacheGuard {
 	return e.guard
 }
 
-func (c *cache) count() { c.proxy.deps.Metrics.cached.Set(float64(c.order.Len())) }
+func (c *cache) count() { c.metrics.cached.Set(float64(c.order.Len())) }
 
 // cacheGuard is a subscriber that proves an answer of the cache: nothing has changed
 // while a member watches the range and tells of no event.

@@ -66,9 +66,9 @@ func TestAnAnswerIsKeptUntilTheWatchTellsOfAChange(t *testing.T) {
 	// Without its watch nothing is kept.
 	member.server.Stop()
 	eventually(t, "nothing is kept", func() bool {
-		p.cache.mu.Lock()
-		defer p.cache.mu.Unlock()
-		return len(p.cache.all) == 0 && p.cache.bytes == 0
+		p.forwarder.cache.mu.Lock()
+		defer p.forwarder.cache.mu.Unlock()
+		return len(p.forwarder.cache.all) == 0 && p.forwarder.cache.bytes == 0
 	})
 }
 
@@ -83,9 +83,9 @@ func TestTheCacheKeepsWithinItsBudget(t *testing.T) {
 		asks(t, conn, r)
 		asks(t, conn, r)
 	}
-	p.cache.mu.Lock()
-	kept, bytes := len(p.cache.all), p.cache.bytes
-	p.cache.mu.Unlock()
+	p.forwarder.cache.mu.Lock()
+	kept, bytes := len(p.forwarder.cache.all), p.forwarder.cache.bytes
+	p.forwarder.cache.mu.Unlock()
 	if kept == 0 || bytes > 4<<10 {
 		t.Errorf("%d answers of %d bytes are kept", kept, bytes)
 	}
@@ -108,7 +108,7 @@ func TestRequestsThatCameOnceTakeNoMemory(t *testing.T) {
 	}
 	before := inUse()
 	for i := range 64 {
-		p.cache.put(&pb.RangeRequest{}, strings.Repeat(" ", 1<<20)+fmt.Sprint(i), answer)
+		p.forwarder.cache.put(&pb.RangeRequest{}, strings.Repeat(" ", 1<<20)+fmt.Sprint(i), answer)
 	}
 	if more := inUse() - before; more > 32<<20 {
 		t.Errorf("they take %d bytes", more)

@@ -3,31 +3,35 @@ package proxy
 import (
 	"context"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
+
+	"kvd/internal/rpc"
 )
 
-// direct returns a connection for the proxy's own calls: to members, past all that the proxy
-// shares or keeps.
-func (p *Proxy) direct() grpc.ClientConnInterface { return direct{p} }
-
-type direct struct{ proxy *Proxy }
+// direct is a connection for the proxy's own calls: to members, past all that the proxy shares
+// or keeps.
+type direct struct {
+	endpoints *endpoints
+	namespace namespace
+}
 
 // Invoke implements grpc.ClientConnInterface.
 func (d direct) Invoke(ctx context.Context, method string, args, reply any, opts ...grpc.CallOption) error {
-	if n := d.proxy.o.Namespace; len(n) > 0 {
+	if n := d.namespace; len(n) > 0 {
 		if m, ok := args.(proto.Message); ok {
 			inside := proto.Clone(m)
 			n.into(inside)
 			args = inside
 		}
 	}
-	for left := d.proxy.endpoints.healthy(); ; left-- {
-		e, err := d.proxy.endpoints.choose(ctx, nil, d.proxy.o.DialTimeout)
+	for left := d.endpoints.healthy(); ; left-- {
+		e, err := d.endpoints.choose(ctx, nil, d.endpoints.dialTimeout)
 		if err != nil {
-			return status.Error(codes.Unavailable, err.Error())
+			return err
 		}
 		if err = e.conn.Invoke(ctx, method, args, reply, opts...); err == nil {
 			break
@@ -35,23 +39,39 @@ func (d direct) Invoke(ctx context.Context, method string, args, reply any, opts
 		if !servesNobody(err) || left <= 1 {
 			return err
 		}
-		d.proxy.endpoints.setAside(e, err)
+		d.endpoints.setAside(e, err)
 	}
-	d.proxy.o.Namespace.outOf(reply)
+	d.namespace.outOf(reply)
 	return nil
 }
 
 // NewStream implements grpc.ClientConnInterface.
 func (d direct) NewStream(ctx context.Context, desc *grpc.StreamDesc, method string, opts ...grpc.CallOption) (grpc.ClientStream, error) {
-	e, err := d.proxy.endpoints.choose(ctx, nil, d.proxy.o.DialTimeout)
+	e, err := d.endpoints.choose(ctx, nil, d.endpoints.dialTimeout)
 	if err != nil {
-		return nil, status.Error(codes.Unavailable, err.Error())
+		return nil, err
 	}
 	out, err := e.conn.NewStream(ctx, desc, method, opts...)
-	if err != nil || len(d.proxy.o.Namespace) == 0 {
+	if err != nil || len(d.namespace) == 0 {
 		return out, err
 	}
-	return namespacedStream{out, d.proxy.o.Namespace}, nil
+	return namespacedStream{out, d.namespace}, nil
+}
+
+// revision makes a small read and returns its revision; 0 if the member has denied it.
+func (d direct) revision(ctx context.Context, serializable bool) (int64, error) {
+	var r pb.RangeResponse
+	err := d.Invoke(ctx, rpc.Range, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, KeysOnly: true, Limit: 1, Serializable: serializable}, &r)
+	if isDenied(err) {
+		return 0, nil
+	}
+	return r.Header.GetRevision(), err
+}
+
+// isDenied reports whether a member has refused a call for its missing or insufficient credentials.
+func isDenied(err error) bool {
+	code := status.Code(err)
+	return code == codes.PermissionDenied || code == codes.Unauthenticated || code == codes.InvalidArgument
 }
 
 // namespacedStream is a stream at a member of messages whose keys are outside the namespace

@@ -1,7 +1,9 @@
 package proxy
 
 import (
+	"cmp"
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -16,6 +18,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
@@ -57,7 +60,9 @@ type endpoint struct {
 type endpoints struct {
 	log         *slog.Logger
 	failureWait time.Duration
+	dialTimeout time.Duration                    // how long a call waits for an endpoint to be reached
 	secure      credentials.TransportCredentials // for https and unixs; nil: not possible
+	tls         func() *tls.Config               // the same for pages
 	agent       string                           // see refuseOwn
 	lookEvery   time.Duration
 
@@ -69,8 +74,11 @@ type endpoints struct {
 	closed  bool
 }
 
-func newEndpoints(log *slog.Logger, failureWait time.Duration, secure credentials.TransportCredentials) *endpoints {
-	return &endpoints{log: log, failureWait: failureWait, secure: secure, agent: newAgent(), lookEvery: lookEvery, changed: make(chan struct{})}
+func newEndpoints(o Options, deps Dependencies) *endpoints {
+	return &endpoints{
+		log: deps.Log, failureWait: o.FailureWait, dialTimeout: o.DialTimeout, lookEvery: cmp.Or(o.LookEvery, lookEvery),
+		secure: deps.Secure, tls: deps.TLS, agent: newAgent(), changed: make(chan struct{}),
+	}
 }
 
 // replace makes urls the endpoints. Those that stay keep their connections, and
@@ -295,7 +303,7 @@ func (es *endpoints) pick(tried []*endpoint) *endpoint {
 	return es.all[second]
 }
 
-// choose waits until there is an endpoint to pick, for the time given.
+// choose waits until there is an endpoint to pick, for the time given. Its error is a gRPC status.
 func (es *endpoints) choose(ctx context.Context, tried []*endpoint, patience time.Duration) (*endpoint, error) {
 	if e := es.pick(tried); e != nil {
 		return e, nil
@@ -312,7 +320,7 @@ func (es *endpoints) choose(ctx context.Context, tried []*endpoint, patience tim
 		select {
 		case <-changed:
 		case <-ctx.Done():
-			return nil, es.noneError()
+			return nil, status.Error(codes.Unavailable, es.noneError().Error())
 		}
 	}
 }

@@ -103,7 +103,7 @@ func TestMembersAreLookedForEverySecondWhileNoneIsKnown(t *testing.T) {
 func TestAnEndpointThatFailedIsSetAsideForTheFailureWait(t *testing.T) {
 	const wait = 300 * time.Millisecond
 	ill, well := startFake(t, newHistory()), startFake(t, newHistory())
-	es := newEndpoints(slog.New(slog.DiscardHandler), wait, nil)
+	es := newEndpoints(Options{FailureWait: wait}, Dependencies{Log: slog.New(slog.DiscardHandler)})
 	defer es.close()
 	es.replace([]string{ill.address, well.address})
 	eventually(t, "both are connected", func() bool { return es.healthy() == 2 })
@@ -253,7 +253,7 @@ func TestAMemberThatDoesNotAnswerHoldsNobodyUp(t *testing.T) {
 	peers := &Peers{Client: http.DefaultClient, Configured: []string{silent.URL, silent.URL + "/again", member.URL}, Log: slog.New(slog.DiscardHandler)}
 	began := time.Now()
 	clients, err := peers.Find(t.Context())
-	if err != nil || !slices.Equal(clients, []string{"http://c1"}) || time.Since(began) >= findLimit {
+	if err != nil || !slices.Equal(clients, []string{"http://c1"}) || time.Since(began) >= 10*time.Second { // the limit of one request
 		t.Errorf("found %v, %v after %v", clients, err, time.Since(began))
 	}
 }

@@ -5,25 +5,23 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"log/slog"
 	"math/rand/v2"
 	"net/http"
 	"os"
 	"path/filepath"
 	"slices"
-	"strings"
 	"sync"
 	"time"
 
 	"kvd/internal/atomicfile"
+	"kvd/internal/member"
+	"kvd/internal/peer"
 )
 
 const (
-	findLimit     = 10 * time.Second       // for one answer of a member
 	findNext      = 500 * time.Millisecond // before another is asked, too: the first one's host may be off
 	findSoon      = time.Second            // while no endpoint is known
-	maxMembers    = 4 << 20                // bytes of one list of members
 	stateFileMode = 0o600
 )
 
@@ -156,15 +154,9 @@ type answer struct {
 	err            error
 }
 
-type memberOf struct {
-	PeerURLs   []string `json:"peerURLs"`
-	ClientURLs []string `json:"clientURLs"`
-	Learner    bool     `json:"isLearner"`
-}
-
 func (p *Peers) ask(ctx context.Context, at int, u string) answer {
 	a := answer{at: at}
-	members, err := p.list(ctx, u)
+	members, err := peer.ListMembers(ctx, p.Client, u)
 	if err != nil {
 		a.err = err
 		return a
@@ -175,36 +167,10 @@ func (p *Peers) ask(ctx context.Context, at int, u string) answer {
 	return a
 }
 
-func (p *Peers) list(ctx context.Context, at string) ([]memberOf, error) {
-	ctx, cancel := context.WithTimeout(ctx, findLimit)
-	defer cancel()
-	request, err := http.NewRequestWithContext(ctx, http.MethodGet, strings.TrimSuffix(at, "/")+"/members", nil)
-	if err != nil {
-		return nil, err
-	}
-	answer, err := p.Client.Do(request)
-	if err != nil {
-		return nil, err
-	}
-	defer answer.Body.Close()
-	data, err := io.ReadAll(io.LimitReader(answer.Body, maxMembers))
-	if err != nil {
-		return nil, fmt.Errorf("%s/members: %w", at, err)
-	}
-	if answer.StatusCode != http.StatusOK {
-		return nil, fmt.Errorf("%s/members: %s", at, answer.Status)
-	}
-	var members []memberOf
-	if err := json.Unmarshal(data, &members); err != nil {
-		return nil, fmt.Errorf("%s/members: %w", at, err)
-	}
-	return members, nil
-}
-
 // urlsOf returns the members' client URLs in any order, so that not every proxy begins
 // with the same, and their peer URLs in order. It leaves out the client URLs of learners,
 // which refuse clients.
-func urlsOf(members []memberOf) (clients, peers []string) {
+func urlsOf(members []member.Member) (clients, peers []string) {
 	for _, m := range members {
 		peers = append(peers, m.PeerURLs...)
 		if !m.Learner {

@@ -12,34 +12,17 @@ import (
 	"kvd/internal/rpc"
 )
 
-// newLeasing makes the leasing of a proxy; nil if it has no prefix, or may not write.
-func newLeasing(p *Proxy) *leasing.Leasing {
-	if p.o.LeasingPrefix == "" || p.o.ReadOnly {
-		return nil
+// Direct implements leasing.Members.
+func (f *forwarder) Direct() grpc.ClientConnInterface { return direct{f.endpoints, f.namespace} }
+
+// Older implements leasing.Members.
+func (f *forwarder) Older(revision int64) bool {
+	if !f.order.on {
+		return false
 	}
-	return leasing.New(leasing.Options{
-		Prefix: p.o.LeasingPrefix, TTL: p.o.LeasingTTL, Members: throughProxy{p}, Log: p.log, Metrics: p.deps.Metrics.leasing,
-	})
-}
-
-// throughProxy implements leasing.Members.
-type throughProxy struct{ proxy *Proxy }
-
-func (t throughProxy) Invoke(ctx context.Context, method string, request, answer proto.Message) error {
-	return t.proxy.invoke(ctx, method, request, answer)
-}
-
-func (t throughProxy) Direct() grpc.ClientConnInterface { return t.proxy.direct() }
-
-func (t throughProxy) Older(revision int64) bool {
-	o := &t.proxy.order
-	if o.behind(revision) {
-		return true
-	}
-	if o.on {
-		o.see(revision)
-	}
-	return false
+	older := revision < f.order.newest.Load()
+	f.order.see(revision)
+	return older
 }
 
 // leased serves a call that reads or writes keys which proxies own. Not served: a member
@@ -90,7 +73,7 @@ func (p *Proxy) leasedRange(ctx context.Context, c *call, request *frame) (*fram
 			return &frame{mem.BufferSlice{mem.SliceBuffer(known)}}, nil
 		}
 	}
-	answer, err := p.pass(ctx, c, request)
+	answer, err := p.forwarder.pass(ctx, c, request)
 	if err == nil {
 		p.leasing.Learn(token, answer.Data)
 	}

@@ -52,9 +52,9 @@ func (p *Proxy) Versions() Versions {
 	ctx, cancel := context.WithTimeout(context.Background(), pageLimit)
 	defer cancel()
 	var now Versions
-	if err := p.page(ctx, "/version", &now); err != nil { // members may serve pages elsewhere, and then gRPC alone here
+	if err := p.endpoints.page(ctx, "/version", &now); err != nil { // members may serve pages elsewhere, and then gRPC alone here
 		var s pb.StatusResponse
-		if problem := p.direct().Invoke(ctx, rpc.Status, &pb.StatusRequest{}, &s); problem != nil {
+		if problem := p.members.Invoke(ctx, rpc.Status, &pb.StatusRequest{}, &s); problem != nil {
 			p.log.Debug("no member tells the version of the cluster", "error", errors.Join(err, problem))
 		}
 		now = Versions{s.StorageVersion, s.StorageVersion} // data is of the cluster's version
@@ -68,11 +68,11 @@ func (p *Proxy) Versions() Versions {
 
 // alarmsByPage returns the alarms that the health page of a member shows, which needs no
 // user.
-func (p *Proxy) alarmsByPage(ctx context.Context) (names []string) {
+func (es *endpoints) alarmsByPage(ctx context.Context) (names []string) {
 	for {
 		var health struct{ Reason string }
 		query := url.Values{"serializable": {"true"}, "exclude": names}
-		if err := p.page(ctx, "/health?"+query.Encode(), &health); err != nil {
+		if err := es.page(ctx, "/health?"+query.Encode(), &health); err != nil {
 			return names
 		}
 		name, raised := strings.CutPrefix(health.Reason, "ALARM ")
@@ -84,15 +84,15 @@ func (p *Proxy) alarmsByPage(ctx context.Context) (names []string) {
 }
 
 // page asks one member after another for a page in JSON until one answers.
-func (p *Proxy) page(ctx context.Context, path string, to any) error {
+func (es *endpoints) page(ctx context.Context, path string, to any) error {
 	var tried []*endpoint
 	var problems []error
 	for {
-		e := p.endpoints.pick(tried)
+		e := es.pick(tried)
 		if e == nil {
-			return cmp.Or(errors.Join(problems...), p.endpoints.noneError())
+			return cmp.Or(errors.Join(problems...), es.noneError())
 		}
-		err := p.pageOf(ctx, e, path, to)
+		err := es.pageOf(ctx, e, path, to)
 		if err == nil || ctx.Err() != nil {
 			return err
 		}
@@ -101,7 +101,7 @@ func (p *Proxy) page(ctx context.Context, path string, to any) error {
 }
 
 // pageOf asks one member, by a connection of its own: the kept connection speaks gRPC only.
-func (p *Proxy) pageOf(ctx context.Context, e *endpoint, path string, to any) error {
+func (es *endpoints) pageOf(ctx context.Context, e *endpoint, path string, to any) error {
 	ctx, cancel := context.WithTimeout(ctx, pageLimit/2) // a member that stands still leaves time for the next
 	defer cancel()
 	target, secure, err := targetOf(e.url)
@@ -116,7 +116,7 @@ func (p *Proxy) pageOf(ctx context.Context, e *endpoint, path string, to any) er
 		if !secure {
 			return localhost.Dial(ctx, &net.Dialer{}, network, address)
 		}
-		config := p.deps.TLS().Clone()
+		config := es.tls().Clone()
 		if config.ServerName == "" && host != "" {
 			config.ServerName = host
 		}

@@ -94,6 +94,6 @@ func TestAlarmsAreKnownWhereOnlyUsersMayAskForThem(t *testing.T) {
 		fmt.Fprint(w, `{"health":"true","reason":""}`)
 	})))
 	eventually(t, "it knows of both alarms", func() bool {
-		return slices.Equal(p.alarmsByPage(t.Context()), []string{"NOSPACE", "CORRUPT"})
+		return slices.Equal(p.endpoints.alarmsByPage(t.Context()), []string{"NOSPACE", "CORRUPT"})
 	})
 }

@@ -41,22 +41,13 @@ func (o *ordering) linearize(method string, request *frame) error {
 }
 
 // begin asks the cluster for its revision, once.
-func (o *ordering) begin(ctx context.Context, p *Proxy) error {
+func (o *ordering) begin(ctx context.Context, members direct) error {
 	if o.newest.Load() > 0 {
 		return nil
 	}
-	var r pb.RangeResponse
-	request := &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, KeysOnly: true, Limit: 1}
-	err := p.direct().Invoke(ctx, rpc.Range, request, &r)
-	switch status.Code(err) {
-	case codes.PermissionDenied, codes.Unauthenticated, codes.InvalidArgument:
-		return nil // this caller may not ask; the next one may
-	case codes.OK:
-	default:
-		return err
-	}
-	o.see(r.Header.GetRevision())
-	return nil
+	revision, err := members.revision(ctx, false)
+	o.see(revision) // 0 if this caller may not read; the next one may
+	return err
 }
 
 // see takes note of a revision.
@@ -88,9 +79,6 @@ func (o *ordering) older(c *call, answer *frame) bool {
 	o.see(revision)
 	return false
 }
-
-// behind reports whether a revision is older than that of an answer before.
-func (o *ordering) behind(revision int64) bool { return o.on && revision < o.newest.Load() }
 
 // headerOf returns the revision in an answer's header; 0 if there is none.
 func headerOf(answer []byte) (revision int64) {

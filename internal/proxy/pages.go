@@ -8,20 +8,13 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 
 	"kvd/internal/rpc"
 )
 
 // Probe makes a small read at some member.
 func (p *Proxy) Probe(ctx context.Context, serializable bool) error {
-	request := &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, KeysOnly: true, Limit: 1, Serializable: serializable}
-	err := p.direct().Invoke(ctx, rpc.Range, request, &pb.RangeResponse{})
-	switch status.Code(err) {
-	case codes.PermissionDenied, codes.Unauthenticated, codes.InvalidArgument:
-		return nil // a member has answered that it does not know the caller
-	}
+	_, err := p.members.revision(ctx, serializable)
 	return err
 }
 
@@ -31,12 +24,8 @@ func (p *Proxy) Alarms() []string {
 	ctx, cancel := context.WithTimeout(context.Background(), alarmLimit)
 	defer cancel()
 	var r pb.AlarmResponse
-	switch err := p.direct().Invoke(ctx, rpc.Alarm, &pb.AlarmRequest{}, &r); status.Code(err) {
-	case codes.OK:
-	case codes.PermissionDenied, codes.Unauthenticated, codes.InvalidArgument: // only users may ask
-		return p.alarmsByPage(ctx)
-	default:
-		return nil
+	if err := p.members.Invoke(ctx, rpc.Alarm, &pb.AlarmRequest{}, &r); isDenied(err) {
+		return p.endpoints.alarmsByPage(ctx)
 	}
 	var names []string
 	for _, a := range r.Alarms {

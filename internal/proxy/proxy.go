@@ -7,7 +7,6 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
-	"sync"
 	"time"
 
 	"google.golang.org/grpc"
@@ -66,31 +65,30 @@ type Proxy struct {
 	deps      Dependencies
 	log       *slog.Logger
 	endpoints *endpoints
+	members   direct
+	forwarder *forwarder
 	watches   *watches
-	streams   watchStreams
-	senders   rpc.SendPool // of all watch streams
-	leases    *renewals
-	order     ordering
-	cache     *cache
+	streams   *watchStreams
+	renewals  *renewals
 	leasing   *leasing.Leasing // nil: there is none
 	versions  versions
 	server    *rpc.Server
-	stopping  chan struct{} // closed when it stops
-	work      sync.WaitGroup
 }
 
 // New makes a proxy. It makes no call and serves none before Run.
 func New(o Options, deps Dependencies) *Proxy {
-	if o.WatchBuffer == 0 {
-		o.WatchBuffer = watchBuffer
+	es := newEndpoints(o, deps)
+	ws := newWatches(es, o.Namespace, deps)
+	p := &Proxy{
+		o: o, deps: deps, log: deps.Log, endpoints: es, members: direct{es, o.Namespace}, watches: ws, renewals: newRenewals(es),
+		streams: &watchStreams{shared: ws, limit: int64(cmp.Or(o.WatchBuffer, watchBuffer)), stall: o.WatchStall, open: map[*watchStream]bool{}},
+		forwarder: &forwarder{
+			endpoints: es, namespace: o.Namespace, readOnly: o.ReadOnly, cache: newCache(o.CacheBytes, ws, deps.Metrics), order: ordering{on: o.Ordered},
+		},
 	}
-	p := &Proxy{o: o, deps: deps, log: deps.Log, stopping: make(chan struct{})}
-	p.endpoints = newEndpoints(p.log, o.FailureWait, deps.Secure)
-	p.endpoints.lookEvery = cmp.Or(o.LookEvery, lookEvery)
-	p.order.on, p.cache = o.Ordered, newCache(p)
-	p.watches, p.streams.open = newWatches(p), map[*watchStream]bool{}
-	p.leases = newRenewals(p)
-	p.leasing = newLeasing(p)
+	if o.LeasingPrefix != "" && !o.ReadOnly {
+		p.leasing = leasing.New(leasing.Options{Prefix: o.LeasingPrefix, TTL: o.LeasingTTL, Members: p.forwarder, Log: p.log, Metrics: deps.Metrics.leasing})
+	}
 	p.server = rpc.NewServer(rpc.Options{
 		Handlers: p.handlers(), Otherwise: p.serveStream, Refuse: p.refuse, Context: forward, TLS: listen.ConnectionState,
 		Track: listen.Track, Unsent: o.Unsent,
@@ -105,15 +103,14 @@ func New(o Options, deps Dependencies) *Proxy {
 func (p *Proxy) Run(ctx context.Context, listeners ...net.Listener) error {
 	tasks := []func(context.Context){p.refresh}
 	if p.o.Registration.Prefix != "" && !p.o.ReadOnly {
-		tasks = append(tasks, p.register)
+		tasks = append(tasks, func(ctx context.Context) { p.o.Registration.keep(ctx, p.Local(), p.log) })
 	}
 	if p.leasing != nil {
 		tasks = append(tasks, p.leasing.Run)
 	}
 	err := p.server.Run(ctx, listeners, tasks...)
 	p.watches.close()
-	p.leases.close()
-	p.work.Wait()
+	p.renewals.close()
 	p.endpoints.close()
 	return err
 }
@@ -133,7 +130,7 @@ func (p *Proxy) unreadable(from string, why error) {
 
 // end ends the streams that do not end by themselves.
 func (p *Proxy) end() {
-	close(p.stopping)
+	close(p.renewals.stopping)
 	p.streams.end()
 }
 

@@ -139,7 +139,7 @@ func TestWithoutMembersTheErrorNamesThem(t *testing.T) {
 	p, conn := startProxy(t, Options{}, member)
 	member.server.Stop()
 	eventually(t, "the member is gone", func() bool { return p.Healthy() == 0 })
-	p.o.DialTimeout = time.Millisecond
+	p.endpoints.dialTimeout = time.Millisecond
 	_, err := pb.NewKVClient(conn).Range(t.Context(), &pb.RangeRequest{Key: []byte("k")})
 	if want := "kvd proxy: no member of the cluster can be reached: " + member.address; status.Code(err) != codes.Unavailable ||
 		len(err.Error()) < len(want) || !slices.Contains([]string{"set aside", "connecting"}, p.Endpoints()[0].State) {

@@ -64,7 +64,7 @@ func (w *recentWrites) writtenSince(s keyrange.Range, revision int64, seen int) 
 // noteWrite takes note of a write that a member has answered, before the caller gets the
 // answer.
 func (c *cache) noteWrite(method string, request, answer *frame) {
-	if c.proxy.o.CacheBytes == 0 || !rpc.MethodOf(method).Writes {
+	if c.limit == 0 || !rpc.MethodOf(method).Writes {
 		return
 	}
 	ranges := rangesWritten(method, request)

@@ -59,7 +59,7 @@ func TestAnAnswerOnItsWayIsNotKeptPastAWrite(t *testing.T) {
 	header := func(revision int64) *frame {
 		return framed(t, &pb.RangeResponse{Header: &pb.ResponseHeader{Revision: revision}})
 	}
-	p.cache.noteWrite(rpc.Put, framed(t, &pb.PutRequest{Key: []byte("k")}), header(7))
+	p.forwarder.cache.noteWrite(rpc.Put, framed(t, &pb.PutRequest{Key: []byte("k")}), header(7))
 	for i, c := range []struct {
 		key      string
 		revision int64
@@ -68,13 +68,13 @@ func TestAnAnswerOnItsWayIsNotKeptPastAWrite(t *testing.T) {
 		request := fmt.Sprint(i)
 		eventually(t, "it is watched", func() bool {
 			for range 2 { // again if it has become too old meanwhile
-				p.cache.put(&pb.RangeRequest{Key: []byte(c.key)}, request, header(c.revision).Data.Materialize())
+				p.forwarder.cache.put(&pb.RangeRequest{Key: []byte(c.key)}, request, header(c.revision).Data.Materialize())
 			}
-			p.cache.mu.Lock()
-			defer p.cache.mu.Unlock()
-			return p.cache.all[request] != nil && p.cache.all[request].proved
+			p.forwarder.cache.mu.Lock()
+			defer p.forwarder.cache.mu.Unlock()
+			return p.forwarder.cache.all[request] != nil && p.forwarder.cache.all[request].proved
 		})
-		if _, kept := p.cache.get(request); kept != c.kept {
+		if _, kept := p.forwarder.cache.get(request); kept != c.kept {
 			t.Errorf("%s of revision %d is kept: %v", c.key, c.revision, kept)
 		}
 	}

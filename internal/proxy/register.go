@@ -4,10 +4,12 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"log/slog"
 	"os"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc"
 
 	"kvd/internal/proxy/leasing"
 )
@@ -50,18 +52,18 @@ func (r Registration) value() ([]byte, error) {
 	return json.Marshal(row{Addr: r.Address, Metadata: string(metadata)})
 }
 
-// register keeps the proxy's row until ctx ends, then removes it.
-func (p *Proxy) register(ctx context.Context) {
+// keep keeps the proxy's row until ctx ends, then removes it.
+func (r Registration) keep(ctx context.Context, conn grpc.ClientConnInterface, log *slog.Logger) {
 	logged := "" // the last error: one that does not change is logged once
 	for ctx.Err() == nil {
 		began := time.Now()
-		err := p.registerOnce(ctx)
-		if time.Since(began) > p.o.Registration.TTL { // it was registered meanwhile
+		err := r.register(ctx, conn, log)
+		if time.Since(began) > r.TTL { // it was registered meanwhile
 			logged = ""
 		}
 		if ctx.Err() == nil && err.Error() != logged {
 			logged = err.Error()
-			p.log.Warn("this proxy is not registered; trying again", "prefix", p.o.Registration.Prefix, "error", err)
+			log.Warn("this proxy is not registered; trying again", "prefix", r.Prefix, "error", err)
 		}
 		select {
 		case <-time.After(registerAgain):
@@ -70,11 +72,11 @@ func (p *Proxy) register(ctx context.Context) {
 	}
 }
 
-// registerOnce writes the row under a lease and renews that as long as it lives.
-func (p *Proxy) registerOnce(ctx context.Context) error {
+// register writes the row under a lease and renews that as long as it lives.
+func (r Registration) register(ctx context.Context, conn grpc.ClientConnInterface, log *slog.Logger) error {
 	limited, cancel := context.WithTimeout(ctx, registerLimit)
 	defer cancel()
-	leases, r := pb.NewLeaseClient(p.Local()), p.o.Registration
+	leases := pb.NewLeaseClient(conn)
 	renewed := time.Now()
 	lease, err := leases.LeaseGrant(limited, &pb.LeaseGrantRequest{TTL: int64(r.TTL / time.Second)})
 	if err != nil {
@@ -84,17 +86,17 @@ func (p *Proxy) registerOnce(ctx context.Context) error {
 		limited, cancel := context.WithTimeout(context.WithoutCancel(ctx), registerLimit)
 		defer cancel()
 		if _, err := leases.LeaseRevoke(limited, &pb.LeaseRevokeRequest{ID: lease.ID}); err != nil {
-			p.log.Debug("the lease of this proxy's row is left to expire", "error", err)
+			log.Debug("the lease of this proxy's row is left to expire", "error", err)
 		}
 	}()
 	value, err := r.value()
 	if err != nil {
 		return err
 	}
-	if _, err := pb.NewKVClient(p.Local()).Put(limited, &pb.PutRequest{Key: r.key(), Value: value, Lease: lease.ID}); err != nil {
+	if _, err := pb.NewKVClient(conn).Put(limited, &pb.PutRequest{Key: r.key(), Value: value, Lease: lease.ID}); err != nil {
 		return err
 	}
-	p.log.Info("registered this proxy", "key", string(r.key()), "lease-ttl", r.TTL)
+	log.Info("registered this proxy", "key", string(r.key()), "lease-ttl", r.TTL)
 	renew := time.NewTicker(r.TTL / 3)
 	defer renew.Stop()
 	for {
@@ -113,24 +115,24 @@ func (p *Proxy) registerOnce(ctx context.Context) error {
 	}
 }
 
-// proxiesAsMembers answers a request for the members with the proxies that are registered,
+// listAsMembers answers a request for the members with the proxies that are registered,
 // so that clients which connect to all members stay with proxies. The caller must be
 // allowed to read the rows.
-func (p *Proxy) proxiesAsMembers(ctx context.Context) (*pb.MemberListResponse, error) {
-	prefix := namespace(p.o.Registration.Prefix + "/")
-	rows, err := pb.NewKVClient(p.Local()).Range(ctx, &pb.RangeRequest{Key: prefix, RangeEnd: prefix.end()})
+func (r Registration) listAsMembers(ctx context.Context, conn grpc.ClientConnInterface) (*pb.MemberListResponse, error) {
+	prefix := namespace(r.Prefix + "/")
+	rows, err := pb.NewKVClient(conn).Range(ctx, &pb.RangeRequest{Key: prefix, RangeEnd: prefix.end()})
 	if err != nil {
 		return nil, err
 	}
 	answer := &pb.MemberListResponse{Header: rows.Header}
 	for _, kv := range rows.Kvs {
-		var r row
+		var one row
 		var m rowMetadata
-		if json.Unmarshal(kv.Value, &r) != nil || r.Addr == "" {
+		if json.Unmarshal(kv.Value, &one) != nil || one.Addr == "" {
 			continue // not a proxy's
 		}
-		_ = json.Unmarshal([]byte(r.Metadata), &m) // a name is not needed
-		answer.Members = append(answer.Members, &pb.Member{Name: m.Name, ClientURLs: []string{r.Addr}})
+		_ = json.Unmarshal([]byte(one.Metadata), &m) // a name is not needed
+		answer.Members = append(answer.Members, &pb.Member{Name: m.Name, ClientURLs: []string{one.Addr}})
 	}
 	return answer, nil
 }

@@ -23,21 +23,24 @@ const (
 // and callers that come meanwhile share the next. No renewal outlives its callers: a lease
 // whose holder has gone is not kept.
 type renewals struct {
-	proxy   *Proxy
+	endpoints *endpoints
+	stopping  chan struct{} // closed when the proxy stops
+	running   sync.WaitGroup
+
 	mu      sync.Mutex
 	streams map[identity]*renewalStream
 }
 
-func newRenewals(p *Proxy) *renewals {
-	return &renewals{proxy: p, streams: map[identity]*renewalStream{}}
+func newRenewals(es *endpoints) *renewals {
+	return &renewals{endpoints: es, stopping: make(chan struct{}), streams: map[identity]*renewalStream{}}
 }
 
 // renewalStream is the stream of renewals of one identity at a member.
 type renewalStream struct {
-	set    *renewals
-	id     identity
-	users  int // client streams; guarded by set.mu
-	cancel context.CancelFunc
+	endpoints *endpoints
+	id        identity
+	users     int // client streams; guarded by renewals.mu
+	cancel    context.CancelFunc
 
 	mu     sync.Mutex
 	leases map[int64]*renewal
@@ -72,9 +75,9 @@ func (rs *renewals) join(id identity) *renewalStream {
 	s := rs.streams[id]
 	if s == nil {
 		ctx, cancel := context.WithCancel(id.context(context.Background()))
-		s = &renewalStream{set: rs, id: id, cancel: cancel, leases: map[int64]*renewal{}, wake: make(chan struct{}, 1)}
+		s = &renewalStream{endpoints: rs.endpoints, id: id, cancel: cancel, leases: map[int64]*renewal{}, wake: make(chan struct{}, 1)}
 		rs.streams[id] = s
-		rs.proxy.work.Go(func() { s.run(ctx) })
+		rs.running.Go(func() { s.run(ctx) })
 	}
 	s.users++
 	return s
@@ -89,19 +92,20 @@ func (rs *renewals) leave(s *renewalStream) {
 	}
 }
 
+// close ends all streams at members, and waits for their goroutines.
 func (rs *renewals) close() {
 	rs.mu.Lock()
-	defer rs.mu.Unlock()
-	for id, s := range rs.streams {
-		delete(rs.streams, id)
+	for _, s := range rs.streams {
 		s.cancel()
 	}
+	rs.mu.Unlock()
+	rs.running.Wait()
 }
 
-// keepAlive serves a client's stream of renewals.
-func (p *Proxy) keepAlive(in rpc.Stream) error {
-	s := p.leases.join(identityOf(in.Context()))
-	defer p.leases.leave(s)
+// serve serves a client's stream of renewals.
+func (rs *renewals) serve(in rpc.Stream) error {
+	s := rs.join(identityOf(in.Context()))
+	defer rs.leave(s)
 	r := &renewalClient{
 		answers: make(chan *pb.LeaseKeepAliveResponse, maxRenewals), room: make(chan struct{}, maxRenewals), failed: make(chan error, 1),
 	}
@@ -128,7 +132,7 @@ func (p *Proxy) keepAlive(in rpc.Stream) error {
 			if len(r.room) == 0 {
 				return nil
 			}
-		case <-p.stopping:
+		case <-rs.stopping:
 			return errStopping
 		}
 	}
@@ -195,7 +199,7 @@ func (s *renewalStream) run(ctx context.Context) {
 func (s *renewalStream) exchange(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	out, e, err := s.set.proxy.stream(ctx, rpc.LeaseKeepAlive)
+	out, e, err := s.endpoints.openStream(ctx, rpc.LeaseKeepAlive)
 	if err != nil {
 		return err
 	}
@@ -216,7 +220,7 @@ func (s *renewalStream) exchange(ctx context.Context) error {
 				err = status.Error(codes.Unavailable, status.Convert(err).Message()) // another member will do
 			}
 			if status.Code(err) == codes.Unavailable {
-				s.set.proxy.endpoints.setAside(e, err)
+				s.endpoints.setAside(e, err)
 			}
 			return err
 		}

@@ -153,3 +153,26 @@ func (e *endpoint) newStream(ctx context.Context, name string) (grpc.ClientStrea
 	}
 	return e.conn.NewStream(ctx, desc, name)
 }
+
+// openStream opens a stream at a member.
+func (es *endpoints) openStream(ctx context.Context, name string) (grpc.ClientStream, *endpoint, error) {
+	var tried []*endpoint
+	for {
+		e, err := es.choose(ctx, tried, es.dialTimeout)
+		if err != nil {
+			return nil, nil, err
+		}
+		out, err := e.newStream(ctx, name)
+		if err == nil {
+			return out, e, nil
+		}
+		if err = cancelledByMember(ctx, err); status.Code(err) != codes.Unavailable || ctx.Err() != nil {
+			return nil, nil, err
+		}
+		es.setAside(e, err)
+		tried = append(tried, e)
+		if es.pick(tried) == nil {
+			return nil, nil, err
+		}
+	}
+}

@@ -6,39 +6,37 @@ import (
 	"io"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
 
 	"kvd/internal/rpc"
 )
 
 // passAnswers passes one message on and a stream of answers back, each as it comes.
-func (c *call) passAnswers() error {
+func (f *forwarder) passAnswers(c *call) error {
 	var request frame
 	if err := c.in.Receive((*rpc.Message)(&request)); err != nil {
 		return err
 	}
 	defer request.free()
-	if err := c.proxy.order.linearize(c.name, &request); err != nil {
+	if err := f.order.linearize(c.name, &request); err != nil {
 		return err
 	}
-	if err := c.proxy.o.Namespace.request(c.name, &request); err != nil {
+	if err := f.namespace.request(c.name, &request); err != nil {
 		return err
 	}
-	for left := c.proxy.endpoints.healthy(); ; left-- {
-		e, err := c.passAnswersOf(&request)
+	for left := f.endpoints.healthy(); ; left-- {
+		e, err := f.passAnswersOf(c, &request)
 		if !servesNobody(err) || left <= 1 {
 			return err
 		}
-		c.proxy.endpoints.setAside(e, err)
+		f.endpoints.setAside(e, err)
 	}
 }
 
 // passAnswersOf passes the answers of one member back.
-func (c *call) passAnswersOf(request *frame) (*endpoint, error) {
+func (f *forwarder) passAnswersOf(c *call, request *frame) (*endpoint, error) {
 	ctx, cancel := context.WithCancel(c.ctx)
 	defer cancel()
-	out, e, err := c.proxy.stream(ctx, c.name)
+	out, e, err := f.endpoints.openStream(ctx, c.name)
 	if err != nil {
 		return e, err
 	}
@@ -46,35 +44,12 @@ func (c *call) passAnswersOf(request *frame) (*endpoint, error) {
 		return e, err
 	}
 	_ = out.CloseSend() // what is wrong with the stream is told by RecvMsg
-	return e, c.passBack(ctx, out)
-}
-
-// stream opens a stream at a member.
-func (p *Proxy) stream(ctx context.Context, name string) (grpc.ClientStream, *endpoint, error) {
-	var tried []*endpoint
-	for {
-		e, err := p.endpoints.choose(ctx, tried, p.o.DialTimeout)
-		if err != nil {
-			return nil, nil, status.Error(codes.Unavailable, err.Error())
-		}
-		out, err := e.newStream(ctx, name)
-		if err == nil {
-			return out, e, nil
-		}
-		if err = cancelledByMember(ctx, err); status.Code(err) != codes.Unavailable || ctx.Err() != nil {
-			return nil, nil, err
-		}
-		p.endpoints.setAside(e, err)
-		tried = append(tried, e)
-		if p.endpoints.pick(tried) == nil {
-			return nil, nil, err
-		}
-	}
+	return e, f.passBack(ctx, c, out)
 }
 
 // passBack passes a member's answers to the caller until they end. Ctx is the context of
 // the member's stream.
-func (c *call) passBack(ctx context.Context, out grpc.ClientStream) error {
+func (f *forwarder) passBack(ctx context.Context, c *call, out grpc.ClientStream) error {
 	if header, err := out.Header(); err == nil {
 		c.passHeader(header)
 	}
@@ -82,7 +57,7 @@ func (c *call) passBack(ctx context.Context, out grpc.ClientStream) error {
 		var answer frame
 		err := cancelledByMember(ctx, out.RecvMsg(&answer))
 		if err == nil {
-			err = c.proxy.o.Namespace.answer(c.name, &answer)
+			err = f.namespace.answer(c.name, &answer)
 		}
 		if err == nil {
 			if err = c.in.Send((*rpc.Message)(&answer)); err != nil {
@@ -99,16 +74,14 @@ func (c *call) passBack(ctx context.Context, out grpc.ClientStream) error {
 }
 
 // passBothWays passes messages on in both directions.
-func (c *call) passBothWays() error {
+func (f *forwarder) passBothWays(c *call) error {
 	ctx, cancel := context.WithCancel(c.ctx)
 	defer cancel()
-	out, _, err := c.proxy.stream(ctx, c.name)
+	out, _, err := f.endpoints.openStream(ctx, c.name)
 	if err != nil {
 		return err
 	}
-	forth := make(chan struct{})
 	go func() { // ends with the call: its context ends RecvMsg
-		defer close(forth)
 		for {
 			var request frame
 			if err := c.in.Receive((*rpc.Message)(&request)); err != nil {
@@ -126,5 +99,5 @@ func (c *call) passBothWays() error {
 			}
 		}
 	}()
-	return c.passBack(ctx, out)
+	return f.passBack(ctx, c, out)
 }

@@ -128,8 +128,8 @@ func TestAWatchThatWantsALeaderOutlivesAMomentWithoutMembers(t *testing.T) {
 		member := startFake(t, h)
 		p, conn := startProxy(t, Options{}, member)
 		p.watches.mu.Lock() // which those take that read this
-		p.watches.leaderPatience, p.o.DialTimeout = patience, time.Millisecond
-		p.log = slog.New(slog.NewTextHandler(looking, &slog.HandlerOptions{Level: slog.LevelDebug}))
+		p.watches.leaderPatience, p.endpoints.dialTimeout = patience, time.Millisecond
+		p.watches.log = slog.New(slog.NewTextHandler(looking, &slog.HandlerOptions{Level: slog.LevelDebug}))
 		p.watches.mu.Unlock()
 		s := asksToWatchK(t, conn, "hasleader", "true")
 		if r, err := s.Recv(); err != nil || !r.Created {

@@ -33,7 +33,7 @@ func (s *watchStream) receive() error {
 			}
 			return err
 		}
-		s.proxy.o.Namespace.into(&r)
+		s.shared.namespace.into(&r)
 		switch u := r.RequestUnion.(type) {
 		case *pb.WatchRequest_CreateRequest:
 			s.create(u.CreateRequest)
@@ -55,11 +55,11 @@ func (s *watchStream) create(r *pb.WatchCreateRequest) {
 		w.key.noPut = w.key.noPut || f == pb.WatchCreateRequest_NOPUT
 		w.key.noDel = w.key.noDel || f == pb.WatchCreateRequest_NODELETE
 	}
-	s.proxy.watches.attach(&w.subscription, r.StartRevision)
+	s.shared.attach(&w.subscription, r.StartRevision)
 	select {
 	case <-w.answered:
 	case <-s.in.Context().Done():
-		s.proxy.watches.detach(&w.subscription)
+		s.shared.detach(&w.subscription)
 	}
 }
 
@@ -84,7 +84,7 @@ func (s *watchStream) assignID(w *clientWatch) bool {
 	}
 	w.id = wanted
 	s.watches[w.id] = w
-	s.proxy.deps.Metrics.watchers.Inc()
+	s.shared.metrics.watchers.Inc()
 	return true
 }
 
@@ -101,7 +101,7 @@ func (s *watchStream) forget(w *clientWatch) {
 	defer s.mu.Unlock()
 	if s.watches[w.id] == w {
 		delete(s.watches, w.id)
-		s.proxy.deps.Metrics.watchers.Dec()
+		s.shared.metrics.watchers.Dec()
 	}
 	s.lagging = slices.DeleteFunc(s.lagging, func(other *clientWatch) bool { return other == w })
 }
@@ -115,7 +115,7 @@ func (s *watchStream) cancel(id int64) {
 	}
 	s.forget(w)
 	told := make(chan struct{})
-	s.proxy.watches.detachWithHeader(w, func(header []byte) {
+	s.shared.detachWithHeader(w, func(header []byte) {
 		s.push(newReply(header, id, flag(responseCanceled)))
 		close(told)
 	})
@@ -187,7 +187,7 @@ func (h *headerRequest) lost(err error) bool {
 // the least of them. While one lags, or waits for its first revision, there is no
 // answer, as at a member.
 func (s *watchStream) progress() {
-	ws := s.proxy.watches
+	ws := s.shared
 	ws.mu.Lock()
 	defer ws.mu.Unlock()
 	upstreams, lagging := map[*upstreamWatch]bool{}, false

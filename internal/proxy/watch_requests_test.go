@@ -87,8 +87,8 @@ func TestProgressDoesNotGoBack(t *testing.T) {
 		ws.shared[watchKey{}] = append(ws.shared[watchKey{}], u)
 		return u
 	}
-	s := &watchStream{proxy: p}
-	s.sender.Join(&p.senders, nil, func() {})
+	s := &watchStream{shared: ws, limit: watchBuffer}
+	s.sender.Join(&p.streams.senders, nil, func() {})
 	w := &clientWatch{stream: s}
 	w.subscription = subscription{subscriber: w, confirmed: true, progress: true, next: 5}
 	s.watches = map[int64]*clientWatch{0: w}

@@ -7,6 +7,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/protobuf/proto"
+
+	"kvd/internal/rpc"
 )
 
 // TestWatchersShareAResponseOnlyWhereItIsTheSame: with one ID and all events it is
@@ -26,15 +28,15 @@ func TestWatchersShareAResponseOnlyWhereItIsTheSame(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	p := &Proxy{o: Options{WatchBuffer: 1 << 20}}
+	var senders rpc.SendPool
 	var first *byte
 	for i, c := range []struct {
 		id, next int64
 		events   int
 		shared   bool
 	}{{0, 0, 2, false}, {0, 5, 2, true}, {4, 0, 2, false}, {0, 11, 1, false}, {0, 0, 2, false}, {0, 1, 2, true}, {-1, 0, 2, false}} {
-		s := &watchStream{proxy: p}
-		s.sender.Join(&p.senders, nil, func() {})
+		s := &watchStream{limit: 1 << 20}
+		s.sender.Join(&senders, nil, func() {})
 		w := &clientWatch{stream: s, id: c.id, subscription: subscription{next: c.next, confirmed: true}}
 		if !w.events(n, true) || len(s.queue) != 1 {
 			t.Fatalf("watcher %d was offered %d responses", i, len(s.queue))

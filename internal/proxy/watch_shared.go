@@ -1,10 +1,32 @@
 package proxy
 
 import (
+	"cmp"
 	"context"
+	"log/slog"
 	"sync"
 	"time"
 )
+
+// An upstreamWatch is in one of these states, which its fields next, opened and live encode:
+//
+//	attachLocked ──▶ starting ── created ──▶ catching up ── an event or progress ──▶ live
+//	                 next == 0               opened, !live    of the present         opened, live
+//	                    │                          ▲                                  │   ▲
+//	                    │                       created                      member lost  │
+//	                    │                          └────────── resuming ◀─────────────┘   │
+//	                    │                                      next != 0, !live           │
+//	                    └──────────────────── created, and no history to read ────────────┘
+//
+// A resuming watch with no history to read is live at once, too. All transitions are made by the
+// watch's goroutine, in handle and lost. A starting watch admits subscriptions with its own start
+// revision, a live one those that have missed nothing, the others none. Any state ends (endLocked)
+// when the last subscription is gone, the member cancels the watch, no member can serve it, or
+// mergeLocked has moved the subscriptions to a live watch of the same key.
+//
+// A subscription is unconfirmed until a member has created the watch, or has answered a probe for
+// it (joinLocked), and gets no events before. If its client's queue is full it lags: it has no
+// upstream watch until the client has read, and resume attaches it again at its next revision.
 
 // watchKey is what subscribers must have in common to share a watch at a member.
 type watchKey struct {
@@ -20,7 +42,11 @@ type watchKey struct {
 // method takes mu itself. The lock of a stream or of the cache may be taken while mu is
 // held, never the other way round.
 type watches struct {
-	proxy          *Proxy
+	endpoints      *endpoints
+	namespace      namespace
+	log            *slog.Logger
+	metrics        *Metrics
+	running        sync.WaitGroup
 	leaderPatience time.Duration // the constant, but for tests
 
 	mu     sync.Mutex
@@ -28,12 +54,16 @@ type watches struct {
 	closed bool
 }
 
-func newWatches(p *Proxy) *watches {
-	return &watches{proxy: p, leaderPatience: leaderPatience, shared: map[watchKey][]*upstreamWatch{}}
+func newWatches(es *endpoints, n namespace, deps Dependencies) *watches {
+	return &watches{
+		endpoints: es, namespace: n, log: deps.Log, metrics: deps.Metrics,
+		leaderPatience: leaderPatience, shared: map[watchKey][]*upstreamWatch{},
+	}
 }
 
-// close ends all watches at members.
+// close ends all watches at members, and waits for their goroutines.
 func (ws *watches) close() {
+	defer ws.running.Wait()
 	ws.mu.Lock()
 	defer ws.mu.Unlock()
 	ws.closed = true
@@ -102,7 +132,8 @@ func (ws *watches) attachLocked(s *subscription, from int64) {
 		return
 	}
 	for _, u := range ws.shared[s.key] {
-		if u.admitLocked(s, from) {
+		if u.coversLocked(from) {
+			u.admitLocked(s, from)
 			return
 		}
 	}
@@ -110,33 +141,36 @@ func (ws *watches) attachLocked(s *subscription, from int64) {
 	u := &upstreamWatch{set: ws, key: s.key, cancel: cancel, start: from, subscriptions: map[*subscription]bool{s: true}, wake: make(chan struct{}, 1)}
 	s.upstream, s.next = u, from
 	ws.shared[s.key] = append(ws.shared[s.key], u)
-	ws.proxy.deps.Metrics.memberWatches.Inc()
-	ws.proxy.work.Go(func() { u.run(ctx) })
+	ws.metrics.memberWatches.Inc()
+	ws.running.Go(func() { u.run(ctx) })
 }
 
-// admitLocked takes a subscription in, if nothing that it wants has gone by. Before the
-// subscriber is told that its watch is created, the member is asked what it says to
-// another watch of the same keys: whether the caller may, and at what revision it is.
-func (u *upstreamWatch) admitLocked(s *subscription, from int64) bool {
+// coversLocked reports whether u is certain to deliver all events from a revision on; 0: from now on.
+func (u *upstreamWatch) coversLocked(from int64) bool {
 	switch {
-	case u.next == 0 && u.start != from, u.next != 0 && from != 0 && from < u.next:
+	case u.next == 0: // starting
+		return from == u.start
+	case !u.live: // the history that it reads may be compacted meanwhile
 		return false
-	case u.next != 0 && from == 0 && u.start > u.revision:
-		return false // it may wait for a revision that is yet to come
-	case u.next != 0 && !u.live:
-		return false // it may read history that is compacted meanwhile
-	case u.next == 0 && (from != 0 || !u.asked), s.confirmed:
-		s.next = from
-	default:
-		if s.next = from; from == 0 {
-			s.next = fromNow
-		}
-		u.joins.add(func(r *response) { u.joinLocked(s, r, from == 0) })
-		u.signal()
+	case from == 0:
+		return u.start <= u.revision // else it waits for a future revision
 	}
-	s.upstream = u
+	return from >= u.next
+}
+
+// admitLocked adds a subscription that u covers. One that is too late for the member's answer to
+// the creation of u is confirmed by a probe, which shows whether the caller is still permitted, and
+// which revision "now" is.
+func (u *upstreamWatch) admitLocked(s *subscription, from int64) {
+	s.upstream, s.next = u, from
 	u.subscriptions[s] = true
-	return true
+	late := u.next != 0 || from == 0 && u.asked
+	if s.confirmed || !late {
+		return
+	}
+	s.next = cmp.Or(from, fromNow)
+	u.joins.add(func(r *response) { u.joinLocked(s, r, from == 0) })
+	u.signal()
 }
 
 // joinLocked tells a subscriber what the member said to a probe.

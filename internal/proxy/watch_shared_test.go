@@ -158,7 +158,7 @@ func TestNobodyIsDrawnIntoAWatchThatHasLostItsMember(t *testing.T) {
 	if s.upstream != well {
 		t.Error("it has left a member that serves it")
 	}
-	if lost.admitLocked(&subscription{}, 9) {
+	if lost.coversLocked(9) {
 		t.Error("another joins it")
 	}
 }

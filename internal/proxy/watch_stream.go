@@ -5,6 +5,7 @@ import (
 	"errors"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -26,8 +27,9 @@ type watchStream struct {
 	over    atomic.Pointer[error]
 	stall   rpc.StallDetector
 	in      rpc.Stream
-	proxy   *Proxy
+	limit   int64 // of bytes
 
+	shared  *watches
 	caller  identity
 	watches map[int64]*clientWatch
 	nextID  int64
@@ -109,6 +111,11 @@ func (w *clientWatch) lost(err error) bool {
 
 // watchStreams are the clients' streams of watches, which end when the proxy stops.
 type watchStreams struct {
+	shared  *watches
+	limit   int64         // bytes that may wait for one stream
+	stall   time.Duration // see Options.WatchStall
+	senders rpc.SendPool
+
 	mu       sync.Mutex
 	open     map[*watchStream]bool
 	stopping bool
@@ -139,24 +146,24 @@ func (all *watchStreams) end() {
 	}
 }
 
-// watch serves a client's stream of watches.
-func (p *Proxy) watch(in rpc.Stream) error {
+// serve serves a client's stream of watches.
+func (all *watchStreams) serve(in rpc.Stream) error {
 	s := &watchStream{
-		proxy: p, in: in, caller: identityOf(in.Context()), watches: map[int64]*clientWatch{},
+		shared: all.shared, limit: all.limit, in: in, caller: identityOf(in.Context()), watches: map[int64]*clientWatch{},
 		ended: make(chan error, 1), read: make(chan struct{}, 1),
 	}
-	s.sender.Join(&p.senders, rpc.PeerOf(in.Context()), s.turn)
+	s.sender.Join(&all.senders, rpc.PeerOf(in.Context()), s.turn)
 	defer s.leave()
 	gone := context.AfterFunc(in.Context(), func() { s.fail(in.Context().Err()) })
 	defer gone()
-	p.streams.add(s)
-	defer p.streams.remove(s)
+	all.add(s)
+	defer all.remove(s)
 	go func() { // ends with the call
 		if err := s.receive(); err != nil {
 			s.fail(err)
 		} // else the client asks for no more, and goes on listening
 	}()
-	return s.attend()
+	return s.wait(all.stall)
 }
 
 // turn sends what waits, unless the stream is over.
@@ -176,13 +183,12 @@ func (s *watchStream) turn() {
 	}
 }
 
-// attend waits until sending ends, or the client has not read for too long: it holds sending
+// wait waits until sending ends, or the client has not read for too long: it holds sending
 // up for as long as the call is there.
-func (s *watchStream) attend() error {
-	limit := s.proxy.o.WatchStall
+func (s *watchStream) wait(limit time.Duration) error {
 	err := s.stall.Wait(s.ended, limit)
 	if errors.Is(err, rpc.ErrStalled) {
-		s.proxy.log.Warn("a watch stream is ended: its client does not read", "waited", limit)
+		s.shared.log.Warn("a watch stream is ended: its client does not read", "waited", limit)
 		return status.Errorf(codes.Unavailable, "kvd proxy: the watch was not read for %v; watch again from the last revision that came", limit)
 	}
 	return err
@@ -195,9 +201,9 @@ func (s *watchStream) leave() {
 	s.watches, s.queue, s.lagging = nil, nil, nil
 	s.mu.Unlock()
 	for _, w := range all {
-		s.proxy.watches.detach(&w.subscription)
+		s.shared.detach(&w.subscription)
 	}
-	s.proxy.deps.Metrics.watchers.Sub(float64(len(all)))
+	s.shared.metrics.watchers.Sub(float64(len(all)))
 }
 
 // send sends what waits, then lets the watches come back that lag.
@@ -237,10 +243,10 @@ const maxSpare = 64
 func (s *watchStream) resumeWaiting() {
 	s.mu.Lock()
 	var back []*clientWatch
-	if s.bytes.Load() < int64(s.proxy.o.WatchBuffer/2) {
+	if s.bytes.Load() < s.limit/2 {
 		back, s.lagging = s.lagging, nil
 	}
-	full := s.bytes.Load() >= int64(s.proxy.o.WatchBuffer)
+	full := s.bytes.Load() >= s.limit
 	s.awaited.Store(full || len(s.lagging) > 0)
 	s.mu.Unlock()
 	if !full {
@@ -250,7 +256,7 @@ func (s *watchStream) resumeWaiting() {
 		}
 	}
 	for _, w := range back {
-		s.proxy.watches.resume(w)
+		s.shared.resume(w)
 	}
 }
 
@@ -267,7 +273,7 @@ func (s *watchStream) push(m *reply) {
 // and the watch has to come back when the client has read.
 func (s *watchStream) offer(w *clientWatch, m *reply, first bool) bool {
 	s.mu.Lock()
-	room := !first || s.bytes.Load() < int64(s.proxy.o.WatchBuffer)
+	room := !first || s.bytes.Load() < s.limit
 	if room {
 		s.queue = append(s.queue, m)
 		s.bytes.Add(m.size)
@@ -282,14 +288,13 @@ func (s *watchStream) offer(w *clientWatch, m *reply, first bool) bool {
 
 // full reports whether there is no room. Then read is signalled once there is some.
 func (s *watchStream) full() bool {
-	limit := int64(s.proxy.o.WatchBuffer)
-	if s.bytes.Load() < limit {
+	if s.bytes.Load() < s.limit {
 		return false
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.awaited.Store(true)
-	return s.bytes.Load() >= limit // it may have taken everything meanwhile
+	return s.bytes.Load() >= s.limit // it may have taken everything meanwhile
 }
 
 // fail ends the stream; the first error is the caller's.

@@ -64,7 +64,7 @@ func (u *upstreamWatch) endLocked() {
 	if at < 0 {
 		return
 	}
-	u.set.proxy.deps.Metrics.memberWatches.Dec()
+	u.set.metrics.memberWatches.Dec()
 	if u.set.shared[u.key] = slices.Delete(all, at, at+1); len(all) == 1 {
 		delete(u.set.shared, u.key)
 	}
@@ -83,7 +83,7 @@ func (u *upstreamWatch) run(ctx context.Context) {
 		if answered {
 			wait = watchBackoff
 		}
-		healthy := u.set.proxy.endpoints.healthy() > 0
+		healthy := u.set.endpoints.healthy() > 0
 		if answered || healthy && !reached.IsZero() {
 			reached = time.Now()
 		}
@@ -94,7 +94,7 @@ func (u *upstreamWatch) run(ctx context.Context) {
 			u.lost(err)
 			return
 		}
-		u.set.proxy.log.Debug("a watch looks for another member", "error", err)
+		u.set.log.Debug("a watch looks for another member", "error", err)
 		select {
 		case <-time.After(wait):
 		case <-ctx.Done():
@@ -141,7 +141,7 @@ func (u *upstreamWatch) lost(err error) {
 func (u *upstreamWatch) follow(ctx context.Context) (answered bool, err error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	out, e, err := u.set.proxy.stream(ctx, rpc.Watch)
+	out, e, err := u.set.endpoints.openStream(ctx, rpc.Watch)
 	if err != nil {
 		return false, err
 	}
@@ -163,14 +163,14 @@ func (u *upstreamWatch) follow(ctx context.Context) (answered bool, err error) {
 			}
 		case <-u.wake:
 		case <-patience.C:
-			if u.set.proxy.endpoints.outdone(e) {
+			if u.set.endpoints.outdone(e) {
 				return answered, errOutdone
 			}
 			u.giveUpLate()
 		case err := <-broken:
 			broken <- err
 			if status.Code(err) == codes.Unavailable && !final(err) || servesNobody(err) {
-				u.set.proxy.endpoints.setAside(e, err)
+				u.set.endpoints.setAside(e, err)
 			}
 			return answered, err
 		case <-ctx.Done():
@@ -194,7 +194,7 @@ func (u *upstreamWatch) receive(ctx context.Context, out grpc.ClientStream, to c
 			}
 			return err
 		}
-		if err := u.set.proxy.o.Namespace.answer(rpc.Watch, &in); err != nil {
+		if err := u.set.namespace.answer(rpc.Watch, &in); err != nil {
 			return err
 		}
 		data := in.Data.Materialize()
@@ -323,7 +323,7 @@ func (u *upstreamWatch) deliverLocked() {
 			u.removeLocked(s)
 		}
 	}
-	u.set.proxy.deps.Metrics.events.Add(float64(passed))
+	u.set.metrics.events.Add(float64(passed))
 	u.next = max(u.next, last+1)
 	for _, s := range missed {
 		u.set.attachLocked(s, s.next)
