@@ -17,14 +17,14 @@ import (
 
 const (
 	maxCached = 2048 // ranges, and with each a watch that may be shared
-	// cachedFor is how long a member is not asked again: the watch tells when keys change,
+	// cachedFor is how long a member is not asked again: the watch reports when keys change,
 	// but not when callers without a token may not read them any more.
 	cachedFor = 2 * time.Second
 	askedOnce = 4096 // requests that are remembered for having come once
 )
 
 // cache keeps answers to serializable ranges of callers without a token, as long
-// as a watch of the range has told of no change and its member is connected. It
+// as a watch of the range has reported no change and its member is connected. It
 // does not hold its lock when it attaches or detaches a guard.
 type cache struct {
 	limit   int // bytes; 0: nothing is kept
@@ -90,8 +90,8 @@ func (c *cache) get(request string) (mem.BufferSlice, bool) {
 	return mem.BufferSlice{mem.SliceBuffer(e.answer)}, true
 }
 
-// outdatedLocked reports whether a caller has been told of a write that changes an answer.
-// From then on nobody gets the answer.
+// outdatedLocked reports whether a write that changes an answer has been acknowledged.
+// From then on the answer is not served.
 func (c *cache) outdatedLocked(e *cached) bool {
 	if c.writes.writtenSince(e.keys, e.revision, e.seen) {
 		e.until = time.Time{}
@@ -104,7 +104,7 @@ func (c *cache) outdatedLocked(e *cached) bool {
 // put keeps an answer, if it is the second to this request, and has its range
 // watched from behind the answer's revision on.
 func (c *cache) put(r *pb.RangeRequest, request string, answer []byte) {
-	revision := headerOf(answer)
+	revision := revisionOfAnswer(answer)
 	e := &cached{
 		request: request, answer: answer, until: time.Now().Add(cachedFor),
 		keys: keyrange.Range{Key: string(r.Key), End: string(r.RangeEnd)}, revision: revision,
@@ -191,7 +191,7 @@ func (c *cache) removeLocked(e *cached) *cacheGuard {
 func (c *cache) count() { c.metrics.cached.Set(float64(c.order.Len())) }
 
 // cacheGuard is a subscriber that proves an answer of the cache: nothing has changed
-// while a member watches the range and tells of no event.
+// while a member watches the range and sends no event.
 type cacheGuard struct {
 	subscription
 	cache *cache

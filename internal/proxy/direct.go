@@ -36,10 +36,10 @@ func (d direct) Invoke(ctx context.Context, method string, args, reply any, opts
 		if err = e.conn.Invoke(ctx, method, args, reply, opts...); err == nil {
 			break
 		}
-		if !servesNobody(err) || left <= 1 {
+		if !servesNoClients(err) || left <= 1 {
 			return err
 		}
-		d.endpoints.setAside(e, err)
+		d.endpoints.eject(e, err)
 	}
 	d.namespace.outOf(reply)
 	return nil

@@ -43,28 +43,28 @@ const (
 
 // endpoint is a client URL of a member, with a connection that is kept.
 type endpoint struct {
-	url     string
-	conn    *grpc.ClientConn // for calls
-	streams streamConnections
-	ready   bool      // conn is
-	own     bool      // it leads back to this proxy
-	ill     time.Time // since when the member says that it cannot serve; zero: it can
-	aside   time.Time // until then it is chosen only if there is no other
-	failed  string    // why it was set aside last
-	since   time.Time // when ready changed last
-	drop    context.CancelFunc
+	url            string
+	conn           *grpc.ClientConn // for calls
+	streams        streamConnections
+	ready          bool      // conn is
+	loops          bool      // it leads back to this proxy
+	unhealthySince time.Time // zero: the last health check has passed
+	ejectedUntil   time.Time // until then it is chosen only if there is no other
+	failed         string    // why it was ejected last
+	since          time.Time // when ready changed last
+	drop           context.CancelFunc
 }
 
 // endpoints are the members' client URLs that are known. Each has a goroutine
 // that follows its connection.
 type endpoints struct {
-	log         *slog.Logger
-	failureWait time.Duration
-	dialTimeout time.Duration                    // how long a call waits for an endpoint to be reached
-	secure      credentials.TransportCredentials // for https and unixs; nil: not possible
-	tls         func() *tls.Config               // the same for pages
-	agent       string                           // see refuseOwn
-	lookEvery   time.Duration
+	log           *slog.Logger
+	failureWait   time.Duration
+	dialTimeout   time.Duration                    // how long a call waits for an endpoint to be reached
+	secure        credentials.TransportCredentials // for https and unixs; nil: not possible
+	tls           func() *tls.Config               // the same for pages
+	agent         string                           // see refuseOwn
+	checkInterval time.Duration
 
 	running sync.WaitGroup
 	mu      sync.Mutex
@@ -76,7 +76,7 @@ type endpoints struct {
 
 func newEndpoints(o Options, deps Dependencies) *endpoints {
 	return &endpoints{
-		log: deps.Log, failureWait: o.FailureWait, dialTimeout: o.DialTimeout, lookEvery: cmp.Or(o.LookEvery, lookEvery),
+		log: deps.Log, failureWait: o.FailureWait, dialTimeout: o.DialTimeout, checkInterval: cmp.Or(o.CheckInterval, checkInterval),
 		secure: deps.Secure, tls: deps.TLS, agent: newAgent(), changed: make(chan struct{}),
 	}
 }
@@ -209,26 +209,26 @@ func (es *endpoints) follow(ctx context.Context, e *endpoint) {
 		case connectivity.TransientFailure:
 			failure = lastFailure(ctx, e.conn)
 		}
-		es.note(e, state, failure)
+		es.recordState(e, state, failure)
 		es.await(ctx, e, state)
 	}
 }
 
-// await waits until a connection has left a state. As long as it is ready, the member is looked at.
+// await waits until a connection has left a state. As long as it is ready, health is checked.
 func (es *endpoints) await(ctx context.Context, e *endpoint, state connectivity.State) {
 	if state != connectivity.Ready {
 		e.conn.WaitForStateChange(ctx, state)
 		return
 	}
 	for left := false; !left && ctx.Err() == nil; {
-		es.look(ctx, e)
-		pause, cancel := context.WithTimeout(ctx, es.lookEvery)
+		es.checkHealth(ctx, e)
+		pause, cancel := context.WithTimeout(ctx, es.checkInterval)
 		left = e.conn.WaitForStateChange(pause, state)
 		cancel()
 	}
 }
 
-// lastFailure returns why a connection could not be made. gRPC tells it those who call.
+// lastFailure returns why a connection could not be made. gRPC returns that only to a call.
 func lastFailure(ctx context.Context, conn *grpc.ClientConn) error {
 	ctx, cancel := context.WithTimeout(ctx, time.Second) // it may be connected by now
 	defer cancel()
@@ -242,43 +242,43 @@ func lastFailure(ctx context.Context, conn *grpc.ClientConn) error {
 	return errors.New("cannot be reached: " + text)
 }
 
-// note records the state of a connection, and why it could not be made.
-func (es *endpoints) note(e *endpoint, state connectivity.State, failure error) {
+// recordState records the state of a connection, and why it could not be made.
+func (es *endpoints) recordState(e *endpoint, state connectivity.State, failure error) {
 	es.mu.Lock()
 	defer es.mu.Unlock()
 	was := e.ready
 	e.ready = state == connectivity.Ready
 	if e.ready != was {
-		e.since, e.own, e.ill = time.Now(), false, time.Time{}
+		e.since, e.loops, e.unhealthySince = time.Now(), false, time.Time{}
 	}
 	switch {
 	case e.ready && !was:
 		e.streams.reconnect()
 		es.wakeLocked()
 	case state == connectivity.TransientFailure:
-		es.setAsideLocked(e, failure.Error())
+		es.ejectLocked(e, failure.Error())
 	}
 }
 
-// setAside keeps an endpoint that has failed from being chosen for a while, if there is another. One that
+// eject keeps an endpoint that has failed from being chosen for a while, if there is another. One that
 // leads back to this proxy is not chosen at all while it is connected.
-func (es *endpoints) setAside(e *endpoint, failure error) {
+func (es *endpoints) eject(e *endpoint, failure error) {
 	es.mu.Lock()
 	defer es.mu.Unlock()
-	e.own = e.own || leadsBack(failure)
-	es.setAsideLocked(e, status.Convert(failure).Message())
+	e.loops = e.loops || loopsToSelf(failure)
+	es.ejectLocked(e, status.Convert(failure).Message())
 }
 
-func (es *endpoints) setAsideLocked(e *endpoint, why string) {
+func (es *endpoints) ejectLocked(e *endpoint, why string) {
 	now := time.Now()
-	if now.After(e.aside) {
+	if now.After(e.ejectedUntil) {
 		es.log.Warn("an endpoint is set aside", "endpoint", e.url, "for", es.failureWait, "reason", why)
 	}
-	e.aside, e.failed = now.Add(es.failureWait), why
+	e.ejectedUntil, e.failed = now.Add(es.failureWait), why
 }
 
-// pick chooses a connected endpoint that is not in tried, in turn. It takes one that was set aside, or whose
-// member cannot serve, only if there is no other.
+// pick chooses a connected endpoint that is not in tried, in turn. It takes one that is ejected or
+// unhealthy only if there is no other.
 func (es *endpoints) pick(tried []*endpoint) *endpoint {
 	es.mu.Lock()
 	defer es.mu.Unlock()
@@ -286,8 +286,8 @@ func (es *endpoints) pick(tried []*endpoint) *endpoint {
 	for i := range es.all {
 		at := (es.turn + i) % len(es.all)
 		switch e := es.all[at]; {
-		case !e.ready || e.own || slices.Contains(tried, e):
-		case now.Before(e.aside) || !e.ill.IsZero():
+		case !e.ready || e.loops || slices.Contains(tried, e):
+		case now.Before(e.ejectedUntil) || !e.unhealthySince.IsZero():
 			if second < 0 {
 				second = at
 			}
@@ -304,11 +304,11 @@ func (es *endpoints) pick(tried []*endpoint) *endpoint {
 }
 
 // choose waits until there is an endpoint to pick, for the time given. Its error is a gRPC status.
-func (es *endpoints) choose(ctx context.Context, tried []*endpoint, patience time.Duration) (*endpoint, error) {
+func (es *endpoints) choose(ctx context.Context, tried []*endpoint, wait time.Duration) (*endpoint, error) {
 	if e := es.pick(tried); e != nil {
 		return e, nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, patience)
+	ctx, cancel := context.WithTimeout(ctx, wait)
 	defer cancel()
 	for {
 		es.mu.Lock()
@@ -359,7 +359,7 @@ func (es *endpoints) states() []Endpoint {
 	for _, e := range es.all {
 		s := Endpoint{URL: e.url, State: "connecting", Since: e.since}
 		switch {
-		case now.Before(e.aside) || e.own || !e.ill.IsZero():
+		case now.Before(e.ejectedUntil) || e.loops || !e.unhealthySince.IsZero():
 			s.State, s.Reason = "set aside", e.failed
 		case e.ready:
 			s.State = "ready"
@@ -376,7 +376,7 @@ func (es *endpoints) healthy() (n int) {
 	es.mu.Lock()
 	defer es.mu.Unlock()
 	for _, e := range es.all {
-		if e.ready && !e.own {
+		if e.ready && !e.loops {
 			n++
 		}
 	}

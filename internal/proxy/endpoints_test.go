@@ -99,8 +99,8 @@ func TestMembersAreLookedForEverySecondWhileNoneIsKnown(t *testing.T) {
 	eventually(t, "it was asked three times", func() bool { return len(f.times()) >= 3 })
 }
 
-// TestAnEndpointThatFailedIsSetAsideForTheFailureWait, if there is another.
-func TestAnEndpointThatFailedIsSetAsideForTheFailureWait(t *testing.T) {
+// TestAnEndpointThatFailedIsEjectedForTheFailureWait, if there is another.
+func TestAnEndpointThatFailedIsEjectedForTheFailureWait(t *testing.T) {
 	const wait = 300 * time.Millisecond
 	ill, well := startFake(t, newHistory()), startFake(t, newHistory())
 	es := newEndpoints(Options{FailureWait: wait}, Dependencies{Log: slog.New(slog.DiscardHandler)})
@@ -109,7 +109,7 @@ func TestAnEndpointThatFailedIsSetAsideForTheFailureWait(t *testing.T) {
 	eventually(t, "both are connected", func() bool { return es.healthy() == 2 })
 	failed := es.pick(nil)
 	before := time.Now()
-	es.setAside(failed, errors.New("it did not answer"))
+	es.eject(failed, errors.New("it did not answer"))
 	if states := es.states(); !slices.ContainsFunc(states, func(e Endpoint) bool {
 		return e.URL == failed.url && e.State == "set aside" && e.Reason == "it did not answer"
 	}) && time.Since(before) < wait {
@@ -123,7 +123,7 @@ func TestAnEndpointThatFailedIsSetAsideForTheFailureWait(t *testing.T) {
 	}
 	eventually(t, "it is used again", func() bool { return es.pick(nil) == failed })
 
-	es.setAside(failed, errors.New("once more"))
+	es.eject(failed, errors.New("once more"))
 	es.replace([]string{failed.url})
 	if es.pick(nil) != failed {
 		t.Error("the only one is not used as it is set aside")
@@ -241,8 +241,8 @@ func TestLearnersAreNotAsked(t *testing.T) {
 	}
 }
 
-// TestAMemberThatDoesNotAnswerHoldsNobodyUp who looks for the others: its host may be off.
-func TestAMemberThatDoesNotAnswerHoldsNobodyUp(t *testing.T) {
+// TestASilentMemberDoesNotDelayDiscovery: its host may be off.
+func TestASilentMemberDoesNotDelayDiscovery(t *testing.T) {
 	t.Parallel()
 	silent := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) { <-r.Context().Done() }))
 	defer silent.Close()
@@ -264,7 +264,7 @@ func TestAMemberThatCannotServeIsNotAsked(t *testing.T) {
 	t.Parallel()
 	h := newHistory()
 	ill, well := startFake(t, h), startFake(t, h)
-	p, conn := startProxy(t, Options{LookEvery: 100 * time.Millisecond}, ill)
+	p, conn := startProxy(t, Options{CheckInterval: 100 * time.Millisecond}, ill)
 	w := watchK(t, conn, 0)
 	p.endpoints.replace([]string{ill.address, well.address})
 	eventually(t, "both are connected", func() bool { return p.Healthy() == 2 })
@@ -371,7 +371,7 @@ func TestAnEndpointThatLeadsBackIsNotUsed(t *testing.T) {
 	forget := func() {
 		p.endpoints.mu.Lock()
 		defer p.endpoints.mu.Unlock()
-		p.endpoints.all[0].own = false
+		p.endpoints.all[0].loops = false
 	}
 	forget()
 	wrote := make(chan error, 1)

@@ -25,7 +25,7 @@ const (
 	stateFileMode = 0o600
 )
 
-// Finder tells which client URLs the members have now.
+// Finder discovers the members.
 type Finder interface {
 	// Find returns the members' client URLs.
 	Find(ctx context.Context) ([]string, error)
@@ -55,7 +55,7 @@ type Peers struct {
 	Source func(ctx context.Context) ([]string, error)
 	Log    *slog.Logger
 
-	learned []string // peer URLs that members told
+	learned []string // peer URLs from the last list of members
 }
 
 // state is the content of the state file, as etcd's own proxy wrote it.
@@ -88,24 +88,24 @@ func (p *Peers) Find(ctx context.Context) ([]string, error) {
 			known = append(known, u)
 		}
 	}
-	clients, problem := p.askAll(ctx, known)
+	clients, problem := p.queryAll(ctx, known)
 	if problem == nil || p.Source == nil || ctx.Err() != nil {
 		return clients, problem
 	}
-	told, err := p.Source(ctx)
+	found, err := p.Source(ctx)
 	if err != nil {
 		return nil, errors.Join(problem, err)
 	}
-	told = slices.DeleteFunc(told, func(u string) bool { return slices.Contains(known, u) })
-	clients, err = p.askAll(ctx, told)
+	found = slices.DeleteFunc(found, func(u string) bool { return slices.Contains(known, u) })
+	clients, err = p.queryAll(ctx, found)
 	if err != nil {
 		return nil, errors.Join(problem, err)
 	}
 	return clients, nil
 }
 
-// askAll asks one peer URL after another until a member lists the others.
-func (p *Peers) askAll(ctx context.Context, urls []string) ([]string, error) {
+// queryAll asks one peer URL after another until a member lists the others.
+func (p *Peers) queryAll(ctx context.Context, urls []string) ([]string, error) {
 	if len(urls) == 0 {
 		return nil, errors.New("find the members: no peer URL is known")
 	}
@@ -118,7 +118,7 @@ func (p *Peers) askAll(ctx context.Context, urls []string) ([]string, error) {
 	for next, failed := 0, 0; failed < len(urls); {
 		var late <-chan time.Time
 		if at := next; at < len(urls) {
-			asking.Go(func() { answers <- p.ask(ctx, at, urls[at]) })
+			asking.Go(func() { answers <- p.query(ctx, at, urls[at]) })
 			next++
 			late = time.After(findNext)
 		}
@@ -136,7 +136,7 @@ func (p *Peers) askAll(ctx context.Context, urls []string) ([]string, error) {
 	return nil, fmt.Errorf("find the members: %w", errors.Join(problems...))
 }
 
-// learn keeps the peer URLs that a member has told.
+// learn keeps the peer URLs of a list of members.
 func (p *Peers) learn(peers []string) {
 	if slices.Equal(peers, p.learned) {
 		return
@@ -147,14 +147,14 @@ func (p *Peers) learn(peers []string) {
 	}
 }
 
-// answer is which URLs a member told, or why it did not.
+// answer is the URLs that a member has listed, or its error.
 type answer struct {
 	at             int // of its URL among those that are asked
 	clients, peers []string
 	err            error
 }
 
-func (p *Peers) ask(ctx context.Context, at int, u string) answer {
+func (p *Peers) query(ctx context.Context, at int, u string) answer {
 	a := answer{at: at}
 	members, err := peer.ListMembers(ctx, p.Client, u)
 	if err != nil {

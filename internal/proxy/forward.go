@@ -108,7 +108,7 @@ func (f *forwarder) send(c *call, request, answer *frame) error {
 		}
 		err = cancelledByMember(c.ctx, e.conn.Invoke(withoutDeadline{c.ctx}, c.name, request, answer))
 		if f.retry(c, e, err) {
-			if leadsBack(err) {
+			if loopsToSelf(err) {
 				continue // as if it had never been there
 			}
 			tried = append(tried, e)
@@ -124,7 +124,7 @@ func (f *forwarder) send(c *call, request, answer *frame) error {
 			err = errOlder
 		}
 		if err == nil {
-			f.cache.noteWrite(c.name, request, answer)
+			f.cache.recordWrite(c.name, request, answer)
 		}
 		return err
 	}
@@ -153,11 +153,11 @@ func (c *call) passHeader(header metadata.MD) {
 	}
 }
 
-// retry reports whether another member may be asked after err. It sets a member aside that
+// retry reports whether another member may be asked after err. It ejects a member that
 // did not answer; etcd's own refusals are answers.
 func (f *forwarder) retry(c *call, e *endpoint, err error) bool {
-	if servesNobody(err) && c.ctx.Err() == nil {
-		f.endpoints.setAside(e, err)
+	if servesNoClients(err) && c.ctx.Err() == nil {
+		f.endpoints.eject(e, err)
 		return true // it has done nothing
 	}
 	if status.Code(err) != codes.Unavailable || c.ctx.Err() != nil {
@@ -166,7 +166,7 @@ func (f *forwarder) retry(c *call, e *endpoint, err error) bool {
 	if strings.HasPrefix(status.Convert(err).Message(), "etcdserver: ") {
 		return c.method.Idempotent
 	}
-	f.endpoints.setAside(e, err)
+	f.endpoints.eject(e, err)
 	return c.method.Idempotent
 }
 
@@ -180,10 +180,10 @@ func cancelledByMember(ctx context.Context, err error) error {
 	return err
 }
 
-// servesNobody reports whether an endpoint refused a call because it is a learner, or this proxy itself. Any
-// member will do, and none has heard the call.
-func servesNobody(err error) bool {
-	return status.Code(err) == codes.FailedPrecondition && status.Convert(err).Message() == "etcdserver: rpc not supported for learner" || leadsBack(err)
+// servesNoClients reports whether an endpoint refused a call because it is a learner, or this proxy itself. Any
+// member will do, and none has executed the call.
+func servesNoClients(err error) bool {
+	return status.Code(err) == codes.FailedPrecondition && status.Convert(err).Message() == "etcdserver: rpc not supported for learner" || loopsToSelf(err)
 }
 
 // mayWrite reports whether a request that a read-only proxy gets would change

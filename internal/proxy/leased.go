@@ -21,7 +21,7 @@ func (f *forwarder) Older(revision int64) bool {
 		return false
 	}
 	older := revision < f.order.newest.Load()
-	f.order.see(revision)
+	f.order.observe(revision)
 	return older
 }
 

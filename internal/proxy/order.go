@@ -18,7 +18,7 @@ var errOlder = status.Error(codes.Unavailable, "etcdclient: no cluster members h
 
 // ordering remembers the newest revision of any answer, so that no read is answered from an
 // older one: neither by a member that lags nor, after a restart of the proxy, before the
-// cluster has told its revision.
+// cluster has reported its revision.
 type ordering struct {
 	on     bool
 	newest atomic.Int64 // 0: the cluster has not been asked yet
@@ -46,12 +46,12 @@ func (o *ordering) begin(ctx context.Context, members direct) error {
 		return nil
 	}
 	revision, err := members.revision(ctx, false)
-	o.see(revision) // 0 if this caller may not read; the next one may
+	o.observe(revision) // 0 if this caller may not read; the next one may
 	return err
 }
 
-// see takes note of a revision.
-func (o *ordering) see(revision int64) {
+// observe records a revision.
+func (o *ordering) observe(revision int64) {
 	for {
 		newest := o.newest.Load()
 		if revision <= newest || o.newest.CompareAndSwap(newest, revision) {
@@ -61,8 +61,8 @@ func (o *ordering) see(revision int64) {
 }
 
 // older reports whether the answer to a read is of an older revision than one that was
-// given before the read began: what was answered meanwhile says nothing of it. It takes
-// note of the revision.
+// given before the read began: what was answered meanwhile says nothing of it. It records
+// the revision.
 func (o *ordering) older(c *call, answer *frame) bool {
 	if !o.on {
 		return false
@@ -72,15 +72,15 @@ func (o *ordering) older(c *call, answer *frame) bool {
 	default:
 		return false
 	}
-	revision := headerOf(answer.Data.Materialize())
+	revision := revisionOfAnswer(answer.Data.Materialize())
 	if c.reads && revision < c.newest {
 		return true
 	}
-	o.see(revision)
+	o.observe(revision)
 	return false
 }
 
-// headerOf returns the revision in an answer's header; 0 if there is none.
-func headerOf(answer []byte) (revision int64) {
+// revisionOfAnswer returns the revision in an answer's header; 0 if there is none.
+func revisionOfAnswer(answer []byte) (revision int64) {
 	return int64(wire.Find(wire.Find(answer, responseHeader).Bytes, headerRevision).Uint)
 }

@@ -27,7 +27,7 @@ func (es *endpoints) refuseOwn(ctx context.Context) error {
 	return nil
 }
 
-// leadsBack reports whether a call came back to this proxy.
-func leadsBack(err error) bool {
+// loopsToSelf reports whether a call came back to this proxy.
+func loopsToSelf(err error) bool {
 	return status.Code(err) == codes.Unavailable && status.Convert(err).Message() == ownCall
 }

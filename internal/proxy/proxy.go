@@ -19,11 +19,11 @@ import (
 
 // Options say how a proxy works.
 type Options struct {
-	ReadOnly    bool          // refuse what writes
-	Refresh     time.Duration // how often the members are looked up; > 0
-	FailureWait time.Duration // how long an endpoint that failed is set aside
-	DialTimeout time.Duration // how long a call waits for an endpoint to be reached
-	LookEvery   time.Duration // between two looks whether a member can serve; 0: 2 s
+	ReadOnly      bool          // refuse what writes
+	Refresh       time.Duration // how often the members are looked up; > 0
+	FailureWait   time.Duration // how long an endpoint that failed is ejected
+	DialTimeout   time.Duration // how long a call waits for an endpoint to be reached
+	CheckInterval time.Duration // between two health checks of a member; 0: 2 s
 
 	// Namespace stands before all keys at the members; none.
 	Namespace    namespace

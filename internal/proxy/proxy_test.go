@@ -69,7 +69,7 @@ func TestWhatALearnerRefusesAnotherMemberDoes(t *testing.T) {
 	for range 4 {
 		p.endpoints.mu.Lock()
 		for _, e := range p.endpoints.all {
-			e.aside = time.Time{}
+			e.ejectedUntil = time.Time{}
 		}
 		p.endpoints.mu.Unlock()
 		w := watchK(t, conn, 0)
@@ -93,7 +93,7 @@ func TestWhatALearnerRefusesOfAStreamAnotherMemberDoes(t *testing.T) {
 		p.endpoints.mu.Lock()
 		defer p.endpoints.mu.Unlock()
 		for _, e := range p.endpoints.all {
-			e.aside = time.Time{}
+			e.ejectedUntil = time.Time{}
 		}
 	}
 	for range 2 { // they take turns
@@ -122,8 +122,8 @@ func TestWhatALearnerRefusesOfAStreamAnotherMemberDoes(t *testing.T) {
 	}
 }
 
-// TestAProxyIsNotIllBecauseALearnerIsNamed: it asks another member by itself, too.
-func TestAProxyIsNotIllBecauseALearnerIsNamed(t *testing.T) {
+// TestALearnerAmongTheEndpointsLeavesTheProxyHealthy: it asks another member by itself, too.
+func TestALearnerAmongTheEndpointsLeavesTheProxyHealthy(t *testing.T) {
 	learner, voter := startFake(t, newHistory()), startFake(t, newHistory())
 	learner.refuse = status.Error(codes.FailedPrecondition, "etcdserver: rpc not supported for learner")
 	p, _ := startProxy(t, Options{}, learner, voter)
@@ -365,7 +365,7 @@ func TestASlowReaderMissesNothingAndHoldsNobodyUp(t *testing.T) {
 
 // A client that asks and does not read is not heard any more: nothing of it
 // grows here.
-func TestWhoDoesNotReadIsNotHeard(t *testing.T) {
+func TestRequestsWaitWhileAClientDoesNotRead(t *testing.T) {
 	const buffer = 4 << 10
 	h := newHistory()
 	p, conn := startProxy(t, Options{WatchBuffer: buffer}, startFake(t, h))

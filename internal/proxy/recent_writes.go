@@ -18,8 +18,8 @@ const (
 var everything = keyrange.Range{Key: "\x00", End: "\x00"}
 
 // recentWrites are the last writes that members have answered through this proxy. A cached
-// answer is not given any more once a caller may have been told of a newer write in its
-// range: the watch that guards the answer tells of it later. This holds for answers on
+// answer is not given any more once a caller may know of a newer write in its
+// range: the watch that guards the answer reports it later. This holds for answers on
 // their way, too, which are cached after the write. The cache's lock guards all of it.
 type recentWrites struct {
 	last      []recentWrite // in turn
@@ -61,9 +61,9 @@ func (w *recentWrites) writtenSince(s keyrange.Range, revision int64, seen int) 
 	return false
 }
 
-// noteWrite takes note of a write that a member has answered, before the caller gets the
+// recordWrite records a write that a member has answered, before the caller gets the
 // answer.
-func (c *cache) noteWrite(method string, request, answer *frame) {
+func (c *cache) recordWrite(method string, request, answer *frame) {
 	if c.limit == 0 || !rpc.MethodOf(method).Writes {
 		return
 	}
@@ -71,7 +71,7 @@ func (c *cache) noteWrite(method string, request, answer *frame) {
 	if len(ranges) == 0 {
 		return
 	}
-	revision := headerOf(answer.Data.Materialize())
+	revision := revisionOfAnswer(answer.Data.Materialize())
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, s := range ranges {
@@ -98,7 +98,7 @@ func rangesWritten(method string, request *frame) []keyrange.Range {
 		return []keyrange.Range{keyrange.Prefix(name)}
 	case rpc.Proclaim, rpc.Resign: // of a leader, which has a key
 		return []keyrange.Range{{Key: field([]byte(field(data, 1)), 2)}}
-	case rpc.LeaseRevoke: // nobody here knows which keys had the lease
+	case rpc.LeaseRevoke: // the keys of the lease are unknown here
 		return []keyrange.Range{everything}
 	}
 	return nil

@@ -59,7 +59,7 @@ func TestAnAnswerOnItsWayIsNotKeptPastAWrite(t *testing.T) {
 	header := func(revision int64) *frame {
 		return framed(t, &pb.RangeResponse{Header: &pb.ResponseHeader{Revision: revision}})
 	}
-	p.forwarder.cache.noteWrite(rpc.Put, framed(t, &pb.PutRequest{Key: []byte("k")}), header(7))
+	p.forwarder.cache.recordWrite(rpc.Put, framed(t, &pb.PutRequest{Key: []byte("k")}), header(7))
 	for i, c := range []struct {
 		key      string
 		revision int64

@@ -16,7 +16,7 @@ import (
 
 const (
 	maxRenewals  = 1024 // of one client's stream, not answered; it is not read while there are more
-	renewalTries = 3    // streams that a renewal is sent on before its caller is told
+	renewalTries = 3    // streams that a renewal is sent on before it fails
 )
 
 // renewals joins the renewals of a lease: at any time one is on its way for one identity,
@@ -68,8 +68,8 @@ func (r *renewalClient) fail(err error) {
 	}
 }
 
-// join returns the stream of an identity, which the caller has to leave.
-func (rs *renewals) join(id identity) *renewalStream {
+// acquire returns the stream of an identity, which the caller has to release.
+func (rs *renewals) acquire(id identity) *renewalStream {
 	rs.mu.Lock()
 	defer rs.mu.Unlock()
 	s := rs.streams[id]
@@ -83,7 +83,7 @@ func (rs *renewals) join(id identity) *renewalStream {
 	return s
 }
 
-func (rs *renewals) leave(s *renewalStream) {
+func (rs *renewals) release(s *renewalStream) {
 	rs.mu.Lock()
 	defer rs.mu.Unlock()
 	if s.users--; s.users == 0 {
@@ -104,8 +104,8 @@ func (rs *renewals) close() {
 
 // serve serves a client's stream of renewals.
 func (rs *renewals) serve(in rpc.Stream) error {
-	s := rs.join(identityOf(in.Context()))
-	defer rs.leave(s)
+	s := rs.acquire(identityOf(in.Context()))
+	defer rs.release(s)
 	r := &renewalClient{
 		answers: make(chan *pb.LeaseKeepAliveResponse, maxRenewals), room: make(chan struct{}, maxRenewals), failed: make(chan error, 1),
 	}
@@ -205,30 +205,30 @@ func (s *renewalStream) exchange(ctx context.Context) error {
 	}
 	received := make(chan error, 1)
 	go func() { received <- s.receive(out) }()
-	defer func() { cancel(); <-received }() //nolint:errcheck // its reason has been told
+	defer func() { cancel(); <-received }() //nolint:errcheck // its error is returned already
 	for {
-		for _, lease := range s.take() {
+		for _, lease := range s.dequeue() {
 			if err := out.SendMsg(&pb.LeaseKeepAliveRequest{ID: lease}); err != nil {
-				break // the receiver tells why
+				break // the receiver returns the error
 			}
 		}
 		select {
 		case <-s.wake:
 		case err := <-received:
 			received <- err // for the deferred wait
-			if err = cancelledByMember(ctx, err); servesNobody(err) {
+			if err = cancelledByMember(ctx, err); servesNoClients(err) {
 				err = status.Error(codes.Unavailable, status.Convert(err).Message()) // another member will do
 			}
 			if status.Code(err) == codes.Unavailable {
-				s.endpoints.setAside(e, err)
+				s.endpoints.eject(e, err)
 			}
 			return err
 		}
 	}
 }
 
-// take returns the leases to send renewals for.
-func (s *renewalStream) take() []int64 {
+// dequeue returns the leases to send renewals for.
+func (s *renewalStream) dequeue() []int64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	queue := s.queue
@@ -272,7 +272,7 @@ func (s *renewalStream) answer(a *pb.LeaseKeepAliveResponse) {
 	s.queueLocked(a.ID)
 }
 
-// retry queues what was not answered for another stream, or tells the callers after too
+// retry queues what was not answered for another stream, or fails the callers after too
 // many tries.
 func (s *renewalStream) retry(err error) {
 	s.mu.Lock()

@@ -14,8 +14,8 @@ import (
 	"kvd/internal/rpc"
 )
 
-// roomPatience is how long a connection may take to open a stream before it is taken for full.
-const roomPatience = time.Second
+// openTimeout is how long a connection may take to open a stream before it is taken for full.
+const openTimeout = time.Second
 
 var (
 	errNotConnected = status.Error(codes.Unavailable, "there is no connection for streams")
@@ -43,23 +43,23 @@ type streamConnection struct {
 // newStream opens a stream, which leaves its place when ctx ends.
 func (c *streamConnections) newStream(ctx context.Context, desc *grpc.StreamDesc, name string) (grpc.ClientStream, error) {
 	for {
-		conn, err := c.take()
+		conn, err := c.reserve()
 		if err != nil {
 			return nil, err
 		}
 		limited, cancel := context.WithCancel(ctx)
-		late := time.AfterFunc(roomPatience, cancel)
+		late := time.AfterFunc(openTimeout, cancel)
 		out, err := conn.NewStream(limited, desc, name, grpc.WaitForReady(true))
 		inTime := late.Stop()
 		if err == nil && inTime {
 			c.opened(conn)
-			context.AfterFunc(limited, func() { c.leave(conn, true) })
+			context.AfterFunc(limited, func() { c.release(conn, true) })
 			return out, nil
 		}
 		cancel()
 		stuck, connected := !inTime && ctx.Err() == nil, conn.GetState() == connectivity.Ready
 		full := stuck && connected && c.isFull(conn)
-		c.leave(conn, false)
+		c.release(conn, false)
 		switch {
 		case full:
 			continue
@@ -74,8 +74,8 @@ func (c *streamConnections) newStream(ctx context.Context, desc *grpc.StreamDesc
 	}
 }
 
-// take returns a connection with room, as far as is known.
-func (c *streamConnections) take() (*streamConnection, error) {
+// reserve returns a connection with room, as far as is known.
+func (c *streamConnections) reserve() (*streamConnection, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.closed {
@@ -112,8 +112,8 @@ func (c *streamConnections) isFull(conn *streamConnection) bool {
 	return conn.open > 0
 }
 
-// leave gives a place back. A connection that nobody uses is closed, if there is another.
-func (c *streamConnections) leave(conn *streamConnection, wasOpen bool) {
+// release gives a place back. An unused connection is closed, if there is another.
+func (c *streamConnections) release(conn *streamConnection, wasOpen bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	conn.streams--
@@ -169,7 +169,7 @@ func (es *endpoints) openStream(ctx context.Context, name string) (grpc.ClientSt
 		if err = cancelledByMember(ctx, err); status.Code(err) != codes.Unavailable || ctx.Err() != nil {
 			return nil, nil, err
 		}
-		es.setAside(e, err)
+		es.eject(e, err)
 		tried = append(tried, e)
 		if es.pick(tried) == nil {
 			return nil, nil, err

@@ -25,10 +25,10 @@ func (f *forwarder) passAnswers(c *call) error {
 	}
 	for left := f.endpoints.healthy(); ; left-- {
 		e, err := f.passAnswersOf(c, &request)
-		if !servesNobody(err) || left <= 1 {
+		if !servesNoClients(err) || left <= 1 {
 			return err
 		}
-		f.endpoints.setAside(e, err)
+		f.endpoints.eject(e, err)
 	}
 }
 
@@ -43,7 +43,7 @@ func (f *forwarder) passAnswersOf(c *call, request *frame) (*endpoint, error) {
 	if err := out.SendMsg(request); err != nil && !errors.Is(err, io.EOF) {
 		return e, err
 	}
-	_ = out.CloseSend() // what is wrong with the stream is told by RecvMsg
+	_ = out.CloseSend() // RecvMsg returns the stream's error
 	return e, f.passBack(ctx, c, out)
 }
 
@@ -86,7 +86,7 @@ func (f *forwarder) passBothWays(c *call) error {
 			var request frame
 			if err := c.in.Receive((*rpc.Message)(&request)); err != nil {
 				if errors.Is(err, io.EOF) {
-					_ = out.CloseSend() // RecvMsg tells what is wrong
+					_ = out.CloseSend() // RecvMsg returns the stream's error
 				} else {
 					cancel()
 				}

@@ -14,9 +14,9 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// TestWhoReadsSlowlyIsNotCancelledForWhatItNeedNotHear: nothing has happened to its key for
+// TestASlowReaderSurvivesACompactionOfOtherKeys: nothing has happened to its key for
 // long, and that time is compacted when the watch comes back.
-func TestWhoReadsSlowlyIsNotCancelledForWhatItNeedNotHear(t *testing.T) {
+func TestASlowReaderSurvivesACompactionOfOtherKeys(t *testing.T) {
 	h, large := newHistory(), string(make([]byte, 100<<10))
 	p, conn := startProxy(t, Options{WatchBuffer: 4 << 10}, startFake(t, h))
 	narrow := connectNarrowly(t, conn.Target())
@@ -128,7 +128,7 @@ func TestAWatchThatWantsALeaderOutlivesAMomentWithoutMembers(t *testing.T) {
 		member := startFake(t, h)
 		p, conn := startProxy(t, Options{}, member)
 		p.watches.mu.Lock() // which those take that read this
-		p.watches.leaderPatience, p.endpoints.dialTimeout = patience, time.Millisecond
+		p.watches.noLeaderTimeout, p.endpoints.dialTimeout = patience, time.Millisecond
 		p.watches.log = slog.New(slog.NewTextHandler(looking, &slog.HandlerOptions{Level: slog.LevelDebug}))
 		p.watches.mu.Unlock()
 		s := asksToWatchK(t, conn, "hasleader", "true")

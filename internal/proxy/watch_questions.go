@@ -20,8 +20,8 @@ func (q *questions) add(done func(*response)) { q.waiting = append(q.waiting, do
 
 func (q *questions) any() bool { return len(q.asked)+len(q.waiting) > 0 }
 
-// ask reports whether the member has to be asked now.
-func (q *questions) ask() bool {
+// begin reports whether the member has to be asked now.
+func (q *questions) begin() bool {
 	if q.pending || len(q.waiting) == 0 {
 		return false
 	}
@@ -42,14 +42,14 @@ func (q *questions) answer(r *response) {
 	}
 }
 
-// askLocked has done called with a response of the member that was sent after
+// requestProgressLocked has done called with a response of the member that was sent after
 // now, and after everything that came before.
-func (u *upstreamWatch) askLocked(done func(*response)) {
+func (u *upstreamWatch) requestProgressLocked(done func(*response)) {
 	u.progress.add(done)
 	u.signal()
 }
 
-// signal has run look at the questions.
+// signal wakes follow, which sends the pending requests.
 func (u *upstreamWatch) signal() {
 	select {
 	case u.wake <- struct{}{}:
@@ -104,20 +104,20 @@ func (u *upstreamWatch) requests() (all []*pb.WatchRequest) {
 	if !u.opened {
 		return nil
 	}
-	if u.progress.ask() {
+	if u.progress.begin() {
 		u.progressLate = false
 		all = append(all, &pb.WatchRequest{RequestUnion: &pb.WatchRequest_ProgressRequest{ProgressRequest: &pb.WatchProgressRequest{}}})
 	}
-	if u.joins.ask() {
+	if u.joins.begin() {
 		all = append(all, u.key.probe()...)
 	}
 	return all
 }
 
-// giveUpLate gives the question for progress up when it has not been answered since
-// the last look: a member does not answer while a watch lags, and neither does the
+// expireProgress gives the question for progress up when it has not been answered since
+// the last tick: a member does not answer while a watch lags, and neither does the
 // proxy.
-func (u *upstreamWatch) giveUpLate() {
+func (u *upstreamWatch) expireProgress() {
 	u.set.mu.Lock()
 	defer u.set.mu.Unlock()
 	if u.progressLate {

@@ -11,8 +11,8 @@ import (
 	"kvd/internal/wire"
 )
 
-// headerPatience is how long a cancellation waits for a header of now.
-const headerPatience = 500 * time.Millisecond
+// headerTimeout is how long a cancellation waits for a header of now.
+const headerTimeout = 500 * time.Millisecond
 
 // receive takes the client's requests until there are no more. It answers each before
 // it takes the next, as a member does: clients tell by the order which watch was
@@ -114,13 +114,13 @@ func (s *watchStream) cancel(id int64) {
 		return
 	}
 	s.forget(w)
-	told := make(chan struct{})
+	queued := make(chan struct{})
 	s.shared.detachWithHeader(w, func(header []byte) {
 		s.push(newReply(header, id, flag(responseCanceled)))
-		close(told)
+		close(queued)
 	})
 	select {
-	case <-told: // the ID is free for what the client asks next
+	case <-queued: // the ID is free for what the client asks next
 	case <-s.in.Context().Done():
 	}
 }
@@ -136,7 +136,7 @@ func (ws *watches) detachWithHeader(w *clientWatch, done func(header []byte)) {
 	}
 	h := &headerRequest{stream: w.stream, done: done}
 	h.subscription = subscription{subscriber: h, key: w.key}
-	h.late = time.AfterFunc(headerPatience, func() {
+	h.late = time.AfterFunc(headerTimeout, func() {
 		ws.mu.Lock()
 		defer ws.mu.Unlock()
 		ws.detachLocked(&h.subscription)
@@ -183,7 +183,7 @@ func (h *headerRequest) lost(err error) bool {
 	return err == nil
 }
 
-// progress answers once every watch of the stream has told how far it is, with
+// progress answers once every watch of the stream has reported its progress, with
 // the least of them. While one lags, or waits for its first revision, there is no
 // answer, as at a member.
 func (s *watchStream) progress() {
@@ -203,7 +203,7 @@ func (s *watchStream) progress() {
 	var least *response
 	left := len(upstreams)
 	for u := range upstreams {
-		u.askLocked(func(r *response) {
+		u.requestProgressLocked(func(r *response) {
 			if least == nil || r.revision < least.revision {
 				least = r
 			}
@@ -215,7 +215,7 @@ func (s *watchStream) progress() {
 }
 
 // reachesLocked reports whether every watch of the stream has begun by a revision, has all
-// events up to it, as one may lag since the members were asked, and was told of nothing
+// events up to it, as one may lag since the members were asked, and was sent nothing
 // newer, by a member that was ahead.
 func (s *watchStream) reachesLocked(revision int64) bool {
 	s.mu.Lock()

@@ -102,7 +102,7 @@ func TestProgressDoesNotGoBack(t *testing.T) {
 	}
 	for revision, told := range map[int64]bool{9: false, 11: true} {
 		s.queue = nil
-		behind.take(&response{revision: revision, sameID: noID})
+		behind.handle(&response{revision: revision, sameID: noID})
 		if reached := s.reachesLocked(revision); reached != told || len(s.queue) > 0 != told {
 			t.Errorf("progress of %d is told: %v, when asked: %v, want %v", revision, len(s.queue) > 0, reached, told)
 		}
@@ -115,12 +115,12 @@ func TestAQuestionForProgressHasTimeToBeAnswered(t *testing.T) {
 	answers := 0
 	u := &upstreamWatch{set: &watches{}, opened: true, next: 1, subscriptions: map[*subscription]bool{{}: true}, wake: make(chan struct{}, 1)}
 	for looks, want := range []int{1, 2, 2} {
-		u.askLocked(func(*response) { answers++ })
+		u.requestProgressLocked(func(*response) { answers++ })
 		if n := len(u.requests()); n != 1 {
 			t.Fatalf("%d requests are sent", n)
 		}
 		for range looks {
-			u.giveUpLate()
+			u.expireProgress()
 		}
 		if u.answerLocked(&response{}); answers != want {
 			t.Errorf("after %d looks and an answer, %d were told, want %d", looks, answers, want)

@@ -18,11 +18,11 @@ import (
 //	                    │                                      next != 0, !live           │
 //	                    └──────────────────── created, and no history to read ────────────┘
 //
-// A resuming watch with no history to read is live at once, too. All transitions are made by the
-// watch's goroutine, in handle and lost. A starting watch admits subscriptions with its own start
-// revision, a live one those that have missed nothing, the others none. Any state ends (endLocked)
-// when the last subscription is gone, the member cancels the watch, no member can serve it, or
-// mergeLocked has moved the subscriptions to a live watch of the same key.
+// A watch that is catching up may lose its member, too; a resuming one with no history to read is
+// live at once. Its goroutine makes all transitions, in handle and lost. A starting watch admits
+// subscriptions with its own start revision, a live one those that have missed nothing, the others
+// none. Any state ends (endLocked) when the last subscription is gone, the member cancels the
+// watch, no member can serve it, or mergeLocked has moved the subscriptions to a live watch.
 //
 // A subscription is unconfirmed until a member has created the watch, or has answered a probe for
 // it (joinLocked), and gets no events before. If its client's queue is full it lags: it has no
@@ -42,12 +42,12 @@ type watchKey struct {
 // method takes mu itself. The lock of a stream or of the cache may be taken while mu is
 // held, never the other way round.
 type watches struct {
-	endpoints      *endpoints
-	namespace      namespace
-	log            *slog.Logger
-	metrics        *Metrics
-	running        sync.WaitGroup
-	leaderPatience time.Duration // the constant, but for tests
+	endpoints       *endpoints
+	namespace       namespace
+	log             *slog.Logger
+	metrics         *Metrics
+	running         sync.WaitGroup
+	noLeaderTimeout time.Duration // the constant, but for tests
 
 	mu     sync.Mutex
 	shared map[watchKey][]*upstreamWatch // several of a key while some read history
@@ -57,7 +57,7 @@ type watches struct {
 func newWatches(es *endpoints, n namespace, deps Dependencies) *watches {
 	return &watches{
 		endpoints: es, namespace: n, log: deps.Log, metrics: deps.Metrics,
-		leaderPatience: leaderPatience, shared: map[watchKey][]*upstreamWatch{},
+		noLeaderTimeout: noLeaderTimeout, shared: map[watchKey][]*upstreamWatch{},
 	}
 }
 
@@ -74,19 +74,19 @@ func (ws *watches) close() {
 	}
 }
 
-// subscriber hears what a member says to a shared watch. There are three: clientWatch,
+// subscriber receives the responses to a shared watch. There are three: clientWatch,
 // cacheGuard and headerRequest.
 type subscriber interface {
-	// created tells that the member watches, as of the revision in the header. It
+	// created is called when the member watches, as of the revision in the header. It
 	// reports whether the subscriber stays.
 	created(header []byte) bool
-	// refused tells that the member does not watch, or not any more. The subscriber is
+	// refused is called when the member does not watch, or not any more. The subscriber is
 	// out already.
 	refused(r *response)
 	// events passes a response on, or a piece of one; first is its first piece. One
-	// without events tells of progress. It reports whether the subscriber stays.
+	// without events reports progress. It reports whether the subscriber stays.
 	events(r *response, first bool) bool
-	// lost tells that the subscriber loses its upstream watch, or that has lost its member;
+	// lost is called when the subscriber loses its upstream watch, or that has lost its member;
 	// with an error no other member will do. It reports whether the subscriber goes on.
 	lost(err error) bool
 }
@@ -99,7 +99,7 @@ type subscription struct {
 	next       int64          // events of earlier revisions are delivered, or not wanted
 	confirmed  bool           // created has been called
 
-	progress bool   // wants to be told of progress
+	progress bool   // wants progress notifications
 	from     int64  // the first revision that is wanted; 0: from now on
 	header   []byte // the newest when it left its upstream watch
 	key      watchKey
@@ -173,7 +173,7 @@ func (u *upstreamWatch) admitLocked(s *subscription, from int64) {
 	u.signal()
 }
 
-// joinLocked tells a subscriber what the member said to a probe.
+// joinLocked confirms or refuses a subscription by the answer to a probe.
 func (u *upstreamWatch) joinLocked(s *subscription, r *response, now bool) {
 	switch {
 	case s.upstream != u || s.confirmed: // it went meanwhile
@@ -191,7 +191,7 @@ func (u *upstreamWatch) joinLocked(s *subscription, r *response, now bool) {
 	}
 }
 
-// confirmLocked tells a subscriber that its watch is created.
+// confirmLocked notifies a subscriber that its watch is created.
 func (u *upstreamWatch) confirmLocked(s *subscription, header []byte) {
 	s.confirmed = true
 	if !s.subscriber.created(header) {
@@ -241,6 +241,6 @@ func (u *upstreamWatch) mergeLocked() {
 		return
 	}
 	if !u.live && u.opened {
-		u.askLocked(func(*response) {})
+		u.requestProgressLocked(func(*response) {})
 	}
 }

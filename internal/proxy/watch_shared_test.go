@@ -49,9 +49,9 @@ func TestAWatchIsNotDrawnIntoTheCompactionOfAnother(t *testing.T) {
 	now.exactly(7, 8)
 }
 
-// TestWhoCameAfterACompactionStaysWhenAMemberGoes: of those that share a watch only
+// TestAWatchAfterACompactionSurvivesAFailover: of those that share a watch only
 // the one is cancelled that began before it.
-func TestWhoCameAfterACompactionStaysWhenAMemberGoes(t *testing.T) {
+func TestAWatchAfterACompactionSurvivesAFailover(t *testing.T) {
 	h := newHistory()
 	members := []*fake{startFake(t, h), startFake(t, h)}
 	_, conn := startProxy(t, Options{}, members...)
@@ -78,9 +78,9 @@ func TestWhoCameAfterACompactionStaysWhenAMemberGoes(t *testing.T) {
 	late.exactly(7, 7)
 }
 
-// TestWhoIsCancelledWhileItComesBackStaysAway: a watch that lagged, and is
+// TestACancelledWatchIsNotResumed: a watch that lagged, and is
 // attached again in the same moment.
-func TestWhoIsCancelledWhileItComesBackStaysAway(t *testing.T) {
+func TestACancelledWatchIsNotResumed(t *testing.T) {
 	h := newHistory()
 	p, conn := startProxy(t, Options{}, startFake(t, h))
 	watchK(t, conn, 0)
@@ -114,9 +114,9 @@ func TestWhoIsCancelledWhileItComesBackStaysAway(t *testing.T) {
 	}
 }
 
-// TestWhoJoinsAWatchThatIsCompactedIsCreatedFirst: the member goes away before it has
+// TestAJoinerOfACompactedWatchIsCreatedFirst: the member goes away before it has
 // said anything to who joins, and the next one has compacted what is wanted.
-func TestWhoJoinsAWatchThatIsCompactedIsCreatedFirst(t *testing.T) {
+func TestAJoinerOfACompactedWatchIsCreatedFirst(t *testing.T) {
 	h := newHistory()
 	var once sync.Once
 	h.probe = func() (err error) {
@@ -136,9 +136,9 @@ func TestWhoJoinsAWatchThatIsCompactedIsCreatedFirst(t *testing.T) {
 	}
 }
 
-// TestNobodyIsDrawnIntoAWatchThatHasLostItsMember: what it reads next may be
+// TestAWatchThatHasLostItsMemberAdmitsNoSubscriber: what it reads next may be
 // compacted.
-func TestNobodyIsDrawnIntoAWatchThatHasLostItsMember(t *testing.T) {
+func TestAWatchThatHasLostItsMemberAdmitsNoSubscriber(t *testing.T) {
 	h := newHistory()
 	p, _ := startProxy(t, Options{}, startFake(t, h))
 	ws := p.watches

@@ -20,7 +20,7 @@ type watchStream struct {
 	mu      sync.Mutex
 	queue   []*reply
 	bytes   atomic.Int64 // in the queue, or being sent; grows under the lock
-	sender  rpc.Sender   // is told when something waits, or is over
+	sender  rpc.Sender   // is woken when the queue has grown, or the stream is over
 	awaited atomic.Bool  // a watch lags, or the receiver waits for read
 	closed  bool         // sending has ended; only turn uses it
 	spare   []*reply     // a queue that was sent, to be used again; only turn uses it
@@ -46,7 +46,7 @@ type clientWatch struct {
 	subscription
 
 	wanted   int64         // the ID that the client chose; 0: none
-	answered chan struct{} // closed when the client has been told what came of it
+	answered chan struct{} // closed when the response to its creation is queued
 }
 
 // created implements subscriber. The watch is over if the ID that the client wants is
@@ -153,7 +153,7 @@ func (all *watchStreams) serve(in rpc.Stream) error {
 		ended: make(chan error, 1), read: make(chan struct{}, 1),
 	}
 	s.sender.Join(&all.senders, rpc.PeerOf(in.Context()), s.turn)
-	defer s.leave()
+	defer s.detachAll()
 	gone := context.AfterFunc(in.Context(), func() { s.fail(in.Context().Err()) })
 	defer gone()
 	all.add(s)
@@ -194,8 +194,8 @@ func (s *watchStream) wait(limit time.Duration) error {
 	return err
 }
 
-// leave detaches all watches of the stream.
-func (s *watchStream) leave() {
+// detachAll detaches all watches of the stream.
+func (s *watchStream) detachAll() {
 	s.mu.Lock()
 	all := s.watches
 	s.watches, s.queue, s.lagging = nil, nil, nil

@@ -13,10 +13,10 @@ import (
 	"google.golang.org/grpc"
 )
 
-// TestStreamsOfManyWatchesAreToldTheTruth: watches of one stream are created and
+// TestStreamsOfManyWatchesGetConsistentResponses: watches of one stream are created and
 // cancelled while it asks for progress and has little room. Nothing is missed, told
 // twice or told of who is cancelled, and progress covers no event that is yet to come.
-func TestStreamsOfManyWatchesAreToldTheTruth(t *testing.T) {
+func TestStreamsOfManyWatchesGetConsistentResponses(t *testing.T) {
 	h := newHistory()
 	h.tick = make(chan struct{})
 	members := []*fake{startFake(t, h), startFake(t, h)}
@@ -125,7 +125,7 @@ func converse(t *testing.T, conn *grpc.ClientConn, h *history, end time.Time) {
 	}
 }
 
-// take compares an answer with the history.
+// handle compares an answer with the history.
 func take(all map[int64]*told, r *pb.WatchResponse, h *history) error {
 	w := all[r.WatchId]
 	switch {

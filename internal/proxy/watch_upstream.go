@@ -15,15 +15,15 @@ import (
 )
 
 const (
-	// progressPatience is at most how long a member's progress is waited for, and at
+	// progressTimeout is at most how long a member's progress is waited for, and at
 	// least half of it.
-	progressPatience = time.Second
+	progressTimeout = time.Second
 	// A watch that has lost its member looks for another at these intervals.
 	watchBackoff, maxWatchBackoff = 50 * time.Millisecond, 2 * time.Second
-	// leaderPatience is how long a watch that goes on already may be without any member before
-	// who wants a leader is told that there is none. Members wait as long for theirs: to
+	// noLeaderTimeout is how long a watch that goes on already may be without any member before
+	// a caller that requires a leader gets errNoLeader. Members wait as long for theirs: to
 	// begin anew costs clients much.
-	leaderPatience = 3 * time.Second
+	noLeaderTimeout = 3 * time.Second
 )
 
 // upstreamWatch is a watch at a member that several subscribers share. It outlives the
@@ -41,7 +41,7 @@ type upstreamWatch struct {
 
 	wake         chan struct{} // there is something to ask; one signal
 	progress     questions     // how far the member is
-	progressLate bool          // progress was asked for before the last look
+	progressLate bool          // progress was asked for before the last tick
 	joins        questions     // what the member says to new subscribers of a watch that goes on already
 	pieces       []*response   // of a fragmented response that is not whole yet
 	asked        bool          // a member was asked for the watch, and may have created it by now
@@ -49,7 +49,7 @@ type upstreamWatch struct {
 	live         bool          // the member sends events as they happen: no compaction can overtake it
 }
 
-// endIfUnusedLocked ends an upstream watch that nobody needs.
+// endIfUnusedLocked ends an upstream watch without subscribers.
 func (u *upstreamWatch) endIfUnusedLocked() {
 	if len(u.subscriptions) == 0 && !u.progress.any() {
 		u.endLocked()
@@ -87,8 +87,8 @@ func (u *upstreamWatch) run(ctx context.Context) {
 		if answered || healthy && !reached.IsZero() {
 			reached = time.Now()
 		}
-		if !healthy && u.key.caller.wantsLeader() && time.Since(reached) >= u.set.leaderPatience {
-			err = errNoLeader // nobody can tell whether there is one
+		if !healthy && u.key.caller.wantsLeader() && time.Since(reached) >= u.set.noLeaderTimeout {
+			err = errNoLeader // no member is there to ask
 		}
 		if final(err) {
 			u.lost(err)
@@ -103,7 +103,7 @@ func (u *upstreamWatch) run(ctx context.Context) {
 	}
 }
 
-// errNoLeader is what etcd tells callers that have asked to be told.
+// errNoLeader is etcd's error for callers that require a leader.
 var errNoLeader = status.Error(codes.Unavailable, "etcdserver: no leader")
 
 // final reports whether another member would say the same.
@@ -112,14 +112,14 @@ func final(err error) bool {
 	case codes.Unavailable:
 		return status.Convert(err).Message() == status.Convert(errNoLeader).Message()
 	case codes.FailedPrecondition:
-		return !servesNobody(err)
+		return !servesNoClients(err)
 	case codes.Canceled, codes.Unknown, codes.Internal, codes.DeadlineExceeded, codes.ResourceExhausted, codes.OK:
 		return false
 	}
 	return true
 }
 
-// lost tells the subscribers that the member's watch broke. With an error no other
+// lost notifies the subscribers that the member's watch broke. With an error no other
 // member will do, and the upstream watch ends.
 func (u *upstreamWatch) lost(err error) {
 	u.set.mu.Lock()
@@ -151,26 +151,26 @@ func (u *upstreamWatch) follow(ctx context.Context) (answered bool, err error) {
 	responses := make(chan *response)
 	broken := make(chan error, 1)
 	go func() { broken <- u.receive(ctx, out, responses) }()
-	defer func() { cancel(); <-broken }() //nolint:errcheck // its reason has been told
-	patience := time.NewTicker(progressPatience / 2)
+	defer func() { cancel(); <-broken }() //nolint:errcheck // its error is returned already
+	patience := time.NewTicker(progressTimeout / 2)
 	defer patience.Stop()
 	for {
 		select {
 		case r := <-responses:
 			answered = true
-			if u.take(r) {
+			if u.handle(r) {
 				return answered, nil
 			}
 		case <-u.wake:
 		case <-patience.C:
-			if u.set.endpoints.outdone(e) {
-				return answered, errOutdone
+			if u.set.endpoints.preferOther(e) {
+				return answered, errUnhealthy
 			}
-			u.giveUpLate()
+			u.expireProgress()
 		case err := <-broken:
 			broken <- err
-			if status.Code(err) == codes.Unavailable && !final(err) || servesNobody(err) {
-				u.set.endpoints.setAside(e, err)
+			if status.Code(err) == codes.Unavailable && !final(err) || servesNoClients(err) {
+				u.set.endpoints.eject(e, err)
 			}
 			return answered, err
 		case <-ctx.Done():
@@ -211,8 +211,8 @@ func (u *upstreamWatch) receive(ctx context.Context, out grpc.ClientStream, to c
 	}
 }
 
-// take passes a response on. It reports whether the upstream watch is over.
-func (u *upstreamWatch) take(r *response) (over bool) {
+// handle passes a response on. It reports whether the upstream watch is over.
+func (u *upstreamWatch) handle(r *response) (over bool) {
 	u.set.mu.Lock()
 	defer u.set.mu.Unlock()
 	if u.opened && (r.created || r.id == probeID) {
@@ -250,9 +250,9 @@ func (u *upstreamWatch) take(r *response) (over bool) {
 	return false
 }
 
-// cancelledLocked tells the subscribers what the member said, and ends. A subscriber
+// cancelledLocked passes a cancellation on to the subscribers, and ends. A subscriber
 // that wants nothing of what was compacted goes on with another upstream watch, and so
-// does one that joined and is not created yet: what becomes of it is told behind that.
+// does one that joined and is not created yet: it must be created before it is cancelled.
 func (u *upstreamWatch) cancelledLocked(r *response) {
 	var spared []*subscription
 	for s := range u.subscriptions {

@@ -13,29 +13,29 @@ import (
 )
 
 const (
-	lookEvery = 2 * time.Second // between two looks at a member
-	lookLimit = 2 * time.Second // for it to answer
+	checkInterval = 2 * time.Second // between two health checks of a member
+	checkTimeout  = 2 * time.Second // for it to answer
 )
 
-// errOutdone ends a watch at a member that hears of nothing.
-var errOutdone = status.Error(codes.Unavailable, "the member cannot serve, and another can")
+// errUnhealthy ends a watch at a member that gets no updates.
+var errUnhealthy = status.Error(codes.Unavailable, "the member cannot serve, and another can")
 
 var (
 	errNotServing = errors.New("it says that it does not serve") // as one does that is defragmented
 	errNoAnswer   = errors.New("it does not answer")
 )
 
-// look asks a member whether it can serve. One that is cut off from the others can be reached, and holds each call up
-// until its caller gives up. Anybody may ask for the health, and has to be told if there is no leader.
-func (es *endpoints) look(ctx context.Context, e *endpoint) {
-	limited, cancel := context.WithTimeout(metadata.AppendToOutgoingContext(ctx, "hasleader", "true"), lookLimit)
+// checkHealth calls the health service of a member. A partitioned member is reachable, but blocks each call until
+// its deadline. The service needs no credentials, and with "hasleader" it fails if there is no leader.
+func (es *endpoints) checkHealth(ctx context.Context, e *endpoint) {
+	limited, cancel := context.WithTimeout(metadata.AppendToOutgoingContext(ctx, "hasleader", "true"), checkTimeout)
 	defer cancel()
 	r, err := healthpb.NewHealthClient(e.conn).Check(limited, &healthpb.HealthCheckRequest{})
 	switch {
 	case ctx.Err() != nil, e.conn.GetState() != connectivity.Ready:
 		return
-	case leadsBack(err):
-		es.setAside(e, err)
+	case loopsToSelf(err):
+		es.eject(e, err)
 		return
 	case err == nil && r.Status == healthpb.HealthCheckResponse_NOT_SERVING:
 		err = errNotServing
@@ -46,25 +46,25 @@ func (es *endpoints) look(ctx context.Context, e *endpoint) {
 	}
 	es.mu.Lock()
 	defer es.mu.Unlock()
-	switch was := !e.ill.IsZero(); {
+	switch was := !e.unhealthySince.IsZero(); {
 	case err != nil && !was:
-		e.ill, e.failed = time.Now(), status.Convert(err).Message()
+		e.unhealthySince, e.failed = time.Now(), status.Convert(err).Message()
 		es.log.Warn("a member cannot serve; others are preferred", "endpoint", e.url, "reason", e.failed)
 	case err == nil && was:
-		e.ill = time.Time{}
+		e.unhealthySince = time.Time{}
 		es.log.Info("a member can serve again", "endpoint", e.url)
 	}
 }
 
-// outdone reports whether a member cannot serve while another can. All were looked at since.
-func (es *endpoints) outdone(e *endpoint) bool {
+// preferOther reports whether a member is unhealthy while another is not, for long enough that all were checked.
+func (es *endpoints) preferOther(e *endpoint) bool {
 	es.mu.Lock()
 	defer es.mu.Unlock()
-	if e.ill.IsZero() || time.Since(e.ill) < 2*es.lookEvery {
+	if e.unhealthySince.IsZero() || time.Since(e.unhealthySince) < 2*es.checkInterval {
 		return false
 	}
 	for _, other := range es.all {
-		if other.ready && !other.own && other.ill.IsZero() {
+		if other.ready && !other.loops && other.unhealthySince.IsZero() {
 			return true
 		}
 	}
