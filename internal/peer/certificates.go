@@ -25,7 +25,7 @@ func (c *Client) Certificates(ctx context.Context, urls []string, fresh []byte) 
 // askKvd asks for a page that only members of kvd have.
 func (c *Client) askKvd(ctx context.Context, verb string, urls []string, path string, body []byte) ([]byte, error) {
 	return try(ctx, urls, func(url string) ([]byte, error) {
-		a, err := c.ask(ctx, verb, url, path, nil, body, maxAnswerBytes)
+		a, err := c.request(ctx, verb, url, path, nil, body, maxAnswerBytes)
 		switch {
 		case err != nil:
 			return nil, err

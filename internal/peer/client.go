@@ -2,6 +2,7 @@ package peer
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/tls"
 	"encoding/json"
@@ -48,9 +49,7 @@ type Client struct {
 
 // NewClient makes a client. It connects with the first question.
 func NewClient(o ClientOptions) *Client {
-	if o.Election == 0 {
-		o.Election = time.Second
-	}
+	o.Election = cmp.Or(o.Election, time.Second)
 	return newClient(newDialOptions(o.TLS, o.LocalAddress, o.Election).connector(0, 5*time.Second, true), o.Election)
 }
 
@@ -77,8 +76,8 @@ func (a *answer) unexpected() error {
 	return fmt.Errorf("unexpected answer %d %q", a.status, a.body[:min(len(a.body), 200)])
 }
 
-// ask sends a request and reads the answer, up to limit bytes.
-func (c *Client) ask(ctx context.Context, verb, url, path string, header map[string]string, body []byte, limit int64) (*answer, error) {
+// request sends a request and reads the answer, up to limit bytes.
+func (c *Client) request(ctx context.Context, verb, url, path string, header map[string]string, body []byte, limit int64) (*answer, error) {
 	ctx, cancel := context.WithTimeout(ctx, c.timeout)
 	defer cancel()
 	a, err := c.send(ctx, verb, base(url)+path, header, body, limit)
@@ -149,7 +148,7 @@ func (c *Client) Members(ctx context.Context, url string) (member.ClusterID, []m
 
 // ListMembers is Members for a caller that is no member, and has connections of its own.
 func ListMembers(ctx context.Context, over *http.Client, url string) ([]member.Member, error) {
-	a, err := (&Client{http: over, timeout: membersTimeout}).ask(ctx, http.MethodGet, url, "/members", nil, nil, maxAnswerBytes)
+	a, err := (&Client{http: over, timeout: membersTimeout}).request(ctx, http.MethodGet, url, "/members", nil, nil, maxAnswerBytes)
 	if err != nil {
 		return nil, err
 	}
@@ -172,7 +171,7 @@ func (a *answer) members() (members []member.Member, err error) {
 
 // Versions asks a member for its versions.
 func (c *Client) Versions(ctx context.Context, url string) (Versions, error) {
-	a, err := c.ask(ctx, http.MethodGet, url, "/version", nil, nil, maxAnswerBytes)
+	a, err := c.request(ctx, http.MethodGet, url, "/version", nil, nil, maxAnswerBytes)
 	if err != nil {
 		return Versions{}, err
 	}
@@ -191,7 +190,7 @@ func (c *Client) Versions(ctx context.Context, url string) (Versions, error) {
 
 // DowngradeEnabled asks whether the cluster is being downgraded.
 func (c *Client) DowngradeEnabled(ctx context.Context, url string) (bool, error) {
-	a, err := c.ask(ctx, http.MethodGet, url, "/downgrade/enabled", nil, nil, maxAnswerBytes)
+	a, err := c.request(ctx, http.MethodGet, url, "/downgrade/enabled", nil, nil, maxAnswerBytes)
 	if err != nil {
 		return false, err
 	}
@@ -213,7 +212,7 @@ func (c *Client) HashKV(ctx context.Context, urls []string, cluster member.Clust
 	patient := *c
 	patient.timeout = hashTimeout
 	return try(ctx, urls, func(url string) (Hash, error) {
-		a, err := patient.ask(ctx, http.MethodGet, url, "/members/hashkv", header, question, maxAnswerBytes)
+		a, err := patient.request(ctx, http.MethodGet, url, "/members/hashkv", header, question, maxAnswerBytes)
 		if err != nil {
 			return Hash{}, err
 		}
@@ -254,7 +253,7 @@ func (c *Client) Promote(ctx context.Context, urls []string, id member.ID, token
 	}
 	path := "/members/promote/" + strconv.FormatUint(uint64(id), 10)
 	return try(ctx, urls, func(url string) ([]member.Member, error) {
-		a, err := c.ask(ctx, http.MethodPost, url, path, header, nil, maxAnswerBytes)
+		a, err := c.request(ctx, http.MethodPost, url, path, header, nil, maxAnswerBytes)
 		if err != nil {
 			return nil, err
 		}
@@ -333,7 +332,7 @@ func (c *Client) TimeToLive(ctx context.Context, urls []string, id lease.ID, key
 }
 
 func (c *Client) askLease(ctx context.Context, url, path string, question []byte) ([]byte, error) {
-	a, err := c.ask(ctx, http.MethodPost, url, path, map[string]string{"Content-Type": "application/protobuf"}, question, maxLeaseAnswerBytes)
+	a, err := c.request(ctx, http.MethodPost, url, path, map[string]string{"Content-Type": "application/protobuf"}, question, maxLeaseAnswerBytes)
 	if err != nil {
 		return nil, err
 	}

@@ -1,10 +1,14 @@
 package peer
 
 import (
+	"errors"
 	"net"
 	"net/http"
 	"strconv"
 	"strings"
+	"sync/atomic"
+
+	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/member"
 )
@@ -59,35 +63,77 @@ func mustMinorVersion(text string) minorVersion {
 	return l
 }
 
+// identity is who this member is. It decides whose requests and messages are accepted.
+type identity struct {
+	id      member.ID
+	cluster member.ClusterID
+	urls    string                // as the header has them
+	history func() member.History // may be nil
+	view    atomic.Pointer[member.View]
+	log     *limitedLog
+}
+
+// removed reports whether the last view has a member as removed.
+func (s *identity) removed(id member.ID) bool {
+	v := s.view.Load()
+	return v != nil && v.Removed(id)
+}
+
+// Why a message is not delivered to raft.
+var (
+	errFromRemoved = errors.New("cannot process message from removed member")
+	errNotForUs    = errors.New("to field mismatch")
+)
+
+// checkRecipient returns an error if the message is not for this member, or comes from a
+// removed one.
+func (s *identity) checkRecipient(m *raftpb.Message) error {
+	from, to := member.ID(m.GetFrom()), member.ID(m.GetTo())
+	if s.removed(from) {
+		s.log.warn("refused a message of a removed member", from.String(), "from", from.String())
+		return errFromRemoved
+	}
+	if to != s.id {
+		s.log.warn("refused a message for another member", from.String(), "from", from.String(), "to", to.String())
+		return errNotForUs
+	}
+	return nil
+}
+
+// setClusterHeader names the cluster in an answer.
+func (s *identity) setClusterHeader(w http.ResponseWriter) {
+	w.Header()[headerCluster] = []string{s.cluster.String()}
+}
+
 // setOwnHeaders sets the headers that tell other members about this one.
-func (t *Transport) setOwnHeaders(h http.Header) {
-	h.Set(headerFrom, t.o.Member.String())
+func (s *identity) setOwnHeaders(h http.Header) {
+	h.Set(headerFrom, s.id.String())
 	h.Set(headerVersion, member.EtcdVersion)
 	h.Set(headerMinVersion, minClusterVersion)
-	h.Set(headerCluster, t.o.Cluster.String())
-	t.setHistory(h)
-	if t.urls != "" {
-		h.Set(headerURLs, t.urls)
+	h.Set(headerCluster, s.cluster.String())
+	s.setHistory(h)
+	if s.urls != "" {
+		h.Set(headerURLs, s.urls)
 	}
 }
 
 // compatible returns an error if this member must not talk to the sender of the request.
-func (t *Transport) compatible(r *http.Request) error {
+func (s *identity) compatible(r *http.Request) error {
 	h := r.Header
 	version, ok := parseMinorVersion(h.Get(headerVersion))
 	least, alsoOK := parseMinorVersion(h.Get(headerMinVersion))
 	if !ok || !alsoOK || version.before(mustMinorVersion(minClusterVersion)) || mustMinorVersion(member.EtcdVersion).before(least) {
-		t.limitedLog.warn("another member's version does not go with this one's", requester(r), "remote-addr", r.RemoteAddr,
+		s.log.warn("another member's version does not go with this one's", requester(r), "remote-addr", r.RemoteAddr,
 			"from", h.Get(headerFrom), "its-version", h.Get(headerVersion), "its-minimum-cluster-version", h.Get(headerMinVersion),
 			"own-version", member.EtcdVersion, "own-minimum-cluster-version", minClusterVersion)
 		return ErrIncompatible
 	}
-	if its := h.Get(headerCluster); its != t.o.Cluster.String() {
-		t.limitedLog.warn("a request came from a member of another cluster", requester(r), "remote-addr", r.RemoteAddr,
-			"from", h.Get(headerFrom), "its-cluster-id", its, "own-cluster-id", t.o.Cluster.String())
+	if its := h.Get(headerCluster); its != s.cluster.String() {
+		s.log.warn("a request came from a member of another cluster", requester(r), "remote-addr", r.RemoteAddr,
+			"from", h.Get(headerFrom), "its-cluster-id", its, "own-cluster-id", s.cluster.String())
 		return ErrMismatch
 	}
-	return t.sameHistory(r)
+	return s.sameHistory(r)
 }
 
 // requester returns a name for the sender of a request: its ID or its address.

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log/slog"
 	"net/http"
 	"strconv"
 	"strings"
@@ -27,18 +28,31 @@ func (t *Transport) Routes(mux *http.ServeMux) {
 	mux.HandleFunc("/raft", t.message)
 	mux.HandleFunc("/raft/stream/", t.stream)
 	mux.HandleFunc("/raft/snapshot", t.image)
-	mux.HandleFunc("/raft/probing", t.answerProbe)
+	mux.HandleFunc("/raft/probing", answerProbe)
+	t.queries.routes(mux)
+}
+
+// queries answers what other members ask beside raft.
+type queries struct {
+	Handlers
+	self        *identity
+	tokenDigest member.ID
+	log         *slog.Logger
+	body        func(http.ResponseWriter, *http.Request) (b *requestBody, done func() bool)
+}
+
+func (q *queries) routes(mux *http.ServeMux) {
 	for path, question := range map[string]struct {
 		answer   http.HandlerFunc
 		answered bool
 	}{
-		"/members":           {t.members, t.handlers.Members != nil},
-		"/members/hashkv":    {t.hash, t.handlers.HashKV != nil},
-		"/members/promote/":  {t.promote, t.handlers.Promote != nil},
-		"/leases":            {t.renew, t.handlers.Renew != nil},
-		"/leases/internal":   {t.timeToLive, t.handlers.TimeToLive != nil},
-		"/version":           {t.versions, t.handlers.Versions != nil},
-		"/downgrade/enabled": {t.downgrade, t.handlers.Downgrade != nil},
+		"/members":           {q.members, q.Members != nil},
+		"/members/hashkv":    {q.hash, q.HashKV != nil},
+		"/members/promote/":  {q.promote, q.Promote != nil},
+		"/leases":            {q.renew, q.Renew != nil},
+		"/leases/internal":   {q.timeToLive, q.TimeToLive != nil},
+		"/version":           {q.versions, q.Versions != nil},
+		"/downgrade/enabled": {q.downgrade, q.Downgrade != nil},
 	} {
 		if question.answered {
 			mux.HandleFunc(path, question.answer)
@@ -46,20 +60,16 @@ func (t *Transport) Routes(mux *http.ServeMux) {
 	}
 }
 
-func (t *Transport) setClusterHeader(w http.ResponseWriter) {
-	w.Header()[headerCluster] = []string{t.o.Cluster.String()}
-}
-
-func (t *Transport) members(w http.ResponseWriter, r *http.Request) {
+func (q *queries) members(w http.ResponseWriter, r *http.Request) {
 	if !method(w, r, http.MethodGet) {
 		return
 	}
-	t.setClusterHeader(w)
+	q.self.setClusterHeader(w)
 	if r.URL.Query().Has(historyQuery) {
-		t.setHistory(w.Header())
-		w.Header().Set(headerToken, t.o.TokenDigest.String())
+		q.self.setHistory(w.Header())
+		w.Header().Set(headerToken, q.tokenDigest.String())
 	}
-	answerMembers(w, t.handlers.Members())
+	answerMembers(w, q.Members())
 }
 
 func answerMembers(w http.ResponseWriter, members []member.Member) {
@@ -80,11 +90,11 @@ func Token(ctx context.Context) string {
 	return token
 }
 
-func (t *Transport) promote(w http.ResponseWriter, r *http.Request) {
+func (q *queries) promote(w http.ResponseWriter, r *http.Request) {
 	if !method(w, r, http.MethodPost) {
 		return
 	}
-	t.setClusterHeader(w)
+	q.self.setClusterHeader(w)
 	text := strings.TrimPrefix(r.URL.Path, "/members/promote/")
 	id, err := strconv.ParseUint(text, 10, 64)
 	if err != nil {
@@ -95,7 +105,7 @@ func (t *Transport) promote(w http.ResponseWriter, r *http.Request) {
 	if token := r.Header.Get("Authorization"); token != "" {
 		ctx = context.WithValue(ctx, tokenKey{}, token)
 	}
-	members, err := t.handlers.Promote(ctx, member.ID(id))
+	members, err := q.Promote(ctx, member.ID(id))
 	switch {
 	case err == nil:
 		answerMembers(w, members)
@@ -109,18 +119,18 @@ func (t *Transport) promote(w http.ResponseWriter, r *http.Request) {
 	default:
 		jsonError(w, http.StatusInternalServerError, "Internal Server Error")
 	}
-	t.log.Warn("a member was not promoted", "member-id", member.ID(id).String(), "error", err)
+	q.log.Warn("a member was not promoted", "member-id", member.ID(id).String(), "error", err)
 }
 
-func (t *Transport) hash(w http.ResponseWriter, r *http.Request) {
+func (q *queries) hash(w http.ResponseWriter, r *http.Request) {
 	if !method(w, r, http.MethodGet) {
 		return
 	}
-	if its := r.Header.Get(headerCluster); its != "" && its != t.o.Cluster.String() {
+	if its := r.Header.Get(headerCluster); its != "" && its != q.self.cluster.String() {
 		http.Error(w, ErrMismatch.Error(), http.StatusPreconditionFailed)
 		return
 	}
-	text, err := t.question(w, r)
+	text, err := q.question(w, r)
 	if err != nil {
 		http.Error(w, "error reading body", http.StatusBadRequest)
 		return
@@ -130,7 +140,7 @@ func (t *Transport) hash(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, "error unmarshalling request", http.StatusBadRequest)
 		return
 	}
-	hash, err := t.handlers.HashKV(r.Context(), question.Revision)
+	hash, err := q.HashKV(r.Context(), question.Revision)
 	switch {
 	case err == nil:
 	case errors.Is(err, mvcc.ErrCompacted):
@@ -151,7 +161,7 @@ func (t *Transport) hash(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, err.Error(), http.StatusInternalServerError)
 		return
 	}
-	t.setClusterHeader(w)
+	q.self.setClusterHeader(w)
 	w.Header().Set("Content-Type", "application/json")
 	w.Write(answer) //nolint:errcheck // the member that asked has gone
 }
@@ -165,19 +175,19 @@ const (
 )
 
 // question reads a small body.
-func (t *Transport) question(w http.ResponseWriter, r *http.Request) ([]byte, error) {
-	body, done := t.body(w, r)
+func (q *queries) question(w http.ResponseWriter, r *http.Request) ([]byte, error) {
+	body, done := q.body(w, r)
 	defer done()
 	return io.ReadAll(http.MaxBytesReader(w, io.NopCloser(body), maxQuestionBytes))
 }
 
 // leaseQuestion reads a question about a lease, or answers with an error.
-func (t *Transport) leaseQuestion(w http.ResponseWriter, r *http.Request, parse func([]byte) error) bool {
+func (q *queries) leaseQuestion(w http.ResponseWriter, r *http.Request, parse func([]byte) error) bool {
 	if r.Method != http.MethodPost {
 		http.Error(w, "Method Not Allowed", http.StatusMethodNotAllowed) // without Allow, as etcd
 		return false
 	}
-	text, err := t.question(w, r)
+	text, err := q.question(w, r)
 	var large *http.MaxBytesError
 	switch {
 	case errors.As(err, &large):
@@ -192,12 +202,12 @@ func (t *Transport) leaseQuestion(w http.ResponseWriter, r *http.Request, parse 
 	return false
 }
 
-func (t *Transport) renew(w http.ResponseWriter, r *http.Request) {
+func (q *queries) renew(w http.ResponseWriter, r *http.Request) {
 	var question pb.LeaseKeepAliveRequest
-	if !t.leaseQuestion(w, r, func(b []byte) error { return proto.Unmarshal(b, &question) }) {
+	if !q.leaseQuestion(w, r, func(b []byte) error { return proto.Unmarshal(b, &question) }) {
 		return
 	}
-	ttl, err := t.handlers.Renew(r.Context(), lease.ID(question.ID))
+	ttl, err := q.Renew(r.Context(), lease.ID(question.ID))
 	if err != nil {
 		refuseLease(w, err, http.StatusBadRequest)
 		return
@@ -205,7 +215,7 @@ func (t *Transport) renew(w http.ResponseWriter, r *http.Request) {
 	answerLease(w, &pb.LeaseKeepAliveResponse{ID: question.ID, TTL: ttl}, func(b []byte) []byte { return b })
 }
 
-func (t *Transport) timeToLive(w http.ResponseWriter, r *http.Request) {
+func (q *queries) timeToLive(w http.ResponseWriter, r *http.Request) {
 	var question pb.LeaseTimeToLiveRequest
 	parse := func(b []byte) error {
 		inner, err := unwrap(b)
@@ -214,10 +224,10 @@ func (t *Transport) timeToLive(w http.ResponseWriter, r *http.Request) {
 		}
 		return proto.Unmarshal(inner, &question)
 	}
-	if !t.leaseQuestion(w, r, parse) {
+	if !q.leaseQuestion(w, r, parse) {
 		return
 	}
-	answer, err := t.handlers.TimeToLive(r.Context(), lease.ID(question.ID), question.Keys)
+	answer, err := q.TimeToLive(r.Context(), lease.ID(question.ID), question.Keys)
 	if err != nil {
 		refuseLease(w, err, http.StatusInternalServerError)
 		return
@@ -266,11 +276,11 @@ func unwrap(b []byte) (inner []byte, err error) {
 	return inner, r.Err()
 }
 
-func (t *Transport) versions(w http.ResponseWriter, r *http.Request) {
+func (q *queries) versions(w http.ResponseWriter, r *http.Request) {
 	if !method(w, r, http.MethodGet) {
 		return
 	}
-	v := t.handlers.Versions()
+	v := q.Versions()
 	if v.Cluster == "" {
 		v.Cluster = "not_decided"
 	}
@@ -293,12 +303,12 @@ type versionsJSON struct {
 	Storage string `json:"storage"`
 }
 
-func (t *Transport) downgrade(w http.ResponseWriter, r *http.Request) {
+func (q *queries) downgrade(w http.ResponseWriter, r *http.Request) {
 	if !method(w, r, http.MethodGet) {
 		return
 	}
-	t.setClusterHeader(w)
-	enabled, err := t.handlers.Downgrade(r.Context())
+	q.self.setClusterHeader(w)
+	enabled, err := q.Downgrade(r.Context())
 	if err != nil {
 		http.Error(w, fmt.Sprintf("failed linearized read: %v", err), http.StatusInternalServerError)
 		return

@@ -20,15 +20,15 @@ const (
 // ErrHistory says that the other side has the same cluster ID, and data of another history.
 var ErrHistory = errors.New("history mismatch")
 
-// setHistory tells this member's history, if it has a handler for it.
-func (t *Transport) setHistory(h http.Header) {
-	if t.handlers.History != nil {
-		own := t.handlers.History()
+// setHistory sends this member's history, if it has a handler for it.
+func (s *identity) setHistory(h http.Header) {
+	if s.history != nil {
+		own := s.history()
 		h.Set(headerHistory, fmt.Sprintf(historyFormat, own.Origin.Index, own.Origin.Revision, own.Applied.Index, own.Applied.Revision))
 	}
 }
 
-// historyIn returns the history that another member tells; zero if it tells none.
+// historyIn returns the history that another member has sent; zero if none.
 func historyIn(h http.Header) (its member.History) {
 	_, err := fmt.Sscanf(h.Get(headerHistory), historyFormat, &its.Origin.Index, &its.Origin.Revision, &its.Applied.Index, &its.Applied.Revision)
 	if err != nil {
@@ -39,17 +39,17 @@ func historyIn(h http.Header) (its member.History) {
 
 // sameHistory returns an error if the sender's data cannot come from this member's log. Raft would
 // not notice: it takes entries of one number and term for the same. A removed member is let pass,
-// so that it is told of its removal.
-func (t *Transport) sameHistory(r *http.Request) error {
-	from, _ := member.ParseID(r.Header.Get(headerFrom)) // 0 is nobody
-	if t.handlers.History == nil || t.recipients.Load().removed(from) {
+// so that it learns of its removal.
+func (s *identity) sameHistory(r *http.Request) error {
+	from, _ := member.ParseID(r.Header.Get(headerFrom)) // 0 is no member
+	if s.history == nil || s.removed(from) {
 		return nil
 	}
-	own, its := t.handlers.History(), historyIn(r.Header)
+	own, its := s.history(), historyIn(r.Header)
 	if !own.Contradicts(its) {
 		return nil
 	}
-	t.limitedLog.warn("refused a member whose data is of another history", requester(r), "remote-addr", r.RemoteAddr,
+	s.log.warn("refused a member whose data is of another history", requester(r), "remote-addr", r.RemoteAddr,
 		"from", r.Header.Get(headerFrom), "its-history", its.String(), "own-history", own.String())
 	return ErrHistory
 }
@@ -62,7 +62,7 @@ func (c *Client) Report(ctx context.Context, url string) (member.Report, error) 
 func (c *Client) report(ctx context.Context, url, path string) (member.Report, error) {
 	patient := *c
 	patient.timeout = membersTimeout
-	a, err := patient.ask(ctx, http.MethodGet, url, path, nil, nil, maxAnswerBytes)
+	a, err := patient.request(ctx, http.MethodGet, url, path, nil, nil, maxAnswerBytes)
 	if err != nil {
 		return member.Report{}, err
 	}
@@ -74,6 +74,6 @@ func (c *Client) report(ctx context.Context, url, path string) (member.Report, e
 	if err != nil {
 		return member.Report{}, fmt.Errorf("members according to %s: cluster ID: %w", url, err)
 	}
-	token, _ := member.ParseID(a.header.Get(headerToken)) // 0: it tells none
+	token, _ := member.ParseID(a.header.Get(headerToken)) // 0: none was sent
 	return member.Report{Cluster: member.ClusterID(id), Members: members, History: historyIn(a.header), Token: token}, nil
 }

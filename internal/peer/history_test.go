@@ -31,7 +31,7 @@ func TestRaftsRequestsOfAnotherHistoryAreRefused(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			s.setOwnHeaders(request.Header)
+			s.self.setOwnHeaders(request.Header)
 			request.Header.Set(headerFrom, "2")
 			request.Header.Set(headerHistory, told)
 			answer, err := s.posts.RoundTrip(request)

@@ -11,7 +11,7 @@ import (
 // goes to the debug level.
 const (
 	limitedLogInterval = 30 * time.Second
-	limitedLogFacts    = 64 // facts that are told apart; if there are more, somebody invents them
+	limitedLogFacts    = 64 // facts that are distinguished; more can only be made up
 )
 
 // limitedLog is a log for facts that strangers and lost members can cause all the time.

@@ -14,7 +14,7 @@ import (
 // remote is a member that messages can be posted to, although it may not be in the
 // membership that this member knows. Every peer is a remote, too.
 type remote struct {
-	t      *Transport
+	links  *links
 	id     member.ID
 	urls   *urlPicker
 	log    *slog.Logger // names the member
@@ -26,12 +26,12 @@ type remote struct {
 	cancel context.CancelFunc
 }
 
-func newRemote(t *Transport, id member.ID, urls *urlPicker) *remote {
+func newRemote(l *links, id member.ID, urls *urlPicker) *remote {
 	r := &remote{
-		t: t, id: id, urls: urls, log: t.log.With("remote-peer-id", id.String()),
-		count: t.metrics.of(id), added: time.Now(),
+		links: l, id: id, urls: urls, log: l.log.With("remote-peer-id", id.String()),
+		count: l.metrics.of(id), added: time.Now(),
 	}
-	r.ctx, r.cancel = context.WithCancel(t.ctx)
+	r.ctx, r.cancel = context.WithCancel(l.ctx)
 	return r
 }
 
@@ -39,7 +39,7 @@ func newRemote(t *Transport, id member.ID, urls *urlPicker) *remote {
 func (r *remote) lost(n int) {
 	if n > 0 {
 		r.count.sentFailures.Add(float64(n))
-		r.t.raft.Unreachable(r.id)
+		r.links.raft.Unreachable(r.id)
 	}
 }
 
@@ -57,7 +57,7 @@ func (r *remote) down(doing string, err error) {
 
 // droppedMessage reports a message that did not fit into a queue.
 func (r *remote) droppedMessage(m *raftpb.Message, queue string) {
-	r.t.limitedLog.warn("dropped a message as the queue is full", r.id.String()+" "+queue, "remote-peer-id", r.id.String(),
+	r.links.limitedLog.warn("dropped a message as the queue is full", r.id.String()+" "+queue, "remote-peer-id", r.id.String(),
 		"queue", queue, "message-type", m.GetType().String())
 	r.lost(1)
 }
@@ -70,11 +70,11 @@ type peer struct {
 	retryNow   [2]chan struct{} // by kind: the member is up, so open the stream to read now
 }
 
-func newPeer(t *Transport, id member.ID, urls *urlPicker) *peer {
-	p := &peer{remote: newRemote(t, id, urls)}
-	local, name := t.o.Member.String(), id.String()
+func newPeer(l *links, id member.ID, urls *urlPicker) *peer {
+	p := &peer{remote: newRemote(l, id, urls)}
+	local, name := l.o.Member.String(), id.String()
 	p.status = &status{
-		log: p.log, active: t.metrics.active.WithLabelValues(local, name), lost: t.metrics.disconnected.WithLabelValues(local, name),
+		log: p.log, active: l.metrics.active.WithLabelValues(local, name), lost: l.metrics.disconnected.WithLabelValues(local, name),
 	}
 	for i := range p.retryNow {
 		p.retryNow[i] = make(chan struct{}, 1)
@@ -85,10 +85,10 @@ func newPeer(t *Transport, id member.ID, urls *urlPicker) *peer {
 // start begins to read the member's streams, and to probe it.
 func (p *peer) start() {
 	for _, k := range []kind{everything, appends} {
-		p.t.tasks.start(func() { (&reader{peer: p, kind: k}).run() })
+		p.links.tasks.start(func() { (&reader{peer: p, kind: k}).run() })
 	}
-	p.t.tasks.start(func() { p.probe(probeStreams, p.t.streams) })
-	p.t.tasks.start(func() { p.probe(probePosts, p.t.posts) })
+	p.links.tasks.start(func() { p.probe(probeStreams, p.links.streams) })
+	p.links.tasks.start(func() { p.probe(probePosts, p.links.posts) })
 }
 
 // stop ends everything that concerns the member. It does not wait.

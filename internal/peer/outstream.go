@@ -82,9 +82,9 @@ func (s *outStream) handOver(o *streamWriter) (rest []*raftpb.Message) {
 	return rest
 }
 
-// take returns the queue and puts empty in its place. It is called after a signal of
+// dequeue returns the queue and puts empty in its place. It is called after a signal of
 // wake.
-func (s *outStream) take(o *streamWriter, empty []*raftpb.Message) []*raftpb.Message {
+func (s *outStream) dequeue(o *streamWriter, empty []*raftpb.Message) []*raftpb.Message {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.writer != o {

@@ -49,7 +49,7 @@ var (
 type Options struct {
 	Member       member.ID          // this member
 	Cluster      member.ClusterID   // its cluster
-	TokenDigest  member.ID          // of its initial-cluster-token; told to founders that ask
+	TokenDigest  member.ID          // of its initial-cluster-token; sent to founders that ask
 	URLs         []string           // where other members reach this one; sent to them
 	LocalAddress string             // IP that connections to others come from; the kernel's choice
 	TLS          func() *tls.Config // for https URLs, asked for each request; offers no protocol but http/1.1

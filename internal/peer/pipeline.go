@@ -41,7 +41,7 @@ func (r *remote) post(m *raftpb.Message) {
 		r.droppedMessage(m, "pipeline")
 		return
 	}
-	if p.posting < pipelinePosts && r.t.tasks.start(r.postAll) {
+	if p.posting < pipelinePosts && r.links.tasks.start(r.postAll) {
 		p.posting++
 	}
 	if p.posting == 0 { // nothing runs
@@ -69,13 +69,13 @@ func (r *remote) postAll() {
 			r.down("post a message", err)
 			r.lost(1)
 			if m.GetType() == raftpb.MsgSnap {
-				r.t.raft.SnapshotSent(r.id, false)
+				r.links.raft.SnapshotSent(r.id, false)
 			}
 		} else {
 			r.up()
 			r.count.sentBytes.Add(float64(n))
 			if m.GetType() == raftpb.MsgSnap {
-				r.t.raft.SnapshotSent(r.id, true)
+				r.links.raft.SnapshotSent(r.id, true)
 			}
 		}
 	}
@@ -92,7 +92,7 @@ func (r *remote) postOne(m *raftpb.Message) (int, error) {
 	limit := postTimeout + time.Duration(len(body)/postPace)*time.Second
 	ctx, cancel := context.WithTimeout(r.ctx, limit)
 	defer cancel()
-	return len(body), r.postBody(ctx, r.t.posts, "/raft", "application/protobuf", bytes.NewReader(body))
+	return len(body), r.postBody(ctx, r.links.posts, "/raft", "application/protobuf", bytes.NewReader(body))
 }
 
 // postBody posts a body. If the answer says that this member was removed, it ends Run.
@@ -104,7 +104,7 @@ func (r *remote) postBody(ctx context.Context, over *connector, path, content st
 	}
 	r.urls.failed(u)
 	if errors.Is(err, ErrRemoved) {
-		r.t.removedBy(r.id)
+		r.links.removedBy(r.id)
 	}
 	return err
 }
@@ -114,7 +114,7 @@ func (r *remote) postTo(ctx context.Context, over *connector, address, content s
 	if err != nil {
 		return err
 	}
-	r.t.setOwnHeaders(request.Header)
+	r.links.self.setOwnHeaders(request.Header)
 	request.Header.Set("Content-Type", content)
 	answer, err := over.RoundTrip(request)
 	if err != nil {
@@ -122,7 +122,7 @@ func (r *remote) postTo(ctx context.Context, over *connector, address, content s
 	}
 	defer answer.Body.Close()
 	// Do not wait for a member that has sent only part of its answer.
-	stop := time.AfterFunc(r.t.o.ReadTimeout, func() { answer.Body.Close() })
+	stop := time.AfterFunc(r.links.o.ReadTimeout, func() { answer.Body.Close() })
 	defer stop.Stop()
 	text, err := io.ReadAll(io.LimitReader(answer.Body, answerBytes))
 	if err != nil {
@@ -150,15 +150,15 @@ func (r *remote) postResult(answer *http.Response, text string) error {
 func (r *remote) refusalError(answer *http.Response, text string) error {
 	switch text {
 	case ErrIncompatible.Error():
-		r.t.limitedLog.warn("another member refuses this one for its version", r.id.String(), "remote-peer-id", r.id.String(),
+		r.links.limitedLog.warn("another member refuses this one for its version", r.id.String(), "remote-peer-id", r.id.String(),
 			"its-version", answer.Header.Get(headerVersion), "own-version", member.EtcdVersion)
 		return ErrIncompatible
 	case ErrMismatch.Error():
-		r.t.limitedLog.warn("another member refuses this one: it is of another cluster", r.id.String(), "remote-peer-id", r.id.String(),
-			"its-cluster-id", answer.Header.Get(headerCluster), "own-cluster-id", r.t.o.Cluster.String())
+		r.links.limitedLog.warn("another member refuses this one: it is of another cluster", r.id.String(), "remote-peer-id", r.id.String(),
+			"its-cluster-id", answer.Header.Get(headerCluster), "own-cluster-id", r.links.o.Cluster.String())
 		return ErrMismatch
 	case ErrHistory.Error():
-		r.t.limitedLog.warn("another member refuses this one: its data is of another history", r.id.String(), "remote-peer-id", r.id.String())
+		r.links.limitedLog.warn("another member refuses this one: its data is of another history", r.id.String(), "remote-peer-id", r.id.String())
 		return ErrHistory
 	default:
 		return fmt.Errorf("refused: %q", text)

@@ -30,7 +30,7 @@ type probeAnswer struct {
 }
 
 // answerProbe answers a probe.
-func (t *Transport) answerProbe(w http.ResponseWriter, _ *http.Request) {
+func answerProbe(w http.ResponseWriter, _ *http.Request) {
 	json.NewEncoder(w).Encode(probeAnswer{OK: true, Now: time.Now()}) //nolint:errcheck // the member that asked has gone
 }
 
@@ -75,7 +75,7 @@ func (p *peer) probe(name string, over *connector) {
 func (p *peer) probeOnce(h *probeResult, over *connector) {
 	urls := p.urls.all()
 	sent := time.Now()
-	its, err := p.ask(over, urls[h.url%len(urls)])
+	its, err := p.sendProbe(over, urls[h.url%len(urls)])
 	if err != nil {
 		h.ok, h.err = false, err
 		h.url++
@@ -84,7 +84,7 @@ func (p *peer) probeOnce(h *probeResult, over *connector) {
 	h.succeeded(sent, time.Now(), its)
 }
 
-func (p *peer) ask(over *connector, u string) (its probeAnswer, err error) {
+func (p *peer) sendProbe(over *connector, u string) (its probeAnswer, err error) {
 	ctx, cancel := context.WithTimeout(p.ctx, probeTimeout)
 	defer cancel()
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet, u+"/raft/probing", nil)
@@ -114,11 +114,11 @@ func (p *peer) report(name string, h *probeResult) time.Duration {
 	next := reportHealthy
 	if !h.ok {
 		next = reportFailing
-		p.t.limitedLog.warn("probes of remote peer fail", p.id.String()+" "+name, "remote-peer-id", p.id.String(),
+		p.links.limitedLog.warn("probes of remote peer fail", p.id.String()+" "+name, "remote-peer-id", p.id.String(),
 			"round-tripper-name", name, "rtt", h.trip, "error", h.err)
 	}
 	if h.ok && h.drift > clockDrift {
-		p.t.limitedLog.warn("the clock of remote peer is behind", p.id.String()+" "+name, "remote-peer-id", p.id.String(),
+		p.links.limitedLog.warn("the clock of remote peer is behind", p.id.String()+" "+name, "remote-peer-id", p.id.String(),
 			"round-tripper-name", name, "clock-drift", h.drift, "rtt", h.trip)
 	}
 	p.count.roundTrip.Observe(h.trip.Seconds())

@@ -11,10 +11,6 @@ import (
 	"strings"
 	"syscall"
 	"time"
-
-	"go.etcd.io/raft/v3/raftpb"
-
-	"kvd/internal/member"
 )
 
 // The pauses between attempts to open a stream. A stream that has lasted is
@@ -97,26 +93,26 @@ func (r *reader) once() error {
 	if !errors.Is(err, io.EOF) && !errors.Is(err, net.ErrClosed) {
 		r.status.down("read the "+r.kind.String()+" stream", err)
 	}
-	r.t.limitedLog.warn("lost a stream of remote peer", r.id.String()+" "+r.kind.String(), "remote-peer-id", r.id.String(),
+	r.links.limitedLog.warn("lost a stream of remote peer", r.id.String()+" "+r.kind.String(), "remote-peer-id", r.id.String(),
 		"stream", r.kind.String(), "error", err)
 	return nil
 }
 
-// noticeRefusal tells raft when the ports of all the member's URLs refuse connections.
+// noticeRefusal notifies raft when the ports of all the member's URLs refuse connections.
 func (r *reader) noticeRefusal(err error) {
 	if !errors.Is(err, syscall.ECONNREFUSED) {
 		r.refusals = 0
 		return
 	}
 	if r.refusals++; r.refusals >= len(r.urls.all()) {
-		r.t.raft.Refused(r.id)
+		r.links.raft.Refused(r.id)
 	}
 }
 
 // read delivers messages until the stream ends. It always returns an error.
 func (r *reader) read(body io.Reader) error {
-	from := newSource(body, r.t.o.MaxMessageBytes)
-	messages := r.kind.decoder(from, r.id, r.t.o.Member)
+	from := newSource(body, r.links.o.MaxMessageBytes)
+	messages := r.kind.decoder(from, r.id, r.links.o.Member)
 	for {
 		m, err := messages.next()
 		r.count.receivedBytes.Add(float64(from.read))
@@ -127,31 +123,10 @@ func (r *reader) read(body io.Reader) error {
 			}
 			return err
 		}
-		if m != nil && r.t.checkRecipient(m) == nil {
-			r.t.raft.Deliver(m)
+		if m != nil && r.links.self.checkRecipient(m) == nil {
+			r.links.raft.Deliver(m)
 		}
 	}
-}
-
-// Why a message is not delivered to raft.
-var (
-	errFromRemoved = errors.New("cannot process message from removed member")
-	errNotForUs    = errors.New("to field mismatch")
-)
-
-// checkRecipient returns an error if the message is not for this member, or comes from a
-// removed one.
-func (t *Transport) checkRecipient(m *raftpb.Message) error {
-	from, to := member.ID(m.GetFrom()), member.ID(m.GetTo())
-	if t.recipients.Load().removed(from) {
-		t.limitedLog.warn("refused a message of a removed member", from.String(), "from", from.String())
-		return errFromRemoved
-	}
-	if to != t.o.Member {
-		t.limitedLog.warn("refused a message for another member", from.String(), "from", from.String(), "to", to.String())
-		return errNotForUs
-	}
-	return nil
 }
 
 // dial asks the member for its stream.
@@ -162,7 +137,7 @@ func (r *reader) dial() (io.ReadCloser, error) {
 		r.urls.failed(u)
 	}
 	if errors.Is(err, ErrRemoved) {
-		r.t.removedBy(r.id)
+		r.links.removedBy(r.id)
 	}
 	return body, err
 }
@@ -170,14 +145,14 @@ func (r *reader) dial() (io.ReadCloser, error) {
 func (r *reader) dialTo(u string) (io.ReadCloser, error) {
 	ctx, cancel := context.WithCancel(r.ctx) // ends with the body
 	request, err := http.NewRequestWithContext(ctx, http.MethodGet,
-		u+"/raft/stream/"+r.kind.String()+"/"+r.t.o.Member.String(), nil)
+		u+"/raft/stream/"+r.kind.String()+"/"+r.links.o.Member.String(), nil)
 	if err != nil {
 		cancel()
 		return nil, err
 	}
-	r.t.setOwnHeaders(request.Header)
+	r.links.self.setOwnHeaders(request.Header)
 	request.Header.Set(headerTo, r.id.String())
-	answer, err := r.t.streams.RoundTrip(request)
+	answer, err := r.links.streams.RoundTrip(request)
 	if err != nil {
 		cancel()
 		return nil, err
@@ -201,7 +176,7 @@ func (s stream) Close() error { s.cancel(); return nil }
 
 func (r *reader) streamResult(answer *http.Response) error {
 	if !hasStreams(answer.Header.Get(headerVersion)) {
-		r.t.limitedLog.warn("a member sends no streams", r.id.String(), "remote-peer-id", r.id.String(),
+		r.links.limitedLog.warn("a member sends no streams", r.id.String(), "remote-peer-id", r.id.String(),
 			"its-version", answer.Header.Get(headerVersion))
 		return errNoStreams
 	}
@@ -211,7 +186,7 @@ func (r *reader) streamResult(answer *http.Response) error {
 	case http.StatusGone:
 		return ErrRemoved
 	case http.StatusNotFound:
-		return fmt.Errorf("it does not know member %s", r.t.o.Member)
+		return fmt.Errorf("it does not know member %s", r.links.o.Member)
 	case http.StatusPreconditionFailed:
 		text, err := io.ReadAll(io.LimitReader(answer.Body, answerBytes))
 		if err != nil {

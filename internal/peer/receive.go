@@ -44,9 +44,9 @@ type requestBody struct {
 }
 
 // body returns the body of a request. The caller must call done at the end.
-func (t *Transport) body(w http.ResponseWriter, r *http.Request) (b *requestBody, done func() bool) {
-	b = &requestBody{body: r.Body, control: http.NewResponseController(w), limit: t.o.ReadTimeout}
-	return b, context.AfterFunc(t.ctx, func() {
+func (l *links) body(w http.ResponseWriter, r *http.Request) (b *requestBody, done func() bool) {
+	b = &requestBody{body: r.Body, control: http.NewResponseController(w), limit: l.o.ReadTimeout}
+	return b, context.AfterFunc(l.ctx, func() {
 		b.mu.Lock()
 		defer b.mu.Unlock()
 		b.cut = true
@@ -89,9 +89,9 @@ func (t *Transport) message(w http.ResponseWriter, r *http.Request) {
 	if !t.acceptPost(w, r) {
 		return
 	}
-	defer t.tasks.leave()
+	defer t.tasks.done()
 	known := t.recipients.Load()
-	sender, _ := member.ParseID(r.Header.Get(headerFrom)) // 0 is nobody
+	sender, _ := member.ParseID(r.Header.Get(headerFrom)) // 0 is no member
 	failures := t.metrics.receivedFailures.WithLabelValues(known.label(sender))
 	body, done := t.body(w, r)
 	defer done()
@@ -123,8 +123,8 @@ func (t *Transport) acceptPost(w http.ResponseWriter, r *http.Request) bool {
 	if !method(w, r, http.MethodPost) {
 		return false
 	}
-	w.Header()[headerCluster] = []string{t.o.Cluster.String()}
-	if err := t.compatible(r); err != nil {
+	t.self.setClusterHeader(w)
+	if err := t.self.compatible(r); err != nil {
 		http.Error(w, err.Error(), http.StatusPreconditionFailed)
 		return false
 	}
@@ -140,7 +140,7 @@ func (t *Transport) acceptPost(w http.ResponseWriter, r *http.Request) bool {
 // gets 403, so that it learns of its removal. A message for another member does not,
 // since etcd would take that status for a removal.
 func (t *Transport) admitPosted(w http.ResponseWriter, m *raftpb.Message) bool {
-	switch err := t.checkRecipient(m); {
+	switch err := t.self.checkRecipient(m); {
 	case err == nil:
 		return true
 	case errors.Is(err, errFromRemoved):
@@ -171,9 +171,9 @@ func (t *Transport) image(w http.ResponseWriter, r *http.Request) {
 		of.failed.WithLabelValues(unknownSender).Inc()
 		return
 	}
-	defer t.tasks.leave()
+	defer t.tasks.done()
 	known := t.recipients.Load()
-	sender, _ := member.ParseID(r.Header.Get(headerFrom)) // 0 is nobody
+	sender, _ := member.ParseID(r.Header.Get(headerFrom)) // 0 is no member
 	from := known.label(sender)
 	refuse := func(status int, text string) {
 		of.failed.WithLabelValues(from).Inc()

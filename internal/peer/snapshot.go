@@ -20,7 +20,7 @@ func (p *peer) sendSnapshot(m *raftpb.Message, image *store.Copy) bool {
 		p.log.Warn("a snapshot is on its way already")
 		return false
 	}
-	started := p.t.tasks.start(func() {
+	started := p.links.tasks.start(func() {
 		defer p.snapshot.Store(false)
 		p.postSnapshot(m, image)
 	})
@@ -34,7 +34,7 @@ func (p *peer) postSnapshot(m *raftpb.Message, image *store.Copy) {
 	began, to := time.Now(), p.id.String()
 	log := p.log.With("snapshot-index", m.GetSnapshot().GetMetadata().GetIndex(), "bytes", image.Size())
 	log.Info("sending database snapshot")
-	of := p.t.metrics.sending
+	of := p.links.metrics.sending
 	of.inflight.WithLabelValues(to).Inc()
 	defer of.inflight.WithLabelValues(to).Dec()
 	size := image.Size()
@@ -45,7 +45,7 @@ func (p *peer) postSnapshot(m *raftpb.Message, image *store.Copy) {
 		p.status.down("post a snapshot", err)
 		of.failed.WithLabelValues(to).Inc()
 		p.lost(1)
-		p.t.raft.SnapshotSent(p.id, false)
+		p.links.raft.SnapshotSent(p.id, false)
 		return
 	}
 	p.status.up()
@@ -54,7 +54,7 @@ func (p *peer) postSnapshot(m *raftpb.Message, image *store.Copy) {
 	p.count.sentBytes.Add(float64(size))
 	of.done.WithLabelValues(to).Inc()
 	of.seconds.WithLabelValues(to).Observe(took.Seconds())
-	p.t.raft.SnapshotSent(p.id, true)
+	p.links.raft.SnapshotSent(p.id, true)
 }
 
 // imageTimeout is how long a receiver may accept nothing of an image. It accepts as much
@@ -101,7 +101,7 @@ func (p *peer) postImage(m *raftpb.Message, image *store.Copy) error {
 		settled := time.AfterFunc(saveTimeout, cancel)
 		context.AfterFunc(ctx, func() { settled.Stop() })
 	}()
-	err = p.postBody(ctx, p.t.images, "/raft/snapshot", "application/octet-stream", imageReader{io.MultiReader(bytes.NewReader(head), from)})
+	err = p.postBody(ctx, p.links.images, "/raft/snapshot", "application/octet-stream", imageReader{io.MultiReader(bytes.NewReader(head), from)})
 	from.CloseWithError(context.Canceled) // the answer may have come before the whole image was read
 	<-copied
 	return err

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"maps"
 	"net/http"
 	"slices"
 	"strings"
@@ -20,23 +21,9 @@ import (
 // Transport exchanges messages with the other members of a cluster. Its methods may be
 // called from any goroutine.
 type Transport struct {
-	o          Options
-	raft       Raft
-	handlers   Handlers
-	log        *slog.Logger
-	limitedLog *limitedLog
-	metrics    *metrics
-	urls       string // of this member, as the header has them
-
-	streams *connector // for streams: with timeouts, and used for one request
-	images  *connector // for snapshots
-	posts   *connector // for everything else
-	client  *Client
-
-	ctx       context.Context // of everything that Run owns
-	cancel    context.CancelCauseFunc
-	tasks     taskGroup
-	draining  chan struct{} // closed when the HTTP server stops
+	*links
+	queries   queries
+	client    *Client
 	drainOnce sync.Once
 
 	mu         sync.Mutex // for replacing recipients, and for running
@@ -59,24 +46,28 @@ func New(o Options, p Dependencies) (*Transport, error) {
 	}
 	w := newDialOptions(o.TLS, o.LocalAddress, o.Election)
 	w.review = o.ReviewServer
-	t := &Transport{
-		o: o, log: p.Log, limitedLog: newLimitedLog(p.Log), metrics: metrics,
-		urls:     strings.Join(usable(o.URLs), ","),
+	limited := newLimitedLog(p.Log)
+	t := &Transport{links: &links{
+		o: o, log: p.Log, limitedLog: limited, metrics: metrics,
+		self:     &identity{id: o.Member, cluster: o.Cluster, urls: strings.Join(usable(o.URLs), ","), log: limited},
 		streams:  w.connector(o.ReadTimeout, o.WriteTimeout, false),
 		images:   w.connector(0, max(o.WriteTimeout, imageTimeout), false),
 		posts:    w.connector(0, o.WriteTimeout, true),
 		draining: make(chan struct{}),
-	}
+	}}
 	t.client = newClient(t.posts, o.Election)
 	t.ctx, t.cancel = context.WithCancelCause(context.Background())
-	t.recipients.Store(&recipients{})
+	t.recipients.Store(&recipients{peers: map[member.ID]*peer{}, remotes: map[member.ID]*remote{}})
 	return t, nil
 }
 
 // Handle sets who receives what the other members send and ask. It must be called once,
 // before Run and Routes. It is no part of New because raft itself is made with the
 // transport.
-func (t *Transport) Handle(raft Raft, handlers Handlers) { t.raft, t.handlers = raft, handlers }
+func (t *Transport) Handle(raft Raft, handlers Handlers) {
+	t.raft, t.self.history = raft, handlers.History
+	t.queries = queries{Handlers: handlers, self: t.self, tokenDigest: t.o.TokenDigest, log: t.log, body: t.body}
+}
 
 // Run keeps the connections to other members until ctx ends, and returns when all its
 // goroutines have ended. It may be called once. The error is ErrRemoved if another member
@@ -109,11 +100,6 @@ func (t *Transport) begin() {
 	for _, p := range t.recipients.Load().peers {
 		p.start()
 	}
-}
-
-// removedBy ends Run, because member by says that this one was removed.
-func (t *Transport) removedBy(by member.ID) {
-	t.cancel(fmt.Errorf("member %s: told by member %s: %w", t.o.Member, by, ErrRemoved))
 }
 
 // Send takes messages for other members. It never blocks: it drops what does not fit into
@@ -182,13 +168,9 @@ func (t *Transport) Prepare(server *http.Server) {
 // recipients are the members that messages can be sent to. The value is replaced, never
 // changed.
 type recipients struct {
-	view    member.View
-	hasView bool // there is a view
 	peers   map[member.ID]*peer
 	remotes map[member.ID]*remote
 }
-
-func (k *recipients) removed(id member.ID) bool { return k.hasView && k.view.Removed(id) }
 
 // label returns a member's name in metrics. Unknown senders share one label, so that
 // strangers cannot add series.
@@ -204,13 +186,7 @@ func (t *Transport) updateRecipients(edit func(next *recipients)) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	now := t.recipients.Load()
-	next := &recipients{view: now.view, hasView: now.hasView, peers: map[member.ID]*peer{}, remotes: map[member.ID]*remote{}}
-	for id, p := range now.peers {
-		next.peers[id] = p
-	}
-	for id, r := range now.remotes {
-		next.remotes[id] = r
-	}
+	next := &recipients{peers: maps.Clone(now.peers), remotes: maps.Clone(now.remotes)}
 	edit(next)
 	t.recipients.Store(next)
 }
@@ -218,7 +194,7 @@ func (t *Transport) updateRecipients(edit func(next *recipients)) {
 // Follow takes the members of v, except this one, as the peers. It does not block.
 func (t *Transport) Follow(v member.View) {
 	t.updateRecipients(func(next *recipients) {
-		next.view, next.hasView = v, true
+		t.self.view.Store(&v)
 		for _, m := range v.Members() {
 			if m.ID != t.o.Member {
 				t.addOrUpdatePeer(next, m)
@@ -252,7 +228,7 @@ func (t *Transport) addOrUpdatePeer(next *recipients, m member.Member) {
 		t.limitedLog.warn("a member has no URL that can be used", m.ID.String(), "remote-peer-id", m.ID.String(), "remote-peer-urls", m.PeerURLs)
 		return
 	}
-	p := newPeer(t, m.ID, urls)
+	p := newPeer(t.links, m.ID, urls)
 	next.peers[m.ID] = p
 	if t.running {
 		p.start()
@@ -263,7 +239,7 @@ func (t *Transport) addOrUpdatePeer(next *recipients, m member.Member) {
 // AddRemote remembers the address of a member that Follow has not named yet, so that this
 // member can answer it. If there are too many, the oldest is forgotten.
 func (t *Transport) AddRemote(id member.ID, urls []string) {
-	if known := t.recipients.Load(); known.peers[id] != nil || known.remotes[id] != nil || known.removed(id) || id == t.o.Member || id == 0 {
+	if known := t.recipients.Load(); known.peers[id] != nil || known.remotes[id] != nil || t.self.removed(id) || id == t.o.Member || id == 0 {
 		return
 	}
 	at := newURLPicker(urls)
@@ -272,7 +248,7 @@ func (t *Transport) AddRemote(id member.ID, urls []string) {
 		return
 	}
 	t.updateRecipients(func(next *recipients) {
-		if next.peers[id] != nil || next.remotes[id] != nil || next.removed(id) {
+		if next.peers[id] != nil || next.remotes[id] != nil || t.self.removed(id) {
 			return
 		}
 		if len(next.remotes) >= t.o.MaxRemotes {
@@ -285,7 +261,7 @@ func (t *Transport) AddRemote(id member.ID, urls []string) {
 			delete(next.remotes, oldest.id)
 			oldest.cancel()
 		}
-		next.remotes[id] = newRemote(t, id, at)
+		next.remotes[id] = newRemote(t.links, id, at)
 		t.limitedLog.info("added new remote peer", id.String(), "remote-peer-id", id.String(), "remote-peer-urls", urls)
 	})
 }
@@ -297,49 +273,4 @@ func (t *Transport) addRemote(h http.Header) {
 		return
 	}
 	t.AddRemote(id, slices.DeleteFunc(strings.Split(h.Get(headerURLs), ","), func(u string) bool { return u == "" }))
-}
-
-// taskGroup counts the goroutines and requests that Run waits for.
-type taskGroup struct {
-	mu      sync.Mutex
-	working bool
-	running sync.WaitGroup
-}
-
-func (c *taskGroup) open() {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.working = true
-}
-
-// close lets no more in, and waits for the others to end.
-func (c *taskGroup) close() {
-	c.mu.Lock()
-	c.working = false
-	c.mu.Unlock()
-	c.running.Wait()
-}
-
-// enter joins the group until leave. It returns false if the group is closed.
-func (c *taskGroup) enter() bool {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.working {
-		c.running.Add(1)
-	}
-	return c.working
-}
-
-func (c *taskGroup) leave() { c.running.Done() }
-
-// start runs work in a goroutine, or returns false if the group is closed.
-func (c *taskGroup) start(work func()) bool {
-	if !c.enter() {
-		return false
-	}
-	go func() {
-		defer c.leave()
-		work()
-	}()
-	return true
 }

@@ -24,8 +24,8 @@ func (t *Transport) stream(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	w.Header()[headerVersion] = []string{member.EtcdVersion}
-	w.Header()[headerCluster] = []string{t.o.Cluster.String()}
-	if err := t.compatible(r); err != nil {
+	t.self.setClusterHeader(w)
+	if err := t.self.compatible(r); err != nil {
 		http.Error(w, err.Error(), http.StatusPreconditionFailed)
 		return
 	}
@@ -52,7 +52,7 @@ func (t *Transport) stream(w http.ResponseWriter, r *http.Request) {
 		stopping(w)
 		return
 	}
-	defer t.tasks.leave()
+	defer t.tasks.done()
 	w.WriteHeader(http.StatusOK)
 	p.write(k, w, r)
 }
@@ -60,7 +60,7 @@ func (t *Transport) stream(w http.ResponseWriter, r *http.Request) {
 // streamRecipient returns the member that may read a stream, or answers that it may not.
 func (t *Transport) streamRecipient(w http.ResponseWriter, r *http.Request, from member.ID) *peer {
 	known := t.recipients.Load()
-	if known.removed(from) {
+	if t.self.removed(from) {
 		t.limitedLog.warn("refused a stream to a removed member", from.String(), "remote-peer-id", from.String())
 		http.Error(w, "removed member", http.StatusGone)
 		return nil
@@ -114,7 +114,7 @@ func (p *peer) write(k kind, answer http.ResponseWriter, r *http.Request) {
 	}
 	p.status.up()
 	p.log.Info(streamEstablished, "stream", k.String(), "direction", "writing", "remote-addr", r.RemoteAddr)
-	tick := time.NewTicker(p.t.o.ReadTimeout / 3)
+	tick := time.NewTicker(p.links.o.ReadTimeout / 3)
 	defer tick.Stop()
 	dismissed := listen.DismissalOf(r).Done()
 	for {
@@ -122,7 +122,7 @@ func (p *peer) write(k kind, answer http.ResponseWriter, r *http.Request) {
 		sent := 0
 		select {
 		case <-o.wake:
-			w.batch = p.outStreams[k].take(o, w.batch[:0])
+			w.batch = p.outStreams[k].dequeue(o, w.batch[:0])
 			sent = len(w.batch)
 			err = w.messages()
 			clear(w.batch)
@@ -140,7 +140,7 @@ func (p *peer) write(k kind, answer http.ResponseWriter, r *http.Request) {
 		case <-p.ctx.Done():
 			p.outStreams[k].detach(o)
 			return
-		case <-p.t.draining:
+		case <-p.links.draining:
 			_, lost := p.outStreams[k].detach(o)
 			p.lost(lost)
 			return
@@ -215,7 +215,7 @@ func (w *writer) flush() error {
 }
 
 func (w *writer) deadline() error {
-	return w.out.SetWriteDeadline(time.Now().Add(w.t.o.WriteTimeout))
+	return w.out.SetWriteDeadline(time.Now().Add(w.links.o.WriteTimeout))
 }
 
 // failed closes a stream that broke while n messages were being sent.
@@ -226,6 +226,6 @@ func (w *writer) failed(o *streamWriter, err error, n int) {
 		return // another stream has taken its place
 	}
 	w.status.down("write the "+w.kind.String()+" stream", err)
-	w.t.limitedLog.warn("lost a stream to remote peer", w.id.String()+" "+w.kind.String(), "remote-peer-id", w.id.String(),
+	w.links.limitedLog.warn("lost a stream to remote peer", w.id.String()+" "+w.kind.String(), "remote-peer-id", w.id.String(),
 		"stream", w.kind.String(), "error", err)
 }
