@@ -7,8 +7,9 @@ import (
 	"log/slog"
 	"net"
 	"slices"
-	"strconv"
 	"strings"
+
+	"kvd/internal/srv"
 )
 
 // Observe returns the peer URLs of the cluster that meets at the discovery
@@ -55,34 +56,29 @@ func (m *meeting) observe(ctx context.Context) ([]Seed, error) {
 // PeerURLs returns where the domain's records say that members listen for members.
 // Nil: the system's resolver.
 func (s SRV) PeerURLs(ctx context.Context, r Resolver) ([]string, error) {
-	return s.urls(ctx, r, s.services())
+	return s.urls(ctx, r, srv.Peers)
 }
 
 // ClientURLs returns where the domain's records say that members listen for clients.
 // Nil: the system's resolver.
 func (s SRV) ClientURLs(ctx context.Context, r Resolver) ([]string, error) {
-	services := s.services()
-	for i := range services {
-		services[i].name = strings.Replace(services[i].name, "etcd-server", "etcd-client", 1)
-	}
-	return s.urls(ctx, r, services)
+	return s.urls(ctx, r, srv.Clients)
 }
 
-// urls returns the URLs of the services' records. It is an error if there are none.
-func (s SRV) urls(ctx context.Context, r Resolver, services []service) ([]string, error) {
+// urls returns the URLs of the records for a port. It is an error if there are none.
+func (s SRV) urls(ctx context.Context, r Resolver, port string) ([]string, error) {
 	if r == nil {
 		r = net.DefaultResolver
 	}
 	var urls []string
 	var problems []error
-	for _, service := range services {
-		_, records, err := r.LookupSRV(ctx, service.name, "tcp", s.Domain)
-		if records, err = offered(records, err); err != nil {
+	for _, service := range srv.Services(port, s.Suffix) {
+		records, err := service.Lookup(ctx, r, s.Domain)
+		if err != nil {
 			problems = append(problems, err)
 		}
 		for _, record := range records {
-			u := service.scheme + "://" + net.JoinHostPort(strings.TrimSuffix(record.Target, "."), strconv.Itoa(int(record.Port)))
-			if !slices.Contains(urls, u) {
+			if u := service.URL(record); !slices.Contains(urls, u) {
 				urls = append(urls, u)
 			}
 		}

@@ -11,6 +11,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
+
+	"kvd/internal/srv"
 )
 
 // SRV is a domain whose records tell the members of a new cluster, or of one to
@@ -18,17 +20,6 @@ import (
 type SRV struct {
 	Domain string
 	Suffix string // of the service's name
-}
-
-// service is one of the two kinds of records that are asked for.
-type service struct{ name, scheme string }
-
-func (s SRV) services() []service {
-	suffix := ""
-	if s.Suffix != "" {
-		suffix = "-" + s.Suffix
-	}
-	return []service{{"etcd-server-ssl" + suffix, "https"}, {"etcd-server" + suffix, "http"}}
 }
 
 // srvFinder finds the seeds of a cluster by the records of a domain.
@@ -47,14 +38,14 @@ func (o *Options) srvFinder() srvFinder { return srvFinder{o.resolver(), o.SRV, 
 func (f srvFinder) seeds(ctx context.Context) ([]Seed, error) {
 	var seeds []Seed
 	var problems []error
-	for _, s := range f.domain.services() {
+	for _, s := range srv.Services(srv.Peers, f.domain.Suffix) {
 		limited, cancel := context.WithTimeout(ctx, resolveLimit)
 		found, err := f.lookUpService(limited, s, len(seeds))
 		cancel()
 		if ctx.Err() != nil {
 			return nil, ctx.Err()
 		}
-		f.log.Info("get cluster for "+s.name+" SRV", "service-scheme", s.scheme, "service-name", s.name, "server-name", f.name,
+		f.log.Info("get cluster for "+s.Name+" SRV", "service-scheme", s.Scheme, "service-name", s.Name, "server-name", f.name,
 			"discovery-srv", f.domain.Domain, "advertise-peer-urls", f.advertised, "found-cluster", pairs(found...), "error", err)
 		var gone *unresolvedError
 		if errors.As(err, &gone) {
@@ -99,8 +90,8 @@ func (e *unresolvedError) Unwrap() error { return e.err }
 
 // lookUpService makes seeds of the records of one service; the first number that
 // is free for a name is given.
-func (f srvFinder) lookUpService(ctx context.Context, s service, number int) ([]Seed, error) {
-	failed := func(err error) error { return fmt.Errorf("error querying DNS SRV records for _%s %w", s.name, err) }
+func (f srvFinder) lookUpService(ctx context.Context, s srv.Service, number int) ([]Seed, error) {
+	failed := func(err error) error { return fmt.Errorf("error querying DNS SRV records for _%s %w", s.Name, err) }
 	own, err := f.ownAddresses(ctx)
 	if err != nil {
 		return nil, failed(err)
@@ -111,16 +102,16 @@ func (f srvFinder) lookUpService(ctx context.Context, s service, number int) ([]
 	}
 	var seeds []Seed
 	for _, r := range records {
-		host, port := strings.TrimSuffix(r.Target, "."), strconv.Itoa(int(r.Port))
+		host, port := srv.Host(r), strconv.Itoa(int(r.Port))
 		at, lookErr := f.addressOf(ctx, host, port)
 		if lookErr != nil {
-			return nil, &unresolvedError{"_" + s.name + "._tcp." + f.domain.Domain, host, lookErr}
+			return nil, &unresolvedError{"_" + s.Name + "._tcp." + f.domain.Domain, host, lookErr}
 		}
-		place := s.scheme + "://" + net.JoinHostPort(host, port)
+		place := s.URL(r)
 		u, mine := own[at]
 		switch {
-		case mine && u.Scheme != s.scheme:
-			err = fmt.Errorf("bootstrap at %s from DNS for %s has scheme mismatch with expected peer %s", place, s.name, &u)
+		case mine && u.Scheme != s.Scheme:
+			err = fmt.Errorf("bootstrap at %s from DNS for %s has scheme mismatch with expected peer %s", place, s.Name, &u)
 		case mine:
 			seeds = append(seeds, Seed{f.name, []string{place}})
 		default:
@@ -165,33 +156,21 @@ func (f srvFinder) ownAddresses(ctx context.Context) (map[netip.AddrPort]url.URL
 
 // lookUpRecords insists while the name service itself has trouble. That there
 // are no records is an answer: most domains have one of the two services.
-func (f srvFinder) lookUpRecords(ctx context.Context, s service) ([]*net.SRV, error) {
-	f.progress("asking DNS for _" + s.name + "._tcp." + f.domain.Domain)
+func (f srvFinder) lookUpRecords(ctx context.Context, s srv.Service) ([]*net.SRV, error) {
+	f.progress("asking DNS for _" + s.Name + "._tcp." + f.domain.Domain)
 	for {
-		_, records, err := f.from.LookupSRV(ctx, s.name, "tcp", f.domain.Domain)
+		records, err := s.Lookup(ctx, f.from, f.domain.Domain)
 		var trouble *net.DNSError
 		if err == nil || len(records) > 0 || !errors.As(err, &trouble) || trouble.IsNotFound {
-			return offered(records, err)
+			return records, err
 		}
-		f.log.Warn("failed to look up SRV records", "service-name", s.name, "discovery-srv", f.domain.Domain, "retry-interval", resolvePause, "error", err)
+		f.log.Warn("failed to look up SRV records", "service-name", s.Name, "discovery-srv", f.domain.Domain, "retry-interval", resolvePause, "error", err)
 		select {
 		case <-ctx.Done():
 			return nil, err
 		case <-time.After(resolvePause):
 		}
 	}
-}
-
-// errDenied says that a domain has a record to tell that it lacks a service.
-var errDenied = errors.New(`the only target is ".": the domain says that it does not have this service (RFC 2782)`)
-
-// offered leaves out the target ".": the service is not there.
-func offered(records []*net.SRV, err error) ([]*net.SRV, error) {
-	there := slices.DeleteFunc(slices.Clone(records), func(r *net.SRV) bool { return r.Target == "." })
-	if len(there) == 0 && len(records) > 0 {
-		return nil, errDenied
-	}
-	return there, err
 }
 
 // merge makes one seed of those with one name, by name.

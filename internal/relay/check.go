@@ -19,8 +19,8 @@ const statusEvery = time.Second
 func (r *Relay) watch(ctx context.Context) {
 	due := time.NewTicker(r.o.RetryDelay)
 	defer due.Stop()
-	look := time.NewTicker(statusEvery)
-	defer look.Stop()
+	status := time.NewTicker(statusEvery)
+	defer status.Stop()
 	for {
 		r.tryAll(ctx)
 		r.report()
@@ -28,7 +28,7 @@ func (r *Relay) watch(ctx context.Context) {
 			select {
 			case <-ctx.Done():
 				return
-			case <-look.C:
+			case <-status.C:
 				r.report()
 				continue
 			case <-due.C:
@@ -81,7 +81,7 @@ func (r *Relay) tryAll(ctx context.Context) {
 }
 
 func (r *Relay) activated(t *target) {
-	r.dark.Store(false)
+	r.allDown.Store(false)
 	if r.targets.setActive(t, true) {
 		r.log.Info("activated", "address", t.address())
 	}

@@ -7,6 +7,8 @@ import (
 	"net"
 	"slices"
 	"strings"
+
+	"kvd/internal/srv"
 )
 
 // SRV is a domain whose records name the members.
@@ -14,20 +16,6 @@ type SRV struct {
 	Domain   string
 	Suffix   string // of the service's name
 	Insecure bool   // also use members that do not speak TLS, according to DNS
-}
-
-// service is one of the two kinds of records to ask for.
-type service struct {
-	name   string
-	secure bool
-}
-
-func (s SRV) services() []service {
-	suffix := ""
-	if s.Suffix != "" {
-		suffix = "-" + s.Suffix
-	}
-	return []service{{"etcd-client-ssl" + suffix, true}, {"etcd-client" + suffix, false}}
 }
 
 // errNoEndpoints says that there is nothing to pass connections on to.
@@ -72,34 +60,30 @@ func (r *Relay) discover(ctx context.Context) ([]*target, error) {
 	var all []*target
 	var problems []error
 	unknown, insecure := 0, 0
-	for _, s := range r.o.SRV.services() {
-		_, records, err := r.resolver.LookupSRV(ctx, s.name, "tcp", r.o.SRV.Domain)
-		var trouble *net.DNSError
-		if errors.As(err, &trouble) && trouble.IsNotFound {
+	services := srv.Services(srv.Clients, r.o.SRV.Suffix)
+	for _, s := range services {
+		records, err := s.Lookup(ctx, r.resolver, r.o.SRV.Domain)
+		if dns, ok := errors.AsType[*net.DNSError](err); ok && dns.IsNotFound || errors.Is(err, srv.ErrNotOffered) {
 			unknown++ // most domains have one of the two
 		}
 		if err != nil {
-			problems = append(problems, fmt.Errorf("dns lookup of _%s._tcp.%s: %w", s.name, r.o.SRV.Domain, err))
+			problems = append(problems, fmt.Errorf("dns lookup of _%s._tcp.%s: %w", s.Name, r.o.SRV.Domain, err))
 			continue
 		}
-		if len(records) > 0 && !slices.ContainsFunc(records, func(r *net.SRV) bool { return r.Target != "." }) { // RFC 2782
-			unknown++
-			problems = append(problems, fmt.Errorf(`dns lookup of _%s._tcp.%s: the target is ".": the domain says that it does not have this service`, s.name, r.o.SRV.Domain))
-			continue
-		}
-		if !s.secure && !r.o.SRV.Insecure {
+		secure := s.Scheme == "https"
+		if !secure && !r.o.SRV.Insecure {
 			insecure += len(records)
 			continue
 		}
 		for _, record := range records {
 			all = append(all, &target{
-				host: strings.TrimSuffix(record.Target, "."), port: record.Port, priority: record.Priority, weight: record.Weight,
-				otherName: r.o.SRV.Domain, verify: s.secure && (!r.o.SRV.Insecure || r.o.TrustedCAFile != ""),
+				host: srv.Host(record), port: record.Port, priority: record.Priority, weight: record.Weight,
+				otherName: r.o.SRV.Domain, verify: secure && (!r.o.SRV.Insecure || r.o.TrustedCAFile != ""),
 			})
 		}
 	}
 	switch {
-	case len(problems) > unknown || len(problems) == len(r.o.SRV.services()):
+	case len(problems) > unknown || len(problems) == len(services):
 		return nil, errors.Join(problems...)
 	case len(all) == 0:
 		return nil, fmt.Errorf("%w: the SRV records of %s name %d without TLS, which --insecure-discovery would accept, and none with", errNoEndpoints, r.o.SRV.Domain, insecure)

@@ -23,9 +23,9 @@ var errOwnAddress = errors.New("it leads back to this gateway")
 // keepAlive detects peers that have gone without closing the connection.
 var keepAlive = net.KeepAliveConfig{Enable: true, Idle: 30 * time.Second, Interval: 10 * time.Second, Count: 3}
 
-// memberPatience is how long a member's host may confirm nothing that was sent there. The kernel would go on for a
+// memberTimeout is how long a member's host may confirm nothing that was sent there. The kernel would go on for a
 // quarter of an hour, and the client waits: its own connection, to the gateway, is well.
-const memberPatience = 30 * time.Second
+const memberTimeout = 30 * time.Second
 
 // serve passes the connection of one client on.
 func (r *Relay) serve(ctx context.Context, client *net.TCPConn) {
@@ -52,7 +52,7 @@ func (r *Relay) connectAny(ctx context.Context) *net.TCPConn {
 	for {
 		t := r.targets.pick(tried)
 		if t == nil {
-			if ctx.Err() == nil && !r.dark.Swap(true) { // the others are, too, and come again and again
+			if ctx.Err() == nil && !r.allDown.Swap(true) { // the others are, too, and come again and again
 				r.log.Warn("a client is turned away: no endpoint can be reached", "endpoints", len(tried))
 			}
 			return nil
@@ -89,7 +89,7 @@ func (r *Relay) dial(ctx context.Context, address string) (*net.TCPConn, error) 
 			return errOwnAddress
 		}
 		return c.Control(func(fd uintptr) { // if it is refused, it only takes longer
-			_ = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_USER_TIMEOUT, int(memberPatience.Milliseconds()))
+			_ = unix.SetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_USER_TIMEOUT, int(memberTimeout.Milliseconds()))
 		})
 	}}
 	d.Resolver, _ = r.resolver.(*net.Resolver) // one in memory knows names for the other questions only

@@ -8,6 +8,7 @@
 package relay
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -19,6 +20,7 @@ import (
 	"time"
 
 	"kvd/internal/localhost"
+	"kvd/internal/srv"
 )
 
 // Options configure a relay. A zero field takes the default named beside it.
@@ -44,18 +46,10 @@ const (
 )
 
 func (o *Options) complete() error {
-	if o.RetryDelay == 0 {
-		o.RetryDelay = defaultRetry
-	}
-	if o.DialTimeout == 0 {
-		o.DialTimeout = defaultDialTimeout
-	}
-	if o.MaxConnections == 0 {
-		o.MaxConnections = defaultConnections
-	}
-	if o.Grace == 0 {
-		o.Grace = defaultGrace
-	}
+	o.RetryDelay = cmp.Or(o.RetryDelay, defaultRetry)
+	o.DialTimeout = cmp.Or(o.DialTimeout, defaultDialTimeout)
+	o.MaxConnections = cmp.Or(o.MaxConnections, defaultConnections)
+	o.Grace = cmp.Or(o.Grace, defaultGrace)
 	var faults []error
 	if o.RetryDelay < 0 || o.DialTimeout < 0 || o.Grace < 0 {
 		faults = append(faults, fmt.Errorf("--retry-delay, --dial-timeout and --drain-timeout are times and not negative: %v, %v, %v", o.RetryDelay, o.DialTimeout, o.Grace))
@@ -68,8 +62,8 @@ func (o *Options) complete() error {
 
 // Resolver is the part of a net.Resolver that a relay uses.
 type Resolver interface {
-	LookupSRV(ctx context.Context, service, proto, name string) (string, []*net.SRV, error)
-	LookupNetIP(ctx context.Context, network, host string) ([]netip.Addr, error)
+	srv.Resolver
+	localhost.Resolver
 }
 
 // Dependencies are what New makes a relay from.
@@ -92,7 +86,7 @@ type Relay struct {
 	targets  targets
 	slots    chan struct{} // a token for each client, and for the next one to accept
 	clients  atomic.Int64
-	dark     atomic.Bool   // no endpoint could be reached by the last client, and the log says so
+	allDown  atomic.Bool   // no endpoint could be reached by the last client, and the log says so
 	retry    chan struct{} // one signal: check the endpoints now
 	work     sync.WaitGroup
 

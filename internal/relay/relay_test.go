@@ -201,7 +201,7 @@ func TestAMemberWhoseHostIsGoneIsGivenUp(t *testing.T) {
 	raw, err := conn.SyscallConn()
 	must(t, err)
 	must(t, raw.Control(func(fd uintptr) {
-		if ms, err := unix.GetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_USER_TIMEOUT); err != nil || time.Duration(ms)*time.Millisecond != memberPatience {
+		if ms, err := unix.GetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_USER_TIMEOUT); err != nil || time.Duration(ms)*time.Millisecond != memberTimeout {
 			t.Errorf("after %d ms, %v", ms, err)
 		}
 	}))
