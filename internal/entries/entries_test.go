@@ -8,14 +8,13 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
+
+	"kvd/internal/testkit"
 )
 
 func encoded(t testing.TB, e *raftpb.Entry) []byte {
 	t.Helper()
-	b, err := proto.Marshal(e)
-	if err != nil {
-		t.Fatal(err)
-	}
+	b := testkit.Value(proto.Marshal(e))(t)
 	return b
 }
 

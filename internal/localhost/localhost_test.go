@@ -7,6 +7,8 @@ import (
 	"net/netip"
 	"slices"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 func TestWhatIsCalledLocalhostIsThisHost(t *testing.T) {
@@ -34,20 +36,14 @@ func TestNobodyIsAskedForLocalhost(t *testing.T) {
 	if got := places("unix", "localhost:1"); !slices.Equal(got, []string{"localhost:1"}) {
 		t.Errorf("a socket of that name is looked for at %q", got)
 	}
-	l, err := Listen(t.Context(), new(net.ListenConfig), "tcp", "localhost:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+	l := testkit.Value(Listen(t.Context(), new(net.ListenConfig), "tcp", "localhost:0"))(t)
 	defer l.Close()
 	at := l.Addr().(*net.TCPAddr)
 	if !at.IP.Equal(net.IPv4(127, 0, 0, 1)) {
 		t.Errorf("it listens at %s", at)
 	}
 	_, port, _ := net.SplitHostPort(at.String())
-	conn, err := DialTarget(t.Context(), "localhost:"+port)
-	if err != nil {
-		t.Fatal(err)
-	}
+	conn := testkit.Value(DialTarget(t.Context(), "localhost:"+port))(t)
 	conn.Close()
 	if all, err := LookUp(t.Context(), nobody{}, "localhost"); err != nil || len(all) != 2 {
 		t.Errorf("%v, %v", all, err)
@@ -64,9 +60,6 @@ func TestAServerAtTheOtherAddressIsReached(t *testing.T) {
 	}
 	defer l.Close()
 	_, port, _ := net.SplitHostPort(l.Addr().String())
-	conn, err := Dial(t.Context(), new(net.Dialer), "tcp", "localhost:"+port)
-	if err != nil {
-		t.Fatal(err)
-	}
+	conn := testkit.Value(Dial(t.Context(), new(net.Dialer), "tcp", "localhost:"+port))(t)
 	conn.Close()
 }

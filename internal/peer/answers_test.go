@@ -15,11 +15,12 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/member"
+	"kvd/internal/testkit"
 )
 
-// lone is a station that knows 0xa, and that 0xd was removed.
-func lone(t *testing.T, tune ...func(*Options, *receivers)) *station {
-	b := newStation(t, 0xb, tune...)
+// lone is a testMember that knows 0xa, and that 0xd was removed.
+func lone(t *testing.T, tune ...func(*Options, *receivers)) *testMember {
+	b := newMember(t, 0xb, tune...)
 	b.Follow(viewOf(t, []member.Member{
 		b.member(), {ID: 0xa, PeerURLs: []string{"http://127.0.0.1:1"}}, {ID: 0xd, PeerURLs: []string{"http://127.0.0.1:2"}},
 	}, 0xd))
@@ -42,7 +43,7 @@ func with(h http.Header, pairs ...string) http.Header {
 func TestStreamsAreRefusedInOrder(t *testing.T) {
 	b := lone(t)
 	good := func(from member.ID, pairs ...string) http.Header {
-		return with(introduction(from), append([]string{headerTo, "b"}, pairs...)...)
+		return with(peerHeaders(from), append([]string{headerTo, "b"}, pairs...)...)
 	}
 	for name, c := range map[string]struct {
 		verb, path string
@@ -91,7 +92,7 @@ func TestStreamsAreRefusedInOrder(t *testing.T) {
 func TestNewerVersionsAreLetIn(t *testing.T) {
 	b := lone(t)
 	for _, version := range []string{"3.8.1", "4.0.0-alpha.1+build", "3.0.0"} {
-		header := with(introduction(0xa), headerVersion, version)
+		header := with(peerHeaders(0xa), headerVersion, version)
 		if status, _, text := request(t, "POST", b.url+"/raft", header, nil); status != 412 || text != "to field mismatch\n" {
 			t.Errorf("%s: %d %q, so the empty message was not looked at", version, status, text)
 		}
@@ -101,10 +102,7 @@ func TestNewerVersionsAreLetIn(t *testing.T) {
 func TestPostsAreChecked(t *testing.T) {
 	b := lone(t, func(o *Options, _ *receivers) { o.MaxMessageBytes = 1000 })
 	wire := func(m *raftpb.Message) []byte {
-		body, err := appendMessage(nil, m)
-		if err != nil {
-			t.Fatal(err)
-		}
+		body := testkit.Value(appendMessage(nil, m))(t)
 		return body
 	}
 	for name, c := range map[string]struct {
@@ -114,16 +112,16 @@ func TestPostsAreChecked(t *testing.T) {
 		status int
 		text   string
 	}{
-		"another method":    {"GET", introduction(0xa), nil, 405, "Method Not Allowed\n"},
-		"too old":           {"POST", with(introduction(0xa), headerVersion, ""), nil, 412, "incompatible version\n"},
-		"another cluster":   {"POST", with(introduction(0xa), headerCluster, "1"), nil, 412, "cluster ID mismatch\n"},
-		"no message":        {"POST", introduction(0xa), []byte{0xff}, 400, "error unmarshalling raft message\n"},
-		"too large":         {"POST", introduction(0xa), make([]byte, 1001), 400, "error reading raft message\n"},
-		"a removed sender":  {"POST", introduction(0xd), wire(heartbeat(0xd, 0xb, 1)), 403, `{"message":"cannot process message from removed member"}`},
-		"another receiver":  {"POST", introduction(0xa), wire(heartbeat(0xa, 0xc, 2)), 412, "to field mismatch\n"},
-		"well":              {"POST", introduction(0xa), wire(heartbeat(0xa, 0xb, 3)), 204, ""},
-		"well, not known":   {"POST", with(introduction(0xc), headerURLs, "http://127.0.0.1:3"), wire(heartbeat(0xc, 0xb, 4)), 204, ""},
-		"well, from nobody": {"POST", with(introduction(0xc), headerFrom, ""), wire(heartbeat(0xe, 0xb, 5)), 204, ""},
+		"another method":    {"GET", peerHeaders(0xa), nil, 405, "Method Not Allowed\n"},
+		"too old":           {"POST", with(peerHeaders(0xa), headerVersion, ""), nil, 412, "incompatible version\n"},
+		"another cluster":   {"POST", with(peerHeaders(0xa), headerCluster, "1"), nil, 412, "cluster ID mismatch\n"},
+		"no message":        {"POST", peerHeaders(0xa), []byte{0xff}, 400, "error unmarshalling raft message\n"},
+		"too large":         {"POST", peerHeaders(0xa), make([]byte, 1001), 400, "error reading raft message\n"},
+		"a removed sender":  {"POST", peerHeaders(0xd), wire(heartbeat(0xd, 0xb, 1)), 403, `{"message":"cannot process message from removed member"}`},
+		"another receiver":  {"POST", peerHeaders(0xa), wire(heartbeat(0xa, 0xc, 2)), 412, "to field mismatch\n"},
+		"well":              {"POST", peerHeaders(0xa), wire(heartbeat(0xa, 0xb, 3)), 204, ""},
+		"well, not known":   {"POST", with(peerHeaders(0xc), headerURLs, "http://127.0.0.1:3"), wire(heartbeat(0xc, 0xb, 4)), 204, ""},
+		"well, from nobody": {"POST", with(peerHeaders(0xc), headerFrom, ""), wire(heartbeat(0xe, 0xb, 5)), 204, ""},
 	} {
 		status, header, text := request(t, c.verb, b.url+"/raft", c.header, bytes.NewReader(c.body))
 		if status != c.status || text != c.text {
@@ -134,12 +132,12 @@ func TestPostsAreChecked(t *testing.T) {
 		}
 	}
 	for from, index := range map[member.ID]uint64{0xa: 3, 0xc: 4, 0xe: 5} {
-		if !b.ear.heard(from, index) {
+		if !b.fake.received(from, index) {
 			t.Errorf("the message of %s was not delivered", from)
 		}
 	}
-	if len(b.ear.heardAll()) != 3 {
-		t.Errorf("%d messages were delivered", len(b.ear.heardAll()))
+	if len(b.fake.deliveries()) != 3 {
+		t.Errorf("%d messages were delivered", len(b.fake.deliveries()))
 	}
 	if r := b.recipients.Load().remotes; len(r) != 1 || r[0xc] == nil {
 		t.Errorf("remotes are %v", r)
@@ -160,22 +158,16 @@ func TestWhatIsNotThereIs404(t *testing.T) {
 }
 
 // open opens a stream of b as 0xa would.
-func (s *station) openStream(t *testing.T, k kind) (*http.Response, net.Conn) {
+func (s *testMember) openStream(t *testing.T, k kind) (*http.Response, net.Conn) {
 	t.Helper()
-	conn, err := net.Dial("tcp", s.address)
-	if err != nil {
-		t.Fatal(err)
-	}
+	conn := testkit.Value(net.Dial("tcp", s.address))(t)
 	t.Cleanup(func() { conn.Close() })
 	var asks bytes.Buffer // sent at once: there may be little time for it
 	fmt.Fprintf(&asks, "GET /raft/stream/%s/a HTTP/1.1\r\nHost: x\r\n", k)
-	with(introduction(0xa), headerTo, s.id.String()).Write(&asks)
+	with(peerHeaders(0xa), headerTo, s.id.String()).Write(&asks)
 	asks.WriteString("\r\n")
 	conn.Write(asks.Bytes())
-	answer, err := http.ReadResponse(bufio.NewReader(conn), nil)
-	if err != nil {
-		t.Fatal(err)
-	}
+	answer := testkit.Value(http.ReadResponse(bufio.NewReader(conn), nil))(t)
 	if answer.StatusCode != 200 || answer.Header.Get(headerVersion) != "3.7.4" || answer.Header.Get(headerCluster) != "c1" ||
 		answer.Header.Get("Content-Type") != "" || len(answer.TransferEncoding) != 1 {
 		t.Fatalf("the stream is answered with %d, %v, %v", answer.StatusCode, answer.Header, answer.TransferEncoding)
@@ -184,7 +176,7 @@ func (s *station) openStream(t *testing.T, k kind) (*http.Response, net.Conn) {
 }
 
 func TestStreamsShowSignsOfLife(t *testing.T) {
-	b := lone(t, impatient)
+	b := lone(t, withShortTimeout)
 	for k, want := range map[kind]string{
 		everything: "\x00\x00\x00\x00\x00\x00\x00\x02\x08\x08",
 		appends:    "\x00",
@@ -209,10 +201,7 @@ func TestANewStreamTakesThePlaceOfTheOld(t *testing.T) {
 	b.Send([]*raftpb.Message{appendTo(0xb, 0xa, 7)})
 	read := appends.decoder(newSource(second.Body, 1<<20), 0xb, 0xa)
 	for {
-		m, err := read.next()
-		if err != nil {
-			t.Fatal(err)
-		}
+		m := testkit.Value(read.next())(t)
 		if m != nil {
 			if m.GetIndex() != 7 || len(m.Entries) != 1 {
 				t.Errorf("read %v", m)
@@ -220,7 +209,7 @@ func TestANewStreamTakesThePlaceOfTheOld(t *testing.T) {
 			break
 		}
 	}
-	if n := b.ear.count(b.ear.lost, 0xa); n != 0 {
+	if n := b.fake.count(b.fake.lost, 0xa); n != 0 {
 		t.Errorf("%d messages were lost", n)
 	}
 }
@@ -229,14 +218,11 @@ func TestANewStreamTakesThePlaceOfTheOld(t *testing.T) {
 func TestAppendsGoOnAnyStream(t *testing.T) {
 	b := lone(t)
 	answer, _ := b.openStream(t, everything)
-	eventually(t, "the stream is open", func() bool { return b.recipients.Load().peers[0xa].open(everything) })
+	testkit.Eventually(t, "the stream is open", func() bool { return b.recipients.Load().peers[0xa].open(everything) })
 	b.Send([]*raftpb.Message{appendTo(0xb, 0xa, 7)})
 	read := everything.decoder(newSource(answer.Body, 1<<20), 0xb, 0xa)
 	for {
-		m, err := read.next()
-		if err != nil {
-			t.Fatal(err)
-		}
+		m := testkit.Value(read.next())(t)
 		if m != nil {
 			if m.GetIndex() != 7 {
 				t.Errorf("read %v", m)
@@ -255,7 +241,7 @@ func TestAFullQueueDropsAndTells(t *testing.T) {
 	m.Entries[0].Data = make([]byte, 100<<10)
 	p := b.recipients.Load().peers[0xa]
 	n := 0
-	for ; b.ear.count(b.ear.lost, 0xa) == 0; n++ {
+	for ; b.fake.count(b.fake.lost, 0xa) == 0; n++ {
 		b.Send([]*raftpb.Message{m})
 		if n > 100*outStreamMessages {
 			t.Fatal("the queue has no end")
@@ -267,12 +253,12 @@ func TestAFullQueueDropsAndTells(t *testing.T) {
 	if n < outStreamMessages {
 		t.Errorf("dropped after %d messages", n)
 	}
-	if len(b.log.lines("level=WARN", "queue is full", "queue=msgapp")) != 1 {
+	if len(b.log.Lines("level=WARN", "queue is full", "queue=msgapp")) != 1 {
 		t.Error("the log does not say so once")
 	}
 	conn.Close()
-	eventually(t, "the stream is closed", func() bool { return !p.open(appends) })
-	eventually(t, "and the peer is inactive", func() bool { return !b.active(0xa) })
+	testkit.Eventually(t, "the stream is closed", func() bool { return !p.open(appends) })
+	testkit.Eventually(t, "and the peer is inactive", func() bool { return !b.active(0xa) })
 	b.Send([]*raftpb.Message{m, m}) // they are posted, and nobody is there
 	if b.metric("etcd_network_peer_sent_failures_total", "a") < outStreamMessages {
 		t.Error("what waited is not counted as lost")
@@ -286,32 +272,26 @@ func TestAStreamThatNobodyReadsIsGivenUp(t *testing.T) {
 	m := appendTo(0xb, 0xa, 7)
 	m.Entries[0].Data = make([]byte, 100<<10)
 	p := b.recipients.Load().peers[0xa]
-	eventually(t, "the stream is given up", func() bool {
+	testkit.Eventually(t, "the stream is given up", func() bool {
 		b.Send([]*raftpb.Message{m})
 		return !p.open(appends)
 	})
 }
 
 func TestAFullPipelineDropsAndTells(t *testing.T) {
-	silent, err := net.Listen("tcp", "127.0.0.1:0") // accepts, and says nothing
-	if err != nil {
-		t.Fatal(err)
-	}
+	silent := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t) // accepts, and says nothing
 	defer silent.Close()
-	b := newStation(t, 0xb)
+	b := newMember(t, 0xb)
 	b.AddRemote(0xa, []string{"http://" + silent.Addr().String()})
 	for range pipelinePosts + pipelineMessages + 1 {
 		b.Send([]*raftpb.Message{heartbeat(0xb, 0xa, 1)})
 	}
-	eventually(t, "one was dropped", func() bool { return b.ear.count(b.ear.lost, 0xa) > 0 })
+	testkit.Eventually(t, "one was dropped", func() bool { return b.fake.count(b.fake.lost, 0xa) > 0 })
 }
 
 func TestSlowHeadersCostTheirConnection(t *testing.T) {
-	b := lone(t, impatient)
-	conn, err := net.Dial("tcp", b.address)
-	if err != nil {
-		t.Fatal(err)
-	}
+	b := lone(t, withShortTimeout)
+	conn := testkit.Value(net.Dial("tcp", b.address))(t)
 	defer conn.Close()
 	fmt.Fprintf(conn, "GET /raft/stream/message/a HTTP/1.1\r\nHost: x\r\nX-More: ")
 	ended := make(chan error, 1)
@@ -333,15 +313,12 @@ func TestSlowHeadersCostTheirConnection(t *testing.T) {
 }
 
 func TestSlowBodiesCostTheirConnection(t *testing.T) {
-	b := lone(t, impatient)
-	conn, err := net.Dial("tcp", b.address)
-	if err != nil {
-		t.Fatal(err)
-	}
+	b := lone(t, withShortTimeout)
+	conn := testkit.Value(net.Dial("tcp", b.address))(t)
 	defer conn.Close()
 	var says bytes.Buffer
 	fmt.Fprintf(&says, "POST /raft HTTP/1.1\r\nHost: x\r\nContent-Length: 100\r\n")
-	introduction(0xa).Write(&says)
+	peerHeaders(0xa).Write(&says)
 	says.WriteString("\r\nhalf")
 	conn.Write(says.Bytes())
 	answer, err := http.ReadResponse(bufio.NewReader(conn), nil)
@@ -373,10 +350,7 @@ func TestStrangePeersCostTheirConnection(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			l, err := net.Listen("tcp", "127.0.0.1:0")
-			if err != nil {
-				t.Fatal(err)
-			}
+			l := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
 			defer l.Close()
 			accepted := make(chan struct{}, 1000)
 			go func() {
@@ -394,7 +368,7 @@ func TestStrangePeersCostTheirConnection(t *testing.T) {
 					}()
 				}
 			}()
-			b := newStation(t, 0xb, impatient)
+			b := newMember(t, 0xb, withShortTimeout)
 			b.Follow(viewOf(t, []member.Member{b.member(), {ID: 0xa, PeerURLs: []string{"http://" + l.Addr().String()}}}))
 			for range 5 {
 				select {
@@ -403,16 +377,16 @@ func TestStrangePeersCostTheirConnection(t *testing.T) {
 					t.Fatal("it is not tried again")
 				}
 			}
-			wasActive := func() bool { return len(b.log.lines("peer became active")) > 0 }
+			wasActive := func() bool { return len(b.log.Lines("peer became active")) > 0 }
 			if c.active {
-				eventually(t, "it was active", wasActive)
+				testkit.Eventually(t, "it was active", wasActive)
 			}
-			eventually(t, "it is inactive", func() bool { return !b.active(0xa) })
+			testkit.Eventually(t, "it is inactive", func() bool { return !b.active(0xa) })
 			if !c.active && wasActive() {
 				t.Error("it was active")
 			}
-			if err := b.end(); err != nil || len(b.ear.heardAll()) > 0 {
-				t.Errorf("Run returned %v, and %d messages were delivered", err, len(b.ear.heardAll()))
+			if err := b.end(); err != nil || len(b.fake.deliveries()) > 0 {
+				t.Errorf("Run returned %v, and %d messages were delivered", err, len(b.fake.deliveries()))
 			}
 		})
 	}
@@ -434,7 +408,7 @@ func TestProbesAreAnswered(t *testing.T) {
 	}
 	h.succeeded(time.Now().Add(-time.Second), time.Now(), probeAnswer{OK: true, Now: time.Now().Add(-time.Hour)})
 	p.report(probePosts, h)
-	if len(b.log.lines("clock", "behind", "round-tripper-name=ROUND_TRIPPER_SNAPSHOT")) != 1 {
+	if len(b.log.Lines("clock", "behind", "round-tripper-name=ROUND_TRIPPER_SNAPSHOT")) != 1 {
 		t.Error("the log does not tell of the clock")
 	}
 	p.urls.replace([]string{"http://127.0.0.1:1"})

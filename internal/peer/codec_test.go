@@ -13,13 +13,11 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/testseed"
+	"kvd/internal/testkit"
 )
 
-func ptr[T any](v T) *T { return &v }
-
 func entry(term, index uint64, data string) *raftpb.Entry {
-	e := &raftpb.Entry{Term: ptr(term), Index: ptr(index)}
+	e := &raftpb.Entry{Term: new(term), Index: new(index)}
 	if data != "" {
 		e.Data = []byte(data)
 	}
@@ -28,8 +26,8 @@ func entry(term, index uint64, data string) *raftpb.Entry {
 
 func appended(term, logTerm, index, commit uint64, entries ...*raftpb.Entry) *raftpb.Message {
 	return &raftpb.Message{
-		Type: raftpb.MsgApp.Enum(), From: ptr(uint64(1)), To: ptr(uint64(2)),
-		Term: ptr(term), LogTerm: ptr(logTerm), Index: ptr(index), Commit: ptr(commit), Entries: entries,
+		Type: raftpb.MsgApp.Enum(), From: new(uint64(1)), To: new(uint64(2)),
+		Term: new(term), LogTerm: new(logTerm), Index: new(index), Commit: new(commit), Entries: entries,
 	}
 }
 
@@ -37,8 +35,8 @@ func appended(term, logTerm, index, commit uint64, entries ...*raftpb.Entry) *ra
 // them.
 func TestStreamsReadAsEtcdsDo(t *testing.T) {
 	preVote := &raftpb.Message{
-		Type: raftpb.MsgPreVoteResp.Enum(), To: ptr(uint64(0x7689fd9fc688eed3)),
-		From: ptr(uint64(0x6f6027b3564e89d8)), Term: ptr(uint64(2)),
+		Type: raftpb.MsgPreVoteResp.Enum(), To: new(uint64(0x7689fd9fc688eed3)),
+		From: new(uint64(0x6f6027b3564e89d8)), Term: new(uint64(2)),
 	}
 	for name, c := range map[string]struct {
 		kind     kind
@@ -85,9 +83,7 @@ func TestStreamsReadAsEtcdsDo(t *testing.T) {
 			dec := c.kind.decoder(newSource(bytes.NewReader(got), 1<<20), 1, 2)
 			for i, m := range c.messages {
 				back, err := dec.next()
-				if err != nil {
-					t.Fatal(err)
-				}
+				testkit.Must(t, err)
 				if (m == nil) != (back == nil) || m != nil && !proto.Equal(m, back) {
 					t.Errorf("message %d: read %v, want %v", i, back, m)
 				}
@@ -104,23 +100,23 @@ func someMessage(r *rand.Rand) *raftpb.Message {
 	m := &raftpb.Message{}
 	for _, field := range []**uint64{&m.To, &m.From, &m.Term, &m.LogTerm, &m.Index, &m.Commit, &m.RejectHint, &m.Vote} {
 		if r.IntN(3) > 0 {
-			*field = ptr(r.Uint64() >> r.IntN(64))
+			*field = new(r.Uint64() >> r.IntN(64))
 		}
 	}
 	if r.IntN(5) > 0 {
 		m.Type = raftpb.MessageType(r.IntN(24)).Enum()
 	}
 	if r.IntN(2) == 0 {
-		m.Reject = ptr(r.IntN(2) == 0)
+		m.Reject = new(r.IntN(2) == 0)
 	}
 	if r.IntN(3) == 0 {
 		m.Context = make([]byte, r.IntN(20))
 	}
 	if r.IntN(10) == 0 {
-		m.Snapshot = &raftpb.Snapshot{Data: []byte("members"), Metadata: &raftpb.SnapshotMetadata{Index: ptr(uint64(7))}}
+		m.Snapshot = &raftpb.Snapshot{Data: []byte("members"), Metadata: &raftpb.SnapshotMetadata{Index: new(uint64(7))}}
 	}
 	if r.IntN(10) == 0 {
-		m.Responses = []*raftpb.Message{{To: ptr(uint64(9))}}
+		m.Responses = []*raftpb.Message{{To: new(uint64(9))}}
 	}
 	if r.IntN(10) == 0 {
 		m.ProtoReflect().SetUnknown([]byte{0xf8, 0x01, 0x05}) // field 31
@@ -128,7 +124,7 @@ func someMessage(r *rand.Rand) *raftpb.Message {
 	for range r.IntN(4) {
 		e := &raftpb.Entry{}
 		if r.IntN(4) > 0 {
-			e.Term, e.Index = ptr(r.Uint64()>>r.IntN(64)), ptr(r.Uint64()>>r.IntN(64))
+			e.Term, e.Index = new(r.Uint64()>>r.IntN(64)), new(r.Uint64()>>r.IntN(64))
 		}
 		if r.IntN(2) == 0 {
 			e.Type = raftpb.EntryType(r.IntN(3)).Enum()
@@ -145,14 +141,11 @@ func someMessage(r *rand.Rand) *raftpb.Message {
 }
 
 func TestMessagesAreEncodedAsPackageProtoDoes(t *testing.T) {
-	seed := testseed.New(t, testseed.Variable)
+	seed := testkit.Seed(t)
 	r := rand.New(rand.NewPCG(seed, 0))
 	for range 5000 {
 		m := someMessage(r)
-		want, err := proto.Marshal(m)
-		if err != nil {
-			t.Fatal(err)
-		}
+		want := testkit.Value(proto.Marshal(m))(t)
 		got, err := appendMessage(nil, m)
 		if err != nil || !bytes.Equal(got, want) {
 			t.Fatalf("%v: wrote %x (%v), want %x", m, got, err, want)
@@ -177,10 +170,7 @@ func TestOddMessagesLoseNothing(t *testing.T) {
 		"explicit zeros":                   "08001000180020002800300040005000",
 		"a field of which the type is odd": "25010203042103040506070801ff",
 	} {
-		wire, err := hex.DecodeString(text)
-		if err != nil {
-			t.Fatal(err)
-		}
+		wire := testkit.Value(hex.DecodeString(text))(t)
 		want := &raftpb.Message{}
 		wantErr := proto.Unmarshal(wire, want)
 		got, err := parseMessage(wire)
@@ -228,10 +218,7 @@ func TestLargePartsAreWhole(t *testing.T) {
 	for i := range data {
 		data[i] = byte(i * 7)
 	}
-	wire, err := frames{}.message(nil, appended(1, 1, 1, 1, entry(1, 2, string(data))))
-	if err != nil {
-		t.Fatal(err)
-	}
+	wire := testkit.Value(frames{}.message(nil, appended(1, 1, 1, 1, entry(1, 2, string(data)))))(t)
 	m, err := everything.decoder(newSource(bytes.NewReader(wire), 8<<20), 1, 2).next()
 	if err != nil || !bytes.Equal(m.Entries[0].Data, data) {
 		t.Errorf("the entry came back changed: %v", err)
@@ -250,9 +237,7 @@ func TestSmallPartsDoNotShareBytes(t *testing.T) {
 	var all []*raftpb.Entry
 	for range 2000 {
 		m, err := dec.next()
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		all = append(all, m.Entries...)
 	}
 	for i, e := range all {
@@ -328,7 +313,7 @@ func same(a, b *raftpb.Message) bool {
 		m = proto.CloneOf(m)
 		for _, field := range []**uint64{&m.To, &m.From, &m.Term, &m.LogTerm, &m.Index, &m.Commit} {
 			if *field == nil {
-				*field = ptr(uint64(0))
+				*field = new(uint64(0))
 			}
 		}
 		return m

@@ -58,8 +58,8 @@ func (d *fakeHandlers) handlers() Handlers {
 	}
 }
 
-func answering(t *testing.T, f *fakeHandlers) *station {
-	return newStation(t, 0xb, func(_ *Options, p *receivers) { p.Handlers = f.handlers() })
+func answering(t *testing.T, f *fakeHandlers) *testMember {
+	return newMember(t, 0xb, func(_ *Options, p *receivers) { p.Handlers = f.handlers() })
 }
 
 func TestHandlersAnswerAsEtcdDoes(t *testing.T) {
@@ -95,7 +95,7 @@ func TestHandlersAnswerAsEtcdDoes(t *testing.T) {
 		"downgrade not known":             {"GET", "/downgrade/enabled", nil, "", fakeHandlers{err: errors.New("no leader")}, 500, "failed linearized read: no leader\n", plain, id},
 		"downgrade posted":                {"POST", "/downgrade/enabled", nil, "", fakeHandlers{}, 405, "Method Not Allowed\n", plain, ""},
 		"hash":                            {"GET", "/members/hashkv", nil, `{"revision":4}`, fakeHandlers{hash: Hash{Hash: 7, Revision: 9, Compacted: -1}}, 200, `{"header":{"revision":9},"hash":7,"compact_revision":-1,"hash_revision":4}`, jsonType, id},
-		"hash of a cluster":               {"GET", "/members/hashkv", introduction(0xa), `{}`, fakeHandlers{hash: Hash{Hash: 7, Revision: 9}}, 200, `{"header":{"revision":9},"hash":7}`, jsonType, id},
+		"hash of a cluster":               {"GET", "/members/hashkv", peerHeaders(0xa), `{}`, fakeHandlers{hash: Hash{Hash: 7, Revision: 9}}, 200, `{"header":{"revision":9},"hash":7}`, jsonType, id},
 		"hash of another cluster":         {"GET", "/members/hashkv", other, `{}`, fakeHandlers{}, 412, "cluster ID mismatch\n", plain, ""},
 		"hash of nothing":                 {"GET", "/members/hashkv", nil, "", fakeHandlers{}, 400, "error unmarshalling request\n", plain, ""},
 		"hash of too much":                {"GET", "/members/hashkv", nil, strings.Repeat("x", 100<<10), fakeHandlers{}, 400, "error reading body\n", plain, ""},
@@ -259,7 +259,7 @@ func TestTheClientTakesNoNonsense(t *testing.T) {
 // All data is read for a hash: who asks for one says how long that may take.
 func TestAHashMayTakeLongerThanOtherAnswers(t *testing.T) {
 	const patience, endless = 50 * time.Millisecond, 2
-	s := newStation(t, 0xa, func(_ *Options, p *receivers) {
+	s := newMember(t, 0xa, func(_ *Options, p *receivers) {
 		p.Handlers.HashKV = func(ctx context.Context, rev int64) (Hash, error) {
 			if rev == endless {
 				<-ctx.Done()

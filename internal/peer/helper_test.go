@@ -1,7 +1,6 @@
 package peer
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -22,6 +21,7 @@ import (
 	"kvd/internal/listen"
 	"kvd/internal/member"
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 )
 
 const testCluster member.ClusterID = 0xc1
@@ -33,21 +33,11 @@ const (
 	shortTimeout = 600 * time.Millisecond
 )
 
-// impatient makes a station that soon gives up who is silent.
-func impatient(o *Options, _ *receivers) { o.ReadTimeout = shortTimeout }
+// withShortTimeout makes a member that soon closes a silent connection.
+func withShortTimeout(o *Options, _ *receivers) { o.ReadTimeout = shortTimeout }
 
-// eventually waits until a claim holds.
-func eventually(t *testing.T, claim string, holds func() bool) {
-	t.Helper()
-	for end := time.Now().Add(time.Minute); !holds(); time.Sleep(2 * time.Millisecond) {
-		if time.Now().After(end) {
-			t.Fatalf("not in time: %s", claim)
-		}
-	}
-}
-
-// ear is a raft that notes what it is told.
-type ear struct {
+// fakeRaft is a raft that records its calls.
+type fakeRaft struct {
 	mu        sync.Mutex
 	delivered []*raftpb.Message
 	lost      map[member.ID]int
@@ -56,39 +46,39 @@ type ear struct {
 	receive   func(context.Context, *raftpb.Message, io.Reader) error
 }
 
-func (e *ear) Deliver(m *raftpb.Message) {
+func (e *fakeRaft) Deliver(m *raftpb.Message) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	e.delivered = append(e.delivered, m)
 }
 
-func (e *ear) Unreachable(id member.ID) {
+func (e *fakeRaft) Unreachable(id member.ID) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	e.lost[id]++
 }
 
-func (e *ear) Refused(id member.ID) {
+func (e *fakeRaft) Refused(id member.ID) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	e.refusals[id]++
 }
 
-func (e *ear) SnapshotSent(_ member.ID, ok bool) {
+func (e *fakeRaft) SnapshotSent(_ member.ID, ok bool) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	e.sent = append(e.sent, ok)
 }
 
-func (e *ear) Receive(ctx context.Context, m *raftpb.Message, image io.Reader) error {
+func (e *fakeRaft) Receive(ctx context.Context, m *raftpb.Message, image io.Reader) error {
 	if e.receive == nil {
 		return errors.New("no snapshot is expected")
 	}
 	return e.receive(ctx, m, image)
 }
 
-// heard reports whether a message with this index came from a member.
-func (e *ear) heard(from member.ID, index uint64) bool {
+// received reports whether a message with this index came from a member.
+func (e *fakeRaft) received(from member.ID, index uint64) bool {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	return slices.ContainsFunc(e.delivered, func(m *raftpb.Message) bool {
@@ -96,55 +86,31 @@ func (e *ear) heard(from member.ID, index uint64) bool {
 	})
 }
 
-func (e *ear) heardAll() []*raftpb.Message {
+func (e *fakeRaft) deliveries() []*raftpb.Message {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	return slices.Clone(e.delivered)
 }
 
-func (e *ear) count(of map[member.ID]int, id member.ID) int {
+func (e *fakeRaft) count(of map[member.ID]int, id member.ID) int {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	return of[id]
 }
 
-func (e *ear) fates() []bool {
+func (e *fakeRaft) snapshotResults() []bool {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	return slices.Clone(e.sent)
 }
 
-// journal is a log that can be read.
-type journal struct {
-	mu  sync.Mutex
-	buf bytes.Buffer
-}
-
-func (j *journal) Write(b []byte) (int, error) {
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	return j.buf.Write(b)
-}
-
-// lines are those that have all of the words.
-func (j *journal) lines(words ...string) (found []string) {
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	for _, line := range strings.Split(j.buf.String(), "\n") {
-		if line != "" && !slices.ContainsFunc(words, func(w string) bool { return !strings.Contains(line, w) }) {
-			found = append(found, line)
-		}
-	}
-	return found
-}
-
-// station is a member as far as its transport goes.
-type station struct {
+// testMember is a member as far as its transport goes.
+type testMember struct {
 	*Transport
 	t        *testing.T
 	id       member.ID
-	ear      *ear
-	log      *journal
+	fake     *fakeRaft
+	log      *testkit.Log
 	registry *prometheus.Registry
 	url      string
 	address  string
@@ -154,32 +120,32 @@ type station struct {
 	stop     context.CancelFunc
 }
 
-// receivers are who gets what a station is sent.
+// receivers are who gets what a testMember is sent.
 type receivers struct {
 	Raft     Raft
 	Handlers Handlers
 }
 
-func newStation(t *testing.T, id member.ID, tune ...func(*Options, *receivers)) *station {
+func newMember(t *testing.T, id member.ID, tune ...func(*Options, *receivers)) *testMember {
 	t.Helper()
-	return newStationAt(t, id, "127.0.0.1:0", tune...)
+	return newMemberAt(t, id, "127.0.0.1:0", tune...)
 }
 
-func newStationAt(t *testing.T, id member.ID, address string, tune ...func(*Options, *receivers)) *station {
+func newMemberAt(t *testing.T, id member.ID, address string, tune ...func(*Options, *receivers)) *testMember {
 	t.Helper()
 	var l net.Listener
 	var err error
-	eventually(t, "the address is free", func() bool {
+	testkit.Eventually(t, "the address is free", func() bool {
 		l, err = net.Listen("tcp", address)
 		return err == nil
 	})
-	return newStationOn(t, id, l, "http", tune...)
+	return newMemberOn(t, id, l, "http", tune...)
 }
 
-func newStationOn(t *testing.T, id member.ID, l net.Listener, scheme string, tune ...func(*Options, *receivers)) *station {
+func newMemberOn(t *testing.T, id member.ID, l net.Listener, scheme string, tune ...func(*Options, *receivers)) *testMember {
 	t.Helper()
-	s := &station{
-		t: t, id: id, ear: &ear{lost: map[member.ID]int{}, refusals: map[member.ID]int{}}, log: &journal{},
+	s := &testMember{
+		t: t, id: id, fake: &fakeRaft{lost: map[member.ID]int{}, refusals: map[member.ID]int{}}, log: &testkit.Log{},
 		registry: prometheus.NewRegistry(), address: l.Addr().String(), ended: make(chan struct{}),
 	}
 	s.url = scheme + "://" + s.address
@@ -187,15 +153,13 @@ func newStationOn(t *testing.T, id member.ID, l net.Listener, scheme string, tun
 		Member: id, Cluster: testCluster, URLs: []string{s.url},
 		ReadTimeout: testTimeout, WriteTimeout: testTimeout, Election: testTimeout, // the last adds to the time for connecting
 	}
-	r := receivers{Raft: s.ear}
+	r := receivers{Raft: s.fake}
 	for _, change := range tune {
 		change(&o, &r)
 	}
 	var err error
 	s.Transport, err = New(o, Dependencies{Log: slog.New(slog.NewTextHandler(s.log, nil)).With("me", id.String()), Registry: s.registry})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	s.Handle(r.Raft, r.Handlers)
 	s.serve(l)
 	ctx, cancel := context.WithCancel(context.Background())
@@ -208,15 +172,15 @@ func newStationOn(t *testing.T, id member.ID, l net.Listener, scheme string, tun
 		s.end()
 		s.server.Close()
 		if t.Failed() {
-			t.Logf("log of %s:\n%s", id, strings.Join(s.log.lines(), "\n"))
+			t.Logf("log of %s:\n%s", id, strings.Join(s.log.Lines(), "\n"))
 		}
 	})
-	eventually(t, "the station runs", func() bool { s.mu.Lock(); defer s.mu.Unlock(); return s.running })
+	testkit.Eventually(t, "the member runs", func() bool { s.mu.Lock(); defer s.mu.Unlock(); return s.running })
 	return s
 }
 
 // serve answers on a listener, as the peer port does.
-func (s *station) serve(l net.Listener) {
+func (s *testMember) serve(l net.Listener) {
 	mux := http.NewServeMux()
 	s.Routes(mux)
 	s.server = &http.Server{Handler: mux, ErrorLog: slog.NewLogLogger(slog.DiscardHandler, slog.LevelDebug)}
@@ -227,7 +191,7 @@ func (s *station) serve(l net.Listener) {
 }
 
 // end stops Run, waits for it and returns its error.
-func (s *station) end() error {
+func (s *testMember) end() error {
 	s.t.Helper()
 	s.stop()
 	select {
@@ -238,17 +202,16 @@ func (s *station) end() error {
 	return s.err
 }
 
-func (s *station) member() member.Member { return member.Member{ID: s.id, PeerURLs: []string{s.url}} }
+func (s *testMember) member() member.Member {
+	return member.Member{ID: s.id, PeerURLs: []string{s.url}}
+}
 
-func (s *station) active(id member.ID) bool { return !s.ActiveSince(id).IsZero() }
+func (s *testMember) active(id member.ID) bool { return !s.ActiveSince(id).IsZero() }
 
 // metric is the value of a counter or gauge; label is one of its values.
-func (s *station) metric(name, label string) float64 {
+func (s *testMember) metric(name, label string) float64 {
 	s.t.Helper()
-	families, err := s.registry.Gather()
-	if err != nil {
-		s.t.Fatal(err)
-	}
+	families := testkit.Value(s.registry.Gather())(s.t)
 	for _, f := range families {
 		if f.GetName() != name {
 			continue
@@ -265,14 +228,8 @@ func (s *station) metric(name, label string) float64 {
 // viewOf is a membership.
 func viewOf(t *testing.T, members []member.Member, removed ...member.ID) member.View {
 	t.Helper()
-	reader, err := store.NewMem().Read()
-	if err != nil {
-		t.Fatal(err)
-	}
-	book, err := member.Load(reader)
-	if err != nil {
-		t.Fatal(err)
-	}
+	reader := testkit.Value(store.NewMem().Read())(t)
+	book := testkit.Value(member.Load(reader))(t)
 	rows := &store.Batch{}
 	for _, m := range members {
 		book.Apply(member.Change{Type: raftpb.ConfChangeAddNode, ID: m.ID, Member: m}, rows)
@@ -283,9 +240,9 @@ func viewOf(t *testing.T, members []member.Member, removed ...member.ID) member.
 	return book.View()
 }
 
-// acquaint makes stations members of one cluster and waits until all are
+// connectAll makes test members members of one cluster and waits until all are
 // connected.
-func acquaint(t *testing.T, all ...*station) {
+func connectAll(t *testing.T, all ...*testMember) {
 	t.Helper()
 	var members []member.Member
 	for _, s := range all {
@@ -295,7 +252,7 @@ func acquaint(t *testing.T, all ...*station) {
 		s.Follow(viewOf(t, members))
 	}
 	// Whoever has opened all streams is not refused any more, so who is active then stays it.
-	for _, wait := range []func(s, other *station){(*station).awaitStreams, (*station).awaitActive} {
+	for _, wait := range []func(s, other *testMember){(*testMember).awaitStreams, (*testMember).awaitActive} {
 		for _, s := range all {
 			for _, other := range all {
 				if s != other {
@@ -306,24 +263,24 @@ func acquaint(t *testing.T, all ...*station) {
 	}
 }
 
-// meet waits until both streams to another station are open.
-func (s *station) meet(other *station) {
+// meet waits until both streams to another testMember are open.
+func (s *testMember) meet(other *testMember) {
 	s.t.Helper()
 	s.awaitStreams(other)
 	s.awaitActive(other)
 }
 
-func (s *station) awaitStreams(other *station) {
+func (s *testMember) awaitStreams(other *testMember) {
 	s.t.Helper()
-	eventually(s.t, fmt.Sprintf("%s has opened both streams of %s", other.id, s.id), func() bool {
+	testkit.Eventually(s.t, fmt.Sprintf("%s has opened both streams of %s", other.id, s.id), func() bool {
 		p := s.recipients.Load().peers[other.id]
 		return p.open(everything) && p.open(appends)
 	})
 }
 
-func (s *station) awaitActive(other *station) {
+func (s *testMember) awaitActive(other *testMember) {
 	s.t.Helper()
-	eventually(s.t, fmt.Sprintf("%s is active for %s", other.id, s.id), func() bool { return s.active(other.id) })
+	testkit.Eventually(s.t, fmt.Sprintf("%s is active for %s", other.id, s.id), func() bool { return s.active(other.id) })
 }
 
 func (p *peer) open(k kind) bool {
@@ -335,18 +292,18 @@ func (p *peer) open(k kind) bool {
 
 func heartbeat(from, to member.ID, index uint64) *raftpb.Message {
 	return &raftpb.Message{
-		Type: raftpb.MsgHeartbeat.Enum(), From: ptr(uint64(from)), To: ptr(uint64(to)), Term: ptr(uint64(1)), Index: ptr(index),
+		Type: raftpb.MsgHeartbeat.Enum(), From: new(uint64(from)), To: new(uint64(to)), Term: new(uint64(1)), Index: new(index),
 	}
 }
 
 func appendTo(from, to member.ID, index uint64) *raftpb.Message {
 	m := appended(1, 1, index, 0, entry(1, index+1, "data"))
-	m.From, m.To = ptr(uint64(from)), ptr(uint64(to))
+	m.From, m.To = new(uint64(from)), new(uint64(to))
 	return m
 }
 
-// introduction has the headers of a member that is compatible.
-func introduction(from member.ID) http.Header {
+// peerHeaders has the headers of a member that is compatible.
+func peerHeaders(from member.ID) http.Header {
 	h := http.Header{}
 	h.Set(headerFrom, from.String())
 	h.Set(headerVersion, member.EtcdVersion)
@@ -358,22 +315,13 @@ func introduction(from member.ID) http.Header {
 // request sends one request and reads its answer to the end.
 func request(t *testing.T, verb, url string, header http.Header, body io.Reader) (status int, h http.Header, text string) {
 	t.Helper()
-	r, err := http.NewRequestWithContext(t.Context(), verb, url, body)
-	if err != nil {
-		t.Fatal(err)
-	}
+	r := testkit.Value(http.NewRequestWithContext(t.Context(), verb, url, body))(t)
 	if header != nil {
 		r.Header = header.Clone()
 	}
 	over := &http.Transport{DisableKeepAlives: true}
-	answer, err := over.RoundTrip(r)
-	if err != nil {
-		t.Fatal(err)
-	}
+	answer := testkit.Value(over.RoundTrip(r))(t)
 	defer answer.Body.Close()
-	b, err := io.ReadAll(answer.Body)
-	if err != nil {
-		t.Fatal(err)
-	}
+	b := testkit.Value(io.ReadAll(answer.Body))(t)
 	return answer.StatusCode, answer.Header, string(b)
 }

@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"kvd/internal/member"
+	"kvd/internal/testkit"
 )
 
 func withHistory(h member.History) func(*Options, *receivers) {
@@ -17,7 +18,7 @@ func withHistory(h member.History) func(*Options, *receivers) {
 
 func TestRaftsRequestsOfAnotherHistoryAreRefused(t *testing.T) {
 	own := member.History{Origin: member.Position{Index: 3, Revision: 800}, Applied: member.Position{Index: 20, Revision: 810}}
-	s := newStation(t, 1, withHistory(own))
+	s := newMember(t, 1, withHistory(own))
 	for told, refused := range map[string]bool{
 		"3:1,1000:900": true,  // founded empty
 		"0:0,20:811":   true,  // the same entry, another revision
@@ -27,17 +28,11 @@ func TestRaftsRequestsOfAnotherHistoryAreRefused(t *testing.T) {
 		"3:1,":         false,
 	} {
 		for path, verb := range map[string]string{"/raft": http.MethodPost, "/raft/snapshot": http.MethodPost, "/raft/stream/message/2": http.MethodGet} {
-			request, err := http.NewRequestWithContext(t.Context(), verb, s.url+path, nil)
-			if err != nil {
-				t.Fatal(err)
-			}
+			request := testkit.Value(http.NewRequestWithContext(t.Context(), verb, s.url+path, nil))(t)
 			s.self.setOwnHeaders(request.Header)
 			request.Header.Set(headerFrom, "2")
 			request.Header.Set(headerHistory, told)
-			answer, err := s.posts.RoundTrip(request)
-			if err != nil {
-				t.Fatal(err)
-			}
+			answer := testkit.Value(s.posts.RoundTrip(request))(t)
 			text := make([]byte, 64)
 			n, _ := answer.Body.Read(text)
 			answer.Body.Close()

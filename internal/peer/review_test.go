@@ -29,13 +29,13 @@ func TestStreamsOfAMemberWhoseCertificateIsRefusedEnd(t *testing.T) {
 			ports := testkit.Value(listen.Open(t.Context(), listen.Role{
 				URLs: []url.URL{{Scheme: "https", Host: "127.0.0.1:0"}}, Options: listen.Options{Protocol: listen.HTTP, Credentials: ofB},
 			}, nil))(t)
-			a := newStation(t, 0xa, func(o *Options, _ *receivers) { o.TLS, o.ReviewServer = ofA.Client, ofA.ReviewServer })
-			acquaint(t, a, newStationOn(t, 0xb, ports[0], "https", func(o *Options, _ *receivers) {
+			a := newMember(t, 0xa, func(o *Options, _ *receivers) { o.TLS, o.ReviewServer = ofA.Client, ofA.ReviewServer })
+			connectAll(t, a, newMemberOn(t, 0xb, ports[0], "https", func(o *Options, _ *receivers) {
 				o.ReadTimeout = 3 * time.Second // for a heartbeat each second
 			}))
 			change(t, &files, ca, shown)
 			testkit.Must(t, ofA.Replace(files))
-			testkit.Eventually(t, "both streams are cut", func() bool { return len(a.log.lines("lost a stream", "not accepted any more", why)) == 2 })
+			testkit.Eventually(t, "both streams are cut", func() bool { return len(a.log.Lines("lost a stream", "not accepted any more", why)) == 2 })
 		})
 	}
 }

@@ -18,15 +18,13 @@ import (
 
 	"kvd/internal/member"
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 )
 
 // image is a copy of a store with so many MiB in it.
 func image(t *testing.T, mib int) *store.Copy {
 	t.Helper()
-	f, err := store.Open(filepath.Join(t.TempDir(), "db"), store.Options{})
-	if err != nil {
-		t.Fatal(err)
-	}
+	f := testkit.Value(store.Open(filepath.Join(t.TempDir(), "db"), store.Options{}))(t)
 	t.Cleanup(func() {
 		if err := f.Close(); err != nil {
 			t.Errorf("the store does not close: %v", err)
@@ -36,25 +34,20 @@ func image(t *testing.T, mib int) *store.Copy {
 	for i := range mib {
 		rows.Put(store.Key, fmt.Appendf(nil, "%08d", i), bytes.Repeat([]byte{byte(i)}, 1<<20))
 	}
-	if err := f.Commit(store.Stamp{Index: 7, Term: 1}, rows); err != nil {
-		t.Fatal(err)
-	}
-	c, err := f.Copy()
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, f.Commit(store.Stamp{Index: 7, Term: 1}, rows))
+	c := testkit.Value(f.Copy())(t)
 	return c
 }
 
 func snapshotMessage(from, to member.ID) *raftpb.Message {
 	return &raftpb.Message{
-		Type: raftpb.MsgSnap.Enum(), From: ptr(uint64(from)), To: ptr(uint64(to)), Term: ptr(uint64(1)),
-		Snapshot: &raftpb.Snapshot{Data: []byte("members"), Metadata: &raftpb.SnapshotMetadata{Index: ptr(uint64(7)), Term: ptr(uint64(1))}},
+		Type: raftpb.MsgSnap.Enum(), From: new(uint64(from)), To: new(uint64(to)), Term: new(uint64(1)),
+		Snapshot: &raftpb.Snapshot{Data: []byte("members"), Metadata: &raftpb.SnapshotMetadata{Index: new(uint64(7)), Term: new(uint64(1))}},
 	}
 }
 
 func TestSnapshotsArriveWhole(t *testing.T) {
-	a, b := newStation(t, 0xa), newStation(t, 0xb)
+	a, b := newMember(t, 0xa), newMember(t, 0xb)
 	c := image(t, 5)
 	var want, got bytes.Buffer
 	if _, err := c.WriteTo(&want); err != nil {
@@ -62,7 +55,7 @@ func TestSnapshotsArriveWhole(t *testing.T) {
 	}
 	began := make(chan struct{})
 	goOn := make(chan struct{})
-	b.ear.receive = func(_ context.Context, m *raftpb.Message, image io.Reader) error {
+	b.fake.receive = func(_ context.Context, m *raftpb.Message, image io.Reader) error {
 		close(began)
 		<-goOn
 		_, err := io.Copy(&got, image)
@@ -71,40 +64,40 @@ func TestSnapshotsArriveWhole(t *testing.T) {
 		}
 		return err
 	}
-	acquaint(t, a, b)
+	connectAll(t, a, b)
 	a.SendSnapshot(snapshotMessage(0xa, 0xb), c)
 	<-began
 	a.SendSnapshot(snapshotMessage(0xa, 0xb), image(t, 1)) // while the first is on its way
-	if fates := a.ear.fates(); !slices.Equal(fates, []bool{false}) {
-		t.Errorf("the fates of snapshots are %v", fates)
+	if snapshotResults := a.fake.snapshotResults(); !slices.Equal(snapshotResults, []bool{false}) {
+		t.Errorf("the snapshotResults of snapshots are %v", snapshotResults)
 	}
 	if n := a.metric("etcd_network_snapshot_send_inflights_total", "b"); n != 1 {
 		t.Errorf("%v are in flight", n)
 	}
 	close(goOn)
-	eventually(t, "raft was told", func() bool { return slices.Equal(a.ear.fates(), []bool{false, true}) })
+	testkit.Eventually(t, "raft was told", func() bool { return slices.Equal(a.fake.snapshotResults(), []bool{false, true}) })
 	if !bytes.Equal(got.Bytes(), want.Bytes()) {
 		t.Errorf("%d bytes have come, of %d", got.Len(), want.Len())
 	}
-	for s, names := range map[*station][]string{
+	for s, names := range map[*testMember][]string{
 		a: {"etcd_network_snapshot_send_success", "etcd_network_snapshot_send_total_duration_seconds"},
 		b: {"etcd_network_snapshot_receive_success", "etcd_network_snapshot_receive_total_duration_seconds"},
 	} {
-		other := map[*station]string{a: "b", b: "a"}[s]
+		other := map[*testMember]string{a: "b", b: "a"}[s]
 		for _, name := range names {
-			eventually(t, name+" is 1", func() bool { return s.metric(name, other) == 1 })
+			testkit.Eventually(t, name+" is 1", func() bool { return s.metric(name, other) == 1 })
 		}
 	}
 }
 
 func TestSnapshotsThatFailAreReported(t *testing.T) {
 	for name, c := range map[string]struct {
-		receive func(b *station) func(context.Context, *raftpb.Message, io.Reader) error
+		receive func(b *testMember) func(context.Context, *raftpb.Message, io.Reader) error
 	}{
-		"the receiver cannot save it": {func(*station) func(context.Context, *raftpb.Message, io.Reader) error {
+		"the receiver cannot save it": {func(*testMember) func(context.Context, *raftpb.Message, io.Reader) error {
 			return func(context.Context, *raftpb.Message, io.Reader) error { return errors.New("the disk is full") }
 		}},
-		"the receiver dies": {func(b *station) func(context.Context, *raftpb.Message, io.Reader) error {
+		"the receiver dies": {func(b *testMember) func(context.Context, *raftpb.Message, io.Reader) error {
 			return func(_ context.Context, _ *raftpb.Message, image io.Reader) error {
 				if _, err := io.CopyN(io.Discard, image, 1<<20); err != nil {
 					return err
@@ -116,11 +109,11 @@ func TestSnapshotsThatFailAreReported(t *testing.T) {
 		}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			a, b := newStation(t, 0xa), newStation(t, 0xb)
-			b.ear.receive = c.receive(b)
-			acquaint(t, a, b)
+			a, b := newMember(t, 0xa), newMember(t, 0xb)
+			b.fake.receive = c.receive(b)
+			connectAll(t, a, b)
 			a.SendSnapshot(snapshotMessage(0xa, 0xb), image(t, 20))
-			eventually(t, "raft was told", func() bool { return slices.Equal(a.ear.fates(), []bool{false}) })
+			testkit.Eventually(t, "raft was told", func() bool { return slices.Equal(a.fake.snapshotResults(), []bool{false}) })
 			if n := a.metric("etcd_network_snapshot_send_failures", "b"); n != 1 {
 				t.Errorf("%v failures are counted", n)
 			}
@@ -129,9 +122,9 @@ func TestSnapshotsThatFailAreReported(t *testing.T) {
 }
 
 func TestASnapshotEndsWithItsSender(t *testing.T) {
-	a, b := newStation(t, 0xa), newStation(t, 0xb)
+	a, b := newMember(t, 0xa), newMember(t, 0xb)
 	result := make(chan error, 1)
-	b.ear.receive = func(_ context.Context, _ *raftpb.Message, image io.Reader) error {
+	b.fake.receive = func(_ context.Context, _ *raftpb.Message, image io.Reader) error {
 		if _, err := io.CopyN(io.Discard, image, 1<<20); err != nil {
 			return err
 		}
@@ -141,7 +134,7 @@ func TestASnapshotEndsWithItsSender(t *testing.T) {
 		result <- err
 		return err
 	}
-	acquaint(t, a, b)
+	connectAll(t, a, b)
 	a.SendSnapshot(snapshotMessage(0xa, 0xb), image(t, 20))
 	if err := <-result; err == nil {
 		t.Error("half of a snapshot was taken for the whole")
@@ -155,25 +148,19 @@ func TestASnapshotEndsWithItsSender(t *testing.T) {
 // stall there.
 func TestABrokenTransferIsAnError(t *testing.T) {
 	for _, stall := range []bool{false, true} {
-		b := newStation(t, 0xb, impatient)
+		b := newMember(t, 0xb, withShortTimeout)
 		result := make(chan error, 1)
-		b.ear.receive = func(_ context.Context, _ *raftpb.Message, image io.Reader) error {
+		b.fake.receive = func(_ context.Context, _ *raftpb.Message, image io.Reader) error {
 			_, err := io.Copy(io.Discard, image)
 			result <- err
 			return err
 		}
-		conn, err := net.Dial("tcp", b.address)
-		if err != nil {
-			t.Fatal(err)
-		}
+		conn := testkit.Value(net.Dial("tcp", b.address))(t)
 		defer conn.Close()
-		head, err := frames{}.message(nil, snapshotMessage(0xa, 0xb))
-		if err != nil {
-			t.Fatal(err)
-		}
+		head := testkit.Value(frames{}.message(nil, snapshotMessage(0xa, 0xb)))(t)
 		var says bytes.Buffer
 		fmt.Fprintf(&says, "POST /raft/snapshot HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n")
-		introduction(0xa).Write(&says)
+		peerHeaders(0xa).Write(&says)
 		fmt.Fprintf(&says, "\r\n%x\r\n%s\r\n1000\r\nnot as much", len(head), head)
 		conn.Write(says.Bytes())
 		if !stall {
@@ -186,17 +173,14 @@ func TestABrokenTransferIsAnError(t *testing.T) {
 }
 
 func TestSnapshotPostsAreChecked(t *testing.T) {
-	b := newStation(t, 0xb)
+	b := newMember(t, 0xb)
 	b.Follow(viewOf(t, []member.Member{b.member(), {ID: 0xa, PeerURLs: []string{"http://127.0.0.1:1"}}, {ID: 0xd, PeerURLs: []string{"http://127.0.0.1:2"}}}, 0xd))
-	b.ear.receive = func(context.Context, *raftpb.Message, io.Reader) error { return errors.New("no room") }
+	b.fake.receive = func(context.Context, *raftpb.Message, io.Reader) error { return errors.New("no room") }
 	body := func(m *raftpb.Message) []byte {
-		head, err := frames{}.message(nil, m)
-		if err != nil {
-			t.Fatal(err)
-		}
+		head := testkit.Value(frames{}.message(nil, m))(t)
 		return append(head, "image"...)
 	}
-	other := introduction(0xa)
+	other := peerHeaders(0xa)
 	other.Set(headerCluster, "ff")
 	for name, c := range map[string]struct {
 		verb   string
@@ -205,15 +189,15 @@ func TestSnapshotPostsAreChecked(t *testing.T) {
 		status int
 		text   string
 	}{
-		"another method":   {http.MethodGet, introduction(0xa), nil, 405, "Method Not Allowed\n"},
+		"another method":   {http.MethodGet, peerHeaders(0xa), nil, 405, "Method Not Allowed\n"},
 		"another cluster":  {http.MethodPost, other, nil, 412, "cluster ID mismatch\n"},
-		"no message":       {http.MethodPost, introduction(0xa), []byte("abc"), 400, "failed to decode raft message (unexpected EOF)\n"},
-		"half a message":   {http.MethodPost, introduction(0xa), body(snapshotMessage(0xa, 0xb))[:20], 400, "failed to decode raft message (unexpected EOF)\n"},
-		"a huge message":   {http.MethodPost, introduction(0xa), binary.BigEndian.AppendUint64(nil, 64<<20+1), 400, "failed to decode raft message (too large: 67108865 bytes, at most 67108864 are taken)\n"},
-		"another message":  {http.MethodPost, introduction(0xa), body(heartbeat(0xa, 0xb, 1)), 400, "wrong raft message type\n"},
-		"a removed sender": {http.MethodPost, introduction(0xd), body(snapshotMessage(0xd, 0xb)), 403, `{"message":"cannot process message from removed member"}`},
-		"another receiver": {http.MethodPost, introduction(0xa), body(snapshotMessage(0xa, 0xc)), 412, "to field mismatch\n"},
-		"no room":          {http.MethodPost, introduction(0xa), body(snapshotMessage(0xa, 0xb)), 500, "failed to save KV snapshot (no room)\n"},
+		"no message":       {http.MethodPost, peerHeaders(0xa), []byte("abc"), 400, "failed to decode raft message (unexpected EOF)\n"},
+		"half a message":   {http.MethodPost, peerHeaders(0xa), body(snapshotMessage(0xa, 0xb))[:20], 400, "failed to decode raft message (unexpected EOF)\n"},
+		"a huge message":   {http.MethodPost, peerHeaders(0xa), binary.BigEndian.AppendUint64(nil, 64<<20+1), 400, "failed to decode raft message (too large: 67108865 bytes, at most 67108864 are taken)\n"},
+		"another message":  {http.MethodPost, peerHeaders(0xa), body(heartbeat(0xa, 0xb, 1)), 400, "wrong raft message type\n"},
+		"a removed sender": {http.MethodPost, peerHeaders(0xd), body(snapshotMessage(0xd, 0xb)), 403, `{"message":"cannot process message from removed member"}`},
+		"another receiver": {http.MethodPost, peerHeaders(0xa), body(snapshotMessage(0xa, 0xc)), 412, "to field mismatch\n"},
+		"no room":          {http.MethodPost, peerHeaders(0xa), body(snapshotMessage(0xa, 0xb)), 500, "failed to save KV snapshot (no room)\n"},
 	} {
 		status, header, text := request(t, c.verb, b.url+"/raft/snapshot", c.header, bytes.NewReader(c.body))
 		if status != c.status || text != c.text {
@@ -229,7 +213,7 @@ func TestSnapshotPostsAreChecked(t *testing.T) {
 	if n := b.metric("etcd_network_snapshot_receive_failures", unknownSender); n != 2 {
 		t.Errorf("%v failures of unknown senders are counted", n)
 	}
-	if len(b.log.lines("no room")) == 0 || strings.Contains(fmt.Sprint(b.log.lines()), "panic") {
+	if len(b.log.Lines("no room")) == 0 || strings.Contains(fmt.Sprint(b.log.Lines()), "panic") {
 		t.Error("the log does not say why")
 	}
 }

@@ -11,9 +11,9 @@ import (
 // must not be.
 func TestSupersededMessagesAreNotSent(t *testing.T) {
 	answer := func(term, index uint64, reject bool) *raftpb.Message {
-		return &raftpb.Message{Type: raftpb.MsgAppResp.Enum(), Term: ptr(term), Index: ptr(index), Reject: ptr(reject)}
+		return &raftpb.Message{Type: raftpb.MsgAppResp.Enum(), Term: new(term), Index: new(index), Reject: new(reject)}
 	}
-	heartbeat := &raftpb.Message{Type: raftpb.MsgHeartbeat.Enum(), Term: ptr(uint64(2)), Commit: ptr(uint64(9))}
+	heartbeat := &raftpb.Message{Type: raftpb.MsgHeartbeat.Enum(), Term: new(uint64(2)), Commit: new(uint64(9))}
 	for name, c := range map[string]struct {
 		batch []*raftpb.Message
 		sent  []int // positions in the batch

@@ -18,28 +18,21 @@ import (
 
 	"kvd/internal/listen"
 	"kvd/internal/member"
+	"kvd/internal/testkit"
 )
 
-// secure is a station that is reached over TLS, with a certificate that it made
+// secure is a testMember that is reached over TLS, with a certificate that it made
 // itself.
-func secure(t *testing.T, id member.ID) (*station, *listen.Credentials) {
+func secure(t *testing.T, id member.ID) (*testMember, *listen.Credentials) {
 	t.Helper()
 	at := []url.URL{{Scheme: "https", Host: "127.0.0.1:0"}}
-	own, err := listen.SelfSign(t.TempDir(), at, 1)
-	if err != nil {
-		t.Fatal(err)
-	}
-	credentials, err := listen.NewCredentials(listen.Files{Cert: own.CertFile, Key: own.KeyFile}, listen.Terms{SkipVerify: true})
-	if err != nil {
-		t.Fatal(err)
-	}
+	own := testkit.Value(listen.SelfSign(t.TempDir(), at, 1))(t)
+	credentials := testkit.Value(listen.NewCredentials(listen.Files{Cert: own.CertFile, Key: own.KeyFile}, listen.Terms{SkipVerify: true}))(t)
 	ports, err := listen.Open(t.Context(), listen.Role{Name: "peer", Option: "listen-peer-urls", URLs: at, Options: listen.Options{
 		Protocol: listen.HTTP, Credentials: credentials,
 	}}, nil)
-	if err != nil {
-		t.Fatal(err)
-	}
-	return newStationOn(t, id, ports[0], "https", func(o *Options, p *receivers) {
+	testkit.Must(t, err)
+	return newMemberOn(t, id, ports[0], "https", func(o *Options, p *receivers) {
 		o.TLS = credentials.Client
 		p.Handlers.Versions = func() Versions { return Versions{Server: "3.7.4"} }
 	}), credentials
@@ -50,16 +43,12 @@ func showClientCertificate(t *testing.T, c *listen.Credentials) string {
 	t.Helper()
 	files := c.Files()
 	own, err := tls.LoadX509KeyPair(files.Cert, files.Key)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	own.Leaf.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}
 	der, err := x509.CreateCertificate(rand.Reader, own.Leaf, own.Leaf, own.Leaf.PublicKey, own.PrivateKey)
 	files.ClientCert, files.ClientKey = files.Cert+".client", files.Key
 	err = errors.Join(err, os.WriteFile(files.ClientCert, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), 0o600), c.Replace(files))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	return files.ClientCert
 }
 
@@ -67,9 +56,9 @@ func TestAStreamThatIsDismissedLosesNoMessage(t *testing.T) {
 	a, ofA := secure(t, 0xa)
 	b, ofB := secure(t, 0xb)
 	shown := showClientCertificate(t, ofB)
-	acquaint(t, a, b)
-	opened := func() int { return len(a.log.lines(streamEstablished, "direction=writing")) }
-	eventually(t, "both streams are logged", func() bool { return opened() >= 2 })
+	connectAll(t, a, b)
+	opened := func() int { return len(a.log.Lines(streamEstablished, "direction=writing")) }
+	testkit.Eventually(t, "both streams are logged", func() bool { return opened() >= 2 })
 	before, since := opened(), b.ActiveSince(0xa)
 	const proposals = 40 // fewer than may wait to be posted
 	for i := range uint64(proposals) {
@@ -79,14 +68,12 @@ func TestAStreamThatIsDismissedLosesNoMessage(t *testing.T) {
 		if i == proposals/2 {
 			files := ofA.Files()
 			files.TrustedCA = shown // b was asked for none so far
-			if err := ofA.Replace(files); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Must(t, ofA.Replace(files))
 		}
 	}
-	eventually(t, "both streams are opened anew", func() bool { return opened() >= before+2 })
+	testkit.Eventually(t, "both streams are opened anew", func() bool { return opened() >= before+2 })
 	for i := range uint64(proposals) {
-		eventually(t, "each proposal has come", func() bool { return b.ear.heard(0xa, i) })
+		testkit.Eventually(t, "each proposal has come", func() bool { return b.fake.received(0xa, i) })
 	}
 	if !b.ActiveSince(0xa).Equal(since) {
 		t.Error("the member was taken for lost")
@@ -96,17 +83,17 @@ func TestAStreamThatIsDismissedLosesNoMessage(t *testing.T) {
 func TestMembersSpeakOverTLS(t *testing.T) {
 	a, _ := secure(t, 0xa)
 	b, _ := secure(t, 0xb)
-	acquaint(t, a, b)
+	connectAll(t, a, b)
 	a.Send([]*raftpb.Message{appendTo(0xa, 0xb, 1), heartbeat(0xa, 0xb, 2)})
-	eventually(t, "messages have come", func() bool { return b.ear.heard(0xa, 1) && b.ear.heard(0xa, 2) })
+	testkit.Eventually(t, "messages have come", func() bool { return b.fake.received(0xa, 1) && b.fake.received(0xa, 2) })
 	got := 0
-	b.ear.receive = func(_ context.Context, _ *raftpb.Message, image io.Reader) error {
+	b.fake.receive = func(_ context.Context, _ *raftpb.Message, image io.Reader) error {
 		n, err := io.Copy(io.Discard, image)
 		got = int(n)
 		return err
 	}
 	a.SendSnapshot(snapshotMessage(0xa, 0xb), image(t, 3))
-	eventually(t, "the snapshot has come", func() bool { return slices.Equal(a.ear.fates(), []bool{true}) })
+	testkit.Eventually(t, "the snapshot has come", func() bool { return slices.Equal(a.fake.snapshotResults(), []bool{true}) })
 	if got < 3<<20 {
 		t.Errorf("the snapshot has %d bytes", got)
 	}
@@ -139,17 +126,14 @@ func TestConnectionsAreMadeWithTheCredentialsOfNow(t *testing.T) {
 	}
 }
 
-// onSocket is a station that is reached over a unix socket.
-func onSocket(t *testing.T, id member.ID) *station {
+// onSocket is a testMember that is reached over a unix socket.
+func onSocket(t *testing.T, id member.ID) *testMember {
 	t.Helper()
 	dir := t.TempDir()
 	t.Chdir(dir) // the name of a socket cannot be a path
 	u := url.URL{Scheme: "unix", Host: "localhost:1"}
-	ports, err := listen.Open(t.Context(), listen.Role{Name: "peer", Option: "listen-peer-urls", URLs: []url.URL{u}}, nil)
-	if err != nil {
-		t.Fatal(err)
-	}
-	b := newStationOn(t, id, ports[0], "unix", func(_ *Options, p *receivers) {
+	ports := testkit.Value(listen.Open(t.Context(), listen.Role{Name: "peer", Option: "listen-peer-urls", URLs: []url.URL{u}}, nil))(t)
+	b := newMemberOn(t, id, ports[0], "unix", func(_ *Options, p *receivers) {
 		p.Handlers.Versions = func() Versions { return Versions{Server: "3.7.4"} }
 	})
 	b.url = u.String()
@@ -158,10 +142,10 @@ func onSocket(t *testing.T, id member.ID) *station {
 
 func TestMembersAreReachedOverUnixSockets(t *testing.T) {
 	b := onSocket(t, 0xb)
-	a := newStation(t, 0xa)
-	acquaint(t, a, b)
+	a := newMember(t, 0xa)
+	connectAll(t, a, b)
 	a.Send([]*raftpb.Message{appendTo(0xa, 0xb, 1)})
-	eventually(t, "a message has come", func() bool { return b.ear.heard(0xa, 1) })
+	testkit.Eventually(t, "a message has come", func() bool { return b.fake.received(0xa, 1) })
 	if v, err := a.Client().Versions(t.Context(), b.url); err != nil || v.Server != "3.7.4" {
 		t.Errorf("the version is %v, %v", v, err)
 	}

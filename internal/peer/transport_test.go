@@ -13,28 +13,28 @@ import (
 
 	"go.etcd.io/raft/v3/raftpb"
 
-	"kvd/internal/freeport"
 	"kvd/internal/member"
+	"kvd/internal/testkit"
 )
 
 func TestThreeMembersHearEachOther(t *testing.T) {
-	a, b, c := newStation(t, 0xa), newStation(t, 0xb), newStation(t, 0xc)
-	acquaint(t, a, b, c)
-	for _, s := range []*station{a, b, c} {
+	a, b, c := newMember(t, 0xa), newMember(t, 0xb), newMember(t, 0xc)
+	connectAll(t, a, b, c)
+	for _, s := range []*testMember{a, b, c} {
 		if n := s.Connected(); n != 2 {
 			t.Errorf("%s is connected to %d members", s.id, n)
 		}
-		for _, to := range []*station{a, b, c} {
+		for _, to := range []*testMember{a, b, c} {
 			if s != to {
 				s.Send([]*raftpb.Message{heartbeat(s.id, to.id, 1), appendTo(s.id, to.id, 2), appendTo(s.id, to.id, 3)})
 			}
 		}
 	}
-	for _, s := range []*station{a, b, c} {
-		for _, from := range []*station{a, b, c} {
+	for _, s := range []*testMember{a, b, c} {
+		for _, from := range []*testMember{a, b, c} {
 			for index := uint64(1); index <= 3; index++ {
 				if s != from {
-					eventually(t, "the message has come", func() bool { return s.ear.heard(from.id, index) })
+					testkit.Eventually(t, "the message has come", func() bool { return s.fake.received(from.id, index) })
 				}
 			}
 		}
@@ -50,23 +50,23 @@ func TestThreeMembersHearEachOther(t *testing.T) {
 }
 
 func TestMessagesToNobodyAreDropped(t *testing.T) {
-	a := newStation(t, 0xa)
+	a := newMember(t, 0xa)
 	a.Send([]*raftpb.Message{heartbeat(0xa, 0, 1), heartbeat(0xa, 0xff, 1)})
 	a.SendSnapshot(heartbeat(0xa, 0xff, 1), image(t, 1))
-	if got := a.ear.fates(); len(got) != 1 || got[0] {
-		t.Errorf("the fates of snapshots are %v", got)
+	if got := a.fake.snapshotResults(); len(got) != 1 || got[0] {
+		t.Errorf("the snapshotResults of snapshots are %v", got)
 	}
 }
 
 // TestWhoIsNotKnownYetIsAnswered is a join: the leader knows the new member, and
 // the new member does not know the leader.
 func TestWhoIsNotKnownYetIsAnswered(t *testing.T) {
-	leader, joiner := newStation(t, 0xa), newStation(t, 0xb)
+	leader, joiner := newMember(t, 0xa), newMember(t, 0xb)
 	leader.Follow(viewOf(t, []member.Member{leader.member(), joiner.member()}))
 	leader.Send([]*raftpb.Message{heartbeat(0xa, 0xb, 1)})
-	eventually(t, "the leader's message was posted", func() bool { return joiner.ear.heard(0xa, 1) })
+	testkit.Eventually(t, "the leader's message was posted", func() bool { return joiner.fake.received(0xa, 1) })
 	joiner.Send([]*raftpb.Message{heartbeat(0xb, 0xa, 2)})
-	eventually(t, "the joiner's answer was posted", func() bool { return leader.ear.heard(0xb, 2) })
+	testkit.Eventually(t, "the joiner's answer was posted", func() bool { return leader.fake.received(0xb, 2) })
 	if joiner.active(0xa) {
 		t.Error("a remote counts as a peer")
 	}
@@ -79,7 +79,7 @@ func TestWhoIsNotKnownYetIsAnswered(t *testing.T) {
 }
 
 func TestRemotesAreBounded(t *testing.T) {
-	a := newStation(t, 0xa, func(o *Options, _ *receivers) { o.MaxRemotes = 3 })
+	a := newMember(t, 0xa, func(o *Options, _ *receivers) { o.MaxRemotes = 3 })
 	for id := member.ID(1); id <= 9; id++ {
 		a.AddRemote(id, []string{"http://127.0.0.1:1"})
 	}
@@ -92,34 +92,32 @@ func TestRemotesAreBounded(t *testing.T) {
 }
 
 func TestAMemberThatComesBackIsFound(t *testing.T) {
-	a, b := newStation(t, 0xa), newStationAt(t, 0xb, freeport.Address(t)) // which nobody takes while it is away
-	acquaint(t, a, b)
+	a, b := newMember(t, 0xa), newMemberAt(t, 0xb, testkit.FreeAddress(t)) // which nobody takes while it is away
+	connectAll(t, a, b)
 	b.server.Close()
-	if err := b.end(); err != nil {
-		t.Fatal(err)
-	}
-	eventually(t, "a has lost b", func() bool { return !a.active(0xb) })
-	eventually(t, "raft was told that nobody listens", func() bool { return a.ear.count(a.ear.refusals, 0xb) > 0 })
+	testkit.Must(t, b.end())
+	testkit.Eventually(t, "a has lost b", func() bool { return !a.active(0xb) })
+	testkit.Eventually(t, "raft was told that nobody listens", func() bool { return a.fake.count(a.fake.refusals, 0xb) > 0 })
 	if a.metric("etcd_network_active_peers", "b") != 0 || a.metric("etcd_network_disconnected_peers_total", "b") == 0 {
 		t.Error("the metrics do not show it")
 	}
 	a.Send([]*raftpb.Message{heartbeat(0xa, 0xb, 1)})
-	eventually(t, "raft was told of the loss", func() bool { return a.ear.count(a.ear.lost, 0xb) > 0 })
-	b = newStationAt(t, 0xb, b.address)
+	testkit.Eventually(t, "raft was told of the loss", func() bool { return a.fake.count(a.fake.lost, 0xb) > 0 })
+	b = newMemberAt(t, 0xb, b.address)
 	b.Follow(viewOf(t, []member.Member{a.member(), b.member()}))
 	a.meet(b)
 	b.meet(a)
 	a.Send([]*raftpb.Message{heartbeat(0xa, 0xb, 2), appendTo(0xa, 0xb, 3)})
-	eventually(t, "messages flow again", func() bool { return b.ear.heard(0xa, 2) && b.ear.heard(0xa, 3) })
+	testkit.Eventually(t, "messages flow again", func() bool { return b.fake.received(0xa, 2) && b.fake.received(0xa, 3) })
 }
 
 func TestOtherURLsAreUsed(t *testing.T) {
-	a, b := newStation(t, 0xa), newStation(t, 0xb)
+	a, b := newMember(t, 0xa), newMember(t, 0xb)
 	at := b.member()
 	at.PeerURLs = []string{"http://127.0.0.1:1"} // nobody is there
 	a.Follow(viewOf(t, []member.Member{a.member(), at}))
 	b.Follow(viewOf(t, []member.Member{a.member(), b.member()}))
-	eventually(t, "a looks for b in vain", func() bool { return a.ear.count(a.ear.refusals, 0xb) > 0 })
+	testkit.Eventually(t, "a looks for b in vain", func() bool { return a.fake.count(a.fake.refusals, 0xb) > 0 })
 	at.PeerURLs = append(at.PeerURLs, b.url)
 	a.Follow(viewOf(t, []member.Member{a.member(), at}))
 	a.meet(b)
@@ -128,8 +126,8 @@ func TestOtherURLsAreUsed(t *testing.T) {
 
 func TestARemovedMemberIsTold(t *testing.T) {
 	t.Run("by a stream", func(t *testing.T) {
-		a, b := newStation(t, 0xa), newStation(t, 0xb)
-		acquaint(t, a, b)
+		a, b := newMember(t, 0xa), newMember(t, 0xb)
+		connectAll(t, a, b)
 		both := []member.Member{a.member(), b.member()}
 		a.Follow(viewOf(t, both, 0xb))
 		<-b.ended
@@ -141,7 +139,7 @@ func TestARemovedMemberIsTold(t *testing.T) {
 		}
 	})
 	t.Run("by a post", func(t *testing.T) {
-		a, b := newStation(t, 0xa), newStation(t, 0xb)
+		a, b := newMember(t, 0xa), newMember(t, 0xb)
 		a.Follow(viewOf(t, []member.Member{a.member(), b.member()}, 0xb))
 		b.AddRemote(0xa, []string{a.url})
 		b.Send([]*raftpb.Message{heartbeat(0xb, 0xa, 1)})
@@ -149,7 +147,7 @@ func TestARemovedMemberIsTold(t *testing.T) {
 		if !errors.Is(b.err, ErrRemoved) {
 			t.Errorf("Run returned %v", b.err)
 		}
-		if a.ear.heard(0xb, 1) {
+		if a.fake.received(0xb, 1) {
 			t.Error("the message was delivered")
 		}
 	})
@@ -157,37 +155,37 @@ func TestARemovedMemberIsTold(t *testing.T) {
 
 func TestAnotherClusterIsRefusedInBothLogs(t *testing.T) {
 	began := time.Now()
-	a := newStation(t, 0xa)
-	b := newStation(t, 0xb, func(o *Options, _ *receivers) { o.Cluster = 0xc2 })
+	a := newMember(t, 0xa)
+	b := newMember(t, 0xb, func(o *Options, _ *receivers) { o.Cluster = 0xc2 })
 	both := []member.Member{a.member(), b.member()}
 	a.Follow(viewOf(t, both))
 	b.Follow(viewOf(t, both))
-	for _, s := range []*station{a, b} {
-		eventually(t, "the server has logged it", func() bool {
-			return len(s.log.lines("level=WARN", "from a member of another cluster", "its-cluster-id=c", "own-cluster-id=c")) > 0
+	for _, s := range []*testMember{a, b} {
+		testkit.Eventually(t, "the server has logged it", func() bool {
+			return len(s.log.Lines("level=WARN", "from a member of another cluster", "its-cluster-id=c", "own-cluster-id=c")) > 0
 		})
-		eventually(t, "the client has logged it", func() bool {
-			return len(s.log.lines("level=WARN", "refuses this one", "its-cluster-id=c", "own-cluster-id=c")) > 0
+		testkit.Eventually(t, "the client has logged it", func() bool {
+			return len(s.log.Lines("level=WARN", "refuses this one", "its-cluster-id=c", "own-cluster-id=c")) > 0
 		})
 	}
 	for i := range uint64(20) {
-		before := a.ear.count(a.ear.lost, 0xb)
+		before := a.fake.count(a.fake.lost, 0xb)
 		a.Send([]*raftpb.Message{heartbeat(0xa, 0xb, i)})
-		eventually(t, "the post was refused", func() bool { return a.ear.count(a.ear.lost, 0xb) > before })
+		testkit.Eventually(t, "the post was refused", func() bool { return a.fake.count(a.fake.lost, 0xb) > before })
 	}
-	for _, s := range []*station{a, b} {
-		if n := len(s.log.lines("level=WARN", "another cluster")); n > 2 && time.Since(began) < limitedLogInterval {
+	for _, s := range []*testMember{a, b} {
+		if n := len(s.log.Lines("level=WARN", "another cluster")); n > 2 && time.Since(began) < limitedLogInterval {
 			t.Errorf("%s has logged it %d times", s.id, n)
 		}
 	}
-	if len(b.ear.heardAll()) > 0 || a.active(0xb) {
+	if len(b.fake.deliveries()) > 0 || a.active(0xb) {
 		t.Error("it was taken for a peer")
 	}
 }
 
 func TestShutdownDoesNotWaitForStreams(t *testing.T) {
-	a, b := newStation(t, 0xa), newStation(t, 0xb)
-	acquaint(t, a, b)
+	a, b := newMember(t, 0xa), newMember(t, 0xb)
+	connectAll(t, a, b)
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	if err := a.server.Shutdown(ctx); err != nil {
@@ -196,10 +194,10 @@ func TestShutdownDoesNotWaitForStreams(t *testing.T) {
 }
 
 func TestRunLeavesNothingBehind(t *testing.T) {
-	a, b := newStation(t, 0xa), newStation(t, 0xb)
-	acquaint(t, a, b)
+	a, b := newMember(t, 0xa), newMember(t, 0xb)
+	connectAll(t, a, b)
 	a.Send([]*raftpb.Message{heartbeat(0xa, 0xb, 1)})
-	for _, s := range []*station{a, b} {
+	for _, s := range []*testMember{a, b} {
 		if err := s.end(); err != nil {
 			t.Errorf("Run of %s returned %v", s.id, err)
 		}
@@ -210,7 +208,7 @@ func TestRunLeavesNothingBehind(t *testing.T) {
 			t.Logf("%s", stacks)
 		}
 	}()
-	eventually(t, "no goroutine is left", func() bool { // one may be about to return to the HTTP server
+	testkit.Eventually(t, "no goroutine is left", func() bool { // one may be about to return to the HTTP server
 		stacks = make([]byte, 1<<20)
 		stacks = stacks[:runtime.Stack(stacks, true)]
 		return !slices.ContainsFunc([]string{"(*reader).", "(*peer).", "(*remote).", "(*Transport)."}, func(part string) bool {
@@ -219,7 +217,7 @@ func TestRunLeavesNothingBehind(t *testing.T) {
 	})
 	a.Send([]*raftpb.Message{heartbeat(0xa, 0xb, 2)})
 	a.Follow(viewOf(t, []member.Member{a.member()}))
-	if status, _, _ := request(t, http.MethodPost, a.url+"/raft", introduction(0xb), http.NoBody); status != http.StatusServiceUnavailable {
+	if status, _, _ := request(t, http.MethodPost, a.url+"/raft", peerHeaders(0xb), http.NoBody); status != http.StatusServiceUnavailable {
 		t.Errorf("after Run a post is answered with %d", status)
 	}
 }

@@ -10,15 +10,14 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
+
+	"kvd/internal/testkit"
 )
 
 // asks reads a key and returns the answer's revision.
 func asks(t *testing.T, conn *grpc.ClientConn, r *pb.RangeRequest) int64 {
 	t.Helper()
-	answer, err := pb.NewKVClient(conn).Range(t.Context(), r)
-	if err != nil {
-		t.Fatal(err)
-	}
+	answer := testkit.Value(pb.NewKVClient(conn).Range(t.Context(), r))(t)
 	return answer.Header.Revision
 }
 
@@ -31,13 +30,13 @@ func TestAnAnswerIsKeptUntilTheWatchTellsOfAChange(t *testing.T) {
 	h.put("k", "1")
 	member.setRevision(2)
 	serializable := &pb.RangeRequest{Key: []byte("k"), Serializable: true}
-	eventually(t, "it is answered without the member", func() bool {
+	testkit.Eventually(t, "it is answered without the member", func() bool {
 		before := rangesAt(member)
 		return asks(t, conn, serializable) == 2 && rangesAt(member) == before
 	})
 	h.put("k", "2")
 	member.setRevision(3)
-	eventually(t, "the change is seen", func() bool { return asks(t, conn, serializable) == 3 })
+	testkit.Eventually(t, "the change is seen", func() bool { return asks(t, conn, serializable) == 3 })
 	for range 5 { // what is newer is never taken back
 		if got := asks(t, conn, serializable); got != 3 {
 			t.Errorf("revision %d comes after 3", got)
@@ -65,7 +64,7 @@ func TestAnAnswerIsKeptUntilTheWatchTellsOfAChange(t *testing.T) {
 
 	// Without its watch nothing is kept.
 	member.server.Stop()
-	eventually(t, "nothing is kept", func() bool {
+	testkit.Eventually(t, "nothing is kept", func() bool {
 		p.forwarder.cache.mu.Lock()
 		defer p.forwarder.cache.mu.Unlock()
 		return len(p.forwarder.cache.all) == 0 && p.forwarder.cache.bytes == 0
@@ -89,7 +88,7 @@ func TestTheCacheKeepsWithinItsBudget(t *testing.T) {
 	if kept == 0 || bytes > 4<<10 {
 		t.Errorf("%d answers of %d bytes are kept", kept, bytes)
 	}
-	eventually(t, "there are no more watches than answers", func() bool {
+	testkit.Eventually(t, "there are no more watches than answers", func() bool {
 		p.watches.mu.Lock()
 		defer p.watches.mu.Unlock()
 		return len(p.watches.shared) <= kept

@@ -18,6 +18,8 @@ import (
 	"google.golang.org/grpc/codes"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
+
+	"kvd/internal/testkit"
 )
 
 // finding is a Finder that notes when it is asked.
@@ -60,7 +62,7 @@ func TestMembersAreLookedForAtTheRefreshInterval(t *testing.T) {
 	ended := make(chan error, 1)
 	go func() { ended <- p.Run(ctx) }()
 	defer func() { cancel(); <-ended }()
-	eventually(t, "it was asked five times", func() bool { return len(f.times()) >= 5 })
+	testkit.Eventually(t, "it was asked five times", func() bool { return len(f.times()) >= 5 })
 	at := f.times()
 	for i := 1; i < len(at); i++ {
 		if gap := at[i].Sub(at[i-1]); gap < interval {
@@ -77,18 +79,19 @@ func TestMembersAreLookedForAtTheRefreshInterval(t *testing.T) {
 		return slices.Equal(urls, want)
 	}
 	f.set(nil, one.address, two.address)
-	eventually(t, "the second member is known", func() bool { return known(one.address, two.address) })
+	testkit.Eventually(t, "the second member is known", func() bool { return known(one.address, two.address) })
 	f.set(errors.New("nobody answers"))
-	eventually(t, "nobody answers", func() bool { return len(f.times()) >= 3 })
+	testkit.Eventually(t, "nobody answers", func() bool { return len(f.times()) >= 3 })
 	if !known(one.address, two.address) {
 		t.Errorf("what was known is forgotten: %v", p.Endpoints())
 	}
 	f.set(nil, two.address)
-	eventually(t, "the first member is gone", func() bool { return known(two.address) })
+	testkit.Eventually(t, "the first member is gone", func() bool { return known(two.address) })
 }
 
 // TestMembersAreLookedForEverySecondWhileNoneIsKnown, whatever the interval is.
 func TestMembersAreLookedForEverySecondWhileNoneIsKnown(t *testing.T) {
+	t.Parallel()
 	f := &finding{err: errors.New("nobody answers")}
 	p := New(Options{Refresh: time.Hour, Grace: time.Second},
 		Dependencies{Finder: f, Log: slog.New(slog.DiscardHandler), Metrics: NewMetrics(prometheus.NewRegistry())})
@@ -96,17 +99,17 @@ func TestMembersAreLookedForEverySecondWhileNoneIsKnown(t *testing.T) {
 	ended := make(chan error, 1)
 	go func() { ended <- p.Run(ctx) }()
 	defer func() { cancel(); <-ended }()
-	eventually(t, "it was asked three times", func() bool { return len(f.times()) >= 3 })
+	testkit.Eventually(t, "it was asked three times", func() bool { return len(f.times()) >= 3 })
 }
 
 // TestAnEndpointThatFailedIsEjectedForTheFailureWait, if there is another.
 func TestAnEndpointThatFailedIsEjectedForTheFailureWait(t *testing.T) {
 	const wait = 300 * time.Millisecond
-	ill, well := startFake(t, newHistory()), startFake(t, newHistory())
+	unhealthy, well := startFake(t, newHistory()), startFake(t, newHistory())
 	es := newEndpoints(Options{FailureWait: wait}, Dependencies{Log: slog.New(slog.DiscardHandler)})
 	defer es.close()
-	es.replace([]string{ill.address, well.address})
-	eventually(t, "both are connected", func() bool { return es.healthy() == 2 })
+	es.replace([]string{unhealthy.address, well.address})
+	testkit.Eventually(t, "both are connected", func() bool { return es.healthy() == 2 })
 	failed := es.pick(nil)
 	before := time.Now()
 	es.eject(failed, errors.New("it did not answer"))
@@ -121,7 +124,7 @@ func TestAnEndpointThatFailedIsEjectedForTheFailureWait(t *testing.T) {
 		}
 		time.Sleep(time.Millisecond)
 	}
-	eventually(t, "it is used again", func() bool { return es.pick(nil) == failed })
+	testkit.Eventually(t, "it is used again", func() bool { return es.pick(nil) == failed })
 
 	es.eject(failed, errors.New("once more"))
 	es.replace([]string{failed.url})
@@ -142,7 +145,7 @@ func TestAStreamThatIsNotReadIsEnded(t *testing.T) {
 	for range 300 { // more than flow control lets through, each a message of its own
 		read.until(h.put("k", value))
 	}
-	eventually(t, "the stream is ended", func() bool {
+	testkit.Eventually(t, "the stream is ended", func() bool {
 		p.streams.mu.Lock()
 		defer p.streams.mu.Unlock()
 		return len(p.streams.open) == 1
@@ -169,14 +172,9 @@ func TestCallsWithinTheProcessAreAsThoseFromOutside(t *testing.T) {
 	member := startFake(t, h)
 	p, conn := startProxy(t, Options{CacheBytes: 1 << 20}, member)
 	outside := watchK(t, conn, 0)
-	s, err := pb.NewWatchClient(p.Local()).Watch(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
+	s := testkit.Value(pb.NewWatchClient(p.Local()).Watch(t.Context()))(t)
 	inside := watching{t: t, stream: s}
-	if err := s.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte("k")}}}); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, s.Send(createRequest(&pb.WatchCreateRequest{Key: []byte("k")})))
 	if r, err := s.Recv(); err != nil || !r.Created {
 		t.Fatalf("created: %v, %v", r, err)
 	}
@@ -191,37 +189,29 @@ func TestCallsWithinTheProcessAreAsThoseFromOutside(t *testing.T) {
 		t.Errorf("there are %d watches at the member", n)
 	}
 	member.setRevision(4)
-	eventually(t, "a range is answered without the member", func() bool {
+	testkit.Eventually(t, "a range is answered without the member", func() bool {
 		before := rangesAt(member)
 		r, err := pb.NewKVClient(p.Local()).Range(t.Context(), &pb.RangeRequest{Key: []byte("k"), Serializable: true})
 		return err == nil && r.Header.Revision == 4 && rangesAt(member) == before
 	})
-	renewals, err := pb.NewLeaseClient(p.Local()).LeaseKeepAlive(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := renewals.Send(&pb.LeaseKeepAliveRequest{ID: 5}); err != nil {
-		t.Fatal(err)
-	}
+	renewals := testkit.Value(pb.NewLeaseClient(p.Local()).LeaseKeepAlive(t.Context()))(t)
+	testkit.Must(t, renewals.Send(&pb.LeaseKeepAliveRequest{ID: 5}))
 	if r, err := renewals.Recv(); err != nil || r.TTL != 7 {
 		t.Errorf("renewed: %v, %v", r, err)
 	}
-	if err := renewals.CloseSend(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, renewals.CloseSend())
 	if r, err := renewals.Recv(); err == nil {
 		t.Errorf("after its end comes %v", r)
 	}
 	ended, cancel := context.WithCancel(t.Context())
-	other, err := pb.NewWatchClient(p.Local()).Watch(ended)
-	if err != nil {
-		t.Fatal(err)
-	}
+	other := testkit.Value(pb.NewWatchClient(p.Local()).Watch(ended))(t)
 	cancel()
 	if _, err := other.Recv(); status.Code(err) != codes.Canceled {
 		t.Errorf("a call that was cancelled ends with %v", err)
 	}
+	member.mu.Lock()
 	member.refuse = errDown
+	member.mu.Unlock()
 	if _, err := pb.NewKVClient(p.Local()).Range(t.Context(), &pb.RangeRequest{Key: []byte("j")}); status.Convert(err).Message() != status.Convert(errDown).Message() {
 		t.Errorf("a refusal arrives as %v", err)
 	}
@@ -263,29 +253,29 @@ func TestASilentMemberDoesNotDelayDiscovery(t *testing.T) {
 func TestAMemberThatCannotServeIsNotAsked(t *testing.T) {
 	t.Parallel()
 	h := newHistory()
-	ill, well := startFake(t, h), startFake(t, h)
-	p, conn := startProxy(t, Options{CheckInterval: 100 * time.Millisecond}, ill)
+	unhealthy, well := startFake(t, h), startFake(t, h)
+	p, conn := startProxy(t, Options{CheckInterval: 100 * time.Millisecond}, unhealthy)
 	w := watchK(t, conn, 0)
-	p.endpoints.replace([]string{ill.address, well.address})
-	eventually(t, "both are connected", func() bool { return p.Healthy() == 2 })
-	ill.health.SetServingStatus("", healthpb.HealthCheckResponse_NOT_SERVING)
-	eventually(t, "it is set aside", func() bool {
+	p.endpoints.replace([]string{unhealthy.address, well.address})
+	testkit.Eventually(t, "both are connected", func() bool { return p.Healthy() == 2 })
+	unhealthy.server.Health.SetServingStatus("", healthpb.HealthCheckResponse_NOT_SERVING)
+	testkit.Eventually(t, "it is set aside", func() bool {
 		e := p.Endpoints()[0]
 		return e.State == "set aside" && e.Reason == errNotServing.Error()
 	})
-	before := rangesAt(ill)
+	before := rangesAt(unhealthy)
 	for range 4 {
 		if _, err := pb.NewKVClient(conn).Range(t.Context(), &pb.RangeRequest{Key: []byte("k")}); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if n := rangesAt(ill) - before; n != 0 {
+	if n := rangesAt(unhealthy) - before; n != 0 {
 		t.Errorf("it was asked %d times", n)
 	}
-	eventually(t, "the watch is at the other member", func() bool { return counted(well, func() int { return well.watches }) == 1 })
+	testkit.Eventually(t, "the watch is at the other member", func() bool { return counted(well, func() int { return well.watches }) == 1 })
 	w.until(h.put("k", "v"))
-	ill.health.SetServingStatus("", healthpb.HealthCheckResponse_SERVING)
-	eventually(t, "it is back", func() bool { return p.Endpoints()[0].State == "ready" })
+	unhealthy.server.Health.SetServingStatus("", healthpb.HealthCheckResponse_SERVING)
+	testkit.Eventually(t, "it is back", func() bool { return p.Endpoints()[0].State == "ready" })
 }
 
 // TestNoCallIsCancelledWithItsEndpoint: when a member leaves, what only reads is asked of
@@ -305,9 +295,9 @@ func TestNoCallIsCancelledWithItsEndpoint(t *testing.T) {
 		_, err := kv.Range(t.Context(), &pb.RangeRequest{Key: []byte("k")})
 		read <- err
 	}()
-	eventually(t, "both are there", func() bool { return gone.came.Load() == 2 })
+	testkit.Eventually(t, "both are there", func() bool { return gone.came.Load() == 2 })
 	p.endpoints.replace([]string{gone.address, other.address})
-	eventually(t, "the other member is connected", func() bool { return p.Healthy() == 2 })
+	testkit.Eventually(t, "the other member is connected", func() bool { return p.Healthy() == 2 })
 	p.endpoints.replace([]string{other.address})
 	if err := <-read; err != nil {
 		t.Errorf("a read ends with %v", err)
@@ -324,23 +314,15 @@ func TestNoStreamIsCancelledWithItsEndpoint(t *testing.T) {
 	gone.held = make(chan struct{})
 	defer close(gone.held)
 	p, conn := startProxy(t, Options{}, gone)
-	renewals, err := pb.NewLeaseClient(conn).LeaseKeepAlive(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := renewals.Send(&pb.LeaseKeepAliveRequest{ID: 5}); err != nil {
-		t.Fatal(err)
-	}
-	eventually(t, "the renewal is there", func() bool { return counted(gone, func() int { return gone.renewals }) == 1 })
-	pieces, err := pb.NewKVClient(conn).RangeStream(t.Context(), &pb.RangeRequest{Key: []byte("k")})
-	if err != nil {
-		t.Fatal(err)
-	}
+	renewals := testkit.Value(pb.NewLeaseClient(conn).LeaseKeepAlive(t.Context()))(t)
+	testkit.Must(t, renewals.Send(&pb.LeaseKeepAliveRequest{ID: 5}))
+	testkit.Eventually(t, "the renewal is there", func() bool { return counted(gone, func() int { return gone.renewals }) == 1 })
+	pieces := testkit.Value(pb.NewKVClient(conn).RangeStream(t.Context(), &pb.RangeRequest{Key: []byte("k")}))(t)
 	if _, err := pieces.Recv(); err != nil {
 		t.Fatal(err)
 	}
 	p.endpoints.replace([]string{gone.address, other.address})
-	eventually(t, "the other member is connected", func() bool { return p.Healthy() == 2 })
+	testkit.Eventually(t, "the other member is connected", func() bool { return p.Healthy() == 2 })
 	p.endpoints.replace([]string{other.address})
 	if _, err := pieces.Recv(); status.Code(err) != codes.Unavailable {
 		t.Errorf("a streamed range ends with %v", err)
@@ -354,15 +336,12 @@ func TestNoStreamIsCancelledWithItsEndpoint(t *testing.T) {
 // as it is there.
 func TestAnEndpointThatLeadsBackIsNotUsed(t *testing.T) {
 	member := startFake(t, newHistory())
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+	l := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
 	back := "http://" + l.Addr().String()
 	p, conn := serveProxy(t, Options{}, l, Fixed{back})
 	knowsItself := func() {
 		t.Helper()
-		eventually(t, "it knows itself", func() bool {
+		testkit.Eventually(t, "it knows itself", func() bool {
 			all := p.Endpoints()
 			return p.Healthy() == 0 && len(all) == 1 && all[0].State == "set aside" && all[0].Reason == ownCall
 		})
@@ -381,13 +360,8 @@ func TestAnEndpointThatLeadsBackIsNotUsed(t *testing.T) {
 	}()
 	knowsItself()
 	forget()
-	s, err := pb.NewWatchClient(conn).Watch(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := s.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte("k"), StartRevision: 1}}}); err != nil {
-		t.Fatal(err)
-	}
+	s := testkit.Value(pb.NewWatchClient(conn).Watch(t.Context()))(t)
+	testkit.Must(t, s.Send(createRequest(&pb.WatchCreateRequest{Key: []byte("k"), StartRevision: 1})))
 	knowsItself()
 	p.endpoints.replace([]string{back, member.address})
 	if err := <-wrote; err != nil {

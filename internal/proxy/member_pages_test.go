@@ -13,16 +13,15 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/grpc"
+
+	"kvd/internal/testkit"
 )
 
 // startPages serves gRPC, of which there is nothing, and pages at one address, as
 // a member does.
 func startPages(t *testing.T, pages http.Handler) (url string) {
 	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+	l := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
 	rpcs := grpc.NewServer()
 	both := &http.Server{Protocols: &http.Protocols{}, Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.ProtoMajor == 2 {
@@ -50,7 +49,7 @@ func before(t *testing.T, urls ...string) *Proxy {
 	p := New(Options{FailureWait: time.Second}, Dependencies{Log: slog.New(slog.DiscardHandler), Metrics: NewMetrics(prometheus.NewRegistry())})
 	t.Cleanup(func() { p.endpoints.close(); p.server.Stop() })
 	p.endpoints.replace(urls)
-	eventually(t, "all members are connected", func() bool { return p.Healthy() == len(urls) })
+	testkit.Eventually(t, "all members are connected", func() bool { return p.Healthy() == len(urls) })
 	return p
 }
 
@@ -70,12 +69,12 @@ func TestAProxyTellsTheVersionsOfItsMembers(t *testing.T) {
 		fmt.Fprintf(w, `{"etcdserver":"3.9.9","etcdcluster":"3.%d.0","storage":"3.%[1]d.0"}`, now)
 	}))
 	p := before(t, silent, talks)
-	eventually(t, "it tells the version of the cluster", func() bool { return p.Versions() == Versions{"3.6.0", "3.6.0"} })
+	testkit.Eventually(t, "it tells the version of the cluster", func() bool { return p.Versions() == Versions{"3.6.0", "3.6.0"} })
 	line.Store(7)
-	eventually(t, "the cluster has another version", func() bool { return p.Versions() == Versions{"3.7.0", "3.7.0"} })
+	testkit.Eventually(t, "the cluster has another version", func() bool { return p.Versions() == Versions{"3.7.0", "3.7.0"} })
 	line.Store(0)
 	asked := p.versions.asked
-	eventually(t, "it has asked again", func() bool { p.Versions(); return p.versions.asked != asked })
+	testkit.Eventually(t, "it has asked again", func() bool { p.Versions(); return p.versions.asked != asked })
 	if got := p.Versions(); got != (Versions{"3.7.0", "3.7.0"}) {
 		t.Errorf("while no member answers it tells %v", got)
 	}
@@ -93,7 +92,7 @@ func TestAlarmsAreKnownWhereOnlyUsersMayAskForThem(t *testing.T) {
 		}
 		fmt.Fprint(w, `{"health":"true","reason":""}`)
 	})))
-	eventually(t, "it knows of both alarms", func() bool {
+	testkit.Eventually(t, "it knows of both alarms", func() bool {
 		return slices.Equal(p.endpoints.alarmsByPage(t.Context()), []string{"NOSPACE", "CORRUPT"})
 	})
 }

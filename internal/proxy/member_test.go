@@ -15,23 +15,21 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
-	"google.golang.org/grpc/health"
-	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
+
+	"kvd/internal/testkit"
+	"kvd/internal/testkit/fakeetcd"
 )
 
 // fake is a member as far as a proxy needs one: it keeps the history of its
 // puts, watches it, and counts what it is asked. Two may share one history.
 type fake struct {
-	pb.UnimplementedKVServer
-	pb.UnimplementedWatchServer
-	pb.UnimplementedLeaseServer
+	fakeetcd.Unimplemented
 
 	history  *history
 	address  string
-	server   *grpc.Server
-	health   *health.Server
+	server   *fakeetcd.Server
 	came     atomic.Int64 // puts and ranges, also those that wait for mu
 	mu       sync.Mutex
 	tokens   []string // of the calls, in order
@@ -112,18 +110,9 @@ func (h *history) from(rev int64, key string) ([]*mvccpb.Event, int64, <-chan st
 
 func startFake(t *testing.T, h *history, options ...grpc.ServerOption) *fake {
 	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	f := &fake{history: h, address: "http://" + l.Addr().String(), server: grpc.NewServer(options...), health: health.NewServer(), lost: make(chan struct{})}
-	pb.RegisterKVServer(f.server, f)
-	pb.RegisterWatchServer(f.server, f)
-	pb.RegisterLeaseServer(f.server, f)
-	healthpb.RegisterHealthServer(f.server, f.health)
-	var serving sync.WaitGroup
-	serving.Go(func() { _ = f.server.Serve(l) })
-	t.Cleanup(func() { f.server.Stop(); serving.Wait() })
+	f := &fake{history: h, lost: make(chan struct{})}
+	f.server = fakeetcd.Start(t, f, options...)
+	f.address = f.server.URL()
 	return f
 }
 
@@ -389,12 +378,9 @@ func startProxy(t *testing.T, o Options, members ...*fake) (*Proxy, *grpc.Client
 	for _, f := range members {
 		urls = append(urls, f.address)
 	}
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+	l := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
 	p, conn := serveProxy(t, o, l, urls)
-	eventually(t, "all members are connected", func() bool { return p.Healthy() == len(members) })
+	testkit.Eventually(t, "all members are connected", func() bool { return p.Healthy() == len(members) })
 	return p, conn
 }
 
@@ -408,9 +394,7 @@ func serveProxy(t *testing.T, o Options, l net.Listener, urls Fixed) (*Proxy, *g
 	go func() { ended <- p.Run(ctx, l) }()
 	conn, err := grpc.NewClient(l.Addr().String(), grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(64<<20))) // as etcd's client
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	t.Cleanup(func() {
 		conn.Close()
 		cancel()
@@ -421,13 +405,8 @@ func serveProxy(t *testing.T, o Options, l net.Listener, urls Fixed) (*Proxy, *g
 	return p, conn
 }
 
-func eventually(t *testing.T, what string, true func() bool) {
-	t.Helper()
-	for end := time.Now().Add(time.Minute); !true(); time.Sleep(2 * time.Millisecond) {
-		if time.Now().After(end) {
-			t.Fatalf("not in time: %s", what)
-		}
-	}
-}
-
 var errDown = status.Error(codes.Unavailable, "etcdserver: no leader")
+
+func createRequest(r *pb.WatchCreateRequest) *pb.WatchRequest {
+	return &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: r}}
+}

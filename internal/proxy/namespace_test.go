@@ -5,6 +5,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
+
+	"kvd/internal/testkit"
 )
 
 func TestSpansStayInTheNamespace(t *testing.T) {
@@ -60,10 +62,7 @@ func TestNoReadIsOlderThanOneBefore(t *testing.T) {
 	behind.setRevision(4)
 	newest := int64(0)
 	for range 6 {
-		r, err := kv.Range(t.Context(), &pb.RangeRequest{Key: []byte("k"), Serializable: true})
-		if err != nil {
-			t.Fatal(err)
-		}
+		r := testkit.Value(kv.Range(t.Context(), &pb.RangeRequest{Key: []byte("k"), Serializable: true}))(t)
 		if newest = max(newest, r.Header.Revision); r.Header.Revision < newest {
 			t.Errorf("revision %d comes after %d", r.Header.Revision, newest)
 		}

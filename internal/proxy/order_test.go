@@ -4,6 +4,8 @@ import (
 	"testing"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"kvd/internal/testkit"
 )
 
 // TestAReadIsNotRefusedForAWriteThatWasAnsweredMeanwhile: it is as new as anything that was
@@ -27,7 +29,7 @@ func TestAReadIsNotRefusedForAWriteThatWasAnsweredMeanwhile(t *testing.T) {
 		read <- err
 	}()
 	at := 0
-	eventually(t, "the read is at a member", func() bool {
+	testkit.Eventually(t, "the read is at a member", func() bool {
 		if members[1].came.Load() > before[1] {
 			at = 1
 		}
@@ -54,10 +56,7 @@ func TestNoTransactionThatReadsIsOlderThanAReadBefore(t *testing.T) {
 	read := &pb.TxnRequest{Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: []byte("k"), Serializable: true}}}}}
 	newest := int64(0)
 	for range 6 {
-		r, err := pb.NewKVClient(conn).Txn(t.Context(), read)
-		if err != nil {
-			t.Fatal(err)
-		}
+		r := testkit.Value(pb.NewKVClient(conn).Txn(t.Context(), read))(t)
 		if newest = max(newest, r.Header.Revision); r.Header.Revision < newest {
 			t.Errorf("revision %d comes after %d", r.Header.Revision, newest)
 		}
@@ -72,10 +71,7 @@ func TestAStreamedRangeIsNotOlderThanAReadBefore(t *testing.T) {
 	for _, ordered := range []bool{false, true} {
 		member := startFake(t, newHistory())
 		_, conn := startProxy(t, Options{Ordered: ordered}, member)
-		pieces, err := pb.NewKVClient(conn).RangeStream(t.Context(), &pb.RangeRequest{Key: []byte("k"), Serializable: true})
-		if err != nil {
-			t.Fatal(err)
-		}
+		pieces := testkit.Value(pb.NewKVClient(conn).RangeStream(t.Context(), &pb.RangeRequest{Key: []byte("k"), Serializable: true}))(t)
 		if _, err := pieces.Recv(); err != nil {
 			t.Fatal(err)
 		}

@@ -10,11 +10,11 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
 	"kvd/internal/rpc"
+	"kvd/internal/testkit"
 )
 
 func TestCallsArriveWithTheCallersToken(t *testing.T) {
@@ -41,9 +41,9 @@ func TestErrorsKeepCodeAndText(t *testing.T) {
 
 func TestReadsGoToAnotherMemberWhenOneHasNoLeaderAndWritesDoNot(t *testing.T) {
 	h := newHistory()
-	ill, well := startFake(t, h), startFake(t, h)
-	ill.refuse = errDown
-	_, conn := startProxy(t, Options{}, ill, well)
+	unhealthy, well := startFake(t, h), startFake(t, h)
+	unhealthy.refuse = errDown
+	_, conn := startProxy(t, Options{}, unhealthy, well)
 	kv := pb.NewKVClient(conn)
 	refused := 0
 	for range 6 {
@@ -59,6 +59,14 @@ func TestReadsGoToAnotherMemberWhenOneHasNoLeaderAndWritesDoNot(t *testing.T) {
 	}
 }
 
+func clearEjections(p *Proxy) {
+	p.endpoints.mu.Lock()
+	defer p.endpoints.mu.Unlock()
+	for _, e := range p.endpoints.all {
+		e.ejectedUntil = time.Time{}
+	}
+}
+
 // TestWhatALearnerRefusesAnotherMemberDoes, be it a read, a write or a watch.
 func TestWhatALearnerRefusesAnotherMemberDoes(t *testing.T) {
 	h := newHistory()
@@ -67,16 +75,9 @@ func TestWhatALearnerRefusesAnotherMemberDoes(t *testing.T) {
 	p, conn := startProxy(t, Options{}, learner, voter)
 	kv := pb.NewKVClient(conn)
 	for range 4 {
-		p.endpoints.mu.Lock()
-		for _, e := range p.endpoints.all {
-			e.ejectedUntil = time.Time{}
-		}
-		p.endpoints.mu.Unlock()
+		clearEjections(p)
 		w := watchK(t, conn, 0)
-		r, err := kv.Put(t.Context(), &pb.PutRequest{Key: []byte("k")})
-		if err != nil {
-			t.Fatal(err)
-		}
+		r := testkit.Value(kv.Put(t.Context(), &pb.PutRequest{Key: []byte("k")}))(t)
 		w.until(r.Header.Revision)
 		if _, err := kv.Range(t.Context(), &pb.RangeRequest{Key: []byte("k")}); err != nil {
 			t.Fatal(err)
@@ -89,33 +90,18 @@ func TestWhatALearnerRefusesOfAStreamAnotherMemberDoes(t *testing.T) {
 	learner, voter := startFake(t, newHistory()), startFake(t, newHistory())
 	learner.refuse = status.Error(codes.FailedPrecondition, "etcdserver: rpc not supported for learner")
 	p, conn := startProxy(t, Options{}, learner, voter)
-	trusted := func() {
-		p.endpoints.mu.Lock()
-		defer p.endpoints.mu.Unlock()
-		for _, e := range p.endpoints.all {
-			e.ejectedUntil = time.Time{}
-		}
-	}
 	for range 2 { // they take turns
-		trusted()
-		pieces, err := pb.NewKVClient(conn).RangeStream(t.Context(), &pb.RangeRequest{Key: []byte("k")})
-		if err != nil {
-			t.Fatal(err)
-		}
+		clearEjections(p)
+		pieces := testkit.Value(pb.NewKVClient(conn).RangeStream(t.Context(), &pb.RangeRequest{Key: []byte("k")}))(t)
 		if _, err := pieces.Recv(); err != nil {
 			t.Errorf("a range ends with %v", err)
 		}
 	}
 	for i := range 2 {
-		trusted()
+		clearEjections(p)
 		ctx := metadata.AppendToOutgoingContext(t.Context(), "token", fmt.Sprint(i)) // who shares no stream
-		renewals, err := pb.NewLeaseClient(conn).LeaseKeepAlive(ctx)
-		if err != nil {
-			t.Fatal(err)
-		}
-		if err := renewals.Send(&pb.LeaseKeepAliveRequest{ID: 5}); err != nil {
-			t.Fatal(err)
-		}
+		renewals := testkit.Value(pb.NewLeaseClient(conn).LeaseKeepAlive(ctx))(t)
+		testkit.Must(t, renewals.Send(&pb.LeaseKeepAliveRequest{ID: 5}))
 		if _, err := renewals.Recv(); err != nil {
 			t.Errorf("a renewal ends with %v", err)
 		}
@@ -138,7 +124,7 @@ func TestWithoutMembersTheErrorNamesThem(t *testing.T) {
 	member := startFake(t, newHistory())
 	p, conn := startProxy(t, Options{}, member)
 	member.server.Stop()
-	eventually(t, "the member is gone", func() bool { return p.Healthy() == 0 })
+	testkit.Eventually(t, "the member is gone", func() bool { return p.Healthy() == 0 })
 	p.endpoints.dialTimeout = time.Millisecond
 	_, err := pb.NewKVClient(conn).Range(t.Context(), &pb.RangeRequest{Key: []byte("k")})
 	if want := "kvd proxy: no member of the cluster can be reached: " + member.address; status.Code(err) != codes.Unavailable ||
@@ -165,10 +151,7 @@ func TestAReadOnlyProxyRefusesEverythingThatWrites(t *testing.T) {
 		if !m.Writes || name == rpc.Txn || name == rpc.Alarm {
 			continue
 		}
-		out, err := conn.NewStream(t.Context(), &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, name)
-		if err != nil {
-			t.Fatal(err)
-		}
+		out := testkit.Value(conn.NewStream(t.Context(), &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, name))(t)
 		_ = out.SendMsg(&pb.PutRequest{Key: []byte("k")})
 		if err := out.RecvMsg(&pb.PutResponse{}); status.Code(err) != codes.PermissionDenied {
 			t.Errorf("%s: %v", name, err)
@@ -185,16 +168,11 @@ func TestRenewalsOfOneLeaseAreJoined(t *testing.T) {
 	_, conn := startProxy(t, Options{}, member)
 	var streams []pb.Lease_LeaseKeepAliveClient
 	for range 20 {
-		s, err := pb.NewLeaseClient(conn).LeaseKeepAlive(t.Context())
-		if err != nil {
-			t.Fatal(err)
-		}
-		if err := s.Send(&pb.LeaseKeepAliveRequest{ID: 5}); err != nil {
-			t.Fatal(err)
-		}
+		s := testkit.Value(pb.NewLeaseClient(conn).LeaseKeepAlive(t.Context()))(t)
+		testkit.Must(t, s.Send(&pb.LeaseKeepAliveRequest{ID: 5}))
 		streams = append(streams, s)
 		if len(streams) == 1 {
-			eventually(t, "the first is on its way", func() bool { return counted(member, func() int { return member.renewals }) == 1 })
+			testkit.Eventually(t, "the first is on its way", func() bool { return counted(member, func() int { return member.renewals }) == 1 })
 		}
 	}
 	close(member.held)
@@ -217,14 +195,9 @@ type watching struct {
 
 func watchK(t *testing.T, conn *grpc.ClientConn, from int64) *watching {
 	t.Helper()
-	s, err := pb.NewWatchClient(conn).Watch(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
+	s := testkit.Value(pb.NewWatchClient(conn).Watch(t.Context()))(t)
 	create := &pb.WatchCreateRequest{Key: []byte("k"), StartRevision: from}
-	if err := s.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, s.Send(createRequest(create)))
 	r, err := s.Recv()
 	if err != nil || !r.Created || r.Canceled {
 		t.Fatalf("created: %v, %v", r, err)
@@ -236,10 +209,7 @@ func watchK(t *testing.T, conn *grpc.ClientConn, from int64) *watching {
 func (w *watching) until(rev int64) {
 	w.t.Helper()
 	for len(w.seen) == 0 || w.seen[len(w.seen)-1] < rev {
-		r, err := w.stream.Recv()
-		if err != nil {
-			w.t.Fatal(err)
-		}
+		r := testkit.Value(w.stream.Recv())(w.t)
 		if r.Canceled {
 			w.t.Fatalf("cancelled at %v: %v", w.seen, r)
 		}
@@ -299,7 +269,7 @@ func TestAWatcherOfThePastJoinsTheOthersOnceItHasCaughtUp(t *testing.T) {
 	now.exactly(7, 11)
 	past.exactly(3, 11)
 	future.exactly(9, 11)
-	eventually(t, "one watch at the member is left", func() bool {
+	testkit.Eventually(t, "one watch at the member is left", func() bool {
 		h.put("k", "v")
 		p.watches.mu.Lock()
 		defer p.watches.mu.Unlock()
@@ -370,16 +340,8 @@ func TestRequestsWaitWhileAClientDoesNotRead(t *testing.T) {
 	h := newHistory()
 	p, conn := startProxy(t, Options{WatchBuffer: buffer}, startFake(t, h))
 	ctx, cancel := context.WithCancel(t.Context())
-	narrow, err := grpc.NewClient(conn.Target(), grpc.WithTransportCredentials(insecure.NewCredentials()),
-		grpc.WithStaticStreamWindowSize(64<<10), grpc.WithStaticConnWindowSize(64<<10)) // which does not grow: less has to come
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer narrow.Close()
-	stream, err := pb.NewWatchClient(narrow).Watch(ctx)
-	if err != nil {
-		t.Fatal(err)
-	}
+	narrow := connectNarrowly(t, conn.Target())
+	stream := testkit.Value(pb.NewWatchClient(narrow).Watch(ctx))(t)
 	largest := func() (most int64) {
 		p.streams.mu.Lock()
 		defer p.streams.mu.Unlock()
@@ -389,9 +351,7 @@ func TestRequestsWaitWhileAClientDoesNotRead(t *testing.T) {
 		return most
 	}
 	// Two events take most of what is sent to who does not read.
-	if err := stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte("k"), WatchId: 1}}}); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, stream.Send(createRequest(&pb.WatchCreateRequest{Key: []byte("k"), WatchId: 1})))
 	if r, err := stream.Recv(); err != nil || !r.Created {
 		t.Fatal(r, err)
 	}
@@ -399,7 +359,7 @@ func TestRequestsWaitWhileAClientDoesNotRead(t *testing.T) {
 	for range 2 {
 		reader.until(h.put("k", string(make([]byte, 60<<10))))
 	}
-	eventually(t, "they are sent", func() bool { return largest() == 0 })
+	testkit.Eventually(t, "they are sent", func() bool { return largest() == 0 })
 	asked := make(chan error, 1)
 	go func() { // two requests make three answers of 30 bytes or so, and none is read
 		for {
@@ -414,7 +374,7 @@ func TestRequestsWaitWhileAClientDoesNotRead(t *testing.T) {
 			}
 		}
 	}()
-	eventually(t, "answers fill what may wait for them", func() bool { return largest() >= buffer })
+	testkit.Eventually(t, "answers fill what may wait for them", func() bool { return largest() >= buffer })
 	for range 300 {
 		if n := largest(); n > buffer+512 {
 			t.Fatalf("%d bytes wait for who does not read", n)
@@ -454,16 +414,12 @@ func TestAWatchIsCancelledAndItsIDIsFree(t *testing.T) {
 	w := watchK(t, conn, 0)
 	create := &pb.WatchCreateRequest{Key: []byte("k"), WatchId: 9}
 	for _, want := range []string{"", "mvcc: duplicate watch ID provided on the WatchStream"} {
-		if err := w.stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, w.stream.Send(createRequest(create)))
 		if r, err := w.stream.Recv(); err != nil || r.CancelReason != want || r.Canceled != (want != "") {
 			t.Errorf("got %v, %v", r, err)
 		}
 	}
-	if err := w.stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CancelRequest{CancelRequest: &pb.WatchCancelRequest{WatchId: 9}}}); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, w.stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CancelRequest{CancelRequest: &pb.WatchCancelRequest{WatchId: 9}}}))
 	if r, err := w.stream.Recv(); err != nil || !r.Canceled || r.WatchId != 9 {
 		t.Errorf("got %v, %v", r, err)
 	}

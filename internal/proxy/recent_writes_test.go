@@ -10,15 +10,13 @@ import (
 
 	"kvd/internal/proxy/keyrange"
 	"kvd/internal/rpc"
+	"kvd/internal/testkit"
 	"kvd/internal/wire"
 )
 
 func framed(t *testing.T, m proto.Message) *frame {
 	t.Helper()
-	data, err := proto.Marshal(m)
-	if err != nil {
-		t.Fatal(err)
-	}
+	data := testkit.Value(proto.Marshal(m))(t)
 	return &frame{mem.BufferSlice{mem.SliceBuffer(data)}}
 }
 
@@ -35,16 +33,13 @@ func TestAClientSeesItsOwnWrite(t *testing.T) {
 	member.mu.Unlock()
 	serializable := &pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte("z"), Serializable: true}
 	for range 3 {
-		eventually(t, "it is answered without the member", func() bool {
+		testkit.Eventually(t, "it is answered without the member", func() bool {
 			before := rangesAt(member)
 			asks(t, conn, serializable)
 			return rangesAt(member) == before
 		})
 		for _, client := range []pb.KVClient{pb.NewKVClient(conn), pb.NewKVClient(p.Local())} {
-			put, err := client.Put(t.Context(), &pb.PutRequest{Key: []byte("k")})
-			if err != nil {
-				t.Fatal(err)
-			}
+			put := testkit.Value(client.Put(t.Context(), &pb.PutRequest{Key: []byte("k")}))(t)
 			if got := asks(t, conn, serializable); got != put.Header.Revision {
 				t.Errorf("after a write at revision %d it reads at %d", put.Header.Revision, got)
 			}
@@ -66,7 +61,7 @@ func TestAnAnswerOnItsWayIsNotKeptPastAWrite(t *testing.T) {
 		kept     bool
 	}{{"k", 6, false}, {"k", 7, true}, {"l", 6, true}} {
 		request := fmt.Sprint(i)
-		eventually(t, "it is watched", func() bool {
+		testkit.Eventually(t, "it is watched", func() bool {
 			for range 2 { // again if it has become too old meanwhile
 				p.forwarder.cache.put(&pb.RangeRequest{Key: []byte(c.key)}, request, header(c.revision).Data.Materialize())
 			}

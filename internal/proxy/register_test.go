@@ -11,6 +11,8 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"kvd/internal/testkit"
 )
 
 // TestAProxyStaysRegisteredWhileItsLeaseLives: the members have no leader for a moment.
@@ -19,7 +21,7 @@ func TestAProxyStaysRegisteredWhileItsLeaseLives(t *testing.T) {
 	member := startFake(t, newHistory())
 	member.refused = renewalTries
 	startProxy(t, Options{Registration: Registration{Prefix: "proxies", Address: "here:1", TTL: 6 * time.Second}}, member)
-	eventually(t, "its lease is renewed", func() bool {
+	testkit.Eventually(t, "its lease is renewed", func() bool {
 		return counted(member, func() int { return member.renewals }) > renewalTries+1
 	})
 	if n := counted(member, func() int { return member.revoked }); n > 0 {
@@ -38,7 +40,7 @@ func TestWhyAProxyIsNotRegisteredIsSaidOnce(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	var running sync.WaitGroup
 	running.Go(func() { _ = p.Run(ctx) })
-	eventually(t, "it has tried twice", func() bool { return counted(member, func() int { return member.revoked }) == 2 })
+	testkit.Eventually(t, "it has tried twice", func() bool { return counted(member, func() int { return member.revoked }) >= 2 })
 	cancel()
 	running.Wait()
 	if n := strings.Count(said.String(), "this proxy is not registered"); n != 1 {

@@ -9,6 +9,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
+
+	"kvd/internal/testkit"
 )
 
 // TestWatchesHoldNoCallsUpWhereStreamsAreFew: a member may take only some on a connection. The next ones waited, and
@@ -21,16 +23,11 @@ func TestWatchesHoldNoCallsUpWhereStreamsAreFew(t *testing.T) {
 	var all []*watching
 	for i := range 8 {
 		ctx := metadata.AppendToOutgoingContext(t.Context(), "token", fmt.Sprint(i)) // who shares no watch
-		s, err := pb.NewWatchClient(conn).Watch(ctx)
-		if err != nil {
-			t.Fatal(err)
-		}
-		if err := s.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte("k"), StartRevision: 1}}}); err != nil {
-			t.Fatal(err)
-		}
+		s := testkit.Value(pb.NewWatchClient(conn).Watch(ctx))(t)
+		testkit.Must(t, s.Send(createRequest(&pb.WatchCreateRequest{Key: []byte("k"), StartRevision: 1})))
 		all = append(all, &watching{t: t, stream: s})
 	}
-	eventually(t, "all are there", func() bool { return counted(member, func() int { return member.watches }) == len(all) })
+	testkit.Eventually(t, "all are there", func() bool { return counted(member, func() int { return member.watches }) == len(all) })
 	soon, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	if _, err := pb.NewKVClient(conn).Put(soon, &pb.PutRequest{Key: []byte("k")}); err != nil {

@@ -12,6 +12,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
+
+	"kvd/internal/testkit"
 )
 
 // TestASlowReaderSurvivesACompactionOfOtherKeys: nothing has happened to its key for
@@ -23,7 +25,7 @@ func TestASlowReaderSurvivesACompactionOfOtherKeys(t *testing.T) {
 	w, reader := watchK(t, narrow, 0), watchK(t, conn, 0)
 	for range 2 { // no more is sent to who does not read
 		reader.until(h.put("k", large))
-		eventually(t, "it is sent", func() bool { return sent(p) })
+		testkit.Eventually(t, "it is sent", func() bool { return sent(p) })
 	}
 	reader.until(h.put("k", large)) // it waits
 	for range 5 {
@@ -64,14 +66,9 @@ func TestAWatchOutlivesItsToken(t *testing.T) {
 // asksToWatchK asks for a watch of key k from now on, and does not wait for it.
 func asksToWatchK(t *testing.T, conn *grpc.ClientConn, header ...string) pb.Watch_WatchClient {
 	t.Helper()
-	s, err := pb.NewWatchClient(conn).Watch(metadata.AppendToOutgoingContext(t.Context(), header...))
-	if err != nil {
-		t.Fatal(err)
-	}
+	s := testkit.Value(pb.NewWatchClient(conn).Watch(metadata.AppendToOutgoingContext(t.Context(), header...)))(t)
 	create := &pb.WatchCreateRequest{Key: []byte("k")}
-	if err := s.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, s.Send(createRequest(create)))
 	return s
 }
 
@@ -83,10 +80,10 @@ func TestAWatchFromNowOnTellsNothingOfBefore(t *testing.T) {
 	member := startFake(t, h)
 	p, conn := startProxy(t, Options{}, member)
 	first := &watching{t: t, stream: asksToWatchK(t, conn)}
-	eventually(t, "the member has been asked", func() bool { return counted(member, func() int { return member.watches }) == 1 })
+	testkit.Eventually(t, "the member has been asked", func() bool { return counted(member, func() int { return member.watches }) == 1 })
 	before := h.put("k", "v")
 	second := &watching{t: t, stream: asksToWatchK(t, conn)}
-	eventually(t, "both wait", func() bool {
+	testkit.Eventually(t, "both wait", func() bool {
 		p.watches.mu.Lock()
 		defer p.watches.mu.Unlock()
 		for _, upstreams := range p.watches.shared {

@@ -78,7 +78,7 @@ func visit(t *testing.T, conn *grpc.ClientConn, h *history, lost bool) {
 		start = max(1, newest+5-rand.Int64N(30))
 	}
 	create := &pb.WatchCreateRequest{Key: []byte(key), StartRevision: start}
-	if err := s.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}); err != nil {
+	if err := s.Send(createRequest(create)); err != nil {
 		t.Error(err)
 		return
 	}

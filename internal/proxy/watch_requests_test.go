@@ -6,6 +6,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
+
+	"kvd/internal/testkit"
 )
 
 var askProgress = &pb.WatchRequest{RequestUnion: &pb.WatchRequest_ProgressRequest{ProgressRequest: &pb.WatchProgressRequest{}}}
@@ -16,9 +18,7 @@ func connectNarrowly(t *testing.T, address string) *grpc.ClientConn {
 	conn, err := grpc.NewClient(address, grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithStaticStreamWindowSize(64<<10), grpc.WithStaticConnWindowSize(64<<10),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(1<<30))) // what it has missed may come at once
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	t.Cleanup(func() { conn.Close() })
 	return conn
 }
@@ -52,17 +52,12 @@ func TestProgressIsNotToldOfAWatchThatLagsMeanwhile(t *testing.T) {
 	w, reader := watchK(t, narrow, 0), watchK(t, conn, 0)
 	for range 2 { // no more is sent to who does not read
 		reader.until(h.put("k", large))
-		eventually(t, "it is sent", func() bool { return sent(p) })
+		testkit.Eventually(t, "it is sent", func() bool { return sent(p) })
 	}
-	if err := w.stream.Send(askProgress); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, w.stream.Send(askProgress))
 	reader.until(5)
 	for next := int64(2); next <= 5; {
-		r, err := w.stream.Recv()
-		if err != nil {
-			t.Fatal(err)
-		}
+		r := testkit.Value(w.stream.Recv())(t)
 		if r.WatchId == -1 && r.Header.Revision >= next {
 			t.Errorf("progress of %d is told before event %d", r.Header.Revision, next)
 		}
@@ -134,15 +129,10 @@ func TestProgressIsNotNotifiedBeforeTheFirstRevisionThatIsWanted(t *testing.T) {
 	h.tick = make(chan struct{})
 	_, conn := startProxy(t, Options{}, startFake(t, h))
 	now := watchK(t, conn, 0)
-	s, err := pb.NewWatchClient(conn).Watch(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
+	s := testkit.Value(pb.NewWatchClient(conn).Watch(t.Context()))(t)
 	for _, start := range []int64{0, 4} {
 		create := &pb.WatchCreateRequest{Key: []byte("k"), StartRevision: start, ProgressNotify: true}
-		if err := s.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, s.Send(createRequest(create)))
 		if r, err := s.Recv(); err != nil || !r.Created {
 			t.Fatal(r, err)
 		}
@@ -150,10 +140,7 @@ func TestProgressIsNotNotifiedBeforeTheFirstRevisionThatIsWanted(t *testing.T) {
 	h.tick <- struct{}{}
 	now.until(h.put("k", "v"))
 	for told := 0; ; {
-		r, err := s.Recv()
-		if err != nil {
-			t.Fatal(err)
-		}
+		r := testkit.Value(s.Recv())(t)
 		if len(r.Events) > 0 {
 			if told != 1 {
 				t.Errorf("progress was told %d times", told)

@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/rpc"
+	"kvd/internal/testkit"
 )
 
 // TestWatchersShareAResponseOnlyWhereItIsTheSame: with one ID and all events it is
@@ -21,13 +22,8 @@ func TestWatchersShareAResponseOnlyWhereItIsTheSame(t *testing.T) {
 	data, err := proto.Marshal(&pb.WatchResponse{
 		Header: &pb.ResponseHeader{Revision: 11, ClusterId: 7}, WatchId: 3, Events: []*mvccpb.Event{event(10), event(11)},
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
-	n, err := parseResponse(data)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
+	n := testkit.Value(parseResponse(data))(t)
 	var senders rpc.SendPool
 	var first *byte
 	for i, c := range []struct {
@@ -42,9 +38,7 @@ func TestWatchersShareAResponseOnlyWhereItIsTheSame(t *testing.T) {
 			t.Fatalf("watcher %d was offered %d responses", i, len(s.queue))
 		}
 		var got pb.WatchResponse
-		if err := proto.Unmarshal(s.queue[0].Data.Materialize(), &got); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, proto.Unmarshal(s.queue[0].Data.Materialize(), &got))
 		text := fmt.Sprintf("watcher %d: id %d, %d events, revision %d", i, got.WatchId, len(got.Events), got.Header.Revision)
 		if got.WatchId != c.id || len(got.Events) != c.events || got.Header.Revision != 11 || got.Header.ClusterId != 7 || got.Events[c.events-1].Kv.ModRevision != 11 {
 			t.Error(text)
@@ -63,9 +57,7 @@ func TestAHeaderDoesNotHoldTheEventsBehindIt(t *testing.T) {
 	data, err := proto.Marshal(&pb.WatchResponse{
 		Header: &pb.ResponseHeader{Revision: 11}, Events: []*mvccpb.Event{{Kv: &mvccpb.KeyValue{Value: make([]byte, 1<<20)}}},
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	n, err := parseResponse(data)
 	if err != nil || cap(n.header) > 1<<10 {
 		t.Errorf("a header of %d bytes holds %d: %v", len(n.header), cap(n.header), err)

@@ -7,6 +7,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"kvd/internal/testkit"
 )
 
 // compactedAt reads on until a watch is cancelled, and returns the revision that
@@ -14,10 +16,7 @@ import (
 func (w *watching) compactedAt() int64 {
 	w.t.Helper()
 	for {
-		r, err := w.stream.Recv()
-		if err != nil {
-			w.t.Fatal(err)
-		}
+		r := testkit.Value(w.stream.Recv())(w.t)
 		if r.Canceled {
 			return r.CompactRevision
 		}
@@ -98,7 +97,7 @@ func TestACancelledWatchIsNotResumed(t *testing.T) {
 	p.watches.mu.Lock()
 	back := make(chan struct{})
 	go func() { defer close(back); s.resumeWaiting() }()
-	eventually(t, "it comes back", func() bool {
+	testkit.Eventually(t, "it comes back", func() bool {
 		s.mu.Lock()
 		defer s.mu.Unlock()
 		return len(s.lagging) == 0
@@ -182,7 +181,7 @@ func TestNothingIsMissedBehindTheRevisionOfCreation(t *testing.T) {
 	}
 	early.until(11)
 	members[at].server.Stop()
-	eventually(t, "it goes on at the other member", func() bool {
+	testkit.Eventually(t, "it goes on at the other member", func() bool {
 		p.watches.mu.Lock()
 		defer p.watches.mu.Unlock()
 		for _, upstreams := range p.watches.shared {
@@ -190,13 +189,8 @@ func TestNothingIsMissedBehindTheRevisionOfCreation(t *testing.T) {
 		}
 		return false
 	})
-	s, err := pb.NewWatchClient(conn).Watch(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := s.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte("k")}}}); err != nil {
-		t.Fatal(err)
-	}
+	s := testkit.Value(pb.NewWatchClient(conn).Watch(t.Context()))(t)
+	testkit.Must(t, s.Send(createRequest(&pb.WatchCreateRequest{Key: []byte("k")})))
 	r, err := s.Recv()
 	if err != nil || !r.Created {
 		t.Fatal(r, err)

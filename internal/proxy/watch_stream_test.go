@@ -6,6 +6,8 @@ import (
 	dto "github.com/prometheus/client_model/go"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
+
+	"kvd/internal/testkit"
 )
 
 // TestOnlyEventsThatAreQueuedAreCounted: a response for which a client has no room is
@@ -16,13 +18,11 @@ func TestOnlyEventsThatAreQueuedAreCounted(t *testing.T) {
 	narrow, err := grpc.NewClient(conn.Target(), grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithStaticStreamWindowSize(64<<10), grpc.WithStaticConnWindowSize(64<<10),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(1<<30))) // what it has missed may come at once
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer narrow.Close()
 	w := watchK(t, narrow, 0)
 	last := int64(0)
-	eventually(t, "the client lags", func() bool {
+	testkit.Eventually(t, "the client lags", func() bool {
 		last = h.put("k", large)
 		p.streams.mu.Lock()
 		defer p.streams.mu.Unlock()
@@ -35,10 +35,7 @@ func TestOnlyEventsThatAreQueuedAreCounted(t *testing.T) {
 	})
 	responses := 0
 	for seen := int64(0); seen < last; responses++ {
-		r, err := w.stream.Recv()
-		if err != nil {
-			t.Fatal(err)
-		}
+		r := testkit.Value(w.stream.Recv())(t)
 		seen = r.Events[len(r.Events)-1].Kv.ModRevision
 	}
 	p.watches.mu.Lock() // is held until what was passed is counted

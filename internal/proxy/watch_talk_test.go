@@ -11,6 +11,8 @@ import (
 	dto "github.com/prometheus/client_model/go"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
+
+	"kvd/internal/testkit"
 )
 
 // TestStreamsOfManyWatchesGetConsistentResponses: watches of one stream are created and
@@ -46,7 +48,7 @@ func TestStreamsOfManyWatchesGetConsistentResponses(t *testing.T) {
 	clients.Wait()
 	cancel()
 	cluster.Wait()
-	eventually(t, "no watch is left at a member", func() bool {
+	testkit.Eventually(t, "no watch is left at a member", func() bool {
 		p.watches.mu.Lock()
 		defer p.watches.mu.Unlock()
 		var m dto.Metric
@@ -54,8 +56,8 @@ func TestStreamsOfManyWatchesGetConsistentResponses(t *testing.T) {
 	})
 }
 
-// told is a watch, as far as its client was told.
-type told struct {
+// observedWatch is a watch, as far as its client was told.
+type observedWatch struct {
 	key       string
 	next      int64
 	cancelled bool // there is no answer yet
@@ -73,14 +75,14 @@ func converse(t *testing.T, conn *grpc.ClientConn, h *history, end time.Time) {
 		t.Error(err)
 		return
 	}
-	all, asked, lastID := map[int64]*told{}, []*told{}, int64(0)
+	all, asked, lastID := map[int64]*observedWatch{}, []*observedWatch{}, int64(0)
 	for turn := 0; turn < 150 && time.Now().Before(end); turn++ {
 		silence.Reset(patience)
 		var r *pb.WatchRequest
 		switch n := rand.IntN(10); {
 		case n < 2 && len(all)+len(asked) < 5:
 			lastID++
-			w := &told{key: fmt.Sprint("k", rand.IntN(2))}
+			w := &observedWatch{key: fmt.Sprint("k", rand.IntN(2))}
 			if _, newest, _ := h.from(1<<40, ""); rand.IntN(2) == 0 {
 				w.next = max(1, newest+10-rand.Int64N(40))
 			}
@@ -118,7 +120,7 @@ func converse(t *testing.T, conn *grpc.ClientConn, h *history, end time.Time) {
 			}
 			continue
 		}
-		if err := take(all, answer, h); err != nil {
+		if err := checkResponse(all, answer, h); err != nil {
 			t.Error(err)
 			return
 		}
@@ -126,7 +128,7 @@ func converse(t *testing.T, conn *grpc.ClientConn, h *history, end time.Time) {
 }
 
 // handle compares an answer with the history.
-func take(all map[int64]*told, r *pb.WatchResponse, h *history) error {
+func checkResponse(all map[int64]*observedWatch, r *pb.WatchResponse, h *history) error {
 	w := all[r.WatchId]
 	switch {
 	case w == nil && r.WatchId != -1:

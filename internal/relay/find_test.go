@@ -19,7 +19,7 @@ import (
 	"testing"
 	"time"
 
-	"kvd/internal/freeport"
+	"kvd/internal/testkit"
 )
 
 // share counts how often each of some targets is picked.
@@ -78,22 +78,22 @@ func TestAnEndpointThatStaysKeepsItsStateWhenDNSIsAskedAgain(t *testing.T) {
 	one, two := echo(t, "one"), echo(t, "two")
 	dns := &names{records: map[string][]*net.SRV{"etcd-client-x": {{Target: "127.0.0.1", Port: portOf(one)}}}}
 	r, out, _, _ := run(t, Options{SRV: SRV{"ex.test", "x", true}, RetryDelay: 10 * time.Millisecond}, dns)
-	got, err := ask(r.Addr(), "")
+	got, err := exchange(r.Addr(), "")
 	if err != nil || got != "one:" {
 		t.Fatalf("%q, %v", got, err)
 	}
 	dns.mu.Lock()
 	dns.err = &net.DNSError{Err: "server misbehaving", IsTemporary: true}
 	dns.mu.Unlock()
-	within(t, "the trouble is told", func() bool { return strings.Contains(out.String(), "going on with those that are known") })
-	if got, err := ask(r.Addr(), ""); err != nil || got != "one:" {
+	testkit.Eventually(t, "the trouble is told", func() bool { return strings.Contains(out.String(), "going on with those that are known") })
+	if got, err := exchange(r.Addr(), ""); err != nil || got != "one:" {
 		t.Fatalf("while DNS has trouble: %q, %v", got, err)
 	}
 	dns.mu.Lock()
 	dns.err = nil
 	dns.records = map[string][]*net.SRV{"etcd-client-x": {{Target: "127.0.0.1.", Port: portOf(two)}}}
 	dns.mu.Unlock()
-	within(t, "the new endpoint is used", func() bool { got, err := ask(r.Addr(), ""); return err == nil && got == "two:" })
+	testkit.Eventually(t, "the new endpoint is used", func() bool { got, err := exchange(r.Addr(), ""); return err == nil && got == "two:" })
 }
 
 func TestWithoutTLSNothingIsDiscoveredUnlessAllowed(t *testing.T) {
@@ -116,11 +116,11 @@ func TestWithoutTLSNothingIsDiscoveredUnlessAllowed(t *testing.T) {
 			contains(t, err, c.want)
 			continue
 		}
-		must(t, err)
+		testkit.Must(t, err)
 		if got := r.targets.names(); len(got) != 1 || got[0] != "127.0.0.1:1" {
 			t.Errorf("%s: endpoints %v", c.name, got)
 		}
-		must(t, r.Close())
+		testkit.Must(t, r.Close())
 	}
 }
 
@@ -128,27 +128,27 @@ func TestWithoutTLSNothingIsDiscoveredUnlessAllowed(t *testing.T) {
 // etcd's gateway looks only at endpoints that DNS tells, and then only whether they
 // accept a connection.
 func TestAdvisoryEndpointsOfTheCommandLineAreAuthenticatedToo(t *testing.T) {
-	ours, others := newAuthority(t), newAuthority(t)
-	good := secureMember(t, "good", &tls.Config{Certificates: []tls.Certificate{ours.sign(t, "127.0.0.1")}})
-	bad := secureMember(t, "bad", &tls.Config{Certificates: []tls.Certificate{others.sign(t, "127.0.0.1")}})
-	misnamed := secureMember(t, "misnamed", &tls.Config{Certificates: []tls.Certificate{ours.sign(t, "127.0.0.9")}})
+	ours, others := testkit.NewCA(t), testkit.NewCA(t)
+	good := secureMember(t, "good", &tls.Config{Certificates: []tls.Certificate{issue(ours, "127.0.0.1")}})
+	bad := secureMember(t, "bad", &tls.Config{Certificates: []tls.Certificate{issue(others, "127.0.0.1")}})
+	misnamed := secureMember(t, "misnamed", &tls.Config{Certificates: []tls.Certificate{issue(ours, "127.0.0.9")}})
 	plain := httptest.NewServer(http.NotFoundHandler())
 	defer plain.Close()
 	var all []string
 	for _, l := range []net.Listener{bad, misnamed, plain.Listener, good} {
 		all = append(all, l.Addr().String())
 	}
-	r, out, status, _ := run(t, Options{Endpoints: all, TrustedCAFile: ours.file, RetryDelay: time.Hour}, nil)
+	r, out, status, _ := run(t, Options{Endpoints: all, TrustedCAFile: ours.CertFile, RetryDelay: time.Hour}, nil)
 	for range 12 {
-		if got, err := askTLS(r.Addr(), ours, "127.0.0.1"); err != nil || got != "good:hello" {
+		if got, err := exchangeTLS(r.Addr(), ours, "127.0.0.1"); err != nil || got != "good:hello" {
 			t.Fatalf("%q, %v", got, err)
 		}
 	}
-	within(t, "one of four is active", func() bool { text, _ := status.now(); return strings.Contains(text, "1 of 4") })
+	testkit.Eventually(t, "one of four is active", func() bool { text, _ := status.now(); return strings.Contains(text, "1 of 4") })
 	if n := strings.Count(out.String(), "is not accepted"); n < 3 {
 		t.Errorf("%d refusals are told in\n%s", n, out)
 	}
-	_, err := New(t.Context(), Options{Listen: "127.0.0.1:0", Endpoints: []string{"http://127.0.0.1:1"}, TrustedCAFile: ours.file},
+	_, err := New(t.Context(), Options{Listen: "127.0.0.1:0", Endpoints: []string{"http://127.0.0.1:1"}, TrustedCAFile: ours.CertFile},
 		Dependencies{Log: slog.New(slog.DiscardHandler)})
 	contains(t, err, "is insecure, but --trusted-ca-file demands a certificate")
 }
@@ -156,10 +156,10 @@ func TestAdvisoryEndpointsOfTheCommandLineAreAuthenticatedToo(t *testing.T) {
 // TestWhenNoEndpointIsAuthenticClientsAreTurnedAway: that all have failed is no
 // reason to send a client to one that was refused.
 func TestWhenNoEndpointIsAuthenticClientsAreTurnedAway(t *testing.T) {
-	ours, others := newAuthority(t), newAuthority(t)
-	bad := secureMember(t, "bad", &tls.Config{Certificates: []tls.Certificate{others.sign(t, "127.0.0.1")}})
-	r, _, _, _ := run(t, Options{Endpoints: []string{bad.Addr().String()}, TrustedCAFile: ours.file, RetryDelay: time.Hour}, nil)
-	if got, err := askTLS(r.Addr(), others, "127.0.0.1"); err == nil {
+	ours, others := testkit.NewCA(t), testkit.NewCA(t)
+	bad := secureMember(t, "bad", &tls.Config{Certificates: []tls.Certificate{issue(others, "127.0.0.1")}})
+	r, _, _, _ := run(t, Options{Endpoints: []string{bad.Addr().String()}, TrustedCAFile: ours.CertFile, RetryDelay: time.Hour}, nil)
+	if got, err := exchangeTLS(r.Addr(), others, "127.0.0.1"); err == nil {
 		t.Errorf("a client was sent there: %q", got)
 	}
 }
@@ -168,11 +168,11 @@ func TestWhenNoEndpointIsAuthenticClientsAreTurnedAway(t *testing.T) {
 // etcd's gateway takes an endpoint of DNS for a member with TLS when it accepts a
 // connection.
 func TestAdvisoryThatAnEndpointAcceptsConnectionsIsNotEnough(t *testing.T) {
-	ours, plain := newAuthority(t), echo(t, "plain")
+	ours, plain := testkit.NewCA(t), echo(t, "plain")
 	dns := &names{records: map[string][]*net.SRV{"etcd-client-ssl": {{Target: "127.0.0.1", Port: portOf(plain)}}}}
-	r, out, status, _ := run(t, Options{SRV: SRV{Domain: "ex.test"}, TrustedCAFile: ours.file, DialTimeout: 300 * time.Millisecond, RetryDelay: time.Hour}, dns)
-	within(t, "it is refused", func() bool { return strings.Contains(out.String(), "is not accepted") })
-	if got, _ := ask(r.Addr(), "x"); got != "" {
+	r, out, status, _ := run(t, Options{SRV: SRV{Domain: "ex.test"}, TrustedCAFile: ours.CertFile, DialTimeout: 300 * time.Millisecond, RetryDelay: time.Hour}, dns)
+	testkit.Eventually(t, "it is refused", func() bool { return strings.Contains(out.String(), "is not accepted") })
+	if got, _ := exchange(r.Addr(), "x"); got != "" {
 		t.Errorf("a client was sent there: %q", got)
 	}
 	if text, ready := status.now(); ready {
@@ -183,16 +183,16 @@ func TestAdvisoryThatAnEndpointAcceptsConnectionsIsNotEnough(t *testing.T) {
 // TestAdvisoryAnEndpointIsAuthenticatedAgain is GHSA-h8g9-6gvh-5mrc: etcd's gateway
 // looks at endpoints once, at its start.
 func TestAdvisoryAnEndpointIsAuthenticatedAgain(t *testing.T) {
-	ours, others := newAuthority(t), newAuthority(t)
+	ours, others := testkit.NewCA(t), testkit.NewCA(t)
 	shows := &atomic.Pointer[tls.Certificate]{}
-	good, bad := ours.sign(t, "127.0.0.1"), others.sign(t, "127.0.0.1")
+	good, bad := issue(ours, "127.0.0.1"), issue(others, "127.0.0.1")
 	shows.Store(&good)
 	member := secureMember(t, "m", &tls.Config{GetCertificate: func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return shows.Load(), nil }})
-	r, out, status, _ := run(t, Options{Endpoints: []string{member.Addr().String()}, TrustedCAFile: ours.file, RetryDelay: 20 * time.Millisecond}, nil)
-	within(t, "it is active", func() bool { _, ready := status.now(); return ready })
+	r, out, status, _ := run(t, Options{Endpoints: []string{member.Addr().String()}, TrustedCAFile: ours.CertFile, RetryDelay: 20 * time.Millisecond}, nil)
+	testkit.Eventually(t, "it is active", func() bool { _, ready := status.now(); return ready })
 	shows.Store(&bad)
-	within(t, "it is refused", func() bool { return strings.Contains(out.String(), "deactivated endpoint") })
-	if got, err := askTLS(r.Addr(), others, "127.0.0.1"); err == nil {
+	testkit.Eventually(t, "it is refused", func() bool { return strings.Contains(out.String(), "deactivated endpoint") })
+	if got, err := exchangeTLS(r.Addr(), others, "127.0.0.1"); err == nil {
 		t.Errorf("a client was sent there: %q", got)
 	}
 }
@@ -200,27 +200,26 @@ func TestAdvisoryAnEndpointIsAuthenticatedAgain(t *testing.T) {
 // TestAMemberThatAsksForACertificateIsStillAuthentic: the client has one, the
 // gateway has not.
 func TestAMemberThatAsksForACertificateIsStillAuthentic(t *testing.T) {
-	ours := newAuthority(t)
+	ours := testkit.NewCA(t)
 	for _, version := range []uint16{tls.VersionTLS12, tls.VersionTLS13} {
 		member := secureMember(t, "m", &tls.Config{
-			Certificates: []tls.Certificate{ours.sign(t, "127.0.0.1")}, ClientAuth: tls.RequireAnyClientCert, MaxVersion: version,
+			Certificates: []tls.Certificate{issue(ours, "127.0.0.1")}, ClientAuth: tls.RequireAnyClientCert, MaxVersion: version,
 		})
-		_, _, status, _ := run(t, Options{Endpoints: []string{member.Addr().String()}, TrustedCAFile: ours.file}, nil)
-		within(t, "it is active", func() bool { _, ready := status.now(); return ready })
+		_, _, status, _ := run(t, Options{Endpoints: []string{member.Addr().String()}, TrustedCAFile: ours.CertFile}, nil)
+		testkit.Eventually(t, "it is active", func() bool { _, ready := status.now(); return ready })
 	}
 }
 
 // TestAuthoritiesAreReadAgain: a file that is replaced counts from the next look.
 func TestAuthoritiesAreReadAgain(t *testing.T) {
-	ours, others := newAuthority(t), newAuthority(t)
-	member := secureMember(t, "m", &tls.Config{Certificates: []tls.Certificate{ours.sign(t, "127.0.0.1")}})
-	r, out, status, _ := run(t, Options{Endpoints: []string{member.Addr().String()}, TrustedCAFile: others.file, RetryDelay: time.Hour}, nil)
-	within(t, "it is refused", func() bool { return strings.Contains(out.String(), "is not accepted") })
-	text, err := os.ReadFile(ours.file)
-	must(t, err)
-	must(t, os.WriteFile(others.file, text, 0o600))
+	ours, others := testkit.NewCA(t), testkit.NewCA(t)
+	member := secureMember(t, "m", &tls.Config{Certificates: []tls.Certificate{issue(ours, "127.0.0.1")}})
+	r, out, status, _ := run(t, Options{Endpoints: []string{member.Addr().String()}, TrustedCAFile: others.CertFile, RetryDelay: time.Hour}, nil)
+	testkit.Eventually(t, "it is refused", func() bool { return strings.Contains(out.String(), "is not accepted") })
+	text := testkit.Value(os.ReadFile(ours.CertFile))(t)
+	testkit.Must(t, os.WriteFile(others.CertFile, text, 0o600))
 	r.Retry()
-	within(t, "it is active", func() bool { _, ready := status.now(); return ready })
+	testkit.Eventually(t, "it is active", func() bool { _, ready := status.now(); return ready })
 }
 
 // serveDNS starts a real name service. Records are options of dnsmasq.
@@ -232,10 +231,9 @@ func serveDNS(t *testing.T, records ...string) *net.Resolver {
 			t.Skip("dnsmasq is not there; Debian's package is dnsmasq-base")
 		}
 	}
-	self, err := user.Current()
-	must(t, err)
+	self := testkit.Value(user.Current())(t)
 	for range 6 { // somebody else may have taken the port
-		address := netip.MustParseAddrPort(freeport.Address(t))
+		address := netip.MustParseAddrPort(testkit.FreeAddress(t))
 		resolver := &net.Resolver{PreferGo: true, Dial: func(ctx context.Context, network, _ string) (net.Conn, error) {
 			return (&net.Dialer{}).DialContext(ctx, network, address.String())
 		}}
@@ -245,7 +243,7 @@ func serveDNS(t *testing.T, records ...string) *net.Resolver {
 			"--listen-address=127.0.0.1", "--bind-interfaces", fmt.Sprintf("--port=%d", address.Port()),
 		}, records...)...)
 		process.Stderr = said
-		must(t, process.Start())
+		testkit.Must(t, process.Start())
 		ended := make(chan struct{})
 		go func() { process.Wait(); close(ended) }()
 		t.Cleanup(func() { process.Process.Kill(); <-ended })
@@ -260,7 +258,7 @@ func serveDNS(t *testing.T, records ...string) *net.Resolver {
 }
 
 func answers(t *testing.T, resolver *net.Resolver, ended <-chan struct{}) (yes bool) {
-	within(t, "dnsmasq answers or ends", func() bool {
+	testkit.Eventually(t, "dnsmasq answers or ends", func() bool {
 		_, err := resolver.LookupNetIP(t.Context(), "ip4", "up.ex.test")
 		var problem *net.DNSError
 		yes = err == nil || errors.As(err, &problem) && problem.IsNotFound
@@ -277,10 +275,10 @@ func answers(t *testing.T, resolver *net.Resolver, ended <-chan struct{}) (yes b
 // TestARealNameServiceTellsTheMembers: TLS from end to end, by priority and
 // weight; the certificate is the host's or the domain's.
 func TestARealNameServiceTellsTheMembers(t *testing.T) {
-	ours := newAuthority(t)
+	ours := testkit.NewCA(t)
 	members := map[string]net.Listener{}
 	for name, named := range map[string]string{"first": "n1.ex.test", "heavy": "ex.test", "last": "n3.ex.test", "false": "n9.ex.test"} {
-		members[name] = secureMember(t, name, &tls.Config{Certificates: []tls.Certificate{ours.sign(t, named), ours.sign(t, "service.test")}})
+		members[name] = secureMember(t, name, &tls.Config{Certificates: []tls.Certificate{issue(ours, named), issue(ours, "service.test")}})
 	}
 	record := func(host, member string, priority, weight int) string {
 		return fmt.Sprintf("--srv-host=_etcd-client-ssl._tcp.ex.test,%s.ex.test,%d,%d,%d", host, portOf(members[member]), priority, weight)
@@ -289,8 +287,8 @@ func TestARealNameServiceTellsTheMembers(t *testing.T) {
 		record("n1", "first", 10, 1), record("n2", "heavy", 10, 9), record("n3", "last", 20, 0), record("n4", "false", 5, 1),
 		"--srv-host=_etcd-client._tcp.ex.test,n1.ex.test,1,0,1",
 		"--host-record=n1.ex.test,n2.ex.test,n3.ex.test,n4.ex.test,127.0.0.1")
-	r, out, status, _ := run(t, Options{SRV: SRV{Domain: "ex.test"}, TrustedCAFile: ours.file, RetryDelay: time.Hour}, resolver)
-	within(t, "all but the false one are active", func() bool { text, ready := status.now(); return ready && strings.Contains(text, "3 of 4") })
+	r, out, status, _ := run(t, Options{SRV: SRV{Domain: "ex.test"}, TrustedCAFile: ours.CertFile, RetryDelay: time.Hour}, resolver)
+	testkit.Eventually(t, "all but the false one are active", func() bool { text, ready := status.now(); return ready && strings.Contains(text, "3 of 4") })
 	for _, want := range []string{"endpoints without TLS are left out", "n4.ex.test"} {
 		if !strings.Contains(out.String(), want) {
 			t.Errorf("no %q in\n%s", want, out)
@@ -298,8 +296,7 @@ func TestARealNameServiceTellsTheMembers(t *testing.T) {
 	}
 	got := map[string]int{}
 	for n := 0; n < 60 || got["first:hello"] == 0 && n < 1000; n++ { // one of ten goes to the first
-		answer, err := askTLS(r.Addr(), ours, "service.test")
-		must(t, err)
+		answer := testkit.Value(exchangeTLS(r.Addr(), ours, "service.test"))(t)
 		got[answer]++
 	}
 	if got["heavy:hello"] < 35 || len(got) != 2 {
@@ -307,7 +304,7 @@ func TestARealNameServiceTellsTheMembers(t *testing.T) {
 	}
 	members["first"].Close()
 	members["heavy"].Close()
-	if answer, err := askTLS(r.Addr(), ours, "service.test"); err != nil || answer != "last:hello" {
+	if answer, err := exchangeTLS(r.Addr(), ours, "service.test"); err != nil || answer != "last:hello" {
 		t.Errorf("when the better ones are gone: %q, %v", answer, err)
 	}
 }

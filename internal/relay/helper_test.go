@@ -1,63 +1,19 @@
 package relay
 
 import (
-	"bytes"
 	"context"
-	"crypto/ecdsa"
-	"crypto/elliptic"
-	"crypto/rand"
 	"crypto/tls"
-	"crypto/x509"
-	"crypto/x509/pkix"
-	"encoding/pem"
 	"io"
 	"log/slog"
-	"math/big"
 	"net"
 	"net/netip"
-	"os"
-	"path/filepath"
 	"strings"
 	"sync"
 	"testing"
 	"time"
+
+	"kvd/internal/testkit"
 )
-
-func must(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
-
-// within polls until something holds.
-func within(t *testing.T, what string, holds func() bool) {
-	t.Helper()
-	for end := time.Now().Add(time.Minute); !holds(); {
-		if time.Now().After(end) {
-			t.Fatal("not within a minute: " + what)
-		}
-		time.Sleep(2 * time.Millisecond) // between two looks
-	}
-}
-
-// lines is a log that can be read while it is written.
-type lines struct {
-	mu   sync.Mutex
-	text bytes.Buffer
-}
-
-func (l *lines) Write(p []byte) (int, error) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.text.Write(p)
-}
-
-func (l *lines) String() string {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.text.String()
-}
 
 // names is a name service in memory.
 type names struct {
@@ -87,49 +43,43 @@ func (n *names) LookupNetIP(_ context.Context, _, host string) ([]netip.Addr, er
 	return []netip.Addr{ip}, err
 }
 
-// standing is what a relay has told last.
-type standing struct {
+// lastStatus is what a relay has told last.
+type lastStatus struct {
 	mu    sync.Mutex
 	text  string
 	ready bool
 }
 
-func (s *standing) told(text string, ready bool) {
+func (s *lastStatus) set(text string, ready bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.text, s.ready = text, ready
 }
 
-func (s *standing) now() (string, bool) {
+func (s *lastStatus) now() (string, bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.text, s.ready
 }
 
 // run runs a relay until the test ends.
-func run(t *testing.T, o Options, resolver Resolver) (*Relay, *lines, *standing, context.CancelFunc) {
+func run(t *testing.T, o Options, resolver Resolver) (*Relay, *testkit.Log, *lastStatus, context.CancelFunc) {
 	t.Helper()
-	out, status := &lines{}, &standing{}
+	out, status := &testkit.Log{}, &lastStatus{}
 	if o.Listen == "" {
 		o.Listen = "127.0.0.1:0"
 	}
 	if o.DialTimeout == 0 {
 		o.DialTimeout = time.Minute // no member is given up because others compute
 	}
-	r, err := New(t.Context(), o, Dependencies{Log: slog.New(slog.NewTextHandler(out, nil)), Resolver: resolver, Status: status.told})
-	must(t, err)
+	r := testkit.Value(New(t.Context(), o, Dependencies{Log: slog.New(slog.NewTextHandler(out, nil)), Resolver: resolver, Status: status.set}))(t)
 	ctx, cancel := context.WithCancel(context.Background())
 	ended := make(chan error, 1)
 	go func() { ended <- r.Run(ctx) }()
 	t.Cleanup(func() {
 		cancel()
-		select {
-		case err := <-ended:
-			if err != nil {
-				t.Error(err)
-			}
-		case <-time.After(time.Minute):
-			t.Error("the relay does not stop")
+		if err := testkit.Receive(t, "the end of the relay", ended); err != nil {
+			t.Error(err)
 		}
 	})
 	return r, out, status, cancel
@@ -138,8 +88,7 @@ func run(t *testing.T, o Options, resolver Resolver) (*Relay, *lines, *standing,
 // echo is a member that answers with its name and what it was sent.
 func echo(t *testing.T, name string) net.Listener {
 	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	must(t, err)
+	l := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
 	serveEcho(t, l, name)
 	return l
 }
@@ -162,8 +111,8 @@ func serveEcho(t *testing.T, l net.Listener, name string) {
 	t.Cleanup(func() { l.Close(); serving.Wait() })
 }
 
-// ask sends a word through the relay, closes its half, and reads what comes back.
-func ask(at net.Addr, word string) (string, error) {
+// exchange sends a word through the relay, closes its half, and reads what comes back.
+func exchange(at net.Addr, word string) (string, error) {
 	conn, err := net.DialTimeout("tcp", at.String(), time.Minute)
 	if err != nil {
 		return "", err
@@ -180,63 +129,22 @@ func ask(at net.Addr, word string) (string, error) {
 	return string(answer), err
 }
 
-// authority signs certificates.
-type authority struct {
-	cert *x509.Certificate
-	key  *ecdsa.PrivateKey
-	file string
-}
-
-func newAuthority(t *testing.T) *authority {
-	t.Helper()
-	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	must(t, err)
-	form := &x509.Certificate{
-		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "ca"}, NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour),
-		IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign,
-	}
-	der, err := x509.CreateCertificate(rand.Reader, form, form, &key.PublicKey, key)
-	must(t, err)
-	cert, err := x509.ParseCertificate(der)
-	must(t, err)
-	a := &authority{cert: cert, key: key, file: filepath.Join(t.TempDir(), "ca.crt")}
-	must(t, os.WriteFile(a.file, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), 0o600))
-	return a
-}
-
-// sign makes a server's certificate for a name or an address.
-func (a *authority) sign(t *testing.T, name string) tls.Certificate {
-	t.Helper()
-	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	must(t, err)
-	form := &x509.Certificate{
-		SerialNumber: big.NewInt(2), NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour),
-		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth},
-	}
-	if ip := net.ParseIP(name); ip != nil {
-		form.IPAddresses = []net.IP{ip}
-	} else {
-		form.DNSNames = []string{name}
-	}
-	der, err := x509.CreateCertificate(rand.Reader, form, a.cert, &key.PublicKey, a.key)
-	must(t, err)
-	return tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key}
+// issue makes a server's certificate for a name or an address.
+func issue(ca *testkit.CA, host string) tls.Certificate {
+	return ca.Issue(host, testkit.Hosts(host)).TLS
 }
 
 // secureMember is a member that speaks TLS.
 func secureMember(t *testing.T, name string, config *tls.Config) net.Listener {
 	t.Helper()
-	l, err := tls.Listen("tcp", "127.0.0.1:0", config)
-	must(t, err)
+	l := testkit.Value(tls.Listen("tcp", "127.0.0.1:0", config))(t)
 	serveEcho(t, l, name)
 	return l
 }
 
-// askTLS speaks TLS with whoever is behind the relay.
-func askTLS(at net.Addr, a *authority, name string) (string, error) {
-	pool := x509.NewCertPool()
-	pool.AddCert(a.cert)
-	d := tls.Dialer{NetDialer: &net.Dialer{Timeout: time.Minute}, Config: &tls.Config{RootCAs: pool, ServerName: name}}
+// exchangeTLS speaks TLS with whoever is behind the relay.
+func exchangeTLS(at net.Addr, a *testkit.CA, name string) (string, error) {
+	d := tls.Dialer{NetDialer: &net.Dialer{Timeout: time.Minute}, Config: &tls.Config{RootCAs: a.Pool(), ServerName: name}}
 	conn, err := d.Dial("tcp", at.String())
 	if err != nil {
 		return "", err

@@ -15,7 +15,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"kvd/internal/freeport"
+	"kvd/internal/testkit"
 )
 
 func TestBytesPassUntouchedBothWaysAndHalvesCloseOneByOne(t *testing.T) {
@@ -24,7 +24,7 @@ func TestBytesPassUntouchedBothWaysAndHalvesCloseOneByOne(t *testing.T) {
 	big := make([]byte, 3<<20)
 	rand.Read(big)
 	for _, word := range []string{"", "hello", string(big)} {
-		got, err := ask(r.Addr(), word)
+		got, err := exchange(r.Addr(), word)
 		if err != nil || got != "m:"+word {
 			t.Errorf("%d bytes came back of %d: %v", len(got), len(word)+2, err)
 		}
@@ -32,50 +32,45 @@ func TestBytesPassUntouchedBothWaysAndHalvesCloseOneByOne(t *testing.T) {
 }
 
 func TestAMemberThatEndsEndsTheClient(t *testing.T) {
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	must(t, err)
+	l := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
 	defer l.Close()
 	r, _, _, _ := run(t, Options{Endpoints: []string{l.Addr().String()}}, nil)
 	checked, err := l.Accept() // the first look
-	must(t, err)
+	testkit.Must(t, err)
 	checked.Close()
-	client, err := net.Dial("tcp", r.Addr().String())
-	must(t, err)
+	client := testkit.Value(net.Dial("tcp", r.Addr().String()))(t)
 	defer client.Close()
-	member, err := l.Accept()
-	must(t, err)
-	must(t, member.(*net.TCPConn).SetLinger(0)) // a reset, as of a member that is killed
-	must(t, member.Close())
+	member := testkit.Value(l.Accept())(t)
+	testkit.Must(t, member.(*net.TCPConn).SetLinger(0)) // a reset, as of a member that is killed
+	testkit.Must(t, member.Close())
 	client.SetDeadline(time.Now().Add(time.Minute))
 	if _, err := io.Copy(io.Discard, client); err != nil && strings.Contains(err.Error(), "timeout") {
 		t.Error("the client still waits")
 	}
-	within(t, "no connection is held", func() bool { return r.clients.Load() == 0 })
+	testkit.Eventually(t, "no connection is held", func() bool { return r.clients.Load() == 0 })
 }
 
 func TestAFailedEndpointGetsNothingUntilItAnswersAgain(t *testing.T) {
-	place := freeport.Address(t)
+	place := testkit.FreeAddress(t)
 	alive := echo(t, "alive")
 	r, out, status, _ := run(t, Options{Endpoints: []string{place, alive.Addr().String()}, RetryDelay: time.Hour}, nil)
 	for range 6 {
-		if got, err := ask(r.Addr(), "x"); err != nil || got != "alive:x" {
+		if got, err := exchange(r.Addr(), "x"); err != nil || got != "alive:x" {
 			t.Fatalf("%q, %v", got, err)
 		}
 	}
-	within(t, "one of two is active", func() bool { text, ready := status.now(); return ready && strings.Contains(text, "1 of 2") })
+	testkit.Eventually(t, "one of two is active", func() bool { text, ready := status.now(); return ready && strings.Contains(text, "1 of 2") })
 	if !strings.Contains(out.String(), "failed to activate endpoint") {
 		t.Errorf("nothing is said of the endpoint in\n%s", out)
 	}
 
-	back, err := net.Listen("tcp", place)
-	must(t, err)
+	back := testkit.Value(net.Listen("tcp", place))(t)
 	serveEcho(t, back, "back")
 	r.Retry()
-	within(t, "both are active", func() bool { active, _ := r.targets.counts(); return active == 2 })
+	testkit.Eventually(t, "both are active", func() bool { active, _ := r.targets.counts(); return active == 2 })
 	heard := map[string]bool{}
 	for range 4 {
-		got, err := ask(r.Addr(), "")
-		must(t, err)
+		got := testkit.Value(exchange(r.Addr(), ""))(t)
 		heard[got] = true
 	}
 	if !heard["alive:"] || !heard["back:"] {
@@ -84,33 +79,31 @@ func TestAFailedEndpointGetsNothingUntilItAnswersAgain(t *testing.T) {
 }
 
 func TestAnEndpointIsTriedAgainAfterTheRetryDelay(t *testing.T) {
-	place := freeport.Address(t)
+	place := testkit.FreeAddress(t)
 	_, _, status, _ := run(t, Options{Endpoints: []string{place}, RetryDelay: 20 * time.Millisecond}, nil)
-	within(t, "it is said that none is active", func() bool { text, ready := status.now(); return !ready && strings.Contains(text, "0 of 1") })
-	back, err := net.Listen("tcp", place)
-	must(t, err)
+	testkit.Eventually(t, "it is said that none is active", func() bool { text, ready := status.now(); return !ready && strings.Contains(text, "0 of 1") })
+	back := testkit.Value(net.Listen("tcp", place))(t)
 	serveEcho(t, back, "back")
-	within(t, "it is ready", func() bool { _, ready := status.now(); return ready })
+	testkit.Eventually(t, "it is ready", func() bool { _, ready := status.now(); return ready })
 }
 
 // TestWhenAllHaveFailedTheyAreTriedAllTheSame: etcd's gateway turns clients away
 // for as long as the retry delay.
 func TestWhenAllHaveFailedTheyAreTriedAllTheSame(t *testing.T) {
-	place := freeport.Address(t)
+	place := testkit.FreeAddress(t)
 	r, out, _, _ := run(t, Options{Endpoints: []string{place}, RetryDelay: time.Hour}, nil)
 	for range 2 {
-		if got, err := ask(r.Addr(), "x"); got != "" {
+		if got, err := exchange(r.Addr(), "x"); got != "" {
 			t.Fatalf("%q, %v", got, err)
 		}
 	}
-	within(t, "it is said", func() bool { return strings.Contains(out.String(), "a client is turned away") })
+	testkit.Eventually(t, "it is said", func() bool { return strings.Contains(out.String(), "a client is turned away") })
 	if n := strings.Count(out.String(), "a client is turned away"); n != 1 {
 		t.Errorf("it is said %d times", n)
 	}
-	back, err := net.Listen("tcp", place)
-	must(t, err)
+	back := testkit.Value(net.Listen("tcp", place))(t)
 	serveEcho(t, back, "back")
-	if got, err := ask(r.Addr(), "x"); err != nil || got != "back:x" {
+	if got, err := exchange(r.Addr(), "x"); err != nil || got != "back:x" {
 		t.Errorf("%q, %v", got, err)
 	}
 }
@@ -121,21 +114,21 @@ func TestClientsBeyondTheLimitWait(t *testing.T) {
 	var first []net.Conn
 	for range 2 {
 		conn, err := net.Dial("tcp", r.Addr().String())
-		must(t, err)
+		testkit.Must(t, err)
 		defer conn.Close()
 		_, err = conn.Write([]byte("x"))
-		must(t, err)
+		testkit.Must(t, err)
 		first = append(first, conn)
 	}
-	within(t, "both are taken", func() bool { return r.clients.Load() == 2 })
+	testkit.Eventually(t, "both are taken", func() bool { return r.clients.Load() == 2 })
 	answered := make(chan string, 1)
-	go func() { got, _ := ask(r.Addr(), "third"); answered <- got }()
+	go func() { got, _ := exchange(r.Addr(), "third"); answered <- got }()
 	select {
 	case got := <-answered:
 		t.Fatalf("the third was answered: %q", got)
 	case <-time.After(200 * time.Millisecond):
 	}
-	must(t, first[0].Close())
+	testkit.Must(t, first[0].Close())
 	if got := <-answered; got != "m:third" {
 		t.Errorf("the third got %q", got)
 	}
@@ -148,16 +141,16 @@ func TestAStopLetsConnectionsEndAndThenEndsThem(t *testing.T) {
 		grace time.Duration
 		busy  bool // it ends by itself
 	}{{"busy", time.Minute, true}, {"idle", 10 * time.Millisecond, false}} {
-		r, _, _, cancel := run(t, Options{Listen: freeport.Address(t), Endpoints: []string{member.Addr().String()}, Grace: c.grace}, nil)
+		r, _, _, cancel := run(t, Options{Listen: testkit.FreeAddress(t), Endpoints: []string{member.Addr().String()}, Grace: c.grace}, nil)
 		conn, err := net.Dial("tcp", r.Addr().String())
-		must(t, err)
+		testkit.Must(t, err)
 		defer conn.Close()
 		conn.SetDeadline(time.Now().Add(time.Minute))
 		_, err = conn.Write([]byte("x"))
-		must(t, err)
-		within(t, "it is passed on", func() bool { r.mu.Lock(); defer r.mu.Unlock(); return len(r.conns) == 2 })
+		testkit.Must(t, err)
+		testkit.Eventually(t, "it is passed on", func() bool { r.mu.Lock(); defer r.mu.Unlock(); return len(r.conns) == 2 })
 		cancel()
-		within(t, "nobody is let in", func() bool {
+		testkit.Eventually(t, "nobody is let in", func() bool {
 			conn, err := net.Dial("tcp", r.Addr().String())
 			if err == nil {
 				conn.Close()
@@ -167,7 +160,7 @@ func TestAStopLetsConnectionsEndAndThenEndsThem(t *testing.T) {
 		want := ""
 		if c.busy {
 			want = "m:x"
-			must(t, conn.(*net.TCPConn).CloseWrite())
+			testkit.Must(t, conn.(*net.TCPConn).CloseWrite())
 		}
 		if got, err := io.ReadAll(conn); string(got) != want || c.busy && err != nil {
 			t.Errorf("the %s one got %q, %v", c.what, got, err)
@@ -182,25 +175,23 @@ func TestManyConnectionsAtOnce(t *testing.T) {
 	word := strings.Repeat("w", 10_000)
 	for range 100 {
 		all.Go(func() {
-			if got, err := ask(r.Addr(), word); err != nil || got != "m:"+word {
+			if got, err := exchange(r.Addr(), word); err != nil || got != "m:"+word {
 				t.Errorf("%d bytes, %v", len(got), err)
 			}
 		})
 	}
 	all.Wait()
-	within(t, "no connection is held", func() bool { r.mu.Lock(); defer r.mu.Unlock(); return len(r.conns) == 0 })
+	testkit.Eventually(t, "no connection is held", func() bool { r.mu.Lock(); defer r.mu.Unlock(); return len(r.conns) == 0 })
 }
 
 // Its kernel confirms nothing then, and ours would go on for a quarter of an hour.
 func TestAMemberWhoseHostIsGoneIsGivenUp(t *testing.T) {
 	member := echo(t, "m")
 	r, _, _, _ := run(t, Options{Endpoints: []string{member.Addr().String()}}, nil)
-	conn, err := r.dial(t.Context(), member.Addr().String())
-	must(t, err)
+	conn := testkit.Value(r.dial(t.Context(), member.Addr().String()))(t)
 	defer conn.Close()
-	raw, err := conn.SyscallConn()
-	must(t, err)
-	must(t, raw.Control(func(fd uintptr) {
+	raw := testkit.Value(conn.SyscallConn())(t)
+	testkit.Must(t, raw.Control(func(fd uintptr) {
 		if ms, err := unix.GetsockoptInt(int(fd), unix.IPPROTO_TCP, unix.TCP_USER_TIMEOUT); err != nil || time.Duration(ms)*time.Millisecond != memberTimeout {
 			t.Errorf("after %d ms, %v", ms, err)
 		}
@@ -208,13 +199,11 @@ func TestAMemberWhoseHostIsGoneIsGivenUp(t *testing.T) {
 }
 
 func TestADialEndsAtItsTimeout(t *testing.T) {
-	l, err := net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)})
-	must(t, err)
+	l := testkit.Value(net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)}))(t)
 	defer l.Close()
 	// A listener whose queue is full does not answer, as a black hole.
-	raw, err := l.SyscallConn()
-	must(t, err)
-	must(t, shrinkBacklog(raw))
+	raw := testkit.Value(l.SyscallConn())(t)
+	testkit.Must(t, shrinkBacklog(raw))
 	for range 8 {
 		d := net.Dialer{Timeout: 100 * time.Millisecond}
 		if conn, err := d.Dial("tcp", l.Addr().String()); err == nil {
@@ -224,7 +213,7 @@ func TestADialEndsAtItsTimeout(t *testing.T) {
 	alive := echo(t, "alive")
 	r, _, _, _ := run(t, Options{Endpoints: []string{l.Addr().String(), alive.Addr().String()}, DialTimeout: 100 * time.Millisecond, RetryDelay: time.Hour}, nil)
 	for range 3 { // on a busy machine the other one may not answer in time either
-		within(t, "a client is sent to the one that answers", func() bool { got, err := ask(r.Addr(), ""); return err == nil && got == "alive:" })
+		testkit.Eventually(t, "a client is sent to the one that answers", func() bool { got, err := exchange(r.Addr(), ""); return err == nil && got == "alive:" })
 	}
 }
 
@@ -251,8 +240,8 @@ func TestBadOptionsAreRefused(t *testing.T) {
 // TestAdvisoryAGatewayThatLeadsToItself is CVE-2020-15114: an endpoint that is the
 // gateway itself makes each connection another one, without end.
 func TestAdvisoryAGatewayThatLeadsToItself(t *testing.T) {
-	_, port, err := net.SplitHostPort(freeport.Address(t))
-	must(t, err)
+	_, port, err := net.SplitHostPort(testkit.FreeAddress(t))
+	testkit.Must(t, err)
 	other := echo(t, "m").Addr().String()
 	for _, c := range []struct{ listen, endpoint string }{
 		{"127.0.0.1:" + port, "127.0.0.1:" + port},
@@ -270,17 +259,15 @@ func TestAdvisoryAGatewayThatLeadsToItself(t *testing.T) {
 		}
 	}
 	// The same port of another host is none of its business.
-	r, err := New(t.Context(), Options{Listen: "127.0.0.1:" + port, Endpoints: []string{"127.0.0.2:" + port}}, Dependencies{Log: slog.New(slog.DiscardHandler)})
-	must(t, err)
-	must(t, r.Close())
+	r := testkit.Value(New(t.Context(), Options{Listen: "127.0.0.1:" + port, Endpoints: []string{"127.0.0.2:" + port}}, Dependencies{Log: slog.New(slog.DiscardHandler)}))(t)
+	testkit.Must(t, r.Close())
 }
 
 // TestAdvisoryANameThatComesToLeadToTheGateway: what a name leads to may change
 // after the start, so each connection is looked at.
 func TestAdvisoryANameThatComesToLeadToTheGateway(t *testing.T) {
 	member := echo(t, "m")
-	r, err := New(t.Context(), Options{Listen: "127.0.0.1:0", Endpoints: []string{member.Addr().String()}}, Dependencies{Log: slog.New(slog.DiscardHandler)})
-	must(t, err)
+	r := testkit.Value(New(t.Context(), Options{Listen: "127.0.0.1:0", Endpoints: []string{member.Addr().String()}}, Dependencies{Log: slog.New(slog.DiscardHandler)}))(t)
 	defer r.Close()
 	r.own = member.Addr().(*net.TCPAddr).AddrPort() // as if the name led here now
 	if _, err := r.dial(t.Context(), member.Addr().String()); !errors.Is(err, errOwnAddress) {
@@ -293,10 +280,10 @@ func TestTheLogNamesTheEndpoints(t *testing.T) {
 	member := echo(t, "m")
 	r, err := New(t.Context(), Options{Listen: "127.0.0.1:0", Endpoints: []string{member.Addr().String()}},
 		Dependencies{Log: slog.New(slog.NewTextHandler(&out, nil))})
-	must(t, err)
+	testkit.Must(t, err)
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	must(t, r.Run(ctx))
+	testkit.Must(t, r.Run(ctx))
 	if !strings.Contains(out.String(), "ready to proxy client requests") || !strings.Contains(out.String(), member.Addr().String()) {
 		t.Errorf("the log is\n%s", out.String())
 	}

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/proxy/keyrange"
+	"kvd/internal/testkit"
 )
 
 const ourSession = 7
@@ -27,10 +28,7 @@ func owning(t *testing.T, long time.Duration, keys ...string) *ownedKeys {
 	o := newOwnedKeys()
 	o.setWatching(true)
 	o.startSession(ourSession, leaseValidity{time.Now(), long})
-	head, err := proto.Marshal(&pb.ResponseHeader{Revision: 20, ClusterId: 3})
-	if err != nil {
-		t.Fatal(err)
-	}
+	head := testkit.Value(proto.Marshal(&pb.ResponseHeader{Revision: 20, ClusterId: 3}))(t)
 	o.noteHeader(head)
 	for i, key := range keys {
 		o.acquired(asked(t, o, key), int64(10+i), &mvccpb.KeyValue{Key: []byte(key), Value: []byte("v"), ModRevision: 5})
@@ -58,9 +56,7 @@ func answered(t *testing.T, o *ownedKeys, key string) *pb.RangeResponse {
 		return nil
 	}
 	var r pb.RangeResponse
-	if err := proto.Unmarshal(data, &r); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, proto.Unmarshal(data, &r))
 	return &r
 }
 

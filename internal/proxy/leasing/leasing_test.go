@@ -15,6 +15,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/proxy/keyrange"
+	"kvd/internal/testkit"
 )
 
 // limited are members that do every transaction which is not too long, of bytes or operations.
@@ -54,10 +55,7 @@ func TestATransactionMayBeAsLongAsMembersTake(t *testing.T) {
 	for i := range 128 {
 		r.Success = append(r.Success, &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: fmt.Append(nil, i)}}})
 	}
-	done, err := l.Write(t.Context(), &pb.RequestOp{Request: &pb.RequestOp_RequestTxn{RequestTxn: r}})
-	if err != nil {
-		t.Fatal(err)
-	}
+	done := testkit.Value(l.Write(t.Context(), &pb.RequestOp{Request: &pb.RequestOp_RequestTxn{RequestTxn: r}}))(t)
 	if got, ok := done.(*pb.TxnResponse); !ok || !got.Succeeded || len(got.Responses) != 128 || got.Header.GetRevision() != 2 {
 		t.Errorf("answered %v", done)
 	}
@@ -71,10 +69,7 @@ func TestLongKeysAreReleasedTogether(t *testing.T) {
 		l.keys.setWatching(true)
 		l.keys.startSession(ourSession, leaseValidity{time.Now(), time.Hour})
 		for i := range maxDeletes {
-			request, err := proto.Marshal(&pb.RangeRequest{Key: fmt.Appendf(nil, "%0*d", length, i)})
-			if err != nil {
-				t.Fatal(err)
-			}
+			request := testkit.Value(proto.Marshal(&pb.RangeRequest{Key: fmt.Appendf(nil, "%0*d", length, i)}))(t)
 			l.Read(t.Context(), request)
 			l.Read(t.Context(), request)
 		}
@@ -98,9 +93,7 @@ func TestWhatIsLearnedIsNotNewerThanItsHeader(t *testing.T) {
 	data, err := proto.Marshal(&pb.RangeResponse{
 		Header: &pb.ResponseHeader{ClusterId: 3, Revision: 31}, Kvs: []*mvccpb.KeyValue{{Key: []byte("k"), ModRevision: 31}},
 	})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	l.Learn(token, mem.BufferSlice{mem.SliceBuffer(data[:4]), mem.SliceBuffer(data[4:])})
 	if r := answered(t, l.keys, "k"); r == nil || r.Header.Revision < r.Kvs[0].ModRevision {
 		t.Errorf("answered %v", r)
