@@ -7,11 +7,11 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/mem"
 	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/rpc"
 	"kvd/internal/state"
+	"kvd/internal/wire"
 )
 
 // replyMessage returns a reply as a message, and counts its bytes. A reply that is not a
@@ -203,8 +203,7 @@ func (s *messageBuilder) kvs(all [][]byte) {
 		} else {
 			s.room(prefixRoom + len(kv))
 		}
-		*s.buf = protowire.AppendTag(*s.buf, fieldKVs, protowire.BytesType)
-		*s.buf = protowire.AppendVarint(*s.buf, uint64(len(kv)))
+		*s.buf = wire.AppendLength(*s.buf, fieldKVs, len(kv))
 		if !alias {
 			*s.buf = append(*s.buf, kv...)
 			continue
@@ -216,10 +215,8 @@ func (s *messageBuilder) kvs(all [][]byte) {
 // tail appends the fields of a RangeResponse that follow the pairs.
 func (s *messageBuilder) tail(r *state.RangeReply) {
 	s.room(2 * prefixRoom)
-	if r.More {
-		*s.buf = appendInt(*s.buf, fieldMore, 1)
-	}
-	*s.buf = appendInt(*s.buf, fieldCount, uint64(r.Count))
+	*s.buf = wire.AppendBool(*s.buf, fieldMore, r.More)
+	*s.buf = wire.AppendInt(*s.buf, fieldCount, uint64(r.Count))
 }
 
 func (s *messageBuilder) finish() mem.BufferSlice {

@@ -6,11 +6,11 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"google.golang.org/protobuf/encoding/protowire"
 
 	"kvd/internal/mvcc"
 	"kvd/internal/rpc"
 	"kvd/internal/state"
+	"kvd/internal/wire"
 )
 
 // kv serves keys.
@@ -36,29 +36,22 @@ func (k *kv) register(c *calls) {
 func (k *kv) isPrompt(request []byte) bool {
 	const rangeEnd, serializable = 2, 7
 	local := k.member.Current()
-	for len(request) > 0 {
-		field, kind, n := protowire.ConsumeTag(request)
-		if n < 0 || field == rangeEnd {
+	r := wire.Read(request)
+	for r.Next() {
+		if r.Num == rangeEnd {
 			return false
 		}
-		request = request[n:]
-		if field == serializable && kind == protowire.VarintType {
-			local = true // false is not encoded
-		}
-		if n = protowire.ConsumeFieldValue(field, kind, request); n < 0 {
-			return false
-		}
-		request = request[n:]
+		local = local || r.IsVarint(serializable) // false is not encoded
 	}
-	return local
+	return local && r.Err() == nil
 }
 
 // prefetch has the keyspace fetch the keys of Ranges that are answered next. It replaces each request by its key.
 func (k *kv) prefetch(requests [][]byte) {
 	for i, request := range requests {
 		requests[i] = nil
-		if field, kind, n := protowire.ConsumeTag(request); field == 1 && kind == protowire.BytesType {
-			requests[i], _ = protowire.ConsumeBytes(request[n:])
+		if r := wire.Read(request); r.Next() && r.IsBytes(1) {
+			requests[i] = r.Bytes
 		}
 	}
 	k.member.View().Keys.Prefetch(requests)

@@ -6,11 +6,11 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"google.golang.org/protobuf/encoding/protowire"
 
 	"kvd/internal/mvcc"
 	"kvd/internal/rpc"
 	"kvd/internal/state"
+	"kvd/internal/wire"
 )
 
 // firstChunk is the number of keys in the first message of a RangeStream. Later messages
@@ -177,8 +177,7 @@ func encodeChunk(r *state.RangeReply, h state.Header, last bool) *rpc.Message {
 	out := s.finish()
 	size := out.Len() - head
 	first := out[0].ReadOnlyData()
-	prefix := protowire.AppendTag(make([]byte, 0, head), 1, protowire.BytesType)
-	prefix = protowire.AppendVarint(prefix, uint64(size))
+	prefix := wire.AppendLength(make([]byte, 0, head), 1, size)
 	// The length may take less than its room: then the message begins later in the
 	// buffer.
 	at := head - len(prefix)

@@ -7,13 +7,13 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"google.golang.org/protobuf/encoding/protowire"
 
 	"kvd/internal/auth"
 	"kvd/internal/lease"
 	"kvd/internal/replica"
 	"kvd/internal/rpc"
 	"kvd/internal/state"
+	"kvd/internal/wire"
 )
 
 // leases serves leases.
@@ -286,10 +286,8 @@ func (l *leases) renewAtLeader(ctx context.Context, id lease.ID) (ttl int64, err
 
 // decodeRenewal decodes a LeaseKeepAliveRequest.
 func decodeRenewal(b []byte) (lease.ID, error) {
-	if len(b) > 0 && b[0] == 1<<3|byte(protowire.VarintType) {
-		if v, n := protowire.ConsumeVarint(b[1:]); n == len(b)-1 {
-			return lease.ID(v), nil
-		}
+	if f := wire.Read(b); f.Next() && f.IsVarint(1) && len(f.Raw()) == len(b) {
+		return lease.ID(f.Uint), nil
 	}
 	r, err := decodeProto[pb.LeaseKeepAliveRequest](b)
 	return lease.ID(r.ID), err
@@ -303,13 +301,6 @@ type renewal struct {
 
 func (r renewal) AppendTo(b []byte, h state.Header) []byte {
 	b = appendHeader(b, h)
-	b = appendInt(b, 2, uint64(r.id))
-	return appendInt(b, 3, uint64(r.ttl))
-}
-
-func appendInt(b []byte, field protowire.Number, v uint64) []byte {
-	if v == 0 {
-		return b
-	}
-	return protowire.AppendVarint(protowire.AppendTag(b, field, protowire.VarintType), v)
+	b = wire.AppendInt(b, 2, uint64(r.id))
+	return wire.AppendInt(b, 3, uint64(r.ttl))
 }

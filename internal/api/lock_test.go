@@ -23,6 +23,7 @@ import (
 	"kvd/internal/mvcc"
 	"kvd/internal/replica"
 	"kvd/internal/state"
+	"kvd/internal/wire"
 )
 
 // lockClient calls Election and Lock with encoded messages, because their descriptions
@@ -53,11 +54,11 @@ func (rawCodec) Unmarshal(data mem.BufferSlice, v any) error {
 }
 
 func lockBytes(name string, lease int64) []byte {
-	return appendInt(appendOctets(nil, 1, []byte(name)), 2, uint64(lease))
+	return wire.AppendInt(wire.AppendNonEmpty(nil, 1, []byte(name)), 2, uint64(lease))
 }
 
 func campaignBytes(name string, lease int64, value string) []byte {
-	return appendOctets(lockBytes(name, lease), 3, []byte(value))
+	return wire.AppendNonEmpty(lockBytes(name, lease), 3, []byte(value))
 }
 
 func leaderBytes(k leaderKey) []byte {
@@ -87,7 +88,7 @@ func (c *lockClient) lock(ctx context.Context, name string, lease int64) (key st
 
 func (c *lockClient) unlock(key string) {
 	c.t.Helper()
-	if _, err := c.call(c.t.Context(), "/v3lockpb.Lock/Unlock", appendOctets(nil, 1, []byte(key))); err != nil {
+	if _, err := c.call(c.t.Context(), "/v3lockpb.Lock/Unlock", wire.AppendNonEmpty(nil, 1, []byte(key))); err != nil {
 		c.t.Fatal(err)
 	}
 }
@@ -489,7 +490,7 @@ func TestObserveSendsLeaders(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	in := appendOctets(nil, 1, []byte("e"))
+	in := wire.AppendNonEmpty(nil, 1, []byte("e"))
 	if err := s.SendMsg(&in); err != nil {
 		t.Fatal(err)
 	}
@@ -521,7 +522,7 @@ func TestObserveSendsLeaders(t *testing.T) {
 	}
 	first := campaign("one")
 	hears("one")
-	in = appendOctets(leaderBytes(first), 2, []byte("more"))
+	in = wire.AppendNonEmpty(leaderBytes(first), 2, []byte("more"))
 	if _, err := c.call(t.Context(), "/v3electionpb.Election/Proclaim", in); err != nil {
 		t.Fatal(err)
 	}
@@ -529,13 +530,13 @@ func TestObserveSendsLeaders(t *testing.T) {
 	if _, err := c.call(t.Context(), "/v3electionpb.Election/Resign", leaderBytes(first)); err != nil {
 		t.Fatal(err)
 	}
-	_, err = c.call(t.Context(), "/v3electionpb.Election/Leader", appendOctets(nil, 1, []byte("e")))
+	_, err = c.call(t.Context(), "/v3electionpb.Election/Leader", wire.AppendNonEmpty(nil, 1, []byte("e")))
 	expectError(t, err, codes.Unknown, "election: no leader")
 	_, err = c.call(t.Context(), "/v3electionpb.Election/Proclaim", in)
 	expectError(t, err, codes.Unknown, "election: not leader")
 	second := campaign("two")
 	hears("two")
-	out, err := c.call(t.Context(), "/v3electionpb.Election/Leader", appendOctets(nil, 1, []byte("e")))
+	out, err := c.call(t.Context(), "/v3electionpb.Election/Leader", wire.AppendNonEmpty(nil, 1, []byte("e")))
 	if err != nil || !bytes.Contains(out, second.key) {
 		t.Errorf("got %q, %v", out, err)
 	}

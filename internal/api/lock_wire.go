@@ -3,9 +3,8 @@ package api
 import (
 	"errors"
 
-	"google.golang.org/protobuf/encoding/protowire"
-
 	"kvd/internal/state"
+	"kvd/internal/wire"
 )
 
 // The messages of Election and Lock. Their descriptions are in etcd's server module, which
@@ -71,51 +70,40 @@ var errFieldNumber = errors.New("no field has this number")
 // or **leaderKey for each. It skips fields that are not wanted (nil), have other numbers, or are
 // of an unexpected type.
 func decodeFields(b []byte, fields ...any) error {
-	for len(b) > 0 {
-		num, typ, n := protowire.ConsumeTag(b)
-		if n < 0 {
-			return protowire.ParseError(n)
-		}
-		if num > protowire.MaxValidNumber { // package proto refuses it, too
+	r := wire.Read(b)
+	for r.Next() {
+		if !r.Num.IsValid() { // package proto refuses it, too
 			return errFieldNumber
 		}
-		b = b[n:]
-		var field any
-		if int(num) <= len(fields) {
-			field = fields[num-1]
+		if int(r.Num) > len(fields) {
+			continue
 		}
-		if n = protowire.ConsumeFieldValue(num, typ, b); n < 0 {
-			return protowire.ParseError(n)
-		}
-		if err := decodeField(field, typ, b[:n]); err != nil {
+		if err := decodeField(fields[r.Num-1], r.Field); err != nil {
 			return err
 		}
-		b = b[n:]
 	}
-	return nil
+	return r.Err()
 }
 
-func decodeField(field any, typ protowire.Type, value []byte) error {
+func decodeField(field any, f wire.Field) error {
 	switch to := field.(type) {
 	case *int64:
-		if typ == protowire.VarintType {
-			v, _ := protowire.ConsumeVarint(value)
-			*to = int64(v)
+		if f.Type == wire.Varint {
+			*to = int64(f.Uint)
 		}
 	case *[]byte:
-		if typ == protowire.BytesType {
-			*to, _ = protowire.ConsumeBytes(value)
+		if f.Type == wire.Bytes {
+			*to = f.Bytes
 		}
 	case **leaderKey:
-		if typ != protowire.BytesType {
+		if f.Type != wire.Bytes {
 			return nil
 		}
 		if *to == nil { // protobuf merges a message that is there several times
 			*to = &leaderKey{}
 		}
-		data, _ := protowire.ConsumeBytes(value)
 		k := *to
-		return decodeFields(data, &k.name, &k.key, &k.rev, &k.lease)
+		return decodeFields(f.Bytes, &k.name, &k.key, &k.rev, &k.lease)
 	}
 	return nil
 }
@@ -133,24 +121,17 @@ type (
 func (headerReply) AppendTo(b []byte, h state.Header) []byte { return appendHeader(b, h) }
 
 func (r lockReply) AppendTo(b []byte, h state.Header) []byte {
-	return appendOctets(appendHeader(b, h), 2, []byte(r.key))
+	return wire.AppendNonEmpty(appendHeader(b, h), 2, r.key)
 }
 
 func (r campaignReply) AppendTo(b []byte, h state.Header) []byte {
-	k := appendOctets(nil, 1, r.leader.name)
-	k = appendOctets(k, 2, r.leader.key)
-	k = appendInt(k, 3, uint64(r.leader.rev))
-	k = appendInt(k, 4, uint64(r.leader.lease))
-	return appendOctets(appendHeader(b, h), 2, k)
+	k := wire.AppendNonEmpty(nil, 1, r.leader.name)
+	k = wire.AppendNonEmpty(k, 2, r.leader.key)
+	k = wire.AppendInt(k, 3, uint64(r.leader.rev))
+	k = wire.AppendInt(k, 4, uint64(r.leader.lease))
+	return wire.AppendNonEmpty(appendHeader(b, h), 2, k)
 }
 
 func (r leaderReply) AppendTo(b []byte, h state.Header) []byte {
-	return appendOctets(appendHeader(b, h), 2, r.kv)
-}
-
-func appendOctets(b []byte, field protowire.Number, v []byte) []byte {
-	if len(v) == 0 {
-		return b
-	}
-	return protowire.AppendBytes(protowire.AppendTag(b, field, protowire.BytesType), v)
+	return wire.AppendNonEmpty(appendHeader(b, h), 2, r.kv)
 }

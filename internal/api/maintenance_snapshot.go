@@ -10,11 +10,11 @@ import (
 	"time"
 
 	"google.golang.org/grpc/mem"
-	"google.golang.org/protobuf/encoding/protowire"
 
 	"kvd/internal/auth"
 	"kvd/internal/rpc"
 	"kvd/internal/store"
+	"kvd/internal/wire"
 )
 
 // blobBytes is how many bytes of the image one message has.
@@ -119,12 +119,10 @@ func (c *blobWriter) flush() error {
 
 // send sends a SnapshotResponse with this blob.
 func (c *blobWriter) send(blob []byte) error {
-	before := appendInt(nil, 2, uint64(c.left))
-	before = protowire.AppendTag(before, 3, protowire.BytesType)
-	before = protowire.AppendVarint(before, uint64(len(blob)))
+	before := wire.AppendLength(wire.AppendInt(nil, 2, uint64(c.left)), 3, len(blob))
 	out := mem.BufferSlice{mem.SliceBuffer(before), mem.SliceBuffer(blob)}
 	if c.version != "" {
-		after := protowire.AppendString(protowire.AppendTag(nil, 4, protowire.BytesType), c.version)
+		after := wire.AppendNonEmpty(nil, 4, c.version)
 		out = append(out, mem.SliceBuffer(after))
 	}
 	return c.call.send(&rpc.Message{Data: out})

@@ -4,10 +4,10 @@ import (
 	"slices"
 
 	"google.golang.org/grpc/mem"
-	"google.golang.org/protobuf/encoding/protowire"
 
 	"kvd/internal/rpc"
 	"kvd/internal/state"
+	"kvd/internal/wire"
 )
 
 // watchReply is a WatchResponse without its events, which are encoded already.
@@ -80,43 +80,33 @@ func (r *watchReply) size() int {
 
 func (r *watchReply) append(b []byte) []byte {
 	b = appendHeader(b, r.header)
-	b = appendInt(b, 2, uint64(r.id))
-	b = appendFlag(b, 3, r.created)
-	b = appendFlag(b, 4, r.canceled)
-	b = appendInt(b, 5, uint64(r.compacted))
-	if r.reason != "" {
-		b = protowire.AppendString(protowire.AppendTag(b, 6, protowire.BytesType), r.reason)
-	}
-	return appendFlag(b, 7, r.fragment)
+	b = wire.AppendInt(b, 2, uint64(r.id))
+	b = wire.AppendBool(b, 3, r.created)
+	b = wire.AppendBool(b, 4, r.canceled)
+	b = wire.AppendInt(b, 5, uint64(r.compacted))
+	b = wire.AppendNonEmpty(b, 6, r.reason)
+	return wire.AppendBool(b, 7, r.fragment)
 }
 
 // appendHeader appends the header as field 1 of a response. A header never needs more
 // than 127 bytes.
 func appendHeader(b []byte, h state.Header) []byte {
 	at := len(b) + 2
-	b = h.AppendTo(append(b, 1<<3|byte(protowire.BytesType), 0))
+	b = h.AppendTo(append(b, 1<<3|byte(wire.Bytes), 0))
 	b[at-1] = byte(len(b) - at)
 	return b
-}
-
-func appendFlag(b []byte, field protowire.Number, v bool) []byte {
-	if !v {
-		return b
-	}
-	return appendInt(b, field, 1)
 }
 
 // splitEvents splits joined events fields.
 func splitEvents(pieces [][]byte) [][]byte {
 	var events [][]byte
 	for _, p := range pieces {
-		for len(p) > 0 {
-			n := protowire.ConsumeFieldValue(0, protowire.BytesType, p[1:])
-			if n < 0 {
-				panic("api: encoded events do not decode") // this process has encoded them
-			}
-			events = append(events, p[:1+n])
-			p = p[1+n:]
+		r := wire.Read(p)
+		for r.Next() {
+			events = append(events, r.Raw())
+		}
+		if r.Err() != nil {
+			panic("api: encoded events do not decode") // this process has encoded them
 		}
 	}
 	return events

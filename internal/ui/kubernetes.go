@@ -6,14 +6,14 @@ import (
 	_ "embed"
 	"encoding/base64"
 	"errors"
-	"iter"
 	"slices"
 	"strconv"
 	"strings"
 	"time"
 
 	"go.yaml.in/yaml/v3"
-	"google.golang.org/protobuf/encoding/protowire"
+
+	"kvd/internal/wire"
 )
 
 // kubernetesFields names the fields of the common kinds; the file says how it is read.
@@ -31,18 +31,18 @@ func parseKubernetes(value []byte) (*yaml.Node, error) {
 	if !ok || !isMessage(envelope) {
 		return nil, errNoDocument
 	}
-	typeMeta := fieldOf(envelope, 1).bytes
-	version, kind := string(fieldOf(typeMeta, 1).bytes), string(fieldOf(typeMeta, 2).bytes)
+	typeMeta := wire.Find(envelope, 1).Bytes
+	version, kind := string(wire.Find(typeMeta, 1).Bytes), string(wire.Find(typeMeta, 2).Bytes)
 	if kind == "" || !isText([]byte(version+kind)) {
 		return nil, errNoDocument
 	}
-	d := &objectDecoder{messages: map[string]map[protowire.Number]field{}}
+	d := &objectDecoder{messages: map[string]map[wire.Number]field{}}
 	message := version + "/" + kind
 	if len(d.fieldsOf(message)) == 0 {
 		message = "Object"
 	}
 	object := &yaml.Node{Kind: yaml.MappingNode, Content: []*yaml.Node{stringNode("apiVersion"), stringNode(version), stringNode("kind"), stringNode(kind)}}
-	return object, d.fill(object, message, fieldOf(envelope, 2).bytes, 0)
+	return object, d.fill(object, message, wire.Find(envelope, 2).Bytes, 0)
 }
 
 // field is what the table says of one.
@@ -56,18 +56,18 @@ type field struct {
 
 // objectDecoder decodes one object.
 type objectDecoder struct {
-	messages map[string]map[protowire.Number]field // that were needed so far
+	messages map[string]map[wire.Number]field // that were needed so far
 	nodes    budget
 }
 
 // fieldsOf returns the fields of a message; none if the table does not have it.
-func (d *objectDecoder) fieldsOf(message string) map[protowire.Number]field {
+func (d *objectDecoder) fieldsOf(message string) map[wire.Number]field {
 	if fields, ok := d.messages[message]; ok {
 		return fields
 	}
 	_, rest, _ := strings.Cut(kubernetesFields, "\n"+message+" = ")
 	line, _, _ := strings.Cut(rest, "\n")
-	fields := map[protowire.Number]field{}
+	fields := map[wire.Number]field{}
 	for word := range strings.FieldsSeq(line) {
 		number, word, _ := strings.Cut(word, ":")
 		var f field
@@ -77,7 +77,7 @@ func (d *objectDecoder) fieldsOf(message string) map[protowire.Number]field {
 		kind, optional := strings.CutPrefix(f.kind, "*")
 		f.kind, f.sparse = cmp.Or(kind, "string"), !optional && !f.list && !f.keyed
 		n, _ := strconv.Atoi(number)
-		fields[protowire.Number(n)] = f
+		fields[wire.Number(n)] = f
 	}
 	d.messages[message] = fields
 	return fields
@@ -88,22 +88,22 @@ func (d *objectDecoder) fill(mapping *yaml.Node, message string, encoded []byte,
 	if !isMessage(encoded) {
 		return errNoDocument
 	}
-	collections := map[protowire.Number]*yaml.Node{}
-	for w := range wireFields(encoded) {
-		f, known := d.fieldsOf(message)[w.number]
+	collections := map[wire.Number]*yaml.Node{}
+	for w := wire.Read(encoded); w.Next(); {
+		f, known := d.fieldsOf(message)[w.Num]
 		if !known {
-			f = field{name: strconv.Itoa(int(w.number))}
+			f = field{name: strconv.Itoa(int(w.Num))}
 		}
 		if f.name == "" {
-			if err := d.fill(mapping, f.kind, w.bytes, depth+1); err != nil {
+			if err := d.fill(mapping, f.kind, w.Bytes, depth+1); err != nil {
 				return err
 			}
 			continue
 		}
 		var nodes []*yaml.Node
-		entry := w
+		entry := w.Field
 		if f.keyed {
-			nodes, entry = append(nodes, textNode(fieldOf(w.bytes, 1).bytes)), fieldOf(w.bytes, 2)
+			nodes, entry = append(nodes, textNode(wire.Find(w.Bytes, 1).Bytes)), wire.Find(w.Bytes, 2)
 		}
 		node, err := d.value(f.kind, entry, depth+1)
 		if err != nil {
@@ -112,14 +112,14 @@ func (d *objectDecoder) fill(mapping *yaml.Node, message string, encoded []byte,
 		if f.sparse && isZero(node) {
 			continue
 		}
-		place(mapping, collections, w.number, f, append(nodes, node))
+		place(mapping, collections, w.Num, f, append(nodes, node))
 	}
 	return nil
 }
 
 // place puts one occurrence of a field into a mapping: a value, or a key and a value. Collections are the
 // nodes that the mapping has for the fields so far.
-func place(mapping *yaml.Node, collections map[protowire.Number]*yaml.Node, number protowire.Number, f field, nodes []*yaml.Node) {
+func place(mapping *yaml.Node, collections map[wire.Number]*yaml.Node, number wire.Number, f field, nodes []*yaml.Node) {
 	to, again := collections[number]
 	switch {
 	case again && !f.keyed && to.Kind != yaml.SequenceNode: // only now it turns out to be a list
@@ -140,35 +140,35 @@ func place(mapping *yaml.Node, collections map[protowire.Number]*yaml.Node, numb
 }
 
 // value decodes one value of a kind; "": of one that is not known.
-func (d *objectDecoder) value(kind string, w wireField, depth int) (*yaml.Node, error) {
+func (d *objectDecoder) value(kind string, w wire.Field, depth int) (*yaml.Node, error) {
 	if err := d.nodes.spend(depth); err != nil {
 		return nil, err
 	}
 	switch {
-	case w.numeric && kind == "bool":
-		return literalNode(strconv.FormatBool(w.value != 0)), nil
-	case w.numeric:
-		return literalNode(strconv.FormatInt(int64(w.value), 10)), nil
-	case kind == "string", kind == "" && (!isMessage(w.bytes) || isText(w.bytes) && !bytes.HasPrefix(w.bytes, []byte("\n"))):
-		return textNode(w.bytes), nil
+	case w.Type == wire.Varint && kind == "bool":
+		return literalNode(strconv.FormatBool(w.Uint != 0)), nil
+	case w.Type == wire.Varint:
+		return literalNode(strconv.FormatInt(int64(w.Uint), 10)), nil
+	case kind == "string", kind == "" && (!isMessage(w.Bytes) || isText(w.Bytes) && !bytes.HasPrefix(w.Bytes, []byte("\n"))):
+		return textNode(w.Bytes), nil
 	case kind == "bytes":
-		return stringNode(base64.StdEncoding.EncodeToString(w.bytes)), nil
-	case kind == "time" && len(w.bytes) == 0:
+		return stringNode(base64.StdEncoding.EncodeToString(w.Bytes)), nil
+	case kind == "time" && len(w.Bytes) == 0:
 		return literalNode("null"), nil
 	case kind == "time":
-		at := time.Unix(int64(fieldOf(w.bytes, 1).value), int64(fieldOf(w.bytes, 2).value))
+		at := time.Unix(int64(wire.Find(w.Bytes, 1).Uint), int64(wire.Find(w.Bytes, 2).Uint))
 		return stringNode(at.UTC().Format(time.RFC3339Nano)), nil
 	case kind == "quantity":
-		return textNode(fieldOf(w.bytes, 1).bytes), nil
-	case kind == "intOrString" && fieldOf(w.bytes, 1).value == 0:
-		return literalNode(strconv.FormatInt(int64(fieldOf(w.bytes, 2).value), 10)), nil
+		return textNode(wire.Find(w.Bytes, 1).Bytes), nil
+	case kind == "intOrString" && wire.Find(w.Bytes, 1).Uint == 0:
+		return literalNode(strconv.FormatInt(int64(wire.Find(w.Bytes, 2).Uint), 10)), nil
 	case kind == "intOrString":
-		return textNode(fieldOf(w.bytes, 3).bytes), nil
+		return textNode(wire.Find(w.Bytes, 3).Bytes), nil
 	case kind == "json":
-		return d.embeddedJSON(fieldOf(w.bytes, 1).bytes, depth)
+		return d.embeddedJSON(wire.Find(w.Bytes, 1).Bytes, depth)
 	}
 	mapping := &yaml.Node{Kind: yaml.MappingNode}
-	return mapping, d.fill(mapping, kind, w.bytes, depth)
+	return mapping, d.fill(mapping, kind, w.Bytes, depth)
 }
 
 // textNode returns text as it is, and other bytes in base64.
@@ -198,55 +198,13 @@ func isZero(node *yaml.Node) bool {
 	return slices.Contains([]string{"0", "false", "null"}, node.Value)
 }
 
-// wireField is a field as protobuf encodes it.
-type wireField struct {
-	number  protowire.Number
-	numeric bool
-	value   uint64
-	bytes   []byte
-}
-
-// nextField cuts the first field off a message. Kubernetes has integers and what has a length, and nothing else.
-func nextField(encoded []byte) (w wireField, rest []byte, ok bool) {
-	number, kind, n := protowire.ConsumeTag(encoded)
-	if n < 0 || kind != protowire.VarintType && kind != protowire.BytesType {
-		return w, nil, false
-	}
-	w.number, w.numeric, encoded = number, kind == protowire.VarintType, encoded[n:]
-	if w.numeric {
-		w.value, n = protowire.ConsumeVarint(encoded)
-	} else {
-		w.bytes, n = protowire.ConsumeBytes(encoded)
-	}
-	if n < 0 {
-		return w, nil, false
-	}
-	return w, encoded[n:], true
-}
-
+// isMessage reports whether bytes can be a message of Kubernetes, which has integers and what has a length, and nothing else.
 func isMessage(encoded []byte) bool {
-	ok := true
-	for ok && len(encoded) > 0 {
-		_, encoded, ok = nextField(encoded)
-	}
-	return ok
-}
-
-// wireFields returns the fields of a message, up to the first that is malformed.
-func wireFields(encoded []byte) iter.Seq[wireField] {
-	return func(yield func(wireField) bool) {
-		for w, rest, ok := nextField(encoded); ok && yield(w); {
-			w, rest, ok = nextField(rest)
+	r := wire.Read(encoded)
+	for r.Next() {
+		if r.Type != wire.Varint && r.Type != wire.Bytes {
+			return false
 		}
 	}
-}
-
-// fieldOf returns the first field of a message with a number; an empty one if there is none.
-func fieldOf(encoded []byte, number protowire.Number) wireField {
-	for w := range wireFields(encoded) {
-		if w.number == number {
-			return w
-		}
-	}
-	return wireField{}
+	return r.Err() == nil
 }

@@ -9,7 +9,7 @@ import (
 	"strings"
 	"testing"
 
-	"google.golang.org/protobuf/encoding/protowire"
+	"kvd/internal/wire"
 )
 
 var update = flag.Bool("update", false, "write the goldens anew")
@@ -75,7 +75,7 @@ func TestObjectsOfKubernetesAreDecoded(t *testing.T) {
 }
 
 func TestEveryMessageThatTheTableNamesIsInIt(t *testing.T) {
-	d := objectDecoder{messages: map[string]map[protowire.Number]field{}}
+	d := objectDecoder{messages: map[string]map[wire.Number]field{}}
 	plain := []string{"string", "int", "bool", "bytes", "time", "quantity", "intOrString", "json", "Numbers"}
 	for line := range strings.Lines(kubernetesFields) {
 		message, _, ok := strings.Cut(line, " = ")
