@@ -6,30 +6,68 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"log/slog"
+	"net/http"
 	"os"
 	"path/filepath"
 	"strings"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
+	"kvd/internal/api"
 	signing "kvd/internal/authority"
 	"kvd/internal/config"
 	"kvd/internal/datadir"
 	"kvd/internal/listen"
 	"kvd/internal/member"
+	"kvd/internal/peer"
+	"kvd/internal/replica"
 	"kvd/internal/sd"
 )
 
 // surveyLimit is how long an administrator's question waits for other members.
 const surveyLimit = 2 * time.Second
 
+// certificates looks after a member's certificates. The methods are in the order of their first calls.
+type certificates interface {
+	// prepare changes how the files of TLS are read into sides, and which ports are opened. It returns
+	// the listener for hosts that want to join; nil: they cannot here.
+	prepare(files *tlsLoader, sides *tlsSides, ports *config.Listen) *listen.Guests
+	connect(self member.ID, cluster joinable, peers *peer.Client)
+	// membersChanged does not wait.
+	membersChanged(member.View)
+	// guard returns what the port for members serves, to which it may add.
+	guard(*http.ServeMux) http.Handler
+	start(*services, prometheus.Registerer)
+	pages() []localPage
+}
+
+// manualCertificates are those that an administrator looks after.
+type manualCertificates struct{}
+
+func (manualCertificates) prepare(*tlsLoader, *tlsSides, *config.Listen) *listen.Guests { return nil }
+func (manualCertificates) connect(member.ID, joinable, *peer.Client)                    {}
+func (manualCertificates) membersChanged(member.View)                                   {}
+func (manualCertificates) guard(mux *http.ServeMux) http.Handler                        { return mux }
+func (manualCertificates) start(*services, prometheus.Registerer)                       {}
+func (manualCertificates) pages() []localPage                                           { return nil }
+
 // clusterAuthority is this host's part in the cluster's authority. It may hold the keys or not, and
 // that changes while it runs.
 type clusterAuthority struct {
-	m           *memberRole
+	config      *config.Config
+	log         *slog.Logger
 	keyring     *signing.Keyring
 	invitations *signing.TokenStore
+	guests      *listen.Guests
+	own         *ownCertificates // nil: this host shows certificates of another authority
+
+	// Set by connect.
+	self    member.ID
+	cluster joinable
+	peers   *peer.Client
 }
 
 // hasOwnCertificates reports whether the member shows what its cluster's authority signs.
@@ -37,31 +75,102 @@ func hasOwnCertificates(c *config.Config) bool {
 	return c.PeerTLS.CertFile == filepath.Join(c.Member.DataDir, signing.TLSDirectory, signing.PeerFile)
 }
 
-// openAuthority reads the keys of the authority, if they are on this host, and makes a place for them if
-// the cluster has one.
-func (m *memberRole) openAuthority() error {
-	root, err := os.OpenRoot(m.config.Member.DataDir)
-	if errors.Is(err, fs.ErrNotExist) {
-		return nil
+// openCertificates reads the keys of the cluster's authority, if they are on this host, and makes a place
+// for them if the cluster has one.
+func openCertificates(c *config.Config, log *slog.Logger) (_ certificates, err error) {
+	warnOfCopiedDataDir(c, log)
+	root, err := os.OpenRoot(c.Member.DataDir)
+	if errors.Is(err, fs.ErrNotExist) && !hasOwnCertificates(c) {
+		return manualCertificates{}, nil
 	}
 	if err != nil {
-		return err
+		return nil, err
 	}
 	files := signing.Files{Dir: datadir.Dir{Root: root}}
-	if !signing.Exists(files) && !hasOwnCertificates(m.config) {
-		return root.Close()
+	if !signing.Exists(files) && !hasOwnCertificates(c) {
+		return manualCertificates{}, root.Close()
 	}
+	defer func() {
+		if err != nil {
+			root.Close()
+		}
+	}()
+	withSecret := files
 	if path, err := sd.CredentialPath("credential:"+signing.Credential, os.Getenv); err == nil {
-		if files.Secret, err = os.ReadFile(path); err != nil && !errors.Is(err, fs.ErrNotExist) {
-			return errors.Join(err, root.Close())
+		if withSecret.Secret, err = os.ReadFile(path); err != nil && !errors.Is(err, fs.ErrNotExist) {
+			return nil, err
 		}
 	}
-	keyring, err := signing.OpenKeyring(files, m.log)
-	if err != nil {
-		return errors.Join(refuseFile(m.config.Member.DataDir, "the cluster's authority", err), root.Close())
+	a := &clusterAuthority{config: c, log: log, invitations: signing.NewTokenStore(withSecret), guests: listen.NewGuests()}
+	if a.keyring, err = signing.OpenKeyring(withSecret, log); err != nil {
+		return nil, refuseFile(c.Member.DataDir, "the cluster's authority", err)
 	}
-	m.authority, m.guests = &clusterAuthority{m, keyring, signing.NewTokenStore(files)}, listen.NewGuests()
-	return nil
+	if hasOwnCertificates(c) && !a.elsewhere() {
+		a.own, err = openOwnCertificates(c.Member.DataDir, files, a.keyring.Authority())
+	}
+	return a, err
+}
+
+func (c *clusterAuthority) prepare(files *tlsLoader, sides *tlsSides, ports *config.Listen) *listen.Guests {
+	files.guests = signing.Protocol
+	if c.own != nil {
+		c.own.prepare(files, sides, ports)
+	}
+	return c.guests
+}
+
+func (c *clusterAuthority) connect(self member.ID, cluster joinable, peers *peer.Client) {
+	c.self, c.cluster, c.peers = self, cluster, peers
+}
+
+// membersChanged also has a holder look at once who is to hold the keys.
+func (c *clusterAuthority) membersChanged(v member.View) {
+	if c.own == nil {
+		return
+	}
+	c.own.membersChanged(v)
+	if a := c.keyring.Authority(); a != nil {
+		a.Wake()
+	}
+}
+
+// guard adds what the authority's holders and other hosts ask.
+func (c *clusterAuthority) guard(mux *http.ServeMux) http.Handler {
+	if c.own == nil {
+		return mux
+	}
+	c.keyring.Routes(mux)
+	c.invitationRoutes(mux)
+	return c.own.guard(c.self, mux)
+}
+
+// start answers hosts that have no good certificate. It looks after this member's certificates, and after
+// those of all members while this host signs them.
+func (c *clusterAuthority) start(s *services, registry prometheus.Registerer) {
+	joins := signing.NewJoinServer(c.keyring, c.invitations, c.cluster, c.log)
+	s.start("joining hosts", func(ctx context.Context) error { return joins.Serve(ctx, c.guests) })
+	if c.own == nil {
+		return
+	}
+	if plain := c.own.plaintext; plain != nil {
+		s.start("plain text of members", func(ctx context.Context) error { return plain.run(ctx, c.cluster.Known, c.log) })
+	}
+	recovery := &signing.Recovery{
+		Fleet: c.fleet(), Keyring: c.keyring, Known: c.cluster.Known, Reached: c.own.reached.Load, Log: c.log,
+		URLs: config.URLStrings(c.config.Advertise.Peer),
+	}
+	registry.MustRegister(newAuthorityMetrics(c.keyring))
+	s.start("renewing certificates", func(ctx context.Context) error { return c.keyring.Renew(ctx, c.fleet()) })
+	s.start("recovering certificates", recovery.Run)
+	s.start("authority's warnings", c.watch)
+}
+
+// fleet returns the hosts of all members.
+func (c *clusterAuthority) fleet() signing.Fleet {
+	return signing.Fleet{
+		Members: c.cluster.Members, EverMember: c.own.everMember, Self: c.self, Host: c.own.host, Remote: c.peers,
+		ServedCertificate: c.own.servedBy, Sources: signing.SourceAddresses, Move: c.cluster.Move,
+	}
 }
 
 // elsewhere reports whether the cluster's hosts bring certificates of their own.
@@ -74,15 +183,15 @@ func (c *clusterAuthority) elsewhere() bool {
 func (c *clusterAuthority) holders(ctx context.Context) ([]member.Member, signing.Policy) {
 	ctx, cancel := context.WithTimeout(ctx, surveyLimit)
 	defer cancel()
-	fleet := signing.Fleet{Self: c.m.opened.ID, Remote: c.m.transport.Client()}
-	return fleet.Holders(ctx, c.m.replica.View().Members.Members(), c.keyring)
+	fleet := signing.Fleet{Self: c.self, Remote: c.peers}
+	return fleet.Holders(ctx, c.cluster.Known().Members(), c.keyring)
 }
 
 // otherHolders returns them without this member; nil: there are none.
 func (c *clusterAuthority) otherHolders(ctx context.Context) (others []member.Member) {
 	all, _ := c.holders(ctx)
 	for _, m := range all {
-		if m.ID != c.m.opened.ID {
+		if m.ID != c.self {
 			others = append(others, m)
 		}
 	}
@@ -123,29 +232,24 @@ func refuseFile(dataDir, what string, err error) error {
 	return refusal(fmt.Errorf("%s: %w", what, err))
 }
 
-// serveAuthority answers hosts that have no good certificate.
-func (m *memberRole) serveAuthority() {
-	if m.authority == nil {
-		return
-	}
-	door := signing.NewJoinServer(m.authority.keyring, m.authority.invitations, joinable{m}, m.log)
-	m.services.start("joining hosts", func(ctx context.Context) error { return door.Serve(ctx, m.guests) })
-}
-
 // joinable is the cluster as hosts join it.
-type joinable struct{ m *memberRole }
+type joinable struct {
+	replica  *replica.Replica
+	api      *api.Server
+	settings map[string]string // see sharedSettings
+}
 
 // Members implements authority.Cluster.
 func (j joinable) Members(ctx context.Context) ([]member.Member, error) {
-	if err := j.m.replica.Barrier(ctx); err != nil {
+	if err := j.replica.Barrier(ctx); err != nil {
 		return nil, err
 	}
-	return j.m.replica.View().Members.Members(), nil
+	return j.replica.View().Members.Members(), nil
 }
 
 // AddLearner implements authority.Cluster.
 func (j joinable) AddLearner(ctx context.Context, peerURL string) error {
-	err := j.m.api.AddLearner(ctx, peerURL)
+	err := j.api.AddLearner(ctx, peerURL)
 	if err != nil && err.Error() == rpctypes.ErrUnhealthy.Error() {
 		return errors.New("all members have to be up, and connected for five seconds")
 	}
@@ -153,7 +257,12 @@ func (j joinable) AddLearner(ctx context.Context, peerURL string) error {
 }
 
 // Known implements authority.Cluster.
-func (j joinable) Known() signing.Membership { return j.m.replica.View().Members }
+func (j joinable) Known() signing.Membership { return j.replica.View().Members }
 
 // Settings implements authority.Cluster.
-func (j joinable) Settings() map[string]string { return sharedSettings(j.m.config) }
+func (j joinable) Settings() map[string]string { return j.settings }
+
+// Move is that of authority.Fleet.
+func (j joinable) Move(ctx context.Context, id member.ID, urls []string) error {
+	return j.api.MoveMember(ctx, id, urls)
+}

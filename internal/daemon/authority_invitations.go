@@ -80,9 +80,9 @@ func (c *clusterAuthority) invite(r *http.Request) (any, error) {
 	}
 	var faults []error
 	for _, m := range c.otherHolders(r.Context()) {
-		made, err := signing.CallPage[*invitationAnswer](r.Context(), c.m.transport.Client(), m.PeerURLs, invitePage, wanted)
+		made, err := signing.CallPage[*invitationAnswer](r.Context(), c.peers, m.PeerURLs, invitePage, wanted)
 		if err == nil {
-			c.m.log.Info("hosts may join the cluster", "invitation", made.ID, "at", m.Name, "by", listen.UserOf(r))
+			c.log.Info("hosts may join the cluster", "invitation", made.ID, "at", m.Name, "by", listen.UserOf(r))
 			return made, nil
 		}
 		faults = append(faults, fmt.Errorf("ask on the host of %s itself: %w", m.Name, err))
@@ -98,7 +98,7 @@ func (c *clusterAuthority) invite(r *http.Request) (any, error) {
 func (c *clusterAuthority) inviteForMember(r *http.Request, wanted invitationRequest) (any, error) {
 	ctx, cancel := context.WithTimeout(r.Context(), surveyLimit)
 	defer cancel()
-	all, err := joinable{c.m}.Members(ctx)
+	all, err := c.cluster.Members(ctx)
 	if err != nil {
 		return nil, fmt.Errorf("it invites for other hosts only with a majority: %w", err)
 	}
@@ -116,14 +116,14 @@ func (c *clusterAuthority) inviteHere(wanted invitationRequest, from member.ID, 
 		return nil, err
 	}
 	var addresses []string
-	for _, u := range c.m.config.Advertise.Peer {
+	for _, u := range c.config.Advertise.Peer {
 		addresses = append(addresses, u.Host)
 	}
 	token, made, err := c.invitations.CreateFor(from, addresses, life, wanted.Uses, time.Now())
 	if err != nil {
 		return nil, err
 	}
-	c.m.log.Info("hosts may join the cluster", "invitation", made.ID(), "until", made.Expires, "hosts", made.Uses, "by", by)
+	c.log.Info("hosts may join the cluster", "invitation", made.ID(), "until", made.Expires, "hosts", made.Uses, "by", by)
 	return &invitationAnswer{ID: made.ID(), Token: token.String(), Ends: made.Expires, Uses: made.Uses}, nil
 }
 
@@ -135,7 +135,7 @@ func (c *clusterAuthority) listInvitations(r *http.Request) (any, error) {
 	}
 	all, err := c.invitationsHere()
 	for _, m := range others {
-		theirs, failed := signing.CallPage[[]invitationAnswer](r.Context(), c.m.transport.Client(), m.PeerURLs, invitationsPage, struct{}{})
+		theirs, failed := signing.CallPage[[]invitationAnswer](r.Context(), c.peers, m.PeerURLs, invitationsPage, struct{}{})
 		all, err = append(all, theirs...), errors.Join(err, failed)
 	}
 	slices.SortStableFunc(all, func(a, b invitationAnswer) int { return a.Ends.Compare(b.Ends) })
@@ -163,7 +163,7 @@ func (c *clusterAuthority) uninvite(r *http.Request) (any, error) {
 		return done, err
 	}
 	for _, m := range c.otherHolders(r.Context()) {
-		if done, err := signing.CallPage[*invitationAnswer](r.Context(), c.m.transport.Client(), m.PeerURLs, uninvitePage, id); err == nil {
+		if done, err := signing.CallPage[*invitationAnswer](r.Context(), c.peers, m.PeerURLs, uninvitePage, id); err == nil {
 			return done, nil
 		}
 	}
@@ -174,6 +174,6 @@ func (c *clusterAuthority) uninviteHere(id, by string) (*invitationAnswer, error
 	if err := c.invitations.Revoke(id); err != nil {
 		return nil, err
 	}
-	c.m.log.Info("an invitation was revoked", "invitation", id, "by", by)
+	c.log.Info("an invitation was revoked", "invitation", id, "by", by)
 	return &invitationAnswer{ID: id}, nil
 }

@@ -133,11 +133,12 @@ func TestEachHostInvites(t *testing.T) {
 func watched(t *testing.T, files signing.Files, now time.Time) (warnings, metrics string) {
 	t.Helper()
 	log := newRecords()
-	m := &memberRole{process: &process{config: configured(t, "--data-dir="+files.Root.Name()), log: slog.New(log)}}
-	must(t, m.openAuthority())
-	m.authority.warn(t.Context(), now, fewestToShare)
+	opened, err := openCertificates(configured(t, "--data-dir="+files.Root.Name()), slog.New(log))
+	must(t, err)
+	a := opened.(*clusterAuthority)
+	a.warn(t.Context(), now, fewestToShare)
 	registry := prometheus.NewPedanticRegistry()
-	registry.MustRegister(newAuthorityMetrics(m.authority.keyring))
+	registry.MustRegister(newAuthorityMetrics(a.keyring))
 	families, err := registry.Gather()
 	must(t, err)
 	for _, f := range families {

@@ -17,7 +17,7 @@ func (c *clusterAuthority) watch(ctx context.Context) error {
 	again := time.NewTicker(expiryRepeat)
 	defer again.Stop()
 	for {
-		c.warn(ctx, time.Now(), len(c.m.replica.View().Members.Members()))
+		c.warn(ctx, time.Now(), len(c.cluster.Known().Members()))
 		select {
 		case <-again.C:
 		case <-ctx.Done():
@@ -30,7 +30,7 @@ func (c *clusterAuthority) watch(ctx context.Context) error {
 const fewestToShare = 3
 
 func (c *clusterAuthority) warn(ctx context.Context, now time.Time, members int) {
-	log := c.m.log
+	log := c.log
 	if err := c.keyring.Locked(); err != nil {
 		log.Warn("this member serves without the cluster's authority, and signs nothing", "error", err)
 	}
@@ -81,7 +81,7 @@ func (m authorityMetrics) Describe(to chan<- *prometheus.Desc) {
 // Collect implements prometheus.Collector.
 func (m authorityMetrics) Collect(to chan<- prometheus.Metric) {
 	a := m.keyring.Authority()
-	to <- prometheus.MustNewConstMetric(m.signer, prometheus.GaugeValue, truth(a != nil))
+	to <- prometheus.MustNewConstMetric(m.signer, prometheus.GaugeValue, boolToFloat(a != nil))
 	if a == nil {
 		return
 	}

@@ -6,6 +6,7 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
+	"log/slog"
 	"net"
 	"net/http"
 	"net/url"
@@ -16,56 +17,54 @@ import (
 
 	signing "kvd/internal/authority"
 	"kvd/internal/config"
-	"kvd/internal/datadir"
 	"kvd/internal/listen"
 	"kvd/internal/localhost"
 	"kvd/internal/member"
-	"kvd/internal/replica"
 )
 
 // ownCertificates are the certificates of a member whose cluster makes them itself.
 type ownCertificates struct {
-	m       *memberRole
-	host    *signing.Host
-	members atomic.Pointer[replica.Replica] // knows who was removed; nil: not yet
-	revoked atomic.Pointer[signing.Revoked] // certificates of programs; never nil
-	reached atomic.Bool                     // another member has connected to this one
-	plain   *plainPeers                     // nil: the port for members speaks TLS alone
+	dir       string // that has their files
+	host      *signing.Host
+	sides     *tlsSides                       // that use them; set by prepare
+	members   atomic.Pointer[member.View]     // nil: not known yet
+	revoked   atomic.Pointer[signing.Revoked] // certificates of programs; never nil
+	reached   atomic.Bool                     // another member has connected to this one
+	plaintext *plaintextPeers                 // nil: the port for members speaks TLS alone
 }
 
-// openCertificates returns the member's certificates if its cluster looks after them, else nil.
-// On a host that signs them they are good from the start, however long it was off.
-func openCertificates(m *memberRole) (*ownCertificates, error) {
-	dir := m.config.Member.DataDir
-	own, named := filepath.Join(dir, signing.TLSDirectory, signing.PeerFile), m.config.PeerTLS.CertFile
-	if !hasOwnCertificates(m.config) || m.authority != nil && m.authority.elsewhere() {
-		if _, err := os.Stat(own); err == nil && named != own && strings.HasSuffix(named, filepath.Join("/", signing.TLSDirectory, signing.PeerFile)) {
-			m.log.Warn("peer-cert-file names the certificate of another data directory, which nobody renews: "+
-				"have all options that name a file there name that of this one, and restart the member", "peer-cert-file", named, "renewed", own)
-		}
-		return nil, nil
+// warnOfCopiedDataDir warns if the member shows the certificate of another data directory, and has one itself.
+func warnOfCopiedDataDir(c *config.Config, log *slog.Logger) {
+	own, named := filepath.Join(c.Member.DataDir, signing.TLSDirectory, signing.PeerFile), c.PeerTLS.CertFile
+	if _, err := os.Stat(own); err == nil && named != own && strings.HasSuffix(named, filepath.Join("/", signing.TLSDirectory, signing.PeerFile)) {
+		log.Warn("peer-cert-file names the certificate of another data directory, which nobody renews: "+
+			"have all options that name a file there name that of this one, and restart the member", "peer-cert-file", named, "renewed", own)
 	}
-	root, err := os.OpenRoot(dir)
-	if err != nil {
-		return nil, err
-	}
-	c := &ownCertificates{m: m}
-	c.host = &signing.Host{Files: signing.Files{Dir: datadir.Dir{Root: root}}, Reload: c.reload}
-	if a := m.authority.keyring.Authority(); a != nil {
-		if err := c.host.ReissueExpired(a); err != nil {
-			return nil, errors.Join(refuseFile(m.config.Member.DataDir, "renew this member's own certificates", err), root.Close())
+}
+
+// openOwnCertificates opens them. On a host that has the keys they are good from the start, however
+// long it was off.
+func openOwnCertificates(dataDir string, files signing.Files, keys *signing.Authority) (c *ownCertificates, err error) {
+	c = &ownCertificates{dir: filepath.Join(dataDir, signing.TLSDirectory)}
+	c.host = &signing.Host{Files: files, Reload: c.reload}
+	if keys != nil {
+		if err := c.host.ReissueExpired(keys); err != nil {
+			return nil, refuseFile(dataDir, "renew this member's own certificates", err)
 		}
 	}
 	if err := c.readRevoked(); err != nil {
-		return nil, errors.Join(refuseFile(m.config.Member.DataDir, "this member's own certificates", err), root.Close())
+		return nil, refuseFile(dataDir, "this member's own certificates", err)
 	}
 	if err := c.host.FinishMigration(); err != nil {
-		return nil, errors.Join(err, root.Close())
+		return nil, err
 	}
-	if c.plain, err = findPlainPeers(m); err != nil {
-		return nil, errors.Join(err, root.Close())
-	}
-	return c, nil
+	c.plaintext, err = findPlaintextPeers(c.dir)
+	return c, err
+}
+
+func (c *ownCertificates) prepare(files *tlsLoader, sides *tlsSides, ports *config.Listen) {
+	files.refuse, files.shown, files.signed = c.refuse, c.shown, c.dir
+	c.sides, *ports = sides, c.plaintext.listen(*ports)
 }
 
 // readRevoked reads which certificates of programs are refused.
@@ -80,16 +79,15 @@ func (c *ownCertificates) readRevoked() error {
 // shown has the member show others what it has shown before its cluster had an authority, until all
 // of them trust that. Guests trust nothing else from the start.
 func (c *ownCertificates) shown(f listen.Files) listen.Files {
-	dir := filepath.Join(c.m.config.Member.DataDir, signing.TLSDirectory)
 	there := func(name string) bool {
-		_, err := os.Stat(filepath.Join(dir, name))
+		_, err := os.Stat(filepath.Join(c.dir, name))
 		return err == nil
 	}
 	if there(signing.JoinCertFile) {
-		f.GuestCert, f.GuestKey = filepath.Join(dir, signing.JoinCertFile), filepath.Join(dir, signing.KeyFile)
+		f.GuestCert, f.GuestKey = filepath.Join(c.dir, signing.JoinCertFile), filepath.Join(c.dir, signing.KeyFile)
 	}
 	if there(signing.PreviousCertFile) {
-		f.Cert = filepath.Join(dir, signing.PreviousCertFile)
+		f.Cert = filepath.Join(c.dir, signing.PreviousCertFile)
 		f.Key = f.Cert
 	}
 	return f
@@ -99,63 +97,22 @@ func (c *ownCertificates) shown(f listen.Files) listen.Files {
 // lose their connections.
 func (c *ownCertificates) reload(ctx context.Context) error {
 	faults := []error{c.readRevoked()}
-	c.m.tls.review() // also if the files have a fault
-	for _, side := range c.m.tls.all() {
+	c.sides.review() // also if the files have a fault
+	for _, side := range c.sides.all() {
 		faults = append(faults, side.renew(ctx))
 	}
 	return errors.Join(faults...)
 }
 
-// renew looks after this member's certificates, and after those of all members while this host signs them.
-func (c *ownCertificates) renew() {
-	if c == nil {
-		return
-	}
-	m, keyring := c.m, c.m.authority.keyring
-	recovery := &signing.Recovery{
-		Fleet: c.fleet(), Keyring: keyring, Known: joinable{m}.Known, Reached: c.reached.Load, Log: m.log,
-		URLs: config.URLStrings(m.config.Advertise.Peer),
-	}
-	m.registry.MustRegister(newAuthorityMetrics(keyring))
-	m.services.start("renewing certificates", func(ctx context.Context) error { return keyring.Renew(ctx, c.fleet()) })
-	m.services.start("recovering certificates", recovery.Run)
-	m.services.start("authority's warnings", m.authority.watch)
+// membersChanged ends the connections of members that were removed.
+func (c *ownCertificates) membersChanged(v member.View) {
+	c.members.Store(&v)
+	c.sides.review()
 }
 
-// routes adds to the port for members what the authority's holders and other hosts ask there.
-func (c *ownCertificates) routes(mux *http.ServeMux) {
-	c.host.Routes(mux)
-	c.m.authority.keyring.Routes(mux)
-	c.m.authority.invitationRoutes(mux)
-}
-
-// membersChanged ends the connections of members that were removed, and has a holder look at once who is
-// to hold the keys. It does not wait.
-func (c *ownCertificates) membersChanged() {
-	if c == nil {
-		return
-	}
-	c.m.tls.review()
-	if a := c.m.authority.keyring.Authority(); a != nil {
-		a.Wake()
-	}
-}
-
-// fleet returns the hosts of all members.
-func (c *ownCertificates) fleet() signing.Fleet {
-	return signing.Fleet{
-		Members: joinable{c.m}.Members, EverMember: c.had, Self: c.m.opened.ID, Host: c.host, Remote: c.m.transport.Client(), ServedCertificate: c.shownBy,
-		Sources: signing.SourceAddresses, Move: c.m.api.MoveMember,
-	}
-}
-
-// had reports whether an ID is or was that of a member of this cluster.
-func (c *ownCertificates) had(id member.ID) bool {
-	known := c.members.Load()
-	if known == nil {
-		return true // nobody can tell yet
-	}
-	members := known.View().Members
+// everMember reports whether an ID is or was that of a member of this cluster.
+func (c *ownCertificates) everMember(id member.ID) bool {
+	members := c.members.Load()
 	_, is := members.Member(id)
 	return is || members.Removed(id)
 }
@@ -167,7 +124,7 @@ func (c *ownCertificates) refuse(cert *x509.Certificate) error {
 		return fmt.Errorf("the certificate of %s was %w", cert.Subject.CommonName, listen.ErrRevoked)
 	}
 	id := signing.MemberOf(cert)
-	if known := c.members.Load(); id != 0 && known != nil && known.View().Members.Removed(id) {
+	if known := c.members.Load(); id != 0 && known != nil && known.Removed(id) {
 		return fmt.Errorf("the certificate is of member %s, which was removed from the cluster", id)
 	}
 	return nil
@@ -175,8 +132,9 @@ func (c *ownCertificates) refuse(cert *x509.Certificate) error {
 
 // guard refuses the requests of members that were removed, as etcd does: by that a member which
 // was away knows it, and ends.
-func (c *ownCertificates) guard(handler http.Handler) http.Handler {
-	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+func (c *ownCertificates) guard(self member.ID, mux *http.ServeMux) http.Handler {
+	c.host.Routes(mux)
+	return c.plaintext.guard(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.TLS != nil && len(r.TLS.PeerCertificates) > 0 {
 			if err := c.refuse(r.TLS.PeerCertificates[0]); err != nil {
 				w.Header().Set("X-Server-Version", member.EtcdVersion) // else it takes this for an old member
@@ -187,19 +145,19 @@ func (c *ownCertificates) guard(handler http.Handler) http.Handler {
 				http.Error(w, err.Error(), status)
 				return
 			}
-			if id := signing.MemberOf(r.TLS.PeerCertificates[0]); id != c.m.opened.ID { // kvctl calls as its host
+			if id := signing.MemberOf(r.TLS.PeerCertificates[0]); id != self { // kvctl calls as its host
 				c.reached.Store(true)
 			}
 		}
-		handler.ServeHTTP(w, r)
-	})
+		mux.ServeHTTP(w, r)
+	}))
 }
 
-// shownBy returns the certificate that a member shows on its port for members.
-func (c *ownCertificates) shownBy(ctx context.Context, urls []string) (cert *x509.Certificate, err error) {
+// servedBy returns the certificate that a member shows on its port for members.
+func (c *ownCertificates) servedBy(ctx context.Context, urls []string) (cert *x509.Certificate, err error) {
 	ctx, cancel := context.WithTimeout(ctx, askLimit)
 	defer cancel()
-	config := c.m.tls.peers.Client().Clone()
+	config := c.sides.peers.Client().Clone()
 	verify := config.VerifyConnection
 	config.VerifyConnection = func(state tls.ConnectionState) error {
 		cert = state.PeerCertificates[0]

@@ -18,11 +18,11 @@ import (
 )
 
 // signs makes a page of one that takes the authority's keys.
-func (c *ownCertificates) signs(page func(*http.Request, *signing.Authority) (any, error)) func(*http.Request) (any, error) {
+func (c *clusterAuthority) signs(page func(*http.Request, *signing.Authority) (any, error)) func(*http.Request) (any, error) {
 	return func(r *http.Request) (any, error) {
-		keys := c.m.authority.keyring.Authority()
+		keys := c.keyring.Authority()
 		if keys == nil {
-			return nil, c.m.authority.notHeld(c.m.authority.otherHolders(r.Context()))
+			return nil, c.notHeld(c.otherHolders(r.Context()))
 		}
 		return page(r, keys)
 	}
@@ -34,30 +34,30 @@ type policyAnswer struct {
 	Holders []string `json:"holders"`
 }
 
-func (c *ownCertificates) policy(r *http.Request) (any, error) {
-	holders, policy := c.m.authority.holders(r.Context())
+func (c *clusterAuthority) policy(r *http.Request) (any, error) {
+	holders, policy := c.holders(r.Context())
 	if holders == nil {
-		return nil, c.m.authority.notHeld(nil)
+		return nil, c.notHeld(nil)
 	}
 	return policyAnswer{policy, namesOf(holders)}, nil
 }
 
-func (c *ownCertificates) setPolicy(r *http.Request, keys *signing.Authority) (any, error) {
+func (c *clusterAuthority) setPolicy(r *http.Request, keys *signing.Authority) (any, error) {
 	var wanted signing.Policy
 	if err := json.NewDecoder(http.MaxBytesReader(nil, r.Body, 1<<10)).Decode(&wanted); err != nil {
 		return nil, err
 	}
-	if err := keys.SetPolicy(wanted, c.m.opened.ID); err != nil {
+	if err := keys.SetPolicy(wanted, c.self); err != nil {
 		return nil, err
 	}
 	now := keys.Policy()
-	c.m.log.Info("the policy of the cluster's authority is set", "signers", now.Signers, "life", now.Validity, "by", listen.UserOf(r))
+	c.log.Info("the policy of the cluster's authority is set", "signers", now.Signers, "life", now.Validity, "by", listen.UserOf(r))
 	return now, nil
 }
 
 // rotate begins to exchange the authority, and tells how far that is. With now=true
 // it goes to the next step, whoever is away.
-func (c *ownCertificates) rotate(r *http.Request, keys *signing.Authority) (any, error) {
+func (c *clusterAuthority) rotate(r *http.Request, keys *signing.Authority) (any, error) {
 	var wanted struct{ Begin, Now bool }
 	if err := json.NewDecoder(http.MaxBytesReader(nil, r.Body, 1<<10)).Decode(&wanted); err != nil {
 		return nil, err
@@ -73,54 +73,54 @@ func (c *ownCertificates) rotate(r *http.Request, keys *signing.Authority) (any,
 		return nil, err
 	}
 	if wanted.Begin || wanted.Now {
-		c.m.log.Info("the cluster's authority is exchanged", "now", wanted.Now, "by", listen.UserOf(r))
+		c.log.Info("the cluster's authority is exchanged", "now", wanted.Now, "by", listen.UserOf(r))
 	}
 	return keys.Rotation()
 }
 
 // revoke makes the members refuse a program's certificate, or all of a user.
-func (c *ownCertificates) revoke(r *http.Request, keys *signing.Authority) (any, error) {
+func (c *clusterAuthority) revoke(r *http.Request, keys *signing.Authority) (any, error) {
 	found, err := keys.Revoke(r.PathValue("name"))
 	if err != nil {
 		return nil, err
 	}
 	for _, e := range found {
-		c.m.log.Info("a certificate is revoked", "of", e.Of, "serial", e.Serial, "by", listen.UserOf(r))
+		c.log.Info("a certificate is revoked", "of", e.Of, "serial", e.Serial, "by", listen.UserOf(r))
 	}
 	return found, nil
 }
 
 // company tells what a company's authority has signed of the cluster's, and what it is to sign.
-func (c *ownCertificates) company(_ *http.Request, keys *signing.Authority) (any, error) {
+func (c *clusterAuthority) company(_ *http.Request, keys *signing.Authority) (any, error) {
 	return keys.ParentCA()
 }
 
 // certify takes what a company's authority has signed of the cluster's.
-func (c *ownCertificates) certify(r *http.Request, keys *signing.Authority) (any, error) {
+func (c *clusterAuthority) certify(r *http.Request, keys *signing.Authority) (any, error) {
 	var made signing.ParentCAState
 	if err := json.NewDecoder(http.MaxBytesReader(nil, r.Body, 64<<10)).Decode(&made); err != nil {
 		return nil, err
 	}
 	var hosts []string
-	for _, m := range c.m.replica.View().Members.Members() {
+	for _, m := range c.cluster.Known().Members() {
 		hosts = append(hosts, signing.HostsOf(m)...)
 	}
 	if err := keys.Certify(made.Signed, hosts...); err != nil {
 		return nil, err
 	}
-	c.m.log.Info("a company's authority has signed the cluster's", "by", listen.UserOf(r))
+	c.log.Info("a company's authority has signed the cluster's", "by", listen.UserOf(r))
 	return keys.ParentCA()
 }
 
-func (c *ownCertificates) listCertificates(r *http.Request) (any, error) {
+func (c *clusterAuthority) listCertificates(r *http.Request) (any, error) {
 	fleet := c.fleet()
-	return fleet.List(r.Context(), c.m.authority.keyring.Authority())
+	return fleet.List(r.Context(), c.keyring.Authority())
 }
 
 // certificateFiles names the files by which this host proves who it is. Who may read them
 // can do so.
-func (c *ownCertificates) certificateFiles(*http.Request) (any, error) {
-	dir, err := filepath.Abs(filepath.Join(c.m.config.Member.DataDir, signing.TLSDirectory))
+func (c *clusterAuthority) certificateFiles(*http.Request) (any, error) {
+	dir, err := filepath.Abs(c.own.dir)
 	return map[string]string{
 		"key":         filepath.Join(dir, signing.KeyFile),
 		"certificate": filepath.Join(dir, signing.ClientFile), "authorities": filepath.Join(dir, signing.ClientsCAFile),
@@ -148,7 +148,7 @@ func readSigningRequest(r *http.Request) (q signingRequest, request *x509.Certif
 	return q, request, err
 }
 
-func (c *ownCertificates) signClient(r *http.Request, keys *signing.Authority) (any, error) {
+func (c *clusterAuthority) signClient(r *http.Request, keys *signing.Authority) (any, error) {
 	q, request, err := readSigningRequest(r)
 	if err != nil {
 		return nil, err
@@ -161,19 +161,19 @@ func (c *ownCertificates) signClient(r *http.Request, keys *signing.Authority) (
 	if err != nil {
 		return nil, err
 	}
-	c.m.log.Info("made a certificate for a program", "user", q.User, "not-after", made.NotAfter, "by", listen.UserOf(r))
+	c.log.Info("made a certificate for a program", "user", q.User, "not-after", made.NotAfter, "by", listen.UserOf(r))
 	return made, nil
 }
 
 // signMember signs for a member that gets its certificates as files, as one of etcd does. It
 // has to be a member already, so that its certificate is worth nothing when it is removed.
-func (c *ownCertificates) signMember(r *http.Request, keys *signing.Authority) (any, error) {
+func (c *clusterAuthority) signMember(r *http.Request, keys *signing.Authority) (any, error) {
 	q, request, err := readSigningRequest(r)
 	if err != nil {
 		return nil, err
 	}
 	// A cluster that waits for its second member has no majority to ask.
-	all := c.m.replica.View().Members.Members()
+	all := c.cluster.Known().Members()
 	at := slices.IndexFunc(all, func(it member.Member) bool { return it.Name == q.Name && isAt(it, q.Host) })
 	if at < 0 { // one that has not started has no name
 		at = slices.IndexFunc(all, func(it member.Member) bool { return !it.Started() && isAt(it, q.Host) })
@@ -188,7 +188,7 @@ func (c *ownCertificates) signMember(r *http.Request, keys *signing.Authority) (
 	if err != nil {
 		return nil, err
 	}
-	c.m.log.Info("made certificates for a member", "name", q.Name, "remote-peer-id", all[at].ID.String(), "by", listen.UserOf(r))
+	c.log.Info("made certificates for a member", "name", q.Name, "remote-peer-id", all[at].ID.String(), "by", listen.UserOf(r))
 	return made, nil
 }
 

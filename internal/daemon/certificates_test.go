@@ -24,6 +24,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	signing "kvd/internal/authority"
+	"kvd/internal/config"
 	"kvd/internal/datadir"
 	"kvd/internal/freeport"
 	"kvd/internal/hardened"
@@ -343,8 +344,8 @@ func TestCertificatesOfTheDataDirectoryBeforeAreWarnedOf(t *testing.T) {
 	must(t, os.WriteFile(filepath.Join(dir, signing.TLSDirectory, signing.PeerFile), nil, 0o600))
 	for named, warned := range map[string]bool{filepath.Join(before, signing.TLSDirectory, signing.PeerFile): true, "/etc/kvd/tls/host.crt": false} {
 		log := newRecords()
-		m := &memberRole{process: &process{config: configured(t, "--data-dir="+dir, "--peer-cert-file="+named, "--peer-key-file=x"), log: slog.New(log)}}
-		if c, err := openCertificates(m); c != nil || err != nil || strings.Contains(log.String(), "which nobody renews") != warned {
+		c, err := openCertificates(configured(t, "--data-dir="+dir, "--peer-cert-file="+named, "--peer-key-file=x"), slog.New(log))
+		if c != (manualCertificates{}) || err != nil || strings.Contains(log.String(), "which nobody renews") != warned {
 			t.Errorf("%s: %v, %v\n%s", named, c, err, log)
 		}
 	}
@@ -361,17 +362,18 @@ func TestARenewalLeavesAReloadedConfigurationInForce(t *testing.T) {
 	a, err := signing.Open(m.files)
 	must(t, err)
 	m.signFor(t, a)
-	role := &memberRole{process: &process{config: configured(t, m.flags()...), log: slog.New(slog.DiscardHandler)}}
-	must(t, role.openAuthority())
-	own, err := openCertificates(role)
+	files := tlsLoader{config: configured(t, m.flags()...), log: slog.New(slog.DiscardHandler)}
+	opened, err := openCertificates(files.config, files.log)
 	must(t, err)
-	role.tls, err = tlsLoader{config: role.config, log: role.log, shown: own.shown}.member()
+	var sides tlsSides
+	opened.prepare(&files, &sides, &config.Listen{})
+	sides, err = files.member()
 	must(t, err)
 	more := filepath.Join(m.dir, "more.crt")
 	must(t, os.WriteFile(more, []byte(read(t, filepath.Join(m.dir, signing.TLSDirectory, signing.MembersCAFile))), 0o600))
-	role.tls.reload(t.Context(), configured(t, append(m.flags(), "--peer-trusted-ca-file="+more)...))
-	must(t, own.reload(t.Context()))
-	if trusted := role.tls.peers.Files().TrustedCA; trusted != more {
+	sides.reload(t.Context(), configured(t, append(m.flags(), "--peer-trusted-ca-file="+more)...))
+	must(t, opened.(*clusterAuthority).own.reload(t.Context()))
+	if trusted := sides.peers.Files().TrustedCA; trusted != more {
 		t.Errorf("it trusts %s again", trusted)
 	}
 }
@@ -385,8 +387,8 @@ func TestAFullDiskIsNoFaultOfTheConfiguration(t *testing.T) {
 	must(t, signing.Create(signing.Files{Dir: datadir.Dir{Root: root}}, time.Now()))
 	must(t, os.WriteFile(filepath.Join(secrets, signing.Credential), []byte("32 bytes that would be random..."), 0o600))
 	t.Setenv("CREDENTIALS_DIRECTORY", secrets) // by which the keys are sealed at the start
-	m := &memberRole{process: &process{config: configured(t, "--data-dir="+dir)}}
-	hardened.Do(t, func() { err = m.openAuthority() }, hardened.Rule{Call: unix.SYS_FSYNC, Error: unix.ENOSPC})
+	c := configured(t, "--data-dir="+dir)
+	hardened.Do(t, func() { _, err = openCertificates(c, slog.New(slog.DiscardHandler)) }, hardened.Rule{Call: unix.SYS_FSYNC, Error: unix.ENOSPC})
 	if refused := (*ConfigError)(nil); err == nil || errors.As(err, &refused) || !strings.Contains(err.Error(), "the disk is full") {
 		t.Errorf("%v", err)
 	}
@@ -399,10 +401,9 @@ func TestKeysThatAreNotTheServicesAreNamedWithWhereTheyAre(t *testing.T) {
 	defer root.Close()
 	files := signing.Files{Dir: datadir.Dir{Root: root}}
 	must(t, signing.Create(files, time.Now()))
-	m := &memberRole{process: &process{config: configured(t, "--data-dir="+dir)}}
 	hardened.Do(t, func() {
 		_, err = signing.Open(files)
-		err = refuseFile(m.config.Member.DataDir, "the cluster's authority", err)
+		err = refuseFile(dir, "the cluster's authority", err)
 	}, hardened.Rule{Call: unix.SYS_OPENAT, Error: unix.EACCES})
 	if want := filepath.Join(dir, signing.KeysFile) + ": permission denied; it must belong to the user"; !strings.Contains(err.Error(), want) {
 		t.Errorf("%v", err)

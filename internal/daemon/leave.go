@@ -36,7 +36,7 @@ func (m *memberRole) removedError() *RemovedError {
 // member is not in it any more.
 func (m *memberRole) membersChanged(v member.View) {
 	m.transport.Follow(v)
-	m.certificates.membersChanged()
+	m.certificates.membersChanged(v)
 	if v.Removed(m.opened.ID) {
 		select {
 		case m.removed <- struct{}{}:

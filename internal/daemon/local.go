@@ -7,10 +7,8 @@ import (
 	"net"
 	"net/http"
 	"os"
-	"path/filepath"
 	"slices"
 
-	signing "kvd/internal/authority"
 	"kvd/internal/config"
 	"kvd/internal/credential"
 	"kvd/internal/listen"
@@ -91,15 +89,10 @@ func (p *process) reloadSystemUsers(c *config.Config) (changed bool) {
 // cluster signs the certificates, self is root unless the table is given, so that the daily snapshot needs no
 // password. That gives nothing away: self has the member's key, with which it can write what it likes.
 func systemUsers(c *config.Config, self int) []string {
-	if c.Given("system-users") || self == 0 || !hasClusterCertificates(c) {
+	if c.Given("system-users") || self == 0 || !hasOwnCertificates(c) {
 		return c.Auth.SystemUsers
 	}
 	return append(slices.Clone(c.Auth.SystemUsers), fmt.Sprintf("%d=root", self))
-}
-
-// hasClusterCertificates reports whether a member shows the certificates that its cluster signs.
-func hasClusterCertificates(c *config.Config) bool {
-	return c.PeerTLS.CertFile == filepath.Join(c.Member.DataDir, signing.TLSDirectory, signing.PeerFile)
 }
 
 // serveLocal serves on the local socket what is not gRPC, and returns the listeners for

@@ -8,6 +8,7 @@ import (
 	"kvd/internal/auth"
 	signing "kvd/internal/authority"
 	"kvd/internal/listen"
+	"kvd/internal/state"
 )
 
 // pageAccess says which system users may ask for a page of the local socket. The zero value is nobody.
@@ -30,24 +31,13 @@ type localPage struct {
 	serve   http.HandlerFunc
 }
 
-// localPages are the pages that a member has on its local socket alone.
-type localPages struct {
-	m    *memberRole
-	link http.HandlerFunc // answers "kvctl ui"
-}
-
-// table returns all of them. There is no other way to the local socket.
-func (p localPages) table() []localPage {
-	a, c := p.m.authority, p.m.certificates
-	rows := []localPage{{"POST /kvd/cluster/ui", toSignIn, p.link}}
-	if a == nil {
-		return rows
+// pages returns the rows for the cluster's authority.
+func (c *clusterAuthority) pages() []localPage {
+	rows := []localPage{
+		{"GET /kvd/cluster/invitations", toLook, inJSON(c.listInvitations)},
+		{"POST /kvd/cluster/invitations", toChange, inJSON(c.invite)},
+		{"DELETE /kvd/cluster/invitations/{id}", toChange, inJSON(c.uninvite)},
 	}
-	rows = append(rows, []localPage{
-		{"GET /kvd/cluster/invitations", toLook, inJSON(a.listInvitations)},
-		{"POST /kvd/cluster/invitations", toChange, inJSON(a.invite)},
-		{"DELETE /kvd/cluster/invitations/{id}", toChange, inJSON(a.uninvite)},
-	}...)
 	signed := []localPage{
 		{"GET /kvd/cluster/certificates", toLook, inJSON(c.listCertificates)},
 		{"POST /kvd/cluster/certificates/client", toChange, inJSON(c.signs(c.signClient))},
@@ -60,10 +50,10 @@ func (p localPages) table() []localPage {
 		{"PUT /kvd/cluster/authority", toChange, inJSON(c.signs(c.certify))},
 	}
 	switch {
-	case c != nil:
+	case c.own != nil:
 		rows = append(rows, signed...)
 		rows = append(rows, localPage{"GET /kvd/cluster/files", toLook, inJSON(c.certificateFiles)})
-	case a.elsewhere():
+	case c.elsewhere():
 		for _, row := range signed {
 			row.serve = inJSON(func(*http.Request) (any, error) { return nil, signing.ErrExternal })
 			rows = append(rows, row)
@@ -72,12 +62,18 @@ func (p localPages) table() []localPage {
 	return rows
 }
 
-// guarded returns the pages by their patterns, each for those whom its row admits.
-func (p localPages) guarded() map[string]http.HandlerFunc {
+// localPages returns the table of pages that a member has on its local socket alone. There is no other way
+// to that socket. Link answers "kvctl ui".
+func localPages(c certificates, link http.HandlerFunc) []localPage {
+	return append(c.pages(), localPage{"POST /kvd/cluster/ui", toSignIn, link})
+}
+
+// guardPages returns pages by their patterns, each for those whom its row admits.
+func guardPages(table []localPage, view func() *state.View) map[string]http.HandlerFunc {
 	pages := map[string]http.HandlerFunc{}
-	for _, row := range p.table() {
+	for _, row := range table {
 		pages[row.pattern] = func(w http.ResponseWriter, r *http.Request) {
-			if status, why := row.access.refuses(p.m.replica.View().Users, listen.UserOf(r)); why != "" {
+			if status, why := row.access.refuses(view().Users, listen.UserOf(r)); why != "" {
 				http.Error(w, why, status)
 				return
 			}

@@ -12,8 +12,7 @@ import (
 
 // walkLocalPages calls visit with each page that a member can have.
 func walkLocalPages(visit func(method, path string)) {
-	whole := &memberRole{authority: &clusterAuthority{}, certificates: &ownCertificates{}}
-	for _, row := range (localPages{m: whole}).table() {
+	for _, row := range localPages(&clusterAuthority{own: &ownCertificates{}}, nil) {
 		method, path, _ := strings.Cut(row.pattern, " ")
 		visit(method, strings.NewReplacer("{", "", "}", "").Replace(path))
 	}

@@ -5,12 +5,10 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"path/filepath"
 	"sync/atomic"
 	"time"
 
 	"kvd/internal/api"
-	signing "kvd/internal/authority"
 	"kvd/internal/backup"
 	"kvd/internal/bootstrap"
 	"kvd/internal/datadir"
@@ -29,8 +27,7 @@ const openGrace = 2 * time.Second
 type memberRole struct {
 	*process
 	auth         authentication
-	authority    *clusterAuthority // nil: the cluster has none
-	certificates *ownCertificates  // nil: an administrator looks after them
+	certificates certificates
 	plaintext    plaintextPorts
 	answers      answers
 	web          *gateway.Gateway
@@ -79,26 +76,13 @@ func (m *memberRole) listen(ctx context.Context) (err error) {
 		return err
 	}
 	m.status.progress("opening the ports")
-	if err := m.openAuthority(); err != nil {
+	if m.certificates, err = openCertificates(m.config, m.log); err != nil {
 		return err
 	}
-	if m.certificates, err = openCertificates(m); err != nil {
-		return err
-	}
-	files := tlsLoader{config: m.config, log: m.log}
-	if m.certificates != nil {
-		files.refuse, files.shown = m.certificates.refuse, m.certificates.shown
-		files.signed = filepath.Join(m.config.Member.DataDir, signing.TLSDirectory)
-	}
-	if m.guests != nil {
-		files.guests = signing.Protocol
-	}
+	files, ports := tlsLoader{config: m.config, log: m.log}, m.config.Listen
+	m.guests = m.certificates.prepare(&files, &m.tls, &ports)
 	if m.tls, err = files.member(); err != nil {
 		return err
-	}
-	ports := m.config.Listen
-	if m.certificates != nil {
-		ports = m.certificates.plain.listen(ports)
 	}
 	if err := m.openPorts(ctx, ports); err != nil {
 		return err

@@ -59,13 +59,5 @@ func (m *memberRole) servePeers() {
 	})
 	mux := http.NewServeMux()
 	m.transport.Routes(mux)
-	var handler http.Handler = mux
-	if m.certificates != nil {
-		m.certificates.routes(mux)
-		handler = m.certificates.plain.guard(m.certificates.guard(mux))
-		if m.certificates.plain != nil {
-			m.services.start("plain text of members", m.certificates.plain.run)
-		}
-	}
-	m.serveHTTP("peers", handler, listeners(m.ports.peer), m.transport.Prepare)
+	m.serveHTTP("peers", m.certificates.guard(mux), listeners(m.ports.peer), m.transport.Prepare)
 }

@@ -29,9 +29,6 @@ func (m *memberRole) connect() (err error) {
 	if m.replica, err = m.newReplica(); err != nil {
 		return err
 	}
-	if m.certificates != nil {
-		m.certificates.members.Store(m.replica)
-	}
 	m.cluster = &cluster{self: m.opened.ID, replica: m.replica, transport: m.transport, log: m.log}
 	m.hub = watch.New(watch.Options{}, func() *mvcc.View { return m.replica.View().Keys }, m.log, m.registry)
 	tracing, err := m.startTracing(context.Background())
@@ -44,6 +41,7 @@ func (m *memberRole) connect() (err error) {
 		Cluster: m.opened.Cluster, ID: m.opened.ID, Room: m.space.roomToCopy, Log: m.log, Registry: m.registry,
 		Stats: tracing.handler, Tracer: tracing.tracer,
 	})
+	m.certificates.connect(m.opened.ID, joinable{m.replica, m.api, sharedSettings(m.config)}, m.transport.Client())
 	handlers := m.peerHandlers()
 	handlers.History = m.history
 	m.transport.Handle(m.replica, handlers)
@@ -112,8 +110,7 @@ func (m *memberRole) serve(ctx context.Context) error {
 	m.services.start("replica", m.replica.Run)
 	m.services.start("watch hub", m.hub.Run)
 	m.servePeers()
-	m.serveAuthority()
-	m.certificates.renew()
+	m.certificates.start(m.services, m.registry)
 	if err := m.watchHistory(ctx); err != nil {
 		return err
 	}

@@ -91,7 +91,7 @@ func labelled(name, help string, labels []string, read func(*reading, show)) fam
 	return family{prometheus.NewDesc(name, help, labels, nil), prometheus.GaugeValue, read}
 }
 
-func truth(b bool) float64 {
+func boolToFloat(b bool) float64 {
 	if b {
 		return 1
 	}

@@ -27,7 +27,7 @@ func memberFamilies() []family {
 		labelled("etcd_debugging_server_alarms", "Alarms that are raised; always 1.", []string{"server_id", "alarm_type"}, showAlarms),
 		gauge("etcd_server_is_learner", "1 if this member is a learner, else 0.", func(r *reading) int {
 			self, _ := r.view.Members.Member(r.id)
-			return int(truth(self.Learner))
+			return int(boolToFloat(self.Learner))
 		}),
 		gauge("etcd_debugging_auth_revision", "The revision of users and roles.", func(r *reading) uint64 { return r.view.Users.Revision() }),
 	}
@@ -39,7 +39,7 @@ func showGates(r *reading, show show) {
 		if g.Beta {
 			stage = "BETA"
 		}
-		show(truth(g.On), string(g.Gate), stage)
+		show(boolToFloat(g.On), string(g.Gate), stage)
 	}
 }
 

@@ -111,7 +111,7 @@ func explainAddress(err error, c *config.Config) error {
 		return err
 	}
 	remedy := "put the new one into the configuration, and tell the cluster by 'kvctl member update'"
-	if hasClusterCertificates(c) {
+	if hasOwnCertificates(c) {
 		remedy = "run 'kvd cluster join TOKEN' here, which keeps the data ('kvctl cluster invite' on another host prints a token)"
 	}
 	return fmt.Errorf("%w: %s; if its address has changed, %s", err, listen.DescribeHost(), remedy)

@@ -210,6 +210,6 @@ func (t tlsMetrics) Collect(to chan<- prometheus.Metric) {
 		}
 		to <- prometheus.MustNewConstMetric(t.reloads, prometheus.CounterValue, float64(s.replaced.Load()), s.side, "replaced")
 		to <- prometheus.MustNewConstMetric(t.reloads, prometheus.CounterValue, float64(s.refused.Load()), s.side, "refused")
-		to <- prometheus.MustNewConstMetric(t.refuse, prometheus.GaugeValue, truth(s.Fault() != nil), s.side)
+		to <- prometheus.MustNewConstMetric(t.refuse, prometheus.GaugeValue, boolToFloat(s.Fault() != nil), s.side)
 	}
 }

@@ -32,7 +32,7 @@ func (m memberPage) serve() {
 		Backup:    ui.Backup{Targets: c.Backup.Targets, KeyFile: c.Backup.KeyFile, Run: m.runPreview},
 		Hosts:     c.HTTP.HostWhitelist, Log: m.log,
 	})
-	m.localPages = localPages{m.memberRole, page.Link}.guarded()
+	m.localPages = guardPages(localPages(m.certificates, page.Link), m.replica.View)
 	m.services.start("page", page.Run)
 	m.serveHTTP("page HTTP", page.Handler(), listeners(m.ports.page), ui.Prepare)
 	if len(m.ports.page) > 0 {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"io/fs"
+	"log/slog"
 	"net/http"
 	"net/url"
 	"os"
@@ -18,36 +19,35 @@ import (
 )
 
 const (
-	lookForPlain = time.Second
-	// plainGrace is how long a member that was away has to hear where the others are, before
+	plaintextInterval = time.Second
+	// plaintextGrace is how long a member that was away has to hear where the others are, before
 	// they refuse plain text.
-	plainGrace = 5 * time.Second
+	plaintextGrace = 5 * time.Second
 )
 
-// plainPeers is the plain text that the port for members speaks beside TLS while a cluster goes over to
+// plaintextPeers is the plain text that the port for members speaks beside TLS while a cluster goes over to
 // TLS, until no member is reached by it any more.
-type plainPeers struct {
-	m     *memberRole
+type plaintextPeers struct {
 	file  string          // there as long as plain text is spoken
 	ended context.Context // plain text is refused
 	end   context.CancelFunc
 }
 
-// findPlainPeers returns nil if the port speaks what its URLs say.
-func findPlainPeers(m *memberRole) (*plainPeers, error) {
-	file := filepath.Join(m.config.Member.DataDir, signing.TLSDirectory, signing.PlaintextFile)
+// findPlaintextPeers returns nil if the port speaks what its URLs say.
+func findPlaintextPeers(dir string) (*plaintextPeers, error) {
+	file := filepath.Join(dir, signing.PlaintextFile)
 	if _, err := os.Stat(file); errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
 	} else if err != nil {
 		return nil, err
 	}
-	p := &plainPeers{m: m, file: file}
+	p := &plaintextPeers{file: file}
 	p.ended, p.end = context.WithCancel(context.Background())
 	return p, nil
 }
 
 // listen returns the ports with plain text beside the TLS of the one for members.
-func (p *plainPeers) listen(l config.Listen) config.Listen {
+func (p *plaintextPeers) listen(l config.Listen) config.Listen {
 	if p == nil {
 		return l
 	}
@@ -61,7 +61,7 @@ func (p *plainPeers) listen(l config.Listen) config.Listen {
 }
 
 // guard refuses plain text when it is over, and ends what was begun before.
-func (p *plainPeers) guard(handler http.Handler) http.Handler {
+func (p *plaintextPeers) guard(handler http.Handler) http.Handler {
 	if p == nil {
 		return handler
 	}
@@ -81,26 +81,26 @@ func (p *plainPeers) guard(handler http.Handler) http.Handler {
 }
 
 // run ends the plain text once all members are reached by TLS.
-func (p *plainPeers) run(ctx context.Context) error {
+func (p *plaintextPeers) run(ctx context.Context, known func() signing.Membership, log *slog.Logger) error {
 	defer p.end()
 	isPlain := func(m member.Member) bool {
 		return slices.ContainsFunc(m.PeerURLs, func(u string) bool { return strings.HasPrefix(u, "http://") })
 	}
-	pause := lookForPlain
+	pause := plaintextInterval
 	for {
 		select {
 		case <-time.After(pause):
 		case <-ctx.Done():
 			return nil
 		}
-		over := !slices.ContainsFunc(p.m.replica.View().Members.Members(), isPlain)
+		over := !slices.ContainsFunc(known().Members(), isPlain)
 		switch {
 		case !over:
-			pause = lookForPlain
-		case pause != plainGrace:
-			pause = plainGrace
+			pause = plaintextInterval
+		case pause != plaintextGrace:
+			pause = plaintextGrace
 		default:
-			p.m.log.Info("all members are reached by TLS; the port for members refuses plain text from now on")
+			log.Info("all members are reached by TLS; the port for members refuses plain text from now on")
 			return os.Remove(p.file)
 		}
 	}
