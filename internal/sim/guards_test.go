@@ -104,7 +104,7 @@ func (n *node) look() {
 		ID: member.ID(n.id), Cluster: cluster, Member: watched{n: n}, History: n.history, Others: others{n},
 		Joined: func() bool { return n.joined }, Founding: n.founding, Log: slog.New(slog.DiscardHandler),
 	}
-	if err := watch.Look(context.Background()); err != nil {
+	if err := watch.Check(context.Background()); err != nil {
 		n.refuse("ended among others", err)
 		return
 	}

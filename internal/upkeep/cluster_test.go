@@ -3,9 +3,7 @@ package upkeep
 import (
 	"context"
 	"errors"
-	"log/slog"
 	"slices"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -395,35 +393,6 @@ func run(t *testing.T, u *Upkeep) (stop func()) {
 	}
 }
 
-// heard collects what is logged.
-type heard struct {
-	mu    sync.Mutex
-	lines []string
-}
-
-func (h *heard) logger() *slog.Logger {
-	return slog.New(slog.NewTextHandler(h, &slog.HandlerOptions{Level: slog.LevelDebug}))
-}
-
-func (h *heard) Write(b []byte) (int, error) {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	h.lines = append(h.lines, string(b))
-	return len(b), nil
-}
-
-func (h *heard) count(text string) int {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	n := 0
-	for _, line := range h.lines {
-		if strings.Contains(line, text) {
-			n++
-		}
-	}
-	return n
-}
-
 func ids(of ...member.ID) []member.ID { return of }
 
 func wantAlarms(t *testing.T, c *cluster, want ...member.ID) {
@@ -434,9 +403,7 @@ func wantAlarms(t *testing.T, c *cluster, want ...member.ID) {
 }
 
 // soon is longer than it takes a leader to look.
-const soon = 2 * lookInterval
-
-func sleep(d time.Duration) { time.Sleep(d) } // of a bubble's clock
+const soon = 2 * pollInterval
 
 // counting counts what members are asked for their hashes.
 type counting struct {

@@ -82,14 +82,14 @@ func TestMembersThatAgreeRaiseNoAlarm(t *testing.T) {
 		defer run(t, u)()
 		for range 5 {
 			c.put("d", "more")
-			sleep(time.Minute)
+			time.Sleep(time.Minute)
 		}
 		synctest.Wait()
 		wantAlarms(t, c)
-		if n := value(t, u.metrics.checks.WithLabelValues("periodic", resultAgreed)); n != 5 {
+		if n := value(t, u.checks.results.WithLabelValues("periodic", resultAgreed)); n != 5 {
 			t.Errorf("%v comparisons agreed", n)
 		}
-		if n := value(t, u.metrics.checks.WithLabelValues("compaction", resultAgreed)); n != 1 {
+		if n := value(t, u.checks.results.WithLabelValues("compaction", resultAgreed)); n != 1 {
 			t.Errorf("%v compactions agreed: one is compared once", n)
 		}
 	})
@@ -112,9 +112,9 @@ func TestTheLeaderFindsWhoHoldsOtherData(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				cluster := filled(t, c.size, c.spoilt...)
 				defer run(t, cluster.upkeep(1, everyMinute))()
-				sleep(59 * time.Second)
+				time.Sleep(59 * time.Second)
 				wantAlarms(t, cluster)
-				sleep(2 * time.Second)
+				time.Sleep(2 * time.Second)
 				wantAlarms(t, cluster, c.want...)
 			})
 		})
@@ -126,7 +126,7 @@ func TestAFollowerComparesNothing(t *testing.T) {
 		c := filled(t, 3, 2)
 		c.compact(3)
 		defer run(t, c.upkeep(3, Options{CorruptCheck: time.Second, CompactHashCheck: time.Second}))()
-		sleep(time.Minute)
+		time.Sleep(time.Minute)
 		wantAlarms(t, c)
 	})
 }
@@ -139,9 +139,9 @@ func TestAMemberThatIsBehindOrSilentIsLeftOut(t *testing.T) {
 		c.put("x", "not on 2")
 		u := c.upkeep(1, everyMinute)
 		defer run(t, u)()
-		sleep(2*time.Minute + time.Second)
+		time.Sleep(2*time.Minute + time.Second)
 		wantAlarms(t, c, 0) // 1 and 5 agree, which are not most of five
-		if n := value(t, u.metrics.checks.WithLabelValues("periodic", resultDisagreed)); n != 1 {
+		if n := value(t, u.checks.results.WithLabelValues("periodic", resultDisagreed)); n != 1 {
 			t.Errorf("%v runs in that time", n)
 		}
 	})
@@ -160,7 +160,7 @@ func TestAMemberThatClaimsMoreThanWasCommittedIsCorrupt(t *testing.T) {
 		{"a newer compaction", Hash{1, 9, 6, 9}, true},
 	} {
 		u := newCluster(t, 2).upkeep(1, Options{})
-		if got := u.isAhead(answer{hash: c.hash}, own); got != c.ahead {
+		if got := u.checks.isAhead(answer{hash: c.hash}, own); got != c.ahead {
 			t.Errorf("%s: %v", c.name, got)
 		}
 	}
@@ -168,7 +168,7 @@ func TestAMemberThatClaimsMoreThanWasCommittedIsCorrupt(t *testing.T) {
 		c := filled(t, 3)
 		liar := overstating{c, 3}
 		defer run(t, c.upkeep(1, everyMinute, func(p *Dependencies) { p.Others = liar }))()
-		sleep(time.Minute + time.Second)
+		time.Sleep(time.Minute + time.Second)
 		wantAlarms(t, c, 3)
 	})
 }
@@ -191,7 +191,7 @@ func TestOneRunFindsAllThatIsWrong(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := filled(t, 5, 2)
 		defer run(t, c.upkeep(1, everyMinute, func(p *Dependencies) { p.Others = overstating{c, 3} }))()
-		sleep(time.Minute + time.Second)
+		time.Sleep(time.Minute + time.Second)
 		wantAlarms(t, c, 2, 3)
 	})
 }
@@ -201,7 +201,7 @@ func TestAFindingThatDoesNotLastRaisesNoAlarm(t *testing.T) {
 		c := filled(t, 3)
 		u := c.upkeep(1, everyMinute, func(p *Dependencies) { p.Others = &hiccup{cluster: c} })
 		defer run(t, u)()
-		sleep(time.Minute + time.Second)
+		time.Sleep(time.Minute + time.Second)
 		wantAlarms(t, c)
 	})
 }
@@ -226,9 +226,9 @@ func TestAMemberAloneComparesNothing(t *testing.T) {
 		c := filled(t, 1)
 		u := c.upkeep(1, everyMinute)
 		defer run(t, u)()
-		sleep(10 * time.Minute)
+		time.Sleep(10 * time.Minute)
 		for _, result := range []string{resultAgreed, resultIncomplete, resultFailed, resultDisagreed} {
-			if n := value(t, u.metrics.checks.WithLabelValues("periodic", result)); n != 0 {
+			if n := value(t, u.checks.results.WithLabelValues("periodic", result)); n != 0 {
 				t.Errorf("%v are %s", n, result)
 			}
 		}
@@ -239,16 +239,16 @@ func TestAnAlarmIsRaisedAgainAfterItWasDisarmed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := filled(t, 3, 2)
 		defer run(t, c.upkeep(1, everyMinute))()
-		sleep(time.Minute + time.Second)
+		time.Sleep(time.Minute + time.Second)
 		wantAlarms(t, c, 2)
 		before := len(c.log)
-		sleep(5 * time.Minute)
+		time.Sleep(5 * time.Minute)
 		if len(c.log) != before {
 			t.Errorf("%d entries while the alarm is raised already", len(c.log)-before)
 		}
 		c.disarm()
 		wantAlarms(t, c)
-		sleep(time.Minute)
+		time.Sleep(time.Minute)
 		wantAlarms(t, c, 2)
 	})
 }
@@ -259,12 +259,12 @@ func TestALongComparisonIsFollowedByALongRest(t *testing.T) {
 		c.members[2].hang = true // 30 s each
 		u := c.upkeep(1, everyMinute)
 		defer run(t, u)()
-		sleep(10 * time.Minute) // 1 min, 30 s, 10 min
-		if n := value(t, u.metrics.checks.WithLabelValues("periodic", resultIncomplete)); n != 1 {
+		time.Sleep(10 * time.Minute) // 1 min, 30 s, 10 min
+		if n := value(t, u.checks.results.WithLabelValues("periodic", resultIncomplete)); n != 1 {
 			t.Errorf("%v comparisons in 10 minutes", n)
 		}
-		sleep(3 * time.Minute)
-		if n := value(t, u.metrics.checks.WithLabelValues("periodic", resultIncomplete)); n != 2 {
+		time.Sleep(3 * time.Minute)
+		if n := value(t, u.checks.results.WithLabelValues("periodic", resultIncomplete)); n != 2 {
 			t.Errorf("%v comparisons in 13 minutes", n)
 		}
 	})
@@ -285,7 +285,7 @@ func TestCompactionsTellWhoHoldsOtherData(t *testing.T) {
 				cluster := filled(t, c.size, c.spoilt...)
 				cluster.compact(4)
 				defer run(t, cluster.upkeep(1, compactionsEveryMinute))()
-				sleep(time.Minute + time.Second)
+				time.Sleep(time.Minute + time.Second)
 				wantAlarms(t, cluster, c.want...)
 			})
 		})
@@ -301,7 +301,7 @@ func TestCompactionsAreComparedBackToOneThatAllHave(t *testing.T) {
 		c.compact(6)
 		u := c.upkeep(1, compactionsEveryMinute)
 		defer run(t, u)()
-		sleep(time.Minute + time.Second)
+		time.Sleep(time.Minute + time.Second)
 		// The newest has two answers that differ, and no majority of three.
 		wantAlarms(t, c, 0)
 	})
@@ -313,11 +313,11 @@ func TestCompactionsAreComparedBackToOneThatAllHave(t *testing.T) {
 		c.compact(6)
 		u := c.upkeep(1, compactionsEveryMinute)
 		stop := run(t, u)
-		sleep(time.Minute + time.Second)
+		time.Sleep(time.Minute + time.Second)
 		wantAlarms(t, c)
 		stop()
-		if u.checked != 4 {
-			t.Errorf("the newest that all agree on is %d", u.checked)
+		if u.checks.checked != 4 {
+			t.Errorf("the newest that all agree on is %d", u.checks.checked)
 		}
 	})
 }
@@ -332,15 +332,15 @@ func TestAMemberThatHasNotCompactedYetIsNotCorrupt(t *testing.T) {
 		c.compact(3)
 		u := c.upkeep(1, compactionsEveryMinute)
 		stop := run(t, u)
-		sleep(10 * time.Minute)
+		time.Sleep(10 * time.Minute)
 		wantAlarms(t, c)
 		c.find(2).asleep = false
 		c.put("b", "v")
-		sleep(time.Minute + time.Second) // past the next look
+		time.Sleep(time.Minute + time.Second) // past the next check
 		wantAlarms(t, c)
 		stop()
-		if u.checked != 3 {
-			t.Errorf("the newest that all agree on is %d", u.checked)
+		if u.checks.checked != 3 {
+			t.Errorf("the newest that all agree on is %d", u.checks.checked)
 		}
 	})
 }
@@ -351,13 +351,13 @@ func TestACompactionThatAllAgreeOnIsNotLookedAtAgain(t *testing.T) {
 		c.compact(4)
 		asked := &counting{cluster: c}
 		defer run(t, c.upkeep(1, compactionsEveryMinute, func(p *Dependencies) { p.Others = asked }))()
-		sleep(10 * time.Minute)
+		time.Sleep(10 * time.Minute)
 		if asked.n.Load() != 2 {
 			t.Errorf("asked %d times; 2 members, once each", asked.n.Load())
 		}
 		c.put("f", "more")
 		c.compact(6)
-		sleep(2 * time.Minute)
+		time.Sleep(2 * time.Minute)
 		if asked.n.Load() != 4 {
 			t.Errorf("asked %d times after another", asked.n.Load())
 		}
@@ -371,19 +371,19 @@ func TestEveryMemberHearsWhoIsCorruptAndWhenThatEnds(t *testing.T) {
 		told := make(chan []member.ID, 8)
 		u := c.upkeep(2, Options{}, func(p *Dependencies) { p.Corrupt = func(ids []member.ID) { told <- slices.Clone(ids) } })
 		defer run(t, u)()
-		sleep(time.Minute + time.Second)
+		time.Sleep(time.Minute + time.Second)
 		if got := <-told; !slices.Equal(got, ids(2)) {
 			t.Errorf("told %v", got)
 		}
-		if value(t, u.metrics.corrupt) != 1 {
+		if value(t, u.checks.corrupt) != 1 {
 			t.Error("the gauge does not show it")
 		}
 		c.disarm()
-		sleep(soon)
+		time.Sleep(soon)
 		if got := <-told; len(got) != 0 {
 			t.Errorf("then %v", got)
 		}
-		if value(t, u.metrics.corrupt) != 0 {
+		if value(t, u.checks.corrupt) != 0 {
 			t.Error("the gauge still shows it")
 		}
 		if len(told) != 0 {

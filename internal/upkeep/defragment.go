@@ -6,6 +6,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"kvd/internal/lease"
@@ -29,11 +31,11 @@ const (
 	turnLost = 50 * time.Second
 	// turnTime is the longest turn.
 	turnTime = 25 * time.Minute
-	// leaderLooks is how many looks the leader has found nobody at work before
+	// leaderChecks is how many checks the leader has found nobody at work before
 	// it takes a turn: the others would have taken theirs by then, so it is last.
-	leaderLooks = 3
-	// tidyRest is the least time between two turns of one member.
-	tidyRest = 30 * time.Minute
+	leaderChecks = 3
+	// defragRest is the least time between two turns of one member.
+	defragRest = 30 * time.Minute
 )
 
 // errTurnOver ends a defragmentation that takes longer than its turn, and
@@ -43,80 +45,102 @@ var (
 	errTurnLost = errors.New("the turn could not be renewed")
 )
 
-// autoDefragment defragments the database when too much of the file is free.
-func (u *Upkeep) autoDefragment(ctx context.Context) {
-	idle := 0 // looks in a row that found it worth while, and nobody at work
-	noted := said{}
-	wait := u.o.DefragInterval
+// defragmenter defragments the database in its turn.
+type defragmenter struct {
+	duty
+	logged  logOnce
+	results *prometheus.CounterVec
+	doneAt  prometheus.Gauge
+}
+
+// What came of a defragmentation.
+const (
+	defragDone   = "done"
+	defragFailed = "failed"
+)
+
+func newDefragmenter(d duty) *defragmenter {
+	results := promauto.With(d.Registry).NewCounterVec(prometheus.CounterOpts{
+		Name: "kvd_auto_defragmentations_total", Help: "Defragmentations that this member made of its own accord, by result.",
+	}, []string{"result"})
+	results.WithLabelValues(defragDone)
+	results.WithLabelValues(defragFailed)
+	return &defragmenter{d, logOnce{}, results, d.gauge("kvd_auto_defragmentation_last_timestamp_seconds", "When the last of them was done.")}
+}
+
+// run defragments the database when too much of the file is free.
+func (d *defragmenter) run(ctx context.Context) {
+	idle := 0 // checks in a row that found it worth while, and nobody at work
+	wait := d.o.DefragInterval
 	for pause(ctx, wait) {
-		wait = u.o.DefragInterval
-		v := u.member.View()
-		if _, busy := v.Leases.Lease(DefragLease); busy || !u.worthDefragmenting(v) {
+		wait = d.o.DefragInterval
+		v := d.Member.View()
+		if _, busy := v.Leases.Lease(DefragLease); busy || !d.worthDefragmenting(v) {
 			idle = 0
 			continue
 		}
 		idle++
-		if u.leading() != 0 && !u.alone(v) && idle <= leaderLooks {
+		if d.leading() != 0 && !d.alone(v) && idle <= leaderChecks {
 			continue
 		}
 		began := time.Now()
-		if u.takeTurn(ctx, v, noted) {
-			wait = max(tidyRest, restFactor*time.Since(began))
+		if d.takeTurn(ctx, v) {
+			wait = max(defragRest, restFactor*time.Since(began))
 		}
 		idle = 0
 	}
 }
 
 // worthDefragmenting reports whether a defragmentation is worth its while now.
-func (u *Upkeep) worthDefragmenting(v *state.View) bool {
-	s := u.deps.Space()
-	return s.Free >= u.o.DefragFreeBytes && float64(s.Free) >= float64(s.Size)*float64(u.o.DefragFreePercent)/100 &&
+func (d *defragmenter) worthDefragmenting(v *state.View) bool {
+	s := d.Space()
+	return s.Free >= d.o.DefragFreeBytes && float64(s.Free) >= float64(s.Size)*float64(d.o.DefragFreePercent)/100 &&
 		v.Swept >= v.Keys.Compacted() // else there will be more in a moment
 }
 
-func (u *Upkeep) alone(v *state.View) bool { return len(v.Members.Members()) <= 1 }
+func (d *defragmenter) alone(v *state.View) bool { return len(v.Members.Members()) <= 1 }
 
 // takeTurn defragments if no other member does. It reports whether it tried.
-func (u *Upkeep) takeTurn(ctx context.Context, v *state.View, noted said) bool {
-	if err := u.deps.Room(u.deps.Space().Used); err != nil {
-		noted.now("defragment", err.Error(), func() {
-			u.log.Warn("the database is not defragmented: its copy has no room", "error", err)
-		})
+func (d *defragmenter) takeTurn(ctx context.Context, v *state.View) bool {
+	if err := d.Room(d.Space().Used); err != nil {
+		if d.logged.changed("defragment", err.Error()) {
+			d.Log.Warn("the database is not defragmented: its copy has no room", "error", err)
+		}
 		return false
 	}
-	noted.now("defragment", "", nil)
+	delete(d.logged, "defragment")
 	limited, cancel := context.WithTimeoutCause(ctx, turnTime, errTurnOver)
 	defer cancel()
-	if !u.alone(v) {
+	if !d.alone(v) {
 		began := time.Now()
-		err := u.propose(ctx, &state.Request{LeaseGrant: &pb.LeaseGrantRequest{ID: int64(DefragLease), TTL: int64(turnTTL / time.Second)}})
+		err := d.propose(ctx, &state.Request{LeaseGrant: &pb.LeaseGrantRequest{ID: int64(DefragLease), TTL: int64(turnTTL / time.Second)}})
 		if err != nil { // ErrExists: another was faster. Else another time
-			u.log.Debug("no turn to defragment", "error", err)
+			d.Log.Debug("no turn to defragment", "error", err)
 			return false
 		}
 		defer func() {
 			if !errors.Is(context.Cause(limited), errTurnLost) { // else it may be another's by now
-				u.endTurn(ctx)
+				d.endTurn(ctx)
 			}
 		}()
 		var lose context.CancelCauseFunc
 		limited, lose = context.WithCancelCause(limited)
 		var keeping sync.WaitGroup
-		keeping.Go(func() { u.keepTurn(limited, began, lose) })
+		keeping.Go(func() { d.keepTurn(limited, began, lose) })
 		defer keeping.Wait()
 		defer lose(nil)
 	}
-	u.defragment(limited)
+	d.defragment(limited)
 	return true
 }
 
 // keepTurn renews the turn until ctx ends, and ends the work when that has failed for
 // too long. The turn was good at a moment.
-func (u *Upkeep) keepTurn(ctx context.Context, good time.Time, lose context.CancelCauseFunc) {
+func (d *defragmenter) keepTurn(ctx context.Context, good time.Time, lose context.CancelCauseFunc) {
 	for pause(ctx, turnRenewal) {
 		began := time.Now()
 		within, cancel := context.WithDeadline(ctx, good.Add(turnLost))
-		err := u.deps.Renew(within, DefragLease)
+		err := d.Renew(within, DefragLease)
 		cancel()
 		switch {
 		case err == nil:
@@ -128,26 +152,27 @@ func (u *Upkeep) keepTurn(ctx context.Context, good time.Time, lose context.Canc
 	}
 }
 
-func (u *Upkeep) defragment(ctx context.Context) {
-	began, before := time.Now(), u.deps.Space()
-	u.log.Info("defragmenting: much of the database file is free", "size-bytes", before.Size, "free-bytes", before.Free)
-	if err := u.deps.Defragment(ctx); err != nil {
+func (d *defragmenter) defragment(ctx context.Context) {
+	began, before := time.Now(), d.Space()
+	d.Log.Info("defragmenting: much of the database file is free", "size-bytes", before.Size, "free-bytes", before.Free)
+	if err := d.Defragment(ctx); err != nil {
 		if cause := context.Cause(ctx); cause != nil {
 			err = cause
 		}
-		u.metrics.tidied(tidyFailed)
-		u.log.Warn("the database is not defragmented; it stays as it was", "took", time.Since(began), "error", err)
+		d.results.WithLabelValues(defragFailed).Inc()
+		d.Log.Warn("the database is not defragmented; it stays as it was", "took", time.Since(began), "error", err)
 		return
 	}
-	u.metrics.tidied(tidyDone)
-	u.log.Info("defragmented", "took", time.Since(began), "size-bytes-before", before.Size, "size-bytes", u.deps.Space().Size)
+	d.results.WithLabelValues(defragDone).Inc()
+	d.doneAt.SetToCurrentTime()
+	d.Log.Info("defragmented", "took", time.Since(began), "size-bytes-before", before.Size, "size-bytes", d.Space().Size)
 }
 
 // endTurn gives the lease back, also while the member stops. If that fails the
 // lease ends later.
-func (u *Upkeep) endTurn(ctx context.Context) {
-	err := u.propose(context.WithoutCancel(ctx), &state.Request{LeaseRevoke: &pb.LeaseRevokeRequest{ID: int64(DefragLease)}})
+func (d *defragmenter) endTurn(ctx context.Context) {
+	err := d.propose(context.WithoutCancel(ctx), &state.Request{LeaseRevoke: &pb.LeaseRevokeRequest{ID: int64(DefragLease)}})
 	if err != nil {
-		u.log.Warn("the turn to defragment ends later: its lease cannot be revoked", "error", err)
+		d.Log.Warn("the turn to defragment ends later: its lease cannot be revoked", "error", err)
 	}
 }

@@ -34,8 +34,8 @@ func hashOf(v *state.View, rev int64) (Hash, error) {
 	return Hash{Hash: hash, Revision: v.Keys.Revision(), Compacted: compacted, At: at}, nil
 }
 
-func (u *Upkeep) ownHash(ctx context.Context) (Hash, error) {
-	return OwnHash(ctx, u.member.View, u.member.Flush, 0)
+func (c *checker) ownHash(ctx context.Context) (Hash, error) {
+	return OwnHash(ctx, c.Member.View, c.Member.Flush, 0)
 }
 
 // answer is what came of asking a member for its hash.
@@ -46,10 +46,10 @@ type answer struct {
 }
 
 // hashes asks members for their hashes at rev.
-func (u *Upkeep) hashes(ctx context.Context, of []member.Member, rev int64) []answer {
-	ctx, cancel := context.WithTimeout(ctx, u.o.HashTimeout)
+func (c *checker) hashes(ctx context.Context, of []member.Member, rev int64) []answer {
+	ctx, cancel := context.WithTimeout(ctx, c.o.HashTimeout)
 	defer cancel()
-	return askHashes(ctx, u.others, of, rev)
+	return askHashes(ctx, c.Others, of, rev)
 }
 
 // errNotCompacted says that a member's hash cannot be that of the compaction.
@@ -57,9 +57,9 @@ var errNotCompacted = errors.New("it has not compacted to this revision yet")
 
 // compacted asks like hashes, and leaves out members that have not compacted to rev, however far
 // behind it is: where no key is alive, that one tells another hash and is not corrupt.
-func (u *Upkeep) compacted(ctx context.Context, of []member.Member, rev int64) []answer {
-	newest := u.hashes(ctx, of, 0) // tells the last compaction, as the hash at rev does not
-	answers := u.hashes(ctx, of, rev)
+func (c *checker) compacted(ctx context.Context, of []member.Member, rev int64) []answer {
+	newest := c.hashes(ctx, of, 0) // tells the last compaction, as the hash at rev does not
+	answers := c.hashes(ctx, of, rev)
 	for i, n := range newest {
 		switch {
 		case n.err != nil:

@@ -120,7 +120,7 @@ func askReports(ctx context.Context, others Others, of []member.Member, limit ti
 }
 
 const (
-	historyInterval = time.Second      // between two looks of a HistoryWatch
+	historyInterval = time.Second      // between two checks of a HistoryWatch
 	historyTimeout  = 3 * time.Second  // for a report; a member that is starting asks others for two of them
 	doubtInterval   = 30 * time.Second // between two warnings of the same members
 )
@@ -159,16 +159,16 @@ func (w *HistoryWatch) CheckFounders(ctx context.Context) error {
 	return w.compare(ctx, slices.DeleteFunc(others(s.Members, w.ID), func(m member.Member) bool { return m.HasRun() || !m.Started() }))
 }
 
-// Run looks once a second. It returns when ctx ends, or why this member must.
+// Run checks once a second. It returns when ctx ends, or why this member must.
 func (w *HistoryWatch) Run(ctx context.Context) (err error) {
 	for err == nil && pause(ctx, historyInterval) {
-		err = w.Look(ctx)
+		err = w.Check(ctx)
 	}
 	return err
 }
 
-// Look asks all members if there is no leader, and else goes on with CheckFounders.
-func (w *HistoryWatch) Look(ctx context.Context) error {
+// Check asks all members if there is no leader, and else goes on with CheckFounders.
+func (w *HistoryWatch) Check(ctx context.Context) error {
 	if w.Member.Status().Leader == 0 {
 		return w.compare(ctx, others(w.standing().Members, w.ID))
 	}

@@ -110,7 +110,7 @@ func TestAnotherRevisionAtTheSameEntryIsAnAlarm(t *testing.T) {
 					}
 					cluster.skip("late", c.behind...)
 					defer run(t, cluster.upkeep(1, Options{CorruptCheck: time.Minute}))()
-					sleep(time.Minute + time.Second)
+					time.Sleep(time.Minute + time.Second)
 					wantAlarms(t, cluster, c.alarm...)
 				})
 			})
@@ -126,7 +126,7 @@ func TestAMemberThatHasCompactedWhatTheLeaderHasNotIsAnAlarm(t *testing.T) {
 		c.skip("two", 1, 2)
 		c.compact(c.find(3).View().Keys.Revision()) // as a restore leaves it; the others refuse
 		defer run(t, c.upkeep(1, Options{CorruptCheck: time.Minute}))()
-		sleep(time.Minute + time.Second)
+		time.Sleep(time.Minute + time.Second)
 		wantAlarms(t, c, 3)
 	})
 }

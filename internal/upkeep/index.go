@@ -10,15 +10,15 @@ import (
 
 // raiseForIndex raises this member's NOSPACE alarm if the index has reached its quota. The services
 // do so, too, but the index also grows by what other members are asked, whose quota may be larger.
-func (u *Upkeep) raiseForIndex(ctx context.Context, bytes int64) {
-	if u.o.IndexQuotaBytes <= 0 || bytes < u.o.IndexQuotaBytes {
+func (q *quotas) raiseForIndex(ctx context.Context, bytes int64) {
+	if q.o.IndexQuotaBytes <= 0 || bytes < q.o.IndexQuotaBytes {
 		return
 	}
-	err := u.propose(ctx, &state.Request{Alarm: &pb.AlarmRequest{
-		MemberID: uint64(u.id), Action: pb.AlarmRequest_ACTIVATE, Alarm: pb.AlarmType_NOSPACE,
+	err := q.propose(ctx, &state.Request{Alarm: &pb.AlarmRequest{
+		MemberID: uint64(q.ID), Action: pb.AlarmRequest_ACTIVATE, Alarm: pb.AlarmType_NOSPACE,
 	}})
 	if err != nil && ctx.Err() == nil {
-		u.log.Warn("the index is full and the NOSPACE alarm cannot be raised; trying again", "error", err)
+		q.Log.Warn("the index is full and the NOSPACE alarm cannot be raised; trying again", "error", err)
 	}
 }
 
@@ -29,9 +29,9 @@ type Usage struct {
 }
 
 // usage measures both. Percent is that of the fuller one.
-func (u *Upkeep) usage(v *state.View) (used Usage, percent int64) {
-	used = Usage{Database: u.deps.Space().Used, Index: v.Keys.IndexBytes()}
-	database, index := percentOf(used.Database, u.o.QuotaBytes), percentOf(used.Index, u.o.IndexQuotaBytes)
+func (q *quotas) usage(v *state.View) (used Usage, percent int64) {
+	used = Usage{Database: q.Space().Used, Index: v.Keys.IndexBytes()}
+	database, index := percentOf(used.Database, q.o.QuotaBytes), percentOf(used.Index, q.o.IndexQuotaBytes)
 	used.IndexIsFuller = index > database
 	return used, max(database, index)
 }

@@ -21,13 +21,13 @@ func TestAFullIndexRaisesTheAlarmUntilKeysAreCompacted(t *testing.T) {
 		for i := range 100 {
 			c.commit(&state.Request{Put: &pb.PutRequest{Key: fmt.Append(nil, "k", i)}})
 		}
-		sleep(2 * time.Second)
+		time.Sleep(2 * time.Second)
 		wantNoSpace(t, c, 2)
 		c.commit(&state.Request{DeleteRange: &pb.DeleteRangeRequest{Key: []byte("k"), RangeEnd: []byte("l")}})
-		sleep(time.Minute)
+		time.Sleep(time.Minute)
 		wantNoSpace(t, c, 2)
 		c.compact(c.members[0].View().Keys.Revision())
-		sleep(time.Minute)
+		time.Sleep(time.Minute)
 		wantNoSpace(t, c)
 	})
 }

@@ -10,26 +10,26 @@ import (
 const promoteInterval = time.Second
 
 // waitForPromotion sees a new member to its place in the cluster, and ends then.
-func (u *Upkeep) waitForPromotion(ctx context.Context) {
+func (d *duty) waitForPromotion(ctx context.Context) {
 	reason := ""
 	for pause(ctx, promoteInterval) {
-		self, known := u.member.View().Members.Member(u.id)
+		self, known := d.Member.View().Members.Member(d.ID)
 		switch {
-		case !known || u.member.Status().Leader == 0: // it has learned nothing yet
+		case !known || d.Member.Status().Leader == 0: // it has learned nothing yet
 			continue
-		case !self.Learner || u.promote == nil:
-			u.log.Info("this member has its place in the cluster", "learner", self.Learner)
-			if u.joined != nil {
-				u.joined()
+		case !self.Learner || d.Promote == nil:
+			d.Log.Info("this member has its place in the cluster", "learner", self.Learner)
+			if d.Joined != nil {
+				d.Joined()
 			}
 			return
 		}
-		limited, cancel := context.WithTimeout(ctx, u.o.RequestTimeout)
-		err := u.promote(limited)
+		limited, cancel := context.WithTimeout(ctx, d.o.RequestTimeout)
+		err := d.Promote(limited)
 		cancel()
 		if err != nil && err.Error() != reason && ctx.Err() == nil {
 			reason = err.Error()
-			u.log.Info("this learner has no vote yet; asking again", "error", err)
+			d.Log.Info("this learner has no vote yet; asking again", "error", err)
 		}
 	}
 }

@@ -5,6 +5,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"kvd/internal/member"
@@ -37,102 +39,110 @@ const (
 )
 
 const (
-	// calmLooks is how many looks in a row must find enough space before the
+	// calmChecks is how many checks in a row must find enough space before the
 	// alarm goes. It doubles with each alarm that comes back within flapWindow,
 	// as it does when single requests are larger than what is left.
-	calmLooks  = 3
-	mostLooks  = 300
+	calmChecks = 3
+	mostChecks = 300
 	flapWindow = 2 * time.Minute
 )
 
-// room is what space knows from one look to the next.
-type room struct {
-	fill     Fill
-	calm     int // looks in a row with enough space while the alarm is raised
-	patience int // that many are needed
-	raised   bool
-	disarmed time.Time
-}
-
-// space watches how full the database is, and lowers this member's NOSPACE alarm
-// when there is space again. To raise it is the business of the service that meets the quota
-// with a request.
-func (u *Upkeep) space(ctx context.Context) {
-	u.room.patience = calmLooks
-	noted, look := said{}, time.Time{}
-	for pause(ctx, u.o.SpaceInterval) {
-		now := time.Now()
-		u.lookAtSpace(ctx, now)
-		if now.After(look) {
-			look = now.Add(diskInterval)
-			u.lookAtDisk(noted)
-		}
-	}
-}
-
-// diskInterval is the time between two looks at the disk.
+// diskInterval is the time between two checks of the disk.
 const diskInterval = time.Minute
 
-// lookAtDisk warns when the disk gets full, whoever fills it.
-func (u *Upkeep) lookAtDisk(noted said) {
-	err, full := u.deps.Room(0), ""
-	if err != nil {
-		full = "full"
-	}
-	noted.now("disk", full, func() {
-		u.log.Warn("the disk is nearly full; this member ends when it cannot write any more: make room", "error", err)
-	})
+// quotas watches how full the database and the index are, and lowers this member's NOSPACE alarm
+// when there is space again. To raise it is the business of the service that meets the quota
+// with a request.
+type quotas struct {
+	duty
+	fill       Fill
+	calm       int // checks in a row with enough space while the alarm is raised
+	patience   int // that many are needed
+	raised     bool
+	disarmedAt time.Time
+
+	level, index prometheus.Gauge
+	disarmed     prometheus.Counter
 }
 
-func (u *Upkeep) lookAtSpace(ctx context.Context, now time.Time) {
-	r, v := &u.room, u.member.View()
-	used, percent := u.usage(v)
-	u.metrics.index.Set(float64(used.Index))
-	u.metrics.indexQuota.Set(float64(u.o.IndexQuotaBytes))
-	raised := slices.Contains(v.Alarms, state.Alarm{Member: u.id, Type: pb.AlarmType_NOSPACE})
-	if raised && !r.raised {
-		r.calm = 0
-		if now.Sub(r.disarmed) < flapWindow {
-			r.patience = min(2*r.patience, mostLooks)
-		} else {
-			r.patience = calmLooks
+func newQuotas(d duty) *quotas {
+	d.gauge("kvd_index_quota_bytes", "Memory of the index that raises the alarm NOSPACE; 0 if none does.").Set(float64(d.o.IndexQuotaBytes))
+	return &quotas{
+		duty: d, patience: calmChecks,
+		level: d.gauge("kvd_quota_level",
+			"0: the database and the index are far from their quotas. 1: one is past 80 % of it. 2: one is full, and the NOSPACE alarm of this member is raised."),
+		index: d.gauge("kvd_index_bytes", "Estimated memory of the keys and their history, without values."),
+		disarmed: promauto.With(d.Registry).NewCounter(prometheus.CounterOpts{
+			Name: "kvd_nospace_disarmed_total", Help: "NOSPACE alarms of this member that it has lowered because there was space again.",
+		}),
+	}
+}
+
+// run also warns when the disk gets full, whoever fills it.
+func (q *quotas) run(ctx context.Context) {
+	var diskFull bool
+	var diskDue time.Time
+	for pause(ctx, q.o.SpaceInterval) {
+		now := time.Now()
+		q.check(ctx, now)
+		if now.After(diskDue) {
+			err := q.Room(0)
+			if err != nil && !diskFull {
+				q.Log.Warn("the disk is nearly full; this member ends when it cannot write any more: make room", "error", err)
+			}
+			diskFull, diskDue = err != nil, now.Add(diskInterval)
 		}
 	}
-	r.raised = raised
-	if fill := fillOf(r.fill, percent, raised); fill != r.fill {
-		r.fill = fill
-		u.metrics.fill.Set(float64(fill))
-		u.deps.Filled(fill, used)
+}
+
+func (q *quotas) check(ctx context.Context, now time.Time) {
+	v := q.Member.View()
+	used, percent := q.usage(v)
+	q.index.Set(float64(used.Index))
+	raised := slices.Contains(v.Alarms, state.Alarm{Member: q.ID, Type: pb.AlarmType_NOSPACE})
+	if raised && !q.raised {
+		q.calm = 0
+		if now.Sub(q.disarmedAt) < flapWindow {
+			q.patience = min(2*q.patience, mostChecks)
+		} else {
+			q.patience = calmChecks
+		}
+	}
+	q.raised = raised
+	if fill := fillOf(q.fill, percent, raised); fill != q.fill {
+		q.fill = fill
+		q.level.Set(float64(fill))
+		q.Filled(fill, used)
 	}
 	if !raised {
-		u.raiseForIndex(ctx, used.Index)
+		q.raiseForIndex(ctx, used.Index)
 	}
-	if u.o.ManualDisarm {
+	if q.o.ManualDisarm {
 		return
 	}
-	if u.leading() != 0 {
-		u.disarmRemoved(ctx, v)
+	if q.leading() != 0 {
+		q.disarmRemoved(ctx, v)
 	}
 	switch {
 	case !raised:
 		return
 	case percent >= disarmPart:
-		r.calm = 0
+		q.calm = 0
 		return
 	}
-	if r.calm++; r.calm < r.patience {
+	if q.calm++; q.calm < q.patience {
 		return
 	}
-	r.calm = 0
-	if err := u.disarm(ctx, u.id); err != nil {
+	q.calm = 0
+	if err := q.disarm(ctx, q.ID); err != nil {
 		if ctx.Err() == nil {
-			u.log.Warn("the NOSPACE alarm cannot be lowered though there is space; trying again", "error", err)
+			q.Log.Warn("the NOSPACE alarm cannot be lowered though there is space; trying again", "error", err)
 		}
 		return
 	}
-	r.disarmed, r.raised = now, false
-	u.metrics.disarmed.Inc()
-	u.log.Info("there is space again; the NOSPACE alarm of this member is lowered", "bytes", used.Database, "quota", u.o.QuotaBytes)
+	q.disarmedAt, q.raised = now, false
+	q.disarmed.Inc()
+	q.Log.Info("there is space again; the NOSPACE alarm of this member is lowered", "bytes", used.Database, "quota", q.o.QuotaBytes)
 }
 
 // fillOf returns how full the member is; was is what was said last.
@@ -150,20 +160,20 @@ func fillOf(was Fill, percent int64, raised bool) Fill {
 	return Plenty
 }
 
-func (u *Upkeep) disarm(ctx context.Context, id member.ID) error {
-	return u.propose(ctx, &state.Request{Alarm: &pb.AlarmRequest{
+func (q *quotas) disarm(ctx context.Context, id member.ID) error {
+	return q.propose(ctx, &state.Request{Alarm: &pb.AlarmRequest{
 		MemberID: uint64(id), Action: pb.AlarmRequest_DEACTIVATE, Alarm: pb.AlarmType_NOSPACE,
 	}})
 }
 
 // disarmRemoved lowers the alarms of members that are gone: nobody else would.
-func (u *Upkeep) disarmRemoved(ctx context.Context, v *state.View) {
+func (q *quotas) disarmRemoved(ctx context.Context, v *state.View) {
 	for _, a := range v.Alarms {
 		if a.Type != pb.AlarmType_NOSPACE || !slices.Contains(v.Members.RemovedIDs(), a.Member) {
 			continue
 		}
-		if err := u.disarm(ctx, a.Member); err == nil {
-			u.log.Info("the NOSPACE alarm of a removed member is lowered", "removed-member-id", a.Member.String())
+		if err := q.disarm(ctx, a.Member); err == nil {
+			q.Log.Info("the NOSPACE alarm of a removed member is lowered", "removed-member-id", a.Member.String())
 		}
 	}
 }

@@ -15,6 +15,7 @@ import (
 	"kvd/internal/lease"
 	"kvd/internal/member"
 	"kvd/internal/state"
+	"kvd/internal/testkit"
 )
 
 // files are the databases of a cluster's members.
@@ -120,16 +121,16 @@ func TestTheAlarmGoesWhenThereIsSpaceAgain(t *testing.T) {
 		}
 		c.raiseNoSpace(2)
 		c.raiseNoSpace(77) // of nobody: etcd's own business
-		sleep(time.Minute)
+		time.Sleep(time.Minute)
 		wantNoSpace(t, c, 2, 77)
 		f.set(Space{Used: 10}, 1, 3) // others have nothing to say about member 2
-		sleep(time.Minute)
+		time.Sleep(time.Minute)
 		wantNoSpace(t, c, 2, 77)
 		f.set(Space{Used: 89}, 2)
-		sleep(calmLooks*time.Second + time.Millisecond)
+		time.Sleep(calmChecks*time.Second + time.Millisecond)
 		synctest.Wait()
 		wantNoSpace(t, c, 77)
-		sleep(time.Second)
+		time.Sleep(time.Second)
 		f.mu.Lock()
 		defer f.mu.Unlock()
 		if got := f.fills[2]; !slices.Equal(got, []Fill{Exhausted, Low}) && !slices.Equal(got, []Fill{Low, Exhausted, Low}) {
@@ -143,11 +144,11 @@ func TestTheAlarmGoesWhenThereIsSpaceAgain(t *testing.T) {
 
 func TestAFullDiskIsToldOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c, f, log := newCluster(t, 1), newFiles(t), &heard{}
+		c, f, log := newCluster(t, 1), newFiles(t), &testkit.Log{}
 		f.full = errors.New("12 MB free")
-		defer run(t, c.upkeep(1, Options{QuotaBytes: 100}, f.of(1), func(p *Dependencies) { p.Log = log.logger() }))()
-		sleep(time.Hour)
-		if n := log.count("the disk is nearly full"); n != 1 {
+		defer run(t, c.upkeep(1, Options{QuotaBytes: 100}, f.of(1), func(p *Dependencies) { p.Log = log.Logger() }))()
+		time.Sleep(time.Hour)
+		if n := log.Count("the disk is nearly full"); n != 1 {
 			t.Errorf("told %d times", n)
 		}
 	})
@@ -165,7 +166,7 @@ func TestAnAlarmThatComesBackStaysLonger(t *testing.T) {
 			c.raiseNoSpace(1)
 			began := time.Now()
 			for len(c.noSpace()) > 0 {
-				sleep(100 * time.Millisecond)
+				time.Sleep(100 * time.Millisecond)
 			}
 			stayed = append(stayed, time.Since(began).Round(time.Second))
 		}
@@ -174,11 +175,11 @@ func TestAnAlarmThatComesBackStaysLonger(t *testing.T) {
 				t.Errorf("alarms stayed for %v", stayed)
 			}
 		}
-		sleep(flapWindow)
+		time.Sleep(flapWindow)
 		c.raiseNoSpace(1)
-		sleep(calmLooks*time.Second + time.Millisecond)
+		time.Sleep(calmChecks*time.Second + time.Millisecond)
 		wantNoSpace(t, c)
-		if n := value(t, u.metrics.disarmed); n != 6 {
+		if n := value(t, u.quotas.disarmed); n != 6 {
 			t.Errorf("%v alarms counted", n)
 		}
 	})
@@ -190,7 +191,7 @@ func TestTheAlarmStaysIfThatIsWanted(t *testing.T) {
 		f.set(Space{Used: 1}, 1)
 		defer run(t, c.upkeep(1, Options{QuotaBytes: 100, ManualDisarm: true}, f.of(1)))()
 		c.raiseNoSpace(1)
-		sleep(10 * time.Minute)
+		time.Sleep(10 * time.Minute)
 		wantNoSpace(t, c, 1)
 	})
 }
@@ -204,7 +205,7 @@ func TestTheLeaderLowersTheAlarmOfARemovedMember(t *testing.T) {
 		for _, id := range ids(1, 2) {
 			defer run(t, c.upkeep(id, Options{QuotaBytes: 100}, f.of(id)))()
 		}
-		sleep(2 * time.Second)
+		time.Sleep(2 * time.Second)
 		wantNoSpace(t, c)
 	})
 }
@@ -220,11 +221,11 @@ func TestMembersDefragmentOneAfterTheOtherAndTheLeaderLast(t *testing.T) {
 			f.set(Space{Used: 3000, Free: 1000, Size: 4000}, 1, 2, 3, 4, 5) // no need
 			for _, id := range ids(1, 2, 3, 4, 5) {
 				defer run(t, c.upkeep(id, tidy, f.of(id)))()
-				sleep(7 * time.Second) // they were not started at once
+				time.Sleep(7 * time.Second) // they were not started at once
 			}
-			sleep(5 * time.Minute)
+			time.Sleep(5 * time.Minute)
 			f.set(Space{Used: 1000, Free: 3000, Size: 4000}, 1, 2, 3, 4)
-			sleep(15 * time.Minute)
+			time.Sleep(15 * time.Minute)
 			got := f.worked()
 			if last := member.ID(seed + 1); last != 5 && (len(got) != 4 || got[3] != last) {
 				t.Errorf("%v worked, and %v leads", got, last)
@@ -236,7 +237,7 @@ func TestMembersDefragmentOneAfterTheOtherAndTheLeaderLast(t *testing.T) {
 			if _, held := c.members[0].View().Leases.Lease(DefragLease); held {
 				t.Error("somebody still has its turn")
 			}
-			sleep(35 * time.Minute)
+			time.Sleep(35 * time.Minute)
 			if n := len(f.worked()); n != 4 {
 				t.Errorf("%d defragmentations in the end", n)
 			}
@@ -251,11 +252,11 @@ func TestAMemberAloneNeedsNoTurn(t *testing.T) {
 		before := c.index
 		u := c.upkeep(1, tidy, f.of(1))
 		defer run(t, u)()
-		sleep(3 * time.Minute)
+		time.Sleep(3 * time.Minute)
 		if got := f.worked(); !slices.Equal(got, ids(1)) {
 			t.Errorf("%v worked", got)
 		}
-		if n := value(t, u.metrics.tidies.WithLabelValues(tidyDone)); n != 1 {
+		if n := value(t, u.defragmenter.results.WithLabelValues(defragDone)); n != 1 {
 			t.Errorf("%v counted", n)
 		}
 		for _, e := range c.log[before:] {
@@ -274,15 +275,15 @@ func TestNobodyDefragmentsForLittleOrWithoutRoom(t *testing.T) {
 		f.set(Space{Used: 10_000, Free: 9000, Size: 19_000}, 2) // many, but below half
 		f.set(Space{Used: 1000, Free: 9000, Size: 10_000}, 3)
 		f.full = errors.New("5 bytes are free, 1000 are needed")
-		h := &heard{}
+		h := &testkit.Log{}
 		for _, id := range ids(1, 2, 3) {
-			defer run(t, c.upkeep(id, tidy, f.of(id), func(p *Dependencies) { p.Log = h.logger() }))()
+			defer run(t, c.upkeep(id, tidy, f.of(id), func(p *Dependencies) { p.Log = h.Logger() }))()
 		}
-		sleep(10 * time.Minute)
+		time.Sleep(10 * time.Minute)
 		if got := f.worked(); len(got) != 0 {
 			t.Errorf("%v worked", got)
 		}
-		if n := h.count("has no room"); n != 1 {
+		if n := h.Count("has no room"); n != 1 {
 			t.Errorf("said %d times that there is no room", n)
 		}
 	})
@@ -296,15 +297,15 @@ func TestATurnEnds(t *testing.T) {
 		f.set(Space{Used: 1000, Free: 9000, Size: 10_000}, 2)
 		u := c.upkeep(2, tidy, f.of(2))
 		defer run(t, u)()
-		sleep(2 * time.Minute)
+		time.Sleep(2 * time.Minute)
 		if _, held := c.members[0].View().Leases.Lease(DefragLease); !held {
 			t.Error("no turn was taken")
 		}
-		sleep(turnTime)
+		time.Sleep(turnTime)
 		if _, held := c.members[0].View().Leases.Lease(DefragLease); held {
 			t.Error("the turn has not ended")
 		}
-		if n := value(t, u.metrics.tidies.WithLabelValues(tidyFailed)); n != 1 {
+		if n := value(t, u.defragmenter.results.WithLabelValues(defragFailed)); n != 1 {
 			t.Errorf("%v failed", n)
 		}
 	})
@@ -317,11 +318,11 @@ func TestATurnThatNobodyKnowsOfCostsAMinute(t *testing.T) {
 		f.set(Space{Used: 1000, Free: 9000, Size: 10_000}, 2)
 		c.find(2).deaf = 1
 		defer run(t, c.upkeep(2, tidy, f.of(2)))()
-		sleep(61 * time.Second) // its first look
+		time.Sleep(61 * time.Second) // its first look
 		if _, held := c.members[0].View().Leases.Lease(DefragLease); !held || len(f.worked()) > 0 {
 			t.Fatalf("the turn is held: %v; %v worked", held, f.worked())
 		}
-		sleep(2 * time.Minute)
+		time.Sleep(2 * time.Minute)
 		if got := f.worked(); !slices.Equal(got, ids(2)) {
 			t.Errorf("%v worked", got)
 		}
@@ -337,7 +338,7 @@ func TestALongDefragmentationKeepsItsTurn(t *testing.T) {
 		for _, id := range ids(1, 2, 3) {
 			defer run(t, c.upkeep(id, tidy, f.of(id)))()
 		}
-		sleep(45 * time.Minute)
+		time.Sleep(45 * time.Minute)
 		if got := f.worked(); len(got) != 3 { // files sees to it that no two did at once
 			t.Errorf("%v worked", got)
 		}
@@ -350,15 +351,15 @@ func TestWhoCannotRenewItsTurnStops(t *testing.T) {
 		c.setVersion("3.7.0")
 		f.takes = 10 * turnTTL
 		f.set(Space{Used: 1000, Free: 9000, Size: 10_000}, 2)
-		h := &heard{}
+		h := &testkit.Log{}
 		u := c.upkeep(2, tidy, f.of(2), func(p *Dependencies) {
-			p.Log = h.logger()
+			p.Log = h.Logger()
 			p.Renew = func(ctx context.Context, _ lease.ID) error { <-ctx.Done(); return ctx.Err() }
 		})
 		defer run(t, u)()
-		sleep(time.Minute + turnLost + time.Second)
-		if n := value(t, u.metrics.tidies.WithLabelValues(tidyFailed)); n != 1 || h.count(errTurnLost.Error()) != 1 {
-			t.Errorf("%v failed, said %d times that the turn was lost", n, h.count(errTurnLost.Error()))
+		time.Sleep(time.Minute + turnLost + time.Second)
+		if n := value(t, u.defragmenter.results.WithLabelValues(defragFailed)); n != 1 || h.Count(errTurnLost.Error()) != 1 {
+			t.Errorf("%v failed, said %d times that the turn was lost", n, h.Count(errTurnLost.Error()))
 		}
 	})
 }
@@ -371,14 +372,14 @@ func TestWhoHasLostItsTurnDoesNotEndTheNext(t *testing.T) {
 		f.set(Space{Used: 1000, Free: 9000, Size: 10_000}, 2)
 		defer run(t, c.upkeep(2, tidy, f.of(2), func(p *Dependencies) {
 			p.Renew = func(ctx context.Context, _ lease.ID) error { <-ctx.Done(); return ctx.Err() }
-			p.Defragment = func(ctx context.Context) error { <-ctx.Done(); sleep(30 * time.Second); return ctx.Err() }
+			p.Defragment = func(ctx context.Context) error { <-ctx.Done(); time.Sleep(30 * time.Second); return ctx.Err() }
 		}))()
-		sleep(time.Minute + turnTTL + time.Second)
+		time.Sleep(time.Minute + turnTTL + time.Second)
 		if _, held := c.members[0].View().Leases.Lease(DefragLease); held {
 			t.Fatal("its turn has not ended")
 		}
 		c.commit(&state.Request{LeaseGrant: &pb.LeaseGrantRequest{ID: int64(DefragLease), TTL: 1800}})
-		sleep(time.Minute)
+		time.Sleep(time.Minute)
 		if _, held := c.members[0].View().Leases.Lease(DefragLease); !held {
 			t.Error("it has ended the turn of another member")
 		}
@@ -394,12 +395,12 @@ func TestTheTurnOfAnEarlierMemberCounts(t *testing.T) {
 		f.set(Space{Used: 1000, Free: 9000, Size: 10_000}, 2)
 		defer run(t, c.upkeep(2, tidy, f.of(2)))()
 		c.commit(&state.Request{LeaseGrant: &pb.LeaseGrantRequest{ID: int64(DefragLease), TTL: 1800}})
-		sleep(25 * time.Minute)
+		time.Sleep(25 * time.Minute)
 		if got := f.worked(); len(got) > 0 {
 			t.Errorf("%v worked beside it", got)
 		}
 		c.revoke(DefragLease)
-		sleep(2 * time.Minute)
+		time.Sleep(2 * time.Minute)
 		if got := f.worked(); !slices.Equal(got, ids(2)) {
 			t.Errorf("%v worked", got)
 		}

@@ -1,6 +1,7 @@
 package upkeep
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -91,19 +92,11 @@ func CheckStart(ctx context.Context, s Start) error {
 }
 
 func (s *Start) complete() {
-	if s.AskTimeout == 0 {
-		s.AskTimeout = time.Second
-	}
-	if s.HashTimeout == 0 {
-		s.HashTimeout = 30 * time.Second
-	}
-	if s.Log == nil {
-		s.Log = slog.New(slog.DiscardHandler)
-	}
+	s.AskTimeout, s.HashTimeout = cmp.Or(s.AskTimeout, time.Second), cmp.Or(s.HashTimeout, 30*time.Second)
 	if s.Progress == nil {
 		s.Progress = func(string) {}
 	}
-	s.Log = s.Log.With("local-member-id", s.ID.String())
+	s.Log = cmp.Or(s.Log, slog.New(slog.DiscardHandler)).With("local-member-id", s.ID.String())
 }
 
 // awake returns the members that answer at all.

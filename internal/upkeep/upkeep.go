@@ -9,6 +9,7 @@
 package upkeep
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -17,6 +18,7 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
 
 	"kvd/internal/lease"
 	"kvd/internal/member"
@@ -65,8 +67,8 @@ type Hash struct {
 // those that can be switched off.
 type Options struct {
 	Version          string        // of this program, as others are told; state.ClusterVersion
-	VersionInterval  time.Duration // between two looks at the members' versions; 4 s
-	DowngradeCheck   time.Duration // between two looks at whether a downgrade is done; 5 s
+	VersionInterval  time.Duration // between two checks of the members' versions; 4 s
+	DowngradeCheck   time.Duration // between two checks of whether a downgrade is done; 5 s
 	CorruptCheck     time.Duration // between two comparisons of the data; 0: never
 	CompactHashCheck time.Duration // between two comparisons of compactions' hashes; 0: never
 	AskTimeout       time.Duration // for another member's version; 2 s
@@ -76,39 +78,23 @@ type Options struct {
 	QuotaBytes        int64         // what Space.Used is judged by; 0 and below: no quota
 	IndexQuotaBytes   int64         // what the memory of the index is judged by; 0: no quota
 	ManualDisarm      bool          // the NOSPACE alarm stays until somebody lowers it
-	SpaceInterval     time.Duration // between two looks at the space; 1 s
+	SpaceInterval     time.Duration // between two checks of the space; 1 s
 	DefragFreePercent int           // defragment when so much of the file is free; 0: never
 	DefragFreeBytes   int64         // and at least so much
-	DefragInterval    time.Duration // between two looks at that; 1 min
+	DefragInterval    time.Duration // between two checks of that; 1 min
 }
 
 func (o *Options) complete() error {
-	for _, f := range []struct {
-		field    *time.Duration
-		standard time.Duration
-	}{
-		{&o.VersionInterval, 4 * time.Second},
-		{&o.DowngradeCheck, 5 * time.Second},
-		{&o.AskTimeout, 2 * time.Second},
-		{&o.HashTimeout, 30 * time.Second},
-		{&o.RequestTimeout, 7 * time.Second},
-		{&o.SpaceInterval, time.Second},
-		{&o.DefragInterval, time.Minute},
-	} {
-		if *f.field == 0 {
-			*f.field = f.standard
-		}
-	}
-	if o.Version == "" {
-		o.Version = state.ClusterVersion.String()
-	}
+	o.VersionInterval, o.DowngradeCheck = cmp.Or(o.VersionInterval, 4*time.Second), cmp.Or(o.DowngradeCheck, 5*time.Second)
+	o.AskTimeout, o.HashTimeout = cmp.Or(o.AskTimeout, 2*time.Second), cmp.Or(o.HashTimeout, 30*time.Second)
+	o.RequestTimeout = cmp.Or(o.RequestTimeout, 7*time.Second)
+	o.SpaceInterval, o.DefragInterval = cmp.Or(o.SpaceInterval, time.Second), cmp.Or(o.DefragInterval, time.Minute)
+	o.Version = cmp.Or(o.Version, state.ClusterVersion.String())
 	if _, err := parseServer(o.Version); err != nil {
 		return err
 	}
-	for _, d := range []time.Duration{o.VersionInterval, o.DowngradeCheck, o.CorruptCheck, o.CompactHashCheck, o.AskTimeout, o.HashTimeout, o.RequestTimeout, o.SpaceInterval, o.DefragInterval} {
-		if d < 0 {
-			return errors.New("a time is negative")
-		}
+	if min(o.VersionInterval, o.DowngradeCheck, o.CorruptCheck, o.CompactHashCheck, o.AskTimeout, o.HashTimeout, o.RequestTimeout, o.SpaceInterval, o.DefragInterval) < 0 {
+		return errors.New("a time is negative")
 	}
 	return nil
 }
@@ -132,7 +118,7 @@ type Dependencies struct {
 	// Joined is told once when this member is in the cluster as it is to be: with
 	// a vote, if Promote is there. May be nil.
 	Joined func()
-	// Space measures the database. Nil: nobody looks after its space.
+	// Space measures the database. Nil: nobody checks after its space.
 	Space func() Space
 	// Filled is told when the database or the index gets near its quota, or away from it. It
 	// must not block. Nil if Space is.
@@ -149,25 +135,20 @@ type Dependencies struct {
 	Registry prometheus.Registerer // nil: not measured
 }
 
-// Upkeep is a member's upkeep.
+// Upkeep is a member's upkeep. Its parts share no state.
 type Upkeep struct {
-	o       Options
-	deps    Dependencies
-	member  Member
-	others  Others
-	id      member.ID
-	corrupt func([]member.ID)
-	promote func(context.Context) error
-	joined  func()
-	log     *slog.Logger
-	metrics *metrics
+	duty         duty
+	versions     *versioner
+	checks       *checker
+	quotas       *quotas
+	defragmenter *defragmenter
+	agreed       chan struct{} // closed when the cluster has a version
+}
 
-	nudged  chan struct{} // of one: look at the cluster version at once
-	changed chan struct{} // of one: look at the view at once
-	agreed  chan struct{} // closed when the cluster has a version
-	said    said          // owned by versions
-	room    room          // owned by space
-	checked int64         // newest compaction that all members agree on; owned by compactions
+// duty is what each part is given. It does not change.
+type duty struct {
+	Dependencies
+	o Options
 }
 
 // New puts an Upkeep together. Run starts it.
@@ -175,29 +156,26 @@ func New(o Options, p Dependencies) (*Upkeep, error) {
 	if err := o.complete(); err != nil {
 		return nil, fmt.Errorf("upkeep: %w", err)
 	}
-	if p.Log == nil {
-		p.Log = slog.New(slog.DiscardHandler)
-	}
+	p.Log = cmp.Or(p.Log, slog.New(slog.DiscardHandler)).With("local-member-id", p.ID.String())
 	if p.History == nil {
 		p.History = func() member.History { return member.History{} }
 	}
 	if p.Corrupt == nil {
 		p.Corrupt = func([]member.ID) {}
 	}
-	u := &Upkeep{
-		o: o, deps: p, member: p.Member, others: p.Others, id: p.ID, corrupt: p.Corrupt, promote: p.Promote, joined: p.Joined,
-		log: p.Log.With("local-member-id", p.ID.String()), metrics: newMetrics(p.Registry),
-		nudged: make(chan struct{}, 1), changed: make(chan struct{}, 1), agreed: make(chan struct{}),
-		said: said{},
+	d := duty{p, o}
+	u := &Upkeep{duty: d, checks: newChecker(d), quotas: newQuotas(d), defragmenter: newDefragmenter(d), agreed: make(chan struct{})}
+	u.versions = &versioner{
+		duty: d, nudged: make(chan struct{}, 1), changed: make(chan struct{}, 1), agree: sync.OnceFunc(func() { close(u.agreed) }), logged: logOnce{},
 	}
 	return u, nil
 }
 
 // Nudge makes the leader look at the cluster version now, rather than at its
-// next look. For any goroutine.
+// next check. For any goroutine.
 func (u *Upkeep) Nudge() {
-	wake(u.nudged)
-	wake(u.changed)
+	wake(u.versions.nudged)
+	wake(u.versions.changed)
 }
 
 func wake(c chan struct{}) {
@@ -214,49 +192,68 @@ func (u *Upkeep) Agreed() <-chan struct{} { return u.agreed }
 // Run does the upkeep until ctx ends, and returns nil then. It may be called
 // once. What cannot be done now is logged and tried again.
 func (u *Upkeep) Run(ctx context.Context) error {
-	before := u.member.View().Members.ClusterVersion() // now, as a duty may set it before another has begun
-	observe := func(ctx context.Context) { u.observe(ctx, before) }
-	duties := []func(context.Context){u.versions, u.downgrades, observe}
-	if u.promote != nil || u.joined != nil {
-		duties = append(duties, u.waitForPromotion)
+	d := u.duty
+	if u.versions.seen = d.Member.View().Members.ClusterVersion(); u.versions.seen.Known() { // before a duty can set it
+		u.versions.agree()
 	}
-	if u.o.CorruptCheck > 0 {
-		u.log.Info("enabled corruption checking", "interval", u.o.CorruptCheck)
-		duties = append(duties, u.comparisons)
+	duties := []func(context.Context){u.versions.run, u.versions.runDowngrades, u.observe}
+	if d.Promote != nil || d.Joined != nil {
+		duties = append(duties, d.waitForPromotion)
 	}
-	if u.o.CompactHashCheck > 0 {
-		u.log.Info("enabled compaction hash checking", "interval", u.o.CompactHashCheck)
-		duties = append(duties, u.compactions)
+	if d.o.CorruptCheck > 0 {
+		d.Log.Info("enabled corruption checking", "interval", d.o.CorruptCheck)
+		duties = append(duties, u.checks.runPeriodic)
 	}
-	if u.deps.Space != nil {
-		duties = append(duties, u.space)
-		if u.o.DefragFreePercent > 0 {
-			duties = append(duties, u.autoDefragment)
+	if d.o.CompactHashCheck > 0 {
+		d.Log.Info("enabled compaction hash checking", "interval", d.o.CompactHashCheck)
+		duties = append(duties, u.checks.runCompactions)
+	}
+	if d.Space != nil {
+		duties = append(duties, u.quotas.run)
+		if d.o.DefragFreePercent > 0 {
+			duties = append(duties, u.defragmenter.run)
 		}
 	}
 	var all sync.WaitGroup
-	for _, duty := range duties {
-		all.Go(func() { duty(ctx) })
+	for _, run := range duties {
+		all.Go(func() { run(ctx) })
 	}
 	all.Wait()
 	return nil
 }
 
+// observe shows the member's view to the parts that report what is in it.
+func (u *Upkeep) observe(ctx context.Context) {
+	tick := time.NewTicker(pollInterval)
+	defer tick.Stop()
+	for {
+		v := u.duty.Member.View()
+		u.checks.observe(v)
+		u.versions.observe(v)
+		select {
+		case <-ctx.Done():
+			return
+		case <-tick.C:
+		case <-u.versions.changed:
+		}
+	}
+}
+
+func (d *duty) gauge(name, help string) prometheus.Gauge {
+	return promauto.With(d.Registry).NewGauge(prometheus.GaugeOpts{Name: name, Help: help})
+}
+
 // leading returns the term in which this member leads and has applied an entry, so
 // that its view is the cluster's newest; 0 if it does not lead.
-func (u *Upkeep) leading() uint64 {
-	s := u.member.Status()
-	if !s.Leading() || u.member.View().Term != s.Term {
+func (d *duty) leading() uint64 {
+	s := d.Member.Status()
+	if !s.Leading() || d.Member.View().Term != s.Term {
 		return 0
 	}
 	return s.Term
 }
 
-// peers returns the other members that can be asked, learners included.
-func (u *Upkeep) peers(v *state.View) []member.Member {
-	return others(v.Members.Members(), u.id)
-}
-
+// others returns the other members that can be asked, learners included.
 func others(all []member.Member, self member.ID) []member.Member {
 	var others []member.Member
 	for _, m := range all {
@@ -280,19 +277,17 @@ func each[M, T any](members []M, ask func(M) T) []T {
 
 // pause waits, and reports whether ctx goes on.
 func pause(ctx context.Context, d time.Duration) bool {
-	timer := time.NewTimer(d)
-	defer timer.Stop()
 	select {
 	case <-ctx.Done():
 		return false
-	case <-timer.C:
+	case <-time.After(d):
 		return true
 	}
 }
 
-func (u *Upkeep) propose(ctx context.Context, r *state.Request) error {
-	ctx, cancel := context.WithTimeout(ctx, u.o.RequestTimeout)
+func (d *duty) propose(ctx context.Context, r *state.Request) error {
+	ctx, cancel := context.WithTimeout(ctx, d.o.RequestTimeout)
 	defer cancel()
-	_, err := u.member.Propose(ctx, r, nil)
+	_, err := d.Member.Propose(ctx, r, nil)
 	return err
 }

@@ -13,8 +13,8 @@ import (
 )
 
 const (
-	// lookInterval is how soon a member notices that it has begun to lead.
-	lookInterval = 100 * time.Millisecond
+	// pollInterval is how soon a member notices that it has begun to lead.
+	pollInterval = 100 * time.Millisecond
 	// retryInterval replaces VersionInterval while the cluster has no version
 	// yet but the least: some member is about to start.
 	retryInterval = 500 * time.Millisecond
@@ -23,10 +23,37 @@ const (
 // least is the version of a cluster that does not know all its members'.
 var least = member.Version{Major: 3}
 
-// versions keeps the cluster's version, while this member leads.
-func (u *Upkeep) versions(ctx context.Context) {
-	look := time.NewTicker(lookInterval)
-	defer look.Stop()
+// versioner keeps the cluster's version, and ends a downgrade that is done.
+type versioner struct {
+	duty
+	nudged  chan struct{}  // of one: check the members' versions at once
+	changed chan struct{}  // of one: observe the view at once
+	agree   func()         // says that the cluster has a version; any number of times
+	logged  logOnce        // owned by run
+	seen    member.Version // owned by observe
+}
+
+// observe logs the cluster's version if it is another than before.
+func (r *versioner) observe(v *state.View) {
+	was, is := r.seen, v.Members.ClusterVersion()
+	if is == was {
+		return
+	}
+	if r.seen = is; was.Known() {
+		r.Log.Info("updated cluster version", "from", line(was), "to", line(is))
+	} else {
+		r.Log.Info("set initial cluster version", "cluster-version", line(is))
+		r.agree()
+	}
+	if job := v.Members.Downgrade(); job.Enabled && is.Compare(was) < 0 {
+		r.Log.Info("The server is ready to downgrade", "target-version", job.Target, "server-version", r.o.Version)
+	}
+}
+
+// run keeps the cluster's version, while this member leads.
+func (r *versioner) run(ctx context.Context) {
+	tick := time.NewTicker(pollInterval)
+	defer tick.Stop()
 	var led uint64
 	var next time.Time
 	for {
@@ -34,11 +61,11 @@ func (u *Upkeep) versions(ctx context.Context) {
 		select {
 		case <-ctx.Done():
 			return
-		case <-u.nudged:
+		case <-r.nudged:
 			now = true
-		case <-look.C:
+		case <-tick.C:
 		}
-		term := u.leading()
+		term := r.leading()
 		if term == 0 {
 			led = 0
 			continue
@@ -47,9 +74,9 @@ func (u *Upkeep) versions(ctx context.Context) {
 			continue
 		}
 		led = term
-		u.agreeOnVersion(ctx)
-		wait := u.o.VersionInterval
-		if u.member.View().Members.ClusterVersion().Compare(least) <= 0 {
+		r.agreeOnVersion(ctx)
+		wait := r.o.VersionInterval
+		if r.Member.View().Members.ClusterVersion().Compare(least) <= 0 {
 			wait = min(wait, retryInterval)
 		}
 		next = time.Now().Add(wait)
@@ -57,29 +84,31 @@ func (u *Upkeep) versions(ctx context.Context) {
 }
 
 // agreeOnVersion sets the cluster's version if it should be another.
-func (u *Upkeep) agreeOnVersion(ctx context.Context) {
-	v := u.member.View()
+func (r *versioner) agreeOnVersion(ctx context.Context) {
+	v := r.Member.View()
 	cluster := v.Members.ClusterVersion()
-	lowest := u.lowest(u.serverVersions(ctx, v))
+	lowest := r.lowest(r.serverVersions(ctx, v))
 	to, err := decide(cluster, lowest, v.Members.Downgrade())
 	switch {
 	case err != nil:
-		u.said.now("downgrade", err.Error(), func() { u.log.Error("the cluster version stays", "error", err) })
+		if r.logged.changed("downgrade", err.Error()) {
+			r.Log.Error("the cluster version stays", "error", err)
+		}
 		return
 	case !to.Known():
 		return
 	}
-	u.said.now("downgrade", "", nil)
+	delete(r.logged, "downgrade")
 	if !cluster.Known() {
-		u.log.Info("setting up initial cluster version using v3 API", "cluster-version", line(to))
+		r.Log.Info("setting up initial cluster version using v3 API", "cluster-version", line(to))
 	} else {
-		u.log.Info("updating cluster version using v3 API", "from", line(cluster), "to", line(to))
+		r.Log.Info("updating cluster version using v3 API", "from", line(cluster), "to", line(to))
 	}
 	set := &state.Request{ClusterVersionSet: &membershippb.ClusterVersionSetRequest{Ver: to.String()}}
-	if err := u.propose(ctx, set); err != nil && ctx.Err() == nil {
-		u.log.Warn("the cluster version is not set; trying again", "cluster-version", line(to), "error", err)
+	if err := r.propose(ctx, set); err != nil && ctx.Err() == nil {
+		r.Log.Warn("the cluster version is not set; trying again", "cluster-version", line(to), "error", err)
 	}
-	wake(u.changed)
+	wake(r.changed)
 }
 
 // decide says which version the cluster should go to; the zero Version: it
@@ -128,13 +157,13 @@ type server struct {
 }
 
 // serverVersions asks every member what it runs, this one included.
-func (u *Upkeep) serverVersions(ctx context.Context, v *state.View) []server {
-	ctx, cancel := context.WithTimeout(ctx, u.o.AskTimeout)
+func (r *versioner) serverVersions(ctx context.Context, v *state.View) []server {
+	ctx, cancel := context.WithTimeout(ctx, r.o.AskTimeout)
 	defer cancel()
 	return each(v.Members.Members(), func(m member.Member) server {
-		s := server{id: m.ID, text: u.o.Version}
-		if m.ID != u.id {
-			s.text, s.err = u.others.Version(ctx, m)
+		s := server{id: m.ID, text: r.o.Version}
+		if m.ID != r.ID {
+			s.text, s.err = r.Others.Version(ctx, m)
 		}
 		if s.err == nil {
 			s.version, s.err = parseServer(s.text)
@@ -145,24 +174,24 @@ func (u *Upkeep) serverVersions(ctx context.Context, v *state.View) []server {
 
 // lowest returns the oldest version, and zero if not all are known. It says who
 // does not answer, and who runs what this member is too old for.
-func (u *Upkeep) lowest(servers []server) (lowest member.Version) {
+func (r *versioner) lowest(servers []server) (lowest member.Version) {
 	known := true
-	own, _ := parseServer(u.o.Version)
+	own, _ := parseServer(r.o.Version)
 	for _, s := range servers {
 		switch {
 		case s.err != nil:
 			known = false
-			u.said.now(s.id.String(), "unknown", func() {
-				u.log.Warn("failed to get the version of a member", "remote-member-id", s.id.String(), "error", s.err)
-			})
+			if r.logged.changed(s.id.String(), "unknown") {
+				r.Log.Warn("failed to get the version of a member", "remote-member-id", s.id.String(), "error", s.err)
+			}
 			continue
 		case own.Line().Compare(s.version.Line()) < 0:
-			u.said.now(s.id.String(), s.text, func() {
-				u.log.Warn("leader found higher-versioned member", "local-member-version", u.o.Version,
+			if r.logged.changed(s.id.String(), s.text) {
+				r.Log.Warn("leader found higher-versioned member", "local-member-version", r.o.Version,
 					"remote-member-id", s.id.String(), "remote-member-version", s.text)
-			})
+			}
 		default:
-			u.said.now(s.id.String(), "", nil)
+			delete(r.logged, s.id.String())
 		}
 		if !lowest.Known() || s.version.Compare(lowest) < 0 {
 			lowest = s.version
@@ -174,22 +203,22 @@ func (u *Upkeep) lowest(servers []server) (lowest member.Version) {
 	return lowest
 }
 
-// downgrades ends a downgrade that every member has made, while this one leads.
-func (u *Upkeep) downgrades(ctx context.Context) {
-	for pause(ctx, u.o.DowngradeCheck) {
-		v := u.member.View()
+// runDowngrades ends a downgrade that every member has made, while this one leads.
+func (r *versioner) runDowngrades(ctx context.Context) {
+	for pause(ctx, r.o.DowngradeCheck) {
+		v := r.Member.View()
 		job := v.Members.Downgrade()
-		if u.leading() == 0 || !job.Enabled {
+		if r.leading() == 0 || !job.Enabled {
 			continue
 		}
 		target, err := member.ParseVersion(job.Target)
-		if err != nil || !allRun(target.Line(), u.serverVersions(ctx, v)) {
+		if err != nil || !allRun(target.Line(), r.serverVersions(ctx, v)) {
 			continue
 		}
-		u.log.Info("the cluster has been downgraded", "cluster-version", job.Target)
+		r.Log.Info("the cluster has been downgraded", "cluster-version", job.Target)
 		end := &state.Request{DowngradeInfoSet: &membershippb.DowngradeInfoSetRequest{}}
-		if err := u.propose(ctx, end); err != nil && ctx.Err() == nil {
-			u.log.Warn("failed to cancel downgrade; trying again", "error", err)
+		if err := r.propose(ctx, end); err != nil && ctx.Err() == nil {
+			r.Log.Warn("failed to cancel downgrade; trying again", "error", err)
 		}
 	}
 }
@@ -220,19 +249,13 @@ func parseServer(text string) (member.Version, error) {
 // line returns the version without its patch, as etcd's log has it.
 func line(v member.Version) string { return fmt.Sprintf("%d.%d", v.Major, v.Minor) }
 
-// said keeps what is looked at every few seconds from being logged as often.
-type said map[string]string
+// logOnce keeps what is checked every few seconds from being logged as often. It has the state of each
+// subject that is not well.
+type logOnce map[string]string
 
-// now runs say if what there is to say about the subject has changed; with an
-// empty text there is nothing.
-func (s said) now(subject, text string, say func()) {
-	if s[subject] == text {
-		return
-	}
-	if text == "" {
-		delete(s, subject)
-		return
-	}
-	s[subject] = text
-	say()
+// changed notes the state of a subject, and reports whether that is new.
+func (l logOnce) changed(subject, state string) bool {
+	was := l[subject]
+	l[subject] = state
+	return was != state
 }

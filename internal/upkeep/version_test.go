@@ -10,6 +10,7 @@ import (
 
 	"kvd/internal/member"
 	"kvd/internal/state"
+	"kvd/internal/testkit"
 )
 
 func parse(t *testing.T, s string) member.Version {
@@ -79,12 +80,12 @@ func TestTheLeaderSetsTheVersionAsSoonAsItLeads(t *testing.T) {
 		c.leader = 0
 		stop := run(t, c.upkeep(1, Options{}))
 		defer stop()
-		sleep(time.Minute)
+		time.Sleep(time.Minute)
 		if got := c.version(); got != "none" {
 			t.Errorf("without a leader it is %s", got)
 		}
 		c.elect(1)
-		sleep(soon)
+		time.Sleep(soon)
 		if got := c.version(); got != "3.7.0" {
 			t.Errorf("it is %s", got)
 		}
@@ -98,7 +99,7 @@ func TestAFollowerAndALeaderThatHasNotAppliedSetNothing(t *testing.T) {
 		defer run(t, c.upkeep(1, Options{}))()
 		c.members[1].stale = 9 // elected, and its view is of an older term
 		defer run(t, c.upkeep(2, Options{}))()
-		sleep(time.Minute)
+		time.Sleep(time.Minute)
 		if got := c.version(); got != "none" {
 			t.Errorf("it is %s", got)
 		}
@@ -124,18 +125,18 @@ func TestAnOldMemberHoldsTheVersionUntilItIsReplaced(t *testing.T) {
 		c := newCluster(t, 3)
 		c.members[2].version = "3.6.4"
 		defer run(t, c.upkeep(1, Options{}))()
-		sleep(soon)
+		time.Sleep(soon)
 		if got := c.version(); got != "3.6.0" {
 			t.Errorf("with a 3.6 member it is %s", got)
 		}
 		c.mu.Lock()
 		c.members[2].version = "3.7.0"
 		c.mu.Unlock()
-		sleep(3 * time.Second)
+		time.Sleep(3 * time.Second)
 		if got := c.version(); got != "3.6.0" {
-			t.Errorf("before the next look it is %s", got)
+			t.Errorf("before the next check it is %s", got)
 		}
-		sleep(2 * time.Second)
+		time.Sleep(2 * time.Second)
 		if got := c.version(); got != "3.7.0" {
 			t.Errorf("after it, %s", got)
 		}
@@ -147,11 +148,11 @@ func TestAMemberThatDoesNotAnswerIsWaitedForBriefly(t *testing.T) {
 		c := newCluster(t, 3)
 		c.members[2].hang = true
 		defer run(t, c.upkeep(1, Options{}))()
-		sleep(time.Second)
+		time.Sleep(time.Second)
 		if got := c.version(); got != "none" {
 			t.Errorf("while it is asked it is %s", got)
 		}
-		sleep(1500 * time.Millisecond)
+		time.Sleep(1500 * time.Millisecond)
 		if got := c.version(); got != "3.0.0" {
 			t.Errorf("after the timeout it is %s", got)
 		}
@@ -160,25 +161,25 @@ func TestAMemberThatDoesNotAnswerIsWaitedForBriefly(t *testing.T) {
 
 func TestAMemberThatStartsLaterIsNoticedSoon(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var log heard
+		var log testkit.Log
 		c := newCluster(t, 3)
 		c.members[2].version = ""
-		defer run(t, c.upkeep(1, Options{}, func(p *Dependencies) { p.Log = log.logger() }))()
-		sleep(10 * time.Second)
+		defer run(t, c.upkeep(1, Options{}, func(p *Dependencies) { p.Log = log.Logger() }))()
+		time.Sleep(10 * time.Second)
 		if got := c.version(); got != "3.0.0" {
 			t.Errorf("it is %s", got)
 		}
-		if n := log.count("failed to get the version of a member"); n != 1 {
+		if n := log.Count("failed to get the version of a member"); n != 1 {
 			t.Errorf("said %d times that a member does not answer", n)
 		}
 		c.mu.Lock()
 		c.members[2].version = "3.7.1"
 		c.mu.Unlock()
-		sleep(retryInterval + soon)
+		time.Sleep(retryInterval + soon)
 		if got := c.version(); got != "3.7.0" {
 			t.Errorf("then it is %s", got)
 		}
-		if log.count("set initial cluster version") != 1 || log.count("updated cluster version") != 1 {
+		if log.Count("set initial cluster version") != 1 || log.Count("updated cluster version") != 1 {
 			t.Error("the changes are not logged once each")
 		}
 	})
@@ -186,12 +187,12 @@ func TestAMemberThatStartsLaterIsNoticedSoon(t *testing.T) {
 
 func TestANewerMemberIsSaidOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var log heard
+		var log testkit.Log
 		c := newCluster(t, 3)
 		c.members[2].version = "3.8.0-alpha.0"
-		defer run(t, c.upkeep(1, Options{}, func(p *Dependencies) { p.Log = log.logger() }))()
-		sleep(time.Minute)
-		if n := log.count("leader found higher-versioned member"); n != 1 {
+		defer run(t, c.upkeep(1, Options{}, func(p *Dependencies) { p.Log = log.Logger() }))()
+		time.Sleep(time.Minute)
+		if n := log.Count("leader found higher-versioned member"); n != 1 {
 			t.Errorf("said %d times", n)
 		}
 		if got := c.version(); got != "3.7.0" {
@@ -207,14 +208,14 @@ func TestADowngradeLowersTheVersionAndEndsWhenAllHaveMadeIt(t *testing.T) {
 		u := c.upkeep(1, Options{})
 		defer run(t, u)()
 		c.downgrade("3.6.0")
-		sleep(5 * time.Second)
+		time.Sleep(5 * time.Second)
 		if got := c.version(); got != "3.6.0" {
 			t.Fatalf("it is %s", got)
 		}
 		c.mu.Lock()
 		c.members[1].version, c.members[2].version = "3.6.1", "3.6.1"
 		c.mu.Unlock()
-		sleep(20 * time.Second)
+		time.Sleep(20 * time.Second)
 		if !c.members[0].View().Members.Downgrade().Enabled {
 			t.Error("ended while this member runs 3.7")
 		}
@@ -228,14 +229,14 @@ func TestADowngradeLowersTheVersionAndEndsWhenAllHaveMadeIt(t *testing.T) {
 		}
 		c.members[2].version = ""
 		defer run(t, c.upkeep(1, Options{Version: "3.6.1"}))()
-		sleep(20 * time.Second)
+		time.Sleep(20 * time.Second)
 		if !c.members[0].View().Members.Downgrade().Enabled {
 			t.Error("ended while a member does not answer")
 		}
 		c.mu.Lock()
 		c.members[2].version = "3.6.0"
 		c.mu.Unlock()
-		sleep(5 * time.Second)
+		time.Sleep(5 * time.Second)
 		synctest.Wait()
 		if c.members[0].View().Members.Downgrade().Enabled {
 			t.Error("it has not ended")
@@ -286,7 +287,7 @@ func TestALearnerAsksForItsVoteUntilItHasIt(t *testing.T) {
 				t.Fatal(err)
 			}
 			defer run(t, u)()
-			sleep(5 * time.Second)
+			time.Sleep(5 * time.Second)
 			synctest.Wait()
 			if asked != 0 || joined != 0 {
 				t.Errorf("%s: asked %d times before it knows of itself", c.name, asked)
@@ -297,7 +298,7 @@ func TestALearnerAsksForItsVoteUntilItHasIt(t *testing.T) {
 			}
 			change(kind, false)
 			newcomer.show(cluster.members[0].View())
-			sleep(10 * time.Second)
+			time.Sleep(10 * time.Second)
 			synctest.Wait()
 			if asked != c.want || joined != 1 {
 				t.Errorf("%s: asked %d times, joined %d", c.name, asked, joined)
