@@ -24,11 +24,11 @@ const (
 	heartbeat = 100 * time.Millisecond
 	election  = time.Second
 
-	// calm is the election timeout of tests that allow no new term: a busy machine
+	// longElection is the election timeout of tests that allow no new term: a busy machine
 	// holds a process up for longer than the other one.
 	longElection = 5 * time.Second
 
-	// healsIn bounds how long a cluster that has its quorum may be without a
+	// recoveryTimeout bounds how long a cluster that has its quorum may be without a
 	// leader, or a member behind the others.
 	recoveryTimeout = testkit.Timeout
 )

@@ -55,10 +55,10 @@ func TestRemovingTheLastSignerWarns(t *testing.T) {
 
 func TestRemovingAMemberOffersToEndItsCertificate(t *testing.T) {
 	t.Parallel()
-	hosts := found(t, newManaged(t, "one"), newManaged(t, "two"))
+	hosts := formCluster(t, newManaged(t, "one"), newManaged(t, "two"))
 	var said string
-	if err := within(healsIn, func(context.Context) (err error) { // refused until the members have been connected for a while
-		said, err = hosts[0].kvctl("member", "remove", "two")
+	if err := testkit.RetryFor(recoveryTimeout, func(context.Context) (err error) { // refused until the members have been connected for a while
+		said, err = hosts[0].Kvctl("member", "remove", "two")
 		return err
 	}); err != nil || !strings.Contains(said, "If the disk of two may get into other hands, exchange the authority: kvctl cluster rotate") {
 		t.Fatal(err, said)
