@@ -1,14 +1,15 @@
 package api
 
 import (
+	"cmp"
 	"context"
-	"io"
 	"net"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"kvd/internal/auth"
+	"kvd/internal/budget"
 	"kvd/internal/rpc"
 	"kvd/internal/usage"
 )
@@ -24,8 +25,9 @@ type account struct {
 	busy           atomic.Int64 // nanoseconds of serving its calls and applying its commands
 
 	// At present.
-	running       atomic.Int64 // calls that hold a slot
-	memory        atomic.Int64 // bytes of answers
+	running       atomic.Int64   // calls that hold a slot
+	memory        budget.Account // of requests and unsent answers
+	ranges        atomic.Int64   // bytes in rangeBudget
 	connections   atomic.Int64
 	watchers      atomic.Int64
 	watcherWeight atomic.Int64
@@ -36,7 +38,7 @@ type account struct {
 
 // idle reports whether the caller holds nothing.
 func (a *account) idle() bool {
-	return a.running.Load()|a.memory.Load()|a.connections.Load()|a.watchers.Load()|a.leases.Load() == 0
+	return a.running.Load()|a.memory.Bytes()|a.ranges.Load()|a.connections.Load()|a.watchers.Load()|a.leases.Load() == 0
 }
 
 // Names of hosts that have no address.
@@ -122,7 +124,7 @@ type connection struct {
 }
 
 // connect is rpc.Options.Connect.
-func (all *accounts) connect(p rpc.Peer) io.Closer {
+func (all *accounts) connect(p rpc.Peer) rpc.Conn {
 	c := &connection{host: all.ofPeer(p)}
 	c.host.connections.Add(1)
 	return c
@@ -146,8 +148,11 @@ func (c *connection) addUser(a *account, limits []auth.Limit) error {
 	return nil
 }
 
-// Close implements io.Closer.
-func (c *connection) Close() error {
+// Account implements rpc.Conn. A message takes memory before its caller is known.
+func (c *connection) Account() *budget.Account { return &cmp.Or(c.last.Load(), c.host).memory }
+
+// Close implements rpc.Conn.
+func (c *connection) Close() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.closed = true
@@ -157,7 +162,6 @@ func (c *connection) Close() error {
 	for a := range c.users {
 		a.connections.Add(-1)
 	}
-	return nil
 }
 
 // payer is whose account a call is charged to.

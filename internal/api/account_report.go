@@ -23,7 +23,7 @@ func (all *accounts) callers() []usage.Caller {
 			User: a.user, Host: a.host,
 			Calls: a.calls.Load(), ReceivedBytes: a.received.Load(), SentBytes: a.sent.Load(), BusySeconds: time.Duration(a.busy.Load()).Seconds(),
 			Connections: a.connections.Load(), Watches: a.watchers.Load(), Leases: a.leases.Load(),
-			MemoryBytes: a.memory.Load() + a.watcherWeight.Load()*WatcherBytes,
+			MemoryBytes: a.memory.Bytes() + a.watcherWeight.Load()*WatcherBytes,
 		})
 	})
 	usage.Sort(callers)

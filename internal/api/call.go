@@ -90,9 +90,6 @@ func unary[R any](c *calls, name string, decode func([]byte) (R, error), serve f
 		}
 		m.received.Add(1)
 		t.request = r
-		if err := t.acquireSlot(); err != nil {
-			return nil, err
-		}
 		if _, err := m.checkCall(t, "unary", r); err != nil {
 			return nil, err
 		}
@@ -106,6 +103,9 @@ func unary[R any](c *calls, name string, decode func([]byte) (R, error), serve f
 		})
 		if err := cmp.Or(err, c.chargeUser(&t.payer, t.caller)); err != nil {
 			return nil, m.rule.refusal(err)
+		}
+		if err := t.acquireSlot(); err != nil {
+			return nil, err
 		}
 		reply, err := serve(ctx, r, in)
 		if err != nil {
@@ -261,7 +261,7 @@ func (c *call) receive() ([]byte, error) {
 		return nil, err
 	}
 	if c.info.Priority == rpc.Last { // not before: a client that says nothing would keep the slot from others
-		if err := c.acquireSlot(rpc.Last); err != nil {
+		if err := c.acquireSlot(rpc.Last, c.account); err != nil {
 			in.Free()
 			return nil, err
 		}
@@ -275,7 +275,7 @@ func (c *call) receive() ([]byte, error) {
 
 func (c *call) releaseSlot() {
 	if c.holdsSlot {
-		c.calls.gate.release(rpc.Last)
+		c.calls.gate.release(rpc.Last, c.account)
 	}
 }
 

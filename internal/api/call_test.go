@@ -26,9 +26,10 @@ import (
 
 func TestGateRefusesLowPriorityFirst(t *testing.T) {
 	g := newGate(16)
+	var caller account
 	var entered [rpc.Priorities]int
 	for _, c := range []rpc.Priority{rpc.Last, rpc.Ordinary, rpc.First} {
-		for g.acquire(c) {
+		for g.acquire(c, &caller) {
 			entered[c]++
 		}
 	}
@@ -37,10 +38,10 @@ func TestGateRefusesLowPriorityFirst(t *testing.T) {
 	}
 	for c, n := range entered {
 		for range n {
-			g.release(rpc.Priority(c))
+			g.release(rpc.Priority(c), &caller)
 		}
 	}
-	if !g.acquire(rpc.Last) || g.total.Load() != 1 {
+	if !g.acquire(rpc.Last, &caller) || g.total.used.Load() != 1 {
 		t.Error("those that have left still count")
 	}
 }
@@ -210,7 +211,7 @@ func TestRangeStreamReleasesSlotWhenClientDoesNotRead(t *testing.T) {
 	}
 	stream := must(kv.RangeStream(t.Context(), &pb.RangeRequest{Key: []byte("k"), RangeEnd: []byte("l")}))(t)
 	waitUntil(t, "the call to end", func() bool { return counted(t, a.metrics.stalled) == 1 })
-	waitUntil(t, "its place to be free", func() bool { return a.calls.gate.total.Load() == 0 })
+	waitUntil(t, "its place to be free", func() bool { return a.calls.gate.total.used.Load() == 0 })
 	var err error
 	for err == nil {
 		_, err = stream.Recv()

@@ -70,7 +70,7 @@ type core struct {
 	memberID    member.ID
 	log         *slog.Logger
 	metrics     *metrics
-	budget      *budget
+	budget      *rangeBudget
 	bigReads    *turns
 	bigWrites   *turns
 	accounts    accounts

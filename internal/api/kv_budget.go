@@ -13,11 +13,12 @@ import (
 	"kvd/internal/rpc"
 )
 
-// budget limits the memory of the answers to range requests: while they are gathered, and
+// rangeBudget limits the memory of the answers to range requests: while they are gathered, and
 // until their clients have received them.
-type budget struct {
-	limit   int64 // bytes; 0: none
-	used    atomic.Int64
+type rangeBudget struct {
+	limit int64        // bytes; 0: none
+	room  func() int64 // how much of limit there is at present; nil: all
+	shares
 	refused atomic.Int64
 }
 
@@ -33,7 +34,8 @@ const (
 // reservation is the part of the budget that one answer has. A nil reservation counts
 // nothing.
 type reservation struct {
-	budget   *budget
+	budget   *rangeBudget
+	account  *account
 	bytes    int64           // gathered, times factor
 	reserved int64           // taken from the budget, in steps
 	factor   int64           // memory for each byte that is gathered
@@ -41,14 +43,14 @@ type reservation struct {
 	once     sync.Once
 }
 
-func (b *budget) reserve(ctx context.Context) *reservation {
+func (b *rangeBudget) reserve(ctx context.Context, a *account) *reservation {
 	if b.limit <= 0 {
 		return nil
 	}
 	if sent := rpc.Sent(ctx); sent != nil {
-		return &reservation{budget: b, factor: decodedCost, sent: sent}
+		return &reservation{budget: b, account: a, factor: decodedCost, sent: sent}
 	}
-	return &reservation{budget: b, factor: 1}
+	return &reservation{budget: b, account: a, factor: 1}
 }
 
 // decodedCost is the factor for an answer that is decoded and written as JSON: besides
@@ -61,12 +63,14 @@ func (r *reservation) add(n int) error {
 	if r.bytes += int64(n) * r.factor; r.bytes < r.reserved+budgetStep {
 		return nil
 	}
-	more := r.bytes - r.reserved
-	if r.budget.used.Add(more) > r.budget.limit {
-		r.budget.used.Add(-more)
+	more, limit := r.bytes-r.reserved, r.budget.limit
+	if r.budget.room != nil {
+		limit = r.budget.room()
+	}
+	if !r.budget.acquire(&r.account.ranges, more, limit, limit+limit/8) {
 		r.budget.refused.Add(1)
 		return status.Errorf(codes.ResourceExhausted,
-			"etcdserver: the answers to ranges need more memory than range-memory-bytes (%d) allows at once; ask for less with a limit, or with RangeStream", r.budget.limit)
+			"etcdserver: the answers to ranges need more memory than range-memory-bytes (%d) allows at once; ask for less with a limit, or with RangeStream", limit)
 	}
 	r.reserved += more
 	return nil
@@ -76,7 +80,7 @@ func (r *reservation) add(n int) error {
 // goroutine once nothing is added any more.
 func (r *reservation) release() {
 	if r != nil && r.reserved > 0 {
-		r.once.Do(func() { r.budget.used.Add(-r.reserved) })
+		r.once.Do(func() { r.budget.release(&r.account.ranges, r.reserved) })
 	}
 }
 

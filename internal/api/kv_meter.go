@@ -16,7 +16,7 @@ type meter struct {
 }
 
 func (c *core) newMeter(ctx context.Context) *meter {
-	return &meter{ctx: ctx, memory: c.budget.reserve(ctx), turns: c.bigReads}
+	return &meter{ctx: ctx, memory: c.budget.reserve(ctx, c.accountOf(ctx)), turns: c.bigReads}
 }
 
 // on returns the view whose reads m measures. A nil meter measures nothing.

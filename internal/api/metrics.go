@@ -98,7 +98,7 @@ func (m *metrics) watchGate(registry prometheus.Registerer, g *gate) {
 }
 
 // watchBudget registers the memory of answers to range requests.
-func (m *metrics) watchBudget(registry prometheus.Registerer, b *budget) {
+func (m *metrics) watchBudget(registry prometheus.Registerer, b *rangeBudget) {
 	registry.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
 		Name: "kvd_range_memory_bytes", Help: "Memory of the answers to ranges that are read or on their way to clients.",
 	}, func() float64 { return float64(b.used.Load()) }), prometheus.NewCounterFunc(prometheus.CounterOpts{

@@ -2,8 +2,6 @@ package api
 
 import (
 	"time"
-
-	"kvd/internal/rpc"
 )
 
 // Options of the services. A zero field gets the default that its comment names last.
@@ -35,8 +33,6 @@ type Options struct {
 	ClientCertAuth   bool          // the common name of a client certificate identifies a user
 	RefuseOnDefrag   bool          // the gRPC health service reports NOT_SERVING during a defragmentation
 	Extensive        bool          // adds a histogram of handling times for each method
-
-	Unsent rpc.UnsentLimit // memory of all answers that wait for their clients; no limit
 }
 
 // Complete fills in the defaults.

@@ -17,6 +17,7 @@ import (
 	"google.golang.org/grpc/stats"
 	"google.golang.org/grpc/status"
 
+	"kvd/internal/budget"
 	"kvd/internal/credential"
 	"kvd/internal/lease"
 	"kvd/internal/listen"
@@ -41,11 +42,14 @@ type Dependencies struct {
 	ID        member.ID
 	// Room returns an error if the disk has no room for a copy of so many bytes. If it
 	// is nil, there is always room.
-	Room     func(bytes int64) error
-	Log      *slog.Logger
-	Registry prometheus.Registerer
-	Stats    stats.Handler    // gets events of every call over the network; may be nil
-	Tracer   oteltrace.Tracer // makes the spans within a call; may be nil
+	Room   func(bytes int64) error
+	Memory budget.Memory // of all requests and answers; no limit where it is nil
+	// RangeRoom returns how much of Options.RangeBytes there is at present; nil: all.
+	RangeRoom func() int64
+	Log       *slog.Logger
+	Registry  prometheus.Registerer
+	Stats     stats.Handler    // gets events of every call over the network; may be nil
+	Tracer    oteltrace.Tracer // makes the spans within a call; may be nil
 }
 
 // Server has the services of one member. New makes it, and Run serves it.
@@ -69,7 +73,7 @@ func New(o Options, p Dependencies) *Server {
 	c := &core{
 		o: o.Complete(), member: timedMember{p.Member, p.Tracer}, store: p.Store,
 		clusterID: p.Cluster, memberID: p.ID, log: p.Log,
-		metrics: newMetrics(p.Registry, o.Extensive), budget: &budget{limit: o.RangeBytes},
+		metrics: newMetrics(p.Registry, o.Extensive), budget: &rangeBudget{limit: o.RangeBytes, room: p.RangeRoom},
 		bigReads: newTurns(max(runtime.GOMAXPROCS(0)-1, 1)), bigWrites: newTurns(1),
 		accounts: accounts{since: time.Now()},
 	}
@@ -99,7 +103,7 @@ func New(o Options, p Dependencies) *Server {
 	s.register()
 	s.server = rpc.NewServer(rpc.Options{
 		Handlers: s.calls.handlers, TLS: listen.ConnectionState, User: listen.LocalUser, TryWriter: listen.TryWriter, Stats: p.Stats, Malformed: c.unreadable,
-		Track: listen.Track, Connect: c.accounts.connect, Unsent: c.o.Unsent,
+		Track: listen.Track, Connect: c.accounts.connect, Memory: p.Memory,
 		MaxMessage: c.o.MaxRequestBytes + overhead, MaxHeaderBytes: headerBytes, MaxStreams: c.o.MaxStreams, MaxOpenBytes: c.o.OpenRequestBytes,
 		KeepAliveMin: c.o.KeepAliveMin, KeepAlive: c.o.KeepAlive, KeepAliveTimeout: c.o.KeepAliveTimeout,
 		Grace: c.o.Grace, Ending: s.end, Stopped: errStopped, Dismissal: listen.Dismissal, MayPing: listen.OffersHTTP1,

@@ -11,7 +11,6 @@ import (
 
 	"kvd/internal/gateway"
 	"kvd/internal/listen"
-	"kvd/internal/unread"
 )
 
 // rpcServer serves gRPC to clients: a member's services, or a proxy.
@@ -66,9 +65,6 @@ func (p *process) splitClients() (forRPCs, web []net.Listener) {
 		split := p.split(port)
 		forRPCs, web = append(forRPCs, split.GRPC), append(web, split.HTTP)
 	}
-	for i, l := range forRPCs {
-		forRPCs[i] = p.budgeted(l)
-	}
 	return forRPCs, append(web, listeners(p.ports.http)...)
 }
 
@@ -78,11 +74,6 @@ func (p *process) split(port *listen.Port) *listen.Split {
 	p.services.start("client port "+port.Addr().String(), split.Run)
 	p.splits = append(p.splits, split)
 	return split
-}
-
-// budgeted makes the requests on a listener for gRPC count until they have been read.
-func (p *process) budgeted(l net.Listener) net.Listener {
-	return &unread.Listener{Listener: l, Budget: p.unread, Most: int(p.config.Limits.RequestBytes) + requestOverhead}
 }
 
 // serveMetrics answers on the metrics ports, which say how far a start has come.

@@ -113,14 +113,22 @@ func TestAnswersThatNobodyReadsAreBounded(t *testing.T) {
 		must(t, frames.WriteData(stream, true, []byte("\x00\x00\x00\x00\x03\x0a\x01k")))
 	}
 	var told strings.Builder
+	sendLarge := sync.OnceFunc(func() {
+		must(t, frames.WriteHeaders(http2.HeadersFrameParam{StreamID: 201, BlockFragment: header.Bytes(), EndHeaders: true}))
+		must(t, frames.WriteData(201, true, append([]byte("\x00\x00\x00\x10\x03\x0a\x80\x20"), make([]byte, 4096)...)))
+	})
 	for f, err := frames.ReadFrame(); err == nil; f, err = frames.ReadFrame() { // until it is closed
 		if h, ok := f.(*http2.MetaHeadersFrame); ok {
 			for _, field := range h.Fields {
 				told.WriteString(field.Value + " ")
 			}
+			if h.StreamEnded() { // the first answer was dropped
+				sendLarge()
+			}
 		}
 	}
-	if text := told.String(); !strings.Contains(text, " 14 etcdserver: the answer was dropped") || !strings.Contains(text, "range-memory-bytes") {
+	if text := told.String(); !strings.Contains(text, " 14 etcdserver: the answer was dropped") || !strings.Contains(text, "range-memory-bytes") ||
+		!strings.Contains(text, "does not read its own; the request was not executed") {
 		t.Errorf("the client is told %q", text)
 	}
 	if n := d.metrics(t)["kvd_connections_stalled_total"]; n != 1 {

@@ -125,19 +125,47 @@ func (l limit) option(given bool, value, parts int64) int64 {
 	return l.part(cmp.Or(value, math.MaxInt64), parts)
 }
 
+// What a member's consumers may take of the heap where memory is limited: one of so many parts. All at once
+// they fit into the limit; TestAllBudgetsFitIntoTheLimit adds them up.
+const (
+	indexPart      = 2
+	rangesPart     = 4  // while the index leaves room; see rangeRoom
+	leastRangePart = 8  // beside a full index
+	answersPart    = 32 // unsent, besides ranges
+	valueCachePart = 16
+	openCallsPart  = 16 // without their messages
+	bufferedPart   = 12 // requests that arrive or wait
+	requestsPart   = 32 // that are admitted
+	queuePart      = 12 // proposals, which are copies of those; on a follower, entries from the leader
+	logPart        = 16 // entries in memory
+	sendingPart    = 32 // more of them, while a member is sent a snapshot
+	pendingPart    = 32 // rows that wait for the flusher
+	watchPart      = 32 // events that wait for watchers; half as many more wait for the hub
+)
+
 // valueCache is what the values in memory may take, in bytes.
 func (p *process) valueCache() int64 {
-	return p.heap.limit.option(p.config.Given("value-cache-bytes"), p.config.Store.ValueCacheBytes, 8)
+	return p.heap.limit.option(p.config.Given("value-cache-bytes"), p.config.Store.ValueCacheBytes, valueCachePart)
 }
 
 // rangeMemory is what the answers to ranges may take, in bytes.
 func (p *process) rangeMemory() int64 {
-	return p.heap.limit.option(p.config.Given("range-memory-bytes"), p.config.Limits.RangeBytes, 4)
+	return p.heap.limit.option(p.config.Given("range-memory-bytes"), p.config.Limits.RangeBytes, rangesPart)
+}
+
+// rangeRoom returns a function for how much of rangeMemory there is at present. Unless the operator has
+// set it, it falls to half as the index goes from half its quota to all.
+func (p *process) rangeRoom() func() int64 {
+	most, heap := p.rangeMemory(), p.heap.limit.heap
+	if heap == 0 || p.config.Given("range-memory-bytes") {
+		return func() int64 { return most }
+	}
+	return func() int64 { return min(most, heap/leastRangePart+max(heap/indexPart-p.indexBytes.Load(), 0)/2) }
 }
 
 // indexQuota is what the keys and their history may take, in bytes; 0: there is no quota.
 func (p *process) indexQuota() int64 {
-	return max(cmp.Or(p.config.Store.IndexQuotaBytes, p.heap.limit.heap/2), 0)
+	return max(cmp.Or(p.config.Store.IndexQuotaBytes, p.heap.limit.heap/indexPart), 0)
 }
 
 // maxWatchers is how many watchers take a sixteenth of the heap, unless the operator says; 0: no limit.
@@ -165,7 +193,7 @@ func (p *process) catchupBytes() int {
 	if p.config.Given("snapshot-catchup-entries") {
 		return math.MaxInt
 	}
-	return int(p.heap.limit.part(512<<20, 4))
+	return int(p.heap.limit.part(512<<20, logPart))
 }
 
 // orNone is what the keyspace takes for no bytes.

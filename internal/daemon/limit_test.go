@@ -8,6 +8,9 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"kvd/internal/config"
+	"kvd/internal/testkit"
 )
 
 const mib = 1 << 20
@@ -152,5 +155,26 @@ func TestIdleProcessGivesMemoryBackOnce(t *testing.T) {
 		if h.idleLongEnough(s, 10*mib) {
 			t.Fatal("a busy process collects for nothing")
 		}
+	}
+}
+
+func TestAllBudgetsFitIntoTheLimit(t *testing.T) {
+	l := findLimit(system(t, map[string]string{"sys/fs/cgroup/memory.max": "536870912"}), math.MaxInt64)
+	p := &process{config: testkit.Value(config.Load(flags(t.TempDir()), nil, os.ReadFile))(t), heap: &heap{limit: l}}
+	for _, index := range []int64{0, p.indexQuota() / 2, p.indexQuota()} {
+		p.indexBytes.Store(index)
+		requests, replica, watch := l.requestLimits(), p.replicaOptions(), p.watchOptions()
+		sum := index + p.valueCache() + p.apiOptions(nil).OpenRequestBytes +
+			p.memberAnswerLimits().Bytes()*5/4 + requests.Admitted*3/2 + requests.MaxBuffered*5/4 +
+			int64(replica.QueueBytes+replica.CatchupBytes+replica.SendingBytes+replica.PendingBytes+watch.QueueBytes+watch.TotalBytes)
+		if t.Logf("%d MiB with an index of %d", sum/mib, index/mib); sum > l.bytes-32*mib {
+			t.Errorf("%d MiB leave too little for the runtime and the program", sum/mib)
+		}
+		if int64(replica.QueueBytes) <= requests.Admitted*3/2 {
+			t.Error("admitted requests can fill the queue of proposals, and then small ones are refused")
+		}
+	}
+	if p.indexBytes.Store(0); p.rangeRoom()() != l.heap/4 {
+		t.Errorf("beside a small index, ranges have %d bytes", p.rangeRoom()())
 	}
 }

@@ -106,7 +106,7 @@ func (p *process) serveLocal(handler http.Handler) (forRPCs []net.Listener) {
 			mux.Handle(path, page)
 		}
 		p.serveHTTP("local HTTP", mux, []net.Listener{split.HTTP}, nil)
-		forRPCs = append(forRPCs, p.budgeted(split.GRPC))
+		forRPCs = append(forRPCs, split.GRPC)
 	}
 	return forRPCs
 }

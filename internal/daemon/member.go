@@ -51,6 +51,7 @@ type memberRole struct {
 
 // runMember runs a member until ctx ends or it fails.
 func runMember(ctx context.Context, p *process) error {
+	p.openBudgets(p.memberAnswerLimits())
 	m := &memberRole{process: p, answers: answers{status: p.status}, removed: make(chan struct{}, 1)}
 	if err := m.listen(ctx); err != nil {
 		m.status.tell("not started: " + err.Error())

@@ -30,12 +30,13 @@ func (m *memberRole) connect() (err error) {
 		return err
 	}
 	m.cluster = &cluster{self: m.opened.ID, replica: m.replica, transport: m.transport, log: m.log}
-	m.hub = watch.New(watch.Options{}, func() *mvcc.View { return m.replica.View().Keys }, m.log, m.registry)
+	m.hub = watch.New(m.watchOptions(), func() *mvcc.View { return m.replica.View().Keys }, m.log, m.registry)
 	tracing, err := m.startTracing(context.Background())
 	if err != nil {
 		return err
 	}
 	m.api = api.New(m.apiOptions(m.plaintext.addresses), api.Dependencies{
+		Memory: m.memory, RangeRoom: m.rangeRoom(),
 		Member: m.replica, Peers: otherMembers{m.transport.Client(), m.transport}, Hub: m.hub, Store: m.opened.Store,
 		Passwords: m.auth.passwords, Tokens: m.auth.tokens,
 		Cluster: m.opened.Cluster, ID: m.opened.ID, Room: m.space.roomToCopy, Log: m.log, Registry: m.registry,

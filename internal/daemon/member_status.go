@@ -13,6 +13,7 @@ func (m *memberRole) Pulse(ctx context.Context) error { return m.replica.Pulse(c
 
 // look implements role: it notices authentication that was switched on elsewhere.
 func (m *memberRole) look(ctx context.Context) {
+	m.indexBytes.Store(m.replica.View().Keys.IndexBytes())
 	m.plaintext.look(ctx, m.log, m.answers.authEnabled())
 }
 

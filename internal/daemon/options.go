@@ -28,6 +28,7 @@ import (
 	"kvd/internal/store"
 	"kvd/internal/upkeep"
 	"kvd/internal/wal"
+	"kvd/internal/watch"
 )
 
 // This file has every mapping of the configuration to the options of a component.
@@ -127,13 +128,13 @@ func (p *process) replicaOptions() replica.Options {
 		PreVote:          c.Raft.PreVote,
 		MaxRequestBytes:  int(c.Limits.RequestBytes),
 		FlushInterval:    c.Store.FlushInterval,
-		FlushBytes:       int(limit.part(4<<20, 32)),
-		PendingBytes:     int(limit.part(64<<20, 8)),
-		QueueBytes:       int(limit.part(512<<20, 8)),
+		FlushBytes:       int(limit.part(4<<20, 4*pendingPart)),
+		PendingBytes:     int(limit.part(64<<20, pendingPart)),
+		QueueBytes:       int(limit.part(512<<20, queuePart)),
 		SnapshotCount:    c.Raft.SnapshotCount,
 		CatchupEntries:   c.Raft.SnapshotCatchupEntries,
 		CatchupBytes:     p.catchupBytes(),
-		SendingBytes:     int(limit.part(512<<20, 4)),
+		SendingBytes:     int(limit.part(512<<20, sendingPart)),
 		MaxSnapshots:     allIfZero(c.Raft.MaxSnapshots),
 		MaxSegments:      allIfZero(c.Raft.MaxWALs),
 		CompactionBatch:  c.Compaction.BatchLimit,
@@ -144,6 +145,10 @@ func (p *process) replicaOptions() replica.Options {
 		AdvanceTicks:     c.Raft.InitialTickAdvance,
 		SlowApply:        c.Store.WarnApply,
 	}
+}
+
+func (p *process) watchOptions() watch.Options {
+	return watch.Options{QueueBytes: int(p.heap.limit.part(64<<20, 2*watchPart)), TotalBytes: int(p.heap.limit.part(256<<20, watchPart))}
 }
 
 // allIfZero translates etcd's 0 for "keep all".
@@ -161,10 +166,9 @@ func (p *process) apiOptions(plaintext []string) api.Options {
 		MaxTxnKeys:       orNone(int64(c.Limits.TxnKeys)),
 		MaxRequestBytes:  int(c.Limits.RequestBytes),
 		MaxStreams:       c.Limits.ConcurrentStreams,
-		OpenRequestBytes: p.heap.limit.part(256<<20, 4),
+		OpenRequestBytes: p.heap.limit.part(256<<20, openCallsPart),
 		Audit:            auditLevels[c.Log.Audit],
 		RangeBytes:       p.rangeMemory(),
-		Unsent:           p.unsentLimit(p.rangeMemory(), "a little more than range-memory-bytes"),
 		MaxInflight:      int(c.Limits.Inflight),
 		MaxWatchers:      p.maxWatchers(),
 		MaxLeases:        p.maxLeases(),
@@ -259,7 +263,7 @@ func (p *process) gatewayOptions(pages map[string]http.HandlerFunc) gateway.Opti
 		CORS:            c.HTTP.CORS,
 		MaxRequestBytes: int(c.Limits.RequestBytes),
 		ClientCertAuth:  c.ClientTLS.ClientCertAuth,
-		Unread:          p.unread,
+		Memory:          p.memory,
 		StallTimeout:    c.Watch.StallTimeout,
 		CommandLine:     config.ShownCommandLine(os.Args),
 		Pages:           pages,
@@ -288,7 +292,7 @@ func (p *process) proxyOptions() proxy.Options {
 		OpenRequestBytes: p.heap.limit.part(256<<20, 4),
 		KeepAlive:        c.GRPC.KeepAliveInterval, KeepAliveTimeout: c.GRPC.KeepAliveTimeout, KeepAliveMin: c.GRPC.KeepAliveMinTime,
 		Grace: proxyGrace, WatchStall: c.Watch.StallTimeout,
-		Unsent: p.unsentLimit(p.heap.limit.part(1<<30, 4), "a part of the proxy's memory limit, or the most for a proxy"),
+		Memory: p.memory,
 	}
 }
 

@@ -8,24 +8,17 @@ import (
 	"net"
 	"net/http"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/collectors"
 
+	"kvd/internal/budget"
 	"kvd/internal/config"
 	"kvd/internal/listen"
 	"kvd/internal/replica"
 	"kvd/internal/sd"
-	"kvd/internal/unread"
-)
-
-const (
-	// unreadBytes is what requests may take that are being read, where memory is not limited.
-	unreadBytes = 64 << 20
-	// movingBytes is the same while none of them stands still: a client may send
-	// hundreds of large ones at once.
-	movingBytes = 384 << 20
 )
 
 // process is what a member and a proxy share: what the process was started with, its
@@ -46,8 +39,8 @@ type process struct {
 	systemUsers []string       // the table that is in force on the local socket
 	guests      *listen.Guests // hosts that want to join the cluster; nil: they cannot here
 	heap        *heap
-	unread      *unread.Budget     // of clients' requests that are being read
-	stalled     prometheus.Counter // connections that were closed for unread answers
+	memory      budget.Memory // of clients' requests and answers
+	indexBytes  atomic.Int64  // of a member, a moment ago
 }
 
 // role is what a process runs as: a member or a proxy.
@@ -69,15 +62,6 @@ func newProcess(in Inputs) *process {
 	}
 	p.heap = newHeap(findLimit(cmp.Or(in.Root, "/"), runtimeLimit()), p.log)
 	p.registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
-	p.unread = unread.New(p.heap.limit.part(unreadBytes, 8))
-	p.unread.Moving = p.heap.limit.part(movingBytes, 8)
-	p.registry.MustRegister(prometheus.NewCounterFunc(prometheus.CounterOpts{
-		Name: "kvd_unread_requests_ended_total", Help: "Requests that were ended while they were being read, as all of them together took too much memory.",
-	}, func() float64 { return float64(p.unread.Ended()) }))
-	p.stalled = prometheus.NewCounter(prometheus.CounterOpts{
-		Name: "kvd_connections_stalled_total", Help: "Connections that were closed because their clients did not read, as all unsent answers together took too much memory.",
-	})
-	p.registry.MustRegister(p.stalled)
 	return p
 }
 

@@ -34,6 +34,7 @@ type proxyRole struct {
 // runProxy serves a cluster until ctx ends. founders are more peer URLs of the cluster,
 // if discovery has told them.
 func runProxy(ctx context.Context, p *process, founders []string) error {
+	p.openBudgets(p.heap.limit.proxyAnswerLimits())
 	r := &proxyRole{process: p}
 	if err := r.listen(ctx, founders); err != nil {
 		r.status.tell("not started: " + err.Error())

@@ -1,6 +1,8 @@
 package gateway
 
 import (
+	"cmp"
+	"context"
 	"errors"
 	"io"
 	"net/http"
@@ -9,13 +11,10 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/unread"
+	"kvd/internal/budget"
 )
 
-var (
-	errTooLong  = errors.New("the request's body is larger than what the largest request can need; max-request-bytes sets that")
-	errNoMemory = errors.New("the requests that are being read need more memory than there is for them, and this one has stood still the longest; send it again")
-)
+var errTooLong = errors.New("the request's body is larger than what the largest request can need; max-request-bytes sets that")
 
 // readCost is how much memory each byte of a body may take while it is read: the decoder
 // doubles its buffer when it is full, and the smaller ones are garbage for a while.
@@ -24,11 +23,13 @@ const readCost = 4
 // meteredBody reads no more than allowed until renew is called. What it has read counts
 // in the budget until then.
 type meteredBody struct {
-	from    io.Reader
-	allowed int64
-	budget  *unread.Budget
-	abort   func() // makes reads of from fail soon
-	part    *unread.Part
+	from     io.Reader
+	allowed  int64
+	budget   *budget.Requests
+	abort    func() // makes reads of from fail soon
+	part     *budget.Request
+	read     int // bytes
+	admitted bool
 }
 
 func (a *meteredBody) Read(p []byte) (int, error) {
@@ -38,15 +39,39 @@ func (a *meteredBody) Read(p []byte) (int, error) {
 	n, err := a.from.Read(p[:min(int64(len(p)), a.allowed)])
 	a.allowed -= int64(n)
 	if n > 0 {
-		if a.part == nil {
-			a.part = a.budget.Begin(a.abort)
-		}
-		a.part.Add(readCost * n)
+		a.read += n
+		a.counted().Add(readCost * n)
 	}
 	return n, err
 }
 
-// finished takes what was read out of the budget: it is a complete request.
+func (a *meteredBody) counted() *budget.Request {
+	if a.part == nil {
+		a.part = a.budget.Begin(nil, a.abort)
+	}
+	return a.part
+}
+
+// admit waits until the budget has room for a request of so many bytes. Only the first call counts.
+func (a *meteredBody) admit(ctx context.Context, length int) error {
+	if a.admitted || length <= budget.Free {
+		return nil
+	}
+	a.admitted = true
+	return a.counted().Wait(ctx, readCost*length)
+}
+
+// complete says that all of the request has been read, and waits until it may be served.
+func (a *meteredBody) complete(ctx context.Context) error {
+	if a.read <= budget.Free {
+		a.finished()
+		return nil
+	}
+	a.part.Complete()
+	return cmp.Or(a.admit(ctx, a.read), a.part.Err())
+}
+
+// finished takes what was read out of the budget.
 func (a *meteredBody) finished() {
 	if a.part != nil {
 		a.part.Done()
@@ -63,8 +88,10 @@ func (a *meteredBody) renew(limit int64) {
 // fault turns an error of reading a body into a status.
 func (a *meteredBody) fault(err error) error {
 	switch {
-	case a.part != nil && a.part.Over():
-		return status.Error(codes.ResourceExhausted, errNoMemory.Error())
+	case a.part != nil && a.part.Err() != nil:
+		return status.Error(codes.ResourceExhausted, a.part.Err().Error())
+	case errors.Is(err, context.DeadlineExceeded), errors.Is(err, context.Canceled):
+		return status.FromContextError(err).Err()
 	case errors.Is(err, errTooLong):
 		return status.Error(codes.ResourceExhausted, err.Error())
 	}

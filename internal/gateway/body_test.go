@@ -9,17 +9,19 @@ import (
 	"net/http/httptest"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/gorilla/websocket"
 
-	"kvd/internal/unread"
+	"kvd/internal/budget"
 )
 
 // crowded is a gateway in which bodies may take 4 KiB together, and its address.
 func crowded(t *testing.T) (*httptest.Server, string) {
 	t.Helper()
-	g := (&member{}).gateway(Options{MaxRequestBytes: 1 << 20, Unread: unread.New(4 << 10), StallTimeout: time.Minute})
+	requests := budget.NewRequests(budget.RequestLimits{Buffered: 4 << 10})
+	g := (&member{}).gateway(Options{MaxRequestBytes: 1 << 20, Memory: budget.Memory{Requests: requests}, StallTimeout: time.Minute})
 	h := g.Client(&services{})
 	server := httptest.NewServer(h)
 	t.Cleanup(server.Close)
@@ -38,7 +40,7 @@ func TestABodyThatStandsStillMakesRoom(t *testing.T) {
 		}
 		t.Cleanup(func() { conn.Close() })
 		conn.SetDeadline(time.Now().Add(time.Minute))
-		fmt.Fprintf(conn, "POST /v3/kv/put HTTP/1.1\r\nHost: x\r\nContent-Length: 100000\r\n\r\n{\"key\":\"%s", strings.Repeat("A", 1500))
+		fmt.Fprintf(conn, "POST /v3/kv/put HTTP/1.1\r\nHost: x\r\nContent-Length: 4000\r\n\r\n{\"key\":\"%s", strings.Repeat("A", 1500))
 		go func() {
 			r, err := http.ReadResponse(bufio.NewReader(conn), nil)
 			if err != nil {
@@ -84,4 +86,31 @@ func TestAFrameThatStandsStillMakesRoom(t *testing.T) {
 	if err := <-ends; strings.Contains(err.Error(), "timeout") {
 		t.Errorf("both sockets go on: %v", err)
 	}
+}
+
+func TestALargeBodyWaitsForMemoryAndASmallOneDoesNot(t *testing.T) {
+	requests := budget.NewRequests(budget.RequestLimits{Admitted: 1 << 20})
+	other := requests.Begin(nil, func() {})
+	other.Complete()
+	other.Admit(1<<20, nil)
+	synctest.Test(t, func(t *testing.T) {
+		h := (&member{}).gateway(Options{Memory: budget.Memory{Requests: requests}}).Client(&services{})
+		put := func(body *strings.Reader) {
+			w := httptest.NewRecorder()
+			if h.ServeHTTP(w, httptest.NewRequest(http.MethodPost, "/v3/kv/put", body)); w.Code != http.StatusOK {
+				t.Errorf("%d %s", w.Code, w.Body)
+			}
+		}
+		value := func(n int) *strings.Reader { return strings.NewReader(`{"value":"` + strings.Repeat("A", n) + `"}`) }
+		large := value(100_000)
+		go put(large)
+		put(value(3000))
+		if synctest.Wait(); requests.Waiting() != 1 || large.Len() < 100_000 {
+			t.Errorf("%d requests wait, and %d bytes of the large one are unread", requests.Waiting(), large.Len())
+		}
+		other.Done()
+		if synctest.Wait(); large.Len() != 0 || requests.Used() != 0 {
+			t.Errorf("%d bytes are unread, and %d count", large.Len(), requests.Used())
+		}
+	})
 }

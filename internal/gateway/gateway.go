@@ -19,20 +19,20 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
-	"kvd/internal/unread"
+	"kvd/internal/budget"
 )
 
 // Options tune the gateway. A zero field takes the default named beside it.
 type Options struct {
-	Pprof           bool           // serve profiles under /debug/pprof; no
-	HostWhitelist   []string       // hosts that requests without TLS may name; all
-	CORS            []string       // origins whose pages may call RPCs; all
-	RequestTimeout  time.Duration  // for a health probe; 7 s
-	MaxRequestBytes int            // the largest request of an RPC; 2 MiB
-	ClientCertAuth  bool           // clients show certificates, which may name users
-	Unread          *unread.Budget // of requests that are being read; only the limit of each request
-	StallTimeout    time.Duration  // an answer ends if its client does not read for so long; never
-	CommandLine     []string       // of this process, without secrets: every client may read it
+	Pprof           bool          // serve profiles under /debug/pprof; no
+	HostWhitelist   []string      // hosts that requests without TLS may name; all
+	CORS            []string      // origins whose pages may call RPCs; all
+	RequestTimeout  time.Duration // for a health probe; 7 s
+	MaxRequestBytes int           // the largest request of an RPC; 2 MiB
+	ClientCertAuth  bool          // clients show certificates, which may name users
+	Memory          budget.Memory // of requests and answers; only the limit of each request
+	StallTimeout    time.Duration // an answer ends if its client does not read for so long; never
+	CommandLine     []string      // of this process, without secrets: every client may read it
 	// Pages are further pages for GET, by path, on client and metrics ports; none.
 	Pages map[string]http.HandlerFunc
 }
@@ -120,10 +120,7 @@ func (g *Gateway) json(services Services) http.HandlerFunc {
 		if err != nil {
 			return nil, fmt.Errorf("describe the RPCs in JSON: %w", err)
 		}
-		v3.stall = g.o.StallTimeout
-		if g.o.Unread != nil {
-			v3.unread = g.o.Unread
-		}
+		v3.stall, v3.memory = g.o.StallTimeout, g.o.Memory.Complete()
 		return v3, nil
 	})
 	return func(w http.ResponseWriter, r *http.Request) {

@@ -6,18 +6,19 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
-	"math"
 	"net"
 	"net/http"
 	"time"
 
 	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/unread"
+	"kvd/internal/budget"
 )
 
 // Services is the connection that the JSON gateway calls RPCs over.
@@ -34,9 +35,9 @@ type jsonHandler struct {
 	direct   map[string]http.HandlerFunc // by path, for POST; mux has all of them, too
 	marshal  *runtime.JSONPb
 	services Services
-	limit    int64          // bytes of one request
-	unread   *unread.Budget // of all requests that are being read
-	stall    time.Duration  // an answer ends if nobody reads it for so long; 0: never
+	limit    int64 // bytes of one request
+	memory   budget.Memory
+	stall    time.Duration // an answer ends if nobody reads it for so long; 0: never
 	log      *slog.Logger
 }
 
@@ -44,7 +45,7 @@ type jsonHandler struct {
 func newJSONHandler(to Services, limit int64, log *slog.Logger) (*jsonHandler, error) {
 	t := &jsonHandler{
 		direct: map[string]http.HandlerFunc{}, services: to, limit: limit, log: log,
-		unread: unread.New(math.MaxInt64),
+		memory: budget.Memory{}.Complete(),
 		marshal: &runtime.JSONPb{
 			MarshalOptions:   protojson.MarshalOptions{UseProtoNames: true},
 			UnmarshalOptions: protojson.UnmarshalOptions{DiscardUnknown: true},
@@ -94,7 +95,9 @@ func (t *jsonHandler) unary(to route) http.HandlerFunc {
 			runtime.HTTPError(r.Context(), t.mux, t.marshal, w, r, err)
 			return
 		}
-		in, err := t.readRequest(w, r, to)
+		body := t.newBody(w, r)
+		in, err := t.readRequest(ctx, w, r, body, to)
+		defer body.finished()
 		if err != nil {
 			runtime.HTTPError(ctx, t.mux, t.marshal, w, r, err)
 			return
@@ -102,12 +105,16 @@ func (t *jsonHandler) unary(to route) http.HandlerFunc {
 		var md runtime.ServerMetadata
 		out := to.out.New().Interface()
 		err = t.services.Invoke(ctx, to.method, in, out, grpc.Header(&md.HeaderMD), grpc.Trailer(&md.TrailerMD), answerSent{sent: r.Context()})
+		body.finished()
 		ctx = runtime.NewServerMetadataContext(ctx, md)
+		if err == nil && t.memory.Answers.Exceeded() && !t.newBacklog(r.RemoteAddr).Fits(answerCost*proto.Size(out), 0) {
+			err = status.Error(codes.Unavailable, t.memory.Answers.Dropped())
+		}
 		if err != nil {
 			runtime.HTTPError(ctx, t.mux, t.marshal, w, r, err)
 			return
 		}
-		runtime.ForwardResponseMessage(ctx, t.mux, t.marshal, t.withStallTimeout(w), r, out)
+		runtime.ForwardResponseMessage(ctx, t.mux, t.marshal, t.inPieces(w, r), r, out)
 	}
 }
 
@@ -127,11 +134,20 @@ type remote struct{ host, port string }
 func (remote) Network() string  { return "tcp" }
 func (a remote) String() string { return net.JoinHostPort(a.host, a.port) }
 
-// readRequest reads the single request of a call. As in etcd, it ignores what follows.
-func (t *jsonHandler) readRequest(w http.ResponseWriter, r *http.Request, to route) (proto.Message, error) {
+// newBody returns the body of a call with a single request. It counts until its finished is called.
+func (t *jsonHandler) newBody(w http.ResponseWriter, r *http.Request) *meteredBody {
+	return &meteredBody{from: r.Body, allowed: t.limit, budget: t.memory.Requests, abort: func() { abortReading(http.NewResponseController(w), r) }}
+}
+
+// readRequest reads the single request of a call. As in etcd, it ignores what follows. A large one of
+// a known length is not read until there is memory for it.
+func (t *jsonHandler) readRequest(ctx context.Context, w http.ResponseWriter, r *http.Request, body *meteredBody, to route) (proto.Message, error) {
+	if length := int(min(r.ContentLength, t.limit)); readCost*length > budget.Small {
+		if err := body.admit(ctx, length); err != nil {
+			return nil, body.fault(err)
+		}
+	}
 	control := http.NewResponseController(w)
-	body := &meteredBody{from: r.Body, allowed: t.limit, budget: t.unread, abort: func() { abortReading(control, r) }}
-	defer body.finished()
 	control.SetReadDeadline(time.Now().Add(bodyTimeout)) //nolint:errcheck // a socket's writer has none, and bounds the body itself
 	in := to.in.New().Interface()
 	err := t.marshal.NewDecoder(body).Decode(in)
@@ -142,12 +158,12 @@ func (t *jsonHandler) readRequest(w http.ResponseWriter, r *http.Request, to rou
 		// It stays open for the answer, and who reads it must not be held up by
 		// what else is said, as the end would not be seen.
 		go io.Copy(io.Discard, r.Body) //nolint:errcheck // it ends with the socket
-		return in, nil
-	}
-	if _, err := io.Copy(io.Discard, body); err != nil {
+	} else if _, err := io.Copy(io.Discard, body); err != nil {
 		return nil, body.fault(err)
 	}
-	body.finished()                      // from here on nobody ends it
+	if err := body.complete(ctx); err != nil { // from here on nobody ends it
+		return nil, body.fault(err)
+	}
 	control.SetReadDeadline(time.Time{}) //nolint:errcheck // the same
 	return in, nil
 }

@@ -44,7 +44,7 @@ func (t *jsonHandler) socket(w http.ResponseWriter, r *http.Request) {
 		defer cancel()
 		frames.CloseWithError(t.receive(conn, frames))
 	}()
-	out := &frameWriter{conn: conn, header: http.Header{}}
+	out := &frameWriter{conn: conn, header: http.Header{}, backlog: t.newBacklog(r.RemoteAddr)}
 	t.answer(out, postOf(ctx, r, body))
 	out.finish()
 	if out.err != nil {
@@ -58,7 +58,7 @@ func (t *jsonHandler) socket(w http.ResponseWriter, r *http.Request) {
 // receive writes each frame and a newline, until the websocket is closed. It continues
 // after the call has ended, so that the client can still be told why.
 func (t *jsonHandler) receive(conn *websocket.Conn, to io.Writer) error {
-	body := &meteredBody{budget: t.unread, abort: func() { conn.NetConn().SetReadDeadline(time.Unix(1, 0)) }} //nolint:errcheck // it is closed then
+	body := &meteredBody{budget: t.memory.Requests, abort: func() { conn.NetConn().SetReadDeadline(time.Unix(1, 0)) }} //nolint:errcheck // it is closed then
 	defer body.finished()
 	for {
 		_, frame, err := conn.NextReader()
@@ -112,10 +112,11 @@ func postOf(ctx context.Context, r *http.Request, body io.ReadCloser) *http.Requ
 
 // frameWriter sends each line that is written to it as a frame.
 type frameWriter struct {
-	conn   *websocket.Conn
-	header http.Header
-	line   []byte // text without a newline so far
-	err    error
+	conn    *websocket.Conn
+	header  http.Header
+	backlog *backlog
+	line    []byte // text without a newline so far
+	err     error
 }
 
 func (f *frameWriter) Header() http.Header { return f.header }
@@ -143,6 +144,8 @@ func (f *frameWriter) Write(b []byte) (int, error) {
 
 func (f *frameWriter) send(line []byte) {
 	if len(line) > 0 && f.err == nil {
+		f.backlog.begin(line, func() { f.conn.NetConn().Close() })
+		defer f.backlog.end()
 		f.err = f.conn.WriteMessage(websocket.TextMessage, line)
 	}
 }

@@ -7,6 +7,8 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
+
+	"kvd/internal/budget"
 )
 
 // answerSent tells the services when an answer has been sent, or never will be: its
@@ -23,17 +25,19 @@ func (u answerSent) Sent() context.Context { return u.sent }
 // within the limit counts as reading.
 const pieceBytes = 64 << 10
 
-// stallWriter is a writer that fails when a client does not read for the time limit.
+// stallWriter writes large answers in pieces, and counts them meanwhile. It fails when a client does not
+// read for the time limit, if that is not 0.
 type stallWriter struct {
 	http.ResponseWriter
-	limit time.Duration
+	handler *jsonHandler
+	address string
 }
 
-func (t *jsonHandler) withStallTimeout(w http.ResponseWriter) http.ResponseWriter {
-	if _, socket := w.(*frameWriter); socket || t.stall <= 0 {
+func (t *jsonHandler) inPieces(w http.ResponseWriter, r *http.Request) http.ResponseWriter {
+	if _, socket := w.(*frameWriter); socket {
 		return w
 	}
-	return &stallWriter{w, t.stall}
+	return &stallWriter{w, t, r.RemoteAddr}
 }
 
 // withStallTimeouts gives the client the time limit to read each part of a stream that next returns. While next waits
@@ -56,20 +60,21 @@ func (t *jsonHandler) withStallTimeouts(w http.ResponseWriter, next func() (prot
 func (p *stallWriter) Unwrap() http.ResponseWriter { return p.ResponseWriter }
 
 func (p *stallWriter) Write(b []byte) (n int, err error) {
-	if len(b) <= pieceBytes {
+	if len(b) <= budget.Small {
 		return p.ResponseWriter.Write(b) //nolint:wrapcheck // a writer's own
 	}
-	control := http.NewResponseController(p.ResponseWriter)
+	control, limit := http.NewResponseController(p.ResponseWriter), p.handler.stall
+	backlog := p.handler.newBacklog(p.address)
+	defer backlog.end()
+	abort := func() { control.SetWriteDeadline(time.Unix(1, 0)) } //nolint:errcheck // the connection has ended
 	for n < len(b) && err == nil {
-		if err = control.SetWriteDeadline(time.Now().Add(p.limit)); err != nil {
-			break
+		if limit > 0 {
+			control.SetWriteDeadline(time.Now().Add(limit)) //nolint:errcheck // only a writer of a test has none
 		}
+		backlog.begin(b, abort) // all of it stays in memory
 		var m int
 		m, err = p.ResponseWriter.Write(b[n:min(n+pieceBytes, len(b))])
 		n += m
 	}
-	if err == nil {
-		err = control.SetWriteDeadline(time.Time{})
-	}
-	return n, err //nolint:wrapcheck // the same
+	return n, err //nolint:wrapcheck // a writer's own
 }

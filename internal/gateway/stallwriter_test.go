@@ -13,6 +13,8 @@ import (
 	"github.com/gorilla/websocket"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
+
+	"kvd/internal/budget"
 )
 
 // talkative is services that say more on each watch than a client can have waiting.
@@ -31,7 +33,21 @@ func (e *endless) RecvMsg(out any) error {
 
 // TestAStreamWhoseClientDoesNotReadEnds and gives back its connection.
 func TestAStreamWhoseClientDoesNotReadEnds(t *testing.T) {
-	h := (&member{}).gateway(Options{StallTimeout: 100 * time.Millisecond}).Client(&talkative{})
+	t.Parallel()
+	full := budget.NewAnswers(budget.AnswerLimits{Bytes: func() int64 { return 1 }})
+	for name, o := range map[string]Options{
+		"after the time limit": {StallTimeout: 100 * time.Millisecond},
+		"beyond the budget":    {Memory: budget.Memory{Answers: full}},
+	} {
+		t.Run(name, func(t *testing.T) { testUnreadStreamsEnd(t, o) })
+	}
+	if n := full.Used(); n != 0 {
+		t.Errorf("%d bytes still count", n)
+	}
+}
+
+func testUnreadStreamsEnd(t *testing.T, o Options) {
+	h := (&member{}).gateway(o).Client(&talkative{})
 	ended := make(chan string, 2)
 	server := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		h.ServeHTTP(w, r)

@@ -29,7 +29,9 @@ func (t *jsonHandler) stream(to route) http.HandlerFunc {
 		}
 		var in proto.Message
 		if !to.requests {
-			if in, err = t.readRequest(w, r, to); err != nil {
+			body := t.newBody(w, r)
+			in, err = t.readRequest(ctx, w, r, body, to)
+			if body.finished(); err != nil {
 				fail(err)
 				return
 			}
@@ -59,7 +61,7 @@ func (t *jsonHandler) stream(to route) http.HandlerFunc {
 			return out, nil
 		})
 		defer end()
-		runtime.ForwardResponseStream(ctx, t.mux, t.marshal, w, r, next)
+		runtime.ForwardResponseStream(ctx, t.mux, t.marshal, t.inPieces(w, r), r, next)
 	}
 }
 
@@ -91,7 +93,7 @@ func (t *jsonHandler) sendRequests(w http.ResponseWriter, r *http.Request, to ro
 
 // requests sends one JSON object after the other, until the body or the call ends.
 func (t *jsonHandler) requests(r *http.Request, end func(), to route, call grpc.ClientStream) error {
-	body := &meteredBody{from: r.Body, allowed: t.limit, budget: t.unread, abort: end}
+	body := &meteredBody{from: r.Body, allowed: t.limit, budget: t.memory.Requests, abort: end}
 	defer body.finished()
 	decoder := runtime.DecoderWrapper{Decoder: json.NewDecoder(body), UnmarshalOptions: t.marshal.UnmarshalOptions}
 	for {

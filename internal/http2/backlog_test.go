@@ -3,7 +3,6 @@ package http2
 import (
 	"errors"
 	"io"
-	"net"
 	"slices"
 	"strconv"
 	"sync"
@@ -13,6 +12,8 @@ import (
 
 	"golang.org/x/net/http2/hpack"
 	"google.golang.org/grpc/mem"
+
+	"kvd/internal/budget"
 )
 
 // blob answers with as many bytes as its path says, or with none if they are dropped.
@@ -34,10 +35,12 @@ func (b *blob) Run() (finished bool) {
 }
 
 // blobs are options to serve blobs within a budget of so many bytes.
-func blobs(budget int64) Options {
+func blobs(limit int64, stalled func(client string, bytes int)) (Options, *budget.Answers) {
 	o := pages()
-	o.New, o.MaxUnsentBytes, o.KeepAliveMin = func(any) Exchange { return &blob{} }, budget, time.Nanosecond
-	return o
+	o.New, o.KeepAliveMin = func(any) Exchange { return &blob{} }, time.Nanosecond
+	answers := budget.NewAnswers(budget.AnswerLimits{Bytes: func() int64 { return limit }, Stalled: stalled})
+	o.Backlog = within(answers)
+	return o, answers
 }
 
 // allow lets the server send n more bytes on a stream.
@@ -49,15 +52,14 @@ func (c *client) allow(stream, n uint32) {
 
 func TestBeyondTheBudgetWhoHasNotReadForTheLongestGoes(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		o := blobs(10_000_000)
 		var mu sync.Mutex
 		var stalled []int // in MB
-		o.Stalled = func(_ net.Addr, bytes int) {
+		o, answers := blobs(10_000_000, func(_ string, bytes int) {
 			mu.Lock()
 			defer mu.Unlock()
 			stalled = append(stalled, (bytes+500_000)/1_000_000)
-		}
-		s, l, end := inMemory(t, o)
+		})
+		_, l, end := inMemory(t, o)
 		defer end()
 		ask := func(path string) *client {
 			c := greet(t, dialWithin(t, l))
@@ -100,7 +102,7 @@ func TestBeyondTheBudgetWhoHasNotReadForTheLongestGoes(t *testing.T) {
 			t.Errorf("the client that reads slowly gets %d bytes", n)
 		}
 		synctest.Wait()
-		if n := s.unsent.used.Load(); n != 0 {
+		if n := answers.Used(); n != 0 {
 			t.Errorf("%d bytes still count", n)
 		}
 	})
@@ -108,8 +110,9 @@ func TestBeyondTheBudgetWhoHasNotReadForTheLongestGoes(t *testing.T) {
 
 func TestBeyondTheBudgetAnswersAreDroppedOnlyForWhoHasItsShare(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		const budget, size = 1_000_000, 30_000
-		s, l, end := inMemory(t, blobs(budget))
+		const limit, size = 1_000_000, 30_000
+		o, answers := blobs(limit, nil)
+		_, l, end := inMemory(t, o)
 		defer end()
 		greedy, modest := greet(t, dialWithin(t, l)), greet(t, dialWithin(t, l))
 		for stream := uint32(1); stream < 180; stream += 2 {
@@ -120,20 +123,20 @@ func TestBeyondTheBudgetAnswersAreDroppedOnlyForWhoHasItsShare(t *testing.T) {
 			t.Errorf("the last answer has %d bytes", len(got))
 		}
 		synctest.Wait()
-		if n := s.unsent.used.Load(); n <= budget || n > budget+2*size+batchBytes {
+		if n := answers.Used(); n <= limit || n > limit+2*size+batchBytes {
 			t.Errorf("%d bytes wait", n)
 		}
 		for stream := uint32(1); stream <= 9; stream += 2 {
 			modest.request(stream, "/30000", true)
 		}
 		synctest.Wait()
-		modest.ok(modest.WriteWindowUpdate(0, budget))
+		modest.ok(modest.WriteWindowUpdate(0, limit))
 		if got := modest.answer(9); len(got) != size {
 			t.Errorf("another client gets %d bytes", len(got))
 		}
 		greedy.request(181, "/100", true)
 		synctest.Wait()
-		greedy.ok(greedy.WriteWindowUpdate(0, 2*budget))
+		greedy.ok(greedy.WriteWindowUpdate(0, 2*limit))
 		if got := greedy.answer(181); len(got) != 100 {
 			t.Errorf("a small answer has %d bytes", len(got))
 		}

@@ -26,6 +26,7 @@ type Conn struct {
 	out           outbox
 	recvWindow    int64        // bytes that the client may still send
 	consumed      int64        // bytes received for which no WINDOW_UPDATE has been sent yet
+	held          int          // streams between Hold and Resume
 	sentSincePing bool         // headers or data were sent since the client's last PING
 	prefaceDone   bool         // the client's preface has come
 	draining      bool         // new requests are ignored
@@ -90,6 +91,9 @@ func (c *Conn) closeStream(s *Stream) {
 	s.queue, s.trailer = nil, nil
 	if s.spaceFreed != nil {
 		s.spaceFreed.Broadcast()
+	}
+	if s.held {
+		c.unhold(s)
 	}
 	delete(c.streams, s.id)
 	c.requestMemory.add(c.server, -s.memory)

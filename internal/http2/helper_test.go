@@ -11,6 +11,8 @@ import (
 	"golang.org/x/net/http2/hpack"
 	"google.golang.org/grpc/mem"
 	"google.golang.org/grpc/test/bufconn"
+
+	"kvd/internal/budget"
 )
 
 // page answers a request with its body, or with a text if it has none, when it has come
@@ -63,8 +65,13 @@ func pages() Options {
 		Faulty:     func(any, error) {},
 		Frequent:   []hpack.HeaderField{{Name: "content-type", Value: "text/plain"}, {Name: "end", Value: "of page"}},
 		MaxStreams: 100, MaxHeaderBytes: 64 << 10, MaxOpenBytes: 64 << 20, ReadBuffer: 32 << 10, StreamWindow: 1 << 20, ConnWindow: 4 << 20,
+		Backlog:   within(budget.NewAnswers(budget.AnswerLimits{})),
 		Handshake: time.Minute, KeepAliveMin: time.Minute, KeepAlive: time.Hour, KeepAliveTimeout: time.Minute,
 	}
+}
+
+func within(answers *budget.Answers) func(any, func()) Backlog {
+	return func(_ any, end func()) Backlog { return answers.NewBacklog(budget.Client{Close: end}) }
 }
 
 // listening serves until the test ends, and returns the address.
@@ -74,6 +81,8 @@ func listening(t testing.TB, o Options) (*Server, string) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	answers := budget.NewAnswers(budget.AnswerLimits{})
+	o.Backlog = within(answers)
 	s := New(o)
 	ended := make(chan error, 1)
 	go func() { ended <- s.Serve(l) }()
@@ -86,8 +95,8 @@ func listening(t testing.TB, o Options) (*Server, string) {
 		if n := s.requestMemory.Load(); n != 0 {
 			t.Errorf("requests that have ended still count with %d bytes", n)
 		}
-		if n, conns := s.unsent.used.Load(), s.unsent.holders.Load(); n != 0 || conns != 0 {
-			t.Errorf("%d connections that have ended still count with %d unsent bytes", conns, n)
+		if n := answers.Used(); n != 0 {
+			t.Errorf("connections that have ended still count with %d unsent bytes", n)
 		}
 	})
 	return s, l.Addr().String()

@@ -39,7 +39,7 @@ type outbox struct {
 
 	writing   bool       // a goroutine is in flush, and writes what is added meanwhile
 	scheduled bool       // a goroutine is about to call flush
-	drained   *sync.Cond // signals a finished write, an ended handler, or the end
+	drained   *sync.Cond // signals a finished write, an ended handler, a resumed stream, or the end
 }
 
 // fits reports whether the client accepts the size of an answer's headers.

@@ -48,6 +48,7 @@ func (c *reader) serve() {
 		track(c.net, &c.Conn)
 	}
 	c.mu.Lock()
+	c.backlog.Backlog = c.server.o.Backlog(c.value, c.close)
 	if c.goAway == nil { // else drain has set a shorter deadline
 		c.net.SetDeadline(time.Now().Add(c.server.o.Handshake)) //nolint:errcheck // what follows fails, too
 	}

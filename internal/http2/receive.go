@@ -117,20 +117,10 @@ func (c *reader) receiveData(f *frame, data int, last bool) (*Stream, error) {
 		return nil, http2.StreamError{StreamID: f.stream, Code: http2.ErrCodeFlowControl}
 	}
 	s.remoteClosed = last
-	c.consume(s, len(f.payload)-data)
-	return s, nil
-}
-
-// consume counts n bytes of a stream as read, and reports whether it has appended a
-// WINDOW_UPDATE. Needs c.mu.
-func (c *Conn) consume(s *Stream, n int) bool {
-	if s.consumed += int64(n); s.remoteClosed || s.closed || s.consumed < int64(c.server.o.StreamWindow)/4 {
-		return false
+	if padding := len(f.payload) - data; padding > 0 {
+		c.consume(s, padding)
 	}
-	c.out.buf = appendWindowUpdate(c.out.buf, s.id, uint32(s.consumed))
-	s.recvWindow += s.consumed
-	s.consumed = 0
-	return true
+	return s, nil
 }
 
 // header handles a HEADERS frame.

@@ -3,7 +3,9 @@ package http2
 import (
 	"context"
 	"errors"
+	"maps"
 	"net"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -65,10 +67,12 @@ type Options struct {
 	StreamWindow  uint32 // bytes of a request that a client may send before they are read
 	ConnWindow    uint32 // the same for a connection
 
-	// MaxUnsentBytes limits what waits to be written on all connections; 0: no limit. Beyond it those
-	// whose clients do not read are closed, and see ErrNoMemory.
-	MaxUnsentBytes int64
-	Stalled        func(client net.Addr, bytes int) // is told of each that is closed, and what waited; may be nil
+	// Backlog returns what counts the unsent bytes of a new connection. Any goroutine may end the connection
+	// by the function, which may block.
+	Backlog func(conn any, end func()) Backlog
+	// Pause reports whether a connection with held streams is not read until one is resumed or ends. It is
+	// called while the connection is locked. May be nil if no stream is held.
+	Pause func(conn any) bool
 
 	Handshake        time.Duration // limit for the client's preface
 	KeepAliveMin     time.Duration
@@ -81,7 +85,6 @@ type Server struct {
 	o             Options
 	buffers       sync.Pool    // see outbox
 	requestMemory atomic.Int64 // bytes; see memoryShare
-	unsent        unsentBudget
 	headers       *sharedHeaders
 
 	mu        sync.Mutex
@@ -191,21 +194,11 @@ func (s *Server) Close() {
 // stopListening closes the listeners, and returns the open connections.
 func (s *Server) stopListening(now bool) []*Conn {
 	s.mu.Lock()
+	defer s.mu.Unlock()
 	s.draining = true
 	s.closed = s.closed || now
 	for l := range s.listeners {
 		l.Close()
 	}
-	s.mu.Unlock()
-	return s.openConns()
-}
-
-func (s *Server) openConns() []*Conn {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	open := make([]*Conn, 0, len(s.conns))
-	for c := range s.conns {
-		open = append(open, c)
-	}
-	return open
+	return slices.Collect(maps.Keys(s.conns))
 }

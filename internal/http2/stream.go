@@ -28,6 +28,8 @@ type Stream struct {
 	recvWindow   int64 // bytes that the client may still send
 	consumed     int64 // bytes received for which no WINDOW_UPDATE has been sent yet
 	sendWindow   int64
+	held         bool // see Hold
+	widened      bool // has got back what narrowWindow takes
 	remoteClosed bool // the client has ended its side
 	closed       bool // nothing more is sent
 	trailerKnown bool // the answer is complete; its end follows the queue
@@ -172,19 +174,6 @@ func (s *Stream) Wait() error {
 		return ErrEnded
 	}
 	return nil
-}
-
-// Consume counts n bytes of the request as read, so that the client may send more.
-func (s *Stream) Consume(n int) {
-	if n == 0 {
-		return
-	}
-	c := s.conn
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.consume(s, n) {
-		c.flushSoon()
-	}
 }
 
 // Reset sends RST_STREAM unless the stream has ended.

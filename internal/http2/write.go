@@ -147,12 +147,16 @@ func (c *Conn) flushAndEnd() {
 	c.flush(true)
 }
 
-// throttle blocks the reading goroutine while the client leaves too much unread. It waits only for
-// writes, not for windows: those are opened by input.
+// throttle blocks the reading goroutine while the client leaves too much unread, or Options.Pause says
+// so. It waits for writes, but not for windows: those are opened by input.
 func (c *Conn) throttle() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for (len(c.out.buf) > maxBufferedOut || c.out.unsent > maxQueuedOut) && c.out.writing && !c.writeFailed {
+	for !c.writeFailed {
+		unread := (len(c.out.buf) > maxBufferedOut || c.out.unsent > maxQueuedOut) && c.out.writing
+		if !unread && (c.held == 0 || !c.server.o.Pause(c.value)) {
+			return
+		}
 		c.out.drained.Wait()
 	}
 }

@@ -12,8 +12,6 @@ import (
 	"time"
 
 	"github.com/soheilhy/cmux"
-
-	"kvd/internal/unread"
 )
 
 // A connection is handed from stage to stage. Each owns it until the next one has it:
@@ -89,8 +87,6 @@ func connOf(accepted net.Conn) *conn {
 	case *tls.Conn:
 		return connOf(c.NetConn())
 	case *cmux.MuxConn:
-		return connOf(c.Conn)
-	case *unread.Conn:
 		return connOf(c.Conn)
 	}
 	return &conn{dismissal: context.Background()}

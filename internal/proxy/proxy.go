@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 
+	"kvd/internal/budget"
 	"kvd/internal/listen"
 	"kvd/internal/proxy/leasing"
 	"kvd/internal/rpc"
@@ -39,7 +40,7 @@ type Options struct {
 	MaxStreams      uint32 // at once on one connection of a client; 0: no limit
 	// OpenRequestBytes is the memory of open requests, without their messages; 0: 256 MiB.
 	OpenRequestBytes int64
-	Unsent           rpc.UnsentLimit // memory of answers that wait for their clients
+	Memory           budget.Memory // of requests and answers
 	// How clients are pinged, and how often they may ping.
 	KeepAlive, KeepAliveTimeout, KeepAliveMin time.Duration
 	Grace                                     time.Duration // for calls to finish when it stops
@@ -91,7 +92,7 @@ func New(o Options, deps Dependencies) *Proxy {
 	}
 	p.server = rpc.NewServer(rpc.Options{
 		Handlers: p.handlers(), Otherwise: p.serveStream, Refuse: p.refuse, Context: forward, TLS: listen.ConnectionState,
-		Track: listen.Track, Unsent: o.Unsent,
+		Track: listen.Track, Memory: o.Memory,
 		MaxMessage: o.MaxRequestBytes, MaxStreams: o.MaxStreams, MaxOpenBytes: o.OpenRequestBytes, ReadBuffer: bufferSize,
 		KeepAliveMin: o.KeepAliveMin, KeepAlive: o.KeepAlive, KeepAliveTimeout: o.KeepAliveTimeout,
 		Grace: o.Grace, Ending: p.end, Malformed: p.unreadable, Dismissal: listen.Dismissal, MayPing: listen.OffersHTTP1,

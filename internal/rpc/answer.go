@@ -21,6 +21,7 @@ import (
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
+	"kvd/internal/budget"
 	"kvd/internal/http2"
 )
 
@@ -44,11 +45,18 @@ func (c *call) answer(watch *observer) (*Message, error) {
 	var data mem.BufferSlice
 	err := c.requestErr
 	if err == nil {
-		data, err = c.decompress(c.body.flag, mem.BufferSlice{mem.SliceBuffer(c.body.take())})
+		data, err = c.decompress(c.body.flag(), mem.BufferSlice{mem.SliceBuffer(c.body.take())})
 	}
 	if err != nil {
 		c.conn.unreadable(err)
 		return nil, err
+	}
+	if c.body.flag() != 0 && data.Len() > budget.Free {
+		r, err := c.admitDecompressed(data.Len())
+		defer r.Done()
+		if err != nil {
+			return nil, err
+		}
 	}
 	watch.received(data.Len())
 	ctx := watch.ctx
@@ -89,7 +97,8 @@ func (c *call) sendReply(a *http2.Answer) error {
 		c.mu.Lock()
 		c.headerSent, c.trailerSent = false, false // the caller ends the call
 		c.mu.Unlock()
-		return c.transport.o.Unsent.exceeded()
+		// The call has been executed, so the code is the one that leaves the outcome open.
+		return status.Error(codes.Unavailable, c.transport.o.Memory.Answers.Dropped())
 	}
 	return c.sendError(err)
 }

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
+	"kvd/internal/budget"
 	transporthttp2 "kvd/internal/http2"
 )
 
@@ -109,18 +110,21 @@ func (c *call) Data(part []byte, last bool) (run bool) {
 		return false
 	}
 	complete, err := c.body.add(part, c.transport.o.MaxMessage)
+	if err == nil && !complete && last {
+		if err = io.ErrUnexpectedEOF; c.body.headLen < messageHeaderLen { // the status that grpc-go returns
+			err = io.EOF
+		}
+	}
+	c.requestRead, c.requestErr = complete || err != nil, err
 	switch {
 	case err != nil:
-	case complete:
-	case !last:
+		c.body.admission.Load().cancel()
+	case c.body.size > budget.Free && !c.admit(len(part), complete):
 		c.Consume(len(part))
 		return false
-	case len(c.body.buf) < messageHeaderLen: // the status that grpc-go returns
-		err = io.EOF
-	default:
-		err = io.ErrUnexpectedEOF
+	case !complete: // it fits into any window
+		return false
 	}
-	c.requestRead, c.requestErr = true, err
 	c.begin()
 	if last && c.prompt() {
 		c.transport.handlers.Add(1)
@@ -133,7 +137,7 @@ func (c *call) Data(part []byte, last bool) (run bool) {
 // prompt reports whether the reading goroutine may answer; see Handler.Prompt.
 func (c *call) prompt() bool {
 	isPrompt := c.request.handler.Prompt
-	return isPrompt != nil && c.requestErr == nil && c.body.flag == 0 && isPrompt(c.body.buf)
+	return isPrompt != nil && c.requestErr == nil && c.body.flag() == 0 && isPrompt(c.body.buf)
 }
 
 // serve serves the call outside the reading goroutine.
@@ -148,6 +152,7 @@ func (c *call) serve() {
 
 // Cancel implements http2.Exchange.
 func (c *call) Cancel() {
+	c.body.admission.Load().cancel()
 	c.abandon()
 	c.cancelWork(context.Canceled)
 	c.release()
@@ -174,6 +179,7 @@ func (c *call) abandon() {
 
 // done must be called when the handler has returned and its answer has been sent.
 func (c *call) done() {
+	c.body.admission.Load().done()
 	forgotten := c.conn.deadlines.remove(c)
 	c.mu.Lock()
 	c.running, c.abandoned = false, true

@@ -123,7 +123,8 @@ func (c *call) deadlineExceeded() {
 	c.expired = true
 	running := c.running
 	c.mu.Unlock()
-	if !running { // the request is incomplete
+	if !running { // the request is incomplete, or waits
+		c.body.admission.Load().cancel()
 		c.end(context.DeadlineExceeded) //nolint:errcheck // the client is told
 		c.FlushSoon()
 		return

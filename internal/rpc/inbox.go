@@ -5,10 +5,13 @@ import (
 	"errors"
 	"io"
 	"sync"
+	"sync/atomic"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/mem"
 	"google.golang.org/grpc/status"
+
+	"kvd/internal/budget"
 )
 
 const messageHeaderLen = 5 // a flag for compression, and the length
@@ -21,6 +24,9 @@ type inbox struct {
 	buf      []byte
 	consumed int   // bytes of buf for which the window was opened already
 	endErr   error // why no more input comes; io.EOF: the request is complete
+
+	request *budget.Request // counts buf; nil: that is short
+	counted int
 }
 
 func newInbox(c *call) *inbox {
@@ -41,48 +47,36 @@ func messageLength(b []byte, most int) (int, error) {
 // unaryBody is the body of a unary call. It needs no lock: the reading goroutine fills it before the
 // handler runs.
 type unaryBody struct {
-	buf  []byte // what has come; once the message is complete, that without its header
-	flag byte   // whether the message is compressed
+	head      [messageHeaderLen]byte
+	headLen   uint8
+	size      int                       // of the message, once head is complete
+	buf       []byte                    // what has come of the message
+	admission atomic.Pointer[admission] // nil: the message is not counted
 }
 
 // add adds a part of the body, and reports whether the message is complete. The message has memory of
 // its own, of its exact size, because a handler may keep it.
 func (u *unaryBody) add(part []byte, most int) (complete bool, err error) {
-	head := part
-	if len(u.buf) > 0 {
-		head = u.buf
-	}
-	room := 0 // size of the whole message, once known
-	if len(head) >= messageHeaderLen {
-		n, err := messageLength(head, most)
-		if err != nil {
-			return false, err
+	if u.headLen < messageHeaderLen {
+		n := copy(u.head[u.headLen:], part)
+		if u.headLen, part = u.headLen+uint8(n), part[n:]; u.headLen < messageHeaderLen {
+			return false, nil
 		}
-		if room = messageHeaderLen + n; len(u.buf) == 0 && len(part) >= room {
-			u.flag = part[0]
-			u.buf = append(make([]byte, 0, n), part[messageHeaderLen:room]...)
-			return true, nil
+		if u.size, err = messageLength(u.head[:], most); err != nil {
+			return false, err
 		}
 	}
 	// The buffer grows with the input: a client could announce a length and send nothing.
+	part = part[:min(len(part), u.size-len(u.buf))]
 	if need := len(u.buf) + len(part); need > cap(u.buf) {
-		size := 2 * need
-		if room > 0 {
-			size = max(min(size, room), need)
-		}
-		u.buf = append(make([]byte, 0, size), u.buf...)
+		u.buf = append(make([]byte, 0, min(max(need, 2*cap(u.buf)), u.size)), u.buf...)
 	}
-	if u.buf = append(u.buf, part...); len(u.buf) < messageHeaderLen {
-		return false, nil
-	}
-	n, err := messageLength(u.buf, most)
-	if err != nil || len(u.buf) < messageHeaderLen+n {
-		return false, err
-	}
-	u.flag = u.buf[0]
-	u.buf = u.buf[messageHeaderLen : messageHeaderLen+n : messageHeaderLen+n]
-	return true, nil
+	u.buf = append(u.buf, part...)
+	return len(u.buf) == u.size, nil
 }
+
+// flag returns whether the message is compressed.
+func (u *unaryBody) flag() byte { return u.head[0] }
 
 // take returns the complete message, which the call then no longer keeps.
 func (u *unaryBody) take() []byte {
@@ -102,7 +96,28 @@ func (i *inbox) addStreamed(part []byte, last bool) {
 	if last {
 		i.endErr = io.EOF
 	}
+	i.countLocked()
 	i.more.Signal()
+}
+
+// countLocked brings the budget up to date with the buffer.
+func (i *inbox) countLocked() {
+	switch n := len(i.buf); {
+	case n <= budget.Free && i.request == nil:
+	case n <= budget.Free:
+		i.request.Done()
+		i.request, i.counted = nil, 0
+	case i.request == nil:
+		var r *budget.Request
+		r = i.call.beginRequest(func() {
+			go func() { i.end(exhausted(r.Err())) }()
+		})
+		i.request = r
+		fallthrough
+	case n > i.counted || n < i.counted-budget.Free:
+		i.request.Add(n - i.counted)
+		i.counted = n
+	}
 }
 
 // end ends the input of a streaming call before its client has. For a unary call i is nil.
@@ -114,6 +129,7 @@ func (i *inbox) end(why error) {
 	defer i.mu.Unlock()
 	if i.endErr == nil || errors.Is(i.endErr, io.EOF) {
 		i.endErr, i.buf = why, nil
+		i.countLocked()
 	}
 	i.more.Signal()
 }
@@ -131,6 +147,7 @@ func (i *inbox) next(most int) (flag byte, message mem.BufferSlice, err error) {
 			if end := messageHeaderLen + n; len(i.buf) >= end {
 				flag = i.buf[0]
 				message = i.takeMessage(n)
+				i.countLocked()
 				i.call.Consume(end - min(i.consumed, end))
 				i.consumed = max(i.consumed-end, 0)
 				return flag, message, nil
@@ -162,7 +179,7 @@ func (i *inbox) takeMessage(n int) mem.BufferSlice {
 func (i *inbox) endError() error {
 	switch {
 	case !errors.Is(i.endErr, io.EOF):
-		return status.FromContextError(i.endErr).Err()
+		return callerError(i.endErr)
 	case len(i.buf) >= messageHeaderLen: // grpc-go ignores an incomplete message header
 		return status.Error(codes.Internal, io.ErrUnexpectedEOF.Error())
 	}

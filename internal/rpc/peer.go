@@ -3,7 +3,6 @@ package rpc
 import (
 	"context"
 	"crypto/tls"
-	"io"
 
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/metadata"
@@ -59,11 +58,11 @@ func (localUser) AuthType() string { return "local" }
 
 // ConnOf returns what Options.Connect has made for the connection of a call; nil if the call comes
 // from within the process.
-func ConnOf(ctx context.Context) io.Closer {
+func ConnOf(ctx context.Context) Conn {
 	if c, ok := ctx.(*call); ok {
 		return c.conn.value
 	}
-	value, _ := ctx.Value(connKey{}).(io.Closer)
+	value, _ := ctx.Value(connKey{}).(Conn)
 	return value
 }
 

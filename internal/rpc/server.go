@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"net"
 	"sync"
 	"time"
@@ -12,6 +11,7 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/stats"
 
+	"kvd/internal/budget"
 	"kvd/internal/http2"
 )
 
@@ -37,6 +37,13 @@ type Handler struct {
 	Stream func(Stream) error
 }
 
+// Conn is what the owner of a server keeps for a connection.
+type Conn interface {
+	// Account returns who pays for the memory of the connection's messages from now on.
+	Account() *budget.Account
+	Close()
+}
+
 // Handlers are all that is served, by the RPCs' names.
 type Handlers map[string]Handler
 
@@ -60,7 +67,7 @@ type Options struct {
 	User func(net.Conn) string
 	// Connect is called for each new connection. Its calls get the result by ConnOf, and it is
 	// closed with the connection. May be nil.
-	Connect func(Peer) io.Closer
+	Connect func(Peer) Conn
 	// Dismissal is that of http2.Options. May be nil.
 	Dismissal func(net.Conn) context.Context
 	// MayPing is that of http2.Options. May be nil.
@@ -78,7 +85,7 @@ type Options struct {
 	MaxHeaderBytes uint32        // of the metadata of a call, unpacked; 0: 16 MiB
 	MaxStreams     uint32        // calls at once on one connection; 0: no limit
 	MaxOpenBytes   int64         // memory of open requests of all connections, without their messages; 0: 256 MiB
-	Unsent         UnsentLimit   // memory of answers that wait for their clients
+	Memory         budget.Memory // of messages, together with other servers of the process; no limit
 	ReadBuffer     int           // bytes read from a connection at once; 0: 32 KiB
 	KeepAliveMin   time.Duration // a client that pings more often is disconnected
 	KeepAlive      time.Duration // an idle connection is pinged after this
@@ -102,6 +109,9 @@ const (
 	streamWorkers = 128
 	streamWindow  = 1 << 20 // bytes a client may send on a stream ahead of us
 	connWindow    = 4 << 20 // the same on a connection
+	// minConnWindow is how far a small budget of requests lowers connWindow: that much is under way on
+	// each connection when its requests begin to wait.
+	minConnWindow = 256 << 10
 
 	standardMaxMessage = 4 << 20 // as gRPC has it
 )

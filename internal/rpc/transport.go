@@ -3,7 +3,6 @@ package rpc
 import (
 	"context"
 	"errors"
-	"io"
 	"net"
 	"net/http"
 	"sync"
@@ -18,6 +17,7 @@ import (
 	"google.golang.org/grpc/stats"
 	"google.golang.org/grpc/status"
 
+	"kvd/internal/budget"
 	"kvd/internal/http2"
 )
 
@@ -50,6 +50,7 @@ const (
 )
 
 func newTransport(o Options) *transport {
+	o.Memory = o.Memory.Complete()
 	t := &transport{
 		o: o, services: map[string]bool{}, refused: map[string]error{}, keys: findContextKeys(),
 		work: make(chan *call), stopped: make(chan struct{}),
@@ -74,9 +75,10 @@ func newTransport(o Options) *transport {
 			{Name: "content-type", Value: contentType}, {Name: "grpc-status", Value: "0"}, {Name: "grpc-message"},
 		},
 		MaxStreams: o.MaxStreams, MaxHeaderBytes: orDefault(o.MaxHeaderBytes, standardHeaderBytes), TellMaxHeader: o.MaxHeaderBytes > 0,
-		MaxUnsentBytes: o.Unsent.Bytes, Stalled: o.Unsent.Stalled,
+		Backlog: t.newBacklog, Pause: t.pause,
 		MaxOpenBytes: orDefault(o.MaxOpenBytes, standardOpenBytes),
-		ReadBuffer:   orDefault(o.ReadBuffer, standardReadBuffer), StreamWindow: streamWindow, ConnWindow: connWindow, Handshake: handshake,
+		ReadBuffer:   orDefault(o.ReadBuffer, standardReadBuffer), StreamWindow: streamWindow, Handshake: handshake,
+		ConnWindow:   uint32(min(max(o.Memory.Requests.Limits().MaxBuffered/32, minConnWindow), connWindow)),
 		KeepAliveMin: orDefault(o.KeepAliveMin, standardKeepAliveMin), KeepAlive: orDefault(o.KeepAlive, standardKeepAlive),
 		KeepAliveTimeout: orDefault(o.KeepAliveTimeout, standardKeepAliveTimeout),
 	})
@@ -105,9 +107,17 @@ type clientConn struct {
 	peer        *peer.Peer
 	ctx         context.Context              // parent of the calls' contexts, with the tags of Options.Stats
 	onMalformed func(from string, why error) // Options.Malformed
-	value       io.Closer                    // from Options.Connect; may be nil
+	value       Conn                         // from Options.Connect; may be nil
+	receiving   atomic.Int32                 // requests that are admitted and not complete
 	deadlines   deadlines
 	requests    [][]byte // for prefetch, whose memory it keeps
+}
+
+func (c *clientConn) account() *budget.Account {
+	if c.value == nil {
+		return nil
+	}
+	return c.value.Account()
 }
 
 // prefetch tells the handler that is called first of its requests among the next ones.
@@ -163,6 +173,11 @@ func (t *transport) opened(conn net.Conn) any {
 		t.o.Stats.HandleConn(c.ctx, &stats.ConnBegin{})
 	}
 	return c
+}
+
+func (t *transport) newBacklog(conn any, end func()) http2.Backlog {
+	c := conn.(*clientConn)
+	return t.o.Memory.Answers.NewBacklog(budget.Client{Address: c.peer.Addr.String(), Account: c.account, Close: end})
 }
 
 func (t *transport) closed(conn any) {

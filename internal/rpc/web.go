@@ -95,6 +95,7 @@ func (b webBody) Read(p []byte) (int, error) {
 	if b.buf = b.buf[n:]; len(b.buf) == 0 {
 		b.buf = nil
 	}
+	b.countLocked()
 	b.call.Consume(n)
 	return n, nil
 }

@@ -1,0 +1,50 @@
+package api
+
+import (
+	"sync/atomic"
+	"time"
+)
+
+// shares counts an amount that callers take parts of. A caller may take all of it while the others lack
+// nothing. When one finds it used up, that one may exceed the limit, and for some time nobody gets
+// more than an equal share. The zero value is ready, and no call waits or takes a lock.
+type shares struct {
+	used    atomic.Int64
+	holders atomic.Int64
+	shortAt atomic.Pointer[time.Time] // when a caller within its share last found the limit reached
+}
+
+// sharedFor is how long shares are enforced after somebody has found too little.
+const sharedFor = time.Second
+
+// acquire adds n to what a caller holds, and reports whether that is allowed. Callers within their
+// shares may go beyond the limit, up to the ceiling.
+func (s *shares) acquire(held *atomic.Int64, n, limit, ceiling int64) bool {
+	total, own := s.used.Add(n), held.Add(n)
+	if own == n {
+		s.holders.Add(1)
+	}
+	if total <= limit/2 || s.allows(total, own, limit, ceiling) {
+		return true
+	}
+	s.release(held, n)
+	return false
+}
+
+func (s *shares) allows(total, own, limit, ceiling int64) bool {
+	if own > limit/max(s.holders.Load(), 1) {
+		at := s.shortAt.Load()
+		return total <= limit && (at == nil || time.Since(*at) >= sharedFor)
+	}
+	if total > limit {
+		s.shortAt.Store(new(time.Now()))
+	}
+	return total <= ceiling
+}
+
+func (s *shares) release(held *atomic.Int64, n int64) {
+	s.used.Add(-n)
+	if held.Add(-n) == 0 {
+		s.holders.Add(-1)
+	}
+}
