@@ -30,12 +30,12 @@ import (
 const Directory = "authority"
 
 const (
-	authorityLife = 10 * 365 * 24 * time.Hour
+	caValidity = 10 * 365 * 24 * time.Hour
 	// DefaultValidity is how long a certificate is good.
 	DefaultValidity = 90 * 24 * time.Hour
 	// backdating is how long before its making an authority is good: nobody renews it when a clock
 	// that was ahead is set.
-	backdating = authorityLife
+	backdating = caValidity
 	// clockSkew is how far the clocks of two hosts may be apart.
 	clockSkew = time.Minute
 )
@@ -54,14 +54,14 @@ type Authority struct {
 	// delivering is held while certificates are on their way to a member, and by who changes the keys,
 	// before mu: what older keys have signed never comes after what newer ones have.
 	delivering sync.Mutex
-	noting     sync.Mutex    // of who writes what was issued
-	retired    chan struct{} // closed when the keys have been deleted
+	issuedMu   sync.Mutex    // of who writes what was issued
+	deleted    chan struct{} // closed when the keys have been deleted
 
-	mu      sync.Mutex    // of who changes the keys
-	keys    *keys         // never changed, but replaced
-	served  *keys         // the last ones of which all members have had in service what they bring
-	waiting string        // what the exchange of the authority waits for
-	changed chan struct{} // gets one when the keys were changed; buffered
+	mu        sync.Mutex    // of who changes the keys
+	keys      *keys         // never changed, but replaced
+	confirmed *keys         // the last ones of which all members have had in service what they bring
+	waiting   string        // what the exchange of the authority waits for
+	changed   chan struct{} // gets one when the keys were changed; buffered
 }
 
 // Create makes the keys of a new cluster in a data directory. Keys that are there stay.
@@ -70,12 +70,12 @@ func Create(files Files, now time.Time) error {
 		return nil
 	}
 	k := newKeys(now)
-	for name, to := range map[string]*[]signer{members: &k.members, clients: &k.clients} {
-		made, err := newSigner(name, now, nil)
+	for name, to := range map[string]*[]ca{members: &k.members, clients: &k.clients} {
+		made, err := newCA(name, now, nil)
 		if err != nil {
 			return err
 		}
-		*to = []signer{made}
+		*to = []ca{made}
 	}
 	return k.write(files)
 }
@@ -98,7 +98,7 @@ func Open(files Files) (*Authority, error) {
 }
 
 func newAuthority(files Files, k *keys, now func() time.Time) *Authority {
-	return &Authority{files: files, now: now, keys: k, changed: make(chan struct{}, 1), retired: make(chan struct{})}
+	return &Authority{files: files, now: now, keys: k, changed: make(chan struct{}, 1), deleted: make(chan struct{})}
 }
 
 // current returns the keys as they are now.
@@ -191,12 +191,12 @@ type Certificates struct {
 
 // Identity is whom a member's certificates are for.
 type Identity struct {
-	ID    member.ID // 0: not known yet
-	Name  string
-	Hosts []string      // names and addresses by which it is reached
-	since time.Time     // the certificates do not begin before, if that has come: members refuse older ones, and holders' clocks differ
-	until time.Time     // the certificates do not end before; zero: they live as long as all
-	life  time.Duration // 0: as the policy says
+	ID        member.ID // 0: not known yet
+	Name      string
+	Hosts     []string      // names and addresses by which it is reached
+	notBefore time.Time     // the certificates do not begin before, if that has come: members refuse older ones, and holders' clocks differ
+	notAfter  time.Time     // the certificates do not end before; zero: they live as long as all
+	validity  time.Duration // 0: as the policy says
 }
 
 // SignMember signs the key of a member.
@@ -210,15 +210,15 @@ func (a *Authority) SignMember(key crypto.PublicKey, who Identity) (*Certificate
 		return nil, err
 	}
 	k := a.current()
-	if k.shown != "" {
+	if k.externalCert != "" {
 		return &Certificates{}, nil // the member brings its own
 	}
 	c := &Certificates{Members: trusted(k.members), Clients: trusted(k.clients), Revoked: list}
 	for _, side := range []struct {
-		by []signer
+		by []ca
 		to *[]byte
 	}{{signing(k.members), &c.Peer}, {signing(k.clients), &c.Client}} {
-		form := who.form(a.now(), cmp.Or(who.life, k.life))
+		form := who.template(a.now(), cmp.Or(who.validity, k.validity))
 		omitForbidden(form, side.by)
 		cert, err := side.by[0].sign(form, key)
 		if err != nil {
@@ -233,8 +233,8 @@ func (a *Authority) SignMember(key crypto.PublicKey, who Identity) (*Certificate
 // a user's name, and no user's name has a space.
 const memberPrefix = "member "
 
-// form returns a certificate that is not signed yet.
-func (who Identity) form(now time.Time, life time.Duration) *x509.Certificate {
+// template returns a certificate that is not signed yet.
+func (who Identity) template(now time.Time, life time.Duration) *x509.Certificate {
 	form := &x509.Certificate{
 		SerialNumber: serial(), Subject: pkix.Name{CommonName: memberPrefix + who.Name},
 		NotBefore: now.Add(-clockSkew), NotAfter: now.Add(life),
@@ -245,11 +245,11 @@ func (who Identity) form(now time.Time, life time.Duration) *x509.Certificate {
 	if who.ID != 0 {
 		form.Subject.SerialNumber = who.ID.String()
 	}
-	if who.since.After(form.NotBefore) && !who.since.After(now) {
-		form.NotBefore = who.since
+	if who.notBefore.After(form.NotBefore) && !who.notBefore.After(now) {
+		form.NotBefore = who.notBefore
 	}
-	if who.until.After(form.NotAfter) {
-		form.NotAfter = who.until
+	if who.notAfter.After(form.NotAfter) {
+		form.NotAfter = who.notAfter
 	}
 	for _, host := range who.Hosts {
 		ip := net.ParseIP(host)

@@ -45,7 +45,7 @@ func (a *Authority) SignClient(key crypto.PublicKey, user string, life time.Dura
 	if err != nil {
 		return nil, err
 	}
-	if err := a.note(issued{User: user, Made: now, Ends: form.NotAfter, Signer: by[0].id()}, form.SerialNumber, now); err != nil {
+	if err := a.recordIssued(issued{User: user, Issued: now, NotAfter: form.NotAfter, Signer: by[0].id()}, form.SerialNumber, now); err != nil {
 		return nil, err
 	}
 	return &ClientCertificate{

@@ -17,16 +17,16 @@ const absenceShare = 90
 
 // survey asks the other members for their keyrings, all at once. Who does not answer is left
 // out; who has no keyring, as a member of etcd, has the zero status.
-func (f *Fleet) survey(ctx context.Context, all []member.Member, own version) map[member.ID]status {
+func (f *Fleet) survey(ctx context.Context, all []member.Member, own version) map[member.ID]keyringStatus {
 	var asking sync.WaitGroup
 	var mu sync.Mutex
-	seen := map[member.ID]status{}
+	seen := map[member.ID]keyringStatus{}
 	for _, m := range all {
 		if m.ID == f.Self {
 			continue
 		}
 		asking.Go(func() {
-			s, err := CallPage[status](ctx, f.Remote, m.PeerURLs, statusPage, own)
+			s, err := CallPage[keyringStatus](ctx, f.Remote, m.PeerURLs, statusPage, own)
 			if err == nil || errors.Is(err, errors.ErrUnsupported) {
 				mu.Lock()
 				defer mu.Unlock()
@@ -62,13 +62,13 @@ func (f *Fleet) Holders(ctx context.Context, all []member.Member, own *Keyring) 
 // shared reports whether the keys may go to other hosts: somebody has chosen a policy, and members
 // know each other by this authority alone.
 func (k *keys) shared() bool {
-	return k.signers != "" && k.step != Migrating && !k.plain && !slices.ContainsFunc(k.members, func(s signer) bool { return s.foreign })
+	return k.signers != "" && k.step != Migrating && !k.plain && !slices.ContainsFunc(k.members, func(s ca) bool { return s.external })
 }
 
-// share sees to it that the right hosts have this one's keys, and know what it has issued. It
+// replicateKeys sees to it that the right hosts have this one's keys, and know what it has issued. It
 // returns the keys, and which holders do not have them yet. all is known by a majority, so nothing goes
 // to a removed member.
-func (r *Renewal) share(ctx context.Context, all []member.Member) (k *keys, missing []string, err error) {
+func (r *Renewal) replicateKeys(ctx context.Context, all []member.Member) (k *keys, missing []string, err error) {
 	if k = r.Authority.current(); !k.shared() {
 		return k, nil, nil
 	}
@@ -78,33 +78,33 @@ func (r *Renewal) share(ctx context.Context, all []member.Member) (k *keys, miss
 			return k, nil, fmt.Errorf("member %s has newer keys, and has not brought them here yet", m.Name)
 		}
 	}
-	if err := r.Authority.appoint(k, r.choose(k, all, seen)); err != nil {
+	if err := r.Authority.setHolders(k, r.chooseHolders(k, all, seen)); err != nil {
 		return k, nil, err
 	}
 	k = r.Authority.current()
 	short := k.signers == Several && len(k.holders) < holdersFor(all) && len(seen) == len(all)-1
-	if short && !r.short {
+	if short && !r.tooFewHolders {
 		r.Log.Warn("too few hosts hold the keys of the cluster's authority: they go only to members of this version of kvd, and sealed ones only to hosts with the credential "+Credential,
 			"holders", len(k.holders), "wanted", holdersFor(all))
 	}
-	r.short = short
+	r.tooFewHolders = short
 	var refusals []string
 	for _, m := range all {
 		s, answers := seen[m.ID]
 		switch {
 		case m.ID == r.Self:
 		case answers:
-			if err := r.send(ctx, k, m, s); err != nil {
+			if err := r.updateHolder(ctx, k, m, s); err != nil {
 				refusals = append(refusals, fmt.Sprintf("member %s does not take the authority's keys: %v", m.Name, err))
 			}
 		case slices.Contains(k.holders, m.ID):
 			missing = append(missing, fmt.Sprintf("member %s holds the authority's keys, and does not answer", m.Name))
 		}
 	}
-	if len(refusals) > 0 && !r.refused && ctx.Err() == nil {
+	if len(refusals) > 0 && !r.keysRefused && ctx.Err() == nil {
 		r.Log.Warn("the keys of the cluster's authority are not where they should be; this is tried again", "error", strings.Join(refusals, "; "))
 	}
-	r.refused = len(refusals) > 0
+	r.keysRefused = len(refusals) > 0
 	return k, append(missing, refusals...), nil
 }
 
@@ -119,8 +119,8 @@ func holdersFor(all []member.Member) int {
 	return (voters + 1) / 2
 }
 
-// choose returns which members are to hold the keys. Two holders that see the same choose the same.
-func (r *Renewal) choose(k *keys, all []member.Member, seen map[member.ID]status) (chosen []member.ID) {
+// chooseHolders returns which members are to hold the keys. Two holders that see the same choose the same.
+func (r *Renewal) chooseHolders(k *keys, all []member.Member, seen map[member.ID]keyringStatus) (chosen []member.ID) {
 	var candidates []member.ID
 	away := 0
 	for _, m := range all {
@@ -132,9 +132,9 @@ func (r *Renewal) choose(k *keys, all []member.Member, seen map[member.ID]status
 			}
 		case listed && !answers:
 			chosen, away = append(chosen, m.ID), away+1
-		case listed && (s.Holds || r.mayHave(m, s)):
+		case listed && (s.Holds || r.mayHold(m, s)):
 			chosen = append(chosen, m.ID)
-		case !m.Learner && r.mayHave(m, s):
+		case !m.Learner && r.mayHold(m, s):
 			candidates = append(candidates, m.ID)
 		}
 	}
@@ -147,7 +147,7 @@ func (r *Renewal) choose(k *keys, all []member.Member, seen map[member.ID]status
 	lacking := holdersFor(all) - len(chosen)
 	if now := r.Authority.now(); away == 0 || r.awaySince.IsZero() {
 		r.awaySince = now
-	} else if now.Sub(r.awaySince) > k.life/absenceShare {
+	} else if now.Sub(r.awaySince) > k.validity/absenceShare {
 		lacking += away
 	}
 	chosen = append(chosen, candidates[:min(max(lacking, 0), len(candidates))]...)
@@ -155,30 +155,30 @@ func (r *Renewal) choose(k *keys, all []member.Member, seen map[member.ID]status
 	return chosen
 }
 
-// mayHave reports whether this host gives a member the keys. Sealed keys go only where they are
+// mayHold reports whether this host gives a member the keys. Sealed keys go only where they are
 // sealed again.
-func (r *Renewal) mayHave(m member.Member, s status) bool {
+func (r *Renewal) mayHold(m member.Member, s keyringStatus) bool {
 	plain := slices.ContainsFunc(m.PeerURLs, func(u string) bool { return !strings.HasPrefix(u, "https://") })
-	return s.Takes && !plain && (s.Seals || r.Authority.files.Secret == nil)
+	return s.Accepts && !plain && (s.Seals || r.Authority.files.Secret == nil)
 }
 
-// appoint writes down who holds the keys, unless they have changed since.
-func (a *Authority) appoint(since *keys, holders []member.ID) error {
+// setHolders writes down who holds the keys, unless they have changed since.
+func (a *Authority) setHolders(since *keys, holders []member.ID) error {
 	if slices.Equal(since.holders, holders) {
 		return nil
 	}
-	return a.change(func(k *keys) error {
+	return a.update(func(k *keys) error {
 		if a.keys == since {
 			k.holders = holders
-			k.appointments++
+			k.holderChanges++
 		}
 		return nil
 	})
 }
 
-// send brings a member what it lacks by its status, and learns what it has issued.
-func (r *Renewal) send(ctx context.Context, k *keys, m member.Member, s status) (err error) {
-	p := parcel{Version: k.version()}
+// updateHolder brings a member what it lacks by its status, and learns what it has issued.
+func (r *Renewal) updateHolder(ctx context.Context, k *keys, m member.Member, s keyringStatus) (err error) {
+	p := keyUpdate{Version: k.version()}
 	if p.Issued, err = r.Authority.unexpired(); err != nil {
 		return err
 	}
@@ -186,12 +186,12 @@ func (r *Renewal) send(ctx context.Context, k *keys, m member.Member, s status) 
 	if !s.Holds && !listed || s.Version == p.Version && s.Issued == sumOf(p.Issued) {
 		return nil
 	}
-	if listed && s.Version != p.Version && r.mayHave(m, s) {
+	if listed && s.Version != p.Version && r.mayHold(m, s) {
 		if p.Keys, err = k.text(nil); err != nil {
 			return err
 		}
 	}
-	d, err := k.deliver(p)
+	d, err := k.signMessage(p)
 	if err != nil {
 		return err
 	}
@@ -212,9 +212,9 @@ func (a *Authority) catchUp(k *keys, c *Certificates) error {
 	case k.step != SignNew || k.signers == "":
 		return nil
 	case len(k.clients) > 1 && string(c.Clients) == string(trusted(signing(k.clients)[:1])):
-		return a.drop(true)
+		return a.dropOldCA(true)
 	case len(k.members) > 1 && string(c.Members) == string(trusted(k.members[:1])):
-		return a.drop(false)
+		return a.dropOldCA(false)
 	}
 	return nil
 }

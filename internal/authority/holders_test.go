@@ -17,7 +17,7 @@ import (
 )
 
 // restart opens the keyring of each host anew.
-func (v *village) restart() {
+func (v *testFleet) restart() {
 	v.t.Helper()
 	for url, host := range v.hosts {
 		ring, err := OpenKeyring(host.Files, slog.New(slog.DiscardHandler))
@@ -32,12 +32,12 @@ func (v *village) restart() {
 }
 
 // at returns what signs on the host of a member; nil: nothing does.
-func (v *village) at(name string) *Authority { return v.rings[urlOf(name)].Authority() }
+func (v *testFleet) at(name string) *Authority { return v.rings[urlOf(name)].Authority() }
 
 func urlOf(name string) string { return "https://" + name + ":2380" }
 
 // passOn has a member look after all, if it holds the keys.
-func (v *village) passOn(m member.Member) error {
+func (v *testFleet) passOn(m member.Member) error {
 	a := v.at(m.Name)
 	if a == nil {
 		return nil
@@ -51,7 +51,7 @@ func (v *village) passOn(m member.Member) error {
 }
 
 // settle has all members that are not cut off do so some times. It returns who holds the keys then.
-func (v *village) settle() string {
+func (v *testFleet) settle() string {
 	v.t.Helper()
 	const rounds = 6 // a rotation takes four
 	for round := range rounds {
@@ -73,7 +73,7 @@ func (v *village) settle() string {
 	return strings.Join(names, " ")
 }
 
-func (v *village) wantHolders(when, want string) {
+func (v *testFleet) wantHolders(when, want string) {
 	v.t.Helper()
 	if got := v.settle(); got != want {
 		v.t.Fatalf("%s the keys are on %q, want %q", when, got, want)
@@ -81,29 +81,29 @@ func (v *village) wantHolders(when, want string) {
 }
 
 // cutOff makes the members with some names unreachable, and all others reachable.
-func (v *village) cutOff(names ...string) {
+func (v *testFleet) cutOff(names ...string) {
 	v.broken = func(url string, _ bool) bool {
 		return slices.ContainsFunc(names, func(name string) bool { return urlOf(name) == url })
 	}
 }
 
 // remove removes a member whose host is lost.
-func (v *village) remove(name string) {
+func (v *testFleet) remove(name string) {
 	v.all = slices.DeleteFunc(v.all, func(m member.Member) bool { return m.Name == name })
 	delete(v.hosts, urlOf(name))
 }
 
-// newSharingVillage returns members whose keys have gone where they are to be.
-func newSharingVillage(t *testing.T, more ...string) *village {
+// newSharingFleet returns members whose keys have gone where they are to be.
+func newSharingFleet(t *testing.T, more ...string) *testFleet {
 	t.Helper()
-	v := newVillage(t, more...)
+	v := newFleet(t, more...)
 	v.restart()
 	v.settle()
 	return v
 }
 
 func TestEachMajorityHasAHolder(t *testing.T) {
-	v := newVillage(t, "four", "five")
+	v := newFleet(t, "four", "five")
 	v.restart()
 	all := v.all
 	for voters, want := range []string{"one", "one", "one two", "one two", "one two three"} {
@@ -116,7 +116,7 @@ func TestEachMajorityHasAHolder(t *testing.T) {
 }
 
 func TestAHolderThatIsRemovedIsReplaced(t *testing.T) {
-	v := newSharingVillage(t, "four")
+	v := newSharingFleet(t, "four")
 	v.remove("one")
 	v.wantHolders("after the removal", "two three")
 	v.now = v.now.Add(DefaultValidity * 3 / 4)
@@ -126,7 +126,7 @@ func TestAHolderThatIsRemovedIsReplaced(t *testing.T) {
 }
 
 func TestAHolderThatIsAwayIsReplacedAfterADay(t *testing.T) {
-	v := newSharingVillage(t)
+	v := newSharingFleet(t)
 	v.cutOff("one")
 	v.now = v.now.Add(23 * time.Hour)
 	v.wantHolders("after 23 hours", "one two")
@@ -135,7 +135,7 @@ func TestAHolderThatIsAwayIsReplacedAfterADay(t *testing.T) {
 }
 
 func TestAnOperatorChoosesOneHost(t *testing.T) {
-	v := newSharingVillage(t)
+	v := newSharingFleet(t)
 	key, _, err := NewKey()
 	must(t, err)
 	_, err = v.at("one").SignClient(key.Public(), "app", time.Hour)
@@ -154,20 +154,20 @@ func TestAnOperatorChoosesOneHost(t *testing.T) {
 }
 
 func TestThePolicyIsCheckedAndCertificatesFollowIt(t *testing.T) {
-	v := newSharingVillage(t)
+	v := newSharingFleet(t)
 	err := v.at("one").SetPolicy(Policy{Signers: "all", Validity: "1s"}, 1)
 	if err == nil || !strings.Contains(err.Error(), `"all": want one or several`) || !strings.Contains(err.Error(), `"1s": want 30s to`) {
 		t.Errorf("it is %v", err)
 	}
 	must(t, v.at("two").SetPolicy(Policy{Validity: "8760h"}, 2))
 	v.settle()
-	if p, left := v.at("one").Policy(), v.end(urlOf("three")).Sub(v.now); p != (Policy{Several, "8760h0m0s"}) || left < 8759*time.Hour {
+	if p, left := v.at("one").Policy(), v.notAfter(urlOf("three")).Sub(v.now); p != (Policy{Several, "8760h0m0s"}) || left < 8759*time.Hour {
 		t.Errorf("the policy is %+v, and a certificate has %v left", p, left)
 	}
 }
 
 func TestKeysWithoutAPolicyStayUntilSomebodyChooses(t *testing.T) {
-	v := newVillage(t)
+	v := newFleet(t)
 	text, err := v.holder().Files.Read(KeysFile)
 	must(t, err)
 	must(t, v.holder().Files.Write(KeysFile, regexp.MustCompile(`(?s),\s*"signers".*`).ReplaceAll(text, []byte("}"))))
@@ -178,11 +178,11 @@ func TestKeysWithoutAPolicyStayUntilSomebodyChooses(t *testing.T) {
 }
 
 func TestSealedKeysGoOnlyWhereTheyAreSealedAgain(t *testing.T) {
-	v := newVillage(t)
+	v := newFleet(t)
 	v.holder().Files.Secret = []byte("the secret of the first host")
 	v.restart()
 	v.wantHolders("with one secret", "one")
-	if !v.renewals[v.at("one")].short {
+	if !v.renewals[v.at("one")].tooFewHolders {
 		t.Error("nobody is warned that the keys are on one host")
 	}
 	three := &v.hosts[urlOf("three")].Files
@@ -208,12 +208,12 @@ func TestSealedKeysGoOnlyWhereTheyAreSealedAgain(t *testing.T) {
 }
 
 func TestNobodyBringsKeysWhoDoesNotHaveTheAuthority(t *testing.T) {
-	v, other := newSharingVillage(t), newVillage(t)
+	v, other := newSharingFleet(t), newFleet(t)
 	k := other.open().current()
 	text, err := k.text(nil)
 	must(t, err)
-	for name, p := range map[string]parcel{"three": {Keys: text}, "two": {Version: version{Generation: 1 << 60}}} {
-		d, err := k.deliver(p)
+	for name, p := range map[string]keyUpdate{"three": {Keys: text}, "two": {Version: version{Generation: 1 << 60}}} {
+		d, err := k.signMessage(p)
 		must(t, err)
 		if _, err := v.rings[urlOf(name)].receive(d); err == nil {
 			t.Errorf("%s takes it", name)
@@ -223,7 +223,7 @@ func TestNobodyBringsKeysWhoDoesNotHaveTheAuthority(t *testing.T) {
 }
 
 func TestAllHoldersKnowWhatOneHasIssuedAndRevoked(t *testing.T) {
-	v := newSharingVillage(t)
+	v := newSharingFleet(t)
 	key, _, err := NewKey()
 	must(t, err)
 	refused := func(when string, want int) {
@@ -259,7 +259,7 @@ func TestAllHoldersKnowWhatOneHasIssuedAndRevoked(t *testing.T) {
 func TestTwoHoldersExchangeTheAuthorityTogether(t *testing.T) {
 	for seed := range uint64(8) {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
-			random, v := rand.New(rand.NewPCG(seed, 0)), newSharingVillage(t)
+			random, v := rand.New(rand.NewPCG(seed, 0)), newSharingFleet(t)
 			before := v.certificates(urlOf("three"))
 			must(t, v.at("one").Rotate())
 			if seed%2 == 1 {
@@ -280,13 +280,13 @@ func TestTwoHoldersExchangeTheAuthorityTogether(t *testing.T) {
 			}
 			v.restart()
 			v.settle()
-			if believes(before.Peer, v.certificates(urlOf("two")).Members, v.now) == nil && seed%6 == 0 { // it was lost before the other one heard
+			if verifyPEM(before.Peer, v.certificates(urlOf("two")).Members, v.now) == nil && seed%6 == 0 { // it was lost before the other one heard
 				must(t, v.at("two").Rotate())
 				v.settle()
 			}
 			v.check("the end")
 			for url := range v.hosts {
-				if believes(before.Peer, v.certificates(url).Members, v.now) == nil {
+				if verifyPEM(before.Peer, v.certificates(url).Members, v.now) == nil {
 					t.Errorf("%s still believes the authority before", url)
 				}
 			}
@@ -295,19 +295,19 @@ func TestTwoHoldersExchangeTheAuthorityTogether(t *testing.T) {
 }
 
 func TestAHolderWhoseClockIsALittleBehindRenewsWhatAnotherHasSigned(t *testing.T) {
-	v := newSharingVillage(t)
+	v := newSharingFleet(t)
 	v.at("two").now = func() time.Time { return v.now.Add(-clockSkew / 2) }
 	before := v.certificates(urlOf("three"))
 	v.remove("one")
 	must(t, v.at("two").Rotate())
 	v.settle()
-	if believes(before.Peer, v.certificates(urlOf("three")).Members, v.now) == nil {
+	if verifyPEM(before.Peer, v.certificates(urlOf("three")).Members, v.now) == nil {
 		t.Error("the exchange is held up")
 	}
 }
 
 func TestARotationThatIsLostWithItsHostHoldsNothingUp(t *testing.T) {
-	v := newSharingVillage(t)
+	v := newSharingFleet(t)
 	v.cutOff("two")
 	must(t, v.at("one").Rotate())
 	v.settle()
@@ -320,7 +320,7 @@ func TestARotationThatIsLostWithItsHostHoldsNothingUp(t *testing.T) {
 }
 
 func TestAHolderThatWasAwayBringsNoAuthorityBack(t *testing.T) {
-	v := newSharingVillage(t)
+	v := newSharingFleet(t)
 	key, _, err := NewKey()
 	must(t, err)
 	app, err := v.at("one").SignClient(key.Public(), "app", DefaultValidity)
@@ -333,14 +333,14 @@ func TestAHolderThatWasAwayBringsNoAuthorityBack(t *testing.T) {
 	v.cutOff("one")
 	v.settle()
 	for url := range v.hosts {
-		if believes(app.Certificate, v.certificates(url).Clients, v.now) == nil {
+		if verifyPEM(app.Certificate, v.certificates(url).Clients, v.now) == nil {
 			t.Errorf("%s believes a program of the authority before", url)
 		}
 	}
 }
 
 func TestTheProgramWhoseCertificateEndsFirstIsKnown(t *testing.T) {
-	v := newVillage(t)
+	v := newFleet(t)
 	a := v.open()
 	key, _, err := NewKey()
 	must(t, err)
@@ -361,9 +361,9 @@ func TestTheProgramWhoseCertificateEndsFirstIsKnown(t *testing.T) {
 }
 
 func TestKeysReachAHostAfterAProgramHasGotItsCertificate(t *testing.T) {
-	v := newVillage(t)
+	v := newFleet(t)
 	v.restart()
-	must(t, v.at("one").note(issued{User: "app", Made: v.now, Ends: v.now.Add(time.Hour)}, big.NewInt(7), v.now))
+	must(t, v.at("one").recordIssued(issued{User: "app", Issued: v.now, NotAfter: v.now.Add(time.Hour)}, big.NewInt(7), v.now))
 	v.wantHolders("with a certificate on record", "one two")
 	if known, err := v.at("two").unexpired(); err != nil || known["7"].User != "app" {
 		t.Errorf("the second holder knows %v, %v", known, err)
@@ -371,7 +371,7 @@ func TestKeysReachAHostAfterAProgramHasGotItsCertificate(t *testing.T) {
 }
 
 func TestAHostThatCannotStoreTheKeysIsNamedOnce(t *testing.T) {
-	v := newVillage(t)
+	v := newFleet(t)
 	v.restart()
 	must(t, v.hosts[urlOf("two")].Files.Write(Directory, nil)) // a file in the directory's place
 	var log bytes.Buffer

@@ -22,12 +22,12 @@ const TLSDirectory = "tls"
 
 // Files in TLSDirectory.
 const (
-	KeyFile        = "member.key" // the host's own, which never leaves it
-	PeerFile       = "peer.crt"
-	ClientFile     = "client.crt"
-	MembersCAFile  = "members.crt"
-	ClientsCAFile  = "clients.crt"
-	certificatesIn = "/kvd/certificates" // on the port for members
+	KeyFile          = "member.key" // the host's own, which never leaves it
+	PeerFile         = "peer.crt"
+	ClientFile       = "client.crt"
+	MembersCAFile    = "members.crt"
+	ClientsCAFile    = "clients.crt"
+	certificatesPath = "/kvd/certificates" // on the port for members
 )
 
 // Host is what this host shows and trusts. The host that holds the authority reads it, and
@@ -37,10 +37,10 @@ type Host struct {
 	// Reload takes the files into service that are there. It returns once they are.
 	Reload func(ctx context.Context) error
 
-	now     func() time.Time // nil: the clock's
-	mu      sync.Mutex       // of who replaces them
-	behind  bool             // the files may not be in service yet; guarded by mu
-	refused []byte           // the revoked certificates that are in service; guarded by mu
+	now           func() time.Time // nil: the clock's
+	mu            sync.Mutex       // of who replaces them
+	stale         bool             // the files may not be in service yet; guarded by mu
+	loadedRevoked []byte           // the revoked certificates that are in service; guarded by mu
 }
 
 func (h *Host) clock() time.Time {
@@ -50,14 +50,14 @@ func (h *Host) clock() time.Time {
 	return h.now()
 }
 
-// delivery is how new certificates, or the keys, come to a member.
-type delivery struct {
+// signedMessage is how new certificates, or the keys, come to a member.
+type signedMessage struct {
 	Content    []byte   `json:"certificates"` // in JSON
 	Signatures [][]byte `json:"signatures"`   // of all authorities for members that are trusted
 }
 
-// places returns the file of each part.
-func (c *Certificates) places() []struct {
+// files returns the file of each part.
+func (c *Certificates) files() []struct {
 	name string
 	data *[]byte
 } {
@@ -72,7 +72,7 @@ func (c *Certificates) places() []struct {
 // Read returns the certificates as they are on disk.
 func (h *Host) Read() (*Certificates, error) {
 	c := &Certificates{}
-	for _, p := range c.places() {
+	for _, p := range c.files() {
 		data, err := h.Files.Read(filepath.Join(TLSDirectory, p.name))
 		if errors.Is(err, fs.ErrNotExist) && p.name == RevokedFile {
 			data, err = []byte("{}"), nil // none was ever revoked
@@ -88,12 +88,12 @@ func (h *Host) Read() (*Certificates, error) {
 // Write replaces the certificates on disk. Each file is of use with each of the others, as they
 // were and as they are: there is one key, and authorities are exchanged in steps.
 func (h *Host) Write(c *Certificates) error {
-	for _, p := range c.places() {
+	for _, p := range c.files() {
 		name := filepath.Join(TLSDirectory, p.name)
 		data := *p.data
 		was, err := h.Files.Read(name)
 		if err == nil && data != nil && p.name == RevokedFile {
-			if data, err = uniteRevoked(data, was, h.clock()); err != nil {
+			if data, err = mergeRevoked(data, was, h.clock()); err != nil {
 				return err
 			}
 		}
@@ -111,45 +111,45 @@ func (h *Host) Write(c *Certificates) error {
 func (h *Host) replace(ctx context.Context, c *Certificates) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.behind = true
+	h.stale = true
 	if err := h.Write(c); err != nil {
 		return err
 	}
-	return h.serve(ctx)
+	return h.reloadLocked(ctx)
 }
 
-// serve takes the files into service. Needs mu.
-func (h *Host) serve(ctx context.Context) error {
+// reloadLocked takes the files into service. Needs mu.
+func (h *Host) reloadLocked(ctx context.Context) error {
 	err := h.FinishMigration()
 	if err == nil {
 		err = h.Reload(ctx)
 	}
-	h.behind, h.refused = err != nil, nil
+	h.stale, h.loadedRevoked = err != nil, nil
 	return err
 }
 
-// served returns the certificates that are in service. The holder of the authority goes on by that: it
+// loaded returns the certificates that are in service. The holder of the authority goes on by that: it
 // would cut off a member that has them on its disk alone.
-func (h *Host) served(ctx context.Context) (*Certificates, error) {
+func (h *Host) loaded(ctx context.Context) (*Certificates, error) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	c, err := h.Read()
 	if err != nil {
 		return nil, err
 	}
-	if h.behind || h.refused != nil && !bytes.Equal(h.refused, c.Revoked) { // a command on this host has written them
-		if err := h.serve(ctx); err != nil {
+	if h.stale || h.loadedRevoked != nil && !bytes.Equal(h.loadedRevoked, c.Revoked) { // a command on this host has written them
+		if err := h.reloadLocked(ctx); err != nil {
 			return nil, err
 		}
 	}
-	h.refused = c.Revoked
+	h.loadedRevoked = c.Revoked
 	return c, nil
 }
 
 // Routes adds to a port for members what the holder of the authority asks there.
 func (h *Host) Routes(mux *http.ServeMux) {
-	mux.HandleFunc("GET "+certificatesIn, func(w http.ResponseWriter, r *http.Request) {
-		c, err := h.served(r.Context())
+	mux.HandleFunc("GET "+certificatesPath, func(w http.ResponseWriter, r *http.Request) {
+		c, err := h.loaded(r.Context())
 		if err != nil {
 			http.Error(w, err.Error(), http.StatusInternalServerError)
 			return
@@ -157,7 +157,7 @@ func (h *Host) Routes(mux *http.ServeMux) {
 		w.Header().Set("Content-Type", "application/json")
 		json.NewEncoder(w).Encode(c) //nolint:errcheck // the member that asked has gone
 	})
-	mux.HandleFunc("PUT "+certificatesIn, func(w http.ResponseWriter, r *http.Request) {
+	mux.HandleFunc("PUT "+certificatesPath, func(w http.ResponseWriter, r *http.Request) {
 		if err := h.accept(r); err != nil {
 			http.Error(w, err.Error(), http.StatusBadRequest)
 			return
@@ -167,15 +167,15 @@ func (h *Host) Routes(mux *http.ServeMux) {
 }
 
 func (h *Host) accept(r *http.Request) error {
-	var d delivery
-	if err := json.NewDecoder(http.MaxBytesReader(nil, r.Body, pageBytes)).Decode(&d); err != nil {
+	var d signedMessage
+	if err := json.NewDecoder(http.MaxBytesReader(nil, r.Body, maxPageBytes)).Decode(&d); err != nil {
 		return err
 	}
-	return h.take(r.Context(), &d)
+	return h.install(r.Context(), &d)
 }
 
-// take takes what the authority has signed, and nothing else: anybody may have brought it.
-func (h *Host) take(ctx context.Context, d *delivery) error {
+// install takes what the authority has signed, and nothing else: anybody may have brought it.
+func (h *Host) install(ctx context.Context, d *signedMessage) error {
 	fresh := &Certificates{}
 	if err := json.Unmarshal(d.Content, fresh); err != nil {
 		return err
@@ -184,25 +184,25 @@ func (h *Host) take(ctx context.Context, d *delivery) error {
 	if err != nil {
 		return err
 	}
-	if err := d.check(now.Members); err != nil {
+	if err := d.verify(now.Members); err != nil {
 		return err
 	}
-	if err := fresh.succeed(now, h.clock()); err != nil {
+	if err := fresh.checkSuccessor(now, h.clock()); err != nil {
 		return err
 	}
 	return h.replace(ctx, fresh)
 }
 
-// deliver signs something for the way to a member.
-func (k *keys) deliver(content any) (*delivery, error) {
+// signMessage signs something for the way to a member.
+func (k *keys) signMessage(content any) (*signedMessage, error) {
 	text, err := json.Marshal(content)
 	if err != nil {
 		return nil, err
 	}
-	d := &delivery{Content: text}
+	d := &signedMessage{Content: text}
 	sum := sha256.Sum256(text)
 	for _, s := range k.members {
-		if s.foreign {
+		if s.external {
 			continue
 		}
 		signature, err := s.key.Sign(rand.Reader, sum[:], crypto.SHA256)
@@ -214,8 +214,8 @@ func (k *keys) deliver(content any) (*delivery, error) {
 	return d, nil
 }
 
-// check wants the signature of an authority that is trusted already.
-func (d *delivery) check(trusted []byte) error {
+// verify wants the signature of an authority that is trusted already.
+func (d *signedMessage) verify(trusted []byte) error {
 	all, err := parseCertificates(trusted)
 	if err != nil {
 		return err
@@ -230,9 +230,9 @@ func (d *delivery) check(trusted []byte) error {
 	return errors.New("the certificates do not come from an authority that this member trusts")
 }
 
-// succeed checks that certificates can take the place of others: they are for the same key and
+// checkSuccessor checks that certificates can take the place of others: they are for the same key and
 // not older, so that nobody brings back what was replaced. Those from the future are of no use, and may go.
-func (c *Certificates) succeed(before *Certificates, now time.Time) error {
+func (c *Certificates) checkSuccessor(before *Certificates, now time.Time) error {
 	for _, side := range []struct{ was, is, by []byte }{{before.Peer, c.Peer, c.Members}, {before.Client, c.Client, c.Clients}} {
 		was, err := parseCertificate(side.was)
 		if err != nil {

@@ -18,22 +18,22 @@ const issuedDirectory = Directory + "/issued"
 // issued is what the authority knows of a certificate that it has made for a program: it never
 // sees that again.
 type issued struct {
-	User   string    `json:"user"` // "": a member has told that it is revoked, and no more is known
-	Made   time.Time `json:"made"`
-	Ends   time.Time `json:"ends"`
-	Signer string    `json:"signer"` // serial number of the authority's certificate
+	User     string    `json:"user"` // "": a member has told that it is revoked, and no more is known
+	Issued   time.Time `json:"made"`
+	NotAfter time.Time `json:"ends"`
+	Signer   string    `json:"signer"` // serial number of the authority's certificate
 	// Revoked says that members refuse it.
 	Revoked bool `json:"revoked,omitempty"`
 }
 
 // id names a signer in what was issued.
-func (s *signer) id() string { return s.cert.SerialNumber.Text(16) }
+func (s *ca) id() string { return s.cert.SerialNumber.Text(16) }
 
-// note writes down who has a certificate, and forgets those that have ended.
-func (a *Authority) note(i issued, serial *big.Int, now time.Time) error {
+// recordIssued writes down who has a certificate, and forgets those that have ended.
+func (a *Authority) recordIssued(i issued, serial *big.Int, now time.Time) error {
 	old, err := a.issued()
 	for name, it := range old {
-		if now.After(it.Ends) {
+		if now.After(it.NotAfter) {
 			err = errors.Join(err, a.files.Remove(filepath.Join(issuedDirectory, name)))
 		}
 	}
@@ -46,8 +46,8 @@ func (a *Authority) merge(heard map[string]issued) error {
 	if len(heard) == 0 {
 		return nil
 	}
-	a.noting.Lock()
-	defer a.noting.Unlock()
+	a.issuedMu.Lock()
+	defer a.issuedMu.Unlock()
 	known, err := a.issued()
 	if err != nil {
 		return err
@@ -57,7 +57,7 @@ func (a *Authority) merge(heard map[string]issued) error {
 			return fmt.Errorf("%q is no serial number", serial)
 		}
 		was, has := known[serial]
-		if has && (was.Revoked || !i.Revoked) && (was.User != "" || i.User == "") || !a.now().Before(i.Ends) {
+		if has && (was.Revoked || !i.Revoked) && (was.User != "" || i.User == "") || !a.now().Before(i.NotAfter) {
 			continue
 		}
 		revoked := was.Revoked || i.Revoked
@@ -82,8 +82,8 @@ func (a *Authority) unexpired() (map[string]issued, error) {
 	made, err := a.issued()
 	all := map[string]issued{}
 	for serial, i := range made {
-		if a.now().Before(i.Ends) {
-			i.Made, i.Ends = i.Made.UTC(), i.Ends.UTC()
+		if a.now().Before(i.NotAfter) {
+			i.Issued, i.NotAfter = i.Issued.UTC(), i.NotAfter.UTC()
 			all[serial] = i
 		}
 	}
@@ -103,13 +103,13 @@ func (a *Authority) Expiries() ([]Expiry, error) {
 	made, err := a.unexpired()
 	latest := map[string]issued{}
 	for _, i := range made {
-		if !i.Revoked && !i.Made.Before(latest[i.User].Made) {
+		if !i.Revoked && !i.Issued.Before(latest[i.User].Issued) {
 			latest[i.User] = i
 		}
 	}
 	var all []Expiry
 	for user, i := range latest {
-		all = append(all, Expiry{User: user, At: i.Ends, Validity: i.Ends.Sub(i.Made)})
+		all = append(all, Expiry{User: user, At: i.NotAfter, Validity: i.NotAfter.Sub(i.Issued)})
 	}
 	slices.SortFunc(all, func(a, b Expiry) int { return cmp.Or(a.At.Compare(b.At), cmp.Compare(a.User, b.User)) })
 	return all, err

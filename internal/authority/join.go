@@ -19,11 +19,11 @@ import (
 // Protocol is what a host that joins offers in its TLS hello, and nothing else.
 const Protocol = "kvd-join/1"
 
-// messageBytes is how long a question or an answer may be.
-const messageBytes = 64 << 10
+// maxRequestBytes is how long a question or an answer may be.
+const maxRequestBytes = 64 << 10
 
-// question is what a host that joins asks, as often as it takes.
-type question struct {
+// joinRequest is what a host that joins asks, as often as it takes.
+type joinRequest struct {
 	Secret  []byte    `json:"secret"` // nil: a member asks by its key alone
 	Name    string    `json:"name"`
 	PeerURL string    `json:"peer-url"`
@@ -33,11 +33,11 @@ type question struct {
 	Serves  bool      `json:"serves,omitempty"` // that member has the cluster's certificates in service
 	// Certificate is what that member shows others, in PEM.
 	Certificate []byte `json:"certificate,omitempty"`
-	// Trial has the request instead of Request if nothing is to be changed. A door that does not know
+	// DryRun has the request instead of Request if nothing is to be changed. A door that does not know
 	// of trials cannot read the question then.
-	Trial []byte `json:"trial,omitempty"`
-	// Inquiry asks whether a member was removed, and nothing else.
-	Inquiry member.ID `json:"inquiry,omitempty"`
+	DryRun []byte `json:"trial,omitempty"`
+	// IsRemoved asks whether a member was removed, and nothing else.
+	IsRemoved member.ID `json:"inquiry,omitempty"`
 }
 
 // JoinResponse is what it is told.
@@ -53,8 +53,8 @@ type JoinResponse struct {
 	// Settings are options that are to be the same on all members, by their names.
 	Settings map[string]string `json:"settings,omitempty"`
 
-	Delivery *delivery `json:"delivery,omitempty"` // the certificates, for who has asked without a token
-	Removed  bool      `json:"removed,omitempty"`  // answers an inquiry
+	Delivery *signedMessage `json:"delivery,omitempty"` // the certificates, for who has asked without a token
+	Removed  bool           `json:"removed,omitempty"`  // answers an inquiry
 }
 
 // Peer is where a member of the cluster is. No two have the same name.
@@ -76,34 +76,34 @@ func refused(format string, args ...any) error {
 	return &RefusedError{Reason: fmt.Sprintf(format, args...)}
 }
 
-// unreadable refuses what is no question at all.
-const unreadable = "the request cannot be read: do both hosts have the same version of kvd?"
+// reasonUnreadable refuses what is no question at all.
+const reasonUnreadable = "the request cannot be read: do both hosts have the same version of kvd?"
 
-// applicant is a host whose question has been read.
-type applicant struct {
+// joiningHost is a host whose question has been read.
+type joiningHost struct {
 	JoinedHost
 	host, port string // of its URL
 	key        crypto.PublicKey
 	rawKey     []byte // in DER
 	clock      time.Time
-	data       member.ID         // whose data the host has; 0: none
+	memberID   member.ID         // whose data the host has; 0: none
 	cert       *x509.Certificate // that this member shows, not verified; nil: none
 	serves     bool              // the member has the cluster's certificates in service
 	bound      bool              // the request was signed for this connection
-	trial      bool
+	dryRun     bool
 	from, to   net.Addr // the ends of the connection
 }
 
-// applicant reads a question that has come by a connection.
-func (q *question) applicant(conn net.Conn) (*applicant, error) {
-	request, err := x509.ParseCertificateRequest(append(q.Request, q.Trial...))
+// parse reads a question that has come by a connection.
+func (q *joinRequest) parse(conn net.Conn) (*joiningHost, error) {
+	request, err := x509.ParseCertificateRequest(append(q.Request, q.DryRun...))
 	if err != nil || request.CheckSignature() != nil || len(q.Secret) != secretBytes && q.Secret != nil {
-		return nil, refused(unreadable)
+		return nil, refused(reasonUnreadable)
 	}
 	sum := sha256.Sum256(request.RawSubjectPublicKeyInfo)
-	a := &applicant{
+	a := &joiningHost{
 		JoinedHost: JoinedHost{Key: hex.EncodeToString(sum[:]), Name: q.Name, URL: q.PeerURL}, key: request.PublicKey, rawKey: request.RawSubjectPublicKeyInfo,
-		clock: q.Clock, data: q.Member, serves: q.Serves, trial: q.Trial != nil, from: conn.RemoteAddr(), to: conn.LocalAddr(),
+		clock: q.Clock, memberID: q.Member, serves: q.Serves, dryRun: q.DryRun != nil, from: conn.RemoteAddr(), to: conn.LocalAddr(),
 	}
 	binding := channelBinding(conn)
 	a.bound = binding != "" && request.Subject.SerialNumber == binding
@@ -122,9 +122,9 @@ func (q *question) applicant(conn net.Conn) (*applicant, error) {
 }
 
 // hosts returns where the host is reached, and from where it comes: members want both in its certificate.
-func (a *applicant) hosts() []string { return append(ipOf(a.from), a.host) }
+func (a *joiningHost) hosts() []string { return append(ipOf(a.from), a.host) }
 
-func (a *applicant) checkClock(now time.Time) error {
+func (a *joiningHost) checkClock(now time.Time) error {
 	if off := a.clock.Sub(now).Abs(); off > clockSkew {
 		return refused("the clocks of the two hosts are %v apart, and certificates end by the clock: set them, for example by systemd-timesyncd", off.Round(time.Second))
 	}
@@ -137,18 +137,18 @@ func ValidName(name string) bool {
 	return name != "" && len(name) <= 128 && !strings.ContainsFunc(name, func(r rune) bool { return r <= ' ' || r == '=' || r == ',' || r > '~' })
 }
 
-// find returns the member that the host is already; nil: none. earlier is what the host
+// findMember returns the member that the host is already; nil: none. earlier is what the host
 // said when it was let in; nil: it is new.
-func (a *applicant) find(all []member.Member, earlier *JoinedHost) (*member.Member, error) {
+func (a *joiningHost) findMember(all []member.Member, earlier *JoinedHost) (*member.Member, error) {
 	if earlier != nil && (earlier.Name != a.Name || earlier.URL != a.URL) {
-		return nil, refused("this host has begun to join as %s at %s: run the command as before, or %s", earlier.Name, earlier.URL, beginAnew)
+		return nil, refused("this host has begun to join as %s at %s: run the command as before, or %s", earlier.Name, earlier.URL, remedyReset)
 	}
 	at := slices.IndexFunc(all, func(m member.Member) bool { return slices.Contains(m.PeerURLs, a.URL) })
 	if at >= 0 && earlier == nil {
 		return nil, refused("member %s %s is at %s already: if that was this host, remove it first (kvctl member remove %[1]s)", all[at].ID, all[at].Name, a.URL)
 	}
-	if a.data != 0 && (at < 0 || all[at].ID != a.data) {
-		return nil, refused("the host has the data of member %s, which the cluster does not have at %s: %s", a.data, a.URL, beginAnew)
+	if a.memberID != 0 && (at < 0 || all[at].ID != a.memberID) {
+		return nil, refused("the host has the data of member %s, which the cluster does not have at %s: %s", a.memberID, a.URL, remedyReset)
 	}
 	for i, m := range all {
 		if i != at && m.Name == a.Name {
@@ -161,8 +161,8 @@ func (a *applicant) find(all []member.Member, earlier *JoinedHost) (*member.Memb
 	return &all[at], nil
 }
 
-// places returns where all members are, with names that differ.
-func places(all []member.Member, self member.ID, own string) (list []Peer) {
+// peersOf returns where all members are, with names that differ.
+func peersOf(all []member.Member, self member.ID, own string) (list []Peer) {
 	taken := map[string]bool{own: true}
 	for _, m := range all {
 		name := m.Name

@@ -19,8 +19,8 @@ const (
 	keysPage   = "keys"
 )
 
-// pageBytes is how long a question to a page may be: some 50,000 certificates of programs.
-const pageBytes = 8 << 20
+// maxPageBytes is how long a question to a page may be: some 50,000 certificates of programs.
+const maxPageBytes = 8 << 20
 
 // Keyring is a host's place for the authority's keys. They come and go while the member runs, as
 // other holders bring them or have them deleted. Its methods are for any goroutine.
@@ -81,7 +81,7 @@ func (r *Keyring) Renew(ctx context.Context, fleet Fleet) error {
 // Routes adds to a port for members what holders ask there.
 func (r *Keyring) Routes(mux *http.ServeMux) {
 	HandlePage(mux, statusPage, func(_ *http.Request, asker version) (any, error) { return r.status(asker) })
-	HandlePage(mux, keysPage, func(_ *http.Request, d delivery) (any, error) { return r.receive(&d) })
+	HandlePage(mux, keysPage, func(_ *http.Request, d signedMessage) (any, error) { return r.receive(&d) })
 }
 
 // HandlePage adds a page to a port for members that Remote.Authority asks for, and that is
@@ -94,7 +94,7 @@ func HandlePage[Q any](mux *http.ServeMux, page string, answer func(*http.Reques
 		}
 		var question Q
 		var result any
-		err := json.NewDecoder(http.MaxBytesReader(w, r.Body, pageBytes)).Decode(&question)
+		err := json.NewDecoder(http.MaxBytesReader(w, r.Body, maxPageBytes)).Decode(&question)
 		if err == nil {
 			result, err = answer(r, question)
 		}
@@ -120,10 +120,10 @@ func CallPage[A any](ctx context.Context, remote Remote, urls []string, page str
 	return answer, err
 }
 
-// status is what a host tells other members of its keyring.
-type status struct {
+// keyringStatus is what a host tells other members of its keyring.
+type keyringStatus struct {
 	Holds   bool    `json:"holds"`
-	Takes   bool    `json:"takes"` // it can be given the keys
+	Accepts bool    `json:"takes"` // it can be given the keys
 	Seals   bool    `json:"seals"` // it has a secret to seal them with
 	Version version `json:"version"`
 	Issued  string  `json:"issued,omitempty"` // sum of the certificates of programs that it knows
@@ -132,9 +132,9 @@ type status struct {
 
 // status answers who has a version of the keys, or none. A holder that is behind is looked
 // after at once.
-func (r *Keyring) status(asker version) (status, error) {
-	s := status{Seals: r.files.Secret != nil}
-	s.Takes = s.Seals || r.Locked() == nil // a credential that is missing must not unseal the keys
+func (r *Keyring) status(asker version) (keyringStatus, error) {
+	s := keyringStatus{Seals: r.files.Secret != nil}
+	s.Accepts = s.Seals || r.Locked() == nil // a credential that is missing must not unseal the keys
 	a := r.Authority()
 	if a == nil {
 		return s, nil
@@ -148,9 +148,9 @@ func (r *Keyring) status(asker version) (status, error) {
 	return s, err
 }
 
-// parcel is what a holder brings another one. If its version is newer and it has no keys, the
+// keyUpdate is what a holder brings another one. If its version is newer and it has no keys, the
 // receiver is no holder any more.
-type parcel struct {
+type keyUpdate struct {
 	Version version           `json:"version"`
 	Keys    *keysText         `json:"keys,omitempty"`
 	Issued  map[string]issued `json:"issued"`
@@ -158,15 +158,15 @@ type parcel struct {
 
 // receive takes a parcel that a trusted authority has signed. It returns the certificates of programs
 // that this host knows.
-func (r *Keyring) receive(d *delivery) (map[string]issued, error) {
+func (r *Keyring) receive(d *signedMessage) (map[string]issued, error) {
 	trusted, err := r.files.Read(filepath.Join(TLSDirectory, MembersCAFile))
 	if err != nil {
 		return nil, err
 	}
-	if err := d.check(trusted); err != nil {
+	if err := d.verify(trusted); err != nil {
 		return nil, err
 	}
-	var p parcel
+	var p keyUpdate
 	if err := json.Unmarshal(d.Content, &p); err != nil {
 		return nil, err
 	}
@@ -184,9 +184,9 @@ func (r *Keyring) receive(d *delivery) (map[string]issued, error) {
 		return nil, err
 	}
 	if p.Keys != nil {
-		return known, a.follow(p.Keys)
+		return known, a.updateKeys(p.Keys)
 	}
-	retired, err := a.retire(p.Version)
+	retired, err := a.deleteKeys(p.Version)
 	if retired {
 		r.hold(nil)
 		r.log.Info("this host has deleted the keys of the cluster's authority: others hold them")
@@ -196,7 +196,7 @@ func (r *Keyring) receive(d *delivery) (map[string]issued, error) {
 
 // install makes this host a holder. The keys come last, so that it never signs without knowing
 // what is revoked.
-func (r *Keyring) install(p *parcel) error {
+func (r *Keyring) install(p *keyUpdate) error {
 	if p.Keys == nil {
 		return nil
 	}
@@ -229,16 +229,16 @@ func (r *Keyring) hold(a *Authority) {
 	r.held, r.locked = a, nil
 }
 
-// errRetired is the error of an Authority whose keys have been deleted.
-var errRetired = errors.New("this host does not hold the cluster's authority any more")
+// errKeysDeleted is the error of an Authority whose keys have been deleted.
+var errKeysDeleted = errors.New("this host does not hold the cluster's authority any more")
 
-// follow takes another holder's keys if they are newer.
-func (a *Authority) follow(text *keysText) error {
+// updateKeys takes another holder's keys if they are newer.
+func (a *Authority) updateKeys(text *keysText) error {
 	next, err := text.keys(nil)
 	if err != nil {
 		return err
 	}
-	return a.change(func(k *keys) error {
+	return a.update(func(k *keys) error {
 		if next.version().compare(k.version()) > 0 {
 			*k = *next
 		}
@@ -246,8 +246,8 @@ func (a *Authority) follow(text *keysText) error {
 	})
 }
 
-// retire deletes the keys if they are older than a version.
-func (a *Authority) retire(newer version) (retired bool, err error) {
+// deleteKeys deletes the keys if they are older than a version.
+func (a *Authority) deleteKeys(newer version) (retired bool, err error) {
 	a.delivering.Lock()
 	defer a.delivering.Unlock()
 	a.mu.Lock()
@@ -258,13 +258,13 @@ func (a *Authority) retire(newer version) (retired bool, err error) {
 	if err := a.files.Remove(KeysFile); err != nil {
 		return false, err
 	}
-	close(a.retired)
+	close(a.deleted)
 	return true, a.files.Sync(Directory)
 }
 
-func (a *Authority) isRetired() bool {
+func (a *Authority) isDeleted() bool {
 	select {
-	case <-a.retired:
+	case <-a.deleted:
 		return true
 	default:
 		return false

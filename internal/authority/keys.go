@@ -24,69 +24,69 @@ const KeysFile = Directory + "/keys"
 // keys are an authority's. Of each kind the first signer signs that is not foreign, and all of them
 // are trusted.
 type keys struct {
-	life             time.Duration // of certificates for members
+	validity         time.Duration // of certificates for members
 	step             Step
-	adopted          bool // there was a cluster before there was this authority
+	migrated         bool // there was a cluster before there was this authority
 	plain            bool // that cluster's members spoke plain text, and some do so still
-	members, clients []signer
-	// shown is the file of this host's certificate, if certificates come from elsewhere. There are no
+	members, clients []ca
+	// externalCert is the file of this host's certificate, if certificates come from elsewhere. There are no
 	// signers then.
-	shown string
+	externalCert string
 
 	signers Signers
 	holders []member.ID // whose hosts are to have the keys, in order
 	// generation begins at the time at which the authority was made, so that it is newer than a lost
 	// one, and grows with each rotation. revision grows with what else operators change, and
 	// appointments with the holders.
-	generation, revision, appointments int64
+	generation, revision, holderChanges int64
 }
 
 // newKeys returns the keys of a new authority, without signers.
 func newKeys(now time.Time) *keys {
-	return &keys{life: DefaultValidity, signers: Several, generation: now.Unix()}
+	return &keys{validity: DefaultValidity, signers: Several, generation: now.Unix()}
 }
 
-// signer is one certificate that signs others, and its key.
-type signer struct {
+// ca is one certificate that signs others, and its key.
+type ca struct {
 	cert *x509.Certificate
 	key  crypto.Signer // nil: it is sealed, and the secret is not there; or foreign
-	// foreign is an authority whose key is elsewhere or lost. It is trusted as long as somebody shows
+	// external is an authority whose key is elsewhere or lost. It is trusted as long as somebody shows
 	// what it has signed.
-	foreign bool
-	// bridge is the same certificate, signed by the one before it instead of by itself:
+	external bool
+	// crossSigned is the same certificate, signed by the one before it instead of by itself:
 	// whoever trusts only the one before believes this one, too. nil: there was none before.
-	bridge *x509.Certificate
-	// company is the same certificate, signed by an authority of the operator's company, and
+	crossSigned *x509.Certificate
+	// parentChain is the same certificate, signed by an authority of the operator's company, and
 	// what leads from there to that one's root. Programs that trust the root believe this one, too.
 	// nil: no company has signed it.
-	company []*x509.Certificate
+	parentChain []*x509.Certificate
 }
 
 // keysText is the form of keys in the file.
 type keysText struct {
-	Life    string       `json:"life"`
-	Step    Step         `json:"step,omitempty"`
-	Adopted bool         `json:"adopted,omitempty"`
-	Plain   bool         `json:"plain,omitempty"`
-	Members []signerText `json:"members"`
-	Clients []signerText `json:"clients"`
-	Shown   string       `json:"shown,omitempty"`
+	Validity     string   `json:"life"`
+	Step         Step     `json:"step,omitempty"`
+	Migrated     bool     `json:"adopted,omitempty"`
+	Plain        bool     `json:"plain,omitempty"`
+	Members      []caText `json:"members"`
+	Clients      []caText `json:"clients"`
+	ExternalCert string   `json:"shown,omitempty"`
 
-	Signers      Signers     `json:"signers,omitempty"`
-	Holders      []member.ID `json:"holders,omitempty"`
-	Generation   int64       `json:"generation,omitempty"`
-	Revision     int64       `json:"revision,omitempty"`
-	Appointments int64       `json:"appointments,omitempty"`
+	Signers       Signers     `json:"signers,omitempty"`
+	Holders       []member.ID `json:"holders,omitempty"`
+	Generation    int64       `json:"generation,omitempty"`
+	Revision      int64       `json:"revision,omitempty"`
+	HolderChanges int64       `json:"appointments,omitempty"`
 }
 
-// signerText is a signer in PEM. Either Key or Sealed has the private key, if it is not Foreign.
-type signerText struct {
+// caText is a signer in PEM. Either Key or Sealed has the private key, if it is not Foreign.
+type caText struct {
 	Certificate string `json:"certificate"`
-	Foreign     bool   `json:"foreign,omitempty"`
+	External    bool   `json:"foreign,omitempty"`
 	Key         string `json:"key,omitempty"`
 	Sealed      []byte `json:"sealed,omitempty"`
-	Bridge      string `json:"bridge,omitempty"`
-	Company     string `json:"company,omitempty"`
+	CrossSigned string `json:"bridge,omitempty"`
+	ParentChain string `json:"company,omitempty"`
 }
 
 // Exists reports whether a data directory has the keys of an authority.
@@ -109,34 +109,34 @@ func readKeys(files Files) (*keys, error) {
 
 func (text *keysText) keys(secret []byte) (k *keys, err error) {
 	k = &keys{
-		step: text.Step, adopted: text.Adopted, plain: text.Plain, shown: text.Shown, signers: text.Signers, holders: text.Holders,
-		generation: text.Generation, revision: text.Revision, appointments: text.Appointments,
+		step: text.Step, migrated: text.Migrated, plain: text.Plain, externalCert: text.ExternalCert, signers: text.Signers, holders: text.Holders,
+		generation: text.Generation, revision: text.Revision, holderChanges: text.HolderChanges,
 	}
-	if k.life, err = time.ParseDuration(text.Life); err != nil || k.life <= 0 {
-		return nil, fmt.Errorf("%s: %q is no life of a certificate", KeysFile, text.Life)
+	if k.validity, err = time.ParseDuration(text.Validity); err != nil || k.validity <= 0 {
+		return nil, fmt.Errorf("%s: %q is no life of a certificate", KeysFile, text.Validity)
 	}
 	for _, kind := range []struct {
 		name string
-		from []signerText
-		to   *[]signer
+		from []caText
+		to   *[]ca
 	}{{members, text.Members, &k.members}, {clients, text.Clients, &k.clients}} {
 		for _, t := range kind.from {
-			s, err := t.signer(secret)
+			s, err := t.parse(secret)
 			if err != nil {
 				return nil, fmt.Errorf("%s: authority for %s: %w", KeysFile, kind.name, err)
 			}
 			*kind.to = append(*kind.to, s)
 		}
-		if len(signing(*kind.to)) == 0 && k.shown == "" {
+		if len(signing(*kind.to)) == 0 && k.externalCert == "" {
 			return nil, fmt.Errorf("%s: no authority for %s", KeysFile, kind.name)
 		}
 	}
 	return k, nil
 }
 
-func (t signerText) signer(secret []byte) (s signer, err error) {
-	if s.cert, err = parseCertificate([]byte(t.Certificate)); err != nil || t.Foreign {
-		s.foreign = t.Foreign
+func (t caText) parse(secret []byte) (s ca, err error) {
+	if s.cert, err = parseCertificate([]byte(t.Certificate)); err != nil || t.External {
+		s.external = t.External
 		return s, err
 	}
 	key := []byte(t.Key)
@@ -150,13 +150,13 @@ func (t signerText) signer(secret []byte) (s signer, err error) {
 			return s, err
 		}
 	}
-	if t.Bridge != "" {
-		if s.bridge, err = parseCertificate([]byte(t.Bridge)); err != nil {
+	if t.CrossSigned != "" {
+		if s.crossSigned, err = parseCertificate([]byte(t.CrossSigned)); err != nil {
 			return s, err
 		}
 	}
-	if t.Company != "" {
-		s.company, err = parseCertificates([]byte(t.Company))
+	if t.ParentChain != "" {
+		s.parentChain, err = parseCertificates([]byte(t.ParentChain))
 	}
 	return s, err
 }
@@ -175,19 +175,19 @@ func (k *keys) write(files Files) error {
 
 // publicText returns the keys' form in the file without the private keys.
 func (k *keys) publicText() *keysText {
-	texts := func(all []signer) (list []signerText) {
+	texts := func(all []ca) (list []caText) {
 		for _, s := range all {
-			t := signerText{Certificate: string(encode("CERTIFICATE", s.cert.Raw)), Foreign: s.foreign, Company: string(encodeAll(s.company))}
-			if s.bridge != nil {
-				t.Bridge = string(encode("CERTIFICATE", s.bridge.Raw))
+			t := caText{Certificate: string(encode("CERTIFICATE", s.cert.Raw)), External: s.external, ParentChain: string(encodeAll(s.parentChain))}
+			if s.crossSigned != nil {
+				t.CrossSigned = string(encode("CERTIFICATE", s.crossSigned.Raw))
 			}
 			list = append(list, t)
 		}
 		return list
 	}
 	return &keysText{
-		Life: k.life.String(), Step: k.step, Adopted: k.adopted, Plain: k.plain, Members: texts(k.members), Clients: texts(k.clients), Shown: k.shown,
-		Signers: k.signers, Holders: k.holders, Generation: k.generation, Revision: k.revision, Appointments: k.appointments,
+		Validity: k.validity.String(), Step: k.step, Migrated: k.migrated, Plain: k.plain, Members: texts(k.members), Clients: texts(k.clients), ExternalCert: k.externalCert,
+		Signers: k.signers, Holders: k.holders, Generation: k.generation, Revision: k.revision, HolderChanges: k.holderChanges,
 	}
 }
 
@@ -195,11 +195,11 @@ func (k *keys) publicText() *keysText {
 func (k *keys) text(secret []byte) (*keysText, error) {
 	text := k.publicText()
 	for _, kind := range []struct {
-		from []signer
-		to   []signerText
+		from []ca
+		to   []caText
 	}{{k.members, text.Members}, {k.clients, text.Clients}} {
 		for i, s := range kind.from {
-			if s.foreign {
+			if s.external {
 				continue
 			}
 			der, err := x509.MarshalPKCS8PrivateKey(s.key)
@@ -216,15 +216,15 @@ func (k *keys) text(secret []byte) (*keysText, error) {
 	return text, nil
 }
 
-// newSigner makes a certificate that signs others, and its key. It begins after those of the signers
+// newCA makes a certificate that signs others, and its key. It begins after those of the signers
 // before it, by which hosts tell the newer one.
-func newSigner(name string, now time.Time, before []signer) (s signer, err error) {
+func newCA(name string, now time.Time, before []ca) (s ca, err error) {
 	if s.key, _, err = NewKey(); err != nil {
 		return s, err
 	}
 	form := &x509.Certificate{
 		SerialNumber: serial(), Subject: pkix.Name{CommonName: fmt.Sprintf("kvd %s %s", name, now.UTC().Format(time.DateOnly))},
-		NotBefore: now.Add(-backdating), NotAfter: now.Add(authorityLife),
+		NotBefore: now.Add(-backdating), NotAfter: now.Add(caValidity),
 		IsCA: true, BasicConstraintsValid: true, MaxPathLen: 1, // a bridge may be between
 		KeyUsage: x509.KeyUsageCertSign | x509.KeyUsageCRLSign,
 	}
@@ -261,7 +261,7 @@ func keyID(key crypto.PublicKey) ([]byte, error) {
 }
 
 // sign returns a certificate for a key in PEM.
-func (s *signer) sign(form *x509.Certificate, key crypto.PublicKey) ([]byte, error) {
+func (s *ca) sign(form *x509.Certificate, key crypto.PublicKey) ([]byte, error) {
 	der, err := x509.CreateCertificate(rand.Reader, form, s.cert, key, s.key)
 	return encode("CERTIFICATE", der), err
 }
@@ -269,25 +269,25 @@ func (s *signer) sign(form *x509.Certificate, key crypto.PublicKey) ([]byte, err
 // chain returns what is shown behind a certificate that the first of some signers has signed, in
 // PEM. Many programs follow the first certificate that fits and try no other way, so the
 // signer's own comes last: who trusts that one needs none of these.
-func chain(all []signer) []byte {
-	s, before := all[0], signer{}
+func chain(all []ca) []byte {
+	s, before := all[0], ca{}
 	if len(all) > 1 {
 		before = all[1]
 	}
 	var bridge []*x509.Certificate
-	if s.bridge != nil {
-		bridge = append(bridge, s.bridge)
+	if s.crossSigned != nil {
+		bridge = append(bridge, s.crossSigned)
 	}
-	bridged, own := slices.Concat(bridge, before.companyWay()), slices.Concat(s.companyWay(), []*x509.Certificate{s.cert})
-	if !roomBelow(slices.Concat(bridge, before.company)) {
-		return encodeAll(slices.Concat(s.companyWay(), bridged, []*x509.Certificate{s.cert}))
+	bridged, own := slices.Concat(bridge, before.pathToParent()), slices.Concat(s.pathToParent(), []*x509.Certificate{s.cert})
+	if !withinPathLen(slices.Concat(bridge, before.parentChain)) {
+		return encodeAll(slices.Concat(s.pathToParent(), bridged, []*x509.Certificate{s.cert}))
 	}
 	return encodeAll(append(bridged, own...))
 }
 
-// roomBelow reports whether the certificates of a way allow as many authorities below them as
+// withinPathLen reports whether the certificates of a way allow as many authorities below them as
 // there are.
-func roomBelow(way []*x509.Certificate) bool {
+func withinPathLen(way []*x509.Certificate) bool {
 	for i, cert := range way {
 		if cert.MaxPathLen >= 0 && cert.MaxPathLen < i {
 			return false
@@ -297,7 +297,7 @@ func roomBelow(way []*x509.Certificate) bool {
 }
 
 // trusted returns the certificates of signers in PEM.
-func trusted(all []signer) []byte {
+func trusted(all []ca) []byte {
 	var certs []*x509.Certificate
 	for _, s := range all {
 		certs = append(certs, s.cert)
@@ -306,8 +306,8 @@ func trusted(all []signer) []byte {
 }
 
 // signing returns the signers from the one on that signs now; none: there is none.
-func signing(all []signer) []signer {
-	at := slices.IndexFunc(all, func(s signer) bool { return !s.foreign })
+func signing(all []ca) []ca {
+	at := slices.IndexFunc(all, func(s ca) bool { return !s.external })
 	if at < 0 {
 		return nil
 	}
@@ -315,8 +315,8 @@ func signing(all []signer) []signer {
 }
 
 // signerOf returns which of the signers has signed a certificate; nil: none of them.
-func signerOf(all []signer, cert *x509.Certificate) *signer {
-	at := slices.IndexFunc(all, func(s signer) bool { return cert.CheckSignatureFrom(s.cert) == nil })
+func signerOf(all []ca, cert *x509.Certificate) *ca {
+	at := slices.IndexFunc(all, func(s ca) bool { return cert.CheckSignatureFrom(s.cert) == nil })
 	if at < 0 {
 		return nil
 	}

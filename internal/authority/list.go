@@ -30,7 +30,7 @@ func (f *Fleet) List(ctx context.Context, a *Authority) ([]Entry, error) {
 		c, err := f.read(ctx, m)
 		if a != nil {
 			if k := a.current(); k.step == Migrating && (errors.Is(err, errors.ErrUnsupported) || err == nil && !trusts(c.Members, signing(k.members)[0].cert)) {
-				err = errNotTaken
+				err = errNotMigrated
 			}
 		}
 		switch {
@@ -61,8 +61,8 @@ func (f *Fleet) List(ctx context.Context, a *Authority) ([]Entry, error) {
 	if a == nil {
 		return list, nil
 	}
-	programs, err := a.programs()
-	return slices.Concat(list, a.current().companyEntries(a.now()), programs), err
+	programs, err := a.clientEntries()
+	return slices.Concat(list, a.current().parentEntries(a.now()), programs), err
 }
 
 func entry(of, whom string, text []byte) Entry {
@@ -73,16 +73,16 @@ func entry(of, whom string, text []byte) Entry {
 	return Entry{Of: of, For: whom, NotAfter: cert.NotAfter}
 }
 
-// programs returns the certificates of programs that have not ended.
-func (a *Authority) programs() ([]Entry, error) {
+// clientEntries returns the certificates of programs that have not ended.
+func (a *Authority) clientEntries() ([]Entry, error) {
 	made, err := a.issued()
 	k := a.current()
 	var list []Entry
 	for serial, i := range made {
-		if a.now().After(i.Ends) {
+		if a.now().After(i.NotAfter) {
 			continue
 		}
-		e := Entry{Of: "user " + cmp.Or(i.User, "(not known here)"), For: "calling the cluster", NotAfter: i.Ends, Serial: serial}
+		e := Entry{Of: "user " + cmp.Or(i.User, "(not known here)"), For: "calling the cluster", NotAfter: i.NotAfter, Serial: serial}
 		switch {
 		case i.Revoked:
 			e.Note = "revoked"

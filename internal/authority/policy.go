@@ -21,8 +21,8 @@ const (
 
 // Bounds of the life of members' certificates.
 const (
-	shortestLife = 30 * time.Second
-	longestLife  = 5 * 365 * 24 * time.Hour
+	minValidity = 30 * time.Second
+	maxValidity = 5 * 365 * 24 * time.Hour
 )
 
 // Policy is what an operator decides about the authority. It is kept with the keys.
@@ -34,7 +34,7 @@ type Policy struct {
 // Policy returns the policy in force. Signers is empty if nobody has chosen.
 func (a *Authority) Policy() Policy {
 	k := a.current()
-	return Policy{Signers: k.signers, Validity: k.life.String()}
+	return Policy{Signers: k.signers, Validity: k.validity.String()}
 }
 
 // SetPolicy changes what is not empty in p. With One the keys stay on the host of self, and the
@@ -45,20 +45,20 @@ func (a *Authority) SetPolicy(p Policy, self member.ID) error {
 		faults = append(faults, fmt.Errorf("signers cannot be %q: want %s or %s", p.Signers, One, Several))
 	}
 	life, err := time.ParseDuration(cmp.Or(p.Validity, DefaultValidity.String()))
-	if err != nil || life < shortestLife || life > longestLife {
-		faults = append(faults, fmt.Errorf("a member's certificate cannot live for %q: want %v to %v", p.Validity, shortestLife, longestLife))
+	if err != nil || life < minValidity || life > maxValidity {
+		faults = append(faults, fmt.Errorf("a member's certificate cannot live for %q: want %v to %v", p.Validity, minValidity, maxValidity))
 	}
 	if len(faults) > 0 {
 		return errors.Join(faults...)
 	}
-	return a.change(func(k *keys) error {
+	return a.update(func(k *keys) error {
 		k.revision++
 		k.signers = cmp.Or(p.Signers, k.signers)
 		if p.Signers == One {
 			k.holders = []member.ID{self}
 		}
 		if p.Validity != "" {
-			k.life = life
+			k.validity = life
 		}
 		return nil
 	})

@@ -15,8 +15,8 @@ import (
 )
 
 const (
-	recoveryPause        = 2 * time.Second  // between two looks at this host's certificate
-	longestRecoveryPause = 16 * time.Second // between two questions that were refused
+	recoveryPause    = 2 * time.Second  // between two looks at this host's certificate
+	maxRecoveryPause = 16 * time.Second // between two questions that were refused
 	// moveGrace is how long the others have to reach a member where they know it, before it tells
 	// them that it has moved.
 	moveGrace = 5 * time.Second
@@ -32,16 +32,16 @@ type Recovery struct {
 	Reached func() bool // whether another member has connected to this one since it started
 	Log     *slog.Logger
 
-	majority time.Time // since when this member has had one without being reached; zero: it has not
+	quorumSince time.Time // since when this member has had one without being reached; zero: it has not
 }
 
 // Run looks after this member until ctx ends.
 func (r *Recovery) Run(ctx context.Context) error {
 	pause, told := recoveryPause, ""
 	for {
-		err := r.look(ctx)
+		err := r.step(ctx)
 		if asRefusal(err) != nil {
-			pause = min(2*pause, longestRecoveryPause) // each refusal is a line in the signer's journal
+			pause = min(2*pause, maxRecoveryPause) // each refusal is a line in the signer's journal
 		} else {
 			pause = recoveryPause
 		}
@@ -59,14 +59,14 @@ func (r *Recovery) Run(ctx context.Context) error {
 	}
 }
 
-// look does what is next.
-func (r *Recovery) look(ctx context.Context) error {
+// step does what is next.
+func (r *Recovery) step(ctx context.Context) error {
 	if a := r.Keyring.Authority(); a != nil {
-		if err := r.Host.reviveInService(ctx, a); err != nil {
+		if err := r.Host.reissueAndReload(ctx, a); err != nil {
 			return err
 		}
 	}
-	c, err := r.Host.served(ctx)
+	c, err := r.Host.loaded(ctx)
 	if err != nil {
 		return err
 	}
@@ -83,11 +83,11 @@ func (r *Recovery) look(ctx context.Context) error {
 	moved := !r.Reached() && len(hosts) > 0 && !slices.ContainsFunc(r.URLs, func(u string) bool { return !strings.HasPrefix(u, "https://") || isAt(all[at], u) })
 	switch {
 	case !validAt(cert, r.Host.clock()):
-		if err := r.ask(ctx, c.Peer, all); err != nil {
+		if err := r.requestCertificates(ctx, c.Peer, all); err != nil {
 			return fmt.Errorf("its certificate is good from %s to %s: %w", cert.NotBefore.Format(time.RFC3339), cert.NotAfter.Format(time.RFC3339), err)
 		}
 	case moved && cert.VerifyHostname(hosts[0]) != nil:
-		if err := r.ask(ctx, c.Peer, all); err != nil {
+		if err := r.requestCertificates(ctx, c.Peer, all); err != nil {
 			return fmt.Errorf("its certificate is not for %s: %w", r.URLs[0], err)
 		}
 	case moved:
@@ -96,14 +96,14 @@ func (r *Recovery) look(ctx context.Context) error {
 	return nil
 }
 
-// ask asks one member after the other to sign for this host's key again. The error is a refusal
+// requestCertificates asks one member after the other to sign for this host's key again. The error is a refusal
 // only if somebody has refused.
-func (r *Recovery) ask(ctx context.Context, cert []byte, all []member.Member) error {
+func (r *Recovery) requestCertificates(ctx context.Context, cert []byte, all []member.Member) error {
 	text, err := r.Host.Files.Read(filepath.Join(TLSDirectory, KeyFile))
 	if err != nil {
 		return err
 	}
-	guest := &JoinClient{PeerURL: secured(r.URLs[0]), Member: r.Self, Certificate: cert}
+	guest := &JoinClient{PeerURL: withTLS(r.URLs[0]), Member: r.Self, Certificate: cert}
 	if guest.Key, err = ParseKey(text); err != nil {
 		return fmt.Errorf("%s: %w", KeyFile, err)
 	}
@@ -120,14 +120,14 @@ func (r *Recovery) ask(ctx context.Context, cert []byte, all []member.Member) er
 	}
 	why := errors.New("no member that holds the cluster's authority answers: start one; if all are lost, see \"kvd cluster create --new-authority\"")
 	for _, address := range addressesOf(urls) {
-		d, err := guest.askAgain(ctx, address, r.Host.clock())
+		d, err := guest.requestReissue(ctx, address, r.Host.clock())
 		if asRefusal(err) != nil {
 			why = fmt.Errorf("%s: %w", address, err)
 		}
 		if err != nil || d == nil {
 			continue
 		}
-		if err := r.Host.take(ctx, d); err != nil {
+		if err := r.Host.install(ctx, d); err != nil {
 			why = fmt.Errorf("%s: %w", address, err)
 			continue
 		}
@@ -141,14 +141,14 @@ func (r *Recovery) ask(ctx context.Context, cert []byte, all []member.Member) er
 // was: the configuration may name another address than that by which it is reached.
 func (r *Recovery) announce(ctx context.Context, self member.Member) error {
 	if _, err := r.Members(ctx); err != nil {
-		r.majority = time.Time{}
+		r.quorumSince = time.Time{}
 		return fmt.Errorf("the cluster knows it at %s, and has no majority to learn %s: %w", self.PeerURLs, r.URLs, err)
 	}
 	now := r.Host.clock()
-	if r.majority.IsZero() {
-		r.majority = now
+	if r.quorumSince.IsZero() {
+		r.quorumSince = now
 	}
-	if now.Sub(r.majority) < moveGrace || runsAt(ctx, self.ID, self.PeerURLs) {
+	if now.Sub(r.quorumSince) < moveGrace || runsAt(ctx, self.ID, self.PeerURLs) {
 		return nil
 	}
 	if err := r.Move(ctx, self.ID, r.URLs); err != nil {
@@ -166,11 +166,11 @@ func validAt(cert *x509.Certificate, now time.Time) bool {
 // for long, or are good from later on, as a clock that was ahead makes them. Without good ones it
 // could not ask the others for anything.
 func (h *Host) ReissueExpired(a *Authority) error {
-	_, err := h.revive(a)
+	_, err := h.reissue(a)
 	return err
 }
 
-func (h *Host) revive(a *Authority) (revived bool, err error) {
+func (h *Host) reissue(a *Authority) (revived bool, err error) {
 	now, err := h.Read()
 	if err != nil {
 		return false, err
@@ -179,20 +179,20 @@ func (h *Host) revive(a *Authority) (revived bool, err error) {
 	if err != nil || validAt(cert, a.now()) || signerOf(a.current().members, cert) == nil { // keys from before a rotation are of no use
 		return false, err
 	}
-	fresh, err := a.succeed(now, member.Member{ID: MemberOf(cert)})
+	fresh, err := a.reissue(now, member.Member{ID: MemberOf(cert)})
 	if err != nil {
 		return false, err
 	}
 	return true, h.Write(fresh)
 }
 
-// reviveInService does so while the member runs: the host may have slept.
-func (h *Host) reviveInService(ctx context.Context, a *Authority) error {
+// reissueAndReload does so while the member runs: the host may have slept.
+func (h *Host) reissueAndReload(ctx context.Context, a *Authority) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	revived, err := h.revive(a)
+	revived, err := h.reissue(a)
 	if err != nil || !revived {
 		return err
 	}
-	return h.serve(ctx)
+	return h.reloadLocked(ctx)
 }

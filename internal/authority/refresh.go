@@ -12,15 +12,15 @@ import (
 // they will do: other members may not trust the authority of the new ones yet.
 func (h *Host) Refresh(made *Certificates, now time.Time) error {
 	next := *made
-	if present, err := h.Read(); err == nil && !present.Expired(now) && present.serveAs(made, now) {
+	if present, err := h.Read(); err == nil && !present.Expired(now) && present.equivalentTo(made, now) {
 		next.Peer, next.Client = present.Peer, present.Client
 	}
 	return h.Write(&next)
 }
 
-// serveAs reports whether c is good for all that made is: the same key, the same hosts, and believed by
+// equivalentTo reports whether c is good for all that made is: the same key, the same hosts, and believed by
 // members that trust what made does.
-func (c *Certificates) serveAs(made *Certificates, now time.Time) bool {
+func (c *Certificates) equivalentTo(made *Certificates, now time.Time) bool {
 	chain, err := parseCertificates(c.Peer)
 	if err != nil {
 		return false

@@ -40,7 +40,7 @@ func releasedCertificate(t *testing.T, name string) *x509.Certificate {
 
 // upgraded runs a test on a copy of that directory, with plain keys and with sealed ones. The clock
 // stands a minute after it was written, whatever the year is.
-func upgraded(t *testing.T, test func(*testing.T, *village)) {
+func upgraded(t *testing.T, test func(*testing.T, *testFleet)) {
 	t.Helper()
 	for name, secret := range map[string][]byte{"plain": nil, "sealed": []byte(releasedSecret)} {
 		t.Run(name, func(t *testing.T) {
@@ -49,10 +49,10 @@ func upgraded(t *testing.T, test func(*testing.T, *village)) {
 			if files.Secret = secret; secret != nil {
 				must(t, files.Root.Rename("keys.sealed", KeysFile))
 			}
-			v := &village{
+			v := &testFleet{
 				t: t, all: []member.Member{{ID: releasedMember, Name: "one", PeerURLs: []string{releasedURL}}},
 				now:    releasedCertificate(t, "app.crt").NotBefore.Add(clockSkew + time.Minute),
-				broken: func(string, bool) bool { return false }, shown: map[string]*x509.Certificate{},
+				broken: func(string, bool) bool { return false }, served: map[string]*x509.Certificate{},
 			}
 			v.hosts = map[string]*Host{releasedURL: {
 				Files: files, Reload: func(context.Context) error { return v.serve(releasedURL) }, now: func() time.Time { return v.now },
@@ -69,7 +69,7 @@ func checkRenewed(t *testing.T, h *Host, now time.Time) {
 	c, err := h.Read()
 	must(t, err)
 	for trusted, shown := range map[string][]byte{"tls/members.crt": c.Peer, "tls/clients.crt": c.Client} {
-		must(t, believes(shown, releasedFile(t, trusted), now))
+		must(t, verifyPEM(shown, releasedFile(t, trusted), now))
 		pair, err := tls.X509KeyPair(shown, releasedFile(t, "tls/member.key"))
 		must(t, err)
 		if cert := pair.Leaf; MemberOf(cert) != releasedMember || nameIn(cert) != "one" || !cert.NotAfter.After(releasedCertificate(t, "tls/peer.crt").NotAfter) {
@@ -79,7 +79,7 @@ func checkRenewed(t *testing.T, h *Host, now time.Time) {
 }
 
 func TestAnAuthorityOfVersion140KnowsItsPrograms(t *testing.T) {
-	upgraded(t, func(t *testing.T, v *village) {
+	upgraded(t, func(t *testing.T, v *testFleet) {
 		t.Helper()
 		app, gone := releasedCertificate(t, "app.crt"), releasedCertificate(t, "gone.crt")
 		checkRefused := func(wantApp bool) {
@@ -90,7 +90,7 @@ func TestAnAuthorityOfVersion140KnowsItsPrograms(t *testing.T) {
 		}
 		checkRefused(false)
 		a := v.open()
-		list, err := a.programs()
+		list, err := a.clientEntries()
 		must(t, err)
 		want := []Entry{
 			{Of: "user app", NotAfter: app.NotAfter, Serial: app.SerialNumber.Text(16)},
@@ -109,7 +109,7 @@ func TestAnAuthorityOfVersion140KnowsItsPrograms(t *testing.T) {
 }
 
 func TestAnAuthorityOfVersion140KnowsItsInvitation(t *testing.T) {
-	upgraded(t, func(t *testing.T, v *village) {
+	upgraded(t, func(t *testing.T, v *testFleet) {
 		t.Helper()
 		token, err := ParseToken(strings.TrimSpace(string(releasedFile(t, "token"))))
 		must(t, err)
@@ -118,8 +118,8 @@ func TestAnAuthorityOfVersion140KnowsItsInvitation(t *testing.T) {
 		}
 		i, err := NewTokenStore(v.holder().Files).find(token.Secret)
 		must(t, err)
-		must(t, i.admits(v.now, roll{}))
-		wantRefusal(t, i.admits(v.now.Add(time.Hour), roll{}), "the token ended")
+		must(t, i.checkUsable(v.now, fakeMembership{}))
+		wantRefusal(t, i.checkUsable(v.now.Add(time.Hour), fakeMembership{}), "the token ended")
 		if i.Uses != 2 {
 			t.Errorf("it is for %d hosts", i.Uses)
 		}
@@ -127,18 +127,18 @@ func TestAnAuthorityOfVersion140KnowsItsInvitation(t *testing.T) {
 }
 
 func TestAnAuthorityOfVersion140SignsAndRenews(t *testing.T) {
-	upgraded(t, func(t *testing.T, v *village) {
+	upgraded(t, func(t *testing.T, v *testFleet) {
 		t.Helper()
 		v.open() // it may write the keys anew
 		a := v.open()
-		if k := a.current(); k.life != DefaultValidity || k.signers != "" {
-			t.Errorf("certificates live for %v, and the signers are %q", k.life, k.signers)
+		if k := a.current(); k.validity != DefaultValidity || k.signers != "" {
+			t.Errorf("certificates live for %v, and the signers are %q", k.validity, k.signers)
 		}
 		key, _, err := NewKey()
 		must(t, err)
 		made, err := a.SignClient(key.Public(), "new", time.Hour)
 		must(t, err)
-		must(t, believes(made.Certificate, releasedFile(t, "tls/clients.crt"), v.now))
+		must(t, verifyPEM(made.Certificate, releasedFile(t, "tls/clients.crt"), v.now))
 		v.now = v.now.Add(DefaultValidity * 3 / 4)
 		must(t, v.pass(a))
 		checkRenewed(t, v.holder(), v.now)
@@ -154,10 +154,10 @@ func TestAnAuthorityOfVersion140SignsAndRenews(t *testing.T) {
 }
 
 func TestAnAuthorityOfVersion140RenewsCertificatesThatHaveEnded(t *testing.T) {
-	upgraded(t, func(t *testing.T, v *village) {
+	upgraded(t, func(t *testing.T, v *testFleet) {
 		t.Helper()
 		v.now = v.now.Add(8 * DefaultValidity)
-		if believes(v.certificates(releasedURL).Peer, releasedFile(t, "tls/members.crt"), v.now) == nil {
+		if verifyPEM(v.certificates(releasedURL).Peer, releasedFile(t, "tls/members.crt"), v.now) == nil {
 			t.Fatal("the certificate has not ended")
 		}
 		log := slog.New(slog.DiscardHandler)
@@ -172,13 +172,13 @@ func TestAnAuthorityOfVersion140RenewsCertificatesThatHaveEnded(t *testing.T) {
 		empty, err := OpenKeyring(host.Files, log)
 		must(t, err)
 		l := listener(t, a, Protocol)
-		cluster := &people{all: append(slices.Clone(v.all), member.Member{ID: 2, Name: "two", PeerURLs: []string{"https://" + l.Addr().String()}}), leaderless: true}
+		cluster := &fakeCluster{all: append(slices.Clone(v.all), member.Member{ID: 2, Name: "two", PeerURLs: []string{"https://" + l.Addr().String()}}), leaderless: true}
 		serve(t, NewJoinServer(ring, NewTokenStore(v.holder().Files), cluster, log), l)
 		r := &Recovery{
 			Fleet: Fleet{Self: releasedMember, Host: host, Members: cluster.Members}, Keyring: empty, Known: cluster.Known,
 			URLs: []string{releasedURL}, Reached: func() bool { return false }, Log: log,
 		}
-		must(t, r.look(t.Context()))
+		must(t, r.step(t.Context()))
 		checkRenewed(t, host, v.now)
 
 		// A signer helps itself.

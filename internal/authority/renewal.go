@@ -19,8 +19,8 @@ import (
 )
 
 const (
-	longestPause  = 10 * time.Minute // between two looks at the members' certificates
-	shortestPause = 100 * time.Millisecond
+	maxRenewalPause = 10 * time.Minute // between two looks at the members' certificates
+	minRenewalPause = 100 * time.Millisecond
 )
 
 // Remote is how the holder of the authority reaches other members.
@@ -54,11 +54,11 @@ type Renewal struct {
 	Authority *Authority
 	Log       *slog.Logger
 
-	behind     bool      // a member may not have heard yet of a revoked certificate
-	incomplete bool      // the last pass has left something undone
-	short      bool      // fewer hosts hold the keys than should, although all members answer
-	refused    bool      // a member did not take the keys at the last pass
-	awaySince  time.Time // when all holders answered last
+	revocationPending bool      // a member may not have heard yet of a revoked certificate
+	incomplete        bool      // the last pass has left something undone
+	tooFewHolders     bool      // fewer hosts hold the keys than should, although all members answer
+	keysRefused       bool      // a member did not take the keys at the last pass
+	awaySince         time.Time // when all holders answered last
 }
 
 // Run renews what has to be renewed, until ctx ends or the keys are deleted. A member that cannot be
@@ -72,12 +72,12 @@ func (r *Renewal) Run(ctx context.Context) {
 		} else if failures++; failures == 2 { // a first one may be a race with another holder
 			r.Log.Warn("the cluster's certificates cannot be looked after; this is tried again", "error", err)
 		}
-		pause := min(max(before.life/100, shortestPause), longestPause)
+		pause := min(max(before.validity/100, minRenewalPause), maxRenewalPause)
 		switch {
-		case before.step != Idle || r.behind:
+		case before.step != Idle || r.revocationPending:
 			pause = min(pause, time.Second)
 		case r.incomplete:
-			pause, retry = min(pause, retry), min(2*retry, longestPause)
+			pause, retry = min(pause, retry), min(2*retry, maxRenewalPause)
 		default:
 			retry = time.Second
 		}
@@ -85,7 +85,7 @@ func (r *Renewal) Run(ctx context.Context) {
 		case <-r.Authority.changed:
 			retry = time.Second
 		case <-time.After(pause):
-		case <-r.Authority.retired:
+		case <-r.Authority.deleted:
 			return
 		case <-ctx.Done():
 			return
@@ -106,9 +106,9 @@ func (r *Renewal) pass(ctx context.Context, told map[member.ID]string) error {
 		return err
 	}
 	waiting := strings.Join(missing, "\n")
-	r.incomplete, r.behind = waiting != "" || r.short, waiting != "" && len(revoked) > 0
+	r.incomplete, r.revocationPending = waiting != "" || r.tooFewHolders, waiting != "" && len(revoked) > 0
 	if before.plain && before.step == SignNew && waiting == "" {
-		if moved, err := r.secureNext(ctx); moved || err != nil {
+		if moved, err := r.upgradeNextPeerURL(ctx); moved || err != nil {
 			return err
 		}
 	}
@@ -122,14 +122,14 @@ func (r *Renewal) visit(ctx context.Context, told map[member.ID]string) (k *keys
 	if err != nil {
 		return r.Authority.current(), []string{"who the members are is not known now: " + err.Error()}, nil
 	}
-	if k, missing, err = r.share(ctx, all); err != nil {
+	if k, missing, err = r.replicateKeys(ctx, all); err != nil {
 		return nil, nil, err
 	}
-	return k, append(r.lookAtAll(ctx, all, told), missing...), nil
+	return k, append(r.checkMembers(ctx, all, told), missing...), nil
 }
 
-// lookAtAll looks after all members. It returns why some of them do not have yet what they should.
-func (r *Renewal) lookAtAll(ctx context.Context, all []member.Member, told map[member.ID]string) (missing []string) {
+// checkMembers looks after all members. It returns why some of them do not have yet what they should.
+func (r *Renewal) checkMembers(ctx context.Context, all []member.Member, told map[member.ID]string) (missing []string) {
 	for _, m := range all {
 		if !m.Started() {
 			missing = append(missing, fmt.Sprintf("member %s has not started: start it, or remove it", m.ID))
@@ -138,12 +138,12 @@ func (r *Renewal) lookAtAll(ctx context.Context, all []member.Member, told map[m
 		if m.ID == r.Self {
 			m = r.withSources(ctx, m, all)
 		}
-		_, err := r.look(ctx, m)
+		_, err := r.checkMember(ctx, m)
 		if errors.Is(err, errors.ErrUnsupported) && r.Authority.current().step == Migrating {
-			err = errNotTaken
+			err = errNotMigrated
 		}
 		if errors.Is(err, errors.ErrUnsupported) {
-			err = r.lookFromOutside(ctx, m)
+			err = r.checkUnmanaged(ctx, m)
 		}
 		r.tell(m, err, told)
 		if err != nil {
@@ -164,13 +164,13 @@ func (r *Renewal) withSources(ctx context.Context, self member.Member, all []mem
 	return self
 }
 
-// errNotTaken is why the members of a cluster wait for one that was there before the authority.
-var errNotTaken = errors.New("it has not taken the cluster's certificates yet: run \"kvd cluster join TOKEN\" on its host (for a token: kvctl cluster invite)")
+// errNotMigrated is why the members of a cluster wait for one that was there before the authority.
+var errNotMigrated = errors.New("it has not taken the cluster's certificates yet: run \"kvd cluster join TOKEN\" on its host (for a token: kvctl cluster invite)")
 
-// lookFromOutside looks at a member that takes its certificates from files alone, as those of
+// checkUnmanaged looks at a member that takes its certificates from files alone, as those of
 // etcd do. It is told of the authorities by new files.
-func (r *Renewal) lookFromOutside(ctx context.Context, m member.Member) error {
-	why, err := r.showsOld(ctx, m, r.Authority.current())
+func (r *Renewal) checkUnmanaged(ctx context.Context, m member.Member) error {
+	why, err := r.servesOldCA(ctx, m, r.Authority.current())
 	if why != "" {
 		err = errors.New("it needs new files: kvctl cluster certificates --export")
 	}
@@ -189,9 +189,9 @@ func (r *Renewal) tell(m member.Member, err error, told map[member.ID]string) {
 	told[m.ID] = text
 }
 
-// look reads a member's certificates, and renews them if it is time. It returns those that are
+// checkMember reads a member's certificates, and renews them if it is time. It returns those that are
 // in service then.
-func (r *Renewal) look(ctx context.Context, m member.Member) (*Certificates, error) {
+func (r *Renewal) checkMember(ctx context.Context, m member.Member) (*Certificates, error) {
 	now, err := r.read(ctx, m)
 	if err != nil {
 		return nil, err
@@ -200,18 +200,18 @@ func (r *Renewal) look(ctx context.Context, m member.Member) (*Certificates, err
 		return nil, err
 	}
 	k := r.Authority.current()
-	if err := k.checkNewest(now, r.Authority.now()); err != nil {
+	if err := k.checkNotSuperseded(now, r.Authority.now()); err != nil {
 		return nil, err
 	}
 	if k.step == Migrating && !trusts(now.Members, signing(k.members)[0].cert) {
-		return nil, errNotTaken
+		return nil, errNotMigrated
 	}
 	why, err := k.due(now, m, r.Authority.now())
 	if err == nil && why == "" {
-		why, err = r.Authority.unheard(now)
+		why, err = r.Authority.missingRevocations(now)
 	}
 	if err == nil && why == "" {
-		why, err = r.showsOld(ctx, m, k)
+		why, err = r.servesOldCA(ctx, m, k)
 	}
 	if err != nil || why == "" {
 		return now, err
@@ -224,7 +224,7 @@ func (r *Renewal) look(ctx context.Context, m member.Member) (*Certificates, err
 		return nil, err
 	}
 	r.Log.Info("renewed a member's certificates", "name", m.Name, "remote-peer-id", m.ID.String(), "reason", why)
-	if why, err = r.showsOld(ctx, m, k); err == nil && why != "" {
+	if why, err = r.servesOldCA(ctx, m, k); err == nil && why != "" {
 		err = errors.New(why)
 	}
 	return fresh, err
@@ -235,10 +235,10 @@ func (r *Renewal) renew(ctx context.Context, m member.Member, has *Certificates)
 	a := r.Authority
 	a.delivering.Lock()
 	defer a.delivering.Unlock()
-	if a.isRetired() {
-		return nil, errRetired
+	if a.isDeleted() {
+		return nil, errKeysDeleted
 	}
-	fresh, err := a.succeed(has, m)
+	fresh, err := a.reissue(has, m)
 	if err != nil {
 		return nil, err
 	}
@@ -259,12 +259,12 @@ func (f *Fleet) checkOwner(c *Certificates, m member.Member) error {
 }
 
 func errNotMadeFor(m member.Member) error {
-	return fmt.Errorf("member %s shows a certificate that this authority has not made for it: %s", m.Name, joinAgain)
+	return fmt.Errorf("member %s shows a certificate that this authority has not made for it: %s", m.Name, remedyJoin)
 }
 
-// showsOld returns why a member would be cut off if the authority before were trusted no more; "": it would
+// servesOldCA returns why a member would be cut off if the authority before were trusted no more; "": it would
 // not be. What it has on disk does not tell: a command on its host may write there, too.
-func (r *Renewal) showsOld(ctx context.Context, m member.Member, k *keys) (why string, err error) {
+func (r *Renewal) servesOldCA(ctx context.Context, m member.Member, k *keys) (why string, err error) {
 	if k.step != SignNew {
 		return "", nil // who trusts the authority before alone believes the next one by its bridge
 	}
@@ -277,7 +277,7 @@ func (r *Renewal) showsOld(ctx context.Context, m member.Member, k *keys) (why s
 
 func (f *Fleet) read(ctx context.Context, m member.Member) (*Certificates, error) {
 	if m.ID == f.Self {
-		return f.Host.served(ctx)
+		return f.Host.loaded(ctx)
 	}
 	text, err := f.Remote.Certificates(ctx, m.PeerURLs, nil)
 	if err != nil {
@@ -291,7 +291,7 @@ func (f *Fleet) write(ctx context.Context, m member.Member, k *keys, c *Certific
 	if m.ID == f.Self {
 		return f.Host.replace(ctx, c)
 	}
-	d, err := k.deliver(c)
+	d, err := k.signMessage(c)
 	if err != nil {
 		return err
 	}
@@ -310,7 +310,7 @@ func (k *keys) due(c *Certificates, m member.Member, now time.Time) (why string,
 	}
 	for _, side := range []struct {
 		text  []byte
-		all   []signer
+		all   []ca
 		named bool // it has to name all hosts, and lacks none that a company forbids
 	}{{c.Peer, k.members, true}, {c.Client, k.clients, companyRoots(k.clients) == nil}} {
 		cert, err := parseCertificate(side.text)
@@ -319,36 +319,36 @@ func (k *keys) due(c *Certificates, m member.Member, now time.Time) (why string,
 		}
 		left, by := cert.NotAfter.Sub(now), signerOf(side.all, cert)
 		switch {
-		case by == nil || by != &side.all[0] && !side.all[0].foreign:
+		case by == nil || by != &side.all[0] && !side.all[0].external:
 			return "another authority signs", nil
-		case k.keeps(side.all, cert, now):
+		case k.keepUntilExpiry(side.all, cert, now):
 			continue
 		case !bytes.HasSuffix(side.text, chain(signing(side.all))):
 			return "other certificates lead to their authority", nil
 		case MemberOf(cert) != m.ID:
 			return "they do not name the member", nil
-		case len(unnamed(cert, m)) > 0 && side.named:
+		case len(missingHosts(cert, m)) > 0 && side.named:
 			return "they do not name all addresses of the member", nil
-		case left <= k.life/3+k.life/500: // before anybody is warned that they end soon
+		case left <= k.validity/3+k.validity/500: // before anybody is warned that they end soon
 			return "two thirds of their life are over", nil
-		case left > k.life+clockSkew:
+		case left > k.validity+clockSkew:
 			return "they live longer than they should", nil
 		}
 	}
 	return "", nil
 }
 
-// unnamed returns the names and addresses by which a member is reached, and its certificate does not have.
-func unnamed(cert *x509.Certificate, m member.Member) []string {
+// missingHosts returns the names and addresses by which a member is reached, and its certificate does not have.
+func missingHosts(cert *x509.Certificate, m member.Member) []string {
 	return slices.DeleteFunc(HostsOf(m), func(host string) bool {
 		ascii := !strings.ContainsFunc(host, func(r rune) bool { return r > unicode.MaxASCII }) // others cannot be signed
 		return !ascii || cert.VerifyHostname(host) == nil
 	})
 }
 
-// succeed signs a member's certificates anew. Who it is is taken from those that it has, which the
+// reissue signs a member's certificates anew. Who it is is taken from those that it has, which the
 // authority has signed. Where it was reached stays in them: it may be on its way to another address.
-func (a *Authority) succeed(c *Certificates, m member.Member) (*Certificates, error) {
+func (a *Authority) reissue(c *Certificates, m member.Member) (*Certificates, error) {
 	was, err := parseCertificate(c.Peer)
 	if err != nil {
 		return nil, err
@@ -356,9 +356,9 @@ func (a *Authority) succeed(c *Certificates, m member.Member) (*Certificates, er
 	if signerOf(a.current().members, was) == nil {
 		return nil, errNotMadeFor(m)
 	}
-	who := Identity{ID: m.ID, Name: nameIn(was), Hosts: slices.Concat(hostsIn(was), unnamed(was, m)), since: was.NotBefore}
+	who := Identity{ID: m.ID, Name: nameIn(was), Hosts: slices.Concat(hostsIn(was), missingHosts(was, m)), notBefore: was.NotBefore}
 	if a.now().Before(was.NotBefore) { // the clock was wrong then, or is now: they have to be good by both
-		who.until = was.NotAfter
+		who.notAfter = was.NotAfter
 	}
 	fresh, err := a.SignMember(was.PublicKey, who)
 	if err != nil {
@@ -366,21 +366,21 @@ func (a *Authority) succeed(c *Certificates, m member.Member) (*Certificates, er
 	}
 	k := a.current()
 	for _, side := range []struct {
-		all     []signer
+		all     []ca
 		is, was *[]byte
 	}{{k.members, &fresh.Peer, &c.Peer}, {k.clients, &fresh.Client, &c.Client}} {
-		if cert, err := parseCertificate(*side.was); err == nil && k.keeps(side.all, cert, a.now()) {
+		if cert, err := parseCertificate(*side.was); err == nil && k.keepUntilExpiry(side.all, cert, a.now()) {
 			*side.is = *side.was
 		}
 	}
 	return fresh, nil
 }
 
-// keeps reports whether a certificate of a foreign authority stays in service: not all who look at it
+// keepUntilExpiry reports whether a certificate of a foreign authority stays in service: not all who look at it
 // know the next one. Nobody can renew it, so that ends a little before it does.
-func (k *keys) keeps(all []signer, cert *x509.Certificate, now time.Time) bool {
+func (k *keys) keepUntilExpiry(all []ca, cert *x509.Certificate, now time.Time) bool {
 	by := signerOf(all, cert)
-	return all[0].foreign && by != nil && by.foreign && cert.NotAfter.Sub(now) > k.life/90
+	return all[0].external && by != nil && by.external && cert.NotAfter.Sub(now) > k.validity/90
 }
 
 // MemberOf returns the member that a certificate of an authority was made for; 0: none is named.

@@ -11,10 +11,10 @@ import (
 )
 
 func TestCertificatesAreRenewedAtTwoThirds(t *testing.T) {
-	v := newVillage(t)
+	v := newFleet(t)
 	a := v.open()
 	must(t, v.pass(a)) // gives them the members' IDs
-	first := v.end(v.all[1].PeerURLs[0])
+	first := v.notAfter(v.all[1].PeerURLs[0])
 	for _, c := range []struct {
 		after   time.Duration
 		renewed bool
@@ -22,7 +22,7 @@ func TestCertificatesAreRenewedAtTwoThirds(t *testing.T) {
 		v.now = first.Add(-DefaultValidity + c.after)
 		must(t, v.pass(a))
 		for url := range v.hosts {
-			if renewed := v.end(url).After(first.Add(time.Minute)); renewed != c.renewed {
+			if renewed := v.notAfter(url).After(first.Add(time.Minute)); renewed != c.renewed {
 				t.Errorf("after %v: %s is renewed: %t", c.after, url, renewed)
 			}
 		}
@@ -38,12 +38,12 @@ func TestCertificatesAreRenewedAtTwoThirds(t *testing.T) {
 
 func TestMembersOfARestoredClusterGetCertificatesForTheirNewIDs(t *testing.T) {
 	for _, restored := range []bool{true, false} {
-		v := newVillage(t)
+		v := newFleet(t)
 		a := v.open()
 		must(t, v.pass(a)) // gives them the members' IDs
 		for i := range v.all {
 			if !restored { // but removed, and added again
-				v.gone = append(v.gone, v.all[i].ID)
+				v.removed = append(v.removed, v.all[i].ID)
 			}
 			v.all[i].ID += 10
 		}
@@ -59,16 +59,16 @@ func TestMembersOfARestoredClusterGetCertificatesForTheirNewIDs(t *testing.T) {
 }
 
 func TestAHostThatWasOffForLongRevivesItself(t *testing.T) {
-	v := newVillage(t)
+	v := newFleet(t)
 	v.now = v.now.Add(2 * DefaultValidity)
 	must(t, v.holder().ReissueExpired(v.open()))
-	if end := v.end(v.all[0].PeerURLs[0]); !end.After(v.now) {
+	if end := v.notAfter(v.all[0].PeerURLs[0]); !end.After(v.now) {
 		t.Errorf("its certificate ended at %v", end)
 	}
 }
 
 func TestAHostWhoseClockWasAheadRevivesItself(t *testing.T) {
-	v := newVillage(t)
+	v := newFleet(t)
 	a, right := v.open(), v.now
 	v.now = right.Add(2 * DefaultValidity)
 	must(t, v.holder().ReissueExpired(a))
@@ -78,7 +78,7 @@ func TestAHostWhoseClockWasAheadRevivesItself(t *testing.T) {
 }
 
 func TestAClockThatIsBehindCostsNoCertificate(t *testing.T) {
-	v := newVillage(t)
+	v := newFleet(t)
 	v.all = v.all[:1] // the others would not be reached
 	a, right := v.open(), v.now
 	v.now = right.Add(-2 * DefaultValidity) // as a host without a battery starts
@@ -88,52 +88,52 @@ func TestAClockThatIsBehindCostsNoCertificate(t *testing.T) {
 }
 
 func TestAHostThatHasSleptForLongRevivesItselfWithoutTheOthers(t *testing.T) {
-	v := newVillage(t)
+	v := newFleet(t)
 	v.now = v.now.Add(2 * DefaultValidity)
 	v.restart()
-	r := &Recovery{Fleet: Fleet{Self: 1, Host: v.holder()}, Keyring: v.rings[urlOf("one")], Known: (&people{all: v.all}).Known}
-	must(t, r.look(t.Context()))
-	if end := v.shown[v.all[0].PeerURLs[0]].NotAfter; !end.After(v.now) {
+	r := &Recovery{Fleet: Fleet{Self: 1, Host: v.holder()}, Keyring: v.rings[urlOf("one")], Known: (&fakeCluster{all: v.all}).Known}
+	must(t, r.step(t.Context()))
+	if end := v.served[v.all[0].PeerURLs[0]].NotAfter; !end.After(v.now) {
 		t.Errorf("the certificate in service ended at %v", end)
 	}
 }
 
 func TestAMemberThatMovesHasItsNewAddressInItsCertificates(t *testing.T) {
-	v := newVillage(t)
+	v := newFleet(t)
 	m := &v.all[1]
 	m.PeerURLs = append(m.PeerURLs, "https://10.0.0.9:2380") // kvctl member update
 	m.ClientURLs = []string{"https://two.example.com:2379", "https://zwölf:2379"}
 	a := v.open()
 	must(t, v.pass(a))
 	for _, host := range []string{"two", "10.0.0.9", "two.example.com"} {
-		if err := v.shown[m.PeerURLs[0]].VerifyHostname(host); err != nil {
+		if err := v.served[m.PeerURLs[0]].VerifyHostname(host); err != nil {
 			t.Error(err)
 		}
 	}
-	before := v.shown[m.PeerURLs[0]]
+	before := v.served[m.PeerURLs[0]]
 	must(t, v.pass(a))
-	if v.shown[m.PeerURLs[0]] != before {
+	if v.served[m.PeerURLs[0]] != before {
 		t.Error("the certificates are renewed again and again")
 	}
 }
 
 func TestOnlyTheAuthorityReplacesCertificates(t *testing.T) {
-	v, other := newVillage(t), newVillage(t)
+	v, other := newFleet(t), newFleet(t)
 	a, url := v.open(), v.all[1].PeerURLs[0]
 	must(t, v.pass(a))
 	before := v.certificates(url)
 	put := func(k *keys, c *Certificates) error {
-		d, err := k.deliver(c)
+		d, err := k.signMessage(c)
 		must(t, err)
 		body, err := json.Marshal(d)
 		must(t, err)
-		r := httptest.NewRequest(http.MethodPut, certificatesIn, bytes.NewReader(body))
+		r := httptest.NewRequest(http.MethodPut, certificatesPath, bytes.NewReader(body))
 		return v.hosts[url].accept(r)
 	}
 	v.now = v.now.Add(time.Hour)
-	fresh, err := a.succeed(before, v.all[1])
+	fresh, err := a.reissue(before, v.all[1])
 	must(t, err)
-	of3, err := a.succeed(v.certificates(v.all[2].PeerURLs[0]), v.all[2])
+	of3, err := a.reissue(v.certificates(v.all[2].PeerURLs[0]), v.all[2])
 	must(t, err)
 	strange := *fresh
 	strange.Members = other.certificates(url).Members

@@ -24,8 +24,8 @@ func (r Revoked) Has(cert *x509.Certificate) bool {
 	return has
 }
 
-// shortestSerial is how many digits tell a serial number from a user's name.
-const shortestSerial = 8
+// minSerialDigits is how many digits tell a serial number from a user's name.
+const minSerialDigits = 8
 
 // Revoke makes the members refuse a program's certificate, named by the begin of its serial number, or all
 // that a user has. It returns how they are listed then.
@@ -38,7 +38,7 @@ func (a *Authority) Revoke(name string) ([]Entry, error) {
 	digits = strings.TrimLeft(digits, "0")
 	var found []string
 	for serial, i := range made {
-		if a.now().Before(i.Ends) && (name != "" && i.User == name || len(digits) >= shortestSerial && strings.HasPrefix(serial, digits)) {
+		if a.now().Before(i.NotAfter) && (name != "" && i.User == name || len(digits) >= minSerialDigits && strings.HasPrefix(serial, digits)) {
 			found = append(found, serial)
 		}
 	}
@@ -47,12 +47,12 @@ func (a *Authority) Revoke(name string) ([]Entry, error) {
 	}
 	revoked := map[string]issued{}
 	for _, serial := range found {
-		revoked[serial] = issued{Ends: made[serial].Ends, Revoked: true}
+		revoked[serial] = issued{NotAfter: made[serial].NotAfter, Revoked: true}
 	}
 	if err := a.merge(revoked); err != nil {
 		return nil, err
 	}
-	all, err := a.programs()
+	all, err := a.clientEntries()
 	return slices.DeleteFunc(all, func(e Entry) bool { return !slices.Contains(found, e.Serial) }), err
 }
 
@@ -61,15 +61,15 @@ func (a *Authority) revoked() (Revoked, error) {
 	made, err := a.issued()
 	list := Revoked{}
 	for serial, i := range made {
-		if i.Revoked && a.now().Before(i.Ends) {
-			list[serial] = i.Ends.UTC()
+		if i.Revoked && a.now().Before(i.NotAfter) {
+			list[serial] = i.NotAfter.UTC()
 		}
 	}
 	return list, err
 }
 
-// unheard returns why a member has to hear of revoked certificates; "": it knows them all.
-func (a *Authority) unheard(c *Certificates) (why string, err error) {
+// missingRevocations returns why a member has to hear of revoked certificates; "": it knows them all.
+func (a *Authority) missingRevocations(c *Certificates) (why string, err error) {
 	list, err := a.revoked()
 	if err != nil || len(list) == 0 {
 		return "", err
@@ -97,14 +97,14 @@ func (a *Authority) learnRevoked(c *Certificates) error {
 	}
 	heard := map[string]issued{}
 	for serial, ends := range list {
-		heard[serial] = issued{Ends: ends, Revoked: true}
+		heard[serial] = issued{NotAfter: ends, Revoked: true}
 	}
 	return a.merge(heard)
 }
 
-// uniteRevoked returns a list with those of an earlier one that have not ended: a holder that was away
+// mergeRevoked returns a list with those of an earlier one that have not ended: a holder that was away
 // takes no revocation back. An earlier list that cannot be read is replaced.
-func uniteRevoked(fresh, earlier []byte, now time.Time) ([]byte, error) {
+func mergeRevoked(fresh, earlier []byte, now time.Time) ([]byte, error) {
 	list, err := parseRevoked(fresh)
 	if err != nil {
 		return nil, err

@@ -9,7 +9,7 @@ import (
 )
 
 func TestARevokedCertificateIsKnownToAllMembersUntilItEnds(t *testing.T) {
-	v := newVillage(t)
+	v := newFleet(t)
 	must(t, v.pass(v.open()))
 	a := v.open()
 	key, _, err := NewKey()
@@ -23,7 +23,7 @@ func TestARevokedCertificateIsKnownToAllMembersUntilItEnds(t *testing.T) {
 			t.Errorf("%q: %v", name, err)
 		}
 	}
-	all, err := a.programs()
+	all, err := a.clientEntries()
 	must(t, err)
 	other := all[2]
 	away := v.all[2].PeerURLs[0]
@@ -40,8 +40,8 @@ func TestARevokedCertificateIsKnownToAllMembersUntilItEnds(t *testing.T) {
 				t.Errorf("%s: %s knows of %v", when, url, list)
 			}
 		}
-		if renewal.behind != (v.broken(away, false) && want[away] < want[v.all[1].PeerURLs[0]]) {
-			t.Errorf("%s: it looks again soon: %t", when, renewal.behind)
+		if renewal.revocationPending != (v.broken(away, false) && want[away] < want[v.all[1].PeerURLs[0]]) {
+			t.Errorf("%s: it looks again soon: %t", when, renewal.revocationPending)
 		}
 	}
 	one, two := v.all[0].PeerURLs[0], v.all[1].PeerURLs[0]
@@ -75,7 +75,7 @@ func TestARevokedCertificateIsKnownToAllMembersUntilItEnds(t *testing.T) {
 }
 
 func TestANoteThatCannotBeReadIsNamed(t *testing.T) {
-	v := newVillage(t)
+	v := newFleet(t)
 	must(t, v.holder().Files.Write(issuedDirectory+"/0123abcd", []byte("{")))
 	if _, err := v.open().revoked(); err == nil || !strings.Contains(err.Error(), "put authority/issued/0123abcd back from a copy, or remove it") {
 		t.Errorf("it is %v", err)

@@ -39,14 +39,14 @@ type Rotation struct {
 	ExternalCAs []string `json:"elsewhere,omitempty"`
 }
 
-// change replaces the keys on disk, and then in memory, if edit changes them. It runs under mu.
-func (a *Authority) change(edit func(*keys) error) error {
+// update replaces the keys on disk, and then in memory, if edit changes them. It runs under mu.
+func (a *Authority) update(edit func(*keys) error) error {
 	a.delivering.Lock()
 	defer a.delivering.Unlock()
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if a.isRetired() {
-		return errRetired
+	if a.isDeleted() {
+		return errKeysDeleted
 	}
 	next := *a.keys
 	next.members, next.clients = slices.Clone(next.members), slices.Clone(next.clients)
@@ -75,16 +75,16 @@ func (a *Authority) Rotate() error {
 	if a.current().step != Idle {
 		return nil
 	}
-	return a.change(func(k *keys) error {
+	return a.update(func(k *keys) error {
 		if k.step != Idle {
 			return nil
 		}
 		k.step = TrustNew
 		k.generation++
-		for name, all := range map[string]*[]signer{members: &k.members, clients: &k.clients} {
-			next, err := newSigner(name, a.now(), *all)
+		for name, all := range map[string]*[]ca{members: &k.members, clients: &k.clients} {
+			next, err := newCA(name, a.now(), *all)
 			if err == nil {
-				err = next.bridgeFrom((*all)[0])
+				err = next.crossSignBy((*all)[0])
 			}
 			if err != nil {
 				return err
@@ -95,8 +95,8 @@ func (a *Authority) Rotate() error {
 	})
 }
 
-// bridgeFrom has the authority before sign for this one.
-func (s *signer) bridgeFrom(before signer) error {
+// crossSignBy has the authority before sign for this one.
+func (s *ca) crossSignBy(before ca) error {
 	form := *s.cert
 	form.SerialNumber, form.MaxPathLen, form.MaxPathLenZero = serial(), 0, true
 	form.AuthorityKeyId = before.cert.SubjectKeyId // two authorities of a day have one name, and programs take this for its own signature without it
@@ -107,7 +107,7 @@ func (s *signer) bridgeFrom(before signer) error {
 	if err != nil {
 		return err
 	}
-	s.bridge, err = x509.ParseCertificate(der)
+	s.crossSigned, err = x509.ParseCertificate(der)
 	return err
 }
 
@@ -116,10 +116,10 @@ func (a *Authority) advance(before *keys, waiting string, log *slog.Logger) erro
 	if before.step == Idle || before != a.current() {
 		return nil
 	}
-	waiting = cmp.Or(waiting, before.unsigned())
+	waiting = cmp.Or(waiting, before.awaitsParent())
 	a.mu.Lock()
 	if a.waiting = waiting; waiting == "" {
-		a.served = before
+		a.confirmed = before
 	}
 	a.mu.Unlock()
 	if waiting != "" {
@@ -127,41 +127,41 @@ func (a *Authority) advance(before *keys, waiting string, log *slog.Logger) erro
 	}
 	if before.step == TrustNew || before.step == Migrating {
 		log.Info("all members trust the next authority; it signs from now on")
-		return a.replace()
+		return a.switchSigner()
 	}
-	programs, until, err := a.outdated()
-	needed := len(programs) > 0 || a.now().Before(until) || before.clients[0].foreign
+	programs, until, err := a.usersOfOldCA()
+	needed := len(programs) > 0 || a.now().Before(until) || before.clients[0].external
 	if err != nil || needed && len(before.members) == 1 {
 		return err
 	}
 	log.Info("all members have certificates of the next authority; the one before is trusted no more", "but-for-programs", needed)
-	return a.drop(!needed)
+	return a.dropOldCA(!needed)
 }
 
-// replace lets the next authority sign.
-func (a *Authority) replace() error {
-	return a.change(func(k *keys) error {
+// switchSigner lets the next authority sign.
+func (a *Authority) switchSigner() error {
+	return a.update(func(k *keys) error {
 		if k.step == SignNew || k.step == Idle {
 			return nil
 		}
 		k.step = SignNew
 		slices.Reverse(k.members)
-		if !k.clients[0].foreign { // else programs would believe no member any more
+		if !k.clients[0].external { // else programs would believe no member any more
 			slices.Reverse(k.clients)
 		}
 		return nil
 	})
 }
 
-// drop ends the trust in the authority before.
-func (a *Authority) drop(forPrograms bool) error {
-	return a.change(func(k *keys) error {
+// dropOldCA ends the trust in the authority before.
+func (a *Authority) dropOldCA(forPrograms bool) error {
+	return a.update(func(k *keys) error {
 		if k.step != SignNew {
 			return nil
 		}
-		only := func(all []signer) []signer {
+		only := func(all []ca) []ca {
 			all = signing(all)[:1]
-			all[0].bridge = nil
+			all[0].crossSigned = nil
 			return all
 		}
 		k.members, k.plain = only(k.members), false
@@ -179,51 +179,51 @@ func (a *Authority) ForceStep() error {
 	case Migrating:
 		return errors.New("members have not taken the cluster's certificates yet, and would be cut off: run \"kvd cluster join\" on their hosts, or remove them")
 	case TrustNew:
-		return a.replace()
+		return a.switchSigner()
 	case SignNew:
-		if behind, err := a.showClients(); behind || err != nil {
+		if behind, err := a.switchClientSigner(); behind || err != nil {
 			return err
 		}
-		return a.drop(true)
+		return a.dropOldCA(true)
 	default:
 		return nil
 	}
 }
 
-// showClients has members show clients certificates of this authority in place of a foreign one's. It
+// switchClientSigner has members show clients certificates of this authority in place of a foreign one's. It
 // reports whether they are about to get them: the foreign one is dropped behind that.
-func (a *Authority) showClients() (behind bool, err error) {
+func (a *Authority) switchClientSigner() (behind bool, err error) {
 	a.mu.Lock()
-	all, underWay := a.keys.clients, a.waiting == "" && a.served != a.keys
+	all, underWay := a.keys.clients, a.waiting == "" && a.confirmed != a.keys
 	a.mu.Unlock()
-	if !all[0].foreign {
-		return underWay && all[len(all)-1].foreign, nil
+	if !all[0].external {
+		return underWay && all[len(all)-1].external, nil
 	}
-	return true, a.change(func(k *keys) error {
+	return true, a.update(func(k *keys) error {
 		own := signing(k.clients)
 		k.clients = slices.Concat(own, k.clients[:len(k.clients)-len(own)])
 		return nil
 	})
 }
 
-// longestChange is how long programs have to take new certificates into service, which may have to
+// maxClientGrace is how long programs have to take new certificates into service, which may have to
 // be brought to other hosts before.
-const longestChange = time.Hour
+const maxClientGrace = time.Hour
 
-// outdated returns the users whose certificates an authority before has signed. The others have
+// usersOfOldCA returns the users whose certificates an authority before has signed. The others have
 // until some moment to use their new ones; zero: there is nobody who had another one.
-func (a *Authority) outdated() (users []string, until time.Time, err error) {
+func (a *Authority) usersOfOldCA() (users []string, until time.Time, err error) {
 	made, err := a.issued()
 	k := a.current()
 	newest := signing(k.clients)[0].id()
 	latest := map[string]issued{} // a program's newest certificate takes the place of the others
 	before := map[string]bool{}   // users that had one of an authority before
 	for _, i := range made {
-		if !a.now().Before(i.Ends) || i.Revoked {
+		if !a.now().Before(i.NotAfter) || i.Revoked {
 			continue
 		}
 		before[i.User] = before[i.User] || i.Signer != newest
-		if !i.Made.Before(latest[i.User].Made) {
+		if !i.Issued.Before(latest[i.User].Issued) {
 			latest[i.User] = i
 		}
 	}
@@ -233,7 +233,7 @@ func (a *Authority) outdated() (users []string, until time.Time, err error) {
 		}
 		if latest[user].Signer != newest {
 			users = append(users, user)
-		} else if change := latest[user].Made.Add(min(k.life/6, longestChange)); change.After(until) {
+		} else if change := latest[user].Issued.Add(min(k.validity/6, maxClientGrace)); change.After(until) {
 			until = change
 		}
 	}
@@ -246,7 +246,7 @@ func (a *Authority) Rotation() (Rotation, error) {
 	a.mu.Lock()
 	r := Rotation{Step: a.keys.step, Waiting: a.waiting, Members: len(a.keys.members) > 1 || a.keys.plain}
 	for _, s := range a.keys.clients {
-		if a.keys.clients[0].foreign && s.foreign {
+		if a.keys.clients[0].external && s.external {
 			r.ExternalCAs = append(r.ExternalCAs, s.cert.Subject.CommonName)
 		}
 	}
@@ -254,16 +254,16 @@ func (a *Authority) Rotation() (Rotation, error) {
 	if r.Step != SignNew {
 		return r, nil
 	}
-	programs, until, err := a.outdated()
+	programs, until, err := a.usersOfOldCA()
 	if r.Programs = programs; len(programs) == 0 {
 		r.Until = until
 	}
 	return r, err
 }
 
-// checkNewest refuses to bring back an authority that another host has replaced. Among holders that follow
+// checkNotSuperseded refuses to bring back an authority that another host has replaced. Among holders that follow
 // each other one that signs nothing yet does not count: it may be lost with the host that began the rotation.
-func (k *keys) checkNewest(c *Certificates, now time.Time) error {
+func (k *keys) checkNotSuperseded(c *Certificates, now time.Time) error {
 	theirs, err := parseCertificates(c.Members)
 	if err != nil {
 		return err
@@ -272,7 +272,7 @@ func (k *keys) checkNewest(c *Certificates, now time.Time) error {
 		theirs = theirs[:1]
 	}
 	for _, cert := range theirs {
-		known := slices.ContainsFunc(k.members, func(s signer) bool { return s.cert.Equal(cert) })
+		known := slices.ContainsFunc(k.members, func(s ca) bool { return s.cert.Equal(cert) })
 		if !known && cert.NotBefore.After(k.members[0].cert.NotBefore) && cert.NotBefore.Before(now) {
 			return fmt.Errorf("the member trusts %s, which this host does not have: another host that holds the authority has exchanged it; copy the directory %s from there, or remove it here",
 				strings.TrimSpace(cert.Subject.CommonName), Directory)

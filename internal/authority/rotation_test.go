@@ -10,7 +10,7 @@ import (
 )
 
 // rotate exchanges the authority. The host that holds it is killed after each of its passes.
-func (v *village) rotate() (passes int) {
+func (v *testFleet) rotate() (passes int) {
 	v.t.Helper()
 	must(v.t, v.open().Rotate())
 	for passes = 1; passes < 50; passes++ {
@@ -28,13 +28,13 @@ func (v *village) rotate() (passes int) {
 }
 
 func TestTheAuthorityIsExchangedWhileAllBelieveEachOther(t *testing.T) {
-	v := newVillage(t)
+	v := newFleet(t)
 	must(t, v.pass(v.open()))
 	before := v.certificates(v.all[2].PeerURLs[0])
 	v.rotate()
 	v.rotate() // and the one after that
 	for url := range v.hosts {
-		if c := v.certificates(url); believes(before.Peer, c.Members, v.now) == nil || believes(before.Client, c.Clients, v.now) == nil {
+		if c := v.certificates(url); verifyPEM(before.Peer, c.Members, v.now) == nil || verifyPEM(before.Client, c.Clients, v.now) == nil {
 			t.Errorf("%s still believes the authority before", url)
 		}
 	}
@@ -44,7 +44,7 @@ func TestTheAuthorityIsExchangedWhileAllBelieveEachOther(t *testing.T) {
 // before and after it is answered, and kills it there.
 func TestAnExchangeGoesOnAfterEachCut(t *testing.T) {
 	for cut := range 40 {
-		v := newVillage(t)
+		v := newFleet(t)
 		must(t, v.pass(v.open()))
 		asked := 0
 		v.broken = func(string, bool) bool {
@@ -60,7 +60,7 @@ func TestAnExchangeGoesOnAfterEachCut(t *testing.T) {
 }
 
 func TestAnExchangeWaitsUntilMembersShowWhatTheyHave(t *testing.T) {
-	v := newVillage(t)
+	v := newFleet(t)
 	must(t, v.pass(v.open()))
 	late := v.all[2].PeerURLs[0]
 	a := v.open()
@@ -74,7 +74,7 @@ func TestAnExchangeWaitsUntilMembersShowWhatTheyHave(t *testing.T) {
 		v.now = v.now.Add(time.Second)
 		must(t, v.pass(a))
 		for _, m := range v.all {
-			if believes(encode("CERTIFICATE", v.shown[late].Raw), v.certificates(m.PeerURLs[0]).Members, v.now) != nil {
+			if verifyPEM(encode("CERTIFICATE", v.served[late].Raw), v.certificates(m.PeerURLs[0]).Members, v.now) != nil {
 				t.Fatalf("%s does not believe what %s shows", m.Name, late)
 			}
 		}
@@ -90,7 +90,7 @@ func TestAnExchangeWaitsUntilMembersShowWhatTheyHave(t *testing.T) {
 
 // What a member could not take into service does not count as its certificates, and is tried again.
 func TestAMemberTellsWhatItHasInService(t *testing.T) {
-	v := newVillage(t)
+	v := newFleet(t)
 	a, m := v.open(), v.all[2]
 	host, serves := v.hosts[m.PeerURLs[0]], 0
 	host.Reload = func(context.Context) error {
@@ -101,7 +101,7 @@ func TestAMemberTellsWhatItHasInService(t *testing.T) {
 	}
 	for try, want := range []string{"busy", "busy", "", ""} {
 		got := ""
-		if _, err := v.renewal(a).look(t.Context(), m); err != nil {
+		if _, err := v.renewal(a).checkMember(t.Context(), m); err != nil {
 			got = strings.TrimSpace(err.Error())
 		}
 		if got != want {
@@ -114,7 +114,7 @@ func TestAMemberTellsWhatItHasInService(t *testing.T) {
 }
 
 func TestAnExchangeWaitsForWhoIsAway(t *testing.T) {
-	v := newVillage(t)
+	v := newFleet(t)
 	must(t, v.pass(v.open()))
 	away := v.all[2].PeerURLs[0]
 	v.broken = func(url string, _ bool) bool { return url == away }
@@ -139,7 +139,7 @@ func TestAnExchangeWaitsForWhoIsAway(t *testing.T) {
 }
 
 func TestProgramsAreNotCutOffByAnExchange(t *testing.T) {
-	v := newVillage(t)
+	v := newFleet(t)
 	a := v.open()
 	key, _, err := NewKey()
 	must(t, err)
@@ -149,7 +149,7 @@ func TestProgramsAreNotCutOffByAnExchange(t *testing.T) {
 	url := v.all[1].PeerURLs[0]
 	works := func(program *ClientCertificate) error {
 		c := v.certificates(url)
-		return errors.Join(believes(program.Certificate, c.Clients, v.now), believes(c.Client, program.Clients, v.now))
+		return errors.Join(verifyPEM(program.Certificate, c.Clients, v.now), verifyPEM(c.Client, program.Clients, v.now))
 	}
 	if err := works(app); err != nil {
 		t.Errorf("a program is cut off: %v", err)

@@ -13,8 +13,8 @@ import (
 // Credential is the name of the credential of systemd that has the secret for Files.Secret.
 const Credential = "kvd-authority"
 
-// shortestSecret is how many bytes a secret has at least. It is to be random, not a password.
-const shortestSecret = 16
+// minSecretBytes is how many bytes a secret has at least. It is to be random, not a password.
+const minSecretBytes = 16
 
 // errSealed means that the secret is missing by which the keys can be read.
 var errSealed = errors.New("its keys are sealed, and the secret is not there: the unit has to pass the credential " +
@@ -25,8 +25,8 @@ var errOtherSecret = errors.New("its key was sealed with another secret than tha
 
 // aead returns what encrypts with a secret.
 func aead(secret []byte) (cipher.AEAD, error) {
-	if len(secret) < shortestSecret {
-		return nil, fmt.Errorf("the credential %s has %d bytes: want at least %d, which are random", Credential, len(secret), shortestSecret)
+	if len(secret) < minSecretBytes {
+		return nil, fmt.Errorf("the credential %s has %d bytes: want at least %d, which are random", Credential, len(secret), minSecretBytes)
 	}
 	key := sha256.Sum256(secret)
 	block, err := aes.NewCipher(key[:])
@@ -60,5 +60,5 @@ func unseal(secret, sealed []byte, of *x509.Certificate) ([]byte, error) {
 
 // locked reports whether a private key could not be read.
 func (k *keys) locked() bool {
-	return slices.ContainsFunc(slices.Concat(k.members, k.clients), func(s signer) bool { return s.key == nil && !s.foreign })
+	return slices.ContainsFunc(slices.Concat(k.members, k.clients), func(s ca) bool { return s.key == nil && !s.external })
 }

@@ -8,7 +8,7 @@ import (
 )
 
 func TestSealedKeysAreOfUseWithTheirSecretAlone(t *testing.T) {
-	v := newVillage(t)
+	v := newFleet(t)
 	files := v.holder().Files
 	sealed := files
 	sealed.Secret = []byte("0123456789abcdef0123456789abcdef")

@@ -12,21 +12,21 @@ import (
 // nothing that is decided meanwhile on another host takes a rotation back. The zero value is
 // older than all keys.
 type version struct {
-	Generation   int64  `json:"generation"`
-	Progress     int    `json:"progress"`
-	Revision     int64  `json:"revision"`
-	Appointments int64  `json:"appointments"`
-	Sum          string `json:"sum"` // decides between changes that were made at once
+	Generation    int64  `json:"generation"`
+	Progress      int    `json:"progress"`
+	Revision      int64  `json:"revision"`
+	HolderChanges int64  `json:"appointments"`
+	Sum           string `json:"sum"` // decides between changes that were made at once
 }
 
 func (v version) compare(other version) int {
 	return cmp.Or(cmp.Compare(v.Generation, other.Generation), cmp.Compare(v.Progress, other.Progress),
-		cmp.Compare(v.Revision, other.Revision), cmp.Compare(v.Appointments, other.Appointments), cmp.Compare(v.Sum, other.Sum))
+		cmp.Compare(v.Revision, other.Revision), cmp.Compare(v.HolderChanges, other.HolderChanges), cmp.Compare(v.Sum, other.Sum))
 }
 
 // version is the same on two hosts that have made the same change, sealed or not.
 func (k *keys) version() version {
-	return version{k.generation, k.progress(), k.revision, k.appointments, sumOf(k.publicText())}
+	return version{k.generation, k.progress(), k.revision, k.holderChanges, sumOf(k.publicText())}
 }
 
 // progress grows with each step of a rotation.
@@ -41,7 +41,7 @@ func (k *keys) progress() int {
 	if len(k.members) == 1 && !k.plain {
 		progress++
 	}
-	if !k.clients[0].foreign {
+	if !k.clients[0].external {
 		progress++
 	}
 	return progress

@@ -38,22 +38,22 @@ type JoinClient struct {
 
 // Join asks the cluster to let the host in, or how far that is. It may be repeated. A host that has a
 // member's data gets certificates for that member, also at a new address, and needs no majority.
-func (g *JoinClient) Join(ctx context.Context) (*JoinResponse, error) { return g.ask(ctx, false) }
+func (g *JoinClient) Join(ctx context.Context) (*JoinResponse, error) { return g.send(ctx, false) }
 
 // Check returns why Ask would be refused, as far as that is known without a look at the host. It changes
 // nothing on either side. A member that knows no such question has no objection.
 func (g *JoinClient) Check(ctx context.Context) error {
-	_, err := g.ask(ctx, true)
-	if told := asRefusal(err); told != nil && told.Reason == unreadable {
+	_, err := g.send(ctx, true)
+	if told := asRefusal(err); told != nil && told.Reason == reasonUnreadable {
 		return nil
 	}
 	return err
 }
 
-// ask asks at the first address where a member of the token's cluster answers. To anybody else nothing
+// send asks at the first address where a member of the token's cluster answers. To anybody else nothing
 // is said but the protocol's name.
-func (g *JoinClient) ask(ctx context.Context, trial bool) (*JoinResponse, error) {
-	ctx, cancel := context.WithTimeout(ctx, exchangeLimit)
+func (g *JoinClient) send(ctx context.Context, trial bool) (*JoinResponse, error) {
+	ctx, cancel := context.WithTimeout(ctx, joinTimeout)
 	defer cancel()
 	var all []error
 	for _, address := range g.Token.Addresses {
@@ -62,15 +62,15 @@ func (g *JoinClient) ask(ctx context.Context, trial bool) (*JoinResponse, error)
 			all = append(all, fmt.Errorf("%s: %w", address, err))
 			continue
 		}
-		q, err := g.question(conn, time.Now())
+		q, err := g.newRequest(conn, time.Now())
 		if err != nil {
 			return nil, errors.Join(err, conn.Close())
 		}
 		q.Secret, g.Sent = g.Token.Secret[:], g.Sent || !trial
 		if trial {
-			q.Trial, q.Request = q.Request, nil
+			q.DryRun, q.Request = q.Request, nil
 		}
-		answer, err := converse(ctx, conn, q)
+		answer, err := roundTrip(ctx, conn, q)
 		if err != nil && asRefusal(err) == nil {
 			err = fmt.Errorf("%s: %w", address, err)
 		}
@@ -79,31 +79,31 @@ func (g *JoinClient) ask(ctx context.Context, trial bool) (*JoinResponse, error)
 	return nil, errors.Join(all...)
 }
 
-// askAgain asks a door for certificates without a token; nil: it cannot sign now. Anybody may answer:
+// requestReissue asks a door for certificates without a token; nil: it cannot sign now. Anybody may answer:
 // the question has no secret, and the delivery is signed.
-func (g *JoinClient) askAgain(ctx context.Context, address string, now time.Time) (*delivery, error) {
-	ctx, cancel := context.WithTimeout(ctx, exchangeLimit)
+func (g *JoinClient) requestReissue(ctx context.Context, address string, now time.Time) (*signedMessage, error) {
+	ctx, cancel := context.WithTimeout(ctx, joinTimeout)
 	defer cancel()
 	conn, err := dial(ctx, address, []string{Protocol}, nil)
 	if err != nil {
 		return nil, err
 	}
-	q, err := g.question(conn, now)
+	q, err := g.newRequest(conn, now)
 	if err != nil {
 		return nil, errors.Join(err, conn.Close())
 	}
-	answer, err := converse(ctx, conn, q)
+	answer, err := roundTrip(ctx, conn, q)
 	if err != nil {
 		return nil, err
 	}
 	return answer.Delivery, nil
 }
 
-// question returns what the host says of itself on a connection.
-func (g *JoinClient) question(conn net.Conn, now time.Time) (*question, error) {
+// newRequest returns what the host says of itself on a connection.
+func (g *JoinClient) newRequest(conn net.Conn, now time.Time) (*joinRequest, error) {
 	form := &x509.CertificateRequest{Subject: pkix.Name{CommonName: g.Name, SerialNumber: channelBinding(conn)}}
 	request, err := x509.CreateCertificateRequest(rand.Reader, form, g.Key)
-	return &question{Name: g.Name, PeerURL: g.PeerURL, Request: request, Clock: now, Member: g.Member, Serves: g.Serves, Certificate: g.Certificate}, err
+	return &joinRequest{Name: g.Name, PeerURL: g.PeerURL, Request: request, Clock: now, Member: g.Member, Serves: g.Serves, Certificate: g.Certificate}, err
 }
 
 // verify wants the certificate of a member to be signed by the token's authority.
@@ -168,7 +168,7 @@ func (g *JoinClient) ServeIdentity(ctx context.Context, l net.Listener) error {
 		}
 		running.Go(func() {
 			defer conn.Close()
-			limited, cancel := context.WithTimeout(ctx, reachLimit)
+			limited, cancel := context.WithTimeout(ctx, dialTimeout)
 			defer cancel()
 			tls.Server(conn, config).HandshakeContext(limited) //nolint:errcheck // the other side says what it makes of it
 		})

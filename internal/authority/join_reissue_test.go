@@ -15,15 +15,15 @@ import (
 	"kvd/internal/member"
 )
 
-// sleeper is the host of member two, which has been off. Its cluster has no majority.
-type sleeper struct {
+// offlineHost is the host of member two, which has been off. Its cluster has no majority.
+type offlineHost struct {
 	*Recovery
-	inn   *inn
-	guest *JoinClient
+	signer *joinFixture
+	client *JoinClient
 }
 
-// newSleeper makes one with the certificates that the inn has signed at some time.
-func newSleeper(t *testing.T, i *inn, signed time.Time) *sleeper {
+// newOfflineHost makes one with the certificates that the inn has signed at some time.
+func newOfflineHost(t *testing.T, i *joinFixture, signed time.Time) *offlineHost {
 	t.Helper()
 	key, text, err := NewKey()
 	must(t, err)
@@ -43,8 +43,8 @@ func newSleeper(t *testing.T, i *inn, signed time.Time) *sleeper {
 	log := slog.New(slog.DiscardHandler)
 	ring, err := OpenKeyring(host.Files, log)
 	must(t, err)
-	own := &people{all: slices.Clone(i.cluster.all)}
-	return &sleeper{inn: i, guest: g, Recovery: &Recovery{
+	own := &fakeCluster{all: slices.Clone(i.cluster.all)}
+	return &offlineHost{signer: i, client: g, Recovery: &Recovery{
 		Fleet: Fleet{Self: 2, Host: host, Members: i.cluster.Members}, Keyring: ring, Known: own.Known,
 		URLs: []string{g.PeerURL}, Reached: func() bool { return false }, Log: log,
 	}}
@@ -52,31 +52,31 @@ func newSleeper(t *testing.T, i *inn, signed time.Time) *sleeper {
 
 func longAgo() time.Time { return time.Now().Add(-4 * DefaultValidity) }
 
-// believed returns why the others do not believe the host now.
-func (s *sleeper) believed(t *testing.T) error {
+// verify returns why the others do not believe the host now.
+func (s *offlineHost) verify(t *testing.T) error {
 	t.Helper()
 	c, err := s.Host.Read()
 	must(t, err)
-	return believes(c.Peer, trusted(s.inn.authority.current().members), time.Now())
+	return verifyPEM(c.Peer, trusted(s.signer.authority.current().members), time.Now())
 }
 
 // moveTo has the host answer at another address of loopback.
-func (s *sleeper) moveTo(t *testing.T, ip string) {
+func (s *offlineHost) moveTo(t *testing.T, ip string) {
 	t.Helper()
-	s.guest.PeerURL = "https://" + identifiedAt(t, s.guest, ip)
-	s.URLs = []string{s.guest.PeerURL}
+	s.client.PeerURL = "https://" + identifiedAt(t, s.client, ip)
+	s.URLs = []string{s.client.PeerURL}
 }
 
 // running returns the URL of a member that runs with the host's certificate.
-func (s *sleeper) running(t *testing.T) string {
+func (s *offlineHost) running(t *testing.T) string {
 	t.Helper()
 	key, err := s.Host.Files.Read(filepath.Join(TLSDirectory, KeyFile))
 	must(t, err)
-	pair, err := tls.X509KeyPair(s.guest.Certificate, key)
+	pair, err := tls.X509KeyPair(s.client.Certificate, key)
 	must(t, err)
 	l, err := tls.Listen("tcp", "127.0.0.1:0", &tls.Config{Certificates: []tls.Certificate{pair}})
 	must(t, err)
-	serve(t, NewJoinServer(s.Keyring, nil, &people{}, s.Log), l)
+	serve(t, NewJoinServer(s.Keyring, nil, &fakeCluster{}, s.Log), l)
 	return "https://" + l.Addr().String()
 }
 
@@ -89,17 +89,17 @@ func wantRefusal(t *testing.T, err error, want string) {
 
 func TestAHostWithItsKeyGetsCertificatesWithoutAMajority(t *testing.T) {
 	for what, signed := range map[string]time.Time{"ended": longAgo(), "from the future": time.Now().Add(DefaultValidity)} {
-		s := newSleeper(t, newInn(t), signed)
-		if s.believed(t) == nil {
+		s := newOfflineHost(t, newJoinFixture(t), signed)
+		if s.verify(t) == nil {
 			t.Fatalf("%s: it is believed", what)
 		}
-		must(t, s.look(t.Context()))
-		must(t, s.believed(t))
+		must(t, s.step(t.Context()))
+		must(t, s.verify(t))
 		c, err := s.Host.Read()
 		must(t, err)
 		cert, err := parseCertificate(c.Client)
 		must(t, err)
-		if MemberOf(cert) != 2 || cert.VerifyHostname("two.example.com") != nil || time.Until(cert.NotAfter) > provisionalLife {
+		if MemberOf(cert) != 2 || cert.VerifyHostname("two.example.com") != nil || time.Until(cert.NotAfter) > provisionalValidity {
 			t.Errorf("%s: it has a certificate of %v for %v until %v", what, cert.Subject, cert.DNSNames, cert.NotAfter)
 		}
 	}
@@ -107,35 +107,35 @@ func TestAHostWithItsKeyGetsCertificatesWithoutAMajority(t *testing.T) {
 
 func TestARemovedMemberGetsNoCertificates(t *testing.T) {
 	for _, slept := range []bool{false, true} {
-		i := newInn(t)
-		s := newSleeper(t, i, longAgo())
+		i := newJoinFixture(t)
+		s := newOfflineHost(t, i, longAgo())
 		if slept { // only a third member knows, which cannot sign
 			l := listener(t, i.authority, Protocol)
-			serve(t, NewJoinServer(s.Keyring, nil, &people{removed: []member.ID{2}}, s.Log), l)
+			serve(t, NewJoinServer(s.Keyring, nil, &fakeCluster{removed: []member.ID{2}}, s.Log), l)
 			i.cluster.all = append(i.cluster.all, member.Member{ID: 3, Name: "three", PeerURLs: []string{"https://" + l.Addr().String()}})
 		} else {
 			i.cluster.remove()
 		}
-		wantRefusal(t, s.look(t.Context()), "has been removed from the cluster")
-		s.guest.Token, _ = i.invite(t, time.Hour, 1)
-		_, err := ask(t, s.guest)
+		wantRefusal(t, s.step(t.Context()), "has been removed from the cluster")
+		s.client.Token, _ = i.invite(t, time.Hour, 1)
+		_, err := join(t, s.client)
 		wantRefusal(t, err, "has been removed from the cluster")
 	}
 }
 
 func TestAStrangerGetsNoCertificates(t *testing.T) {
-	i := newInn(t)
-	foreign, s := newSleeper(t, newInn(t), longAgo()), newSleeper(t, i, longAgo())
+	i := newJoinFixture(t)
+	foreign, s := newOfflineHost(t, newJoinFixture(t), longAgo()), newOfflineHost(t, i, longAgo())
 	for what, change := range map[string]func(*JoinClient){
-		"another key":       func(g *JoinClient) { g.Key = foreign.guest.Key },
-		"another authority": func(g *JoinClient) { g.Key, g.Certificate = foreign.guest.Key, foreign.guest.Certificate },
+		"another key":       func(g *JoinClient) { g.Key = foreign.client.Key },
+		"another authority": func(g *JoinClient) { g.Key, g.Certificate = foreign.client.Key, foreign.client.Certificate },
 		"another member":    func(g *JoinClient) { g.Member = 1 },
 		"no certificate":    func(g *JoinClient) { g.Certificate = nil },
 	} {
 		t.Run(what, func(t *testing.T) {
-			g := *s.guest
+			g := *s.client
 			change(&g)
-			_, err := g.askAgain(t.Context(), i.address, time.Now())
+			_, err := g.requestReissue(t.Context(), i.address, time.Now())
 			wantRefusal(t, err, "is not one that the cluster's authority has made")
 		})
 	}
@@ -145,22 +145,22 @@ func TestAStrangerGetsNoCertificates(t *testing.T) {
 		t.Cleanup(func() { conn.Close() })
 		return conn
 	}
-	overheard, err := s.guest.question(connect(), time.Now())
+	overheard, err := s.client.newRequest(connect(), time.Now())
 	must(t, err)
-	_, err = converse(t.Context(), connect(), overheard)
+	_, err = roundTrip(t.Context(), connect(), overheard)
 	wantRefusal(t, err, "is not one that the cluster's authority has made")
-	_, err = s.guest.askAgain(t.Context(), i.address, time.Now().Add(time.Hour))
+	_, err = s.client.requestReissue(t.Context(), i.address, time.Now().Add(time.Hour))
 	wantRefusal(t, err, "the clocks of the two hosts")
 }
 
 func TestAMemberThatHasMovedGetsItsAddressAndTellsIt(t *testing.T) {
-	s := newSleeper(t, newInn(t), time.Now())
+	s := newOfflineHost(t, newJoinFixture(t), time.Now())
 	now := time.Now()
 	s.Host.now = func() time.Time { return now }
 	var told []string
 	s.Move = func(_ context.Context, _ member.ID, urls []string) error { told = urls; return nil }
 	s.moveTo(t, "127.0.0.2")
-	must(t, s.look(t.Context()))
+	must(t, s.step(t.Context()))
 	c, err := s.Host.Read()
 	must(t, err)
 	cert, err := parseCertificate(c.Peer)
@@ -168,16 +168,16 @@ func TestAMemberThatHasMovedGetsItsAddressAndTellsIt(t *testing.T) {
 	if cert.VerifyHostname("127.0.0.2") != nil || cert.VerifyHostname("two.example.com") == nil {
 		t.Errorf("its certificate is for %v", hostsIn(cert))
 	}
-	if err := s.look(t.Context()); err == nil || !strings.Contains(err.Error(), "has no majority") {
+	if err := s.step(t.Context()); err == nil || !strings.Contains(err.Error(), "has no majority") {
 		t.Errorf("without a majority: %v", err)
 	}
-	s.inn.cluster.leaderless = false
+	s.signer.cluster.leaderless = false
 	for _, c := range []struct {
 		after          time.Duration
 		reached, tells bool
 	}{{0, false, false}, {moveGrace, true, false}, {0, false, true}} {
 		now, s.Reached = now.Add(c.after), func() bool { return c.reached }
-		must(t, s.look(t.Context()))
+		must(t, s.step(t.Context()))
 		if slices.Equal(told, s.URLs) != c.tells {
 			t.Errorf("%+v: it has told %v", c, told)
 		}
@@ -185,74 +185,74 @@ func TestAMemberThatHasMovedGetsItsAddressAndTellsIt(t *testing.T) {
 }
 
 func TestACopyOfAMemberDoesNotTakeItsPlace(t *testing.T) {
-	i := newInn(t)
-	s := newSleeper(t, i, time.Now())
+	i := newJoinFixture(t)
+	s := newOfflineHost(t, i, time.Now())
 	i.cluster.all[1].PeerURLs = []string{s.running(t)}
 	s.moveTo(t, "127.0.0.2")
-	wantRefusal(t, s.look(t.Context()), "member 2 still answers at")
-	s.guest.Token, _ = i.invite(t, time.Hour, 1)
-	_, err := ask(t, s.guest)
+	wantRefusal(t, s.step(t.Context()), "member 2 still answers at")
+	s.client.Token, _ = i.invite(t, time.Hour, 1)
+	_, err := join(t, s.client)
 	wantRefusal(t, err, "member 2 still answers at")
 }
 
 func TestATokenGivesAMembersHostCertificatesAgain(t *testing.T) {
-	i := newInn(t)
-	s := newSleeper(t, i, longAgo())
+	i := newJoinFixture(t)
+	s := newOfflineHost(t, i, longAgo())
 	token, _ := i.invite(t, time.Hour, 1)
 	gets := func(g *JoinClient) {
 		t.Helper()
 		g.Token, g.Member = token, 2
 		must(t, g.Check(t.Context()))
-		a, err := ask(t, g)
+		a, err := join(t, g)
 		must(t, err)
-		if !a.Votes || a.Member != 2 || a.Settings["shared"] != "yes" || believes(a.Certificates.Peer, a.Certificates.Members, time.Now().Add(DefaultValidity/2)) != nil {
+		if !a.Votes || a.Member != 2 || a.Settings["shared"] != "yes" || verifyPEM(a.Certificates.Peer, a.Certificates.Members, time.Now().Add(DefaultValidity/2)) != nil {
 			t.Errorf("it is answered %+v", a)
 		}
 	}
-	gets(s.guest) // which spends no use
-	lost := guest(t, token, "one")
+	gets(s.client) // which spends no use
+	lost := newJoinClient(t, token, "one")
 	lost.Member = 2
-	_, err := ask(t, lost)
+	_, err := join(t, lost)
 	wantRefusal(t, err, "member 1 is called one")
 	lost.Name = "two"
 	gets(lost) // a new key at a new address
 	gets(lost)
 	lost.Member = 1
-	_, err = ask(t, lost)
+	_, err = join(t, lost)
 	wantRefusal(t, err, "has used the token for another member")
-	next := guest(t, token, "two")
+	next := newJoinClient(t, token, "two")
 	next.Member = 2
-	_, err = ask(t, next)
+	_, err = join(t, next)
 	wantRefusal(t, err, "the token is used up")
 }
 
 func TestATokenIsTriedWithoutBeingUsed(t *testing.T) {
-	i := newInn(t)
+	i := newJoinFixture(t)
 	token, _ := i.invite(t, time.Hour, 1)
-	g := guest(t, token, "one")
+	g := newJoinClient(t, token, "one")
 	g.PeerURL = "https://" + freeport.Address(t)
 	wantRefusal(t, g.Check(t.Context()), "there is a member called one already")
 	g.Name = "two"
 	must(t, g.Check(t.Context()))
-	if left, err := i.invitations.List(time.Now()); err != nil || len(left[0].Hosts) > 0 || len(i.cluster.Known().Members()) != 1 || g.Sent {
+	if left, err := i.tokens.List(time.Now()); err != nil || len(left[0].Hosts) > 0 || len(i.cluster.Known().Members()) != 1 || g.Sent {
 		t.Errorf("something has changed: %+v, %v", left[0], err)
 	}
 }
 
 func TestATokenEndsWithTheMemberThatAskedForIt(t *testing.T) {
-	i := newInn(t)
+	i := newJoinFixture(t)
 	i.cluster.removed = []member.ID{7}
-	token, _, err := i.invitations.CreateFor(7, []string{i.address}, time.Hour, 1, time.Now())
+	token, _, err := i.tokens.CreateFor(7, []string{i.address}, time.Hour, 1, time.Now())
 	must(t, err)
-	_, err = ask(t, guest(t, token, "two"))
+	_, err = join(t, newJoinClient(t, token, "two"))
 	wantRefusal(t, err, "member 7, which has been removed")
 }
 
 func TestHostsJoinAClusterThatWasMadeByAClockThatWasAhead(t *testing.T) {
 	for ahead, want := range map[time.Duration]string{400 * 24 * time.Hour: "", backdating + time.Hour: "kvctl cluster rotate"} {
-		i := newInnWith(t, func(files Files) error { return Create(files, time.Now().Add(ahead)) })
+		i := newJoinFixtureWith(t, func(files Files) error { return Create(files, time.Now().Add(ahead)) })
 		token, _ := i.invite(t, time.Hour, 1)
-		if _, err := ask(t, guest(t, token, "two")); want == "" {
+		if _, err := join(t, newJoinClient(t, token, "two")); want == "" {
 			must(t, err)
 		} else {
 			wantRefusal(t, err, want)
@@ -261,23 +261,23 @@ func TestHostsJoinAClusterThatWasMadeByAClockThatWasAhead(t *testing.T) {
 }
 
 func TestCertificatesNameTheAddressesThatHostsConnectFrom(t *testing.T) {
-	i := newInn(t)
-	who := &applicant{JoinedHost: JoinedHost{Name: "two"}, host: "10.9.0.102", from: &net.TCPAddr{IP: net.IPv4(10, 9, 0, 2)}}
+	i := newJoinFixture(t)
+	who := &joiningHost{JoinedHost: JoinedHost{Name: "two"}, host: "10.9.0.102", from: &net.TCPAddr{IP: net.IPv4(10, 9, 0, 2)}}
 	key, _, err := NewKey()
 	must(t, err)
 	who.key = key.Public()
-	a, err := i.door.welcome(i.authority, who, &member.Member{ID: 2}, nil, 0)
+	a, err := i.server.issue(i.authority, who, &member.Member{ID: 2}, nil, 0)
 	must(t, err)
 	joined, err := parseCertificate(a.Certificates.Peer)
 	must(t, err)
 	if joined.VerifyHostname("10.9.0.2") != nil || joined.VerifyHostname("10.9.0.102") != nil {
 		t.Errorf("a host that joins has %v", hostsIn(joined))
 	}
-	v := newVillage(t)
+	v := newFleet(t)
 	r := v.renewal(v.open())
 	r.Sources = func(context.Context, []string) []string { return []string{"10.9.0.1"} }
 	must(t, r.pass(t.Context(), map[member.ID]string{}))
-	if first := v.shown[urlOf("one")]; first.VerifyHostname("10.9.0.1") != nil {
+	if first := v.served[urlOf("one")]; first.VerifyHostname("10.9.0.1") != nil {
 		t.Errorf("the first host has %v", hostsIn(first))
 	}
 	if got := SourceAddresses(t.Context(), []string{"https://" + i.address}); !slices.Equal(got, []string{"127.0.0.1"}) {

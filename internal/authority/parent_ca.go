@@ -30,11 +30,11 @@ func (a *Authority) ParentCA() (*ParentCAState, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &ParentCAState{Request: encode("CERTIFICATE REQUEST", der), Signed: encodeAll(s.company)}, nil
+	return &ParentCAState{Request: encode("CERTIFICATE REQUEST", der), Signed: encodeAll(s.parentChain)}, nil
 }
 
 // newestForClients returns the authority that signs for clients, or is going to.
-func (k *keys) newestForClients() *signer {
+func (k *keys) newestForClients() *ca {
 	if k.step == TrustNew {
 		return &k.clients[len(k.clients)-1]
 	}
@@ -49,9 +49,9 @@ func (a *Authority) Certify(text []byte, hosts ...string) error {
 	if err != nil {
 		return err
 	}
-	return a.change(func(k *keys) error {
-		at := slices.IndexFunc(k.clients, func(s signer) bool {
-			if s.foreign {
+	return a.update(func(k *keys) error {
+		at := slices.IndexFunc(k.clients, func(s ca) bool {
+			if s.external {
 				return false
 			}
 			key, ok := s.key.Public().(interface{ Equal(crypto.PublicKey) bool })
@@ -60,17 +60,17 @@ func (a *Authority) Certify(text []byte, hosts ...string) error {
 		if at < 0 {
 			return errors.New("the signed certificate is for another key than the cluster's: has another cluster's request been signed, or one from before kvctl cluster rotate? Sign the present one")
 		}
-		if err := k.clients[at].checkCompany(way, hosts, a.now()); err != nil {
+		if err := k.clients[at].checkParentChain(way, hosts, a.now()); err != nil {
 			return err
 		}
-		k.clients[at].company = way
+		k.clients[at].parentChain = way
 		k.revision++
 		return nil
 	})
 }
 
-// checkCompany checks that who trusts the last certificate of a way believes what this authority signs.
-func (s *signer) checkCompany(way []*x509.Certificate, hosts []string, now time.Time) error {
+// checkParentChain checks that who trusts the last certificate of a way believes what this authority signs.
+func (s *ca) checkParentChain(way []*x509.Certificate, hosts []string, now time.Time) error {
 	cert, root := way[0], way[len(way)-1]
 	var faults []error
 	if !cert.IsCA || cert.KeyUsage&x509.KeyUsageCertSign == 0 {
@@ -88,8 +88,8 @@ func (s *signer) checkCompany(way []*x509.Certificate, hosts []string, now time.
 	if len(faults) > 0 {
 		return errors.Join(faults...)
 	}
-	form := Identity{Name: "example", Hosts: hosts}.form(now, DefaultValidity)
-	omitForbidden(form, []signer{{company: way}})
+	form := Identity{Name: "example", Hosts: hosts}.template(now, DefaultValidity)
+	omitForbidden(form, []ca{{parentChain: way}})
 	text, err := s.sign(form, s.key.Public())
 	if err != nil {
 		return err
@@ -111,10 +111,10 @@ func (s *signer) checkCompany(way []*x509.Certificate, hosts []string, now time.
 
 // omitForbidden takes the names of loopback out of a member's certificate if a company that has signed one
 // of the signers does not permit them: programs would refuse all of it (RFC 5280, 4.2.1.10).
-func omitForbidden(form *x509.Certificate, by []signer) {
+func omitForbidden(form *x509.Certificate, by []ca) {
 	isLocalhost := func(domain string) bool { return domain == "" || strings.EqualFold(domain, "localhost") }
 	for _, s := range by {
-		for _, cert := range s.company {
+		for _, cert := range s.parentChain {
 			form.DNSNames = slices.DeleteFunc(form.DNSNames, func(name string) bool {
 				return name == "localhost" && forbids(cert.PermittedDNSDomains, cert.ExcludedDNSDomains, isLocalhost)
 			})
@@ -130,38 +130,38 @@ func forbids[C any](permitted, excluded []C, has func(C) bool) bool {
 	return len(permitted) > 0 && !slices.ContainsFunc(permitted, has) || slices.ContainsFunc(excluded, has)
 }
 
-// unsigned returns what an exchange of the authority waits for; "": the company has signed the
+// awaitsParent returns what an exchange of the authority waits for; "": the company has signed the
 // next one, or has not signed this one.
-func (k *keys) unsigned() string {
-	if k.step != TrustNew || k.clients[0].company == nil || k.newestForClients().company != nil {
+func (k *keys) awaitsParent() string {
+	if k.step != TrustNew || k.clients[0].parentChain == nil || k.newestForClients().parentChain != nil {
 		return ""
 	}
 	return "the company has to sign the next authority, too: kvctl cluster certify --ca-cert=FILE"
 }
 
-// companyWay returns what leads from the company's root, which programs have, to the authority.
-func (s *signer) companyWay() []*x509.Certificate { return s.company[:max(len(s.company)-1, 0)] }
+// pathToParent returns what leads from the company's root, which programs have, to the authority.
+func (s *ca) pathToParent() []*x509.Certificate { return s.parentChain[:max(len(s.parentChain)-1, 0)] }
 
 // companyRoots returns the roots of companies that have signed authorities, in PEM.
-func companyRoots(all []signer) []byte {
+func companyRoots(all []ca) []byte {
 	var roots []*x509.Certificate
 	for _, s := range all {
-		if len(s.company) > 0 && !slices.ContainsFunc(roots, s.company[len(s.company)-1].Equal) {
-			roots = append(roots, s.company[len(s.company)-1])
+		if len(s.parentChain) > 0 && !slices.ContainsFunc(roots, s.parentChain[len(s.parentChain)-1].Equal) {
+			roots = append(roots, s.parentChain[len(s.parentChain)-1])
 		}
 	}
 	return encodeAll(roots)
 }
 
-// companyEntries lists what a company has signed.
-func (k *keys) companyEntries(now time.Time) (list []Entry) {
+// parentEntries lists what a company has signed.
+func (k *keys) parentEntries(now time.Time) (list []Entry) {
 	for _, s := range k.clients {
-		if s.company == nil {
+		if s.parentChain == nil {
 			continue
 		}
-		first := slices.MinFunc(s.company, func(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.NotAfter) })
-		e := Entry{Of: s.cert.Subject.CommonName, For: "programs that trust " + nameOf(s.company[len(s.company)-1]), NotAfter: first.NotAfter}
-		if first.NotAfter.Sub(now) < companyWarning {
+		first := slices.MinFunc(s.parentChain, func(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.NotAfter) })
+		e := Entry{Of: s.cert.Subject.CommonName, For: "programs that trust " + nameOf(s.parentChain[len(s.parentChain)-1]), NotAfter: first.NotAfter}
+		if first.NotAfter.Sub(now) < parentExpiryWarning {
 			e.Note = "have the company sign again: kvctl cluster certify --ca-cert=FILE"
 		}
 		list = append(list, e)
@@ -169,8 +169,8 @@ func (k *keys) companyEntries(now time.Time) (list []Entry) {
 	return list
 }
 
-// companyWarning is how long before a company's signature ends a list says what to do.
-const companyWarning = 60 * 24 * time.Hour
+// parentExpiryWarning is how long before a company's signature ends a list says what to do.
+const parentExpiryWarning = 60 * 24 * time.Hour
 
 func nameOf(cert *x509.Certificate) string {
 	return cmp.Or(strings.TrimSpace(cert.Subject.CommonName), cert.Subject.String())

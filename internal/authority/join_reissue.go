@@ -15,19 +15,19 @@ import (
 )
 
 const (
-	// provisionalLife is how long certificates live that were signed without a token or a majority.
+	// provisionalValidity is how long certificates live that were signed without a token or a majority.
 	// Renewal replaces them as soon as there is a majority.
-	provisionalLife = time.Hour
-	// inquiryLimit is how long other members have to say that one was removed.
-	inquiryLimit = reachLimit
+	provisionalValidity = time.Hour
+	// removalQueryTimeout is how long other members have to say that one was removed.
+	removalQueryTimeout = dialTimeout
 )
 
-// restore signs again for a member's host that has no token, but the key of its certificate. It needs no
+// reissueByKey signs again for a member's host that has no token, but the key of its certificate. It needs no
 // majority, which ended certificates prevent.
-func (d *JoinServer) restore(ctx context.Context, a *Authority, who *applicant) (*JoinResponse, error) {
+func (d *JoinServer) reissueByKey(ctx context.Context, a *Authority, who *joiningHost) (*JoinResponse, error) {
 	k, now := a.current(), a.now()
-	if !who.proves(k) {
-		return nil, refused("this host's certificate is not one that the cluster's authority has made for member %s: %s", who.data, joinAgain)
+	if !who.provesMembership(k) {
+		return nil, refused("this host's certificate is not one that the cluster's authority has made for member %s: %s", who.memberID, remedyJoin)
 	}
 	if err := who.checkClock(now); err != nil {
 		return nil, err
@@ -36,9 +36,9 @@ func (d *JoinServer) restore(ctx context.Context, a *Authority, who *applicant) 
 	if err != nil {
 		return nil, err
 	}
-	id := Identity{ID: is.ID, Name: nameIn(who.cert), Hosts: slices.Concat(hostsIn(who.cert), unnamed(who.cert, *is)), since: who.cert.NotBefore, life: min(k.life, provisionalLife)}
+	id := Identity{ID: is.ID, Name: nameIn(who.cert), Hosts: slices.Concat(hostsIn(who.cert), missingHosts(who.cert, *is)), notBefore: who.cert.NotBefore, validity: min(k.validity, provisionalValidity)}
 	if !isAt(*is, who.URL) {
-		switch err := who.checkPlace(ctx, is, all); {
+		switch err := who.checkAddress(ctx, is, all); {
 		case err == nil:
 			id.Hosts = who.hosts()
 		case validAt(who.cert, now):
@@ -49,7 +49,7 @@ func (d *JoinServer) restore(ctx context.Context, a *Authority, who *applicant) 
 	if err != nil {
 		return nil, err
 	}
-	sealed, err := k.deliver(fresh)
+	sealed, err := k.signMessage(fresh)
 	if err != nil {
 		return nil, err
 	}
@@ -58,33 +58,33 @@ func (d *JoinServer) restore(ctx context.Context, a *Authority, who *applicant) 
 	return &JoinResponse{Member: is.ID, Delivery: sealed}, nil
 }
 
-// joinAgain is the remedy for a member's host that cannot help itself.
-const joinAgain = `run "kvd cluster join TOKEN" on it, which keeps its data (for a token: kvctl cluster invite)`
+// remedyJoin is the remedy for a member's host that cannot help itself.
+const remedyJoin = `run "kvd cluster join TOKEN" on it, which keeps its data (for a token: kvctl cluster invite)`
 
-// readmit signs for a host that has a token and the data of a member, whatever its key is. It needs
+// reissueByToken signs for a host that has a token and the data of a member, whatever its key is. It needs
 // no majority either.
-func (d *JoinServer) readmit(ctx context.Context, a *Authority, i *TokenRecord, who *applicant) (*JoinResponse, error) {
+func (d *JoinServer) reissueByToken(ctx context.Context, a *Authority, i *TokenRecord, who *joiningHost) (*JoinResponse, error) {
 	is, all, err := d.knownMember(ctx, who)
 	if err != nil {
 		return nil, err
 	}
-	k, earlier := a.current(), i.joiner(who.Key)
-	adopts := k.adopted && isAt(*is, who.URL) && (earlier != nil || k.step == Migrating)
+	k, earlier := a.current(), i.host(who.Key)
+	adopts := k.migrated && isAt(*is, who.URL) && (earlier != nil || k.step == Migrating)
 	switch {
 	case earlier != nil && earlier.Member != is.ID:
 		return nil, refused("this host has used the token for another member than %s: get a new one: kvctl cluster invite", is.ID)
-	case who.trial:
+	case who.dryRun:
 		return &JoinResponse{}, nil
 	case adopts:
-		err = d.admitPresent(ctx, who, is, earlier != nil, a.now())
+		err = d.acquireRestartSlot(ctx, who, is, earlier != nil, a.now())
 	case earlier == nil || earlier.URL != who.URL:
-		err = who.checkPlace(ctx, is, all)
+		err = who.checkAddress(ctx, is, all)
 	}
 	if err != nil {
 		return nil, err
 	}
-	if earlier != nil || !who.proves(k) {
-		if err := d.invitations.note(i.ID(), who.JoinedHost.as(is.ID)); err != nil {
+	if earlier != nil || !who.provesMembership(k) {
+		if err := d.tokens.recordUse(i.ID(), who.JoinedHost.withMember(is.ID)); err != nil {
 			return nil, err
 		}
 	}
@@ -92,38 +92,38 @@ func (d *JoinServer) readmit(ctx context.Context, a *Authority, i *TokenRecord, 
 		d.log.Info("signed for a member's host by a token", "name", who.Name, "remote-peer-id", is.ID.String(), "peer-url", who.URL, "invitation", i.ID())
 	}
 	if a.now().Before(i.Expires) {
-		return d.welcome(a, who, is, all, 0)
+		return d.issue(a, who, is, all, 0)
 	}
-	return d.welcome(a, who, is, all, min(k.life, provisionalLife)) // it has come in by its key alone
+	return d.issue(a, who, is, all, min(k.validity, provisionalValidity)) // it has come in by its key alone
 }
 
 // knownMember returns the member whose data a host has, and all members, as this one knows them. This one
 // may have slept through a removal, so the others are asked, too.
-func (d *JoinServer) knownMember(ctx context.Context, who *applicant) (*member.Member, []member.Member, error) {
+func (d *JoinServer) knownMember(ctx context.Context, who *joiningHost) (*member.Member, []member.Member, error) {
 	known := d.cluster.Known()
 	all := known.Members()
-	at := slices.IndexFunc(all, func(m member.Member) bool { return m.ID == who.data })
+	at := slices.IndexFunc(all, func(m member.Member) bool { return m.ID == who.memberID })
 	switch {
-	case known.Removed(who.data) || at >= 0 && removedElsewhere(ctx, who.data, all):
-		return nil, nil, errRemoved(who.data)
+	case known.Removed(who.memberID) || at >= 0 && removedElsewhere(ctx, who.memberID, all):
+		return nil, nil, errRemoved(who.memberID)
 	case at < 0:
-		return nil, nil, refused("the host has the data of member %s, which the cluster does not have: if it is to be a new member, %s", who.data, beginAnew)
+		return nil, nil, refused("the host has the data of member %s, which the cluster does not have: if it is to be a new member, %s", who.memberID, remedyReset)
 	}
 	return &all[at], all, nil
 }
 
-// beginAnew is the remedy for a host that has what is left of another member.
-const beginAnew = `run "kvd cluster reset" on it, and take a new token (kvctl cluster invite)`
+// remedyReset is the remedy for a host that has what is left of another member.
+const remedyReset = `run "kvd cluster reset" on it, and take a new token (kvctl cluster invite)`
 
 func errRemoved(id member.ID) error {
-	return refused("this host was member %s, which has been removed from the cluster: %s", id, beginAnew)
+	return refused("this host was member %s, which has been removed from the cluster: %s", id, remedyReset)
 }
 
 // removedElsewhere reports whether one of the members says that another was removed. They are asked at
 // their doors and need not prove who they are, as their certificates may have ended too: a lie refuses
 // a certificate, and gives none.
 func removedElsewhere(ctx context.Context, id member.ID, all []member.Member) bool {
-	ctx, cancel := context.WithTimeout(ctx, inquiryLimit)
+	ctx, cancel := context.WithTimeout(ctx, removalQueryTimeout)
 	defer cancel()
 	var asking sync.WaitGroup
 	var removed atomic.Bool
@@ -137,7 +137,7 @@ func removedElsewhere(ctx context.Context, id member.ID, all []member.Member) bo
 				if err != nil {
 					return
 				}
-				if answer, err := converse(ctx, conn, &question{Inquiry: id}); err == nil && answer.Removed {
+				if answer, err := roundTrip(ctx, conn, &joinRequest{IsRemoved: id}); err == nil && answer.Removed {
 					removed.Store(true)
 					cancel()
 				}
@@ -148,40 +148,40 @@ func removedElsewhere(ctx context.Context, id member.ID, all []member.Member) bo
 	return removed.Load()
 }
 
-// proves reports whether the host has the key for which the authority has certified the member of its
+// provesMembership reports whether the host has the key for which the authority has certified the member of its
 // data, whenever that was. A foreign authority does not count: its keys may be in anybody's hands.
-func (a *applicant) proves(k *keys) bool {
-	if a.cert == nil || !a.bound || a.data == 0 || MemberOf(a.cert) != a.data || !bytes.Equal(a.cert.RawSubjectPublicKeyInfo, a.rawKey) {
+func (a *joiningHost) provesMembership(k *keys) bool {
+	if a.cert == nil || !a.bound || a.memberID == 0 || MemberOf(a.cert) != a.memberID || !bytes.Equal(a.cert.RawSubjectPublicKeyInfo, a.rawKey) {
 		return false
 	}
 	by := signerOf(k.members, a.cert)
-	return by != nil && !by.foreign
+	return by != nil && !by.external
 }
 
-// checkPlace wants a member's host to be where it says, and the member to be nowhere else.
-func (a *applicant) checkPlace(ctx context.Context, is *member.Member, all []member.Member) error {
+// checkAddress wants a member's host to be where it says, and the member to be nowhere else.
+func (a *joiningHost) checkAddress(ctx context.Context, is *member.Member, all []member.Member) error {
 	for _, m := range all {
 		if m.ID != is.ID && (m.Name == a.Name || isAt(m, a.URL)) {
 			return refused("member %s is called %s and is at %s, and this host has the data of member %s: look at --name and --address", m.ID, m.Name, strings.Join(m.PeerURLs, ","), is.ID)
 		}
 	}
 	if !isAt(*is, a.URL) && runsAt(ctx, is.ID, is.PeerURLs) {
-		return refused("member %s still answers at %s, and this host has its data at %s: if this is a copy, %s; if the member has moved, stop it at the old address", is.ID, strings.Join(is.PeerURLs, ","), a.URL, beginAnew)
+		return refused("member %s still answers at %s, and this host has its data at %s: if this is a copy, %s; if the member has moved, stop it at the old address", is.ID, strings.Join(is.PeerURLs, ","), a.URL, remedyReset)
 	}
-	return a.answers(ctx)
+	return a.checkReachable(ctx)
 }
 
 // runsAt reports whether somebody at one of the URLs has the key of a certificate that names a member.
 func runsAt(ctx context.Context, id member.ID, urls []string) bool {
 	return slices.ContainsFunc(addressesOf(urls), func(address string) bool {
-		cert, err := shownAt(ctx, address)
+		cert, err := certificateAt(ctx, address)
 		return err == nil && MemberOf(cert) == id
 	})
 }
 
-// shownAt returns the certificate whose key somebody has at an address. It is not verified.
-func shownAt(ctx context.Context, address string) (*x509.Certificate, error) {
-	ctx, cancel := context.WithTimeout(ctx, reachLimit)
+// certificateAt returns the certificate whose key somebody has at an address. It is not verified.
+func certificateAt(ctx context.Context, address string) (*x509.Certificate, error) {
+	ctx, cancel := context.WithTimeout(ctx, dialTimeout)
 	defer cancel()
 	conn, err := dial(ctx, address, nil, nil)
 	if err != nil {
@@ -191,11 +191,11 @@ func shownAt(ctx context.Context, address string) (*x509.Certificate, error) {
 	return conn.ConnectionState().PeerCertificates[0], nil
 }
 
-// answers connects to the host where members are going to look for it. Who has the host's key
+// checkReachable connects to the host where members are going to look for it. Who has the host's key
 // has to answer there: so a token is of no use to somebody who is nowhere, or elsewhere.
-func (a *applicant) answers(ctx context.Context) error {
+func (a *joiningHost) checkReachable(ctx context.Context) error {
 	address := net.JoinHostPort(a.host, a.port)
-	cert, err := shownAt(ctx, address)
+	cert, err := certificateAt(ctx, address)
 	switch {
 	case err != nil:
 		return refused("the member at %v cannot reach this host at %s (%v): members connect to each other, so look at --address, and at the firewall for port %s", a.to, address, err, a.port)
@@ -207,5 +207,5 @@ func (a *applicant) answers(ctx context.Context) error {
 
 // isAt reports whether a member is at a URL, or at the same one in plain text.
 func isAt(m member.Member, url string) bool {
-	return slices.ContainsFunc(m.PeerURLs, func(u string) bool { return secured(u) == url })
+	return slices.ContainsFunc(m.PeerURLs, func(u string) bool { return withTLS(u) == url })
 }

@@ -30,7 +30,7 @@ func newCorporation(t *testing.T, depth int) *corporation {
 	key, _, err := NewKey()
 	must(t, err)
 	form := &x509.Certificate{
-		SerialNumber: serial(), Subject: pkix.Name{CommonName: "Example Corp"}, NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(authorityLife),
+		SerialNumber: serial(), Subject: pkix.Name{CommonName: "Example Corp"}, NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(caValidity),
 		IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign, MaxPathLen: depth, MaxPathLenZero: depth == 0,
 	}
 	der, err := x509.CreateCertificate(rand.Reader, form, form, key.Public(), key)
@@ -51,7 +51,7 @@ func (c *corporation) signs(t *testing.T, a *Authority, edit func(*x509.Certific
 	must(t, request.CheckSignature())
 	form := &x509.Certificate{
 		SerialNumber: serial(), RawSubject: request.RawSubject, ExtraExtensions: request.Extensions,
-		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(authorityLife),
+		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(caValidity),
 	}
 	edit(form)
 	der, err := x509.CreateCertificate(rand.Reader, form, c.root, request.PublicKey, c.key)
@@ -61,9 +61,9 @@ func (c *corporation) signs(t *testing.T, a *Authority, edit func(*x509.Certific
 
 func asIs(*x509.Certificate) {}
 
-// followsFirst checks a certificate as OpenSSL does: it follows the first certificate that fits, and
+// verifyLikeOpenSSL checks a certificate as OpenSSL does: it follows the first certificate that fits, and
 // tries no other way.
-func followsFirst(shown []byte, trusted ...*x509.Certificate) error {
+func verifyLikeOpenSSL(shown []byte, trusted ...*x509.Certificate) error {
 	given, err := parseCertificates(shown)
 	if err != nil {
 		return err
@@ -95,20 +95,20 @@ func followsFirst(shown []byte, trusted ...*x509.Certificate) error {
 
 func TestProgramsThatTrustTheCompanyBelieveTheMembers(t *testing.T) {
 	for _, depth := range []int{1, -1} {
-		v, c := newVillage(t), newCorporation(t, depth)
+		v, c := newFleet(t), newCorporation(t, depth)
 		must(t, v.pass(v.open()))
 		before := v.open().current().clients[0].cert
 		check := func(when string) {
 			t.Helper()
 			for url := range v.hosts {
 				shown := v.certificates(url)
-				if err := followsFirst(shown.Client, c.root); err != nil {
+				if err := verifyLikeOpenSSL(shown.Client, c.root); err != nil {
 					t.Errorf("depth %d, %s: %s is not believed by who trusts the company: %v", depth, when, url, err)
 				}
-				if err := followsFirst(shown.Client, before); err != nil && depth != 1 {
+				if err := verifyLikeOpenSSL(shown.Client, before); err != nil && depth != 1 {
 					t.Errorf("depth %d, %s: %s is not believed by who trusts the authority before: %v", depth, when, url, err)
 				}
-				if believes(shown.Client, shown.Members, v.now) == nil || bytes.Contains(shown.Clients, encode("CERTIFICATE", c.root.Raw)) {
+				if verifyPEM(shown.Client, shown.Members, v.now) == nil || bytes.Contains(shown.Clients, encode("CERTIFICATE", c.root.Raw)) {
 					t.Errorf("%s: the company is trusted by members", when)
 				}
 			}
@@ -140,7 +140,7 @@ func TestProgramsThatTrustTheCompanyBelieveTheMembers(t *testing.T) {
 		must(t, a.ForceStep())
 		must(t, v.pass(v.open()))
 		for url := range v.hosts {
-			if err := followsFirst(v.certificates(url).Client, c.root); err != nil {
+			if err := verifyLikeOpenSSL(v.certificates(url).Client, c.root); err != nil {
 				t.Errorf("depth %d: after the exchange: %v", depth, err)
 			}
 		}
@@ -151,10 +151,10 @@ func TestProgramsThatTrustTheCompanyBelieveTheMembers(t *testing.T) {
 }
 
 func TestWhatACompanyHasSignedIsChecked(t *testing.T) {
-	v, c := newVillage(t), newCorporation(t, 1)
+	v, c := newFleet(t), newCorporation(t, 1)
 	a := v.open()
 	good := c.signs(t, a, asIs)
-	other := newVillage(t).open()
+	other := newFleet(t).open()
 	first, _, _ := strings.Cut(string(good), "-----END CERTIFICATE-----\n")
 	for want, text := range map[string][]byte{
 		"is for another key":                c.signs(t, other, asIs),
@@ -186,7 +186,7 @@ func otherKeyID(f *x509.Certificate) {
 }
 
 func TestACompanyMayNameTheKeyByItsSHA1(t *testing.T) {
-	a := newVillage(t).open()
+	a := newFleet(t).open()
 	point, err := a.current().clients[0].key.Public().(*ecdsa.PublicKey).Bytes()
 	must(t, err)
 	sum := sha1.Sum(point)
@@ -197,7 +197,7 @@ func TestACompanyMayNameTheKeyByItsSHA1(t *testing.T) {
 }
 
 func TestACompanyMayPermitItsOwnNamesAlone(t *testing.T) {
-	v, c := newVillage(t), newCorporation(t, 1)
+	v, c := newFleet(t), newCorporation(t, 1)
 	a := v.open()
 	must(t, a.Certify(c.signs(t, a, func(f *x509.Certificate) {
 		f.PermittedDNSDomains = []string{"one", "two", "three"}
@@ -205,7 +205,7 @@ func TestACompanyMayPermitItsOwnNamesAlone(t *testing.T) {
 	}), "one", "two", "three"))
 	must(t, v.pass(a))
 	for url := range v.hosts {
-		must(t, believes(v.certificates(url).Client, encode("CERTIFICATE", c.root.Raw), v.now))
-		must(t, v.shown[url].VerifyHostname("localhost")) // members do not look at the company
+		must(t, verifyPEM(v.certificates(url).Client, encode("CERTIFICATE", c.root.Raw), v.now))
+		must(t, v.served[url].VerifyHostname("localhost")) // members do not look at the company
 	}
 }

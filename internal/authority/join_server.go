@@ -17,10 +17,10 @@ import (
 )
 
 const (
-	exchangeLimit = 30 * time.Second // for a question and its answer
-	questionLimit = 5 * time.Second  // for the question alone
-	reachLimit    = 5 * time.Second  // for connecting to a host that wants to join
-	exchanges     = 16               // at once
+	joinTimeout    = 30 * time.Second // for a question and its answer
+	requestTimeout = 5 * time.Second  // for the question alone
+	dialTimeout    = 5 * time.Second  // for connecting to a host that wants to join
+	maxJoinConns   = 16               // at once
 )
 
 // Membership is who is in the cluster, and who was.
@@ -43,17 +43,17 @@ type Cluster interface {
 // JoinServer answers hosts that have no good certificate: those with a token, and members that have the key
 // of an old one. Without the authority's keys it only tells who was removed.
 type JoinServer struct {
-	keyring     *Keyring
-	invitations *TokenStore
-	cluster     Cluster
-	log         *slog.Logger
-	entering    sync.Mutex // hosts with a token come in one after the other
-	taking      taking     // under entering
+	keyring *Keyring
+	tokens  *TokenStore
+	cluster Cluster
+	log     *slog.Logger
+	mu      sync.Mutex  // hosts with a token come in one after the other
+	restart restartSlot // under entering
 }
 
 // NewJoinServer makes the door of a host.
 func NewJoinServer(keyring *Keyring, invitations *TokenStore, cluster Cluster, log *slog.Logger) *JoinServer {
-	return &JoinServer{keyring: keyring, invitations: invitations, cluster: cluster, log: log}
+	return &JoinServer{keyring: keyring, tokens: invitations, cluster: cluster, log: log}
 }
 
 // Serve answers on connections that have spoken TLS and offered Protocol, until ctx ends.
@@ -63,7 +63,7 @@ func (d *JoinServer) Serve(ctx context.Context, l net.Listener) error {
 	defer stop()
 	var running sync.WaitGroup
 	defer running.Wait()
-	room := make(chan struct{}, exchanges)
+	room := make(chan struct{}, maxJoinConns)
 	for {
 		conn, err := l.Accept()
 		if err != nil {
@@ -75,29 +75,29 @@ func (d *JoinServer) Serve(ctx context.Context, l net.Listener) error {
 		room <- struct{}{}
 		running.Go(func() {
 			defer func() { <-room }()
-			d.exchange(ctx, conn)
+			d.serveConn(ctx, conn)
 		})
 	}
 }
 
-// exchange answers one question.
-func (d *JoinServer) exchange(ctx context.Context, conn net.Conn) {
+// serveConn answers one question.
+func (d *JoinServer) serveConn(ctx context.Context, conn net.Conn) {
 	defer conn.Close()
-	ctx, cancel := context.WithTimeout(ctx, exchangeLimit)
+	ctx, cancel := context.WithTimeout(ctx, joinTimeout)
 	defer cancel()
 	stop := context.AfterFunc(ctx, func() { conn.Close() }) // what is under way fails, and ends
 	defer stop()
 	from := conn.RemoteAddr().String()
-	var q question
-	err := conn.SetReadDeadline(time.Now().Add(questionLimit))
+	var q joinRequest
+	err := conn.SetReadDeadline(time.Now().Add(requestTimeout))
 	if err == nil {
-		err = json.NewDecoder(io.LimitReader(conn, messageBytes)).Decode(&q)
+		err = json.NewDecoder(io.LimitReader(conn, maxRequestBytes)).Decode(&q)
 	}
 	if err != nil {
 		d.log.Debug("a host said something else than that it wants to join", "remote", from, "error", err)
 		return
 	}
-	answer, err := d.answer(ctx, &q, conn)
+	answer, err := d.handle(ctx, &q, conn)
 	if told := asRefusal(err); told != nil {
 		answer = &JoinResponse{Refused: told.Reason, Known: told.Known}
 		d.log.Warn("a host was not let in", "remote", from, "name", q.Name, "peer-url", q.PeerURL, "reason", told.Reason)
@@ -110,38 +110,38 @@ func (d *JoinServer) exchange(ctx context.Context, conn net.Conn) {
 	}
 }
 
-// answer does what is next for a host. What refuses it comes before anything is changed.
-func (d *JoinServer) answer(ctx context.Context, q *question, conn net.Conn) (*JoinResponse, error) {
-	if q.Inquiry != 0 {
-		return &JoinResponse{Removed: d.cluster.Known().Removed(q.Inquiry)}, nil
+// handle does what is next for a host. What refuses it comes before anything is changed.
+func (d *JoinServer) handle(ctx context.Context, q *joinRequest, conn net.Conn) (*JoinResponse, error) {
+	if q.IsRemoved != 0 {
+		return &JoinResponse{Removed: d.cluster.Known().Removed(q.IsRemoved)}, nil
 	}
-	who, err := q.applicant(conn)
+	who, err := q.parse(conn)
 	if err != nil {
 		return nil, err
 	}
 	a := d.keyring.Authority()
 	switch {
-	case q.Secret == nil && d.cluster.Known().Removed(who.data):
-		return nil, errRemoved(who.data)
+	case q.Secret == nil && d.cluster.Known().Removed(who.memberID):
+		return nil, errRemoved(who.memberID)
 	case q.Secret == nil && (a == nil || a.External()):
 		return &JoinResponse{Wait: "this host does not hold the cluster's authority"}, nil
 	case q.Secret == nil:
-		return d.restore(ctx, a, who)
+		return d.reissueByKey(ctx, a, who)
 	case a == nil:
 		return nil, refused("the host of the token does not hold the cluster's authority any more; get a new token: kvctl cluster invite")
 	}
-	return d.enter(ctx, a, [secretBytes]byte(q.Secret), who)
+	return d.handleToken(ctx, a, [secretBytes]byte(q.Secret), who)
 }
 
-// enter answers a host that has a token.
-func (d *JoinServer) enter(ctx context.Context, a *Authority, secret [secretBytes]byte, who *applicant) (_ *JoinResponse, err error) {
-	d.entering.Lock()
-	defer d.entering.Unlock()
-	invitation, err := d.invitations.find(secret)
+// handleToken answers a host that has a token.
+func (d *JoinServer) handleToken(ctx context.Context, a *Authority, secret [secretBytes]byte, who *joiningHost) (_ *JoinResponse, err error) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	invitation, err := d.tokens.find(secret)
 	if err != nil {
 		return nil, err
 	}
-	k, now, earlier := a.current(), a.now(), invitation.joiner(who.Key)
+	k, now, earlier := a.current(), a.now(), invitation.host(who.Key)
 	defer func() {
 		if told := asRefusal(err); told != nil {
 			told.Known = earlier != nil
@@ -150,40 +150,40 @@ func (d *JoinServer) enter(ctx context.Context, a *Authority, secret [secretByte
 	if err := who.checkClock(now); err != nil {
 		return nil, err
 	}
-	if earlier == nil && !who.proves(k) {
-		if err := invitation.admits(now, d.cluster.Known()); err != nil {
+	if earlier == nil && !who.provesMembership(k) {
+		if err := invitation.checkUsable(now, d.cluster.Known()); err != nil {
 			return nil, err
 		}
 	}
 	switch {
-	case who.data != 0 && !a.External():
-		return d.readmit(ctx, a, invitation, who)
-	case who.trial:
-		_, err := who.find(d.cluster.Known().Members(), earlier)
+	case who.memberID != 0 && !a.External():
+		return d.reissueByToken(ctx, a, invitation, who)
+	case who.dryRun:
+		_, err := who.findMember(d.cluster.Known().Members(), earlier)
 		return &JoinResponse{}, err
 	case k.step == Migrating:
 		return nil, errors.New("the cluster's members take their certificates first, each by this command")
 	}
-	is, all, err := d.place(ctx, invitation, who, now)
+	is, all, err := d.findOrAddMember(ctx, invitation, who, now)
 	if err != nil {
 		return nil, err
 	}
-	if err := d.invitations.note(invitation.ID(), who.JoinedHost.as(is.ID)); err != nil {
+	if err := d.tokens.recordUse(invitation.ID(), who.JoinedHost.withMember(is.ID)); err != nil {
 		return nil, err
 	}
-	return d.welcome(a, who, is, all, 0)
+	return d.issue(a, who, is, all, 0)
 }
 
-// welcome signs for a host that is a member, and tells how far that is. life is as in Identity.
-func (d *JoinServer) welcome(a *Authority, who *applicant, is *member.Member, all []member.Member, life time.Duration) (_ *JoinResponse, err error) {
-	answer := &JoinResponse{Member: is.ID, Cluster: places(all, is.ID, who.Name), Votes: is.Started() && !is.Learner, Settings: d.cluster.Settings()}
+// issue signs for a host that is a member, and tells how far that is. life is as in Identity.
+func (d *JoinServer) issue(a *Authority, who *joiningHost, is *member.Member, all []member.Member, life time.Duration) (_ *JoinResponse, err error) {
+	answer := &JoinResponse{Member: is.ID, Cluster: peersOf(all, is.ID, who.Name), Votes: is.Started() && !is.Learner, Settings: d.cluster.Settings()}
 	switch {
 	case !is.Started():
 		answer.Wait = "the member has not started"
 	case is.Learner:
 		answer.Wait = "the member has no vote before it has all data"
 	}
-	id := Identity{ID: is.ID, Name: who.Name, Hosts: who.hosts(), life: life}
+	id := Identity{ID: is.ID, Name: who.Name, Hosts: who.hosts(), validity: life}
 	if isAt(*is, who.URL) {
 		id.Hosts = append(HostsOf(*is), id.Hosts...)
 	}
@@ -191,40 +191,40 @@ func (d *JoinServer) welcome(a *Authority, who *applicant, is *member.Member, al
 	return answer, err
 }
 
-// place returns the member that a host is, which is added if it is new, and all members.
-func (d *JoinServer) place(ctx context.Context, i *TokenRecord, who *applicant, now time.Time) (*member.Member, []member.Member, error) {
+// findOrAddMember returns the member that a host is, which is added if it is new, and all members.
+func (d *JoinServer) findOrAddMember(ctx context.Context, i *TokenRecord, who *joiningHost, now time.Time) (*member.Member, []member.Member, error) {
 	all, err := d.cluster.Members(ctx)
 	if err != nil {
 		return nil, nil, err
 	}
-	earlier := i.joiner(who.Key)
-	is, err := who.find(all, earlier)
+	earlier := i.host(who.Key)
+	is, err := who.findMember(all, earlier)
 	if err != nil || is != nil {
 		return is, all, err
 	}
-	if all, err = d.admit(ctx, all, i, who, now); err != nil {
+	if all, err = d.addLearner(ctx, all, i, who, now); err != nil {
 		return nil, nil, err
 	}
-	if is, err = who.find(all, &who.JoinedHost); err != nil || is == nil {
+	if is, err = who.findMember(all, &who.JoinedHost); err != nil || is == nil {
 		return nil, nil, errors.Join(errors.New("the host has been removed from the cluster at this moment"), err)
 	}
 	return is, all, nil
 }
 
-// admit adds a new host to the cluster. It is written down first, so that it may ask again.
-func (d *JoinServer) admit(ctx context.Context, all []member.Member, i *TokenRecord, who *applicant, now time.Time) ([]member.Member, error) {
-	if earlier := i.joiner(who.Key); earlier != nil {
+// addLearner adds a new host to the cluster. It is written down first, so that it may ask again.
+func (d *JoinServer) addLearner(ctx context.Context, all []member.Member, i *TokenRecord, who *joiningHost, now time.Time) ([]member.Member, error) {
+	if earlier := i.host(who.Key); earlier != nil {
 		if earlier.Member != 0 {
 			return nil, errRemoved(earlier.Member)
 		}
 		if !now.Before(i.Expires) {
-			return nil, i.ended()
+			return nil, i.errExpired()
 		}
 	}
-	if err := who.answers(ctx); err != nil {
+	if err := who.checkReachable(ctx); err != nil {
 		return nil, err
 	}
-	if err := d.invitations.note(i.ID(), who.JoinedHost); err != nil {
+	if err := d.tokens.recordUse(i.ID(), who.JoinedHost); err != nil {
 		return nil, err
 	}
 	if err := d.cluster.AddLearner(ctx, who.URL); err != nil {

@@ -19,7 +19,7 @@ func dial(ctx context.Context, address string, protocols []string, verify func(t
 	if err != nil {
 		return nil, err
 	}
-	raw, err := localhost.Dial(ctx, &net.Dialer{Timeout: reachLimit}, "tcp", address)
+	raw, err := localhost.Dial(ctx, &net.Dialer{Timeout: dialTimeout}, "tcp", address)
 	if err != nil {
 		return nil, err
 	}
@@ -34,8 +34,8 @@ func dial(ctx context.Context, address string, protocols []string, verify func(t
 	return conn, nil
 }
 
-// converse puts one question to a door, and closes the connection.
-func converse(ctx context.Context, conn net.Conn, q *question) (*JoinResponse, error) {
+// roundTrip puts one question to a door, and closes the connection.
+func roundTrip(ctx context.Context, conn net.Conn, q *joinRequest) (*JoinResponse, error) {
 	defer conn.Close()
 	stop := context.AfterFunc(ctx, func() { conn.Close() }) // what is under way fails, and ends
 	defer stop()
@@ -43,7 +43,7 @@ func converse(ctx context.Context, conn net.Conn, q *question) (*JoinResponse, e
 		return nil, err
 	}
 	answer := &JoinResponse{}
-	if err := json.NewDecoder(io.LimitReader(conn, pageBytes)).Decode(answer); err != nil {
+	if err := json.NewDecoder(io.LimitReader(conn, maxPageBytes)).Decode(answer); err != nil {
 		return nil, err
 	}
 	if answer.Refused != "" {
@@ -80,7 +80,7 @@ func addressesOf(urls []string) (addresses []string) {
 // SourceAddresses returns from which addresses of this host connections to URLs come. Members
 // want to find them in its certificate.
 func SourceAddresses(ctx context.Context, urls []string) (sources []string) {
-	ctx, cancel := context.WithTimeout(ctx, reachLimit)
+	ctx, cancel := context.WithTimeout(ctx, dialTimeout)
 	defer cancel()
 	for _, address := range addressesOf(urls) {
 		if conn, err := localhost.Dial(ctx, new(net.Dialer), "udp", address); err == nil { // it sends nothing

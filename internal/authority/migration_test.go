@@ -11,7 +11,7 @@ import (
 // TestALostAuthorityIsReplacedWhileAllBelieveEachOther has each host take the trust in another authority, and
 // looks at all members after each step.
 func TestALostAuthorityIsReplacedWhileAllBelieveEachOther(t *testing.T) {
-	v := newVillage(t)
+	v := newFleet(t)
 	a := v.open()
 	must(t, v.pass(a))
 	key, _, err := NewKey()
@@ -47,7 +47,7 @@ func TestALostAuthorityIsReplacedWhileAllBelieveEachOther(t *testing.T) {
 	if r, err := a.Rotation(); err != nil || r.Step != SignNew || r.Members || len(r.ExternalCAs) != 1 {
 		t.Errorf("it is at %+v, %v", r, err)
 	}
-	if c := v.certificates(url); believes(app.Certificate, c.Clients, v.now) != nil || believes(c.Client, app.Clients, v.now) != nil || believes(lost.Peer, c.Members, v.now) == nil {
+	if c := v.certificates(url); verifyPEM(app.Certificate, c.Clients, v.now) != nil || verifyPEM(c.Client, app.Clients, v.now) != nil || verifyPEM(lost.Peer, c.Members, v.now) == nil {
 		t.Error("programs are cut off, or members still trust the lost authority")
 	}
 	must(t, a.ForceStep())
@@ -56,23 +56,23 @@ func TestALostAuthorityIsReplacedWhileAllBelieveEachOther(t *testing.T) {
 		must(t, v.pass(a))
 		v.check("the end")
 	}
-	if c := v.certificates(url); believes(app.Certificate, c.Clients, v.now) == nil {
+	if c := v.certificates(url); verifyPEM(app.Certificate, c.Clients, v.now) == nil {
 		t.Error("the lost authority is trusted still")
 	}
 }
 
 // TestAMembersHostTakesCertificatesOneAtATime has hosts ask that are members already.
 func TestAMembersHostTakesCertificatesOneAtATime(t *testing.T) {
-	i := newInnWith(t, func(files Files) error { return CreateForMigration(files, PreviousTrust{Plain: true}, time.Now()) })
+	i := newJoinFixtureWith(t, func(files Files) error { return CreateForMigration(files, PreviousTrust{Plain: true}, time.Now()) })
 	token, _ := i.invite(t, time.Hour, 3)
 	i.cluster.all = append(i.cluster.all,
 		member.Member{ID: 2, Name: "two", PeerURLs: []string{"http://127.0.0.1:2"}}, member.Member{ID: 3, Name: "three", PeerURLs: []string{"http://127.0.0.1:3"}},
 		member.Member{ID: 4, Name: "four", PeerURLs: []string{"http://127.0.0.2:4"}})
 	asks := func(g *JoinClient, id member.ID, url string) (*JoinResponse, error) {
 		g.Member, g.PeerURL = id, url
-		return ask(t, g)
+		return join(t, g)
 	}
-	two, three := guest(t, token, "two"), guest(t, token, "three")
+	two, three := newJoinClient(t, token, "two"), newJoinClient(t, token, "three")
 	if a, err := asks(two, 2, "https://127.0.0.1:2"); err != nil || a.Certificates == nil || !a.Votes || a.Member != 2 {
 		t.Errorf("two is answered %+v, %v", a, err)
 	}
@@ -80,15 +80,15 @@ func TestAMembersHostTakesCertificatesOneAtATime(t *testing.T) {
 		t.Errorf("three does not wait for two: %+v, %v", a, err)
 	}
 	two.Serves = true
-	_, err := ask(t, two)
+	_, err := join(t, two)
 	must(t, err)
-	if a, err := ask(t, three); err != nil || a.Certificates == nil {
+	if a, err := join(t, three); err != nil || a.Certificates == nil {
 		t.Errorf("three is answered %+v, %v", a, err)
 	}
-	if _, err := asks(guest(t, token, "four"), 4, "https://127.0.0.2:4"); err == nil || !strings.Contains(err.Error(), "run the command on its host") {
+	if _, err := asks(newJoinClient(t, token, "four"), 4, "https://127.0.0.2:4"); err == nil || !strings.Contains(err.Error(), "run the command on its host") {
 		t.Errorf("somebody else takes the certificates of a member: %v", err)
 	}
-	if a, err := ask(t, guest(t, token, "five")); err != nil || a.Certificates != nil || !strings.Contains(a.Wait, "take their certificates first") {
+	if a, err := join(t, newJoinClient(t, token, "five")); err != nil || a.Certificates != nil || !strings.Contains(a.Wait, "take their certificates first") {
 		t.Errorf("a new host is answered %+v, %v", a, err)
 	}
 }

@@ -16,8 +16,8 @@ import (
 	"kvd/internal/member"
 )
 
-// invitationDirectory has a file for each invitation.
-const invitationDirectory = Directory + "/invitations"
+// tokenDirectory has a file for each invitation.
+const tokenDirectory = Directory + "/invitations"
 
 // shortID is how much of a secret's hash names an invitation.
 const shortID = 12
@@ -40,8 +40,8 @@ type JoinedHost struct {
 	Member member.ID `json:"member,omitempty"` // that it is; 0: it has not been added, as far as is known
 }
 
-// as returns the joiner as a member of the cluster.
-func (j JoinedHost) as(id member.ID) JoinedHost {
+// withMember returns the joiner as a member of the cluster.
+func (j JoinedHost) withMember(id member.ID) JoinedHost {
 	j.Member = id
 	return j
 }
@@ -49,7 +49,7 @@ func (j JoinedHost) as(id member.ID) JoinedHost {
 // ID names the invitation in lists.
 func (i *TokenRecord) ID() string { return i.Hash[:shortID] }
 
-func (i *TokenRecord) joiner(key string) *JoinedHost {
+func (i *TokenRecord) host(key string) *JoinedHost {
 	at := slices.IndexFunc(i.Hosts, func(j JoinedHost) bool { return j.Key == key })
 	if at < 0 {
 		return nil
@@ -57,26 +57,26 @@ func (i *TokenRecord) joiner(key string) *JoinedHost {
 	return &i.Hosts[at]
 }
 
-// ended refuses hosts because of the time.
-func (i *TokenRecord) ended() error {
+// errExpired refuses hosts because of the time.
+func (i *TokenRecord) errExpired() error {
 	return refused("the token ended at %s; get a new one: kvctl cluster invite", i.Expires.Format(time.RFC3339))
 }
 
-// admits refuses a host that has not used the invitation before, if it is too late for that.
-func (i *TokenRecord) admits(now time.Time, known Membership) error {
+// checkUsable refuses a host that has not used the invitation before, if it is too late for that.
+func (i *TokenRecord) checkUsable(now time.Time, known Membership) error {
 	switch {
 	case i.By != 0 && known.Removed(i.By):
 		return refused("the token is from the host of member %s, which has been removed; get a new one: kvctl cluster invite", i.By)
 	case !now.Before(i.Expires):
-		return i.ended()
+		return i.errExpired()
 	case len(i.Hosts) >= i.Uses:
 		return refused("the token is used up: %d of %d hosts have joined by it; get a new one: kvctl cluster invite", len(i.Hosts), i.Uses)
 	}
 	return nil
 }
 
-// keptFor is how long an invitation is kept when it has ended, for hosts that are about to join.
-const keptFor = 24 * time.Hour
+// expiredTokenRetention is how long an invitation is kept when it has ended, for hosts that are about to join.
+const expiredTokenRetention = 24 * time.Hour
 
 // TokenStore are those of a host. Another process may add some.
 type TokenStore struct {
@@ -98,7 +98,7 @@ func (s *TokenStore) CreateFor(by member.ID, addresses []string, life time.Durat
 	if err != nil {
 		return Token{}, nil, fmt.Errorf("this host does not have the cluster's authority: %w", err)
 	}
-	known, err := k.knownBy()
+	known, err := k.pinnedCertificate()
 	if err != nil {
 		return Token{}, nil, err
 	}
@@ -106,15 +106,15 @@ func (s *TokenStore) CreateFor(by member.ID, addresses []string, life time.Durat
 	i := &TokenRecord{Hash: hashOf(t.Secret), Expires: now.Add(life).UTC().Truncate(time.Second), Uses: uses, By: by}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return t, i, errors.Join(s.write(i), s.clean(now))
+	return t, i, errors.Join(s.write(i), s.removeExpired(now))
 }
 
-// clean removes invitations that ended long ago.
-func (s *TokenStore) clean(now time.Time) error {
+// removeExpired removes invitations that ended long ago.
+func (s *TokenStore) removeExpired(now time.Time) error {
 	all, err := s.all()
 	for _, i := range all {
-		if now.After(i.Expires.Add(keptFor)) {
-			err = errors.Join(err, s.files.Remove(filepath.Join(invitationDirectory, i.ID())))
+		if now.After(i.Expires.Add(expiredTokenRetention)) {
+			err = errors.Join(err, s.files.Remove(filepath.Join(tokenDirectory, i.ID())))
 		}
 	}
 	return err
@@ -132,7 +132,7 @@ func (s *TokenStore) List(now time.Time) ([]*TokenRecord, error) {
 
 // all returns the invitations, those too that have ended.
 func (s *TokenStore) all() (all []*TokenRecord, err error) {
-	entries, err := fs.ReadDir(s.files.Root.FS(), invitationDirectory)
+	entries, err := fs.ReadDir(s.files.Root.FS(), tokenDirectory)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
 	}
@@ -158,15 +158,15 @@ func (s *TokenStore) Revoke(id string) error {
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	err := s.files.Root.Remove(filepath.Join(invitationDirectory, id))
+	err := s.files.Root.Remove(filepath.Join(tokenDirectory, id))
 	if errors.Is(err, fs.ErrNotExist) {
 		return fmt.Errorf("%w %s", ErrNoSuchToken, id)
 	}
 	return err
 }
 
-// note writes down that a host uses an invitation, unless that has been revoked meanwhile.
-func (s *TokenStore) note(id string, who JoinedHost) error {
+// recordUse writes down that a host uses an invitation, unless that has been revoked meanwhile.
+func (s *TokenStore) recordUse(id string, who JoinedHost) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	i, err := s.read(id)
@@ -174,9 +174,9 @@ func (s *TokenStore) note(id string, who JoinedHost) error {
 		return err
 	}
 	if i == nil {
-		return unknownToken()
+		return errUnknownToken()
 	}
-	at := i.joiner(who.Key)
+	at := i.host(who.Key)
 	switch {
 	case at == nil:
 		i.Hosts = append(i.Hosts, who)
@@ -193,12 +193,12 @@ func (s *TokenStore) write(i *TokenRecord) error {
 	if err != nil {
 		return err
 	}
-	return s.files.Write(filepath.Join(invitationDirectory, i.ID()), text)
+	return s.files.Write(filepath.Join(tokenDirectory, i.ID()), text)
 }
 
 // read returns an invitation; nil: there is none.
 func (s *TokenStore) read(id string) (*TokenRecord, error) {
-	text, err := s.files.Read(filepath.Join(invitationDirectory, id))
+	text, err := s.files.Read(filepath.Join(tokenDirectory, id))
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
 	}
@@ -223,11 +223,11 @@ func (s *TokenStore) find(secret [secretBytes]byte) (*TokenRecord, error) {
 		return nil, err
 	}
 	if i == nil || subtle.ConstantTimeCompare([]byte(i.Hash), []byte(hash)) != 1 {
-		return nil, unknownToken()
+		return nil, errUnknownToken()
 	}
 	return i, nil
 }
 
-func unknownToken() error {
+func errUnknownToken() error {
 	return refused("the token is not known here: it was revoked, or is of another cluster; get a new one: kvctl cluster invite")
 }

@@ -43,11 +43,11 @@ func CreateForMigration(files Files, before PreviousTrust, now time.Time) error 
 		return nil
 	}
 	k := newKeys(now)
-	k.step, k.adopted, k.plain = Migrating, true, before.Plain
+	k.step, k.migrated, k.plain = Migrating, true, before.Plain
 	for _, kind := range []struct {
 		name    string
 		trusted []byte
-		to      *[]signer
+		to      *[]ca
 	}{{members, before.Members, &k.members}, {clients, before.Clients, &k.clients}} {
 		if kind.trusted != nil {
 			all, err := parseCertificates(kind.trusted)
@@ -55,10 +55,10 @@ func CreateForMigration(files Files, before PreviousTrust, now time.Time) error 
 				return fmt.Errorf("whom %s trust: %w", kind.name, err)
 			}
 			for _, cert := range all {
-				*kind.to = append(*kind.to, signer{cert: cert, foreign: true})
+				*kind.to = append(*kind.to, ca{cert: cert, external: true})
 			}
 		}
-		made, err := newSigner(kind.name, now, *kind.to)
+		made, err := newCA(kind.name, now, *kind.to)
 		if err != nil {
 			return err
 		}
@@ -73,7 +73,7 @@ func Migrated(files Files) (bool, error) {
 	if errors.Is(err, fs.ErrNotExist) {
 		return false, nil
 	}
-	return err == nil && k.adopted, err
+	return err == nil && k.migrated, err
 }
 
 // trusts reports whether an authority is one of those in a text in PEM.
@@ -118,40 +118,40 @@ func (c *Certificates) Expired(now time.Time) bool {
 	})
 }
 
-// takingLimit is how long others wait for a member that takes its certificates: that takes a restart,
+// restartSlotTimeout is how long others wait for a member that takes its certificates: that takes a restart,
 // and one member is down at a time.
-const takingLimit = time.Minute
+const restartSlotTimeout = time.Minute
 
-// taking is a member that takes its certificates.
-type taking struct {
+// restartSlot is a member that takes its certificates.
+type restartSlot struct {
 	member member.ID
 	until  time.Time
 }
 
-// secured returns a URL for members with TLS.
-func secured(text string) string {
+// withTLS returns a URL for members with TLS.
+func withTLS(text string) string {
 	if rest, plain := strings.CutPrefix(text, "http://"); plain {
 		return "https://" + rest
 	}
 	return text
 }
 
-// admitPresent refuses a certificate to who is not the member's host, and to the others while one of
+// acquireRestartSlot refuses a certificate to who is not the member's host, and to the others while one of
 // them takes its own.
-func (d *JoinServer) admitPresent(ctx context.Context, who *applicant, is *member.Member, known bool, now time.Time) error {
+func (d *JoinServer) acquireRestartSlot(ctx context.Context, who *joiningHost, is *member.Member, known bool, now time.Time) error {
 	if !known && !comesFrom(ctx, who.from, is.PeerURLs) {
 		return refused("this comes from %v, and member %s %s is at %s: run the command on its host", who.from, is.ID, is.Name, strings.Join(is.PeerURLs, ","))
 	}
 	if who.serves {
-		if d.taking.member == is.ID {
-			d.taking = taking{}
+		if d.restart.member == is.ID {
+			d.restart = restartSlot{}
 		}
 		return nil
 	}
-	if d.taking.member != 0 && d.taking.member != is.ID && now.Before(d.taking.until) {
-		return fmt.Errorf("member %s takes its certificates at this moment, and only one is down at a time", d.taking.member)
+	if d.restart.member != 0 && d.restart.member != is.ID && now.Before(d.restart.until) {
+		return fmt.Errorf("member %s takes its certificates at this moment, and only one is down at a time", d.restart.member)
 	}
-	d.taking = taking{is.ID, now.Add(takingLimit)}
+	d.restart = restartSlot{is.ID, now.Add(restartSlotTimeout)}
 	return nil
 }
 
@@ -184,9 +184,9 @@ func hostsOf(urls []string) (hosts []string) {
 // HostsOf returns by which names and addresses a member is reached.
 func HostsOf(m member.Member) []string { return hostsOf(slices.Concat(m.PeerURLs, m.ClientURLs)) }
 
-// secureNext has one more member reached by TLS that is reached by plain text still. It reports
+// upgradeNextPeerURL has one more member reached by TLS that is reached by plain text still. It reports
 // whether there was one. Who follows the change connects anew, so there is one at a time.
-func (r *Renewal) secureNext(ctx context.Context) (bool, error) {
+func (r *Renewal) upgradeNextPeerURL(ctx context.Context) (bool, error) {
 	all, err := r.Members(ctx)
 	if err != nil {
 		return false, err
@@ -194,7 +194,7 @@ func (r *Renewal) secureNext(ctx context.Context) (bool, error) {
 	for _, m := range all {
 		urls := make([]string, len(m.PeerURLs))
 		for i, u := range m.PeerURLs {
-			urls[i] = secured(u)
+			urls[i] = withTLS(u)
 		}
 		if slices.Equal(urls, m.PeerURLs) {
 			continue

@@ -19,22 +19,22 @@ func CreateExternal(files Files, shown string) error {
 	if Exists(files) {
 		return nil
 	}
-	return (&keys{life: DefaultValidity, shown: shown}).write(files)
+	return (&keys{validity: DefaultValidity, externalCert: shown}).write(files)
 }
 
 // External reports whether the cluster's certificates come from elsewhere.
-func (a *Authority) External() bool { return a.current().shown != "" }
+func (a *Authority) External() bool { return a.current().externalCert != "" }
 
-// knownBy returns the certificate by which a host that joins knows this one: that of the authority, or,
+// pinnedCertificate returns the certificate by which a host that joins knows this one: that of the authority, or,
 // without one, this host's own. Others may have certificates of the same company.
-func (k *keys) knownBy() (*x509.Certificate, error) {
+func (k *keys) pinnedCertificate() (*x509.Certificate, error) {
 	switch {
 	case k.step == Migrating: // the foreign ones have not signed what guests are shown
 		return signing(k.members)[0].cert, nil
-	case k.shown == "":
+	case k.externalCert == "":
 		return k.members[0].cert, nil
 	}
-	text, err := os.ReadFile(k.shown)
+	text, err := os.ReadFile(k.externalCert)
 	if err != nil {
 		return nil, err
 	}
@@ -43,7 +43,7 @@ func (k *keys) knownBy() (*x509.Certificate, error) {
 		err = errors.New("it has ended")
 	}
 	if err != nil {
-		return nil, fmt.Errorf("%s: %w", k.shown, err)
+		return nil, fmt.Errorf("%s: %w", k.externalCert, err)
 	}
 	return cert, nil
 }

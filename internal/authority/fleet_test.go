@@ -20,17 +20,17 @@ import (
 	"kvd/internal/member"
 )
 
-// village is three members with their hosts. The first one holds the authority.
-type village struct {
+// testFleet is three members with their hosts. The first one holds the authority.
+type testFleet struct {
 	t     *testing.T
 	all   []member.Member
 	hosts map[string]*Host // by URL
 	now   time.Time
 	// broken cuts off a member before it is asked or after it has answered.
 	broken   func(url string, answered bool) bool
-	shown    map[string]*x509.Certificate // what members have in service
+	served   map[string]*x509.Certificate // what members have in service
 	stuck    map[string]int               // so many times a member goes on showing what it has shown, and does not notice
-	gone     []member.ID                  // removed members
+	removed  []member.ID                  // removed members
 	rings    map[string]*Keyring          // of the hosts that have one, by URL
 	renewals map[*Authority]*Renewal
 }
@@ -49,9 +49,9 @@ func inMemory(t *testing.T) Files {
 	return Files{Dir: datadir.Dir{Root: root}}
 }
 
-func newVillage(t *testing.T, more ...string) *village {
+func newFleet(t *testing.T, more ...string) *testFleet {
 	t.Helper()
-	v := &village{t: t, hosts: map[string]*Host{}, now: time.Now(), broken: func(string, bool) bool { return false }, shown: map[string]*x509.Certificate{}, stuck: map[string]int{}, rings: map[string]*Keyring{}}
+	v := &testFleet{t: t, hosts: map[string]*Host{}, now: time.Now(), broken: func(string, bool) bool { return false }, served: map[string]*x509.Certificate{}, stuck: map[string]int{}, rings: map[string]*Keyring{}}
 	for i, name := range append([]string{"one", "two", "three"}, more...) {
 		url := "https://" + name + ":2380"
 		v.all = append(v.all, member.Member{ID: member.ID(i + 1), Name: name, PeerURLs: []string{url}})
@@ -74,24 +74,24 @@ func newVillage(t *testing.T, more ...string) *village {
 	return v
 }
 
-func (v *village) serve(url string) error {
+func (v *testFleet) serve(url string) error {
 	if v.stuck[url] > 0 {
 		v.stuck[url]--
 		return nil
 	}
 	cert, err := parseCertificate(v.certificates(url).Peer)
-	v.shown[url] = cert
+	v.served[url] = cert
 	return err
 }
 
-func (v *village) Shown(_ context.Context, urls []string) (*x509.Certificate, error) {
-	return v.shown[urls[0]], nil
+func (v *testFleet) Shown(_ context.Context, urls []string) (*x509.Certificate, error) {
+	return v.served[urls[0]], nil
 }
 
-func (v *village) holder() *Host { return v.hosts[v.all[0].PeerURLs[0]] }
+func (v *testFleet) holder() *Host { return v.hosts[v.all[0].PeerURLs[0]] }
 
 // open reads the authority from the disk, as after a kill -9.
-func (v *village) open() *Authority {
+func (v *testFleet) open() *Authority {
 	v.t.Helper()
 	a, err := Open(v.holder().Files)
 	must(v.t, err)
@@ -99,14 +99,14 @@ func (v *village) open() *Authority {
 	return a
 }
 
-func (v *village) Members(context.Context) ([]member.Member, error) { return v.all, nil }
+func (v *testFleet) Members(context.Context) ([]member.Member, error) { return v.all, nil }
 
-func (v *village) Had(id member.ID) bool {
-	return slices.Contains(v.gone, id) || slices.ContainsFunc(v.all, func(m member.Member) bool { return m.ID == id })
+func (v *testFleet) Had(id member.ID) bool {
+	return slices.Contains(v.removed, id) || slices.ContainsFunc(v.all, func(m member.Member) bool { return m.ID == id })
 }
 
 // Certificates implements Remote.
-func (v *village) Certificates(_ context.Context, urls []string, body []byte) ([]byte, error) {
+func (v *testFleet) Certificates(_ context.Context, urls []string, body []byte) ([]byte, error) {
 	if v.broken(urls[0], false) {
 		return nil, errors.New("cut off before")
 	}
@@ -117,7 +117,7 @@ func (v *village) Certificates(_ context.Context, urls []string, body []byte) ([
 	}
 	mux, answer := http.NewServeMux(), httptest.NewRecorder()
 	v.hosts[urls[0]].Routes(mux)
-	mux.ServeHTTP(answer, httptest.NewRequest(method, certificatesIn, bytes.NewReader(body)))
+	mux.ServeHTTP(answer, httptest.NewRequest(method, certificatesPath, bytes.NewReader(body)))
 	if body != nil {
 		v.check("a delivery")
 	}
@@ -131,7 +131,7 @@ func (v *village) Certificates(_ context.Context, urls []string, body []byte) ([
 }
 
 // Authority implements Remote.
-func (v *village) Authority(_ context.Context, urls []string, page string, body []byte) ([]byte, error) {
+func (v *testFleet) Authority(_ context.Context, urls []string, page string, body []byte) ([]byte, error) {
 	if v.rings[urls[0]] == nil {
 		return nil, errors.ErrUnsupported
 	}
@@ -153,27 +153,27 @@ func (v *village) Authority(_ context.Context, urls []string, page string, body 
 }
 
 // renewal returns what runs on the first host.
-func (v *village) renewal(a *Authority) *Renewal {
+func (v *testFleet) renewal(a *Authority) *Renewal {
 	return &Renewal{
 		Fleet:     Fleet{Members: v.Members, EverMember: v.Had, Self: v.all[0].ID, Host: v.holder(), Remote: v, ServedCertificate: v.Shown, Sources: func(context.Context, []string) []string { return nil }},
 		Authority: a, Log: slog.New(slog.DiscardHandler),
 	}
 }
 
-func (v *village) pass(a *Authority) error {
+func (v *testFleet) pass(a *Authority) error {
 	return v.renewal(a).pass(v.t.Context(), map[member.ID]string{})
 }
 
 // certificates returns what a member has on its disk.
-func (v *village) certificates(url string) *Certificates {
+func (v *testFleet) certificates(url string) *Certificates {
 	v.t.Helper()
 	c, err := v.hosts[url].Read()
 	must(v.t, err)
 	return c
 }
 
-// believes checks that who trusts some authorities believes a certificate.
-func believes(shown, trusted []byte, now time.Time) error {
+// verifyPEM checks that who trusts some authorities believes a certificate.
+func verifyPEM(shown, trusted []byte, now time.Time) error {
 	chain, err := parseCertificates(shown)
 	if err != nil {
 		return err
@@ -188,42 +188,42 @@ func believes(shown, trusted []byte, now time.Time) error {
 }
 
 // check wants all members to believe each other, by what is on their disks.
-func (v *village) check(when string) {
+func (v *testFleet) check(when string) {
 	v.t.Helper()
 	for from := range v.hosts {
 		v.checkWith(when, from, v.certificates(from))
 	}
 }
 
-func (v *village) checkWith(when, url string, c *Certificates) {
+func (v *testFleet) checkWith(when, url string, c *Certificates) {
 	v.t.Helper()
 	for to := range v.hosts {
 		other := v.certificates(to)
 		if to == url {
 			other = c
 		}
-		if err := errors.Join(believes(c.Peer, other.Members, v.now), believes(other.Peer, c.Members, v.now), believes(c.Client, other.Clients, v.now)); err != nil {
+		if err := errors.Join(verifyPEM(c.Peer, other.Members, v.now), verifyPEM(other.Peer, c.Members, v.now), verifyPEM(c.Client, other.Clients, v.now)); err != nil {
 			v.t.Errorf("after %s: %s and %s: %v", when, url, to, err)
 		}
 	}
 }
 
 // checkEveryFile wants the same when the member is killed after each file of a delivery.
-func (v *village) checkEveryFile(url string, body []byte) {
+func (v *testFleet) checkEveryFile(url string, body []byte) {
 	v.t.Helper()
-	var d delivery
+	var d signedMessage
 	fresh := &Certificates{}
 	must(v.t, json.Unmarshal(body, &d))
 	must(v.t, json.Unmarshal(d.Content, fresh))
 	mixed := v.certificates(url)
-	for i, place := range mixed.places() {
-		*place.data = *fresh.places()[i].data
+	for i, place := range mixed.files() {
+		*place.data = *fresh.files()[i].data
 		v.checkWith(place.name+" alone", url, mixed)
 	}
 }
 
-// end returns when a member's certificate ends.
-func (v *village) end(url string) time.Time {
+// notAfter returns when a member's certificate ends.
+func (v *testFleet) notAfter(url string) time.Time {
 	v.t.Helper()
 	cert, err := parseCertificate(v.certificates(url).Peer)
 	must(v.t, err)

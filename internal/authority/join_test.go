@@ -28,32 +28,32 @@ func must(t testing.TB, err error) {
 	}
 }
 
-// people is a cluster that does what it is asked to.
-type people struct {
+// fakeCluster is a cluster that does what it is asked to.
+type fakeCluster struct {
 	mu         sync.Mutex
 	all        []member.Member
 	removed    []member.ID
 	leaderless bool
 }
 
-// roll is what people are at one moment.
-type roll struct {
+// fakeMembership is what people are at one moment.
+type fakeMembership struct {
 	all     []member.Member
 	removed []member.ID
 }
 
-func (r roll) Members() []member.Member  { return r.all }
-func (r roll) Removed(id member.ID) bool { return slices.Contains(r.removed, id) }
+func (r fakeMembership) Members() []member.Member  { return r.all }
+func (r fakeMembership) Removed(id member.ID) bool { return slices.Contains(r.removed, id) }
 
-func (p *people) Known() Membership {
+func (p *fakeCluster) Known() Membership {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return roll{slices.Clone(p.all), slices.Clone(p.removed)}
+	return fakeMembership{slices.Clone(p.all), slices.Clone(p.removed)}
 }
 
-func (p *people) Settings() map[string]string { return map[string]string{"shared": "yes"} }
+func (p *fakeCluster) Settings() map[string]string { return map[string]string{"shared": "yes"} }
 
-func (p *people) Members(context.Context) ([]member.Member, error) {
+func (p *fakeCluster) Members(context.Context) ([]member.Member, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.leaderless {
@@ -62,7 +62,7 @@ func (p *people) Members(context.Context) ([]member.Member, error) {
 	return append([]member.Member(nil), p.all...), nil
 }
 
-func (p *people) AddLearner(_ context.Context, url string) error {
+func (p *fakeCluster) AddLearner(_ context.Context, url string) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if slices.ContainsFunc(p.all, func(m member.Member) bool { return m.Learner }) {
@@ -73,7 +73,7 @@ func (p *people) AddLearner(_ context.Context, url string) error {
 }
 
 // begin has the last member start, and get its vote if it is fit.
-func (p *people) begin(name string, fit bool) {
+func (p *fakeCluster) begin(name string, fit bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	last := &p.all[len(p.all)-1]
@@ -81,20 +81,20 @@ func (p *people) begin(name string, fit bool) {
 }
 
 // remove removes the last member.
-func (p *people) remove() {
+func (p *fakeCluster) remove() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.all, p.removed = p.all[:len(p.all)-1], append(p.removed, p.all[len(p.all)-1].ID)
 }
 
-// inn is a host that lets others join.
-type inn struct {
-	files       Files
-	invitations *TokenStore
-	cluster     *people
-	authority   *Authority
-	door        *JoinServer
-	address     string
+// joinFixture is a host that lets others join.
+type joinFixture struct {
+	files     Files
+	tokens    *TokenStore
+	cluster   *fakeCluster
+	authority *Authority
+	server    *JoinServer
+	address   string
 }
 
 // listener returns a port with the certificate that a host's own authority has signed.
@@ -120,24 +120,24 @@ func newFiles(t *testing.T) Files {
 	return Files{Dir: datadir.Dir{Root: root}}
 }
 
-func newInn(t *testing.T) *inn {
+func newJoinFixture(t *testing.T) *joinFixture {
 	t.Helper()
-	return newInnWith(t, func(files Files) error { return Create(files, time.Now()) })
+	return newJoinFixtureWith(t, func(files Files) error { return Create(files, time.Now()) })
 }
 
-// newInnWith makes an inn with the authority that a function makes.
-func newInnWith(t *testing.T, authority func(Files) error) *inn {
+// newJoinFixtureWith makes an inn with the authority that a function makes.
+func newJoinFixtureWith(t *testing.T, authority func(Files) error) *joinFixture {
 	t.Helper()
-	i := &inn{files: newFiles(t), cluster: &people{all: []member.Member{{ID: 1, Name: "one", PeerURLs: []string{"https://127.0.0.1:1"}}}}}
+	i := &joinFixture{files: newFiles(t), cluster: &fakeCluster{all: []member.Member{{ID: 1, Name: "one", PeerURLs: []string{"https://127.0.0.1:1"}}}}}
 	must(t, authority(i.files))
 	log := slog.New(slog.DiscardHandler)
 	ring, err := OpenKeyring(i.files, log)
 	must(t, err)
-	i.authority, i.invitations = ring.Authority(), NewTokenStore(i.files)
-	i.door = NewJoinServer(ring, i.invitations, i.cluster, log)
+	i.authority, i.tokens = ring.Authority(), NewTokenStore(i.files)
+	i.server = NewJoinServer(ring, i.tokens, i.cluster, log)
 	l := listener(t, i.authority, Protocol)
 	i.address = l.Addr().String()
-	serve(t, i.door, l)
+	serve(t, i.server, l)
 	return i
 }
 
@@ -154,24 +154,24 @@ func serve(t *testing.T, door *JoinServer, l net.Listener) {
 	})
 }
 
-func (i *inn) invite(t *testing.T, life time.Duration, uses int) (Token, *TokenRecord) {
+func (i *joinFixture) invite(t *testing.T, life time.Duration, uses int) (Token, *TokenRecord) {
 	t.Helper()
-	token, made, err := i.invitations.Create([]string{i.address}, life, uses, time.Now())
+	token, made, err := i.tokens.Create([]string{i.address}, life, uses, time.Now())
 	must(t, err)
 	return token, made
 }
 
-// end has an invitation end.
-func (i *inn) end(t *testing.T, made *TokenRecord) {
+// expire has an invitation end.
+func (i *joinFixture) expire(t *testing.T, made *TokenRecord) {
 	t.Helper()
-	now, err := i.invitations.read(made.ID())
+	now, err := i.tokens.read(made.ID())
 	must(t, err)
 	now.Expires = time.Now().Add(-time.Second)
-	must(t, i.invitations.write(now))
+	must(t, i.tokens.write(now))
 }
 
-// guest is a host that members can connect to.
-func guest(t *testing.T, token Token, name string) *JoinClient {
+// newJoinClient is a host that members can connect to.
+func newJoinClient(t *testing.T, token Token, name string) *JoinClient {
 	t.Helper()
 	key, _, err := NewKey()
 	must(t, err)
@@ -180,13 +180,13 @@ func guest(t *testing.T, token Token, name string) *JoinClient {
 	return g
 }
 
-// ask asks the cluster to let a host in. It asks again if that took so long that the host or the
+// join asks the cluster to let a host in. It asks again if that took so long that the host or the
 // cluster may have given up: the same question has the same answer.
-func ask(t *testing.T, g *JoinClient) (a *JoinResponse, err error) {
+func join(t *testing.T, g *JoinClient) (a *JoinResponse, err error) {
 	t.Helper()
 	for range 20 {
 		began := time.Now()
-		if a, err = g.Join(t.Context()); time.Since(began) < min(questionLimit, reachLimit) {
+		if a, err = g.Join(t.Context()); time.Since(began) < min(requestTimeout, dialTimeout) {
 			break
 		}
 	}
@@ -217,12 +217,12 @@ func identifiedAt(t *testing.T, g *JoinClient, ip string) string {
 }
 
 func TestTheSameQuestionLeadsToAVote(t *testing.T) {
-	i := newInn(t)
+	i := newJoinFixture(t)
 	token, made := i.invite(t, time.Hour, 1)
-	g := guest(t, token, "two")
+	g := newJoinClient(t, token, "two")
 	asks := func(want string, votes bool) {
 		t.Helper()
-		a, err := ask(t, g)
+		a, err := join(t, g)
 		must(t, err)
 		if a.Votes != votes || a.Wait != want || a.Member != 2 || len(a.Cluster) != 2 || a.Cluster[1].Name != "two" || a.Cluster[1].PeerURLs[0] != g.PeerURL {
 			t.Errorf("want %q, votes %t, answered %+v", want, votes, a)
@@ -236,37 +236,37 @@ func TestTheSameQuestionLeadsToAVote(t *testing.T) {
 	for range 3 { // however often it is asked, one host comes in
 		asks("the member has not started", false)
 	}
-	i.end(t, made)
+	i.expire(t, made)
 	i.cluster.begin("two", false)
 	asks("the member has no vote before it has all data", false)
 	i.cluster.begin("two", true)
 	asks("", true) // also after the end of the token
 	i.cluster.remove()
-	if _, err := ask(t, g); err == nil || !strings.Contains(err.Error(), "has been removed from the cluster") {
+	if _, err := join(t, g); err == nil || !strings.Contains(err.Error(), "has been removed from the cluster") {
 		t.Errorf("a host that was removed comes back by its old token: %v", err)
 	}
 }
 
 func TestHostsThatJoinWaitForEachOther(t *testing.T) {
-	i := newInn(t)
+	i := newJoinFixture(t)
 	token, _ := i.invite(t, time.Hour, 2)
-	first, second := guest(t, token, "two"), guest(t, token, "three")
-	_, err := ask(t, first)
+	first, second := newJoinClient(t, token, "two"), newJoinClient(t, token, "three")
+	_, err := join(t, first)
 	must(t, err)
-	if a, err := ask(t, second); err != nil || a.Certificates != nil || !strings.Contains(a.Wait, "another host joins at this moment, "+first.PeerURL) {
+	if a, err := join(t, second); err != nil || a.Certificates != nil || !strings.Contains(a.Wait, "another host joins at this moment, "+first.PeerURL) {
 		t.Errorf("answered %+v, %v", a, err)
 	}
 	i.cluster.begin("two", true)
-	if a, err := ask(t, second); err != nil || a.Certificates == nil || a.Member != 3 {
+	if a, err := join(t, second); err != nil || a.Certificates == nil || a.Member != 3 {
 		t.Errorf("answered %+v, %v", a, err)
 	}
 }
 
 func TestWhoMayNotJoinIsToldWhy(t *testing.T) {
-	i := newInn(t)
+	i := newJoinFixture(t)
 	refuses := func(g *JoinClient, want string) {
 		t.Helper()
-		_, err := ask(t, g)
+		_, err := join(t, g)
 		var refused *RefusedError
 		if !errors.As(err, &refused) || !strings.Contains(refused.Reason, want) || refused.Known {
 			t.Errorf("want %q, got %v", want, err)
@@ -276,34 +276,34 @@ func TestWhoMayNotJoinIsToldWhy(t *testing.T) {
 		}
 	}
 	late, _ := i.invite(t, -time.Second, 1)
-	refuses(guest(t, late, "two"), "the token ended at")
+	refuses(newJoinClient(t, late, "two"), "the token ended at")
 	revoked, made := i.invite(t, time.Hour, 1)
-	must(t, i.invitations.Revoke(made.ID()))
-	refuses(guest(t, revoked, "two"), "the token is not known here: it was revoked")
+	must(t, i.tokens.Revoke(made.ID()))
+	refuses(newJoinClient(t, revoked, "two"), "the token is not known here: it was revoked")
 	none, _ := i.invite(t, time.Hour, 0)
-	refuses(guest(t, none, "two"), "the token is used up: 0 of 0 hosts")
+	refuses(newJoinClient(t, none, "two"), "the token is used up: 0 of 0 hosts")
 	token, made := i.invite(t, time.Hour, 1)
-	refuses(guest(t, token, "one"), "there is a member called one already")
-	refuses(guest(t, token, "a=b"), "is no name for a member")
-	taken := guest(t, token, "two")
+	refuses(newJoinClient(t, token, "one"), "there is a member called one already")
+	refuses(newJoinClient(t, token, "a=b"), "is no name for a member")
+	taken := newJoinClient(t, token, "two")
 	taken.PeerURL = "https://127.0.0.1:1"
 	refuses(taken, "member 1 one is at https://127.0.0.1:1 already")
-	wrong := guest(t, token, "two")
+	wrong := newJoinClient(t, token, "two")
 	wrong.PeerURL = "http://127.0.0.1:1"
 	refuses(wrong, "is no URL for members")
-	behind := guest(t, token, "two")
+	behind := newJoinClient(t, token, "two")
 	behind.PeerURL = "https://" + freeport.Address(t)
 	refuses(behind, "cannot reach this host at")
-	elsewhere := guest(t, token, "two")
-	elsewhere.PeerURL = guest(t, token, "three").PeerURL
+	elsewhere := newJoinClient(t, token, "two")
+	elsewhere.PeerURL = newJoinClient(t, token, "three").PeerURL
 	refuses(elsewhere, "somebody else answers at")
-	old := guest(t, token, "two")
+	old := newJoinClient(t, token, "two")
 	old.Member = 7
 	refuses(old, "the host has the data of member 7")
 	// However long the question is on its way, these hours are told.
 	i.authority.now = func() time.Time { return time.Now().Add(-5*time.Hour - 30*time.Minute) }
-	refuses(guest(t, token, "two"), "the clocks of the two hosts are 5h")
-	left, err := i.invitations.List(time.Now())
+	refuses(newJoinClient(t, token, "two"), "the clocks of the two hosts are 5h")
+	left, err := i.tokens.List(time.Now())
 	must(t, err)
 	if at := slices.IndexFunc(left, func(i *TokenRecord) bool { return i.ID() == made.ID() }); len(left) != 2 || at < 0 || len(left[at].Hosts) > 0 {
 		t.Errorf("the invitations are %+v", left)
@@ -313,7 +313,7 @@ func TestWhoMayNotJoinIsToldWhy(t *testing.T) {
 // TestAStrangerLearnsNothing has others listen where a token leads: with another authority, and
 // with another protocol.
 func TestAStrangerLearnsNothing(t *testing.T) {
-	i := newInn(t)
+	i := newJoinFixture(t)
 	token, _ := i.invite(t, time.Hour, 1)
 	other := newFiles(t)
 	must(t, Create(other, time.Now()))
@@ -334,7 +334,7 @@ func TestAStrangerLearnsNothing(t *testing.T) {
 			heard <- all
 		}()
 		token.Addresses = []string{l.Addr().String()}
-		if _, err := guest(t, token, "two").Join(t.Context()); err == nil {
+		if _, err := newJoinClient(t, token, "two").Join(t.Context()); err == nil {
 			t.Errorf("%s: it is believed", what)
 		}
 		if all := <-heard; len(all) > 0 {
@@ -344,7 +344,7 @@ func TestAStrangerLearnsNothing(t *testing.T) {
 }
 
 func TestClientsAreNoMembers(t *testing.T) {
-	i := newInn(t)
+	i := newJoinFixture(t)
 	key, _, err := NewKey()
 	must(t, err)
 	certs, err := i.authority.SignMember(key.Public(), Identity{Name: "two"})
