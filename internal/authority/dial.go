@@ -5,15 +5,18 @@ import (
 	"crypto/tls"
 	"encoding/hex"
 	"encoding/json"
+	"errors"
 	"io"
 	"net"
 	"net/url"
+	"slices"
+	"sync"
 
 	"kvd/internal/localhost"
+	"kvd/internal/member"
 )
 
-// dial connects to a port for members without showing a certificate. verify judges the other
-// side; nil: anybody will do.
+// dial connects to a peer port without a client certificate. verify checks the server; nil accepts any.
 func dial(ctx context.Context, address string, protocols []string, verify func(tls.ConnectionState) error) (*tls.Conn, error) {
 	host, _, err := net.SplitHostPort(address)
 	if err != nil {
@@ -34,10 +37,33 @@ func dial(ctx context.Context, address string, protocols []string, verify func(t
 	return conn, nil
 }
 
-// roundTrip puts one question to a door, and closes the connection.
+// serveConns handles up to limit connections at once until ctx ends, and closes them and the listener.
+func serveConns(ctx context.Context, l net.Listener, limit int, handle func(context.Context, net.Conn)) error {
+	defer context.AfterFunc(ctx, func() { l.Close() })()
+	var running sync.WaitGroup
+	defer running.Wait()
+	slots := make(chan struct{}, limit)
+	for {
+		conn, err := l.Accept()
+		if err != nil {
+			if ctx.Err() != nil || errors.Is(err, net.ErrClosed) {
+				return nil
+			}
+			return err
+		}
+		slots <- struct{}{}
+		running.Go(func() {
+			defer func() { <-slots }()
+			defer conn.Close()
+			handle(ctx, conn)
+		})
+	}
+}
+
+// roundTrip sends one request to a JoinServer, and closes the connection.
 func roundTrip(ctx context.Context, conn net.Conn, q *joinRequest) (*JoinResponse, error) {
 	defer conn.Close()
-	stop := context.AfterFunc(ctx, func() { conn.Close() }) // what is under way fails, and ends
+	stop := context.AfterFunc(ctx, func() { conn.Close() }) // interrupts reads and writes
 	defer stop()
 	if err := json.NewEncoder(conn).Encode(q); err != nil {
 		return nil, err
@@ -52,8 +78,8 @@ func roundTrip(ctx context.Context, conn net.Conn, q *joinRequest) (*JoinRespons
 	return answer, nil
 }
 
-// channelBinding returns a word that the two ends of a connection have, and nobody else (RFC 9266).
-// A request that is signed with it is of no use on another connection. "": there is none.
+// channelBinding returns the TLS channel binding (RFC 9266); "" if there is none. A request that is signed with it
+// cannot be replayed on another connection.
 func channelBinding(conn net.Conn) string {
 	secure, ok := conn.(*tls.Conn)
 	if !ok {
@@ -77,8 +103,8 @@ func addressesOf(urls []string) (addresses []string) {
 	return addresses
 }
 
-// SourceAddresses returns from which addresses of this host connections to URLs come. Members
-// want to find them in its certificate.
+// SourceAddresses returns the local addresses from which this host connects to the URLs. Members require them in
+// its certificate.
 func SourceAddresses(ctx context.Context, urls []string) (sources []string) {
 	ctx, cancel := context.WithTimeout(ctx, dialTimeout)
 	defer cancel()
@@ -91,10 +117,23 @@ func SourceAddresses(ctx context.Context, urls []string) (sources []string) {
 	return sources
 }
 
-// ipOf returns the IP address of one end of a connection, if it has one that a certificate can name.
+// ipOf returns the IP address of an endpoint, if a certificate can name it.
 func ipOf(end net.Addr) []string {
 	if host, _, err := net.SplitHostPort(end.String()); err == nil && net.ParseIP(host) != nil {
 		return []string{host}
 	}
 	return nil
 }
+
+// hostsOf returns the names and addresses in URLs.
+func hostsOf(urls []string) (hosts []string) {
+	for _, text := range urls {
+		if u, err := url.Parse(text); err == nil && u.Hostname() != "" && !slices.Contains(hosts, u.Hostname()) {
+			hosts = append(hosts, u.Hostname())
+		}
+	}
+	return hosts
+}
+
+// HostsOf returns the names and addresses in a member's URLs.
+func HostsOf(m member.Member) []string { return hostsOf(slices.Concat(m.PeerURLs, m.ClientURLs)) }

@@ -8,29 +8,29 @@ import (
 	"time"
 )
 
-// ErrExternal means that a cluster's hosts bring certificates of their own, so it has none to give out,
-// to renew or to revoke.
+// ErrExternal means that the cluster's certificates come from an external CA, so it cannot issue, renew or revoke
+// any.
 var ErrExternal = errors.New("this cluster signs no certificates: its hosts bring those of your company (kvd cluster create --cert), " +
 	"which also renews and revokes them. A program takes one whose common name is its user's")
 
-// CreateExternal notes that a new cluster's hosts bring certificates of their own. shown is the file of
-// this host's, by which hosts that join know it. Keys that are there stay.
-func CreateExternal(files Files, shown string) error {
+// CreateExternal records that a new cluster uses certificates of an external CA. certFile is this host's, which
+// tokens pin. Existing keys are kept.
+func CreateExternal(files Files, certFile string) error {
 	if Exists(files) {
 		return nil
 	}
-	return (&keys{validity: DefaultValidity, externalCert: shown}).write(files)
+	return (&keys{validity: DefaultValidity, externalCert: certFile}).write(files)
 }
 
-// External reports whether the cluster's certificates come from elsewhere.
+// External reports whether the cluster's certificates come from an external CA.
 func (a *Authority) External() bool { return a.current().externalCert != "" }
 
-// pinnedCertificate returns the certificate by which a host that joins knows this one: that of the authority, or,
-// without one, this host's own. Others may have certificates of the same company.
+// pinnedCertificate returns the certificate whose hash a token carries: the CA for members or, with an external
+// CA, which signs for strangers too, this host's own.
 func (k *keys) pinnedCertificate() (*x509.Certificate, error) {
 	switch {
-	case k.step == Migrating: // the foreign ones have not signed what guests are shown
-		return signing(k.members)[0].cert, nil
+	case k.step == Migrating: // joining hosts are served a certificate of the new CA
+		return k.members.active().cert, nil
 	case k.externalCert == "":
 		return k.members[0].cert, nil
 	}

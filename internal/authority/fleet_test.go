@@ -3,6 +3,7 @@ package authority
 import (
 	"bytes"
 	"context"
+	"crypto"
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/json"
@@ -13,11 +14,13 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
 	"kvd/internal/datadir"
 	"kvd/internal/member"
+	"kvd/internal/testkit"
 )
 
 // testFleet is three members with their hosts. The first one holds the authority.
@@ -32,6 +35,7 @@ type testFleet struct {
 	stuck    map[string]int               // so many times a member goes on showing what it has shown, and does not notice
 	removed  []member.ID                  // removed members
 	rings    map[string]*Keyring          // of the hosts that have one, by URL
+	verified map[[3]string]error
 	renewals map[*Authority]*Renewal
 }
 
@@ -40,36 +44,67 @@ func inMemory(t *testing.T) Files {
 	t.Helper()
 	dir, err := os.MkdirTemp("/dev/shm", "kvd-test-") //nolint:usetesting // TempDir is on a disk
 	if err != nil {
-		return newFiles(t)
+		return filesIn(t, t.TempDir())
 	}
 	t.Cleanup(func() { os.RemoveAll(dir) })
-	root, err := os.OpenRoot(dir)
-	must(t, err)
+	return filesIn(t, dir)
+}
+
+func filesIn(t *testing.T, dir string) Files {
+	root := testkit.Value(os.OpenRoot(dir))(t)
 	t.Cleanup(func() { root.Close() })
 	return Files{Dir: datadir.Dir{Root: root}}
 }
 
+// newKey returns a private key.
+func newKey(t *testing.T) crypto.Signer {
+	key, _, err := NewKey()
+	testkit.Must(t, err)
+	return key
+}
+
+// certIn returns the first certificate in PEM.
+func certIn(t *testing.T, text []byte) *x509.Certificate {
+	t.Helper()
+	return testkit.Value(parseCertificate(text))(t)
+}
+
+// wantError checks that an error contains a text.
+func wantError(t *testing.T, err error, want string) {
+	t.Helper()
+	if err == nil || !strings.Contains(err.Error(), want) {
+		t.Errorf("got %v, want an error with %q", err, want)
+	}
+}
+
+func emptyFleet(t *testing.T, now time.Time) *testFleet {
+	return &testFleet{
+		t: t, now: now, broken: func(string, bool) bool { return false }, hosts: map[string]*Host{},
+		served: map[string]*x509.Certificate{}, stuck: map[string]int{}, rings: map[string]*Keyring{}, verified: map[[3]string]error{},
+	}
+}
+
+func (v *testFleet) add(m member.Member, files Files) {
+	v.all = append(v.all, m)
+	v.hosts[m.PeerURLs[0]] = &Host{Files: files, Reload: func(context.Context) error { return v.serve(m.PeerURLs[0]) }, now: func() time.Time { return v.now }}
+}
+
 func newFleet(t *testing.T, more ...string) *testFleet {
 	t.Helper()
-	v := &testFleet{t: t, hosts: map[string]*Host{}, now: time.Now(), broken: func(string, bool) bool { return false }, served: map[string]*x509.Certificate{}, stuck: map[string]int{}, rings: map[string]*Keyring{}}
+	v := emptyFleet(t, time.Now())
 	for i, name := range append([]string{"one", "two", "three"}, more...) {
-		url := "https://" + name + ":2380"
-		v.all = append(v.all, member.Member{ID: member.ID(i + 1), Name: name, PeerURLs: []string{url}})
-		v.hosts[url] = &Host{
-			Files: inMemory(t), Reload: func(context.Context) error { return v.serve(url) }, now: func() time.Time { return v.now },
-		}
+		v.add(member.Member{ID: member.ID(i + 1), Name: name, PeerURLs: []string{urlOf(name)}}, inMemory(t))
 	}
-	must(t, Create(v.holder().Files, v.now))
+	testkit.Must(t, Create(v.holder().Files, v.now))
 	a := v.open()
 	for _, m := range v.all {
 		key, text, err := NewKey()
-		must(t, err)
-		made, err := a.SignMember(key.Public(), Identity{Name: m.Name, Hosts: []string{m.Name, "127.0.0.2"}})
-		must(t, err)
+		testkit.Must(t, err)
+		made := testkit.Value(a.SignMember(key.Public(), Identity{Name: m.Name, Hosts: []string{m.Name, "127.0.0.2"}}))(t)
 		host := v.hosts[m.PeerURLs[0]]
-		must(t, host.Files.Write(filepath.Join(TLSDirectory, KeyFile), text))
-		must(t, host.Write(made))
-		must(t, v.serve(m.PeerURLs[0]))
+		testkit.Must(t, host.Files.Write(filepath.Join(TLSDirectory, KeyFile), text))
+		testkit.Must(t, host.Write(made))
+		testkit.Must(t, v.serve(m.PeerURLs[0]))
 	}
 	return v
 }
@@ -93,8 +128,7 @@ func (v *testFleet) holder() *Host { return v.hosts[v.all[0].PeerURLs[0]] }
 // open reads the authority from the disk, as after a kill -9.
 func (v *testFleet) open() *Authority {
 	v.t.Helper()
-	a, err := Open(v.holder().Files)
-	must(v.t, err)
+	a := testkit.Value(Open(v.holder().Files))(v.t)
 	a.now = func() time.Time { return v.now }
 	return a
 }
@@ -107,27 +141,12 @@ func (v *testFleet) Had(id member.ID) bool {
 
 // Certificates implements Remote.
 func (v *testFleet) Certificates(_ context.Context, urls []string, body []byte) ([]byte, error) {
-	if v.broken(urls[0], false) {
-		return nil, errors.New("cut off before")
+	if body == nil {
+		return v.call(urls[0], v.hosts[urls[0]].Routes, httptest.NewRequest(http.MethodGet, certificatesPath, nil))
 	}
-	method := http.MethodGet
-	if body != nil {
-		method = http.MethodPut
-		v.checkEveryFile(urls[0], body)
-	}
-	mux, answer := http.NewServeMux(), httptest.NewRecorder()
-	v.hosts[urls[0]].Routes(mux)
-	mux.ServeHTTP(answer, httptest.NewRequest(method, certificatesPath, bytes.NewReader(body)))
-	if body != nil {
-		v.check("a delivery")
-	}
-	if v.broken(urls[0], true) {
-		return nil, errors.New("cut off behind")
-	}
-	if answer.Code >= http.StatusBadRequest {
-		return nil, errors.New(answer.Body.String())
-	}
-	return answer.Body.Bytes(), nil
+	v.checkEveryFile(urls[0], body)
+	defer v.check("a delivery")
+	return v.call(urls[0], v.hosts[urls[0]].Routes, httptest.NewRequest(http.MethodPut, certificatesPath, bytes.NewReader(body)))
 }
 
 // Authority implements Remote.
@@ -135,21 +154,26 @@ func (v *testFleet) Authority(_ context.Context, urls []string, page string, bod
 	if v.rings[urls[0]] == nil {
 		return nil, errors.ErrUnsupported
 	}
-	if v.broken(urls[0], false) {
-		return nil, errors.New("cut off before")
-	}
-	mux, answer := http.NewServeMux(), httptest.NewRecorder()
-	v.rings[urls[0]].Routes(mux)
 	r := httptest.NewRequest(http.MethodPost, "/kvd/authority/"+page, bytes.NewReader(body))
 	r.TLS = &tls.ConnectionState{PeerCertificates: []*x509.Certificate{{}}}
-	mux.ServeHTTP(answer, r)
-	if v.broken(urls[0], true) {
-		return nil, errors.New("cut off behind")
+	return v.call(urls[0], v.rings[urls[0]].Routes, r)
+}
+
+// call serves a request, unless it or its response is lost.
+func (v *testFleet) call(url string, routes func(*http.ServeMux), r *http.Request) ([]byte, error) {
+	if v.broken(url, false) {
+		return nil, errors.New("the request is lost")
 	}
-	if answer.Code >= http.StatusBadRequest {
-		return nil, errors.New(answer.Body.String())
+	mux, response := http.NewServeMux(), httptest.NewRecorder()
+	routes(mux)
+	mux.ServeHTTP(response, r)
+	if v.broken(url, true) {
+		return nil, errors.New("the response is lost")
 	}
-	return answer.Body.Bytes(), nil
+	if response.Code >= http.StatusBadRequest {
+		return nil, errors.New(response.Body.String())
+	}
+	return response.Body.Bytes(), nil
 }
 
 // renewal returns what runs on the first host.
@@ -161,33 +185,41 @@ func (v *testFleet) renewal(a *Authority) *Renewal {
 }
 
 func (v *testFleet) pass(a *Authority) error {
-	return v.renewal(a).pass(v.t.Context(), map[member.ID]string{})
+	return v.renewal(a).pass(v.t.Context())
+}
+
+// passes runs some passes, a second apart.
+func (v *testFleet) passes(a *Authority, n int) {
+	v.t.Helper()
+	for range n {
+		v.now = v.now.Add(time.Second)
+		testkit.Must(v.t, v.pass(a))
+	}
+}
+
+// signClient issues a certificate for a user.
+func (v *testFleet) signClient(a *Authority, user string, validity time.Duration) *ClientCertificate {
+	v.t.Helper()
+	return testkit.Value(a.SignClient(newKey(v.t).Public(), user, validity))(v.t)
 }
 
 // certificates returns what a member has on its disk.
 func (v *testFleet) certificates(url string) *Certificates {
 	v.t.Helper()
-	c, err := v.hosts[url].Read()
-	must(v.t, err)
+	c := testkit.Value(v.hosts[url].Read())(v.t)
 	return c
 }
 
-// verifyPEM checks that who trusts some authorities believes a certificate.
-func verifyPEM(shown, trusted []byte, now time.Time) error {
-	chain, err := parseCertificates(shown)
-	if err != nil {
-		return err
+// verify is verifyChain at the fleet's time. Checks repeat most of their verifications, so results are cached.
+func (v *testFleet) verify(chain, roots []byte) error {
+	key := [3]string{string(chain), string(roots), v.now.String()}
+	if _, known := v.verified[key]; !known {
+		v.verified[key] = verifyChain(chain, roots, v.now)
 	}
-	roots, between := x509.NewCertPool(), x509.NewCertPool()
-	roots.AppendCertsFromPEM(trusted)
-	for _, cert := range chain[1:] {
-		between.AddCert(cert)
-	}
-	_, err = chain[0].Verify(x509.VerifyOptions{Roots: roots, Intermediates: between, CurrentTime: now, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny}})
-	return err
+	return v.verified[key]
 }
 
-// check wants all members to believe each other, by what is on their disks.
+// check wants all members to accept each other, by their files.
 func (v *testFleet) check(when string) {
 	v.t.Helper()
 	for from := range v.hosts {
@@ -202,7 +234,7 @@ func (v *testFleet) checkWith(when, url string, c *Certificates) {
 		if to == url {
 			other = c
 		}
-		if err := errors.Join(verifyPEM(c.Peer, other.Members, v.now), verifyPEM(other.Peer, c.Members, v.now), verifyPEM(c.Client, other.Clients, v.now)); err != nil {
+		if err := errors.Join(v.verify(c.Peer, other.Members), v.verify(other.Peer, c.Members), v.verify(c.Client, other.Clients)); err != nil {
 			v.t.Errorf("after %s: %s and %s: %v", when, url, to, err)
 		}
 	}
@@ -213,8 +245,8 @@ func (v *testFleet) checkEveryFile(url string, body []byte) {
 	v.t.Helper()
 	var d signedMessage
 	fresh := &Certificates{}
-	must(v.t, json.Unmarshal(body, &d))
-	must(v.t, json.Unmarshal(d.Content, fresh))
+	testkit.Must(v.t, json.Unmarshal(body, &d))
+	testkit.Must(v.t, json.Unmarshal(d.Content, fresh))
 	mixed := v.certificates(url)
 	for i, place := range mixed.files() {
 		*place.data = *fresh.files()[i].data
@@ -225,7 +257,6 @@ func (v *testFleet) checkEveryFile(url string, body []byte) {
 // notAfter returns when a member's certificate ends.
 func (v *testFleet) notAfter(url string) time.Time {
 	v.t.Helper()
-	cert, err := parseCertificate(v.certificates(url).Peer)
-	must(v.t, err)
+	cert := certIn(v.t, v.certificates(url).Peer)
 	return cert.NotAfter
 }

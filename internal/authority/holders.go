@@ -11,12 +11,12 @@ import (
 	"kvd/internal/member"
 )
 
-// absenceShare is the part of the certificates' life for which a holder may be away before
-// another host gets the keys: a day of 90, so that no reboot spreads them.
+// absenceShare is the fraction of the certificates' validity for which a holder may be away before another host
+// gets the keys: one day of 90, so that a reboot does not spread them.
 const absenceShare = 90
 
-// survey asks the other members for their keyrings, all at once. Who does not answer is left
-// out; who has no keyring, as a member of etcd, has the zero status.
+// survey fetches the status of the other members' keyrings concurrently. Unreachable members are omitted; those
+// without a keyring, such as members of etcd, have the zero status.
 func (f *Fleet) survey(ctx context.Context, all []member.Member, own version) map[member.ID]keyringStatus {
 	var asking sync.WaitGroup
 	var mu sync.Mutex
@@ -38,8 +38,8 @@ func (f *Fleet) survey(ctx context.Context, all []member.Member, own version) ma
 	return seen
 }
 
-// Holders returns those of all members that can sign and answer, and the policy of the newest
-// keys among them. own is this host's keyring.
+// Holders returns the reachable members that can sign, and the policy of the newest keys among them. own is this
+// host's keyring.
 func (f *Fleet) Holders(ctx context.Context, all []member.Member, own *Keyring) (holders []member.Member, p Policy) {
 	seen := f.survey(ctx, all, version{})
 	if s, err := own.status(version{}); err == nil {
@@ -59,15 +59,13 @@ func (f *Fleet) Holders(ctx context.Context, all []member.Member, own *Keyring) 
 	return holders, p
 }
 
-// shared reports whether the keys may go to other hosts: somebody has chosen a policy, and members
-// know each other by this authority alone.
+// shared reports whether the keys may be replicated: a policy is set, and no migration is under way.
 func (k *keys) shared() bool {
 	return k.signers != "" && k.step != Migrating && !k.plain && !slices.ContainsFunc(k.members, func(s ca) bool { return s.external })
 }
 
-// replicateKeys sees to it that the right hosts have this one's keys, and know what it has issued. It
-// returns the keys, and which holders do not have them yet. all is known by a majority, so nothing goes
-// to a removed member.
+// replicateKeys chooses the holders, and sends them the keys and the issued records. It returns the keys, and
+// which holders still lack them. all is confirmed by a quorum, so nothing goes to a removed member.
 func (r *Renewal) replicateKeys(ctx context.Context, all []member.Member) (k *keys, missing []string, err error) {
 	if k = r.Authority.current(); !k.shared() {
 		return k, nil, nil
@@ -102,13 +100,13 @@ func (r *Renewal) replicateKeys(ctx context.Context, all []member.Member) (k *ke
 		}
 	}
 	if len(refusals) > 0 && !r.keysRefused && ctx.Err() == nil {
-		r.Log.Warn("the keys of the cluster's authority are not where they should be; this is tried again", "error", strings.Join(refusals, "; "))
+		r.Log.Warn("the keys of the cluster's authority have not reached all holders; retrying", "error", strings.Join(refusals, "; "))
 	}
 	r.keysRefused = len(refusals) > 0
 	return k, append(missing, refusals...), nil
 }
 
-// holdersFor returns the fewest holders of which each majority of the members has one.
+// holdersFor returns the fewest holders such that every quorum includes one.
 func holdersFor(all []member.Member) int {
 	voters := 0
 	for _, m := range all {
@@ -119,7 +117,8 @@ func holdersFor(all []member.Member) int {
 	return (voters + 1) / 2
 }
 
-// chooseHolders returns which members are to hold the keys. Two holders that see the same choose the same.
+// chooseHolders returns the members that should hold the keys. It is deterministic, so holders with the same view
+// agree.
 func (r *Renewal) chooseHolders(k *keys, all []member.Member, seen map[member.ID]keyringStatus) (chosen []member.ID) {
 	var candidates []member.ID
 	away := 0
@@ -139,7 +138,7 @@ func (r *Renewal) chooseHolders(k *keys, all []member.Member, seen map[member.ID
 		}
 	}
 	if k.signers == One {
-		if len(chosen) == 0 { // a copy has been put here, or the cluster was restored
+		if len(chosen) == 0 { // the keys were copied here, or the cluster was restored
 			return []member.ID{r.Self}
 		}
 		return chosen
@@ -155,14 +154,13 @@ func (r *Renewal) chooseHolders(k *keys, all []member.Member, seen map[member.ID
 	return chosen
 }
 
-// mayHold reports whether this host gives a member the keys. Sealed keys go only where they are
-// sealed again.
+// mayHold reports whether a member may be sent the keys. Sealed keys go only to hosts that seal them too.
 func (r *Renewal) mayHold(m member.Member, s keyringStatus) bool {
 	plain := slices.ContainsFunc(m.PeerURLs, func(u string) bool { return !strings.HasPrefix(u, "https://") })
 	return s.Accepts && !plain && (s.Seals || r.Authority.files.Secret == nil)
 }
 
-// setHolders writes down who holds the keys, unless they have changed since.
+// setHolders records the holders, unless the keys have changed since.
 func (a *Authority) setHolders(since *keys, holders []member.ID) error {
 	if slices.Equal(since.holders, holders) {
 		return nil
@@ -176,7 +174,7 @@ func (a *Authority) setHolders(since *keys, holders []member.ID) error {
 	})
 }
 
-// updateHolder brings a member what it lacks by its status, and learns what it has issued.
+// updateHolder sends a member what its status shows to be missing, and merges its issued records.
 func (r *Renewal) updateHolder(ctx context.Context, k *keys, m member.Member, s keyringStatus) (err error) {
 	p := keyUpdate{Version: k.version()}
 	if p.Issued, err = r.Authority.unexpired(); err != nil {
@@ -205,15 +203,15 @@ func (r *Renewal) updateHolder(ctx context.Context, k *keys, m member.Member, s 
 	return r.Authority.merge(theirs)
 }
 
-// catchUp ends the trust in the authority before if a member shows that another holder has: that one
-// may be lost before it has told this one.
+// catchUp drops the old CA if a member's trust bundles show that another holder has done so. That holder may be
+// lost before it has updated this one.
 func (a *Authority) catchUp(k *keys, c *Certificates) error {
 	switch {
 	case k.step != SignNew || k.signers == "":
 		return nil
-	case len(k.clients) > 1 && string(c.Clients) == string(trusted(signing(k.clients)[:1])):
+	case len(k.clients) > 1 && string(c.Clients) == string(k.clients.fromActive()[:1].pem()):
 		return a.dropOldCA(true)
-	case len(k.members) > 1 && string(c.Members) == string(trusted(k.members[:1])):
+	case len(k.members) > 1 && string(c.Members) == string(k.members[:1].pem()):
 		return a.dropOldCA(false)
 	}
 	return nil

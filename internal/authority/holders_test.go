@@ -14,14 +14,14 @@ import (
 	"time"
 
 	"kvd/internal/member"
+	"kvd/internal/testkit"
 )
 
 // restart opens the keyring of each host anew.
 func (v *testFleet) restart() {
 	v.t.Helper()
 	for url, host := range v.hosts {
-		ring, err := OpenKeyring(host.Files, slog.New(slog.DiscardHandler))
-		must(v.t, err)
+		ring := testkit.Value(OpenKeyring(host.Files, slog.New(slog.DiscardHandler)))(v.t)
 		ring.now = func() time.Time { return v.now }
 		if ring.held != nil {
 			ring.held.now = ring.now
@@ -36,7 +36,7 @@ func (v *testFleet) at(name string) *Authority { return v.rings[urlOf(name)].Aut
 
 func urlOf(name string) string { return "https://" + name + ":2380" }
 
-// passOn has a member look after all, if it holds the keys.
+// passOn has a member renew all, if it holds the keys.
 func (v *testFleet) passOn(m member.Member) error {
 	a := v.at(m.Name)
 	if a == nil {
@@ -47,7 +47,7 @@ func (v *testFleet) passOn(m member.Member) error {
 		v.renewals[a].Self, v.renewals[a].Host = m.ID, v.hosts[m.PeerURLs[0]]
 	}
 	v.now = v.now.Add(time.Second)
-	return v.renewals[a].pass(v.t.Context(), map[member.ID]string{})
+	return v.renewals[a].pass(v.t.Context())
 }
 
 // settle has all members that are not cut off do so some times. It returns who holds the keys then.
@@ -60,7 +60,7 @@ func (v *testFleet) settle() string {
 				continue
 			}
 			if err := v.passOn(m); round == rounds-1 {
-				must(v.t, err)
+				testkit.Must(v.t, err)
 			}
 		}
 	}
@@ -136,12 +136,9 @@ func TestAHolderThatIsAwayIsReplacedAfterADay(t *testing.T) {
 
 func TestAnOperatorChoosesOneHost(t *testing.T) {
 	v := newSharingFleet(t)
-	key, _, err := NewKey()
-	must(t, err)
-	_, err = v.at("one").SignClient(key.Public(), "app", time.Hour)
-	must(t, err)
+	v.signClient(v.at("one"), "app", time.Hour)
 	retired := v.at("one")
-	must(t, v.at("two").SetPolicy(Policy{Signers: One}, 2))
+	testkit.Must(t, v.at("two").SetPolicy(Policy{Signers: One}, 2))
 	v.wantHolders("with one signer", "two")
 	if ending, err := v.at("two").Expiries(); err != nil || len(ending) != 1 {
 		t.Errorf("what the other one has issued is lost: %v, %v", ending, err)
@@ -149,7 +146,7 @@ func TestAnOperatorChoosesOneHost(t *testing.T) {
 	if err := retired.Rotate(); err == nil || Exists(v.holder().Files) {
 		t.Errorf("deleted keys are written again: %v", err)
 	}
-	must(t, v.at("two").SetPolicy(Policy{Signers: Several}, 2))
+	testkit.Must(t, v.at("two").SetPolicy(Policy{Signers: Several}, 2))
 	v.wantHolders("with several again", "one two")
 }
 
@@ -159,7 +156,7 @@ func TestThePolicyIsCheckedAndCertificatesFollowIt(t *testing.T) {
 	if err == nil || !strings.Contains(err.Error(), `"all": want one or several`) || !strings.Contains(err.Error(), `"1s": want 30s to`) {
 		t.Errorf("it is %v", err)
 	}
-	must(t, v.at("two").SetPolicy(Policy{Validity: "8760h"}, 2))
+	testkit.Must(t, v.at("two").SetPolicy(Policy{Validity: "8760h"}, 2))
 	v.settle()
 	if p, left := v.at("one").Policy(), v.notAfter(urlOf("three")).Sub(v.now); p != (Policy{Several, "8760h0m0s"}) || left < 8759*time.Hour {
 		t.Errorf("the policy is %+v, and a certificate has %v left", p, left)
@@ -168,12 +165,11 @@ func TestThePolicyIsCheckedAndCertificatesFollowIt(t *testing.T) {
 
 func TestKeysWithoutAPolicyStayUntilSomebodyChooses(t *testing.T) {
 	v := newFleet(t)
-	text, err := v.holder().Files.Read(KeysFile)
-	must(t, err)
-	must(t, v.holder().Files.Write(KeysFile, regexp.MustCompile(`(?s),\s*"signers".*`).ReplaceAll(text, []byte("}"))))
+	text := testkit.Value(v.holder().Files.Read(KeysFile))(t)
+	testkit.Must(t, v.holder().Files.Write(KeysFile, regexp.MustCompile(`(?s),\s*"signers".*`).ReplaceAll(text, []byte("}"))))
 	v.restart()
 	v.wantHolders("after an upgrade", "one")
-	must(t, v.at("one").SetPolicy(Policy{Signers: Several}, 1))
+	testkit.Must(t, v.at("one").SetPolicy(Policy{Signers: Several}, 1))
 	v.wantHolders("after the choice", "one two")
 }
 
@@ -207,14 +203,12 @@ func TestSealedKeysGoOnlyWhereTheyAreSealedAgain(t *testing.T) {
 	}
 }
 
-func TestNobodyBringsKeysWhoDoesNotHaveTheAuthority(t *testing.T) {
+func TestKeyUpdatesOfAnUntrustedCAAreRefused(t *testing.T) {
 	v, other := newSharingFleet(t), newFleet(t)
 	k := other.open().current()
-	text, err := k.text(nil)
-	must(t, err)
+	text := testkit.Value(k.text(nil))(t)
 	for name, p := range map[string]keyUpdate{"three": {Keys: text}, "two": {Version: version{Generation: 1 << 60}}} {
-		d, err := k.signMessage(p)
-		must(t, err)
+		d := testkit.Value(k.signMessage(p))(t)
 		if _, err := v.rings[urlOf(name)].receive(d); err == nil {
 			t.Errorf("%s takes it", name)
 		}
@@ -224,8 +218,6 @@ func TestNobodyBringsKeysWhoDoesNotHaveTheAuthority(t *testing.T) {
 
 func TestAllHoldersKnowWhatOneHasIssuedAndRevoked(t *testing.T) {
 	v := newSharingFleet(t)
-	key, _, err := NewKey()
-	must(t, err)
 	refused := func(when string, want int) {
 		t.Helper()
 		v.settle()
@@ -235,18 +227,14 @@ func TestAllHoldersKnowWhatOneHasIssuedAndRevoked(t *testing.T) {
 			}
 		}
 	}
-	_, err = v.at("one").SignClient(key.Public(), "app", DefaultValidity)
-	must(t, err)
+	v.signClient(v.at("one"), "app", DefaultValidity)
 	refused("issued", 0)
-	_, err = v.at("two").Revoke("app")
-	must(t, err)
+	testkit.Value(v.at("two").Revoke("app"))(t)
 	refused("revoked on the other holder", 1)
 
 	v.cutOff("two")
-	_, err = v.at("one").SignClient(key.Public(), "thief", DefaultValidity)
-	must(t, err)
-	_, err = v.at("one").Revoke("thief")
-	must(t, err)
+	v.signClient(v.at("one"), "thief", DefaultValidity)
+	testkit.Value(v.at("one").Revoke("thief"))(t)
 	v.settle()
 	v.remove("one")
 	v.cutOff()
@@ -254,16 +242,16 @@ func TestAllHoldersKnowWhatOneHasIssuedAndRevoked(t *testing.T) {
 	refused("the only holder that knew is lost", 2)
 }
 
-// TestTwoHoldersExchangeTheAuthorityTogether has one or both begin, and then look after the members in any
-// order while questions and answers are lost. Some time one of them may be lost for good.
-func TestTwoHoldersExchangeTheAuthorityTogether(t *testing.T) {
+// TestTwoHoldersRotateTheCAsTogether has one or both begin, and then renew the members in any
+// order while requests and responses are lost. Some time one of them may be lost for good.
+func TestTwoHoldersRotateTheCAsTogether(t *testing.T) {
 	for seed := range uint64(8) {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
 			random, v := rand.New(rand.NewPCG(seed, 0)), newSharingFleet(t)
 			before := v.certificates(urlOf("three"))
-			must(t, v.at("one").Rotate())
+			testkit.Must(t, v.at("one").Rotate())
 			if seed%2 == 1 {
-				must(t, v.at("two").Rotate())
+				testkit.Must(t, v.at("two").Rotate())
 			}
 			lines := map[string]*rand.Rand{} // one each: hosts are asked at once
 			for _, url := range slices.Sorted(maps.Keys(v.hosts)) {
@@ -280,13 +268,13 @@ func TestTwoHoldersExchangeTheAuthorityTogether(t *testing.T) {
 			}
 			v.restart()
 			v.settle()
-			if verifyPEM(before.Peer, v.certificates(urlOf("two")).Members, v.now) == nil && seed%6 == 0 { // it was lost before the other one heard
-				must(t, v.at("two").Rotate())
+			if v.verify(before.Peer, v.certificates(urlOf("two")).Members) == nil && seed%6 == 0 { // it was lost before the other one heard
+				testkit.Must(t, v.at("two").Rotate())
 				v.settle()
 			}
 			v.check("the end")
 			for url := range v.hosts {
-				if verifyPEM(before.Peer, v.certificates(url).Members, v.now) == nil {
+				if v.verify(before.Peer, v.certificates(url).Members) == nil {
 					t.Errorf("%s still believes the authority before", url)
 				}
 			}
@@ -299,9 +287,9 @@ func TestAHolderWhoseClockIsALittleBehindRenewsWhatAnotherHasSigned(t *testing.T
 	v.at("two").now = func() time.Time { return v.now.Add(-clockSkew / 2) }
 	before := v.certificates(urlOf("three"))
 	v.remove("one")
-	must(t, v.at("two").Rotate())
+	testkit.Must(t, v.at("two").Rotate())
 	v.settle()
-	if verifyPEM(before.Peer, v.certificates(urlOf("three")).Members, v.now) == nil {
+	if v.verify(before.Peer, v.certificates(urlOf("three")).Members) == nil {
 		t.Error("the exchange is held up")
 	}
 }
@@ -309,7 +297,7 @@ func TestAHolderWhoseClockIsALittleBehindRenewsWhatAnotherHasSigned(t *testing.T
 func TestARotationThatIsLostWithItsHostHoldsNothingUp(t *testing.T) {
 	v := newSharingFleet(t)
 	v.cutOff("two")
-	must(t, v.at("one").Rotate())
+	testkit.Must(t, v.at("one").Rotate())
 	v.settle()
 	v.remove("one")
 	v.cutOff()
@@ -319,51 +307,44 @@ func TestARotationThatIsLostWithItsHostHoldsNothingUp(t *testing.T) {
 	v.check("the first certificates have ended")
 }
 
-func TestAHolderThatWasAwayBringsNoAuthorityBack(t *testing.T) {
+func TestAStaleHolderDoesNotRestoreTheOldCA(t *testing.T) {
 	v := newSharingFleet(t)
-	key, _, err := NewKey()
-	must(t, err)
-	app, err := v.at("one").SignClient(key.Public(), "app", DefaultValidity)
-	must(t, err)
-	must(t, v.at("one").Rotate())
+	app := v.signClient(v.at("one"), "app", DefaultValidity)
+	testkit.Must(t, v.at("one").Rotate())
 	v.settle()
 	v.cutOff("two")
-	must(t, v.at("one").ForceStep())
+	testkit.Must(t, v.at("one").ForceStep())
 	v.settle()
 	v.cutOff("one")
 	v.settle()
 	for url := range v.hosts {
-		if verifyPEM(app.Certificate, v.certificates(url).Clients, v.now) == nil {
+		if v.verify(app.Certificate, v.certificates(url).Clients) == nil {
 			t.Errorf("%s believes a program of the authority before", url)
 		}
 	}
 }
 
-func TestTheProgramWhoseCertificateEndsFirstIsKnown(t *testing.T) {
+func TestExpiriesListsTheNewestCertificateOfEachUser(t *testing.T) {
 	v := newFleet(t)
 	a := v.open()
-	key, _, err := NewKey()
-	must(t, err)
 	for _, c := range []struct {
 		user  string
 		hours time.Duration
 	}{{"over", 1}, {"renewed", 3}, {"revoked", 4}, {"next", 5}, {"renewed", 6}} {
 		v.now = v.now.Add(time.Second)
-		_, err := a.SignClient(key.Public(), c.user, c.hours*time.Hour)
-		must(t, err)
+		v.signClient(a, c.user, c.hours*time.Hour)
 	}
-	_, err = a.Revoke("revoked")
-	must(t, err)
+	testkit.Value(a.Revoke("revoked"))(t)
 	v.now = v.now.Add(2 * time.Hour)
 	if all, err := a.Expiries(); err != nil || len(all) != 2 || all[0].User != "next" || all[1].Validity != 6*time.Hour {
 		t.Errorf("they are %+v, %v", all, err)
 	}
 }
 
-func TestKeysReachAHostAfterAProgramHasGotItsCertificate(t *testing.T) {
+func TestKeysReachAHostAfterAClientCertificateWasIssued(t *testing.T) {
 	v := newFleet(t)
 	v.restart()
-	must(t, v.at("one").recordIssued(issued{User: "app", Issued: v.now, NotAfter: v.now.Add(time.Hour)}, big.NewInt(7), v.now))
+	testkit.Must(t, v.at("one").recordIssued(issued{User: "app", Issued: v.now, NotAfter: v.now.Add(time.Hour)}, big.NewInt(7), v.now))
 	v.wantHolders("with a certificate on record", "one two")
 	if known, err := v.at("two").unexpired(); err != nil || known["7"].User != "app" {
 		t.Errorf("the second holder knows %v, %v", known, err)
@@ -373,14 +354,14 @@ func TestKeysReachAHostAfterAProgramHasGotItsCertificate(t *testing.T) {
 func TestAHostThatCannotStoreTheKeysIsNamedOnce(t *testing.T) {
 	v := newFleet(t)
 	v.restart()
-	must(t, v.hosts[urlOf("two")].Files.Write(Directory, nil)) // a file in the directory's place
-	var log bytes.Buffer
+	testkit.Must(t, v.hosts[urlOf("two")].Files.Write(Directory, nil)) // a file in the directory's place
+	var log testkit.Log
 	r := v.renewal(v.at("one"))
 	r.Self, r.Host, r.Log = v.all[0].ID, v.holder(), slog.New(slog.NewTextHandler(&log, nil))
 	for range 3 {
-		must(t, r.pass(t.Context(), map[member.ID]string{}))
+		testkit.Must(t, r.pass(t.Context()))
 	}
-	if n := strings.Count(log.String(), "member two does not take the authority's keys"); n != 1 {
+	if n := log.Count("member two does not take the authority's keys"); n != 1 {
 		t.Errorf("told %d times:\n%s", n, &log)
 	}
 }

@@ -3,44 +3,45 @@ package authority
 import (
 	"bytes"
 	"context"
-	"crypto"
-	"crypto/rand"
-	"crypto/sha256"
-	"crypto/x509"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"io/fs"
 	"net/http"
 	"path/filepath"
+	"slices"
 	"sync"
 	"time"
 )
 
-// TLSDirectory has what a member shows and trusts, below a data directory.
+// TLSDirectory holds a member's certificates and trust bundles, below a data directory.
 const TLSDirectory = "tls"
 
 // Files in TLSDirectory.
 const (
-	KeyFile          = "member.key" // the host's own, which never leaves it
-	PeerFile         = "peer.crt"
-	ClientFile       = "client.crt"
-	MembersCAFile    = "members.crt"
-	ClientsCAFile    = "clients.crt"
-	certificatesPath = "/kvd/certificates" // on the port for members
+	KeyFile       = "member.key" // the private key, which never leaves the host
+	PeerFile      = "peer.crt"
+	ClientFile    = "client.crt"
+	MembersCAFile = "members.crt"
+	ClientsCAFile = "clients.crt"
+	// SharedFile is a flag: joining hosts adopt this member's settings of automatic compaction. Without
+	// it they adopt none, as a script that adds such a line on each host would duplicate it.
+	SharedFile = "shared-settings"
 )
 
-// Host is what this host shows and trusts. The host that holds the authority reads it, and
-// replaces it in time.
+// certificatesPath is served on the peer port.
+const certificatesPath = "/kvd/certificates"
+
+// Host manages the files in TLSDirectory. Holders read and replace them through its routes.
 type Host struct {
 	Files Files
-	// Reload takes the files into service that are there. It returns once they are.
+	// Reload loads the files into the member's listeners, and returns when they are in use.
 	Reload func(ctx context.Context) error
 
-	now           func() time.Time // nil: the clock's
-	mu            sync.Mutex       // of who replaces them
-	stale         bool             // the files may not be in service yet; guarded by mu
-	loadedRevoked []byte           // the revoked certificates that are in service; guarded by mu
+	now           func() time.Time // nil: time.Now
+	mu            sync.Mutex       // serializes replacements, and guards the following
+	stale         bool             // the files may not be loaded yet
+	loadedRevoked []byte           // the revocation list that is loaded
 }
 
 func (h *Host) clock() time.Time {
@@ -50,23 +51,14 @@ func (h *Host) clock() time.Time {
 	return h.now()
 }
 
-// signedMessage is how new certificates, or the keys, come to a member.
-type signedMessage struct {
-	Content    []byte   `json:"certificates"` // in JSON
-	Signatures [][]byte `json:"signatures"`   // of all authorities for members that are trusted
+// files returns each field with its file, in the order of writing: trust comes before what relies on it.
+func (c *Certificates) files() []certificateFile {
+	return []certificateFile{{MembersCAFile, &c.Members}, {ClientsCAFile, &c.Clients}, {RevokedFile, &c.Revoked}, {ClientFile, &c.Client}, {PeerFile, &c.Peer}}
 }
 
-// files returns the file of each part.
-func (c *Certificates) files() []struct {
+type certificateFile struct {
 	name string
 	data *[]byte
-} {
-	return []struct {
-		name string
-		data *[]byte
-	}{ // in the order in which they are written: who is trusted comes first
-		{MembersCAFile, &c.Members}, {ClientsCAFile, &c.Clients}, {RevokedFile, &c.Revoked}, {ClientFile, &c.Client}, {PeerFile, &c.Peer},
-	}
 }
 
 // Read returns the certificates as they are on disk.
@@ -75,7 +67,7 @@ func (h *Host) Read() (*Certificates, error) {
 	for _, p := range c.files() {
 		data, err := h.Files.Read(filepath.Join(TLSDirectory, p.name))
 		if errors.Is(err, fs.ErrNotExist) && p.name == RevokedFile {
-			data, err = []byte("{}"), nil // none was ever revoked
+			data, err = []byte("{}"), nil // nothing was ever revoked
 		}
 		if err != nil {
 			return nil, err
@@ -85,8 +77,8 @@ func (h *Host) Read() (*Certificates, error) {
 	return c, nil
 }
 
-// Write replaces the certificates on disk. Each file is of use with each of the others, as they
-// were and as they are: there is one key, and authorities are exchanged in steps.
+// Write replaces the certificates on disk, file by file. Any mix of old and new files works, as the key stays and
+// CAs are rotated in steps.
 func (h *Host) Write(c *Certificates) error {
 	for _, p := range c.files() {
 		name := filepath.Join(TLSDirectory, p.name)
@@ -107,7 +99,7 @@ func (h *Host) Write(c *Certificates) error {
 	return nil
 }
 
-// replace puts certificates into service in the place of those that are.
+// replace writes and loads new certificates.
 func (h *Host) replace(ctx context.Context, c *Certificates) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -118,7 +110,6 @@ func (h *Host) replace(ctx context.Context, c *Certificates) error {
 	return h.reloadLocked(ctx)
 }
 
-// reloadLocked takes the files into service. Needs mu.
 func (h *Host) reloadLocked(ctx context.Context) error {
 	err := h.FinishMigration()
 	if err == nil {
@@ -128,8 +119,8 @@ func (h *Host) reloadLocked(ctx context.Context) error {
 	return err
 }
 
-// loaded returns the certificates that are in service. The holder of the authority goes on by that: it
-// would cut off a member that has them on its disk alone.
+// loaded returns the certificates, and makes sure that they are loaded. A rotation that relied on files that are
+// only on disk would cut the member off.
 func (h *Host) loaded(ctx context.Context) (*Certificates, error) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -137,7 +128,7 @@ func (h *Host) loaded(ctx context.Context) (*Certificates, error) {
 	if err != nil {
 		return nil, err
 	}
-	if h.stale || h.loadedRevoked != nil && !bytes.Equal(h.loadedRevoked, c.Revoked) { // a command on this host has written them
+	if h.stale || h.loadedRevoked != nil && !bytes.Equal(h.loadedRevoked, c.Revoked) { // a local command has written them
 		if err := h.reloadLocked(ctx); err != nil {
 			return nil, err
 		}
@@ -146,7 +137,7 @@ func (h *Host) loaded(ctx context.Context) (*Certificates, error) {
 	return c, nil
 }
 
-// Routes adds to a port for members what the holder of the authority asks there.
+// Routes adds the endpoints for holders to a peer port.
 func (h *Host) Routes(mux *http.ServeMux) {
 	mux.HandleFunc("GET "+certificatesPath, func(w http.ResponseWriter, r *http.Request) {
 		c, err := h.loaded(r.Context())
@@ -155,7 +146,7 @@ func (h *Host) Routes(mux *http.ServeMux) {
 			return
 		}
 		w.Header().Set("Content-Type", "application/json")
-		json.NewEncoder(w).Encode(c) //nolint:errcheck // the member that asked has gone
+		json.NewEncoder(w).Encode(c) //nolint:errcheck // the caller has gone
 	})
 	mux.HandleFunc("PUT "+certificatesPath, func(w http.ResponseWriter, r *http.Request) {
 		if err := h.accept(r); err != nil {
@@ -174,7 +165,7 @@ func (h *Host) accept(r *http.Request) error {
 	return h.install(r.Context(), &d)
 }
 
-// install takes what the authority has signed, and nothing else: anybody may have brought it.
+// install installs certificates from an untrusted sender, if a trusted CA has signed the message.
 func (h *Host) install(ctx context.Context, d *signedMessage) error {
 	fresh := &Certificates{}
 	if err := json.Unmarshal(d.Content, fresh); err != nil {
@@ -193,69 +184,56 @@ func (h *Host) install(ctx context.Context, d *signedMessage) error {
 	return h.replace(ctx, fresh)
 }
 
-// signMessage signs something for the way to a member.
-func (k *keys) signMessage(content any) (*signedMessage, error) {
-	text, err := json.Marshal(content)
-	if err != nil {
-		return nil, err
-	}
-	d := &signedMessage{Content: text}
-	sum := sha256.Sum256(text)
-	for _, s := range k.members {
-		if s.external {
-			continue
-		}
-		signature, err := s.key.Sign(rand.Reader, sum[:], crypto.SHA256)
-		if err != nil {
-			return nil, err
-		}
-		d.Signatures = append(d.Signatures, signature)
-	}
-	return d, nil
-}
-
-// verify wants the signature of an authority that is trusted already.
-func (d *signedMessage) verify(trusted []byte) error {
-	all, err := parseCertificates(trusted)
-	if err != nil {
-		return err
-	}
-	for _, cert := range all {
-		for _, signature := range d.Signatures {
-			if cert.CheckSignature(x509.ECDSAWithSHA256, d.Content, signature) == nil {
-				return nil
-			}
-		}
-	}
-	return errors.New("the certificates do not come from an authority that this member trusts")
-}
-
-// checkSuccessor checks that certificates can take the place of others: they are for the same key and
-// not older, so that nobody brings back what was replaced. Those from the future are of no use, and may go.
+// checkSuccessor requires new certificates to be for the same key and not older, which prevents replays.
+// Certificates that are not valid yet may be replaced by older ones.
 func (c *Certificates) checkSuccessor(before *Certificates, now time.Time) error {
 	for _, side := range []struct{ was, is, by []byte }{{before.Peer, c.Peer, c.Members}, {before.Client, c.Client, c.Clients}} {
 		was, err := parseCertificate(side.was)
 		if err != nil {
 			return err
 		}
-		is, err := parseCertificates(side.is)
+		is, err := parseCertificate(side.is)
 		if err != nil {
 			return err
 		}
-		if !bytes.Equal(was.RawSubjectPublicKeyInfo, is[0].RawSubjectPublicKeyInfo) {
+		if !sameKey(was, is) {
 			return errors.New("the new certificate is for another key than this member's")
 		}
-		if is[0].NotBefore.Before(was.NotBefore) && !now.Before(was.NotBefore) {
-			return fmt.Errorf("the new certificate is good from %v on, and the one in service from %v: compare the clocks of the hosts", is[0].NotBefore, was.NotBefore)
+		if is.NotBefore.Before(was.NotBefore) && !now.Before(was.NotBefore) {
+			return fmt.Errorf("the new certificate is good from %v on, and the one in service from %v: compare the clocks of the hosts", is.NotBefore, was.NotBefore)
 		}
-		roots, between := x509.NewCertPool(), x509.NewCertPool()
-		roots.AppendCertsFromPEM(side.by)
-		for _, cert := range is[1:] {
-			between.AddCert(cert)
-		}
-		if _, err := is[0].Verify(x509.VerifyOptions{Roots: roots, Intermediates: between, CurrentTime: now, KeyUsages: []x509.ExtKeyUsage{x509.ExtKeyUsageAny}}); err != nil {
+		if err := verifyChain(side.is, side.by, now); err != nil {
 			return fmt.Errorf("the new certificate: %w", err)
 		}
 	}
 	return nil
+}
+
+// Expired reports whether one of the two certificates has expired.
+func (c *Certificates) Expired(now time.Time) bool {
+	return slices.ContainsFunc([][]byte{c.Peer, c.Client}, func(text []byte) bool {
+		cert, err := parseCertificate(text)
+		return err != nil || now.After(cert.NotAfter)
+	})
+}
+
+// Refresh writes what a returning member was issued. It keeps its present certificates while they are sufficient:
+// other members may not trust the new CA yet.
+func (h *Host) Refresh(made *Certificates, now time.Time) error {
+	next := *made
+	if present, err := h.Read(); err == nil && !present.Expired(now) && present.equivalentTo(made, now) {
+		next.Peer, next.Client = present.Peer, present.Client
+	}
+	return h.Write(&next)
+}
+
+// equivalentTo reports whether c has the key and all hosts of made, and verifies against made's trust bundle.
+func (c *Certificates) equivalentTo(made *Certificates, now time.Time) bool {
+	was, err := parseCertificate(c.Peer)
+	if err != nil {
+		return false
+	}
+	is, err := parseCertificate(made.Peer)
+	lacks := func(host string) bool { return was.VerifyHostname(host) != nil }
+	return err == nil && sameKey(was, is) && !slices.ContainsFunc(hostsIn(is), lacks) && verifyChain(c.Peer, made.Members, now) == nil
 }

@@ -12,24 +12,22 @@ import (
 	"time"
 )
 
-// issuedDirectory has a file for each certificate of a program.
+// issuedDirectory has a record for each client certificate.
 const issuedDirectory = Directory + "/issued"
 
-// issued is what the authority knows of a certificate that it has made for a program: it never
-// sees that again.
+// issued is the record of a client certificate. The certificate itself is not kept.
 type issued struct {
-	User     string    `json:"user"` // "": a member has told that it is revoked, and no more is known
+	User     string    `json:"user"` // "": only known from a member's revocation list
 	Issued   time.Time `json:"made"`
 	NotAfter time.Time `json:"ends"`
-	Signer   string    `json:"signer"` // serial number of the authority's certificate
-	// Revoked says that members refuse it.
-	Revoked bool `json:"revoked,omitempty"`
+	Signer   string    `json:"signer"` // serial number of the CA
+	Revoked  bool      `json:"revoked,omitempty"`
 }
 
-// id names a signer in what was issued.
-func (s *ca) id() string { return s.cert.SerialNumber.Text(16) }
+// id identifies a CA in issued records.
+func (c *ca) id() string { return c.cert.SerialNumber.Text(16) }
 
-// recordIssued writes down who has a certificate, and forgets those that have ended.
+// recordIssued adds a record, and removes the expired ones.
 func (a *Authority) recordIssued(i issued, serial *big.Int, now time.Time) error {
 	old, err := a.issued()
 	for name, it := range old {
@@ -40,8 +38,7 @@ func (a *Authority) recordIssued(i issued, serial *big.Int, now time.Time) error
 	return errors.Join(err, a.merge(map[string]issued{serial.Text(16): i}))
 }
 
-// merge adds to what is known of the certificates of programs. Nothing is taken back, so hosts come to
-// know the same in whatever order they hear it.
+// merge adds records. Records only gain information, so holders converge in any order.
 func (a *Authority) merge(heard map[string]issued) error {
 	if len(heard) == 0 {
 		return nil
@@ -77,7 +74,7 @@ func (a *Authority) merge(heard map[string]issued) error {
 	return nil
 }
 
-// unexpired returns the certificates of programs that have not ended, alike on all hosts that know them.
+// unexpired returns the records that have not expired, in UTC, so that their hash is the same on all hosts.
 func (a *Authority) unexpired() (map[string]issued, error) {
 	made, err := a.issued()
 	all := map[string]issued{}
@@ -90,32 +87,36 @@ func (a *Authority) unexpired() (map[string]issued, error) {
 	return all, err
 }
 
-// Expiry is when a user's newest certificate ends.
+// newestByUser returns each user's newest certificate that is not revoked, which replaces the others.
+func newestByUser(all map[string]issued) map[string]issued {
+	newest := map[string]issued{}
+	for _, i := range all {
+		if !i.Revoked && !i.Issued.Before(newest[i.User].Issued) {
+			newest[i.User] = i
+		}
+	}
+	return newest
+}
+
+// Expiry is when a user's newest certificate expires.
 type Expiry struct {
 	User     string
 	At       time.Time
 	Validity time.Duration
 }
 
-// Expiries returns when the certificates of programs end that are not replaced, revoked or over,
-// the first to end first.
+// Expiries returns the client certificates that are not replaced, revoked or expired, by expiry.
 func (a *Authority) Expiries() ([]Expiry, error) {
 	made, err := a.unexpired()
-	latest := map[string]issued{}
-	for _, i := range made {
-		if !i.Revoked && !i.Issued.Before(latest[i.User].Issued) {
-			latest[i.User] = i
-		}
-	}
 	var all []Expiry
-	for user, i := range latest {
+	for user, i := range newestByUser(made) {
 		all = append(all, Expiry{User: user, At: i.NotAfter, Validity: i.NotAfter.Sub(i.Issued)})
 	}
 	slices.SortFunc(all, func(a, b Expiry) int { return cmp.Or(a.At.Compare(b.At), cmp.Compare(a.User, b.User)) })
 	return all, err
 }
 
-// issued returns the certificates of programs by their serial numbers.
+// issued returns all records by serial number.
 func (a *Authority) issued() (map[string]issued, error) {
 	entries, err := fs.ReadDir(a.files.Root.FS(), issuedDirectory)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -127,11 +128,11 @@ func (a *Authority) issued() (map[string]issued, error) {
 	all := map[string]issued{}
 	for _, e := range entries {
 		if filepath.Ext(e.Name()) != "" {
-			continue // being written
+			continue // a temporary file
 		}
 		text, err := a.files.Read(filepath.Join(issuedDirectory, e.Name()))
 		if errors.Is(err, fs.ErrNotExist) {
-			continue // it has ended
+			continue // removed meanwhile
 		}
 		if err != nil {
 			return nil, err

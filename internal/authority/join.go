@@ -16,58 +16,56 @@ import (
 	"kvd/internal/member"
 )
 
-// Protocol is what a host that joins offers in its TLS hello, and nothing else.
+// Protocol is the only ALPN protocol that a joining host offers.
 const Protocol = "kvd-join/1"
 
-// maxRequestBytes is how long a question or an answer may be.
 const maxRequestBytes = 64 << 10
 
-// joinRequest is what a host that joins asks, as often as it takes.
+// joinRequest is the message of a joining host. It is idempotent, and repeated until the host votes.
 type joinRequest struct {
-	Secret  []byte    `json:"secret"` // nil: a member asks by its key alone
+	Secret  []byte    `json:"secret"` // nil: a member authenticates by its key
 	Name    string    `json:"name"`
 	PeerURL string    `json:"peer-url"`
 	Request []byte    `json:"request"` // PKCS #10, signed with the host's own key
 	Clock   time.Time `json:"clock"`
 	Member  member.ID `json:"member,omitempty"` // whose data the host has; 0: none
-	Serves  bool      `json:"serves,omitempty"` // that member has the cluster's certificates in service
-	// Certificate is what that member shows others, in PEM.
+	Serves  bool      `json:"serves,omitempty"` // that member has loaded the cluster's certificates
+	// Certificate is that member's peer certificate, in PEM.
 	Certificate []byte `json:"certificate,omitempty"`
-	// DryRun has the request instead of Request if nothing is to be changed. A door that does not know
-	// of trials cannot read the question then.
+	// DryRun replaces Request if nothing is to be changed. A server that has no dry runs cannot parse the request
+	// then.
 	DryRun []byte `json:"trial,omitempty"`
-	// IsRemoved asks whether a member was removed, and nothing else.
+	// IsRemoved only asks whether a member was removed.
 	IsRemoved member.ID `json:"inquiry,omitempty"`
 }
 
-// JoinResponse is what it is told.
+// JoinResponse is the reply of a JoinServer.
 type JoinResponse struct {
 	Refused string `json:"refused,omitempty"` // why, and what to do
 	Known   bool   `json:"known,omitempty"`   // with Refused: see RefusedError
-	// Wait says what has to come first; the same question will do later.
+	// Wait says what must happen first. The client repeats the request.
 	Wait         string        `json:"wait,omitempty"`
 	Certificates *Certificates `json:"certificates,omitempty"`
-	Member       member.ID     `json:"member,omitempty"` // which the host is
+	Member       member.ID     `json:"member,omitempty"` // the host's
 	Cluster      []Peer        `json:"cluster,omitempty"`
 	Votes        bool          `json:"votes,omitempty"`
-	// Settings are options that are to be the same on all members, by their names.
+	// Settings are the options that must be the same on all members, by name.
 	Settings map[string]string `json:"settings,omitempty"`
 
-	Delivery *signedMessage `json:"delivery,omitempty"` // the certificates, for who has asked without a token
-	Removed  bool           `json:"removed,omitempty"`  // answers an inquiry
+	Delivery *signedMessage `json:"delivery,omitempty"` // the certificates, for a request without a token
+	Removed  bool           `json:"removed,omitempty"`  // answers IsRemoved
 }
 
-// Peer is where a member of the cluster is. No two have the same name.
+// Peer is a member's address. Names are unique within a response.
 type Peer struct {
 	Name     string   `json:"name"`
 	PeerURLs []string `json:"peer-urls"`
 }
 
-// RefusedError is what the cluster answers to a host that may not join. Asking again in
-// the same way is of no use.
+// RefusedError is a final refusal of a join: the same request would be refused again.
 type RefusedError struct {
 	Reason string
-	Known  bool // the cluster has let the host in before, by the key that it has
+	Known  bool // the cluster has admitted the host's key before
 }
 
 func (e *RefusedError) Error() string { return e.Reason }
@@ -76,10 +74,10 @@ func refused(format string, args ...any) error {
 	return &RefusedError{Reason: fmt.Sprintf(format, args...)}
 }
 
-// reasonUnreadable refuses what is no question at all.
+// reasonUnreadable refuses a malformed request.
 const reasonUnreadable = "the request cannot be read: do both hosts have the same version of kvd?"
 
-// joiningHost is a host whose question has been read.
+// joiningHost is a parsed joinRequest.
 type joiningHost struct {
 	JoinedHost
 	host, port string // of its URL
@@ -87,14 +85,14 @@ type joiningHost struct {
 	rawKey     []byte // in DER
 	clock      time.Time
 	memberID   member.ID         // whose data the host has; 0: none
-	cert       *x509.Certificate // that this member shows, not verified; nil: none
-	serves     bool              // the member has the cluster's certificates in service
-	bound      bool              // the request was signed for this connection
+	cert       *x509.Certificate // that member's peer certificate, not verified; nil: none
+	serves     bool              // the member has loaded the cluster's certificates
+	bound      bool              // the request was signed with this connection's channel binding
 	dryRun     bool
 	from, to   net.Addr // the ends of the connection
 }
 
-// parse reads a question that has come by a connection.
+// parse validates a request that has arrived on a connection.
 func (q *joinRequest) parse(conn net.Conn) (*joiningHost, error) {
 	request, err := x509.ParseCertificateRequest(append(q.Request, q.DryRun...))
 	if err != nil || request.CheckSignature() != nil || len(q.Secret) != secretBytes && q.Secret != nil {
@@ -115,13 +113,13 @@ func (q *joinRequest) parse(conn net.Conn) (*joiningHost, error) {
 		return nil, refused("%q is no URL for members: want https://HOST:PORT", q.PeerURL)
 	}
 	a.host, a.port = u.Hostname(), u.Port()
-	if !ValidName(q.Name) && (q.Secret != nil || q.Name != "") { // a member that has never had a leader has none
+	if !ValidName(q.Name) && (q.Secret != nil || q.Name != "") { // a member that has never had a leader has no name
 		return nil, refused("%q is no name for a member", q.Name)
 	}
 	return a, nil
 }
 
-// hosts returns where the host is reached, and from where it comes: members want both in its certificate.
+// hosts returns the source address and the advertised host: members require both in its certificate.
 func (a *joiningHost) hosts() []string { return append(ipOf(a.from), a.host) }
 
 func (a *joiningHost) checkClock(now time.Time) error {
@@ -131,14 +129,13 @@ func (a *joiningHost) checkClock(now time.Time) error {
 	return nil
 }
 
-// ValidName reports whether a member can have a name: it stands in initial-cluster, and in
-// certificates.
+// ValidName reports whether a member name is fit for initial-cluster and for certificates.
 func ValidName(name string) bool {
 	return name != "" && len(name) <= 128 && !strings.ContainsFunc(name, func(r rune) bool { return r <= ' ' || r == '=' || r == ',' || r > '~' })
 }
 
-// findMember returns the member that the host is already; nil: none. earlier is what the host
-// said when it was let in; nil: it is new.
+// findMember returns the member that the host already is, or nil, and refuses conflicts with others. earlier is
+// the host's record from an earlier request; nil if it is new.
 func (a *joiningHost) findMember(all []member.Member, earlier *JoinedHost) (*member.Member, error) {
 	if earlier != nil && (earlier.Name != a.Name || earlier.URL != a.URL) {
 		return nil, refused("this host has begun to join as %s at %s: run the command as before, or %s", earlier.Name, earlier.URL, remedyReset)
@@ -161,7 +158,7 @@ func (a *joiningHost) findMember(all []member.Member, earlier *JoinedHost) (*mem
 	return &all[at], nil
 }
 
-// peersOf returns where all members are, with names that differ.
+// peersOf returns the addresses of all members, with unique names.
 func peersOf(all []member.Member, self member.ID, own string) (list []Peer) {
 	taken := map[string]bool{own: true}
 	for _, m := range all {
@@ -178,9 +175,8 @@ func peersOf(all []member.Member, self member.ID, own string) (list []Peer) {
 	return list
 }
 
-// asRefusal returns the refusal in an error; nil: it is none.
+// asRefusal returns the RefusedError in an error, or nil.
 func asRefusal(err error) *RefusedError {
-	var told *RefusedError
-	errors.As(err, &told)
-	return told
+	refusal, _ := errors.AsType[*RefusedError](err)
+	return refusal
 }

@@ -15,16 +15,16 @@ import (
 )
 
 const (
-	// provisionalValidity is how long certificates live that were signed without a token or a majority.
-	// Renewal replaces them as soon as there is a majority.
+	// provisionalValidity is that of certificates issued without a token or a quorum. Renewal replaces them as
+	// soon as there is a quorum.
 	provisionalValidity = time.Hour
-	// removalQueryTimeout is how long other members have to say that one was removed.
+	// removalQueryTimeout bounds asking the other members about a removal.
 	removalQueryTimeout = dialTimeout
 )
 
-// reissueByKey signs again for a member's host that has no token, but the key of its certificate. It needs no
-// majority, which ended certificates prevent.
-func (d *JoinServer) reissueByKey(ctx context.Context, a *Authority, who *joiningHost) (*JoinResponse, error) {
+// reissueByKey issues certificates to a member's host that has no token, but the key of its old certificate. It
+// needs no quorum, which expired certificates prevent.
+func (s *JoinServer) reissueByKey(ctx context.Context, a *Authority, who *joiningHost) (*JoinResponse, error) {
 	k, now := a.current(), a.now()
 	if !who.provesMembership(k) {
 		return nil, refused("this host's certificate is not one that the cluster's authority has made for member %s: %s", who.memberID, remedyJoin)
@@ -32,7 +32,7 @@ func (d *JoinServer) reissueByKey(ctx context.Context, a *Authority, who *joinin
 	if err := who.checkClock(now); err != nil {
 		return nil, err
 	}
-	is, all, err := d.knownMember(ctx, who)
+	is, all, err := s.knownMember(ctx, who)
 	if err != nil {
 		return nil, err
 	}
@@ -49,22 +49,22 @@ func (d *JoinServer) reissueByKey(ctx context.Context, a *Authority, who *joinin
 	if err != nil {
 		return nil, err
 	}
-	sealed, err := k.signMessage(fresh)
+	signed, err := k.signMessage(fresh)
 	if err != nil {
 		return nil, err
 	}
-	d.log.Info("signed again for a member whose certificate was of no use", "name", is.Name, "remote-peer-id", is.ID.String(), "peer-url", who.URL)
+	s.log.Info("reissued a member's certificates, which were not valid", "name", is.Name, "remote-peer-id", is.ID.String(), "peer-url", who.URL)
 	a.Wake()
-	return &JoinResponse{Member: is.ID, Delivery: sealed}, nil
+	return &JoinResponse{Member: is.ID, Delivery: signed}, nil
 }
 
-// remedyJoin is the remedy for a member's host that cannot help itself.
+// remedyJoin is the advice for a member's host that cannot recover by itself.
 const remedyJoin = `run "kvd cluster join TOKEN" on it, which keeps its data (for a token: kvctl cluster invite)`
 
-// reissueByToken signs for a host that has a token and the data of a member, whatever its key is. It needs
-// no majority either.
-func (d *JoinServer) reissueByToken(ctx context.Context, a *Authority, i *TokenRecord, who *joiningHost) (*JoinResponse, error) {
-	is, all, err := d.knownMember(ctx, who)
+// reissueByToken issues certificates to a host with a token and a member's data, for any key. It needs no quorum
+// either.
+func (s *JoinServer) reissueByToken(ctx context.Context, a *Authority, i *TokenRecord, who *joiningHost) (*JoinResponse, error) {
+	is, all, err := s.knownMember(ctx, who)
 	if err != nil {
 		return nil, err
 	}
@@ -76,7 +76,7 @@ func (d *JoinServer) reissueByToken(ctx context.Context, a *Authority, i *TokenR
 	case who.dryRun:
 		return &JoinResponse{}, nil
 	case adopts:
-		err = d.acquireRestartSlot(ctx, who, is, earlier != nil, a.now())
+		err = s.acquireRestartSlot(ctx, who, is, earlier != nil, a.now())
 	case earlier == nil || earlier.URL != who.URL:
 		err = who.checkAddress(ctx, is, all)
 	}
@@ -84,23 +84,23 @@ func (d *JoinServer) reissueByToken(ctx context.Context, a *Authority, i *TokenR
 		return nil, err
 	}
 	if earlier != nil || !who.provesMembership(k) {
-		if err := d.tokens.recordUse(i.ID(), who.JoinedHost.withMember(is.ID)); err != nil {
+		if err := s.tokens.recordUse(i.ID(), who.JoinedHost.withMember(is.ID)); err != nil {
 			return nil, err
 		}
 	}
 	if earlier == nil {
-		d.log.Info("signed for a member's host by a token", "name", who.Name, "remote-peer-id", is.ID.String(), "peer-url", who.URL, "invitation", i.ID())
+		s.log.Info("reissued a member's certificates for a token", "name", who.Name, "remote-peer-id", is.ID.String(), "peer-url", who.URL, "invitation", i.ID())
 	}
 	if a.now().Before(i.Expires) {
-		return d.issue(a, who, is, all, 0)
+		return s.issue(a, who, is, all, 0)
 	}
-	return d.issue(a, who, is, all, min(k.validity, provisionalValidity)) // it has come in by its key alone
+	return s.issue(a, who, is, all, min(k.validity, provisionalValidity)) // the token has expired, so only the key has admitted it
 }
 
-// knownMember returns the member whose data a host has, and all members, as this one knows them. This one
-// may have slept through a removal, so the others are asked, too.
-func (d *JoinServer) knownMember(ctx context.Context, who *joiningHost) (*member.Member, []member.Member, error) {
-	known := d.cluster.Known()
+// knownMember returns the member whose data a host has, and all members, from the local membership. That may lack
+// a removal, so the other members are asked too.
+func (s *JoinServer) knownMember(ctx context.Context, who *joiningHost) (*member.Member, []member.Member, error) {
+	known := s.cluster.Known()
 	all := known.Members()
 	at := slices.IndexFunc(all, func(m member.Member) bool { return m.ID == who.memberID })
 	switch {
@@ -112,16 +112,15 @@ func (d *JoinServer) knownMember(ctx context.Context, who *joiningHost) (*member
 	return &all[at], all, nil
 }
 
-// remedyReset is the remedy for a host that has what is left of another member.
+// remedyReset is the advice for a host with another member's data.
 const remedyReset = `run "kvd cluster reset" on it, and take a new token (kvctl cluster invite)`
 
 func errRemoved(id member.ID) error {
 	return refused("this host was member %s, which has been removed from the cluster: %s", id, remedyReset)
 }
 
-// removedElsewhere reports whether one of the members says that another was removed. They are asked at
-// their doors and need not prove who they are, as their certificates may have ended too: a lie refuses
-// a certificate, and gives none.
+// removedElsewhere reports whether any other member knows of a member's removal. They are not authenticated, as
+// their certificates may have expired too: a lie can only deny a certificate.
 func removedElsewhere(ctx context.Context, id member.ID, all []member.Member) bool {
 	ctx, cancel := context.WithTimeout(ctx, removalQueryTimeout)
 	defer cancel()
@@ -148,17 +147,17 @@ func removedElsewhere(ctx context.Context, id member.ID, all []member.Member) bo
 	return removed.Load()
 }
 
-// provesMembership reports whether the host has the key for which the authority has certified the member of its
-// data, whenever that was. A foreign authority does not count: its keys may be in anybody's hands.
+// provesMembership reports whether the host has the key of a certificate, expired or not, that was issued to the
+// member whose data it has. An external CA does not count: it may sign for anybody.
 func (a *joiningHost) provesMembership(k *keys) bool {
 	if a.cert == nil || !a.bound || a.memberID == 0 || MemberOf(a.cert) != a.memberID || !bytes.Equal(a.cert.RawSubjectPublicKeyInfo, a.rawKey) {
 		return false
 	}
-	by := signerOf(k.members, a.cert)
+	by := k.members.issuerOf(a.cert)
 	return by != nil && !by.external
 }
 
-// checkAddress wants a member's host to be where it says, and the member to be nowhere else.
+// checkAddress requires a member's host to be at the address that it claims, and the member not to run at another.
 func (a *joiningHost) checkAddress(ctx context.Context, is *member.Member, all []member.Member) error {
 	for _, m := range all {
 		if m.ID != is.ID && (m.Name == a.Name || isAt(m, a.URL)) {
@@ -171,7 +170,7 @@ func (a *joiningHost) checkAddress(ctx context.Context, is *member.Member, all [
 	return a.checkReachable(ctx)
 }
 
-// runsAt reports whether somebody at one of the URLs has the key of a certificate that names a member.
+// runsAt reports whether a server at one of the URLs presents a certificate with a member's ID.
 func runsAt(ctx context.Context, id member.ID, urls []string) bool {
 	return slices.ContainsFunc(addressesOf(urls), func(address string) bool {
 		cert, err := certificateAt(ctx, address)
@@ -179,7 +178,7 @@ func runsAt(ctx context.Context, id member.ID, urls []string) bool {
 	})
 }
 
-// certificateAt returns the certificate whose key somebody has at an address. It is not verified.
+// certificateAt returns the certificate that a server presents, without verifying it.
 func certificateAt(ctx context.Context, address string) (*x509.Certificate, error) {
 	ctx, cancel := context.WithTimeout(ctx, dialTimeout)
 	defer cancel()
@@ -191,8 +190,8 @@ func certificateAt(ctx context.Context, address string) (*x509.Certificate, erro
 	return conn.ConnectionState().PeerCertificates[0], nil
 }
 
-// checkReachable connects to the host where members are going to look for it. Who has the host's key
-// has to answer there: so a token is of no use to somebody who is nowhere, or elsewhere.
+// checkReachable connects back to the host's peer address, and requires the host's key there. So a token cannot be
+// used for an unreachable address, or for another host's.
 func (a *joiningHost) checkReachable(ctx context.Context) error {
 	address := net.JoinHostPort(a.host, a.port)
 	cert, err := certificateAt(ctx, address)
@@ -205,7 +204,7 @@ func (a *joiningHost) checkReachable(ctx context.Context) error {
 	return nil
 }
 
-// isAt reports whether a member is at a URL, or at the same one in plain text.
+// isAt reports whether a member has a peer URL, or its plaintext equivalent.
 func isAt(m member.Member, url string) bool {
 	return slices.ContainsFunc(m.PeerURLs, func(u string) bool { return withTLS(u) == url })
 }

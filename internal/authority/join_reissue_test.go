@@ -11,8 +11,8 @@ import (
 	"testing"
 	"time"
 
-	"kvd/internal/freeport"
 	"kvd/internal/member"
+	"kvd/internal/testkit"
 )
 
 // offlineHost is the host of member two, which has been off. Its cluster has no majority.
@@ -22,27 +22,24 @@ type offlineHost struct {
 	client *JoinClient
 }
 
-// newOfflineHost makes one with the certificates that the inn has signed at some time.
+// newOfflineHost makes one with the certificates that the holder has signed at some time.
 func newOfflineHost(t *testing.T, i *joinFixture, signed time.Time) *offlineHost {
 	t.Helper()
 	key, text, err := NewKey()
-	must(t, err)
+	testkit.Must(t, err)
 	g := &JoinClient{Key: key, Name: "two", Member: 2}
 	g.PeerURL = "https://" + identified(t, g)
 	i.cluster.all = []member.Member{{ID: 1, Name: "one", PeerURLs: []string{"https://" + i.address}}, {ID: 2, Name: "two", PeerURLs: []string{g.PeerURL}}}
 	i.cluster.leaderless = true
-	then, err := Open(i.files)
-	must(t, err)
+	then := testkit.Value(Open(i.files))(t)
 	then.now = func() time.Time { return signed }
-	made, err := then.SignMember(key.Public(), Identity{ID: 2, Name: "two", Hosts: []string{"two.example.com"}})
-	must(t, err)
+	made := testkit.Value(then.SignMember(key.Public(), Identity{ID: 2, Name: "two", Hosts: []string{"two.example.com"}}))(t)
 	g.Certificate = made.Peer
-	host := &Host{Files: newFiles(t), Reload: func(context.Context) error { return nil }}
-	must(t, host.Files.Write(filepath.Join(TLSDirectory, KeyFile), text))
-	must(t, host.Write(made))
+	host := &Host{Files: inMemory(t), Reload: func(context.Context) error { return nil }}
+	testkit.Must(t, host.Files.Write(filepath.Join(TLSDirectory, KeyFile), text))
+	testkit.Must(t, host.Write(made))
 	log := slog.New(slog.DiscardHandler)
-	ring, err := OpenKeyring(host.Files, log)
-	must(t, err)
+	ring := testkit.Value(OpenKeyring(host.Files, log))(t)
 	own := &fakeCluster{all: slices.Clone(i.cluster.all)}
 	return &offlineHost{signer: i, client: g, Recovery: &Recovery{
 		Fleet: Fleet{Self: 2, Host: host, Members: i.cluster.Members}, Keyring: ring, Known: own.Known,
@@ -52,12 +49,11 @@ func newOfflineHost(t *testing.T, i *joinFixture, signed time.Time) *offlineHost
 
 func longAgo() time.Time { return time.Now().Add(-4 * DefaultValidity) }
 
-// verify returns why the others do not believe the host now.
+// verify returns why the others reject the host now.
 func (s *offlineHost) verify(t *testing.T) error {
 	t.Helper()
-	c, err := s.Host.Read()
-	must(t, err)
-	return verifyPEM(c.Peer, trusted(s.signer.authority.current().members), time.Now())
+	c := testkit.Value(s.Host.Read())(t)
+	return verifyChain(c.Peer, s.signer.authority.current().members.pem(), time.Now())
 }
 
 // moveTo has the host answer at another address of loopback.
@@ -70,12 +66,9 @@ func (s *offlineHost) moveTo(t *testing.T, ip string) {
 // running returns the URL of a member that runs with the host's certificate.
 func (s *offlineHost) running(t *testing.T) string {
 	t.Helper()
-	key, err := s.Host.Files.Read(filepath.Join(TLSDirectory, KeyFile))
-	must(t, err)
-	pair, err := tls.X509KeyPair(s.client.Certificate, key)
-	must(t, err)
-	l, err := tls.Listen("tcp", "127.0.0.1:0", &tls.Config{Certificates: []tls.Certificate{pair}})
-	must(t, err)
+	key := testkit.Value(s.Host.Files.Read(filepath.Join(TLSDirectory, KeyFile)))(t)
+	pair := testkit.Value(tls.X509KeyPair(s.client.Certificate, key))(t)
+	l := testkit.Value(tls.Listen("tcp", "127.0.0.1:0", &tls.Config{Certificates: []tls.Certificate{pair}}))(t)
 	serve(t, NewJoinServer(s.Keyring, nil, &fakeCluster{}, s.Log), l)
 	return "https://" + l.Addr().String()
 }
@@ -93,12 +86,10 @@ func TestAHostWithItsKeyGetsCertificatesWithoutAMajority(t *testing.T) {
 		if s.verify(t) == nil {
 			t.Fatalf("%s: it is believed", what)
 		}
-		must(t, s.step(t.Context()))
-		must(t, s.verify(t))
-		c, err := s.Host.Read()
-		must(t, err)
-		cert, err := parseCertificate(c.Client)
-		must(t, err)
+		testkit.Must(t, s.step(t.Context()))
+		testkit.Must(t, s.verify(t))
+		c := testkit.Value(s.Host.Read())(t)
+		cert := certIn(t, c.Client)
 		if MemberOf(cert) != 2 || cert.VerifyHostname("two.example.com") != nil || time.Until(cert.NotAfter) > provisionalValidity {
 			t.Errorf("%s: it has a certificate of %v for %v until %v", what, cert.Subject, cert.DNSNames, cert.NotAfter)
 		}
@@ -141,43 +132,39 @@ func TestAStrangerGetsNoCertificates(t *testing.T) {
 	}
 	connect := func() net.Conn {
 		conn, err := dial(t.Context(), i.address, []string{Protocol}, nil)
-		must(t, err)
+		testkit.Must(t, err)
 		t.Cleanup(func() { conn.Close() })
 		return conn
 	}
 	overheard, err := s.client.newRequest(connect(), time.Now())
-	must(t, err)
+	testkit.Must(t, err)
 	_, err = roundTrip(t.Context(), connect(), overheard)
 	wantRefusal(t, err, "is not one that the cluster's authority has made")
 	_, err = s.client.requestReissue(t.Context(), i.address, time.Now().Add(time.Hour))
 	wantRefusal(t, err, "the clocks of the two hosts")
 }
 
-func TestAMemberThatHasMovedGetsItsAddressAndTellsIt(t *testing.T) {
+func TestAMovedMemberGetsCertificatesAndUpdatesItsURLs(t *testing.T) {
 	s := newOfflineHost(t, newJoinFixture(t), time.Now())
 	now := time.Now()
 	s.Host.now = func() time.Time { return now }
 	var told []string
 	s.Move = func(_ context.Context, _ member.ID, urls []string) error { told = urls; return nil }
 	s.moveTo(t, "127.0.0.2")
-	must(t, s.step(t.Context()))
-	c, err := s.Host.Read()
-	must(t, err)
-	cert, err := parseCertificate(c.Peer)
-	must(t, err)
+	testkit.Must(t, s.step(t.Context()))
+	c := testkit.Value(s.Host.Read())(t)
+	cert := certIn(t, c.Peer)
 	if cert.VerifyHostname("127.0.0.2") != nil || cert.VerifyHostname("two.example.com") == nil {
 		t.Errorf("its certificate is for %v", hostsIn(cert))
 	}
-	if err := s.step(t.Context()); err == nil || !strings.Contains(err.Error(), "has no majority") {
-		t.Errorf("without a majority: %v", err)
-	}
+	wantError(t, s.step(t.Context()), "has no majority")
 	s.signer.cluster.leaderless = false
 	for _, c := range []struct {
 		after          time.Duration
 		reached, tells bool
 	}{{0, false, false}, {moveGrace, true, false}, {0, false, true}} {
 		now, s.Reached = now.Add(c.after), func() bool { return c.reached }
-		must(t, s.step(t.Context()))
+		testkit.Must(t, s.step(t.Context()))
 		if slices.Equal(told, s.URLs) != c.tells {
 			t.Errorf("%+v: it has told %v", c, told)
 		}
@@ -202,10 +189,10 @@ func TestATokenGivesAMembersHostCertificatesAgain(t *testing.T) {
 	gets := func(g *JoinClient) {
 		t.Helper()
 		g.Token, g.Member = token, 2
-		must(t, g.Check(t.Context()))
+		testkit.Must(t, g.Check(t.Context()))
 		a, err := join(t, g)
-		must(t, err)
-		if !a.Votes || a.Member != 2 || a.Settings["shared"] != "yes" || verifyPEM(a.Certificates.Peer, a.Certificates.Members, time.Now().Add(DefaultValidity/2)) != nil {
+		testkit.Must(t, err)
+		if !a.Votes || a.Member != 2 || a.Settings["shared"] != "yes" || verifyChain(a.Certificates.Peer, a.Certificates.Members, time.Now().Add(DefaultValidity/2)) != nil {
 			t.Errorf("it is answered %+v", a)
 		}
 	}
@@ -226,24 +213,24 @@ func TestATokenGivesAMembersHostCertificatesAgain(t *testing.T) {
 	wantRefusal(t, err, "the token is used up")
 }
 
-func TestATokenIsTriedWithoutBeingUsed(t *testing.T) {
+func TestADryRunDoesNotUseTheToken(t *testing.T) {
 	i := newJoinFixture(t)
 	token, _ := i.invite(t, time.Hour, 1)
 	g := newJoinClient(t, token, "one")
-	g.PeerURL = "https://" + freeport.Address(t)
+	g.PeerURL = "https://" + testkit.FreeAddress(t)
 	wantRefusal(t, g.Check(t.Context()), "there is a member called one already")
 	g.Name = "two"
-	must(t, g.Check(t.Context()))
+	testkit.Must(t, g.Check(t.Context()))
 	if left, err := i.tokens.List(time.Now()); err != nil || len(left[0].Hosts) > 0 || len(i.cluster.Known().Members()) != 1 || g.Sent {
 		t.Errorf("something has changed: %+v, %v", left[0], err)
 	}
 }
 
-func TestATokenEndsWithTheMemberThatAskedForIt(t *testing.T) {
+func TestATokenIsVoidOnceItsRequesterIsRemoved(t *testing.T) {
 	i := newJoinFixture(t)
 	i.cluster.removed = []member.ID{7}
 	token, _, err := i.tokens.CreateFor(7, []string{i.address}, time.Hour, 1, time.Now())
-	must(t, err)
+	testkit.Must(t, err)
 	_, err = join(t, newJoinClient(t, token, "two"))
 	wantRefusal(t, err, "member 7, which has been removed")
 }
@@ -253,7 +240,7 @@ func TestHostsJoinAClusterThatWasMadeByAClockThatWasAhead(t *testing.T) {
 		i := newJoinFixtureWith(t, func(files Files) error { return Create(files, time.Now().Add(ahead)) })
 		token, _ := i.invite(t, time.Hour, 1)
 		if _, err := join(t, newJoinClient(t, token, "two")); want == "" {
-			must(t, err)
+			testkit.Must(t, err)
 		} else {
 			wantRefusal(t, err, want)
 		}
@@ -263,20 +250,17 @@ func TestHostsJoinAClusterThatWasMadeByAClockThatWasAhead(t *testing.T) {
 func TestCertificatesNameTheAddressesThatHostsConnectFrom(t *testing.T) {
 	i := newJoinFixture(t)
 	who := &joiningHost{JoinedHost: JoinedHost{Name: "two"}, host: "10.9.0.102", from: &net.TCPAddr{IP: net.IPv4(10, 9, 0, 2)}}
-	key, _, err := NewKey()
-	must(t, err)
+	key := newKey(t)
 	who.key = key.Public()
-	a, err := i.server.issue(i.authority, who, &member.Member{ID: 2}, nil, 0)
-	must(t, err)
-	joined, err := parseCertificate(a.Certificates.Peer)
-	must(t, err)
+	a := testkit.Value(i.server.issue(i.authority, who, &member.Member{ID: 2}, nil, 0))(t)
+	joined := certIn(t, a.Certificates.Peer)
 	if joined.VerifyHostname("10.9.0.2") != nil || joined.VerifyHostname("10.9.0.102") != nil {
 		t.Errorf("a host that joins has %v", hostsIn(joined))
 	}
 	v := newFleet(t)
 	r := v.renewal(v.open())
 	r.Sources = func(context.Context, []string) []string { return []string{"10.9.0.1"} }
-	must(t, r.pass(t.Context(), map[member.ID]string{}))
+	testkit.Must(t, r.pass(t.Context()))
 	if first := v.served[urlOf("one")]; first.VerifyHostname("10.9.0.1") != nil {
 		t.Errorf("the first host has %v", hostsIn(first))
 	}

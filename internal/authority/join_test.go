@@ -9,26 +9,17 @@ import (
 	"io"
 	"log/slog"
 	"net"
-	"os"
 	"slices"
 	"strings"
 	"sync"
 	"testing"
 	"time"
 
-	"kvd/internal/datadir"
-	"kvd/internal/freeport"
 	"kvd/internal/member"
+	"kvd/internal/testkit"
 )
 
-func must(t testing.TB, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
-
-// fakeCluster is a cluster that does what it is asked to.
+// fakeCluster is a cluster that accepts every change.
 type fakeCluster struct {
 	mu         sync.Mutex
 	all        []member.Member
@@ -36,7 +27,7 @@ type fakeCluster struct {
 	leaderless bool
 }
 
-// fakeMembership is what people are at one moment.
+// fakeMembership is a snapshot of a fakeCluster.
 type fakeMembership struct {
 	all     []member.Member
 	removed []member.ID
@@ -87,7 +78,7 @@ func (p *fakeCluster) remove() {
 	p.all, p.removed = p.all[:len(p.all)-1], append(p.removed, p.all[len(p.all)-1].ID)
 }
 
-// joinFixture is a host that lets others join.
+// joinFixture is a host with a JoinServer.
 type joinFixture struct {
 	files     Files
 	tokens    *TokenStore
@@ -101,23 +92,12 @@ type joinFixture struct {
 func listener(t *testing.T, a *Authority, protocol string) net.Listener {
 	t.Helper()
 	key, text, err := NewKey()
-	must(t, err)
-	certs, err := a.SignMember(key.Public(), Identity{Name: "one"})
-	must(t, err)
-	pair, err := tls.X509KeyPair(certs.Peer, text)
-	must(t, err)
-	l, err := tls.Listen("tcp", "127.0.0.1:0", &tls.Config{Certificates: []tls.Certificate{pair}, NextProtos: []string{protocol}, MinVersion: tls.VersionTLS13})
-	must(t, err)
+	testkit.Must(t, err)
+	certs := testkit.Value(a.SignMember(key.Public(), Identity{Name: "one"}))(t)
+	pair := testkit.Value(tls.X509KeyPair(certs.Peer, text))(t)
+	l := testkit.Value(tls.Listen("tcp", "127.0.0.1:0", &tls.Config{Certificates: []tls.Certificate{pair}, NextProtos: []string{protocol}, MinVersion: tls.VersionTLS13}))(t)
 	t.Cleanup(func() { l.Close() })
 	return l
-}
-
-func newFiles(t *testing.T) Files {
-	t.Helper()
-	root, err := os.OpenRoot(t.TempDir())
-	must(t, err)
-	t.Cleanup(func() { root.Close() })
-	return Files{Dir: datadir.Dir{Root: root}}
 }
 
 func newJoinFixture(t *testing.T) *joinFixture {
@@ -125,14 +105,13 @@ func newJoinFixture(t *testing.T) *joinFixture {
 	return newJoinFixtureWith(t, func(files Files) error { return Create(files, time.Now()) })
 }
 
-// newJoinFixtureWith makes an inn with the authority that a function makes.
+// newJoinFixtureWith makes a fixture with the authority that a function makes.
 func newJoinFixtureWith(t *testing.T, authority func(Files) error) *joinFixture {
 	t.Helper()
-	i := &joinFixture{files: newFiles(t), cluster: &fakeCluster{all: []member.Member{{ID: 1, Name: "one", PeerURLs: []string{"https://127.0.0.1:1"}}}}}
-	must(t, authority(i.files))
+	i := &joinFixture{files: inMemory(t), cluster: &fakeCluster{all: []member.Member{{ID: 1, Name: "one", PeerURLs: []string{"https://127.0.0.1:1"}}}}}
+	testkit.Must(t, authority(i.files))
 	log := slog.New(slog.DiscardHandler)
-	ring, err := OpenKeyring(i.files, log)
-	must(t, err)
+	ring := testkit.Value(OpenKeyring(i.files, log))(t)
 	i.authority, i.tokens = ring.Authority(), NewTokenStore(i.files)
 	i.server = NewJoinServer(ring, i.tokens, i.cluster, log)
 	l := listener(t, i.authority, Protocol)
@@ -157,24 +136,22 @@ func serve(t *testing.T, door *JoinServer, l net.Listener) {
 func (i *joinFixture) invite(t *testing.T, life time.Duration, uses int) (Token, *TokenRecord) {
 	t.Helper()
 	token, made, err := i.tokens.Create([]string{i.address}, life, uses, time.Now())
-	must(t, err)
+	testkit.Must(t, err)
 	return token, made
 }
 
 // expire has an invitation end.
 func (i *joinFixture) expire(t *testing.T, made *TokenRecord) {
 	t.Helper()
-	now, err := i.tokens.read(made.ID())
-	must(t, err)
+	now := testkit.Value(i.tokens.read(made.ID()))(t)
 	now.Expires = time.Now().Add(-time.Second)
-	must(t, i.tokens.write(now))
+	testkit.Must(t, i.tokens.write(now))
 }
 
 // newJoinClient is a host that members can connect to.
 func newJoinClient(t *testing.T, token Token, name string) *JoinClient {
 	t.Helper()
-	key, _, err := NewKey()
-	must(t, err)
+	key := newKey(t)
 	g := &JoinClient{Token: token, Key: key, Name: name}
 	g.PeerURL = "https://" + identified(t, g)
 	return g
@@ -201,8 +178,7 @@ func identified(t *testing.T, g *JoinClient) string {
 
 func identifiedAt(t *testing.T, g *JoinClient, ip string) string {
 	t.Helper()
-	l, err := net.Listen("tcp", ip+":0")
-	must(t, err)
+	l := testkit.Value(net.Listen("tcp", ip+":0"))(t)
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
 	own := *g // tests go on to change it
@@ -216,19 +192,17 @@ func identifiedAt(t *testing.T, g *JoinClient, ip string) string {
 	return l.Addr().String()
 }
 
-func TestTheSameQuestionLeadsToAVote(t *testing.T) {
+func TestRepeatingAJoinRequestLeadsToAVote(t *testing.T) {
 	i := newJoinFixture(t)
 	token, made := i.invite(t, time.Hour, 1)
 	g := newJoinClient(t, token, "two")
 	asks := func(want string, votes bool) {
 		t.Helper()
-		a, err := join(t, g)
-		must(t, err)
+		a := testkit.Value(join(t, g))(t)
 		if a.Votes != votes || a.Wait != want || a.Member != 2 || len(a.Cluster) != 2 || a.Cluster[1].Name != "two" || a.Cluster[1].PeerURLs[0] != g.PeerURL {
 			t.Errorf("want %q, votes %t, answered %+v", want, votes, a)
 		}
-		cert, err := parseCertificate(a.Certificates.Peer)
-		must(t, err)
+		cert := certIn(t, a.Certificates.Peer)
 		if !cert.PublicKey.(interface{ Equal(crypto.PublicKey) bool }).Equal(g.Key.Public()) {
 			t.Error("another key was signed")
 		}
@@ -242,17 +216,15 @@ func TestTheSameQuestionLeadsToAVote(t *testing.T) {
 	i.cluster.begin("two", true)
 	asks("", true) // also after the end of the token
 	i.cluster.remove()
-	if _, err := join(t, g); err == nil || !strings.Contains(err.Error(), "has been removed from the cluster") {
-		t.Errorf("a host that was removed comes back by its old token: %v", err)
-	}
+	_, err := join(t, g)
+	wantError(t, err, "has been removed from the cluster")
 }
 
 func TestHostsThatJoinWaitForEachOther(t *testing.T) {
 	i := newJoinFixture(t)
 	token, _ := i.invite(t, time.Hour, 2)
 	first, second := newJoinClient(t, token, "two"), newJoinClient(t, token, "three")
-	_, err := join(t, first)
-	must(t, err)
+	testkit.Value(join(t, first))(t)
 	if a, err := join(t, second); err != nil || a.Certificates != nil || !strings.Contains(a.Wait, "another host joins at this moment, "+first.PeerURL) {
 		t.Errorf("answered %+v, %v", a, err)
 	}
@@ -262,7 +234,7 @@ func TestHostsThatJoinWaitForEachOther(t *testing.T) {
 	}
 }
 
-func TestWhoMayNotJoinIsToldWhy(t *testing.T) {
+func TestARefusedJoinNamesTheReason(t *testing.T) {
 	i := newJoinFixture(t)
 	refuses := func(g *JoinClient, want string) {
 		t.Helper()
@@ -278,7 +250,7 @@ func TestWhoMayNotJoinIsToldWhy(t *testing.T) {
 	late, _ := i.invite(t, -time.Second, 1)
 	refuses(newJoinClient(t, late, "two"), "the token ended at")
 	revoked, made := i.invite(t, time.Hour, 1)
-	must(t, i.tokens.Revoke(made.ID()))
+	testkit.Must(t, i.tokens.Revoke(made.ID()))
 	refuses(newJoinClient(t, revoked, "two"), "the token is not known here: it was revoked")
 	none, _ := i.invite(t, time.Hour, 0)
 	refuses(newJoinClient(t, none, "two"), "the token is used up: 0 of 0 hosts")
@@ -292,7 +264,7 @@ func TestWhoMayNotJoinIsToldWhy(t *testing.T) {
 	wrong.PeerURL = "http://127.0.0.1:1"
 	refuses(wrong, "is no URL for members")
 	behind := newJoinClient(t, token, "two")
-	behind.PeerURL = "https://" + freeport.Address(t)
+	behind.PeerURL = "https://" + testkit.FreeAddress(t)
 	refuses(behind, "cannot reach this host at")
 	elsewhere := newJoinClient(t, token, "two")
 	elsewhere.PeerURL = newJoinClient(t, token, "three").PeerURL
@@ -303,22 +275,20 @@ func TestWhoMayNotJoinIsToldWhy(t *testing.T) {
 	// However long the question is on its way, these hours are told.
 	i.authority.now = func() time.Time { return time.Now().Add(-5*time.Hour - 30*time.Minute) }
 	refuses(newJoinClient(t, token, "two"), "the clocks of the two hosts are 5h")
-	left, err := i.tokens.List(time.Now())
-	must(t, err)
+	left := testkit.Value(i.tokens.List(time.Now()))(t)
 	if at := slices.IndexFunc(left, func(i *TokenRecord) bool { return i.ID() == made.ID() }); len(left) != 2 || at < 0 || len(left[at].Hosts) > 0 {
 		t.Errorf("the invitations are %+v", left)
 	}
 }
 
-// TestAStrangerLearnsNothing has others listen where a token leads: with another authority, and
+// TestAnUnverifiedServerReceivesNothing has others listen where a token leads: with another authority, and
 // with another protocol.
-func TestAStrangerLearnsNothing(t *testing.T) {
+func TestAnUnverifiedServerReceivesNothing(t *testing.T) {
 	i := newJoinFixture(t)
 	token, _ := i.invite(t, time.Hour, 1)
-	other := newFiles(t)
-	must(t, Create(other, time.Now()))
-	strange, err := Open(other)
-	must(t, err)
+	other := inMemory(t)
+	testkit.Must(t, Create(other, time.Now()))
+	strange := testkit.Value(Open(other))(t)
 	for what, l := range map[string]net.Listener{
 		"another authority": listener(t, strange, Protocol), "another protocol": listener(t, i.authority, "http/1.1"),
 	} {
@@ -345,16 +315,13 @@ func TestAStrangerLearnsNothing(t *testing.T) {
 
 func TestClientsAreNoMembers(t *testing.T) {
 	i := newJoinFixture(t)
-	key, _, err := NewKey()
-	must(t, err)
-	certs, err := i.authority.SignMember(key.Public(), Identity{Name: "two"})
-	must(t, err)
+	key := newKey(t)
+	certs := testkit.Value(i.authority.SignMember(key.Public(), Identity{Name: "two"}))(t)
 	for _, c := range []struct {
 		cert, roots []byte
 		good        bool
 	}{{certs.Peer, certs.Members, true}, {certs.Client, certs.Clients, true}, {certs.Client, certs.Members, false}, {certs.Peer, certs.Clients, false}} {
-		cert, err := parseCertificate(c.cert)
-		must(t, err)
+		cert := certIn(t, c.cert)
 		roots := x509.NewCertPool()
 		roots.AppendCertsFromPEM(c.roots)
 		if _, err := cert.Verify(x509.VerifyOptions{Roots: roots, DNSName: "127.0.0.1"}); (err == nil) != c.good {
@@ -365,8 +332,7 @@ func TestClientsAreNoMembers(t *testing.T) {
 
 func TestTokensAreReadAsTheyWereWritten(t *testing.T) {
 	token := Token{Secret: newSecret(), Addresses: []string{"10.0.0.1:2380", "[::1]:2380"}}
-	got, err := ParseToken(" " + token.String() + "\n")
-	must(t, err)
+	got := testkit.Value(ParseToken(" " + token.String() + "\n"))(t)
 	if got.String() != token.String() {
 		t.Errorf("%v became %v", token, got)
 	}

@@ -13,31 +13,27 @@ import (
 	"time"
 )
 
-// Pages of the port for members by which holders keep their keys alike; see Remote.
+// The pages by which holders replicate the keys; see HandlePage.
 const (
 	statusPage = "status"
 	keysPage   = "keys"
 )
 
-// maxPageBytes is how long a question to a page may be: some 50,000 certificates of programs.
-const maxPageBytes = 8 << 20
-
-// Keyring is a host's place for the authority's keys. They come and go while the member runs, as
-// other holders bring them or have them deleted. Its methods are for any goroutine.
+// Keyring is where a host keeps the Authority. Other holders install and delete it while the member runs. It is
+// safe for concurrent use.
 type Keyring struct {
 	files   Files
 	log     *slog.Logger
 	now     func() time.Time
-	arrived chan struct{} // gets one when keys have come; buffered
+	arrived chan struct{} // wakes Renew; holds one signal
 
-	receiving sync.Mutex // one parcel at a time
+	receiving sync.Mutex // serializes receive
 	mu        sync.Mutex
 	held      *Authority // nil: none
 	locked    error      // why the keys on disk cannot be read; nil: they can, or there are none
 }
 
-// OpenKeyring reads the keys in a data directory, if there are any. Keys whose secret is missing are
-// no fault: see Locked.
+// OpenKeyring reads the keys in a data directory, if there are any. A missing secret is no error: see Locked.
 func OpenKeyring(files Files, log *slog.Logger) (*Keyring, error) {
 	r := &Keyring{files: files, log: log, now: time.Now, arrived: make(chan struct{}, 1)}
 	var err error
@@ -50,14 +46,14 @@ func OpenKeyring(files Files, log *slog.Logger) (*Keyring, error) {
 	return r, nil
 }
 
-// Authority returns what signs on this host; nil: it cannot sign.
+// Authority returns this host's Authority; nil if it cannot sign.
 func (r *Keyring) Authority() *Authority {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.held
 }
 
-// Locked returns why this host cannot sign although it has the keys; nil: that is not so.
+// Locked returns why this host's keys cannot be unsealed; nil if they can, or there are none.
 func (r *Keyring) Locked() error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -78,60 +74,24 @@ func (r *Keyring) Renew(ctx context.Context, fleet Fleet) error {
 	return nil
 }
 
-// Routes adds to a port for members what holders ask there.
+// Routes adds the endpoints for other holders to a peer port.
 func (r *Keyring) Routes(mux *http.ServeMux) {
 	HandlePage(mux, statusPage, func(_ *http.Request, asker version) (any, error) { return r.status(asker) })
 	HandlePage(mux, keysPage, func(_ *http.Request, d signedMessage) (any, error) { return r.receive(&d) })
 }
 
-// HandlePage adds a page to a port for members that Remote.Authority asks for, and that is
-// for connections with a certificate alone.
-func HandlePage[Q any](mux *http.ServeMux, page string, answer func(*http.Request, Q) (any, error)) {
-	mux.HandleFunc("POST /kvd/authority/"+page, func(w http.ResponseWriter, r *http.Request) {
-		if r.TLS == nil || len(r.TLS.PeerCertificates) == 0 {
-			http.Error(w, "this takes a member's certificate", http.StatusBadRequest)
-			return
-		}
-		var question Q
-		var result any
-		err := json.NewDecoder(http.MaxBytesReader(w, r.Body, maxPageBytes)).Decode(&question)
-		if err == nil {
-			result, err = answer(r, question)
-		}
-		if err != nil {
-			http.Error(w, err.Error(), http.StatusBadRequest)
-			return
-		}
-		w.Header().Set("Content-Type", "application/json")
-		json.NewEncoder(w).Encode(result) //nolint:errcheck // the member that asked has gone
-	})
-}
-
-// CallPage asks a member for a page that HandlePage has added.
-func CallPage[A any](ctx context.Context, remote Remote, urls []string, page string, question any) (answer A, err error) {
-	text, err := json.Marshal(question)
-	if err != nil {
-		return answer, err
-	}
-	if text, err = remote.Authority(ctx, urls, page, text); err != nil {
-		return answer, err
-	}
-	err = json.Unmarshal(text, &answer)
-	return answer, err
-}
-
-// keyringStatus is what a host tells other members of its keyring.
+// keyringStatus is what a host reports of its keyring.
 type keyringStatus struct {
 	Holds   bool    `json:"holds"`
-	Accepts bool    `json:"takes"` // it can be given the keys
+	Accepts bool    `json:"takes"` // it can be sent the keys
 	Seals   bool    `json:"seals"` // it has a secret to seal them with
 	Version version `json:"version"`
-	Issued  string  `json:"issued,omitempty"` // sum of the certificates of programs that it knows
+	Issued  string  `json:"issued,omitempty"` // hash of its issued records
 	Policy  Policy  `json:"policy"`
 }
 
-// status answers who has a version of the keys, or none. A holder that is behind is looked
-// after at once.
+// status returns the status for a caller with some version of the keys, or none. If that is older, Renewal is
+// woken to update it.
 func (r *Keyring) status(asker version) (keyringStatus, error) {
 	s := keyringStatus{Seals: r.files.Secret != nil}
 	s.Accepts = s.Seals || r.Locked() == nil // a credential that is missing must not unseal the keys
@@ -148,16 +108,14 @@ func (r *Keyring) status(asker version) (keyringStatus, error) {
 	return s, err
 }
 
-// keyUpdate is what a holder brings another one. If its version is newer and it has no keys, the
-// receiver is no holder any more.
+// keyUpdate is what a holder sends another. A newer version without keys makes the receiver delete its own.
 type keyUpdate struct {
 	Version version           `json:"version"`
 	Keys    *keysText         `json:"keys,omitempty"`
 	Issued  map[string]issued `json:"issued"`
 }
 
-// receive takes a parcel that a trusted authority has signed. It returns the certificates of programs
-// that this host knows.
+// receive applies a keyUpdate that a trusted CA has signed, and returns this host's issued records.
 func (r *Keyring) receive(d *signedMessage) (map[string]issued, error) {
 	trusted, err := r.files.Read(filepath.Join(TLSDirectory, MembersCAFile))
 	if err != nil {
@@ -194,8 +152,8 @@ func (r *Keyring) receive(d *signedMessage) (map[string]issued, error) {
 	return known, err
 }
 
-// install makes this host a holder. The keys come last, so that it never signs without knowing
-// what is revoked.
+// install makes this host a holder. The keys are written last, so that it never signs without knowing the
+// revocations.
 func (r *Keyring) install(p *keyUpdate) error {
 	if p.Keys == nil {
 		return nil
@@ -218,7 +176,7 @@ func (r *Keyring) install(p *keyUpdate) error {
 	r.log.Info("this host holds the keys of the cluster's authority", "sealed", r.files.Secret != nil)
 	select {
 	case r.arrived <- struct{}{}:
-	default: // Renew is to hear of earlier ones still
+	default: // a signal is pending
 	}
 	return nil
 }
@@ -232,7 +190,7 @@ func (r *Keyring) hold(a *Authority) {
 // errKeysDeleted is the error of an Authority whose keys have been deleted.
 var errKeysDeleted = errors.New("this host does not hold the cluster's authority any more")
 
-// updateKeys takes another holder's keys if they are newer.
+// updateKeys adopts another holder's keys if they are newer.
 func (a *Authority) updateKeys(text *keysText) error {
 	next, err := text.keys(nil)
 	if err != nil {

@@ -1,68 +1,73 @@
 package authority
 
 import (
-	"crypto"
-	"crypto/rand"
-	"crypto/sha1"
 	"crypto/x509"
-	"crypto/x509/pkix"
-	"encoding/asn1"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"io/fs"
-	"slices"
 	"time"
 
 	"kvd/internal/member"
 )
 
-// KeysFile has all keys of the authority. It is one file, so that each change of them is
-// made as a whole or not at all.
+// KeysFile has all CAs with their keys. It is one file, so that each change is atomic.
 const KeysFile = Directory + "/keys"
 
-// keys are an authority's. Of each kind the first signer signs that is not foreign, and all of them
-// are trusted.
+// keys are the CAs, the state of their rotation, and the policy.
 type keys struct {
-	validity         time.Duration // of certificates for members
+	validity         time.Duration // of members' certificates
 	step             Step
-	migrated         bool // there was a cluster before there was this authority
-	plain            bool // that cluster's members spoke plain text, and some do so still
-	members, clients []ca
-	// externalCert is the file of this host's certificate, if certificates come from elsewhere. There are no
-	// signers then.
+	migrated         bool // the cluster is older than these CAs
+	plain            bool // some of its members still use plaintext
+	members, clients caList
+	// externalCert is the file of this host's certificate if an external CA issues all. There are no CAs here
+	// then.
 	externalCert string
 
 	signers Signers
-	holders []member.ID // whose hosts are to have the keys, in order
-	// generation begins at the time at which the authority was made, so that it is newer than a lost
-	// one, and grows with each rotation. revision grows with what else operators change, and
-	// appointments with the holders.
+	holders []member.ID // sorted
+	// These order versions. generation starts at the time of creation, so that it is newer than that of lost keys,
+	// and counts rotations. revision counts operators' other changes.
 	generation, revision, holderChanges int64
 }
 
-// newKeys returns the keys of a new authority, without signers.
+// newKeys returns keys with the default policy, and no CAs yet.
 func newKeys(now time.Time) *keys {
 	return &keys{validity: DefaultValidity, signers: Several, generation: now.Unix()}
 }
 
-// ca is one certificate that signs others, and its key.
-type ca struct {
-	cert *x509.Certificate
-	key  crypto.Signer // nil: it is sealed, and the secret is not there; or foreign
-	// external is an authority whose key is elsewhere or lost. It is trusted as long as somebody shows
-	// what it has signed.
-	external bool
-	// crossSigned is the same certificate, signed by the one before it instead of by itself:
-	// whoever trusts only the one before believes this one, too. nil: there was none before.
-	crossSigned *x509.Certificate
-	// parentChain is the same certificate, signed by an authority of the operator's company, and
-	// what leads from there to that one's root. Programs that trust the root believe this one, too.
-	// nil: no company has signed it.
-	parentChain []*x509.Certificate
+// byPurpose returns both lists of CAs by their names.
+func (k *keys) byPurpose() map[string]*caList {
+	return map[string]*caList{members: &k.members, clients: &k.clients}
 }
 
-// keysText is the form of keys in the file.
+// create adds the CAs that were trusted before and a new one for each purpose, and writes the keys unless
+// there are some.
+func (k *keys) create(files Files, before PreviousTrust, now time.Time) error {
+	if Exists(files) {
+		return nil
+	}
+	for purpose, list := range k.byPurpose() {
+		if trusted := map[string][]byte{members: before.Members, clients: before.Clients}[purpose]; trusted != nil {
+			all, err := parseCertificates(trusted)
+			if err != nil {
+				return fmt.Errorf("whom %s trust: %w", purpose, err)
+			}
+			for _, cert := range all {
+				*list = append(*list, ca{cert: cert, external: true})
+			}
+		}
+		own, err := newCA(purpose, now, *list)
+		if err != nil {
+			return err
+		}
+		*list = append(*list, own)
+	}
+	return k.write(files)
+}
+
+// keysText is the encoding of keys in KeysFile.
 type keysText struct {
 	Validity     string   `json:"life"`
 	Step         Step     `json:"step,omitempty"`
@@ -79,7 +84,7 @@ type keysText struct {
 	HolderChanges int64       `json:"appointments,omitempty"`
 }
 
-// caText is a signer in PEM. Either Key or Sealed has the private key, if it is not Foreign.
+// caText is a ca in PEM. Unless it is external, either Key or Sealed has the private key.
 type caText struct {
 	Certificate string `json:"certificate"`
 	External    bool   `json:"foreign,omitempty"`
@@ -89,7 +94,7 @@ type caText struct {
 	ParentChain string `json:"company,omitempty"`
 }
 
-// Exists reports whether a data directory has the keys of an authority.
+// Exists reports whether a data directory has CA keys.
 func Exists(files Files) bool {
 	_, err := files.Root.Stat(KeysFile)
 	return !errors.Is(err, fs.ErrNotExist)
@@ -115,23 +120,25 @@ func (text *keysText) keys(secret []byte) (k *keys, err error) {
 	if k.validity, err = time.ParseDuration(text.Validity); err != nil || k.validity <= 0 {
 		return nil, fmt.Errorf("%s: %q is no life of a certificate", KeysFile, text.Validity)
 	}
-	for _, kind := range []struct {
-		name string
-		from []caText
-		to   *[]ca
-	}{{members, text.Members, &k.members}, {clients, text.Clients, &k.clients}} {
-		for _, t := range kind.from {
-			s, err := t.parse(secret)
-			if err != nil {
-				return nil, fmt.Errorf("%s: authority for %s: %w", KeysFile, kind.name, err)
-			}
-			*kind.to = append(*kind.to, s)
-		}
-		if len(signing(*kind.to)) == 0 && k.externalCert == "" {
-			return nil, fmt.Errorf("%s: no authority for %s", KeysFile, kind.name)
-		}
+	if k.members, err = text.parseCAs(members, text.Members, secret); err != nil {
+		return nil, err
 	}
-	return k, nil
+	k.clients, err = text.parseCAs(clients, text.Clients, secret)
+	return k, err
+}
+
+func (text *keysText) parseCAs(purpose string, from []caText, secret []byte) (list caList, err error) {
+	for _, t := range from {
+		c, err := t.parse(secret)
+		if err != nil {
+			return nil, fmt.Errorf("%s: authority for %s: %w", KeysFile, purpose, err)
+		}
+		list = append(list, c)
+	}
+	if list.fromActive() == nil && text.ExternalCert == "" {
+		return nil, fmt.Errorf("%s: no authority for %s", KeysFile, purpose)
+	}
+	return list, nil
 }
 
 func (t caText) parse(secret []byte) (s ca, err error) {
@@ -173,13 +180,13 @@ func (k *keys) write(files Files) error {
 	return files.Write(KeysFile, data)
 }
 
-// publicText returns the keys' form in the file without the private keys.
+// publicText returns the encoding without the private keys.
 func (k *keys) publicText() *keysText {
-	texts := func(all []ca) (list []caText) {
+	texts := func(all caList) (list []caText) {
 		for _, s := range all {
-			t := caText{Certificate: string(encode("CERTIFICATE", s.cert.Raw)), External: s.external, ParentChain: string(encodeAll(s.parentChain))}
+			t := caText{Certificate: string(encodeCerts(s.cert)), External: s.external, ParentChain: string(encodeCerts(s.parentChain...))}
 			if s.crossSigned != nil {
-				t.CrossSigned = string(encode("CERTIFICATE", s.crossSigned.Raw))
+				t.CrossSigned = string(encodeCerts(s.crossSigned))
 			}
 			list = append(list, t)
 		}
@@ -191,11 +198,11 @@ func (k *keys) publicText() *keysText {
 	}
 }
 
-// text returns the keys' form in the file. secret seals the private ones; nil: nothing does.
+// text returns the encoding. The private keys are sealed with secret, unless that is nil.
 func (k *keys) text(secret []byte) (*keysText, error) {
 	text := k.publicText()
 	for _, kind := range []struct {
-		from []ca
+		from caList
 		to   []caText
 	}{{k.members, text.Members}, {k.clients, text.Clients}} {
 		for i, s := range kind.from {
@@ -214,111 +221,4 @@ func (k *keys) text(secret []byte) (*keysText, error) {
 		}
 	}
 	return text, nil
-}
-
-// newCA makes a certificate that signs others, and its key. It begins after those of the signers
-// before it, by which hosts tell the newer one.
-func newCA(name string, now time.Time, before []ca) (s ca, err error) {
-	if s.key, _, err = NewKey(); err != nil {
-		return s, err
-	}
-	form := &x509.Certificate{
-		SerialNumber: serial(), Subject: pkix.Name{CommonName: fmt.Sprintf("kvd %s %s", name, now.UTC().Format(time.DateOnly))},
-		NotBefore: now.Add(-backdating), NotAfter: now.Add(caValidity),
-		IsCA: true, BasicConstraintsValid: true, MaxPathLen: 1, // a bridge may be between
-		KeyUsage: x509.KeyUsageCertSign | x509.KeyUsageCRLSign,
-	}
-	for _, b := range before {
-		if next := b.cert.NotBefore.Add(time.Second); next.After(form.NotBefore) && next.Before(now) {
-			form.NotBefore = next
-		}
-	}
-	if form.SubjectKeyId, err = keyID(s.key.Public()); err != nil {
-		return s, err
-	}
-	der, err := x509.CreateCertificate(rand.Reader, form, form, s.key.Public(), s.key)
-	if err != nil {
-		return s, err
-	}
-	s.cert, err = x509.ParseCertificate(der)
-	return s, err
-}
-
-// keyID names a key by its SHA-1 (RFC 5280, 4.2.1.2), as a company's authority does that signs it. It is
-// a name, and proves nothing.
-func keyID(key crypto.PublicKey) ([]byte, error) {
-	der, err := x509.MarshalPKIXPublicKey(key)
-	if err != nil {
-		return nil, err
-	}
-	var info struct {
-		Algorithm pkix.AlgorithmIdentifier
-		Key       asn1.BitString
-	}
-	_, err = asn1.Unmarshal(der, &info)
-	sum := sha1.Sum(info.Key.Bytes)
-	return sum[:], err
-}
-
-// sign returns a certificate for a key in PEM.
-func (s *ca) sign(form *x509.Certificate, key crypto.PublicKey) ([]byte, error) {
-	der, err := x509.CreateCertificate(rand.Reader, form, s.cert, key, s.key)
-	return encode("CERTIFICATE", der), err
-}
-
-// chain returns what is shown behind a certificate that the first of some signers has signed, in
-// PEM. Many programs follow the first certificate that fits and try no other way, so the
-// signer's own comes last: who trusts that one needs none of these.
-func chain(all []ca) []byte {
-	s, before := all[0], ca{}
-	if len(all) > 1 {
-		before = all[1]
-	}
-	var bridge []*x509.Certificate
-	if s.crossSigned != nil {
-		bridge = append(bridge, s.crossSigned)
-	}
-	bridged, own := slices.Concat(bridge, before.pathToParent()), slices.Concat(s.pathToParent(), []*x509.Certificate{s.cert})
-	if !withinPathLen(slices.Concat(bridge, before.parentChain)) {
-		return encodeAll(slices.Concat(s.pathToParent(), bridged, []*x509.Certificate{s.cert}))
-	}
-	return encodeAll(append(bridged, own...))
-}
-
-// withinPathLen reports whether the certificates of a way allow as many authorities below them as
-// there are.
-func withinPathLen(way []*x509.Certificate) bool {
-	for i, cert := range way {
-		if cert.MaxPathLen >= 0 && cert.MaxPathLen < i {
-			return false
-		}
-	}
-	return true
-}
-
-// trusted returns the certificates of signers in PEM.
-func trusted(all []ca) []byte {
-	var certs []*x509.Certificate
-	for _, s := range all {
-		certs = append(certs, s.cert)
-	}
-	return encodeAll(certs)
-}
-
-// signing returns the signers from the one on that signs now; none: there is none.
-func signing(all []ca) []ca {
-	at := slices.IndexFunc(all, func(s ca) bool { return !s.external })
-	if at < 0 {
-		return nil
-	}
-	return all[at:]
-}
-
-// signerOf returns which of the signers has signed a certificate; nil: none of them.
-func signerOf(all []ca, cert *x509.Certificate) *ca {
-	at := slices.IndexFunc(all, func(s ca) bool { return cert.CheckSignatureFrom(s.cert) == nil })
-	if at < 0 {
-		return nil
-	}
-	return &all[at]
 }

@@ -10,16 +10,16 @@ import (
 
 // Entry is a certificate in a list.
 type Entry struct {
-	Of       string    `json:"of"`             // a member, a user or an authority
-	For      string    `json:"for"`            // whom it is shown to, or what it signs
+	Of       string    `json:"of"`             // a member, a user or a CA
+	For      string    `json:"for"`            // its purpose
 	NotAfter time.Time `json:"ends,omitzero"`  // zero: see Note
-	Note     string    `json:"note,omitempty"` // what is to be known or done
-	// Serial is the serial number of a program's certificate, which can be revoked by it.
+	Note     string    `json:"note,omitempty"` // a remark, or what to do
+	// Serial identifies a client certificate for revocation.
 	Serial string `json:"serial,omitempty"`
 }
 
-// List returns the certificates of all members, and the authorities that this host trusts. a
-// adds what it has made for programs; nil: that is on another host.
+// List returns the certificates of all members, and the CAs that this host trusts. Unless a is nil, it adds the
+// client certificates.
 func (f *Fleet) List(ctx context.Context, a *Authority) ([]Entry, error) {
 	all, err := f.Members(ctx)
 	if err != nil {
@@ -29,7 +29,7 @@ func (f *Fleet) List(ctx context.Context, a *Authority) ([]Entry, error) {
 	for _, m := range all {
 		c, err := f.read(ctx, m)
 		if a != nil {
-			if k := a.current(); k.step == Migrating && (errors.Is(err, errors.ErrUnsupported) || err == nil && !trusts(c.Members, signing(k.members)[0].cert)) {
+			if k := a.current(); k.step == Migrating && (errors.Is(err, errors.ErrUnsupported) || err == nil && !k.trustedBy(c)) {
 				err = errNotMigrated
 			}
 		}
@@ -73,7 +73,7 @@ func entry(of, whom string, text []byte) Entry {
 	return Entry{Of: of, For: whom, NotAfter: cert.NotAfter}
 }
 
-// clientEntries returns the certificates of programs that have not ended.
+// clientEntries lists the client certificates that have not expired.
 func (a *Authority) clientEntries() ([]Entry, error) {
 	made, err := a.issued()
 	k := a.current()
@@ -86,7 +86,7 @@ func (a *Authority) clientEntries() ([]Entry, error) {
 		switch {
 		case i.Revoked:
 			e.Note = "revoked"
-		case i.Signer != signing(k.clients)[0].id():
+		case i.Signer != k.clients.active().id():
 			e.Note = "by the authority before: make a new one"
 		}
 		list = append(list, e)

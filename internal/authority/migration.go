@@ -3,12 +3,10 @@ package authority
 import (
 	"bytes"
 	"context"
-	"crypto/x509"
 	"errors"
 	"fmt"
 	"io/fs"
 	"net"
-	"net/url"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -17,57 +15,32 @@ import (
 	"kvd/internal/member"
 )
 
-// Files in TLSDirectory while the members of a cluster that was there before its authority take
-// certificates from it.
+// Files in TLSDirectory while an existing cluster migrates to its own CA.
 const (
-	// PreviousCertFile has the certificate that this member has shown others so far, and its key. It goes
-	// on showing that until all of them trust the authority.
+	// PreviousCertFile has this member's previous certificate and key. It presents them until all members trust
+	// the new CA.
 	PreviousCertFile = "before.pem"
-	// JoinCertFile has the authority's certificate for this member's key meanwhile. Hosts with a token are
-	// shown it.
+	// JoinCertFile has the new CA's certificate for this member, which joining hosts are served meanwhile.
 	JoinCertFile = "guests.crt"
-	// PlaintextFile is there while the port for members speaks plain text, too.
+	// PlaintextFile is a flag: the peer port accepts plaintext too.
 	PlaintextFile = "plain"
 )
 
-// PreviousTrust is how the members of a cluster trust each other that gets an authority.
+// PreviousTrust is how the members of a cluster trust each other before a migration.
 type PreviousTrust struct {
-	Members, Clients []byte // authorities whose keys are elsewhere or lost, in PEM; nil: none
-	Plain            bool   // members speak plain text
+	Members, Clients []byte // external CAs, in PEM; nil: none
+	Plain            bool   // members use plaintext
 }
 
-// CreateForMigration makes an authority for a cluster that is there already. What was trusted before stays
-// trusted beside it. Keys that are there stay.
+// CreateForMigration creates the CAs for an existing cluster. The previous CAs stay trusted beside them. Existing
+// keys are kept.
 func CreateForMigration(files Files, before PreviousTrust, now time.Time) error {
-	if Exists(files) {
-		return nil
-	}
 	k := newKeys(now)
 	k.step, k.migrated, k.plain = Migrating, true, before.Plain
-	for _, kind := range []struct {
-		name    string
-		trusted []byte
-		to      *[]ca
-	}{{members, before.Members, &k.members}, {clients, before.Clients, &k.clients}} {
-		if kind.trusted != nil {
-			all, err := parseCertificates(kind.trusted)
-			if err != nil {
-				return fmt.Errorf("whom %s trust: %w", kind.name, err)
-			}
-			for _, cert := range all {
-				*kind.to = append(*kind.to, ca{cert: cert, external: true})
-			}
-		}
-		made, err := newCA(kind.name, now, *kind.to)
-		if err != nil {
-			return err
-		}
-		*kind.to = append(*kind.to, made)
-	}
-	return k.write(files)
+	return k.create(files, before, now)
 }
 
-// Migrated reports whether a data directory has the keys of an authority that Adopt has made.
+// Migrated reports whether a data directory has keys from CreateForMigration.
 func Migrated(files Files) (bool, error) {
 	k, err := readKeys(files)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -76,13 +49,13 @@ func Migrated(files Files) (bool, error) {
 	return err == nil && k.migrated, err
 }
 
-// trusts reports whether an authority is one of those in a text in PEM.
-func trusts(text []byte, cert *x509.Certificate) bool {
-	return bytes.Contains(text, encode("CERTIFICATE", cert.Raw))
+// trustedBy reports whether a member trusts the CA that signs for members.
+func (k *keys) trustedBy(c *Certificates) bool {
+	return bytes.Contains(c.Members, encodeCerts(k.members.active().cert))
 }
 
-// FinishMigration forgets what this member has shown so far, as soon as whom it trusts first is the authority
-// that has signed its own certificate: all others trust that, too.
+// FinishMigration removes this member's previous certificate once the first CA in its trust bundle has signed its
+// new one. All members trust that CA by then.
 func (h *Host) FinishMigration() error {
 	c, err := h.Read()
 	if errors.Is(err, fs.ErrNotExist) {
@@ -95,14 +68,14 @@ func (h *Host) FinishMigration() error {
 	if err != nil {
 		return err
 	}
-	guests, err := h.Files.Read(filepath.Join(TLSDirectory, JoinCertFile))
+	joinCert, err := h.Files.Read(filepath.Join(TLSDirectory, JoinCertFile))
 	if errors.Is(err, fs.ErrNotExist) {
-		guests, err = c.Peer, nil
+		joinCert, err = c.Peer, nil
 	}
 	if err != nil {
 		return err
 	}
-	for _, text := range [][]byte{c.Peer, guests} {
+	for _, text := range [][]byte{c.Peer, joinCert} {
 		if cert, err := parseCertificate(text); err != nil || cert.CheckSignatureFrom(first) != nil {
 			return err
 		}
@@ -110,25 +83,16 @@ func (h *Host) FinishMigration() error {
 	return errors.Join(h.Files.Remove(filepath.Join(TLSDirectory, PreviousCertFile)), h.Files.Remove(filepath.Join(TLSDirectory, JoinCertFile)))
 }
 
-// Expired reports whether one of the certificates has ended.
-func (c *Certificates) Expired(now time.Time) bool {
-	return slices.ContainsFunc([][]byte{c.Peer, c.Client}, func(text []byte) bool {
-		cert, err := parseCertificate(text)
-		return err != nil || now.After(cert.NotAfter)
-	})
-}
-
-// restartSlotTimeout is how long others wait for a member that takes its certificates: that takes a restart,
-// and one member is down at a time.
+// restartSlotTimeout is how long other hosts wait for a migrating member to restart.
 const restartSlotTimeout = time.Minute
 
-// restartSlot is a member that takes its certificates.
+// restartSlot lets one migrating member be down at a time.
 type restartSlot struct {
 	member member.ID
 	until  time.Time
 }
 
-// withTLS returns a URL for members with TLS.
+// withTLS returns a peer URL with the scheme https.
 func withTLS(text string) string {
 	if rest, plain := strings.CutPrefix(text, "http://"); plain {
 		return "https://" + rest
@@ -136,22 +100,22 @@ func withTLS(text string) string {
 	return text
 }
 
-// acquireRestartSlot refuses a certificate to who is not the member's host, and to the others while one of
-// them takes its own.
-func (d *JoinServer) acquireRestartSlot(ctx context.Context, who *joiningHost, is *member.Member, known bool, now time.Time) error {
+// acquireRestartSlot admits a migrating member: from its own host, and only while no other restarts. The slot is
+// released when the member serves again.
+func (s *JoinServer) acquireRestartSlot(ctx context.Context, who *joiningHost, is *member.Member, known bool, now time.Time) error {
 	if !known && !comesFrom(ctx, who.from, is.PeerURLs) {
 		return refused("this comes from %v, and member %s %s is at %s: run the command on its host", who.from, is.ID, is.Name, strings.Join(is.PeerURLs, ","))
 	}
 	if who.serves {
-		if d.restart.member == is.ID {
-			d.restart = restartSlot{}
+		if s.restart.member == is.ID {
+			s.restart = restartSlot{}
 		}
 		return nil
 	}
-	if d.restart.member != 0 && d.restart.member != is.ID && now.Before(d.restart.until) {
-		return fmt.Errorf("member %s takes its certificates at this moment, and only one is down at a time", d.restart.member)
+	if s.restart.member != 0 && s.restart.member != is.ID && now.Before(s.restart.until) {
+		return fmt.Errorf("member %s takes its certificates at this moment, and only one is down at a time", s.restart.member)
 	}
-	d.restart = restartSlot{is.ID, now.Add(restartSlotTimeout)}
+	s.restart = restartSlot{is.ID, now.Add(restartSlotTimeout)}
 	return nil
 }
 
@@ -166,26 +130,13 @@ func comesFrom(ctx context.Context, from net.Addr, urls []string) bool {
 		if at := net.ParseIP(host); at != nil {
 			return at.Equal(ip)
 		}
-		all, _ := net.DefaultResolver.LookupHost(ctx, host) // no address is an answer
+		all, _ := net.DefaultResolver.LookupHost(ctx, host) // an error is no match
 		return slices.ContainsFunc(all, func(a string) bool { return ip.Equal(net.ParseIP(a)) })
 	})
 }
 
-// hostsOf returns the names and addresses in URLs.
-func hostsOf(urls []string) (hosts []string) {
-	for _, text := range urls {
-		if u, err := url.Parse(text); err == nil && u.Hostname() != "" && !slices.Contains(hosts, u.Hostname()) {
-			hosts = append(hosts, u.Hostname())
-		}
-	}
-	return hosts
-}
-
-// HostsOf returns by which names and addresses a member is reached.
-func HostsOf(m member.Member) []string { return hostsOf(slices.Concat(m.PeerURLs, m.ClientURLs)) }
-
-// upgradeNextPeerURL has one more member reached by TLS that is reached by plain text still. It reports
-// whether there was one. Who follows the change connects anew, so there is one at a time.
+// upgradeNextPeerURL changes one member's plaintext peer URLs to TLS, and reports whether there was one. One at a
+// time, as all members reconnect to it.
 func (r *Renewal) upgradeNextPeerURL(ctx context.Context) (bool, error) {
 	all, err := r.Members(ctx)
 	if err != nil {

@@ -3,7 +3,6 @@ package authority
 import (
 	"bytes"
 	"cmp"
-	"crypto"
 	"crypto/rand"
 	"crypto/x509"
 	"errors"
@@ -14,93 +13,82 @@ import (
 	"time"
 )
 
-// ParentCAState is what a company's authority has signed of this one, and may sign.
+// ParentCAState is the signing request for a parent CA, and its result.
 type ParentCAState struct {
-	Request []byte `json:"request"`          // PKCS #10 in PEM, of the newest authority for clients
+	Request []byte `json:"request"`          // PKCS #10 in PEM, of the newest CA for clients
 	Signed  []byte `json:"signed,omitempty"` // what Certify was given for it, in PEM
 }
 
-// ParentCA returns what a company's authority has to sign, so that programs which trust the company
-// believe the members. Nobody else does: members trust their own authorities alone.
+// ParentCA returns the request by which a parent CA signs the CA for clients, so that clients that trust the
+// parent accept the members. Members never trust the parent.
 func (a *Authority) ParentCA() (*ParentCAState, error) {
 	s := a.current().newestForClients()
-	// The extensions say that it signs others, and name its key.
-	form := &x509.CertificateRequest{RawSubject: s.cert.RawSubject, ExtraExtensions: s.cert.Extensions}
-	der, err := x509.CreateCertificateRequest(rand.Reader, form, s.key)
+	// The extensions mark it as a CA, and identify its key.
+	template := &x509.CertificateRequest{RawSubject: s.cert.RawSubject, ExtraExtensions: s.cert.Extensions}
+	der, err := x509.CreateCertificateRequest(rand.Reader, template, s.key)
 	if err != nil {
 		return nil, err
 	}
-	return &ParentCAState{Request: encode("CERTIFICATE REQUEST", der), Signed: encodeAll(s.parentChain)}, nil
+	return &ParentCAState{Request: encode("CERTIFICATE REQUEST", der), Signed: encodeCerts(s.parentChain...)}, nil
 }
 
-// newestForClients returns the authority that signs for clients, or is going to.
+// newestForClients returns the CA that signs for clients, or is about to.
 func (k *keys) newestForClients() *ca {
 	if k.step == TrustNew {
 		return &k.clients[len(k.clients)-1]
 	}
-	return &signing(k.clients)[0]
+	return k.clients.active()
 }
 
-// Certify takes what a company's authority has signed of this one, and behind it the certificates
-// that lead to the company's root. Renewal brings it to all members. hosts are their names and addresses,
-// which the company has to permit.
+// Certify stores the certificate that a parent CA has signed, followed by the chain to its root. Renewal
+// distributes it. hosts are the members' names and addresses, which the parent must permit.
 func (a *Authority) Certify(text []byte, hosts ...string) error {
-	way, err := parseCertificates(text)
+	chain, err := parseCertificates(text)
 	if err != nil {
 		return err
 	}
 	return a.update(func(k *keys) error {
-		at := slices.IndexFunc(k.clients, func(s ca) bool {
-			if s.external {
-				return false
-			}
-			key, ok := s.key.Public().(interface{ Equal(crypto.PublicKey) bool })
-			return ok && key.Equal(way[0].PublicKey)
-		})
+		at := slices.IndexFunc(k.clients, func(c ca) bool { return !c.external && sameKey(c.cert, chain[0]) })
 		if at < 0 {
 			return errors.New("the signed certificate is for another key than the cluster's: has another cluster's request been signed, or one from before kvctl cluster rotate? Sign the present one")
 		}
-		if err := k.clients[at].checkParentChain(way, hosts, a.now()); err != nil {
+		if err := k.clients[at].checkParentChain(chain, hosts, a.now()); err != nil {
 			return err
 		}
-		k.clients[at].parentChain = way
+		k.clients[at].parentChain = chain
 		k.revision++
 		return nil
 	})
 }
 
-// checkParentChain checks that who trusts the last certificate of a way believes what this authority signs.
-func (s *ca) checkParentChain(way []*x509.Certificate, hosts []string, now time.Time) error {
-	cert, root := way[0], way[len(way)-1]
+// checkParentChain checks that a certificate of this CA verifies against the root of a chain.
+func (c *ca) checkParentChain(chain []*x509.Certificate, hosts []string, now time.Time) error {
+	cert, root := chain[0], chain[len(chain)-1]
 	var faults []error
 	if !cert.IsCA || cert.KeyUsage&x509.KeyUsageCertSign == 0 {
 		faults = append(faults, errors.New("the signed certificate may not sign others: sign the request as that of an authority (basicConstraints CA:TRUE, keyUsage keyCertSign)"))
 	}
-	if !bytes.Equal(cert.RawSubject, s.cert.RawSubject) {
-		faults = append(faults, fmt.Errorf("the signed certificate is of %q, and has to keep the request's name, %q", cert.Subject, s.cert.Subject))
+	if !bytes.Equal(cert.RawSubject, c.cert.RawSubject) {
+		faults = append(faults, fmt.Errorf("the signed certificate is of %q, and has to keep the request's name, %q", cert.Subject, c.cert.Subject))
 	}
-	if len(cert.SubjectKeyId) > 0 && !bytes.Equal(cert.SubjectKeyId, s.cert.SubjectKeyId) {
+	if len(cert.SubjectKeyId) > 0 && !bytes.Equal(cert.SubjectKeyId, c.cert.SubjectKeyId) {
 		faults = append(faults, errors.New("the signed certificate has another subjectKeyIdentifier than the request: have it copied; if the company insists on the SHA-1 of the key, kvctl cluster rotate makes an authority that has it"))
 	}
-	if len(way) == 1 || root.CheckSignatureFrom(root) != nil {
+	if len(chain) == 1 || root.CheckSignatureFrom(root) != nil {
 		faults = append(faults, fmt.Errorf("the company's certificates do not lead to a root: that of %q is missing", root.Issuer))
 	}
 	if len(faults) > 0 {
 		return errors.Join(faults...)
 	}
-	form := Identity{Name: "example", Hosts: hosts}.template(now, DefaultValidity)
-	omitForbidden(form, []ca{{parentChain: way}})
-	text, err := s.sign(form, s.key.Public())
-	if err != nil {
-		return err
-	}
-	leaf, err := parseCertificate(text)
+	template := Identity{Name: "example", Hosts: hosts}.template(now, DefaultValidity)
+	omitForbidden(template, caList{{parentChain: chain}})
+	leaf, err := createCertificate(template, c.cert, c.key.Public(), c.key)
 	if err != nil {
 		return err
 	}
 	roots, between := x509.NewCertPool(), x509.NewCertPool()
 	roots.AddCert(root)
-	for _, c := range way {
+	for _, c := range chain {
 		between.AddCert(c)
 	}
 	if _, err := leaf.Verify(x509.VerifyOptions{Roots: roots, Intermediates: between, CurrentTime: now}); err != nil {
@@ -109,16 +97,16 @@ func (s *ca) checkParentChain(way []*x509.Certificate, hosts []string, now time.
 	return nil
 }
 
-// omitForbidden takes the names of loopback out of a member's certificate if a company that has signed one
-// of the signers does not permit them: programs would refuse all of it (RFC 5280, 4.2.1.10).
-func omitForbidden(form *x509.Certificate, by []ca) {
+// omitForbidden removes the loopback names from a template if a parent's name constraints forbid them: clients
+// would reject the whole certificate (RFC 5280, 4.2.1.10).
+func omitForbidden(template *x509.Certificate, by caList) {
 	isLocalhost := func(domain string) bool { return domain == "" || strings.EqualFold(domain, "localhost") }
 	for _, s := range by {
 		for _, cert := range s.parentChain {
-			form.DNSNames = slices.DeleteFunc(form.DNSNames, func(name string) bool {
+			template.DNSNames = slices.DeleteFunc(template.DNSNames, func(name string) bool {
 				return name == "localhost" && forbids(cert.PermittedDNSDomains, cert.ExcludedDNSDomains, isLocalhost)
 			})
-			form.IPAddresses = slices.DeleteFunc(form.IPAddresses, func(ip net.IP) bool {
+			template.IPAddresses = slices.DeleteFunc(template.IPAddresses, func(ip net.IP) bool {
 				return ip.IsLoopback() && forbids(cert.PermittedIPRanges, cert.ExcludedIPRanges, func(n *net.IPNet) bool { return n.Contains(ip) })
 			})
 		}
@@ -130,8 +118,8 @@ func forbids[C any](permitted, excluded []C, has func(C) bool) bool {
 	return len(permitted) > 0 && !slices.ContainsFunc(permitted, has) || slices.ContainsFunc(excluded, has)
 }
 
-// awaitsParent returns what an exchange of the authority waits for; "": the company has signed the
-// next one, or has not signed this one.
+// awaitsParent returns why a rotation must wait for the parent CA; "" if that has signed the new CA, or there is
+// none.
 func (k *keys) awaitsParent() string {
 	if k.step != TrustNew || k.clients[0].parentChain == nil || k.newestForClients().parentChain != nil {
 		return ""
@@ -139,21 +127,21 @@ func (k *keys) awaitsParent() string {
 	return "the company has to sign the next authority, too: kvctl cluster certify --ca-cert=FILE"
 }
 
-// pathToParent returns what leads from the company's root, which programs have, to the authority.
-func (s *ca) pathToParent() []*x509.Certificate { return s.parentChain[:max(len(s.parentChain)-1, 0)] }
+// pathToParent returns the parent chain without its root, which clients have.
+func (c *ca) pathToParent() []*x509.Certificate { return c.parentChain[:max(len(c.parentChain)-1, 0)] }
 
-// companyRoots returns the roots of companies that have signed authorities, in PEM.
-func companyRoots(all []ca) []byte {
+// parentRoots returns the roots of the parent CAs, in PEM.
+func (l caList) parentRoots() []byte {
 	var roots []*x509.Certificate
-	for _, s := range all {
+	for _, s := range l {
 		if len(s.parentChain) > 0 && !slices.ContainsFunc(roots, s.parentChain[len(s.parentChain)-1].Equal) {
 			roots = append(roots, s.parentChain[len(s.parentChain)-1])
 		}
 	}
-	return encodeAll(roots)
+	return encodeCerts(roots...)
 }
 
-// parentEntries lists what a company has signed.
+// parentEntries lists the signatures of parent CAs.
 func (k *keys) parentEntries(now time.Time) (list []Entry) {
 	for _, s := range k.clients {
 		if s.parentChain == nil {
@@ -169,7 +157,7 @@ func (k *keys) parentEntries(now time.Time) (list []Entry) {
 	return list
 }
 
-// parentExpiryWarning is how long before a company's signature ends a list says what to do.
+// parentExpiryWarning is how long before a parent's signature expires the list advises to renew it.
 const parentExpiryWarning = 60 * 24 * time.Hour
 
 func nameOf(cert *x509.Certificate) string {

@@ -9,17 +9,16 @@ import (
 	"kvd/internal/member"
 )
 
-// Signers says how many hosts hold the authority's keys.
+// Signers says how many hosts hold the CA keys.
 type Signers string
 
-// The choices. Keys that were made without one stay where they are, as with One, and copies of
-// them do not follow each other.
+// The choices. Keys without one stay where they are, as with One, and copies of them are not kept in sync.
 const (
 	One     Signers = "one"
-	Several Signers = "several" // so many that each majority of the members has one
+	Several Signers = "several" // so many that every quorum includes one
 )
 
-// Bounds of the life of members' certificates.
+// Bounds of the validity of members' certificates.
 const (
 	minValidity = 30 * time.Second
 	maxValidity = 5 * 365 * 24 * time.Hour
@@ -31,7 +30,7 @@ type Policy struct {
 	Validity string  `json:"life,omitempty"` // of members' certificates, as a duration
 }
 
-// Policy returns the policy in force. Signers is empty if nobody has chosen.
+// Policy returns the policy in force. Signers is empty if it was never set.
 func (a *Authority) Policy() Policy {
 	k := a.current()
 	return Policy{Signers: k.signers, Validity: k.validity.String()}

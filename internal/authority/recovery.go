@@ -2,7 +2,6 @@ package authority
 
 import (
 	"context"
-	"crypto/x509"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -15,41 +14,41 @@ import (
 )
 
 const (
-	recoveryPause    = 2 * time.Second  // between two looks at this host's certificate
-	maxRecoveryPause = 16 * time.Second // between two questions that were refused
-	// moveGrace is how long the others have to reach a member where they know it, before it tells
-	// them that it has moved.
+	recoveryPause    = 2 * time.Second  // between two checks of this host's certificate
+	maxRecoveryPause = 16 * time.Second // between two refused requests
+	// moveGrace is how long the other members have to reach a member at its known address, before it announces a
+	// new one.
 	moveGrace = 5 * time.Second
 )
 
-// Recovery gets a member back into its cluster that the others do not believe or do not find: its
-// certificate has ended or is from the future, or its address has changed. It runs on each host.
+// Recovery brings a member back that the others reject or cannot find: its certificate is not valid now, or its
+// address has changed. It runs on every host.
 type Recovery struct {
 	Fleet
 	Keyring *Keyring
 	Known   func() Membership
-	URLs    []string    // at which this member is, by its configuration
+	URLs    []string    // the configured peer URLs
 	Reached func() bool // whether another member has connected to this one since it started
 	Log     *slog.Logger
 
-	quorumSince time.Time // since when this member has had one without being reached; zero: it has not
+	quorumSince time.Time // since when it has had a quorum without being reached; zero: it has none
 }
 
-// Run looks after this member until ctx ends.
+// Run checks this member until ctx ends.
 func (r *Recovery) Run(ctx context.Context) error {
-	pause, told := recoveryPause, ""
+	pause, logged := recoveryPause, ""
 	for {
 		err := r.step(ctx)
 		if asRefusal(err) != nil {
-			pause = min(2*pause, maxRecoveryPause) // each refusal is a line in the signer's journal
+			pause = min(2*pause, maxRecoveryPause) // the holder logs each refusal
 		} else {
 			pause = recoveryPause
 		}
 		if err == nil {
-			told = ""
-		} else if err.Error() != told && ctx.Err() == nil {
-			told = err.Error()
-			r.Log.Warn("this member cannot get back into its cluster yet; this is tried again", "error", err)
+			logged = ""
+		} else if err.Error() != logged && ctx.Err() == nil {
+			logged = err.Error()
+			r.Log.Warn("this member cannot rejoin its cluster yet; retrying", "error", err)
 		}
 		select {
 		case <-time.After(pause):
@@ -59,7 +58,7 @@ func (r *Recovery) Run(ctx context.Context) error {
 	}
 }
 
-// step does what is next.
+// step takes the next step, if one is needed.
 func (r *Recovery) step(ctx context.Context) error {
 	if a := r.Keyring.Authority(); a != nil {
 		if err := r.Host.reissueAndReload(ctx, a); err != nil {
@@ -96,31 +95,31 @@ func (r *Recovery) step(ctx context.Context) error {
 	return nil
 }
 
-// requestCertificates asks one member after the other to sign for this host's key again. The error is a refusal
-// only if somebody has refused.
+// requestCertificates asks the members in turn to reissue this host's certificates. The error is a RefusedError
+// only if one has refused.
 func (r *Recovery) requestCertificates(ctx context.Context, cert []byte, all []member.Member) error {
 	text, err := r.Host.Files.Read(filepath.Join(TLSDirectory, KeyFile))
 	if err != nil {
 		return err
 	}
-	guest := &JoinClient{PeerURL: withTLS(r.URLs[0]), Member: r.Self, Certificate: cert}
-	if guest.Key, err = ParseKey(text); err != nil {
+	client := &JoinClient{PeerURL: withTLS(r.URLs[0]), Member: r.Self, Certificate: cert}
+	if client.Key, err = ParseKey(text); err != nil {
 		return fmt.Errorf("%s: %w", KeyFile, err)
 	}
 	var urls []string
 	if r.Keyring.Authority() != nil {
-		urls = slices.Clone(r.URLs) // its own door checks what another's would
+		urls = slices.Clone(r.URLs) // its own JoinServer makes the same checks as another
 	}
 	for _, m := range all {
 		if m.ID != r.Self {
 			urls = append(urls, m.PeerURLs...)
 		} else {
-			guest.Name = m.Name
+			client.Name = m.Name
 		}
 	}
 	why := errors.New("no member that holds the cluster's authority answers: start one; if all are lost, see \"kvd cluster create --new-authority\"")
 	for _, address := range addressesOf(urls) {
-		d, err := guest.requestReissue(ctx, address, r.Host.clock())
+		d, err := client.requestReissue(ctx, address, r.Host.clock())
 		if asRefusal(err) != nil {
 			why = fmt.Errorf("%s: %w", address, err)
 		}
@@ -137,8 +136,8 @@ func (r *Recovery) requestCertificates(ctx context.Context, cert []byte, all []m
 	return why
 }
 
-// announce tells the cluster where this member is, once a majority has had time to find it where it
-// was: the configuration may name another address than that by which it is reached.
+// announce updates this member's peer URLs, once a quorum has had time to reach it at the known ones: it may be
+// reachable at another address than the configured one.
 func (r *Recovery) announce(ctx context.Context, self member.Member) error {
 	if _, err := r.Members(ctx); err != nil {
 		r.quorumSince = time.Time{}
@@ -158,25 +157,20 @@ func (r *Recovery) announce(ctx context.Context, self member.Member) error {
 	return nil
 }
 
-func validAt(cert *x509.Certificate, now time.Time) bool {
-	return !now.Before(cert.NotBefore) && now.Before(cert.NotAfter)
-}
-
-// ReissueExpired signs this host's certificates anew if they have ended, as they do while a host is off
-// for long, or are good from later on, as a clock that was ahead makes them. Without good ones it
-// could not ask the others for anything.
+// ReissueExpired reissues this host's certificates if they are not valid now, after a long downtime or a wrong
+// clock. Without valid ones it cannot reach the other members.
 func (h *Host) ReissueExpired(a *Authority) error {
 	_, err := h.reissue(a)
 	return err
 }
 
-func (h *Host) reissue(a *Authority) (revived bool, err error) {
+func (h *Host) reissue(a *Authority) (reissued bool, err error) {
 	now, err := h.Read()
 	if err != nil {
 		return false, err
 	}
 	cert, err := parseCertificate(now.Peer)
-	if err != nil || validAt(cert, a.now()) || signerOf(a.current().members, cert) == nil { // keys from before a rotation are of no use
+	if err != nil || validAt(cert, a.now()) || a.current().members.issuerOf(cert) == nil { // keys from before a rotation cannot help
 		return false, err
 	}
 	fresh, err := a.reissue(now, member.Member{ID: MemberOf(cert)})
@@ -186,12 +180,12 @@ func (h *Host) reissue(a *Authority) (revived bool, err error) {
 	return true, h.Write(fresh)
 }
 
-// reissueAndReload does so while the member runs: the host may have slept.
+// reissueAndReload is ReissueExpired for a running member, whose host may have been suspended.
 func (h *Host) reissueAndReload(ctx context.Context, a *Authority) error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	revived, err := h.reissue(a)
-	if err != nil || !revived {
+	reissued, err := h.reissue(a)
+	if err != nil || !reissued {
 		return err
 	}
 	return h.reloadLocked(ctx)

@@ -2,34 +2,22 @@ package authority
 
 import (
 	"bytes"
-	"errors"
-	"os"
 	"testing"
 	"time"
 
-	"kvd/internal/datadir"
+	"kvd/internal/testkit"
 )
 
-func TestAMemberKeepsItsCertificatesWhileTheyWillDo(t *testing.T) {
-	newFiles := func() Files {
-		root, err := os.OpenRoot(t.TempDir())
-		must(t, err)
-		t.Cleanup(func() { root.Close() })
-		return Files{Dir: datadir.Dir{Root: root}}
-	}
+func TestRefreshKeepsSufficientCertificates(t *testing.T) {
 	newAuthority := func() *Authority {
-		files := newFiles()
-		must(t, Create(files, time.Now()))
-		a, err := Open(files)
-		must(t, err)
+		files := inMemory(t)
+		testkit.Must(t, Create(files, time.Now()))
+		a := testkit.Value(Open(files))(t)
 		return a
 	}
-	key, _, err := NewKey()
-	otherKey, _, again := NewKey()
-	must(t, errors.Join(err, again))
+	key, otherKey := newKey(t), newKey(t)
 	sign := func(a *Authority, key any, host string) *Certificates {
-		c, err := a.SignMember(key, Identity{ID: 1, Name: "one", Hosts: []string{host}})
-		must(t, err)
+		c := testkit.Value(a.SignMember(key, Identity{ID: 1, Name: "one", Hosts: []string{host}}))(t)
 		return c
 	}
 	ours, next := newAuthority(), newAuthority()
@@ -48,11 +36,10 @@ func TestAMemberKeepsItsCertificatesWhileTheyWillDo(t *testing.T) {
 		"another key":                      {made: sign(ours, otherKey.Public(), "10.0.0.1")},
 		"ended":                            {made: sign(ours, key.Public(), "10.0.0.1"), later: 100 * 24 * time.Hour},
 	} {
-		h := &Host{Files: newFiles()}
-		must(t, h.Write(present))
-		must(t, h.Refresh(c.made, time.Now().Add(c.later)))
-		got, err := h.Read()
-		must(t, err)
+		h := &Host{Files: inMemory(t)}
+		testkit.Must(t, h.Write(present))
+		testkit.Must(t, h.Refresh(c.made, time.Now().Add(c.later)))
+		got := testkit.Value(h.Read())(t)
 		want := c.made
 		if c.kept {
 			want = present

@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"kvd/internal/member"
+	"kvd/internal/testkit"
 )
 
 // The directory that version 1.4.0 has written, with its member and the secret of its sealed keys.
@@ -26,15 +27,13 @@ const (
 
 func releasedFile(t *testing.T, name string) []byte {
 	t.Helper()
-	text, err := os.ReadFile(filepath.Join(released, name))
-	must(t, err)
+	text := testkit.Value(os.ReadFile(filepath.Join(released, name)))(t)
 	return text
 }
 
 func releasedCertificate(t *testing.T, name string) *x509.Certificate {
 	t.Helper()
-	cert, err := parseCertificate(releasedFile(t, name))
-	must(t, err)
+	cert := certIn(t, releasedFile(t, name))
 	return cert
 }
 
@@ -45,40 +44,32 @@ func upgraded(t *testing.T, test func(*testing.T, *testFleet)) {
 	for name, secret := range map[string][]byte{"plain": nil, "sealed": []byte(releasedSecret)} {
 		t.Run(name, func(t *testing.T) {
 			files := inMemory(t)
-			must(t, os.CopyFS(files.Root.Name(), os.DirFS(released)))
+			testkit.Must(t, os.CopyFS(files.Root.Name(), os.DirFS(released)))
 			if files.Secret = secret; secret != nil {
-				must(t, files.Root.Rename("keys.sealed", KeysFile))
+				testkit.Must(t, files.Root.Rename("keys.sealed", KeysFile))
 			}
-			v := &testFleet{
-				t: t, all: []member.Member{{ID: releasedMember, Name: "one", PeerURLs: []string{releasedURL}}},
-				now:    releasedCertificate(t, "app.crt").NotBefore.Add(clockSkew + time.Minute),
-				broken: func(string, bool) bool { return false }, served: map[string]*x509.Certificate{},
-			}
-			v.hosts = map[string]*Host{releasedURL: {
-				Files: files, Reload: func(context.Context) error { return v.serve(releasedURL) }, now: func() time.Time { return v.now },
-			}}
-			must(t, v.serve(releasedURL))
+			v := emptyFleet(t, releasedCertificate(t, "app.crt").NotBefore.Add(clockSkew+time.Minute))
+			v.add(member.Member{ID: releasedMember, Name: "one", PeerURLs: []string{releasedURL}}, files)
+			testkit.Must(t, v.serve(releasedURL))
 			test(t, v)
 		})
 	}
 }
 
-// checkRenewed wants a host to have new certificates for its old key, which all believe who have the old files.
+// checkRenewed wants a host to have new certificates for its old key, which verify against the old trust bundles.
 func checkRenewed(t *testing.T, h *Host, now time.Time) {
 	t.Helper()
-	c, err := h.Read()
-	must(t, err)
+	c := testkit.Value(h.Read())(t)
 	for trusted, shown := range map[string][]byte{"tls/members.crt": c.Peer, "tls/clients.crt": c.Client} {
-		must(t, verifyPEM(shown, releasedFile(t, trusted), now))
-		pair, err := tls.X509KeyPair(shown, releasedFile(t, "tls/member.key"))
-		must(t, err)
+		testkit.Must(t, verifyChain(shown, releasedFile(t, trusted), now))
+		pair := testkit.Value(tls.X509KeyPair(shown, releasedFile(t, "tls/member.key")))(t)
 		if cert := pair.Leaf; MemberOf(cert) != releasedMember || nameIn(cert) != "one" || !cert.NotAfter.After(releasedCertificate(t, "tls/peer.crt").NotAfter) {
 			t.Errorf("below %s it has a certificate of %v until %v", trusted, cert.Subject, cert.NotAfter)
 		}
 	}
 }
 
-func TestAnAuthorityOfVersion140KnowsItsPrograms(t *testing.T) {
+func TestAnAuthorityOfVersion140KnowsItsClientCertificates(t *testing.T) {
 	upgraded(t, func(t *testing.T, v *testFleet) {
 		t.Helper()
 		app, gone := releasedCertificate(t, "app.crt"), releasedCertificate(t, "gone.crt")
@@ -90,8 +81,7 @@ func TestAnAuthorityOfVersion140KnowsItsPrograms(t *testing.T) {
 		}
 		checkRefused(false)
 		a := v.open()
-		list, err := a.clientEntries()
-		must(t, err)
+		list := testkit.Value(a.clientEntries())(t)
 		want := []Entry{
 			{Of: "user app", NotAfter: app.NotAfter, Serial: app.SerialNumber.Text(16)},
 			{Of: "user gone", NotAfter: gone.NotAfter, Serial: gone.SerialNumber.Text(16), Note: "revoked"},
@@ -101,24 +91,21 @@ func TestAnAuthorityOfVersion140KnowsItsPrograms(t *testing.T) {
 		}) {
 			t.Errorf("it lists %+v, want %+v", list, want)
 		}
-		_, err = a.Revoke("app")
-		must(t, err)
-		must(t, v.pass(a))
+		testkit.Value(a.Revoke("app"))(t)
+		testkit.Must(t, v.pass(a))
 		checkRefused(true)
 	})
 }
 
-func TestAnAuthorityOfVersion140KnowsItsInvitation(t *testing.T) {
+func TestAnAuthorityOfVersion140KnowsItsToken(t *testing.T) {
 	upgraded(t, func(t *testing.T, v *testFleet) {
 		t.Helper()
-		token, err := ParseToken(strings.TrimSpace(string(releasedFile(t, "token"))))
-		must(t, err)
-		if !token.MatchesCA(trusted(v.open().current().members)) {
+		token := testkit.Value(ParseToken(strings.TrimSpace(string(releasedFile(t, "token")))))(t)
+		if !token.MatchesCA(v.open().current().members.pem()) {
 			t.Error("the token is of another authority")
 		}
-		i, err := NewTokenStore(v.holder().Files).find(token.Secret)
-		must(t, err)
-		must(t, i.checkUsable(v.now, fakeMembership{}))
+		i := testkit.Value(NewTokenStore(v.holder().Files).find(token.Secret))(t)
+		testkit.Must(t, i.checkUsable(v.now, fakeMembership{}))
 		wantRefusal(t, i.checkUsable(v.now.Add(time.Hour), fakeMembership{}), "the token ended")
 		if i.Uses != 2 {
 			t.Errorf("it is for %d hosts", i.Uses)
@@ -134,43 +121,37 @@ func TestAnAuthorityOfVersion140SignsAndRenews(t *testing.T) {
 		if k := a.current(); k.validity != DefaultValidity || k.signers != "" {
 			t.Errorf("certificates live for %v, and the signers are %q", k.validity, k.signers)
 		}
-		key, _, err := NewKey()
-		must(t, err)
-		made, err := a.SignClient(key.Public(), "new", time.Hour)
-		must(t, err)
-		must(t, verifyPEM(made.Certificate, releasedFile(t, "tls/clients.crt"), v.now))
+		made := v.signClient(a, "new", time.Hour)
+		testkit.Must(t, v.verify(made.Certificate, releasedFile(t, "tls/clients.crt")))
 		v.now = v.now.Add(DefaultValidity * 3 / 4)
-		must(t, v.pass(a))
+		testkit.Must(t, v.pass(a))
 		checkRenewed(t, v.holder(), v.now)
 		if list, err := v.holder().Revoked(); err != nil || !list.Has(releasedCertificate(t, "gone.crt")) {
 			t.Errorf("the member refuses %v: %v", list, err)
 		}
-		text, err := v.holder().Files.Read(KeysFile)
-		must(t, err)
+		text := testkit.Value(v.holder().Files.Read(KeysFile))(t)
 		if plain := bytes.Contains(text, []byte("PRIVATE KEY")); plain != (v.holder().Files.Secret == nil) {
 			t.Errorf("the keys are plain: %t", plain)
 		}
 	})
 }
 
-func TestAnAuthorityOfVersion140RenewsCertificatesThatHaveEnded(t *testing.T) {
+func TestAnAuthorityOfVersion140ReissuesExpiredCertificates(t *testing.T) {
 	upgraded(t, func(t *testing.T, v *testFleet) {
 		t.Helper()
 		v.now = v.now.Add(8 * DefaultValidity)
-		if verifyPEM(v.certificates(releasedURL).Peer, releasedFile(t, "tls/members.crt"), v.now) == nil {
+		if v.verify(v.certificates(releasedURL).Peer, releasedFile(t, "tls/members.crt")) == nil {
 			t.Fatal("the certificate has not ended")
 		}
 		log := slog.New(slog.DiscardHandler)
-		ring, err := OpenKeyring(v.holder().Files, log)
-		must(t, err)
+		ring := testkit.Value(OpenKeyring(v.holder().Files, log))(t)
 		a := ring.Authority()
 		a.now = func() time.Time { return v.now }
 
 		// A host without the authority asks a signer.
 		host := &Host{Files: inMemory(t), Reload: func(context.Context) error { return nil }, now: a.now}
-		must(t, os.CopyFS(filepath.Join(host.Files.Root.Name(), TLSDirectory), os.DirFS(filepath.Join(released, TLSDirectory))))
-		empty, err := OpenKeyring(host.Files, log)
-		must(t, err)
+		testkit.Must(t, os.CopyFS(filepath.Join(host.Files.Root.Name(), TLSDirectory), os.DirFS(filepath.Join(released, TLSDirectory))))
+		empty := testkit.Value(OpenKeyring(host.Files, log))(t)
 		l := listener(t, a, Protocol)
 		cluster := &fakeCluster{all: append(slices.Clone(v.all), member.Member{ID: 2, Name: "two", PeerURLs: []string{"https://" + l.Addr().String()}}), leaderless: true}
 		serve(t, NewJoinServer(ring, NewTokenStore(v.holder().Files), cluster, log), l)
@@ -178,11 +159,11 @@ func TestAnAuthorityOfVersion140RenewsCertificatesThatHaveEnded(t *testing.T) {
 			Fleet: Fleet{Self: releasedMember, Host: host, Members: cluster.Members}, Keyring: empty, Known: cluster.Known,
 			URLs: []string{releasedURL}, Reached: func() bool { return false }, Log: log,
 		}
-		must(t, r.step(t.Context()))
+		testkit.Must(t, r.step(t.Context()))
 		checkRenewed(t, host, v.now)
 
 		// A signer helps itself.
-		must(t, v.holder().ReissueExpired(a))
+		testkit.Must(t, v.holder().ReissueExpired(a))
 		checkRenewed(t, v.holder(), v.now)
 	})
 }

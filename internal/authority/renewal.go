@@ -5,7 +5,6 @@ import (
 	"cmp"
 	"context"
 	"crypto/x509"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -19,58 +18,34 @@ import (
 )
 
 const (
-	maxRenewalPause = 10 * time.Minute // between two looks at the members' certificates
+	maxRenewalPause = 10 * time.Minute // between two passes
 	minRenewalPause = 100 * time.Millisecond
 )
 
-// Remote is how the holder of the authority reaches other members.
-type Remote interface {
-	// Certificates returns what a member answers to a GET without a body, or a PUT with one,
-	// of a page on its port for members. The error is errors.ErrUnsupported if it does not
-	// know the page.
-	Certificates(ctx context.Context, urls []string, body []byte) ([]byte, error)
-	// Authority returns what a member answers on a page that HandlePage has added, in the same way.
-	Authority(ctx context.Context, urls []string, page string, body []byte) ([]byte, error)
-}
-
-// Fleet is the hosts of all members.
-type Fleet struct {
-	Members    func(ctx context.Context) ([]member.Member, error)
-	EverMember func(member.ID) bool // whether an ID is or was that of a member
-	Self       member.ID
-	Host       *Host // this one
-	Remote     Remote
-	// ServedCertificate returns the certificate that a member shows on its port for members.
-	ServedCertificate func(ctx context.Context, urls []string) (*x509.Certificate, error)
-	// Sources is SourceAddresses.
-	Sources func(ctx context.Context, urls []string) []string
-	// Move tells the cluster that a member is at other URLs.
-	Move func(ctx context.Context, id member.ID, urls []string) error
-}
-
-// Renewal looks after the certificates of all members, on each host that holds the authority.
+// Renewal renews the certificates of all members, replicates the keys and advances a rotation. It runs on every
+// holder.
 type Renewal struct {
 	Fleet
 	Authority *Authority
 	Log       *slog.Logger
 
-	revocationPending bool      // a member may not have heard yet of a revoked certificate
-	incomplete        bool      // the last pass has left something undone
-	tooFewHolders     bool      // fewer hosts hold the keys than should, although all members answer
-	keysRefused       bool      // a member did not take the keys at the last pass
-	awaySince         time.Time // when all holders answered last
+	logged            map[member.ID]string // the last error of each member
+	revocationPending bool                 // a member may lack a revocation
+	incomplete        bool                 // the last pass has left something undone
+	tooFewHolders     bool                 // although all members are reachable
+	keysRefused       bool                 // a member refused the keys in the last pass
+	awaySince         time.Time            // when all holders were last reachable
 }
 
-// Run renews what has to be renewed, until ctx ends or the keys are deleted. A member that cannot be
-// reached is tried again: a third of the certificates' life is left for it.
+// Run runs passes until ctx ends or the keys are deleted. An unreachable member is retried: a third of the
+// validity is left for that.
 func (r *Renewal) Run(ctx context.Context) {
-	told := map[member.ID]string{}
 	for retry, failures := time.Second, 0; ; {
 		before := r.Authority.current()
-		if err := r.pass(ctx, told); err == nil || ctx.Err() != nil {
+		if err := r.pass(ctx); err == nil || ctx.Err() != nil {
 			failures = 0
 		} else if failures++; failures == 2 { // a first one may be a race with another holder
-			r.Log.Warn("the cluster's certificates cannot be looked after; this is tried again", "error", err)
+			r.Log.Warn("cannot renew the cluster's certificates; retrying", "error", err)
 		}
 		pause := min(max(before.validity/100, minRenewalPause), maxRenewalPause)
 		switch {
@@ -93,11 +68,18 @@ func (r *Renewal) Run(ctx context.Context) {
 	}
 }
 
-// pass looks after all holders and members once, and goes on with the exchange of the authority if they
-// have what they should.
-func (r *Renewal) pass(ctx context.Context, told map[member.ID]string) error {
-	r.incomplete = true
-	before, missing, err := r.visit(ctx, told)
+// pass updates all holders and members once, and advances a rotation if none lacks anything.
+func (r *Renewal) pass(ctx context.Context) error {
+	if r.incomplete = true; r.logged == nil {
+		r.logged = map[member.ID]string{}
+	}
+	before, missing := r.Authority.current(), []string(nil)
+	all, err := r.Members(ctx)
+	if err != nil {
+		missing, err = []string{"who the members are is not known now: " + err.Error()}, nil
+	} else if before, missing, err = r.replicateKeys(ctx, all); err == nil {
+		missing = append(r.checkMembers(ctx, all), missing...)
+	}
 	if err = cmp.Or(ctx.Err(), err); err != nil {
 		return err
 	}
@@ -115,21 +97,8 @@ func (r *Renewal) pass(ctx context.Context, told map[member.ID]string) error {
 	return r.Authority.advance(before, waiting, r.Log)
 }
 
-// visit brings the keys to the holders, and then certificates to the members. It returns those keys, and
-// who does not have yet what they bring.
-func (r *Renewal) visit(ctx context.Context, told map[member.ID]string) (k *keys, missing []string, err error) {
-	all, err := r.Members(ctx)
-	if err != nil {
-		return r.Authority.current(), []string{"who the members are is not known now: " + err.Error()}, nil
-	}
-	if k, missing, err = r.replicateKeys(ctx, all); err != nil {
-		return nil, nil, err
-	}
-	return k, append(r.checkMembers(ctx, all, told), missing...), nil
-}
-
-// checkMembers looks after all members. It returns why some of them do not have yet what they should.
-func (r *Renewal) checkMembers(ctx context.Context, all []member.Member, told map[member.ID]string) (missing []string) {
+// checkMembers checks all members, and returns why some are not up to date.
+func (r *Renewal) checkMembers(ctx context.Context, all []member.Member) (missing []string) {
 	for _, m := range all {
 		if !m.Started() {
 			missing = append(missing, fmt.Sprintf("member %s has not started: start it, or remove it", m.ID))
@@ -138,14 +107,14 @@ func (r *Renewal) checkMembers(ctx context.Context, all []member.Member, told ma
 		if m.ID == r.Self {
 			m = r.withSources(ctx, m, all)
 		}
-		_, err := r.checkMember(ctx, m)
+		err := r.checkMember(ctx, m)
 		if errors.Is(err, errors.ErrUnsupported) && r.Authority.current().step == Migrating {
 			err = errNotMigrated
 		}
 		if errors.Is(err, errors.ErrUnsupported) {
 			err = r.checkUnmanaged(ctx, m)
 		}
-		r.tell(m, err, told)
+		r.logOnce(m, err)
 		if err != nil {
 			missing = append(missing, fmt.Sprintf("member %s: %v", m.Name, err))
 		}
@@ -153,7 +122,8 @@ func (r *Renewal) checkMembers(ctx context.Context, all []member.Member, told ma
 	return missing
 }
 
-// withSources returns this member with the addresses among its URLs from which it reaches all others.
+// withSources adds to this member's URLs the source addresses of its connections, so that its certificates name
+// them.
 func (r *Renewal) withSources(ctx context.Context, self member.Member, all []member.Member) member.Member {
 	self.ClientURLs = slices.Clone(self.ClientURLs)
 	for _, m := range all {
@@ -164,11 +134,10 @@ func (r *Renewal) withSources(ctx context.Context, self member.Member, all []mem
 	return self
 }
 
-// errNotMigrated is why the members of a cluster wait for one that was there before the authority.
+// errNotMigrated is why a migration waits for a member.
 var errNotMigrated = errors.New("it has not taken the cluster's certificates yet: run \"kvd cluster join TOKEN\" on its host (for a token: kvctl cluster invite)")
 
-// checkUnmanaged looks at a member that takes its certificates from files alone, as those of
-// etcd do. It is told of the authorities by new files.
+// checkUnmanaged checks a member whose certificates an operator copies to it, such as one of etcd.
 func (r *Renewal) checkUnmanaged(ctx context.Context, m member.Member) error {
 	why, err := r.servesOldCA(ctx, m, r.Authority.current())
 	if why != "" {
@@ -177,76 +146,85 @@ func (r *Renewal) checkUnmanaged(ctx context.Context, m member.Member) error {
 	return err
 }
 
-// tell logs what went wrong with a member, once.
-func (r *Renewal) tell(m member.Member, err error, told map[member.ID]string) {
-	text := ""
-	if err != nil && !errors.Is(err, errors.ErrUnsupported) && !errors.Is(err, context.Canceled) {
-		text = err.Error()
+// logOnce logs a member's error, unless it is the same as the last time.
+func (r *Renewal) logOnce(m member.Member, err error) {
+	if err == nil || errors.Is(err, errors.ErrUnsupported) || errors.Is(err, context.Canceled) {
+		delete(r.logged, m.ID)
+	} else if err.Error() != r.logged[m.ID] {
+		r.logged[m.ID] = err.Error()
+		r.Log.Warn("cannot renew a member's certificates; retrying", "name", m.Name, "remote-peer-id", m.ID.String(), "error", err)
 	}
-	if text != "" && text != told[m.ID] {
-		r.Log.Warn("the certificates of a member could not be looked after; this is tried again", "name", m.Name, "remote-peer-id", m.ID.String(), "error", err)
-	}
-	told[m.ID] = text
 }
 
-// checkMember reads a member's certificates, and renews them if it is time. It returns those that are
-// in service then.
-func (r *Renewal) checkMember(ctx context.Context, m member.Member) (*Certificates, error) {
-	now, err := r.read(ctx, m)
+// checkMember reads a member's certificates, and renews them if there is a reason.
+func (r *Renewal) checkMember(ctx context.Context, m member.Member) error {
+	a := r.Authority
+	has, err := r.read(ctx, m)
 	if err != nil {
-		return nil, err
+		return err
 	}
-	if err := errors.Join(r.Authority.catchUp(r.Authority.current(), now), r.Authority.learnRevoked(now)); err != nil {
-		return nil, err
+	if err := errors.Join(a.catchUp(a.current(), has), a.learnRevoked(has)); err != nil {
+		return err
 	}
-	k := r.Authority.current()
-	if err := k.checkNotSuperseded(now, r.Authority.now()); err != nil {
-		return nil, err
+	k := a.current()
+	if err := k.checkNotSuperseded(has, a.now()); err != nil {
+		return err
 	}
-	if k.step == Migrating && !trusts(now.Members, signing(k.members)[0].cert) {
-		return nil, errNotMigrated
+	if k.step == Migrating && !k.trustedBy(has) {
+		return errNotMigrated
 	}
-	why, err := k.due(now, m, r.Authority.now())
-	if err == nil && why == "" {
-		why, err = r.Authority.missingRevocations(now)
+	reason, err := r.renewalReason(ctx, k, m, has)
+	if err != nil || reason == "" {
+		return err
 	}
-	if err == nil && why == "" {
-		why, err = r.servesOldCA(ctx, m, k)
+	if err := r.checkOwner(has, m); err != nil {
+		return err
 	}
-	if err != nil || why == "" {
-		return now, err
+	if err := r.renew(ctx, m, has); err != nil {
+		return err
 	}
-	if err := r.checkOwner(now, m); err != nil {
-		return nil, err
+	r.Log.Info("renewed a member's certificates", "name", m.Name, "remote-peer-id", m.ID.String(), "reason", reason)
+	if reason, err = r.servesOldCA(ctx, m, k); err == nil && reason != "" {
+		err = errors.New(reason)
 	}
-	fresh, err := r.renew(ctx, m, now)
-	if err != nil {
-		return nil, err
-	}
-	r.Log.Info("renewed a member's certificates", "name", m.Name, "remote-peer-id", m.ID.String(), "reason", why)
-	if why, err = r.servesOldCA(ctx, m, k); err == nil && why != "" {
-		err = errors.New(why)
-	}
-	return fresh, err
+	return err
 }
 
-// renew puts new certificates into a member's service in the place of those that it has.
-func (r *Renewal) renew(ctx context.Context, m member.Member, has *Certificates) (*Certificates, error) {
+// renewalReason returns the first reason to renew a member's certificates; "" if there is none.
+func (r *Renewal) renewalReason(ctx context.Context, k *keys, m member.Member, has *Certificates) (reason string, err error) {
+	if !bytes.Equal(has.Members, k.members.pem()) || !bytes.Equal(has.Clients, k.clients.pem()) {
+		return "the trusted CAs have changed", nil
+	}
+	now := r.Authority.now()
+	if reason, err = k.due(has.Peer, k.members, m, now); reason != "" || err != nil {
+		return reason, err
+	}
+	if reason, err = k.due(has.Client, k.clients, m, now); reason != "" || err != nil {
+		return reason, err
+	}
+	if reason, err = r.Authority.missingRevocations(has); reason != "" || err != nil {
+		return reason, err
+	}
+	return r.servesOldCA(ctx, m, k)
+}
+
+// renew reissues a member's certificates, and has it load them.
+func (r *Renewal) renew(ctx context.Context, m member.Member, has *Certificates) error {
 	a := r.Authority
 	a.delivering.Lock()
 	defer a.delivering.Unlock()
 	if a.isDeleted() {
-		return nil, errKeysDeleted
+		return errKeysDeleted
 	}
 	fresh, err := a.reissue(has, m)
 	if err != nil {
-		return nil, err
+		return err
 	}
-	return fresh, r.write(ctx, m, a.current(), fresh)
+	return r.write(ctx, m, a.current(), fresh)
 }
 
-// checkOwner refuses certificates that were made for another member of this cluster. An ID that the cluster
-// never had is from before it was restored: then all members have new ones.
+// checkOwner refuses certificates of another member of this cluster. An ID that the cluster never had is from
+// before a restore, which gives all members new IDs.
 func (f *Fleet) checkOwner(c *Certificates, m member.Member) error {
 	cert, err := parseCertificate(c.Peer)
 	if err != nil {
@@ -262,11 +240,11 @@ func errNotMadeFor(m member.Member) error {
 	return fmt.Errorf("member %s shows a certificate that this authority has not made for it: %s", m.Name, remedyJoin)
 }
 
-// servesOldCA returns why a member would be cut off if the authority before were trusted no more; "": it would
-// not be. What it has on disk does not tell: a command on its host may write there, too.
+// servesOldCA returns a reason if a member presents a certificate of the old CA, so that dropping that would cut
+// it off. Its files do not tell: a local command may have written them.
 func (r *Renewal) servesOldCA(ctx context.Context, m member.Member, k *keys) (why string, err error) {
 	if k.step != SignNew {
-		return "", nil // who trusts the authority before alone believes the next one by its bridge
+		return "", nil // no CA is about to be dropped
 	}
 	cert, err := r.ServedCertificate(ctx, m.PeerURLs)
 	if err == nil && cert.CheckSignatureFrom(k.members[0].cert) != nil {
@@ -275,70 +253,32 @@ func (r *Renewal) servesOldCA(ctx context.Context, m member.Member, k *keys) (wh
 	return why, err
 }
 
-func (f *Fleet) read(ctx context.Context, m member.Member) (*Certificates, error) {
-	if m.ID == f.Self {
-		return f.Host.loaded(ctx)
-	}
-	text, err := f.Remote.Certificates(ctx, m.PeerURLs, nil)
+// due returns why one certificate of a member must be renewed; "" if it need not. cas are those for its purpose.
+func (k *keys) due(text []byte, cas caList, m member.Member, now time.Time) (reason string, err error) {
+	cert, err := parseCertificate(text)
 	if err != nil {
-		return nil, err
+		return "", err
 	}
-	c := &Certificates{}
-	return c, json.Unmarshal(text, c)
-}
-
-func (f *Fleet) write(ctx context.Context, m member.Member, k *keys, c *Certificates) error {
-	if m.ID == f.Self {
-		return f.Host.replace(ctx, c)
-	}
-	d, err := k.signMessage(c)
-	if err != nil {
-		return err
-	}
-	body, err := json.Marshal(d)
-	if err != nil {
-		return err
-	}
-	_, err = f.Remote.Certificates(ctx, m.PeerURLs, body)
-	return err
-}
-
-// due returns why a member's certificates have to be renewed; "": they need not be.
-func (k *keys) due(c *Certificates, m member.Member, now time.Time) (why string, err error) {
-	if !bytes.Equal(c.Members, trusted(k.members)) || !bytes.Equal(c.Clients, trusted(k.clients)) {
-		return "other authorities are trusted", nil
-	}
-	for _, side := range []struct {
-		text  []byte
-		all   []ca
-		named bool // it has to name all hosts, and lacks none that a company forbids
-	}{{c.Peer, k.members, true}, {c.Client, k.clients, companyRoots(k.clients) == nil}} {
-		cert, err := parseCertificate(side.text)
-		if err != nil {
-			return "", err
-		}
-		left, by := cert.NotAfter.Sub(now), signerOf(side.all, cert)
-		switch {
-		case by == nil || by != &side.all[0] && !side.all[0].external:
-			return "another authority signs", nil
-		case k.keepUntilExpiry(side.all, cert, now):
-			continue
-		case !bytes.HasSuffix(side.text, chain(signing(side.all))):
-			return "other certificates lead to their authority", nil
-		case MemberOf(cert) != m.ID:
-			return "they do not name the member", nil
-		case len(missingHosts(cert, m)) > 0 && side.named:
-			return "they do not name all addresses of the member", nil
-		case left <= k.validity/3+k.validity/500: // before anybody is warned that they end soon
-			return "two thirds of their life are over", nil
-		case left > k.validity+clockSkew:
-			return "they live longer than they should", nil
-		}
+	switch left := cert.NotAfter.Sub(now); {
+	case k.keepUntilExpiry(cas, cert, now):
+		return "", nil
+	case cas.issuerOf(cert) != cas.active():
+		return "another CA signs", nil
+	case !bytes.HasSuffix(text, cas.chain()):
+		return "the chain has changed", nil
+	case MemberOf(cert) != m.ID:
+		return "they lack the member's ID", nil
+	case len(missingHosts(cert, m)) > 0 && cas.parentRoots() == nil: // a parent CA may forbid the missing names
+		return "they lack an address of the member", nil
+	case left <= k.validity/3+k.validity/500: // a little early, before the warning about their expiry
+		return "two thirds of their validity are over", nil
+	case left > k.validity+clockSkew:
+		return "they are valid for longer than the policy allows", nil
 	}
 	return "", nil
 }
 
-// missingHosts returns the names and addresses by which a member is reached, and its certificate does not have.
+// missingHosts returns the names and addresses of a member that its certificate lacks.
 func missingHosts(cert *x509.Certificate, m member.Member) []string {
 	return slices.DeleteFunc(HostsOf(m), func(host string) bool {
 		ascii := !strings.ContainsFunc(host, func(r rune) bool { return r > unicode.MaxASCII }) // others cannot be signed
@@ -346,18 +286,18 @@ func missingHosts(cert *x509.Certificate, m member.Member) []string {
 	})
 }
 
-// reissue signs a member's certificates anew. Who it is is taken from those that it has, which the
-// authority has signed. Where it was reached stays in them: it may be on its way to another address.
+// reissue signs a member's certificates again. The identity is taken from the present ones, which this CA must
+// have signed. Their hosts are kept, as the member may be about to move.
 func (a *Authority) reissue(c *Certificates, m member.Member) (*Certificates, error) {
 	was, err := parseCertificate(c.Peer)
 	if err != nil {
 		return nil, err
 	}
-	if signerOf(a.current().members, was) == nil {
+	if a.current().members.issuerOf(was) == nil {
 		return nil, errNotMadeFor(m)
 	}
 	who := Identity{ID: m.ID, Name: nameIn(was), Hosts: slices.Concat(hostsIn(was), missingHosts(was, m)), notBefore: was.NotBefore}
-	if a.now().Before(was.NotBefore) { // the clock was wrong then, or is now: they have to be good by both
+	if a.now().Before(was.NotBefore) { // the clock was wrong then, or is now: they must be valid by both
 		who.notAfter = was.NotAfter
 	}
 	fresh, err := a.SignMember(was.PublicKey, who)
@@ -365,32 +305,18 @@ func (a *Authority) reissue(c *Certificates, m member.Member) (*Certificates, er
 		return nil, err
 	}
 	k := a.current()
-	for _, side := range []struct {
-		all     []ca
-		is, was *[]byte
-	}{{k.members, &fresh.Peer, &c.Peer}, {k.clients, &fresh.Client, &c.Client}} {
-		if cert, err := parseCertificate(*side.was); err == nil && k.keepUntilExpiry(side.all, cert, a.now()) {
-			*side.is = *side.was
-		}
+	if k.keepUntilExpiry(k.members, was, a.now()) {
+		fresh.Peer = c.Peer
+	}
+	if cert, err := parseCertificate(c.Client); err == nil && k.keepUntilExpiry(k.clients, cert, a.now()) {
+		fresh.Client = c.Client
 	}
 	return fresh, nil
 }
 
-// keepUntilExpiry reports whether a certificate of a foreign authority stays in service: not all who look at it
-// know the next one. Nobody can renew it, so that ends a little before it does.
-func (k *keys) keepUntilExpiry(all []ca, cert *x509.Certificate, now time.Time) bool {
-	by := signerOf(all, cert)
+// keepUntilExpiry reports whether a certificate of an external CA stays in use, because not all verifiers trust
+// the new CA yet. It cannot be renewed, so that ends shortly before it expires.
+func (k *keys) keepUntilExpiry(all caList, cert *x509.Certificate, now time.Time) bool {
+	by := all.issuerOf(cert)
 	return all[0].external && by != nil && by.external && cert.NotAfter.Sub(now) > k.validity/90
-}
-
-// MemberOf returns the member that a certificate of an authority was made for; 0: none is named.
-func MemberOf(cert *x509.Certificate) member.ID {
-	if !strings.HasPrefix(cert.Subject.CommonName, memberPrefix) {
-		return 0
-	}
-	id, err := member.ParseID(cert.Subject.SerialNumber)
-	if err != nil {
-		return 0
-	}
-	return id
 }

@@ -5,22 +5,23 @@ import (
 	"encoding/json"
 	"net/http"
 	"net/http/httptest"
-	"strings"
 	"testing"
 	"time"
+
+	"kvd/internal/testkit"
 )
 
 func TestCertificatesAreRenewedAtTwoThirds(t *testing.T) {
 	v := newFleet(t)
 	a := v.open()
-	must(t, v.pass(a)) // gives them the members' IDs
+	testkit.Must(t, v.pass(a)) // gives them the members' IDs
 	first := v.notAfter(v.all[1].PeerURLs[0])
 	for _, c := range []struct {
 		after   time.Duration
 		renewed bool
 	}{{DefaultValidity / 2, false}, {2*DefaultValidity/3 - 24*time.Hour, false}, {2 * DefaultValidity / 3, true}} {
 		v.now = first.Add(-DefaultValidity + c.after)
-		must(t, v.pass(a))
+		testkit.Must(t, v.pass(a))
 		for url := range v.hosts {
 			if renewed := v.notAfter(url).After(first.Add(time.Minute)); renewed != c.renewed {
 				t.Errorf("after %v: %s is renewed: %t", c.after, url, renewed)
@@ -28,8 +29,7 @@ func TestCertificatesAreRenewedAtTwoThirds(t *testing.T) {
 		}
 	}
 	for i, m := range v.all {
-		cert, err := parseCertificate(v.certificates(m.PeerURLs[0]).Client)
-		must(t, err)
+		cert := certIn(t, v.certificates(m.PeerURLs[0]).Client)
 		if MemberOf(cert) != m.ID || cert.Subject.CommonName != "member "+m.Name || cert.VerifyHostname(m.Name) != nil || cert.VerifyHostname("127.0.0.2") != nil || len(cert.IPAddresses) != 3 {
 			t.Errorf("member %d has the certificate of %v", i, cert.Subject)
 		}
@@ -40,17 +40,16 @@ func TestMembersOfARestoredClusterGetCertificatesForTheirNewIDs(t *testing.T) {
 	for _, restored := range []bool{true, false} {
 		v := newFleet(t)
 		a := v.open()
-		must(t, v.pass(a)) // gives them the members' IDs
+		testkit.Must(t, v.pass(a)) // gives them the members' IDs
 		for i := range v.all {
 			if !restored { // but removed, and added again
 				v.removed = append(v.removed, v.all[i].ID)
 			}
 			v.all[i].ID += 10
 		}
-		must(t, v.pass(a))
+		testkit.Must(t, v.pass(a))
 		for _, m := range v.all {
-			cert, err := parseCertificate(v.certificates(m.PeerURLs[0]).Peer)
-			must(t, err)
+			cert := certIn(t, v.certificates(m.PeerURLs[0]).Peer)
 			if made := MemberOf(cert) == m.ID; made != restored {
 				t.Errorf("restored: %t; member %s has the certificate of %s", restored, m.ID, MemberOf(cert))
 			}
@@ -58,22 +57,22 @@ func TestMembersOfARestoredClusterGetCertificatesForTheirNewIDs(t *testing.T) {
 	}
 }
 
-func TestAHostThatWasOffForLongRevivesItself(t *testing.T) {
+func TestAHostThatWasOffForLongReissuesItsCertificates(t *testing.T) {
 	v := newFleet(t)
 	v.now = v.now.Add(2 * DefaultValidity)
-	must(t, v.holder().ReissueExpired(v.open()))
+	testkit.Must(t, v.holder().ReissueExpired(v.open()))
 	if end := v.notAfter(v.all[0].PeerURLs[0]); !end.After(v.now) {
 		t.Errorf("its certificate ended at %v", end)
 	}
 }
 
-func TestAHostWhoseClockWasAheadRevivesItself(t *testing.T) {
+func TestAHostWhoseClockWasAheadReissuesItsCertificates(t *testing.T) {
 	v := newFleet(t)
 	a, right := v.open(), v.now
 	v.now = right.Add(2 * DefaultValidity)
-	must(t, v.holder().ReissueExpired(a))
+	testkit.Must(t, v.holder().ReissueExpired(a))
 	v.now = right
-	must(t, v.holder().ReissueExpired(a))
+	testkit.Must(t, v.holder().ReissueExpired(a))
 	v.check("the clock was set")
 }
 
@@ -82,17 +81,17 @@ func TestAClockThatIsBehindCostsNoCertificate(t *testing.T) {
 	v.all = v.all[:1] // the others would not be reached
 	a, right := v.open(), v.now
 	v.now = right.Add(-2 * DefaultValidity) // as a host without a battery starts
-	must(t, v.pass(a))
+	testkit.Must(t, v.pass(a))
 	v.now = right
 	v.check("the clock was set")
 }
 
-func TestAHostThatHasSleptForLongRevivesItselfWithoutTheOthers(t *testing.T) {
+func TestAHostThatWasSuspendedReissuesItsCertificatesWithoutTheOthers(t *testing.T) {
 	v := newFleet(t)
 	v.now = v.now.Add(2 * DefaultValidity)
 	v.restart()
 	r := &Recovery{Fleet: Fleet{Self: 1, Host: v.holder()}, Keyring: v.rings[urlOf("one")], Known: (&fakeCluster{all: v.all}).Known}
-	must(t, r.step(t.Context()))
+	testkit.Must(t, r.step(t.Context()))
 	if end := v.served[v.all[0].PeerURLs[0]].NotAfter; !end.After(v.now) {
 		t.Errorf("the certificate in service ended at %v", end)
 	}
@@ -104,14 +103,14 @@ func TestAMemberThatMovesHasItsNewAddressInItsCertificates(t *testing.T) {
 	m.PeerURLs = append(m.PeerURLs, "https://10.0.0.9:2380") // kvctl member update
 	m.ClientURLs = []string{"https://two.example.com:2379", "https://zwölf:2379"}
 	a := v.open()
-	must(t, v.pass(a))
+	testkit.Must(t, v.pass(a))
 	for _, host := range []string{"two", "10.0.0.9", "two.example.com"} {
 		if err := v.served[m.PeerURLs[0]].VerifyHostname(host); err != nil {
 			t.Error(err)
 		}
 	}
 	before := v.served[m.PeerURLs[0]]
-	must(t, v.pass(a))
+	testkit.Must(t, v.pass(a))
 	if v.served[m.PeerURLs[0]] != before {
 		t.Error("the certificates are renewed again and again")
 	}
@@ -120,21 +119,17 @@ func TestAMemberThatMovesHasItsNewAddressInItsCertificates(t *testing.T) {
 func TestOnlyTheAuthorityReplacesCertificates(t *testing.T) {
 	v, other := newFleet(t), newFleet(t)
 	a, url := v.open(), v.all[1].PeerURLs[0]
-	must(t, v.pass(a))
+	testkit.Must(t, v.pass(a))
 	before := v.certificates(url)
 	put := func(k *keys, c *Certificates) error {
-		d, err := k.signMessage(c)
-		must(t, err)
-		body, err := json.Marshal(d)
-		must(t, err)
+		d := testkit.Value(k.signMessage(c))(t)
+		body := testkit.Value(json.Marshal(d))(t)
 		r := httptest.NewRequest(http.MethodPut, certificatesPath, bytes.NewReader(body))
 		return v.hosts[url].accept(r)
 	}
 	v.now = v.now.Add(time.Hour)
-	fresh, err := a.reissue(before, v.all[1])
-	must(t, err)
-	of3, err := a.reissue(v.certificates(v.all[2].PeerURLs[0]), v.all[2])
-	must(t, err)
+	fresh := testkit.Value(a.reissue(before, v.all[1]))(t)
+	of3 := testkit.Value(a.reissue(v.certificates(v.all[2].PeerURLs[0]), v.all[2]))(t)
 	strange := *fresh
 	strange.Members = other.certificates(url).Members
 	for want, try := range map[string]func() error{
@@ -142,12 +137,8 @@ func TestOnlyTheAuthorityReplacesCertificates(t *testing.T) {
 		"is for another key":            func() error { return put(a.current(), of3) },
 		"the new certificate: x509":     func() error { return put(a.current(), &strange) },
 	} {
-		if err := try(); err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("want %q, got %v", want, err)
-		}
+		wantError(t, try(), want)
 	}
-	must(t, put(a.current(), fresh))
-	if err := put(a.current(), before); err == nil || !strings.Contains(err.Error(), "compare the clocks") {
-		t.Errorf("what was replaced comes back: %v", err)
-	}
+	testkit.Must(t, put(a.current(), fresh))
+	wantError(t, put(a.current(), before), "compare the clocks")
 }

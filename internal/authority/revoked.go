@@ -11,11 +11,11 @@ import (
 	"time"
 )
 
-// RevokedFile has the certificates of programs that this member refuses, in TLSDirectory.
+// RevokedFile is this member's revocation list, in TLSDirectory.
 const RevokedFile = "revoked.json"
 
-// Revoked is the certificates of programs that members refuse: the end of each by its serial number. One
-// that has ended needs no entry, so the list stays short.
+// Revoked is a revocation list: the expiry of client certificates by serial number. Expired ones are dropped, so
+// it stays short.
 type Revoked map[string]time.Time
 
 // Has reports whether a certificate is in the list.
@@ -27,48 +27,44 @@ func (r Revoked) Has(cert *x509.Certificate) bool {
 // minSerialDigits is how many digits tell a serial number from a user's name.
 const minSerialDigits = 8
 
-// Revoke makes the members refuse a program's certificate, named by the begin of its serial number, or all
-// that a user has. It returns how they are listed then.
+// Revoke revokes a client certificate by a prefix of its serial number, or all of a user's. It returns their
+// entries.
 func (a *Authority) Revoke(name string) ([]Entry, error) {
-	made, err := a.issued()
+	made, err := a.unexpired()
 	if err != nil {
 		return nil, err
 	}
 	digits := strings.ToLower(strings.ReplaceAll(name, ":", "")) // as openssl prints it
 	digits = strings.TrimLeft(digits, "0")
-	var found []string
+	revoked := map[string]issued{}
 	for serial, i := range made {
-		if a.now().Before(i.NotAfter) && (name != "" && i.User == name || len(digits) >= minSerialDigits && strings.HasPrefix(serial, digits)) {
-			found = append(found, serial)
+		if name != "" && i.User == name || len(digits) >= minSerialDigits && strings.HasPrefix(serial, digits) {
+			revoked[serial] = issued{NotAfter: i.NotAfter, Revoked: true}
 		}
 	}
-	if len(found) == 0 {
+	if len(revoked) == 0 {
 		return nil, fmt.Errorf("the cluster has made no certificate for a user %s, nor one with that serial number, which has not ended: kvctl cluster certificates lists them", name)
-	}
-	revoked := map[string]issued{}
-	for _, serial := range found {
-		revoked[serial] = issued{NotAfter: made[serial].NotAfter, Revoked: true}
 	}
 	if err := a.merge(revoked); err != nil {
 		return nil, err
 	}
 	all, err := a.clientEntries()
-	return slices.DeleteFunc(all, func(e Entry) bool { return !slices.Contains(found, e.Serial) }), err
+	return slices.DeleteFunc(all, func(e Entry) bool { return !revoked[e.Serial].Revoked }), err
 }
 
-// revoked returns the revoked certificates that have not ended.
+// revoked returns the current revocation list.
 func (a *Authority) revoked() (Revoked, error) {
-	made, err := a.issued()
+	made, err := a.unexpired()
 	list := Revoked{}
 	for serial, i := range made {
-		if i.Revoked && a.now().Before(i.NotAfter) {
-			list[serial] = i.NotAfter.UTC()
+		if i.Revoked {
+			list[serial] = i.NotAfter
 		}
 	}
 	return list, err
 }
 
-// missingRevocations returns why a member has to hear of revoked certificates; "": it knows them all.
+// missingRevocations returns a reason if a member's list lacks a revoked certificate.
 func (a *Authority) missingRevocations(c *Certificates) (why string, err error) {
 	list, err := a.revoked()
 	if err != nil || len(list) == 0 {
@@ -86,7 +82,7 @@ func (a *Authority) missingRevocations(c *Certificates) (why string, err error) 
 	return "", err
 }
 
-// learnRevoked notes what a member refuses: the holder that has told it may be lost.
+// learnRevoked merges a member's revocation list: the holder that sent it may be lost.
 func (a *Authority) learnRevoked(c *Certificates) error {
 	if c.Revoked == nil {
 		return nil
@@ -102,8 +98,8 @@ func (a *Authority) learnRevoked(c *Certificates) error {
 	return a.merge(heard)
 }
 
-// mergeRevoked returns a list with those of an earlier one that have not ended: a holder that was away
-// takes no revocation back. An earlier list that cannot be read is replaced.
+// mergeRevoked adds the unexpired entries of an earlier list to a new one, so that a stale holder undoes no
+// revocation. An unreadable earlier list is replaced.
 func mergeRevoked(fresh, earlier []byte, now time.Time) ([]byte, error) {
 	list, err := parseRevoked(fresh)
 	if err != nil {
@@ -125,7 +121,7 @@ func parseRevoked(text []byte) (list Revoked, err error) {
 	return list, nil
 }
 
-// Revoked returns the certificates of programs that this host refuses.
+// Revoked returns this host's revocation list.
 func (h *Host) Revoked() (Revoked, error) {
 	c, err := h.Read()
 	if err != nil {

@@ -2,8 +2,6 @@ package authority
 
 import (
 	"cmp"
-	"crypto/rand"
-	"crypto/x509"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -12,67 +10,52 @@ import (
 	"time"
 )
 
-// Step is how far the exchange of the authority is. It is kept with the keys, so whoever opens
-// them goes on from there.
+// A CA rotation replaces both CAs while every member accepts every other, after each single file.
+// The first CA of a list signs; all are trusted. Renewal distributes each state to all members, and
+// then calls advance. ForceStep takes the same transitions without waiting.
+//
+//	Idle       members [old]       clients [old]
+//	  | Rotate: creates the new CAs, cross-signed by the old ones
+//	TrustNew   members [old, new]  clients [old, new]
+//	  | switchSigner: all members trust the new CAs, and a parent CA has signed the one for clients
+//	SignNew    members [new, old]  clients [new, old]
+//	  | dropOldCA(false): all members present new certificates
+//	SignNew    members [new]       clients [new, old]
+//	  | dropOldCA(true): no user needs the old CA, and the grace period is over
+//	Idle       members [new]       clients [new]
+//
+// A migration starts at Migrating in place of TrustNew, with external CAs as the old ones, and each
+// host takes that step by a command. Its clients stay [old, new] until ForceStep calls
+// switchClientSigner, as the users of an external CA are unknown.
+
+// Step is the state of a CA rotation. It is stored with the keys, so a rotation survives a crash.
 type Step string
 
-// The steps. Each ends when all members have in service what it brings.
+// The steps, by their names in KeysFile.
 const (
 	Idle      Step = ""
-	Migrating Step = "adopting"    // members that were there before the authority take its certificates, each by a command
-	TrustNew  Step = "introducing" // the next authority is trusted, too, and does not sign yet
-	SignNew   Step = "replacing"   // the next one signs, and the one before is trusted still
+	Migrating Step = "adopting"
+	TrustNew  Step = "introducing"
+	SignNew   Step = "replacing"
 )
 
-// Rotation is how far the exchange of the authority is, for people.
+// Rotation is the progress of a CA rotation, for operators.
 type Rotation struct {
 	Step    Step   `json:"step"`
 	Waiting string `json:"waiting,omitempty"` // what it waits for
-	Members bool   `json:"members"`           // members still trust the authority before
-	// Programs are users whose certificates the authority before has signed. It is trusted for
-	// them until they have new ones.
+	Members bool   `json:"members"`           // members still trust the old CA
+	// Programs are the users whose certificates are of the old CA. It stays trusted until they have new ones.
 	Programs []string `json:"programs,omitempty"`
-	// Until is when the authority before is forgotten, if all programs have new certificates: they
-	// have to take them into service. Zero: that waits for something else.
+	// Until is when the old CA is dropped, once all users have new certificates, which they must load. Zero: that
+	// waits for something else.
 	Until time.Time `json:"until,omitzero"`
-	// ExternalCAs are authorities without keys that programs may have certificates from, and trust.
+	// ExternalCAs names the CAs without keys that clients may still use and trust.
 	ExternalCAs []string `json:"elsewhere,omitempty"`
 }
 
-// update replaces the keys on disk, and then in memory, if edit changes them. It runs under mu.
-func (a *Authority) update(edit func(*keys) error) error {
-	a.delivering.Lock()
-	defer a.delivering.Unlock()
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	if a.isDeleted() {
-		return errKeysDeleted
-	}
-	next := *a.keys
-	next.members, next.clients = slices.Clone(next.members), slices.Clone(next.clients)
-	if err := edit(&next); err != nil || next.version() == a.keys.version() {
-		return err
-	}
-	if err := next.write(a.files); err != nil {
-		return err
-	}
-	a.keys, a.waiting = &next, ""
-	a.Wake()
-	return nil
-}
-
-// Wake has renewal look at the members at once.
-func (a *Authority) Wake() {
-	select {
-	case a.changed <- struct{}{}:
-	default: // it is to hear of an earlier change still
-	}
-}
-
-// Rotate begins to exchange the authority. Renewal goes on with it, step by step. If that is
-// under way, nothing changes.
+// Rotate starts a CA rotation, unless one is under way. Renewal advances it.
 func (a *Authority) Rotate() error {
-	if a.current().step != Idle {
+	if a.current().step != Idle { // without waiting for a delivery
 		return nil
 	}
 	return a.update(func(k *keys) error {
@@ -81,7 +64,7 @@ func (a *Authority) Rotate() error {
 		}
 		k.step = TrustNew
 		k.generation++
-		for name, all := range map[string]*[]ca{members: &k.members, clients: &k.clients} {
+		for name, all := range k.byPurpose() {
 			next, err := newCA(name, a.now(), *all)
 			if err == nil {
 				err = next.crossSignBy((*all)[0])
@@ -95,23 +78,19 @@ func (a *Authority) Rotate() error {
 	})
 }
 
-// crossSignBy has the authority before sign for this one.
-func (s *ca) crossSignBy(before ca) error {
-	form := *s.cert
-	form.SerialNumber, form.MaxPathLen, form.MaxPathLenZero = serial(), 0, true
-	form.AuthorityKeyId = before.cert.SubjectKeyId // two authorities of a day have one name, and programs take this for its own signature without it
-	if form.NotAfter.After(before.cert.NotAfter) {
-		form.NotAfter = before.cert.NotAfter
+// crossSignBy has the previous CA sign this one.
+func (c *ca) crossSignBy(before ca) (err error) {
+	template := *c.cert
+	template.SerialNumber, template.MaxPathLen, template.MaxPathLenZero = serial(), 0, true
+	template.AuthorityKeyId = before.cert.SubjectKeyId // two CAs of one day have the same name, and without it verifiers take this for self-signed
+	if template.NotAfter.After(before.cert.NotAfter) {
+		template.NotAfter = before.cert.NotAfter
 	}
-	der, err := x509.CreateCertificate(rand.Reader, &form, before.cert, s.cert.PublicKey, before.key)
-	if err != nil {
-		return err
-	}
-	s.crossSigned, err = x509.ParseCertificate(der)
+	c.crossSigned, err = createCertificate(&template, before.cert, c.cert.PublicKey, before.key)
 	return err
 }
 
-// advance goes to the next step, if all members have what the keys before them brought.
+// advance takes the next step, if the keys are unchanged since a pass that found nothing to wait for.
 func (a *Authority) advance(before *keys, waiting string, log *slog.Logger) error {
 	if before.step == Idle || before != a.current() {
 		return nil
@@ -138,7 +117,7 @@ func (a *Authority) advance(before *keys, waiting string, log *slog.Logger) erro
 	return a.dropOldCA(!needed)
 }
 
-// switchSigner lets the next authority sign.
+// switchSigner makes the new CAs the active ones.
 func (a *Authority) switchSigner() error {
 	return a.update(func(k *keys) error {
 		if k.step == SignNew || k.step == Idle {
@@ -146,21 +125,21 @@ func (a *Authority) switchSigner() error {
 		}
 		k.step = SignNew
 		slices.Reverse(k.members)
-		if !k.clients[0].external { // else programs would believe no member any more
+		if !k.clients[0].external { // else clients would reject all members
 			slices.Reverse(k.clients)
 		}
 		return nil
 	})
 }
 
-// dropOldCA ends the trust in the authority before.
+// dropOldCA ends the trust in the old CA: on the peer port, and with forPrograms on the client port too.
 func (a *Authority) dropOldCA(forPrograms bool) error {
 	return a.update(func(k *keys) error {
 		if k.step != SignNew {
 			return nil
 		}
-		only := func(all []ca) []ca {
-			all = signing(all)[:1]
+		only := func(all caList) caList {
+			all = all.fromActive()[:1]
 			all[0].crossSigned = nil
 			return all
 		}
@@ -172,8 +151,8 @@ func (a *Authority) dropOldCA(forPrograms bool) error {
 	})
 }
 
-// ForceStep goes to the next step, whoever does not have yet what this one brings. Members that were
-// away for the last step, and programs with old certificates, are cut off by it.
+// ForceStep takes the next step without waiting. The last step cuts off members that were away, and clients with
+// old certificates.
 func (a *Authority) ForceStep() error {
 	switch a.current().step {
 	case Migrating:
@@ -190,8 +169,8 @@ func (a *Authority) ForceStep() error {
 	}
 }
 
-// switchClientSigner has members show clients certificates of this authority in place of a foreign one's. It
-// reports whether they are about to get them: the foreign one is dropped behind that.
+// switchClientSigner makes members present certificates of their own CA to clients, in place of an external CA's.
+// It reports whether those are still being distributed: the external CA is dropped afterwards.
 func (a *Authority) switchClientSigner() (behind bool, err error) {
 	a.mu.Lock()
 	all, underWay := a.keys.clients, a.waiting == "" && a.confirmed != a.keys
@@ -200,48 +179,36 @@ func (a *Authority) switchClientSigner() (behind bool, err error) {
 		return underWay && all[len(all)-1].external, nil
 	}
 	return true, a.update(func(k *keys) error {
-		own := signing(k.clients)
+		own := k.clients.fromActive()
 		k.clients = slices.Concat(own, k.clients[:len(k.clients)-len(own)])
 		return nil
 	})
 }
 
-// maxClientGrace is how long programs have to take new certificates into service, which may have to
-// be brought to other hosts before.
+// maxClientGrace is how long clients have to load a new certificate, which may have to be copied to them first.
 const maxClientGrace = time.Hour
 
-// usersOfOldCA returns the users whose certificates an authority before has signed. The others have
-// until some moment to use their new ones; zero: there is nobody who had another one.
+// usersOfOldCA returns the users that only have certificates of an old CA. Those that have got new ones may use
+// the old ones until some time; zero if there are none.
 func (a *Authority) usersOfOldCA() (users []string, until time.Time, err error) {
-	made, err := a.issued()
+	made, err := a.unexpired()
 	k := a.current()
-	newest := signing(k.clients)[0].id()
-	latest := map[string]issued{} // a program's newest certificate takes the place of the others
-	before := map[string]bool{}   // users that had one of an authority before
+	active, newest := k.clients.active().id(), newestByUser(made)
 	for _, i := range made {
-		if !a.now().Before(i.NotAfter) || i.Revoked {
+		if i.Revoked || i.Signer == active {
 			continue
 		}
-		before[i.User] = before[i.User] || i.Signer != newest
-		if !i.Issued.Before(latest[i.User].Issued) {
-			latest[i.User] = i
-		}
-	}
-	for user := range before {
-		if !before[user] {
-			continue
-		}
-		if latest[user].Signer != newest {
-			users = append(users, user)
-		} else if change := latest[user].Issued.Add(min(k.validity/6, maxClientGrace)); change.After(until) {
-			until = change
+		if renewed := newest[i.User]; renewed.Signer != active {
+			users = append(users, i.User)
+		} else if grace := renewed.Issued.Add(min(k.validity/6, maxClientGrace)); grace.After(until) {
+			until = grace
 		}
 	}
 	slices.Sort(users)
-	return users, until, err
+	return slices.Compact(users), until, err
 }
 
-// Rotation returns how far the exchange of the authority is.
+// Rotation returns the progress of the rotation.
 func (a *Authority) Rotation() (Rotation, error) {
 	a.mu.Lock()
 	r := Rotation{Step: a.keys.step, Waiting: a.waiting, Members: len(a.keys.members) > 1 || a.keys.plain}
@@ -261,8 +228,8 @@ func (a *Authority) Rotation() (Rotation, error) {
 	return r, err
 }
 
-// checkNotSuperseded refuses to bring back an authority that another host has replaced. Among holders that follow
-// each other one that signs nothing yet does not count: it may be lost with the host that began the rotation.
+// checkNotSuperseded refuses to bring back a CA that another host has replaced. If holders replicate the keys, a
+// CA that does not sign yet is ignored: it may be lost with the host that began the rotation.
 func (k *keys) checkNotSuperseded(c *Certificates, now time.Time) error {
 	theirs, err := parseCertificates(c.Members)
 	if err != nil {
@@ -274,7 +241,7 @@ func (k *keys) checkNotSuperseded(c *Certificates, now time.Time) error {
 	for _, cert := range theirs {
 		known := slices.ContainsFunc(k.members, func(s ca) bool { return s.cert.Equal(cert) })
 		if !known && cert.NotBefore.After(k.members[0].cert.NotBefore) && cert.NotBefore.Before(now) {
-			return fmt.Errorf("the member trusts %s, which this host does not have: another host that holds the authority has exchanged it; copy the directory %s from there, or remove it here",
+			return fmt.Errorf("the member trusts %s, which this host does not have: another host that holds the authority has rotated it; copy the directory %s from there, or remove it here",
 				strings.TrimSpace(cert.Subject.CommonName), Directory)
 		}
 	}

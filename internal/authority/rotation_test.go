@@ -7,19 +7,21 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"kvd/internal/testkit"
 )
 
-// rotate exchanges the authority. The host that holds it is killed after each of its passes.
+// rotate rotates the CAs. The host that holds it is killed after each of its passes.
 func (v *testFleet) rotate() (passes int) {
 	v.t.Helper()
-	must(v.t, v.open().Rotate())
+	testkit.Must(v.t, v.open().Rotate())
 	for passes = 1; passes < 50; passes++ {
 		a := v.open()
 		v.now = v.now.Add(time.Second)
-		must(v.t, v.pass(a))
+		testkit.Must(v.t, v.pass(a))
 		v.check(fmt.Sprintf("pass %d", passes))
 		if r, err := a.Rotation(); err != nil || !r.Members && (r.Step == Idle || len(r.Programs) > 0) {
-			must(v.t, err)
+			testkit.Must(v.t, err)
 			return passes
 		}
 	}
@@ -27,25 +29,25 @@ func (v *testFleet) rotate() (passes int) {
 	return 0
 }
 
-func TestTheAuthorityIsExchangedWhileAllBelieveEachOther(t *testing.T) {
+func TestARotationKeepsMutualTrust(t *testing.T) {
 	v := newFleet(t)
-	must(t, v.pass(v.open()))
+	testkit.Must(t, v.pass(v.open()))
 	before := v.certificates(v.all[2].PeerURLs[0])
 	v.rotate()
 	v.rotate() // and the one after that
 	for url := range v.hosts {
-		if c := v.certificates(url); verifyPEM(before.Peer, c.Members, v.now) == nil || verifyPEM(before.Client, c.Clients, v.now) == nil {
+		if c := v.certificates(url); v.verify(before.Peer, c.Members) == nil || v.verify(before.Client, c.Clients) == nil {
 			t.Errorf("%s still believes the authority before", url)
 		}
 	}
 }
 
-// TestAnExchangeGoesOnAfterEachCut cuts the holder off from a member at each of its questions,
+// TestARotationGoesOnAfterEachCut cuts the holder off from a member at each of its requests,
 // before and after it is answered, and kills it there.
-func TestAnExchangeGoesOnAfterEachCut(t *testing.T) {
+func TestARotationGoesOnAfterEachCut(t *testing.T) {
 	for cut := range 40 {
 		v := newFleet(t)
-		must(t, v.pass(v.open()))
+		testkit.Must(t, v.pass(v.open()))
 		asked := 0
 		v.broken = func(string, bool) bool {
 			asked++
@@ -59,37 +61,34 @@ func TestAnExchangeGoesOnAfterEachCut(t *testing.T) {
 	t.Error("an exchange takes more questions than were cut")
 }
 
-func TestAnExchangeWaitsUntilMembersShowWhatTheyHave(t *testing.T) {
+func TestARotationWaitsUntilMembersPresentNewCertificates(t *testing.T) {
 	v := newFleet(t)
-	must(t, v.pass(v.open()))
+	testkit.Must(t, v.pass(v.open()))
 	late := v.all[2].PeerURLs[0]
 	a := v.open()
-	must(t, a.Rotate())
+	testkit.Must(t, a.Rotate())
 	for a.current().step == TrustNew {
-		must(t, v.pass(a))
+		testkit.Must(t, v.pass(a))
 	}
 	const times = 3
 	v.stuck[late] = times
 	for range times {
 		v.now = v.now.Add(time.Second)
-		must(t, v.pass(a))
+		testkit.Must(t, v.pass(a))
 		for _, m := range v.all {
-			if verifyPEM(encode("CERTIFICATE", v.served[late].Raw), v.certificates(m.PeerURLs[0]).Members, v.now) != nil {
+			if v.verify(encodeCerts(v.served[late]), v.certificates(m.PeerURLs[0]).Members) != nil {
 				t.Fatalf("%s does not believe what %s shows", m.Name, late)
 			}
 		}
 	}
-	for range 3 {
-		v.now = v.now.Add(time.Second)
-		must(t, v.pass(a))
-	}
+	v.passes(a, 3)
 	if r, err := a.Rotation(); err != nil || r.Members {
 		t.Errorf("it is at %+v, %v", r, err)
 	}
 }
 
 // What a member could not take into service does not count as its certificates, and is tried again.
-func TestAMemberTellsWhatItHasInService(t *testing.T) {
+func TestAMemberReportsOnlyWhatItHasLoaded(t *testing.T) {
 	v := newFleet(t)
 	a, m := v.open(), v.all[2]
 	host, serves := v.hosts[m.PeerURLs[0]], 0
@@ -101,7 +100,7 @@ func TestAMemberTellsWhatItHasInService(t *testing.T) {
 	}
 	for try, want := range []string{"busy", "busy", "", ""} {
 		got := ""
-		if _, err := v.renewal(a).checkMember(t.Context(), m); err != nil {
+		if err := v.renewal(a).checkMember(t.Context(), m); err != nil {
 			got = strings.TrimSpace(err.Error())
 		}
 		if got != want {
@@ -113,22 +112,22 @@ func TestAMemberTellsWhatItHasInService(t *testing.T) {
 	}
 }
 
-func TestAnExchangeWaitsForWhoIsAway(t *testing.T) {
+func TestARotationWaitsForAnUnreachableMember(t *testing.T) {
 	v := newFleet(t)
-	must(t, v.pass(v.open()))
+	testkit.Must(t, v.pass(v.open()))
 	away := v.all[2].PeerURLs[0]
 	v.broken = func(url string, _ bool) bool { return url == away }
 	a := v.open()
-	must(t, a.Rotate())
+	testkit.Must(t, a.Rotate())
 	for range 5 {
-		must(t, v.pass(a))
+		testkit.Must(t, v.pass(a))
 	}
 	if r, err := a.Rotation(); err != nil || r.Step != TrustNew || !strings.Contains(r.Waiting, "member three") {
 		t.Errorf("it is at %+v, %v", r, err)
 	}
-	must(t, a.ForceStep())
+	testkit.Must(t, a.ForceStep())
 	for range 5 {
-		must(t, v.pass(a))
+		testkit.Must(t, v.pass(a))
 		v.check("a member was away")
 	}
 	if r, err := a.Rotation(); err != nil || r.Step != SignNew || !r.Members {
@@ -138,18 +137,15 @@ func TestAnExchangeWaitsForWhoIsAway(t *testing.T) {
 	v.rotate()
 }
 
-func TestProgramsAreNotCutOffByAnExchange(t *testing.T) {
+func TestClientsAreNotCutOffByARotation(t *testing.T) {
 	v := newFleet(t)
 	a := v.open()
-	key, _, err := NewKey()
-	must(t, err)
-	app, err := a.SignClient(key.Public(), "app", DefaultValidity)
-	must(t, err)
+	app := v.signClient(a, "app", DefaultValidity)
 	v.rotate()
 	url := v.all[1].PeerURLs[0]
 	works := func(program *ClientCertificate) error {
 		c := v.certificates(url)
-		return errors.Join(verifyPEM(program.Certificate, c.Clients, v.now), verifyPEM(c.Client, program.Clients, v.now))
+		return errors.Join(v.verify(program.Certificate, c.Clients), v.verify(c.Client, program.Clients))
 	}
 	if err := works(app); err != nil {
 		t.Errorf("a program is cut off: %v", err)
@@ -159,17 +155,16 @@ func TestProgramsAreNotCutOffByAnExchange(t *testing.T) {
 		t.Errorf("it is at %+v, %v", r, err)
 	}
 	v.now = v.now.Add(time.Second)
-	fresh, err := a.SignClient(key.Public(), "app", DefaultValidity)
-	must(t, err)
+	fresh := v.signClient(a, "app", DefaultValidity)
 	for range 3 {
-		must(t, v.pass(a))
+		testkit.Must(t, v.pass(a))
 	}
 	if r, err := a.Rotation(); err != nil || len(r.Programs) > 0 || !r.Until.Equal(v.now.Add(time.Hour)) || works(app) != nil {
 		t.Errorf("the program has no time to take its new certificate into service: %+v, %v, %v", r, err, works(app))
 	}
 	v.now = v.now.Add(time.Hour)
 	for range 3 {
-		must(t, v.pass(a))
+		testkit.Must(t, v.pass(a))
 	}
 	if r, err := a.Rotation(); err != nil || r.Step != Idle {
 		t.Errorf("it does not end when the program has a new certificate: %+v, %v", r, err)

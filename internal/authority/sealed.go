@@ -10,20 +10,19 @@ import (
 	"slices"
 )
 
-// Credential is the name of the credential of systemd that has the secret for Files.Secret.
+// Credential names the systemd credential that has Files.Secret.
 const Credential = "kvd-authority"
 
-// minSecretBytes is how many bytes a secret has at least. It is to be random, not a password.
+// minSecretBytes is the least length of a secret, which must be random, not a password.
 const minSecretBytes = 16
 
-// errSealed means that the secret is missing by which the keys can be read.
+// errSealed means that the keys are sealed, and the secret is missing.
 var errSealed = errors.New("its keys are sealed, and the secret is not there: the unit has to pass the credential " +
 	Credential + " (LoadCredentialEncrypted=)")
 
 // errOtherSecret means that the keys were sealed on another host.
 var errOtherSecret = errors.New("its key was sealed with another secret than that of the credential " + Credential)
 
-// aead returns what encrypts with a secret.
 func aead(secret []byte) (cipher.AEAD, error) {
 	if len(secret) < minSecretBytes {
 		return nil, fmt.Errorf("the credential %s has %d bytes: want at least %d, which are random", Credential, len(secret), minSecretBytes)
@@ -45,7 +44,6 @@ func seal(secret, key []byte, of *x509.Certificate) ([]byte, error) {
 	return c.Seal(nil, nil, key, of.Raw), nil
 }
 
-// unseal decrypts what seal has encrypted.
 func unseal(secret, sealed []byte, of *x509.Certificate) ([]byte, error) {
 	c, err := aead(secret)
 	if err != nil {

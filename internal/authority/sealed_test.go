@@ -2,9 +2,10 @@ package authority
 
 import (
 	"bytes"
-	"strings"
 	"testing"
 	"time"
+
+	"kvd/internal/testkit"
 )
 
 func TestSealedKeysAreOfUseWithTheirSecretAlone(t *testing.T) {
@@ -13,15 +14,14 @@ func TestSealedKeysAreOfUseWithTheirSecretAlone(t *testing.T) {
 	sealed := files
 	sealed.Secret = []byte("0123456789abcdef0123456789abcdef")
 	a, err := Open(sealed) // seals what was written before there was a secret
-	must(t, err)
-	text, err := files.Read(KeysFile)
-	must(t, err)
+	testkit.Must(t, err)
+	text := testkit.Value(files.Read(KeysFile))(t)
 	if bytes.Contains(text, []byte("PRIVATE KEY")) {
 		t.Error("the keys can be read")
 	}
 	a.now = func() time.Time { return v.now }
-	must(t, a.Rotate())
-	must(t, v.pass(a))
+	testkit.Must(t, a.Rotate())
+	testkit.Must(t, v.pass(a))
 	if again, err := Open(sealed); err != nil || again.current().step != SignNew {
 		t.Errorf("it is not read again: %v", err)
 	}
@@ -35,8 +35,7 @@ func TestSealedKeysAreOfUseWithTheirSecretAlone(t *testing.T) {
 		"LoadCredentialEncrypted=": nil, "with another secret": []byte("another one that is long enough"), "has 5 bytes": []byte("short"),
 	} {
 		files.Secret = secret
-		if _, err := Open(files); err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("want %q, got %v", want, err)
-		}
+		_, err := Open(files)
+		wantError(t, err, want)
 	}
 }

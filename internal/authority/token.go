@@ -13,7 +13,7 @@ import (
 	"strings"
 )
 
-// tokenPrefix begins each token, and says which kind it is.
+// tokenPrefix begins each token, and names its format.
 const tokenPrefix = "kvd1-"
 
 const (
@@ -21,11 +21,11 @@ const (
 	sumBytes    = 4
 )
 
-// Token is what a host needs to know to join a cluster.
+// Token is a join token: all that a host needs to join a cluster.
 type Token struct {
-	Fingerprint [sha256.Size]byte // of the certificate of the authority for members
+	Fingerprint [sha256.Size]byte // of the pinned certificate
 	Secret      [secretBytes]byte
-	Addresses   []string // host:port of members that can let it in
+	Addresses   []string // host:port of JoinServers
 }
 
 // String returns the token as one word.
@@ -61,7 +61,7 @@ func ParseToken(word string) (t Token, err error) {
 	return t, nil
 }
 
-// MatchesCA reports whether the token is of the cluster whose authorities are in a text in PEM.
+// MatchesCA reports whether the token pins one of the CAs in a trust bundle.
 func (t Token) MatchesCA(trusted []byte) bool {
 	for block, rest := pem.Decode(trusted); block != nil; block, rest = pem.Decode(rest) {
 		if sha256.Sum256(block.Bytes) == t.Fingerprint {
@@ -76,7 +76,7 @@ func newSecret() (s [secretBytes]byte) {
 	return s
 }
 
-// hashOf is what is kept of a secret. It has 128 random bits, so nobody finds it by its hash.
+// hashOf returns what is stored of a secret. With 128 random bits it needs no salt.
 func hashOf(secret [secretBytes]byte) string {
 	sum := sha256.Sum256(secret[:])
 	return hex.EncodeToString(sum[:])

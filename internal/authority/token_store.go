@@ -16,37 +16,36 @@ import (
 	"kvd/internal/member"
 )
 
-// tokenDirectory has a file for each invitation.
+// tokenDirectory has a file for each token.
 const tokenDirectory = Directory + "/invitations"
 
-// shortID is how much of a secret's hash names an invitation.
+// shortID is the length of a token's ID, a prefix of its secret's hash.
 const shortID = 12
 
-// TokenRecord lets hosts join until it ends. It does not have the token's secret.
+// TokenRecord is what a holder stores of a Token, without the secret. Commands call it an invitation.
 type TokenRecord struct {
 	Hash    string       `json:"hash"` // of the secret
 	Expires time.Time    `json:"ends"`
-	Uses    int          `json:"uses"` // hosts that it is for
+	Uses    int          `json:"uses"` // how many hosts may join
 	Hosts   []JoinedHost `json:"joiners,omitempty"`
-	// By is the member on whose host it was asked for, with which it ends; 0: this host.
+	// By is the member that requested it, whose removal voids it; 0: this host.
 	By member.ID `json:"by,omitempty"`
 }
 
-// JoinedHost is a host that has used an invitation.
+// JoinedHost is a host that has used a token.
 type JoinedHost struct {
 	Key    string    `json:"key"` // hash of its public key
 	Name   string    `json:"name"`
-	URL    string    `json:"url"`              // at which other members reach it
-	Member member.ID `json:"member,omitempty"` // that it is; 0: it has not been added, as far as is known
+	URL    string    `json:"url"`              // its peer URL
+	Member member.ID `json:"member,omitempty"` // 0: not known to have been added
 }
 
-// withMember returns the joiner as a member of the cluster.
 func (j JoinedHost) withMember(id member.ID) JoinedHost {
 	j.Member = id
 	return j
 }
 
-// ID names the invitation in lists.
+// ID identifies the token in lists.
 func (i *TokenRecord) ID() string { return i.Hash[:shortID] }
 
 func (i *TokenRecord) host(key string) *JoinedHost {
@@ -57,12 +56,11 @@ func (i *TokenRecord) host(key string) *JoinedHost {
 	return &i.Hosts[at]
 }
 
-// errExpired refuses hosts because of the time.
 func (i *TokenRecord) errExpired() error {
 	return refused("the token ended at %s; get a new one: kvctl cluster invite", i.Expires.Format(time.RFC3339))
 }
 
-// checkUsable refuses a host that has not used the invitation before, if it is too late for that.
+// checkUsable refuses a new host if the token is void, expired or used up.
 func (i *TokenRecord) checkUsable(now time.Time, known Membership) error {
 	switch {
 	case i.By != 0 && known.Removed(i.By):
@@ -75,25 +73,25 @@ func (i *TokenRecord) checkUsable(now time.Time, known Membership) error {
 	return nil
 }
 
-// expiredTokenRetention is how long an invitation is kept when it has ended, for hosts that are about to join.
+// expiredTokenRetention is how long an expired token is kept, for hosts that have begun to join.
 const expiredTokenRetention = 24 * time.Hour
 
-// TokenStore are those of a host. Another process may add some.
+// TokenStore keeps the tokens of a host in files. Another process may add some.
 type TokenStore struct {
 	files Files
-	mu    sync.Mutex // of who changes or removes one
+	mu    sync.Mutex // serializes changes and removals
 }
 
-// NewTokenStore returns the invitations in a data directory.
+// NewTokenStore returns the store in a data directory.
 func NewTokenStore(files Files) *TokenStore { return &TokenStore{files: files} }
 
-// Create makes an invitation and the token for it. addresses are where hosts can join.
-func (s *TokenStore) Create(addresses []string, life time.Duration, uses int, now time.Time) (Token, *TokenRecord, error) {
-	return s.CreateFor(0, addresses, life, uses, now)
+// Create creates a token and its record. addresses are those of this host's JoinServer.
+func (s *TokenStore) Create(addresses []string, validity time.Duration, uses int, now time.Time) (Token, *TokenRecord, error) {
+	return s.CreateFor(0, addresses, validity, uses, now)
 }
 
-// CreateFor is Make for another member, whose host cannot sign.
-func (s *TokenStore) CreateFor(by member.ID, addresses []string, life time.Duration, uses int, now time.Time) (Token, *TokenRecord, error) {
+// CreateFor is Create on behalf of another member, which is no holder.
+func (s *TokenStore) CreateFor(by member.ID, addresses []string, validity time.Duration, uses int, now time.Time) (Token, *TokenRecord, error) {
 	k, err := readKeys(s.files)
 	if err != nil {
 		return Token{}, nil, fmt.Errorf("this host does not have the cluster's authority: %w", err)
@@ -103,13 +101,13 @@ func (s *TokenStore) CreateFor(by member.ID, addresses []string, life time.Durat
 		return Token{}, nil, err
 	}
 	t := Token{Fingerprint: sha256.Sum256(known.Raw), Secret: newSecret(), Addresses: addresses}
-	i := &TokenRecord{Hash: hashOf(t.Secret), Expires: now.Add(life).UTC().Truncate(time.Second), Uses: uses, By: by}
+	i := &TokenRecord{Hash: hashOf(t.Secret), Expires: now.Add(validity).UTC().Truncate(time.Second), Uses: uses, By: by}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return t, i, errors.Join(s.write(i), s.removeExpired(now))
 }
 
-// removeExpired removes invitations that ended long ago.
+// removeExpired removes the records that expired long ago.
 func (s *TokenStore) removeExpired(now time.Time) error {
 	all, err := s.all()
 	for _, i := range all {
@@ -120,7 +118,7 @@ func (s *TokenStore) removeExpired(now time.Time) error {
 	return err
 }
 
-// List returns those that have not ended, the first to end first.
+// List returns the unexpired records, by expiry.
 func (s *TokenStore) List(now time.Time) ([]*TokenRecord, error) {
 	all, err := s.all()
 	all = slices.DeleteFunc(all, func(i *TokenRecord) bool { return !now.Before(i.Expires) })
@@ -130,7 +128,7 @@ func (s *TokenStore) List(now time.Time) ([]*TokenRecord, error) {
 	return all, err
 }
 
-// all returns the invitations, those too that have ended.
+// all returns all records, expired or not.
 func (s *TokenStore) all() (all []*TokenRecord, err error) {
 	entries, err := fs.ReadDir(s.files.Root.FS(), tokenDirectory)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -138,7 +136,7 @@ func (s *TokenStore) all() (all []*TokenRecord, err error) {
 	}
 	for _, e := range entries {
 		if len(e.Name()) != shortID {
-			continue // being written
+			continue // a temporary file
 		}
 		i, failed := s.read(e.Name())
 		if err = errors.Join(err, failed); i != nil {
@@ -148,10 +146,10 @@ func (s *TokenStore) all() (all []*TokenRecord, err error) {
 	return all, err
 }
 
-// ErrNoSuchToken means that this host has no such invitation.
+// ErrNoSuchToken means that this host has no token with that ID.
 var ErrNoSuchToken = errors.New("there is no invitation")
 
-// Revoke removes an invitation. Hosts that have begun to join by it cannot go on.
+// Revoke removes a token. Hosts that have begun to join with it cannot finish.
 func (s *TokenStore) Revoke(id string) error {
 	if len(id) != shortID || filepath.Base(id) != id {
 		return fmt.Errorf("%q is no ID of an invitation: it has %d characters", id, shortID)
@@ -165,7 +163,7 @@ func (s *TokenStore) Revoke(id string) error {
 	return err
 }
 
-// recordUse writes down that a host uses an invitation, unless that has been revoked meanwhile.
+// recordUse records that a host uses a token, unless that was revoked meanwhile.
 func (s *TokenStore) recordUse(id string, who JoinedHost) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -196,7 +194,7 @@ func (s *TokenStore) write(i *TokenRecord) error {
 	return s.files.Write(filepath.Join(tokenDirectory, i.ID()), text)
 }
 
-// read returns an invitation; nil: there is none.
+// read returns a record; nil if there is none.
 func (s *TokenStore) read(id string) (*TokenRecord, error) {
 	text, err := s.files.Read(filepath.Join(tokenDirectory, id))
 	if errors.Is(err, fs.ErrNotExist) {
@@ -215,7 +213,7 @@ func (s *TokenStore) read(id string) (*TokenRecord, error) {
 	return i, nil
 }
 
-// find returns the invitation of a secret.
+// find returns the record of a secret.
 func (s *TokenStore) find(secret [secretBytes]byte) (*TokenRecord, error) {
 	hash := hashOf(secret)
 	i, err := s.read(hash[:shortID])

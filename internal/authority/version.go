@@ -8,15 +8,14 @@ import (
 	"fmt"
 )
 
-// version orders the copies of the keys on several hosts. The fields count in their order, so
-// nothing that is decided meanwhile on another host takes a rotation back. The zero value is
-// older than all keys.
+// version orders the copies of the keys on several hosts. Fields are compared in order, so no concurrent change
+// undoes a rotation. The zero value is older than all keys.
 type version struct {
 	Generation    int64  `json:"generation"`
 	Progress      int    `json:"progress"`
 	Revision      int64  `json:"revision"`
 	HolderChanges int64  `json:"appointments"`
-	Sum           string `json:"sum"` // decides between changes that were made at once
+	Sum           string `json:"sum"` // breaks ties between concurrent changes
 }
 
 func (v version) compare(other version) int {

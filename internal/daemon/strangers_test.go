@@ -53,7 +53,7 @@ func TestStrangersAtThePortForMembersLeaveFewAndShortLines(t *testing.T) {
 	guest, err := tls.Dial("tcp", m.peer, &tls.Config{InsecureSkipVerify: true, NextProtos: []string{signing.Protocol}})
 	must(t, err)
 	say(guest, fmt.Sprintf(`{"name":%q}`, strings.Repeat("a", 60_000)))
-	if name := field(m.log.wait(t, "a host was not let in", 0), "name"); !strings.Contains(name, "(60000 bytes)") {
+	if name := field(m.log.wait(t, "join refused", 0), "name"); !strings.Contains(name, "(60000 bytes)") {
 		t.Errorf("its name is logged as %.100s", name)
 	}
 	wantShortLines(t, m.log)
