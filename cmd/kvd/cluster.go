@@ -57,14 +57,14 @@ func newClusterCreateCommand(t *tool) *cobra.Command {
 			if len(args) > 0 {
 				o.faults = append(o.faults, fmt.Errorf("%q: it takes no arguments", args))
 			}
-			return t.setUp(&o, func(h *clusterHost) []error { return h.planCreate(cmd.Context()) }, func(h *clusterHost) error { return h.create(cmd.Context()) })
+			return runSetup(cmd.Context(), t, &o, func(s setup) (action, []error) { return planCreate(cmd.Context(), s) })
 		}),
 	}
 	o.bind(cmd, "that of the default route")
 	o.bindCompany(cmd)
 	cmd.Flags().StringVar(&o.retention, retentionOption, "", "how long old revisions are kept, such as 1h; hosts that join take it over (not set: until somebody compacts)")
 	cmd.Flags().BoolVar(&o.newAuthority, "new-authority", false, "make another authority for this host's cluster, whose own was lost with its hosts")
-	o.collect(cmd, t)
+	o.deferFaults(cmd, t)
 	return cmd
 }
 
@@ -92,20 +92,19 @@ func newClusterJoinCommand(t *tool) *cobra.Command {
 			if err != nil {
 				o.faults = append(o.faults, err)
 			}
-			if o.caCert != "" && !o.ownFlags.given() {
+			if o.caCert != "" && !o.externalFlags.given() {
 				o.faults = append(o.faults, errors.New("--ca-cert is for hosts that bring a certificate of their own (--cert): a cluster that signs them tells the host whom to trust"))
 			}
 			o.route = func([]string) string { return sourceAddress(token.Addresses) }
-			j := &joining{token: token}
-			return t.setUp(&o, func(h *clusterHost) []error { return j.plan(cmd.Context(), h) }, func(*clusterHost) error { return j.run(cmd.Context()) })
+			return runSetup(cmd.Context(), t, &o, func(s setup) (action, []error) { return planJoin(cmd.Context(), s, token) })
 		}),
 	}
 	o.bind(cmd, "that by which it reaches the cluster")
 	cmd.Flags().StringVar(&tokenFile, "token-file", "", "file that has the token")
 	cmd.Flags().StringVar(&o.caCert, "ca-cert", "", "with --cert: certificates of your company's authority, which all members trust")
-	o.ownFlags.bind(cmd)
+	o.externalFlags.bind(cmd)
 	cmd.Flags().DurationVar(&o.wait, "wait", 10*time.Minute, "time for the member to get its vote")
-	o.collect(cmd, t)
+	o.deferFaults(cmd, t)
 	return cmd
 }
 

@@ -3,7 +3,6 @@ package main
 import (
 	"errors"
 	"fmt"
-	"io"
 	"math"
 	"net"
 	"net/url"
@@ -17,9 +16,9 @@ import (
 	"kvd/internal/listen"
 )
 
-// findAddress finds out where other hosts reach this one, if that was not given. It asks somebody at a
+// findAddress finds out where other hosts reach this one, if that was not given. It asks at a
 // terminal only where no route decides among several addresses.
-func findAddress(t *tool, o *clusterOptions, mayAsk bool) error {
+func (o *clusterOptions) findAddress(c console, mayAsk bool) error {
 	if o.address != "" {
 		if ip := net.ParseIP(o.address); ip == nil || ip.IsUnspecified() {
 			return fmt.Errorf("--address: %q is no IP address of a host", o.address)
@@ -38,21 +37,29 @@ func findAddress(t *tool, o *clusterOptions, mayAsk bool) error {
 		err = errors.New("this host has no address that other hosts can reach: bring its network up, or try a cluster on this host alone with --address=127.0.0.1")
 	case len(found) == 1:
 		o.address = found[0]
-	case mayAsk && attended(t, o):
-		o.address, err = chooseAddress(t.in, t.out, found)
+	case mayAsk && c.interactive():
+		o.address, err = chooseAddress(c, found)
 	default:
 		err = fmt.Errorf("--address is needed: this host has several addresses (%s), and no route says which is meant", strings.Join(found, ", "))
 	}
 	return err
 }
 
-// chooseAddress asks for one of several addresses. The answer is its number, or itself.
-func chooseAddress(in io.Reader, out io.Writer, found []string) (string, error) {
-	fmt.Fprintln(out, "This host has several addresses:")
-	for i, address := range found {
-		fmt.Fprintf(out, "  %d  %s\n", i+1, address)
+// checkAddress refuses an address at which the service could not listen.
+func (o *clusterOptions) checkAddress() []error {
+	if o.noStart || net.ParseIP(o.address) == nil || !lacksAddress(o.address) {
+		return nil
 	}
-	line, _ := prompt(in, out, "By which do the other hosts reach it? Type its number:")
+	return []error{fmt.Errorf("--address: %s is not this host's: %s", o.address, listen.DescribeHost())}
+}
+
+// chooseAddress asks for one of several addresses. The answer is its number, or itself.
+func chooseAddress(c console, found []string) (string, error) {
+	c.printf("This host has several addresses:")
+	for i, address := range found {
+		c.printf("  %d  %s", i+1, address)
+	}
+	line, _ := c.prompt("By which do the other hosts reach it? Type its number:")
 	if slices.Contains(found, line) {
 		return line, nil
 	}

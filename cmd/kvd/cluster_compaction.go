@@ -3,7 +3,6 @@ package main
 import (
 	"fmt"
 	"os"
-	"path/filepath"
 
 	"kvd/internal/authority"
 	"kvd/internal/config"
@@ -28,34 +27,35 @@ func checkRetention(value string) error {
 
 // offerCompaction asks a person who founds an empty cluster whether it is to compact by itself. It is never
 // turned on unasked: programs may count on old revisions, or compact by themselves, as Kubernetes does.
-func offerCompaction(h *clusterHost) {
-	if !attended(h.tool, h.options) || h.member != 0 || h.configured() || h.options.retention != "" || h.config.Given(retentionOption) || h.config.Given(modeOption) {
+func (c creation) offerCompaction() {
+	if !c.interactive() || c.options.retention != "" || c.config.setsCompaction() {
 		return
 	}
-	h.say("Each write leaves an old revision, and the database fills up unless somebody\nremoves them.")
-	answer, answered := prompt(h.tool.in, h.tool.out, "Shall the members remove those that are older than an hour? [Y/n]")
+	c.printf("Each write leaves an old revision, and the database fills up unless somebody\nremoves them.")
+	answer, answered := c.prompt("Shall the members remove those that are older than an hour? [Y/n]")
 	if answered && (answer == "" || isYes(answer)) {
-		h.options.retention = offeredRetention
-		h.lines = append(h.lines, config.Lines([]config.Setting{{Name: retentionOption, Value: offeredRetention}})...)
+		c.options.retention = offeredRetention
+		c.config.planned = append(c.config.planned, config.Setting{Name: retentionOption, Value: offeredRetention})
 	}
 }
 
-// inheritCompaction adds to the lines of a new member what its cluster says of compaction, unless its own
-// configuration has a word on that. Nothing else is taken from the answer.
-func inheritCompaction(h *clusterHost, shared map[string]string) (inherited bool) {
-	if shared[retentionOption] == "" || h.configured() || h.config.Given(retentionOption) || h.config.Given(modeOption) {
-		return false
+func (f *configFile) setsCompaction() bool { return f.Given(retentionOption) || f.Given(modeOption) }
+
+// inheritCompaction plans for a new member what its cluster shares of compaction, unless its own
+// configuration sets that. It takes no other setting from the cluster.
+func (j *join) inheritCompaction(shared map[string]string) (inherited []config.Setting) {
+	if shared[retentionOption] == "" || j.configured() || j.config.setsCompaction() {
+		return nil
 	}
-	settings := []config.Setting{{Name: retentionOption, Value: shared[retentionOption]}}
-	if mode := shared[modeOption]; mode != "" && mode != h.config.Compaction.Mode {
-		settings = append(settings, config.Setting{Name: modeOption, Value: mode})
+	if mode := shared[modeOption]; mode != "" && mode != j.config.Compaction.Mode {
+		inherited = append(inherited, config.Setting{Name: modeOption, Value: mode})
 	}
-	h.lines = append(h.lines, config.Lines(settings)...)
-	return true
+	inherited = append(inherited, config.Setting{Name: retentionOption, Value: shared[retentionOption]})
+	j.config.planned = append(j.config.planned, inherited...)
+	return inherited
 }
 
 // shareCompaction lets hosts that join by this one take over its settings of compaction.
-func shareCompaction(h *clusterHost) error {
-	return h.files.Write(filepath.Join(authority.TLSDirectory, authority.SharedFile),
-		[]byte("Hosts that join take over this member's "+retentionOption+" and "+modeOption+".\n"))
+func (d *dataDirectory) shareCompaction() error {
+	return d.writeTLS(authority.SharedFile, []byte("Hosts that join take over this member's "+retentionOption+" and "+modeOption+".\n"))
 }

@@ -22,40 +22,102 @@ const (
 	foundedComment  = `There is a cluster: without its data this member founds no other one.`
 )
 
-// readConfigFile returns the text of a configuration. That of an instance of the service need not be there yet.
-func readConfigFile(path string) ([]byte, error) {
-	text, err := os.ReadFile(path)
-	if _, missing := os.Stat(filepath.Dir(path)); errors.Is(err, fs.ErrNotExist) && isPackaged(path) && missing == nil {
+// configFile is the member's configuration, and the changes to it that are planned.
+type configFile struct {
+	*config.Config // as the service would read it; nil: it is at fault
+	path           string
+
+	planned    []config.Setting
+	conflict   config.OnConflict // how they were planned
+	oldAddress string            // that they replace; "": the host has not moved
+	// stale says that a member which runs has other addresses or certificates than are planned.
+	stale bool
+}
+
+// text returns the content of the file. That of an instance of the service need not be there yet.
+func (f *configFile) text() ([]byte, error) {
+	text, err := os.ReadFile(f.path)
+	if _, missing := os.Stat(filepath.Dir(f.path)); errors.Is(err, fs.ErrNotExist) && isPackaged(f.path) && missing == nil {
 		return nil, nil
 	}
 	return text, err
 }
 
-// loadConfig reads a configuration as the service would if its file had a text.
-func loadConfig(path string, text []byte, unreadable error) (*config.Config, error) {
-	environ := slices.DeleteFunc(os.Environ(), func(v string) bool { return strings.HasPrefix(v, tokenVariable+"=") })
-	return config.LoadForTools([]string{"--config-file=" + path}, environ, func(string) ([]byte, error) { return text, unreadable })
+func (f *configFile) load() (err error) {
+	text, unreadable := f.text()
+	if errors.Is(unreadable, fs.ErrPermission) {
+		return withRootHint(unreadable)
+	}
+	f.Config, err = f.parse(text, unreadable)
+	return err
 }
 
-// rewriteConfig changes a configuration, if it is still valid then, and returns it.
-func rewriteConfig(file string, edit func(before []byte) []byte) (*config.Config, error) {
-	path, err := filepath.EvalSymlinks(file)
+// parse returns the configuration that the service would have if reading the file gave this result.
+func (f *configFile) parse(text []byte, unreadable error) (*config.Config, error) {
+	return config.LoadForTools([]string{"--config-file=" + f.path}, environWithout(tokenVariable), func(string) ([]byte, error) { return text, unreadable })
+}
+
+// plan finds out which of the settings have to be written.
+func (f *configFile) plan(settings []config.Setting, conflict config.OnConflict) (faults []error) {
+	f.conflict = conflict
+	f.planned, faults = f.Diff(settings, conflict)
+	return faults
+}
+
+func (f *configFile) changes() bool { return len(f.planned) > 0 }
+
+func (f *configFile) moved() bool { return f.oldAddress != "" }
+
+// show prints the planned lines.
+func (f *configFile) show(c console) {
+	lines := ""
+	for _, s := range f.planned {
+		lines += "\n  " + s.String()
+	}
+	switch {
+	case !f.changes():
+	case f.conflict == config.Overwrite:
+		c.printf("These lines come into %s, in place of what it says of the same settings:\n%s\n", f.path, lines)
+	default:
+		c.printf("These lines are added to %s:\n%s\n", f.path, lines)
+	}
+}
+
+// commit writes the planned lines. The comment stands above lines that replace none.
+func (f *configFile) commit(comment string) error {
+	if !f.changes() {
+		return nil
+	}
+	if f.conflict == config.Overwrite {
+		comment = replacedComment
+	}
+	return f.write(comment, f.planned...)
+}
+
+func (f *configFile) write(comment string, settings ...config.Setting) error {
+	return f.edit(func(text []byte) []byte { return config.Edit(text, comment, settings) })
+}
+
+// edit changes the file, if the configuration is still valid then.
+func (f *configFile) edit(change func([]byte) []byte) error {
+	path, err := filepath.EvalSymlinks(f.path)
 	if errors.Is(err, fs.ErrNotExist) {
-		path, err = file, nil
+		path, err = f.path, nil
 	}
 	if err != nil {
-		return nil, err
+		return err
 	}
-	before, err := os.ReadFile(path)
+	text, err := os.ReadFile(path)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		return nil, err
+		return err
 	}
-	after := edit(before)
-	c, err := loadConfig(file, after, nil)
+	text = change(text)
+	changed, err := f.parse(text, nil)
 	if err != nil {
-		return nil, fmt.Errorf("with the change the configuration is at fault, so it is not made: %w", err)
+		return fmt.Errorf("with the change the configuration is at fault, so it is not made: %w", err)
 	}
-	return c, replaceFile(path, after)
+	f.Config = changed
+	return replaceFile(path, text)
 }
 
 // replaceFile puts a file in the place of another, with its mode and owner. A new one is
@@ -76,7 +138,7 @@ func replaceFile(path string, text []byte) error {
 }
 
 // withoutClusterLines returns a configuration without what the commands have written into it, and those
-// settings. What somebody has put right behind them stays.
+// settings. Other lines right behind them stay.
 func withoutClusterLines(text []byte) (rest []byte, removed []string) {
 	var kept []string
 	written := false

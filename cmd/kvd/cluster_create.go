@@ -1,246 +1,233 @@
 package main
 
 import (
-	"cmp"
 	"context"
 	"crypto/rand"
-	"encoding/json"
 	"errors"
 	"fmt"
-	"net"
-	"net/http"
 	"path/filepath"
-	"strings"
+	"slices"
 	"time"
 
-	"kvd/cmd/internal/cli"
 	"kvd/cmd/internal/company"
 	"kvd/internal/authority"
 	"kvd/internal/config"
 )
 
-// invitationLife is how long the token works that "kvd cluster create" prints.
-const invitationLife = time.Hour
+// existingState is what the configuration has as soon as there is a cluster: else a member whose
+// data is lost would found another one in its place.
+var existingState = config.Setting{Name: "initial-cluster-state", Value: "existing"}
 
-// founded is what the configuration has as soon as there is a cluster: a member whose data is
-// lost would found another one in its place.
-var founded = config.Setting{Name: "initial-cluster-state", Value: "existing"}
+// creation is a run of "kvd cluster create" for a new cluster, or for a member that is alone.
+type creation struct{ setup }
 
-// planCreate checks that this host can be the first member of a cluster.
-func (h *clusterHost) planCreate(ctx context.Context) []error {
-	key, err := h.read(authority.KeysFile)
-	adopted := false
-	if key != nil && err == nil {
-		adopted, err = authority.Migrated(h.files)
+// planCreate checks that this host can be the first member of a cluster, or get an authority for
+// the one that it is in.
+func planCreate(ctx context.Context, s setup) (action, []error) {
+	o, c, hasData := s.options, creation{s}, s.data.member != 0
+	keys, err := s.data.read(authority.KeysFile)
+	migrated := false
+	if keys != nil && err == nil {
+		migrated, err = authority.Migrated(s.data.Files)
 	}
 	if err != nil {
-		return []error{err}
+		return nil, []error{err}
 	}
-	if key != nil && !adopted && h.options.newAuthority {
-		return []error{errors.New(`--new-authority: the cluster's authority is not lost, as this host holds its keys; "kvctl cluster rotate" exchanges it`)}
+	if keys != nil && !migrated && o.newAuthority {
+		return nil, []error{errors.New(`--new-authority: the cluster's authority is not lost, as this host holds its keys; "kvctl cluster rotate" exchanges it`)}
 	}
-	faults := h.options.checkAddress()
-	if key != nil && h.member != 0 {
-		if moved, unfit := h.planMove(); moved {
-			return append(faults, unfit...)
-		}
-	}
+	faults := o.checkAddress()
+	var alsoListen []string
 	switch {
-	case (key == nil || adopted) && h.member != 0:
-		alone, err := h.checkPresent(ctx)
+	case hasData && keys != nil && s.hasMoved():
+		return c.run, append(faults, s.planMove()...)
+	case hasData && (keys == nil || migrated):
+		alone, err := c.isAlone(ctx)
 		if err != nil {
-			return []error{err}
+			return nil, []error{err}
 		}
-		if !alone || adopted || h.options.newAuthority || h.configured() && h.options.own == nil {
-			return planAdopt(ctx, h)
+		if !alone || migrated || o.newAuthority || s.configured() && o.external == nil {
+			return planMigration(ctx, s, keys != nil)
 		}
-		// Its programs are on this host: there was no other way to reach it by default.
-		h.plain = !h.config.Given("listen-client-urls")
-	case h.member == 0 && h.config.Given(founded.Name) && h.config.Cluster.State == founded.Value:
+		if !s.config.Given("listen-client-urls") { // its programs are on this host, and go on without TLS
+			alsoListen = []string{o.plaintextURL()}
+		}
+	case !hasData && s.config.Given(existingState.Name) && s.config.Cluster.State == existingState.Value:
 		faults = append(faults, fmt.Errorf("%s: %s is %q, so this host has been a member, and its data is not in %s: put the data back; to found a new cluster, take that line out",
-			h.config.Origin(founded.Name), founded.Name, founded.Value, h.path))
+			s.config.Origin(existingState.Name), existingState.Name, existingState.Value, s.data.path))
 	}
-	return append(faults, h.planSettings(founderSettings(h))...)
+	return c.run, append(faults, s.planSettings(append(s.memberSettings(alsoListen...), c.founderSettings()...))...)
 }
 
-// founderSettings are the settings of the first member.
-func founderSettings(h *clusterHost) []config.Setting {
-	plan := h.settings()
-	if h.options.retention != "" {
-		plan = append(plan, config.Setting{Name: retentionOption, Value: h.options.retention})
+// isAlone reports whether the member of this host is its whole cluster. It has to run.
+func (c creation) isAlone(ctx context.Context) (bool, error) {
+	if !c.member.runs() {
+		return false, fmt.Errorf("%s has the data of a member that does not run: start it (systemctl start kvd), and run this command again, which keeps the data; or set the data aside (%s)",
+			c.data.path, c.options.resetCommand())
 	}
-	if !h.config.Given("initial-cluster-token") && (h.member == 0 || !h.configured()) { // so that two clusters are never taken for one
-		plan = append(plan, config.Setting{Name: "initial-cluster-token", Value: "kvd-" + rand.Text()})
+	all, err := c.member.knownMembers(ctx)
+	if err != nil {
+		return false, fmt.Errorf("ask the member on this host who is in its cluster: %w", err)
 	}
-	if h.member != 0 {
-		plan = append(plan, founded)
-	}
-	return plan
+	return len(all) == 1, nil
 }
 
-// create makes this host the first member. Each step looks at what is there already.
-func (h *clusterHost) create(ctx context.Context) error {
-	if h.adoption != nil {
-		return h.adoption.adopt(ctx)
+// founderSettings returns the settings that only the first member has.
+func (c creation) founderSettings() (settings []config.Setting) {
+	if c.options.retention != "" {
+		settings = append(settings, config.Setting{Name: retentionOption, Value: c.options.retention})
 	}
-	first := !h.configured()
-	offerCompaction(h)
-	h.showChanges()
-	if first && h.member != 0 {
-		h.say("The member that serves here is restarted, and keeps its data.")
+	if !c.config.Given("initial-cluster-token") && (c.data.member == 0 || !c.configured()) { // so that two clusters are never taken for one
+		settings = append(settings, config.Setting{Name: "initial-cluster-token", Value: "kvd-" + rand.Text()})
 	}
-	if h.changes() && (h.options.ask || first && h.member != 0) {
-		if err := h.askLeave(); err != nil {
+	if c.data.member != 0 {
+		settings = append(settings, existingState)
+	}
+	return settings
+}
+
+func (c creation) run(ctx context.Context) error {
+	first, hasData := !c.configured(), c.data.member != 0
+	if first && !hasData {
+		c.offerCompaction()
+	}
+	c.showChanges()
+	if first && hasData {
+		c.printf("The member that serves here is restarted, and keeps its data.")
+	}
+	if c.config.changes() && (c.options.ask || first && hasData) {
+		if err := c.confirm(); err != nil {
 			return err
 		}
 	}
-	if first && h.member == 0 {
-		h.say("%q takes this back.", resetCommand(h.options))
+	if first && !hasData {
+		c.printf("%q takes this back.", c.options.resetCommand())
 	}
-	if err := h.found(ctx, first); err != nil {
+	if err := c.install(ctx, first); err != nil {
 		return err
 	}
-	if h.options.noStart && (h.outdated || !h.serves()) {
-		h.say(startByHand)
+	if c.options.noStart && (c.config.stale || !c.serves()) {
+		c.printf(startByHand)
 		return nil
 	}
-	if err := h.settle(ctx); err != nil {
-		return fmt.Errorf("%w\n%s", err, safeToRepeat)
+	if err := c.finish(ctx); err != nil {
+		return withRepeatHint(err)
 	}
-	return h.printInvitation(ctx)
+	return c.printToken(ctx)
 }
 
-// found writes the authority, the certificates and the settings, and starts the member.
-func (h *clusterHost) found(ctx context.Context, first bool) error {
-	if err := h.prepare(ctx, h.options.service()); err != nil {
+// install writes the authority, the certificates and the settings, and starts the member.
+func (c creation) install(ctx context.Context, first bool) error {
+	if err := c.data.prepare(ctx, c.service); err != nil {
 		return err
 	}
-	if err := h.makeAuthority(); err != nil {
+	if err := c.createAuthority(); err != nil {
 		return err
 	}
-	if h.options.retention != "" || first && h.config.Given(retentionOption) {
-		if err := shareCompaction(h); err != nil {
+	if c.options.retention != "" || first && c.config.Given(retentionOption) {
+		if err := c.data.shareCompaction(); err != nil {
 			return err
 		}
 	}
-	if h.options.retention != "" && !h.config.Given(retentionOption) && !first && h.runs() {
-		h.say("The member compacts, and passes that on to hosts that join, from its next restart on.")
+	if c.options.retention != "" && !c.config.Given(retentionOption) && !first && c.member.runs() {
+		c.printf("The member compacts, and passes that on to hosts that join, from its next restart on.")
 	}
-	if err := h.configure(createdComment); err != nil {
+	if err := c.config.commit(createdComment); err != nil {
 		return err
 	}
-	return h.start(ctx, startLimit)
+	return c.start(ctx, startLimit)
 }
 
-// settle does what takes a member that serves.
-func (h *clusterHost) settle(ctx context.Context) error {
-	if err := h.publish(ctx); err != nil {
-		return fmt.Errorf("tell the cluster that this member is at %s: %w", h.peerURL(), err)
+// createAuthority makes the cluster's authority, and this member's certificates.
+func (c creation) createAuthority() error {
+	if c.options.external != nil {
+		return authority.CreateExternal(c.data.Files, c.options.external.certFile)
 	}
-	if len(h.moves) == 0 { // else the cluster is as its administrator wants it
-		if err := h.turnAuthenticationOn(ctx); err != nil {
+	if err := authority.Create(c.data.Files, time.Now()); err != nil {
+		return err
+	}
+	if c.data.certifies(c.options.address) { // that certificate is written last
+		return nil
+	}
+	signed, err := c.data.signForSelf(c.options.name, []string{c.options.address})
+	if err != nil {
+		return err
+	}
+	return c.data.host().Write(signed)
+}
+
+// finish does the steps that need a member which serves.
+func (c creation) finish(ctx context.Context) error {
+	if err := c.member.updatePeerURL(ctx, c.options.peerURL()); err != nil {
+		return fmt.Errorf("tell the cluster that this member is at %s: %w", c.options.peerURL(), err)
+	}
+	if !c.config.moved() { // else the cluster is as its administrator wants it
+		if err := c.enableAuth(ctx); err != nil {
 			return fmt.Errorf("turn authentication on: %w", err)
 		}
 	}
-	if !h.config.Given(founded.Name) {
-		err := h.rewrite(func(before []byte) []byte {
-			return config.Append(before, foundedComment, config.Lines([]config.Setting{founded}))
-		})
-		if err != nil {
+	if !c.config.Given(existingState.Name) {
+		if err := c.config.write(foundedComment, existingState); err != nil {
 			return err
 		}
 	}
-	if err := h.certify(ctx); err != nil {
+	if err := c.certify(ctx); err != nil {
 		return fmt.Errorf("have the company's authority sign the cluster's: %w", err)
 	}
 	return nil
 }
 
-// certify has the company's authority sign the cluster's, if one is named and has not done so.
-func (h *clusterHost) certify(ctx context.Context) error {
-	if h.options.company == nil {
+// enableAuth turns authentication on, unless programs of this host would be locked out.
+func (c creation) enableAuth(ctx context.Context) error {
+	if enabled, err := c.member.authEnabled(ctx); err != nil || enabled {
+		return err
+	}
+	if at := c.options.plaintextURL(); slices.Contains(config.URLStrings(c.config.Listen.Client), at) {
+		c.printf("Programs of this host reach the member at %s without a user, as before. When they have certificates\n"+
+			"(kvctl client-certificate), turn users on: kvctl user add root --no-password; kvctl user grant-role root root; kvctl auth enable", at)
 		return nil
 	}
-	return h.options.company.Certify(company.Member{
-		Ask: func(method string, question, answer any) error {
-			return h.askPage(ctx, method, company.Page, question, answer)
+	return c.member.enableAuth(ctx)
+}
+
+// certify has the company's authority sign the cluster's, if one is named and has not done so.
+func (c creation) certify(ctx context.Context) error {
+	if c.options.company == nil {
+		return nil
+	}
+	return c.options.company.Certify(company.Member{
+		Ask: func(method string, request, response any) error {
+			return c.member.callPage(ctx, method, company.Page, request, response)
 		},
 		Say: func(format string, args ...any) error {
-			h.say(format+"\n", args...)
+			c.printf(format+"\n", args...)
 			return nil
 		},
 	}, true)
 }
 
-// askPage asks the member of this host for a page that its local socket alone has.
-func (h *clusterHost) askPage(ctx context.Context, method, path string, question, answer any) error {
-	ctx, cancel := context.WithTimeout(ctx, callLimit)
-	defer cancel()
-	status, text, err := cli.AskLocal(ctx, h.config.Listen.Local, method, path, question)
-	if err != nil {
-		return err
-	}
-	if status != http.StatusOK {
-		return errors.New(cmp.Or(strings.TrimSpace(string(text)), http.StatusText(status)))
-	}
-	return json.Unmarshal(text, answer)
-}
-
-// makeAuthority makes the cluster's authority, and this member's certificates.
-func (h *clusterHost) makeAuthority() error {
-	if h.options.own != nil {
-		return authority.CreateExternal(h.files, h.options.own.certFile)
-	}
-	if err := authority.Create(h.files, time.Now()); err != nil {
-		return err
-	}
-	if h.has(authority.TLSDirectory, authority.PeerFile) && certifiesAddress(h, h.options.address) { // it is the last of them
-		return nil
-	}
-	signer, err := authority.Open(h.files)
-	if err != nil {
-		return err
-	}
-	key, _, err := h.ownKey()
-	if err != nil {
-		return err
-	}
-	made, err := signer.SignMember(key.Public(), authority.Identity{ID: h.member, Name: h.options.name, Hosts: []string{h.options.address}})
-	if err != nil {
-		return err
-	}
-	return (&authority.Host{Files: h.files}).Write(made)
-}
-
-// inviteTwo makes the token for the next two hosts.
-func inviteTwo(h *clusterHost) (authority.Token, error) {
-	at := net.JoinHostPort(h.options.address, fmt.Sprint(h.options.peerPort))
-	token, _, err := authority.NewTokenStore(h.files).Create([]string{at}, invitationLife, 2, time.Now())
-	return token, err
-}
-
-// printInvitation ends with the state of the cluster, and the command for the next host. Scripts take the one
+// printToken ends with the state of the cluster, and the command for the next two hosts. Scripts take the one
 // line that has that command.
-func (h *clusterHost) printInvitation(ctx context.Context) error {
-	token, err := inviteTwo(h)
+func (c creation) printToken(ctx context.Context) error {
+	token, err := c.data.createToken([]string{c.options.peerAddress()}, 2)
 	if err != nil {
 		return err
 	}
-	if !h.config.Given(retentionOption) {
-		h.say("Old revisions are kept, and take space, until somebody compacts. The members do\nwith this line in %s on each host:\n\n  %s = %q\n",
-			h.options.configFile, retentionOption, offeredRetention)
+	if !c.config.Given(retentionOption) {
+		c.printf("Old revisions are kept, and take space, until somebody compacts. The members do\nwith this line in %s on each host:\n\n  %s = %q\n",
+			c.config.path, retentionOption, offeredRetention)
 	}
-	if h.options.own == nil {
-		h.say("The keys that sign the cluster's certificates are in %s: keep a copy\nuntil a third member has joined. \"kvctl cluster authority\" shows who has them.\n",
-			filepath.Join(h.path, authority.Directory))
+	if c.options.external == nil {
+		c.printf("The keys that sign the cluster's certificates are in %s: keep a copy\nuntil a third member has joined. \"kvctl cluster authority\" shows who has them.\n",
+			filepath.Join(c.data.path, authority.Directory))
 	}
-	state, err := lookAtCluster(ctx, h)
+	state, err := c.member.clusterState(ctx)
 	if err != nil {
-		return fmt.Errorf("ask the member who is in its cluster: %w\n%s", err, safeToRepeat)
+		return withRepeatHint(fmt.Errorf("ask the member who is in its cluster: %w", err))
 	}
 	if len(state.members) == 1 {
-		h.say("This host is the first member of a new cluster.")
+		c.printf("This host is the first member of a new cluster.")
 	}
-	h.say("%s\nOn each of the next two hosts, within an hour:\n\n  kvd cluster join %s\n", state, token)
+	c.printf("%s\nOn each of the next two hosts, within an hour:\n\n  kvd cluster join %s\n", state, token)
 	return nil
 }

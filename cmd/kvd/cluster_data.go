@@ -2,13 +2,16 @@ package main
 
 import (
 	"context"
+	"crypto"
 	"errors"
 	"fmt"
 	"io/fs"
 	"os"
 	"path/filepath"
 	"slices"
+	"time"
 
+	"kvd/cmd/internal/company"
 	"kvd/internal/atomicfile"
 	"kvd/internal/authority"
 	"kvd/internal/bootstrap"
@@ -17,24 +20,26 @@ import (
 	"kvd/internal/wal"
 )
 
-// rejoinNote is where bootstrap.Rejoin is written, in the data directory.
-const rejoinNote = "kvd-rejoin.json"
+// tokenValidity is how long the token works that "kvd cluster create" prints.
+const tokenValidity = time.Hour
 
-// errWhoseData says that a member's log cannot be read.
-var errWhoseData = errors.New("whose data is")
+// errUnreadableLog says that a member's log cannot be read.
+var errUnreadableLog = errors.New("whose data is")
 
 // dataDirectory is the data directory of a host that is set up.
 type dataDirectory struct {
-	path   string
-	files  authority.Files // its Root is nil as long as there is none
-	member member.ID       // whose data is there; 0: none
-	made   bool            // it is new
+	authority.Files // its Root is nil as long as there is no directory
+	path            string
+	layout          bootstrap.Options
+	member          member.ID // whose data is there; 0: none
+	made            bool      // it is new
 }
 
 // open finds out what is in the directory, and changes nothing. close is due whatever it returns.
 func (d *dataDirectory) open(at bootstrap.Options) error {
-	d.path = at.DataDir
-	err := d.enter()
+	d.path, d.layout = at.DataDir, at
+	var err error
+	d.Dir, err = datadir.Open(d.path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
@@ -54,38 +59,37 @@ func (d *dataDirectory) open(at bootstrap.Options) error {
 	}
 	id, err := wal.IdentityOf(log)
 	if err != nil {
-		return fmt.Errorf("%w in %s: %w; if it is damaged, \"kvd cluster reset\" sets it aside", errWhoseData, d.path, err)
+		return fmt.Errorf("%w in %s: %w; if it is damaged, \"kvd cluster reset\" sets it aside", errUnreadableLog, d.path, err)
 	}
 	d.member = member.ID(id.Member)
 	return nil
 }
 
-func (d *dataDirectory) enter() (err error) {
-	d.files.Dir, err = datadir.Open(d.path)
-	return err
-}
-
 // prepare makes the directory if there is none, and gives the service what root has put there. systemd
 // would do so only if the directory itself is root's, which it is not after a boot.
 func (d *dataDirectory) prepare(ctx context.Context, s service) error {
-	if d.files.Root == nil {
+	if d.Root == nil {
 		if err := os.Mkdir(d.path, 0o700); err != nil {
 			return err
 		}
 		d.made = true
-		if err := errors.Join(atomicfile.SyncDir(filepath.Dir(d.path)), d.enter()); err != nil {
+		var err error
+		if d.Dir, err = datadir.Open(d.path); err != nil {
+			return err
+		}
+		if err := atomicfile.SyncDir(filepath.Dir(d.path)); err != nil {
 			return err
 		}
 	}
-	if os.Geteuid() == 0 && d.files.Owner == nil && d.isUnused() {
+	if os.Geteuid() == 0 && d.Owner == nil && d.isUnused() {
 		if uid, gid, ok := s.user(ctx); ok {
-			if err := errors.Join(d.files.Root.Chown(".", uid, gid), d.files.FindOwner()); err != nil {
+			if err := errors.Join(d.Root.Chown(".", uid, gid), d.FindOwner()); err != nil {
 				return err
 			}
 		}
 	}
-	for _, top := range []string{authority.TLSDirectory, authority.Directory, rejoinNote} {
-		if err := d.files.ChownAll(top); err != nil {
+	for _, top := range []string{authority.TLSDirectory, authority.Directory, bootstrap.RejoinFile} {
+		if err := d.ChownAll(top); err != nil {
 			return fmt.Errorf("give what is in %s to its owner: %w", d.path, err)
 		}
 	}
@@ -95,18 +99,18 @@ func (d *dataDirectory) prepare(ctx context.Context, s service) error {
 // isUnused reports whether the directory has nothing but what the commands put there. One that has more may
 // be named by mistake, and is not given away.
 func (d *dataDirectory) isUnused() bool {
-	entries, err := fs.ReadDir(d.files.Root.FS(), ".")
+	entries, err := fs.ReadDir(d.Root.FS(), ".")
 	return err == nil && !slices.ContainsFunc(entries, func(e fs.DirEntry) bool {
-		return !slices.Contains([]string{authority.TLSDirectory, authority.Directory, rejoinNote, "lost+found"}, e.Name())
+		return !slices.Contains([]string{authority.TLSDirectory, authority.Directory, bootstrap.RejoinFile, "lost+found"}, e.Name())
 	})
 }
 
 // close closes the directory, and removes it if it is new and nothing came into it.
 func (d *dataDirectory) close() {
-	if d.files.Root == nil {
+	if d.Root == nil {
 		return
 	}
-	d.files.Root.Close() // it was only to stand on
+	d.Root.Close()
 	if d.made {
 		os.Remove(d.path) //nolint:errcheck // it fails if something is there
 	}
@@ -114,10 +118,10 @@ func (d *dataDirectory) close() {
 
 // read returns what is in a file of the directory; nil: there is none.
 func (d *dataDirectory) read(name ...string) ([]byte, error) {
-	if d.files.Root == nil {
+	if d.Root == nil {
 		return nil, nil
 	}
-	text, err := d.files.Read(filepath.Join(name...))
+	text, err := d.Read(filepath.Join(name...))
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
 	}
@@ -126,14 +130,69 @@ func (d *dataDirectory) read(name ...string) ([]byte, error) {
 
 // has reports whether something is in the directory.
 func (d *dataDirectory) has(name ...string) bool {
-	if d.files.Root == nil {
+	if d.Root == nil {
 		return false
 	}
-	_, err := d.files.Root.Lstat(filepath.Join(name...))
+	_, err := d.Root.Lstat(filepath.Join(name...))
 	return err == nil
 }
 
-// tlsFile returns the path of one of the member's certificates.
-func (d *dataDirectory) tlsFile(name string) string {
+// tlsPath returns the path of one of the member's certificates.
+func (d *dataDirectory) tlsPath(name string) string {
 	return filepath.Join(d.path, authority.TLSDirectory, name)
+}
+
+// host returns the member's certificates.
+func (d *dataDirectory) host() *authority.Host { return &authority.Host{Files: d.Files} }
+
+func (d *dataDirectory) hasKey() bool { return d.has(authority.TLSDirectory, authority.KeyFile) }
+
+// key returns the host's key, which is made if there is none.
+func (d *dataDirectory) key() (key crypto.Signer, err error) {
+	text, err := d.read(authority.TLSDirectory, authority.KeyFile)
+	if err != nil {
+		return nil, err
+	}
+	if text != nil {
+		if key, err = authority.ParseKey(text); err != nil {
+			err = fmt.Errorf("this host's key, %s: %w; put it back from a copy, or remove it if the host has never been a member", d.tlsPath(authority.KeyFile), err)
+		}
+		return key, err
+	}
+	if key, text, err = authority.NewKey(); err != nil {
+		return nil, err
+	}
+	if err := d.writeTLS(authority.KeyFile, text); err != nil {
+		return nil, err
+	}
+	return key, d.Sync(".") // the cluster is about to know the host by it
+}
+
+func (d *dataDirectory) writeTLS(name string, text []byte) error {
+	return d.Write(filepath.Join(authority.TLSDirectory, name), text)
+}
+
+// certifies reports whether the certificate that this host shows to members has an address.
+func (d *dataDirectory) certifies(address string) bool {
+	chain, err := company.ReadCertificates(d.tlsPath(authority.PeerFile))
+	return err == nil && chain[0].VerifyHostname(address) == nil
+}
+
+// signForSelf has the authority in this directory sign the member's certificates.
+func (d *dataDirectory) signForSelf(name string, hosts []string) (*authority.Certificates, error) {
+	signer, err := authority.Open(d.Files)
+	if err != nil {
+		return nil, err
+	}
+	key, err := d.key()
+	if err != nil {
+		return nil, err
+	}
+	return signer.SignMember(key.Public(), authority.Identity{ID: d.member, Name: name, Hosts: hosts})
+}
+
+// createToken issues a token for so many hosts, which reach this one at the addresses.
+func (d *dataDirectory) createToken(addresses []string, hosts int) (authority.Token, error) {
+	token, _, err := authority.NewTokenStore(d.Files).Create(addresses, tokenValidity, hosts, time.Now())
+	return token, err
 }

@@ -8,254 +8,272 @@ import (
 
 	"kvd/internal/authority"
 	"kvd/internal/bootstrap"
+	"kvd/internal/config"
 )
+
+// The way of a join token:
+//
+//	a member   issues it             dataDirectory.createToken, or "kvctl cluster invite"
+//	this host  reads it              readToken
+//	           plans                 planJoin: a new member, one that returns, or a migration
+//	           sends it              joinRequest.send, by authority.JoinClient
+//	a member   checks it, connects back, adds a learner and signs: authority.JoinServer
+//	this host  installs the answer   join.install: certificates, rejoin file, settings, start
+//	           sends it until the member votes: joinRequest.poll
+//
+// The request is the same each time, so the command may be repeated at any point.
 
 // What scripts may wait for.
 const (
-	isMember     = "This host is a member of the cluster, and votes."
-	startByHand  = "Start the member now, and run this command once more."
-	safeToRepeat = "it is safe to run the command again"
+	isMember    = "This host is a member of the cluster, and votes."
+	startByHand = "Start the member now, and run this command once more."
 )
 
-// joining is one run of "kvd cluster join".
-type joining struct {
-	host    *clusterHost
-	token   authority.Token
-	peerURL string // of this member, from now on
-	// replaced sets aside the cluster that this host has founded by itself; nil: it has not.
-	replaced *reset
+// join is a run of "kvd cluster join".
+type join struct {
+	setup
+	request *joinRequest
+	// reset sets aside the cluster that this host has founded by itself; nil: it has not.
+	reset *reset
 }
 
-// plan checks that this host can be a member of the token's cluster, and finds out what that takes.
-func (j *joining) plan(ctx context.Context, h *clusterHost) []error {
-	j.host, j.peerURL = h, h.peerURL()
-	trusted, err := h.read(authority.TLSDirectory, authority.MembersCAFile)
+// planJoin checks that this host can be a member of the token's cluster, and finds out what that takes.
+func planJoin(ctx context.Context, s setup, token authority.Token) (action, []error) {
+	o, hasData := s.options, s.data.member != 0
+	j := &join{setup: s, request: &joinRequest{console: s.console, data: s.data, token: token, name: o.name, peerURL: o.peerURL(), external: o.external}}
+	trusted, err := s.data.read(authority.TLSDirectory, authority.MembersCAFile)
 	if err != nil {
-		return []error{err}
+		return nil, []error{err}
 	}
 	// A token that cannot be read is a fault already, and says nothing about the host.
-	foreign := j.token.Addresses != nil && !j.token.MatchesCA(trusted) && h.options.own == nil
+	otherCA := token.Addresses != nil && !token.MatchesCA(trusted) && o.external == nil
 	switch {
-	case h.member == 0 && trusted != nil && foreign:
-		return append(j.planNew(), fmt.Errorf("%s has the certificates of another cluster: %q sets them aside; or choose another data-dir", h.path, resetCommand(h.options)))
-	case h.member == 0:
-		return j.planNew()
-	case foreign && len(knownMembers(ctx, h)) == 1:
-		return j.planReplace(ctx)
-	case h.configured():
-		return j.planReturn(foreign)
-	case h.options.own != nil: // the cluster looks whose data is there
-		return j.planNew()
-	case trusted != nil && !h.config.Given("listen-peer-urls"): // the settings are lost, as by a purge of the package
-		return j.planNew()
-	case h.runs():
-		return j.planAdoption()
-	case trusted != nil && !foreign: // an adoption that was cut short
-		return []error{fmt.Errorf("the member in %s has begun to take the cluster's certificates, and does not run: start it, and run this command again", h.path)}
+	case !hasData && trusted != nil && otherCA:
+		return nil, append(j.planNew(), j.errOccupied("the certificates of another cluster", "them"))
+	case !hasData:
+		return j.run, j.planNew()
+	case otherCA && len(s.knownMembers(ctx)) == 1:
+		return j.run, j.planReplace(ctx)
+	case s.configured():
+		return j.planReturn(otherCA)
+	case o.external != nil: // the cluster checks whose data is there
+		return j.run, j.planNew()
+	case trusted != nil && !s.config.Given("listen-peer-urls"): // the settings are lost, as by a purge of the package
+		return j.run, j.planNew()
+	case s.member.runs():
+		return planMigrationJoin(s, j.request)
+	case trusted != nil && !otherCA: // a migration that was cut short
+		return nil, []error{fmt.Errorf("the member in %s has begun to take the cluster's certificates, and does not run: start it, and run this command again", s.data.path)}
 	}
-	return []error{fmt.Errorf("%s has the data of a member of another cluster, or of one of this cluster that is to be started first: %q sets it aside; or choose another data-dir", h.path, resetCommand(h.options))}
+	return nil, []error{j.errOccupied("the data of a member of another cluster, or of one of this cluster that is to be started first", "it")}
 }
 
-// planNew plans for a host that lacks the settings, or the data. Without its data the member must not found a
-// cluster of its own.
-func (j *joining) planNew() []error {
-	h := j.host
-	faults := h.options.checkAddress()
-	if moved, unfit := h.planMove(); moved {
-		return append(faults, unfit...)
+func (j *join) errOccupied(what, pronoun string) error {
+	return fmt.Errorf("%s has %s: %q sets %s aside; or choose another data-dir", j.data.path, what, j.options.resetCommand(), pronoun)
+}
+
+// planNew plans for a host that lacks the settings, or the data.
+func (j *join) planNew() []error {
+	if j.hasMoved() {
+		return append(j.options.checkAddress(), j.planMove()...)
 	}
-	return append(faults, h.planSettings(h.settings(founded))...)
+	return append(j.options.checkAddress(), j.planSettings(append(j.memberSettings(), existingState))...)
 }
 
 // planReplace plans for a host where kvd has run alone. Only a person may give that cluster up.
-func (j *joining) planReplace(ctx context.Context) []error {
-	h := j.host
-	if !attended(h.tool, h.options) {
-		return []error{fmt.Errorf("%s has the data of a member of another cluster, which this host has founded by itself: %q sets it aside; or choose another data-dir", h.path, resetCommand(h.options))}
+func (j *join) planReplace(ctx context.Context) []error {
+	if !j.interactive() {
+		return []error{j.errOccupied("the data of a member of another cluster, which this host has founded by itself", "it")}
 	}
 	var err error
-	if j.replaced, err = planReset(ctx, h); err != nil {
+	if j.reset, err = planReset(ctx, j.setup); err != nil {
 		return []error{err}
 	}
-	h.config, h.member = j.replaced.after, 0
+	j.config.Config, j.data.member = j.reset.after, 0
 	return j.planNew()
 }
 
-// planReturn plans for a member that the commands have set up: they were cut short, or the cluster does
-// not believe it any more. Whether it is this cluster's, the cluster says.
-func (j *joining) planReturn(foreign bool) []error {
-	h := j.host
-	if moved, faults := h.planMove(); moved {
-		return append(faults, h.options.checkAddress()...)
+// planReturn plans for a member that the commands have set up: they were cut short, or the cluster
+// rejects its certificate. The cluster decides whether it is one of its members.
+func (j *join) planReturn(otherCA bool) (action, []error) {
+	if j.hasMoved() {
+		return j.run, append(j.planMove(), j.options.checkAddress()...)
 	}
-	lines, differing := h.config.Amend(h.settings(founded))
-	adopted := len(lines)+len(differing) > 0
-	if (foreign || adopted) && h.options.own == nil && h.runs() && h.has(authority.TLSDirectory, authority.KeyFile) {
-		return j.planAdoption()
+	missing, differing := j.config.Diff(append(j.memberSettings(), existingState), config.Refuse)
+	migrated := len(missing)+len(differing) > 0
+	if (otherCA || migrated) && j.options.external == nil && j.member.runs() && j.data.hasKey() {
+		return planMigrationJoin(j.setup, j.request)
 	}
-	j.peerURL = withTLS(h.config.Advertise.Peer)[0]
-	return h.planSettings(nil)
+	j.request.peerURL = withTLS(j.config.Advertise.Peer)[0]
+	return j.run, j.planSettings(nil)
 }
 
-// planAdoption plans for a member that runs, and takes certificates from the authority of its own cluster.
-func (j *joining) planAdoption() (faults []error) {
-	j.host.adoption, faults = newAdoption(j.host)
-	j.peerURL = j.host.adoption.urls[0]
-	return faults
-}
-
-// run makes this host a member. The cluster is asked the same question until this member votes, so the
-// command may be repeated at any point.
-func (j *joining) run(ctx context.Context) error {
-	h := j.host
-	if h.adoption != nil {
-		return h.adoption.join(ctx, j)
-	}
-	if err := j.agree(ctx); err != nil {
+func (j *join) run(ctx context.Context) error {
+	if err := j.confirmPlan(ctx); err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(ctx, h.options.wait)
+	ctx, cancel := context.WithTimeout(ctx, j.options.wait)
 	defer cancel()
-	if err := j.makeRoom(ctx); err != nil {
+	if err := j.prepare(ctx); err != nil {
 		return err
 	}
-	guest, made, err := j.newGuest()
-	if err != nil {
+	if err := j.request.open(); err != nil {
 		return err
 	}
-	answer, err := j.askFirst(ctx, guest)
-	if refused := (*authority.RefusedError)(nil); errors.As(err, &refused) && !h.changes() && j.votes(ctx) {
-		return j.conclude(ctx)
+	response, err := j.sendFirst(ctx)
+	if isRefusal(err) && !j.config.changes() && j.votes(ctx) {
+		return j.report(ctx)
 	}
 	if err != nil {
-		return errors.Join(err, j.forgetKey(guest, made, err))
+		return j.request.abandon(err)
 	}
-	if err := j.enter(ctx, answer); err != nil {
-		return fmt.Errorf("%w\n%s", err, safeToRepeat)
+	if err := j.install(ctx, response); err != nil {
+		return withRepeatHint(err)
 	}
-	if h.options.noStart && (h.outdated || !h.runs()) {
-		h.say(startByHand)
+	if j.options.noStart && (j.config.stale || !j.member.runs()) {
+		j.printf(startByHand)
 		return nil
 	}
-	if _, err := j.ask(ctx, guest, answer, func(a *authority.JoinResponse) bool { return a.Votes }); err != nil {
-		return fmt.Errorf("the member has no vote yet: %w\n%s", err, safeToRepeat)
+	if _, err := j.request.poll(ctx, response, func(r *authority.JoinResponse) bool { return r.Votes }); err != nil {
+		return withRepeatHint(fmt.Errorf("the member has no vote yet: %w", err))
 	}
-	return j.conclude(ctx)
+	return j.report(ctx)
 }
 
-// agree asks where there is something to decide, once the token is known to be good.
-func (j *joining) agree(ctx context.Context) error {
-	h := j.host
-	if j.replaced == nil && (!h.options.ask || !h.changes()) {
+// confirmPlan asks where there is something to decide, once the token is known to be good.
+func (j *join) confirmPlan(ctx context.Context) error {
+	if j.reset == nil && (!j.options.ask || !j.config.changes()) {
 		return nil
 	}
-	if err := j.checkToken(ctx); err != nil {
+	if err := j.request.check(ctx, j.reset == nil); err != nil {
 		return err
 	}
-	if j.replaced != nil {
-		h.say("kvd has run here before, as a cluster of its own. To join another one:")
-		j.replaced.show()
+	if j.reset != nil {
+		j.printf("kvd has run here before, as a cluster of its own. To join another one:")
+		j.reset.show()
 	} else {
-		h.showChanges()
+		j.showChanges()
 	}
-	return h.askLeave()
+	return j.confirm()
 }
 
-// makeRoom makes the data directory ready for a member of the token's cluster.
-func (j *joining) makeRoom(ctx context.Context) error {
-	h := j.host
-	if j.replaced != nil {
-		if err := j.replaced.run(ctx); err != nil {
+// prepare makes the data directory ready for a member of the token's cluster.
+func (j *join) prepare(ctx context.Context) error {
+	if j.reset != nil {
+		if err := j.reset.run(ctx); err != nil {
 			return err
 		}
 	}
-	if h.member != 0 && h.options.own == nil && h.runs() && !h.has(authority.TLSDirectory, authority.KeyFile) {
+	if j.data.member != 0 && j.options.external == nil && j.member.runs() && !j.data.hasKey() {
 		// It would answer for the host with the key that is lost.
-		if h.options.noStart {
-			return fmt.Errorf("%s is lost, and the member runs with it: stop the member, and run this command again", h.tlsFile(authority.KeyFile))
+		if j.options.noStart {
+			return fmt.Errorf("%s is lost, and the member runs with it: stop the member, and run this command again", j.data.tlsPath(authority.KeyFile))
 		}
-		if err := systemctl(ctx, "stop", h.options.service().unit); err != nil {
+		if err := j.service.stop(ctx); err != nil {
 			return err
 		}
 	}
-	return h.prepare(ctx, h.options.service())
+	return j.data.prepare(ctx, j.service)
 }
 
-// enter puts into place what the cluster has answered, and starts the member.
-func (j *joining) enter(ctx context.Context, answer *authority.JoinResponse) error {
-	h := j.host
-	if err := j.keep(answer); err != nil {
-		return err
-	}
-	planned := len(h.lines)
-	if inheritCompaction(h, answer.Settings) {
-		if err := shareCompaction(h); err != nil {
-			return err
+// sendFirst sends the request until the cluster has signed for this host. The cluster connects back to a host
+// that it does not know, so the command listens at the member's address, unless that would take the port from
+// a member that is starting.
+func (j *join) sendFirst(ctx context.Context) (*authority.JoinResponse, error) {
+	if j.data.has(bootstrap.RejoinFile) || j.data.member != 0 && !j.config.moved() && j.request.client.Certificate != nil {
+		if response, err := j.request.send(ctx); !isRefusal(err) || j.serves() {
+			return response, err
 		}
 	}
-	if !h.options.ask || j.replaced != nil {
-		h.showChanges()
-	} else if len(h.lines) > planned {
-		h.say("The cluster compacts by itself, so these are added, too: %q", h.lines[planned:])
-	}
-	if h.member == 0 && !h.configured() {
-		h.say("\"kvctl member remove %s\" and then %q take this back.", answer.Member, resetCommand(h.options))
-	}
-	if err := h.configure(joinedComment); err != nil {
-		return err
-	}
-	if !answer.Votes {
-		warnOfClosedPorts(h, answer.Cluster, j.peerURL)
-		return h.start(ctx, h.options.wait)
-	}
-	if err := h.start(ctx, majorityLimit); !errors.Is(err, errStarting) {
-		return err
-	}
-	return nil // the others may have to come back first, which conclude says
-}
-
-// keep writes the certificates and, for a member without data, how it is to start.
-func (j *joining) keep(answer *authority.JoinResponse) error {
-	h := j.host
-	certificates := &authority.Host{Files: h.files}
-	var err error
-	switch {
-	case h.options.own != nil:
-	case h.member != 0:
-		err = certificates.Refresh(answer.Certificates, time.Now())
-	default:
-		err = certificates.Write(answer.Certificates)
-	}
-	if err != nil || h.member != 0 {
-		return err
-	}
-	// Who is in the cluster may change before the member starts, so it stands in a note that
-	// each run writes anew, and not in the configuration.
-	note := &bootstrap.Rejoin{Member: answer.Member, Name: h.options.name, Promote: true, Command: "kvd cluster join"}
-	for _, place := range answer.Cluster {
-		note.Cluster = append(note.Cluster, bootstrap.Seed(place))
-	}
-	return note.Write(h.path)
-}
-
-// conclude ends with the state of the cluster, and what comes next.
-func (j *joining) conclude(ctx context.Context) error {
-	h := j.host
-	var state *clusterState
-	var err error
-	if len(h.moves) > 0 { // without a majority the member does so by itself, later
-		err = h.publish(ctx)
-	}
+	stop, err := j.request.serveIdentity(ctx)
 	if err == nil {
-		state, err = lookAtCluster(ctx, h)
+		defer stop()
+	} else if !j.member.runs() {
+		return nil, err
 	}
-	h.say(isMember)
+	return j.request.send(ctx)
+}
+
+// votes reports whether this host is a member of the token's cluster, and votes. Then nothing is left to do,
+// whatever the cluster has against the token.
+func (j *join) votes(ctx context.Context) bool {
+	trusted, err := j.data.read(authority.TLSDirectory, authority.MembersCAFile)
+	if err != nil || !j.request.token.MatchesCA(trusted) || !j.serves() {
+		return false
+	}
+	_, self, _ := j.member.members(ctx) // without an answer it is not known to vote
+	return self != nil && !self.IsLearner
+}
+
+// install stores what the cluster has answered, writes the settings, and starts the member.
+func (j *join) install(ctx context.Context, response *authority.JoinResponse) error {
+	if err := j.store(response); err != nil {
+		return err
+	}
+	inherited := j.inheritCompaction(response.Settings)
+	if inherited != nil {
+		if err := j.data.shareCompaction(); err != nil {
+			return err
+		}
+	}
+	if !j.options.ask || j.reset != nil {
+		j.showChanges()
+	} else if inherited != nil {
+		j.printf("The cluster compacts by itself, so these are added, too: %q", inherited)
+	}
+	if j.data.member == 0 && !j.configured() {
+		j.printf("\"kvctl member remove %s\" and then %q take this back.", response.Member, j.options.resetCommand())
+	}
+	if err := j.config.commit(joinedComment); err != nil {
+		return err
+	}
+	if !response.Votes {
+		j.warnOfClosedPorts(response.Cluster)
+		return j.start(ctx, j.options.wait)
+	}
+	if err := j.start(ctx, majorityLimit); !errors.Is(err, errStarting) {
+		return err
+	}
+	return nil // the others may have to come back first, which report says
+}
+
+// store writes the certificates and, for a member without data, how it is to start.
+func (j *join) store(response *authority.JoinResponse) (err error) {
+	switch {
+	case j.options.external != nil:
+	case j.data.member != 0:
+		err = j.data.host().Refresh(response.Certificates, time.Now())
+	default:
+		err = j.data.host().Write(response.Certificates)
+	}
+	if err != nil || j.data.member != 0 {
+		return err
+	}
+	// The members may change before this one starts, so they stand in a file that each run
+	// writes anew, and not in the configuration.
+	rejoin := &bootstrap.Rejoin{Member: response.Member, Name: j.options.name, Promote: true, Command: "kvd cluster join"}
+	for _, peer := range response.Cluster {
+		rejoin.Cluster = append(rejoin.Cluster, bootstrap.Seed(peer))
+	}
+	return rejoin.Write(j.data.path)
+}
+
+// report ends with the state of the cluster, and what comes next.
+func (j *join) report(ctx context.Context) (err error) {
+	if j.config.moved() { // without a majority the member does so by itself, later
+		err = j.member.updatePeerURL(ctx, j.options.peerURL())
+	}
+	var state *clusterState
+	if err == nil {
+		state, err = j.member.clusterState(ctx)
+	}
+	j.printf(isMember)
 	if err != nil {
-		h.say("It has found no majority so far (%v).\n"+
+		j.printf("It has found no majority so far (%v).\n"+
 			"Next: \"kvctl doctor\" says who is missing. Start those, or run the same command there.", err)
 		return nil
 	}
-	checkLinks(ctx, h, state)
-	h.say("%s\n%s", state, state.next())
+	state.checkLinks(ctx, j.console, j.config.Config)
+	j.printf("%s\n%s", state, state.next(j.options.external == nil))
 	return nil
 }

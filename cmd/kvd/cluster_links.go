@@ -16,27 +16,22 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 
-	"kvd/cmd/internal/company"
 	"kvd/internal/authority"
+	"kvd/internal/config"
 	"kvd/internal/doctor"
 )
 
 // unreachable returns the members that take a connection from this host at none of their URLs.
 func unreachable(all []authority.Peer) (closed []authority.Peer) {
 	open := make([]bool, len(all))
-	var asking sync.WaitGroup
-	for i, place := range all {
-		asking.Go(func() {
-			open[i] = slices.ContainsFunc(place.PeerURLs, func(text string) bool {
-				u, err := url.Parse(text)
-				return err == nil && answers("tcp", u.Host)
-			})
-		})
+	var dialing sync.WaitGroup
+	for i, peer := range all {
+		dialing.Go(func() { open[i] = acceptsAny(peer.PeerURLs...) })
 	}
-	asking.Wait()
-	for i, place := range all {
+	dialing.Wait()
+	for i, peer := range all {
 		if !open[i] {
-			closed = append(closed, place)
+			closed = append(closed, peer)
 		}
 	}
 	return closed
@@ -44,32 +39,28 @@ func unreachable(all []authority.Peer) (closed []authority.Peer) {
 
 // warnOfClosedPorts says, before the member starts, whom it is going to wait for in vain. Only the way to
 // the host that has invited has been tried so far.
-func warnOfClosedPorts(h *clusterHost, cluster []authority.Peer, self string) {
-	others := slices.DeleteFunc(slices.Clone(cluster), func(p authority.Peer) bool { return len(p.PeerURLs) == 0 || slices.Contains(p.PeerURLs, self) })
-	for _, place := range unreachable(others) {
-		h.say("%s", brokenLink("this host", place))
+func (j *join) warnOfClosedPorts(cluster []authority.Peer) {
+	others := slices.DeleteFunc(slices.Clone(cluster), func(p authority.Peer) bool {
+		return len(p.PeerURLs) == 0 || slices.Contains(p.PeerURLs, j.request.peerURL)
+	})
+	for _, peer := range unreachable(others) {
+		j.printf("%s", brokenLink("this host", peer))
 	}
-	if h.options.own != nil || h.config.PeerTLS.SkipSANCheck {
+	if j.options.external != nil || j.config.PeerTLS.SkipSANCheck {
 		return
 	}
-	for _, place := range others {
-		u, err := url.Parse(place.PeerURLs[0])
+	for _, peer := range others {
+		u, err := url.Parse(peer.PeerURLs[0])
 		if err != nil {
 			continue
 		}
-		if from := sourceAddress([]string{u.Host}); from != "" && !certifiesAddress(h, from) {
-			h.say("Warning: this host connects to %s from %s, which its certificate does not have,\nand will be turned away. Take the join back and join with --address=%[2]s, or change the route.", place.Name, from)
+		if from := sourceAddress([]string{u.Host}); from != "" && !j.data.certifies(from) {
+			j.printf("Warning: this host connects to %s from %s, which its certificate does not have,\nand will be turned away. Take the join back and join with --address=%[2]s, or change the route.", peer.Name, from)
 		}
 	}
 }
 
-// certifiesAddress reports whether the certificate that this host shows to members has an address.
-func certifiesAddress(h *clusterHost, address string) bool {
-	chain, err := company.ReadCertificates(h.tlsFile(authority.PeerFile))
-	return err == nil && chain[0].VerifyHostname(address) == nil
-}
-
-// brokenLink says that somebody does not reach a member, and what to do on which host.
+// brokenLink says that a host does not reach a member, and what to do on which host.
 func brokenLink(from string, to authority.Peer) string {
 	text := fmt.Sprintf("Warning: %s does not reach %s at %s.", from, to.Name, strings.Join(to.PeerURLs, ","))
 	if u, err := url.Parse(to.PeerURLs[0]); err == nil {
@@ -85,31 +76,31 @@ func firewallCommands(port string) string {
 
 // checkLinks asks every member whom it is connected to, and says where a port is closed. A firewall that knows
 // only the first host lets every join succeed, and costs the cluster its majority when that host fails.
-func checkLinks(ctx context.Context, h *clusterHost, s *clusterState) {
-	for _, place := range s.closed {
-		h.say("%s", brokenLink("this host", place))
+func (s *clusterState) checkLinks(ctx context.Context, out console, c *config.Config) {
+	for _, peer := range s.closed {
+		out.printf("%s", brokenLink("this host", peer))
 	}
-	v, err := surveyMembers(ctx, h)
+	v, err := surveyMembers(ctx, c)
 	if err != nil {
-		h.say("Whether all members reach each other could not be asked: %v.", err)
+		out.printf("Whether all members reach each other could not be asked: %v.", err)
 		return
 	}
 	for _, pair := range v.Disconnected() {
 		s.cut = true
 		if warning := explainPair(pair, s); warning != "" {
-			h.say("%s", warning)
+			out.printf("%s", warning)
 		}
 	}
 	for _, m := range v.Members {
 		if m.Err != nil && !m.GetIsLearner() && !s.isClosed(m.GetName()) {
-			h.say("Whom %s reaches could not be asked at %s: %v.", m.Label(), m.Endpoint, m.Err)
+			out.printf("Whom %s reaches could not be asked at %s: %v.", m.Label(), m.Endpoint, m.Err)
 		}
 	}
 }
 
 // explainPair says what to do about two members that are not connected; "": it has been said.
 func explainPair(pair [2]*doctor.Member, s *clusterState) string {
-	place := func(m *doctor.Member) authority.Peer {
+	peer := func(m *doctor.Member) authority.Peer {
 		return authority.Peer{Name: m.GetName(), PeerURLs: m.GetPeerURLs()}
 	}
 	here, there := pair[0], pair[1]
@@ -122,7 +113,7 @@ func explainPair(pair [2]*doctor.Member, s *clusterState) string {
 	case s.isClosed(there.GetName()):
 		return ""
 	}
-	return brokenLink(there.Label(), place(here)) // the way there is open
+	return brokenLink(there.Label(), peer(here)) // the way there is open
 }
 
 func (s *clusterState) isClosed(name string) bool {
@@ -130,26 +121,26 @@ func (s *clusterState) isClosed(name string) bool {
 }
 
 // surveyMembers asks the members at their ports for clients, with this host's certificates.
-func surveyMembers(ctx context.Context, h *clusterHost) (*doctor.Cluster, error) {
-	asClient, unreadable := showing(h.config.ClientTLS.CertFile, h.config.ClientTLS.KeyFile, h.config.ClientTLS.TrustedCAFile)
-	asPeer, err := showing(h.config.PeerTLS.CertFile, h.config.PeerTLS.KeyFile, h.config.PeerTLS.TrustedCAFile)
+func surveyMembers(ctx context.Context, c *config.Config) (*doctor.Cluster, error) {
+	asClient, unreadable := clientTLS(c.ClientTLS.CertFile, c.ClientTLS.KeyFile, c.ClientTLS.TrustedCAFile)
+	asPeer, err := clientTLS(c.PeerTLS.CertFile, c.PeerTLS.KeyFile, c.PeerTLS.TrustedCAFile)
 	if err := errors.Join(unreadable, err); err != nil {
 		return nil, err
 	}
-	local := "unix://" + h.config.Listen.Local
+	local := "unix://" + c.Listen.Local
 	web := &http.Client{Transport: &http.Transport{TLSClientConfig: asClient, DisableKeepAlives: true}}
 	return doctor.Survey(ctx, &doctor.Client{
 		Endpoints: []string{local},
 		Timeout:   dialLimit,
 		Dial: func(endpoints ...string) (*clientv3.Client, error) {
-			c := clientv3.Config{Endpoints: endpoints, Logger: zap.NewNop()}
+			client := clientv3.Config{Endpoints: endpoints, Logger: zap.NewNop()}
 			if strings.HasPrefix(endpoints[0], "https://") {
-				c.TLS = asClient
+				client.TLS = asClient
 			}
-			return clientv3.New(c)
+			return clientv3.New(client)
 		},
 		Reach: func(_ context.Context, endpoint string) error {
-			if u, err := url.Parse(endpoint); err == nil && endpoint != local && !answers("tcp", u.Host) {
+			if endpoint != local && !acceptsAny(endpoint) {
 				return errors.New("its port for clients is closed to this host")
 			}
 			return nil
@@ -170,8 +161,8 @@ func surveyMembers(ctx context.Context, h *clusterHost) (*doctor.Cluster, error)
 	})
 }
 
-// showing returns the settings of a client that shows a certificate, and trusts the authorities in a file.
-func showing(certFile, keyFile, trustedFile string) (*tls.Config, error) {
+// clientTLS returns the settings of a client that shows a certificate, and trusts the authorities in a file.
+func clientTLS(certFile, keyFile, trustedFile string) (*tls.Config, error) {
 	cert, err := tls.LoadX509KeyPair(certFile, keyFile)
 	if err != nil {
 		return nil, err

@@ -21,19 +21,19 @@ import (
 
 // clusterOptions are what "kvd cluster create" and "kvd cluster join" both take.
 type clusterOptions struct {
-	configFile string
-	address    string // "": found
-	name       string // "": the host's
-	clientPort uint16
-	peerPort   uint16
-	yes        bool // ask nothing
-	ask        bool // ask also where there is nothing to decide
-	noStart    bool // the administrator starts the member
-	caCert     string
-	caKey      string
-	company    *company.Authority // of caCert; nil: none signs the cluster's authority
-	ownFlags   ownFlags
-	own        *ownCertificate // that this host brings; nil: the cluster signs one
+	configFile    string
+	address       string // "": found
+	name          string // "": the host's
+	clientPort    uint16
+	peerPort      uint16
+	yes           bool // ask nothing
+	ask           bool // ask also where there is nothing to decide
+	noStart       bool // the administrator starts the member
+	caCert        string
+	caKey         string
+	company       *company.Authority // of caCert; nil: none signs the cluster's authority
+	externalFlags externalFlags
+	external      *externalCertificate // that this host brings; nil: the cluster signs one
 	// newAuthority makes another authority for a cluster that has lost its own.
 	newAuthority bool
 	retention    string // of old revisions; "": not given
@@ -80,16 +80,16 @@ func (o *clusterOptions) bind(cmd *cobra.Command, address string) {
 func (o *clusterOptions) bindCompany(cmd *cobra.Command) {
 	cmd.Flags().StringVar(&o.caCert, "ca-cert", "", "certificates of your company's authority, up to its root: it signs the cluster's")
 	cmd.Flags().StringVar(&o.caKey, "ca-key", "", "key of that authority, which is read once (none: sign the request elsewhere)")
-	o.ownFlags.bind(cmd)
+	o.externalFlags.bind(cmd)
 }
 
 // readCompany reads the company's authority, if one is named.
 func (o *clusterOptions) readCompany() (err error) {
 	switch {
-	case o.ownFlags.given() && o.caKey != "":
+	case o.externalFlags.given() && o.caKey != "":
 		err = errors.New("--ca-key has the cluster sign certificates, and with --cert hosts bring their own: choose one")
-	case o.ownFlags.given():
-		o.own, err = o.ownFlags.read(o.caCert)
+	case o.externalFlags.given():
+		o.external, err = o.externalFlags.read(o.caCert)
 	case o.caCert != "":
 		o.company, err = company.Read(o.caCert, o.caKey, time.Now())
 	case o.caKey != "":
@@ -98,8 +98,8 @@ func (o *clusterOptions) readCompany() (err error) {
 	return err
 }
 
-// collect makes the faults of all flags wait for each other. To be called when all are bound.
-func (o *clusterOptions) collect(cmd *cobra.Command, t *tool) {
+// deferFaults collects the faults of all flags, to be reported together. Call it when all are bound.
+func (o *clusterOptions) deferFaults(cmd *cobra.Command, t *tool) {
 	cmd.Flags().VisitAll(func(f *pflag.Flag) { f.Value = lateFlag{f.Value, f.Name, o} })
 	cmd.SetFlagErrorFunc(func(_ *cobra.Command, err error) error {
 		t.outcome = cli.Fail(config.ExitStatus, err)
@@ -131,9 +131,9 @@ func (o *clusterOptions) complete() (faults []error) {
 	return faults
 }
 
-// recall takes what was not given from the configuration, if it is there. An address that
+// defaultsFromConfig takes what was not given from the configuration, if it is there. An address that
 // the host has lost is found anew.
-func (o *clusterOptions) recall(c *config.Config) {
+func (o *clusterOptions) defaultsFromConfig(c *config.Config) {
 	if o.name == "" && c.Given("name") {
 		o.name = c.Member.Name
 	}
@@ -156,4 +156,31 @@ func (o *clusterOptions) recall(c *config.Config) {
 			o.address = host
 		}
 	}
+}
+
+func (o *clusterOptions) peerAddress() string {
+	return net.JoinHostPort(o.address, fmt.Sprint(o.peerPort))
+}
+
+func (o *clusterOptions) peerURL() string { return "https://" + o.peerAddress() }
+
+func (o *clusterOptions) clientURL() string {
+	return "https://" + net.JoinHostPort(o.address, fmt.Sprint(o.clientPort))
+}
+
+// plaintextURL is where programs of this host reach a member that ran before it had certificates.
+func (o *clusterOptions) plaintextURL() string {
+	return fmt.Sprintf("http://127.0.0.1:%d", o.clientPort)
+}
+
+// resetCommand returns the command line that resets a host.
+func (o *clusterOptions) resetCommand() string {
+	command := "kvd cluster reset"
+	if o.configFile != config.DefaultFile {
+		command += " --config-file=" + o.configFile
+	}
+	if o.noStart {
+		command += " --no-stop"
+	}
+	return command
 }

@@ -31,7 +31,7 @@ type service struct {
 	known bool // a unit is known to read that configuration, or is to be started with it
 }
 
-func (o *clusterOptions) service() service {
+func newService(o *clusterOptions) service {
 	s := service{unit: "kvd", known: !o.noStart || isPackaged(o.configFile)}
 	if name := strings.TrimSuffix(filepath.Base(o.configFile), ".toml"); name != s.unit {
 		s.unit += "@" + name
@@ -65,10 +65,10 @@ func (s service) user(ctx context.Context) (uid, gid int, ok bool) {
 }
 
 // await runs a verb of systemctl that returns when the member serves. After limit the error is errStarting.
-func (s service) await(ctx context.Context, limit time.Duration, verb ...string) error {
+func (s service) await(ctx context.Context, limit time.Duration, verb string) error {
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
-	err := systemctl(ctx, append(verb, s.unit)...)
+	err := systemctl(ctx, verb, s.unit)
 	switch {
 	case err == nil:
 		return nil
@@ -77,6 +77,10 @@ func (s service) await(ctx context.Context, limit time.Duration, verb ...string)
 	}
 	return fmt.Errorf("%w\n\"journalctl -u %s\" has the member's own words", err, s.unit)
 }
+
+func (s service) enable(ctx context.Context) error { return systemctl(ctx, "enable", s.unit) }
+
+func (s service) stop(ctx context.Context) error { return systemctl(ctx, "stop", s.unit) }
 
 // disable stops the service, and keeps a boot or a connection from starting it.
 func (s service) disable(ctx context.Context) error {

@@ -160,7 +160,7 @@ func TestAJoinThatARebootCutsLeavesAllToTheService(t *testing.T) {
 		must(t, d.open(bootstrap.Options{DataDir: h.data()}))
 		defer d.close()
 		must(t, d.prepare(t.Context(), service{unit: "kvd", known: true}))
-		must(t, d.files.Write("tls/member.key", nil))
+		must(t, d.Write("tls/member.key", nil))
 		if others := notOwnedBy(t, h.data(), uid); !slices.Equal(others, want) {
 			t.Errorf("beside %s root has %q, want %q", name, others, want)
 		}

@@ -5,7 +5,6 @@ import (
 	"fmt"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/internal/authority"
 )
@@ -18,22 +17,16 @@ type clusterState struct {
 	closed  []authority.Peer // voters whose port takes no connection from this host
 	cut     bool             // two members that are up are not connected
 	users   bool             // authentication is on
-	signs   bool             // the cluster signs certificates
 }
 
-// lookAtCluster asks the member of this host, which has to have a majority.
-func lookAtCluster(ctx context.Context, h *clusterHost) (*clusterState, error) {
-	s := &clusterState{signs: h.options.own == nil}
-	err := h.atMember(ctx, func(ctx context.Context, c *clientv3.Client) error {
-		list, err := c.MemberList(ctx)
-		if err != nil {
-			return err
-		}
-		s.members, s.self = list.Members, list.Header.GetMemberId()
-		status, err := c.AuthStatus(ctx)
-		s.users = err != nil || status.Enabled // only then does it take a role to ask
-		return nil
-	})
+// clusterState returns the state of the member's cluster, which has to have a majority.
+func (m localMember) clusterState(ctx context.Context) (*clusterState, error) {
+	all, self, err := m.members(ctx)
+	if err != nil {
+		return nil, err
+	}
+	enabled, err := m.authEnabled(ctx)
+	s := &clusterState{members: all, self: self.GetID(), users: enabled || err != nil} // only then does the call need a role
 	var others []authority.Peer
 	for _, m := range s.members {
 		if m.IsLearner {
@@ -44,7 +37,7 @@ func lookAtCluster(ctx context.Context, h *clusterHost) (*clusterState, error) {
 		}
 	}
 	s.closed = unreachable(others)
-	return s, err
+	return s, nil
 }
 
 // String says in one line what the cluster is, and what it can stand.
@@ -70,14 +63,14 @@ func (s *clusterState) String() string {
 	return fmt.Sprintf("The cluster has %s, TLS, users %s; %s may fail.", text, users, spare)
 }
 
-// next says what to do after a host has joined.
-func (s *clusterState) next() string {
+// next says what to do after a host has joined. signs says that the cluster signs certificates.
+func (s *clusterState) next(signs bool) string {
 	switch {
 	case len(s.closed) > 0 || s.cut:
 		return "Next: kvctl doctor"
 	case s.voters%2 == 0:
 		return "Next: the same command on one more host, so that one more may fail.\n\"kvctl cluster invite\" prints a new token, if this one is used up."
-	case s.signs:
+	case signs:
 		return "Next, a certificate for a program. On a host that signs, such as the first:\n\n  kvctl client-certificate NAME\n"
 	}
 	return "Next, a user for your first program: kvctl user add NAME"

@@ -348,7 +348,7 @@ func TestAnAddressIsChosenByItsNumber(t *testing.T) {
 	found := []string{"10.0.0.1", "192.168.0.1"}
 	for answer, want := range map[string]string{"2\n": "192.168.0.1", " 10.0.0.1": "10.0.0.1", "3\n": "", "0\n": "", "": "", "yes\n": ""} {
 		var out strings.Builder
-		got, err := chooseAddress(strings.NewReader(answer), &out, found)
+		got, err := chooseAddress(console{in: strings.NewReader(answer), out: &out}, found)
 		if got != want || (err == nil) != (want != "") || !strings.Contains(out.String(), "  2  192.168.0.1\n") {
 			t.Errorf("%q: %q, %v\n%s", answer, got, err, out.String())
 		}

@@ -6,6 +6,8 @@ import (
 	"os"
 	"path/filepath"
 	"runtime"
+	"slices"
+	"strings"
 
 	"kvd/internal/config"
 	"kvd/internal/daemon"
@@ -65,4 +67,9 @@ func runConfig(args []string, out, errs io.Writer) int {
 	text, status := show[args[0]](args[1:], os.Environ(), os.ReadFile)
 	fmt.Fprint(out, text)
 	return status
+}
+
+// environWithout returns the environment without a variable that is no option of the daemon.
+func environWithout(name string) []string {
+	return slices.DeleteFunc(os.Environ(), func(pair string) bool { return strings.HasPrefix(pair, name+"=") })
 }

@@ -1,7 +1,6 @@
 package main
 
 import (
-	"bufio"
 	"cmp"
 	"context"
 	"errors"
@@ -110,8 +109,7 @@ func runMember(args []string, in io.Reader, out, errs io.Writer) int {
 		fmt.Fprintln(errs, "kvd member rejoin:", err)
 		return config.ExitStatus
 	}
-	environ := slices.DeleteFunc(os.Environ(), func(pair string) bool { return strings.HasPrefix(pair, passwordVariable+"=") })
-	c, err := config.LoadForTools(rest, environ, os.ReadFile)
+	c, err := config.LoadForTools(rest, environWithout(passwordVariable), os.ReadFile)
 	switch {
 	case errors.Is(err, config.ErrHelp):
 		fmt.Fprint(out, memberUsage)
@@ -183,19 +181,6 @@ func findEndpoints(ctx context.Context, c *config.Config, known []member.Member,
 	}
 	return nil, fmt.Errorf("who else is in the cluster cannot be read from the data directory, and was not told at the peer URLs (%w); name client URLs of other members with --endpoints",
 		cmp.Or(err, errors.New("no other member has run")))
-}
-
-// confirm asks whether to go on.
-func confirm(in io.Reader, out io.Writer) (bool, error) {
-	fmt.Fprint(out, "Do this? Type yes to go on: ")
-	line, err := bufio.NewReader(in).ReadString('\n')
-	if err != nil && !errors.Is(err, io.EOF) {
-		return false, err
-	}
-	if !strings.HasSuffix(line, "\n") {
-		fmt.Fprintln(out)
-	}
-	return strings.TrimSpace(line) == "yes", nil
 }
 
 // passwordVariable is not an option of the daemon.

@@ -10,7 +10,6 @@ import (
 	"syscall"
 	"testing"
 
-	"kvd/internal/config"
 	"kvd/internal/store"
 )
 
@@ -95,16 +94,13 @@ func TestInvitationsAreTheServicesWhereRootHasMadeTheDataDirectory(t *testing.T)
 	data := filepath.Join(dir, "data")
 	must(t, os.WriteFile(filepath.Join(dir, "systemctl"), fmt.Appendf(nil, "#!/bin/sh\nchown -R %d:%[1]d '%s'\n", user, data), 0o755))
 	t.Setenv("PATH", dir+":"+os.Getenv("PATH"))
-	h := &clusterHost{
-		tool: newTool(io.Discard, io.Discard), options: &clusterOptions{name: "one", address: "127.0.0.1", peerPort: 1, configFile: "kvd.toml"},
-		config: &config.Config{Member: config.Member{DataDir: data}, Listen: config.Listen{Local: filepath.Join(dir, "s")}},
-	}
-	must(t, h.open(h.place()))
-	defer h.close()
-	must(t, h.prepare(t.Context(), service{}))
-	must(t, h.makeAuthority())
-	must(t, h.start(t.Context(), patience))
-	_, err := inviteTwo(h)
+	file := filepath.Join(dir, "kvd.toml")
+	must(t, os.WriteFile(file, fmt.Appendf(nil, "data-dir = %q\nlocal-socket = %q\n", data, filepath.Join(dir, "s")), 0o600))
+	s, err := inspect(newTool(io.Discard, io.Discard), &clusterOptions{name: "one", address: "127.0.0.1", peerPort: 1, configFile: file})
+	defer s.data.close()
+	must(t, err)
+	must(t, creation{s}.install(t.Context(), true))
+	_, err = s.data.createToken([]string{s.options.peerAddress()}, 2)
 	must(t, err)
 	must(t, filepath.WalkDir(data, func(path string, d os.DirEntry, err error) error {
 		must(t, err)

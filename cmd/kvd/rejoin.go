@@ -117,7 +117,7 @@ func (r *rejoin) run(ctx context.Context) error {
 		}
 	}
 	if err := r.do(ctx, p); err != nil {
-		return fmt.Errorf("%w\nit is safe to run the command again", err)
+		return withRepeatHint(err)
 	}
 	return nil
 }
@@ -195,6 +195,8 @@ func (r *rejoin) printPlan(p plan) {
 
 // badSuffix and a date are appended to the names of old data.
 const badSuffix = ".bad-"
+
+func asideDate(t time.Time) string { return t.UTC().Format("20060102T150405Z") }
 
 // do carries out the plan. It removes the member from the cluster before it touches the
 // data, and leaves the note for the next start before a start can find an empty
@@ -311,7 +313,7 @@ func (r *rejoin) note(id member.ID, all []member.Member, promote bool) *bootstra
 
 // setDataAside moves the old data out of the way.
 func (r *rejoin) setDataAside() error {
-	aside, err := r.remains.SetAside(badSuffix + r.now().UTC().Format("20060102T150405Z"))
+	aside, err := r.remains.SetAside(badSuffix + asideDate(r.now()))
 	if err != nil {
 		return err
 	}

@@ -19,8 +19,8 @@ import (
 	"kvd/internal/wal"
 )
 
-// rejoinFile lies in the data directory, beside member/, which it outlives.
-const rejoinFile = "kvd-rejoin.json"
+// RejoinFile lies in the data directory, beside member/, which it outlives.
+const RejoinFile = "kvd-rejoin.json"
 
 // Rejoin says how the next start comes to a member where there is none: it
 // joins a cluster that knows it already, whatever the options say of a first
@@ -71,14 +71,14 @@ func (c candidate) identify(ctx context.Context) (*identity, error) {
 	}
 	if err != nil {
 		return nil, fmt.Errorf("rejoin the cluster (%s): %w; if its members have changed since, run '%s' again",
-			filepath.Join(c.o.DataDir, rejoinFile), err, r.command())
+			filepath.Join(c.o.DataDir, RejoinFile), err, r.command())
 	}
 	return as, nil
 }
 
 // ReadRejoin reads what was left for the next start; nil: nothing was.
 func ReadRejoin(dataDir string) (*Rejoin, error) {
-	path := filepath.Join(dataDir, rejoinFile)
+	path := filepath.Join(dataDir, RejoinFile)
 	text, err := os.ReadFile(path)
 	if errors.Is(err, os.ErrNotExist) {
 		return nil, nil
@@ -117,7 +117,7 @@ func (r *Rejoin) Write(dataDir string) error {
 	dir, err := datadir.Open(dataDir)
 	if err == nil {
 		defer dir.Close()
-		err = dir.Write(rejoinFile, append(text, '\n'))
+		err = dir.Write(RejoinFile, append(text, '\n'))
 	}
 	if err != nil {
 		return fmt.Errorf("write how to rejoin the cluster: %w", err)
@@ -127,7 +127,7 @@ func (r *Rejoin) Write(dataDir string) error {
 
 // ForgetRejoin removes what was left, if anything was.
 func ForgetRejoin(dataDir string) error {
-	err := os.Remove(filepath.Join(dataDir, rejoinFile))
+	err := os.Remove(filepath.Join(dataDir, RejoinFile))
 	if errors.Is(err, os.ErrNotExist) {
 		return nil
 	}

@@ -35,7 +35,7 @@ func TestWhatIsLeftForTheNextStartIsReadAgain(t *testing.T) {
 	if names, _ := os.ReadDir(dir); len(names) != 0 {
 		t.Errorf("%v are left", names)
 	}
-	must(t, os.WriteFile(filepath.Join(dir, rejoinFile), []byte("{"), 0o600))
+	must(t, os.WriteFile(filepath.Join(dir, RejoinFile), []byte("{"), 0o600))
 	if _, err := ReadRejoin(dir); err == nil || !strings.Contains(err.Error(), "run 'kvd member rejoin' again") {
 		t.Errorf("half a file: %v", err)
 	}

@@ -54,13 +54,13 @@ func TestARejoinWritesToNoFileBehindALink(t *testing.T) {
 	top := t.TempDir()
 	data, victim := owned(t, runner, top, "data"), filepath.Join(top, "victim")
 	must(t, os.WriteFile(victim, []byte("precious"), 0o600))
-	linked(t, runner, victim, data, rejoinFile)
+	linked(t, runner, victim, data, RejoinFile)
 	must(t, (&Rejoin{Name: "n1"}).Write(data))
 	if text, err := os.ReadFile(victim); err != nil || string(text) != "precious" {
 		t.Errorf("the file elsewhere holds %q, %v", text, err)
 	}
 	belongs(t, victim, 0)
-	belongs(t, filepath.Join(data, rejoinFile), runner)
+	belongs(t, filepath.Join(data, RejoinFile), runner)
 	if r, err := ReadRejoin(data); err != nil || r.Name != "n1" {
 		t.Errorf("read %+v, %v", r, err)
 	}

@@ -54,6 +54,11 @@ type option struct {
 
 func (o *option) is(t optionFlag) bool { return o.flags&t != 0 }
 
+func (o *option) isBoolean() bool {
+	_, is := o.bind(new(Config)).(boolean)
+	return is
+}
+
 // variable returns the name of the option in the environment.
 func (o *option) variable() string { return variablePrefix + variableSuffix(o.name) }
 
@@ -81,6 +86,16 @@ func table() []*option {
 		all = append(all, part...)
 	}
 	return all
+}
+
+// optionNamed returns an option of the table; nil: there is none.
+func optionNamed(name string) *option {
+	for _, o := range table() {
+		if o.name == name {
+			return o
+		}
+	}
+	return nil
 }
 
 // legacyFlags returns flags of old that etcd accepts without a word, as booleans.

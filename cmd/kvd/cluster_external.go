@@ -1,7 +1,6 @@
 package main
 
 import (
-	"cmp"
 	"crypto"
 	"crypto/x509"
 	"errors"
@@ -15,23 +14,24 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/internal/company"
+	"kvd/internal/datadir"
 	"kvd/internal/listen"
 )
 
-// ownFlags name the certificate that a host brings, where the cluster signs none.
-type ownFlags struct{ cert, key, hostname string }
+// externalFlags name the certificate that a host brings, where the cluster signs none.
+type externalFlags struct{ cert, key, hostname string }
 
-func (f *ownFlags) bind(cmd *cobra.Command) {
+func (f *externalFlags) bind(cmd *cobra.Command) {
 	cmd.Flags().StringVar(&f.cert, "cert", "", "this host's certificate from your company, where the cluster is to sign none; kvd uses the file as it is, and follows its renewal")
 	cmd.Flags().StringVar(&f.key, "key", "", "with --cert: its key")
 	cmd.Flags().StringVar(&f.hostname, "member-hostname", "", "with --cert: host name that the certificates of all members have, and no others")
 }
 
 // given reports whether one of the flags is.
-func (f *ownFlags) given() bool { return *f != ownFlags{} }
+func (f *externalFlags) given() bool { return *f != externalFlags{} }
 
-// ownCertificate is the certificate that a host brings, and whom it trusts.
-type ownCertificate struct {
+// externalCertificate is the certificate that a host brings, and whom it trusts.
+type externalCertificate struct {
 	certFile, keyFile, caFile string
 	hostname                  string // that only members have
 	key                       crypto.Signer
@@ -40,7 +40,7 @@ type ownCertificate struct {
 }
 
 // read reads the files as a member does.
-func (f *ownFlags) read(caFile string) (*ownCertificate, error) {
+func (f *externalFlags) read(caFile string) (*externalCertificate, error) {
 	var faults []error
 	for name, value := range map[string]string{"--cert": f.cert, "--key": f.key, "--ca-cert": caFile, "--member-hostname": f.hostname} {
 		if value == "" {
@@ -50,7 +50,7 @@ func (f *ownFlags) read(caFile string) (*ownCertificate, error) {
 	if len(faults) > 0 {
 		return nil, errors.Join(faults...)
 	}
-	c := &ownCertificate{hostname: f.hostname, roots: x509.NewCertPool()}
+	c := &externalCertificate{hostname: f.hostname, roots: x509.NewCertPool()}
 	for _, file := range []struct {
 		from string
 		to   *string
@@ -78,24 +78,28 @@ func (f *ownFlags) read(caFile string) (*ownCertificate, error) {
 	return c, err
 }
 
-// check returns why the certificate will not do for a member at an address, whose service runs as a user.
-func (c *ownCertificate) check(address string, uid, gid int) (faults []error) {
+// check returns why the certificate will not do for a member at an address, whose service runs as
+// owner (nil: as the caller). A nil certificate has no faults.
+func (c *externalCertificate) check(address string, owner *datadir.Owner) (faults []error) {
+	if c == nil {
+		return nil
+	}
 	if err := c.chain[0].VerifyHostname(address); err != nil {
 		faults = append(faults, fmt.Errorf("--cert: members reach this host at its address, which %s has to have: %w", c.certFile, err))
 	}
-	if err := c.believes(c.chain); err != nil {
+	if err := c.verifyMember(c.chain); err != nil {
 		faults = append(faults, fmt.Errorf("--cert: %s: %w", c.certFile, err))
 	}
 	for _, path := range []string{c.certFile, c.keyFile, c.caFile} {
-		if !readable(path, uid, gid) {
-			faults = append(faults, fmt.Errorf("the service (user %d) may not read %s, nor see when it is renewed: let its group read it", uid, path))
+		if owner != nil && !readable(path, *owner) { // the caller has read it
+			faults = append(faults, fmt.Errorf("the service (user %d) may not read %s, nor see when it is renewed: let its group read it", owner.UID, path))
 		}
 	}
 	return faults
 }
 
-// believes checks the certificates that a member shows: the company has signed them, for a member.
-func (c *ownCertificate) believes(shown []*x509.Certificate) error {
+// verifyMember checks the certificates that a member shows: the company has signed them, for a member.
+func (c *externalCertificate) verifyMember(shown []*x509.Certificate) error {
 	between := x509.NewCertPool()
 	for _, cert := range shown[1:] {
 		between.AddCert(cert)
@@ -111,28 +115,18 @@ func (c *ownCertificate) believes(shown []*x509.Certificate) error {
 	return nil
 }
 
-// judge returns what believes members; nil: the cluster signs for this host.
-func (c *ownCertificate) judge() func([]*x509.Certificate) error {
-	if c == nil {
-		return nil
-	}
-	return c.believes
-}
-
-// readable reports whether a user may read a file, as far as the kernel says. uid -1 is the caller.
-func readable(path string, uid, gid int) bool {
-	cmd := exec.Command("test", "-r", path)
-	if uid >= 0 {
-		as := &syscall.Credential{Uid: uint32(uid), Gid: uint32(gid)}
-		if u, err := user.LookupId(strconv.Itoa(uid)); err == nil {
-			groups, err := u.GroupIds()
-			for _, id := range groups {
-				if n, bad := strconv.ParseUint(id, 10, 32); cmp.Or(err, bad) == nil {
-					as.Groups = append(as.Groups, uint32(n))
-				}
+// readable reports whether a user may read a file, as far as the kernel says.
+func readable(path string, by datadir.Owner) bool {
+	as := &syscall.Credential{Uid: uint32(by.UID), Gid: uint32(by.GID)}
+	if u, err := user.LookupId(strconv.Itoa(by.UID)); err == nil {
+		groups, _ := u.GroupIds() // else it has its own group alone
+		for _, id := range groups {
+			if n, err := strconv.ParseUint(id, 10, 32); err == nil {
+				as.Groups = append(as.Groups, uint32(n))
 			}
 		}
-		cmd.SysProcAttr = &syscall.SysProcAttr{Credential: as}
 	}
+	cmd := exec.Command("test", "-r", path)
+	cmd.SysProcAttr = &syscall.SysProcAttr{Credential: as}
 	return cmd.Run() == nil
 }

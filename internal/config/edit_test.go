@@ -22,14 +22,14 @@ peer-client-cert-auth = false
 		return c
 	}
 	wanted := []Setting{{"name", "one"}, {"listen-peer-urls", "http://127.0.0.1:2390"}, {"peer-client-cert-auth", "true"}}
-	changes, faults := load().Change(wanted)
+	changes, faults := load().Diff(wanted, Overwrite)
 	if len(changes) != 2 || len(faults) != 0 {
 		t.Errorf("%v, %v", changes, faults)
 	}
-	if _, faults := load("KVD_PEER_CLIENT_CERT_AUTH=false").Change(wanted); len(faults) != 1 || !strings.Contains(faults[0].Error(), "take it out there") {
+	if _, faults := load("KVD_PEER_CLIENT_CERT_AUTH=false").Diff(wanted, Overwrite); len(faults) != 1 || !strings.Contains(faults[0].Error(), "take it out there") {
 		t.Errorf("what the environment says: %v", faults)
 	}
-	file = string(Rewrite([]byte(file), "Why.", changes))
+	file = string(Edit([]byte(file), "Why.", changes))
 	const want = `name = "one" # stays
 # listen_peer_urls = [ # all of it goes
 #   "http://127.0.0.1:2380",
@@ -43,7 +43,7 @@ peer-client-cert-auth = true
 	if file != want {
 		t.Errorf("it is\n%s", file)
 	}
-	if changes, faults := load().Change(wanted); len(changes)+len(faults) > 0 {
+	if changes, faults := load().Diff(wanted, Overwrite); len(changes)+len(faults) > 0 {
 		t.Errorf("once more: %v, %v", changes, faults)
 	}
 }

@@ -1,0 +1,136 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"net"
+	"net/http"
+	"net/url"
+	"slices"
+	"strings"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
+
+	"kvd/cmd/internal/cli"
+)
+
+// localMember is the member of this host, reached by its local socket.
+type localMember struct{ socket string }
+
+// runs reports whether the member accepts connections.
+func (m localMember) runs() bool { return accepts("unix", m.socket) }
+
+// accepts reports whether a connection to an address succeeds within dialLimit.
+func accepts(network, address string) bool {
+	conn, err := (&net.Dialer{Timeout: dialLimit}).Dial(network, address)
+	if err != nil {
+		return false
+	}
+	conn.Close()
+	return true
+}
+
+// acceptsAny reports whether a connection to one of some URLs succeeds.
+func acceptsAny(urls ...string) bool {
+	return slices.ContainsFunc(urls, func(text string) bool {
+		u, err := url.Parse(text)
+		return err == nil && accepts("tcp", u.Host)
+	})
+}
+
+// call runs do with a client of the member, for callLimit at most.
+func (m localMember) call(ctx context.Context, do func(context.Context, *clientv3.Client) error) error {
+	ctx, cancel := context.WithTimeout(ctx, callLimit)
+	defer cancel()
+	c, err := clientv3.New(clientv3.Config{Endpoints: []string{"unix://" + m.socket}, DialTimeout: dialLimit, Logger: zap.NewNop()})
+	if err != nil {
+		return err
+	}
+	defer c.Close()
+	return do(ctx, c)
+}
+
+// members returns the members of its cluster. self is nil if it is not among them.
+func (m localMember) members(ctx context.Context, options ...clientv3.OpOption) (all []*pb.Member, self *pb.Member, err error) {
+	err = m.call(ctx, func(ctx context.Context, c *clientv3.Client) error {
+		list, err := c.MemberList(ctx, options...)
+		if err != nil {
+			return err
+		}
+		all = list.Members
+		if at := slices.IndexFunc(all, func(m *pb.Member) bool { return m.ID == list.Header.GetMemberId() }); at >= 0 {
+			self = all[at]
+		}
+		return nil
+	})
+	return all, self, err
+}
+
+// knownMembers returns the members as this one knows them, which takes no majority.
+func (m localMember) knownMembers(ctx context.Context) ([]*pb.Member, error) {
+	all, _, err := m.members(ctx, clientv3.WithSerializable())
+	return all, err
+}
+
+// updatePeerURL changes where the cluster reaches this member, if that was elsewhere.
+func (m localMember) updatePeerURL(ctx context.Context, peerURL string) error {
+	_, self, err := m.members(ctx)
+	if self == nil || slices.Equal(self.PeerURLs, []string{peerURL}) {
+		return err
+	}
+	return m.call(ctx, func(ctx context.Context, c *clientv3.Client) error {
+		_, err := c.MemberUpdate(ctx, self.ID, []string{peerURL})
+		return err
+	})
+}
+
+// authEnabled reports whether authentication is on.
+func (m localMember) authEnabled(ctx context.Context) (enabled bool, err error) {
+	err = m.call(ctx, func(ctx context.Context, c *clientv3.Client) error {
+		status, err := c.AuthStatus(ctx)
+		enabled = err == nil && status.Enabled
+		return err
+	})
+	return enabled, err
+}
+
+// enableAuth turns authentication on. The user root has no password: the local socket knows it.
+func (m localMember) enableAuth(ctx context.Context) error {
+	return m.call(ctx, func(ctx context.Context, c *clientv3.Client) error {
+		if _, err := c.UserAddWithOptions(ctx, "root", "", &clientv3.UserAddOptions{NoPassword: true}); err != nil && !errors.Is(err, rpctypes.ErrUserAlreadyExist) {
+			return err
+		}
+		if _, err := c.UserGrantRole(ctx, "root", "root"); err != nil {
+			return err
+		}
+		_, err := c.AuthEnable(ctx)
+		return err
+	})
+}
+
+// callPage sends a request to a page below /kvd/cluster, and decodes the response.
+func (m localMember) callPage(ctx context.Context, method, page string, request, response any) error {
+	ctx, cancel := context.WithTimeout(ctx, callLimit)
+	defer cancel()
+	status, text, err := cli.AskLocal(ctx, m.socket, method, page, request)
+	if err != nil {
+		return err
+	}
+	if status != http.StatusOK {
+		return errors.New(cmp.Or(strings.TrimSpace(string(text)), http.StatusText(status)))
+	}
+	return json.Unmarshal(text, response)
+}
+
+// hasPage reports whether the member serves a page below /kvd/cluster.
+func (m localMember) hasPage(ctx context.Context, page string) bool {
+	ctx, cancel := context.WithTimeout(ctx, callLimit)
+	defer cancel()
+	status, _, err := cli.AskLocal(ctx, m.socket, http.MethodGet, page, nil)
+	return err == nil && status != http.StatusNotFound
+}

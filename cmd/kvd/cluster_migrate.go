@@ -1,0 +1,352 @@
+package main
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"net/http"
+	"net/url"
+	"os"
+	"slices"
+	"strings"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"kvd/internal/authority"
+	"kvd/internal/config"
+	"kvd/internal/member"
+)
+
+// Pages of the local socket below /kvd/cluster, by which a member shows what it has in service.
+const (
+	filesPage     = "/files"     // its certificates are the cluster's
+	authorityPage = "/authority" // it holds the cluster's authority
+)
+
+// migration gives the member of this host, one of several, certificates of its cluster's authority while
+// the cluster serves. "kvd cluster create" makes that authority on the first host, "kvd cluster join" follows
+// on the others. Addresses stay, and so does the way in which clients are authenticated.
+type migration struct {
+	setup
+	managed   bool     // its certificates are the cluster's already, but of an authority that is lost
+	expired   bool     // and they have expired, so there is no majority before the others have new ones, too
+	plaintext bool     // members do not use TLS
+	urls      []string // of this member, with TLS
+}
+
+// withTLS returns URLs with TLS in place of plain text.
+func withTLS(all []url.URL) (list []string) {
+	for _, u := range all {
+		if u.Scheme == "http" {
+			u.Scheme = "https"
+		}
+		list = append(list, u.String())
+	}
+	return list
+}
+
+// newMigration plans the changes to the member's configuration.
+func newMigration(s setup) (*migration, []error) {
+	c, file := s.config, s.data.tlsPath
+	m := &migration{setup: s, managed: c.PeerTLS.CertFile == file(authority.PeerFile), urls: withTLS(c.Advertise.Peer)}
+	if present, err := s.data.host().Read(); m.managed && err == nil {
+		m.expired = present.Expired(time.Now())
+	}
+	m.plaintext = !slices.Equal(m.urls, config.URLStrings(c.Advertise.Peer))
+	settings := []config.Setting{
+		{Name: "listen-peer-urls", Value: strings.Join(withTLS(c.Listen.Peer), ",")},
+		{Name: "initial-advertise-peer-urls", Value: strings.Join(m.urls, ",")},
+		{Name: "peer-cert-file", Value: file(authority.PeerFile)},
+		{Name: "peer-key-file", Value: file(authority.KeyFile)},
+		{Name: "peer-trusted-ca-file", Value: file(authority.MembersCAFile)},
+		{Name: "peer-client-cert-auth", Value: "true"},
+	}
+	if c.ClientTLS.CertFile == "" && !c.ClientTLS.Auto { // else clients are let in as they are
+		plain := config.URLStrings(c.Listen.Client)
+		settings = append(settings,
+			config.Setting{Name: "listen-client-urls", Value: strings.Join(append(withTLS(c.Listen.Client), plain...), ",")},
+			config.Setting{Name: "advertise-client-urls", Value: strings.Join(config.URLStrings(c.Advertise.Client), ",")},
+			config.Setting{Name: "cert-file", Value: file(authority.ClientFile)},
+			config.Setting{Name: "key-file", Value: file(authority.KeyFile)},
+			config.Setting{Name: "trusted-ca-file", Value: file(authority.ClientsCAFile)},
+			config.Setting{Name: "client-cert-auth", Value: "true"})
+	}
+	return m, append(c.plan(settings, config.Overwrite), m.conflicts()...)
+}
+
+// conflicts returns the settings of peer TLS that cannot stay beside an authority.
+func (m *migration) conflicts() (faults []error) {
+	peers := m.config.PeerTLS
+	for option, given := range map[string]bool{
+		"peer-cert-allowed-cn": len(peers.AllowedCNs) > 0, "peer-cert-allowed-hostname": len(peers.AllowedHostnames) > 0,
+		"peer-client-cert-file": peers.ClientCertFile != "",
+	} {
+		if given {
+			faults = append(faults, fmt.Errorf("%s: %s does not fit certificates that the cluster makes itself: take it out on all hosts, and restart their members one after the other",
+				m.config.Origin(option), option))
+		}
+	}
+	switch {
+	case m.plaintext || m.managed:
+	case peers.CertFile == "" || peers.TrustedCAFile == "":
+		faults = append(faults, errors.New("members do not check each other's certificates by an authority (peer-trusted-ca-file), so none can take its place; "+
+			"give them certificates that they check first (docs/security.md)"))
+	default:
+		for _, file := range []string{peers.CertFile, peers.KeyFile, peers.TrustedCAFile} {
+			if _, err := os.ReadFile(file); err != nil {
+				faults = append(faults, fmt.Errorf("what members have shown each other so far goes on for a while, and cannot be read: %w; "+
+					"a credential is there for the service alone: name its file instead, and restart the member", err))
+			}
+		}
+	}
+	slices.SortFunc(faults, func(a, b error) int { return strings.Compare(a.Error(), b.Error()) })
+	return faults
+}
+
+// confirmPlan shows how the configuration is to be changed, and asks whether that may be done.
+func (m *migration) confirmPlan() error {
+	if !m.config.changes() {
+		return nil
+	}
+	m.config.show(m.console)
+	return m.confirm()
+}
+
+// previousTrust returns whom members and clients trust so far.
+func (m *migration) previousTrust() (authority.PreviousTrust, error) {
+	b := authority.PreviousTrust{Plain: m.plaintext}
+	if m.plaintext {
+		return b, nil
+	}
+	var err error
+	if b.Members, err = os.ReadFile(m.config.PeerTLS.TrustedCAFile); err != nil || !m.managed {
+		return b, err
+	}
+	b.Clients, err = m.data.read(authority.TLSDirectory, authority.ClientsCAFile)
+	return b, err
+}
+
+// install writes the certificates, so that the member goes on showing what it has shown so far, and
+// changes the configuration. Each step may be repeated.
+func (m *migration) install(signed *authority.Certificates) error {
+	if m.managed {
+		return m.data.host().Refresh(signed, time.Now())
+	}
+	name, text := authority.PlaintextFile, []byte("The port for members speaks plain text, too, until all members are reached by TLS.\n")
+	if !m.plaintext {
+		name, text = authority.PreviousCertFile, nil
+		for _, file := range []string{m.config.PeerTLS.CertFile, m.config.PeerTLS.KeyFile} {
+			part, err := os.ReadFile(file)
+			if err != nil {
+				return err
+			}
+			text = append(append(text, part...), '\n')
+		}
+	}
+	if err := m.data.writeTLS(name, text); err != nil {
+		return err
+	}
+	if err := m.data.host().Write(signed); err != nil {
+		return err
+	}
+	return m.config.commit(replacedComment)
+}
+
+// checkRestart refuses, before anything is changed, what would end in a restart while another member is down.
+func (m *migration) checkRestart(ctx context.Context, page string) error {
+	if m.options.noStart || m.member.hasPage(ctx, page) {
+		return nil
+	}
+	return m.checkOthersUp(ctx)
+}
+
+func (m *migration) checkOthersUp(ctx context.Context) error {
+	all, err := m.member.knownMembers(ctx)
+	for _, other := range all {
+		if !acceptsAny(other.PeerURLs...) {
+			err = errors.Join(err, fmt.Errorf("member %s at %s does not answer, and this one has to be restarted: start that one first, or remove it", other.Name, strings.Join(other.PeerURLs, ",")))
+		}
+	}
+	return err
+}
+
+// restart restarts the member, if it does not have in service yet what a page shows. The others
+// have to be up: one is down at a time.
+func (m *migration) restart(ctx context.Context, page string) (done bool, err error) {
+	if m.member.hasPage(ctx, page) {
+		return true, nil
+	}
+	if m.options.noStart {
+		m.printf("Restart the member now, and run this command once more.")
+		return false, nil
+	}
+	if err := m.checkOthersUp(ctx); err != nil {
+		return false, err
+	}
+	m.printf("Restarting the service.")
+	limit := startLimit
+	if m.expired {
+		limit = majorityLimit
+	}
+	if err := m.service.await(ctx, limit, "restart"); err != nil && (!m.expired || !errors.Is(err, errStarting)) {
+		return false, err
+	}
+	if !m.member.hasPage(ctx, page) {
+		return false, errors.New("the member runs, and has not taken the certificates into service: does the unit read " + m.options.configFile + "?")
+	}
+	return true, nil
+}
+
+// planMigration checks that the cluster of this host's member can get an authority, which this host then has.
+func planMigration(ctx context.Context, s setup, hasKeys bool) (action, []error) {
+	m, faults := newMigration(s)
+	if m.managed && !hasKeys && !m.options.newAuthority {
+		faults = append(faults, errors.New(`this host does not hold the keys of its cluster's authority ("kvctl cluster authority" says who does); if they are lost, and no copy is left, --new-authority makes another one here`))
+	}
+	if !m.managed && m.options.newAuthority {
+		faults = append(faults, errors.New("--new-authority is for a cluster whose authority is lost, and this one has none"))
+	}
+	if m.options.retention != "" {
+		faults = append(faults, fmt.Errorf("--%s is for a new cluster: the members of this one are there already, so put the option into the configuration of each", retentionOption))
+	}
+	if m.options.company != nil {
+		faults = append(faults, errors.New("--ca-cert: have the company sign when all members have certificates of the cluster's authority (kvctl cluster certify)"))
+	}
+	if m.options.external != nil {
+		faults = append(faults, errors.New("--cert: the members of this cluster are there already; give them certificates of their company by its configuration (docs/security.md)"))
+	}
+	all, err := m.member.knownMembers(ctx)
+	if err != nil {
+		return nil, append(faults, err)
+	}
+	return m.create, append(faults, refuseEtcd(ctx, all)...)
+}
+
+// create makes an authority for the cluster of this host's member.
+func (m *migration) create(ctx context.Context) error {
+	if err := m.checkRestart(ctx, authorityPage); err != nil {
+		return err
+	}
+	if err := m.confirmPlan(); err != nil {
+		return err
+	}
+	if !m.member.hasPage(ctx, authorityPage) {
+		if err := m.createAuthority(); err != nil {
+			return err
+		}
+	}
+	if done, err := m.restart(ctx, authorityPage); err != nil || !done {
+		return err
+	}
+	all, err := m.member.knownMembers(ctx)
+	if err != nil {
+		return err
+	}
+	var addresses []string
+	for _, text := range m.urls {
+		if u, err := url.Parse(text); err == nil {
+			addresses = append(addresses, u.Host)
+		}
+	}
+	hosts, where := len(all)-1, "the hosts of the other members, one after the other"
+	if hosts == 0 {
+		hosts, where = 2, "each of the next two hosts"
+	}
+	token, err := m.data.createToken(addresses, hosts)
+	if err != nil {
+		return err
+	}
+	m.printf("This host holds the cluster's authority, and clients go on as before.\n\"kvctl cluster certificates\" here shows who has its certificates.\n"+
+		"On %s, within an hour:\n\n  kvd cluster join %s\n", where, token)
+	return nil
+}
+
+// createAuthority makes the authority, and takes certificates from it.
+func (m *migration) createAuthority() error {
+	before, err := m.previousTrust()
+	if err != nil {
+		return fmt.Errorf("whom members trust so far: %w", err)
+	}
+	if err := authority.CreateForMigration(m.data.Files, before, time.Now()); err != nil {
+		return err
+	}
+	signed, err := m.data.signForSelf(m.options.name, authority.HostsOf(member.Member{PeerURLs: m.urls, ClientURLs: config.URLStrings(m.config.Advertise.Client)}))
+	if err != nil {
+		return err
+	}
+	if err := m.data.writeTLS(authority.JoinCertFile, signed.Peer); err != nil {
+		return err
+	}
+	return m.install(signed)
+}
+
+// planMigrationJoin plans for a member that runs, and whose cluster has got an authority.
+func planMigrationJoin(s setup, request *joinRequest) (action, []error) {
+	m, faults := newMigration(s)
+	request.peerURL = m.urls[0]
+	return func(ctx context.Context) error { return m.join(ctx, request) }, faults
+}
+
+// join has the member take certificates from the authority of its cluster.
+func (m *migration) join(ctx context.Context, request *joinRequest) error {
+	if err := m.checkRestart(ctx, filesPage); err != nil {
+		return err
+	}
+	if m.config.changes() && !m.options.yes {
+		if err := request.check(ctx, true); err != nil {
+			return err
+		}
+	}
+	if err := m.confirmPlan(); err != nil {
+		return err
+	}
+	if err := request.open(); err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, m.options.wait)
+	defer cancel()
+	response, err := request.send(ctx)
+	if err != nil {
+		return request.abandon(err)
+	}
+	if err := m.install(response.Certificates); err != nil {
+		return withRepeatHint(err)
+	}
+	if done, err := m.restart(ctx, filesPage); err != nil || !done {
+		return err
+	}
+	request.client.Serves = true
+	if _, err := request.poll(ctx, response, isSigned); err != nil {
+		return withRepeatHint(err)
+	}
+	m.printf("This member has taken the cluster's certificates.")
+	return nil
+}
+
+// refuseEtcd refuses a cluster with members of etcd: they cannot take certificates by a command. A member
+// that does not answer is no fault here; the others wait for it later.
+func refuseEtcd(ctx context.Context, all []*pb.Member) (faults []error) {
+	client := &http.Client{Timeout: dialLimit, Transport: &http.Transport{
+		DisableKeepAlives: true, TLSClientConfig: &tls.Config{InsecureSkipVerify: true}, // it only asks which program that is
+	}}
+	for _, m := range all {
+		for _, at := range m.ClientURLs {
+			r, err := http.NewRequestWithContext(ctx, http.MethodGet, at+"/kvd/version", nil)
+			if err != nil {
+				continue
+			}
+			answer, err := client.Do(r)
+			if err != nil {
+				continue
+			}
+			answer.Body.Close()
+			if answer.StatusCode == http.StatusNotFound {
+				faults = append(faults, fmt.Errorf("member %s is one of etcd, which takes no certificates by itself: replace it by kvd first (docs/clusters.md)", m.Name))
+				break
+			}
+		}
+	}
+	return faults
+}

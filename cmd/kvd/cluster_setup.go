@@ -1,0 +1,176 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net"
+	"os"
+	"slices"
+	"strings"
+	"time"
+
+	"kvd/cmd/internal/cli"
+	"kvd/internal/authority"
+	"kvd/internal/bootstrap"
+	"kvd/internal/config"
+)
+
+// setup is the parts of this host that "kvd cluster" works on. Each part keeps its own state.
+//
+// A command first plans: it reads the parts, finds all faults, and changes nothing. Then it
+// runs, and each step checks what is there already, so that a run that was cut short can be
+// repeated.
+type setup struct {
+	console
+	options *clusterOptions
+	config  *configFile
+	data    *dataDirectory
+	service service
+	member  localMember
+}
+
+// action is what a command has planned.
+type action func(context.Context) error
+
+// inspect reads the configuration and the data directory. The caller closes data in any case.
+func inspect(t *tool, o *clusterOptions) (setup, error) {
+	s := setup{
+		console: console{t.in, t.out, o.yes}, options: o,
+		config: &configFile{path: o.configFile}, data: &dataDirectory{}, service: newService(o),
+	}
+	if err := s.config.load(); err != nil {
+		return s, err
+	}
+	s.member.socket = s.config.Listen.Local
+	return s, withRootHint(s.data.open(bootstrap.Options{DataDir: s.config.Member.DataDir, WALDir: s.config.Member.WALDir}))
+}
+
+// runSetup plans a command, reports all faults at once, and else runs it.
+func runSetup(ctx context.Context, t *tool, o *clusterOptions, plan func(setup) (action, []error)) error {
+	s, err := inspect(t, o)
+	defer s.data.close()
+	if s.config.Config != nil {
+		o.defaultsFromConfig(s.config.Config)
+	}
+	faults := append(o.faults, o.complete()...)
+	faults = append(faults, o.findAddress(s.console, err == nil && len(faults) == 0), err)
+	var run action
+	if err == nil {
+		var more []error
+		run, more = plan(s)
+		faults = append(faults, more...)
+	}
+	if err := errors.Join(faults...); err != nil {
+		return cli.Fail(config.ExitStatus, err)
+	}
+	if err := run(ctx); err != nil {
+		return cli.Fail(cli.ExitError, withRootHint(err))
+	}
+	return nil
+}
+
+// withRootHint adds the remedy to an error that root would not have had.
+func withRootHint(err error) error {
+	if errors.Is(err, fs.ErrPermission) && os.Geteuid() != 0 {
+		return fmt.Errorf("%w: run the command as root (sudo)", err)
+	}
+	return err
+}
+
+// withRepeatHint adds to the error of a step that the command may be repeated.
+func withRepeatHint(err error) error {
+	return fmt.Errorf("%w\nit is safe to run the command again", err)
+}
+
+// configured reports whether one of the commands has set this host up before.
+func (s setup) configured() bool {
+	if external := s.options.external; external != nil {
+		return s.config.PeerTLS.CertFile == external.certFile
+	}
+	return s.config.PeerTLS.CertFile == s.data.tlsPath(authority.PeerFile)
+}
+
+// serves reports whether the member runs, and listens where it is to.
+func (s setup) serves() bool { return s.member.runs() && accepts("tcp", s.options.peerAddress()) }
+
+// memberSettings returns the settings of a member. It listens for clients at alsoListen, too.
+func (s setup) memberSettings(alsoListen ...string) []config.Setting {
+	o, file := s.options, s.data.tlsPath
+	client, peer, key, clients, members := file(authority.ClientFile), file(authority.PeerFile), file(authority.KeyFile), file(authority.ClientsCAFile), file(authority.MembersCAFile)
+	var more []config.Setting
+	if e := o.external; e != nil {
+		client, peer, key, clients, members = e.certFile, e.certFile, e.keyFile, e.caFile, e.caFile
+		more = []config.Setting{{Name: "peer-cert-allowed-hostname", Value: e.hostname}}
+	}
+	listen := strings.Join(append([]string{o.clientURL()}, alsoListen...), ",")
+	if given := config.URLStrings(s.config.Listen.Client); s.config.Given("listen-client-urls") && slices.Contains(given, listen) {
+		listen = strings.Join(given, ",") // it may listen elsewhere, too
+	}
+	return append([]config.Setting{
+		{Name: "name", Value: o.name},
+		{Name: "listen-peer-urls", Value: o.peerURL()},
+		{Name: "initial-advertise-peer-urls", Value: o.peerURL()},
+		{Name: "listen-client-urls", Value: listen},
+		{Name: "advertise-client-urls", Value: o.clientURL()},
+		{Name: "cert-file", Value: client},
+		{Name: "key-file", Value: key},
+		{Name: "trusted-ca-file", Value: clients},
+		{Name: "client-cert-auth", Value: "true"},
+		{Name: "peer-cert-file", Value: peer},
+		{Name: "peer-key-file", Value: key},
+		{Name: "peer-trusted-ca-file", Value: members},
+		{Name: "peer-client-cert-auth", Value: "true"},
+	}, more...)
+}
+
+// planSettings plans to add what the configuration lacks of some settings. Another value is a fault.
+func (s setup) planSettings(settings []config.Setting) []error {
+	s.config.stale = !s.configured()
+	return append(s.config.plan(settings, config.Refuse), s.options.external.check(s.options.address, s.data.Owner)...)
+}
+
+// hasMoved reports whether the host has another address than it was set up with.
+func (s setup) hasMoved() bool {
+	was, is := net.ParseIP(configuredAddress(s.config.Config)), net.ParseIP(s.options.address)
+	return s.configured() && was != nil && is != nil && !was.Equal(is)
+}
+
+// planMove plans to put the host's new address in the place of the old one.
+func (s setup) planMove() []error {
+	c := s.config
+	c.stale, c.oldAddress = true, configuredAddress(c.Config)
+	faults := c.plan(moveSettings(c.Config, c.oldAddress, s.options.address), config.Overwrite)
+	return append(faults, s.options.external.check(s.options.address, s.data.Owner)...)
+}
+
+// showChanges shows what is about to be written into the configuration.
+func (s setup) showChanges() {
+	switch {
+	case s.config.moved():
+		s.printf("The address of this host was %s, and is %s.", s.config.oldAddress, s.options.address)
+	case s.config.changes() && s.options.chosen:
+		s.printf("Of this host's addresses the route has chosen %s; --address names another.", s.options.address)
+	}
+	s.config.show(s.console)
+}
+
+// start enables and starts the service, and returns when the member serves; after limit, with errStarting.
+func (s setup) start(ctx context.Context, limit time.Duration) error {
+	if s.options.noStart {
+		return nil
+	}
+	s.printf("Starting the service.")
+	if err := s.service.enable(ctx); err != nil {
+		return err
+	}
+	verb := "start"
+	if s.member.runs() && (s.config.stale || !s.serves()) {
+		verb = "restart"
+	}
+	if err := s.service.await(ctx, limit, verb); err != nil {
+		return err
+	}
+	return s.data.FindOwner() // systemd gives the service a data directory that is root's
+}

@@ -1,0 +1,71 @@
+package main
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"slices"
+	"strings"
+
+	"kvd/cmd/internal/cli"
+)
+
+// maxAnswerBytes is how long an answer to a question may be.
+const maxAnswerBytes = 256
+
+// console is how a command talks to the administrator.
+type console struct {
+	in  io.Reader
+	out io.Writer
+	yes bool // --yes: no question is asked
+}
+
+// printf prints a line.
+func (c console) printf(format string, args ...any) { fmt.Fprintf(c.out, format+"\n", args...) }
+
+// interactive reports whether there is a person to ask.
+func (c console) interactive() bool {
+	in, ok := c.in.(*os.File)
+	return ok && !c.yes && cli.IsTerminal(in)
+}
+
+// prompt asks a question, and returns the answer. It reads no further than that line, as the next one may
+// answer the next question. answered is false if the input ended without a word.
+func (c console) prompt(question string) (answer string, answered bool) {
+	fmt.Fprint(c.out, question, " ")
+	var line []byte
+	for next := make([]byte, 1); len(line) < maxAnswerBytes; line = append(line, next[0]) {
+		if _, err := io.ReadFull(c.in, next); err != nil {
+			fmt.Fprintln(c.out)
+			return strings.TrimSpace(string(line)), len(line) > 0
+		}
+		if next[0] == '\n' {
+			break
+		}
+	}
+	return strings.TrimSpace(string(line)), true
+}
+
+func isYes(answer string) bool { return slices.Contains([]string{"y", "yes"}, strings.ToLower(answer)) }
+
+// confirm asks whether what was shown may be done.
+func (c console) confirm() error {
+	if c.yes {
+		return nil
+	}
+	answer, answered := c.prompt("Do this? [y/N]")
+	switch {
+	case !answered:
+		return errors.New("given up; nothing has been done: nobody answered, and --yes does so for scripts")
+	case !isYes(answer):
+		return errors.New("given up; nothing has been done")
+	}
+	return nil
+}
+
+// confirm asks before data is replaced, which takes the whole word "yes".
+func confirm(in io.Reader, out io.Writer) (bool, error) {
+	answer, _ := console{in: in, out: out}.prompt("Do this? Type yes to go on:")
+	return answer == "yes", nil
+}
