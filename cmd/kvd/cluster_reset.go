@@ -146,7 +146,7 @@ func (r *reset) run(ctx context.Context) error {
 		}
 	}
 	if r.data.Root != nil {
-		if err := r.setAside(asideDate(time.Now())); err != nil {
+		if err := r.setAside(); err != nil {
 			return err
 		}
 	}
@@ -160,12 +160,13 @@ func (r *reset) run(ctx context.Context) error {
 }
 
 // setAside moves all that is the member's to names with a date, which a later start passes over.
-func (r *reset) setAside(date string) error {
+func (r *reset) setAside() error {
 	old, err := bootstrap.Inspect(r.data.layout)
 	if err != nil {
 		return err
 	}
 	defer old.Release()
+	date := asideDate(time.Now(), r.data.path, old)
 	aside, err := old.SetAside(badSuffix + date)
 	if err != nil {
 		return err

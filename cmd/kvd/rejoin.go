@@ -7,6 +7,8 @@ import (
 	"io"
 	"net"
 	"net/url"
+	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"time"
@@ -16,6 +18,7 @@ import (
 	"kvd/internal/bootstrap"
 	"kvd/internal/datadir"
 	"kvd/internal/member"
+	"kvd/internal/vfs"
 )
 
 // identity describes the member that is replaced.
@@ -196,7 +199,20 @@ func (r *rejoin) printPlan(p plan) {
 // badSuffix and a date are appended to the names of old data.
 const badSuffix = ".bad-"
 
-func asideDate(t time.Time) string { return t.UTC().Format("20060102T150405Z") }
+// asideDate returns the date for the names of what is set aside now: the first second that no
+// earlier run has used.
+func asideDate(now time.Time, dataDir string, old *bootstrap.OldMember) string {
+	for ; ; now = now.Add(time.Second) {
+		date := now.UTC().Format("20060102T150405Z")
+		used, _ := vfs.Glob(filepath.Join(dataDir, bootstrap.AsidePrefix+date+"*")) // else the move says what is wrong
+		if len(used) == 0 && !slices.ContainsFunc(old.Paths, func(path string) bool {
+			_, err := os.Lstat(old.Aside(path, badSuffix+date))
+			return err == nil
+		}) {
+			return date
+		}
+	}
+}
 
 // do carries out the plan. It removes the member from the cluster before it touches the
 // data, and leaves the note for the next start before a start can find an empty
@@ -313,7 +329,7 @@ func (r *rejoin) note(id member.ID, all []member.Member, promote bool) *bootstra
 
 // setDataAside moves the old data out of the way.
 func (r *rejoin) setDataAside() error {
-	aside, err := r.remains.SetAside(badSuffix + asideDate(r.now()))
+	aside, err := r.remains.SetAside(badSuffix + asideDate(r.now(), r.dataDir, r.remains))
 	if err != nil {
 		return err
 	}
