@@ -1,6 +1,7 @@
 package main
 
 import (
+	"io"
 	"slices"
 	"strings"
 
@@ -80,40 +81,26 @@ func newPlainCommand(t *tool, name, short, long string, run verb) *cobra.Command
 	}
 }
 
-// moveVerbToFront moves flags that stand before a verb on files behind it: etcdutl
-// accepts them there, and its manual shows them there. The daemon takes only flags, so a
-// word that is no flag's value is a verb.
+// moveVerbToFront moves flags that stand before a verb on files behind it: etcdutl accepts them
+// there, and its manual shows them there. The daemon takes only flags, so a word is a verb if
+// the verb's own parser finds it to be the first that is neither a flag nor a flag's value.
 func moveVerbToFront(t *tool, args []string) []string {
-	if len(args) == 0 || !strings.HasPrefix(args[0], "-") || !slices.ContainsFunc(args, isVerb) {
-		return args
-	}
-	root := newRootCommand(t)
-	switches := map[string]bool{} // flags that take no value
-	learn := func(f *pflag.Flag) {
-		if f.NoOptDefVal != "" {
-			switches[f.Name] = true
+	for at, word := range args {
+		if !strings.HasPrefix(args[0], "-") || !isVerb(word) {
+			continue
 		}
-	}
-	var visit func(cmd *cobra.Command)
-	visit = func(cmd *cobra.Command) {
-		cmd.LocalFlags().VisitAll(learn)
-		for _, sub := range cmd.Commands() {
-			visit(sub)
+		verb, _, err := newRootCommand(t).Find(args[at:])
+		if err != nil || !verb.HasParent() || verb.DisableFlagParsing {
+			continue
 		}
-	}
-	visit(root)
-	for at := 0; at < len(args); at++ {
-		name, _, given := strings.Cut(args[at], "=")
-		switch {
-		case !strings.HasPrefix(name, "-"):
-			verb, _, err := root.Find(args[at:])
-			if err != nil || verb == root || verb.DisableFlagParsing {
-				return args
-			}
+		flags := pflag.NewFlagSet(word, pflag.ContinueOnError)
+		flags.AddFlagSet(verb.LocalFlags())
+		flags.AddFlagSet(verb.InheritedFlags())
+		flags.SetOutput(io.Discard)
+		flags.ParseErrorsAllowlist.UnknownFlags = true // the verb reports them
+		err = flags.ParseAll(args[:at+1], func(*pflag.Flag, string) error { return nil })
+		if err == nil && slices.Equal(flags.Args(), args[at:at+1]) {
 			return slices.Concat(args[at:], args[:at])
-		case given || switches[strings.TrimLeft(name, "-")] || strings.HasPrefix(name, "-w") && len(name) > len("-w"):
-		default:
-			at++ // its value
 		}
 	}
 	return args
