@@ -13,6 +13,7 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/config"
+	"kvd/internal/testkit"
 )
 
 // eachVerb calls f for every verb that does something, with a command line that has something for each of its parameters.
@@ -114,10 +115,10 @@ func TestHelpWithAVerbIsThatVerbs(t *testing.T) {
 
 func TestImportConfigWritesThroughALink(t *testing.T) {
 	t.Chdir(t.TempDir())
-	must(t, os.WriteFile("etcd.yml", []byte("name: a\n"), 0o600))
-	must(t, os.WriteFile("kept.toml", nil, 0o600))
-	must(t, os.Symlink("kept.toml", "kvd.toml"))
-	must(t, os.Symlink("/dev/stdout", "out"))
+	testkit.Must(t, os.WriteFile("etcd.yml", []byte("name: a\n"), 0o600))
+	testkit.Must(t, os.WriteFile("kept.toml", nil, 0o600))
+	testkit.Must(t, os.Symlink("kept.toml", "kvd.toml"))
+	testkit.Must(t, os.Symlink("/dev/stdout", "out"))
 	if _, errs, status := verbs("import-config", "etcd.yml", "-o", "kvd.toml", "--force"); status != 0 {
 		t.Fatalf("status %d: %s", status, errs)
 	}

@@ -14,7 +14,7 @@ import (
 
 	"kvd/internal/authority"
 	"kvd/internal/doctor"
-	"kvd/internal/freeport"
+	"kvd/internal/testkit"
 )
 
 const question = "? ["
@@ -24,7 +24,7 @@ func lastLine(said string) string {
 	return strings.TrimSpace(lines[len(lines)-1])
 }
 
-func TestTheFirstHourHasOneQuestion(t *testing.T) {
+func TestSettingUpThreeHostsAsksOneQuestion(t *testing.T) {
 	t.Parallel() // it waits most of the time
 	one, two, three := newServiceHost(t, "one"), newServiceHost(t, "two"), newServiceHost(t, "three")
 	said := ends(t, answering(t, one.typed(t, "create"), "\n"), 0,
@@ -44,7 +44,7 @@ func TestTheFirstHourHasOneQuestion(t *testing.T) {
 	if strings.Contains(said, question) || strings.Contains(said, "Warning") || strings.Contains(said, "could not be asked") || strings.Contains(said, "etcdserver") {
 		t.Errorf("they say\n%s", said)
 	}
-	for _, h := range []*smallHost{one, two, three} {
+	for _, h := range []*testHost{one, two, three} {
 		if text := read(t, h.file); strings.Count(text, `auto-compaction-retention = "1h"`) != 1 {
 			t.Errorf("%s has\n%s", h.name, text)
 		}
@@ -65,26 +65,24 @@ func TestTheFirstHourHasOneQuestion(t *testing.T) {
 // Scripts add the line on each host themselves, and must not find it there.
 func TestCompactionIsNotTurnedOnUnasked(t *testing.T) {
 	t.Parallel()
-	one, two := newServiceHost(t, "one"), newSmallHost(t, "two")
+	one, two := newServiceHost(t, "one"), newTestHost(t, "two")
 	ends(t, one.typed(t, "create"), 0, "Old revisions are kept")
 	declines := newServiceHost(t, "declines")
 	ends(t, answering(t, declines.typed(t, "create", "--no-start"), "n\n"), 0, "[Y/n]")
-	for _, h := range []*smallHost{one, declines} {
+	for _, h := range []*testHost{one, declines} {
 		if text := read(t, h.file); strings.Contains(text, retentionOption) {
 			t.Errorf("%s has\n%s", h.name, text)
 		}
 	}
-	must(t, os.WriteFile(one.file, []byte(read(t, one.file)+retentionOption+" = \"5m\"\n"), 0o600))
+	one.addConfig(t, retentionOption+" = \"5m\"\n")
 	one.service(t, "restart")
 	two.sets(t, startByHand, "join", one.token(t))
 	if text := read(t, two.file); strings.Contains(text, retentionOption) {
 		t.Errorf("two has\n%s", text)
 	}
 
-	told := newSmallHost(t, "told")
-	if status, said := told.set(t, "create", "--"+retentionOption+"=long"); status != 78 || !strings.Contains(said, "such as 1h") {
-		t.Errorf("%d %s", status, said)
-	}
+	told := newTestHost(t, "told")
+	ends(t, told.setting(t, "create", "--"+retentionOption+"=long"), 78, "such as 1h")
 	told.sets(t, retentionOption+` = "5m"`, "create", "--"+retentionOption+"=5m")
 	if !told.has(filepath.Join(authority.TLSDirectory, authority.SharedFile))() {
 		t.Error("hosts that join do not take it over")
@@ -101,12 +99,12 @@ func TestResetTakesCreateBackAndDeletesNothing(t *testing.T) {
 	asked.Stdin = strings.NewReader("y\n")
 	ends(t, asked, 0)
 	_, err := h.client(t).Put(limited(t), "greeting", "hello")
-	must(t, err)
+	testkit.Must(t, err)
 	const own = "max-learners = 2\n"
-	must(t, os.WriteFile(h.file, []byte(read(t, h.file)+own), 0o600))
+	h.addConfig(t, own)
 
 	ends(t, answering(t, h.typed(t, "reset"), "\n"), 1, "with 1 key,", "given up")
-	h.greets(t)
+	h.wantGreeting(t)
 	ends(t, h.typed(t, "reset", "--yes"), 0, "This host is in no cluster.")
 	if text := read(t, h.file); text != before+own {
 		t.Errorf("the configuration is\n%s", text)
@@ -123,8 +121,8 @@ func TestResetTakesCreateBackAndDeletesNothing(t *testing.T) {
 
 	h.service(t, "stop")
 	logs, err := filepath.Glob(filepath.Join(h.data(), "member", "wal", "*.wal"))
-	must(t, err)
-	must(t, os.WriteFile(logs[0], []byte("what a bad disk has left"), 0o600))
+	testkit.Must(t, err)
+	testkit.Must(t, os.WriteFile(logs[0], []byte("what a bad disk has left"), 0o600))
 	ends(t, h.typed(t, "create"), 78, "kvd cluster reset")
 	ends(t, h.typed(t, "reset", "--yes"), 0, "set the member's data aside")
 	if h.has("member")() {
@@ -138,10 +136,10 @@ func TestAHostThatHasRunAloneJoinsAfterOneQuestion(t *testing.T) {
 	two := newServiceHost(t, "two")
 	ends(t, two.typed(t, "create"), 0)
 	_, err := two.client(t).Put(limited(t), "greeting", "hello")
-	must(t, err)
+	testkit.Must(t, err)
 	ends(t, answering(t, two.typed(t, "join", token, "--yes"), ""), 78, "which this host has founded by itself", "kvd cluster reset")
 	ends(t, answering(t, two.typed(t, "join", token), "n\n"), 1, "with 1 key,", "given up")
-	two.greets(t)
+	two.wantGreeting(t)
 	said := ends(t, answering(t, two.typed(t, "join", token), "y\n"), 0, isMember, "The cluster has 2 members")
 	if got, err := two.client(t).Get(limited(t), "greeting"); err != nil || got.Count != 0 || strings.Count(said, question) != 1 {
 		t.Errorf("it has %v, %v, and says\n%s", got, err, said)
@@ -151,18 +149,19 @@ func TestAHostThatHasRunAloneJoinsAfterOneQuestion(t *testing.T) {
 func TestJoinLeavesThePortToAMemberThatStarts(t *testing.T) {
 	t.Parallel()
 	_, token := found(t)
-	two := newSmallHost(t, "two")
+	two := newTestHost(t, "two")
 	two.sets(t, startByHand, "join", token)
 	starting, err := net.Listen("tcp", net.JoinHostPort(two.address, two.peerPort)) // it has no local socket yet
-	must(t, err)
+	testkit.Must(t, err)
 	defer starting.Close()
 	two.sets(t, startByHand, "join", token)
 }
 
 func TestAClusterThatCannotBeReachedIsNamedWithItsPort(t *testing.T) {
-	closed := freeport.Address(t)
+	t.Parallel()
+	closed := testkit.FreeAddress(t)
 	_, port, _ := net.SplitHostPort(closed)
-	h := newSmallHost(t, "two")
+	h := newTestHost(t, "two")
 	cmd := h.setting(t, "join")
 	cmd.Env = append(cmd.Env, tokenVariable+"="+authority.Token{Addresses: []string{closed}}.String())
 	ends(t, cmd, 1, "this host cannot reach the cluster", "see that kvd runs on 127.0.0.1", "ufw allow "+port+"/tcp")
@@ -171,7 +170,7 @@ func TestAClusterThatCannotBeReachedIsNamedWithItsPort(t *testing.T) {
 func TestATokenIsReadFromWhereOthersDoNotSeeIt(t *testing.T) {
 	word := authority.Token{Addresses: []string{"10.0.0.1:2380"}}.String()
 	file := filepath.Join(t.TempDir(), "token")
-	must(t, os.WriteFile(file, []byte("  kvd cluster join "+word+"\r\n"), 0o600))
+	testkit.Must(t, os.WriteFile(file, []byte("  kvd cluster join "+word+"\r\n"), 0o600))
 	for _, c := range []struct {
 		args                      []string
 		file, in, variable, fault string
@@ -219,11 +218,12 @@ eth0	00000000	0100000A	0003	0	0	100	00000000	0	0	0
 
 // In a network of its own a host has the addresses and routes that the test gives it.
 func TestCreateTakesTheAddressOfTheDefaultRoute(t *testing.T) {
+	t.Parallel()
 	const two = `ip link add docker0 type veth peer name eth0; ip link set docker0 up; ip link set eth0 up
 ip address add 172.17.0.1/16 dev docker0; ip address add 10.0.0.5/24 dev eth0; ip address add 10.0.0.6/24 dev eth0; `
 	inNetwork := func(network string, args ...string) *process {
-		cmd := command(t, nil, append([]string{"cluster", "create", "--name=one", "--config-file=" + newSmallHost(t, "one").file}, args...)...)
-		cmd.Path, cmd.Args = "/bin/sh", append([]string{"sh", "-ec", `{ ip link set lo up; ` + network + `} || exit 77; exec "$@"`, "sh"}, cmd.Args...)
+		cmd := command(t, nil, append([]string{"cluster", "create", "--name=one", "--config-file=" + newTestHost(t, "one").file}, args...)...)
+		inShell(cmd, `{ ip link set lo up; `+network+`} || exit 77; exec "$@"`)
 		cmd.SysProcAttr = &syscall.SysProcAttr{Unshareflags: syscall.CLONE_NEWNET}
 		return launch(t, cmd)
 	}
@@ -242,9 +242,7 @@ ip address add 172.17.0.1/16 dev docker0; ip address add 10.0.0.5/24 dev eth0; i
 		{"", "--no-start", 78, "this host has no address that other hosts can reach"},
 		{two, "--address=10.0.0.9", 78, "10.0.0.9 is not this host's: this host has "},
 	} {
-		if p := inNetwork(c.network, c.flag); p.status(t) != c.status || !strings.Contains(p.said(), c.want) {
-			t.Errorf("status %d, want %q in\n%s", p.status(t), c.want, p.said())
-		}
+		inNetwork(c.network, c.flag).wantStatus(t, c.status, c.want)
 	}
 }
 
@@ -261,9 +259,10 @@ func TestTheHostWithTheClosedPortIsNamed(t *testing.T) {
 	}
 }
 
-func TestWhoIsNotRootIsToldSo(t *testing.T) {
-	h := newSmallHost(t, "one")
-	must(t, os.Chmod(h.file, 0))
+func TestAPermissionErrorSuggestsRoot(t *testing.T) {
+	t.Parallel()
+	h := newTestHost(t, "one")
+	testkit.Must(t, os.Chmod(h.file, 0))
 	cmd := h.setting(t, "create")
 	if os.Geteuid() == 0 {
 		cmd.Dir, cmd.SysProcAttr = "/", &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: 65534, Gid: 65534}}

@@ -4,17 +4,17 @@ import (
 	"bytes"
 	"io"
 	"net"
-	"os"
 	"slices"
 	"strings"
 	"syscall"
 	"testing"
 
 	"kvd/internal/authority"
+	"kvd/internal/testkit"
 )
 
-// isLeftAlone refuses a command, and wants neither side to be changed.
-func isLeftAlone(t *testing.T, first, h *smallHost, want string, args ...string) {
+// wantRefusedUnchanged refuses a command, and wants neither side to be changed.
+func wantRefusedUnchanged(t *testing.T, first, h *testHost, want string, args ...string) {
 	t.Helper()
 	before, text := h.files(t), read(t, h.file)
 	status, said := h.set(t, args...)
@@ -25,39 +25,41 @@ func isLeftAlone(t *testing.T, first, h *smallHost, want string, args ...string)
 		t.Errorf("%q: it leaves %q, %s", args, after, read(t, h.file))
 	}
 	list, err := first.client(t).MemberList(t.Context())
-	must(t, err)
+	testkit.Must(t, err)
 	if len(list.Members) != 1 {
 		t.Errorf("%q: the cluster has %v", args, list.Members)
 	}
 }
 
-func TestWhoMayNotJoinIsToldWhyAndLeavesNothing(t *testing.T) {
+func TestARefusedJoinSaysWhyAndLeavesNothing(t *testing.T) {
+	t.Parallel()
 	one, token := found(t)
 	other := "A"
 	if token[len(token)-8] == 'A' {
 		other = "B"
 	}
-	isLeftAlone(t, one, newSmallHost(t, "two"), "this is no token", "join", "hello")
-	isLeftAlone(t, one, newSmallHost(t, "two"), "the token is not whole", "join", token[:len(token)-4])
-	isLeftAlone(t, one, newSmallHost(t, "two"), "the token is not whole", "join", token[:len(token)-8]+other+token[len(token)-7:])
-	isLeftAlone(t, one, newSmallHost(t, "one"), "there is a member called one already", "join", token)
-	there := newSmallHost(t, "two")
+	wantRefusedUnchanged(t, one, newTestHost(t, "two"), "this is no token", "join", "hello")
+	wantRefusedUnchanged(t, one, newTestHost(t, "two"), "the token is not whole", "join", token[:len(token)-4])
+	wantRefusedUnchanged(t, one, newTestHost(t, "two"), "the token is not whole", "join", token[:len(token)-8]+other+token[len(token)-7:])
+	wantRefusedUnchanged(t, one, newTestHost(t, "one"), "there is a member called one already", "join", token)
+	there := newTestHost(t, "two")
 	member := launch(t, command(t, nil, flags(there.data())...))
 	member.client(t)
 	member.signal(t, syscall.SIGKILL)
 	member.status(t)
-	isLeftAlone(t, one, there, "has the data of a member of another cluster", "join", token)
-	founder := newSmallHost(t, "two")
-	founder.sets(t, "Start the member now", "create")
-	isLeftAlone(t, one, founder, "has the certificates of another cluster", "join", token)
-	contrary := newSmallHost(t, "two")
-	must(t, os.WriteFile(contrary.file, []byte(read(t, contrary.file)+"client-cert-auth = false\n"), 0o600))
-	isLeftAlone(t, one, contrary, "client-cert-auth is \"false\", and has to be \"true\"", "join", token)
+	wantRefusedUnchanged(t, one, there, "has the data of a member of another cluster", "join", token)
+	founder := newTestHost(t, "two")
+	founder.sets(t, startByHand, "create")
+	wantRefusedUnchanged(t, one, founder, "has the certificates of another cluster", "join", token)
+	contrary := newTestHost(t, "two")
+	contrary.addConfig(t, "client-cert-auth = false\n")
+	wantRefusedUnchanged(t, one, contrary, "client-cert-auth is \"false\", and has to be \"true\"", "join", token)
 }
 
 func TestAllFaultsOfTheCommandAreToldAtOnce(t *testing.T) {
-	h := newSmallHost(t, "a b")
-	must(t, os.WriteFile(h.file, []byte(read(t, h.file)+"client-cert-auth = false\nlisten-peer-urls = \"http://127.0.0.1:1\"\n"), 0o600))
+	t.Parallel()
+	h := newTestHost(t, "a b")
+	h.addConfig(t, "client-cert-auth = false\nlisten-peer-urls = \"http://127.0.0.1:1\"\n")
 	before := h.files(t)
 	status, said := outcome(t, nil, "cluster", "join", "hello", "--config-file="+h.file, "--name=a b", "--address=here", "--peer-port=many", "--wait=long", "--client-port=0")
 	for _, want := range []string{
@@ -71,16 +73,15 @@ func TestAllFaultsOfTheCommandAreToldAtOnce(t *testing.T) {
 		t.Errorf("status %d, %q\n%s", status, h.files(t), said)
 	}
 	for _, args := range [][]string{{"cluster", "join"}, {"cluster", "create", "x"}, {"cluster", "create", "--nonsense"}} {
-		if status, said := outcome(t, nil, append(args, "--config-file="+h.file)...); status != 78 {
-			t.Errorf("%q: status %d\n%s", args, status, said)
-		}
+		ends(t, command(t, nil, append(args, "--config-file="+h.file)...), 78)
 	}
 }
 
 // TestAListenerThatIsNotTheClusterLearnsNothing has a host join where another cluster listens.
 func TestAListenerThatIsNotTheClusterLearnsNothing(t *testing.T) {
+	t.Parallel()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
-	must(t, err)
+	testkit.Must(t, err)
 	defer l.Close()
 	heard := make(chan []byte, 1)
 	go func() {
@@ -98,11 +99,9 @@ func TestAListenerThatIsNotTheClusterLearnsNothing(t *testing.T) {
 	}()
 	token := authority.Token{Addresses: []string{l.Addr().String()}}
 	copy(token.Secret[:], "a secret of ours")
-	h := newSmallHost(t, "two-is-my-name")
+	h := newTestHost(t, "two-is-my-name")
 	before, text := h.files(t), read(t, h.file)
-	if status, said := h.set(t, "join", token.String()); status != 1 {
-		t.Errorf("status %d\n%s", status, said)
-	}
+	ends(t, h.setting(t, "join", token.String()), 1)
 	all := <-heard
 	if !bytes.Contains(all, []byte(authority.Protocol)) || bytes.Contains(all, token.Secret[:]) || bytes.Contains(all, []byte(h.name)) || bytes.Contains(all, []byte(h.peerPort)) {
 		t.Errorf("it has heard %q", all)

@@ -5,59 +5,57 @@ import (
 	"io"
 	"os"
 	"path/filepath"
-	"syscall"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 // snapshot saves what the member has.
-func (h *smallHost) snapshot(t *testing.T) (file string) {
+func (h *testHost) snapshot(t *testing.T) (file string) {
 	t.Helper()
 	from, err := h.client(t).Snapshot(limited(t))
-	must(t, err)
+	testkit.Must(t, err)
 	defer from.Close()
 	to, err := os.Create(filepath.Join(h.dir, "snapshot.db"))
-	must(t, err)
+	testkit.Must(t, err)
 	defer to.Close()
 	_, err = io.Copy(to, from)
-	must(t, err)
+	testkit.Must(t, err)
 	return to.Name()
 }
 
 // restored starts the member of a snapshot, which is restored without a word about its cluster.
-func (h *smallHost) restored(t *testing.T, file string) *process {
+func (h *testHost) restored(t *testing.T, file string) *process {
 	t.Helper()
-	if status, said := outcome(t, nil, "snapshot", "restore", file, "--data-dir="+h.data()); status != 0 {
-		t.Fatalf("%d %s", status, said)
-	}
+	ends(t, command(t, nil, "snapshot", "restore", file, "--data-dir="+h.data()), 0)
 	p := h.start(t)
 	p.hear(t, "ready to serve client requests")
 	return p
 }
 
 // joins makes a host a member, which votes.
-func (h *smallHost) joins(t *testing.T, token string) *process {
+func (h *testHost) joins(t *testing.T, token string) *process {
 	t.Helper()
-	h.sets(t, "Start the member now", "join", token)
+	h.sets(t, startByHand, "join", token)
 	p := h.start(t)
 	h.awaitSocket(t)
 	h.sets(t, "votes", "join", token)
 	return p
 }
 
-func (h *smallHost) token(t *testing.T) string {
+func (h *testHost) token(t *testing.T) string {
 	t.Helper()
 	return tokenWord.FindString(h.sets(t, "kvd cluster join kvd1-", "create"))
 }
 
 // stopped ends the member, whose data is lost, or not wanted any more.
-func (h *smallHost) stopped(t *testing.T, member *process) {
+func (h *testHost) stopped(t *testing.T, member *process) {
 	t.Helper()
-	member.signal(t, syscall.SIGTERM)
-	member.status(t)
-	must(t, os.Rename(filepath.Join(h.data(), "member"), filepath.Join(h.data(), "member.bad-lost")))
+	member.stop(t)
+	testkit.Must(t, os.Rename(filepath.Join(h.data(), "member"), filepath.Join(h.data(), "member.bad-lost")))
 }
 
-func (h *smallHost) greets(t *testing.T) {
+func (h *testHost) wantGreeting(t *testing.T) {
 	t.Helper()
 	if got, err := h.client(t).Get(limited(t), "greeting"); err != nil || got.Count != 1 {
 		t.Errorf("%s: %v, %v", h.name, got, err)
@@ -67,32 +65,32 @@ func (h *smallHost) greets(t *testing.T) {
 // TestALostClusterComesBackByItsCommands restores one member, and founds and joins as with a new cluster: on the
 // hosts that were in it, and on others.
 func TestALostClusterComesBackByItsCommands(t *testing.T) {
-	one, two := newSmallHost(t, "one"), newSmallHost(t, "two")
-	one.sets(t, "Start the member now", "create")
+	t.Parallel()
+	one, two := newTestHost(t, "one"), newTestHost(t, "two")
+	one.sets(t, startByHand, "create")
 	first := one.start(t)
 	first.hear(t, "ready to serve client requests")
 	second := two.joins(t, one.token(t))
 	_, err := one.client(t).Put(limited(t), "greeting", "hello")
-	must(t, err)
+	testkit.Must(t, err)
 	file := one.snapshot(t)
 	two.stopped(t, second)
 	one.stopped(t, first)
 
 	one.restored(t, file)
 	two.joins(t, one.token(t))
-	two.greets(t)
+	two.wantGreeting(t)
 
-	other := newSmallHost(t, "other")
+	other := newTestHost(t, "other")
 	other.address = "127.0.0.2" // by default a member has localhost alone
 	settings := read(t, other.file)
 	local := fmt.Sprintf("listen-client-urls = \"http://127.0.0.1:%s\"\nadvertise-client-urls = \"http://127.0.0.1:%[1]s\"\nlisten-peer-urls = \"http://127.0.0.1:%s\"\n", other.userPort, other.peerPort)
-	must(t, os.WriteFile(other.file, []byte(settings+local), 0o600))
+	testkit.Must(t, os.WriteFile(other.file, []byte(settings+local), 0o600))
 	alone := other.restored(t, file)
-	must(t, os.WriteFile(other.file, []byte(settings), 0o600))
-	other.sets(t, "Start the member now", "create")
-	alone.signal(t, syscall.SIGTERM)
-	alone.status(t)
+	testkit.Must(t, os.WriteFile(other.file, []byte(settings), 0o600))
+	other.sets(t, startByHand, "create")
+	alone.stop(t)
 	other.start(t).hear(t, "ready to serve client requests")
 	other.token(t)
-	other.greets(t)
+	other.wantGreeting(t)
 }

@@ -8,13 +8,15 @@ import (
 	"testing"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"kvd/internal/testkit"
 )
 
-// isKnownAt wants the cluster to reach a host's member at its address, and the member to have its ID still.
-func (h *smallHost) isKnownAt(t *testing.T, id uint64, address string) {
+// wantPeerAddress wants the cluster to reach a host's member at its address, and the member to have its ID still.
+func (h *testHost) wantPeerAddress(t *testing.T, id uint64, address string) {
 	t.Helper()
 	list, err := h.client(t).MemberList(limited(t))
-	must(t, err)
+	testkit.Must(t, err)
 	known := func(m *pb.Member) bool {
 		return m.ID == id && slices.Equal(m.PeerURLs, []string{"https://" + address + ":" + h.peerPort})
 	}
@@ -23,42 +25,42 @@ func (h *smallHost) isKnownAt(t *testing.T, id uint64, address string) {
 	}
 }
 
-func TestAHostThatIsNotBelievedJoinsAgainWithItsData(t *testing.T) {
+func TestAHostWithARejectedCertificateJoinsAgainWithItsData(t *testing.T) {
 	t.Parallel() // it waits most of the time
 	one, two, three := newServiceHost(t, "one"), newServiceHost(t, "two"), newServiceHost(t, "three")
 	token := tokenWord.FindString(ends(t, one.typed(t, "create"), 0))
 	ends(t, two.typed(t, "join", token), 0)
 	ends(t, three.typed(t, "join", token), 0)
 	put, err := three.client(t).Put(limited(t), "greeting", "hello")
-	must(t, err)
+	testkit.Must(t, err)
 	id := put.Header.GetMemberId()
 
 	// Its certificates and its key are lost while it runs.
-	must(t, os.RemoveAll(filepath.Join(three.data(), "tls")))
+	testkit.Must(t, os.RemoveAll(filepath.Join(three.data(), "tls")))
 	ends(t, three.typed(t, "join", one.token(t)), 0)
-	three.greets(t)
-	three.isKnownAt(t, id, "127.0.0.1")
+	three.wantGreeting(t)
+	three.wantPeerAddress(t, id, "127.0.0.1")
 
 	// Its settings are lost with the package.
 	three.service(t, "stop")
 	purged, _ := withoutClusterLines([]byte(read(t, three.file)))
-	must(t, os.WriteFile(three.file, purged, 0o600))
+	testkit.Must(t, os.WriteFile(three.file, purged, 0o600))
 	ends(t, three.typed(t, "join", one.token(t)), 0, isMember)
-	three.greets(t)
-	three.isKnownAt(t, id, "127.0.0.1")
+	three.wantGreeting(t)
+	three.wantPeerAddress(t, id, "127.0.0.1")
 
 	// It comes back from a boot with another address, which the command finds.
 	three.service(t, "stop")
 	three.address = "127.0.0.3"
 	ends(t, three.typed(t, "join", one.token(t)), 0, "The address of this host was 127.0.0.1, and is 127.0.0.3.")
-	three.greets(t)
-	three.isKnownAt(t, id, "127.0.0.3")
+	three.wantGreeting(t)
+	three.wantPeerAddress(t, id, "127.0.0.3")
 	three.service(t, "stop")
-	must(t, os.WriteFile(three.file, []byte(strings.ReplaceAll(read(t, three.file), "127.0.0.3", "203.0.113.3")), 0o600))
+	testkit.Must(t, os.WriteFile(three.file, []byte(strings.ReplaceAll(read(t, three.file), "127.0.0.3", "203.0.113.3")), 0o600))
 	three.address = ""
 	ends(t, three.typed(t, "join", one.token(t)), 0, "The address of this host was 203.0.113.3, and is 127.0.0.1.")
-	three.greets(t)
-	three.isKnownAt(t, id, "127.0.0.1")
+	three.wantGreeting(t)
+	three.wantPeerAddress(t, id, "127.0.0.1")
 	if aside, _ := filepath.Glob(filepath.Join(three.data(), "member.bad-*")); len(aside) > 0 {
 		t.Errorf("its data is in %q", aside)
 	}
@@ -77,12 +79,12 @@ func TestTheOnlyMemberFollowsItsHostToAnotherAddress(t *testing.T) {
 	one, two := newServiceHost(t, "one"), newServiceHost(t, "two")
 	ends(t, one.typed(t, "create"), 0)
 	put, err := one.client(t).Put(limited(t), "greeting", "hello")
-	must(t, err)
+	testkit.Must(t, err)
 	one.address = "127.0.0.2"
 	token := tokenWord.FindString(ends(t, one.typed(t, "create"), 0, "was 127.0.0.1, and is 127.0.0.2."))
-	one.isKnownAt(t, put.Header.GetMemberId(), "127.0.0.2")
+	one.wantPeerAddress(t, put.Header.GetMemberId(), "127.0.0.2")
 	ends(t, two.typed(t, "join", token), 0, isMember)
-	two.greets(t)
+	two.wantGreeting(t)
 }
 
 // All hosts have other addresses, so no majority can agree on them: one member goes on alone.
@@ -91,15 +93,15 @@ func TestAClusterWhoseHostsHaveAllMovedIsFoundedAgainWithItsData(t *testing.T) {
 	one, two := newServiceHost(t, "one"), newServiceHost(t, "two")
 	ends(t, two.typed(t, "join", tokenWord.FindString(ends(t, one.typed(t, "create"), 0))), 0)
 	_, err := one.client(t).Put(limited(t), "greeting", "hello")
-	must(t, err)
+	testkit.Must(t, err)
 	two.service(t, "stop")
 	one.service(t, "stop")
 	one.address, two.address = "127.0.0.11", "127.0.0.12"
-	must(t, os.WriteFile(one.file, []byte(read(t, one.file)+"force-new-cluster = true\n"), 0o600))
+	one.addConfig(t, "force-new-cluster = true\n")
 	token := tokenWord.FindString(ends(t, one.typed(t, "create"), 0, "The cluster has 1 member"))
 	ends(t, two.typed(t, "reset", "--yes"), 0)
 	ends(t, two.typed(t, "join", token), 0, "The cluster has 2 members")
-	two.greets(t)
+	two.wantGreeting(t)
 }
 
 func TestTheLastMemberWithoutTheKeysIsToldOfANewAuthority(t *testing.T) {
@@ -108,7 +110,7 @@ func TestTheLastMemberWithoutTheKeysIsToldOfANewAuthority(t *testing.T) {
 	ends(t, one.typed(t, "create"), 0)
 	ends(t, one.typed(t, "create", "--new-authority"), 78, "this host holds its keys")
 	one.service(t, "stop")
-	must(t, os.RemoveAll(filepath.Join(one.data(), "authority")))
+	testkit.Must(t, os.RemoveAll(filepath.Join(one.data(), "authority")))
 	one.service(t, "start")
 	ends(t, one.typed(t, "create"), 78, "--new-authority makes another one here")
 	token := tokenWord.FindString(ends(t, one.typed(t, "create", "--new-authority"), 0, "each of the next two hosts"))

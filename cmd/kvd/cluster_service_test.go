@@ -16,6 +16,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"kvd/internal/bootstrap"
+	"kvd/internal/testkit"
 )
 
 // fakeSystemctl stands in for systemctl on a host of a test. It notes its arguments, and runs the member in
@@ -39,16 +40,16 @@ esac
 `
 
 // newServiceHost returns a host whose member the commands start and stop themselves.
-func newServiceHost(t *testing.T, name string) *smallHost {
+func newServiceHost(t *testing.T, name string) *testHost {
 	t.Helper()
-	h := newSmallHost(t, name)
+	h := newTestHost(t, name)
 	program, err := build()
-	must(t, err)
-	must(t, os.Mkdir(filepath.Join(h.dir, "bin"), 0o700))
+	testkit.Must(t, err)
+	testkit.Must(t, os.Mkdir(filepath.Join(h.dir, "bin"), 0o700))
 	// By another process, so that no child of this one inherits the file while it is open for writing.
 	writing := exec.Command("sh", "-c", `cat >"$0" && chmod 700 "$0"`, h.systemctl())
 	writing.Stdin = strings.NewReader(fmt.Sprintf(fakeSystemctl, program))
-	must(t, writing.Run())
+	testkit.Must(t, writing.Run())
 	t.Cleanup(func() {
 		if pid, err := os.ReadFile(filepath.Join(h.dir, "pid")); err == nil {
 			if n, err := strconv.Atoi(strings.TrimSpace(string(pid))); err == nil {
@@ -63,16 +64,16 @@ func newServiceHost(t *testing.T, name string) *smallHost {
 	return h
 }
 
-func (h *smallHost) systemctl() string { return filepath.Join(h.dir, "bin", "systemctl") }
+func (h *testHost) systemctl() string { return filepath.Join(h.dir, "bin", "systemctl") }
 
 // service starts or stops the member of a host of newServiceHost.
-func (h *smallHost) service(t *testing.T, verb string) {
+func (h *testHost) service(t *testing.T, verb string) {
 	t.Helper()
-	must(t, exec.Command(h.systemctl(), verb, "kvd").Run())
+	testkit.Must(t, exec.Command(h.systemctl(), verb, "kvd").Run())
 }
 
 // typed is a command as it is typed on a host of newServiceHost: without --yes, and without --no-start.
-func (h *smallHost) typed(t *testing.T, args ...string) *exec.Cmd {
+func (h *testHost) typed(t *testing.T, args ...string) *exec.Cmd {
 	t.Helper()
 	args = append(slices.Concat([]string{"cluster"}, args), "--config-file="+h.file)
 	if args[1] != "reset" {
@@ -84,17 +85,6 @@ func (h *smallHost) typed(t *testing.T, args ...string) *exec.Cmd {
 	return command(t, []string{"PATH=" + filepath.Dir(h.systemctl()) + ":" + os.Getenv("PATH")}, args...)
 }
 
-// ends runs a command, and wants a status and some words.
-func ends(t *testing.T, cmd *exec.Cmd, status int, words ...string) string {
-	t.Helper()
-	p := launch(t, cmd)
-	got, said := p.status(t), p.said()
-	if got != status || slices.ContainsFunc(words, func(w string) bool { return !strings.Contains(said, w) }) {
-		t.Fatalf("%q: status %d, want %d and %q in\n%s", cmd.Args[1:], got, status, words, said)
-	}
-	return said
-}
-
 // answering gives a command a terminal, at which somebody types some lines.
 func answering(t *testing.T, cmd *exec.Cmd, lines string) *exec.Cmd {
 	t.Helper()
@@ -104,13 +94,13 @@ func answering(t *testing.T, cmd *exec.Cmd, lines string) *exec.Cmd {
 	}
 	t.Cleanup(func() { keyboard.Close() })
 	number, err := unix.IoctlGetInt(int(keyboard.Fd()), unix.TIOCGPTN)
-	must(t, err)
-	must(t, unix.IoctlSetPointerInt(int(keyboard.Fd()), unix.TIOCSPTLCK, 0))
+	testkit.Must(t, err)
+	testkit.Must(t, unix.IoctlSetPointerInt(int(keyboard.Fd()), unix.TIOCSPTLCK, 0))
 	terminal, err := os.OpenFile(fmt.Sprintf("/dev/pts/%d", number), os.O_RDWR|unix.O_NOCTTY, 0)
-	must(t, err)
+	testkit.Must(t, err)
 	t.Cleanup(func() { terminal.Close() })
 	_, err = keyboard.WriteString(lines + "\x04") // a question too many gets no answer
-	must(t, err)
+	testkit.Must(t, err)
 	cmd.Stdin = terminal
 	return cmd
 }
@@ -118,8 +108,8 @@ func answering(t *testing.T, cmd *exec.Cmd, lines string) *exec.Cmd {
 // notOwnedBy lists what in a directory is somebody else's.
 func notOwnedBy(t *testing.T, dir string, uid int) (others []string) {
 	t.Helper()
-	must(t, filepath.WalkDir(dir, func(path string, entry fs.DirEntry, err error) error {
-		must(t, err)
+	testkit.Must(t, filepath.WalkDir(dir, func(path string, entry fs.DirEntry, err error) error {
+		testkit.Must(t, err)
 		info, err := entry.Info()
 		if err == nil && int(info.Sys().(*syscall.Stat_t).Uid) != uid {
 			others = append(others, filepath.Base(path))
@@ -136,15 +126,15 @@ func TestAJoinThatARebootCutsLeavesAllToTheService(t *testing.T) {
 		t.Skip("it takes root, and the user nobody")
 	}
 	uid, err := strconv.Atoi(nobody.Uid)
-	must(t, err)
+	testkit.Must(t, err)
 	_, token := found(t)
-	two := newSmallHost(t, "two")
+	two := newTestHost(t, "two")
 	two.sets(t, startByHand, "join", token)
-	must(t, os.Chown(two.data(), uid, -1))
+	testkit.Must(t, os.Chown(two.data(), uid, -1))
 	secret := filepath.Join(two.dir, "secret") // which the service would like to have
-	must(t, os.WriteFile(secret, nil, 0o600))
-	must(t, os.Link(secret, filepath.Join(two.data(), "tls", "hard")))
-	must(t, os.Symlink(secret, filepath.Join(two.data(), "tls", "soft")))
+	testkit.Must(t, os.WriteFile(secret, nil, 0o600))
+	testkit.Must(t, os.Link(secret, filepath.Join(two.data(), "tls", "hard")))
+	testkit.Must(t, os.Symlink(secret, filepath.Join(two.data(), "tls", "soft")))
 	two.sets(t, startByHand, "join", token)
 	if others := notOwnedBy(t, two.data(), uid); !slices.Equal(others, []string{"hard", "soft"}) {
 		t.Errorf("root has %q", others)
@@ -153,14 +143,14 @@ func TestAJoinThatARebootCutsLeavesAllToTheService(t *testing.T) {
 	// Where systemd says who the service is, nothing is root's at any moment.
 	for name, want := range map[string][]string{"lost+found": {"lost+found"}, "etc": {"data", "etc", "tls", "member.key"}} {
 		h := newServiceHost(t, "two")
-		must(t, os.WriteFile(filepath.Join(h.dir, "user"), []byte("nobody\n"), 0o600))
-		must(t, os.MkdirAll(filepath.Join(h.data(), name), 0o700))
+		testkit.Must(t, os.WriteFile(filepath.Join(h.dir, "user"), []byte("nobody\n"), 0o600))
+		testkit.Must(t, os.MkdirAll(filepath.Join(h.data(), name), 0o700))
 		t.Setenv("PATH", filepath.Dir(h.systemctl())+":"+os.Getenv("PATH"))
 		var d dataDirectory
-		must(t, d.open(bootstrap.Options{DataDir: h.data()}))
+		testkit.Must(t, d.open(bootstrap.Options{DataDir: h.data()}))
 		defer d.close()
-		must(t, d.prepare(t.Context(), service{unit: "kvd", known: true}))
-		must(t, d.Write("tls/member.key", nil))
+		testkit.Must(t, d.prepare(t.Context(), service{unit: "kvd", known: true}))
+		testkit.Must(t, d.Write("tls/member.key", nil))
 		if others := notOwnedBy(t, h.data(), uid); !slices.Equal(others, want) {
 			t.Errorf("beside %s root has %q, want %q", name, others, want)
 		}

@@ -7,14 +7,15 @@ import (
 	"testing"
 	"time"
 
-	"kvd/internal/freeport"
+	"kvd/internal/testkit"
 )
 
-// TestTheServiceManagerFollowsAGateway: it is ready once it has reached a member,
+// TestSystemdIsNotifiedByAGateway: it is ready once it has reached a member,
 // shows signs of life, tries again when told, and drains when it is to stop.
-func TestTheServiceManagerFollowsAGateway(t *testing.T) {
+func TestSystemdIsNotifiedByAGateway(t *testing.T) {
+	t.Parallel()
 	m := newManager(t)
-	at, place := freeport.Address(t), freeport.Address(t)
+	at, place := testkit.FreeAddress(t), testkit.FreeAddress(t)
 	p := launch(t, command(t, []string{"NOTIFY_SOCKET=" + m.path, "WATCHDOG_USEC=600000"},
 		"gateway", "start", "--listen-addr="+at, "--endpoints="+place, "--retry-delay=1h"))
 	before := m.expect(t, "STATUS=gateway, 0 of 1 endpoints active")
@@ -32,45 +33,41 @@ func TestTheServiceManagerFollowsAGateway(t *testing.T) {
 
 	c := dial(t, at)
 	_, err := c.Put(limited(t), "k", "v")
-	must(t, err)
+	testkit.Must(t, err)
 	answer, err := c.Get(limited(t), "k")
-	must(t, err)
+	testkit.Must(t, err)
 	if len(answer.Kvs) != 1 || string(answer.Kvs[0].Value) != "v" {
 		t.Errorf("got %v", answer.Kvs)
 	}
 	m.expect(t, "1 connections")
 	p.signal(t, syscall.SIGTERM)
 	m.expect(t, "STOPPING=1")
-	must(t, c.Close())
-	if status := p.status(t); status != 0 {
-		t.Errorf("status %d", status)
-	}
+	testkit.Must(t, c.Close())
+	p.wantStatus(t, 0)
 }
 
 func TestAGatewayEndsConnectionsWhoseTimeIsOver(t *testing.T) {
-	place := freeport.Address(t)
+	t.Parallel()
+	place := testkit.FreeAddress(t)
 	member, err := net.Listen("tcp", place)
-	must(t, err)
+	testkit.Must(t, err)
 	defer member.Close()
-	at := freeport.Address(t)
+	at := testkit.FreeAddress(t)
 	p := launch(t, command(t, nil, "gateway", "--listen-addr="+at, "--endpoints="+place, "--drain-timeout=100ms"))
 	p.hear(t, "activated")
 	conn, err := net.Dial("tcp", at)
-	must(t, err)
+	testkit.Must(t, err)
 	defer conn.Close()
-	must(t, conn.SetDeadline(time.Now().Add(patience)))
+	testkit.Must(t, conn.SetDeadline(time.Now().Add(testkit.Timeout)))
 	for range 2 { // the gateway's own look, and the client's
 		at, err := member.Accept()
-		must(t, err)
+		testkit.Must(t, err)
 		defer at.Close()
 		at.Write([]byte("x")) // the gateway may have looked and gone
 	}
 	_, err = conn.Read(make([]byte, 1)) // it is passed on
-	must(t, err)
-	p.signal(t, syscall.SIGTERM)
-	if status := p.status(t); status != 0 {
-		t.Errorf("status %d", status)
-	}
+	testkit.Must(t, err)
+	p.stop(t)
 	p.hear(t, "closing what is still connected")
 	if _, err := conn.Read(make([]byte, 1)); err == nil {
 		t.Error("it is still connected")
@@ -78,10 +75,11 @@ func TestAGatewayEndsConnectionsWhoseTimeIsOver(t *testing.T) {
 }
 
 func TestAGatewayThatCannotWorkSaysWhy(t *testing.T) {
+	t.Parallel()
 	taken, err := net.Listen("tcp", "127.0.0.1:0")
-	must(t, err)
+	testkit.Must(t, err)
 	defer taken.Close()
-	at := freeport.Address(t)
+	at := testkit.FreeAddress(t)
 	for want, args := range map[string][]string{
 		"every connection would come back to it": {"--endpoints=" + at},
 		"is not host:port":                       {"--endpoints=127.0.0.1"},

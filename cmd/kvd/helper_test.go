@@ -1,18 +1,19 @@
 package main
 
 import (
-	"bufio"
 	"context"
 	"errors"
+	"flag"
 	"fmt"
-	"io"
 	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"sync"
+	"syscall"
 	"testing"
 	"time"
 
@@ -20,10 +21,8 @@ import (
 	"go.uber.org/zap"
 
 	"kvd/internal/invariant"
+	"kvd/internal/testkit"
 )
-
-// patience is how long a test waits for what must happen.
-const patience = 2 * time.Minute
 
 // home is where the program is built; TestMain makes and removes it.
 var home string
@@ -48,16 +47,10 @@ func TestMain(m *testing.M) {
 		fmt.Fprintln(os.Stderr, err)
 		os.Exit(1)
 	}
+	flag.Set("test.parallel", "4") // the tests mostly wait for processes; the command line beats this
 	status := m.Run()
 	os.RemoveAll(home)
 	os.Exit(status)
-}
-
-func must(t testing.TB, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
 }
 
 // flags of a member on ports that the kernel chooses.
@@ -71,13 +64,9 @@ func flags(dir string, more ...string) []string {
 
 // process is a kvd of its own.
 type process struct {
-	cmd   *exec.Cmd
-	ended chan struct{}
-
-	mu    sync.Mutex
-	lines []string
-	grown chan struct{} // closed and replaced with each line
-	eof   bool
+	cmd    *exec.Cmd
+	ended  chan struct{}
+	output testkit.Log
 }
 
 // command prepares a process. The environment is the given one alone, but for
@@ -85,7 +74,7 @@ type process struct {
 func command(t testing.TB, environ []string, args ...string) *exec.Cmd {
 	t.Helper()
 	program, err := build()
-	must(t, err)
+	testkit.Must(t, err)
 	cmd := exec.Command(program, args...)
 	cmd.Env = append([]string{"PATH=" + os.Getenv("PATH"), "HOME=" + t.TempDir()}, environ...)
 	cmd.Dir = t.TempDir()
@@ -95,20 +84,11 @@ func command(t testing.TB, environ []string, args ...string) *exec.Cmd {
 // launch starts a process; it is killed when the test ends.
 func launch(t testing.TB, cmd *exec.Cmd) *process {
 	t.Helper()
-	p := &process{cmd: cmd, ended: make(chan struct{}), grown: make(chan struct{})}
-	out, in, err := os.Pipe()
-	must(t, err)
-	cmd.Stdout, cmd.Stderr = in, in
-	must(t, cmd.Start())
-	in.Close()
-	read := make(chan struct{})
-	go func() {
-		defer close(read)
-		p.read(out)
-	}()
+	p := &process{cmd: cmd, ended: make(chan struct{})}
+	cmd.Stdout, cmd.Stderr = &p.output, &p.output
+	testkit.Must(t, cmd.Start())
 	go func() {
 		defer close(p.ended)
-		<-read
 		cmd.Wait() // the status says it
 	}()
 	t.Cleanup(func() {
@@ -121,70 +101,55 @@ func launch(t testing.TB, cmd *exec.Cmd) *process {
 	return p
 }
 
-func (p *process) read(out io.ReadCloser) {
-	defer out.Close()
-	for in := bufio.NewScanner(out); in.Scan(); {
-		p.add(in.Text(), false)
-	}
-	p.add("", true)
-}
+func (p *process) said() string { return strings.TrimSuffix(p.output.String(), "\n") }
 
-func (p *process) add(line string, eof bool) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if p.eof = eof; !eof {
-		p.lines = append(p.lines, line)
+func (p *process) hasEnded() bool {
+	select {
+	case <-p.ended:
+		return true
+	default:
+		return false
 	}
-	close(p.grown)
-	p.grown = make(chan struct{})
-}
-
-func (p *process) said() string {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	return strings.Join(p.lines, "\n")
 }
 
 // hear waits for a line with a part.
 func (p *process) hear(t testing.TB, part string) string {
 	t.Helper()
-	limit := time.After(patience)
-	for next := 0; ; {
-		p.mu.Lock()
-		lines, grown, eof := p.lines[next:], p.grown, p.eof
-		next = len(p.lines)
-		p.mu.Unlock()
-		for _, line := range lines {
-			if strings.Contains(line, part) {
-				return line
-			}
-		}
-		if eof {
-			t.Fatalf("it ended without saying %q:\n%s", part, p.said())
-		}
-		select {
-		case <-grown:
-		case <-limit:
-			t.Fatalf("it never said %q:\n%s", part, p.said())
-		}
+	testkit.Eventually(t, "a line with "+part, func() bool { return p.hasEnded() || p.output.Count(part) > 0 })
+	lines := p.output.Lines(part)
+	if len(lines) == 0 {
+		t.Fatalf("it ended without saying %q", part)
 	}
+	return lines[0]
 }
 
 // status waits for the end.
 func (p *process) status(t testing.TB) int {
 	t.Helper()
-	select {
-	case <-p.ended:
-		return p.cmd.ProcessState.ExitCode()
-	case <-time.After(patience):
-		t.Fatalf("it does not end:\n%s", p.said())
-		return 0
+	testkit.Receive(t, "the end of the process", p.ended)
+	return p.cmd.ProcessState.ExitCode()
+}
+
+// wantStatus waits for the end, and wants a status and some words in the output.
+func (p *process) wantStatus(t testing.TB, status int, words ...string) string {
+	t.Helper()
+	got, said := p.status(t), p.said()
+	if got != status || slices.ContainsFunc(words, func(w string) bool { return !strings.Contains(said, w) }) {
+		t.Fatalf("%q: status %d, want %d and %q", p.cmd.Args[1:], got, status, words)
 	}
+	return said
+}
+
+// stop ends the process in order.
+func (p *process) stop(t testing.TB) {
+	t.Helper()
+	p.signal(t, syscall.SIGTERM)
+	p.wantStatus(t, 0)
 }
 
 func (p *process) signal(t testing.TB, s os.Signal) {
 	t.Helper()
-	must(t, p.cmd.Process.Signal(s))
+	testkit.Must(t, p.cmd.Process.Signal(s))
 }
 
 var address = regexp.MustCompile(`address=(\S+)`)
@@ -199,6 +164,32 @@ func (p *process) client(t testing.TB) string {
 	return found[1]
 }
 
+// ends runs a command, and wants a status and some words.
+func ends(t testing.TB, cmd *exec.Cmd, status int, words ...string) string {
+	t.Helper()
+	return launch(t, cmd).wantStatus(t, status, words...)
+}
+
+// inShell has a script of sh start a command, as "$@".
+func inShell(cmd *exec.Cmd, script string) *exec.Cmd {
+	cmd.Path, cmd.Args = "/bin/sh", append([]string{"sh", "-ec", script, "sh"}, cmd.Args...)
+	return cmd
+}
+
+func requireRoot(t testing.TB) {
+	t.Helper()
+	if os.Geteuid() != 0 {
+		t.Skip("it takes root, to work as another user or with that user's files")
+	}
+}
+
+func chownAll(t testing.TB, dir string, user int) {
+	t.Helper()
+	testkit.Must(t, filepath.WalkDir(dir, func(path string, _ os.DirEntry, err error) error {
+		return errors.Join(err, os.Lchown(path, user, user))
+	}))
+}
+
 // outcome runs a program to its end.
 func outcome(t testing.TB, environ []string, args ...string) (status int, said string) {
 	t.Helper()
@@ -209,14 +200,14 @@ func outcome(t testing.TB, environ []string, args ...string) (status int, said s
 
 func dial(t testing.TB, endpoint string) *clientv3.Client {
 	t.Helper()
-	c, err := clientv3.New(clientv3.Config{Endpoints: []string{endpoint}, Logger: zap.NewNop(), DialTimeout: patience})
-	must(t, err)
+	c, err := clientv3.New(clientv3.Config{Endpoints: []string{endpoint}, Logger: zap.NewNop(), DialTimeout: testkit.Timeout})
+	testkit.Must(t, err)
 	t.Cleanup(func() { c.Close() })
 	return c
 }
 
 func limited(t testing.TB) context.Context {
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	ctx, cancel := context.WithTimeout(t.Context(), testkit.Timeout)
 	t.Cleanup(cancel)
 	return ctx
 }
@@ -231,7 +222,7 @@ func newManager(t testing.TB) *manager {
 	t.Helper()
 	m := &manager{path: filepath.Join(t.TempDir(), "notify"), told: make(chan string, 10_000)}
 	conn, err := net.ListenUnixgram("unixgram", &net.UnixAddr{Name: m.path, Net: "unixgram"})
-	must(t, err)
+	testkit.Must(t, err)
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
@@ -252,17 +243,17 @@ func newManager(t testing.TB) *manager {
 func (m *manager) mark(t testing.TB) {
 	t.Helper()
 	conn, err := net.DialUnix("unixgram", nil, &net.UnixAddr{Name: m.path, Net: "unixgram"})
-	must(t, err)
+	testkit.Must(t, err)
 	defer conn.Close()
 	_, err = conn.Write([]byte("MARK"))
-	must(t, err)
+	testkit.Must(t, err)
 	m.expect(t, "MARK")
 }
 
 // expect waits for a notice with a part, and returns what came before it.
 func (m *manager) expect(t testing.TB, part string) (before []string) {
 	t.Helper()
-	limit := time.After(patience)
+	limit := time.After(testkit.Timeout)
 	for {
 		select {
 		case text := <-m.told:
@@ -275,3 +266,7 @@ func (m *manager) expect(t testing.TB, part string) (before []string) {
 		}
 	}
 }
+
+func must(t testing.TB, err error) { t.Helper(); testkit.Must(t, err) }
+
+const patience = testkit.Timeout

@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"kvd/internal/config"
+	"kvd/internal/testkit"
 )
 
 // pages writes the man pages and returns them by name.
@@ -20,7 +21,7 @@ func pages(t *testing.T) map[string]string {
 	all := map[string]string{}
 	for _, name := range []string{"kvd.8", "kvd.toml.5"} {
 		b, err := os.ReadFile(filepath.Join(dir, name))
-		must(t, err)
+		testkit.Must(t, err)
 		all[name] = string(b)
 	}
 	return all

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -31,11 +30,9 @@ func limitedGroup(t *testing.T, bytes int) (dir string) {
 }
 
 func TestAMemberLivesWithinTheLimitOfItsControlGroup(t *testing.T) {
+	t.Parallel()
 	group := limitedGroup(t, 150<<20)
-	member := command(t, nil, flags(t.TempDir())...)
-	inside := exec.Command("/bin/sh", append([]string{"-c", `echo $$ >"$0/cgroup.procs" && exec "$@"`, group}, member.Args...)...)
-	inside.Env, inside.Dir = member.Env, member.Dir
-	p := launch(t, inside)
+	p := launch(t, inShell(command(t, []string{"GROUP=" + group}, flags(t.TempDir())...), `echo $$ >"$GROUP/cgroup.procs"; exec "$@"`))
 	if line := p.hear(t, "memory is limited"); !strings.Contains(line, "limit=157286400") || !strings.Contains(line, group) {
 		t.Errorf("it says of the limit: %s", line)
 	}

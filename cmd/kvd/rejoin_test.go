@@ -18,6 +18,7 @@ import (
 	"kvd/internal/config"
 	"kvd/internal/member"
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 	"kvd/internal/wal"
 )
 
@@ -106,14 +107,14 @@ func newScene(t *testing.T) *scene {
 		Store: store.Options{InitialMmapBytes: 1 << 20}, Log: wal.Options{SegmentBytes: 64 << 10},
 	}
 	m, err := bootstrap.Open(t.Context(), s.options)
-	must(t, err)
+	testkit.Must(t, err)
 	s.id = m.ID
 	s.town = &town{id: m.Cluster, next: 0xabc, all: []member.Member{
 		{ID: 1, Name: "n1", PeerURLs: []string{"http://10.0.0.1:2380"}},
 		{ID: 2, Name: "n2", PeerURLs: []string{"http://10.0.0.2:2380"}},
 		{ID: m.ID, Name: "n3", PeerURLs: []string{badURL}},
 	}}
-	must(t, m.Close())
+	testkit.Must(t, m.Close())
 	return s
 }
 
@@ -162,7 +163,7 @@ func (s *scene) wantRejoined(done ...string) {
 func TestABadMemberIsReplaced(t *testing.T) {
 	s := newScene(t)
 	s.town.corrupt = []member.ID{s.id}
-	must(t, s.run())
+	testkit.Must(t, s.run())
 	s.wantRejoined("remove "+s.id.String(), "disarm "+s.id.String(), "add learner abc")
 	if got := s.left(); !slices.Equal(got, []string{"kvd-rejoin.json", "member.bad"}) {
 		t.Errorf("left are %v", got)
@@ -180,16 +181,16 @@ func TestItCanBeRepeatedAfterEveryStep(t *testing.T) {
 		if _, err := os.Stat(filepath.Join(s.options.DataDir, "member", "wal")); err != nil {
 			t.Errorf("%s: the data is touched: %v", fail, err)
 		}
-		must(t, s.run())
+		testkit.Must(t, s.run())
 		s.wantRejoined("remove "+s.id.String(), "add learner abc")
 	}
 	// And after the last one: nothing here says any more who it was.
 	s := newScene(t)
-	must(t, s.run())
-	must(t, s.run())
+	testkit.Must(t, s.run())
+	testkit.Must(t, s.run())
 	s.wantRejoined("remove "+s.id.String(), "add learner abc")
-	must(t, bootstrap.ForgetRejoin(s.options.DataDir))
-	must(t, s.run())
+	testkit.Must(t, bootstrap.ForgetRejoin(s.options.DataDir))
+	testkit.Must(t, s.run())
 	s.wantRejoined("remove "+s.id.String(), "add learner abc")
 }
 
@@ -207,14 +208,14 @@ func TestNothingIsDoneWithoutAYes(t *testing.T) {
 	}
 	s := newScene(t)
 	s.rejoin.yes, s.answer = false, true
-	must(t, s.run())
+	testkit.Must(t, s.run())
 	s.wantRejoined("remove "+s.id.String(), "add learner abc")
 }
 
 func TestTheOldDataIsDeletedOnlyWhenAsked(t *testing.T) {
 	s := newScene(t)
 	s.rejoin.delete = true
-	must(t, s.run())
+	testkit.Must(t, s.run())
 	if got := s.left(); !slices.Equal(got, []string{"kvd-rejoin.json"}) {
 		t.Errorf("left are %v", got)
 	}
@@ -224,7 +225,7 @@ func TestAClusterThatIsNotHealthyForTheMomentIsWaitedFor(t *testing.T) {
 	s := newScene(t)
 	s.town.moody = 1
 	s.rejoin.retryFor = 10 * time.Second
-	must(t, s.run())
+	testkit.Must(t, s.run())
 	s.wantRejoined("remove "+s.id.String(), "add learner abc")
 	contains(t, s.said.String(), "Waiting for up to 10s: the cluster takes no change yet (etcdserver: unhealthy cluster)")
 	s = newScene(t)
@@ -249,9 +250,9 @@ func TestHowItIsAddedFollowsFromWhatItWas(t *testing.T) {
 	} {
 		s := newScene(t)
 		s.town.all[2].Learner, s.rejoin.voter = c.learner, c.voter
-		must(t, s.run())
+		testkit.Must(t, s.run())
 		note, err := bootstrap.ReadRejoin(s.options.DataDir)
-		must(t, err)
+		testkit.Must(t, err)
 		if !slices.Contains(s.town.done, c.want) || note.Promote != c.promote {
 			t.Errorf("%s: %v, to be promoted: %v", c.name, s.town.done, note.Promote)
 		}
@@ -287,24 +288,24 @@ func TestItRefusesWhatWouldHurt(t *testing.T) {
 
 func TestAMemberWithoutALogIsFoundByItsPlace(t *testing.T) {
 	s := newScene(t)
-	must(t, os.RemoveAll(filepath.Join(s.options.DataDir, "member", "wal")))
-	must(t, s.run())
+	testkit.Must(t, os.RemoveAll(filepath.Join(s.options.DataDir, "member", "wal")))
+	testkit.Must(t, s.run())
 	s.wantRejoined("remove "+s.id.String(), "add learner abc")
 }
 
 func TestAMemberWhoseDirectoryIsGoneIsReplaced(t *testing.T) {
 	s := newScene(t)
-	must(t, os.RemoveAll(s.options.DataDir))
-	must(t, s.run())
+	testkit.Must(t, os.RemoveAll(s.options.DataDir))
+	testkit.Must(t, s.run())
 	s.wantRejoined("remove "+s.id.String(), "add learner abc")
 }
 
 func TestMembersOfOneNameAreToldApart(t *testing.T) {
 	s := newScene(t)
 	s.town.all[0].Name, s.town.all[1].Name = "n3", ""
-	must(t, s.run())
+	testkit.Must(t, s.run())
 	note, err := bootstrap.ReadRejoin(s.options.DataDir)
-	must(t, err)
+	testkit.Must(t, err)
 	var names []string
 	for _, m := range note.Cluster {
 		names = append(names, m.Name)
@@ -330,9 +331,7 @@ func TestTheOptionsOfRejoinAreToldFromTheDaemons(t *testing.T) {
 			t.Errorf("%v: status %d", args, status)
 		}
 	}
-	if status, said := outcome(t, nil, "member", "rejoin", "--help"); status != 0 || !strings.Contains(said, "--dry-run") {
-		t.Errorf("status %d: %s", status, said)
-	}
+	ends(t, command(t, nil, "member", "rejoin", "--help"), 0, "--dry-run")
 }
 
 func TestThePasswordInTheEnvironmentIsNoUnknownOption(t *testing.T) {
@@ -391,8 +390,8 @@ func TestAHostThatHasMovedRejoinsAtItsNewAddress(t *testing.T) {
 
 func TestDataIsSetAsideTwiceWithinASecond(t *testing.T) {
 	data, log := t.TempDir(), filepath.Join(t.TempDir(), "log")
-	must(t, os.Mkdir(filepath.Join(data, "member.bad-19700101T000000Z-tls"), 0o700))
-	must(t, os.Mkdir(log+".bad-19700101T000001Z", 0o700))
+	testkit.Must(t, os.Mkdir(filepath.Join(data, "member.bad-19700101T000000Z-tls"), 0o700))
+	testkit.Must(t, os.Mkdir(log+".bad-19700101T000001Z", 0o700))
 	if date := asideDate(time.Unix(0, 0), data, &bootstrap.OldMember{Paths: []string{log}}); date != "19700101T000002Z" {
 		t.Errorf("the date is %s", date)
 	}

@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-func TestNothingSteersTheTerminal(t *testing.T) {
+func TestControlCharactersAreEscapedOnATerminal(t *testing.T) {
 	var out bytes.Buffer
 	n, err := fmt.Fprint(screen{&out}, "Zoë\t1\r\n\x1b]0;title\a\u009b2J")
 	if err != nil || n != len("Zoë\t1\r\n\x1b]0;title\a\u009b2J") {

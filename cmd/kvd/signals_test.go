@@ -15,6 +15,7 @@ import (
 
 	"kvd/internal/daemon"
 	"kvd/internal/logging"
+	"kvd/internal/testkit"
 )
 
 // held makes a data directory whose database somebody else has open, so that a
@@ -24,23 +25,20 @@ func held(t *testing.T) string {
 	dir := t.TempDir()
 	p := launch(t, command(t, nil, flags(dir)...))
 	p.client(t)
-	p.signal(t, syscall.SIGTERM)
-	p.status(t)
+	p.stop(t)
 	db, err := os.OpenFile(filepath.Join(dir, "member", "snap", "db"), os.O_RDWR, 0)
-	must(t, err)
+	testkit.Must(t, err)
 	t.Cleanup(func() { db.Close() })
-	must(t, unix.Flock(int(db.Fd()), unix.LOCK_EX))
+	testkit.Must(t, unix.Flock(int(db.Fd()), unix.LOCK_EX))
 	return dir
 }
 
 func TestATermBeforeReadinessEndsTheStart(t *testing.T) {
+	t.Parallel()
 	m := newManager(t)
 	p := launch(t, command(t, []string{"NOTIFY_SOCKET=" + m.path}, flags(held(t))...))
 	m.expect(t, "STATUS=opening the database")
-	p.signal(t, syscall.SIGTERM)
-	if status := p.status(t); status != 0 {
-		t.Errorf("status %d", status)
-	}
+	p.stop(t)
 	p.hear(t, "stopped before the member was open")
 }
 
@@ -113,27 +111,19 @@ func endUnderLoad(t *testing.T) (took time.Duration) {
 			}
 		})
 	}
-	enough := func() bool { mu.Lock(); defer mu.Unlock(); return len(acknowledged) >= 500 }
-	for limit := time.Now().Add(patience); !enough(); time.Sleep(time.Millisecond) {
-		if time.Now().After(limit) {
-			t.Fatal("it is too slow for this test")
-		}
-	}
+	testkit.Eventually(t, "500 puts", func() bool { mu.Lock(); defer mu.Unlock(); return len(acknowledged) >= 500 })
 	if e, ok := <-events; !ok || len(e.Events) == 0 { // 500 puts do not wait for it
 		t.Error("the watch saw nothing")
 	}
 	began := time.Now()
-	p.signal(t, syscall.SIGTERM)
-	if status := p.status(t); status != 0 {
-		t.Errorf("status %d", status)
-	}
+	p.stop(t)
 	took = time.Since(began)
 	c.Close()
 	writing.Wait()
 
 	again := launch(t, command(t, nil, flags(dir)...))
 	r, err := dial(t, again.client(t)).Get(limited(t), "k", clientv3.WithPrefix())
-	must(t, err)
+	testkit.Must(t, err)
 	for _, kv := range r.Kvs {
 		if acknowledged[string(kv.Key)] == string(kv.Value) {
 			delete(acknowledged, string(kv.Key))
@@ -187,9 +177,5 @@ func TestManyReloadsDoNotKeepFromTheEnd(t *testing.T) {
 	signalSelf(t, syscall.SIGTERM)
 	time.Sleep(10 * time.Millisecond)
 	close(goOn)
-	select {
-	case <-told:
-	case <-time.After(time.Minute):
-		t.Error("it was told to stop, and goes on")
-	}
+	testkit.Receive(t, "the stop", told)
 }

@@ -9,16 +9,18 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"kvd/internal/testkit"
 )
 
-// TestSlackenKeepsTheProcess: the test executes itself as the program would.
-func TestSlackenKeepsTheProcess(t *testing.T) {
+// TestTimerSlackKeepsTheProcessID: the test executes itself as the program would.
+func TestTimerSlackKeepsTheProcessID(t *testing.T) {
 	const inside = "KVD_TEST_SLACKEN"
 	if os.Getenv(inside) != "" {
 		fmt.Printf("begun as %d\n", os.Getpid())
-		must(t, setTimerSlack())
+		testkit.Must(t, setTimerSlack())
 		slack, err := unix.PrctlRetInt(unix.PR_GET_TIMERSLACK, 0, 0, 0, 0)
-		must(t, err)
+		testkit.Must(t, err)
 		fmt.Printf("slack of %v in %d, %q\n", time.Duration(slack), os.Getpid(), os.Getenv(slackVariable))
 		return
 	}

@@ -8,16 +8,18 @@ import (
 	"strconv"
 	"testing"
 	"time"
+
+	"kvd/internal/testkit"
 )
 
 // socket listens and returns the file to hand over.
 func socket(t testing.TB) (*os.File, string) {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
-	must(t, err)
+	testkit.Must(t, err)
 	defer l.Close()
 	file, err := l.(*net.TCPListener).File()
-	must(t, err)
+	testkit.Must(t, err)
 	t.Cleanup(func() { file.Close() })
 	return file, l.Addr().String()
 }
@@ -26,12 +28,9 @@ func socket(t testing.TB) (*os.File, string) {
 // stands between: the announcement carries the process's own ID.
 func handing(t testing.TB, names string, files []*os.File, args ...string) *exec.Cmd {
 	t.Helper()
-	cmd := command(t, []string{"LISTEN_FDS=" + strconv.Itoa(len(files)), "LISTEN_FDNAMES=" + names})
-	cmd.Args = append([]string{"sh", "-c", `LISTEN_PID=$$ exec "$0" "$@"`, cmd.Path}, args...)
-	shell, err := exec.LookPath("sh")
-	must(t, err)
-	cmd.Path, cmd.ExtraFiles = shell, files
-	return cmd
+	cmd := command(t, []string{"LISTEN_FDS=" + strconv.Itoa(len(files)), "LISTEN_FDNAMES=" + names}, args...)
+	cmd.ExtraFiles = files
+	return inShell(cmd, `LISTEN_PID=$$ exec "$@"`)
 }
 
 func TestInheritedSocketsReplaceTheConfigured(t *testing.T) {
@@ -43,17 +42,17 @@ func TestInheritedSocketsReplaceTheConfigured(t *testing.T) {
 		t.Errorf("clients at %s, want the inherited %s", got, clientAt)
 	}
 	_, err := dial(t, clientAt).Put(limited(t), "k", "v")
-	must(t, err)
+	testkit.Must(t, err)
 	contains(t, p.hear(t, "now serving peer/client/metrics"), "listen-metrics-urls=[http://"+metricsAt+"]")
 	conn, err := net.Dial("tcp", metricsAt)
-	must(t, err)
+	testkit.Must(t, err)
 	defer conn.Close()
-	must(t, conn.SetDeadline(time.Now().Add(patience)))
+	testkit.Must(t, conn.SetDeadline(time.Now().Add(testkit.Timeout)))
 	_, err = conn.Write([]byte("GET /readyz HTTP/1.0\r\n\r\n"))
-	must(t, err)
+	testkit.Must(t, err)
 	answer := make([]byte, 12)
 	_, err = conn.Read(answer)
-	must(t, err)
+	testkit.Must(t, err)
 	if string(answer) != "HTTP/1.0 200" {
 		t.Errorf("%q", answer)
 	}
@@ -71,10 +70,7 @@ func TestSocketsThatDoNotMatchAreAConfigurationError(t *testing.T) {
 		file, _ := socket(t)
 		dir := filepath.Join(t.TempDir(), "data")
 		p := launch(t, handing(t, c.names, []*os.File{file}, append([]string{"--config-file=", "--data-dir=" + dir, "--listen-peer-urls=http://127.0.0.1:0"}, c.args...)...))
-		if status := p.status(t); status != 78 {
-			t.Errorf("%s: status %d", c.names, status)
-		}
-		contains(t, p.said(), c.parts...)
+		p.wantStatus(t, 78, c.parts...)
 		if _, err := os.Stat(dir); err == nil {
 			t.Error("something was written")
 		}

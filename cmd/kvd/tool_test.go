@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/testkit"
 )
 
 // verbs runs kvd and returns what it says.
@@ -21,7 +22,7 @@ func verbs(args ...string) (out, errs string, status int) {
 
 func TestVerbsThatAreMisusedSayHow(t *testing.T) {
 	dir, file := t.TempDir(), filepath.Join(t.TempDir(), "backup.db")
-	must(t, os.WriteFile(file, nil, 0o600))
+	testkit.Must(t, os.WriteFile(file, nil, 0o600))
 	for _, c := range []struct {
 		args   string
 		status int
@@ -68,17 +69,17 @@ func TestVerbsThatAreMisusedSayHow(t *testing.T) {
 func TestImportConfigKeepsAFileThatIsThere(t *testing.T) {
 	dir := t.TempDir()
 	in, to := filepath.Join(dir, "etcd.yml"), filepath.Join(dir, "kvd.toml")
-	must(t, os.WriteFile(in, []byte("name: a\ndiscovery-config: {client: {auth: {password: p}}}\nmax-wals: many\n"), 0o600))
+	testkit.Must(t, os.WriteFile(in, []byte("name: a\ndiscovery-config: {client: {auth: {password: p}}}\nmax-wals: many\n"), 0o600))
 	_, errs, status := verbs("import-config", in, "-o", to)
 	if status != 78 || !strings.Contains(errs, "kvd would not start with it") || !strings.Contains(errs, "It holds a password") {
 		t.Errorf("a file that kvd refuses: status %d, %s", status, errs)
 	}
 	info, err := os.Stat(to)
-	must(t, err)
+	testkit.Must(t, err)
 	if info.Mode().Perm() != 0o600 {
 		t.Errorf("a password for everybody to read: %v", info.Mode())
 	}
-	must(t, os.WriteFile(to, []byte("mine"), 0o600))
+	testkit.Must(t, os.WriteFile(to, []byte("mine"), 0o600))
 	if _, errs, status := verbs("import-config", in, "-o", to); status != cli.ExitError || !strings.Contains(errs, "--force") {
 		t.Errorf("status %d, %s", status, errs)
 	}
@@ -129,7 +130,7 @@ func (full) Write([]byte) (int, error) { return 0, errors.New("no space left on 
 
 func TestAnAnswerThatCannotBeWrittenIsNoSuccess(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "etcd.yml")
-	must(t, os.WriteFile(file, []byte("name: a\n"), 0o600))
+	testkit.Must(t, os.WriteFile(file, []byte("name: a\n"), 0o600))
 	var errs bytes.Buffer
 	if status := run([]string{"import-config", file}, full{}, &errs); status != cli.ExitIO || !strings.Contains(errs.String(), "no space left") {
 		t.Errorf("status %d, %s", status, errs.String())
@@ -152,19 +153,17 @@ func TestCompletionKnowsTheVerbs(t *testing.T) {
 
 // The package gives /etc/kvd/kvd.toml to the group of the service.
 func TestImportConfigKeepsTheGroupThatMayReadTheFile(t *testing.T) {
-	if os.Geteuid() != 0 {
-		t.Skip("only root can give files away")
-	}
+	requireRoot(t)
 	dir := t.TempDir()
 	from, to := filepath.Join(dir, "etcd.conf.yml"), filepath.Join(dir, "kvd.toml")
-	must(t, os.WriteFile(from, []byte("name: n1\ndiscovery-config: {client: {auth: {password: secret}}}\n"), 0o600))
-	must(t, os.WriteFile(to, nil, 0o640))
-	must(t, os.Chown(to, 0, 4711))
+	testkit.Must(t, os.WriteFile(from, []byte("name: n1\ndiscovery-config: {client: {auth: {password: secret}}}\n"), 0o600))
+	testkit.Must(t, os.WriteFile(to, nil, 0o640))
+	testkit.Must(t, os.Chown(to, 0, 4711))
 	if _, errs, status := verbs("import-config", from, "-o", to, "--force"); status != 0 {
 		t.Fatalf("status %d: %s", status, errs)
 	}
 	info, err := os.Stat(to)
-	must(t, err)
+	testkit.Must(t, err)
 	if group := info.Sys().(*syscall.Stat_t).Gid; group != 4711 || info.Mode() != 0o640 {
 		t.Errorf("it has group %d and mode %v", group, info.Mode())
 	}
