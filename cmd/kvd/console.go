@@ -1,6 +1,7 @@
 package main
 
 import (
+	"bufio"
 	"errors"
 	"fmt"
 	"io"
@@ -66,6 +67,13 @@ func (c console) confirm() error {
 
 // confirm asks before data is replaced, which takes the whole word "yes".
 func confirm(in io.Reader, out io.Writer) (bool, error) {
-	answer, _ := console{in: in, out: out}.prompt("Do this? Type yes to go on:")
-	return answer == "yes", nil
+	fmt.Fprint(out, "Do this? Type yes to go on: ")
+	line, err := bufio.NewReader(in).ReadString('\n')
+	if err != nil && !errors.Is(err, io.EOF) {
+		return false, err
+	}
+	if !strings.HasSuffix(line, "\n") {
+		fmt.Fprintln(out)
+	}
+	return strings.TrimSpace(line) == "yes", nil
 }

@@ -266,7 +266,3 @@ func (m *manager) expect(t testing.TB, part string) (before []string) {
 		}
 	}
 }
-
-func must(t testing.TB, err error) { t.Helper(); testkit.Must(t, err) }
-
-const patience = testkit.Timeout

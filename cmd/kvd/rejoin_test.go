@@ -121,7 +121,7 @@ func newScene(t *testing.T) *scene {
 func (s *scene) run() error {
 	s.t.Helper()
 	remains, err := bootstrap.Inspect(s.options)
-	must(s.t, err)
+	testkit.Must(s.t, err)
 	defer remains.Release()
 	who := identity{ID: remains.ID, Cluster: remains.Cluster, Name: "n3", PeerURLs: []string{badURL}}
 	r := &rejoin{
@@ -134,7 +134,7 @@ func (s *scene) run() error {
 // left are the names in the data directory.
 func (s *scene) left() (names []string) {
 	entries, err := os.ReadDir(s.options.DataDir)
-	must(s.t, err)
+	testkit.Must(s.t, err)
 	for _, e := range entries {
 		name, _, _ := strings.Cut(e.Name(), "-2")
 		names = append(names, name)
@@ -154,7 +154,7 @@ func (s *scene) wantRejoined(done ...string) {
 		s.t.Errorf("the cluster was told %q, want %q", s.town.done, done)
 	}
 	note, err := bootstrap.ReadRejoin(s.options.DataDir)
-	must(s.t, err)
+	testkit.Must(s.t, err)
 	if note == nil || !reflect.DeepEqual(*note, wantNote) {
 		s.t.Errorf("left is %+v, want %+v", note, wantNote)
 	}
