@@ -23,9 +23,9 @@ var floors = [][]string{
 	{"state"},                           // machine: the same
 	{"replica", "peer", "watch"},        // engine
 	{"api", "gateway", "upkeep", "proxy/keyrange", "proxy/leasing", "proxy", "relay", "backup/target", "backup", "authority"}, // service
-	{"bootstrap", "doctor"},     // startup
-	{"config", "offline", "ui"}, // settings; files of who does not run; the page
-	{"daemon"},                  // assembly
+	{"bootstrap", "doctor"}, // startup
+	{"config/textfile", "config/etcdconfig", "config", "offline", "ui"}, // settings; files of who does not run; the page
+	{"daemon"}, // assembly
 }
 
 // pure lists what the model and the machine must not reach for.

@@ -29,10 +29,10 @@ const (
 
 // And the bounds that it moves values to.
 const (
-	leastProgress    = 100 * time.Millisecond
-	leastRaftTimeout = 5 * time.Second
-	leastBcryptCost  = 4
-	mostBcryptCost   = 31
+	minProgress    = 100 * time.Millisecond
+	minRaftTimeout = 5 * time.Second
+	minBcryptCost  = 4
+	maxBcryptCost  = 31
 )
 
 // derive fills in what follows from other options, in etcd's order.
@@ -80,7 +80,7 @@ func (l *loader) deriveLocalSocket() {
 		return
 	}
 	dir, from := sd.Runtime.Path(l.getenv), string(sd.Runtime)
-	if dir == "" && l.aside {
+	if dir == "" && l.forTool {
 		from, dir = unitRuntimeDir(c.File)
 	}
 	if dir == "" {
@@ -173,7 +173,7 @@ func (l *loader) deriveDataDir() {
 		l.derived("data-dir", string(sd.State), dir)
 		return
 	}
-	if l.aside {
+	if l.forTool {
 		if unit, dir := unitDataDir(l.config.File); dir != "" {
 			l.derived("data-dir", unit, dir)
 			return
@@ -212,18 +212,18 @@ func (l *loader) deriveBounds() {
 	for name, timeout := range map[string]*time.Duration{
 		"raft-read-timeout": &c.Raft.ReadTimeout, "raft-write-timeout": &c.Raft.WriteTimeout,
 	} {
-		if *timeout < leastRaftTimeout {
-			*timeout = leastRaftTimeout
-			c.warn("%s increased to minimum value: %v", name, leastRaftTimeout)
+		if *timeout < minRaftTimeout {
+			*timeout = minRaftTimeout
+			c.warn("%s increased to minimum value: %v", name, minRaftTimeout)
 		}
 	}
-	if c.Watch.ProgressInterval < leastProgress {
-		c.Watch.ProgressInterval = leastProgress
-		c.warn("watch-progress-notify-interval increased to minimum value: %v", leastProgress)
+	if c.Watch.ProgressInterval < minProgress {
+		c.Watch.ProgressInterval = minProgress
+		c.warn("watch-progress-notify-interval increased to minimum value: %v", minProgress)
 	}
-	if c.Auth.BcryptCost < leastBcryptCost || c.Auth.BcryptCost > mostBcryptCost {
+	if c.Auth.BcryptCost < minBcryptCost || c.Auth.BcryptCost > maxBcryptCost {
 		c.warn("bcrypt-cost %d is not between %d and %d; using %d",
-			c.Auth.BcryptCost, leastBcryptCost, mostBcryptCost, defaultBcryptCost)
+			c.Auth.BcryptCost, minBcryptCost, maxBcryptCost, defaultBcryptCost)
 		c.Auth.BcryptCost = defaultBcryptCost
 	}
 	slices.Sort(c.Warnings) // of a map

@@ -26,7 +26,7 @@ func (l *loader) readEnvironment() {
 	for _, name := range slices.Sorted(maps.Keys(l.environ)) {
 		text := l.environ[name]
 		if suffix, etcd := strings.CutPrefix(name, "ETCD_"); etcd {
-			l.foreign(name, variablePrefix+suffix, byVariable)
+			l.warnOfEtcdVariable(name, variablePrefix+suffix, byVariable)
 			continue
 		}
 		if !strings.HasPrefix(name, variablePrefix) || text == "" {
@@ -38,10 +38,10 @@ func (l *loader) readEnvironment() {
 			l.config.warn("%s is not an option; it looks like a link to a Kubernetes service (enableServiceLinks: false)", name)
 		case o == nil:
 			l.faults = append(l.faults, atVariable(name).fault("", "unknown option",
-				strings.TrimPrefix(meant(name, known), "; ")))
+				didYouMean(name, known)))
 		case o.name == "version":
 			l.config.warn("%s has no effect", name)
-		case l.passedOver(o, atVariable(name)):
+		case l.ignoredBesideEtcdFile(o, atVariable(name)):
 		default:
 			l.assign(o, text, atVariable(name), func(err error) string {
 				return fmt.Sprintf("invalid value %q for %s: %v", o.shown(text), name, err)
@@ -50,8 +50,8 @@ func (l *loader) readEnvironment() {
 	}
 }
 
-// foreign warns of a variable that etcd would have read.
-func (l *loader) foreign(name, ours string, byVariable map[string]*option) {
+// warnOfEtcdVariable warns of a variable that etcd would have read.
+func (l *loader) warnOfEtcdVariable(name, ours string, byVariable map[string]*option) {
 	if byVariable[ours] == nil {
 		l.config.warn("%s is not read", name)
 		return
@@ -59,12 +59,12 @@ func (l *loader) foreign(name, ours string, byVariable map[string]*option) {
 	l.config.warn("%s is not read; kvd's name for it is %s", name, ours)
 }
 
-// judgeLeftData refuses to begin without data where etcd had some: whoever exchanges the program alone, in a container
+// checkEtcdDataDir refuses to begin without data where etcd had some: whoever exchanges the program alone, in a container
 // for one, would have an empty store.
-func (l *loader) judgeLeftData() {
+func (l *loader) checkEtcdDataDir() {
 	const name = "ETCD_DATA_DIR"
 	c := l.config
-	if l.aside || l.environ[name] == "" || c.Given("data-dir") || c.Proxy.Mode != "off" {
+	if l.forTool || l.environ[name] == "" || c.Given("data-dir") || c.Proxy.Mode != "off" {
 		return
 	}
 	left, err := datadir.Identify(l.environ[name])

@@ -35,7 +35,7 @@ func Check(args, environ []string, readFile ReadFile, examine func(*Config) Faul
 		return usage(nil), 0
 	}
 	if c != nil {
-		verdict.Faults = append(verdict.Faults, c.inspect(readFile)...)
+		verdict.Faults = append(verdict.Faults, c.checkFiles(readFile)...)
 		verdict.Valid = len(verdict.Faults) == 0
 		verdict.File, verdict.Warnings = c.File, c.Warnings
 	}
@@ -79,7 +79,7 @@ func Explain(args, environ []string, readFile ReadFile) (text string, status int
 	}
 	var rows []row
 	for _, o := range inSections() {
-		if o.is(outside) {
+		if o.is(notInFile) {
 			continue
 		}
 		v := o.bind(c)
@@ -135,17 +135,4 @@ func toJSON(v any) string {
 		panic(fmt.Sprintf("config: %v", err)) // strings and booleans always encode
 	}
 	return string(text) + "\n"
-}
-
-// inSections returns the table by section, as it is shown.
-func inSections() []*option {
-	var all []*option
-	for _, s := range sections() {
-		for _, o := range table() {
-			if o.section == s {
-				all = append(all, o)
-			}
-		}
-	}
-	return all
 }

@@ -106,12 +106,12 @@ func suggest(name string, known []string) string {
 		name == "proxy-read-timeout" || name == "proxy-write-timeout":
 		return "an option of etcd 3.4 that is gone"
 	}
-	return strings.TrimPrefix(meant(name, known), "; ")
+	return didYouMean(name, known)
 }
 
-// meant returns "; did you mean …" for the nearest of the known words, if one is
+// didYouMean returns "did you mean …" for the nearest of the known words, if one is
 // near enough to be a misspelling.
-func meant(word string, known []string) string {
+func didYouMean(word string, known []string) string {
 	best, least := "", 1+max(1, min(3, len(word)/3))
 	for _, k := range known {
 		if d := distance(word, k); d < least {
@@ -121,7 +121,7 @@ func meant(word string, known []string) string {
 	if best == "" {
 		return ""
 	}
-	return fmt.Sprintf("; did you mean %q?", best)
+	return fmt.Sprintf("did you mean %q?", best)
 }
 
 // distance counts the letters to insert, delete, replace or swap with their

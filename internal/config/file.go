@@ -1,40 +1,36 @@
 package config
 
 import (
-	"bytes"
 	"cmp"
 	"errors"
 	"fmt"
-	"path/filepath"
-	"regexp"
-	"slices"
 	"strings"
 
 	"github.com/BurntSushi/toml"
+
+	"kvd/internal/config/etcdconfig"
+	"kvd/internal/config/textfile"
 )
 
 // parseFile takes the options of a TOML file over.
 func (l *loader) parseFile(name string, data []byte) {
-	data, err := decoded(data)
+	data, err := textfile.Decode(data)
 	if err != nil {
-		l.blind = true
-		l.faults = append(l.faults, atFile(name, position{}).fault("", err.Error(), ""))
+		l.refuseFile(atFile(name, position{}).fault("", err.Error(), ""))
 		return
 	}
-	if looksLikeYAML(name, data) {
-		l.parseEtcds(name, data)
+	if etcdconfig.LooksLikeYAML(name, data) {
+		l.parseEtcdFile(name, data)
 		return
 	}
-	if at := variableLine.FindIndex(data); at != nil {
-		l.blind = true
-		l.faults = append(l.faults, atFile(name, position{1 + bytes.Count(data[:at[0]], []byte("\n")), 1}).fault("",
+	if line := etcdconfig.FirstVariable(data); line > 0 {
+		l.refuseFile(atFile(name, position{line, 1}).fault("",
 			"this is a file of etcd's variables", "make kvd's file of it: kvd import-config --environment-file "+name))
 		return
 	}
 	values := map[string]any{}
 	if _, err := toml.Decode(string(data), &values); err != nil {
-		l.blind = true
-		l.faults = append(l.faults, syntaxFault(name, data, err))
+		l.refuseFile(syntaxFault(name, data, err))
 		return
 	}
 	taken := map[string]string{} // by option, the key that set it
@@ -58,9 +54,12 @@ func (l *loader) parseFile(name string, data []byte) {
 		l.fromFile(option, k.name, v, from)
 		delete(values, k.name)
 	}
-	for _, key := range taken {
-		delete(values, key)
-	}
+}
+
+// refuseFile records why the file cannot be read at all.
+func (l *loader) refuseFile(why Fault) {
+	l.unreadable = true
+	l.faults = append(l.faults, why)
 }
 
 // fromFile sets one option of the file.
@@ -74,7 +73,7 @@ func (l *loader) fromFile(name, key string, v any, from at) {
 		l.faults = append(l.faults, from.fault(key, "unknown option", suggest(name, l.known)))
 		return
 	}
-	if o.is(outside) {
+	if o.is(notInFile) {
 		l.faults = append(l.faults, from.fault(key, "not an option of the file",
 			"use the flag --"+name))
 		return
@@ -89,6 +88,10 @@ func (l *loader) fromFile(name, key string, v any, from at) {
 		l.faults = append(l.faults, from.fault(key, "wrong type: "+tomlKind(v), "want "+o.want()))
 		return
 	}
+	l.assignFromFile(o, text, from)
+}
+
+func (l *loader) assignFromFile(o *option, text string, from at) {
 	l.assign(o, text, from, func(err error) string {
 		return fmt.Sprintf("invalid value %q: %v", o.shown(text), err)
 	})
@@ -130,79 +133,19 @@ func syntaxFault(name string, data []byte, err error) Fault {
 	if strings.Contains(message, "expected value but found") {
 		hint = "strings need quotes"
 	}
-	hint = cmp.Or(pasted(lineOf(data, parse.Position.Line)), hint)
+	hint = cmp.Or(textfile.PasteHint(lineOf(data, parse.Position.Line)), hint)
 	return atFile(name, position{parse.Position.Line, max(1, parse.Position.Col)}).fault(parse.LastKey, message, hint)
 }
 
 // hasSecret reports whether a line of a file sets an option that is not to be shown.
 func hasSecret(line string) bool {
 	key, _, _ := strings.Cut(line, "=")
-	name := strings.ReplaceAll(strings.Trim(key, " \t\"'"), "_", "-")
-	return slices.ContainsFunc(table(), func(o *option) bool { return o.name == name && o.is(secret) })
+	o := optionNamed(strings.ReplaceAll(strings.Trim(key, " \t\"'"), "_", "-"))
+	return o != nil && o.is(secret)
 }
 
-// yamlLine is a line that YAML has and TOML has not.
-var yamlLine = regexp.MustCompile(`^\s*["']?[A-Za-z][A-Za-z0-9_-]*["']?\s*:(\s|$)`)
-
-// looksLikeYAML reports whether a file is taken for etcd's own kind of file, which is
-// YAML or JSON.
-func looksLikeYAML(name string, data []byte) bool {
-	for text := range strings.Lines(string(data)) {
-		text = strings.TrimSpace(text)
-		switch {
-		case text == "" || text[0] == '#':
-			continue
-		case strings.HasPrefix(text, "---") || text[0] == '{' || text[0] == '%' || yamlLine.MatchString(text):
-			return true
-		}
-		break // the first line that says something decides
-	}
-	return slices.Contains([]string{".yaml", ".yml", ".json"}, filepath.Ext(name)) && !strings.Contains(string(data), "=")
-}
-
-// position is a place in a file, both from 1.
-type position struct{ line, column int }
-
-// keyAt is where a key stands.
-type keyAt struct {
-	name string
-	position
-	table bool // the header of a table, or the first part of a dotted key
-	last  int  // line of its value's end
-}
-
-// scanKeys finds the places of the keys at the top of a TOML file that was
-// already found to be valid; the decoder does not tell them.
-func scanKeys(data []byte) []keyAt {
-	s := scanner{data: data, line: 1, start: 0}
-	var keys []keyAt
-	inTable := false
-	for s.skipBlank(); s.i < len(s.data); s.skipBlank() {
-		at := position{s.line, s.i - s.start + 1}
-		if s.data[s.i] == '[' {
-			inTable = true
-			s.skip("[ \t")
-			keys = append(keys, keyAt{s.key(), at, true, s.line})
-			s.value()
-			continue
-		}
-		name := s.key()
-		s.skip(" \t")
-		dotted := s.i < len(s.data) && s.data[s.i] == '.'
-		if !inTable {
-			keys = append(keys, keyAt{name, at, dotted, s.line})
-		}
-		for s.i < len(s.data) && s.data[s.i] != '=' && s.data[s.i] != '\n' {
-			if c := s.data[s.i]; c == '"' || c == '\'' {
-				s.quoted()
-				continue
-			}
-			s.i++
-		}
-		s.value()
-		if !inTable {
-			keys[len(keys)-1].last = s.line
-		}
-	}
-	return keys
+// lineOf returns a line of a text, from 1.
+func lineOf(data []byte, n int) string {
+	lines := strings.Split(string(data), "\n")
+	return lines[min(max(n, 1), len(lines))-1]
 }

@@ -1,69 +1,88 @@
 package config
 
 import (
-	"fmt"
 	"slices"
 
+	"kvd/internal/config/etcdconfig"
 	"kvd/internal/datadir"
 )
 
-// parseEtcds takes the options of etcd's own kind of file over, as import-config
-// does. What etcd passes over is warned of, and what it would not start with is a
-// fault.
-func (l *loader) parseEtcds(name string, data []byte) {
-	i := importInto(l, name)
-	if err := i.readYAML(data); err != nil {
-		l.blind = true
-		l.faults = append(l.faults, atFile(name, position{}).fault("", err.Error(), ""))
+// inEtcd reports whether etcd has the option, too.
+func (o *option) inEtcd() bool { return !o.is(kvdOnly|notInFile) || o.name == "log-format" }
+
+// etcdSchema describes the options for package etcdconfig.
+func etcdSchema() etcdconfig.Schema {
+	var names []string
+	options := map[string]etcdconfig.Option{}
+	for _, o := range table() {
+		_, isDuration := o.bind(new(Config)).(duration)
+		names = append(names, o.name)
+		options[o.name] = etcdconfig.Option{
+			InEtcd: o.inEtcd(), InFile: !o.is(notInFile), Boolean: o.isBoolean(), Duration: isDuration, Secret: o.is(secret), Default: o.defaultText,
+			Check: func(text string) error { return o.bind(new(Config)).set(text) },
+		}
+	}
+	return etcdconfig.Schema{Options: options, Suggest: func(name string) string { return suggest(name, names) }}
+}
+
+func atEtcdPlace(p etcdconfig.Place) at {
+	return at{Origin{FromFile, p.Text}, p.File, p.Line, p.Column}
+}
+
+// parseEtcdFile sets the options of etcd's own kind of file. What etcd ignores is a warning,
+// and what it would not start with is a fault.
+func (l *loader) parseEtcdFile(name string, data []byte) {
+	file, err := etcdSchema().ParseYAML(name, data)
+	if err != nil {
+		l.refuseFile(atFile(name, position{}).fault("", err.Error(), ""))
 		return
 	}
-	l.etcds = true
-	for _, lost := range i.lost {
-		switch lost.weight {
-		case ignored:
-			l.config.warn("%s: %s", lost.from.Place, lost.why)
-		case birth:
-			l.births = append(l.births, lost)
-		case decisive:
-			l.bad[lost.option] = true
-			l.faults = append(l.faults, lost.from.fault("", lost.why, ""))
+	l.etcdFile = true
+	for _, lost := range file.Lost {
+		switch fault := atEtcdPlace(lost.From).fault("", lost.Why, ""); lost.Effect {
+		case etcdconfig.NoEffect:
+			l.config.warn("%s: %s", lost.From.Text, lost.Why)
+		case etcdconfig.OnFirstStart:
+			l.firstStartFaults = append(l.firstStartFaults, fault)
+		case etcdconfig.OnEveryStart:
+			l.bad[lost.Option] = true
+			l.faults = append(l.faults, fault)
 		}
 	}
 	for _, o := range l.table {
-		s := i.given[o.name]
+		s := file.Settings[o.name]
 		if s == nil {
 			continue
 		}
-		if s.from.file == "" {
-			s.from = atFile(name, position{})
-			l.config.warn("%s does not set %s: %s is %s", name, o.name, s.text, s.remark)
+		from := atEtcdPlace(s.From)
+		if from.file == "" {
+			from = atFile(name, position{})
+			l.config.warn("%s does not set %s: %s is %s", name, o.name, s.Text, s.Remark)
 		}
-		l.assign(o, s.text, s.from, func(err error) string {
-			return fmt.Sprintf("invalid value %q: %v", o.shown(s.text), err)
-		})
+		l.assignFromFile(o, s.Text, from)
 	}
 }
 
-// judgeBirth reports what etcd's file says about a first start, if this is one.
-func (l *loader) judgeBirth() {
-	if len(l.births) == 0 {
+// checkFirstStart reports what etcd's file says about a first start, if this is one.
+func (l *loader) checkFirstStart() {
+	if len(l.firstStartFaults) == 0 {
 		return
 	}
 	kind, err := datadir.Identify(l.config.Member.DataDir)
-	for _, lost := range l.births {
+	for _, fault := range l.firstStartFaults {
 		if err == nil && kind != datadir.Empty {
-			l.config.warn("%s: of no effect, as there is data", lost.from.Place)
+			l.config.warn("%s: of no effect, as there is data", fault.Source)
 			continue
 		}
-		l.faults = append(l.faults, lost.from.fault("", lost.why, ""))
+		l.faults = append(l.faults, fault)
 	}
 }
 
-// passedOver reports whether an option counts for nothing because the file is etcd's
+// ignoredBesideEtcdFile reports whether an option counts for nothing because the file is etcd's
 // own: beside it etcd reads no flags and no variables, but for two flags. Options
 // that only kvd has are taken from wherever they stand.
-func (l *loader) passedOver(o *option, from at) bool {
-	if !l.etcds || !o.etcds() || from.Layer == FromFlag && slices.Contains([]string{"raft-read-timeout", "raft-write-timeout"}, o.name) {
+func (l *loader) ignoredBesideEtcdFile(o *option, from at) bool {
+	if !l.etcdFile || !o.inEtcd() || from.Layer == FromFlag && slices.Contains([]string{"raft-read-timeout", "raft-write-timeout"}, o.name) {
 		return false
 	}
 	l.config.warn("%s has no effect: as with etcd, %s alone counts", from.Place, l.config.File)

@@ -111,7 +111,7 @@ func (g gates) set(s string) error {
 			return fmt.Errorf("invalid value of %s=%s, err: %w", name, value, err)
 		}
 		if gate := Gate(name); !slices.Contains(knownGates(), gate) && gate != allAlpha && gate != allBeta {
-			return fmt.Errorf("unrecognized feature gate: %s%s", name, meant(name, strings.Split(gateNames(), ", ")))
+			return fmt.Errorf("unrecognized feature gate: %s%s", name, didYouMean(name, strings.Split(gateNames(), ", ")))
 		}
 		added[Gate(name)] = on
 	}

@@ -56,7 +56,7 @@ func TestTheSampleHoldsEveryOptionWithItsDefault(t *testing.T) {
 		t.Errorf("written out, the sample changes %v %v", reload, restart)
 	}
 	for _, o := range table() {
-		if !o.is(outside) && !c.Given(o.name) {
+		if !o.is(notInFile) && !c.Given(o.name) {
 			t.Errorf("%s is not in the sample", o.name)
 		}
 	}
@@ -170,7 +170,7 @@ func TestMisspellingsAreRecognized(t *testing.T) {
 		"listen_client_urls2": "listen-client-urls", "Data-Dir": "data-dir", "anme": "name",
 		"hearbeat-interval": "heartbeat-interval", "zzz": "", "x": "",
 	} {
-		if got := meant(word, known); (want == "" && got != "") || !strings.Contains(got, want) {
+		if got := didYouMean(word, known); (want == "" && got != "") || !strings.Contains(got, want) {
 			t.Errorf("%s: %q", word, got)
 		}
 	}

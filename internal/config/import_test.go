@@ -41,7 +41,7 @@ max-txn-ops: many
 
 func imported(t *testing.T, text string) (*Imported, map[string]any) {
 	t.Helper()
-	made, err := ImportYAML("etcd.yml", []byte(text))
+	made, err := importText("etcd.yml", []byte(text))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -124,7 +124,7 @@ func TestImportReadsIntegersWithAnExponent(t *testing.T) {
 func TestImportedFilePassesTheCheck(t *testing.T) {
 	var environ []string
 	for _, o := range table() {
-		if o.etcds() && o.defaultText != "" {
+		if o.inEtcd() && o.defaultText != "" {
 			environ = append(environ, "ETCD_"+variableSuffix(o.name)+"="+o.defaultText)
 		}
 	}
@@ -145,8 +145,8 @@ func TestImportSaysWhatKvdCannotDo(t *testing.T) {
 }
 
 func TestWhatIsNoFileOfEtcdsIsRefused(t *testing.T) {
-	for _, text := range []string{"", "# nothing", "- a\n- b", "a: [", "text", "\x00", "services: {etcd: {image: etcd}}"} {
-		if _, err := ImportYAML("x", []byte(text)); err == nil || !strings.Contains(err.Error(), "not a configuration file of etcd") {
+	for _, text := range []string{"", "# nothing", "- a\n- b", "a: [", "text", "\x01", "services: {etcd: {image: etcd}}"} {
+		if _, err := importText("x", []byte(text)); err == nil || !strings.Contains(err.Error(), "not a configuration file of etcd") {
 			t.Errorf("%q: %v", text, err)
 		}
 	}
@@ -158,7 +158,7 @@ func FuzzImport(f *testing.F) {
 	f.Add([]byte("name: \"a\\nb = 1\"\n\"x\\ny\": 3\npeer-transport-security: 4\n"))
 	f.Add([]byte("a: &a [*a]\n"))
 	f.Fuzz(func(t *testing.T, data []byte) {
-		made, err := ImportYAML("etcd.yml", data)
+		made, err := importText("etcd.yml", data)
 		if err != nil {
 			return
 		}
@@ -167,4 +167,8 @@ func FuzzImport(f *testing.F) {
 			t.Errorf("%v\n%s", err, made.Text)
 		}
 	})
+}
+
+func importText(name string, text []byte) (*Imported, error) {
+	return ImportFile(name, files{name: string(text)}.read)
 }

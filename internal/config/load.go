@@ -7,6 +7,8 @@ import (
 	"io/fs"
 	"slices"
 	"strings"
+
+	"kvd/internal/config/etcdconfig"
 )
 
 // The two flags that ask for a text instead of a service.
@@ -25,10 +27,10 @@ func Load(args, environ []string, readFile func(string) ([]byte, error)) (*Confi
 
 // load does the work of Load and LoadForTools.
 func load(
-	args, environ []string, readFile func(string) ([]byte, error), host func() (string, error), aside bool,
+	args, environ []string, readFile func(string) ([]byte, error), host func() (string, error), forTool bool,
 ) (*Config, error) {
 	l := newLoader(environ)
-	l.aside = aside
+	l.forTool = forTool
 	line := l.parseArgs(args)
 	if line.help {
 		return nil, ErrHelp
@@ -36,7 +38,7 @@ func load(
 	l.readFile(readFile, line)
 	l.readEnvironment()
 	for _, a := range line.assignments {
-		if !l.passedOver(a.option, a.at) {
+		if !l.ignoredBesideEtcdFile(a.option, a.at) {
 			l.assign(a.option, a.text, a.at, a.describe)
 		}
 	}
@@ -45,16 +47,16 @@ func load(
 	}
 	l.checkPaths()
 	l.derive(host)
-	l.judgeBirth()
-	l.judgeLeftData()
-	if !l.blind { // else the rules would see values that the file replaces
-		l.rule()
+	l.checkFirstStart()
+	l.checkEtcdDataDir()
+	if !l.unreadable { // else the rules would see values that the file replaces
+		l.checkRules()
 	}
 	if len(l.faults) > 0 {
 		slices.SortStableFunc(l.faults, inOrder)
 		return nil, l.faults
 	}
-	l.config.observe()
+	l.config.warnOfOddValues()
 	return l.config, nil
 }
 
@@ -73,18 +75,18 @@ func inOrder(a, b Fault) int {
 
 // loader gathers a Config and the faults on the way.
 type loader struct {
-	config  *Config
-	table   []*option
-	names   map[string]*option
-	known   []string // all names, for suggestions
-	environ map[string]string
-	places  map[string]at   // of the options set so far
-	bad     map[string]bool // options whose value is unknown because of a fault
-	blind   bool            // the file could not be read: much is unknown
-	aside   bool            // this is not the service, and is not given what it is
-	etcds   bool            // the file is etcd's own
-	births  []loss          // what it says, and kvd cannot do, that decides a first start
-	faults  Faults
+	config           *Config
+	table            []*option
+	names            map[string]*option
+	known            []string // all names, for suggestions
+	environ          map[string]string
+	places           map[string]at   // of the options set so far
+	bad              map[string]bool // options whose value is unknown because of a fault
+	unreadable       bool            // the file could not be read: much is unknown
+	forTool          bool            // a tool reads it, which lacks what systemd gives the service
+	etcdFile         bool            // the file is etcd's own
+	firstStartFaults Faults          // of that file, which count only where there is no data
+	faults           Faults
 }
 
 func newLoader(environ []string) *loader {
@@ -96,7 +98,10 @@ func newLoader(environ []string) *loader {
 	for _, o := range l.table {
 		l.names[o.name] = o
 		l.known = append(l.known, o.name)
-		if err := l.setStandard(o); err != nil {
+		if o.defaultText == "" { // its zero stays, which not every kind could read
+			continue
+		}
+		if err := o.bind(l.config).set(o.defaultText); err != nil {
 			panic(fmt.Sprintf("config: default of %s: %v", o.name, err))
 		}
 	}
@@ -106,15 +111,6 @@ func newLoader(environ []string) *loader {
 		}
 	}
 	return l
-}
-
-// setStandard gives an option its default. Where there is none its zero
-// stays, which not every kind could read.
-func (l *loader) setStandard(o *option) error {
-	if o.defaultText == "" {
-		return nil
-	}
-	return o.bind(l.config).set(o.defaultText)
 }
 
 func (l *loader) getenv(name string) string { return l.environ[name] }
@@ -129,11 +125,11 @@ func (l *loader) assign(o *option, text string, from at, describe func(error) st
 	l.places[o.name] = from
 	l.config.origins[o.name] = from.Origin
 	l.config.given[o.name] = true
-	err := typographic(o, text)
+	err := checkCurlyQuotes(o, text)
 	if err == nil {
 		err = v.set(text)
 	}
-	odd := unmeant(v, text)
+	odd := quotingHint(v, text)
 	if err != nil {
 		l.bad[o.name] = true
 		l.faults = append(l.faults, from.fault(o.name, describe(err), cmp.Or(odd, l.wanted(o, err))))
@@ -197,7 +193,7 @@ func (l *loader) parseArgs(args []string) command {
 			}
 			continue
 		}
-		name, text, given, ok := splitFlag(arg)
+		name, text, given, ok := etcdconfig.SplitFlag(arg)
 		if !ok {
 			l.stray(arg)
 			continue
@@ -219,7 +215,7 @@ func (l *loader) parseArgs(args []string) command {
 			}
 			continue
 		}
-		_, isBool := o.bind(l.config).(boolean)
+		isBool := o.isBoolean()
 		if !given && isBool {
 			text, given = "true", true
 		}
@@ -238,20 +234,6 @@ func (l *loader) parseArgs(args []string) command {
 		}})
 	}
 	return line
-}
-
-// splitFlag takes a flag apart; false for what is none.
-func splitFlag(arg string) (name, text string, given, ok bool) {
-	name, ok = strings.CutPrefix(arg, "-")
-	if !ok || name == "" {
-		return "", "", false, false
-	}
-	name = strings.TrimPrefix(name, "-")
-	if name == "" || name[0] == '-' || name[0] == '=' {
-		return "", "", false, false
-	}
-	name, text, given = strings.Cut(name, "=")
-	return name, text, given, true
 }
 
 // stray reports an argument that belongs to no flag.
@@ -294,13 +276,15 @@ func (l *loader) readFile(read func(string) ([]byte, error), line command) {
 		return
 	}
 	if err != nil {
-		l.blind = true
 		if !named {
 			from = atFile(name, position{})
 		}
-		l.faults = append(l.faults, from.fault("config-file", fmt.Sprintf("cannot read %s: %v", name, err), unmeant(text{}, name)))
+		l.refuseFile(from.fault("config-file", fmt.Sprintf("cannot read %s: %v", name, err), quotingHint(text{}, name)))
 		return
 	}
 	l.config.File = name
 	l.parseFile(name, data)
 }
+
+// ReadFile is os.ReadFile, or a test's.
+type ReadFile = func(name string) ([]byte, error)

@@ -45,7 +45,7 @@ func unitRuntimeDir(file string) (unit, dir string) {
 // credentials: to a tool they are not there.
 func (l *loader) credential(option, path string) (string, error) {
 	file, err := sd.CredentialPath(path, l.getenv)
-	if !l.aside || l.getenv("CREDENTIALS_DIRECTORY") != "" {
+	if !l.forTool || l.getenv("CREDENTIALS_DIRECTORY") != "" {
 		return file, err
 	}
 	if _, err := sd.CredentialPath(path, func(string) string { return "/" }); err != nil {

@@ -1,6 +1,7 @@
 package config
 
 import (
+	"cmp"
 	"fmt"
 	"io"
 	"strings"
@@ -53,7 +54,7 @@ tells what is wrong with it. kvctl(1) talks to the cluster.`))
 PEER. Those that somebody must act on have a MESSAGE_ID, and "journalctl --catalog -u kvd" explains them.`))
 	p.section("OPTIONS", troff("kvd.toml(5) says more about each, and in which form values are written."))
 	for _, o := range inSections() {
-		p.item("--"+o.name+" "+metavariable(o), o.help+" Default: "+shown(o.defaultText)+".")
+		p.item("--"+o.name+" "+metavariable(o), o.help+" Default: "+cmp.Or(o.defaultText, "none")+".")
 	}
 	p.section("SEE ALSO", `\fBkvd.toml\fR(5), \fBkvctl\fR(1), \fBsystemctl\fR(1), \fBjournalctl\fR(1)`)
 	return p.to(w)
@@ -77,7 +78,7 @@ data to be where the packaged units have it, and do not look at credentials.`))
 taken over by "systemctl reload kvd"; the others need a restart.`))
 	var at section
 	for _, o := range inSections() {
-		if o.is(outside) {
+		if o.is(notInFile) {
 			continue
 		}
 		if o.section != at {
@@ -93,17 +94,10 @@ taken over by "systemctl reload kvd"; the others need a restart.`))
 
 // metavariable stands for the value of a flag.
 func metavariable(o *option) string {
-	if _, ok := o.bind(new(Config)).(boolean); ok {
+	if o.isBoolean() {
 		return ""
 	}
 	return "VALUE"
-}
-
-func shown(standard string) string {
-	if standard == "" {
-		return "none"
-	}
-	return standard
 }
 
 func upperFirst(text string) string {

@@ -1,6 +1,7 @@
 package config
 
 import (
+	"slices"
 	"strings"
 	"time"
 )
@@ -34,11 +35,11 @@ func sections() []section {
 type optionFlag uint
 
 const (
-	own        optionFlag = 1 << iota // kvd's, not etcd's
+	kvdOnly    optionFlag = 1 << iota // kvd's, not etcd's
 	reloadable                        // SIGHUP takes a new value over
 	secret                            // not to be shown
 	path                              // a file; "credential:NAME" is resolved
-	outside                           // not to be set in the file
+	notInFile                         // not to be set in the file
 )
 
 // option is one row of the table.
@@ -78,13 +79,16 @@ func (o *option) want() string {
 
 // table returns every option, in the order in which people read them.
 func table() []*option {
-	var all []*option
-	for _, part := range [][]*option{
-		memberOptions(), clusterOptions(), discoveryOptions(), proxyOptions(), securityOptions(), serviceOptions(),
-		observeOptions(), featureOptions(), ownOptions(), unsafeOptions(),
-	} {
-		all = append(all, part...)
-	}
+	return slices.Concat(
+		memberOptions(), clusterOptions(), discoveryOptions(), proxyOptions(), clientSecurity(), peerSecurity(), commonSecurity(),
+		serviceOptions(), observeOptions(), featureOptions(), ownOptions(), unsafeOptions(),
+	)
+}
+
+// inSections returns the table by section, as the help shows it.
+func inSections() []*option {
+	all, order := table(), sections()
+	slices.SortStableFunc(all, func(a, b *option) int { return slices.Index(order, a.section) - slices.Index(order, b.section) })
 	return all
 }
 

@@ -1,5 +1,7 @@
 package config
 
+import "time"
+
 func memberOptions() []*option {
 	return []*option{
 		{
@@ -30,12 +32,12 @@ func memberOptions() []*option {
 		{
 			name: "heartbeat-interval", section: sectionMember, defaultText: "100",
 			help: "Time of a heartbeat interval.",
-			bind: func(c *Config) value { return millis{&c.Raft.HeartbeatInterval} },
+			bind: func(c *Config) value { return wholeUnits{&c.Raft.HeartbeatInterval, time.Millisecond} },
 		},
 		{
 			name: "election-timeout", section: sectionMember, defaultText: "1000",
 			help: "Time without a leader after which an election begins; at least 5 heartbeat intervals, at most 50 s.",
-			bind: func(c *Config) value { return millis{&c.Raft.ElectionTimeout} },
+			bind: func(c *Config) value { return wholeUnits{&c.Raft.ElectionTimeout, time.Millisecond} },
 		},
 		{
 			name: "initial-election-tick-advance", section: sectionMember, defaultText: "true",

@@ -1,9 +1,5 @@
 package config
 
-func securityOptions() []*option {
-	return append(append(clientSecurity(), peerSecurity()...), commonSecurity()...)
-}
-
 func clientSecurity() []*option {
 	return []*option{
 		{

@@ -59,21 +59,14 @@ func Sample(w io.Writer) error {
 `)
 	var at section
 	for _, o := range inSections() {
-		if o.is(outside) {
+		if o.is(notInFile) {
 			continue
 		}
 		if o.section != at {
 			at = o.section
 			fmt.Fprintf(&b, "\n\n# --- %s ---\n", at)
 		}
-		b.WriteString("\n")
-		for line := range wrap(o.help, 76) {
-			fmt.Fprintf(&b, "# %s\n", line)
-		}
-		for line := range wrap("Value: "+o.want()+o.remark(), 76) {
-			fmt.Fprintf(&b, "# %s\n", line)
-		}
-		fmt.Fprintf(&b, "# %s = %s\n", o.name, o.literal())
+		fmt.Fprintf(&b, "\n%s%s# %s = %s\n", tomlComment(o.help), tomlComment("Value: "+o.want()+o.remark()), o.name, o.literal())
 	}
 	_, err := io.WriteString(w, b.String())
 	return err
@@ -127,7 +120,7 @@ where the table says *kvd*.
 // literal returns the default as TOML.
 func (o *option) literal() string {
 	switch v := o.bind(new(Config)).(type) {
-	case boolean, number[int], number[uint], number[uint32], number[uint64], millis, seconds:
+	case boolean, number[int], number[uint], number[uint32], number[uint64], wholeUnits:
 		return o.defaultText
 	case size:
 		if err := v.set(o.defaultText); err == nil && v.text() == o.defaultText {
@@ -154,7 +147,7 @@ func (o *option) remark() string {
 	switch {
 	case o.is(reloadable):
 		return "; reloadable"
-	case o.is(own):
+	case o.is(kvdOnly):
 		return "; kvd's own"
 	}
 	return ""
@@ -163,13 +156,13 @@ func (o *option) remark() string {
 // marks returns what the reference adds to the meaning.
 func (o *option) marks() string {
 	text := ""
-	if o.is(own) {
+	if o.is(kvdOnly) {
 		text += " *kvd*"
 	}
 	if o.is(reloadable) {
 		text += " *reloadable*"
 	}
-	if o.is(outside) {
+	if o.is(notInFile) {
 		text += " *not in the file*"
 	}
 	return text
@@ -179,21 +172,16 @@ func (o *option) marks() string {
 func cell(text string) string { return strings.ReplaceAll(text, "|", `\|`) }
 
 // wrap breaks text into lines of at most width bytes where a word allows it.
-func wrap(text string, width int) func(yield func(string) bool) {
-	return func(yield func(string) bool) {
-		line := ""
-		for word := range strings.FieldsSeq(text) {
-			if line != "" && len(line)+1+len(word) > width {
-				if !yield(line) {
-					return
-				}
-				line = ""
-			}
-			if line != "" {
-				line += " "
-			}
-			line += word
+func wrap(text string, width int) (lines []string) {
+	for word := range strings.FieldsSeq(text) {
+		if last := len(lines) - 1; last >= 0 && len(lines[last])+1+len(word) <= width {
+			lines[last] += " " + word
+		} else {
+			lines = append(lines, word)
 		}
-		yield(line)
 	}
+	return lines
 }
+
+// tomlComment returns text as lines of a comment.
+func tomlComment(text string) string { return "# " + strings.Join(wrap(text, 76), "\n# ") + "\n" }

@@ -14,10 +14,10 @@ import (
 // The bounds of options that kvd or etcd refuses to go beyond.
 const (
 	electionPerHeartbeat = 5
-	mostElection         = 50 * time.Second
-	mostSamplingRate     = 1_000_000
-	leastFlush           = time.Millisecond
-	mostFlush            = time.Minute
+	maxElection          = 50 * time.Second
+	maxSamplingRate      = 1_000_000
+	minFlush             = time.Millisecond
+	maxFlush             = time.Minute
 )
 
 // rule is what must hold of a few options. Its texts are etcd's where etcd
@@ -27,8 +27,8 @@ type rule struct {
 	broken  func(c *Config) (problem, suggestion string)
 }
 
-// rule checks all rules whose options are known.
-func (l *loader) rule() {
+// checkRules checks all rules whose options are known.
+func (l *loader) checkRules() {
 	for _, part := range [][]rule{logRules(), urlRules(), clusterRules(), raftRules(), tlsRules(), otherRules(), spaceRules(), proxyRules()} {
 		for _, r := range part {
 			if slices.ContainsFunc(r.options, func(name string) bool { return l.bad[name] }) {
@@ -67,7 +67,7 @@ func logRules() []rule {
 				return "", ""
 			}
 			return fmt.Sprintf("unknown log format: %s, supported values json, console, text, journal, auto", c.Log.Format),
-				strings.TrimPrefix(meant(c.Log.Format, known), "; ")
+				didYouMean(c.Log.Format, known)
 		}},
 		{[]string{"log-outputs"}, func(c *Config) (string, string) {
 			if len(c.Log.Outputs) < 2 {
@@ -162,9 +162,9 @@ func raftRules() []rule {
 			if c.Raft.ElectionTimeout == 0 {
 				return "--election-timeout must be >0 (set to 0ms)", ""
 			}
-			if c.Raft.ElectionTimeout > mostElection {
+			if c.Raft.ElectionTimeout > maxElection {
 				return fmt.Sprintf("--election-timeout[%vms] is too long, and should be set less than %vms",
-					c.Raft.ElectionTimeout.Milliseconds(), mostElection.Milliseconds()), ""
+					c.Raft.ElectionTimeout.Milliseconds(), maxElection.Milliseconds()), ""
 			}
 			return "", ""
 		}},
@@ -200,8 +200,8 @@ func otherRules() []rule {
 			switch rate := c.Tracing.SamplingRate; {
 			case c.Tracing.Enabled && rate < 0:
 				return fmt.Sprintf(wrong, "positive"), ""
-			case c.Tracing.Enabled && rate > mostSamplingRate:
-				return fmt.Sprintf(wrong, fmt.Sprint("less than ", mostSamplingRate)), ""
+			case c.Tracing.Enabled && rate > maxSamplingRate:
+				return fmt.Sprintf(wrong, fmt.Sprint("less than ", maxSamplingRate)), ""
 			}
 			return "", ""
 		}},
@@ -235,9 +235,9 @@ func otherRules() []rule {
 		{[]string{"compaction-batch-limit"}, notNegative(func(c *Config) int { return c.Compaction.BatchLimit })},
 		{[]string{"max-learners"}, notNegative(func(c *Config) int { return c.Cluster.MaxLearners })},
 		{[]string{"flush-interval"}, func(c *Config) (string, string) {
-			if c.Store.FlushInterval < leastFlush || c.Store.FlushInterval > mostFlush {
+			if c.Store.FlushInterval < minFlush || c.Store.FlushInterval > maxFlush {
 				return fmt.Sprintf("%v is out of range", c.Store.FlushInterval),
-					fmt.Sprintf("want %v to %v", leastFlush, durationText(mostFlush))
+					fmt.Sprintf("want %v to %v", minFlush, durationText(maxFlush))
 			}
 			return "", ""
 		}},

@@ -120,3 +120,50 @@ func (s *scanner) value() {
 		s.next()
 	}
 }
+
+// position is a place in a file, both from 1.
+type position struct{ line, column int }
+
+// keyAt is where a key stands.
+type keyAt struct {
+	name string
+	position
+	table bool // the header of a table, or the first part of a dotted key
+	last  int  // line of its value's end
+}
+
+// scanKeys finds the places of the keys at the top of a TOML file that was
+// already found to be valid; the decoder does not tell them.
+func scanKeys(data []byte) []keyAt {
+	s := scanner{data: data, line: 1, start: 0}
+	var keys []keyAt
+	inTable := false
+	for s.skipBlank(); s.i < len(s.data); s.skipBlank() {
+		at := position{s.line, s.i - s.start + 1}
+		if s.data[s.i] == '[' {
+			inTable = true
+			s.skip("[ \t")
+			keys = append(keys, keyAt{s.key(), at, true, s.line})
+			s.value()
+			continue
+		}
+		name := s.key()
+		s.skip(" \t")
+		dotted := s.i < len(s.data) && s.data[s.i] == '.'
+		if !inTable {
+			keys = append(keys, keyAt{name, at, dotted, s.line})
+		}
+		for s.i < len(s.data) && s.data[s.i] != '=' && s.data[s.i] != '\n' {
+			if c := s.data[s.i]; c == '"' || c == '\'' {
+				s.quoted()
+				continue
+			}
+			s.i++
+		}
+		s.value()
+		if !inTable {
+			keys[len(keys)-1].last = s.line
+		}
+	}
+	return keys
+}

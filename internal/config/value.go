@@ -4,9 +4,13 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
+	"unicode"
+
+	"kvd/internal/config/textfile"
 )
 
 // value is an option's place in a Config and the way it is written. Texts are
@@ -97,28 +101,6 @@ type size struct {
 	signed bool
 }
 
-// units of sizes, longest first where one ends like another.
-func units() []struct {
-	name  string
-	bytes float64
-} {
-	return []struct {
-		name  string
-		bytes float64
-	}{
-		{"KiB", 1 << 10},
-		{"MiB", 1 << 20},
-		{"GiB", 1 << 30},
-		{"TiB", 1 << 40},
-		{"KB", 1e3},
-		{"kB", 1e3},
-		{"MB", 1e6},
-		{"GB", 1e9},
-		{"TB", 1e12},
-		{"B", 1},
-	}
-}
-
 func (z size) set(s string) error {
 	n, err := strconv.ParseInt(s, 0, 64)
 	if err != nil && errors.Is(err, strconv.ErrRange) {
@@ -137,21 +119,18 @@ func (z size) set(s string) error {
 }
 
 func withUnit(s string) (int64, error) {
-	for _, unit := range units() {
-		digits, ok := strings.CutSuffix(s, unit.name)
-		if !ok {
-			continue
-		}
-		n, err := strconv.ParseFloat(strings.TrimSpace(digits), 64)
-		if err != nil || math.IsNaN(n) {
-			return 0, errParse
-		}
-		if n *= unit.bytes; math.Abs(n) >= math.MaxInt64 {
-			return 0, errRange
-		}
-		return int64(n), nil
+	digits := strings.TrimRightFunc(s, unicode.IsLetter)
+	unit := map[string]float64{
+		"KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30, "TiB": 1 << 40, "KB": 1e3, "kB": 1e3, "MB": 1e6, "GB": 1e9, "TB": 1e12, "B": 1,
+	}[s[len(digits):]]
+	n, err := strconv.ParseFloat(strings.TrimSpace(digits), 64)
+	if err != nil || unit == 0 {
+		return 0, errParse
 	}
-	return 0, errParse
+	if n *= unit; math.Abs(n) >= math.MaxInt64 {
+		return 0, errRange
+	}
+	return int64(n), nil
 }
 func (z size) text() string { return strconv.FormatInt(*z.to, 10) }
 func (size) want() string   { return `bytes, or a size such as "2GiB"` }
@@ -193,54 +172,38 @@ func durationText(d time.Duration) string {
 	return s
 }
 
-// millis is a duration that etcd writes as a bare number of milliseconds.
-type millis struct{ to *time.Duration }
+// wholeUnits is a duration that etcd writes as a bare number of milliseconds or seconds.
+type wholeUnits struct {
+	to   *time.Duration
+	unit time.Duration
+}
 
-func (m millis) set(s string) error {
-	n, err := strconv.ParseUint(s, 0, 64)
-	if err == nil && n > math.MaxInt64/uint64(time.Millisecond) {
-		return errRange
-	}
-	if err == nil {
-		*m.to = time.Duration(n) * time.Millisecond
+func (w wholeUnits) set(s string) error {
+	if n, err := strconv.ParseUint(s, 0, 64); err == nil {
+		if n > math.MaxInt64/uint64(w.unit) {
+			return errRange
+		}
+		*w.to = time.Duration(n) * w.unit
 		return nil
 	}
 	d, err := time.ParseDuration(s)
-	if err != nil {
-		return errParse
-	}
-	if d < 0 || d%time.Millisecond != 0 {
+	switch whole := d >= 0 && d%w.unit == 0; {
+	case !whole && w.unit == time.Millisecond:
 		return fmt.Errorf("want whole milliseconds: %w", errParse)
-	}
-	*m.to = d
-	return nil
-}
-func (m millis) text() string            { return strconv.FormatInt(m.to.Milliseconds(), 10) }
-func (millis) want() string              { return `milliseconds, or duration such as "100ms"` }
-func (millis) toml(v any) (string, bool) { return size{}.toml(v) }
-
-// seconds is a duration that etcd writes as a bare number of seconds.
-type seconds struct{ to *time.Duration }
-
-func (c seconds) set(s string) error {
-	n, err := strconv.ParseUint(s, 0, 64)
-	if err == nil && n > math.MaxInt64/uint64(time.Second) {
-		return errRange
-	}
-	if err == nil {
-		*c.to = time.Duration(n) * time.Second
-		return nil
-	}
-	d, err := time.ParseDuration(s)
-	if err != nil || d < 0 || d%time.Second != 0 {
+	case !whole || err != nil:
 		return errParse
 	}
-	*c.to = d
+	*w.to = d
 	return nil
 }
-func (c seconds) text() string            { return strconv.FormatInt(int64(c.to.Seconds()), 10) }
-func (seconds) want() string              { return `seconds, or duration such as "5m"` }
-func (seconds) toml(v any) (string, bool) { return size{}.toml(v) }
+func (w wholeUnits) text() string { return strconv.FormatInt(int64(*w.to/w.unit), 10) }
+func (w wholeUnits) want() string {
+	if w.unit == time.Second {
+		return `seconds, or duration such as "5m"`
+	}
+	return `milliseconds, or duration such as "100ms"`
+}
+func (wholeUnits) toml(v any) (string, bool) { return size{}.toml(v) }
 
 type text struct{ to *string }
 
@@ -257,11 +220,9 @@ type choice struct {
 }
 
 func (c choice) set(s string) error {
-	for _, word := range c.words {
-		if s == word {
-			*c.to = s
-			return nil
-		}
+	if slices.Contains(c.words, s) {
+		*c.to = s
+		return nil
 	}
 	err := errors.New("invalid value")
 	if c.other != "" {
@@ -272,3 +233,28 @@ func (c choice) set(s string) error {
 func (c choice) text() string            { return *c.to }
 func (c choice) want() string            { return strings.Join(c.words, " or ") }
 func (choice) toml(v any) (string, bool) { return tomlString(v) }
+
+var errCurly = errors.New(`“ and ” would be a part of it; write straight quotes, or none`)
+
+// checkCurlyQuotes refuses a value between curly quotes, which no parser takes for quotes.
+func checkCurlyQuotes(o *option, text string) error {
+	text = strings.TrimSpace(text)
+	if o.is(secret) || !strings.ContainsAny(text, textfile.CurlyQuotes) || strings.Trim(text, textfile.CurlyQuotes) == text {
+		return nil
+	}
+	return errCurly
+}
+
+// quotingHint says what stands around a value and was probably not to be a part of it; "": nothing. Docker's --env-file
+// and lists in compose files keep quotes, which sends the data to another directory.
+func quotingHint(v value, written string) string {
+	switch n := len(written); {
+	case n > 1 && (written[0] == '"' || written[0] == '\'') && written[0] == written[n-1]:
+		return "the quotes are a part of the value; write it without (docker --env-file, and lists in compose files, do not take them off)"
+	case written != strings.TrimSpace(written):
+		if _, literal := v.(text); literal {
+			return "the blanks around the value are a part of it; write it without"
+		}
+	}
+	return ""
+}

@@ -1,4 +1,4 @@
-package config
+package etcdconfig
 
 import (
 	"errors"
@@ -7,6 +7,8 @@ import (
 	"strings"
 
 	"go.yaml.in/yaml/v3"
+
+	"kvd/internal/config/textfile"
 )
 
 // isPod reports whether a document is the manifest of a pod of Kubernetes. kubeadm
@@ -16,18 +18,18 @@ func isPod(root *yaml.Node) bool {
 	return kind != nil && kind.Value == "Pod" && child(root, "spec") != nil
 }
 
-// importPod makes kvd's file of the command and the variables in a pod's manifest.
-func importPod(name string, root *yaml.Node, read ReadFile) (*Imported, error) {
-	s := started{source: name}
+// importPod reads the command and the variables in a pod's manifest.
+func (schema Schema) importPod(name string, root *yaml.Node, read readFunc) (*Config, error) {
+	s := invocation{schema: schema, source: name}
 	spec := child(root, "spec")
 	for _, container := range elements(child(spec, "containers")) {
 		words := append(elements(child(container, "command")), elements(child(container, "args"))...)
 		if len(words) == 0 || filepath.Base(words[0].Value) != "etcd" {
 			continue
 		}
-		var flags []placed
+		var flags []located
 		for _, w := range words[1:] {
-			flags = append(flags, placed{w.Value, fmt.Sprintf("%s:%d", oneLine(name), w.Line)})
+			flags = append(flags, located{w.Value, fmt.Sprintf("%s:%d", textfile.OneLine(name), w.Line)})
 		}
 		for _, v := range elements(child(container, "env")) {
 			if err := s.podVariable(name, v); err != nil {
@@ -37,16 +39,16 @@ func importPod(name string, root *yaml.Node, read ReadFile) (*Imported, error) {
 		if err := checkPodFlags(flags, movedDirectories(spec, container)); err != nil {
 			return nil, err
 		}
-		if err := s.takeFlags(flags); err != nil {
+		if err := s.addFlags(flags); err != nil {
 			return nil, fmt.Errorf("%s: %w", name, err)
 		}
-		return s.finish(read)
+		return s.resolve(read)
 	}
-	return nil, fmt.Errorf("%s: %w: it is a pod, and no container has etcd as its command", name, ErrNotEtcds)
+	return nil, fmt.Errorf("%s: %w: it is a pod, and no container has etcd as its command", name, errNotEtcds)
 }
 
 // checkPodFlags refuses what means something else outside of the container.
-func checkPodFlags(flags []placed, moved map[string]string) error {
+func checkPodFlags(flags []located, moved map[string]string) error {
 	for _, f := range flags {
 		if strings.Contains(f.text, "$(") {
 			return fmt.Errorf("%s: Kubernetes puts a variable's value into %q; write it in its place", f.place, f.text)
@@ -93,17 +95,17 @@ func textOf(n *yaml.Node) string {
 }
 
 // podVariable adds an ETCD_ variable of a container.
-func (s *started) podVariable(file string, v *yaml.Node) error {
+func (s *invocation) podVariable(file string, v *yaml.Node) error {
 	name, value := child(v, "name"), child(v, "value")
 	if name == nil || !strings.HasPrefix(name.Value, "ETCD_") {
 		return nil
 	}
-	place := fmt.Sprintf("%s:%d (%s)", oneLine(file), name.Line, name.Value)
+	place := variablePlace(file, name.Line, name.Value)
 	if child(v, "valueFrom") != nil {
-		return errors.New(place + ": Kubernetes takes its value from elsewhere (valueFrom); write it in its place")
+		return errors.New(place.Text + ": Kubernetes takes its value from elsewhere (valueFrom); write it in its place")
 	}
 	if value != nil {
-		s.variables = append(s.variables, word{name.Value, value.Value, at{Origin{FromFile, place}, file, name.Line, 1}})
+		s.variables = append(s.variables, assignment{name.Value, value.Value, place})
 	}
 	return nil
 }

@@ -12,13 +12,13 @@ import (
 // JudgeShown refuses the certificate that a proxy shows to members if it names
 // somebody: they would take all who call through the proxy for that user.
 func (c *Config) JudgeShown(file string, cert *x509.Certificate) error {
-	if problem, suggestion := c.lends(file, cert); problem != "" {
+	if problem, suggestion := c.checkCommonName(file, cert); problem != "" {
 		return errors.New(problem + "; " + suggestion)
 	}
 	return nil
 }
 
-func (c *Config) lends(file string, cert *x509.Certificate) (problem, suggestion string) {
+func (c *Config) checkCommonName(file string, cert *x509.Certificate) (problem, suggestion string) {
 	name := cert.Subject.CommonName
 	if name == "" || c.Proxy.ShareUser || !c.Proxy.mayShow() {
 		return "", ""
@@ -35,9 +35,9 @@ func (p Proxy) mayShow() bool {
 	})
 }
 
-// inspect finds what the service would refuse of the files that are named, as far as
+// checkFiles finds what the service would refuse of the files that are named, as far as
 // they can be read here.
-func (c *Config) inspect(readFile func(string) ([]byte, error)) (faults Faults) {
+func (c *Config) checkFiles(readFile func(string) ([]byte, error)) (faults Faults) {
 	option, file := "client-cert-file", c.ClientTLS.ClientCertFile
 	if file == "" {
 		option, file = "cert-file", c.ClientTLS.CertFile
@@ -60,7 +60,7 @@ func (c *Config) inspect(readFile func(string) ([]byte, error)) (faults Faults) 
 	if err != nil {
 		return nil
 	}
-	if problem, suggestion := c.lends(file, cert); problem != "" {
+	if problem, suggestion := c.checkCommonName(file, cert); problem != "" {
 		faults = append(faults, Fault{Source: c.Origin(option).Place, Key: option, Problem: problem, Suggestion: suggestion})
 	}
 	return faults

@@ -1,4 +1,4 @@
-package config
+package etcdconfig
 
 import (
 	"errors"
@@ -11,6 +11,7 @@ import (
 	"slices"
 	"strings"
 
+	"kvd/internal/config/textfile"
 	"kvd/internal/sd"
 )
 
@@ -22,25 +23,25 @@ func unitDirs() []string {
 // unit is what a unit of systemd says about the start of its service.
 type unit struct {
 	name        string // of its file, without the directory
-	read        ReadFile
-	environment map[string]word
-	files       []placed
-	commands    []placed
+	read        readFunc
+	environment map[string]assignment
+	files       []located
+	commands    []located
 }
 
-// placed is a value of a unit and where it stands.
-type placed struct{ text, place string }
+// located is a word or a value, and where it stands.
+type located struct{ text, place string }
 
-// importUnit makes kvd's file of the command and the variables of a unit.
-func importUnit(name, text string, read ReadFile) (*Imported, error) {
-	u := &unit{name: filepath.Base(name), read: read, environment: map[string]word{}}
-	if err := u.take(name, text); err != nil {
+// importUnit reads the command and the variables of a unit.
+func (schema Schema) importUnit(name, text string, read readFunc) (*Config, error) {
+	u := &unit{name: filepath.Base(name), read: read, environment: map[string]assignment{}}
+	if err := u.addFile(name, text); err != nil {
 		return nil, err
 	}
-	if err := u.takeAdditions(name); err != nil {
+	if err := u.addDropIns(name); err != nil {
 		return nil, err
 	}
-	s := started{source: name}
+	s := invocation{schema: schema, source: name}
 	for _, name := range slices.Sorted(maps.Keys(u.environment)) {
 		s.variables = append(s.variables, u.environment[name])
 	}
@@ -53,18 +54,18 @@ func importUnit(name, text string, read ReadFile) (*Imported, error) {
 	if err := u.command(&s, u.commands[0]); err != nil {
 		return nil, fmt.Errorf("%s: %w", u.commands[0].place, err)
 	}
-	s.variables = slices.DeleteFunc(s.variables, func(w word) bool { return !strings.HasPrefix(w.name, "ETCD_") })
-	return s.finish(read)
+	s.variables = slices.DeleteFunc(s.variables, func(w assignment) bool { return !strings.HasPrefix(w.name, "ETCD_") })
+	return s.resolve(read)
 }
 
-// take adds the settings of one file.
-func (u *unit) take(file, text string) error {
+// addFile adds the settings of one file.
+func (u *unit) addFile(file, text string) error {
 	for _, set := range sd.ParseUnit(text) {
 		if set.Section != "Service" {
 			continue
 		}
-		at := placed{place: fmt.Sprintf("%s:%d (%s)", oneLine(file), set.Line, set.Name)}
-		lists := map[string]*[]placed{"EnvironmentFile": &u.files, "ExecStart": &u.commands}
+		at := located{place: fmt.Sprintf("%s:%d (%s)", textfile.OneLine(file), set.Line, set.Name)}
+		lists := map[string]*[]located{"EnvironmentFile": &u.files, "ExecStart": &u.commands}
 		list := lists[set.Name]
 		switch {
 		case set.Name != "Environment" && list == nil:
@@ -90,15 +91,15 @@ func (u *unit) take(file, text string) error {
 		}
 		for _, w := range words {
 			name, text, _ := strings.Cut(w, "=")
-			u.environment[name] = word{name, text, atFile(file, position{set.Line, 1})}
+			u.environment[name] = assignment{name, text, Place{fmt.Sprintf("%s:%d:1", file, set.Line), file, set.Line, 1}}
 		}
 	}
 	return nil
 }
 
-// takeAdditions reads what lies in NAME.d beside the unit, and in systemd's own
+// addDropIns reads what lies in NAME.d beside the unit, and in systemd's own
 // directories if the unit does.
-func (u *unit) takeAdditions(file string) error {
+func (u *unit) addDropIns(file string) error {
 	dirs := []string{filepath.Dir(file)}
 	if slices.Contains(unitDirs(), dirs[0]) {
 		dirs = unitDirs()
@@ -118,7 +119,7 @@ func (u *unit) takeAdditions(file string) error {
 	for _, name := range slices.Sorted(maps.Keys(byName)) {
 		text, err := readText(byName[name], u.read)
 		if err == nil {
-			err = u.take(byName[name], text)
+			err = u.addFile(byName[name], text)
 		}
 		if err != nil {
 			return err
@@ -128,7 +129,7 @@ func (u *unit) takeAdditions(file string) error {
 }
 
 // readFiles adds the variables of EnvironmentFile=, which beat Environment=.
-func (u *unit) readFiles(s *started) error {
+func (u *unit) readFiles(s *invocation) error {
 	for _, f := range u.files {
 		name, mayMiss := strings.CutPrefix(f.text, "-")
 		text, err := readText(name, u.read)
@@ -142,15 +143,14 @@ func (u *unit) readFiles(s *started) error {
 			if v.ShellOnly { // no shell reads it here, so there is no doubt either
 				continue
 			}
-			from := at{Origin{FromFile, fmt.Sprintf("%s:%d (%s)", oneLine(name), v.Line, v.Name)}, name, v.Line, 1}
-			s.variables = append(s.variables, word{v.Name, v.Value, from})
+			s.variables = append(s.variables, assignment{v.Name, v.Value, variablePlace(name, v.Line, v.Name)})
 		}
 	}
 	return nil
 }
 
 // command reads the flags of a command line that starts etcd.
-func (u *unit) command(s *started, c placed) error {
+func (u *unit) command(s *invocation, c located) error {
 	words, err := sd.SplitWords(strings.TrimLeft(c.text, "@-:+!"))
 	if err != nil {
 		return err
@@ -166,18 +166,18 @@ func (u *unit) command(s *started, c placed) error {
 	if len(words) > 0 && !strings.HasPrefix(words[0], "-") {
 		return fmt.Errorf("it is no member: see kvd gateway for the one proxy, and proxy in kvd.toml for the other (%s)", words[0])
 	}
-	var given []placed
+	var given []located
 	for _, w := range words {
-		given = append(given, placed{w, c.place})
+		given = append(given, located{w, c.place})
 	}
-	return s.takeFlags(given)
+	return s.addFlags(given)
 }
 
 var reference = regexp.MustCompile(`\$\$|\$\{[A-Za-z_][A-Za-z0-9_]*\}`)
 
 // expand puts values in the place of variables: $NAME as a word of its own becomes
 // as many words as there are, ${NAME} stays a part of its word.
-func (u *unit) expand(words []string, variables []word) []string {
+func (u *unit) expand(words []string, variables []assignment) []string {
 	values := map[string]string{}
 	for _, v := range variables {
 		values[v.name] = v.text

@@ -7,18 +7,18 @@ import (
 
 // Sizes beyond which etcd warns.
 const (
-	muchQuota   = 8 << 30
-	muchRequest = 10 << 20
+	suggestedMaxQuota   = 8 << 30
+	suggestedMaxRequest = 10 << 20
 )
 
 // Sizes below which nothing works, so that a unit was forgotten.
 const (
-	leastQuota   = 16 << 10 // an empty database is larger
-	leastRequest = 128
+	minUsefulQuota   = 16 << 10 // an empty database is larger
+	minUsefulRequest = 128
 )
 
-// observe warns of what is allowed and still probably not meant.
-func (c *Config) observe() {
+// warnOfOddValues warns of what is allowed and still probably not meant.
+func (c *Config) warnOfOddValues() {
 	switch {
 	case c.Member.Name != "default" || c.Proxy.Mode != "off":
 	case c.Given("initial-advertise-peer-urls") && !c.Given("initial-cluster") && c.Cluster.Initial.Members["default"] != nil:
@@ -35,17 +35,17 @@ func (c *Config) observe() {
 	if c.Given("backend-batch-limit") {
 		c.warn("backend-batch-limit has no effect: kvd does not need it")
 	}
-	if c.Store.QuotaBytes > muchQuota {
-		c.warn("quota-backend-bytes %d is more than the suggested maximum of %d", c.Store.QuotaBytes, int64(muchQuota))
+	if c.Store.QuotaBytes > suggestedMaxQuota {
+		c.warn("quota-backend-bytes %d is more than the suggested maximum of %d", c.Store.QuotaBytes, int64(suggestedMaxQuota))
 	}
-	if n := c.Store.QuotaBytes; n > 0 && n < leastQuota {
+	if n := c.Store.QuotaBytes; n > 0 && n < minUsefulQuota {
 		c.warn(`quota-backend-bytes is %d bytes, less than an empty database, so every write is refused; a size may have a unit, like "8GiB"`, n)
 	}
-	if n := c.Limits.RequestBytes; n > 0 && n < leastRequest {
+	if n := c.Limits.RequestBytes; n > 0 && n < minUsefulRequest {
 		c.warn(`max-request-bytes is %d bytes, too few for most requests; a size may have a unit, like "10MiB"`, n)
 	}
-	if c.Limits.RequestBytes > muchRequest {
-		c.warn("max-request-bytes %d is more than the suggested maximum of %d", c.Limits.RequestBytes, muchRequest)
+	if c.Limits.RequestBytes > suggestedMaxRequest {
+		c.warn("max-request-bytes %d is more than the suggested maximum of %d", c.Limits.RequestBytes, suggestedMaxRequest)
 	}
 	if c.Store.FreelistType != "array" && c.Store.FreelistType != "map" {
 		c.warn("backend-bbolt-freelist-type %q is unknown; using map", c.Store.FreelistType)
@@ -55,20 +55,20 @@ func (c *Config) observe() {
 		c.warn("metrics %q is unknown; using basic", c.HTTP.Metrics)
 		c.HTTP.Metrics = "basic"
 	}
-	c.observeTLS("the client URLs", append(slices.Clone(c.Listen.Client), c.Listen.ClientHTTP...), c.ClientTLS)
-	c.observeTLS("listen-peer-urls", c.Listen.Peer, c.PeerTLS)
+	c.warnOfUnusedTLS("the client URLs", append(slices.Clone(c.Listen.Client), c.Listen.ClientHTTP...), c.ClientTLS)
+	c.warnOfUnusedTLS("listen-peer-urls", c.Listen.Peer, c.PeerTLS)
 }
 
-// observeTLS warns of certificates that plain URLs do not use.
-func (c *Config) observeTLS(where string, all []url.URL, tls Certificates) {
+// warnOfUnusedTLS warns of certificates that plain URLs do not use.
+func (c *Config) warnOfUnusedTLS(where string, all []url.URL, files Certificates) {
 	for _, u := range all {
 		if u.Scheme != "http" && u.Scheme != "unix" {
 			continue
 		}
-		if !tls.empty() {
+		if !files.empty() {
 			c.warn("%s: %s is not encrypted; certificate and key are ignored for it", where, u.String())
 		}
-		if tls.ClientCertAuth {
+		if files.ClientCertAuth {
 			c.warn("%s: %s is not encrypted; certificates of clients are not asked for", where, u.String())
 		}
 	}

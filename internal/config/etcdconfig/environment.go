@@ -1,0 +1,219 @@
+package etcdconfig
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"regexp"
+	"slices"
+	"strings"
+
+	"kvd/internal/config/textfile"
+	"kvd/internal/sd"
+)
+
+// readFunc is os.ReadFile, or a test's.
+type readFunc = func(name string) ([]byte, error)
+
+// invocation is how an etcd was started: by its flags, and the variables around it.
+type invocation struct {
+	schema           Schema
+	source           string
+	variables, flags []assignment
+}
+
+// assignment is a flag or a variable as it was written.
+type assignment struct {
+	name, text string
+	from       Place
+}
+
+// variablePlace returns the place of a variable in a file.
+func variablePlace(file string, line int, name string) Place {
+	return Place{fmt.Sprintf("%s:%d (%s)", textfile.OneLine(file), line, name), file, line, 1}
+}
+
+var (
+	variableLine = regexp.MustCompile(`(?m)^[ \t]*(export[ \t]+)?ETCD_[A-Z0-9_]+[ \t]*=`)
+	sectionLine  = regexp.MustCompile(`(?m)^\[(Unit|Service|Install)\]\s*$`)
+)
+
+// FirstVariable returns the line on which a text sets its first ETCD_ variable; 0: it sets none.
+func FirstVariable(text []byte) (line int) {
+	at := variableLine.FindIndex(text)
+	if at == nil {
+		return 0
+	}
+	return 1 + bytes.Count(text[:at[0]], []byte("\n"))
+}
+
+// ReadFile reads a configuration of etcd, of whichever kind: its own,
+// which is YAML or JSON, a file of ETCD_ variables, or the unit or the manifest of the
+// pod that starts it.
+func (schema Schema) ReadFile(name string, read readFunc) (*Config, error) {
+	text, err := readText(name, read)
+	switch {
+	case err != nil:
+		return nil, err
+	case sectionLine.MatchString(text):
+		return schema.importUnit(name, text, read)
+	case variableLine.MatchString(text):
+		return schema.ReadEnvironmentFile(name, read)
+	}
+	if root, err := parseYAML([]byte(text)); err == nil && isPod(root) {
+		return schema.importPod(name, root, read)
+	}
+	return schema.importYAML(name, []byte(text))
+}
+
+// readText reads a file of settings.
+func readText(name string, read readFunc) (string, error) {
+	data, err := read(name)
+	if err != nil {
+		return "", err
+	}
+	data, err = textfile.Decode(data)
+	if err != nil {
+		return "", fmt.Errorf("%s: %w", name, err)
+	}
+	return string(data), nil
+}
+
+// ReadEnvironmentFile reads the ETCD_ variables in a file, as
+// EnvironmentFile= of a unit and shells read it.
+func (schema Schema) ReadEnvironmentFile(name string, read readFunc) (*Config, error) {
+	text, err := readText(name, read)
+	if err != nil {
+		return nil, err
+	}
+	s := invocation{schema: schema, source: name}
+	if err := s.addEnvironmentFile(name, text); err != nil {
+		return nil, err
+	}
+	if len(s.variables) == 0 {
+		hint := ""
+		if LooksLikeYAML(name, []byte(text)) {
+			hint = "; it looks like etcd's own kind of file, which is given without --environment-file"
+		}
+		return nil, fmt.Errorf("%s: %w: it sets no ETCD_ variable%s", name, errNotEtcds, hint)
+	}
+	return s.resolve(read)
+}
+
+// ReadEnvironment reads the ETCD_ variables among NAME=value pairs.
+func (schema Schema) ReadEnvironment(environ []string, read readFunc) (*Config, error) {
+	s := invocation{schema: schema, source: "the environment"}
+	for _, pair := range slices.Sorted(slices.Values(environ)) {
+		if name, text, _ := strings.Cut(pair, "="); strings.HasPrefix(name, "ETCD_") {
+			s.variables = append(s.variables, assignment{name, text, Place{Text: "environment " + name}})
+		}
+	}
+	if len(s.variables) == 0 {
+		return nil, fmt.Errorf("the environment: %w: it has no ETCD_ variable", errNotEtcds)
+	}
+	return s.resolve(read)
+}
+
+// addEnvironmentFile adds the variables of a file. Where a shell and systemd do not
+// read the same it cannot be known what etcd was given.
+func (s *invocation) addEnvironmentFile(name, text string) error {
+	var doubts []error
+	for _, v := range sd.ParseEnvironmentFile(text) {
+		switch {
+		case !strings.HasPrefix(v.Name, "ETCD_"):
+		case v.Warning != "":
+			doubts = append(doubts, fmt.Errorf("%s:%d: %s: %s", name, v.Line, v.Name, v.Warning))
+		default:
+			s.variables = append(s.variables, assignment{v.Name, v.Value, variablePlace(name, v.Line, v.Name)})
+		}
+	}
+	return errors.Join(doubts...)
+}
+
+// addFlags adds the flags of a command line. A flag's value may be the next word.
+func (s *invocation) addFlags(words []located) error {
+	for len(words) > 0 {
+		first := words[0]
+		name, text, given, ok := SplitFlag(first.text)
+		if !ok {
+			return fmt.Errorf("%q is not a flag", first.text)
+		}
+		words = words[1:]
+		switch next := len(words) > 0 && !strings.HasPrefix(words[0].text, "-"); {
+		case given:
+		case next && !s.schema.Options[name].Boolean:
+			text, words = words[0].text, words[1:]
+		default:
+			text = "true"
+		}
+		s.flags = append(s.flags, assignment{name, text, Place{Text: first.place + " --" + name}})
+	}
+	return nil
+}
+
+// resolve returns what etcd made of its flags and variables.
+func (s *invocation) resolve(read readFunc) (*Config, error) {
+	variables := lastOf(s.variables)
+	file, others := assignment{}, 0
+	for _, w := range slices.Concat(variables, s.flags) {
+		if w.name == "ETCD_CONFIG_FILE" || w.name == "config-file" {
+			file = w
+			continue
+		}
+		others++
+	}
+	if file.text != "" {
+		text, err := readText(file.text, read)
+		if err != nil {
+			return nil, fmt.Errorf("%s names the file of etcd's: %w", file.from.Text, err)
+		}
+		c := s.schema.newConfig(file.text)
+		if others > 0 {
+			c.lose(NoEffect, file.from, "etcd reads %s instead, and none of the other variables and flags", textfile.OneLine(file.text))
+		}
+		if err := c.readYAML([]byte(text)); err != nil {
+			return nil, fmt.Errorf("%s: %w", c.Source, err)
+		}
+		return c.withDataDir(), nil
+	}
+	c := s.schema.newConfig(s.source)
+	for _, v := range variables {
+		c.set(strings.ToLower(strings.ReplaceAll(strings.TrimPrefix(v.name, "ETCD_"), "_", "-")), v.text, v.from)
+	}
+	for _, flag := range s.flags {
+		delete(c.Settings, flag.name) // a flag beats a variable, which is no loss
+		c.set(flag.name, flag.text, flag.from)
+	}
+	c.translateV34()
+	return c.withDataDir(), nil
+}
+
+// lastOf returns the last words by each name that are not empty: an empty variable is
+// none to etcd.
+func lastOf(all []assignment) []assignment {
+	last := map[string]int{}
+	for i, w := range all {
+		last[w.name] = i
+	}
+	var kept []assignment
+	for i, w := range all {
+		if last[w.name] == i && w.text != "" {
+			kept = append(kept, w)
+		}
+	}
+	return kept
+}
+
+// SplitFlag takes a flag apart as etcd does; ok is false for what is none.
+func SplitFlag(arg string) (name, text string, given, ok bool) {
+	name, ok = strings.CutPrefix(arg, "-")
+	if !ok || name == "" {
+		return "", "", false, false
+	}
+	name = strings.TrimPrefix(name, "-")
+	if name == "" || name[0] == '-' || name[0] == '=' {
+		return "", "", false, false
+	}
+	name, text, given = strings.Cut(name, "=")
+	return name, text, given, true
+}

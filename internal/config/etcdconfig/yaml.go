@@ -1,0 +1,321 @@
+package etcdconfig
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"io"
+	"math"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"go.yaml.in/yaml/v3"
+
+	"kvd/internal/config/textfile"
+)
+
+// errNotEtcds says that a file is no configuration of etcd's.
+var errNotEtcds = errors.New("not a configuration file of etcd")
+
+// ParseYAML reads etcd's own kind of file, which is YAML or JSON.
+func (s Schema) ParseYAML(name string, data []byte) (*Config, error) {
+	c := s.newConfig(name)
+	return c, c.readYAML(data)
+}
+
+// importYAML is ParseYAML for a file that may be about something else.
+func (s Schema) importYAML(name string, data []byte) (*Config, error) {
+	c, err := s.ParseYAML(name, data)
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", c.Source, err)
+	}
+	known := func(l Loss) bool { return !strings.HasPrefix(l.Why, noSuchOption) }
+	if len(c.Settings) == 0 && len(c.Lost) > 0 && !slices.ContainsFunc(c.Lost, known) {
+		return nil, fmt.Errorf("%s: %w: it has none of etcd's options; where containers are described, write the command that starts etcd into a file, "+
+			"as ExecStart=etcd --name=… below a line [Service], and give that", c.Source, errNotEtcds)
+	}
+	return c.withDataDir(), nil
+}
+
+func (c *Config) readYAML(data []byte) error {
+	root, err := parseYAML(data)
+	if err != nil {
+		return err
+	}
+	for _, p := range pairsOf(root) {
+		c.readTop(p)
+	}
+	c.translateV34()
+	// By flags and variables etcd would not start without it.
+	if c.Settings["listen-client-urls"] != nil && c.Settings["advertise-client-urls"] == nil {
+		c.Settings["advertise-client-urls"] = &Setting{
+			Text:   c.schema.Options["advertise-client-urls"].Default,
+			Remark: "etcd's default; clients on other machines need the URL that they reach this member at",
+		}
+	}
+	return nil
+}
+
+// parseYAML reads one document, which must be a mapping.
+func parseYAML(data []byte) (_ *yaml.Node, err error) {
+	defer func() {
+		if p := recover(); p != nil { // the parser has had such faults
+			err = fmt.Errorf("%w: the parser of YAML gave up: %v", errNotEtcds, p)
+		}
+	}()
+	var document yaml.Node
+	switch err := yaml.Unmarshal(data, &document); {
+	case errors.Is(err, io.EOF):
+		return nil, fmt.Errorf("%w: it is empty", errNotEtcds)
+	case err != nil && bytes.Contains(data, []byte("\n\t")):
+		return nil, fmt.Errorf("%w: %w; YAML takes no tabs, indent by blanks", errNotEtcds, err)
+	case err != nil:
+		return nil, fmt.Errorf("%w: %w%s", errNotEtcds, err, textfile.FirstPasteHint(data))
+	case len(document.Content) == 0:
+		return nil, fmt.Errorf("%w: it is empty", errNotEtcds)
+	}
+	root := document.Content[0]
+	if root.Kind != yaml.MappingNode {
+		return nil, fmt.Errorf("%w: it holds no options (name: value)%s", errNotEtcds, textfile.FirstPasteHint(data))
+	}
+	return root, nil
+}
+
+// pair is a key of a mapping and its value.
+type pair struct{ key, value *yaml.Node }
+
+// name returns the key as etcd finds it: whatever the case of its letters.
+func (p pair) name() string { return strings.ToLower(p.key.Value) }
+
+// pairsOf returns the keys of a mapping and their values, in order, and behind them
+// what it merges (<<) and does not set itself.
+func pairsOf(m *yaml.Node) []pair {
+	var all []pair
+	set, seen := map[string]bool{}, map[*yaml.Node]bool{}
+	var add func(m *yaml.Node)
+	add = func(m *yaml.Node) {
+		if m = resolve(m); seen[m] {
+			return
+		}
+		seen[m] = true
+		if m.Kind == yaml.SequenceNode {
+			for _, each := range m.Content {
+				add(each)
+			}
+			return
+		}
+		var merged, here []pair
+		for k := 0; k+1 < len(m.Content); k += 2 {
+			switch p := (pair{m.Content[k], resolve(m.Content[k+1])}); {
+			case p.key.Tag == "!!merge":
+				merged = append(merged, p)
+			case !set[p.key.Value]:
+				here = append(here, p)
+			}
+		}
+		for _, p := range here { // only now: one that comes twice in a mapping is set twice
+			set[p.key.Value] = true
+		}
+		all = append(all, here...)
+		for _, p := range merged {
+			add(p.value)
+		}
+	}
+	add(m)
+	return all
+}
+
+// resolve returns what an alias stands for.
+func resolve(n *yaml.Node) *yaml.Node {
+	if n.Kind == yaml.AliasNode {
+		return n.Alias
+	}
+	return n
+}
+
+// groups returns the options that etcd's file has in a mapping of their own: by its
+// name and theirs, the name of the flag.
+func groups() map[string]map[string]string {
+	client := map[string]string{"allowed-hostname": "client-cert-allowed-hostname"}
+	peer := map[string]string{
+		"allowed-cn": "peer-cert-allowed-cn", "allowed-hostname": "peer-cert-allowed-hostname",
+		"skip-client-san-verification": "peer-skip-client-san-verification",
+	}
+	for _, name := range []string{"cert-file", "key-file", "client-cert-file", "client-key-file", "client-cert-auth", "trusted-ca-file", "auto-tls"} {
+		client[name], peer[name] = name, "peer-"+name
+	}
+	return map[string]map[string]string{
+		"client-transport-security": client,
+		"peer-transport-security":   peer,
+		"clienttlsinfo":             {"crlfile": "client-crl-file"}, // the names of fields: there are no others
+		"peertlsinfo":               {"crlfile": "peer-crl-file"},
+		"socket-options":            {"reuse-port": "socket-reuse-port", "reuse-address": "socket-reuse-address"},
+		"discovery-config":          {"token": "discovery-token"},
+		"discovery-config.client": {
+			"endpoints": "discovery-endpoints", "request-timeout": "discovery-request-timeout", "dial-timeout": "discovery-dial-timeout",
+			"keepalive-time": "discovery-keepalive-time", "keepalive-timeout": "discovery-keepalive-timeout",
+		},
+		"discovery-config.client.secure": {
+			"cert": "discovery-cert", "key": "discovery-key", "cacert": "discovery-cacert",
+			"insecure-transport": "discovery-insecure-transport", "insecure-skip-tls-verify": "discovery-insecure-skip-tls-verify",
+		},
+		"discovery-config.client.auth": {"username": "discovery-user", "password": "discovery-password"},
+	}
+}
+
+// unsupportedKeys returns options of etcd's file that do something there and not in kvd.
+func unsupportedKeys() []string {
+	return []string{
+		"discovery-config.client.secure.server-name",
+		"clienttlsinfo.insecureskipverify", "clienttlsinfo.servername", "peertlsinfo.insecureskipverify", "peertlsinfo.servername",
+	}
+}
+
+// place returns where a key stands. Shown is what it is called there.
+func (c *Config) place(shown string, key *yaml.Node) Place {
+	return Place{fmt.Sprintf("%s:%d (%s)", c.Source, key.Line, textfile.OneLine(shown)), c.Source, key.Line, key.Column}
+}
+
+// readTop reads one key at the top of the file.
+func (c *Config) readTop(p pair) {
+	name := p.name()
+	if groups()[name] != nil {
+		c.readGroup(name, p)
+		return
+	}
+	if strings.HasPrefix(name, "x-") {
+		return // by custom, what is merged elsewhere
+	}
+	for group, names := range groups() {
+		for inner, flag := range names {
+			if flag == name {
+				c.lose(NoEffect, c.place(name, p.key), "etcd ignores it here; it belongs below %s, as %s", group, inner)
+				return
+			}
+		}
+	}
+	if slices.Contains([]string{"raft-read-timeout", "raft-write-timeout"}, name) {
+		c.lose(NoEffect, c.place(name, p.key), "etcd ignores it in the file; it is a flag alone")
+		return
+	}
+	c.readValue(name, name, p)
+}
+
+// readGroup reads the keys of a mapping.
+func (c *Config) readGroup(path string, p pair) {
+	if p.value.Kind != yaml.MappingNode {
+		if p.value.Tag != "!!null" {
+			c.refuse("", c.place(path, p.key), "it should hold options of its own")
+		}
+		return
+	}
+	for _, p := range pairsOf(p.value) {
+		name := p.name()
+		inner := path + "." + name
+		if groups()[inner] != nil {
+			c.readGroup(inner, p)
+			continue
+		}
+		flag, ok := groups()[path][name]
+		if !ok {
+			w := NoEffect
+			if slices.Contains(unsupportedKeys(), inner) && !slices.Contains([]string{"", "false"}, p.value.Value) {
+				w = OnEveryStart
+			}
+			c.lose(w, c.place(inner, p.key), "kvd has no such option")
+			continue
+		}
+		c.readValue(flag, inner, p)
+	}
+}
+
+// readValue reads one value for the option of that name.
+func (c *Config) readValue(name, shown string, p pair) {
+	from, value := c.place(shown, p.key), p.value
+	switch value.Kind {
+	case yaml.ScalarNode:
+		text := value.Value
+		if value.Tag == "!!null" {
+			text = ""
+		}
+		switch {
+		case value.Tag == "!!int", value.Tag == "!!float":
+			text = c.nanoseconds(name, plainInteger(text))
+		case value.Tag == "!!str" && value.Style == 0: // without quotes
+			text = c.yaml11Bool(name, text)
+		}
+		c.set(name, strings.TrimSpace(text), from)
+	case yaml.SequenceNode:
+		var all []string
+		for _, item := range value.Content {
+			if item = resolve(item); item.Kind != yaml.ScalarNode {
+				c.refuse(name, from, "a list with something other than strings")
+				return
+			}
+			all = append(all, item.Value)
+		}
+		c.set(name, strings.Join(all, ","), from)
+	default:
+		if _, known := c.schema.Options[name]; !known {
+			c.lose(NoEffect, from, "%s", c.whyUnknown(name))
+			return
+		}
+		c.refuse(name, from, "a mapping where a value should be")
+	}
+}
+
+// plainInteger writes an integer without an exponent: what makes files of templates, as
+// Helm does, gives large ones one, and etcd reads them.
+func plainInteger(text string) string {
+	n, err := strconv.ParseFloat(text, 64)
+	if err != nil || !strings.ContainsAny(text, ".eE") || n != math.Trunc(n) || math.Abs(n) >= math.MaxInt64 {
+		return text
+	}
+	return strconv.FormatInt(int64(n), 10)
+}
+
+// yaml11Bool returns true or false for the other booleans of YAML 1.1, which etcd's file is.
+func (c *Config) yaml11Bool(name, text string) string {
+	if o, known := c.schema.Options[name]; known && !o.Boolean {
+		return text
+	}
+	switch strings.ToLower(text) {
+	case "y", "yes", "on":
+		return "true"
+	case "n", "no", "off":
+		return "false"
+	}
+	return text
+}
+
+// nanoseconds gives a duration its unit: etcd's file counts nanoseconds.
+func (c *Config) nanoseconds(name, text string) string {
+	n, err := strconv.ParseInt(text, 10, 64)
+	if err != nil || isV34(name) || !c.schema.Options[strings.TrimPrefix(name, "experimental-")].Duration {
+		return text
+	}
+	return time.Duration(n).String()
+}
+
+// yamlLine is a line that YAML has and TOML has not.
+var yamlLine = regexp.MustCompile(`^\s*["']?[A-Za-z][A-Za-z0-9_-]*["']?\s*:(\s|$)`)
+
+// LooksLikeYAML reports whether a file is taken for etcd's own kind of file, which is
+// YAML or JSON.
+func LooksLikeYAML(name string, data []byte) bool {
+	for text := range strings.Lines(string(data)) {
+		text = strings.TrimSpace(text)
+		switch {
+		case text == "" || text[0] == '#':
+			continue
+		case strings.HasPrefix(text, "---") || text[0] == '{' || text[0] == '%' || yamlLine.MatchString(text):
+			return true
+		}
+		break // the first line that says something decides
+	}
+	return slices.Contains([]string{".yaml", ".yml", ".json"}, filepath.Ext(name)) && !strings.Contains(string(data), "=")
+}
