@@ -102,7 +102,7 @@ func TestALeaderVouchesForNobodyBeforeItKnowsTheVoters(t *testing.T) {
 	lead.busy = true
 	must(t, lead.core.Campaign())
 	b.work()
-	request := b.ask(2)
+	request := b.readRequest(2)
 	if _, ok := lead.core.Vouched(request); ok {
 		t.Error("it vouched before it had applied an entry of its own term")
 	}

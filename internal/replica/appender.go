@@ -1,6 +1,7 @@
 package replica
 
 import (
+	"context"
 	"fmt"
 
 	"go.etcd.io/raft/v3/raftpb"
@@ -10,7 +11,12 @@ import (
 
 // appender writes to the log: everything that waits, with one write and one sync.
 type appender struct {
-	r     *Replica
+	*environment
+	inbox   *inbox
+	applier interface {
+		queueSnapshot(*raftpb.Snapshot)
+		applyWritten()
+	}
 	queue *queue[job]
 	ended chan struct{}
 
@@ -25,11 +31,11 @@ type appender struct {
 type job struct {
 	message *raftpb.Message
 	run     func(*wal.Log) error
-	done    chan<- error
+	done    func(error)
 }
 
-func newAppender(r *Replica) *appender {
-	return &appender{r: r, queue: newQueue[job](), ended: make(chan struct{})}
+func newAppender(e *environment, in *inbox) *appender {
+	return &appender{environment: e, inbox: in, queue: newQueue[job](), ended: make(chan struct{})}
 }
 
 func (a *appender) stop()  { a.queue.stop() }
@@ -39,11 +45,11 @@ func (a *appender) run() error {
 	defer close(a.ended)
 	for range a.queue.wake {
 		var then next
-		if a.jobs, then = a.queue.take(a.jobs); then == quit {
+		if a.jobs, then = a.queue.takeAll(a.jobs); then == quit {
 			return nil
 		}
 		for _, j := range a.jobs {
-			if err := a.do(j); err != nil {
+			if err := a.handle(j); err != nil {
 				return err
 			}
 		}
@@ -57,16 +63,16 @@ func (a *appender) run() error {
 	return nil
 }
 
-// do gathers a message, or runs the job's function.
-func (a *appender) do(j job) error {
+// handle gathers a message, or runs the job's function.
+func (a *appender) handle(j job) error {
 	if j.message != nil {
 		return a.gather(j.message)
 	}
 	if err := a.write(); err != nil { // a job sees the log with everything that was queued before it
 		return err
 	}
-	err := j.run(a.r.deps.Log)
-	j.done <- err
+	err := j.run(a.deps.Log)
+	j.done(err)
 	return err
 }
 
@@ -100,7 +106,7 @@ func (a *appender) gather(m *raftpb.Message) error {
 // something else is written; after a crash raft finds it out again.
 func (a *appender) write() error {
 	if len(a.entries) > 0 || a.hard != nil {
-		if err := a.r.deps.Log.Append(a.hard, a.entries, len(a.entries) > 0); err != nil {
+		if err := a.deps.Log.Append(a.hard, a.entries, len(a.entries) > 0); err != nil {
 			return fmt.Errorf("write the log: %w", err)
 		}
 	}
@@ -114,7 +120,7 @@ func (a *appender) write() error {
 func (a *appender) deliver() {
 	var own, others []*raftpb.Message
 	for _, m := range a.answers {
-		if m.GetTo() == a.r.deps.Member {
+		if m.GetTo() == a.deps.Member {
 			own = append(own, m)
 		} else {
 			others = append(others, m)
@@ -123,28 +129,16 @@ func (a *appender) deliver() {
 	clear(a.answers)
 	a.answers = a.answers[:0]
 	if len(others) > 0 {
-		a.r.deps.Send(others)
+		a.deps.Send(others)
 	}
 	appends := a.appends
 	a.appends = 0
-	if (len(own) > 0 || appends > 0) && a.r.inbox.wrote(written{appends, own}) {
-		a.r.applier.applyWritten()
+	if (len(own) > 0 || appends > 0) && a.inbox.wrote(written{appends, own}) {
+		a.applier.applyWritten()
 	}
 }
 
-// ask has the appender run a function on the log, and waits for the result.
-func (a *appender) ask(run func(*wal.Log) error) error {
-	done := make(chan error, 1)
-	a.queue.put(job{run: run, done: done})
-	select {
-	case err := <-done:
-		return err
-	case <-a.ended:
-	}
-	select {
-	case err := <-done:
-		return err
-	default:
-		return ErrStopped
-	}
+// runOnLog has the appender run a function on the log, and waits for the result.
+func (a *appender) runOnLog(run func(*wal.Log) error) error {
+	return awaitError(context.Background(), a.ended, func(done func(error)) { a.queue.put(job{run: run, done: done}) })
 }

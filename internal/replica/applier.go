@@ -3,16 +3,17 @@ package replica
 import (
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"go.etcd.io/raft/v3/raftpb"
-	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/lease"
 	"kvd/internal/mvcc"
 	"kvd/internal/state"
 	"kvd/internal/store"
+	"kvd/internal/wire"
 )
 
 // tidyInterval is how often the machine trims its caches.
@@ -24,10 +25,14 @@ const manyEntries = 256
 
 // applier runs committed entries through the machine.
 type applier struct {
-	r       *Replica
-	machine *state.Machine
-	queue   *queue[order]
-	ended   chan struct{}
+	*environment
+	*published
+	inbox     *inbox
+	flusher   *flusher
+	loopWaits *atomic.Bool // see loop.waits
+	machine   *state.Machine
+	queue     *queue[order]
+	ended     chan struct{}
 
 	// turn is held by the goroutine that has the machine and all fields below: the applier's own, or the
 	// appender's in applyWritten.
@@ -63,20 +68,21 @@ type order struct {
 	pulse    func()
 }
 
-func newApplier(r *Replica) *applier {
+func newApplier(e *environment, p *published, in *inbox, f *flusher, loopWaits *atomic.Bool) *applier {
 	return &applier{
-		r: r, machine: r.deps.Machine, queue: newQueue[order](), ended: make(chan struct{}),
-		hashing:     newHashing(r.options.CompactionBatch, r.options.CompactionPause),
+		environment: e, published: p, inbox: in, flusher: f, loopWaits: loopWaits,
+		machine: e.deps.Machine, queue: newQueue[order](), ended: make(chan struct{}),
+		hashing:     newHashing(e.options.CompactionBatch, e.options.CompactionPause),
 		sweeping:    true, // a compaction may have been cut short by the last stop
-		sweepTimer:  time.NewTimer(r.options.CompactionPause),
+		sweepTimer:  time.NewTimer(e.options.CompactionPause),
 		timed:       true,
-		rest:        r.options.CompactionPause,
+		rest:        e.options.CompactionPause,
 		removalTook: make(chan time.Duration, 1),
 	}
 }
 
 func (a *applier) stop()  { a.queue.stop() }
-func (a *applier) abort() { a.queue.abort(); a.r.flusher.releaseWaiting() }
+func (a *applier) abort() { a.queue.abort(); a.flusher.releaseWaiting() }
 
 func (a *applier) run() error {
 	defer close(a.ended)
@@ -120,7 +126,7 @@ func (a *applier) run() error {
 // work applies everything that waits.
 func (a *applier) work() (over bool, err error) {
 	var then next
-	if a.orders, then = a.queue.take(a.orders); then == quit {
+	if a.orders, then = a.queue.takeAll(a.orders); then == quit {
 		return true, nil
 	}
 	return then == finish, a.carryOut()
@@ -169,7 +175,7 @@ func (a *applier) batch() error {
 // flusher, the view, the events, the answers.
 func (a *applier) apply() (err error) {
 	defer store.Catch(&err) // the machine may have to read a row
-	if !a.r.flusher.waitForRoom() {
+	if !a.flusher.waitForRoom() {
 		return nil // aborted
 	}
 	if err := a.claim(); err != nil {
@@ -181,22 +187,22 @@ func (a *applier) apply() (err error) {
 	}
 	a.reportStored()
 	if len(a.tokens) > 0 {
-		a.r.deps.Tokens(a.tokens)
+		a.deps.Tokens(a.tokens)
 		clear(a.tokens)
 		a.tokens = a.tokens[:0]
 	}
 	view := a.publish()
 	a.note.through = view.Applied
 	if len(a.note.changes) > 0 {
-		a.r.deps.Members(view.Members) // before raft sends anything to a new member
+		a.deps.Members(view.Members) // before raft sends anything to a new member
 	}
 	if len(events) > 0 {
-		a.r.deps.Publish(view.Keys, view.Keys.Revision(), events)
+		a.deps.Publish(view.Keys, view.Keys.Revision(), events)
 	}
 	if view.Swept < view.Keys.Compacted() {
 		a.sweeping = true
 		if len(a.awaitingSweep) > 0 && a.stored < view.Keys.Compacted() { // a caller waits for the removals, and the removals wait for the rows
-			a.r.flusher.afterFlush(func(error) {})
+			a.flusher.afterFlush(func(error) {})
 		}
 	}
 	if len(a.awaitingSweep) > 0 { // also if the compaction was refused and there is nothing to remove
@@ -205,7 +211,7 @@ func (a *applier) apply() (err error) {
 	a.answer()
 	// The applier publishes the index before it reads loop.waits, and the loop sets waits
 	// before it reads the index: so at least one of them sees the other's change.
-	a.r.inbox.apply(a.note, a.note.urgent() || a.r.loop.waits.Load() || len(a.entries) > manyEntries)
+	a.inbox.apply(a.note, a.note.urgent() || a.loopWaits.Load() || len(a.entries) > manyEntries)
 	a.note = applied{}
 	return nil
 }
@@ -213,11 +219,15 @@ func (a *applier) apply() (err error) {
 // publish gives the rows to the flusher and makes the view the current one.
 func (a *applier) publish() *state.View {
 	view := a.machine.View()
-	a.r.flusher.put(a.machine.TakeBatch(), view)
-	a.r.view.Store(view)
-	a.r.applied.Store(view.Applied)
-	a.r.metrics.applied.Set(float64(view.Applied))
+	a.flusher.put(a.machine.TakeBatch(), view)
+	a.show(view)
 	return view
+}
+
+func (a *applier) show(view *state.View) {
+	a.view.Store(view)
+	a.applied.Store(view.Applied)
+	a.metrics.applied.Set(float64(view.Applied))
 }
 
 // claim takes the waiters of the entries out of the inbox.
@@ -242,7 +252,7 @@ func (a *applier) claim() error {
 		a.changes = append(a.changes, change)
 		a.claimed = append(a.claimed, nil)
 	}
-	a.r.metrics.pending.Set(float64(a.r.inbox.claim(a.ids, a.claimed)))
+	a.metrics.pending.Set(float64(a.inbox.claim(a.ids, a.claimed)))
 	return nil
 }
 
@@ -267,7 +277,7 @@ func (a *applier) execute() (events []*mvcc.Event, err error) {
 				return nil, fmt.Errorf("decode entry %d: %w", e.GetIndex(), err)
 			}
 			if legacy != nil { // the machine goes on as behind an empty entry
-				a.r.log.Info("a request of the v2 API is left out, which etcd up to 3.5 wrote", "index", in.Index, "path", legacy.Path)
+				a.log.Info("a request of the v2 API is left out, which etcd up to 3.5 wrote", "index", in.Index, "path", legacy.Path)
 			}
 		}
 		out := a.machine.Apply(in)
@@ -275,10 +285,10 @@ func (a *applier) execute() (events []*mvcc.Event, err error) {
 			return nil, out.Fatal
 		}
 		end := time.Now()
-		a.r.metrics.apply(in.Request, out.Reply, out.Err, end.Sub(begin))
-		if took := end.Sub(begin); took > a.r.options.SlowApply {
-			a.r.metrics.slowApply.Inc()
-			a.r.log.Warn("apply request took too long", "took", took, "expected-duration", a.r.options.SlowApply,
+		a.metrics.apply(in.Request, out.Reply, out.Err, end.Sub(begin))
+		if took := end.Sub(begin); took > a.options.SlowApply {
+			a.metrics.slowApply.Inc()
+			a.log.Warn("apply request took too long", "took", took, "expected-duration", a.options.SlowApply,
 				"request", operationOf(in.Request).String(), "index", in.Index)
 		}
 		if w != nil && w.applyTime != nil {
@@ -305,7 +315,7 @@ func (a *applier) collect(i int, out state.Outcome) {
 	a.note.leases = append(a.note.leases, out.Leases...)
 	for _, l := range out.Leases {
 		if l.Ended {
-			a.r.deps.LeaseEnded(l.Lease.ID)
+			a.deps.LeaseEnded(l.Lease.ID)
 		}
 	}
 	a.tokens = append(a.tokens, out.Tokens...)
@@ -327,7 +337,7 @@ func (a *applier) collect(i int, out state.Outcome) {
 
 // reportStored tells the machine which revision has reached the store.
 func (a *applier) reportStored() {
-	if stored := a.r.flusher.revision.Load(); stored > a.stored {
+	if stored := a.flusher.revision.Load(); stored > a.stored {
 		a.stored = stored
 		a.machine.MarkStored(stored)
 	}
@@ -361,28 +371,17 @@ func (a *applier) failWaiting() {
 // requestID reads the ID out of a command without decoding it: from the header, or from
 // the field of its own that old versions used.
 func requestID(data []byte) (id uint64) {
-	for len(data) > 0 {
-		num, typ, n := protowire.ConsumeTag(data)
-		if n < 0 {
-			return 0
-		}
-		data = data[n:]
+	r := wire.Read(data)
+	for r.Next() {
 		switch {
-		case num == 1 && typ == protowire.VarintType:
-			v, _ := protowire.ConsumeVarint(data)
-			if v != 0 {
-				return v
-			}
-		case num == headerField && typ == protowire.BytesType:
-			header, _ := protowire.ConsumeBytes(data)
-			if len(header) > 0 && header[0] == 1<<3 {
-				id, _ = protowire.ConsumeVarint(header[1:])
-			}
+		case r.IsVarint(1) && r.Uint != 0:
+			return r.Uint
+		case r.IsBytes(headerField):
+			id = wire.Find(r.Bytes, 1).Uint
 		}
-		if n = protowire.ConsumeFieldValue(num, typ, data); n < 0 {
-			return 0
-		}
-		data = data[n:]
+	}
+	if r.Err() != nil {
+		return 0
 	}
 	return id
 }

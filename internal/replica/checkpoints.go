@@ -16,9 +16,9 @@ const (
 // does not give them their whole time again. A checkpoint that gets lost is proposed
 // again after the request timeout.
 func (rn *renewals) checkpoint() {
-	leases := rn.loop.r.view.Load().Leases
+	leases := rn.member.View().Leases
 	for range checkpointEntries {
-		due := rn.deadlines.DueCheckpoints(leases, rn.loop.now, checkpointsInOne)
+		due := rn.deadlines.DueCheckpoints(leases, rn.now, checkpointsInOne)
 		if len(due) == 0 {
 			return
 		}
@@ -26,9 +26,9 @@ func (rn *renewals) checkpoint() {
 		for _, c := range due {
 			request.Checkpoints = append(request.Checkpoints, &pb.LeaseCheckpoint{ID: int64(c.ID), Remaining_TTL: c.Remaining})
 		}
-		rn.loop.ownProposals.send(&state.Request{LeaseCheckpoint: request}, func(err error) {
+		rn.propose(&state.Request{LeaseCheckpoint: request}, func(err error) {
 			if err != nil {
-				rn.loop.r.log.Warn("checkpoints of leases not made", "leases", len(due), "error", err)
+				rn.log.Warn("checkpoints of leases not made", "leases", len(due), "error", err)
 			}
 		})
 	}
@@ -43,7 +43,7 @@ func (rn *renewals) reset(id lease.ID, answer reply[int64]) {
 		return
 	}
 	request := &pb.LeaseCheckpointRequest{Checkpoints: []*pb.LeaseCheckpoint{{ID: int64(id)}}}
-	rn.loop.ownProposals.send(&state.Request{LeaseCheckpoint: request}, func(err error) {
+	rn.propose(&state.Request{LeaseCheckpoint: request}, func(err error) {
 		for _, answer := range rn.takeResets(id) {
 			if err != nil {
 				answer(0, err)

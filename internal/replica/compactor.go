@@ -68,9 +68,9 @@ func (c *compactor) step() time.Duration {
 	return revisionCheckInterval
 }
 
-// look returns the revision to compact to, if a compaction is due. None is due until done
+// due returns the revision to compact to, if a compaction is due. None is due until done
 // has reported the result of the last.
-func (c *compactor) look(now time.Time, revision int64, leading bool) (target int64, due bool) {
+func (c *compactor) due(now time.Time, revision int64, leading bool) (target int64, due bool) {
 	if now.Before(c.slot) {
 		return 0, false
 	}
@@ -107,7 +107,7 @@ func (c *compactor) byTime(now, slot time.Time, revision int64) (target int64, d
 	return c.samples[0].revision, true
 }
 
-// done reports whether the compaction that look asked for has succeeded.
+// done reports whether the compaction that due asked for has succeeded.
 func (c *compactor) done(ok bool) {
 	if ok {
 		c.last, c.begun = c.proposed, c.at
@@ -121,7 +121,7 @@ func (l *loop) compactKeys() {
 	if l.compactor == nil {
 		return
 	}
-	target, due := l.compactor.look(l.now, l.r.view.Load().Keys.Revision(), l.core.Leading())
+	target, due := l.compactor.due(l.now, l.r.view.Load().Keys.Revision(), l.core.Leading())
 	if !due {
 		return
 	}

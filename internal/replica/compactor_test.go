@@ -31,7 +31,7 @@ func play(keep Retention, tick, last time.Duration, leading func(time.Duration) 
 	var all []compaction
 	for at := time.Duration(0); at <= last; at += tick {
 		revision := int64(at/time.Minute) + 1
-		if target, due := c.look(zero.Add(at), revision, leading == nil || leading(at)); due {
+		if target, due := c.due(zero.Add(at), revision, leading == nil || leading(at)); due {
 			all = append(all, compaction{at, target})
 			c.done(outcome == nil || outcome(at))
 		}
@@ -108,7 +108,7 @@ func TestNothingNewIsNotCompactedAgain(t *testing.T) {
 		c := newCompactor(keep, zero)
 		n := 0
 		for at := time.Duration(0); at <= 5*time.Hour; at += time.Second {
-			if _, due := c.look(zero.Add(at), 100, true); due {
+			if _, due := c.due(zero.Add(at), 100, true); due {
 				n++
 				c.done(true)
 			}
@@ -122,14 +122,14 @@ func TestNothingNewIsNotCompactedAgain(t *testing.T) {
 func TestCompactionUnderWayIsWaitedFor(t *testing.T) {
 	zero := time.Date(2030, 1, 1, 0, 0, 0, 0, time.UTC)
 	c := newCompactor(Retention{Revisions: 10}, zero)
-	if _, due := c.look(zero.Add(5*time.Minute), 100, true); !due {
+	if _, due := c.due(zero.Add(5*time.Minute), 100, true); !due {
 		t.Fatal("none")
 	}
-	if target, due := c.look(zero.Add(10*time.Minute), 200, true); due {
+	if target, due := c.due(zero.Add(10*time.Minute), 200, true); due {
 		t.Errorf("a second one, to %d", target)
 	}
 	c.done(false)
-	if target, due := c.look(zero.Add(15*time.Minute), 300, true); !due || target != 290 {
+	if target, due := c.due(zero.Add(15*time.Minute), 300, true); !due || target != 290 {
 		t.Errorf("then %d, %t", target, due)
 	}
 }
@@ -149,14 +149,14 @@ func TestRevisionCompactionKeepsThatMany(t *testing.T) {
 func TestStopOfTheClockDoesNotCutIntoTheWindow(t *testing.T) {
 	zero := time.Date(2030, 1, 1, 0, 0, 0, 0, time.UTC)
 	c := newCompactor(Retention{Window: time.Hour}, zero)
-	c.look(zero, 1, true)
+	c.due(zero, 1, true)
 	// The process stood still for a day; the revision it finds is new.
-	if target, due := c.look(zero.Add(24*time.Hour), 1000, true); due && target != 1 {
+	if target, due := c.due(zero.Add(24*time.Hour), 1000, true); due && target != 1 {
 		t.Errorf("to %d", target)
 	}
 	c.done(true)
 	for at := 24 * time.Hour; at < 25*time.Hour; at += time.Second {
-		if target, due := c.look(zero.Add(at), 1001, true); due {
+		if target, due := c.due(zero.Add(at), 1001, true); due {
 			t.Errorf("%v after: to %d", at-24*time.Hour, target)
 		}
 	}
@@ -209,7 +209,7 @@ func TestFollowersLeaveCompactionToTheLeader(t *testing.T) {
 		eventually(t, "a compaction", func() bool {
 			return leader.View().Keys.Compacted() >= last && other.View().Keys.Compacted() >= last
 		})
-		seen, err := ask(t.Context(), other.Replica, func(l *loop, reply reply[compactor]) { reply(*l.compactor, nil) })
+		seen, err := callLoop(t.Context(), other.Replica, func(l *loop, reply reply[compactor]) { reply(*l.compactor, nil) })
 		must(t, err)
 		if len(seen.samples) == 0 || seen.last != 0 {
 			t.Errorf("a follower took %d samples and compacted to %d", len(seen.samples), seen.last)
@@ -227,7 +227,7 @@ func TestClientThatCompactsFirstIsNoFailure(t *testing.T) {
 		_, err := r.Propose(context.Background(), &state.Request{Compaction: &pb.CompactionRequest{Revision: 5}}, nil)
 		must(t, err)
 		time.Sleep(6 * time.Minute)
-		got, err := ask(t.Context(), r.Replica, func(l *loop, reply reply[int64]) { reply(l.compactor.last, nil) })
+		got, err := callLoop(t.Context(), r.Replica, func(l *loop, reply reply[int64]) { reply(l.compactor.last, nil) })
 		if must(t, err); got != 4 {
 			t.Errorf("the compactor's last is %d", got)
 		}
@@ -251,8 +251,7 @@ func TestOwnProposalsEndWithTheMember(t *testing.T) {
 	must(t, r.Barrier(t.Context()))
 	r.close() // now the loop is nobody's
 	heard := make(chan error, 1)
-	es := &ownProposals{loop: r.loop}
-	es.send(putRequest("k", "v"), func(err error) { heard <- err })
+	r.loop.ownProposals.send(putRequest("k", "v"), func(err error) { heard <- err })
 	if err := <-heard; !errors.Is(err, ErrStopped) {
 		t.Errorf("%v", err)
 	}

@@ -230,7 +230,7 @@ func TestALeaderThatWasRemovedAnswersNoReadForTheLastVoter(t *testing.T) {
 	b.work()
 	b.propose(lead, "a")
 	b.work()
-	request := b.ask(2)
+	request := b.readRequest(2)
 	for _, c := range b.cores {
 		c.core.Change(&raftpb.ConfChange{Type: raftpb.ConfChangeRemoveNode.Enum(), NodeId: new(uint64(1))})
 	}
@@ -258,7 +258,7 @@ func TestALeaderThatWasRemovedAnswersNoReadForTheLastVoter(t *testing.T) {
 }
 
 // ask has a member ask for a read, and returns its request.
-func (b *bench) ask(id uint64) *raftpb.Message {
+func (b *bench) readRequest(id uint64) *raftpb.Message {
 	b.t.Helper()
 	b.cores[id].core.Read([8]byte{byte(id)})
 	w, ok := b.cores[id].core.Work()
@@ -275,7 +275,7 @@ func TestOfThreeVotersTheOneThatAsksIsTheQuorum(t *testing.T) {
 	b.work()
 	b.propose(b.cores[1], "a")
 	b.work()
-	must(t, lead.Step(b.ask(2)))
+	must(t, lead.Step(b.readRequest(2)))
 	w, _ := lead.Work()
 	if len(w.Send) != 1 || w.Send[0].GetType() != raftpb.MsgReadIndexResp || w.Send[0].GetTo() != 2 || w.Send[0].GetIndex() != lead.commit {
 		t.Errorf("the leader sends %v, want the answer and nothing else", w.Send)
@@ -286,7 +286,7 @@ func TestALeaderVouchesForNobodyBeforeItKnowsWhatIsCommitted(t *testing.T) {
 	b := newBench(t, 1, 2, 3)
 	must(t, b.cores[1].core.Campaign())
 	b.work()
-	request := b.ask(2)
+	request := b.readRequest(2)
 	for range 25 { // until 1 finds itself without the others
 		b.cores[1].core.Tick()
 	}
@@ -313,7 +313,7 @@ func TestALeaderVouchesOnlyWhileItLeadsAndOnlyWithAMajority(t *testing.T) {
 	lead := b.cores[1].core
 	must(t, lead.Campaign())
 	b.work()
-	request := b.ask(2)
+	request := b.readRequest(2)
 	learner, local := proto.CloneOf(request), proto.CloneOf(request)
 	learner.From, local.From = new(uint64(9)), new(uint64(1))
 	for name, m := range map[string]*raftpb.Message{"one without a vote": learner, "itself": local} {
@@ -332,7 +332,7 @@ func TestALeaderVouchesOnlyWhileItLeadsAndOnlyWithAMajority(t *testing.T) {
 	lead = b.cores[1].core
 	must(t, lead.Campaign())
 	b.work()
-	request = b.ask(2)
+	request = b.readRequest(2)
 	for range 25 {
 		lead.Tick()
 	}
@@ -344,7 +344,7 @@ func TestALeaderVouchesOnlyWhileItLeadsAndOnlyWithAMajority(t *testing.T) {
 	lead = b.cores[1].core
 	must(t, lead.Campaign())
 	b.work()
-	if _, ok := lead.Vouched(b.ask(2)); ok {
+	if _, ok := lead.Vouched(b.readRequest(2)); ok {
 		t.Error("two of five were a majority to it")
 	}
 }

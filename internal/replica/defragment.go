@@ -63,5 +63,5 @@ func (r *Replica) Defragment(ctx context.Context) (err error) {
 // the step whatever the caller's context says, because the caller and the flusher must
 // not use the copy at the same time.
 func (f *flusher) runBetweenCommits(do func() error) error {
-	return f.do(context.Background(), func(context.Context) error { return do() })
+	return f.runAfterFlush(context.Background(), func(context.Context) error { return do() })
 }

@@ -210,7 +210,7 @@ func TestSnapshotLetsTheLogStartLater(t *testing.T) {
 		r.mustPut(fmt.Sprintf("k%d", i), string(make([]byte, 500)))
 	}
 	must(t, r.Flush(t.Context()))
-	must(t, r.flusher.do(t.Context(), func(context.Context) error { return r.flusher.purge() }))
+	must(t, r.flusher.runAfterFlush(t.Context(), func(context.Context) error { return r.flusher.purge() }))
 	if first, _ := r.log.FirstIndex(); first < 100 {
 		t.Errorf("the log in memory begins at %d", first)
 	}

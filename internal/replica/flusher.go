@@ -9,8 +9,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"go.etcd.io/raft/v3/raftpb"
-
 	"kvd/internal/state"
 	"kvd/internal/store"
 	"kvd/internal/wal"
@@ -23,9 +21,11 @@ const purgeInterval = 30 * time.Second
 // acknowledged. Only the flusher commits and opens copies. It also makes the snapshots of
 // the log, which may not be ahead of the store.
 type flusher struct {
-	r     *Replica
-	queue *queue[task]
-	ended chan struct{}
+	*environment
+	runOnLog func(func(*wal.Log) error) error // see appender.runOnLog
+	queue    *queue[task]
+	ended    chan struct{}
+	stored   atomic.Uint64 // the last entry that the store holds
 	// revision is the newest revision whose rows are all in the store.
 	revision      atomic.Int64
 	defragmenting chan struct{}   // holds a token while a defragmentation runs: one at a time
@@ -54,17 +54,18 @@ type task struct {
 	done func(error)
 }
 
-func newFlusher(r *Replica) *flusher {
+func newFlusher(e *environment, view *state.View, runOnLog func(func(*wal.Log) error) error) *flusher {
 	f := &flusher{
-		r: r, queue: newQueue[task](), ended: make(chan struct{}), defragmenting: make(chan struct{}, 1),
-		view: r.view.Load(), committed: r.view.Load(), snapshot: r.deps.Log.Start().Index,
+		environment: e, runOnLog: runOnLog, queue: newQueue[task](), ended: make(chan struct{}), defragmenting: make(chan struct{}, 1),
+		view: view, committed: view, snapshot: e.deps.Log.Start().Index,
 	}
+	f.stored.Store(view.Applied)
 	f.lessPending = sync.NewCond(&f.mu)
 	f.stopping, f.giveUp = context.WithCancel(context.Background())
 	// Old files may have filled the disk: then this member would fail again before the first regular purge.
-	if keep := r.options.MaxSegments; keep > 0 {
-		if err := r.deps.Log.Purge(keep); err != nil {
-			r.log.Warn("old log files not removed", "error", err)
+	if keep := e.options.MaxSegments; keep > 0 {
+		if err := e.deps.Log.Purge(keep); err != nil {
+			e.log.Warn("old log files not removed", "error", err)
 		}
 	}
 	return f
@@ -91,7 +92,7 @@ func (f *flusher) releaseWaiting() {
 func (f *flusher) waitForRoom() bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	for f.bytes+f.committing >= f.r.options.PendingBytes && !f.aborted {
+	for f.bytes+f.committing >= f.options.PendingBytes && !f.aborted {
 		f.lessPending.Wait()
 	}
 	return !f.aborted
@@ -101,7 +102,7 @@ func (f *flusher) waitForRoom() bool {
 func (f *flusher) hasRoom() bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	return f.bytes+f.committing < f.r.options.PendingBytes
+	return f.bytes+f.committing < f.options.PendingBytes
 }
 
 // Pending returns the bytes of rows that are not in the store's InUse yet. A caller that
@@ -110,7 +111,7 @@ func (r *Replica) Pending() int {
 	f := r.flusher
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if f.measuredBefore != f.r.deps.Store.MeasurementCount() {
+	if f.measuredBefore != f.deps.Store.MeasurementCount() {
 		return f.bytes // what was being committed is in the store
 	}
 	return f.bytes + f.committing
@@ -125,8 +126,8 @@ func (f *flusher) put(rows *store.Batch, view *state.View) {
 		f.bytes += rows.Bytes()
 	}
 	f.view = view
-	wake := first || f.bytes >= f.r.options.FlushBytes && !f.urgent || f.longLog(view)
-	if f.bytes >= f.r.options.FlushBytes {
+	wake := first || f.bytes >= f.options.FlushBytes && !f.urgent || f.longLog(view)
+	if f.bytes >= f.options.FlushBytes {
 		f.urgent = true
 	}
 	f.mu.Unlock()
@@ -135,23 +136,9 @@ func (f *flusher) put(rows *store.Batch, view *state.View) {
 	}
 }
 
-// do has the flusher run a task after a commit, and waits for the task.
-func (f *flusher) do(ctx context.Context, run func(context.Context) error) error {
-	done := make(chan error, 1)
-	f.queue.put(task{run: run, done: func(err error) { done <- err }})
-	select {
-	case err := <-done:
-		return err
-	case <-ctx.Done():
-		return ctx.Err()
-	case <-f.ended:
-	}
-	select {
-	case err := <-done:
-		return err
-	default:
-		return ErrStopped
-	}
+// runAfterFlush has the flusher run a task after a commit, and waits for the task.
+func (f *flusher) runAfterFlush(ctx context.Context, run func(context.Context) error) error {
+	return awaitError(ctx, f.ended, func(done func(error)) { f.queue.put(task{run: run, done: done}) })
 }
 
 // afterFlush calls done once everything queued so far is committed.
@@ -162,7 +149,7 @@ func (f *flusher) afterFlush(done func(error)) {
 func (f *flusher) run() error {
 	defer close(f.ended)
 	defer f.failTasks()
-	f.timer = time.NewTimer(f.r.options.FlushInterval)
+	f.timer = time.NewTimer(f.options.FlushInterval)
 	defer f.timer.Stop()
 	f.armed = true
 	purge := time.NewTicker(purgeInterval)
@@ -180,7 +167,7 @@ func (f *flusher) run() error {
 			}
 		}
 		var then next
-		if tasks, then = f.queue.take(tasks); then == quit {
+		if tasks, then = f.queue.takeAll(tasks); then == quit {
 			return nil
 		}
 		if err := f.commitAndRun(tasks, due || then == finish); err != nil {
@@ -208,7 +195,7 @@ func (f *flusher) commitAndRun(tasks []task, now bool) error {
 	f.mu.Unlock()
 	if !now {
 		if waits && !f.armed {
-			f.timer.Reset(f.r.options.FlushInterval)
+			f.timer.Reset(f.options.FlushInterval)
 			f.armed = true
 		}
 		return nil
@@ -229,24 +216,24 @@ func (f *flusher) commit() error {
 	f.mu.Lock()
 	rows, view := f.rows, f.view
 	f.committing, f.bytes = f.bytes, 0
-	f.measuredBefore = f.r.deps.Store.MeasurementCount()
+	f.measuredBefore = f.deps.Store.MeasurementCount()
 	f.rows, f.urgent = nil, false
 	f.mu.Unlock()
-	stored := f.r.stored.Load()
+	stored := f.stored.Load()
 	if len(rows) == 0 && view.Applied == stored {
 		return nil
 	}
-	if err := f.r.deps.Store.Commit(store.Stamp{Index: view.Applied, Term: view.Term}, rows...); err != nil {
+	if err := f.deps.Store.Commit(store.Stamp{Index: view.Applied, Term: view.Term}, rows...); err != nil {
 		return fmt.Errorf("commit through entry %d: %w", view.Applied, err)
 	}
 	f.committed = view
-	f.r.stored.Store(view.Applied)
+	f.stored.Store(view.Applied)
 	f.revision.Store(view.Keys.Revision())
 	f.mu.Lock()
 	f.committing = 0
 	f.mu.Unlock()
 	f.lessPending.Broadcast()
-	if view.Applied > f.snapshot+f.r.options.SnapshotCount || view.Applied > f.snapshot && f.largeLog() {
+	if view.Applied > f.snapshot+f.options.SnapshotCount || view.Applied > f.snapshot && f.largeLog() {
 		return f.saveSnapshot(view)
 	}
 	return nil
@@ -254,32 +241,29 @@ func (f *flusher) commit() error {
 
 // longLog reports whether a commit is due although no rows may wait: the log needs a snapshot.
 func (f *flusher) longLog(view *state.View) bool {
-	return view.Applied > f.r.stored.Load()+f.r.options.SnapshotCount || f.largeLog()
+	return view.Applied > f.stored.Load()+f.options.SnapshotCount || f.largeLog()
 }
 
 // largeLog reports whether the entries behind the last snapshot are as large as the log in memory
 // may be. The next start reads all of them: with large values SnapshotCount alone would let them
 // take more memory than there is.
 func (f *flusher) largeLog() bool {
-	return f.r.deps.Log.SinceSnapshot() > int64(f.r.options.CatchupBytes)
+	return f.deps.Log.SinceSnapshot() > int64(f.options.CatchupBytes)
 }
 
 // saveSnapshot records a snapshot in the log at the commit that view shows: the next
 // start needs no entry before it. The .snap file is written before the record.
 func (f *flusher) saveSnapshot(view *state.View) error {
 	began := time.Now()
-	conf, tree := view.Members.ConfState(), view.Members.Tree()
+	snapshot := snapshotOf(view)
 	encoded := time.Now()
-	err := wal.WriteSnap(f.r.deps.SnapDir, &raftpb.Snapshot{
-		Data:     tree,
-		Metadata: &raftpb.SnapshotMetadata{ConfState: conf, Index: &view.Applied, Term: &view.Term},
-	})
+	err := wal.WriteSnap(f.deps.SnapDir, snapshot)
 	if err != nil {
 		return fmt.Errorf("snapshot at entry %d: %w", view.Applied, err)
 	}
-	f.r.metrics.snapshot(began, encoded, time.Now())
-	err = f.r.appender.ask(func(l *wal.Log) error {
-		return l.MarkSnapshot(wal.Snapshot{Index: view.Applied, Term: view.Term, ConfState: conf})
+	f.metrics.snapshot(began, encoded, time.Now())
+	err = f.runOnLog(func(l *wal.Log) error {
+		return l.MarkSnapshot(wal.Snapshot{Index: view.Applied, Term: view.Term, ConfState: snapshot.Metadata.ConfState})
 	})
 	switch {
 	case errors.Is(err, ErrStopped):
@@ -288,23 +272,23 @@ func (f *flusher) saveSnapshot(view *state.View) error {
 		return fmt.Errorf("snapshot at entry %d: %w", view.Applied, err)
 	}
 	f.snapshot = view.Applied
-	f.r.log.Info("saved snapshot to disk", "snapshot-index", view.Applied)
+	f.log.Info("saved snapshot to disk", "snapshot-index", view.Applied)
 	return nil
 }
 
 // purge removes files that are not needed.
 func (f *flusher) purge() error {
-	keep := f.r.options.MaxSnapshots
+	keep := f.options.MaxSnapshots
 	if keep < 0 { // all, but not what other members have sent in vain
 		keep = math.MaxInt
 	}
-	if err := wal.PurgeSnaps(f.r.deps.SnapDir, keep, f.r.stored.Load()); err != nil {
-		f.r.log.Warn("old snapshot files not removed", "error", err)
+	if err := wal.PurgeSnaps(f.deps.SnapDir, keep, f.stored.Load()); err != nil {
+		f.log.Warn("old snapshot files not removed", "error", err)
 	}
-	if keep := f.r.options.MaxSegments; keep > 0 {
-		err := f.r.appender.ask(func(l *wal.Log) error {
+	if keep := f.options.MaxSegments; keep > 0 {
+		err := f.runOnLog(func(l *wal.Log) error {
 			if err := l.Purge(keep); err != nil {
-				f.r.log.Warn("old log files not removed", "error", err)
+				f.log.Warn("old log files not removed", "error", err)
 			}
 			return nil
 		})
@@ -322,7 +306,7 @@ func (r *Replica) Copy(ctx context.Context) (*store.Copy, error) {
 	// here. Whichever comes second finds what the other has put, and closes the image.
 	var place atomic.Pointer[store.Copy]
 	gone := &store.Copy{}
-	err := r.flusher.do(ctx, func(context.Context) error {
+	err := r.flusher.runAfterFlush(ctx, func(context.Context) error {
 		image, err := r.deps.Store.Copy()
 		if err == nil && !place.CompareAndSwap(nil, image) {
 			err = image.Close()

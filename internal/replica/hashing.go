@@ -47,14 +47,14 @@ func (h *hashing) begin(hash *mvcc.CompactionHasher) (begun bool) {
 	}
 	h.running = true
 	h.work.Go(func() {
-		if err := h.take(hash); h.stopping.Err() == nil {
+		if err := h.compute(hash); h.stopping.Err() == nil {
 			h.done <- hashed{hash, err}
 		}
 	})
 	return true
 }
 
-func (h *hashing) take(hash *mvcc.CompactionHasher) error {
+func (h *hashing) compute(hash *mvcc.CompactionHasher) error {
 	rest := time.NewTimer(0)
 	defer rest.Stop()
 	for more := true; more; {

@@ -82,7 +82,7 @@ func TestLeaderThatStoodStillAsksBeforeItRenews(t *testing.T) {
 		leader, _ := leaderOf(t, members)
 		leader.grant(7, 100)
 		release, standing := make(chan struct{}), make(chan struct{})
-		must(t, leader.inbox.ask(func(*loop) { close(standing); <-release }))
+		must(t, leader.inbox.queueCall(func(*loop) { close(standing); <-release }))
 		<-standing
 		var renewed atomic.Bool
 		done := make(chan error, 1)
@@ -111,7 +111,7 @@ func TestLeaderThatStoodStillGoesOnIfItStillLeads(t *testing.T) {
 		_, _, members := startCluster(t, 3)
 		leader, _ := leaderOf(t, members)
 		leader.grant(7, 100)
-		must(t, leader.inbox.ask(func(l *loop) { l.health.uncertain = true }))
+		must(t, leader.inbox.queueCall(func(l *loop) { l.uncertain = true }))
 		if ttl, err := leader.Renew(t.Context(), lease.ID(7)); err != nil || ttl != 100 {
 			t.Errorf("renew: %d, %v", ttl, err)
 		}
@@ -154,19 +154,19 @@ func TestStandingStillIsNoHang(t *testing.T) {
 	h := &r.loop.health
 	r.loop.lastToApply = r.applied.Load() + 3
 	r.loop.appending = 1
-	h.appends()
-	if stalled := h.stalled(); stalled != 0 {
+	h.appendSent()
+	if stalled := h.stalled(r.loop.applierProgress()); stalled != 0 {
 		t.Errorf("stalled for %v at the first tick", stalled)
 	}
 	h.noticePause()
 	r.loop.setTime(r.loop.now.Add(time.Hour))
 	h.noticePause()
-	if stalled := h.stalled(); stalled != 0 {
+	if stalled := h.stalled(r.loop.applierProgress()); stalled != 0 {
 		t.Errorf("stalled for %v after the process stood still", stalled)
 	}
 	r.loop.setTime(r.loop.now.Add(30 * time.Millisecond)) // no pause that is worth a doubt
 	h.noticePause()
-	if stalled := h.stalled(); stalled != 30*time.Millisecond {
+	if stalled := h.stalled(r.loop.applierProgress()); stalled != 30*time.Millisecond {
 		t.Errorf("stalled for %v, want 30 ms", stalled)
 	}
 }
@@ -174,18 +174,18 @@ func TestStandingStillIsNoHang(t *testing.T) {
 func TestTheLogTellsABusyApplierFromASlowDisk(t *testing.T) {
 	for cause, stall := range map[string]func(*Replica){
 		"applying the log takes long": func(*Replica) {},
-		"the disk does not answer":    func(r *Replica) { r.loop.health.appends() },
+		"the disk does not answer":    func(r *Replica) { r.loop.health.appendSent() },
 		"the disk does not answer;":   func(r *Replica) { r.flusher.bytes = r.options.PendingBytes },
 	} {
 		r := newHome(t).open(t)
 		var log strings.Builder
-		r.Replica.log = slog.New(slog.NewTextHandler(&log, nil))
+		r.loop.health.log = slog.New(slog.NewTextHandler(&log, nil))
 		h := &r.loop.health
 		r.loop.lastToApply = r.applied.Load() + 1
 		stall(r.Replica)
-		h.stalled()
+		h.stalled(r.loop.applierProgress())
 		r.loop.setTime(r.loop.now.Add(time.Hour))
-		h.tick()
+		h.tick(r.loop.applierProgress())
 		if !strings.Contains(log.String(), cause) || strings.Count(log.String(), "level=ERROR") != 1 {
 			t.Errorf("want %q, the log has %s", cause, &log)
 		}

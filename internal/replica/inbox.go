@@ -120,8 +120,8 @@ func (in *inbox) propose(p proposal, w *waiter) error {
 	return nil
 }
 
-// ask hands a call to the loop.
-func (in *inbox) ask(c call) error {
+// queueCall hands a call to the loop.
+func (in *inbox) queueCall(c call) error {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	switch {
@@ -213,9 +213,9 @@ func (in *inbox) apply(a applied, urgent bool) {
 	}
 }
 
-// take returns the notes and keeps the slices of old, whose contents are dropped, for the
+// swapNotes returns the notes and keeps the slices of old, whose contents are dropped, for the
 // next ones.
-func (in *inbox) take(old notes) notes {
+func (in *inbox) swapNotes(old notes) notes {
 	clear(old.calls)
 	clear(old.messages)
 	clear(old.written)

@@ -115,7 +115,7 @@ func TestFullInboxRefuses(t *testing.T) {
 	if n := len(in.messages); n != 1 {
 		t.Errorf("%d large messages wait, want 1", n)
 	}
-	in.take(notes{})
+	in.swapNotes(notes{})
 	in.deliver(big)
 	if n := len(in.messages); n != 1 {
 		t.Errorf("after a round %d large messages wait, want 1", n)
@@ -125,12 +125,12 @@ func TestFullInboxRefuses(t *testing.T) {
 func TestEndsOfCopiesAreNeverRefused(t *testing.T) {
 	in := newInbox(queueBytes)
 	for range maxCalls {
-		if err := in.ask(func(*loop) {}); err != nil {
+		if err := in.queueCall(func(*loop) {}); err != nil {
 			t.Fatal(err)
 		}
 	}
 	in.snapshotSent(snapshotResult{2, true})
-	if fresh := in.take(notes{}); len(fresh.snapshotResults) != 1 || fresh.snapshotResults[0] != (snapshotResult{2, true}) {
+	if fresh := in.swapNotes(notes{}); len(fresh.snapshotResults) != 1 || fresh.snapshotResults[0] != (snapshotResult{2, true}) {
 		t.Errorf("noted are %v", fresh.snapshotResults)
 	}
 }

@@ -12,12 +12,31 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"golang.org/x/sys/unix"
 
+	"kvd/internal/atomicfile"
 	"kvd/internal/member"
 	"kvd/internal/state"
 	"kvd/internal/store"
 	"kvd/internal/vfs"
 	"kvd/internal/wal"
 )
+
+// A snapshot of another member is installed in four steps, each by the goroutine that owns what it
+// changes. The next start can go on from every state in between.
+//
+//	state        on disk                               the next start
+//	receiving    tmp-receive-*                         removes it
+//	   │  Receive, in the transport: syncs, checks pages and stamp, renames, gives raft the message
+//	received     INDEX.snap.db                         removes it; raft asks again
+//	   │  the loop: raft accepts the snapshot, or ignores it and the flusher purges the file
+//	accepted     the same                              the same
+//	   │  appender.restart: writes the .snap file, restarts the log behind INDEX, queues the order
+//	logged       the log begins behind the store       renames INDEX.snap.db to db
+//	   │  applier.install, between two entries, by flusher.replace: loads a machine, invalidates
+//	   │  older views, renames the file; then publishes the view, and all watchers become unsynced
+//	installed    log and store fit                     as always
+//
+// Until "logged" nothing has changed that the member depends on. From "accepted" on raft has the
+// snapshot's members, so the loop ignores the changes in entries before it (Core.snapshotIndex).
 
 // ErrSnapshot says that a snapshot of another member is not what its message says.
 // Nothing has changed.
@@ -65,7 +84,7 @@ func (r *Replica) Receive(_ context.Context, m *raftpb.Message, image io.Reader)
 			return fmt.Errorf("save snapshot at entry %d: %w", meta.GetIndex(), err)
 		}
 	}
-	if err := syncDir(r.deps.SnapDir); err != nil {
+	if err := atomicfile.SyncDir(r.deps.SnapDir); err != nil {
 		return fmt.Errorf("save snapshot at entry %d: %w", meta.GetIndex(), err)
 	}
 	r.metrics.snapReceived.Observe(time.Since(began).Seconds())
@@ -149,14 +168,6 @@ func writeBack(file *os.File, at int64, n int) error {
 	return nil
 }
 
-func syncDir(dir string) error {
-	d, err := os.Open(dir)
-	if err != nil {
-		return err
-	}
-	return errors.Join(d.Sync(), d.Close())
-}
-
 // restart makes the log continue after a snapshot of another member, whose database is on
 // disk already. From here on a start finds the database by the log's record, so the
 // machine may be replaced after this.
@@ -166,20 +177,22 @@ func (a *appender) restart(m *raftpb.Message) error {
 	}
 	s := m.GetSnapshot()
 	meta := s.GetMetadata()
-	if err := wal.WriteSnap(a.r.deps.SnapDir, s); err != nil {
+	if err := wal.WriteSnap(a.deps.SnapDir, s); err != nil {
 		return fmt.Errorf("snapshot at entry %d: %w", meta.GetIndex(), err)
 	}
 	var hard *raftpb.HardState
 	if m.GetTerm() != 0 {
 		hard = &raftpb.HardState{Term: m.Term, Vote: m.Vote, Commit: m.Commit}
 	}
-	err := a.r.deps.Log.Reset(wal.Snapshot{Index: meta.GetIndex(), Term: meta.GetTerm(), ConfState: meta.GetConfState()}, hard)
+	err := a.deps.Log.Reset(wal.Snapshot{Index: meta.GetIndex(), Term: meta.GetTerm(), ConfState: meta.GetConfState()}, hard)
 	if err != nil {
 		return fmt.Errorf("restart the log behind entry %d: %w", meta.GetIndex(), err)
 	}
-	a.r.applier.queue.put(order{snapshot: s}) // before raft hands out the entries after it
+	a.applier.queueSnapshot(s) // before raft hands out the entries after it
 	return nil
 }
+
+func (a *applier) queueSnapshot(s *raftpb.Snapshot) { a.queue.put(order{snapshot: s}) }
 
 // install replaces the machine and the store by what another member has sent. Readers of
 // older views are told to take the newest view, as they are after a compaction.
@@ -188,17 +201,17 @@ func (a *applier) install(s *raftpb.Snapshot) error {
 	if at, _ := a.machine.Applied(); index <= at {
 		panic(fmt.Sprintf("replica: snapshot at entry %d after %d", index, at))
 	}
-	a.r.log.Info("applying snapshot", "current-applied-index", a.r.applied.Load(), "incoming-leader-snapshot-index", index)
-	a.r.metrics.snapApplying.Inc()
-	defer a.r.metrics.snapApplying.Dec()
-	a.r.installing.Store(true)
-	defer a.r.installing.Store(false)
+	a.log.Info("applying snapshot", "current-applied-index", a.applied.Load(), "incoming-leader-snapshot-index", index)
+	a.metrics.snapApplying.Inc()
+	defer a.metrics.snapApplying.Dec()
+	a.installing.Store(true)
+	defer a.installing.Store(false)
 	began := time.Now()
 	var next *state.Machine
-	path := filepath.Join(a.r.deps.SnapDir, snapDBName(index))
-	err := a.r.flusher.do(context.Background(), func(context.Context) error {
-		return a.r.flusher.replace(path, func(open func() (store.Reader, error)) (view *state.View, err error) {
-			if next, err = a.r.deps.Load(open); err != nil {
+	path := filepath.Join(a.deps.SnapDir, snapDBName(index))
+	err := a.flusher.runAfterFlush(context.Background(), func(context.Context) error {
+		return a.flusher.replace(path, func(open func() (store.Reader, error)) (view *state.View, err error) {
+			if next, err = a.deps.Load(open); err != nil {
 				return nil, err
 			}
 			a.machine.InvalidateViews() // the rows are about to be replaced
@@ -206,21 +219,19 @@ func (a *applier) install(s *raftpb.Snapshot) error {
 		})
 	})
 	if errors.Is(err, ErrStopped) {
-		a.r.flusher.releaseWaiting() // entries after the snapshot cannot be applied to this machine
-		return nil                   // the flusher's error is the one that counts
+		a.flusher.releaseWaiting() // entries after the snapshot cannot be applied to this machine
+		return nil                 // the flusher's error is the one that counts
 	}
 	if err != nil {
 		return fmt.Errorf("apply snapshot at entry %d: %w", index, err)
 	}
 	a.machine, a.stored, a.sweeping = next, next.Revision(), true
-	view := a.r.flusher.committed
-	a.r.view.Store(view)
-	a.r.applied.Store(view.Applied)
-	a.r.metrics.applied.Set(float64(view.Applied))
-	a.r.deps.Members(view.Members)
-	a.r.deps.Replaced()
-	a.r.inbox.apply(applied{}, true)
-	a.r.log.Info("applied snapshot", "snapshot-index", index, "revision", view.Keys.Revision(), "took", time.Since(began))
+	view := a.flusher.committed
+	a.show(view)
+	a.deps.Members(view.Members)
+	a.deps.Replaced()
+	a.inbox.apply(applied{}, true)
+	a.log.Info("applied snapshot", "snapshot-index", index, "revision", view.Keys.Revision(), "took", time.Since(began))
 	return nil
 }
 
@@ -228,7 +239,7 @@ func (a *applier) install(s *raftpb.Snapshot) error {
 // rows arrive meanwhile.
 func (f *flusher) replace(path string, load func(open func() (store.Reader, error)) (*state.View, error)) error {
 	var view *state.View
-	err := f.r.deps.Store.Replace(path, func(open func() (store.Reader, error)) (err error) {
+	err := f.deps.Store.Replace(path, func(open func() (store.Reader, error)) (err error) {
 		view, err = load(open)
 		return err
 	})
@@ -239,7 +250,7 @@ func (f *flusher) replace(path string, load func(open func() (store.Reader, erro
 	f.rows, f.bytes, f.view = nil, 0, view
 	f.mu.Unlock()
 	f.committed, f.snapshot = view, view.Applied
-	f.r.stored.Store(view.Applied)
+	f.stored.Store(view.Applied)
 	f.revision.Store(view.Keys.Revision())
 	return nil
 }

@@ -55,7 +55,7 @@ func TestChangeFromBeforeASnapshotDoesNotComeAfterIt(t *testing.T) {
 			return ok
 		})
 		must(t, late.Barrier(t.Context()))
-		learners, err := ask(t.Context(), late.Replica, func(l *loop, reply reply[[]uint64]) {
+		learners, err := callLoop(t.Context(), late.Replica, func(l *loop, reply reply[[]uint64]) {
 			reply(slices.Clone(l.core.conf.GetLearners()), nil)
 		})
 		must(t, err)

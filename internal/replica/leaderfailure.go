@@ -1,6 +1,7 @@
 package replica
 
 import (
+	"log/slog"
 	"slices"
 	"time"
 
@@ -14,7 +15,10 @@ import (
 // which disturbs nothing, because the first requests are pre-votes. A leader that has
 // been removed is replaced in the same way: it accepts no proposals.
 type leaderFailure struct {
-	loop       *loop
+	*raftState
+	options *Options
+	log     *slog.Logger
+
 	campaignAt time.Time // zero: no leader has failed
 	until      time.Time // from then on raft's own election timeout applies
 	term       uint64    // of the last leader that was given up
@@ -28,7 +32,7 @@ const refusalGap = 10 * time.Second
 
 // Refused tells the replica that a member's port refuses connections.
 func (r *Replica) Refused(id member.ID) {
-	_ = r.inbox.ask(func(l *loop) { // a member that is stopping needs no leader
+	_ = r.inbox.queueCall(func(l *loop) { // a member that is stopping needs no leader
 		if l.core.leader == uint64(id) && !l.leaderFailure.onlyUnreachable() {
 			l.leaderFailure.replace(uint64(id), "the leader's process has ended")
 		}
@@ -39,19 +43,17 @@ func (r *Replica) Refused(id member.ID) {
 // was given up for that before and then turned out to be alive: in that case only this
 // member cannot reach its port.
 func (lf *leaderFailure) onlyUnreachable() bool {
-	l := lf.loop
-	if l.now.Sub(lf.last) > refusalGap {
+	if lf.now.Sub(lf.last) > refusalGap {
 		lf.term = 0 // an earlier failure, unrelated to this one
 	}
-	lf.last = l.now
-	return lf.term == l.core.term && l.now.Sub(lf.first) > l.r.options.Election
+	lf.last = lf.now
+	return lf.term == lf.core.term && lf.now.Sub(lf.first) > lf.options.Election
 }
 
 // checkRemoved replaces the leader if it was removed. It does not look at whether the
 // leader has a vote: the change that gave it one may not be applied here yet.
-func (lf *leaderFailure) checkRemoved() {
-	leader := lf.loop.core.leader
-	if lf.loop.r.view.Load().Members.Removed(member.ID(leader)) {
+func (lf *leaderFailure) checkRemoved(members member.View) {
+	if leader := lf.core.leader; members.Removed(member.ID(leader)) {
 		lf.replace(leader, "the leader was removed")
 	}
 }
@@ -59,40 +61,38 @@ func (lf *leaderFailure) checkRemoved() {
 // replace begins to replace the leader. The voters take turns, so that they do not split
 // the votes; a voter whose log is too short loses its turn.
 func (lf *leaderFailure) replace(id uint64, why string) {
-	l := lf.loop
-	voters := l.core.conf.GetVoters()
-	if id == 0 || l.core.leader != id || l.core.self == id || !l.r.options.PreVote || !slices.Contains(voters, l.core.self) {
+	voters := lf.core.conf.GetVoters()
+	if id == 0 || lf.core.leader != id || lf.core.self == id || !lf.options.PreVote || !slices.Contains(voters, lf.core.self) {
 		return
 	}
-	if err := l.core.Forget(); err != nil {
-		l.r.log.Debug("the leader is not forgotten", "error", err)
+	if err := lf.core.Forget(); err != nil {
+		lf.log.Debug("the leader is not forgotten", "error", err)
 		return
 	}
-	l.r.log.Warn(why+"; electing another", "leader", member.ID(id).String())
+	lf.log.Warn(why+"; electing another", "leader", member.ID(id).String())
 	turn := 0
 	for _, v := range voters {
-		if v != id && v < l.core.self {
+		if v != id && v < lf.core.self {
 			turn++
 		}
 	}
-	if lf.term != l.core.term {
-		lf.term, lf.first = l.core.term, l.now
+	if lf.term != lf.core.term {
+		lf.term, lf.first = lf.core.term, lf.now
 	}
-	lf.campaignAt = l.now.Add(time.Duration(2*turn) * l.r.options.Heartbeat)
-	lf.until = l.now.Add(l.r.options.Election)
+	lf.campaignAt = lf.now.Add(time.Duration(2*turn) * lf.options.Heartbeat)
+	lf.until = lf.now.Add(lf.options.Election)
 }
 
 // tick campaigns when it is this member's turn.
 func (lf *leaderFailure) tick() {
-	l := lf.loop
 	switch {
 	case lf.campaignAt.IsZero():
-	case l.core.leader != 0 || l.core.Leading() || l.now.After(lf.until):
+	case lf.core.leader != 0 || lf.core.Leading() || lf.now.After(lf.until):
 		lf.campaignAt = time.Time{}
-	case !l.now.Before(lf.campaignAt):
-		if err := l.core.Campaign(); err != nil {
-			l.r.log.Debug("election not started", "error", err)
+	case !lf.now.Before(lf.campaignAt):
+		if err := lf.core.Campaign(); err != nil {
+			lf.log.Debug("election not started", "error", err)
 		}
-		lf.campaignAt = l.now.Add(time.Duration(2*len(l.core.conf.GetVoters())) * l.r.options.Heartbeat)
+		lf.campaignAt = lf.now.Add(time.Duration(2*len(lf.core.conf.GetVoters())) * lf.options.Heartbeat)
 	}
 }

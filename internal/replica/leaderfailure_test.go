@@ -160,7 +160,7 @@ func TestLeaderThatIsNotAMemberYetIsNotGivenUp(t *testing.T) {
 		Entries: []*raftpb.Entry{{Type: raftpb.EntryConfChange.Enum(), Term: &now, Index: &next, Data: change}},
 	})
 	eventually(t, "the removal is applied", func() bool { return len(r.View().Members.Members()) == 2 })
-	_, err = ask(t.Context(), r.Replica, func(l *loop, reply reply[struct{}]) {
+	_, err = callLoop(t.Context(), r.Replica, func(l *loop, reply reply[struct{}]) {
 		if !l.leaderFailure.campaignAt.IsZero() {
 			t.Error("it elects another leader")
 		}

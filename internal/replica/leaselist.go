@@ -27,7 +27,7 @@ func (r *Replica) Leases(ctx context.Context) ([]lease.ID, error) {
 	leads := true
 	for part := range slices.Chunk(all, deadlinesAtOnce) {
 		var err error
-		leads, err = ask(ctx, r, func(l *loop, reply reply[bool]) {
+		leads, err = callLoop(ctx, r, func(l *loop, reply reply[bool]) {
 			for i := range part {
 				if at, ok := l.renewals.deadlines.Deadline(part[i].id); ok {
 					part[i].at = at

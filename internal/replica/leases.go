@@ -2,6 +2,7 @@ package replica
 
 import (
 	"context"
+	"log/slog"
 	"math"
 	"slices"
 	"sync"
@@ -24,7 +25,7 @@ const (
 // lease.ErrNotFound, as for an unknown lease; or ErrTimeout, because an alarm may forbid
 // the revocation.
 func (r *Replica) Renew(ctx context.Context, id lease.ID) (ttl int64, err error) {
-	return ask(ctx, r, func(l *loop, reply reply[int64]) { l.renewals.renew(id, reply) })
+	return callLoop(ctx, r, func(l *loop, reply reply[int64]) { l.renewals.renew(id, reply) })
 }
 
 // RenewNow renews leases in their order, up to the first that cannot be renewed at once:
@@ -32,7 +33,7 @@ func (r *Replica) Renew(ctx context.Context, id lease.ID) (ttl int64, err error)
 // it has renewed and puts their TTLs, in seconds, into ttls, which must be as long as
 // ids. One call to the loop serves them all.
 func (r *Replica) RenewNow(ctx context.Context, ids []lease.ID, ttls []int64) (n int, err error) {
-	return ask(ctx, r, func(l *loop, reply reply[int]) {
+	return callLoop(ctx, r, func(l *loop, reply reply[int]) {
 		n := 0
 		for n < len(ids) {
 			ttl, ok := l.renewals.renewAtOnce(ids[n])
@@ -49,13 +50,19 @@ func (r *Replica) RenewNow(ctx context.Context, ids []lease.ID, ttls []int64) (n
 // Remaining returns the time that a lease has left; it is negative for a lease that has
 // expired but is not yet revoked. Only the leader knows it.
 func (r *Replica) Remaining(ctx context.Context, id lease.ID) (time.Duration, error) {
-	return ask(ctx, r, func(l *loop, reply reply[time.Duration]) { l.renewals.remaining(id, reply) })
+	return callLoop(ctx, r, func(l *loop, reply reply[time.Duration]) { l.renewals.remaining(id, reply) })
 }
 
 // renewals keeps the deadlines of leases on the leader, extends them for clients, and
 // proposes to revoke the leases whose deadlines have passed. The loop owns it.
 type renewals struct {
-	loop           *loop
+	*raftState
+	options *Options
+	member  leaseMember
+	propose func(*state.Request, func(error)) // see ownProposals.send
+	log     *slog.Logger
+	metrics *Metrics
+
 	deadlines      lease.Deadlines               // empty unless this member leads
 	making         *deadlinesInMaking            // nil: deadlines has them all
 	makers         sync.WaitGroup                // who makes deadlines; the loop ends after them
@@ -67,6 +74,14 @@ type renewals struct {
 	ending         map[lease.ID][]waiting[int64] // renewals of leases that have expired
 	resets         map[lease.ID][]reply[int64]   // renewals that wait for a checkpoint to be taken back
 	parked         []parked
+}
+
+// leaseMember is what renewals needs of the Replica.
+type leaseMember interface {
+	View() *state.View
+	overloaded(*state.Request) bool
+	ownEntry(*state.Request) (proposal, error)
+	wakeLoop()
 }
 
 // revocation is an entry that revokes a lease.
@@ -85,24 +100,24 @@ type parked struct {
 	fail  func(error)
 }
 
-func newRenewals(l *loop) renewals {
-	return renewals{
-		loop: l, few: fewLeases, deadlines: lease.Deadlines{Retry: l.r.options.requestTimeout(), Checkpoints: l.r.options.LeaseCheckpoints},
+func newRenewals(s *raftState, o *Options, m leaseMember, propose func(*state.Request, func(error)), log *slog.Logger, metrics *Metrics) *renewals {
+	return &renewals{
+		raftState: s, options: o, member: m, propose: propose, log: log, metrics: metrics,
+		few: fewLeases, deadlines: lease.Deadlines{Retry: o.requestTimeout(), Checkpoints: o.LeaseCheckpoints},
 		revoking: map[lease.ID]uint64{}, ending: map[lease.ID][]waiting[int64]{}, resets: map[lease.ID][]reply[int64]{},
 	}
 }
 
 // renewAtOnce renews a lease if nothing stands in the way.
 func (rn *renewals) renewAtOnce(id lease.ID) (ttl int64, ok bool) {
-	l := rn.loop
-	if !l.core.Leading() || l.health.uncertain || !rn.ready() {
+	if !rn.core.Leading() || rn.uncertain || !rn.ready() {
 		return 0, false
 	}
-	found, ok := l.r.view.Load().Leases.Lease(id)
+	found, ok := rn.member.View().Leases.Lease(id)
 	if !ok || found.Remaining > 0 {
 		return 0, false
 	}
-	if at, ok := rn.deadlines.Deadline(id); ok && !at.After(l.now) {
+	if at, ok := rn.deadlines.Deadline(id); ok && !at.After(rn.now) {
 		return 0, false
 	}
 	return rn.extend(found), true
@@ -110,12 +125,12 @@ func (rn *renewals) renewAtOnce(id lease.ID) (ttl int64, ok bool) {
 
 // extend gives a lease its time again, and returns its TTL.
 func (rn *renewals) extend(found lease.Lease) (ttl int64) {
-	from := rn.loop.now
+	from := rn.now
 	if from.Before(rn.oldLeaderUntil) {
 		from = rn.oldLeaderUntil
 	}
 	rn.deadlines.Set(found.ID, from.Add(seconds(found.Left())))
-	rn.loop.r.metrics.renewed.Inc()
+	rn.metrics.renewed.Inc()
 	return found.TTL
 }
 
@@ -124,21 +139,20 @@ func (rn *renewals) renew(id lease.ID, answer reply[int64]) {
 		answer(ttl, nil)
 		return
 	}
-	l := rn.loop
 	fail := func(err error) { answer(0, err) }
 	again := func() { rn.renew(id, answer) }
 	if !rn.mayDecide(again, fail) {
 		return
 	}
-	found, ok := l.r.view.Load().Leases.Lease(id)
+	found, ok := rn.member.View().Leases.Lease(id)
 	if !ok {
 		if !rn.park(again, fail) {
 			fail(lease.ErrNotFound)
 		}
 		return
 	}
-	if at, ok := rn.deadlines.Deadline(id); ok && !at.After(l.now) {
-		rn.ending[id] = append(rn.ending[id], waiting[int64]{answer, l.now.Add(l.r.options.requestTimeout())})
+	if at, ok := rn.deadlines.Deadline(id); ok && !at.After(rn.now) {
+		rn.ending[id] = append(rn.ending[id], waiting[int64]{answer, rn.now.Add(rn.options.requestTimeout())})
 		return
 	}
 	if found.Remaining > 0 { // perhaps from before checkpoints were switched off
@@ -154,14 +168,14 @@ func (rn *renewals) remaining(id lease.ID, answer reply[time.Duration]) {
 	if !rn.mayDecide(again, fail) || rn.park(again, fail) {
 		return
 	}
-	found, ok := rn.loop.r.view.Load().Leases.Lease(id)
+	found, ok := rn.member.View().Leases.Lease(id)
 	if !ok {
 		fail(lease.ErrNotFound)
 		return
 	}
 	left := seconds(found.Left())
 	if at, ok := rn.deadlines.Deadline(id); ok {
-		left = at.Sub(rn.loop.now)
+		left = at.Sub(rn.now)
 	}
 	answer(left, nil)
 }
@@ -174,16 +188,15 @@ func seconds(n int64) time.Duration {
 // mayDecide reports whether this member may decide about leases. If it soon will be, the
 // call is parked; otherwise the call fails.
 func (rn *renewals) mayDecide(again func(), fail func(error)) bool {
-	l := rn.loop
 	switch {
-	case !l.core.Leading():
+	case !rn.core.Leading():
 		fail(ErrNotLeader)
 		return false
-	case l.health.uncertain:
-		rn.parked = append(rn.parked, parked{math.MaxUint64, l.now.Add(catchUpTimeout), again, fail})
+	case rn.uncertain:
+		rn.parked = append(rn.parked, parked{math.MaxUint64, rn.now.Add(catchUpTimeout), again, fail})
 		return false
 	case !rn.ready():
-		rn.parked = append(rn.parked, parked{l.core.commit + 1, l.now.Add(catchUpTimeout), again, fail})
+		rn.parked = append(rn.parked, parked{rn.core.commit + 1, rn.now.Add(catchUpTimeout), again, fail})
 		return false
 	}
 	return true
@@ -191,11 +204,10 @@ func (rn *renewals) mayDecide(again func(), fail func(error)) bool {
 
 // park parks the call if a committed entry is not applied yet.
 func (rn *renewals) park(again func(), fail func(error)) bool {
-	l := rn.loop
-	if l.r.applied.Load() >= l.core.commit {
+	if rn.member.View().Applied >= rn.core.commit {
 		return false
 	}
-	rn.parked = append(rn.parked, parked{l.core.commit, l.now.Add(catchUpTimeout), again, fail})
+	rn.parked = append(rn.parked, parked{rn.core.commit, rn.now.Add(catchUpTimeout), again, fail})
 	return true
 }
 
@@ -225,12 +237,12 @@ func (rn *renewals) leasesChanged(changes []state.LeaseChange) {
 			rn.deadlines.Remove(id)
 			if rn.revoking[id] != 0 {
 				delete(rn.revoking, id)
-				rn.loop.r.metrics.expired.Inc()
+				rn.metrics.expired.Inc()
 			}
 			rn.release(id, lease.ErrNotFound)
 			continue
 		}
-		if rn.loop.servingTerm == 0 {
+		if rn.servingTerm == 0 {
 			continue
 		}
 		rn.deadlines.SetNew(id, now.Add(seconds(c.Lease.Left())))
@@ -246,15 +258,13 @@ func (rn *renewals) leasesChanged(changes []state.LeaseChange) {
 func (rn *renewals) revocationsRefused(ends []revocation) {
 	for _, one := range ends {
 		if rn.revoking[one.id] == one.entry {
-			rn.deadlines.Refused(one.id, rn.loop.now)
+			rn.deadlines.Refused(one.id, rn.now)
 		}
 	}
 }
 
 func (rn *renewals) release(id lease.ID, err error) {
-	for _, w := range rn.ending[id] {
-		w.reply(0, err)
-	}
+	replyToAll(rn.ending[id], err)
 	delete(rn.ending, id)
 }
 
@@ -266,11 +276,10 @@ func (rn *renewals) release(id lease.ID, err error) {
 // and has not applied its removal. Only a member that never had another beside it has had
 // no other leader.
 func (rn *renewals) promote() {
-	l := rn.loop
-	now, extend := time.Now(), l.r.options.Election
+	now, extend := time.Now(), rn.options.Election
 	rn.oldLeaderUntil = time.Time{}
-	view := l.r.view.Load()
-	if len(l.core.Voters()) > 1 || len(view.Members.RemovedIDs()) > 0 {
+	view := rn.member.View()
+	if len(rn.core.Voters()) > 1 || len(view.Members.RemovedIDs()) > 0 {
 		extend *= 2
 		rn.oldLeaderUntil = now.Add(extend)
 	}
@@ -303,49 +312,42 @@ func (rn *renewals) fail(err error) {
 // tick answers the calls that have waited too long, and at intervals looks for leases
 // that have expired.
 func (rn *renewals) tick() {
-	l := rn.loop
 	was := rn.parked
 	rn.parked = nil
 	for _, p := range was {
-		if l.now.Before(p.due) {
+		if rn.now.Before(p.due) {
 			rn.parked = append(rn.parked, p)
 		} else {
 			p.fail(ErrTimeoutApply)
 		}
 	}
 	for id, waits := range rn.ending {
-		if rn.ending[id] = dropOverdue(waits, l.now, ErrTimeout); len(rn.ending[id]) == 0 {
+		if rn.ending[id] = dropOverdue(waits, rn.now, ErrTimeout); len(rn.ending[id]) == 0 {
 			delete(rn.ending, id)
 		}
 	}
-	if !rn.ready() || l.health.uncertain || l.now.Before(rn.nextScan) {
+	if !rn.ready() || rn.uncertain || rn.now.Before(rn.nextScan) {
 		return
 	}
-	rn.nextScan = l.now.Add(expiryInterval)
-	if !l.r.overloaded(&state.Request{LeaseRevoke: &pb.LeaseRevokeRequest{}}) {
+	rn.nextScan = rn.now.Add(expiryInterval)
+	if !rn.member.overloaded(&state.Request{LeaseRevoke: &pb.LeaseRevokeRequest{}}) {
 		rn.revoke()
 	}
-	if !l.r.overloaded(nil) {
+	if !rn.member.overloaded(nil) {
 		rn.checkpoint()
 	}
 }
 
 // revoke prepares the entries that revoke expired leases.
 func (rn *renewals) revoke() {
-	l := rn.loop
-	for _, id := range rn.deadlines.Expired(l.now, expiryBatch) {
-		request := &state.Request{
-			Header:      l.r.ownHeader(l.r.ids.Next()),
-			LeaseRevoke: &pb.LeaseRevokeRequest{ID: int64(id)},
-		}
-		data, err := state.Encode(request, nil)
+	for _, id := range rn.deadlines.Expired(rn.now, expiryBatch) {
+		p, err := rn.member.ownEntry(&state.Request{LeaseRevoke: &pb.LeaseRevokeRequest{ID: int64(id)}})
 		if err != nil {
-			l.r.log.Error("lease not revoked", "lease", int64(id), "error", err)
+			rn.log.Error("lease not revoked", "lease", int64(id), "error", err)
 			continue
 		}
-		entry := request.Header.ID
-		rn.revoking[id] = entry
-		rn.revokes = append(rn.revokes, revocation{id, entry, data})
+		rn.revoking[id] = p.id
+		rn.revokes = append(rn.revokes, revocation{id, p.id, p.data})
 	}
 }
 
@@ -354,11 +356,11 @@ func (rn *renewals) revoke() {
 func (rn *renewals) takeRevokes() []revocation {
 	taken := rn.revokes
 	rn.revokes = nil
-	if rn.loop.servingTerm == 0 || !rn.loop.core.Leading() {
+	if rn.servingTerm == 0 || !rn.core.Leading() {
 		return nil
 	}
 	// A lease that has ended meanwhile may be granted again under its ID, in this very batch.
-	leases := rn.loop.r.view.Load().Leases
+	leases := rn.member.View().Leases
 	return slices.DeleteFunc(taken, func(one revocation) bool {
 		_, there := leases.Lease(one.id)
 		_, runs := rn.deadlines.Deadline(one.id)

@@ -165,8 +165,8 @@ func TestANewLeaderGoesOnWhileItsDeadlinesAreMade(t *testing.T) {
 		r.grant(7, 10)
 		r.grant(8, 600)
 		var ttl int64
-		_, err := ask(t.Context(), r.Replica, func(l *loop, answer reply[struct{}]) {
-			rn := &l.renewals
+		_, err := callLoop(t.Context(), r.Replica, func(l *loop, answer reply[struct{}]) {
+			rn := l.renewals
 			rn.few = 0
 			rn.promote()
 			if _, ok := rn.renewAtOnce(7); ok {
@@ -179,7 +179,7 @@ func TestANewLeaderGoesOnWhileItsDeadlinesAreMade(t *testing.T) {
 			rn.leasesChanged([]state.LeaseChange{{Lease: lease.Lease{ID: 8}, Ended: true}, {Lease: lease.Lease{ID: 9, TTL: 10}}})
 		})
 		must(t, err)
-		known, err := ask(t.Context(), r.Replica, func(l *loop, answer reply[[3]bool]) {
+		known, err := callLoop(t.Context(), r.Replica, func(l *loop, answer reply[[3]bool]) {
 			var known [3]bool
 			for i := range known {
 				_, known[i] = l.renewals.deadlines.Deadline(lease.ID(7 + i))
@@ -264,9 +264,9 @@ func TestLeaseEndsThoughUsersAreCheckedFromThenOn(t *testing.T) {
 		}
 		r.grant(7, 10)
 		r.putWith("a", 7)
-		must(t, r.inbox.ask(func(l *loop) { l.renewals.nextScan = l.now.Add(11 * time.Second) }))
+		must(t, r.inbox.queueCall(func(l *loop) { l.renewals.nextScan = l.now.Add(11 * time.Second) }))
 		time.Sleep(10*time.Second + 50*time.Millisecond)
-		must(t, r.inbox.ask(func(l *loop) { // both go into the log in this round
+		must(t, r.inbox.queueCall(func(l *loop) { // both go into the log in this round
 			l.renewals.revoke()
 			l.ownProposals.send(&state.Request{AuthEnable: &pb.AuthEnableRequest{}}, func(err error) {
 				if err != nil {
@@ -290,7 +290,7 @@ func TestWhatHasEndedIsNotRevoked(t *testing.T) {
 	r := newHome(t).start(t)
 	must(t, r.Barrier(t.Context()))
 	r.grant(7, 600)
-	queued, err := ask(t.Context(), r.Replica, func(l *loop, answer reply[int]) {
+	queued, err := callLoop(t.Context(), r.Replica, func(l *loop, answer reply[int]) {
 		l.renewals.deadlines.Set(7, l.now)
 		l.renewals.revoke()
 		answer(len(l.renewals.revokes), nil)
@@ -325,7 +325,7 @@ func TestRenewalsOfALeaseThatCannotEndAreAnsweredInTime(t *testing.T) {
 		if _, err := r.Renew(ctx, 7); !errors.Is(err, ErrTimeout) {
 			t.Errorf("who waits hears %v", err)
 		}
-		kept, err := ask(t.Context(), r.Replica, func(l *loop, answer reply[int]) { answer(len(l.renewals.ending), nil) })
+		kept, err := callLoop(t.Context(), r.Replica, func(l *loop, answer reply[int]) { answer(len(l.renewals.ending), nil) })
 		must(t, err)
 		if kept > 0 {
 			t.Error("renewals are kept that nobody waits for")

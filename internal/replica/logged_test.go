@@ -31,12 +31,12 @@ func TestALeaderThatStoodStillSaysSo(t *testing.T) {
 		synctest.Wait() // nobody else uses the logger now
 		var out strings.Builder
 		said := make(chan string, 1)
-		must(t, leader.inbox.ask(func(l *loop) {
-			log := l.r.log
-			l.r.log = slog.New(slog.NewTextHandler(&out, nil))
-			l.health.lastLook = l.now.Add(-time.Minute)
+		must(t, leader.inbox.queueCall(func(l *loop) {
+			log := l.health.log
+			l.health.log = slog.New(slog.NewTextHandler(&out, nil))
+			l.health.lastRound = l.now.Add(-time.Minute)
 			l.health.noticePause()
-			l.r.log = log
+			l.health.log = log
 			said <- out.String()
 		}))
 		if line := <-said; !strings.Contains(line, "leader failed to send out heartbeat on time") {

@@ -20,16 +20,23 @@ const maxAppends = 1
 // for so long that every caller waits.
 const maxBatchBytes = 8 << 20
 
+// raftState is all that the parts of the loop share. Whatever else one needs, it is given.
+type raftState struct {
+	core        *Core
+	now         time.Time // of this round; for deadlines
+	servingTerm uint64    // the term in which this member leads and has applied an entry; 0: none
+	uncertain   bool      // this member must ask the others whether it still leads
+}
+
 // loop drives raft. It never waits for a disk.
 type loop struct {
+	raftState
 	r    *Replica
-	core *Core
 	done chan struct{} // closed to stop it
 
 	begun         time.Time
 	clock         atomic.Int64    // nanoseconds from begun to the last tick, for any goroutine; changes of the wall clock do not affect it
 	waits         atomic.Bool     // something waits for entries to be applied; the applier reads it
-	now           time.Time       // time of this round; for deadlines
 	notes         notes           // of this round, reused
 	proposals     []proposal      // of this round, reused
 	entries       []*raftpb.Entry // to propose, reused
@@ -39,9 +46,9 @@ type loop struct {
 	busy          bool            // the last batch had more than one proposal
 	campaign      uint64          // where this member is the only voter: campaign once this entry is applied
 	campaigned    bool            // that election has been started
-	servingTerm   uint64          // the term in which this member leads and has applied an entry; 0: none
+	confirming    bool            // a read round is to end uncertain
 	reads         reads
-	renewals      renewals
+	renewals      *renewals
 	ownProposals  ownProposals
 	compactor     *compactor // nil: only clients compact
 	handover      handover
@@ -52,13 +59,14 @@ type loop struct {
 }
 
 func newLoop(r *Replica, core *Core) *loop {
-	l := &loop{r: r, core: core, done: make(chan struct{}), campaign: core.commit, begun: time.Now()}
-	l.reads = reads{loop: l}
-	l.renewals = newRenewals(l)
-	l.ownProposals = ownProposals{loop: l}
-	l.snapshots = snapshots{loop: l, out: map[uint64]*outgoing{}, rest: map[uint64]time.Time{}}
-	l.health = health{loop: l}
-	l.leaderFailure = leaderFailure{loop: l}
+	l := &loop{raftState: raftState{core: core}, r: r, done: make(chan struct{}), campaign: core.commit, begun: time.Now()}
+	shared, o := &l.raftState, &r.options
+	l.reads = reads{raftState: shared, ids: r.ids, sendToPeers: l.sendToPeers, log: r.log, metrics: r.metrics}
+	l.ownProposals = ownProposals{start: r.startOwn, free: r.inbox.freeWaiter}
+	l.renewals = newRenewals(shared, o, r, l.ownProposals.send, r.log, r.metrics)
+	l.snapshots = snapshots{raftState: shared, maxBytes: int64(o.SendingBytes), export: r.queueExport, log: r.log, out: map[uint64]*outgoing{}, rest: map[uint64]time.Time{}}
+	l.health = health{raftState: shared, options: o, connected: r.deps.Connected, log: r.log}
+	l.leaderFailure = leaderFailure{raftState: shared, options: o, log: r.log}
 	l.waits.Store(true)
 	l.setTime(time.Now())
 	l.compactor = newCompactor(r.options.Retention, l.now)
@@ -88,7 +96,7 @@ func (l *loop) run() error {
 	rounds := l.r.inbox.rounds
 	mine := true // this goroutine has the loop: from the start, and in the end
 	defer func() {
-		for !mine && !rounds.take() {
+		for !mine && !rounds.tryAcquire() {
 			<-l.r.inbox.wake
 		}
 		l.failWaiting()
@@ -98,7 +106,7 @@ func (l *loop) run() error {
 	rounds.failed = l.dispatch()
 	for ticked := false; rounds.failed == nil; {
 		rounds.release()
-		for mine = false; !mine; mine = rounds.take() { // who has it wakes this goroutine afterwards
+		for mine = false; !mine; mine = rounds.tryAcquire() { // who has it wakes this goroutine afterwards
 			select {
 			case <-l.done:
 				return nil
@@ -109,7 +117,7 @@ func (l *loop) run() error {
 		}
 		if ticked {
 			l.setTime(time.Now())
-			l.health.noticePause()
+			l.noticePause()
 			l.tick()
 			ticked = false
 		}
@@ -122,7 +130,7 @@ func (l *loop) run() error {
 
 // round handles everything that has arrived since the last round.
 func (l *loop) round() error {
-	l.notes = l.r.inbox.take(l.notes)
+	l.notes = l.r.inbox.swapNotes(l.notes)
 	l.renewals.takeDeadlines()
 	for _, m := range l.notes.messages {
 		if m.GetType() == raftpb.MsgReadIndex && l.core.Leading() {
@@ -148,7 +156,7 @@ func (l *loop) round() error {
 	}
 	for _, w := range l.notes.written {
 		l.appending -= w.appends
-		l.health.wrote()
+		l.health.appendAnswered(l.appending)
 		if err := l.deliver(w.answers); err != nil {
 			return err
 		}
@@ -160,7 +168,7 @@ func (l *loop) round() error {
 	}
 	if len(l.notes.calls) > 0 {
 		l.now = time.Now()
-		l.health.noticePause()
+		l.noticePause()
 		for _, c := range l.notes.calls {
 			c(l)
 		}
@@ -190,7 +198,7 @@ func (l *loop) answerApplied() {
 
 // tick handles the end of one heartbeat interval.
 func (l *loop) tick() {
-	l.health.tick()
+	l.health.tick(l.applierProgress())
 	for _, o := range l.r.inbox.expire(l.clock.Load(), l.r.options.requestTimeout()) {
 		err := context.DeadlineExceeded       // there was no leader to propose it to
 		if o.proposed || l.core.leader != 0 { // a disk that hangs keeps proposals back, too
@@ -229,8 +237,8 @@ func (l *loop) handleApplied(a *applied) error {
 		l.core.Change(change)
 	}
 	if len(a.changes) > 0 {
-		l.health.uncertain = l.health.uncertain || l.core.Superseded() // for good if so: no member would confirm it
-		l.leaderFailure.checkRemoved()
+		l.uncertain = l.uncertain || l.core.Superseded() // for good if so: no member would confirm it
+		l.leaderFailure.checkRemoved(l.r.view.Load().Members)
 	}
 	if err := l.deliver(a.answers); err != nil {
 		return err
@@ -252,42 +260,8 @@ func (l *loop) handleApplied(a *applied) error {
 	a.delayed = nil
 	l.elect()
 	l.answerApplied()
-	return l.compact()
+	return l.compactLog()
 }
-
-// compact removes log entries from memory that no member needs. A member that does need
-// older entries is sent a snapshot.
-func (l *loop) compact() error {
-	const step = 64 // entries; compacting has a price
-	keep := l.r.options.CatchupEntries
-	if l.core.Alone() {
-		keep = min(keep, aloneCatchup)
-	}
-	oldest := l.snapshots.oldest()
-	to := min(max(l.core.applied, keep)-keep, oldest)
-	least := uint64(step)
-	most := min(max(l.core.applied, fewestCatchup)-fewestCatchup, oldest)
-	if over := l.r.deps.Log.CompactionIndex(l.r.options.CatchupBytes, most); over > to {
-		to, least = over, 1
-	}
-	if to < l.compacted+least {
-		return nil
-	}
-	l.compacted = to
-	l.snapshots.offer()
-	if err := l.r.deps.Log.Compact(l.compacted); err != nil {
-		return fmt.Errorf("compact the log in memory to %d: %w", l.compacted, err)
-	}
-	return nil
-}
-
-// aloneCatchup entries stay in memory while there are no other members: a member that is
-// added gets a snapshot anyway.
-const aloneCatchup = 100
-
-// fewestCatchup entries stay in memory however large they are, so that a member which is
-// hardly behind needs no snapshot.
-const fewestCatchup = 16
 
 // elect starts an election at once if this member is the only voter.
 func (l *loop) elect() {
@@ -312,9 +286,7 @@ func (l *loop) dispatch() error {
 		if w.LeadershipChanged {
 			l.leadershipChanged()
 		}
-		if send := l.health.withoutLeaderMessages(l.snapshots.extract(w.Send)); len(send) > 0 {
-			l.r.deps.Send(send)
-		}
+		l.sendToPeers(l.snapshots.extract(w.Send, l.r.applied.Load()))
 		l.r.commit.Store(l.core.commit)
 		if w.Append != nil {
 			l.sendToAppender(w.Append)
@@ -327,8 +299,14 @@ func (l *loop) dispatch() error {
 			l.r.inbox.rounds.apply(w.Apply)
 		}
 		for _, read := range w.Reads {
-			l.reads.answered(read)
+			l.reads.answered(read, l.r.applied.Load())
 		}
+	}
+}
+
+func (l *loop) sendToPeers(messages []*raftpb.Message) {
+	if messages = l.health.withoutLeaderMessages(messages); len(messages) > 0 {
+		l.r.deps.Send(messages)
 	}
 }
 
@@ -337,7 +315,7 @@ func (l *loop) dispatch() error {
 func (l *loop) sendToAppender(m *raftpb.Message) {
 	if len(m.GetEntries()) > 0 {
 		l.appending++
-		l.health.appends()
+		l.health.appendSent()
 	} else if len(m.GetResponses()) == 0 && m.GetSnapshot() == nil {
 		l.r.appender.queue.putWithoutWake(job{message: m})
 		return
@@ -359,7 +337,7 @@ func (l *loop) leadershipChanged() {
 	if !l.core.Leading() || l.core.term != l.servingTerm {
 		l.r.alone.Store(false)
 		l.reads.dropRemote()
-		l.health.uncertain = false
+		l.uncertain = false
 		if l.servingTerm != 0 {
 			l.servingTerm = 0
 			l.renewals.demote()
@@ -368,7 +346,7 @@ func (l *loop) leadershipChanged() {
 	if is.leader != was.leader && was.leader != 0 {
 		l.reads.fail(ErrLeaderChanged)
 	}
-	l.handover.see(is.leader)
+	l.handover.leaderChanged(is.leader)
 }
 
 // transfer begins to hand leadership over to another member.

@@ -1,6 +1,8 @@
 package replica
 
 import (
+	"context"
+
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/raft/v3/raftpb"
 
@@ -12,18 +14,31 @@ import (
 // the inbox like those of clients, under the same limits. The loop cannot wait for an
 // answer, so it looks for answers in every round.
 type ownProposals struct {
-	loop    *loop
+	start   func(*state.Request) (*waiter, error) // proposes a command
+	free    func(*waiter)                         // takes back a waiter that has its answer
 	pending []ownProposal
 }
 
-// ownHeader is the header of this member's own proposals: in the name of root, if
-// authentication is enabled.
-func (r *Replica) ownHeader(id uint64) *pb.RequestHeader {
-	header := &pb.RequestHeader{ID: id}
+// ownEntry encodes a proposal of this member: in the name of root, if authentication is enabled.
+func (r *Replica) ownEntry(request *state.Request) (proposal, error) {
+	request.Header = &pb.RequestHeader{ID: r.ids.Next()}
 	if users := r.view.Load().Users; users.Enabled() {
-		header.Username, header.AuthRevision = auth.Root, users.Revision()
+		request.Header.Username, request.Header.AuthRevision = auth.Root, users.Revision()
 	}
-	return header
+	data, err := state.Encode(request, nil)
+	return proposal{id: request.Header.ID, kind: raftpb.EntryNormal, data: data}, err
+}
+
+// startOwn proposes a command of this member, and returns the waiter for its answer.
+func (r *Replica) startOwn(request *state.Request) (*waiter, error) {
+	if r.overloaded(request) {
+		return nil, ErrTooManyRequests
+	}
+	p, err := r.ownEntry(request)
+	if err != nil {
+		return nil, err
+	}
+	return r.startWaiting(context.Background(), p, request)
 }
 
 // ownProposal is a proposal that has no answer yet.
@@ -35,23 +50,8 @@ type ownProposal struct {
 // send proposes a command. The loop calls then with the result within the request
 // timeout, unless the member stops first; then may send further proposals.
 func (op *ownProposals) send(request *state.Request, then func(error)) {
-	l := op.loop
-	if l.r.overloaded(request) {
-		then(ErrTooManyRequests)
-		return
-	}
-	id := l.r.ids.Next()
-	request.Header = l.r.ownHeader(id)
-	data, err := state.Encode(request, nil)
+	w, err := op.start(request)
 	if err != nil {
-		then(err)
-		return
-	}
-	w := l.r.inbox.newWaiter()
-	w.request = request
-	w.due = l.r.dueTime()
-	if err := l.r.inbox.propose(proposal{id: id, kind: raftpb.EntryNormal, data: data}, w); err != nil {
-		l.r.inbox.freeWaiter(w)
 		then(err)
 		return
 	}
@@ -68,7 +68,7 @@ func (op *ownProposals) passOnAnswers() {
 	for _, e := range was {
 		select {
 		case a := <-e.w.done:
-			op.loop.r.inbox.freeWaiter(e.w)
+			op.free(e.w)
 			e.then(a.err)
 		default:
 			op.pending = append(op.pending, e)

@@ -21,7 +21,7 @@ type deadlinesInMaking struct {
 }
 
 // ready reports whether this member leads and has the deadlines of all leases.
-func (rn *renewals) ready() bool { return rn.loop.servingTerm != 0 && rn.making == nil }
+func (rn *renewals) ready() bool { return rn.servingTerm != 0 && rn.making == nil }
 
 // makeDeadlines has promote fill new deadlines for so many leases.
 func (rn *renewals) makeDeadlines(promote func(*lease.Deadlines), leases int) {
@@ -37,7 +37,7 @@ func (rn *renewals) makeDeadlines(promote func(*lease.Deadlines), leases int) {
 	rn.makers.Go(func() {
 		promote(&made.deadlines)
 		made.done.Store(true)
-		rn.loop.r.inbox.signal()
+		rn.member.wakeLoop()
 	})
 }
 

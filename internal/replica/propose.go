@@ -86,16 +86,25 @@ func (r *Replica) overloaded(request *state.Request) bool {
 	return r.commit.Load() > applied+most
 }
 
-func (r *Replica) propose(ctx context.Context, p proposal, request *state.Request) (any, error) {
-	if err := r.checkEntry(ctx, &p); err != nil {
-		return nil, err
-	}
+// startWaiting queues a proposal, and returns the waiter for its answer.
+func (r *Replica) startWaiting(ctx context.Context, p proposal, request *state.Request) (*waiter, error) {
 	w := r.inbox.newWaiter()
 	w.request = request
 	w.due = r.dueTime()
 	w.applyTime, _ = ctx.Value(ApplyTimeKey{}).(*atomic.Int64)
 	if err := r.inbox.propose(p, w); err != nil {
 		r.inbox.freeWaiter(w)
+		return nil, err
+	}
+	return w, nil
+}
+
+func (r *Replica) propose(ctx context.Context, p proposal, request *state.Request) (any, error) {
+	if err := r.checkEntry(ctx, &p); err != nil {
+		return nil, err
+	}
+	w, err := r.startWaiting(ctx, p, request)
+	if err != nil {
 		return nil, err
 	}
 	select {
@@ -125,7 +134,7 @@ func (r *Replica) Barrier(ctx context.Context) error {
 	if r.alone.Load() {
 		return nil
 	}
-	_, err := ask(ctx, r, func(l *loop, reply reply[struct{}]) {
+	_, err := callLoop(ctx, r, func(l *loop, reply reply[struct{}]) {
 		l.reads.join(waiting[struct{}]{reply, l.now.Add(r.options.requestTimeout())})
 	})
 	return err
@@ -136,7 +145,7 @@ func (r *Replica) Current() bool { return r.alone.Load() }
 
 // Flush returns when every row applied before the call is in the store.
 func (r *Replica) Flush(ctx context.Context) error {
-	return r.flusher.do(ctx, func(context.Context) error { return nil })
+	return r.flusher.runAfterFlush(ctx, func(context.Context) error { return nil })
 }
 
 // Deliver takes a message from another member.
@@ -145,7 +154,7 @@ func (r *Replica) Deliver(m *raftpb.Message) { r.inbox.deliver(m) }
 // Pulse returns when both the loop and the applier have noticed the call. While the
 // applier takes over a snapshot, which may take long, the loop alone is enough.
 func (r *Replica) Pulse(ctx context.Context) error {
-	_, err := ask(ctx, r, func(_ *loop, reply reply[struct{}]) {
+	_, err := callLoop(ctx, r, func(_ *loop, reply reply[struct{}]) {
 		if r.installing.Load() {
 			reply(struct{}{}, nil) // that is no fault
 			return
@@ -158,48 +167,10 @@ func (r *Replica) Pulse(ctx context.Context) error {
 // Transfer hands leadership to another member and returns when that member
 // leads. Only the leader can.
 func (r *Replica) Transfer(ctx context.Context, to member.ID) error {
-	_, err := ask(ctx, r, func(l *loop, reply reply[struct{}]) {
+	_, err := callLoop(ctx, r, func(l *loop, reply reply[struct{}]) {
 		l.transfer(uint64(to), waiting[struct{}]{reply, l.now.Add(r.options.requestTimeout())})
 	})
 	return err
-}
-
-// reply answers a call. It must be called once, and does not block.
-type reply[T any] func(T, error)
-
-// waiting is a call that the loop cannot answer yet.
-type waiting[T any] struct {
-	reply reply[T]
-	due   time.Time
-}
-
-// ask has the loop run f, and waits for the reply.
-func ask[T any](ctx context.Context, r *Replica, f func(*loop, reply[T])) (T, error) {
-	type result struct {
-		value T
-		err   error
-	}
-	done := make(chan result, 1)
-	var none T
-	err := r.inbox.ask(func(l *loop) {
-		f(l, func(value T, err error) { done <- result{value, err} })
-	})
-	if err != nil {
-		return none, err
-	}
-	select {
-	case res := <-done:
-		return res.value, res.err
-	case <-ctx.Done():
-		return none, ctx.Err()
-	case <-r.applier.ended: // the loop ends before the applier
-	}
-	select {
-	case res := <-done:
-		return res.value, res.err
-	default:
-		return none, ErrStopped
-	}
 }
 
 // ErrTimeoutConnection is ErrTimeout when members that the proposal depended on were not

@@ -45,8 +45,8 @@ const (
 	quit         // end at once; nothing was taken
 )
 
-// take returns all items, and reuses buf, whose contents are dropped.
-func (q *queue[T]) take(buf []T) (items []T, then next) {
+// takeAll returns all items, and reuses buf, whose contents are dropped.
+func (q *queue[T]) takeAll(buf []T) (items []T, then next) {
 	clear(buf)
 	q.mu.Lock()
 	defer q.mu.Unlock()
@@ -60,9 +60,9 @@ func (q *queue[T]) take(buf []T) (items []T, then next) {
 	return items, then
 }
 
-// takeIf is take if all waiting items are as the function says and nobody has stopped the queue. Otherwise it
+// takeAllIf is takeAll if all waiting items are as the function says and nobody has stopped the queue. Otherwise it
 // takes nothing.
-func (q *queue[T]) takeIf(are func(T) bool, buf []T) (items []T, ok bool) {
+func (q *queue[T]) takeAllIf(are func(T) bool, buf []T) (items []T, ok bool) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	if q.stopped || q.aborted {

@@ -71,7 +71,7 @@ var operatorNews = []string{
 	" stepped down", " lost leader",
 }
 
-func (l raftLogger) say(level slog.Level, format string, v []any) {
+func (l raftLogger) logf(level slog.Level, format string, v []any) {
 	ctx := context.Background()
 	if level == slog.LevelInfo && !l.isNews(format) {
 		level = slog.LevelDebug
@@ -95,14 +95,14 @@ func (l raftLogger) isNews(format string) bool {
 	return false
 }
 
-func (l raftLogger) Debug(v ...any)                   { l.say(slog.LevelDebug, "", v) }
-func (l raftLogger) Debugf(format string, v ...any)   { l.say(slog.LevelDebug, format, v) }
-func (l raftLogger) Info(v ...any)                    { l.say(slog.LevelInfo, "", v) }
-func (l raftLogger) Infof(format string, v ...any)    { l.say(slog.LevelInfo, format, v) }
-func (l raftLogger) Warning(v ...any)                 { l.say(slog.LevelWarn, "", v) }
-func (l raftLogger) Warningf(format string, v ...any) { l.say(slog.LevelWarn, format, v) }
-func (l raftLogger) Error(v ...any)                   { l.say(slog.LevelError, "", v) }
-func (l raftLogger) Errorf(format string, v ...any)   { l.say(slog.LevelError, format, v) }
+func (l raftLogger) Debug(v ...any)                   { l.logf(slog.LevelDebug, "", v) }
+func (l raftLogger) Debugf(format string, v ...any)   { l.logf(slog.LevelDebug, format, v) }
+func (l raftLogger) Info(v ...any)                    { l.logf(slog.LevelInfo, "", v) }
+func (l raftLogger) Infof(format string, v ...any)    { l.logf(slog.LevelInfo, format, v) }
+func (l raftLogger) Warning(v ...any)                 { l.logf(slog.LevelWarn, "", v) }
+func (l raftLogger) Warningf(format string, v ...any) { l.logf(slog.LevelWarn, format, v) }
+func (l raftLogger) Error(v ...any)                   { l.logf(slog.LevelError, "", v) }
+func (l raftLogger) Errorf(format string, v ...any)   { l.logf(slog.LevelError, format, v) }
 func (l raftLogger) Panic(v ...any)                   { panic("raft: " + fmt.Sprint(v...)) }
 func (l raftLogger) Fatal(v ...any)                   { l.Panic(v...) }
 func (l raftLogger) Fatalf(format string, v ...any)   { l.Panicf(format, v...) }

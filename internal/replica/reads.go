@@ -3,6 +3,7 @@ package replica
 import (
 	"encoding/binary"
 	"errors"
+	"log/slog"
 	"time"
 
 	"go.etcd.io/raft/v3"
@@ -21,12 +22,17 @@ const maxRemoteReads = 1024
 // requests of other members: given to raft one by one, each would cost heartbeats of its
 // own.
 type reads struct {
-	loop          *loop
+	*raftState
+	ids         *IDs
+	sendToPeers func([]*raftpb.Message)
+	log         *slog.Logger
+	metrics     *Metrics
+
 	next          []waiting[struct{}]
 	remote        []*raftpb.Message // MsgReadIndex of other members, for the next round
 	round         []waiting[struct{}]
 	remoteRound   []*raftpb.Message // the same, in the round on its way
-	ids           map[uint64]bool   // contexts that were sent for the round; nil: no round is on its way
+	contexts      map[uint64]bool   // that were sent for the round; nil: no round is on its way
 	retryAt       time.Time         // when to ask for the round again
 	awaitingApply []answeredRound   // rounds that raft has answered, by index
 }
@@ -51,37 +57,36 @@ func (rs *reads) joinRemote(m *raftpb.Message) {
 // entry of its own term: a leader without other voters would otherwise answer from a
 // commit index that may be too old.
 func (rs *reads) begin() {
-	l := rs.loop
-	if rs.ids != nil || len(rs.next)+len(rs.remote) == 0 || l.core.leader == 0 || l.core.Leading() && l.servingTerm == 0 {
+	if rs.contexts != nil || len(rs.next)+len(rs.remote) == 0 || rs.core.leader == 0 || rs.core.Leading() && rs.servingTerm == 0 {
 		return
 	}
 	rs.round, rs.next = rs.next, nil
 	rs.remoteRound, rs.remote = rs.remote, nil
-	rs.ids = map[uint64]bool{}
+	rs.contexts = map[uint64]bool{}
 	rs.send()
 }
 
 func (rs *reads) send() {
-	id := rs.loop.r.ids.Next()
-	rs.ids[id] = true
-	rs.retryAt = rs.loop.now.Add(readRetry)
+	id := rs.ids.Next()
+	rs.contexts[id] = true
+	rs.retryAt = rs.now.Add(readRetry)
 	var context [readContextLength]byte
 	binary.BigEndian.PutUint64(context[:], id)
-	rs.loop.core.Read(context)
+	rs.core.Read(context)
 }
 
 // answered handles raft's answer.
-func (rs *reads) answered(s raft.ReadState) {
-	if len(s.RequestCtx) != readContextLength || !rs.ids[binary.BigEndian.Uint64(s.RequestCtx)] {
-		rs.loop.r.metrics.slowReads.Inc() // the answer of an earlier round
+func (rs *reads) answered(s raft.ReadState, applied uint64) {
+	if len(s.RequestCtx) != readContextLength || !rs.contexts[binary.BigEndian.Uint64(s.RequestCtx)] {
+		rs.metrics.slowReads.Inc() // the answer of an earlier round
 		return
 	}
 	if len(rs.round) > 0 {
 		rs.awaitingApply = append(rs.awaitingApply, answeredRound{s.Index, rs.round})
 	}
 	rs.answer(s.Index)
-	rs.round, rs.ids = nil, nil
-	rs.release(rs.loop.r.applied.Load())
+	rs.round, rs.contexts = nil, nil
+	rs.release(applied)
 }
 
 // answer tells the other members in the round which index raft has returned.
@@ -90,11 +95,9 @@ func (rs *reads) answer(index uint64) {
 		return
 	}
 	for i, m := range rs.remoteRound {
-		rs.remoteRound[i] = rs.loop.core.reply(m, index)
+		rs.remoteRound[i] = rs.core.reply(m, index)
 	}
-	if send := rs.loop.health.withoutLeaderMessages(rs.remoteRound); len(send) > 0 {
-		rs.loop.r.deps.Send(send)
-	}
+	rs.sendToPeers(rs.remoteRound)
 	rs.remoteRound = nil
 }
 
@@ -108,7 +111,7 @@ func (rs *reads) dropRemote() {
 // endUnusedRound ends a round that no call waits for any more.
 func (rs *reads) endUnusedRound() {
 	if len(rs.round)+len(rs.remoteRound) == 0 {
-		rs.ids = nil
+		rs.contexts = nil
 	}
 }
 
@@ -120,9 +123,7 @@ func (rs *reads) release(applied uint64) {
 			kept = append(kept, b)
 			continue
 		}
-		for _, w := range b.round {
-			w.reply(struct{}{}, nil)
-		}
+		replyToAll(b.round, nil)
 	}
 	clear(rs.awaitingApply[len(kept):])
 	rs.awaitingApply = kept
@@ -131,44 +132,36 @@ func (rs *reads) release(applied uint64) {
 
 // tick repeats a round that may be lost, and answers the calls that have waited too long.
 func (rs *reads) tick() {
-	now := rs.loop.now
+	now := rs.now
 	rs.next = rs.overdue(rs.next, now)
 	rs.round = rs.overdue(rs.round, now)
 	for i := range rs.awaitingApply {
 		rs.awaitingApply[i].round = rs.overdue(rs.awaitingApply[i].round, now)
 	}
 	rs.endUnusedRound()
-	if rs.ids != nil && !now.Before(rs.retryAt) {
-		rs.loop.r.log.Warn("no answer to a read round yet; asking again")
+	if rs.contexts != nil && !now.Before(rs.retryAt) {
+		rs.log.Warn("no answer to a read round yet; asking again")
 		rs.send()
 	}
 }
 
 func (rs *reads) overdue(in []waiting[struct{}], now time.Time) []waiting[struct{}] {
 	kept := dropOverdue(in, now, ErrTimeout)
-	rs.loop.r.metrics.failedReads.Add(float64(len(in) - len(kept)))
+	rs.metrics.failedReads.Add(float64(len(in) - len(kept)))
 	return kept
 }
 
 // fail answers the calls of the round on its way with err, and after ErrStopped all
 // others, too.
 func (rs *reads) fail(err error) {
-	n := 0
-	for _, w := range rs.round {
-		w.reply(struct{}{}, err)
-		n++
-	}
-	rs.round, rs.remoteRound, rs.ids = nil, nil, nil
+	rs.metrics.failedReads.Add(float64(len(rs.round)))
+	replyToAll(rs.round, err)
+	rs.round, rs.remoteRound, rs.contexts = nil, nil, nil
 	if errors.Is(err, ErrStopped) {
-		for _, w := range rs.next {
-			w.reply(struct{}{}, err)
-		}
+		replyToAll(rs.next, err)
 		for _, b := range rs.awaitingApply {
-			for _, w := range b.round {
-				w.reply(struct{}{}, err)
-			}
+			replyToAll(b.round, err)
 		}
 		rs.next, rs.awaitingApply = nil, nil
 	}
-	rs.loop.r.metrics.failedReads.Add(float64(n))
 }

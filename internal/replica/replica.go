@@ -10,6 +10,7 @@
 package replica
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -91,22 +92,22 @@ const queueBytes = 512 << 20 // the default
 
 // Complete fills in the defaults and reports every fault.
 func (o *Options) Complete() error {
-	fill(&o.Heartbeat, 100*time.Millisecond)
-	fill(&o.Election, time.Second)
-	fill(&o.MaxRequestBytes, 3<<19)
-	fill(&o.FlushInterval, 100*time.Millisecond)
-	fill(&o.FlushBytes, 4<<20)
-	fill(&o.PendingBytes, 64<<20)
-	fill(&o.QueueBytes, queueBytes)
-	fill(&o.SnapshotCount, 10_000)
-	fill(&o.CatchupEntries, 5000)
-	fill(&o.SendingBytes, 512<<20)
-	fill(&o.CatchupBytes, 512<<20)
-	fill(&o.MaxSnapshots, 5)
-	fill(&o.MaxSegments, 5)
-	fill(&o.CompactionBatch, 1000)
-	fill(&o.CompactionPause, 10*time.Millisecond)
-	fill(&o.SlowApply, 100*time.Millisecond)
+	o.Heartbeat = cmp.Or(o.Heartbeat, 100*time.Millisecond)
+	o.Election = cmp.Or(o.Election, time.Second)
+	o.MaxRequestBytes = cmp.Or(o.MaxRequestBytes, 3<<19)
+	o.FlushInterval = cmp.Or(o.FlushInterval, 100*time.Millisecond)
+	o.FlushBytes = cmp.Or(o.FlushBytes, 4<<20)
+	o.PendingBytes = cmp.Or(o.PendingBytes, 64<<20)
+	o.QueueBytes = cmp.Or(o.QueueBytes, queueBytes)
+	o.SnapshotCount = cmp.Or(o.SnapshotCount, 10_000)
+	o.CatchupEntries = cmp.Or(o.CatchupEntries, 5000)
+	o.SendingBytes = cmp.Or(o.SendingBytes, 512<<20)
+	o.CatchupBytes = cmp.Or(o.CatchupBytes, 512<<20)
+	o.MaxSnapshots = cmp.Or(o.MaxSnapshots, 5)
+	o.MaxSegments = cmp.Or(o.MaxSegments, 5)
+	o.CompactionBatch = cmp.Or(o.CompactionBatch, 1000)
+	o.CompactionPause = cmp.Or(o.CompactionPause, 10*time.Millisecond)
+	o.SlowApply = cmp.Or(o.SlowApply, 100*time.Millisecond)
 	var faults []error
 	for _, f := range []struct {
 		wrong bool
@@ -128,13 +129,6 @@ func (o *Options) Complete() error {
 		}
 	}
 	return errors.Join(faults...)
-}
-
-func fill[T comparable](field *T, value T) {
-	var zero T
-	if *field == zero {
-		*field = value
-	}
 }
 
 // requestTimeout is how long a proposal or read waits for its answer.
@@ -184,12 +178,25 @@ type Dependencies struct {
 	Metrics *Metrics     // nil: not measured
 }
 
-// Replica is this member's copy of the data.
-type Replica struct {
+// environment is what New was given. It never changes.
+type environment struct {
 	options Options
 	deps    Dependencies
 	log     *slog.Logger
 	metrics *Metrics
+}
+
+// published is what the applier shows to all goroutines.
+type published struct {
+	view       atomic.Pointer[state.View]
+	applied    atomic.Uint64 // what view shows
+	installing atomic.Bool   // the applier takes over a snapshot, which may take long
+}
+
+// Replica is this member's copy of the data.
+type Replica struct {
+	environment
+	published
 
 	ids      *IDs
 	inbox    *inbox
@@ -198,17 +205,12 @@ type Replica struct {
 	applier  *applier
 	flusher  *flusher
 
-	view       atomic.Pointer[state.View]
 	leadership atomic.Pointer[leadership]
 	commit     atomic.Uint64
-	applied    atomic.Uint64 // what view shows
-	stored     atomic.Uint64 // what the store holds
 	// alone is true while Barrier needs no round. The loop clears it before raft hears of
 	// another member.
 	alone atomic.Bool
 	ran   atomic.Bool
-	// installing is true while the applier takes over a snapshot, which may take long.
-	installing atomic.Bool
 	// receiving keeps two leaders from sending a snapshot at the same time.
 	receiving sync.Mutex
 }
@@ -290,33 +292,35 @@ func New(o Options, p Dependencies) (*Replica, error) {
 		return nil, err
 	}
 	r := &Replica{
-		options: o, deps: p, log: p.Logger, metrics: p.Metrics,
-		ids: NewIDs(p.Member, time.Now()), inbox: newInbox(o.QueueBytes),
+		environment: environment{options: o, deps: p, log: p.Logger, metrics: p.Metrics},
+		ids:         NewIDs(p.Member, time.Now()), inbox: newInbox(o.QueueBytes),
 	}
 	r.view.Store(p.Machine.View())
 	r.commit.Store(core.commit)
 	r.applied.Store(index)
-	r.stored.Store(index)
 	r.metrics.applied.Set(float64(index))
 	r.metrics.committed.Set(float64(core.commit))
 	r.leadership.Store(&leadership{term: core.term})
 	r.loop = newLoop(r, core)
 	r.inbox.rounds = newRounds(r.loop)
-	r.appender = newAppender(r)
-	r.applier = newApplier(r)
-	r.flusher = newFlusher(r)
+	r.appender = newAppender(&r.environment, r.inbox)
+	r.flusher = newFlusher(&r.environment, r.view.Load(), r.appender.runOnLog)
+	r.applier = newApplier(&r.environment, &r.published, r.inbox, r.flusher, &r.loop.waits)
+	r.appender.applier = r.applier
 	return r, nil
 }
 
 // View returns the state after the last applied batch.
 func (r *Replica) View() *state.View { return r.view.Load() }
 
+func (r *Replica) wakeLoop() { r.inbox.signal() }
+
 // Status returns the member's leader, term and progress.
 func (r *Replica) Status() Status {
 	s := r.leadership.Load()
 	return Status{
 		Member: r.deps.Member, Leader: s.leader, Term: s.term, State: s.state,
-		Commit: r.commit.Load(), Applied: r.applied.Load(), Stored: r.stored.Load(),
+		Commit: r.commit.Load(), Applied: r.applied.Load(), Stored: r.flusher.stored.Load(),
 	}
 }
 

@@ -415,7 +415,7 @@ func TestRowsThatAreCommittedDoNotCountTwice(t *testing.T) {
 	r := newHome(t).start(t)
 	r.mustPut("k", "v")
 	f, file := r.flusher, r.deps.Store
-	must(t, f.do(t.Context(), func(context.Context) error { // by who alone commits
+	must(t, f.runAfterFlush(t.Context(), func(context.Context) error { // by who alone commits
 		f.mu.Lock()
 		f.committing, f.measuredBefore = 1000, file.MeasurementCount()
 		f.mu.Unlock()

@@ -41,9 +41,9 @@ func newRounds(l *loop) *rounds {
 	return r
 }
 
-// take reports whether the caller has the loop until it calls release. If not, the loop's goroutine
+// tryAcquire reports whether the caller has the loop until it calls release. If not, the loop's goroutine
 // is woken for another round.
-func (r *rounds) take() bool {
+func (r *rounds) tryAcquire() bool {
 	for {
 		switch r.state.Load() {
 		case roundsFree:
@@ -71,7 +71,7 @@ func (r *rounds) release() {
 // loop's goroutine while there are many: until that runs, more of them come together. If run returns true,
 // the caller must call applier.applyWritten, which only the appender is asked to do.
 func (r *rounds) run(by bringer) (apply bool) {
-	if !r.take() {
+	if !r.tryAcquire() {
 		return false
 	}
 	defer r.release()

@@ -2,7 +2,9 @@ package replica
 
 import (
 	"context"
+	"log/slog"
 	"math"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -11,6 +13,7 @@ import (
 
 	"kvd/internal/entries"
 	"kvd/internal/member"
+	"kvd/internal/state"
 	"kvd/internal/store"
 )
 
@@ -31,7 +34,11 @@ const (
 // receiver has gone on from there: otherwise the receiver would need another copy. If
 // they become too many, the copy is given up, and raft asks for a newer one.
 type snapshots struct {
-	loop *loop
+	*raftState
+	maxBytes int64                            // see Options.SendingBytes
+	export   func(*raftpb.Message, *outgoing) // has a copy made and sent
+	log      *slog.Logger
+
 	out  map[uint64]*outgoing // by member
 	rest map[uint64]time.Time // until when a member gets none, as the last one has failed
 }
@@ -55,63 +62,66 @@ type snapshotResult struct {
 
 // extract takes the snapshots out of the messages that raft wants sent, and sends them
 // its own way.
-func (s *snapshots) extract(send []*raftpb.Message) []*raftpb.Message {
-	found := false
-	for _, m := range send {
-		found = found || m.GetType() == raftpb.MsgSnap
-	}
-	if !found {
+func (s *snapshots) extract(send []*raftpb.Message, applied uint64) []*raftpb.Message {
+	isSnapshot := func(m *raftpb.Message) bool { return m.GetType() == raftpb.MsgSnap }
+	if !slices.ContainsFunc(send, isSnapshot) {
 		return send
 	}
-	kept := send[:0:0]
 	for _, m := range send {
-		if m.GetType() == raftpb.MsgSnap {
-			s.send(m)
-		} else {
-			kept = append(kept, m)
+		if isSnapshot(m) {
+			s.send(m, applied)
 		}
 	}
-	return kept
+	return slices.DeleteFunc(slices.Clone(send), isSnapshot)
 }
 
-// send has the flusher make a copy, which the transport then sends.
-func (s *snapshots) send(m *raftpb.Message) {
-	l, to := s.loop, m.GetTo()
-	if o := s.out[to]; o != nil && o.keepUntil.IsZero() || len(s.out) >= maxOutgoing || l.now.Before(s.rest[to]) {
-		l.core.SnapshotSent(to, false)
+// send begins a copy, which will be of entry applied or a later one.
+func (s *snapshots) send(m *raftpb.Message, applied uint64) {
+	to := m.GetTo()
+	if o := s.out[to]; o != nil && o.keepUntil.IsZero() || len(s.out) >= maxOutgoing || s.now.Before(s.rest[to]) {
+		s.core.SnapshotSent(to, false)
 		return
 	}
-	o := &outgoing{begun: l.now, index: l.r.applied.Load()}
-	s.out[to] = o
-	f := l.r.flusher
-	f.queue.put(task{
-		run: func(context.Context) error { return f.export(m, o) },
+	s.out[to] = &outgoing{begun: s.now, index: applied}
+	s.export(m, s.out[to])
+}
+
+// queueExport has the flusher make a copy, which the transport then sends.
+func (r *Replica) queueExport(m *raftpb.Message, o *outgoing) {
+	r.flusher.queue.put(task{
+		run: func(context.Context) error { return r.flusher.export(m, o) },
 		done: func(err error) {
-			if err != nil {
-				l.r.log.Warn("snapshot not sent", "to", member.ID(to).String(), "error", err)
-				l.r.SnapshotSent(member.ID(to), false)
+			if to := member.ID(m.GetTo()); err != nil {
+				r.log.Warn("snapshot not sent", "to", to.String(), "error", err)
+				r.SnapshotSent(to, false)
 			}
 		},
 	})
 }
 
+// snapshotOf returns raft's snapshot at the entry of a view.
+func snapshotOf(view *state.View) *raftpb.Snapshot {
+	return &raftpb.Snapshot{Data: view.Members.Tree(), Metadata: snapshotMetadata(view)}
+}
+
+func snapshotMetadata(view *state.View) *raftpb.SnapshotMetadata {
+	return &raftpb.SnapshotMetadata{ConfState: view.Members.ConfState(), Index: &view.Applied, Term: &view.Term}
+}
+
 // export hands a copy of the store, as of the last commit, to the transport. The message
 // that raft made names an earlier entry; export replaces it by the copy's.
 func (f *flusher) export(m *raftpb.Message, o *outgoing) error {
-	image, err := f.r.deps.Store.Copy()
+	image, err := f.deps.Store.Copy()
 	if err != nil {
 		return err
 	}
 	view := f.committed
 	out := proto.CloneOf(m)
-	out.Snapshot = &raftpb.Snapshot{
-		Data:     view.Members.Tree(),
-		Metadata: &raftpb.SnapshotMetadata{ConfState: view.Members.ConfState(), Index: &view.Applied, Term: &view.Term},
-	}
+	out.Snapshot = snapshotOf(view)
 	o.size.Store(image.Size())
 	o.image.Store(image)
-	f.r.log.Info("sending merged snapshot", "to", member.ID(m.GetTo()).String(), "snapshot-index", view.Applied, "bytes", image.Size())
-	f.r.deps.SendSnapshot(out, image)
+	f.log.Info("sending merged snapshot", "to", member.ID(m.GetTo()).String(), "snapshot-index", view.Applied, "bytes", image.Size())
+	f.deps.SendSnapshot(out, image)
 	return nil
 }
 
@@ -125,11 +135,10 @@ func (s *snapshots) entriesCommitted(committed []*raftpb.Entry) {
 	for _, e := range committed {
 		bytes += int64(entries.Size(e))
 	}
-	l := s.loop
 	for to, o := range s.out {
 		// A receiver that takes less than four times as much as is written meanwhile
 		// would hardly catch up.
-		if o.bytes += bytes; o.givenUp || o.bytes <= max(int64(l.r.options.SendingBytes), o.size.Load()/4) {
+		if o.bytes += bytes; o.givenUp || o.bytes <= max(s.maxBytes, o.size.Load()/4) {
 			continue
 		}
 		if !o.keepUntil.IsZero() { // the copy has arrived, but its receiver has not asked for the entries after it
@@ -142,7 +151,7 @@ func (s *snapshots) entriesCommitted(committed []*raftpb.Entry) {
 		}
 		image.Abort()
 		o.givenUp = true
-		l.r.log.Warn("the snapshot that is being sent is given up, and made anew: too much was written meanwhile; "+
+		s.log.Warn("the snapshot that is being sent is given up, and made anew: too much was written meanwhile; "+
 			"if that goes on, the member catches up only when less is written or the network is faster",
 			"to", member.ID(to).String(), "bytes", o.size.Load(), "bytes-written-meanwhile", o.bytes)
 	}
@@ -151,8 +160,8 @@ func (s *snapshots) entriesCommitted(committed []*raftpb.Entry) {
 // sent handles the result of sending a copy. A member whose disk has no room for one would ask for the next at
 // once: it waits for as long as the copy took.
 func (s *snapshots) sent(to uint64, ok bool) {
-	s.loop.core.SnapshotSent(to, ok)
-	o, now := s.out[to], s.loop.now
+	s.core.SnapshotSent(to, ok)
+	o, now := s.out[to], s.now
 	delete(s.rest, to)
 	switch {
 	case o == nil || o.givenUp:
@@ -171,9 +180,9 @@ func (s *snapshots) tick() {
 		return
 	}
 	match := map[uint64]uint64{}
-	s.loop.core.Progress(func(id, at uint64) { match[id] = at })
+	s.core.Progress(func(id, at uint64) { match[id] = at })
 	for to, o := range s.out {
-		if !o.keepUntil.IsZero() && (s.loop.now.After(o.keepUntil) || match[to] >= o.index || !s.loop.core.Leading()) {
+		if !o.keepUntil.IsZero() && (s.now.After(o.keepUntil) || match[to] >= o.index || !s.core.Leading()) {
 			delete(s.out, to)
 		}
 	}
@@ -190,15 +199,6 @@ func (s *snapshots) oldest() uint64 {
 	return oldest
 }
 
-// offer gives raft a snapshot to offer in place of the entries that are about to be
-// removed. The copy that is sent will be newer.
-func (s *snapshots) offer() {
-	view := s.loop.r.view.Load()
-	s.loop.r.deps.Log.SetMemorySnapshot(&raftpb.Snapshot{Metadata: &raftpb.SnapshotMetadata{
-		ConfState: view.Members.ConfState(), Index: &view.Applied, Term: &view.Term,
-	}})
-}
-
 // SnapshotSent reports whether a copy that Dependencies.SendSnapshot was given has
 // arrived.
 func (r *Replica) SnapshotSent(id member.ID, ok bool) {
@@ -211,7 +211,7 @@ func (r *Replica) Unreachable(id member.ID) { r.inbox.unreachable(uint64(id)) }
 // Progress returns the last entry that each member, this one included, is known to have.
 // Only the leader knows.
 func (r *Replica) Progress(ctx context.Context) (map[member.ID]uint64, error) {
-	return ask(ctx, r, func(l *loop, reply reply[map[member.ID]uint64]) {
+	return callLoop(ctx, r, func(l *loop, reply reply[map[member.ID]uint64]) {
 		if !l.core.Leading() {
 			reply(nil, ErrNotLeader)
 			return

@@ -220,7 +220,7 @@ func testImagesGo(t *testing.T, kept int) {
 	for _, index := range []uint64{at, at + 100, at + 200} {
 		must(t, os.WriteFile(filepath.Join(h.snapDir(), snapDBName(index)), nil, 0o600))
 	}
-	must(t, r.flusher.do(t.Context(), func(context.Context) error { return r.flusher.purge() }))
+	must(t, r.flusher.runAfterFlush(t.Context(), func(context.Context) error { return r.flusher.purge() }))
 	left, err := filepath.Glob(filepath.Join(h.snapDir(), "*.snap.db"))
 	must(t, err)
 	if len(left) != 2 || filepath.Base(left[0]) != snapDBName(at+100) {

@@ -18,7 +18,7 @@ func (a *applier) scheduleSweep() {
 	if (a.sweeping || a.machine.Unsettled()) && !a.timed && !a.committingRemoval {
 		a.timed = true
 		a.sweepTimer.Reset(a.rest)
-		a.rest = a.r.options.CompactionPause
+		a.rest = a.options.CompactionPause
 	}
 }
 
@@ -31,30 +31,30 @@ func (a *applier) sweep() {
 		return
 	}
 	a.reportStored() // a hash is computed from what is on disk
-	view, began := a.r.view.Load(), time.Now()
+	view, began := a.view.Load(), time.Now()
 	piece := a.pieceAfter(view.Counts())
 	if hash := a.machine.PendingHash(); hash != nil {
 		if a.hashing.begin(hash) {
-			a.r.metrics.sweeps(began)
+			a.metrics.sweeps(began)
 		}
 		return
 	}
 	a.sweeping = a.machine.Sweep(piece)
 	if to := view.Keys.Compacted(); view.Swept < to && (a.stored >= to || !a.sweeping) { // otherwise the removal still waits for the store
-		if took := a.r.metrics.swept(began, time.Now(), !a.sweeping); !a.sweeping {
-			a.r.log.Info("finished scheduled compaction", "compact-revision", to, "took", took)
+		if took := a.metrics.swept(began, time.Now(), !a.sweeping); !a.sweeping {
+			a.log.Info("finished scheduled compaction", "compact-revision", to, "took", took)
 		}
 	}
 	if a.publish().Counts().Removed > view.Counts().Removed {
 		a.committingRemoval = true
-		a.r.flusher.afterFlush(func(error) { a.removalTook <- time.Since(began) })
+		a.flusher.afterFlush(func(error) { a.removalTook <- time.Since(began) })
 	}
 	if a.sweeping || len(a.awaitingSweep) == 0 {
 		return
 	}
 	waiting := a.awaitingSweep
 	a.awaitingSweep = nil
-	a.r.flusher.afterFlush(func(err error) {
+	a.flusher.afterFlush(func(err error) {
 		for _, l := range waiting {
 			if err != nil {
 				l.a = answer{err: err}
@@ -71,13 +71,13 @@ func (a *applier) pieceAfter(c state.Counts) int {
 	written := c.Puts + c.Deletes
 	fresh := written - a.written
 	a.written = written
-	batch := a.r.options.CompactionBatch
+	batch := a.options.CompactionBatch
 	return min(max(batch, int(2*fresh)), maxPieceBatches*batch)
 }
 
 // restAfter returns how long a removal rests after a piece that took so long: most of the
 // time, as hashing does, but within limits.
 func (a *applier) restAfter(took time.Duration) time.Duration {
-	pause := a.r.options.CompactionPause
+	pause := a.options.CompactionPause
 	return min(max(restShare*took, pause), maxRestPauses*pause)
 }

@@ -246,7 +246,7 @@ func TestABulkDeletionHoldsUpNoPutAndIsSettledUnasked(t *testing.T) {
 		for i := range 2000 {
 			r.putWith(fmt.Sprint("k", i), 7)
 		}
-		must(t, r.flusher.do(t.Context(), func(context.Context) error { return nil }))
+		must(t, r.flusher.runAfterFlush(t.Context(), func(context.Context) error { return nil }))
 		resume := make(chan struct{})
 		r.flusher.afterFlush(func(error) { <-resume })
 		synctest.Wait()

@@ -55,7 +55,7 @@ func TestAStartedProposalIsCanceled(t *testing.T) {
 	r := newHome(t).start(t)
 	r.mustPut("k", "v")
 	begun, goOn := make(chan struct{}), make(chan struct{})
-	must(t, r.inbox.ask(func(*loop) { close(begun); <-goOn }))
+	must(t, r.inbox.queueCall(func(*loop) { close(begun); <-goOn }))
 	<-begun // from here on nothing is proposed
 	var p Proposal
 	l, why := newListener(), errors.New("the client has gone")

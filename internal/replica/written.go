@@ -19,8 +19,8 @@ func (a *applier) applyWritten() {
 	}
 	defer a.turn.Unlock()
 	taken := false
-	if a.failed == nil && a.r.flusher.hasRoom() {
-		a.orders, taken = a.queue.takeIf(order.prompt, a.orders)
+	if a.failed == nil && a.flusher.hasRoom() {
+		a.orders, taken = a.queue.takeAllIf(order.prompt, a.orders)
 	}
 	if taken {
 		a.failed = a.carryOut()

@@ -69,7 +69,7 @@ func TestTheAppenderNeverWaitsForRoom(t *testing.T) {
 	}()
 	eventually(t, "the second put is in the log", func() bool { return r.Status().Commit > r.Status().Applied })
 	recorded := make(chan error, 1)
-	go func() { recorded <- r.appender.ask(func(*wal.Log) error { return nil }) }() // as the flusher does
+	go func() { recorded <- r.appender.runOnLog(func(*wal.Log) error { return nil }) }() // as the flusher does
 	eventually(t, "the appender goes on", func() bool { return len(recorded) > 0 })
 	must(t, <-recorded)
 	if len(answered) > 0 {

@@ -1,0 +1,81 @@
+package replica
+
+import (
+	"context"
+	"time"
+)
+
+// reply answers a call. It must be called once, and does not block.
+type reply[T any] func(T, error)
+
+// waiting is a call that the loop cannot answer yet.
+type waiting[T any] struct {
+	reply reply[T]
+	due   time.Time
+}
+
+// replyToAll answers calls without a value.
+func replyToAll[T any](calls []waiting[T], err error) {
+	var none T
+	for _, w := range calls {
+		w.reply(none, err)
+	}
+}
+
+// dropOverdue answers the overdue calls with err and returns the others.
+func dropOverdue[T any](in []waiting[T], now time.Time, err error) []waiting[T] {
+	var none T
+	kept := in[:0]
+	for _, w := range in {
+		if now.Before(w.due) {
+			kept = append(kept, w)
+			continue
+		}
+		w.reply(none, err)
+	}
+	clear(in[len(kept):])
+	return kept
+}
+
+// result is what a call to another goroutine returns.
+type result[T any] struct {
+	value T
+	err   error
+}
+
+// callLoop has the loop run f, and waits for the reply.
+func callLoop[T any](ctx context.Context, r *Replica, f func(*loop, reply[T])) (none T, err error) {
+	done := make(chan result[T], 1)
+	err = r.inbox.queueCall(func(l *loop) {
+		f(l, func(value T, err error) { done <- result[T]{value, err} })
+	})
+	if err != nil {
+		return none, err
+	}
+	return awaitResult(ctx, done, r.applier.ended) // the loop ends before the applier
+}
+
+// awaitResult waits for a result. It returns ErrStopped if the goroutine that owes it has ended.
+func awaitResult[T any](ctx context.Context, done <-chan result[T], ended <-chan struct{}) (none T, err error) {
+	select {
+	case res := <-done:
+		return res.value, res.err
+	case <-ctx.Done():
+		return none, ctx.Err()
+	case <-ended:
+	}
+	select {
+	case res := <-done:
+		return res.value, res.err
+	default:
+		return none, ErrStopped
+	}
+}
+
+// awaitError is awaitResult for work that returns only an error. It passes to start what reports that.
+func awaitError(ctx context.Context, ended <-chan struct{}, start func(done func(error))) error {
+	done := make(chan result[struct{}], 1)
+	start(func(err error) { done <- result[struct{}]{err: err} })
+	_, err := awaitResult(ctx, done, ended)
+	return err
+}

@@ -1,0 +1,43 @@
+package replica
+
+import (
+	"fmt"
+
+	"go.etcd.io/raft/v3/raftpb"
+)
+
+const (
+	// aloneCatchup entries stay in memory while there are no other members: a member that is
+	// added gets a snapshot anyway.
+	aloneCatchup = 100
+	// fewestCatchup entries stay in memory however large they are, so that a member which is
+	// hardly behind needs no snapshot.
+	fewestCatchup = 16
+)
+
+// compactLog removes log entries from memory that no member needs. A member that does need
+// older entries is sent a snapshot.
+func (l *loop) compactLog() error {
+	const step = 64 // entries; compacting has a price
+	keep, log := l.r.options.CatchupEntries, l.r.deps.Log
+	if l.core.Alone() {
+		keep = min(keep, aloneCatchup)
+	}
+	oldest := l.snapshots.oldest()
+	to := min(max(l.core.applied, keep)-keep, oldest)
+	least := uint64(step)
+	most := min(max(l.core.applied, fewestCatchup)-fewestCatchup, oldest)
+	if over := log.CompactionIndex(l.r.options.CatchupBytes, most); over > to {
+		to, least = over, 1
+	}
+	if to < l.compacted+least {
+		return nil
+	}
+	l.compacted = to
+	// Raft offers this snapshot in place of the entries. The copy that is sent will be newer.
+	log.SetMemorySnapshot(&raftpb.Snapshot{Metadata: snapshotMetadata(l.r.view.Load())})
+	if err := log.Compact(to); err != nil {
+		return fmt.Errorf("compact the log in memory to %d: %w", to, err)
+	}
+	return nil
+}
