@@ -5,6 +5,7 @@ import (
 	"unsafe"
 
 	"kvd/internal/store"
+	"kvd/internal/wire"
 )
 
 // A bulk deletion deletes many keys with one store to each. What a deletion otherwise makes for
@@ -81,7 +82,7 @@ func (d *bulkDeletion) rows(yield func(key, value []byte) bool) {
 	var key, value []byte
 	var values byteSlab
 	for i, e := range d.entries {
-		key, value = d.ref(i).appendRowKey(key[:0]), appendBytes(value[:0], fieldKey, e.key)
+		key, value = d.ref(i).appendRowKey(key[:0]), wire.AppendNonEmpty(value[:0], fieldKey, e.key)
 		if !yield(key, values.copy(value)) {
 			return
 		}

@@ -3,8 +3,6 @@ package mvcc
 import (
 	"fmt"
 
-	"google.golang.org/protobuf/encoding/protowire"
-
 	"kvd/internal/store"
 	"kvd/internal/wire"
 )
@@ -181,13 +179,13 @@ func (v *View) collectRows(g *eventCollector, from, to int64) error {
 			}
 		}
 		last = rev.Main
-		f, err := decode(value)
+		f, err := Parse(value)
 		if err != nil {
 			bad = fmt.Errorf("row %v: %w", rev, err)
 			return false
 		}
-		if g.span.Contains(f.key) {
-			g.add(&Event{key: string(f.key), revision: rev, create: f.create, tombstone: tombstone, rowValue: append([]byte(nil), value...)})
+		if g.span.Contains(f.Key) {
+			g.add(&Event{key: string(f.Key), revision: rev, create: f.Create, tombstone: tombstone, rowValue: append([]byte(nil), value...)})
 		}
 		return true
 	})
@@ -209,31 +207,26 @@ const (
 
 // Append appends the serialized mvccpb.Event, with previous if it is not nil.
 func (e *Event) Append(b, previous []byte) []byte {
+	b = wire.AppendLength(wire.AppendBool(b, eventType, e.tombstone), eventKV, e.kvSize())
 	if e.tombstone {
-		b = wire.AppendLength(appendInt(b, eventType, 1), eventKV, e.kvSize())
-		b = appendInt(appendBytes(b, fieldKey, e.key), fieldMod, e.revision.Main)
+		b = wire.AppendInt(wire.AppendNonEmpty(b, fieldKey, e.key), fieldMod, uint64(e.revision.Main))
 	} else {
-		b = appendMessage(b, eventKV, e.rowValue)
+		b = append(b, e.rowValue...)
 	}
 	if previous != nil {
-		b = appendMessage(b, eventPrevious, previous)
+		b = wire.AppendBytes(b, eventPrevious, previous)
 	}
 	return b
 }
 
 // Size returns the number of bytes that Append appends.
 func (e *Event) Size(previous []byte) int {
-	n := 1 + protowire.SizeBytes(e.kvSize())
+	n := wire.SizeBytes(eventKV, e.kvSize())
 	if e.tombstone {
-		n += 2
+		n += wire.SizeInt(eventType, 1)
 	}
 	if previous != nil {
-		n += 1 + protowire.SizeBytes(len(previous))
+		n += wire.SizeBytes(eventPrevious, len(previous))
 	}
 	return n
-}
-
-func appendMessage(b []byte, field protowire.Number, message []byte) []byte {
-	b = protowire.AppendTag(b, field, protowire.BytesType)
-	return protowire.AppendBytes(b, message)
 }

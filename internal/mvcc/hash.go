@@ -141,11 +141,11 @@ func (h *historyHash) includes(row Revision, tombstone bool, value []byte) (bool
 	if row.Main > h.compacted {
 		return true, nil
 	}
-	f, err := decode(value)
+	f, err := Parse(value)
 	if err != nil {
 		return false, fmt.Errorf("row %v: %w", row, err)
 	}
-	e := h.hashIndex.find(f.key)
+	e := h.hashIndex.find(f.Key)
 	if e == nil {
 		return false, nil
 	}

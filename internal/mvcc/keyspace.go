@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"slices"
+	"sort"
 	"sync/atomic"
 
 	"kvd/internal/store"
@@ -70,20 +71,14 @@ type Keyspace struct {
 }
 
 func newKeyspace(o Options, rows OpenReader) *Keyspace {
-	if o.CacheBytes == 0 {
-		o.CacheBytes = defaultCacheBytes
-	}
-	if o.RecentRevisions == 0 {
-		o.RecentRevisions = defaultRecentRevisions
-	}
 	return &Keyspace{
-		keepRecent:   o.RecentRevisions,
+		keepRecent:   cmp.Or(o.RecentRevisions, defaultRecentRevisions),
 		index:        newIndex(nil),
 		bulkKeys:     int64(cmp.Or(o.BulkKeys, defaultBulkKeys)),
 		current:      1,
 		compacted:    -1,
 		swept:        -1,
-		cache:        newCache(max(o.CacheBytes, 0)),
+		cache:        newCache(max(cmp.Or(o.CacheBytes, defaultCacheBytes), 0)),
 		removedBelow: &atomic.Int64{},
 		openReader:   rows,
 		batch:        &store.Batch{},
@@ -172,15 +167,7 @@ func (k *Keyspace) EvictCache() { k.cache.evict() }
 func (k *Keyspace) recentIndex(rev int64) int { return searchRevision(k.recent, rev) }
 
 func searchRevision(groups []*RevisionEvents, rev int64) int {
-	lo, hi := 0, len(groups)
-	for lo < hi {
-		if mid := (lo + hi) / 2; groups[mid].Revision < rev {
-			lo = mid + 1
-		} else {
-			hi = mid
-		}
-	}
-	return lo
+	return sort.Search(len(groups), func(i int) bool { return groups[i].Revision >= rev })
 }
 
 // Prefetch makes changes of these keys, which come next, wait less for memory.

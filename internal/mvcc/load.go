@@ -159,12 +159,12 @@ func (l *loader) readRow(k, value []byte) error {
 	if err != nil {
 		return err
 	}
-	f, err := decode(value)
+	f, err := Parse(value)
 	if err != nil {
 		return fmt.Errorf("row %v: %w", rev, err)
 	}
 	l.rows.add(loadedRow{
-		key: l.copyKey(f.key), create: f.create, version: f.version, lease: f.lease,
+		key: l.copyKey(f.Key), create: f.Create, version: f.Version, lease: f.Lease,
 		ref: newRowRef(rev.Main, int32(rev.Sub), tombstone), kvSize: uint32(len(value)),
 	})
 	return nil

@@ -76,7 +76,7 @@ func (t *model) remove(sub int64, key string) bool {
 	return true
 }
 
-// kept reports whether the last compaction keptKey the row.
+// kept reports whether the last compaction keeps the row.
 func (t *model) kept(r row) bool {
 	if r.main > t.compacted {
 		return true
@@ -259,7 +259,7 @@ func (p *modelTest) change() {
 	}
 }
 
-func (p *modelTest) take() {
+func (p *modelTest) queueBatch() {
 	if p.batch.Len() > 0 {
 		p.pending = append(p.pending, pendingBatch{p.keys.Revision(), p.batch})
 		p.batch = &store.Batch{}
@@ -268,7 +268,7 @@ func (p *modelTest) take() {
 }
 
 func (p *modelTest) flush() {
-	p.take()
+	p.queueBatch()
 	for _, m := range p.pending {
 		p.index++
 		if err := p.disk.Commit(store.Stamp{Index: p.index, Term: 1}, m.batch); err != nil {
@@ -417,7 +417,7 @@ func TestKeyspaceMatchesModel(t *testing.T) {
 			case 3:
 				p.flush()
 			case 4:
-				p.take()
+				p.queueBatch()
 			case 5:
 				p.compareHash()
 			case 6:

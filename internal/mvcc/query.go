@@ -242,11 +242,11 @@ func (s *valueReader) compareBy(target Target, matches []match) (func(a, b match
 			if err != nil {
 				return nil, err
 			}
-			f, err := decode(kv)
+			f, err := Parse(kv)
 			if err != nil {
 				return nil, err
 			}
-			values[m.record] = f.value
+			values[m.record] = f.Value
 		}
 		return func(a, b match) int { return bytes.Compare(values[a.record], values[b.record]) }, nil
 	default:

@@ -5,7 +5,7 @@ import (
 	"sync/atomic"
 	"unsafe"
 
-	"google.golang.org/protobuf/encoding/protowire"
+	"kvd/internal/wire"
 )
 
 // record is one change of a key: the newest, or one that was overwritten so recently that
@@ -137,38 +137,15 @@ const (
 	fieldLease   = 6
 )
 
-func sizeInt(field protowire.Number, v int64) int {
-	if v == 0 {
-		return 0
-	}
-	return protowire.SizeTag(field) + protowire.SizeVarint(uint64(v))
-}
-
-func appendInt(b []byte, field protowire.Number, v int64) []byte {
-	if v == 0 {
-		return b
-	}
-	b = protowire.AppendTag(b, field, protowire.VarintType)
-	return protowire.AppendVarint(b, uint64(v))
-}
-
-func appendBytes[T string | []byte](b []byte, field protowire.Number, v T) []byte {
-	if len(v) == 0 {
-		return b
-	}
-	b = protowire.AppendTag(b, field, protowire.BytesType)
-	b = protowire.AppendVarint(b, uint64(len(v)))
-	return append(b, v...)
-}
-
 // encodedSize returns the length of what encode returns for a key and a value of these lengths.
 func encodedSize(key int, create, mod, version int64, value int, lease int64) int {
-	n := sizeInt(fieldCreate, create) + sizeInt(fieldMod, mod) + sizeInt(fieldVersion, version) + sizeInt(fieldLease, lease)
+	n := wire.SizeInt(fieldCreate, uint64(create)) + wire.SizeInt(fieldMod, uint64(mod)) +
+		wire.SizeInt(fieldVersion, uint64(version)) + wire.SizeInt(fieldLease, uint64(lease))
 	if key > 0 {
-		n += 1 + protowire.SizeBytes(key)
+		n += wire.SizeBytes(fieldKey, key)
 	}
 	if value > 0 {
-		n += 1 + protowire.SizeBytes(value)
+		n += wire.SizeBytes(fieldValue, value)
 	}
 	return n
 }
@@ -177,65 +154,12 @@ func encodedSize(key int, create, mod, version int64, value int, lease int64) in
 // default values left out.
 func encode(key string, create, mod, version int64, value []byte, lease int64) []byte {
 	b := make([]byte, 0, encodedSize(len(key), create, mod, version, len(value), lease))
-	b = appendBytes(b, fieldKey, key)
-	b = appendInt(b, fieldCreate, create)
-	b = appendInt(b, fieldMod, mod)
-	b = appendInt(b, fieldVersion, version)
-	b = appendBytes(b, fieldValue, value)
-	return appendInt(b, fieldLease, lease)
-}
-
-// fields has the fields of a serialized KeyValue.
-type fields struct {
-	key, value                  []byte // alias the input
-	create, mod, version, lease int64
-}
-
-// decode reads a serialized KeyValue and ignores unknown fields.
-func decode(b []byte) (f fields, err error) {
-	for len(b) > 0 {
-		num, typ, n := protowire.ConsumeTag(b)
-		if n < 0 {
-			return f, protowire.ParseError(n)
-		}
-		b = b[n:]
-		switch {
-		case typ == protowire.VarintType && num >= fieldCreate && num <= fieldLease && num != fieldValue:
-			v, n := protowire.ConsumeVarint(b)
-			if n < 0 {
-				return f, protowire.ParseError(n)
-			}
-			b = b[n:]
-			switch num {
-			case fieldCreate:
-				f.create = int64(v)
-			case fieldMod:
-				f.mod = int64(v)
-			case fieldVersion:
-				f.version = int64(v)
-			case fieldLease:
-				f.lease = int64(v)
-			}
-		case typ == protowire.BytesType && (num == fieldKey || num == fieldValue):
-			v, n := protowire.ConsumeBytes(b)
-			if n < 0 {
-				return f, protowire.ParseError(n)
-			}
-			b = b[n:]
-			if num == fieldKey {
-				f.key = v
-			} else {
-				f.value = v
-			}
-		default:
-			n := protowire.ConsumeFieldValue(num, typ, b)
-			if n < 0 {
-				return f, protowire.ParseError(n)
-			}
-			b = b[n:]
-		}
-	}
-	return f, nil
+	b = wire.AppendNonEmpty(b, fieldKey, key)
+	b = wire.AppendInt(b, fieldCreate, uint64(create))
+	b = wire.AppendInt(b, fieldMod, uint64(mod))
+	b = wire.AppendInt(b, fieldVersion, uint64(version))
+	b = wire.AppendNonEmpty(b, fieldValue, value)
+	return wire.AppendInt(b, fieldLease, uint64(lease))
 }
 
 // KeyValue is a decoded KeyValue message, for callers that need its fields.
@@ -244,11 +168,27 @@ type KeyValue struct {
 	Create, Mod, Version, Lease int64
 }
 
-// Parse reads a serialized KeyValue; the result aliases b.
-func Parse(b []byte) (KeyValue, error) {
-	f, err := decode(b)
-	if err != nil {
+// Parse reads a serialized KeyValue, and ignores unknown fields. The result aliases b.
+func Parse(b []byte) (kv KeyValue, err error) {
+	r := wire.Read(b)
+	for r.Next() {
+		switch {
+		case r.IsBytes(fieldKey):
+			kv.Key = r.Bytes
+		case r.IsVarint(fieldCreate):
+			kv.Create = int64(r.Uint)
+		case r.IsVarint(fieldMod):
+			kv.Mod = int64(r.Uint)
+		case r.IsVarint(fieldVersion):
+			kv.Version = int64(r.Uint)
+		case r.IsBytes(fieldValue):
+			kv.Value = r.Bytes
+		case r.IsVarint(fieldLease):
+			kv.Lease = int64(r.Uint)
+		}
+	}
+	if err := r.Err(); err != nil {
 		return KeyValue{}, fmt.Errorf("parse key-value: %w", err)
 	}
-	return KeyValue{Key: f.key, Value: f.value, Create: f.create, Mod: f.mod, Version: f.version, Lease: f.lease}, nil
+	return kv, nil
 }

@@ -177,11 +177,11 @@ func (s *valueReader) complete(r *record) error {
 	if err != nil {
 		return err
 	}
-	f, err := decode(kv)
+	f, err := Parse(kv)
 	if err != nil {
 		return fmt.Errorf("row %v: %w", r.revision(), err)
 	}
-	r.create, r.version, r.lease, r.partial = f.create, f.version, f.lease, false
+	r.create, r.version, r.lease, r.partial = f.Create, f.Version, f.Lease, false
 	return nil
 }
 

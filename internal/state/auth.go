@@ -8,11 +8,11 @@ import (
 	"slices"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"google.golang.org/protobuf/encoding/protowire"
 
 	"kvd/internal/auth"
 	"kvd/internal/lease"
 	"kvd/internal/mvcc"
+	"kvd/internal/wire"
 )
 
 // accesses returns the ranges that a command reads or writes, in the order in which etcd
@@ -214,23 +214,15 @@ const fieldTokenKey = 52379
 
 // SetTokenKey adds a token key to a request to authenticate.
 func SetTokenKey(r *pb.InternalAuthenticateRequest, key auth.TokenKey) {
-	b := protowire.AppendTag(nil, fieldTokenKey, protowire.BytesType)
-	r.ProtoReflect().SetUnknown(protowire.AppendBytes(b, key.Encode()))
+	r.ProtoReflect().SetUnknown(wire.AppendBytes(nil, fieldTokenKey, key.Encode()))
 }
 
 // TokenKeyOf returns the token key in a request. Requests from etcd have none.
 func TokenKeyOf(r *pb.InternalAuthenticateRequest) (key auth.TokenKey, ok bool) {
-	for b := []byte(r.ProtoReflect().GetUnknown()); len(b) > 0; {
-		num, typ, n := protowire.ConsumeField(b)
-		if n < 0 {
-			return key, false
+	for unknown := wire.Read(r.ProtoReflect().GetUnknown()); unknown.Next(); {
+		if unknown.IsBytes(fieldTokenKey) {
+			return auth.DecodeTokenKey(unknown.Bytes)
 		}
-		if num == fieldTokenKey && typ == protowire.BytesType {
-			_, _, head := protowire.ConsumeTag(b)
-			value, _ := protowire.ConsumeBytes(b[head:])
-			return auth.DecodeTokenKey(value)
-		}
-		b = b[n:]
 	}
 	return key, false
 }

@@ -13,6 +13,7 @@ import (
 
 	"kvd/internal/member"
 	"kvd/internal/store"
+	"kvd/internal/wire"
 )
 
 // Alarm is an alarm that a member has raised.
@@ -23,7 +24,7 @@ type Alarm struct {
 
 // row returns the alarm's row key, which is its serialized message.
 func (a Alarm) row() []byte {
-	return appendInt(appendInt(nil, 1, uint64(a.Member)), 2, uint64(a.Type))
+	return wire.AppendInt(wire.AppendInt(nil, 1, uint64(a.Member)), 2, uint64(a.Type))
 }
 
 func (a Alarm) compare(b Alarm) int {

@@ -1,9 +1,8 @@
 package state
 
 import (
-	"google.golang.org/protobuf/encoding/protowire"
-
 	"kvd/internal/lease"
+	"kvd/internal/wire"
 )
 
 // Header is the response header, which the serving member adds to a reply.
@@ -67,28 +66,6 @@ type (
 	EmptyReply struct{ Revision int64 }
 )
 
-func appendInt(b []byte, num protowire.Number, v uint64) []byte {
-	if v == 0 {
-		return b
-	}
-	return protowire.AppendVarint(protowire.AppendTag(b, num, protowire.VarintType), v)
-}
-
-func sizeInt(num protowire.Number, v uint64) int {
-	if v == 0 {
-		return 0
-	}
-	return protowire.SizeTag(num) + protowire.SizeVarint(v)
-}
-
-func appendBytes(b []byte, num protowire.Number, v []byte) []byte {
-	return protowire.AppendBytes(protowire.AppendTag(b, num, protowire.BytesType), v)
-}
-
-func sizeBytes(num protowire.Number, n int) int {
-	return protowire.SizeTag(num) + protowire.SizeBytes(n)
-}
-
 func number(v bool) uint64 {
 	if v {
 		return 1
@@ -98,34 +75,33 @@ func number(v bool) uint64 {
 
 // AppendTo appends a serialized ResponseHeader.
 func (h Header) AppendTo(b []byte) []byte {
-	b = appendInt(b, 1, h.Cluster)
-	b = appendInt(b, 2, h.Member)
-	b = appendInt(b, 3, uint64(h.Revision))
-	return appendInt(b, 4, h.Term)
+	b = wire.AppendInt(b, 1, h.Cluster)
+	b = wire.AppendInt(b, 2, h.Member)
+	b = wire.AppendInt(b, 3, uint64(h.Revision))
+	return wire.AppendInt(b, 4, h.Term)
 }
 
 func (h Header) size() int {
-	return sizeInt(1, h.Cluster) + sizeInt(2, h.Member) + sizeInt(3, uint64(h.Revision)) + sizeInt(4, h.Term)
+	return wire.SizeInt(1, h.Cluster) + wire.SizeInt(2, h.Member) + wire.SizeInt(3, uint64(h.Revision)) + wire.SizeInt(4, h.Term)
 }
 
 // appendField appends the header as field 1 of a response, at revision rev.
 func (h Header) appendField(b []byte, rev int64) []byte {
 	h.Revision = rev
-	b = protowire.AppendTag(b, 1, protowire.BytesType)
-	b = protowire.AppendVarint(b, uint64(h.size()))
+	b = wire.AppendLength(b, 1, h.size())
 	return h.AppendTo(b)
 }
 
 func (h Header) sizeField(rev int64) int {
 	h.Revision = rev
-	return sizeBytes(1, h.size())
+	return wire.SizeBytes(1, h.size())
 }
 
 // Size returns the number of bytes that AppendTo appends.
 func (r *RangeReply) Size(h Header) int {
-	n := h.sizeField(r.Revision) + sizeInt(3, number(r.More)) + sizeInt(4, uint64(r.Count))
+	n := h.sizeField(r.Revision) + wire.SizeInt(3, number(r.More)) + wire.SizeInt(4, uint64(r.Count))
 	for _, kv := range r.KVs {
-		n += sizeBytes(2, len(kv))
+		n += wire.SizeBytes(2, len(kv))
 	}
 	return n
 }
@@ -134,17 +110,17 @@ func (r *RangeReply) Size(h Header) int {
 func (r *RangeReply) AppendTo(b []byte, h Header) []byte {
 	b = h.appendField(b, r.Revision)
 	for _, kv := range r.KVs {
-		b = appendBytes(b, 2, kv)
+		b = wire.AppendBytes(b, 2, kv)
 	}
-	b = appendInt(b, 3, number(r.More))
-	return appendInt(b, 4, uint64(r.Count))
+	b = wire.AppendInt(b, 3, number(r.More))
+	return wire.AppendInt(b, 4, uint64(r.Count))
 }
 
 // Size returns the number of bytes that AppendTo appends.
 func (r *PutReply) Size(h Header) int {
 	n := h.sizeField(r.Revision)
 	if r.Previous != nil {
-		n += sizeBytes(2, len(r.Previous))
+		n += wire.SizeBytes(2, len(r.Previous))
 	}
 	return n
 }
@@ -153,16 +129,16 @@ func (r *PutReply) Size(h Header) int {
 func (r *PutReply) AppendTo(b []byte, h Header) []byte {
 	b = h.appendField(b, r.Revision)
 	if r.Previous != nil {
-		b = appendBytes(b, 2, r.Previous)
+		b = wire.AppendBytes(b, 2, r.Previous)
 	}
 	return b
 }
 
 // Size returns the number of bytes that AppendTo appends.
 func (r *DeleteReply) Size(h Header) int {
-	n := h.sizeField(r.Revision) + sizeInt(2, uint64(r.Deleted))
+	n := h.sizeField(r.Revision) + wire.SizeInt(2, uint64(r.Deleted))
 	for _, kv := range r.Previous {
-		n += sizeBytes(3, len(kv))
+		n += wire.SizeBytes(3, len(kv))
 	}
 	return n
 }
@@ -170,9 +146,9 @@ func (r *DeleteReply) Size(h Header) int {
 // AppendTo appends a serialized DeleteRangeResponse.
 func (r *DeleteReply) AppendTo(b []byte, h Header) []byte {
 	b = h.appendField(b, r.Revision)
-	b = appendInt(b, 2, uint64(r.Deleted))
+	b = wire.AppendInt(b, 2, uint64(r.Deleted))
 	for _, kv := range r.Previous {
-		b = appendBytes(b, 3, kv)
+		b = wire.AppendBytes(b, 3, kv)
 	}
 	return b
 }
@@ -184,7 +160,7 @@ type sized interface {
 }
 
 // opField returns the field number of the reply in ResponseOp.
-func opField(reply any) protowire.Number {
+func opField(reply any) wire.Number {
 	switch reply.(type) {
 	case *RangeReply:
 		return 1
@@ -207,21 +183,19 @@ func (r *TxnReply) AppendTo(b []byte, h Header) []byte {
 }
 
 func (r *TxnReply) sizeBody() int {
-	n := sizeInt(2, number(r.Succeeded))
+	n := wire.SizeInt(2, number(r.Succeeded))
 	for _, op := range r.Responses {
-		n += sizeBytes(3, sizeBytes(opField(op), sizeInner(op)))
+		n += wire.SizeBytes(3, wire.SizeBytes(opField(op), sizeInner(op)))
 	}
 	return n
 }
 
 func (r *TxnReply) appendBody(b []byte) []byte {
-	b = appendInt(b, 2, number(r.Succeeded))
+	b = wire.AppendInt(b, 2, number(r.Succeeded))
 	for _, op := range r.Responses {
 		num, size := opField(op), sizeInner(op)
-		b = protowire.AppendTag(b, 3, protowire.BytesType)
-		b = protowire.AppendVarint(b, uint64(sizeBytes(num, size)))
-		b = protowire.AppendTag(b, num, protowire.BytesType)
-		b = protowire.AppendVarint(b, uint64(size))
+		b = wire.AppendLength(b, 3, wire.SizeBytes(num, size))
+		b = wire.AppendLength(b, num, size)
 		if nested, ok := op.(*TxnReply); ok {
 			b = nested.appendBody(Header{}.appendField(b, 0))
 		} else {
@@ -244,8 +218,8 @@ func (r *CompactReply) AppendTo(b []byte, h Header) []byte { return h.appendFiel
 // AppendTo appends a serialized LeaseGrantResponse.
 func (r *GrantReply) AppendTo(b []byte, h Header) []byte {
 	b = h.appendField(b, r.Revision)
-	b = appendInt(b, 2, uint64(r.ID))
-	return appendInt(b, 3, uint64(r.TTL))
+	b = wire.AppendInt(b, 2, uint64(r.ID))
+	return wire.AppendInt(b, 3, uint64(r.TTL))
 }
 
 // AppendTo appends a serialized LeaseRevokeResponse.
@@ -256,7 +230,7 @@ func (r *AlarmReply) AppendTo(b []byte, h Header) []byte {
 	b = h.appendField(b, r.Revision)
 	for _, a := range r.Alarms {
 		row := a.row()
-		b = appendBytes(b, 2, row)
+		b = wire.AppendBytes(b, 2, row)
 	}
 	return b
 }
@@ -267,5 +241,5 @@ func (r *EmptyReply) AppendTo(b []byte, h Header) []byte { return h.appendField(
 // AppendTo appends a serialized AuthenticateResponse.
 func (r *TokenReply) AppendTo(b []byte, h Header) []byte {
 	b = h.appendField(b, r.Revision)
-	return appendBytes(b, 2, []byte(r.Token))
+	return wire.AppendBytes(b, 2, []byte(r.Token))
 }

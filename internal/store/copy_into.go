@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+
+	"kvd/internal/atomicfile"
 )
 
 // CopyOptions say how a copy differs from the original.
@@ -65,5 +67,5 @@ func (f *File) copyInto(ctx context.Context, path string, a CopyOptions) (err er
 		return err
 	}
 	to.live.db.NoSync = false // Close may write the free list
-	return errors.Join(to.live.trim(), syncDir(filepath.Dir(path)))
+	return errors.Join(to.live.trim(), atomicfile.SyncDir(filepath.Dir(path)))
 }

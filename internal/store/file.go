@@ -5,7 +5,6 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"os"
 	"path/filepath"
 	"sync"
 	"sync/atomic"
@@ -13,6 +12,8 @@ import (
 
 	bolt "go.etcd.io/bbolt"
 	berrors "go.etcd.io/bbolt/errors"
+
+	"kvd/internal/atomicfile"
 )
 
 // keyFill is how full the pages of bucket key get: nearly, because its rows are appended and
@@ -72,7 +73,7 @@ func (f *File) prepare(h *handle) error {
 		if err != nil {
 			return fmt.Errorf("%s: make buckets: %w", f.path, err)
 		}
-		if err := syncDir(filepath.Dir(f.path)); err != nil {
+		if err := atomicfile.SyncDir(filepath.Dir(f.path)); err != nil {
 			return err
 		}
 	}
@@ -288,12 +289,4 @@ func (f *File) Close() error {
 	err := h.release()
 	f.freeing.Wait()
 	return err
-}
-
-func syncDir(dir string) error {
-	d, err := os.Open(dir)
-	if err != nil {
-		return err
-	}
-	return errors.Join(d.Sync(), d.Close())
 }

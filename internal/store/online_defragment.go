@@ -13,6 +13,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"kvd/internal/atomicfile"
 )
 
 // finishBytes is how much may be left when ReadyToFinish returns true. The committer waits
@@ -248,7 +250,7 @@ func (w *Defragmentation) Finish(ctx context.Context) error {
 	f.defrag, w.newHandle, w.tempPath = nil, nil, ""
 	err := w.source.Close()
 	old := f.swapHandle(fresh)
-	if failed := syncDir(filepath.Dir(f.path)); failed != nil {
+	if failed := atomicfile.SyncDir(filepath.Dir(f.path)); failed != nil {
 		// After a power failure the old name may lead to the old file, without later
 		// commits. So there must not be any.
 		f.failed = w.wrap(fmt.Errorf("the new file is in place but maybe not on disk: %w", failed))

@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+
+	"kvd/internal/atomicfile"
 )
 
 // Replace replaces the file by the one at path, which another member has sent and VerifyFile
@@ -36,7 +38,7 @@ func (f *File) Replace(path string, load func(open func() (Reader, error)) error
 	}
 	f.defrag = nil // its new file has copied the old rows
 	old := f.swapHandle(h)
-	if err := syncDir(filepath.Dir(f.path)); err != nil {
+	if err := atomicfile.SyncDir(filepath.Dir(f.path)); err != nil {
 		f.failed = fmt.Errorf("replace %s: the new file is in place but maybe not on disk: %w", f.path, err)
 		return errors.Join(f.failed, old.release())
 	}

@@ -86,7 +86,7 @@ func BenchmarkPublish(b *testing.B) {
 			for b.Loop() {
 				k.put(fmt.Sprintf("key%05d", i%10000), "value")
 				i++
-				all, _ := k.hub.inbox.take()
+				all, _ := k.hub.inbox.takeAll()
 				k.hub.distributeAll(all[:1])
 				b.StopTimer()
 				for _, s := range sinks {

@@ -79,9 +79,9 @@ func (in *inbox) attend() (discarded int64) {
 	return discarded
 }
 
-// take empties the inbox. The publications are all newer than the discarded revision. During a rest, from which a
-// late signal may wake the hub, take leaves that revision to attend.
-func (in *inbox) take() (publications []publication, discarded int64) {
+// takeAll empties the inbox. The publications are all newer than the discarded revision. During a rest, from which a
+// late signal may wake the hub, takeAll leaves that revision to attend.
+func (in *inbox) takeAll() (publications []publication, discarded int64) {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	if in.resting {

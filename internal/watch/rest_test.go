@@ -77,12 +77,12 @@ func TestProgressIsToldWhileTheHubRests(t *testing.T) {
 func TestAHubThatIsWokenWhileItRestsForgetsNothing(t *testing.T) {
 	for name, woken := range map[string]func(h *Hub, write func()){
 		"before a write": func(h *Hub, write func()) {
-			h.inbox.take()
+			h.inbox.takeAll()
 			write()
 		},
 		"after a write": func(h *Hub, write func()) {
 			write()
-			if _, discarded := h.inbox.take(); discarded > 0 {
+			if _, discarded := h.inbox.takeAll(); discarded > 0 {
 				write()
 				if _, err := h.Watch(Spec{Span: prefix("k")}, h.NewSink(), nil); err != nil {
 					t.Fatal(err)

@@ -139,7 +139,7 @@ func (h *Hub) Run(ctx context.Context) error {
 			return nil
 		case <-h.inbox.wake:
 			h.awaitSending(ctx)
-			publications, discarded := h.inbox.take()
+			publications, discarded := h.inbox.takeAll()
 			if discarded > 0 {
 				h.unsyncAll(discarded)
 			}
