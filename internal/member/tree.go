@@ -136,7 +136,7 @@ func (d *dump) write(action, path, value string) {
 	at.Children[names[len(names)-1]] = &treeNode{
 		Path: path, CreatedIndex: d.CurrentIndex, ModifiedIndex: d.CurrentIndex, Value: value,
 	}
-	d.WatcherHub.EventHistory.note(&event{action, eventNode{path, value, d.CurrentIndex, d.CurrentIndex}})
+	d.WatcherHub.EventHistory.add(&event{action, eventNode{path, value, d.CurrentIndex, d.CurrentIndex}})
 }
 
 // dir returns the directory of that name. If it does not exist, dir makes it at index.
@@ -152,8 +152,8 @@ func (n *treeNode) dir(name string, index uint64) *treeNode {
 	return child
 }
 
-// note adds an event, in place of the oldest if the queue is full.
-func (h *history) note(e *event) {
+// add adds an event, in place of the oldest if the queue is full.
+func (h *history) add(e *event) {
 	q := &h.Queue
 	q.Events[q.Back] = e
 	q.Back = (q.Back + 1) % q.Capacity

@@ -54,22 +54,22 @@ func (w *world) begin(client int) {
 		o.kind = "get"
 	}
 	if o.kind == "get" {
-		w.ask(n, o)
+		w.startRead(n, o)
 	} else if !w.propose(n, o, o.request()) {
 		return
 	}
-	w.note("client %d: %s k%d %s at member %d", client, o.kind, o.key, o.value, n.id)
+	w.tracef("client %d: %s k%d %s at member %d", client, o.kind, o.key, o.value, n.id)
 	w.clients[client] = o
 	w.history = append(w.history, o)
 }
 
-func (w *world) ask(n *node, o *op) {
+func (w *world) startRead(n *node, o *op) {
 	s := n.core.Status()
 	switch {
 	case w.bug == staleReads:
 		o.read(w, n.view)
 	case s.State == raft.StateLeader && n.led == 0: // it answers once it has an entry of its own
-		o.leave(w)
+		o.abandon(w)
 	case s.State == raft.StateLeader && n.core.AloneAt(n.view.Applied):
 		w.did["read of who is alone"]++
 		o.read(w, n.view)
@@ -164,13 +164,13 @@ func (o *op) answer(w *world) {
 		return
 	}
 	o.end, o.known, o.over = w.now, true, true
-	w.note("client %d: %s k%d is answered: %q %v", o.client, o.kind, o.key, o.got, o.ok)
+	w.tracef("client %d: %s k%d is answered: %q %v", o.client, o.kind, o.key, o.got, o.ok)
 }
 
-// leave is the end of the waiting without an answer.
-func (o *op) leave(w *world) {
+// abandon is the end of the waiting without an answer.
+func (o *op) abandon(w *world) {
 	if !o.over {
 		o.over = true
-		w.note("client %d: %s k%d has no answer", o.client, o.kind, o.key)
+		w.tracef("client %d: %s k%d has no answer", o.client, o.kind, o.key)
 	}
 }

@@ -139,7 +139,7 @@ func (w *world) misfound(kind string, id uint64, d directory) {
 }
 
 func (w *world) put(kind string, n *node, d directory) {
-	w.note("member %d: %s; log %s, database %s", n.id, kind, d.logOf, d.dataOf)
+	w.tracef("member %d: %s; log %s, database %s", n.id, kind, d.logOf, d.dataOf)
 	w.did[kind]++
 	n.directory = d
 }
@@ -151,7 +151,7 @@ func (w *world) pick(from []directory) directory {
 // keepCopy copies some member's directory, as a backup of its host does.
 func (w *world) keepCopy() {
 	if n := w.some(func(n *node) bool { return !n.removed && n.moved == nil }); n != nil && w.moves > 0 {
-		w.note("member %d is copied", n.id)
+		w.tracef("member %d is copied", n.id)
 		w.copies[n.id] = append(w.copies[n.id], n.copied(w))
 	}
 }
@@ -348,7 +348,7 @@ func (w *world) mend() {
 		case n.foreign() && w.now > m.since+operatorWait:
 			n.refuse("kept out", errSilent)
 		case !n.foreign() && n.view.Applied >= m.behind:
-			w.note("member %d has caught up", id)
+			w.tracef("member %d has caught up", id)
 			w.did["caught up"]++
 			n.moved = nil
 		}
@@ -374,7 +374,7 @@ func (w *world) replace(n *node) {
 		w.change(leader, addition(m.fresh.id, false))
 		return
 	}
-	w.note("member %d has taken the place of %d", m.fresh.id, n.id)
+	w.tracef("member %d has taken the place of %d", m.fresh.id, n.id)
 	w.did["replaced"]++
 	n.moved = nil
 }

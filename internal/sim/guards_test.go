@@ -95,8 +95,8 @@ func (n *node) checkStart() error {
 	})
 }
 
-// look is what a member that runs does once a second. It may end by it.
-func (n *node) look() {
+// compareHistories is what a member that runs does once a second. It may end by it.
+func (n *node) compareHistories() {
 	if n.founding && n.view.Applied < n.origin.Index || n.w.bug == unaskedFounders { // the watch would wait for the founders' entries
 		return
 	}
@@ -150,7 +150,7 @@ func (n *node) catchRegression() {
 // refuse ends a member until an operator comes. That must not happen to one whose files nobody has
 // touched, but to a founder that a forgotten host knows as one that has run: nobody can tell which is meant.
 func (n *node) refuse(how string, why error) {
-	n.w.note("member %d is %s: %v", n.id, how, why)
+	n.w.tracef("member %d is %s: %v", n.id, how, why)
 	if n.moved != nil {
 		n.moved.refused = true
 		n.w.did[how]++

@@ -18,11 +18,11 @@ import (
 // heal heals everything and lets the members come to rest: one leader, all
 // at its commit index.
 func (w *world) heal() {
-	w.note("everything heals")
+	w.tracef("everything heals")
 	clear(w.blocked)
 	for _, o := range w.clients {
 		if o != nil {
-			o.leave(w)
+			o.abandon(w)
 		}
 	}
 	for _, id := range w.ids {
@@ -156,11 +156,11 @@ func (w *world) finalReads() {
 		for key := range keys {
 			o := &op{client: clients, kind: "get", key: key, begin: w.now, end: math.MaxInt64}
 			w.history = append(w.history, o)
-			w.ask(n, o)
+			w.startRead(n, o)
 			for end := w.now + 2000; !o.over; w.now++ {
 				w.check(w.now < end, "member %d does not answer a read: %s", n.id, w)
 				if w.now%100 == 99 { // it may have been lost with a leader
-					w.ask(n, o)
+					w.startRead(n, o)
 				}
 				w.round()
 			}

@@ -51,7 +51,7 @@ func (w *world) lease() {
 		id = lease.ID(w.promises.newest)
 		ttl := int64(w.random.IntN(mostTTL) + 1)
 		w.promises.asked[w.request+1] = w.clock()
-		w.note("member %d: lease %d for %d s, request %d", n.id, id, ttl, w.request+1)
+		w.tracef("member %d: lease %d for %d s, request %d", n.id, id, ttl, w.request+1)
 		w.propose(n, nil, &state.Request{LeaseGrant: &pb.LeaseGrantRequest{ID: int64(id), TTL: ttl}})
 	case 3:
 		w.propose(n, nil, &state.Request{LeaseRevoke: &pb.LeaseRevokeRequest{ID: int64(id)}})
@@ -104,7 +104,7 @@ func (n *node) renew(id lease.ID) {
 	}
 	n.w.promises.promise(id, until)
 	n.w.promises.renewed++
-	n.w.note("member %d renews lease %d", n.id, id)
+	n.w.tracef("member %d renews lease %d", n.id, id)
 }
 
 // expire proposes the end of leases that are over.
@@ -113,7 +113,7 @@ func (n *node) expire() {
 		return
 	}
 	for _, id := range n.deadlines.Expired(n.w.clock(), expireMost) {
-		n.w.note("member %d finds lease %d at its end, request %d", n.id, id, n.w.request+1)
+		n.w.tracef("member %d finds lease %d at its end, request %d", n.id, id, n.w.request+1)
 		n.w.promises.expired[n.w.request+1] = n.id
 		if n.w.propose(n, nil, &state.Request{LeaseRevoke: &pb.LeaseRevokeRequest{ID: int64(id)}}) {
 			n.deadlines.Proposed(id)
@@ -150,7 +150,7 @@ func (p *promises) judge(w *world, index, request uint64, c state.LeaseChange) {
 	}
 	p.applied = index
 	id := c.Lease.ID
-	w.note("entry %d, request %d: lease %d, ended: %v", index, request, id, c.Ended)
+	w.tracef("entry %d, request %d: lease %d, ended: %v", index, request, id, c.Ended)
 	if !c.Ended {
 		p.granted++
 		p.until[id] = p.asked[request].Add(time.Duration(c.Lease.TTL) * time.Second)

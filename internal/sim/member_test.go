@@ -134,15 +134,15 @@ func (n *node) crash() {
 		n.write(n.appends[0]) // nobody hears that it is written
 	}
 	at := before + n.w.random.IntN(n.disk.Ops()-before+1)
-	n.w.note("of its operations %d to %d, %d are done", before, n.disk.Ops(), at)
+	n.w.tracef("of its operations %d to %d, %d are done", before, n.disk.Ops(), at)
 	n.disk, n.last, n.w.commits[n.id] = n.disk.crashed(n.w, at), n.held(), 0
 	for _, waiting := range []map[uint64]*op{n.pending, n.reads} {
 		for _, id := range slices.Sorted(maps.Keys(waiting)) {
-			waiting[id].leave(n.w)
+			waiting[id].abandon(n.w)
 		}
 	}
 	for _, o := range n.behind {
-		o.leave(n.w)
+		o.abandon(n.w)
 	}
 	n.up, n.core, n.machine, n.log, n.view = false, nil, nil, nil, nil
 }
@@ -200,7 +200,7 @@ func (n *node) tick() {
 	n.work()
 	n.expire()
 	if n.ticks++; n.ticks%lookTicks == 1 {
-		n.look()
+		n.compareHistories()
 	}
 }
 
@@ -208,7 +208,7 @@ func (n *node) tick() {
 func (n *node) step(m *raftpb.Message) {
 	defer n.catchRegression()
 	if err := n.core.Step(m); err != nil {
-		n.w.note("member %d: %v", n.id, err)
+		n.w.tracef("member %d: %v", n.id, err)
 	}
 	n.work()
 }
@@ -233,7 +233,7 @@ func (n *node) write(m *raftpb.Message) {
 	if m.GetTerm() != 0 {
 		hard = &raftpb.HardState{Term: m.Term, Vote: m.Vote, Commit: m.Commit}
 	}
-	n.w.note("member %d writes %s", n.id, describe(m))
+	n.w.tracef("member %d writes %s", n.id, describe(m))
 	if s := m.GetSnapshot(); s != nil {
 		meta := s.GetMetadata()
 		must(n.log.Reset(wal.Snapshot{Index: meta.GetIndex(), Term: meta.GetTerm(), ConfState: meta.GetConfState()}, hard))
@@ -282,7 +282,7 @@ func (n *node) apply() {
 	n.work()
 	if n.view.Members.Removed(member.ID(n.id)) && !n.removed {
 		n.removed, n.leaves = true, n.w.now+removalGrace
-		n.w.note("member %d has applied its removal", n.id)
+		n.w.tracef("member %d has applied its removal", n.id)
 	}
 }
 
@@ -352,7 +352,7 @@ func (n *node) flush() {
 	n.rows = nil
 	n.machine.MarkStored(n.view.Keys.Revision())
 	if n.view.Applied >= n.marked+markEntries && len(n.appends) == 0 {
-		n.w.note("member %d marks %d", n.id, n.view.Applied)
+		n.w.tracef("member %d marks %d", n.id, n.view.Applied)
 		must(n.log.MarkSnapshot(wal.Snapshot{Index: n.view.Applied, Term: n.view.Term, ConfState: n.view.Members.ConfState()}))
 		n.marked = n.view.Applied
 	}

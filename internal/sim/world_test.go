@@ -109,8 +109,8 @@ func must(err error) {
 	}
 }
 
-// note adds a line to the trace.
-func (w *world) note(format string, args ...any) {
+// tracef adds a line to the trace.
+func (w *world) tracef(format string, args ...any) {
 	line := fmt.Sprintf("%5d %s", w.now, fmt.Sprintf(format, args...))
 	h := fnv.New64a()
 	fmt.Fprintf(h, "%d", w.sum)
@@ -250,19 +250,19 @@ func (w *world) turn() {
 		w.cut()
 	case p < 9922:
 		if n := w.some(func(n *node) bool { return n.up && !n.removed }); n != nil {
-			w.note("member %d crashes", n.id)
+			w.tracef("member %d crashes", n.id)
 			w.did["crash"]++
 			n.crash()
 		}
 	case p < 9945:
 		if n := w.some(mayStart); n != nil {
-			w.note("member %d starts", n.id)
+			w.tracef("member %d starts", n.id)
 			n.start()
 		}
 	case p < 9960:
 		if n := w.some(func(n *node) bool { return n.up }); n != nil {
 			w.did["pause"]++
-			w.note("member %d paused: %v", n.id, !n.paused)
+			w.tracef("member %d paused: %v", n.id, !n.paused)
 			if n.paused {
 				n.resume()
 			} else {
@@ -279,7 +279,7 @@ func (w *world) client() {
 	c := w.random.IntN(clients)
 	if o := w.clients[c]; o != nil && !o.over {
 		if w.now-o.begin > patient {
-			o.leave(w)
+			o.abandon(w)
 		}
 		return
 	}
@@ -308,11 +308,11 @@ func (w *world) cut() {
 	switch w.random.IntN(4) {
 	case 0, 1: // everything is whole again
 		clear(w.blocked)
-		w.note("the network is whole")
+		w.tracef("the network is whole")
 	case 2: // one way
 		from, to := ids[w.random.IntN(len(ids))], ids[w.random.IntN(len(ids))]
 		w.blocked[[2]uint64{from, to}] = true
-		w.note("cut %d to %d", from, to)
+		w.tracef("cut %d to %d", from, to)
 	default: // two sides
 		side := map[uint64]bool{}
 		for _, id := range ids {
@@ -325,7 +325,7 @@ func (w *world) cut() {
 				}
 			}
 		}
-		w.note("split %v", side)
+		w.tracef("split %v", side)
 	}
 }
 
@@ -352,7 +352,7 @@ func (w *world) pass(p *packet, lost bool) {
 	to := w.nodes[p.to]
 	arrives := !lost && to != nil && to.up && !to.paused && !w.blocked[[2]uint64{p.from, p.to}] && to.admits(p)
 	if arrives {
-		w.note("%d to %d: %s", p.from, p.to, raft.DescribeMessage(p.m, func([]byte) string { return "" }))
+		w.tracef("%d to %d: %s", p.from, p.to, raft.DescribeMessage(p.m, func([]byte) string { return "" }))
 		if p.image != nil {
 			to.images[p.m.GetSnapshot().GetMetadata().GetIndex()] = p.image
 		}
@@ -389,13 +389,13 @@ func (w *world) operate() {
 		if len(w.nodes) < 6 && len(all) < 5 {
 			id := w.join(n).id
 			learner := w.random.IntN(3) > 0
-			w.note("member %d is added, learner: %v", id, learner)
+			w.tracef("member %d is added, learner: %v", id, learner)
 			w.change(n, addition(id, learner))
 		}
 	case 2:
 		for _, m := range all {
 			if m.Learner {
-				w.note("member %s is promoted", m.ID)
+				w.tracef("member %s is promoted", m.ID)
 				c := addition(uint64(m.ID), false)
 				c.Promote = true
 				w.change(n, c)
@@ -404,20 +404,20 @@ func (w *world) operate() {
 	case 3:
 		if len(all) > w.least {
 			m := all[w.random.IntN(len(all))]
-			w.note("member %s is removed", m.ID)
+			w.tracef("member %s is removed", m.ID)
 			w.change(n, member.Change{Type: raftpb.ConfChangeRemoveNode, ID: m.ID, Member: member.Member{ID: m.ID}})
 		}
 	case 4:
 		if s := n.core.Status(); s.State == raft.StateLeader && len(n.core.Voters()) > 0 {
 			to := n.core.Voters()[w.random.IntN(len(n.core.Voters()))]
-			w.note("member %d is to hand over to %d", n.id, to)
+			w.tracef("member %d is to hand over to %d", n.id, to)
 			n.core.Transfer(to)
 			w.did["transfer"]++
 			n.work()
 		}
 	default:
 		if rev := n.view.Keys.Revision() - 5; rev > max(n.view.Keys.Compacted(), 1) {
-			w.note("compacted to %d", rev)
+			w.tracef("compacted to %d", rev)
 			w.propose(n, nil, &state.Request{Compaction: &pb.CompactionRequest{Revision: rev}})
 		}
 	}

@@ -103,7 +103,7 @@ func (t *Tail) Next(index, term uint64, limit int) ([]Encoded, error) {
 			t.commit = max(t.commit, index)
 		}
 		if n := t.final(index); n > 0 && (reached || len(t.buffer) >= limit) {
-			return t.take(n, limit), nil
+			return t.handOut(n, limit), nil
 		}
 		rec, err := t.in.next()
 		if errors.Is(err, io.EOF) {
@@ -141,8 +141,8 @@ func (t *Tail) final(index uint64) int {
 	return int(min(to-t.last.index, uint64(len(t.after))))
 }
 
-// take hands out the first n entries, fewer if they exceed limit bytes.
-func (t *Tail) take(n, limit int) []Encoded {
+// handOut returns the first n entries, fewer if they exceed limit bytes.
+func (t *Tail) handOut(n, limit int) []Encoded {
 	t.out = t.out[:0]
 	bytes := 0
 	for _, e := range t.after[:n] {
