@@ -11,6 +11,7 @@ import (
 	"testing"
 
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 )
 
 // TestConversation plays the goldens: blocks of commands, a line of dashes and
@@ -20,10 +21,7 @@ func TestConversation(t *testing.T) {
 	paths := []string{"testdata/book.txt", "testdata/deadlines.txt"}
 	for _, path := range paths {
 		t.Run(path, func(t *testing.T) {
-			text, err := os.ReadFile(path)
-			if err != nil {
-				t.Fatal(err)
-			}
+			text := testkit.Value(os.ReadFile(path))(t)
 			s := newScene(t)
 			for i, block := range strings.Split(strings.TrimSpace(string(text)), "\n\n") {
 				commands, want, ok := strings.Cut(block+"\n", "\n----\n")
@@ -61,9 +59,7 @@ func newScene(t *testing.T) *scene {
 
 func (s *scene) reload() {
 	r, err := s.mem.Read()
-	if err != nil {
-		s.t.Fatal(err)
-	}
+	testkit.Must(s.t, err)
 	defer r.Close()
 	if s.leases, err = Load(r); err != nil {
 		s.t.Fatal(err)
@@ -73,18 +69,13 @@ func (s *scene) reload() {
 func (s *scene) answer(c []string) string {
 	var rows store.Batch
 	out := s.do(c, &rows)
-	if err := s.mem.Commit(store.Stamp{}, &rows); err != nil {
-		s.t.Fatal(err)
-	}
+	testkit.Must(s.t, s.mem.Commit(store.Stamp{}, &rows))
 	return out
 }
 
 func (s *scene) do(c []string, rows *store.Batch) string {
 	n := func(i int) int64 {
-		v, err := strconv.ParseInt(c[i], 0, 64)
-		if err != nil {
-			s.t.Fatal(err)
-		}
+		v := testkit.Value(strconv.ParseInt(c[i], 0, 64))(s.t)
 		return v
 	}
 	switch c[0] {
@@ -145,10 +136,7 @@ func show(v View) string {
 
 func (s *scene) rows() string {
 	var out strings.Builder
-	r, err := s.mem.Read()
-	if err != nil {
-		s.t.Fatal(err)
-	}
+	r := testkit.Value(s.mem.Read())(s.t)
 	defer r.Close()
 	r.Scan(store.Lease, nil, nil, func(key, value []byte) bool {
 		fmt.Fprintf(&out, "%x = %x\n", key, value)

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"kvd/internal/store"
-	"kvd/internal/testseed"
+	"kvd/internal/testkit"
 )
 
 // clock is a time that stands still until it is told otherwise.
@@ -31,14 +31,8 @@ func (c clock) at(s string) time.Time { return c.zero.Add(c.duration(s)) }
 // crowdOf grants n leases, of ttl(i) seconds.
 func crowdOf(t testing.TB, n int, ttl func(i int) int64) View {
 	t.Helper()
-	r, err := store.NewMem().Read()
-	if err != nil {
-		t.Fatal(err)
-	}
-	b, err := Load(r)
-	if err != nil {
-		t.Fatal(err)
-	}
+	r := testkit.Value(store.NewMem().Read())(t)
+	b := testkit.Value(Load(r))(t)
 	var rows store.Batch
 	for i := range n {
 		if _, err := b.Grant(ID(i+1), ttl(i), 1, &rows); err != nil {
@@ -134,7 +128,7 @@ func TestCrowdIsSpreadAsEtcdDoes(t *testing.T) {
 // TestDeadlinesAgreeWithASlowList plays random sets, removals and expiries on
 // a list that is searched from end to end.
 func TestDeadlinesAgreeWithASlowList(t *testing.T) {
-	seed := testseed.New(t, testseed.Variable)
+	seed := testkit.Seed(t)
 	random := rand.New(rand.NewPCG(seed, 0))
 	d := Deadlines{Retry: 3 * time.Second}
 	slow := map[ID]time.Time{} // when each comes out next

@@ -13,26 +13,17 @@ import (
 	"testing"
 
 	"kvd/internal/store"
-	"kvd/internal/testseed"
+	"kvd/internal/testkit"
 )
 
 // TestLeasesOfEtcdAreRead loads what etcd 3.7.3 wrote; store/testdata/README.md
 // says what it had been through.
 func TestLeasesOfEtcdAreRead(t *testing.T) {
-	f, err := store.Open(unpack(t, "testdata/etcd-3.7.3.db.gz"), store.Options{})
-	if err != nil {
-		t.Fatal(err)
-	}
+	f := testkit.Value(store.Open(unpack(t, "testdata/etcd-3.7.3.db.gz"), store.Options{}))(t)
 	defer f.Close()
-	r, err := f.Read()
-	if err != nil {
-		t.Fatal(err)
-	}
+	r := testkit.Value(f.Read())(t)
 	defer r.Close()
-	b, err := Load(r)
-	if err != nil {
-		t.Fatal(err)
-	}
+	b := testkit.Value(Load(r))(t)
 	ttls := map[int64]int{}
 	for _, l := range b.View().All() {
 		ttls[l.TTL]++
@@ -50,23 +41,12 @@ func TestLeasesOfEtcdAreRead(t *testing.T) {
 
 func unpack(t *testing.T, name string) (path string) {
 	t.Helper()
-	packed, err := os.Open(name)
-	if err != nil {
-		t.Fatal(err)
-	}
+	packed := testkit.Value(os.Open(name))(t)
 	defer packed.Close()
-	z, err := gzip.NewReader(packed)
-	if err != nil {
-		t.Fatal(err)
-	}
-	image, err := io.ReadAll(z)
-	if err != nil {
-		t.Fatal(err)
-	}
+	z := testkit.Value(gzip.NewReader(packed))(t)
+	image := testkit.Value(io.ReadAll(z))(t)
 	path = filepath.Join(t.TempDir(), "db")
-	if err := os.WriteFile(path, image, 0o600); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, os.WriteFile(path, image, 0o600))
 	return path
 }
 
@@ -79,13 +59,8 @@ func TestDamagedRowIsNamed(t *testing.T) {
 		m := store.NewMem()
 		var b store.Batch
 		b.Put(store.Lease, rowKey(1001), []byte(value))
-		if err := m.Commit(store.Stamp{}, &b); err != nil {
-			t.Fatal(err)
-		}
-		r, err := m.Read()
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, m.Commit(store.Stamp{}, &b))
+		r := testkit.Value(m.Read())(t)
 		if _, err := Load(r); err == nil || !strings.Contains(err.Error(), "lease 00000000000003e9: the row is damaged") {
 			t.Errorf("%s: %v", name, err)
 		}
@@ -100,7 +75,7 @@ func TestRowSkipsUnknownFields(t *testing.T) {
 }
 
 func TestRowsSurviveTheRoundTrip(t *testing.T) {
-	seed := testseed.New(t, testseed.Variable)
+	seed := testkit.Seed(t)
 	random := rand.New(rand.NewPCG(seed, 0))
 	for range 1000 {
 		want := Lease{ID(random.Uint64() | 1), int64(random.Uint64()), int64(random.Uint64N(3))}
@@ -114,7 +89,7 @@ func TestRowsSurviveTheRoundTrip(t *testing.T) {
 // TestBookAgreesWithASlowOne plays random commands on a map of maps, and looks
 // again at views that were taken on the way.
 func TestBookAgreesWithASlowOne(t *testing.T) {
-	seed := testseed.New(t, testseed.Variable)
+	seed := testkit.Seed(t)
 	random := rand.New(rand.NewPCG(seed, 0))
 	s := newScene(t)
 	slow := map[ID]map[string]bool{}

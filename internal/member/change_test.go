@@ -8,6 +8,8 @@ import (
 
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
+
+	"kvd/internal/testkit"
 )
 
 func TestChangesAreWrittenAsEtcdDoes(t *testing.T) {
@@ -29,10 +31,7 @@ func TestChangesAreWrittenAsEtcdDoes(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			cc := c.change.Entry(c.request)
-			wire, err := proto.MarshalOptions{Deterministic: true}.Marshal(cc)
-			if err != nil {
-				t.Fatal(err)
-			}
+			wire := testkit.Value(proto.MarshalOptions{Deterministic: true}.Marshal(cc))(t)
 			want := c.head
 			if c.context != "" {
 				want += hex.EncodeToString([]byte{0x22, byte(len(c.context))}) + hex.EncodeToString([]byte(c.context))
@@ -41,9 +40,7 @@ func TestChangesAreWrittenAsEtcdDoes(t *testing.T) {
 				t.Errorf("wrote %s\nwant  %s", got, want)
 			}
 			var read raftpb.ConfChange
-			if err := proto.Unmarshal(wire, &read); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Must(t, proto.Unmarshal(wire, &read))
 			if back, err := ParseChange(&read); err != nil || !reflect.DeepEqual(back, c.change) {
 				t.Errorf("read %+v, %v", back, err)
 			}

@@ -14,6 +14,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 )
 
 // Both were written by the same etcd 3.7.3: its file after it was stopped, and
@@ -26,19 +27,10 @@ const (
 
 func unpack(t *testing.T, name string) []byte {
 	t.Helper()
-	packed, err := os.Open(name)
-	if err != nil {
-		t.Fatal(err)
-	}
+	packed := testkit.Value(os.Open(name))(t)
 	defer packed.Close()
-	z, err := gzip.NewReader(packed)
-	if err != nil {
-		t.Fatal(err)
-	}
-	content, err := io.ReadAll(z)
-	if err != nil {
-		t.Fatal(err)
-	}
+	z := testkit.Value(gzip.NewReader(packed))(t)
+	content := testkit.Value(io.ReadAll(z))(t)
 	return content
 }
 
@@ -46,17 +38,9 @@ func unpack(t *testing.T, name string) []byte {
 func etcdReader(t *testing.T) store.Reader {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "db")
-	if err := os.WriteFile(path, unpack(t, etcdFile), 0o600); err != nil {
-		t.Fatal(err)
-	}
-	f, err := store.Open(path, store.Options{})
-	if err != nil {
-		t.Fatal(err)
-	}
-	r, err := f.Read()
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, os.WriteFile(path, unpack(t, etcdFile), 0o600))
+	f := testkit.Value(store.Open(path, store.Options{}))(t)
+	r := testkit.Value(f.Read())(t)
 	t.Cleanup(func() { r.Close(); f.Close() })
 	return r
 }
@@ -65,10 +49,7 @@ func etcdReader(t *testing.T) store.Reader {
 // been through, and compares all rows.
 func TestRowsAreByteForByteEtcds(t *testing.T) {
 	theirs := etcdReader(t)
-	loaded, err := Load(theirs)
-	if err != nil {
-		t.Fatal(err)
-	}
+	loaded := testkit.Value(Load(theirs))(t)
 	if len(loaded.Members()) != 2 || len(loaded.View().RemovedIDs()) != 1 || loaded.ClusterVersion() != (Version{3, 7, 0}) {
 		t.Fatalf("etcd's file holds\n%s", show(loaded.View()))
 	}
@@ -97,15 +78,11 @@ func TestRowsAreByteForByteEtcds(t *testing.T) {
 			t.Fatal(out)
 		}
 	}
-	if err := s.members.SetAttributes(voter.ID, "m1", []string{"http://127.0.0.1:32379"}, &rows); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, s.members.SetAttributes(voter.ID, "m1", []string{"http://127.0.0.1:32379"}, &rows))
 	s.members.SetVersion(Version{3, 7, 0}, &rows)
 	s.members.SetDowngrade(Downgrade{Target: "3.6.0", Enabled: true}, &rows)
 	s.members.SetDowngrade(Downgrade{}, &rows)
-	if err := s.mem.Commit(store.Stamp{}, &rows); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, s.mem.Commit(store.Stamp{}, &rows))
 	ours := s.reader()
 	for _, bucket := range []store.Bucket{store.Members, store.MembersRemoved, store.Cluster} {
 		compare(t, bucket, theirs, ours)
@@ -133,10 +110,7 @@ func compare(t *testing.T, bucket store.Bucket, a, b store.Reader) {
 // those that came out by ID.
 func TestTreeIsByteForByteEtcds(t *testing.T) {
 	want := snapshotData(t)
-	b, err := Load(etcdReader(t))
-	if err != nil {
-		t.Fatal(err)
-	}
+	b := testkit.Value(Load(etcdReader(t)))(t)
 	if got := b.Tree(); !bytes.Equal(got, want) {
 		t.Errorf("wrote\n%.2500s\netcd\n%.2500s", got, want)
 	}
@@ -158,9 +132,7 @@ func snapshotData(t *testing.T) []byte {
 		if field == 2 {
 			inner, _ := protowire.ConsumeBytes(envelope[n:])
 			var snapshot raftpb.Snapshot
-			if err := proto.Unmarshal(inner, &snapshot); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Must(t, proto.Unmarshal(inner, &snapshot))
 			return snapshot.GetData()
 		}
 		envelope = envelope[n+size:]
@@ -177,9 +149,7 @@ func TestTreeOfManyMembersStaysReadable(t *testing.T) {
 		s.change(Change{Type: raftpb.ConfChangeAddNode, ID: id, Member: Member{ID: id, PeerURLs: []string{id.String()}}}, &rows)
 	}
 	var d dump
-	if err := json.Unmarshal(s.members.Tree(), &d); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, json.Unmarshal(s.members.Tree(), &d))
 	members := d.Root.Children["0"].Children["members"]
 	if len(members.Children) != 1500 || members.Children["5dc"].Children["raftAttributes"].Value != `{"peerURLs":["5dc"]}` {
 		t.Errorf("%d members", len(members.Children))

@@ -11,15 +11,13 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 )
 
 // TestConversation plays testdata/book.txt: blocks of commands, a line of dashes
 // and the answer. A change is validated, then applied and committed.
 func TestConversation(t *testing.T) {
-	text, err := os.ReadFile("testdata/book.txt")
-	if err != nil {
-		t.Fatal(err)
-	}
+	text := testkit.Value(os.ReadFile("testdata/book.txt"))(t)
 	s := &scene{t: t, mem: store.NewMem(), views: map[string]View{}}
 	s.reload()
 	for i, block := range strings.Split(strings.TrimSpace(string(text)), "\n\n") {
@@ -47,10 +45,7 @@ type scene struct {
 }
 
 func (s *scene) reader() store.Reader {
-	r, err := s.mem.Read()
-	if err != nil {
-		s.t.Fatal(err)
-	}
+	r := testkit.Value(s.mem.Read())(s.t)
 	return r
 }
 
@@ -64,9 +59,7 @@ func (s *scene) reload() {
 func (s *scene) answer(c []string) string {
 	var rows store.Batch
 	out := s.do(c, &rows)
-	if err := s.mem.Commit(store.Stamp{}, &rows); err != nil {
-		s.t.Fatal(err)
-	}
+	testkit.Must(s.t, s.mem.Commit(store.Stamp{}, &rows))
 	return out
 }
 
@@ -87,10 +80,7 @@ func (s *scene) do(c []string, rows *store.Batch) string {
 			return err.Error() + "\n"
 		}
 	case "version":
-		v, err := ParseVersion(c[1])
-		if err != nil {
-			s.t.Fatal(err)
-		}
+		v := testkit.Value(ParseVersion(c[1]))(s.t)
 		s.members.SetVersion(v, rows)
 	case "downgrade":
 		s.members.SetDowngrade(Downgrade{Target: c[1], Enabled: true}, rows)
@@ -119,10 +109,7 @@ func (s *scene) do(c []string, rows *store.Batch) string {
 
 // change sends c through the log's form, as the machine gets it.
 func (s *scene) change(c Change, rows *store.Batch) string {
-	c, err := ParseChange(c.Entry(1))
-	if err != nil {
-		s.t.Fatal(err)
-	}
+	c = testkit.Value(ParseChange(c.Entry(1)))(s.t)
 	if err := s.members.Validate(c, 1); err != nil {
 		return err.Error() + "\n"
 	}
@@ -131,10 +118,7 @@ func (s *scene) change(c Change, rows *store.Batch) string {
 }
 
 func (s *scene) id(text string) ID {
-	n, err := strconv.ParseUint(text, 16, 64)
-	if err != nil {
-		s.t.Fatal(err)
-	}
+	n := testkit.Value(strconv.ParseUint(text, 16, 64))(s.t)
 	return ID(n)
 }
 
@@ -239,13 +223,8 @@ func TestDamagedRowsAreNamed(t *testing.T) {
 		m := store.NewMem()
 		var b store.Batch
 		b.Put(r.bucket, []byte(r.key), []byte(r.value))
-		if err := m.Commit(store.Stamp{}, &b); err != nil {
-			t.Fatal(err)
-		}
-		reader, err := m.Read()
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, m.Commit(store.Stamp{}, &b))
+		reader := testkit.Value(m.Read())(t)
 		if _, err := Load(reader); err == nil || !strings.HasPrefix(err.Error(), want) {
 			t.Errorf("%v, want %s", err, want)
 		}

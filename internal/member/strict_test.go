@@ -9,6 +9,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 )
 
 // TestStrictChecks has a cluster as one word: a letter a member, in order of
@@ -90,10 +91,7 @@ func TestStrictChecks(t *testing.T) {
 
 func sightOf(t *testing.T, cluster string) (View, Connections) {
 	t.Helper()
-	b, err := Load(mustRead(t, store.NewMem()))
-	if err != nil {
-		t.Fatal(err)
-	}
+	b := testkit.Value(Load(mustRead(t, store.NewMem())))(t)
 	now := time.Unix(1_000_000, 0)
 	since := map[ID]time.Time{}
 	for i, letter := range cluster {
@@ -116,10 +114,7 @@ func sightOf(t *testing.T, cluster string) (View, Connections) {
 
 func mustRead(t *testing.T, m *store.Mem) store.Reader {
 	t.Helper()
-	r, err := m.Read()
-	if err != nil {
-		t.Fatal(err)
-	}
+	r := testkit.Value(m.Read())(t)
 	return r
 }
 
@@ -149,22 +144,16 @@ func TestALearnerIsReadyWhenItHasAlmostEverything(t *testing.T) {
 func TestABadURLIsSurvived(t *testing.T) {
 	mem, rows := store.NewMem(), &store.Batch{}
 	b, err := Load(mustRead(t, mem))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	b.Apply(Change{Type: raftpb.ConfChangeAddNode, ID: 1, Member: Member{ID: 1, PeerURLs: []string{"http://a:1"}}}, rows)
 	for _, urls := range [][]string{{"notaurl", "://", "http://[::1"}, {}, nil} {
 		c := Change{Type: raftpb.ConfChangeUpdateNode, ID: 1, Member: Member{ID: 1, PeerURLs: urls}}
 		if c, err = ParseChange(c.Entry(1)); err != nil {
 			t.Fatal(err)
 		}
-		if err := b.Validate(c, 1); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, b.Validate(c, 1))
 		b.Apply(c, rows)
-		if err := mem.Commit(store.Stamp{}, rows); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, mem.Commit(store.Stamp{}, rows))
 		again, err := Load(mustRead(t, mem))
 		if err != nil {
 			t.Fatalf("with %q: %v", urls, err)

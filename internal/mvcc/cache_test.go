@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 )
 
 func TestFifoKeepsOrder(t *testing.T) {
@@ -147,9 +148,7 @@ func TestCacheKeepsNewValuesOfKeysThatWereRead(t *testing.T) {
 			w.End()
 			rows := k.Batch()
 			k.SetBatch(&store.Batch{})
-			if err := disk.Commit(store.Stamp{Index: uint64(k.Revision())}, rows); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Must(t, disk.Commit(store.Stamp{Index: uint64(k.Revision())}, rows))
 			k.MarkStored(k.Revision())
 		}
 		if n := inMemory(); (n == keys) != (round > 0) {

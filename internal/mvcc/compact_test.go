@@ -4,18 +4,13 @@ import (
 	"testing"
 
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 )
 
 func TestADeletedKeyStaysDeletedWhileACompactionRemovesIt(t *testing.T) {
 	disk := store.NewMem()
-	reader, err := disk.Read()
-	if err != nil {
-		t.Fatal(err)
-	}
-	k, err := Load(Options{}, disk.Read, reader, nil)
-	if err != nil {
-		t.Fatal(err)
-	}
+	reader := testkit.Value(disk.Read())(t)
+	k := testkit.Value(Load(Options{}, disk.Read, reader, nil))(t)
 	one := Span{Key: []byte("k")}
 	for _, change := range []func(*WriteTxn){
 		func(w *WriteTxn) { w.Put(one.Key, []byte("before"), 0) },

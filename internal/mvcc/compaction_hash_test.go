@@ -5,6 +5,7 @@ import (
 
 	"kvd/internal/mvcc"
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 )
 
 // A step is limited by bytes, too: a thousand rows of the largest size would keep the disk
@@ -12,26 +13,18 @@ import (
 func TestCompactionHasherStepIsLimitedByBytes(t *testing.T) {
 	disk := store.NewMem()
 	reader, err := disk.Read()
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	k, err := mvcc.Load(mvcc.Options{CacheBytes: 500}, disk.Read, reader, nil)
 	reader.Close()
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	const rows, each, piece = 20, 100 << 10, 256 << 10
 	for range rows {
 		tx := k.Begin()
 		tx.Put([]byte("k"), make([]byte, each), 0)
 		tx.End()
 	}
-	if err := k.Compact(k.Revision()); err != nil {
-		t.Fatal(err)
-	}
-	if err := disk.Commit(store.Stamp{Index: 1, Term: 1}, k.Batch()); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, k.Compact(k.Revision()))
+	testkit.Must(t, disk.Commit(store.Stamp{Index: 1, Term: 1}, k.Batch()))
 	k.SetBatch(&store.Batch{})
 	k.MarkStored(k.Revision())
 	pieces := 0

@@ -6,11 +6,11 @@ import (
 	"sync"
 	"testing"
 
-	"kvd/internal/testseed"
+	"kvd/internal/testkit"
 )
 
 func TestHashIndexMatchesMap(t *testing.T) {
-	seed := testseed.New(t, testseed.Variable)
+	seed := testkit.Seed(t)
 	r := rand.New(rand.NewPCG(seed, 0))
 	p, model := newHashIndex(NewHashSeed(), 0), map[string]*keyEntry{}
 	for range 100_000 {

@@ -9,6 +9,7 @@ import (
 
 	"kvd/internal/mvcc"
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 )
 
 // compareFields compares answers that consist of metadata only, without values.
@@ -49,24 +50,16 @@ func (p *modelTest) compareFields(v *mvcc.View, span mvcc.Span, rev int64) {
 // disk, and a function that puts it once more.
 func newKeyWithHistory(t *testing.T, times int) (*mvcc.Keyspace, func()) {
 	disk := store.NewMem()
-	reader, err := disk.Read()
-	if err != nil {
-		t.Fatal(err)
-	}
+	reader := testkit.Value(disk.Read())(t)
 	defer reader.Close()
-	k, err := mvcc.Load(mvcc.Options{RecentRevisions: 1}, disk.Read, reader, nil)
-	if err != nil {
-		t.Fatal(err)
-	}
+	k := testkit.Value(mvcc.Load(mvcc.Options{RecentRevisions: 1}, disk.Read, reader, nil))(t)
 	index := uint64(0)
 	put := func() {
 		w := k.Begin()
 		w.Put([]byte("k"), []byte("v"), 7)
 		w.End()
 		index++
-		if err := disk.Commit(store.Stamp{Index: index, Term: 1}, k.Batch()); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, disk.Commit(store.Stamp{Index: index, Term: 1}, k.Batch()))
 		k.SetBatch(&store.Batch{})
 		k.MarkStored(k.Revision())
 	}
@@ -95,9 +88,7 @@ func TestOldViewHasAllFieldsOfOverwrittenKey(t *testing.T) {
 func TestSweepRemovesLongHistoryInPieces(t *testing.T) {
 	const times, piece = 1000, 10
 	k, _ := newKeyWithHistory(t, times)
-	if err := k.Compact(k.Revision() - 3); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, k.Compact(k.Revision()-3))
 	for h, more := k.PendingHash(), true; more; {
 		var err error
 		if more, err = h.Step(100); err != nil {

@@ -7,6 +7,7 @@ import (
 
 	"kvd/internal/mvcc"
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 )
 
 func liveHeap() int64 {
@@ -41,22 +42,14 @@ func TestDeletingAndCompactingMakesRoomInTheIndex(t *testing.T) {
 	full := k.View().IndexBytes()
 	compact := func() int64 {
 		t.Helper()
-		if err := k.Compact(k.Revision()); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, k.Compact(k.Revision()))
 		for k.flush(); hashAndSweep(t, k.Keyspace, 100); {
 			k.flush()
 		}
 		k.flush()
-		reader, err := k.disk.Read()
-		if err != nil {
-			t.Fatal(err)
-		}
+		reader := testkit.Value(k.disk.Read())(t)
 		defer reader.Close()
-		loaded, err := mvcc.Load(mvcc.Options{}, k.disk.Read, reader, nil)
-		if err != nil {
-			t.Fatal(err)
-		}
+		loaded := testkit.Value(mvcc.Load(mvcc.Options{}, k.disk.Read, reader, nil))(t)
 		if got, want := loaded.View().IndexBytes(), k.View().IndexBytes(); got != want {
 			t.Errorf("%d bytes after a start, %d before", got, want)
 		}

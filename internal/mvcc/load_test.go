@@ -6,6 +6,7 @@ import (
 
 	"kvd/internal/mvcc"
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 )
 
 func TestSplitRevisionsBalancesRows(t *testing.T) {
@@ -27,13 +28,8 @@ func TestSplitRevisionsBalancesRows(t *testing.T) {
 				row(main+1_000_000_000, 0)
 			}
 		}
-		if err := disk.Commit(store.Stamp{Index: 1, Term: 1}, rows); err != nil {
-			t.Fatal(err)
-		}
-		reader, err := disk.Read()
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, disk.Commit(store.Stamp{Index: 1, Term: 1}, rows))
+		reader := testkit.Value(disk.Read())(t)
 		defer reader.Close()
 		bounds, err := mvcc.SplitRevisions(reader, 2)
 		if err != nil || len(bounds) != 3 {

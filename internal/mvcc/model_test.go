@@ -13,7 +13,7 @@ import (
 
 	"kvd/internal/mvcc"
 	"kvd/internal/store"
-	"kvd/internal/testseed"
+	"kvd/internal/testkit"
 )
 
 var seed = flag.Uint64("mvcc.seed", 0, "seed of the random tests; 0: as testseed says")
@@ -193,21 +193,15 @@ func newModelTest(t *testing.T, r *rand.Rand) *modelTest {
 func (p *modelTest) load() {
 	p.t.Helper()
 	reader, err := p.disk.Read()
-	if err != nil {
-		p.t.Fatal(err)
-	}
+	testkit.Must(p.t, err)
 	defer reader.Close()
 	bounds, err := mvcc.SplitRevisions(reader, 1+p.rand.IntN(3))
-	if err != nil {
-		p.t.Fatal(err)
-	}
+	testkit.Must(p.t, err)
 	hash := mvcc.NewHashSeed()
 	var parts []*mvcc.IndexPart
 	for i := range len(bounds) - 1 {
 		part, err := mvcc.ReadPart(hash, reader, bounds[i], bounds[i+1])
-		if err != nil {
-			p.t.Fatal(err)
-		}
+		testkit.Must(p.t, err)
 		parts = append(parts, part)
 	}
 	o := mvcc.Options{CacheBytes: int64(p.rand.IntN(2000)) + 1, RecentRevisions: p.rand.IntN(20), BulkKeys: p.rand.IntN(4)}
@@ -218,9 +212,7 @@ func (p *modelTest) load() {
 	}
 	p.keys, err = mvcc.NewKeyspace(o, p.disk.Read, reader, func(string, int64) {}, whole)
 	hashing.Wait()
-	if err != nil {
-		p.t.Fatal(err)
-	}
+	testkit.Must(p.t, err)
 	p.keys.SetBatch(p.batch)
 }
 
@@ -271,9 +263,7 @@ func (p *modelTest) flush() {
 	p.queueBatch()
 	for _, m := range p.pending {
 		p.index++
-		if err := p.disk.Commit(store.Stamp{Index: p.index, Term: 1}, m.batch); err != nil {
-			p.t.Fatal(err)
-		}
+		testkit.Must(p.t, p.disk.Commit(store.Stamp{Index: p.index, Term: 1}, m.batch))
 		p.keys.MarkStored(m.rev)
 	}
 	p.pending = nil
@@ -353,9 +343,7 @@ func (p *modelTest) compareEvents(v *mvcc.View, span mvcc.Span, from int64) {
 					continue // may be there or not, until it is swept
 				}
 				previous, _, err := v.Previous(e)
-				if err != nil {
-					p.t.Fatal(err)
-				}
+				testkit.Must(p.t, err)
 				got = append(got, fmt.Sprintf("%v %x %x", e.Revision(), e.KV(), previous))
 			}
 		}
@@ -384,9 +372,7 @@ func (p *modelTest) compareHash() {
 	p.flush()
 	rev := max(p.model.compacted, 1) + p.rand.Int64N(p.model.current-max(p.model.compacted, 1)+1)
 	hash, compacted, at, err := p.keys.View().HashKV(rev)
-	if err != nil {
-		p.t.Fatal(err)
-	}
+	testkit.Must(p.t, err)
 	if taken, ok := p.model.hashes[rev]; ok && compacted == taken.Previous {
 		if hash != taken.Hash {
 			p.t.Fatalf("hash of the compaction at %d: %d, want %d", rev, hash, taken.Hash)
@@ -401,7 +387,7 @@ func (p *modelTest) compareHash() {
 func TestKeyspaceMatchesModel(t *testing.T) {
 	s := *seed
 	if s == 0 {
-		s = testseed.First()
+		s = testkit.FirstSeed()
 	}
 	for i := range uint64(20) {
 		t.Logf("replay with -mvcc.seed=%d", s+i)

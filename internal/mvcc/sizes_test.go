@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"kvd/internal/mvcc"
+	"kvd/internal/testkit"
 )
 
 func TestSizesAreThoseOfTheViewsKeyValues(t *testing.T) {
@@ -20,9 +21,7 @@ func TestSizesAreThoseOfTheViewsKeyValues(t *testing.T) {
 	}
 	var got, want []string
 	page, err := view.Range(mvcc.Query{Span: span})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	for i, key := range []string{"a", "bb", "ccc"} {
 		want = append(want, fmt.Sprint(key, len(page.KVs[i])))
 	}

@@ -5,11 +5,11 @@ import (
 	"slices"
 	"testing"
 
-	"kvd/internal/testseed"
+	"kvd/internal/testkit"
 )
 
 func TestRowsAreSortedByKey(t *testing.T) {
-	seed := testseed.New(t, testseed.Variable)
+	seed := testkit.Seed(t)
 	r := rand.New(rand.NewPCG(seed, 0))
 	for range 200 {
 		var rows rowChunks

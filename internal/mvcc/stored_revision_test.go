@@ -4,6 +4,7 @@ import (
 	"testing"
 
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 )
 
 func TestTheStoredRevisionIsNotBelowTheCompaction(t *testing.T) {
@@ -20,13 +21,8 @@ func TestTheStoredRevisionIsNotBelowTheCompaction(t *testing.T) {
 	} {
 		rows := &store.Batch{}
 		rows.Put(step.bucket, step.key, step.value)
-		if err := disk.Commit(store.Stamp{Index: uint64(i + 1)}, rows); err != nil {
-			t.Fatal(err)
-		}
-		r, err := disk.Read()
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, disk.Commit(store.Stamp{Index: uint64(i + 1)}, rows))
+		r := testkit.Value(disk.Read())(t)
 		if got := StoredRevision(r); got != step.want {
 			t.Errorf("step %d: revision %d, want %d", i, got, step.want)
 		}

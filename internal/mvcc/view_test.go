@@ -9,6 +9,7 @@ import (
 
 	"kvd/internal/mvcc"
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 )
 
 // TestViewsAreConsistentDuringWrites writes the same value to all keys in each transaction,
@@ -17,15 +18,10 @@ import (
 func TestViewsAreConsistentDuringWrites(t *testing.T) {
 	const keys, rounds = 40, 400
 	disk := store.NewMem()
-	reader, err := disk.Read()
-	if err != nil {
-		t.Fatal(err)
-	}
+	reader := testkit.Value(disk.Read())(t)
 	k, err := mvcc.Load(mvcc.Options{CacheBytes: 500, RecentRevisions: 3, BulkKeys: 10}, disk.Read, reader, nil)
 	reader.Close()
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	var shown atomic.Pointer[mvcc.View]
 	shown.Store(k.View())
 	done := make(chan struct{})
@@ -156,15 +152,9 @@ type flushableKeyspace struct {
 
 func newFlushableKeyspace(t *testing.T) *flushableKeyspace {
 	disk := store.NewMem()
-	reader, err := disk.Read()
-	if err != nil {
-		t.Fatal(err)
-	}
+	reader := testkit.Value(disk.Read())(t)
 	defer reader.Close()
-	k, err := mvcc.Load(mvcc.Options{CacheBytes: -1, RecentRevisions: 3}, disk.Read, reader, nil)
-	if err != nil {
-		t.Fatal(err)
-	}
+	k := testkit.Value(mvcc.Load(mvcc.Options{CacheBytes: -1, RecentRevisions: 3}, disk.Read, reader, nil))(t)
 	return &flushableKeyspace{k, t, disk}
 }
 
@@ -177,9 +167,7 @@ func (s *flushableKeyspace) put(key string) {
 func (s *flushableKeyspace) flush() {
 	batch := s.Batch()
 	s.SetBatch(&store.Batch{})
-	if err := s.disk.Commit(store.Stamp{Index: uint64(s.Revision()), Term: 1}, batch); err != nil {
-		s.t.Fatal(err)
-	}
+	testkit.Must(s.t, s.disk.Commit(store.Stamp{Index: uint64(s.Revision()), Term: 1}, batch))
 	s.MarkStored(s.Revision())
 }
 
@@ -213,12 +201,8 @@ func TestHashKVFailsIfLaterCompactionRemovesRows(t *testing.T) {
 	k.flush()
 	view := k.View()
 	want, _, _, err := view.HashKV(0)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := k.Compact(k.Revision() - 2); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
+	testkit.Must(t, k.Compact(k.Revision()-2))
 	for hashAndSweep(t, k.Keyspace, 100) {
 	}
 	k.flush()

@@ -9,6 +9,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/member"
+	"kvd/internal/testkit"
 )
 
 // The leader of two removes the other, which acknowledges a write behind its own removal.
@@ -21,29 +22,29 @@ func TestWhatARemovedMemberAcknowledgedIsReadBehindABarrier(t *testing.T) {
 		})
 		leader, other := leaderOf(t, members)
 		id := member.ID(other.deps.Member)
-		must(t, leader.Flush(t.Context()))
+		testkit.Must(t, leader.Flush(t.Context()))
 		first := hold(leader)
 		leader.mustPut("fills the flusher", "v")
 		removed := make(chan error, 1)
 		go func() {
 			removed <- leader.Change(t.Context(), member.Change{Type: raftpb.ConfChangeRemoveNode, ID: id, Member: member.Member{ID: id}})
 		}()
-		eventually(t, "the removal is committed", func() bool { return leader.Status().Commit > leader.Status().Applied })
+		testkit.Eventually(t, "the removal is committed", func() bool { return leader.Status().Commit > leader.Status().Applied })
 		other.mustPut("k", "v")
 		second := make(chan chan<- struct{})
 		go func() { second <- hold(leader) }()
 		synctest.Wait()
 		close(first)
-		must(t, <-removed)
+		testkit.Must(t, <-removed)
 		if _, there := leader.get("k"); !there && leader.alone.Load() {
 			t.Error("it reads without asking, and does not show what the other has acknowledged")
 		}
 		close(<-second)
-		must(t, leader.Barrier(t.Context()))
+		testkit.Must(t, leader.Barrier(t.Context()))
 		if _, there := leader.get("k"); !there {
 			t.Error("what the other has acknowledged is missing behind a barrier")
 		}
-		eventually(t, "it reads without asking", leader.alone.Load)
+		testkit.Eventually(t, "it reads without asking", leader.alone.Load)
 		for _, m := range members {
 			m.close()
 		}
@@ -68,7 +69,7 @@ func TestCoreIsAloneOnceItHasWhatTheOtherMayHaveAcknowledged(t *testing.T) {
 	for name, kind := range map[string]raftpb.ConfChangeType{"a voter": raftpb.ConfChangeAddNode, "a learner": raftpb.ConfChangeAddLearnerNode} {
 		b := newBench(t, 1)
 		lead, other := b.cores[1], uint64(2)
-		must(t, lead.core.Campaign())
+		testkit.Must(t, lead.core.Campaign())
 		b.work()
 		lead.core.Change(&raftpb.ConfChange{Type: kind.Enum(), NodeId: &other})
 		b.restart(2, lead.log, 1).log = lead.log // what it is sent, it has
@@ -82,7 +83,7 @@ func TestCoreIsAloneOnceItHasWhatTheOtherMayHaveAcknowledged(t *testing.T) {
 		b.work()
 		last := before + 1
 		if kind == raftpb.ConfChangeAddNode {
-			must(t, lead.core.Step(&raftpb.Message{Type: raftpb.MsgAppResp.Enum(), From: &other, To: new(uint64(1)), Term: &lead.core.term, Index: &last}))
+			testkit.Must(t, lead.core.Step(&raftpb.Message{Type: raftpb.MsgAppResp.Enum(), From: &other, To: new(uint64(1)), Term: &lead.core.term, Index: &last}))
 		}
 		lead.core.Change(&raftpb.ConfChange{Type: raftpb.ConfChangeRemoveNode.Enum(), NodeId: &other})
 		if lead.core.AloneAt(before) {
@@ -100,13 +101,13 @@ func TestALeaderVouchesForNobodyBeforeItKnowsTheVoters(t *testing.T) {
 	b := newBench(t, 1, 2, 3)
 	lead := b.cores[1]
 	lead.busy = true
-	must(t, lead.core.Campaign())
+	testkit.Must(t, lead.core.Campaign())
 	b.work()
 	request := b.readRequest(2)
 	if _, ok := lead.core.Vouched(request); ok {
 		t.Error("it vouched before it had applied an entry of its own term")
 	}
-	must(t, lead.core.Step(request))
+	testkit.Must(t, lead.core.Step(request))
 	b.work()
 	if len(b.cores[2].reads) > 0 {
 		t.Error("raft has answered the read before the leader had applied an entry of its own term")

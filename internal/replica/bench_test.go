@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/state"
+	"kvd/internal/testkit"
 )
 
 // BenchmarkPut is 64 callers who put 256 bytes each, as fast as they are
@@ -34,8 +35,7 @@ func benchmarkPut(b *testing.B, callers int) {
 	r.mustPut("k", "v")
 	raws := make([][]byte, 10_000)
 	for i := range raws {
-		raw, err := proto.Marshal(&pb.PutRequest{Key: fmt.Appendf(nil, "key-%08d", i), Value: value})
-		must(b, err)
+		raw := testkit.Value(proto.Marshal(&pb.PutRequest{Key: fmt.Appendf(nil, "key-%08d", i), Value: value}))(b)
 		raws[i] = raw
 	}
 	b.ReportAllocs()

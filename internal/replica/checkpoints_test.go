@@ -10,6 +10,7 @@ import (
 
 	"kvd/internal/lease"
 	"kvd/internal/state"
+	"kvd/internal/testkit"
 )
 
 func TestCheckpointOutlivesARestart(t *testing.T) {
@@ -29,12 +30,11 @@ func TestCheckpointOutlivesARestart(t *testing.T) {
 				t.Errorf("checkpoints %t: %d s at the last one, want %d", on, l.Remaining, want)
 			}
 			r.close()
-			must(t, r.err)
+			testkit.Must(t, r.err)
 
 			r = h.start(t)
-			must(t, r.Barrier(t.Context()))
-			left, err := r.Remaining(t.Context(), 7)
-			must(t, err)
+			testkit.Must(t, r.Barrier(t.Context()))
+			left := testkit.Value(r.Remaining(t.Context(), 7))(t)
 			whole := time.Duration(want) * time.Second
 			if !on {
 				whole = time.Hour
@@ -61,14 +61,14 @@ func TestRenewalTakesTheCheckpointBack(t *testing.T) {
 			go r.Renew(context.Background(), 7) // the last one tells
 		}
 		ttl, err := r.Renew(t.Context(), 7)
-		if must(t, err); ttl != 3600 {
+		if testkit.Must(t, err); ttl != 3600 {
 			t.Errorf("TTL %d", ttl)
 		}
 		if l, _ := r.View().Leases.Lease(7); l.Remaining != 0 {
 			t.Errorf("the checkpoint is still %d s", l.Remaining)
 		}
 		left, err := r.Remaining(t.Context(), 7)
-		if must(t, err); left < time.Hour-time.Second {
+		if testkit.Must(t, err); left < time.Hour-time.Second {
 			t.Errorf("%v left, want an hour", left)
 		}
 		if _, err := r.Renew(t.Context(), 7); err != nil { // nothing to take back
@@ -87,10 +87,10 @@ func TestRenewalTakesBackACheckpointThatWasOnItsWay(t *testing.T) {
 	inFakeTime(t, h, func(t *testing.T, r *running) {
 		r.grant(7, 3600)
 		_, err := r.Renew(t.Context(), 7)
-		must(t, err)
+		testkit.Must(t, err)
 		late := &pb.LeaseCheckpointRequest{Checkpoints: []*pb.LeaseCheckpoint{{ID: 7, Remaining_TTL: 100}}}
 		_, err = r.Propose(t.Context(), &state.Request{LeaseCheckpoint: late}, nil)
-		must(t, err)
+		testkit.Must(t, err)
 		time.Sleep(time.Second)
 		if l, _ := r.View().Leases.Lease(7); l.Remaining != 0 {
 			t.Errorf("another leader would give the lease %d s", l.Remaining)
@@ -106,15 +106,14 @@ func TestRenewalTakesBackACheckpointWhereTheyAreOff(t *testing.T) {
 		r.grant(7, 3600)
 		time.Sleep(51 * time.Minute)
 		r.close()
-		must(t, r.err)
+		testkit.Must(t, r.err)
 
 		h.options.LeaseCheckpoints = false
 		r = h.start(t)
-		must(t, r.Barrier(t.Context()))
-		ttl, err := r.Renew(t.Context(), 7)
-		must(t, err)
+		testkit.Must(t, r.Barrier(t.Context()))
+		ttl := testkit.Value(r.Renew(t.Context(), 7))(t)
 		left, err := r.Remaining(t.Context(), 7)
-		if must(t, err); ttl != 3600 || left < time.Hour-time.Second {
+		if testkit.Must(t, err); ttl != 3600 || left < time.Hour-time.Second {
 			t.Errorf("renewed for %d s, and %v are left", ttl, left)
 		}
 		r.close()
@@ -130,7 +129,7 @@ func TestShortLeasesHaveNoCheckpoints(t *testing.T) {
 		for range 8 {
 			time.Sleep(4 * time.Minute)
 			_, err := r.Renew(t.Context(), 7)
-			must(t, err)
+			testkit.Must(t, err)
 		}
 		if n := r.Status().Applied - before; n != 0 {
 			t.Errorf("%d entries", n)

@@ -18,6 +18,7 @@ import (
 	"kvd/internal/member"
 	"kvd/internal/state"
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 )
 
 // switchboard carries messages between replicas of one process.
@@ -114,7 +115,7 @@ func startCluster(t *testing.T, n int, tune ...func(*home)) (*switchboard, []*ho
 
 func leaderOf(t *testing.T, members []*running) (leader, other *running) {
 	t.Helper()
-	eventually(t, "one leader that all know", func() bool {
+	testkit.Eventually(t, "one leader that all know", func() bool {
 		leader, other = nil, nil
 		for _, m := range members {
 			switch s := m.Status(); {
@@ -139,7 +140,7 @@ func TestThreeMembersAgree(t *testing.T) {
 			m.mustPut(fmt.Sprint(i), "v")
 		}
 		for _, m := range members {
-			must(t, m.Barrier(t.Context()))
+			testkit.Must(t, m.Barrier(t.Context()))
 			for i := range members {
 				if _, ok := m.get(fmt.Sprint(i)); !ok {
 					t.Errorf("%d is missing behind a barrier", i)
@@ -152,7 +153,7 @@ func TestThreeMembersAgree(t *testing.T) {
 		if err := other.Transfer(t.Context(), 1); !errors.Is(err, ErrNotLeader) {
 			t.Errorf("transfer by a follower: %v", err)
 		}
-		must(t, leader.Transfer(t.Context(), member.ID(other.Status().Member)))
+		testkit.Must(t, leader.Transfer(t.Context(), member.ID(other.Status().Member)))
 		if !other.Status().Leading() {
 			t.Error("transferred, and does not lead")
 		}
@@ -173,7 +174,7 @@ func TestThreeMembersAgree(t *testing.T) {
 		leader.mustPut("after", "v")
 		back := lost.start(t)
 		board.connect(lost.self, back.Replica)
-		eventually(t, "the lost member catches up", func() bool {
+		testkit.Eventually(t, "the lost member catches up", func() bool {
 			_, ok := back.get("after")
 			return ok
 		})
@@ -204,7 +205,7 @@ func TestProposersOnEveryMemberAreAnswered(t *testing.T) {
 		all.Wait()
 		want := int64(1 + 3*20*20)
 		for _, m := range members {
-			must(t, m.Barrier(t.Context()))
+			testkit.Must(t, m.Barrier(t.Context()))
 			if got := m.View().Keys.Revision(); got != want {
 				t.Errorf("revision %d, want %d", got, want)
 			}
@@ -217,11 +218,11 @@ func TestLeaseOutlivesItsLeader(t *testing.T) {
 		_, _, members := startCluster(t, 3)
 		leader, other := leaderOf(t, members)
 		leader.grant(7, 100)
-		must(t, leader.Transfer(t.Context(), member.ID(other.Status().Member)))
+		testkit.Must(t, leader.Transfer(t.Context(), member.ID(other.Status().Member)))
 		if _, err := other.Renew(t.Context(), 7); err != nil {
 			t.Errorf("renew by the new leader: %v", err)
 		}
-		eventually(t, "the old leader refuses", func() bool {
+		testkit.Eventually(t, "the old leader refuses", func() bool {
 			_, err := leader.Renew(t.Context(), 7)
 			return errors.Is(err, ErrNotLeader)
 		})
@@ -275,7 +276,7 @@ func TestLostQuorumTimesOut(t *testing.T) {
 		if err := leader.Barrier(ctx); !errors.Is(err, context.DeadlineExceeded) {
 			t.Errorf("barrier: %v", err)
 		}
-		eventually(t, "the leader steps down", func() bool { return leader.Status().Leader == 0 })
+		testkit.Eventually(t, "the leader steps down", func() bool { return leader.Status().Leader == 0 })
 		if v, _ := leader.get("k"); v != "v" {
 			t.Errorf("%q in the view, not agreed on", v)
 		}
@@ -382,11 +383,11 @@ func TestMemberThatIsAloneLeadsAtOnce(t *testing.T) {
 
 func TestBarrierTakesRoundsOnceThereIsALearner(t *testing.T) {
 	r := newHome(t).start(t)
-	must(t, r.Barrier(t.Context()))
+	testkit.Must(t, r.Barrier(t.Context()))
 	if !r.alone.Load() {
 		t.Error("takes rounds though it is alone")
 	}
-	must(t, r.Change(t.Context(), member.Change{
+	testkit.Must(t, r.Change(t.Context(), member.Change{
 		Type: raftpb.ConfChangeAddLearnerNode, ID: 5,
 		Member: member.Member{ID: 5, PeerURLs: []string{"http://127.0.0.1:9"}, Learner: true},
 	}))
@@ -411,7 +412,7 @@ func TestBarrierTakesRoundsOnceThereIsALearner(t *testing.T) {
 	if !errors.Is(err, member.ErrTooManyLearners) {
 		t.Errorf("second learner: %v", err)
 	}
-	must(t, r.Change(t.Context(), member.Change{Type: raftpb.ConfChangeRemoveNode, ID: 5, Member: member.Member{ID: 5}}))
+	testkit.Must(t, r.Change(t.Context(), member.Change{Type: raftpb.ConfChangeRemoveNode, ID: 5, Member: member.Member{ID: 5}}))
 	if !r.alone.Load() {
 		t.Error("takes rounds though the learner is gone")
 	}
@@ -429,9 +430,8 @@ func TestPhysicalCompactionIsAnsweredWhenTheRowsAreGone(t *testing.T) {
 	}
 	request := &state.Request{Compaction: &pb.CompactionRequest{Revision: 101, Physical: true}}
 	_, err := r.Propose(t.Context(), request, nil)
-	must(t, err)
-	reader, err := r.store.Read()
-	must(t, err)
+	testkit.Must(t, err)
+	reader := testkit.Value(r.store.Read())(t)
 	defer reader.Close()
 	rows := 0
 	reader.Scan("key", nil, nil, func(_, _ []byte) bool { rows++; return true })
@@ -451,11 +451,11 @@ func TestCompactionCutShortGoesOnAfterARestart(t *testing.T) {
 		r.mustPut("k", "v")
 	}
 	_, err := r.Propose(t.Context(), &state.Request{Compaction: &pb.CompactionRequest{Revision: 51}}, nil)
-	must(t, err)
+	testkit.Must(t, err)
 	r.close()
 	h.options.CompactionPause = time.Millisecond
 	again := h.start(t)
-	eventually(t, "the removals are complete", func() bool { return again.View().Swept == 51 })
+	testkit.Eventually(t, "the removals are complete", func() bool { return again.View().Swept == 51 })
 }
 
 // A member that has lost the others keeps what it is asked to propose. Who has stopped
@@ -465,7 +465,7 @@ func TestWhatNobodyWaitsForIsNotProposedLater(t *testing.T) {
 		board, _, members := startCluster(t, 3)
 		leader, other := leaderOf(t, members)
 		board.isolate(other.deps.Member, true)
-		eventually(t, "it has no leader", func() bool { return other.Status().Leader == 0 })
+		testkit.Eventually(t, "it has no leader", func() bool { return other.Status().Leader == 0 })
 		for range 10 {
 			ctx, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
 			_, err := other.Propose(ctx, putRequest("k", "old"), nil)
@@ -476,9 +476,9 @@ func TestWhatNobodyWaitsForIsNotProposedLater(t *testing.T) {
 		}
 		now := other.loop.clock.Load()
 		leader.mustPut("k", "new")
-		eventually(t, "two ticks", func() bool { return other.loop.clock.Load() > now+int64(2*other.options.Heartbeat) })
+		testkit.Eventually(t, "two ticks", func() bool { return other.loop.clock.Load() > now+int64(2*other.options.Heartbeat) })
 		board.isolate(other.deps.Member, false)
-		eventually(t, "it has a leader", func() bool { return other.Status().Leader != 0 })
+		testkit.Eventually(t, "it has a leader", func() bool { return other.Status().Leader != 0 })
 		other.mustPut("l", "v")
 		if v, _ := other.get("k"); v != "new" {
 			t.Errorf("k = %q, want what was put last", v)

@@ -14,6 +14,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"kvd/internal/state"
+	"kvd/internal/testkit"
 )
 
 // compaction is one that a compactor asked for: when, and to what.
@@ -42,7 +43,7 @@ func play(keep Retention, tick, last time.Duration, leading func(time.Duration) 
 // TestCompactionsAreEtcds plays what test/compat plays with etcd's compactor.
 func TestCompactionsAreEtcds(t *testing.T) {
 	kept, err := os.ReadFile("testdata/compactions.txt")
-	must(t, err)
+	testkit.Must(t, err)
 	var played strings.Builder
 	for line := range strings.Lines(string(kept)) {
 		if strings.HasPrefix(line, "#") {
@@ -61,11 +62,11 @@ func TestCompactionsAreEtcds(t *testing.T) {
 		} else {
 			keep.Window, err = time.ParseDuration(words[1])
 		}
-		must(t, err)
+		testkit.Must(t, err)
 		last, err = time.ParseDuration(words[3])
-		must(t, err)
+		testkit.Must(t, err)
 		failing, err = time.ParseDuration(words[5])
-		must(t, err)
+		testkit.Must(t, err)
 		for _, c := range play(keep, 100*time.Millisecond, last, nil, func(at time.Duration) bool { return at > failing }) {
 			fmt.Fprintf(&played, "    %v to %d\n", c.at, c.target)
 		}
@@ -206,11 +207,10 @@ func TestFollowersLeaveCompactionToTheLeader(t *testing.T) {
 		}
 		leader, other := leaderOf(t, members)
 		last := leader.mustPut("k", "v")
-		eventually(t, "a compaction", func() bool {
+		testkit.Eventually(t, "a compaction", func() bool {
 			return leader.View().Keys.Compacted() >= last && other.View().Keys.Compacted() >= last
 		})
-		seen, err := callLoop(t.Context(), other.Replica, func(l *loop, reply reply[compactor]) { reply(*l.compactor, nil) })
-		must(t, err)
+		seen := testkit.Value(callLoop(t.Context(), other.Replica, func(l *loop, reply reply[compactor]) { reply(*l.compactor, nil) }))(t)
 		if len(seen.samples) == 0 || seen.last != 0 {
 			t.Errorf("a follower took %d samples and compacted to %d", len(seen.samples), seen.last)
 		}
@@ -225,10 +225,10 @@ func TestClientThatCompactsFirstIsNoFailure(t *testing.T) {
 			r.mustPut("k", "v")
 		}
 		_, err := r.Propose(context.Background(), &state.Request{Compaction: &pb.CompactionRequest{Revision: 5}}, nil)
-		must(t, err)
+		testkit.Must(t, err)
 		time.Sleep(6 * time.Minute)
 		got, err := callLoop(t.Context(), r.Replica, func(l *loop, reply reply[int64]) { reply(l.compactor.last, nil) })
-		if must(t, err); got != 4 {
+		if testkit.Must(t, err); got != 4 {
 			t.Errorf("the compactor's last is %d", got)
 		}
 	})
@@ -248,7 +248,7 @@ func TestRetentionOfTwoKindsIsRefused(t *testing.T) {
 
 func TestOwnProposalsEndWithTheMember(t *testing.T) {
 	r := newHome(t).start(t)
-	must(t, r.Barrier(t.Context()))
+	testkit.Must(t, r.Barrier(t.Context()))
 	r.close() // now the loop is nobody's
 	heard := make(chan error, 1)
 	r.loop.ownProposals.send(putRequest("k", "v"), func(err error) { heard <- err })

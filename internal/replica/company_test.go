@@ -14,6 +14,7 @@ import (
 	"kvd/internal/member"
 	"kvd/internal/mvcc"
 	"kvd/internal/state"
+	"kvd/internal/testkit"
 	"kvd/internal/wal"
 )
 
@@ -22,9 +23,8 @@ func joining(t *testing.T, id uint64, board *switchboard, options Options) *home
 	h := newHome(t)
 	h.dir, h.self, h.options, h.send = t.TempDir(), id, options, board.send
 	h.makeDirs(t)
-	log, err := wal.Create(h.walDir(), wal.Identity{Member: id, Cluster: 7}, h.wal)
-	must(t, err)
-	must(t, log.Close())
+	log := testkit.Value(wal.Create(h.walDir(), wal.Identity{Member: id, Cluster: 7}, h.wal))(t)
+	testkit.Must(t, log.Close())
 	return h
 }
 
@@ -106,7 +106,7 @@ func TestNothingIsLostWhileOthersComeAndGo(t *testing.T) {
 					continue
 				}
 				l := newListener()
-				must(t, r.Start(t.Context(), &Proposal{}, putRequest(key, "v"), nil, l))
+				testkit.Must(t, r.Start(t.Context(), &Proposal{}, putRequest(key, "v"), nil, l))
 				told.record(r, key, l.wait(t))
 			}
 		})
@@ -129,27 +129,27 @@ func TestNothingIsLostWhileOthersComeAndGo(t *testing.T) {
 	})
 	goesOn := func() {
 		at := told.acked.Load()
-		eventually(t, "puts are answered", func() bool { return told.acked.Load() > at+20 })
+		testkit.Eventually(t, "puts are answered", func() bool { return told.acked.Load() > at+20 })
 	}
 	for id := uint64(2); id < 4; id++ {
 		before := told.inline.Load()
-		eventually(t, "the goroutine that writes the log applies", func() bool { return told.inline.Load() > before+3 })
+		testkit.Eventually(t, "the goroutine that writes the log applies", func() bool { return told.inline.Load() > before+3 })
 		change := member.Change{
 			Type: raftpb.ConfChangeAddLearnerNode, ID: member.ID(id),
 			Member: member.Member{ID: member.ID(id), PeerURLs: []string{fmt.Sprintf("http://127.0.0.1:%d", id)}, Learner: true},
 		}
-		must(t, r.Change(t.Context(), change))
+		testkit.Must(t, r.Change(t.Context(), change))
 		other := joining(t, id, board, h.options).start(t)
 		board.connect(id, other.Replica)
 		goesOn()
-		eventually(t, "the learner has what was put", func() bool { return other.Status().Applied > r.Status().Stored/2 && other.Status().Leader == self })
+		testkit.Eventually(t, "the learner has what was put", func() bool { return other.Status().Applied > r.Status().Stored/2 && other.Status().Leader == self })
 		if id%2 == 0 {
 			change.Type, change.Promote, change.Member.Learner = raftpb.ConfChangeAddNode, true, false
-			must(t, r.Change(t.Context(), change))
+			testkit.Must(t, r.Change(t.Context(), change))
 			goesOn()
-			must(t, other.Barrier(t.Context()))
+			testkit.Must(t, other.Barrier(t.Context()))
 		}
-		must(t, r.Change(t.Context(), member.Change{Type: raftpb.ConfChangeRemoveNode, ID: member.ID(id), Member: member.Member{ID: member.ID(id)}}))
+		testkit.Must(t, r.Change(t.Context(), member.Change{Type: raftpb.ConfChangeRemoveNode, ID: member.ID(id), Member: member.Member{ID: member.ID(id)}}))
 		board.connect(id, nil)
 		other.close()
 	}
@@ -157,7 +157,7 @@ func TestNothingIsLostWhileOthersComeAndGo(t *testing.T) {
 	close(stop)
 	callers.Wait()
 	r.close()
-	must(t, r.err)
+	testkit.Must(t, r.err)
 	if len(told.events) != len(told.answered) {
 		t.Errorf("%d puts are answered and %d published", len(told.answered), len(told.events))
 	}

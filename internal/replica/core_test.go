@@ -9,6 +9,8 @@ import (
 	"go.etcd.io/raft/v3"
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
+
+	"kvd/internal/testkit"
 )
 
 // bench is cores with logs in memory, driven by hand: nothing happens unless
@@ -34,7 +36,7 @@ func newBench(t *testing.T, voters ...uint64) *bench {
 	for _, id := range voters {
 		log := raft.NewMemoryStorage()
 		one := uint64(1)
-		must(t, log.ApplySnapshot(&raftpb.Snapshot{Metadata: &raftpb.SnapshotMetadata{
+		testkit.Must(t, log.ApplySnapshot(&raftpb.Snapshot{Metadata: &raftpb.SnapshotMetadata{
 			Index: &one, Term: &one, ConfState: &raftpb.ConfState{Voters: voters},
 		}}))
 		b.restart(id, log, 1)
@@ -44,7 +46,7 @@ func newBench(t *testing.T, voters ...uint64) *bench {
 
 func (b *bench) restart(id uint64, log *raft.MemoryStorage, applied uint64) *bencher {
 	core, err := NewCore(CoreOptions{Self: id, ElectionTicks: 10, PreVote: true, Applied: applied}, log, slog.New(slog.DiscardHandler))
-	must(b.t, err)
+	testkit.Must(b.t, err)
 	b.cores[id] = &bencher{core: core, log: log}
 	return b.cores[id]
 }
@@ -107,16 +109,16 @@ func (b *bench) do(c *bencher, w Work) {
 
 func (b *bench) append(c *bencher, m *raftpb.Message) {
 	if m.GetTerm() != 0 {
-		must(b.t, c.log.SetHardState(&raftpb.HardState{Term: m.Term, Vote: m.Vote, Commit: m.Commit}))
+		testkit.Must(b.t, c.log.SetHardState(&raftpb.HardState{Term: m.Term, Vote: m.Vote, Commit: m.Commit}))
 	}
-	must(b.t, c.log.Append(m.GetEntries()))
+	testkit.Must(b.t, c.log.Append(m.GetEntries()))
 	b.send(m.GetResponses())
 }
 
 func (b *bench) send(ms []*raftpb.Message) {
 	for _, m := range ms {
 		if to := b.cores[m.GetTo()]; to != nil {
-			must(b.t, to.core.Step(m))
+			testkit.Must(b.t, to.core.Step(m))
 		}
 	}
 }
@@ -141,7 +143,7 @@ func TestCoreAloneElectsItself(t *testing.T) {
 	if b.propose(c, "early") {
 		t.Error("proposed without a leader")
 	}
-	must(t, c.core.Campaign())
+	testkit.Must(t, c.core.Campaign())
 	b.work()
 	if !c.core.Leading() || !c.core.Alone() || c.core.leader != 1 || c.moves == 0 {
 		t.Fatalf("leading %v alone %v leader %d moves %d", c.core.Leading(), c.core.Alone(), c.core.leader, c.moves)
@@ -161,7 +163,7 @@ func TestCoreAloneElectsItself(t *testing.T) {
 func TestCoreAppliesNothingThatIsNotInTheLog(t *testing.T) {
 	b := newBench(t, 1)
 	c := b.cores[1]
-	must(t, c.core.Campaign())
+	testkit.Must(t, c.core.Campaign())
 	b.work()
 	b.propose(c, "a")
 	b.work(1) // the append is on its way
@@ -182,12 +184,12 @@ func TestCoreAppliesNothingThatIsNotInTheLog(t *testing.T) {
 func TestCoreStartsBehindWhatIsApplied(t *testing.T) {
 	b := newBench(t, 1)
 	c := b.cores[1]
-	must(t, c.core.Campaign())
+	testkit.Must(t, c.core.Campaign())
 	b.work()
 	b.propose(c, "a", "b", "c")
 	b.work()
 	again := b.restart(1, c.log, 4) // 2 is the empty entry, 3 a, 4 b
-	must(t, again.core.Campaign())
+	testkit.Must(t, again.core.Campaign())
 	b.work()
 	if want := []string{"c", ""}; !slices.Equal(again.applied, want) {
 		t.Errorf("applied %q, want %q", again.applied, want)
@@ -197,7 +199,7 @@ func TestCoreStartsBehindWhatIsApplied(t *testing.T) {
 func TestCoreAnswersAReadOnceAQuorumAgrees(t *testing.T) {
 	b := newBench(t, 1, 2, 3)
 	lead := b.cores[1]
-	must(t, lead.core.Campaign())
+	testkit.Must(t, lead.core.Campaign())
 	b.work()
 	if !lead.core.Leading() || lead.core.Alone() || lead.core.SoleVoter() {
 		t.Fatal("1 does not lead, or believes to be alone")
@@ -226,7 +228,7 @@ func TestCoreAnswersAReadOnceAQuorumAgrees(t *testing.T) {
 func TestALeaderThatWasRemovedAnswersNoReadForTheLastVoter(t *testing.T) {
 	b := newBench(t, 1, 2)
 	lead, last := b.cores[1], b.cores[2]
-	must(t, lead.core.Campaign())
+	testkit.Must(t, lead.core.Campaign())
 	b.work()
 	b.propose(lead, "a")
 	b.work()
@@ -234,8 +236,8 @@ func TestALeaderThatWasRemovedAnswersNoReadForTheLastVoter(t *testing.T) {
 	for _, c := range b.cores {
 		c.core.Change(&raftpb.ConfChange{Type: raftpb.ConfChangeRemoveNode.Enum(), NodeId: new(uint64(1))})
 	}
-	must(t, last.core.Campaign()) // its own vote is enough
-	delete(b.cores, 1)            // and who was removed hears nothing of it
+	testkit.Must(t, last.core.Campaign()) // its own vote is enough
+	delete(b.cores, 1)                    // and who was removed hears nothing of it
 	b.work()
 	b.propose(last, "b")
 	b.work()
@@ -244,7 +246,7 @@ func TestALeaderThatWasRemovedAnswersNoReadForTheLastVoter(t *testing.T) {
 	}
 	lead.reads = nil
 	lead.core.Read([8]byte{9})
-	must(t, lead.core.Step(request))
+	testkit.Must(t, lead.core.Step(request))
 	for w, ok := lead.core.Work(); ok; w, ok = lead.core.Work() {
 		if len(w.Reads) > 0 {
 			t.Errorf("it answers a read of its own: %v", w.Reads)
@@ -271,11 +273,11 @@ func (b *bench) readRequest(id uint64) *raftpb.Message {
 func TestOfThreeVotersTheOneThatAsksIsTheQuorum(t *testing.T) {
 	b := newBench(t, 1, 2, 3)
 	lead := b.cores[1].core
-	must(t, lead.Campaign())
+	testkit.Must(t, lead.Campaign())
 	b.work()
 	b.propose(b.cores[1], "a")
 	b.work()
-	must(t, lead.Step(b.readRequest(2)))
+	testkit.Must(t, lead.Step(b.readRequest(2)))
 	w, _ := lead.Work()
 	if len(w.Send) != 1 || w.Send[0].GetType() != raftpb.MsgReadIndexResp || w.Send[0].GetTo() != 2 || w.Send[0].GetIndex() != lead.commit {
 		t.Errorf("the leader sends %v, want the answer and nothing else", w.Send)
@@ -284,16 +286,16 @@ func TestOfThreeVotersTheOneThatAsksIsTheQuorum(t *testing.T) {
 
 func TestALeaderVouchesForNobodyBeforeItKnowsWhatIsCommitted(t *testing.T) {
 	b := newBench(t, 1, 2, 3)
-	must(t, b.cores[1].core.Campaign())
+	testkit.Must(t, b.cores[1].core.Campaign())
 	b.work()
 	request := b.readRequest(2)
 	for range 25 { // until 1 finds itself without the others
 		b.cores[1].core.Tick()
 	}
 	b.cores[1].core.Work()
-	must(t, b.cores[3].core.Forget())
-	must(t, b.cores[2].core.Forget())
-	must(t, b.cores[3].core.Campaign())
+	testkit.Must(t, b.cores[3].core.Forget())
+	testkit.Must(t, b.cores[2].core.Forget())
+	testkit.Must(t, b.cores[3].core.Campaign())
 	b.work(3) // the entry of its term is not in its log, so nothing of it is committed
 	lead := b.cores[3].core
 	if !lead.Leading() {
@@ -311,7 +313,7 @@ func TestALeaderVouchesForNobodyBeforeItKnowsWhatIsCommitted(t *testing.T) {
 func TestALeaderVouchesOnlyWhileItLeadsAndOnlyWithAMajority(t *testing.T) {
 	b := newBench(t, 1, 2, 3)
 	lead := b.cores[1].core
-	must(t, lead.Campaign())
+	testkit.Must(t, lead.Campaign())
 	b.work()
 	request := b.readRequest(2)
 	learner, local := proto.CloneOf(request), proto.CloneOf(request)
@@ -321,7 +323,7 @@ func TestALeaderVouchesOnlyWhileItLeadsAndOnlyWithAMajority(t *testing.T) {
 			t.Errorf("it vouched on the word of %s", name)
 		}
 	}
-	must(t, lead.Step(&raftpb.Message{
+	testkit.Must(t, lead.Step(&raftpb.Message{
 		Type: raftpb.MsgApp.Enum(), From: new(uint64(3)), To: new(uint64(1)), Term: new(lead.term + 1), Index: new(uint64(1)), LogTerm: new(uint64(1)),
 	}))
 	if _, ok := lead.Vouched(request); ok || !lead.Leading() {
@@ -330,7 +332,7 @@ func TestALeaderVouchesOnlyWhileItLeadsAndOnlyWithAMajority(t *testing.T) {
 
 	b = newBench(t, 1, 2, 3)
 	lead = b.cores[1].core
-	must(t, lead.Campaign())
+	testkit.Must(t, lead.Campaign())
 	b.work()
 	request = b.readRequest(2)
 	for range 25 {
@@ -342,7 +344,7 @@ func TestALeaderVouchesOnlyWhileItLeadsAndOnlyWithAMajority(t *testing.T) {
 
 	b = newBench(t, 1, 2, 3, 4, 5)
 	lead = b.cores[1].core
-	must(t, lead.Campaign())
+	testkit.Must(t, lead.Campaign())
 	b.work()
 	if _, ok := lead.Vouched(b.readRequest(2)); ok {
 		t.Error("two of five were a majority to it")
@@ -352,7 +354,7 @@ func TestALeaderVouchesOnlyWhileItLeadsAndOnlyWithAMajority(t *testing.T) {
 func TestCoreKeepsWhatItAcknowledgedThroughACrash(t *testing.T) {
 	b := newBench(t, 1, 2, 3)
 	lead := b.cores[1]
-	must(t, lead.core.Campaign())
+	testkit.Must(t, lead.core.Campaign())
 	b.work()
 	for i := range 10 {
 		b.propose(lead, fmt.Sprint(i))

@@ -12,6 +12,7 @@ import (
 
 	"kvd/internal/mvcc"
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 	"kvd/internal/vfs"
 )
 
@@ -32,8 +33,8 @@ func TestRowsTheirStampAndTheLogsSnapshotsFitAtEveryCrash(t *testing.T) {
 	h := newHome(t)
 	h.options.SnapshotCount, h.options.MaxSnapshots = 10, -1
 	files := onMem(t, h)
-	must(t, files.SyncDir("/"))
-	must(t, files.SyncDir("/m"))
+	testkit.Must(t, files.SyncDir("/"))
+	testkit.Must(t, files.SyncDir("/m"))
 	var r *running
 	var acked atomic.Int64
 	var commits []crash
@@ -55,7 +56,7 @@ func TestRowsTheirStampAndTheLogsSnapshotsFitAtEveryCrash(t *testing.T) {
 		revisions[i] = r.mustPut(fmt.Sprint(i), "v")
 		acked.Add(1)
 		if i%5 == 4 {
-			must(t, r.Flush(t.Context()))
+			testkit.Must(t, r.Flush(t.Context()))
 		}
 	}
 	r.close()
@@ -101,21 +102,18 @@ func (h *home) survives(t *testing.T, files *vfs.Mem, c crash, revisions []int64
 	again := *h
 	again.dir, again.store.OnCommit = t.TempDir(), nil
 	again.makeDirs(t)
-	db, err := os.ReadFile(c.db)
-	must(t, err)
-	must(t, os.WriteFile(filepath.Join(again.snapDir(), "db"), db, 0o600))
+	db := testkit.Value(os.ReadFile(c.db))(t)
+	testkit.Must(t, os.WriteFile(filepath.Join(again.snapDir(), "db"), db, 0o600))
 	again.wal.Files = files.Crash(c.log, vfs.Kept, nil)
 	r := again.start(t)
 	defer r.close()
-	must(t, r.Barrier(t.Context()))
+	testkit.Must(t, r.Barrier(t.Context()))
 	for i, revision := range revisions {
-		reply, err := r.View().Range(&pb.RangeRequest{Key: []byte(fmt.Sprint(i))})
-		must(t, err)
+		reply := testkit.Value(r.View().Range(&pb.RangeRequest{Key: []byte(fmt.Sprint(i))}))(t)
 		if len(reply.KVs) != 1 {
 			t.Fatalf("put %d is lost", i)
 		}
-		kv, err := mvcc.Parse(reply.KVs[0])
-		must(t, err)
+		kv := testkit.Value(mvcc.Parse(reply.KVs[0]))(t)
 		if kv.Mod != revision || kv.Version != 1 {
 			t.Fatalf("put %d, of revision %d, is of revision %d and version %d", i, revision, kv.Mod, kv.Version)
 		}

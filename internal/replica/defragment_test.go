@@ -14,6 +14,7 @@ import (
 	"kvd/internal/mvcc"
 	"kvd/internal/state"
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 )
 
 // standstill is a store whose defragmentation stands still in the middle, from when
@@ -56,22 +57,21 @@ func TestNothingWaitsForADefragmentation(t *testing.T) {
 	}
 	last := r.View().Keys.Revision()
 	_, err := r.Propose(ctx, &state.Request{Compaction: &pb.CompactionRequest{Revision: last - 10, Physical: true}}, nil)
-	must(t, err)
-	must(t, r.Flush(ctx))
-	must(t, r.Pulse(ctx))
-	image, err := r.Copy(ctx)
-	must(t, err)
+	testkit.Must(t, err)
+	testkit.Must(t, r.Flush(ctx))
+	testkit.Must(t, r.Pulse(ctx))
+	image := testkit.Value(r.Copy(ctx))(t)
 	if image.Value(store.Key, mvcc.Revision{Main: last}.AppendRowKey(nil)) == nil {
 		t.Error("a copy lacks what was put meanwhile")
 	}
-	must(t, image.Close())
+	testkit.Must(t, image.Close())
 	select {
 	case err := <-done:
 		t.Errorf("it has ended while it was held up: %v", err)
 	default:
 	}
 	close(still.on)
-	must(t, <-done)
+	testkit.Must(t, <-done)
 	r.mustPut("after", "v")
 	want := r.View().Keys.Revision()
 	r.close()
@@ -101,8 +101,8 @@ func TestDefragmentationsTakeTurns(t *testing.T) {
 	second := make(chan error, 1)
 	go func() { second <- r.Defragment(context.Background()) }()
 	close(still.on)
-	must(t, <-done)
-	must(t, <-second)
+	testkit.Must(t, <-done)
+	testkit.Must(t, <-second)
 }
 
 func TestAStopEndsADefragmentation(t *testing.T) {

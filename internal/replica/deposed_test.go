@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"kvd/internal/lease"
+	"kvd/internal/testkit"
 )
 
 // A leader is cut off, now for good, now for a while, and somebody renews a
@@ -45,7 +46,7 @@ func TestNoLeaseEndsEarlyWhoeverRenewedIt(t *testing.T) {
 					}
 				}
 			}
-			eventually(t, "the lease ends", func() bool {
+			testkit.Eventually(t, "the lease ends", func() bool {
 				_, there := members[0].View().Leases.Lease(7)
 				return !there
 			})

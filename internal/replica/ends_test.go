@@ -11,6 +11,7 @@ import (
 
 	"kvd/internal/mvcc"
 	"kvd/internal/state"
+	"kvd/internal/testkit"
 	"kvd/internal/vfs"
 )
 
@@ -19,8 +20,8 @@ import (
 func TestWhatWasAcknowledgedOutlivesEveryEnd(t *testing.T) {
 	h := newHome(t)
 	files := onMem(t, h)
-	must(t, files.SyncDir("/"))
-	must(t, files.SyncDir("/m"))
+	testkit.Must(t, files.SyncDir("/"))
+	testkit.Must(t, files.SyncDir("/m"))
 	broken := errors.New("broken disk")
 	acked := map[string]int64{}
 	for life := range 8 {
@@ -32,7 +33,7 @@ func TestWhatWasAcknowledgedOutlivesEveryEnd(t *testing.T) {
 			return nil
 		}
 		r := h.start(t)
-		must(t, r.Barrier(t.Context()))
+		testkit.Must(t, r.Barrier(t.Context()))
 		r.holds(acked)
 		putUntilTheEnd(t, r, life, acked, func() {
 			if life%2 == 0 {
@@ -43,7 +44,7 @@ func TestWhatWasAcknowledgedOutlivesEveryEnd(t *testing.T) {
 		})
 		r.close()
 		if life%2 == 0 {
-			must(t, r.err)
+			testkit.Must(t, r.err)
 			continue
 		}
 		if !errors.Is(r.err, broken) {
@@ -53,7 +54,7 @@ func TestWhatWasAcknowledgedOutlivesEveryEnd(t *testing.T) {
 		h.wal.Files = files
 	}
 	r := h.start(t)
-	must(t, r.Barrier(t.Context()))
+	testkit.Must(t, r.Barrier(t.Context()))
 	r.holds(acked)
 }
 
@@ -102,13 +103,11 @@ func (r *running) putSomehow(t *testing.T, key string, start bool) answer {
 func (r *running) holds(puts map[string]int64) {
 	r.t.Helper()
 	for key, revision := range puts {
-		reply, err := r.View().Range(&pb.RangeRequest{Key: []byte(key)})
-		must(r.t, err)
+		reply := testkit.Value(r.View().Range(&pb.RangeRequest{Key: []byte(key)}))(r.t)
 		if len(reply.KVs) != 1 {
 			r.t.Fatalf("%s, acknowledged at revision %d, is lost", key, revision)
 		}
-		kv, err := mvcc.Parse(reply.KVs[0])
-		must(r.t, err)
+		kv := testkit.Value(mvcc.Parse(reply.KVs[0]))(r.t)
 		if kv.Mod != revision || kv.Version != 1 {
 			r.t.Fatalf("%s, acknowledged at revision %d, is of revision %d and version %d", key, revision, kv.Mod, kv.Version)
 		}

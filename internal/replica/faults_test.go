@@ -17,7 +17,7 @@ import (
 
 	"kvd/internal/member"
 	"kvd/internal/store"
-	"kvd/internal/testseed"
+	"kvd/internal/testkit"
 	"kvd/internal/vfs"
 	"kvd/internal/wal"
 )
@@ -27,7 +27,7 @@ func onMem(t testing.TB, h *home) *vfs.Mem {
 	t.Helper()
 	files := vfs.NewMem()
 	h.wal.Files = files
-	must(t, files.Mkdir("/m", 0o700))
+	testkit.Must(t, files.Mkdir("/m", 0o700))
 	h.walPath = "/m/wal"
 	h.wal.SegmentBytes = 64 << 10
 	h.createLog(t, self)
@@ -106,8 +106,8 @@ func TestFailedCommitEndsTheReplica(t *testing.T) {
 	h := newHome(t)
 	r := h.start(t)
 	r.mustPut("k", "v")
-	must(t, r.Flush(t.Context()))
-	must(t, r.store.Close())
+	testkit.Must(t, r.Flush(t.Context()))
+	testkit.Must(t, r.store.Close())
 	_, _ = r.put("k", "w")
 	<-r.ended
 	if r.err == nil {
@@ -121,13 +121,13 @@ func TestFailedCommitEndsTheReplica(t *testing.T) {
 // The power fails at any operation: whatever was acknowledged before is there
 // afterwards. The store is empty, so that all depends on the log.
 func TestPowerFailureLosesNothingAcknowledged(t *testing.T) {
-	seed := testseed.New(t, testseed.Variable)
+	seed := testkit.Seed(t)
 	rng := rand.New(rand.NewPCG(seed, 0))
 	h := newHome(t)
 	h.options.FlushInterval = time.Hour
 	files := onMem(t, h)
-	must(t, files.SyncDir("/"))
-	must(t, files.SyncDir("/m"))
+	testkit.Must(t, files.SyncDir("/"))
+	testkit.Must(t, files.SyncDir("/m"))
 	made := files.Ops() // before, there is no member yet
 	r := h.start(t)
 	type ack struct {
@@ -159,7 +159,7 @@ func TestPowerFailureLosesNothingAcknowledged(t *testing.T) {
 		again.makeDirs(t)
 		again.wal.Files = files.Crash(at, how, rng)
 		s := again.start(t)
-		must(t, s.Barrier(t.Context()))
+		testkit.Must(t, s.Barrier(t.Context()))
 		n := 0
 		for _, a := range acks {
 			if a.at > at {
@@ -209,8 +209,8 @@ func TestSnapshotLetsTheLogStartLater(t *testing.T) {
 	for i := range 300 {
 		r.mustPut(fmt.Sprintf("k%d", i), string(make([]byte, 500)))
 	}
-	must(t, r.Flush(t.Context()))
-	must(t, r.flusher.runAfterFlush(t.Context(), func(context.Context) error { return r.flusher.purge() }))
+	testkit.Must(t, r.Flush(t.Context()))
+	testkit.Must(t, r.flusher.runAfterFlush(t.Context(), func(context.Context) error { return r.flusher.purge() }))
 	if first, _ := r.log.FirstIndex(); first < 100 {
 		t.Errorf("the log in memory begins at %d", first)
 	}
@@ -227,7 +227,7 @@ func TestSnapshotLetsTheLogStartLater(t *testing.T) {
 	if at := again.log.Start().Index; at < 200 {
 		t.Errorf("the log starts at %d", at)
 	}
-	must(t, again.Barrier(t.Context()))
+	testkit.Must(t, again.Barrier(t.Context()))
 	if _, ok := again.get("k0"); !ok {
 		t.Error("k0 is lost")
 	}
@@ -245,12 +245,11 @@ func TestStartRemovesOldFilesOfTheLog(t *testing.T) {
 	}
 	r.close()
 	count := func() int {
-		segments, err := filepath.Glob(filepath.Join(h.walDir(), "*.wal"))
-		must(t, err)
+		segments := testkit.Value(filepath.Glob(filepath.Join(h.walDir(), "*.wal")))(t)
 		return len(segments)
 	}
 	before := count()
-	must(t, h.start(t).Flush(t.Context())) // tasks of the flusher are done in their order
+	testkit.Must(t, h.start(t).Flush(t.Context())) // tasks of the flusher are done in their order
 	if after := count(); before <= 6 || after > 6 {
 		t.Errorf("%d segments before the start, %d after it", before, after)
 	}
@@ -264,13 +263,12 @@ func TestLogGetsASnapshotAfterLargeEntries(t *testing.T) {
 	r := h.start(t)
 	for range 30 {
 		r.mustPut("k", string(make([]byte, 10<<10)))
-		must(t, r.Flush(t.Context()))
+		testkit.Must(t, r.Flush(t.Context()))
 	}
 	r.close()
 	_, _, log := h.load(t)
 	defer log.Close()
-	first, err := log.FirstIndex()
-	must(t, err)
+	first := testkit.Value(log.FirstIndex())(t)
 	if last, err := log.LastIndex(); err != nil || last-first > 10 {
 		t.Errorf("the next start reads entries %d to %d, of 10 KiB each (error %v)", first, last, err)
 	}
@@ -296,8 +294,7 @@ func TestLogOfAnotherStoreIsRefused(t *testing.T) {
 // first is this one.
 func (h *home) createLog(t testing.TB, ids ...uint64) {
 	t.Helper()
-	log, err := wal.Create(h.walDir(), wal.Identity{Member: ids[0], Cluster: 7}, h.wal)
-	must(t, err)
+	log := testkit.Value(wal.Create(h.walDir(), wal.Identity{Member: ids[0], Cluster: 7}, h.wal))(t)
 	one, none, last := uint64(1), uint64(0), uint64(len(ids))
 	var entries []*raftpb.Entry
 	for i, id := range slices.Sorted(slices.Values(ids)) {
@@ -305,13 +302,12 @@ func (h *home) createLog(t testing.TB, ids ...uint64) {
 			Type: raftpb.ConfChangeAddNode, ID: member.ID(id),
 			Member: member.Member{ID: member.ID(id), PeerURLs: []string{fmt.Sprintf("http://127.0.0.1:%d", 2380+i)}},
 		}
-		data, err := proto.Marshal(change.Entry(0))
-		must(t, err)
+		data := testkit.Value(proto.Marshal(change.Entry(0)))(t)
 		index := uint64(i + 1)
 		entries = append(entries, &raftpb.Entry{Type: raftpb.EntryConfChange.Enum(), Term: &one, Index: &index, Data: data})
 	}
-	must(t, log.Append(&raftpb.HardState{Term: &one, Vote: &none, Commit: &last}, entries, true))
-	must(t, log.Close())
+	testkit.Must(t, log.Append(&raftpb.HardState{Term: &one, Vote: &none, Commit: &last}, entries, true))
+	testkit.Must(t, log.Close())
 }
 
 // A store that fails while a snapshot is to be installed: nothing that comes after the
@@ -319,7 +315,7 @@ func (h *home) createLog(t testing.TB, ids ...uint64) {
 func TestNothingIsAppliedBehindASnapshotThatWasNotInstalled(t *testing.T) {
 	r := newHome(t).open(t)
 	defer r.log.Close()
-	must(t, r.store.Close())
+	testkit.Must(t, r.store.Close())
 	r.flusher.put(&store.Batch{}, r.View())
 	ended := make(chan error, 1)
 	go func() { ended <- r.flusher.run() }()

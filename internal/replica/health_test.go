@@ -12,6 +12,7 @@ import (
 	"go.etcd.io/raft/v3"
 
 	"kvd/internal/lease"
+	"kvd/internal/testkit"
 	"kvd/internal/vfs"
 )
 
@@ -22,7 +23,7 @@ func stallable(t *testing.T) (members []*running, stalled []*atomic.Bool) {
 	for i := range 3 {
 		flag := &atomic.Bool{}
 		files := vfs.NewMem()
-		must(t, files.Mkdir("/m", 0o700))
+		testkit.Must(t, files.Mkdir("/m", 0o700))
 		h := newHome(t)
 		h.dir, h.self, h.send, h.wal.Files, h.walPath = t.TempDir(), uint64(i+1), board.send, files, "/m/wal"
 		h.options.Election = shortElection
@@ -62,15 +63,15 @@ func TestLeaderWithAHangingDiskIsReplaced(t *testing.T) {
 			defer stalled[i].Store(false)
 		}
 		go leader.put("during", "v") // its disk hangs; another may commit it
-		eventually(t, "another leads", func() bool { return rest[0].Status().Leading() || rest[1].Status().Leading() })
+		testkit.Eventually(t, "another leads", func() bool { return rest[0].Status().Leading() || rest[1].Status().Leading() })
 		rest[0].mustPut("after", "v")
-		eventually(t, "the old leader follows", func() bool { return !leader.Status().Leading() })
+		testkit.Eventually(t, "the old leader follows", func() bool { return !leader.Status().Leading() })
 		for i, m := range members {
 			if m == leader {
 				stalled[i].Store(false)
 			}
 		}
-		eventually(t, "it catches up when its disk answers", func() bool { _, ok := leader.get("after"); return ok })
+		testkit.Eventually(t, "it catches up when its disk answers", func() bool { _, ok := leader.get("after"); return ok })
 	})
 }
 
@@ -82,7 +83,7 @@ func TestLeaderThatStoodStillAsksBeforeItRenews(t *testing.T) {
 		leader, _ := leaderOf(t, members)
 		leader.grant(7, 100)
 		release, standing := make(chan struct{}), make(chan struct{})
-		must(t, leader.inbox.queueCall(func(*loop) { close(standing); <-release }))
+		testkit.Must(t, leader.inbox.queueCall(func(*loop) { close(standing); <-release }))
 		<-standing
 		var renewed atomic.Bool
 		done := make(chan error, 1)
@@ -91,7 +92,7 @@ func TestLeaderThatStoodStillAsksBeforeItRenews(t *testing.T) {
 			renewed.Store(err == nil)
 			done <- err
 		}()
-		eventually(t, "another leads", func() bool {
+		testkit.Eventually(t, "another leads", func() bool {
 			for _, m := range members {
 				if m != leader && m.Status().Leading() {
 					return true
@@ -111,7 +112,7 @@ func TestLeaderThatStoodStillGoesOnIfItStillLeads(t *testing.T) {
 		_, _, members := startCluster(t, 3)
 		leader, _ := leaderOf(t, members)
 		leader.grant(7, 100)
-		must(t, leader.inbox.queueCall(func(l *loop) { l.uncertain = true }))
+		testkit.Must(t, leader.inbox.queueCall(func(l *loop) { l.uncertain = true }))
 		if ttl, err := leader.Renew(t.Context(), lease.ID(7)); err != nil || ttl != 100 {
 			t.Errorf("renew: %d, %v", ttl, err)
 		}

@@ -10,6 +10,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/state"
+	"kvd/internal/testkit"
 )
 
 func wait(in *inbox, id uint64, due int64, bytes int) (*waiter, error) {
@@ -20,13 +21,11 @@ func wait(in *inbox, id uint64, due int64, bytes int) (*waiter, error) {
 
 func TestOverdueProposalIsNotProposedLater(t *testing.T) {
 	in := newInbox(queueBytes)
-	taken, err := wait(in, 1, 100, 10)
-	must(t, err)
+	taken := testkit.Value(wait(in, 1, 100, 10))(t)
 	if got := in.takeProposals(nil, 1<<20); len(got) != 1 {
 		t.Fatalf("%d proposals", len(got))
 	}
-	left, err := wait(in, 2, 100, 10)
-	must(t, err)
+	left := testkit.Value(wait(in, 2, 100, 10))(t)
 	if _, err := wait(in, 3, 200, 10); err != nil {
 		t.Fatal(err)
 	}
@@ -56,8 +55,7 @@ func TestOverdueProposalIsNotProposedLater(t *testing.T) {
 func TestProposalOfWhoHasLeftIsForgotten(t *testing.T) {
 	in := newInbox(queueBytes)
 	for id := range uint64(10) {
-		w, err := wait(in, id+1, 100, 10)
-		must(t, err)
+		w := testkit.Value(wait(in, id+1, 100, 10))(t)
 		if id != 5 && !in.withdraw(w) {
 			t.Fatal("it was not waiting")
 		}
@@ -72,8 +70,7 @@ func TestProposalOfWhoHasLeftIsForgotten(t *testing.T) {
 
 func TestWaiterIsAnsweredByOne(t *testing.T) {
 	in := newInbox(queueBytes)
-	w, err := wait(in, 1, 100, 10)
-	must(t, err)
+	w := testkit.Value(wait(in, 1, 100, 10))(t)
 	found := make([]*waiter, 3)
 	in.claim([]uint64{0, 1, 2}, found)
 	if found[1] != w || found[0] != nil || found[2] != nil {
@@ -125,9 +122,7 @@ func TestFullInboxRefuses(t *testing.T) {
 func TestEndsOfCopiesAreNeverRefused(t *testing.T) {
 	in := newInbox(queueBytes)
 	for range maxCalls {
-		if err := in.queueCall(func(*loop) {}); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, in.queueCall(func(*loop) {}))
 	}
 	in.snapshotSent(snapshotResult{2, true})
 	if fresh := in.swapNotes(notes{}); len(fresh.snapshotResults) != 1 || fresh.snapshotResults[0] != (snapshotResult{2, true}) {
@@ -179,8 +174,7 @@ func TestRequestIDIsFoundInTheEntry(t *testing.T) {
 			Header: &pb.RequestHeader{ID: id, Username: "u", AuthRevision: 3},
 			Put:    &pb.PutRequest{Key: []byte("k"), Value: make([]byte, 300)},
 		}
-		data, err := state.Encode(request, nil)
-		must(t, err)
+		data := testkit.Value(state.Encode(request, nil))(t)
 		if got := requestID(data); got != id {
 			t.Errorf("got %x, want %x", got, id)
 		}

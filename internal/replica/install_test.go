@@ -11,6 +11,7 @@ import (
 
 	"kvd/internal/member"
 	"kvd/internal/mvcc"
+	"kvd/internal/testkit"
 )
 
 // A member may apply a change of the members only after raft has taken a
@@ -29,36 +30,36 @@ func TestChangeFromBeforeASnapshotDoesNotComeAfterIt(t *testing.T) {
 		})
 		leader, _ := leaderOf(t, members)
 		for leader == members[2] {
-			must(t, leader.Transfer(t.Context(), 1))
+			testkit.Must(t, leader.Transfer(t.Context(), 1))
 			leader, _ = leaderOf(t, members)
 		}
 		late := members[2]
 		held.Store(true)
 		leader.mustPut("k", "v")
-		must(t, leader.Change(t.Context(), member.Change{
+		testkit.Must(t, leader.Change(t.Context(), member.Change{
 			Type: raftpb.ConfChangeAddLearnerNode, ID: 4,
 			Member: member.Member{ID: 4, PeerURLs: []string{"http://127.0.0.1:9"}, Learner: true},
 		}))
 		at := leader.Status().Applied
-		eventually(t, "the addition is committed at the slow member", func() bool { return late.Status().Commit >= at })
+		testkit.Eventually(t, "the addition is committed at the slow member", func() bool { return late.Status().Commit >= at })
 		board.isolate(3, true)
-		must(t, leader.Change(t.Context(), member.Change{Type: raftpb.ConfChangeRemoveNode, ID: 4, Member: member.Member{ID: 4}}))
+		testkit.Must(t, leader.Change(t.Context(), member.Change{Type: raftpb.ConfChangeRemoveNode, ID: 4, Member: member.Member{ID: 4}}))
 		for i := range 300 {
 			leader.mustPut(fmt.Sprintf("k%03d", i), "v")
 		}
 		at = leader.Status().Applied
 		board.isolate(3, false)
-		eventually(t, "raft has the snapshot", func() bool { return late.Status().Commit >= at })
+		testkit.Eventually(t, "raft has the snapshot", func() bool { return late.Status().Commit >= at })
 		close(goOn)
-		eventually(t, "the snapshot is installed", func() bool {
+		testkit.Eventually(t, "the snapshot is installed", func() bool {
 			_, ok := late.get("k299")
 			return ok
 		})
-		must(t, late.Barrier(t.Context()))
+		testkit.Must(t, late.Barrier(t.Context()))
 		learners, err := callLoop(t.Context(), late.Replica, func(l *loop, reply reply[[]uint64]) {
 			reply(slices.Clone(l.core.conf.GetLearners()), nil)
 		})
-		must(t, err)
+		testkit.Must(t, err)
 		if len(learners) > 0 {
 			t.Errorf("raft has the learners %v, which were removed", learners)
 		}

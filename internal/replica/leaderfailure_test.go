@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/member"
+	"kvd/internal/testkit"
 )
 
 // elect lets a leader vanish, tells the others or not, and returns how long it
@@ -147,24 +148,24 @@ func TestLeaderThatIsNotAMemberYetIsNotGivenUp(t *testing.T) {
 	h.makeDirs(t)
 	h.createLog(t, 1, 2, 3)
 	r := h.start(t)
-	eventually(t, "the first members are known", func() bool { return len(r.View().Members.Members()) == 3 })
+	testkit.Eventually(t, "the first members are known", func() bool { return len(r.View().Members.Members()) == 3 })
 	change, err := proto.Marshal(member.Change{Type: raftpb.ConfChangeRemoveNode, ID: 3}.Entry(9))
-	must(t, err)
+	testkit.Must(t, err)
 	last, err := r.log.LastIndex()
-	must(t, err)
+	testkit.Must(t, err)
 	term, err := r.log.Term(last)
-	must(t, err)
+	testkit.Must(t, err)
 	leader, now, next := uint64(4), term+5, last+1
 	r.Deliver(&raftpb.Message{
 		Type: raftpb.MsgApp.Enum(), From: &leader, To: &h.self, Term: &now, LogTerm: &term, Index: &last, Commit: &next,
 		Entries: []*raftpb.Entry{{Type: raftpb.EntryConfChange.Enum(), Term: &now, Index: &next, Data: change}},
 	})
-	eventually(t, "the removal is applied", func() bool { return len(r.View().Members.Members()) == 2 })
+	testkit.Eventually(t, "the removal is applied", func() bool { return len(r.View().Members.Members()) == 2 })
 	_, err = callLoop(t.Context(), r.Replica, func(l *loop, reply reply[struct{}]) {
 		if !l.leaderFailure.campaignAt.IsZero() {
 			t.Error("it elects another leader")
 		}
 		reply(struct{}{}, nil)
 	})
-	must(t, err)
+	testkit.Must(t, err)
 }

@@ -15,19 +15,20 @@ import (
 	"kvd/internal/lease"
 	"kvd/internal/member"
 	"kvd/internal/state"
+	"kvd/internal/testkit"
 )
 
 func (r *running) grant(id lease.ID, ttl int64) {
 	r.t.Helper()
 	_, err := r.Propose(context.Background(), &state.Request{LeaseGrant: &pb.LeaseGrantRequest{ID: int64(id), TTL: ttl}}, nil)
-	must(r.t, err)
+	testkit.Must(r.t, err)
 }
 
 func (r *running) putWith(key string, id lease.ID) {
 	r.t.Helper()
 	request := &state.Request{Put: &pb.PutRequest{Key: []byte(key), Value: []byte("v"), Lease: int64(id)}}
 	_, err := r.Propose(context.Background(), request, nil)
-	must(r.t, err)
+	testkit.Must(r.t, err)
 }
 
 // inFakeTime runs f where time stands still unless everybody waits for it.
@@ -38,7 +39,7 @@ func inFakeTime(t *testing.T, h *home, f func(t *testing.T, r *running)) {
 	h.wal.NoSync, h.store.NoSync = true, true // syncing takes none of this time, and much of the test's
 	synctest.Test(t, func(t *testing.T) {
 		r := h.start(t)
-		must(t, r.Barrier(t.Context()))
+		testkit.Must(t, r.Barrier(t.Context()))
 		f(t, r)
 		r.close()
 	})
@@ -76,13 +77,11 @@ func TestRenewedLeaseGoesOn(t *testing.T) {
 		r.putWith("a", 7)
 		for range 5 {
 			time.Sleep(9 * time.Second)
-			left, err := r.Remaining(t.Context(), 7)
-			must(t, err)
+			left := testkit.Value(r.Remaining(t.Context(), 7))(t)
 			if left <= 0 || left > 2*time.Second {
 				t.Errorf("%v left, want about 1 s", left)
 			}
-			ttl, err := r.Renew(t.Context(), 7)
-			must(t, err)
+			ttl := testkit.Value(r.Renew(t.Context(), 7))(t)
 			if ttl != 10 {
 				t.Errorf("TTL %d", ttl)
 			}
@@ -104,8 +103,7 @@ func TestRenewalOfALeaseThatIsOverWaitsForItsEnd(t *testing.T) {
 			}
 			r.grant(id, 10)
 			r.putWith("a", id)
-			left, err := r.Remaining(t.Context(), id)
-			must(t, err)
+			left := testkit.Value(r.Remaining(t.Context(), id))(t)
 			time.Sleep(left + time.Millisecond)
 			if _, ok := r.get("a"); !ok {
 				time.Sleep(130 * time.Millisecond)
@@ -129,11 +127,10 @@ func TestRestartGivesLeasesTheirTimeAgain(t *testing.T) {
 		r.grant(7, 10)
 		time.Sleep(9 * time.Second)
 		r.close()
-		must(t, r.err)
+		testkit.Must(t, r.err)
 		r = h.start(t)
-		must(t, r.Barrier(t.Context()))
-		left, err := r.Remaining(t.Context(), 7)
-		must(t, err)
+		testkit.Must(t, r.Barrier(t.Context()))
+		left := testkit.Value(r.Remaining(t.Context(), 7))(t)
 		if left < 10*time.Second || left > 11*time.Second {
 			t.Errorf("%v left, want the TTL and an election timeout", left)
 		}
@@ -150,9 +147,8 @@ func TestLeasesAreListedAsTheyEnd(t *testing.T) {
 		}
 		time.Sleep(5 * time.Second)
 		_, err := r.Renew(t.Context(), 2)
-		must(t, err)
-		ids, err := r.Leases(t.Context())
-		must(t, err)
+		testkit.Must(t, err)
+		ids := testkit.Value(r.Leases(t.Context()))(t)
 		if !slices.Equal(ids, []lease.ID{4, 2, 3, 1}) {
 			t.Errorf("listed are %v", ids)
 		}
@@ -178,7 +174,7 @@ func TestANewLeaderGoesOnWhileItsDeadlinesAreMade(t *testing.T) {
 			})
 			rn.leasesChanged([]state.LeaseChange{{Lease: lease.Lease{ID: 8}, Ended: true}, {Lease: lease.Lease{ID: 9, TTL: 10}}})
 		})
-		must(t, err)
+		testkit.Must(t, err)
 		known, err := callLoop(t.Context(), r.Replica, func(l *loop, answer reply[[3]bool]) {
 			var known [3]bool
 			for i := range known {
@@ -186,7 +182,7 @@ func TestANewLeaderGoesOnWhileItsDeadlinesAreMade(t *testing.T) {
 			}
 			answer(known, nil)
 		})
-		must(t, err)
+		testkit.Must(t, err)
 		if want := [3]bool{true, false, true}; ttl != 10 || known != want {
 			t.Errorf("renewed for %d s; of 7, 8 and 9 have deadlines: %v, want %v", ttl, known, want)
 		}
@@ -219,7 +215,7 @@ func TestManyLeasesEndAtABoundedRate(t *testing.T) {
 
 func TestUnknownLeaseIsNotFound(t *testing.T) {
 	r := newHome(t).start(t)
-	must(t, r.Barrier(t.Context()))
+	testkit.Must(t, r.Barrier(t.Context()))
 	if _, err := r.Renew(t.Context(), 99); !errors.Is(err, lease.ErrNotFound) {
 		t.Errorf("renew: %v", err)
 	}
@@ -233,7 +229,7 @@ func TestLeaseEndsAfterTheAlarmThatKeptIt(t *testing.T) {
 	inFakeTime(t, newHome(t), func(t *testing.T, r *running) {
 		alarm := func(action pb.AlarmRequest_AlarmAction) {
 			_, err := r.Propose(t.Context(), &state.Request{Alarm: &pb.AlarmRequest{Action: action, MemberID: self, Alarm: pb.AlarmType_CORRUPT}}, nil)
-			must(t, err)
+			testkit.Must(t, err)
 		}
 		r.grant(7, 10)
 		r.putWith("a", 7)
@@ -260,13 +256,13 @@ func TestLeaseEndsThoughUsersAreCheckedFromThenOn(t *testing.T) {
 			{AuthUserGrantRole: &pb.AuthUserGrantRoleRequest{User: "root", Role: "root"}},
 		} {
 			_, err := r.Propose(t.Context(), request, nil)
-			must(t, err)
+			testkit.Must(t, err)
 		}
 		r.grant(7, 10)
 		r.putWith("a", 7)
-		must(t, r.inbox.queueCall(func(l *loop) { l.renewals.nextScan = l.now.Add(11 * time.Second) }))
+		testkit.Must(t, r.inbox.queueCall(func(l *loop) { l.renewals.nextScan = l.now.Add(11 * time.Second) }))
 		time.Sleep(10*time.Second + 50*time.Millisecond)
-		must(t, r.inbox.queueCall(func(l *loop) { // both go into the log in this round
+		testkit.Must(t, r.inbox.queueCall(func(l *loop) { // both go into the log in this round
 			l.renewals.revoke()
 			l.ownProposals.send(&state.Request{AuthEnable: &pb.AuthEnableRequest{}}, func(err error) {
 				if err != nil {
@@ -288,7 +284,7 @@ func TestLeaseEndsThoughUsersAreCheckedFromThenOn(t *testing.T) {
 // revocation waits for the log: the client may grant it again at once.
 func TestWhatHasEndedIsNotRevoked(t *testing.T) {
 	r := newHome(t).start(t)
-	must(t, r.Barrier(t.Context()))
+	testkit.Must(t, r.Barrier(t.Context()))
 	r.grant(7, 600)
 	queued, err := callLoop(t.Context(), r.Replica, func(l *loop, answer reply[int]) {
 		l.renewals.deadlines.Set(7, l.now)
@@ -299,11 +295,11 @@ func TestWhatHasEndedIsNotRevoked(t *testing.T) {
 			t.Errorf("%d revocations are proposed", len(taken))
 		}
 	})
-	must(t, err)
+	testkit.Must(t, err)
 	if queued != 1 {
 		t.Errorf("%d revocations waited", queued)
 	}
-	must(t, r.Barrier(t.Context()))
+	testkit.Must(t, r.Barrier(t.Context()))
 }
 
 // An alarm forbids the end of a lease, and clients go on asking for it.
@@ -311,7 +307,7 @@ func TestRenewalsOfALeaseThatCannotEndAreAnsweredInTime(t *testing.T) {
 	inFakeTime(t, newHome(t), func(t *testing.T, r *running) {
 		r.grant(7, 10)
 		_, err := r.Propose(t.Context(), &state.Request{Alarm: &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, MemberID: self, Alarm: pb.AlarmType_CORRUPT}}, nil)
-		must(t, err)
+		testkit.Must(t, err)
 		time.Sleep(20 * time.Second)
 		for range 100 {
 			ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
@@ -325,8 +321,7 @@ func TestRenewalsOfALeaseThatCannotEndAreAnsweredInTime(t *testing.T) {
 		if _, err := r.Renew(ctx, 7); !errors.Is(err, ErrTimeout) {
 			t.Errorf("who waits hears %v", err)
 		}
-		kept, err := callLoop(t.Context(), r.Replica, func(l *loop, answer reply[int]) { answer(len(l.renewals.ending), nil) })
-		must(t, err)
+		kept := testkit.Value(callLoop(t.Context(), r.Replica, func(l *loop, answer reply[int]) { answer(len(l.renewals.ending), nil) }))(t)
 		if kept > 0 {
 			t.Error("renewals are kept that nobody waits for")
 		}
@@ -344,15 +339,15 @@ func TestWhatARemovedLeaderRenewsIsKept(t *testing.T) {
 		old, last := leaderOf(t, members)
 		id := member.ID(old.deps.Member)
 		old.grant(7, int64(ttl/time.Second))
-		must(t, old.Flush(t.Context()))
+		testkit.Must(t, old.Flush(t.Context()))
 		disk := hold(old)
 		old.mustPut("fills the flusher", "v")
 		go func() {
 			_ = old.Change(t.Context(), member.Change{Type: raftpb.ConfChangeRemoveNode, ID: id, Member: member.Member{ID: id}})
 		}()
-		eventually(t, "the last one knows of the removal", func() bool { return last.View().Members.Removed(id) })
+		testkit.Eventually(t, "the last one knows of the removal", func() bool { return last.View().Members.Removed(id) })
 		board.isolate(uint64(id), true) // nobody speaks with who was removed
-		eventually(t, "the last one leads", func() bool { return last.Status().Leading() })
+		testkit.Eventually(t, "the last one leads", func() bool { return last.Status().Leading() })
 		var until time.Time
 		for {
 			began := time.Now()

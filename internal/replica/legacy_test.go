@@ -7,32 +7,32 @@ import (
 
 	"go.etcd.io/raft/v3/raftpb"
 
+	"kvd/internal/testkit"
 	"kvd/internal/wal"
 )
 
 // The log of a member that began as etcd 3.5 is run from its first entry on.
 func TestRequestsOfTheV2APIAreLeftOut(t *testing.T) {
 	old := filepath.Join(t.TempDir(), "wal")
-	must(t, os.CopyFS(old, os.DirFS(filepath.Join("..", "offline", "testdata", "etcd-3.5", "member", "wal"))))
+	testkit.Must(t, os.CopyFS(old, os.DirFS(filepath.Join("..", "offline", "testdata", "etcd-3.5", "member", "wal"))))
 	h := newHome(t)
-	log, err := wal.Open(h.walDir(), h.wal)
-	must(t, err)
+	log := testkit.Value(wal.Open(h.walDir(), h.wal))(t)
 	var entries []*raftpb.Entry
-	must(t, wal.Dump(old, func(r wal.Record) error {
+	testkit.Must(t, wal.Dump(old, func(r wal.Record) error {
 		if r.Kind == wal.KindEntry && r.Entry.GetIndex() > 1 { // our member is another than the first entry's
 			entries = append(entries, r.Entry)
 		}
 		return nil
 	}))
-	must(t, log.Append(&raftpb.HardState{Term: new(uint64(2)), Vote: new(uint64(self)), Commit: new(uint64(6))}, entries, true))
-	must(t, log.Close())
+	testkit.Must(t, log.Append(&raftpb.HardState{Term: new(uint64(2)), Vote: new(uint64(self)), Commit: new(uint64(6))}, entries, true))
+	testkit.Must(t, log.Close())
 
 	r := h.start(t)
-	must(t, r.Barrier(t.Context()))
+	testkit.Must(t, r.Barrier(t.Context()))
 	if b, _ := r.get("b"); b != "2" {
 		t.Errorf("b is %q", b)
 	}
-	must(t, r.Flush(t.Context()))
+	testkit.Must(t, r.Flush(t.Context()))
 	r.close()
 	file, machine, log := h.load(t)
 	defer file.Close()

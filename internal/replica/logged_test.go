@@ -6,6 +6,8 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"kvd/internal/testkit"
 )
 
 // Tools that read etcd's log count these lines.
@@ -31,7 +33,7 @@ func TestALeaderThatStoodStillSaysSo(t *testing.T) {
 		synctest.Wait() // nobody else uses the logger now
 		var out strings.Builder
 		said := make(chan string, 1)
-		must(t, leader.inbox.queueCall(func(l *loop) {
+		testkit.Must(t, leader.inbox.queueCall(func(l *loop) {
 			log := l.health.log
 			l.health.log = slog.New(slog.NewTextHandler(&out, nil))
 			l.health.lastRound = l.now.Add(-time.Minute)

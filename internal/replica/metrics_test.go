@@ -13,14 +13,14 @@ import (
 	"kvd/internal/lease"
 	"kvd/internal/mvcc"
 	"kvd/internal/state"
+	"kvd/internal/testkit"
 )
 
 // shown is what a registry shows: values by name and label values, for
 // histograms the number of observations and, as name_sum, their sum.
 func shown(t *testing.T, registry *prometheus.Registry) map[string]float64 {
 	t.Helper()
-	families, err := registry.Gather()
-	must(t, err)
+	families := testkit.Value(registry.Gather())(t)
 	all := map[string]float64{}
 	for _, f := range families {
 		for _, m := range f.GetMetric() {
@@ -120,7 +120,7 @@ func TestSnapshotsOfTheLogAreMeasured(t *testing.T) {
 	for range 30 {
 		r.mustPut("a", "b")
 	}
-	must(t, r.Flush(context.Background()))
+	testkit.Must(t, r.Flush(context.Background()))
 	got := shown(t, registry)
 	total := got["etcd_debugging_snap_save_total_duration_seconds"]
 	if total < 1 || got["etcd_snap_fsync_duration_seconds"] != total || got["etcd_debugging_snap_save_marshalling_duration_seconds"] != total {

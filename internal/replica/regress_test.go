@@ -10,6 +10,8 @@ import (
 
 	"go.etcd.io/raft/v3"
 	"go.etcd.io/raft/v3/raftpb"
+
+	"kvd/internal/testkit"
 )
 
 func TestAnOldCopyOfAMemberEndsWithAnExplanation(t *testing.T) {
@@ -21,7 +23,7 @@ func TestAnOldCopyOfAMemberEndsWithAnExplanation(t *testing.T) {
 			at++
 		}
 		leader.mustPut("k", "early")
-		eventually(t, "the follower to have it", func() bool { _, ok := members[at].get("k"); return ok })
+		testkit.Eventually(t, "the follower to have it", func() bool { _, ok := members[at].get("k"); return ok })
 		board.connect(homes[at].self, nil)
 		members[at].close()
 		copied := homes[at].clone(t)
@@ -31,13 +33,13 @@ func TestAnOldCopyOfAMemberEndsWithAnExplanation(t *testing.T) {
 		for i := range 20 {
 			leader.mustPut("k", fmt.Sprint("late ", i))
 		}
-		eventually(t, "the follower to have all", func() bool { v, _ := again.get("k"); return v == "late 19" })
+		testkit.Eventually(t, "the follower to have all", func() bool { v, _ := again.get("k"); return v == "late 19" })
 		board.connect(homes[at].self, nil)
 		again.close()
 
 		back := copied.start(t)
 		board.connect(copied.self, back.Replica)
-		eventually(t, "the end of the old copy", func() bool {
+		testkit.Eventually(t, "the end of the old copy", func() bool {
 			select {
 			case <-back.ended:
 				return true
@@ -59,8 +61,8 @@ func TestAnOldCopyOfAMemberEndsWithAnExplanation(t *testing.T) {
 
 func TestACommitPastTheLogIsExplainedAtTheStart(t *testing.T) {
 	log := raft.NewMemoryStorage()
-	must(t, log.Append([]*raftpb.Entry{{Index: new(uint64(1)), Term: new(uint64(1))}}))
-	must(t, log.SetHardState(&raftpb.HardState{Term: new(uint64(1)), Vote: new(uint64(0)), Commit: new(uint64(7))}))
+	testkit.Must(t, log.Append([]*raftpb.Entry{{Index: new(uint64(1)), Term: new(uint64(1))}}))
+	testkit.Must(t, log.SetHardState(&raftpb.HardState{Term: new(uint64(1)), Vote: new(uint64(0)), Commit: new(uint64(7))}))
 	err := catchRegression(func() error {
 		_, err := NewCore(CoreOptions{Self: 1, ElectionTicks: 10}, log, slog.New(slog.DiscardHandler))
 		return err
@@ -84,10 +86,10 @@ func TestOtherPanicsPass(t *testing.T) {
 // be changed, too.
 func TestAHeartbeatPastTheLogIsExplained(t *testing.T) {
 	log := raft.NewMemoryStorage()
-	must(t, log.Append([]*raftpb.Entry{{Index: new(uint64(1)), Term: new(uint64(1))}}))
-	must(t, log.SetHardState(&raftpb.HardState{Term: new(uint64(1)), Vote: new(uint64(0)), Commit: new(uint64(1))}))
+	testkit.Must(t, log.Append([]*raftpb.Entry{{Index: new(uint64(1)), Term: new(uint64(1))}}))
+	testkit.Must(t, log.SetHardState(&raftpb.HardState{Term: new(uint64(1)), Vote: new(uint64(0)), Commit: new(uint64(1))}))
 	core, err := NewCore(CoreOptions{Self: 1, ElectionTicks: 10}, log, slog.New(slog.DiscardHandler))
-	must(t, err)
+	testkit.Must(t, err)
 	beat := &raftpb.Message{Type: raftpb.MsgHeartbeat.Enum(), From: new(uint64(2)), To: new(uint64(1)), Term: new(uint64(3)), Commit: new(uint64(5))}
 	err = catchRegression(func() error { return core.Step(beat) })
 	if !errors.Is(err, ErrLogRegressed) || !strings.Contains(err.Error(), "committed entry 5, which this member once held, and its log ends at 1") {
@@ -99,10 +101,9 @@ func TestAHeartbeatPastTheLogIsExplained(t *testing.T) {
 func coreWithTail(t *testing.T) *Core {
 	t.Helper()
 	log := raft.NewMemoryStorage()
-	must(t, log.Append([]*raftpb.Entry{{Index: new(uint64(1)), Term: new(uint64(1))}, {Index: new(uint64(2)), Term: new(uint64(2))}}))
-	must(t, log.SetHardState(&raftpb.HardState{Term: new(uint64(2)), Vote: new(uint64(0)), Commit: new(uint64(1))}))
-	core, err := NewCore(CoreOptions{Self: 1, ElectionTicks: 10}, log, slog.New(slog.DiscardHandler))
-	must(t, err)
+	testkit.Must(t, log.Append([]*raftpb.Entry{{Index: new(uint64(1)), Term: new(uint64(1))}, {Index: new(uint64(2)), Term: new(uint64(2))}}))
+	testkit.Must(t, log.SetHardState(&raftpb.HardState{Term: new(uint64(2)), Vote: new(uint64(0)), Commit: new(uint64(1))}))
+	core := testkit.Value(NewCore(CoreOptions{Self: 1, ElectionTicks: 10}, log, slog.New(slog.DiscardHandler)))(t)
 	return core
 }
 
@@ -126,7 +127,7 @@ func TestATailIsCommittedOnlyIfItIsTheLeaders(t *testing.T) {
 				})
 			})
 		}
-		must(t, step(raftpb.MsgHeartbeat))
+		testkit.Must(t, step(raftpb.MsgHeartbeat))
 		if s := core.Status(); s.Commit != c.beaten || s.Leader != 2 {
 			t.Errorf("%s: after the heartbeat: %+v", name, s)
 		}

@@ -19,6 +19,7 @@ import (
 	"kvd/internal/mvcc"
 	"kvd/internal/state"
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 	"kvd/internal/wal"
 )
 
@@ -60,7 +61,7 @@ func newHome(t testing.TB) *home {
 	return h
 }
 
-func (h *home) makeDirs(t testing.TB) { must(t, os.MkdirAll(h.snapDir(), 0o700)) }
+func (h *home) makeDirs(t testing.TB) { testkit.Must(t, os.MkdirAll(h.snapDir(), 0o700)) }
 
 func (h *home) walDir() string {
 	if h.walPath != "" {
@@ -85,20 +86,17 @@ type running struct {
 // load opens the files.
 func (h *home) load(t testing.TB) (*store.File, *state.Machine, *wal.Log) {
 	t.Helper()
-	file, err := store.Open(filepath.Join(h.snapDir(), "db"), h.store)
-	must(t, err)
-	reader, err := file.Read()
-	must(t, err)
+	file := testkit.Value(store.Open(filepath.Join(h.snapDir(), "db"), h.store))(t)
+	reader := testkit.Value(file.Read())(t)
 	machine, err := state.Load(reader, func() (store.Reader, error) {
 		if h.onRead != nil {
 			h.onRead()
 		}
 		return file.Read()
 	}, state.Options{MinLeaseTTL: 1})
-	must(t, err)
-	must(t, reader.Close())
-	log, err := wal.Open(h.walDir(), h.wal)
-	must(t, err)
+	testkit.Must(t, err)
+	testkit.Must(t, reader.Close())
+	log := testkit.Value(wal.Open(h.walDir(), h.wal))(t)
 	return file, machine, log
 }
 
@@ -126,8 +124,7 @@ func (h *home) open(t testing.TB) *running {
 	if h.verbose {
 		p.Logger = slog.New(slog.NewTextHandler(os.Stderr, &slog.HandlerOptions{Level: slog.LevelDebug}))
 	}
-	r, err := New(h.options, p)
-	must(t, err)
+	r := testkit.Value(New(h.options, p))(t)
 	return &running{Replica: r, t: t, log: log, store: file, ended: make(chan struct{})}
 }
 
@@ -185,30 +182,12 @@ func (r *running) get(key string) (value string, ok bool) {
 	for errors.Is(err, mvcc.ErrViewTooOld) { // a snapshot is being installed
 		reply, err = r.View().Range(&pb.RangeRequest{Key: []byte(key)})
 	}
-	must(r.t, err)
+	testkit.Must(r.t, err)
 	if len(reply.KVs) == 0 {
 		return "", false
 	}
-	kv, err := mvcc.Parse(reply.KVs[0])
-	must(r.t, err)
+	kv := testkit.Value(mvcc.Parse(reply.KVs[0]))(r.t)
 	return string(kv.Value), true
-}
-
-func must(t testing.TB, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
-
-// eventually waits for something that other goroutines bring about.
-func eventually(t testing.TB, what string, ok func() bool) {
-	t.Helper()
-	for end := time.Now().Add(time.Minute); !ok(); time.Sleep(time.Millisecond) {
-		if time.Now().After(end) {
-			t.Fatalf("not within a minute: %s", what)
-		}
-	}
 }
 
 func TestPutIsReadBack(t *testing.T) {
@@ -216,7 +195,7 @@ func TestPutIsReadBack(t *testing.T) {
 	if rev := r.mustPut("k", "v"); rev != 2 {
 		t.Errorf("revision %d, want 2", rev)
 	}
-	must(t, r.Barrier(t.Context()))
+	testkit.Must(t, r.Barrier(t.Context()))
 	if v, _ := r.get("k"); v != "v" {
 		t.Errorf("got %q", v)
 	}
@@ -233,13 +212,13 @@ func TestReplicaStartsWhereItStopped(t *testing.T) {
 			r.mustPut(fmt.Sprintf("k%d", i), fmt.Sprint(round))
 		}
 		r.close()
-		must(t, r.err)
+		testkit.Must(t, r.err)
 		if s := r.Status(); s.Stored != s.Applied {
 			t.Errorf("stopped with the store at %d, applied %d", s.Stored, s.Applied)
 		}
 	}
 	r := h.start(t)
-	must(t, r.Barrier(t.Context()))
+	testkit.Must(t, r.Barrier(t.Context()))
 	if v, _ := r.get("k49"); v != "2" {
 		t.Errorf("got %q, want 2", v)
 	}
@@ -261,7 +240,7 @@ func TestAcknowledgedIsNotLostWithoutAFlush(t *testing.T) {
 	}
 	copied := h.clone(t)
 	again := copied.start(t)
-	must(t, again.Barrier(t.Context()))
+	testkit.Must(t, again.Barrier(t.Context()))
 	for i := range 100 {
 		if _, ok := again.get(fmt.Sprintf("k%d", i)); !ok {
 			t.Fatalf("k%d is lost", i)
@@ -277,7 +256,7 @@ func (h *home) clone(t testing.TB) *home {
 	t.Helper()
 	c := *h
 	c.dir = t.TempDir()
-	must(t, os.CopyFS(c.dir, os.DirFS(h.dir)))
+	testkit.Must(t, os.CopyFS(c.dir, os.DirFS(h.dir)))
 	return &c
 }
 
@@ -378,9 +357,8 @@ func TestFlushBringsTheStoreUp(t *testing.T) {
 	r := h.start(t)
 	r.mustPut("k", "v")
 	index := r.View().Applied
-	must(t, r.Flush(t.Context()))
-	reader, err := r.store.Read()
-	must(t, err)
+	testkit.Must(t, r.Flush(t.Context()))
+	reader := testkit.Value(r.store.Read())(t)
 	defer reader.Close()
 	if got := reader.Stamp().Index; got < index {
 		t.Errorf("stamp %d, want %d", got, index)
@@ -396,26 +374,25 @@ func TestCopyHoldsWhatWasAcknowledged(t *testing.T) {
 	h.options.FlushInterval = time.Hour
 	r := h.start(t)
 	rev := r.mustPut("k", "v")
-	image, err := r.Copy(t.Context())
-	must(t, err)
+	image := testkit.Value(r.Copy(t.Context()))(t)
 	defer image.Close()
 	if image.Value(store.Key, mvcc.Revision{Main: rev}.AppendRowKey(nil)) == nil {
 		t.Error("the put is not in the copy")
 	}
-	must(t, r.Defragment(t.Context()))
+	testkit.Must(t, r.Defragment(t.Context()))
 	r.mustPut("l", "v")
 }
 
 func TestPulseComesBack(t *testing.T) {
 	r := newHome(t).start(t)
-	must(t, r.Pulse(t.Context()))
+	testkit.Must(t, r.Pulse(t.Context()))
 }
 
 func TestRowsThatAreCommittedDoNotCountTwice(t *testing.T) {
 	r := newHome(t).start(t)
 	r.mustPut("k", "v")
 	f, file := r.flusher, r.deps.Store
-	must(t, f.runAfterFlush(t.Context(), func(context.Context) error { // by who alone commits
+	testkit.Must(t, f.runAfterFlush(t.Context(), func(context.Context) error { // by who alone commits
 		f.mu.Lock()
 		f.committing, f.measuredBefore = 1000, file.MeasurementCount()
 		f.mu.Unlock()

@@ -19,6 +19,7 @@ import (
 	"kvd/internal/member"
 	"kvd/internal/mvcc"
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 )
 
 // fallBehind stops one of three members until the others no longer have the
@@ -38,9 +39,8 @@ func fallBehind(t *testing.T, tune ...func(*home)) (board *switchboard, leader *
 	for i := range 300 {
 		leader.mustPut(fmt.Sprintf("k%03d", i), "v")
 	}
-	eventually(t, "the leader lets go of old entries", func() bool {
-		first, err := leader.log.FirstIndex()
-		must(t, err)
+	testkit.Eventually(t, "the leader lets go of old entries", func() bool {
+		first := testkit.Value(leader.log.FirstIndex())(t)
 		return first > 200
 	})
 	return board, leader, lost
@@ -66,30 +66,30 @@ func TestMemberFarBehindGetsASnapshot(t *testing.T) {
 		back := lost.start(t)
 		old := back.View()
 		board.connect(lost.self, back.Replica)
-		eventually(t, "the snapshot is installed", func() bool {
+		testkit.Eventually(t, "the snapshot is installed", func() bool {
 			_, ok := back.get("k299")
 			return ok
 		})
 		close(done)
 		<-writing
-		must(t, back.Barrier(t.Context()))
+		testkit.Must(t, back.Barrier(t.Context()))
 		if _, _, _, err := old.Keys.HashKV(0); !errors.Is(err, mvcc.ErrViewTooOld) {
 			t.Errorf("a view from before the snapshot: %v", err)
 		}
-		must(t, leader.Barrier(t.Context()))
+		testkit.Must(t, leader.Barrier(t.Context()))
 		at := leader.View().Keys.Revision()
 		var sums []uint32
 		for _, m := range []*running{leader, back} {
-			must(t, m.Flush(t.Context()))
+			testkit.Must(t, m.Flush(t.Context()))
 			sum, _, _, err := m.View().Keys.HashKV(at)
-			must(t, err)
+			testkit.Must(t, err)
 			sums = append(sums, sum)
 		}
 		if sums[0] != sums[1] {
 			t.Errorf("hashes %v differ", sums)
 		}
 		leader.mustPut("after", "v")
-		must(t, back.Barrier(t.Context()))
+		testkit.Must(t, back.Barrier(t.Context()))
 		if _, ok := back.get("after"); !ok {
 			t.Error("it does not follow any more")
 		}
@@ -99,7 +99,7 @@ func TestMemberFarBehindGetsASnapshot(t *testing.T) {
 		back.close()
 		again := lost.start(t)
 		board.connect(lost.self, again.Replica)
-		must(t, again.Barrier(t.Context()))
+		testkit.Must(t, again.Barrier(t.Context()))
 		if _, ok := again.get("after"); !ok {
 			t.Error("it was lost with the restart")
 		}
@@ -124,7 +124,7 @@ func TestDamagedSnapshotIsSentAgain(t *testing.T) {
 		}
 		back := lost.start(t)
 		board.connect(lost.self, back.Replica)
-		eventually(t, "a whole snapshot is installed", func() bool {
+		testkit.Eventually(t, "a whole snapshot is installed", func() bool {
 			_, ok := back.get("k299")
 			return ok
 		})
@@ -137,13 +137,13 @@ func TestDamagedSnapshotIsSentAgain(t *testing.T) {
 func TestSnapshotOfAnotherEntryIsRefused(t *testing.T) {
 	r := newHome(t).start(t)
 	r.mustPut("k", "v")
-	must(t, r.Flush(t.Context()))
+	testkit.Must(t, r.Flush(t.Context()))
 	image, err := r.Copy(t.Context())
-	must(t, err)
+	testkit.Must(t, err)
 	defer image.Close()
 	var b bytes.Buffer
 	_, err = image.WriteTo(&b)
-	must(t, err)
+	testkit.Must(t, err)
 	index := image.Stamp().Index + 1
 	m := &raftpb.Message{Type: raftpb.MsgSnap.Enum(), Snapshot: &raftpb.Snapshot{Metadata: &raftpb.SnapshotMetadata{Index: &index}}}
 	if err := r.Receive(t.Context(), m, &b); !errors.Is(err, ErrSnapshot) {
@@ -168,12 +168,10 @@ func TestASnapshotThatComesAgainIsNotPutInThePlaceOfTheFirst(t *testing.T) {
 				t.Errorf("images: %v, %v", images, err)
 				return
 			}
-			image, err := os.ReadFile(images[0])
-			must(t, err)
+			image := testkit.Value(os.ReadFile(images[0]))(t)
 			copied := filepath.Join(t.TempDir(), "db") // the other is locked
-			must(t, os.WriteFile(copied, image, 0o600))
-			at, err := store.VerifyFile(copied, store.Options{})
-			must(t, err)
+			testkit.Must(t, os.WriteFile(copied, image, 0o600))
+			at := testkit.Value(store.VerifyFile(copied, store.Options{}))(t)
 			again := &raftpb.Message{
 				Type: raftpb.MsgSnap.Enum(), From: &leader.deps.Member, To: &lost.self, Term: new(back.Status().Term),
 				Snapshot: &raftpb.Snapshot{Metadata: &raftpb.SnapshotMetadata{Index: &at.Index, Term: &at.Term}},
@@ -184,17 +182,17 @@ func TestASnapshotThatComesAgainIsNotPutInThePlaceOfTheFirst(t *testing.T) {
 		}
 		back = lost.start(t)
 		board.connect(lost.self, back.Replica)
-		eventually(t, "the snapshot is installed", func() bool {
+		testkit.Eventually(t, "the snapshot is installed", func() bool {
 			_, ok := back.get("k299")
 			return ok
 		})
 		for i := range 20 {
 			leader.mustPut(fmt.Sprint("after", i), "v")
 		}
-		must(t, back.Barrier(t.Context()))
+		testkit.Must(t, back.Barrier(t.Context()))
 		board.connect(lost.self, nil)
 		back.close()
-		must(t, back.err)
+		testkit.Must(t, back.err)
 		again := lost.start(t)
 		if _, ok := again.get("after0"); !ok {
 			t.Error("what was committed after the snapshot is not in the store")
@@ -215,14 +213,13 @@ func testImagesGo(t *testing.T, kept int) {
 	h.options.MaxSnapshots = kept
 	r := h.start(t)
 	r.mustPut("k", "v")
-	must(t, r.Flush(t.Context()))
+	testkit.Must(t, r.Flush(t.Context()))
 	at := r.Status().Stored
 	for _, index := range []uint64{at, at + 100, at + 200} {
-		must(t, os.WriteFile(filepath.Join(h.snapDir(), snapDBName(index)), nil, 0o600))
+		testkit.Must(t, os.WriteFile(filepath.Join(h.snapDir(), snapDBName(index)), nil, 0o600))
 	}
-	must(t, r.flusher.runAfterFlush(t.Context(), func(context.Context) error { return r.flusher.purge() }))
-	left, err := filepath.Glob(filepath.Join(h.snapDir(), "*.snap.db"))
-	must(t, err)
+	testkit.Must(t, r.flusher.runAfterFlush(t.Context(), func(context.Context) error { return r.flusher.purge() }))
+	left := testkit.Value(filepath.Glob(filepath.Join(h.snapDir(), "*.snap.db")))(t)
 	if len(left) != 2 || filepath.Base(left[0]) != snapDBName(at+100) {
 		t.Errorf("left are %v, want the two behind entry %d", left, at)
 	}
@@ -264,10 +261,9 @@ func TestACopyThatTakesTooLongIsGivenUpAndMadeAnew(t *testing.T) {
 		board.connect(lost.self, back.Replica)
 		<-receiver.began
 		at := leader.Status().Applied
-		eventually(t, "the leader lets go of what was written since", func() bool {
+		testkit.Eventually(t, "the leader lets go of what was written since", func() bool {
 			leader.mustPut("k", string(make([]byte, 1000)))
-			first, err := leader.log.FirstIndex()
-			must(t, err)
+			first := testkit.Value(leader.log.FirstIndex())(t)
 			return first > at
 		})
 		close(receiver.end)
@@ -275,7 +271,7 @@ func TestACopyThatTakesTooLongIsGivenUpAndMadeAnew(t *testing.T) {
 			t.Errorf("the copy ends with: %v", err)
 		}
 		leader.SnapshotSent(member.ID(lost.self), false)
-		eventually(t, "another is installed", func() bool { _, there := back.get("k"); return there })
+		testkit.Eventually(t, "another is installed", func() bool { _, there := back.get("k"); return there })
 	})
 }
 

@@ -36,7 +36,7 @@ func compactingAfter(t *testing.T, h *home, before func(), f func(t *testing.T, 
 		}
 		at := r.View().Keys.Revision()
 		_, err := r.Propose(context.Background(), &state.Request{Compaction: &pb.CompactionRequest{Revision: at}}, nil)
-		must(t, err)
+		testkit.Must(t, err)
 		f(t, r)
 	})
 }
@@ -150,7 +150,7 @@ func TestALaterCompactionEndsAHash(t *testing.T) {
 		r.mustPut("k", "v")
 		at := r.View().Keys.Revision()
 		_, err := r.Propose(context.Background(), &state.Request{Compaction: &pb.CompactionRequest{Revision: at}}, nil)
-		must(t, err)
+		testkit.Must(t, err)
 		close(on)
 		for began := time.Now(); r.View().Swept < at && time.Since(began) < time.Minute; {
 			time.Sleep(sweepPause)
@@ -216,7 +216,7 @@ func TestRemovalsKeepUpWithWrites(t *testing.T) {
 			}
 			at := r.View().Keys.Revision()
 			_, err := r.Propose(context.Background(), &state.Request{Compaction: &pb.CompactionRequest{Revision: at}}, nil)
-			must(t, err)
+			testkit.Must(t, err)
 			c := r.View().Counts()
 			if left := c.Puts - c.Removed; round > 10 && left > 3*20*3*sweepPiece {
 				t.Fatalf("%d records are left of %d", left, c.Puts)
@@ -226,7 +226,7 @@ func TestRemovalsKeepUpWithWrites(t *testing.T) {
 }
 
 func TestARemovalRestsForMostOfTheTimeButFallsNotBehind(t *testing.T) {
-	a := &applier{r: &Replica{options: Options{CompactionPause: 10 * time.Millisecond}}}
+	a := &applier{environment: &environment{options: Options{CompactionPause: 10 * time.Millisecond}}}
 	for took, want := range map[time.Duration]time.Duration{
 		0:                    10 * time.Millisecond,
 		5 * time.Millisecond: 20 * time.Millisecond,
@@ -246,12 +246,12 @@ func TestABulkDeletionHoldsUpNoPutAndIsSettledUnasked(t *testing.T) {
 		for i := range 2000 {
 			r.putWith(fmt.Sprint("k", i), 7)
 		}
-		must(t, r.flusher.runAfterFlush(t.Context(), func(context.Context) error { return nil }))
+		testkit.Must(t, r.flusher.runAfterFlush(t.Context(), func(context.Context) error { return nil }))
 		resume := make(chan struct{})
 		r.flusher.afterFlush(func(error) { <-resume })
 		synctest.Wait()
 		_, err := r.Propose(t.Context(), &state.Request{DeleteRange: &pb.DeleteRangeRequest{Key: []byte("k"), RangeEnd: []byte("l")}}, nil)
-		must(t, err)
+		testkit.Must(t, err)
 		r.mustPut("k0", "while the flusher stands still")
 		if !r.View().Keys.Unsettled() {
 			t.Error("the deletion is settled before its rows are stored")

@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"kvd/internal/state"
+	"kvd/internal/testkit"
 )
 
 // listener is a Proposer that passes on what it is told.
@@ -37,7 +38,7 @@ func TestStartedProposalsGetTheirAnswers(t *testing.T) {
 	for i := range 50 {
 		key := fmt.Sprint("k", i)
 		started[key] = newListener()
-		must(t, r.Start(t.Context(), &Proposal{}, putRequest(key, key), nil, started[key]))
+		testkit.Must(t, r.Start(t.Context(), &Proposal{}, putRequest(key, key), nil, started[key]))
 	}
 	for key, l := range started {
 		a := l.wait(t)
@@ -55,11 +56,11 @@ func TestAStartedProposalIsCanceled(t *testing.T) {
 	r := newHome(t).start(t)
 	r.mustPut("k", "v")
 	begun, goOn := make(chan struct{}), make(chan struct{})
-	must(t, r.inbox.queueCall(func(*loop) { close(begun); <-goOn }))
+	testkit.Must(t, r.inbox.queueCall(func(*loop) { close(begun); <-goOn }))
 	<-begun // from here on nothing is proposed
 	var p Proposal
 	l, why := newListener(), errors.New("the client has gone")
-	must(t, r.Start(t.Context(), &p, putRequest("k", "w"), nil, l))
+	testkit.Must(t, r.Start(t.Context(), &p, putRequest("k", "w"), nil, l))
 	p.Cancel(why)
 	p.Cancel(errors.New("again"))
 	if a := l.wait(t); !errors.Is(a.err, why) {

@@ -15,6 +15,7 @@ import (
 	"kvd/internal/mvcc"
 	"kvd/internal/state"
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 	"kvd/internal/wal"
 )
 
@@ -39,12 +40,12 @@ func TestWhoHasWrittenApplies(t *testing.T) {
 	inline := appliedByTheAppender(h)
 	r := h.start(t)
 	last := int64(0)
-	eventually(t, "the appender's goroutine applies a put", func() bool {
+	testkit.Eventually(t, "the appender's goroutine applies a put", func() bool {
 		last = r.mustPut("k", "v")
 		return inline.Load() > 10
 	})
 	_, err := r.Propose(t.Context(), &state.Request{Compaction: &pb.CompactionRequest{Revision: last, Physical: true}}, nil)
-	must(t, err)
+	testkit.Must(t, err)
 	if v := r.View(); v.Swept < last {
 		t.Errorf("swept through %d, want %d", v.Swept, last)
 	}
@@ -56,7 +57,7 @@ func TestTheAppenderNeverWaitsForRoom(t *testing.T) {
 	h.options.FlushBytes, h.options.PendingBytes, h.options.SnapshotCount = 1, 1, 1
 	inline := appliedByTheAppender(h)
 	r := h.start(t)
-	eventually(t, "the appender's goroutine applies a put", func() bool {
+	testkit.Eventually(t, "the appender's goroutine applies a put", func() bool {
 		r.mustPut("k", "v")
 		return inline.Load() > 10
 	})
@@ -67,16 +68,16 @@ func TestTheAppenderNeverWaitsForRoom(t *testing.T) {
 		_, err := r.put("second", "v")
 		answered <- err
 	}()
-	eventually(t, "the second put is in the log", func() bool { return r.Status().Commit > r.Status().Applied })
+	testkit.Eventually(t, "the second put is in the log", func() bool { return r.Status().Commit > r.Status().Applied })
 	recorded := make(chan error, 1)
 	go func() { recorded <- r.appender.runOnLog(func(*wal.Log) error { return nil }) }() // as the flusher does
-	eventually(t, "the appender goes on", func() bool { return len(recorded) > 0 })
-	must(t, <-recorded)
+	testkit.Eventually(t, "the appender goes on", func() bool { return len(recorded) > 0 })
+	testkit.Must(t, <-recorded)
 	if len(answered) > 0 {
 		t.Error("there was room for the second put")
 	}
 	close(end)
-	must(t, <-answered)
+	testkit.Must(t, <-answered)
 }
 
 // TestDamageThatTheAppenderMeetsEndsTheReplica as damage that the applier meets, while the appender's goroutine

@@ -5,14 +5,13 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
+
+	"kvd/internal/testkit"
 )
 
 func mustMarshal(t testing.TB, m proto.Message) []byte {
 	t.Helper()
-	b, err := proto.Marshal(m)
-	if err != nil {
-		t.Fatal(err)
-	}
+	b := testkit.Value(proto.Marshal(m))(t)
 	return b
 }
 
@@ -98,10 +97,7 @@ func TestEncodeCopiesRawRequest(t *testing.T) {
 		default:
 			raw = []byte{0xff} // Encode copies raw bytes only of the requests above
 		}
-		data, err := Encode(r, raw)
-		if err != nil {
-			t.Fatal(err)
-		}
+		data := testkit.Value(Encode(r, raw))(t)
 		if want := mustMarshal(t, r); len(want) != len(data) {
 			t.Errorf("%v: %d bytes, package proto makes %d", r, len(data), len(want))
 		}

@@ -8,6 +8,7 @@ import (
 
 	"kvd/internal/member"
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 )
 
 func (c *conversation) change(change member.Change) Outcome {
@@ -30,9 +31,7 @@ func TestInvalidPeerURLIsApplied(t *testing.T) {
 	if out := c.change(member.Change{Type: raftpb.ConfChangeUpdateNode, ID: 5, Member: m}); out.Err != nil || out.Change.GetNodeId() != 5 {
 		t.Errorf("%v, for raft %v", out.Err, out.Change)
 	}
-	if err := c.disk.Commit(store.Stamp{Index: c.index, Term: 1}, c.machine.TakeBatch()); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, c.disk.Commit(store.Stamp{Index: c.index, Term: 1}, c.machine.TakeBatch()))
 	c.load()
 	if got, ok := c.machine.View().Members.Member(5); !ok || len(got.PeerURLs) != 3 || len(c.machine.Members().Tree()) == 0 {
 		t.Errorf("after a restart there is %v", got)
@@ -41,14 +40,8 @@ func TestInvalidPeerURLIsApplied(t *testing.T) {
 
 func TestMaxLearners(t *testing.T) {
 	for limit, want := range map[int]int{-1: 0, 0: 1, 1: 1, 3: 3} {
-		reader, err := store.NewMem().Read()
-		if err != nil {
-			t.Fatal(err)
-		}
-		m, err := Load(reader, nil, Options{MaxLearners: limit})
-		if err != nil {
-			t.Fatal(err)
-		}
+		reader := testkit.Value(store.NewMem().Read())(t)
+		m := testkit.Value(Load(reader, nil, Options{MaxLearners: limit}))(t)
 		n := 0
 		for id := member.ID(1); id < 9; id++ {
 			c := member.Change{Type: raftpb.ConfChangeAddLearnerNode, ID: id, Member: member.Member{ID: id, Learner: true}}

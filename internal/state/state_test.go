@@ -16,6 +16,7 @@ import (
 	"kvd/internal/lease"
 	"kvd/internal/mvcc"
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 )
 
 var update = flag.Bool("update", false, "rewrite the golden files")
@@ -41,9 +42,7 @@ func newConversationWith(t *testing.T, o mvcc.Options) *conversation {
 func (c *conversation) load() {
 	c.t.Helper()
 	reader, err := c.disk.Read()
-	if err != nil {
-		c.t.Fatal(err)
-	}
+	testkit.Must(c.t, err)
 	defer reader.Close()
 	if c.machine, err = Load(reader, c.disk.Read, Options{Keys: c.options, MinLeaseTTL: 2}); err != nil {
 		c.t.Fatal(err)
@@ -64,9 +63,7 @@ func (c *conversation) apply(r *Request) Outcome {
 func (c *conversation) commit() {
 	rev := c.machine.Revision()
 	if b := c.machine.TakeBatch(); b != nil {
-		if err := c.disk.Commit(store.Stamp{Index: c.index, Term: 1}, b); err != nil {
-			c.t.Fatal(err)
-		}
+		testkit.Must(c.t, c.disk.Commit(store.Stamp{Index: c.index, Term: 1}, b))
 	}
 	c.machine.MarkStored(rev)
 	if h := c.machine.PendingHash(); h != nil {
@@ -87,17 +84,12 @@ func (c *conversation) flush() {
 		more = c.machine.Sweep(2)
 	}
 	if b := c.machine.TakeBatch(); b != nil {
-		if err := c.disk.Commit(store.Stamp{Index: c.index, Term: 1}, b); err != nil {
-			c.t.Fatal(err)
-		}
+		testkit.Must(c.t, c.disk.Commit(store.Stamp{Index: c.index, Term: 1}, b))
 	}
 }
 
 func kv(t *testing.T, wire []byte) string {
-	p, err := mvcc.Parse(wire)
-	if err != nil {
-		t.Fatal(err)
-	}
+	p := testkit.Value(mvcc.Parse(wire))(t)
 	s := fmt.Sprintf("%s=%s (create %d, mod %d, version %d", p.Key, p.Value, p.Create, p.Mod, p.Version)
 	if p.Lease != 0 {
 		s += fmt.Sprintf(", lease %d", p.Lease)
@@ -243,10 +235,7 @@ func TestGoldens(t *testing.T) {
 	}
 	for _, file := range files {
 		t.Run(strings.TrimSuffix(filepath.Base(file), ".golden"), func(t *testing.T) {
-			want, err := os.ReadFile(file)
-			if err != nil {
-				t.Fatal(err)
-			}
+			want := testkit.Value(os.ReadFile(file))(t)
 			c := newConversation(t)
 			var got bytes.Buffer
 			for block := range strings.SplitSeq(strings.TrimSpace(string(want)), "\n\n") {
@@ -261,9 +250,7 @@ func TestGoldens(t *testing.T) {
 			}
 			result := append(bytes.TrimSpace(got.Bytes()), '\n')
 			if *update {
-				if err := os.WriteFile(file, result, 0o644); err != nil {
-					t.Fatal(err)
-				}
+				testkit.Must(t, os.WriteFile(file, result, 0o644))
 			} else if !bytes.Equal(result, want) {
 				t.Errorf("got:\n%s\nwant:\n%s", result, want)
 			}

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 )
 
 // BenchmarkUpdate is what a Kubernetes API server sends to change an object: put it if it is still at
@@ -18,14 +19,10 @@ func BenchmarkUpdate(b *testing.B) {
 	const keys, applied, flushed = 100_000, 25, 2000 // together
 	disk := store.NewMem()
 	reader, err := disk.Read()
-	if err != nil {
-		b.Fatal(err)
-	}
+	testkit.Must(b, err)
 	defer reader.Close()
 	m, err := Load(reader, disk.Read, Options{})
-	if err != nil {
-		b.Fatal(err)
-	}
+	testkit.Must(b, err)
 	index := uint64(0)
 	apply := func(r *Request) Outcome {
 		index++
@@ -50,9 +47,7 @@ func BenchmarkUpdate(b *testing.B) {
 			Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: key, Value: value}}}},
 			Failure: []*pb.RequestOp{{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: key}}}},
 		})
-		if err != nil {
-			b.Fatal(err)
-		}
+		testkit.Must(b, err)
 	}
 	var answer []byte
 	b.ReportAllocs()
@@ -61,10 +56,7 @@ func BenchmarkUpdate(b *testing.B) {
 	for i := 0; b.Loop(); i++ {
 		if i%applied == 0 {
 			for at := range batch {
-				r, err := DecodeTxn(raws[(i+at)%len(raws)])
-				if err != nil {
-					b.Fatal(err)
-				}
+				r := testkit.Value(DecodeTxn(raws[(i+at)%len(raws)]))(b)
 				batch[at] = &Request{Txn: r}
 				next[at] = FirstKey(batch[at])
 			}
@@ -83,9 +75,7 @@ func BenchmarkUpdate(b *testing.B) {
 // cpuTime returns how much CPU time the process has taken, in nanoseconds.
 func cpuTime(b *testing.B) int64 {
 	var u syscall.Rusage
-	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &u); err != nil {
-		b.Fatal(err)
-	}
+	testkit.Must(b, syscall.Getrusage(syscall.RUSAGE_SELF, &u))
 	return u.Utime.Nano() + u.Stime.Nano()
 }
 
@@ -96,9 +86,7 @@ func BenchmarkDecodeTxn(b *testing.B) {
 		Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: key, Value: make([]byte, 256)}}}},
 		Failure: []*pb.RequestOp{{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: key}}}},
 	})
-	if err != nil {
-		b.Fatal(err)
-	}
+	testkit.Must(b, err)
 	b.ReportAllocs()
 	for b.Loop() {
 		if _, err := DecodeTxn(raw); err != nil {

@@ -10,7 +10,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"kvd/internal/mvcc"
-	"kvd/internal/testseed"
+	"kvd/internal/testkit"
 )
 
 // randomOps returns writes of a few keys, and ranges of them in between.
@@ -37,7 +37,7 @@ func randomOps(rng *rand.Rand, rev int64) (ops []*pb.RequestOp) {
 // Each transaction runs on two machines. On one it begins with a big range, so that all its
 // ranges are deferred; they are read when other writes and a compaction have followed.
 func TestDeferredRangesSeeWhatTheTransactionSaw(t *testing.T) {
-	rng := rand.New(rand.NewPCG(testseed.New(t, testseed.Variable), 0))
+	rng := rand.New(rand.NewPCG(testkit.Seed(t), 0))
 	inline, deferring := newConversation(t), newConversationWith(t, mvcc.Options{BulkKeys: 1})
 	both := func(r *Request) { inline.apply(r); deferring.apply(r) }
 	both(&Request{Txn: txnOf(puts("z", inlineKeys+1)...)})
@@ -60,9 +60,7 @@ func TestDeferredRangesSeeWhatTheTransactionSaw(t *testing.T) {
 		if deferring.flushAndSweep(); deferring.machine.View().Swept == deferring.machine.Revision() {
 			t.Fatal("the compaction has not waited")
 		}
-		if err := got.Complete(nil); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, got.Complete(nil))
 		if n := len(got.Responses[0].(*RangeReply).KVs); n != inlineKeys+1 {
 			t.Fatalf("the big range has %d keys", n)
 		}

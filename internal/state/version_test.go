@@ -6,6 +6,7 @@ import (
 	"go.etcd.io/etcd/api/v3/membershippb"
 
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 )
 
 func TestStorageVersionFollowsClusterVersion(t *testing.T) {
@@ -15,10 +16,7 @@ func TestStorageVersionFollowsClusterVersion(t *testing.T) {
 	} {
 		c.apply(&Request{ClusterVersionSet: &membershippb.ClusterVersionSetRequest{Ver: step.set}})
 		c.flush()
-		r, err := c.disk.Read()
-		if err != nil {
-			t.Fatal(err)
-		}
+		r := testkit.Value(c.disk.Read())(t)
 		if got := string(r.Value(store.Meta, []byte(StorageVersion))); got != step.want {
 			t.Errorf("after %s it is %q, want %q", step.set, got, step.want)
 		}

@@ -3,14 +3,13 @@ package store
 import (
 	"path/filepath"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 // BenchmarkCommit commits 5000 rows of 100 bytes that append to bucket key.
 func BenchmarkCommit(b *testing.B) {
-	f, err := Open(filepath.Join(b.TempDir(), "db"), Options{NoSync: true})
-	if err != nil {
-		b.Fatal(err)
-	}
+	f := testkit.Value(Open(filepath.Join(b.TempDir(), "db"), Options{NoSync: true}))(b)
 	defer f.Close()
 	n := 0
 	b.ReportAllocs()
@@ -26,10 +25,7 @@ func BenchmarkRemove(b *testing.B) {
 	b.ReportAllocs()
 	for b.Loop() {
 		b.StopTimer()
-		f, err := Open(filepath.Join(b.TempDir(), "db"), Options{NoSync: true})
-		if err != nil {
-			b.Fatal(err)
-		}
+		f := testkit.Value(Open(filepath.Join(b.TempDir(), "db"), Options{NoSync: true}))(b)
 		for i := range 2 * pieces {
 			fill(b, f, i*piece, piece)
 		}
@@ -41,14 +37,10 @@ func BenchmarkRemove(b *testing.B) {
 		}
 		b.StartTimer()
 		for i := range removals {
-			if err := f.Commit(Stamp{Index: uint64(3*pieces*piece + i), Term: 2}, &removals[i]); err != nil {
-				b.Fatal(err)
-			}
+			testkit.Must(b, f.Commit(Stamp{Index: uint64(3*pieces*piece + i), Term: 2}, &removals[i]))
 		}
 		b.StopTimer()
-		if err := f.Close(); err != nil {
-			b.Fatal(err)
-		}
+		testkit.Must(b, f.Close())
 		b.StartTimer()
 	}
 }

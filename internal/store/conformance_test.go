@@ -13,7 +13,6 @@ import (
 	"testing"
 
 	"kvd/internal/testkit"
-	"kvd/internal/testseed"
 )
 
 type committer interface {
@@ -32,10 +31,7 @@ var kinds = map[string]func(*testing.T) committer{
 
 func open(t *testing.T, path string) *File {
 	t.Helper()
-	f, err := Open(path, Options{NoSync: true})
-	if err != nil {
-		t.Fatal(err)
-	}
+	f := testkit.Value(Open(path, Options{NoSync: true}))(t)
 	t.Cleanup(func() { f.Close() })
 	return f
 }
@@ -75,15 +71,10 @@ func runCommand(t *testing.T, s committer, readers map[string]Reader, batches *[
 	case "commit":
 		index, _ := strconv.ParseUint(c[1], 10, 64)
 		term, _ := strconv.ParseUint(c[2], 10, 64)
-		if err := s.Commit(Stamp{index, term}, *batches...); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, s.Commit(Stamp{index, term}, *batches...))
 		*batches = []*Batch{{}}
 	case "read":
-		r, err := s.Read()
-		if err != nil {
-			t.Fatal(err)
-		}
+		r := testkit.Value(s.Read())(t)
 		readers[c[1]] = r
 	case "stamp":
 		at := readers[c[1]].Stamp()
@@ -123,16 +114,13 @@ func scan(r Reader, c []string) string {
 }
 
 func unhex(t *testing.T, s string) []byte {
-	b, err := hex.DecodeString(s)
-	if err != nil {
-		t.Fatal(err)
-	}
+	b := testkit.Value(hex.DecodeString(s))(t)
 	return b
 }
 
 // TestMemBehavesLikeFile commits the same random rows to a File and a Mem.
 func TestMemBehavesLikeFile(t *testing.T) {
-	seed := testseed.New(t, testseed.Variable)
+	seed := testkit.Seed(t)
 	random := rand.New(rand.NewPCG(seed, 0))
 	file, mem := kinds["File"](t), kinds["Mem"](t)
 	for index := uint64(1); index <= 60; index++ {
@@ -155,9 +143,7 @@ func TestMemBehavesLikeFile(t *testing.T) {
 					b.Put(Bucket(op[0]), []byte(op[1]), []byte(op[2]))
 				}
 			}
-			if err := s.Commit(Stamp{Index: index}, &batches[0], &batches[1]); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Must(t, s.Commit(Stamp{Index: index}, &batches[0], &batches[1]))
 		}
 		if a, b := allRows(t, file), allRows(t, mem); !slices.Equal(a, b) {
 			t.Fatalf("after commit %d the file holds\n%q\nand the memory\n%q", index, a, b)
@@ -188,10 +174,7 @@ func TestSequenceIsWrittenInItsPlaceInTheBatch(t *testing.T) {
 
 func allRows(t *testing.T, s committer) (rows []string) {
 	t.Helper()
-	r, err := s.Read()
-	if err != nil {
-		t.Fatal(err)
-	}
+	r := testkit.Value(s.Read())(t)
 	defer r.Close()
 	for _, bucket := range buckets {
 		r.Scan(bucket, nil, nil, func(key, value []byte) bool {
@@ -206,13 +189,8 @@ func TestClosedStoreAnswersErrClosed(t *testing.T) {
 	for name, fresh := range kinds {
 		t.Run(name, func(t *testing.T) {
 			s := fresh(t)
-			r, err := s.Read()
-			if err != nil {
-				t.Fatal(err)
-			}
-			if err := errors.Join(s.Close(), s.Close()); err != nil {
-				t.Fatal(err)
-			}
+			r := testkit.Value(s.Read())(t)
+			testkit.Must(t, errors.Join(s.Close(), s.Close()))
 			if _, err := s.Read(); !errors.Is(err, ErrClosed) {
 				t.Errorf("Read: %v", err)
 			}
@@ -240,7 +218,7 @@ func TestBatchCountsRowsAndBytes(t *testing.T) {
 }
 
 func TestSortRowsKeepsLastOfEachKey(t *testing.T) {
-	seed := testseed.New(t, testseed.Variable)
+	seed := testkit.Seed(t)
 	random := rand.New(rand.NewPCG(seed, 0))
 	for range 200 {
 		var b Batch

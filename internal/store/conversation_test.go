@@ -4,16 +4,15 @@ import (
 	"os"
 	"strings"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 // runGolden reads a golden file of blocks, each of commands, a line of dashes and the
 // answer, and compares the answers.
 func runGolden(t *testing.T, path string, answer func(command []string) string) {
 	t.Helper()
-	text, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
+	text := testkit.Value(os.ReadFile(path))(t)
 	for i, block := range strings.Split(strings.TrimSpace(string(text)), "\n\n") {
 		commands, want, ok := strings.Cut(block+"\n", "\n----\n")
 		if !ok {

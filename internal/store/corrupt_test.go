@@ -10,7 +10,7 @@ import (
 	"strings"
 	"testing"
 
-	"kvd/internal/testseed"
+	"kvd/internal/testkit"
 )
 
 // validFile returns the bytes of a file with branches, leaves and small buckets.
@@ -20,26 +20,16 @@ func validFile(t *testing.T) []byte {
 	f := open(t, path)
 	fill(t, f, 0, 5000)
 	fill(t, f, 5000, 10)
-	if err := f.Close(); err != nil {
-		t.Fatal(err)
-	}
-	data, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, f.Close())
+	data := testkit.Value(os.ReadFile(path))(t)
 	return data
 }
 
 // pagesOf returns the offsets of the pages in use that have the flags.
 func pagesOf(t *testing.T, data []byte, flags uint16) (offsets []int) {
 	t.Helper()
-	w, err := newFileChecker(t.Context(), data)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := w.checkAll(); err != nil {
-		t.Fatal(err)
-	}
+	w := testkit.Value(newFileChecker(t.Context(), data))(t)
+	testkit.Must(t, w.checkAll())
 	for id := range w.highWater {
 		at := int(id) * w.pageSize
 		if w.seen[id/64]>>(id%64)&1 == 1 && order.Uint64(data[at:]) == id && order.Uint16(data[at+8:]) == flags {
@@ -127,9 +117,7 @@ func TestDamageIsNamedAndRefused(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			path := filepath.Join(t.TempDir(), "db")
-			if err := os.WriteFile(path, c.damage(t, validFile(t)), 0o600); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Must(t, os.WriteFile(path, c.damage(t, validFile(t)), 0o600))
 			for range 2 { // the first refusal has let go of the lock
 				_, err := Open(path, Options{})
 				corrupt, ok := errors.AsType[*CorruptError](err)
@@ -146,14 +134,9 @@ func TestOpenWithOneTornMetaPage(t *testing.T) {
 		data := validFile(t)
 		clear(data[head*4096:][:4096])
 		path := filepath.Join(t.TempDir(), "db")
-		if err := os.WriteFile(path, data, 0o600); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, os.WriteFile(path, data, 0o600))
 		f := open(t, path)
-		r, err := f.Read()
-		if err != nil {
-			t.Fatal(err)
-		}
+		r := testkit.Value(f.Read())(t)
 		defer r.Close()
 		// The other head is of the last commit or of the one before it.
 		if n := count(t, r); n != 5010 && n != 5000 {
@@ -165,13 +148,10 @@ func TestOpenWithOneTornMetaPage(t *testing.T) {
 // TestRandomDamageNeverCrashes flips bytes. What opens can be read to its end;
 // what does not is refused with the file's name.
 func TestRandomDamageNeverCrashes(t *testing.T) {
-	seed := testseed.New(t, testseed.Variable)
+	seed := testkit.Seed(t)
 	random := rand.New(rand.NewPCG(seed, 0))
 	good := validFile(t)
-	w, err := newFileChecker(t.Context(), good)
-	if err != nil {
-		t.Fatal(err)
-	}
+	w := testkit.Value(newFileChecker(t.Context(), good))(t)
 	used := int(w.highWater) * w.pageSize
 	path := filepath.Join(t.TempDir(), "db")
 	refused := 0
@@ -185,9 +165,7 @@ func TestRandomDamageNeverCrashes(t *testing.T) {
 			}
 			data[at] ^= byte(1 << random.IntN(8))
 		}
-		if err := os.WriteFile(path, data, 0o600); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, os.WriteFile(path, data, 0o600))
 		if err := readAll(path); err != nil {
 			if e, ok := errors.AsType[*CorruptError](err); !ok || e.File != path {
 				t.Fatalf("%v", err)
@@ -204,14 +182,10 @@ func TestRandomDamageNeverCrashes(t *testing.T) {
 func TestOpenRefusesRowInPlaceOfBucket(t *testing.T) {
 	data := validFile(t)
 	w, err := newFileChecker(t.Context(), data)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	data[int(w.root)*w.pageSize+headerBytes] ^= bucketRow
 	path := filepath.Join(t.TempDir(), "db")
-	if err := os.WriteFile(path, data, 0o600); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, os.WriteFile(path, data, 0o600))
 	err = readAll(path)
 	if e, ok := errors.AsType[*CorruptError](err); !ok || e.File != path {
 		t.Errorf("%v", err)
@@ -237,14 +211,8 @@ func TestDamageUnderAnOpenFileIsCaught(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "db")
 	f := open(t, path)
 	fill(t, f, 0, 5000)
-	data, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
-	file, err := os.OpenFile(path, os.O_RDWR, 0)
-	if err != nil {
-		t.Fatal(err)
-	}
+	data := testkit.Value(os.ReadFile(path))(t)
+	file := testkit.Value(os.OpenFile(path, os.O_RDWR, 0))(t)
 	defer file.Close()
 	leaf := pagesOf(t, data, leafPage)[5]
 	if _, err := file.WriteAt(make([]byte, 16), int64(leaf)); err != nil {

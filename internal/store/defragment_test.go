@@ -8,6 +8,8 @@ import (
 	"sync"
 	"testing"
 	"time"
+
+	"kvd/internal/testkit"
 )
 
 // newFileWithHoles returns a file with mostly free pages; it has revisions 9000 to 9999.
@@ -20,9 +22,7 @@ func newFileWithHoles(t *testing.T) (f *File, path string) {
 	for i := range 9000 {
 		b.Delete(Key, revision(i))
 	}
-	if err := f.Commit(Stamp{10_001, 2}, &b); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, f.Commit(Stamp{10_001, 2}, &b))
 	return f, path
 }
 
@@ -31,21 +31,14 @@ func TestDefragmentKeepsRowsAndFreesSpace(t *testing.T) {
 	var took time.Duration
 	f.options.OnDefragment = func(d time.Duration) { took = d }
 	size, hash := f.Size(), mustHash(t, f)
-	if err := f.Defragment(t.Context()); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, f.Defragment(t.Context()))
 	if f.Size() > size/3 || mustHash(t, f) != hash || took <= 0 {
 		t.Errorf("size %d, then %d; hash %x, then %x; took %v", size, f.Size(), hash, mustHash(t, f), took)
 	}
 	fill(t, f, 20_000, 10) // the new file takes commits
-	if err := f.Close(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, f.Close())
 	g := open(t, path) // and is the one under the name
-	r, err := g.Read()
-	if err != nil {
-		t.Fatal(err)
-	}
+	r := testkit.Value(g.Read())(t)
 	defer r.Close()
 	if n := count(t, r); n != 1010 {
 		t.Errorf("%d rows", n)
@@ -63,14 +56,9 @@ func onlyFile(t *testing.T, path string) {
 
 func TestOpenReaderKeepsOldFile(t *testing.T) {
 	f, _ := newFileWithHoles(t)
-	r, err := f.Read()
-	if err != nil {
-		t.Fatal(err)
-	}
+	r := testkit.Value(f.Read())(t)
 	old := f.live
-	if err := f.Defragment(t.Context()); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, f.Defragment(t.Context()))
 	fill(t, f, 20_000, 10)
 	if n := count(t, r); n != 1000 {
 		t.Errorf("%d rows in the old reader", n)
@@ -78,9 +66,7 @@ func TestOpenReaderKeepsOldFile(t *testing.T) {
 	if old.db.Info().Data == 0 || old.users.Load() != 1 {
 		t.Errorf("the old file has %d users", old.users.Load())
 	}
-	if err := r.Close(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, r.Close())
 	if _, err := old.db.Begin(false); err == nil {
 		t.Error("the old file is still open")
 	}
@@ -136,9 +122,7 @@ func TestFailedDefragmentKeepsOldFile(t *testing.T) {
 		"rename": { // a directory of that name cannot be replaced
 			t.Context(),
 			func(t *testing.T, path string) {
-				if err := errors.Join(os.Remove(path), os.Mkdir(path, 0o700)); err != nil {
-					t.Fatal(err)
-				}
+				testkit.Must(t, errors.Join(os.Remove(path), os.Mkdir(path, 0o700)))
 			},
 			func(err error) bool { return errors.Is(err, os.ErrExist) || errors.As(err, new(*os.LinkError)) },
 		},
@@ -150,10 +134,7 @@ func TestFailedDefragmentKeepsOldFile(t *testing.T) {
 				t.Errorf("%v", err)
 			}
 			fill(t, f, 20_000, 10)
-			r, err := f.Read()
-			if err != nil {
-				t.Fatal(err)
-			}
+			r := testkit.Value(f.Read())(t)
 			defer r.Close()
 			if n := count(t, r); n != 1010 {
 				t.Errorf("%d rows", n)
@@ -167,9 +148,7 @@ func TestOpenRemovesLeftovers(t *testing.T) {
 	f, path := newFileWithHoles(t)
 	f.Close()
 	for _, name := range []string{".tmp.1", ".tmp.abc"} {
-		if err := os.WriteFile(path+name, []byte("x"), 0o600); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, os.WriteFile(path+name, []byte("x"), 0o600))
 	}
 	open(t, path)
 	onlyFile(t, path)
@@ -179,13 +158,8 @@ func TestDefragmentOfManyRowsUsesManyTransactions(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "db")
 	f := open(t, path)
 	fill(t, f, 0, 3*txnRows+1)
-	if err := f.Defragment(t.Context()); err != nil {
-		t.Fatal(err)
-	}
-	r, err := f.Read()
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, f.Defragment(t.Context()))
+	r := testkit.Value(f.Read())(t)
 	defer r.Close()
 	if n := count(t, r); n != 3*txnRows+1 {
 		t.Errorf("%d rows", n)

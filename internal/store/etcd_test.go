@@ -9,6 +9,8 @@ import (
 	"os/exec"
 	"path/filepath"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 // Written by etcd 3.7.3: the file of a member that was stopped, and the image
@@ -23,23 +25,12 @@ const (
 
 func unpack(t *testing.T, name string) (path string) {
 	t.Helper()
-	packed, err := os.Open(name)
-	if err != nil {
-		t.Fatal(err)
-	}
+	packed := testkit.Value(os.Open(name))(t)
 	defer packed.Close()
-	z, err := gzip.NewReader(packed)
-	if err != nil {
-		t.Fatal(err)
-	}
-	image, err := io.ReadAll(z)
-	if err != nil {
-		t.Fatal(err)
-	}
+	z := testkit.Value(gzip.NewReader(packed))(t)
+	image := testkit.Value(io.ReadAll(z))(t)
 	path = filepath.Join(t.TempDir(), "db")
-	if err := os.WriteFile(path, image, 0o600); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, os.WriteFile(path, image, 0o600))
 	return path
 }
 
@@ -56,15 +47,9 @@ func TestHashOfEtcdFileMatchesEtcd(t *testing.T) {
 
 func TestReadingEtcdFileDoesNotChangeIt(t *testing.T) {
 	path := unpack(t, etcdFile)
-	before, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
+	before := testkit.Value(os.ReadFile(path))(t)
 	f := open(t, path)
-	r, err := f.Read()
-	if err != nil {
-		t.Fatal(err)
-	}
+	r := testkit.Value(f.Read())(t)
 	if at := r.Stamp(); at.Index < 70 || at.Term != 2 {
 		t.Errorf("stamp %v", at)
 	}
@@ -78,12 +63,8 @@ func TestReadingEtcdFileDoesNotChangeIt(t *testing.T) {
 	if rows[Key] < 20 || rows[Lease] != 4 || rows[Alarm] != 1 || rows[Members] != 2 || rows[MembersRemoved] != 1 || rows[Cluster] != 2 {
 		t.Errorf("rows %v", rows)
 	}
-	if err := r.Close(); err != nil {
-		t.Fatal(err)
-	}
-	if err := f.Close(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, r.Close())
+	testkit.Must(t, f.Close())
 	after, err := os.ReadFile(path)
 	if err != nil || !bytes.Equal(before, after) {
 		t.Errorf("to open, read and close it changed it: %v", err)
@@ -92,9 +73,7 @@ func TestReadingEtcdFileDoesNotChangeIt(t *testing.T) {
 
 func TestDefragmentKeepsHashOfEtcdFile(t *testing.T) {
 	f := open(t, unpack(t, etcdFile))
-	if err := f.Defragment(t.Context()); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, f.Defragment(t.Context()))
 	if hash, err := f.Hash(); err != nil || hash != etcdHash {
 		t.Errorf("Hash %d, %v", hash, err)
 	}
@@ -112,16 +91,12 @@ func TestEtcdutlReadsOurFiles(t *testing.T) {
 	b.Put(Meta, []byte("storageVersion"), []byte("3.7.0"))
 	b.Put(Key, revision(2), []byte("\x0a\x03foo\x10\x02\x18\x02\x20\x01\x2a\x03bar"))
 	b.Put(Key, revision(3), []byte("\x0a\x03baz\x10\x03\x18\x03\x20\x01\x2a\x03bar"))
-	if err := f.Commit(Stamp{7, 2}, &b); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, f.Commit(Stamp{7, 2}, &b))
 	for name, prepare := range map[string]func() error{
 		"committed":    func() error { return nil },
 		"defragmented": func() error { return f.Defragment(t.Context()) },
 	} {
-		if err := prepare(); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, prepare())
 		path := filepath.Join(dir, name)
 		size := save(t, f, path)
 		out, err := exec.CommandContext(t.Context(), etcdutl, "snapshot", "status", path, "-w", "json").CombinedOutput()
@@ -147,15 +122,9 @@ func TestEtcdutlReadsOurFiles(t *testing.T) {
 // save writes an image of f.
 func save(t *testing.T, f *File, path string) (size int64) {
 	t.Helper()
-	c, err := f.Copy()
-	if err != nil {
-		t.Fatal(err)
-	}
+	c := testkit.Value(f.Copy())(t)
 	defer c.Close()
-	w, err := os.Create(path)
-	if err != nil {
-		t.Fatal(err)
-	}
+	w := testkit.Value(os.Create(path))(t)
 	defer w.Close()
 	if _, err := c.WriteTo(w); err != nil {
 		t.Fatal(err)

@@ -12,6 +12,8 @@ import (
 	"testing"
 
 	bolt "go.etcd.io/bbolt"
+
+	"kvd/internal/testkit"
 )
 
 type testRow struct{ key, value []byte }
@@ -20,10 +22,7 @@ type testRow struct{ key, value []byte }
 func buildFile(t *testing.T, buckets map[string][]testRow, names []string) (path string) {
 	t.Helper()
 	path = filepath.Join(t.TempDir(), "db")
-	file, err := os.Create(path)
-	if err != nil {
-		t.Fatal(err)
-	}
+	file := testkit.Value(os.Create(path))(t)
 	defer file.Close()
 	writes := 0
 	b := newFileBuilder(file, 64<<10, func() error { writes++; return nil })
@@ -31,19 +30,12 @@ func buildFile(t *testing.T, buckets map[string][]testRow, names []string) (path
 	for _, name := range names {
 		tr := bucketBuilder{file: b}
 		for _, r := range buckets[name] {
-			if err := tr.put(pageRow{key: r.key, value: r.value}); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Must(t, tr.put(pageRow{key: r.key, value: r.value}))
 		}
-		value, err := tr.finishBucket()
-		if err != nil {
-			t.Fatal(err)
-		}
+		value := testkit.Value(tr.finishBucket())(t)
 		all = append(all, builtBucket{name, value})
 	}
-	if err := b.finish(all); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, b.finish(all))
 	if writes < 2 {
 		t.Errorf("%d writes were told", writes)
 	}
@@ -55,17 +47,13 @@ func buildFile(t *testing.T, buckets map[string][]testRow, names []string) (path
 func checkContents(t *testing.T, path string, buckets map[string][]testRow) {
 	t.Helper()
 	file, err := os.Open(path)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer file.Close()
 	if _, err := checkFile(t.Context(), file, path); err != nil {
 		t.Fatal(err)
 	}
 	db, err := bolt.Open(path, 0o600, &bolt.Options{ReadOnly: true})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer db.Close()
 	err = db.View(func(tx *bolt.Tx) error {
 		for err := range tx.Check() {
@@ -137,9 +125,7 @@ func TestFileBuilderWritesValidBboltFiles(t *testing.T) {
 			checkContents(t, path, buckets)
 			// bbolt goes on with it as with one of its own.
 			db, err := bolt.Open(path, 0o600, &bolt.Options{NoFreelistSync: true})
-			if err != nil {
-				t.Fatal(err)
-			}
+			testkit.Must(t, err)
 			if n := db.Stats().FreePageN; n != 0 {
 				t.Errorf("%d free pages", n)
 			}
@@ -167,12 +153,8 @@ func TestFileBuilderWritesValidBboltFiles(t *testing.T) {
 				}
 				return err
 			})
-			if err != nil {
-				t.Fatal(err)
-			}
-			if err := db.Close(); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Must(t, err)
+			testkit.Must(t, db.Close())
 			checkContents(t, path, more)
 		})
 	}
@@ -185,10 +167,7 @@ func sortedNames(buckets map[string][]testRow) []string {
 // Rows out of order mean that the original is damaged, so a copy of it must not look
 // valid.
 func TestFileBuilderRefusesRowsOutOfOrder(t *testing.T) {
-	file, err := os.Create(filepath.Join(t.TempDir(), "db"))
-	if err != nil {
-		t.Fatal(err)
-	}
+	file := testkit.Value(os.Create(filepath.Join(t.TempDir(), "db")))(t)
 	defer file.Close()
 	tr := bucketBuilder{file: newFileBuilder(file, 1<<20, func() error { return nil })}
 	for _, c := range []struct {

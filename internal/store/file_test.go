@@ -13,6 +13,8 @@ import (
 	"time"
 
 	bolt "go.etcd.io/bbolt"
+
+	"kvd/internal/testkit"
 )
 
 // fill commits n rows of 100 bytes to bucket key, as revisions from first on.
@@ -22,9 +24,7 @@ func fill(t testing.TB, f *File, first, n int) {
 	for i := first; i < first+n; i++ {
 		b.Put(Key, revision(i), fmt.Appendf(nil, "%0100d", i))
 	}
-	if err := f.Commit(Stamp{Index: uint64(first + n), Term: 2}, &b); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, f.Commit(Stamp{Index: uint64(first + n), Term: 2}, &b))
 }
 
 func revision(n int) []byte {
@@ -48,14 +48,9 @@ func TestRowsAndStampSurviveReopen(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "db")
 	f := open(t, path)
 	fill(t, f, 1, 5000)
-	if err := f.Close(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, f.Close())
 	f = open(t, path)
-	r, err := f.Read()
-	if err != nil {
-		t.Fatal(err)
-	}
+	r := testkit.Value(f.Read())(t)
 	defer r.Close()
 	if n, at := count(t, r), r.Stamp(); n != 5000 || at != (Stamp{5001, 2}) {
 		t.Errorf("%d rows, stamp %v", n, at)
@@ -67,13 +62,9 @@ func TestRowsAndStampSurviveReopen(t *testing.T) {
 
 func TestFreshFileHasEveryBucket(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "db")
-	if err := open(t, path).Close(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, open(t, path).Close())
 	db, err := bolt.Open(path, 0, &bolt.Options{ReadOnly: true})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer db.Close()
 	var names []string
 	err = db.View(func(tx *bolt.Tx) error {
@@ -107,9 +98,7 @@ func TestReadOnlyFilesAreShared(t *testing.T) {
 	f.Close()
 	for range 2 {
 		f, err := Open(path, Options{ReadOnly: true})
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		defer f.Close()
 		if err := f.Commit(Stamp{}); !errors.Is(err, ErrReadOnly) {
 			t.Errorf("Commit: %v", err)
@@ -117,10 +106,7 @@ func TestReadOnlyFilesAreShared(t *testing.T) {
 		if err := f.Defragment(t.Context()); !errors.Is(err, ErrReadOnly) {
 			t.Errorf("Defragment: %v", err)
 		}
-		r, err := f.Read()
-		if err != nil {
-			t.Fatal(err)
-		}
+		r := testkit.Value(f.Read())(t)
 		defer r.Close()
 		if n := count(t, r); n != 10 {
 			t.Errorf("%d rows", n)
@@ -145,10 +131,7 @@ func TestNothingIsCommittedAfterAFailure(t *testing.T) {
 	if again := f.Defragment(t.Context()); !errors.Is(again, err) {
 		t.Errorf("the next defragmentation: %v", again)
 	}
-	r, err := f.Read()
-	if err != nil {
-		t.Fatal(err)
-	}
+	r := testkit.Value(f.Read())(t)
 	defer r.Close()
 	if r.Stamp().Index != 2 || r.Value(Meta, []byte("a")) != nil || r.Value(Meta, []byte("b")) != nil {
 		t.Error("something of a failed commit is there")
@@ -162,19 +145,14 @@ func TestSizesMatchBbolt(t *testing.T) {
 	for i := range 15_000 {
 		b.Delete(Key, revision(i))
 	}
-	if err := f.Commit(Stamp{Index: 1}, &b); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, f.Commit(Stamp{Index: 1}, &b))
 	db := f.live.db
 	stats := db.Stats()
 	free := stats.FreePageN + stats.PendingPageN // what was freed counts at once
 	if free < 100 || f.InUse() != f.Size()-int64(free*db.Info().PageSize) {
 		t.Errorf("size %d, in use %d, %d free pages", f.Size(), f.InUse(), free)
 	}
-	c, err := f.Copy()
-	if err != nil {
-		t.Fatal(err)
-	}
+	c := testkit.Value(f.Copy())(t)
 	defer c.Close()
 	if c.Size() != f.Size() {
 		t.Errorf("size %d, copy %d", f.Size(), c.Size())
@@ -186,20 +164,12 @@ func TestOpenReadsAreCounted(t *testing.T) {
 	if n := f.OpenReads(); n != 0 {
 		t.Errorf("%d are open at the start", n)
 	}
-	r, err := f.Read()
-	if err != nil {
-		t.Fatal(err)
-	}
-	c, err := f.Copy()
-	if err != nil {
-		t.Fatal(err)
-	}
+	r := testkit.Value(f.Read())(t)
+	c := testkit.Value(f.Copy())(t)
 	if n := f.OpenReads(); n != 2 {
 		t.Errorf("%d are open, want a reader and a copy", n)
 	}
-	if err := errors.Join(r.Close(), c.Close()); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, errors.Join(r.Close(), c.Close()))
 	if n := f.OpenReads(); n != 0 {
 		t.Errorf("%d are open after they were closed", n)
 	}
@@ -207,10 +177,7 @@ func TestOpenReadsAreCounted(t *testing.T) {
 
 func TestCommitIsTimed(t *testing.T) {
 	var times []CommitTimes
-	f, err := Open(filepath.Join(t.TempDir(), "db"), Options{OnCommit: func(c CommitTimes) { times = append(times, c) }})
-	if err != nil {
-		t.Fatal(err)
-	}
+	f := testkit.Value(Open(filepath.Join(t.TempDir(), "db"), Options{OnCommit: func(c CommitTimes) { times = append(times, c) }}))(t)
 	defer f.Close()
 	fill(t, f, 1, 1000)
 	if len(times) != 1 || times[0].Total < times[0].Spill+times[0].Write || times[0].Spill <= 0 || times[0].Write <= 0 {
@@ -222,31 +189,19 @@ func TestCopyIsACompleteFile(t *testing.T) {
 	dir := t.TempDir()
 	f := open(t, filepath.Join(dir, "db"))
 	fill(t, f, 1, 3000)
-	c, err := f.Copy()
-	if err != nil {
-		t.Fatal(err)
-	}
+	c := testkit.Value(f.Copy())(t)
 	size, hash := c.Size(), mustHash(t, f)
 	fill(t, f, 5000, 3000) // not in the image
-	if err := f.Defragment(t.Context()); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, f.Defragment(t.Context()))
 	var image bytes.Buffer
 	if n, err := c.WriteTo(&image); err != nil || n != size || int64(image.Len()) != size {
 		t.Fatalf("wrote %d, got %d, want %d: %v", n, image.Len(), size, err)
 	}
-	if err := errors.Join(c.Close(), c.Close()); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, errors.Join(c.Close(), c.Close()))
 	path := filepath.Join(dir, "image")
-	if err := os.WriteFile(path, image.Bytes(), 0o600); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, os.WriteFile(path, image.Bytes(), 0o600))
 	g := open(t, path)
-	r, err := g.Read()
-	if err != nil {
-		t.Fatal(err)
-	}
+	r := testkit.Value(g.Read())(t)
 	defer r.Close()
 	if n := count(t, r); n != 3000 || r.Stamp() != (Stamp{3001, 2}) || mustHash(t, g) != hash {
 		t.Errorf("%d rows, %v", n, r.Stamp())
@@ -255,10 +210,7 @@ func TestCopyIsACompleteFile(t *testing.T) {
 
 func mustHash(t *testing.T, f *File) uint32 {
 	t.Helper()
-	hash, err := f.HashAll()
-	if err != nil {
-		t.Fatal(err)
-	}
+	hash := testkit.Value(f.HashAll())(t)
 	return hash
 }
 
@@ -266,18 +218,13 @@ func TestHashIgnoresRowsOfTheMember(t *testing.T) {
 	f := open(t, filepath.Join(t.TempDir(), "db"))
 	fill(t, f, 1, 10)
 	hash := func() (uint32, uint32) {
-		short, err := f.Hash()
-		if err != nil {
-			t.Fatal(err)
-		}
+		short := testkit.Value(f.Hash())(t)
 		return short, mustHash(t, f)
 	}
 	short, all := hash()
 	var b Batch
 	b.Put(Meta, []byte("storageVersion"), []byte("3.7.0"))
-	if err := f.Commit(Stamp{100, 9}, &b); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, f.Commit(Stamp{100, 9}, &b))
 	short2, all2 := hash()
 	if short2 != short || all2 == all {
 		t.Errorf("Hash %x then %x, HashAll %x then %x", short, short2, all, all2)
@@ -293,18 +240,13 @@ func TestDropCacheFreesResidentMemory(t *testing.T) {
 	for i := range 4 {
 		fill(t, f, 20_000*i, 20_000)
 	}
-	r, err := f.Read()
-	if err != nil {
-		t.Fatal(err)
-	}
+	r := testkit.Value(f.Read())(t)
 	defer r.Close()
 	var before, after int64
 	for range 10 { // where memory is short the kernel may have been quicker
 		count(t, r)
 		before = residentFileBytes(t)
-		if err := f.DropCache(); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, f.DropCache())
 		if after = residentFileBytes(t); before-after >= f.Size()/2 {
 			break
 		}
@@ -319,10 +261,7 @@ func TestDropCacheFreesResidentMemory(t *testing.T) {
 
 func residentFileBytes(t *testing.T) int64 {
 	t.Helper()
-	status, err := os.ReadFile("/proc/self/status")
-	if err != nil {
-		t.Fatal(err)
-	}
+	status := testkit.Value(os.ReadFile("/proc/self/status"))(t)
 	_, line, _ := strings.Cut(string(status), "RssFile:")
 	var kib int64
 	if _, err := fmt.Sscan(line, &kib); err != nil {
@@ -349,9 +288,7 @@ func TestCheckDuringCommits(t *testing.T) {
 			b.Delete(Key, revision(1000*i+n))
 		}
 		fill(t, f, 20_000+1000*i, 1000)
-		if err := f.Commit(Stamp{Index: 1}, &b); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, f.Commit(Stamp{Index: 1}, &b))
 	}
 	cancel()
 	if err := <-done; err != nil {
@@ -366,14 +303,8 @@ func TestCloseWritesFreelistOfLargeFile(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "db")
 	listed := func() bool {
 		t.Helper()
-		data, err := os.ReadFile(path)
-		if err != nil {
-			t.Fatal(err)
-		}
-		w, err := newFileChecker(t.Context(), data)
-		if err != nil {
-			t.Fatal(err)
-		}
+		data := testkit.Value(os.ReadFile(path))(t)
+		w := testkit.Value(newFileChecker(t.Context(), data))(t)
 		return w.freelistID != noFreelist
 	}
 	f := open(t, path)
@@ -390,17 +321,13 @@ func TestCloseWritesFreelistOfLargeFile(t *testing.T) {
 		}
 	}
 	for _, b := range []*Batch{&large, &less} {
-		if err := f.Commit(Stamp{Index: 200, Term: 2}, b); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, f.Commit(Stamp{Index: 200, Term: 2}, b))
 	}
 	free := f.Size() - f.InUse()
 	if listed() {
 		t.Error("a commit writes the list")
 	}
-	if err := f.Close(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, f.Close())
 	if !listed() {
 		t.Fatal("a large file is closed without a list")
 	}
@@ -413,10 +340,7 @@ func TestCloseWritesFreelistOfLargeFile(t *testing.T) {
 	if listed() {
 		t.Error("a commit leaves a list behind that is not true any more")
 	}
-	r, err := f.Read()
-	if err != nil {
-		t.Fatal(err)
-	}
+	r := testkit.Value(f.Read())(t)
 	defer r.Close()
 	if n := count(t, r); n != 200 {
 		t.Errorf("%d rows of 200", n)

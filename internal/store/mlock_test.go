@@ -11,15 +11,14 @@ import (
 	"testing"
 
 	"golang.org/x/sys/unix"
+
+	"kvd/internal/testkit"
 )
 
 // lockedKiB is how much of the mapping of a file is locked in memory.
 func lockedKiB(t *testing.T, path string) (sum int) {
 	t.Helper()
-	maps, err := os.Open("/proc/self/smaps")
-	if err != nil {
-		t.Fatal(err)
-	}
+	maps := testkit.Value(os.Open("/proc/self/smaps"))(t)
 	defer maps.Close()
 	ours := false
 	for lines := bufio.NewScanner(maps); lines.Scan(); {
@@ -38,10 +37,7 @@ func lockedKiB(t *testing.T, path string) (sum int) {
 func TestMlockLocksFileInMemory(t *testing.T) {
 	for _, resident := range []bool{true, false} {
 		path := filepath.Join(t.TempDir(), "db")
-		f, err := Open(path, Options{InitialMmapBytes: 1 << 20, Mlock: resident})
-		if err != nil {
-			t.Fatal(err)
-		}
+		f := testkit.Value(Open(path, Options{InitialMmapBytes: 1 << 20, Mlock: resident}))(t)
 		fill(t, f, 0, 10_000) // grows the file, past its first mapping
 		if err := f.DropCache(); err != nil {
 			t.Error(err)
@@ -49,9 +45,7 @@ func TestMlockLocksFileInMemory(t *testing.T) {
 		if n := lockedKiB(t, path); (n*1024 >= int(f.InUse())) != resident || (n > 0) != resident {
 			t.Errorf("resident %t: %d KiB of %d bytes are locked", resident, n, f.InUse())
 		}
-		if err := f.Defragment(t.Context()); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, f.Defragment(t.Context()))
 		if n := lockedKiB(t, path); (n*1024 >= int(f.InUse())) != resident || (n > 0) != resident {
 			t.Errorf("resident %t, defragmented: %d KiB of %d bytes are locked", resident, n, f.InUse())
 		}
@@ -67,14 +61,10 @@ func limitLocking(t *testing.T) (undo func()) {
 	thread := unix.CapUserHeader{Version: unix.LINUX_CAPABILITY_VERSION_3}
 	var was [2]unix.CapUserData // of 32 capabilities each
 	runtime.LockOSThread()
-	if err := unix.Capget(&thread, &was[0]); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, unix.Capget(&thread, &was[0]))
 	less := was
 	less[0].Effective &^= 1 << unix.CAP_IPC_LOCK
-	if err := unix.Capset(&thread, &less[0]); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, unix.Capset(&thread, &less[0]))
 	return func() {
 		if err := unix.Capset(&thread, &was[0]); err != nil {
 			t.Fatal(err) // with the thread: it stays locked
@@ -86,12 +76,8 @@ func limitLocking(t *testing.T) (undo func()) {
 func TestMlockErrorNamesLimit(t *testing.T) {
 	defer limitLocking(t)()
 	var was unix.Rlimit
-	if err := unix.Getrlimit(unix.RLIMIT_MEMLOCK, &was); err != nil {
-		t.Fatal(err)
-	}
-	if err := unix.Setrlimit(unix.RLIMIT_MEMLOCK, &unix.Rlimit{Cur: 0, Max: was.Max}); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, unix.Getrlimit(unix.RLIMIT_MEMLOCK, &was))
+	testkit.Must(t, unix.Setrlimit(unix.RLIMIT_MEMLOCK, &unix.Rlimit{Cur: 0, Max: was.Max}))
 	defer unix.Setrlimit(unix.RLIMIT_MEMLOCK, &was)
 	f, err := Open(filepath.Join(t.TempDir(), "db"), Options{InitialMmapBytes: 1 << 20, Mlock: true})
 	if err == nil {

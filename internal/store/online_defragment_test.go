@@ -10,15 +10,14 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"kvd/internal/testkit"
 )
 
 // startDefragment starts a defragmentation that is closed at the end of the test.
 func startDefragment(t *testing.T, f *File) *Defragmentation {
 	t.Helper()
-	w, err := f.StartDefragment()
-	if err != nil {
-		t.Fatal(err)
-	}
+	w := testkit.Value(f.StartDefragment())(t)
 	t.Cleanup(func() { w.Close() })
 	return w
 }
@@ -44,9 +43,7 @@ func commitRandomRows(t *testing.T, f *File, rng *rand.Rand, next *int) {
 			b.Put(bucket, key, make([]byte, rng.IntN(3)))
 		}
 	}
-	if err := f.Commit(Stamp{Index: uint64(*next), Term: uint64(2 + rng.IntN(2))}, &b); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, f.Commit(Stamp{Index: uint64(*next), Term: uint64(2 + rng.IntN(2))}, &b))
 }
 
 func TestDefragmentationIncludesConcurrentCommits(t *testing.T) {
@@ -113,9 +110,7 @@ func TestReadyToFinishWhenLittleIsLeft(t *testing.T) {
 // the one before.
 func TestDefragmentationCatchesUpWithFastCommits(t *testing.T) {
 	f, err := Open(filepath.Join(t.TempDir(), "db"), Options{}) // which syncs
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer f.Close()
 	next := 0
 	write := func(bytes int) {
@@ -124,25 +119,19 @@ func TestDefragmentationCatchesUpWithFastCommits(t *testing.T) {
 			b.Put(Key, revision(next), make([]byte, 4096))
 			next++
 		}
-		if err := f.Commit(Stamp{Index: uint64(next), Term: 1}, &b); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, f.Commit(Stamp{Index: uint64(next), Term: 1}, &b))
 	}
 	write(4 << 20)
 	f.options.OnCopyProgress = func(int64, int64) { write(syncBytes * 5 / 4) } // between two pieces
 	w := startDefragment(t, f)
 	behind := int64(0)
 	for range 4 {
-		if err := w.CopyRound(t.Context()); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, w.CopyRound(t.Context()))
 		if w.ReadyToFinish() {
 			return
 		}
 		behind = w.pendingBytes.Load()
-		if err := w.NextRound(); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, w.NextRound())
 	}
 	t.Errorf("after 4 rounds of a file of 4 MiB it is behind by %d MiB", behind>>20)
 }
@@ -151,16 +140,11 @@ func TestDefragmentationCatchesUpWithFastCommits(t *testing.T) {
 // after that commit, so the defragmentation must have closed its reader by then.
 func TestCommitThatGrowsMappingDoesNotWaitForDefragmentation(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "db")
-	f, err := Open(path, Options{InitialMmapBytes: 1 << 20})
-	if err != nil {
-		t.Fatal(err)
-	}
+	f := testkit.Value(Open(path, Options{InitialMmapBytes: 1 << 20}))(t)
 	defer f.Close()
 	fill(t, f, 0, 100)
 	w := startDefragment(t, f)
-	if err := w.CopyRound(t.Context()); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, w.CopyRound(t.Context()))
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
@@ -201,9 +185,7 @@ func TestReplaceEndsDefragmentation(t *testing.T) {
 	other := filepath.Join(t.TempDir(), "other")
 	g := open(t, other)
 	fill(t, g, 0, 5)
-	if err := errors.Join(g.Close(), f.Replace(other, func(func() (Reader, error)) error { return nil })); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, errors.Join(g.Close(), f.Replace(other, func(func() (Reader, error)) error { return nil })))
 	if err := w.CopyRound(t.Context()); err != nil {
 		t.Error(err) // it does no harm
 	}
@@ -213,10 +195,7 @@ func TestReplaceEndsDefragmentation(t *testing.T) {
 	if err := w.Close(); err != nil {
 		t.Error(err)
 	}
-	r, err := f.Read()
-	if err != nil {
-		t.Fatal(err)
-	}
+	r := testkit.Value(f.Read())(t)
 	defer r.Close()
 	if n := count(t, r); n != 5 {
 		t.Errorf("%d rows", n)
@@ -242,10 +221,7 @@ func TestOnlyOneDefragmentationAtATime(t *testing.T) {
 // An fdatasync of the raft log may have to wait for each piece.
 func TestCopyRoundIsThrottled(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		f, err := Open(filepath.Join(t.TempDir(), "db"), Options{})
-		if err != nil {
-			t.Fatal(err)
-		}
+		f := testkit.Value(Open(filepath.Join(t.TempDir(), "db"), Options{}))(t)
 		defer f.Close()
 		const rows, each, takes = 6000, 100 + 17, 20 * time.Millisecond
 		fill(t, f, 0, rows)
@@ -259,9 +235,7 @@ func TestCopyRoundIsThrottled(t *testing.T) {
 		}
 		w := startDefragment(t, f)
 		began := time.Now()
-		if err := w.CopyRound(t.Context()); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, w.CopyRound(t.Context()))
 		if least := int64(rows * each / syncBytes); pieces <= least {
 			t.Errorf("%d pieces, of at least %d", pieces, least)
 		}
@@ -273,31 +247,18 @@ func TestCopyRoundIsThrottled(t *testing.T) {
 
 func TestOldFileIsFreedAfterLastReader(t *testing.T) {
 	f, path := newFileWithHoles(t)
-	old, err := os.Open(path)
-	if err != nil {
-		t.Fatal(err)
-	}
+	old := testkit.Value(os.Open(path))(t)
 	defer old.Close()
 	size := func() int64 {
-		s, err := old.Stat()
-		if err != nil {
-			t.Fatal(err)
-		}
+		s := testkit.Value(old.Stat())(t)
 		return s.Size()
 	}
-	r, err := f.Read()
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := f.Defragment(t.Context()); err != nil {
-		t.Fatal(err)
-	}
+	r := testkit.Value(f.Read())(t)
+	testkit.Must(t, f.Defragment(t.Context()))
 	if size() == 0 || count(t, r) != 1000 {
 		t.Error("a reader has lost its file")
 	}
-	if err := r.Close(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, r.Close())
 	f.freeing.Wait()
 	if n := size(); n != 0 {
 		t.Errorf("%d bytes of the old file are left", n)
@@ -312,9 +273,7 @@ func TestCloseDoesNotWaitForFreeingOldFile(t *testing.T) {
 	if err := os.Truncate(path, 1<<40); err != nil { // a hole, of 131072 bits
 		t.Fatal(err)
 	}
-	if err := f.Defragment(t.Context()); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, f.Defragment(t.Context()))
 	closed := make(chan error, 1)
 	go func() { closed <- f.Close() }()
 	select {
@@ -330,9 +289,7 @@ func TestCloseDoesNotWaitForFreeingOldFile(t *testing.T) {
 func TestOldFileWithHardLinkIsKept(t *testing.T) {
 	f, path := newFileWithHoles(t)
 	hash, kept := mustHash(t, f), path+".kept"
-	if err := errors.Join(os.Link(path, kept), f.Defragment(t.Context())); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, errors.Join(os.Link(path, kept), f.Defragment(t.Context())))
 	f.freeing.Wait()
 	if got := mustHash(t, open(t, kept)); got != hash {
 		t.Error("the file under the other name has changed")

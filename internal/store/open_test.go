@@ -8,6 +8,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"kvd/internal/hardened"
+	"kvd/internal/testkit"
 )
 
 func TestOpenWithoutFadvise(t *testing.T) {
@@ -23,9 +24,7 @@ func TestOpenWithoutFadvise(t *testing.T) {
 // sync that failed, the kernel writes the head page only if it is written again.
 func TestOpenMakesDurableWhatItFinds(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "db")
-	if err := open(t, path).Close(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, open(t, path).Close())
 	for _, call := range []uintptr{unix.SYS_PWRITE64, unix.SYS_FSYNC} {
 		hardened.Do(t, func() {
 			if f, err := Open(path, Options{}); !errors.Is(err, unix.EIO) {

@@ -8,14 +8,14 @@ import (
 	"path/filepath"
 	"slices"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 func TestAPackedCopyHasTheRowsAndNothingElse(t *testing.T) {
 	check := func(err error) {
 		t.Helper()
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 	}
 	f, _ := newFileWithHoles(t)
 	want := allRows(t, f)

@@ -4,6 +4,7 @@ import (
 	"os"
 	"testing"
 
+	"kvd/internal/testkit"
 	"kvd/internal/vfs"
 )
 
@@ -33,12 +34,8 @@ func TestSpaceThatWasOnlyAllocatedIsNotRead(t *testing.T) {
 	files := &meter{FS: vfs.NewMem()}
 	o := Options{Files: files, SegmentBytes: 8 << 20}
 	l, err := Create("log", Identity{Member: 1, Cluster: 2}, o)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := l.Close(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
+	testkit.Must(t, l.Close())
 	files.read = 0
 	if l, err = Open("log", o); err != nil {
 		t.Fatal(err)

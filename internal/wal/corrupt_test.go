@@ -8,6 +8,7 @@ import (
 
 	"go.etcd.io/raft/v3/raftpb"
 
+	"kvd/internal/testkit"
 	"kvd/internal/vfs"
 )
 
@@ -21,10 +22,10 @@ func TestDamageIsRefused(t *testing.T) {
 		text string
 	}{
 		{"segment missing in the middle", func(t *testing.T, m *vfs.Mem) {
-			ok(t, m.Remove(segmentPath(t, m, 2)))
+			testkit.Must(t, m.Remove(segmentPath(t, m, 2)))
 		}, "/wal", "segment 0000000000000002-….wal is missing between 0000000000000001-000000000000000b.wal and 0000000000000003-000000000000001f.wal"},
 		{"oldest segment missing", func(t *testing.T, m *vfs.Mem) {
-			ok(t, m.Remove(segmentPath(t, m, 0)))
+			testkit.Must(t, m.Remove(segmentPath(t, m, 0)))
 		}, "/wal", "no valid snapshot record"},
 		{"bit rot in an older segment", func(t *testing.T, m *vfs.Mem) {
 			editFile(t, m, segmentPath(t, m, 1), func(b []byte) []byte { b[300] ^= 4; return b })
@@ -76,8 +77,8 @@ func TestDamageIsRefused(t *testing.T) {
 			rewriteSegment(t, m, segmentPath(t, m, -1), func(e *encoder, r Record) {
 				e.addRecord(t, r)
 				if r.Kind == KindMetadata {
-					ok(t, e.addSnapshot(Snapshot{30, 1, testConf}))
-					ok(t, e.addSnapshot(Snapshot{30, 2, testConf}))
+					testkit.Must(t, e.addSnapshot(Snapshot{30, 1, testConf}))
+					testkit.Must(t, e.addSnapshot(Snapshot{30, 2, testConf}))
 				}
 			})
 		}, "0000000000000004-", "has term 1, not 2"},
@@ -105,20 +106,20 @@ func TestDamageIsRefused(t *testing.T) {
 func rewriteSegment(t *testing.T, m *vfs.Mem, path string, put func(e *encoder, r Record)) {
 	t.Helper()
 	e := &encoder{}
-	f := must(m.Open(path, 0, 0))(t)
-	in := must(newReader(f, path, nil))(t)
+	f := testkit.Value(m.Open(path, 0, 0))(t)
+	in := testkit.Value(newReader(f, path, nil))(t)
 	for {
 		rec, err := in.next()
 		if err != nil {
 			break
 		}
-		r := must(rec.export(path))(t)
+		r := testkit.Value(rec.export(path))(t)
 		if r.Kind == KindCRC {
 			e.crc = r.CRC
 		}
 		put(e, r)
 	}
-	ok(t, f.Close())
+	testkit.Must(t, f.Close())
 	editFile(t, m, path, func(b []byte) []byte { clear(b); return append(e.buf, b[min(len(e.buf), len(b)):]...) })
 }
 
@@ -133,7 +134,7 @@ func (e *encoder) addRecord(t *testing.T, r Record) {
 	case KindState:
 		e.addState(r.State)
 	case KindSnapshot:
-		ok(t, e.addSnapshot(r.Snapshot))
+		testkit.Must(t, e.addSnapshot(r.Snapshot))
 	}
 }
 
@@ -162,7 +163,7 @@ func TestOpenWithFlippedBitKeepsEntries(t *testing.T) {
 			if last, _ := l.LastIndex(); last != 12 {
 				t.Fatalf("bit %d of byte %d: the log ends at %d", bit, i, last)
 			}
-			ok(t, l.Close())
+			testkit.Must(t, l.Close())
 		}
 	}
 	if flips := int(at[len(at)-1]) * 2; refused < flips*9/10 {
@@ -174,11 +175,11 @@ func TestOpenWithFlippedBitKeepsEntries(t *testing.T) {
 // sectors. Open must not take the damage for a torn write, because later entries follow.
 func TestOpenRefusesBitRotInZeros(t *testing.T) {
 	m, o := inMemory(1 << 16)
-	l := must(Create("/wal", testID, o))(t)
+	l := testkit.Value(Create("/wal", testID, o))(t)
 	for i := uint64(1); i <= 4; i++ {
-		ok(t, l.Append(hardState(1, 1, i-1), []*raftpb.Entry{entry(1, i, strings.Repeat("\x00", 4000))}, true))
+		testkit.Must(t, l.Append(hardState(1, 1, i-1), []*raftpb.Entry{entry(1, i, strings.Repeat("\x00", 4000))}, true))
 	}
-	ok(t, l.Close())
+	testkit.Must(t, l.Close())
 	path := segmentPath(t, m, 0)
 	at := frameOffsets(t, m, path)
 	whole := readFile(t, m, path)
@@ -208,14 +209,14 @@ func TestOpenRefusesBitRotInZeros(t *testing.T) {
 // so this is no torn write.
 func TestOpenRefusesLostLengthWord(t *testing.T) {
 	m, o := inMemory(1 << 14)
-	l := must(Create("/wal", testID, o))(t)
+	l := testkit.Value(Create("/wal", testID, o))(t)
 	index := uint64(1)
 	for ; l.offset%sectorSize != 0; index++ {
-		ok(t, l.Append(nil, []*raftpb.Entry{entry(1, index, "")}, true))
+		testkit.Must(t, l.Append(nil, []*raftpb.Entry{entry(1, index, "")}, true))
 	}
 	at := l.offset
-	ok(t, l.Append(nil, makeEntries(1, index, index), true))
-	ok(t, l.Close())
+	testkit.Must(t, l.Append(nil, makeEntries(1, index, index), true))
+	testkit.Must(t, l.Close())
 	editFile(t, m, segmentPath(t, m, 0), func(b []byte) []byte { clear(b[at : at+lengthSize]); return b })
 	_, err := Open("/wal", o)
 	var corrupt *CorruptError

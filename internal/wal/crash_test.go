@@ -15,7 +15,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
 
-	"kvd/internal/testseed"
+	"kvd/internal/testkit"
 	"kvd/internal/vfs"
 )
 
@@ -138,7 +138,7 @@ func (l *Log) waitForPreallocation() *Log {
 
 func newDisk(t *testing.T) (*vfs.Mem, Options) {
 	m, o := inMemory(4096)
-	ok(t, errors.Join(m.Mkdir("/member", 0o700), m.SyncDir("/")))
+	testkit.Must(t, errors.Join(m.Mkdir("/member", 0o700), m.SyncDir("/")))
 	return m, o
 }
 
@@ -258,19 +258,17 @@ func checkAppend(l *Log, disk *vfs.Mem) error {
 // KVD_TEST_SEEDS a number of random seeds.
 func seeds(t *testing.T, n int) (list []uint64) {
 	if s := os.Getenv("KVD_TEST_SEED"); s != "" {
-		seed, err := strconv.ParseUint(s, 10, 64)
-		ok(t, err)
+		seed := testkit.Value(strconv.ParseUint(s, 10, 64))(t)
 		return []uint64{seed}
 	}
 	if s := os.Getenv("KVD_TEST_SEEDS"); s != "" {
-		n, err := strconv.Atoi(s)
-		ok(t, err)
+		n := testkit.Value(strconv.Atoi(s))(t)
 		for range n {
 			list = append(list, rand.Uint64())
 		}
 		return list
 	}
-	first := testseed.First()
+	first := testkit.FirstSeed()
 	for i := range n {
 		list = append(list, first+uint64(i))
 	}
@@ -286,11 +284,10 @@ func TestOpenAfterEveryCrash(t *testing.T) {
 			rng := rand.New(rand.NewPCG(seed, 1))
 			m, o := newDisk(t)
 			if seed%2 == 0 { // the log's directory is there, as a mount point is
-				ok(t, errors.Join(m.Mkdir(crashDir, 0o700), m.SyncDir(filepath.Dir(crashDir)), m.Mkdir(crashDir+"/lost+found", 0o700)))
+				testkit.Must(t, errors.Join(m.Mkdir(crashDir, 0o700), m.SyncDir(filepath.Dir(crashDir)), m.Mkdir(crashDir+"/lost+found", 0o700)))
 			}
 			begin := m.Ops()
-			calls, err := runCalls(t, m, o, randomCalls(rng, 60))
-			ok(t, err)
+			calls := testkit.Value(runCalls(t, m, o, randomCalls(rng, 60)))(t)
 			for n := begin; n <= m.Ops(); n++ {
 				for _, s := range []vfs.CrashMode{vfs.Lost, vfs.Kept, vfs.Torn, vfs.Torn, vfs.Torn} {
 					repaired, err := crashAt(m, calls, n, s, rng)
@@ -357,7 +354,7 @@ func TestOpenAfterEveryDiskFault(t *testing.T) {
 			steps := randomCalls(rng, 40)
 			m, o := newDisk(t)
 			_, err := runCalls(t, m, o, steps)
-			ok(t, err)
+			testkit.Must(t, err)
 			for n := 8; n < m.Ops(); n++ {
 				if err := faultAt(t, steps, n, rng); err != nil {
 					t.Fatalf("fault at operation %d, %v: %v", n, m.Journal()[n], err)
@@ -415,7 +412,7 @@ func faultAt(t *testing.T, steps []call, n int, rng *rand.Rand) error {
 // and has room again when the segment is needed.
 func TestAppendAfterDiskWasFull(t *testing.T) {
 	m, o := inMemory(4096)
-	l := must(Create("/wal", testID, o))(t).waitForPreallocation()
+	l := testkit.Value(Create("/wal", testID, o))(t).waitForPreallocation()
 	m.Fault = func(_ int, op *vfs.Op) error {
 		if op.Kind == vfs.Allocate {
 			return syscall.ENOSPC
@@ -423,24 +420,24 @@ func TestAppendAfterDiskWasFull(t *testing.T) {
 		return nil
 	}
 	fill := func(from uint64) {
-		ok(t, l.Append(hardState(1, 1, from), []*raftpb.Entry{entry(1, from, strings.Repeat("x", 4096))}, true))
+		testkit.Must(t, l.Append(hardState(1, 1, from), []*raftpb.Entry{entry(1, from, strings.Repeat("x", 4096))}, true))
 	}
 	fill(1) // begins the second segment
 	l.waitForPreallocation()
 	m.Fault = nil
 	fill(2)
-	ok(t, l.Close())
-	l = must(Open("/wal", o))(t)
+	testkit.Must(t, l.Close())
+	l = testkit.Value(Open("/wal", o))(t)
 	if last, _ := l.LastIndex(); last != 2 {
 		t.Errorf("the log ends at %d, want 2", last)
 	}
-	ok(t, l.Close())
+	testkit.Must(t, l.Close())
 }
 
 func TestFailedLogRefusesWrites(t *testing.T) {
 	m, o := inMemory(1 << 16)
-	l := must(Create("/wal", testID, o))(t).waitForPreallocation()
-	ok(t, l.Append(hardState(1, 1, 1), makeEntries(1, 1, 3), true))
+	l := testkit.Value(Create("/wal", testID, o))(t).waitForPreallocation()
+	testkit.Must(t, l.Append(hardState(1, 1, 1), makeEntries(1, 1, 3), true))
 	m.Fault = func(_ int, op *vfs.Op) error {
 		if op.Kind == vfs.Sync {
 			return syscall.EIO
@@ -466,11 +463,11 @@ func TestFailedLogRefusesWrites(t *testing.T) {
 	if last, _ := l.LastIndex(); last != 3 {
 		t.Errorf("memory has entry %d, which was refused", last)
 	}
-	ok(t, l.Close())
+	testkit.Must(t, l.Close())
 	if err := l.Append(nil, makeEntries(1, 4, 4), true); !errors.Is(err, ErrClosed) {
 		t.Errorf("after Close: %v", err)
 	}
-	ok(t, l.Close())
+	testkit.Must(t, l.Close())
 }
 
 // TestWhatOpenHasFoundSurvivesPowerFailure kills the process after each operation of the file
@@ -481,7 +478,7 @@ func TestWhatOpenHasFoundSurvivesPowerFailure(t *testing.T) {
 	m, o := newDisk(t)
 	begin := m.Ops()
 	_, err := runCalls(t, m, o, calls)
-	ok(t, err)
+	testkit.Must(t, err)
 	for n := begin; n < m.Ops(); n++ {
 		disk, o := newDisk(t)
 		disk.Fault = func(at int, _ *vfs.Op) error {
@@ -497,7 +494,7 @@ func TestWhatOpenHasFoundSurvivesPowerFailure(t *testing.T) {
 		if !exists(disk, crashDir) {
 			continue
 		}
-		found := must(Open(crashDir, o))(t).waitForPreallocation()
+		found := testkit.Value(Open(crashDir, o))(t).waitForPreallocation()
 		o.Files = disk.Crash(disk.Ops(), vfs.Lost, nil)
 		left, err := Open(crashDir, o)
 		if err != nil {
@@ -515,8 +512,8 @@ func TestWhatOpenHasFoundSurvivesPowerFailure(t *testing.T) {
 // The kernel may still show what it could not write, but will not write it any more.
 func TestOpenDoesNotFindWhatCouldNotBeSynced(t *testing.T) {
 	m, o := inMemory(1 << 16)
-	l := must(Create("/wal", testID, o))(t).waitForPreallocation()
-	ok(t, l.Append(hardState(1, 1, 1), makeEntries(1, 1, 3), true))
+	l := testkit.Value(Create("/wal", testID, o))(t).waitForPreallocation()
+	testkit.Must(t, l.Append(hardState(1, 1, 1), makeEntries(1, 1, 3), true))
 	m.Fault = func(_ int, op *vfs.Op) error {
 		if op.Kind == vfs.Sync {
 			return syscall.EIO
@@ -527,8 +524,8 @@ func TestOpenDoesNotFindWhatCouldNotBeSynced(t *testing.T) {
 		t.Fatalf("append: %v", err)
 	}
 	m.Fault = nil
-	ok(t, l.Close())
-	l = must(Open("/wal", o))(t)
+	testkit.Must(t, l.Close())
+	l = testkit.Value(Open("/wal", o))(t)
 	defer l.Close()
 	if last, _ := l.LastIndex(); last != 3 || l.state.Term != 1 {
 		t.Errorf("found are entries up to %d and %+v", last, l.state)

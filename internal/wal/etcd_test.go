@@ -14,6 +14,7 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
+	"kvd/internal/testkit"
 	"kvd/internal/vfs"
 )
 
@@ -32,7 +33,7 @@ func TestOpenEtcdLog(t *testing.T) {
 		{"segments", 101, 102, 103, 4, 103},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			l := must(Open(unpackTestdata(t, c.name), Options{}))(t)
+			l := testkit.Value(Open(unpackTestdata(t, c.name), Options{}))(t)
 			defer l.Close()
 			hs, _, _ := l.InitialState()
 			first, _ := l.FirstIndex()
@@ -55,10 +56,10 @@ func TestEncoderWritesSameBytesAsEtcd(t *testing.T) {
 	for _, name := range []string{"fresh", "snapshots", "segments"} {
 		dir := unpackTestdata(t, name)
 		segments, _, err := listSegments(vfs.OS{}, dir)
-		ok(t, err)
+		testkit.Must(t, err)
 		enc := &encoder{}
 		for _, s := range segments {
-			want := must(os.ReadFile(s.path))(t)
+			want := testkit.Value(os.ReadFile(s.path))(t)
 			enc.buf = slices.Grow(enc.buf[:0], len(want))
 			err := Dump(dir, func(r Record) error {
 				if r.File != filepath.Base(s.path) {
@@ -67,7 +68,7 @@ func TestEncoderWritesSameBytesAsEtcd(t *testing.T) {
 				enc.addRecord(t, r)
 				return nil
 			})
-			ok(t, err)
+			testkit.Must(t, err)
 			if !bytes.Equal(enc.buf, want) {
 				t.Errorf("%s: %s differs", name, filepath.Base(s.path))
 			}
@@ -78,13 +79,13 @@ func TestEncoderWritesSameBytesAsEtcd(t *testing.T) {
 func TestCreateWritesSameHeaderAsEtcd(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "wal")
 	etcd := unpackTestdata(t, "fresh")
-	theirs := must(Open(etcd, Options{}))(t)
+	theirs := testkit.Value(Open(etcd, Options{}))(t)
 	id := theirs.Identity()
-	ok(t, theirs.Close())
-	l := must(Create(dir, id, Options{}))(t)
-	ok(t, l.Close())
+	testkit.Must(t, theirs.Close())
+	l := testkit.Value(Create(dir, id, Options{}))(t)
+	testkit.Must(t, l.Close())
 	name := segmentName(0, 0)
-	ours := must(os.ReadFile(filepath.Join(dir, name)))(t)
+	ours := testkit.Value(os.ReadFile(filepath.Join(dir, name)))(t)
 	if len(ours) != 64_000_000 {
 		t.Errorf("the segment has %d bytes", len(ours))
 	}
@@ -93,11 +94,11 @@ func TestCreateWritesSameHeaderAsEtcd(t *testing.T) {
 		t.Errorf("first frame % x", ours[:16])
 	}
 	n := usedBytes(t, vfs.OS{}, filepath.Join(dir, name))
-	if want := must(os.ReadFile(filepath.Join(etcd, name)))(t); !bytes.Equal(ours[:n], want[:n]) {
+	if want := testkit.Value(os.ReadFile(filepath.Join(etcd, name)))(t); !bytes.Equal(ours[:n], want[:n]) {
 		t.Errorf("headers differ:\n% x\n% x", ours[:n], want[:n])
 	}
 	for path, mode := range map[string]os.FileMode{dir: 0o700 | os.ModeDir, filepath.Join(dir, name): 0o600} {
-		if info := must(os.Stat(path))(t); info.Mode() != mode {
+		if info := testkit.Value(os.Stat(path))(t); info.Mode() != mode {
 			t.Errorf("%s has mode %v", path, info.Mode())
 		}
 	}
@@ -106,7 +107,7 @@ func TestCreateWritesSameHeaderAsEtcd(t *testing.T) {
 func TestDumpEtcdLog(t *testing.T) {
 	var b strings.Builder
 	dir := unpackTestdata(t, "snapshots")
-	ok(t, Dump(dir, func(r Record) error {
+	testkit.Must(t, Dump(dir, func(r Record) error {
 		fmt.Fprintf(&b, "%5d %08x %v", r.Offset, r.CRC, r.Kind)
 		switch r.Kind {
 		case KindMetadata:
@@ -123,23 +124,23 @@ func TestDumpEtcdLog(t *testing.T) {
 	}))
 	golden := filepath.Join("testdata", "etcd-3.7.3", "snapshots", "dump.golden")
 	if *update {
-		ok(t, os.WriteFile(golden, []byte(b.String()), 0o600))
+		testkit.Must(t, os.WriteFile(golden, []byte(b.String()), 0o600))
 	}
-	if want := must(os.ReadFile(golden))(t); b.String() != string(want) {
+	if want := testkit.Value(os.ReadFile(golden))(t); b.String() != string(want) {
 		t.Errorf("the dump differs from %s:\n%s", golden, b.String())
 	}
 }
 
 func TestAppendToEtcdLog(t *testing.T) {
 	dir := unpackTestdata(t, "segments")
-	l := must(Open(dir, Options{}))(t)
+	l := testkit.Value(Open(dir, Options{}))(t)
 	last, _ := l.LastIndex()
-	term := must(l.Term(last))(t)
+	term := testkit.Value(l.Term(last))(t)
 	more := makeEntries(term, last+1, last+5)
-	ok(t, l.Append(hardState(term, 1, last+5), more, true))
-	ok(t, l.MarkSnapshot(Snapshot{Index: last + 3, Term: term, ConfState: testConf}))
-	ok(t, l.Close())
-	l = must(Open(dir, Options{}))(t)
+	testkit.Must(t, l.Append(hardState(term, 1, last+5), more, true))
+	testkit.Must(t, l.MarkSnapshot(Snapshot{Index: last + 3, Term: term, ConfState: testConf}))
+	testkit.Must(t, l.Close())
+	l = testkit.Value(Open(dir, Options{}))(t)
 	defer l.Close()
 	if l.Start().Index != last+3 || !sameEntries(allEntries(t, l), more[3:]) {
 		t.Errorf("start %+v, entries %s", l.Start(), describe(allEntries(t, l)))
@@ -148,19 +149,19 @@ func TestAppendToEtcdLog(t *testing.T) {
 
 func TestWriteSnapLikeEtcd(t *testing.T) {
 	const name = "0000000000000003-000000000000002e.snap"
-	want := must(os.ReadFile(filepath.Join("testdata", "etcd-3.7.3", name)))(t)
+	want := testkit.Value(os.ReadFile(filepath.Join("testdata", "etcd-3.7.3", name)))(t)
 	_, _, n := protowire.ConsumeField(want)
 	_, _, tag := protowire.ConsumeTag(want[n:])
 	data, _ := protowire.ConsumeBytes(want[n+tag:])
 	s := &raftpb.Snapshot{}
-	ok(t, proto.Unmarshal(data, s))
+	testkit.Must(t, proto.Unmarshal(data, s))
 	dir := t.TempDir()
-	ok(t, WriteSnap(dir, s))
-	got := must(os.ReadFile(filepath.Join(dir, name)))(t)
+	testkit.Must(t, WriteSnap(dir, s))
+	got := testkit.Value(os.ReadFile(filepath.Join(dir, name)))(t)
 	if !bytes.Equal(got, want) {
 		t.Errorf("%d bytes differ from etcd's %d", len(got), len(want))
 	}
-	if names := must(vfs.OS{}.List(dir))(t); len(names) != 1 {
+	if names := testkit.Value(vfs.OS{}.List(dir))(t); len(names) != 1 {
 		t.Errorf("left behind: %q", names)
 	}
 }
@@ -169,14 +170,14 @@ func TestPurgeSnapsKeepsNewest(t *testing.T) {
 	dir := t.TempDir()
 	for i := range 4 {
 		for _, name := range []string{"0000000000000002-%016x.snap", "%016x.snap.db"} {
-			ok(t, os.WriteFile(filepath.Join(dir, fmt.Sprintf(name, i*9)), nil, 0o600))
+			testkit.Must(t, os.WriteFile(filepath.Join(dir, fmt.Sprintf(name, i*9)), nil, 0o600))
 		}
 	}
-	ok(t, os.WriteFile(filepath.Join(dir, "db"), nil, 0o600))
-	ok(t, PurgeSnaps(dir, 2, 9))
+	testkit.Must(t, os.WriteFile(filepath.Join(dir, "db"), nil, 0o600))
+	testkit.Must(t, PurgeSnaps(dir, 2, 9))
 	want := "0000000000000002-0000000000000012.snap 0000000000000002-000000000000001b.snap " +
 		"0000000000000012.snap.db 000000000000001b.snap.db db"
-	if names := must(vfs.OS{}.List(dir))(t); strings.Join(names, " ") != want {
+	if names := testkit.Value(vfs.OS{}.List(dir))(t); strings.Join(names, " ") != want {
 		t.Errorf("left: %q", names)
 	}
 }

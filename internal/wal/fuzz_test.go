@@ -5,6 +5,8 @@ import (
 	"testing"
 
 	"go.etcd.io/raft/v3/raftpb"
+
+	"kvd/internal/testkit"
 )
 
 // FuzzOpen opens a log whose segment has random content. Open must refuse the log and change
@@ -32,7 +34,7 @@ func FuzzOpenRecords(f *testing.F) {
 		e := &encoder{}
 		e.addCRC()
 		e.addIdentity(testID)
-		ok(t, e.addSnapshot(Snapshot{}))
+		testkit.Must(t, e.addSnapshot(Snapshot{}))
 		for ; len(b) >= 4; b = b[4:] {
 			term, index := uint64(b[1]), uint64(b[2])
 			switch Kind(b[0] % 8) {
@@ -45,7 +47,7 @@ func FuzzOpenRecords(f *testing.F) {
 			case KindCRC:
 				e.addCRC()
 			case KindSnapshot:
-				ok(t, e.addSnapshot(Snapshot{index, term, testConf}))
+				testkit.Must(t, e.addSnapshot(Snapshot{index, term, testConf}))
 			case 6: // a lost sector
 				e.buf = append(e.buf, make([]byte, -len(e.buf)&(sectorSize-1))...)
 				at := int(b[1]) * sectorSize % len(e.buf)
@@ -60,7 +62,7 @@ func FuzzOpenRecords(f *testing.F) {
 
 func checkOpen(t *testing.T, b []byte) {
 	m, o := inMemory(1 << 12)
-	ok(t, m.Mkdir("/wal", 0o700))
+	testkit.Must(t, m.Mkdir("/wal", 0o700))
 	path := "/wal/" + segmentName(0, 0)
 	writeFile(t, m, path, b)
 	before := m.Ops()
@@ -77,8 +79,8 @@ func checkOpen(t *testing.T, b []byte) {
 	}
 	had, start := allEntries(t, l), l.Start()
 	more := entry(1, last+1, "more")
-	ok(t, l.Append(nil, []*raftpb.Entry{more}, true))
-	ok(t, l.Close())
+	testkit.Must(t, l.Append(nil, []*raftpb.Entry{more}, true))
+	testkit.Must(t, l.Close())
 	l, err = Open("/wal", o)
 	if err != nil {
 		t.Fatalf("opened, appended to, and then refused: %v", err)
@@ -86,5 +88,5 @@ func checkOpen(t *testing.T, b []byte) {
 	if got := allEntries(t, l); l.Start().Index != start.Index || !sameEntries(got, append(had, more)) {
 		t.Errorf("start %d, entries %s; before start %d, %s", l.Start().Index, describe(got), start.Index, describe(had))
 	}
-	ok(t, l.Close())
+	testkit.Must(t, l.Close())
 }

@@ -14,6 +14,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
 
+	"kvd/internal/testkit"
 	"kvd/internal/vfs"
 )
 
@@ -26,23 +27,6 @@ var (
 func inMemory(segmentBytes int64) (*vfs.Mem, Options) {
 	m := vfs.NewMem()
 	return m, Options{Files: m, SegmentBytes: segmentBytes}
-}
-
-func must[T any](v T, err error) func(t testing.TB) T {
-	return func(t testing.TB) T {
-		t.Helper()
-		if err != nil {
-			t.Fatal(err)
-		}
-		return v
-	}
-}
-
-func ok(t testing.TB, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
 }
 
 func hardState(term, vote, commit uint64) *raftpb.HardState {
@@ -68,7 +52,7 @@ func allEntries(t testing.TB, l *Log) []*raftpb.Entry {
 	if last < first {
 		return nil
 	}
-	return must(l.Entries(first, last+1, 1<<62))(t)
+	return testkit.Value(l.Entries(first, last+1, 1<<62))(t)
 }
 
 func sameEntries(a, b []*raftpb.Entry) bool {
@@ -86,33 +70,33 @@ func describe(entries []*raftpb.Entry) string {
 
 func readFile(t testing.TB, files vfs.FS, path string) []byte {
 	t.Helper()
-	f := must(files.Open(path, os.O_RDONLY, 0))(t)
-	b := make([]byte, must(f.Size())(t))
+	f := testkit.Value(files.Open(path, os.O_RDONLY, 0))(t)
+	b := make([]byte, testkit.Value(f.Size())(t))
 	if _, err := f.ReadAt(b, 0); err != nil && !errors.Is(err, io.EOF) {
 		t.Fatal(err)
 	}
-	ok(t, f.Close())
+	testkit.Must(t, f.Close())
 	return b
 }
 
 func writeFile(t testing.TB, files vfs.FS, path string, b []byte) {
 	t.Helper()
-	f := must(files.Open(path, os.O_RDWR|os.O_CREATE|os.O_TRUNC, 0o600))(t)
-	_ = must(f.WriteAt(b, 0))(t)
-	ok(t, f.Close())
+	f := testkit.Value(files.Open(path, os.O_RDWR|os.O_CREATE|os.O_TRUNC, 0o600))(t)
+	_ = testkit.Value(f.WriteAt(b, 0))(t)
+	testkit.Must(t, f.Close())
 }
 
 // usedBytes returns the end of the data in a segment.
 func usedBytes(t testing.TB, files vfs.FS, path string) int64 {
 	t.Helper()
-	f := must(files.Open(path, os.O_RDONLY, 0))(t)
-	in := must(newReader(f, path, nil))(t)
+	f := testkit.Value(files.Open(path, os.O_RDONLY, 0))(t)
+	in := testkit.Value(newReader(f, path, nil))(t)
 	for {
 		if _, err := in.next(); err != nil {
 			if !errors.Is(err, io.EOF) {
 				t.Fatal(err)
 			}
-			ok(t, f.Close())
+			testkit.Must(t, f.Close())
 			return in.offset
 		}
 	}
@@ -121,12 +105,12 @@ func usedBytes(t testing.TB, files vfs.FS, path string) int64 {
 // frameOffsets returns the offsets of the frames in a segment, and the end of the last frame.
 func frameOffsets(t testing.TB, files vfs.FS, path string) (offsets []int64) {
 	t.Helper()
-	f := must(files.Open(path, os.O_RDONLY, 0))(t)
-	in := must(newReader(f, path, nil))(t)
+	f := testkit.Value(files.Open(path, os.O_RDONLY, 0))(t)
+	in := testkit.Value(newReader(f, path, nil))(t)
 	for {
 		offsets = append(offsets, in.offset)
 		if _, err := in.next(); err != nil {
-			ok(t, f.Close())
+			testkit.Must(t, f.Close())
 			return offsets
 		}
 	}
@@ -137,16 +121,16 @@ func frameOffsets(t testing.TB, files vfs.FS, path string) (offsets []int64) {
 func unpackTestdata(t testing.TB, name string) (dir string) {
 	t.Helper()
 	dir = filepath.Join(t.TempDir(), "wal")
-	ok(t, os.Mkdir(dir, 0o700))
-	packed := must(filepath.Glob(filepath.Join("testdata", "etcd-3.7.3", name, "*.gz")))(t)
+	testkit.Must(t, os.Mkdir(dir, 0o700))
+	packed := testkit.Value(filepath.Glob(filepath.Join("testdata", "etcd-3.7.3", name, "*.gz")))(t)
 	if len(packed) == 0 {
 		t.Fatalf("no test data for %s", name)
 	}
 	for _, path := range packed {
-		in := must(os.Open(path))(t)
-		out := must(os.OpenFile(filepath.Join(dir, strings.TrimSuffix(filepath.Base(path), ".gz")), os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600))(t)
-		must(io.Copy(out, must(gzip.NewReader(in))(t)))(t)
-		ok(t, errors.Join(in.Close(), out.Close()))
+		in := testkit.Value(os.Open(path))(t)
+		out := testkit.Value(os.OpenFile(filepath.Join(dir, strings.TrimSuffix(filepath.Base(path), ".gz")), os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600))(t)
+		testkit.Value(io.Copy(out, testkit.Value(gzip.NewReader(in))(t)))(t)
+		testkit.Must(t, errors.Join(in.Close(), out.Close()))
 	}
 	return dir
 }

@@ -14,6 +14,8 @@ import (
 	"go.etcd.io/raft/v3"
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/proto"
+
+	"kvd/internal/testkit"
 )
 
 // TestStorageMatchesRaftMemoryStorage compares a log with raft.MemoryStorage.
@@ -22,7 +24,7 @@ func TestStorageMatchesRaftMemoryStorage(t *testing.T) {
 		t.Run(fmt.Sprintf("seed=%d", seed), func(t *testing.T) {
 			rng := rand.New(rand.NewPCG(seed, 3))
 			_, o := inMemory(1 << 16)
-			l := must(Create("/wal", testID, o))(t)
+			l := testkit.Value(Create("/wal", testID, o))(t)
 			defer l.Close()
 			want := raft.NewMemoryStorage()
 			term := uint64(1)
@@ -33,12 +35,12 @@ func TestStorageMatchesRaftMemoryStorage(t *testing.T) {
 				case 0:
 					if last >= first {
 						at := first + rng.Uint64N(last-first+1)
-						ok(t, errors.Join(l.Compact(at), want.Compact(at)))
+						testkit.Must(t, errors.Join(l.Compact(at), want.Compact(at)))
 					}
 				case 1:
 					term++
 					s := Snapshot{last + 1 + rng.Uint64N(5), term, testConf}
-					ok(t, errors.Join(l.Reset(s, nil), want.ApplySnapshot(s.message())))
+					testkit.Must(t, errors.Join(l.Reset(s, nil), want.ApplySnapshot(s.message())))
 				default:
 					from := last + 1
 					if rng.IntN(3) == 0 && last >= first {
@@ -46,7 +48,7 @@ func TestStorageMatchesRaftMemoryStorage(t *testing.T) {
 						from = first + rng.Uint64N(last-first+1)
 					}
 					entries := makeEntries(term, from, from+rng.Uint64N(5))
-					ok(t, errors.Join(l.Append(hardState(term, 0, 0), entries, true), want.Append(entries)))
+					testkit.Must(t, errors.Join(l.Append(hardState(term, 0, 0), entries, true), want.Append(entries)))
 				}
 				compareStorages(t, rng, l, want)
 			}
@@ -88,7 +90,7 @@ func compareStorages(t *testing.T, rng *rand.Rand, l *Log, twin *raft.MemoryStor
 // TestEntriesDoNotChangeAfterRead reads entries while other goroutines append and compact.
 func TestEntriesDoNotChangeAfterRead(t *testing.T) {
 	_, o := inMemory(1 << 16)
-	l := must(Create("/wal", testID, o))(t)
+	l := testkit.Value(Create("/wal", testID, o))(t)
 	var readers sync.WaitGroup
 	done := make(chan struct{})
 	for range 2 {
@@ -127,25 +129,25 @@ func TestEntriesDoNotChangeAfterRead(t *testing.T) {
 			term++
 			from = last
 		}
-		ok(t, l.Append(hardState(term, 1, 0), makeEntries(term, from, from+3), true))
+		testkit.Must(t, l.Append(hardState(term, 1, 0), makeEntries(term, from, from+3), true))
 		if i%5 == 0 {
-			ok(t, l.Compact(first+1))
+			testkit.Must(t, l.Compact(first+1))
 			l.SetMemorySnapshot(Snapshot{first, 1, testConf}.message())
 		}
 	}
 	close(done)
 	readers.Wait()
-	ok(t, l.Close())
+	testkit.Must(t, l.Close())
 }
 
 func TestCompactReleasesEntries(t *testing.T) {
 	_, o := inMemory(1 << 20)
-	l := must(Create("/wal", testID, o))(t)
+	l := testkit.Value(Create("/wal", testID, o))(t)
 	defer l.Close()
 	for i := uint64(1); i < 2000; i++ {
-		ok(t, l.Append(nil, makeEntries(1, i, i), true))
+		testkit.Must(t, l.Append(nil, makeEntries(1, i, i), true))
 		if i > 50 {
-			ok(t, l.Compact(i-50))
+			testkit.Must(t, l.Compact(i-50))
 		}
 		if dead := l.deadEntries; dead > 100 {
 			t.Fatalf("%d dropped entries are still held with 50 alive", dead)
@@ -155,7 +157,7 @@ func TestCompactReleasesEntries(t *testing.T) {
 
 func TestMemorySnapshotAndConfState(t *testing.T) {
 	_, o := inMemory(1 << 16)
-	l := must(Create("/wal", testID, o))(t)
+	l := testkit.Value(Create("/wal", testID, o))(t)
 	defer l.Close()
 	if _, err := l.memoryLog.Snapshot(); !errors.Is(err, raft.ErrSnapshotTemporarilyUnavailable) {
 		t.Errorf("without a snapshot: %v", err)
@@ -179,7 +181,7 @@ func BenchmarkAppend(b *testing.B) {
 	for _, batch := range []int{1, 64} {
 		for _, sync := range []bool{false, true} {
 			b.Run(fmt.Sprintf("batch=%d/sync=%v", batch, sync), func(b *testing.B) {
-				l := must(Create(filepath.Join(b.TempDir(), "wal"), testID, Options{NoSync: !sync}))(b)
+				l := testkit.Value(Create(filepath.Join(b.TempDir(), "wal"), testID, Options{NoSync: !sync}))(b)
 				defer l.Close()
 				data := make([]byte, 300)
 				entries := make([]*raftpb.Entry, batch)
@@ -196,12 +198,8 @@ func BenchmarkAppend(b *testing.B) {
 						next++
 					}
 					*hs.Commit = next - uint64(batch) - 1
-					if err := l.Append(hs, entries, true); err != nil {
-						b.Fatal(err)
-					}
-					if err := l.Compact(next - 1); err != nil {
-						b.Fatal(err)
-					}
+					testkit.Must(b, l.Append(hs, entries, true))
+					testkit.Must(b, l.Compact(next-1))
 				}
 			})
 		}
@@ -210,7 +208,7 @@ func BenchmarkAppend(b *testing.B) {
 
 func BenchmarkOpen(b *testing.B) {
 	dir := filepath.Join(b.TempDir(), "wal")
-	l := must(Create(dir, testID, Options{NoSync: true}))(b)
+	l := testkit.Value(Create(dir, testID, Options{NoSync: true}))(b)
 	data := make([]byte, 300)
 	for i := uint64(1); i <= 300_000; {
 		var batch []*raftpb.Entry
@@ -218,12 +216,12 @@ func BenchmarkOpen(b *testing.B) {
 			batch = append(batch, &raftpb.Entry{Term: new(uint64(1)), Index: new(i), Data: data})
 			i++
 		}
-		ok(b, l.Append(hardState(1, 1, i-65), batch, true))
+		testkit.Must(b, l.Append(hardState(1, 1, i-65), batch, true))
 	}
-	ok(b, l.Close())
+	testkit.Must(b, l.Close())
 	b.ReportAllocs()
 	for b.Loop() {
-		ok(b, must(Open(dir, Options{}))(b).Close())
+		testkit.Must(b, testkit.Value(Open(dir, Options{}))(b).Close())
 	}
 }
 
@@ -237,9 +235,7 @@ func TestCompactReleasesLargeEntries(t *testing.T) {
 	for i := range uint64(20) {
 		v.append(State{}, []*raftpb.Entry{{Index: new(i + 2), Term: new(uint64(1)), Data: make([]byte, 1<<20)}})
 	}
-	if err := v.compact(4); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, v.compact(4))
 	runtime.GC()
 	if gone.Value() != nil {
 		t.Error("the first entry is still in memory")
@@ -264,9 +260,7 @@ func TestCompactionIndex(t *testing.T) {
 	if got := v.CompactionIndex(one, 3); got != 3 {
 		t.Errorf("entries behind 3 cannot go yet, but through %d is looked at", got)
 	}
-	if err := v.compact(6); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, v.compact(6))
 	v.append(State{}, all[8:9]) // in place of 9 and 10
 	if v.bytes != 3*one {
 		t.Errorf("three entries are left, and %d bytes of %d each", v.bytes, one)

@@ -11,6 +11,7 @@ import (
 
 	"go.etcd.io/raft/v3/raftpb"
 
+	"kvd/internal/testkit"
 	"kvd/internal/vfs"
 )
 
@@ -19,7 +20,7 @@ import (
 func newTestLog(t testing.TB) (*vfs.Mem, Options) {
 	t.Helper()
 	m, o := inMemory(1 << 14)
-	l := must(Create("/wal", testID, o))(t)
+	l := testkit.Value(Create("/wal", testID, o))(t)
 	for at := uint64(1); at <= 10; at += 3 {
 		entries := makeEntries(1, at, at+2)
 		if at == 10 {
@@ -27,12 +28,12 @@ func newTestLog(t testing.TB) (*vfs.Mem, Options) {
 				e.Data = bytes.Repeat([]byte("abc"), 250)
 			}
 		}
-		ok(t, l.Append(hardState(1, 1, at-1), entries, true))
+		testkit.Must(t, l.Append(hardState(1, 1, at-1), entries, true))
 		if at == 4 {
-			ok(t, l.MarkSnapshot(Snapshot{4, 1, testConf}))
+			testkit.Must(t, l.MarkSnapshot(Snapshot{4, 1, testConf}))
 		}
 	}
-	ok(t, l.Close())
+	testkit.Must(t, l.Close())
 	return m, o
 }
 
@@ -41,20 +42,20 @@ func newTestLog(t testing.TB) (*vfs.Mem, Options) {
 func newSegmentedLog(t testing.TB) (*vfs.Mem, Options) {
 	t.Helper()
 	m, o := inMemory(1024)
-	l := must(Create("/wal", testID, o))(t)
+	l := testkit.Value(Create("/wal", testID, o))(t)
 	for at := uint64(1); at <= 46; at += 2 {
-		ok(t, l.Append(hardState(1, 1, at-1), []*raftpb.Entry{
+		testkit.Must(t, l.Append(hardState(1, 1, at-1), []*raftpb.Entry{
 			entry(1, at, strings.Repeat("x", 100)), entry(1, at+1, strings.Repeat("y", 30)),
 		}, true))
 	}
-	ok(t, l.Close())
+	testkit.Must(t, l.Close())
 	return m, o
 }
 
 func segmentPath(t testing.TB, m *vfs.Mem, i int) string {
 	t.Helper()
 	segments, _, err := listSegments(m, "/wal")
-	ok(t, err)
+	testkit.Must(t, err)
 	if i < 0 {
 		i += len(segments)
 	}
@@ -77,7 +78,7 @@ func TestOpenRepairsStatesAfterCrash(t *testing.T) {
 		{"left-over files", func(t *testing.T, m *vfs.Mem, _ string) {
 			writeFile(t, m, "/wal/0.tmp", []byte("headers of a segment that never was"))
 			writeFile(t, m, "/wal/1.tmp", nil)
-			ok(t, m.Mkdir("/wal.tmp", 0o700))
+			testkit.Must(t, m.Mkdir("/wal.tmp", 0o700))
 			writeFile(t, m, "/wal.tmp/"+segmentName(0, 0), []byte("x"))
 		}, 12},
 		{"foreign files", func(t *testing.T, m *vfs.Mem, _ string) {
@@ -111,19 +112,19 @@ func TestOpenRepairsStatesAfterCrash(t *testing.T) {
 			m, o := newTestLog(t)
 			c.make(t, m, segmentPath(t, m, -1))
 			before := readFile(t, m, segmentPath(t, m, -1))
-			l := must(Open("/wal", o))(t).waitForPreallocation()
+			l := testkit.Value(Open("/wal", o))(t).waitForPreallocation()
 			if last, _ := l.LastIndex(); last != c.want || l.Start().Index != 4 {
 				t.Errorf("starts at %d, ends at %d", l.Start().Index, last)
 			}
 			if err := l.Append(nil, makeEntries(1, c.want+1, c.want+2), true); err != nil {
 				t.Error(err)
 			}
-			ok(t, l.Close())
+			testkit.Must(t, l.Close())
 			path := segmentPath(t, m, -1)
 			if after := readFile(t, m, path); int64(len(after)) != o.SegmentBytes || !allZero(after[usedBytes(t, m, path):]) {
 				t.Errorf("%d bytes, or garbage after the data", len(after))
 			}
-			names := must(m.List("/wal"))(t)
+			names := testkit.Value(m.List("/wal"))(t)
 			if i := slices.IndexFunc(names, isTemp); i >= 0 {
 				t.Errorf("%s is still there", names[i])
 			}
@@ -133,11 +134,11 @@ func TestOpenRepairsStatesAfterCrash(t *testing.T) {
 			if copies := slices.DeleteFunc(names, func(name string) bool { return !strings.HasSuffix(name, brokenSuffix) }); len(copies) > 1 {
 				t.Errorf("%q: the last copy is enough", copies)
 			}
-			l = must(Open("/wal", o))(t)
+			l = testkit.Value(Open("/wal", o))(t)
 			if last, _ := l.LastIndex(); last != c.want+2 {
 				t.Errorf("ends at %d after two more", last)
 			}
-			ok(t, l.Close())
+			testkit.Must(t, l.Close())
 		})
 	}
 }
@@ -156,7 +157,7 @@ func TestOpenRepairsTornTailAtEveryLength(t *testing.T) {
 		if err != nil {
 			t.Fatalf("cut at %d: %v", n, err)
 		}
-		ok(t, l.Close())
+		testkit.Must(t, l.Close())
 		kept := at[0]
 		for _, end := range at {
 			if end <= n {
@@ -174,11 +175,11 @@ func TestOpenIgnoresSnapshotBeyondCommit(t *testing.T) {
 	rewriteSegment(t, m, segmentPath(t, m, -1), func(e *encoder, r Record) {
 		e.addRecord(t, r)
 		if r.Kind == KindMetadata {
-			ok(t, e.addSnapshot(Snapshot{20, 1, testConf}))
-			ok(t, e.addSnapshot(Snapshot{99, 1, testConf}))
+			testkit.Must(t, e.addSnapshot(Snapshot{20, 1, testConf}))
+			testkit.Must(t, e.addSnapshot(Snapshot{99, 1, testConf}))
 		}
 	})
-	l := must(Open("/wal", o))(t)
+	l := testkit.Value(Open("/wal", o))(t)
 	defer l.Close()
 	if l.Start().Index != 20 {
 		t.Errorf("starts at %d", l.Start().Index)
@@ -189,16 +190,16 @@ func TestOpenIgnoresSnapshotBeyondCommit(t *testing.T) {
 // snapshot and before the hard state that commits it: the member then got the entries instead.
 func TestOpenIgnoresSnapshotThatNeverTookEffect(t *testing.T) {
 	_, o := inMemory(1 << 14)
-	l := must(Create("/wal", testID, o))(t)
-	ok(t, l.Append(hardState(1, 1, 3), makeEntries(1, 1, 3), true))
-	ok(t, errors.Join(l.encoder.addSnapshot(Snapshot{10, 1, testConf}), l.flush(), l.Close()))
+	l := testkit.Value(Create("/wal", testID, o))(t)
+	testkit.Must(t, l.Append(hardState(1, 1, 3), makeEntries(1, 1, 3), true))
+	testkit.Must(t, errors.Join(l.encoder.addSnapshot(Snapshot{10, 1, testConf}), l.flush(), l.Close()))
 	for _, last := range []uint64{6, 14} {
-		l = must(Open("/wal", o))(t)
+		l = testkit.Value(Open("/wal", o))(t)
 		had, _ := l.LastIndex()
-		ok(t, l.Append(hardState(1, 1, last), makeEntries(1, had+1, last), true))
-		ok(t, l.Close())
+		testkit.Must(t, l.Append(hardState(1, 1, last), makeEntries(1, had+1, last), true))
+		testkit.Must(t, l.Close())
 	}
-	l = must(Open("/wal", o))(t)
+	l = testkit.Value(Open("/wal", o))(t)
 	defer l.Close()
 	if start, all := l.Start().Index, allEntries(t, l); start != 0 || len(all) != 14 {
 		t.Errorf("starts at %d with %d entries; the store may need all 14", start, len(all))
@@ -209,14 +210,14 @@ func TestOpenAtSnapshot(t *testing.T) {
 	_, o := newSegmentedLog(t)
 	for _, index := range []uint64{0, 1, 7, 20, 46} {
 		o.OpenAt = &Snapshot{Index: index, Term: min(index, 1)}
-		l := must(Open("/wal", o))(t)
+		l := testkit.Value(Open("/wal", o))(t)
 		last, _ := l.LastIndex()
 		term, _ := l.Term(index)
 		hs, _, _ := l.InitialState()
 		if got := len(allEntries(t, l)); last != 46 || got != int(46-index) || term != min(index, 1) || hs.GetCommit() < index {
 			t.Errorf("at %d: %d entries, last %d, term %d, state %v", index, got, last, term, hs)
 		}
-		ok(t, l.Close())
+		testkit.Must(t, l.Close())
 	}
 	for _, at := range []Snapshot{{Index: 47, Term: 1}, {Index: 20, Term: 2}} {
 		o.OpenAt = &at
@@ -230,9 +231,9 @@ func TestOpenAtSnapshot(t *testing.T) {
 // even if their indexes are higher.
 func TestResetDropsEntries(t *testing.T) {
 	_, o := inMemory(1 << 14)
-	l := must(Create("/wal", testID, o))(t)
-	ok(t, l.Append(hardState(1, 0, 3), makeEntries(1, 1, 20), true))
-	ok(t, l.Reset(Snapshot{15, 2, testConf}, hardState(2, 0, 15)))
+	l := testkit.Value(Create("/wal", testID, o))(t)
+	testkit.Must(t, l.Append(hardState(1, 0, 3), makeEntries(1, 1, 20), true))
+	testkit.Must(t, l.Reset(Snapshot{15, 2, testConf}, hardState(2, 0, 15)))
 	check := func(when string, first, last uint64) {
 		t.Helper()
 		gotFirst, _ := l.FirstIndex()
@@ -244,34 +245,34 @@ func TestResetDropsEntries(t *testing.T) {
 		}
 	}
 	check("after reset", 16, 15)
-	ok(t, l.Close())
-	l = must(Open("/wal", o))(t)
+	testkit.Must(t, l.Close())
+	l = testkit.Value(Open("/wal", o))(t)
 	check("opened", 16, 15)
-	ok(t, l.Append(hardState(2, 0, 16), makeEntries(2, 16, 17), true))
-	ok(t, l.Close())
-	l = must(Open("/wal", o))(t)
+	testkit.Must(t, l.Append(hardState(2, 0, 16), makeEntries(2, 16, 17), true))
+	testkit.Must(t, l.Close())
+	l = testkit.Value(Open("/wal", o))(t)
 	check("with more", 16, 17)
-	ok(t, l.Close())
+	testkit.Must(t, l.Close())
 }
 
 // TestMarkSnapshotOlderThanResetIsIgnored covers a call of MarkSnapshot that comes late, after a
 // snapshot from the leader. Its record would leave a log that Open refuses.
 func TestMarkSnapshotOlderThanResetIsIgnored(t *testing.T) {
 	_, o := inMemory(1 << 14)
-	l := must(Create("/wal", testID, o))(t)
-	ok(t, l.Append(hardState(1, 0, 17), makeEntries(1, 1, 17), true))
-	ok(t, l.Reset(Snapshot{27, 2, testConf}, hardState(2, 0, 27)))
-	ok(t, l.MarkSnapshot(Snapshot{17, 1, testConf}))
-	ok(t, l.Append(hardState(2, 0, 28), makeEntries(2, 28, 28), true))
-	ok(t, l.Close())
-	l = must(Open("/wal", o))(t)
+	l := testkit.Value(Create("/wal", testID, o))(t)
+	testkit.Must(t, l.Append(hardState(1, 0, 17), makeEntries(1, 1, 17), true))
+	testkit.Must(t, l.Reset(Snapshot{27, 2, testConf}, hardState(2, 0, 27)))
+	testkit.Must(t, l.MarkSnapshot(Snapshot{17, 1, testConf}))
+	testkit.Must(t, l.Append(hardState(2, 0, 28), makeEntries(2, 28, 28), true))
+	testkit.Must(t, l.Close())
+	l = testkit.Value(Open("/wal", o))(t)
 	if start := l.Start().Index; start != 27 {
 		t.Errorf("starts at %d, want 27", start)
 	}
 	if last, _ := l.LastIndex(); last != 28 {
 		t.Errorf("ends at %d, want 28", last)
 	}
-	ok(t, l.Close())
+	testkit.Must(t, l.Close())
 }
 
 func TestOpenRefusesLockedLog(t *testing.T) {
@@ -283,36 +284,36 @@ func TestOpenRefusesLockedLog(t *testing.T) {
 		"mem": {Options{SegmentBytes: 4096, Files: vfs.NewMem()}, "/wal"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			l := must(Create(c.dir, testID, c.o))(t)
+			l := testkit.Value(Create(c.dir, testID, c.o))(t)
 			if _, err := Open(c.dir, c.o); !errors.Is(err, vfs.ErrLocked) {
 				t.Errorf("created and opened again: %v", err)
 			}
-			ok(t, l.Close())
-			l = must(Open(c.dir, c.o))(t)
+			testkit.Must(t, l.Close())
+			l = testkit.Value(Open(c.dir, c.o))(t)
 			if _, err := Open(c.dir, c.o); !errors.Is(err, vfs.ErrLocked) {
 				t.Errorf("opened again: %v", err)
 			}
-			ok(t, l.Close())
+			testkit.Must(t, l.Close())
 		})
 	}
 }
 
 func TestCreateRefusesOtherFiles(t *testing.T) {
 	m, o := inMemory(4096)
-	ok(t, m.Mkdir("/wal", 0o700))
+	testkit.Must(t, m.Mkdir("/wal", 0o700))
 	writeFile(t, m, "/wal/precious", []byte("x"))
 	if _, err := Create("/wal", testID, o); err == nil || !strings.Contains(err.Error(), "precious") {
 		t.Errorf("error %v", err)
 	}
-	ok(t, m.Remove("/wal/precious"))
-	ok(t, must(Create("/wal", testID, o))(t).Close())
+	testkit.Must(t, m.Remove("/wal/precious"))
+	testkit.Must(t, testkit.Value(Create("/wal", testID, o))(t).Close())
 	if _, err := Create("/wal", testID, o); !errors.Is(err, ErrExists) {
 		t.Errorf("over a log: %v", err)
 	}
 	if _, err := Open("/nothing", o); err == nil {
 		t.Error("opened nothing")
 	}
-	ok(t, m.Mkdir("/empty", 0o700))
+	testkit.Must(t, m.Mkdir("/empty", 0o700))
 	if _, err := Open("/empty", o); !errors.Is(err, ErrNotFound) {
 		t.Errorf("opened an empty directory: %v", err)
 	}
@@ -320,70 +321,70 @@ func TestCreateRefusesOtherFiles(t *testing.T) {
 
 func TestPurgeKeepsNeededSegments(t *testing.T) {
 	m, o := newSegmentedLog(t)
-	l := must(Open("/wal", o))(t).waitForPreallocation()
+	l := testkit.Value(Open("/wal", o))(t).waitForPreallocation()
 	count := func() int {
 		segments, _, err := listSegments(m, "/wal")
-		ok(t, err)
+		testkit.Must(t, err)
 		return len(segments)
 	}
 	all := count()
-	ok(t, l.Purge(1))
+	testkit.Must(t, l.Purge(1))
 	if count() != all {
 		t.Errorf("%d of %d segments left, none was released", count(), all)
 	}
-	ok(t, l.MarkSnapshot(Snapshot{Index: 20, Term: 1, ConfState: testConf}))
-	ok(t, l.Purge(4))
+	testkit.Must(t, l.MarkSnapshot(Snapshot{Index: 20, Term: 1, ConfState: testConf}))
+	testkit.Must(t, l.Purge(4))
 	if count() != 4 {
 		t.Errorf("%d segments left, 4 to be kept", count())
 	}
-	ok(t, l.MarkSnapshot(Snapshot{Index: 25, Term: 1, ConfState: testConf}))
-	ok(t, l.Purge(1))
+	testkit.Must(t, l.MarkSnapshot(Snapshot{Index: 25, Term: 1, ConfState: testConf}))
+	testkit.Must(t, l.Purge(1))
 	if segmentPath(t, m, 0) != "/wal/"+segmentName(2, 0x15) {
 		t.Errorf("oldest segment is %s", segmentPath(t, m, 0))
 	}
-	ok(t, l.Close())
-	l = must(Open("/wal", o))(t)
+	testkit.Must(t, l.Close())
+	l = testkit.Value(Open("/wal", o))(t)
 	if got := allEntries(t, l); len(got) != 21 || got[0].GetIndex() != 26 {
 		t.Errorf("entries %s", describe(got))
 	}
-	ok(t, l.Close())
+	testkit.Must(t, l.Close())
 }
 
 func TestAppendDelaysCommitIndex(t *testing.T) {
 	m, o := inMemory(1 << 14)
-	l := must(Create("/wal", testID, o))(t).waitForPreallocation()
-	ok(t, l.Append(hardState(1, 1, 0), makeEntries(1, 1, 5), false))
+	l := testkit.Value(Create("/wal", testID, o))(t).waitForPreallocation()
+	testkit.Must(t, l.Append(hardState(1, 1, 0), makeEntries(1, 1, 5), false))
 	before := m.Ops()
 	for i := range uint64(5) {
-		ok(t, l.Append(hardState(1, 1, i+1), nil, false))
+		testkit.Must(t, l.Append(hardState(1, 1, i+1), nil, false))
 	}
 	if m.Ops() != before {
 		t.Errorf("a commit index was written: %v", m.Journal()[before:])
 	}
-	ok(t, l.Append(hardState(2, 1, 5), nil, false))
+	testkit.Must(t, l.Append(hardState(2, 1, 5), nil, false))
 	if ops := m.Journal()[before:]; len(ops) != 2 || ops[1].Kind != vfs.Sync {
 		t.Errorf("a new term is to be written and synced at once: %v", ops)
 	}
 	before = m.Ops()
-	ok(t, l.Append(hardState(2, 1, 5), makeEntries(2, 6, 69), false))
+	testkit.Must(t, l.Append(hardState(2, 1, 5), makeEntries(2, 6, 69), false))
 	if ops := m.Journal()[before:]; len(ops) != 2 || ops[0].Kind != vfs.Write || ops[1].Kind != vfs.Sync {
 		t.Errorf("a batch is one write and one sync, not %v", ops)
 	}
-	ok(t, l.Append(hardState(2, 1, 60), nil, false))
-	ok(t, l.Close())
-	l = must(Open("/wal", o))(t)
+	testkit.Must(t, l.Append(hardState(2, 1, 60), nil, false))
+	testkit.Must(t, l.Close())
+	l = testkit.Value(Open("/wal", o))(t)
 	if hs, _, _ := l.InitialState(); hs.GetCommit() != 60 {
 		t.Errorf("Close lost the commit index: %v", hs)
 	}
-	ok(t, l.Close())
+	testkit.Must(t, l.Close())
 }
 
 func TestInvalidCallsAreRefused(t *testing.T) {
 	_, o := inMemory(1 << 14)
-	l := must(Create("/wal", testID, o))(t)
+	l := testkit.Value(Create("/wal", testID, o))(t)
 	defer l.Close()
-	ok(t, l.Append(hardState(1, 1, 5), makeEntries(1, 1, 5), true))
-	ok(t, l.Compact(3))
+	testkit.Must(t, l.Append(hardState(1, 1, 5), makeEntries(1, 1, 5), true))
+	testkit.Must(t, l.Compact(3))
 	for name, entries := range map[string][]*raftpb.Entry{
 		"gap before": makeEntries(1, 7, 8), "compacted": makeEntries(1, 3, 6), "gap inside": append(makeEntries(1, 6, 6), makeEntries(1, 8, 8)...),
 	} {
@@ -429,12 +430,9 @@ func TestOpenRepairsOnAFullDisk(t *testing.T) {
 		}
 		return nil
 	}
-	l, err := Open("/wal", o)
-	if err != nil {
-		t.Fatal(err)
-	}
+	l := testkit.Value(Open("/wal", o))(t)
 	if last, _ := l.LastIndex(); last != 11 {
 		t.Errorf("ends at %d", last)
 	}
-	ok(t, l.Close())
+	testkit.Must(t, l.Close())
 }

@@ -9,6 +9,8 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
+
+	"kvd/internal/testkit"
 )
 
 // TestAddEntryKeepsUnknownFields encodes entries, also with fields of a newer version, and
@@ -17,14 +19,14 @@ func TestAddEntryKeepsUnknownFields(t *testing.T) {
 	newer := entry(1, 2, "x")
 	newer.ProtoReflect().SetUnknown(protowire.AppendVarint(protowire.AppendTag(nil, 9, protowire.VarintType), 77))
 	for _, e := range []*raftpb.Entry{{}, entry(1<<63, 1<<40, string(make([]byte, 1000))), {Data: []byte{}}, newer} {
-		want := must(proto.Marshal(e))(t)
+		want := testkit.Value(proto.Marshal(e))(t)
 		enc := &encoder{}
 		enc.addEntry(e)
 		rec, _, whole := frameAt(enc.buf, 0)
 		if !whole || !bytes.Equal(rec.data, want) {
 			t.Errorf("%v: framed as % x", e, enc.buf)
 		}
-		back := must(parseEntry(rec.data))(t)
+		back := testkit.Value(parseEntry(rec.data))(t)
 		clear(enc.buf)
 		if !proto.Equal(back, e) {
 			t.Errorf("%v came back as %v", e, back)
@@ -34,11 +36,11 @@ func TestAddEntryKeepsUnknownFields(t *testing.T) {
 
 func TestStateEncodingMatchesProto(t *testing.T) {
 	for _, s := range []State{{}, {1, 2, 3}, {1 << 60, 1 << 63, 1 << 62}} {
-		want := must(proto.Marshal(hardState(s.Term, s.Vote, s.Commit)))(t)
+		want := testkit.Value(proto.Marshal(hardState(s.Term, s.Vote, s.Commit)))(t)
 		if got := appendState(nil, s); !bytes.Equal(got, want) {
 			t.Errorf("%v: % x, want % x", s, got, want)
 		}
-		if back := must(parseState(want))(t); back != s {
+		if back := testkit.Value(parseState(want))(t); back != s {
 			t.Errorf("%v came back as %v", s, back)
 		}
 	}
@@ -51,7 +53,7 @@ func FuzzRecord(f *testing.F) {
 	enc.addIdentity(testID)
 	enc.addEntry(entry(1, 2, "data"))
 	enc.addState(State{1, 2, 3})
-	ok(f, enc.addSnapshot(Snapshot{3, 1, testConf}))
+	testkit.Must(f, enc.addSnapshot(Snapshot{3, 1, testConf}))
 	for at := 0; at < len(enc.buf); {
 		_, next, _ := frameAt(enc.buf, at)
 		f.Add(enc.buf[at:next])

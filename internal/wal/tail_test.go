@@ -8,19 +8,20 @@ import (
 	"testing"
 
 	"go.etcd.io/raft/v3/raftpb"
+
+	"kvd/internal/testkit"
 )
 
 // drain reads all entries up to index.
 func drain(t testing.TB, tail *Tail, index, term uint64, limit int) (all []*raftpb.Entry) {
 	t.Helper()
 	for {
-		some, err := tail.Next(index, term, limit)
-		ok(t, err)
+		some := testkit.Value(tail.Next(index, term, limit))(t)
 		if len(some) == 0 {
 			return all
 		}
 		for _, e := range some {
-			all = append(all, must(parseEntry(e.Bytes))(t))
+			all = append(all, testkit.Value(parseEntry(e.Bytes))(t))
 		}
 	}
 }
@@ -43,14 +44,14 @@ func isRow(t testing.TB, got []*raftpb.Entry, want ...[]*raftpb.Entry) {
 
 func TestTailHandsOutWhatIsAppliedAndNoMore(t *testing.T) {
 	_, o := inMemory(4 << 10)
-	log := must(Create("/wal", testID, o))(t)
+	log := testkit.Value(Create("/wal", testID, o))(t)
 	defer log.Close()
-	ok(t, log.Append(hardState(1, 1, 0), makeEntries(1, 1, 300), true))
+	testkit.Must(t, log.Append(hardState(1, 1, 0), makeEntries(1, 1, 300), true))
 	tail := log.Tail(1)
 	defer tail.Close()
 	isRow(t, drain(t, tail, 200, 1, 500), makeEntries(1, 1, 200))
 	isRow(t, drain(t, tail, 200, 1, 500))
-	ok(t, log.Append(hardState(1, 1, 250), makeEntries(1, 301, 400), true))
+	testkit.Must(t, log.Append(hardState(1, 1, 250), makeEntries(1, 301, 400), true))
 	isRow(t, drain(t, tail, 400, 1, 1<<20), makeEntries(1, 201, 400))
 	from := log.Tail(150)
 	defer from.Close()
@@ -59,15 +60,15 @@ func TestTailHandsOutWhatIsAppliedAndNoMore(t *testing.T) {
 
 func TestTailLeavesOutEntriesThatWereReplaced(t *testing.T) {
 	_, o := inMemory(1 << 20)
-	log := must(Create("/wal", testID, o))(t)
+	log := testkit.Value(Create("/wal", testID, o))(t)
 	defer log.Close()
-	ok(t, log.Append(hardState(1, 1, 0), makeEntries(1, 1, 10), true))
-	ok(t, log.Append(hardState(1, 1, 5), makeEntries(1, 11, 20), true))
-	ok(t, log.Append(hardState(3, 2, 5), makeEntries(3, 8, 30), true))
+	testkit.Must(t, log.Append(hardState(1, 1, 0), makeEntries(1, 1, 10), true))
+	testkit.Must(t, log.Append(hardState(1, 1, 5), makeEntries(1, 11, 20), true))
+	testkit.Must(t, log.Append(hardState(3, 2, 5), makeEntries(3, 8, 30), true))
 	for _, limit := range []int{1, 100, 1 << 20} {
 		tail := log.Tail(0)
 		isRow(t, drain(t, tail, 25, 3, limit), makeEntries(1, 1, 7), makeEntries(3, 8, 25))
-		ok(t, tail.Close())
+		testkit.Must(t, tail.Close())
 	}
 }
 
@@ -81,7 +82,7 @@ func TestTailSaysThatEntriesAreMissing(t *testing.T) {
 			if errors.Is(err, ErrMissing) {
 				return
 			}
-			ok(t, err)
+			testkit.Must(t, err)
 			if len(some) == 0 {
 				t.Fatal("no error")
 			}
@@ -89,13 +90,13 @@ func TestTailSaysThatEntriesAreMissing(t *testing.T) {
 	}
 	t.Run("purged", func(t *testing.T) {
 		_, o := inMemory(2 << 10)
-		log := must(Create("/wal", testID, o))(t)
+		log := testkit.Value(Create("/wal", testID, o))(t)
 		defer log.Close()
 		for i := uint64(1); i <= 200; i += 10 {
-			ok(t, log.Append(hardState(1, 1, i-1), makeEntries(1, i, i+9), true))
+			testkit.Must(t, log.Append(hardState(1, 1, i-1), makeEntries(1, i, i+9), true))
 		}
-		ok(t, log.MarkSnapshot(Snapshot{Index: 150, Term: 1, ConfState: testConf}))
-		ok(t, log.Purge(1))
+		testkit.Must(t, log.MarkSnapshot(Snapshot{Index: 150, Term: 1, ConfState: testConf}))
+		testkit.Must(t, log.Purge(1))
 		missing(t, log, 1, 200, 1)
 		tail := log.Tail(160)
 		defer tail.Close()
@@ -103,11 +104,11 @@ func TestTailSaysThatEntriesAreMissing(t *testing.T) {
 	})
 	t.Run("a snapshot of the leader", func(t *testing.T) {
 		_, o := inMemory(1 << 20)
-		log := must(Create("/wal", testID, o))(t)
+		log := testkit.Value(Create("/wal", testID, o))(t)
 		defer log.Close()
-		ok(t, log.Append(hardState(1, 1, 10), makeEntries(1, 1, 20), true))
-		ok(t, log.Reset(Snapshot{Index: 50, Term: 2, ConfState: testConf}, hardState(2, 0, 50)))
-		ok(t, log.Append(hardState(2, 0, 50), makeEntries(2, 51, 60), true))
+		testkit.Must(t, log.Append(hardState(1, 1, 10), makeEntries(1, 1, 20), true))
+		testkit.Must(t, log.Reset(Snapshot{Index: 50, Term: 2, ConfState: testConf}, hardState(2, 0, 50)))
+		testkit.Must(t, log.Append(hardState(2, 0, 50), makeEntries(2, 51, 60), true))
 		missing(t, log, 5, 60, 2)
 		missing(t, log, 15, 60, 2)
 		tail := log.Tail(51)
@@ -117,7 +118,7 @@ func TestTailSaysThatEntriesAreMissing(t *testing.T) {
 }
 
 func TestTailFollowsALogThatIsWrittenTo(t *testing.T) {
-	log := must(Create(t.TempDir()+"/wal", testID, Options{SegmentBytes: 32 << 10, NoSync: true}))(t)
+	log := testkit.Value(Create(t.TempDir()+"/wal", testID, Options{SegmentBytes: 32 << 10, NoSync: true}))(t)
 	defer log.Close()
 	const last = 5000
 	var applied atomic.Uint64
@@ -147,30 +148,29 @@ func TestTailFollowsALogThatIsWrittenTo(t *testing.T) {
 			select {
 			case <-more:
 			case err := <-written:
-				ok(t, err)
+				testkit.Must(t, err)
 				written <- nil
 			}
 		}
-		some, err := tail.Next(applied.Load(), 1, 5000)
-		ok(t, err)
+		some := testkit.Value(tail.Next(applied.Load(), 1, 5000))(t)
 		for _, e := range some {
-			if e.Index != next || must(parseEntry(e.Bytes))(t).GetIndex() != next {
+			if e.Index != next || testkit.Value(parseEntry(e.Bytes))(t).GetIndex() != next {
 				t.Fatalf("entry %d, want %d", e.Index, next)
 			}
 			next++
 		}
 	}
-	ok(t, <-written)
+	testkit.Must(t, <-written)
 }
 
 // TestPurgeKeepsWhatIsReserved, as far as the bound goes.
 func TestPurgeKeepsWhatIsReserved(t *testing.T) {
 	m, o := newSegmentedLog(t)
-	l := must(Open("/wal", o))(t).waitForPreallocation()
+	l := testkit.Value(Open("/wal", o))(t).waitForPreallocation()
 	defer l.Close()
-	ok(t, l.MarkSnapshot(Snapshot{Index: 44, Term: 1, ConfState: testConf}))
+	testkit.Must(t, l.MarkSnapshot(Snapshot{Index: 44, Term: 1, ConfState: testConf}))
 	segments, _, err := listSegments(m, "/wal")
-	ok(t, err)
+	testkit.Must(t, err)
 	all := len(segments)
 	needed := uint64(0)
 	for _, step := range []struct {
@@ -182,7 +182,7 @@ func TestPurgeKeepsWhatIsReserved(t *testing.T) {
 	} {
 		needed = step.needed
 		l.Reserve(step.bytes*o.SegmentBytes, func() uint64 { return needed })
-		ok(t, l.Purge(1))
+		testkit.Must(t, l.Purge(1))
 		if got := segmentPath(t, m, 0); step.first < 3 && got != segments[step.first].path || step.first == 3 && got == segments[2].path {
 			t.Errorf("%+v: the oldest segment is %s", step, got)
 		}

@@ -6,6 +6,7 @@ import (
 
 	"go.etcd.io/raft/v3/raftpb"
 
+	"kvd/internal/testkit"
 	"kvd/internal/vfs"
 )
 
@@ -13,16 +14,16 @@ import (
 // the file system write its journal, and that a log with zeros ahead can be opened and continued.
 func TestZerosAhead(t *testing.T) {
 	m, o := inMemory(4 * zeroBytes)
-	l := must(Create("/wal", testID, o))(t)
+	l := testkit.Value(Create("/wal", testID, o))(t)
 	const batches = 600
 	reached, slow := int64(0), 0
 	data := string(bytes.Repeat([]byte("x"), 1000))
 	for i := range uint64(batches) {
 		if i == batches/2 {
-			ok(t, l.Close())
-			l = must(Open("/wal", o))(t)
+			testkit.Must(t, l.Close())
+			l = testkit.Value(Open("/wal", o))(t)
 		}
-		ok(t, l.Append(nil, []*raftpb.Entry{entry(1, i+1, data)}, true))
+		testkit.Must(t, l.Append(nil, []*raftpb.Entry{entry(1, i+1, data)}, true))
 	}
 	for _, op := range m.Journal() {
 		if end := op.Off + int64(len(op.Data)); op.Kind == vfs.Write && end > reached {
@@ -33,10 +34,10 @@ func TestZerosAhead(t *testing.T) {
 	if want := batches*1000/zeroBytes + 2; slow > want {
 		t.Errorf("%d of %d batches were written to new space; want %d at most", slow, batches, want)
 	}
-	ok(t, l.Close())
-	l = must(Open("/wal", o))(t)
+	testkit.Must(t, l.Close())
+	l = testkit.Value(Open("/wal", o))(t)
 	if got := allEntries(t, l); len(got) != batches || string(got[batches-1].Data) != data {
 		t.Errorf("the log has %d entries; want %d", len(got), batches)
 	}
-	ok(t, l.Close())
+	testkit.Must(t, l.Close())
 }

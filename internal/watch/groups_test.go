@@ -7,11 +7,11 @@ import (
 	"testing"
 
 	"kvd/internal/mvcc"
-	"kvd/internal/testseed"
+	"kvd/internal/testkit"
 )
 
 func TestGroupIndexFindsRangesWithKey(t *testing.T) {
-	seed := testseed.New(t, testseed.Variable)
+	seed := testkit.Seed(t)
 	r := rand.New(rand.NewPCG(seed, 1))
 	key := func() []byte { return fmt.Appendf(nil, "%x", r.IntN(64)) }
 	x := groupIndex{singles: map[string][]*group{}}

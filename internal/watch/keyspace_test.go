@@ -15,6 +15,7 @@ import (
 
 	"kvd/internal/mvcc"
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 )
 
 // keyspace is a keyspace in memory with a hub.
@@ -32,15 +33,11 @@ func newKeyspace(t testing.TB, o Options) *keyspace {
 	t.Helper()
 	k := &keyspace{t: t, mem: store.NewMem()}
 	r, err := k.mem.Read()
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer r.Close()
 	// Without a cache, stored events are read from the store.
 	k.keys, err = mvcc.Load(mvcc.Options{CacheBytes: -1, BulkKeys: 2}, k.mem.Read, r, func(string, int64) {})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	k.shown.Store(k.keys.View())
 	k.hub = New(o, k.shown.Load, slog.New(slog.DiscardHandler), prometheus.NewRegistry())
 	return k
@@ -88,18 +85,14 @@ func (k *keyspace) flush() {
 	batch := k.keys.Batch()
 	k.keys.SetBatch(&store.Batch{})
 	k.index++
-	if err := k.mem.Commit(store.Stamp{Index: k.index, Term: 1}, batch); err != nil {
-		k.t.Fatal(err)
-	}
+	testkit.Must(k.t, k.mem.Commit(store.Stamp{Index: k.index, Term: 1}, batch))
 	k.keys.MarkStored(k.keys.Revision())
 	k.keys.Settle(1000, nil)
 	k.shown.Store(k.keys.View())
 }
 
 func (k *keyspace) compact(rev int64) {
-	if err := k.keys.Compact(rev); err != nil {
-		k.t.Fatal(err)
-	}
+	testkit.Must(k.t, k.keys.Compact(rev))
 	k.flush() // Compact waits until its rows are stored
 	for more := true; more; {
 		if h := k.keys.PendingHash(); h != nil {
@@ -118,10 +111,7 @@ func (k *keyspace) compact(rev int64) {
 
 func (k *keyspace) watch(s *Sink, spec Spec) *Watcher {
 	k.t.Helper()
-	w, err := k.hub.Watch(spec, s, nil)
-	if err != nil {
-		k.t.Fatal(err)
-	}
+	w := testkit.Value(k.hub.Watch(spec, s, nil))(k.t)
 	return w
 }
 
@@ -166,11 +156,7 @@ func (k *keyspace) settle() {
 
 func (k *keyspace) until(holds func() bool) {
 	k.t.Helper()
-	for deadline := time.Now().Add(waitLimit); !holds(); time.Sleep(100 * time.Microsecond) {
-		if time.Now().After(deadline) {
-			k.t.Fatal("the condition did not become true")
-		}
-	}
+	testkit.Eventually(k.t, "the hub gets there", holds)
 }
 
 // decode reads the events of a message as a client would.
@@ -181,9 +167,7 @@ func (k *keyspace) decode(m *Message) []*mvccpb.Event {
 		b = append(b, p...)
 	}
 	r := &pb.WatchResponse{}
-	if err := proto.Unmarshal(b, r); err != nil {
-		k.t.Fatal(err)
-	}
+	testkit.Must(k.t, proto.Unmarshal(b, r))
 	if len(b) != m.Bytes || len(r.Events) != m.Count {
 		k.t.Fatalf("message of %d bytes and %d events says %d and %d", len(b), len(r.Events), m.Bytes, m.Count)
 	}

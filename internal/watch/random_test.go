@@ -5,16 +5,15 @@ import (
 	"math/rand/v2"
 	"slices"
 	"testing"
-	"time"
 
 	"kvd/internal/mvcc"
-	"kvd/internal/testseed"
+	"kvd/internal/testkit"
 )
 
 // TestRandomWatchersGetAllEvents creates watchers at random moments, reads their messages at
 // random speeds, and compares the events with the list of all writes.
 func TestRandomWatchersGetAllEvents(t *testing.T) {
-	first := testseed.First()
+	first := testkit.FirstSeed()
 	for i := range uint64(20) {
 		seed := first + i
 		t.Run(fmt.Sprint("seed=", seed), func(t *testing.T) { testRandomWatchers(t, rand.New(rand.NewPCG(seed, 0))) })
@@ -89,12 +88,11 @@ func testRandomWatchers(t *testing.T, r *rand.Rand) {
 				want = append(want, fmt.Sprintf("%d %s", e.Revision().Main, e.Key()))
 			}
 		}
-		deadline := time.Now().Add(waitLimit)
-		for len(x.got) < len(want) && time.Now().Before(deadline) {
-			if !takeOne(x) {
-				time.Sleep(100 * time.Microsecond)
+		k.until(func() bool {
+			for takeOne(x) {
 			}
-		}
+			return len(x.got) >= len(want)
+		})
 		k.settle()
 		for takeOne(x) {
 		}

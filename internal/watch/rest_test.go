@@ -3,6 +3,8 @@ package watch
 import (
 	"sync"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 // TestAWatcherThatJoinsWhileTheHubRestsMissesNothing of what is written meanwhile and after it.
@@ -58,9 +60,7 @@ func TestProgressIsToldWhileTheHubRests(t *testing.T) {
 	for range maxReplies + 1 { // each is ignored, and counts until then
 		k.put("k", "v")
 		nobody.RequestProgress()
-		if err := nobody.Throttle(t.Context()); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, nobody.Throttle(t.Context()))
 	}
 	last := k.put("k", "v")
 	s := k.hub.NewSink()

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"kvd/internal/mvcc"
+	"kvd/internal/testkit"
 )
 
 func TestWatchCreatedThenEventsInOrder(t *testing.T) {
@@ -375,9 +376,7 @@ func TestThrottleWhenRepliesAreNotRead(t *testing.T) {
 	s := k.hub.NewSink()
 	ctx, cancel := context.WithCancel(context.Background())
 	for range maxReplies {
-		if err := s.Throttle(ctx); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, s.Throttle(ctx))
 		s.Refuse("no")
 	}
 	admitted := make(chan error)
@@ -388,9 +387,7 @@ func TestThrottleWhenRepliesAreNotRead(t *testing.T) {
 	case <-time.After(10 * time.Millisecond):
 	}
 	s.Take()
-	if err := <-admitted; err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, <-admitted)
 	s.Refuse("no")
 	cancel()
 	if err := s.Throttle(ctx); err == nil {
