@@ -2,8 +2,6 @@ package daemon
 
 import (
 	"context"
-	"crypto/tls"
-	"crypto/x509"
 	"errors"
 	"io"
 	"net/http"
@@ -16,6 +14,8 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/status"
+
+	"kvd/internal/testkit"
 )
 
 // The security advisories of etcd that are about users and permissions, each tried
@@ -34,23 +34,20 @@ type besieged struct {
 func newBesieged(t *testing.T) besieged {
 	t.Helper()
 	d := start(t, flags(t.TempDir(), "--bcrypt-cost=4")...)
-	b := besieged{t: t, conn: plainly(t, d.client(t))}
-	_, err := pb.NewAuthClient(b.conn).UserAdd(t.Context(), &pb.AuthUserAddRequest{Name: "bob", Password: "bobpw"})
-	must(t, err)
+	b := besieged{t: t, conn: dialRPC(t, d.client(t))}
+	testkit.Value(pb.NewAuthClient(b.conn).UserAdd(t.Context(), &pb.AuthUserAddRequest{Name: "bob", Password: "bobpw"}))(t)
 	usersOf(t, b.conn)
 	b.root, b.ann, b.bob = logIn(t, b.conn, "root", "rootpw"), logIn(t, b.conn, "ann", "annpw"), logIn(t, b.conn, "bob", "bobpw")
-	_, err = pb.NewLeaseClient(b.conn).LeaseGrant(b.root, &pb.LeaseGrantRequest{ID: 7, TTL: 1000})
-	must(t, err)
+	testkit.Value(pb.NewLeaseClient(b.conn).LeaseGrant(b.root, &pb.LeaseGrantRequest{ID: 7, TTL: 1000}))(t)
 	for _, r := range []*pb.PutRequest{{Key: []byte("secret"), Value: []byte("s")}, {Key: []byte("leased"), Lease: 7}} {
-		_, err = pb.NewKVClient(b.conn).Put(b.root, r)
-		must(t, err)
+		testkit.Value(pb.NewKVClient(b.conn).Put(b.root, r))(t)
 	}
 	return b
 }
 
 func (b besieged) denied(what string, err error) {
 	b.t.Helper()
-	says(b.t, what, err, codes.PermissionDenied, denied)
+	wantStatus(b.t, what, err, codes.PermissionDenied, denied)
 }
 
 // CVE-2026-33413, GHSA-q8m4-xhhv-38mg: members, alarms, leases and compaction
@@ -71,18 +68,18 @@ func TestAdvisoryCallsThatAskedNobody(t *testing.T) {
 		}
 	}
 	_, list := pb.NewClusterClient(b.conn).MemberList(nobody, &pb.MemberListRequest{})
-	says(t, "member list", list, codes.InvalidArgument, userEmpty)
+	wantStatus(t, "member list", list, codes.InvalidArgument, userEmpty)
 	_, grant := pb.NewLeaseClient(b.conn).LeaseGrant(nobody, &pb.LeaseGrantRequest{ID: 8, TTL: 10})
-	says(t, "lease grant", grant, codes.InvalidArgument, userEmpty)
+	wantStatus(t, "lease grant", grant, codes.InvalidArgument, userEmpty)
 	_, state := pb.NewMaintenanceClient(b.conn).Status(nobody, &pb.StatusRequest{})
-	says(t, "status", state, codes.InvalidArgument, userEmpty)
+	wantStatus(t, "status", state, codes.InvalidArgument, userEmpty)
 }
 
 func (b besieged) keepAlive(ctx context.Context, id int64) error {
 	stream, err := pb.NewLeaseClient(b.conn).LeaseKeepAlive(ctx)
-	must(b.t, err)
+	testkit.Must(b.t, err)
 	if err := stream.Send(&pb.LeaseKeepAliveRequest{ID: id}); !errors.Is(err, io.EOF) { // an early refusal is told by Recv
-		must(b.t, err)
+		testkit.Must(b.t, err)
 	}
 	_, err = stream.Recv()
 	return err
@@ -108,7 +105,7 @@ func TestAdvisoryWhatIsInsideATransaction(t *testing.T) {
 	_, err := users.RoleGrantPermission(b.root, &pb.AuthRoleGrantPermissionRequest{Name: "r", Perm: &authpb.Permission{
 		PermType: authpb.WRITE, Key: []byte("w"),
 	}})
-	must(t, err)
+	testkit.Must(t, err)
 	for what, r := range map[string]*pb.TxnRequest{
 		"read":                  inside(read),
 		"write":                 inside(write(&pb.PutRequest{Key: []byte("secret")})),
@@ -123,8 +120,7 @@ func TestAdvisoryWhatIsInsideATransaction(t *testing.T) {
 		_, err := pb.NewKVClient(b.conn).Txn(b.ann, r)
 		b.denied(what, err)
 	}
-	got, err := pb.NewKVClient(b.conn).Range(b.root, &pb.RangeRequest{Key: []byte("secret")})
-	must(t, err)
+	got := testkit.Value(pb.NewKVClient(b.conn).Range(b.root, &pb.RangeRequest{Key: []byte("secret")}))(t)
 	if len(got.Kvs) != 1 || string(got.Kvs[0].Value) != "s" {
 		t.Errorf("the secret has become %v", got)
 	}
@@ -135,13 +131,11 @@ func TestAdvisoryWhatIsInsideATransaction(t *testing.T) {
 func TestAdvisoryAWatchWithoutAnEnd(t *testing.T) {
 	b := newBesieged(t)
 	for _, c := range [][2]string{{"a", "\x00"}, {"a", "c"}, {"\x00", "\x00"}, {"", "\x00"}, {"secret", ""}} {
-		stream, err := pb.NewWatchClient(b.conn).Watch(b.ann)
-		must(t, err)
-		must(t, stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{
+		stream := testkit.Value(pb.NewWatchClient(b.conn).Watch(b.ann))(t)
+		testkit.Must(t, stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{
 			CreateRequest: &pb.WatchCreateRequest{Key: []byte(c[0]), RangeEnd: []byte(c[1])},
 		}}))
-		got, err := stream.Recv()
-		must(t, err)
+		got := testkit.Value(stream.Recv())(t)
 		if !got.Canceled || !strings.HasSuffix(got.CancelReason, denied) {
 			t.Errorf("%q: %v", c, got)
 		}
@@ -164,18 +158,18 @@ func TestAdvisoryTheKeysOfALease(t *testing.T) {
 // CVE-2021-28235, GHSA-gmph-wf7j-9gcm: a password was shown by the debug pages.
 func TestAdvisoryPasswordsOnDebugPages(t *testing.T) {
 	d := start(t, flags(t.TempDir(), "--bcrypt-cost=4", "--enable-pprof", "--log-level=debug")...)
-	conn := plainly(t, d.client(t))
+	conn := dialRPC(t, d.client(t))
 	_, err := pb.NewAuthClient(conn).UserAdd(t.Context(), &pb.AuthUserAddRequest{Name: "bob", Password: "topsecret"})
-	must(t, err)
+	testkit.Must(t, err)
 	usersOf(t, conn)
 	_, err = pb.NewAuthClient(conn).Authenticate(t.Context(), &pb.AuthenticateRequest{Name: "bob", Password: "topsecret"})
-	must(t, err)
+	testkit.Must(t, err)
 	_, err = pb.NewAuthClient(conn).Authenticate(t.Context(), &pb.AuthenticateRequest{Name: "root", Password: "topsecret"})
-	says(t, "a wrong password", err, codes.InvalidArgument, "etcdserver: authentication failed, invalid user ID or password")
+	wantStatus(t, "a wrong password", err, codes.InvalidArgument, "etcdserver: authentication failed, invalid user ID or password")
 	for _, path := range []string{"/debug/requests", "/debug/events", "/debug/vars", "/debug/pprof/", "/metrics"} {
 		r, err := http.NewRequestWithContext(t.Context(), http.MethodGet, "http://"+d.client(t)+path, nil)
-		must(t, err)
-		status, _, body := tell(t, http.DefaultClient, r)
+		testkit.Must(t, err)
+		status, _, body := roundTrip(t, http.DefaultClient, r)
 		if strings.Contains(body, "topsecret") || strings.Contains(path, "requests") && status != http.StatusNotFound {
 			t.Errorf("%s answers %d: %s", path, status, body)
 		}
@@ -188,20 +182,18 @@ func TestAdvisoryPasswordsOnDebugPages(t *testing.T) {
 // CVE-2018-16886, GHSA-h6xx-pmxh-3wgp: who came through the JSON gateway was taken
 // for the name in a certificate.
 func TestAdvisoryTheCertificateOfTheGateway(t *testing.T) {
-	ca := newAuthority(t)
-	ca.leaf(t, "root", "127.0.0.1") // the member's own certificate has the name root
+	ca := testkit.NewCA(t)
+	ca.Issue("root") // the member's own certificate has the name root
 	d := start(t, append(flags(t.TempDir()), "--bcrypt-cost=4",
-		"--listen-client-urls=https://127.0.0.1:0", "--cert-file="+ca.path("root.crt"), "--key-file="+ca.path("root.key"),
-		"--client-cert-auth", "--trusted-ca-file="+ca.path("ca.crt"),
+		"--listen-client-urls=https://127.0.0.1:0", "--cert-file="+ca.File("root.crt"), "--key-file="+ca.File("root.key"),
+		"--client-cert-auth", "--trusted-ca-file="+ca.CertFile,
 	)...)
-	usersOf(t, ca.dialAs(t, "root", d.client(t)))
+	usersOf(t, dialAs(t, ca, "root", d.client(t)))
 	for _, name := range []string{"root", "ann"} {
-		_, _, pair := ca.sign(t, name, &x509.Certificate{ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}})
-		web := &http.Client{Timeout: patience, Transport: &http.Transport{TLSClientConfig: &tls.Config{RootCAs: ca.pool, Certificates: []tls.Certificate{pair}}}}
+		web := webClient(ca, ca.Issue(name))
 		for path, body := range map[string]string{"/v3/kv/put": `{"key":"YQ=="}`, "/v3/auth/disable": `{}`, "/v3/cluster/member/list": `{}`} {
-			r, err := http.NewRequestWithContext(t.Context(), http.MethodPost, "https://"+d.client(t)+path, strings.NewReader(body))
-			must(t, err)
-			if status, _, answer := tell(t, web, r); status != http.StatusBadRequest {
+			r := testkit.Value(http.NewRequestWithContext(t.Context(), http.MethodPost, "https://"+d.client(t)+path, strings.NewReader(body)))(t)
+			if status, _, answer := roundTrip(t, web, r); status != http.StatusBadRequest {
 				t.Errorf("%s as %s: %d %s", path, name, status, answer)
 			}
 		}
@@ -213,7 +205,7 @@ func TestAdvisoryTheCertificateOfTheGateway(t *testing.T) {
 func TestAdvisoryAlarmsDoNotEndChecks(t *testing.T) {
 	b := newBesieged(t)
 	_, err := pb.NewMaintenanceClient(b.conn).Alarm(b.root, &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, Alarm: pb.AlarmType_NOSPACE, MemberID: 99})
-	must(t, err)
+	testkit.Must(t, err)
 	_, err = pb.NewAuthClient(b.conn).AuthDisable(b.ann, &pb.AuthDisableRequest{})
 	b.denied("disable", err)
 	_, err = pb.NewKVClient(b.conn).DeleteRange(b.ann, &pb.DeleteRangeRequest{Key: []byte("secret")})
@@ -227,8 +219,7 @@ func TestAdvisoryAlarmsDoNotEndChecks(t *testing.T) {
 // has a bound, as only so many passwords are looked at at once.
 func TestAdvisoryShortPasswordsAreWarnedOf(t *testing.T) {
 	d := start(t, flags(t.TempDir(), "--bcrypt-cost=4")...)
-	_, err := pb.NewAuthClient(plainly(t, d.client(t))).UserAdd(t.Context(), &pb.AuthUserAddRequest{Name: "bob", Password: "short"})
-	must(t, err)
+	testkit.Value(pb.NewAuthClient(dialRPC(t, d.client(t))).UserAdd(t.Context(), &pb.AuthUserAddRequest{Name: "bob", Password: "short"}))(t)
 	if rec := d.log.wait(t, "a short password is easily guessed", 0); field(rec, "user") != "bob" {
 		t.Errorf("logged: %v", rec)
 	}
@@ -237,30 +228,30 @@ func TestAdvisoryShortPasswordsAreWarnedOf(t *testing.T) {
 // CVE-2026-59818, GHSA-3wh4-j44w-pg92: with ports of its own for HTTP, that for gRPC
 // forgot the list of revoked certificates.
 func TestAdvisoryRevokedClientsWhereHTTPHasItsOwnPort(t *testing.T) {
-	ca := newAuthority(t)
-	ca.leaf(t, "here", "127.0.0.1")
-	alice, bob := ca.leaf(t, "alice", "127.0.0.1"), ca.leaf(t, "bob", "127.0.0.1")
-	ca.revoke(t, bob)
+	ca := testkit.NewCA(t)
+	ca.Issue("here")
+	alice, bob := ca.Issue("alice"), ca.Issue("bob")
+	ca.Revoke("revoked.crl", bob)
 	d := start(t, append(flags(t.TempDir()),
 		"--listen-client-urls=https://127.0.0.1:0", "--listen-client-http-urls=https://127.0.0.1:0",
-		"--cert-file="+ca.path("here.crt"), "--key-file="+ca.path("here.key"),
-		"--trusted-ca-file="+ca.path("ca.crt"), "--client-crl-file="+ca.path("revoked.crl"))...)
+		"--cert-file="+ca.File("here.crt"), "--key-file="+ca.File("here.key"),
+		"--trusted-ca-file="+ca.CertFile, "--client-crl-file="+ca.File("revoked.crl"))...)
 	web := field(d.log.wait(t, "serving client traffic securely", 1), "address")
 	for name, c := range map[string]struct {
-		show tls.Certificate
+		show testkit.Cert
 		in   bool
 	}{"alice": {alice, true}, "bob": {bob, false}} {
-		config := &tls.Config{RootCAs: ca.pool, Certificates: []tls.Certificate{c.show}}
+		config := ca.ClientConfig(c.show)
 		conn, err := grpc.NewClient(d.client(t), grpc.WithTransportCredentials(credentials.NewTLS(config)))
-		must(t, err)
+		testkit.Must(t, err)
 		t.Cleanup(func() { conn.Close() })
 		_, err = pb.NewKVClient(conn).Put(t.Context(), &pb.PutRequest{Key: []byte("k")}) // it does not wait
 		if (err == nil) != c.in {
 			t.Errorf("%s, by gRPC: %v", name, err)
 		}
 		r, err := http.NewRequestWithContext(t.Context(), http.MethodGet, "https://"+web+"/version", nil)
-		must(t, err)
-		answer, err := ca.web(c.show).Do(r)
+		testkit.Must(t, err)
+		answer, err := webClient(ca, c.show).Do(r)
 		if err == nil {
 			answer.Body.Close()
 		}
@@ -273,18 +264,18 @@ func TestAdvisoryRevokedClientsWhereHTTPHasItsOwnPort(t *testing.T) {
 // GHSA-vjg6-93fv-qv64: the log did not say whom it had denied what, if they were
 // known by a certificate.
 func TestAdvisoryDeniedCertificatesAreNamed(t *testing.T) {
-	ca := newAuthority(t)
-	ca.leaf(t, "here", "127.0.0.1")
+	ca := testkit.NewCA(t)
+	ca.Issue("here")
 	d := start(t, append(flags(t.TempDir()), "--bcrypt-cost=4", "--audit-log=writes",
-		"--listen-client-urls=https://127.0.0.1:0", "--cert-file="+ca.path("here.crt"), "--key-file="+ca.path("here.key"),
-		"--client-cert-auth", "--trusted-ca-file="+ca.path("ca.crt"))...)
-	usersOf(t, ca.dialAs(t, "root", d.client(t)))
+		"--listen-client-urls=https://127.0.0.1:0", "--cert-file="+ca.File("here.crt"), "--key-file="+ca.File("here.key"),
+		"--client-cert-auth", "--trusted-ca-file="+ca.CertFile)...)
+	usersOf(t, dialAs(t, ca, "root", d.client(t)))
 	for _, name := range []string{"ann", "ghost"} {
-		_, err := pb.NewKVClient(ca.dialAs(t, name, d.client(t))).Range(t.Context(), &pb.RangeRequest{Key: []byte("secret")})
-		says(t, name, err, codes.PermissionDenied, denied)
+		_, err := pb.NewKVClient(dialAs(t, ca, name, d.client(t))).Range(t.Context(), &pb.RangeRequest{Key: []byte("secret")})
+		wantStatus(t, name, err, codes.PermissionDenied, denied)
 	}
-	_, err := pb.NewKVClient(ca.dialAs(t, "ann", d.client(t))).Compact(t.Context(), &pb.CompactionRequest{Revision: 1})
-	says(t, "ann compacts", err, codes.PermissionDenied, denied)
+	_, err := pb.NewKVClient(dialAs(t, ca, "ann", d.client(t))).Compact(t.Context(), &pb.CompactionRequest{Revision: 1})
+	wantStatus(t, "ann compacts", err, codes.PermissionDenied, denied)
 	said := map[string]string{}
 	for n := 0; len(said) < 3; n++ {
 		if rec := d.log.wait(t, "audit", n); field(rec, "code") == codes.PermissionDenied.String() {

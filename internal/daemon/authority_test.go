@@ -20,12 +20,13 @@ import (
 
 	signing "kvd/internal/authority"
 	"kvd/internal/datadir"
+	"kvd/internal/testkit"
 )
 
 // holders waits until two members hold the keys, and returns them and the third.
 func (c securedCluster) holders(t *testing.T) (first, second, without *securedMember) {
 	t.Helper()
-	waitLong(t, "a second host has the keys", func() bool {
+	testkit.Within(t, firstLife, "a second host has the keys", func() bool {
 		_, said := c[0].administer(t, http.MethodGet, "/kvd/cluster/policy", "")
 		var policy policyAnswer
 		return json.Unmarshal([]byte(said), &policy) == nil && len(policy.Holders) == 2
@@ -45,22 +46,18 @@ func (m *securedMember) restart(t *testing.T) {
 // expire gives a stopped member certificates that have ended, for the key that it has.
 func (m *securedMember) expire(t *testing.T, holder *securedMember) {
 	t.Helper()
-	key, err := signing.ParseKey([]byte(read(t, filepath.Join(m.dir, signing.TLSDirectory, signing.KeyFile))))
-	must(t, err)
+	key := testkit.Value(signing.ParseKey([]byte(read(t, filepath.Join(m.dir, signing.TLSDirectory, signing.KeyFile)))))(t)
 	past := &securedMember{files: newFiles(t)}
-	must(t, past.files.Write(signing.KeysFile, []byte(read(t, filepath.Join(holder.dir, signing.KeysFile)))))
+	testkit.Must(t, past.files.Write(signing.KeysFile, []byte(read(t, filepath.Join(holder.dir, signing.KeysFile)))))
 	past.setLife(t, laterLife, time.Nanosecond)
-	a, err := signing.Open(past.files)
-	must(t, err)
-	made, err := a.SignMember(key.Public(), signing.Identity{ID: m.firstID(), Name: m.name})
-	must(t, err)
-	must(t, (&signing.Host{Files: m.files}).Write(made))
+	a := testkit.Value(signing.Open(past.files))(t)
+	made := testkit.Value(a.SignMember(key.Public(), signing.Identity{ID: m.firstID(), Name: m.name}))(t)
+	testkit.Must(t, (&signing.Host{Files: m.files}).Write(made))
 }
 
 func newFiles(t *testing.T) signing.Files {
 	t.Helper()
-	root, err := os.OpenRoot(t.TempDir())
-	must(t, err)
+	root := testkit.Value(os.OpenRoot(t.TempDir()))(t)
 	t.Cleanup(func() { root.Close() })
 	return signing.Files{Dir: datadir.Dir{Root: root}}
 }
@@ -72,24 +69,22 @@ func TestAClusterComesBackAfterAllCertificatesHaveEnded(t *testing.T) {
 	c := startSecured(t)
 	lost, holder, moved := c.holders(t)
 	for _, m := range c {
-		must(t, m.stop(t))
+		testkit.Must(t, m.stop(t))
 	}
 	holder.expire(t, lost)
 	moved.expire(t, lost)
-	l, err := net.Listen("tcp", "127.0.0.2:0")
-	must(t, err)
+	l := testkit.Value(net.Listen("tcp", "127.0.0.2:0"))(t)
 	moved.peer = l.Addr().String()
-	must(t, l.Close())
+	testkit.Must(t, l.Close())
 	for _, m := range []*securedMember{moved, holder} {
 		m.restart(t)
 	}
 	moved.ready(t)
 	holder.ready(t)
-	client, err := clientv3.New(clientv3.Config{Endpoints: []string{"https://" + moved.client}, TLS: c.program(t, "app"), Logger: zap.NewNop()})
-	must(t, err)
+	client := testkit.Value(clientv3.New(clientv3.Config{Endpoints: []string{"https://" + moved.client}, TLS: c.program(t, "app"), Logger: zap.NewNop()}))(t)
 	defer client.Close()
-	waitLong(t, "the cluster writes", func() bool { return writeAndRead(client, "a", "1") == nil })
-	waitLong(t, "the cluster knows the new address", func() bool {
+	testkit.Within(t, firstLife, "the cluster writes", func() bool { return writeAndRead(client, "a", "1") == nil })
+	testkit.Within(t, firstLife, "the cluster knows the new address", func() bool {
 		list, err := client.MemberList(t.Context())
 		return err == nil && strings.Contains((*pb.MemberListResponse)(list).String(), moved.peer)
 	})
@@ -102,7 +97,7 @@ func TestEachHostInvites(t *testing.T) {
 	first, second, without := c.holders(t)
 	answers := func(m *securedMember, method, path, question string, status int, want ...string) (said string) {
 		t.Helper()
-		waitLong(t, m.name+" answers "+method+" "+path, func() bool { // on a busy machine the others may be late
+		testkit.Within(t, firstLife, m.name+" answers "+method+" "+path, func() bool { // on a busy machine the others may be late
 			var got int
 			got, said = m.administer(t, method, "/kvd/cluster/"+path, question)
 			return got == status && !slices.ContainsFunc(want, func(text string) bool { return !strings.Contains(said, text) })
@@ -110,13 +105,12 @@ func TestEachHostInvites(t *testing.T) {
 		return said
 	}
 	var made invitationAnswer
-	must(t, json.Unmarshal([]byte(answers(without, http.MethodPost, "invitations", `{"ttl":"1h","uses":1}`, http.StatusOK)), &made))
-	token, err := signing.ParseToken(made.Token)
-	must(t, err)
+	testkit.Must(t, json.Unmarshal([]byte(answers(without, http.MethodPost, "invitations", `{"ttl":"1h","uses":1}`, http.StatusOK)), &made))
+	token := testkit.Value(signing.ParseToken(made.Token))(t)
 	key, _, err := signing.NewKey()
-	must(t, err)
+	testkit.Must(t, err)
 	guest := &signing.JoinClient{Token: token, Key: key, Name: "four", PeerURL: "https://127.0.0.1:1"}
-	must(t, guest.Check(t.Context()))
+	testkit.Must(t, guest.Check(t.Context()))
 	for _, m := range c {
 		answers(m, http.MethodGet, "invitations", "", http.StatusOK, made.ID)
 	}
@@ -133,14 +127,12 @@ func TestEachHostInvites(t *testing.T) {
 func watched(t *testing.T, files signing.Files, now time.Time) (warnings, metrics string) {
 	t.Helper()
 	log := newRecords()
-	opened, err := openCertificates(configured(t, "--data-dir="+files.Root.Name()), slog.New(log))
-	must(t, err)
+	opened := testkit.Value(openCertificates(configured(t, "--data-dir="+files.Root.Name()), slog.New(log)))(t)
 	a := opened.(*clusterAuthority)
 	a.warn(t.Context(), now, fewestToShare)
 	registry := prometheus.NewPedanticRegistry()
 	registry.MustRegister(newAuthorityMetrics(a.keyring))
-	families, err := registry.Gather()
-	must(t, err)
+	families := testkit.Value(registry.Gather())(t)
 	for _, f := range families {
 		for _, metric := range f.GetMetric() {
 			metrics += f.GetName()
@@ -155,13 +147,11 @@ func watched(t *testing.T, files signing.Files, now time.Time) (warnings, metric
 
 func TestCertificatesOfProgramsThatEndAreWarnedOf(t *testing.T) {
 	files := newFiles(t)
-	must(t, signing.Create(files, time.Now()))
-	a, err := signing.Open(files)
-	must(t, err)
+	testkit.Must(t, signing.Create(files, time.Now()))
+	a := testkit.Value(signing.Open(files))(t)
 	key, _, err := signing.NewKey()
-	must(t, err)
-	made, err := a.SignClient(key.Public(), "app", 365*24*time.Hour)
-	must(t, err)
+	testkit.Must(t, err)
+	made := testkit.Value(a.SignClient(key.Public(), "app", 365*24*time.Hour))(t)
 	want := fmt.Sprintf("kvd_authority_client_certificate_expiry_timestamp_seconds app %d\nkvd_authority_signer 1\n", made.NotAfter.Unix())
 	for left, warned := range map[time.Duration]bool{expiryNotice + time.Hour: false, expiryNotice - time.Hour: true} {
 		warnings, metrics := watched(t, files, made.NotAfter.Add(-left))
@@ -174,7 +164,7 @@ func TestCertificatesOfProgramsThatEndAreWarnedOf(t *testing.T) {
 func TestAMemberServesWithoutKeysThatAreSealedElsewhere(t *testing.T) {
 	files := newFiles(t)
 	files.Secret = []byte("32 bytes that would be random...")
-	must(t, signing.Create(files, time.Now()))
+	testkit.Must(t, signing.Create(files, time.Now()))
 	if warnings, metrics := watched(t, files, time.Now()); !strings.Contains(warnings, "serves without the cluster's authority") || metrics != "kvd_authority_signer 0\n" {
 		t.Errorf("%s\n%s", warnings, metrics)
 	}
@@ -182,10 +172,9 @@ func TestAMemberServesWithoutKeysThatAreSealedElsewhere(t *testing.T) {
 
 func TestKeysThatNobodyHasChosenToShareAreWarnedOf(t *testing.T) {
 	m := &securedMember{files: newFiles(t)}
-	must(t, signing.Create(m.files, time.Now()))
-	text, err := m.files.Read(signing.KeysFile)
-	must(t, err)
-	must(t, m.files.Write(signing.KeysFile, []byte(strings.Replace(string(text), `"signers": "several",`, "", 1))))
+	testkit.Must(t, signing.Create(m.files, time.Now()))
+	text := testkit.Value(m.files.Read(signing.KeysFile))(t)
+	testkit.Must(t, m.files.Write(signing.KeysFile, []byte(strings.Replace(string(text), `"signers": "several",`, "", 1))))
 	if warnings, _ := watched(t, m.files, time.Now()); !strings.Contains(warnings, "kvctl cluster authority --signers=several") {
 		t.Errorf("it warns of %s", warnings)
 	}

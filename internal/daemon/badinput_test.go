@@ -16,19 +16,20 @@ import (
 
 	"golang.org/x/net/http2"
 	"golang.org/x/net/http2/hpack"
+
+	"kvd/internal/testkit"
 )
 
 // stranger connects to a port over TLS; h2 says to speak HTTP/2.
-func stranger(t *testing.T, a *authority, address string, h2 bool, also ...string) *tls.Conn {
+func stranger(t *testing.T, a *testkit.CA, address string, h2 bool, also ...string) *tls.Conn {
 	t.Helper()
-	config := &tls.Config{RootCAs: a.pool}
+	config := a.ClientConfig()
 	if h2 {
 		config.NextProtos = append(also, "h2")
 	}
-	conn, err := tls.DialWithDialer(&net.Dialer{Timeout: patience}, "tcp", address, config)
-	must(t, err)
+	conn := testkit.Value(tls.DialWithDialer(&net.Dialer{Timeout: testkit.Timeout}, "tcp", address, config))(t)
 	t.Cleanup(func() { conn.Close() })
-	must(t, conn.SetDeadline(time.Now().Add(patience)))
+	testkit.Must(t, conn.SetDeadline(time.Now().Add(testkit.Timeout)))
 	return conn
 }
 
@@ -43,13 +44,12 @@ func ends(t *testing.T, conn net.Conn, subject string) string {
 }
 
 // greeted has sent the beginning of HTTP/2.
-func greeted(t *testing.T, a *authority, address string, also ...string) (*tls.Conn, *http2.Framer) {
+func greeted(t *testing.T, a *testkit.CA, address string, also ...string) (*tls.Conn, *http2.Framer) {
 	t.Helper()
 	conn := stranger(t, a, address, true, also...)
-	_, err := io.WriteString(conn, http2.ClientPreface)
-	must(t, err)
+	testkit.Value(io.WriteString(conn, http2.ClientPreface))(t)
 	f := http2.NewFramer(conn, conn)
-	must(t, f.WriteSettings())
+	testkit.Must(t, f.WriteSettings())
 	return conn, f
 }
 
@@ -79,12 +79,10 @@ func memory() int64 {
 }
 
 func TestMalformedFramesEndTheirConnectionOnly(t *testing.T) {
-	a := newAuthority(t)
-	a.leaf(t, "now", "127.0.0.1")
-	d := start(t, secureFlags(a, t.TempDir())...)
+	d, a := startSecure(t)
 	address := d.client(t)
-	good := secureClient(t, address, &tls.Config{RootCAs: a.pool})
-	must(t, put(t, good, "k", "before"))
+	good := secureClient(t, address, a.ClientConfig())
+	testkit.Must(t, put(t, good, "k", "before"))
 	const path = "/etcdserverpb.KV/Put"
 	for name, say := range map[string]func(*tls.Conn, *http2.Framer) error{
 		"a frame that is larger than allowed": func(c *tls.Conn, _ *http2.Framer) error {
@@ -121,26 +119,23 @@ func TestMalformedFramesEndTheirConnectionOnly(t *testing.T) {
 		}
 		ends(t, conn, name)
 	}
-	must(t, put(t, good, "k", "after"))
+	testkit.Must(t, put(t, good, "k", "after"))
 }
 
 // TestClaimedLengthsAreNotBelieved sends messages that claim to be long: what is
 // too long is refused before it is waited for.
 func TestClaimedLengthsAreNotBelieved(t *testing.T) {
-	a := newAuthority(t)
-	a.leaf(t, "now", "127.0.0.1")
-	d := start(t, secureFlags(a, t.TempDir())...)
+	d, a := startSecure(t)
 	before := memory()
 	for _, claimed := range []uint32{1 << 30, 1<<32 - 1} {
 		conn, f := greeted(t, a, d.client(t))
-		must(t, f.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: headers("/etcdserverpb.KV/Put"), EndHeaders: true}))
-		must(t, f.WriteData(1, false, binary.BigEndian.AppendUint32([]byte{0}, claimed)))
+		testkit.Must(t, f.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: headers("/etcdserverpb.KV/Put"), EndHeaders: true}))
+		testkit.Must(t, f.WriteData(1, false, binary.BigEndian.AppendUint32([]byte{0}, claimed)))
 		decoder := http2.NewFramer(io.Discard, conn)
 		decoder.ReadMetaHeaders = hpack.NewDecoder(4096, nil)
 		status := ""
 		for status == "" {
-			frame, err := decoder.ReadFrame()
-			must(t, err)
+			frame := testkit.Value(decoder.ReadFrame())(t)
 			if head, ok := frame.(*http2.MetaHeadersFrame); ok {
 				for _, field := range head.Fields {
 					if field.Name == "grpc-status" {
@@ -160,15 +155,13 @@ func TestClaimedLengthsAreNotBelieved(t *testing.T) {
 }
 
 func TestEndlessHeadersAreCutOff(t *testing.T) {
-	a := newAuthority(t)
-	a.leaf(t, "now", "127.0.0.1")
-	d := start(t, secureFlags(a, t.TempDir())...)
+	d, a := startSecure(t)
 	address := d.client(t)
 	const most = 64 << 20
 	t.Run("HTTP/1", func(t *testing.T) {
 		conn := stranger(t, a, address, false)
 		_, err := io.WriteString(conn, "GET /health HTTP/1.1\r\n")
-		must(t, err)
+		testkit.Must(t, err)
 		line := []byte("X-Header: " + strings.Repeat("x", 4096) + "\r\n")
 		said := make(chan string, 1)
 		go func() {
@@ -189,7 +182,7 @@ func TestEndlessHeadersAreCutOff(t *testing.T) {
 	t.Run("HTTP/2", func(t *testing.T) {
 		conn, f := greeted(t, a, address)
 		go io.Copy(io.Discard, conn) // until it is closed
-		must(t, f.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: headers("/etcdserverpb.KV/Put")}))
+		testkit.Must(t, f.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: headers("/etcdserverpb.KV/Put")}))
 		var b bytes.Buffer
 		hpack.NewEncoder(&b).WriteField(hpack.HeaderField{Name: "x-header", Value: strings.Repeat("~", 8192), Sensitive: true}) // into memory
 		var err error
@@ -201,18 +194,16 @@ func TestEndlessHeadersAreCutOff(t *testing.T) {
 			t.Errorf("%d bytes were taken", sent)
 		}
 	})
-	must(t, put(t, secureClient(t, address, &tls.Config{RootCAs: a.pool}), "k", "v"))
+	testkit.Must(t, put(t, secureClient(t, address, a.ClientConfig()), "k", "v"))
 }
 
 // TestThousandsOfIdleConnectionsHarmNobody opens connections that say nothing:
 // most of them not even a TLS handshake, others one and no more.
 func TestThousandsOfIdleConnectionsHarmNobody(t *testing.T) {
-	a := newAuthority(t)
-	a.leaf(t, "now", "127.0.0.1")
-	d := start(t, secureFlags(a, t.TempDir())...)
+	d, a := startSecure(t)
 	address := d.client(t)
-	good := secureClient(t, address, &tls.Config{RootCAs: a.pool})
-	must(t, put(t, good, "k", "before"))
+	good := secureClient(t, address, a.ClientConfig())
+	testkit.Must(t, put(t, good, "k", "before"))
 	before := memory()
 	const silent, shaken = 2000, 500
 	var all sync.WaitGroup
@@ -240,16 +231,16 @@ func TestThousandsOfIdleConnectionsHarmNobody(t *testing.T) {
 		}
 		all.Wait()
 	}
-	config := &tls.Config{RootCAs: a.pool, NextProtos: []string{"h2"}}
+	config := &tls.Config{RootCAs: a.Pool(), NextProtos: []string{"h2"}}
 	open(shaken, func() (net.Conn, error) {
-		return tls.DialWithDialer(&net.Dialer{Timeout: patience}, "tcp", address, config)
+		return tls.DialWithDialer(&net.Dialer{Timeout: testkit.Timeout}, "tcp", address, config)
 	})
 	for try := 1; ; try++ { // a busy machine takes as long as a port that waits for silent clients
-		open(silent, func() (net.Conn, error) { return net.DialTimeout("tcp", address, patience) })
+		open(silent, func() (net.Conn, error) { return net.DialTimeout("tcp", address, testkit.Timeout) })
 		began := time.Now()
-		must(t, put(t, good, "k", "on a connection that was there"))
+		testkit.Must(t, put(t, good, "k", "on a connection that was there"))
 		for range 3 {
-			must(t, put(t, secureClient(t, address, &tls.Config{RootCAs: a.pool}), "k", "on a new one"))
+			testkit.Must(t, put(t, secureClient(t, address, a.ClientConfig()), "k", "on a new one"))
 		}
 		took := time.Since(began)
 		if took <= 8*time.Second {

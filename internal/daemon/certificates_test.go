@@ -26,9 +26,8 @@ import (
 	signing "kvd/internal/authority"
 	"kvd/internal/config"
 	"kvd/internal/datadir"
-	"kvd/internal/freeport"
-	"kvd/internal/hardened"
 	"kvd/internal/member"
+	"kvd/internal/testkit"
 )
 
 // securedMember is a member of a cluster that makes its certificates itself.
@@ -78,11 +77,10 @@ func (m *securedMember) firstID() member.ID {
 func (m *securedMember) signFor(t *testing.T, a *signing.Authority) {
 	t.Helper()
 	key, text, err := signing.NewKey()
-	must(t, err)
-	must(t, m.files.Write(filepath.Join(signing.TLSDirectory, signing.KeyFile), text))
-	made, err := a.SignMember(key.Public(), signing.Identity{ID: m.firstID(), Name: m.name})
-	must(t, err)
-	must(t, (&signing.Host{Files: m.files}).Write(made))
+	testkit.Must(t, err)
+	testkit.Must(t, m.files.Write(filepath.Join(signing.TLSDirectory, signing.KeyFile), text))
+	made := testkit.Value(a.SignMember(key.Public(), signing.Identity{ID: m.firstID(), Name: m.name}))(t)
+	testkit.Must(t, (&signing.Host{Files: m.files}).Write(made))
 }
 
 const (
@@ -96,13 +94,12 @@ const (
 // setLife sets how long certificates live.
 func (m *securedMember) setLife(t *testing.T, from, to time.Duration) {
 	t.Helper()
-	text, err := m.files.Read(signing.KeysFile)
-	must(t, err)
+	text := testkit.Value(m.files.Read(signing.KeysFile))(t)
 	changed := strings.Replace(string(text), from.String(), to.String(), 1)
 	if changed == string(text) {
 		t.Fatalf("it has no life of %v", from)
 	}
-	must(t, m.files.Write(signing.KeysFile, []byte(changed)))
+	testkit.Must(t, m.files.Write(signing.KeysFile, []byte(changed)))
 }
 
 // startSecured starts a cluster whose certificates have to be renewed soon.
@@ -111,17 +108,15 @@ func startSecured(t *testing.T) securedCluster {
 	var c securedCluster
 	var all []string
 	for _, name := range []string{"one", "two", "three"} {
-		m := &securedMember{name: name, dir: inMemory(t), peer: freeport.Address(t), client: freeport.Address(t)}
-		root, err := os.OpenRoot(m.dir)
-		must(t, err)
+		m := &securedMember{name: name, dir: inMemory(t), peer: testkit.FreeAddress(t), client: testkit.FreeAddress(t)}
+		root := testkit.Value(os.OpenRoot(m.dir))(t)
 		t.Cleanup(func() { root.Close() })
 		m.files = signing.Files{Dir: datadir.Dir{Root: root}}
 		c, all = append(c, m), append(all, name+"=https://"+m.peer)
 	}
-	must(t, signing.Create(c[0].files, time.Now()))
+	testkit.Must(t, signing.Create(c[0].files, time.Now()))
 	c[0].setLife(t, signing.DefaultValidity, firstLife)
-	a, err := signing.Open(c[0].files)
-	must(t, err)
+	a := testkit.Value(signing.Open(c[0].files))(t)
 	for _, m := range c {
 		m.signFor(t, a)
 	}
@@ -138,14 +133,11 @@ func startSecured(t *testing.T) securedCluster {
 // program returns the TLS of a program that calls as a user.
 func (c securedCluster) program(t *testing.T, user string) *tls.Config {
 	t.Helper()
-	a, err := signing.Open(c[0].files)
-	must(t, err)
+	a := testkit.Value(signing.Open(c[0].files))(t)
 	key, text, err := signing.NewKey()
-	must(t, err)
-	made, err := a.SignClient(key.Public(), user, time.Hour)
-	must(t, err)
-	pair, err := tls.X509KeyPair(made.Certificate, text)
-	must(t, err)
+	testkit.Must(t, err)
+	made := testkit.Value(a.SignClient(key.Public(), user, time.Hour))(t)
+	pair := testkit.Value(tls.X509KeyPair(made.Certificate, text))(t)
 	roots := x509.NewCertPool()
 	roots.AppendCertsFromPEM(made.Clients)
 	return &tls.Config{Certificates: []tls.Certificate{pair}, RootCAs: roots}
@@ -223,7 +215,7 @@ func writeAndRead(c *clientv3.Client, key, value string) error {
 func (l *traffic) goesOn() {
 	l.t.Helper()
 	calls := l.calls.Load()
-	waitFor(l.t, func() bool { return l.t.Failed() || l.calls.Load() > calls+30 })
+	testkit.Eventually(l.t, "calls are answered", func() bool { return l.t.Failed() || l.calls.Load() > calls+30 })
 }
 
 // end stops the programs.
@@ -248,16 +240,6 @@ func presented(t *testing.T, address string) (certs []*x509.Certificate) {
 	return certs
 }
 
-// waitLong looks until something is so, for as long as certificates live.
-func waitLong(t *testing.T, what string, is func() bool) {
-	t.Helper()
-	for limit := time.Now().Add(firstLife); !is(); time.Sleep(20 * time.Millisecond) {
-		if time.Now().After(limit) || t.Failed() {
-			t.Fatalf("it never came to this: %s", what)
-		}
-	}
-}
-
 func TestNoCallFailsWhileCertificatesAndAuthorityAreExchanged(t *testing.T) {
 	t.Parallel() // it waits most of the time
 	c := startSecured(t)
@@ -266,7 +248,7 @@ func TestNoCallFailsWhileCertificatesAndAuthorityAreExchanged(t *testing.T) {
 	first := time.Now().Add(firstLife)
 	for _, m := range c {
 		for _, address := range []string{m.peer, m.client} {
-			waitLong(t, m.name+" shows a later certificate", func() bool { return presented(t, address)[0].NotAfter.After(first) })
+			testkit.Within(t, firstLife, m.name+" shows a later certificate", func() bool { return presented(t, address)[0].NotAfter.After(first) })
 		}
 	}
 	l.goesOn()
@@ -276,12 +258,12 @@ func TestNoCallFailsWhileCertificatesAndAuthorityAreExchanged(t *testing.T) {
 		if status != http.StatusOK {
 			t.Fatalf("%d %s", status, body)
 		}
-		must(t, json.Unmarshal([]byte(body), &r))
+		testkit.Must(t, json.Unmarshal([]byte(body), &r))
 		return r
 	}
 	stolen := append(c[1].holdAsMember(t, c[2]), hold(t, c[2].client, c.program(t, "app")))
 	post(`{"begin":true}`)
-	waitLong(t, "members trust the next authority alone", func() bool {
+	testkit.Within(t, firstLife, "members trust the next authority alone", func() bool {
 		r := post(`{}`)
 		return r.Step == signing.SignNew && !r.Members && slices.Equal(r.Programs, []string{"app"})
 	})
@@ -291,7 +273,7 @@ func TestNoCallFailsWhileCertificatesAndAuthorityAreExchanged(t *testing.T) {
 		t.Errorf("it is at %+v", r)
 	}
 	stolen.areEnded(t)
-	waitLong(t, "another authority signs", func() bool {
+	testkit.Within(t, firstLife, "another authority signs", func() bool {
 		return presented(t, c[2].client)[0].CheckSignatureFrom(before[1]) != nil
 	})
 }
@@ -300,9 +282,8 @@ func TestNoCallFailsWhileCertificatesAndAuthorityAreExchanged(t *testing.T) {
 func (m *securedMember) administer(t *testing.T, method, path, question string) (status int, answer string) {
 	t.Helper()
 	client := &http.Client{Transport: &http.Transport{DialContext: dialSocket(filepath.Join(m.dir, "s")), DisableKeepAlives: true}}
-	r, err := http.NewRequestWithContext(t.Context(), method, "http://localhost"+path, strings.NewReader(question))
-	must(t, err)
-	status, _, answer = tell(t, client, r)
+	r := testkit.Value(http.NewRequestWithContext(t.Context(), method, "http://localhost"+path, strings.NewReader(question)))(t)
+	status, _, answer = roundTrip(t, client, r)
 	return status, answer
 }
 
@@ -311,12 +292,12 @@ func (m *securedMember) opens(t *testing.T, other *securedMember) (peers int, cl
 	t.Helper()
 	web := &http.Client{Transport: &http.Transport{TLSClientConfig: m.shows(t, signing.PeerFile), DisableKeepAlives: true}}
 	r, err := http.NewRequestWithContext(t.Context(), http.MethodGet, "https://"+other.peer+"/members", nil)
-	must(t, err)
-	peers, _, _ = tell(t, web, r)
+	testkit.Must(t, err)
+	peers, _, _ = roundTrip(t, web, r)
 	conn, err := tls.Dial("tcp", other.client, m.shows(t, signing.ClientFile))
 	if err == nil { // by TLS 1.3 the client hears of a refusal later
 		defer conn.Close()
-		must(t, conn.SetDeadline(time.Now().Add(patience)))
+		testkit.Must(t, conn.SetDeadline(time.Now().Add(testkit.Timeout)))
 		fmt.Fprint(conn, "GET /health HTTP/1.1\r\nHost: x\r\n\r\n")
 		_, err = conn.Read(make([]byte, 1))
 	}
@@ -325,7 +306,7 @@ func (m *securedMember) opens(t *testing.T, other *securedMember) (peers int, cl
 
 func TestACredentialSealsTheAuthority(t *testing.T) {
 	dir := t.TempDir()
-	must(t, os.WriteFile(filepath.Join(dir, signing.Credential), []byte("32 bytes that would be random..."), 0o600))
+	testkit.Must(t, os.WriteFile(filepath.Join(dir, signing.Credential), []byte("32 bytes that would be random..."), 0o600))
 	t.Setenv("CREDENTIALS_DIRECTORY", dir)
 	c := startSecured(t)
 	if text := read(t, filepath.Join(c[0].dir, signing.KeysFile)); strings.Contains(text, "PRIVATE KEY") || !strings.Contains(text, `"sealed"`) {
@@ -340,8 +321,8 @@ func TestACredentialSealsTheAuthority(t *testing.T) {
 // Who copies the data to a larger disk and changes data-dir alone has a member that serves, and in the end none.
 func TestCertificatesOfTheDataDirectoryBeforeAreWarnedOf(t *testing.T) {
 	dir, before := t.TempDir(), t.TempDir()
-	must(t, os.Mkdir(filepath.Join(dir, signing.TLSDirectory), 0o700))
-	must(t, os.WriteFile(filepath.Join(dir, signing.TLSDirectory, signing.PeerFile), nil, 0o600))
+	testkit.Must(t, os.Mkdir(filepath.Join(dir, signing.TLSDirectory), 0o700))
+	testkit.Must(t, os.WriteFile(filepath.Join(dir, signing.TLSDirectory, signing.PeerFile), nil, 0o600))
 	for named, warned := range map[string]bool{filepath.Join(before, signing.TLSDirectory, signing.PeerFile): true, "/etc/kvd/tls/host.crt": false} {
 		log := newRecords()
 		c, err := openCertificates(configured(t, "--data-dir="+dir, "--peer-cert-file="+named, "--peer-key-file=x"), slog.New(log))
@@ -354,25 +335,21 @@ func TestCertificatesOfTheDataDirectoryBeforeAreWarnedOf(t *testing.T) {
 // Who trusts one more authority by a reload trusts it after the next renewal, too.
 func TestARenewalLeavesAReloadedConfigurationInForce(t *testing.T) {
 	m := &securedMember{name: "one", dir: t.TempDir(), peer: "127.0.0.1:1", client: "127.0.0.1:2"}
-	root, err := os.OpenRoot(m.dir)
-	must(t, err)
+	root := testkit.Value(os.OpenRoot(m.dir))(t)
 	defer root.Close()
 	m.files = signing.Files{Dir: datadir.Dir{Root: root}}
-	must(t, signing.Create(m.files, time.Now()))
-	a, err := signing.Open(m.files)
-	must(t, err)
+	testkit.Must(t, signing.Create(m.files, time.Now()))
+	a := testkit.Value(signing.Open(m.files))(t)
 	m.signFor(t, a)
 	files := tlsLoader{config: configured(t, m.flags()...), log: slog.New(slog.DiscardHandler)}
-	opened, err := openCertificates(files.config, files.log)
-	must(t, err)
+	opened := testkit.Value(openCertificates(files.config, files.log))(t)
 	var sides tlsSides
 	opened.prepare(&files, &sides, &config.Listen{})
-	sides, err = files.member()
-	must(t, err)
+	sides = testkit.Value(files.member())(t)
 	more := filepath.Join(m.dir, "more.crt")
-	must(t, os.WriteFile(more, []byte(read(t, filepath.Join(m.dir, signing.TLSDirectory, signing.MembersCAFile))), 0o600))
+	testkit.Must(t, os.WriteFile(more, []byte(read(t, filepath.Join(m.dir, signing.TLSDirectory, signing.MembersCAFile))), 0o600))
 	sides.reload(t.Context(), configured(t, append(m.flags(), "--peer-trusted-ca-file="+more)...))
-	must(t, opened.(*clusterAuthority).own.reload(t.Context()))
+	testkit.Must(t, opened.(*clusterAuthority).own.reload(t.Context()))
 	if trusted := sides.peers.Files().TrustedCA; trusted != more {
 		t.Errorf("it trusts %s again", trusted)
 	}
@@ -382,13 +359,13 @@ func TestARenewalLeavesAReloadedConfigurationInForce(t *testing.T) {
 func TestAFullDiskIsNoFaultOfTheConfiguration(t *testing.T) {
 	dir, secrets := t.TempDir(), t.TempDir()
 	root, err := os.OpenRoot(dir)
-	must(t, err)
+	testkit.Must(t, err)
 	defer root.Close()
-	must(t, signing.Create(signing.Files{Dir: datadir.Dir{Root: root}}, time.Now()))
-	must(t, os.WriteFile(filepath.Join(secrets, signing.Credential), []byte("32 bytes that would be random..."), 0o600))
+	testkit.Must(t, signing.Create(signing.Files{Dir: datadir.Dir{Root: root}}, time.Now()))
+	testkit.Must(t, os.WriteFile(filepath.Join(secrets, signing.Credential), []byte("32 bytes that would be random..."), 0o600))
 	t.Setenv("CREDENTIALS_DIRECTORY", secrets) // by which the keys are sealed at the start
 	c := configured(t, "--data-dir="+dir)
-	hardened.Do(t, func() { _, err = openCertificates(c, slog.New(slog.DiscardHandler)) }, hardened.Rule{Call: unix.SYS_FSYNC, Error: unix.ENOSPC})
+	testkit.FailSyscalls(t, func() { _, err = openCertificates(c, slog.New(slog.DiscardHandler)) }, testkit.SyscallRule{Call: unix.SYS_FSYNC, Error: unix.ENOSPC})
 	if refused := (*ConfigError)(nil); err == nil || errors.As(err, &refused) || !strings.Contains(err.Error(), "the disk is full") {
 		t.Errorf("%v", err)
 	}
@@ -397,14 +374,14 @@ func TestAFullDiskIsNoFaultOfTheConfiguration(t *testing.T) {
 func TestKeysThatAreNotTheServicesAreNamedWithWhereTheyAre(t *testing.T) {
 	dir := t.TempDir()
 	root, err := os.OpenRoot(dir)
-	must(t, err)
+	testkit.Must(t, err)
 	defer root.Close()
 	files := signing.Files{Dir: datadir.Dir{Root: root}}
-	must(t, signing.Create(files, time.Now()))
-	hardened.Do(t, func() {
+	testkit.Must(t, signing.Create(files, time.Now()))
+	testkit.FailSyscalls(t, func() {
 		_, err = signing.Open(files)
 		err = refuseFile(dir, "the cluster's authority", err)
-	}, hardened.Rule{Call: unix.SYS_OPENAT, Error: unix.EACCES})
+	}, testkit.SyscallRule{Call: unix.SYS_OPENAT, Error: unix.EACCES})
 	if want := filepath.Join(dir, signing.KeysFile) + ": permission denied; it must belong to the user"; !strings.Contains(err.Error(), want) {
 		t.Errorf("%v", err)
 	}
@@ -418,7 +395,7 @@ func (m *securedMember) greet(t *testing.T, as *tls.Config) (*tls.Conn, error) {
 		return nil, err
 	}
 	t.Cleanup(func() { conn.Close() })
-	must(t, conn.SetDeadline(time.Now().Add(patience)))
+	testkit.Must(t, conn.SetDeadline(time.Now().Add(testkit.Timeout)))
 	fmt.Fprint(conn, "GET /version HTTP/1.1\r\nHost: x\r\n\r\n")
 	_, err = conn.Read(make([]byte, 4<<10))
 	return conn, err
@@ -428,8 +405,7 @@ func (m *securedMember) greet(t *testing.T, as *tls.Config) (*tls.Conn, error) {
 func (c securedCluster) revokes(t *testing.T) *tls.Config {
 	t.Helper()
 	thief := c.program(t, "thief")
-	open, err := c[1].greet(t, thief)
-	must(t, err)
+	open := testkit.Value(c[1].greet(t, thief))(t)
 	if status, said := c[0].administer(t, http.MethodDelete, "/kvd/cluster/certificates/thief", ""); status != http.StatusOK || !strings.Contains(said, `"note":"revoked"`) {
 		t.Errorf("%d %s", status, said)
 	}
@@ -442,17 +418,13 @@ func (c securedCluster) revokes(t *testing.T) *tls.Config {
 // appointOperator gives the role root to the user as whom tests use the local socket.
 func (c securedCluster) appointOperator(t *testing.T) {
 	t.Helper()
-	client, err := clientv3.New(clientv3.Config{Endpoints: []string{"unix://" + filepath.Join(c[0].dir, "s")}, Logger: zap.NewNop()})
-	must(t, err)
+	client := testkit.Value(clientv3.New(clientv3.Config{Endpoints: []string{"unix://" + filepath.Join(c[0].dir, "s")}, Logger: zap.NewNop()}))(t)
 	defer client.Close()
-	_, err = client.UserAddWithOptions(t.Context(), "operator", "", &clientv3.UserAddOptions{NoPassword: true})
-	must(t, err)
-	_, err = client.RoleAdd(t.Context(), "root")
-	must(t, err)
-	_, err = client.UserGrantRole(t.Context(), "operator", "root")
-	must(t, err)
+	testkit.Value(client.UserAddWithOptions(t.Context(), "operator", "", &clientv3.UserAddOptions{NoPassword: true}))(t)
+	testkit.Value(client.RoleAdd(t.Context(), "root"))(t)
+	testkit.Value(client.UserGrantRole(t.Context(), "operator", "root"))(t)
 	for _, m := range c {
-		waitLong(t, m.name+" knows the operator", func() bool {
+		testkit.Within(t, firstLife, m.name+" knows the operator", func() bool {
 			_, said := m.administer(t, http.MethodPut, "/kvd/cluster/policy", "")
 			return !strings.Contains(said, "system-users")
 		})
@@ -464,11 +436,9 @@ func (c securedCluster) appointOperator(t *testing.T) {
 func (c securedCluster) issuesToAdministratorsAlone(t *testing.T) {
 	t.Helper()
 	key, _, err := signing.NewKey()
-	must(t, err)
-	request, err := x509.CreateCertificateRequest(nil, &x509.CertificateRequest{}, key)
-	must(t, err)
-	question, err := json.Marshal(map[string]any{"request": request, "user": "root", "life": "1h", "name": "one", "host": "127.0.0.1"})
-	must(t, err)
+	testkit.Must(t, err)
+	request := testkit.Value(x509.CreateCertificateRequest(nil, &x509.CertificateRequest{}, key))(t)
+	question := testkit.Value(json.Marshal(map[string]any{"request": request, "user": "root", "life": "1h", "name": "one", "host": "127.0.0.1"}))(t)
 	wants := func(status int, text string) {
 		t.Helper()
 		for _, whose := range []string{"client", "member"} {
@@ -503,13 +473,12 @@ func TestTheCertificateOfARemovedMemberOpensNothing(t *testing.T) {
 	if peers, clients := lost.opens(t, two); peers != http.StatusOK || clients != nil {
 		t.Fatalf("a member is answered %d, %v", peers, clients)
 	}
-	client, err := clientv3.New(clientv3.Config{Endpoints: []string{"https://" + one.client}, TLS: c.program(t, "root"), Logger: zap.NewNop()})
-	must(t, err)
+	client := testkit.Value(clientv3.New(clientv3.Config{Endpoints: []string{"https://" + one.client}, TLS: c.program(t, "root"), Logger: zap.NewNop()}))(t)
 	defer client.Close()
 	id := uint64(signing.MemberOf(presented(t, lost.client)[0]))
 	stolen := lost.holdAsMember(t, two)
-	must(t, lost.stop(t)) // the others do not tell it
-	waitLong(t, "the cluster is well for long enough to lose a member", func() bool {
+	testkit.Must(t, lost.stop(t)) // the others do not tell it
+	testkit.Within(t, firstLife, "the cluster is well for long enough to lose a member", func() bool {
 		_, err := client.MemberRemove(t.Context(), id)
 		return err == nil || errors.Is(err, rpctypes.ErrMemberNotFound)
 	})
@@ -517,8 +486,8 @@ func TestTheCertificateOfARemovedMemberOpensNothing(t *testing.T) {
 		peers, clients := lost.opens(t, m)
 		return peers == http.StatusGone && clients != nil
 	}
-	waitLong(t, "one refuses it", func() bool { return refuses(one) })
-	waitLong(t, "two refuses it", func() bool { return refuses(two) })
+	testkit.Within(t, firstLife, "one refuses it", func() bool { return refuses(one) })
+	testkit.Within(t, firstLife, "two refuses it", func() bool { return refuses(two) })
 	stolen.areEnded(t)
 	lost.instance = run(t, Inputs{Config: configured(t, lost.flags()...)})
 	var removed *RemovedError
@@ -526,7 +495,7 @@ func TestTheCertificateOfARemovedMemberOpensNothing(t *testing.T) {
 		t.Errorf("it comes back, and does not hear that it was removed: %v", err)
 	}
 	thief := c.revokes(t)
-	must(t, two.stop(t))
+	testkit.Must(t, two.stop(t))
 	two.instance = run(t, Inputs{Config: configured(t, two.flags()...)})
 	two.ready(t)
 	if !refuses(two) {

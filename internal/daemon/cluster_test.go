@@ -2,14 +2,12 @@ package daemon
 
 import (
 	"context"
-	"crypto/x509"
 	"fmt"
-	"net"
 	"strings"
 	"testing"
 	"time"
 
-	"kvd/internal/freeport"
+	"kvd/internal/testkit"
 )
 
 // clusterOf starts members that find each other by these peer URLs' scheme.
@@ -17,7 +15,7 @@ func clusterOf(t *testing.T, n int, scheme string, more ...string) []*instance {
 	t.Helper()
 	var urls, initial []string
 	for i := range n {
-		urls = append(urls, scheme+"://"+freeport.Address(t))
+		urls = append(urls, scheme+"://"+testkit.FreeAddress(t))
 		initial = append(initial, fmt.Sprintf("m%d=%s", i, urls[i]))
 	}
 	var all []*instance
@@ -38,19 +36,16 @@ func clusterOf(t *testing.T, n int, scheme string, more ...string) []*instance {
 // TestMembersTrustEachOther runs clusters over every kind of connection between
 // members.
 func TestMembersTrustEachOther(t *testing.T) {
-	a := newAuthority(t)
-	a.sign(t, "peer", &x509.Certificate{
-		IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)},
-		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
-	})
+	a := testkit.NewCA(t)
+	a.Issue("peer")
 	for name, c := range map[string]struct {
 		scheme string
 		args   []string
 	}{
 		"plain": {"http", nil},
 		"certificates of an authority": {"https", []string{
-			"--peer-cert-file=" + a.path("peer.crt"), "--peer-key-file=" + a.path("peer.key"),
-			"--peer-trusted-ca-file=" + a.path("ca.crt"), "--peer-client-cert-auth", "--peer-cert-allowed-cn=peer",
+			"--peer-cert-file=" + a.File("peer.crt"), "--peer-key-file=" + a.File("peer.key"),
+			"--peer-trusted-ca-file=" + a.CertFile, "--peer-client-cert-auth", "--peer-cert-allowed-cn=peer",
 		}},
 		"certificates of their own": {"https", []string{"--peer-auto-tls"}},
 		"their own, and asked for":  {"https", []string{"--peer-auto-tls", "--peer-client-cert-auth"}},
@@ -62,7 +57,7 @@ func TestMembersTrustEachOther(t *testing.T) {
 			for i, d := range all {
 				key := fmt.Sprint("k", i)
 				c := d.dial(t)
-				waitFor(t, func() bool { return put(t, c, key, "v") == nil }) // on a busy machine leaders change
+				testkit.Eventually(t, "a put succeeds", func() bool { return put(t, c, key, "v") == nil }) // on a busy machine leaders change
 				for _, other := range all {
 					if got := get(t, other.dial(t), key); got != "v" {
 						t.Errorf("%s is %q at another member", key, got)
@@ -79,10 +74,10 @@ func TestStoppedLeaderHandsOver(t *testing.T) {
 	all := clusterOf(t, 3, "http", "--election-timeout=10000")
 	for try := 1; ; try++ { // a busy machine may take as long as an election
 		leader := leaderOf(t, all)
-		must(t, all[leader].stop(t))
+		testkit.Must(t, all[leader].stop(t))
 		all[leader].log.wait(t, "handed leadership over", 0)
 		began := time.Now()
-		must(t, put(t, all[(leader+1)%3].dial(t), "k", "v"))
+		testkit.Must(t, put(t, all[(leader+1)%3].dial(t), "k", "v"))
 		took := time.Since(began)
 		if took <= 9*time.Second {
 			return
@@ -102,10 +97,9 @@ func TestARemovedLeaderLeavesTheLastVoterServing(t *testing.T) {
 	all := clusterOf(t, 2, "http", "--election-timeout=1000")
 	leader := leaderOf(t, all)
 	c, last := all[leader].dial(t), all[1-leader].dial(t)
-	waitFor(t, func() bool { return put(t, c, "k", "v") == nil }) // on a busy machine leaders change
-	members, err := c.MemberList(t.Context())
-	must(t, err)
-	waitFor(t, func() bool { // refused while the members have hardly met
+	testkit.Eventually(t, "a put succeeds", func() bool { return put(t, c, "k", "v") == nil }) // on a busy machine leaders change
+	members := testkit.Value(c.MemberList(t.Context()))(t)
+	testkit.Eventually(t, "the leader is removed", func() bool { // refused while the members have hardly met
 		ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 		defer cancel()
 		_, err := c.MemberRemove(ctx, members.Header.MemberId)
@@ -116,8 +110,8 @@ func TestARemovedLeaderLeavesTheLastVoterServing(t *testing.T) {
 			return err == nil
 		}
 	})
-	must(t, all[leader].wait(t))
-	waitFor(t, func() bool { return put(t, last, "k", "w") == nil }) // what was under way to the other is lost
+	testkit.Must(t, all[leader].wait(t))
+	testkit.Eventually(t, "the last member takes a put", func() bool { return put(t, last, "k", "w") == nil }) // what was under way to the other is lost
 	if got := get(t, last, "k"); got != "w" {
 		t.Errorf("k is %q", got)
 	}
@@ -127,7 +121,7 @@ func TestARemovedLeaderLeavesTheLastVoterServing(t *testing.T) {
 func leaderOf(t *testing.T, all []*instance) (leader int) {
 	t.Helper()
 	leader = -1
-	waitFor(t, func() bool {
+	testkit.Eventually(t, "a member leads", func() bool {
 		for i, d := range all {
 			if d.metrics(t)["etcd_server_is_leader"] == 1 {
 				leader = i

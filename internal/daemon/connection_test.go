@@ -5,14 +5,15 @@ import (
 	"time"
 
 	"golang.org/x/net/http2"
+
+	"kvd/internal/testkit"
 )
 
-// heard reads frames until one of a kind comes.
-func heard[F http2.Frame](t *testing.T, f *http2.Framer, good func(F) bool) F {
+// nextFrame reads frames until one of a kind comes.
+func nextFrame[F http2.Frame](t *testing.T, f *http2.Framer, good func(F) bool) F {
 	t.Helper()
 	for {
-		frame, err := f.ReadFrame()
-		must(t, err)
+		frame := testkit.Value(f.ReadFrame())(t)
 		if got, ok := frame.(F); ok && good(got) {
 			return got
 		}
@@ -20,21 +21,19 @@ func heard[F http2.Frame](t *testing.T, f *http2.Framer, good func(F) bool) F {
 }
 
 func TestAConnectionIsToldHowManyStreamsItMayHave(t *testing.T) {
-	a := newAuthority(t)
-	a.leaf(t, "now", "127.0.0.1")
-	d := start(t, append(secureFlags(a, t.TempDir()), "--max-concurrent-streams=3")...)
+	d, a := startSecure(t, "--max-concurrent-streams=3")
 	conn, f := greeted(t, a, d.client(t))
-	settings := heard(t, f, func(s *http2.SettingsFrame) bool { return !s.IsAck() })
+	settings := nextFrame(t, f, func(s *http2.SettingsFrame) bool { return !s.IsAck() })
 	if most, ok := settings.Value(http2.SettingMaxConcurrentStreams); !ok || most != 3 {
 		t.Errorf("%d streams, %v", most, ok)
 	}
-	must(t, f.WriteSettingsAck())
+	testkit.Must(t, f.WriteSettingsAck())
 	for id := uint32(1); id <= 9; id += 2 { // watches, which stay open
-		must(t, f.WriteHeaders(http2.HeadersFrameParam{StreamID: id, BlockFragment: headers("/etcdserverpb.Watch/Watch"), EndHeaders: true}))
+		testkit.Must(t, f.WriteHeaders(http2.HeadersFrameParam{StreamID: id, BlockFragment: headers("/etcdserverpb.Watch/Watch"), EndHeaders: true}))
 	}
 	refused := map[uint32]bool{}
 	for len(refused) < 2 {
-		r := heard(t, f, func(r *http2.RSTStreamFrame) bool { return r.ErrCode == http2.ErrCodeRefusedStream })
+		r := nextFrame(t, f, func(r *http2.RSTStreamFrame) bool { return r.ErrCode == http2.ErrCodeRefusedStream })
 		refused[r.StreamID] = true
 	}
 	if !refused[7] || !refused[9] {
@@ -44,8 +43,8 @@ func TestAConnectionIsToldHowManyStreamsItMayHave(t *testing.T) {
 }
 
 func TestWhoPingsTooOftenIsSentAway(t *testing.T) {
-	a := newAuthority(t)
-	a.leaf(t, "now", "127.0.0.1")
+	a := testkit.NewCA(t)
+	a.Issue("now")
 	for _, c := range []struct {
 		least string
 		also  []string // protocols that the client offers: a reverse proxy has its own rules for pings
@@ -53,15 +52,14 @@ func TestWhoPingsTooOftenIsSentAway(t *testing.T) {
 	}{{"1h", nil, true}, {"1ns", nil, false}, {"1h", []string{"http/1.1"}, false}} {
 		d := start(t, append(secureFlags(a, t.TempDir()), "--grpc-keepalive-min-time="+c.least)...)
 		conn, f := greeted(t, a, d.client(t), c.also...)
-		must(t, f.WriteSettingsAck())
-		must(t, f.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: headers("/etcdserverpb.Watch/Watch"), EndHeaders: true}))
+		testkit.Must(t, f.WriteSettingsAck())
+		testkit.Must(t, f.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: headers("/etcdserverpb.Watch/Watch"), EndHeaders: true}))
 		pings, away := 0, false
-		must(t, conn.SetDeadline(time.Now().Add(patience)))
+		testkit.Must(t, conn.SetDeadline(time.Now().Add(testkit.Timeout)))
 		for pings < 10 && !away {
-			must(t, f.WritePing(false, [8]byte{byte(pings)}))
+			testkit.Must(t, f.WritePing(false, [8]byte{byte(pings)}))
 			for answered := false; !answered && !away; {
-				frame, err := f.ReadFrame()
-				must(t, err)
+				frame := testkit.Value(f.ReadFrame())(t)
 				switch got := frame.(type) {
 				case *http2.PingFrame:
 					answered = got.IsAck()
@@ -75,6 +73,6 @@ func TestWhoPingsTooOftenIsSentAway(t *testing.T) {
 			t.Errorf("at least %s between pings: after %d at once, sent away: %v", c.least, pings, away)
 		}
 		conn.Close()
-		must(t, d.stop(t))
+		testkit.Must(t, d.stop(t))
 	}
 }

@@ -15,45 +15,40 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"golang.org/x/net/http2"
 	"golang.org/x/net/http2/hpack"
+
+	"kvd/internal/testkit"
 )
 
 // greetHTTP2 makes a connection that has spoken HTTP/2, and waits for the server's settings.
 func greetHTTP2(t *testing.T, network, address string) *http2.Framer {
 	t.Helper()
-	conn, err := net.Dial(network, address)
-	must(t, err)
+	conn := testkit.Value(net.Dial(network, address))(t)
 	t.Cleanup(func() { conn.Close() })
-	must(t, conn.SetDeadline(time.Now().Add(2*time.Minute)))
-	_, err = io.WriteString(conn, http2.ClientPreface)
-	must(t, err)
+	testkit.Must(t, conn.SetDeadline(time.Now().Add(2*time.Minute)))
+	testkit.Value(io.WriteString(conn, http2.ClientPreface))(t)
 	frames := http2.NewFramer(conn, conn)
-	must(t, frames.WriteSettings())
-	_, err = frames.ReadFrame()
-	must(t, err)
+	testkit.Must(t, frames.WriteSettings())
+	testkit.Value(frames.ReadFrame())(t)
 	return frames
 }
 
 func TestIdleConnectionsKeepNobodyOut(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "s")
 	d := start(t, append(flags(t.TempDir()), "--local-socket="+path)...)
-	watch, err := pb.NewWatchClient(dialRPC(t, "unix:"+path)).Watch(t.Context())
-	must(t, err)
-	must(t, watch.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte("a")}}}))
-	_, err = watch.Recv()
-	must(t, err)
+	watch := testkit.Value(pb.NewWatchClient(dialRPC(t, "unix:"+path)).Watch(t.Context()))(t)
+	testkit.Must(t, watch.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte("a")}}}))
+	testkit.Value(watch.Recv())(t)
 	oldest := greetHTTP2(t, "unix", path)
 	for range localConnections {
 		greetHTTP2(t, "unix", path)
 	}
 
-	_, err = pb.NewKVClient(dialRPC(t, "unix:"+path)).Put(t.Context(), &pb.PutRequest{Key: []byte("a")})
-	must(t, err)
+	testkit.Value(pb.NewKVClient(dialRPC(t, "unix:"+path)).Put(t.Context(), &pb.PutRequest{Key: []byte("a")}))(t)
 	if told, err := watch.Recv(); err != nil || len(told.Events) != 1 {
 		t.Errorf("the watch, whose connection is older than all, gets %v, %v", told, err)
 	}
 	for {
-		f, err := oldest.ReadFrame()
-		must(t, err)
+		f := testkit.Value(oldest.ReadFrame())(t)
 		if away, ok := f.(*http2.GoAwayFrame); ok {
 			if text := string(away.DebugData()); !strings.HasPrefix(text, "too_many_connections") {
 				t.Errorf("GOAWAY says %q", text)
@@ -64,30 +59,29 @@ func TestIdleConnectionsKeepNobodyOut(t *testing.T) {
 	if n := d.metrics(t)[`kvd_connections_evicted_total{option="local-socket"}`]; n < 3 {
 		t.Errorf("%v evictions are counted", n)
 	}
-	must(t, d.stop(t))
+	testkit.Must(t, d.stop(t))
 }
 
 func TestConnectionsWithAWatchEachKeepNobodyOut(t *testing.T) {
 	var files syscall.Rlimit
-	must(t, syscall.Getrlimit(syscall.RLIMIT_NOFILE, &files))
-	must(t, syscall.Setrlimit(syscall.RLIMIT_NOFILE, &syscall.Rlimit{Cur: 650, Max: files.Max})) // room for 400 clients
-	restore := sync.OnceFunc(func() { must(t, syscall.Setrlimit(syscall.RLIMIT_NOFILE, &files)) })
+	testkit.Must(t, syscall.Getrlimit(syscall.RLIMIT_NOFILE, &files))
+	testkit.Must(t, syscall.Setrlimit(syscall.RLIMIT_NOFILE, &syscall.Rlimit{Cur: 650, Max: files.Max})) // room for 400 clients
+	restore := sync.OnceFunc(func() { testkit.Must(t, syscall.Setrlimit(syscall.RLIMIT_NOFILE, &files)) })
 	defer restore()
 	d := start(t, flags(t.TempDir())...)
 	restore()
 	var newest *http2.Framer
 	for range 400 {
 		newest = greetHTTP2(t, "tcp", d.client(t))
-		must(t, newest.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: headers("/etcdserverpb.Watch/Watch"), EndHeaders: true}))
-		must(t, newest.WriteData(1, false, []byte("\x00\x00\x00\x00\x05\x0a\x03\x0a\x01a")))
-		heard(t, newest, func(*http2.DataFrame) bool { return true }) // it is created
+		testkit.Must(t, newest.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: headers("/etcdserverpb.Watch/Watch"), EndHeaders: true}))
+		testkit.Must(t, newest.WriteData(1, false, []byte("\x00\x00\x00\x00\x05\x0a\x03\x0a\x01a")))
+		nextFrame(t, newest, func(*http2.DataFrame) bool { return true }) // it is created
 	}
 	other := &net.Dialer{LocalAddr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, 2)}}
-	client := &http.Client{Timeout: patience, Transport: &http.Transport{DialContext: other.DialContext, DisableKeepAlives: true}}
-	answer, err := client.Get("http://" + d.client(t) + "/health")
-	must(t, err)
+	client := &http.Client{Timeout: testkit.Timeout, Transport: &http.Transport{DialContext: other.DialContext, DisableKeepAlives: true}}
+	answer := testkit.Value(client.Get("http://" + d.client(t) + "/health"))(t)
 	answer.Body.Close()
-	away := heard(t, newest, func(*http2.GoAwayFrame) bool { return true })
+	away := nextFrame(t, newest, func(*http2.GoAwayFrame) bool { return true })
 	if text := string(away.DebugData()); !strings.Contains(text, "127.0.0.1 holds most, and the limit is 400") || !strings.Contains(text, "LimitNOFILE") {
 		t.Errorf("GOAWAY says %q", text)
 	}
@@ -98,7 +92,7 @@ func TestAnswersThatNobodyReadsAreBounded(t *testing.T) {
 	d := start(t, append(flags(t.TempDir()), "--local-socket="+path, "--range-memory-bytes=1MiB")...)
 	keys := pb.NewKVClient(dialRPC(t, "unix:"+path))
 	_, err := keys.Put(t.Context(), &pb.PutRequest{Key: []byte("k"), Value: make([]byte, 1<<20)})
-	must(t, err)
+	testkit.Must(t, err)
 
 	frames := greetHTTP2(t, "unix", path) // it never opens a window
 	frames.ReadMetaHeaders = hpack.NewDecoder(4096, nil)
@@ -106,16 +100,16 @@ func TestAnswersThatNobodyReadsAreBounded(t *testing.T) {
 	for _, f := range [][2]string{
 		{":method", "POST"}, {":scheme", "http"}, {":path", "/etcdserverpb.KV/Range"}, {":authority", "x"}, {"content-type", "application/grpc"},
 	} {
-		must(t, hpack.NewEncoder(&header).WriteField(hpack.HeaderField{Name: f[0], Value: f[1], Sensitive: true}))
+		testkit.Must(t, hpack.NewEncoder(&header).WriteField(hpack.HeaderField{Name: f[0], Value: f[1], Sensitive: true}))
 	}
 	for stream := uint32(1); stream < 200; stream += 2 {
-		must(t, frames.WriteHeaders(http2.HeadersFrameParam{StreamID: stream, BlockFragment: header.Bytes(), EndHeaders: true}))
-		must(t, frames.WriteData(stream, true, []byte("\x00\x00\x00\x00\x03\x0a\x01k")))
+		testkit.Must(t, frames.WriteHeaders(http2.HeadersFrameParam{StreamID: stream, BlockFragment: header.Bytes(), EndHeaders: true}))
+		testkit.Must(t, frames.WriteData(stream, true, []byte("\x00\x00\x00\x00\x03\x0a\x01k")))
 	}
 	var told strings.Builder
 	sendLarge := sync.OnceFunc(func() {
-		must(t, frames.WriteHeaders(http2.HeadersFrameParam{StreamID: 201, BlockFragment: header.Bytes(), EndHeaders: true}))
-		must(t, frames.WriteData(201, true, append([]byte("\x00\x00\x00\x10\x03\x0a\x80\x20"), make([]byte, 4096)...)))
+		testkit.Must(t, frames.WriteHeaders(http2.HeadersFrameParam{StreamID: 201, BlockFragment: header.Bytes(), EndHeaders: true}))
+		testkit.Must(t, frames.WriteData(201, true, append([]byte("\x00\x00\x00\x10\x03\x0a\x80\x20"), make([]byte, 4096)...)))
 	})
 	for f, err := frames.ReadFrame(); err == nil; f, err = frames.ReadFrame() { // until it is closed
 		if h, ok := f.(*http2.MetaHeadersFrame); ok {
@@ -135,6 +129,6 @@ func TestAnswersThatNobodyReadsAreBounded(t *testing.T) {
 		t.Errorf("%v connections are counted", n)
 	}
 	_, err = keys.Range(t.Context(), &pb.RangeRequest{Key: []byte("k")})
-	must(t, err)
-	must(t, d.stop(t))
+	testkit.Must(t, err)
+	testkit.Must(t, d.stop(t))
 }

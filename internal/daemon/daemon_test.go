@@ -16,6 +16,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"kvd/internal/testkit"
 	"kvd/internal/vfs"
 )
 
@@ -26,18 +27,18 @@ func TestTwoMembersShareOneProcess(t *testing.T) {
 		both = append(both, start(t, flags(dir)...))
 	}
 	for i, d := range both {
-		must(t, put(t, d.dial(t), "k", dirs[i]))
+		testkit.Must(t, put(t, d.dial(t), "k", dirs[i]))
 	}
 	for i, d := range both {
 		if got := get(t, d.dial(t), "k"); got != dirs[i] {
 			t.Errorf("member %d has %q, want its own %q", i, got, dirs[i])
 		}
-		_, _, metrics := ask(t, d.url(t, "listen-metrics-urls")+"/metrics")
+		_, _, metrics := httpGet(t, d.url(t, "listen-metrics-urls")+"/metrics")
 		if !strings.Contains(metrics, "etcd_server_has_leader 1") || !strings.Contains(metrics, `version="1.2.3"`) {
 			t.Errorf("metrics of member %d:\n%s", i, metrics)
 		}
 	}
-	must(t, both[0].stop(t))
+	testkit.Must(t, both[0].stop(t))
 	if got := get(t, both[1].dial(t), "k"); got != dirs[1] {
 		t.Errorf("after the other stopped: %q", got)
 	}
@@ -51,7 +52,7 @@ func TestTwoMembersShareOneProcess(t *testing.T) {
 func TestAStartIsLoggedInEtcdsWords(t *testing.T) {
 	d := start(t, flags(t.TempDir())...)
 	d.log.wait(t, "set initial cluster version", 0) // whether before it is ready, or behind that
-	must(t, d.stop(t))
+	testkit.Must(t, d.stop(t))
 	at := -1
 	for _, message := range []string{
 		"starting local member", "now serving peer/client/metrics", "published local member to cluster through raft",
@@ -85,22 +86,22 @@ func TestHTTPIsServedAsConfigured(t *testing.T) {
 		"/debug/pprof/": 404, "/nothing": 404,
 		"/v3/kv/range": 501, "/v3beta/kv/range": 501, // as etcd refuses a GET
 	} {
-		if got, _, body := ask(t, base+path); got != want {
+		if got, _, body := httpGet(t, base+path); got != want {
 			t.Errorf("%s: %d, want %d: %s", path, got, want, body)
 		}
 	}
-	if got, _, _ := ask(t, base+"/version", func(r *http.Request) { r.Host = "evil.example" }); got != http.StatusMisdirectedRequest {
+	if got, _, _ := httpGet(t, base+"/version", func(r *http.Request) { r.Host = "evil.example" }); got != http.StatusMisdirectedRequest {
 		t.Errorf("another host: %d", got)
 	}
-	_, head, _ := ask(t, base+"/version", func(r *http.Request) { r.Header.Set("Origin", "http://page.example:8080") })
+	_, head, _ := httpGet(t, base+"/version", func(r *http.Request) { r.Header.Set("Origin", "http://page.example:8080") })
 	if got := head.Get("Access-Control-Allow-Origin"); got != "http://page.example:8080" {
 		t.Errorf("the page may not read: %q", got)
 	}
-	_, _, body := ask(t, base+"/version")
+	_, _, body := httpGet(t, base+"/version")
 	if body != `{"etcdserver":"3.7.4","etcdcluster":"3.7.0","storage":"3.7.0"}` {
 		t.Error(body)
 	}
-	_, _, body = ask(t, d.url(t, "listen-peer-urls")+"/members")
+	_, _, body = httpGet(t, d.url(t, "listen-peer-urls")+"/members")
 	if !strings.Contains(body, `"name":"n1"`) {
 		t.Error(body)
 	}
@@ -109,10 +110,10 @@ func TestHTTPIsServedAsConfigured(t *testing.T) {
 func TestProfilesAreServedWhereAskedFor(t *testing.T) {
 	for flag, want := range map[string]int{"--enable-pprof": http.StatusOK, "--log-level=debug": http.StatusNotFound} {
 		d := start(t, flags(t.TempDir(), flag)...)
-		if got, _, _ := ask(t, "http://"+d.client(t)+"/debug/pprof/"); got != want {
+		if got, _, _ := httpGet(t, "http://"+d.client(t)+"/debug/pprof/"); got != want {
 			t.Errorf("%s: %d", flag, got)
 		}
-		must(t, d.stop(t))
+		testkit.Must(t, d.stop(t))
 	}
 }
 
@@ -125,9 +126,9 @@ func TestPlainTextIsWarnedOfBeyondLoopback(t *testing.T) {
 
 func TestHTTPMayHavePortsOfItsOwn(t *testing.T) {
 	d := start(t, flags(t.TempDir(), "--listen-client-http-urls=http://127.0.0.1:0")...)
-	must(t, put(t, d.dial(t), "k", "v"))
+	testkit.Must(t, put(t, d.dial(t), "k", "v"))
 	web := field(d.log.wait(t, "serving client traffic insecurely, to this host only", 1), "address")
-	if got, _, _ := ask(t, "http://"+web+"/version"); got != http.StatusOK {
+	if got, _, _ := httpGet(t, "http://"+web+"/version"); got != http.StatusOK {
 		t.Errorf("its own port: %d", got)
 	}
 	if r, err := http.Get("http://" + d.client(t) + "/version"); err == nil {
@@ -139,34 +140,32 @@ func TestHTTPMayHavePortsOfItsOwn(t *testing.T) {
 // held keeps the database of a member locked, as another server would.
 func held(t *testing.T, dir string) (release func()) {
 	t.Helper()
-	db, err := os.OpenFile(filepath.Join(dir, "member", "snap", "db"), os.O_RDWR, 0)
-	must(t, err)
-	must(t, unix.Flock(int(db.Fd()), unix.LOCK_EX))
+	db := testkit.Value(os.OpenFile(filepath.Join(dir, "member", "snap", "db"), os.O_RDWR, 0))(t)
+	testkit.Must(t, unix.Flock(int(db.Fd()), unix.LOCK_EX))
 	t.Cleanup(func() { db.Close() })
 	return func() { db.Close() }
 }
 
 func TestMetricsAreServedBeforeTheMemberIsOpen(t *testing.T) {
 	dir := t.TempDir()
-	must(t, start(t, flags(dir)...).stop(t))
+	testkit.Must(t, start(t, flags(dir)...).stop(t))
 	release := held(t, dir)
 	port := filepath.Join(t.TempDir(), "metrics")
 	d := run(t, Inputs{Config: configured(t, flags(dir, "--listen-metrics-urls=unix://"+port)...)})
 	web := &http.Client{Transport: &http.Transport{DialContext: dialSocket(port), DisableKeepAlives: true}}
 	readyz := func() (int, string) {
-		r, err := http.NewRequestWithContext(t.Context(), http.MethodGet, "http://m/readyz", nil)
-		must(t, err)
-		status, _, body := tell(t, web, r)
+		r := testkit.Value(http.NewRequestWithContext(t.Context(), http.MethodGet, "http://m/readyz", nil))(t)
+		status, _, body := roundTrip(t, web, r)
 		return status, body
 	}
-	waitFor(t, func() bool {
+	testkit.Eventually(t, "the metrics port is open", func() bool {
 		conn, err := net.Dial("unix", port)
 		if err == nil {
 			conn.Close()
 		}
 		return err == nil
 	})
-	waitFor(t, func() bool {
+	testkit.Eventually(t, "the start tells how far it is", func() bool {
 		status, body := readyz()
 		return status == http.StatusServiceUnavailable && strings.Contains(body, "not open yet: opening the database")
 	})
@@ -179,15 +178,15 @@ func TestMetricsAreServedBeforeTheMemberIsOpen(t *testing.T) {
 
 func TestAStopDuringTheStartIsNoFailure(t *testing.T) {
 	dir := t.TempDir()
-	must(t, start(t, flags(dir)...).stop(t))
+	testkit.Must(t, start(t, flags(dir)...).stop(t))
 	held(t, dir)
 	manager, notifier := newManager(t)
 	d := run(t, Inputs{Config: configured(t, flags(dir)...), Notifier: notifier})
 	manager.expect(t, "STATUS=opening the database", "")
 	manager.expect(t, "EXTEND_TIMEOUT_USEC=", "")
 	began := time.Now()
-	must(t, d.stop(t))
-	if took := time.Since(began); took > openGrace+patience/4 {
+	testkit.Must(t, d.stop(t))
+	if took := time.Since(began); took > openGrace+testkit.Timeout/4 {
 		t.Errorf("it took %v", took)
 	}
 	manager.expect(t, "STOPPING=1", "")
@@ -208,12 +207,12 @@ func TestTheServiceManagerIsToldInOrder(t *testing.T) {
 			t.Errorf("nothing of %q in %q", part, manager.heard)
 		}
 	}
-	must(t, put(t, d.dial(t), "k", "v"))
+	testkit.Must(t, put(t, d.dial(t), "k", "v"))
 	manager.expect(t, "STATUS=leader", "revision 2") // without being asked
 	d.reload <- Reload{Config: configured(t, flags("elsewhere", "--log-level=warn")...)}
 	manager.expect(t, "RELOADING=1\nMONOTONIC_USEC=", "")
 	manager.expect(t, "READY=1", "STATUS=leader")
-	must(t, d.stop(t))
+	testkit.Must(t, d.stop(t))
 	manager.expect(t, "STOPPING=1", "")
 	manager.expect(t, "STATUS=stopping: replica", "")
 	manager.expect(t, "STATUS=stopping: closing log and database", "")
@@ -286,7 +285,7 @@ func TestAFailedSyncEndsItWithoutAnAcknowledgement(t *testing.T) {
 	d := run(t, Inputs{Config: configured(t, flags(dir)...), Files: brittle{broken: broken}, Notifier: notifier})
 	d.ready(t)
 	c := d.dial(t)
-	must(t, put(t, c, "before", "v"))
+	testkit.Must(t, put(t, c, "before", "v"))
 	acknowledged := make(chan error, 8)
 	broken.Store(true)
 	for range cap(acknowledged) {
@@ -316,7 +315,7 @@ func TestAStopThatCannotWriteIsAFailure(t *testing.T) {
 	broken := &atomic.Bool{}
 	d := run(t, Inputs{Config: configured(t, flags(t.TempDir())...), Files: brittle{broken: broken}})
 	d.ready(t)
-	must(t, put(t, d.dial(t), "k", "v"))
+	testkit.Must(t, put(t, d.dial(t), "k", "v"))
 	broken.Store(true) // the log has a commit index left to write
 	if err := d.stop(t); !errors.Is(err, unix.EIO) {
 		t.Errorf("%v", err)
@@ -329,17 +328,16 @@ func TestForceNewClusterFreesAMember(t *testing.T) {
 	trio := "--initial-cluster=n1=http://127.0.0.1:2,n2=http://127.0.0.1:3,n3=http://127.0.0.1:4"
 	d := run(t, Inputs{Config: configured(t, flags(dir, trio)...)})
 	d.log.wait(t, "now serving peer/client/metrics", 0)
-	must(t, d.stop(t))
+	testkit.Must(t, d.stop(t))
 	for range 2 { // the option may stay
 		d = start(t, flags(dir, trio, "--force-new-cluster")...)
 		c := d.dial(t)
-		must(t, put(t, c, "k", "v"))
-		list, err := c.MemberList(t.Context())
-		must(t, err)
+		testkit.Must(t, put(t, c, "k", "v"))
+		list := testkit.Value(c.MemberList(t.Context()))(t)
 		if len(list.Members) != 1 || list.Members[0].PeerURLs[0] != "http://127.0.0.1:2" || list.Members[0].Name != "n1" {
 			t.Errorf("members %v", list.Members)
 		}
-		must(t, d.stop(t))
+		testkit.Must(t, d.stop(t))
 	}
 	d = start(t, flags(dir)...)
 	if got := get(t, d.dial(t), "k"); got != "v" {

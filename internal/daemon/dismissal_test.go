@@ -18,14 +18,14 @@ import (
 	"google.golang.org/grpc/peer"
 
 	signing "kvd/internal/authority"
+	"kvd/internal/testkit"
 )
 
 // shows returns the TLS of who has a copy of a member's files.
 func (m *securedMember) shows(t *testing.T, cert string) *tls.Config {
 	t.Helper()
 	dir := filepath.Join(m.dir, signing.TLSDirectory)
-	own, err := tls.LoadX509KeyPair(filepath.Join(dir, cert), filepath.Join(dir, signing.KeyFile))
-	must(t, err)
+	own := testkit.Value(tls.LoadX509KeyPair(filepath.Join(dir, cert), filepath.Join(dir, signing.KeyFile)))(t)
 	return &tls.Config{Certificates: []tls.Certificate{own}, InsecureSkipVerify: true}
 }
 
@@ -35,13 +35,11 @@ type heldOpen []net.Conn
 // hold makes a connection that has been answered, and has no reason to end.
 func hold(t *testing.T, address string, as *tls.Config) net.Conn {
 	t.Helper()
-	conn, err := tls.Dial("tcp", address, as)
-	must(t, err)
+	conn := testkit.Value(tls.Dial("tcp", address, as))(t)
 	t.Cleanup(func() { conn.Close() })
-	must(t, conn.SetDeadline(time.Now().Add(patience)))
+	testkit.Must(t, conn.SetDeadline(time.Now().Add(testkit.Timeout)))
 	fmt.Fprint(conn, "GET /version HTTP/1.1\r\nHost: x\r\n\r\n")
-	_, err = conn.Read(make([]byte, 1))
-	must(t, err)
+	testkit.Value(conn.Read(make([]byte, 1)))(t)
 	return conn
 }
 
@@ -54,7 +52,7 @@ func (m *securedMember) holdAsMember(t *testing.T, other *securedMember) heldOpe
 func (h heldOpen) areEnded(t *testing.T) {
 	t.Helper()
 	for i, conn := range h {
-		must(t, conn.SetDeadline(time.Now().Add(patience)))
+		testkit.Must(t, conn.SetDeadline(time.Now().Add(testkit.Timeout)))
 		if _, err := io.Copy(io.Discard, conn); errors.Is(err, os.ErrDeadlineExceeded) {
 			t.Errorf("connection %d goes on", i)
 		}
@@ -64,27 +62,22 @@ func (h heldOpen) areEnded(t *testing.T) {
 func TestAProgramThatRenewsItsCertificateLosesNoCallWhenTheFirstExpires(t *testing.T) {
 	t.Parallel() // it waits most of the time
 	c := startSecured(t)
-	a, err := signing.Open(c[0].files)
-	must(t, err)
+	a := testkit.Value(signing.Open(c[0].files))(t)
 	key, text, err := signing.NewKey()
-	must(t, err)
+	testkit.Must(t, err)
 	renewed := c.program(t, "app")
-	made, err := a.SignClient(key.Public(), "app", 10*time.Second)
-	must(t, err)
-	first, err := tls.X509KeyPair(made.Certificate, text)
-	must(t, err)
+	made := testkit.Value(a.SignClient(key.Public(), "app", 10*time.Second))(t)
+	first := testkit.Value(tls.X509KeyPair(made.Certificate, text))(t)
 	forgotten := hold(t, c[1].client, &tls.Config{Certificates: []tls.Certificate{first}, RootCAs: renewed.RootCAs})
 
 	shown := make(chan *tls.Certificate, 1)
 	shown <- &first
-	conn, err := grpc.NewClient(c[1].client, grpc.WithTransportCredentials(credentials.NewTLS(renewing(renewed.RootCAs, shown, &renewed.Certificates[0]))))
-	must(t, err)
+	conn := testkit.Value(grpc.NewClient(c[1].client, grpc.WithTransportCredentials(credentials.NewTLS(renewing(renewed.RootCAs, shown, &renewed.Certificates[0])))))(t)
 	defer conn.Close()
 	from := map[string]bool{}
-	waitLong(t, "the program calls by another connection", func() bool {
+	testkit.Within(t, firstLife, "the program calls by another connection", func() bool {
 		var by peer.Peer
-		_, err := pb.NewKVClient(conn).Put(t.Context(), &pb.PutRequest{Key: []byte("k")}, grpc.Peer(&by))
-		must(t, err)
+		testkit.Value(pb.NewKVClient(conn).Put(t.Context(), &pb.PutRequest{Key: []byte("k")}, grpc.Peer(&by)))(t)
 		from[by.LocalAddr.String()] = true
 		return len(from) > 1
 	})

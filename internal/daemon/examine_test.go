@@ -1,26 +1,23 @@
 package daemon
 
 import (
-	"crypto/x509"
 	"encoding/pem"
 	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 	"time"
 
 	"kvd/internal/config"
+	"kvd/internal/testkit"
 )
 
 // examined are the faults and the warnings of a configuration, as one text.
 func examined(t *testing.T, args ...string) (faults, warnings string) {
 	t.Helper()
 	dir := t.TempDir()
-	c, err := config.Load(flags(dir, args...), nil, os.ReadFile)
-	must(t, err)
+	c := testkit.Value(config.Load(flags(dir, args...), nil, os.ReadFile))(t)
 	found := Examine(c)
-	left, err := os.ReadDir(dir)
-	must(t, err)
+	left := testkit.Value(os.ReadDir(dir))(t)
 	if len(left) > 0 {
 		t.Errorf("an examination left %v", left)
 	}
@@ -28,13 +25,13 @@ func examined(t *testing.T, args ...string) (faults, warnings string) {
 }
 
 func TestTheCheckFindsWhatAStartIsRefusedFor(t *testing.T) {
-	a := newAuthority(t)
-	a.leaf(t, "one", "127.0.0.1")
-	a.leaf(t, "two", "127.0.0.1")
-	locked := filepath.Join(a.dir, "locked.key")
-	must(t, os.WriteFile(locked, pem.EncodeToMemory(&pem.Block{Type: "ENCRYPTED PRIVATE KEY", Bytes: []byte("x")}), 0o600))
+	a := testkit.NewCA(t)
+	a.Issue("one")
+	a.Issue("two")
+	locked := a.File("locked.key")
+	testkit.Must(t, os.WriteFile(locked, pem.EncodeToMemory(&pem.Block{Type: "ENCRYPTED PRIVATE KEY", Bytes: []byte("x")}), 0o600))
 	pair := func(cert, key string) []string {
-		return []string{"--listen-client-urls=https://127.0.0.1:0", "--cert-file=" + a.path(cert), "--key-file=" + a.path(key)}
+		return []string{"--listen-client-urls=https://127.0.0.1:0", "--cert-file=" + a.File(cert), "--key-file=" + a.File(key)}
 	}
 	for _, c := range []struct {
 		args []string
@@ -69,7 +66,7 @@ func TestTheCheckFindsAMissingBackupKey(t *testing.T) {
 func TestTheCheckLeavesCredentialsToTheService(t *testing.T) {
 	c, err := config.LoadForTools(flags(t.TempDir(), "--listen-client-urls=https://127.0.0.1:0", "--cert-file=credential:c", "--key-file=credential:k",
 		"--auth-token=jwt,sign-method=RS256,pub-key=credential:p,priv-key=credential:q"), nil, os.ReadFile)
-	must(t, err)
+	testkit.Must(t, err)
 	if faults := Examine(c); len(faults) > 0 {
 		t.Error(faults)
 	}
@@ -77,11 +74,10 @@ func TestTheCheckLeavesCredentialsToTheService(t *testing.T) {
 
 // A member starts with a certificate that has expired, and nobody connects to it.
 func TestTheCheckWarnsOfWhatHasExpired(t *testing.T) {
-	a := newAuthority(t)
-	a.valid = -time.Minute
-	a.sign(t, "old", &x509.Certificate{})
-	faults, warnings := examined(t, "--listen-client-urls=https://127.0.0.1:0", "--cert-file="+a.path("old.crt"), "--key-file="+a.path("old.key"))
-	if faults != "" || !strings.Contains(warnings, "has expired: "+a.path("old.crt")) {
+	a := testkit.NewCA(t)
+	a.Issue("old", testkit.Valid(-time.Hour, -time.Minute))
+	faults, warnings := examined(t, "--listen-client-urls=https://127.0.0.1:0", "--cert-file="+a.File("old.crt"), "--key-file="+a.File("old.key"))
+	if faults != "" || !strings.Contains(warnings, "has expired: "+a.File("old.crt")) {
 		t.Errorf("faults %q, warnings %q", faults, warnings)
 	}
 }

@@ -5,6 +5,8 @@ import (
 	"os/user"
 	"path/filepath"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 func TestRootSeesFilesAsAnotherUser(t *testing.T) {
@@ -16,13 +18,13 @@ func TestRootSeesFilesAsAnotherUser(t *testing.T) {
 		t.Skip(err)
 	}
 	file := filepath.Join(t.TempDir(), "key")
-	must(t, os.WriteFile(file, nil, 0o600))
-	must(t, seenBy(nobody, func() { _, err = os.ReadFile(file) }))
+	testkit.Must(t, os.WriteFile(file, nil, 0o600))
+	testkit.Must(t, seenBy(nobody, func() { _, err = os.ReadFile(file) }))
 	if !os.IsPermission(err) {
 		t.Errorf("nobody reads a key of root's: %v", err)
 	}
 	for range 100 { // on whichever thread
 		_, err := os.ReadFile(file)
-		must(t, err)
+		testkit.Must(t, err)
 	}
 }

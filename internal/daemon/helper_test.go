@@ -20,23 +20,13 @@ import (
 	"kvd/internal/config"
 	"kvd/internal/logging"
 	"kvd/internal/sd"
+	"kvd/internal/testkit"
 )
-
-// patience is how long a test waits for what must happen.
-const patience = 2 * time.Minute
-
-func must(t testing.TB, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
 
 // configured is a configuration of flags alone.
 func configured(t testing.TB, args ...string) *config.Config {
 	t.Helper()
-	c, err := config.Load(args, nil, func(string) ([]byte, error) { return nil, os.ErrNotExist })
-	must(t, err)
+	c := testkit.Value(config.Load(args, nil, func(string) ([]byte, error) { return nil, os.ErrNotExist }))(t)
 	return c
 }
 
@@ -90,7 +80,7 @@ func (r *records) find(message string, n int) (slog.Record, bool, <-chan struct{
 // wait waits for the n-th record with a message.
 func (r *records) wait(t testing.TB, message string, n int) slog.Record {
 	t.Helper()
-	limit := time.After(patience)
+	limit := time.After(testkit.Timeout)
 	for {
 		rec, ok, grown := r.find(message, n)
 		if ok {
@@ -185,7 +175,7 @@ func (d *instance) wait(t testing.TB) error {
 	select {
 	case <-d.ended:
 		return d.err
-	case <-time.After(patience):
+	case <-time.After(testkit.Timeout):
 		t.Fatalf("it does not end\n%s", d.log)
 		return nil
 	}
@@ -210,15 +200,14 @@ func (d *instance) dial(t testing.TB) *clientv3.Client {
 
 func dial(t testing.TB, address string) *clientv3.Client {
 	t.Helper()
-	c, err := clientv3.New(clientv3.Config{Endpoints: []string{address}, Logger: zap.NewNop(), DialTimeout: patience})
-	must(t, err)
+	c := testkit.Value(clientv3.New(clientv3.Config{Endpoints: []string{address}, Logger: zap.NewNop(), DialTimeout: testkit.Timeout}))(t)
 	t.Cleanup(func() { c.Close() })
 	return c
 }
 
 func put(t testing.TB, c *clientv3.Client, key, value string) error {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	ctx, cancel := context.WithTimeout(t.Context(), testkit.Timeout)
 	defer cancel()
 	_, err := c.Put(ctx, key, value)
 	return err
@@ -226,36 +215,32 @@ func put(t testing.TB, c *clientv3.Client, key, value string) error {
 
 func get(t testing.TB, c *clientv3.Client, key string) string {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	ctx, cancel := context.WithTimeout(t.Context(), testkit.Timeout)
 	defer cancel()
-	r, err := c.Get(ctx, key)
-	must(t, err)
+	r := testkit.Value(c.Get(ctx, key))(t)
 	if len(r.Kvs) == 0 {
 		return ""
 	}
 	return string(r.Kvs[0].Value)
 }
 
-// ask makes a plain request; more may change it.
-func ask(t testing.TB, url string, more ...func(*http.Request)) (status int, head http.Header, body string) {
+// httpGet makes a plain request; more may change it.
+func httpGet(t testing.TB, url string, more ...func(*http.Request)) (status int, head http.Header, body string) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	ctx, cancel := context.WithTimeout(t.Context(), testkit.Timeout)
 	defer cancel()
-	r, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
-	must(t, err)
+	r := testkit.Value(http.NewRequestWithContext(ctx, http.MethodGet, url, nil))(t)
 	for _, change := range more {
 		change(r)
 	}
-	return tell(t, http.DefaultClient, r)
+	return roundTrip(t, http.DefaultClient, r)
 }
 
-func tell(t testing.TB, c *http.Client, r *http.Request) (status int, head http.Header, body string) {
+func roundTrip(t testing.TB, c *http.Client, r *http.Request) (status int, head http.Header, body string) {
 	t.Helper()
-	answer, err := c.Do(r)
-	must(t, err)
+	answer := testkit.Value(c.Do(r))(t)
 	defer answer.Body.Close()
-	b, err := io.ReadAll(answer.Body)
-	must(t, err)
+	b := testkit.Value(io.ReadAll(answer.Body))(t)
 	return answer.StatusCode, answer.Header, string(b)
 }
 
@@ -271,7 +256,7 @@ type manager struct {
 func socketDir(t testing.TB) string {
 	t.Helper()
 	dir, err := os.MkdirTemp("", "kvd-") //nolint:usetesting // TempDir has the name
-	must(t, err)
+	testkit.Must(t, err)
 	t.Cleanup(func() { os.RemoveAll(dir) })
 	return dir
 }
@@ -280,8 +265,7 @@ func socketDir(t testing.TB) string {
 func newManager(t *testing.T) (*manager, sd.Notifier) {
 	t.Helper()
 	path := filepath.Join(socketDir(t), "notify")
-	conn, err := net.ListenUnixgram("unixgram", &net.UnixAddr{Name: path, Net: "unixgram"})
-	must(t, err)
+	conn := testkit.Value(net.ListenUnixgram("unixgram", &net.UnixAddr{Name: path, Net: "unixgram"}))(t)
 	m := &manager{conn: conn, told: make(chan string, 10_000)}
 	done := make(chan struct{})
 	go func() {
@@ -303,7 +287,7 @@ func newManager(t *testing.T) (*manager, sd.Notifier) {
 // expect waits for a notice that begins with one text and has the other.
 func (m *manager) expect(t testing.TB, begin, part string) string {
 	t.Helper()
-	limit := time.After(patience)
+	limit := time.After(testkit.Timeout)
 	for {
 		select {
 		case text := <-m.told:
@@ -333,23 +317,8 @@ func dialSocket(path string) func(context.Context, string, string) (net.Conn, er
 	}
 }
 
-// waitFor looks until something is so.
-func waitFor(t testing.TB, is func() bool) {
-	t.Helper()
-	look := time.NewTicker(5 * time.Millisecond)
-	defer look.Stop()
-	for limit := time.After(patience); !is(); {
-		select {
-		case <-look.C:
-		case <-limit:
-			t.Fatal("it never came to be")
-		}
-	}
-}
-
 func read(t testing.TB, path string) string {
 	t.Helper()
-	b, err := os.ReadFile(path)
-	must(t, err)
+	b := testkit.Value(os.ReadFile(path))(t)
 	return string(b)
 }

@@ -10,8 +10,8 @@ import (
 	"testing"
 
 	"kvd/internal/config"
-	"kvd/internal/freeport"
 	"kvd/internal/offline"
+	"kvd/internal/testkit"
 	"kvd/internal/upkeep"
 )
 
@@ -24,7 +24,7 @@ type threeHosts struct {
 func newThreeHosts(t *testing.T) *threeHosts {
 	h := &threeHosts{token: "token"}
 	for range 3 {
-		h.urls, h.dirs = append(h.urls, "http://"+freeport.Address(t)), append(h.dirs, t.TempDir())
+		h.urls, h.dirs = append(h.urls, "http://"+testkit.FreeAddress(t)), append(h.dirs, t.TempDir())
 	}
 	return h
 }
@@ -58,7 +58,7 @@ func (h *threeHosts) start(t *testing.T, which ...int) (all []*instance) {
 
 func (h *threeHosts) wipe(t *testing.T, i int) {
 	t.Helper()
-	must(t, os.RemoveAll(filepath.Join(h.dirs[i], "member")))
+	testkit.Must(t, os.RemoveAll(filepath.Join(h.dirs[i], "member")))
 }
 
 func (h *threeHosts) restore(t *testing.T, file string, bump uint64, which ...int) {
@@ -66,26 +66,23 @@ func (h *threeHosts) restore(t *testing.T, file string, bump uint64, which ...in
 	for _, i := range which {
 		h.wipe(t, i)
 		r := offline.Restore{Snapshot: file, Member: identityOptions(h.config(t, i)), Bump: bump}
-		_, err := r.Run(t.Context(), offline.Options{})
-		must(t, err)
+		testkit.Value(r.Run(t.Context(), offline.Options{}))(t)
 	}
 }
 
 func writeKey(t *testing.T, d *instance, key string) {
 	t.Helper()
 	c := d.dial(t)
-	waitFor(t, func() bool { return put(t, c, key, "v") == nil }) // on a busy machine leaders change
+	testkit.Eventually(t, "a put succeeds", func() bool { return put(t, c, key, "v") == nil }) // on a busy machine leaders change
 }
 
 func saveSnapshot(t *testing.T, d *instance) string {
 	t.Helper()
-	from, err := d.dial(t).Snapshot(t.Context())
-	must(t, err)
+	from := testkit.Value(d.dial(t).Snapshot(t.Context()))(t)
 	defer from.Close()
-	content, err := io.ReadAll(from)
-	must(t, err)
+	content := testkit.Value(io.ReadAll(from))(t)
 	path := filepath.Join(t.TempDir(), "snapshot.db")
-	must(t, os.WriteFile(path, content, 0o600))
+	testkit.Must(t, os.WriteFile(path, content, 0o600))
 	return path
 }
 
@@ -101,7 +98,7 @@ func foreignSnapshot(t *testing.T) string {
 func stopAll(t *testing.T, all []*instance) {
 	t.Helper()
 	for _, d := range all {
-		must(t, d.stop(t))
+		testkit.Must(t, d.stop(t))
 	}
 }
 
@@ -150,7 +147,7 @@ func TestARestoredMemberDoesNotJoinALivingCluster(t *testing.T) {
 	h := newThreeHosts(t)
 	all := h.start(t, 0, 1, 2)
 	writeKey(t, all[0], "k")
-	must(t, all[2].stop(t))
+	testkit.Must(t, all[2].stop(t))
 
 	h.restore(t, foreignSnapshot(t), 1_000_000_000, 2)
 	if err := h.run(t, 2).wait(t); !errors.Is(err, upkeep.ErrHistory) || !MustReplace(err) || !strings.Contains(err.Error(), "kvd member rejoin") {
@@ -159,8 +156,8 @@ func TestARestoredMemberDoesNotJoinALivingCluster(t *testing.T) {
 
 	h.restore(t, saveSnapshot(t, all[0]), 1_000_000_000, 2) // which gives it other IDs
 	apart := h.run(t, 2)
-	waitFor(t, func() bool { return apart.log.has("members that do not belong together") })
-	must(t, apart.stop(t))
+	testkit.Eventually(t, "it warns", func() bool { return apart.log.has("members that do not belong together") })
+	testkit.Must(t, apart.stop(t))
 
 	h.wipe(t, 2) // as both say; then only the others know where they are
 	members, err := AskInitialCluster(t.Context(), h.config(t, 2), 0)
@@ -213,7 +210,7 @@ func TestAClusterIsReplacedInPlaceMemberByMember(t *testing.T) {
 	writeKey(t, all[0], "old")
 	h.token = "another"
 	for i := range all {
-		must(t, all[i].stop(t))
+		testkit.Must(t, all[i].stop(t))
 		h.wipe(t, i)
 		all[i] = h.run(t, i)
 		all[i].log.wait(t, serving, 0)
@@ -255,21 +252,20 @@ func TestOptionsThatTheDataOverrulesAreWarnedOf(t *testing.T) {
 	if said := checked(h.config(t, 0)); first.log.has(alone) || !strings.Contains(said, alone) {
 		t.Errorf("beside the member that runs the check says %q", said)
 	}
-	must(t, first.stop(t))
+	testkit.Must(t, first.stop(t))
 	again := h.start(t, 0)[0]
 	if !again.log.has(alone) {
 		t.Error("the start does not warn")
 	}
-	_, err := again.dial(t).MemberAdd(t.Context(), h.urls[1:2])
-	must(t, err)
+	testkit.Value(again.dial(t).MemberAdd(t.Context(), h.urls[1:2]))(t)
 	if said := checked(h.config(t, 0)); strings.Contains(said, alone) {
 		t.Errorf("of a cluster that has grown the check says %q", said)
 	}
-	must(t, again.stop(t))
+	testkit.Must(t, again.stop(t))
 
 	// The package was purged: the settings are gone, the data and the certificates are not.
-	must(t, os.Mkdir(filepath.Join(h.dirs[0], "tls"), 0o700))
-	must(t, os.WriteFile(filepath.Join(h.dirs[0], "tls", "peer.crt"), nil, 0o600))
+	testkit.Must(t, os.Mkdir(filepath.Join(h.dirs[0], "tls"), 0o700))
+	testkit.Must(t, os.WriteFile(filepath.Join(h.dirs[0], "tls", "peer.crt"), nil, 0o600))
 	purged := run(t, Inputs{Config: configured(t, flags(h.dirs[0])...)})
 	purged.log.wait(t, serving, 0)
 	const lost = "the configuration has none of its settings"

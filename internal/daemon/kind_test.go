@@ -7,6 +7,7 @@ import (
 
 	"kvd/internal/config"
 	"kvd/internal/datadir"
+	"kvd/internal/testkit"
 )
 
 // TestWhatTheDirectoryHoldsDecides, and the option where it holds nothing.
@@ -25,9 +26,7 @@ func TestWhatTheDirectoryHoldsDecides(t *testing.T) {
 		c := &config.Config{}
 		c.Member.DataDir, c.Proxy.Mode = t.TempDir(), test.mode
 		if test.holds != "" {
-			if err := os.Mkdir(filepath.Join(c.Member.DataDir, test.holds), 0o700); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Must(t, os.Mkdir(filepath.Join(c.Member.DataDir, test.holds), 0o700))
 		}
 		if got, err := KindOf(c); got != test.want || err != nil {
 			t.Errorf("a directory with %q and proxy = %q: kind %d, %v, want %d", test.holds, test.mode, got, err, test.want)

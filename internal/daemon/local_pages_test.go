@@ -8,6 +8,8 @@ import (
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
+
+	"kvd/internal/testkit"
 )
 
 // walkLocalPages calls visit with each page that a member can have.
@@ -24,9 +26,8 @@ func TestNoLocalPageServesWhoIsNoAdministrator(t *testing.T) {
 	m := c[0]
 	web := &http.Client{Transport: &http.Transport{TLSClientConfig: c.program(t, "root"), DisableKeepAlives: true}}
 	walkLocalPages(func(method, path string) {
-		r, err := http.NewRequestWithContext(t.Context(), method, "https://"+m.client+path, nil)
-		must(t, err)
-		if status, _, _ := tell(t, web, r); status != http.StatusNotFound {
+		r := testkit.Value(http.NewRequestWithContext(t.Context(), method, "https://"+m.client+path, nil))(t)
+		if status, _, _ := roundTrip(t, web, r); status != http.StatusNotFound {
 			t.Errorf("%s %s on the port for clients: %d", method, path, status)
 		}
 		_, said := m.administer(t, method, path, "{}")
@@ -36,15 +37,11 @@ func TestNoLocalPageServesWhoIsNoAdministrator(t *testing.T) {
 		}
 	})
 
-	client, err := clientv3.New(clientv3.Config{Endpoints: []string{"unix://" + filepath.Join(m.dir, "s")}, Logger: zap.NewNop()})
-	must(t, err)
+	client := testkit.Value(clientv3.New(clientv3.Config{Endpoints: []string{"unix://" + filepath.Join(m.dir, "s")}, Logger: zap.NewNop()}))(t)
 	defer client.Close()
-	_, err = client.UserAddWithOptions(t.Context(), "root", "", &clientv3.UserAddOptions{NoPassword: true})
-	must(t, err)
-	_, err = client.UserGrantRole(t.Context(), "root", "root")
-	must(t, err)
-	_, err = client.AuthEnable(t.Context())
-	must(t, err)
+	testkit.Value(client.UserAddWithOptions(t.Context(), "root", "", &clientv3.UserAddOptions{NoPassword: true}))(t)
+	testkit.Value(client.UserGrantRole(t.Context(), "root", "root"))(t)
+	testkit.Value(client.AuthEnable(t.Context()))(t)
 	walkLocalPages(func(method, path string) {
 		if status, said := m.administer(t, method, path, "{}"); status != http.StatusForbidden {
 			t.Errorf("%s %s while authentication is on: %d %s", method, path, status, said)

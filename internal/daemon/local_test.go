@@ -15,12 +15,12 @@ import (
 	"google.golang.org/grpc/status"
 
 	"kvd/internal/credential"
+	"kvd/internal/testkit"
 )
 
 func dialRPC(t *testing.T, target string) *grpc.ClientConn {
 	t.Helper()
-	conn, err := grpc.NewClient(target, grpc.WithTransportCredentials(insecure.NewCredentials()))
-	must(t, err)
+	conn := testkit.Value(grpc.NewClient(target, grpc.WithTransportCredentials(insecure.NewCredentials())))(t)
 	t.Cleanup(func() { conn.Close() })
 	return conn
 }
@@ -55,11 +55,11 @@ func TestAUserOfThisHostNeedsNoPassword(t *testing.T) {
 			}
 			web := &http.Client{Transport: &http.Transport{DialContext: dialSocket(path), DisableKeepAlives: true}}
 			r, err := http.NewRequestWithContext(t.Context(), http.MethodGet, "http://localhost/health", nil)
-			must(t, err)
-			if code, _, body := tell(t, web, r); code != http.StatusOK {
+			testkit.Must(t, err)
+			if code, _, body := roundTrip(t, web, r); code != http.StatusOK {
 				t.Errorf("its health is %d %s", code, body)
 			}
-			must(t, d.stop(t))
+			testkit.Must(t, d.stop(t))
 			if _, err := os.Stat(path); !os.IsNotExist(err) {
 				t.Errorf("the socket stays: %v", err)
 			}
@@ -76,13 +76,13 @@ func TestOpenConnectionsFollowAReloadOfSystemUsers(t *testing.T) {
 	conn := dialRPC(t, "unix:"+path)
 	usersOf(t, conn)
 	watch, err := pb.NewWatchClient(conn).Watch(t.Context())
-	must(t, err)
+	testkit.Must(t, err)
 	watchZ := func() error {
 		watch.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte("z")}}})
 		_, err := watch.Recv()
 		return err
 	}
-	must(t, watchZ())
+	testkit.Must(t, watchZ())
 	for i, c := range []struct {
 		user, changed string
 		code          codes.Code
@@ -96,7 +96,7 @@ func TestOpenConnectionsFollowAReloadOfSystemUsers(t *testing.T) {
 		}
 	}
 	_, err = pb.NewKVClient(dialRPC(t, "unix:"+path)).Put(t.Context(), &pb.PutRequest{Key: []byte("z")})
-	says(t, "a new connection", err, codes.PermissionDenied, denied)
+	wantStatus(t, "a new connection", err, codes.PermissionDenied, denied)
 }
 
 func TestASocketThatNobodyAskedForFailsNoStart(t *testing.T) {
@@ -124,8 +124,7 @@ func TestTheMembersOwnUserIsRootWhereTheClusterSignsCertificates(t *testing.T) {
 	} {
 		in := configured(t, append(flags(dir), c.flag)...)
 		in.PeerTLS.CertFile = c.certificate
-		users, err := credential.ParseSystemUsers(systemUsers(in, self))
-		must(t, err)
+		users := testkit.Value(credential.ParseSystemUsers(systemUsers(in, self)))(t)
 		if got := users.Find(self); got != c.want || users.Find(0) != "root" || users.Find(self+1) != "" {
 			t.Errorf("with %s and %s it is %q, want %q", c.certificate, c.flag, got, c.want)
 		}

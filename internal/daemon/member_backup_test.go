@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"kvd/internal/backup"
-	"kvd/internal/freeport"
+	"kvd/internal/testkit"
 )
 
 // TestAStopSendsWhatIsMissingInTheBackup: a member that is alone has nobody who would send what it has written in
@@ -16,27 +16,23 @@ func TestAStopSendsWhatIsMissingInTheBackup(t *testing.T) {
 	dir := t.TempDir()
 	target := "file://" + t.TempDir()
 	key := t.TempDir() + "/key"
-	must(t, os.WriteFile(key, []byte(strings.Repeat("5a", 32)), 0o600))
-	keys, err := backup.ReadKeys(key)
-	must(t, err)
+	testkit.Must(t, os.WriteFile(key, []byte(strings.Repeat("5a", 32)), 0o600))
+	keys := testkit.Value(backup.ReadKeys(key))(t)
 	begins := "this member sends the backup, from a snapshot on"
 	for revision := int64(2); ; revision++ {
 		d := start(t, flags(dir, "--backup="+target, "--backup-key-file="+key)...)
 		d.log.wait(t, begins, 0)
-		waitFor(t, func() bool {
+		testkit.Eventually(t, "the backup has a snapshot", func() bool {
 			h, err := backup.Open(t.Context(), target, keys)
 			return err == nil && len(h.Generations) == 1 && len(h.Generations[0].Snapshots) == 1
 		})
-		must(t, put(t, d.dial(t), "key", "of the last moment"))
+		testkit.Must(t, put(t, d.dial(t), "key", "of the last moment"))
 		began := time.Now()
-		must(t, d.stop(t))
+		testkit.Must(t, d.stop(t))
 		took := time.Since(began)
-		h, err := backup.Open(t.Context(), target, keys)
-		must(t, err)
-		plan, err := h.Plan(t.Context(), backup.PointInTime{})
-		must(t, err)
-		made, err := plan.Rebuild(t.Context(), t.TempDir()+"/db", nil)
-		must(t, err)
+		h := testkit.Value(backup.Open(t.Context(), target, keys))(t)
+		plan := testkit.Value(h.Plan(t.Context(), backup.PointInTime{}))(t)
+		made := testkit.Value(plan.Rebuild(t.Context(), t.TempDir()+"/db", nil))(t)
 		if made.Revision == revision {
 			return
 		}
@@ -54,33 +50,33 @@ func TestMissingCredentialsHoldUpTheBackupAlone(t *testing.T) {
 	}
 	t.Setenv("HOME", t.TempDir())
 	t.Setenv("AWS_SHARED_CREDENTIALS_FILE", t.TempDir()+"/none")
-	d := start(t, flags(t.TempDir(), "--backup=s3://bucket/prefix?endpoint=http://"+freeport.Address(t))...)
-	must(t, put(t, d.dial(t), "key", "value"))
-	waitFor(t, func() bool { return strings.Contains(d.log.String(), "AWS_SHARED_CREDENTIALS_FILE") })
-	must(t, d.stop(t))
+	d := start(t, flags(t.TempDir(), "--backup=s3://bucket/prefix?endpoint=http://"+testkit.FreeAddress(t))...)
+	testkit.Must(t, put(t, d.dial(t), "key", "value"))
+	testkit.Eventually(t, "the log names the credentials", func() bool { return strings.Contains(d.log.String(), "AWS_SHARED_CREDENTIALS_FILE") })
+	testkit.Must(t, d.stop(t))
 }
 
 func TestAMissingKeyHoldsUpTheBackupAlone(t *testing.T) {
 	dir, key := t.TempDir(), t.TempDir()+"/key"
 	d := start(t, flags(t.TempDir(), "--backup=file://"+dir, "--backup-key-file="+key)...)
-	must(t, put(t, d.dial(t), "key", "value"))
+	testkit.Must(t, put(t, d.dial(t), "key", "value"))
 	for _, said := range []string{"sends no backup until it can read backup-key-file", "the backup is held up"} {
-		waitFor(t, func() bool { return strings.Contains(d.log.String(), said) })
+		testkit.Eventually(t, "the log says so", func() bool { return strings.Contains(d.log.String(), said) })
 	}
 	if sent, err := os.ReadDir(dir); err != nil || len(sent) > 0 {
 		t.Fatalf("without the key the target has %v: %v", sent, err)
 	}
-	must(t, os.WriteFile(key, []byte(strings.Repeat("5a", 32)), 0o600))
+	testkit.Must(t, os.WriteFile(key, []byte(strings.Repeat("5a", 32)), 0o600))
 	keys, err := backup.ReadKeys(key)
-	must(t, err)
+	testkit.Must(t, err)
 	var h *backup.History
-	waitFor(t, func() bool {
+	testkit.Eventually(t, "the backup goes on", func() bool {
 		h, err = backup.Open(t.Context(), "file://"+dir, keys)
 		return err == nil && len(h.Generations) == 1 && len(h.Generations[0].Snapshots) == 1
 	})
-	must(t, d.stop(t))
+	testkit.Must(t, d.stop(t))
 	plan, err := h.Plan(t.Context(), backup.PointInTime{}) // with a key it takes no part that is not encrypted
-	must(t, err)
+	testkit.Must(t, err)
 	if made, err := plan.Rebuild(t.Context(), t.TempDir()+"/db", nil); err != nil || made.Revision != 2 {
 		t.Errorf("restored %+v: %v", made, err)
 	}

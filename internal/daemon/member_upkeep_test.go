@@ -16,6 +16,7 @@ import (
 	"kvd/internal/peer"
 	"kvd/internal/replica"
 	"kvd/internal/sd"
+	"kvd/internal/testkit"
 	"kvd/internal/upkeep"
 )
 
@@ -24,12 +25,11 @@ func TestACorruptMemberSaysSo(t *testing.T) {
 	d := run(t, Inputs{Config: configured(t, flags(t.TempDir())...), Notifier: notifier})
 	d.ready(t)
 	c := d.dial(t)
-	must(t, put(t, c, "k", "v"))
+	testkit.Must(t, put(t, c, "k", "v"))
 	id := d.log.wait(t, "starting local member", 0)
 	tell := func(action pb.AlarmRequest_AlarmAction, of uint64) {
 		t.Helper()
-		_, err := pb.NewMaintenanceClient(c.ActiveConnection()).Alarm(t.Context(), &pb.AlarmRequest{Action: action, MemberID: of, Alarm: pb.AlarmType_CORRUPT})
-		must(t, err)
+		testkit.Value(pb.NewMaintenanceClient(c.ActiveConnection()).Alarm(t.Context(), &pb.AlarmRequest{Action: action, MemberID: of, Alarm: pb.AlarmType_CORRUPT}))(t)
 	}
 	tell(pb.AlarmRequest_ACTIVATE, 0) // the whole cluster
 	found := d.log.wait(t, "the data of this member is not what the other members hold, and the cluster refuses requests; replace it with 'kvd member rejoin', which also ends its alarm", 0)
@@ -44,7 +44,7 @@ func TestACorruptMemberSaysSo(t *testing.T) {
 	d.log.wait(t, "this member is not alarmed as corrupt any more", 0)
 	tell(pb.AlarmRequest_ACTIVATE, 4711)
 	d.log.wait(t, "another member's data is corrupt, and the cluster refuses requests", 0)
-	must(t, d.stop(t))
+	testkit.Must(t, d.stop(t))
 }
 
 func TestOnlyWhatARestartCannotHealIsUnfit(t *testing.T) {
@@ -65,9 +65,7 @@ func TestOnlyWhatARestartCannotHealIsUnfit(t *testing.T) {
 func TestAMembersVersionIsFoundAtItsSecondURL(t *testing.T) {
 	t.Parallel()
 	deaf, err := net.Listen("tcp", "127.0.0.1:0") // takes connections, and does not answer
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer deaf.Close()
 	good := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		w.Write([]byte(`{"etcdserver":"3.7.4"}`))

@@ -12,6 +12,8 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"kvd/internal/testkit"
 )
 
 // metrics is what the member shows, by name with labels.
@@ -21,7 +23,7 @@ func (d *instance) metrics(t *testing.T) map[string]float64 {
 	if at == "" {
 		at = "http://" + d.client(t)
 	}
-	status, _, text := ask(t, at+"/metrics")
+	status, _, text := httpGet(t, at+"/metrics")
 	if status != http.StatusOK {
 		t.Fatalf("%d: %s", status, text)
 	}
@@ -31,8 +33,7 @@ func (d *instance) metrics(t *testing.T) map[string]float64 {
 			continue
 		}
 		at := strings.LastIndexByte(line, ' ')
-		value, err := strconv.ParseFloat(strings.TrimSpace(line[at+1:]), 64)
-		must(t, err)
+		value := testkit.Value(strconv.ParseFloat(strings.TrimSpace(line[at+1:]), 64))(t)
 		all[line[:at]] = value
 	}
 	return all
@@ -42,7 +43,7 @@ func (d *instance) metrics(t *testing.T) map[string]float64 {
 // database while it is ready.
 func (d *instance) shows(t *testing.T, want map[string]float64) {
 	t.Helper()
-	for limit := time.Now().Add(patience); ; time.Sleep(5 * time.Millisecond) {
+	for limit := time.Now().Add(testkit.Timeout); ; time.Sleep(5 * time.Millisecond) {
 		var wrong []string
 		got := d.metrics(t)
 		for name, value := range want {
@@ -67,7 +68,7 @@ func TestMetricsFollowTheMember(t *testing.T) {
 	kv, leases, maintenance := pb.NewKVClient(conn), pb.NewLeaseClient(conn), pb.NewMaintenanceClient(conn)
 	did := func(_ any, err error) {
 		t.Helper()
-		must(t, err)
+		testkit.Must(t, err)
 	}
 	status, err := maintenance.Status(t.Context(), &pb.StatusRequest{})
 	did(status, err)
@@ -160,7 +161,7 @@ func TestMetricsFollowTheMember(t *testing.T) {
 		t.Errorf("the last compaction was at %v", last)
 	}
 
-	must(t, d.stop(t))
+	testkit.Must(t, d.stop(t))
 	d = start(t, flags(dir)...)
 	d.shows(t, map[string]float64{ // what is counted begins anew, what is stored does not
 		"etcd_debugging_mvcc_current_revision":                               6,

@@ -8,6 +8,7 @@ import (
 	"kvd/internal/bootstrap"
 	"kvd/internal/peer"
 	"kvd/internal/replica"
+	"kvd/internal/testkit"
 )
 
 // TestDefaultsOfComponentsAreThoseOfTheConfiguration holds together what is written down
@@ -15,15 +16,15 @@ import (
 func TestDefaultsOfComponentsAreThoseOfTheConfiguration(t *testing.T) {
 	p := &process{config: configured(t), heap: &heap{}}
 	own := replica.Options{}
-	must(t, own.Complete())
+	testkit.Must(t, own.Complete())
 	given := p.replicaOptions()
-	must(t, given.Complete())
+	testkit.Must(t, given.Complete())
 	sameDefaults(t, own, given)
 	sameDefaults(t, api.Options{}.Complete(), p.apiOptions(nil).Complete())
 	id := peer.Options{Member: 1, Cluster: 2}
-	must(t, id.Complete())
+	testkit.Must(t, id.Complete())
 	peers := peerOptions(p.config, &bootstrap.Member{ID: 1, Cluster: 2}, nil)
-	must(t, peers.Complete())
+	testkit.Must(t, peers.Complete())
 	sameDefaults(t, id, peers)
 }
 

@@ -16,6 +16,7 @@ import (
 	"kvd/internal/listen"
 	"kvd/internal/state"
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 )
 
 // bare is a listener that has an address and nothing else: tests do not listen
@@ -55,17 +56,14 @@ func TestPlainPortsBeyondThisMachineAreExposed(t *testing.T) {
 // withAuth makes a member with authentication on or off.
 func withAuth(t *testing.T, on byte) *bootstrap.Member {
 	t.Helper()
-	f, err := store.Open(t.TempDir()+"/db", store.Options{})
-	must(t, err)
+	f := testkit.Value(store.Open(t.TempDir()+"/db", store.Options{}))(t)
 	t.Cleanup(func() { f.Close() })
 	rows := &store.Batch{}
 	rows.Put(store.Auth, []byte("authEnabled"), []byte{on})
-	must(t, f.Commit(store.Stamp{Index: 1, Term: 1}, rows))
-	r, err := f.Read()
-	must(t, err)
+	testkit.Must(t, f.Commit(store.Stamp{Index: 1, Term: 1}, rows))
+	r := testkit.Value(f.Read())(t)
 	defer r.Close()
-	machine, err := state.Load(r, func() (store.Reader, error) { return f.Read() }, state.Options{})
-	must(t, err)
+	machine := testkit.Value(state.Load(r, func() (store.Reader, error) { return f.Read() }, state.Options{}))(t)
 	return &bootstrap.Member{Store: f, Machine: machine}
 }
 

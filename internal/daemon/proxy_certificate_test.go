@@ -1,39 +1,27 @@
 package daemon
 
 import (
-	"crypto/x509"
-	"crypto/x509/pkix"
 	"errors"
-	"net"
 	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
 
-	"kvd/internal/freeport"
+	"kvd/internal/testkit"
 )
-
-// nameless signs a certificate that names no user.
-func (a *authority) nameless(t *testing.T, name string) {
-	t.Helper()
-	a.sign(t, name, &x509.Certificate{
-		Subject: pkix.Name{Organization: []string{"proxies"}}, IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)},
-		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
-	})
-}
 
 // TestAProxyWhoseCertificateNamesAUserIsRefused: members would take everybody who
 // calls through it for that user.
 func TestAProxyWhoseCertificateNamesAUserIsRefused(t *testing.T) {
 	t.Parallel()
-	a := newAuthority(t)
-	a.leaf(t, "root", "127.0.0.1")
-	a.nameless(t, "front")
+	a := testkit.NewCA(t)
+	a.Issue("root")
+	a.Issue("front", testkit.CommonName(""))
 	own := func(name string) []string {
-		return []string{"--cert-file=" + a.path(name+".crt"), "--key-file=" + a.path(name+".key")}
+		return []string{"--cert-file=" + a.File(name+".crt"), "--key-file=" + a.File(name+".key")}
 	}
 	shown := func(name string) []string {
-		return []string{"--client-cert-file=" + a.path(name+".crt"), "--client-key-file=" + a.path(name+".key")}
+		return []string{"--client-cert-file=" + a.File(name+".crt"), "--client-key-file=" + a.File(name+".key")}
 	}
 	secure, plain := "https://127.0.0.1:1", "http://127.0.0.1:1"
 	for what, c := range map[string]struct {
@@ -62,7 +50,7 @@ func TestAProxyWhoseCertificateNamesAUserIsRefused(t *testing.T) {
 			if refused := (*ConfigError)(nil); !errors.As(err, &refused) {
 				t.Fatalf("%v", err)
 			}
-			for _, part := range []string{a.path("root.crt"), `"root"`, "client-cert-file", "proxy-share-certificate-user"} {
+			for _, part := range []string{a.File("root.crt"), `"root"`, "client-cert-file", "proxy-share-certificate-user"} {
 				if !strings.Contains(err.Error(), part) {
 					t.Errorf("%q does not say %s", err, part)
 				}
@@ -75,28 +63,28 @@ func TestAProxyWhoseCertificateNamesAUserIsRefused(t *testing.T) {
 // reload names others.
 func TestAProxyKeepsItsCertificateIfTheNextNamesAUser(t *testing.T) {
 	t.Parallel()
-	a, dir, place := newAuthority(t), t.TempDir(), freeport.Address(t)
-	a.leaf(t, "root", "127.0.0.1")
-	a.nameless(t, "front")
+	a, dir, place := testkit.NewCA(t), t.TempDir(), testkit.FreeAddress(t)
+	a.Issue("root")
+	a.Issue("front", testkit.CommonName(""))
 	now := filepath.Join(dir, "now")
-	a.install(t, "front", now+".crt", now+".key")
+	install(t, a, "front", now+".crt", now+".key")
 	start(t, append(flags(t.TempDir()),
 		"--listen-client-urls=https://"+place, "--advertise-client-urls=https://"+place, "--client-cert-auth",
-		"--cert-file="+a.path("front.crt"), "--key-file="+a.path("front.key"), "--trusted-ca-file="+a.path("ca.crt"))...)
+		"--cert-file="+a.File("front.crt"), "--key-file="+a.File("front.key"), "--trusted-ca-file="+a.CertFile)...)
 	with := func(file string) []string {
-		return proxyFlags(dir, "https://"+place, "--trusted-ca-file="+a.path("ca.crt"), "--cert-file="+file+".crt", "--key-file="+file+".key")
+		return proxyFlags(dir, "https://"+place, "--trusted-ca-file="+a.CertFile, "--cert-file="+file+".crt", "--key-file="+file+".key")
 	}
 	p := start(t, with(now)...)
-	p.reload <- Reload{Config: configured(t, with(a.path("root"))...)}
+	p.reload <- Reload{Config: configured(t, with(a.File("root"))...)}
 	told := field(p.log.wait(t, "the new files of member TLS are not used, the old ones stay in service", 0), "error")
-	if !strings.Contains(told, a.path("root.crt")) || !strings.Contains(told, `"root"`) {
+	if !strings.Contains(told, a.File("root.crt")) || !strings.Contains(told, `"root"`) {
 		t.Errorf("a reload: %s", told)
 	}
 	p.reload <- Reload{Config: configured(t, with(now)...)}
 	p.log.wait(t, "the files of member TLS are in service as they are now", 0)
-	a.install(t, "root", now+".crt", now+".key")
+	install(t, a, "root", now+".crt", now+".key")
 	for n := 1; !slices.Contains(strings.Fields(told), now+".crt"); n++ { // it may have seen one file without the other before
 		told = field(p.log.wait(t, "the new files of member TLS are not used, the old ones stay in service", n), "error")
 	}
-	must(t, put(t, p.dial(t), "k", "v"))
+	testkit.Must(t, put(t, p.dial(t), "k", "v"))
 }

@@ -15,9 +15,9 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"kvd/internal/freeport"
 	"kvd/internal/member"
 	"kvd/internal/proxy"
+	"kvd/internal/testkit"
 )
 
 // proxyFlags are those of a proxy of members at some client URLs.
@@ -31,7 +31,7 @@ func proxyFlags(dir, endpoints string, more ...string) []string {
 // seen is what /proxy/endpoints tells.
 func seen(t *testing.T, at string) (all []proxy.Endpoint, readOnly bool) {
 	t.Helper()
-	status, head, body := ask(t, at+"/proxy/endpoints")
+	status, head, body := httpGet(t, at+"/proxy/endpoints")
 	var answer struct {
 		ReadOnly  bool
 		Endpoints []proxy.Endpoint
@@ -45,10 +45,10 @@ func seen(t *testing.T, at string) (all []proxy.Endpoint, readOnly bool) {
 // TestAProxyIsReadyOnceAMemberIsConnected: systemd is told so, and before that
 // what is waited for, and that it takes longer.
 func TestAProxyIsReadyOnceAMemberIsConnected(t *testing.T) {
-	place := freeport.Address(t)
+	place := testkit.FreeAddress(t)
 	m, notifier := newManager(t)
 	t.Setenv("WATCHDOG_USEC", strconv.Itoa(int((300 * time.Millisecond).Microseconds())))
-	metrics := freeport.Address(t)
+	metrics := testkit.FreeAddress(t)
 	p := run(t, Inputs{
 		Config:   configured(t, proxyFlags(t.TempDir(), "http://"+place, "--listen-metrics-urls=http://"+metrics)...),
 		Notifier: notifier,
@@ -62,30 +62,30 @@ func TestAProxyIsReadyOnceAMemberIsConnected(t *testing.T) {
 	for page, want := range map[string]int{
 		"/proxy/health": http.StatusServiceUnavailable, "/health": http.StatusServiceUnavailable, "/readyz": http.StatusServiceUnavailable, "/metrics": http.StatusOK,
 	} {
-		if status, _, body := ask(t, "http://"+metrics+page); status != want {
+		if status, _, body := httpGet(t, "http://"+metrics+page); status != want {
 			t.Errorf("%s: %d, want %d: %s", page, status, want, body)
 		}
 	}
 
 	member := start(t, append(flags(t.TempDir()), "--listen-client-urls=http://"+place)...)
 	m.expect(t, "READY=1", "STATUS=proxy, 1 of 1 endpoints connected")
-	must(t, put(t, p.dial(t), "k", "v"))
+	testkit.Must(t, put(t, p.dial(t), "k", "v"))
 	m.expect(t, "WATCHDOG=1", "")
-	must(t, member.stop(t))
+	testkit.Must(t, member.stop(t))
 	m.expect(t, "STATUS=proxy, 0 of 1 endpoints connected", "")
-	must(t, p.stop(t))
+	testkit.Must(t, p.stop(t))
 	m.expect(t, "STOPPING=1", "")
 }
 
 // TestAProxyTellsHowItIsAndHowItSeesTheMembers on client and metrics ports.
 func TestAProxyTellsHowItIsAndHowItSeesTheMembers(t *testing.T) {
 	t.Parallel()
-	place, nowhere := freeport.Address(t), freeport.Address(t)
+	place, nowhere := testkit.FreeAddress(t), testkit.FreeAddress(t)
 	member := start(t, append(flags(t.TempDir()), "--listen-client-urls=http://"+place)...)
-	metrics := "http://" + freeport.Address(t)
+	metrics := "http://" + testkit.FreeAddress(t)
 	p := start(t, proxyFlags(t.TempDir(), "http://"+place+",http://"+nowhere, "--listen-metrics-urls="+metrics, "--proxy=readonly", "--host-whitelist=127.0.0.1")...)
 	client := "http://" + p.client(t)
-	waitFor(t, func() bool {
+	testkit.Eventually(t, "the proxy lists both endpoints", func() bool {
 		all, readOnly := seen(t, client)
 		return len(all) == 2 && readOnly && all[0].URL == "http://"+place && all[0].State == "ready" && !all[0].Since.IsZero() &&
 			all[1].URL == "http://"+nowhere && all[1].State != "ready" && all[1].Reason != ""
@@ -93,11 +93,11 @@ func TestAProxyTellsHowItIsAndHowItSeesTheMembers(t *testing.T) {
 	watching, stop := context.WithCancel(t.Context())
 	defer stop()
 	heard := p.dial(t).Watch(watching, "k")
-	waitFor(t, func() bool {
-		_, _, body := ask(t, metrics+"/metrics")
+	testkit.Eventually(t, "the watches are coalesced", func() bool {
+		_, _, body := httpGet(t, metrics+"/metrics")
 		return strings.Contains(body, "etcd_grpc_proxy_watchers_coalescing_total 1") && strings.Contains(body, "kvd_proxy_member_watches 1")
 	})
-	must(t, put(t, member.dial(t), "k", "v"))
+	testkit.Must(t, put(t, member.dial(t), "k", "v"))
 	if r := <-heard; r.Err() != nil || len(r.Events) != 1 {
 		t.Errorf("heard %v, %v", r.Events, r.Err())
 	}
@@ -106,7 +106,7 @@ func TestAProxyTellsHowItIsAndHowItSeesTheMembers(t *testing.T) {
 			"/proxy/health": `{"health":"true","reason":""}`, "/health": `"true"`, "/readyz": "ok", "/livez": "ok",
 			"/metrics": "etcd_grpc_proxy_events_coalescing_total 1", "/proxy/metrics": "etcd_grpc_proxy_events_coalescing_total 1",
 		} {
-			if status, _, body := ask(t, at+page); status != http.StatusOK || !strings.Contains(body, want) {
+			if status, _, body := httpGet(t, at+page); status != http.StatusOK || !strings.Contains(body, want) {
 				t.Errorf("%s%s: %d, want %s: %.300s", at, page, status, want, body)
 			}
 		}
@@ -114,22 +114,21 @@ func TestAProxyTellsHowItIsAndHowItSeesTheMembers(t *testing.T) {
 			t.Errorf("%s tells %v", at, all)
 		}
 	}
-	r, err := http.NewRequestWithContext(t.Context(), http.MethodPost, client+"/proxy/endpoints", nil)
-	must(t, err)
-	if status, _, _ := tell(t, http.DefaultClient, r); status != http.StatusMethodNotAllowed {
+	r := testkit.Value(http.NewRequestWithContext(t.Context(), http.MethodPost, client+"/proxy/endpoints", nil))(t)
+	if status, _, _ := roundTrip(t, http.DefaultClient, r); status != http.StatusMethodNotAllowed {
 		t.Errorf("a POST: %d", status)
 	}
 	// A page that DNS rebinding has led here (CVE-2018-1099) learns nothing.
-	if status, _, body := ask(t, client+"/proxy/endpoints", func(r *http.Request) { r.Host = "evil.example" }); status != http.StatusMisdirectedRequest {
+	if status, _, body := httpGet(t, client+"/proxy/endpoints", func(r *http.Request) { r.Host = "evil.example" }); status != http.StatusMisdirectedRequest {
 		t.Errorf("for another host: %d: %s", status, body)
 	}
 
-	must(t, member.stop(t))
-	waitFor(t, func() bool {
-		status, _, body := ask(t, client+"/proxy/health")
+	testkit.Must(t, member.stop(t))
+	testkit.Eventually(t, "the proxy is unhealthy", func() bool {
+		status, _, body := httpGet(t, client+"/proxy/health")
 		return status == http.StatusServiceUnavailable && strings.Contains(body, `"health":"false"`)
 	})
-	if status, _, body := ask(t, client+"/health"); status != http.StatusServiceUnavailable {
+	if status, _, body := httpGet(t, client+"/health"); status != http.StatusServiceUnavailable {
 		t.Errorf("/health without members: %d: %s", status, body)
 	}
 }
@@ -139,71 +138,71 @@ func TestAProxyTellsHowItIsAndHowItSeesTheMembers(t *testing.T) {
 // authority that it trusts.
 func TestAProxySpeaksTLSOnBothSidesAndReloadsIt(t *testing.T) {
 	t.Parallel()
-	a, dir, place := newAuthority(t), t.TempDir(), freeport.Address(t)
+	a, dir, place := testkit.NewCA(t), t.TempDir(), testkit.FreeAddress(t)
 	for _, name := range []string{"first", "second", "member"} {
-		a.leaf(t, name, "127.0.0.1")
+		a.Issue(name)
 	}
-	alice := a.leaf(t, "alice", "127.0.0.1")
+	alice := a.Issue("alice")
 	start(t, append(flags(t.TempDir()),
 		"--listen-client-urls=https://"+place, "--advertise-client-urls=https://"+place, "--client-cert-auth",
-		"--cert-file="+a.path("member.crt"), "--key-file="+a.path("member.key"), "--trusted-ca-file="+a.path("ca.crt"))...)
-	a.install(t, "first", a.path("now.crt"), a.path("now.key"))
+		"--cert-file="+a.File("member.crt"), "--key-file="+a.File("member.key"), "--trusted-ca-file="+a.CertFile)...)
+	install(t, a, "first", a.File("now.crt"), a.File("now.key"))
 	args := proxyFlags(dir, "https://"+place, "--proxy-share-certificate-user",
 		"--listen-client-urls=https://127.0.0.1:0", "--client-cert-auth",
-		"--cert-file="+a.path("now.crt"), "--key-file="+a.path("now.key"), "--trusted-ca-file="+a.path("ca.crt"))
+		"--cert-file="+a.File("now.crt"), "--key-file="+a.File("now.key"), "--trusted-ca-file="+a.CertFile)
 	p := start(t, args...)
 	address := p.client(t)
-	trust := &tls.Config{RootCAs: a.pool, Certificates: []tls.Certificate{alice}}
+	trust := &tls.Config{RootCAs: a.Pool(), Certificates: []tls.Certificate{alice.TLS}}
 	c := secureClient(t, address, trust)
-	must(t, put(t, c, "k", "v"))
+	testkit.Must(t, put(t, c, "k", "v"))
 	if got := shown(t, address, trust); got != "first" {
 		t.Errorf("it shows %s", got)
 	}
 	soon, cancel := context.WithTimeout(t.Context(), time.Second)
 	defer cancel()
-	if _, err := secureClient(t, address, &tls.Config{RootCAs: a.pool}).Put(soon, "k", "v"); err == nil {
+	if _, err := secureClient(t, address, a.ClientConfig()).Put(soon, "k", "v"); err == nil {
 		t.Error("who shows nothing was let in")
 	}
 
-	a.install(t, "second", a.path("now.crt"), a.path("now.key")) // found by looking
-	waitFor(t, func() bool { return shown(t, address, trust) == "second" })
-	a.install(t, "first", a.path("now.crt"), a.path("now.key"))
+	install(t, a, "second", a.File("now.crt"), a.File("now.key")) // found by looking
+	testkit.Eventually(t, "it shows the second", func() bool { return shown(t, address, trust) == "second" })
+	install(t, a, "first", a.File("now.crt"), a.File("now.key"))
 	p.reload <- Reload{Config: configured(t, args...)}
-	waitFor(t, func() bool { return shown(t, address, trust) == "first" })
-	must(t, put(t, c, "k", "w"))
+	testkit.Eventually(t, "it shows the first", func() bool { return shown(t, address, trust) == "first" })
+	testkit.Must(t, put(t, c, "k", "w"))
 
-	must(t, os.WriteFile(a.path("now.key"), []byte("no key"), 0o600))
+	testkit.Must(t, os.WriteFile(a.File("now.key"), []byte("no key"), 0o600))
 	p.log.wait(t, notInService, 0)
 	if got := shown(t, address, trust); got != "first" {
 		t.Errorf("with a fault in the new files it shows %s", got)
 	}
-	must(t, put(t, secureClient(t, address, trust), "k", "x"))
+	testkit.Must(t, put(t, secureClient(t, address, trust), "k", "x"))
 }
 
 // TestAProxyTakesNewFilesTowardsMembers: it takes a new authority and a new
 // certificate into use for the connections that it makes from then on.
 func TestAProxyTakesNewFilesTowardsMembers(t *testing.T) {
 	t.Parallel()
-	ours, others, place := newAuthority(t), newAuthority(t), freeport.Address(t)
-	ours.leaf(t, "member", "127.0.0.1")
-	ours.leaf(t, "front", "127.0.0.1")
-	others.leaf(t, "stranger", "127.0.0.1")
+	ours, others, place := testkit.NewCA(t), testkit.NewCA(t), testkit.FreeAddress(t)
+	ours.Issue("member")
+	ours.Issue("front")
+	others.Issue("stranger")
 	dir := t.TempDir()
 	at := func(name string) string { return filepath.Join(dir, name) }
-	others.install(t, "stranger", at("now.crt"), at("now.key"))
-	others.install(t, "ca", at("ca.crt"), "")
+	install(t, others, "stranger", at("now.crt"), at("now.key"))
+	install(t, others, "ca", at("ca.crt"), "")
 	start(t, append(flags(t.TempDir()),
 		"--listen-client-urls=https://"+place, "--advertise-client-urls=https://"+place, "--client-cert-auth",
-		"--cert-file="+ours.path("member.crt"), "--key-file="+ours.path("member.key"), "--trusted-ca-file="+ours.path("ca.crt"))...)
+		"--cert-file="+ours.File("member.crt"), "--key-file="+ours.File("member.key"), "--trusted-ca-file="+ours.File("ca.crt"))...)
 	p := run(t, Inputs{Config: configured(t, proxyFlags(dir, "https://"+place, "--proxy-share-certificate-user",
 		"--cert-file="+at("now.crt"), "--key-file="+at("now.key"), "--trusted-ca-file="+at("ca.crt"))...)})
 	if why := field(p.log.wait(t, "an endpoint is set aside", 0), "reason"); !strings.Contains(why, "x509: certificate signed by unknown authority") {
 		t.Errorf("it says only: %s", why)
 	}
-	ours.install(t, "ca", at("ca.crt"), "")
-	ours.install(t, "front", at("now.crt"), at("now.key"))
+	install(t, ours, "ca", at("ca.crt"), "")
+	install(t, ours, "front", at("now.crt"), at("now.key"))
 	p.ready(t)
-	must(t, put(t, p.dial(t), "k", "v"))
+	testkit.Must(t, put(t, p.dial(t), "k", "v"))
 }
 
 // TestAProxyTellsWhatItsMembersTell of the cluster: its versions, which clients look
@@ -211,32 +210,28 @@ func TestAProxyTakesNewFilesTowardsMembers(t *testing.T) {
 // by TLS, too.
 func TestAProxyTellsWhatItsMembersTell(t *testing.T) {
 	t.Parallel()
-	a, place := newAuthority(t), freeport.Address(t)
-	a.nameless(t, "front")
-	own := []string{"--cert-file=" + a.path("front.crt"), "--key-file=" + a.path("front.key"), "--trusted-ca-file=" + a.path("ca.crt"), "--client-cert-auth"}
+	a, place := testkit.NewCA(t), testkit.FreeAddress(t)
+	a.Issue("front", testkit.CommonName(""))
+	own := []string{"--cert-file=" + a.File("front.crt"), "--key-file=" + a.File("front.key"), "--trusted-ca-file=" + a.CertFile, "--client-cert-auth"}
 	founder := start(t, append(flags(t.TempDir(), own...), "--listen-client-urls=https://"+place, "--advertise-client-urls=https://"+place)...)
 	p := start(t, proxyFlags(t.TempDir(), "https://"+place, own...)...)
 	client := "http://" + p.client(t)
-	waitFor(t, func() bool {
-		_, _, told := ask(t, client+"/version")
+	testkit.Eventually(t, "the proxy tells the versions", func() bool {
+		_, _, told := httpGet(t, client+"/version")
 		return told == `{"etcdserver":"`+member.EtcdVersion+`","etcdcluster":"3.7.0","storage":"3.7.0"}`
 	})
 
-	c := secureClient(t, place, &tls.Config{RootCAs: a.pool, Certificates: []tls.Certificate{a.leaf(t, "root", "127.0.0.1")}})
-	_, err := c.UserAddWithOptions(t.Context(), "root", "", &clientv3.UserAddOptions{NoPassword: true})
-	must(t, err)
-	_, err = c.UserGrantRole(t.Context(), "root", "root")
-	must(t, err)
-	_, err = c.AuthEnable(t.Context())
-	must(t, err)
-	if status, _, body := ask(t, client+"/health"); status != http.StatusOK {
+	c := secureClient(t, place, &tls.Config{RootCAs: a.Pool(), Certificates: []tls.Certificate{a.Issue("root").TLS}})
+	testkit.Value(c.UserAddWithOptions(t.Context(), "root", "", &clientv3.UserAddOptions{NoPassword: true}))(t)
+	testkit.Value(c.UserGrantRole(t.Context(), "root", "root"))(t)
+	testkit.Value(c.AuthEnable(t.Context()))(t)
+	if status, _, body := httpGet(t, client+"/health"); status != http.StatusOK {
 		t.Errorf("%d: %s", status, body)
 	}
-	_, err = pb.NewMaintenanceClient(c.ActiveConnection()).Alarm(t.Context(), &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, Alarm: pb.AlarmType_NOSPACE})
-	must(t, err)
-	if status, _, body := ask(t, client+"/health"); status != http.StatusServiceUnavailable || !strings.Contains(body, "ALARM NOSPACE") {
+	testkit.Value(pb.NewMaintenanceClient(c.ActiveConnection()).Alarm(t.Context(), &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, Alarm: pb.AlarmType_NOSPACE}))(t)
+	if status, _, body := httpGet(t, client+"/health"); status != http.StatusServiceUnavailable || !strings.Contains(body, "ALARM NOSPACE") {
 		t.Errorf("with an alarm: %d: %s", status, body)
 	}
-	must(t, p.stop(t))
-	must(t, founder.stop(t))
+	testkit.Must(t, p.stop(t))
+	testkit.Must(t, founder.stop(t))
 }

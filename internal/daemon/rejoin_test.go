@@ -6,8 +6,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"kvd/internal/bootstrap"
-	"kvd/internal/freeport"
 	"kvd/internal/member"
+	"kvd/internal/testkit"
 )
 
 // TestARejoinedMemberGetsItsVoteWhereUsersLogIn starts a member as 'kvd member
@@ -15,22 +15,21 @@ import (
 func TestARejoinedMemberGetsItsVoteWhereUsersLogIn(t *testing.T) {
 	t.Parallel()
 	quick := []string{"--heartbeat-interval=20", "--election-timeout=200", "--bcrypt-cost=4"}
-	here, there := "http://"+freeport.Address(t), "http://"+freeport.Address(t)
+	here, there := "http://"+testkit.FreeAddress(t), "http://"+testkit.FreeAddress(t)
 	first := start(t, append(append(flags(t.TempDir()), quick...), "--listen-peer-urls="+here, "--initial-advertise-peer-urls="+here, "--initial-cluster=n1="+here)...)
-	conn := plainly(t, first.client(t))
+	conn := dialRPC(t, first.client(t))
 	usersOf(t, conn)
 	root, cluster := logIn(t, conn, "root", "rootpw"), pb.NewClusterClient(conn)
-	added, err := cluster.MemberAdd(root, &pb.MemberAddRequest{PeerURLs: []string{there}, IsLearner: true})
-	must(t, err)
+	added := testkit.Value(cluster.MemberAdd(root, &pb.MemberAddRequest{PeerURLs: []string{there}, IsLearner: true}))(t)
 
 	dir := t.TempDir()
 	note := bootstrap.Rejoin{
 		Member: member.ID(added.Member.ID), Name: "n2", Promote: true,
 		Cluster: []bootstrap.Seed{{Name: "n1", PeerURLs: []string{here}}, {Name: "n2", PeerURLs: []string{there}}},
 	}
-	must(t, note.Write(dir))
+	testkit.Must(t, note.Write(dir))
 	run(t, Inputs{Config: configured(t, append(append(flags(dir), quick...), "--name=n2", "--listen-peer-urls="+there, "--initial-advertise-peer-urls="+there)...)})
-	waitFor(t, func() bool {
+	testkit.Eventually(t, "both members vote", func() bool {
 		all, err := cluster.MemberList(root, &pb.MemberListRequest{})
 		return err == nil && len(all.Members) == 2 && !all.Members[0].IsLearner && !all.Members[1].IsLearner
 	})

@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	signing "kvd/internal/authority"
+	"kvd/internal/testkit"
 )
 
 func TestCompactionIsSharedOnlyIfTheClusterWasMadeWithIt(t *testing.T) {
@@ -15,8 +16,8 @@ func TestCompactionIsSharedOnlyIfTheClusterWasMadeWithIt(t *testing.T) {
 	if got := sharedSettings(compacts); got != nil {
 		t.Errorf("a line that was added by hand is shared: %v", got)
 	}
-	must(t, os.Mkdir(filepath.Join(dir, signing.TLSDirectory), 0o700))
-	must(t, os.WriteFile(filepath.Join(dir, signing.TLSDirectory, signing.SharedFile), nil, 0o600))
+	testkit.Must(t, os.Mkdir(filepath.Join(dir, signing.TLSDirectory), 0o700))
+	testkit.Must(t, os.WriteFile(filepath.Join(dir, signing.TLSDirectory, signing.SharedFile), nil, 0o600))
 	if got := sharedSettings(compacts); !maps.Equal(got, map[string]string{"auto-compaction-mode": "periodic", "auto-compaction-retention": "5m"}) {
 		t.Errorf("it shares %v", got)
 	}

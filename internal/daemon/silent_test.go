@@ -13,33 +13,33 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"golang.org/x/net/http2"
 	"google.golang.org/protobuf/proto"
+
+	"kvd/internal/testkit"
 )
 
 // putAndNeverRead writes a key that is there so many times, asks for its value each time, and reads no answer.
 func putAndNeverRead(t *testing.T, conn net.Conn, key string, puts uint32) {
 	t.Helper()
 	t.Cleanup(func() { conn.Close() })
-	_, err := io.WriteString(conn, http2.ClientPreface)
-	must(t, err)
+	testkit.Value(io.WriteString(conn, http2.ClientPreface))(t)
 	f := http2.NewFramer(conn, nil)
-	must(t, f.WriteSettings(http2.Setting{ID: http2.SettingInitialWindowSize, Val: 1 << 30}))
-	must(t, f.WriteWindowUpdate(0, 1<<30))
-	b, err := proto.Marshal(&pb.PutRequest{Key: []byte(key), IgnoreValue: true, PrevKv: true})
-	must(t, err)
+	testkit.Must(t, f.WriteSettings(http2.Setting{ID: http2.SettingInitialWindowSize, Val: 1 << 30}))
+	testkit.Must(t, f.WriteWindowUpdate(0, 1<<30))
+	b := testkit.Value(proto.Marshal(&pb.PutRequest{Key: []byte(key), IgnoreValue: true, PrevKv: true}))(t)
 	for i := range puts {
-		must(t, f.WriteHeaders(http2.HeadersFrameParam{StreamID: 2*i + 1, BlockFragment: headers("/etcdserverpb.KV/Put"), EndHeaders: true}))
-		must(t, f.WriteData(2*i+1, true, append([]byte{0, 0, 0, 0, byte(len(b))}, b...)))
+		testkit.Must(t, f.WriteHeaders(http2.HeadersFrameParam{StreamID: 2*i + 1, BlockFragment: headers("/etcdserverpb.KV/Put"), EndHeaders: true}))
+		testkit.Must(t, f.WriteData(2*i+1, true, append([]byte{0, 0, 0, 0, byte(len(b))}, b...)))
 	}
 }
 
 // TestAClientThatNeverReadsHoldsUpNobody though the goroutine that writes the log sends the answers.
 func TestAClientThatNeverReadsHoldsUpNobody(t *testing.T) {
-	a := newAuthority(t)
-	a.leaf(t, "now", "127.0.0.1")
+	a := testkit.NewCA(t)
+	a.Issue("now")
 	local := filepath.Join(t.TempDir(), "s")
 	d := start(t, append(flags(t.TempDir()), "--local-socket="+local, "--system-users=*=root")...)
 	secured := start(t, secureFlags(a, t.TempDir())...)
-	dialer := net.Dialer{Timeout: patience}
+	dialer := net.Dialer{Timeout: testkit.Timeout}
 	plain := func() *clientv3.Client { return d.dial(t) }
 	for name, c := range map[string]struct {
 		other func() *clientv3.Client
@@ -48,24 +48,22 @@ func TestAClientThatNeverReadsHoldsUpNobody(t *testing.T) {
 		"TCP":           {plain, func() (net.Conn, error) { return dialer.Dial("tcp", d.client(t)) }},
 		"a unix socket": {plain, func() (net.Conn, error) { return dialer.Dial("unix", local) }},
 		"TLS": {
-			func() *clientv3.Client { return secureClient(t, secured.client(t), &tls.Config{RootCAs: a.pool}) },
+			func() *clientv3.Client { return secureClient(t, secured.client(t), a.ClientConfig()) },
 			func() (net.Conn, error) {
-				return tls.DialWithDialer(&dialer, "tcp", secured.client(t), &tls.Config{RootCAs: a.pool, NextProtos: []string{"h2"}})
+				return tls.DialWithDialer(&dialer, "tcp", secured.client(t), &tls.Config{RootCAs: a.Pool(), NextProtos: []string{"h2"}})
 			},
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			other := c.other()
-			conn, err := c.dial()
-			must(t, err)
-			must(t, conn.SetDeadline(time.Now().Add(patience)))
-			must(t, put(t, other, name, strings.Repeat("x", 16<<10)))
+			conn := testkit.Value(c.dial())(t)
+			testkit.Must(t, conn.SetDeadline(time.Now().Add(testkit.Timeout)))
+			testkit.Must(t, put(t, other, name, strings.Repeat("x", 16<<10)))
 			const puts = 600 // 9 MiB of answers, more than the kernel buffers
 			putAndNeverRead(t, conn, name, puts)
 			for version := int64(0); version <= puts; {
-				must(t, put(t, other, "k", "v"))
-				r, err := other.Get(t.Context(), name)
-				must(t, err)
+				testkit.Must(t, put(t, other, "k", "v"))
+				r := testkit.Value(other.Get(t.Context(), name))(t)
 				version = r.Kvs[0].Version
 			}
 		})

@@ -10,6 +10,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"kvd/internal/sd"
+	"kvd/internal/testkit"
 )
 
 func TestFreeSpaceIsCountedInFragments(t *testing.T) {
@@ -33,7 +34,7 @@ func TestANearlyFullDatabaseIsSaidInJournalMetricsAndStatus(t *testing.T) {
 	d.ready(t)
 	c := d.dial(t)
 	level := func() string {
-		_, _, text := ask(t, "http://"+d.client(t)+"/metrics")
+		_, _, text := httpGet(t, "http://"+d.client(t)+"/metrics")
 		for line := range strings.Lines(text) {
 			if rest, ok := strings.CutPrefix(line, "kvd_quota_level "); ok {
 				return strings.TrimSpace(rest)
@@ -46,7 +47,7 @@ func TestANearlyFullDatabaseIsSaidInJournalMetricsAndStatus(t *testing.T) {
 	}
 	value := strings.Repeat("x", 100<<10)
 	for range 34 { // 3.4 of 4 MB
-		must(t, put(t, c, "k", value))
+		testkit.Must(t, put(t, c, "k", value))
 	}
 	low := d.log.wait(t, "the database is nearly full: compact or delete keys, or raise quota-backend-bytes", 0)
 	if field(low, "message_id") != sd.MessageSpaceLow || field(low, "quota") != "4000000" {
@@ -56,10 +57,8 @@ func TestANearlyFullDatabaseIsSaidInJournalMetricsAndStatus(t *testing.T) {
 	if got := level(); got != "1" {
 		t.Errorf("the level is %s", got)
 	}
-	now, err := c.Get(t.Context(), "k")
-	must(t, err)
-	_, err = c.Compact(t.Context(), now.Header.Revision, clientv3.WithCompactPhysical())
-	must(t, err)
+	now := testkit.Value(c.Get(t.Context(), "k"))(t)
+	testkit.Value(c.Compact(t.Context(), now.Header.Revision, clientv3.WithCompactPhysical()))(t)
 	plenty := d.log.wait(t, "the database is not near its quota any more", 0)
 	if field(plenty, "message_id") != sd.MessageSpaceEnough {
 		t.Errorf("it is %v", plenty)
@@ -67,5 +66,5 @@ func TestANearlyFullDatabaseIsSaidInJournalMetricsAndStatus(t *testing.T) {
 	if got := level(); got != "0" {
 		t.Errorf("with room again, the level is %s", got)
 	}
-	must(t, d.stop(t))
+	testkit.Must(t, d.stop(t))
 }

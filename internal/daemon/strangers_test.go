@@ -11,6 +11,7 @@ import (
 	"time"
 
 	signing "kvd/internal/authority"
+	"kvd/internal/testkit"
 )
 
 // wantShortLines fails if a line of the log is longer than three values of a warning may be.
@@ -30,10 +31,9 @@ func TestRefusedRequestsLeaveShortLines(t *testing.T) {
 		"a request is refused as its host is not on the whitelist":                     func(r *http.Request) { r.Host = long },
 		"a request is refused as it comes from a page whose origin cors does not list": func(r *http.Request) { r.Header.Set("Origin", "http://"+long) },
 	} {
-		r, err := http.NewRequestWithContext(t.Context(), http.MethodPost, "http://"+d.client(t)+"/v3/"+long, nil)
-		must(t, err)
+		r := testkit.Value(http.NewRequestWithContext(t.Context(), http.MethodPost, "http://"+d.client(t)+"/v3/"+long, nil))(t)
 		spoil(r)
-		if _, _, answer := tell(t, http.DefaultClient, r); len(answer) > 1<<10 {
+		if _, _, answer := roundTrip(t, http.DefaultClient, r); len(answer) > 1<<10 {
 			t.Errorf("an answer has %d bytes", len(answer))
 		}
 		d.log.wait(t, message, 0)
@@ -46,12 +46,11 @@ func TestStrangersAtThePortForMembersLeaveFewAndShortLines(t *testing.T) {
 	m := startSecured(t)[0]
 	say := func(conn net.Conn, text string) {
 		defer conn.Close()
-		must(t, conn.SetDeadline(time.Now().Add(patience)))
+		testkit.Must(t, conn.SetDeadline(time.Now().Add(testkit.Timeout)))
 		fmt.Fprint(conn, text)
 		io.Copy(io.Discard, conn)
 	}
-	guest, err := tls.Dial("tcp", m.peer, &tls.Config{InsecureSkipVerify: true, NextProtos: []string{signing.Protocol}})
-	must(t, err)
+	guest := testkit.Value(tls.Dial("tcp", m.peer, &tls.Config{InsecureSkipVerify: true, NextProtos: []string{signing.Protocol}}))(t)
 	say(guest, fmt.Sprintf(`{"name":%q}`, strings.Repeat("a", 60_000)))
 	if name := field(m.log.wait(t, "join refused", 0), "name"); !strings.Contains(name, "(60000 bytes)") {
 		t.Errorf("its name is logged as %.100s", name)
@@ -60,8 +59,7 @@ func TestStrangersAtThePortForMembersLeaveFewAndShortLines(t *testing.T) {
 
 	began := time.Now()
 	for range 300 {
-		conn, err := net.Dial("tcp", m.peer)
-		must(t, err)
+		conn := testkit.Value(net.Dial("tcp", m.peer))(t)
 		say(conn, "this is no TLS")
 	}
 	if lines, most := strings.Count(m.log.String(), "WARN  rejected connection"), 101+int(time.Since(began).Seconds()); lines == 0 || lines > most {

@@ -14,6 +14,8 @@ import (
 	collector "go.opentelemetry.io/proto/otlp/collector/trace/v1"
 	otlp "go.opentelemetry.io/proto/otlp/trace/v1"
 	"google.golang.org/grpc"
+
+	"kvd/internal/testkit"
 )
 
 // spansOf collects spans by name.
@@ -42,8 +44,7 @@ func (s *spansOf) Export(_ context.Context, r *collector.ExportTraceServiceReque
 
 func TestCallsAreTraced(t *testing.T) {
 	t.Parallel()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	must(t, err)
+	l := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
 	got := &spansOf{spans: map[string]*otlp.Span{}, about: map[string]string{}}
 	server := grpc.NewServer()
 	collector.RegisterTraceServiceServer(server, got)
@@ -51,7 +52,7 @@ func TestCallsAreTraced(t *testing.T) {
 	go func() { served <- server.Serve(l) }()
 	defer func() {
 		server.Stop()
-		must(t, <-served)
+		testkit.Must(t, <-served)
 	}()
 
 	var call, inside *otlp.Span
@@ -59,10 +60,9 @@ func TestCallsAreTraced(t *testing.T) {
 		d := start(t, flags(t.TempDir(), "--enable-distributed-tracing", "--distributed-tracing-address="+l.Addr().String(),
 			"--distributed-tracing-service-name=keys", "--distributed-tracing-instance-id=one", "--distributed-tracing-sampling-rate=1000000")...)
 		kv := pb.NewKVClient(d.dial(t).ActiveConnection())
-		_, err = kv.Put(t.Context(), &pb.PutRequest{Key: []byte("traced"), Value: []byte("secret")})
-		must(t, err)
+		testkit.Value(kv.Put(t.Context(), &pb.PutRequest{Key: []byte("traced"), Value: []byte("secret")}))(t)
 		began := time.Now()
-		must(t, d.stop(t)) // the last spans are sent before it ends
+		testkit.Must(t, d.stop(t)) // the last spans are sent before it ends
 		took := time.Since(began)
 
 		got.mu.Lock()
@@ -93,11 +93,11 @@ func TestACollectorThatIsAwayIsToldOfOnce(t *testing.T) {
 	away := &collects{err: errors.New("unavailable")}
 	e := &exports{SpanExporter: away, log: slog.New(log)}
 	for range 3 {
-		must(t, e.ExportSpans(t.Context(), make([]sdktrace.ReadOnlySpan, 2)))
+		testkit.Must(t, e.ExportSpans(t.Context(), make([]sdktrace.ReadOnlySpan, 2)))
 	}
 	away.err = nil
 	for range 2 {
-		must(t, e.ExportSpans(t.Context(), make([]sdktrace.ReadOnlySpan, 2)))
+		testkit.Must(t, e.ExportSpans(t.Context(), make([]sdktrace.ReadOnlySpan, 2)))
 	}
 	if again := log.wait(t, "traces reach the collector again", 0); len(log.all) != 2 || field(again, "lost-spans") != "6" {
 		t.Errorf("it says\n%s", log)

@@ -8,6 +8,8 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"kvd/internal/testkit"
 )
 
 // patient moves when it is let.
@@ -37,11 +39,11 @@ func TestTheWatchdogHearsOnlyOfAMemberThatMoves(t *testing.T) {
 		manager.expect(t, "WATCHDOG=1", "")
 		p.beat() // it hangs: this one and the next ask and are not answered
 		p.beat()
-		waitFor(t, func() bool { return len(p.asking) == 0 }) // the limit is half the interval
+		testkit.Eventually(t, "the pulse is taken", func() bool { return len(p.asking) == 0 }) // the limit is half the interval
 		member.moves <- errors.New("stopped")
 		p.beat()
 		p.stop()
-		must(t, notifier.Status("end"))
+		testkit.Must(t, notifier.Status("end"))
 		manager.expect(t, "STATUS=end", "")
 		beats := 0
 		for _, text := range manager.heard {

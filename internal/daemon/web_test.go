@@ -11,11 +11,13 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"kvd/internal/testkit"
 )
 
 // onlyHTTP2 returns a client that offers nothing but h2, as health checks of some load balancers do.
-func onlyHTTP2(a *authority) *http.Client {
-	c := a.web()
+func onlyHTTP2(a *testkit.CA) *http.Client {
+	c := webClient(a)
 	protocols := new(http.Protocols)
 	protocols.SetHTTP2(true)
 	c.Transport.(*http.Transport).Protocols = protocols
@@ -23,17 +25,11 @@ func onlyHTTP2(a *authority) *http.Client {
 }
 
 func TestClientsThatOfferHTTP2AloneAreNotTakenForGRPC(t *testing.T) {
-	ca := newAuthority(t)
-	ca.leaf(t, "here", "127.0.0.1")
-	d := start(t, append(flags(t.TempDir()),
-		"--listen-client-urls=https://127.0.0.1:0", "--cert-file="+ca.path("here.crt"), "--key-file="+ca.path("here.key"),
-		"--host-whitelist=only.example", "--max-request-bytes=1000",
-	)...)
-	c, both := onlyHTTP2(ca), ca.web()
+	d, ca := startSecure(t, "--host-whitelist=only.example", "--max-request-bytes=1000")
+	c, both := onlyHTTP2(ca), webClient(ca)
 	defer c.CloseIdleConnections()
 	request := func(ctx context.Context, method, path, body string) *http.Request {
-		r, err := http.NewRequestWithContext(ctx, method, "https://"+d.client(t)+path, strings.NewReader(body))
-		must(t, err)
+		r := testkit.Value(http.NewRequestWithContext(ctx, method, "https://"+d.client(t)+path, strings.NewReader(body)))(t)
 		return r
 	}
 	for _, q := range []struct {
@@ -50,11 +46,11 @@ func TestClientsThatOfferHTTP2AloneAreNotTakenForGRPC(t *testing.T) {
 		{"POST", "/v3/kv/range", `{"key":"aw=="}`, 200, `"value":"dg=="`},
 		{"POST", "/v3/kv/put", `{"key":"` + strings.Repeat("a", 2<<20) + `"}`, 429, "max-request-bytes"},
 	} {
-		status, head, body := tell(t, c, request(t.Context(), q.method, q.path, q.body))
+		status, head, body := roundTrip(t, c, request(t.Context(), q.method, q.path, q.body))
 		if status != q.status || !strings.Contains(body, q.part) {
 			t.Errorf("%s %s: %d, %.200s", q.method, q.path, status, body)
 		}
-		asUsual, usual, _ := tell(t, both, request(t.Context(), q.method, q.path, q.body))
+		asUsual, usual, _ := roundTrip(t, both, request(t.Context(), q.method, q.path, q.body))
 		if status != asUsual || head.Get("Content-Type") != usual.Get("Content-Type") {
 			t.Errorf("%s %s: %d with %v, by HTTP/1 %d with %v", q.method, q.path, status, head, asUsual, usual)
 		}
@@ -62,18 +58,17 @@ func TestClientsThatOfferHTTP2AloneAreNotTakenForGRPC(t *testing.T) {
 
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
-	answer, err := c.Do(request(ctx, "POST", "/v3/watch", `{"create_request":{"key":"aw=="}}`))
-	must(t, err)
+	answer := testkit.Value(c.Do(request(ctx, "POST", "/v3/watch", `{"create_request":{"key":"aw=="}}`)))(t)
 	defer answer.Body.Close()
 	lines := bufio.NewReader(answer.Body)
 	for _, part := range []string{`"created":true`, `"value":"bmV3"`} {
 		if line, err := lines.ReadString('\n'); err != nil || !strings.Contains(line, part) {
 			t.Fatalf("the watch says %q, %v; no %s", line, err, part)
 		}
-		tell(t, c, request(t.Context(), "POST", "/v3/kv/put", `{"key":"aw==","value":"bmV3"}`))
+		roundTrip(t, c, request(t.Context(), "POST", "/v3/kv/put", `{"key":"aw==","value":"bmV3"}`))
 	}
 	watchers := func() bool {
-		_, _, body := tell(t, c, request(t.Context(), "GET", "/metrics", ""))
+		_, _, body := roundTrip(t, c, request(t.Context(), "GET", "/metrics", ""))
 		return strings.Contains(body, "\netcd_debugging_mvcc_watcher_total 0\n")
 	}
 	if watchers() {
@@ -81,33 +76,29 @@ func TestClientsThatOfferHTTP2AloneAreNotTakenForGRPC(t *testing.T) {
 	}
 	cancel()
 	io.Copy(io.Discard, lines)
-	waitFor(t, watchers)
-	must(t, d.stop(t))
+	testkit.Eventually(t, "the watch has ended", watchers)
+	testkit.Must(t, d.stop(t))
 }
 
 func TestPortsForGRPCAloneStaySo(t *testing.T) {
-	ca := newAuthority(t)
-	ca.leaf(t, "here", "127.0.0.1")
+	ca := testkit.NewCA(t)
+	ca.Issue("here")
 	d := start(t, append(flags(t.TempDir()),
 		"--listen-client-urls=https://127.0.0.1:0", "--listen-client-http-urls=https://127.0.0.1:0",
-		"--cert-file="+ca.path("here.crt"), "--key-file="+ca.path("here.key"),
+		"--cert-file="+ca.File("here.crt"), "--key-file="+ca.File("here.key"),
 	)...)
-	r, err := http.NewRequestWithContext(t.Context(), http.MethodGet, "https://"+d.client(t)+"/health", nil)
-	must(t, err)
-	if status, _, body := tell(t, onlyHTTP2(ca), r); status != http.StatusUnsupportedMediaType {
+	r := testkit.Value(http.NewRequestWithContext(t.Context(), http.MethodGet, "https://"+d.client(t)+"/health", nil))(t)
+	if status, _, body := roundTrip(t, onlyHTTP2(ca), r); status != http.StatusUnsupportedMediaType {
 		t.Errorf("%d: %s", status, body)
 	}
 }
 
 // TestWhoOffersBothProtocolsMayCallAndRequestOnOneConnection, as reverse proxies do.
 func TestWhoOffersBothProtocolsMayCallAndRequestOnOneConnection(t *testing.T) {
-	ca := newAuthority(t)
-	ca.leaf(t, "now", "127.0.0.1")
-	d := start(t, secureFlags(ca, t.TempDir())...)
-	transport := ca.web().Transport.(*http.Transport)
+	d, ca := startSecure(t)
+	transport := webClient(ca).Transport.(*http.Transport)
 	transport.ForceAttemptHTTP2 = true
-	conn, err := transport.NewClientConn(t.Context(), "https", d.client(t))
-	must(t, err)
+	conn := testkit.Value(transport.NewClientConn(t.Context(), "https", d.client(t)))(t)
 	defer conn.Close()
 	for _, q := range []struct{ method, path, kind, body, part, status string }{
 		{"GET", "/health", "", "", `"true"`, ""},
@@ -115,11 +106,9 @@ func TestWhoOffersBothProtocolsMayCallAndRequestOnOneConnection(t *testing.T) {
 		{"POST", "/v3/kv/range", "application/json", `{"key":"aw=="}`, `"value":"dg=="`, ""},
 		{"POST", "/etcdserverpb.KV/Put", "application/grpc", "\x00\x00\x00\x00\x00", "", "3"},
 	} {
-		r, err := http.NewRequestWithContext(t.Context(), q.method, "https://"+d.client(t)+q.path, strings.NewReader(q.body))
-		must(t, err)
+		r := testkit.Value(http.NewRequestWithContext(t.Context(), q.method, "https://"+d.client(t)+q.path, strings.NewReader(q.body)))(t)
 		r.Header.Set("Content-Type", q.kind)
-		answer, err := conn.RoundTrip(r)
-		must(t, err)
+		answer := testkit.Value(conn.RoundTrip(r))(t)
 		body, err := io.ReadAll(answer.Body)
 		if code := answer.Header.Get("Grpc-Status") + answer.Trailer.Get("Grpc-Status"); err != nil || code != q.status || !strings.Contains(string(body), q.part) {
 			t.Errorf("%s: %q with status %q, %v", q.path, body, code, err)
@@ -128,29 +117,24 @@ func TestWhoOffersBothProtocolsMayCallAndRequestOnOneConnection(t *testing.T) {
 }
 
 func TestStreamsOfWhoOffersBothProtocolsEndWithEitherSide(t *testing.T) {
-	ca := newAuthority(t)
-	ca.leaf(t, "now", "127.0.0.1")
-	d := start(t, secureFlags(ca, t.TempDir())...)
-	conn := ca.dialAs(t, "proxy", d.client(t), "http/1.1")
+	d, ca := startSecure(t)
+	conn := dialAs(t, ca, "proxy", d.client(t), "http/1.1")
 	watch := func(ctx context.Context) pb.Watch_WatchClient {
-		w, err := pb.NewWatchClient(conn).Watch(ctx)
-		must(t, err)
-		must(t, w.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte("a")}}}))
-		_, err = w.Recv()
-		must(t, err)
+		w := testkit.Value(pb.NewWatchClient(conn).Watch(ctx))(t)
+		testkit.Must(t, w.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte("a")}}}))
+		testkit.Value(w.Recv())(t)
 		return w
 	}
 	ctx, cancel := context.WithCancel(t.Context())
 	watch(ctx)
 	stays := watch(t.Context())
 	cancel()
-	waitFor(t, func() bool { return d.metrics(t)["etcd_debugging_mvcc_watcher_total"] == 1 })
-	_, err := pb.NewKVClient(conn).Put(t.Context(), &pb.PutRequest{Key: []byte("a"), Value: make([]byte, 1<<19)})
-	must(t, err)
+	testkit.Eventually(t, "one watch has ended", func() bool { return d.metrics(t)["etcd_debugging_mvcc_watcher_total"] == 1 })
+	testkit.Value(pb.NewKVClient(conn).Put(t.Context(), &pb.PutRequest{Key: []byte("a"), Value: make([]byte, 1<<19)}))(t)
 	if got, err := stays.Recv(); err != nil || len(got.Events[0].Kv.Value) != 1<<19 {
 		t.Errorf("the watch gets no large event: %v", err)
 	}
-	must(t, d.stop(t))
+	testkit.Must(t, d.stop(t))
 	if _, err := stays.Recv(); status.Code(err) != codes.Unavailable {
 		t.Errorf("a stop ends the watch with %v", err)
 	}

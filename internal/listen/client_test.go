@@ -8,6 +8,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"kvd/internal/testkit"
 )
 
 // greet connects a client to a port; it returns the common name that the server
@@ -21,18 +23,14 @@ func greet(t *testing.T, port *Port, config *tls.Config, host string) (name stri
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	raw, err := (&net.Dialer{}).DialContext(ctx, "tcp", port.Addr().String())
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	conn := tls.Client(raw, config)
 	defer conn.Close()
 	if err := conn.HandshakeContext(ctx); err != nil {
 		return "", err
 	}
 	served, err := port.Accept()
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer served.Close()
 	state, _ := ConnectionState(served)
 	if state.NegotiatedProtocol != "" {
@@ -45,42 +43,39 @@ func greet(t *testing.T, port *Port, config *tls.Config, host string) (name stri
 }
 
 // mutual is a port that asks for certificates of the authority.
-func mutual(t *testing.T, ca *authority) *Port {
+func mutual(t *testing.T, ca *testkit.CA) *Port {
 	t.Helper()
 	return openRole(t, Role{Name: "peer", Option: "listen-peer-urls", URLs: []url.URL{parseURL(t, "https://127.0.0.1:0")}, Options: Options{
-		Protocol: HTTP, Credentials: ca.credentials(t, Files{TrustedCA: ca.file("ca.pem")}, Terms{}),
+		Protocol: HTTP, Credentials: credentialsOf(t, ca, Files{TrustedCA: ca.CertFile}, Terms{}),
 	}})[0]
 }
 
 func TestAClientChecksWhomItTrusts(t *testing.T) {
-	ca, stranger := newAuthority(t), newAuthority(t)
+	ca, stranger := testkit.NewCA(t), testkit.NewCA(t)
 	port := mutual(t, ca)
-	pair, err := tls.LoadX509KeyPair(ca.file("server.pem"), ca.file("server.key"))
-	if err != nil {
-		t.Fatal(err)
-	}
-	ca.revoke(t, ca.file("revoked.crl"), false, pair.Leaf.SerialNumber)
-	ca.client(t, "me", nil)
+	pair := testkit.Value(tls.LoadX509KeyPair(ca.File("server.crt"), ca.File("server.key")))(t)
+	ca.Revoke("revoked.crl", testkit.Cert{X509: pair.Leaf})
+	ca.Issue("me")
 	for name, c := range map[string]struct {
 		f    Files
 		o    Terms
 		host string
 		want string // part of the error
 	}{
-		"trusted":               {Files{TrustedCA: ca.file("ca.pem")}, Terms{}, "127.0.0.1", ""},
-		"another host":          {Files{TrustedCA: ca.file("ca.pem")}, Terms{}, "127.0.0.2", "127.0.0.2"},
-		"a name that it has":    {Files{TrustedCA: ca.file("ca.pem")}, Terms{ServerName: "127.0.0.1"}, "127.0.0.2", ""},
-		"another authority":     {Files{TrustedCA: stranger.file("ca.pem")}, Terms{}, "127.0.0.1", "unknown authority"},
+		"trusted":               {Files{TrustedCA: ca.CertFile}, Terms{}, "127.0.0.1", ""},
+		"another host":          {Files{TrustedCA: ca.CertFile}, Terms{}, "127.0.0.2", "127.0.0.2"},
+		"a name that it has":    {Files{TrustedCA: ca.CertFile}, Terms{ServerName: "127.0.0.1"}, "127.0.0.2", ""},
+		"another authority":     {Files{TrustedCA: stranger.CertFile}, Terms{}, "127.0.0.1", "unknown authority"},
 		"the system's roots":    {Files{}, Terms{}, "127.0.0.1", "unknown authority"},
 		"anybody":               {Files{}, Terms{SkipVerify: true, AllowedCNs: []string{"x"}}, "127.0.0.2", ""},
-		"a common name":         {Files{TrustedCA: ca.file("ca.pem")}, Terms{AllowedCNs: []string{"server"}}, "127.0.0.1", ""},
-		"another common name":   {Files{TrustedCA: ca.file("ca.pem")}, Terms{AllowedCNs: []string{"other"}}, "127.0.0.1", "authentication failed"},
-		"another host name":     {Files{TrustedCA: ca.file("ca.pem")}, Terms{AllowedHostnames: []string{"other"}}, "127.0.0.1", "authentication failed"},
-		"a version that is new": {Files{TrustedCA: ca.file("ca.pem")}, Terms{MinVersion: tls.VersionTLS13}, "127.0.0.1", ""},
-		"one that is revoked":   {Files{TrustedCA: ca.file("ca.pem"), CRL: ca.file("revoked.crl")}, Terms{}, "127.0.0.1", "revoked"},
+		"a common name":         {Files{TrustedCA: ca.CertFile}, Terms{AllowedCNs: []string{"server"}}, "127.0.0.1", ""},
+		"another common name":   {Files{TrustedCA: ca.CertFile}, Terms{AllowedCNs: []string{"other"}}, "127.0.0.1", "authentication failed"},
+		"another host name":     {Files{TrustedCA: ca.CertFile}, Terms{AllowedHostnames: []string{"other"}}, "127.0.0.1", "authentication failed"},
+		"a version that is new": {Files{TrustedCA: ca.CertFile}, Terms{MinVersion: tls.VersionTLS13}, "127.0.0.1", ""},
+		"one that is revoked":   {Files{TrustedCA: ca.CertFile, CRL: ca.File("revoked.crl")}, Terms{}, "127.0.0.1", "revoked"},
 	} {
-		c.f.Cert, c.f.Key = ca.file("me.pem"), ca.file("me.key")
-		_, err := greet(t, port, ca.credentials(t, c.f, c.o).Client(), c.host)
+		c.f.Cert, c.f.Key = ca.File("me.crt"), ca.File("me.key")
+		_, err := greet(t, port, credentialsOf(t, ca, c.f, c.o).Client(), c.host)
 		if (err == nil) != (c.want == "") || err != nil && !strings.Contains(err.Error(), c.want) {
 			t.Errorf("%s: %v, want %q", name, err, c.want)
 		}
@@ -88,17 +83,17 @@ func TestAClientChecksWhomItTrusts(t *testing.T) {
 }
 
 func TestAClientShowsTheCertificateThatIsMeantForIt(t *testing.T) {
-	ca := newAuthority(t)
+	ca := testkit.NewCA(t)
 	port := mutual(t, ca)
-	ca.client(t, "first", nil)
-	ca.client(t, "second", nil)
-	first, second := ca.file("first"), ca.file("second")
-	trusted := ca.file("ca.pem")
+	ca.Issue("first")
+	ca.Issue("second")
+	first, second := ca.File("first"), ca.File("second")
+	trusted := ca.CertFile
 	for want, files := range map[string]Files{
-		"first":  {Cert: first + ".pem", Key: first + ".key", TrustedCA: trusted},
-		"second": {Cert: first + ".pem", Key: first + ".key", ClientCert: second + ".pem", ClientKey: second + ".key", TrustedCA: trusted},
+		"first":  {Cert: first + ".crt", Key: first + ".key", TrustedCA: trusted},
+		"second": {Cert: first + ".crt", Key: first + ".key", ClientCert: second + ".crt", ClientKey: second + ".key", TrustedCA: trusted},
 	} {
-		if got, err := greet(t, port, ca.credentials(t, files, Terms{}).Client(), "127.0.0.1"); err != nil || got != want {
+		if got, err := greet(t, port, credentialsOf(t, ca, files, Terms{}).Client(), "127.0.0.1"); err != nil || got != want {
 			t.Errorf("the server saw %q (%v), want %q", got, err, want)
 		}
 	}

@@ -3,10 +3,7 @@ package listen
 import (
 	"context"
 	"crypto/tls"
-	"crypto/x509"
-	"crypto/x509/pkix"
 	"errors"
-	"net"
 	"os"
 	"strings"
 	"testing"
@@ -14,34 +11,18 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"kvd/internal/testkit"
 )
 
 // install puts a certificate of the authority, and its key, where a member has
 // its own: certificate and key by rename.
-func (a *authority) install(t testing.TB, name string, files ...string) {
+func install(t testing.TB, a *testkit.CA, name string, files ...string) {
 	t.Helper()
-	for i, ending := range []string{".pem", ".key"}[:len(files)] {
-		text, err := os.ReadFile(a.file(name + ending))
-		if err != nil {
-			t.Fatal(err)
-		}
-		if err := os.WriteFile(files[i]+".new", text, 0o600); err != nil {
-			t.Fatal(err)
-		}
-		if err := os.Rename(files[i]+".new", files[i]); err != nil {
-			t.Fatal(err)
-		}
-	}
-}
-
-// named makes certificates for this host, for both ends.
-func (a *authority) named(t testing.TB, names ...string) {
-	t.Helper()
-	for _, name := range names {
-		a.sign(t, name, &x509.Certificate{
-			Subject: pkix.Name{CommonName: name}, IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)},
-			ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
-		})
+	for i, ending := range []string{".crt", ".key"}[:len(files)] {
+		text := testkit.Value(os.ReadFile(a.File(name + ending)))(t)
+		testkit.Must(t, os.WriteFile(files[i]+".new", text, 0o600))
+		testkit.Must(t, os.Rename(files[i]+".new", files[i]))
 	}
 }
 
@@ -56,16 +37,17 @@ func shows(t *testing.T, port *Port, config *tls.Config) string {
 }
 
 func TestAllFilesAreReplacedAtOnceOrNone(t *testing.T) {
-	ca, other := newAuthority(t), newAuthority(t)
-	ca.named(t, "first", "second")
-	cert, key, trusted := ca.file("now.pem"), ca.file("now.key"), ca.file("trusted.pem")
-	ca.install(t, "first", cert, key)
-	ca.install(t, "ca", trusted)
+	ca, other := testkit.NewCA(t), testkit.NewCA(t)
+	ca.Issue("first")
+	ca.Issue("second")
+	cert, key, trusted := ca.File("now.crt"), ca.File("now.key"), ca.File("trusted.crt")
+	install(t, ca, "first", cert, key)
+	install(t, ca, "ca", trusted)
 	files := Files{Cert: cert, Key: key, TrustedCA: trusted}
-	credentials := ca.credentials(t, files, Terms{})
+	credentials := credentialsOf(t, ca, files, Terms{})
 	port := openRole(t, secureRole(t, ca, Options{Credentials: credentials}))[0]
 	echoing(t, port)
-	alice, bob := ca.trust(ca.client(t, "alice", nil)), ca.trust(other.client(t, "bob", nil))
+	alice, bob := ca.ClientConfig(ca.Issue("alice")), ca.ClientConfig(other.Issue("bob"))
 	served := func(when, name string, toAlice, toBob bool) {
 		t.Helper()
 		if got := shows(t, port, alice); got != name {
@@ -80,8 +62,8 @@ func TestAllFilesAreReplacedAtOnceOrNone(t *testing.T) {
 	}
 	served("at first", "first", true, false)
 
-	ca.install(t, "second", cert)
-	other.install(t, "ca", trusted)
+	install(t, ca, "second", cert)
+	install(t, other, "ca", trusted)
 	if err := credentials.Replace(files); err == nil || !strings.Contains(err.Error(), cert) {
 		t.Errorf("a certificate without its key: %v", err)
 	}
@@ -90,7 +72,7 @@ func TestAllFilesAreReplacedAtOnceOrNone(t *testing.T) {
 	}
 	served("with half of the new files", "first", true, false)
 
-	ca.install(t, "second", cert, key)
+	install(t, ca, "second", cert, key)
 	if err := credentials.Replace(files); err != nil || credentials.Fault() != nil {
 		t.Errorf("whole: %v, %v", err, credentials.Fault())
 	}
@@ -99,21 +81,18 @@ func TestAllFilesAreReplacedAtOnceOrNone(t *testing.T) {
 
 func clientName(t *testing.T, config *tls.Config) string {
 	t.Helper()
-	shown, err := config.GetClientCertificate(nil)
-	if err != nil {
-		t.Fatal(err)
-	}
+	shown := testkit.Value(config.GetClientCertificate(nil))(t)
 	return shown.Leaf.Subject.CommonName
 }
 
 func TestASessionEndsWithTheFilesItWasBegunWith(t *testing.T) {
-	ca, other := newAuthority(t), newAuthority(t)
-	trusted := ca.file("trusted.pem")
-	ca.install(t, "ca", trusted)
-	credentials := ca.credentials(t, Files{TrustedCA: trusted}, Terms{})
+	ca, other := testkit.NewCA(t), testkit.NewCA(t)
+	trusted := ca.File("trusted.crt")
+	install(t, ca, "ca", trusted)
+	credentials := credentialsOf(t, ca, Files{TrustedCA: trusted}, Terms{})
 	port := openRole(t, secureRole(t, ca, Options{Credentials: credentials}))[0]
 	echoing(t, port)
-	alice := ca.trust(ca.client(t, "alice", nil))
+	alice := ca.ClientConfig(ca.Issue("alice"))
 	alice.ClientSessionCache = tls.NewLRUClientSessionCache(1)
 	resumed := func() bool {
 		client, err := shake(t, port, alice)
@@ -122,23 +101,23 @@ func TestASessionEndsWithTheFilesItWasBegunWith(t *testing.T) {
 	if !echoes(t, port, alice) || !resumed() {
 		t.Fatal("no session to begin with")
 	}
-	other.install(t, "ca", trusted)
-	if err := credentials.Replace(credentials.files); err != nil {
-		t.Fatal(err)
-	}
+	install(t, other, "ca", trusted)
+	testkit.Must(t, credentials.Replace(credentials.files))
 	if resumed() || echoes(t, port, alice) {
 		t.Error("alice was let in with her old session")
 	}
 }
 
 func TestFilesAreFollowedOnceTheyStandStill(t *testing.T) {
-	ca := newAuthority(t)
-	ca.named(t, "first", "second", "third")
-	cert, key := ca.file("now.pem"), ca.file("now.key")
-	ca.install(t, "first", cert, key)
-	guest, guestKey := ca.file("guest.pem"), ca.file("guest.key")
-	ca.install(t, "first", guest, guestKey)
-	credentials := ca.credentials(t, Files{Cert: cert, Key: key, GuestCert: guest, GuestKey: guestKey}, Terms{})
+	ca := testkit.NewCA(t)
+	ca.Issue("first")
+	ca.Issue("second")
+	ca.Issue("third")
+	cert, key := ca.File("now.crt"), ca.File("now.key")
+	install(t, ca, "first", cert, key)
+	guest, guestKey := ca.File("guest.crt"), ca.File("guest.key")
+	install(t, ca, "first", guest, guestKey)
+	credentials := credentialsOf(t, ca, Files{Cert: cert, Key: key, GuestCert: guest, GuestKey: guestKey}, Terms{})
 	var last string
 	look := func(want bool, name string) error {
 		t.Helper()
@@ -154,30 +133,28 @@ func TestFilesAreFollowedOnceTheyStandStill(t *testing.T) {
 	look(false, "first") // nothing is read
 	look(false, "first") // the same
 
-	ca.install(t, "second", cert)
+	install(t, ca, "second", cert)
 	look(false, "first") // they still change
-	ca.install(t, "second", cert, key)
+	install(t, ca, "second", cert, key)
 	look(false, "first") // the same
 	if err := look(true, "second"); err != nil {
 		t.Error(err)
 	}
 
-	if err := os.Remove(key); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, os.Remove(key))
 	look(false, "second") // they still change
 	if err := look(true, "second"); err == nil || credentials.Fault() == nil {
 		t.Errorf("a key that is gone: %v, %v", err, credentials.Fault())
 	}
 	look(false, "second") // that was said
 
-	ca.install(t, "third", cert, key)
+	install(t, ca, "third", cert, key)
 	look(false, "second") // they still change
 	if err := look(true, "third"); err != nil || credentials.Fault() != nil {
 		t.Errorf("once all is there: %v, %v", err, credentials.Fault())
 	}
 
-	ca.install(t, "second", guest, guestKey)
+	install(t, ca, "second", guest, guestKey)
 	look(false, "third") // they still change
 	look(true, "third")
 }
@@ -185,21 +162,18 @@ func TestFilesAreFollowedOnceTheyStandStill(t *testing.T) {
 // TestFilesThatCouldNotBeOpenedAreReadLater: nobody writes them again because this
 // process had too many others open.
 func TestFilesThatCouldNotBeOpenedAreReadLater(t *testing.T) {
-	ca := newAuthority(t)
-	ca.named(t, "first", "second")
-	cert, key := ca.file("now.pem"), ca.file("now.key")
-	ca.install(t, "first", cert, key)
-	credentials := ca.credentials(t, Files{Cert: cert, Key: key}, Terms{})
-	ca.install(t, "second", cert, key)
+	ca := testkit.NewCA(t)
+	ca.Issue("first")
+	ca.Issue("second")
+	cert, key := ca.File("now.crt"), ca.File("now.key")
+	install(t, ca, "first", cert, key)
+	credentials := credentialsOf(t, ca, Files{Cert: cert, Key: key}, Terms{})
+	install(t, ca, "second", cert, key)
 	var last string
 	credentials.follow(&last) // nothing is read: they still change
 	var limit unix.Rlimit
-	if err := unix.Getrlimit(unix.RLIMIT_NOFILE, &limit); err != nil {
-		t.Fatal(err)
-	}
-	if err := unix.Setrlimit(unix.RLIMIT_NOFILE, &unix.Rlimit{Max: limit.Max}); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, unix.Getrlimit(unix.RLIMIT_NOFILE, &limit))
+	testkit.Must(t, unix.Setrlimit(unix.RLIMIT_NOFILE, &unix.Rlimit{Max: limit.Max}))
 	_, err := credentials.follow(&last)
 	if again := unix.Setrlimit(unix.RLIMIT_NOFILE, &limit); again != nil {
 		t.Fatal(again)
@@ -213,26 +187,21 @@ func TestFilesThatCouldNotBeOpenedAreReadLater(t *testing.T) {
 }
 
 func TestASymbolicLinkOnTheWayIsFollowed(t *testing.T) {
-	ca := newAuthority(t)
-	ca.named(t, "first", "second")
+	ca := testkit.NewCA(t)
+	ca.Issue("first")
+	ca.Issue("second")
 	for _, name := range []string{"first", "second"} {
-		dir := ca.file("dir-" + name)
-		if err := os.Mkdir(dir, 0o700); err != nil {
-			t.Fatal(err)
-		}
-		ca.install(t, name, dir+"/tls.crt", dir+"/tls.key")
+		dir := ca.File("dir-" + name)
+		testkit.Must(t, os.Mkdir(dir, 0o700))
+		install(t, ca, name, dir+"/tls.crt", dir+"/tls.key")
 	}
-	data := ca.file("..data")
+	data := ca.File("..data")
 	point := func(name string) {
-		if err := os.Symlink(ca.file("dir-"+name), data+".new"); err != nil {
-			t.Fatal(err)
-		}
-		if err := os.Rename(data+".new", data); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, os.Symlink(ca.File("dir-"+name), data+".new"))
+		testkit.Must(t, os.Rename(data+".new", data))
 	}
 	point("first")
-	credentials := ca.credentials(t, Files{Cert: data + "/tls.crt", Key: data + "/tls.key"}, Terms{})
+	credentials := credentialsOf(t, ca, Files{Cert: data + "/tls.crt", Key: data + "/tls.key"}, Terms{})
 	point("second")
 	var last string
 	for _, want := range []bool{false, true} {
@@ -246,18 +215,19 @@ func TestASymbolicLinkOnTheWayIsFollowed(t *testing.T) {
 }
 
 func TestFollowLooksAtEachIntervalAndEnds(t *testing.T) {
-	ca := newAuthority(t)
-	ca.named(t, "first", "second")
-	cert, key := ca.file("now.pem"), ca.file("now.key")
-	ca.install(t, "first", cert, key)
-	credentials := ca.credentials(t, Files{Cert: cert, Key: key}, Terms{})
+	ca := testkit.NewCA(t)
+	ca.Issue("first")
+	ca.Issue("second")
+	cert, key := ca.File("now.crt"), ca.File("now.key")
+	install(t, ca, "first", cert, key)
+	credentials := credentialsOf(t, ca, Files{Cert: cert, Key: key}, Terms{})
 	synctest.Test(t, func(t *testing.T) {
 		told := make(chan error, 1)
 		done := make(chan error, 1)
 		ctx, cancel := context.WithCancel(t.Context())
 		go func() { done <- credentials.Follow(ctx, time.Second, func(err error) { told <- err }) }()
 		begun := time.Now()
-		ca.install(t, "second", cert, key)
+		install(t, ca, "second", cert, key)
 		if err := <-told; err != nil {
 			t.Error(err)
 		}
@@ -272,28 +242,19 @@ func TestFollowLooksAtEachIntervalAndEnds(t *testing.T) {
 }
 
 func TestExpiryIsThatOfTheFirstInAChainAndTheLastAuthority(t *testing.T) {
-	ca := newAuthority(t)
-	ca.named(t, "me")
-	ca.revoke(t, ca.file("revoked.crl"), false)
+	ca := testkit.NewCA(t)
+	ca.Issue("me")
+	ca.Revoke("revoked.crl")
 	soon := time.Now().Add(time.Minute).Truncate(time.Second)
-	ca.valid = time.Minute
-	ca.sign(t, "short", &x509.Certificate{Subject: pkix.Name{CommonName: "short"}, IsCA: true, BasicConstraintsValid: true})
+	ca.Intermediate("short", testkit.Valid(-time.Hour, time.Minute))
 	for name, with := range map[string]string{"me": "short", "ca": "short"} {
-		text, err := os.ReadFile(ca.file(name + ".pem"))
-		if err != nil {
-			t.Fatal(err)
-		}
-		more, err := os.ReadFile(ca.file(with + ".pem"))
-		if err != nil {
-			t.Fatal(err)
-		}
-		if err := os.WriteFile(ca.file(name+"-chain.pem"), append(text, more...), 0o600); err != nil {
-			t.Fatal(err)
-		}
+		text := testkit.Value(os.ReadFile(ca.File(name + ".crt")))(t)
+		more := testkit.Value(os.ReadFile(ca.File(with + ".crt")))(t)
+		testkit.Must(t, os.WriteFile(ca.File(name+"-chain.crt"), append(text, more...), 0o600))
 	}
-	c := ca.credentials(t, Files{
-		Cert: ca.file("me-chain.pem"), Key: ca.file("me.key"), ClientCert: ca.file("me.pem"), ClientKey: ca.file("me.key"),
-		TrustedCA: ca.file("ca-chain.pem"), CRL: ca.file("revoked.crl"),
+	c := credentialsOf(t, ca, Files{
+		Cert: ca.File("me-chain.crt"), Key: ca.File("me.key"), ClientCert: ca.File("me.crt"), ClientKey: ca.File("me.key"),
+		TrustedCA: ca.File("ca-chain.crt"), CRL: ca.File("revoked.crl"),
 	}, Terms{})
 	near := map[string]bool{}
 	for _, e := range c.Expiries() {

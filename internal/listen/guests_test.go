@@ -5,16 +5,17 @@ import (
 	"io"
 	"net"
 	"testing"
-	"time"
+
+	"kvd/internal/testkit"
 )
 
 const guestProtocol = "test/1"
 
 // port for clients that must show a certificate, and for guests.
-func portWithGuests(t *testing.T, ca *authority, guests *Guests) *Port {
+func portWithGuests(t *testing.T, ca *testkit.CA, guests *Guests) *Port {
 	t.Helper()
 	role := secureRole(t, ca, Options{
-		Protocol: HTTP, Guests: guests, Credentials: ca.credentials(t, Files{TrustedCA: ca.file("ca.pem")}, Terms{ClientCertAuth: true, Guests: guestProtocol}),
+		Protocol: HTTP, Guests: guests, Credentials: credentialsOf(t, ca, Files{TrustedCA: ca.CertFile}, Terms{ClientCertAuth: true, Guests: guestProtocol}),
 	})
 	return openRole(t, role)[0]
 }
@@ -25,7 +26,7 @@ func offering(config *tls.Config, protocols ...string) *tls.Config {
 }
 
 func TestGuestsReachTheirOwnListenerAlone(t *testing.T) {
-	ca := newAuthority(t)
+	ca := testkit.NewCA(t)
 	guests := NewGuests()
 	port := portWithGuests(t, ca, guests)
 	others := make(chan net.Conn, 10)
@@ -39,18 +40,13 @@ func TestGuestsReachTheirOwnListenerAlone(t *testing.T) {
 			others <- conn
 		}
 	}()
-	if _, err := shake(t, port, offering(ca.trust(), guestProtocol)); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Value(shake(t, port, offering(ca.ClientConfig(), guestProtocol)))(t)
 	conn, err := guests.Accept()
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	conn.Close()
 	for _, protocols := range [][]string{nil, {"http/1.1"}, {guestProtocol, "http/1.1"}, {"http/1.1", guestProtocol}} {
-		conn, err := shake(t, port, offering(ca.trust(), protocols...))
+		conn, err := shake(t, port, offering(ca.ClientConfig(), protocols...))
 		if err == nil { // by TLS 1.3 the client hears of it later
-			conn.SetReadDeadline(time.Now().Add(time.Minute))
 			_, err = conn.Read(make([]byte, 1))
 		}
 		if err == nil || isTimeout(err) {
@@ -68,13 +64,9 @@ func TestGuestsReachTheirOwnListenerAlone(t *testing.T) {
 }
 
 func TestWithoutAListenerGuestsReachNobody(t *testing.T) {
-	ca := newAuthority(t)
+	ca := testkit.NewCA(t)
 	port := portWithGuests(t, ca, nil)
-	conn, err := shake(t, port, offering(ca.trust(), guestProtocol))
-	if err != nil {
-		t.Fatal(err)
-	}
-	conn.SetReadDeadline(time.Now().Add(time.Minute))
+	conn := testkit.Value(shake(t, port, offering(ca.ClientConfig(), guestProtocol)))(t)
 	if _, err := io.Copy(io.Discard, conn); err != nil && isTimeout(err) {
 		t.Error("it stays open")
 	}

@@ -1,7 +1,6 @@
 package listen
 
 import (
-	"bytes"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -10,12 +9,11 @@ import (
 	"net"
 	"net/url"
 	"strings"
-	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
 
-	"kvd/internal/freeport"
+	"kvd/internal/testkit"
 )
 
 // silent opens connections to a port that never say a word.
@@ -23,12 +21,7 @@ func silent(t *testing.T, port *Port, n int) []net.Conn {
 	t.Helper()
 	conns := make([]net.Conn, n)
 	for i := range conns {
-		conn, err := net.Dial("tcp", port.Addr().String())
-		if err != nil {
-			t.Fatal(err)
-		}
-		t.Cleanup(func() { conn.Close() })
-		conns[i] = conn
+		conns[i] = dial(t, port)
 	}
 	return conns
 }
@@ -37,26 +30,22 @@ func silent(t *testing.T, port *Port, n int) []net.Conn {
 // while.
 func portWithPatience(t *testing.T, role Role, patience time.Duration) *Port {
 	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+	l := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
 	port := &Port{Listener: startHandshakes(bound(l, nil, nil), role, false, patience), URL: role.URLs[0]}
 	t.Cleanup(func() { port.Close() })
 	return port
 }
 
 func TestManyWhoSayNothingKeepNobodyOut(t *testing.T) {
-	ca := newAuthority(t)
+	ca := testkit.NewCA(t)
 	port := portWithPatience(t, secureRole(t, ca, Options{MaxHandshakes: 8, HandshakeTimeout: time.Hour}), 10*time.Millisecond)
 	echoing(t, port)
 	idle := silent(t, port, 64)
-	if !echoes(t, port, ca.trust()) {
+	if !echoes(t, port, ca.ClientConfig()) {
 		t.Error("who spoke was kept out")
 	}
 	closed := 0
 	for _, conn := range idle[:48] { // the oldest ones had to make room
-		conn.SetReadDeadline(time.Now().Add(time.Minute))
 		if _, err := conn.Read(make([]byte, 1)); err != nil && !isTimeout(err) {
 			closed++
 		}
@@ -72,49 +61,38 @@ func isTimeout(err error) bool {
 }
 
 func TestAHandshakeThatIsDoneDoesNotMakeRoom(t *testing.T) {
-	ca := newAuthority(t)
+	ca := testkit.NewCA(t)
 	port := portWithPatience(t, secureRole(t, ca, Options{MaxHandshakes: 1}), time.Nanosecond)
-	trust := ca.trust()
+	trust := ca.ClientConfig()
 	trust.MaxVersion = tls.VersionTLS12 // of which the client knows when the server is done
 	first, err := shake(t, port, trust) // and nobody accepts it yet
-	if err != nil {
-		t.Fatal(err)
-	}
-	second := silent(t, port, 1)[0]
+	testkit.Must(t, err)
+	second := dial(t, port)
 	second.SetReadDeadline(time.Now().Add(50 * time.Millisecond))
 	if _, err := second.Read(make([]byte, 1)); !isTimeout(err) {
 		t.Errorf("the one that came later: %v", err)
 	}
-	served, err := port.Accept()
-	if err != nil {
-		t.Fatal(err)
-	}
+	served := testkit.Value(port.Accept())(t)
 	defer served.Close()
-	if _, err := served.Write([]byte("x")); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Value(served.Write([]byte("x")))(t)
 	if _, err := io.ReadFull(first, make([]byte, 1)); err != nil {
 		t.Errorf("the first one: %v", err)
 	}
 }
 
 func TestRefusalsAreCountedAndLogged(t *testing.T) {
-	ca := newAuthority(t)
-	var logged bytes.Buffer
-	var mu sync.Mutex
+	ca := testkit.NewCA(t)
+	var logged testkit.Log
 	var refused atomic.Int64
 	port := openRole(t, secureRole(t, ca, Options{
-		Log:      slog.New(slog.NewTextHandler(lockedWriter{&mu, &logged}, nil)),
+		Log:      slog.New(slog.NewTextHandler(&logged, nil)),
 		Rejected: func() { refused.Add(1) },
 	}))[0]
 	echoing(t, port)
 	const tries = 100
 	for range tries {
-		conn := silent(t, port, 1)[0]
-		if _, err := io.WriteString(conn, "this is no TLS"); err != nil {
-			t.Fatal(err)
-		}
-		conn.SetReadDeadline(time.Now().Add(time.Minute))
+		conn := dial(t, port)
+		testkit.Value(io.WriteString(conn, "this is no TLS"))(t)
 		if _, err := io.Copy(io.Discard, conn); isTimeout(err) {
 			t.Fatal("it stays open")
 		}
@@ -130,72 +108,52 @@ func TestRefusalsAreCountedAndLogged(t *testing.T) {
 
 // TestHealthChecksAreNotWarnedOf whether they close their connections or, as HAProxy does, reset them.
 func TestHealthChecksAreNotWarnedOf(t *testing.T) {
-	ca := newAuthority(t)
-	var logged bytes.Buffer
-	var mu sync.Mutex
+	ca := testkit.NewCA(t)
+	var logged testkit.Log
 	refused := make(chan struct{})
 	port := openRole(t, secureRole(t, ca, Options{
-		Log:      slog.New(slog.NewTextHandler(lockedWriter{&mu, &logged}, nil)),
+		Log:      slog.New(slog.NewTextHandler(&logged, nil)),
 		Rejected: func() { refused <- struct{}{} },
 	}))[0]
 	for _, linger := range []int{-1, 0} { // 0: a reset
-		conn := silent(t, port, 1)[0].(*net.TCPConn)
-		if err := errors.Join(conn.SetLinger(linger), conn.Close()); err != nil {
-			t.Fatal(err)
-		}
+		conn := dial(t, port).(*net.TCPConn)
+		testkit.Must(t, errors.Join(conn.SetLinger(linger), conn.Close()))
 		<-refused
 	}
 	port.Close()
-	if logged.Len() > 0 {
+	if logged.String() != "" {
 		t.Errorf("the log says\n%s", &logged)
 	}
 }
 
 // mixedRole is a role with one address for TLS and plain text.
-func mixedRole(t testing.TB, ca *authority, o Options) Role {
+func mixedRole(t testing.TB, ca *testkit.CA, o Options) Role {
 	t.Helper()
 	role := secureRole(t, ca, o)
-	address := freeport.Address(t)
+	address := testkit.FreeAddress(t)
 	role.URLs = []url.URL{parseURL(t, "http://"+address), parseURL(t, "https://"+address)}
 	return role
 }
 
 func TestOneAddressServesTLSAndPlainText(t *testing.T) {
-	ca := newAuthority(t)
+	ca := testkit.NewCA(t)
 	ports := openRole(t, mixedRole(t, ca, Options{}))
 	if len(ports) != 1 || !ports[0].Mixed || !ports[0].Secure() || !ports[0].Plain() {
 		t.Fatalf("%d ports, mixed %t", len(ports), ports[0].Mixed)
 	}
-	split := NewSplit(ports[0])
-	done := make(chan error, 1)
-	go func() { done <- split.Run(t.Context()) }()
-	defer func() {
-		split.GRPC.Close()
-		if err := <-done; err != nil {
-			t.Error(err)
-		}
-	}()
+	split := runSplit(t, NewSplit(ports[0]))
 	for _, speaks := range []string{preface, "GET / HTTP/1.1\r\n\r\n"} {
 		for _, secure := range []bool{false, true} {
-			client, err := net.Dial("tcp", ports[0].Addr().String())
-			if err != nil {
-				t.Fatal(err)
-			}
-			defer client.Close()
+			client := dial(t, ports[0])
 			if secure {
-				client = tls.Client(client, ca.trust())
+				client = tls.Client(client, ca.ClientConfig())
 			}
-			if _, err := io.WriteString(client, speaks); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Value(io.WriteString(client, speaks))(t)
 			side := split.HTTP
 			if speaks == preface {
 				side = split.GRPC
 			}
-			served, err := side.Accept()
-			if err != nil {
-				t.Fatal(err)
-			}
+			served := testkit.Value(side.Accept())(t)
 			defer served.Close()
 			if _, is := ConnectionState(served); is != secure {
 				t.Errorf("%q: over TLS: %t, want %t", speaks, is, secure)
@@ -209,17 +167,16 @@ func TestOneAddressServesTLSAndPlainText(t *testing.T) {
 }
 
 func TestAMixedPortEndsThoseWhoSayNothing(t *testing.T) {
-	ca := newAuthority(t)
+	ca := testkit.NewCA(t)
 	port := openRole(t, mixedRole(t, ca, Options{HandshakeTimeout: 50 * time.Millisecond}))[0]
-	conn := silent(t, port, 1)[0]
-	conn.SetReadDeadline(time.Now().Add(time.Minute))
+	conn := dial(t, port)
 	if _, err := conn.Read(make([]byte, 1)); err == nil || isTimeout(err) {
 		t.Errorf("%v", err)
 	}
 }
 
 func TestCloseEndsWhoSaysNothingOnAMixedPort(t *testing.T) {
-	ca := newAuthority(t)
+	ca := testkit.NewCA(t)
 	port := openRole(t, mixedRole(t, ca, Options{HandshakeTimeout: time.Hour}))[0]
 	silent(t, port, 3)
 	closed := make(chan error, 1)
@@ -245,10 +202,10 @@ func TestAConnectionAcceptedWhileThePortClosesHoldsNobodyUp(t *testing.T) {
 }
 
 func TestAnInheritedSocketMayServeBoth(t *testing.T) {
-	ca := newAuthority(t)
+	ca := testkit.NewCA(t)
 	file, addr := socketFile(t, "tcp", "127.0.0.1:0")
 	role := clients(t, "http://"+addr.String(), "https://"+addr.String())
-	role.Options.Credentials = ca.credentials(t, Files{}, Terms{})
+	role.Options.Credentials = credentialsOf(t, ca, Files{}, Terms{})
 	port := openRole(t, role, file)[0]
 	if !port.Mixed || !port.Secure() {
 		t.Errorf("mixed %t, secure %t", port.Mixed, port.Secure())

@@ -8,23 +8,20 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 // socketFile is a listening socket as systemd would pass it.
 func socketFile(t *testing.T, network, address string) (*os.File, net.Addr) {
 	t.Helper()
-	l, err := net.Listen(network, address)
-	if err != nil {
-		t.Fatal(err)
-	}
+	l := testkit.Value(net.Listen(network, address))(t)
 	if u, ok := l.(*net.UnixListener); ok {
 		u.SetUnlinkOnClose(false)
 	}
 	defer l.Close()
 	file, err := l.(interface{ File() (*os.File, error) }).File()
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	t.Cleanup(func() { file.Close() })
 	return file, l.Addr()
 }
@@ -49,11 +46,11 @@ func TestInheritedSocketsReplaceTheDefault(t *testing.T) {
 }
 
 func TestInheritedSocketsTakeTheConfiguredScheme(t *testing.T) {
-	ca := newAuthority(t)
-	ca.server(t)
+	ca := testkit.NewCA(t)
+	ca.Issue("server")
 	file, addr := socketFile(t, "tcp", "127.0.0.1:0")
 	role := clients(t, "https://"+addr.String())
-	role.Options.Credentials = ca.credentials(t, Files{}, Terms{})
+	role.Options.Credentials = credentialsOf(t, ca, Files{}, Terms{})
 	ports := openRole(t, role, file)
 	if !ports[0].Secure() {
 		t.Error("the port is not secure")
@@ -63,10 +60,7 @@ func TestInheritedSocketsTakeTheConfiguredScheme(t *testing.T) {
 func TestAnInheritedUnixSocketKeepsItsPath(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "s")
 	file, _ := socketFile(t, "unix", path)
-	ports, err := Open(t.Context(), clients(t, "unix://"+path), []*os.File{file})
-	if err != nil {
-		t.Fatal(err)
-	}
+	ports := testkit.Value(Open(t.Context(), clients(t, "unix://"+path), []*os.File{file}))(t)
 	exchange(t, ports[0])
 	ports.Close()
 	if _, err := os.Stat(path); err != nil {
@@ -78,36 +72,19 @@ func TestMismatchesOfInheritedSocketsAreRefused(t *testing.T) {
 	tcp, addr := socketFile(t, "tcp", "127.0.0.1:0")
 	second, _ := socketFile(t, "tcp", "127.0.0.1:0")
 	unixFile, _ := socketFile(t, "unix", filepath.Join(t.TempDir(), "s"))
-	packets, err := net.ListenUDP("udp", &net.UDPAddr{IP: net.IPv4(127, 0, 0, 1)})
-	if err != nil {
-		t.Fatal(err)
-	}
+	packets := testkit.Value(net.ListenUDP("udp", &net.UDPAddr{IP: net.IPv4(127, 0, 0, 1)}))(t)
 	defer packets.Close()
-	udp, err := packets.File()
-	if err != nil {
-		t.Fatal(err)
-	}
-	plain, err := os.Open(os.DevNull)
-	if err != nil {
-		t.Fatal(err)
-	}
+	udp := testkit.Value(packets.File())(t)
+	plain := testkit.Value(os.Open(os.DevNull))(t)
 	inner, err := net.Dial("unix", func() string {
 		path := filepath.Join(t.TempDir(), "d")
-		l, err := net.Listen("unix", path)
-		if err != nil {
-			t.Fatal(err)
-		}
+		l := testkit.Value(net.Listen("unix", path))(t)
 		t.Cleanup(func() { l.Close() })
 		return path
 	}())
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer inner.Close()
-	connection, err := inner.(*net.UnixConn).File()
-	if err != nil {
-		t.Fatal(err)
-	}
+	connection := testkit.Value(inner.(*net.UnixConn).File())(t)
 	here := "http://" + addr.String()
 	for _, c := range []struct {
 		name string

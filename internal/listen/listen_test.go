@@ -11,6 +11,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"kvd/internal/testkit"
 )
 
 func TestAddressOfEachKindOfURL(t *testing.T) {
@@ -31,19 +33,11 @@ func TestAddressOfEachKindOfURL(t *testing.T) {
 // exchange writes to one end of a new connection and reads from the other.
 func exchange(t *testing.T, l net.Listener) {
 	t.Helper()
-	client, err := net.Dial(l.Addr().Network(), l.Addr().String())
-	if err != nil {
-		t.Fatal(err)
-	}
+	client := testkit.Value(net.Dial(l.Addr().Network(), l.Addr().String()))(t)
 	defer client.Close()
-	server, err := l.Accept()
-	if err != nil {
-		t.Fatal(err)
-	}
+	server := testkit.Value(l.Accept())(t)
 	defer server.Close()
-	if _, err := client.Write([]byte("hello")); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Value(client.Write([]byte("hello")))(t)
 	buf := make([]byte, 5)
 	if _, err := io.ReadFull(server, buf); err != nil || string(buf) != "hello" {
 		t.Fatalf("%q, %v", buf, err)
@@ -67,9 +61,7 @@ func TestPlainPortsAcceptConnections(t *testing.T) {
 
 func TestAnAddressInUseIsNamedAndNothingStaysOpen(t *testing.T) {
 	taken, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer taken.Close()
 	sock := filepath.Join(t.TempDir(), "s")
 	_, err = Open(t.Context(), Role{
@@ -94,10 +86,7 @@ func TestReusePortSharesAnAddress(t *testing.T) {
 
 func TestAStaleUnixSocketIsReplaced(t *testing.T) {
 	sock := filepath.Join(t.TempDir(), "s")
-	stale, err := net.ListenUnix("unix", &net.UnixAddr{Name: sock, Net: "unix"})
-	if err != nil {
-		t.Fatal(err)
-	}
+	stale := testkit.Value(net.ListenUnix("unix", &net.UnixAddr{Name: sock, Net: "unix"}))(t)
 	stale.SetUnlinkOnClose(false)
 	stale.Close()
 	role := Role{URLs: []url.URL{parseURL(t, "unix://"+sock)}}
@@ -106,9 +95,7 @@ func TestAStaleUnixSocketIsReplaced(t *testing.T) {
 	if _, err := Open(t.Context(), role, nil); !errors.Is(err, syscall.EADDRINUSE) {
 		t.Errorf("took over a socket that answers: %v", err)
 	}
-	if err := ports.Close(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, ports.Close())
 	if _, err := os.Stat(sock); !errors.Is(err, os.ErrNotExist) {
 		t.Errorf("left behind: %v", err)
 	}
@@ -116,9 +103,7 @@ func TestAStaleUnixSocketIsReplaced(t *testing.T) {
 
 func TestAFileThatIsNoSocketStays(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "precious")
-	if err := os.WriteFile(path, []byte("data"), 0o600); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, os.WriteFile(path, []byte("data"), 0o600))
 	if _, err := Open(t.Context(), Role{URLs: []url.URL{parseURL(t, "unix://"+path)}}, nil); err == nil {
 		t.Error("opened over a file")
 	}
@@ -133,16 +118,9 @@ func TestConnectionsBeyondTheBoundWait(t *testing.T) {
 		Options: Options{MaxConnections: 1}, // of both together
 	})
 	for _, port := range ports {
-		client, err := net.Dial("tcp", port.Addr().String())
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer client.Close()
+		dial(t, port)
 	}
-	first, err := ports[0].Accept()
-	if err != nil {
-		t.Fatal(err)
-	}
+	first := testkit.Value(ports[0].Accept())(t)
 	connOf(first).setBusy(true)
 	accepted := make(chan net.Conn, 1)
 	go func() {
@@ -171,15 +149,8 @@ func TestCloseEndsAnAcceptThatWaitsForRoom(t *testing.T) {
 		URLs:    []url.URL{parseURL(t, "http://127.0.0.1:0")},
 		Options: Options{MaxConnections: 1},
 	})
-	client, err := net.Dial("tcp", ports[0].Addr().String())
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer client.Close()
-	conn, err := ports[0].Accept()
-	if err != nil {
-		t.Fatal(err)
-	}
+	dial(t, ports[0])
+	conn := testkit.Value(ports[0].Accept())(t)
 	defer conn.Close()
 	failed := make(chan error, 1)
 	go func() {
@@ -212,10 +183,7 @@ func (s *scarce) Accept() (net.Conn, error) {
 }
 
 func TestAcceptOutlivesALackOfDescriptors(t *testing.T) {
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+	l := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
 	b := bound(&scarce{Listener: l, fails: 3}, nil, nil)
 	defer b.Close()
 	exchange(t, b)

@@ -2,14 +2,13 @@ package listen
 
 import (
 	"context"
-	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
-	"encoding/pem"
 	"errors"
 	"net"
 	"net/url"
 	"os"
+	"slices"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -27,15 +26,9 @@ type admitted struct {
 func admit(t *testing.T, c *Credentials, as *tls.Config) admitted {
 	t.Helper()
 	port := openRole(t, Role{URLs: []url.URL{parseURL(t, "https://127.0.0.1:0")}, Options: Options{Credentials: c}})[0]
-	client, err := tls.Dial("tcp", port.Addr().String(), as)
-	if err != nil {
-		t.Fatal(err)
-	}
+	client := testkit.Value(tls.Dial("tcp", port.Addr().String(), as))(t)
 	t.Cleanup(func() { client.Close() })
-	conn, err := port.Accept()
-	if err != nil {
-		t.Fatal(err)
-	}
+	conn := testkit.Value(port.Accept())(t)
 	t.Cleanup(func() { conn.Close() })
 	return admitted{conn, Dismissal(conn)}
 }
@@ -54,42 +47,35 @@ func (a admitted) is(t *testing.T, want string) {
 }
 
 // trusting returns credentials whose grace does not end, and what makes them trust another file.
-func trusting(t *testing.T, a *authority, files Files, terms Terms) (c *Credentials, trust func(file string)) {
-	c = a.credentials(t, files, terms)
+func trusting(t *testing.T, a *testkit.CA, files Files, terms Terms) (c *Credentials, trust func(file string)) {
+	c = credentialsOf(t, a, files, terms)
 	c.grace = time.Hour
 	return c, func(file string) {
 		t.Helper()
 		files := c.Files()
 		files.TrustedCA = file
-		if err := c.Replace(files); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, c.Replace(files))
 	}
 }
 
 // signedBy returns another certificate for the name and key of an authority, and its file.
-func (a *authority) signedBy(t *testing.T, other *authority) (der []byte, file string) {
+func signedBy(t *testing.T, a, other *testkit.CA) (der []byte, file string) {
 	t.Helper()
-	der, err := x509.CreateCertificate(rand.Reader, a.cert, other.cert, a.cert.PublicKey, other.key)
-	if err == nil {
-		err = os.WriteFile(a.file("again.pem"), pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}), 0o600)
-	}
-	if err != nil {
-		t.Fatal(err)
-	}
-	return der, a.file("again.pem")
+	cert, text := other.Sign(a.X509, a.X509.PublicKey)
+	testkit.Must(t, os.WriteFile(a.File("again.crt"), text, 0o600))
+	return cert.Raw, a.File("again.crt")
 }
 
 func TestClientsThatAreRefusedLaterLoseTheirConnections(t *testing.T) {
-	a := newAuthority(t)
+	a := testkit.NewCA(t)
 	var refusing atomic.Bool
-	c, _ := trusting(t, a, Files{TrustedCA: a.file("ca.pem")}, Terms{RefuseOpen: func(cert *x509.Certificate) error {
+	c, _ := trusting(t, a, Files{TrustedCA: a.CertFile}, Terms{RefuseOpen: func(cert *x509.Certificate) error {
 		if !refusing.Load() {
 			return nil
 		}
 		return map[string]error{"thief": ErrRevoked, "former": errors.New("removed")}[cert.Subject.CommonName]
 	}})
-	connect := func(name string) admitted { return admit(t, c, a.trust(a.client(t, name, nil))) }
+	connect := func(name string) admitted { return admit(t, c, a.ClientConfig(a.Issue(name))) }
 	thief, former, friend := connect("thief"), connect("former"), connect("friend")
 	refusing.Store(true)
 	c.Review()
@@ -105,61 +91,60 @@ func TestClientsThatAreRefusedLaterLoseTheirConnections(t *testing.T) {
 }
 
 func TestAListOfRevokedCertificatesEndsOpenConnections(t *testing.T) {
-	a := newAuthority(t)
-	a.revoke(t, a.file("crl"), false)
-	c, trust := trusting(t, a, Files{TrustedCA: a.file("ca.pem"), CRL: a.file("crl")}, Terms{})
-	stolen := a.client(t, "thief", nil)
-	thief, friend := admit(t, c, a.trust(stolen)), admit(t, c, a.trust(a.client(t, "friend", nil)))
-	a.revoke(t, a.file("crl"), false, stolen.Leaf.SerialNumber)
-	trust(a.file("ca.pem"))
+	a := testkit.NewCA(t)
+	a.Revoke("crl")
+	c, trust := trusting(t, a, Files{TrustedCA: a.CertFile, CRL: a.File("crl")}, Terms{})
+	stolen := a.Issue("thief")
+	thief, friend := admit(t, c, a.ClientConfig(stolen)), admit(t, c, a.ClientConfig(a.Issue("friend")))
+	a.Revoke("crl", stolen)
+	trust(a.CertFile)
 	thief.is(t, "closed")
 	friend.is(t, "served")
 }
 
 func TestOpenConnectionsFollowTheAuthorities(t *testing.T) {
-	a, next := newAuthority(t), newAuthority(t)
+	a, next := testkit.NewCA(t), testkit.NewCA(t)
 	c, trust := trusting(t, a, Files{}, Terms{})
-	nameless := admit(t, c, a.trust())
-	trust(a.file("ca.pem"))
+	nameless := admit(t, c, a.ClientConfig())
+	trust(a.CertFile)
 	nameless.is(t, "dismissed")
 
-	bridge, _ := a.signedBy(t, next)
-	withBridge := a.client(t, "bridged", nil)
-	withBridge.Certificate = append(withBridge.Certificate, bridge)
-	old, bridged := admit(t, c, a.trust(a.client(t, "old", nil))), admit(t, c, a.trust(withBridge))
-	_, renewed := a.signedBy(t, a)
+	bridge, _ := signedBy(t, a, next)
+	withBridge := a.Issue("bridged")
+	withBridge.TLS.Certificate = append(withBridge.TLS.Certificate, bridge)
+	old, bridged := admit(t, c, a.ClientConfig(a.Issue("old"))), admit(t, c, a.ClientConfig(withBridge))
+	_, renewed := signedBy(t, a, a)
 	trust(renewed)
 	old.is(t, "served")
-	trust(next.file("ca.pem"))
+	trust(next.CertFile)
 	old.is(t, "dismissed")
 	bridged.is(t, "served")
 }
 
 func TestExpiryEndsAConnectionOnlyWhereTheTermsSaySo(t *testing.T) {
 	t.Parallel() // it waits
-	a := newAuthority(t)
-	lenient, trust := trusting(t, a, Files{TrustedCA: a.file("ca.pem")}, Terms{})
-	strict := a.credentials(t, Files{TrustedCA: a.file("ca.pem")}, Terms{EndWithCertificate: true})
+	a := testkit.NewCA(t)
+	lenient, trust := trusting(t, a, Files{TrustedCA: a.CertFile}, Terms{})
+	strict := credentialsOf(t, a, Files{TrustedCA: a.CertFile}, Terms{EndWithCertificate: true})
 	strict.grace = 0
-	a.valid = 5 * time.Second
-	as := a.trust(a.client(t, "brief", nil))
+	as := a.ClientConfig(a.Issue("brief", testkit.Valid(-time.Hour, 5*time.Second)))
 	stays, goes := admit(t, lenient, as), admit(t, strict, as)
 	goes.SetReadDeadline(time.Now().Add(time.Minute))
 	if _, err := goes.Read(make([]byte, 1)); !errors.Is(err, net.ErrClosed) {
 		t.Errorf("the connection has ended by %v", err)
 	}
-	trust(a.file("ca.pem"))
+	trust(a.CertFile)
 	stays.is(t, "served")
 }
 
 func TestAMemberDismissesWhatItsClientIsAboutToCut(t *testing.T) {
-	old, next := newAuthority(t), newAuthority(t)
-	both := old.file("both.pem")
-	testkit.Must(t, os.WriteFile(both, append(testkit.Value(os.ReadFile(old.file("ca.pem")))(t), testkit.Value(os.ReadFile(next.file("ca.pem")))(t)...), 0o600))
+	old, next := testkit.NewCA(t), testkit.NewCA(t)
+	both := old.File("both.crt")
+	testkit.Must(t, os.WriteFile(both, slices.Concat(old.CertPEM, next.CertPEM), 0o600))
 	c, trust := trusting(t, old, Files{TrustedCA: both}, Terms{Mutual: true})
-	renewed := admit(t, c, old.trust(next.client(t, "renewed", nil)))
+	renewed := admit(t, c, old.ClientConfig(next.Issue("renewed")))
 	trust(both)
 	renewed.is(t, "served")
-	trust(next.file("ca.pem"))
+	trust(next.CertFile)
 	renewed.is(t, "dismissed")
 }

@@ -2,39 +2,23 @@ package listen
 
 import (
 	"bytes"
-	"crypto/rand"
 	"crypto/tls"
-	"crypto/x509"
 	"encoding/pem"
 	"io"
 	"log/slog"
-	"math/big"
 	"os"
 	"strings"
 	"testing"
-	"time"
+
+	"kvd/internal/testkit"
 )
 
-// revoke writes the list of revoked certificates.
-func (a *authority) revoke(t testing.TB, path string, armored bool, serials ...*big.Int) {
+// revoke writes the authority's list revoked.crl, in DER or armored in PEM.
+func revoke(t testing.TB, ca *testkit.CA, armored bool, certs ...testkit.Cert) {
 	t.Helper()
-	list := &x509.RevocationList{Number: big.NewInt(1), ThisUpdate: time.Now(), NextUpdate: time.Now().Add(time.Hour)}
-	for _, serial := range serials {
-		list.RevokedCertificateEntries = append(list.RevokedCertificateEntries, x509.RevocationListEntry{
-			SerialNumber: serial, RevocationTime: time.Now(),
-		})
-	}
-	issuer := *a.cert
-	issuer.KeyUsage |= x509.KeyUsageCRLSign
-	text, err := x509.CreateRevocationList(rand.Reader, list, &issuer, a.key)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if armored {
-		text = pem.EncodeToMemory(&pem.Block{Type: "X509 CRL", Bytes: text})
-	}
-	if err := os.WriteFile(path, text, 0o600); err != nil {
-		t.Fatal(err)
+	if path := ca.Revoke("revoked.crl", certs...); armored {
+		der := testkit.Value(os.ReadFile(path))(t)
+		testkit.Must(t, os.WriteFile(path, pem.EncodeToMemory(&pem.Block{Type: "X509 CRL", Bytes: der}), 0o600))
 	}
 }
 
@@ -54,28 +38,26 @@ func echoes(t *testing.T, port *Port, config *tls.Config) bool {
 
 func TestRevokedCertificatesAreRefused(t *testing.T) {
 	for _, armored := range []bool{false, true} {
-		ca := newAuthority(t)
-		list := ca.file("revoked.crl")
-		alice, bob := ca.client(t, "alice", nil), ca.client(t, "bob", nil)
-		ca.revoke(t, list, armored, bob.Leaf.SerialNumber, big.NewInt(1000))
+		ca := testkit.NewCA(t)
+		list := ca.File("revoked.crl")
+		alice, bob := ca.Issue("alice"), ca.Issue("bob")
+		revoke(t, ca, armored, bob, ca.Issue("carol"))
 		var logged bytes.Buffer
-		credentials := ca.credentials(t, Files{TrustedCA: ca.file("ca.pem"), CRL: list}, Terms{})
+		credentials := credentialsOf(t, ca, Files{TrustedCA: ca.CertFile, CRL: list}, Terms{})
 		port := openRole(t, secureRole(t, ca, Options{Credentials: credentials, Log: slog.New(slog.NewTextHandler(&logged, nil))}))[0]
 		echoing(t, port)
-		if !echoes(t, port, ca.trust(alice)) {
+		if !echoes(t, port, ca.ClientConfig(alice)) {
 			t.Error("alice was refused")
 		}
-		if echoes(t, port, ca.trust(bob)) {
+		if echoes(t, port, ca.ClientConfig(bob)) {
 			t.Error("bob was let in, though revoked")
 		}
-		ca.revoke(t, list, armored, alice.Leaf.SerialNumber)
-		if err := credentials.Replace(credentials.files); err != nil {
-			t.Fatal(err)
-		}
-		if echoes(t, port, ca.trust(alice)) {
+		revoke(t, ca, armored, alice)
+		testkit.Must(t, credentials.Replace(credentials.files))
+		if echoes(t, port, ca.ClientConfig(alice)) {
 			t.Error("alice was let in, though revoked meanwhile")
 		}
-		if !echoes(t, port, ca.trust(bob)) {
+		if !echoes(t, port, ca.ClientConfig(bob)) {
 			t.Error("bob was refused, though on the list no more")
 		}
 		port.Close()
@@ -86,38 +68,33 @@ func TestRevokedCertificatesAreRefused(t *testing.T) {
 }
 
 func TestListsOfSeveralAuthoritiesFitIntoOneFile(t *testing.T) {
-	ca, other := newAuthority(t), newAuthority(t)
-	alice, bob := ca.client(t, "alice", nil), ca.client(t, "bob", nil)
+	ca, other := testkit.NewCA(t), testkit.NewCA(t)
+	alice, bob := ca.Issue("alice"), ca.Issue("bob")
 	var both []byte
-	for who, serial := range map[*authority]*big.Int{ca: alice.Leaf.SerialNumber, other: bob.Leaf.SerialNumber} {
-		list := who.file("revoked.crl")
-		who.revoke(t, list, true, serial)
-		text, err := os.ReadFile(list)
-		if err != nil {
-			t.Fatal(err)
-		}
+	for who, cert := range map[*testkit.CA]testkit.Cert{ca: alice, other: bob} {
+		list := who.File("revoked.crl")
+		revoke(t, who, true, cert)
+		text := testkit.Value(os.ReadFile(list))(t)
 		both = append(both, text...)
 	}
-	list := ca.file("both.crl")
-	if err := os.WriteFile(list, both, 0o600); err != nil {
-		t.Fatal(err)
-	}
-	port := openRole(t, secureRole(t, ca, Options{Credentials: ca.credentials(t, Files{TrustedCA: ca.file("ca.pem"), CRL: list}, Terms{})}))[0]
+	list := ca.File("both.crl")
+	testkit.Must(t, os.WriteFile(list, both, 0o600))
+	port := openRole(t, secureRole(t, ca, Options{Credentials: credentialsOf(t, ca, Files{TrustedCA: ca.CertFile, CRL: list}, Terms{})}))[0]
 	echoing(t, port)
-	if !echoes(t, port, ca.trust(ca.client(t, "carol", nil))) {
+	if !echoes(t, port, ca.ClientConfig(ca.Issue("carol"))) {
 		t.Error("carol was refused")
 	}
-	if echoes(t, port, ca.trust(alice)) || echoes(t, port, ca.trust(bob)) {
+	if echoes(t, port, ca.ClientConfig(alice)) || echoes(t, port, ca.ClientConfig(bob)) {
 		t.Error("one was let in, though revoked")
 	}
 }
 
 func TestClientsWithoutCertificatesNeedNoList(t *testing.T) {
-	ca := newAuthority(t)
-	ca.revoke(t, ca.file("revoked.crl"), false, big.NewInt(1))
-	port := openRole(t, secureRole(t, ca, Options{Credentials: ca.credentials(t, Files{CRL: ca.file("revoked.crl")}, Terms{})}))[0]
+	ca := testkit.NewCA(t)
+	ca.Revoke("revoked.crl", ca.Issue("bob"))
+	port := openRole(t, secureRole(t, ca, Options{Credentials: credentialsOf(t, ca, Files{CRL: ca.File("revoked.crl")}, Terms{})}))[0]
 	echoing(t, port)
-	if !echoes(t, port, ca.trust()) {
+	if !echoes(t, port, ca.ClientConfig()) {
 		t.Error("refused")
 	}
 }

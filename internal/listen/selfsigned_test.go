@@ -11,6 +11,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"kvd/internal/testkit"
 )
 
 func TestSelfSignedCertificateServes(t *testing.T) {
@@ -19,22 +21,16 @@ func TestSelfSignedCertificateServes(t *testing.T) {
 		parseURL(t, "https://127.0.0.1:0"), parseURL(t, "https://localhost:2379"), parseURL(t, "https://[::1]:2379"),
 		parseURL(t, "unixs:///run/kvd.sock"), parseURL(t, "https://localhost:2378"),
 	}
-	made, err := SelfSign(dir, urls, 2)
-	if err != nil {
-		t.Fatal(err)
-	}
+	made := testkit.Value(SelfSign(dir, urls, 2))(t)
 	if left := time.Until(made.NotAfter); !made.Made || left.Round(24*time.Hour) != 730*24*time.Hour { // clocks may be put forward or back until then
 		t.Errorf("%+v", made)
 	}
 	if info, err := os.Stat(made.KeyFile); err != nil || info.Mode().Perm() != 0o600 {
 		t.Errorf("key: %v, %v", info, err)
 	}
-	port := openRole(t, Role{Option: "listen-client-urls", URLs: urls[:1], Options: Options{Credentials: (&authority{}).credentials(t, Files{Cert: made.CertFile, Key: made.KeyFile}, Terms{})}})[0]
+	port := openRole(t, Role{Option: "listen-client-urls", URLs: urls[:1], Options: Options{Credentials: credentialsOf(t, nil, Files{Cert: made.CertFile, Key: made.KeyFile}, Terms{})}})[0]
 	echoing(t, port)
-	text, err := os.ReadFile(made.CertFile)
-	if err != nil {
-		t.Fatal(err)
-	}
+	text := testkit.Value(os.ReadFile(made.CertFile))(t)
 	pool := x509.NewCertPool()
 	if !pool.AppendCertsFromPEM(text) {
 		t.Fatal("no certificate")
@@ -52,25 +48,15 @@ func TestSelfSignedCertificateServes(t *testing.T) {
 func TestSelfSignedCertificateIsKept(t *testing.T) {
 	dir := t.TempDir()
 	first, err := SelfSign(dir, []url.URL{parseURL(t, "https://127.0.0.1:1")}, 0) // expired at once
-	if err != nil {
-		t.Fatal(err)
-	}
-	text, err := os.ReadFile(first.CertFile)
-	if err != nil {
-		t.Fatal(err)
-	}
-	again, err := SelfSign(dir, []url.URL{parseURL(t, "https://localhost:1")}, 5)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
+	text := testkit.Value(os.ReadFile(first.CertFile))(t)
+	again := testkit.Value(SelfSign(dir, []url.URL{parseURL(t, "https://localhost:1")}, 5))(t)
 	kept, err := os.ReadFile(again.CertFile)
 	if err != nil || again.Made || !bytes.Equal(text, kept) || again.NotAfter.After(time.Now()) {
 		t.Errorf("%+v, %v", again, err)
 	}
 	// Half of it is no certificate.
-	if err := os.Remove(again.KeyFile); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, os.Remove(again.KeyFile))
 	anew, err := SelfSign(dir, nil, 1)
 	if err != nil || !anew.Made {
 		t.Errorf("%+v, %v", anew, err)
@@ -86,9 +72,7 @@ func TestBrokenSelfSignedCertificateIsNamed(t *testing.T) {
 		os.WriteFile(filepath.Join(dir, "cert.pem"), []byte("x"), 0o600),
 		os.WriteFile(filepath.Join(dir, "key.pem"), []byte("x"), 0o600),
 	)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	if _, err := SelfSign(dir, nil, 1); err == nil || !strings.Contains(err.Error(), "cert.pem") || !strings.Contains(err.Error(), "remove both") {
 		t.Errorf("%v", err)
 	}

@@ -10,6 +10,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"kvd/internal/testkit"
 )
 
 // socketPair returns the two ends of a connection: first the accepted one, as a port returns it.
@@ -20,17 +22,13 @@ func socketPair(t *testing.T, network string) (accepted *socket, client net.Conn
 		address = filepath.Join(t.TempDir(), "s")
 	}
 	l, err := net.Listen(network, address)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer l.Close()
 	if client, err = net.Dial(network, l.Addr().String()); err != nil {
 		t.Fatal(err)
 	}
 	conn, err := bound(l, nil, nil).Accept()
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	t.Cleanup(func() { conn.Close(); client.Close() })
 	return connOf(conn).Conn.(*socket), client
 }

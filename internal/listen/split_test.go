@@ -17,7 +17,7 @@ import (
 
 	"google.golang.org/grpc/test/bufconn"
 
-	"kvd/internal/freeport"
+	"kvd/internal/testkit"
 )
 
 const preface = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
@@ -25,39 +25,30 @@ const preface = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 // splitting is a split that runs until the test ends.
 func splitting(t testing.TB, limit time.Duration) *Split {
 	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	s := newSplit(bound(l, nil, nil), limit, 10*time.Millisecond)
-	ctx, cancel := context.WithCancel(context.Background())
-	done := make(chan error, 1)
-	go func() { done <- s.Run(ctx) }()
-	t.Cleanup(func() {
-		cancel()
-		select {
-		case err := <-done:
-			if err != nil {
-				t.Errorf("run: %v", err)
-			}
-		case <-time.After(time.Minute):
-			t.Error("run does not end")
-		}
-	})
-	return s
+	l := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
+	return runSplit(t, newSplit(bound(l, nil, nil), limit, 10*time.Millisecond))
 }
 
+// dial connects to a listener until the test ends.
 func dial(t testing.TB, l net.Listener) net.Conn {
 	t.Helper()
-	conn, err := net.Dial("tcp", l.Addr().String())
-	if err != nil {
-		t.Fatal(err)
-	}
+	return dialAt(t, l.Addr().Network(), l.Addr().String())
+}
+
+func dialAt(t testing.TB, network, address string) net.Conn {
+	t.Helper()
+	conn := testkit.Value(net.Dial(network, address))(t)
 	t.Cleanup(func() { conn.Close() })
-	if err := conn.SetDeadline(time.Now().Add(time.Minute)); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, conn.SetDeadline(time.Now().Add(testkit.Timeout)))
 	return conn
+}
+
+// runSplit splits a port until the test ends.
+func runSplit(t testing.TB, s *Split) *Split {
+	done := make(chan error, 1)
+	go func() { done <- s.Run(t.Context()) }()
+	t.Cleanup(func() { testkit.Must(t, testkit.Receive(t, "the end of the split", done)) })
+	return s
 }
 
 func TestConnectionsGoWhereTheirFirstBytesSay(t *testing.T) {
@@ -74,13 +65,8 @@ func TestConnectionsGoWhereTheirFirstBytesSay(t *testing.T) {
 		{s.HTTP, "GET /" + strings.Repeat("a", 100000)},
 	} {
 		client := dial(t, c.l)
-		if _, err := io.WriteString(client, c.sent); err != nil {
-			t.Fatal(err)
-		}
-		server, err := c.l.Accept()
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Value(io.WriteString(client, c.sent))(t)
+		server := testkit.Value(c.l.Accept())(t)
 		got := make([]byte, len(c.sent))
 		if _, err := io.ReadFull(server, got); err != nil || string(got) != c.sent {
 			t.Errorf("sent %.30q, got %.30q, %v", c.sent, got, err)
@@ -93,14 +79,9 @@ func TestAPrefaceInPiecesIsRecognized(t *testing.T) {
 	s := splitting(t, time.Minute)
 	client := dial(t, s.GRPC)
 	for _, c := range preface {
-		if _, err := client.Write([]byte{byte(c)}); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Value(client.Write([]byte{byte(c)}))(t)
 	}
-	server, err := s.GRPC.Accept()
-	if err != nil {
-		t.Fatal(err)
-	}
+	server := testkit.Value(s.GRPC.Accept())(t)
 	server.Close()
 }
 
@@ -118,21 +99,11 @@ func TestTheSniffTimeoutEndsWithTheSniffing(t *testing.T) {
 		l, done := bufconn.Listen(1<<10), make(chan error, 1)
 		s := newSplit(l, limit, 10*time.Millisecond)
 		go func() { done <- s.Run(context.Background()) }()
-		client, err := l.Dial()
-		if err != nil {
-			t.Fatal(err)
-		}
+		client := testkit.Value(l.Dial())(t)
 		defer client.Close()
-		if _, err := io.WriteString(client, preface); err != nil {
-			t.Fatal(err)
-		}
-		server, err := s.GRPC.Accept()
-		if err != nil {
-			t.Fatal(err)
-		}
-		if _, err := io.ReadFull(server, make([]byte, len(preface))); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Value(io.WriteString(client, preface))(t)
+		server := testkit.Value(s.GRPC.Accept())(t)
+		testkit.Value(io.ReadFull(server, make([]byte, len(preface))))(t)
 		time.AfterFunc(2*limit, func() { client.Write([]byte("x")) })
 		if _, err := server.Read(make([]byte, 1)); err != nil {
 			t.Errorf("the deadline stayed: %v", err)
@@ -144,10 +115,7 @@ func TestTheSniffTimeoutEndsWithTheSniffing(t *testing.T) {
 
 func TestRunEndsSoonAndLeavesNothing(t *testing.T) {
 	before := runtime.NumGoroutine()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+	l := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
 	s := newSplit(bound(l, newPool(poolOptions{limit: 100}), nil), time.Hour, 10*time.Millisecond)
 	ctx, cancel := context.WithCancel(t.Context())
 	done := make(chan error, 1)
@@ -156,20 +124,13 @@ func TestRunEndsSoonAndLeavesNothing(t *testing.T) {
 	for i := range 20 {
 		conn := dial(t, l)
 		if i%2 == 0 {
-			if _, err := io.WriteString(conn, "PRI"); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Value(io.WriteString(conn, "PRI"))(t)
 		}
 		silent = append(silent, conn)
 	}
 	decided := dial(t, l)
-	if _, err := io.WriteString(decided, "GET / HTTP/1.1\r\n\r\n"); err != nil {
-		t.Fatal(err)
-	}
-	server, err := s.HTTP.Accept()
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Value(io.WriteString(decided, "GET / HTTP/1.1\r\n\r\n"))(t)
+	server := testkit.Value(s.HTTP.Accept())(t)
 	cancel()
 	select {
 	case err := <-done:
@@ -206,10 +167,8 @@ func TestRunEndsSoonAndLeavesNothing(t *testing.T) {
 // the end.
 func TestAClosedPortStillHandsOverWhoSpeaks(t *testing.T) {
 	for _, sent := range []string{preface + "settings", "GET / HTTP/1.1\r\n\r\n"} {
-		l, err := net.Listen("tcp", freeport.Address(t)) // which nobody takes once it is closed
-		if err != nil {
-			t.Fatal(err)
-		}
+		l, err := net.Listen("tcp", testkit.FreeAddress(t)) // which nobody takes once it is closed
+		testkit.Must(t, err)
 		s := newSplit(bound(l, nil, nil), time.Hour, time.Hour)
 		done, drained := make(chan error, 1), make(chan struct{})
 		go func() { done <- s.Run(context.Background()) }()
@@ -221,17 +180,12 @@ func TestAClosedPortStillHandsOverWhoSpeaks(t *testing.T) {
 		for l.(*net.TCPListener).SetDeadline(time.Time{}) == nil { // until the port is closed
 			runtime.Gosched()
 		}
-		if _, err := io.WriteString(client, sent); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Value(io.WriteString(client, sent))(t)
 		side := s.GRPC
 		if sent[0] == 'G' {
 			side = s.HTTP
 		}
-		server, err := side.Accept()
-		if err != nil {
-			t.Fatal(err)
-		}
+		server := testkit.Value(side.Accept())(t)
 		defer server.Close()
 		got := make([]byte, len(sent))
 		if _, err := io.ReadFull(server, got); err != nil || string(got) != sent {
@@ -247,10 +201,7 @@ func TestAClosedPortStillHandsOverWhoSpeaks(t *testing.T) {
 }
 
 func TestClosingOneSideClosesThePort(t *testing.T) {
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+	l := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
 	s := NewSplit(l)
 	done := make(chan error, 1)
 	go func() { done <- s.Run(context.Background()) }()
@@ -270,10 +221,7 @@ func TestAnHTTPServerServesItsSide(t *testing.T) {
 	})}
 	served := make(chan error, 1)
 	go func() { served <- web.Serve(s.HTTP) }()
-	response, err := http.Get((&url.URL{Scheme: "http", Host: s.HTTP.Addr().String(), Path: "/health"}).String())
-	if err != nil {
-		t.Fatal(err)
-	}
+	response := testkit.Value(http.Get((&url.URL{Scheme: "http", Host: s.HTTP.Addr().String(), Path: "/health"}).String()))(t)
 	defer response.Body.Close()
 	if body, err := io.ReadAll(response.Body); string(body) != "/health" {
 		t.Errorf("%q, %v", body, err)
@@ -302,22 +250,14 @@ func BenchmarkEcho(b *testing.B) {
 				defer l.Close()
 			}
 			client, err := net.Dial("tcp", l.Addr().String())
-			if err != nil {
-				b.Fatal(err)
-			}
+			testkit.Must(b, err)
 			defer client.Close()
-			if _, err := io.WriteString(client, preface); err != nil {
-				b.Fatal(err)
-			}
+			testkit.Value(io.WriteString(client, preface))(b)
 			server, err := l.Accept()
-			if err != nil {
-				b.Fatal(err)
-			}
+			testkit.Must(b, err)
 			defer server.Close()
 			in := bufio.NewReader(server)
-			if _, err := io.ReadFull(in, make([]byte, len(preface))); err != nil {
-				b.Fatal(err)
-			}
+			testkit.Value(io.ReadFull(in, make([]byte, len(preface))))(b)
 			go func() {
 				buf := make([]byte, 256)
 				for {
@@ -332,12 +272,8 @@ func BenchmarkEcho(b *testing.B) {
 			buf := make([]byte, 256)
 			b.ReportAllocs()
 			for b.Loop() {
-				if _, err := client.Write(buf); err != nil {
-					b.Fatal(err)
-				}
-				if _, err := io.ReadFull(client, buf); err != nil {
-					b.Fatal(err)
-				}
+				testkit.Value(client.Write(buf))(b)
+				testkit.Value(io.ReadFull(client, buf))(b)
 			}
 		})
 	}

@@ -1,7 +1,6 @@
 package listen
 
 import (
-	"bytes"
 	"crypto/tls"
 	"errors"
 	"fmt"
@@ -14,13 +13,15 @@ import (
 	"sync"
 	"testing"
 	"time"
+
+	"kvd/internal/testkit"
 )
 
 // secureRole is a role with one TLS port.
-func secureRole(t testing.TB, ca *authority, o Options) Role {
+func secureRole(t testing.TB, ca *testkit.CA, o Options) Role {
 	t.Helper()
 	if o.Credentials == nil {
-		o.Credentials = ca.credentials(t, Files{}, Terms{})
+		o.Credentials = credentialsOf(t, ca, Files{}, Terms{})
 	}
 	return Role{
 		Name: "client", Option: "listen-client-urls", Configured: true,
@@ -36,9 +37,7 @@ func shake(t *testing.T, port *Port, config *tls.Config) (client *tls.Conn, err 
 		return nil, err
 	}
 	t.Cleanup(func() { client.Close() })
-	if err := client.SetDeadline(time.Now().Add(time.Minute)); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, client.SetDeadline(time.Now().Add(time.Minute)))
 	return client, nil
 }
 
@@ -62,7 +61,7 @@ func echoing(t *testing.T, l net.Listener) {
 }
 
 func TestTLSEndsInThePort(t *testing.T) {
-	ca := newAuthority(t)
+	ca := testkit.NewCA(t)
 	port := openRole(t, secureRole(t, ca, Options{}))[0]
 	if !port.Secure() {
 		t.Error("not secure")
@@ -72,15 +71,10 @@ func TestTLSEndsInThePort(t *testing.T) {
 		conn, _ := port.Accept()
 		accepted <- conn
 	}()
-	client, err := shake(t, port, ca.trust())
-	if err != nil {
-		t.Fatal(err)
-	}
+	client := testkit.Value(shake(t, port, ca.ClientConfig()))(t)
 	server := <-accepted
 	defer server.Close()
-	if _, err := client.Write([]byte("hello")); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Value(client.Write([]byte("hello")))(t)
 	buf := make([]byte, 5)
 	if _, err := io.ReadFull(server, buf); err != nil || string(buf) != "hello" {
 		t.Errorf("%q, %v", buf, err)
@@ -91,21 +85,19 @@ func TestTLSEndsInThePort(t *testing.T) {
 }
 
 func TestCertificatesAreRequiredByACAFile(t *testing.T) {
-	ca, other := newAuthority(t), newAuthority(t)
-	port := openRole(t, secureRole(t, ca, Options{Credentials: ca.credentials(t,
-		Files{TrustedCA: ca.file("ca.pem")}, Terms{AllowedCNs: []string{"alice"}},
-	)}))[0]
+	ca, other := testkit.NewCA(t), testkit.NewCA(t)
+	port := openRole(t, secureRole(t, ca, Options{Credentials: credentialsOf(t, ca, Files{TrustedCA: ca.CertFile}, Terms{AllowedCNs: []string{"alice"}})}))[0]
 	echoing(t, port)
-	if !echoes(t, port, ca.trust(ca.client(t, "alice", nil))) {
+	if !echoes(t, port, ca.ClientConfig(ca.Issue("alice"))) {
 		t.Error("alice was refused")
 	}
-	if echoes(t, port, ca.trust()) {
+	if echoes(t, port, ca.ClientConfig()) {
 		t.Error("accepted without a certificate")
 	}
-	if echoes(t, port, ca.trust(ca.client(t, "bob", nil))) {
+	if echoes(t, port, ca.ClientConfig(ca.Issue("bob"))) {
 		t.Error("bob is not on the list")
 	}
-	if echoes(t, port, ca.trust(other.client(t, "alice", nil))) {
+	if echoes(t, port, ca.ClientConfig(other.Issue("alice"))) {
 		t.Error("accepted another authority's alice")
 	}
 }
@@ -113,15 +105,13 @@ func TestCertificatesAreRequiredByACAFile(t *testing.T) {
 // TestWhoIsRefusedReadsWhy has clients that send a request as soon as they believe to
 // be let in. One that needs longer for it than the port waits may hear nothing.
 func TestWhoIsRefusedReadsWhy(t *testing.T) {
-	ca := newAuthority(t)
-	port := openRole(t, secureRole(t, ca, Options{Credentials: ca.credentials(t, Files{TrustedCA: ca.file("ca.pem")}, Terms{})}))[0]
+	ca := testkit.NewCA(t)
+	port := openRole(t, secureRole(t, ca, Options{Credentials: credentialsOf(t, ca, Files{TrustedCA: ca.CertFile}, Terms{})}))[0]
 	echoing(t, port)
 	for range 50 {
 		began := time.Now()
-		client, err := shake(t, port, ca.trust())
-		if err != nil {
-			t.Fatal(err)
-		}
+		client, err := shake(t, port, ca.ClientConfig())
+		testkit.Must(t, err)
 		for n := 0; n < 10 && err == nil; n++ {
 			_, err = client.Write(make([]byte, 4<<10))
 		}
@@ -137,71 +127,49 @@ func TestWhoIsRefusedReadsWhy(t *testing.T) {
 }
 
 func TestAHostNameOfTheCertificateCanBeDemanded(t *testing.T) {
-	ca := newAuthority(t)
-	port := openRole(t, secureRole(t, ca, Options{Credentials: ca.credentials(t,
-		Files{TrustedCA: ca.file("ca.pem")}, Terms{AllowedHostnames: []string{"good.example"}},
-	)}))[0]
+	ca := testkit.NewCA(t)
+	port := openRole(t, secureRole(t, ca, Options{Credentials: credentialsOf(t, ca, Files{TrustedCA: ca.CertFile}, Terms{AllowedHostnames: []string{"good.example"}})}))[0]
 	echoing(t, port)
 	for name, want := range map[string]bool{"good.example": true, "bad.example": false} {
-		client, err := shake(t, port, ca.trust(ca.client(t, name, []string{name})))
-		if err == nil {
-			client.Write([]byte("x"))
-			_, err = io.ReadFull(client, make([]byte, 1))
-		}
-		if (err == nil) != want {
-			t.Errorf("%s: %v", name, err)
+		if echoes(t, port, ca.ClientConfig(ca.Issue(name, testkit.Hosts(name)))) != want {
+			t.Errorf("%s is let in: %t", name, !want)
 		}
 	}
 }
 
 func TestAPeerMustComeFromWhereItsCertificateSays(t *testing.T) {
-	ca := newAuthority(t)
+	ca := testkit.NewCA(t)
 	remote := &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: 1}
-	for name, c := range map[string]struct {
-		dns  []string
-		ips  []net.IP
-		good bool
-	}{
-		"nothing":    {nil, nil, true},
-		"its ip":     {nil, []net.IP{net.IPv4(127, 0, 0, 1)}, true},
-		"another ip": {nil, []net.IP{net.IPv4(10, 0, 0, 1)}, false},
-		"its name":   {[]string{"localhost"}, []net.IP{net.IPv4(10, 0, 0, 1)}, true},
-		"no name":    {[]string{"absent.invalid"}, nil, false},
-	} {
-		cert := ca.client(t, "peer", c.dns, c.ips...)
-		if err := checkRemote(t.Context(), cert.Leaf, remote); (err == nil) != c.good {
-			t.Errorf("%s: %v", name, err)
+	for hosts, good := range map[string]bool{"": true, "127.0.0.1": true, "10.0.0.1": false, "localhost 10.0.0.1": true, "absent.invalid": false} {
+		if err := checkRemote(t.Context(), ca.Issue("peer", testkit.Hosts(strings.Fields(hosts)...)).X509, remote); (err == nil) != good {
+			t.Errorf("for %q: %v", hosts, err)
 		}
 	}
 }
 
 func TestASlowHandshakeDelaysNobodyAndEnds(t *testing.T) {
-	ca := newAuthority(t)
+	ca := testkit.NewCA(t)
 	port := openRole(t, secureRole(t, ca, Options{HandshakeTimeout: time.Hour}))[0]
 	echoing(t, port)
 	silent(t, port, 1)
-	if _, err := shake(t, port, ca.trust()); err != nil {
+	if _, err := shake(t, port, ca.ClientConfig()); err != nil {
 		t.Errorf("behind a slow one: %v", err)
 	}
 	port = openRole(t, secureRole(t, ca, Options{HandshakeTimeout: 50 * time.Millisecond}))[0]
-	slow := silent(t, port, 1)[0]
-	slow.SetReadDeadline(time.Now().Add(time.Minute))
+	slow := dial(t, port)
 	if _, err := slow.Read(make([]byte, 1)); errors.Is(err, os.ErrDeadlineExceeded) {
 		t.Error("the slow connection is still open")
 	}
 }
 
 func TestHandshakesInFlightAreBounded(t *testing.T) {
-	ca := newAuthority(t)
+	ca := testkit.NewCA(t)
 	port := portWithPatience(t, secureRole(t, ca, Options{MaxHandshakes: 1, HandshakeTimeout: time.Hour}), time.Hour)
 	echoing(t, port)
-	slow, err := net.Dial("tcp", port.Addr().String())
-	if err != nil {
-		t.Fatal(err)
-	}
+	slow := testkit.Value(net.Dial("tcp", port.Addr().String()))(t)
 	shaken := make(chan error, 1)
 	go func() {
-		conn, err := tls.Dial("tcp", port.Addr().String(), ca.trust())
+		conn, err := tls.Dial("tcp", port.Addr().String(), ca.ClientConfig())
 		if err == nil {
 			conn.Close()
 		}
@@ -224,16 +192,9 @@ func TestHandshakesInFlightAreBounded(t *testing.T) {
 }
 
 func TestCloseEndsHandshakesUnderWay(t *testing.T) {
-	ca := newAuthority(t)
-	ports, err := Open(t.Context(), secureRole(t, ca, Options{HandshakeTimeout: time.Hour}), nil)
-	if err != nil {
-		t.Fatal(err)
-	}
-	slow, err := net.Dial("tcp", ports[0].Addr().String())
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer slow.Close()
+	ca := testkit.NewCA(t)
+	ports := testkit.Value(Open(t.Context(), secureRole(t, ca, Options{HandshakeTimeout: time.Hour}), nil))(t)
+	dial(t, ports[0])
 	closed := make(chan error, 1)
 	go func() { closed <- ports.Close() }()
 	select {
@@ -250,62 +211,39 @@ func TestCloseEndsHandshakesUnderWay(t *testing.T) {
 }
 
 func TestPlainHTTPOnATLSPortGetsAnAnswerAndALogLine(t *testing.T) {
-	var mu sync.Mutex
-	var lines bytes.Buffer
-	ca := newAuthority(t)
-	role := secureRole(t, ca, Options{Log: slog.New(slog.NewTextHandler(lockedWriter{&mu, &lines}, nil))})
+	var lines testkit.Log
+	ca := testkit.NewCA(t)
+	role := secureRole(t, ca, Options{Log: slog.New(slog.NewTextHandler(&lines, nil))})
 	port := openRole(t, role)[0]
 	echoing(t, port)
-	client, err := net.Dial("tcp", port.Addr().String())
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer client.Close()
-	if _, err := io.WriteString(client, "GET /health HTTP/1.1\r\n\r\n"); err != nil {
-		t.Fatal(err)
-	}
-	client.SetReadDeadline(time.Now().Add(time.Minute))
+	client := dial(t, port)
+	testkit.Value(io.WriteString(client, "GET /health HTTP/1.1\r\n\r\n"))(t)
 	answer := make([]byte, len(plainAnswer))
 	if _, err := io.ReadFull(client, answer); err != nil || string(answer) != plainAnswer {
 		t.Errorf("%q, %v", answer, err)
 	}
 	port.Close()
-	mu.Lock()
-	defer mu.Unlock()
 	if !strings.Contains(lines.String(), "rejected connection on client endpoint") {
 		t.Errorf("log: %s", lines.String())
 	}
 }
 
-type lockedWriter struct {
-	mu *sync.Mutex
-	w  io.Writer
-}
-
-func (l lockedWriter) Write(p []byte) (int, error) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.w.Write(p)
-}
-
 func TestMissingAndBrokenFilesAreNamed(t *testing.T) {
-	ca := newAuthority(t)
-	ca.server(t)
-	broken := ca.file("broken")
-	if err := os.WriteFile(broken, []byte("x"), 0o600); err != nil {
-		t.Fatal(err)
-	}
-	good := Files{Cert: ca.file("server.pem"), Key: ca.file("server.key")}
+	ca := testkit.NewCA(t)
+	ca.Issue("server")
+	broken := ca.File("broken")
+	testkit.Must(t, os.WriteFile(broken, []byte("x"), 0o600))
+	good := Files{Cert: ca.File("server.crt"), Key: ca.File("server.key")}
 	for want, change := range map[string]func(*Files){
-		"ca.key":     func(f *Files) { f.Key = ca.file("ca.key") },
-		"absent.pem": func(f *Files) { f.Cert = ca.file("absent.pem") },
-		"absent.key": func(f *Files) { f.Key = ca.file("absent.key") },
+		"ca.key":     func(f *Files) { f.Key = ca.File("ca.key") },
+		"absent.crt": func(f *Files) { f.Cert = ca.File("absent.crt") },
+		"absent.key": func(f *Files) { f.Key = ca.File("absent.key") },
 		"key":        func(f *Files) { f.Key = "" },
-		"server.key": func(f *Files) { f.TrustedCA = ca.file("server.key") },
-		"absent.ca":  func(f *Files) { f.TrustedCA = ca.file("absent.ca") },
+		"server.key": func(f *Files) { f.TrustedCA = ca.File("server.key") },
+		"absent.ca":  func(f *Files) { f.TrustedCA = ca.File("absent.ca") },
 		"broken":     func(f *Files) { f.CRL = broken },
-		"absent.crl": func(f *Files) { f.CRL = ca.file("absent.crl") },
-		"client.key": func(f *Files) { f.ClientCert, f.ClientKey = f.Cert, ca.file("client.key") },
+		"absent.crl": func(f *Files) { f.CRL = ca.File("absent.crl") },
+		"client.key": func(f *Files) { f.ClientCert, f.ClientKey = f.Cert, ca.File("client.key") },
 	} {
 		files := good
 		change(&files)
@@ -313,7 +251,7 @@ func TestMissingAndBrokenFilesAreNamed(t *testing.T) {
 			t.Errorf("%s: %v", want, err)
 		}
 	}
-	for _, none := range []*Credentials{nil, ca.none(t)} {
+	for _, none := range []*Credentials{nil, withoutCertificate(t, ca)} {
 		role := secureRole(t, ca, Options{})
 		role.Options.Credentials = none
 		if _, err := Open(t.Context(), role, nil); !errors.Is(err, ErrNoCertificate) {
@@ -322,28 +260,17 @@ func TestMissingAndBrokenFilesAreNamed(t *testing.T) {
 	}
 }
 
-// none are credentials without a certificate.
-func (a *authority) none(t testing.TB) *Credentials {
+// withoutCertificate returns credentials without a certificate.
+func withoutCertificate(t testing.TB, a *testkit.CA) *Credentials {
 	t.Helper()
-	c, err := NewCredentials(Files{TrustedCA: a.file("ca.pem")}, Terms{})
-	if err != nil {
-		t.Fatal(err)
-	}
+	c := testkit.Value(NewCredentials(Files{TrustedCA: a.CertFile}, Terms{}))(t)
 	return c
 }
 
 func TestALPNSendsClientsToTheirProtocol(t *testing.T) {
-	ca := newAuthority(t)
+	ca := testkit.NewCA(t)
 	port := openRole(t, secureRole(t, ca, Options{}))[0]
-	split := NewSplit(port)
-	done := make(chan error, 1)
-	go func() { done <- split.Run(t.Context()) }()
-	defer func() {
-		split.GRPC.Close()
-		if err := <-done; err != nil {
-			t.Error(err)
-		}
-	}()
+	split := runSplit(t, NewSplit(port))
 	for _, c := range []struct {
 		offers []string
 		speaks string
@@ -356,12 +283,9 @@ func TestALPNSendsClientsToTheirProtocol(t *testing.T) {
 		{nil, "GET / HTTP/1.1\r\n\r\n", split.HTTP},
 		{nil, preface, split.GRPC}, // clients of gRPC that know nothing of ALPN
 	} {
-		config := ca.trust()
+		config := ca.ClientConfig()
 		config.NextProtos = c.offers
-		client, err := shake(t, port, config)
-		if err != nil {
-			t.Fatal(err)
-		}
+		client := testkit.Value(shake(t, port, config))(t)
 		want := "http/1.1"
 		if c.speaks == preface {
 			want = "h2"
@@ -369,13 +293,8 @@ func TestALPNSendsClientsToTheirProtocol(t *testing.T) {
 		if got := client.ConnectionState().NegotiatedProtocol; got != want && c.offers != nil {
 			t.Errorf("offered %v, got %q", c.offers, got)
 		}
-		if _, err := io.WriteString(client, c.speaks); err != nil {
-			t.Fatal(err)
-		}
-		server, err := c.l.Accept()
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Value(io.WriteString(client, c.speaks))(t)
+		server := testkit.Value(c.l.Accept())(t)
 		if _, ok := ConnectionState(server); !ok {
 			t.Error("the TLS state was lost in the split")
 		}
@@ -388,7 +307,7 @@ func TestALPNSendsClientsToTheirProtocol(t *testing.T) {
 
 // TestWhoIsNotFitForHTTP2GetsHTTP1 has a client whose cipher suites HTTP/2 forbids.
 func TestWhoIsNotFitForHTTP2GetsHTTP1(t *testing.T) {
-	ca := newAuthority(t)
+	ca := testkit.NewCA(t)
 	port := openRole(t, secureRole(t, ca, Options{}))[0]
 	for _, c := range []struct {
 		suite uint16
@@ -397,12 +316,9 @@ func TestWhoIsNotFitForHTTP2GetsHTTP1(t *testing.T) {
 		{tls.TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA, "http/1.1"},
 		{tls.TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256, "h2"},
 	} {
-		config := ca.trust()
+		config := ca.ClientConfig()
 		config.NextProtos, config.MaxVersion, config.CipherSuites = []string{"h2", "http/1.1"}, tls.VersionTLS12, []uint16{c.suite}
-		client, err := shake(t, port, config)
-		if err != nil {
-			t.Fatal(err)
-		}
+		client := testkit.Value(shake(t, port, config))(t)
 		if got := client.ConnectionState().NegotiatedProtocol; got != c.want {
 			t.Errorf("with %s: %s, want %s", tls.CipherSuiteName(c.suite), got, c.want)
 		}

@@ -6,11 +6,13 @@ import (
 	"io"
 	"net/http"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 func TestRequestsBehindASplitKnowTheirTLS(t *testing.T) {
-	ca := newAuthority(t)
-	port := openRole(t, secureRole(t, ca, Options{Credentials: ca.credentials(t, Files{TrustedCA: ca.file("ca.pem")}, Terms{})}))[0]
+	ca := testkit.NewCA(t)
+	port := openRole(t, secureRole(t, ca, Options{Credentials: credentialsOf(t, ca, Files{TrustedCA: ca.CertFile}, Terms{})}))[0]
 	split := NewSplit(port)
 	ran, served := make(chan error, 1), make(chan error, 1)
 	go func() { ran <- split.Run(t.Context()) }()
@@ -24,12 +26,9 @@ func TestRequestsBehindASplitKnowTheirTLS(t *testing.T) {
 	PrepareHTTP(server)
 	go func() { served <- server.Serve(split.HTTP) }()
 
-	transport := &http.Transport{TLSClientConfig: ca.trust(ca.client(t, "alice", nil))}
+	transport := &http.Transport{TLSClientConfig: ca.ClientConfig(ca.Issue("alice"))}
 	defer transport.CloseIdleConnections()
-	response, err := (&http.Client{Transport: transport}).Get("https://" + port.Addr().String() + "/")
-	if err != nil {
-		t.Fatal(err)
-	}
+	response := testkit.Value((&http.Client{Transport: transport}).Get("https://" + port.Addr().String() + "/"))(t)
 	defer response.Body.Close()
 	if body, err := io.ReadAll(response.Body); string(body) != "alice" || err != nil {
 		t.Errorf("%q, %v", body, err)

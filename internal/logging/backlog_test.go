@@ -10,6 +10,8 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"kvd/internal/testkit"
 )
 
 // reader is an output that takes lines while it is told to.
@@ -43,7 +45,7 @@ func TestALogThatNobodyReadsHoldsUpNobody(t *testing.T) {
 		close(r.reads)
 		synctest.Wait()
 		fmt.Fprintln(b, "after")
-		must(t, b.close(closeTimeout))
+		testkit.Must(t, b.close(closeTimeout))
 		if len(r.lines)+missing != lines+1 || r.lines[len(r.lines)-1] != "after\n" {
 			t.Errorf("%d lines arrived, and %d are said to be missing", len(r.lines), missing)
 		}
@@ -63,7 +65,7 @@ func TestABurstThatIsReadLosesNothing(t *testing.T) {
 		for range lines {
 			fmt.Fprintf(b, "%1023d\n", 1)
 		}
-		must(t, b.close(time.Minute))
+		testkit.Must(t, b.close(time.Minute))
 		if n != lines {
 			t.Errorf("%d of %d lines", n, lines)
 		}
@@ -96,7 +98,7 @@ func TestARenamedLogIsBegunAnew(t *testing.T) {
 		log.Info("before")
 		log.Reopen()
 		log.Info("between")
-		log.backlog.runAfter(func() { must(t, os.Rename(path, path+".1")) })
+		log.backlog.runAfter(func() { testkit.Must(t, os.Rename(path, path+".1")) })
 		log.Info("still there")
 		log.Reopen()
 		log.Info("anew")
@@ -110,11 +112,10 @@ func TestARenamedLogIsBegunAnew(t *testing.T) {
 
 func TestAFullPipeHoldsUpNoMember(t *testing.T) {
 	from, to, err := os.Pipe()
-	must(t, err)
+	testkit.Must(t, err)
 	defer from.Close()
 	defer to.Close()
-	log, err := New(Options{Format: "json", Level: slog.LevelInfo, Outputs: []string{fmt.Sprintf("/proc/self/fd/%d", to.Fd())}})
-	must(t, err)
+	log := testkit.Value(New(Options{Format: "json", Level: slog.LevelInfo, Outputs: []string{fmt.Sprintf("/proc/self/fd/%d", to.Fd())}}))(t)
 	for range 4 * backlogBytes / 1024 {
 		log.Info(strings.Repeat("x", 1024))
 	}

@@ -10,6 +10,8 @@ import (
 	"testing/synctest"
 	"time"
 	"unicode/utf8"
+
+	"kvd/internal/testkit"
 )
 
 func TestNoTextMakesAWarningLong(t *testing.T) {
@@ -24,8 +26,7 @@ func TestNoTextMakesAWarningLong(t *testing.T) {
 	} {
 		for _, format := range []string{"text", "json"} {
 			file := filepath.Join(t.TempDir(), "log")
-			log, err := New(Options{Format: format, Outputs: []string{file}})
-			must(t, err)
+			log := testkit.Value(New(Options{Format: format, Outputs: []string{file}}))(t)
 			warn(log.Logger)
 			closeLog(t, log)
 			line := read(t, file)

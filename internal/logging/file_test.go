@@ -10,9 +10,10 @@ import (
 	"regexp"
 	"strings"
 	"testing"
-	"time"
 
 	"golang.org/x/sys/unix"
+
+	"kvd/internal/testkit"
 )
 
 // logFile opens a log on a file and returns how to read the directory.
@@ -20,34 +21,18 @@ func logFile(t *testing.T, c Options) (log *Logger, dir string) {
 	t.Helper()
 	dir = t.TempDir()
 	c.Outputs, c.Format, c.Level = []string{filepath.Join(dir, "kvd.log")}, "json", slog.LevelInfo
-	log, err := New(c)
-	if err != nil {
-		t.Fatal(err)
-	}
+	log = testkit.Value(New(c))(t)
 	t.Cleanup(func() { log.Close() })
 	return log, dir
 }
 
 func names(t *testing.T, dir string) (all []string) {
 	t.Helper()
-	entries, err := os.ReadDir(dir)
-	if err != nil {
-		t.Fatal(err)
-	}
+	entries := testkit.Value(os.ReadDir(dir))(t)
 	for _, e := range entries {
 		all = append(all, e.Name())
 	}
 	return all
-}
-
-// until waits for a state of the directory that a background goroutine makes.
-func until(t *testing.T, what string, reached func() bool) {
-	t.Helper()
-	for end := time.Now().Add(time.Minute); !reached(); time.Sleep(time.Millisecond) {
-		if time.Now().After(end) {
-			t.Fatalf("waited in vain for %s", what)
-		}
-	}
 }
 
 // fillLog writes about so many MiB, and returns when all of it is in the files: what a slow disk
@@ -69,7 +54,7 @@ func TestLogRotatesAtItsSize(t *testing.T) {
 	log, dir := logFile(t, Options{Rotation: &Rotation{MaxSize: 1, MaxBackups: 2}})
 	fillLog(log, 5)
 	old := regexp.MustCompile(`^kvd-\d{4}-\d\d-\d\dT\d\d-\d\d-\d\d\.\d{3}\.log$`)
-	until(t, "the log and two old files", func() bool {
+	testkit.Eventually(t, "the log and two old files", func() bool {
 		all := names(t, dir)
 		return len(all) == 3 && old.MatchString(all[0]) && old.MatchString(all[1]) && all[2] == "kvd.log"
 	})
@@ -86,20 +71,14 @@ func TestOldLogFilesAreCompressed(t *testing.T) {
 	log.Info("the first line")
 	fillLog(log, 1)
 	var found string
-	until(t, "a compressed file", func() bool {
+	testkit.Eventually(t, "a compressed file", func() bool {
 		all := names(t, dir)
 		found = all[0]
 		return len(all) == 2 && strings.HasSuffix(found, ".log.gz")
 	})
-	file, err := os.Open(filepath.Join(dir, found))
-	if err != nil {
-		t.Fatal(err)
-	}
+	file := testkit.Value(os.Open(filepath.Join(dir, found)))(t)
 	defer file.Close()
-	plain, err := gzip.NewReader(file)
-	if err != nil {
-		t.Fatal(err)
-	}
+	plain := testkit.Value(gzip.NewReader(file))(t)
 	first, err := bufio.NewReader(plain).ReadString('\n')
 	if err != nil || !strings.Contains(first, "the first line") {
 		t.Errorf("%q, %v", first, err)
@@ -110,17 +89,11 @@ func TestLogGoesOnInTheFileThatIsThere(t *testing.T) {
 	c := Options{Rotation: &Rotation{}, Format: "json"}
 	c.Outputs = []string{filepath.Join(t.TempDir(), "kvd.log")}
 	for _, line := range []string{"one", "two"} {
-		log, err := New(c)
-		if err != nil {
-			t.Fatal(err)
-		}
+		log := testkit.Value(New(c))(t)
 		log.Info(line)
 		closeLog(t, log)
 	}
-	file, err := os.Open(c.Outputs[0])
-	if err != nil {
-		t.Fatal(err)
-	}
+	file := testkit.Value(os.Open(c.Outputs[0]))(t)
 	defer file.Close()
 	if text, _ := io.ReadAll(file); strings.Count(string(text), "\n") != 2 {
 		t.Errorf("%q", text)
@@ -139,8 +112,7 @@ func TestLogFileThatCannotBeOpenedIsAFault(t *testing.T) {
 // TestAnOutputThatFailsKeepsNothingFromTheOthers: an operator looks at the one that works.
 func TestAnOutputThatFailsKeepsNothingFromTheOthers(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "kvd.log")
-	log, err := New(Options{Outputs: []string{"/dev/full", path}, Format: "text"})
-	must(t, err)
+	log := testkit.Value(New(Options{Outputs: []string{"/dev/full", path}, Format: "text"}))(t)
 	log.Info("a line")
 	closeLog(t, log)
 	if text := read(t, path); !strings.Contains(text, "a line") {

@@ -4,19 +4,13 @@ import (
 	"os"
 	"testing"
 	"time"
-)
 
-func must(t testing.TB, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
+	"kvd/internal/testkit"
+)
 
 func read(t testing.TB, path string) string {
 	t.Helper()
-	b, err := os.ReadFile(path)
-	must(t, err)
+	b := testkit.Value(os.ReadFile(path))(t)
 	return string(b)
 }
 
@@ -24,6 +18,6 @@ func read(t testing.TB, path string) string {
 // them as long as the end of a process may.
 func closeLog(t testing.TB, log *Logger) {
 	t.Helper()
-	must(t, log.backlog.close(time.Minute))
-	must(t, log.Close())
+	testkit.Must(t, log.backlog.close(time.Minute))
+	testkit.Must(t, log.Close())
 }

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"kvd/internal/sd"
+	"kvd/internal/testkit"
 )
 
 // moment is when everything happens that these tests log.
@@ -35,7 +36,7 @@ func TestALineReadsAsASentence(t *testing.T) {
 		h := NewTextHandler(&out, slog.LevelDebug)
 		r := slog.NewRecord(moment, c.level, c.message, 0)
 		r.Add(c.fields...)
-		must(t, h.Handle(t.Context(), r))
+		testkit.Must(t, h.Handle(t.Context(), r))
 		if want := "2026-05-04 03:02:01.678 " + c.want + "\n"; out.String() != want {
 			t.Errorf("got  %swant %s", out.String(), want)
 		}
@@ -62,13 +63,12 @@ func TestDerivedLinesCarryTheirFields(t *testing.T) {
 
 func TestJSONHasEtcdsKeys(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "log")
-	l, err := New(Options{Format: "json", Level: slog.LevelInfo, Outputs: []string{path}})
-	must(t, err)
+	l := testkit.Value(New(Options{Format: "json", Level: slog.LevelInfo, Outputs: []string{path}}))(t)
 	l.LogAttrs(t.Context(), slog.LevelWarn, "slow", slog.Duration("took", 1500*time.Millisecond), sd.Message(sd.MessageEnded),
 		slog.Any("error", errors.New("late")), slog.Any("urls", []string{"a", "b"}), slog.Group("g", slog.Duration("d", time.Second)))
 	closeLog(t, l)
 	var got map[string]any
-	must(t, json.Unmarshal([]byte(read(t, path)), &got))
+	testkit.Must(t, json.Unmarshal([]byte(read(t, path)), &got))
 	at, err := time.Parse("2006-01-02T15:04:05.000000Z0700", got["ts"].(string))
 	if err != nil || time.Since(at) > time.Minute {
 		t.Errorf("ts %v: %v", got["ts"], err)
@@ -78,8 +78,7 @@ func TestJSONHasEtcdsKeys(t *testing.T) {
 	}
 	delete(got, "ts")
 	delete(got, "caller")
-	b, err := json.Marshal(got)
-	must(t, err)
+	b := testkit.Value(json.Marshal(got))(t)
 	const want = `{"error":"late","g":{"d":"1s"},"level":"warn","msg":"slow","took":"1.5s","urls":["a","b"]}`
 	if string(b) != want {
 		t.Errorf("got  %s\nwant %s", b, want)
@@ -88,8 +87,7 @@ func TestJSONHasEtcdsKeys(t *testing.T) {
 
 func TestEveryOutputGetsTheLog(t *testing.T) {
 	paths := []string{filepath.Join(t.TempDir(), "a"), filepath.Join(t.TempDir(), "b")}
-	l, err := New(Options{Format: "auto", Outputs: paths})
-	must(t, err)
+	l := testkit.Value(New(Options{Format: "auto", Outputs: paths}))(t)
 	l.Info("hello")
 	closeLog(t, l)
 	for _, path := range paths {

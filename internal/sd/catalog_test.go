@@ -12,6 +12,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 const catalogFile = "../../systemd/catalog/kvd.catalog"
@@ -46,9 +48,7 @@ func messages(t *testing.T) map[string][]string {
 			})
 			return nil
 		})
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 	}
 	return found
 }
@@ -56,10 +56,7 @@ func messages(t *testing.T) map[string][]string {
 // catalog returns the entries of the catalog by MESSAGE_ID.
 func catalog(t *testing.T) map[string]string {
 	t.Helper()
-	b, err := os.ReadFile(catalogFile)
-	if err != nil {
-		t.Fatal(err)
-	}
+	b := testkit.Value(os.ReadFile(catalogFile))(t)
 	entries := map[string]string{}
 	for _, part := range strings.Split("\n"+string(b), "\n-- ")[1:] {
 		id, text, _ := strings.Cut(part, "\n")

@@ -14,7 +14,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"kvd/internal/hardened"
+	"kvd/internal/testkit"
 )
 
 // parseFields reads journald's native format.
@@ -43,10 +43,7 @@ func parseFields(t *testing.T, data string) map[string]string {
 func journal(t *testing.T) (*net.UnixConn, *Journal) {
 	t.Helper()
 	conn, path := listenDatagrams(t)
-	j, err := NewJournal(path, slog.LevelDebug)
-	if err != nil {
-		t.Fatal(err)
-	}
+	j := testkit.Value(NewJournal(path, slog.LevelDebug))(t)
 	t.Cleanup(func() { conn.Close(); j.Close() })
 	j.conn.timeout, j.conn.closeTimeout = time.Minute, time.Minute // no record is dropped because others compute
 	return conn, j
@@ -187,10 +184,7 @@ func TestJournalPriorities(t *testing.T) {
 func TestJournalLevelChange(t *testing.T) {
 	conn, path := listenDatagrams(t)
 	var level slog.LevelVar
-	j, err := NewJournal(path, &level)
-	if err != nil {
-		t.Fatal(err)
-	}
+	j := testkit.Value(NewJournal(path, &level))(t)
 	defer j.Close()
 	defer conn.Close() // there is no record to wait for
 	log := slog.New(j).With("a", 1)
@@ -220,9 +214,9 @@ func TestJournalLargeRecord(t *testing.T) {
 func TestJournalLargeRecordWithNoexecMemfd(t *testing.T) {
 	conn, j := journal(t)
 	large := strings.Repeat("0123456789", 1<<17)
-	hardened.Do(t, func() { sendLarge(t, j, large) }, hardened.Rule{
+	testkit.FailSyscalls(t, func() { sendLarge(t, j, large) }, testkit.SyscallRule{
 		Call: unix.SYS_MEMFD_CREATE, Error: unix.EACCES,
-		Only: &hardened.Argument{Place: 1, Value: unix.MFD_CLOEXEC | unix.MFD_ALLOW_SEALING},
+		Only: &testkit.SyscallArgument{Place: 1, Value: unix.MFD_CLOEXEC | unix.MFD_ALLOW_SEALING},
 	})
 	if t.Failed() {
 		return // nothing was sent
@@ -254,18 +248,14 @@ func receiveFile(t *testing.T, conn *net.UnixConn) (seals int, record map[string
 		t.Fatalf("%v, %v", messages, err)
 	}
 	fds, err := unix.ParseUnixRights(&messages[0])
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	file := os.NewFile(uintptr(fds[0]), "memfd")
 	defer file.Close()
 	if seals, err = unix.FcntlInt(file.Fd(), unix.F_GET_SEALS, 0); err != nil {
 		t.Fatal(err)
 	}
 	data, err := io.ReadAll(io.NewSectionReader(file, 0, 1<<30))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	return seals, parseFields(t, string(data))
 }
 
@@ -308,14 +298,9 @@ func TestJournalReconnects(t *testing.T) {
 	if err := os.Remove(path); err != nil && !os.IsNotExist(err) {
 		t.Fatal(err)
 	}
-	again, err := net.ListenUnixgram("unixgram", &net.UnixAddr{Name: path, Net: "unixgram"})
-	if err != nil {
-		t.Fatal(err)
-	}
+	again := testkit.Value(net.ListenUnixgram("unixgram", &net.UnixAddr{Name: path, Net: "unixgram"}))(t)
 	defer again.Close()
-	if err := again.SetReadDeadline(time.Now().Add(5 * time.Minute)); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, again.SetReadDeadline(time.Now().Add(5*time.Minute)))
 	slog.New(j).Info("here again")
 	if got := parseFields(t, receive(t, again)); got["MESSAGE"] != "here again" {
 		t.Errorf("got %v", got)
@@ -324,9 +309,7 @@ func TestJournalReconnects(t *testing.T) {
 
 func TestUnderJournal(t *testing.T) {
 	var stat unix.Stat_t
-	if err := unix.Fstat(2, &stat); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, unix.Fstat(2, &stat))
 	t.Setenv("JOURNAL_STREAM", fmt.Sprintf("%d:%d", stat.Dev, stat.Ino))
 	if !UnderJournal() {
 		t.Error("not recognized")

@@ -9,30 +9,24 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"kvd/internal/testkit"
 )
 
 // listenDatagrams returns a socket in the place of that of systemd or journald.
 func listenDatagrams(t *testing.T) (*net.UnixConn, string) {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "s")
-	conn, err := net.ListenUnixgram("unixgram", &net.UnixAddr{Name: path, Net: "unixgram"})
-	if err != nil {
-		t.Fatal(err)
-	}
+	conn := testkit.Value(net.ListenUnixgram("unixgram", &net.UnixAddr{Name: path, Net: "unixgram"}))(t)
 	t.Cleanup(func() { conn.Close() })
-	if err := conn.SetReadDeadline(time.Now().Add(5 * time.Minute)); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, conn.SetReadDeadline(time.Now().Add(5*time.Minute)))
 	return conn, path
 }
 
 func receive(t *testing.T, conn *net.UnixConn) string {
 	t.Helper()
 	buf := make([]byte, 1<<20)
-	n, err := conn.Read(buf)
-	if err != nil {
-		t.Fatal(err)
-	}
+	n := testkit.Value(conn.Read(buf))(t)
 	return string(buf[:n])
 }
 
@@ -53,9 +47,7 @@ func TestNotifierMessages(t *testing.T) {
 		{func() error { return n.ExtendTimeout(1500 * time.Millisecond) }, "EXTEND_TIMEOUT_USEC=1500000"},
 		{n.Alive, "WATCHDOG=1"},
 	} {
-		if err := c.send(); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, c.send())
 		if got := receive(t, conn); got != c.want {
 			t.Errorf("sent %q, want %q", got, c.want)
 		}
@@ -65,9 +57,7 @@ func TestNotifierMessages(t *testing.T) {
 func TestNotifierReloadingHasTime(t *testing.T) {
 	conn, path := listenDatagrams(t)
 	t.Setenv("NOTIFY_SOCKET", path)
-	if err := NewNotifier().Reloading("reading it again"); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, NewNotifier().Reloading("reading it again"))
 	told, ok := strings.CutPrefix(receive(t, conn), "RELOADING=1\nMONOTONIC_USEC=")
 	stamp, status, _ := strings.Cut(told, "\n")
 	if status != "STATUS=reading it again" {
@@ -155,15 +145,9 @@ func runInheritChild(t *testing.T, names string) (string, error) {
 	t.Helper()
 	var files []*os.File
 	for range 3 {
-		l, err := net.Listen("tcp", "127.0.0.1:0")
-		if err != nil {
-			t.Fatal(err)
-		}
+		l := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
 		t.Cleanup(func() { l.Close() })
-		file, err := l.(*net.TCPListener).File()
-		if err != nil {
-			t.Fatal(err)
-		}
+		file := testkit.Value(l.(*net.TCPListener).File())(t)
 		t.Cleanup(func() { file.Close() })
 		files = append(files, file)
 	}

@@ -20,6 +20,7 @@ import (
 	"kvd/internal/replica"
 	"kvd/internal/state"
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 )
 
 // cluster is members that are always of one mind about the log: what one
@@ -77,9 +78,7 @@ func newCluster(t *testing.T, n int) *cluster {
 func (f *fake) load() {
 	f.c.t.Helper()
 	r, err := f.disk.Read()
-	if err != nil {
-		f.c.t.Fatal(err)
-	}
+	testkit.Must(f.c.t, err)
 	defer r.Close()
 	if f.machine, err = state.Load(r, f.disk.Read, state.Options{}); err != nil {
 		f.c.t.Fatal(err)
@@ -371,10 +370,7 @@ func (c *cluster) upkeep(id member.ID, o Options, more ...func(*Dependencies)) *
 	if o.Version == "" {
 		o.Version = "3.7.4"
 	}
-	u, err := New(o, p)
-	if err != nil {
-		c.t.Fatal(err)
-	}
+	u := testkit.Value(New(o, p))(c.t)
 	return u
 }
 

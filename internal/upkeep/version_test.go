@@ -18,10 +18,7 @@ func parse(t *testing.T, s string) member.Version {
 	if s == "" {
 		return member.Version{}
 	}
-	v, err := parseServer(s)
-	if err != nil {
-		t.Fatal(err)
-	}
+	v := testkit.Value(parseServer(s))(t)
 	return v
 }
 
@@ -282,10 +279,7 @@ func TestALearnerAsksForItsVoteUntilItHasIt(t *testing.T) {
 					return nil
 				}
 			}
-			u, err := New(Options{}, p)
-			if err != nil {
-				t.Fatal(err)
-			}
+			u := testkit.Value(New(Options{}, p))(t)
 			defer run(t, u)()
 			time.Sleep(5 * time.Second)
 			synctest.Wait()

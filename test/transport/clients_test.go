@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/rpc"
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -62,14 +63,9 @@ func run(t *testing.T, c *exec.Cmd) string {
 // message writes a message as a client sends it into a file.
 func message(t *testing.T, m proto.Message) string {
 	t.Helper()
-	data, err := proto.Marshal(m)
-	if err != nil {
-		t.Fatal(err)
-	}
+	data := testkit.Value(proto.Marshal(m))(t)
 	name := filepath.Join(t.TempDir(), "message")
-	if err := os.WriteFile(name, append([]byte{0, 0, 0, 0, byte(len(data))}, data...), 0o600); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, os.WriteFile(name, append([]byte{0, 0, 0, 0, byte(len(data))}, data...), 0o600))
 	return name
 }
 
@@ -100,10 +96,7 @@ func nodeModules(t *testing.T) string {
 	t.Helper()
 	installed(t, "node", "Debian's package nodejs")
 	installed(t, "npm", "Debian's package npm")
-	at, err := filepath.Abs("../.cache/npm")
-	if err != nil {
-		t.Fatal(err)
-	}
+	at := testkit.Value(filepath.Abs("../.cache/npm"))(t)
 	modules := filepath.Join(at, "node_modules")
 	if _, err := os.Stat(filepath.Join(modules, "@grpc", "grpc-js")); err == nil {
 		return modules

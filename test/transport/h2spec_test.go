@@ -18,20 +18,15 @@ import (
 	"google.golang.org/grpc/mem"
 
 	"kvd/internal/http2"
+	"kvd/internal/testkit"
 )
 
 // transports are what the tests serve on, by name: nil is a plain port.
 func transports(t *testing.T) map[string]*tls.Config {
 	t.Helper()
-	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	if err != nil {
-		t.Fatal(err)
-	}
+	key := testkit.Value(ecdsa.GenerateKey(elliptic.P256(), rand.Reader))(t)
 	about := &x509.Certificate{SerialNumber: big.NewInt(1), NotAfter: time.Now().Add(24 * time.Hour), IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)}}
-	certificate, err := x509.CreateCertificate(rand.Reader, about, about, key.Public(), key)
-	if err != nil {
-		t.Fatal(err)
-	}
+	certificate := testkit.Value(x509.CreateCertificate(rand.Reader, about, about, key.Public(), key))(t)
 	return map[string]*tls.Config{
 		"plain": nil,
 		"TLS":   {Certificates: []tls.Certificate{{Certificate: [][]byte{certificate}, PrivateKey: key}}, NextProtos: []string{"h2"}},
@@ -86,9 +81,7 @@ func TestConformsToTheSpecification(t *testing.T) {
 func conformance(t *testing.T, secure *tls.Config, after time.Duration) (conforms bool, err error) {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	port := l.Addr().(*net.TCPAddr).Port
 	if secure != nil {
 		l = tls.NewListener(l, secure)

@@ -17,6 +17,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/rpc"
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -61,10 +62,7 @@ func TestIdleConnectionsTakeLittleMemory(t *testing.T) {
 // rangeRequest is all that a client sends that reads one key.
 func rangeRequest(t *testing.T) []byte {
 	t.Helper()
-	message, err := proto.Marshal(&pb.RangeRequest{Key: []byte("key")})
-	if err != nil {
-		t.Fatal(err)
-	}
+	message := testkit.Value(proto.Marshal(&pb.RangeRequest{Key: []byte("key")}))(t)
 	var header, out bytes.Buffer
 	encoder := hpack.NewEncoder(&header)
 	for _, f := range [][2]string{
@@ -76,9 +74,7 @@ func rangeRequest(t *testing.T) []byte {
 		{"user-agent", "grpc-go/1.83.2"},
 		{"te", "trailers"},
 	} {
-		if err := encoder.WriteField(hpack.HeaderField{Name: f[0], Value: f[1]}); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, encoder.WriteField(hpack.HeaderField{Name: f[0], Value: f[1]}))
 	}
 	out.WriteString(http2.ClientPreface)
 	f := http2.NewFramer(&out, nil)
@@ -88,9 +84,7 @@ func rangeRequest(t *testing.T) []byte {
 		f.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: header.Bytes(), EndHeaders: true}),
 		f.WriteData(1, true, data),
 	} {
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 	}
 	return out.Bytes()
 }
@@ -98,20 +92,12 @@ func rangeRequest(t *testing.T) []byte {
 // askOnce connects, sends a request and reads until the answer has ended.
 func askOnce(t *testing.T, address string, request []byte) net.Conn {
 	t.Helper()
-	conn, err := net.Dial("tcp", address)
-	if err != nil {
-		t.Fatal(err)
-	}
+	conn := testkit.Value(net.Dial("tcp", address))(t)
 	conn.SetDeadline(time.Now().Add(time.Minute))
-	if _, err := conn.Write(request); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Value(conn.Write(request))(t)
 	f := http2.NewFramer(nil, conn)
 	for {
-		frame, err := f.ReadFrame()
-		if err != nil {
-			t.Fatal(err)
-		}
+		frame := testkit.Value(f.ReadFrame())(t)
 		if h, ok := frame.(*http2.HeadersFrame); ok && h.StreamEnded() {
 			conn.SetDeadline(time.Time{})
 			return conn
@@ -125,15 +111,9 @@ func settled(t *testing.T, pid int) int {
 	t.Helper()
 	least, since := 1<<62, time.Now()
 	for time.Since(since) < 10*time.Second {
-		text, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
-		if err != nil {
-			t.Fatal(err)
-		}
+		text := testkit.Value(os.ReadFile(fmt.Sprintf("/proc/%d/status", pid)))(t)
 		_, rest, _ := strings.Cut(string(text), "\nRssAnon:")
-		n, err := strconv.Atoi(strings.Fields(rest)[0])
-		if err != nil {
-			t.Fatal(err)
-		}
+		n := testkit.Value(strconv.Atoi(strings.Fields(rest)[0]))(t)
 		if n <<= 10; n < least-1<<18 {
 			least, since = n, time.Now()
 		}

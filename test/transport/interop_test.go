@@ -18,6 +18,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/rpc"
+	"kvd/internal/testkit"
 )
 
 // stream is a stream of kvd's server as the services that grpc-go generates want it.
@@ -69,10 +70,7 @@ func testService(metadata bool) rpc.Handlers {
 // serve runs kvd's server with handlers until the test ends, and returns the address.
 func serve(t *testing.T, handlers rpc.Handlers, secure *tls.Config) string {
 	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+	l := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
 	address := l.Addr().String()
 	if secure != nil {
 		l = tls.NewListener(l, secure)
@@ -101,10 +99,7 @@ func TestInteroperability(t *testing.T) {
 				if secure != nil {
 					with = credentials.NewTLS(&tls.Config{InsecureSkipVerify: true}) // the certificate is not what is judged
 				}
-				conn, err := grpc.NewClient("passthrough:"+serve(t, testService(withMetadata), secure), grpc.WithTransportCredentials(with))
-				if err != nil {
-					t.Fatal(err)
-				}
+				conn := testkit.Value(grpc.NewClient("passthrough:"+serve(t, testService(withMetadata), secure), grpc.WithTransportCredentials(with)))(t)
 				defer conn.Close()
 				client := testgrpc.NewTestServiceClient(conn)
 				ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
