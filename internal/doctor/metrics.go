@@ -56,8 +56,8 @@ func (c *Client) metrics(ctx context.Context, endpoint string) (*metrics, error)
 // its own certificates. It costs one request, where Survey waits for members that are down.
 func (c *Client) SignsCertificates(ctx context.Context) bool {
 	for _, endpoint := range c.Endpoints {
-		queries, cancel := context.WithTimeout(ctx, c.Timeout)
-		m, err := c.metrics(queries, endpoint)
+		limited, cancel := context.WithTimeout(ctx, c.Timeout)
+		m, err := c.metrics(limited, endpoint)
 		cancel()
 		if err == nil {
 			return m.hasAuthority

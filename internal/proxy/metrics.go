@@ -2,6 +2,7 @@ package proxy
 
 import (
 	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promauto"
 
 	"kvd/internal/proxy/leasing"
 )
@@ -21,32 +22,20 @@ type Metrics struct {
 // NewMetrics registers a proxy's metrics, with the names of etcd's grpc-proxy
 // where it has them.
 func NewMetrics(registry prometheus.Registerer) *Metrics {
-	m := &Metrics{
-		leasing: leasing.NewMetrics(registry),
-		watchers: prometheus.NewGauge(prometheus.GaugeOpts{
-			Name: "etcd_grpc_proxy_watchers_coalescing_total", Help: "Watches of clients that are served by shared watches at members.",
-		}),
-		memberWatches: prometheus.NewGauge(prometheus.GaugeOpts{
-			Name: "kvd_proxy_member_watches", Help: "Watches at members.",
-		}),
-		events: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "etcd_grpc_proxy_events_coalescing_total", Help: "Responses with events that were passed to watchers.",
-		}),
+	gauge := func(name, help string) prometheus.Gauge {
+		return promauto.With(registry).NewGauge(prometheus.GaugeOpts{Name: name, Help: help})
 	}
-	m.malformed = prometheus.NewCounter(prometheus.CounterOpts{
-		Name: "kvd_malformed_requests_total", Help: "Calls and connections that were ended because what the client had sent cannot be read.",
-	})
-	for name, of := range map[string]struct {
-		to   *prometheus.Gauge
-		help string
-	}{
-		"keys":   {&m.cached, "Ranges whose answers are kept."},
-		"hits":   {&m.hits, "Serializable ranges answered from what is kept."},
-		"misses": {&m.misses, "Serializable ranges passed to a member, though they could have been kept."},
-	} {
-		*of.to = prometheus.NewGauge(prometheus.GaugeOpts{Name: "etcd_grpc_proxy_cache_" + name + "_total", Help: of.help})
-		registry.MustRegister(*of.to)
+	counter := func(name, help string) prometheus.Counter {
+		return promauto.With(registry).NewCounter(prometheus.CounterOpts{Name: name, Help: help})
 	}
-	registry.MustRegister(m.watchers, m.memberWatches, m.events, m.malformed)
-	return m
+	return &Metrics{
+		watchers:      gauge("etcd_grpc_proxy_watchers_coalescing_total", "Watches of clients that are served by shared watches at members."),
+		memberWatches: gauge("kvd_proxy_member_watches", "Watches at members."),
+		events:        counter("etcd_grpc_proxy_events_coalescing_total", "Responses with events that were passed to watchers."),
+		malformed:     counter("kvd_malformed_requests_total", "Calls and connections that were ended because what the client had sent cannot be read."),
+		cached:        gauge("etcd_grpc_proxy_cache_keys_total", "Ranges whose answers are kept."),
+		hits:          gauge("etcd_grpc_proxy_cache_hits_total", "Serializable ranges answered from what is kept."),
+		misses:        gauge("etcd_grpc_proxy_cache_misses_total", "Serializable ranges passed to a member, though they could have been kept."),
+		leasing:       leasing.NewMetrics(registry),
+	}
 }
