@@ -94,8 +94,8 @@ func (s *session) dialSocket(ctx context.Context, name string) (net.Conn, error)
 	return new(net.Dialer).DialContext(ctx, "unix", filepath.Join(s.member.dir, name))
 }
 
-// dialler returns the option with which gRPC connects to the endpoints; nil: by itself,
-// which asks the environment for a proxy.
+// dialler returns the option with which gRPC reaches the member on this host; nil if the
+// endpoints do not mean it.
 func (s *session) dialler(endpoints []string) grpc.DialOption {
 	plain := !slices.ContainsFunc(endpoints, func(e string) bool { return strings.Contains(e, "s://") })
 	if s.local && plain && slices.ContainsFunc(endpoints, func(e string) bool { return strings.HasSuffix(e, s.member.endpoint) }) {
@@ -105,9 +105,6 @@ func (s *session) dialler(endpoints []string) grpc.DialOption {
 			}
 			return localhost.DialTarget(ctx, address)
 		})
-	}
-	if slices.ContainsFunc(endpoints, localhost.Names) {
-		return grpc.WithContextDialer(localhost.DialTarget)
 	}
 	return nil
 }

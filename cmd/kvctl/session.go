@@ -92,7 +92,7 @@ func (s *session) dial(log *zap.Logger, endpoints ...string) (*clientv3.Client, 
 	if dialler := s.dialler(endpoints); dialler != nil {
 		cfg.DialOptions = append(cfg.DialOptions, dialler)
 	}
-	c, err := clientv3.New(*cfg)
+	c, err := cli.Connect(*cfg)
 	if err != nil {
 		hint := s.hintAfter(err, "dial-timeout", spec.DialTimeout) // it has logged in, or tried to
 		return nil, &cli.Error{Code: cli.ExitBadConnection, Err: err, Hint: hint}

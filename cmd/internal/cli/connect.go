@@ -1,0 +1,22 @@
+package cli
+
+import (
+	"cmp"
+	"slices"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
+	"google.golang.org/grpc"
+
+	"kvd/internal/localhost"
+)
+
+// Connect returns a client of a cluster. It logs nothing unless the configuration has a logger, and
+// does not look localhost up.
+func Connect(config clientv3.Config) (*clientv3.Client, error) {
+	config.Logger = cmp.Or(config.Logger, zap.NewNop())
+	if slices.ContainsFunc(config.Endpoints, localhost.Names) { // first, so that a dialer of the caller replaces it
+		config.DialOptions = append([]grpc.DialOption{grpc.WithContextDialer(localhost.DialTarget)}, config.DialOptions...)
+	}
+	return clientv3.New(config)
+}
