@@ -28,7 +28,8 @@ type trace struct {
 	// from proposing a command until it was applied. The rest is reading, checking and
 	// encoding.
 	barrier, log time.Duration
-	slot         rpc.Priority // the slot that the call holds; see gate
+	queued       time.Duration // waiting for turns
+	slot         rpc.Priority  // the slot that the call holds; see gate
 	holdsSlot    bool
 
 	// Of a call that is answered by responder; see method.start.

@@ -16,6 +16,7 @@ import (
 // kv serves keys.
 type kv struct {
 	*core
+	writers writers
 }
 
 func (k *kv) register(c *calls) {
@@ -155,18 +156,18 @@ func (k *kv) put(ctx context.Context, r *pb.PutRequest, raw []byte) (any, error)
 	if err := checkPut(r); err != nil {
 		return nil, err
 	}
-	return k.propose(ctx, req, raw)
+	return k.proposeWrite(ctx, req, raw, 0)
 }
 
 func (k *kv) deleteRange(ctx context.Context, r *pb.DeleteRangeRequest, raw []byte) (any, error) {
 	if err := checkDelete(r); err != nil {
 		return nil, err
 	}
-	req := &state.Request{DeleteRange: r}
-	if len(r.RangeEnd) > 0 && k.member.View().Keys.Count(mvcc.Span{Key: r.Key, End: r.RangeEnd}) > bigWrite {
-		return k.proposeInTurn(ctx, req, raw)
+	var keys int
+	if len(r.RangeEnd) > 0 {
+		keys = k.member.View().Keys.Count(mvcc.Span{Key: r.Key, End: r.RangeEnd})
 	}
-	return k.propose(ctx, req, raw)
+	return k.proposeWrite(ctx, &state.Request{DeleteRange: r}, raw, int64(keys))
 }
 
 func (k *kv) txn(ctx context.Context, r *pb.TxnRequest, raw []byte) (any, error) {

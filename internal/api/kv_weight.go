@@ -2,6 +2,8 @@ package api
 
 import (
 	"context"
+	"sync/atomic"
+	"time"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -13,34 +15,67 @@ import (
 // bigWrite is the work, in keys, above which a command takes turns with others of its size.
 const bigWrite = 10_000
 
+// bigWriteBytes is the size above which a command does so, too, while other callers write.
+const bigWriteBytes = 256 << 10
+
+// writers finds out whether more than one caller writes. The zero value is ready.
+type writers struct {
+	last      atomic.Pointer[account]
+	changedAt atomic.Int64 // when last took the place of another, in Unix nanoseconds
+}
+
+func (w *writers) add(a *account, now time.Time) {
+	if w.last.Load() != a && w.last.Swap(a) != nil {
+		w.changedAt.Store(now.UnixNano())
+	}
+}
+
+func (w *writers) several() bool {
+	return time.Since(time.Unix(0, w.changedAt.Load())).Abs() < sharedFor
+}
+
+// proposeWrite proposes a change of keys that is so much work for the applier.
+func (k *kv) proposeWrite(ctx context.Context, req *state.Request, raw []byte, work int64) (any, error) {
+	if t, ok := ctx.(*trace); ok {
+		k.writers.add(t.account, t.began)
+	}
+	if work > bigWrite || len(raw) > bigWriteBytes && k.writers.several() {
+		return k.proposeInTurn(ctx, req, raw)
+	}
+	return k.propose(ctx, req, raw)
+}
+
 // proposeTxn proposes a transaction, unless it would keep the appliers of all members busy for
 // long: once it is in the log, it has to be applied. This is the last check, as etcd has none such,
 // and a caller without permission learns nothing of the number of keys.
 func (k *kv) proposeTxn(ctx context.Context, req *state.Request, raw []byte) (any, error) {
 	v, limit := k.member.View(), k.o.MaxTxnKeys
 	weight, deleted := v.Weigh(req.Txn, max(limit, bigWrite))
-	switch {
-	case limit > 0 && weight > limit:
+	if limit > 0 && weight > limit {
 		if err := permit(ctx, v, req); err != nil {
 			return nil, err
 		}
 		return nil, status.Errorf(codes.ResourceExhausted,
 			"etcdserver: the transaction would visit more keys than max-txn-keys (%d) allows; split it, or ask the cluster's operator to raise that option", limit)
-	case weight+deleted > bigWrite:
-		return k.proposeInTurn(ctx, req, raw)
 	}
-	return k.propose(ctx, req, raw)
+	return k.proposeWrite(ctx, req, raw, weight+deleted)
 }
 
 // proposeInTurn is propose for a command that takes the applier long. This member has one such in
-// the log at a time, so that other commands get in between.
+// the log at a time, so that other commands get in between. While other callers write, the next one
+// waits for as long as this one took: they have the log and the applier for half of the time.
 func (k *kv) proposeInTurn(ctx context.Context, req *state.Request, raw []byte) (any, error) {
 	run := func(ctx context.Context) (any, error) {
 		if err := k.bigWrites.acquire(ctx, clientOf(ctx)); err != nil {
 			return nil, err
 		}
+		began := time.Now()
 		result, err := k.submit(context.WithoutCancel(ctx), req, raw) // it is applied even if its caller goes
-		k.bigWrites.release()
+		if k.writers.several() {
+			time.AfterFunc(min(time.Since(began), sharedFor), k.bigWrites.release)
+		} else {
+			k.bigWrites.release()
+		}
 		if err != nil {
 			return nil, err
 		}

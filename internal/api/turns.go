@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 	"sync"
+	"time"
 
 	"kvd/internal/rpc"
 )
@@ -100,6 +101,9 @@ func (t *turns) removeLocked(client string, at int) {
 }
 
 func (t *turns) wait(ctx context.Context, client string, turn chan struct{}) error {
+	if call, ok := ctx.Value(traceKey{}).(*trace); ok {
+		defer func(began time.Time) { call.queued += time.Since(began) }(time.Now())
+	}
 	select {
 	case <-turn:
 		return nil

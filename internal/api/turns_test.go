@@ -7,11 +7,14 @@ import (
 	"runtime"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"kvd/internal/testkit"
 )
 
 func TestTurnsGoRoundByClient(t *testing.T) {
@@ -156,4 +159,36 @@ func TestBigCallsWaitForTheirTurnAndSmallOnesDoNot(t *testing.T) {
 			takeAll(t, tc.turns, atOnce[tc.turns])() // none is lost
 		})
 	}
+}
+
+func TestLargeWritesTakeTurnsOnlyWhileOthersWrite(t *testing.T) {
+	conn, a := serving(t, newFakeMember(t), Options{})
+	kv, large := pb.NewKVClient(conn), &pb.PutRequest{Key: []byte("k"), Value: make([]byte, bigWriteBytes)}
+	release := takeAll(t, a.bigWrites, 1)
+	testkit.Value(kv.Put(t.Context(), large))(t)
+
+	var puts sync.WaitGroup
+	testkit.Eventually(t, "a large put to wait", func() bool {
+		a.kv.writers.add(&account{}, time.Now())
+		done := make(chan struct{})
+		puts.Go(func() {
+			defer close(done)
+			if _, err := kv.Put(t.Context(), large); err != nil {
+				t.Error(err)
+			}
+		})
+		testkit.Eventually(t, "the put to arrive", func() bool {
+			select {
+			case <-done: // this goroutine stood still for longer than sharedFor
+				return true
+			default:
+				return a.bigWrites.waiters() > 0
+			}
+		})
+		return a.bigWrites.waiters() > 0
+	})
+	put(t, kv, "small", "v")
+	release()
+	puts.Wait()
+	takeAll(t, a.bigWrites, 1)() // it is given back after the rest
 }

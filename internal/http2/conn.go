@@ -27,6 +27,7 @@ type Conn struct {
 	recvWindow    int64        // bytes that the client may still send
 	consumed      int64        // bytes received for which no WINDOW_UPDATE has been sent yet
 	held          int          // streams between Hold and Resume
+	paused        bool         // by Options.Pause
 	sentSincePing bool         // headers or data were sent since the client's last PING
 	prefaceDone   bool         // the client's preface has come
 	draining      bool         // new requests are ignored

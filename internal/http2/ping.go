@@ -94,15 +94,19 @@ func (k *keepAliveTimer) heard(at time.Time) { k.lastRead.Store(int64(at.Sub(k.b
 func (k *keepAliveTimer) check(c *Conn) {
 	o := &c.server.o
 	heard := time.Duration(k.lastRead.Load())
-	if k.pingSentAt > heard {
+	c.mu.Lock()
+	if k.pingSentAt > heard && !c.paused { // else the answer may be there, unread
+		c.mu.Unlock()
 		c.close()
 		return
 	}
-	k.pingSentAt = 0
-	c.mu.Lock()
 	defer c.mu.Unlock()
+	k.pingSentAt = 0
 	if c.writeFailed { // end stops the timer
 		return
+	}
+	if c.paused {
+		heard = time.Since(k.began)
 	}
 	if silent := time.Since(k.began) - heard; silent < o.KeepAlive {
 		k.timer.Reset(o.KeepAlive - silent)

@@ -154,7 +154,7 @@ func (c *Conn) throttle() {
 	defer c.mu.Unlock()
 	for !c.writeFailed {
 		unread := (len(c.out.buf) > maxBufferedOut || c.out.unsent > maxQueuedOut) && c.out.writing
-		if !unread && (c.held == 0 || !c.server.o.Pause(c.value)) {
+		if c.paused = c.held > 0 && c.server.o.Pause(c.value); !unread && !c.paused {
 			return
 		}
 		c.out.drained.Wait()
