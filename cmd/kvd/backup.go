@@ -119,7 +119,7 @@ func snapshotFile(from string) (path string, is bool) {
 	return path, err == nil && info.Mode().IsRegular()
 }
 
-// explainCancel says of an error whether a person has ended a restore.
+// explainCancel replaces the error of an interrupted restore by one that says that nothing has changed.
 func explainCancel(err error) error {
 	if errors.Is(err, context.Canceled) {
 		return errors.New("given up; nothing has been changed")
@@ -161,7 +161,7 @@ func restoreMember(ctx context.Context, t *tool, from string, f *restoreFlags, m
 	return nil
 }
 
-// rebuild makes a database file of the moment that the flags name, of which a member gets a copy.
+// rebuild restores the database that the flags select to a file, which the member then copies.
 func (m *pointInTimeFlags) rebuild(ctx context.Context, t *tool, h *backup.History, path string, progress backup.Progress) (made backup.Rebuilt, err error) {
 	defer tuneGC()()
 	defer reportSkipped(t.errs, h)
@@ -182,7 +182,7 @@ func (m *pointInTimeFlags) rebuild(ctx context.Context, t *tool, h *backup.Histo
 	return plan.Rebuild(ctx, path, progress)
 }
 
-// explainMemberSpace replaces what is said about a full disk, which is meant for a member that runs.
+// explainMemberSpace replaces the advice about a full disk, which is meant for a running member.
 func explainMemberSpace(err error, dataDir string) error {
 	if !isNoSpace(err) {
 		return err

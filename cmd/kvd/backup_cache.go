@@ -1,8 +1,8 @@
 package main
 
-// The database that "kvctl get --backup" has made is kept by a process in the background, as ssh keeps a
-// connection: to open a kept file again would take as long as a member's start, and nothing would remove
-// it. A user has one such process at most. This file asks it; backup_cache_serve.go is the process.
+// A background process keeps the database that "kvctl get --backup" has built, as ssh keeps a connection:
+// reopening a file would take as long as a member's start, and nothing would remove it. A user has at most one
+// such process. This file is its client; backup_cache_serve.go is the server.
 
 import (
 	"context"
@@ -26,25 +26,25 @@ import (
 	"kvd/internal/backup"
 )
 
-// defaultCacheTime and longestCacheTime are how long the process waits for the next question.
+// defaultCacheTime and maxCacheTime are how long the process waits for the next request.
 const defaultCacheTime, maxCacheTime = 5 * time.Minute, time.Hour
 
 // errNoCache says that no process keeps a database, and the caller has to make its own.
 var errNoCache = errors.New("no cache of the backup")
 
-// cacheRequest is what the process is asked, one for each connection.
+// cacheRequest is a request to the process, one for each connection.
 type cacheRequest struct {
-	Setting                [sha256.Size]byte // see cacheSetting; the process ends if it is not that of the first question
+	Setting                [sha256.Size]byte // see cacheSetting; the process exits if it differs from that of the first request
 	At, Before, Generation string
 	Revision               int64
 	Request                []byte
-	Keep                   time.Duration // 0: the process ends, and does not answer
+	Keep                   time.Duration // 0: the process exits without a reply
 }
 
-// cacheReply is a part of what it replies. The last has Done.
+// cacheReply is one message of the reply. The last has Done.
 type cacheReply struct {
 	Note        []byte // for standard error
-	Step        string // that has come so far
+	Step        string // of a progress report
 	Made, Total int64
 
 	Done   bool
@@ -53,8 +53,7 @@ type cacheReply struct {
 	Code   int // of the error
 }
 
-// queryCache has the user's process answer a request, and starts one if need be. With keep 0 it ends the
-// one that there is.
+// queryCache sends a request to the user's process, and starts one if needed. With keep 0 it ends a running one.
 func queryCache(ctx context.Context, t *tool, target string, m *pointInTimeFlags, request []byte, keep time.Duration, progress backup.Progress) ([]byte, error) {
 	setting, reusable := cacheSetting(target, m.keyFile)
 	dir, err := lockCacheDir(ctx, t)
@@ -77,9 +76,8 @@ func queryCache(ctx context.Context, t *tool, target string, m *pointInTimeFlags
 	return q.send(ctx, t, socket, progress)
 }
 
-// cacheSetting returns a digest of all that decides what a question may see: the process has the
-// program, the credentials and the key of who started it. False if the key cannot be read a second time, as
-// from a pipe.
+// cacheSetting returns a digest of all that decides what a request may see: the process has the binary, the
+// credentials and the key of the command that started it. False if the key cannot be read twice, as from a pipe.
 func cacheSetting(target, keyFile string) (digest [sha256.Size]byte, ok bool) {
 	all := slices.DeleteFunc(os.Environ(), func(v string) bool { return !strings.HasPrefix(v, "AWS_") && !strings.HasPrefix(v, "TMPDIR=") })
 	slices.Sort(all)
@@ -98,7 +96,7 @@ func cacheSetting(target, keyFile string) (digest [sha256.Size]byte, ok bool) {
 	return sha256.Sum256([]byte(strings.Join(all, "\x00"))), true
 }
 
-// lockCacheDir returns the directory of the user's socket, locked until it is closed: questions take turns.
+// lockCacheDir returns the directory of the user's socket, locked until it is closed, which serializes requests.
 func lockCacheDir(ctx context.Context, t *tool) (*os.File, error) {
 	dir, err := openCacheDir()
 	if err != nil {
@@ -124,7 +122,7 @@ func lockCacheDir(ctx context.Context, t *tool) (*os.File, error) {
 	}
 }
 
-// openCacheDir opens a directory that nobody else may enter, and makes it if need be.
+// openCacheDir opens the user's private directory, and creates it if needed.
 func openCacheDir() (*os.File, error) {
 	parent := os.Getenv("XDG_RUNTIME_DIR")
 	if info, err := os.Stat(parent); err != nil || !ownedByMe(info) { // su keeps that of another user
@@ -177,12 +175,12 @@ func startCache(socket, target, keyFile string) error {
 	return cmd.Process.Release()
 }
 
-// send asks the process at a socket; errNoCache if there is none, or if it ends without an answer.
+// send sends the request to a socket; errNoCache if no process listens, or if it exits without a reply.
 func (q *cacheRequest) send(ctx context.Context, t *tool, socket string, progress backup.Progress) ([]byte, error) {
 	conn, err := new(net.Dialer).DialContext(ctx, "unix", socket)
 	if err == nil {
 		defer conn.Close()
-		defer context.AfterFunc(ctx, func() { conn.Close() })() // at which the process gives up
+		defer context.AfterFunc(ctx, func() { conn.Close() })() // which cancels the request in the process
 		err = gob.NewEncoder(conn).Encode(q)
 	}
 	for replies := gob.NewDecoder(conn); err == nil; {

@@ -18,20 +18,19 @@ import (
 )
 
 const (
-	// socketCheckInterval is how often the process looks whether its socket is still there. That of a session goes
-	// when the user logs out.
+	// socketCheckInterval is how often the process checks that its socket still exists. A logout removes it.
 	socketCheckInterval = time.Second
-	// cacheIOTimeout is how long it waits for the first question, and for each to arrive or be taken.
+	// cacheIOTimeout bounds the wait for the first request, and each read and write.
 	cacheIOTimeout = time.Minute
 )
 
-// cacheProcess keeps one database of one backup, and answers questions one after the other.
+// cacheProcess keeps one database of one backup, and serves one request at a time.
 type cacheProcess struct {
 	target, keyFile string
 	scratch         string
 	reader          *backup.Reader
-	setting         [sha256.Size]byte // of the first question
-	until           time.Time         // when it ends, unless it is asked before
+	setting         [sha256.Size]byte // of the first request
+	until           time.Time         // when it exits, unless a request comes before
 }
 
 // serveCache is the process. Its standard input is the socket.
@@ -72,14 +71,14 @@ func serveCache(ctx context.Context, target, keyFile string) error {
 		case c.serveConn(ctx, conn):
 			conn.Close()
 		default:
-			defer conn.Close() // who asks learns of the end when the database is gone
+			defer conn.Close() // the client sees the end only when the database is gone
 			c.until = time.Time{}
 		}
 	}
 	return c.reader.Close() // the socket's name stays: to remove it could hit the next process's
 }
 
-// serveConn answers the question of a connection. It reports whether the process goes on.
+// serveConn serves the request of a connection. It reports whether the process continues.
 func (c *cacheProcess) serveConn(ctx context.Context, conn net.Conn) bool {
 	var q cacheRequest
 	if conn.SetReadDeadline(time.Now().Add(cacheIOTimeout)) != nil || gob.NewDecoder(conn).Decode(&q) != nil {
@@ -93,7 +92,7 @@ func (c *cacheProcess) serveConn(ctx context.Context, conn net.Conn) bool {
 	ctx, giveUp := context.WithCancel(ctx)
 	var watching sync.WaitGroup
 	watching.Go(func() {
-		_, _ = io.Copy(io.Discard, conn) // nothing more comes but the end
+		_, _ = io.Copy(io.Discard, conn) // returns when the client closes
 		giveUp()
 	})
 	replies := &cacheReplies{conn: conn, to: gob.NewEncoder(conn)}
@@ -117,7 +116,7 @@ func (c *cacheProcess) serveConn(ctx context.Context, conn net.Conn) bool {
 	return !interrupted && c.reader.Holds()
 }
 
-// serveRange lists the backup anew for each question: the newest moment moves on, and credentials end.
+// serveRange lists the backup again for each request: it grows, and credentials expire.
 func (c *cacheProcess) serveRange(ctx context.Context, q *cacheRequest, replies *cacheReplies) ([]byte, error) {
 	m := &pointInTimeFlags{at: q.At, revision: q.Revision, before: q.Before, generation: q.Generation, keyFile: c.keyFile}
 	history, err := m.list(ctx, c.target)
@@ -141,10 +140,10 @@ type cacheReplies struct {
 	mu           sync.Mutex
 	conn         net.Conn
 	to           *gob.Encoder
-	lastProgress time.Time // of progress
+	lastProgress time.Time
 }
 
-// send closes the connection if a reply is not taken, which ends the question.
+// send closes the connection if a reply cannot be written, which cancels the request.
 func (r *cacheReplies) send(reply cacheReply) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -22,7 +22,7 @@ import (
 	"kvd/internal/backup"
 )
 
-// pointInTimeFlags say which moment of a backup is meant.
+// pointInTimeFlags select a point in time of a backup.
 type pointInTimeFlags struct {
 	at         string
 	revision   int64
@@ -39,7 +39,7 @@ func (m *pointInTimeFlags) add(flags *pflag.FlagSet) {
 	flags.StringVar(&m.keyFile, "backup-key-file", "", "File with the key of an encrypted backup")
 }
 
-// goal returns the moment that the flags name, or from which --before searches back.
+// goal returns the point in time that the flags name, or from which --before searches back.
 func (m *pointInTimeFlags) goal() (backup.PointInTime, error) {
 	if _, err := backup.ParseChange(m.before); err != nil && m.before != "" {
 		return backup.PointInTime{}, cli.Failf(cli.ExitBadArgs, "--before: %v", err)
@@ -67,7 +67,7 @@ func (m *pointInTimeFlags) goal() (backup.PointInTime, error) {
 	return goal, nil
 }
 
-// list reads what lies at a target, if the flags make sense.
+// list validates the flags, and lists a target.
 func (m *pointInTimeFlags) list(ctx context.Context, target string) (*backup.History, error) {
 	if _, err := m.goal(); err != nil {
 		return nil, err
@@ -75,12 +75,12 @@ func (m *pointInTimeFlags) list(ctx context.Context, target string) (*backup.His
 	return openBackup(ctx, target, m.keyFile)
 }
 
-// staleAfter is the age of a backup's newest moment at which that is said: an idle cluster sends one
-// each minute.
+// staleAfter is the age at which a backup is reported as stale: even an idle cluster sends a heartbeat each
+// minute.
 const staleAfter = 5 * time.Minute
 
-// find returns the moment that the flags name, and the candidates if it was searched for. It tells a
-// person what there is to know about the choice.
+// find returns the point in time that the flags select, and the candidates of --before. It reports the choice on
+// standard error.
 func (m *pointInTimeFlags) find(ctx context.Context, t *tool, h *backup.History, reader *backup.Reader) (goal backup.PointInTime, found backup.Candidates, err error) {
 	if goal, err = m.goal(); err != nil {
 		return goal, found, err
@@ -112,13 +112,13 @@ func (m *pointInTimeFlags) find(ctx context.Context, t *tool, h *backup.History,
 	return found.All[found.Chosen].Before, found, nil
 }
 
-// interactive reports whether a person can be asked.
+// interactive reports whether the user can be prompted.
 func (t *tool) interactive() bool {
 	in, ok := t.in.(*os.File)
 	return ok && t.terminal && cli.IsTerminal(in)
 }
 
-// promptGeneration lets a person choose among generations that overlap.
+// promptGeneration lets the user choose among overlapping generations.
 func promptGeneration(ctx context.Context, t *tool, overlap *backup.OverlapError) (string, error) {
 	fmt.Fprintf(t.errs, "Note: %s.\nWhich generation is the real cluster's? Type its name: ", overlap)
 	line, err := untilDone(ctx, func() (string, error) { return bufio.NewReader(t.in).ReadString('\n') })
@@ -152,8 +152,8 @@ func untilDone[T any](ctx context.Context, read func() (T, error)) (answer T, er
 	}
 }
 
-// candidate is a moment that --before may mean. Its JSON has no name of the answer around it, in which
-// scripts search.
+// candidate is a point in time that --before may mean. Its JSON shares no field name with the enclosing object,
+// which scripts grep.
 type candidate struct {
 	At       string    `json:"at"`
 	Time     time.Time `json:"time"`
@@ -215,14 +215,14 @@ func reportSkipped(to io.Writer, h *backup.History) {
 	}
 }
 
-// pastDatabase is a moment of a backup, open for reading.
+// pastDatabase is a backup at a point in time, open for reading.
 type pastDatabase struct {
 	*backup.Database
 	history    *backup.History // nil for a snapshot file
 	candidates []candidate
 }
 
-// open reads the moment that the flags name.
+// open reads the point in time that the flags name.
 func (m *pointInTimeFlags) open(ctx context.Context, t *tool, h *backup.History, reader *backup.Reader) (*pastDatabase, error) {
 	defer reportSkipped(t.errs, h)
 	goal, found, err := m.find(ctx, t, h, reader)
@@ -233,7 +233,7 @@ func (m *pointInTimeFlags) open(ctx context.Context, t *tool, h *backup.History,
 	return &pastDatabase{database, h, shortlist(found)}, err
 }
 
-// read makes the database of that moment where it is needed only for a while, and calls do with it.
+// read builds that database in a temporary directory, and calls do with it.
 func (m *pointInTimeFlags) read(ctx context.Context, t *tool, h *backup.History, progress backup.Progress, do func(*pastDatabase) error) error {
 	scratch, err := makeTemp("", "kvd-restore-*")
 	if err != nil {
@@ -264,9 +264,8 @@ func explainTempSpace(err error, dir string) error {
 	return err
 }
 
-// tuneGC lets garbage gather while a database is made, 60 MiB and a quarter of what lives: a small
-// heap would be collected again and again. The collector counts what is reserved here as part of the heap, but
-// as nobody writes to it, it takes no memory.
+// tuneGC raises the heap goal to 60 MiB plus a quarter of the live heap while a database is built: a small heap
+// would be collected constantly. The ballast counts as heap, but is never written, so it takes no memory.
 func tuneGC() (end func()) {
 	percent, reserved := debug.SetGCPercent(25), []byte(nil)
 	if os.Getenv("GOMEMLIMIT") == "" { // which would count it, too
@@ -280,8 +279,7 @@ func tuneGC() (end func()) {
 	}
 }
 
-// makeTemp makes a directory for a database within another one. If that is not said it is where large
-// temporary files go: /tmp is often in memory.
+// makeTemp makes a directory for a database within another. The default is /var/tmp, as /tmp is often in memory.
 func makeTemp(in, pattern string) (string, error) {
 	if in == "" && os.Getenv("TMPDIR") == "" {
 		if dir, err := os.MkdirTemp("/var/tmp", pattern); err == nil {

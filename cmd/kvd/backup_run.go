@@ -24,7 +24,7 @@ import (
 	"kvd/internal/member"
 )
 
-// maxBuffered is how much a target that does not answer may leave in memory.
+// maxBuffered bounds the entries that wait in memory for an unreachable target.
 const maxBuffered = 256 << 20
 
 // backupRun is one run of the command.
@@ -98,13 +98,13 @@ func (r *backupRun) run() error {
 	return r.generations(ctx)
 }
 
-// errOtherCluster says that the endpoints do not lead to the cluster any more that is backed up.
+// errOtherCluster says that the endpoints now lead to another cluster.
 var errOtherCluster = errors.New("the endpoints lead to another cluster now; start this command again with a place of its own for the backup")
 
-// maxBackupBackoff is the most that is waited after failures.
+// maxBackupBackoff is the longest pause after failures.
 const maxBackupBackoff = time.Minute
 
-// sameCluster reports whether an answer is of the cluster that is backed up. Proxies may leave out which it is of.
+// sameCluster reports whether a response is of the cluster that is backed up. Proxies may omit the ID.
 func (r *backupRun) sameCluster(h *pb.ResponseHeader) bool {
 	id := member.ClusterID(h.GetClusterId())
 	return id == 0 || id.String() == r.cluster
@@ -213,7 +213,7 @@ func (g *generation) run(ctx context.Context) (err error) {
 	events := g.client.Watch(watching, "\x00", clientv3.WithFromKey(), clientv3.WithRev(revision+1))
 	tick := time.NewTicker(g.interval)
 	defer tick.Stop()
-	var asked time.Time // when the cluster was asked whether that was all; zero: it was not
+	var asked time.Time // when a progress notification was requested; zero: none is outstanding
 	heard := time.Now()
 	for {
 		select {
@@ -241,7 +241,7 @@ func (g *generation) run(ctx context.Context) (err error) {
 			}
 		case <-tick.C:
 			g.pollUnwatched(ctx)
-			if !asked.IsZero() { // it has not answered, but what was heard can go
+			if !asked.IsZero() { // no progress notification has come; send what there is
 				if err := g.flush(ctx, heard); err != nil {
 					return err
 				}
@@ -316,7 +316,7 @@ func (g *generation) addEvents(ctx context.Context, events []*clientv3.Event) er
 		if l, err := g.client.TimeToLive(ctx, clientv3.LeaseID(lease)); err == nil && l.GrantedTTL > 0 {
 			return l.GrantedTTL
 		}
-		return 60 // it has ended, and so will its keys in the events to come
+		return 60 // the lease has expired, and later events delete its keys
 	}
 	for len(events) > 0 {
 		revision := events[0].GetKv().GetModRevision()
@@ -331,7 +331,7 @@ func (g *generation) addEvents(ctx context.Context, events []*clientv3.Event) er
 	return nil
 }
 
-// flush sends what waits. A target that fails is tried again, until too much waits.
+// flush sends the pending entries. A failure is retried by the next call, until maxBuffered is reached.
 func (g *generation) flush(ctx context.Context, at time.Time) error {
 	err := g.recorder.Flush(ctx, at)
 	switch {

@@ -11,7 +11,7 @@ import (
 )
 
 const (
-	// pollEvery is how many intervals pass between two looks at what a watch does not show: a minute.
+	// pollEvery is how many intervals pass between two polls: a minute.
 	pollEvery = 12
 	// usersEvery is how many intervals a generation lasts at least before changed users end it: 5 minutes.
 	usersEvery = 60
@@ -20,10 +20,10 @@ const (
 	restAfter = 5
 )
 
-// absentKey is a key that there is not.
+// absentKey is a key that does not exist.
 const absentKey = "\x00"
 
-// pollUnwatched looks now and then for changes that a watch of the keys does not show.
+// pollUnwatched polls, when it is due, for the changes that a watch does not show.
 func (g *generation) pollUnwatched(ctx context.Context) {
 	if time.Now().Before(g.nextPoll) {
 		return
@@ -36,8 +36,7 @@ func (g *generation) pollUnwatched(ctx context.Context) {
 	}
 }
 
-// pollUsers ends the generation if users or roles have changed since its snapshot: passwords are in
-// nothing but a snapshot.
+// pollUsers requests a new generation if users or roles have changed: only a snapshot has the passwords.
 func (g *generation) pollUsers(ctx context.Context) error {
 	now, err := g.client.AuthStatus(ctx)
 	if err != nil {
@@ -49,7 +48,7 @@ func (g *generation) pollUsers(ctx context.Context) error {
 	return nil
 }
 
-// pollCompaction backs up that the cluster has forgotten its past up to a revision.
+// pollCompaction records the cluster's compacted revision.
 func (g *generation) pollCompaction(ctx context.Context) error {
 	known := max(g.recorder.Compacted(), 1)
 	_, err := g.client.Get(ctx, absentKey, clientv3.WithRev(known), clientv3.WithCountOnly())
@@ -59,7 +58,8 @@ func (g *generation) pollCompaction(ctx context.Context) error {
 		}
 		return err
 	}
-	// Only the refusal of a watch says up to where. To ask this way each time would let the member read its history.
+	// Only a refused watch reports that revision. An accepted one would make the member read its history, so it is
+	// not the first check.
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	for answer := range g.client.Watch(ctx, absentKey, clientv3.WithRev(known)) {

@@ -87,8 +87,8 @@ func runBackupVerify(t *tool, f *verifyFlags, args []string) error {
 	})
 }
 
-// throttle keeps this process from getting in the way of a member on the same host. A service may
-// not lower its own priority, so it rests three times as long as it has worked, too.
+// throttle keeps this process from slowing down a member on the same host. A service may not be allowed to lower
+// its priority, so the returned function also sleeps three times as long as the process has worked.
 func throttle(progress backup.Progress) backup.Progress {
 	runtime.GOMAXPROCS(1)
 	debug.SetGCPercent(50)
@@ -98,7 +98,7 @@ func throttle(progress backup.Progress) backup.Progress {
 			_ = syscall.Setpriority(syscall.PRIO_PROCESS, id, 19)
 		}
 	}
-	_ = os.WriteFile("/proc/self/oom_score_adj", []byte("1000"), 0) // without memory this ends, and not the member
+	_ = os.WriteFile("/proc/self/oom_score_adj", []byte("1000"), 0) // the OOM killer takes this before the member
 	since := processorTime()
 	return func(what string, done, total int64) {
 		if progress != nil {
@@ -144,8 +144,7 @@ func (a verifyAnswer) row() (header, row []string) {
 		[]string{a.Cluster, a.At, a.Time.Format(time.RFC3339Nano), fmt.Sprint(a.Revision), fmt.Sprint(a.Hash)}
 }
 
-// verifyBackup runs "kvd backup verify" in a process of its own, for a member: what it takes of
-// memory is not the member's, and ends with it.
+// verifyBackup runs "kvd backup verify" in a child process, for a member.
 func verifyBackup(ctx context.Context, target, keyFile, dir string) error {
 	_, err := daemon.RunSelf(ctx, dir, "backup", "verify", target, "--gently", "--backup-key-file="+keyFile, "--dir="+dir)
 	return err

@@ -33,7 +33,7 @@ func (c *connection) dial(ctx context.Context, endpoints []string) (*clusterClie
 	return dialCluster(ctx, o, &config.Config{})
 }
 
-// runPreview prints what a moment holds, and how a running cluster differs from it.
+// runPreview prints what a point in time holds, and how a running cluster differs from it.
 func runPreview(ctx context.Context, t *tool, from string, m *pointInTimeFlags, p *liveFlags, o offline.Options) error {
 	history, err := m.list(ctx, from)
 	if err != nil {
@@ -81,7 +81,7 @@ type previewAnswer struct {
 	Candidates []candidate `json:"candidates,omitempty"` // of --before
 }
 
-// prefixSummary is what a moment has of the keys with a prefix, and what has happened to them
+// prefixSummary is what a point in time has of the keys with a prefix, and what has happened to them
 // since in the running cluster.
 type prefixSummary struct {
 	Prefix  string `json:"prefix"`
@@ -92,7 +92,7 @@ type prefixSummary struct {
 	Gone    int64  `json:"gone"`
 }
 
-// prefixOf returns what a key begins with up to its second slash behind the first character, as
+// prefixOf returns what a key begins with up to its second slash after the first character, as
 // "kvctl top" counts keys.
 func prefixOf(key string) string {
 	at := 0

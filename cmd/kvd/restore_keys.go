@@ -198,7 +198,7 @@ func (r *keyRestore) confirm(ctx context.Context) error {
 // resultError returns why not all is as it was asked for; nil if it is.
 func (r *keyRestore) resultError(a *keysAnswer, result *putback.Result, failed error) error {
 	again := "the same command again"
-	if a.At != "" { // --before and the newest moment move on
+	if a.At != "" { // --before and the newest point in time move on
 		again = "the command again with --at " + a.At + " as its moment"
 	}
 	switch left := a.Plan.Writes - result.Tried(); {

@@ -12,29 +12,28 @@ import (
 	"kvd/internal/wal"
 )
 
-// quietAudits is how many audits in a row must see nothing new in a generation before its sender counts
-// as gone. An idle one sends once in a little more than a minute.
+// quietAudits is how many audits in a row must see no growth of a generation before its sender counts as gone. An
+// idle sender sends a heartbeat about once a minute.
 const quietAudits = 4
 
 // audits compare what is at the target with what was sent there.
 type audits struct {
 	task[auditResult]
-	auditor *auditor  // the task's while one runs
-	next    time.Time // when the next begins
-	failing bool      // the last could not be done
+	auditor *auditor  // owned by the task while it runs
+	next    time.Time // the start of the next audit
+	failing bool      // the last audit failed
 }
 
-// auditResult is what came of an audit.
 type auditResult struct {
-	snapshot     Part   // that it has looked for; its size is 0 if there was none yet
-	loss         *fault // nil: the target leads from there to the last entry that was sent
-	secondWriter string // what shows that a second writer is at work; "": nothing
+	snapshot     Part   // the newest when the audit began; its size is 0 if there was none
+	loss         *fault // nil: the target restores from there to the last entry that was sent
+	secondWriter string // the evidence of one; "": none
 	forked       bool   // it writes to this generation
-	superseded   bool   // a restore would take a newer generation, to which nobody sends
+	superseded   bool   // a restore would choose a newer generation, which has no sender
 	err          error
 }
 
-// ledger has the parts of the log that a session has begun to send since the last audit. For any goroutine.
+// ledger has the log parts that a shipper has begun to send since the last audit. It is safe for concurrent use.
 type ledger struct {
 	mu    sync.Mutex
 	parts []Part
@@ -122,8 +121,7 @@ func (s *session) applyAudit(result auditResult) (restartReason string) {
 	return ""
 }
 
-// auditor remembers enough from one audit to the next for each to list little. Of the stream it uses
-// only what does not change.
+// auditor keeps enough state between audits that each lists only the end of the generation.
 type auditor struct {
 	*destination
 	generation string
@@ -131,10 +129,10 @@ type auditor struct {
 	begun      time.Time
 
 	floor      uint64           // parts that end before this entry are not needed for the present
-	first      uint64           // with which the first part begins that is needed
-	sizes      map[string]int64 // that the parts from floor on must have; -1: it is not authentic
-	sending    []Part           // that may have been on their way at the last listing
-	fork       string           // what shows that a second writer has sent to this generation; "": nothing
+	first      uint64           // the first entry of the first part that is needed
+	sizes      map[string]int64 // expected sizes of the parts from floor on; -1: not authentic
+	sending    []Part           // that may have been in flight at the last listing
+	fork       string           // the evidence of a second writer in this generation; "": none
 	neighbours map[string]*neighbour
 }
 
@@ -146,7 +144,7 @@ func (a *auditor) run(ctx context.Context, sent uint64, result *auditResult) err
 		return err
 	}
 	if result.snapshot.Size > 0 && g.loss(result.snapshot, sent) != nil {
-		// A merged part that begins earlier may have taken the place of those that are missing.
+		// A merged part that begins earlier may have replaced the missing ones.
 		if g, err = a.listOwn(ctx, 0); err != nil {
 			return err
 		}
@@ -162,12 +160,12 @@ func (a *auditor) run(ctx context.Context, sent uint64, result *auditResult) err
 		return err
 	}
 	if result.secondWriter != "" && a.member.Replica != nil {
-		return a.member.barrier(ctx) // else the other is the next leader, and this member has not heard of it yet
+		return a.member.barrier(ctx) // the other writer may be the next leader
 	}
 	return nil
 }
 
-// advance notes where the next listing begins.
+// advance sets where the next listing begins.
 func (a *auditor) advance(logs []Part) {
 	a.first = a.floor
 	for _, p := range logs {
@@ -177,13 +175,13 @@ func (a *auditor) advance(logs []Part) {
 	}
 }
 
-// listOwn lists the session's generation from the parts of the log on that begin with an entry. It
-// leaves out those that are not what they are called.
+// listOwn lists the session's generation, from the log parts that begin at an entry on. It omits parts that are
+// not authentic or have the wrong size.
 func (a *auditor) listOwn(ctx context.Context, first uint64) (*Generation, error) {
 	_, number, _ := parseGeneration(a.generation + "/")
 	g := &Generation{Name: a.generation, number: number}
 	err := g.list(ctx, listingFrom{a.at, first})
-	sending := a.ledger.drain() // after the listing: all that it has of this session is in there
+	sending := a.ledger.drain() // after the listing, so that it has every part of this session that was listed
 	if err != nil {
 		a.sending = sending
 		return nil, err
@@ -210,8 +208,8 @@ func (a *auditor) listOwn(ctx context.Context, first uint64) (*Generation, error
 	return g, nil
 }
 
-// examine looks at a part that somebody else has sent, and returns its size; -1 if it is not authentic.
-// The last leader may have sent it late. Then it has this member's entries.
+// examine checks a part from another sender, and returns its size; -1 if it is not authentic. A late part of the
+// last leader has this member's entries; any other is a fork.
 func (a *auditor) examine(ctx context.Context, p Part) (size int64, err error) {
 	h, ok, err := a.at.authentic(ctx, p)
 	if err != nil || !ok {
@@ -239,8 +237,8 @@ func (a *auditor) examine(ctx context.Context, p Part) (size int64, err error) {
 	return p.Size, nil
 }
 
-// listingFrom is a target whose listings of a generation begin with the parts of the log that begin with
-// an entry. Proofs and snapshots sort behind those.
+// listingFrom is a target whose listings start at the log parts that begin at an entry. Verifications and
+// snapshots sort after those.
 type listingFrom struct {
 	target.Target
 	first uint64

@@ -40,45 +40,45 @@ var losses = []struct {
 	}},
 }
 
-// gate is a target that takes no snapshot while it is shut.
-type gate struct {
+// snapshotGate is a target that takes no snapshot while it is shut.
+type snapshotGate struct {
 	target.Target
 	shut atomic.Bool
 }
 
-func (g *gate) before(at target.Target) target.Target { g.Target = at; return g }
+func (g *snapshotGate) before(at target.Target) target.Target { g.Target = at; return g }
 
-func (g *gate) Create(ctx context.Context, name string, content io.Reader, size int64) error {
+func (g *snapshotGate) Create(ctx context.Context, name string, content io.Reader, size int64) error {
 	for g.shut.Load() && strings.Contains(name, string(snapshotPart)) && ctx.Err() == nil {
 		time.Sleep(time.Second)
 	}
 	return g.Target.Create(ctx, name, content, size)
 }
 
-func TestWhatIsLostIsToldAndMended(t *testing.T) {
+func TestALossIsReportedAndRepaired(t *testing.T) {
 	for _, loss := range losses {
 		t.Run(loss.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				dir, g := t.TempDir(), &gate{}
-				w := newSlowHome(t).start(t).watch(dir, g.before, Options{Verify: verifyIn(t)})
+				dir, g := t.TempDir(), &snapshotGate{}
+				w := newRealisticDataDir(t).start(t).backUp(dir, g.before, Options{Verify: verifyIn(t)})
 				w.write("before", 70*time.Second)
-				if w.holds() != "" || gaugeOf(t, w.metrics.verified) == 0 {
-					t.Fatalf("before the loss: fault %q, proven at %f", w.holds(), gaugeOf(t, w.metrics.verified))
+				if w.activeFaults() != "" || gaugeOf(t, w.metrics.verified) == 0 {
+					t.Fatalf("before the loss: fault %q, proven at %f", w.activeFaults(), gaugeOf(t, w.metrics.verified))
 				}
 				g.shut.Store(true)
 				lost := seconds(time.Now())
 				loss.do(t, dir, history(t, dir).Generations[0])
 				w.write("after", 62*time.Second)
-				if w.holds() != string(loss.kind) || gaugeOf(t, w.metrics.last) > lost || gaugeOf(t, w.metrics.verified) != 0 {
-					t.Errorf("a minute after the loss at %f: fault %q, current until %f, proven at %f", lost, w.holds(), gaugeOf(t, w.metrics.last), gaugeOf(t, w.metrics.verified))
+				if w.activeFaults() != string(loss.kind) || gaugeOf(t, w.metrics.last) > lost || gaugeOf(t, w.metrics.verified) != 0 {
+					t.Errorf("a minute after the loss at %f: fault %q, current until %f, proven at %f", lost, w.activeFaults(), gaugeOf(t, w.metrics.last), gaugeOf(t, w.metrics.verified))
 				}
 				g.shut.Store(false)
 				w.write("mended", 15*time.Second)
-				if w.holds() != "" || gaugeOf(t, w.metrics.last) < lost || gaugeOf(t, w.metrics.verified) < lost || gaugeOf(t, w.metrics.lastFault[loss.kind]) < lost {
-					t.Errorf("after the snapshot: fault %q, current until %f, proven at %f", w.holds(), gaugeOf(t, w.metrics.last), gaugeOf(t, w.metrics.verified))
+				if w.activeFaults() != "" || gaugeOf(t, w.metrics.last) < lost || gaugeOf(t, w.metrics.verified) < lost || gaugeOf(t, w.metrics.lastFault[loss.kind]) < lost {
+					t.Errorf("after the snapshot: fault %q, current until %f, proven at %f", w.activeFaults(), gaugeOf(t, w.metrics.last), gaugeOf(t, w.metrics.verified))
 				}
-				pass(3 * time.Minute)
-				w.isCurrent(t)
+				advance(3 * time.Minute)
+				w.checkCurrent(t)
 				if errs, sent := w.logs.Count("level=ERROR"), w.logs.Count("sent a snapshot"); errs != 1 || sent != 2 {
 					t.Errorf("%d errors and %d snapshots, want 1 and 2", errs, sent)
 				}
@@ -87,16 +87,16 @@ func TestWhatIsLostIsToldAndMended(t *testing.T) {
 	}
 }
 
-func TestTheEndOfTheLogIsMissed(t *testing.T) {
+func TestTheLossOfTheLastPartIsRepaired(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()
-		w := newSlowHome(t).start(t).watch(dir, nil, Options{HeartbeatInterval: time.Hour})
+		w := newRealisticDataDir(t).start(t).backUp(dir, nil, Options{HeartbeatInterval: time.Hour})
 		w.write("before", 20*time.Second)
-		pass(10 * time.Second)
+		advance(10 * time.Second)
 		end, _ := history(t, dir).Generations[0].newest()
 		testkit.Must(t, os.Remove(path(dir, end)))
-		pass(time.Minute)
-		w.isCurrent(t)
+		advance(time.Minute)
+		w.checkCurrent(t)
 	})
 }
 
@@ -104,45 +104,45 @@ func TestTheNextLeaderFindsWhatWasLost(t *testing.T) {
 	for _, loss := range []int{1, 3, 4} {
 		t.Run(losses[loss].name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				dir, n, g := t.TempDir(), newSlowHome(t).start(t), &gate{}
-				w := n.watch(dir, nil, Options{Verify: verifyIn(t)})
+				dir, n, g := t.TempDir(), newRealisticDataDir(t).start(t), &snapshotGate{}
+				w := n.backUp(dir, nil, Options{Verify: verifyIn(t)})
 				w.write("before", 40*time.Second)
 				w.stop()
 				losses[loss].do(t, dir, history(t, dir).Generations[0])
 				g.shut.Store(true)
 				lost := seconds(time.Now().Add(-10 * time.Second))
-				w = n.watch(dir, g.before, Options{Verify: verifyIn(t)})
+				w = n.backUp(dir, g.before, Options{Verify: verifyIn(t)})
 				w.write("after", 10*time.Second)
-				if w.holds() != string(losses[loss].kind) || gaugeOf(t, w.metrics.last) > lost || gaugeOf(t, w.metrics.verified) != 0 {
-					t.Errorf("fault %q, current until %f, proven at %f", w.holds(), gaugeOf(t, w.metrics.last), gaugeOf(t, w.metrics.verified))
+				if w.activeFaults() != string(losses[loss].kind) || gaugeOf(t, w.metrics.last) > lost || gaugeOf(t, w.metrics.verified) != 0 {
+					t.Errorf("fault %q, current until %f, proven at %f", w.activeFaults(), gaugeOf(t, w.metrics.last), gaugeOf(t, w.metrics.verified))
 				}
 				g.shut.Store(false)
-				pass(10 * time.Second)
-				w.isCurrent(t)
+				advance(10 * time.Second)
+				w.checkCurrent(t)
 			})
 		})
 	}
 }
 
-func TestTheNextLeaderMissesTheGenerations(t *testing.T) {
+func TestTheNextLeaderDetectsLostGenerations(t *testing.T) {
 	for name, test := range map[string]struct {
 		goesOn time.Duration // for which the last leader sends after the loss
 		kind   faultKind
 	}{"none is left": {0, wiped}, "the log has begun again": {8 * time.Second, snapshotMissing}} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				dir, n := t.TempDir(), newSlowHome(t).start(t)
-				w := n.watch(dir, nil, Options{})
+				dir, n := t.TempDir(), newRealisticDataDir(t).start(t)
+				w := n.backUp(dir, nil, Options{})
 				w.write("before", 10*time.Second)
-				pass(10 * time.Second)
+				advance(10 * time.Second)
 				removeAll(t, dir, "0*")
 				w.write("after", test.goesOn)
 				w.stop()
-				w = n.watch(dir, nil, Options{})
-				pass(10 * time.Second)
-				w.isCurrent(t)
-				if w.holds() != "" || gaugeOf(t, w.metrics.lastFault[test.kind]) == 0 || w.logs.Count("level=ERROR") != 1 {
-					t.Errorf("want one error, and a fault %s that was mended; holds: %q", test.kind, w.holds())
+				w = n.backUp(dir, nil, Options{})
+				advance(10 * time.Second)
+				w.checkCurrent(t)
+				if w.activeFaults() != "" || gaugeOf(t, w.metrics.lastFault[test.kind]) == 0 || w.logs.Count("level=ERROR") != 1 {
+					t.Errorf("want one error, and a fault %s that was mended; holds: %q", test.kind, w.activeFaults())
 				}
 			})
 		})
@@ -151,50 +151,50 @@ func TestTheNextLeaderMissesTheGenerations(t *testing.T) {
 
 func TestAFirstSnapshotThatNeverArrivedIsNoLoss(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		dir, n, g := t.TempDir(), newSlowHome(t).start(t), &gate{}
+		dir, n, g := t.TempDir(), newRealisticDataDir(t).start(t), &snapshotGate{}
 		g.shut.Store(true)
-		w := n.watch(dir, g.before, Options{})
+		w := n.backUp(dir, g.before, Options{})
 		w.write("value", 30*time.Second)
 		w.stop()
-		w = n.watch(dir, nil, Options{})
-		pass(10 * time.Second)
-		if w.isCurrent(t); w.logs.Count("level=ERROR") != 0 {
+		w = n.backUp(dir, nil, Options{})
+		advance(10 * time.Second)
+		if w.checkCurrent(t); w.logs.Count("level=ERROR") != 0 {
 			t.Error("want no error")
 		}
 	})
 }
 
-// meter is a target that counts what audits cost.
-type meter struct {
+// countingTarget is a target that counts what audits cost.
+type countingTarget struct {
 	target.Target
 	listings, names, reads atomic.Int64
 }
 
-func (m *meter) before(at target.Target) target.Target { m.Target = at; return m }
+func (m *countingTarget) before(at target.Target) target.Target { m.Target = at; return m }
 
-func (m *meter) count(all []target.Object, err error) ([]target.Object, error) {
+func (m *countingTarget) count(all []target.Object, err error) ([]target.Object, error) {
 	m.listings.Add(1)
 	m.names.Add(int64(len(all)))
 	return all, err
 }
 
-func (m *meter) List(ctx context.Context, folder string) ([]target.Object, error) {
+func (m *countingTarget) List(ctx context.Context, folder string) ([]target.Object, error) {
 	return m.count(m.Target.List(ctx, folder))
 }
 
-func (m *meter) ListAfter(ctx context.Context, folder, after string) ([]target.Object, error) {
+func (m *countingTarget) ListAfter(ctx context.Context, folder, after string) ([]target.Object, error) {
 	return m.count(m.Target.ListAfter(ctx, folder, after))
 }
 
-func (m *meter) Open(ctx context.Context, name string) (io.ReadCloser, error) {
+func (m *countingTarget) Open(ctx context.Context, name string) (io.ReadCloser, error) {
 	m.reads.Add(1)
 	return m.Target.Open(ctx, name)
 }
 
 func TestAnAuditListsOnlyWhatFollowsTheSnapshot(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		dir, m := t.TempDir(), &meter{}
-		w := newSlowHome(t).start(t).watch(dir, m.before, Options{SnapshotInterval: 10 * time.Minute})
+		dir, m := t.TempDir(), &countingTarget{}
+		w := newRealisticDataDir(t).start(t).backUp(dir, m.before, Options{SnapshotInterval: 10 * time.Minute})
 		w.write("value", 12*time.Minute)
 		listings, names, reads := m.listings.Load(), m.names.Load(), m.reads.Load()
 		w.write("value", time.Minute)
@@ -206,9 +206,9 @@ func TestAnAuditListsOnlyWhatFollowsTheSnapshot(t *testing.T) {
 }
 
 // Snapshots, merges and removals change what is at the target all the time.
-func TestTidyingUpIsNoFault(t *testing.T) {
+func TestSnapshotsMergesAndPruningRaiseNoFault(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newSlowHome(t).start(t).watch(t.TempDir(), nil, Options{
+		w := newRealisticDataDir(t).start(t).backUp(t.TempDir(), nil, Options{
 			SnapshotInterval: 170 * time.Second, MergeInterval: 130 * time.Second, RemovalInterval: 20 * time.Second, Retention: Retention{All: 1},
 		})
 		w.write("value", 10*time.Minute)
@@ -230,15 +230,15 @@ func TestAnIdleClusterSendsASnapshotEachDay(t *testing.T) {
 func TestATargetThatAnotherClusterHasTakenIsLeft(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()
-		w := newSlowHome(t).start(t).watch(dir, nil, Options{})
+		w := newRealisticDataDir(t).start(t).backUp(dir, nil, Options{})
 		w.write("before", 20*time.Second)
 		removeAll(t, dir, "*")
 		testkit.Must(t, os.WriteFile(filepath.Join(dir, identityName), []byte(`{"format":1,"cluster":"another"}`), 0o600))
 		w.write("after", time.Minute)
 		removeAll(t, dir, "0*")
 		w.write("after", 2*time.Minute)
-		if left, _ := os.ReadDir(dir); len(left) != 1 || w.holds() == "" || w.logs.Count("a prefix of its own") == 0 {
-			t.Errorf("fault %q, and at the target: %v", w.holds(), left)
+		if left, _ := os.ReadDir(dir); len(left) != 1 || w.activeFaults() == "" || w.logs.Count("a prefix of its own") == 0 {
+			t.Errorf("fault %q, and at the target: %v", w.activeFaults(), left)
 		}
 	})
 }
@@ -259,7 +259,7 @@ func newTestRecorder(t *testing.T, dir, run string, log *testkit.Log) *Recorder 
 
 // record has recorders send a change every five seconds for a while, and reports whether one wanted to begin anew.
 func record(t *testing.T, d time.Duration, all ...*Recorder) (anew bool) {
-	for end := time.Now().Add(d); time.Now().Before(end); pass(5 * time.Second) {
+	for end := time.Now().Add(d); time.Now().Before(end); advance(5 * time.Second) {
 		for _, r := range all {
 			put := []*mvccpb.Event{{Kv: &mvccpb.KeyValue{Key: []byte("key"), Value: []byte("value")}}}
 			testkit.Must(t, errors.Join(r.Add(r.lastRevision+1, put, nil), r.Flush(t.Context(), time.Now())))

@@ -7,10 +7,9 @@ import (
 	"kvd/internal/backup/target"
 )
 
-// authentic returns the head of a part, and whether it shows that this cluster has written the
-// part under that name. Anybody who may add files can make a name; the head of an encrypted part
-// takes the key. A part that is gone, archived or of an unknown key shows nothing. An error says
-// that the target did not tell.
+// authentic returns the header of a part, and whether it shows that this cluster wrote the part under that name.
+// Anyone with write access can forge a name, but not the header of an encrypted part. A part that is gone,
+// archived or of an unknown key is not authentic. An error means that the target has failed.
 func (a *archive) authentic(ctx context.Context, p Part) (h header, ok bool, err error) {
 	if p.Size < minPartBytes {
 		return h, false, nil
@@ -21,8 +20,8 @@ func (a *archive) authentic(ctx context.Context, p Part) (h header, ok bool, err
 	return h, err == nil, err
 }
 
-// newestAuthentic returns the last of some parts that is authentic, and its head; false if none of the
-// last mostHeads is.
+// newestAuthentic returns the last authentic one of the parts, and its header; false if there is none among the
+// last maxHeaderReads.
 func (a *archive) newestAuthentic(ctx context.Context, parts []Part) (p Part, h header, ok bool, err error) {
 	for i := len(parts) - 1; i >= max(len(parts)-maxHeaderReads, 0); i-- {
 		if h, ok, err = a.authentic(ctx, parts[i]); ok || err != nil {
@@ -35,7 +34,6 @@ func (a *archive) newestAuthentic(ctx context.Context, parts []Part) (p Part, h 
 const (
 	// minPartBytes is less than any part has: two digests and its own name.
 	minPartBytes = 64 + 32 + 80
-	// maxHeaderReads is how many heads are read in search of one that is authentic: a generation whose key
-	// is gone has thousands that are not.
+	// maxHeaderReads bounds that search: a generation whose key is gone has thousands of unreadable parts.
 	maxHeaderReads = 64
 )

@@ -41,19 +41,19 @@ func change(n *node, random *rand.Rand) {
 	}
 }
 
-// TestEveryMomentComesBack is the promise of the package: whichever revision is chosen, what is
+// TestEveryRevisionIsRestoredExactly is the promise of the package: whichever revision is chosen, what is
 // made of the backup has the hash that the member answered then. The member ends and starts,
 // and the sender with it.
-func TestEveryMomentComesBack(t *testing.T) {
+func TestEveryRevisionIsRestoredExactly(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		random := rand.New(rand.NewPCG(testkit.Seed(t), 1))
-		h, dir := newHome(t), t.TempDir()
+		h, dir := newDataDir(t), t.TempDir()
 		answers := map[int64]KeysHash{}
 		leases := map[int64]int{}
 		first := int64(0)
 		for range 3 {
 			n := h.start(t)
-			o := quick()
+			o := fastOptions()
 			o.MergeFrom, o.MergeInterval = 3, 30*time.Millisecond
 			stop := n.send(dir, o)
 			if first == 0 {

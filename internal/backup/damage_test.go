@@ -15,14 +15,14 @@ import (
 )
 
 // backedUp returns a directory with a backup of several parts, and the member's home.
-func backedUp(t *testing.T, keys ...*Key) (*home, string) {
+func backedUp(t *testing.T, keys ...*Key) (*dataDir, string) {
 	t.Helper()
-	h, dir := newHome(t), t.TempDir()
+	h, dir := newDataDir(t), t.TempDir()
 	synctest.Test(t, func(t *testing.T) {
 		n := h.start(t)
-		o := quick()
+		o := fastOptions()
 		o.Keys = keys
-		o.SnapshotBytes = 1 << 30 // one snapshot, many parts of the log
+		o.SnapshotBytes = 1 << 30 // one snapshot, many log parts
 		stop := n.send(dir, o)
 		for i := range 200 {
 			n.put("key", strings.Repeat("x", i))
@@ -37,7 +37,7 @@ func backedUp(t *testing.T, keys ...*Key) (*home, string) {
 
 func path(dir string, p Part) string { return filepath.Join(dir, p.name()) }
 
-func TestALostPartIsNamedAndAnEarlierMomentOffered(t *testing.T) {
+func TestALostPartIsNamedAndAnEarlierPointOffered(t *testing.T) {
 	_, dir := backedUp(t)
 	logs := history(t, dir).Generations[0].Logs
 	testkit.Must(t, os.Remove(path(dir, logs[3])))

@@ -13,13 +13,13 @@ import (
 	"kvd/internal/store"
 )
 
-// Database is the keys of a moment, for reading.
+// Database is the key space at a point in time, read-only.
 type Database struct {
 	At       PointInTime // exactly; zero for a snapshot file
 	Revision int64
-	Cluster  uint64 // 0: not known, as of a snapshot file
+	Cluster  uint64 // 0 for a snapshot file
 
-	view *state.View // of that moment or a later one
+	view *state.View // of that time or later
 	past *past       // nil for a snapshot file
 }
 
@@ -40,7 +40,7 @@ func ReadSnapshot(path string, revision int64, read func(*Database) error) error
 	return read(d)
 }
 
-// Range answers a request as the cluster would have answered at that moment.
+// Range answers a request as the cluster would have at that time.
 func (d *Database) Range(r *pb.RangeRequest) (_ *pb.RangeResponse, err error) {
 	defer store.Catch(&err)
 	if r.GetRevision() > d.Revision {
@@ -72,7 +72,7 @@ func (d *Database) Range(r *pb.RangeRequest) (_ *pb.RangeResponse, err error) {
 	return answer, nil
 }
 
-// LeaseTTL returns the seconds that a lease of the moment was granted; false if that is not known.
+// LeaseTTL returns the granted TTL of a lease, in seconds; false if it is not known.
 func (d *Database) LeaseTTL(id int64) (ttl int64, ok bool) {
 	if ttl, ok = leaseTTL(d.view, id); !ok && d.past != nil {
 		ttl, ok = d.past.leaseTTLs[id]
@@ -85,7 +85,7 @@ func leaseTTL(view *state.View, id int64) (int64, bool) {
 	return l.TTL, ok
 }
 
-// HasMember reports whether the database knows a member as one of its cluster.
+// HasMember reports whether a member belongs to the database's cluster.
 func (d *Database) HasMember(id uint64) bool {
 	for _, m := range d.view.Members.Members() {
 		if uint64(m.ID) == id {

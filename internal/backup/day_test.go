@@ -22,7 +22,7 @@ import (
 )
 
 // TestADayTakesLittleSpace lets a member and its sender live through hours of a Kubernetes cluster
-// with 100 nodes and 3,000 pods, by a clock that does not wait, and compares what lies at the target
+// with 100 nodes and 3,000 pods, by a clock that does not wait, and compares what is at the target
 // with what was written. KVD_BACKUP_HOURS=24 makes a day of it, in three minutes of CPU.
 func TestADayTakesLittleSpace(t *testing.T) {
 	hours := 0.25
@@ -32,10 +32,10 @@ func TestADayTakesLittleSpace(t *testing.T) {
 		testkit.Must(t, err)
 	}
 	synctest.Test(t, func(t *testing.T) {
-		dir, h := t.TempDir(), newSlowHome(t)
+		dir, h := t.TempDir(), newRealisticDataDir(t)
 		h.segmentBytes, h.keepSegments = 64<<20, 5
 		k := newKubernetes(h.start(t))
-		stop := k.watch(dir, nil, Options{Retention: Retention{All: 2, Daily: 30}}).stop
+		stop := k.backUp(dir, nil, Options{Retention: Retention{All: 2, Daily: 30}}).stop
 		k.written = 0 // what was there before is in the first snapshot
 		for begun := time.Now(); time.Since(begun) < time.Duration(hours*float64(time.Hour)); time.Sleep(time.Second) {
 			k.second()

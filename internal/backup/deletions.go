@@ -10,16 +10,15 @@ import (
 )
 
 const (
-	// groupGap is how far apart deletions are that belong to each other: somebody deletes many keys
-	// one by one.
+	// groupGap is the longest pause within a group of deletions, as when a script deletes keys one by one.
 	groupGap = time.Minute
 	// massKeys is how many keys a mass deletion has at least.
 	massKeys = 10
 	// burstPause is the longest pause within one.
 	burstPause = 2500 * time.Millisecond
-	// contextWindow is the time before and behind one in which fewer keys are deleted than by it.
+	// contextWindow is the time before and after one, which must have fewer deletions than it.
 	contextWindow = 10 * time.Second
-	// outlierFactor is how many times larger something is that makes another thing look ordinary.
+	// outlierFactor is the ratio at which the smaller of two bursts or steps counts as ordinary.
 	outlierFactor = 10
 )
 
@@ -29,7 +28,7 @@ type step struct {
 	atomic bool // it is such a revision
 }
 
-// changes collects the steps of a search. Of changes that are no deletions it keeps the newest.
+// changes collects the steps of a search. Unless it searches for deletions, it keeps only the newest.
 type changes struct {
 	wanted     Change
 	generation string
@@ -67,17 +66,17 @@ func (f *Match) add(later Match) {
 	f.Changes += later.Changes
 }
 
-// gapBetween returns the time between two steps, whatever a clock did.
+// gapBetween returns the time between two steps, also if the clock was set back.
 func gapBetween(earlier, later Match) time.Duration { return later.First.Sub(earlier.Last).Abs() }
 
-// candidatesOf groups the steps, of which there is one at least, and chooses among the groups. They were
-// found in so much time.
+// candidatesOf groups the steps, of which there is at least one, and chooses a group. searched is the time that
+// they were found in.
 func candidatesOf(c Change, steps []step, searched time.Duration) Candidates {
 	var bursts []burst
 	if c.Deleted && c.Prefix {
 		bursts = massDeletions(steps, searched)
 	}
-	// Mass deletions that follow each other are one, and so are ordinary ones.
+	// Consecutive mass deletions form one group, and so do consecutive ordinary ones.
 	var all []Match
 	lastMass, lastOrdinary := -1, -1
 	for i := 0; i < len(steps); i++ {
@@ -107,8 +106,8 @@ func sumOf(steps []step) Match {
 // burst is the steps from <= i < to.
 type burst struct{ from, to, keys int }
 
-// massDeletions returns the bursts that stand out, in order: from the usual rate, from what is deleted
-// around them, and beside the largest of them.
+// massDeletions returns, in order, the bursts that stand out from the usual rate and from the deletions around
+// them, and are not dwarfed by the largest.
 func massDeletions(steps []step, searched time.Duration) (all []burst) {
 	usual := usualRate(steps, searched)
 	heavy := func(s step) bool { return s.atomic || float64(s.Changes) > usual+3*math.Sqrt(usual) } // beyond chance
@@ -153,14 +152,14 @@ func burstOf(steps []step, least, from, to int) burst {
 	for steps[from].Changes*outlierFactor <= peak.Changes {
 		from++
 	}
-	// Who deletes one by one begins somewhere within a second, and that second looks ordinary.
+	// Deleting one by one begins within some second, which therefore looks ordinary.
 	if from > least && !steps[from].atomic && gapBetween(steps[from-1].Match, steps[from].Match) <= burstPause {
 		from--
 	}
 	return burst{from, to, sumOf(steps[from:to]).Changes}
 }
 
-// deletedAround counts the ordinary deletions in the surroundings of a burst.
+// deletedAround counts the ordinary deletions within contextWindow of a burst.
 func deletedAround(steps []step, b burst) (keys int) {
 	count := func(s step) {
 		if !s.atomic {

@@ -54,12 +54,12 @@ func (d *destination) create(ctx context.Context, name string, content []byte) e
 // errForeignTarget says that a target has the backup of another cluster.
 var errForeignTarget = errors.New("the target is another cluster's")
 
-// foreignTargetError is errTaken in words that say whose it is, and what to do.
+// foreignTargetError is errForeignTarget with the owner and a remedy.
 type foreignTargetError struct{ error }
 
 func (foreignTargetError) Is(other error) bool { return other == errForeignTarget }
 
-// claim makes sure that the target is for this cluster.
+// claim makes sure that the target belongs to this cluster.
 func (d *destination) claim(ctx context.Context) error {
 	hostID := ""
 	if d.member.Replica != nil {
@@ -68,7 +68,7 @@ func (d *destination) claim(ctx context.Context) error {
 	return d.claimFor(ctx, hostID)
 }
 
-// claimFor is claim for a cluster that has a machine for itself, or "".
+// claimFor is claim with the result of hostIDOf.
 func (d *destination) claimFor(ctx context.Context, hostID string) error {
 	id, err := d.owner(ctx, hostID)
 	switch {
@@ -84,8 +84,8 @@ func (d *destination) claimFor(ctx context.Context, hostID string) error {
 	return nil
 }
 
-// owner returns whose target it is; one that is nobody's becomes this cluster's. The object that says
-// so is the oldest, and the first that a rule of the bucket removes or archives: then the parts tell.
+// owner returns the identity of the target, and claims an unused one. The identity is the oldest object, and the
+// first that a lifecycle rule removes or archives: then the parts decide.
 func (d *destination) owner(ctx context.Context, hostID string) (identity, error) {
 	id, err := identityAt(ctx, d.at)
 	archived := errors.Is(err, target.ErrArchived)
@@ -106,7 +106,7 @@ func (d *destination) owner(ctx context.Context, hostID string) (identity, error
 	return identityAt(ctx, d.at) // another cluster may have been faster
 }
 
-// ownerByParts returns the cluster that has written the newest generation; this one if nothing says otherwise.
+// ownerByParts returns the cluster that wrote the newest generation; this one if there is no evidence.
 func (d *destination) ownerByParts(ctx context.Context) (string, error) {
 	all, err := generationsAt(ctx, d.at)
 	if err != nil || len(all) == 0 {
@@ -141,6 +141,6 @@ func hostIDOf(all []member.Member) string {
 	if id = bytes.TrimSpace(id); err != nil || len(id) == 0 {
 		return ""
 	}
-	sum := sha256.Sum256(append([]byte("kvd backup "), id...)) // the ID itself is not for others
+	sum := sha256.Sum256(append([]byte("kvd backup "), id...)) // the machine ID is confidential
 	return hex.EncodeToString(sum[:8])
 }

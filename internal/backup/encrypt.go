@@ -25,15 +25,13 @@ const keyBytes = 32
 // Key encrypts parts and decrypts them.
 type Key struct {
 	secret []byte
-	name   string // tells keys apart, and says nothing about the secret
+	name   string // identifies the key without revealing it
 }
 
-// Keys decrypt what lies at a target, and the first of them encrypts what is sent. Without any
-// nothing is encrypted.
+// Keys decrypt the parts at a target, and the first encrypts new ones. Without any, nothing is encrypted.
 type Keys []*Key
 
-// ReadKeys returns the keys in a file, each a line of 64 hexadecimal digits. A path that is
-// empty has none.
+// ReadKeys returns the keys in a file, each a line of 64 hexadecimal digits; none for an empty path.
 func ReadKeys(path string) (all Keys, err error) {
 	if path == "" {
 		return nil, nil
@@ -73,7 +71,7 @@ func (k Keys) first() *Key {
 	return k[0]
 }
 
-// KeyError says that a part cannot be decrypted with the keys there are, or has no need of them.
+// KeyError says that a part is encrypted with none of the keys, or not encrypted although there are keys.
 type KeyError struct {
 	Part Part
 	Want string // the name of the key; empty: none
@@ -119,8 +117,8 @@ func (k *Key) derive(salt []byte, use string) []byte {
 	return key
 }
 
-// digestOf returns what tells entries of the same index and term apart. With a key only its
-// owner can compare it with a guess.
+// digestOf distinguishes entries of the same index and term. With a key it is an HMAC, so that content cannot be
+// guessed from it.
 func digestOf(key *Key, encoded []byte) string {
 	if e, err := new(entries.Slot).Parse(encoded); err == nil {
 		encoded = entries.Append(nil, e) // etcd wrote the same entry in another way
@@ -134,10 +132,10 @@ func digestOf(key *Key, encoded []byte) string {
 	return hex.EncodeToString(mac.Sum(nil)[:16])
 }
 
-// encryptionHeader says in a part's head how it is encrypted.
+// encryptionHeader is the encryption parameters in a part's header.
 type encryptionHeader struct {
 	Key  string `json:"key"`
-	Salt []byte `json:"salt"` // makes the part's own key
+	Salt []byte `json:"salt"` // derives the part's own key
 }
 
 func newEncryptionHeader(key *Key) *encryptionHeader {
@@ -152,9 +150,8 @@ const chunkBytes = 64 << 10
 // errDecrypt says that content was not encrypted with the part's key, or changed since.
 var errDecrypt = errors.New("its content cannot be decrypted: it was changed")
 
-// chunks encrypts or decrypts the content of a part, in pieces that can be neither changed,
-// nor moved, nor left out at the end (the STREAM construction, as in age): the nonce counts
-// them and marks the last. The head's tag goes with each, so that it belongs to this head.
+// chunks is the STREAM construction, as in age: the nonce counts the chunks and marks the last, so none can be
+// changed, moved or cut off. The header's tag is the additional data, which binds them to it.
 type chunks struct {
 	aead  cipher.AEAD
 	tag   []byte
@@ -183,7 +180,6 @@ func (c *chunks) nonce(last bool) []byte {
 	return append(n, 0)
 }
 
-// encrypter encrypts what is written to it.
 type encrypter struct {
 	chunks
 	to                io.Writer
@@ -217,7 +213,6 @@ func (s *encrypter) flush(last bool) error {
 
 func (s *encrypter) close() error { return s.flush(true) }
 
-// decrypter decrypts what it reads.
 type decrypter struct {
 	chunks
 	in         *bufio.Reader
@@ -241,7 +236,7 @@ func (u *decrypter) Read(b []byte) (int, error) {
 		if err == nil {
 			_, err = u.in.Peek(1)
 		}
-		// A digest that does not fit says more than a chunk that cannot be decrypted.
+		// A digest mismatch is the better error than a failed decryption.
 		if u.ended = errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF); err != nil && !u.ended {
 			return 0, err
 		}

@@ -19,13 +19,13 @@ import (
 	"kvd/internal/testkit"
 )
 
-// witness writes to a member, and notes what it answers about its keys.
-type witness struct {
+// hashingNode writes to a member, and notes what it answers about its keys.
+type hashingNode struct {
 	*node
 	answers map[int64]KeysHash
 }
 
-func (w *witness) write(times int) {
+func (w *hashingNode) write(times int) {
 	w.t.Helper()
 	for range times {
 		w.put(fmt.Sprintf("key-%d", len(w.answers)%7), fmt.Sprint(len(w.answers)))
@@ -51,8 +51,8 @@ func TestNoDamageIsASilentGap(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		random := rand.New(rand.NewPCG(testkit.Seed(t), 1))
 		whole := t.TempDir()
-		w := &witness{newHome(t).start(t), map[int64]KeysHash{}}
-		o := quick()
+		w := &hashingNode{newDataDir(t).start(t), map[int64]KeysHash{}}
+		o := fastOptions()
 		o.PartBytes, o.SnapshotBytes = 400, 2000
 		stop := w.send(whole, o)
 		first := w.View().Keys.Revision()
@@ -116,22 +116,22 @@ func damage(t *testing.T, random *rand.Rand, dir string) string {
 	return "exchanged " + name + " and " + filepath.Base(other)
 }
 
-// mishap is what happens to a request of a sender.
-type mishap string
+// failureMode is what happens to a request of a sender.
+type failureMode string
 
 const (
-	refusal mishap = "it is refused"
-	silence mishap = "it is done, and the answer lost"
-	half    mishap = "half of it arrives"
-	death   mishap = "the sender ends, and nothing after it arrives"
+	failRefused      failureMode = "it is refused"
+	failLostResponse failureMode = "it is done, and the answer lost"
+	failPartial      failureMode = "half of it arrives"
+	failCrash        failureMode = "the sender ends, and nothing after it arrives"
 )
 
-var errMishap = errors.New("by the test")
+var errInjected = errors.New("by the test")
 
-// clumsy is a target at which one request meets a mishap.
-type clumsy struct {
+// faultyTarget is a target at which one request meets a mishap.
+type faultyTarget struct {
 	target.Target
-	what mishap
+	what failureMode
 
 	mu   sync.Mutex
 	left int // requests before it
@@ -139,50 +139,50 @@ type clumsy struct {
 }
 
 // next returns what happens to a request; "" is nothing.
-func (c *clumsy) next() mishap {
+func (c *faultyTarget) next() failureMode {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.left--
 	if c.left == 0 {
 		c.met = true
 	}
-	if c.left == 0 || c.left < 0 && c.what == death {
+	if c.left == 0 || c.left < 0 && c.what == failCrash {
 		return c.what
 	}
 	return ""
 }
 
-func (c *clumsy) List(ctx context.Context, folder string) ([]target.Object, error) {
+func (c *faultyTarget) List(ctx context.Context, folder string) ([]target.Object, error) {
 	if c.next() != "" {
-		return nil, errMishap
+		return nil, errInjected
 	}
 	return c.Target.List(ctx, folder)
 }
 
-func (c *clumsy) Open(ctx context.Context, name string) (io.ReadCloser, error) {
+func (c *faultyTarget) Open(ctx context.Context, name string) (io.ReadCloser, error) {
 	if c.next() != "" {
-		return nil, errMishap
+		return nil, errInjected
 	}
 	return c.Target.Open(ctx, name)
 }
 
-func (c *clumsy) Create(ctx context.Context, name string, content io.Reader, size int64) error {
+func (c *faultyTarget) Create(ctx context.Context, name string, content io.Reader, size int64) error {
 	switch c.next() {
 	case "":
 		return c.Target.Create(ctx, name, content, size)
-	case silence:
+	case failLostResponse:
 		if err := c.Target.Create(ctx, name, content, size); err != nil {
 			return err
 		}
-	case half:
+	case failPartial:
 		all, err := io.ReadAll(content)
 		if err != nil {
 			return err
 		}
-		some := io.MultiReader(bytes.NewReader(all[:len(all)/2]), iotest.ErrReader(errMishap))
+		some := io.MultiReader(bytes.NewReader(all[:len(all)/2]), iotest.ErrReader(errInjected))
 		return c.Target.Create(ctx, name, some, size)
 	}
-	return errMishap
+	return errInjected
 }
 
 // TestNoStepOfASenderLosesAnything lets each request of a sender fail in turn, in each way. The
@@ -190,12 +190,12 @@ func (c *clumsy) Create(ctx context.Context, name string, content io.Reader, siz
 func TestNoStepOfASenderLosesAnything(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()
-		w := &witness{newHome(t).start(t), map[int64]KeysHash{}}
+		w := &hashingNode{newDataDir(t).start(t), map[int64]KeysHash{}}
 		first := int64(0)
-		for _, what := range []mishap{refusal, silence, half, death} {
+		for _, what := range []failureMode{failRefused, failLostResponse, failPartial, failCrash} {
 			for step := 1; step <= 9; step++ {
-				c := &clumsy{what: what, left: step}
-				stop := w.watch(dir, func(at target.Target) target.Target { c.Target = at; return c }, quick()).stop
+				c := &faultyTarget{what: what, left: step}
+				stop := w.backUp(dir, func(at target.Target) target.Target { c.Target = at; return c }, fastOptions()).stop
 				eventually(t, fmt.Sprintf("%s at step %d", what, step), func() bool {
 					w.write(1)
 					c.mu.Lock()
@@ -209,7 +209,7 @@ func TestNoStepOfASenderLosesAnything(t *testing.T) {
 			}
 		}
 		w.write(1)
-		w.sendRest(dir, quick())
+		w.sendRest(dir, fastOptions())
 		there := history(t, dir)
 		t.Logf("%d generations, %d revisions", len(there.Generations), len(w.answers))
 		var all []int64
@@ -227,7 +227,7 @@ func TestNoStepOfASenderLosesAnything(t *testing.T) {
 	})
 }
 
-// TestOfTwoClustersThatBeginAtOnceOneIsRefused lets two clusters claim a target at the same moment.
+// TestOfTwoClustersThatBeginAtOnceOneIsRefused lets two clusters claim a target at the same point in time.
 func TestOfTwoClustersThatBeginAtOnceOneIsRefused(t *testing.T) {
 	for range 20 {
 		at := dirTarget(t, t.TempDir())

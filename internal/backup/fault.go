@@ -16,15 +16,15 @@ type faultKind string
 const (
 	wiped           faultKind = "wiped"            // nothing is left that could be restored
 	snapshotMissing faultKind = "snapshot-missing" // the newest snapshot is gone
-	logGap          faultKind = "gap"              // entries behind it are gone
+	logGap          faultKind = "gap"              // entries after it are gone
 	secondWriter    faultKind = "second-writer"    // a copy of the cluster sends there, too
 )
 
-// fault is such a difference.
+// fault is an instance of a faultKind.
 type fault struct {
 	kind            faultKind
 	what            string
-	restorableUntil time.Time // the newest moment that the generation still restores; zero: none
+	restorableUntil time.Time // the end of what the generation still restores; zero: nothing
 }
 
 // faults are the unrepaired faults of a target, and report changes in the log and in metrics.
@@ -37,7 +37,7 @@ type faults struct {
 
 func (f *faults) any() bool { return f.loss != nil || f.secondWriter }
 
-// loss returns what keeps the generation from leading from a snapshot to an entry; nil if nothing does.
+// loss returns why the generation cannot restore from a snapshot to an entry; nil if it can.
 func (g *Generation) loss(snapshot Part, index uint64) *fault {
 	named := func(p Part) bool { return p.name() == snapshot.name() }
 	if at := slices.IndexFunc(g.Snapshots, named); at < 0 || g.Snapshots[at].Size != snapshot.Size {

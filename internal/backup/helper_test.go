@@ -31,8 +31,8 @@ const (
 	cluster = member.ClusterID(0xcdf818194e3a8c32)
 )
 
-// home is the data directory of a member that is alone.
-type home struct {
+// dataDir is the data directory of a member that is alone.
+type dataDir struct {
 	dir          string
 	segmentBytes int64
 	keepSegments int
@@ -40,8 +40,8 @@ type home struct {
 	tune         func(*replica.Options) // nil: nothing else
 }
 
-func newHome(t testing.TB) *home {
-	h := &home{dir: t.TempDir(), segmentBytes: 64 << 10, keepSegments: -1, writeTime: time.Millisecond}
+func newDataDir(t testing.TB) *dataDir {
+	h := &dataDir{dir: t.TempDir(), segmentBytes: 64 << 10, keepSegments: -1, writeTime: time.Millisecond}
 	testkit.Must(t, os.Mkdir(filepath.Join(h.dir, "snap"), 0o700))
 	id := wal.Identity{Member: self, Cluster: uint64(cluster)}
 	log := testkit.Value(wal.Create(filepath.Join(h.dir, "wal"), id, h.logOptions()))(t)
@@ -53,7 +53,7 @@ func newHome(t testing.TB) *home {
 	return h
 }
 
-func (h *home) logOptions() wal.Options {
+func (h *dataDir) logOptions() wal.Options {
 	return wal.Options{SegmentBytes: h.segmentBytes, NoSync: true}
 }
 
@@ -69,7 +69,7 @@ type node struct {
 	writeTime time.Duration
 }
 
-func (h *home) start(t testing.TB) *node {
+func (h *dataDir) start(t testing.TB) *node {
 	t.Helper()
 	file := testkit.Value(store.Open(filepath.Join(h.dir, "snap", "db"), store.Options{InitialMmapBytes: 64 << 20, NoSync: true}))(t)
 	reader := testkit.Value(file.Read())(t)
@@ -117,8 +117,8 @@ func (n *node) flush() {
 	testkit.Must(n.t, image.Close())
 }
 
-// quick sends parts and snapshots often.
-func quick() Options {
+// fastOptions sends parts and snapshots often.
+func fastOptions() Options {
 	return Options{
 		Interval: 10 * time.Millisecond, TimestampInterval: time.Millisecond, PartBytes: 2000, SnapshotBytes: 3000,
 		SnapshotRate: 1 << 30, MinLeaseTTL: 1, MergeFrom: 1 << 30,
@@ -128,7 +128,7 @@ func quick() Options {
 // send backs up the member to a directory until it has a snapshot, and returns what stops the sender.
 func (n *node) send(dir string, o Options) (stop func()) {
 	n.t.Helper()
-	w := n.watch(dir, nil, o)
+	w := n.backUp(dir, nil, o)
 	eventually(n.t, "there is a snapshot", func() bool { return snapshots(dir) > 0 })
 	return w.stop
 }

@@ -18,20 +18,20 @@ import (
 // ErrNoBackup says that nothing at a target can be restored.
 var ErrNoBackup = errors.New("there is no backup that can be restored")
 
-// identityName is the object that says whose backups lie at a target.
+// identityName is the object that names the cluster that owns a target.
 const identityName = "kvd-backup.json"
 
 // identity is its content.
 type identity struct {
 	Format  int       `json:"format"`
 	Cluster string    `json:"cluster"`
-	HostID  string    `json:"machine,omitempty"` // which the cluster had for itself; see machineOf
+	HostID  string    `json:"machine,omitempty"` // see hostIDOf
 	Created time.Time `json:"created"`
 }
 
 const format = 1
 
-// identityAt reads whose backups lie at a target; target.ErrNotFound if there are none.
+// identityAt reads the identity of a target; target.ErrNotFound if it has none.
 func identityAt(ctx context.Context, at target.Target) (id identity, err error) {
 	from, err := at.Open(ctx, identityName)
 	if err != nil {
@@ -51,29 +51,29 @@ func identityAt(ctx context.Context, at target.Target) (id identity, err error) 
 	return id, nil
 }
 
-// History is what lies at a target, by the names of its parts.
+// History is the listing of a target.
 type History struct {
 	Cluster     string
 	Generations []Generation    // the newest first
-	Damaged     []*DamagedError // parts that were found to be damaged, and that others took the place of
-	Strays      []*DamagedError // files that are named like parts and are none
+	Damaged     []*DamagedError // damaged parts that were replaced by others
+	Strays      []*DamagedError // files that only have the names of parts
 
 	at archive
 }
 
-// Generation is an unbroken run of the log, as far as no part is missing.
+// Generation is a contiguous run of the log with its snapshots, unless parts are lost.
 type Generation struct {
 	Name          string
-	Snapshots     []Part // in the order of the log, as the log parts
+	Snapshots     []Part // in log order, like Logs
 	Logs          []Part
-	Hashes        []Part // that the cluster had
-	Verifications []Part // that it can be restored
+	Hashes        []Part // of the cluster's keys
+	Verifications []Part // of successful test restores
 
 	number        int
-	straysDropped bool // its end is a true part; see dropStrays
+	straysDropped bool // see dropStrays
 }
 
-// Open reads what lies at the target that a URL names. Keys are needed if it is encrypted.
+// Open lists the target at a URL. Keys are needed if it is encrypted.
 func Open(ctx context.Context, url string, keys Keys) (*History, error) {
 	at, err := target.Parse(url)
 	if err != nil {
@@ -89,8 +89,7 @@ func Open(ctx context.Context, url string, keys Keys) (*History, error) {
 	return h, nil
 }
 
-// Range returns the oldest and the newest moment that can be restored. Between two
-// generations there may be some that cannot.
+// Range returns the oldest and the newest time that can be restored. There may be gaps between generations.
 func (h *History) Range() (from, to time.Time) {
 	for i := range h.Generations {
 		if span, ok := h.Generations[i].span(); ok {
@@ -100,7 +99,7 @@ func (h *History) Range() (from, to time.Time) {
 	return from, to
 }
 
-// List reads what lies at a target.
+// List lists a target.
 func List(ctx context.Context, at target.Target, keys Keys) (*History, error) {
 	id, err := identityAt(ctx, at)
 	lost := errors.Is(err, target.ErrNotFound) || errors.Is(err, target.ErrArchived)
@@ -111,7 +110,7 @@ func List(ctx context.Context, at target.Target, keys Keys) (*History, error) {
 	if h.Generations, err = listGenerations(ctx, at); err != nil {
 		return nil, err
 	}
-	// Of two leaders that began at once, the one that went on counts.
+	// Of two leaders that began the same generation number, the one that sent a log counts.
 	slices.SortStableFunc(h.Generations, func(a, b Generation) int {
 		return cmp.Or(cmp.Compare(b.number, a.number), cmp.Compare(min(len(b.Logs), 1), min(len(a.Logs), 1)))
 	})
@@ -122,18 +121,18 @@ func List(ctx context.Context, at target.Target, keys Keys) (*History, error) {
 	return h, err
 }
 
-// identify finds out from the newest part whose backup it is. Buckets often have a rule that removes or archives
-// what is old, and the object that says so is as old as the backup.
+// identify takes the cluster from the newest part. The identity is as old as the backup, so a lifecycle rule may
+// have removed or archived it.
 func (h *History) identify(ctx context.Context) error {
 	var archived error
 	for _, g := range h.Generations {
 		for _, p := range slices.Backward(slices.Concat(g.Logs, g.Snapshots)) {
-			head, err := h.at.readHeader(ctx, p)
+			hdr, err := h.at.readHeader(ctx, p)
 			switch {
 			case errors.Is(err, target.ErrArchived):
 				archived = cmp.Or(archived, err)
 			case damageOf(err) == nil && !errors.Is(err, target.ErrNotFound):
-				h.at.cluster = head.Cluster
+				h.at.cluster = hdr.Cluster
 				return err
 			}
 		}
@@ -179,7 +178,7 @@ func (g *Generation) list(ctx context.Context, at target.Target) error {
 	for _, o := range names {
 		p, ok := parsePart(g.Name, o.Name, o.Size)
 		switch {
-		case !ok: // a file of somebody else's
+		case !ok: // not a part
 		case p.Kind == snapshotPart:
 			g.Snapshots = append(g.Snapshots, p)
 		case p.Kind == hashPart:
@@ -193,7 +192,7 @@ func (g *Generation) list(ctx context.Context, at target.Target) error {
 	for _, all := range [][]Part{g.Snapshots, g.Hashes, g.Verifications} {
 		slices.SortFunc(all, Part.compare)
 	}
-	// Of parts that begin at one entry the longest comes first: the others are left out.
+	// Of parts that begin at one entry the longest comes first, so that chain skips the others.
 	slices.SortFunc(g.Logs, func(a, b Part) int {
 		return cmp.Or(cmp.Compare(a.First, b.First), cmp.Compare(b.Last, a.Last), b.Time.Compare(a.Time))
 	})
@@ -231,13 +230,13 @@ type GapError struct {
 	Generation  string
 	First, Last uint64 // the entries that are missing
 	Before      Part   // the part before them
-	After       Part   // and the one behind them
+	After       Part   // and the one after them
 }
 
 func newGap(before, after Part) *GapError {
 	last := after.First - 1
 	if after.Kind == snapshotPart {
-		last = after.Last // it has that entry, but not what there was right before it
+		last = after.Last // it has that entry, but not the state before it
 	}
 	return &GapError{before.Generation, before.Last + 1, last, before, after}
 }
@@ -271,8 +270,8 @@ func (g *Generation) chain(from Part, index uint64, revision int64) (logs []Part
 	return logs, nil
 }
 
-// partAfter returns the part that has the entry behind this one, or, if none has it, the next
-// part; false if there is nothing.
+// partAfter returns the part with the entry after an index or, if there is none, the next part; false if nothing
+// follows.
 func (g *Generation) partAfter(index uint64) (next Part, ok bool) {
 	for _, p := range slices.Concat(g.Logs, g.Snapshots) {
 		if p.Last > index && (!ok || p.First < next.First) {
@@ -282,8 +281,8 @@ func (g *Generation) partAfter(index uint64) (next Part, ok bool) {
 	return next, ok
 }
 
-// gapAfter returns the gap that a time lies in, if the entries behind the last one before it are
-// not there: nobody knows then which of them was the newest. Nil if it lies in none.
+// gapAfter returns a GapError if a time falls into missing entries after an index, as the state at that time is
+// unknown then.
 func (g *Generation) gapAfter(index uint64, at time.Time) error {
 	next, ok := g.partAfter(index)
 	if !ok || next.Kind == logPart && next.First <= index+1 {

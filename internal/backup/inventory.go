@@ -12,24 +12,24 @@ type GenerationInventory struct {
 	Snapshots  int
 	Parts      int   // of all kinds
 	Bytes      int64 // of them
-	Unreadable int   // files that count for nothing: damaged, archived, of another key, or no parts at all
+	Unreadable int   // damaged, archived, of another key, or no parts at all
 }
 
-// RestorableSpan is a span in which every moment can be restored.
+// RestorableSpan is a span in which every point in time can be restored.
 type RestorableSpan struct {
 	Span
-	Verified time.Time // the generation's newest moment that was restored to prove it, if that lies here
-	Gap      *Gap      // behind it; nil: none
+	Verified time.Time // the generation's newest verification, if it is in this span
+	Gap      *Gap      // after it; nil: none
 }
 
-// Gap is a run of entries that was lost. The log between old snapshots is removed on purpose, and is none.
+// Gap is a run of lost entries. The log between old snapshots is removed on purpose, and is no gap.
 type Gap struct {
 	First, Last uint64
-	Until       time.Time // when moments can be restored again; else the generation's newest
+	Until       time.Time // where the next span begins, or the generation ends
 }
 
-// Inventory returns what each generation can restore, the newest first. It verifies the heads of the snapshots, of
-// the newest proof and of the parts with which spans end. Whether all parts are whole takes Verify.
+// Inventory returns what each generation can restore, the newest first. It checks only the headers of the
+// snapshots, of the newest verification and of the last part of each span. Verify checks the content.
 func (h *History) Inventory(ctx context.Context) (all []GenerationInventory, err error) {
 	for _, g := range h.Generations {
 		held, err := h.inventoryOf(ctx, g)
@@ -69,14 +69,14 @@ func (h *History) inventoryOf(ctx context.Context, g Generation) (held Generatio
 		return held, err
 	}
 	held.Snapshots, held.Unreadable = len(g.Snapshots), listed-len(g.Snapshots)-len(g.Logs)
-	proof, _, proven, err := h.at.newestAuthentic(ctx, g.Verifications)
+	verification, _, verified, err := h.at.newestAuthentic(ctx, g.Verifications)
 	for i, r := range runs {
 		s := RestorableSpan{Span: Span{g.Name, r.from.Time, r.end.Time, r.from.Revision, r.end.Revision}, Gap: g.lostAfter(r.end)}
 		if s.Gap != nil && i+1 < len(runs) {
 			s.Gap.Until = runs[i+1].from.Time
 		}
-		if proven && r.has(proof.Last) {
-			s.Verified = proof.Time
+		if verified && r.has(verification.Last) {
+			s.Verified = verification.Time
 		}
 		held.Spans = append(held.Spans, s)
 	}
@@ -108,12 +108,12 @@ func (g *Generation) runs() (all []unbrokenRun) {
 	return all
 }
 
-// restores reports whether a snapshot and the log behind it lead to an entry.
+// restores reports whether a snapshot and the log after it lead to an entry.
 func (g *Generation) restores(index uint64) bool {
 	return slices.ContainsFunc(g.runs(), func(r unbrokenRun) bool { return r.has(index) })
 }
 
-// restorableUntil returns the newest moment that the generation restores; zero if there is none.
+// restorableUntil returns the newest point in time that the generation restores; zero if there is none.
 func (g *Generation) restorableUntil() time.Time {
 	runs := g.runs()
 	if len(runs) == 0 {
@@ -122,7 +122,7 @@ func (g *Generation) restorableUntil() time.Time {
 	return runs[len(runs)-1].end.Time
 }
 
-// lostAfter returns the gap behind the end of a run; nil if nothing follows, or if the run is one of the
+// lostAfter returns the gap after the end of a run; nil if nothing follows, or if the run is one of the
 // snapshots that are kept without their log.
 func (g *Generation) lostAfter(end Part) *Gap {
 	next, ok := g.partAfter(end.Last)

@@ -11,12 +11,12 @@ import (
 )
 
 func TestTheInventoryTellsGapsFromWhatWasRemovedAsOld(t *testing.T) {
-	dir, all := t.TempDir(), []Generation{run(1, 0, 24*4, 0, 24, 48, 80)}
+	dir, all := t.TempDir(), []Generation{hourlyGeneration(1, 0, 24*4, 0, 24, 48, 80)}
 	to := dirTarget(t, dir)
 	g := without(all, Retention{All: 1, Daily: 30}.expired(all, anyPart))[0]
 	g.Logs = slices.DeleteFunc(g.Logs, func(p Part) bool { return p.Time.Equal(hour(60)) || p.Time.Equal(hour(90)) })
 	proof := Part{Generation: g.Name, Kind: verificationPart, First: 830, Last: 830, Time: hour(82)}
-	lay(t, archive{Target: to, cluster: cluster.String()}, slices.Concat(g.Snapshots, g.Logs, []Part{proof})...)
+	writeEmptyParts(t, archive{Target: to, cluster: cluster.String()}, slices.Concat(g.Snapshots, g.Logs, []Part{proof})...)
 	for _, added := range []Part{ // they would close the last gap
 		{Generation: g.Name, Kind: snapshotPart, First: 970, Last: 970, Time: hour(200)},
 		{Generation: g.Name, Kind: logPart, First: 911, Last: 2000, Time: hour(200)},

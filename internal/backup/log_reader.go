@@ -14,11 +14,11 @@ import (
 	"kvd/internal/entries"
 )
 
-// logReader reads parts of the log, one after the other.
+// logReader reads log parts, one after the other.
 type logReader struct {
 	from       archive
 	decoder    *zstd.Decoder
-	bufferSize int // what the entries of the largest part so far have taken
+	bufferSize int // what the entries of the largest part so far needed
 }
 
 func newLogReader(from archive) (*logReader, error) {
@@ -28,24 +28,24 @@ func newLogReader(from archive) (*logReader, error) {
 
 func (r *logReader) close() { r.decoder.Close() }
 
-// readLog is a part of the log that was read, or why it could not be.
+// readLog is a log part that was read, or why it could not be.
 type readLog struct {
 	header  header
 	entries []*raftpb.Entry
 	err     error
 }
 
-// begin reads a part of the log in a goroutine of its own, which ends when it has sent the result.
+// begin reads a log part in a goroutine of its own, which ends when it has sent the result.
 func (r *logReader) begin(ctx context.Context, part Part) chan readLog {
 	done := make(chan readLog, 1)
 	go func() {
-		head, entries, err := r.read(ctx, part)
-		done <- readLog{head, entries, err}
+		hdr, entries, err := r.read(ctx, part)
+		done <- readLog{hdr, entries, err}
 	}()
 	return done
 }
 
-// read returns the entries of a part, and its head.
+// read returns the entries of a part, and its header.
 func (r *logReader) read(ctx context.Context, p Part) (h header, all []*raftpb.Entry, err error) {
 	part, err := r.from.openPart(ctx, p)
 	if err != nil {
@@ -61,7 +61,7 @@ func (r *logReader) read(ctx context.Context, p Part) (h header, all []*raftpb.E
 	return part.header, all, err
 }
 
-// maxPrealloc is how much memory a part gets for what its name or size says, before it is read.
+// maxPrealloc bounds what is allocated for a part on the word of its name or size.
 const maxPrealloc = 16 << 20
 
 // decode returns the entries in the body of a part, which must be those that its name says. They

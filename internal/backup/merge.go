@@ -10,8 +10,8 @@ import (
 	"kvd/internal/wal"
 )
 
-// merges has the newest parts of the log, of some seconds each. Now and then one part takes
-// their place: a restore fetches each by itself, and a day has 17,000.
+// merges tracks the recent small log parts, which one large part replaces from time to time: a restore fetches
+// each part by itself, and a day has 17,000.
 type merges struct {
 	task[struct{}]
 	loose  logRun // from the first entry of those parts to the last
@@ -31,8 +31,8 @@ func (m *merges) add(run logRun) {
 	m.number++
 }
 
-// merge sends the entries of the loose parts as one, if there is enough of them. The parts are
-// removed with what is old. It may fail, or be left out on a slow line: they are still there.
+// merge sends the entries of the small parts again as one, if there are enough. The pruner then removes the small
+// ones. A merge may fail, or be skipped on a slow connection, without harm.
 func (s *shipper) merge(ctx context.Context) {
 	m := &s.merges
 	if m.loose.bytes < s.options.PartBytes && time.Since(m.since) < s.options.MergeInterval {
@@ -70,8 +70,7 @@ func (s *shipper) sendMerged(ctx context.Context, run logRun) (err error) {
 	return s.deliver(ctx, made)
 }
 
-// redundant returns the parts of the log whose entries and moments are in others that are authentic,
-// in the order of the log.
+// redundant returns, in log order, the log parts whose entries and timestamps are all in an authentic other one.
 func (g *Generation) redundant(authentic func(Part) bool) (parts []Part) {
 	var widest Part // of those that begin no later
 	for _, p := range g.Logs {

@@ -11,11 +11,11 @@ import (
 	"kvd/internal/testkit"
 )
 
-// TestSmallPartsBecomeOne, which has every moment that they had: they can go.
+// TestSmallPartsBecomeOne, which has every point in time that they had: they can go.
 func TestSmallPartsBecomeOne(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		dir, n := t.TempDir(), newHome(t).start(t)
-		o := quick()
+		dir, n := t.TempDir(), newDataDir(t).start(t)
+		o := fastOptions()
 		o.SnapshotBytes = 1 << 30
 		o.PartBytes = 1 << 20
 		o.MergeFrom, o.MergeInterval = 5, 200*time.Millisecond
@@ -57,8 +57,8 @@ func TestSmallPartsBecomeOne(t *testing.T) {
 func TestOtherPartsTakeThePlaceOfADamagedOne(t *testing.T) {
 	whole := t.TempDir()
 	synctest.Test(t, func(t *testing.T) {
-		n := newHome(t).start(t)
-		o := quick()
+		n := newDataDir(t).start(t)
+		o := fastOptions()
 		o.PartBytes, o.MergeFrom, o.MergeInterval = 1<<20, 5, 100*time.Millisecond
 		stop := n.send(whole, o)
 		written := 0

@@ -13,8 +13,7 @@ type metrics struct {
 	bytes, failures                 *prometheus.CounterVec
 }
 
-// newMetrics registers the metrics, without those of proofs if nobody makes any: else they would
-// look overdue.
+// newMetrics registers the metrics. Those of verification are omitted if that is off, or they would look overdue.
 func newMetrics(registry prometheus.Registerer, verifies bool) *metrics {
 	gauge := func(name, help string, labels ...string) *prometheus.GaugeVec {
 		return prometheus.NewGaugeVec(prometheus.GaugeOpts{Name: name, Help: help}, append([]string{"target"}, labels...))

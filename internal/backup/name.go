@@ -15,18 +15,18 @@ type kind string
 const (
 	snapshotPart     kind = "snapshot" // the database as of an entry
 	logPart          kind = "log"      // entries
-	hashPart         kind = "hash"     // the hash that the cluster had
-	verificationPart kind = "proof"    // the same, once a restore had it, too
+	hashPart         kind = "hash"     // the hash of the cluster's keys
+	verificationPart kind = "proof"    // the same, after a restore has reproduced it
 )
 
 // Part is a part of a backup, as its name describes it.
 type Part struct {
 	Generation  string
 	Kind        kind
-	First, Last uint64 // entries; but for a part of the log both are the newest one
+	First, Last uint64 // entries; equal, except in a log part
 	Revision    int64  // when Last was the newest entry
 	Time        time.Time
-	Size        int64 // as it lies there
+	Size        int64 // at the target
 }
 
 // timeFormat is that of names: UTC, in milliseconds.
@@ -49,8 +49,7 @@ func (p Part) before(other Part) bool { return p.compare(other) < 0 }
 
 var partName = regexp.MustCompile(`^(snapshot|log|hash|proof)-([0-9]{20})-([0-9]{20})-r([0-9]+)-([0-9]{8}T[0-9]{6}\.[0-9]{3}Z)$`)
 
-// parsePart returns the part of that name in a generation; false if it is the name of
-// something else.
+// parsePart parses the name of a part; false if it is none.
 func parsePart(generation, name string, size int64) (Part, bool) {
 	f := partName.FindStringSubmatch(name)
 	if f == nil {
@@ -65,15 +64,14 @@ func parsePart(generation, name string, size int64) (Part, bool) {
 	return p, whole
 }
 
-// generationName returns the name of a generation: its number, and something random, for
-// two senders that begin one at the same time.
+// generationName returns a generation's name. The random suffix separates two senders that choose the same number.
 func generationName(number int, random uint32) string {
 	return fmt.Sprintf("%06d-%08x", number, random)
 }
 
 var generationPattern = regexp.MustCompile(`^([0-9]{6,})-[0-9a-f]{8}/$`)
 
-// parseGeneration returns the number of the generation that a folder is.
+// parseGeneration parses the name of a generation's folder.
 func parseGeneration(folder string) (name string, number int, ok bool) {
 	f := generationPattern.FindStringSubmatch(folder)
 	if f == nil {
@@ -83,7 +81,7 @@ func parseGeneration(folder string) (name string, number int, ok bool) {
 	return strings.TrimSuffix(folder, "/"), number, err == nil
 }
 
-// isOwnName reports whether a name below the target is one that a backup has.
+// isOwnName reports whether a name at the target belongs to a backup.
 func isOwnName(name string) bool {
 	folder, rest, _ := strings.Cut(name, "/")
 	_, _, inGeneration := parseGeneration(folder + "/")

@@ -10,7 +10,7 @@ const (
 	// maxNeighbours is how many generations are watched on either side of a session's own. A second
 	// writer has begun one of the newest, or sends to one that was the newest before.
 	maxNeighbours = 3
-	// quietSkips is how many audits leave out a generation that is quiet: its sender may be suspended.
+	// quietSkips is how many audits skip a quiet generation between two checks: its sender may only be suspended.
 	quietSkips = 60
 )
 
@@ -19,7 +19,7 @@ type neighbour struct {
 	listed       bool
 	end          Part // of its log
 	quiet        int  // audits in a row that have not seen it grow
-	secondWriter bool // a second writer was seen there
+	secondWriter bool // was seen there
 }
 
 // watchNeighbours looks for a second writer in the generations beside a session's own, which has been listed.
@@ -56,8 +56,8 @@ func (a *auditor) watchNeighbours(ctx context.Context, own *Generation, result *
 	return nil
 }
 
-// watch looks at another generation. A second writer is at work there if it grows from one audit to the
-// next, whatever the clocks say, or if it overlaps with this one and has grown since the session began.
+// watch checks another generation. It has a second writer if it grows between two audits, whatever the clocks say,
+// or if it overlaps with this one and has grown since the session began.
 func (a *auditor) watch(ctx context.Context, own, g *Generation, newer bool, n *neighbour, result *auditResult) error {
 	if err := g.list(ctx, listingFrom{a.at, n.end.First}); err != nil {
 		return err
@@ -92,5 +92,5 @@ func (a *auditor) watch(ctx context.Context, own, g *Generation, newer bool, n *
 	return nil
 }
 
-// isOwn reports whether a part is of this run of a recorder, which has two generations while it begins anew.
+// isOwn reports whether a part is from this Recorder's process, which writes two generations during a handover.
 func (a *auditor) isOwn(h header) bool { return h.Run != "" && h.Run == a.options.Run }

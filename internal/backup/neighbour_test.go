@@ -11,10 +11,10 @@ import (
 	"kvd/internal/testkit"
 )
 
-// both lets two members write 20 times in a while; the one nothing, if its value is empty.
-func both(d time.Duration, one *watched, value string, other *watched) {
+// writeBoth lets two members write 20 times in a while; the one nothing, if its value is empty.
+func writeBoth(d time.Duration, one *backedUpNode, value string, other *backedUpNode) {
 	var writing sync.WaitGroup
-	for w, value := range map[*watched]string{one: value, other: "copy"} {
+	for w, value := range map[*backedUpNode]string{one: value, other: "copy"} {
 		writing.Go(func() {
 			for end := time.Now().Add(d); time.Now().Before(end); time.Sleep(d / 20) {
 				if value != "" {
@@ -27,7 +27,7 @@ func both(d time.Duration, one *watched, value string, other *watched) {
 	synctest.Wait()
 }
 
-func TestAClusterAndItsCopyAreBothTold(t *testing.T) {
+func TestAClusterAndItsCopyBothReportASecondWriter(t *testing.T) {
 	for name, test := range map[string]struct {
 		ahead     time.Duration // for which the real one writes before the copy starts
 		value     string        // that it writes afterwards
@@ -40,29 +40,29 @@ func TestAClusterAndItsCopyAreBothTold(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				dir, h := t.TempDir(), newSlowHome(t)
+				dir, h := t.TempDir(), newRealisticDataDir(t)
 				n := h.start(t)
-				first := n.watch(dir, nil, Options{})
+				first := n.backUp(dir, nil, Options{})
 				first.write("real", 10*time.Second)
-				pass(10 * time.Second)
+				advance(10 * time.Second)
 				n.flush()
 				image := h.image(t)
 				first.write("real", test.ahead)
-				pass(10 * time.Second)
-				second := image.start(t).watch(dir, nil, Options{})
-				pass(2 * time.Second)
+				advance(10 * time.Second)
+				second := image.start(t).backUp(dir, nil, Options{})
+				advance(2 * time.Second)
 
-				both(2*time.Minute, first, test.value, second)
-				if first.holds() != string(secondWriter) || second.holds() != string(secondWriter) {
-					t.Errorf("after two minutes the real one has the fault %q, and the copy %q", first.holds(), second.holds())
+				writeBoth(2*time.Minute, first, test.value, second)
+				if first.activeFaults() != string(secondWriter) || second.activeFaults() != string(secondWriter) {
+					t.Errorf("after two minutes the real one has the fault %q, and the copy %q", first.activeFaults(), second.activeFaults())
 				}
-				both(8*time.Minute, first, test.value, second)
+				writeBoth(8*time.Minute, first, test.value, second)
 				if sent := first.logs.Count("sent a snapshot") + second.logs.Count("sent a snapshot"); sent > test.snapshots {
 					t.Errorf("they fight: %d snapshots", sent)
 				}
-				for _, w := range []*watched{first, second} {
-					if w.holds() != string(secondWriter) || w.logs.Count("level=ERROR") != 1 {
-						t.Errorf("fault %q, told %d times", w.holds(), w.logs.Count("level=ERROR"))
+				for _, w := range []*backedUpNode{first, second} {
+					if w.activeFaults() != string(secondWriter) || w.logs.Count("level=ERROR") != 1 {
+						t.Errorf("fault %q, told %d times", w.activeFaults(), w.logs.Count("level=ERROR"))
 					}
 				}
 				var overlap *OverlapError
@@ -72,11 +72,11 @@ func TestAClusterAndItsCopyAreBothTold(t *testing.T) {
 
 				second.stop()
 				first.write("real again", 10*time.Second)
-				pass(7 * time.Minute)
+				advance(7 * time.Minute)
 				there := history(t, dir)
 				newest, _ := there.Generations[0].newest()
-				if got := restored(t, there, PointInTime{Generation: newest.Generation, Index: newest.Last}); first.holds() != "" || !strings.HasPrefix(got, "real again") {
-					t.Errorf("without the copy: fault %q, and the newest generation has %q", first.holds(), got)
+				if got := restored(t, there, PointInTime{Generation: newest.Generation, Index: newest.Last}); first.activeFaults() != "" || !strings.HasPrefix(got, "real again") {
+					t.Errorf("without the copy: fault %q, and the newest generation has %q", first.activeFaults(), got)
 				}
 			})
 		})
@@ -85,16 +85,16 @@ func TestAClusterAndItsCopyAreBothTold(t *testing.T) {
 
 func TestAGenerationThatHasEndedIsNoSecondWriter(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		dir, h := t.TempDir(), newSlowHome(t)
+		dir, h := t.TempDir(), newRealisticDataDir(t)
 		h.start(t).stop()
 		image := h.image(t)
-		w := h.start(t).watch(dir, nil, Options{})
+		w := h.start(t).backUp(dir, nil, Options{})
 		w.write("lost", 30*time.Second)
 		w.stop()
-		w = image.start(t).watch(dir, nil, Options{})
+		w = image.start(t).backUp(dir, nil, Options{})
 		w.write("turned back", 10*time.Second)
-		pass(6 * time.Minute)
-		if w.isCurrent(t); w.logs.Count("level=ERROR") != 0 || w.logs.Count("sent a snapshot") != 1 {
+		advance(6 * time.Minute)
+		if w.checkCurrent(t); w.logs.Count("level=ERROR") != 0 || w.logs.Count("sent a snapshot") != 1 {
 			t.Error("want one snapshot, and no error")
 		}
 	})
@@ -103,10 +103,10 @@ func TestAGenerationThatHasEndedIsNoSecondWriter(t *testing.T) {
 // The last leader's part may arrive when the next has listed the target.
 func TestALatePartOfTheSameHistoryIsNoSecondWriter(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		dir, n := t.TempDir(), newSlowHome(t).start(t)
-		last := n.watch(dir, nil, Options{})
+		dir, n := t.TempDir(), newRealisticDataDir(t).start(t)
+		last := n.backUp(dir, nil, Options{})
 		last.write("value", 20*time.Second)
-		next := n.watch(dir, nil, Options{})
+		next := n.backUp(dir, nil, Options{})
 		last.write("value", 8*time.Second)
 		last.stop()
 		next.write("value", 2*time.Minute)

@@ -15,8 +15,8 @@ import (
 	"kvd/internal/entries"
 )
 
-// handover is how long the sender of a generation may go on when the next has begun: a leader takes a
-// moment to learn that it leads no more, and clocks differ.
+// handover is how long two generations may overlap legitimately: a leader learns late that it is deposed, and
+// clocks differ.
 const handover = 5 * time.Second
 
 // Span is what a generation covers, from its first snapshot to its newest part.
@@ -49,8 +49,7 @@ func (o Overlap) String() string {
 	return fmt.Sprintf("two clusters have written to this backup at the same time: generations %s and %s", o.Older, o.Newer)
 }
 
-// precedes reports whether the overlap began by the goal. It does not end: who went on afterwards may be
-// the copy.
+// precedes reports whether the overlap began by the goal. An overlap has no end, as the survivor may be the copy.
 func (o Overlap) precedes(goal PointInTime) bool {
 	switch {
 	case goal.Revision != 0:
@@ -61,7 +60,7 @@ func (o Overlap) precedes(goal PointInTime) bool {
 	return true
 }
 
-// Overlaps returns the generations that were written at the same time, the newest first. It reads heads
+// Overlaps returns the generations that were written at the same time, the newest first. It reads headers
 // only where the names overlap.
 func (h *History) Overlaps(ctx context.Context) (all []Overlap, err error) {
 	for i := range h.Generations {
@@ -78,7 +77,7 @@ func (h *History) Overlaps(ctx context.Context) (all []Overlap, err error) {
 	return all, nil
 }
 
-// verifiedOverlap is overlapOf, if the heads confirm it.
+// verifiedOverlap is overlapOf, if the headers confirm it.
 func (h *History) verifiedOverlap(ctx context.Context, older, newer *Generation) (overlap Overlap, ok bool, err error) {
 	if _, ok := overlapOf(older, newer); !ok {
 		return overlap, false, nil
@@ -89,18 +88,18 @@ func (h *History) verifiedOverlap(ctx context.Context, older, newer *Generation)
 	if overlap, ok = overlapOf(older, newer); !ok {
 		return overlap, false, nil
 	}
-	var heads [2]header
+	var headers [2]header
 	for i, g := range []*Generation{older, newer} {
-		if _, heads[i], _, err = h.at.newestAuthentic(ctx, g.Snapshots); err != nil {
+		if _, headers[i], _, err = h.at.newestAuthentic(ctx, g.Snapshots); err != nil {
 			return overlap, false, err
 		}
 	}
 	// A Recorder goes on with a generation until its next has caught up.
 	recorded := func(h header) bool { return h.StateOptions != nil && h.StateOptions.Recorded }
-	return overlap, !recorded(heads[0]) || !recorded(heads[1]) || heads[0].Run != heads[1].Run, nil
+	return overlap, !recorded(headers[0]) || !recorded(headers[1]) || headers[0].Run != headers[1].Run, nil
 }
 
-// overlapOf says by the names whether the log of a generation went on when a newer one had begun.
+// overlapOf reports, by names alone, whether a generation's log continued after a newer one had begun.
 func overlapOf(older, newer *Generation) (Overlap, bool) {
 	if len(older.Snapshots) == 0 || len(older.Logs) == 0 || len(newer.Snapshots) == 0 {
 		return Overlap{}, false
@@ -115,7 +114,7 @@ func overlapOf(older, newer *Generation) (Overlap, bool) {
 	return Overlap{a, b}, true
 }
 
-// OverlapError says that the generations do not tell which of them has the moment of the real cluster.
+// OverlapError says that it is unknown which generation is the real cluster's.
 type OverlapError struct {
 	Spans []Span // the newest first
 }
@@ -153,8 +152,8 @@ func (h *History) checkOverlaps(ctx context.Context, goal PointInTime) error {
 	return e
 }
 
-// ForkError says that two parts of one generation have different entries at the same index: a copy of an
-// idle member finds its own last entry in the backup, and goes on behind it.
+// ForkError says that two parts of one generation have different entries at the same index: a copy of an idle
+// member finds its own last entry in the backup, and resumes the generation.
 type ForkError struct {
 	Index      uint64
 	One, Other Part
@@ -166,24 +165,24 @@ func (e *ForkError) Error() string {
 		e.One, e.Other, e.Index, before)
 }
 
-// checkContinuity makes sure that a part of the log was written behind an entry, the last of the part before.
-func (h *History) checkContinuity(before Part, last *raftpb.Entry, part Part, head *header) error {
-	if last == nil || head.Previous == "" || part.First != last.GetIndex()+1 {
+// checkContinuity checks that a log part was written after last, the final entry of the part before it.
+func (h *History) checkContinuity(before Part, last *raftpb.Entry, part Part, hdr *header) error {
+	if last == nil || hdr.Previous == "" || part.First != last.GetIndex()+1 {
 		return nil
 	}
-	key, err := h.at.keys.of(part, head.Encryption)
-	if err == nil && entryDigest(key, entries.Append(nil, last)) != head.Previous {
+	key, err := h.at.keys.of(part, hdr.Encryption)
+	if err == nil && entryDigest(key, entries.Append(nil, last)) != hdr.Previous {
 		return &ForkError{last.GetIndex(), before, part}
 	}
 	return err
 }
 
-// checkFork compares the entries of a part with the other parts that end within it, of which the one before
-// may be one. Each has the digest of its last entry in its head.
+// checkFork compares a part's entries with the other parts that end within it, including the one before. Each
+// header has the digest of its last entry.
 func (h *History) checkFork(ctx context.Context, before, part Part, log readLog) error {
-	noted := map[uint64]time.Time{}
+	stamped := map[uint64]time.Time{}
 	for _, m := range log.header.Timestamps {
-		noted[m.Index] = m.Time
+		stamped[m.Index] = m.Time
 	}
 	compared := map[uint64]bool{}
 	logs := h.generation(part.Generation).Logs
@@ -194,8 +193,8 @@ func (h *History) checkFork(ctx context.Context, before, part Part, log readLog)
 		others = append(others, before)
 	}
 	for _, other := range others {
-		// The small parts of a merged one end at its moments; to read them all would undo the merge.
-		if other.Last < part.First || other.Last > part.Last || compared[other.Last] || other == part || other.Time.Equal(noted[other.Last]) {
+		// The small parts of a merged one end at its timestamps; reading them all would defeat the merge.
+		if other.Last < part.First || other.Last > part.Last || compared[other.Last] || other == part || other.Time.Equal(stamped[other.Last]) {
 			continue
 		}
 		compared[other.Last] = true
@@ -210,7 +209,7 @@ func (h *History) checkFork(ctx context.Context, before, part Part, log readLog)
 	return nil
 }
 
-// endsWith reports whether the entry may be the last of a part. One that cannot be read says nothing against it.
+// endsWith reports whether an entry may be the last of a part. An unreadable part is no evidence against it.
 func (h *History) endsWith(ctx context.Context, p Part, e *raftpb.Entry) (bool, error) {
 	if isLogin(e) { // the digest is of the login before it was redacted
 		return true, nil

@@ -61,7 +61,7 @@ func TestGenerationsOfOneWriterDoNotOverlap(t *testing.T) {
 	for name, c := range map[string]struct {
 		newer, run string
 		recorded   bool
-		want       string // generation of the newest moment; "": it asks
+		want       string // generation of the newest point in time; "": it asks
 	}{
 		"a recorder goes on until it has caught up": {"000002-00000000", "a", true, "000002-00000000"},
 		"two recorders":                {"000002-00000000", "b", true, ""},

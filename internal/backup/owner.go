@@ -16,8 +16,8 @@ import (
 	"kvd/internal/backup/target"
 )
 
-// listAsOwner is List for a directory that has refused this process. The parts are the service's alone, and
-// on an NFS export root is nobody; so root reads as the directory's owner, and others are told to.
+// listAsOwner is List for a directory that has denied access. Only the service may read the parts, and NFS
+// squashes root, so root reads as the directory's owner. Other users get advice.
 func listAsOwner(ctx context.Context, text string, at target.Target, keys Keys, refused error) (*History, error) {
 	u, err := url.Parse(text)
 	if err != nil || u.Scheme != "file" {
@@ -66,8 +66,8 @@ func (t ownersTarget) Open(ctx context.Context, name string) (io.ReadCloser, err
 	return t.Target.Open(ctx, name)
 }
 
-// become gives this goroutine the user's rights to files, until it calls back. If the kernel refuses,
-// the rights stay as they are, and the file system says so.
+// become sets the file system user of this goroutine until back is called. If the kernel refuses, the next access
+// reports it.
 func (t ownersTarget) become() (back func()) {
 	runtime.LockOSThread()
 	_ = unix.Setfsgid(t.gid)

@@ -41,7 +41,7 @@ func TestRootReadsAnExportAsItsOwner(t *testing.T) {
 		}
 		h, err := Open(t.Context(), "file://"+dir, nil)
 		if err == nil {
-			_, err = h.Plan(t.Context(), PointInTime{}) // reads heads
+			_, err = h.Plan(t.Context(), PointInTime{}) // reads headers
 		}
 		if uid, _ := unix.SetfsuidRetUid(0); uid != 0 {
 			err = errors.Join(err, errors.New("it has stayed the owner"))

@@ -19,7 +19,6 @@ import (
 // magic begins every part and names the format's version.
 const magic = "kvd backup 1\n"
 
-// maxHeaderBytes is how long a part's head may be.
 const maxHeaderBytes = 1 << 20
 
 // header is the line of JSON at the beginning of a part. It repeats the name, so that a part
@@ -31,13 +30,13 @@ type header struct {
 	Term       uint64            `json:"term"`             // of the last entry
 	Digest     string            `json:"digest,omitempty"` // of the last entry; not known to a snapshot
 	Timestamps []Timestamp       `json:"moments,omitempty"`
-	// Previous is the entryDigest of the entry before the first: it ties a part of the log to one
+	// Previous is the entryDigest of the entry before the first: it ties a log part to one
 	// history. Empty: not known.
 	Previous string `json:"previous,omitempty"`
-	// Snapshot is the entry of the newest snapshot that the target had taken before a part of the log: the
-	// next leader misses it by that. 0: none, or not known.
+	// Snapshot is the index of the newest snapshot at the target when this log part was sent, by which the next
+	// leader detects its loss. 0: none, or not known.
 	Snapshot uint64 `json:"snapshot,omitempty"`
-	// Run is the same in all parts that one recorder's process has sent. Empty: a member's.
+	// Run identifies the process of a Recorder. Empty for a member.
 	Run string `json:"run,omitempty"`
 
 	StateOptions *stateOptions `json:"machine,omitempty"` // of a snapshot
@@ -60,8 +59,8 @@ type Timestamp struct {
 	Time     time.Time `json:"time"`
 	Index    uint64    `json:"index"`
 	Revision int64     `json:"revision"`
-	// Since is set if nobody has noted when the entries behind the moment before were applied:
-	// it was after Since, and by Time.
+	// Since is set if the entries after the previous timestamp were applied at unknown times between Since and
+	// Time.
 	Since time.Time `json:"since,omitzero"`
 }
 
@@ -69,8 +68,8 @@ type Timestamp struct {
 type stateOptions struct {
 	MinLeaseTTL int64 `json:"min_lease_ttl"`
 	MaxLearners int   `json:"max_learners"`
-	// Recorded says that the entries were made of events: each that makes a revision names it as
-	// its request's ID.
+	// Recorded says that a Recorder synthesized the entries. Each that makes a revision has that as its request's
+	// ID.
 	Recorded bool `json:"recorded,omitempty"`
 }
 
@@ -99,7 +98,7 @@ type partWriter struct {
 	encrypter *encrypter // nil: not encrypted
 }
 
-// newPartWriter writes the head. The encoder is for this part alone until close.
+// newPartWriter writes the header. The encoder is for this part alone until close.
 func newPartWriter(to io.Writer, h header, key *Key, body *zstd.Encoder) (*partWriter, error) {
 	w := &partWriter{to: to, sum: sha256.New(), body: body}
 	if key != nil {
@@ -124,7 +123,7 @@ func newPartWriter(to io.Writer, h header, key *Key, body *zstd.Encoder) (*partW
 	return w, nil
 }
 
-// tagOf returns what proves a head: a digest, or what only an owner of the key can make.
+// tagOf authenticates a header: by a digest or, with a key, an HMAC.
 func tagOf(start []byte, key *Key, s *encryptionHeader) []byte {
 	if key == nil {
 		sum := sha256.Sum256(start)

@@ -35,7 +35,7 @@ type partReader struct {
 	body   io.Reader // the compressed content
 }
 
-// openPart reads the head of a part, and compares it with the name.
+// openPart reads the header of a part, and compares it with the name.
 func (a *archive) openPart(ctx context.Context, p Part) (*partReader, error) {
 	from, err := a.Open(ctx, p.name())
 	if err != nil {
@@ -48,8 +48,8 @@ func (a *archive) openPart(ctx context.Context, p Part) (*partReader, error) {
 	return r, nil
 }
 
-// sizedReader reads an object whose size a listing has told. An answer that ends before is a broken
-// connection, and says nothing about the object.
+// sizedReader reads an object whose size is known from a listing. A short read is a broken connection, and no
+// damage.
 type sizedReader struct {
 	from   io.Reader
 	left   int64
@@ -130,7 +130,7 @@ func (r *partReader) line() (line []byte, err error) {
 func (r *partReader) damaged(reason string) error { return &DamagedError{r.part, reason} }
 
 func (r *partReader) failed(err error) error {
-	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) { // of the part, not of a connection: see sized
+	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) { // of the part, not of a connection: see sizedReader
 		return r.damaged("it was cut short")
 	}
 	return fmt.Errorf("read %s: %w", r.part, err)
@@ -145,7 +145,7 @@ func (r *partReader) Read(b []byte) (int, error) {
 	return n, err
 }
 
-// rawReader reads the content of a part as it lies there.
+// rawReader reads the stored content of a part, and checks the digest at its end.
 type rawReader struct{ *partReader }
 
 func (r rawReader) Read(b []byte) (int, error) {

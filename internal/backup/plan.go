@@ -12,18 +12,18 @@ import (
 	"kvd/internal/backup/target"
 )
 
-// ErrNoPointInTime says that a backup does not hold the moment that was asked for.
+// ErrNoPointInTime says that a backup does not cover the requested point in time.
 var ErrNoPointInTime = errors.New("the backup does not hold that moment")
 
-// PointInTime is the moment that is wanted. The zero value is the newest one.
+// PointInTime selects what to restore. The zero value is the newest state.
 type PointInTime struct {
 	Revision   int64     // right after the entry that made it; 0: any
-	Time       time.Time // what the cluster had then; zero: any
-	Generation string    // in which it lies; "": the newest that has it
+	Time       time.Time // the state at that time; zero: any
+	Generation string    // "": the newest that covers it
 	Index      uint64    // with Generation: right after that entry; 0: any
 }
 
-// ParsePointInTime reads a time (RFC 3339), or a moment as Goal.String writes it.
+// ParsePointInTime parses a time (RFC 3339), or GENERATION/INDEX.
 func ParsePointInTime(text string) (PointInTime, error) {
 	if generation, index, ok := strings.Cut(text, "/"); ok {
 		n, err := strconv.ParseUint(index, 10, 64)
@@ -38,7 +38,7 @@ func ParsePointInTime(text string) (PointInTime, error) {
 	return PointInTime{Time: at}, nil
 }
 
-// String returns the moment as ParseGoal reads it, or in words.
+// String returns what ParsePointInTime parses, or a description.
 func (g PointInTime) String() string {
 	switch {
 	case g.Index != 0:
@@ -51,7 +51,7 @@ func (g PointInTime) String() string {
 	return "the newest moment"
 }
 
-// Plan is how a moment is had: by a snapshot and the log behind it.
+// Plan is the snapshot and the log parts that restore a point in time.
 type Plan struct {
 	Snapshot Part
 	Logs     []Part
@@ -64,8 +64,8 @@ type Plan struct {
 // maxListings is how often a generation is listed for one plan, while the leader changes it.
 const maxListings = 4
 
-// Plan chooses the parts that lead to a moment. The newest generation that has it counts, as
-// the cluster went on from there.
+// Plan chooses the parts for a point in time. The newest generation that covers it wins, as the cluster continued
+// from there.
 func (h *History) Plan(ctx context.Context, goal PointInTime) (*Plan, error) {
 	if goal.Generation == "" {
 		if err := h.checkOverlaps(ctx, goal); err != nil {
@@ -102,8 +102,8 @@ func (h *History) Plan(ctx context.Context, goal PointInTime) (*Plan, error) {
 		oldest.From.Format(time.RFC3339Nano), oldest.FromRevision, newest.To.Format(time.RFC3339Nano), newest.ToRevision)
 }
 
-// planListed is planIn with a new listing whenever a part is missing: a listing may be older than a merge,
-// or have seen half of one.
+// planListed is planIn with a new listing whenever a part is missing: a listing may predate a merge, or overlap
+// with one.
 func (h *History) planListed(ctx context.Context, g *Generation, goal PointInTime) (*Plan, error) {
 	for listings := 1; ; listings++ {
 		p, err := h.planIn(ctx, g, goal)
@@ -116,12 +116,12 @@ func (h *History) planListed(ctx context.Context, g *Generation, goal PointInTim
 	}
 }
 
-// planIn returns the plan within a generation; nil if that does not have the moment.
+// planIn returns the plan within a generation; nil if that does not cover the goal.
 func (h *History) planIn(ctx context.Context, g *Generation, goal PointInTime) (_ *Plan, err error) {
 	if len(g.Snapshots) > 0 && (goal.Index == 0 || g.Name == goal.Generation) {
 		err = h.dropStrays(ctx, g)
 	}
-	if err != nil || len(g.Snapshots) == 0 { // its first snapshot was never sent whole
+	if err != nil || len(g.Snapshots) == 0 { // its first upload never finished
 		return nil, err
 	}
 	end, _ := g.newest()
@@ -156,8 +156,7 @@ func (p *Plan) Span() Span {
 	return span
 }
 
-// snapshotOf returns the newest snapshot of a generation that is not beyond the plan's moment; false if
-// there is none.
+// snapshotOf returns the newest snapshot of a generation that is not after the plan's end; false if there is none.
 func (p *Plan) snapshotOf(g *Generation) (newest Part, ok bool) {
 	for _, s := range g.Snapshots {
 		// One that has the revision may be later than the entry that made it: it is the last resort.
@@ -170,12 +169,12 @@ func (p *Plan) snapshotOf(g *Generation) (newest Part, ok bool) {
 
 // entryAt returns the entry that was the newest at a time; 0 if that was before the first snapshot.
 func (h *History) entryAt(ctx context.Context, g *Generation, at time.Time) (uint64, error) {
-	moment, head, err := h.timestampAt(ctx, g, at)
-	if err != nil || moment.Index == 0 {
+	before, hdr, err := h.timestampAt(ctx, g, at)
+	if err != nil || before.Index == 0 {
 		return 0, err
 	}
-	if gap := g.gapAfter(moment.Index, at); gap != nil {
+	if gap := g.gapAfter(before.Index, at); gap != nil {
 		return 0, gap
 	}
-	return moment.Index, h.checkKnown(ctx, g, at, moment, head.Term)
+	return before.Index, h.checkKnown(ctx, g, at, before, hdr.Term)
 }

@@ -35,7 +35,7 @@ func (p planner) snapshot(generation string, index uint64, revision int64, at ti
 	p.add(part, header{Term: 1, StateOptions: &stateOptions{}})
 }
 
-// add adds a part that has a true head, and nothing in it.
+// add adds a part that has a true header, and nothing in it.
 func (p planner) add(part Part, h header) {
 	p.t.Helper()
 	h.Cluster, h.Name = cluster.String(), part.name()
@@ -43,7 +43,7 @@ func (p planner) add(part Part, h header) {
 	testkit.Must(p.t, p.at.Create(p.t.Context(), part.name(), bytes.NewReader(body), int64(len(body))))
 }
 
-// log adds a part that ends with the last of the moments.
+// log adds a part that ends with the last of the points in time.
 func (p planner) log(generation string, first uint64, moments ...Timestamp) {
 	p.t.Helper()
 	s := testShipper(p.at, generation)
@@ -63,7 +63,7 @@ func (p planner) plan(goal PointInTime) (*Plan, error) {
 	return testkit.Value(List(p.t.Context(), p.at, nil))(p.t).Plan(p.t.Context(), goal)
 }
 
-func TestAMomentIsFoundWhateverTheClocksDid(t *testing.T) {
+func TestAPointInTimeIsFoundWhateverTheClocksDid(t *testing.T) {
 	const one, two = "000001-00000000", "000002-00000000"
 	p := newPlanner(t)
 	p.snapshot(one, 10, 5, minute(0))
@@ -127,7 +127,7 @@ func TestATimeBeforeTheFirstSnapshotIsFound(t *testing.T) {
 	p.log(one, 5, Timestamp{Time: minute(28), Index: 9, Revision: 4}) // no snapshot leads there
 	p.snapshot(one, 10, 5, minute(30))
 	p.log(one, 10, Timestamp{Time: minute(31), Index: 12, Revision: 6})
-	p.log(one, 13, Timestamp{Time: minute(1), Index: 15, Revision: 7}, Timestamp{Time: minute(2), Index: 18, Revision: 9}) // the clock was turned back
+	p.log(one, 13, Timestamp{Time: minute(1), Index: 15, Revision: 7}, Timestamp{Time: minute(2), Index: 18, Revision: 9}) // the clock was set back
 	p.log(one, 19, Timestamp{Time: minute(33), Index: 20, Revision: 10})
 	for at, index := range map[int]uint64{1: 15, 2: 18, 29: 18, 31: 18, 33: 20} {
 		if got, err := p.plan(PointInTime{Time: minute(at)}); err != nil || got.Index != index {
@@ -139,8 +139,8 @@ func TestATimeBeforeTheFirstSnapshotIsFound(t *testing.T) {
 	}
 }
 
-// TestATimeThatNobodyNotedIsRefusedWithBothMoments: the leader died with the notes of its last seconds.
-func TestATimeThatNobodyNotedIsRefusedWithBothMoments(t *testing.T) {
+// TestATimeBetweenDistantTimestampsIsRefused: the leader died with the notes of its last seconds.
+func TestATimeBetweenDistantTimestampsIsRefused(t *testing.T) {
 	const one = "000001-00000000"
 	second := func(n int) time.Time { return minute(1).Add(time.Duration(n) * time.Second) }
 	for name, c := range map[string]struct {

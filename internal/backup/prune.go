@@ -10,10 +10,9 @@ import (
 )
 
 const (
-	// maxRemoved is how many parts a removal takes at most: as much as ten hours bring. What
-	// is left is for the next.
+	// maxRemoved bounds one removal, to the parts of ten hours. The rest is left for the next.
 	maxRemoved = 8000
-	// leftoverAge is how old something half written has to be before it is removed.
+	// leftoverAge is the age at which an incomplete upload is removed.
 	leftoverAge = 24 * time.Hour
 )
 
@@ -65,8 +64,8 @@ func (p *pruner) collect() {
 	p.denied = denied
 }
 
-// removeExpired removes what a rule does not keep. Each step leaves a whole backup, so it may end
-// anywhere; another member that does the same at the same time does no harm.
+// removeExpired removes what a rule does not keep. Each step leaves a consistent backup, so it may be interrupted,
+// or run on two members at once.
 func removeExpired(ctx context.Context, at archive, rule Retention) (parts int, err error) {
 	if rule.All <= 0 {
 		return 0, nil // without listing what only grows

@@ -11,8 +11,8 @@ import (
 	"kvd/internal/testkit"
 )
 
-// lay writes parts that have a true head, and nothing else.
-func lay(t *testing.T, at archive, parts ...Part) {
+// writeEmptyParts writes parts that have a true header, and nothing else.
+func writeEmptyParts(t *testing.T, at archive, parts ...Part) {
 	t.Helper()
 	encoder := newEncoder()
 	for _, p := range parts {
@@ -21,17 +21,17 @@ func lay(t *testing.T, at archive, parts ...Part) {
 	}
 }
 
-// layDays writes a generation with a snapshot for each of some days.
-func layDays(t *testing.T, at target.Target, days int) {
+// writeDailySnapshots writes a generation with a snapshot for each of some days.
+func writeDailySnapshots(t *testing.T, at target.Target, days int) {
 	for day := range days {
 		index := uint64(day + 1)
-		lay(t, archive{Target: at, cluster: cluster.String()}, Part{Generation: generationName(1, 0), Kind: snapshotPart, First: index, Last: index, Revision: 1, Time: hour(24 * day)})
+		writeEmptyParts(t, archive{Target: at, cluster: cluster.String()}, Part{Generation: generationName(1, 0), Kind: snapshotPart, First: index, Last: index, Revision: 1, Time: hour(24 * day)})
 	}
 }
 
-// Who may add files has no key, and so makes no head that counts.
+// Who may add files has no key, and so makes no header that counts.
 func TestAddedFilesRemoveNothing(t *testing.T) {
-	g := run(1, 0, 24*5, days(0, 5, 1)...)
+	g := hourlyGeneration(1, 0, 24*5, days(0, 5, 1)...)
 	each := func(count int, part func(i int) Part) (all []Part) {
 		for i := range count {
 			all = append(all, part(i))
@@ -54,8 +54,8 @@ func TestAddedFilesRemoveNothing(t *testing.T) {
 			dir, rule := t.TempDir(), Retention{All: 2, Daily: 30}
 			to := dirTarget(t, dir)
 			at := archive{Target: to, cluster: cluster.String(), keys: Keys{testKey(1)}}
-			lay(t, at, slices.Concat(g.Snapshots, g.Logs)...)
-			lay(t, archive{Target: to, cluster: at.cluster}, added...)
+			writeEmptyParts(t, at, slices.Concat(g.Snapshots, g.Logs)...)
+			writeEmptyParts(t, archive{Target: to, cluster: at.cluster}, added...)
 			testkit.Must(t, os.Truncate(path(dir, added[0]), 0))
 			if len(added) == 1 {
 				testkit.Must(t, os.WriteFile(path(dir, added[0]), make([]byte, 1000), 0o600))
@@ -72,7 +72,7 @@ func TestAddedFilesRemoveNothing(t *testing.T) {
 }
 
 func TestPartsOfAnEarlierKeyGetOld(t *testing.T) {
-	all := []Generation{run(2, 24*3, 24*10, days(3, 10, 0)...), run(1, 0, 24*3, days(0, 3, 0)...)}
+	all := []Generation{hourlyGeneration(2, 24*3, 24*10, days(3, 10, 0)...), hourlyGeneration(1, 0, 24*3, days(0, 3, 0)...)}
 	asked := 0
 	left := without(all, Retention{All: 2, Daily: 5}.expired(all, func(p Part) bool {
 		asked++

@@ -11,9 +11,9 @@ import (
 	"kvd/internal/state"
 )
 
-// Reader reads the keys of a backup as of any moment. It holds one snapshot with the log as far as it was
-// needed: a moment within that costs nothing, a later one the entries since. Its file has no name once it
-// is open, so it goes with the process. A Reader is for one goroutine.
+// Reader reads the keys of a backup at any point in time. It holds one snapshot with the log as far as it was
+// needed: an earlier point is free, a later one costs the entries since. Its file is unlinked once it is open, so
+// it goes with the process. A Reader is not safe for concurrent use.
 type Reader struct {
 	Progress Progress
 
@@ -26,7 +26,7 @@ type Reader struct {
 // NewReader returns a reader that makes its database in a directory.
 func NewReader(h *History, dir string) *Reader { return &Reader{history: h, dir: dir} }
 
-// Use has the reader go on with a newer listing of the same backup.
+// Use switches to a newer listing of the same backup.
 func (r *Reader) Use(h *History) { r.history = h }
 
 // Holds reports whether the reader has a database.
@@ -41,7 +41,7 @@ func (r *Reader) Close() error {
 	return held.close()
 }
 
-// At returns the keys of a moment. They can be read until the next call of a method of the reader.
+// At returns the keys at a point in time. They are valid until the next call of a method.
 func (r *Reader) At(ctx context.Context, goal PointInTime) (*Database, error) {
 	p, err := r.history.Plan(ctx, goal)
 	if err != nil {
@@ -61,8 +61,8 @@ func (r *Reader) At(ctx context.Context, goal PointInTime) (*Database, error) {
 	return &Database{At: PointInTime{Generation: p.Snapshot.Generation, Index: index}, Revision: revision, Cluster: cluster, view: view, past: r.replay.past}, nil
 }
 
-// logTo returns where the reader's database ends, and the log from there to the moment of a plan; false if
-// there is none, or if the plan itself has less to fetch.
+// logTo returns where the reader's database ends, and the log from there to the end of a plan; false if there is
+// none, or if the plan itself has less to fetch.
 func (r *Reader) logTo(p *Plan) (held Part, logs []Part, ok bool) {
 	if r.replay == nil || r.snapshot.Generation != p.Snapshot.Generation || r.snapshot.Last > p.Snapshot.Last {
 		return held, nil, false
@@ -79,7 +79,7 @@ func (r *Reader) logTo(p *Plan) (held Part, logs []Part, ok bool) {
 	return held, logs, err == nil && size(logs) <= p.Snapshot.Size+size(p.Logs)
 }
 
-// catchUp applies the log of a plan behind what the reader holds.
+// catchUp applies the log of a plan after what the reader holds.
 func (r *Reader) catchUp(ctx context.Context, p *Plan, held Part) error {
 	if held.Last >= p.Index || p.Revision != 0 && held.Revision >= p.Revision {
 		return nil
@@ -110,8 +110,8 @@ func (r *Reader) rebuild(ctx context.Context, p *Plan, observe observer) (err er
 	return nil
 }
 
-// past is what it takes to read the moments that a replay has passed. The rows are all there, as a replay
-// never removes what a compaction has made unreachable.
+// past is what it takes to read the states that a replay has passed. All rows are still there, as a replay never
+// removes compacted ones.
 type past struct {
 	first     uint64          // the entry of the snapshot
 	revisions []int64         // as of that entry and each since, but for the last

@@ -16,12 +16,12 @@ import (
 	"kvd/internal/testkit"
 )
 
-// TestAReaderAnswersForEveryMomentWithOneDatabase, back and forth, and across compactions.
-func TestAReaderAnswersForEveryMomentWithOneDatabase(t *testing.T) {
+// TestAReaderAnswersForEveryPointInTimeWithOneDatabase, back and forth, and across compactions.
+func TestAReaderAnswersForEveryPointInTimeWithOneDatabase(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		random := rand.New(rand.NewPCG(testkit.Seed(t), 1))
-		dir, n := t.TempDir(), newHome(t).start(t)
-		o := quick()
+		dir, n := t.TempDir(), newDataDir(t).start(t)
+		o := fastOptions()
 		o.SnapshotBytes = 1 << 30
 		stop := n.send(dir, o)
 		all := &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}
@@ -84,8 +84,8 @@ func TestAReaderAnswersForEveryMomentWithOneDatabase(t *testing.T) {
 
 func TestAReaderTakesTheLogPastANewerSnapshotIfThatIsLess(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		dir, n := t.TempDir(), newHome(t).start(t)
-		stop := n.send(dir, quick())
+		dir, n := t.TempDir(), newDataDir(t).start(t)
+		stop := n.send(dir, fastOptions())
 		eventually(t, "there are snapshots", func() bool {
 			n.put("key", fmt.Sprint(n.View().Keys.Revision()+1))
 			return snapshots(dir) > 2

@@ -17,16 +17,15 @@ import (
 	"kvd/internal/store"
 )
 
-// Rebuilt is what a database holds that was made out of a backup.
+// Rebuilt describes a restored database.
 type Rebuilt struct {
 	At       PointInTime // exactly; for the other members of a new cluster
 	Revision int64
-	Entries  uint64 // that were applied behind the snapshot
+	Entries  uint64 // that were applied after the snapshot
 }
 
-// Rebuild makes a database of the moment in a file at path, which must not exist. Progress is
-// told what is done, and how far; it may be nil. What an error leaves there is for the caller
-// to remove.
+// Rebuild restores the plan's database to path, which must not exist. After an error the caller removes what is
+// there.
 func (p *Plan) Rebuild(ctx context.Context, path string, progress Progress) (made Rebuilt, err error) {
 	r, err := p.load(ctx, path, progress)
 	if err != nil {
@@ -36,7 +35,7 @@ func (p *Plan) Rebuild(ctx context.Context, path string, progress Progress) (mad
 	return p.advance(ctx, r, p.Snapshot, progress, nil)
 }
 
-// observer hears of an entry's changes, and when it was applied at the latest.
+// observer receives an entry's events, and the latest time at which it can have been applied.
 type observer func(index uint64, at time.Time, events []*mvcc.Event)
 
 // load writes the snapshot's database to path, and opens it.
@@ -71,15 +70,14 @@ func (p *Plan) advance(ctx context.Context, r *replay, from Part, progress Progr
 	return made, nil
 }
 
-// applyLogs applies the parts of the log. In place of one that is damaged or was removed it takes others,
-// if they have the same entries.
+// applyLogs applies the log parts. One that is damaged or was removed is replaced by others with the same entries.
 func (p *Plan) applyLogs(ctx context.Context, r *replay, before Part, progress Progress, observe observer) error {
 	reader, err := newLogReader(p.history.at)
 	if err != nil {
 		return err
 	}
 	ctx, stop := context.WithCancel(ctx)
-	var next chan readLog // on its way, while the part before is applied
+	var next chan readLog // prefetched while the part before is applied
 	defer func() {
 		stop()
 		if next != nil {
@@ -176,8 +174,8 @@ func (p *Plan) fetch(ctx context.Context, path string, progress Progress) (_ sta
 	return *part.header.StateOptions, nil
 }
 
-// countingReader tells how much was read, and keeps the error that ended it: a decoder makes
-// another one of that.
+// countingReader reports how much was read, and stops when its context ends, which a file would ignore. It keeps
+// the error that ended it, which a decoder would replace.
 type countingReader struct {
 	ctx    context.Context
 	from   io.Reader

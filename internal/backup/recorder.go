@@ -18,27 +18,26 @@ import (
 	"kvd/internal/wal"
 )
 
-// Recorder backs up a cluster whose log is out of reach: with a database that a member has given
-// away, and the events since. It makes entries of the events, which change the keys alike. It is
-// for one goroutine.
+// Recorder backs up a cluster whose log is out of reach, such as one of etcd, from a snapshot and the watch events
+// since. It synthesizes entries that change the keys in the same way. It is not safe for concurrent use.
 type Recorder struct {
 	*shipper
 	session      *session
-	header       *pb.RequestHeader // of a user who may do everything
-	leases       map[int64]bool    // that the entries so far know
-	lastRevision int64             // revision of the newest entry
+	header       *pb.RequestHeader // of root
+	leases       map[int64]bool    // granted by the snapshot or the entries so far
+	lastRevision int64             // of the newest entry
 
-	compacted int64 // up to here the past is gone
+	compacted int64 // the compacted revision
 	users     users
 }
 
-// users tells states of users and roles apart.
+// users identifies a state of users and roles.
 type users struct {
 	enabled  bool
 	revision uint64
 }
 
-// NewRecorder makes the target that a URL names the cluster's.
+// NewRecorder claims the target at a URL for a cluster.
 func NewRecorder(ctx context.Context, url, cluster string, o Options, log *slog.Logger) (*Recorder, error) {
 	o.complete()
 	d, err := newDestination(url, cluster, o, newMetrics(nil, false), log)
@@ -49,8 +48,8 @@ func NewRecorder(ctx context.Context, url, cluster string, o Options, log *slog.
 	return &Recorder{shipper: s.shipper, session: s}, d.claim(ctx)
 }
 
-// Begin begins a generation with the database at path, and returns the revision that it has.
-// Events behind that are to follow. A recorder has one generation.
+// Begin starts the recorder's only generation with the database at path, and returns its revision. The events
+// after that must follow.
 func (r *Recorder) Begin(ctx context.Context, path string) (revision int64, err error) {
 	all, err := generationsAt(ctx, r.at)
 	if err != nil {
@@ -87,8 +86,8 @@ func (r *Recorder) Begin(ctx context.Context, path string) (revision int64, err 
 	return p.Revision, r.initFrom(known.machine.View())
 }
 
-// initFrom begins with what the cluster had. Whatever an alarm refused then, the events that come
-// were allowed.
+// initFrom takes the initial state from the snapshot. It clears the alarms, which must not refuse events that did
+// happen.
 func (r *Recorder) initFrom(view *state.View) error {
 	r.header, r.leases = nil, map[int64]bool{}
 	r.compacted, r.users = view.Keys.Compacted(), users{view.Users.Enabled(), view.Users.Revision()}
@@ -108,7 +107,7 @@ func (r *Recorder) initFrom(view *state.View) error {
 	return nil
 }
 
-// append makes the next entry. It makes a revision, unless that is 0.
+// append synthesizes the next entry, which makes a revision unless that is 0.
 func (r *Recorder) append(revision int64, request *state.Request) error {
 	header := &pb.RequestHeader{ID: uint64(revision)}
 	if r.header != nil {
@@ -132,8 +131,7 @@ func encodeEntry(e *raftpb.Entry) wal.Encoded {
 	return wal.Encoded{Index: e.GetIndex(), Term: e.GetTerm(), Bytes: entries.Append(nil, e)}
 }
 
-// Add takes the events of one revision. TTL returns for how long a lease was granted; it is
-// asked for leases that are new.
+// Add adds the events of one revision. ttl is called for the granted TTL of each new lease.
 func (r *Recorder) Add(revision int64, events []*mvccpb.Event, ttl func(lease int64) int64) error {
 	if revision <= r.lastRevision {
 		return nil
@@ -161,11 +159,10 @@ func (r *Recorder) Add(revision int64, events []*mvccpb.Event, ttl func(lease in
 	return r.append(revision, &state.Request{Txn: txn})
 }
 
-// Compacted returns the revision up to which the past is gone; less than 1 if all of it is there.
+// Compacted returns the compacted revision; less than 1 if there is none.
 func (r *Recorder) Compacted() int64 { return r.compacted }
 
-// Compact takes notice that the cluster has compacted its past. What it has not heard of yet it leaves
-// for the next time.
+// Compact records a compaction. One beyond the events so far is ignored, and has to be repeated.
 func (r *Recorder) Compact(revision int64) error {
 	if revision <= r.compacted || revision > r.lastRevision {
 		return nil
@@ -182,8 +179,7 @@ func (r *Recorder) HasUsers(enabled bool, revision uint64) bool {
 // Waiting returns how many bytes of entries wait in memory.
 func (r *Recorder) Waiting() int { return sizeOf(r.unsent) }
 
-// Flush sends what waits. The cluster had nothing newer at that time. What could not be sent
-// waits on.
+// Flush sends the pending entries, which were all that the cluster had at a time. What fails stays pending.
 func (r *Recorder) Flush(ctx context.Context, at time.Time) error {
 	if n := len(r.timestamps); len(r.unsent) > 0 && (n == 0 || r.timestamps[n-1].Index < r.newest()) {
 		r.addTimestamp(Timestamp{Time: millisecond(at), Index: r.newest(), Revision: r.lastRevision})
@@ -200,9 +196,8 @@ func (r *Recorder) Flush(ctx context.Context, at time.Time) error {
 	return r.heartbeat(ctx, at, r.lastRevision)
 }
 
-// Maintain audits the target and removes old parts now and then, beside the caller's work. It reports
-// whether another Recorder should begin a generation: the target has lost parts, or a restore would have
-// much to apply.
+// Maintain runs audits and retention in the background. It reports whether another Recorder should start a
+// generation, as the target has lost parts or a snapshot is due.
 func (r *Recorder) Maintain(ctx context.Context) (anew bool) {
 	if reason := r.session.maintainAudits(ctx); reason != "" && !r.session.uploader.wanted {
 		r.log.Warn("the backup begins anew with a snapshot", "reason", reason)
@@ -212,5 +207,5 @@ func (r *Recorder) Maintain(ctx context.Context) (anew bool) {
 	return r.session.snapshotDue(time.Now())
 }
 
-// Close ends the recorder.
+// Close cancels the background tasks.
 func (r *Recorder) Close() error { return r.session.close() }

@@ -26,7 +26,7 @@ func redact(encoded []byte) []byte {
 	}
 	var request state.Request
 	if proto.Unmarshal(e.GetData(), &request) != nil || request.Authenticate == nil {
-		return encoded // no member has taken it for a login
+		return encoded // members did not apply it as a login either
 	}
 	request.Authenticate = &pb.InternalAuthenticateRequest{Name: request.Authenticate.GetName()}
 	data, err := proto.Marshal(&request)

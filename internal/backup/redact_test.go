@@ -27,7 +27,7 @@ func (n *node) login(number byte) (secrets [][]byte) {
 	return [][]byte{key.Secret[:], []byte(r.SimpleToken)}
 }
 
-// contentOf returns what all snapshots and parts of the log hold, uncompressed.
+// contentOf returns what all snapshots and log parts hold, uncompressed.
 func contentOf(t *testing.T, h *History) (all []byte) {
 	for _, p := range slices.Concat(h.Generations[0].Snapshots, h.Generations[0].Logs) {
 		part := testkit.Value(h.at.openPart(t.Context(), p))(t)
@@ -42,7 +42,7 @@ func contentOf(t *testing.T, h *History) (all []byte) {
 
 func TestNoTokenAndNoKeyLeavesTheCluster(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		dir, n := t.TempDir(), newSlowHome(t).start(t)
+		dir, n := t.TempDir(), newRealisticDataDir(t).start(t)
 		n.put("key", "a value that is found")
 		n.do(&state.Request{AuthUserAdd: &pb.AuthUserAddRequest{Name: "root", HashedPassword: "aGFzaA=="}})
 		n.do(&state.Request{AuthUserGrantRole: &pb.AuthUserGrantRoleRequest{User: "root", Role: "root"}})
@@ -50,17 +50,17 @@ func TestNoTokenAndNoKeyLeavesTheCluster(t *testing.T) {
 		var secrets [][]byte
 		for number := range byte(3) { // the first key is left in a free page alone
 			secrets = append(secrets, n.login(number)...)
-			pass(time.Second)
+			advance(time.Second)
 		}
 		o := Options{MergeFrom: 2, MergeInterval: 8 * time.Second, Verify: verifyIn(t)}
-		w := n.watch(dir, nil, o)
+		w := n.backUp(dir, nil, o)
 		for number := range byte(4) {
-			pass(5 * time.Second)
+			advance(5 * time.Second)
 			secrets = append(secrets, n.login(3+number)...)
 		}
 		w.stop()
-		n.watch(dir, nil, o) // behind a login, which it sends again as the cluster is idle
-		pass(10 * time.Second)
+		n.backUp(dir, nil, o) // after a login, which it sends again as the cluster is idle
+		advance(10 * time.Second)
 
 		there := history(t, dir)
 		if g := there.Generations[0]; len(there.Generations) != 1 || len(g.Verifications) == 0 || len(g.redundant(anyPart)) == 0 {

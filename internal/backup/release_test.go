@@ -18,7 +18,7 @@ func TestABackupOf140IsRestoredAndResumed(t *testing.T) {
 	for name, keys := range map[string]Keys{"plain": nil, "encrypted": {testKey(1)}} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				h := &home{dir: t.TempDir(), segmentBytes: 64 << 10, keepSegments: -1}
+				h := &dataDir{dir: t.TempDir(), segmentBytes: 64 << 10, keepSegments: -1}
 				testkit.Must(t, os.CopyFS(h.dir, os.DirFS(filepath.Join("testdata", "1.4.0", name))))
 				testkit.Must(t, os.Mkdir(filepath.Join(h.dir, "snap"), 0o700))
 				dir := filepath.Join(h.dir, "backup")
@@ -36,7 +36,7 @@ func TestABackupOf140IsRestoredAndResumed(t *testing.T) {
 				}
 				check("first", "second")
 
-				n, o := h.start(t), quick()
+				n, o := h.start(t), fastOptions()
 				o.Keys, o.SnapshotInterval = keys, 1<<62 // the old snapshot has to lead there
 				n.do(&state.Request{
 					Header: &pb.RequestHeader{Username: "root", AuthRevision: n.View().Users.Revision()},

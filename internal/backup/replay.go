@@ -32,10 +32,10 @@ type replay struct {
 	bytes       int                                      // of them
 	uncollected int                                      // about how many bytes of rows the machine still has
 	writing     *commit                                  // nil: none
-	observe     func(index uint64, events []*mvcc.Event) // nil: nobody does
-	past        *past                                    // nil: earlier moments are not wanted
+	observe     func(index uint64, events []*mvcc.Event) // nil: none
+	past        *past                                    // nil: earlier states are not kept
 
-	recorded bool // see machine.Recorded
+	recorded bool // see stateOptions.Recorded
 }
 
 // commit is one that is under way.

@@ -15,14 +15,13 @@ import (
 // errNotLeading says that another member has become the leader meanwhile.
 var errNotLeading = errors.New("this member does not lead any more")
 
-// resume goes on behind the last entry of a generation. If that cannot be, it returns the
-// reason.
+// resume continues after the last entry of a generation, or returns why it cannot.
 func (s *session) resume(ctx context.Context, g *Generation) (reason string, err error) {
 	if err := g.list(ctx, s.at); err != nil {
 		return "", err
 	}
-	// Everything at the target was applied before it was listed. A leader that has been
-	// confirmed since has it, too, unless the cluster was turned back.
+	// Everything at the target was applied before it was listed. A leader that is confirmed afterwards has it too,
+	// unless the cluster was rolled back.
 	if err := s.member.barrier(ctx); err != nil {
 		return "", err
 	}
@@ -48,7 +47,7 @@ func (s *session) resume(ctx context.Context, g *Generation) (reason string, err
 	return "", s.loadGeneration(ctx, g, newest)
 }
 
-// logEnd returns the part with which the log of a generation ends: its first snapshot, if there is none behind that.
+// logEnd returns the part with which the log of a generation ends: its first snapshot, if there is none after that.
 func (g *Generation) logEnd() (end Part) {
 	if len(g.Snapshots) > 0 {
 		end = g.Snapshots[0]
@@ -61,7 +60,7 @@ func (g *Generation) logEnd() (end Part) {
 	return end
 }
 
-// tryContinueAfter begins to read the log behind a part. If that cannot be, it returns the reason and
+// tryContinueAfter is continueAfter for a listed part. If the log cannot continue there, it returns the reason and
 // changes nothing.
 func (s *shipper) tryContinueAfter(ctx context.Context, p Part, view *state.View) (reason string, err error) {
 	h, err := s.at.readHeader(ctx, p)
@@ -89,10 +88,10 @@ func (s *shipper) tryContinueAfter(ctx context.Context, p Part, view *state.View
 // errDiverged says that a part is not of this member's history.
 var errDiverged = errors.New("it is another entry")
 
-// tailAfter returns a reader of the log behind a part, and the entry with which the part ends. The
+// tailAfter returns a reader of the log after a part, and the entry with which the part ends. The
 // view must have that.
 func (d *destination) tailAfter(p Part, h header, view *state.View) (*wal.Tail, wal.Encoded, error) {
-	key, _ := d.at.keys.of(p, h.Encryption) // a head with a digest was read, so its key is known
+	key, _ := d.at.keys.of(p, h.Encryption) // a header with a digest was read, so its key is known
 	tail := d.member.Log.Tail(p.Last)
 	first, err := tail.Next(view.Applied, view.Term, 1)
 	switch {
@@ -107,7 +106,7 @@ func (d *destination) tailAfter(p Part, h header, view *state.View) (*wal.Tail, 
 	return nil, wal.Encoded{}, errors.Join(err, tail.Close())
 }
 
-// loadGeneration finds out what the generation that goes on can restore, and whether that was proven.
+// loadGeneration finds the newest snapshot and verification of a resumed generation, and checks it for losses.
 func (s *session) loadGeneration(ctx context.Context, g *Generation, newest Part) error {
 	snapshot, _, ok, err := s.at.newestAuthentic(ctx, g.Snapshots)
 	if err != nil {

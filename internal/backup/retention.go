@@ -10,15 +10,13 @@ import (
 // those instead of asking a clock keeps the backups of a cluster that was off for a year,
 // and of one whose clock jumps.
 type Retention struct {
-	All   int // days before the newest of which every moment is kept; 0: nothing is ever removed
+	All   int // days before the newest that are kept completely; 0: nothing is ever removed
 	Daily int // days before the newest of which the last snapshot is kept
 }
 
-// expired returns what may be removed, in an order that leaves every moment whole that is still
-// there, wherever the removal is cut off: parts of the log from the newest to the oldest, then
-// snapshots from the oldest on. Of the newest generation that can be restored at least the
-// newest day stays. Only a part that is authentic makes others old or takes their place; one that is
-// not gets old like any other.
+// expired returns what may be removed, in an order that keeps the rest restorable wherever the removal stops: log
+// parts from the newest to the oldest, then snapshots from the oldest on. At least the newest day of the newest
+// restorable generation stays. Only authentic parts age or replace others; the rest expires like any part.
 func (r Retention) expired(generations []Generation, authentic func(Part) bool) []Part {
 	if r.All <= 0 {
 		return nil
@@ -29,7 +27,7 @@ func (r Retention) expired(generations []Generation, authentic func(Part) bool) 
 	for i := range generations {
 		g := &generations[i]
 		if len(g.Snapshots) == 0 {
-			if i > 0 { // nobody will send one any more, and without one its log is of no use
+			if i > 0 { // it will get no snapshot, without which its log is useless
 				logs = append(logs, g.Logs...)
 			}
 			continue
@@ -69,8 +67,8 @@ func (r Retention) expiredLogs(g *Generation, ages map[string]int, base uint64, 
 	return old
 }
 
-// base returns the snapshot that leads to every moment which is kept; one beyond all entries if the
-// generation has no such moment.
+// base returns the snapshot from which the generation is kept completely; one beyond all entries if it has no such
+// day.
 func (r Retention) base(g *Generation, ages map[string]int, authentic func(Part) bool) Part {
 	first := uint64(math.MaxUint64)
 	for _, p := range slices.Concat(g.Snapshots, g.Logs) {
@@ -94,10 +92,10 @@ func (r Retention) base(g *Generation, ages map[string]int, authentic func(Part)
 // day returns the day on which a part was sent.
 func (p Part) day() time.Time { return p.Time.UTC().Truncate(24 * time.Hour) }
 
-// maxChecksPerDay is how many parts of a day are asked whether they are authentic.
+// maxChecksPerDay bounds the search for an authentic part of a day.
 const maxChecksPerDay = 8
 
-// calendar has the days of all parts that are newer than those it is asked for next.
+// calendar counts the days with authentic parts, from the newest generation back.
 type calendar struct {
 	authentic func(Part) bool
 	counted   map[time.Time]bool

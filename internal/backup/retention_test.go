@@ -18,9 +18,9 @@ import (
 // hour returns a time so many hours after the first.
 func hour(n int) time.Time { return time.Date(2026, 12, 1, n, 0, 0, 0, time.UTC) }
 
-// run returns a generation that was sent to each hour, 10 entries at a time, with a snapshot at
+// hourlyGeneration returns a generation that was sent to each hour, 10 entries at a time, with a snapshot at
 // some hours.
-func run(number int, from, to int, snapshots ...int) Generation {
+func hourlyGeneration(number int, from, to int, snapshots ...int) Generation {
 	g := Generation{Name: generationName(number, 0), number: number}
 	for h := from; h < to; h++ {
 		last := uint64(h-from+1) * 10
@@ -86,7 +86,7 @@ func restorable(generations []Generation) (snapshots, logs []time.Time) {
 func TestAllOfTwoDaysIsKeptAndOneSnapshotOfThirtyMore(t *testing.T) {
 	rule := Retention{All: 2, Daily: 30}
 	// 50 days with two snapshots each; the newest hour is 12:00 of day 49.
-	all := []Generation{run(1, 0, 24*49+13, append(days(0, 50, 5), days(0, 49, 17)...)...)}
+	all := []Generation{hourlyGeneration(1, 0, 24*49+13, append(days(0, 50, 5), days(0, 49, 17)...)...)}
 	slices.SortFunc(all[0].Snapshots, func(a, b Part) int { return cmp.Compare(a.Last, b.Last) })
 	left := without(all, rule.expired(all, anyPart))
 	snapshots, logs := restorable(left)
@@ -129,7 +129,7 @@ func TestARemovalMayEndAnywhere(t *testing.T) {
 					snapshots = append(snapshots, h)
 				}
 			}
-			all = append([]Generation{run(number+1, at, to, snapshots...)}, all...)
+			all = append([]Generation{hourlyGeneration(number+1, at, to, snapshots...)}, all...)
 			at = to + random.IntN(100)
 		}
 		rule := Retention{All: 1 + random.IntN(2), Daily: random.IntN(6)}
@@ -164,7 +164,7 @@ func lacks(have, want []time.Time) (n int) {
 }
 
 func TestAClockThatJumpsRemovesNothingThatIsNew(t *testing.T) {
-	g := run(1, 0, 48, 0, 24)
+	g := hourlyGeneration(1, 0, 48, 0, 24)
 	for _, years := range []int{10, -10} {
 		jumped := g
 		jumped.Logs = slices.Clone(g.Logs)
@@ -180,8 +180,8 @@ func TestAClockThatJumpsRemovesNothingThatIsNew(t *testing.T) {
 // TestWhatCannotBeRestoredReplacesNothing: a target that has taken the log for months, and not one
 // snapshot, still has the last one that can be restored.
 func TestWhatCannotBeRestoredReplacesNothing(t *testing.T) {
-	old := run(1, 0, 30, 0)
-	newest := run(2, 40, 24*100)
+	old := hourlyGeneration(1, 0, 30, 0)
+	newest := hourlyGeneration(2, 40, 24*100)
 	if gone := (Retention{All: 2, Daily: 30}).expired([]Generation{newest, old}, anyPart); len(gone) > 0 {
 		t.Errorf("%d parts are removed, such as %v", len(gone), gone[0])
 	}
@@ -191,8 +191,8 @@ func TestWhatCannotBeRestoredReplacesNothing(t *testing.T) {
 func TestOldPartsLeaveATarget(t *testing.T) {
 	p := newPlanner(t)
 	at := archive{p.at, cluster.String(), nil}
-	for _, g := range []Generation{run(1, 0, 24*6, 2, 30, 60, 90, 120), run(2, 24*6, 24*9, 24*6, 24*7)} {
-		lay(t, at, slices.Concat(g.Snapshots, g.Logs)...)
+	for _, g := range []Generation{hourlyGeneration(1, 0, 24*6, 2, 30, 60, 90, 120), hourlyGeneration(2, 24*6, 24*9, 24*6, 24*7)} {
+		writeEmptyParts(t, at, slices.Concat(g.Snapshots, g.Logs)...)
 	}
 	parts, err := removeExpired(context.Background(), at, Retention{All: 1, Daily: 5})
 	testkit.Must(t, err)
@@ -211,7 +211,7 @@ func TestOldPartsLeaveATarget(t *testing.T) {
 	}
 }
 
-func TestARemovedMomentIsRefused(t *testing.T) {
+func TestARemovedPointInTimeIsRefused(t *testing.T) {
 	p := newPlanner(t)
 	const name = "000001-00000000"
 	p.snapshot(name, 10, 5, minute(0))
@@ -244,10 +244,10 @@ func TestASenderRemovesWhatIsOld(t *testing.T) {
 		dir := t.TempDir()
 		at := dirTarget(t, dir)
 		testkit.Must(t, testShipper(at, "").claim(t.Context()))
-		layDays(t, at, 6)
-		o := quick()
+		writeDailySnapshots(t, at, 6)
+		o := fastOptions()
 		o.Retention, o.RemovalInterval = Retention{All: 1, Daily: 3}, time.Millisecond
-		n := newHome(t).start(t)
+		n := newDataDir(t).start(t)
 		n.send(dir, o)
 		eventually(t, "three old snapshots are left", func() bool {
 			h := history(t, dir)

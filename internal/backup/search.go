@@ -9,7 +9,7 @@ import (
 	"kvd/internal/mvcc"
 )
 
-// Change names changes of keys, to find a moment by.
+// Change describes the changes of keys to search for.
 type Change struct {
 	Key     string
 	Prefix  bool // of all keys that begin with Key
@@ -62,13 +62,13 @@ type Match struct {
 // Candidates are what a search has found, the newest first.
 type Candidates struct {
 	All    []Match
-	Chosen int // the position of what is most likely meant
+	Chosen int // the index of the most likely one
 }
 
 // lookBack is how far a search goes back for a mass deletion when it has found ordinary ones.
 const lookBack = time.Hour
 
-// Before searches back from a moment for a change. It chooses the newest, and of the deletions under a
+// Before searches back from a point in time for a change. It chooses the newest, and of the deletions under a
 // prefix the newest mass deletion, if there is one.
 func (r *Reader) Before(ctx context.Context, c Change, until PointInTime) (found Candidates, err error) {
 	p, err := r.history.Plan(ctx, until)

@@ -24,12 +24,12 @@ func search(t *testing.T, dir, scratch string, c Change) (Match, error) {
 	return found.All[found.Chosen], nil
 }
 
-func TestTheMomentBeforeAChangeIsFound(t *testing.T) {
+func TestThePointBeforeAChangeIsFound(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()
-		n := newHome(t).start(t)
-		o := quick()
-		o.SnapshotBytes = 2000 // several: what is searched for lies behind one of the first
+		n := newDataDir(t).start(t)
+		o := fastOptions()
+		o.SnapshotBytes = 2000 // several: what is searched for lies after one of the first
 		stop := n.send(dir, o)
 		remove := func(key, end string) int64 {
 			before := n.View().Keys.Revision()

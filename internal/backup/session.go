@@ -94,7 +94,7 @@ func (s *session) maintainSnapshots(ctx context.Context) bool {
 }
 
 // snapshotDue reports whether the generation needs another snapshot: to keep the replay of a restore
-// short, and daily, as retention and the lifecycle rules of buckets remove by age.
+// short, and daily, as retention and the lifecycle buckets' lifecycle rules remove by age.
 func (s *session) snapshotDue(now time.Time) bool {
 	last := s.shipper.snapshot
 	return last.Size == 0 || s.uploader.wanted || s.shipper.logBytes >= max(last.Size, s.options.SnapshotBytes) ||

@@ -17,16 +17,16 @@ import (
 	"kvd/internal/testkit"
 )
 
-// TestAClusterThatWasTurnedBackBeginsAGeneration: the entries behind an old disk image have
+// TestAClusterThatWasRolledBackBeginsAGeneration: the entries after an old disk image have
 // the indexes, and here the terms, of entries that the backup has.
-func TestAClusterThatWasTurnedBackBeginsAGeneration(t *testing.T) {
+func TestAClusterThatWasRolledBackBeginsAGeneration(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		h, dir := newHome(t), t.TempDir()
+		h, dir := newDataDir(t), t.TempDir()
 		h.start(t).stop()
 		image := h.image(t)
 
 		n := h.start(t)
-		stop := n.send(dir, quick())
+		stop := n.send(dir, fastOptions())
 		for range 50 {
 			n.put("key", "of the first life")
 		}
@@ -38,7 +38,7 @@ func TestAClusterThatWasTurnedBackBeginsAGeneration(t *testing.T) {
 		for range 60 {
 			n.put("key", "of the second life")
 		}
-		stop = n.send(dir, quick())
+		stop = n.send(dir, fastOptions())
 		eventually(t, "the next generation has a snapshot", func() bool {
 			all := history(t, dir).Generations
 			return len(all) == 2 && len(all[0].Snapshots) > 0
@@ -57,17 +57,17 @@ func TestAClusterThatWasTurnedBackBeginsAGeneration(t *testing.T) {
 
 func TestALogThatWasPurgedBeginsAGeneration(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		h, dir := newHome(t), t.TempDir()
+		h, dir := newDataDir(t), t.TempDir()
 		h.segmentBytes, h.keepSegments = 4<<10, 1
 		n := h.start(t)
-		stop := n.send(dir, quick())
+		stop := n.send(dir, fastOptions())
 		stop()
 		for range 500 {
 			n.put("key", "while the target was away")
 		}
 		n.flush()
 		testkit.Must(t, n.log.Purge(1))
-		stop = n.send(dir, quick())
+		stop = n.send(dir, fastOptions())
 		eventually(t, "the next generation has a snapshot", func() bool {
 			all := history(t, dir).Generations
 			return len(all) == 2 && len(all[0].Snapshots) > 0
@@ -81,7 +81,7 @@ func TestALogThatWasPurgedBeginsAGeneration(t *testing.T) {
 func TestALogWhoseKeyIsGoneHoldsNothingUp(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		before, now := testKey(1), testKey(2)
-		n, dir, o := newHome(t).start(t), t.TempDir(), quick()
+		n, dir, o := newDataDir(t).start(t), t.TempDir(), fastOptions()
 		o.Keys = Keys{before}
 		stop := n.send(dir, o)
 		n.put("key", "value")
@@ -116,7 +116,7 @@ func TestAnotherClustersTargetIsRefused(t *testing.T) {
 }
 
 // Members that were never told of an address have one cluster ID.
-func TestATargetOfAnotherMachineIsRefused(t *testing.T) {
+func TestATargetOfAnotherHostIsRefused(t *testing.T) {
 	at := dirTarget(t, t.TempDir())
 	s := testShipper(at, "")
 	testkit.Must(t, s.claimFor(t.Context(), "one"))
@@ -136,9 +136,9 @@ func TestATargetOfAnotherMachineIsRefused(t *testing.T) {
 func TestTheBackupOfAnIdleClusterReachesToThePresent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()
-		n := newHome(t).start(t)
+		n := newDataDir(t).start(t)
 		n.put("key", "value")
-		o := quick()
+		o := fastOptions()
 		o.HeartbeatInterval = time.Millisecond
 		n.send(dir, o)
 		asked := time.Now()
@@ -153,10 +153,10 @@ func TestTheBackupOfAnIdleClusterReachesToThePresent(t *testing.T) {
 	})
 }
 
-// TestATargetThatWasAwayIsCaughtUp: no moment is missing, although the log would have been purged.
+// TestATargetThatWasAwayIsCaughtUp: no point in time is missing, although the log would have been purged.
 func TestATargetThatWasAwayIsCaughtUp(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		h, dir := newHome(t), t.TempDir()
+		h, dir := newDataDir(t), t.TempDir()
 		h.segmentBytes, h.keepSegments = 4<<10, 1
 		n := h.start(t)
 		var sender atomic.Pointer[Sender]
@@ -166,7 +166,7 @@ func TestATargetThatWasAwayIsCaughtUp(t *testing.T) {
 			}
 			return 0
 		})
-		w := n.watch(dir, nil, quick())
+		w := n.backUp(dir, nil, fastOptions())
 		sender.Store(w.sender)
 		testkit.Must(t, os.Rename(dir, dir+"-away"))
 		before := n.View().Keys.Revision()
@@ -188,7 +188,7 @@ func TestATargetThatWasAwayIsCaughtUp(t *testing.T) {
 	})
 }
 
-func TestMomentsAreThinnedAndTheLastStays(t *testing.T) {
+func TestTimestampsAreThinnedAndTheLastStays(t *testing.T) {
 	var all []Timestamp
 	for i := range 1000 {
 		all = append(all, Timestamp{Index: uint64(i)})
@@ -201,8 +201,8 @@ func TestMomentsAreThinnedAndTheLastStays(t *testing.T) {
 	}
 }
 
-// TestABackupThatGetsOldIsAnError, an hour later again, and nothing but the first failure in between.
-func TestABackupThatGetsOldIsAnError(t *testing.T) {
+// TestAStaleBackupIsAnError, an hour later again, and nothing but the first failure in between.
+func TestAStaleBackupIsAnError(t *testing.T) {
 	var log testkit.Log
 	s := &stream{destination: &destination{log: slog.New(slog.NewTextHandler(&log, nil))}}
 	for i := range 90 { // a failure a minute
@@ -214,7 +214,7 @@ func TestABackupThatGetsOldIsAnError(t *testing.T) {
 	}
 }
 
-func TestEachCauseOfAFailureIsToldOnce(t *testing.T) {
+func TestEachCauseOfAFailureIsLoggedOnce(t *testing.T) {
 	var log testkit.Log
 	s := &stream{destination: &destination{log: slog.New(slog.NewTextHandler(&log, nil))}}
 	taken := foreignTargetError{errors.New("the lasting cause")}
@@ -232,8 +232,8 @@ func TestAPauseAfterAFailureIsNoSuccess(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var log testkit.Log
 		dir := filepath.Join(t.TempDir(), "absent")
-		n := newHome(t).start(t)
-		sender, err := New([]string{"file://" + dir}, quick(), Dependencies{
+		n := newDataDir(t).start(t)
+		sender, err := New([]string{"file://" + dir}, fastOptions(), Dependencies{
 			Replica: n.Replica, Log: n.log, Cluster: cluster, Logger: slog.New(slog.NewTextHandler(&log, nil)),
 		})
 		testkit.Must(t, err)

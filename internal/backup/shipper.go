@@ -16,8 +16,8 @@ import (
 )
 
 const (
-	// slowPart is how long a part may take before the next are smaller: the backup is no newer than
-	// its last whole part, and a line that breaks loses all of one.
+	// slowPart is how long a part may take before the next are smaller: the backup is only as new as its last
+	// complete part, and a broken connection loses a whole one.
 	slowPart = 30 * time.Second
 	// maxHalvings bounds how small parts get: 256 KiB of 8 MiB. Below that, requests cost more than bytes.
 	maxHalvings = 5
@@ -67,32 +67,32 @@ func (s *shipper) close() error {
 	return err
 }
 
-// outbox is how far the log is at the target, and what waits to be sent.
+// outbox is how much of the log is at the target, and what is pending.
 type outbox struct {
 	sent     uint64      // the last entry at the target
 	last     wal.Encoded // that entry
-	revision int64       // of the newest moment up to it
-	reached  time.Time   // the newest moment that the target has
+	revision int64       // of the newest timestamp up to it
+	reached  time.Time   // the newest time that the target covers
 	lastTime time.Time   // when the newest part was sent
 
-	unsent     []wal.Encoded // behind sent; those of a tail are valid until it is asked for more
-	timestamps []Timestamp   // behind sent
-	waiting    *encodedPart  // the first of both, which the target has not taken yet
-	halvings   int           // of Options.PartBytes, for a slow line
+	unsent     []wal.Encoded // after sent; those of a tail are valid until its next call
+	timestamps []Timestamp   // after sent
+	waiting    *encodedPart  // the first of both, encoded but not delivered yet
+	halvings   int           // of Options.PartBytes, for a slow connection
 }
 
-// outboxAfter returns an outbox that goes on behind a part, which ends with an entry.
+// outboxAfter returns an outbox that goes on after a part, which ends with an entry.
 func outboxAfter(p Part, last wal.Encoded) outbox {
 	last.Bytes = bytes.Clone(last.Bytes)
 	return outbox{sent: p.Last, last: last, revision: p.Revision, reached: p.Time}
 }
 
-// logRun is a run of entries, with what the head of their part says.
+// logRun is a run of entries, with what the header of their part says.
 type logRun struct {
 	part       Part
 	term       uint64 // of the last entry
-	previous   string // as in head
-	snapshot   uint64 // as in head
+	previous   string // as in header
+	snapshot   uint64 // as in header
 	timestamps []Timestamp
 	bytes      int // of the entries
 }
@@ -104,7 +104,7 @@ type encodedPart struct {
 	body []byte
 }
 
-// collectTimestamps takes over what the timeline has noted since the last time.
+// collectTimestamps copies what the timeline has recorded since the last call.
 func (s *shipper) collectTimestamps(from *timeline) {
 	before := Timestamp{Index: s.sent, Time: s.reached}
 	if n := len(s.timestamps); n > 0 {
@@ -126,8 +126,8 @@ func (o *outbox) addTimestamp(m Timestamp) {
 	o.timestamps = append(o.timestamps, m)
 }
 
-// sendLog sends entries up to those of the view, which has been noted. It begins no other part once
-// pause says so: a line that takes hours to catch up must not hold up the rest.
+// sendLog sends the entries up to a view, which the timeline has recorded. It starts no other part once pause
+// returns true: hours of catching up must not starve the other work.
 func (s *shipper) sendLog(ctx context.Context, view *state.View, pause func() bool) (err error) {
 	if err := s.sendWaiting(ctx); err != nil {
 		return err
@@ -171,8 +171,8 @@ func (s *shipper) sendNext(ctx context.Context) (size int, err error) {
 // partBytes returns how many bytes of entries the next part may have.
 func (s *shipper) partBytes() int { return s.options.PartBytes >> s.halvings }
 
-// heartbeat sends the last entry once more, with a time at which it was the newest, if nothing has been
-// written for long: else the backup could not tell an idle cluster from entries that were never sent.
+// heartbeat sends the last entry again with a new timestamp, if nothing was sent for long. Without it an idle
+// cluster would look like a stale backup.
 func (s *shipper) heartbeat(ctx context.Context, at time.Time, revision int64) (err error) {
 	if time.Since(s.lastTime) < s.options.HeartbeatInterval {
 		return nil
@@ -184,7 +184,7 @@ func (s *shipper) heartbeat(ctx context.Context, at time.Time, revision int64) (
 	return s.sendWaiting(ctx)
 }
 
-// encode makes a part of entries, with the moments that lie in it.
+// encode makes a part of entries, with their timestamps.
 func (s *shipper) encode(all []wal.Encoded) (*encodedPart, error) {
 	first, last := all[0], all[len(all)-1]
 	within := countUpTo(s.timestamps, last.Index)
@@ -192,8 +192,8 @@ func (s *shipper) encode(all []wal.Encoded) (*encodedPart, error) {
 		part:       Part{Generation: s.generation, Kind: logPart, First: first.Index, Last: last.Index, Revision: s.revision},
 		timestamps: s.timestamps[:within:within], snapshot: s.snapshot.Last,
 	}
-	// The end of a part that is cut for its size lies between two moments: it had been applied
-	// at the later one, and its revision is at least that of the earlier one.
+	// A part that is cut for its size ends between two timestamps: its last entry was applied by the later one,
+	// and its revision is at least that of the earlier one.
 	run.part.Time = s.timestamps[min(within, len(s.timestamps)-1)].Time
 	if within > 0 {
 		end := s.timestamps[within-1]
@@ -230,8 +230,7 @@ func sizeOf(all []wal.Encoded) (bytes int) {
 	return bytes
 }
 
-// sendWaiting sends the part that waits. One that the target does not take waits on, unless smaller
-// ones are to take its place.
+// sendWaiting sends the pending part. After a failure it stays pending, unless smaller ones are to replace it.
 func (s *shipper) sendWaiting(ctx context.Context) error {
 	made, begun := s.waiting, time.Now()
 	if made == nil {
@@ -261,7 +260,7 @@ func (s *shipper) sendWaiting(ctx context.Context) error {
 	return nil
 }
 
-// deliver writes a part of the log. Repeating it is harmless: a name has one content.
+// deliver writes a log part. It is idempotent, as a name determines the content.
 func (s *shipper) deliver(ctx context.Context, made *encodedPart) error {
 	p := made.part
 	s.ledger.add(p)

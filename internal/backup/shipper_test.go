@@ -16,8 +16,8 @@ import (
 	"kvd/internal/testkit"
 )
 
-// line is the way to a target.
-type line struct {
+// slowTarget is the way to a target.
+type slowTarget struct {
 	target.Target
 	rate    int64         // bytes a second; 0: any number
 	breaks  time.Duration // after which a request fails; 0: never
@@ -25,9 +25,9 @@ type line struct {
 	down    atomic.Bool
 }
 
-func (l *line) before(at target.Target) target.Target { l.Target = at; return l }
+func (l *slowTarget) before(at target.Target) target.Target { l.Target = at; return l }
 
-func (l *line) wait(ctx context.Context, d time.Duration) (err error) {
+func (l *slowTarget) wait(ctx context.Context, d time.Duration) (err error) {
 	if l.down.Load() || l.breaks > 0 && d > l.breaks {
 		d, err = l.breaks, target.ErrUnavailable
 	}
@@ -39,7 +39,7 @@ func (l *line) wait(ctx context.Context, d time.Duration) (err error) {
 	}
 }
 
-func (l *line) Create(ctx context.Context, name string, content io.Reader, size int64) error {
+func (l *slowTarget) Create(ctx context.Context, name string, content io.Reader, size int64) error {
 	takes := time.Duration(0)
 	if l.rate > 0 {
 		takes = time.Duration(max(size, 0)) * time.Second / time.Duration(l.rate)
@@ -50,7 +50,7 @@ func (l *line) Create(ctx context.Context, name string, content io.Reader, size 
 	return l.Target.Create(ctx, name, content, size)
 }
 
-func (l *line) List(ctx context.Context, folder string) ([]target.Object, error) {
+func (l *slowTarget) List(ctx context.Context, folder string) ([]target.Object, error) {
 	takes := l.listing
 	if folder == "" {
 		takes = 0
@@ -61,21 +61,21 @@ func (l *line) List(ctx context.Context, folder string) ([]target.Object, error)
 	return l.Target.List(ctx, folder)
 }
 
-func TestASlowLineCatchesUp(t *testing.T) {
+func TestASlowConnectionCatchesUp(t *testing.T) {
 	for name, breaks := range map[string]time.Duration{"that holds": 0, "that breaks after 20 s": 20 * time.Second} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				l := &line{rate: 10_000, breaks: breaks} // a tenth of 100 kB/s, for a tenth of the bytes
-				w := newSlowHome(t).start(t).watch(t.TempDir(), l.before, Options{PartBytes: 800_000})
-				pass(10 * time.Second)
+				l := &slowTarget{rate: 10_000, breaks: breaks} // a tenth of 100 kB/s, for a tenth of the bytes
+				w := newRealisticDataDir(t).start(t).backUp(t.TempDir(), l.before, Options{PartBytes: 800_000})
+				advance(10 * time.Second)
 				for i := range 200 {
 					value := make([]byte, 10_000)
 					rand.Read(value)
 					w.put(fmt.Sprint("large ", i), string(value))
 				}
 				w.put("key", "behind them")
-				pass(10 * time.Minute)
-				w.isCurrent(t)
+				advance(10 * time.Minute)
+				w.checkCurrent(t)
 				slow := 0
 				for _, p := range history(t, w.dir).Generations[0].Logs {
 					if p.Size > 500_000 {
@@ -92,22 +92,22 @@ func TestASlowLineCatchesUp(t *testing.T) {
 
 func TestAListingMayTakeLong(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		dir, n := t.TempDir(), newSlowHome(t).start(t)
-		w := n.watch(dir, nil, Options{})
+		dir, n := t.TempDir(), newRealisticDataDir(t).start(t)
+		w := n.backUp(dir, nil, Options{})
 		w.write("before", 10*time.Second)
 		w.stop()
-		w = n.watch(dir, (&line{listing: 3 * time.Minute}).before, Options{})
+		w = n.backUp(dir, (&slowTarget{listing: 3 * time.Minute}).before, Options{})
 		w.write("meanwhile", 2*time.Minute)
 		asked, want := time.Now(), w.written
 		w.write("meanwhile", 70*time.Second)
-		pass(10 * time.Second)
-		w.isCurrent(t)
-		hadAbout(t, history(t, dir), asked, want)
+		advance(10 * time.Second)
+		w.checkCurrent(t)
+		checkRestoredAt(t, history(t, dir), asked, want)
 	})
 }
 
-// hadAbout checks that a restore of a time has what watched.write had written then, give or take two seconds.
-func hadAbout(t *testing.T, h *History, at time.Time, want int) {
+// checkRestoredAt checks that a restore of a time has what watched.write had written then, give or take two seconds.
+func checkRestoredAt(t *testing.T, h *History, at time.Time, want int) {
 	t.Helper()
 	_, number, _ := strings.Cut(restored(t, h, PointInTime{Time: at}), " ")
 	var got int
@@ -117,32 +117,32 @@ func hadAbout(t *testing.T, h *History, at time.Time, want int) {
 }
 
 // A member without a session is as one that follows: it has the times when its turn comes.
-func TestTimesAreNotedWhileNothingIsSent(t *testing.T) {
+func TestTimestampsAreRecordedWhileNothingIsSent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		dir, n, l := t.TempDir(), newSlowHome(t).start(t), &line{}
-		w := n.watch(dir, nil, Options{})
+		dir, n, l := t.TempDir(), newRealisticDataDir(t).start(t), &slowTarget{}
+		w := n.backUp(dir, nil, Options{})
 		w.write("before", 10*time.Second)
 		w.stop()
 		l.down.Store(true)
-		w = n.watch(dir, l.before, Options{})
+		w = n.backUp(dir, l.before, Options{})
 		w.write("meanwhile", 20*time.Second)
 		asked, want := time.Now(), w.written
 		w.write("meanwhile", 20*time.Second)
 		l.down.Store(false)
-		pass(2 * time.Minute)
-		hadAbout(t, history(t, dir), asked, want)
+		advance(2 * time.Minute)
+		checkRestoredAt(t, history(t, dir), asked, want)
 	})
 }
 
-func TestTimesThatNobodyNotedAreSaidToBeUnknown(t *testing.T) {
+func TestUnrecordedTimesAreMarkedUnknown(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		dir, n := t.TempDir(), newSlowHome(t).start(t)
-		w := n.watch(dir, nil, Options{})
+		dir, n := t.TempDir(), newRealisticDataDir(t).start(t)
+		w := n.backUp(dir, nil, Options{})
 		w.write("before", 10*time.Second)
 		w.stop()
 		known, _ := history(t, dir).Generations[0].newest()
 		w.write("unnoted", 10*time.Second)
-		n.watch(dir, nil, Options{}).write("after", 20*time.Second)
+		n.backUp(dir, nil, Options{}).write("after", 20*time.Second)
 		there := history(t, dir)
 		var unknown []Timestamp
 		for _, p := range there.Generations[0].Logs {
@@ -160,7 +160,7 @@ func TestTimesThatNobodyNotedAreSaidToBeUnknown(t *testing.T) {
 	})
 }
 
-func TestMomentsThatAreLeftOutAreSaidToBeUnknown(t *testing.T) {
+func TestThinnedTimestampsAreMarkedUnknown(t *testing.T) {
 	var all []Timestamp
 	for i := range 20 {
 		all = append(all, Timestamp{Time: hour(0).Add(time.Duration(i) * time.Second), Index: uint64(i)})
@@ -175,7 +175,7 @@ func TestMomentsThatAreLeftOutAreSaidToBeUnknown(t *testing.T) {
 
 func TestPartsNameTheEntryBeforeThem(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newSlowHome(t).start(t).watch(t.TempDir(), nil, Options{MergeInterval: 50 * time.Second})
+		w := newRealisticDataDir(t).start(t).backUp(t.TempDir(), nil, Options{MergeInterval: 50 * time.Second})
 		w.write("value", 2*time.Minute)
 		there := history(t, w.dir)
 		digests, compared := map[uint64]string{}, 0
@@ -195,37 +195,37 @@ func TestPartsNameTheEntryBeforeThem(t *testing.T) {
 	})
 }
 
-// frozen is a target whose identity is in an archive, and that refuses to list unfinished uploads.
-type frozen struct{ target.Target }
+// archivedTarget is a target whose identity is in an archive, and that refuses to list unfinished uploads.
+type archivedTarget struct{ target.Target }
 
-func (f frozen) Open(ctx context.Context, name string) (io.ReadCloser, error) {
+func (f archivedTarget) Open(ctx context.Context, name string) (io.ReadCloser, error) {
 	if name == identityName {
 		return nil, target.ErrArchived
 	}
 	return f.Target.Open(ctx, name)
 }
 
-func (frozen) RemoveIncomplete(context.Context, time.Time, func(string) bool) error {
+func (archivedTarget) RemoveIncomplete(context.Context, time.Time, func(string) bool) error {
 	return target.ErrDenied
 }
 
 func TestAnArchivedIdentityAndAMissingRightStopNothing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		dir, n := t.TempDir(), newSlowHome(t).start(t)
-		w := n.watch(dir, nil, Options{})
+		dir, n := t.TempDir(), newRealisticDataDir(t).start(t)
+		w := n.backUp(dir, nil, Options{})
 		w.write("before", 10*time.Second)
 		w.stop()
-		w = n.watch(dir, func(at target.Target) target.Target { return frozen{at} }, Options{SnapshotInterval: 30 * time.Second, RemovalInterval: 10 * time.Second})
+		w = n.backUp(dir, func(at target.Target) target.Target { return archivedTarget{at} }, Options{SnapshotInterval: 30 * time.Second, RemovalInterval: 10 * time.Second})
 		w.write("after", 40*time.Second)
-		pass(10 * time.Second)
-		w.isCurrent(t)
+		advance(10 * time.Second)
+		w.checkCurrent(t)
 		if w.logs.Count("sent a snapshot") == 0 || w.logs.Count("level=WARN") != 1 || w.logs.Count("the backup itself is not affected") != 1 {
 			t.Error("want a snapshot, and one warning about uploads")
 		}
 
 		at := dirTarget(t, dir)
 		testkit.Must(t, os.Remove(dir+"/"+identityName))
-		for _, at := range []target.Target{frozen{at}, at} {
+		for _, at := range []target.Target{archivedTarget{at}, at} {
 			other := testShipper(at, "")
 			other.at.cluster = "another"
 			if err := other.claim(t.Context()); err == nil || !strings.Contains(err.Error(), "cluster "+cluster.String()) {

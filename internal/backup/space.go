@@ -16,8 +16,8 @@ func (e *NoSpaceError) Error() string {
 	return fmt.Sprintf("%s are needed, and the disk has %s free", humanize.Bytes(uint64(e.Needed)), humanize.Bytes(uint64(e.Free)))
 }
 
-// checkSpace returns a RoomError if the disk of a directory has less than so much free. One that does not
-// tell has room.
+// checkSpace returns a NoSpaceError if a directory's disk has less free space than needed. An unknown amount
+// passes.
 func checkSpace(dir string, needed int64) error {
 	var disk unix.Statfs_t
 	if unix.Statfs(dir, &disk) != nil || disk.Blocks == 0 {
@@ -29,12 +29,12 @@ func checkSpace(dir string, needed int64) error {
 	return nil
 }
 
-// CheckSpace returns a RoomError if the disk of a directory cannot hold so many copies of the plan's
-// snapshot. Rebuild itself makes sure of one. Snapshots of kvd 1.4.0 do not tell how large a copy is.
+// CheckSpace returns a NoSpaceError if a directory's disk cannot hold so many copies of the plan's snapshot.
+// Rebuild itself checks for one. Snapshots of kvd 1.4.0 do not record their size.
 func (p *Plan) CheckSpace(ctx context.Context, dir string, copies int64) error {
-	head, ok, err := p.history.at.authentic(ctx, p.Snapshot)
+	hdr, ok, err := p.history.at.authentic(ctx, p.Snapshot)
 	if !ok {
 		return err
 	}
-	return checkSpace(dir, copies*head.Bytes)
+	return checkSpace(dir, copies*hdr.Bytes)
 }

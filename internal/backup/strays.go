@@ -8,11 +8,10 @@ import (
 	"kvd/internal/backup/target"
 )
 
-// maxStrays is how many heads are read in search of a generation's end. Behind so many bad ones it
-// counts as damaged.
+// maxStrays bounds the search for a generation's end. With more bad headers it counts as damaged.
 const maxStrays = 1000
 
-// readHeader returns the verified head of a part.
+// readHeader returns the verified header of a part.
 func (a *archive) readHeader(ctx context.Context, p Part) (header, error) {
 	r, err := a.openPart(ctx, p)
 	if err != nil {
@@ -27,26 +26,26 @@ func damageOf(err error) *DamagedError {
 	return damage
 }
 
-// unreadable reports whether an error is about one part, while the target answers.
+// unreadable reports whether an error is about one part, and not about the target.
 func unreadable(err error) bool {
 	_, key := errors.AsType[*KeyError](err)
 	return key || damageOf(err) != nil || errors.Is(err, target.ErrArchived)
 }
 
-// dropStrays takes the files out of a generation that are named like its newest parts and are none:
-// anybody who may add a file could else move the end of the backup. One that continues the log stays, as
-// it is more likely a damaged part, which a restore must not pass over.
+// dropStrays removes the files from a generation that only have the names of its newest parts. Otherwise anyone
+// with write access could move the end of the backup. One that continues the log stays: it is more likely a
+// damaged part, which a restore must not skip.
 func (h *History) dropStrays(ctx context.Context, g *Generation) error {
 	if g.straysDropped {
 		return nil
 	}
 	var bad []*DamagedError
-	var end uint64 // of the newest true part; 0: there is none
+	var end uint64 // of the newest authentic part; 0: there is none
 	for _, p := range g.newestFirst() {
 		_, err := h.at.readHeader(ctx, p)
 		damage := damageOf(err)
 		if damage == nil {
-			if err != nil && !unreadable(err) { // who needs that part says what is wrong with it
+			if err != nil && !unreadable(err) { // reported when that part is needed
 				return err
 			}
 			end = p.Last

@@ -63,18 +63,18 @@ func TestADamagedLastPartIsNoStray(t *testing.T) {
 	}
 }
 
-// meddling is a target whose answers a test changes.
-type meddling struct {
+// openHook is a target whose answers a test changes.
+type openHook struct {
 	target.Target
 	open func(name string) (io.ReadCloser, error)
 }
 
-func (m meddling) Open(_ context.Context, name string) (io.ReadCloser, error) { return m.open(name) }
+func (m openHook) Open(_ context.Context, name string) (io.ReadCloser, error) { return m.open(name) }
 
 func TestARestoreGoesOnWhileSmallPartsAreRemoved(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		whole, n := t.TempDir(), newHome(t).start(t)
-		o := quick()
+		whole, n := t.TempDir(), newDataDir(t).start(t)
+		o := fastOptions()
 		o.PartBytes, o.MergeFrom, o.MergeInterval, o.SnapshotBytes = 1<<20, 5, 100*time.Millisecond, 1<<30
 		stop := n.send(whole, o)
 		eventually(t, "there are merged parts", func() bool {
@@ -92,7 +92,7 @@ func TestARestoreGoesOnWhileSmallPartsAreRemoved(t *testing.T) {
 				there.Generations[0].Logs = append(small[:len(small):len(small)], g.Logs[len(g.Logs)-1:]...) // listed before the merges
 				at, reads := there.at.Target, make(chan int, 1)
 				reads <- 0
-				there.at.Target = meddling{at, func(name string) (io.ReadCloser, error) {
+				there.at.Target = openHook{at, func(name string) (io.ReadCloser, error) {
 					n := <-reads
 					defer func() { reads <- n + 1 }()
 					for i := 0; n == removedAt && i < len(small); i++ {
@@ -117,7 +117,7 @@ func TestABrokenConnectionIsNoDamage(t *testing.T) {
 				for _, end := range []error{io.EOF, io.ErrUnexpectedEOF, target.ErrUnavailable} {
 					there := history(t, dir, keys...)
 					at := there.at.Target
-					there.at.Target = meddling{at, func(name string) (io.ReadCloser, error) {
+					there.at.Target = openHook{at, func(name string) (io.ReadCloser, error) {
 						from, err := at.Open(t.Context(), name)
 						if err != nil || name != victim.name() {
 							return from, err
@@ -141,7 +141,7 @@ func TestARestoreNeedsNoArchivedName(t *testing.T) {
 	_, dir := backedUp(t)
 	before := history(t, dir)
 	archive := func(archived func(name string) bool) (*History, error) {
-		return List(t.Context(), meddling{before.at.Target, func(name string) (io.ReadCloser, error) {
+		return List(t.Context(), openHook{before.at.Target, func(name string) (io.ReadCloser, error) {
 			if archived(name) {
 				return nil, fmt.Errorf("%s: %w", name, target.ErrArchived)
 			}

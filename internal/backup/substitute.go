@@ -12,9 +12,8 @@ func (h *History) generation(name string) *Generation {
 	return &h.Generations[slices.IndexFunc(h.Generations, func(g Generation) bool { return g.Name == name })]
 }
 
-// skipDamaged takes a damaged part out of the history, if the log without it still leads from the end
-// of a part to an entry, or to a revision if that is not 0. Else it returns the damage, with the
-// newest moment that can be had.
+// skipDamaged removes a damaged part from the history, if the rest of the log still leads from a part to an entry,
+// or to a revision if that is not 0. Else it returns the damage, with the newest point that can be restored.
 func (h *History) skipDamaged(damage *DamagedError, from Part, index uint64, revision int64) error {
 	g := h.generation(damage.Part.Generation)
 	rest := *g

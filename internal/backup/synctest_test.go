@@ -19,9 +19,9 @@ import (
 	"kvd/internal/testkit"
 )
 
-// newSlowHome returns a home whose member has the timing of a real one, for a clock that does not wait.
-func newSlowHome(t *testing.T) *home {
-	h := newHome(t)
+// newRealisticDataDir returns a home whose member has the timing of a real one, for a clock that does not wait.
+func newRealisticDataDir(t *testing.T) *dataDir {
+	h := newDataDir(t)
 	h.segmentBytes, h.writeTime = 1<<20, 0
 	h.tune = func(o *replica.Options) {
 		o.Heartbeat, o.Election, o.FlushInterval, o.SnapshotCount = time.Second, 10*time.Second, 0, 0
@@ -30,14 +30,14 @@ func newSlowHome(t *testing.T) *home {
 }
 
 // image returns a copy of a home whose member does not run.
-func (h *home) image(t *testing.T) *home {
+func (h *dataDir) image(t *testing.T) *dataDir {
 	image := *h
 	image.dir = copyDir(t, h.dir)
 	return &image
 }
 
-// watched is a member and its sender.
-type watched struct {
+// backedUpNode is a member and its sender.
+type backedUpNode struct {
 	*node
 	logs    testkit.Log
 	sender  *Sender
@@ -47,9 +47,9 @@ type watched struct {
 	written int
 }
 
-// watch backs up the member to a directory, by way of a target unless that is nil.
-func (n *node) watch(dir string, by func(target.Target) target.Target, o Options) *watched {
-	w := &watched{node: n, dir: dir}
+// backUp backs up the member to a directory, by way of a target unless that is nil.
+func (n *node) backUp(dir string, by func(target.Target) target.Target, o Options) *backedUpNode {
+	w := &backedUpNode{node: n, dir: dir}
 	o.MinLeaseTTL = 1
 	s := testkit.Value(New([]string{"file://" + dir}, o, Dependencies{Replica: n.Replica, Log: n.log, Cluster: cluster, Logger: slog.New(slog.NewTextHandler(&w.logs, nil)), Registry: prometheus.NewRegistry()}))(n.t)
 	if w.sender, w.metrics = s, s.streams[0].metrics; by != nil {
@@ -64,12 +64,12 @@ func (n *node) watch(dir string, by func(target.Target) target.Target, o Options
 			n.t.Logf("the log:\n%s", &w.logs)
 		}
 	})
-	pass(o.TimestampInterval) // the first tick, if the options set one
+	advance(o.TimestampInterval) // the first tick, if the options set one
 	return w
 }
 
 // write puts a key once a second, for a while.
-func (w *watched) write(value string, d time.Duration) {
+func (w *backedUpNode) write(value string, d time.Duration) {
 	for end := time.Now().Add(d); time.Now().Before(end); time.Sleep(time.Second) {
 		w.written++
 		w.put("key", fmt.Sprint(value, " ", w.written))
@@ -77,8 +77,8 @@ func (w *watched) write(value string, d time.Duration) {
 	synctest.Wait()
 }
 
-// pass lets time pass.
-func pass(d time.Duration) {
+// advance lets time pass.
+func advance(d time.Duration) {
 	time.Sleep(d)
 	synctest.Wait()
 }
@@ -90,8 +90,8 @@ func gaugeOf(t testing.TB, g prometheus.Gauge) float64 {
 	return m.GetGauge().GetValue()
 }
 
-// holds returns the faults that the metrics say are not mended.
-func (w *watched) holds() (kinds string) {
+// activeFaults returns the faults that the metrics say are not mended.
+func (w *backedUpNode) activeFaults() (kinds string) {
 	for kind, g := range w.metrics.fault {
 		if gaugeOf(w.t, g) == 1 {
 			kinds += string(kind)
@@ -107,8 +107,8 @@ func restored(t *testing.T, h *History, goal PointInTime) string {
 	return valueOf(t, view, "key")
 }
 
-// isCurrent checks that a restore has what the member has.
-func (w *watched) isCurrent(t *testing.T) {
+// checkCurrent checks that a restore has what the member has.
+func (w *backedUpNode) checkCurrent(t *testing.T) {
 	t.Helper()
 	if got, want := restored(t, history(t, w.dir), PointInTime{}), valueOf(t, w.View(), "key"); got != want {
 		t.Errorf("a restore has %q, the member %q", got, want)

@@ -5,8 +5,8 @@ import (
 	"time"
 )
 
-// task is work that a session does beside sending the log, in a goroutine of its own and one at a
-// time. The session's goroutine owns it, and polls for the result. The zero value is idle.
+// task runs background work of a session, one at a time. The session's goroutine owns it, and polls for the
+// result. The zero value is idle.
 type task[T any] struct {
 	stop context.CancelFunc
 	done chan T // nil: idle

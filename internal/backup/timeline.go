@@ -12,34 +12,33 @@ import (
 )
 
 const (
-	// maxTimeline is how many moments a timeline has: four hours of writes, and fewer of those before.
+	// maxTimeline bounds a timeline: four hours of writes, and thinned timestamps before them.
 	maxTimeline = 1 << 14
-	// maxPendingTimestamps is how many moments a session keeps while the target is away: a day and a half.
+	// maxPendingTimestamps bounds those that wait for an unreachable target: a day and a half.
 	maxPendingTimestamps = 1 << 17
-	// maxPartTimestamps is how many moments a part may have: its head is read as a whole.
+	// maxPartTimestamps bounds those of a part, whose header is read as a whole.
 	maxPartTimestamps = 1 << 12
-	// maxTimestampGap is how long entries may go unnoted before a moment has to admit it.
+	// maxTimestampGap is how long entries may go without a timestamp before the next one sets Since.
 	maxTimestampGap = 2 * time.Second
 )
 
-// timeline notes when this member applied which entry, for raft's log knows no time. Followers
-// keep one, too: the next leader has to send what the last one could not, with its times.
-// For any goroutine.
+// timeline records when this member applied which entry, as raft's log has no times. Followers keep one too: the
+// next leader must send what the last one could not, with its times. It is safe for concurrent use.
 type timeline struct {
 	replica *replica.Replica
 	every   time.Duration
 
 	mu         sync.Mutex
 	timestamps []Timestamp // by index
-	recorded   time.Time   // the last note
-	lastLed    time.Time   // the last note at which the member had a leader, and so heard of new entries
+	recorded   time.Time   // the last call of record
+	lastLed    time.Time   // the last of those at which the member had a leader, and so received new entries
 }
 
 func newTimeline(r *replica.Replica, every time.Duration) *timeline {
 	return &timeline{replica: r, every: every, lastLed: time.Unix(0, 0)}
 }
 
-// run takes notes until ctx ends, whenever the sender does not: it may be waiting for its target.
+// run records timestamps until ctx ends, whenever the sender is blocked on its target.
 func (t *timeline) run(ctx context.Context) {
 	tick := time.NewTicker(t.every / 2)
 	defer tick.Stop()
@@ -58,7 +57,7 @@ func (t *timeline) run(ctx context.Context) {
 	}
 }
 
-// record notes which entry is the newest now, and returns the view of it.
+// record adds a timestamp for the newest entry, and returns the view of it.
 func (t *timeline) record() *state.View {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -68,7 +67,7 @@ func (t *timeline) record() *state.View {
 			t.timestamps = slices.Concat(thin(t.timestamps[:n/2], n/4), t.timestamps[n/2:])
 		}
 		m := Timestamp{Time: millisecond(now), Index: view.Applied, Revision: view.Keys.Revision()}
-		since := now.Add(-now.Sub(t.lastLed)) // by the monotonic clock: a step of the other hides nothing
+		since := now.Add(-now.Sub(t.lastLed)) // by the monotonic clock, so a step of the wall clock hides nothing
 		t.timestamps = append(t.timestamps, m.unknownSince(millisecond(since)))
 	}
 	if t.recorded = now; led {
@@ -77,19 +76,19 @@ func (t *timeline) record() *state.View {
 	return view
 }
 
-// after returns the moments behind an entry.
+// after returns the timestamps after an entry.
 func (t *timeline) after(index uint64) []Timestamp {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	return slices.Clone(t.timestamps[countUpTo(t.timestamps, index):])
 }
 
-// countUpTo returns how many of the moments are not behind an entry.
+// countUpTo returns how many timestamps are at or before an entry.
 func countUpTo(all []Timestamp, index uint64) int {
 	return sort.Search(len(all), func(i int) bool { return all[i].Index > index })
 }
 
-// unknownSince returns the moment, saying that nothing is known since a time if that is long.
+// unknownSince returns the timestamp with Since set, if that is more than maxTimestampGap before it.
 func (m Timestamp) unknownSince(since time.Time) Timestamp {
 	if m.Since = since; m.Time.Sub(since) <= maxTimestampGap {
 		m.Since = time.Time{}
@@ -97,7 +96,7 @@ func (m Timestamp) unknownSince(since time.Time) Timestamp {
 	return m
 }
 
-// thin leaves out moments in between, if there are more than that. The last one stays.
+// thin reduces the timestamps evenly to a number. The last one stays.
 func thin(all []Timestamp, most int) []Timestamp {
 	if len(all) <= most {
 		return all

@@ -10,7 +10,7 @@ import (
 // precision is how exact times are promised to be.
 const precision = time.Second
 
-// UnknownTimeError says that keys were changed between two moments, and nobody noted when.
+// UnknownTimeError says that keys changed between two timestamps at unknown times.
 type UnknownTimeError struct {
 	Generation    string
 	At            time.Time
@@ -25,31 +25,31 @@ func (e *UnknownTimeError) Error() string {
 		e.At.Format(time.RFC3339Nano), shown(e.Before), shown(e.After))
 }
 
-// timestampAt returns the last moment, in the order of the log, that a clock of the cluster has seen at or
-// before a time, and the part that says so. Its index is 0 if there is none behind the first snapshot.
+// timestampAt returns the last timestamp in log order that is at or before a time, and the header that has it. Its
+// index is 0 if there is none from the first snapshot on.
 func (h *History) timestampAt(ctx context.Context, g *Generation, at time.Time) (found Timestamp, in header, err error) {
 	first := g.Snapshots[0].Last
 	if found, in, err = h.lastPartUntil(ctx, g, at); err != nil {
 		return found, in, err
 	}
 	// The next part may have begun before that time. So may a later one in which a clock was
-	// turned back.
+	// rolled back.
 	var before time.Time
 	for _, p := range g.Logs {
 		if p.Last > max(found.Index, first) && (before.IsZero() || p.Time.Before(before)) {
-			head, err := h.at.readHeader(ctx, p)
+			hdr, err := h.at.readHeader(ctx, p)
 			if damage := damageOf(err); damage != nil {
 				if h.skipDamaged(damage, Part{Generation: g.Name, Last: p.First - 1}, p.Last, 0) != nil {
 					return found, in, err
 				}
-				continue // the parts that follow have the same moments
+				continue // the parts that follow have the same timestamps
 			}
 			if err != nil {
 				return found, in, err
 			}
-			for _, m := range head.Timestamps {
+			for _, m := range hdr.Timestamps {
 				if !m.Time.After(at) && m.Index >= found.Index {
-					found, in = m, head
+					found, in = m, hdr
 				}
 			}
 		}
@@ -63,37 +63,37 @@ func (h *History) timestampAt(ctx context.Context, g *Generation, at time.Time) 
 	return found, in, nil
 }
 
-// lastPartUntil returns the end and the head of the part that reaches the furthest of those that ended by
-// a time. A name counts only if the head confirms it.
+// lastPartUntil returns the end and the header of the part that reaches the furthest of those that ended by
+// a time. A name counts only if the header confirms it.
 func (h *History) lastPartUntil(ctx context.Context, g *Generation, at time.Time) (Timestamp, header, error) {
 	for _, p := range slices.DeleteFunc(g.newestFirst(), func(p Part) bool { return p.Time.After(at) }) {
-		if head, err := h.at.readHeader(ctx, p); damageOf(err) == nil {
-			return Timestamp{Time: p.Time, Index: p.Last, Revision: p.Revision}, head, err
+		if hdr, err := h.at.readHeader(ctx, p); damageOf(err) == nil {
+			return Timestamp{Time: p.Time, Index: p.Last, Revision: p.Revision}, hdr, err
 		}
 	}
 	return Timestamp{}, header{}, nil
 }
 
-// checkKnown returns an UnknownTimeError unless the keys are known to have been at a time what they were at
-// the moment before it, which is of a term.
+// checkKnown returns an UnknownTimeError unless the keys are known to be unchanged between a timestamp, which is
+// of a term, and a later time.
 func (h *History) checkKnown(ctx context.Context, g *Generation, at time.Time, before Timestamp, term uint64) error {
 	part, ok := g.partAfter(before.Index)
 	if !ok || at.Sub(before.Time) <= precision {
 		return nil
 	}
-	head, err := h.at.readHeader(ctx, part)
+	hdr, err := h.at.readHeader(ctx, part)
 	if damageOf(err) != nil {
-		return nil // momentAt has found others with the same moments
+		return nil // timestampAt has found others with the same timestamps
 	}
 	if err != nil {
 		return err
 	}
 	after := Timestamp{Time: part.Time, Index: part.Last, Revision: part.Revision}
-	if i := slices.IndexFunc(head.Timestamps, func(m Timestamp) bool { return m.Index > before.Index }); i >= 0 {
-		after = head.Timestamps[i]
+	if i := slices.IndexFunc(hdr.Timestamps, func(m Timestamp) bool { return m.Index > before.Index }); i >= 0 {
+		after = hdr.Timestamps[i]
 	}
 	unknownFrom := after.Since
-	if unknownFrom.IsZero() && head.Previous == "" && head.Term != term { // kvd 1.4.0, whose notes end with a leader
+	if unknownFrom.IsZero() && hdr.Previous == "" && hdr.Term != term { // kvd 1.4.0, whose timestamps end with a leader
 		unknownFrom = before.Time
 	}
 	if !unknownFrom.IsZero() && at.Sub(unknownFrom) > precision && after.Revision != before.Revision {

@@ -15,15 +15,15 @@ import (
 	"kvd/internal/store"
 )
 
-// slowestUpload is the rate below which a snapshot is given up, in bytes a second of the
-// database: while it is sent the database cannot use its free pages again.
+// slowestUpload is the rate below which an upload times out, in bytes of the database a second. While it runs, the
+// database cannot reuse its free pages.
 const slowestUpload = 256 << 10
 
 // packSpeedup is how much faster a database is read to lay it out than to send it: nothing is
 // compressed or written then.
 const packSpeedup = 4
 
-// maxTimeoutDoublings is how often the time that a snapshot may take is doubled for a slow line.
+// maxTimeoutDoublings is how often the timeout of an upload is doubled for a slow connection.
 const maxTimeoutDoublings = 4
 
 // uploader sends snapshots in the background, while the log goes on.
@@ -105,8 +105,7 @@ func compress(ctx context.Context, to io.Writer, h header, key *Key, image io.Wr
 	return w.close()
 }
 
-// rateLimitedWriter passes on no more than so many bytes a second: a snapshot must not keep a member from
-// its work.
+// rateLimitedWriter writes at most rate bytes a second, so that a snapshot does not slow the member down.
 type rateLimitedWriter struct {
 	ctx   context.Context
 	to    io.Writer

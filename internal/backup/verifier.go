@@ -117,7 +117,7 @@ func (d *destination) verify(ctx context.Context, generation string, delivered *
 	return verifyResult{at: p.Time, err: d.sendHash(ctx, p, view.Term, hash)}
 }
 
-// hashNow returns the hash of the cluster's keys, and the moment at which they had it.
+// hashNow returns the hash of the cluster's keys, and the view that it is of.
 func (d *destination) hashNow(ctx context.Context) (*state.View, KeysHash, error) {
 	for {
 		view := d.member.Replica.View()

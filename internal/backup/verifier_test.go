@@ -20,7 +20,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-// verifyIn returns what proves a backup, in this process.
+// verifyIn returns what verifies a backup, in this process.
 func verifyIn(t *testing.T) func(context.Context, string) error {
 	return func(ctx context.Context, url string) error {
 		h, err := Open(ctx, url, nil)
@@ -32,13 +32,13 @@ func verifyIn(t *testing.T) func(context.Context, string) error {
 	}
 }
 
-func TestTheLeaderProvesTheBackup(t *testing.T) {
+func TestTheLeaderVerifiesTheBackup(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		dir, n := t.TempDir(), newHome(t).start(t)
+		dir, n := t.TempDir(), newDataDir(t).start(t)
 		for i := range 20 {
 			n.put("key", strings.Repeat("x", i))
 		}
-		o := quick()
+		o := fastOptions()
 		o.Verify = verifyIn(t)
 		stop := n.send(dir, o)
 		eventually(t, "the backup is proven", func() bool { return len(history(t, dir).Generations[0].Verifications) == 1 })
@@ -51,8 +51,8 @@ func TestTheLeaderProvesTheBackup(t *testing.T) {
 	})
 }
 
-// TestABackupThatDiffersFromTheClusterIsNotProven: every part is whole, and yet the keys are others.
-func TestABackupThatDiffersFromTheClusterIsNotProven(t *testing.T) {
+// TestABackupThatDiffersFromTheClusterFailsVerification: every part is whole, and yet the keys are others.
+func TestABackupThatDiffersFromTheClusterFailsVerification(t *testing.T) {
 	_, dir := backedUp(t)
 	h := history(t, dir)
 	if _, err := h.Verify(t.Context(), t.TempDir(), nil); !errors.Is(err, ErrNoHash) {
@@ -68,16 +68,16 @@ func TestABackupThatDiffersFromTheClusterIsNotProven(t *testing.T) {
 	}
 }
 
-// TestNothingIsRemovedFromABackupThatIsBroken, and the next proof that succeeds lets it go on.
+// TestNothingIsRemovedFromABackupThatIsBroken, and the next verification that succeeds lets it go on.
 func TestNothingIsRemovedFromABackupThatIsBroken(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()
 		at := dirTarget(t, dir)
 		testkit.Must(t, testShipper(at, "").claim(t.Context()))
-		layDays(t, at, 6)
+		writeDailySnapshots(t, at, 6)
 		var tried atomic.Int64
 		var whole atomic.Bool
-		o := quick()
+		o := fastOptions()
 		o.Retention, o.RemovalInterval, o.VerifyRetry = Retention{All: 1, Daily: 3}, time.Millisecond, time.Millisecond
 		o.Verify = func(context.Context, string) error {
 			tried.Add(1)
@@ -86,7 +86,7 @@ func TestNothingIsRemovedFromABackupThatIsBroken(t *testing.T) {
 			}
 			return errors.New("broken")
 		}
-		newHome(t).start(t).send(dir, o)
+		newDataDir(t).start(t).send(dir, o)
 		old := func() int {
 			all := history(t, dir).Generations
 			return len(all[len(all)-1].Snapshots)
@@ -100,13 +100,13 @@ func TestNothingIsRemovedFromABackupThatIsBroken(t *testing.T) {
 	})
 }
 
-// TestADamagedBackupMendsItself: the snapshot that follows a failed proof makes it whole. It is marked as this
+// TestADamagedBackupRepairsItself: the snapshot that follows a failed verification makes it whole. It is marked as this
 // cluster's again, too.
-func TestADamagedBackupMendsItself(t *testing.T) {
+func TestADamagedBackupRepairsItself(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		dir, n := t.TempDir(), newHome(t).start(t)
+		dir, n := t.TempDir(), newDataDir(t).start(t)
 		n.put("key", "value")
-		o := quick()
+		o := fastOptions()
 		o.SnapshotBytes = 1 << 30 // no other reason for a snapshot comes up
 		tried, verify := 0, verifyIn(t)
 		o.Verify = func(ctx context.Context, url string) error {
@@ -131,13 +131,13 @@ func TestADamagedBackupMendsItself(t *testing.T) {
 	})
 }
 
-// full is a target without room for the note that a proof begins with.
-type full struct {
+// fullTarget is a target without room for the note that a verification begins with.
+type fullTarget struct {
 	target.Target
 	tried *atomic.Int64 // counts such notes
 }
 
-func (f *full) Create(ctx context.Context, name string, content io.Reader, size int64) error {
+func (f *fullTarget) Create(ctx context.Context, name string, content io.Reader, size int64) error {
 	if strings.Contains(name, string(hashPart)) {
 		f.tried.Add(1)
 		return unix.ENOSPC
@@ -145,24 +145,24 @@ func (f *full) Create(ctx context.Context, name string, content io.Reader, size 
 	return f.Target.Create(ctx, name, content, size)
 }
 
-// TestABackupThatCannotBeProvenNowIsNotBroken: then it would get another snapshot, and raise an alert.
-func TestABackupThatCannotBeProvenNowIsNotBroken(t *testing.T) {
+// TestASkippedVerificationIsNoFailure: then it would get another snapshot, and raise an alert.
+func TestASkippedVerificationIsNoFailure(t *testing.T) {
 	for name, hostFull := range map[string]bool{"the target is full": false, "the host is full": true} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				dir := t.TempDir()
 				var tried atomic.Int64
-				wrap := func(at target.Target) target.Target { return &full{Target: at, tried: &tried} }
+				wrap := func(at target.Target) target.Target { return &fullTarget{Target: at, tried: &tried} }
 				if hostFull {
 					wrap = nil
 				}
-				o := quick()
+				o := fastOptions()
 				o.SnapshotBytes, o.VerifyRetry = 1<<30, time.Millisecond
 				o.Verify = func(context.Context, string) error {
 					tried.Add(1)
 					return fmt.Errorf("%w: no room", ErrVerifySkipped)
 				}
-				stop := newHome(t).start(t).watch(dir, wrap, o).stop
+				stop := newDataDir(t).start(t).backUp(dir, wrap, o).stop
 				eventually(t, "it was tried three times", func() bool { return tried.Load() >= 3 })
 				stop()
 				if made := snapshots(dir); made != 1 {
@@ -173,11 +173,11 @@ func TestABackupThatCannotBeProvenNowIsNotBroken(t *testing.T) {
 	}
 }
 
-// TestABackupThatStaysBrokenGetsOneSnapshot, and not another after each proof that fails.
+// TestABackupThatStaysBrokenGetsOneSnapshot, and not another after each verification that fails.
 func TestABackupThatStaysBrokenGetsOneSnapshot(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		dir, n := t.TempDir(), newHome(t).start(t)
-		o := quick()
+		dir, n := t.TempDir(), newDataDir(t).start(t)
+		o := fastOptions()
 		o.SnapshotBytes, o.VerifyRetry = 1<<30, time.Millisecond
 		var tried atomic.Int64
 		o.Verify = func(context.Context, string) error { tried.Add(1); return errors.New("broken") }
@@ -191,11 +191,11 @@ func TestABackupThatStaysBrokenGetsOneSnapshot(t *testing.T) {
 	})
 }
 
-// TestTheNextLeaderKnowsWhatTheBackupHas, and does not prove it again.
+// TestTheNextLeaderKnowsWhatTheBackupHas, and does not verify it again.
 func TestTheNextLeaderKnowsWhatTheBackupHas(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		dir, n := t.TempDir(), newHome(t).start(t)
-		o := quick()
+		dir, n := t.TempDir(), newDataDir(t).start(t)
+		o := fastOptions()
 		o.Verify = verifyIn(t)
 		stop := n.send(dir, o)
 		eventually(t, "the backup is proven", func() bool { return len(history(t, dir).Generations[0].Verifications) == 1 })
@@ -204,7 +204,7 @@ func TestTheNextLeaderKnowsWhatTheBackupHas(t *testing.T) {
 
 		o.Verify = func(context.Context, string) error { t.Error("it is proven again"); return nil }
 		o.Interval = time.Hour // nothing is sent that would say the same
-		registry := n.watch(dir, nil, o).sender.streams[0].member.Registry.(prometheus.Gatherer)
+		registry := n.backUp(dir, nil, o).sender.streams[0].member.Registry.(prometheus.Gatherer)
 		value := func(name string) float64 {
 			all := testkit.Value(registry.Gather())(t)
 			for _, f := range all {

@@ -32,25 +32,24 @@ func (e *HashError) Error() string {
 		e.At, e.Got.Hash, e.Got.Revision, e.Got.Compacted, e.Had.Hash, e.Had.Revision, e.Had.Compacted)
 }
 
-// Verified is what has been compared.
+// Verified is the result of a verification.
 type Verified struct {
 	Rebuilt
 	KeysHash
-	Time time.Time // of the moment
-	Rest int       // parts of the log behind it, which were read
+	Time time.Time // of the hash
+	Rest int       // log parts after it, which were read
 }
 
-// Verify makes a database, in a directory, of the newest moment whose hash the cluster has told,
-// and compares them. It reads the log behind that, too. A part that is damaged is an error even if
-// others have the same: those may be removed, as the log has them twice. The directory has to be emptied by the
-// caller.
+// Verify restores, in a directory, the newest point for which the cluster has sent a hash, and compares the
+// hashes. It reads the log after that too. A damaged part is an error even if others have the same entries, as
+// those are redundant and will be removed. The caller empties the directory.
 func (h *History) Verify(ctx context.Context, dir string, progress Progress) (v Verified, err error) {
-	said, had, err := h.newestHash(ctx)
+	sent, had, err := h.newestHash(ctx)
 	if err != nil {
 		return v, err
 	}
-	v.Time = said.Time
-	plan, err := h.Plan(ctx, PointInTime{Generation: said.Generation, Index: said.Last})
+	v.Time = sent.Time
+	plan, err := h.Plan(ctx, PointInTime{Generation: sent.Generation, Index: sent.Last})
 	if err != nil {
 		return v, err
 	}
@@ -64,7 +63,7 @@ func (h *History) Verify(ctx context.Context, dir string, progress Progress) (v 
 	if v.KeysHash != had {
 		return v, &HashError{v.At, v.KeysHash, had}
 	}
-	if v.Rest, err = h.readRest(ctx, said); err != nil {
+	if v.Rest, err = h.readRest(ctx, sent); err != nil {
 		return v, err
 	}
 	var redundant []error
@@ -110,8 +109,8 @@ func (h *History) readRest(ctx context.Context, applied Part) (n int, err error)
 	return n, nil
 }
 
-// newestHash returns the newest hash that the cluster has told; ErrNoHash if there is none that a
-// snapshot leads to.
+// newestHash returns the newest hash that the cluster has sent; ErrNoHash if there is none that a snapshot leads
+// to.
 func (h *History) newestHash(ctx context.Context) (Part, KeysHash, error) {
 	for i := range h.Generations {
 		g := &h.Generations[i]
@@ -126,16 +125,16 @@ func (h *History) newestHash(ctx context.Context) (Part, KeysHash, error) {
 			if p.Last < g.Snapshots[0].Last {
 				return p, KeysHash{}, ErrNoHash
 			}
-			head, err := h.at.readHeader(ctx, p)
+			hdr, err := h.at.readHeader(ctx, p)
 			switch damage := damageOf(err); {
 			case damage != nil && p.Last > end.Last:
 				h.Strays = append(h.Strays, damage)
 			case err != nil:
 				return p, KeysHash{}, err
-			case head.Hash == nil:
+			case hdr.Hash == nil:
 				return p, KeysHash{}, &DamagedError{p, "its head lacks the hash"}
 			default:
-				return p, *head.Hash, nil
+				return p, *hdr.Hash, nil
 			}
 		}
 	}

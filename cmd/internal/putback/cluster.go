@@ -71,7 +71,7 @@ func call[Request, Answer any](ctx context.Context, method func(context.Context,
 	}
 }
 
-// passing reports whether an error may be gone in a moment.
+// passing reports whether an error may be gone in a point in time.
 func passing(err error) bool {
 	code := status.Code(err)
 	return code == codes.Unavailable || code == codes.DeadlineExceeded || errors.Is(err, context.DeadlineExceeded) || is(err, rpctypes.ErrTooManyRequests)

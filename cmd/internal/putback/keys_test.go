@@ -89,7 +89,7 @@ func TestPairsMatchKeysAcrossPages(t *testing.T) {
 	}
 }
 
-// A page that cannot be read must not pass for the end of the keys: all behind it would be missing.
+// A page that cannot be read must not pass for the end of the keys: all after it would be missing.
 func TestNoKeyIsMissingBecauseOfAnError(t *testing.T) {
 	all := shelf{}
 	for i := range 100 {

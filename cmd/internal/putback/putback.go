@@ -1,4 +1,4 @@
-// Package putback compares the keys of a past moment with those of a running cluster, and puts back what
+// Package putback compares the keys of a past point in time with those of a running cluster, and puts back what
 // is missing there. It is a client like any other: the cluster may be of kvd or etcd, and goes on serving.
 // It never deletes a key, and never writes one that somebody has written since the comparison; so a run
 // that was cut short is completed by another.
@@ -13,7 +13,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 )
 
-// Source is a past moment, whose keys do not change.
+// Source is a past point in time, whose keys do not change.
 type Source interface {
 	Range(*pb.RangeRequest) (*pb.RangeResponse, error)
 	// LeaseTTL returns the seconds that a lease was granted; false if that is not known.
@@ -44,7 +44,7 @@ func (g *Group) add(key []byte) {
 	}
 }
 
-// Plan is how the cluster differs from the moment, and what is to be written. Each key is in one group.
+// Plan is how the cluster differs from the point in time, and what is to be written. Each key is in one group.
 type Plan struct {
 	Missing    Group `json:"missing"`
 	Changed    Group `json:"changed"`     // written only with Overwrite
@@ -69,7 +69,7 @@ type write struct {
 	revision int64 // at which the cluster's key was last changed; 0: it has none
 }
 
-// lease is what the cluster has of a lease of the moment.
+// lease is what the cluster has of a lease of the point in time.
 type lease struct {
 	usable  bool  // it lives, or is granted again
 	regrant int64 // the TTL to grant it with; 0: no need

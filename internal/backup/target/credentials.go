@@ -145,12 +145,12 @@ type metadata struct{ client *http.Client }
 // instanceRole speaks version 2 of EC2's instance metadata service.
 func (m metadata) instanceRole() (credentials.Value, error) {
 	service := strings.TrimSuffix(cmp.Or(os.Getenv("AWS_EC2_METADATA_SERVICE_ENDPOINT"), credentials.DefaultIAMRoleEndpoint), "/")
-	token, err := m.ask(http.MethodPut, service+credentials.TokenPath, credentials.TokenRequestTTLHeader, "60")
+	token, err := m.request(http.MethodPut, service+credentials.TokenPath, credentials.TokenRequestTTLHeader, "60")
 	if err != nil {
 		return credentials.Value{}, err
 	}
 	roles := service + credentials.DefaultIAMSecurityCredsPath
-	role, err := m.ask(http.MethodGet, roles, credentials.TokenRequestHeader, token)
+	role, err := m.request(http.MethodGet, roles, credentials.TokenRequestHeader, token)
 	if err != nil {
 		return credentials.Value{}, fmt.Errorf("%w; attach a role to the machine", err)
 	}
@@ -178,7 +178,7 @@ func (m metadata) containerRole() (credentials.Value, error) {
 }
 
 func (m metadata) keys(address, header, value string) (credentials.Value, error) {
-	text, err := m.ask(http.MethodGet, address, header, value)
+	text, err := m.request(http.MethodGet, address, header, value)
 	if err != nil {
 		return credentials.Value{}, err
 	}
@@ -195,8 +195,8 @@ func (m metadata) keys(address, header, value string) (credentials.Value, error)
 	}, nil
 }
 
-// ask makes a request with one header, if that has a value.
-func (m metadata) ask(method, address, header, value string) (string, error) {
+// request makes a request with one header, if that has a value.
+func (m metadata) request(method, address, header, value string) (string, error) {
 	r, err := http.NewRequestWithContext(context.Background(), method, address, http.NoBody)
 	if err != nil {
 		return "", err

@@ -108,7 +108,7 @@ func (d directory) Create(ctx context.Context, name string, content io.Reader, _
 		return err
 	}
 	if err := d.syncFolder(filepath.Dir(path)); err != nil {
-		return errors.Join(err, os.Remove(path)) // else each attempt leaves an object that nobody counts on
+		return errors.Join(err, os.Remove(path)) // else each attempt leaves an object that the sender does not know of
 	}
 	return nil
 }

@@ -52,7 +52,7 @@ func newBucket(u *url.URL, network *http.Transport) (*bucket, error) {
 	b.client, err = minio.NewCore(endpoint.Host, &minio.Options{
 		Creds: b.keys, Secure: endpoint.Scheme == "https", Transport: transport,
 		Region: region, BucketLookup: lookup[query.Get("addressing")],
-		MaxRetries: 3, // who sends tries again, and says so
+		MaxRetries: 3, // the sender retries, and logs it
 	})
 	if err != nil {
 		return nil, err
@@ -97,7 +97,7 @@ func (b *bucket) list(ctx context.Context, options minio.ListObjectsOptions) (al
 // Remove implements Target.
 func (b *bucket) Remove(ctx context.Context, name string) error {
 	err := b.client.RemoveObject(ctx, b.name, b.prefix+name, minio.RemoveObjectOptions{})
-	if answerOf(err).Code == "NoSuchKey" { // as Google says; AWS says nothing
+	if errorResponse(err).Code == "NoSuchKey" { // as Google says; AWS says nothing
 		return nil
 	}
 	return b.explain(ctx, err)
@@ -105,7 +105,7 @@ func (b *bucket) Remove(ctx context.Context, name string) error {
 
 // explainObject is explain for a request about one object.
 func (b *bucket) explainObject(ctx context.Context, name string, err error) error {
-	switch answer := answerOf(err); {
+	switch answer := errorResponse(err); {
 	case answer.Code == "NoSuchKey":
 		return fmt.Errorf("%s%s: %w", b.prefix, name, ErrNotFound)
 	case answer.Code == "InvalidObjectState":
@@ -117,7 +117,7 @@ func (b *bucket) explainObject(ctx context.Context, name string, err error) erro
 
 // explain gives an error of the library its kind, and adds what to do if an operator can mend it.
 func (b *bucket) explain(ctx context.Context, err error) error {
-	answer := answerOf(err)
+	answer := errorResponse(err)
 	switch {
 	case err == nil:
 		return nil
@@ -139,12 +139,12 @@ func (b *bucket) explain(ctx context.Context, err error) error {
 	return err
 }
 
-// transient reports whether the same request may succeed later, though nobody mends anything.
+// transient reports whether the same request may succeed later without an operator.
 func transient(err error) bool {
 	if errors.As(err, new(*tls.CertificateVerificationError)) || errors.Is(err, errBundle) {
 		return false
 	}
-	switch answer := answerOf(err); answer.StatusCode {
+	switch answer := errorResponse(err); answer.StatusCode {
 	case 0:
 		return errors.As(err, new(*url.Error))
 	case http.StatusNotImplemented, http.StatusInsufficientStorage:
@@ -156,19 +156,19 @@ func transient(err error) bool {
 	}
 }
 
-// unavailable keeps the words of a cause alone: it may be io.ErrUnexpectedEOF, which a reader of
-// parts takes for damage.
+// unavailable keeps only the text of a cause: it may be io.ErrUnexpectedEOF, which a reader of parts takes for
+// damage.
 func unavailable(cause error) error {
 	return fmt.Errorf("%w: %s", ErrUnavailable, cause.Error())
 }
 
 func notImplemented(err error) bool {
-	answer := answerOf(err)
+	answer := errorResponse(err)
 	return answer.StatusCode == http.StatusNotImplemented || answer.Code == "NotImplemented"
 }
 
-// answerOf returns how the server refused; zero if it did not.
-func answerOf(err error) minio.ErrorResponse {
+// errorResponse returns how the server refused; zero if it did not.
+func errorResponse(err error) minio.ErrorResponse {
 	answer, _ := errors.AsType[minio.ErrorResponse](err)
 	return answer
 }

@@ -12,8 +12,8 @@ import (
 	"github.com/minio/minio-go/v7"
 )
 
-// mostFailures is how often in a row a download may fail without having got a byte.
-const mostFailures = 4
+// maxFailures is how often in a row a download may fail without having got a byte.
+const maxFailures = 4
 
 // Open implements Target.
 func (b *bucket) Open(ctx context.Context, name string) (io.ReadCloser, error) {
@@ -107,7 +107,7 @@ func (d *download) backOff(began time.Time, failure error) error {
 	if err := d.ctx.Err(); err != nil {
 		return err
 	}
-	if d.failures == mostFailures || time.Since(d.failing) >= answerTimeout {
+	if d.failures == maxFailures || time.Since(d.failing) >= responseTimeout {
 		return failure
 	}
 	select {
@@ -128,7 +128,7 @@ func (d *download) request() error {
 		o.Set("Range", fmt.Sprintf("bytes=%d-", d.offset))
 	}
 	body, info, header, err := d.bucket.client.GetObject(d.ctx, d.bucket.name, d.bucket.prefix+d.name, o)
-	if ranged && !d.sized && answerOf(err).StatusCode == http.StatusRequestedRangeNotSatisfiable {
+	if ranged && !d.sized && errorResponse(err).StatusCode == http.StatusRequestedRangeNotSatisfiable {
 		d.end = d.offset // the object ends here, or is empty
 		return nil
 	}

@@ -205,7 +205,7 @@ func TestUploadsOfOthersGoOn(t *testing.T) {
 	})
 }
 
-func TestARefusalIsToldByItsKind(t *testing.T) {
+func TestARefusalIsClassified(t *testing.T) {
 	for _, c := range []struct {
 		status int
 		code   string

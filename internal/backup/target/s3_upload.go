@@ -55,7 +55,7 @@ func (p piece) digests() (md5Base64, sha256Hex string) {
 }
 
 // Create implements Target. Where the server is given no condition, it is asked before whether the
-// name is free: of two that write it at the same moment, the later one wins.
+// name is free: of two that write it at the same point in time, the later one wins.
 func (b *bucket) Create(ctx context.Context, name string, content io.Reader, size int64) error {
 	room := b.pieceBytes
 	if size >= 0 {
@@ -86,7 +86,7 @@ func (b *bucket) put(ctx context.Context, name string, p piece) error {
 		conditional := plain
 		conditional.SetMatchETagExcept("*")
 		err := send(conditional)
-		if answerOf(err).StatusCode == http.StatusPreconditionFailed {
+		if errorResponse(err).StatusCode == http.StatusPreconditionFailed {
 			if there, err := b.stat(ctx, name); err == nil && there.ETag == hex.EncodeToString(p.md5[:]) {
 				return nil // the answer to an earlier attempt was lost
 			}
@@ -186,7 +186,7 @@ func (b *bucket) RemoveIncomplete(ctx context.Context, before time.Time, ours fu
 			if name, below := strings.CutPrefix(u.Key, b.prefix); !below || !ours(name) || !u.Initiated.Before(before) {
 				continue
 			}
-			if err := b.client.AbortMultipartUpload(ctx, b.name, u.Key, u.UploadID); err != nil && answerOf(err).Code != "NoSuchUpload" {
+			if err := b.client.AbortMultipartUpload(ctx, b.name, u.Key, u.UploadID); err != nil && errorResponse(err).Code != "NoSuchUpload" {
 				return b.explainRight(ctx, err, "s3:AbortMultipartUpload")
 			}
 		}
@@ -199,7 +199,7 @@ func (b *bucket) RemoveIncomplete(ctx context.Context, before time.Time, ours fu
 
 // explainRight is explain for the rights to incomplete uploads, which most examples of policies leave out.
 func (b *bucket) explainRight(ctx context.Context, err error, right string) error {
-	if answerOf(err).Code == "AccessDenied" {
+	if errorResponse(err).Code == "AccessDenied" {
 		return fmt.Errorf("%w; grant %s, or let a lifecycle rule of the bucket abort incomplete uploads", b.explain(ctx, err), right)
 	}
 	return b.explain(ctx, err)

@@ -32,14 +32,14 @@ var ErrArchived = errors.New("it is archived")
 // ErrDenied says that the target refuses the credentials, or that they lack a right.
 var ErrDenied = errors.New("the server refuses the credentials")
 
-// Object is something that lies at a target.
+// Object is something that is at a target.
 type Object struct {
 	Name string // without the folder
 	Size int64
 }
 
 // Target keeps objects by name. Names have slashes between folders. What Create has
-// returned for is kept whole, and survives an outage of the target. For any goroutine.
+// returned for is kept whole, and survives an outage of the target. It is safe for concurrent use.
 //
 // Callers need no deadline. A request to a bucket may take as long as bytes move; one that
 // stalls or breaks is made again, and at last fails with ErrUnavailable. A directory waits as
@@ -48,7 +48,7 @@ type Target interface {
 	// List returns what lies in a folder, in any order, and the folders in it, whose
 	// names end in a slash. A folder that does not exist is empty.
 	List(ctx context.Context, folder string) ([]Object, error)
-	// ListAfter is List for the names that sort behind one, byte by byte. A bucket sends no others.
+	// ListAfter is List for the names that sort after one, byte by byte. A bucket sends no others.
 	ListAfter(ctx context.Context, folder, after string) ([]Object, error)
 	// Open reads an object; ErrNotFound if there is none, ErrArchived if it cannot be had. The
 	// reader goes on where a connection broke. It returns io.EOF at the object's end alone,
@@ -175,7 +175,7 @@ func parseEndpoint(text string) (*url.URL, error) {
 	return e, nil
 }
 
-// Shown returns the URL of a target without what stands behind a question mark, for people.
+// Shown returns the URL of a target without what stands after a question mark, for people.
 func Shown(text string) string {
 	name, _, _ := strings.Cut(text, "?")
 	return name
@@ -183,7 +183,7 @@ func Shown(text string) string {
 
 var numbered = regexp.MustCompile(`-[0-9]{1,4}$`)
 
-// Beside returns the URL of another place beside a target: with -2 behind it, or the next number.
+// Beside returns the URL of another place beside a target: with -2 after it, or the next number.
 func Beside(text string) string {
 	name, query, _ := strings.Cut(text, "?")
 	name, number := strings.TrimRight(name, "/"), 2

@@ -16,20 +16,20 @@ import (
 )
 
 const (
-	// answerTimeout is how long a server may take to accept more of a request, or to begin its answer.
-	answerTimeout = time.Minute
+	// responseTimeout is how long a server may take to accept more of a request, or to begin its answer.
+	responseTimeout = time.Minute
 	// assemblyTimeout is that for a POST: a server may copy all pieces of an upload before it answers.
 	assemblyTimeout = 5 * time.Minute
 	// stallTimeout is how long an answer that has begun may bring no byte.
 	stallTimeout = 20 * time.Second
 
 	// Up to bufferedBytes of a request count as sent while they wait in sockets and proxies. They
-	// get the time that slowestLine, in bytes a second, needs for them.
+	// get the time that slowestRate, in bytes a second, needs for them.
 	bufferedBytes = 8 << 20
-	slowestLine   = 32 << 10
+	slowestRate   = 32 << 10
 
-	// mostAnswer bounds an answer that is no object. A page of a listing has some 300 kB.
-	mostAnswer = 16 << 20
+	// maxResponseBytes bounds an answer that is no object. A page of a listing has some 300 kB.
+	maxResponseBytes = 16 << 20
 )
 
 var (
@@ -43,7 +43,7 @@ func newNetwork() (*http.Transport, error) {
 	if err != nil {
 		return nil, err
 	}
-	t.ResponseHeaderTimeout = 0 // it would count the time that a slow line needs for what is buffered
+	t.ResponseHeaderTimeout = 0 // it would count the time that a slow connection needs for what is buffered
 	return t, nil
 }
 
@@ -96,7 +96,7 @@ type stallTransport struct{ next http.RoundTripper }
 func (t stallTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	ctx, cancel := context.WithCancelCause(r.Context())
 	r = r.WithContext(ctx)
-	patience := answerTimeout
+	patience := responseTimeout
 	if r.Method == http.MethodPost {
 		patience = assemblyTimeout
 	}
@@ -114,7 +114,7 @@ func (t stallTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 		return nil, err
 	}
 	waiting.Stop()
-	body := &answerBody{from: answer.Body, timer: time.AfterFunc(stallTimeout, stall), cancel: cancel, patience: stallTimeout}
+	body := &responseBody{from: answer.Body, timer: time.AfterFunc(stallTimeout, stall), cancel: cancel, patience: stallTimeout}
 	body.timer.Stop()
 	if r.Method == http.MethodPost {
 		body.patience = patience
@@ -124,7 +124,7 @@ func (t stallTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 		return answer, nil
 	}
 	defer body.Close() //nolint:errcheck // the end of reading
-	whole, err := io.ReadAll(http.MaxBytesReader(nil, body, mostAnswer))
+	whole, err := io.ReadAll(http.MaxBytesReader(nil, body, maxResponseBytes))
 	if err != nil {
 		return nil, err
 	}
@@ -132,8 +132,8 @@ func (t stallTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	return answer, nil
 }
 
-// requestBody puts a timer off while it is read. Once it is closed it leaves its source alone:
-// net/http may go on reading behind an early answer, when the source serves the next attempt.
+// requestBody resets a timer while it is read. Once closed it no longer reads its source: net/http may go on
+// reading after an early response, when the source serves the next attempt.
 type requestBody struct {
 	timer    *time.Timer
 	patience time.Duration
@@ -152,7 +152,7 @@ func (b *requestBody) Read(p []byte) (int, error) {
 	}
 	n, err := b.from.Read(p)
 	b.sent += int64(n)
-	b.timer.Reset(b.patience + time.Duration(min(b.sent, bufferedBytes)/slowestLine)*time.Second)
+	b.timer.Reset(b.patience + time.Duration(min(b.sent, bufferedBytes)/slowestRate)*time.Second)
 	return n, err
 }
 
@@ -167,8 +167,8 @@ func (b *requestBody) Close() error {
 	return nil
 }
 
-// answerBody runs a timer while somebody waits for it: a reader that takes its time is no stall.
-type answerBody struct {
+// responseBody runs a timer only during a read: a slow reader is no stall.
+type responseBody struct {
 	from     io.ReadCloser
 	timer    *time.Timer
 	patience time.Duration
@@ -176,14 +176,14 @@ type answerBody struct {
 }
 
 // Read implements io.Reader.
-func (b *answerBody) Read(p []byte) (int, error) {
+func (b *responseBody) Read(p []byte) (int, error) {
 	b.timer.Reset(b.patience)
 	defer b.timer.Stop()
 	return b.from.Read(p)
 }
 
 // Close implements io.Closer.
-func (b *answerBody) Close() error {
+func (b *responseBody) Close() error {
 	defer b.cancel(nil)
 	return b.from.Close()
 }

@@ -68,7 +68,7 @@ func afterTheFirst(limited rule) rule {
 	}
 }
 
-func TestALineThatStaysBrokenIsNoDamage(t *testing.T) {
+func TestAConnectionThatStaysBrokenIsNoDamage(t *testing.T) {
 	for name, rest := range map[string]rule{"breaks": cutting(0, false), "stalls": cutting(0, true), "is silent": silent, "hangs up": losing} {
 		t.Run(name, func(t *testing.T) {
 			withStore(t, func(t *testing.T, s *store) {
@@ -79,7 +79,7 @@ func TestALineThatStaysBrokenIsNoDamage(t *testing.T) {
 				if !errors.Is(err, ErrUnavailable) || errors.Is(err, io.ErrUnexpectedEOF) || errors.Is(err, io.EOF) || len(got) != 500 {
 					t.Errorf("%d bytes, %v", len(got), err)
 				}
-				if took := time.Since(began); took > 4*answerTimeout {
+				if took := time.Since(began); took > 4*responseTimeout {
 					t.Errorf("it took %v", took)
 				}
 			})
@@ -136,7 +136,7 @@ func TestAListingHasNoTimeLimit(t *testing.T) {
 		}
 		s.follow(times(1, http.MethodGet, cutting(50, false)), times(2, http.MethodGet, cutting(60, true)),
 			func(w http.ResponseWriter, r *http.Request, next http.HandlerFunc) {
-				time.Sleep(answerTimeout - time.Second)
+				time.Sleep(responseTimeout - time.Second)
 				next(w, r)
 			})
 		began := time.Now()
