@@ -6,37 +6,37 @@ import (
 	"errors"
 	"io/fs"
 	"net/http"
-	"os"
 	"path/filepath"
 	"slices"
 	"time"
+
+	"kvd/internal/atomicfile"
 )
 
-// Page is where the member that holds the cluster's authority tells what is to be signed, and
-// takes what was. It is on the member's local socket, below /kvd/cluster.
+// Page serves the signing request of a holder of the cluster's CA keys, and accepts the result. It is on the
+// member's local socket, below /kvd/cluster.
 const Page = "/authority"
 
-// Names of the files that are signed elsewhere; they lie beside the company's certificate.
+// The files for signing offline, beside the parent's certificate.
 const (
 	requestFile = "kvd-clients.csr"
 	signedFile  = "kvd-clients.crt"
 )
 
-// state is what the member has, and what it takes.
+// state is the body of Page, as authority.ParentCAState.
 type state struct {
 	Request []byte `json:"request,omitempty"` // in PEM
 	Signed  []byte `json:"signed,omitempty"`  // up to the company's root, in PEM
 }
 
-// Member is the member that holds the cluster's authority.
+// Member is a holder of the cluster's CA keys.
 type Member struct {
-	Ask func(method string, question, answer any) error // asks it for Page
-	Say func(format string, args ...any) error          // tells the operator
+	Ask func(method string, question, answer any) error // calls Page
+	Say func(format string, args ...any) error          // prints for the operator
 }
 
-// Certify has the company sign the cluster's authority: at once with its key, or else by files that the
-// operator has signed. Then it may be run again until they are there. With once it leaves alone what is
-// signed already.
+// Certify has the parent sign the cluster's CA: at once with its key, or else offline by files, for which it is
+// run again until they are there. With once, a CA that is already signed is left alone.
 func (a *Authority) Certify(m Member, once bool) error {
 	var now state
 	if err := m.Ask(http.MethodGet, nil, &now); err != nil || once && len(now.Signed) > 0 {
@@ -59,20 +59,20 @@ func (a *Authority) Certify(m Member, once bool) error {
 	if err != nil || signed == nil {
 		return err
 	}
-	way := a.way(signed)
+	chain := a.chain(signed)
 	var text []byte
-	for _, cert := range way {
+	for _, cert := range chain {
 		text = append(text, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: cert.Raw})...)
 	}
 	if err := m.Ask(http.MethodPut, state{Signed: text}, &now); err != nil {
 		return err
 	}
-	first := slices.MinFunc(way, func(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.NotAfter) })
+	first := slices.MinFunc(chain, func(a, b *x509.Certificate) int { return a.NotAfter.Compare(b.NotAfter) })
 	return m.Say("Programs that trust %q believe the members, until %s.", a.Name(), first.NotAfter.Local().Format(time.DateTime))
 }
 
-// fetch returns what was signed elsewhere. If that is not there yet, it writes the request, and says what
-// to do; then it returns nil.
+// fetch returns the certificate that was signed offline. If that is not there yet, it writes the request, prints
+// instructions, and returns nil.
 func (a *Authority) fetch(request *x509.CertificateRequest, text []byte, m Member) (*x509.Certificate, error) {
 	dir := filepath.Dir(a.file)
 	signed, err := ReadCertificates(filepath.Join(dir, signedFile))
@@ -81,10 +81,10 @@ func (a *Authority) fetch(request *x509.CertificateRequest, text []byte, m Membe
 	}
 	at := slices.IndexFunc(signed, func(c *x509.Certificate) bool { return sameKey(c.PublicKey, request.PublicKey) })
 	if at >= 0 {
-		a.certs = append(a.certs, signed...) // others may have come with it
+		a.certs = append(a.certs, signed...) // the file may have intermediates too
 		return signed[at], nil
 	}
-	if err := os.WriteFile(filepath.Join(dir, requestFile), text, 0o644); err != nil {
+	if err := atomicfile.Write(filepath.Join(dir, requestFile), text, atomicfile.Options{Mode: 0o644}); err != nil {
 		return nil, err
 	}
 	if len(signed) > 0 {

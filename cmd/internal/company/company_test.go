@@ -3,15 +3,12 @@ package company
 import (
 	"bytes"
 	"crypto"
-	"crypto/ecdsa"
-	"crypto/elliptic"
 	"crypto/rand"
 	"crypto/x509"
 	"crypto/x509/pkix"
 	"encoding/pem"
 	"errors"
 	"fmt"
-	"math/big"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -19,52 +16,25 @@ import (
 	"testing"
 	"time"
 	"unicode/utf16"
+
+	"kvd/internal/testkit"
 )
 
-func must(t testing.TB, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
+// issuer is a CA of a test.
+type issuer struct{ *testkit.CA }
+
+// issue makes a CA below another one; by nil: a root.
+func issue(t *testing.T, name string, by *issuer, edits ...testkit.CertOption) *issuer {
+	if by == nil {
+		return &issuer{testkit.NewCA(t, append(edits, testkit.CommonName(name))...)}
 	}
+	return &issuer{by.Intermediate(name, edits...)}
 }
 
-// issuer is an authority of a test, with its key.
-type issuer struct {
-	cert *x509.Certificate
-	key  *ecdsa.PrivateKey
-}
-
-// issue makes an authority below another one; by nil: a root.
-func issue(t *testing.T, name string, by *issuer, edit func(*x509.Certificate)) *issuer {
-	t.Helper()
-	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	must(t, err)
-	form := &x509.Certificate{
-		SerialNumber: big.NewInt(time.Now().UnixNano()), Subject: pkix.Name{CommonName: name}, NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour),
-		IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign,
-	}
-	if edit != nil {
-		edit(form)
-	}
-	parent, signs := form, key
-	if by != nil {
-		parent, signs = by.cert, by.key
-	}
-	der, err := x509.CreateCertificate(rand.Reader, form, parent, key.Public(), signs)
-	must(t, err)
-	cert, err := x509.ParseCertificate(der)
-	must(t, err)
-	return &issuer{cert, key}
-}
-
-func (i *issuer) text() string {
-	return string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: i.cert.Raw}))
-}
+func (i *issuer) text() string { return string(i.CertPEM) }
 
 func (i *issuer) keyText(t *testing.T) string {
-	t.Helper()
-	der, err := x509.MarshalECPrivateKey(i.key)
-	must(t, err)
+	der := testkit.Value(x509.MarshalECPrivateKey(i.Key))(t)
 	return "-----BEGIN EC PARAMETERS-----\nBggqhkjOPQMBBw==\n-----END EC PARAMETERS-----\n" + string(pem.EncodeToMemory(&pem.Block{Type: "EC PRIVATE KEY", Bytes: der}))
 }
 
@@ -75,20 +45,19 @@ func file(t *testing.T, text string) string {
 		return ""
 	}
 	path := filepath.Join(t.TempDir(), "f")
-	must(t, os.WriteFile(path, []byte(text), 0o600))
+	testkit.Must(t, os.WriteFile(path, []byte(text), 0o600))
 	return path
 }
 
 func TestFilesAreReadAsPeopleSaveThem(t *testing.T) {
-	root := issue(t, "Root", nil, nil)
-	below := issue(t, "Issuing", root, nil)
-	pkcs8, err := x509.MarshalPKCS8PrivateKey(below.key)
-	must(t, err)
+	root := issue(t, "Root", nil)
+	below := issue(t, "Issuing", root)
+	pkcs8 := testkit.Value(x509.MarshalPKCS8PrivateKey(below.Key))(t)
 	plain := below.text() + root.text()
 	for what, certs := range map[string]string{
 		"as it is": plain, "the root first": root.text() + below.text(), "with a mark": "\ufeff" + plain,
 		"from Windows": strings.ReplaceAll(plain, "\n", "\r\n"), "with words": "Dear colleague,\n" + below.text() + "and\n" + root.text() + "Regards",
-		"indented": "  " + strings.ReplaceAll(plain, "\n", "\n  "), "in DER": string(below.cert.Raw) + string(root.cert.Raw),
+		"indented": "  " + strings.ReplaceAll(plain, "\n", "\n  "), "in DER": string(below.X509.Raw) + string(root.X509.Raw),
 	} {
 		for _, key := range []string{below.keyText(t), string(pkcs8)} {
 			if a, err := Read(file(t, certs), file(t, key), time.Now()); err != nil || a.Name() != "Root" {
@@ -99,11 +68,11 @@ func TestFilesAreReadAsPeopleSaveThem(t *testing.T) {
 }
 
 func TestAnAuthorityThatCannotSignIsRefused(t *testing.T) {
-	root := issue(t, "Root", nil, nil)
+	root := issue(t, "Root", nil)
 	narrow := issue(t, "Narrow", root, func(f *x509.Certificate) { f.MaxPathLenZero = true })
 	old := issue(t, "Old", root, func(f *x509.Certificate) { f.NotAfter = time.Now().Add(-time.Minute) })
 	host := issue(t, "host", root, func(f *x509.Certificate) { f.IsCA, f.KeyUsage = false, x509.KeyUsageDigitalSignature })
-	wide := append([]byte{0xff, 0xfe}, make([]byte, 0)...)
+	wide := []byte{0xff, 0xfe}
 	for _, u := range utf16.Encode([]rune(root.text())) {
 		wide = append(wide, byte(u), byte(u>>8))
 	}
@@ -135,14 +104,11 @@ func TestAnAuthorityThatCannotSignIsRefused(t *testing.T) {
 
 func TestARenewedAuthorityStandsForTheOneBefore(t *testing.T) {
 	old := issue(t, "Root", nil, func(f *x509.Certificate) { f.NotAfter = time.Now().Add(-time.Minute) })
-	form := *old.cert
-	form.NotAfter = time.Now().Add(time.Hour)
-	der, err := x509.CreateCertificate(rand.Reader, &form, &form, old.key.Public(), old.key)
-	must(t, err)
-	cert, err := x509.ParseCertificate(der)
-	must(t, err)
-	renewed := &issuer{cert, old.key}
-	for _, certs := range []string{old.text() + renewed.text(), renewed.text() + old.text(), renewed.text() + renewed.text()} {
+	template := *old.X509
+	template.NotAfter = time.Now().Add(time.Hour)
+	cert, text := old.Sign(&template, old.Key.Public())
+	renewed := string(text)
+	for _, certs := range []string{old.text() + renewed, renewed + old.text(), renewed + renewed} {
 		for _, key := range []string{"", old.keyText(t)} {
 			if a, err := Read(file(t, certs), file(t, key), time.Now()); err != nil || !a.signer().Equal(cert) {
 				t.Errorf("with a key: %t: %v", key != "", err)
@@ -161,7 +127,7 @@ type holder struct {
 
 func newHolder(t *testing.T) *holder {
 	t.Helper()
-	return &holder{t: t, key: issue(t, "kvd clients", nil, nil).key}
+	return &holder{t: t, key: issue(t, "kvd clients", nil).Key}
 }
 
 func (h *holder) ask(method string, question, answer any) error {
@@ -187,7 +153,7 @@ func (h *holder) leads(to *issuer) error {
 	if err != nil {
 		return err
 	}
-	if !sameKey(certs[0].PublicKey, h.key.Public()) || !certs[len(certs)-1].Equal(to.cert) {
+	if !sameKey(certs[0].PublicKey, h.key.Public()) || !certs[len(certs)-1].Equal(to.X509) {
 		return errors.New("it leads elsewhere")
 	}
 	for i, cert := range certs[1:] {
@@ -199,44 +165,39 @@ func (h *holder) leads(to *issuer) error {
 }
 
 func TestTheKeySignsAtOnce(t *testing.T) {
-	root := issue(t, "Root", nil, nil)
-	below, h := issue(t, "Issuing", root, nil), newHolder(t)
-	a, err := Read(file(t, root.text()+below.text()), file(t, below.keyText(t)), time.Now())
-	must(t, err)
-	must(t, a.Certify(h.member(), true))
-	must(t, h.leads(root))
+	root := issue(t, "Root", nil)
+	below, h := issue(t, "Issuing", root), newHolder(t)
+	a := testkit.Value(Read(file(t, root.text()+below.text()), file(t, below.keyText(t)), time.Now()))(t)
+	testkit.Must(t, a.Certify(h.member(), true))
+	testkit.Must(t, h.leads(root))
 	before := h.signed
-	must(t, a.Certify(h.member(), true))
+	testkit.Must(t, a.Certify(h.member(), true))
 	if !bytes.Equal(before, h.signed) {
 		t.Error("what is signed is signed again")
 	}
 }
 
 func TestARequestIsSignedElsewhere(t *testing.T) {
-	root, h := issue(t, "Root", nil, nil), newHolder(t)
+	root, h := issue(t, "Root", nil), newHolder(t)
 	path := file(t, root.text())
 	signed := filepath.Join(filepath.Dir(path), signedFile)
 	run := func(want string) {
 		t.Helper()
 		h.said.Reset()
-		a, err := Read(path, "", time.Now())
-		must(t, err)
-		must(t, a.Certify(h.member(), false))
+		a := testkit.Value(Read(path, "", time.Now()))(t)
+		testkit.Must(t, a.Certify(h.member(), false))
 		if !strings.Contains(h.said.String(), want) {
 			t.Errorf("want %q in\n%s", want, h.said.String())
 		}
 	}
 	run("openssl x509 -req -in kvd-clients.csr -CA f -CAkey KEY")
-	must(t, os.WriteFile(signed, []byte(issue(t, "kvd clients", root, nil).text()), 0o600))
+	testkit.Must(t, os.WriteFile(signed, []byte(issue(t, "kvd clients", root).text()), 0o600))
 	run("is for another key")
-	text, err := os.ReadFile(filepath.Join(filepath.Dir(path), requestFile))
-	must(t, err)
+	text := testkit.Value(os.ReadFile(filepath.Join(filepath.Dir(path), requestFile)))(t)
 	block, _ := pem.Decode(text)
-	request, err := x509.ParseCertificateRequest(block.Bytes)
-	must(t, err)
-	made, err := (&Authority{certs: []*x509.Certificate{root.cert}, key: root.key}).sign(request, time.Now())
-	must(t, err)
-	must(t, os.WriteFile(signed, made.Raw, 0o600)) // in DER
+	request := testkit.Value(x509.ParseCertificateRequest(block.Bytes))(t)
+	made := testkit.Value((&Authority{certs: []*x509.Certificate{root.X509}, key: root.Key}).sign(request, time.Now()))(t)
+	testkit.Must(t, os.WriteFile(signed, made.Raw, 0o600)) // in DER
 	run(`Programs that trust "Root" believe the members`)
-	must(t, h.leads(root))
+	testkit.Must(t, h.leads(root))
 }

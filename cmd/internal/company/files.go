@@ -11,8 +11,7 @@ import (
 	"strings"
 )
 
-// blocks returns what a file has in PEM. People save such files with a mark before them, with the
-// line ends of Windows, and with words around; none of that matters.
+// blocks returns the PEM blocks of a file. It tolerates a byte order mark, CRLF, indentation and surrounding text.
 func blocks(text []byte) (all []*pem.Block) {
 	text = bytes.TrimPrefix(text, []byte("\ufeff"))
 	var lines []string
@@ -26,7 +25,7 @@ func blocks(text []byte) (all []*pem.Block) {
 	return all
 }
 
-// isUTF16 reports whether a text has two bytes for each letter, as some programs of Windows save it.
+// isUTF16 reports whether a text begins with a byte order mark of UTF-16.
 func isUTF16(text []byte) bool {
 	return bytes.HasPrefix(text, []byte{0xff, 0xfe}) || bytes.HasPrefix(text, []byte{0xfe, 0xff})
 }
