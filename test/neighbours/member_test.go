@@ -1,0 +1,119 @@
+package neighbours
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strconv"
+	"strings"
+	"testing"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"kvd/internal/testkit"
+	"kvd/test/oracle"
+)
+
+const (
+	memoryMax = 512 << 20
+	openFiles = 2048 // few, so that a neighbour can fill the port in a moment
+
+	password   = "secret"
+	ordinary   = "ordinary" // the user who must not notice the others
+	sharedKeys = 50_000     // of 256 bytes below "shared/keys/", which the neighbours read
+)
+
+// prepare returns a data directory with keys, and a user for each client.
+func prepare(t *testing.T, server oracle.Binary) string {
+	t.Helper()
+	m := oracle.Start(t, server, oracle.Options{})
+	kv := pb.NewKVClient(m.Dial())
+	for first := 0; first < sharedKeys; first += 100 {
+		txn := &pb.TxnRequest{}
+		for i := first; i < first+100; i++ {
+			txn.Success = append(txn.Success, put(fmt.Sprintf("shared/keys/%06d", i), fmt.Appendf(nil, "%0256d", i*7919%sharedKeys)))
+		}
+		testkit.Value(kv.Txn(t.Context(), txn))(t)
+	}
+	kvctl := func(args ...string) {
+		oracle.Kvctl(t).MustRun(t, append([]string{"--endpoints", m.Address()}, args...)...)
+	}
+	addUser := func(name, prefix string) {
+		kvctl("role", "add", name)
+		kvctl("role", "grant-permission", name, "--prefix", "readwrite", prefix)
+		kvctl("user", "add", name+":"+password)
+		kvctl("user", "grant-role", name, name)
+	}
+	addUser(ordinary, "ordinary/")
+	for _, n := range all() {
+		addUser(n.name, "shared/")
+	}
+	if server.Name == "kvd" {
+		// Space is the one thing that only an operator can share out: a full store is full for all.
+		kvctl("role", "limit", "keys", "keys=500000", "--prefix", "shared/small/")
+	}
+	kvctl("user", "add", "root:"+password)
+	kvctl("user", "grant-role", "root", "root")
+	kvctl("auth", "enable")
+	m.Stop()
+	return m.DataDir
+}
+
+// startConfined runs a member on a copy of data, with the bounds of a small host.
+func startConfined(t *testing.T, server oracle.Binary, data string) *oracle.Member {
+	t.Helper()
+	dir := filepath.Join(t.TempDir(), "data")
+	if out, err := exec.Command("cp", "-a", data, dir).CombinedOutput(); err != nil {
+		t.Fatal(err, string(out))
+	}
+	return oracle.Start(t, server, oracle.Options{
+		DataDir: dir,
+		Args:    []string{"--cors=https://allowed.test:443"},
+		Env:     []string{"GOMAXPROCS=2"},
+		Under:   append(memoryLimit(t), "prlimit", fmt.Sprint("--nofile=", openFiles)),
+	})
+}
+
+// memoryLimit returns a command that runs its arguments in a control group of memoryMax.
+func memoryLimit(t *testing.T) []string {
+	t.Helper()
+	if os.Geteuid() != 0 {
+		t.Skip("a limit of memory needs root")
+	}
+	own := regexp.MustCompile(`(?m)^\d+:memory:(.*)$`).FindSubmatch(testkit.Value(os.ReadFile("/proc/self/cgroup"))(t))
+	if own == nil { // version 2, whose tree is systemd's
+		if _, err := os.Stat("/run/systemd/system"); err != nil {
+			t.Skip("a limit of memory needs systemd, or version 1 of control groups")
+		}
+		return []string{"systemd-run", "--scope", "--quiet", "-p", fmt.Sprint("MemoryMax=", memoryMax), "-p", "MemorySwapMax=0"}
+	}
+	group, err := os.MkdirTemp(filepath.Join("/sys/fs/cgroup/memory", string(own[1])), "kvd-")
+	if err != nil {
+		t.Skip("no control group can be made:", err)
+	}
+	t.Cleanup(func() { os.Remove(group) })
+	testkit.Must(t, os.WriteFile(filepath.Join(group, "memory.limit_in_bytes"), fmt.Append(nil, memoryMax), 0))
+	testkit.Must(t, os.WriteFile(filepath.Join(group, "memory.swappiness"), []byte("0"), 0))
+	return []string{"sh", "-c", `echo $$ >"$0/cgroup.procs" && exec "$@"`, group}
+}
+
+// anonymousMiB is the memory of a process that the kernel cannot take back; 0 once it has ended.
+func anonymousMiB(pid int) int {
+	status, _ := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
+	_, rest, _ := strings.Cut(string(status), "RssAnon:")
+	kib, _, _ := strings.Cut(strings.TrimSpace(rest), " ")
+	n, _ := strconv.Atoi(kib)
+	return n >> 10
+}
+
+func login(ctx context.Context, auth pb.AuthClient, user string) (token string, err error) {
+	r, err := auth.Authenticate(ctx, &pb.AuthenticateRequest{Name: user, Password: password})
+	return r.GetToken(), err
+}
+
+func put(key string, value []byte) *pb.RequestOp {
+	return &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte(key), Value: value}}}
+}

@@ -1,0 +1,184 @@
+package neighbours
+
+import (
+	"context"
+	"flag"
+	"fmt"
+	"net"
+	"os"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
+
+	"kvd/internal/testkit"
+	"kvd/test/oracle"
+)
+
+var full = flag.Bool("full", false, "run longer, judge the latency, and measure etcd too; for a quiet machine")
+
+const (
+	callTimeout = 10 * time.Second
+	callEvery   = 10 * time.Millisecond
+	latencyGoal = 100 * time.Millisecond
+	longestRun  = time.Minute
+)
+
+func TestAnOrdinaryClientIsServedBesideBadNeighbours(t *testing.T) {
+	eachNeighbourhood(t, oracle.Kvd(t), func(t *testing.T, r result) {
+		if r.killed {
+			t.Fatal("the member has ended")
+		}
+		if len(r.failures) > 0 {
+			t.Errorf("%d calls failed, the first with: %v", len(r.failures), r.failures[0])
+		}
+		if r.logBytes > 1<<20 {
+			t.Errorf("the member has logged %d bytes", r.logBytes)
+		}
+		if slowest := max(p99(r.puts), p99(r.gets)); *full && slowest >= latencyGoal {
+			t.Errorf("p99 is %v, want less than %v", slowest, latencyGoal)
+		}
+	})
+}
+
+// TestEtcdBesideTheSameNeighbours gives the other column of the table in docs/operations.md.
+func TestEtcdBesideTheSameNeighbours(t *testing.T) {
+	if !*full {
+		t.Skip("a measurement: make neighbours FULL=1")
+	}
+	eachNeighbourhood(t, oracle.Etcd(t), func(*testing.T, result) {})
+}
+
+// eachNeighbourhood measures a new member beside each neighbour, and one beside all of them.
+func eachNeighbourhood(t *testing.T, server oracle.Binary, judge func(*testing.T, result)) {
+	memoryLimit(t) // skips
+	data, length := prepare(t, server), time.Second
+	if *full {
+		length = 8 * time.Second
+	}
+	run := func(name, does string, length time.Duration, neighbours ...int) {
+		t.Run(name, func(t *testing.T) {
+			r := measure(t, startConfined(t, server, data), neighbours, length)
+			t.Logf("%s: %v", does, r)
+			judge(t, r)
+		})
+	}
+	var everybody []int
+	for i, n := range all() {
+		run(n.name, n.does, length, i)
+		everybody = append(everybody, i)
+	}
+	run("all", "all together", length+10*time.Second, everybody...)
+}
+
+// A result is what the ordinary client has seen, and what became of the member.
+type result struct {
+	puts, gets []time.Duration // of all calls, failed ones too
+	failures   []error
+	peakMiB    int
+	logBytes   int64
+	killed     bool
+	neighbours []string // how many calls each was served
+}
+
+func (r result) String() string {
+	return fmt.Sprintf("p99 of a put %v, of a get %v; %d of %d failed; %d MiB; killed: %t; served: %s",
+		p99(r.puts), p99(r.gets), len(r.failures), len(r.puts)+len(r.gets), r.peakMiB, r.killed, strings.Join(r.neighbours, ", "))
+}
+
+func p99(latencies []time.Duration) time.Duration {
+	return slices.Sorted(slices.Values(latencies))[len(latencies)*99/100].Round(100 * time.Microsecond)
+}
+
+// measure runs the ordinary client beside neighbours, for at least length after all have begun.
+func measure(t *testing.T, m *oracle.Member, neighbours []int, length time.Duration) (r result) {
+	auth := pb.NewAuthClient(m.Dial())
+	ctx := metadata.AppendToOutgoingContext(t.Context(), "token", testkit.Value(login(t.Context(), auth, ordinary))(t))
+	var tokens []string
+	for _, i := range neighbours {
+		tokens = append(tokens, testkit.Value(login(t.Context(), auth, all()[i].name))(t))
+	}
+	app := &ordinaryClient{client: client{address: m.Address(), source: net.IPv4(127, 0, 0, 1)}}
+	app.conn = app.dial(nil)
+	defer app.conn.Close()
+	testkit.Must(t, errorOf(kv(app.conn).Put(ctx, &pb.PutRequest{Key: []byte("ordinary/key")})))
+
+	var running []*process
+	for k, i := range neighbours {
+		running = append(running, startNeighbour(t, i, m.Address(), tokens[k]))
+	}
+	waiting := func(p *process) bool { return p.begun.Load() == 0 }
+	unfinished := func(p *process) bool { return *full && len(running) == 1 && p.begun.Load() < p.calls }
+
+	// Calls begin by the clock, so that a member that stands still is asked as often as one that answers.
+	var calls sync.WaitGroup
+	tick := time.NewTicker(callEvery)
+	defer tick.Stop()
+	for n, begin, end := 0, time.Now(), time.Now().Add(length); !r.killed && time.Since(begin) < longestRun; n++ {
+		if slices.ContainsFunc(running, waiting) {
+			end = time.Now().Add(length)
+		} else if time.Now().After(end) && !slices.ContainsFunc(running, unfinished) {
+			break
+		}
+		calls.Go(func() { app.putAndGet(ctx, n) })
+		r.peakMiB = max(r.peakMiB, anonymousMiB(m.Pid()))
+		select {
+		case <-tick.C:
+		case <-m.Ended():
+			r.killed = true
+		}
+	}
+	calls.Wait()
+
+	for _, p := range running {
+		if waiting(p) && !r.killed {
+			t.Errorf("the neighbour %s has not begun", p.name)
+		}
+		r.neighbours = append(r.neighbours, fmt.Sprintf("%s %d of %d", p.name, p.served.Load(), p.begun.Load()))
+	}
+	r.puts, r.gets, r.failures = app.puts, app.gets, app.failures
+	r.killed = r.killed || anonymousMiB(m.Pid()) == 0
+	r.logBytes = testkit.Value(os.Stat(m.LogFile()))(t).Size()
+	return r
+}
+
+// An ordinaryClient writes and reads one small key.
+type ordinaryClient struct {
+	client
+	conn *grpc.ClientConn
+
+	mu         sync.Mutex
+	puts, gets []time.Duration
+	failures   []error
+}
+
+// putAndGet makes the nth pair of calls; each twentieth on a new connection.
+func (c *ordinaryClient) putAndGet(ctx context.Context, n int) {
+	conn, key := c.conn, []byte("ordinary/key")
+	if n%20 == 19 {
+		conn = c.dial(nil)
+		defer conn.Close()
+	}
+	timed := func(latencies *[]time.Duration, call func(context.Context) error) {
+		ctx, cancel := context.WithTimeout(ctx, callTimeout)
+		defer cancel()
+		begin := time.Now()
+		err := call(ctx)
+		took := time.Since(begin)
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		*latencies = append(*latencies, took)
+		if err != nil {
+			c.failures = append(c.failures, err)
+		}
+	}
+	timed(&c.puts, func(ctx context.Context) error {
+		return errorOf(kv(conn).Put(ctx, &pb.PutRequest{Key: key, Value: make([]byte, 256)}))
+	})
+	timed(&c.gets, func(ctx context.Context) error { return errorOf(kv(conn).Range(ctx, &pb.RangeRequest{Key: key})) })
+}
