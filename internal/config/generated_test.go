@@ -8,6 +8,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 //go:generate go test -run ^TestGeneratedFilesAreCurrent$ -update .
@@ -173,5 +175,20 @@ func TestMisspellingsAreRecognized(t *testing.T) {
 		if got := didYouMean(word, known); (want == "" && got != "") || !strings.Contains(got, want) {
 			t.Errorf("%s: %q", word, got)
 		}
+	}
+}
+
+func TestTheReferenceHasEveryOptionOnceAndTheEssentialOnesFirst(t *testing.T) {
+	var b strings.Builder
+	testkit.Must(t, Reference(&b))
+	var names []string
+	for _, row := range regexp.MustCompile("(?m)^\\| `([a-z0-9-]+)`").FindAllStringSubmatch(b.String(), -1) {
+		names = append(names, row[1])
+	}
+	if all := slices.Sorted(slices.Values(newLoader(nil).known)); !slices.Equal(slices.Sorted(slices.Values(names)), all) {
+		t.Fatalf("it has %q", names)
+	}
+	if !slices.Equal(names[:25], essentialOptions()) || !slices.Contains(names[len(names)-2:], "proxy-leasing-prefix") {
+		t.Errorf("the order is %q", names)
 	}
 }

@@ -76,17 +76,13 @@ without starting, and "kvd config explain" shows the value of each option and wh
 data to be where the packaged units have it, and do not look at credentials.`))
 	p.paragraph(troff(`Names, defaults and meanings are etcd's, but for options that are marked as kvd's own. An option that is marked as reloadable is
 taken over by "systemctl reload kvd"; the others need a restart.`))
-	var at section
-	for _, o := range inSections() {
-		if o.is(notInFile) {
-			continue
+	for _, c := range chapters() {
+		p.section(strings.ToUpper(string(c.title)), "")
+		for _, o := range c.options {
+			if !o.is(notInFile) {
+				p.item(o.name+" = "+o.literal(), o.help+" "+upperFirst(o.want())+o.remark()+".")
+			}
 		}
-		if o.section != at {
-			at = o.section
-			p.section(strings.ToUpper(string(at)), "")
-		}
-		text := o.help + " " + upperFirst(o.want()) + o.remark() + "."
-		p.item(o.name+" = "+o.literal(), text)
 	}
 	p.section("SEE ALSO", `\fBkvd\fR(8), \fBsystemd.exec\fR(5)`)
 	return p.to(w)

@@ -51,22 +51,20 @@ func Sample(w io.Writer) error {
 	var b strings.Builder
 	b.WriteString(`# Configuration of kvd, in TOML.
 #
-# Every option is here with its default, commented out. Flags of the command
-# line beat environment variables (KVD_NAME for name), which beat this file.
+# Every option is here with its default, commented out. Most clusters need only
+# some of those in the first section. Flags of the command line beat environment
+# variables (KVD_NAME for name), which beat this file.
 # "kvd config check" says what is wrong, "kvd config explain" where each value
 # comes from. Made by "go generate ./internal/config"; the reference is
 # docs/configuration.md.
 `)
-	var at section
-	for _, o := range inSections() {
-		if o.is(notInFile) {
-			continue
+	for _, c := range chapters() {
+		fmt.Fprintf(&b, "\n\n# --- %s ---\n", c.title)
+		for _, o := range c.options {
+			if !o.is(notInFile) {
+				fmt.Fprintf(&b, "\n%s%s# %s = %s\n", tomlComment(o.help), tomlComment("Value: "+o.want()+o.remark()), o.name, o.literal())
+			}
 		}
-		if o.section != at {
-			at = o.section
-			fmt.Fprintf(&b, "\n\n# --- %s ---\n", at)
-		}
-		fmt.Fprintf(&b, "\n%s%s# %s = %s\n", tomlComment(o.help), tomlComment("Value: "+o.want()+o.remark()), o.name, o.literal())
 	}
 	_, err := io.WriteString(w, b.String())
 	return err
@@ -83,6 +81,9 @@ An option is a flag (` + "`--max-txn-ops 256`" + `), an environment variable (` 
 key of the file (` + "`max-txn-ops = 256`" + `). A flag beats a variable, a variable beats the file, the
 file beats the default. The names, defaults and meanings are those of etcd 3.7.4, except
 where the table says *kvd*.
+
+Most clusters need only some of the [essential](#essential) options, and ` + "`kvd cluster create`" + ` sets the
+addresses and certificates among them. The [rarely needed](#rarely-needed) ones come last.
 
 - **The file** is TOML: ` + "`" + DefaultFile + "`" + ` if it exists, or what ` + "`--config-file`" + ` names. Options are
   flat; ` + "`_`" + ` may stand for ` + "`-`" + `. Lists may be TOML lists or strings with commas. Durations are strings
@@ -101,17 +102,15 @@ where the table says *kvd*.
   ` + "`/etc/kvd/NAME.toml`" + `, in ` + "`/var/lib/kvd/NAME`" + `; and credentials are not looked at.
 - **SIGHUP** reads the configuration again and takes over what the table marks *reloadable*.
 `)
-	var at section
-	for _, o := range inSections() {
-		if o.section != at {
-			at = o.section
-			fmt.Fprintf(&b, "\n## %s\n\n| Option | Value | Default | Meaning |\n| --- | --- | --- | --- |\n", at)
+	for _, c := range chapters() {
+		fmt.Fprintf(&b, "\n## %s\n\n| Option | Value | Default | Meaning |\n| --- | --- | --- | --- |\n", c.title)
+		for _, o := range c.options {
+			byDefault := ""
+			if o.defaultText != "" {
+				byDefault = "`" + o.defaultText + "`"
+			}
+			fmt.Fprintf(&b, "| `%s` | %s | %s | %s%s |\n", o.name, cell(o.want()), cell(byDefault), cell(o.help), cell(o.marks()))
 		}
-		standard := ""
-		if o.defaultText != "" {
-			standard = "`" + o.defaultText + "`"
-		}
-		fmt.Fprintf(&b, "| `%s` | %s | %s | %s%s |\n", o.name, cell(o.want()), cell(standard), cell(o.help), cell(o.marks()))
 	}
 	_, err := io.WriteString(w, b.String())
 	return err

@@ -1,0 +1,54 @@
+package config
+
+import "slices"
+
+// essentialOptions returns the options that most operators need, in the order in which they need them.
+func essentialOptions() []string {
+	return []string{
+		"name", "data-dir",
+		"listen-client-urls", "advertise-client-urls", "listen-peer-urls", "initial-advertise-peer-urls",
+		"initial-cluster", "initial-cluster-state", "initial-cluster-token",
+		"cert-file", "key-file", "trusted-ca-file", "client-cert-auth",
+		"peer-cert-file", "peer-key-file", "peer-trusted-ca-file", "peer-client-cert-auth",
+		"auto-compaction-retention", "quota-backend-bytes", "backup", "backup-key-file",
+		"listen-metrics-urls", "log-level", "heartbeat-interval", "election-timeout",
+	}
+}
+
+// rareOptions returns the options that hardly anybody needs to set.
+func rareOptions() []string {
+	return []string{
+		"flush-interval", "backend-batch-interval", "auto-defrag-interval", "compact-hash-check-time", "downgrade-check-time",
+		"raft-read-timeout", "raft-write-timeout", "initial-election-tick-advance", "backend-bbolt-freelist-type",
+		"discovery-dial-timeout", "discovery-request-timeout", "discovery-keepalive-time", "discovery-keepalive-timeout",
+		"proxy-refresh-interval", "proxy-failure-wait", "proxy-dial-timeout",
+		"max-snapshots", "backend-batch-limit", "v2-deprecation", "logger",
+		"proxy-leasing-prefix", "proxy-leasing-ttl",
+	}
+}
+
+// chapter is options under one heading.
+type chapter struct {
+	title   section
+	options []*option
+}
+
+// chapters returns all options as the reference, the sample file and its manual show them: the
+// essential ones, the others by section, and the rare ones last.
+func chapters() []chapter {
+	left := table()
+	extract := func(title section, names []string) chapter {
+		c := chapter{title: title}
+		for _, name := range names {
+			at := slices.IndexFunc(left, func(o *option) bool { return o.name == name })
+			c.options = append(c.options, left[at])
+			left = slices.Delete(left, at, at+1)
+		}
+		return c
+	}
+	all, rare := []chapter{extract("Essential", essentialOptions())}, extract("Rarely needed", rareOptions())
+	for _, s := range sections() {
+		all = append(all, chapter{s, slices.DeleteFunc(slices.Clone(left), func(o *option) bool { return o.section != s })})
+	}
+	return append(all, rare)
+}
