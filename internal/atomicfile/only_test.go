@@ -1,0 +1,50 @@
+package atomicfile
+
+import (
+	"io/fs"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+
+	"kvd/internal/testkit"
+)
+
+// byHand are the files that may rename or make temporary files themselves, and why.
+var byHand = map[string]string{
+	"atomicfile/atomicfile.go":   "it is the one way",
+	"vfs/os.go":                  "wal needs a file system that its tests can crash",
+	"datadir/datadir.go":         "it moves directories",
+	"datadir/move.go":            "it moves directories",
+	"datadir/stage.go":           "it moves directories",
+	"store/replace.go":           "it swaps a database that is open, between the rename and the sync",
+	"store/online_defragment.go": "it swaps a database that is open, between the rename and the sync",
+	"replica/install.go":         "a received snapshot is verified before it is known whether it gets a name",
+	"target/directory.go":        "an object of a backup must never replace another one",
+}
+
+func TestNoFileIsReplacedByHand(t *testing.T) {
+	call := regexp.MustCompile(`\b(os\.(Rename|CreateTemp)|(?i:root)\.Rename|(unix|syscall)\.Rename\w*)\(`)
+	top := testkit.Value(filepath.Abs("."))(t)
+	for filepath.Base(top) != "internal" {
+		top = filepath.Dir(top)
+	}
+	seen := false
+	for _, dir := range []string{top, filepath.Join(top, "..", "cmd")} {
+		testkit.Must(t, filepath.WalkDir(dir, func(path string, _ fs.DirEntry, err error) error {
+			if err != nil || filepath.Ext(path) != ".go" || strings.HasSuffix(path, "_test.go") || strings.Contains(path, "/testkit/") {
+				return err
+			}
+			found := call.Find(testkit.Value(os.ReadFile(path))(t))
+			seen = seen || found != nil
+			if found != nil && byHand[filepath.Base(filepath.Dir(path))+"/"+filepath.Base(path)] == "" {
+				t.Errorf("%s calls %s…): use package atomicfile", path, found)
+			}
+			return nil
+		}))
+	}
+	if !seen {
+		t.Error("not even this package's own rename was found")
+	}
+}
