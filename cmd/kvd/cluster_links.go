@@ -14,8 +14,8 @@ import (
 	"sync"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"go.uber.org/zap"
 
+	"kvd/cmd/internal/cli"
 	"kvd/internal/authority"
 	"kvd/internal/config"
 	"kvd/internal/doctor"
@@ -133,11 +133,11 @@ func surveyMembers(ctx context.Context, c *config.Config) (*doctor.Cluster, erro
 		Endpoints: []string{local},
 		Timeout:   dialLimit,
 		Dial: func(endpoints ...string) (*clientv3.Client, error) {
-			client := clientv3.Config{Endpoints: endpoints, Logger: zap.NewNop()}
+			client := clientv3.Config{Endpoints: endpoints}
 			if strings.HasPrefix(endpoints[0], "https://") {
 				client.TLS = asClient
 			}
-			return clientv3.New(client)
+			return cli.Connect(client)
 		},
 		Reach: func(_ context.Context, endpoint string) error {
 			if endpoint != local && !acceptsAny(endpoint) {

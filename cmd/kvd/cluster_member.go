@@ -14,7 +14,6 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"go.uber.org/zap"
 
 	"kvd/cmd/internal/cli"
 )
@@ -47,7 +46,7 @@ func acceptsAny(urls ...string) bool {
 func (m localMember) call(ctx context.Context, do func(context.Context, *clientv3.Client) error) error {
 	ctx, cancel := context.WithTimeout(ctx, callLimit)
 	defer cancel()
-	c, err := clientv3.New(clientv3.Config{Endpoints: []string{"unix://" + m.socket}, DialTimeout: dialLimit, Logger: zap.NewNop()})
+	c, err := cli.Connect(clientv3.Config{Endpoints: []string{"unix://" + m.socket}, DialTimeout: dialLimit})
 	if err != nil {
 		return err
 	}

@@ -5,16 +5,12 @@ import (
 	"io"
 	"os"
 	"path/filepath"
-	"runtime"
 	"slices"
 	"strings"
 
 	"kvd/internal/config"
 	"kvd/internal/daemon"
 )
-
-func goVersion() string { return runtime.Version() }
-func platform() string  { return runtime.GOOS + "/" + runtime.GOARCH }
 
 const configUsage = `usage:
   kvd config check [flags]      says what is wrong with the configuration; status 78 if anything is

@@ -11,6 +11,7 @@ import (
 	"kvd"
 	"log/slog"
 	"os"
+	"runtime"
 	"strings"
 
 	"kvd/cmd/internal/cli"
@@ -67,7 +68,7 @@ func runMemberHere(args []string, out, errs io.Writer) int {
 
 func printVersion(out io.Writer) int {
 	version, commit := kvd.Release(version, commit)
-	fmt.Fprintf(out, "kvd Version: %s\nGit SHA: %s\nGo Version: %s\nGo OS/Arch: %s\netcd API: %s\n", version, commit, goVersion(), platform(), member.EtcdVersion)
+	fmt.Fprintf(out, "kvd Version: %s\nGit SHA: %s\nGo Version: %s\nGo OS/Arch: %s/%s\netcd API: %s\n", version, commit, runtime.Version(), runtime.GOOS, runtime.GOARCH, member.EtcdVersion)
 	return 0
 }
 

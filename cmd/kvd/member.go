@@ -58,7 +58,8 @@ type rejoinOptions struct {
 	retryFor          time.Duration // for a cluster that is not healthy at once
 }
 
-// parseRejoinOptions parses the options of the command itself. rest are the daemon's.
+// parseRejoinOptions parses the options of the command itself. rest are the daemon's, which
+// cannot pass through cobra: etcd's flags may have one dash, and all their faults are reported at once.
 func parseRejoinOptions(args []string) (o rejoinOptions, rest []string, err error) {
 	o.retryFor = 30 * time.Second
 	var endpoints string
@@ -129,12 +130,12 @@ func runMember(args []string, in io.Reader, out, errs io.Writer) int {
 
 // rejoinHere replaces the member of a configuration.
 func rejoinHere(ctx context.Context, c *config.Config, o rejoinOptions, in io.Reader, out io.Writer) error {
-	remains, err := bootstrap.Inspect(bootstrap.Options{DataDir: c.Member.DataDir, WALDir: c.Member.WALDir})
+	old, err := bootstrap.Inspect(bootstrap.Options{DataDir: c.Member.DataDir, WALDir: c.Member.WALDir})
 	if err != nil {
 		return err
 	}
-	defer remains.Release()
-	for _, fault := range remains.Faults {
+	defer old.Release()
+	for _, fault := range old.Faults {
 		fmt.Fprintf(out, "cannot read %v\n", fault)
 	}
 	if c.PeerTLS.CertFile == filepath.Join(c.Member.DataDir, authority.TLSDirectory, authority.PeerFile) {
@@ -142,9 +143,9 @@ func rejoinHere(ctx context.Context, c *config.Config, o rejoinOptions, in io.Re
 			"run 'kvctl member remove %s', 'kvctl alarm disarm' if it had an alarm, and 'kvctl cluster invite' on another host, then 'kvd cluster reset' and 'kvd cluster join TOKEN' here; nothing has been done",
 			c.Member.Name)
 	}
-	who := identity{ID: remains.ID, Cluster: remains.Cluster, Name: c.Member.Name, PeerURLs: config.URLStrings(c.Advertise.Peer)}
+	who := identity{ID: old.ID, Cluster: old.Cluster, Name: c.Member.Name, PeerURLs: config.URLStrings(c.Advertise.Peer)}
 	who.Addresses, _ = listen.HostAddresses() // without them it is not known to have moved
-	for _, m := range remains.Members {
+	for _, m := range old.Members {
 		if m.ID == who.ID {
 			who.Recorded = m.PeerURLs
 		}
@@ -153,7 +154,7 @@ func rejoinHere(ctx context.Context, c *config.Config, o rejoinOptions, in io.Re
 		who.Fresh = earlier.Member
 	}
 	if len(o.endpoints) == 0 {
-		if o.endpoints, err = findEndpoints(ctx, c, remains.Members, who); err != nil {
+		if o.endpoints, err = findEndpoints(ctx, c, old.Members, who); err != nil {
 			return err
 		}
 	}
@@ -163,8 +164,8 @@ func rejoinHere(ctx context.Context, c *config.Config, o rejoinOptions, in io.Re
 	}
 	defer others.close()
 	r := &rejoin{
-		who: who, options: o, cluster: others, remains: remains, most: c.Cluster.MaxLearners, dataDir: c.Member.DataDir, out: out,
-		ask: func() (bool, error) { return confirm(in, out) }, now: time.Now,
+		who: who, options: o, cluster: others, old: old, maxLearners: c.Cluster.MaxLearners, dataDir: c.Member.DataDir, console: console{out: out},
+		confirmed: func() (bool, error) { return confirm(in, out) }, now: time.Now,
 	}
 	return r.run(ctx)
 }
@@ -175,8 +176,8 @@ func findEndpoints(ctx context.Context, c *config.Config, known []member.Member,
 	if urls := otherEndpoints(known, who); len(urls) > 0 {
 		return urls, nil
 	}
-	told, err := daemon.AskInitialCluster(ctx, c, who.Cluster)
-	if urls := otherEndpoints(told, who); len(urls) > 0 {
+	reported, err := daemon.AskInitialCluster(ctx, c, who.Cluster)
+	if urls := otherEndpoints(reported, who); len(urls) > 0 {
 		return urls, nil
 	}
 	return nil, fmt.Errorf("who else is in the cluster cannot be read from the data directory, and was not told at the peer URLs (%w); name client URLs of other members with --endpoints",
@@ -185,6 +186,3 @@ func findEndpoints(ctx context.Context, c *config.Config, known []member.Member,
 
 // passwordVariable is not an option of the daemon.
 const passwordVariable = "KVD_PASSWORD"
-
-// password returns the password for a user name that was given without one.
-func password() string { return os.Getenv(passwordVariable) }

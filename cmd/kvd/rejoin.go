@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"net"
 	"net/url"
 	"os"
@@ -76,29 +75,27 @@ type cluster interface {
 // rejoin is one run of the command. Each step checks what is there already, so that an
 // interrupted run can be repeated.
 type rejoin struct {
-	who     identity
-	options rejoinOptions
-	cluster cluster
-	remains *bootstrap.OldMember
-	most    int // learners that the cluster may have
-	dataDir string
-	out     io.Writer
-	ask     func() (bool, error)
-	now     func() time.Time
+	console
+	who         identity
+	options     rejoinOptions
+	cluster     cluster
+	old         *bootstrap.OldMember
+	maxLearners int
+	dataDir     string
+	confirmed   func() (bool, error)
+	now         func() time.Time
 }
 
-// plan lists what is to be done.
-type plan struct {
+// rejoinPlan lists what is to be done.
+type rejoinPlan struct {
 	old     *member.Member // to be removed; nil: that is done
 	fresh   *member.Member // added already; nil: to be added
 	learner bool           // to be added as one
 	promote bool           // and to get a vote later
 }
 
-func (r *rejoin) say(format string, args ...any) { fmt.Fprintf(r.out, format+"\n", args...) }
-
 func (r *rejoin) run(ctx context.Context) error {
-	if err := r.remains.MaySetAside(); err != nil {
+	if err := r.old.MaySetAside(); err != nil {
 		return fmt.Errorf("the old data cannot be set aside, and nothing has been done: %w", err)
 	}
 	id, all, err := r.cluster.members(ctx)
@@ -111,11 +108,11 @@ func (r *rejoin) run(ctx context.Context) error {
 	}
 	r.printPlan(p)
 	if r.options.dryRun {
-		r.say("Nothing has been done (--dry-run).")
+		r.printf("Nothing has been done (--dry-run).")
 		return nil
 	}
 	if !r.options.yes {
-		if yes, err := r.ask(); err != nil || !yes {
+		if yes, err := r.confirmed(); err != nil || !yes {
 			return errors.Join(errors.New("given up; nothing has been done"), err)
 		}
 	}
@@ -126,10 +123,10 @@ func (r *rejoin) run(ctx context.Context) error {
 }
 
 // plan looks the member up in the cluster and decides what is to be done.
-func (r *rejoin) plan(id member.ClusterID, all []member.Member) (p plan, err error) {
+func (r *rejoin) plan(id member.ClusterID, all []member.Member) (p rejoinPlan, err error) {
 	if r.who.Cluster != 0 && r.who.Cluster != id {
 		return p, fmt.Errorf("the members that were asked are cluster %s, and this one belongs to %s; name others with --endpoints; "+
-			"or, if it is to give up its data for theirs, move %s away and run this again", id, r.who.Cluster, strings.Join(r.remains.Paths, " and "))
+			"or, if it is to give up its data for theirs, move %s away and run this again", id, r.who.Cluster, strings.Join(r.old.Paths, " and "))
 	}
 	for i := range all {
 		m := &all[i]
@@ -164,36 +161,36 @@ func (r *rejoin) plan(id member.ClusterID, all []member.Member) (p plan, err err
 			others++
 		}
 	}
-	if p.fresh == nil && p.learner && others >= r.most { // it would be removed, and could not come back
+	if p.fresh == nil && p.learner && others >= r.maxLearners { // it would be removed, and could not come back
 		return p, withAdvice(rpctypes.ErrTooManyLearners)
 	}
 	return p, nil
 }
 
 // printPlan prints what will be done.
-func (r *rejoin) printPlan(p plan) {
-	r.say("Member %q of %s, data in %s:", r.who.Name, strings.Join(r.who.PeerURLs, ", "), r.dataDir)
+func (r *rejoin) printPlan(p rejoinPlan) {
+	r.printf("Member %q of %s, data in %s:", r.who.Name, strings.Join(r.who.PeerURLs, ", "), r.dataDir)
 	if p.old != nil {
-		r.say("  - remove member %s from the cluster", p.old.ID)
+		r.printf("  - remove member %s from the cluster", p.old.ID)
 	} else {
-		r.say("  - the old member is not in the cluster (any more)")
+		r.printf("  - the old member is not in the cluster (any more)")
 	}
 	switch {
 	case p.fresh != nil:
-		r.say("  - it has been added again already, as %s", p.fresh.ID)
+		r.printf("  - it has been added again already, as %s", p.fresh.ID)
 	case p.learner:
-		r.say("  - add it again, as a learner")
+		r.printf("  - add it again, as a learner")
 	default:
-		r.say("  - add it again, as a voter")
+		r.printf("  - add it again, as a voter")
 	}
-	for _, path := range r.remains.Paths {
+	for _, path := range r.old.Paths {
 		if r.options.delete {
-			r.say("  - delete %s", path)
+			r.printf("  - delete %s", path)
 		} else {
-			r.say("  - set %s aside, as %s", path, r.remains.Aside(path, badSuffix+"…"))
+			r.printf("  - set %s aside, as %s", path, r.old.Aside(path, badSuffix+"…"))
 		}
 	}
-	r.say("  - leave word for the next start, which fetches the data from the other members")
+	r.printf("  - leave word for the next start, which fetches the data from the other members")
 }
 
 // badSuffix and a date are appended to the names of old data.
@@ -215,9 +212,9 @@ func asideDate(now time.Time, dataDir string, old *bootstrap.OldMember) string {
 }
 
 // do carries out the plan. It removes the member from the cluster before it touches the
-// data, and leaves the note for the next start before a start can find an empty
+// data, and writes the rejoin file before a start can find an empty
 // directory.
-func (r *rejoin) do(ctx context.Context, p plan) error {
+func (r *rejoin) do(ctx context.Context, p rejoinPlan) error {
 	if err := r.remove(ctx, p); err != nil {
 		return err
 	}
@@ -229,22 +226,22 @@ func (r *rejoin) do(ctx context.Context, p plan) error {
 	if err != nil {
 		return fmt.Errorf("ask the cluster who is in it: %w", err)
 	}
-	note := r.note(id, all, p.promote)
-	if err := note.Write(r.dataDir); err != nil {
+	next := r.nextStart(id, all, p.promote)
+	if err := next.Write(r.dataDir); err != nil {
 		return err
 	}
 	if err := r.setDataAside(); err != nil {
 		return err
 	}
-	r.say("Done. Start kvd now (systemctl start kvd): it joins as %s and fetches the data.", id)
+	r.printf("Done. Start kvd now (systemctl start kvd): it joins as %s and fetches the data.", id)
 	if p.promote {
-		r.say("It gets its vote as soon as it has the data; 'kvctl member list' shows it.")
+		r.printf("It gets its vote as soon as it has the data; 'kvctl member list' shows it.")
 	}
 	return nil
 }
 
 // remove removes the old member from the cluster, and the alarm that its data had raised.
-func (r *rejoin) remove(ctx context.Context, p plan) error {
+func (r *rejoin) remove(ctx context.Context, p rejoinPlan) error {
 	old := r.who.ID
 	if p.old != nil {
 		old = p.old.ID
@@ -252,24 +249,24 @@ func (r *rejoin) remove(ctx context.Context, p plan) error {
 		if err != nil && !errors.Is(err, rpctypes.ErrMemberNotFound) {
 			return withAdvice(fmt.Errorf("remove member %s: %w", old, err))
 		}
-		r.say("Removed member %s.", old)
+		r.printf("Removed member %s.", old)
 	}
 	if old == 0 {
 		return nil
 	}
 	corrupt, err := r.cluster.disarm(ctx, old)
 	if err != nil {
-		r.say("Could not look after its alarm (%v); see 'kvctl alarm list'.", err)
+		r.printf("Could not look after its alarm (%v); see 'kvctl alarm list'.", err)
 		return nil
 	}
 	if len(corrupt) > 0 {
-		r.say("The cluster still has the alarm CORRUPT (member %v; 0 is all of it) and refuses requests; when no bad member is left, run 'kvctl alarm disarm'.", corrupt)
+		r.printf("The cluster still has the alarm CORRUPT (member %v; 0 is all of it) and refuses requests; when no bad member is left, run 'kvctl alarm disarm'.", corrupt)
 	}
 	return nil
 }
 
 // add adds the member again, unless an earlier run has.
-func (r *rejoin) add(ctx context.Context, p plan) (id member.ID, err error) {
+func (r *rejoin) add(ctx context.Context, p rejoinPlan) (id member.ID, err error) {
 	if p.fresh != nil {
 		return p.fresh.ID, nil
 	}
@@ -285,7 +282,7 @@ func (r *rejoin) add(ctx context.Context, p plan) (id member.ID, err error) {
 	if err != nil {
 		return 0, withAdvice(fmt.Errorf("add the member again: %w", err))
 	}
-	r.say("Added it again, as member %s.", id)
+	r.printf("Added it again, as member %s.", id)
 	return id, nil
 }
 
@@ -293,13 +290,13 @@ func (r *rejoin) add(ctx context.Context, p plan) (id member.ID, err error) {
 // connected for some seconds.
 func (r *rejoin) retry(ctx context.Context, try func() error) error {
 	until := r.now().Add(r.options.retryFor)
-	for told := false; ; told = true {
+	for first := true; ; first = false {
 		err := try()
 		if !errors.Is(err, rpctypes.ErrUnhealthy) && !errors.Is(err, rpctypes.ErrMemberNotEnoughStarted) || r.now().After(until) {
 			return err
 		}
-		if !told {
-			r.say("Waiting for up to %v: the cluster takes no change yet (%v).", r.options.retryFor, err)
+		if first {
+			r.printf("Waiting for up to %v: the cluster takes no change yet (%v).", r.options.retryFor, err)
 		}
 		select {
 		case <-ctx.Done():
@@ -309,39 +306,39 @@ func (r *rejoin) retry(ctx context.Context, try func() error) error {
 	}
 }
 
-// note returns the note for the next start.
-func (r *rejoin) note(id member.ID, all []member.Member, promote bool) *bootstrap.Rejoin {
-	note := &bootstrap.Rejoin{Member: id, Name: r.who.Name, Promote: promote}
+// nextStart returns how the next start joins the cluster.
+func (r *rejoin) nextStart(id member.ID, all []member.Member, promote bool) *bootstrap.Rejoin {
+	next := &bootstrap.Rejoin{Member: id, Name: r.who.Name, Promote: promote}
 	taken := map[string]bool{r.who.Name: true}
 	for _, m := range all {
 		name := m.Name
 		switch {
 		case m.ID == id:
 			name = r.who.Name
-		case name == "" || taken[name]: // names need not differ, but the note's must
+		case name == "" || taken[name]: // names need not differ, but those in the file must
 			name = m.ID.String()
 		}
 		taken[name] = true
-		note.Cluster = append(note.Cluster, bootstrap.Seed{Name: name, PeerURLs: m.PeerURLs})
+		next.Cluster = append(next.Cluster, bootstrap.Seed{Name: name, PeerURLs: m.PeerURLs})
 	}
-	return note
+	return next
 }
 
 // setDataAside moves the old data out of the way.
 func (r *rejoin) setDataAside() error {
-	aside, err := r.remains.SetAside(badSuffix + asideDate(r.now(), r.dataDir, r.remains))
+	aside, err := r.old.SetAside(badSuffix + asideDate(r.now(), r.dataDir, r.old))
 	if err != nil {
 		return err
 	}
 	for _, path := range aside {
 		if !r.options.delete {
-			r.say("The old data is in %s; delete it when nobody wants to look into it any more.", path)
+			r.printf("The old data is in %s; delete it when nobody wants to look into it any more.", path)
 			continue
 		}
 		if err := datadir.RemoveAll(path); err != nil {
 			return fmt.Errorf("delete the old data: %w", err)
 		}
-		r.say("The old data is deleted.")
+		r.printf("The old data is deleted.")
 	}
 	return nil
 }

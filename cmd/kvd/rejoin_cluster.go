@@ -4,17 +4,16 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
+	"os"
 	"strings"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
-	"google.golang.org/grpc"
 
+	"kvd/cmd/internal/cli"
 	"kvd/internal/config"
-	"kvd/internal/localhost"
 	"kvd/internal/member"
 )
 
@@ -56,7 +55,7 @@ func dialCluster(ctx context.Context, o rejoinOptions, c *config.Config) (*clust
 	if o.user != "" {
 		name, secret, given := strings.Cut(o.user, ":")
 		if !given {
-			secret = password()
+			secret = os.Getenv(passwordVariable)
 		}
 		spec.Auth = &clientv3.AuthConfig{Username: name, Password: secret}
 	}
@@ -64,11 +63,8 @@ func dialCluster(ctx context.Context, o rejoinOptions, c *config.Config) (*clust
 	if err != nil {
 		return nil, fmt.Errorf("connect to %s: %w", strings.Join(o.endpoints, ", "), err)
 	}
-	cfg.Logger, cfg.Context = zap.NewNop(), ctx
-	if slices.ContainsFunc(o.endpoints, localhost.Names) {
-		cfg.DialOptions = append(cfg.DialOptions, grpc.WithContextDialer(localhost.DialTarget))
-	}
-	client, err := clientv3.New(*cfg)
+	cfg.Context = ctx
+	client, err := cli.Connect(*cfg)
 	if err != nil {
 		return nil, fmt.Errorf("connect to %s: %w", strings.Join(o.endpoints, ", "), err)
 	}

@@ -22,8 +22,8 @@ import (
 	"kvd/internal/wal"
 )
 
-// town is a cluster that does as it is told.
-type town struct {
+// fakeCluster is a cluster that does as it is told.
+type fakeCluster struct {
 	id      member.ClusterID
 	all     []member.Member
 	corrupt []member.ID
@@ -35,7 +35,7 @@ type town struct {
 
 var errLost = errors.New("the connection is lost")
 
-func (t *town) lose(call string) error {
+func (t *fakeCluster) lose(call string) error {
 	if t.fail == call {
 		t.fail = ""
 		return errLost
@@ -43,11 +43,11 @@ func (t *town) lose(call string) error {
 	return nil
 }
 
-func (t *town) members(context.Context) (member.ClusterID, []member.Member, error) {
+func (t *fakeCluster) members(context.Context) (member.ClusterID, []member.Member, error) {
 	return t.id, slices.Clone(t.all), nil
 }
 
-func (t *town) remove(_ context.Context, id member.ID) error {
+func (t *fakeCluster) remove(_ context.Context, id member.ID) error {
 	if t.moody > 0 {
 		t.moody--
 		return rpctypes.ErrUnhealthy
@@ -61,7 +61,7 @@ func (t *town) remove(_ context.Context, id member.ID) error {
 	return t.lose("remove")
 }
 
-func (t *town) add(_ context.Context, urls []string, learner bool) (member.ID, error) {
+func (t *fakeCluster) add(_ context.Context, urls []string, learner bool) (member.ID, error) {
 	for _, m := range t.all {
 		if sameURLs(m.PeerURLs, urls) {
 			return 0, rpctypes.ErrPeerURLExist
@@ -79,7 +79,7 @@ func (t *town) add(_ context.Context, urls []string, learner bool) (member.ID, e
 	return t.next, t.lose("add")
 }
 
-func (t *town) disarm(_ context.Context, id member.ID) ([]member.ID, error) {
+func (t *fakeCluster) disarm(_ context.Context, id member.ID) ([]member.ID, error) {
 	if at := slices.Index(t.corrupt, id); at >= 0 {
 		t.corrupt = slices.Delete(t.corrupt, at, at+1)
 		t.done = append(t.done, "disarm "+id.String())
@@ -87,21 +87,21 @@ func (t *town) disarm(_ context.Context, id member.ID) ([]member.ID, error) {
 	return t.corrupt, nil
 }
 
-// scene is a bad member and its cluster.
-type scene struct {
-	t       *testing.T
-	options bootstrap.Options
-	id      member.ID
-	town    *town
-	rejoin  rejoinOptions
-	answer  bool // to the question
-	said    strings.Builder
+// rejoinFixture is a bad member and its cluster.
+type rejoinFixture struct {
+	t           *testing.T
+	options     bootstrap.Options
+	id          member.ID
+	fakeCluster *fakeCluster
+	rejoin      rejoinOptions
+	answer      bool // to the question
+	said        strings.Builder
 }
 
 const badURL = "http://10.0.0.3:2380"
 
-func newScene(t *testing.T) *scene {
-	s := &scene{t: t, rejoin: rejoinOptions{yes: true}}
+func newRejoinFixture(t *testing.T) *rejoinFixture {
+	s := &rejoinFixture{t: t, rejoin: rejoinOptions{yes: true}}
 	s.options = bootstrap.Options{
 		DataDir: t.TempDir(), Name: "n3", Token: "token", Cluster: []bootstrap.Seed{{Name: "n3", PeerURLs: []string{badURL}}}, Advertised: []string{badURL},
 		Store: store.Options{InitialMmapBytes: 1 << 20}, Log: wal.Options{SegmentBytes: 64 << 10},
@@ -109,7 +109,7 @@ func newScene(t *testing.T) *scene {
 	m, err := bootstrap.Open(t.Context(), s.options)
 	testkit.Must(t, err)
 	s.id = m.ID
-	s.town = &town{id: m.Cluster, next: 0xabc, all: []member.Member{
+	s.fakeCluster = &fakeCluster{id: m.Cluster, next: 0xabc, all: []member.Member{
 		{ID: 1, Name: "n1", PeerURLs: []string{"http://10.0.0.1:2380"}},
 		{ID: 2, Name: "n2", PeerURLs: []string{"http://10.0.0.2:2380"}},
 		{ID: m.ID, Name: "n3", PeerURLs: []string{badURL}},
@@ -118,21 +118,21 @@ func newScene(t *testing.T) *scene {
 	return s
 }
 
-func (s *scene) run() error {
+func (s *rejoinFixture) run() error {
 	s.t.Helper()
-	remains, err := bootstrap.Inspect(s.options)
+	old, err := bootstrap.Inspect(s.options)
 	testkit.Must(s.t, err)
-	defer remains.Release()
-	who := identity{ID: remains.ID, Cluster: remains.Cluster, Name: "n3", PeerURLs: []string{badURL}}
+	defer old.Release()
+	who := identity{ID: old.ID, Cluster: old.Cluster, Name: "n3", PeerURLs: []string{badURL}}
 	r := &rejoin{
-		who: who, options: s.rejoin, cluster: s.town, remains: remains, most: 1, dataDir: s.options.DataDir, out: &s.said,
-		ask: func() (bool, error) { return s.answer, nil }, now: time.Now,
+		who: who, options: s.rejoin, cluster: s.fakeCluster, old: old, maxLearners: 1, dataDir: s.options.DataDir, console: console{out: &s.said},
+		confirmed: func() (bool, error) { return s.answer, nil }, now: time.Now,
 	}
 	return r.run(s.t.Context())
 }
 
 // left are the names in the data directory.
-func (s *scene) left() (names []string) {
+func (s *rejoinFixture) left() (names []string) {
 	entries, err := os.ReadDir(s.options.DataDir)
 	testkit.Must(s.t, err)
 	for _, e := range entries {
@@ -148,10 +148,10 @@ var wantNote = bootstrap.Rejoin{Member: 0xabc, Name: "n3", Promote: true, Cluste
 	{Name: "n3", PeerURLs: []string{badURL}},
 }}
 
-func (s *scene) wantRejoined(done ...string) {
+func (s *rejoinFixture) wantRejoined(done ...string) {
 	s.t.Helper()
-	if !slices.Equal(s.town.done, done) {
-		s.t.Errorf("the cluster was told %q, want %q", s.town.done, done)
+	if !slices.Equal(s.fakeCluster.done, done) {
+		s.t.Errorf("the cluster was told %q, want %q", s.fakeCluster.done, done)
 	}
 	note, err := bootstrap.ReadRejoin(s.options.DataDir)
 	testkit.Must(s.t, err)
@@ -161,8 +161,8 @@ func (s *scene) wantRejoined(done ...string) {
 }
 
 func TestABadMemberIsReplaced(t *testing.T) {
-	s := newScene(t)
-	s.town.corrupt = []member.ID{s.id}
+	s := newRejoinFixture(t)
+	s.fakeCluster.corrupt = []member.ID{s.id}
 	testkit.Must(t, s.run())
 	s.wantRejoined("remove "+s.id.String(), "disarm "+s.id.String(), "add learner abc")
 	if got := s.left(); !slices.Equal(got, []string{"kvd-rejoin.json", "member.bad"}) {
@@ -173,8 +173,8 @@ func TestABadMemberIsReplaced(t *testing.T) {
 
 func TestItCanBeRepeatedAfterEveryStep(t *testing.T) {
 	for _, fail := range []string{"remove", "add"} {
-		s := newScene(t)
-		s.town.fail = fail
+		s := newRejoinFixture(t)
+		s.fakeCluster.fail = fail
 		if err := s.run(); !errors.Is(err, errLost) || !strings.Contains(err.Error(), "safe to run the command again") {
 			t.Errorf("%s: %v", fail, err)
 		}
@@ -185,7 +185,7 @@ func TestItCanBeRepeatedAfterEveryStep(t *testing.T) {
 		s.wantRejoined("remove "+s.id.String(), "add learner abc")
 	}
 	// And after the last one: nothing here says any more who it was.
-	s := newScene(t)
+	s := newRejoinFixture(t)
 	testkit.Must(t, s.run())
 	testkit.Must(t, s.run())
 	s.wantRejoined("remove "+s.id.String(), "add learner abc")
@@ -196,24 +196,24 @@ func TestItCanBeRepeatedAfterEveryStep(t *testing.T) {
 
 func TestNothingIsDoneWithoutAYes(t *testing.T) {
 	for _, dry := range []bool{false, true} {
-		s := newScene(t)
+		s := newRejoinFixture(t)
 		s.rejoin.yes, s.rejoin.dryRun = false, dry
 		if err := s.run(); (err == nil) != dry {
 			t.Errorf("got %v", err)
 		}
-		if len(s.town.done) != 0 || !slices.Equal(s.left(), []string{"member"}) {
-			t.Errorf("done is %v, left are %v", s.town.done, s.left())
+		if len(s.fakeCluster.done) != 0 || !slices.Equal(s.left(), []string{"member"}) {
+			t.Errorf("done is %v, left are %v", s.fakeCluster.done, s.left())
 		}
 		contains(t, s.said.String(), "remove member "+s.id.String(), "set "+filepath.Join(s.options.DataDir, "member")+" aside")
 	}
-	s := newScene(t)
+	s := newRejoinFixture(t)
 	s.rejoin.yes, s.answer = false, true
 	testkit.Must(t, s.run())
 	s.wantRejoined("remove "+s.id.String(), "add learner abc")
 }
 
 func TestTheOldDataIsDeletedOnlyWhenAsked(t *testing.T) {
-	s := newScene(t)
+	s := newRejoinFixture(t)
 	s.rejoin.delete = true
 	testkit.Must(t, s.run())
 	if got := s.left(); !slices.Equal(got, []string{"kvd-rejoin.json"}) {
@@ -222,14 +222,14 @@ func TestTheOldDataIsDeletedOnlyWhenAsked(t *testing.T) {
 }
 
 func TestAClusterThatIsNotHealthyForTheMomentIsWaitedFor(t *testing.T) {
-	s := newScene(t)
-	s.town.moody = 1
+	s := newRejoinFixture(t)
+	s.fakeCluster.moody = 1
 	s.rejoin.retryFor = 10 * time.Second
 	testkit.Must(t, s.run())
 	s.wantRejoined("remove "+s.id.String(), "add learner abc")
 	contains(t, s.said.String(), "Waiting for up to 10s: the cluster takes no change yet (etcdserver: unhealthy cluster)")
-	s = newScene(t)
-	s.town.moody = 1
+	s = newRejoinFixture(t)
+	s.fakeCluster.moody = 1
 	s.rejoin.retryFor = -1
 	if err := s.run(); err == nil || !strings.Contains(err.Error(), "see that the other members run") {
 		t.Errorf("got %v", err)
@@ -248,13 +248,13 @@ func TestHowItIsAddedFollowsFromWhatItWas(t *testing.T) {
 		{"a voter at once", false, true, "add voter abc", false},
 		{"a learner", true, false, "add learner abc", false},
 	} {
-		s := newScene(t)
-		s.town.all[2].Learner, s.rejoin.voter = c.learner, c.voter
+		s := newRejoinFixture(t)
+		s.fakeCluster.all[2].Learner, s.rejoin.voter = c.learner, c.voter
 		testkit.Must(t, s.run())
 		note, err := bootstrap.ReadRejoin(s.options.DataDir)
 		testkit.Must(t, err)
-		if !slices.Contains(s.town.done, c.want) || note.Promote != c.promote {
-			t.Errorf("%s: %v, to be promoted: %v", c.name, s.town.done, note.Promote)
+		if !slices.Contains(s.fakeCluster.done, c.want) || note.Promote != c.promote {
+			t.Errorf("%s: %v, to be promoted: %v", c.name, s.fakeCluster.done, note.Promote)
 		}
 	}
 }
@@ -262,47 +262,47 @@ func TestHowItIsAddedFollowsFromWhatItWas(t *testing.T) {
 func TestItRefusesWhatWouldHurt(t *testing.T) {
 	for _, c := range []struct {
 		name   string
-		change func(s *scene)
+		change func(s *rejoinFixture)
 		want   string
 	}{
-		{"another cluster", func(s *scene) { s.town.id++ }, "name others with --endpoints"},
-		{"the only member", func(s *scene) { s.town.all = s.town.all[2:] }, "restore it from a snapshot"},
-		{"another member at this place", func(s *scene) { s.town.all[2].ID = 77 }, "is it the right data directory?"},
-		{"another learner", func(s *scene) { s.town.all[0].Learner = true }, "with --voter"},
+		{"another cluster", func(s *rejoinFixture) { s.fakeCluster.id++ }, "name others with --endpoints"},
+		{"the only member", func(s *rejoinFixture) { s.fakeCluster.all = s.fakeCluster.all[2:] }, "restore it from a snapshot"},
+		{"another member at this place", func(s *rejoinFixture) { s.fakeCluster.all[2].ID = 77 }, "is it the right data directory?"},
+		{"another learner", func(s *rejoinFixture) { s.fakeCluster.all[0].Learner = true }, "with --voter"},
 	} {
-		s := newScene(t)
+		s := newRejoinFixture(t)
 		c.change(s)
 		if err := s.run(); err == nil || !strings.Contains(err.Error(), c.want) {
 			t.Errorf("%s: %v", c.name, err)
 		}
-		if got := s.left(); !slices.Equal(got, []string{"member"}) || len(s.town.done) > 0 {
-			t.Errorf("%s: left are %v, done is %v", c.name, got, s.town.done)
+		if got := s.left(); !slices.Equal(got, []string{"member"}) || len(s.fakeCluster.done) > 0 {
+			t.Errorf("%s: left are %v, done is %v", c.name, got, s.fakeCluster.done)
 		}
 	}
-	s := newScene(t)
-	r := &rejoin{cluster: s.town, remains: &bootstrap.OldMember{Paths: []string{"/there/is/no/member"}}, options: s.rejoin, out: &s.said}
-	if err := r.run(t.Context()); err == nil || !strings.Contains(err.Error(), "nothing has been done") || len(s.town.done) > 0 {
-		t.Errorf("data that cannot be moved: %v, done is %v", err, s.town.done)
+	s := newRejoinFixture(t)
+	r := &rejoin{cluster: s.fakeCluster, old: &bootstrap.OldMember{Paths: []string{"/there/is/no/member"}}, options: s.rejoin, console: console{out: &s.said}}
+	if err := r.run(t.Context()); err == nil || !strings.Contains(err.Error(), "nothing has been done") || len(s.fakeCluster.done) > 0 {
+		t.Errorf("data that cannot be moved: %v, done is %v", err, s.fakeCluster.done)
 	}
 }
 
 func TestAMemberWithoutALogIsFoundByItsPlace(t *testing.T) {
-	s := newScene(t)
+	s := newRejoinFixture(t)
 	testkit.Must(t, os.RemoveAll(filepath.Join(s.options.DataDir, "member", "wal")))
 	testkit.Must(t, s.run())
 	s.wantRejoined("remove "+s.id.String(), "add learner abc")
 }
 
 func TestAMemberWhoseDirectoryIsGoneIsReplaced(t *testing.T) {
-	s := newScene(t)
+	s := newRejoinFixture(t)
 	testkit.Must(t, os.RemoveAll(s.options.DataDir))
 	testkit.Must(t, s.run())
 	s.wantRejoined("remove "+s.id.String(), "add learner abc")
 }
 
 func TestMembersOfOneNameAreToldApart(t *testing.T) {
-	s := newScene(t)
-	s.town.all[0].Name, s.town.all[1].Name = "n3", ""
+	s := newRejoinFixture(t)
+	s.fakeCluster.all[0].Name, s.fakeCluster.all[1].Name = "n3", ""
 	testkit.Must(t, s.run())
 	note, err := bootstrap.ReadRejoin(s.options.DataDir)
 	testkit.Must(t, err)
@@ -352,7 +352,7 @@ func TestARunningMemberIsNotReplaced(t *testing.T) {
 }
 
 func TestAHostWithCertificatesOfItsClusterJoinsAnew(t *testing.T) {
-	s := newScene(t)
+	s := newRejoinFixture(t)
 	c := &config.Config{}
 	c.Member.Name, c.Member.DataDir = "n3", s.options.DataDir
 	c.PeerTLS.CertFile = filepath.Join(s.options.DataDir, "tls", "peer.crt")

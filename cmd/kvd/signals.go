@@ -33,7 +33,7 @@ func watchSignals(log *logging.Logger, stop func(), reread func() daemon.Reload)
 	signal.Notify(s.stop, syscall.SIGTERM, syscall.SIGINT)
 	go func() {
 		defer close(s.ended)
-		var told time.Time
+		var stoppedAt time.Time
 		for {
 			select {
 			case <-s.hangUp:
@@ -42,11 +42,11 @@ func watchSignals(log *logging.Logger, stop func(), reread func() daemon.Reload)
 				switch {
 				case !more:
 					return
-				case told.IsZero():
-					told = time.Now()
+				case stoppedAt.IsZero():
+					stoppedAt = time.Now()
 					log.Info("received signal; shutting down", "signal", got.String())
 					stop()
-				case time.Since(told) < repeatWindow:
+				case time.Since(stoppedAt) < repeatWindow:
 				default:
 					log.Warn("told to stop again; ending at once", "signal", got.String())
 					log.Close() //nolint:errcheck // there is nowhere left to say so

@@ -1,4 +1,4 @@
-// Package bootstrap is how a member comes to be: it looks at what the data
+// Package bootstrap starts a member: it looks at what the data
 // directory holds, makes a new member or opens the one that is there, and hands
 // over log, store and machine at one position, or says why they cannot be.
 //
@@ -7,6 +7,7 @@
 package bootstrap
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -78,30 +79,22 @@ type Options struct {
 	Resolver Resolver
 
 	Logger *slog.Logger // nil: no logging
-	// Progress is told what is being waited for, in words for an operator. May
+	// Progress is called with what is being waited for, in words for an operator. May
 	// be nil.
 	Progress func(status string)
 
-	log    string // where the log is, once settlePaths has found it
+	log    string // where the log is, once resolvePaths has found it
 	member string // where the member's directory is, once DropPrivileges has gone there
 }
 
 func (o *Options) complete() {
-	if o.Logger == nil {
-		o.Logger = slog.New(slog.DiscardHandler)
-	}
+	o.Logger = cmp.Or(o.Logger, slog.New(slog.DiscardHandler))
 	if o.Progress == nil {
 		o.Progress = func(string) {}
 	}
-	if o.Resolver == nil {
-		o.Resolver = net.DefaultResolver
-	}
-	if o.Peers == nil {
-		o.Peers = nobody{}
-	}
-	if o.RequestTimeout == 0 {
-		o.RequestTimeout = requestTimeout
-	}
+	o.Resolver = cmp.Or[Resolver](o.Resolver, net.DefaultResolver)
+	o.Peers = cmp.Or[Peers](o.Peers, noPeers{})
+	o.RequestTimeout = cmp.Or(o.RequestTimeout, requestTimeout)
 	o.Log.Log = o.Logger
 }
 
@@ -184,7 +177,7 @@ func Open(ctx context.Context, o Options) (_ *Member, err error) {
 		err = m.create(ctx, &o, as)
 	}
 	if err == nil {
-		err = o.noteForced()
+		err = o.recordForced()
 	}
 	if err != nil {
 		return nil, err

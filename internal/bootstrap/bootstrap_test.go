@@ -340,7 +340,7 @@ func TestAFullDiskIsNamedAndLeavesAFirstStart(t *testing.T) {
 	must(t, m.Close())
 }
 
-func TestOpenGivesUpWhenToldTo(t *testing.T) {
+func TestOpenEndsWithItsContext(t *testing.T) {
 	o := alone(t.TempDir())
 	ctx, cancel := context.WithCancel(t.Context())
 	o.Progress = func(string) { cancel() }

@@ -55,7 +55,7 @@ func (m *Member) create(ctx context.Context, o *Options, as *identity) (err erro
 			return fmt.Errorf("record what the cluster began with: %w", err)
 		}
 	}
-	return m.settleOrigin(o)
+	return m.recordOrigin(o)
 }
 
 // makeStore makes the database, unless an earlier start has. It gets its name

@@ -56,7 +56,7 @@ func CreateFrom(ctx context.Context, o Options, from Source) (_ member.ID, _ mem
 	return as.self, as.cluster, nil
 }
 
-// MayCreate returns why CreateFrom would refuse the options, for who has to work for the data first.
+// MayCreate returns why CreateFrom would refuse the options, for a caller that has to fetch the data first.
 func MayCreate(ctx context.Context, o Options) error {
 	_, err := o.founder(ctx)
 	if err == nil {
@@ -80,7 +80,7 @@ func (o *Options) founder(ctx context.Context) (*identity, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := o.settlePaths(); err != nil {
+	if err := o.resolvePaths(); err != nil {
 		return nil, err
 	}
 	return as, o.Paths().checkEmpty()
@@ -121,7 +121,7 @@ func (b *build) make(ctx context.Context, from Source) error {
 	if rows == nil {
 		rows = &store.Batch{}
 	}
-	book, err := member.Load(nothing{})
+	book, err := member.Load(emptyStore{})
 	if err != nil {
 		return err
 	}
@@ -212,10 +212,10 @@ func (b *build) end(failed error) error {
 	return failed
 }
 
-// nothing is a store without rows.
-type nothing struct{}
+// emptyStore is a store without rows.
+type emptyStore struct{}
 
-func (nothing) Value(store.Bucket, []byte) []byte                               { return nil }
-func (nothing) Scan(store.Bucket, []byte, []byte, func(key, value []byte) bool) {}
-func (nothing) Stamp() store.Stamp                                              { return store.Stamp{} }
-func (nothing) Close() error                                                    { return nil }
+func (emptyStore) Value(store.Bucket, []byte) []byte                               { return nil }
+func (emptyStore) Scan(store.Bucket, []byte, []byte, func(key, value []byte) bool) {}
+func (emptyStore) Stamp() store.Stamp                                              { return store.Stamp{} }
+func (emptyStore) Close() error                                                    { return nil }

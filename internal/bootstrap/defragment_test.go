@@ -17,9 +17,9 @@ import (
 	"kvd/internal/store"
 )
 
-// holey makes a member whose database is mostly free pages, and returns how
+// fragmented makes a member whose database is mostly free pages, and returns how
 // to open it again.
-func holey(t *testing.T) Options {
+func fragmented(t *testing.T) Options {
 	t.Helper()
 	dir := t.TempDir()
 	url := []string{"http://127.0.0.1:2380"}
@@ -49,7 +49,7 @@ func holey(t *testing.T) Options {
 }
 
 func TestStartDefragmentsWhatIsWorthIt(t *testing.T) {
-	o := holey(t)
+	o := fragmented(t)
 	for _, c := range []struct {
 		threshold int64
 		rewritten bool
@@ -86,7 +86,7 @@ func TestStartDefragmentsWhatIsWorthIt(t *testing.T) {
 }
 
 func TestDefragmentationAtStartCanBeStopped(t *testing.T) {
-	o := holey(t)
+	o := fragmented(t)
 	o.DefragmentFrom = 1 << 20
 	ctx, cancel := context.WithCancel(t.Context())
 	o.Progress = func(text string) {
@@ -108,7 +108,7 @@ func TestDefragmentationAtStartCanBeStopped(t *testing.T) {
 }
 
 func TestAStartWithoutRoomToDefragmentGoesOn(t *testing.T) {
-	o := holey(t)
+	o := fragmented(t)
 	m, err := Open(t.Context(), o)
 	if err != nil {
 		t.Fatal(err)

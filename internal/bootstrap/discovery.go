@@ -48,15 +48,15 @@ func (*FullError) Error() string { return "discovery: cluster is full" }
 
 // fullOf tells who is in the cluster: the first so many of those registered.
 func fullOf(size int, found []entry) *FullError {
-	e := new(FullError)
-	seeds, err := seedsOf(found[:min(size, len(found))])
-	if err != nil {
-		return e // that it is full is known all the same
-	}
+	seeds, _ := seedsOf(found[:min(size, len(found))]) // without them it is known to be full all the same
+	return &FullError{peerURLsOf(seeds)}
+}
+
+func peerURLsOf(seeds []Seed) (urls []string) {
 	for _, s := range seeds {
-		e.PeerURLs = append(e.PeerURLs, s.PeerURLs...)
+		urls = append(urls, s.PeerURLs...)
 	}
-	return e
+	return urls
 }
 
 // What else discovery fails for, in etcd's words.
@@ -71,11 +71,11 @@ var (
 
 const (
 	registryRoot = "/_etcd/registry"
-	// lookAgain is how long an unchanged registry is trusted: a watch may be dead
+	// rereadInterval is how long an unchanged registry is trusted: a watch may be dead
 	// without saying so.
-	lookAgain = 30 * time.Second
-	// mostRetries is how often the pause between two tries doubles: 256 s.
-	mostRetries = 8
+	rereadInterval = 30 * time.Second
+	// maxDoublings is how often the pause between two tries doubles: 256 s.
+	maxDoublings = 8
 )
 
 // registry is where members register: a few rows of an etcd.
@@ -110,7 +110,7 @@ func (c candidate) discover(ctx context.Context) (*identity, error) {
 		return fmt.Errorf("failed to join discovery cluster (%w)", err)
 	}
 	log := c.o.Logger.With("discovery-token", c.o.Discovery.Token, "discovery-endpoints", strings.Join(c.o.Discovery.Endpoints, ","))
-	m := newMeeting(c.o.Discovery.Token, id, self, log, c.o.Progress)
+	m := newRegistration(c.o.Discovery.Token, id, self, log, c.o.Progress)
 	client, err := c.o.Discovery.connect(ctx, m)
 	if err != nil {
 		return nil, failed(err)
@@ -133,8 +133,8 @@ func (c candidate) discover(ctx context.Context) (*identity, error) {
 	return as, c.o.survey().checkNeverRan(ctx, seeds, as) // its row stays when its data is lost
 }
 
-// meeting is one member's way through the registry.
-type meeting struct {
+// registration is one member's registration at the discovery service.
+type registration struct {
 	home     string // above the rows of the token
 	key      string // of this member's row
 	self     Seed
@@ -144,13 +144,13 @@ type meeting struct {
 	retries  int // since something went well
 }
 
-func newMeeting(token string, id member.ID, self Seed, log *slog.Logger, progress func(string)) *meeting {
+func newRegistration(token string, id member.ID, self Seed, log *slog.Logger, progress func(string)) *registration {
 	home := path.Join(registryRoot, token)
-	return &meeting{home: home, key: path.Join(home, "members", id.String()), self: self, log: log, progress: progress}
+	return &registration{home: home, key: path.Join(home, "members", id.String()), self: self, log: log, progress: progress}
 }
 
-// connect dials. It insists, unless the service does not know the user.
-func (d Discovery) connect(ctx context.Context, m *meeting) (*discoveryClient, error) {
+// connect dials. It retries, unless the service does not know the user.
+func (d Discovery) connect(ctx context.Context, m *registration) (*discoveryClient, error) {
 	secure, err := d.secure()
 	if err != nil {
 		return nil, err
@@ -161,32 +161,32 @@ func (d Discovery) connect(ctx context.Context, m *meeting) (*discoveryClient, e
 			m.retries = 0
 			return b, err
 		}
-		if err := m.pause(ctx, "log in", err); err != nil {
+		if err := m.backOff(ctx, "log in", err); err != nil {
 			return nil, err
 		}
 	}
 }
 
-func (m *meeting) members() string { return path.Join(m.home, "members") }
+func (m *registration) members() string { return path.Join(m.home, "members") }
 
 // join registers, waits until enough have, and returns the founders.
-func (m *meeting) join(ctx context.Context) ([]Seed, error) {
+func (m *registration) join(ctx context.Context) ([]Seed, error) {
 	if !strings.HasPrefix(m.home, registryRoot+"/") {
 		return nil, errBadToken
 	}
 	if name := m.self.Name; name == "" || strings.ContainsAny(name, ",=") || strings.TrimSpace(name) != name {
-		return nil, errBadName // nobody could read the row, and the others would fail
+		return nil, errBadName // the other members would fail to parse the row
 	}
 	registered := false // by this process, where there was nothing before
 	for {
-		size, found, revision, err := m.look(ctx)
+		size, found, revision, err := m.readRegistry(ctx)
 		if err != nil {
 			return nil, err
 		}
 		at := slices.IndexFunc(found, func(e entry) bool { return e.key == m.key })
 		if at >= size || at < 0 && len(found) >= size {
 			if registered && at >= 0 {
-				m.leave(ctx)
+				m.unregister(ctx)
 			}
 			return nil, fullOf(size, found)
 		}
@@ -211,8 +211,8 @@ func (m *meeting) join(ctx context.Context) ([]Seed, error) {
 
 // await waits for a change behind a revision, but not for ever. Whatever the
 // watch ends with, the registry is read anew: it says what is so.
-func (m *meeting) await(ctx context.Context, revision int64) error {
-	limited, cancel := context.WithTimeout(ctx, lookAgain)
+func (m *registration) await(ctx context.Context, revision int64) error {
+	limited, cancel := context.WithTimeout(ctx, rereadInterval)
 	defer cancel()
 	if err := m.registry.changed(limited, m.members(), revision); err == nil {
 		return nil
@@ -224,11 +224,11 @@ func (m *meeting) await(ctx context.Context, revision int64) error {
 	return ctx.Err()
 }
 
-// look reads how many are wanted and who is there, in the order in which they
-// came. It insists.
-func (m *meeting) look(ctx context.Context) (size int, found []entry, revision int64, err error) {
+// readRegistry reads how many are wanted and who is there, in the order in which they
+// came. It retries.
+func (m *registration) readRegistry(ctx context.Context) (size int, found []entry, revision int64, err error) {
 	for {
-		size, found, revision, err = m.lookOnce(ctx)
+		size, found, revision, err = m.readRegistryOnce(ctx)
 		switch {
 		case err == nil:
 			m.retries = 0
@@ -236,13 +236,13 @@ func (m *meeting) look(ctx context.Context) (size int, found []entry, revision i
 		case errors.Is(err, errSizeMissing), errors.Is(err, errSizeBad):
 			return 0, nil, 0, err
 		}
-		if err := m.pause(ctx, "cluster status check", err); err != nil {
+		if err := m.backOff(ctx, "cluster status check", err); err != nil {
 			return 0, nil, 0, err
 		}
 	}
 }
 
-func (m *meeting) lookOnce(ctx context.Context) (size int, found []entry, revision int64, err error) {
+func (m *registration) readRegistryOnce(ctx context.Context) (size int, found []entry, revision int64, err error) {
 	sizeKey := path.Join(m.home, "_config/size")
 	text, ok, err := m.registry.value(ctx, sizeKey)
 	switch {
@@ -272,7 +272,7 @@ func (m *meeting) lookOnce(ctx context.Context) (size int, found []entry, revisi
 }
 
 // register writes this member's row. A member that was registered before keeps its place.
-func (m *meeting) register(ctx context.Context) error {
+func (m *registration) register(ctx context.Context) error {
 	for {
 		err := m.registry.put(ctx, m.key, pairs(m.self))
 		if err == nil {
@@ -280,24 +280,24 @@ func (m *meeting) register(ctx context.Context) error {
 			m.log.Info("register member itself successfully", "memberKey", m.key, "memberInfo", pairs(m.self))
 			return nil
 		}
-		if err := m.pause(ctx, "register member itself", err); err != nil {
+		if err := m.backOff(ctx, "register member itself", err); err != nil {
 			return err
 		}
 	}
 }
 
-// leave takes the row of a member back that came too late. It does no harm if
+// unregister removes the row of a member that came too late. It does no harm if
 // it stays.
-func (m *meeting) leave(ctx context.Context) {
+func (m *registration) unregister(ctx context.Context) {
 	if err := m.registry.remove(ctx, m.key); err != nil {
 		m.log.Warn("this member stays registered though the cluster is full", "memberKey", m.key, "error", err)
 	}
 }
 
-// pause waits before the next try, longer each time. It returns when ctx ends
+// backOff waits before the next try, longer each time. It returns when ctx ends
 // with what was being tried.
-func (m *meeting) pause(ctx context.Context, step string, cause error) error {
-	m.retries = min(m.retries+1, mostRetries)
+func (m *registration) backOff(ctx context.Context, step string, cause error) error {
+	m.retries = min(m.retries+1, maxDoublings)
 	backoff := time.Second << m.retries
 	m.log.Warn("retry connecting to discovery service", "reason", step, "backoff", backoff, "error", cause)
 	m.progress(fmt.Sprintf("waiting for the discovery service: %s (%v)", step, cause))
@@ -333,7 +333,7 @@ func seedsOf(rows []entry) ([]Seed, error) {
 	return merge(seeds), nil
 }
 
-// checkURL checks a URL that somebody else has written.
+// checkURL checks a URL that another member has written.
 func checkURL(text string) error {
 	u, err := url.Parse(text)
 	switch {

@@ -157,8 +157,8 @@ const (
 	row2 = "63e0d1f4845b64b n2=http://127.0.0.1:31502"
 )
 
-// visit is what one member does at the registry.
-type visit struct {
+// participant is what one member does at the registry.
+type participant struct {
 	mu    sync.Mutex
 	said  []string
 	log   bytes.Buffer
@@ -167,7 +167,7 @@ type visit struct {
 	done  chan struct{}
 }
 
-func (v *visit) result() string {
+func (v *participant) result() string {
 	<-v.done
 	if v.err != nil {
 		return "error: " + v.err.Error()
@@ -175,7 +175,7 @@ func (v *visit) result() string {
 	return pairs(v.seeds...)
 }
 
-func (v *visit) waitsFor() string {
+func (v *participant) waitsFor() string {
 	synctest.Wait()
 	v.mu.Lock()
 	defer v.mu.Unlock()
@@ -183,14 +183,14 @@ func (v *visit) waitsFor() string {
 }
 
 // meet sends a member to the registry.
-func meet(ctx context.Context, e registry, token, name string, urls ...string) *visit {
-	v := &visit{done: make(chan struct{})}
+func meet(ctx context.Context, e registry, token, name string, urls ...string) *participant {
+	v := &participant{done: make(chan struct{})}
 	say := func(text string) {
 		v.mu.Lock()
 		defer v.mu.Unlock()
 		v.said = append(v.said, text)
 	}
-	m := newMeeting(token, member.NewID(urls, token), Seed{name, urls}, slog.New(slog.NewTextHandler(&v.log, nil)), say)
+	m := newRegistration(token, member.NewID(urls, token), Seed{name, urls}, slog.New(slog.NewTextHandler(&v.log, nil)), say)
 	m.registry = e
 	go func() {
 		defer close(v.done)
@@ -199,17 +199,17 @@ func meet(ctx context.Context, e registry, token, name string, urls ...string) *
 	return v
 }
 
-func meet1(t *testing.T, e registry) *visit {
+func meet1(t *testing.T, e registry) *participant {
 	return meet(t.Context(), e, "T", "n1", "http://127.0.0.1:31501")
 }
 
-func meet2(t *testing.T, e registry) *visit {
+func meet2(t *testing.T, e registry) *participant {
 	return meet(t.Context(), e, "T", "n2", "http://127.0.0.1:31502")
 }
 
 const both = "n1=http://127.0.0.1:31501,n2=http://127.0.0.1:31502"
 
-func TestMembersMeet(t *testing.T) {
+func TestMembersDiscoverEachOther(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		e := newEtcd("2")
 		v1 := meet1(t, e)
@@ -240,14 +240,14 @@ func TestTheRegistryIsFollowed(t *testing.T) {
 	for _, c := range []struct {
 		name string
 		size string
-		play func(t *testing.T, e *etcd, v *visit)
+		play func(t *testing.T, e *etcd, v *participant)
 		want string
 		left string // in the registry
 	}{
-		{"a member comes back before it is complete", "2", func(t *testing.T, e *etcd, _ *visit) {
+		{"a member comes back before it is complete", "2", func(t *testing.T, e *etcd, _ *participant) {
 			e.set(key2, "n2=http://127.0.0.1:31502")
 		}, both, row1 + "; " + row2},
-		{"another goes and a third comes", "3", func(_ *testing.T, e *etcd, v *visit) {
+		{"another goes and a third comes", "3", func(_ *testing.T, e *etcd, v *participant) {
 			e.set(key3, "n3=http://127.0.0.1:3")
 			v.waitsFor()
 			e.drop(key3)
@@ -255,35 +255,35 @@ func TestTheRegistryIsFollowed(t *testing.T) {
 			e.set("/_etcd/registry/T/members/4", "n4=http://127.0.0.1:4")
 			e.set(key2, "n2=http://127.0.0.1:31502")
 		}, "n1=http://127.0.0.1:31501,n2=http://127.0.0.1:31502,n4=http://127.0.0.1:4", row1 + "; 4 n4=http://127.0.0.1:4; " + row2},
-		{"its own row goes", "2", func(_ *testing.T, e *etcd, v *visit) {
+		{"its own row goes", "2", func(_ *testing.T, e *etcd, v *participant) {
 			e.drop(key1)
 			v.waitsFor()
 			e.set(key2, "n2=http://127.0.0.1:31502")
 		}, both, row1 + "; " + row2},
-		{"a row of nonsense", "2", func(_ *testing.T, e *etcd, _ *visit) {
+		{"a row of nonsense", "2", func(_ *testing.T, e *etcd, _ *participant) {
 			e.set(key3, "nonsense")
 			e.set(key2, "n2=http://127.0.0.1:31502")
 		}, both, row1 + "; 3 nonsense; " + row2},
 		{
-			"a row of a bad URL", "2", func(_ *testing.T, e *etcd, _ *visit) { e.set(key3, "n3=127.0.0.1:3") },
+			"a row of a bad URL", "2", func(_ *testing.T, e *etcd, _ *participant) { e.set(key3, "n3=127.0.0.1:3") },
 			"error: discovery: invalid peer URL", row1 + "; 3 n3=127.0.0.1:3",
 		},
 		{
-			"a second member of its name", "2", func(_ *testing.T, e *etcd, _ *visit) { e.set(key2, "n1=http://127.0.0.1:31502") },
+			"a second member of its name", "2", func(_ *testing.T, e *etcd, _ *participant) { e.set(key2, "n1=http://127.0.0.1:31502") },
 			`error: discovery: found duplicate name: "n1" is that of ` + key1 + " and of " + key2, row1 + "; 63e0d1f4845b64b n1=http://127.0.0.1:31502",
 		},
-		{"more come than there is room for", "2", func(_ *testing.T, e *etcd, _ *visit) {
+		{"more come than there is room for", "2", func(_ *testing.T, e *etcd, _ *participant) {
 			e.set(key2, "n2=http://127.0.0.1:31502")
 			e.set(key3, "n3=http://127.0.0.1:3")
 		}, both, row1 + "; " + row2 + "; 3 n3=http://127.0.0.1:3"},
-		{"a member of several URLs", "2", func(_ *testing.T, e *etcd, _ *visit) {
+		{"a member of several URLs", "2", func(_ *testing.T, e *etcd, _ *participant) {
 			e.set(key3, "n3=http://127.0.0.1:3,n3=http://127.0.0.1:4")
 		}, "n1=http://127.0.0.1:31501,n3=http://127.0.0.1:3,n3=http://127.0.0.1:4", row1 + "; 3 n3=http://127.0.0.1:3,n3=http://127.0.0.1:4"},
-		{"a sibling of the token", "2", func(_ *testing.T, e *etcd, _ *visit) {
+		{"a sibling of the token", "2", func(_ *testing.T, e *etcd, _ *participant) {
 			e.set("/_etcd/registry/T2/members/3", "n3=http://127.0.0.1:3")
 			e.set(key2, "n2=http://127.0.0.1:31502")
 		}, both, row1 + "; " + row2},
-		{"the size goes", "2", func(_ *testing.T, e *etcd, _ *visit) {
+		{"the size goes", "2", func(_ *testing.T, e *etcd, _ *participant) {
 			e.drop("/_etcd/registry/T/_config/size")
 			e.set(key2, "n2=http://127.0.0.1:31502")
 		}, "error: discovery: size key not found", row1 + "; " + row2},
@@ -390,7 +390,7 @@ func TestAMemberThatWasRegisteredKeepsItsPlace(t *testing.T) {
 	})
 }
 
-func TestDiscoveryInsists(t *testing.T) {
+func TestDiscoveryRetries(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		e := newEtcd("2")
 		e.set("/_etcd/registry/T/members/63e0d1f4845b64b", "n2=http://127.0.0.1:31502")
@@ -443,7 +443,7 @@ func TestAWatchThatFailsIsNoBusyLoop(t *testing.T) {
 				}
 				began := time.Now()
 				e.set("/_etcd/registry/T/members/63e0d1f4845b64b", "n2=http://127.0.0.1:31502")
-				if got := v.result(); got != both || time.Since(began) > lookAgain {
+				if got := v.result(); got != both || time.Since(began) > rereadInterval {
 					t.Errorf("%s after %v", got, time.Since(began))
 				}
 			})
@@ -520,7 +520,7 @@ func TestADiscoveredMemberIsNotBegunTwice(t *testing.T) {
 	o := alone(filepath.Join(t.TempDir(), "data"))
 	o.Cluster = nil
 	o.Discovery = Discovery{Endpoints: []string{listener.Addr().String()}, Token: "T", DialTimeout: time.Second, RequestTimeout: time.Second, InsecureTransport: true}
-	o.Peers = &neighbours{members: map[string][]member.Member{other: {{ID: self, Name: "n1", ClientURLs: []string{"http://127.0.0.1:1"}}}}}
+	o.Peers = &fakePeers{members: map[string][]member.Member{other: {{ID: self, Name: "n1", ClientURLs: []string{"http://127.0.0.1:1"}}}}}
 	if _, err := Open(t.Context(), o); !errors.Is(err, ErrCluster) || !strings.Contains(err.Error(), "has already been bootstrapped") {
 		t.Errorf("error %v", err)
 	}

@@ -11,13 +11,13 @@ import (
 	"kvd/internal/member"
 )
 
-// homelessURL is the peer URL of a member that does not know its own, as etcd
+// fallbackPeerURL is the peer URL of a member that does not know its own, as etcd
 // gives it.
-const homelessURL = "http://localhost:2380"
+const fallbackPeerURL = "http://localhost:2380"
 
 // forceNew makes this member the only one: behind what is known to be committed
 // the log gets changes that remove the others, committed from the start. They
-// take the place of entries that nobody may have acknowledged.
+// take the place of entries that no member can have acknowledged.
 //
 // A member that is alone already has nothing that is not committed, so its log
 // stays as it is, however often it is started like this.
@@ -36,19 +36,19 @@ func (m *Member) forceNew(o *Options) error {
 	}
 	// The commit index is not synced with every entry; what is applied was committed.
 	commit := min(max(hard.GetCommit(), at.Index), last)
-	term := max(hard.GetTerm(), 1) // it has none if nobody has contacted it yet
+	term := max(hard.GetTerm(), 1) // it has none if no member has contacted it yet
 	votes, removed, err := m.configuration(commit)
 	if err != nil {
 		return err
 	}
-	members, err := m.readMembers()
+	members, err := readMembers(m.Store)
 	if err != nil {
 		return err
 	}
 	if removed[m.ID] || members.Removed(m.ID) { // the machine would refuse to add it again
 		return fmt.Errorf("member %s was removed from its cluster, and its ID cannot come back (force-new-cluster); restore its database, as a snapshot, into an empty directory", m.ID)
 	}
-	changes := m.cutOff(votes)
+	changes := m.changesToBeAlone(votes)
 	log := o.Logger.With("cluster-id", m.Cluster.String(), "local-member-id", m.ID.String(), "wal-commit-index", hard.GetCommit())
 	if len(changes) == 0 {
 		log.Info("forcing restart member", "commit-index", hard.GetCommit())
@@ -98,7 +98,7 @@ func (m *Member) configuration(commit uint64) (votes, removed map[member.ID]bool
 			return nil, nil, fmt.Errorf("read the log from entry %d on: %w", first, err)
 		}
 		for _, e := range entries {
-			if err := follow(votes, removed, e); err != nil {
+			if err := applyConfChange(votes, removed, e); err != nil {
 				return nil, nil, err
 			}
 		}
@@ -107,8 +107,8 @@ func (m *Member) configuration(commit uint64) (votes, removed map[member.ID]bool
 	return votes, removed, nil
 }
 
-// follow does to a configuration what an entry does.
-func follow(votes, removed map[member.ID]bool, e *raftpb.Entry) error {
+// applyConfChange does to a configuration what an entry does.
+func applyConfChange(votes, removed map[member.ID]bool, e *raftpb.Entry) error {
 	if e.GetType() != raftpb.EntryConfChange {
 		return nil
 	}
@@ -140,13 +140,13 @@ func voters(votes map[member.ID]bool) (n int) {
 	return n
 }
 
-// cutOff returns the changes that leave this member alone. It comes first, as there
+// changesToBeAlone returns the changes that leave this member alone. It comes first, as there
 // must be a voter at every moment.
-func (m *Member) cutOff(votes map[member.ID]bool) []*raftpb.ConfChange {
+func (m *Member) changesToBeAlone(votes map[member.ID]bool) []*raftpb.ConfChange {
 	var changes []*raftpb.ConfChange
 	switch voting, known := votes[m.ID]; {
 	case !known:
-		self := member.Member{ID: m.ID, PeerURLs: []string{homelessURL}}
+		self := member.Member{ID: m.ID, PeerURLs: []string{fallbackPeerURL}}
 		changes = append(changes, member.Change{Type: raftpb.ConfChangeAddNode, ID: m.ID, Member: self}.Entry(0))
 	case !voting: // etcd would remove the last voter, and panic
 		changes = append(changes, member.Change{Type: raftpb.ConfChangeAddNode, ID: m.ID, Promote: true}.Entry(0))

@@ -31,8 +31,8 @@ func (o *Options) forceOnce() error {
 	return nil
 }
 
-// noteForced records that ForceNew has been carried out, if it was set.
-func (o *Options) noteForced() error {
+// recordForced records that ForceNew has been carried out, if it was set.
+func (o *Options) recordForced() error {
 	if !o.ForceNew {
 		return nil
 	}

@@ -219,7 +219,7 @@ func TestForceNewClusterOfAJoinerThatWasNeverContacted(t *testing.T) {
 	must(t, err)
 	defer m.Close()
 	all := changes(t, m)
-	if texts(all) != "+33" || all[0].Member.PeerURLs[0] != homelessURL {
+	if texts(all) != "+33" || all[0].Member.PeerURLs[0] != fallbackPeerURL {
 		t.Errorf("%v", all)
 	}
 	if e := entries(t, m); e[0].GetTerm() != 1 || e[0].GetIndex() != 1 {

@@ -19,9 +19,9 @@ import (
 	"kvd/internal/peer"
 )
 
-// neighbours are members that answer by their peer URLs. Whoever is not among
+// fakePeers are members that answer by their peer URLs. Whoever is not among
 // them refuses the connection.
-type neighbours struct {
+type fakePeers struct {
 	mu    sync.Mutex
 	asked []string // what was asked of whom, in order
 
@@ -36,7 +36,7 @@ type neighbours struct {
 
 var errRefused = errors.New("connection refused")
 
-func (n *neighbours) ask(ctx context.Context, what, url string) error {
+func (n *fakePeers) recordCall(ctx context.Context, what, url string) error {
 	n.mu.Lock()
 	n.asked = append(n.asked, what+" "+url)
 	silent := n.silent[url]
@@ -48,8 +48,8 @@ func (n *neighbours) ask(ctx context.Context, what, url string) error {
 	return nil
 }
 
-func (n *neighbours) Report(ctx context.Context, url string) (member.Report, error) {
-	if err := n.ask(ctx, "members", url); err != nil {
+func (n *fakePeers) Report(ctx context.Context, url string) (member.Report, error) {
+	if err := n.recordCall(ctx, "members", url); err != nil {
 		return member.Report{}, err
 	}
 	all, ok := n.members[url]
@@ -59,8 +59,8 @@ func (n *neighbours) Report(ctx context.Context, url string) (member.Report, err
 	return member.Report{Cluster: n.cluster, Members: all, History: n.history, Token: n.token}, nil
 }
 
-func (n *neighbours) Versions(ctx context.Context, url string) (peer.Versions, error) {
-	if err := n.ask(ctx, "version", url); err != nil {
+func (n *fakePeers) Versions(ctx context.Context, url string) (peer.Versions, error) {
+	if err := n.recordCall(ctx, "version", url); err != nil {
 		return peer.Versions{}, err
 	}
 	text, ok := n.versions[url]
@@ -70,8 +70,8 @@ func (n *neighbours) Versions(ctx context.Context, url string) (peer.Versions, e
 	return peer.Versions{Server: "3.7.4", Cluster: text}, nil
 }
 
-func (n *neighbours) DowngradeEnabled(ctx context.Context, url string) (bool, error) {
-	if err := n.ask(ctx, "downgrade", url); err != nil {
+func (n *fakePeers) DowngradeEnabled(ctx context.Context, url string) (bool, error) {
+	if err := n.recordCall(ctx, "downgrade", url); err != nil {
 		return false, err
 	}
 	on, ok := n.downgrade[url]
@@ -132,7 +132,7 @@ func TestFoundersBeginWithTheSameLog(t *testing.T) {
 	var first string
 	for name, id := range ids {
 		o := founder(t.TempDir(), name)
-		o.Peers = &neighbours{}
+		o.Peers = &fakePeers{}
 		m, err := Open(t.Context(), o)
 		must(t, err)
 		if m.ID.String() != id || m.Cluster.String() != "aa3e9fbe54ec35b6" || !m.New || len(m.Remotes) > 0 {
@@ -175,7 +175,7 @@ func TestAMemberIsNotBegunTwice(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			o := founder(filepath.Join(t.TempDir(), "data"), "m1")
-			n := &neighbours{
+			n := &fakePeers{
 				members: map[string][]member.Member{"http://127.0.0.1:31193": {c.member}},
 				silent:  map[string]bool{"http://127.0.0.1:31192": true},
 			}

@@ -32,9 +32,9 @@ func (c candidate) join(ctx context.Context, seeds []Seed) (*identity, error) {
 	slices.SortFunc(members, func(a, b member.Member) int { return slices.Compare(sorted(a.PeerURLs), sorted(b.PeerURLs)) })
 	matched, err := c.match(ctx, members, seeds)
 	if err != nil {
-		return nil, fmt.Errorf("error validating peerURLs %s: %w", brief(members), err)
+		return nil, fmt.Errorf("error validating peerURLs %s: %w", describeMembers(members), err)
 	}
-	if err := refuseForgetful(members, matched[own.Name]); err != nil {
+	if err := checkNotRunBefore(members, matched[own.Name]); err != nil {
 		return nil, err
 	}
 	if err := c.o.survey().checkVersions(ctx, seeds); err != nil {
@@ -46,9 +46,9 @@ func (c candidate) join(ctx context.Context, seeds []Seed) (*identity, error) {
 	return &identity{cluster: report.Cluster, self: matched[own.Name], remotes: members, origin: report.History.Origin}, nil
 }
 
-// refuseForgetful refuses a member that has run before: it would vote a second time
+// checkNotRunBefore refuses a member that has run before: it would vote a second time
 // on what it has forgotten, and what it has acknowledged could be lost.
-func refuseForgetful(members []member.Member, self member.ID) error {
+func checkNotRunBefore(members []member.Member, self member.ID) error {
 	if slices.ContainsFunc(members, func(m member.Member) bool { return m.ID == self && m.HasRun() }) {
 		return fmt.Errorf("%w: member %s has run before, and its data is not here; put its data directory back, or run 'kvd member rejoin', which adds it again as a new one",
 			ErrCluster, self)
@@ -110,8 +110,8 @@ func checkLearners(members []member.Member, limit int) error {
 	return nil
 }
 
-// brief names members by ID and URLs.
-func brief(members []member.Member) string {
+// describeMembers names members by ID and URLs.
+func describeMembers(members []member.Member) string {
 	all := make([]string, 0, len(members))
 	for _, m := range members {
 		all = append(all, fmt.Sprintf("%s=%s", m.ID, strings.Join(m.PeerURLs, "+")))

@@ -24,13 +24,13 @@ const (
 )
 
 // running is a cluster of two that has room for m3.
-func running() *neighbours {
+func running() *fakePeers {
 	members := []member.Member{
 		{ID: 0x11, PeerURLs: []string{at1}, Name: "m1", ClientURLs: []string{"http://127.0.0.1:1"}},
 		{ID: 0x22, PeerURLs: []string{at2}, Name: "m2", ClientURLs: []string{"http://127.0.0.1:2"}},
 		{ID: 0x33, PeerURLs: []string{at3}},
 	}
-	return &neighbours{
+	return &fakePeers{
 		cluster:   0xabc,
 		members:   map[string][]member.Member{at1: members, at2: members},
 		versions:  map[string]string{at1: "3.7.0", at2: "3.7.0"},
@@ -39,7 +39,7 @@ func running() *neighbours {
 }
 
 // joiner are the options of m3, which the cluster has added.
-func joiner(dir string, n *neighbours) Options {
+func joiner(dir string, n *fakePeers) Options {
 	o := founder(dir, "m3")
 	o.Existing, o.Token, o.Peers = true, "of no effect", n
 	return o
@@ -50,7 +50,7 @@ func TestAJoinerKeepsWhatItsClusterBeganWith(t *testing.T) {
 	restored := running()
 	restored.history.Origin = member.Position{Index: 2, Revision: 17}
 	dir := t.TempDir()
-	for _, n := range []*neighbours{restored, {}} { // at its second start nobody answers
+	for _, n := range []*fakePeers{restored, {}} { // at its second start nobody answers
 		m, err := Open(t.Context(), joiner(dir, n))
 		must(t, err)
 		if m.Origin != restored.history.Origin {
@@ -169,78 +169,78 @@ func TestAFirstStartOfAJoinerThatDiedIsAFirstStartAgain(t *testing.T) {
 	must(t, m.Close())
 }
 
-func TestWhoMayJoin(t *testing.T) {
-	everywhere := func(n *neighbours, version string) { n.versions = map[string]string{at1: version, at2: version} }
+func TestJoinChecksMembersAndVersions(t *testing.T) {
+	everywhere := func(n *fakePeers, version string) { n.versions = map[string]string{at1: version, at2: version} }
 	for _, c := range []struct {
 		name   string
-		change func(o *Options, n *neighbours)
+		change func(o *Options, n *fakePeers)
 		want   string // of the error; "" for none
 	}{
-		{"as it is", func(*Options, *neighbours) {}, ""},
-		{"one is down", func(_ *Options, n *neighbours) {
+		{"as it is", func(*Options, *fakePeers) {}, ""},
+		{"one is down", func(_ *Options, n *fakePeers) {
 			delete(n.members, at1)
 			delete(n.versions, at1)
 			delete(n.downgrade, at1)
 		}, ""},
-		{"one is silent", func(_ *Options, n *neighbours) { n.silent = map[string]bool{at1: true} }, ""},
-		{"one has not decided on a version", func(_ *Options, n *neighbours) { n.versions[at1] = "not_decided" }, ""},
-		{"an older cluster", func(_ *Options, n *neighbours) { everywhere(n, "3.0.0") }, ""},
-		{"by other URLs of the same addresses", func(o *Options, n *neighbours) {
+		{"one is silent", func(_ *Options, n *fakePeers) { n.silent = map[string]bool{at1: true} }, ""},
+		{"one has not decided on a version", func(_ *Options, n *fakePeers) { n.versions[at1] = "not_decided" }, ""},
+		{"an older cluster", func(_ *Options, n *fakePeers) { everywhere(n, "3.0.0") }, ""},
+		{"by other URLs of the same addresses", func(o *Options, n *fakePeers) {
 			o.Cluster = seed("m1=http://one.example:31191,m2=" + at2 + ",m3=http://three.example:31193")
 		}, ""},
-		{"a downgrade to this version", func(_ *Options, n *neighbours) {
+		{"a downgrade to this version", func(_ *Options, n *fakePeers) {
 			everywhere(n, "3.8.0")
 			n.downgrade[at1] = true
 		}, ""},
 
-		{"not in the initial cluster", func(o *Options, _ *neighbours) { o.Name = "m4" }, `couldn't find local name "m4" in the initial cluster configuration`},
-		{"one URL twice", func(o *Options, _ *neighbours) { o.Cluster[0].PeerURLs = o.Cluster[1].PeerURLs }, "has duplicate url"},
+		{"not in the initial cluster", func(o *Options, _ *fakePeers) { o.Name = "m4" }, `couldn't find local name "m4" in the initial cluster configuration`},
+		{"one URL twice", func(o *Options, _ *fakePeers) { o.Cluster[0].PeerURLs = o.Cluster[1].PeerURLs }, "has duplicate url"},
 		{
-			"discovery", func(o *Options, _ *neighbours) { o.Discovery.Endpoints = []string{"127.0.0.1:1"} },
+			"discovery", func(o *Options, _ *fakePeers) { o.Discovery.Endpoints = []string{"127.0.0.1:1"} },
 			"discovery URL should not be set when joining existing initial cluster",
 		},
 		{
-			"nobody is there", func(_ *Options, n *neighbours) { n.members = nil },
+			"nobody is there", func(_ *Options, n *fakePeers) { n.members = nil },
 			"cannot fetch cluster info from peer urls: could not retrieve cluster information from the given URLs",
 		},
 		{
-			"a cluster of nobody", func(_ *Options, n *neighbours) { n.members[at1] = nil },
+			"a cluster of nobody", func(_ *Options, n *fakePeers) { n.members[at1] = nil },
 			"cannot fetch cluster info from peer urls: failed to get raft cluster member(s) from the given URLs",
 		},
 		{
-			"it was not added", func(_ *Options, n *neighbours) { n.members[at1] = n.members[at1][:2] },
+			"it was not added", func(_ *Options, n *fakePeers) { n.members[at1] = n.members[at1][:2] },
 			"error validating peerURLs [11=http://127.0.0.1:31191 22=http://127.0.0.1:31192]: member count is unequal",
 		},
 		{
-			"it was added elsewhere", func(o *Options, _ *neighbours) { o.Cluster[2].PeerURLs = []string{"http://127.0.0.1:9"} },
+			"it was added elsewhere", func(o *Options, _ *fakePeers) { o.Cluster[2].PeerURLs = []string{"http://127.0.0.1:9"} },
 			`PeerURLs: no match found for existing member (33, [http://127.0.0.1:31193]), last resolver error (resolved urls: "http://127.0.0.1:31193" != "http://127.0.0.1:9")`,
 		},
 		{
-			"it has run before", func(_ *Options, n *neighbours) { n.members[at1][2].ClientURLs = []string{"http://127.0.0.1:3"} },
+			"it has run before", func(_ *Options, n *fakePeers) { n.members[at1][2].ClientURLs = []string{"http://127.0.0.1:3"} },
 			"member 33 has run before, and its data is not here",
 		},
 		{
-			"it was added by fewer URLs", func(o *Options, _ *neighbours) {
+			"it was added by fewer URLs", func(o *Options, _ *fakePeers) {
 				o.Cluster[2].PeerURLs = append(slices.Clone(o.Cluster[2].PeerURLs), "http://127.0.0.1:9")
 			},
 			"last resolver error (len(",
 		},
-		{"a name that is not known", func(o *Options, _ *neighbours) { o.Cluster[2].PeerURLs = []string{"http://gone.example:31193"} }, "no such host"},
+		{"a name that is not known", func(o *Options, _ *fakePeers) { o.Cluster[2].PeerURLs = []string{"http://gone.example:31193"} }, "no such host"},
 		{
-			"a newer cluster", func(_ *Options, n *neighbours) { n.versions[at2] = "3.8.0" },
+			"a newer cluster", func(_ *Options, n *fakePeers) { n.versions[at2] = "3.8.0" },
 			"incompatible with current running cluster: m2 is part of one of version 3.8.0, and this member fits into 3.0.0 to 3.7.0",
 		},
-		{"an ancient cluster", func(_ *Options, n *neighbours) { n.versions[at2] = "2.3.0" }, "incompatible with current running cluster"},
+		{"an ancient cluster", func(_ *Options, n *fakePeers) { n.versions[at2] = "2.3.0" }, "incompatible with current running cluster"},
 		{
-			"a downgrade to another version", func(_ *Options, n *neighbours) { n.downgrade[at1] = true },
+			"a downgrade to another version", func(_ *Options, n *fakePeers) { n.downgrade[at1] = true },
 			"this member fits into 3.8.0 to 3.8.0",
 		},
 		{
-			"nobody knows the version", func(_ *Options, n *neighbours) { n.versions = map[string]string{at1: "not_decided"} },
+			"nobody knows the version", func(_ *Options, n *fakePeers) { n.versions = map[string]string{at1: "not_decided"} },
 			"incompatible with current running cluster: no member tells the version of the cluster",
 		},
-		{"a learner", func(_ *Options, n *neighbours) { n.members[at1][2].Learner = true }, ""},
-		{"too many learners", func(_ *Options, n *neighbours) {
+		{"a learner", func(_ *Options, n *fakePeers) { n.members[at1][2].Learner = true }, ""},
+		{"too many learners", func(_ *Options, n *fakePeers) {
 			n.members[at1][1].Learner, n.members[at1][2].Learner = true, true
 		}, "membership: too many learner members in cluster"},
 	} {
@@ -284,7 +284,7 @@ func TestTheFirstAnswerCounts(t *testing.T) {
 	}
 }
 
-func TestAJoinerThatNamesNobodyElseIsToldWhatItLacks(t *testing.T) {
+func TestAJoinWithoutOtherMembersIsExplained(t *testing.T) {
 	o := joiner(t.TempDir(), running())
 	o.Cluster = []Seed{{"m3", []string{at3}}}
 	refused(t, o, nil, "initial-cluster has only this member (m3="+at3+")", "the other members and their peer URLs")

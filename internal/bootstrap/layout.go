@@ -18,7 +18,7 @@ import (
 // can be written to. The log's own is made with the log, and may be a disk below a
 // directory of root's if it is there.
 func (p Paths) makeDirs(log *slog.Logger) error {
-	p.warnOfOddities(log)
+	p.warnOfModesAndStrangeFiles(log)
 	dirs := []string{p.Data, p.Member, p.Snap, p.Own}
 	if _, err := os.Stat(p.Log); errors.Is(err, os.ErrNotExist) {
 		dirs = append(dirs, filepath.Dir(p.Log))
@@ -37,8 +37,8 @@ func (p Paths) makeDirs(log *slog.Logger) error {
 	return nil
 }
 
-// warnOfOddities warns of what is odd about directories that exist.
-func (p Paths) warnOfOddities(log *slog.Logger) {
+// warnOfModesAndStrangeFiles warns of what is odd about directories that exist.
+func (p Paths) warnOfModesAndStrangeFiles(log *slog.Logger) {
 	for _, dir := range []string{p.Data, p.Member} {
 		info, err := os.Stat(dir)
 		if err == nil && info.Mode().Perm() != datadir.Mode {

@@ -15,7 +15,7 @@ import (
 // Observe returns the peer URLs of the cluster that meets at the discovery
 // service, once it is whole. It registers nothing.
 func (d Discovery) Observe(ctx context.Context, log *slog.Logger, progress func(string)) ([]string, error) {
-	m := newMeeting(d.Token, 0, Seed{}, log.With("discovery-token", d.Token, "discovery-endpoints", strings.Join(d.Endpoints, ",")), progress)
+	m := newRegistration(d.Token, 0, Seed{}, log.With("discovery-token", d.Token, "discovery-endpoints", strings.Join(d.Endpoints, ",")), progress)
 	client, err := d.connect(ctx, m)
 	if err != nil {
 		return nil, fmt.Errorf("look up the cluster in discovery: %w", err)
@@ -26,20 +26,16 @@ func (d Discovery) Observe(ctx context.Context, log *slog.Logger, progress func(
 	if err != nil {
 		return nil, fmt.Errorf("look up the cluster in discovery: %w", err)
 	}
-	var urls []string
-	for _, s := range seeds {
-		urls = append(urls, s.PeerURLs...)
-	}
-	return urls, nil
+	return peerURLsOf(seeds), nil
 }
 
 // observe waits until enough have registered, and returns the founders.
-func (m *meeting) observe(ctx context.Context) ([]Seed, error) {
+func (m *registration) observe(ctx context.Context) ([]Seed, error) {
 	if !strings.HasPrefix(m.home, registryRoot+"/") {
 		return nil, errBadToken
 	}
 	for {
-		size, found, revision, err := m.look(ctx)
+		size, found, revision, err := m.readRegistry(ctx)
 		if err != nil {
 			return nil, err
 		}

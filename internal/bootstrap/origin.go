@@ -161,13 +161,11 @@ func (p Paths) writeOrigin(of wal.Identity, at member.Position) error {
 
 // pairing reads what database and log say. Their entry numbers must fit.
 func (m *Member) pairing(o *Options) (p Pairing, err error) {
-	defer store.Catch(&err)
-	reader, err := m.Store.Read()
-	if err != nil {
-		return p, fmt.Errorf("read the database: %w", err)
-	}
-	defer reader.Close()
-	return ReadPairing(m.Log, reader, o.Paths().Origins(m.Log.Identity()))
+	err = view(m.Store, func(r store.Reader) error {
+		p, err = ReadPairing(m.Log, r, o.Paths().Origins(m.Log.Identity()))
+		return err
+	})
+	return p, err
 }
 
 // checkPairing refuses a database and a log of two histories.
@@ -182,8 +180,8 @@ func (m *Member) checkPairing(o *Options) error {
 	return nil
 }
 
-// settleOrigin finds out what the cluster began with, and records it while the files still show it.
-func (m *Member) settleOrigin(o *Options) error {
+// recordOrigin finds out what the cluster began with, and records it while the files still show it.
+func (m *Member) recordOrigin(o *Options) error {
 	p, err := m.pairing(o)
 	if err != nil {
 		return err

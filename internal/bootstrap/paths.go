@@ -55,9 +55,9 @@ func (o *Options) DropPrivileges() error {
 	return nil
 }
 
-// settlePaths finds out once where the log is, for a caller that is going to move or
+// resolvePaths finds out once where the log is, for a caller that is going to move or
 // replace it, and refuses a way there, or to the data, that datadir.Open refuses.
-func (o *Options) settlePaths() error {
+func (o *Options) resolvePaths() error {
 	if dir, err := datadir.Open(o.DataDir); err == nil {
 		dir.Close()
 	} else if os.Geteuid() == 0 && !errors.Is(err, os.ErrNotExist) {
@@ -92,9 +92,9 @@ func (p Paths) logStage() string {
 	return p.Log + datadir.StageSuffix
 }
 
-// Image returns where the database is that a leader has sent, with all up to index.
-func (p Paths) Image(index uint64) string {
-	return filepath.Join(p.Snap, fmt.Sprintf("%016x%s", index, imageSuffix))
+// ReceivedSnapshot returns where the database is that a leader has sent, with all up to index.
+func (p Paths) ReceivedSnapshot(index uint64) string {
+	return filepath.Join(p.Snap, fmt.Sprintf("%016x%s", index, receivedSuffix))
 }
 
 // checkLogNotLost looks for signs that a member has lived here, whose log is missing.
@@ -109,7 +109,7 @@ func (p Paths) checkLogNotLost() error {
 				ErrInconsistent, p.Log, p.usualLog())
 		}
 	}
-	for _, pattern := range []string{"*.snap", "*" + imageSuffix} {
+	for _, pattern := range []string{"*.snap", "*" + receivedSuffix} {
 		snaps, err := vfs.Glob(filepath.Join(p.Snap, pattern))
 		if err != nil {
 			return err
@@ -147,7 +147,7 @@ func (p Paths) checkEmpty() error {
 		switch name := e.Name(); {
 		case name == "lost+found", name == "member"+datadir.StageSuffix, name == datadir.ScratchName, strings.HasPrefix(name, AsidePrefix):
 		case name == "tls", name == "authority", name == "fixtures":
-		case e.IsDir() && livesIn(filepath.Join(p.Data, name)):
+		case e.IsDir() && isDataDir(filepath.Join(p.Data, name)):
 		default:
 			return fmt.Errorf("data-dir %q is %w or could not be read: it holds %q; name a new directory, or move what is there away first (nothing has been changed)",
 				p.Data, ErrOccupied, name)
@@ -167,8 +167,8 @@ func (p Paths) checkEmpty() error {
 	return nil
 }
 
-// livesIn reports whether a directory is the data directory of a member or a proxy.
-func livesIn(dir string) bool {
+// isDataDir reports whether a directory is the data directory of a member or a proxy.
+func isDataDir(dir string) bool {
 	kind, err := datadir.Identify(dir)
 	return err == nil && kind != datadir.Empty
 }

@@ -9,10 +9,10 @@ import (
 )
 
 // Precheck returns why a first start with these options would be refused, as far as that
-// can be told without asking anybody: by the checks of that start. A member that has
-// a log is not born again.
+// can be told without asking other hosts: by the checks of that start. A member that has
+// a log has had its first start.
 func (o *Options) Precheck() error {
-	if born, err := hasLog(o.Paths().Log); err != nil || born {
+	if started, err := hasLog(o.Paths().Log); err != nil || started {
 		return err
 	}
 	if prepared, err := ReadRejoin(o.DataDir); err != nil || prepared != nil {
@@ -29,7 +29,7 @@ func (o *Options) Precheck() error {
 	if err := distinct("initial cluster", o.Cluster); err != nil || o.Existing {
 		return err
 	}
-	if !named(own.PeerURLs) && !named(o.Advertised) { // else DNS decides
+	if !hasHostNames(own.PeerURLs) && !hasHostNames(o.Advertised) { // else DNS decides
 		if err := c.checkAdvertised(context.Background(), own.PeerURLs); err != nil {
 			return err
 		}
@@ -38,8 +38,8 @@ func (o *Options) Precheck() error {
 	return err
 }
 
-// named reports whether a URL holds a name that has to be resolved.
-func named(urls []string) bool {
+// hasHostNames reports whether a URL holds a name that has to be resolved.
+func hasHostNames(urls []string) bool {
 	return slices.ContainsFunc(urls, func(text string) bool {
 		u, err := url.Parse(text)
 		if err != nil || strings.HasPrefix(u.Scheme, "unix") || u.Hostname() == "localhost" {

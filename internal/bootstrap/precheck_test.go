@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-func TestAFirstStartIsForeseen(t *testing.T) {
+func TestPrecheckFindsWhatAFirstStartRefuses(t *testing.T) {
 	dir := t.TempDir()
 	for _, c := range []struct {
 		cluster    []Seed
@@ -34,9 +34,9 @@ func TestAFirstStartIsForeseen(t *testing.T) {
 	}
 }
 
-// TestAPreparedRejoinIsForeseen: the start takes all from what was prepared, and nothing
+// TestPrecheckAcceptsAPreparedRejoin: the start takes all from what was prepared, and nothing
 // from what the options say of a first start.
-func TestAPreparedRejoinIsForeseen(t *testing.T) {
+func TestPrecheckAcceptsAPreparedRejoin(t *testing.T) {
 	o := &Options{DataDir: t.TempDir(), Name: "d", Cluster: []Seed{{"a", []string{"http://127.0.0.1:1"}}}}
 	if o.Precheck() == nil {
 		t.Error("a first start without this member is foreseen to succeed")
@@ -45,7 +45,7 @@ func TestAPreparedRejoinIsForeseen(t *testing.T) {
 	must(t, o.Precheck())
 }
 
-func TestADirectoryThatCannotBeMadeIsForeseen(t *testing.T) {
+func TestADirectoryThatCannotBeMadeIsFoundBeforeAStart(t *testing.T) {
 	dir := t.TempDir()
 	file := filepath.Join(dir, "file")
 	if err := os.WriteFile(file, nil, 0o600); err != nil {

@@ -8,15 +8,10 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
-	"slices"
-
-	"golang.org/x/sys/unix"
 
 	"kvd/internal/atomicfile"
 	"kvd/internal/datadir"
 	"kvd/internal/member"
-	"kvd/internal/store"
-	"kvd/internal/wal"
 )
 
 // RejoinFile lies in the data directory, beside member/, which it outlives.
@@ -53,8 +48,8 @@ type seedsRow struct {
 
 const rejoinNote = "Written by '%s'. The next start joins this cluster; kvd removes the file when it has a vote there."
 
-// identify finds out who this member is to be: what an earlier rejoin has left word of,
-// if there was one, goes before the options.
+// identify finds out who this member is to be: the rejoin file, if there is
+// one, overrules the options.
 func (c candidate) identify(ctx context.Context) (*identity, error) {
 	r, err := ReadRejoin(c.o.DataDir)
 	if err != nil {
@@ -135,117 +130,4 @@ func ForgetRejoin(dataDir string) error {
 		return err
 	}
 	return atomicfile.SyncDir(dataDir)
-}
-
-// OldMember is what a member that must be replaced has left: its directories,
-// which nobody else uses as long as they are held, and what can still be read.
-type OldMember struct {
-	ID      member.ID        // 0: cannot be read
-	Cluster member.ClusterID // with ID
-	Members []member.Member  // as its database last knew them
-	Faults  []error          // why some of it cannot be read
-	Paths   []string         // the directories that it is made of; none: it is gone
-	log     string           // where its log is, or would be
-	member  string           // the same of its directory
-	locks   []*os.File
-}
-
-// Inspect looks at the member in the data directory and keeps other processes
-// out until Release. It changes nothing. If a process uses the directory, the
-// error is datadir.ErrHeld and says which.
-func Inspect(o Options) (_ *OldMember, err error) {
-	o.complete()
-	if err := o.settlePaths(); err != nil {
-		return nil, err
-	}
-	kind, err := datadir.Identify(o.DataDir)
-	if err != nil {
-		return nil, err
-	}
-	if kind == datadir.Proxy {
-		return nil, fmt.Errorf("%s: it holds the state of a proxy: %w", o.DataDir, ErrNotAMember)
-	}
-	r := &OldMember{log: o.Paths().Log, member: o.Paths().Member}
-	defer func() {
-		if err != nil {
-			r.Release()
-		}
-	}()
-	for _, path := range []string{r.log, r.member} { // the log names the member, and goes first
-		_, err := os.Stat(path)
-		switch {
-		case errors.Is(err, os.ErrNotExist) || path == o.Paths().usualLog() && !datadir.IsMountPoint(path):
-		case err != nil:
-			return nil, fmt.Errorf("look for the member: %w", err)
-		case r.isEmpty(path):
-		default:
-			r.Paths = append(r.Paths, path)
-		}
-	}
-	if err := r.keepOut(filepath.Join(o.Paths().Own, "lock"), o.Paths().Database); err != nil {
-		return nil, err
-	}
-	if id, err := wal.IdentityOf(o.Paths().Log); err == nil {
-		r.ID, r.Cluster = member.ID(id.Member), member.ClusterID(id.Cluster)
-	} else if len(r.Paths) > 0 {
-		r.Faults = append(r.Faults, fmt.Errorf("whose log it is: %w", err))
-	}
-	if r.Members, err = lastMembers(o.Paths().Database); err != nil && !errors.Is(err, os.ErrNotExist) {
-		r.Faults = append(r.Faults, fmt.Errorf("who is in the cluster: %w", err))
-	}
-	return r, nil
-}
-
-// keepOut takes the locks that a running member holds: kvd's own and that of
-// the database, which etcd has, too. It makes no file.
-func (r *OldMember) keepOut(paths ...string) error {
-	for _, path := range paths {
-		file, err := os.Open(path)
-		if errors.Is(err, os.ErrNotExist) {
-			continue
-		}
-		if err != nil {
-			return fmt.Errorf("lock the data directory: %w", err)
-		}
-		r.locks = append(r.locks, file)
-		// Shared, so that the database can be read meanwhile.
-		if err := unix.Flock(int(file.Fd()), unix.LOCK_SH|unix.LOCK_NB); err != nil {
-			if !errors.Is(err, unix.EWOULDBLOCK) {
-				return fmt.Errorf("lock the data directory %s: %w", path, err)
-			}
-			return fmt.Errorf("%w: %s holds %s; stop it first", datadir.ErrHeld, datadir.HolderOf(path), path)
-		}
-	}
-	return nil
-}
-
-// lastMembers reads the members off a database that may be damaged.
-func lastMembers(path string) (members []member.Member, err error) {
-	if _, err := os.Stat(path); err != nil {
-		return nil, err
-	}
-	file, err := store.Open(path, store.Options{ReadOnly: true})
-	if err != nil {
-		return nil, err
-	}
-	defer func() { err = errors.Join(err, file.Close()) }()
-	reader, err := file.Read()
-	if err != nil {
-		return nil, err
-	}
-	defer func() { err = errors.Join(err, reader.Close()) }()
-	defer store.Catch(&err)
-	book, err := member.Load(reader)
-	if err != nil {
-		return nil, err
-	}
-	return slices.Clone(book.View().Members()), nil
-}
-
-// Release lets other processes at the directories.
-func (r *OldMember) Release() {
-	for _, file := range r.locks {
-		file.Close() // it was only read
-	}
-	r.locks = nil
 }

@@ -69,7 +69,7 @@ func TestInspectReadsWhatIsThereAndChangesNothing(t *testing.T) {
 	live(t, o, 0, 0)
 }
 
-func TestInspectEndsAtNoDamage(t *testing.T) {
+func TestInspectToleratesDamage(t *testing.T) {
 	o := alone(t.TempDir())
 	live(t, o, 3, 0)
 	must(t, os.WriteFile(o.Paths().Database, []byte("garbage"), 0o600))
@@ -207,20 +207,20 @@ func putMember(t *testing.T, o Options, row string) {
 	put(t, o, store.Members, member.ID(7).String(), row)
 }
 
-// quarter is a cluster that knows its members.
-type quarter struct{ members []member.Member }
+// fixedPeers is a cluster that knows its members.
+type fixedPeers struct{ members []member.Member }
 
-func (q *quarter) Report(context.Context, string) (member.Report, error) {
+func (q *fixedPeers) Report(context.Context, string) (member.Report, error) {
 	return member.Report{Cluster: 77, Members: q.members}, nil
 }
 
-func (q *quarter) ClusterVersion(context.Context, string) (string, error) { return "3.7.0", nil }
+func (q *fixedPeers) ClusterVersion(context.Context, string) (string, error) { return "3.7.0", nil }
 
-func (q *quarter) Versions(context.Context, string) (peer.Versions, error) {
+func (q *fixedPeers) Versions(context.Context, string) (peer.Versions, error) {
 	return peer.Versions{Server: "3.7.4", Cluster: "3.7.0"}, nil
 }
 
-func (q *quarter) DowngradeEnabled(context.Context, string) (bool, error) { return false, nil }
+func (q *fixedPeers) DowngradeEnabled(context.Context, string) (bool, error) { return false, nil }
 
 func TestTheNextStartJoinsAsItWasPrepared(t *testing.T) {
 	o := alone(t.TempDir()) // whose options would begin a cluster
@@ -241,12 +241,12 @@ func TestTheNextStartJoinsAsItWasPrepared(t *testing.T) {
 		{there[1:], "run 'kvd member rejoin' again"},
 		{[]member.Member{{ID: 8, PeerURLs: []string{peerURL}}, there[1]}, "the cluster knows the member at this place as 8, and it was prepared as 5"},
 	} {
-		o.Peers = &quarter{c.members}
+		o.Peers = &fixedPeers{c.members}
 		if _, err := Open(t.Context(), o); err == nil || !strings.Contains(err.Error(), c.want) {
 			t.Errorf("got %v, want %q", err, c.want)
 		}
 	}
-	o.Peers = &quarter{there}
+	o.Peers = &fixedPeers{there}
 	for range 2 { // the log is empty until the leader is heard of: the note still counts
 		m, err := Open(t.Context(), o)
 		must(t, err)

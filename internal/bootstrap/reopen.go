@@ -36,7 +36,7 @@ func (m *Member) reopen(ctx context.Context, o *Options) error {
 	if err := m.openLog(o); err != nil {
 		return err
 	}
-	if err := m.recoverImage(o); err != nil {
+	if err := m.recoverReceivedSnapshot(o); err != nil {
 		return err
 	}
 	if m.Store == nil {
@@ -44,13 +44,13 @@ func (m *Member) reopen(ctx context.Context, o *Options) error {
 			return err
 		}
 	}
-	if err := m.fit(ctx, o); err != nil {
+	if err := m.checkLogMatchesStore(ctx, o); err != nil {
 		return err
 	}
-	if anew, err := m.reconsider(ctx, o); anew || err != nil {
+	if anew, err := m.checkWrongCluster(ctx, o); anew || err != nil {
 		return err
 	}
-	if err := errors.Join(m.clearImages(o), m.settleOrigin(o)); err != nil {
+	if err := errors.Join(m.removeReceivedSnapshots(o), m.recordOrigin(o)); err != nil {
 		return err
 	}
 	if o.ForceNew {
@@ -101,14 +101,8 @@ func (m *Member) openStore(o *Options) (err error) {
 }
 
 // checkVersion refuses a layout that this version might misread.
-func (m *Member) checkVersion(o *Options) (err error) {
-	defer store.Catch(&err)
-	reader, err := m.Store.Read()
-	if err != nil {
-		return fmt.Errorf("read the database: %w", err)
-	}
-	defer reader.Close()
-	return CheckVersion(reader, o.Paths().Database)
+func (m *Member) checkVersion(o *Options) error {
+	return view(m.Store, func(r store.Reader) error { return CheckVersion(r, o.Paths().Database) })
 }
 
 // CheckVersion refuses a database, the file at path, whose layout this version
@@ -126,8 +120,8 @@ func CheckVersion(reader store.Reader, path string) error {
 		ErrVersion, path, row, oldestStorage, state.ClusterVersion)
 }
 
-// fit checks that the log goes on where the database ends.
-func (m *Member) fit(ctx context.Context, o *Options) error {
+// checkLogMatchesStore checks that the log goes on where the database ends.
+func (m *Member) checkLogMatchesStore(ctx context.Context, o *Options) error {
 	at, err := m.stamp()
 	if err != nil {
 		return err
@@ -142,23 +136,23 @@ func (m *Member) fit(ctx context.Context, o *Options) error {
 		return o.Paths().twoHistories(fmt.Errorf("the database was restored and has not run since, and the log begins behind entry %d", start.Index))
 	case at.Index < start.Index:
 		return fmt.Errorf("%w: the log in %s begins behind entry %d, the database %s ends at %d, and the leader's snapshot %s is not there; the entries between are lost: put the newer database back, or the snapshot, or remove this member from its cluster and add it again with an empty directory",
-			ErrInconsistent, o.Paths().Log, start.Index, o.Paths().Database, at.Index, o.Paths().Image(start.Index))
+			ErrInconsistent, o.Paths().Log, start.Index, o.Paths().Database, at.Index, o.Paths().ReceivedSnapshot(start.Index))
 	case at.Index > last:
 		return fmt.Errorf("%w: the database %s holds entries up to %d, the log in %s ends at %d: acknowledged entries are missing from the log; put the whole log back, or replace this member (kvd member rejoin). If the power failed while etcd ran here, start etcd once more instead: the other members send it the entries",
 			ErrInconsistent, o.Paths().Database, at.Index, o.Paths().Log, last)
 	case last == 0:
 		return m.resume(ctx, o)
 	}
-	if err := m.belong(o, at.Index); err != nil {
+	if err := m.checkSameCluster(o, at.Index); err != nil {
 		return err
 	}
 	return m.checkPairing(o)
 }
 
-// belong refuses the database of another cluster, whose entries may have numbers
+// checkSameCluster refuses the database of another cluster, whose entries may have numbers
 // that fit: it does not know this member, which was there by then, as the log has it.
-func (m *Member) belong(o *Options, applied uint64) error {
-	members, err := m.readMembers()
+func (m *Member) checkSameCluster(o *Options, applied uint64) error {
+	members, err := readMembers(m.Store)
 	if err != nil {
 		return err
 	}
@@ -195,7 +189,7 @@ func (m *Member) resume(ctx context.Context, o *Options) error {
 		if o.ForceNew {
 			return nil
 		}
-		return m.wait(ctx, o)
+		return m.awaitContact(ctx, o)
 	}
 	as, err := candidate{o}.identify(ctx)
 	if err != nil {
@@ -209,9 +203,9 @@ func (m *Member) resume(ctx context.Context, o *Options) error {
 	return m.begin(as, 0)
 }
 
-// wait leaves it to the cluster to contact this member. It asks who is there,
+// awaitContact leaves it to the cluster to contact this member. It asks who is there,
 // for those members to be answered; whoever is not found tells its URLs itself.
-func (m *Member) wait(ctx context.Context, o *Options) error {
+func (m *Member) awaitContact(ctx context.Context, o *Options) error {
 	o.Logger.Info("the log has no entries yet; waiting for the cluster to contact this member", "local-member-id", m.ID.String(), "cluster-id", m.Cluster.String())
 	ask := o.survey()
 	report, err := ask.members(ctx, ask.otherURLs(o.Cluster), probeTimeout)
@@ -232,26 +226,27 @@ func (m *Member) checkMembers(o *Options) error {
 	return checkLearners(members.Members(), o.Machine.MaxLearners)
 }
 
-// readMembers reads the membership that the database holds.
-func (m *Member) readMembers() (_ *member.Members, err error) {
-	defer store.Catch(&err)
-	reader, err := m.Store.Read()
-	if err != nil {
-		return nil, fmt.Errorf("read the database: %w", err)
-	}
-	defer reader.Close()
-	return member.Load(reader)
+// readMembers reads the membership that a database holds.
+func readMembers(file *store.File) (members *member.Members, err error) {
+	err = view(file, func(r store.Reader) error { members, err = member.Load(r); return err })
+	return members, err
 }
 
 // stamp returns the last entry that the database holds.
-func (m *Member) stamp() (_ store.Stamp, err error) {
+func (m *Member) stamp() (at store.Stamp, err error) {
+	err = view(m.Store, func(r store.Reader) error { at = r.Stamp(); return nil })
+	return at, err
+}
+
+// view calls read with a reader of a database. Damage that it meets is an error.
+func view(file *store.File, read func(store.Reader) error) (err error) {
 	defer store.Catch(&err)
-	reader, err := m.Store.Read()
+	reader, err := file.Read()
 	if err != nil {
-		return store.Stamp{}, fmt.Errorf("read the database: %w", err)
+		return fmt.Errorf("read the database: %w", err)
 	}
 	defer reader.Close()
-	return reader.Stamp(), nil
+	return read(reader)
 }
 
 // replaceOrRestore is the way out for a member that has lost a file. A snapshot is for a whole

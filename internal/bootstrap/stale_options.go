@@ -28,7 +28,7 @@ func (m *Member) warnOfStaleOptions(o *Options) {
 	if alone && len(all.RemovedIDs()) == 0 && len(o.Cluster) > 1 {
 		o.Logger.Warn(o.foundedAlone())
 	}
-	if !o.hasMoved(self) || alone && !o.ForceNew { // alone it is reached by nobody
+	if !o.hasMoved(self) || alone && !o.ForceNew { // no member has to reach one that is alone
 		return
 	}
 	at := strings.Join(self.PeerURLs, ",")
@@ -67,18 +67,18 @@ func (o *Options) foundedAlone() string {
 }
 
 // FoundedAlone returns a warning if initial-cluster names several members and the data is of one that
-// has never had company; else "". It reads the log, which it can beside a member that runs.
+// has always been alone; else "". It reads the log, which it can beside a member that runs.
 func (o *Options) FoundedAlone() string {
 	id, err := wal.IdentityOf(o.Paths().Log)
 	if err != nil || len(o.Cluster) < 2 || member.ClusterIDOf([]member.ID{member.ID(id.Member)}) != member.ClusterID(id.Cluster) {
 		return ""
 	}
-	company := errors.New("it has had another member")
+	errNotAlone := errors.New("it has had another member")
 	err = wal.Dump(o.Paths().Log, func(r wal.Record) error {
 		conf, change := r.Snapshot.ConfState, &raftpb.ConfChange{}
 		changes := r.Entry.GetType() == raftpb.EntryConfChange && proto.Unmarshal(r.Entry.GetData(), change) == nil
 		if len(conf.GetVoters())+len(conf.GetLearners()) > 1 || changes && change.GetNodeId() != id.Member {
-			return company
+			return errNotAlone
 		}
 		return nil
 	})

@@ -28,20 +28,20 @@ type Peers interface {
 	DowngradeEnabled(ctx context.Context, url string) (bool, error)
 }
 
-// nobody are the peers of a member that can reach none.
-type nobody struct{}
+// noPeers are the peers of a member that can reach none.
+type noPeers struct{}
 
-var errNobody = errors.New("this member has no way to its peers")
+var errNoPeers = errors.New("this member has no way to its peers")
 
-func (nobody) Report(context.Context, string) (member.Report, error) {
-	return member.Report{}, errNobody
+func (noPeers) Report(context.Context, string) (member.Report, error) {
+	return member.Report{}, errNoPeers
 }
 
-func (nobody) Versions(context.Context, string) (peer.Versions, error) {
-	return peer.Versions{}, errNobody
+func (noPeers) Versions(context.Context, string) (peer.Versions, error) {
+	return peer.Versions{}, errNoPeers
 }
 
-func (nobody) DowngradeEnabled(context.Context, string) (bool, error) { return false, errNobody }
+func (noPeers) DowngradeEnabled(context.Context, string) (bool, error) { return false, errNoPeers }
 
 // survey asks the other members of a cluster that this member begins or joins.
 type survey struct {
@@ -58,31 +58,30 @@ func (o *Options) survey() survey {
 	return survey{o.Peers, o.Name, o.Advertised, o.Token, o.RequestTimeout, o.Logger, o.Progress}
 }
 
+func (s survey) others(seeds []Seed) []Seed {
+	return slices.DeleteFunc(slices.Clone(seeds), func(seed Seed) bool { return seed.Name == s.name })
+}
+
 // otherURLs returns where the others are, sorted.
 func (s survey) otherURLs(seeds []Seed) []string {
-	var all []string
-	for _, seed := range seeds {
-		if seed.Name != s.name {
-			all = append(all, seed.PeerURLs...)
-		}
-	}
+	all := peerURLsOf(s.others(seeds))
 	slices.Sort(all)
 	return all
 }
 
 // checkNeverRan asks the others whether they know this member as one that has run, in another
 // cluster, or as one that was to be restored. It would otherwise vote a second time on what it has
-// forgotten, stay alone, or serve an empty store. That nobody answers is how most clusters begin.
+// forgotten, stay alone, or serve an empty store. Most clusters begin without an answer.
 func (s survey) checkNeverRan(ctx context.Context, seeds []Seed, as *identity) error {
 	if len(s.otherURLs(seeds)) == 0 {
 		return nil
 	}
 	s.progress("asking the other members whether this one is new")
-	return s.ask(ctx, seeds, func(url string, r member.Report) error {
+	return s.queryAll(ctx, seeds, func(url string, r member.Report) error {
 		if err := CheckNew(url, r, as.self, s.advertised); err != nil {
 			return err
 		}
-		return s.elsewhere(url, r, as.cluster, as.self)
+		return s.checkOtherCluster(url, r, as.cluster, as.self)
 	})
 }
 

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"sync"
 
 	"kvd/internal/member"
@@ -18,7 +17,7 @@ var oldestCluster = member.Version{Major: 3}
 // one member knows the cluster's version and none knows one that does not fit.
 // A cluster on its way back by one minor version takes the older version in.
 func (s survey) checkVersions(ctx context.Context, seeds []Seed) error {
-	others := slices.DeleteFunc(slices.Clone(seeds), func(seed Seed) bool { return seed.Name == s.name })
+	others := s.others(seeds)
 	s.progress("asking the members for the version of the cluster")
 	versions := make([]string, len(others))
 	var asking sync.WaitGroup

@@ -97,12 +97,12 @@ func CheckFile(ctx context.Context, path string, o Options) (*Report, error) {
 // CheckMember checks the log and the database of a member that does not run,
 // and whether they fit together.
 func CheckMember(ctx context.Context, at bootstrap.Options, o Options) (*Report, error) {
-	remains, err := hold(ctx, at, o.Timeout)
+	old, err := lockMember(ctx, at, o.Timeout)
 	if err != nil {
 		return nil, err
 	}
-	defer remains.Release()
-	if len(remains.Paths) == 0 {
+	defer old.Release()
+	if len(old.Paths) == 0 {
 		return nil, fmt.Errorf("%s: there is no member in it (%w)", at.DataDir, os.ErrNotExist)
 	}
 	paths := at.Paths()
@@ -113,18 +113,18 @@ func CheckMember(ctx context.Context, at bootstrap.Options, o Options) (*Report,
 	if err := c.databaseOf(ctx, paths); err != nil {
 		return nil, err
 	}
-	c.together(paths)
-	c.around(paths)
+	c.checkLogMatchesDatabase(paths)
+	c.checkOtherFiles(paths)
 	return &c.Report, nil
 }
 
-// hold keeps other processes out of a member's directory.
-func hold(ctx context.Context, at bootstrap.Options, wait time.Duration) (remains *bootstrap.OldMember, err error) {
+// lockMember keeps other processes out of a member's directory.
+func lockMember(ctx context.Context, at bootstrap.Options, wait time.Duration) (old *bootstrap.OldMember, err error) {
 	err = await(ctx, wait, datadir.ErrHeld, func() error {
-		remains, err = bootstrap.Inspect(at)
+		old, err = bootstrap.Inspect(at)
 		return err
 	})
-	return remains, err
+	return old, err
 }
 
 // await tries until nobody else holds what it needs, which held says, or the time
@@ -161,8 +161,8 @@ func (c *checker) databaseOf(ctx context.Context, paths bootstrap.Paths) error {
 	return c.database(ctx)
 }
 
-// together checks that the log goes on where the database ends.
-func (c *checker) together(paths bootstrap.Paths) {
+// checkLogMatchesDatabase checks that the log goes on where the database ends.
+func (c *checker) checkLogMatchesDatabase(paths bootstrap.Paths) {
 	h := c.health
 	if h == nil || !c.read {
 		return
@@ -170,8 +170,8 @@ func (c *checker) together(paths bootstrap.Paths) {
 	at := c.stamp
 	switch {
 	case at.Index < h.Start.Index:
-		if _, err := os.Stat(paths.Image(h.Start.Index)); err == nil {
-			c.add(Remark, paths.Image(h.Start.Index), "start the member", "the leader's snapshot is still to take the place of the database")
+		if _, err := os.Stat(paths.ReceivedSnapshot(h.Start.Index)); err == nil {
+			c.add(Remark, paths.ReceivedSnapshot(h.Start.Index), "start the member", "the leader's snapshot is still to take the place of the database")
 			return
 		}
 		c.add(Fault, paths.Database, "put the newer database back; else "+remedyReplace,
@@ -199,8 +199,8 @@ func (c *checker) together(paths bootstrap.Paths) {
 	}
 }
 
-// around names what lies beside log and database.
-func (c *checker) around(paths bootstrap.Paths) {
+// checkOtherFiles names what lies beside log and database.
+func (c *checker) checkOtherFiles(paths bootstrap.Paths) {
 	for pattern, what := range map[string]string{
 		filepath.Join(filepath.Dir(paths.Database), "tmp*"):      "a file that was not finished; the next start removes it",
 		paths.Database + ".tmp.*":                                "the rest of a defragmentation; the next start removes it",

@@ -66,7 +66,7 @@ func (k *keys) row(row, value []byte) {
 		k.fault("revision %v: %v", rev, err)
 		return
 	}
-	k.follow(rev)
+	k.checkOrder(rev)
 	k.last = rev
 	switch {
 	case len(value) == 0: // a restore has raised the revision
@@ -78,13 +78,13 @@ func (k *keys) row(row, value []byte) {
 	case !dead && (kv.Mod != rev.Main || kv.Create < 1 || kv.Create > kv.Mod || kv.Version < 1):
 		k.fault("revision %v, key %q: created at %d, changed at %d, version %d cannot be", rev, kv.Key, kv.Create, kv.Mod, kv.Version)
 	case rev.Main > k.compacted:
-		k.succeed(rev, dead, &kv)
+		k.checkSuccessor(rev, dead, &kv)
 	}
 	k.newest[string(kv.Key)] = newest{create: kv.Create, main: rev.Main, version: kv.Version, lease: kv.Lease, dead: dead}
 }
 
-// follow checks that no revision is missing behind the compaction.
-func (k *keys) follow(rev mvcc.Revision) {
+// checkOrder checks that no revision is missing behind the compaction.
+func (k *keys) checkOrder(rev mvcc.Revision) {
 	if rev.Main <= k.compacted {
 		return
 	}
@@ -97,8 +97,8 @@ func (k *keys) follow(rev mvcc.Revision) {
 	}
 }
 
-// succeed checks that a change of a key goes on from the one before.
-func (k *keys) succeed(rev mvcc.Revision, dead bool, kv *mvcc.KeyValue) {
+// checkSuccessor checks that a change of a key goes on from the one before.
+func (k *keys) checkSuccessor(rev mvcc.Revision, dead bool, kv *mvcc.KeyValue) {
 	before, ok := k.newest[string(kv.Key)]
 	alive := ok && !before.dead
 	switch {

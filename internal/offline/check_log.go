@@ -53,7 +53,7 @@ func (c *checker) damage(w Weight, d *wal.CorruptError) {
 
 // records reads every record.
 func (c *checker) records(h *wal.Health) {
-	p := &perusal{c: c, needed: h.Start.Index}
+	p := &logChecker{c: c, needed: h.Start.Index}
 	err := wal.Dump(c.Log, func(r wal.Record) error {
 		p.record(r)
 		return nil
@@ -69,8 +69,8 @@ func (c *checker) records(h *wal.Health) {
 	}
 }
 
-// perusal looks at what the records of a log say.
-type perusal struct {
+// logChecker looks at what the records of a log say.
+type logChecker struct {
 	c      *checker
 	needed uint64 // entries behind it are
 	last   uint64 // index of the entry before
@@ -81,7 +81,7 @@ type perusal struct {
 // mostFaults bounds how many findings of a kind are listed.
 const mostFaults = 10
 
-func (p *perusal) fault(r *wal.Record, format string, args ...any) {
+func (p *logChecker) fault(r *wal.Record, format string, args ...any) {
 	p.faults++
 	if p.faults > mostFaults {
 		return
@@ -94,7 +94,7 @@ func (p *perusal) fault(r *wal.Record, format string, args ...any) {
 	p.c.add(Fault, where, remedyReplace, format, args...)
 }
 
-func (p *perusal) record(r wal.Record) {
+func (p *logChecker) record(r wal.Record) {
 	switch r.Kind {
 	case wal.KindState:
 		if r.State.Term < p.term {
@@ -108,7 +108,7 @@ func (p *perusal) record(r wal.Record) {
 	}
 }
 
-func (p *perusal) entry(r *wal.Record) {
+func (p *logChecker) entry(r *wal.Record) {
 	e := r.Entry
 	if p.last > 0 && e.GetIndex() > p.last+1 {
 		p.fault(r, "entry %d follows entry %d", e.GetIndex(), p.last)

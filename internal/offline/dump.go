@@ -114,7 +114,7 @@ func (d *Dump) entry(l *Line, e *raftpb.Entry) {
 			l.Fault = err.Error()
 			return
 		}
-		t := texter{longest: d.longest()}
+		t := formatter{longest: d.longest()}
 		if legacy != nil {
 			l.Request, l.Text = "v2", t.legacy(legacy)
 			return

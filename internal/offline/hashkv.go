@@ -31,7 +31,7 @@ func HashKVOf(path string, rev int64, o Options) (h HashKV, err error) {
 		return h, err
 	}
 	defer reader.Close()
-	if err := known(file, reader, path); err != nil {
+	if err := checkKnownFormat(file, reader, path); err != nil {
 		return h, fmt.Errorf("%s: %w", path, err)
 	}
 	keys, err := mvcc.Load(mvcc.Options{}, file.Read, reader, func(string, int64) {})

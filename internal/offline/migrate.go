@@ -4,8 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math"
-	"os"
 
 	"go.etcd.io/etcd/api/v3/versionpb"
 	"go.etcd.io/raft/v3/raftpb"
@@ -23,8 +21,8 @@ import (
 // The versions whose layouts differ from the one before: 3.6 began to say in the
 // database which it is.
 var (
-	firstLayout = member.Version{Major: 3, Minor: 5}
-	tellsLayout = member.Version{Major: 3, Minor: 6}
+	firstLayout          = member.Version{Major: 3, Minor: 5}
+	firstVersionedLayout = member.Version{Major: 3, Minor: 6}
 )
 
 // Migration gives the database of a member that does not run the layout of
@@ -44,46 +42,23 @@ type Migrated struct {
 // Run migrates. The log is read first: an older version must understand it.
 func (m *Migration) Run(o Options) (done Migrated, err error) {
 	defer func() { err = datadir.Explain(err) }()
-	paths := m.Member.Paths()
-	if _, err := os.Stat(paths.Database); err != nil { // or it would be made
-		return done, err
-	}
-	remains, err := hold(context.Background(), m.Member, o.Timeout)
+	file, release, err := o.openForWriting(context.Background(), m.Member, store.Options{})
 	if err != nil {
 		return done, err
 	}
-	remains.Release() // of the shared locks; what follows excludes everybody
-	if _, err := os.Stat(paths.Own); err == nil {
-		lock, err := datadir.Acquire(paths.Own)
-		if err != nil {
-			return done, err
-		}
-		defer lock.Release() //nolint:errcheck // it ends with the process
-	}
-	wait := o.Timeout
-	if wait == 0 {
-		wait = math.MaxInt64
-	}
-	file, err := store.Open(paths.Database, store.Options{Timeout: wait})
-	if errors.Is(err, store.ErrLocked) {
-		return done, fmt.Errorf("%w: %s has %s open; stop it first", datadir.ErrHeld, datadir.HolderOf(paths.Database), paths.Database)
-	}
-	if err != nil {
-		return done, err
-	}
-	defer func() { err = errors.Join(err, file.Close()) }()
+	defer func() { err = errors.Join(err, release()) }()
 	stamp, from, err := layoutOf(file)
 	if done.From = from; err != nil || from.Compare(m.Target) == 0 {
 		return done, err
 	}
-	if err := m.allowed(from, paths.Log); err != nil {
+	if err := m.allowed(from, m.Member.Paths().Log); err != nil {
 		if !m.Force {
 			return done, err
 		}
 		done.Refused = err
 	}
 	batch := &store.Batch{}
-	if m.Target.Compare(tellsLayout) < 0 {
+	if m.Target.Compare(firstVersionedLayout) < 0 {
 		batch.Delete(store.Meta, []byte(state.StorageVersion))
 	} else {
 		batch.Put(store.Meta, []byte(state.StorageVersion), []byte(m.Target.String()))

@@ -1,6 +1,6 @@
 // Package offline is what can be done to the files of a member that does not
 // run: tell what a snapshot holds, hash its keys, check log and database,
-// rewrite the database, show the log. It begins no member and serves nobody;
+// rewrite the database, show the log. It starts no member and serves no client;
 // that is bootstrap's and daemon's.
 //
 // Files come from anywhere, so nothing in them is trusted: whatever they hold,
@@ -9,14 +9,17 @@
 package offline
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io"
+	"math"
 	"os"
 	"strings"
 	"time"
 
+	"kvd/internal/bootstrap"
 	"kvd/internal/datadir"
 	"kvd/internal/store"
 )
@@ -26,7 +29,7 @@ type Options struct {
 	// Timeout is how long to wait for another process to let go of a file. 0:
 	// for ever.
 	Timeout time.Duration
-	// Progress is told how far a long work is: done of total, in the unit that
+	// Progress is called with how far a long work is: done of total, in the unit that
 	// what names. May be nil.
 	Progress func(what string, done, total int64)
 }
@@ -54,7 +57,7 @@ func (o *Options) open(ctx context.Context, path string) (file *store.File, err 
 	case info.Size() == 0:
 		return nil, fmt.Errorf("%s %w; nothing can be had from it: take another one, or see whether the disk was full", path, errEmpty)
 	}
-	program, err := unpacker(path)
+	program, err := decompressorOf(path)
 	switch {
 	case err != nil:
 		return nil, err
@@ -74,9 +77,39 @@ func (o *Options) open(ctx context.Context, path string) (file *store.File, err 
 	return file, err
 }
 
-// unpacker returns the program that unpacks a file; empty if it is not packed. A database begins with
+// openForWriting opens a member's database, and keeps all other processes out until release.
+func (o *Options) openForWriting(ctx context.Context, at bootstrap.Options, how store.Options) (_ *store.File, release func() error, err error) {
+	paths := at.Paths()
+	if _, err := os.Stat(paths.Database); err != nil { // or it would be made
+		return nil, nil, err
+	}
+	old, err := lockMember(ctx, at, o.Timeout)
+	if err != nil {
+		return nil, nil, err
+	}
+	old.Release() // of the shared locks; the following ones are exclusive
+	unlock := func() error { return nil }
+	if _, err := os.Stat(paths.Own); err == nil {
+		lock, err := datadir.Acquire(paths.Own)
+		if err != nil {
+			return nil, nil, err
+		}
+		unlock = lock.Release
+	}
+	how.Timeout = cmp.Or(o.Timeout, math.MaxInt64)
+	file, err := store.Open(paths.Database, how)
+	if errors.Is(err, store.ErrLocked) {
+		err = fmt.Errorf("%w: %s has %s open; stop it first", datadir.ErrHeld, datadir.HolderOf(paths.Database), paths.Database)
+	}
+	if err != nil {
+		return nil, nil, errors.Join(err, unlock())
+	}
+	return file, func() error { return errors.Join(file.Close(), unlock()) }, nil
+}
+
+// decompressorOf returns the program that unpacks a file; empty if it is not packed. A database begins with
 // zeros.
-func unpacker(path string) (program string, err error) {
+func decompressorOf(path string) (program string, err error) {
 	file, err := os.Open(path)
 	if err != nil {
 		return "", err

@@ -69,7 +69,7 @@ func (r *Restore) Run(ctx context.Context, o Options) (made Outcome, err error) 
 			if bucket == store.Alarm {
 				made.Alarms++
 			}
-			if err := readable(bucket, key, value); err != nil {
+			if err := checkRow(bucket, key, value); err != nil {
 				return fmt.Errorf("%s: %w", r.Snapshot, err)
 			}
 			return nil
@@ -86,7 +86,7 @@ func (r *Restore) prepare(file *store.File, rows *store.Batch) (made Outcome, er
 		return made, err
 	}
 	defer reader.Close()
-	if err := known(file, reader, r.Snapshot); err != nil {
+	if err := checkKnownFormat(file, reader, r.Snapshot); err != nil {
 		return made, err
 	}
 	if _, err := lease.Load(reader); err != nil {
@@ -96,7 +96,7 @@ func (r *Restore) prepare(file *store.File, rows *store.Batch) (made Outcome, er
 		return made, err
 	}
 	made.Token, made.From = r.Member.Token, mvcc.LastRevision(reader)
-	if r.meetsOld(reader) {
+	if r.reusesOldID(reader) {
 		made.Token += fmt.Sprintf(", restored at entry %d", reader.Stamp().Index) // the same on all members
 	}
 	if made.Revision = made.From; r.Bump > 0 {
@@ -105,17 +105,17 @@ func (r *Restore) prepare(file *store.File, rows *store.Batch) (made Outcome, er
 	return made, err
 }
 
-// meetsOld reports whether a member of the new cluster has the ID of one that the old cluster had
+// reusesOldID reports whether a member of the new cluster has the ID of one that the old cluster had
 // beside others, now or earlier. They would know it by that, and put the old data back.
-func (r *Restore) meetsOld(reader store.Reader) bool {
+func (r *Restore) reusesOldID(reader store.Reader) bool {
 	old := map[string]bool{}
-	note := func(key, _ []byte) bool {
+	add := func(key, _ []byte) bool {
 		old[string(key)] = true
 		return true
 	}
-	reader.Scan(store.Members, nil, nil, note)
+	reader.Scan(store.Members, nil, nil, add)
 	several := len(old) > 1
-	reader.Scan(store.MembersRemoved, nil, nil, note)
+	reader.Scan(store.MembersRemoved, nil, nil, add)
 	return several && slices.ContainsFunc(r.Member.Cluster, func(s bootstrap.Seed) bool {
 		return old[member.NewID(s.PeerURLs, r.Member.Token).String()]
 	})
@@ -124,8 +124,8 @@ func (r *Restore) meetsOld(reader store.Reader) bool {
 // ErrForeign says that a file is a database of something else.
 var ErrForeign = errors.New("it is no database of kvd or etcd")
 
-// known refuses a file that is somebody else's, or a later version's.
-func known(file *store.File, reader store.Reader, path string) error {
+// checkKnownFormat refuses a file that is somebody else's, or a later version's.
+func checkKnownFormat(file *store.File, reader store.Reader, path string) error {
 	buckets, err := file.Buckets()
 	if err != nil {
 		return err
@@ -138,8 +138,8 @@ func known(file *store.File, reader store.Reader, path string) error {
 	return bootstrap.CheckVersion(reader, path)
 }
 
-// readable refuses a row of the keyspace that no member could read.
-func readable(bucket store.Bucket, key, value []byte) error {
+// checkRow refuses a row of the keyspace that no member could read.
+func checkRow(bucket store.Bucket, key, value []byte) error {
 	if bucket != store.Key {
 		return nil
 	}

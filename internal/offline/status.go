@@ -114,7 +114,7 @@ func verifyDigest(path string, o *Options) error {
 		return fmt.Errorf("%s: %w", path, ErrNoDigest)
 	}
 	sum, size := sha256.New(), info.Size()-sha256.Size
-	if _, err := io.Copy(sum, &told{from: io.LimitReader(file, size), total: size, what: "comparing the digest", options: o}); err != nil {
+	if _, err := io.Copy(sum, &progressReader{from: io.LimitReader(file, size), total: size, what: "comparing the digest", options: o}); err != nil {
 		return fmt.Errorf("%s: %w", path, err)
 	}
 	return compareDigest(path, file, sum)
@@ -131,15 +131,15 @@ func compareDigest(path string, rest io.Reader, sum hash.Hash) error {
 	return nil
 }
 
-// told tells how much has been read.
-type told struct {
+// progressReader tells how much has been read.
+type progressReader struct {
 	from        io.Reader
 	done, total int64
 	what        string
 	options     *Options
 }
 
-func (t *told) Read(p []byte) (int, error) {
+func (t *progressReader) Read(p []byte) (int, error) {
 	n, err := t.from.Read(p)
 	t.done += int64(n)
 	t.options.progress(t.what, t.done, t.total)

@@ -11,8 +11,8 @@ import (
 	"kvd/internal/state"
 )
 
-// texter writes messages on one line, in the order of their fields.
-type texter struct {
+// formatter writes messages on one line, in the order of their fields.
+type formatter struct {
 	longest int // bytes of a key or value that are shown
 }
 
@@ -31,7 +31,7 @@ func requestName(m protoreflect.Message) string {
 	return ""
 }
 
-func (t texter) message(m protoreflect.Message) string {
+func (t formatter) message(m protoreflect.Message) string {
 	fields := m.Descriptor().Fields()
 	var words []string
 	for i := range fields.Len() {
@@ -58,11 +58,11 @@ func (t texter) message(m protoreflect.Message) string {
 }
 
 // legacy writes a request of the v2 API in the same way.
-func (t texter) legacy(l *state.Legacy) string {
+func (t formatter) legacy(l *state.Legacy) string {
 	return fmt.Sprintf("ID:%d method:%s path:%s val:%s", l.ID, t.quote([]byte(l.Method)), t.quote([]byte(l.Path)), t.quote([]byte(l.Value)))
 }
 
-func (t texter) value(f protoreflect.FieldDescriptor, v protoreflect.Value) string {
+func (t formatter) value(f protoreflect.FieldDescriptor, v protoreflect.Value) string {
 	switch f.Kind() {
 	case protoreflect.MessageKind, protoreflect.GroupKind:
 		return "{" + t.message(v.Message()) + "}"
@@ -80,7 +80,7 @@ func (t texter) value(f protoreflect.FieldDescriptor, v protoreflect.Value) stri
 }
 
 // quote writes bytes as text where they are, and shortens what is long.
-func (t texter) quote(b []byte) string {
+func (t formatter) quote(b []byte) string {
 	if len(b) <= t.longest {
 		return strconv.Quote(string(b))
 	}

@@ -12,13 +12,13 @@ import (
 )
 
 // another is a cluster that m2 and m3 run, and to which m1 was added.
-func another() *neighbours {
+func another() *fakePeers {
 	members := []member.Member{
 		{ID: 7, PeerURLs: []string{"http://127.0.0.1:31191"}},
 		{ID: 8, Name: "m2", PeerURLs: []string{"http://127.0.0.1:31192"}, ClientURLs: []string{"http://127.0.0.1:1"}},
 		{ID: 9, Name: "m3", PeerURLs: []string{"http://127.0.0.1:31193"}, ClientURLs: []string{"http://127.0.0.1:2"}},
 	}
-	return &neighbours{
+	return &fakePeers{
 		cluster:  42,
 		members:  map[string][]member.Member{"http://127.0.0.1:31193": members},
 		versions: map[string]string{"http://127.0.0.1:31193": "3.7.0"},
@@ -103,12 +103,12 @@ func TestAnEmptyFounderIsRefusedWhereAnotherWasRestored(t *testing.T) {
 func TestFoundersThatRestartGoOnWithTheirCluster(t *testing.T) {
 	for _, existing := range []bool{false, true} { // many set it once the first start was made
 		o := founder(t.TempDir(), "m1")
-		o.Peers = &neighbours{}
+		o.Peers = &fakePeers{}
 		m, err := Open(t.Context(), o)
 		must(t, err)
 		id, cluster := m.ID, m.Cluster
 		must(t, m.Close())
-		for _, peers := range []*neighbours{
+		for _, peers := range []*fakePeers{
 			{},
 			{cluster: cluster, members: map[string][]member.Member{"http://127.0.0.1:31193": {{ID: id, PeerURLs: o.Advertised}}}},
 		} {
@@ -132,7 +132,7 @@ func TestAClusterBegunByMistakeIsGivenUp(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			o := founder(t.TempDir(), "m1")
-			o.Peers = &neighbours{}
+			o.Peers = &fakePeers{}
 			m, err := Open(t.Context(), o)
 			must(t, err)
 			must(t, m.Close())
@@ -159,13 +159,13 @@ func TestAClusterBegunByMistakeIsGivenUpForThatOfADomain(t *testing.T) {
 		hosts:   hosts{"n1.ex": "10.0.0.1", "n2.ex": "10.0.0.2"},
 		records: []string{"_etcd-server._tcp.ex n1.ex. 2380", "_etcd-server._tcp.ex n2.ex. 2380"},
 	}
-	o.Peers = &neighbours{}
+	o.Peers = &fakePeers{}
 	m, err := Open(t.Context(), o)
 	must(t, err)
 	must(t, m.Close())
 	const other = "http://n2.ex:2380"
 	o.Existing = true
-	o.Peers = &neighbours{
+	o.Peers = &fakePeers{
 		cluster:  42,
 		members:  map[string][]member.Member{other: {{ID: 7, PeerURLs: o.Advertised}, {ID: 8, PeerURLs: []string{other}}}},
 		versions: map[string]string{other: "3.7.0"},
@@ -180,7 +180,7 @@ func TestAClusterBegunByMistakeIsGivenUpForThatOfADomain(t *testing.T) {
 
 func TestAClusterThatHadALeaderIsNeverGivenUp(t *testing.T) {
 	o := founder(t.TempDir(), "m1")
-	o.Peers = &neighbours{}
+	o.Peers = &fakePeers{}
 	m, err := Open(t.Context(), o)
 	must(t, err)
 	cluster := m.Cluster
@@ -195,12 +195,12 @@ func TestAClusterThatHadALeaderIsNeverGivenUp(t *testing.T) {
 	}
 }
 
-func TestFoundersWhoDisagreeAreTold(t *testing.T) {
+func TestFoundersThatDisagreeAreRefused(t *testing.T) {
 	o := founder(t.TempDir(), "m1")
 	o.complete()
 	self := member.NewID(o.Advertised, o.Token)
-	err := o.survey().elsewhere("http://m3", member.Report{Cluster: 42, Members: []member.Member{{ID: self, PeerURLs: o.Advertised}}}, 43, self)
-	var runs *elsewhereError
+	err := o.survey().checkOtherCluster("http://m3", member.Report{Cluster: 42, Members: []member.Member{{ID: self, PeerURLs: o.Advertised}}}, 43, self)
+	var runs *otherClusterError
 	if !errors.As(err, &runs) || !strings.Contains(err.Error(), "give all its members the same initial-cluster") {
 		t.Error(err)
 	}

@@ -14,15 +14,15 @@ import (
 	"kvd/internal/vfs"
 )
 
-// reconsider asks the others once more about a cluster that this member has begun and
+// checkWrongCluster asks the others once more about a cluster that this member has begun and
 // that has never had a leader, as far as it knows. If they are in another one that knows
 // this member, it was begun by mistake: the start is refused, or, once the options say
 // that the cluster exists, the member is made anew to join it. It reports whether it was.
-func (m *Member) reconsider(ctx context.Context, o *Options) (anew bool, err error) {
+func (m *Member) checkWrongCluster(ctx context.Context, o *Options) (anew bool, err error) {
 	if o.ForceNew || len(o.Cluster) < 2 && o.SRV.Domain == "" {
 		return false, nil
 	}
-	if led, err := m.led(); led || err != nil {
+	if had, err := m.everHadLeader(); had || err != nil {
 		return false, err
 	}
 	seeds := o.Cluster
@@ -36,14 +36,10 @@ func (m *Member) reconsider(ctx context.Context, o *Options) (anew bool, err err
 		seeds = found
 	}
 	o.Progress("asking the other members whether they are in the cluster that this one has begun")
-	err = o.survey().ask(ctx, seeds, func(url string, r member.Report) error {
-		return o.survey().elsewhere(url, r, m.Cluster, m.ID)
+	err = o.survey().queryAll(ctx, seeds, func(url string, r member.Report) error {
+		return o.survey().checkOtherCluster(url, r, m.Cluster, m.ID)
 	})
-	var other *elsewhereError
-	if !errors.As(err, &other) {
-		return false, err
-	}
-	if !o.Existing {
+	if _, other := errors.AsType[*otherClusterError](err); !other || !o.Existing {
 		return false, err
 	}
 	as, err := candidate{o}.identify(ctx)
@@ -58,10 +54,10 @@ func (m *Member) reconsider(ctx context.Context, o *Options) (anew bool, err err
 	return true, m.create(ctx, o, as)
 }
 
-// led reports whether there may be more here than the entries that every founder
+// everHadLeader reports whether there may be more here than the entries that every founder
 // writes by itself: a leader begins with an entry of a later term, and a member that was restored
 // from a snapshot has a log that begins behind it, and keys.
-func (m *Member) led() (_ bool, err error) {
+func (m *Member) everHadLeader() (hasKeys bool, err error) {
 	last, err := m.Log.LastIndex()
 	if last == 0 || err != nil { // it has joined, and nobody has contacted it yet
 		return true, err
@@ -70,15 +66,11 @@ func (m *Member) led() (_ bool, err error) {
 	if err != nil || term > 1 || m.Log.Start().Index > 0 {
 		return true, err
 	}
-	defer store.Catch(&err)
-	reader, err := m.Store.Read()
-	if err != nil {
-		return false, fmt.Errorf("read the database: %w", err)
-	}
-	defer reader.Close()
-	keys := false
-	reader.Scan(store.Key, nil, nil, func(_, _ []byte) bool { keys = true; return false })
-	return keys, nil
+	err = view(m.Store, func(r store.Reader) error {
+		r.Scan(store.Key, nil, nil, func(_, _ []byte) bool { hasKeys = true; return false })
+		return nil
+	})
+	return hasKeys, err
 }
 
 // remove removes a member that has only the entries it began with. The database goes
@@ -95,7 +87,6 @@ func (m *Member) remove(o *Options) error {
 	if err != nil {
 		return err
 	}
-	slices.Sort(segments)
 	slices.Reverse(segments) // the first one holds the entries
 	for _, path := range segments {
 		if err := os.Remove(path); err != nil {

@@ -46,7 +46,9 @@ func reset(t *testing.T, o Options) {
 	must(t, errors.Join(l.Reset(s, &raftpb.HardState{Term: new(uint64(5)), Vote: new(uint64), Commit: new(uint64(sentAt))}), l.Close()))
 }
 
-func imageName(index uint64) string { return filepath.Base((&Options{}).Paths().Image(index)) }
+func receivedName(index uint64) string {
+	return filepath.Base((&Options{}).Paths().ReceivedSnapshot(index))
+}
 
 // TestASnapshotInterruptedAnywhereIsRecovered leaves what a crash leaves at each
 // step of taking a snapshot from the leader.
@@ -62,14 +64,14 @@ func TestASnapshotInterruptedAnywhereIsRecovered(t *testing.T) {
 			must(t, os.WriteFile(filepath.Join(o.Paths().Snap, "tmp123"), []byte(strings.Repeat("x", 5000)), 0o600))
 		}, 3, "", nil},
 		{"the image has its name", func(t *testing.T, o Options) {
-			send(t, o, imageName(sentAt), sentAt)
+			send(t, o, receivedName(sentAt), sentAt)
 		}, 3, "", []string{"0000000000000028.snap.db"}},
 		{"the log begins behind it", func(t *testing.T, o Options) {
-			send(t, o, imageName(sentAt), sentAt)
+			send(t, o, receivedName(sentAt), sentAt)
 			reset(t, o)
 		}, sentAt, "sent", nil},
 		{"the log begins behind it and there was no database", func(t *testing.T, o Options) {
-			send(t, o, imageName(sentAt), sentAt)
+			send(t, o, receivedName(sentAt), sentAt)
 			reset(t, o)
 			must(t, os.Remove(o.Paths().Database))
 		}, sentAt, "sent", nil},
@@ -78,16 +80,16 @@ func TestASnapshotInterruptedAnywhereIsRecovered(t *testing.T) {
 			reset(t, o)
 		}, sentAt, "sent", nil},
 		{"an older one was never used", func(t *testing.T, o Options) {
-			send(t, o, imageName(2), 2)
-			send(t, o, imageName(3), 3)
+			send(t, o, receivedName(2), 2)
+			send(t, o, receivedName(3), 3)
 		}, 3, "", nil},
 		{"older and newer ones are there", func(t *testing.T, o Options) {
-			send(t, o, imageName(2), 2)
-			send(t, o, imageName(sentAt), sentAt)
-			send(t, o, imageName(sentAt+9), sentAt+9)
+			send(t, o, receivedName(2), 2)
+			send(t, o, receivedName(sentAt), sentAt)
+			send(t, o, receivedName(sentAt+9), sentAt+9)
 			send(t, o, "nothing.snap.db", 1)
 			reset(t, o)
-		}, sentAt, "sent", []string{imageName(sentAt + 9), "nothing.snap.db"}},
+		}, sentAt, "sent", []string{receivedName(sentAt + 9), "nothing.snap.db"}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			o := behind(t)
@@ -125,7 +127,7 @@ func TestAJoinerRecoversItsFirstSnapshot(t *testing.T) {
 	m, err := Open(t.Context(), o)
 	must(t, err)
 	must(t, m.Close())
-	send(t, o, imageName(sentAt), sentAt)
+	send(t, o, receivedName(sentAt), sentAt)
 	reset(t, o)
 	o.Peers = nil
 	m, err = Open(t.Context(), o)
@@ -141,26 +143,26 @@ func TestASnapshotThatCannotBeRecoveredIsRefused(t *testing.T) {
 	t.Run("it is not there", func(t *testing.T) {
 		o := behind(t)
 		reset(t, o)
-		refused(t, o, ErrInconsistent, "begins behind entry 40", "ends at 3", imageName(sentAt)+" is not there", remedy)
+		refused(t, o, ErrInconsistent, "begins behind entry 40", "ends at 3", receivedName(sentAt)+" is not there", remedy)
 	})
 	t.Run("it is cut short", func(t *testing.T) {
 		o := behind(t)
-		send(t, o, imageName(sentAt), sentAt)
-		must(t, os.Truncate(o.Paths().Image(sentAt), int64(os.Getpagesize())))
+		send(t, o, receivedName(sentAt), sentAt)
+		must(t, os.Truncate(o.Paths().ReceivedSnapshot(sentAt), int64(os.Getpagesize())))
 		reset(t, o)
-		refused(t, o, nil, imageName(sentAt), "cut short", remedy)
+		refused(t, o, nil, receivedName(sentAt), "cut short", remedy)
 	})
 	t.Run("it is of another entry", func(t *testing.T) {
 		o := behind(t)
-		send(t, o, imageName(sentAt), sentAt-1)
+		send(t, o, receivedName(sentAt), sentAt-1)
 		reset(t, o)
-		refused(t, o, ErrInconsistent, imageName(sentAt), "ends at entry 39", remedy)
+		refused(t, o, ErrInconsistent, receivedName(sentAt), "ends at entry 39", remedy)
 	})
 	t.Run("the log is gone", func(t *testing.T) {
 		o := alone(t.TempDir())
 		live(t, o, 0, 0)
-		send(t, o, imageName(sentAt), sentAt)
+		send(t, o, receivedName(sentAt), sentAt)
 		must(t, os.RemoveAll(o.Paths().Log))
-		refused(t, o, ErrInconsistent, imageName(sentAt), "put the log back")
+		refused(t, o, ErrInconsistent, receivedName(sentAt), "put the log back")
 	})
 }
