@@ -120,8 +120,7 @@ func TestResetTakesCreateBackAndDeletesNothing(t *testing.T) {
 	}
 
 	h.service(t, "stop")
-	logs, err := filepath.Glob(filepath.Join(h.data(), "member", "wal", "*.wal"))
-	testkit.Must(t, err)
+	logs := testkit.Value(filepath.Glob(filepath.Join(h.data(), "member", "wal", "*.wal")))(t)
 	testkit.Must(t, os.WriteFile(logs[0], []byte("what a bad disk has left"), 0o600))
 	ends(t, h.typed(t, "create"), 78, "kvd cluster reset")
 	ends(t, h.typed(t, "reset", "--yes"), 0, "set the member's data aside")

@@ -24,8 +24,7 @@ func wantRefusedUnchanged(t *testing.T, first, h *testHost, want string, args ..
 	if after := h.files(t); !slices.Equal(before, after) || read(t, h.file) != text {
 		t.Errorf("%q: it leaves %q, %s", args, after, read(t, h.file))
 	}
-	list, err := first.client(t).MemberList(t.Context())
-	testkit.Must(t, err)
+	list := testkit.Value(first.client(t).MemberList(t.Context()))(t)
 	if len(list.Members) != 1 {
 		t.Errorf("%q: the cluster has %v", args, list.Members)
 	}
@@ -80,8 +79,7 @@ func TestAllFaultsOfTheCommandAreToldAtOnce(t *testing.T) {
 // TestAListenerThatIsNotTheClusterLearnsNothing has a host join where another cluster listens.
 func TestAListenerThatIsNotTheClusterLearnsNothing(t *testing.T) {
 	t.Parallel()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	testkit.Must(t, err)
+	l := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
 	defer l.Close()
 	heard := make(chan []byte, 1)
 	go func() {

@@ -15,8 +15,7 @@ import (
 // wantPeerAddress wants the cluster to reach a host's member at its address, and the member to have its ID still.
 func (h *testHost) wantPeerAddress(t *testing.T, id uint64, address string) {
 	t.Helper()
-	list, err := h.client(t).MemberList(limited(t))
-	testkit.Must(t, err)
+	list := testkit.Value(h.client(t).MemberList(limited(t)))(t)
 	known := func(m *pb.Member) bool {
 		return m.ID == id && slices.Equal(m.PeerURLs, []string{"https://" + address + ":" + h.peerPort})
 	}
@@ -31,8 +30,7 @@ func TestAHostWithARejectedCertificateJoinsAgainWithItsData(t *testing.T) {
 	token := tokenWord.FindString(ends(t, one.typed(t, "create"), 0))
 	ends(t, two.typed(t, "join", token), 0)
 	ends(t, three.typed(t, "join", token), 0)
-	put, err := three.client(t).Put(limited(t), "greeting", "hello")
-	testkit.Must(t, err)
+	put := testkit.Value(three.client(t).Put(limited(t), "greeting", "hello"))(t)
 	id := put.Header.GetMemberId()
 
 	// Its certificates and its key are lost while it runs.
@@ -78,8 +76,7 @@ func TestTheOnlyMemberFollowsItsHostToAnotherAddress(t *testing.T) {
 	t.Parallel()
 	one, two := newServiceHost(t, "one"), newServiceHost(t, "two")
 	ends(t, one.typed(t, "create"), 0)
-	put, err := one.client(t).Put(limited(t), "greeting", "hello")
-	testkit.Must(t, err)
+	put := testkit.Value(one.client(t).Put(limited(t), "greeting", "hello"))(t)
 	one.address = "127.0.0.2"
 	token := tokenWord.FindString(ends(t, one.typed(t, "create"), 0, "was 127.0.0.1, and is 127.0.0.2."))
 	one.wantPeerAddress(t, put.Header.GetMemberId(), "127.0.0.2")

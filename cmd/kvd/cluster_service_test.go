@@ -43,8 +43,7 @@ esac
 func newServiceHost(t *testing.T, name string) *testHost {
 	t.Helper()
 	h := newTestHost(t, name)
-	program, err := build()
-	testkit.Must(t, err)
+	program := testkit.Value(build())(t)
 	testkit.Must(t, os.Mkdir(filepath.Join(h.dir, "bin"), 0o700))
 	// By another process, so that no child of this one inherits the file while it is open for writing.
 	writing := exec.Command("sh", "-c", `cat >"$0" && chmod 700 "$0"`, h.systemctl())
@@ -125,8 +124,7 @@ func TestAJoinThatARebootCutsLeavesAllToTheService(t *testing.T) {
 	if err != nil || os.Geteuid() != 0 {
 		t.Skip("it takes root, and the user nobody")
 	}
-	uid, err := strconv.Atoi(nobody.Uid)
-	testkit.Must(t, err)
+	uid := testkit.Value(strconv.Atoi(nobody.Uid))(t)
 	_, token := found(t)
 	two := newTestHost(t, "two")
 	two.sets(t, startByHand, "join", token)

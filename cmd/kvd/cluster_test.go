@@ -181,15 +181,13 @@ func TestAMemberThatRunsBecomesTheFirstWithItsData(t *testing.T) {
 	ends(t, one.setting(t, "create"), 0, startByHand)
 	one.start(t).hear(t, "ready to serve client requests")
 	token := tokenWord.FindString(one.sets(t, "kvd cluster join kvd1-", "create"))
-	got, err := dial(t, plain).Get(limited(t), "greeting")
-	testkit.Must(t, err)
+	got := testkit.Value(dial(t, plain).Get(limited(t), "greeting"))(t)
 	if got.Count != 1 {
 		t.Error("the data is gone")
 	}
 	two := newTestHost(t, "two")
 	two.joins(t, token)
-	list, err := one.client(t).MemberList(limited(t))
-	testkit.Must(t, err)
+	list := testkit.Value(one.client(t).MemberList(limited(t)))(t)
 	for _, m := range list.Members {
 		if !strings.HasPrefix(m.PeerURLs[0], "https://") {
 			t.Errorf("%s is at %s", m.Name, m.PeerURLs)
@@ -209,8 +207,7 @@ func (h *testHost) files(t *testing.T) (all []string) {
 
 func read(t *testing.T, path string) string {
 	t.Helper()
-	text, err := os.ReadFile(path)
-	testkit.Must(t, err)
+	text := testkit.Value(os.ReadFile(path))(t)
 	return string(text)
 }
 
@@ -305,8 +302,7 @@ func TestSettingUpIsCutAtEveryStepAndGoesOn(t *testing.T) {
 	two.start(t)
 	two.awaitSocket(t)
 	two.sets(t, "votes", "join", token)
-	list, err := one.client(t).MemberList(t.Context())
-	testkit.Must(t, err)
+	list := testkit.Value(one.client(t).MemberList(t.Context()))(t)
 	if len(list.Members) != 3 {
 		t.Errorf("the cluster is %v", list.Members)
 	}

@@ -34,8 +34,7 @@ func TestSystemdIsNotifiedByAGateway(t *testing.T) {
 	c := dial(t, at)
 	_, err := c.Put(limited(t), "k", "v")
 	testkit.Must(t, err)
-	answer, err := c.Get(limited(t), "k")
-	testkit.Must(t, err)
+	answer := testkit.Value(c.Get(limited(t), "k"))(t)
 	if len(answer.Kvs) != 1 || string(answer.Kvs[0].Value) != "v" {
 		t.Errorf("got %v", answer.Kvs)
 	}
@@ -60,8 +59,7 @@ func TestAGatewayEndsConnectionsWhoseTimeIsOver(t *testing.T) {
 	defer conn.Close()
 	testkit.Must(t, conn.SetDeadline(time.Now().Add(testkit.Timeout)))
 	for range 2 { // the gateway's own look, and the client's
-		at, err := member.Accept()
-		testkit.Must(t, err)
+		at := testkit.Value(member.Accept())(t)
 		defer at.Close()
 		at.Write([]byte("x")) // the gateway may have looked and gone
 	}
@@ -76,8 +74,7 @@ func TestAGatewayEndsConnectionsWhoseTimeIsOver(t *testing.T) {
 
 func TestAGatewayThatCannotWorkSaysWhy(t *testing.T) {
 	t.Parallel()
-	taken, err := net.Listen("tcp", "127.0.0.1:0")
-	testkit.Must(t, err)
+	taken := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
 	defer taken.Close()
 	at := testkit.FreeAddress(t)
 	for want, args := range map[string][]string{

@@ -73,8 +73,7 @@ type process struct {
 // what a program needs.
 func command(t testing.TB, environ []string, args ...string) *exec.Cmd {
 	t.Helper()
-	program, err := build()
-	testkit.Must(t, err)
+	program := testkit.Value(build())(t)
 	cmd := exec.Command(program, args...)
 	cmd.Env = append([]string{"PATH=" + os.Getenv("PATH"), "HOME=" + t.TempDir()}, environ...)
 	cmd.Dir = t.TempDir()
@@ -221,8 +220,7 @@ type manager struct {
 func newManager(t testing.TB) *manager {
 	t.Helper()
 	m := &manager{path: filepath.Join(t.TempDir(), "notify"), told: make(chan string, 10_000)}
-	conn, err := net.ListenUnixgram("unixgram", &net.UnixAddr{Name: m.path, Net: "unixgram"})
-	testkit.Must(t, err)
+	conn := testkit.Value(net.ListenUnixgram("unixgram", &net.UnixAddr{Name: m.path, Net: "unixgram"}))(t)
 	done := make(chan struct{})
 	go func() {
 		defer close(done)

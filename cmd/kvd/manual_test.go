@@ -20,8 +20,7 @@ func pages(t *testing.T) map[string]string {
 	}
 	all := map[string]string{}
 	for _, name := range []string{"kvd.8", "kvd.toml.5"} {
-		b, err := os.ReadFile(filepath.Join(dir, name))
-		testkit.Must(t, err)
+		b := testkit.Value(os.ReadFile(filepath.Join(dir, name)))(t)
 		all[name] = string(b)
 	}
 	return all

@@ -19,8 +19,7 @@ func memberOwnedBy(t testing.TB, top, name string, user int) (data string) {
 	t.Helper()
 	data = filepath.Join(top, name)
 	empty := filepath.Join(t.TempDir(), "db")
-	file, err := store.Open(empty, store.Options{})
-	testkit.Must(t, err)
+	file := testkit.Value(store.Open(empty, store.Options{}))(t)
 	testkit.Must(t, file.Close())
 	if _, errs, status := verbs("snapshot", "restore", "--skip-hash-check", empty, "--data-dir", data); status != 0 {
 		t.Fatal(errs)
@@ -42,8 +41,7 @@ func TestRootRewritesADatabaseWithItsOwnersRights(t *testing.T) {
 	}
 	// The user puts a link to root's own member in the place of the database.
 	theirs := filepath.Join(precious, "member", "snap", "db")
-	before, err := os.ReadFile(theirs)
-	testkit.Must(t, err)
+	before := testkit.Value(os.ReadFile(theirs))(t)
 	db := filepath.Join(data, "member", "snap", "db")
 	testkit.Must(t, errors.Join(os.Remove(db), os.Symlink(theirs, db), os.Lchown(db, user, user)))
 	for _, verb := range [][]string{{"defrag"}, {"migrate", "--target-version=3.6"}} {

@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"kvd/cmd/internal/manual"
+	"kvd/internal/testkit"
 )
 
 //go:generate go test -run ^TestTheReferenceIsCurrent$ -update .
@@ -16,20 +17,12 @@ var update = flag.Bool("update", false, "write the generated files")
 
 func TestTheReferenceIsCurrent(t *testing.T) {
 	const file = "../../docs/commands.md"
-	page, err := os.ReadFile(file)
-	if err != nil {
-		t.Fatal(err)
-	}
+	page := testkit.Value(os.ReadFile(file))(t)
 	var chapter strings.Builder
 	manual.Markdown(&chapter, newRootCommand(newTool(io.Discard, io.Discard)), 2)
-	want, err := manual.Fill(string(page), "kvd", chapter.String())
-	if err != nil {
-		t.Fatal(err)
-	}
+	want := testkit.Value(manual.Fill(string(page), "kvd", chapter.String()))(t)
 	if *update {
-		if err := os.WriteFile(file, []byte(want), 0o644); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, os.WriteFile(file, []byte(want), 0o644))
 	} else if want != string(page) {
 		t.Errorf("%s is not current; run go generate ./cmd/kvd", file)
 	}

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/grpc"
 
 	"kvd/internal/config"
+	"kvd/internal/testkit"
 )
 
 type lister struct{ pb.UnimplementedClusterServer }
@@ -20,19 +21,13 @@ func (lister) MemberList(context.Context, *pb.MemberListRequest) (*pb.MemberList
 
 func TestAClusterIsReachedByTheSocketOfItsMember(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "s")
-	l, err := net.Listen("unix", path)
-	if err != nil {
-		t.Fatal(err)
-	}
+	l := testkit.Value(net.Listen("unix", path))(t)
 	server := grpc.NewServer()
 	pb.RegisterClusterServer(server, lister{})
 	done := make(chan struct{})
 	go func() { defer close(done); _ = server.Serve(l) }()
 	defer func() { server.Stop(); <-done }()
-	c, err := dialCluster(t.Context(), rejoinOptions{endpoints: []string{"unix://" + path}}, &config.Config{})
-	if err != nil {
-		t.Fatal(err)
-	}
+	c := testkit.Value(dialCluster(t.Context(), rejoinOptions{endpoints: []string{"unix://" + path}}, &config.Config{}))(t)
 	defer c.close()
 	if cluster, members, err := c.members(t.Context()); err != nil || cluster != 7 || len(members) != 1 {
 		t.Errorf("cluster %v, members %v: %v", cluster, members, err)

@@ -106,8 +106,7 @@ func newRejoinFixture(t *testing.T) *rejoinFixture {
 		DataDir: t.TempDir(), Name: "n3", Token: "token", Cluster: []bootstrap.Seed{{Name: "n3", PeerURLs: []string{badURL}}}, Advertised: []string{badURL},
 		Store: store.Options{InitialMmapBytes: 1 << 20}, Log: wal.Options{SegmentBytes: 64 << 10},
 	}
-	m, err := bootstrap.Open(t.Context(), s.options)
-	testkit.Must(t, err)
+	m := testkit.Value(bootstrap.Open(t.Context(), s.options))(t)
 	s.id = m.ID
 	s.fakeCluster = &fakeCluster{id: m.Cluster, next: 0xabc, all: []member.Member{
 		{ID: 1, Name: "n1", PeerURLs: []string{"http://10.0.0.1:2380"}},
@@ -251,8 +250,7 @@ func TestHowItIsAddedFollowsFromWhatItWas(t *testing.T) {
 		s := newRejoinFixture(t)
 		s.fakeCluster.all[2].Learner, s.rejoin.voter = c.learner, c.voter
 		testkit.Must(t, s.run())
-		note, err := bootstrap.ReadRejoin(s.options.DataDir)
-		testkit.Must(t, err)
+		note := testkit.Value(bootstrap.ReadRejoin(s.options.DataDir))(t)
 		if !slices.Contains(s.fakeCluster.done, c.want) || note.Promote != c.promote {
 			t.Errorf("%s: %v, to be promoted: %v", c.name, s.fakeCluster.done, note.Promote)
 		}
@@ -304,8 +302,7 @@ func TestMembersOfOneNameAreToldApart(t *testing.T) {
 	s := newRejoinFixture(t)
 	s.fakeCluster.all[0].Name, s.fakeCluster.all[1].Name = "n3", ""
 	testkit.Must(t, s.run())
-	note, err := bootstrap.ReadRejoin(s.options.DataDir)
-	testkit.Must(t, err)
+	note := testkit.Value(bootstrap.ReadRejoin(s.options.DataDir))(t)
 	var names []string
 	for _, m := range note.Cluster {
 		names = append(names, m.Name)

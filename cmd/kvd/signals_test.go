@@ -26,8 +26,7 @@ func held(t *testing.T) string {
 	p := launch(t, command(t, nil, flags(dir)...))
 	p.client(t)
 	p.stop(t)
-	db, err := os.OpenFile(filepath.Join(dir, "member", "snap", "db"), os.O_RDWR, 0)
-	testkit.Must(t, err)
+	db := testkit.Value(os.OpenFile(filepath.Join(dir, "member", "snap", "db"), os.O_RDWR, 0))(t)
 	t.Cleanup(func() { db.Close() })
 	testkit.Must(t, unix.Flock(int(db.Fd()), unix.LOCK_EX))
 	return dir
@@ -122,8 +121,7 @@ func endUnderLoad(t *testing.T) (took time.Duration) {
 	writing.Wait()
 
 	again := launch(t, command(t, nil, flags(dir)...))
-	r, err := dial(t, again.client(t)).Get(limited(t), "k", clientv3.WithPrefix())
-	testkit.Must(t, err)
+	r := testkit.Value(dial(t, again.client(t)).Get(limited(t), "k", clientv3.WithPrefix()))(t)
 	for _, kv := range r.Kvs {
 		if acknowledged[string(kv.Key)] == string(kv.Value) {
 			delete(acknowledged, string(kv.Key))
@@ -137,9 +135,7 @@ func endUnderLoad(t *testing.T) (took time.Duration) {
 
 func signalSelf(t *testing.T, s syscall.Signal) {
 	t.Helper()
-	if err := syscall.Kill(os.Getpid(), s); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, syscall.Kill(os.Getpid(), s))
 }
 
 // TestTheLastReloadCounts while nobody takes the first: the configuration may have

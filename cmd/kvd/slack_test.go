@@ -19,8 +19,7 @@ func TestTimerSlackKeepsTheProcessID(t *testing.T) {
 	if os.Getenv(inside) != "" {
 		fmt.Printf("begun as %d\n", os.Getpid())
 		testkit.Must(t, setTimerSlack())
-		slack, err := unix.PrctlRetInt(unix.PR_GET_TIMERSLACK, 0, 0, 0, 0)
-		testkit.Must(t, err)
+		slack := testkit.Value(unix.PrctlRetInt(unix.PR_GET_TIMERSLACK, 0, 0, 0, 0))(t)
 		fmt.Printf("slack of %v in %d, %q\n", time.Duration(slack), os.Getpid(), os.Getenv(slackVariable))
 		return
 	}

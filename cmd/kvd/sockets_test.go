@@ -15,11 +15,9 @@ import (
 // socket listens and returns the file to hand over.
 func socket(t testing.TB) (*os.File, string) {
 	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	testkit.Must(t, err)
+	l := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
 	defer l.Close()
-	file, err := l.(*net.TCPListener).File()
-	testkit.Must(t, err)
+	file := testkit.Value(l.(*net.TCPListener).File())(t)
 	t.Cleanup(func() { file.Close() })
 	return file, l.Addr().String()
 }

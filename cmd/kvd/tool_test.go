@@ -74,8 +74,7 @@ func TestImportConfigKeepsAFileThatIsThere(t *testing.T) {
 	if status != 78 || !strings.Contains(errs, "kvd would not start with it") || !strings.Contains(errs, "It holds a password") {
 		t.Errorf("a file that kvd refuses: status %d, %s", status, errs)
 	}
-	info, err := os.Stat(to)
-	testkit.Must(t, err)
+	info := testkit.Value(os.Stat(to))(t)
 	if info.Mode().Perm() != 0o600 {
 		t.Errorf("a password for everybody to read: %v", info.Mode())
 	}
@@ -162,8 +161,7 @@ func TestImportConfigKeepsTheGroupThatMayReadTheFile(t *testing.T) {
 	if _, errs, status := verbs("import-config", from, "-o", to, "--force"); status != 0 {
 		t.Fatalf("status %d: %s", status, errs)
 	}
-	info, err := os.Stat(to)
-	testkit.Must(t, err)
+	info := testkit.Value(os.Stat(to))(t)
 	if group := info.Sys().(*syscall.Stat_t).Gid; group != 4711 || info.Mode() != 0o640 {
 		t.Errorf("it has group %d and mode %v", group, info.Mode())
 	}

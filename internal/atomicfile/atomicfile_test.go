@@ -10,14 +10,9 @@ import (
 	"testing"
 
 	"golang.org/x/sys/unix"
-)
 
-func must(t *testing.T, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
+	"kvd/internal/testkit"
+)
 
 // write writes "new" to name, and commits that or not.
 func write(name string, stdout io.Writer, commit bool) error {
@@ -41,8 +36,7 @@ func wantText(t *testing.T, path, want string) {
 
 func wantType(t *testing.T, path string, want fs.FileMode) {
 	t.Helper()
-	info, err := os.Lstat(path)
-	must(t, err)
+	info := testkit.Value(os.Lstat(path))(t)
 	if info.Mode().Type() != want {
 		t.Errorf("%s is %v, want %v", path, info.Mode(), want)
 	}
@@ -50,10 +44,10 @@ func wantType(t *testing.T, path string, want fs.FileMode) {
 
 func TestAFileIsReplacedWholeOrNotAtAll(t *testing.T) {
 	t.Chdir(t.TempDir())
-	must(t, os.WriteFile("file", []byte("old"), 0o600))
-	must(t, write("file", nil, false))
+	testkit.Must(t, os.WriteFile("file", []byte("old"), 0o600))
+	testkit.Must(t, write("file", nil, false))
 	wantText(t, "file", "old")
-	must(t, write("file", nil, true))
+	testkit.Must(t, write("file", nil, true))
 	wantText(t, "file", "new")
 	if left, err := os.ReadDir("."); err != nil || len(left) != 1 {
 		t.Errorf("left behind: %v, %v", left, err)
@@ -62,15 +56,15 @@ func TestAFileIsReplacedWholeOrNotAtAll(t *testing.T) {
 
 func TestLinksAreFollowedAndStay(t *testing.T) {
 	t.Chdir(t.TempDir())
-	must(t, os.MkdirAll("repository/etc", 0o700))
-	must(t, os.WriteFile("repository/file", []byte("old"), 0o600))
+	testkit.Must(t, os.MkdirAll("repository/etc", 0o700))
+	testkit.Must(t, os.WriteFile("repository/file", []byte("old"), 0o600))
 	for link, to := range map[string]string{
 		"etc": "repository/etc", "repository/etc/up": "../file", "first": "etc/up", "dangling": "repository/made", "loop": "loop",
 	} {
-		must(t, os.Symlink(to, link))
+		testkit.Must(t, os.Symlink(to, link))
 	}
 	for link, file := range map[string]string{"first": "repository/file", "dangling": "repository/made"} {
-		must(t, write(link, nil, true))
+		testkit.Must(t, write(link, nil, true))
 		wantText(t, file, "new")
 		wantType(t, link, fs.ModeSymlink)
 	}
@@ -83,15 +77,14 @@ func TestLinksAreFollowedAndStay(t *testing.T) {
 
 func TestDescriptorsAreWrittenTo(t *testing.T) {
 	t.Chdir(t.TempDir())
-	must(t, os.Symlink("/dev/stdout", "out"))
+	testkit.Must(t, os.Symlink("/dev/stdout", "out"))
 	var stdout bytes.Buffer
-	if must(t, write("out", &stdout, true)); stdout.String() != "new" {
+	if testkit.Must(t, write("out", &stdout, true)); stdout.String() != "new" {
 		t.Errorf("standard output has %q", &stdout)
 	}
-	open, err := os.Create("file")
-	must(t, err)
+	open := testkit.Value(os.Create("file"))(t)
 	defer open.Close()
-	must(t, write(fmt.Sprint("/dev/fd/", open.Fd()), nil, true))
+	testkit.Must(t, write(fmt.Sprint("/dev/fd/", open.Fd()), nil, true))
 	if text, err := io.ReadAll(open); err != nil || string(text) != "new" {
 		t.Errorf("the file that is open has %q, %v", text, err)
 	}
@@ -113,9 +106,9 @@ func TestAnotherUsersLinkIsRefused(t *testing.T) {
 		t.Skip("only root can give links away")
 	}
 	t.Chdir(t.TempDir())
-	must(t, os.WriteFile("file", []byte("old"), 0o600))
-	must(t, os.Symlink("file", "link"))
-	must(t, os.Lchown("link", 4711, 4711))
+	testkit.Must(t, os.WriteFile("file", []byte("old"), 0o600))
+	testkit.Must(t, os.Symlink("file", "link"))
+	testkit.Must(t, os.Lchown("link", 4711, 4711))
 	if err := write("link", nil, true); err == nil || !strings.Contains(err.Error(), `link to "file" that another user (4711) has made`) {
 		t.Error(err)
 	}
@@ -134,9 +127,9 @@ func TestModeAndOwnerAreAsAsked(t *testing.T) {
 		mode    fs.FileMode
 		owner   Owner
 	}{{Options{Mode: 0o666, Owner: &owner}, 0o666, owner}, {Options{}, 0o600, self}} {
-		must(t, Write("file", []byte("new"), c.options))
+		testkit.Must(t, Write("file", []byte("new"), c.options))
 		info, err := os.Stat("file")
-		if must(t, err); info.Mode() != c.mode || OwnerOf(info) != c.owner {
+		if testkit.Must(t, err); info.Mode() != c.mode || OwnerOf(info) != c.owner {
 			t.Errorf("%v of %v, want %v of %v", info.Mode(), OwnerOf(info), c.mode, c.owner)
 		}
 	}
@@ -144,14 +137,13 @@ func TestModeAndOwnerAreAsAsked(t *testing.T) {
 
 func TestWriteInStaysInItsDirectory(t *testing.T) {
 	t.Chdir(t.TempDir())
-	must(t, os.Mkdir("root", 0o700))
-	must(t, os.WriteFile("file", []byte("old"), 0o600))
-	must(t, os.Symlink("../file", "root/link"))
-	must(t, os.Symlink("..", "root/up"))
-	root, err := os.OpenRoot("root")
-	must(t, err)
+	testkit.Must(t, os.Mkdir("root", 0o700))
+	testkit.Must(t, os.WriteFile("file", []byte("old"), 0o600))
+	testkit.Must(t, os.Symlink("../file", "root/link"))
+	testkit.Must(t, os.Symlink("..", "root/up"))
+	root := testkit.Value(os.OpenRoot("root"))(t)
 	defer root.Close()
-	must(t, WriteIn(root, "link", []byte("new"), Options{}))
+	testkit.Must(t, WriteIn(root, "link", []byte("new"), Options{}))
 	wantText(t, "root/link", "new")
 	if WriteIn(root, "up/file", []byte("new"), Options{}) == nil {
 		t.Error("a link led out of the directory")

@@ -14,43 +14,42 @@ import (
 
 	"kvd/internal/datadir"
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 	"kvd/internal/vfs"
 	"kvd/internal/wal"
 )
 
 func appendEmpty(t testing.TB, l *wal.Log) {
 	t.Helper()
-	last, err := l.LastIndex()
-	must(t, err)
+	last := testkit.Value(l.LastIndex())(t)
 	index, term := last+1, uint64(1)
-	must(t, l.Append(&raftpb.HardState{Term: &term, Vote: new(uint64), Commit: &index},
+	testkit.Must(t, l.Append(&raftpb.HardState{Term: &term, Vote: new(uint64), Commit: &index},
 		[]*raftpb.Entry{{Index: &index, Term: &term, Type: raftpb.EntryNormal.Enum()}}, true))
 }
 
 func TestAnEmptyDirectoryBecomesAMember(t *testing.T) {
 	o := alone(filepath.Join(t.TempDir(), "not", "there", "yet"))
 	m, err := Open(t.Context(), o)
-	must(t, err)
+	testkit.Must(t, err)
 	if !m.New {
 		t.Error("it is not new")
 	}
 	last, err := m.Log.LastIndex()
-	must(t, err)
+	testkit.Must(t, err)
 	if last != 1 {
 		t.Errorf("the log has %d entries, want 1: the addition of the member", last)
 	}
 	id := m.ID
-	must(t, m.Close())
+	testkit.Must(t, m.Close())
 	for _, dir := range []string{o.DataDir, o.Paths().Member, o.Paths().Snap, o.Paths().Own, o.Paths().Log} {
-		info, err := os.Stat(dir)
-		must(t, err)
+		info := testkit.Value(os.Stat(dir))(t)
 		if info.Mode().Perm() != 0o700 {
 			t.Errorf("%s has mode %s", dir, info.Mode())
 		}
 	}
 	o.Cluster, o.Name = nil, "other" // of no effect any more
 	m, err = Open(t.Context(), o)
-	must(t, err)
+	testkit.Must(t, err)
 	defer m.Close()
 	if m.New || m.ID != id {
 		t.Errorf("reopened: new %v, member %s, want %s", m.New, m.ID, id)
@@ -61,34 +60,31 @@ func TestAnEmptyDirectoryBecomesAMember(t *testing.T) {
 // died at each of its steps.
 func TestAFirstStartThatDiedIsAFirstStartAgain(t *testing.T) {
 	want := func() *Member {
-		m, err := Open(t.Context(), alone(t.TempDir()))
-		must(t, err)
-		must(t, m.Close())
+		m := testkit.Value(Open(t.Context(), alone(t.TempDir())))(t)
+		testkit.Must(t, m.Close())
 		return m
 	}()
 	mkdirs := func(t *testing.T, o Options) {
 		for _, dir := range []string{o.Paths().Snap, o.Paths().Own} {
-			must(t, os.MkdirAll(dir, 0o700))
+			testkit.Must(t, os.MkdirAll(dir, 0o700))
 		}
 	}
-	write := func(t *testing.T, path, text string) { must(t, os.WriteFile(path, []byte(text), 0o600)) }
+	write := func(t *testing.T, path, text string) { testkit.Must(t, os.WriteFile(path, []byte(text), 0o600)) }
 	makeStore := func(t *testing.T, o Options) {
-		f, err := store.Open(o.Paths().Database, o.Store)
-		must(t, err)
-		must(t, f.Close())
+		f := testkit.Value(store.Open(o.Paths().Database, o.Store))(t)
+		testkit.Must(t, f.Close())
 	}
 	for _, c := range []struct {
 		name string
 		make func(t *testing.T, o Options)
 	}{
-		{"data directory", func(t *testing.T, o Options) { must(t, os.MkdirAll(o.DataDir, 0o700)) }},
-		{"member directory", func(t *testing.T, o Options) { must(t, os.MkdirAll(o.Paths().Member, 0o700)) }},
+		{"data directory", func(t *testing.T, o Options) { testkit.Must(t, os.MkdirAll(o.DataDir, 0o700)) }},
+		{"member directory", func(t *testing.T, o Options) { testkit.Must(t, os.MkdirAll(o.Paths().Member, 0o700)) }},
 		{"all directories", mkdirs},
 		{"lock", func(t *testing.T, o Options) {
 			mkdirs(t, o)
-			l, err := datadir.Acquire(o.Paths().Own)
-			must(t, err)
-			must(t, l.Release())
+			l := testkit.Value(datadir.Acquire(o.Paths().Own))(t)
+			testkit.Must(t, l.Release())
 		}},
 		{"half a database", func(t *testing.T, o Options) {
 			mkdirs(t, o)
@@ -99,23 +95,21 @@ func TestAFirstStartThatDiedIsAFirstStartAgain(t *testing.T) {
 		{"half a log", func(t *testing.T, o Options) {
 			mkdirs(t, o)
 			makeStore(t, o)
-			must(t, os.Mkdir(o.Paths().Log+".tmp", 0o700))
+			testkit.Must(t, os.Mkdir(o.Paths().Log+".tmp", 0o700))
 			write(t, filepath.Join(o.Paths().Log+".tmp", "0000000000000000-0000000000000000.wal"), strings.Repeat("x", 5000))
 		}},
-		{"an empty log directory", func(t *testing.T, o Options) { mkdirs(t, o); must(t, os.Mkdir(o.Paths().Log, 0o700)) }},
+		{"an empty log directory", func(t *testing.T, o Options) { mkdirs(t, o); testkit.Must(t, os.Mkdir(o.Paths().Log, 0o700)) }},
 		{"a log without entries", func(t *testing.T, o Options) {
 			mkdirs(t, o)
 			makeStore(t, o)
-			l, err := wal.Create(o.Paths().Log, wal.Identity{Member: uint64(want.ID), Cluster: uint64(want.Cluster)}, o.Log)
-			must(t, err)
-			must(t, l.Close())
+			l := testkit.Value(wal.Create(o.Paths().Log, wal.Identity{Member: uint64(want.ID), Cluster: uint64(want.Cluster)}, o.Log))(t)
+			testkit.Must(t, l.Close())
 		}},
 		{"a log without entries and half of the next segment", func(t *testing.T, o Options) {
 			mkdirs(t, o)
 			makeStore(t, o)
-			l, err := wal.Create(o.Paths().Log, wal.Identity{Member: uint64(want.ID), Cluster: uint64(want.Cluster)}, o.Log)
-			must(t, err)
-			must(t, l.Close())
+			l := testkit.Value(wal.Create(o.Paths().Log, wal.Identity{Member: uint64(want.ID), Cluster: uint64(want.Cluster)}, o.Log))(t)
+			testkit.Must(t, l.Close())
 			write(t, filepath.Join(o.Paths().Log, "0.tmp"), "x")
 		}},
 		{"half of the first entries", func(t *testing.T, o Options) {
@@ -130,21 +124,21 @@ func TestAFirstStartThatDiedIsAFirstStartAgain(t *testing.T) {
 			o := alone(filepath.Join(t.TempDir(), "data"))
 			c.make(t, o)
 			m, err := Open(t.Context(), o)
-			must(t, err)
+			testkit.Must(t, err)
 			last, err := m.Log.LastIndex()
-			must(t, err)
+			testkit.Must(t, err)
 			if m.ID != want.ID || m.Cluster != want.Cluster || last != 1 {
 				t.Errorf("member %s of cluster %s with %d entries, want %s of %s with 1", m.ID, m.Cluster, last, want.ID, want.Cluster)
 			}
-			must(t, m.Close())
+			testkit.Must(t, m.Close())
 			left, err := filepath.Glob(filepath.Join(o.Paths().Snap, "tmp*"))
-			must(t, err)
+			testkit.Must(t, err)
 			if _, err := os.Stat(o.Paths().Log + ".tmp"); err == nil || len(left) > 0 {
 				t.Errorf("left over: %v, %v", left, err)
 			}
 			m, err = Open(t.Context(), o)
-			must(t, err)
-			must(t, m.Close())
+			testkit.Must(t, err)
+			testkit.Must(t, m.Close())
 		})
 	}
 }
@@ -153,21 +147,18 @@ func TestAFirstStartThatDiedIsAFirstStartAgain(t *testing.T) {
 // sector is missing.
 func tear(t *testing.T, o Options) {
 	t.Helper()
-	segments, err := filepath.Glob(filepath.Join(o.Paths().Log, "*.wal"))
-	must(t, err)
-	b, err := os.ReadFile(segments[0])
-	must(t, err)
+	segments := testkit.Value(filepath.Glob(filepath.Join(o.Paths().Log, "*.wal")))(t)
+	b := testkit.Value(os.ReadFile(segments[0]))(t)
 	end := len(strings.TrimRight(string(b), "\x00"))
 	clear(b[end&^511:])
-	must(t, os.WriteFile(segments[0], b, 0o600))
+	testkit.Must(t, os.WriteFile(segments[0], b, 0o600))
 }
 
 func TestAnotherConfigurationDoesNotFinishAFirstStart(t *testing.T) {
 	o := alone(t.TempDir())
-	must(t, os.MkdirAll(o.Paths().Snap, 0o700))
-	l, err := wal.Create(o.Paths().Log, wal.Identity{Member: 1, Cluster: 2}, o.Log)
-	must(t, err)
-	must(t, l.Close())
+	testkit.Must(t, os.MkdirAll(o.Paths().Snap, 0o700))
+	l := testkit.Value(wal.Create(o.Paths().Log, wal.Identity{Member: 1, Cluster: 2}, o.Log))(t)
+	testkit.Must(t, l.Close())
 	// The database that the start makes meanwhile is an empty one.
 	m, err := Open(t.Context(), o)
 	if !errors.Is(err, ErrInconsistent) || !strings.Contains(err.Error(), "died before it was complete") {
@@ -179,8 +170,7 @@ func TestARestoredDirectoryIsServed(t *testing.T) {
 	o := alone(t.TempDir())
 	o.Name = "m1"
 	unpack(t, o.DataDir)
-	m, err := Open(t.Context(), o)
-	must(t, err)
+	m := testkit.Value(Open(t.Context(), o))(t)
 	defer m.Close()
 	if got := m.ID.String(); m.New || got != "fa52afcbfa8a8338" {
 		t.Errorf("new %v, member %s", m.New, got)
@@ -211,9 +201,8 @@ func TestTheLogMayHaveAPlaceOfItsOwn(t *testing.T) {
 	if !wal.Exists(o.WALDir) || wal.Exists(o.Paths().usualLog()) {
 		t.Error("the log is not where it should be")
 	}
-	m, err := Open(t.Context(), o)
-	must(t, err)
-	must(t, m.Close())
+	m := testkit.Value(Open(t.Context(), o))(t)
+	testkit.Must(t, m.Close())
 	o.WALDir = ""
 	refused(t, o, ErrInconsistent, o.Paths().Database, "no log in "+o.Paths().usualLog())
 }
@@ -221,9 +210,9 @@ func TestTheLogMayHaveAPlaceOfItsOwn(t *testing.T) {
 // TestALogLiesWhereALinkLeads: on the disk that the operator has meant for it.
 func TestALogLiesWhereALinkLeads(t *testing.T) {
 	o, disk := alone(t.TempDir()), filepath.Join(t.TempDir(), "disk")
-	must(t, os.Mkdir(disk, 0o700))
+	testkit.Must(t, os.Mkdir(disk, 0o700))
 	o.WALDir = filepath.Join(t.TempDir(), "wal")
-	must(t, os.Symlink(disk, o.WALDir))
+	testkit.Must(t, os.Symlink(disk, o.WALDir))
 	for range 2 {
 		live(t, o, 1, 0)
 	}
@@ -242,11 +231,10 @@ func TestALogThatIsElsewhereIsNotMadeAgain(t *testing.T) {
 func TestAMissingDatabaseIsMadeOfAWholeLog(t *testing.T) {
 	o := alone(t.TempDir())
 	live(t, o, 3, 2)
-	must(t, os.Remove(o.Paths().Database))
-	out := &logged{}
-	o.Logger = out.logger()
-	m, err := Open(t.Context(), o)
-	must(t, err)
+	testkit.Must(t, os.Remove(o.Paths().Database))
+	out := &testkit.Log{}
+	o.Logger = out.Logger()
+	m := testkit.Value(Open(t.Context(), o))(t)
 	defer m.Close()
 	if index, _ := m.Machine.Applied(); index != 0 || m.New {
 		t.Errorf("at entry %d, new %v", index, m.New)
@@ -261,13 +249,12 @@ func TestAMissingDatabaseIsMadeOfAWholeLog(t *testing.T) {
 
 func TestOddDirectoriesAreWarnedOf(t *testing.T) {
 	o := alone(t.TempDir())
-	must(t, os.Chmod(o.DataDir, 0o755))
-	must(t, os.WriteFile(filepath.Join(o.DataDir, "notes"), nil, 0o600))
-	out := &logged{}
-	o.Logger = out.logger()
-	m, err := Open(t.Context(), o)
-	must(t, err)
-	must(t, m.Close())
+	testkit.Must(t, os.Chmod(o.DataDir, 0o755))
+	testkit.Must(t, os.WriteFile(filepath.Join(o.DataDir, "notes"), nil, 0o600))
+	out := &testkit.Log{}
+	o.Logger = out.Logger()
+	m := testkit.Value(Open(t.Context(), o))(t)
+	testkit.Must(t, m.Close())
 	for _, part := range []string{"check file permission", "rwxr-xr-x", "found invalid file under data directory", "notes"} {
 		if !strings.Contains(out.String(), part) {
 			t.Errorf("%s\nlacks %q", out, part)
@@ -277,19 +264,17 @@ func TestOddDirectoriesAreWarnedOf(t *testing.T) {
 
 func TestTheHolderOfTheDirectoryIsNamed(t *testing.T) {
 	o := alone(t.TempDir())
-	m, err := Open(t.Context(), o)
-	must(t, err)
+	m := testkit.Value(Open(t.Context(), o))(t)
 	self := "process " + pid() + " ("
 	if _, err := Open(t.Context(), o); !errors.Is(err, datadir.ErrHeld) || !strings.Contains(err.Error(), self) {
 		t.Errorf("%v\nis not datadir.ErrHeld by %q", err, self)
 	}
-	must(t, m.Close())
+	testkit.Must(t, m.Close())
 
 	// etcd knows nothing of kvd's lock and locks the database.
-	db, err := os.OpenFile(o.Paths().Database, os.O_RDWR, 0)
-	must(t, err)
+	db := testkit.Value(os.OpenFile(o.Paths().Database, os.O_RDWR, 0))(t)
 	defer db.Close()
-	must(t, unix.Flock(int(db.Fd()), unix.LOCK_EX))
+	testkit.Must(t, unix.Flock(int(db.Fd()), unix.LOCK_EX))
 	if _, err := Open(t.Context(), o); !errors.Is(err, datadir.ErrHeld) || !strings.Contains(err.Error(), self) {
 		t.Errorf("%v\nis not datadir.ErrHeld by %q", err, self)
 	}
@@ -298,8 +283,7 @@ func TestTheHolderOfTheDirectoryIsNamed(t *testing.T) {
 func TestALogInUseIsRefused(t *testing.T) {
 	o := alone(t.TempDir())
 	o.WALDir = filepath.Join(t.TempDir(), "wal")
-	m, err := Open(t.Context(), o)
-	must(t, err)
+	m := testkit.Value(Open(t.Context(), o))(t)
 	defer m.Close()
 	other := alone(t.TempDir())
 	other.WALDir = o.WALDir
@@ -332,12 +316,11 @@ func TestAFullDiskIsNamedAndLeavesAFirstStart(t *testing.T) {
 	if !errors.Is(err, syscall.ENOSPC) || !strings.Contains(err.Error(), o.Paths().Log) || !strings.Contains(err.Error(), "the disk is full") {
 		t.Errorf("%v", err)
 	}
-	m, err := Open(t.Context(), alone(o.DataDir))
-	must(t, err)
+	m := testkit.Value(Open(t.Context(), alone(o.DataDir)))(t)
 	if !m.New {
 		t.Error("not a first start")
 	}
-	must(t, m.Close())
+	testkit.Must(t, m.Close())
 }
 
 func TestOpenEndsWithItsContext(t *testing.T) {
@@ -347,23 +330,22 @@ func TestOpenEndsWithItsContext(t *testing.T) {
 	if _, err := Open(ctx, o); !errors.Is(err, context.Canceled) {
 		t.Errorf("%v", err)
 	}
-	m, err := Open(t.Context(), alone(o.DataDir))
-	must(t, err)
-	must(t, m.Close())
+	m := testkit.Value(Open(t.Context(), alone(o.DataDir)))(t)
+	testkit.Must(t, m.Close())
 }
 
 func TestADirectoryMayHaveAnyName(t *testing.T) {
 	for _, name := range []string{"a[b", "[ab]", `a\b*?`, "a b\n", "-"} {
 		o := alone(filepath.Join(t.TempDir(), name))
-		must(t, os.MkdirAll(o.Paths().Snap, 0o700))
+		testkit.Must(t, os.MkdirAll(o.Paths().Snap, 0o700))
 		half := filepath.Join(o.Paths().Snap, "tmp.db") // a first start has died
-		must(t, os.WriteFile(half, []byte("half a database"), 0o600))
+		testkit.Must(t, os.WriteFile(half, []byte("half a database"), 0o600))
 		m, err := Open(t.Context(), o)
 		if err != nil {
 			t.Errorf("%q: %v", name, err)
 			continue
 		}
-		must(t, m.Close())
+		testkit.Must(t, m.Close())
 		live(t, o, 3, 2)
 	}
 }

@@ -13,8 +13,8 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"kvd/internal/hardened"
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 )
 
 // fragmented makes a member whose database is mostly free pages, and returns how
@@ -28,23 +28,15 @@ func fragmented(t *testing.T) Options {
 		Cluster: []Seed{{Name: "a", PeerURLs: url}}, Advertised: url,
 		Store: store.Options{InitialMmapBytes: 64 << 20},
 	}
-	m, err := Open(t.Context(), o)
-	if err != nil {
-		t.Fatal(err)
-	}
-	at, err := m.stamp()
-	if err != nil {
-		t.Fatal(err)
-	}
+	m := testkit.Value(Open(t.Context(), o))(t)
+	at := testkit.Value(m.stamp())(t)
 	var rows, gone store.Batch
 	for i := range 4096 {
 		key := fmt.Appendf(nil, "%8d", i)
 		rows.Put(store.Lease, key, bytes.Repeat([]byte("x"), 1024))
 		gone.Delete(store.Lease, slices.Clone(key))
 	}
-	if err := errors.Join(m.Store.Commit(at, &rows), m.Store.Commit(at, &gone), m.Close()); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, errors.Join(m.Store.Commit(at, &rows), m.Store.Commit(at, &gone), m.Close()))
 	return o
 }
 
@@ -64,10 +56,7 @@ func TestStartDefragmentsWhatIsWorthIt(t *testing.T) {
 		o.DefragmentFrom = c.threshold
 		o.Progress = func(text string) { status = append(status, text) }
 		o.Logger = slog.New(slog.NewTextHandler(&logged, nil))
-		m, err := Open(t.Context(), o)
-		if err != nil {
-			t.Fatal(err)
-		}
+		m := testkit.Value(Open(t.Context(), o))(t)
 		size, free := m.Store.Size(), m.Store.Size()-m.Store.InUse()
 		if err := m.Close(); err != nil {
 			t.Error(err)
@@ -98,10 +87,7 @@ func TestDefragmentationAtStartCanBeStopped(t *testing.T) {
 		t.Errorf("%v", err)
 	}
 	o.Progress, o.DefragmentFrom = nil, 0
-	m, err := Open(t.Context(), o)
-	if err != nil {
-		t.Fatal(err)
-	}
+	m := testkit.Value(Open(t.Context(), o))(t)
 	if err := m.Close(); err != nil {
 		t.Error(err)
 	}
@@ -109,10 +95,7 @@ func TestDefragmentationAtStartCanBeStopped(t *testing.T) {
 
 func TestAStartWithoutRoomToDefragmentGoesOn(t *testing.T) {
 	o := fragmented(t)
-	m, err := Open(t.Context(), o)
-	if err != nil {
-		t.Fatal(err)
-	}
+	m := testkit.Value(Open(t.Context(), o))(t)
 	defer func() {
 		if err := m.Close(); err != nil {
 			t.Error(err)
@@ -120,11 +103,11 @@ func TestAStartWithoutRoomToDefragmentGoesOn(t *testing.T) {
 	}()
 	size := m.Store.Size()
 	o.DefragmentFrom, o.Progress, o.Logger = 1<<20, func(string) {}, slog.New(slog.DiscardHandler)
-	hardened.Do(t, func() {
+	testkit.FailSyscalls(t, func() {
 		if err := m.defragment(t.Context(), &o); err != nil {
 			t.Errorf("a full disk: %v", err)
 		}
-	}, hardened.Rule{Call: unix.SYS_PWRITE64, Error: unix.ENOSPC})
+	}, testkit.SyscallRule{Call: unix.SYS_PWRITE64, Error: unix.ENOSPC})
 	if got := m.Store.Size(); got != size {
 		t.Errorf("%d bytes, %d before", got, size)
 	}

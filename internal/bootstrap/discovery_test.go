@@ -21,8 +21,8 @@ import (
 	"google.golang.org/grpc"
 
 	"kvd/internal/datadir"
-	"kvd/internal/freeport"
 	"kvd/internal/member"
+	"kvd/internal/testkit"
 )
 
 // etcd is what discovery asks of one, in memory.
@@ -479,7 +479,7 @@ func TestDiscoveryEndsWithItsContext(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		said := make(chan string, 100)
 		o.Progress = func(text string) { said <- text; cancel() }
-		o.Discovery = Discovery{Endpoints: []string{freeport.Address(t)}, Token: "T", User: user, DialTimeout: time.Second, RequestTimeout: time.Second, InsecureTransport: true}
+		o.Discovery = Discovery{Endpoints: []string{testkit.FreeAddress(t)}, Token: "T", User: user, DialTimeout: time.Second, RequestTimeout: time.Second, InsecureTransport: true}
 		if _, err := Open(ctx, o); !errors.Is(err, context.Canceled) {
 			t.Errorf("user %q: %v", user, err)
 		}
@@ -511,8 +511,7 @@ func TestADiscoveredMemberIsNotBegunTwice(t *testing.T) {
 	self := member.NewID([]string{peerURL}, "T")
 	e.set("/_etcd/registry/T/members/"+self.String(), "n1="+peerURL)
 	e.set("/_etcd/registry/T/members/2", "n2="+other)
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
-	must(t, err)
+	listener := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
 	server := grpc.NewServer()
 	pb.RegisterKVServer(server, served{etcd: e})
 	go server.Serve(listener)

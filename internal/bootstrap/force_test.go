@@ -11,6 +11,7 @@ import (
 
 	"kvd/internal/member"
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 	"kvd/internal/wal"
 )
 
@@ -18,15 +19,12 @@ import (
 // is what the log then knows to be committed.
 func change(t *testing.T, o Options, c member.Change, commit uint64) {
 	t.Helper()
-	l, err := wal.Open(o.Paths().Log, o.Log)
-	must(t, err)
-	last, err := l.LastIndex()
-	must(t, err)
-	data, err := proto.Marshal(c.Entry(77))
-	must(t, err)
-	must(t, l.Append(&raftpb.HardState{Term: new(uint64(3)), Vote: new(uint64(9)), Commit: &commit},
+	l := testkit.Value(wal.Open(o.Paths().Log, o.Log))(t)
+	last := testkit.Value(l.LastIndex())(t)
+	data := testkit.Value(proto.Marshal(c.Entry(77)))(t)
+	testkit.Must(t, l.Append(&raftpb.HardState{Term: new(uint64(3)), Vote: new(uint64(9)), Commit: &commit},
 		[]*raftpb.Entry{{Index: new(last + 1), Term: new(uint64(3)), Type: raftpb.EntryConfChange.Enum(), Data: data}}, true))
-	must(t, l.Close())
+	testkit.Must(t, l.Close())
 }
 
 // texts writes changes as "+id", "-id", "^id" for a promotion.
@@ -61,20 +59,15 @@ func TestForceNewClusterCutsTheOthersOff(t *testing.T) {
 		return c
 	}
 	remove := func(id member.ID) member.Change { return member.Change{Type: raftpb.ConfChangeRemoveNode, ID: id} }
-	ours, err := member.ParseID(self)
-	must(t, err)
-	third, err := member.ParseID(m3)
-	must(t, err)
-	second, err := member.ParseID(m2)
-	must(t, err)
+	ours := testkit.Value(member.ParseID(self))(t)
+	third := testkit.Value(member.ParseID(m3))(t)
+	second := testkit.Value(member.ParseID(m2))(t)
 	snapshot := func(conf *raftpb.ConfState) func(t *testing.T, o Options) {
 		return func(t *testing.T, o Options) {
-			f, err := store.Open(o.Paths().Database, o.Store)
-			must(t, err)
-			must(t, errors.Join(f.Commit(store.Stamp{Index: 3, Term: 1}), f.Close()))
-			l, err := wal.Open(o.Paths().Log, o.Log)
-			must(t, err)
-			must(t, errors.Join(l.MarkSnapshot(wal.Snapshot{Index: 3, Term: 1, ConfState: conf}), l.Close()))
+			f := testkit.Value(store.Open(o.Paths().Database, o.Store))(t)
+			testkit.Must(t, errors.Join(f.Commit(store.Stamp{Index: 3, Term: 1}), f.Close()))
+			l := testkit.Value(wal.Open(o.Paths().Log, o.Log))(t)
+			testkit.Must(t, errors.Join(l.MarkSnapshot(wal.Snapshot{Index: 3, Term: 1, ConfState: conf}), l.Close()))
 		}
 	}
 	for _, c := range []struct {
@@ -93,9 +86,8 @@ func TestForceNewClusterCutsTheOthersOff(t *testing.T) {
 		{"an addition that is not committed", func(t *testing.T, o Options) { change(t, o, add(0x44), 3) }, all + " -" + m3 + " -" + m2, 3, 5},
 		{"an addition that is applied", func(t *testing.T, o Options) {
 			change(t, o, add(0x44), 3)
-			f, err := store.Open(o.Paths().Database, o.Store)
-			must(t, err)
-			must(t, errors.Join(f.Commit(store.Stamp{Index: 4, Term: 3}), f.Close()))
+			f := testkit.Value(store.Open(o.Paths().Database, o.Store))(t)
+			testkit.Must(t, errors.Join(f.Commit(store.Stamp{Index: 4, Term: 3}), f.Close()))
 		}, all + " +44 -44 -" + m3 + " -" + m2, 3, 7},
 		{"a snapshot of the log", snapshot(&raftpb.ConfState{Voters: []uint64{uint64(ours), uint64(third)}, Learners: []uint64{0x55}}), "-55 -" + m3, 1, 5},
 		{"this member is not there", snapshot(&raftpb.ConfState{Voters: []uint64{uint64(third), uint64(second)}}), "+" + self + " -" + m3 + " -" + m2, 1, 6},
@@ -113,24 +105,21 @@ func TestForceNewClusterCutsTheOthersOff(t *testing.T) {
 			o.ForceNew = true
 			var before string
 			for i := range 2 { // the option may stay
-				m, err := Open(t.Context(), o)
-				must(t, err)
+				m := testkit.Value(Open(t.Context(), o))(t)
 				if got := texts(changes(t, m)); got != c.want {
 					t.Errorf("the log changes %s\nwant            %s", got, c.want)
 				}
 				hard, _, err := m.Log.InitialState()
-				must(t, err)
-				last, err := m.Log.LastIndex()
-				must(t, err)
-				term, err := m.Log.Term(last)
-				must(t, err)
+				testkit.Must(t, err)
+				last := testkit.Value(m.Log.LastIndex())(t)
+				term := testkit.Value(m.Log.Term(last))(t)
 				if hard.GetCommit() != c.commit || last != c.commit || term != c.term || hard.GetTerm() != c.term {
 					t.Errorf("hard state %v, the log ends at %d of term %d; want %d of term %d", hard, last, term, c.commit, c.term)
 				}
 				if m.ID != ours || m.Cluster.String() != "aa3e9fbe54ec35b6" || m.New {
 					t.Errorf("member %s of cluster %s, new %v", m.ID, m.Cluster, m.New)
 				}
-				must(t, m.Close())
+				testkit.Must(t, m.Close())
 				after := fmt.Sprint(contents(t, o.Paths().Log))
 				if i > 0 && after != before {
 					t.Error("the second start has changed the log")
@@ -146,13 +135,11 @@ func TestForceNewClusterCutsTheOthersOff(t *testing.T) {
 func TestAMemberAloneKeepsItsLog(t *testing.T) {
 	o := alone(t.TempDir())
 	live(t, o, 0, 0)
-	l, err := wal.Open(o.Paths().Log, o.Log)
-	must(t, err)
-	must(t, errors.Join(l.Append(&raftpb.HardState{Term: new(uint64(2)), Vote: new(uint64), Commit: new(uint64(1))},
+	l := testkit.Value(wal.Open(o.Paths().Log, o.Log))(t)
+	testkit.Must(t, errors.Join(l.Append(&raftpb.HardState{Term: new(uint64(2)), Vote: new(uint64), Commit: new(uint64(1))},
 		[]*raftpb.Entry{{Index: new(uint64(2)), Term: new(uint64(2)), Type: raftpb.EntryNormal.Enum()}}, true), l.Close()))
 	o.ForceNew = true
-	m, err := Open(t.Context(), o)
-	must(t, err)
+	m := testkit.Value(Open(t.Context(), o))(t)
 	defer m.Close()
 	if last, err := m.Log.LastIndex(); last != 2 || err != nil {
 		t.Errorf("the log ends at %d, %v", last, err)
@@ -162,17 +149,15 @@ func TestAMemberAloneKeepsItsLog(t *testing.T) {
 func TestForceNewClusterOfAMemberThatWasRemovedIsRefused(t *testing.T) {
 	o := alone(t.TempDir())
 	live(t, o, 2, 2)
-	m, err := Open(t.Context(), o)
-	must(t, err)
-	must(t, m.Close())
+	m := testkit.Value(Open(t.Context(), o))(t)
+	testkit.Must(t, m.Close())
 	put(t, o, store.MembersRemoved, m.ID.String(), "removed")
 	o.ForceNew = true
 	refused(t, o, nil, "member "+m.ID.String()+" was removed from its cluster", "force-new-cluster", "restore its database")
 
 	o = founder(t.TempDir(), "m1")
 	live(t, o, 0, 0)
-	id, err := wal.IdentityOf(o.Paths().Log)
-	must(t, err)
+	id := testkit.Value(wal.IdentityOf(o.Paths().Log))(t)
 	change(t, o, member.Change{Type: raftpb.ConfChangeRemoveNode, ID: member.ID(id.Member)}, 4) // and it was killed before the database had that
 	o.ForceNew = true
 	refused(t, o, nil, "was removed from its cluster")
@@ -192,14 +177,13 @@ func TestForceNewClusterLeftInTheConfigurationCutsNobodyOff(t *testing.T) {
 			force bool
 			want  string
 		}{{true, " +44"}, {true, " +44"}, {false, " +44"}, {true, " +44 -44"}} {
-			var log logged
-			o.ForceNew, o.Logger = step.force, log.logger()
-			m, err := Open(t.Context(), o)
-			must(t, err)
+			var log testkit.Log
+			o.ForceNew, o.Logger = step.force, log.Logger()
+			m := testkit.Value(Open(t.Context(), o))(t)
 			if got, want := texts(changes(t, m)), "+"+m.ID.String()+step.want; got != want {
 				t.Errorf("%s, then with the option %v: the log changes %s, want %s", name, step.force, got, want)
 			}
-			must(t, m.Close())
+			testkit.Must(t, m.Close())
 			if without := step.force && step.want == " +44"; strings.Contains(log.String(), "take it out of the configuration") != without {
 				t.Errorf("%s, then with the option %v: the log says %s", name, step.force, &log)
 			}
@@ -212,11 +196,11 @@ func TestForceNewClusterLeftInTheConfigurationCutsNobodyOff(t *testing.T) {
 func TestForceNewClusterOfAJoinerThatWasNeverContacted(t *testing.T) {
 	o := joiner(t.TempDir(), running())
 	m, err := Open(t.Context(), o)
-	must(t, err)
-	must(t, m.Close())
+	testkit.Must(t, err)
+	testkit.Must(t, m.Close())
 	o.ForceNew, o.Peers = true, nil
 	m, err = Open(t.Context(), o)
-	must(t, err)
+	testkit.Must(t, err)
 	defer m.Close()
 	all := changes(t, m)
 	if texts(all) != "+33" || all[0].Member.PeerURLs[0] != fallbackPeerURL {
@@ -231,8 +215,7 @@ func TestForceNewClusterOfAJoinerThatWasNeverContacted(t *testing.T) {
 func TestForceNewClusterOfAnEmptyDirectoryIsAFirstStart(t *testing.T) {
 	o := alone(t.TempDir())
 	o.ForceNew = true
-	m, err := Open(t.Context(), o)
-	must(t, err)
+	m := testkit.Value(Open(t.Context(), o))(t)
 	defer m.Close()
 	if got := texts(changes(t, m)); !m.New || got != "+"+m.ID.String() {
 		t.Errorf("new %v, changes %s", m.New, got)

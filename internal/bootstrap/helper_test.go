@@ -2,13 +2,11 @@ package bootstrap
 
 import (
 	"archive/tar"
-	"bytes"
 	"compress/gzip"
 	"errors"
 	"fmt"
 	"io"
 	"io/fs"
-	"log/slog"
 	"os"
 	"path/filepath"
 	"strings"
@@ -16,6 +14,7 @@ import (
 
 	"kvd/internal/mvcc"
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 	"kvd/internal/wal"
 )
 
@@ -31,56 +30,45 @@ func alone(dir string) Options {
 	}
 }
 
-func must(t testing.TB, err error) {
-	t.Helper()
-	if err != nil {
-		t.Fatal(err)
-	}
-}
-
 // live opens a member, writes n entries into its log and rows up to entry
 // stored into its database, and closes it.
 func live(t testing.TB, o Options, n int, stored uint64) {
 	t.Helper()
-	m, err := Open(t.Context(), o)
-	must(t, err)
+	m := testkit.Value(Open(t.Context(), o))(t)
 	for range n {
 		appendEmpty(t, m.Log)
 	}
 	if stored > 0 {
-		must(t, m.Store.Commit(store.Stamp{Index: stored, Term: 1}))
+		testkit.Must(t, m.Store.Commit(store.Stamp{Index: stored, Term: 1}))
 	}
-	must(t, m.Close())
+	testkit.Must(t, m.Close())
 }
 
 // mark makes a snapshot record in the log of a closed member.
 func mark(t testing.TB, o Options, index uint64) {
 	t.Helper()
-	m, err := Open(t.Context(), o)
-	must(t, err)
-	must(t, m.Log.MarkSnapshot(wal.Snapshot{Index: index, Term: 1, ConfState: m.Machine.Members().ConfState()}))
-	must(t, m.Close())
+	m := testkit.Value(Open(t.Context(), o))(t)
+	testkit.Must(t, m.Log.MarkSnapshot(wal.Snapshot{Index: index, Term: 1, ConfState: m.Machine.Members().ConfState()}))
+	testkit.Must(t, m.Close())
 }
 
 // put writes a row into the database of a closed member.
 func put(t testing.TB, o Options, bucket store.Bucket, key, value string) {
 	t.Helper()
-	f, err := store.Open(o.Paths().Database, o.Store)
-	must(t, err)
-	reader, err := f.Read()
-	must(t, err)
+	f := testkit.Value(store.Open(o.Paths().Database, o.Store))(t)
+	reader := testkit.Value(f.Read())(t)
 	at := reader.Stamp()
-	must(t, reader.Close())
+	testkit.Must(t, reader.Close())
 	b := &store.Batch{}
 	b.Put(bucket, []byte(key), []byte(value))
-	must(t, errors.Join(f.Commit(at, b), f.Close()))
+	testkit.Must(t, errors.Join(f.Commit(at, b), f.Close()))
 }
 
 // contents are all files below dir but for kvd's own, by name.
 func contents(t testing.TB, dir string) map[string]string {
 	t.Helper()
 	all := map[string]string{}
-	must(t, filepath.WalkDir(dir, func(path string, d fs.DirEntry, err error) error {
+	testkit.Must(t, filepath.WalkDir(dir, func(path string, d fs.DirEntry, err error) error {
 		if err != nil {
 			return err
 		}
@@ -137,34 +125,26 @@ func refused(t *testing.T, o Options, kind error, parts ...string) {
 	}
 }
 
-// logged collects the log of a test.
-type logged struct{ bytes.Buffer }
-
-func (l *logged) logger() *slog.Logger { return slog.New(slog.NewTextHandler(l, nil)) }
-
 // unpack writes the data directory of testdata/restored.tar.gz, which
 // etcdutl 3.7.4 snapshot restore made: member m1 at peerURL, token "restored".
 // The log's file is as long as etcd makes it.
 func unpack(t testing.TB, dir string) {
 	t.Helper()
-	file, err := os.Open(filepath.Join("testdata", "restored.tar.gz"))
-	must(t, err)
+	file := testkit.Value(os.Open(filepath.Join("testdata", "restored.tar.gz")))(t)
 	defer file.Close()
-	zip, err := gzip.NewReader(file)
-	must(t, err)
+	zip := testkit.Value(gzip.NewReader(file))(t)
 	for in := tar.NewReader(zip); ; {
 		head, err := in.Next()
 		if errors.Is(err, io.EOF) {
 			return
 		}
-		must(t, err)
+		testkit.Must(t, err)
 		path := filepath.Join(dir, head.Name)
-		must(t, os.MkdirAll(filepath.Dir(path), 0o700))
-		b, err := io.ReadAll(in)
-		must(t, err)
-		must(t, os.WriteFile(path, b, 0o600))
+		testkit.Must(t, os.MkdirAll(filepath.Dir(path), 0o700))
+		b := testkit.Value(io.ReadAll(in))(t)
+		testkit.Must(t, os.WriteFile(path, b, 0o600))
 		if strings.HasSuffix(path, ".wal") {
-			must(t, os.Truncate(path, 64_000_000))
+			testkit.Must(t, os.Truncate(path, 64_000_000))
 		}
 	}
 }
@@ -172,8 +152,7 @@ func unpack(t testing.TB, dir string) {
 // value reads a key from a member's machine.
 func value(t testing.TB, m *Member, key string) string {
 	t.Helper()
-	page, err := m.Machine.View().Keys.Range(mvcc.Query{Span: mvcc.Span{Key: []byte(key)}})
-	must(t, err)
+	page := testkit.Value(m.Machine.View().Keys.Range(mvcc.Query{Span: mvcc.Span{Key: []byte(key)}}))(t)
 	if page.Count == 0 {
 		return "(none)"
 	}

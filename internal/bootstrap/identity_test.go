@@ -17,6 +17,7 @@ import (
 
 	"kvd/internal/member"
 	"kvd/internal/peer"
+	"kvd/internal/testkit"
 )
 
 // fakePeers are members that answer by their peer URLs. Whoever is not among
@@ -103,9 +104,8 @@ func changes(t *testing.T, m *Member) (all []member.Change) {
 			continue
 		}
 		var cc raftpb.ConfChange
-		must(t, proto.Unmarshal(e.GetData(), &cc))
-		c, err := member.ParseChange(&cc)
-		must(t, err)
+		testkit.Must(t, proto.Unmarshal(e.GetData(), &cc))
+		c := testkit.Value(member.ParseChange(&cc))(t)
 		all = append(all, c)
 	}
 	return all
@@ -113,15 +113,12 @@ func changes(t *testing.T, m *Member) (all []member.Change) {
 
 func entries(t *testing.T, m *Member) []*raftpb.Entry {
 	t.Helper()
-	first, err := m.Log.FirstIndex()
-	must(t, err)
-	last, err := m.Log.LastIndex()
-	must(t, err)
+	first := testkit.Value(m.Log.FirstIndex())(t)
+	last := testkit.Value(m.Log.LastIndex())(t)
 	if first > last {
 		return nil
 	}
-	all, err := m.Log.Entries(first, last+1, 1<<20)
-	must(t, err)
+	all := testkit.Value(m.Log.Entries(first, last+1, 1<<20))(t)
 	return all
 }
 
@@ -133,18 +130,16 @@ func TestFoundersBeginWithTheSameLog(t *testing.T) {
 	for name, id := range ids {
 		o := founder(t.TempDir(), name)
 		o.Peers = &fakePeers{}
-		m, err := Open(t.Context(), o)
-		must(t, err)
+		m := testkit.Value(Open(t.Context(), o))(t)
 		if m.ID.String() != id || m.Cluster.String() != "aa3e9fbe54ec35b6" || !m.New || len(m.Remotes) > 0 {
 			t.Errorf("%s: member %s of cluster %s, new %v, remotes %v", name, m.ID, m.Cluster, m.New, m.Remotes)
 		}
 		hard, _, err := m.Log.InitialState()
-		must(t, err)
+		testkit.Must(t, err)
 		if hard.GetTerm() != 1 || hard.GetCommit() != 3 || hard.GetVote() != 0 {
 			t.Errorf("%s: hard state %v", name, hard)
 		}
-		text, err := json.Marshal(changes(t, m))
-		must(t, err)
+		text := testkit.Value(json.Marshal(changes(t, m)))(t)
 		if first == "" {
 			first = string(text)
 		}
@@ -158,7 +153,7 @@ func TestFoundersBeginWithTheSameLog(t *testing.T) {
 		if got := strings.Join(order, ", "); got != "6f6027b3564e89d8 m1, 7689fd9fc688eed3 m3, c3729c1717902760 m2" {
 			t.Errorf("%s adds %s", name, got)
 		}
-		must(t, m.Close())
+		testkit.Must(t, m.Close())
 	}
 }
 
@@ -229,9 +224,8 @@ func TestAMemberOfAnotherVersionsClusterIsRefused(t *testing.T) {
 				refused(t, o, ErrVersion, "the cluster has agreed on version "+version, "start the version that ran here before")
 				return
 			}
-			m, err := Open(t.Context(), o)
-			must(t, err)
-			must(t, m.Close())
+			m := testkit.Value(Open(t.Context(), o))(t)
+			testkit.Must(t, m.Close())
 		})
 	}
 }
@@ -243,9 +237,8 @@ func TestMoreLearnersThanAllowedAreRefused(t *testing.T) {
 	put(t, o, "members", "1234", `{"id":4660,"peerURLs":["http://127.0.0.1:9"],"isLearner":true}`)
 	refused(t, o, member.ErrTooManyLearners, "there are 1", "max-learners is 0")
 	o.Machine.MaxLearners = 0 // the default, 1
-	m, err := Open(t.Context(), o)
-	must(t, err)
-	must(t, m.Close())
+	m := testkit.Value(Open(t.Context(), o))(t)
+	testkit.Must(t, m.Close())
 	put(t, o, "members", "1235", `{"id":4661,"peerURLs":["http://127.0.0.1:8"],"isLearner":true}`)
 	refused(t, o, member.ErrTooManyLearners, "there are 2", "max-learners is 1")
 }

@@ -14,6 +14,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/member"
+	"kvd/internal/testkit"
 	"kvd/internal/wal"
 )
 
@@ -51,12 +52,11 @@ func TestAJoinerKeepsWhatItsClusterBeganWith(t *testing.T) {
 	restored.history.Origin = member.Position{Index: 2, Revision: 17}
 	dir := t.TempDir()
 	for _, n := range []*fakePeers{restored, {}} { // at its second start nobody answers
-		m, err := Open(t.Context(), joiner(dir, n))
-		must(t, err)
+		m := testkit.Value(Open(t.Context(), joiner(dir, n)))(t)
 		if m.Origin != restored.history.Origin {
 			t.Errorf("it began with %s", m.Origin)
 		}
-		must(t, m.Close())
+		testkit.Must(t, m.Close())
 	}
 }
 
@@ -64,8 +64,7 @@ func TestAJoinerBeginsWithNothing(t *testing.T) {
 	o := joiner(t.TempDir(), running())
 	var said []string
 	o.Progress = func(text string) { said = append(said, text) }
-	m, err := Open(t.Context(), o)
-	must(t, err)
+	m := testkit.Value(Open(t.Context(), o))(t)
 	if m.ID != 0x33 || m.Cluster != 0xabc || !m.New {
 		t.Errorf("member %s of cluster %s, new %v; IDs are those of the cluster", m.ID, m.Cluster, m.New)
 	}
@@ -73,7 +72,7 @@ func TestAJoinerBeginsWithNothing(t *testing.T) {
 		t.Errorf("remotes %v, want all that the cluster told of", m.Remotes)
 	}
 	hard, _, err := m.Log.InitialState()
-	must(t, err)
+	testkit.Must(t, err)
 	if all := entries(t, m); len(all) > 0 || hard.GetTerm() > 0 || hard.GetCommit() > 0 {
 		t.Errorf("entries %v, hard state %v", all, hard)
 	}
@@ -83,7 +82,7 @@ func TestAJoinerBeginsWithNothing(t *testing.T) {
 	if !slices.Contains(said, "asking "+at1+" for the members") {
 		t.Errorf("it said %q", said)
 	}
-	must(t, m.Close())
+	testkit.Must(t, m.Close())
 }
 
 // TestAJoinerThatWasNeverContactedStartsAgain is about one whose log is there
@@ -91,19 +90,17 @@ func TestAJoinerBeginsWithNothing(t *testing.T) {
 func TestAJoinerThatWasNeverContactedStartsAgain(t *testing.T) {
 	again := func(t *testing.T, o Options) *Member {
 		t.Helper()
-		m, err := Open(t.Context(), o)
-		must(t, err)
+		m := testkit.Value(Open(t.Context(), o))(t)
 		if m.ID != 0x33 || m.Cluster != 0xabc || m.New || len(entries(t, m)) > 0 {
 			t.Errorf("member %s of cluster %s, new %v, entries %v", m.ID, m.Cluster, m.New, entries(t, m))
 		}
-		must(t, m.Close())
+		testkit.Must(t, m.Close())
 		return m
 	}
 	made := func(t *testing.T) Options {
 		o := joiner(t.TempDir(), running())
-		m, err := Open(t.Context(), o)
-		must(t, err)
-		must(t, m.Close())
+		m := testkit.Value(Open(t.Context(), o))(t)
+		testkit.Must(t, m.Close())
 		return o
 	}
 	t.Run("the others answer", func(t *testing.T) {
@@ -129,10 +126,9 @@ func TestAJoinerThatWasNeverContactedStartsAgain(t *testing.T) {
 	})
 	t.Run("it knows a term", func(t *testing.T) {
 		o := made(t)
-		m, err := Open(t.Context(), o)
-		must(t, err)
-		must(t, m.Log.Append(&raftpb.HardState{Term: new(uint64(7)), Vote: new(uint64), Commit: new(uint64)}, nil, true))
-		must(t, m.Close())
+		m := testkit.Value(Open(t.Context(), o))(t)
+		testkit.Must(t, m.Log.Append(&raftpb.HardState{Term: new(uint64(7)), Vote: new(uint64), Commit: new(uint64)}, nil, true))
+		testkit.Must(t, m.Close())
 		o.Existing = false // of no effect any more: no founder has a term and no entry
 		again(t, o)
 	})
@@ -161,12 +157,11 @@ func TestAFirstStartOfAJoinerThatDiedIsAFirstStartAgain(t *testing.T) {
 		t.Fatal("there is a log")
 	}
 	o.Progress = nil
-	m, err := Open(t.Context(), o)
-	must(t, err)
+	m := testkit.Value(Open(t.Context(), o))(t)
 	if m.ID != 0x33 || !m.New || len(m.Remotes) != 3 {
 		t.Errorf("member %s, new %v, remotes %v", m.ID, m.New, m.Remotes)
 	}
-	must(t, m.Close())
+	testkit.Must(t, m.Close())
 }
 
 func TestJoinChecksMembersAndVersions(t *testing.T) {
@@ -274,7 +269,7 @@ func TestTheFirstAnswerCounts(t *testing.T) {
 	o := joiner(t.TempDir(), n)
 	o.complete()
 	_, err := (candidate{&o}).find(t.Context())
-	must(t, err)
+	testkit.Must(t, err)
 	asked := fmt.Sprint(n.asked)
 	if strings.Contains(asked, "members "+at2) || strings.Contains(asked, "downgrade "+at2) || !strings.Contains(asked, "version "+at2) {
 		t.Error(asked)

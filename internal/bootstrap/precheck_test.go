@@ -5,6 +5,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 func TestPrecheckFindsWhatAFirstStartRefuses(t *testing.T) {
@@ -41,16 +43,14 @@ func TestPrecheckAcceptsAPreparedRejoin(t *testing.T) {
 	if o.Precheck() == nil {
 		t.Error("a first start without this member is foreseen to succeed")
 	}
-	must(t, (&Rejoin{Member: 7, Name: "d", Cluster: []Seed{{"d", []string{"http://127.0.0.1:4"}}}}).Write(o.DataDir))
-	must(t, o.Precheck())
+	testkit.Must(t, (&Rejoin{Member: 7, Name: "d", Cluster: []Seed{{"d", []string{"http://127.0.0.1:4"}}}}).Write(o.DataDir))
+	testkit.Must(t, o.Precheck())
 }
 
 func TestADirectoryThatCannotBeMadeIsFoundBeforeAStart(t *testing.T) {
 	dir := t.TempDir()
 	file := filepath.Join(dir, "file")
-	if err := os.WriteFile(file, nil, 0o600); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, os.WriteFile(file, nil, 0o600))
 	if err := (&Options{DataDir: filepath.Join(dir, "a", "b")}).Paths().Writable(); err != nil {
 		t.Error(err)
 	}

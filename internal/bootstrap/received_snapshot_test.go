@@ -10,6 +10,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 	"kvd/internal/wal"
 )
 
@@ -29,21 +30,19 @@ func send(t *testing.T, o Options, name string, at uint64) {
 	t.Helper()
 	from := alone(t.TempDir())
 	live(t, from, 0, 0)
-	f, err := store.Open(from.Paths().Database, from.Store)
-	must(t, err)
+	f := testkit.Value(store.Open(from.Paths().Database, from.Store))(t)
 	b := &store.Batch{}
 	b.Put(store.Members, []byte("1234"), []byte(`{"id":4660,"peerURLs":["http://127.0.0.1:9"],"name":"sent"}`))
-	must(t, errors.Join(f.Commit(store.Stamp{Index: at, Term: 5}, b), f.Close()))
-	must(t, os.Rename(from.Paths().Database, filepath.Join(o.Paths().Snap, name)))
+	testkit.Must(t, errors.Join(f.Commit(store.Stamp{Index: at, Term: 5}, b), f.Close()))
+	testkit.Must(t, os.Rename(from.Paths().Database, filepath.Join(o.Paths().Snap, name)))
 }
 
 // reset makes the log begin behind the leader's snapshot, as the appender does.
 func reset(t *testing.T, o Options) {
 	t.Helper()
-	l, err := wal.Open(o.Paths().Log, o.Log)
-	must(t, err)
+	l := testkit.Value(wal.Open(o.Paths().Log, o.Log))(t)
 	s := wal.Snapshot{Index: sentAt, Term: 5, ConfState: &raftpb.ConfState{Voters: []uint64{4660}}}
-	must(t, errors.Join(l.Reset(s, &raftpb.HardState{Term: new(uint64(5)), Vote: new(uint64), Commit: new(uint64(sentAt))}), l.Close()))
+	testkit.Must(t, errors.Join(l.Reset(s, &raftpb.HardState{Term: new(uint64(5)), Vote: new(uint64), Commit: new(uint64(sentAt))}), l.Close()))
 }
 
 func receivedName(index uint64) string {
@@ -61,7 +60,7 @@ func TestASnapshotInterruptedAnywhereIsRecovered(t *testing.T) {
 		left    []string // of what was received
 	}{
 		{"the image is half written", func(t *testing.T, o Options) {
-			must(t, os.WriteFile(filepath.Join(o.Paths().Snap, "tmp123"), []byte(strings.Repeat("x", 5000)), 0o600))
+			testkit.Must(t, os.WriteFile(filepath.Join(o.Paths().Snap, "tmp123"), []byte(strings.Repeat("x", 5000)), 0o600))
 		}, 3, "", nil},
 		{"the image has its name", func(t *testing.T, o Options) {
 			send(t, o, receivedName(sentAt), sentAt)
@@ -73,7 +72,7 @@ func TestASnapshotInterruptedAnywhereIsRecovered(t *testing.T) {
 		{"the log begins behind it and there was no database", func(t *testing.T, o Options) {
 			send(t, o, receivedName(sentAt), sentAt)
 			reset(t, o)
-			must(t, os.Remove(o.Paths().Database))
+			testkit.Must(t, os.Remove(o.Paths().Database))
 		}, sentAt, "sent", nil},
 		{"it is the database", func(t *testing.T, o Options) {
 			send(t, o, "db", sentAt)
@@ -95,8 +94,7 @@ func TestASnapshotInterruptedAnywhereIsRecovered(t *testing.T) {
 			o := behind(t)
 			c.crash(t, o)
 			for range 2 { // it stays so
-				m, err := Open(t.Context(), o)
-				must(t, err)
+				m := testkit.Value(Open(t.Context(), o))(t)
 				index, _ := m.Machine.Applied()
 				if members := m.Machine.Members().Members(); index != c.applied || c.members == "" && len(members) > 0 || c.members != "" && (len(members) != 1 || members[0].Name != c.members) {
 					t.Errorf("applied %d, want %d; members %v, want %q", index, c.applied, members, c.members)
@@ -104,11 +102,9 @@ func TestASnapshotInterruptedAnywhereIsRecovered(t *testing.T) {
 				if m.New {
 					t.Error("it is new")
 				}
-				must(t, m.Close())
-				images, err := filepath.Glob(filepath.Join(o.Paths().Snap, "*.snap.db"))
-				must(t, err)
-				temps, err := filepath.Glob(filepath.Join(o.Paths().Snap, "tmp*"))
-				must(t, err)
+				testkit.Must(t, m.Close())
+				images := testkit.Value(filepath.Glob(filepath.Join(o.Paths().Snap, "*.snap.db")))(t)
+				temps := testkit.Value(filepath.Glob(filepath.Join(o.Paths().Snap, "tmp*")))(t)
 				var left []string
 				for _, path := range append(images, temps...) {
 					left = append(left, filepath.Base(path))
@@ -125,13 +121,13 @@ func TestASnapshotInterruptedAnywhereIsRecovered(t *testing.T) {
 func TestAJoinerRecoversItsFirstSnapshot(t *testing.T) {
 	o := joiner(t.TempDir(), running())
 	m, err := Open(t.Context(), o)
-	must(t, err)
-	must(t, m.Close())
+	testkit.Must(t, err)
+	testkit.Must(t, m.Close())
 	send(t, o, receivedName(sentAt), sentAt)
 	reset(t, o)
 	o.Peers = nil
 	m, err = Open(t.Context(), o)
-	must(t, err)
+	testkit.Must(t, err)
 	defer m.Close()
 	if index, _ := m.Machine.Applied(); index != sentAt || m.ID != 0x33 {
 		t.Errorf("applied %d, member %s", index, m.ID)
@@ -148,7 +144,7 @@ func TestASnapshotThatCannotBeRecoveredIsRefused(t *testing.T) {
 	t.Run("it is cut short", func(t *testing.T) {
 		o := behind(t)
 		send(t, o, receivedName(sentAt), sentAt)
-		must(t, os.Truncate(o.Paths().ReceivedSnapshot(sentAt), int64(os.Getpagesize())))
+		testkit.Must(t, os.Truncate(o.Paths().ReceivedSnapshot(sentAt), int64(os.Getpagesize())))
 		reset(t, o)
 		refused(t, o, nil, receivedName(sentAt), "cut short", remedy)
 	})
@@ -162,7 +158,7 @@ func TestASnapshotThatCannotBeRecoveredIsRefused(t *testing.T) {
 		o := alone(t.TempDir())
 		live(t, o, 0, 0)
 		send(t, o, receivedName(sentAt), sentAt)
-		must(t, os.RemoveAll(o.Paths().Log))
+		testkit.Must(t, os.RemoveAll(o.Paths().Log))
 		refused(t, o, ErrInconsistent, receivedName(sentAt), "put the log back")
 	})
 }

@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 	"kvd/internal/wal"
 )
 
@@ -24,18 +25,17 @@ func TestAMissingDatabaseBehindASnapshotIsRefused(t *testing.T) {
 	o := alone(t.TempDir())
 	live(t, o, 3, 2)
 	mark(t, o, 2)
-	must(t, os.Remove(o.Paths().Database))
+	testkit.Must(t, os.Remove(o.Paths().Database))
 	refused(t, o, ErrInconsistent, o.Paths().Database, "missing", "behind entry 2", "restore")
 }
 
 func TestADatabaseOlderThanTheLogIsRefused(t *testing.T) {
 	o := alone(t.TempDir())
 	live(t, o, 3, 1)
-	old, err := os.ReadFile(o.Paths().Database)
-	must(t, err)
+	old := testkit.Value(os.ReadFile(o.Paths().Database))(t)
 	live(t, o, 0, 3)
 	mark(t, o, 3)
-	must(t, os.WriteFile(o.Paths().Database, old, 0o600))
+	testkit.Must(t, os.WriteFile(o.Paths().Database, old, 0o600))
 	refused(t, o, ErrInconsistent, o.Paths().Database, "ends at 1", "behind entry 3", "put the newer database")
 }
 
@@ -49,14 +49,14 @@ func TestAMissingLogIsNotMadeAgain(t *testing.T) {
 	t.Run("the database knows", func(t *testing.T) {
 		o := alone(t.TempDir())
 		live(t, o, 3, 2)
-		must(t, os.RemoveAll(o.Paths().Log))
+		testkit.Must(t, os.RemoveAll(o.Paths().Log))
 		refused(t, o, ErrInconsistent, o.Paths().Database, "up to 2", "put the log back")
 	})
 	t.Run("a snapshot knows", func(t *testing.T) {
 		o := alone(t.TempDir())
 		live(t, o, 0, 0)
-		must(t, os.RemoveAll(o.Paths().Log))
-		must(t, os.WriteFile(filepath.Join(o.Paths().Snap, "0000000000000002-0000000000000003.snap"), nil, 0o600))
+		testkit.Must(t, os.RemoveAll(o.Paths().Log))
+		testkit.Must(t, os.WriteFile(filepath.Join(o.Paths().Snap, "0000000000000002-0000000000000003.snap"), nil, 0o600))
 		refused(t, o, ErrInconsistent, "0000000000000003.snap", "put the log back")
 	})
 }
@@ -64,9 +64,9 @@ func TestAMissingLogIsNotMadeAgain(t *testing.T) {
 func TestCorruptFilesAreRefusedUntouched(t *testing.T) {
 	spoil := func(t *testing.T, path string, at int64, with string) {
 		f, err := os.OpenFile(path, os.O_RDWR, 0)
-		must(t, err)
+		testkit.Must(t, err)
 		_, err = f.WriteAt([]byte(with), at)
-		must(t, errors.Join(err, f.Close()))
+		testkit.Must(t, errors.Join(err, f.Close()))
 	}
 	t.Run("database", func(t *testing.T) {
 		o := alone(t.TempDir())
@@ -82,14 +82,14 @@ func TestCorruptFilesAreRefusedUntouched(t *testing.T) {
 	t.Run("database cut short", func(t *testing.T) {
 		o := alone(t.TempDir())
 		live(t, o, 3, 2)
-		must(t, os.Truncate(o.Paths().Database, int64(os.Getpagesize())))
+		testkit.Must(t, os.Truncate(o.Paths().Database, int64(os.Getpagesize())))
 		refused(t, o, nil, o.Paths().Database, "corrupt", "cut short")
 	})
 	t.Run("log", func(t *testing.T) {
 		o := alone(t.TempDir())
 		live(t, o, 5, 2)
 		segments, err := filepath.Glob(filepath.Join(o.Paths().Log, "*.wal"))
-		must(t, err)
+		testkit.Must(t, err)
 		spoil(t, segments[0], 150, "xxxx")
 		var corrupt *wal.CorruptError
 		_, err = Open(t.Context(), o)
@@ -101,9 +101,8 @@ func TestCorruptFilesAreRefusedUntouched(t *testing.T) {
 	t.Run("no segment is whole", func(t *testing.T) {
 		o := alone(t.TempDir())
 		live(t, o, 5, 2)
-		segments, err := filepath.Glob(filepath.Join(o.Paths().Log, "*.wal"))
-		must(t, err)
-		must(t, os.Truncate(segments[0], 0))
+		segments := testkit.Value(filepath.Glob(filepath.Join(o.Paths().Log, "*.wal")))(t)
+		testkit.Must(t, os.Truncate(segments[0], 0))
 		refused(t, o, nil, segments[0], "corrupt")
 	})
 }
@@ -123,9 +122,8 @@ func TestStorageVersionsThatAreKnown(t *testing.T) {
 				refused(t, o, ErrVersion, o.Paths().Database, `version "`+version+`" is not supported`, "start the version that wrote it")
 				return
 			}
-			m, err := Open(t.Context(), o)
-			must(t, err)
-			must(t, m.Close())
+			m := testkit.Value(Open(t.Context(), o))(t)
+			testkit.Must(t, m.Close())
 		})
 	}
 }
@@ -145,13 +143,13 @@ func TestWhatIsNoMemberIsRefused(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			o := alone(t.TempDir())
-			must(t, c.make(o.DataDir))
+			testkit.Must(t, c.make(o.DataDir))
 			refused(t, o, c.kind, o.DataDir, c.part)
 		})
 	}
 	t.Run("the data directory is a file", func(t *testing.T) {
 		o := alone(filepath.Join(t.TempDir(), "data"))
-		must(t, os.WriteFile(o.DataDir, nil, 0o600))
+		testkit.Must(t, os.WriteFile(o.DataDir, nil, 0o600))
 		_, err := Open(t.Context(), o)
 		if !errors.Is(err, syscall.ENOTDIR) || !strings.Contains(err.Error(), o.DataDir) {
 			t.Error(err)

@@ -14,6 +14,7 @@ import (
 	"kvd/internal/member"
 	"kvd/internal/peer"
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 )
 
 func TestWhatIsLeftForTheNextStartIsReadAgain(t *testing.T) {
@@ -21,21 +22,21 @@ func TestWhatIsLeftForTheNextStartIsReadAgain(t *testing.T) {
 	if r, err := ReadRejoin(dir); r != nil || err != nil {
 		t.Errorf("nothing was left, and %+v is read: %v", r, err)
 	}
-	must(t, ForgetRejoin(dir))
+	testkit.Must(t, ForgetRejoin(dir))
 	want := Rejoin{
 		Member: 0xfedcba9876543210, Name: "n3", Promote: true,
 		Cluster: []Seed{{"n1", []string{"http://a:2380", "http://b:2380"}}, {"n3", []string{peerURL}}},
 	}
-	must(t, (&Rejoin{Name: "an earlier one"}).Write(dir))
-	must(t, want.Write(dir))
+	testkit.Must(t, (&Rejoin{Name: "an earlier one"}).Write(dir))
+	testkit.Must(t, want.Write(dir))
 	if r, err := ReadRejoin(dir); err != nil || !reflect.DeepEqual(*r, want) {
 		t.Errorf("got %+v, %v", r, err)
 	}
-	must(t, ForgetRejoin(dir))
+	testkit.Must(t, ForgetRejoin(dir))
 	if names, _ := os.ReadDir(dir); len(names) != 0 {
 		t.Errorf("%v are left", names)
 	}
-	must(t, os.WriteFile(filepath.Join(dir, RejoinFile), []byte("{"), 0o600))
+	testkit.Must(t, os.WriteFile(filepath.Join(dir, RejoinFile), []byte("{"), 0o600))
 	if _, err := ReadRejoin(dir); err == nil || !strings.Contains(err.Error(), "run 'kvd member rejoin' again") {
 		t.Errorf("half a file: %v", err)
 	}
@@ -45,17 +46,15 @@ func TestInspectReadsWhatIsThereAndChangesNothing(t *testing.T) {
 	o := alone(t.TempDir())
 	live(t, o, 3, 0)
 	row := `{"id":7,"peerURLs":["http://a:2380"],"name":"n7","clientURLs":["http://a:2379"]}`
-	m, err := Open(t.Context(), o)
-	must(t, err)
+	m := testkit.Value(Open(t.Context(), o))(t)
 	id, cluster := m.ID, m.Cluster
 	if _, err := Inspect(o); !errors.Is(err, datadir.ErrHeld) || !strings.Contains(err.Error(), "stop it first") {
 		t.Errorf("while it runs: %v", err)
 	}
-	must(t, m.Close())
+	testkit.Must(t, m.Close())
 	putMember(t, o, row)
 	before := contents(t, o.DataDir)
-	r, err := Inspect(o)
-	must(t, err)
+	r := testkit.Value(Inspect(o))(t)
 	if r.ID != id || r.Cluster != cluster || len(r.Members) != 1 || r.Members[0].Name != "n7" || len(r.Faults) != 0 {
 		t.Errorf("got %+v", r)
 	}
@@ -72,14 +71,12 @@ func TestInspectReadsWhatIsThereAndChangesNothing(t *testing.T) {
 func TestInspectToleratesDamage(t *testing.T) {
 	o := alone(t.TempDir())
 	live(t, o, 3, 0)
-	must(t, os.WriteFile(o.Paths().Database, []byte("garbage"), 0o600))
-	segments, err := filepath.Glob(filepath.Join(o.Paths().Log, "*.wal"))
-	must(t, err)
+	testkit.Must(t, os.WriteFile(o.Paths().Database, []byte("garbage"), 0o600))
+	segments := testkit.Value(filepath.Glob(filepath.Join(o.Paths().Log, "*.wal")))(t)
 	for _, s := range segments {
-		must(t, os.WriteFile(s, []byte("more of it"), 0o600))
+		testkit.Must(t, os.WriteFile(s, []byte("more of it"), 0o600))
 	}
-	r, err := Inspect(o)
-	must(t, err)
+	r := testkit.Value(Inspect(o))(t)
 	defer r.Release()
 	if r.ID != 0 || len(r.Members) != 0 || len(r.Faults) != 2 || len(r.Paths) != 1 {
 		t.Errorf("got %+v", r)
@@ -97,13 +94,13 @@ func TestSettingAsideMovesAllAndCanBeRepeated(t *testing.T) {
 		live(t, o, 3, 0)
 		before := contents(t, filepath.Join(o.DataDir, "member"))
 		if apart { // a first try that came half way
-			must(t, os.Rename(o.WALDir, o.WALDir+".bad"))
+			testkit.Must(t, os.Rename(o.WALDir, o.WALDir+".bad"))
 			want = want[1:]
 		}
 		r, err := Inspect(o)
-		must(t, err)
+		testkit.Must(t, err)
 		aside, err := r.SetAside(".bad")
-		must(t, err)
+		testkit.Must(t, err)
 		r.Release()
 		if !reflect.DeepEqual(aside, want) {
 			t.Errorf("aside are %v, want %v", aside, want)
@@ -132,14 +129,14 @@ func TestTheNextMemberIsOnTheSameDisk(t *testing.T) {
 			link = filepath.Join(t.TempDir(), "log")
 			o.WALDir, want = link, lies+".bad-1"
 		}
-		must(t, os.Mkdir(lies, 0o700))
-		must(t, os.Symlink(lies, link))
+		testkit.Must(t, os.Mkdir(lies, 0o700))
+		testkit.Must(t, os.Symlink(lies, link))
 		live(t, o, 3, 0)
 		r, err := Inspect(o)
-		must(t, err)
-		must(t, r.MaySetAside())
+		testkit.Must(t, err)
+		testkit.Must(t, r.MaySetAside())
 		aside, err := r.SetAside(".bad-1")
-		must(t, err)
+		testkit.Must(t, err)
 		r.Release()
 		if aside[0] != want {
 			t.Errorf("aside are %v, want %s", aside, want)
@@ -182,9 +179,8 @@ func TestAMountPointStays(t *testing.T) {
 func TestSettingAsideOverwritesNothing(t *testing.T) {
 	o := alone(t.TempDir())
 	live(t, o, 3, 0)
-	must(t, os.Mkdir(filepath.Join(o.DataDir, "member.bad"), 0o700))
-	r, err := Inspect(o)
-	must(t, err)
+	testkit.Must(t, os.Mkdir(filepath.Join(o.DataDir, "member.bad"), 0o700))
+	r := testkit.Value(Inspect(o))(t)
 	defer r.Release()
 	if _, err := r.SetAside(".bad"); err == nil || !strings.Contains(err.Error(), "is there already") {
 		t.Errorf("got %v", err)
@@ -196,7 +192,7 @@ func TestSettingAsideOverwritesNothing(t *testing.T) {
 
 func TestAProxyIsNoMember(t *testing.T) {
 	o := alone(t.TempDir())
-	must(t, os.Mkdir(filepath.Join(o.DataDir, "proxy"), 0o700))
+	testkit.Must(t, os.Mkdir(filepath.Join(o.DataDir, "proxy"), 0o700))
 	if _, err := Inspect(o); !errors.Is(err, ErrNotAMember) {
 		t.Errorf("got %v", err)
 	}
@@ -227,11 +223,11 @@ func TestTheNextStartJoinsAsItWasPrepared(t *testing.T) {
 	o.Machine.MaxLearners = 1
 	live(t, o, 3, 0)
 	r, err := Inspect(o)
-	must(t, err)
+	testkit.Must(t, err)
 	note := Rejoin{Member: 5, Name: "n1", Promote: true, Cluster: []Seed{{"n1", []string{peerURL}}, {"n2", []string{"http://127.0.0.1:2390"}}}}
-	must(t, note.Write(o.DataDir))
+	testkit.Must(t, note.Write(o.DataDir))
 	_, err = r.SetAside(".bad-1")
-	must(t, err)
+	testkit.Must(t, err)
 	r.Release()
 	there := []member.Member{{ID: 5, PeerURLs: []string{peerURL}, Learner: true}, {ID: 6, Name: "n2", PeerURLs: []string{"http://127.0.0.1:2390"}}}
 	for _, c := range []struct {
@@ -248,12 +244,11 @@ func TestTheNextStartJoinsAsItWasPrepared(t *testing.T) {
 	}
 	o.Peers = &fixedPeers{there}
 	for range 2 { // the log is empty until the leader is heard of: the note still counts
-		m, err := Open(t.Context(), o)
-		must(t, err)
+		m := testkit.Value(Open(t.Context(), o))(t)
 		if m.ID != 5 || m.Cluster != 77 || len(m.Remotes) != 2 {
 			t.Errorf("it is member %s of %s, and knows of %v", m.ID, m.Cluster, m.Remotes)
 		}
-		must(t, m.Close())
+		testkit.Must(t, m.Close())
 	}
 	if r, err := ReadRejoin(o.DataDir); r == nil || err != nil {
 		t.Errorf("the note went before the member had its vote: %v", err)

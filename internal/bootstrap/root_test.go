@@ -26,24 +26,23 @@ func asRoot(t testing.TB) {
 func owned(t testing.TB, user int, path ...string) string {
 	t.Helper()
 	dir := filepath.Join(path...)
-	must(t, os.Mkdir(dir, 0o700))
-	must(t, os.Chown(dir, user, user))
+	testkit.Must(t, os.Mkdir(dir, 0o700))
+	testkit.Must(t, os.Chown(dir, user, user))
 	return dir
 }
 
 func linked(t testing.TB, user int, to string, path ...string) string {
 	t.Helper()
 	link := filepath.Join(path...)
-	must(t, os.Symlink(to, link))
-	must(t, os.Lchown(link, user, user))
+	testkit.Must(t, os.Symlink(to, link))
+	testkit.Must(t, os.Lchown(link, user, user))
 	return link
 }
 
 // belongs says whose a file is, if that is not who it should be.
 func belongs(t testing.TB, path string, user int) {
 	t.Helper()
-	info, err := os.Lstat(path)
-	must(t, err)
+	info := testkit.Value(os.Lstat(path))(t)
 	if at := atomicfile.OwnerOf(info); at.UID != user || at.GID != user {
 		t.Errorf("%s belongs to %d:%d, want %d", path, at.UID, at.GID, user)
 	}
@@ -53,9 +52,9 @@ func TestARejoinWritesToNoFileBehindALink(t *testing.T) {
 	asRoot(t)
 	top := t.TempDir()
 	data, victim := owned(t, runner, top, "data"), filepath.Join(top, "victim")
-	must(t, os.WriteFile(victim, []byte("precious"), 0o600))
+	testkit.Must(t, os.WriteFile(victim, []byte("precious"), 0o600))
 	linked(t, runner, victim, data, RejoinFile)
-	must(t, (&Rejoin{Name: "n1"}).Write(data))
+	testkit.Must(t, (&Rejoin{Name: "n1"}).Write(data))
 	if text, err := os.ReadFile(victim); err != nil || string(text) != "precious" {
 		t.Errorf("the file elsewhere holds %q, %v", text, err)
 	}
@@ -80,15 +79,13 @@ func TestARejoinMovesNoDirectoryBehindALink(t *testing.T) {
 	log := owned(t, runner, disk, "log")
 	owned(t, runner, log, "of a log")
 	o.WALDir = linked(t, 0, log, top, "log")
-	r, err := Inspect(o)
-	must(t, err)
+	r := testkit.Value(Inspect(o))(t)
 	defer r.Release()
-	aside, err := r.SetAside(".bad")
-	must(t, err)
+	aside := testkit.Value(r.SetAside(".bad"))(t)
 	if len(aside) != 1 || aside[0] != log+".bad" {
 		t.Errorf("set aside: %v", aside)
 	}
-	must(t, datadir.RemoveAll(aside[0]))
+	testkit.Must(t, datadir.RemoveAll(aside[0]))
 	if left, _ := os.ReadDir(disk); len(left) != 1 {
 		t.Errorf("left: %v", left)
 	}
@@ -98,5 +95,5 @@ func TestARejoinMovesNoDirectoryBehindALink(t *testing.T) {
 func TestAScratchDirectoryDoesNotOccupyTheDataDirectory(t *testing.T) {
 	dir := t.TempDir()
 	defer testkit.Value(datadir.NewScratch(dir))(t).Close()
-	must(t, (&Options{DataDir: dir}).Paths().checkEmpty())
+	testkit.Must(t, (&Options{DataDir: dir}).Paths().checkEmpty())
 }

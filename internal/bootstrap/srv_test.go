@@ -18,8 +18,8 @@ import (
 	"testing/synctest"
 	"time"
 
-	"kvd/internal/freeport"
 	"kvd/internal/member"
+	"kvd/internal/testkit"
 )
 
 // zone is a name service with SRV records, written "name target port".
@@ -155,9 +155,9 @@ func TestSeedsFromDNS(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			dir := filepath.Join(t.TempDir(), "data")
 			synctest.Test(t, func(t *testing.T) {
-				out := &logged{}
+				out := &testkit.Log{}
 				o := alone(dir)
-				o.Cluster, o.SRV, o.Advertised, o.Logger = nil, c.srv, []string{c.advertised}, out.logger()
+				o.Cluster, o.SRV, o.Advertised, o.Logger = nil, c.srv, []string{c.advertised}, out.Logger()
 				o.Resolver = &zone{hosts: names, records: c.records, trouble: c.trouble}
 				o.complete()
 				began := time.Now()
@@ -171,13 +171,11 @@ func TestSeedsFromDNS(t *testing.T) {
 					}
 					return
 				}
-				must(t, err)
+				testkit.Must(t, err)
 				o.SRV = SRV{}
 				o.Cluster = seed(c.seeds)
-				same, err := (candidate{&o}).find(t.Context())
-				must(t, err)
-				got, err := json.Marshal(born.changes)
-				must(t, err)
+				same := testkit.Value((candidate{&o}).find(t.Context()))(t)
+				got := testkit.Value(json.Marshal(born.changes))(t)
 				if want, err := json.Marshal(same.changes); err != nil || string(got) != string(want) || born.self != same.self || born.cluster != same.cluster {
 					t.Errorf("born of DNS\n%s\nof the same as initial cluster\n%s", got, want)
 				}
@@ -212,10 +210,10 @@ func serveDNS(t *testing.T, records ...string) *dns {
 	}
 	d := &dns{hosts: filepath.Join(t.TempDir(), "hosts")}
 	self, err := user.Current() // it would be somebody who cannot read the file
-	must(t, err)
-	must(t, os.WriteFile(d.hosts, nil, 0o644))
+	testkit.Must(t, err)
+	testkit.Must(t, os.WriteFile(d.hosts, nil, 0o644))
 	for try := 0; ; try++ {
-		address := netip.MustParseAddrPort(freeport.Address(t))
+		address := netip.MustParseAddrPort(testkit.FreeAddress(t))
 		d.resolver = &net.Resolver{PreferGo: true, Dial: func(ctx context.Context, network, _ string) (net.Conn, error) {
 			return (&net.Dialer{}).DialContext(ctx, network, address.String())
 		}}
@@ -225,7 +223,7 @@ func serveDNS(t *testing.T, records ...string) *dns {
 			"--listen-address=127.0.0.1", "--bind-interfaces", fmt.Sprintf("--port=%d", address.Port()), "--addn-hosts=" + d.hosts,
 		}, records...)...)
 		d.process.Stderr = said
-		must(t, d.process.Start())
+		testkit.Must(t, d.process.Start())
 		ended := make(chan struct{})
 		go func() { d.process.Wait(); close(ended) }()
 		t.Cleanup(func() { d.process.Process.Kill(); <-ended })
@@ -272,13 +270,12 @@ func TestARealNameServiceTellsTheMembers(t *testing.T) {
 	for name, advertised := range map[string]string{"a": "http://127.0.0.1:31191", "b": "http://n2.ex.test:31192", "c": "http://n1.ex.test:31193"} {
 		o := alone(t.TempDir())
 		o.Name, o.Cluster, o.SRV, o.Resolver, o.Advertised = name, nil, SRV{Domain: "ex.test"}, d.resolver, []string{advertised}
-		m, err := Open(t.Context(), o)
-		must(t, err)
+		m := testkit.Value(Open(t.Context(), o))(t)
 		clusters = append(clusters, m.Cluster)
 		if n := len(changes(t, m)); n != 3 {
 			t.Errorf("%s begins with %d members", name, n)
 		}
-		must(t, m.Close())
+		testkit.Must(t, m.Close())
 	}
 	if clusters[0] != clusters[1] || clusters[0] != clusters[2] {
 		t.Errorf("clusters %v", clusters)
@@ -286,8 +283,7 @@ func TestARealNameServiceTellsTheMembers(t *testing.T) {
 	t.Run("by another name over TLS", func(t *testing.T) {
 		o := alone(t.TempDir())
 		o.Cluster, o.SRV, o.Resolver, o.Advertised = nil, SRV{"ex.test", "x"}, d.resolver, []string{"https://n1.ex.test:31191"}
-		m, err := Open(t.Context(), o)
-		must(t, err)
+		m := testkit.Value(Open(t.Context(), o))(t)
 		defer m.Close()
 		if all := changes(t, m); len(all) != 1 || all[0].Member.PeerURLs[0] != "https://n1.ex.test:31191" {
 			t.Errorf("%v", all)
@@ -312,12 +308,11 @@ func TestAnAddressThatComesLateIsWaitedFor(t *testing.T) {
 	o.Cluster, o.SRV, o.Resolver, o.Advertised = nil, SRV{Domain: "ex.test"}, d.resolver, []string{"http://n1.ex.test:31191"}
 	o.Progress = func(text string) {
 		if text == "resolving late.ex.test" {
-			must(t, os.WriteFile(d.hosts, []byte("127.0.0.1 late.ex.test\n"), 0o644))
-			must(t, d.process.Process.Signal(syscall.SIGHUP))
+			testkit.Must(t, os.WriteFile(d.hosts, []byte("127.0.0.1 late.ex.test\n"), 0o644))
+			testkit.Must(t, d.process.Process.Signal(syscall.SIGHUP))
 		}
 	}
-	m, err := Open(t.Context(), o)
-	must(t, err)
+	m := testkit.Value(Open(t.Context(), o))(t)
 	defer m.Close()
 	if n := len(changes(t, m)); n != 2 {
 		t.Errorf("%d members", n)
@@ -333,8 +328,7 @@ func TestAMemberNamedLikeANumberIsStillOneOfItsOwn(t *testing.T) {
 		records: []string{"_etcd-server._tcp.ex n1.ex. 2380", "_etcd-server._tcp.ex n2.ex. 2380", "_etcd-server._tcp.ex n3.ex. 2380"},
 	}
 	o.complete()
-	born, err := (candidate{&o}).find(t.Context())
-	must(t, err)
+	born := testkit.Value((candidate{&o}).find(t.Context()))(t)
 	if len(born.changes) != 3 {
 		t.Errorf("the cluster has %d members", len(born.changes))
 	}

@@ -9,6 +9,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/member"
+	"kvd/internal/testkit"
 )
 
 // another is a cluster that m2 and m3 run, and to which m1 was added.
@@ -33,9 +34,8 @@ func TestNoClusterIsBegunWhereOneRunsThatKnowsTheMember(t *testing.T) {
 	stranger := another()
 	stranger.members["http://127.0.0.1:31193"] = stranger.members["http://127.0.0.1:31193"][1:]
 	o.Peers = stranger
-	m, err := Open(t.Context(), o)
-	must(t, err)
-	must(t, m.Close())
+	m := testkit.Value(Open(t.Context(), o))(t)
+	testkit.Must(t, m.Close())
 }
 
 // TestOneForgottenHostKeepsNoClusterFromBeginning: it still runs the cluster that was
@@ -47,12 +47,11 @@ func TestOneForgottenHostKeepsNoClusterFromBeginning(t *testing.T) {
 	o := founder(t.TempDir(), "m1")
 	o.Peers, old.token = old, member.TokenDigest(o.Token)
 	for range 2 { // the second time it is there, and is told that the cluster exists
-		m, err := Open(t.Context(), o)
-		must(t, err)
+		m := testkit.Value(Open(t.Context(), o))(t)
 		if m.Cluster == old.cluster {
 			t.Error("it has joined the old cluster")
 		}
-		must(t, m.Close())
+		testkit.Must(t, m.Close())
 		o.Existing = true
 	}
 	// Where most do, they may be about to begin the new one, too. ErrCluster would say that
@@ -75,12 +74,11 @@ func TestAnotherTokenBeginsAClusterInThePlaceOfOneThatRuns(t *testing.T) {
 	o.Peers, o.Token = old, "old"
 	refused(t, o, ErrElsewhere, "with another initial-cluster-token")
 
-	out := &logged{}
-	o.Token, o.Logger = "new", out.logger()
+	out := &testkit.Log{}
+	o.Token, o.Logger = "new", out.Logger()
 	for range 2 { // it may be started again before the others follow
-		m, err := Open(t.Context(), o)
-		must(t, err)
-		must(t, m.Close())
+		m := testkit.Value(Open(t.Context(), o))(t)
+		testkit.Must(t, m.Close())
 	}
 	if !strings.Contains(out.String(), "this member begins a new one, and waits for the others to follow") {
 		t.Error(out)
@@ -104,21 +102,19 @@ func TestFoundersThatRestartGoOnWithTheirCluster(t *testing.T) {
 	for _, existing := range []bool{false, true} { // many set it once the first start was made
 		o := founder(t.TempDir(), "m1")
 		o.Peers = &fakePeers{}
-		m, err := Open(t.Context(), o)
-		must(t, err)
+		m := testkit.Value(Open(t.Context(), o))(t)
 		id, cluster := m.ID, m.Cluster
-		must(t, m.Close())
+		testkit.Must(t, m.Close())
 		for _, peers := range []*fakePeers{
 			{},
 			{cluster: cluster, members: map[string][]member.Member{"http://127.0.0.1:31193": {{ID: id, PeerURLs: o.Advertised}}}},
 		} {
 			o.Peers, o.Existing = peers, existing
-			m, err := Open(t.Context(), o)
-			must(t, err)
+			m := testkit.Value(Open(t.Context(), o))(t)
 			if m.ID != id || m.Cluster != cluster || len(changes(t, m)) != 3 {
 				t.Errorf("it is member %s of %s now", m.ID, m.Cluster)
 			}
-			must(t, m.Close())
+			testkit.Must(t, m.Close())
 		}
 	}
 }
@@ -134,19 +130,19 @@ func TestAClusterBegunByMistakeIsGivenUp(t *testing.T) {
 			o := founder(t.TempDir(), "m1")
 			o.Peers = &fakePeers{}
 			m, err := Open(t.Context(), o)
-			must(t, err)
-			must(t, m.Close())
+			testkit.Must(t, err)
+			testkit.Must(t, m.Close())
 			o.Peers = another()
 			refused(t, o, ErrCluster, "set initial-cluster-state=existing to join it")
-			must(t, cut(o))
+			testkit.Must(t, cut(o))
 			o.Existing = true
 			for range 2 {
 				m, err = Open(t.Context(), o)
-				must(t, err)
+				testkit.Must(t, err)
 				if m.ID != 7 || m.Cluster != 42 || len(entries(t, m)) > 0 || len(m.Remotes) != 3 {
 					t.Errorf("it is member %s of %s with %d entries, and knows %v", m.ID, m.Cluster, len(entries(t, m)), m.Remotes)
 				}
-				must(t, m.Close())
+				testkit.Must(t, m.Close())
 			}
 		})
 	}
@@ -161,8 +157,8 @@ func TestAClusterBegunByMistakeIsGivenUpForThatOfADomain(t *testing.T) {
 	}
 	o.Peers = &fakePeers{}
 	m, err := Open(t.Context(), o)
-	must(t, err)
-	must(t, m.Close())
+	testkit.Must(t, err)
+	testkit.Must(t, m.Close())
 	const other = "http://n2.ex:2380"
 	o.Existing = true
 	o.Peers = &fakePeers{
@@ -171,7 +167,7 @@ func TestAClusterBegunByMistakeIsGivenUpForThatOfADomain(t *testing.T) {
 		versions: map[string]string{other: "3.7.0"},
 	}
 	m, err = Open(t.Context(), o)
-	must(t, err)
+	testkit.Must(t, err)
 	defer m.Close()
 	if m.ID != 7 || m.Cluster != 42 {
 		t.Errorf("it is member %s of %s", m.ID, m.Cluster)
@@ -182,13 +178,13 @@ func TestAClusterThatHadALeaderIsNeverGivenUp(t *testing.T) {
 	o := founder(t.TempDir(), "m1")
 	o.Peers = &fakePeers{}
 	m, err := Open(t.Context(), o)
-	must(t, err)
+	testkit.Must(t, err)
 	cluster := m.Cluster
-	must(t, m.Log.Append(nil, []*raftpb.Entry{{Term: new(uint64(2)), Index: new(uint64(4))}}, true))
-	must(t, m.Close())
+	testkit.Must(t, m.Log.Append(nil, []*raftpb.Entry{{Term: new(uint64(2)), Index: new(uint64(4))}}, true))
+	testkit.Must(t, m.Close())
 	o.Peers, o.Existing = another(), true
 	m, err = Open(t.Context(), o)
-	must(t, err)
+	testkit.Must(t, err)
 	defer m.Close()
 	if m.Cluster != cluster || len(entries(t, m)) != 4 {
 		t.Errorf("it is in cluster %s, with %d entries", m.Cluster, len(entries(t, m)))

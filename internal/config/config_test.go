@@ -11,6 +11,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"kvd/internal/testkit"
 )
 
 // files answers for a file system.
@@ -108,10 +110,7 @@ func TestTheTableIsSound(t *testing.T) {
 // etcdHelp reads the options and the defaults that etcd's help shows.
 func etcdHelp(t *testing.T) map[string]string {
 	t.Helper()
-	file, err := os.Open("testdata/etcd-help.txt")
-	if err != nil {
-		t.Fatal(err)
-	}
+	file := testkit.Value(os.Open("testdata/etcd-help.txt"))(t)
 	defer file.Close()
 	shown := map[string]string{}
 	inOptions := false
@@ -292,9 +291,7 @@ func TestDefaultsFollowTheMachine(t *testing.T) {
 		"--advertise-client-urls=http://localhost:2379", "--name=a",
 	}
 	c, err := load(args, nil, files{}.read, host, false)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	for name, want := range map[string]string{
 		"initial-advertise-peer-urls": "http://10.1.2.3:1",
 		"advertise-client-urls":       "http://10.1.2.3:2",
@@ -378,10 +375,7 @@ func TestWhoIsNotTheServiceSeesItsDataDirectory(t *testing.T) {
 		"/etc/kvd/other.toml": "/var/lib/kvd/other, derived from kvd@other.service",
 		"/srv/kvd.toml":       "n1.etcd, derived from name",
 	} {
-		c, err := aside(t, path, `name = "n1"`)
-		if err != nil {
-			t.Fatal(err)
-		}
+		c := testkit.Value(aside(t, path, `name = "n1"`))(t)
 		if got := c.Member.DataDir + ", " + c.Origin("data-dir").String(); got != want {
 			t.Errorf("%s: %s, want %s", path, got, want)
 		}
@@ -398,9 +392,7 @@ cert-file = "credential:crt"
 key-file = "credential:key"
 auth-token = "jwt,priv-key=credential:jwt,sign-method=HS256"
 `)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	if c.ClientTLS.KeyFile != "credential:key" || c.Auth.Token != "jwt,priv-key=credential:jwt,sign-method=HS256" {
 		t.Errorf("%s, %s", c.ClientTLS.KeyFile, c.Auth.Token)
 	}
@@ -451,9 +443,7 @@ func TestForeignVariablesAreOnlyWarnedOf(t *testing.T) {
 func TestDataThatEtcdLeftIsNotPassedOver(t *testing.T) {
 	left, own := t.TempDir(), t.TempDir()
 	for _, dir := range []string{left, own} {
-		if err := os.Mkdir(filepath.Join(dir, "member"), 0o700); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, os.Mkdir(filepath.Join(dir, "member"), 0o700))
 	}
 	variable := "ETCD_DATA_DIR=" + left
 	if text := faultsOf(t, sources{env: []string{variable}}).Error(); !strings.Contains(text, "there is the data of a member") || !strings.Contains(text, "KVD_DATA_DIR") {

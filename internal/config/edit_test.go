@@ -3,6 +3,8 @@ package config
 import (
 	"strings"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 func TestSettingsTakeThePlaceOfWhatAFileSays(t *testing.T) {
@@ -15,10 +17,7 @@ peer-client-cert-auth = false
 	read := func(string) ([]byte, error) { return []byte(file), nil }
 	load := func(environ ...string) *Config {
 		t.Helper()
-		c, err := LoadForTools([]string{"--config-file=x.toml"}, environ, read)
-		if err != nil {
-			t.Fatal(err)
-		}
+		c := testkit.Value(LoadForTools([]string{"--config-file=x.toml"}, environ, read))(t)
 		return c
 	}
 	wanted := []Setting{{"name", "one"}, {"listen-peer-urls", "http://127.0.0.1:2390"}, {"peer-client-cert-auth", "true"}}

@@ -5,20 +5,16 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 // testdata/etcd.conf.yml has the options of the sample that etcd publishes
 // (etcd.conf.yml.sample, Apache License 2.0), old ones included.
 func TestEtcdsSampleIsAConfiguration(t *testing.T) {
-	sample, err := os.ReadFile("testdata/etcd.conf.yml")
-	if err != nil {
-		t.Fatal(err)
-	}
+	sample := testkit.Value(os.ReadFile("testdata/etcd.conf.yml"))(t)
 	const name = "/etc/etcd/etcd.conf.yml"
-	c, err := load([]string{"--config-file", name}, nil, files{name: string(sample)}.read, noHost, false)
-	if err != nil {
-		t.Fatal(err)
-	}
+	c := testkit.Value(load([]string{"--config-file", name}, nil, files{name: string(sample)}.read, noHost, false))(t)
 	for option, want := range map[string]string{
 		"name": "default", "data-dir": "default.etcd", "strict-reconfig-check": "false", "enable-pprof": "true", "log-level": "debug",
 		"log-outputs": "stderr", "auto-compaction-retention": "1", "proxy": "off", "cors": "*", "initial-cluster": "default=http://localhost:2380",
@@ -64,9 +60,7 @@ func TestBesideEtcdsFileOnlyOptionsOfKvdCount(t *testing.T) {
 // The old discovery service decided how a cluster began, and nothing later.
 func TestOldDiscoveryIsOfNoEffectWhereThereIsData(t *testing.T) {
 	dir := t.TempDir()
-	if err := os.Mkdir(filepath.Join(dir, "member"), 0o700); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, os.Mkdir(filepath.Join(dir, "member"), 0o700))
 	c := mustLoad(t, sources{file: "discovery: https://discovery.example/x\ndata-dir: " + dir + "\n"})
 	if said := strings.Join(c.Warnings, "\n"); !strings.Contains(said, "(discovery): of no effect, as there is data") {
 		t.Error(said)

@@ -5,6 +5,8 @@ import (
 	"os"
 	"strings"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 // What etcd 3.7.4 shows as etcd_server_feature_enabled for the same flags, but
@@ -20,9 +22,7 @@ func TestStatesOfGatesAreEtcds(t *testing.T) {
 		"AllAlpha=false":                                 "FastLeaseKeepAlive TxnModeWriteWithSharedBuffer",
 	} {
 		var g Gates
-		if err := (gates{&g}).set(given); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, (gates{&g}).set(given))
 		var on, beta []string
 		for _, s := range g.States() {
 			if s.On {

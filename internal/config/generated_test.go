@@ -19,9 +19,7 @@ var update = flag.Bool("update", false, "write the generated files")
 func TestGeneratedFilesAreCurrent(t *testing.T) {
 	var sample, reference, help strings.Builder
 	for _, err := range []error{Sample(&sample), Reference(&reference), Usage(&help, []Verb{{"check [flags]", "Checks."}})} {
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 	}
 	for name, text := range map[string]string{
 		"../../etc/kvd.toml":          sample.String(),
@@ -29,9 +27,7 @@ func TestGeneratedFilesAreCurrent(t *testing.T) {
 		"testdata/help.txt":           help.String(),
 	} {
 		if *update {
-			if err := os.WriteFile(name, []byte(text), 0o644); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Must(t, os.WriteFile(name, []byte(text), 0o644))
 		}
 		if data, err := os.ReadFile(name); err != nil || string(data) != text {
 			t.Errorf("%s is not current (%v); run go generate ./internal/config", name, err)
@@ -41,9 +37,7 @@ func TestGeneratedFilesAreCurrent(t *testing.T) {
 
 func TestTheSampleHoldsEveryOptionWithItsDefault(t *testing.T) {
 	var b strings.Builder
-	if err := Sample(&b); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, Sample(&b))
 	as := mustLoad(t, sources{file: b.String()})
 	if reload, restart := Changes(mustLoad(t, sources{}), as); len(reload)+len(restart) > 0 {
 		t.Errorf("the sample changes %v %v", reload, restart)
@@ -91,9 +85,7 @@ func TestCheckAnswersForTheDaemon(t *testing.T) {
 			Problem string
 		}
 	}
-	if err := json.Unmarshal([]byte(text), &verdict); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, json.Unmarshal([]byte(text), &verdict))
 	if status != ExitStatus || verdict.Valid || len(verdict.Faults) != 2 || verdict.Faults[1].Line != 2 || verdict.Faults[1].Key != "x" {
 		t.Errorf("%d %s", status, text)
 	}

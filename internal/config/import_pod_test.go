@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 // manifest is what kubeadm 1.37 writes to /etc/kubernetes/manifests/etcd.yaml.
@@ -66,10 +68,7 @@ status: {}
 `
 
 func TestImportOfAPod(t *testing.T) {
-	made, err := ImportFile("etcd.yaml", files{"etcd.yaml": manifest}.read)
-	if err != nil {
-		t.Fatal(err)
-	}
+	made := testkit.Value(ImportFile("etcd.yaml", files{"etcd.yaml": manifest}.read))(t)
 	got := optionsOf(t, made)
 	for name, want := range map[string]string{
 		"name": "one", "data-dir": "/var/lib/etcd", "client-cert-auth": "true", "listen-client-urls": "[https://127.0.0.1:2379 https://10.0.0.1:2379]",

@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 func TestImportOfAnEnvironmentFile(t *testing.T) {
@@ -26,10 +28,7 @@ ETCD_NAME="alpha"
 ETCD_HEARTBEAT_INTERVAL=100
 ETCD_MAX_WALS=
 `}
-	made, err := ImportEnvironmentFile("/etc/default/etcd", f.read)
-	if err != nil {
-		t.Fatal(err)
-	}
+	made := testkit.Value(ImportEnvironmentFile("/etc/default/etcd", f.read))(t)
 	want := `map[data-dir:/data heartbeat-interval:100 listen-peer-urls:[http://127.0.0.1:1] log-format:json ` +
 		`log-outputs:[stderr /var/log/etcd] log-rotation-config-json:{"maxsize": 7} name:alpha]`
 	if got := fmt.Sprint(optionsOf(t, made)); got != want || len(made.Faults) > 0 {
@@ -63,10 +62,7 @@ func TestImportRefusesWhatItCannotRead(t *testing.T) {
 
 func TestImportReadsTheFileThatEtcdReads(t *testing.T) {
 	f := files{"f": "ETCD_NAME=a\nETCD_CONFIG_FILE=/etcd.yml\n", "/etcd.yml": "name: b\ndata-dir: /d\n"}
-	made, err := ImportFile("f", f.read)
-	if err != nil {
-		t.Fatal(err)
-	}
+	made := testkit.Value(ImportFile("f", f.read))(t)
 	if got := fmt.Sprint(optionsOf(t, made)); got != "map[data-dir:/d name:b]" || len(made.Faults) > 0 {
 		t.Errorf("%s, %v", got, made.Faults)
 	}
@@ -90,10 +86,7 @@ ExecStart=/usr/bin/etcd $DAEMON_ARGS --max-wals=${WALS} --enable-pprof \
 `,
 		"/etc/default/etcd": "ETCD_NAME=\"n1\"\nDAEMON_ARGS=\"--snapshot-count=5 --pre-vote=false\"\nWALS=4\nexport ETCD_MAX_SNAPSHOTS=1\n",
 	}
-	made, err := ImportFile("/u/etcd.service", f.read)
-	if err != nil {
-		t.Fatal(err)
-	}
+	made := testkit.Value(ImportFile("/u/etcd.service", f.read))(t)
 	want := "map[data-dir:/var/lib/etcd/100% enable-pprof:true log-outputs:[stderr] max-txn-ops:9 max-wals:4 name:n1 pre-vote:false snapshot-count:5]"
 	if got := fmt.Sprint(optionsOf(t, made)); got != want || len(made.Faults) > 0 || len(made.Lost) > 0 {
 		t.Errorf("%s\nwant %s\n%v %v", got, want, made.Faults, made.Lost)

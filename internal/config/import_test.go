@@ -6,6 +6,8 @@ import (
 	"testing"
 
 	"github.com/BurntSushi/toml"
+
+	"kvd/internal/testkit"
 )
 
 const etcdFile = `# as etcd reads it
@@ -41,10 +43,7 @@ max-txn-ops: many
 
 func imported(t *testing.T, text string) (*Imported, map[string]any) {
 	t.Helper()
-	made, err := importText("etcd.yml", []byte(text))
-	if err != nil {
-		t.Fatal(err)
-	}
+	made := testkit.Value(importText("etcd.yml", []byte(text)))(t)
 	return made, optionsOf(t, made)
 }
 

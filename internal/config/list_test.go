@@ -5,13 +5,11 @@ import (
 	"testing"
 
 	"kvd/internal/bootstrap"
+	"kvd/internal/testkit"
 )
 
 func TestSeedsAreTheMembersByName(t *testing.T) {
-	initial, err := ParseInitialCluster("b=http://127.0.0.1:4,a=http://127.0.0.1:2,b=http://127.0.0.1:3")
-	if err != nil {
-		t.Fatal(err)
-	}
+	initial := testkit.Value(ParseInitialCluster("b=http://127.0.0.1:4,a=http://127.0.0.1:2,b=http://127.0.0.1:3"))(t)
 	want := []bootstrap.Seed{
 		{Name: "a", PeerURLs: []string{"http://127.0.0.1:2"}},
 		{Name: "b", PeerURLs: []string{"http://127.0.0.1:3", "http://127.0.0.1:4"}},

@@ -7,6 +7,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 func loadAtHome(args ...string) (*Config, error) {
@@ -39,13 +41,8 @@ func TestDataInADirectoryNamedTildeStaysInUse(t *testing.T) {
 	if _, err := loadAtHome("--data-dir=~/kvd"); err == nil || !strings.Contains(err.Error(), "below the directory where it was started") {
 		t.Errorf("started elsewhere: %v", err)
 	}
-	if err := os.MkdirAll("~/kvd", 0o700); err != nil {
-		t.Fatal(err)
-	}
-	c, err := loadAtHome("--data-dir=~/kvd")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, os.MkdirAll("~/kvd", 0o700))
+	c := testkit.Value(loadAtHome("--data-dir=~/kvd"))(t)
 	if c.Member.DataDir != "~/kvd" || !slices.ContainsFunc(c.Warnings, func(w string) bool { return strings.Contains(w, `the directory named "~"`) }) {
 		t.Errorf("data-dir is %q, with the warnings %q", c.Member.DataDir, c.Warnings)
 	}

@@ -9,20 +9,17 @@ import (
 	"math/big"
 	"strings"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 // TestCheckFindsAProxyThatLendsTheRightsOfAUser: the service would not start.
 func TestCheckFindsAProxyThatLendsTheRightsOfAUser(t *testing.T) {
 	certificate := func(name string) string {
 		public, key, err := ed25519.GenerateKey(rand.Reader)
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		form := &x509.Certificate{SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: name, Organization: []string{"kvd"}}}
-		der, err := x509.CreateCertificate(rand.Reader, form, form, public, key)
-		if err != nil {
-			t.Fatal(err)
-		}
+		der := testkit.Value(x509.CreateCertificate(rand.Reader, form, form, public, key))(t)
 		return string(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY"})) + string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}))
 	}
 	there := files{"/root.pem": certificate("root"), "/proxy.pem": certificate(""), "/broken.pem": "no certificate"}

@@ -4,6 +4,8 @@ import (
 	"os"
 	"strings"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 func TestPeersAreAskedForCertificatesUnlessNoneCanBeVerified(t *testing.T) {
@@ -17,10 +19,7 @@ func TestPeersAreAskedForCertificatesUnlessNoneCanBeVerified(t *testing.T) {
 		{[]string{"--peer-cert-file=/crt", "--peer-key-file=/key"}, true, ""},
 	} {
 		args := append([]string{"--peer-auto-tls", "--peer-client-cert-auth"}, c.more...)
-		loaded, err := Load(args, nil, func(string) ([]byte, error) { return nil, os.ErrNotExist })
-		if err != nil {
-			t.Fatal(err)
-		}
+		loaded := testkit.Value(Load(args, nil, func(string) ([]byte, error) { return nil, os.ErrNotExist }))(t)
 		said := strings.Join(loaded.Warnings, "\n")
 		if loaded.PeerTLS.ClientCertAuth != c.asked || !strings.Contains(said, c.warning) || c.warning == "" && strings.Contains(said, "peer-auto-tls") {
 			t.Errorf("%q: asked %v, and it says %q", c.more, loaded.PeerTLS.ClientCertAuth, said)

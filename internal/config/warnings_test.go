@@ -3,6 +3,8 @@ package config
 import (
 	"strings"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 func TestASizeThatLacksItsUnitIsWarnedOf(t *testing.T) {
@@ -12,10 +14,7 @@ func TestASizeThatLacksItsUnitIsWarnedOf(t *testing.T) {
 		"--max-request-bytes=10":     `max-request-bytes is 10 bytes`,
 		"--quota-backend-bytes=8GiB": "", "--quota-backend-bytes=-1": "", "--quota-backend-bytes=0": "",
 	} {
-		c, err := loadAtHome("--name=a", "--data-dir=/d", flag)
-		if err != nil {
-			t.Fatal(err)
-		}
+		c := testkit.Value(loadAtHome("--name=a", "--data-dir=/d", flag))(t)
 		if got := strings.Join(c.Warnings, "\n"); !strings.HasPrefix(got, want) || want == "" && got != "" {
 			t.Errorf("%s: %q", flag, got)
 		}

@@ -13,8 +13,7 @@ func TestAScratchIsWhereTheDataWillBeAndLeavesNothing(t *testing.T) {
 	dir := filepath.Join(top, "a", "data")
 	use := func() {
 		t.Helper()
-		s, err := NewScratch(dir)
-		testkit.Must(t, err)
+		s := testkit.Value(NewScratch(dir))(t)
 		if left, err := os.ReadDir(s.Path(".")); err != nil || len(left) > 0 {
 			t.Errorf("in a new one: %v, %v", left, err)
 		}

@@ -9,16 +9,16 @@ import (
 
 	"kvd/internal/mvcc"
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 )
 
 // altered is a copy of a database with other rows.
 func altered(t *testing.T, path string, a store.CopyOptions) string {
 	t.Helper()
-	from, err := store.Open(path, store.Options{InitialMmapBytes: 1 << 20, ReadOnly: true})
-	must(t, err)
+	from := testkit.Value(store.Open(path, store.Options{InitialMmapBytes: 1 << 20, ReadOnly: true}))(t)
 	to := filepath.Join(t.TempDir(), "db")
-	must(t, from.CopyInto(t.Context(), to, a))
-	must(t, from.Close())
+	testkit.Must(t, from.CopyInto(t.Context(), to, a))
+	testkit.Must(t, from.Close())
 	return to
 }
 
@@ -69,7 +69,7 @@ func TestEachPartOfADatabaseIsChecked(t *testing.T) {
 			rows := &store.Batch{}
 			c.change(rows)
 			r, err := CheckFile(t.Context(), altered(t, whole, store.CopyOptions{Rows: rows, Stamp: store.Stamp{Index: 60, Term: 2}}), Options{})
-			must(t, err)
+			testkit.Must(t, err)
 			wantFinding(t, r, c.weight, c.word)
 			if r.Sound() != (c.weight != Fault) {
 				t.Errorf("sound: %t, %+v", r.Sound(), r.Findings)
@@ -81,12 +81,10 @@ func TestEachPartOfADatabaseIsChecked(t *testing.T) {
 func TestLogAndDatabaseMustMeet(t *testing.T) {
 	dir := lived(t)
 	db, log := filepath.Join(dir, "member/snap/db"), filepath.Join(dir, "member/wal")
-	good, err := os.ReadFile(db)
-	must(t, err)
+	good := testkit.Value(os.ReadFile(db))(t)
 	check := func(w Weight, word string) {
 		t.Helper()
-		r, err := CheckMember(t.Context(), options(dir), Options{})
-		must(t, err)
+		r := testkit.Value(CheckMember(t.Context(), options(dir), Options{}))(t)
 		wantFinding(t, r, w, word)
 		if w == Fault && r.Sound() {
 			t.Errorf("%q is sound", word)
@@ -94,28 +92,27 @@ func TestLogAndDatabaseMustMeet(t *testing.T) {
 	}
 	put := func(a store.CopyOptions) {
 		t.Helper()
-		must(t, os.Rename(altered(t, db, a), db))
+		testkit.Must(t, os.Rename(altered(t, db, a), db))
 	}
 	put(store.CopyOptions{Stamp: store.Stamp{Index: 500, Term: 1}})
 	check(Fault, "acknowledged entries are missing")
-	must(t, os.WriteFile(db, good, 0o600))
+	testkit.Must(t, os.WriteFile(db, good, 0o600))
 	put(store.CopyOptions{Stamp: store.Stamp{Index: 90, Term: 7}})
 	check(Fault, "they are not of one member")
-	must(t, os.WriteFile(db, good, 0o600))
+	testkit.Must(t, os.WriteFile(db, good, 0o600))
 	put(store.CopyOptions{Stamp: store.Stamp{Index: 0}, SkipRows: []store.Bucket{store.Key}})
 	check(Fault, "those between are lost")
-	must(t, os.Remove(db))
+	testkit.Must(t, os.Remove(db))
 	check(Fault, "it is missing")
-	must(t, os.WriteFile(db, good, 0o600))
-	must(t, os.WriteFile(filepath.Join(dir, "member/snap/tmp12"), nil, 0o600))
+	testkit.Must(t, os.WriteFile(db, good, 0o600))
+	testkit.Must(t, os.WriteFile(filepath.Join(dir, "member/snap/tmp12"), nil, 0o600))
 	check(Remark, "the next start removes it")
-	segments, err := filepath.Glob(filepath.Join(log, "*.wal"))
-	must(t, err)
+	segments := testkit.Value(filepath.Glob(filepath.Join(log, "*.wal")))(t)
 	if len(segments) < 3 {
 		t.Fatalf("segments %q", segments)
 	}
-	must(t, os.Rename(segments[1], segments[1]+".away"))
+	testkit.Must(t, os.Rename(segments[1], segments[1]+".away"))
 	check(Fault, "is missing between")
-	must(t, os.RemoveAll(log))
+	testkit.Must(t, os.RemoveAll(log))
 	check(Fault, "no log")
 }

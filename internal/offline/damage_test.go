@@ -19,7 +19,7 @@ import (
 	"kvd/internal/bootstrap"
 	"kvd/internal/state"
 	"kvd/internal/store"
-	"kvd/internal/testseed"
+	"kvd/internal/testkit"
 	"kvd/internal/wal"
 )
 
@@ -42,8 +42,7 @@ func lived(t testing.TB) (dir string) {
 	if _, err := r.Run(t.Context(), Options{}); err != nil {
 		t.Fatal(err)
 	}
-	m, err := bootstrap.Open(t.Context(), options(dir))
-	must(t, err)
+	m := testkit.Value(bootstrap.Open(t.Context(), options(dir)))(t)
 	for i := range 150 {
 		r := &state.Request{Header: &pb.RequestHeader{ID: uint64(i + 1)}}
 		if i == 0 { // or nothing could be put
@@ -51,17 +50,16 @@ func lived(t testing.TB) (dir string) {
 		} else {
 			r.Put = &pb.PutRequest{Key: fmt.Appendf(nil, "key-%d", i%7), Value: bytes.Repeat([]byte{'v'}, i*3)}
 		}
-		data, err := state.Encode(r, nil)
-		must(t, err)
+		data := testkit.Value(state.Encode(r, nil))(t)
 		index := uint64(i + 2)
 		e := &raftpb.Entry{Type: raftpb.EntryNormal.Enum(), Term: new(uint64(1)), Index: &index, Data: data}
-		must(t, m.Log.Append(&raftpb.HardState{Term: new(uint64(1)), Vote: new(uint64(m.ID)), Commit: new(index - 1)}, []*raftpb.Entry{e}, true))
+		testkit.Must(t, m.Log.Append(&raftpb.HardState{Term: new(uint64(1)), Vote: new(uint64(m.ID)), Commit: new(index - 1)}, []*raftpb.Entry{e}, true))
 		if i < 100 {
 			m.Machine.Apply(state.Entry{Index: index, Term: 1, Request: r})
 		}
 	}
-	must(t, m.Store.Commit(store.Stamp{Index: 101, Term: 1}, m.Machine.TakeBatch()))
-	must(t, m.Close())
+	testkit.Must(t, m.Store.Commit(store.Stamp{Index: 101, Term: 1}, m.Machine.TakeBatch()))
+	testkit.Must(t, m.Close())
 	return dir
 }
 
@@ -69,7 +67,7 @@ func lived(t testing.TB) (dir string) {
 func filesOf(t testing.TB, dir string) map[string][]byte {
 	t.Helper()
 	files := map[string][]byte{}
-	must(t, filepath.WalkDir(dir, func(path string, d os.DirEntry, err error) error {
+	testkit.Must(t, filepath.WalkDir(dir, func(path string, d os.DirEntry, err error) error {
 		if err != nil || d.IsDir() {
 			return err
 		}
@@ -83,16 +81,15 @@ func filesOf(t testing.TB, dir string) map[string][]byte {
 func write(t testing.TB, dir string, files map[string][]byte) {
 	t.Helper()
 	for name, content := range files {
-		must(t, os.MkdirAll(filepath.Join(dir, filepath.Dir(name)), 0o700))
-		must(t, os.WriteFile(filepath.Join(dir, name), content, 0o600))
+		testkit.Must(t, os.MkdirAll(filepath.Join(dir, filepath.Dir(name)), 0o700))
+		testkit.Must(t, os.WriteFile(filepath.Join(dir, name), content, 0o600))
 	}
 }
 
 func TestAMemberThatHasLivedIsSound(t *testing.T) {
 	dir := lived(t)
 	before := filesOf(t, dir)
-	r, err := CheckMember(t.Context(), options(dir), Options{})
-	must(t, err)
+	r := testkit.Value(CheckMember(t.Context(), options(dir), Options{}))(t)
 	if !r.Sound() || len(r.Findings) > 0 || r.Applied != 101 || r.Last != 151 || r.Revision != 55+10+99 || r.Compacted != 65 {
 		t.Errorf("%+v", r)
 	}
@@ -146,7 +143,7 @@ func kindsOfDamage() []kindOfDamage {
 // Whatever happens to the files, every verb answers with a result or an error;
 // and what the check calls sound is what a member starts from.
 func TestDamageIsDiagnosed(t *testing.T) {
-	rng := rand.New(rand.NewPCG(testseed.New(t, testseed.Variable), 1))
+	rng := rand.New(rand.NewPCG(testkit.Seed(t), 1))
 	whole := filesOf(t, lived(t))
 	var names []string
 	for name := range whole {
@@ -191,9 +188,8 @@ func TestDamageIsDiagnosed(t *testing.T) {
 func highWater(t testing.TB, content []byte) int64 {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "db")
-	must(t, os.WriteFile(path, content, 0o600))
-	s, err := StatusOf(path, Options{})
-	must(t, err)
+	testkit.Must(t, os.WriteFile(path, content, 0o600))
+	s := testkit.Value(StatusOf(path, Options{}))(t)
 	return s.TotalSize
 }
 
@@ -215,9 +211,9 @@ func examine(t *testing.T, dir, name string) (sound bool) {
 	}
 	if r, err := CheckFile(t.Context(), db, Options{}); err == nil && r.Sound() {
 		_, err := StatusOf(db, Options{})
-		must(t, err)
+		testkit.Must(t, err)
 		_, err = HashKVOf(db, 0, Options{})
-		must(t, err)
+		testkit.Must(t, err)
 	} else {
 		_, _ = StatusOf(db, Options{})
 		_, _ = HashKVOf(db, 0, Options{})
@@ -254,7 +250,7 @@ func starts(t *testing.T, dir string) {
 		t.Errorf("a member does not start from it: %v", err)
 		return
 	}
-	must(t, m.Close())
+	testkit.Must(t, m.Close())
 }
 
 // patch writes over content what the patches say, five bytes each: where, and
@@ -270,13 +266,13 @@ func patch(content, patches []byte, cut uint32) []byte {
 // FuzzDatabase has all that reads a database read damaged ones.
 func FuzzDatabase(f *testing.F) {
 	content, err := os.ReadFile(sample(f, "etcd-3.7.3.db"))
-	must(f, err)
+	testkit.Must(f, err)
 	f.Add([]byte{}, uint32(0))
 	f.Add([]byte{1, 2, 3, 4, 5}, uint32(0))
 	f.Add([]byte{0, 16, 0, 0, 5, 8, 48, 0, 0, 7}, uint32(4096))
 	f.Fuzz(func(t *testing.T, patches []byte, cut uint32) {
 		path := filepath.Join(t.TempDir(), "db")
-		must(t, os.WriteFile(path, patch(content, patches, cut), 0o600))
+		testkit.Must(t, os.WriteFile(path, patch(content, patches, cut), 0o600))
 		r, err := CheckFile(t.Context(), path, Options{Timeout: time.Second})
 		if err != nil || !r.Sound() {
 			return
@@ -293,17 +289,17 @@ func FuzzDatabase(f *testing.F) {
 // FuzzLog has all that reads a log read damaged ones.
 func FuzzLog(f *testing.F) {
 	packed, err := os.ReadFile(filepath.Join("..", "wal", "testdata", "etcd-3.7.3", "snapshots", "0000000000000000-0000000000000000.wal.gz"))
-	must(f, err)
+	testkit.Must(f, err)
 	in, err := gzip.NewReader(bytes.NewReader(packed))
-	must(f, err)
+	testkit.Must(f, err)
 	content, err := io.ReadAll(in)
-	must(f, err)
+	testkit.Must(f, err)
 	content = bytes.TrimRight(content, "\x00")
 	f.Add([]byte{}, uint32(0))
 	f.Add([]byte{0, 1, 0, 0, 9}, uint32(100))
 	f.Fuzz(func(t *testing.T, patches []byte, cut uint32) {
 		dir := t.TempDir()
-		must(t, os.WriteFile(filepath.Join(dir, "0000000000000000-0000000000000000.wal"), patch(content, patches, cut), 0o600))
+		testkit.Must(t, os.WriteFile(filepath.Join(dir, "0000000000000000-0000000000000000.wal"), patch(content, patches, cut), 0o600))
 		d := Dump{Dir: dir, All: true}
 		_ = d.Run(func(l Line) error {
 			if l.Kind == "" {
@@ -312,6 +308,6 @@ func FuzzLog(f *testing.F) {
 			return nil
 		})
 		c := &checker{Report: Report{Log: dir}, options: &Options{}}
-		must(t, c.log())
+		testkit.Must(t, c.log())
 	})
 }

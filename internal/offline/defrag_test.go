@@ -5,6 +5,8 @@ import (
 	"path/filepath"
 	"syscall"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 // Root defragments, and the member runs as another user.
@@ -15,11 +17,10 @@ func TestADefragmentedDatabaseBelongsToWhomItBelonged(t *testing.T) {
 	dir := lived(t)
 	at := options(dir)
 	path := at.Paths().Database
-	must(t, os.Chown(path, 12345, 12346))
+	testkit.Must(t, os.Chown(path, 12345, 12346))
 	_, err := Defrag(t.Context(), at, Options{})
-	must(t, err)
-	info, err := os.Stat(path)
-	must(t, err)
+	testkit.Must(t, err)
+	info := testkit.Value(os.Stat(path))(t)
 	if s := info.Sys().(*syscall.Stat_t); s.Uid != 12345 || s.Gid != 12346 {
 		t.Errorf("%s belongs to %d:%d", filepath.Base(path), s.Uid, s.Gid)
 	}

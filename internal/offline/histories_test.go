@@ -11,37 +11,34 @@ import (
 
 	"kvd/internal/bootstrap"
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 )
 
 func restore(t *testing.T, o bootstrap.Options, bump uint64) {
 	t.Helper()
 	r := Restore{Snapshot: snapshot(t), Member: o, Bump: bump}
 	_, err := r.Run(t.Context(), Options{})
-	must(t, err)
+	testkit.Must(t, err)
 }
 
 // lead gives a member's log the first entry of a leader; with flushed the database has it, too.
 func lead(t *testing.T, o bootstrap.Options, flushed bool) {
 	t.Helper()
-	m, err := bootstrap.Open(t.Context(), o)
-	must(t, err)
-	last, err := m.Log.LastIndex()
-	must(t, err)
+	m := testkit.Value(bootstrap.Open(t.Context(), o))(t)
+	last := testkit.Value(m.Log.LastIndex())(t)
 	index, term := last+1, uint64(2)
-	must(t, m.Log.Append(&raftpb.HardState{Term: &term, Vote: new(uint64), Commit: &index}, []*raftpb.Entry{{Index: &index, Term: &term}}, true))
+	testkit.Must(t, m.Log.Append(&raftpb.HardState{Term: &term, Vote: new(uint64), Commit: &index}, []*raftpb.Entry{{Index: &index, Term: &term}}, true))
 	if flushed {
-		must(t, m.Store.Commit(store.Stamp{Index: index, Term: term}))
+		testkit.Must(t, m.Store.Commit(store.Stamp{Index: index, Term: term}))
 	}
-	must(t, m.Close())
+	testkit.Must(t, m.Close())
 }
 
 func opens(t *testing.T, o bootstrap.Options) {
 	t.Helper()
-	m, err := bootstrap.Open(t.Context(), o)
-	must(t, err)
-	must(t, m.Close())
-	report, err := CheckMember(t.Context(), o, Options{})
-	must(t, err)
+	m := testkit.Value(bootstrap.Open(t.Context(), o))(t)
+	testkit.Must(t, m.Close())
+	report := testkit.Value(CheckMember(t.Context(), o, Options{}))(t)
 	if !report.Sound() {
 		t.Errorf("%+v", report.Findings)
 	}
@@ -62,8 +59,7 @@ func mismatched(t *testing.T, o bootstrap.Options, parts ...string) {
 			}
 		}
 	}
-	report, err := CheckMember(t.Context(), o, Options{})
-	must(t, err)
+	report := testkit.Value(CheckMember(t.Context(), o, Options{}))(t)
 	if report.Sound() {
 		t.Error("the check calls it sound")
 	}
@@ -79,12 +75,12 @@ func TestARestoredDatabaseIsRefusedBesideAnOldLog(t *testing.T) {
 			service.WALDir = filepath.Join(t.TempDir(), "disk")
 			begin(t, service)
 			lead(t, service, true)
-			must(t, os.RemoveAll(service.DataDir))
+			testkit.Must(t, os.RemoveAll(service.DataDir))
 			restore(t, options(service.DataDir), 10)
 			below := filepath.Join(service.DataDir, "member", "wal")
 			mismatched(t, service, "two histories", "it would undo the restore", "there is another log in "+below)
 
-			must(t, errors.Join(os.RemoveAll(service.WALDir), os.Rename(below, service.WALDir))) // as it says
+			testkit.Must(t, errors.Join(os.RemoveAll(service.WALDir), os.Rename(below, service.WALDir))) // as it says
 			opens(t, service)
 		})
 	}
@@ -94,7 +90,7 @@ func TestARestoredMemberThatHasRunIsRefusedBesideAnOldLog(t *testing.T) {
 	service := options(filepath.Join(t.TempDir(), "data"))
 	service.WALDir = filepath.Join(t.TempDir(), "disk")
 	lead(t, service, true)
-	must(t, os.RemoveAll(service.DataDir))
+	testkit.Must(t, os.RemoveAll(service.DataDir))
 	restore(t, options(service.DataDir), 10)
 	lead(t, options(service.DataDir), true) // tried out by hand, without wal-dir
 	mismatched(t, service, "the log is of a cluster that was founded empty")
@@ -105,7 +101,7 @@ func TestADatabaseOfAnotherHistoryIsRefused(t *testing.T) {
 	restore(t, there, 10)
 	lead(t, there, true)
 	lead(t, here, true)
-	must(t, os.Rename(there.Paths().Database, here.Paths().Database))
+	testkit.Must(t, os.Rename(there.Paths().Database, here.Paths().Database))
 	mismatched(t, here, "began with revision 1 at entry 1", "revision 65 at entry 2")
 }
 
@@ -113,11 +109,11 @@ func TestARestoredMemberGoesOnAfterACrashBeforeItsFirstFlush(t *testing.T) {
 	o := options(filepath.Join(t.TempDir(), "data"))
 	restore(t, o, 10)
 	o.WALDir = filepath.Join(t.TempDir(), "disk") // copied there, so that there are two logs
-	must(t, os.CopyFS(o.WALDir, os.DirFS(filepath.Join(o.DataDir, "member", "wal"))))
+	testkit.Must(t, os.CopyFS(o.WALDir, os.DirFS(filepath.Join(o.DataDir, "member", "wal"))))
 	lead(t, o, false)
 	opens(t, o)
 	lead(t, o, true)
-	must(t, os.RemoveAll(o.Paths().Own)) // as the data of etcd and of earlier versions
+	testkit.Must(t, os.RemoveAll(o.Paths().Own)) // as the data of etcd and of earlier versions
 	opens(t, o)
 }
 
@@ -126,13 +122,11 @@ func TestTheLogIsRestoredOntoADiskOfItsOwn(t *testing.T) {
 	o := options(filepath.Join(t.TempDir(), "data"))
 	o.WALDir = filepath.Join(t.TempDir(), "disk")
 	for _, name := range []string{"lost+found", "disk.bad-old", "wal.restoring"} { // the last of a restore that died
-		must(t, os.MkdirAll(filepath.Join(o.WALDir, name), 0o700))
+		testkit.Must(t, os.MkdirAll(filepath.Join(o.WALDir, name), 0o700))
 	}
-	before, err := os.Stat(o.WALDir)
-	must(t, err)
+	before := testkit.Value(os.Stat(o.WALDir))(t)
 	restore(t, o, 10)
-	after, err := os.Stat(o.WALDir)
-	must(t, err)
+	after := testkit.Value(os.Stat(o.WALDir))(t)
 	if left, _ := os.ReadDir(o.WALDir); !os.SameFile(before, after) || len(left) != 3 {
 		t.Errorf("the directory was replaced, or holds %v", left)
 	}
@@ -146,15 +140,14 @@ func TestAnOldDataDirectoryIsRefusedBesideTheLogOfARestore(t *testing.T) {
 	aside := filepath.Join(t.TempDir(), "aside")
 	restore(t, service, 10)
 	lead(t, service, true)
-	must(t, os.Rename(service.DataDir, aside))
-	segments, err := filepath.Glob(filepath.Join(service.WALDir, "*.wal"))
-	must(t, err)
+	testkit.Must(t, os.Rename(service.DataDir, aside))
+	segments := testkit.Value(filepath.Glob(filepath.Join(service.WALDir, "*.wal")))(t)
 	for _, segment := range segments { // and what else is there stays
-		must(t, os.Remove(segment))
+		testkit.Must(t, os.Remove(segment))
 	}
 	restore(t, service, 1000)
 	lead(t, service, true)
 	opens(t, service)
-	must(t, errors.Join(os.RemoveAll(service.DataDir), os.Rename(aside, service.DataDir)))
+	testkit.Must(t, errors.Join(os.RemoveAll(service.DataDir), os.Rename(aside, service.DataDir)))
 	mismatched(t, service, "the log began with revision 1055 at entry 1")
 }

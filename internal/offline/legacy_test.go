@@ -8,19 +8,19 @@ import (
 
 	"kvd/internal/bootstrap"
 	"kvd/internal/member"
+	"kvd/internal/testkit"
 )
 
 // beganAs35 is a member whose log holds the two requests of the v2 API.
 func beganAs35(t *testing.T) bootstrap.Options {
 	t.Helper()
 	dir := filepath.Join(t.TempDir(), "data")
-	must(t, os.CopyFS(dir, os.DirFS(filepath.Join("testdata", "etcd-3.5"))))
+	testkit.Must(t, os.CopyFS(dir, os.DirFS(filepath.Join("testdata", "etcd-3.5"))))
 	return options(dir)
 }
 
 func TestAMemberThatBeganAs35IsSound(t *testing.T) {
-	r, err := CheckMember(t.Context(), beganAs35(t), Options{})
-	must(t, err)
+	r := testkit.Value(CheckMember(t.Context(), beganAs35(t), Options{}))(t)
 	if !r.Sound() || r.Last != 6 {
 		t.Errorf("%+v", r)
 	}
@@ -37,7 +37,7 @@ func TestRequestsOfTheV2APIAreShownAsWhatTheyAre(t *testing.T) {
 	at := beganAs35(t)
 	d := Dump{Dir: at.Paths().Log, Types: []string{"v2"}}
 	var got []string
-	must(t, d.Run(func(l Line) error {
+	testkit.Must(t, d.Run(func(l Line) error {
 		if l.Fault != "" || l.Type != "norm" {
 			t.Errorf("%+v", l)
 		}

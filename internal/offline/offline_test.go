@@ -7,13 +7,13 @@ import (
 	"time"
 
 	"kvd/internal/bootstrap"
+	"kvd/internal/testkit"
 )
 
 // Whoever waits for a member to stop, for as long as it takes, can be told to end.
 func TestAWaitWithoutEndEndsWithItsContext(t *testing.T) {
 	dir := lived(t)
-	m, err := bootstrap.Open(t.Context(), options(dir))
-	must(t, err)
+	m := testkit.Value(bootstrap.Open(t.Context(), options(dir)))(t)
 	defer m.Close()
 	for name, work := range map[string]func(context.Context) error{
 		"check":  func(ctx context.Context) error { _, err := CheckMember(ctx, options(dir), Options{}); return err },

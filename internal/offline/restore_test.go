@@ -14,20 +14,20 @@ import (
 	"kvd/internal/bootstrap"
 	"kvd/internal/datadir"
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 )
 
 func TestRestoreClearsWhatOneThatDiedHasLeft(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "data")
 	left := filepath.Join(dir, "member.restoring", "snap")
-	must(t, os.MkdirAll(left, 0o700))
-	must(t, os.WriteFile(filepath.Join(left, "db"), []byte("half"), 0o600))
+	testkit.Must(t, os.MkdirAll(left, 0o700))
+	testkit.Must(t, os.WriteFile(filepath.Join(left, "db"), []byte("half"), 0o600))
 	beside := []string{"member.bad-1", "tls", "authority", "instance/member"} // set aside by a rejoin, certificates, another member
 	for _, name := range beside {
-		must(t, os.MkdirAll(filepath.Join(dir, name), 0o700))
+		testkit.Must(t, os.MkdirAll(filepath.Join(dir, name), 0o700))
 	}
 	r := Restore{Snapshot: snapshot(t), Member: options(dir)}
-	made, err := r.Run(t.Context(), Options{})
-	must(t, err)
+	made := testkit.Value(r.Run(t.Context(), Options{}))(t)
 	if made.From != 55 || made.Revision != 55 || made.Alarms != 1 {
 		t.Errorf("%+v", made)
 	}
@@ -45,8 +45,7 @@ func TestARestoredClusterIsNotTheOldOne(t *testing.T) {
 		o := options(filepath.Join(t.TempDir(), "data"))
 		o.Name, o.Cluster, o.Advertised = as.Name, seeds, as.PeerURLs
 		r := Restore{Snapshot: file, Member: o, Unverified: true}
-		made, err := r.Run(t.Context(), Options{})
-		must(t, err)
+		made := testkit.Value(r.Run(t.Context(), Options{}))(t)
 		return made, o.Paths().Database
 	}
 	old, database := restore(snapshot(t), seeds[0])
@@ -62,12 +61,12 @@ func TestARestoreLooksAtItsPlaceFirst(t *testing.T) {
 	dir := t.TempDir()
 	r := Restore{Snapshot: "none", Member: options(dir)}
 	for _, name := range []string{"tls", "authority"} {
-		must(t, os.Mkdir(filepath.Join(dir, name), 0o700))
+		testkit.Must(t, os.Mkdir(filepath.Join(dir, name), 0o700))
 	}
 	if _, err := r.Run(t.Context(), Options{}); !errors.Is(err, os.ErrNotExist) {
 		t.Errorf("with room for a member: %v", err)
 	}
-	must(t, os.Mkdir(filepath.Join(dir, "member"), 0o700))
+	testkit.Must(t, os.Mkdir(filepath.Join(dir, "member"), 0o700))
 	if _, err := r.Run(t.Context(), Options{}); !errors.Is(err, bootstrap.ErrOccupied) {
 		t.Errorf("with a member there: %v", err)
 	}
@@ -76,11 +75,10 @@ func TestARestoreLooksAtItsPlaceFirst(t *testing.T) {
 func TestRestoreKeepsAnotherOneOut(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "data")
 	building := filepath.Join(dir, "member.restoring")
-	must(t, os.MkdirAll(building, 0o700))
-	other, err := os.Open(building)
-	must(t, err)
+	testkit.Must(t, os.MkdirAll(building, 0o700))
+	other := testkit.Value(os.Open(building))(t)
 	defer other.Close()
-	must(t, unix.Flock(int(other.Fd()), unix.LOCK_EX))
+	testkit.Must(t, unix.Flock(int(other.Fd()), unix.LOCK_EX))
 	r := Restore{Snapshot: snapshot(t), Member: options(dir)}
 	if _, err := r.Run(t.Context(), Options{}); !errors.Is(err, datadir.ErrHeld) {
 		t.Errorf("error %v", err)
@@ -104,7 +102,7 @@ func TestRestoreThatIsCutShortLeavesNothing(t *testing.T) {
 	if left, _ := os.ReadDir(parent); len(left) > 0 {
 		t.Errorf("left: %v", left)
 	}
-	must(t, os.Mkdir(dir, 0o700)) // as systemd makes it
+	testkit.Must(t, os.Mkdir(dir, 0o700)) // as systemd makes it
 	r.Member.Name = "nobody"
 	if _, err := r.Run(t.Context(), Options{}); !errors.Is(err, bootstrap.ErrCluster) {
 		t.Errorf("error %v", err)
@@ -124,17 +122,16 @@ func TestRestoredFilesBelongToTheOwnerOfTheDirectory(t *testing.T) {
 		t.Skip("only root can give files away")
 	}
 	dir := filepath.Join(t.TempDir(), "data")
-	must(t, os.Mkdir(dir, 0o700))
-	must(t, os.Chown(dir, 12345, 12346))
+	testkit.Must(t, os.Mkdir(dir, 0o700))
+	testkit.Must(t, os.Chown(dir, 12345, 12346))
 	r := Restore{Snapshot: snapshot(t), Member: options(dir)}
 	_, err := r.Run(t.Context(), Options{})
-	must(t, err)
-	must(t, filepath.WalkDir(dir, func(path string, d os.DirEntry, err error) error {
+	testkit.Must(t, err)
+	testkit.Must(t, filepath.WalkDir(dir, func(path string, d os.DirEntry, err error) error {
 		if err != nil {
 			return err
 		}
-		info, err := d.Info()
-		must(t, err)
+		info := testkit.Value(d.Info())(t)
 		if s := info.Sys().(*syscall.Stat_t); s.Uid != 12345 || s.Gid != 12346 {
 			t.Errorf("%s belongs to %d:%d", path, s.Uid, s.Gid)
 		}
@@ -144,18 +141,16 @@ func TestRestoredFilesBelongToTheOwnerOfTheDirectory(t *testing.T) {
 
 func TestADatabaseOfSomebodyElseIsNotRestored(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "other.db")
-	from, err := store.Open(sample(t, "etcd-3.7.3.db"), store.Options{InitialMmapBytes: 1 << 20})
-	must(t, err)
+	from := testkit.Value(store.Open(sample(t, "etcd-3.7.3.db"), store.Options{InitialMmapBytes: 1 << 20}))(t)
 	later := &store.Batch{}
 	later.Put(store.Meta, []byte("storageVersion"), []byte("9.9.0"))
-	must(t, from.CopyInto(t.Context(), path, store.CopyOptions{Rows: later}))
-	must(t, from.Close())
+	testkit.Must(t, from.CopyInto(t.Context(), path, store.CopyOptions{Rows: later}))
+	testkit.Must(t, from.Close())
 	r := Restore{Snapshot: path, Member: options(filepath.Join(t.TempDir(), "data")), Unverified: true}
 	if _, err := r.Run(t.Context(), Options{}); !errors.Is(err, bootstrap.ErrVersion) {
 		t.Errorf("a layout of version 9.9: %v", err)
 	}
-	report, err := CheckFile(t.Context(), path, Options{})
-	must(t, err)
+	report := testkit.Value(CheckFile(t.Context(), path, Options{}))(t)
 	if report.Sound() {
 		t.Errorf("a layout of version 9.9 is sound: %+v", report)
 	}
@@ -168,7 +163,7 @@ func TestRestoreWhoseLogFindsNoPlaceLeavesNothing(t *testing.T) {
 	dir := filepath.Join(parent, "data")
 	r := Restore{Snapshot: snapshot(t), Member: options(dir)}
 	r.Member.WALDir = filepath.Join(parent, "log")
-	must(t, os.Symlink("nowhere", r.Member.WALDir))
+	testkit.Must(t, os.Symlink("nowhere", r.Member.WALDir))
 	if _, err := r.Run(t.Context(), Options{}); !errors.Is(err, syscall.ENOTDIR) {
 		t.Errorf("error %v", err)
 	}
@@ -183,17 +178,16 @@ func TestARestoreThatWasCutShortSaysHowToTakeIt(t *testing.T) {
 	r := Restore{Snapshot: snapshot(t), Member: options(filepath.Join(t.TempDir(), "data"))}
 	r.Member.WALDir = filepath.Join(t.TempDir(), "log")
 	_, err := r.Run(t.Context(), Options{})
-	must(t, err)
+	testkit.Must(t, err)
 	built := r.Member.WALDir + ".restoring"
-	must(t, os.Rename(r.Member.WALDir, built))
+	testkit.Must(t, os.Rename(r.Member.WALDir, built))
 	_, err = bootstrap.Open(t.Context(), r.Member)
 	if !errors.Is(err, bootstrap.ErrInconsistent) || !strings.Contains(err.Error(), "renaming "+built+" to "+r.Member.WALDir) {
 		t.Fatalf("error %v", err)
 	}
-	must(t, os.Rename(built, r.Member.WALDir))
-	m, err := bootstrap.Open(t.Context(), r.Member)
-	must(t, err)
-	must(t, m.Close())
+	testkit.Must(t, os.Rename(built, r.Member.WALDir))
+	m := testkit.Value(bootstrap.Open(t.Context(), r.Member))(t)
+	testkit.Must(t, m.Close())
 }
 
 func TestDirectoriesMadeForARestoreBelongToTheOwnerOfWhatTheyAreIn(t *testing.T) {
@@ -201,18 +195,17 @@ func TestDirectoriesMadeForARestoreBelongToTheOwnerOfWhatTheyAreIn(t *testing.T)
 		t.Skip("only root can give files away")
 	}
 	home := filepath.Join(t.TempDir(), "home")
-	must(t, os.Mkdir(home, 0o700))
-	must(t, os.Chown(home, 12345, 12346))
+	testkit.Must(t, os.Mkdir(home, 0o700))
+	testkit.Must(t, os.Chown(home, 12345, 12346))
 	r := Restore{Snapshot: snapshot(t), Member: options(filepath.Join(home, "a", "b"))}
 	r.Member.WALDir = filepath.Join(home, "c", "d")
 	_, err := r.Run(t.Context(), Options{})
-	must(t, err)
-	must(t, filepath.WalkDir(home, func(path string, d os.DirEntry, err error) error {
+	testkit.Must(t, err)
+	testkit.Must(t, filepath.WalkDir(home, func(path string, d os.DirEntry, err error) error {
 		if err != nil {
 			return err
 		}
-		info, err := d.Info()
-		must(t, err)
+		info := testkit.Value(d.Info())(t)
 		if s := info.Sys().(*syscall.Stat_t); s.Uid != 12345 || s.Gid != 12346 {
 			t.Errorf("%s belongs to %d:%d", path, s.Uid, s.Gid)
 		}
@@ -229,10 +222,10 @@ func TestARestoreTouchesNothingBehindALinkOfTheService(t *testing.T) {
 	const service = 12345
 	top := t.TempDir()
 	data, precious := filepath.Join(top, "data"), filepath.Join(top, "precious")
-	must(t, errors.Join(os.Mkdir(data, 0o700), os.Chown(data, service, service), os.Mkdir(precious, 0o755), os.Chmod(precious, 0o755))) // whatever the umask is
+	testkit.Must(t, errors.Join(os.Mkdir(data, 0o700), os.Chown(data, service, service), os.Mkdir(precious, 0o755), os.Chmod(precious, 0o755))) // whatever the umask is
 	leave := func(path string) {
 		t.Helper()
-		must(t, errors.Join(os.Symlink(precious, path), os.Lchown(path, service, service)))
+		testkit.Must(t, errors.Join(os.Symlink(precious, path), os.Lchown(path, service, service)))
 	}
 	r := Restore{Snapshot: snapshot(t), Member: options(data)}
 	refused := func(path string) {
@@ -241,8 +234,7 @@ func TestARestoreTouchesNothingBehindALinkOfTheService(t *testing.T) {
 		if err == nil || !strings.Contains(err.Error(), path) || !strings.Contains(err.Error(), "a link") || !strings.Contains(err.Error(), "remove") {
 			t.Errorf("error %v", err)
 		}
-		info, err := os.Stat(precious)
-		must(t, err)
+		info := testkit.Value(os.Stat(precious))(t)
 		if s := info.Sys().(*syscall.Stat_t); s.Uid != 0 || info.Mode().Perm() != 0o755 {
 			t.Errorf("the directory elsewhere belongs to %d now, mode %v", s.Uid, info.Mode())
 		}
@@ -250,9 +242,9 @@ func TestARestoreTouchesNothingBehindALinkOfTheService(t *testing.T) {
 	r.Member.WALDir = filepath.Join(data, "log") // precious is empty, so there is room for one
 	leave(r.Member.WALDir)
 	refused(r.Member.WALDir)
-	must(t, os.Remove(r.Member.WALDir))
+	testkit.Must(t, os.Remove(r.Member.WALDir))
 
-	must(t, os.WriteFile(filepath.Join(precious, "file"), []byte("precious"), 0o600))
+	testkit.Must(t, os.WriteFile(filepath.Join(precious, "file"), []byte("precious"), 0o600))
 	building := filepath.Join(data, "member.restoring")
 	r.Member.WALDir = ""
 	leave(building)
@@ -260,7 +252,7 @@ func TestARestoreTouchesNothingBehindALinkOfTheService(t *testing.T) {
 	if text, err := os.ReadFile(filepath.Join(precious, "file")); err != nil || string(text) != "precious" {
 		t.Errorf("the file elsewhere holds %q, %v", text, err)
 	}
-	must(t, os.Remove(building))
+	testkit.Must(t, os.Remove(building))
 
 	r.Member.WALDir = filepath.Join(top, "log")
 	leave(r.Member.WALDir + ".restoring")

@@ -4,13 +4,13 @@ import (
 	"os"
 	"reflect"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 func TestWhatAShellWouldExpandIsFound(t *testing.T) {
 	t.Chdir(t.TempDir())
-	if err := os.Mkdir("$OLD", 0o700); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, os.Mkdir("$OLD", 0o700))
 	getenv := func(name string) string { return map[string]string{"HOME": "/home/ann"}[name] }
 	for path, want := range map[string]*Unexpanded{
 		"~":           {Prefix: "~", Meant: "/home/ann"},

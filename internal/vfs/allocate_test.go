@@ -8,6 +8,8 @@ import (
 	"testing"
 
 	"golang.org/x/sys/unix"
+
+	"kvd/internal/testkit"
 )
 
 // TestFailedAllocateFreesSpace fills an ext4 file system. Ext4 keeps the space that a failed
@@ -15,9 +17,7 @@ import (
 func TestFailedAllocateFreesSpace(t *testing.T) {
 	dir := t.TempDir()
 	image, disk := filepath.Join(dir, "image"), filepath.Join(dir, "disk")
-	if err := errors.Join(os.WriteFile(image, nil, 0o600), os.Truncate(image, 16<<20), os.Mkdir(disk, 0o700)); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, errors.Join(os.WriteFile(image, nil, 0o600), os.Truncate(image, 16<<20), os.Mkdir(disk, 0o700)))
 	for _, command := range [][]string{{"mkfs.ext4", "-q", "-F", image}, {"mount", "-o", "loop", image, disk}} {
 		if out, err := exec.CommandContext(t.Context(), command[0], command[1:]...).CombinedOutput(); err != nil {
 			t.Skipf("no disk to fill: %v: %v: %s", command, err, out)
@@ -28,10 +28,7 @@ func TestFailedAllocateFreesSpace(t *testing.T) {
 			t.Error(err)
 		}
 	}()
-	f, err := OS{}.Open(filepath.Join(disk, "f"), os.O_RDWR|os.O_CREATE, 0o600)
-	if err != nil {
-		t.Fatal(err)
-	}
+	f := testkit.Value(OS{}.Open(filepath.Join(disk, "f"), os.O_RDWR|os.O_CREATE, 0o600))(t)
 	defer f.Close()
 	if _, err := f.WriteAt([]byte("kept"), 0); err != nil {
 		t.Fatal(err)

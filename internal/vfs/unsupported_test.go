@@ -8,14 +8,14 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"kvd/internal/hardened"
+	"kvd/internal/testkit"
 	"kvd/internal/vfs"
 )
 
 // withoutDescriptionLocks makes the kernel behave like Linux before 3.15.
-func withoutDescriptionLocks() (rules []hardened.Rule) {
+func withoutDescriptionLocks() (rules []testkit.SyscallRule) {
 	for _, command := range []uint32{unix.F_OFD_GETLK, unix.F_OFD_SETLK, unix.F_OFD_SETLKW} {
-		rules = append(rules, hardened.Rule{Call: unix.SYS_FCNTL, Only: &hardened.Argument{Place: 1, Value: command}, Error: unix.EINVAL})
+		rules = append(rules, testkit.SyscallRule{Call: unix.SYS_FCNTL, Only: &testkit.SyscallArgument{Place: 1, Value: command}, Error: unix.EINVAL})
 	}
 	return rules
 }
@@ -24,37 +24,22 @@ func withoutDescriptionLocks() (rules []hardened.Rule) {
 // both must use flock(2).
 func TestLockWithoutDescriptionLocks(t *testing.T) {
 	name := filepath.Join(t.TempDir(), "log")
-	hardened.Do(t, func() {
-		first, err := vfs.OS{}.Open(name, os.O_RDWR|os.O_CREATE, 0o600)
-		if err != nil {
-			t.Fatal(err)
-		}
-		if err := first.Lock(); err != nil {
-			t.Fatal(err)
-		}
-		second, err := vfs.OS{}.Open(name, os.O_RDWR, 0)
-		if err != nil {
-			t.Fatal(err)
-		}
+	testkit.FailSyscalls(t, func() {
+		first := testkit.Value(vfs.OS{}.Open(name, os.O_RDWR|os.O_CREATE, 0o600))(t)
+		testkit.Must(t, first.Lock())
+		second := testkit.Value(vfs.OS{}.Open(name, os.O_RDWR, 0))(t)
 		defer second.Close()
 		if err := second.Lock(); !errors.Is(err, vfs.ErrLocked) {
 			t.Errorf("a second lock: %v", err)
 		}
-		etcd, err := os.OpenFile(name, os.O_RDWR, 0)
-		if err != nil {
-			t.Fatal(err)
-		}
+		etcd := testkit.Value(os.OpenFile(name, os.O_RDWR, 0))(t)
 		defer etcd.Close()
 		take := func() error { return unix.Flock(int(etcd.Fd()), unix.LOCK_EX|unix.LOCK_NB) }
 		if err := take(); !errors.Is(err, unix.EWOULDBLOCK) {
 			t.Errorf("etcd's lock beside ours: %v", err)
 		}
-		if err := first.Close(); err != nil {
-			t.Fatal(err)
-		}
-		if err := take(); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, first.Close())
+		testkit.Must(t, take())
 		if err := second.Lock(); !errors.Is(err, vfs.ErrLocked) {
 			t.Errorf("our lock beside etcd's: %v", err)
 		}
@@ -65,19 +50,14 @@ func TestAllocateWithoutFallocate(t *testing.T) {
 	for _, why := range []unix.Errno{unix.EINTR, unix.ENOSYS, unix.EPERM, unix.EOPNOTSUPP} {
 		t.Run(why.Error(), func(t *testing.T) {
 			name := filepath.Join(t.TempDir(), "log")
-			hardened.Do(t, func() {
-				f, err := vfs.OS{}.Open(name, os.O_RDWR|os.O_CREATE, 0o600)
-				if err != nil {
-					t.Fatal(err)
-				}
+			testkit.FailSyscalls(t, func() {
+				f := testkit.Value(vfs.OS{}.Open(name, os.O_RDWR|os.O_CREATE, 0o600))(t)
 				defer f.Close()
-				if err := f.Allocate(1000); err != nil {
-					t.Fatal(err)
-				}
+				testkit.Must(t, f.Allocate(1000))
 				if size, err := f.Size(); size != 1000 || err != nil {
 					t.Errorf("%d bytes, %v", size, err)
 				}
-			}, hardened.Rule{Call: unix.SYS_FALLOCATE, Error: why})
+			}, testkit.SyscallRule{Call: unix.SYS_FALLOCATE, Error: why})
 		})
 	}
 }

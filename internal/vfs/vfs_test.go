@@ -10,15 +10,14 @@ import (
 	"syscall"
 	"testing"
 
+	"kvd/internal/testkit"
 	"kvd/internal/vfs"
 )
 
 // TestConformance checks that both file systems behave alike.
 func TestConformance(t *testing.T) {
 	mem := vfs.NewMem()
-	if err := mem.Mkdir("/tmp", 0o700); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, mem.Mkdir("/tmp", 0o700))
 	for name, c := range map[string]struct {
 		fs  vfs.FS
 		dir string
@@ -109,9 +108,7 @@ func TestCrashLosesUnsyncedWrites(t *testing.T) {
 	m := vfs.NewMem()
 	do := func(errs ...error) {
 		t.Helper()
-		if err := errors.Join(errs...); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, errors.Join(errs...))
 	}
 	f, err := m.Open("/f", os.O_CREATE, 0)
 	do(err, m.SyncDir("/"), f.Allocate(2048), f.Sync())
@@ -164,10 +161,7 @@ func TestCrashLosesUnsyncedWrites(t *testing.T) {
 
 func TestFaultPreventsChange(t *testing.T) {
 	m := vfs.NewMem()
-	f, err := m.Open("/f", os.O_CREATE, 0)
-	if err != nil {
-		t.Fatal(err)
-	}
+	f := testkit.Value(m.Open("/f", os.O_CREATE, 0))(t)
 	m.Fault = func(_ int, op *vfs.Op) error {
 		op.Partial = 2
 		return syscall.ENOSPC
