@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
@@ -104,11 +105,7 @@ func reportText(r *offline.Report) string {
 		}
 	}
 	if r.Size > 0 {
-		version := r.Version
-		if version == "" {
-			version = "3.5 or older"
-		}
-		line("database: %s, %s, layout of %s, at entry %d", r.Database, humanize.Bytes(uint64(r.Size)), version, r.Applied)
+		line("database: %s, %s, layout of %s, at entry %d", r.Database, humanize.Bytes(uint64(r.Size)), cmp.Or(r.Version, "3.5 or older"), r.Applied)
 	}
 	if r.Revision > 0 {
 		line("keys:     %d in %d rows, revision %d, %s; %s, %s", r.Keys, r.Rows, r.Revision, compactedText(r.Compacted), plural(r.Leases, "lease"), plural(r.Members, "member"))

@@ -56,7 +56,7 @@ func runReset(ctx context.Context, t *tool, o *clusterOptions) error {
 }
 
 // knownMembers returns the members as the one on this host knows them, whether it runs or not; none if that
-// cannot be told.
+// is unknown.
 func (s setup) knownMembers(ctx context.Context) (all []member.Member) {
 	if s.member.runs() {
 		list, _ := s.member.knownMembers(ctx) // none, then

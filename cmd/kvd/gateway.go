@@ -4,12 +4,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"kvd"
 	"log/slog"
+	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
 
-	"kvd"
 	"kvd/internal/daemon"
 	"kvd/internal/logging"
 	"kvd/internal/relay"
@@ -58,7 +59,7 @@ that DNS tells, a member has to show a certificate before anybody is sent there.
 // endpoint.
 const extendBy = time.Minute
 
-// runGateway runs until it is told to stop.
+// runGateway runs until a signal stops it.
 func runGateway(t *tool, o relay.Options) error {
 	log, err := logging.New(logging.Options{Level: slog.LevelInfo, Format: "auto", Outputs: []string{"default"}})
 	if err != nil {
@@ -67,10 +68,10 @@ func runGateway(t *tool, o relay.Options) error {
 	defer log.Close() //nolint:errcheck // there is nowhere left to say so
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
-	n := &notices{to: sd.NewNotifier(), log: log.Logger}
+	n := &gatewayNotifier{to: sd.NewNotifier(), log: log.Logger}
 	version, commit := kvd.Release(version, commit)
 	log.Info("starting kvd gateway", "version", version, "commit", commit, "listen-addr", o.Listen)
-	r, err := relay.New(ctx, o, relay.Dependencies{Log: log.Logger, Status: n.told})
+	r, err := relay.New(ctx, o, relay.Dependencies{Log: log.Logger, Status: n.setStatus})
 	if err != nil {
 		return err
 	}
@@ -80,50 +81,50 @@ func runGateway(t *tool, o relay.Options) error {
 	})
 	defer s.release()
 	watched, ended := context.WithCancel(ctx)
-	alive := make(chan struct{})
-	go func() { defer close(alive); n.beat(watched, r) }()
+	var feeding sync.WaitGroup
+	feeding.Go(func() { n.feedWatchdog(watched, r) })
 	err = r.Run(ctx)
 	ended()
-	<-alive
+	feeding.Wait()
 	return errors.Join(err, n.to.Status("stopped"))
 }
 
-// notices tell the service manager about the gateway.
-type notices struct {
+// gatewayNotifier notifies the service manager of the state of the gateway.
+type gatewayNotifier struct {
 	to    sd.Notifier
 	log   *slog.Logger
 	ready bool
 	last  string
 }
 
-func (n *notices) note(err error) {
+func (n *gatewayNotifier) warnOf(err error) {
 	if err != nil {
 		n.log.Warn("could not tell the service manager", "error", err)
 	}
 }
 
-// told reports the state of the gateway; it is ready once it has reached a member.
-func (n *notices) told(status string, ready bool) {
+// setStatus reports the state of the gateway; it is ready once it has reached a member.
+func (n *gatewayNotifier) setStatus(status string, ready bool) {
 	switch {
 	case ready && !n.ready:
 		n.ready = true
-		n.note(n.to.Ready(status))
+		n.warnOf(n.to.Ready(status))
 	case status != n.last:
-		n.note(n.to.Status(status))
+		n.warnOf(n.to.Status(status))
 	}
 	if !n.ready {
-		n.note(n.to.ExtendTimeout(extendBy))
+		n.warnOf(n.to.ExtendTimeout(extendBy))
 	}
 	n.last = status
 }
 
-func (n *notices) stopping() { n.note(n.to.Stopping("stopping: connections may end")) }
+func (n *gatewayNotifier) stopping() { n.warnOf(n.to.Stopping("stopping: connections may end")) }
 
-// beat notifies the watchdog if the gateway makes progress.
-func (n *notices) beat(ctx context.Context, r *relay.Relay) {
+// feedWatchdog notifies the watchdog if the gateway makes progress.
+func (n *gatewayNotifier) feedWatchdog(ctx context.Context, r *relay.Relay) {
 	interval, err := sd.Watchdog()
 	if err != nil {
-		n.note(fmt.Errorf("no sign of life: %w", err))
+		n.warnOf(fmt.Errorf("no sign of life: %w", err))
 	}
 	if err != nil || interval == 0 {
 		return
@@ -136,7 +137,7 @@ func (n *notices) beat(ctx context.Context, r *relay.Relay) {
 			return
 		case <-ticks.C:
 			r.CheckLiveness()
-			n.note(n.to.Alive())
+			n.warnOf(n.to.Alive())
 		}
 	}
 }

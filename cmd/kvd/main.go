@@ -97,7 +97,7 @@ func logConfigError(err error, errs io.Writer) {
 	fmt.Fprintln(errs, err)
 }
 
-// runDaemon runs a member until it is told to stop. The first SIGTERM or SIGINT stops it
+// runDaemon runs a member until a signal stops it. The first SIGTERM or SIGINT stops it
 // gracefully, a second one at once; SIGHUP reloads the configuration.
 func runDaemon(args []string, out, errs io.Writer) int {
 	c, err := load(args)

@@ -171,7 +171,7 @@ func rejoinHere(ctx context.Context, c *config.Config, o rejoinOptions, in io.Re
 }
 
 // findEndpoints returns client URLs of the other members: of those that the data knows, else of those
-// that the members in initial-cluster tell of.
+// that the members in initial-cluster report.
 func findEndpoints(ctx context.Context, c *config.Config, known []member.Member, who identity) ([]string, error) {
 	if urls := otherEndpoints(known, who); len(urls) > 0 {
 		return urls, nil

@@ -52,7 +52,7 @@ type Options struct {
 
 	Name       string
 	Cluster    []Seed   // the initial cluster, this member included
-	Advertised []string // this member's peer URLs, as it tells them to others
+	Advertised []string // this member's peer URLs, as it advertises them
 	Token      string
 	Existing   bool      // the initial cluster runs already: join it
 	SRV        SRV       // takes the place of Cluster
@@ -64,7 +64,7 @@ type Options struct {
 
 	// Peers asks the other members; nil: they cannot be reached.
 	Peers Peers
-	// RequestTimeout is how long another member may take to tell its version; 7 s.
+	// RequestTimeout is how long another member may take to report its version; 7 s.
 	RequestTimeout time.Duration
 
 	Store   store.Options

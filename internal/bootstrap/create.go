@@ -77,7 +77,7 @@ func (m *Member) makeStore(o *Options) error {
 // begin writes the entries that every log of the cluster begins with: each of
 // its first members is added, in the order of their IDs, at term 1. A member that
 // joins a cluster gets them from there. vote is the member that it has voted for at that
-// term; 0: nobody.
+// term; 0: none.
 func (m *Member) begin(as *identity, vote uint64) error {
 	if len(as.changes) == 0 {
 		return nil

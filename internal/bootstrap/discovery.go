@@ -46,7 +46,7 @@ type FullError struct {
 
 func (*FullError) Error() string { return "discovery: cluster is full" }
 
-// fullOf tells who is in the cluster: the first so many of those registered.
+// fullOf returns the members of the cluster: the first so many of those registered.
 func fullOf(size int, found []entry) *FullError {
 	seeds, _ := seedsOf(found[:min(size, len(found))]) // without them it is known to be full all the same
 	return &FullError{peerURLsOf(seeds)}
@@ -87,7 +87,7 @@ type registry interface {
 	put(ctx context.Context, key, value string) error
 	remove(ctx context.Context, key string) error
 	// changed returns when something below prefix has changed after a revision.
-	// An error says that it cannot tell.
+	// An error says that this is unknown.
 	changed(ctx context.Context, prefix string, after int64) error
 }
 

@@ -20,7 +20,7 @@ type identity struct {
 	self    member.ID
 	changes []*raftpb.ConfChange // of a new cluster: one addition each, by ID
 	remotes []member.Member      // of a cluster that is joined: who is there
-	origin  member.Position      // and what it began with, which the entries and snapshots that come do not tell
+	origin  member.Position      // and what it began with, which the entries and snapshots that come do not show
 }
 
 // candidate is a new member that finds out who it is to be.

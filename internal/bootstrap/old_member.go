@@ -24,7 +24,7 @@ const (
 )
 
 // OldMember is what a member that must be replaced has left: its directories,
-// which nobody else uses as long as they are held, and what can still be read.
+// which no other process uses as long as they are held, and what can still be read.
 type OldMember struct {
 	ID      member.ID        // 0: cannot be read
 	Cluster member.ClusterID // with ID

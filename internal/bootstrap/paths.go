@@ -135,7 +135,7 @@ func (p Paths) checkLogNotLost() error {
 	return nil
 }
 
-// checkEmpty makes sure that there is room for a member: nobody's files are written
+// checkEmpty makes sure that there is room for a member: no files are written
 // over. The certificates of a cluster that signs its own are for the member, and
 // other members may live below the same directory, as instances of the service do.
 func (p Paths) checkEmpty() error {

@@ -9,7 +9,7 @@ import (
 )
 
 // Precheck returns why a first start with these options would be refused, as far as that
-// can be told without asking other hosts: by the checks of that start. A member that has
+// can be known without asking other hosts: by the checks of that start. A member that has
 // a log has had its first start.
 func (o *Options) Precheck() error {
 	if started, err := hasLog(o.Paths().Log); err != nil || started {

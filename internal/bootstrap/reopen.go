@@ -204,7 +204,7 @@ func (m *Member) resume(ctx context.Context, o *Options) error {
 }
 
 // awaitContact leaves it to the cluster to contact this member. It asks who is there,
-// for those members to be answered; whoever is not found tells its URLs itself.
+// for those members to be answered; one that is not found sends its URLs itself.
 func (m *Member) awaitContact(ctx context.Context, o *Options) error {
 	o.Logger.Info("the log has no entries yet; waiting for the cluster to contact this member", "local-member-id", m.ID.String(), "cluster-id", m.Cluster.String())
 	ask := o.survey()

@@ -15,7 +15,7 @@ import (
 	"kvd/internal/srv"
 )
 
-// SRV is a domain whose records tell the members of a new cluster, or of one to
+// SRV is a domain whose records name the members of a new cluster, or of one to
 // join. No Domain: there is none.
 type SRV struct {
 	Domain string
@@ -34,7 +34,7 @@ func (o *Options) srvFinder() srvFinder { return srvFinder{o.resolver(), o.SRV, 
 
 // seeds makes seeds of the domain's records. A record that leads to where
 // this member is takes its name; the others are numbered, as their names are
-// told only once they run.
+// known only once they run.
 func (f srvFinder) seeds(ctx context.Context) ([]Seed, error) {
 	var seeds []Seed
 	var problems []error
@@ -125,7 +125,7 @@ func (f srvFinder) lookUpService(ctx context.Context, s srv.Service, number int)
 	return seeds, nil
 }
 
-// numbered returns the name of another member that has not told it yet. This one's own
+// numbered returns the name of another member that has not published it yet. This one's own
 // may be a number, too, and is left out.
 func (f srvFinder) numbered(number int) string {
 	if own, err := strconv.Atoi(f.name); err == nil && own <= number {

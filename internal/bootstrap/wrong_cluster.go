@@ -59,7 +59,7 @@ func (m *Member) checkWrongCluster(ctx context.Context, o *Options) (anew bool, 
 // from a snapshot has a log that begins behind it, and keys.
 func (m *Member) everHadLeader() (hasKeys bool, err error) {
 	last, err := m.Log.LastIndex()
-	if last == 0 || err != nil { // it has joined, and nobody has contacted it yet
+	if last == 0 || err != nil { // it has joined, and no member has contacted it yet
 		return true, err
 	}
 	term, err := m.Log.Term(last)

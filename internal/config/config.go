@@ -76,7 +76,7 @@ type Listen struct {
 	AllowPlain   bool // beyond loopback, whatever is at stake
 }
 
-// Advertise is where others are told that this member is reached.
+// Advertise is the URLs that this member publishes.
 type Advertise struct {
 	Peer   []url.URL
 	Client []url.URL
@@ -241,7 +241,7 @@ type Checks struct {
 	DowngradeInterval   time.Duration
 }
 
-// Watch is how watchers are told that nothing happened.
+// Watch is how idle and stalled watchers are handled.
 type Watch struct {
 	ProgressInterval time.Duration
 	StallTimeout     time.Duration // of a client that does not read; 0: none

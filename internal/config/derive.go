@@ -155,7 +155,7 @@ func (l *loader) deriveHost(host func() (string, error)) {
 
 // defaultHost returns this machine's address on the default route, IPv4 first.
 // Connecting a datagram socket asks the kernel for the route and sends
-// nothing; the addresses are reserved for documentation and belong to nobody.
+// nothing; the addresses are reserved for documentation and are never assigned.
 func defaultHost() (string, error) {
 	conn, err := net.Dial("udp4", "192.0.2.1:9")
 	if err != nil {
@@ -242,7 +242,7 @@ func (l *loader) deriveFlush() {
 	}
 }
 
-// deriveRetention reads auto-compaction-retention as its mode tells. A bad
+// deriveRetention reads auto-compaction-retention by its mode. A bad
 // mode is the rules' to report.
 func (l *loader) deriveRetention() {
 	c := &l.config.Compaction

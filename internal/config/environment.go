@@ -11,7 +11,7 @@ import (
 )
 
 // serviceLink matches what Kubernetes puts into the environment of a pod
-// when a service is called kvd. It is nobody's mistake.
+// when a service is called kvd. That is no fault.
 var serviceLink = regexp.MustCompile(`^KVD_(SERVICE_(HOST|PORT(_.*)?)|PORT(_\d+_(TCP|UDP)(_.*)?)?)$`)
 
 // readEnvironment takes the KVD_ variables over. An empty one counts as not

@@ -16,7 +16,7 @@ const jsonFlag = "--json"
 // Check says what is wrong with a configuration, in text or, with --json
 // among args, in JSON; and how the process should end: 0 if the daemon would
 // start with it, else ExitStatus. The arguments are those of LoadForTools. Examine
-// looks at what the configuration names, as a start does; nil: nobody does.
+// looks at what the configuration names, as a start does; nil: that is left out.
 func Check(args, environ []string, readFile ReadFile, examine func(*Config) Faults) (text string, status int) {
 	args, asJSON := cutJSON(args)
 	c, err := LoadForTools(args, environ, readFile)

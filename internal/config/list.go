@@ -133,7 +133,7 @@ func parseURL(text string) (*url.URL, error) {
 	return u, nil
 }
 
-// URLStrings returns URLs as they are told to others.
+// URLStrings returns URLs as text.
 func URLStrings(urls []url.URL) []string {
 	texts := make([]string, len(urls))
 	for i, u := range urls {

@@ -10,7 +10,7 @@ import (
 )
 
 // JudgeShown refuses the certificate that a proxy shows to members if it names
-// somebody: they would take all who call through the proxy for that user.
+// a user: they would take every client of the proxy for that user.
 func (c *Config) JudgeShown(file string, cert *x509.Certificate) error {
 	if problem, suggestion := c.checkCommonName(file, cert); problem != "" {
 		return errors.New(problem + "; " + suggestion)

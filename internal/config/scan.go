@@ -133,7 +133,7 @@ type keyAt struct {
 }
 
 // scanKeys finds the places of the keys at the top of a TOML file that was
-// already found to be valid; the decoder does not tell them.
+// already found to be valid; the decoder does not report them.
 func scanKeys(data []byte) []keyAt {
 	s := scanner{data: data, line: 1, start: 0}
 	var keys []keyAt

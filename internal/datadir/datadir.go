@@ -20,7 +20,7 @@ import (
 	"kvd/internal/atomicfile"
 )
 
-// Mode is that of all directories: nobody else may read the data.
+// Mode is that of all directories: no other user may read the data.
 const Mode = 0o700
 
 // Dir is an open directory. What is written there appears whole or not at all, and only its

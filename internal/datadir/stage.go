@@ -20,7 +20,7 @@ const (
 )
 
 // Stage is a directory in which something is built, beside the place that it gets. While root
-// builds there nobody else can enter, so nothing in it is another user's link.
+// builds there no other user can enter, so nothing in it is another user's link.
 type Stage struct {
 	parent Dir      // its Owner gets what is built
 	name   string   // within parent

@@ -24,7 +24,7 @@ type Weight string
 const (
 	// Fault: the member would not start, or would serve what was not written.
 	Fault Weight = "error"
-	// Doubt: it would start, but somebody should look at it.
+	// Doubt: it would start, but an operator should check it.
 	Doubt Weight = "warning"
 	// Remark: good to know.
 	Remark Weight = "note"
@@ -127,7 +127,7 @@ func lockMember(ctx context.Context, at bootstrap.Options, wait time.Duration) (
 	return old, err
 }
 
-// await tries until nobody else holds what it needs, which held says, or the time
+// await tries until no other process holds what it needs, which held says, or the time
 // is over or ctx ends. A wait of 0 has no end.
 func await(ctx context.Context, wait time.Duration, held error, try func() error) error {
 	until := time.Now().Add(wait)

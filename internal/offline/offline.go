@@ -1,5 +1,5 @@
 // Package offline is what can be done to the files of a member that does not
-// run: tell what a snapshot holds, hash its keys, check log and database,
+// run: report what a snapshot holds, hash its keys, check log and database,
 // rewrite the database, show the log. It starts no member and serves no client;
 // that is bootstrap's and daemon's.
 //

@@ -124,7 +124,7 @@ func (r *Restore) reusesOldID(reader store.Reader) bool {
 // ErrForeign says that a file is a database of something else.
 var ErrForeign = errors.New("it is no database of kvd or etcd")
 
-// checkKnownFormat refuses a file that is somebody else's, or a later version's.
+// checkKnownFormat refuses a file of another program, or of a later version.
 func checkKnownFormat(file *store.File, reader store.Reader, path string) error {
 	buckets, err := file.Buckets()
 	if err != nil {

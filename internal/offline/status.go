@@ -131,7 +131,7 @@ func compareDigest(path string, rest io.Reader, sum hash.Hash) error {
 	return nil
 }
 
-// progressReader tells how much has been read.
+// progressReader reports how much has been read.
 type progressReader struct {
 	from        io.Reader
 	done, total int64

@@ -16,7 +16,7 @@ type formatter struct {
 	longest int // bytes of a key or value that are shown
 }
 
-// secret names fields that nobody should read in a terminal or a ticket.
+// secret names fields that must not appear in a terminal or a ticket.
 var secret = []protoreflect.Name{"password", "hashed_password", "hashedPassword", "simple_token"}
 
 // requestName returns the member of a command that is set: put, txn, lease_grant, …

@@ -15,7 +15,7 @@ import (
 var errOddLength = errors.New("it is text in UTF-16, and ends in the middle of a letter")
 
 // Decode returns a text in UTF-8, without the mark that some editors put in front of it.
-// That mark also tells a text in UTF-16, as Windows writes it.
+// That mark also identifies a text in UTF-16, as Windows writes it.
 func Decode(data []byte) ([]byte, error) {
 	var order binary.ByteOrder
 	switch {
