@@ -25,7 +25,7 @@ func (s *fakeMember) fill(prefix string, n int, value []byte) {
 
 // nestedCompares returns a transaction with n times n compares of all keys that begin with prefix.
 func nestedCompares(prefix string, n int) *pb.TxnRequest {
-	compare := &pb.Compare{Result: pb.Compare_NOT_EQUAL, Target: pb.Compare_VERSION, Key: []byte(prefix), RangeEnd: prefixEnd(prefix)}
+	compare := &pb.Compare{Result: pb.Compare_NOT_EQUAL, Target: pb.Compare_VERSION, Key: []byte(prefix), RangeEnd: prefixSpan(prefix).End}
 	inner := &pb.RequestOp{Request: &pb.RequestOp_RequestTxn{RequestTxn: &pb.TxnRequest{Compare: slices.Repeat([]*pb.Compare{compare}, n)}}}
 	return &pb.TxnRequest{Success: append(slices.Repeat([]*pb.RequestOp{inner}, n), putOp(prefix, nil, 0))}
 }
@@ -67,7 +67,7 @@ func TestBigRangesOfAWritingTransactionAreReadWithinTheBudget(t *testing.T) {
 	s.fill("b", keys, make([]byte, 1<<10))
 	conn, a := serving(t, s, Options{RangeBytes: 1 << 20})
 	move := func(prefix string) *pb.TxnRequest {
-		from, to := []byte(prefix), prefixEnd(prefix)
+		from, to := []byte(prefix), prefixSpan(prefix).End
 		return &pb.TxnRequest{Success: []*pb.RequestOp{
 			rangeOp(&pb.RangeRequest{Key: from, RangeEnd: to}),
 			{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: from, RangeEnd: to}}},
@@ -107,7 +107,7 @@ func TestPreviousValuesOfABigDeletionAreReadWithinTheBudget(t *testing.T) {
 func TestLockWithManyEarlierHolders(t *testing.T) {
 	s := newFakeMember(t)
 	s.fill("name/", 2*bigRange, nil)
-	must(s.apply(state.Entry{Request: &state.Request{DeleteRange: &pb.DeleteRangeRequest{Key: []byte("name/"), RangeEnd: prefixEnd("name/")}}}))(t)
+	must(s.apply(state.Entry{Request: &state.Request{DeleteRange: &pb.DeleteRangeRequest{Key: []byte("name/"), RangeEnd: prefixSpan("name/").End}}}))(t)
 	_, a := serving(t, s, Options{})
 	reply := must(a.locks.putKey(t.Context(), &lockKey{prefix: "name/", key: "name/1"}, nil, false))(t)
 	if holder := must(singleKV(reply.Responses[1]))(t); string(holder.Key) != "name/1" {

@@ -173,7 +173,7 @@ func (o *observer) observeLeader() error {
 	}
 	h := o.locks.header(v)
 	if kv == nil {
-		return o.follow(mvcc.Span{Key: []byte(o.prefix), End: prefixEnd(o.prefix)}, h.Revision, func(_ int64, e *mvccpb.Event) (bool, error) {
+		return o.follow(prefixSpan(o.prefix), h.Revision, func(_ int64, e *mvccpb.Event) (bool, error) {
 			return e.Type == mvccpb.Event_PUT, nil // the next call reads the leader
 		})
 	}

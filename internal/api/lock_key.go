@@ -149,7 +149,7 @@ func (l *locks) confirm(ctx context.Context, k *lockKey) error {
 // the revision at which that was read.
 func (l *locks) predecessor(ctx context.Context, k *lockKey) (key []byte, rev int64, err error) {
 	earlier := &pb.RangeRequest{
-		Key: []byte(k.prefix), RangeEnd: prefixEnd(k.prefix), KeysOnly: true, Limit: 1,
+		Key: []byte(k.prefix), RangeEnd: prefixSpan(k.prefix).End, KeysOnly: true, Limit: 1,
 		SortOrder: pb.RangeRequest_DESCEND, SortTarget: pb.RangeRequest_CREATE, MaxCreateRevision: k.created - 1,
 	}
 	if err := l.checkRead(ctx, earlier); err != nil {
@@ -319,16 +319,9 @@ func singleKV(response any) (mvcc.KeyValue, error) {
 // firstCreated returns a request for the key under a prefix that was created first.
 func firstCreated(prefix string) *pb.RangeRequest {
 	return &pb.RangeRequest{
-		Key: []byte(prefix), RangeEnd: prefixEnd(prefix), Limit: 1,
+		Key: []byte(prefix), RangeEnd: prefixSpan(prefix).End, Limit: 1,
 		SortOrder: pb.RangeRequest_ASCEND, SortTarget: pb.RangeRequest_CREATE,
 	}
-}
-
-// prefixEnd returns the end of the range of all keys with a prefix that ends with a slash.
-func prefixEnd(prefix string) []byte {
-	end := []byte(prefix)
-	end[len(end)-1]++
-	return end
 }
 
 func compareCreated(key string, rev int64) *pb.Compare {

@@ -105,7 +105,7 @@ func (c *lockClient) lease() int64 {
 // keys returns the keys with a prefix, in the order in which they were created.
 func (c *lockClient) keys(prefix string) (all []string) {
 	page, err := c.member.View().Range(&pb.RangeRequest{
-		Key: []byte(prefix), RangeEnd: prefixEnd(prefix), SortOrder: pb.RangeRequest_ASCEND, SortTarget: pb.RangeRequest_CREATE,
+		Key: []byte(prefix), RangeEnd: prefixSpan(prefix).End, SortOrder: pb.RangeRequest_ASCEND, SortTarget: pb.RangeRequest_CREATE,
 	})
 	if err != nil {
 		c.t.Fatal(err)

@@ -1,6 +1,7 @@
 package api
 
 import (
+	"cmp"
 	"time"
 )
 
@@ -37,30 +38,22 @@ type Options struct {
 
 // Complete fills in the defaults.
 func (o Options) Complete() Options {
-	o.MaxTxnOps = or(o.MaxTxnOps, 128)
-	o.MaxTxnKeys = or(o.MaxTxnKeys, 400_000)
-	o.MaxRequestBytes = or(o.MaxRequestBytes, 3<<19)
-	o.MaxInflight = or(o.MaxInflight, 16384)
-	o.OpenRequestBytes = or(o.OpenRequestBytes, 256<<20)
-	o.QuotaBytes = or(o.QuotaBytes, 2<<30)
-	o.ProgressInterval = max(or(o.ProgressInterval, 10*time.Minute), 100*time.Millisecond)
-	o.StreamStall = or(o.StreamStall, 5*time.Minute)
-	o.SlowRequest = or(o.SlowRequest, 300*time.Millisecond)
-	o.Election = or(o.Election, time.Second)
-	o.RequestTimeout = or(o.RequestTimeout, 5*time.Second+2*o.Election)
-	o.Grace = or(o.Grace, 7*time.Second)
-	o.KeepAliveMin = or(o.KeepAliveMin, 5*time.Second)
-	o.KeepAlive = or(o.KeepAlive, 2*time.Hour)
-	o.KeepAliveTimeout = or(o.KeepAliveTimeout, 20*time.Second)
+	o.MaxTxnOps = cmp.Or(o.MaxTxnOps, 128)
+	o.MaxTxnKeys = cmp.Or(o.MaxTxnKeys, 400_000)
+	o.MaxRequestBytes = cmp.Or(o.MaxRequestBytes, 3<<19)
+	o.MaxInflight = cmp.Or(o.MaxInflight, 16384)
+	o.OpenRequestBytes = cmp.Or(o.OpenRequestBytes, 256<<20)
+	o.QuotaBytes = cmp.Or(o.QuotaBytes, 2<<30)
+	o.ProgressInterval = max(cmp.Or(o.ProgressInterval, 10*time.Minute), 100*time.Millisecond)
+	o.StreamStall = cmp.Or(o.StreamStall, 5*time.Minute)
+	o.SlowRequest = cmp.Or(o.SlowRequest, 300*time.Millisecond)
+	o.Election = cmp.Or(o.Election, time.Second)
+	o.RequestTimeout = cmp.Or(o.RequestTimeout, 5*time.Second+2*o.Election)
+	o.Grace = cmp.Or(o.Grace, 7*time.Second)
+	o.KeepAliveMin = cmp.Or(o.KeepAliveMin, 5*time.Second)
+	o.KeepAlive = cmp.Or(o.KeepAlive, 2*time.Hour)
+	o.KeepAliveTimeout = cmp.Or(o.KeepAliveTimeout, 20*time.Second)
 	return o
-}
-
-func or[T comparable](v, otherwise T) T {
-	var zero T
-	if v == zero {
-		return otherwise
-	}
-	return v
 }
 
 // overhead is how much larger than the largest request a message may be.
