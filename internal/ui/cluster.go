@@ -136,7 +136,7 @@ func (p *Page) beginJob(v api.Visitor) (done func(), err error) {
 	}
 	select {
 	case p.job <- struct{}{}:
-		return p.job.done, nil
+		return p.job.release, nil
 	default:
 		return nil, &refusal{status: http.StatusTooManyRequests, Problem: "This member is busy with another preview or comparison: try again when that is done."}
 	}

@@ -42,7 +42,7 @@ func (p *Page) newLink(w http.ResponseWriter, r *http.Request) (made link, err e
 			return made, err
 		}
 	}
-	if !p.holds(who) {
+	if !p.isValid(who) {
 		return made, &refusal{
 			status: http.StatusForbidden, Command: openCommand + " --user NAME",
 			Problem: "Authentication is on, and system-users names no user of the cluster for you: say who you are.",

@@ -15,7 +15,7 @@ import (
 type port struct {
 	*Page
 	// linksOnly is for the loopback port. Every user of the host reaches it, whatever the client
-	// ports demand, so it takes nobody's word but the local socket's.
+	// ports demand, so it accepts only what the local socket has verified.
 	linksOnly bool
 }
 
@@ -26,20 +26,20 @@ type port struct {
 func (at port) identify(r *http.Request) (api.Visitor, error) {
 	if secret, given := sessionOf(r); given {
 		p, ok := at.sessions.use(secret)
-		if !ok || !at.holds(p) || at.linksOnly && !p.linked {
-			return api.Visitor{}, at.either(errSessionEnded)
+		if !ok || !at.isValid(p) || at.linksOnly && !p.linked {
+			return api.Visitor{}, at.signInRefusal(errSessionEnded)
 		}
 		return at.d.API.Visitor(p.user, r.RemoteAddr), nil
 	}
 	name := at.d.API.CertificateUser(r.TLS)
 	if at.linksOnly || name == "" && at.d.View().Users.Enabled() {
-		return api.Visitor{}, at.either(errNoLink)
+		return api.Visitor{}, at.signInRefusal(errNoLink)
 	}
 	return at.d.API.Visitor(name, r.RemoteAddr), nil
 }
 
-// either returns a refusal that asks for a link, or one that asks for a password where that is taken.
-func (at port) either(link *refusal) *refusal {
+// signInRefusal returns a refusal that asks for a link, or one that asks for a password where that is taken.
+func (at port) signInRefusal(link *refusal) *refusal {
 	if at.linksOnly || !at.d.View().Users.Enabled() {
 		return link
 	}
@@ -50,8 +50,8 @@ func sessionOf(r *http.Request) (secret string, given bool) {
 	return strings.CutPrefix(r.Header.Get("Authorization"), "Bearer ")
 }
 
-// holds reports whether a proof is still good: its user is there and has the same password.
-func (p *Page) holds(of proof) bool {
+// isValid reports whether a proof is still good: its user is there and has the same password.
+func (p *Page) isValid(of proof) bool {
 	users := p.d.View().Users
 	return !users.Enabled() || of.enforced && users.SameSince(of.revision, of.user)
 }
@@ -79,7 +79,7 @@ func (at port) verify(r *http.Request, c credentials) (proof, error) {
 		return at.checkPassword(r, c)
 	}
 	p, ok := at.links.spend(c.Link)
-	if !ok || !at.holds(p) {
+	if !ok || !at.isValid(p) {
 		return proof{}, errLinkEnded
 	}
 	return p, nil
@@ -96,7 +96,7 @@ func (p *Page) checkPassword(r *http.Request, c credentials) (proof, error) {
 func (at port) signOut(w http.ResponseWriter, r *http.Request) {
 	secret, _ := sessionOf(r)
 	at.sessions.spend(secret)
-	reply(w, nil, at.either(errSessionEnded))
+	reply(w, nil, at.signInRefusal(errSessionEnded))
 }
 
 // visitorAnswer says who looks, and at which member.

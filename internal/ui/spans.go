@@ -68,12 +68,12 @@ func readable(v api.Visitor, prefix string) ([]interval, error) {
 
 // reads makes an answerer that reads keys wait for its turn, and begin again if a compaction has
 // overtaken it.
-func reads[Q, A any](turn turns, answer answerer[Q, A]) answerer[Q, A] {
+func reads[Q, A any](turn semaphore, answer answerer[Q, A]) answerer[Q, A] {
 	return func(ctx context.Context, v api.Visitor, question Q) (a A, err error) {
-		if err := turn.take(ctx); err != nil {
+		if err := turn.acquire(ctx); err != nil {
 			return a, err
 		}
-		defer turn.done()
+		defer turn.release()
 		for {
 			if a, err = answer(ctx, v, question); !errors.Is(err, mvcc.ErrViewTooOld) || ctx.Err() != nil {
 				return a, err

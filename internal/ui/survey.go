@@ -27,8 +27,8 @@ const (
 
 // surveys asks the members how they are, for one visitor at a time.
 type surveys struct {
-	turn turns  // of one; guards last
-	last survey // the zero value is none
+	turn semaphore // of one; guards last
+	last survey    // the zero value is none
 }
 
 // survey is what the members have told a user.
@@ -39,10 +39,10 @@ type survey struct {
 
 // survey returns how the members are, as they tell it to the visitor.
 func (p *Page) survey(ctx context.Context, v api.Visitor) (survey, error) {
-	if err := p.surveys.turn.take(ctx); err != nil {
+	if err := p.surveys.turn.acquire(ctx); err != nil {
 		return survey{}, err
 	}
-	defer p.surveys.turn.done()
+	defer p.surveys.turn.release()
 	if last := p.surveys.last; last.Cluster != nil && last.user == v.Name() && time.Since(last.At) < surveyLife {
 		return last, nil
 	}

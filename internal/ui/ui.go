@@ -56,15 +56,15 @@ type Page struct {
 	loopback loopback
 	curves   curves
 	surveys  surveys
-	reading  turns
-	job      turns // of one: what reads a whole database
+	reading  semaphore
+	job      semaphore // of one: what reads a whole database
 }
 
 // New makes a page. It listens nowhere.
 func New(d Dependencies) *Page {
 	return &Page{
 		d: d, links: newTickets(linkLife, linkLife), sessions: newTickets(sessionLife, sessionIdle),
-		surveys: surveys{turn: make(turns, 1)}, reading: make(turns, readers), job: make(turns, 1),
+		surveys: surveys{turn: make(semaphore, 1)}, reading: make(semaphore, readers), job: make(semaphore, 1),
 	}
 }
 
@@ -156,17 +156,17 @@ func reply(w http.ResponseWriter, answer any, err error) {
 	json.NewEncoder(w).Encode(answer) //nolint:errcheck // the visitor has gone
 }
 
-// turns bounds how many do something at once: as many as it has room for.
-type turns chan struct{}
+// semaphore bounds how many do something at once: as many as it has room for.
+type semaphore chan struct{}
 
-// take waits for a turn, which the caller gives back with done.
-func (t turns) take(ctx context.Context) error {
+// acquire waits for room. Unless it returns an error, release must follow.
+func (s semaphore) acquire(ctx context.Context) error {
 	select {
-	case t <- struct{}{}:
+	case s <- struct{}{}:
 		return nil
 	case <-ctx.Done():
 		return ctx.Err()
 	}
 }
 
-func (t turns) done() { <-t }
+func (s semaphore) release() { <-s }

@@ -1,11 +1,11 @@
 // The backup: how current it is, and what a restore of a chosen moment would change.
 import { bytes, command, count, facts, faint, field, fill, form, h, moment, plural, refill, table } from './dom.js';
-import { ask, show } from './member.js';
+import { post, show } from './member.js';
 
 export function backupView(place, { watch, signal }) {
   const [state, choice] = [h('div', { id: 'backups' }), h('div')];
   watch(cluster => refill(state, cluster.backups.length ? cluster.backups.map(backup) : none(cluster)));
-  show(choice, signal, async () => chooser(await ask('targets', {}, signal), signal));
+  show(choice, signal, async () => chooser(await post('targets', {}, signal), signal));
   return [h('h1', null, 'Backup'), state, h('h2', null, 'What a restore would change'), choice];
 }
 
@@ -26,7 +26,7 @@ function chooser(targets, signal) {
   const run = () => {
     fill(result, faint('Restoring that moment beside the member, to compare it. A large database takes minutes…'));
     const question = { target: target.value, at: at.value && new Date(at.value).toISOString() };
-    show(result, signal, async () => preview(await ask('preview', question, signal, true)));
+    show(result, signal, async () => preview(await post('preview', question, signal, true)));
   };
   return [form(run, field('Backup', target), field('Moment (empty: the newest)', at), h('button', null, 'Preview')), result];
 }

@@ -1,6 +1,6 @@
 // Changes below a prefix, as they happen, while their section is open.
 import { count, faint, fill, h, link, moment, refused, row, table } from './dom.js';
-import { ask, poll } from './member.js';
+import { post, poll } from './member.js';
 
 const kept = 100; // rows
 
@@ -26,7 +26,7 @@ function watch(inside, prefix, openKey, signal) {
     said = what;
   };
   poll(signal, 1, async () => {
-    const a = await ask('changes', { prefix, from }, signal).catch(error => say(error.message, refused(error)));
+    const a = await post('changes', { prefix, from }, signal).catch(error => say(error.message, refused(error)));
     if (!a) return;
     from = a.next;
     if (a.skipped) say('skipped', faint('Some changes were left out: there are too many. kvctl watch shows all.'));

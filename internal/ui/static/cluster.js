@@ -1,7 +1,7 @@
 // The cluster: a box for each member, the doctor's findings, and the curves.
 import { curves } from './curves.js';
 import { bytes, command, count, duration, facts, faint, fill, h, moment, plural, refill, refused } from './dom.js';
-import { ask, show } from './member.js';
+import { post, show } from './member.js';
 
 export function clusterView(place, { visitor, watch, signal }) {
   const members = h('ul', { class: 'boxes', id: 'members' });
@@ -56,7 +56,7 @@ function findings(visitor, signal) {
     health = cluster.health;
     if (asking) return;
     asking = true;
-    const all = await ask('findings', {}, signal).catch(error => refill(open, aside(refused(error))));
+    const all = await post('findings', {}, signal).catch(error => refill(open, aside(refused(error))));
     asking = false;
     details.hidden = !all || health !== cluster.health;
     if (details.hidden) return;
@@ -68,7 +68,7 @@ function findings(visitor, signal) {
   const compare = () => {
     fill(compared, faint('Every member reads all of its data…'));
     show(compared, signal, async () => {
-      const all = await ask('findings', { hashes: true }, signal, true);
+      const all = await post('findings', { hashes: true }, signal, true);
       return fill(list(), all.filter(f => f.check === 'data' || f.check === 'compaction').map(finding));
     });
   };

@@ -1,6 +1,6 @@
 // Curves of the last hour. Each says in words what it shows: the newest value, and the highest.
 import { bytes, faint, h, moment, round } from './dom.js';
-import { ask, follow } from './member.js';
+import { post, follow } from './member.js';
 
 const hour = 3600;
 const milliseconds = seconds => `${round(seconds * 1000)} ms`;
@@ -16,7 +16,7 @@ const kinds = [
 
 export function curves(signal) {
   return follow(h('div', { class: 'boxes', id: 'curves' }), signal, 10, async () => {
-    const { points, step } = await ask('curves', {}, signal);
+    const { points, step } = await post('curves', {}, signal);
     return points.length ? kinds.map(kind => curve(kind, points, step)) : faint(`The first point comes ${step} seconds after the start.`);
   });
 }

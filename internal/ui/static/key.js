@@ -1,7 +1,7 @@
 // One key: its value, its lease, its past, and two of its versions side by side.
 import { sideBySide } from './diff.js';
 import { bytes, count, duration, facts, faint, fill, h, link, refused, row, table } from './dom.js';
-import { ask, follow, show } from './member.js';
+import { post, follow, show } from './member.js';
 
 const formatNames = { json: 'JSON', yaml: 'YAML', text: 'text', hex: 'hex' };
 const cutNote = () => faint('This is only the beginning of the value: kvctl get prints all of it.');
@@ -10,7 +10,7 @@ export function keyView(place, { go, signal }) {
   const { key, revision = '0' } = place;
   const [value, comparison] = [h('div', { id: 'value' }), h('div', { id: 'comparison' })];
   let format; // that the visitor has chosen
-  const read = (revision, format) => ask('key', { key, revision, format }, signal);
+  const read = (revision, format) => post('key', { key, revision, format }, signal);
   const past = h('div', { id: 'past', hidden: true });
 
   show(value, signal, async () => {
@@ -55,7 +55,7 @@ const rendering = v => [
 ];
 
 const lease = (id, signal) => follow(h('div'), signal, 5, async () => {
-  const { granted, left } = await ask('lease', { lease: id }, signal);
+  const { granted, left } = await post('lease', { lease: id }, signal);
   if (!granted) return `${id}, which has ended`;
   return left === undefined ? `${id} of ${duration(granted)}; only a leader knows what is left` : `${id}, ${duration(left)} left of ${duration(granted)}`;
 });
@@ -68,7 +68,7 @@ function versions(key, revision, signal, open, compare) {
   const onchange = () => chosen('left') && compare(chosen('left'), chosen('right'));
   const radio = (side, v, checked) => h('input', { type: 'radio', name: side, value: v.revision, checked, onchange, 'aria-label': `version ${v.version} on the ${side}` });
   const load = async revision => {
-    const a = await ask('past', { key, revision }, signal).catch(error => void fill(end, refused(error)));
+    const a = await post('past', { key, revision }, signal).catch(error => void fill(end, refused(error)));
     if (!a) return;
     const first = !rows.children.length;
     rows.append(...a.versions.map((v, i) => row([

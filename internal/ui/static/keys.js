@@ -1,7 +1,7 @@
 // The keys as a tree, a page at a time. Keys come and go as the member has escaped them.
 import { changes } from './changes.js';
 import { bytes, count, faint, field, form, h, link, table } from './dom.js';
-import { ask, show } from './member.js';
+import { post, show } from './member.js';
 
 export function keysView({ prefix = '', separator = '/', from = '' }, { go, signal }) {
   const open = (prefix, from) => go({ view: 'keys', prefix, separator, from });
@@ -10,7 +10,7 @@ export function keysView({ prefix = '', separator = '/', from = '' }, { go, sign
   const [begins, parts] = [input('prefix', prefix), input('separator', separator, 4)];
   const page = h('div', { id: 'keys' });
   show(page, signal, async () => {
-    const a = await ask('keys', { prefix, separator, from }, signal);
+    const a = await post('keys', { prefix, separator, from }, signal);
     const cells = e => [
       link(e.name, () => e.folder ? open(e.key) : openKey(e.key)),
       e.folder && [e.more && 'over ', count(e.keys)],

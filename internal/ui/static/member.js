@@ -8,9 +8,9 @@ const stored = 'session';
 
 export const hasSession = () => sessionStorage.getItem(stored) !== null;
 
-// ask returns the answer to a question, or throws an error with a sentence and a command. If the
+// post returns the answer to a question, or throws an error with a sentence and a command. If the
 // visitor is not known, the frame hears of it.
-export async function ask(path, question = {}, signal, long) {
+export async function post(path, question = {}, signal, long) {
   const headers = { 'Content-Type': 'application/json' };
   if (hasSession()) headers.Authorization = `Bearer ${sessionStorage.getItem(stored)}`;
   const signals = [signal, !long && AbortSignal.timeout(patience)].filter(Boolean);
@@ -33,7 +33,7 @@ export async function ask(path, question = {}, signal, long) {
 }
 
 export async function signIn(credentials) {
-  sessionStorage.setItem(stored, (await ask('sign-in', credentials)).session);
+  sessionStorage.setItem(stored, (await post('sign-in', credentials)).session);
 }
 
 const awaited = new WeakMap(); // by element, what it is to show: answers may overtake each other

@@ -8,7 +8,7 @@ import { clusterView } from './cluster.js';
 import { faint, field, fill, form, h, link, moment, refill, refused } from './dom.js';
 import { keyView } from './key.js';
 import { keysView } from './keys.js';
-import { ask, hasSession, poll, signIn } from './member.js';
+import { post, hasSession, poll, signIn } from './member.js';
 import { usageView } from './usage.js';
 
 const views = { cluster: clusterView, backup: backupView, keys: keysView, key: keyView, usage: usageView };
@@ -44,7 +44,7 @@ function draw() {
 
 async function survey(signal) {
   try {
-    cluster = await ask('cluster', {}, signal);
+    cluster = await post('cluster', {}, signal);
   } catch (error) {
     if (signal.aborted) return;
     document.body.classList.toggle('stale', error.silent === true);
@@ -59,7 +59,7 @@ async function survey(signal) {
   listener?.(cluster);
 }
 
-function leave() {
+function clearPage() {
   visit.abort();
   stay.abort();
   visit = new AbortController();
@@ -73,14 +73,14 @@ function leave() {
 async function enter(credentials) {
   try {
     if (credentials) await signIn(credentials);
-    const known = await ask('visitor');
-    leave();
+    const known = await post('visitor');
+    clearPage();
     visitor = known;
   } catch (error) {
     if (!error.signedOut) askForCredentials(error);
     return;
   }
-  const signOut = () => ask('sign-out').catch(() => {}); // which is answered by a request to sign in
+  const signOut = () => post('sign-out').catch(() => {}); // which is answered by a request to sign in
   fill(who, visitor.user ? `${visitor.user} at ` : 'at ', visitor.member, hasSession() && [' · ', link('sign out', signOut)]);
   fill(health, h('p', { class: 'faint' }, 'asking the members…'));
   const { signal } = visit;
@@ -89,7 +89,7 @@ async function enter(credentials) {
 }
 
 function askForCredentials(error) {
-  leave();
+  clearPage();
   const user = h('input', { name: 'user', autocomplete: 'username', autocapitalize: 'off', required: true });
   const password = h('input', { name: 'password', type: 'password', autocomplete: 'current-password' });
   fill(health, refused(error));

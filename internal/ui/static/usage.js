@@ -1,13 +1,13 @@
 // Who uses this member: the table of "kvctl top --users", of the time between two reports.
 import { bytes, command, count, duration, faint, h, plural, round, table } from './dom.js';
-import { ask, follow } from './member.js';
+import { post, follow } from './member.js';
 
 const shown = 50; // callers
 
 export function usageView(place, { visitor, signal }) {
   let before;
   const make = async () => {
-    const report = await ask('usage', {}, signal);
+    const report = await post('usage', {}, signal);
     const [seconds, callers] = since(before, report);
     before = report;
     return [
