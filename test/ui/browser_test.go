@@ -11,15 +11,14 @@ import (
 	"strings"
 	"sync"
 	"testing"
-	"time"
 
 	"github.com/chromedp/cdproto/emulation"
 	"github.com/chromedp/cdproto/network"
 	"github.com/chromedp/cdproto/runtime"
 	"github.com/chromedp/chromedp"
-)
 
-const patience = 2 * time.Minute
+	"kvd/internal/testkit"
+)
 
 var ownAddress = regexp.MustCompile(`^http://127\.0\.0\.1:\d+/([a-z]+\.(js|css|svg)|api/[a-z-]+)?$`)
 
@@ -62,15 +61,13 @@ type tab struct {
 func newTab(t *testing.T) *tab {
 	t.Helper()
 	shared, err := browser()
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	if shared == nil {
 		t.Skip("there is no chromium")
 	}
 	ctx, cancel := chromedp.NewContext(shared)
 	b := &tab{t: t, ctx: ctx}
-	b.must(chromedp.Listen(ctx, b.note))
+	b.must(chromedp.Listen(ctx, b.recordEvent))
 	t.Cleanup(func() {
 		cancel()
 		b.mu.Lock()
@@ -88,7 +85,7 @@ func newTab(t *testing.T) *tab {
 	return b
 }
 
-func (b *tab) note(event any) {
+func (b *tab) recordEvent(event any) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	switch e := event.(type) {
@@ -104,14 +101,12 @@ func (b *tab) note(event any) {
 
 func (b *tab) must(err error) {
 	b.t.Helper()
-	if err != nil {
-		b.t.Fatal(err)
-	}
+	testkit.Must(b.t, err)
 }
 
 func (b *tab) do(steps ...chromedp.Action[chromedp.Void]) {
 	b.t.Helper()
-	ctx, cancel := context.WithTimeout(b.ctx, patience)
+	ctx, cancel := context.WithTimeout(b.ctx, testkit.Timeout)
 	defer cancel()
 	b.must(chromedp.Do(ctx, steps...))
 }
@@ -147,7 +142,7 @@ func (b *tab) await(what string, holds func() bool) {
 			b.t.Log("the page has:", b.text("body"))
 		}
 	}()
-	eventually(b.t, what, holds)
+	testkit.Eventually(b.t, what, holds)
 	held = true
 }
 

@@ -10,6 +10,7 @@ import (
 	"testing"
 	"time"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -105,7 +106,7 @@ func TestAMemberThatStartsWithoutAMajorityAsksTheOthersAsTheVisitor(t *testing.T
 			m.kvctl("put /one 1")
 			m.enableUsers()
 			m.kvctl("get /one --user=alice:alicesecret") // from the first login on there is a key for simple tokens
-			eventually(t, "the second member knows as much", func() bool {
+			testkit.Eventually(t, "the second member knows as much", func() bool {
 				_, err := oracle.Kvctl(t).Run(t, "get", "/one", "--user=alice:alicesecret", "--endpoints="+c.Members[1].ClientURL)
 				return err == nil
 			})
@@ -114,14 +115,14 @@ func TestAMemberThatStartsWithoutAMajorityAsksTheOthersAsTheVisitor(t *testing.T
 			c.Members[3].Kill()
 			m.Stop()
 			m.Relaunch()
-			eventually(t, "a link", func() bool {
+			testkit.Eventually(t, "a link", func() bool {
 				_, err := oracle.Kvctl(t).Run(t, "ui", "--endpoints="+m.socket)
 				return err == nil
 			})
 			alice := m.caller().signedIn(`{"user":"alice","password":"alicesecret"}`)
 			alice.gets("key", `{"key":"/one"}`, 200, `"text":"2"`)
-			eventually(t, "two answer", func() bool {
-				_, answer := alice.ask("cluster", `{}`)
+			testkit.Eventually(t, "two answer", func() bool {
+				_, answer := alice.post("cluster", `{}`)
 				return strings.Contains(answer, "NO QUORUM: 2 of 4")
 			})
 		})

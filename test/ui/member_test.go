@@ -9,8 +9,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
-	"time"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -23,9 +23,7 @@ type member struct {
 
 func newMember(t *testing.T) *member {
 	dir, err := os.MkdirTemp("", "ui") //nolint:usetesting // the path of a socket must be short
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	t.Cleanup(func() { os.RemoveAll(dir) })
 	return &member{t: t, socket: "unix://" + filepath.Join(dir, "kvd.sock"), page: "http://" + oracle.FreeAddress(t)}
 }
@@ -66,9 +64,7 @@ func (m *member) kvctl(line string, more ...string) string {
 func (m *member) link(flags ...string) string {
 	m.t.Helper()
 	var link struct{ URL string }
-	if err := json.Unmarshal([]byte(m.kvctl("ui -w json", flags...)), &link); err != nil {
-		m.t.Fatal(err)
-	}
+	testkit.Must(m.t, json.Unmarshal([]byte(m.kvctl("ui -w json", flags...)), &link))
 	return link.URL
 }
 
@@ -85,15 +81,6 @@ func (m *member) enableUsers() {
 	}
 }
 
-func eventually(t *testing.T, what string, holds func() bool) {
-	t.Helper()
-	for end := time.Now().Add(patience); !holds(); time.Sleep(100 * time.Millisecond) {
-		if time.Now().After(end) {
-			t.Fatal("in vain:", what)
-		}
-	}
-}
-
 // caller asks as the page does, without a browser.
 type caller struct {
 	t             *testing.T
@@ -101,7 +88,7 @@ type caller struct {
 	page, session string
 }
 
-func (c caller) ask(path, question string) (status int, answer string) {
+func (c caller) post(path, question string) (status int, answer string) {
 	c.t.Helper()
 	r, _ := http.NewRequestWithContext(c.t.Context(), http.MethodPost, c.page+"/api/"+path, strings.NewReader(question))
 	r.Header.Set("Content-Type", "application/json")
@@ -109,9 +96,7 @@ func (c caller) ask(path, question string) (status int, answer string) {
 		r.Header.Set("Authorization", "Bearer "+c.session)
 	}
 	response, err := c.client.Do(r)
-	if err != nil {
-		c.t.Fatal(err)
-	}
+	testkit.Must(c.t, err)
 	defer response.Body.Close()
 	body, _ := io.ReadAll(response.Body)
 	return response.StatusCode, string(body)
@@ -119,7 +104,7 @@ func (c caller) ask(path, question string) (status int, answer string) {
 
 func (c caller) gets(path, question string, status int, part string) {
 	c.t.Helper()
-	if got, answer := c.ask(path, question); got != status || !strings.Contains(answer, part) {
+	if got, answer := c.post(path, question); got != status || !strings.Contains(answer, part) {
 		c.t.Errorf("%s %s: %d %s, want %d with %s", path, question, got, answer, status, part)
 	}
 }
@@ -127,7 +112,7 @@ func (c caller) gets(path, question string, status int, part string) {
 func (c caller) signedIn(credentials string) caller {
 	c.t.Helper()
 	var made struct{ Session string }
-	_, answer := c.ask("sign-in", credentials)
+	_, answer := c.post("sign-in", credentials)
 	if json.Unmarshal([]byte(answer), &made); made.Session == "" {
 		c.t.Fatal("no session:", answer)
 	}

@@ -1,21 +1,13 @@
 package ui
 
 import (
-	"crypto/ecdsa"
-	"crypto/elliptic"
-	"crypto/rand"
 	"crypto/tls"
-	"crypto/x509"
-	"crypto/x509/pkix"
-	"encoding/pem"
-	"net"
 	"net/http"
-	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 	"time"
 
+	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
 
@@ -158,33 +150,12 @@ func TestWithoutALinkOrTheOptionThereIsNoPage(t *testing.T) {
 	}
 }
 
-// certify returns a certificate for a name, which signs itself and is its own authority, and its file.
-func certify(t *testing.T, name string) (tls.Certificate, []byte) {
-	key, _ := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	template := &x509.Certificate{
-		Subject: pkix.Name{CommonName: name}, IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)}, IsCA: true, BasicConstraintsValid: true,
-		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().AddDate(0, 0, 90),
-	}
-	der, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
-	if err != nil {
-		t.Fatal(err)
-	}
-	return tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key}, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})
-}
-
 func TestWithTLSACertificateSaysWhoLooks(t *testing.T) {
 	t.Parallel()
-	own, ownFile := certify(t, "member")
-	alice, aliceFile := certify(t, "alice")
-	key, _ := x509.MarshalPKCS8PrivateKey(own.PrivateKey)
-	args := []string{"--client-cert-auth"}
-	for option, text := range map[string][]byte{
-		"cert-file": ownFile, "key-file": pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key}), "trusted-ca-file": append(aliceFile, ownFile...),
-	} {
-		file := filepath.Join(t.TempDir(), option)
-		os.WriteFile(file, text, 0o600)
-		args = append(args, "--"+option+"="+file)
-	}
+	valid := testkit.Valid(-time.Hour, 90*24*time.Hour)
+	ca := testkit.NewCA(t, valid)
+	own, alice := ca.Issue("member", valid), ca.Issue("alice")
+	args := []string{"--client-cert-auth", "--cert-file=" + own.CertFile, "--key-file=" + own.KeyFile, "--trusted-ca-file=" + ca.CertFile}
 	_, members := startThree(t, func(m *member, o *oracle.Options) {
 		secure := "https://" + oracle.FreeAddress(t)
 		m.page = strings.Replace(m.page, "http", "https", 1)
@@ -193,15 +164,13 @@ func TestWithTLSACertificateSaysWhoLooks(t *testing.T) {
 	m := members[0]
 	m.kvctl("put /one 1")
 	m.enableUsers()
-	roots := x509.NewCertPool()
-	roots.AppendCertsFromPEM(ownFile)
-	showing := func(certificates ...tls.Certificate) *http.Client {
-		return &http.Client{Transport: &http.Transport{TLSClientConfig: &tls.Config{RootCAs: roots, Certificates: certificates}}}
+	clientWith := func(certificates ...tls.Certificate) *http.Client {
+		return &http.Client{Transport: &http.Transport{TLSClientConfig: &tls.Config{RootCAs: ca.Pool(), Certificates: certificates}}}
 	}
-	if _, err := showing().Get(m.page); err == nil {
+	if _, err := clientWith().Get(m.page); err == nil {
 		t.Error("the page is served without a certificate")
 	}
-	c := caller{t: t, client: showing(alice), page: m.page}
+	c := caller{t: t, client: clientWith(alice.TLS), page: m.page}
 	c.gets("visitor", `{}`, 200, `"user":"alice"`)
 	c.gets("key", `{"key":"/one"}`, 200, `"text":"1"`)
 	c.gets("key", `{"key":"/inbox"}`, 403, "None of your roles")
