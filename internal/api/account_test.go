@@ -4,10 +4,12 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"log/slog"
 	"net"
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -155,4 +157,17 @@ func TestALeaseThatWasNeverGrantedCountsUntilItsGrantIsOverdue(t *testing.T) {
 	if owners.prune(none, now.Add(time.Second)); !a.idle() {
 		t.Error("it counts for ever")
 	}
+}
+
+func TestWaitingForATurnIsNoTimeOfTheMember(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, turn := newFakeMember(t), newTurns(0)
+		call := &trace{Context: t.Context(), method: s.services(s, Options{}, slog.New(slog.DiscardHandler)).calls.method(rpc.Range), began: time.Now(), payer: payer{account: &account{}}}
+		time.AfterFunc(time.Minute, turn.release)
+		testkit.Must(t, turn.acquire(call, "a"))
+		time.Sleep(time.Second) // its work
+		if call.record(nil, nil); time.Duration(call.account.busy.Load()) != time.Second {
+			t.Errorf("busy for %v", time.Duration(call.account.busy.Load()))
+		}
+	})
 }

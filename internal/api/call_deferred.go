@@ -98,7 +98,7 @@ func (t *trace) record(reply any, err error) {
 	if m.rule.marks&mayBlock != 0 {
 		return
 	}
-	t.account.busy.Add(int64(max(took-t.barrier-t.log-t.queued, 0)))
+	t.account.busy.Add(int64(max(took-t.barrier-t.log-t.waited, 0)))
 	if took > m.calls.o.SlowRequest {
 		m.slow(t, took, reply, err)
 	}

@@ -28,7 +28,7 @@ type trace struct {
 	// from proposing a command until it was applied. The rest is reading, checking and
 	// encoding.
 	barrier, log time.Duration
-	queued       time.Duration // waiting for turns
+	waited       time.Duration // of the rest: for a turn, or for the leader's answer
 	slot         rpc.Priority  // the slot that the call holds; see gate
 	holdsSlot    bool
 
@@ -62,6 +62,16 @@ func (t *trace) Value(key any) any {
 func traceOf(ctx context.Context) (*trace, bool) {
 	t, ok := ctx.Value(traceKey{}).(*trace)
 	return t, ok
+}
+
+// countWait notes that a call waits, until end is called. That is no time of this member.
+func countWait(ctx context.Context) (end func()) {
+	began := time.Now()
+	return func() {
+		if t, ok := traceOf(ctx); ok {
+			t.waited += time.Since(began)
+		}
+	}
 }
 
 // timedMember is a Member that measures how long a call waits for it.

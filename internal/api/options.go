@@ -27,13 +27,18 @@ type Options struct {
 	RequestTimeout   time.Duration // for answers of the leader to forwarded requests; 5 s and two election timeouts
 	Strict           bool          // refuse changes of members that would endanger the quorum
 	Grace            time.Duration // how long running calls may take after the end; 7 s
-	KeepAliveMin     time.Duration // a client that pings more often is disconnected; 5 s
-	KeepAlive        time.Duration // an idle connection is pinged after this; 2 h
-	KeepAliveTimeout time.Duration // and closed if no answer comes within this; 20 s
+	KeepAlive        KeepAlive     // of connections
 	Exposed          []string      // ports without TLS that other machines reach, unless allowed by the operator: while there are any, authentication cannot be enabled
 	ClientCertAuth   bool          // the common name of a client certificate identifies a user
 	RefuseOnDefrag   bool          // the gRPC health service reports NOT_SERVING during a defragmentation
 	Extensive        bool          // adds a histogram of handling times for each method
+}
+
+// KeepAlive has the times of pings.
+type KeepAlive struct {
+	Min      time.Duration // a client that pings more often is disconnected; 5 s
+	Interval time.Duration // an idle connection is pinged after this; 2 h
+	Timeout  time.Duration // and closed if no answer comes within this; 20 s
 }
 
 // Complete fills in the defaults.
@@ -50,9 +55,9 @@ func (o Options) Complete() Options {
 	o.Election = cmp.Or(o.Election, time.Second)
 	o.RequestTimeout = cmp.Or(o.RequestTimeout, 5*time.Second+2*o.Election)
 	o.Grace = cmp.Or(o.Grace, 7*time.Second)
-	o.KeepAliveMin = cmp.Or(o.KeepAliveMin, 5*time.Second)
-	o.KeepAlive = cmp.Or(o.KeepAlive, 2*time.Hour)
-	o.KeepAliveTimeout = cmp.Or(o.KeepAliveTimeout, 20*time.Second)
+	o.KeepAlive.Min = cmp.Or(o.KeepAlive.Min, 5*time.Second)
+	o.KeepAlive.Interval = cmp.Or(o.KeepAlive.Interval, 2*time.Hour)
+	o.KeepAlive.Timeout = cmp.Or(o.KeepAlive.Timeout, 20*time.Second)
 	return o
 }
 

@@ -105,7 +105,7 @@ func New(o Options, p Dependencies) *Server {
 		Handlers: s.calls.handlers, TLS: listen.ConnectionState, User: listen.LocalUser, TryWriter: listen.TryWriter, Stats: p.Stats, Malformed: c.unreadable,
 		Track: listen.Track, Connect: c.accounts.connect, Memory: p.Memory,
 		MaxMessage: c.o.MaxRequestBytes + overhead, MaxHeaderBytes: headerBytes, MaxStreams: c.o.MaxStreams, MaxOpenBytes: c.o.OpenRequestBytes,
-		KeepAliveMin: c.o.KeepAliveMin, KeepAlive: c.o.KeepAlive, KeepAliveTimeout: c.o.KeepAliveTimeout,
+		KeepAliveMin: c.o.KeepAlive.Min, KeepAlive: c.o.KeepAlive.Interval, KeepAliveTimeout: c.o.KeepAlive.Timeout,
 		Grace: c.o.Grace, Ending: s.end, Stopped: errStopped, Dismissal: listen.Dismissal, MayPing: listen.OffersHTTP1,
 	})
 	return s

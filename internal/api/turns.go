@@ -4,7 +4,6 @@ import (
 	"context"
 	"slices"
 	"sync"
-	"time"
 
 	"kvd/internal/rpc"
 )
@@ -101,9 +100,7 @@ func (t *turns) removeLocked(client string, at int) {
 }
 
 func (t *turns) wait(ctx context.Context, client string, turn chan struct{}) error {
-	if call, ok := ctx.Value(traceKey{}).(*trace); ok {
-		defer func(began time.Time) { call.queued += time.Since(began) }(time.Now())
-	}
+	defer countWait(ctx)()
 	select {
 	case <-turn:
 		return nil

@@ -5,6 +5,7 @@ import (
 	"encoding/base64"
 	"errors"
 	"strings"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc/codes"
@@ -87,7 +88,11 @@ func (u *users) checkPassword(ctx context.Context, users *auth.View, r *pb.Authe
 	}
 	hash, err := users.Password(r.Name)
 	if err == nil || errors.Is(err, auth.ErrFailed) { // a client must not learn which users exist
-		err = u.passwords.Check(ctx, credential.Login{Host: u.accounts.payerOf(ctx).account.host, Name: r.Name}, hash, r.Password)
+		var hashing time.Duration
+		host, end := u.accounts.payerOf(ctx).account, countWait(ctx)
+		hashing, err = u.passwords.Check(ctx, credential.Login{Host: host.host, Name: r.Name}, hash, r.Password)
+		end()
+		host.busy.Add(int64(hashing))
 	}
 	switch {
 	case errors.Is(err, credential.ErrPassword):

@@ -267,6 +267,10 @@ func (w *watchStream) send() error {
 // stream.
 const maxPerTurn = 64
 
+// longestSend is how many seconds sending the messages of a turn takes at most. What it takes beyond is
+// waiting for the client.
+const longestSend = 0.001
+
 // drain sends the messages that wait, at most maxPerTurn.
 func (w *watchStream) drain() error {
 	began, messages, events := time.Now(), 0, 0
@@ -289,6 +293,7 @@ func (w *watchStream) drain() error {
 		return nil
 	}
 	took := time.Since(began).Seconds()
+	w.call.account.busy.Add(int64(min(took, longestSend) * float64(time.Second)))
 	if events == 0 {
 		w.watches.metrics.sendControl.Observe(took)
 		return nil

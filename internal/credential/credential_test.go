@@ -181,7 +181,8 @@ func TestARightPasswordIsRememberedForAWhileAndAWrongOneNever(t *testing.T) {
 		t.Fatal(err)
 	}
 	check := func(user string, hash []byte, password string) error {
-		return p.Check(t.Context(), Login{Name: user}, hash, password)
+		_, err := p.Check(t.Context(), Login{Name: user}, hash, password)
+		return err
 	}
 	for range 2 {
 		if err := check("ann", hash, "right"); err != nil {

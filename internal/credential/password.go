@@ -73,29 +73,29 @@ func (p *Passwords) Hash(ctx context.Context, password string) ([]byte, error) {
 }
 
 // Check compares a password with the stored hash. For an unknown user hash is empty, and
-// the check takes as long as for a known one. The errors are ErrPassword, ErrBusy and
-// those of ctx.
-func (p *Passwords) Check(ctx context.Context, who Login, hash []byte, password string) error {
+// the check takes as long as for a known one. It returns how long it has hashed, which is
+// without waiting. The errors are ErrPassword, ErrBusy and those of ctx.
+func (p *Passwords) Check(ctx context.Context, who Login, hash []byte, password string) (hashing time.Duration, err error) {
 	digest := p.digest(who.Name, hash, password)
 	if p.known(digest) {
-		return nil
+		return 0, nil
 	}
 	if err := p.turns.acquire(ctx, who); err != nil {
-		return err
+		return 0, err
 	}
 	defer p.turns.release()
 	if p.known(digest) { // many programs of one user have started together
-		return nil
+		return 0, nil
 	}
-	against := hash
+	began, against := p.now(), hash
 	if len(hash) == 0 {
 		against = p.dummy
 	}
 	if err := bcrypt.CompareHashAndPassword(against, []byte(password)); err != nil || len(hash) == 0 {
-		return ErrPassword
+		return p.now().Sub(began), ErrPassword
 	}
 	p.remember(digest)
-	return nil
+	return p.now().Sub(began), nil
 }
 
 // digest depends on the user, the stored hash and the password: so a change of the

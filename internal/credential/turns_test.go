@@ -49,15 +49,19 @@ func TestWrongPasswordsOfOneNameKeepNoOtherOut(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+		check := func(name, password string) error {
+			_, err := p.Check(t.Context(), Login{Name: name}, hash, password)
+			return err
+		}
 		wrong, right := make(chan error, room), make(chan error)
 		for range room {
-			go func() { wrong <- p.Check(t.Context(), Login{Name: "eve"}, hash, "wrong") }()
+			go func() { wrong <- check("eve", "wrong") }()
 		}
 		synctest.Wait()
-		if err := p.Check(t.Context(), Login{Name: "eve"}, hash, "wrong"); !errors.Is(err, ErrBusy) {
+		if err := check("eve", "wrong"); !errors.Is(err, ErrBusy) {
 			t.Errorf("one too many: %v", err)
 		}
-		go func() { right <- p.Check(t.Context(), Login{Name: "ann"}, hash, "right") }()
+		go func() { right <- check("ann", "right") }()
 		if err := <-wrong; !errors.Is(err, ErrBusy) {
 			t.Errorf("who makes room: %v", err)
 		}
