@@ -39,26 +39,17 @@ type applier struct {
 	turn   sync.Mutex
 	failed error // why nothing may be applied any more
 
-	orders        []order // reused, as all below
-	entries       []*raftpb.Entry
-	ids           []uint64
-	claimed       []*waiter
-	changes       []*raftpb.ConfChange // of entries; nil for the others
-	answered      []delayedAnswer
-	tokens        []state.TokenChange
-	note          applied
-	hashing       *hashing
-	awaitingSweep []delayedAnswer // answers to compactions that wait for their removals
-	sweeping      bool
-	sweepTimer    *time.Timer
-	timed         bool          // sweepTimer runs
-	rest          time.Duration // the next duration of sweepTimer
-	stored        int64         // newest revision that the machine knows to be stored
-	written       uint64        // number of writes at the last look at removals
-	// committingRemoval is true until the rows of a removal's last piece are committed.
-	// Then removalTook receives how long that piece has taken.
-	committingRemoval bool
-	removalTook       chan time.Duration
+	orders   []order // reused, as all below
+	entries  []*raftpb.Entry
+	ids      []uint64
+	claimed  []*waiter
+	changes  []*raftpb.ConfChange // of entries; nil for the others
+	answered []delayedAnswer
+	tokens   []state.TokenChange
+	note     applied
+	hashing  *hashing
+	stored   int64 // newest revision that the machine knows to be stored
+	sweepState
 }
 
 // order is work for the applier.
@@ -72,12 +63,8 @@ func newApplier(e *environment, p *published, in *inbox, f *flusher, loopWaits *
 	return &applier{
 		environment: e, published: p, inbox: in, flusher: f, loopWaits: loopWaits,
 		machine: e.deps.Machine, queue: newQueue[order](), ended: make(chan struct{}),
-		hashing:     newHashing(e.options.CompactionBatch, e.options.CompactionPause),
-		sweeping:    true, // a compaction may have been cut short by the last stop
-		sweepTimer:  time.NewTimer(e.options.CompactionPause),
-		timed:       true,
-		rest:        e.options.CompactionPause,
-		removalTook: make(chan time.Duration, 1),
+		hashing:    newHashing(e.options.CompactionBatch, e.options.CompactionPause),
+		sweepState: newSweepState(e.options.CompactionPause),
 	}
 }
 

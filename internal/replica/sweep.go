@@ -13,9 +13,30 @@ const maxRestPauses = 3
 // maxPieceBatches limits a piece of a removal, in CompactionBatches.
 const maxPieceBatches = 16
 
+// sweepState is how far the applier is with what compactions and bulk deletions have left.
+type sweepState struct {
+	awaitingSweep []delayedAnswer // answers to compactions that wait for their removals
+	sweeping      bool
+	sweepTimer    *time.Timer
+	timed         bool          // sweepTimer runs
+	rest          time.Duration // the next duration of sweepTimer
+	written       uint64        // number of writes at the last look at removals
+	// committingRemoval is true until the rows of a removal's last piece are committed.
+	// Then removalTook receives how long that piece has taken.
+	committingRemoval bool
+	removalTook       chan time.Duration
+}
+
+func newSweepState(pause time.Duration) sweepState {
+	// A compaction may have been cut short by the last stop.
+	return sweepState{sweeping: true, sweepTimer: time.NewTimer(pause), timed: true, rest: pause, removalTook: make(chan time.Duration, 1)}
+}
+
+func (a *applier) hasSweepWork() bool { return a.sweeping || a.view.Load().Keys.Unsettled() }
+
 // scheduleSweep sets the timer for the next piece of a removal, if there is one to come.
 func (a *applier) scheduleSweep() {
-	if (a.sweeping || a.machine.Unsettled()) && !a.timed && !a.committingRemoval {
+	if a.hasSweepWork() && !a.timed && !a.committingRemoval {
 		a.timed = true
 		a.sweepTimer.Reset(a.rest)
 		a.rest = a.options.CompactionPause
@@ -27,7 +48,7 @@ func (a *applier) scheduleSweep() {
 // they lie all over the file, and writing many of them at once would hold up the log on
 // the same disk.
 func (a *applier) sweep() {
-	if !a.sweeping && !a.machine.Unsettled() {
+	if !a.hasSweepWork() {
 		return
 	}
 	a.reportStored() // a hash is computed from what is on disk

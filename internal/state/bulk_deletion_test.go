@@ -86,7 +86,7 @@ func describeView(t *testing.T, v *View, rev int64) (lines []string) {
 
 // describeStore finishes all work, and returns the rows and what is left in memory.
 func describeStore(c *conversation) (lines []string) {
-	for c.flush(); c.machine.Unsettled(); {
+	for c.flush(); c.machine.keys.Unsettled(); {
 		c.flush()
 	}
 	testkit.Must(c.t, c.disk.Commit(store.Stamp{Index: c.index, Term: 1}))
@@ -229,7 +229,7 @@ func TestPermissionForALeaseCoversItsExistingKeysWithoutAVisitToEach(t *testing.
 		t.Errorf("with the keys of others: %v", err)
 	}
 	testkit.Must(t, as(auth.Root, &Request{DeleteRange: &pb.DeleteRangeRequest{Key: []byte("k"), RangeEnd: []byte("l")}}))
-	if err := put("ann"); err != nil || !c.machine.Unsettled() {
+	if err := put("ann"); err != nil || !c.machine.keys.Unsettled() {
 		t.Errorf("when they are deleted but still attached: %v", err)
 	}
 	if objects, _ := allocated(func() { testkit.Must(t, as(auth.Root, &Request{LeaseRevoke: &pb.LeaseRevokeRequest{ID: 7}})) }); objects > 500 {

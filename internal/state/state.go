@@ -177,9 +177,6 @@ func (m *Machine) Sweep(limit int) (more bool) {
 	return m.keys.Sweep(limit)
 }
 
-// Unsettled reports whether Sweep has bulk deletions to settle.
-func (m *Machine) Unsettled() bool { return m.keys.Unsettled() }
-
 // PendingHash returns the hash of a compaction that has to be computed now, or nil. The
 // caller computes it in another goroutine and passes it to FinishHash.
 func (m *Machine) PendingHash() *mvcc.CompactionHasher { return m.keys.PendingHash() }
