@@ -17,7 +17,7 @@ const (
 	recentBytes            = 8 << 20
 
 	defaultCacheBytes = 64 << 20
-	defaultBulkKeys   = 1000
+	defaultBulkKeys   = 64
 )
 
 // Options tune a keyspace. A zero field takes the default named beside it.
@@ -25,7 +25,7 @@ type Options struct {
 	CacheBytes      int64 // values kept in memory, by their serialized size; 64 MiB; negative: none
 	RecentRevisions int   // revisions kept in memory for watchers after they are on disk; 512
 	// A deletion of several keys is made in bulk if its transaction then has more than BulkKeys
-	// changes. The owner must then expand events (Event.Within) and call Settle. 1000; negative: never.
+	// changes. The owner must then expand events (Event.Within) and call Settle. 64; negative: never.
 	BulkKeys int
 }
 
