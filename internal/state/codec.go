@@ -53,7 +53,8 @@ func decodeFast[M proto.Message](b []byte, m M, set func(M, wire.Field) bool) (M
 func eachField(b []byte, set func(wire.Field) bool) bool {
 	r := wire.Read(b)
 	for r.Next() {
-		if r.Type != wire.Varint && r.Type != wire.Bytes || !set(r.Field) {
+		// Passing r.Field would copy it through memory, which makes a Txn 7 % slower to decode.
+		if r.Type != wire.Varint && r.Type != wire.Bytes || !set(wire.Field{Num: r.Num, Type: r.Type, Uint: r.Uint, Bytes: r.Bytes}) {
 			return false
 		}
 	}

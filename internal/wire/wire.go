@@ -3,11 +3,7 @@
 // and for those whose descriptions are not linked in. All others use package proto.
 package wire
 
-import (
-	"encoding/binary"
-
-	"google.golang.org/protobuf/encoding/protowire"
-)
+import "google.golang.org/protobuf/encoding/protowire"
 
 // Number is the number of a field.
 type Number = protowire.Number
@@ -154,11 +150,13 @@ func AppendNonEmpty[T string | []byte](b []byte, num Number, v T) []byte {
 }
 
 func appendField(b []byte, tag, v uint64) []byte {
-	b = binary.AppendUvarint(b, tag)
-	if v < 1<<14 {
-		return binary.AppendUvarint(b, v)
+	switch {
+	case tag|v < 0x80:
+		return append(b, byte(tag), byte(v))
+	case tag < 0x80:
+		return protowire.AppendVarint(append(b, byte(tag)), v)
 	}
-	return protowire.AppendVarint(b, v) // one append for all of its bytes
+	return protowire.AppendVarint(protowire.AppendVarint(b, tag), v)
 }
 
 // SizeVarint returns the number of bytes that AppendVarint appends.
