@@ -27,8 +27,8 @@ import (
 	"kvd/internal/sd"
 )
 
-// surveyLimit is how long an administrator's question waits for other members.
-const surveyLimit = 2 * time.Second
+// surveyTimeout is how long an administrator's question waits for other members.
+const surveyTimeout = 2 * time.Second
 
 // certificates looks after a member's certificates. The methods are in the order of their first calls.
 type certificates interface {
@@ -181,7 +181,7 @@ func (c *clusterAuthority) elsewhere() bool {
 
 // holders returns the members that can sign and answer in time, and their policy.
 func (c *clusterAuthority) holders(ctx context.Context) ([]member.Member, signing.Policy) {
-	ctx, cancel := context.WithTimeout(ctx, surveyLimit)
+	ctx, cancel := context.WithTimeout(ctx, surveyTimeout)
 	defer cancel()
 	fleet := signing.Fleet{Self: c.self, Remote: c.peers}
 	return fleet.Holders(ctx, c.cluster.Known().Members(), c.keyring)
@@ -234,9 +234,9 @@ func refuseFile(dataDir, what string, err error) error {
 
 // joinable is the cluster as hosts join it.
 type joinable struct {
-	replica  *replica.Replica
-	api      *api.Server
-	settings map[string]string // see sharedSettings
+	replica *replica.Replica
+	api     *api.Server
+	config  *config.Config
 }
 
 // Members implements authority.Cluster.
@@ -260,7 +260,7 @@ func (j joinable) AddLearner(ctx context.Context, peerURL string) error {
 func (j joinable) Known() signing.Membership { return j.replica.View().Members }
 
 // Settings implements authority.Cluster.
-func (j joinable) Settings() map[string]string { return j.settings }
+func (j joinable) Settings() map[string]string { return sharedSettings(j.config) }
 
 // Move is that of authority.Fleet.
 func (j joinable) Move(ctx context.Context, id member.ID, urls []string) error {

@@ -96,7 +96,7 @@ func (c *clusterAuthority) invite(r *http.Request) (any, error) {
 // inviteForMember makes an invitation for another member's host. It takes a majority: this member may have
 // slept through the removal of that one, and a token would outlast it.
 func (c *clusterAuthority) inviteForMember(r *http.Request, wanted invitationRequest) (any, error) {
-	ctx, cancel := context.WithTimeout(r.Context(), surveyLimit)
+	ctx, cancel := context.WithTimeout(r.Context(), surveyTimeout)
 	defer cancel()
 	all, err := c.cluster.Members(ctx)
 	if err != nil {

@@ -1,33 +1,35 @@
 package daemon
 
 import (
+	"log/slog"
+
 	"github.com/prometheus/client_golang/prometheus"
 
 	"kvd/internal/budget"
 )
 
 // openBudgets makes the budgets of clients' requests and answers, and registers their metrics.
-func (p *process) openBudgets(unsent budget.AnswerLimits) {
+func (s *settings) openBudgets(unsent budget.AnswerLimits, log *slog.Logger, registry prometheus.Registerer) {
 	stalled := prometheus.NewCounter(prometheus.CounterOpts{
 		Name: "kvd_connections_stalled_total", Help: "Connections that were closed because their clients did not read, as all unsent answers together took too much memory.",
 	})
 	unsent.Stalled = func(client string, waiting int) {
 		stalled.Inc()
-		p.log.Warn("closed a connection whose client does not read its answers", "remote-addr", client,
+		log.Warn("closed a connection whose client does not read its answers", "remote-addr", client,
 			"unsent-bytes", waiting, "limit", unsent.Bytes(), "limit-from", unsent.From)
 	}
-	requests, answers := budget.NewRequests(p.heap.limit.requestLimits()), budget.NewAnswers(unsent)
+	requests, answers := budget.NewRequests(s.limit.requestLimits()), budget.NewAnswers(unsent)
 	gauge := func(name, help string, value func() int64) prometheus.Collector {
 		return prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: name, Help: help}, func() float64 { return float64(value()) })
 	}
-	p.registry.MustRegister(stalled,
+	registry.MustRegister(stalled,
 		prometheus.NewCounterFunc(prometheus.CounterOpts{
 			Name: "kvd_unread_requests_ended_total", Help: "Requests that were ended while they were being read, as all of them together took too much memory.",
 		}, func() float64 { return float64(requests.Ended()) }),
 		gauge("kvd_request_memory_bytes", "Memory of the requests above 2 KiB that arrive, wait or run.", requests.Used),
 		gauge("kvd_requests_waiting", "Requests that wait for memory.", requests.Waiting),
 		gauge("kvd_answer_memory_bytes", "Memory of the answers that wait for their clients.", answers.Used))
-	p.memory = budget.Memory{Requests: requests, Answers: answers}
+	s.memory = budget.Memory{Requests: requests, Answers: answers}
 }
 
 // requestLimits are what requests may take.
@@ -44,11 +46,11 @@ func (l limit) requestLimits() budget.RequestLimits {
 
 // memberAnswerLimits are what a member's answers may take while they wait for their clients: more than
 // ranges may take, so that ranges that were let in do not exceed it alone.
-func (p *process) memberAnswerLimits() budget.AnswerLimits {
-	if p.rangeMemory() == 0 {
+func (s *settings) memberAnswerLimits() budget.AnswerLimits {
+	if s.rangeMemory() == 0 {
 		return budget.AnswerLimits{}
 	}
-	room, more := p.rangeRoom(), p.heap.limit.part(min(max(p.rangeMemory()/2, 16<<20), 64<<20), answersPart)
+	room, more := s.rangeRoom(), s.limit.part(min(max(s.rangeMemory()/2, 16<<20), 64<<20), answersPart)
 	return budget.AnswerLimits{Bytes: func() int64 { return room() + more }, From: "a little more than range-memory-bytes"}
 }
 

@@ -155,7 +155,7 @@ func (c *ownCertificates) guard(self member.ID, mux *http.ServeMux) http.Handler
 
 // servedBy returns the certificate that a member shows on its port for members.
 func (c *ownCertificates) servedBy(ctx context.Context, urls []string) (cert *x509.Certificate, err error) {
-	ctx, cancel := context.WithTimeout(ctx, askLimit)
+	ctx, cancel := context.WithTimeout(ctx, peerTimeout)
 	defer cancel()
 	config := c.sides.peers.Client().Clone()
 	verify := config.VerifyConnection

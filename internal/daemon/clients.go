@@ -22,8 +22,8 @@ type rpcServer interface {
 
 // newGateway makes the HTTP side of the process. It answers before there is a member or
 // a proxy, too.
-func (p *process) newGateway(ask gateway.Member, pages map[string]http.HandlerFunc) *gateway.Gateway {
-	return gateway.New(p.gatewayOptions(pages), ask, gateway.Build{Version: p.in.Version, Commit: p.in.Commit}, p.log, p.registry, p.registry)
+func (p *process) newGateway(member gateway.Member, pages map[string]http.HandlerFunc) *gateway.Gateway {
+	return gateway.New(p.settings.gatewayOptions(pages), member, gateway.Build{Version: p.in.Version, Commit: p.in.Commit}, p.log, p.registry, p.registry)
 }
 
 // serveClients starts a server on every client port, and the HTTP side beside it.

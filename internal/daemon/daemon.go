@@ -55,11 +55,11 @@ func Run(ctx context.Context, in Inputs) error {
 	for _, w := range in.Config.Warnings {
 		p.log.Warn(w)
 	}
-	p.sayLimit()
+	p.settings.logLimit(p.log)
 	kind, err := KindOf(in.Config)
 	if err != nil {
 		err = refusal(datadir.Explain(err))
-		p.status.tell("not started: " + err.Error())
+		p.status.set("not started: " + err.Error())
 		return err
 	}
 	if kind == datadir.Proxy {

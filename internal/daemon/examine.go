@@ -34,7 +34,7 @@ func examine(c *config.Config) config.Faults {
 	e := &examination{config: c, log: slog.New(slog.DiscardHandler)}
 	kind, err := KindOf(c)
 	e.found("data-dir", err)
-	if !ofService(c.Auth.Token) {
+	if !isCredential(c.Auth.Token) {
 		_, err := newAuthentication(c.Auth, e.log)
 		e.found("auth-token", err)
 	}
@@ -50,7 +50,7 @@ func examine(c *config.Config) config.Faults {
 				c.Warnings = append(c.Warnings, warning)
 			}
 		}
-		if key := c.Backup.KeyFile; len(c.Backup.Targets) > 0 && !ofService(key) {
+		if key := c.Backup.KeyFile; len(c.Backup.Targets) > 0 && !isCredential(key) {
 			_, err := backup.ReadKeys(key)
 			e.found("backup-key-file", err)
 		}
@@ -58,9 +58,9 @@ func examine(c *config.Config) config.Faults {
 	return e.faults
 }
 
-// ofService reports whether a value names a credential of systemd, which is there for the
+// isCredential reports whether a value names a credential of systemd, which is there for the
 // service alone.
-func ofService(value string) bool { return strings.Contains(value, "credential:") }
+func isCredential(value string) bool { return strings.Contains(value, "credential:") }
 
 type examination struct {
 	config *config.Config
@@ -94,11 +94,11 @@ func (e *examination) certificates(kind datadir.Kind) {
 		files        config.Certificates
 		read         bool
 	}{
-		{"cert-file", "client", c.ClientTLS, slices.ContainsFunc(clients, secure) || kind == datadir.Proxy},
+		{"cert-file", "client", c.ClientTLS, slices.ContainsFunc(clients, listen.Secure) || kind == datadir.Proxy},
 		{"peer-cert-file", "peer", c.PeerTLS, true},
 	} {
 		f := tlsFileNames(side.files)
-		if !side.read || f == (listen.Files{}) || ofService(fmt.Sprint(f)) {
+		if !side.read || f == (listen.Files{}) || isCredential(fmt.Sprint(f)) {
 			continue
 		}
 		made, err := newTLSFiles(side.name, f, tlsTerms(c, side.files), e.log)

@@ -28,7 +28,7 @@ func warnOfUser(c *config.Config) {
 	}
 	var found config.Faults
 	theirs := *c
-	if err := seenBy(u, func() { found = examine(&theirs) }); err != nil {
+	if err := runAsUser(u, func() { found = examine(&theirs) }); err != nil {
 		c.Warnings = append(c.Warnings, fmt.Sprintf("cannot tell what the user %s may read: %v", u.Username, err))
 	}
 	for _, f := range found {
@@ -36,8 +36,8 @@ func warnOfUser(c *config.Config) {
 	}
 }
 
-// seenBy calls look with the rights of a user on files. Only root can.
-func seenBy(u *user.User, look func()) error {
+// runAsUser calls f with the rights of a user on files. Only root can.
+func runAsUser(u *user.User, f func()) error {
 	uid, err := strconv.Atoi(u.Uid)
 	if err != nil {
 		return err
@@ -67,7 +67,7 @@ func seenBy(u *user.User, look func()) error {
 			_, err = unix.SetfsuidRetUid(uid)
 		}
 		if err == nil {
-			look()
+			f()
 		}
 		done <- err
 	}()

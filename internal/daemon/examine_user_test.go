@@ -19,7 +19,7 @@ func TestRootSeesFilesAsAnotherUser(t *testing.T) {
 	}
 	file := filepath.Join(t.TempDir(), "key")
 	testkit.Must(t, os.WriteFile(file, nil, 0o600))
-	testkit.Must(t, seenBy(nobody, func() { _, err = os.ReadFile(file) }))
+	testkit.Must(t, runAsUser(nobody, func() { _, err = os.ReadFile(file) }))
 	if !os.IsPermission(err) {
 		t.Errorf("nobody reads a key of root's: %v", err)
 	}

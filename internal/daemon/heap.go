@@ -18,7 +18,7 @@ const (
 	markTime = 350 * time.Microsecond
 	gcPart   = 200
 	// The garbage is leastSlackBytes, and a part in leastSlackPart of what lives, at
-	// least: a rush begins sooner than the next look at it.
+	// least: a rush begins sooner than the next check at it.
 	leastSlackBytes = 16 << 20
 	leastSlackPart  = 8
 	// It is at most three quarters of what lives, from rushSlackBytes to
@@ -58,9 +58,9 @@ type heap struct {
 	settled   bool // what loading has left behind is given back
 	percent   int
 	tight     bool   // and this has been said
-	allocated uint64 // since the process began, at the last look
+	allocated uint64 // since the process began, at the last check
 	pace      uint64 // bytes allocated in paceEvery, lately at most
-	idle      int    // looks in a row that found nothing to do
+	idle      int    // checks in a row that found nothing to do
 	returned  bool   // what was not needed has been given back since
 }
 
@@ -87,7 +87,7 @@ func (h *heap) load() {
 }
 
 // loaded ends that time. Requests may come at once, so in a small heap little garbage gathers
-// until the next look. A large one is not collected yet: that would delay the first answers.
+// until the next check. A large one is not collected yet: that would delay the first answers.
 // Nor is a tiny one, whose member may live for a moment only.
 func (h *heap) loaded() {
 	if held := readHeap().held; h.adaptive && held < smallHeapBytes {
@@ -112,14 +112,14 @@ func (h *heap) Run(ctx context.Context) error {
 	collected := make(chan struct{}, 1)
 	signalCollections(ctx, collected)
 	for {
-		h.look(readHeap())
-		for looked := false; !looked; {
+		h.tune(readHeap())
+		for due := false; !due; {
 			select {
 			case <-ctx.Done():
 				return nil
 			case <-tick.C:
-				looked = true
-			case <-collected: // what lives may have grown tenfold since the last look
+				due = true
+			case <-collected: // what lives may have grown tenfold since the last check
 				h.adapt(readHeap().live)
 			}
 		}
@@ -164,8 +164,8 @@ func readHeap() heapState {
 	}
 }
 
-// look does what there is to do, once in paceEvery.
-func (h *heap) look(s heapState) {
+// tune does what there is to do, once in paceEvery.
+func (h *heap) tune(s heapState) {
 	h.warn(s.live)
 	fresh := s.allocated - h.allocated
 	h.allocated = s.allocated

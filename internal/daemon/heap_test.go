@@ -36,10 +36,10 @@ func TestARushIsRememberedForAWhile(t *testing.T) {
 	h := &heap{log: slog.New(slog.DiscardHandler)}
 	s := heapState{live: 50 * mib}
 	s.allocated += 160 * mib
-	h.look(s)
+	h.tune(s)
 	for second := range 60 {
 		before := h.pace
-		if h.look(s); h.pace >= before && before > calmPart {
+		if h.tune(s); h.pace >= before && before > calmPart {
 			t.Fatalf("second %d: the pace is %d after %d", second, h.pace, before)
 		}
 		if second == 0 && h.pace < 100*mib {

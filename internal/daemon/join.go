@@ -57,7 +57,7 @@ func (m *memberRole) join(ctx context.Context) error {
 		_, err := m.replica.Propose(ctx, attributes, nil)
 		return err
 	}
-	if err := insist(ctx, m.log, propose); err != nil {
+	if err := proposeUntilApplied(ctx, m.log, propose); err != nil {
 		return fmt.Errorf("publish this member: %w", err)
 	}
 	m.log.Info("published local member to cluster through raft", "local-member-id", id,
@@ -71,11 +71,11 @@ func (m *memberRole) join(ctx context.Context) error {
 	}
 }
 
-// insist proposes until the proposal is applied. What a member that has just
+// proposeUntilApplied proposes until the proposal is applied. What a member that has just
 // joined sends to the leader may be lost, as their connections are being made,
 // and then no try would end before raft's patience does: so the first ones are
 // short. A proposal that comes through late does no harm.
-func insist(ctx context.Context, log *slog.Logger, propose func(context.Context) error) error {
+func proposeUntilApplied(ctx context.Context, log *slog.Logger, propose func(context.Context) error) error {
 	for patience := firstJoin; ; patience = min(2*patience, lastJoin) {
 		try, cancel := context.WithTimeout(ctx, patience)
 		err := propose(try)

@@ -14,7 +14,7 @@ import (
 func TestAPublicationThatIsLostIsSoonRepeated(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		begun, tries := time.Now(), 0
-		err := insist(t.Context(), slog.New(slog.DiscardHandler), func(ctx context.Context) error {
+		err := proposeUntilApplied(t.Context(), slog.New(slog.DiscardHandler), func(ctx context.Context) error {
 			if tries++; tries == 3 {
 				return nil
 			}
@@ -29,7 +29,7 @@ func TestAPublicationThatIsLostIsSoonRepeated(t *testing.T) {
 
 func TestAPublicationGivesALeaderMoreTimeAtEachTry(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		err := insist(t.Context(), slog.New(slog.DiscardHandler), func(ctx context.Context) error {
+		err := proposeUntilApplied(t.Context(), slog.New(slog.DiscardHandler), func(ctx context.Context) error {
 			select {
 			case <-time.After(30 * time.Second): // a slow cluster
 				return nil
@@ -48,11 +48,11 @@ func TestAPublicationEndsWithTheMember(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
 		never := func(ctx context.Context) error { <-ctx.Done(); return ctx.Err() }
-		if err := insist(ctx, slog.New(slog.DiscardHandler), never); !errors.Is(err, context.DeadlineExceeded) {
+		if err := proposeUntilApplied(ctx, slog.New(slog.DiscardHandler), never); !errors.Is(err, context.DeadlineExceeded) {
 			t.Error(err)
 		}
 		stopped := func(context.Context) error { return replica.ErrStopped }
-		if err := insist(t.Context(), slog.New(slog.DiscardHandler), stopped); !errors.Is(err, replica.ErrStopped) {
+		if err := proposeUntilApplied(t.Context(), slog.New(slog.DiscardHandler), stopped); !errors.Is(err, replica.ErrStopped) {
 			t.Error(err)
 		}
 	})

@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"bytes"
 	"cmp"
+	"log/slog"
 	"math"
 	"os"
 	"path/filepath"
@@ -65,7 +66,7 @@ func groupLimit(root string) (least int64, file string) {
 	if err != nil {
 		groups = []byte("0::/\n")
 	}
-	look := func(mount, group string, names ...string) {
+	search := func(mount, group string, names ...string) {
 		top := filepath.Join(root, "sys/fs/cgroup", mount)
 		for dir := filepath.Join("/", group); ; dir = filepath.Dir(dir) {
 			for _, name := range names {
@@ -83,12 +84,12 @@ func groupLimit(root string) (least int64, file string) {
 		_, rest, _ := strings.Cut(lines.Text(), ":")
 		controllers, group, _ := strings.Cut(rest, ":")
 		if controllers == "" { // version 2
-			look("", group, "memory.max", "memory.high")
-			look("unified", group, "memory.max", "memory.high")
+			search("", group, "memory.max", "memory.high")
+			search("unified", group, "memory.max", "memory.high")
 		}
 		for c := range strings.SplitSeq(controllers, ",") {
 			if c == "memory" {
-				look("memory", group, "memory.limit_in_bytes")
+				search("memory", group, "memory.limit_in_bytes")
 			}
 		}
 	}
@@ -144,56 +145,56 @@ const (
 )
 
 // valueCache is what the values in memory may take, in bytes.
-func (p *process) valueCache() int64 {
-	return p.heap.limit.option(p.config.Given("value-cache-bytes"), p.config.Store.ValueCacheBytes, valueCachePart)
+func (s *settings) valueCache() int64 {
+	return s.limit.option(s.config.Given("value-cache-bytes"), s.config.Store.ValueCacheBytes, valueCachePart)
 }
 
 // rangeMemory is what the answers to ranges may take, in bytes.
-func (p *process) rangeMemory() int64 {
-	return p.heap.limit.option(p.config.Given("range-memory-bytes"), p.config.Limits.RangeBytes, rangesPart)
+func (s *settings) rangeMemory() int64 {
+	return s.limit.option(s.config.Given("range-memory-bytes"), s.config.Limits.RangeBytes, rangesPart)
 }
 
 // rangeRoom returns a function for how much of rangeMemory there is at present. Unless the operator has
 // set it, it falls to half as the index goes from half its quota to all.
-func (p *process) rangeRoom() func() int64 {
-	most, heap := p.rangeMemory(), p.heap.limit.heap
-	if heap == 0 || p.config.Given("range-memory-bytes") {
+func (s *settings) rangeRoom() func() int64 {
+	most, heap := s.rangeMemory(), s.limit.heap
+	if heap == 0 || s.config.Given("range-memory-bytes") {
 		return func() int64 { return most }
 	}
-	return func() int64 { return min(most, heap/leastRangePart+max(heap/indexPart-p.indexBytes.Load(), 0)/2) }
+	return func() int64 { return min(most, heap/leastRangePart+max(heap/indexPart-s.indexBytes.Load(), 0)/2) }
 }
 
 // indexQuota is what the keys and their history may take, in bytes; 0: there is no quota.
-func (p *process) indexQuota() int64 {
-	return max(cmp.Or(p.config.Store.IndexQuotaBytes, p.heap.limit.heap/indexPart), 0)
+func (s *settings) indexQuota() int64 {
+	return max(cmp.Or(s.config.Store.IndexQuotaBytes, s.limit.heap/indexPart), 0)
 }
 
 // maxWatchers is how many watchers take a sixteenth of the heap, unless the operator says; 0: no limit.
-func (p *process) maxWatchers() int64 {
-	return max(cmp.Or(int64(p.config.Limits.Watchers), p.heap.limit.heap/16/api.WatcherBytes), 0)
+func (s *settings) maxWatchers() int64 {
+	return max(cmp.Or(int64(s.config.Limits.Watchers), s.limit.heap/16/api.WatcherBytes), 0)
 }
 
 // maxLeases is the same for leases.
-func (p *process) maxLeases() int64 {
-	return max(cmp.Or(int64(p.config.Limits.Leases), p.heap.limit.heap/16/api.LeaseBytes), 0)
+func (s *settings) maxLeases() int64 {
+	return max(cmp.Or(int64(s.config.Limits.Leases), s.limit.heap/16/api.LeaseBytes), 0)
 }
 
-// sayLimit tells which limit was found, and what was made of it.
-func (p *process) sayLimit() {
-	if l := p.heap.limit; l.bytes > 0 {
-		p.log.Info("memory is limited", "limit", l.bytes, "from", l.from, "heap", l.heap,
-			"value-cache-bytes", p.valueCache(), "range-memory-bytes", p.rangeMemory(), "quota-index-bytes", p.indexQuota(),
-			"max-watchers", p.maxWatchers(), "max-leases", p.maxLeases())
+// logLimit logs which limit was found, and what was made of it.
+func (s *settings) logLimit(log *slog.Logger) {
+	if l := s.limit; l.bytes > 0 {
+		log.Info("memory is limited", "limit", l.bytes, "from", l.from, "heap", l.heap,
+			"value-cache-bytes", s.valueCache(), "range-memory-bytes", s.rangeMemory(), "quota-index-bytes", s.indexQuota(),
+			"max-watchers", s.maxWatchers(), "max-leases", s.maxLeases())
 	}
 }
 
 // catchupBytes is what the log in memory may take behind a snapshot. Who has said
 // how many entries it is to be gets them.
-func (p *process) catchupBytes() int {
-	if p.config.Given("snapshot-catchup-entries") {
+func (s *settings) catchupBytes() int {
+	if s.config.Given("snapshot-catchup-entries") {
 		return math.MaxInt
 	}
-	return int(p.heap.limit.part(512<<20, logPart))
+	return int(s.limit.part(512<<20, logPart))
 }
 
 // orNone is what the keyspace takes for no bytes.

@@ -156,7 +156,7 @@ func TestIdleProcessGivesMemoryBackOnce(t *testing.T) {
 
 func TestAllBudgetsFitIntoTheLimit(t *testing.T) {
 	l := findLimit(system(t, map[string]string{"sys/fs/cgroup/memory.max": "536870912"}), math.MaxInt64)
-	p := &process{config: testkit.Value(config.Load(flags(t.TempDir()), nil, os.ReadFile))(t), heap: &heap{limit: l}}
+	p := &settings{config: testkit.Value(config.Load(flags(t.TempDir()), nil, os.ReadFile))(t), limit: l}
 	for _, index := range []int64{0, p.indexQuota() / 2, p.indexQuota()} {
 		p.indexBytes.Store(index)
 		requests, replica, watch := l.requestLimits(), p.replicaOptions(), p.watchOptions()

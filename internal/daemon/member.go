@@ -51,10 +51,10 @@ type memberRole struct {
 
 // runMember runs a member until ctx ends or it fails.
 func runMember(ctx context.Context, p *process) error {
-	p.openBudgets(p.memberAnswerLimits())
+	p.settings.openBudgets(p.settings.memberAnswerLimits(), p.log, p.registry)
 	m := &memberRole{process: p, answers: answers{status: p.status}, removed: make(chan struct{}, 1)}
 	if err := m.listen(ctx); err != nil {
-		m.status.tell("not started: " + err.Error())
+		m.status.set("not started: " + err.Error())
 		return err
 	}
 	defer m.ports.close()
@@ -185,7 +185,7 @@ func (m *memberRole) end(ctx context.Context, err error) error {
 	if err != nil {
 		err = datadir.Explain(err)
 		m.log.LogAttrs(ctx, slog.LevelError, "the member failed", sd.Message(sd.MessageFailed), slog.Any("error", err))
-		m.status.tell("failed: " + err.Error())
+		m.status.set("failed: " + err.Error())
 		return err // the disk or the machine cannot be trusted any more: no farewell
 	}
 	return m.stop(context.WithoutCancel(ctx))
@@ -201,7 +201,7 @@ func (m *memberRole) stop(ctx context.Context) error {
 	if err := errors.Join(m.services.failure(), m.opened.Close()); err != nil {
 		return fmt.Errorf("stop: %w", datadir.Explain(err))
 	}
-	m.status.tell("stopped")
+	m.status.set("stopped")
 	m.log.Info("stopped")
 	return nil
 }

@@ -21,7 +21,7 @@ func (m *memberRole) newBackup() (*backup.Sender, error) {
 	if err != nil { // said at once, as the sender looks only when this member leads
 		m.log.Error("this member serves, but sends no backup until it can read backup-key-file: put the file there, or correct the option and restart", "error", err)
 	}
-	machine := m.machineOptions()
+	machine := m.settings.machineOptions()
 	sender, err := backup.New(c.Targets, backup.Options{
 		Keys: keys, KeyFile: c.KeyFile, Retention: backup.Retention{All: int(c.KeepAll), Daily: int(c.KeepDaily)}, Verify: m.backupVerifier(),
 		MinLeaseTTL: machine.MinLeaseTTL, MaxLearners: machine.MaxLearners,

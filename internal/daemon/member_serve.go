@@ -21,7 +21,7 @@ import (
 // the replica that sends by it, the watches on the replica, the services over all of them.
 // At last the transport is told who gets what other members send. Nothing runs yet.
 func (m *memberRole) connect() (err error) {
-	m.space = &space{store: m.opened.Store, quota: m.config.Store.QuotaBytes, indexQuota: m.indexQuota(), autoDisarm: m.config.Store.AutoDisarm, log: m.log}
+	m.space = &space{store: m.opened.Store, quota: m.config.Store.QuotaBytes, indexQuota: m.settings.indexQuota(), autoDisarm: m.config.Store.AutoDisarm, log: m.log}
 	m.transport, err = peer.New(peerOptions(m.config, m.opened, m.tls.peers), peer.Dependencies{Log: m.log, Registry: m.registry})
 	if err != nil {
 		return err
@@ -30,19 +30,19 @@ func (m *memberRole) connect() (err error) {
 		return err
 	}
 	m.cluster = &cluster{self: m.opened.ID, replica: m.replica, transport: m.transport, log: m.log}
-	m.hub = watch.New(m.watchOptions(), func() *mvcc.View { return m.replica.View().Keys }, m.log, m.registry)
+	m.hub = watch.New(m.settings.watchOptions(), func() *mvcc.View { return m.replica.View().Keys }, m.log, m.registry)
 	tracing, err := m.startTracing(context.Background())
 	if err != nil {
 		return err
 	}
-	m.api = api.New(m.apiOptions(m.plaintext.addresses), api.Dependencies{
-		Memory: m.memory, RangeRoom: m.rangeRoom(),
+	m.api = api.New(m.settings.apiOptions(m.plaintext.addresses), api.Dependencies{
+		Memory: m.settings.memory, RangeRoom: m.settings.rangeRoom(),
 		Member: m.replica, Peers: otherMembers{m.transport.Client(), m.transport}, Hub: m.hub, Store: m.opened.Store,
 		Passwords: m.auth.passwords, Tokens: m.auth.tokens,
 		Cluster: m.opened.Cluster, ID: m.opened.ID, Room: m.space.roomToCopy, Log: m.log, Registry: m.registry,
 		Stats: tracing.handler, Tracer: tracing.tracer,
 	})
-	m.certificates.connect(m.opened.ID, joinable{m.replica, m.api, sharedSettings(m.config)}, m.transport.Client())
+	m.certificates.connect(m.opened.ID, joinable{m.replica, m.api, m.config}, m.transport.Client())
 	handlers := m.peerHandlers()
 	handlers.History = m.history
 	m.transport.Handle(m.replica, handlers)
@@ -67,7 +67,7 @@ func (m *memberRole) connect() (err error) {
 // newReplica makes the replica of what was opened. It publishes to the hub, which is made
 // after it, as the hub reads the replica's view: events come only once both run.
 func (m *memberRole) newReplica() (*replica.Replica, error) {
-	return replica.New(m.replicaOptions(), replica.Dependencies{
+	return replica.New(m.settings.replicaOptions(), replica.Dependencies{
 		Member:  uint64(m.opened.ID),
 		Log:     m.opened.Log,
 		Store:   m.opened.Store,

@@ -11,10 +11,10 @@ import (
 // Pulse implements liveness.
 func (m *memberRole) Pulse(ctx context.Context) error { return m.replica.Pulse(ctx) }
 
-// look implements role: it notices authentication that was switched on elsewhere.
-func (m *memberRole) look(ctx context.Context) {
-	m.indexBytes.Store(m.replica.View().Keys.IndexBytes())
-	m.plaintext.look(ctx, m.log, m.answers.authEnabled())
+// poll implements role: it notices authentication that was switched on elsewhere.
+func (m *memberRole) poll(ctx context.Context) {
+	m.settings.indexBytes.Store(m.replica.View().Keys.IndexBytes())
+	m.plaintext.observeAuth(ctx, m.log, m.answers.authEnabled())
 }
 
 // memberKey is what a member's status line follows at once.

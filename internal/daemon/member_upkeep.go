@@ -31,7 +31,7 @@ func (m *memberRole) newUpkeep() (*upkeep.Upkeep, error) {
 			p.Promote = m.promoteSelf
 		}
 	}
-	return upkeep.New(m.upkeepOptions(), p)
+	return upkeep.New(m.settings.upkeepOptions(), p)
 }
 
 func (m *memberRole) renewLease(ctx context.Context, id lease.ID) error {
@@ -99,23 +99,23 @@ type others struct {
 
 // Version implements upkeep.Others.
 func (o others) Version(ctx context.Context, of member.Member) (string, error) {
-	v, err := askInTurn(ctx, of.PeerURLs, o.client.Versions)
+	v, err := firstAnswer(ctx, of.PeerURLs, o.client.Versions)
 	return v.Server, err
 }
 
 // Report implements upkeep.Others.
 func (o others) Report(ctx context.Context, of member.Member) (member.Report, error) {
-	return askInTurn(ctx, of.PeerURLs, o.client.Report)
+	return firstAnswer(ctx, of.PeerURLs, o.client.Report)
 }
 
 // Barrier implements upkeep.Others, by the one question that etcd answers after a linearizable read.
 func (o others) Barrier(ctx context.Context, of member.Member) error {
-	_, err := askInTurn(ctx, of.PeerURLs, o.client.DowngradeEnabled)
+	_, err := firstAnswer(ctx, of.PeerURLs, o.client.DowngradeEnabled)
 	return err
 }
 
-// askInTurn returns the first answer at one of the URLs. Each gets its share of the time that is left.
-func askInTurn[T any](ctx context.Context, urls []string, ask func(context.Context, string) (T, error)) (none T, _ error) {
+// firstAnswer returns the first answer at one of the URLs. Each gets its share of the time that is left.
+func firstAnswer[T any](ctx context.Context, urls []string, ask func(context.Context, string) (T, error)) (none T, _ error) {
 	var errs []error
 	for i, url := range urls {
 		share, cancel := ctx, func() {}

@@ -9,12 +9,14 @@ import (
 	"net/http"
 	"net/netip"
 	"os"
+	"sync/atomic"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/version"
 
 	"kvd/internal/api"
 	"kvd/internal/bootstrap"
+	"kvd/internal/budget"
 	"kvd/internal/config"
 	"kvd/internal/gateway"
 	"kvd/internal/listen"
@@ -31,8 +33,13 @@ import (
 	"kvd/internal/watch"
 )
 
-// This file has every mapping of the configuration to the options of a component.
-// Where an option depends on the memory limit, the mapping is a method of process.
+// settings turn the configuration and the memory limit into the options of components.
+type settings struct {
+	config     *config.Config
+	limit      limit
+	memory     budget.Memory // of clients' requests and answers; see openBudgets
+	indexBytes atomic.Int64  // of a member, a moment ago
+}
 
 const (
 	requestOverhead = 512 << 10 // of a message beyond what is limited, as etcd has it
@@ -98,18 +105,18 @@ func (p *process) bootstrapOptions(peers bootstrap.Peers, metrics *replica.Metri
 		OnDefragment:  metrics.Defragmented,
 	}
 	o.Log = wal.Options{NoSync: c.Unsafe.NoFsync, Files: p.in.Files, OnFsync: metrics.LogSynced, OnWrite: metrics.LogWritten}
-	o.Machine = p.machineOptions()
+	o.Machine = p.settings.machineOptions()
 	o.DefragmentFrom = int64(c.Store.DefragAtStartMiB) << 20
 	o.Logger = p.log
 	o.Progress = p.status.progress
 	return o
 }
 
-func (p *process) machineOptions() state.Options {
+func (s *settings) machineOptions() state.Options {
 	return state.Options{
-		Keys:        mvcc.Options{CacheBytes: orNone(p.valueCache())},
-		MinLeaseTTL: minLeaseTTL(p.config.Raft),
-		MaxLearners: cmp.Or(p.config.Cluster.MaxLearners, -1), // 0 is none
+		Keys:        mvcc.Options{CacheBytes: orNone(s.valueCache())},
+		MinLeaseTTL: minLeaseTTL(s.config.Raft),
+		MaxLearners: cmp.Or(s.config.Cluster.MaxLearners, -1), // 0 is none
 	}
 }
 
@@ -120,8 +127,8 @@ func minLeaseTTL(r config.Raft) int64 {
 	return int64((ticks*r.HeartbeatInterval + time.Second - 1) / time.Second)
 }
 
-func (p *process) replicaOptions() replica.Options {
-	c, limit := p.config, p.heap.limit
+func (s *settings) replicaOptions() replica.Options {
+	c, limit := s.config, s.limit
 	return replica.Options{
 		Heartbeat:        c.Raft.HeartbeatInterval,
 		Election:         c.Raft.ElectionTimeout,
@@ -133,7 +140,7 @@ func (p *process) replicaOptions() replica.Options {
 		QueueBytes:       int(limit.part(512<<20, queuePart)),
 		SnapshotCount:    c.Raft.SnapshotCount,
 		CatchupEntries:   c.Raft.SnapshotCatchupEntries,
-		CatchupBytes:     p.catchupBytes(),
+		CatchupBytes:     s.catchupBytes(),
 		SendingBytes:     int(limit.part(512<<20, sendingPart)),
 		MaxSnapshots:     allIfZero(c.Raft.MaxSnapshots),
 		MaxSegments:      allIfZero(c.Raft.MaxWALs),
@@ -147,8 +154,8 @@ func (p *process) replicaOptions() replica.Options {
 	}
 }
 
-func (p *process) watchOptions() watch.Options {
-	return watch.Options{QueueBytes: int(p.heap.limit.part(64<<20, 2*watchPart)), TotalBytes: int(p.heap.limit.part(256<<20, watchPart))}
+func (s *settings) watchOptions() watch.Options {
+	return watch.Options{QueueBytes: int(s.limit.part(64<<20, 2*watchPart)), TotalBytes: int(s.limit.part(256<<20, watchPart))}
 }
 
 // allIfZero translates etcd's 0 for "keep all".
@@ -159,22 +166,22 @@ func allIfZero(n uint) int {
 	return int(n)
 }
 
-func (p *process) apiOptions(plaintext []string) api.Options {
-	c := p.config
+func (s *settings) apiOptions(plaintext []string) api.Options {
+	c := s.config
 	return api.Options{
 		MaxTxnOps:        int(c.Limits.TxnOps),
 		MaxTxnKeys:       orNone(int64(c.Limits.TxnKeys)),
 		MaxRequestBytes:  int(c.Limits.RequestBytes),
 		MaxStreams:       c.Limits.ConcurrentStreams,
-		OpenRequestBytes: p.heap.limit.part(256<<20, openCallsPart),
+		OpenRequestBytes: s.limit.part(256<<20, openCallsPart),
 		Audit:            auditLevels[c.Log.Audit],
-		RangeBytes:       p.rangeMemory(),
+		RangeBytes:       s.rangeMemory(),
 		MaxInflight:      int(c.Limits.Inflight),
-		MaxWatchers:      p.maxWatchers(),
-		MaxLeases:        p.maxLeases(),
+		MaxWatchers:      s.maxWatchers(),
+		MaxLeases:        s.maxLeases(),
 		MetricsCallers:   int(c.HTTP.MetricsCallers),
 		QuotaBytes:       c.Store.QuotaBytes,
-		IndexQuotaBytes:  p.indexQuota(),
+		IndexQuotaBytes:  s.indexQuota(),
 		ProgressInterval: c.Watch.ProgressInterval,
 		StreamStall:      neverIfZero(c.Watch.StallTimeout),
 		SlowRequest:      c.Limits.WarnUnary,
@@ -233,15 +240,15 @@ func localAddress(c *config.Config) string {
 	return ""
 }
 
-func (p *process) upkeepOptions() upkeep.Options {
-	c := p.config
+func (s *settings) upkeepOptions() upkeep.Options {
+	c := s.config
 	o := upkeep.Options{
 		Version:        version.Version,
 		DowngradeCheck: c.Checks.DowngradeInterval,
 		CorruptCheck:   c.Checks.CorruptInterval,
 
 		QuotaBytes:        c.Store.QuotaBytes,
-		IndexQuotaBytes:   p.indexQuota(),
+		IndexQuotaBytes:   s.indexQuota(),
 		ManualDisarm:      !c.Store.AutoDisarm,
 		DefragFreePercent: int(c.Store.DefragFreePercent),
 		DefragFreeBytes:   c.Store.DefragFreeBytes,
@@ -253,23 +260,23 @@ func (p *process) upkeepOptions() upkeep.Options {
 	return o
 }
 
-func (p *process) gatewayOptions(pages map[string]http.HandlerFunc) gateway.Options {
-	c := p.config
+func (s *settings) gatewayOptions(pages map[string]http.HandlerFunc) gateway.Options {
+	c := s.config
 	return gateway.Options{
 		Pprof:           c.HTTP.Pprof, // not also by log-level=debug, as in etcd: profiles need no login
 		HostWhitelist:   c.HTTP.HostWhitelist,
 		CORS:            c.HTTP.CORS,
 		MaxRequestBytes: int(c.Limits.RequestBytes),
 		ClientCertAuth:  c.ClientTLS.ClientCertAuth,
-		Memory:          p.memory,
+		Memory:          s.memory,
 		StallTimeout:    c.Watch.StallTimeout,
 		CommandLine:     config.ShownCommandLine(os.Args),
 		Pages:           pages,
 	}
 }
 
-func (p *process) proxyOptions() proxy.Options {
-	c := p.config
+func (s *settings) proxyOptions() proxy.Options {
+	c := s.config
 	return proxy.Options{
 		ReadOnly:    c.Proxy.Mode == "readonly",
 		Refresh:     c.Proxy.Refresh,
@@ -280,17 +287,17 @@ func (p *process) proxyOptions() proxy.Options {
 		LeasingPrefix: c.Proxy.LeasingPrefix, LeasingTTL: c.Proxy.LeasingTTL,
 
 		Ordered:    c.Proxy.Ordering,
-		CacheBytes: int(min(p.heap.limit.option(c.Given("proxy-cache-bytes"), c.Proxy.CacheBytes, 4), math.MaxInt32)),
+		CacheBytes: int(min(s.limit.option(c.Given("proxy-cache-bytes"), c.Proxy.CacheBytes, 4), math.MaxInt32)),
 		Registration: proxy.Registration{
 			Prefix: c.Proxy.ResolverPrefix, TTL: c.Proxy.ResolverTTL, Address: registeredAddress(c),
 		},
 
 		MaxRequestBytes:  int(min(c.Limits.RequestBytes+requestOverhead, math.MaxInt32)),
 		MaxStreams:       c.Limits.ConcurrentStreams,
-		OpenRequestBytes: p.heap.limit.part(256<<20, 4),
+		OpenRequestBytes: s.limit.part(256<<20, 4),
 		KeepAlive:        c.GRPC.KeepAliveInterval, KeepAliveTimeout: c.GRPC.KeepAliveTimeout, KeepAliveMin: c.GRPC.KeepAliveMinTime,
 		Grace: proxyGrace, WatchStall: c.Watch.StallTimeout,
-		Memory: p.memory,
+		Memory: s.memory,
 	}
 }
 

@@ -14,7 +14,7 @@ import (
 // TestDefaultsOfComponentsAreThoseOfTheConfiguration holds together what is written down
 // twice: a component has defaults for its tests and for others that use it.
 func TestDefaultsOfComponentsAreThoseOfTheConfiguration(t *testing.T) {
-	p := &process{config: configured(t), heap: &heap{}}
+	p := &settings{config: configured(t)}
 	own := replica.Options{}
 	testkit.Must(t, own.Complete())
 	given := p.replicaOptions()
@@ -23,14 +23,14 @@ func TestDefaultsOfComponentsAreThoseOfTheConfiguration(t *testing.T) {
 	sameDefaults(t, api.Options{}.Complete(), p.apiOptions(nil).Complete())
 	id := peer.Options{Member: 1, Cluster: 2}
 	testkit.Must(t, id.Complete())
-	peers := peerOptions(p.config, &bootstrap.Member{ID: 1, Cluster: 2}, nil)
+	peers := peerOptions(p.config, &bootstrap.Member{ID: 1, Cluster: 2}, &tlsFiles{})
 	testkit.Must(t, peers.Complete())
 	sameDefaults(t, id, peers)
 }
 
 // TestOpenRequestsFollowTheMemoryLimit of members and proxies.
 func TestOpenRequestsFollowTheMemoryLimit(t *testing.T) {
-	p := &process{config: configured(t), heap: &heap{limit: limit{bytes: 160 * mib, heap: 120 * mib}}}
+	p := &settings{config: configured(t), limit: limit{bytes: 160 * mib, heap: 120 * mib}}
 	if got := p.apiOptions(nil).OpenRequestBytes; got != 30*mib {
 		t.Errorf("open requests may take %d bytes of a member's 120 MiB", got)
 	}
@@ -55,7 +55,7 @@ func TestIndexQuotaFollowsTheMemoryLimit(t *testing.T) {
 		option     string
 		heap, want int64
 	}{{"0", 0, 0}, {"0", 120 * mib, 60 * mib}, {"100MiB", 120 * mib, 100 * mib}, {"100MiB", 0, 100 * mib}, {"-1", 120 * mib, 0}} {
-		p := &process{config: configured(t, "--quota-index-bytes="+tc.option), heap: &heap{limit: limit{heap: tc.heap}}}
+		p := &settings{config: configured(t, "--quota-index-bytes="+tc.option), limit: limit{heap: tc.heap}}
 		if services, upkeep := p.apiOptions(nil).IndexQuotaBytes, p.upkeepOptions().IndexQuotaBytes; services != tc.want || upkeep != tc.want {
 			t.Errorf("%+v: %d for the services, %d for upkeep", tc, services, upkeep)
 		}

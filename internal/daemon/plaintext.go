@@ -34,7 +34,7 @@ import (
 // allow-insecure-listen lifts all three.
 type plaintextPorts struct {
 	addresses []string
-	authOn    atomic.Bool // at the last look
+	authOn    atomic.Bool // at the last poll
 }
 
 // findPlaintextPorts returns the addresses of the plain ports beyond this machine,
@@ -45,15 +45,15 @@ func findPlaintextPorts(c config.Listen, open *ports) []string {
 	}
 	var all []string
 	for _, p := range slices.Concat(open.client, open.http, open.peer) {
-		if p.Plain() && beyond(p) {
+		if p.Plain() && isRemote(p) {
 			all = append(all, p.Addr().String())
 		}
 	}
 	return all
 }
 
-// beyond reports whether other machines reach a port.
-func beyond(p *listen.Port) bool {
+// isRemote reports whether other machines reach a port.
+func isRemote(p *listen.Port) bool {
 	tcp, ok := p.Addr().(*net.TCPAddr)
 	return ok && !tcp.IP.IsLoopback()
 }
@@ -89,9 +89,9 @@ func (p *plaintextPorts) warn(ctx context.Context, log *slog.Logger, registry pr
 		sd.Message(sd.MessageExposed), slog.Any("addresses", p.addresses))
 }
 
-// look logs that authentication was switched on through another member. Once is
+// observeAuth logs that authentication was switched on through another member. Once is
 // enough, until it was off again.
-func (p *plaintextPorts) look(ctx context.Context, log *slog.Logger, auth bool) {
+func (p *plaintextPorts) observeAuth(ctx context.Context, log *slog.Logger, auth bool) {
 	was := p.authOn.Swap(auth)
 	if auth && !was && p.refusal() != nil {
 		log.LogAttrs(ctx, slog.LevelError, "authentication was switched on, and the next start of this member will be refused",

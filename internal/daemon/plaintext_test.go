@@ -89,7 +89,7 @@ func TestExposedPortsAndAuthenticationDoNotGoTogether(t *testing.T) {
 			t.Errorf("%+v: %v", c, err)
 		}
 		for range 2 {
-			p.look(t.Context(), slog.New(log), auth)
+			p.observeAuth(t.Context(), slog.New(log), auth)
 		}
 		if n := strings.Count(log.String(), "the next start of this member will be refused"); n != int(c.on) && c.refused || n != 0 && !c.refused {
 			t.Errorf("%+v: said %d times", c, n)

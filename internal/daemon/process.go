@@ -8,13 +8,11 @@ import (
 	"net"
 	"net/http"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/collectors"
 
-	"kvd/internal/budget"
 	"kvd/internal/config"
 	"kvd/internal/listen"
 	"kvd/internal/replica"
@@ -26,6 +24,7 @@ import (
 type process struct {
 	in       Inputs
 	config   *config.Config // that the process was started with
+	settings *settings
 	log      *slog.Logger
 	registry *prometheus.Registry
 	status   *managerStatus
@@ -39,8 +38,6 @@ type process struct {
 	systemUsers []string       // the table that is in force on the local socket
 	guests      *listen.Guests // hosts that want to join the cluster; nil: they cannot here
 	heap        *heap
-	memory      budget.Memory // of clients' requests and answers
-	indexBytes  atomic.Int64  // of a member, a moment ago
 }
 
 // role is what a process runs as: a member or a proxy.
@@ -49,8 +46,8 @@ type role interface {
 	reporter
 	// awaitReady returns when clients are served as they should be.
 	awaitReady(ctx context.Context) error
-	// look is called every reportLook, before the status line is told.
-	look(ctx context.Context)
+	// poll is called every statusPoll, before the status line is told.
+	poll(ctx context.Context)
 	// awaitEnd returns why the role ends by itself, or nil with ctx.
 	awaitEnd(ctx context.Context) error
 }
@@ -60,7 +57,8 @@ func newProcess(in Inputs) *process {
 		in: in, config: in.Config, log: in.Log.Logger, status: newManagerStatus(in.Notifier),
 		registry: prometheus.NewRegistry(), services: newServices(),
 	}
-	p.heap = newHeap(findLimit(cmp.Or(in.Root, "/"), runtimeLimit()), p.log)
+	p.settings = &settings{config: in.Config, limit: findLimit(cmp.Or(in.Root, "/"), runtimeLimit())}
+	p.heap = newHeap(p.settings.limit, p.log)
 	p.registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	return p
 }
@@ -78,8 +76,8 @@ func (p *process) run(ctx context.Context, r role) error {
 	watchdog := newWatchdog(r, p.in.Notifier, p.log)
 	defer watchdog.stop()
 	report := newReport(p.status, r)
-	look := time.NewTicker(reportLook)
-	defer look.Stop()
+	tick := time.NewTicker(statusPoll)
+	defer tick.Stop()
 	var reload <-chan Reload // only a process that is ready can become ready again
 	for {
 		select {
@@ -98,13 +96,13 @@ func (p *process) run(ctx context.Context, r role) error {
 			}
 			report.becomeReady(p.ready(ctx, r))
 			reload = p.in.Reload
-		case now := <-look.C:
-			r.look(ctx)
-			report.look(now)
+		case now := <-tick.C:
+			r.poll(ctx)
+			report.update(now)
 		case <-watchdog.due:
 			watchdog.beat()
 		case again := <-reload:
-			report.told(p.reload(ctx, again, r))
+			report.sent(p.reload(ctx, again, r))
 		}
 	}
 }

@@ -21,8 +21,8 @@ import (
 	"kvd/internal/proxy"
 )
 
-// askLimit is how long a member may take to answer who is in the cluster.
-const askLimit = 10 * time.Second
+// peerTimeout is how long a member may take to answer who is in the cluster.
+const peerTimeout = 10 * time.Second
 
 // proxyRole is a process that serves a cluster without being a member.
 type proxyRole struct {
@@ -34,10 +34,10 @@ type proxyRole struct {
 // runProxy serves a cluster until ctx ends. founders are more peer URLs of the cluster,
 // if discovery has told them.
 func runProxy(ctx context.Context, p *process, founders []string) error {
-	p.openBudgets(p.heap.limit.proxyAnswerLimits())
+	p.settings.openBudgets(p.settings.limit.proxyAnswerLimits(), p.log, p.registry)
 	r := &proxyRole{process: p}
 	if err := r.listen(ctx, founders); err != nil {
-		r.status.tell("not started: " + err.Error())
+		r.status.set("not started: " + err.Error())
 		return err
 	}
 	defer r.ports.close()
@@ -51,13 +51,13 @@ func runProxy(ctx context.Context, p *process, founders []string) error {
 	r.log.LogAttrs(ctx, slog.LevelInfo, "proxy started",
 		slog.Bool("read-only", r.config.Proxy.Mode == "readonly"), slog.Any("listen-client-urls", addresses(r.ports.client)))
 	if err := r.run(ctx, r); err != nil {
-		r.status.tell("failed: " + err.Error())
+		r.status.set("failed: " + err.Error())
 		return err
 	}
 	r.status.stopping("stopping")
 	r.log.Info("stopping")
 	r.stopServices()
-	r.status.tell("stopped")
+	r.status.set("stopped")
 	r.log.Info("stopped")
 	return r.services.failure()
 }
@@ -72,13 +72,13 @@ func (r *proxyRole) listen(ctx context.Context, founders []string) (err error) {
 	if r.tls, err = (tlsLoader{config: r.config, log: r.log}).proxy(); err != nil {
 		return err
 	}
-	r.peers = &http.Client{Transport: &http.Transport{DialTLSContext: r.dialPeer, ResponseHeaderTimeout: askLimit}}
+	r.peers = &http.Client{Transport: &http.Transport{DialTLSContext: r.dialPeer, ResponseHeaderTimeout: peerTimeout}}
 	finder, err := r.finder(founders)
 	if err != nil {
 		return err
 	}
 	secure := memberTLS{&r.tls}
-	r.proxy = proxy.New(r.proxyOptions(), proxy.Dependencies{
+	r.proxy = proxy.New(r.settings.proxyOptions(), proxy.Dependencies{
 		Finder: finder, Secure: secure, TLS: secure.config, Log: r.log, Metrics: proxy.NewMetrics(r.registry),
 	})
 	ports := r.config.Listen
@@ -155,11 +155,11 @@ func (r *proxyRole) Pulse(ctx context.Context) error { return r.proxy.Pulse(ctx)
 
 // awaitReady implements role: a member is reached.
 func (r *proxyRole) awaitReady(ctx context.Context) error {
-	look := time.NewTicker(reportLook)
-	defer look.Stop()
+	tick := time.NewTicker(statusPoll)
+	defer tick.Stop()
 	for r.proxy.Healthy() == 0 {
 		select {
-		case <-look.C:
+		case <-tick.C:
 		case <-ctx.Done():
 			return ctx.Err()
 		}
@@ -167,8 +167,8 @@ func (r *proxyRole) awaitReady(ctx context.Context) error {
 	return nil
 }
 
-// look implements role.
-func (*proxyRole) look(context.Context) {}
+// poll implements role.
+func (*proxyRole) poll(context.Context) {}
 
 // awaitEnd implements role: a proxy goes on for ever.
 func (*proxyRole) awaitEnd(ctx context.Context) error {

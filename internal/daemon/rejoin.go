@@ -33,7 +33,7 @@ func AskInitialCluster(ctx context.Context, c *config.Config, cluster member.Clu
 		if seed.Name == c.Member.Name || slices.Equal(seed.PeerURLs, own) {
 			continue
 		}
-		r, err := askInTurn(ctx, seed.PeerURLs, client.Report)
+		r, err := firstAnswer(ctx, seed.PeerURLs, client.Report)
 		switch _, there := r.At(own); {
 		case err != nil:
 			silent = errors.Join(silent, err)

@@ -40,19 +40,19 @@ func (s *space) reportFill(fill upkeep.Fill, usage upkeep.Usage) {
 		s.reportIndex(was, fill, usage.Index)
 		return
 	}
-	say := func(level slog.Level, text, id string) {
+	report := func(level slog.Level, text, id string) {
 		s.log.LogAttrs(context.Background(), level, text, sd.Message(id),
 			slog.Int64("bytes", used), slog.Int64("quota", s.quota), slog.String("in-use", amount(used)+" of "+amount(s.quota)))
 	}
 	switch {
 	case fill == upkeep.Exhausted && s.autoDisarm:
-		say(slog.LevelError, "the database is full: writes are refused until keys are deleted or compacted, or the quota is raised", sd.MessageSpaceFull)
+		report(slog.LevelError, "the database is full: writes are refused until keys are deleted or compacted, or the quota is raised", sd.MessageSpaceFull)
 	case fill == upkeep.Exhausted:
-		say(slog.LevelError, "the database is full: writes are refused until space is made and the alarm is lowered with 'kvctl alarm disarm'", sd.MessageSpaceFull)
+		report(slog.LevelError, "the database is full: writes are refused until space is made and the alarm is lowered with 'kvctl alarm disarm'", sd.MessageSpaceFull)
 	case fill > was:
-		say(slog.LevelWarn, "the database is nearly full: compact or delete keys, or raise quota-backend-bytes", sd.MessageSpaceLow)
+		report(slog.LevelWarn, "the database is nearly full: compact or delete keys, or raise quota-backend-bytes", sd.MessageSpaceLow)
 	case fill == upkeep.Plenty:
-		say(slog.LevelInfo, "the database is not near its quota any more", sd.MessageSpaceEnough)
+		report(slog.LevelInfo, "the database is not near its quota any more", sd.MessageSpaceEnough)
 	}
 }
 

@@ -9,11 +9,11 @@ import (
 )
 
 const (
-	// reportLook is how soon a change of role, leader, term or members shows.
-	reportLook = 200 * time.Millisecond
-	// reportPace is how often the status line may follow the rest: revision and
+	// statusPoll is how soon a change of role, leader, term or members shows.
+	statusPoll = 200 * time.Millisecond
+	// statusPace is how often the status line may follow the rest: revision and
 	// space change with every write.
-	reportPace = time.Second
+	statusPace = time.Second
 	// extendBy is what each sign of progress asks the service manager for.
 	extendBy = 30 * time.Second
 )
@@ -34,14 +34,14 @@ func newManagerStatus(notify sd.Notifier) *managerStatus {
 // last returns what was told last. For any goroutine.
 func (s *managerStatus) last() string { return s.text.Load().(string) }
 
-func (s *managerStatus) tell(text string) {
+func (s *managerStatus) set(text string) {
 	s.text.Store(text)
 	s.notify.Status(text) //nolint:errcheck // see above
 }
 
 // progress tells a step of a start or stop, and asks for more time.
 func (s *managerStatus) progress(text string) {
-	s.tell(text)
+	s.set(text)
 	s.extend()
 }
 
@@ -67,43 +67,43 @@ type reporter interface {
 
 // report keeps the service manager's status line true.
 type report struct {
-	status *managerStatus
-	about  reporter
-	ready  bool
-	key    any
-	said   time.Time
-	last   string // what was said
+	status  *managerStatus
+	about   reporter
+	ready   bool
+	key     any
+	updated time.Time
+	last    string // what was said
 }
 
 func newReport(s *managerStatus, about reporter) *report {
 	r := &report{status: s, about: about}
-	r.look(time.Now())
+	r.update(time.Now())
 	return r
 }
 
 // becomeReady follows a role that has told with a status line that it is ready.
 func (r *report) becomeReady(told string) {
-	r.ready, r.said = true, time.Now()
+	r.ready, r.updated = true, time.Now()
 	r.key = r.about.statusKey()
-	r.told(told)
+	r.sent(told)
 }
 
-// told notes a status line that was told by other means.
-func (r *report) told(text string) { r.last = text }
+// sent records a status line that was sent by other means.
+func (r *report) sent(text string) { r.last = text }
 
-// look tells the status line if it has changed. A start gets more time.
-func (r *report) look(now time.Time) {
+// update tells the status line if it has changed. A start gets more time.
+func (r *report) update(now time.Time) {
 	key := r.about.statusKey()
-	if key == r.key && now.Sub(r.said) < reportPace {
+	if key == r.key && now.Sub(r.updated) < statusPace {
 		return
 	}
-	r.key, r.said = key, now
+	r.key, r.updated = key, now
 	text := r.about.statusLine(r.ready)
 	if !r.ready {
 		r.status.extend()
 	}
 	if text != r.last {
-		r.status.tell(text)
+		r.status.set(text)
 		r.last = text
 	}
 }

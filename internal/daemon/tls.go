@@ -36,7 +36,7 @@ func (t *tlsSides) follow(s *services, registry prometheus.Registerer) {
 	s.start("certificate expiry", t.watchExpiry)
 	for _, files := range sides {
 		s.start(files.side+" credentials", func(ctx context.Context) error {
-			return files.Follow(ctx, lookAtFiles, func(err error) { files.report(ctx, err) })
+			return files.Follow(ctx, tlsFilesPoll, func(err error) { files.report(ctx, err) })
 		})
 	}
 }
@@ -131,7 +131,7 @@ func (l tlsLoader) clients(judge func(file string, cert *x509.Certificate) error
 	named := slices.Concat(c.Listen.Client, c.Listen.ClientHTTP)
 	users := slices.Concat(named, c.Listen.Metrics)
 	names, own, err := l.names("client", c.ClientTLS, named, users)
-	if err != nil || !slices.ContainsFunc(users, secure) {
+	if err != nil || !slices.ContainsFunc(users, listen.Secure) {
 		return nil, err
 	}
 	terms := tlsTerms(c, c.ClientTLS)
@@ -177,8 +177,6 @@ func (l tlsLoader) peers() (*tlsFiles, error) {
 	return files, nil
 }
 
-func secure(u url.URL) bool { return u.Scheme == "https" || u.Scheme == "unixs" }
-
 // names returns the files of one side, and whether certificate and key are this
 // member's own work. Such a certificate names the hosts of the URLs named; there is
 // none if no URL of users asks for TLS.
@@ -194,7 +192,7 @@ func (l tlsLoader) names(side string, c config.Certificates, named, users []url.
 		l.log.Warn("ignoring " + side + " auto TLS since certs given")
 		return f, false, nil
 	}
-	if !slices.ContainsFunc(users, secure) {
+	if !slices.ContainsFunc(users, listen.Secure) {
 		return f, false, nil
 	}
 	made, err := listen.SelfSign(filepath.Join(l.config.Member.DataDir, "fixtures", side), named, l.config.TLS.SelfSignedValidity)

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"log/slog"
 	"path/filepath"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -17,7 +18,7 @@ import (
 )
 
 const (
-	lookAtFiles  = time.Second         // between two looks whether files of TLS have changed
+	tlsFilesPoll = time.Second         // between two checks whether files of TLS have changed
 	expiryNotice = 30 * 24 * time.Hour // how long before its end a certificate is warned of
 	expiryRepeat = 24 * time.Hour      // and how often
 )
@@ -165,12 +166,7 @@ func (f *tlsFiles) remark(now time.Time) string {
 	if len(soon) == 0 {
 		return ""
 	}
-	first := soon[0]
-	for _, e := range soon {
-		if e.At.Before(first.At) {
-			first = e
-		}
-	}
+	first := slices.MinFunc(soon, func(a, b listen.Expiry) int { return a.At.Compare(b.At) })
 	if first.At.Before(now) {
 		return fmt.Sprintf("; the %s of %s TLS has EXPIRED", first.What, f.side)
 	}

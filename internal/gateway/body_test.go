@@ -15,6 +15,7 @@ import (
 	"github.com/gorilla/websocket"
 
 	"kvd/internal/budget"
+	"kvd/internal/testkit"
 )
 
 // crowded is a gateway in which bodies may take 4 KiB together, and its address.
@@ -34,10 +35,7 @@ func TestABodyThatStandsStillMakesRoom(t *testing.T) {
 	server, address := crowded(t)
 	answers := make(chan string, 2)
 	for range 2 {
-		conn, err := net.Dial("tcp", address)
-		if err != nil {
-			t.Fatal(err)
-		}
+		conn := testkit.Value(net.Dial("tcp", address))(t)
 		t.Cleanup(func() { conn.Close() })
 		conn.SetDeadline(time.Now().Add(time.Minute))
 		fmt.Fprintf(conn, "POST /v3/kv/put HTTP/1.1\r\nHost: x\r\nContent-Length: 4000\r\n\r\n{\"key\":\"%s", strings.Repeat("A", 1500))
@@ -68,9 +66,7 @@ func TestAFrameThatStandsStillMakesRoom(t *testing.T) {
 	ends := make(chan error, 2)
 	for range 2 {
 		conn, _, err := websocket.DefaultDialer.Dial("ws://"+address+"/v3/watch", nil)
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		t.Cleanup(func() { conn.Close() })
 		conn.SetReadDeadline(time.Now().Add(time.Minute))
 		// A masked frame of text of 8,000 bytes, of which 1,500 come.

@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"kvd/internal/listen"
+	"kvd/internal/testkit"
 )
 
 func TestIdleConnectionsMakeRoomAndOpenRequestsStay(t *testing.T) {
@@ -22,9 +23,7 @@ func TestIdleConnectionsMakeRoomAndOpenRequestsStay(t *testing.T) {
 	ports, err := listen.Open(t.Context(), listen.Role{
 		URLs: []url.URL{{Scheme: "http", Host: "127.0.0.1:0"}}, Options: listen.Options{MaxConnections: 1 + len(idle)},
 	}, nil)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	address, finish := ports[0].Addr().String(), make(chan struct{})
 	handler := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == "/stream" {
@@ -46,19 +45,13 @@ func TestIdleConnectionsMakeRoomAndOpenRequestsStay(t *testing.T) {
 	stream := func() {
 		transport := &http.Transport{}
 		t.Cleanup(transport.CloseIdleConnections)
-		answer, err := (&http.Client{Transport: transport}).Get("http://" + address + "/stream")
-		if err != nil {
-			t.Fatal(err)
-		}
+		answer := testkit.Value((&http.Client{Transport: transport}).Get("http://" + address + "/stream"))(t)
 		streams = append(streams, answer)
 	}
 	stream() // the oldest connection
 	var conns []net.Conn
 	for _, text := range idle {
-		conn, err := net.Dial("tcp", address)
-		if err != nil {
-			t.Fatal(err)
-		}
+		conn := testkit.Value(net.Dial("tcp", address))(t)
 		defer conn.Close()
 		io.WriteString(conn, text)
 		conns = append(conns, conn)

@@ -1,13 +1,15 @@
-// Package gateway serves a member's HTTP/1 side: its health, versions, metrics and, where
+// Package gateway serves a member's HTTP side: its health, versions, metrics and, where
 // allowed, profiles; and its RPCs, as JSON. It depends on no other part of the member:
 // questions to the member are functions, and the RPCs are a connection.
 package gateway
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
 	"log/slog"
+	"maps"
 	"net/http"
 	"net/http/pprof"
 	"runtime"
@@ -80,17 +82,10 @@ type Gateway struct {
 
 // New makes a gateway. Metrics are gathered from gatherer; the gateway's own
 // are registered with registry.
-func New(o Options, ask Member, build Build, log *slog.Logger, registry prometheus.Registerer, gatherer prometheus.Gatherer) *Gateway {
-	if o.RequestTimeout == 0 {
-		o.RequestTimeout = 7 * time.Second
-	}
-	if o.MaxRequestBytes == 0 {
-		o.MaxRequestBytes = 2 << 20
-	}
-	if build.Go == "" {
-		build.Go = runtime.Version()
-	}
-	return &Gateway{o: o, member: ask, build: build, log: log, gatherer: gatherer, registry: registry, metrics: newMetrics(registry, build)}
+func New(o Options, member Member, build Build, log *slog.Logger, registry prometheus.Registerer, gatherer prometheus.Gatherer) *Gateway {
+	o.RequestTimeout, o.MaxRequestBytes = cmp.Or(o.RequestTimeout, 7*time.Second), cmp.Or(o.MaxRequestBytes, 2<<20)
+	build.Go = cmp.Or(build.Go, runtime.Version())
+	return &Gateway{o: o, member: member, build: build, log: log, gatherer: gatherer, registry: registry, metrics: newMetrics(registry, build)}
 }
 
 // Client returns what the client ports serve beside gRPC. If services is not nil, their
@@ -169,12 +164,7 @@ func get(serve http.HandlerFunc) http.HandlerFunc {
 
 func (g *Gateway) version(w http.ResponseWriter, _ *http.Request) {
 	v := g.member.Versions()
-	if v.Cluster == "" {
-		v.Cluster = "not_decided"
-	}
-	if v.Storage == "" {
-		v.Storage = "unknown"
-	}
+	v.Cluster, v.Storage = cmp.Or(v.Cluster, "not_decided"), cmp.Or(v.Storage, "unknown")
 	answer(w, v)
 }
 
@@ -196,18 +186,11 @@ func (g *Gateway) vars(w http.ResponseWriter, _ *http.Request) {
 		"cmdline":  func() any { return g.o.CommandLine },
 		"memstats": func() any { var m runtime.MemStats; runtime.ReadMemStats(&m); return &m },
 	}
-	for name, v := range g.member.Vars {
-		all[name] = v
-	}
-	names := make([]string, 0, len(all))
-	for name := range all {
-		names = append(names, name)
-	}
-	slices.Sort(names)
+	maps.Copy(all, g.member.Vars)
 	w.Header().Set("Content-Type", "application/json; charset=utf-8")
 	fmt.Fprint(w, "{")
 	separator := "\n"
-	for _, name := range names {
+	for _, name := range slices.Sorted(maps.Keys(all)) {
 		b, err := json.Marshal(all[name]())
 		if err != nil {
 			g.log.Warn("a debug variable cannot be shown", "name", name, "error", err)

@@ -17,6 +17,8 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/grpc/test/bufconn"
+
+	"kvd/internal/testkit"
 )
 
 // member is what the questions are answered from.
@@ -48,7 +50,7 @@ func (g *Gateway) client() http.Handler {
 	return g.Client(nil)
 }
 
-func ask(h http.Handler, method, target string, header ...string) *http.Response {
+func serveRequest(h http.Handler, method, target string, header ...string) *http.Response {
 	r := httptest.NewRequest(method, target, nil)
 	r.Host = "127.0.0.1:2379"
 	for i := 0; i+1 < len(header); i += 2 {
@@ -65,10 +67,7 @@ func ask(h http.Handler, method, target string, header ...string) *http.Response
 
 func body(t *testing.T, r *http.Response) string {
 	t.Helper()
-	b, err := io.ReadAll(r.Body)
-	if err != nil {
-		t.Fatal(err)
-	}
+	b := testkit.Value(io.ReadAll(r.Body))(t)
 	return string(b)
 }
 
@@ -91,7 +90,7 @@ func TestHealthNamesTheFirstIllness(t *testing.T) {
 	} {
 		g := c.member.gateway(Options{})
 		for _, h := range []http.Handler{g.client(), g.Metrics()} {
-			r := ask(h, "GET", "/health"+c.query)
+			r := serveRequest(h, "GET", "/health"+c.query)
 			if got := body(t, r); r.StatusCode != c.code || got != c.want {
 				t.Errorf("%+v%s: %d %q, want %d %q", c.member, c.query, r.StatusCode, got, c.code, c.want)
 			}
@@ -102,7 +101,7 @@ func TestHealthNamesTheFirstIllness(t *testing.T) {
 func TestChecksAreCountedFromZero(t *testing.T) {
 	g := (&member{}).gateway(Options{})
 	g.client()
-	metrics := body(t, ask(g.Metrics(), "GET", "/metrics"))
+	metrics := body(t, serveRequest(g.Metrics(), "GET", "/metrics"))
 	for _, kind := range []string{`type="livez"`, `type="readyz"`} {
 		for _, status := range []string{"success", "error"} {
 			want := fmt.Sprintf(`etcd_server_healthchecks_total{name="serializable_read",status=%q,%s} 0`, status, kind)
@@ -136,7 +135,7 @@ func TestLivezAndReadyz(t *testing.T) {
 		},
 		{member{}, "/livez/linearizable_read", 404, "404 page not found\n"},
 	} {
-		r := ask(c.member.gateway(Options{}).client(), "GET", c.target)
+		r := serveRequest(c.member.gateway(Options{}).client(), "GET", c.target)
 		if got := body(t, r); r.StatusCode != c.code || got != c.want {
 			t.Errorf("%+v %s: %d %q, want %d %q", c.member, c.target, r.StatusCode, got, c.code, c.want)
 		}
@@ -165,7 +164,7 @@ func TestPathsAndMethods(t *testing.T) {
 		{g.Metrics(), "OPTIONS", "/health", 405, "Method Not Allowed\n"},
 		{(&member{}).gateway(Options{Pprof: true}).client(), "GET", "/debug/pprof/cmdline", 200, ""},
 	} {
-		r := ask(c.handler, c.method, c.path)
+		r := serveRequest(c.handler, c.method, c.path)
 		got := body(t, r)
 		if r.StatusCode != c.code || !strings.HasPrefix(got, c.want) || c.want == "" && c.method == "OPTIONS" && got != "" {
 			t.Errorf("%s %s: %d %.80q, want %d %q", c.method, c.path, r.StatusCode, got, c.code, c.want)
@@ -177,7 +176,7 @@ func TestPathsAndMethods(t *testing.T) {
 }
 
 func TestVarsAreJSONInOrder(t *testing.T) {
-	text := body(t, ask((&member{}).gateway(Options{}).client(), "GET", "/debug/vars"))
+	text := body(t, serveRequest((&member{}).gateway(Options{}).client(), "GET", "/debug/vars"))
 	var got map[string]any
 	if err := json.Unmarshal([]byte(text), &got); err != nil {
 		t.Fatalf("%v in %.200s", err, text)
@@ -195,7 +194,7 @@ func TestTheCommandLineIsShownAsItIsGiven(t *testing.T) {
 	for path, want := range map[string]string{
 		"/debug/vars": `"cmdline": ["kvd","--password=(hidden)"]`, "/debug/pprof/cmdline": "kvd\x00--password=(hidden)",
 	} {
-		if text := body(t, ask(h, "GET", path)); !strings.Contains(text, want) {
+		if text := body(t, serveRequest(h, "GET", path)); !strings.Contains(text, want) {
 			t.Errorf("%s tells %.200q, want %q", path, text, want)
 		}
 	}
@@ -203,27 +202,21 @@ func TestTheCommandLineIsShownAsItIsGiven(t *testing.T) {
 
 func TestOnlyListedHostsAreAnswered(t *testing.T) {
 	h := (&member{}).gateway(Options{HostWhitelist: []string{"good.example"}}).client()
-	if r := ask(h, "GET", "/health", "Host", "good.example:2379"); r.StatusCode != 200 {
+	if r := serveRequest(h, "GET", "/health", "Host", "good.example:2379"); r.StatusCode != 200 {
 		t.Errorf("a listed host gets %d", r.StatusCode)
 	}
-	r := ask(h, "GET", "/health", "Host", "bad.example")
+	r := serveRequest(h, "GET", "/health", "Host", "bad.example")
 	if text := body(t, r); r.StatusCode != 421 || !strings.Contains(text, `--host-whitelist "bad.example"`) || r.Header.Get("Access-Control-Allow-Origin") != "" {
 		t.Errorf("an unlisted host gets %d %q", r.StatusCode, text)
 	}
 }
 
 func TestServeEndsWithItsContext(t *testing.T) {
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+	l := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error)
 	go func() { done <- Serve(ctx, (&member{}).gateway(Options{}).client(), nil, l) }()
-	r, err := http.Get("http://" + l.Addr().String() + "/health")
-	if err != nil {
-		t.Fatal(err)
-	}
+	r := testkit.Value(http.Get("http://" + l.Addr().String() + "/health"))(t)
 	defer r.Body.Close()
 	if r.StatusCode != 200 {
 		t.Errorf("got %d", r.StatusCode)
@@ -257,18 +250,12 @@ func TestServeLetsHandlersDecide(t *testing.T) {
 		prepare := func(server *http.Server) { server.RegisterOnShutdown(func() { close(ended) }) }
 		go func() { done <- Serve(ctx, handler, prepare, l) }()
 		const url = "http://within"
-		r, err := client.Post(url, "", bytes.NewReader(make([]byte, bodyBytes+1)))
-		if err != nil {
-			t.Fatal(err)
-		}
+		r := testkit.Value(client.Post(url, "", bytes.NewReader(make([]byte, bodyBytes+1))))(t)
 		defer r.Body.Close()
 		if text, err := io.ReadAll(r.Body); err != nil || string(text) != fmt.Sprint(bodyBytes+1, " <nil>") {
 			t.Errorf("the handler read %s, %v", text, err)
 		}
-		endless, err := client.Get(url)
-		if err != nil {
-			t.Fatal(err)
-		}
+		endless := testkit.Value(client.Get(url))(t)
 		defer endless.Body.Close()
 		cancel()
 		if err := <-done; err != nil {

@@ -13,7 +13,7 @@ import (
 func TestOriginsAreToldWhetherTheyMayRead(t *testing.T) {
 	const allowed = "Access-Control-Allow-Origin"
 	all := (&member{}).gateway(Options{}).client()
-	if r := ask(all, "GET", "/health", "Origin", "http://a.example:80"); r.Header.Get(allowed) != "*" {
+	if r := serveRequest(all, "GET", "/health", "Origin", "http://a.example:80"); r.Header.Get(allowed) != "*" {
 		t.Errorf("without a list the origin is %q", r.Header.Get(allowed))
 	}
 	some := (&member{}).gateway(Options{CORS: []string{"http://a.example:80", "https://c.example:443"}}).client()
@@ -21,7 +21,7 @@ func TestOriginsAreToldWhetherTheyMayRead(t *testing.T) {
 		"http://a.example:80": "http://a.example:80", "http://b.example:80": "",
 		"http://a.example": "http://a.example", "https://c.example": "https://c.example", "https://a.example": "", "http://c.example": "",
 	} {
-		if r := ask(some, "GET", "/health", "Origin", origin); r.StatusCode != 200 || r.Header.Get(allowed) != want {
+		if r := serveRequest(some, "GET", "/health", "Origin", origin); r.StatusCode != 200 || r.Header.Get(allowed) != want {
 			t.Errorf("%s gets %d and %q, want %q", origin, r.StatusCode, r.Header.Get(allowed), want)
 		}
 	}

@@ -107,13 +107,7 @@ func (g *Gateway) check(ctx context.Context, name string) error {
 func (g *Gateway) addChecks(mux *http.ServeMux, kind string, checks ...string) {
 	mux.HandleFunc("/"+kind, get(func(w http.ResponseWriter, r *http.Request) {
 		exclude := r.URL.Query()["exclude"]
-		var left []string
-		for _, name := range checks {
-			if !slices.Contains(exclude, name) {
-				left = append(left, name)
-			}
-		}
-		g.runChecks(w, r, kind, left)
+		g.runChecks(w, r, kind, slices.DeleteFunc(slices.Clone(checks), func(name string) bool { return slices.Contains(exclude, name) }))
 	}))
 	for _, name := range checks {
 		for _, status := range []string{"success", "error"} { // 0 from the start: a rate needs a first value

@@ -21,6 +21,8 @@ import (
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
+
+	"kvd/internal/testkit"
 )
 
 // services answers every call with an empty message, or with err; a stream
@@ -92,10 +94,7 @@ func post(h http.Handler, path, body string, header ...string) *http.Response {
 }
 
 func TestEveryRPCButOneHasItsPath(t *testing.T) {
-	all, err := routes()
-	if err != nil {
-		t.Fatal(err)
-	}
+	all := testkit.Value(routes())(t)
 	methods, paths := map[string]bool{}, map[string]bool{}
 	for _, r := range all {
 		if paths[r.path] {
@@ -154,9 +153,7 @@ func TestErrorsHaveTheirStatus(t *testing.T) {
 			Code    codes.Code
 			Message string
 		}
-		if err := json.Unmarshal([]byte(body(t, r)), &got); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, json.Unmarshal([]byte(body(t, r)), &got))
 		if r.StatusCode != want || got.Code != code || got.Message != "why" {
 			t.Errorf("%s: %d %+v", code, r.StatusCode, got)
 		}
@@ -201,9 +198,7 @@ func TestASocketIsAStream(t *testing.T) {
 	defer server.Close()
 	url := "ws" + strings.TrimPrefix(server.URL, "http") + "/v3/watch"
 	conn, r, err := websocket.DefaultDialer.Dial(url, http.Header{"Sec-WebSocket-Protocol": {"Bearer, tok"}})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer conn.Close()
 	defer r.Body.Close()
 	if got := r.Header.Get("Sec-WebSocket-Protocol"); got != "Bearer" {
@@ -211,19 +206,13 @@ func TestASocketIsAStream(t *testing.T) {
 	}
 	conn.SetReadDeadline(time.Now().Add(time.Minute))
 	for range 3 {
-		if err := conn.WriteMessage(websocket.TextMessage, []byte(`{"progress_request":{}}`)); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, conn.WriteMessage(websocket.TextMessage, []byte(`{"progress_request":{}}`)))
 		if _, frame, err := conn.ReadMessage(); err != nil || string(frame) != `{"result":{}}` {
 			t.Fatalf("%q, %v", frame, err)
 		}
 	}
-	if err := conn.WriteMessage(websocket.TextMessage, []byte(`{"x`)); err != nil {
-		t.Fatal(err)
-	}
-	if err := conn.WriteMessage(websocket.TextMessage, []byte(`}`)); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, conn.WriteMessage(websocket.TextMessage, []byte(`{"x`)))
+	testkit.Must(t, conn.WriteMessage(websocket.TextMessage, []byte(`}`)))
 	if _, frame, err := conn.ReadMessage(); err != nil || !strings.Contains(string(frame), `"error":{"code":3`) {
 		t.Errorf("%q, %v", frame, err)
 	}
@@ -236,15 +225,11 @@ func TestAUnaryCallOverASocketIsAnswered(t *testing.T) {
 	server := httptest.NewServer(translated(t, &services{}))
 	defer server.Close()
 	conn, r, err := websocket.DefaultDialer.Dial("ws"+strings.TrimPrefix(server.URL, "http")+"/v3/kv/put", nil)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer conn.Close()
 	defer r.Body.Close()
 	conn.SetReadDeadline(time.Now().Add(time.Minute))
-	if err := conn.WriteMessage(websocket.TextMessage, []byte(`{}`)); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, conn.WriteMessage(websocket.TextMessage, []byte(`{}`)))
 	if _, frame, err := conn.ReadMessage(); err != nil || string(frame) != `{}` {
 		t.Errorf("%q, %v", frame, err)
 	}
@@ -254,9 +239,7 @@ func TestAFrameHasABound(t *testing.T) {
 	server := httptest.NewServer(translated(t, &services{}))
 	defer server.Close()
 	conn, r, err := websocket.DefaultDialer.Dial("ws"+strings.TrimPrefix(server.URL, "http")+"/v3/watch", nil)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer conn.Close()
 	defer r.Body.Close()
 	conn.SetReadDeadline(time.Now().Add(time.Minute))
@@ -292,10 +275,7 @@ func TestSocketsObeyCORS(t *testing.T) {
 }
 
 func FuzzAnyBodyIsAnswered(f *testing.F) {
-	all, err := routes()
-	if err != nil {
-		f.Fatal(err)
-	}
+	all := testkit.Value(routes())(f)
 	for i, text := range []string{
 		"", "{}", "null", "[]", `{"key":"Zm9v"}`, `{"key":1}`, `{"key":"@"}`, `{"a`, `{"compare":[{"target":"VALUE"}]}`,
 		`{"create_request":{"key":"Zg=="}}{"cancel_request":{"watch_id":1}}`, `{"ID":"-1"}`, "\xff\xfe", `{"key":"\ud800"}`,
@@ -341,14 +321,10 @@ func TestACallEndsWithItsSocket(t *testing.T) {
 	}))
 	defer server.Close()
 	conn, r, err := websocket.DefaultDialer.Dial("ws"+strings.TrimPrefix(server.URL, "http")+"/v3/lock/lock", nil)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer r.Body.Close()
 	for range 2 {
-		if err := conn.WriteMessage(websocket.TextMessage, []byte(`{"name":"bA=="}`)); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, conn.WriteMessage(websocket.TextMessage, []byte(`{"name":"bA=="}`)))
 	}
 	conn.Close()
 	ended := make(chan struct{})

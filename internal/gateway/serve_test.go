@@ -9,6 +9,8 @@ import (
 	"testing/synctest"
 
 	"google.golang.org/grpc/test/bufconn"
+
+	"kvd/internal/testkit"
 )
 
 // A client that has connected and sends its request while the server begins to stop
@@ -20,10 +22,7 @@ func TestWhoHasConnectedIsAnsweredThoughTheServerStops(t *testing.T) {
 		ended := make(chan error, 1)
 		handler := http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { io.WriteString(w, "here") })
 		go func() { ended <- Serve(ctx, handler, nil, listener) }()
-		conn, err := listener.Dial()
-		if err != nil {
-			t.Fatal(err)
-		}
+		conn := testkit.Value(listener.Dial())(t)
 		defer conn.Close()
 		synctest.Wait()
 		stop()
@@ -33,9 +32,7 @@ func TestWhoHasConnectedIsAnsweredThoughTheServerStops(t *testing.T) {
 			t.Fatalf("it ended with a client that has not asked yet: %v", err)
 		default:
 		}
-		if _, err := io.WriteString(conn, "GET / HTTP/1.1\r\nHost: x\r\n\r\n"); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Value(io.WriteString(conn, "GET / HTTP/1.1\r\nHost: x\r\n\r\n"))(t)
 		answer, err := http.ReadResponse(bufio.NewReader(conn), nil)
 		if err != nil {
 			t.Fatalf("no answer: %v", err)

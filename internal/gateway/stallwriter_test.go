@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc"
 
 	"kvd/internal/budget"
+	"kvd/internal/testkit"
 )
 
 // talkative is services that say more on each watch than a client can have waiting.
@@ -59,18 +60,11 @@ func testUnreadStreamsEnd(t *testing.T, o Options) {
 	}
 	server.Start()
 	defer server.Close()
-	plain, err := net.Dial("tcp", server.Listener.Addr().String())
-	if err != nil {
-		t.Fatal(err)
-	}
+	plain := testkit.Value(net.Dial("tcp", server.Listener.Addr().String()))(t)
 	defer plain.Close()
-	if _, err := io.WriteString(plain, "POST /v3/watch HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n{}"); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Value(io.WriteString(plain, "POST /v3/watch HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n{}"))(t)
 	socket, r, err := websocket.DefaultDialer.Dial("ws"+strings.TrimPrefix(server.URL, "http")+"/v3/watch", nil)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer r.Body.Close()
 	defer socket.Close()
 	for range 2 {

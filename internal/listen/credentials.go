@@ -263,16 +263,8 @@ func (c *Credentials) clientConfig(s *set, shown *tls.Certificate, pool *x509.Ce
 // judge looks at the other end's certificates, after they were verified. It
 // looks at those of a session that is resumed, too.
 func (c *Credentials) judge(s *set, state tls.ConnectionState, refuse func(*x509.Certificate) error) error {
-	if len(state.PeerCertificates) == 0 {
-		return nil
-	}
-	if err := s.revoked.check(state.PeerCertificates); err != nil {
+	if err := s.refuse(state.PeerCertificates, refuse); err != nil || len(state.PeerCertificates) == 0 {
 		return err
-	}
-	if refuse != nil {
-		if err := refuse(state.PeerCertificates[0]); err != nil {
-			return err
-		}
 	}
 	if len(c.terms.AllowedCNs) == 0 && len(c.terms.AllowedHostnames) == 0 {
 		return nil
@@ -287,17 +279,8 @@ func (c *Credentials) judge(s *set, state tls.ConnectionState, refuse func(*x509
 
 // allowed reports whether a certificate has one of the common names or host names.
 func (c *Credentials) allowed(cert *x509.Certificate) bool {
-	for _, name := range c.terms.AllowedCNs {
-		if cert.Subject.CommonName == name {
-			return true
-		}
-	}
-	for _, host := range c.terms.AllowedHostnames {
-		if cert.VerifyHostname(host) == nil {
-			return true
-		}
-	}
-	return false
+	return slices.Contains(c.terms.AllowedCNs, cert.Subject.CommonName) ||
+		slices.ContainsFunc(c.terms.AllowedHostnames, func(host string) bool { return cert.VerifyHostname(host) == nil })
 }
 
 // readPair reads a certificate and its key; nil if none is named.

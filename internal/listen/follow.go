@@ -13,30 +13,30 @@ import (
 // Follow keeps the credentials those that are on disk, until ctx ends. It looks
 // at the files at each interval and reads them when they have changed and then
 // stood still for one: certificate and key are seldom written at one moment.
-// Told hears how each reading went; the same files are read once only. After a
+// Report hears how each reading went; the same files are read once only. After a
 // fault what was in service stays so, until the files have changed again.
 //
-// It looks rather than listens: a change of what a symbolic link on the way
+// It polls rather than asks to be notified: a change of what a symbolic link on the way
 // stands for, which is how Kubernetes and systemd exchange credentials, is seen
-// this way, and on every file system. A look costs some microseconds.
-func (c *Credentials) Follow(ctx context.Context, every time.Duration, told func(error)) error {
-	look := time.NewTicker(every)
-	defer look.Stop()
+// this way, and on every file system. A poll costs some microseconds.
+func (c *Credentials) Follow(ctx context.Context, every time.Duration, report func(error)) error {
+	tick := time.NewTicker(every)
+	defer tick.Stop()
 	var last string
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-look.C:
+		case <-tick.C:
 		}
 		if read, err := c.follow(&last); read {
-			told(err)
+			report(err)
 		}
 	}
 }
 
 // follow reads the files if they are others than those that were read, and the
-// same as at the last look.
+// same as at the last tick.
 func (c *Credentials) follow(last *string) (read bool, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -61,14 +61,14 @@ func stamp(f Files) string {
 			fmt.Fprintf(&b, "%s: %v\n", file, err)
 			continue
 		}
-		fmt.Fprintf(&b, "%s: %s\n", file, mark(info))
+		fmt.Fprintf(&b, "%s: %s\n", file, fileState(info))
 	}
 	return b.String()
 }
 
-// mark tells two states of a file apart, also where its time of modification is
+// fileState tells two states of a file apart, also where its time of modification is
 // that of a template or too coarse.
-func mark(info fs.FileInfo) string {
+func fileState(info fs.FileInfo) string {
 	text := fmt.Sprint(info.Size(), info.ModTime().UnixNano(), info.Mode())
 	if s, ok := info.Sys().(*syscall.Stat_t); ok {
 		text += fmt.Sprint(" ", s.Dev, s.Ino, s.Ctim.Nano())

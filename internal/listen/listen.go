@@ -83,7 +83,7 @@ type Port struct {
 }
 
 // Secure reports whether TLS is spoken on the port.
-func (p *Port) Secure() bool { return secure(p.URL) }
+func (p *Port) Secure() bool { return Secure(p.URL) }
 
 // Plain reports whether connections of the port may be plain.
 func (p *Port) Plain() bool { return p.Mixed || !p.Secure() }
@@ -106,7 +106,7 @@ func (p Ports) Close() error {
 // are any, else opened at the URLs. All of them or none; the files are closed
 // either way. Connections are accepted by the kernel from now on, and wait.
 func Open(ctx context.Context, role Role, inherited []*os.File) (Ports, error) {
-	if slices.ContainsFunc(role.URLs, secure) && !role.Options.Credentials.serves() {
+	if slices.ContainsFunc(role.URLs, Secure) && !role.Options.Credentials.serves() {
 		closeFiles(inherited)
 		return nil, fmt.Errorf("%s: %w", role.Option, ErrNoCertificate)
 	}
@@ -157,9 +157,9 @@ func (p *Port) shared(u url.URL) bool {
 	if !sameSocket(p.URL, u) {
 		return false
 	}
-	if secure(u) != secure(p.URL) {
+	if Secure(u) != Secure(p.URL) {
 		p.Mixed = true
-		if secure(u) {
+		if Secure(u) {
 			p.URL = u
 		}
 	}
@@ -200,8 +200,8 @@ func Address(u url.URL) (network, address string) {
 	return "unix", u.Host + u.Path
 }
 
-// secure reports whether a URL asks for TLS.
-func secure(u url.URL) bool { return u.Scheme == "https" || u.Scheme == "unixs" }
+// Secure reports whether a URL asks for TLS.
+func Secure(u url.URL) bool { return u.Scheme == "https" || u.Scheme == "unixs" }
 
 // setOptions sets the socket options before the socket is bound.
 func setOptions(c syscall.RawConn, o Options) error {

@@ -79,18 +79,18 @@ func (c *Credentials) ReviewServer(state *tls.ConnectionState) error {
 
 // rejudge returns why the certificate of a connection's other end is refused by now. Refuse may be nil.
 func (s *set) rejudge(v verified, refuse func(*x509.Certificate) error, usage x509.ExtKeyUsage) error {
-	if len(v.certs) == 0 {
-		return nil
-	}
-	if err := s.revoked.check(v.certs); err != nil {
+	if err := s.refuse(v.certs, refuse); err != nil || len(v.certs) == 0 {
 		return err
 	}
-	if refuse != nil {
-		if err := refuse(v.certs[0]); err != nil {
-			return err
-		}
-	}
 	return s.reverify(v, usage)
+}
+
+// refuse returns why certificates are refused: by the list of revoked ones, or by a function that may be nil.
+func (s *set) refuse(certs []*x509.Certificate, refuse func(*x509.Certificate) error) error {
+	if err := s.revoked.check(certs); err != nil || refuse == nil || len(certs) == 0 {
+		return err
+	}
+	return refuse(certs[0])
 }
 
 // reverify returns why a certificate does not lead to a trusted authority any more.

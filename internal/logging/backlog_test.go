@@ -20,7 +20,7 @@ type reader struct {
 	lines []string
 }
 
-func (r *reader) take(line []byte) error {
+func (r *reader) write(line []byte) error {
 	<-r.reads
 	r.lines = append(r.lines, string(line))
 	return nil
@@ -30,7 +30,7 @@ func TestALogThatNobodyReadsHoldsUpNobody(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := &reader{reads: make(chan bool)}
 		missing := 0
-		b := newBacklog(r.take, func(lost uint64) { missing += int(lost) })
+		b := newBacklog(r.write, func(lost uint64) { missing += int(lost) })
 		began := time.Now()
 		const lines = 3 * backlogBytes / 1024
 		for i := range lines {
@@ -75,7 +75,7 @@ func TestABurstThatIsReadLosesNothing(t *testing.T) {
 func TestTheEndWaitsForTheLastWordsWithinABound(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := &reader{reads: make(chan bool)}
-		b := newBacklog(r.take, func(uint64) {})
+		b := newBacklog(r.write, func(uint64) {})
 		fmt.Fprintln(b, "it ends")
 		began := time.Now()
 		if err := b.close(closeTimeout); !errors.Is(err, errNotTaken) || time.Since(began) != closeTimeout {
