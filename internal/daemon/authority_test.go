@@ -66,7 +66,7 @@ func newFiles(t *testing.T) signing.Files {
 // the member without the keys comes back at another address.
 func TestAClusterComesBackAfterAllCertificatesHaveEnded(t *testing.T) {
 	t.Parallel() // it waits most of the time
-	c := startSecured(t)
+	c := startSecured(t, 3)
 	lost, holder, moved := c.holders(t)
 	for _, m := range c {
 		testkit.Must(t, m.stop(t))
@@ -92,7 +92,7 @@ func TestAClusterComesBackAfterAllCertificatesHaveEnded(t *testing.T) {
 
 func TestEachHostInvites(t *testing.T) {
 	t.Parallel()
-	c := startSecured(t)
+	c := startSecured(t, 3)
 	c.appointOperator(t)
 	first, second, without := c.holders(t)
 	answers := func(m *securedMember, method, path, question string, status int, want ...string) (said string) {

@@ -79,6 +79,7 @@ func memory() int64 {
 }
 
 func TestMalformedFramesEndTheirConnectionOnly(t *testing.T) {
+	t.Parallel()
 	d, a := startSecure(t)
 	address := d.client(t)
 	good := secureClient(t, address, a.ClientConfig())

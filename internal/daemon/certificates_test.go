@@ -65,7 +65,7 @@ func inMemory(t *testing.T) string {
 	return dir
 }
 
-// securedCluster is three of them. The first one's host has made the authority.
+// securedCluster is several of them. The first one's host has made the authority.
 type securedCluster []*securedMember
 
 // firstID returns the ID that a member gets at its address in a new cluster.
@@ -102,12 +102,12 @@ func (m *securedMember) setLife(t *testing.T, from, to time.Duration) {
 	testkit.Must(t, m.files.Write(signing.KeysFile, []byte(changed)))
 }
 
-// startSecured starts a cluster whose certificates have to be renewed soon.
-func startSecured(t *testing.T) securedCluster {
+// startSecured starts a cluster of up to three members whose certificates have to be renewed soon.
+func startSecured(t *testing.T, size int) securedCluster {
 	t.Helper()
 	var c securedCluster
 	var all []string
-	for _, name := range []string{"one", "two", "three"} {
+	for _, name := range []string{"one", "two", "three"}[:size] {
 		m := &securedMember{name: name, dir: inMemory(t), peer: testkit.FreeAddress(t), client: testkit.FreeAddress(t)}
 		root := testkit.Value(os.OpenRoot(m.dir))(t)
 		t.Cleanup(func() { root.Close() })
@@ -242,7 +242,7 @@ func presented(t *testing.T, address string) (certs []*x509.Certificate) {
 
 func TestNoCallFailsWhileCertificatesAndAuthorityAreExchanged(t *testing.T) {
 	t.Parallel() // it waits most of the time
-	c := startSecured(t)
+	c := startSecured(t, 3)
 	c.appointOperator(t)
 	l := c.traffic(t)
 	first := time.Now().Add(firstLife)
@@ -308,14 +308,13 @@ func TestACredentialSealsTheAuthority(t *testing.T) {
 	dir := t.TempDir()
 	testkit.Must(t, os.WriteFile(filepath.Join(dir, signing.Credential), []byte("32 bytes that would be random..."), 0o600))
 	t.Setenv("CREDENTIALS_DIRECTORY", dir)
-	c := startSecured(t)
+	c := startSecured(t, 1)
 	if text := read(t, filepath.Join(c[0].dir, signing.KeysFile)); strings.Contains(text, "PRIVATE KEY") || !strings.Contains(text, `"sealed"`) {
 		t.Error("the keys can be read")
 	}
-	if status, said := c[0].administer(t, http.MethodGet, "/kvd/cluster/certificates", ""); status != http.StatusOK || strings.Count(said, `"of":"`) != 8 {
+	if status, said := c[0].administer(t, http.MethodGet, "/kvd/cluster/certificates", ""); status != http.StatusOK || strings.Count(said, `"of":"`) != 4 {
 		t.Errorf("the certificates are %d %s", status, said)
 	}
-	c.issuesToAdministratorsAlone(t)
 }
 
 // Who copies the data to a larger disk and changes data-dir alone has a member that serves, and in the end none.
@@ -431,10 +430,14 @@ func (c securedCluster) appointOperator(t *testing.T) {
 	}
 }
 
-// issuesToAdministratorsAlone asks for certificates while authentication is off, as a user who is
+// TestCertificatesAreIssuedToAdministratorsAlone asks for certificates while authentication is off, as a user who is
 // nobody and then as one with the role root.
-func (c securedCluster) issuesToAdministratorsAlone(t *testing.T) {
-	t.Helper()
+func TestCertificatesAreIssuedToAdministratorsAlone(t *testing.T) {
+	t.Parallel()
+	c := startSecured(t, 3)
+	if status, said := c[0].administer(t, http.MethodGet, "/kvd/cluster/certificates", ""); status != http.StatusOK || strings.Count(said, `"of":"`) != 8 {
+		t.Errorf("the certificates are %d %s", status, said)
+	}
 	key, _, err := signing.NewKey()
 	testkit.Must(t, err)
 	request := testkit.Value(x509.CreateCertificateRequest(nil, &x509.CertificateRequest{}, key))(t)
@@ -467,7 +470,7 @@ func (c securedCluster) issuesToAdministratorsAlone(t *testing.T) {
 
 func TestTheCertificateOfARemovedMemberOpensNothing(t *testing.T) {
 	t.Parallel()
-	c := startSecured(t)
+	c := startSecured(t, 3)
 	c.appointOperator(t)
 	one, two, lost := c[0], c[1], c[2]
 	if peers, clients := lost.opens(t, two); peers != http.StatusOK || clients != nil {

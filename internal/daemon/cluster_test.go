@@ -36,6 +36,7 @@ func clusterOf(t *testing.T, n int, scheme string, more ...string) []*instance {
 // TestMembersTrustEachOther runs clusters over every kind of connection between
 // members.
 func TestMembersTrustEachOther(t *testing.T) {
+	t.Parallel()
 	a := testkit.NewCA(t)
 	a.Issue("peer")
 	for name, c := range map[string]struct {

@@ -33,6 +33,7 @@ func greetHTTP2(t *testing.T, network, address string) *http2.Framer {
 }
 
 func TestIdleConnectionsKeepNobodyOut(t *testing.T) {
+	t.Parallel()
 	path := filepath.Join(t.TempDir(), "s")
 	d := start(t, append(flags(t.TempDir()), "--local-socket="+path)...)
 	watch := testkit.Value(pb.NewWatchClient(dialRPC(t, "unix:"+path)).Watch(t.Context()))(t)
@@ -88,6 +89,7 @@ func TestConnectionsWithAWatchEachKeepNobodyOut(t *testing.T) {
 }
 
 func TestAnswersThatNobodyReadsAreBounded(t *testing.T) {
+	t.Parallel()
 	path := filepath.Join(t.TempDir(), "s")
 	d := start(t, append(flags(t.TempDir()), "--local-socket="+path, "--range-memory-bytes=1MiB")...)
 	keys := pb.NewKVClient(dialRPC(t, "unix:"+path))

@@ -61,18 +61,18 @@ func (h heldOpen) areEnded(t *testing.T) {
 
 func TestAProgramThatRenewsItsCertificateLosesNoCallWhenTheFirstExpires(t *testing.T) {
 	t.Parallel() // it waits most of the time
-	c := startSecured(t)
+	c := startSecured(t, 1)
 	a := testkit.Value(signing.Open(c[0].files))(t)
 	key, text, err := signing.NewKey()
 	testkit.Must(t, err)
 	renewed := c.program(t, "app")
 	made := testkit.Value(a.SignClient(key.Public(), "app", 10*time.Second))(t)
 	first := testkit.Value(tls.X509KeyPair(made.Certificate, text))(t)
-	forgotten := hold(t, c[1].client, &tls.Config{Certificates: []tls.Certificate{first}, RootCAs: renewed.RootCAs})
+	forgotten := hold(t, c[0].client, &tls.Config{Certificates: []tls.Certificate{first}, RootCAs: renewed.RootCAs})
 
 	shown := make(chan *tls.Certificate, 1)
 	shown <- &first
-	conn := testkit.Value(grpc.NewClient(c[1].client, grpc.WithTransportCredentials(credentials.NewTLS(renewing(renewed.RootCAs, shown, &renewed.Certificates[0])))))(t)
+	conn := testkit.Value(grpc.NewClient(c[0].client, grpc.WithTransportCredentials(credentials.NewTLS(renewing(renewed.RootCAs, shown, &renewed.Certificates[0])))))(t)
 	defer conn.Close()
 	from := map[string]bool{}
 	testkit.Within(t, firstLife, "the program calls by another connection", func() bool {

@@ -22,7 +22,7 @@ func walkLocalPages(visit func(method, path string)) {
 
 func TestNoLocalPageServesWhoIsNoAdministrator(t *testing.T) {
 	t.Parallel()
-	c := startSecured(t)
+	c := startSecured(t, 1)
 	m := c[0]
 	web := &http.Client{Transport: &http.Transport{TLSClientConfig: c.program(t, "root"), DisableKeepAlives: true}}
 	walkLocalPages(func(method, path string) {

@@ -26,6 +26,7 @@ func dialRPC(t *testing.T, target string) *grpc.ClientConn {
 }
 
 func TestAUserOfThisHostNeedsNoPassword(t *testing.T) {
+	t.Parallel()
 	for user, want := range map[string]map[string]string{ // what the keys a and b are answered
 		fmt.Sprintf("%d=ann", os.Getuid()):       {"a": "", "b": denied},
 		fmt.Sprintf("%d=root", os.Getuid()):      {"a": "", "b": ""},

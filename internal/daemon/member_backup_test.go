@@ -13,6 +13,7 @@ import (
 // TestAStopSendsWhatIsMissingInTheBackup: a member that is alone has nobody who would send what it has written in
 // its last seconds.
 func TestAStopSendsWhatIsMissingInTheBackup(t *testing.T) {
+	t.Parallel()
 	dir := t.TempDir()
 	target := "file://" + t.TempDir()
 	key := t.TempDir() + "/key"
@@ -57,6 +58,7 @@ func TestMissingCredentialsHoldUpTheBackupAlone(t *testing.T) {
 }
 
 func TestAMissingKeyHoldsUpTheBackupAlone(t *testing.T) {
+	t.Parallel()
 	dir, key := t.TempDir(), t.TempDir()+"/key"
 	d := start(t, flags(t.TempDir(), "--backup=file://"+dir, "--backup-key-file="+key)...)
 	testkit.Must(t, put(t, d.dial(t), "key", "value"))

@@ -62,6 +62,7 @@ func (d *instance) shows(t *testing.T, want map[string]float64) {
 }
 
 func TestMetricsFollowTheMember(t *testing.T) {
+	t.Parallel()
 	dir := t.TempDir()
 	d := start(t, flags(dir, "--quota-backend-bytes=123456789", "--compact-hash-check-time=1h")...)
 	conn := d.dial(t).ActiveConnection()

@@ -23,7 +23,8 @@ func TestDefaultsOfComponentsAreThoseOfTheConfiguration(t *testing.T) {
 	sameDefaults(t, api.Options{}.Complete(), p.apiOptions(nil).Complete())
 	id := peer.Options{Member: 1, Cluster: 2}
 	testkit.Must(t, id.Complete())
-	peers := peerOptions(p.config, &bootstrap.Member{ID: 1, Cluster: 2}, &tlsFiles{})
+	none := testkit.Value(tlsLoader{config: p.config}.peers())(t)
+	peers := peerOptions(p.config, &bootstrap.Member{ID: 1, Cluster: 2}, none)
 	testkit.Must(t, peers.Complete())
 	sameDefaults(t, id, peers)
 }
@@ -31,7 +32,7 @@ func TestDefaultsOfComponentsAreThoseOfTheConfiguration(t *testing.T) {
 // TestOpenRequestsFollowTheMemoryLimit of members and proxies.
 func TestOpenRequestsFollowTheMemoryLimit(t *testing.T) {
 	p := &settings{config: configured(t), limit: limit{bytes: 160 * mib, heap: 120 * mib}}
-	if got := p.apiOptions(nil).OpenRequestBytes; got != 30*mib {
+	if got := p.apiOptions(nil).OpenRequestBytes; got != 120*mib/16 {
 		t.Errorf("open requests may take %d bytes of a member's 120 MiB", got)
 	}
 	if got := p.proxyOptions().OpenRequestBytes; got != 30*mib {

@@ -43,7 +43,7 @@ func TestRefusedRequestsLeaveShortLines(t *testing.T) {
 
 func TestStrangersAtThePortForMembersLeaveFewAndShortLines(t *testing.T) {
 	t.Parallel()
-	m := startSecured(t)[0]
+	m := startSecured(t, 3)[0]
 	say := func(conn net.Conn, text string) {
 		defer conn.Close()
 		testkit.Must(t, conn.SetDeadline(time.Now().Add(testkit.Timeout)))
