@@ -9,9 +9,9 @@ import (
 )
 
 // gate limits how many calls run at the same time. As they become many, calls of a lower
-// priority are refused first, and those of callers with more than their share. No call waits: a client that is refused can try another
-// member at once. Streams of watches and renewals do not count; they have limits of their
-// own.
+// priority are refused first, and calls of callers with more than their share. No call waits:
+// a client that is refused can try another member at once. Streams of watches and renewals do
+// not count; they have limits of their own.
 type gate struct {
 	running [rpc.Priorities]atomic.Int64
 	total   shares // sum of running

@@ -26,8 +26,8 @@ const (
 	// budgetStep is the unit in which an answer takes memory from the budget. Smaller
 	// answers take nothing: their number is limited.
 	budgetStep = 64 << 10
-	// maxReservation is how long an answer counts at most. gRPC frees the buffers that
-	// it has sent, but may not free those that were waiting for a connection that broke.
+	// maxReservation is how long an answer counts at most, so that a buffer that is never freed
+	// does not shrink the budget for good.
 	maxReservation = 5 * time.Minute
 )
 

@@ -62,7 +62,7 @@ func serverPreface(o *Options) []byte {
 		settings = append(settings, http2.Setting{ID: http2.SettingMaxConcurrentStreams, Val: o.MaxStreams})
 	}
 	settings = append(settings, http2.Setting{ID: http2.SettingInitialWindowSize, Val: o.StreamWindow})
-	if o.TellMaxHeader {
+	if o.AdvertiseMaxHeader {
 		settings = append(settings, http2.Setting{ID: http2.SettingMaxHeaderListSize, Val: o.MaxHeaderBytes})
 	}
 	return appendWindowUpdate(appendSettings(nil, settings), 0, o.ConnWindow-defaultWindow)

@@ -82,7 +82,7 @@ func (r *frameReader) fill() error {
 	if r.end += n; n > 0 {
 		return nil // the next read returns the error again
 	}
-	return err //nolint:wrapcheck // the caller looks at what it is
+	return err
 }
 
 // size returns how large the buffer should be for the next read, which keeps rest.

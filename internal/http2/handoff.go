@@ -1,5 +1,21 @@
 package http2
 
+// One goroutine at a time reads a connection. readHandoff.turn says which, and what it does:
+//
+//	               begin: n → n+1                 end: n+1 → n+2
+//	 reading (even) ────────────▶ may block (odd) ──────────────▶ reading, the same goroutine
+//	                                    │
+//	                                    │ check, the second time that it sees this turn: n+1 → n+2
+//	                                    ▼
+//	                    reading, a new goroutine; end fails in the old one
+//
+//  1. The fields of reader belong to the goroutine that has made turn even. Between begin and end a goroutine
+//     touches none of them: it only runs an exchange, or writes.
+//  2. end and check compete by compare-and-swap, so exactly one goroutine reads on. The other finishes
+//     its answer or its write, and returns.
+//  3. The timer runs while turns go by, and stops when it finds the same even turn twice; begin starts it again.
+//     So an idle connection has no timer, and a busy one does not set it for each request.
+
 import (
 	"sync/atomic"
 	"time"
@@ -8,8 +24,6 @@ import (
 // readHandoff lets another goroutine read a connection on when the reading goroutine is blocked,
 // by a slow answer or by a client that does not read.
 type readHandoff struct {
-	// turn is odd while the reading goroutine may be blocked. The goroutine that makes it even
-	// again reads on.
 	turn     atomic.Uint64
 	timerSet atomic.Bool // the timer is running
 	timer    *time.Timer
@@ -49,18 +63,10 @@ func (s *readHandoff) check(c *reader) {
 		if s.turn.Load() == now || !s.timerSet.CompareAndSwap(false, true) {
 			return
 		}
-	case s.handOff(c, now):
+	case s.end(now):
+		c.server.running.Go(c.read)
 	}
 	s.timer.Reset(handoffAfter)
-}
-
-// handOff starts another goroutine that reads on.
-func (s *readHandoff) handOff(c *reader, began uint64) bool {
-	if !s.end(began) {
-		return false
-	}
-	c.server.running.Go(c.read)
-	return true
 }
 
 func (s *readHandoff) stop() { s.timer.Stop() }

@@ -155,7 +155,7 @@ func (r *headerReader) decode(block []byte) error {
 				same++
 				continue
 			}
-			r.take(like, same)
+			r.reuse(like, same)
 			like = nil
 		}
 		r.emit(number, f)
@@ -163,7 +163,7 @@ func (r *headerReader) decode(block []byte) error {
 	if like != nil && same == len(like.numbers) {
 		r.known = like
 	} else if like != nil {
-		r.take(like, same)
+		r.reuse(like, same)
 	}
 	return r.err
 }
@@ -181,8 +181,8 @@ func (r *headerReader) beginsWith(first []uint64, next uint64) *recentHeader {
 	return nil
 }
 
-// take takes the first n fields of an earlier header as decoded.
-func (r *headerReader) take(h *recentHeader, n int) {
+// reuse takes the first n fields of an earlier header as decoded.
+func (r *headerReader) reuse(h *recentHeader, n int) {
 	r.fields, r.numbers = append(r.fields, h.Fields[:n]...), append(r.numbers, h.numbers[:n]...)
 	for i := range r.fields {
 		r.size += int(r.fields[i].Size())

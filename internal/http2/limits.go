@@ -35,9 +35,9 @@ type tokenBucket struct {
 	usedAt    time.Time // when used was last lowered
 }
 
-// take uses n tokens, and reports whether there were enough. It asks for the time only after a
+// spend uses n tokens, and reports whether there were enough. It asks for the time only after a
 // burst, because that costs more than all else here.
-func (b *tokenBucket) take(n float64) bool {
+func (b *tokenBucket) spend(n float64) bool {
 	if b.used += n; b.used <= b.burst {
 		return true
 	}
@@ -52,7 +52,7 @@ func (c *reader) chargeEmptyFrame() error { return c.charge(1) }
 
 // charge counts work that costs as much as n empty frames.
 func (c *reader) charge(n float64) error {
-	if !c.emptyFrames.take(n) {
+	if !c.emptyFrames.spend(n) {
 		return http2.ConnectionError(http2.ErrCodeEnhanceYourCalm)
 	}
 	return nil
@@ -70,7 +70,7 @@ func (c *reader) chargeLateFrame() error {
 // chargeReset counts a request that was reset before its answer, by the client or because of an
 // error of the client.
 func (c *reader) chargeReset() error {
-	if !c.resets.take(1) {
+	if !c.resets.spend(1) {
 		return http2.ConnectionError(http2.ErrCodeEnhanceYourCalm)
 	}
 	return nil

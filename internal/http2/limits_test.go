@@ -182,15 +182,15 @@ func TestPingsThatComeTooOften(t *testing.T) {
 func TestBucketLetsABurstPassAndThenARate(t *testing.T) {
 	b := tokenBucket{burst: 10, perSecond: 1. / 60, usedAt: time.Now()}
 	for i := range 10 {
-		if !b.take(1) {
+		if !b.spend(1) {
 			t.Fatalf("number %d of a burst may not pass", i)
 		}
 	}
-	if b.take(1) {
+	if b.spend(1) {
 		t.Error("a burst may be longer than it may")
 	}
 	b.usedAt = b.usedAt.Add(-2 * time.Minute)
-	if !b.take(1) {
+	if !b.spend(1) {
 		t.Error("after a rest nothing may pass")
 	}
 }

@@ -88,7 +88,7 @@ func (k *keepAliveTimer) start(c *Conn) {
 	k.timer.Reset(c.server.o.KeepAlive)
 }
 
-// heard notes when the client was last heard of.
+// heard records the time of the last input.
 func (k *keepAliveTimer) heard(at time.Time) { k.lastRead.Store(int64(at.Sub(k.began))) }
 
 func (k *keepAliveTimer) check(c *Conn) {

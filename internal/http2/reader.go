@@ -3,7 +3,9 @@ package http2
 import (
 	"errors"
 	"io"
+	"maps"
 	"net"
+	"slices"
 	"time"
 
 	"golang.org/x/net/http2"
@@ -129,11 +131,11 @@ func (c *reader) read() {
 // handleStreamError resets the stream that an error concerns. It returns the errors that end
 // the whole connection.
 func (c *reader) handleStreamError(err error) error {
-	var e http2.StreamError
-	if !errors.As(err, &e) {
+	e, ok := errors.AsType[http2.StreamError](err)
+	if !ok {
 		return err
 	}
-	if e.Code != http2.ErrCodeRefusedStream && e.Code != http2.ErrCodeEnhanceYourCalm {
+	if e.Code != http2.ErrCodeRefusedStream {
 		c.server.o.Faulty(c.value, err)
 	}
 	c.mu.Lock()
@@ -154,13 +156,12 @@ func (c *reader) handleStreamError(err error) error {
 
 // end sends GOAWAY if the client has broken the protocol, and closes connection and streams.
 func (c *reader) end(err error) {
-	var fault http2.ConnectionError
-	told := errors.As(err, &fault)
-	if told || errors.Is(err, errPreface) {
+	fault, atFault := errors.AsType[http2.ConnectionError](err)
+	if atFault || errors.Is(err, errPreface) {
 		c.server.o.Faulty(c.value, err)
 	}
 	c.mu.Lock()
-	if told && !c.writeFailed {
+	if atFault && !c.writeFailed {
 		c.out.buf = appendGoAway(c.out.buf, c.accepted, http2.ErrCode(fault), c.pings.text())
 		c.mu.Unlock()
 		c.net.SetDeadline(time.Now().Add(goAwayWriteTime)) //nolint:errcheck // what follows fails, too
@@ -173,14 +174,11 @@ func (c *reader) end(err error) {
 		c.net.SetReadDeadline(time.Now().Add(goAwayReadTime)) //nolint:errcheck // what follows fails, too
 		// Closing a socket with unread input makes the kernel send a reset, and the client would
 		// lose the GOAWAY.
-		io.Copy(io.Discard, io.LimitReader(c.net, maxDiscarded)) //nolint:errcheck // there is nobody to tell
+		io.Copy(io.Discard, io.LimitReader(c.net, maxDiscarded)) //nolint:errcheck // the connection ends either way
 		c.mu.Lock()
 	}
 	c.writeFailed = true
-	left := make([]*Stream, 0, len(c.streams))
-	for _, s := range c.streams {
-		left = append(left, s)
-	}
+	left := slices.Collect(maps.Values(c.streams))
 	for _, s := range left {
 		c.closeStream(s)
 	}

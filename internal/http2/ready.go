@@ -17,8 +17,8 @@ func (r *readyExchanges) add(e Exchange) {
 
 func (r *readyExchanges) empty() bool { return r.end == 0 }
 
-// take returns the next one. There must be one.
-func (r *readyExchanges) take() Exchange {
+// pop returns the next one. There must be one.
+func (r *readyExchanges) pop() Exchange {
 	e := r.all[r.next]
 	r.all[r.next] = nil
 	if r.next++; r.next == r.end {
@@ -45,7 +45,7 @@ func (c *reader) runReady() bool {
 		c.server.o.BeforeRun(c.value, r.all[r.next:r.end])
 	}
 	for !c.ready.empty() {
-		run := c.ready.take()
+		run := c.ready.pop()
 		turn := c.handoff.begin()
 		finished := run.Run()
 		if !c.handoff.end(turn) {

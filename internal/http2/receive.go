@@ -154,21 +154,16 @@ func (c *reader) headerBlock(part []byte, last bool, size int) error {
 	}
 	stream, bytes := h.stream, h.frameBytes
 	h.stream, h.frameBytes = 0, 0
-	switch {
-	case err != nil && endsConnection(err):
+	if _, fatal := errors.AsType[http2.ConnectionError](err); fatal {
 		return err
-	case stream > c.lastStream:
+	}
+	if stream > c.lastStream {
 		err = c.startRequest(stream, bytes, err)
-	default:
+	} else {
 		err = c.trailers(stream, err)
 	}
 	h.release()
 	return err
-}
-
-func endsConnection(err error) bool {
-	var fault http2.ConnectionError
-	return errors.As(err, &fault)
 }
 
 // tooManyAbandoned reports whether a request must wait, because the handlers of streams that
@@ -208,7 +203,7 @@ func (c *reader) startRequest(id uint32, size int, err error) error {
 	}
 	if c.draining || c.writeFailed {
 		c.mu.Unlock()
-		return nil // GOAWAY has told the client
+		return nil // the client knows from GOAWAY
 	}
 	if most := c.server.o.MaxStreams; most > 0 && len(c.streams) >= int(most) || c.requestMemory.exceeded(c.server) {
 		c.mu.Unlock()
@@ -350,7 +345,7 @@ func (c *reader) settings(f *frame) error {
 
 func (c *reader) setting(s http2.Setting) error {
 	if err := s.Valid(); err != nil {
-		return err //nolint:wrapcheck // it is a ConnectionError
+		return err
 	}
 	switch s.ID {
 	case http2.SettingHeaderTableSize:

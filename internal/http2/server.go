@@ -41,7 +41,7 @@ type Options struct {
 	Prepare func(*Header) any
 	Opened  func(net.Conn) any // called for each new connection
 	Closed  func(conn any)     // called when a connection has ended
-	// BeforeRun is told of several exchanges that Run is called of next, one after the other. May be nil.
+	// BeforeRun is called with several exchanges that run next, one after the other. May be nil.
 	BeforeRun func(conn any, exchanges []Exchange)
 	// Track is given the session of each new connection. May be nil.
 	Track func(net.Conn, Session)
@@ -61,11 +61,11 @@ type Options struct {
 	MaxHeaderBytes uint32 // of a request, uncompressed
 	// MaxOpenBytes limits the memory of open requests of all connections, without their bodies.
 	// Beyond it, requests of connections with more than their share are refused.
-	MaxOpenBytes  int64
-	TellMaxHeader bool // tell clients of MaxHeaderBytes in SETTINGS
-	ReadBuffer    int
-	StreamWindow  uint32 // bytes of a request that a client may send before they are read
-	ConnWindow    uint32 // the same for a connection
+	MaxOpenBytes       int64
+	AdvertiseMaxHeader bool // in SETTINGS
+	ReadBuffer         int
+	StreamWindow       uint32 // bytes of a request that a client may send before they are read
+	ConnWindow         uint32 // the same for a connection
 
 	// Backlog returns what counts the unsent bytes of a new connection. Any goroutine may end the connection
 	// by the function, which may block.
@@ -128,7 +128,7 @@ func (s *Server) Serve(l net.Listener) error {
 			return ErrStopped
 		}
 		if t, ok := err.(interface{ Temporary() bool }); !ok || !t.Temporary() {
-			return err //nolint:wrapcheck // the caller knows the listener
+			return err
 		}
 		time.Sleep(wait) // for example because too many files are open
 		wait = min(2*wait, longest)

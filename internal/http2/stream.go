@@ -42,7 +42,7 @@ type Stream struct {
 	offset         int                 // bytes of the first buffer that have been sent
 	trailer        []hpack.HeaderField // is sent after the queue
 	queuedForWrite bool                // the stream is in outbox.readyStreams
-	spaceFreed     *sync.Cond          // signals a shorter queue to Wait; nil: nobody has waited
+	spaceFreed     *sync.Cond          // signals a shorter queue to Wait; nil until Wait first blocks
 }
 
 // ErrEnded means that a stream has ended, and nothing can be sent.
@@ -109,7 +109,7 @@ func (s *Stream) Send(a *Answer) error {
 		if s.unsent == 0 {
 			c.finish(s)
 			s.forgotten = !s.queuedForWrite
-		} else if s.spaceFreed != nil { // who waits to send more waits in vain
+		} else if s.spaceFreed != nil { // Wait returns ErrEnded
 			s.spaceFreed.Broadcast()
 		}
 	}

@@ -109,7 +109,7 @@ func (t *fieldTable) readString(b []byte) (s string, rest []byte, err error) {
 	if len(s) > t.maxString {
 		err = errBlock
 	}
-	return s, rest[n:], err //nolint:wrapcheck // nobody looks at what it is
+	return s, rest[n:], err
 }
 
 // readInteger reads an integer that begins in the last bits of the first byte.

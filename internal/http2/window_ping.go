@@ -27,7 +27,7 @@ type windowPings struct {
 	timer   *time.Timer
 }
 
-// delayAnswer notes a windowPing, which answerWindowPing or the timer answers. Needs c.mu.
+// delayAnswer records a windowPing, which answerWindowPing or the timer answers. Needs c.mu.
 func (c *Conn) delayAnswer() {
 	p := &c.windowPings
 	if p.waiting { // each PING has an answer of its own

@@ -105,7 +105,7 @@ func (a *admission) refuse() {
 
 // reject answers a call whose handler has not been started for lack of memory.
 func (c *call) reject(why error) {
-	c.end(exhausted(why)) //nolint:errcheck // it is the same
+	c.out.end(exhausted(why)) //nolint:errcheck // it is the same
 	c.release()
 	c.FlushSoon()
 }

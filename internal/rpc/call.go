@@ -2,54 +2,34 @@ package rpc
 
 import (
 	"context"
-	"io"
-	"sync"
 	"time"
 
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 
 	"kvd/internal/budget"
-	transporthttp2 "kvd/internal/http2"
+	"kvd/internal/http2"
 )
 
 // call is a call that came over the network. It is its own context, which saves an allocation.
 type call struct {
-	transporthttp2.Stream
-	transport   *transport
-	conn        *clientConn
-	request     *request
-	deadline    time.Time // zero: none
-	inbox       *inbox    // nil for a unary call
-	requestRead bool      // only for the reading goroutine: the request is complete or refused
-	body        unaryBody
-	requestErr  error // why body has no message
-	unshared    bool  // after the answer: no timer or derived context refers to the call
-
-	mu        sync.Mutex
-	running   bool // the handler has been called
-	abandoned bool // the client no longer waits for an answer
-	expired   bool // the deadline has passed
-	lingering bool // Stream.Linger was called: the handler still runs
-	derived   context.Context
-	cancel    context.CancelFunc
-	work      Canceler // answers later; nil: there is nothing to cancel
-	encoder   Encoder  // of the answer; only Responder.Encode sets it
-
-	header, trailer metadata.MD
-	headerSent      bool // the header of the answer has been sent
-	trailerSent     bool // the status has been sent
-
-	// Guarded by conn.deadlines.
-	timed          bool // the call is in that list
-	previous, next *call
+	http2.Stream
+	transport *transport
+	conn      *clientConn
+	request   *request
+	body      unaryBody // receives if the call is unary,
+	inbox     *inbox    // and this otherwise; else nil
+	out       response
+	encoder   Encoder // of the answer; only Responder.Encode sets it
+	unshared  bool    // after the answer: no timer or derived context refers to the call
+	callContext
+	deadlineEntry
 }
 
 // Begin implements http2.Exchange.
-func (c *call) Begin(h *transporthttp2.Header, timeout string, came time.Time) {
+func (c *call) Begin(h *http2.Header, timeout string, came time.Time) {
 	r := h.Value.(*request)
-	c.request = r
+	c.request, c.out.request, c.out.stream = r, r, &c.Stream
 	if r.rejection != nil && r.httpStatus != 200 {
 		if r.web {
 			c.startWeb(h, timeout) // if there is no handler, it is refused as well
@@ -89,8 +69,8 @@ func (c *call) refuse(code int, why *status.Status) {
 	if code != 200 {
 		c.conn.malformed(why.Err())
 	}
-	c.requestRead = true
-	c.Send(&transporthttp2.Answer{Header: statusFields(code, c.request.contentType, why, nil), Last: true}) //nolint:errcheck // the client is gone
+	c.body.ended = true
+	c.Send(&http2.Answer{Header: statusFields(code, c.request.contentType, why, nil), Last: true}) //nolint:errcheck // the client is gone
 	c.release()
 }
 
@@ -98,9 +78,9 @@ func (c *call) refuse(code int, why *status.Status) {
 func (c *call) Data(part []byte, last bool) (run bool) {
 	switch {
 	case c.inbox != nil:
-		c.inbox.addStreamed(part, last)
+		c.inbox.add(part, last)
 		return false
-	case c.requestRead:
+	case c.body.ended:
 		return false
 	case c.request.rejection != nil:
 		if last {
@@ -109,15 +89,8 @@ func (c *call) Data(part []byte, last bool) (run bool) {
 		c.Consume(len(part))
 		return false
 	}
-	complete, err := c.body.add(part, c.transport.o.MaxMessage)
-	if err == nil && !complete && last {
-		if err = io.ErrUnexpectedEOF; c.body.headLen < messageHeaderLen { // the status that grpc-go returns
-			err = io.EOF
-		}
-	}
-	c.requestRead, c.requestErr = complete || err != nil, err
-	switch {
-	case err != nil:
+	switch complete := c.body.add(part, last, c.transport.o.MaxMessage); {
+	case c.body.err != nil:
 		c.body.admission.Load().cancel()
 	case c.body.size > budget.Free && !c.admit(len(part), complete):
 		c.Consume(len(part))
@@ -137,7 +110,7 @@ func (c *call) Data(part []byte, last bool) (run bool) {
 // prompt reports whether the reading goroutine may answer; see Handler.Prompt.
 func (c *call) prompt() bool {
 	isPrompt := c.request.handler.Prompt
-	return isPrompt != nil && c.requestErr == nil && c.body.flag() == 0 && isPrompt(c.body.buf)
+	return isPrompt != nil && c.body.err == nil && c.body.flag() == 0 && isPrompt(c.body.buf)
 }
 
 // serve serves the call outside the reading goroutine.
@@ -157,13 +130,6 @@ func (c *call) Cancel() {
 	c.cancelWork(context.Canceled)
 	c.release()
 	c.inbox.end(context.Canceled)
-}
-
-// begin marks the call as running.
-func (c *call) begin() {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.running = true
 }
 
 // abandon marks the call as abandoned. A handler that still runs counts as an open request.
@@ -213,31 +179,6 @@ func (c *call) release() {
 	}
 }
 
-// Deadline implements context.Context.
-func (c *call) Deadline() (time.Time, bool) { return c.deadline, !c.deadline.IsZero() }
-
-// Done implements context.Context.
-func (c *call) Done() <-chan struct{} { return c.std().Done() }
-
-// Err implements context.Context.
-func (c *call) Err() error {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.errLocked()
-}
-
-func (c *call) errLocked() error {
-	switch {
-	case c.derived != nil:
-		return c.derived.Err() //nolint:wrapcheck // it is this context's
-	case c.expired:
-		return context.DeadlineExceeded
-	case c.abandoned:
-		return context.Canceled
-	}
-	return nil
-}
-
 // Value implements context.Context.
 func (c *call) Value(key any) any {
 	switch key {
@@ -254,22 +195,4 @@ func (c *call) Value(key any) any {
 		return c.std().Value(key)
 	}
 	return c.conn.ctx.Value(key)
-}
-
-// std returns a context of package context that is cancelled with this one. It is made when it is
-// first needed, which is seldom.
-func (c *call) std() context.Context {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if c.derived == nil {
-		if c.deadline.IsZero() {
-			c.derived, c.cancel = context.WithCancel(context.Background())
-		} else {
-			c.derived, c.cancel = context.WithDeadline(context.Background(), c.deadline)
-		}
-		if c.abandoned {
-			c.cancel()
-		}
-	}
-	return c.derived
 }

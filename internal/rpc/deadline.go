@@ -12,9 +12,15 @@ import (
 // a timer and a context for each call would be a tenth of what a Range costs.
 type deadlines struct {
 	mu    sync.Mutex
-	first *call // a list by call.later and call.earlier, in no order
+	first *call // a list by deadlineEntry, in no order
 	timer *time.Timer
 	due   time.Time // when the timer fires; zero: it rests
+}
+
+// deadlineEntry is the place of a call in deadlines, which guards it.
+type deadlineEntry struct {
+	timed          bool // the call is in the list
+	previous, next *call
 }
 
 // add has the call end at its deadline.
@@ -125,7 +131,7 @@ func (c *call) deadlineExceeded() {
 	c.mu.Unlock()
 	if !running { // the request is incomplete, or waits
 		c.body.admission.Load().cancel()
-		c.end(context.DeadlineExceeded) //nolint:errcheck // the client is told
+		c.out.end(context.DeadlineExceeded) //nolint:errcheck // it is the same
 		c.FlushSoon()
 		return
 	}

@@ -12,7 +12,7 @@ func TestEachCallEndsAtItsOwnDeadline(t *testing.T) {
 	start := time.Now()
 	after := func(hours ...int) (calls []*call) {
 		for _, n := range hours {
-			c := &call{deadline: start.Add(time.Duration(n) * time.Hour)}
+			c := &call{callContext: callContext{deadline: start.Add(time.Duration(n) * time.Hour)}}
 			d.add(c)
 			calls = append(calls, c)
 		}

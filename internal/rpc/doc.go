@@ -3,5 +3,5 @@
 //
 // A handler gets a context and the bytes of a message, and gives bytes back. What
 // they mean is the handler's to know, and which connection they came on is this
-// package's: the server of grpc-go is named here and nowhere else.
+// package's.
 package rpc

@@ -1,24 +1,23 @@
 package rpc
 
 import (
-	"encoding/binary"
 	"errors"
 	"io"
+	"net/http"
 	"sync"
-	"sync/atomic"
 
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/mem"
 	"google.golang.org/grpc/status"
 
 	"kvd/internal/budget"
+	"kvd/internal/http2"
 )
 
-const messageHeaderLen = 5 // a flag for compression, and the length
-
-// inbox holds what the client of a streaming call has sent and the handler has not read.
+// inbox is the receiving side of a streaming call: what its client has sent and the handler has not read.
 type inbox struct {
-	call     *call
+	stream *http2.Stream
+	begin  func(onEnd func()) *budget.Request
+
 	mu       sync.Mutex
 	more     sync.Cond
 	buf      []byte
@@ -30,63 +29,13 @@ type inbox struct {
 }
 
 func newInbox(c *call) *inbox {
-	i := &inbox{call: c}
+	i := &inbox{stream: &c.Stream, begin: c.beginRequest}
 	i.more.L = &i.mu
 	return i
 }
 
-// messageLength returns the length in the header of a message.
-func messageLength(b []byte, most int) (int, error) {
-	n := int(binary.BigEndian.Uint32(b[1:]))
-	if n > most {
-		return 0, status.Errorf(codes.ResourceExhausted, "grpc: received message larger than max (%d vs. %d)", n, most)
-	}
-	return n, nil
-}
-
-// unaryBody is the body of a unary call. It needs no lock: the reading goroutine fills it before the
-// handler runs.
-type unaryBody struct {
-	head      [messageHeaderLen]byte
-	headLen   uint8
-	size      int                       // of the message, once head is complete
-	buf       []byte                    // what has come of the message
-	admission atomic.Pointer[admission] // nil: the message is not counted
-}
-
-// add adds a part of the body, and reports whether the message is complete. The message has memory of
-// its own, of its exact size, because a handler may keep it.
-func (u *unaryBody) add(part []byte, most int) (complete bool, err error) {
-	if u.headLen < messageHeaderLen {
-		n := copy(u.head[u.headLen:], part)
-		if u.headLen, part = u.headLen+uint8(n), part[n:]; u.headLen < messageHeaderLen {
-			return false, nil
-		}
-		if u.size, err = messageLength(u.head[:], most); err != nil {
-			return false, err
-		}
-	}
-	// The buffer grows with the input: a client could announce a length and send nothing.
-	part = part[:min(len(part), u.size-len(u.buf))]
-	if need := len(u.buf) + len(part); need > cap(u.buf) {
-		u.buf = append(make([]byte, 0, min(max(need, 2*cap(u.buf)), u.size)), u.buf...)
-	}
-	u.buf = append(u.buf, part...)
-	return len(u.buf) == u.size, nil
-}
-
-// flag returns whether the message is compressed.
-func (u *unaryBody) flag() byte { return u.head[0] }
-
-// take returns the complete message, which the call then no longer keeps.
-func (u *unaryBody) take() []byte {
-	message := u.buf
-	u.buf = nil
-	return message
-}
-
-// addStreamed adds a part of the body of a streaming call.
-func (i *inbox) addStreamed(part []byte, last bool) {
+// add adds a part of the body of a streaming call.
+func (i *inbox) add(part []byte, last bool) {
 	i.mu.Lock()
 	defer i.mu.Unlock()
 	if i.endErr != nil {
@@ -109,7 +58,7 @@ func (i *inbox) countLocked() {
 		i.request, i.counted = nil, 0
 	case i.request == nil:
 		var r *budget.Request
-		r = i.call.beginRequest(func() {
+		r = i.begin(func() {
 			go func() { i.end(exhausted(r.Err())) }()
 		})
 		i.request = r
@@ -135,7 +84,7 @@ func (i *inbox) end(why error) {
 }
 
 // next waits for the next message of a streaming call. It returns io.EOF after the last.
-func (i *inbox) next(most int) (flag byte, message mem.BufferSlice, err error) {
+func (i *inbox) next(most int) (flag byte, message []byte, err error) {
 	i.mu.Lock()
 	defer i.mu.Unlock()
 	for {
@@ -148,7 +97,7 @@ func (i *inbox) next(most int) (flag byte, message mem.BufferSlice, err error) {
 				flag = i.buf[0]
 				message = i.takeMessage(n)
 				i.countLocked()
-				i.call.Consume(end - min(i.consumed, end))
+				i.stream.Consume(end - min(i.consumed, end))
 				i.consumed = max(i.consumed-end, 0)
 				return flag, message, nil
 			}
@@ -157,7 +106,7 @@ func (i *inbox) next(most int) (flag byte, message mem.BufferSlice, err error) {
 			return 0, nil, i.endError()
 		}
 		// Open the window: it may be smaller than the message.
-		i.call.Consume(len(i.buf) - i.consumed)
+		i.stream.Consume(len(i.buf) - i.consumed)
 		i.consumed = len(i.buf)
 		i.more.Wait()
 	}
@@ -165,7 +114,7 @@ func (i *inbox) next(most int) (flag byte, message mem.BufferSlice, err error) {
 
 // takeMessage removes a message of n bytes from the buffer. If more input follows, the message is
 // copied, so that it does not keep the whole buffer in memory.
-func (i *inbox) takeMessage(n int) mem.BufferSlice {
+func (i *inbox) takeMessage(n int) []byte {
 	end := messageHeaderLen + n
 	message := i.buf[messageHeaderLen:end:end]
 	if i.buf = i.buf[end:]; len(i.buf) == 0 {
@@ -173,7 +122,7 @@ func (i *inbox) takeMessage(n int) mem.BufferSlice {
 	} else {
 		message = append(make([]byte, 0, n), message...)
 	}
-	return mem.BufferSlice{mem.SliceBuffer(message)}
+	return message
 }
 
 func (i *inbox) endError() error {
@@ -184,4 +133,36 @@ func (i *inbox) endError() error {
 		return status.Error(codes.Internal, io.ErrUnexpectedEOF.Error())
 	}
 	return io.EOF
+}
+
+// Read reads the body of a request that is not gRPC. The client sends no more than a window ahead.
+func (i *inbox) Read(p []byte) (int, error) {
+	i.mu.Lock()
+	defer i.mu.Unlock()
+	for len(i.buf) == 0 {
+		if i.endErr != nil {
+			return 0, i.endErr
+		}
+		i.more.Wait()
+	}
+	n := copy(p, i.buf)
+	if i.buf = i.buf[n:]; len(i.buf) == 0 {
+		i.buf = nil
+	}
+	i.countLocked()
+	i.stream.Consume(n)
+	return n, nil
+}
+
+// complete reports whether the whole request has come.
+func (i *inbox) complete() bool {
+	i.mu.Lock()
+	defer i.mu.Unlock()
+	return errors.Is(i.endErr, io.EOF)
+}
+
+// Close implements io.Closer.
+func (i *inbox) Close() error {
+	i.end(http.ErrBodyReadAfterClose)
+	return nil
 }

@@ -18,7 +18,7 @@ import (
 // and the metadata that they bring. No frame is written and no socket is crossed, which
 // is most of what a loopback connection costs.
 //
-// Nobody is known here by a certificate: of the peer that a context names, only the
+// A certificate identifies no caller here: of the peer that a context names, only the
 // address is kept. Calls end with their contexts.
 func (s *Server) Local() grpc.ClientConnInterface { return s.local }
 
@@ -97,23 +97,11 @@ func (l *local) expire() {
 
 // encode returns the bytes of a request.
 func (l *local) encode(m any) (mem.BufferSlice, error) {
-	data, err := Codec{}.Marshal(m)
-	if err != nil {
-		return nil, status.Errorf(codes.Internal, "grpc: error while marshaling: %v", err)
-	}
+	data, err := encode(m)
 	if n := data.Len(); n > l.o.MaxMessage {
 		return nil, status.Errorf(codes.ResourceExhausted, "grpc: received message larger than max (%d vs. %d)", n, l.o.MaxMessage)
 	}
-	return data, nil
-}
-
-// decode reads a message that has come, and frees it.
-func decode(data mem.BufferSlice, to any) error {
-	defer data.Free()
-	if err := (Codec{}).Unmarshal(data, to); err != nil {
-		return status.Errorf(codes.Internal, "grpc: failed to unmarshal the received message: %v", err)
-	}
-	return nil
+	return data, err
 }
 
 // NewStream makes a streaming call. Its messages are handed over one at a time:
@@ -250,9 +238,9 @@ func (s serverSide) SetTrailer(md metadata.MD) {
 }
 
 func (s serverSide) SendMsg(m any) error {
-	data, err := Codec{}.Marshal(m)
+	data, err := encode(m)
 	if err != nil {
-		return status.Errorf(codes.Internal, "grpc: error while marshaling: %v", err)
+		return err
 	}
 	s.start.Do(func() { close(s.began) })
 	select {
@@ -286,11 +274,7 @@ func (l *local) handlerContext(ctx context.Context) context.Context {
 	if known, ok := peer.FromContext(ctx); ok && known.Addr != nil {
 		who.Addr = known.Addr
 	}
-	ctx = peer.NewContext(metadata.NewIncomingContext(ctx, md), who)
-	if l.o.Context != nil {
-		ctx = l.o.Context(ctx, md)
-	}
-	return ctx
+	return l.o.context(peer.NewContext(metadata.NewIncomingContext(ctx, md), who), md)
 }
 
 // localAddress is the address of a caller that has none.
@@ -301,7 +285,7 @@ func (localAddress) String() string  { return "local" }
 
 type sentKey struct{}
 
-// withSent notes when the answer will have been sent, if an option of the call says so.
+// withSent records when the answer will have been sent, if an option of the call says so.
 func withSent(ctx context.Context, opts []grpc.CallOption) context.Context {
 	for _, o := range opts {
 		if o, ok := o.(interface{ Sent() context.Context }); ok {
@@ -312,7 +296,7 @@ func withSent(ctx context.Context, opts []grpc.CallOption) context.Context {
 }
 
 // Sent returns a context that ends when the answer to a call from within the process has
-// been sent on; nil: nobody has said when that is.
+// been sent on; nil: the caller has given none.
 func Sent(ctx context.Context) context.Context {
 	sent, _ := ctx.Value(sentKey{}).(context.Context)
 	return sent

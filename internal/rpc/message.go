@@ -3,12 +3,14 @@ package rpc
 import (
 	"fmt"
 
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/mem"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 )
 
 // Message is the bytes of one message, in buffers that go back to where they are
-// from once they are freed. Who is given a Message frees it.
+// from once they are freed. The receiver of a Message frees it.
 type Message struct{ Data mem.BufferSlice }
 
 // Free gives the buffers back. The message holds nothing afterwards.
@@ -21,7 +23,7 @@ func (m *Message) Free() {
 // They are not to be changed.
 func (m *Message) Take() []byte {
 	if len(m.Data) == 1 {
-		if b, ok := m.Data[0].(mem.SliceBuffer); ok { // which nobody uses again: there is no need for a copy
+		if b, ok := m.Data[0].(mem.SliceBuffer); ok { // it is not pooled, so it needs no copy
 			m.Data = nil
 			return b[:len(b):len(b)]
 		}
@@ -63,4 +65,22 @@ func (Codec) Unmarshal(data mem.BufferSlice, v any) error {
 		return proto.Unmarshal(bytes.ReadOnlyData(), m)
 	}
 	return fmt.Errorf("decode into %T: not a message", v)
+}
+
+// encode returns the bytes of a message that is sent.
+func encode(m any) (mem.BufferSlice, error) {
+	data, err := Codec{}.Marshal(m)
+	if err != nil {
+		return nil, status.Errorf(codes.Internal, "grpc: error while marshaling: %v", err)
+	}
+	return data, nil
+}
+
+// decode reads a message that has come, and frees it.
+func decode(data mem.BufferSlice, to any) error {
+	defer data.Free()
+	if err := (Codec{}).Unmarshal(data, to); err != nil {
+		return status.Errorf(codes.Internal, "grpc: failed to unmarshal the received message: %v", err)
+	}
+	return nil
 }

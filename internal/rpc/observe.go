@@ -16,18 +16,18 @@ type observer struct {
 }
 
 // observe returns the observer of a call, whose ctx replaces the call's context.
-func (c *call) observe(ctx context.Context) observer {
+func (c *call) observe() observer {
 	h := c.transport.o.Stats
 	if h == nil {
-		return observer{ctx: ctx}
+		return observer{ctx: c}
 	}
 	r := c.request
-	o := observer{handler: h, began: time.Now(), ctx: h.TagRPC(ctx, &stats.RPCTagInfo{FullMethodName: r.name})}
-	o.tell(&stats.InHeader{
+	o := observer{handler: h, began: time.Now(), ctx: h.TagRPC(c, &stats.RPCTagInfo{FullMethodName: r.name})}
+	o.report(&stats.InHeader{
 		FullMethod: r.name, RemoteAddr: c.conn.peer.Addr, LocalAddr: c.conn.peer.LocalAddr,
 		Compression: r.encoding, WireLength: r.size, Header: metadata.Join(r.metadata),
 	})
-	o.tell(&stats.Begin{
+	o.report(&stats.Begin{
 		BeginTime:      o.began,
 		IsClientStream: r.handler.Unary == nil && r.method.Kind != ServerStream,
 		IsServerStream: r.handler.Unary == nil,
@@ -35,7 +35,7 @@ func (c *call) observe(ctx context.Context) observer {
 	return o
 }
 
-func (o *observer) tell(s stats.RPCStats) {
+func (o *observer) report(s stats.RPCStats) {
 	if o.handler != nil {
 		o.handler.HandleRPC(o.ctx, s)
 	}
@@ -43,19 +43,19 @@ func (o *observer) tell(s stats.RPCStats) {
 
 func (o *observer) received(n int) {
 	if o.handler != nil {
-		o.tell(&stats.InPayload{RecvTime: time.Now(), Length: n, CompressedLength: n, WireLength: n + messageHeaderLen})
+		o.report(&stats.InPayload{RecvTime: time.Now(), Length: n, CompressedLength: n, WireLength: n + messageHeaderLen})
 	}
 }
 
 func (o *observer) sent(n int) {
 	if o.handler != nil {
-		o.tell(&stats.OutPayload{SentTime: time.Now(), Length: n, CompressedLength: n, WireLength: n + messageHeaderLen})
+		o.report(&stats.OutPayload{SentTime: time.Now(), Length: n, CompressedLength: n, WireLength: n + messageHeaderLen})
 	}
 }
 
 func (o *observer) end(err error) {
 	if o.handler != nil {
-		o.tell(&stats.OutTrailer{})
-		o.tell(&stats.End{BeginTime: o.began, EndTime: time.Now(), Error: err})
+		o.report(&stats.OutTrailer{})
+		o.report(&stats.End{BeginTime: o.began, EndTime: time.Now(), Error: err})
 	}
 }

@@ -124,12 +124,8 @@ func (t *transport) find(r *request) {
 		return
 	}
 	if r.compressor = encoding.GetCompressor(r.encoding); r.compressor == nil {
-		r.rejection = noDecompressor(r.encoding)
+		r.rejection = status.Newf(codes.Unimplemented, "grpc: Decompressor is not installed for grpc-encoding %q", r.encoding)
 	}
-}
-
-func noDecompressor(name string) *status.Status {
-	return status.Newf(codes.Unimplemented, "grpc: Decompressor is not installed for grpc-encoding %q", name)
 }
 
 // contentSubtype returns the part of a content type after application/grpc.
@@ -166,7 +162,7 @@ func decodeMetadata(name, value string) (string, error) {
 		e = base64.StdEncoding
 	}
 	b, err := e.DecodeString(value)
-	return string(b), err //nolint:wrapcheck // the client reads it as gRPC says it
+	return string(b), err
 }
 
 // parseTimeout parses the value of grpc-timeout.
@@ -177,26 +173,14 @@ func parseTimeout(s string) (time.Duration, error) {
 	case len(s) > 9:
 		return 0, fmt.Errorf("transport: timeout string is too long: %q", s)
 	}
-	var unit time.Duration
-	switch s[len(s)-1] {
-	case 'H':
-		unit = time.Hour
-	case 'M':
-		unit = time.Minute
-	case 'S':
-		unit = time.Second
-	case 'm':
-		unit = time.Millisecond
-	case 'u':
-		unit = time.Microsecond
-	case 'n':
-		unit = time.Nanosecond
-	default:
+	i := strings.IndexByte("HMSmun", s[len(s)-1])
+	if i < 0 {
 		return 0, fmt.Errorf("transport: timeout unit is not recognized: %q", s)
 	}
+	unit := [...]time.Duration{time.Hour, time.Minute, time.Second, time.Millisecond, time.Microsecond, time.Nanosecond}[i]
 	n, err := strconv.ParseUint(s[:len(s)-1], 10, 64)
 	if err != nil {
-		return 0, err //nolint:wrapcheck // the client reads it as gRPC says it
+		return 0, err
 	}
 	if d := unit * time.Duration(n); d/unit == time.Duration(n) {
 		return d, nil

@@ -1,7 +1,6 @@
 package rpc
 
 import (
-	"context"
 	"encoding/binary"
 
 	"google.golang.org/grpc/mem"
@@ -22,14 +21,8 @@ type Canceler interface {
 // Reply answers the call. It must be called once, by any goroutine, and does not block. Unless it
 // is called in Handler.Start, Flush must follow.
 func (r Responder) Reply(m *Message, err error) {
-	c := r.call
-	defer c.done()
-	if err == nil {
-		err = c.reply(m)
-	}
-	if err != nil {
-		c.end(err) //nolint:errcheck // the client is told
-	}
+	defer r.call.done()
+	r.call.reply(m, err) //nolint:errcheck // the client has got it
 }
 
 // Encoder is a message that is encoded when it is sent, into the memory that is written.
@@ -48,9 +41,7 @@ func (r Responder) Encode(e Encoder) {
 	}
 	defer c.done()
 	c.encoder = e
-	if err := c.sendReply(&http2.Answer{Encoder: (*encodedReply)(c)}); err != nil {
-		c.end(err) //nolint:errcheck // the client is told
-	}
+	c.sendReply(&http2.Answer{Encoder: (*encodedReply)(c)}) //nolint:errcheck // the client has got it
 }
 
 // encodedReply is the message that call.encoder makes, with its header.
@@ -79,39 +70,14 @@ func (c *call) Run() (finished bool) {
 		c.unary()
 		return false // whom the handler has given the context is not known
 	}
-	request := c.body.take()
+	request := c.body.takeMessage()
 	if err := c.request.refused; err != nil {
 		Responder{c}.Reply(nil, err)
 		return false
 	}
-	var ctx context.Context = c
-	if hook := c.transport.o.Context; hook != nil {
-		ctx = hook(ctx, c.request.metadata)
-	}
-	if work := start(ctx, request, Responder{c}); work != nil {
+	if work := start(c.transport.o.context(c, c.request.metadata), request, Responder{c}); work != nil {
 		c.cancelBy(work)
 		return false
 	}
 	return c.unshared
-}
-
-// cancelBy has work cancelled if the client does not wait for its end.
-func (c *call) cancelBy(work Canceler) {
-	c.mu.Lock()
-	c.work = work
-	err := c.errLocked()
-	c.mu.Unlock()
-	if err != nil {
-		c.cancelWork(err)
-	}
-}
-
-func (c *call) cancelWork(why error) {
-	c.mu.Lock()
-	work := c.work
-	c.work = nil
-	c.mu.Unlock()
-	if work != nil {
-		work.Cancel(why)
-	}
 }

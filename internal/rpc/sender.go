@@ -1,5 +1,22 @@
 package rpc
 
+// The states of a Sender, and the function that makes each transition:
+//
+//	        Ready              runTurn            Ready
+//	 idle ────────▶ ready ──────────────▶ busy ──────────▶ again
+//	  ▲               ▲                    │                 │
+//	  │               └── work: enqueue ───┼─── runTurn ends ┘   (keeps the state until its next turn)
+//	  └─────────────── runTurn ends ───────┘
+//
+//  1. Only the goroutine that has moved a sender out of idle, or whose turn has left it in again, queues it.
+//     So it is in at most one group, and never has two turns at once.
+//  2. A Ready during a turn is not lost: the turn cannot end in idle.
+//  3. A group is open for its connection until a worker takes it (next). The worker claims each turn
+//     through sendGroup.begun, and flushes once after the last.
+//  4. If a worker is in the same turn at two runs of relieve, it is stuck. relieve closes its group by
+//     beyondTurns and gives each waiting sender a goroutine (runAlone). The sender that blocked gets one for
+//     each of its next probationTurns, so it cannot hold up a worker again.
+
 import (
 	"runtime"
 	"slices"
@@ -34,7 +51,7 @@ const (
 // Sending may block for as long as a client does not read. No stream waits longer
 // than maxSendWait for another's client: then it gets a goroutine of its own.
 //
-// The lock is for those who join: a worker takes a whole group at once, since two
+// The lock is for senders that join: a worker takes a whole group at once, since two
 // processors that fight for a lock at each turn are slower than one.
 type SendPool struct {
 	mu       sync.Mutex
@@ -58,7 +75,7 @@ type Sender struct {
 	flush     func()
 }
 
-// What a stream does.
+// States of a Sender.
 const (
 	senderIdle  uint32 = iota
 	senderReady        // waits for its turn
@@ -69,7 +86,7 @@ const (
 // sendGroup is the streams of one connection that wait for their turns.
 type sendGroup struct {
 	conn    any
-	streams []*Sender    // nobody joins once a worker has taken it
+	streams []*Sender    // does not grow once a worker has taken it
 	begun   atomic.Int64 // turns, and then the flush
 }
 
@@ -118,8 +135,8 @@ func (s *Sender) Ready() {
 	}
 }
 
-// runTurn gives the stream a turn. It reports whether the stream wants another, and then
-// nobody else gives it one.
+// runTurn gives the stream a turn. It reports whether the stream wants another, which the
+// caller must then arrange.
 func (s *Sender) runTurn() (more bool) {
 	s.state.Store(senderBusy)
 	s.turn()
@@ -249,7 +266,7 @@ func (p *SendPool) relieve() {
 			return false
 		}
 		w.stuck, some = true, true
-		if n <= turns { // otherwise it flushes, and nobody else will wait for that
+		if n <= turns { // otherwise it flushes, which holds up no other stream
 			w.group.streams[n-1].probation.Store(probationTurns)
 			behind = append(behind, w.group.streams[n:]...)
 		}

@@ -1,7 +1,9 @@
 package rpc
 
 import (
+	"cmp"
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"net"
@@ -20,12 +22,12 @@ type Handler struct {
 	// Unary answers one message. It frees the request, whose Message it may use for
 	// the answer.
 	Unary func(ctx context.Context, request *Message) (*Message, error)
-	// Prompt says of an encoded request that Unary needs neither time nor anybody else to
-	// answer it, or Start to begin. Then the goroutine that reads the connection calls it, which
+	// Prompt says of an encoded request that Unary answers it, or Start begins it,
+	// without waiting or long work. Then the goroutine that reads the connection calls it, which
 	// saves much of what a call costs, but lets the other calls of the connection wait. May be
 	// nil.
 	Prompt func(request []byte) bool
-	// Prefetch is told of several requests for which Start is called next, one after the other. So
+	// Prefetch is called with several requests for which Start is called next, one after the other. So
 	// it can have the processor fetch what all of them need from memory at once. It may change the
 	// slice, but not what the requests consist of. May be nil.
 	Prefetch func(requests [][]byte)
@@ -57,11 +59,10 @@ type Options struct {
 	// Its answer is always the same.
 	Refuse func(name string) error
 	// Context makes the context of a call from one that has what the client sent as
-	// incoming metadata; nil: it stays as it is. Nobody changes sent any more.
+	// incoming metadata; nil: it stays as it is. Sent must not be changed.
 	Context func(ctx context.Context, sent metadata.MD) context.Context
-	// TLS returns what is known of the TLS that a connection had before it came here;
-	// nil: none had any.
-	TLS TLSState
+	// TLS returns the state of the TLS that has ended before a connection came here, if there was any. May be nil.
+	TLS func(net.Conn) (tls.ConnectionState, bool)
 	// User returns by which name the client of a connection without TLS is known, as
 	// Peer.User has it; nil: by none.
 	User func(net.Conn) string
@@ -74,11 +75,11 @@ type Options struct {
 	MayPing func(net.Conn) bool
 	// TryWriter is that of http2.Options. The answer of a Responder then needs no other goroutine. May be nil.
 	TryWriter func(net.Conn) func([]byte) int
-	Stats     stats.Handler // hears of every call over the network; nil: nobody does
+	Stats     stats.Handler // gets the events of every call over the network; may be nil
 	// Track is that of http2.Options. It lets a full port end idle connections. May be nil.
 	Track func(net.Conn, http2.Session)
-	// Malformed takes what ended a call or a connection because it cannot be read, and who
-	// has sent it; nil: nobody is told.
+	// Malformed is called with the client's address when input that cannot be read ends a call or a
+	// connection. May be nil.
 	Malformed func(from string, why error)
 
 	MaxMessage     int           // bytes of a message from a client; 0: 4 MiB
@@ -125,12 +126,8 @@ type Server struct {
 
 // NewServer makes a server. Nothing is served over the network before Run.
 func NewServer(o Options) *Server {
-	if o.MaxMessage == 0 {
-		o.MaxMessage = standardMaxMessage
-	}
-	s := &Server{o: o, local: newLocal(o)}
-	s.transport = newTransport(o)
-	return s
+	o.MaxMessage = cmp.Or(o.MaxMessage, standardMaxMessage)
+	return &Server{o: o, local: newLocal(o), transport: newTransport(o)}
 }
 
 func (o *Options) refuse(name string) error {
@@ -138,6 +135,14 @@ func (o *Options) refuse(name string) error {
 		return nil
 	}
 	return o.Refuse(name)
+}
+
+// context returns the context for a handler; see Context.
+func (o *Options) context(ctx context.Context, sent metadata.MD) context.Context {
+	if o.Context == nil {
+		return ctx
+	}
+	return o.Context(ctx, sent)
 }
 
 // serve serves a call that is not of one message and one answer.

@@ -9,8 +9,8 @@ import (
 // ErrStalled says that a client has not read for too long.
 var ErrStalled = errors.New("the client does not read")
 
-// StallDetector takes notes how a client takes what it is sent, so that one that does
-// not read is found. It asks no clock: that would be a good part of what a message
+// StallDetector detects a client that does not read. It reads no
+// clock: that would be a good part of what a message
 // costs. The zero value is ready.
 type StallDetector struct {
 	steps atomic.Uint64 // odd while a message is on its way to the client
@@ -20,10 +20,10 @@ type StallDetector struct {
 	checks int // that saw the same message
 }
 
-// Begin notes that a message is being handed over.
+// Begin records that a message is being handed over.
 func (d *StallDetector) Begin() { d.steps.Add(1) }
 
-// End notes that the message of the last Begin was handed over.
+// End records that the message of the last Begin was handed over.
 func (d *StallDetector) End() { d.steps.Add(1) }
 
 // checksPerLimit is how often within the time that it has a client is looked at.
@@ -80,7 +80,7 @@ func ServeUnlessStalled(s Stream, limit time.Duration, serve func(Stream) error)
 	return w.stall.Wait(ended, limit)
 }
 
-// monitoredStream is a stream that notes how its client takes the answers.
+// monitoredStream is a stream with a StallDetector.
 type monitoredStream struct {
 	carrier
 	stall StallDetector

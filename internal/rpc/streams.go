@@ -25,10 +25,10 @@ type carrier interface {
 // Context returns a context that ends with the call.
 func (s Stream) Context() context.Context { return s.carrier.Context() }
 
-// SetHeader adds to what the client is told before the first answer.
+// SetHeader adds to the metadata that precedes the first answer.
 func (s Stream) SetHeader(md metadata.MD) error { return s.carrier.SetHeader(md) }
 
-// SetTrailer adds to what the client is told with the end of the call.
+// SetTrailer adds to the metadata that is sent with the status.
 func (s Stream) SetTrailer(md metadata.MD) { s.carrier.SetTrailer(md) }
 
 // Send sends a message, and frees its buffers. It blocks while the client does not

@@ -1,6 +1,7 @@
 package rpc
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"net"
@@ -74,13 +75,13 @@ func newTransport(o Options) *transport {
 		Frequent: []hpack.HeaderField{
 			{Name: "content-type", Value: contentType}, {Name: "grpc-status", Value: "0"}, {Name: "grpc-message"},
 		},
-		MaxStreams: o.MaxStreams, MaxHeaderBytes: orDefault(o.MaxHeaderBytes, standardHeaderBytes), TellMaxHeader: o.MaxHeaderBytes > 0,
+		MaxStreams: o.MaxStreams, MaxHeaderBytes: cmp.Or(o.MaxHeaderBytes, standardHeaderBytes), AdvertiseMaxHeader: o.MaxHeaderBytes > 0,
 		Backlog: t.newBacklog, Pause: t.pause,
-		MaxOpenBytes: orDefault(o.MaxOpenBytes, standardOpenBytes),
-		ReadBuffer:   orDefault(o.ReadBuffer, standardReadBuffer), StreamWindow: streamWindow, Handshake: handshake,
+		MaxOpenBytes: cmp.Or(o.MaxOpenBytes, standardOpenBytes),
+		ReadBuffer:   cmp.Or(o.ReadBuffer, standardReadBuffer), StreamWindow: streamWindow, Handshake: handshake,
 		ConnWindow:   uint32(min(max(o.Memory.Requests.Limits().MaxBuffered/32, minConnWindow), connWindow)),
-		KeepAliveMin: orDefault(o.KeepAliveMin, standardKeepAliveMin), KeepAlive: orDefault(o.KeepAlive, standardKeepAlive),
-		KeepAliveTimeout: orDefault(o.KeepAliveTimeout, standardKeepAliveTimeout),
+		KeepAliveMin: cmp.Or(o.KeepAliveMin, standardKeepAliveMin), KeepAlive: cmp.Or(o.KeepAlive, standardKeepAlive),
+		KeepAliveTimeout: cmp.Or(o.KeepAliveTimeout, standardKeepAliveTimeout),
 	})
 	return t
 }
@@ -92,14 +93,6 @@ func (t *transport) newCall(conn any) http2.Exchange {
 	}
 	c.transport, c.conn = t, conn.(*clientConn)
 	return c
-}
-
-func orDefault[T comparable](value, standard T) T {
-	var zero T
-	if value == zero {
-		return standard
-	}
-	return value
 }
 
 // clientConn has what the calls of a connection share.
@@ -120,7 +113,7 @@ func (c *clientConn) account() *budget.Account {
 	return c.value.Account()
 }
 
-// prefetch tells the handler that is called first of its requests among the next ones.
+// prefetch calls Prefetch of the first exchange's handler with all requests for that handler.
 func (c *clientConn) prefetch(next []http2.Exchange) {
 	first := next[0].(*call).request
 	if first.handler.Prefetch == nil {

@@ -1,8 +1,6 @@
 package rpc
 
 import (
-	"errors"
-	"io"
 	"net/http"
 	"net/url"
 	"os"
@@ -19,7 +17,7 @@ import (
 )
 
 // Web has a handler answer the requests over TLS that are not gRPC, as etcd does; without it, and in plain
-// text, they get status 415. Nobody limits their bodies but the handler. To be called before Run.
+// text, they get status 415. The handler must limit their bodies. To be called before Run.
 func (s *Server) Web(handler http.Handler) { s.transport.web = handler }
 
 // startWeb starts the handler of a request that is not gRPC, if there is one.
@@ -32,7 +30,7 @@ func (c *call) startWeb(h *http2.Header, timeout string) {
 	c.begin()
 	r := &http.Request{
 		Method: h.Method, RequestURI: h.Path, Proto: "HTTP/2.0", ProtoMajor: 2, Header: http.Header{}, ContentLength: -1,
-		RemoteAddr: c.conn.peer.Addr.String(), TLS: tls, Body: webBody{c.inbox},
+		RemoteAddr: c.conn.peer.Addr.String(), TLS: tls, Body: c.inbox,
 	}
 	for _, f := range h.Fields {
 		switch {
@@ -52,8 +50,8 @@ func (c *call) startWeb(h *http2.Header, timeout string) {
 	go c.serveWeb(r)
 }
 
-// serveWeb calls the handler. Its context has nothing of the call's: who the client is as one of gRPC must
-// not count here.
+// serveWeb calls the handler. Its context has nothing of the call's: a client's certificate must
+// not identify a user here.
 func (c *call) serveWeb(r *http.Request) {
 	w := &webAnswer{call: c, header: http.Header{}, bodyless: r.Method == http.MethodHead}
 	defer c.Flush()
@@ -77,39 +75,6 @@ func (c *call) serveWeb(r *http.Request) {
 		c.FlushSoon()
 	}
 	c.transport.web.ServeHTTP(w, r.WithContext(c.std()))
-}
-
-// webBody is the body of a request that is not gRPC. The client sends no more than a window ahead of the handler.
-type webBody struct{ *inbox }
-
-func (b webBody) Read(p []byte) (int, error) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	for len(b.buf) == 0 {
-		if b.endErr != nil {
-			return 0, b.endErr
-		}
-		b.more.Wait()
-	}
-	n := copy(p, b.buf)
-	if b.buf = b.buf[n:]; len(b.buf) == 0 {
-		b.buf = nil
-	}
-	b.countLocked()
-	b.call.Consume(n)
-	return n, nil
-}
-
-// complete reports whether the whole request has come.
-func (i *inbox) complete() bool {
-	i.mu.Lock()
-	defer i.mu.Unlock()
-	return errors.Is(i.endErr, io.EOF)
-}
-
-func (b webBody) Close() error {
-	b.end(http.ErrBodyReadAfterClose)
-	return nil
 }
 
 // webAnswer implements http.ResponseWriter, and what http.ResponseController asks for.

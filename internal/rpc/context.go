@@ -1,0 +1,92 @@
+package rpc
+
+import (
+	"context"
+	"sync"
+	"time"
+)
+
+// callContext is the part of a call that says whether its client still waits. Any goroutine may use it.
+type callContext struct {
+	deadline time.Time // zero: none; set before the call is shared
+
+	mu        sync.Mutex
+	running   bool // the handler has been called
+	abandoned bool // the client no longer waits for an answer
+	expired   bool // the deadline has passed
+	lingering bool // Stream.Linger was called: the handler still runs
+	derived   context.Context
+	cancel    context.CancelFunc
+	work      Canceler // answers later; nil: there is nothing to cancel
+}
+
+// begin marks the call as running.
+func (c *callContext) begin() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.running = true
+}
+
+// Deadline implements context.Context.
+func (c *callContext) Deadline() (time.Time, bool) { return c.deadline, !c.deadline.IsZero() }
+
+// Done implements context.Context.
+func (c *callContext) Done() <-chan struct{} { return c.std().Done() }
+
+// Err implements context.Context.
+func (c *callContext) Err() error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.errLocked()
+}
+
+func (c *callContext) errLocked() error {
+	switch {
+	case c.derived != nil:
+		return c.derived.Err()
+	case c.expired:
+		return context.DeadlineExceeded
+	case c.abandoned:
+		return context.Canceled
+	}
+	return nil
+}
+
+// std returns a context of package context that is cancelled with this one. It is made when it is
+// first needed, which is seldom.
+func (c *callContext) std() context.Context {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.derived == nil {
+		if c.deadline.IsZero() {
+			c.derived, c.cancel = context.WithCancel(context.Background())
+		} else {
+			c.derived, c.cancel = context.WithDeadline(context.Background(), c.deadline)
+		}
+		if c.abandoned {
+			c.cancel()
+		}
+	}
+	return c.derived
+}
+
+// cancelBy has work cancelled if the client does not wait for its end.
+func (c *callContext) cancelBy(work Canceler) {
+	c.mu.Lock()
+	c.work = work
+	err := c.errLocked()
+	c.mu.Unlock()
+	if err != nil {
+		c.cancelWork(err)
+	}
+}
+
+func (c *callContext) cancelWork(why error) {
+	c.mu.Lock()
+	work := c.work
+	c.work = nil
+	c.mu.Unlock()
+	if work != nil {
+		work.Cancel(why)
+	}
+}

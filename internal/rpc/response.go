@@ -1,0 +1,162 @@
+package rpc
+
+import (
+	"encoding/base64"
+	"errors"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+
+	"golang.org/x/net/http2/hpack"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+
+	"kvd/internal/http2"
+)
+
+// response is the sending side of a call: its header, then its messages, then its status, each part
+// once. Any goroutine may call its methods. The lock is held while a part is sent, so that a deadline
+// cannot end the call between two of them.
+type response struct {
+	stream  *http2.Stream
+	request *request
+
+	mu              sync.Mutex
+	header, trailer metadata.MD
+	headerSent      bool
+	statusSent      bool
+}
+
+func (r *response) setHeader(md metadata.MD) error {
+	if len(md) == 0 {
+		return nil
+	}
+	if err := validMetadata(md); err != nil {
+		return status.Error(codes.Internal, err.Error())
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.headerSent {
+		return status.Error(codes.Internal, "transport: SendHeader called multiple times")
+	}
+	r.header = metadata.Join(r.header, md)
+	return nil
+}
+
+func (r *response) setTrailer(md metadata.MD) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.trailer = metadata.Join(r.trailer, md)
+}
+
+// sendMessage sends a message of a stream, and the header before the first.
+func (r *response) sendMessage(a *http2.Answer) error {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if !r.headerSent {
+		a.Header, r.headerSent = r.headerFields(), true
+	}
+	return r.stream.Send(a)
+}
+
+// sendWhole sends the one message of a unary call, with header and status. After http2.ErrNoMemory
+// nothing has been sent.
+func (r *response) sendWhole(a *http2.Answer) error {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.statusSent {
+		a.Data.Free()
+		return http2.ErrEnded
+	}
+	a.Header, a.Trailer, a.Last, a.Droppable = r.headerFields(), r.request.trailer, true, true
+	err := r.stream.Send(a)
+	r.statusSent = err == nil || !errors.Is(err, http2.ErrNoMemory)
+	r.headerSent = r.statusSent
+	return err
+}
+
+// end sends the status of the call, which is OK for nil, unless it has been sent. It returns the
+// error as the client sees it.
+func (r *response) end(err error) error {
+	s := status.Convert(callerError(err))
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.statusSent {
+		return s.Err()
+	}
+	a := http2.Answer{Last: true}
+	switch {
+	case r.headerSent:
+		a.Trailer = statusFields(0, "", s, r.trailer)
+	case len(r.header) > 0:
+		a.Header, a.Trailer = r.headerFields(), statusFields(0, "", s, r.trailer)
+	default:
+		a.Header = statusFields(200, r.request.contentType, s, r.trailer)
+	}
+	r.headerSent, r.statusSent = true, true
+	r.stream.Send(&a) //nolint:errcheck // the client is gone
+	return s.Err()
+}
+
+func (r *response) headerFields() []hpack.HeaderField {
+	if len(r.header) == 0 {
+		return r.request.header
+	}
+	return appendMetadata(slices.Clip(r.request.header), r.header)
+}
+
+const detailsKey = "grpc-status-details-bin"
+
+// statusFields returns the fields that carry a status. With an HTTP code they are header and
+// trailers in one.
+func statusFields(code int, contentType string, s *status.Status, trailer metadata.MD) []hpack.HeaderField {
+	var fields []hpack.HeaderField
+	if code > 0 {
+		fields = append(fields, hpack.HeaderField{Name: ":status", Value: strconv.Itoa(code)}, hpack.HeaderField{Name: "content-type", Value: contentType})
+	}
+	fields = append(fields,
+		hpack.HeaderField{Name: "grpc-status", Value: strconv.Itoa(int(s.Code()))},
+		hpack.HeaderField{Name: "grpc-message", Value: encodeMessage(s.Message())},
+	)
+	if p := s.Proto(); len(p.GetDetails()) > 0 {
+		if b, err := proto.Marshal(p); err == nil {
+			fields = append(fields, hpack.HeaderField{Name: detailsKey, Value: base64.RawStdEncoding.EncodeToString(b)})
+			trailer = metadata.Join(trailer)
+			delete(trailer, detailsKey)
+		}
+	}
+	return appendMetadata(fields, trailer)
+}
+
+func appendMetadata(fields []hpack.HeaderField, md metadata.MD) []hpack.HeaderField {
+	for key, values := range md {
+		if reserved(key) {
+			continue
+		}
+		for _, v := range values {
+			if strings.HasSuffix(key, binarySuffix) {
+				v = base64.RawStdEncoding.EncodeToString([]byte(v))
+			}
+			fields = append(fields, hpack.HeaderField{Name: key, Value: v})
+		}
+	}
+	return fields
+}
+
+// encodeMessage percent-encodes the message of a status for a header.
+func encodeMessage(text string) string {
+	var b strings.Builder
+	b.Grow(len(text))
+	for _, c := range []byte(string([]rune(text))) { // invalid UTF-8 becomes utf8.RuneError
+		if c >= ' ' && c <= '~' && c != '%' {
+			b.WriteByte(c)
+		} else {
+			fmt.Fprintf(&b, "%%%02X", c)
+		}
+	}
+	return b.String()
+}
