@@ -7,10 +7,10 @@ import (
 	"runtime"
 	"slices"
 	"testing"
-	"time"
 
 	"golang.org/x/net/http2/hpack"
 
+	"kvd/internal/testkit"
 	"kvd/internal/testseed"
 )
 
@@ -35,9 +35,7 @@ func TestRepeatedBlocksMeanWhatTheTableSays(t *testing.T) {
 		}
 		block.Reset()
 		for _, f := range sent {
-			if err := encoder.WriteField(f); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Must(t, encoder.WriteField(f))
 		}
 		if complete, err := r.add(block.Bytes(), true); !complete || err != nil {
 			t.Fatalf("%v is not read: %v", sent, err)
@@ -45,10 +43,7 @@ func TestRepeatedBlocksMeanWhatTheTableSays(t *testing.T) {
 		if r.known != nil {
 			repeated++
 		}
-		h, err := r.request(0)
-		if err != nil {
-			t.Fatal(err)
-		}
+		h := testkit.Value(r.request(0))(t)
 		want := slices.DeleteFunc(slices.Clone(sent), func(f hpack.HeaderField) bool { return f.Name == timeoutField })
 		if !slices.Equal(h.Fields, want) || r.timeout != timeout {
 			t.Fatalf("%v is read as %v with the timeout %q", sent, h.Fields, r.timeout)
@@ -67,31 +62,22 @@ func TestConnectionsShareTheirHeaders(t *testing.T) {
 		var block bytes.Buffer
 		encoder := hpack.NewEncoder(&block)
 		for _, f := range []hpack.HeaderField{{Name: ":method", Value: "POST"}, {Name: ":scheme", Value: "http"}, {Name: ":path", Value: path}} {
-			if err := encoder.WriteField(f); err != nil {
-				t.Fatal(err)
-			}
+			testkit.Must(t, encoder.WriteField(f))
 		}
 		r := newHeaderReader(1<<16, shared, nil)
 		if _, err := r.add(block.Bytes(), true); err != nil {
 			t.Fatal(err)
 		}
-		h, err := r.request(0)
-		if err != nil {
-			t.Fatal(err)
-		}
+		h := testkit.Value(r.request(0))(t)
 		return h
 	}
 	if a, b, c := request("/a"), request("/a"), request("/c"); a != b || a == c || c.Path != "/c" {
 		t.Errorf("the headers are %p %p %p", a, b, c)
 	}
-	left := func() int {
+	testkit.Eventually(t, "headers without a connection to go", func() bool {
+		runtime.GC()
 		shared.mu.Lock()
 		defer shared.mu.Unlock()
-		return len(shared.byHash)
-	}
-	for deadline := time.Now().Add(time.Minute); left() > 0; time.Sleep(time.Millisecond) {
-		if runtime.GC(); time.Now().After(deadline) {
-			t.Fatalf("%d headers stay without a connection", left())
-		}
-	}
+		return len(shared.byHash) == 0
+	})
 }

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/test/bufconn"
 
 	"kvd/internal/budget"
+	"kvd/internal/testkit"
 )
 
 // page answers a request with its body, or with a text if it has none, when it has come
@@ -77,10 +78,7 @@ func within(answers *budget.Answers) func(any, func()) Backlog {
 // listening serves until the test ends, and returns the address.
 func listening(t testing.TB, o Options) (*Server, string) {
 	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+	l := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
 	answers := budget.NewAnswers(budget.AnswerLimits{})
 	o.Backlog = within(answers)
 	s := New(o)
@@ -115,10 +113,7 @@ func inMemory(t *testing.T, o Options) (s *Server, l *bufconn.Listener, end func
 // dialWithin connects to a server in memory.
 func dialWithin(t *testing.T, l *bufconn.Listener) net.Conn {
 	t.Helper()
-	conn, err := l.Dial()
-	if err != nil {
-		t.Fatal(err)
-	}
+	conn := testkit.Value(l.Dial())(t)
 	t.Cleanup(func() { conn.Close() })
 	return conn
 }
@@ -134,10 +129,7 @@ type client struct {
 
 func dial(t testing.TB, address string) *client {
 	t.Helper()
-	conn, err := net.Dial("tcp", address)
-	if err != nil {
-		t.Fatal(err)
-	}
+	conn := testkit.Value(net.Dial("tcp", address))(t)
 	return greet(t, conn)
 }
 
@@ -158,9 +150,7 @@ func greet(t testing.TB, conn net.Conn) *client {
 
 func (c *client) ok(err error) {
 	c.Helper()
-	if err != nil {
-		c.Fatal(err)
-	}
+	testkit.Must(c.TB, err)
 }
 
 // request sends the header of a request for a path.
@@ -205,16 +195,19 @@ func (c *client) answer(stream uint32) string {
 	}
 }
 
+// await reads frames until one of a type comes.
+func await[F http2.Frame](c *client) F {
+	c.Helper()
+	for {
+		if f, ok := testkit.Value(c.ReadFrame())(c.TB).(F); ok {
+			return f
+		}
+	}
+}
+
 // goAway reads frames until the connection ends, and returns why.
 func (c *client) goAway() (code http2.ErrCode, text string) {
 	c.Helper()
-	for {
-		f, err := c.ReadFrame()
-		if err != nil {
-			c.Fatalf("the connection ends without a word: %v", err)
-		}
-		if f, ok := f.(*http2.GoAwayFrame); ok {
-			return f.ErrCode, string(f.DebugData())
-		}
-	}
+	f := await[*http2.GoAwayFrame](c)
+	return f.ErrCode, string(f.DebugData())
 }

@@ -27,15 +27,8 @@ func TestASmallHeaderDoesNotUnpackToALargeOne(t *testing.T) {
 		c.block.WriteByte(0x80 | 62)
 	}
 	c.ok(c.WriteHeaders(http2.HeadersFrameParam{StreamID: 1, BlockFragment: c.block.Bytes(), EndHeaders: true, EndStream: true}))
-	for {
-		f, err := c.ReadFrame()
-		c.ok(err)
-		if f, ok := f.(*http2.RSTStreamFrame); ok {
-			if f.ErrCode != http2.ErrCodeFrameSize {
-				t.Errorf("the request is reset by %v", f.ErrCode)
-			}
-			break
-		}
+	if f := await[*http2.RSTStreamFrame](c); f.ErrCode != http2.ErrCodeFrameSize {
+		t.Errorf("the request is reset by %v", f.ErrCode)
 	}
 	c.request(3, "/", true) // the tables are still alike
 	if got := c.answer(3); got != "this is a page" {
@@ -44,22 +37,25 @@ func TestASmallHeaderDoesNotUnpackToALargeOne(t *testing.T) {
 }
 
 // TestAClientThatDoesNotReadIsNotReadFrom once it has enough to read.
-func TestAClientThatDoesNotReadIsNotReadFrom(t *testing.T) {
+func TestAClientThatDoesNotReadIsNotReadFrom(t *testing.T) { synctest.Test(t, testNotReadFrom) }
+
+func testNotReadFrom(t *testing.T) {
 	o := pages()
 	o.MaxStreams = 0
-	s, address := listening(t, o)
-	c := dial(t, address)
+	s, l, end := inMemory(t, o)
+	defer end()
+	c := greet(t, dialWithin(t, l))
 	c.ok(c.WriteSettings(http2.Setting{ID: http2.SettingInitialWindowSize, Val: 1 << 30}))
 	c.ok(c.WriteWindowUpdate(0, 1<<30))
 	c.conn.SetWriteDeadline(time.Now().Add(2 * time.Second))
 	c.plain("/now")
 	var err error
 	n := 0
-	for stream := uint32(1); err == nil && n < 10_000_000; stream += 2 {
+	for stream := uint32(1); err == nil && n < 1_000_000; stream += 2 {
 		err = c.WriteHeaders(http2.HeadersFrameParam{StreamID: stream, BlockFragment: c.block.Bytes(), EndHeaders: true, EndStream: true})
 		n++
 	}
-	if !errors.Is(err, os.ErrDeadlineExceeded) {
+	if !os.IsTimeout(err) { // time passes only when the server waits, too
 		t.Errorf("after %d requests: %v", n, err)
 	}
 	s.mu.Lock()
@@ -89,15 +85,8 @@ func TestOnlyWhoWantsItResetsAnAnsweredRequest(t *testing.T) {
 	c := dial(t, address)
 	c.request(1, "/", false)
 	c.request(3, "/enough", false)
-	for {
-		f, err := c.ReadFrame()
-		c.ok(err)
-		if f, ok := f.(*http2.RSTStreamFrame); ok {
-			if f.StreamID != 3 || f.ErrCode != http2.ErrCodeNo {
-				t.Errorf("got %v", f)
-			}
-			return
-		}
+	if f := await[*http2.RSTStreamFrame](c); f.StreamID != 3 || f.ErrCode != http2.ErrCodeNo {
+		t.Errorf("got %v", f)
 	}
 }
 
@@ -155,12 +144,7 @@ func TestIdleConnectionsMayBePinged(t *testing.T) {
 		c := greet(t, dialWithin(t, l))
 		for range 2*maxStrikes + 2 {
 			c.ok(c.WritePing(false, [8]byte{1}))
-			for acknowledged := false; !acknowledged; {
-				f, err := c.ReadFrame()
-				c.ok(err)
-				p, ok := f.(*http2.PingFrame)
-				acknowledged = ok && p.IsAck()
-			}
+			await[*http2.PingFrame](c)
 			time.Sleep(o.KeepAliveMin)
 		}
 	})

@@ -11,6 +11,8 @@ import (
 
 	"golang.org/x/net/http2"
 	"golang.org/x/net/http2/hpack"
+
+	"kvd/internal/testkit"
 )
 
 func TestAnswersComeWithinTheClientsWindows(t *testing.T) {
@@ -100,13 +102,7 @@ func TestDrainLetsRequestsEnd(t *testing.T) {
 		c := greet(t, dialWithin(t, l))
 		c.request(1, "/slow", false)
 		c.ok(c.WritePing(false, [8]byte{7}))
-		for {
-			f, err := c.ReadFrame()
-			c.ok(err)
-			if p, ok := f.(*http2.PingFrame); ok && p.IsAck() { // so the request has come
-				break
-			}
-		}
+		await[*http2.PingFrame](c) // so the request has come
 		drained := make(chan struct{})
 		go func() { s.Drain(); close(drained) }()
 		if code, text := c.goAway(); code != http2.ErrCodeNo || text != "graceful_stop" {
@@ -128,11 +124,7 @@ func TestDrainLetsRequestsEnd(t *testing.T) {
 		if got := c.answer(1); got != "the end" {
 			t.Errorf("a request that was open is answered %q", got)
 		}
-		select {
-		case <-drained:
-		case <-time.After(time.Minute):
-			t.Error("the connection does not end")
-		}
+		testkit.Receive(t, "the end of the connection", drained)
 		if _, err := c.ReadFrame(); !errors.Is(err, io.EOF) {
 			t.Errorf("then comes %v", err)
 		}

@@ -10,6 +10,7 @@ import (
 
 	"golang.org/x/net/http2/hpack"
 
+	"kvd/internal/testkit"
 	"kvd/internal/testseed"
 )
 
@@ -103,9 +104,7 @@ func TestHeaderBlocksAreDecodedAsElsewhere(t *testing.T) {
 				if random.IntN(3) == 0 {
 					field = staticFields[random.IntN(len(staticFields))]
 				}
-				if err := encoder.WriteField(field); err != nil {
-					t.Fatal(err)
-				}
+				testkit.Must(t, encoder.WriteField(field))
 			}
 			if b := block.Bytes(); len(b) > 0 && random.IntN(100) == 0 {
 				b[random.IntN(len(b))] = byte(random.Uint32())

@@ -10,6 +10,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"kvd/internal/testkit"
 )
 
 // victimEnv has the test program serve pages until its input ends.
@@ -40,39 +42,22 @@ func newVictim(t *testing.T) victim {
 	t.Helper()
 	server := exec.CommandContext(t.Context(), os.Args[0])
 	server.Env = append(os.Environ(), victimEnv+"=1")
-	in, err := server.StdinPipe()
-	if err != nil {
-		t.Fatal(err)
-	}
-	out, err := server.StdoutPipe()
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := server.Start(); err != nil {
-		t.Fatal(err)
-	}
+	in := testkit.Value(server.StdinPipe())(t)
+	out := testkit.Value(server.StdoutPipe())(t)
+	testkit.Must(t, server.Start())
 	t.Cleanup(func() { in.Close(); server.Wait() })
-	address, err := bufio.NewReader(out).ReadString('\n')
-	if err != nil {
-		t.Fatal(err)
-	}
+	address := testkit.Value(bufio.NewReader(out).ReadString('\n'))(t)
 	return victim{address: strings.TrimSpace(address), pid: server.Process.Pid}
 }
 
 // cpu is the time that the server has used, to a hundredth of a second.
 func (v victim) cpu(t *testing.T) time.Duration {
 	t.Helper()
-	stat, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", v.pid))
-	if err != nil {
-		t.Fatal(err)
-	}
+	stat := testkit.Value(os.ReadFile(fmt.Sprintf("/proc/%d/stat", v.pid)))(t)
 	fields := strings.Fields(string(stat[strings.LastIndexByte(string(stat), ')')+1:]))
 	var ticks time.Duration
 	for _, f := range fields[11:13] {
-		n, err := strconv.Atoi(f)
-		if err != nil {
-			t.Fatal(err)
-		}
+		n := testkit.Value(strconv.Atoi(f))(t)
 		ticks += time.Duration(n)
 	}
 	return ticks * 10 * time.Millisecond
@@ -82,14 +67,8 @@ func (v victim) cpu(t *testing.T) time.Duration {
 // has, VmHWM the most that it has had.
 func (v victim) memory(t *testing.T, line string) int {
 	t.Helper()
-	text, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", v.pid))
-	if err != nil {
-		t.Fatal(err)
-	}
+	text := testkit.Value(os.ReadFile(fmt.Sprintf("/proc/%d/status", v.pid)))(t)
 	_, rest, _ := strings.Cut(string(text), "\n"+line+":")
-	n, err := strconv.Atoi(strings.Fields(rest)[0])
-	if err != nil {
-		t.Fatal(err)
-	}
+	n := testkit.Value(strconv.Atoi(strings.Fields(rest)[0]))(t)
 	return n << 10
 }

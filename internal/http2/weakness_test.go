@@ -1,6 +1,7 @@
 package http2
 
 import (
+	"cmp"
 	"encoding/binary"
 	"errors"
 	"os"
@@ -81,7 +82,6 @@ func weaknesses() []weakness {
 		{what: "CVE-2019-9515, settings flood", do: func(c *client, _ uint32) error { return c.WriteSettings() }},
 		{what: "CVE-2019-9516, headers without name and value", do: func(c *client, i uint32) error {
 			if i == 0 {
-				c.plain("/never")
 				for range 50 {
 					c.block.Write([]byte{0, 0, 0})
 				}
@@ -113,9 +113,6 @@ func weaknesses() []weakness {
 		}},
 		{what: "CVE-2020-11080, large settings: each changes the windows of many requests", do: func(c *client, i uint32) error {
 			if i < 5000 {
-				if i == 0 {
-					c.plain("/never")
-				}
 				return c.open(i, false)
 			}
 			settings := make([]http2.Setting, 2000)
@@ -125,27 +122,18 @@ func weaknesses() []weakness {
 			return c.WriteSettings(settings...)
 		}},
 		{what: "CVE-2023-44487, rapid reset", do: func(c *client, i uint32) error {
-			if i == 0 {
-				c.plain("/never")
-			}
 			if err := c.open(i, false); err != nil {
 				return err
 			}
 			return c.WriteRSTStream(2*i+1, http2.ErrCodeCancel)
 		}},
 		{what: "CVE-2025-8671, made you reset: by a window that is too large", do: func(c *client, i uint32) error {
-			if i == 0 {
-				c.plain("/never")
-			}
 			if err := c.open(i, false); err != nil {
 				return err
 			}
 			return c.WriteWindowUpdate(2*i+1, maxWindow)
 		}},
 		{what: "CVE-2025-8671, made you reset: by data after the end", do: func(c *client, i uint32) error {
-			if i == 0 {
-				c.plain("/never")
-			}
 			if err := c.open(i, true); err != nil {
 				return err
 			}
@@ -165,16 +153,12 @@ func weaknesses() []weakness {
 		}},
 		{what: "CVE-2016-6581 and CVE-2026-49975, bomb: small headers that unpack to large ones, of requests that stay", times: 200, survives: true, do: func(c *client, i uint32) error {
 			if i == 0 {
-				c.plain("/never")
 				// An entry of the table, and then a byte for each time that it is there.
 				c.block.WriteString("\x40\x01a\x00" + strings.Repeat(string([]byte{0x80 | 62}), 5000))
 			}
 			return c.open(i, false)
 		}},
 		{what: "half-open requests, as many as one likes", times: 400_000, do: func(c *client, i uint32) error {
-			if i == 0 {
-				c.plain("/never")
-			}
 			return c.open(i, false)
 		}},
 		{what: "resets of requests that have ended", do: func(c *client, i uint32) error {
@@ -191,18 +175,16 @@ func weaknesses() []weakness {
 func TestPublishedWeaknesses(t *testing.T) {
 	for _, w := range weaknesses() {
 		t.Run(w.what, func(t *testing.T) {
+			t.Parallel()
 			v := newVictim(t)
 			client, other := dial(t, v.address), dial(t, v.address)
 			client.AllowIllegalWrites = true
+			client.plain("/never") // unless do prepares another request
 			before := v.cpu(t)
-			times := w.times
-			if times == 0 {
-				times = 10 * emptyFramesBurst
-			}
 			said := make(chan struct{})
 			go func() {
 				defer close(said)
-				for i := range times {
+				for i := range cmp.Or(w.times, 10*emptyFramesBurst) {
 					if w.do(client, i) != nil {
 						return
 					}
@@ -234,15 +216,8 @@ func TestWindowsThatOverflow(t *testing.T) {
 	c := dial(t, address)
 	c.request(1, "/never", false)
 	c.ok(c.WriteWindowUpdate(1, maxWindow))
-	for {
-		f, err := c.ReadFrame()
-		c.ok(err)
-		if f, ok := f.(*http2.RSTStreamFrame); ok {
-			if f.ErrCode != http2.ErrCodeFlowControl {
-				t.Errorf("the stream ends by %v", f.ErrCode)
-			}
-			break
-		}
+	if f := await[*http2.RSTStreamFrame](c); f.ErrCode != http2.ErrCodeFlowControl {
+		t.Errorf("the stream ends by %v", f.ErrCode)
 	}
 	c.ok(c.WriteRawFrame(http2.FrameWindowUpdate, 0, 0, binary.BigEndian.AppendUint32(nil, maxWindow)))
 	if code, _ := c.goAway(); code != http2.ErrCodeFlowControl {

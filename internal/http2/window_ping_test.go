@@ -21,15 +21,9 @@ func TestWindowPingsWaitOnAQuietConnection(t *testing.T) {
 		answered := func(want time.Duration) {
 			t.Helper()
 			began := time.Now()
-			for {
-				f, err := c.ReadFrame()
-				c.ok(err)
-				if f, ok := f.(*http2.PingFrame); ok {
-					if took := time.Since(began); !f.IsAck() || f.Data != ping || took != want {
-						t.Errorf("after %v, not %v, comes %v with %q", took, want, f, f.Data)
-					}
-					return
-				}
+			f := await[*http2.PingFrame](c)
+			if took := time.Since(began); !f.IsAck() || f.Data != ping || took != want {
+				t.Errorf("after %v, not %v, comes %v with %q", took, want, f, f.Data)
 			}
 		}
 		c.request(1, "/now", true)

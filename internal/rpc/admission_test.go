@@ -15,7 +15,6 @@ import (
 	"golang.org/x/net/http2/hpack"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/encoding/gzip"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/status"
@@ -46,23 +45,17 @@ func newSlowServer(t *testing.T, limits budget.RequestLimits) *slowServer {
 		}
 		return request, nil
 	}}
-	server := NewServer(Options{Handlers: handlers, Memory: budget.Memory{Requests: s.requests}})
-	var running sync.WaitGroup
-	running.Go(func() { server.Run(t.Context(), []net.Listener{s}) })
 	t.Cleanup(func() {
-		running.Wait()
 		if used, waiting := s.requests.Used(), s.requests.Waiting(); used != 0 || waiting != 0 {
 			t.Errorf("%d bytes still count, and %d requests wait", used, waiting)
 		}
 	})
+	run(t, NewServer(Options{Handlers: handlers, Memory: budget.Memory{Requests: s.requests}}), s)
 	return s
 }
 
 func (s *slowServer) connect(t *testing.T) *grpc.ClientConn {
-	conn := testkit.Value(grpc.NewClient("passthrough:memory", grpc.WithTransportCredentials(insecure.NewCredentials()),
-		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return s.DialContext(ctx) })))(t)
-	t.Cleanup(func() { conn.Close() })
-	return conn
+	return connect(t, "memory", grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return s.DialContext(ctx) }))
 }
 
 func sendBytes(ctx context.Context, conn *grpc.ClientConn, n int, opts ...grpc.CallOption) error {
@@ -108,7 +101,7 @@ func TestAConnectionWhoseRequestsWaitIsServedOtherwise(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newSlowServer(t, budget.RequestLimits{Admitted: 1 << 20})
 		conn := s.connect(t)
-		stream := testkit.Value(conn.NewStream(t.Context(), &grpc.StreamDesc{ServerStreams: true, ClientStreams: true}, Watch))(t)
+		stream := testkit.Value(conn.NewStream(t.Context(), bothWays, Watch))(t)
 		exchange := func(n int) {
 			testkit.Must(t, stream.SendMsg(check(strings.Repeat("x", n))))
 			testkit.Must(t, stream.RecvMsg(&healthpb.HealthCheckRequest{}))

@@ -19,6 +19,8 @@ import (
 	"google.golang.org/grpc"
 	_ "google.golang.org/grpc/encoding/gzip" // as the daemon has it by its clients
 	"google.golang.org/grpc/status"
+
+	"kvd/internal/testkit"
 )
 
 // oddMax is the most that a message of the odd calls may have.
@@ -158,10 +160,7 @@ func oddCalls() []oddCall {
 
 // hear makes an odd call, and returns what is answered: the frames that matter.
 func (c oddCall) hear(t *testing.T, address string) (heard []string) {
-	conn, err := net.Dial("tcp", address)
-	if err != nil {
-		t.Fatal(err)
-	}
+	conn := testkit.Value(net.Dial("tcp", address))(t)
 	defer conn.Close()
 	conn.SetDeadline(time.Now().Add(time.Minute))
 	conn.Write([]byte(http2.ClientPreface))
@@ -243,24 +242,14 @@ func (c oddCall) hear(t *testing.T, address string) (heard []string) {
 // are calls that end with their header, for which grpc-go waits for ever, and requests
 // with trailers, at which it ends the connection.
 func TestOddCallsAreAnsweredAsByGrpcGo(t *testing.T) {
-	address := func(serve func(net.Listener)) string {
-		l, err := net.Listen("tcp", "127.0.0.1:0")
-		if err != nil {
-			t.Fatal(err)
-		}
-		go serve(l)
-		return l.Addr().String()
-	}
-	theirs := grpcGo(oddHandlers())
+	theirs, l := grpcGo(oddHandlers()), newListener(t)
+	go theirs.Serve(l)
 	defer theirs.Stop()
-	them := address(func(l net.Listener) { theirs.Serve(l) })
+	them := l.Addr().String()
 	for way, served := range servedIn {
 		handlers := oddHandlers()
 		handlers[HealthCheck] = served(handlers[HealthCheck])
-		ours := newTransport(Options{Handlers: handlers, MaxMessage: oddMax})
-		defer ours.stop()
-		defer ours.close()
-		us := address(func(l net.Listener) { ours.serve(l) })
+		us := run(t, NewServer(Options{Handlers: handlers, MaxMessage: oddMax}), newListener(t))
 		for _, c := range oddCalls() {
 			got := c.hear(t, us)
 			if c.late && slices.Equal(got, []string{"reset: CANCEL"}) {

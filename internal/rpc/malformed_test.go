@@ -1,7 +1,6 @@
 package rpc
 
 import (
-	"net"
 	"strings"
 	"sync"
 	"testing"
@@ -11,7 +10,7 @@ import (
 func TestWhatCannotBeReadIsToldOnce(t *testing.T) {
 	var mu sync.Mutex
 	var told []string
-	server := newTransport(Options{Handlers: oddHandlers(), MaxMessage: oddMax, Malformed: func(from string, why error) {
+	server := NewServer(Options{Handlers: oddHandlers(), MaxMessage: oddMax, Malformed: func(from string, why error) {
 		mu.Lock()
 		defer mu.Unlock()
 		if !strings.HasPrefix(from, "127.0.0.1:") {
@@ -19,13 +18,7 @@ func TestWhatCannotBeReadIsToldOnce(t *testing.T) {
 		}
 		told = append(told, why.Error())
 	}})
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	go server.serve(l)
-	defer server.stop()
-	defer server.close()
+	address := run(t, server, newListener(t))
 	unreadable := map[string]bool{
 		"another content type": true, "a content type that begins alike": true, "no content type": true, "GET": true,
 		"no authority": true, "two hosts": true, "a connection header": true, "a header in upper case": true,
@@ -34,7 +27,7 @@ func TestWhatCannotBeReadIsToldOnce(t *testing.T) {
 		"a strange flag": true, "a message that does not unpack": true, "a compressed message without an encoding": true,
 	}
 	for _, c := range oddCalls() {
-		c.hear(t, l.Addr().String())
+		c.hear(t, address)
 		mu.Lock()
 		if want := unreadable[c.what]; want != (len(told) == 1) || len(told) > 1 {
 			t.Errorf("%s: told %q", c.what, told)

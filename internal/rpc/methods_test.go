@@ -10,6 +10,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/protobuf/reflect/protoreflect"
+
+	"kvd/internal/testkit"
 )
 
 // TestMethodsHasARowForEachRPC that etcd's API describes, of the kind that it has there.
@@ -69,10 +71,7 @@ func TestServerIsNamedHereAlone(t *testing.T) {
 		if strings.HasSuffix(file, "_test.go") || file == "../rpc/server.go" {
 			continue
 		}
-		text, err := os.ReadFile(file)
-		if err != nil {
-			t.Fatal(err)
-		}
+		text := testkit.Value(os.ReadFile(file))(t)
 		if strings.Contains(string(text), "grpc.NewServer(") {
 			t.Errorf("%s makes a gRPC server of its own", file)
 		}

@@ -18,6 +18,8 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/status"
+
+	"kvd/internal/testkit"
 )
 
 var errStopped = status.Error(codes.Unavailable, "stopped")
@@ -57,31 +59,40 @@ func echo() Handlers {
 	}
 }
 
-// connections runs a server, and returns its connections: over the network, and from
-// within the process.
-func connections(t *testing.T, o Options) (*Server, map[string]grpc.ClientConnInterface) {
+func newListener(t *testing.T) net.Listener {
 	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	s := NewServer(o)
+	return testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
+}
+
+// run runs a server on a listener until the test ends, and returns the address.
+func run(t *testing.T, s *Server, l net.Listener) string {
 	ctx, cancel := context.WithCancel(context.Background())
 	ended := make(chan error, 1)
 	go func() { ended <- s.Run(ctx, []net.Listener{l}) }()
-	conn, err := grpc.NewClient("passthrough:"+l.Addr().String(), grpc.WithTransportCredentials(insecure.NewCredentials()))
-	if err != nil {
-		t.Fatal(err)
-	}
 	t.Cleanup(func() {
-		conn.Close()
 		cancel()
-		if err := <-ended; err != nil {
-			t.Errorf("serving ends with %v", err)
-		}
+		testkit.Must(t, <-ended)
 	})
-	return s, map[string]grpc.ClientConnInterface{"network": conn, "process": s.Local()}
+	return l.Addr().String()
 }
+
+// connect returns a client that is closed when the test ends.
+func connect(t *testing.T, address string, opts ...grpc.DialOption) *grpc.ClientConn {
+	t.Helper()
+	conn := testkit.Value(grpc.NewClient("passthrough:"+address, append(opts, grpc.WithTransportCredentials(insecure.NewCredentials()))...))(t)
+	t.Cleanup(func() { conn.Close() })
+	return conn
+}
+
+// connections runs a server, and returns its connections: over the network, and from
+// within the process.
+func connections(t *testing.T, o Options) map[string]grpc.ClientConnInterface {
+	t.Helper()
+	s := NewServer(o)
+	return map[string]grpc.ClientConnInterface{"network": connect(t, run(t, s, newListener(t))), "process": s.Local()}
+}
+
+var bothWays = &grpc.StreamDesc{ServerStreams: true, ClientStreams: true}
 
 func check(text string) *healthpb.HealthCheckRequest {
 	return &healthpb.HealthCheckRequest{Service: text}
@@ -90,7 +101,7 @@ func check(text string) *healthpb.HealthCheckRequest {
 // TestServerAnswersAlikeOnEachWay over the network and within the process.
 func TestServerAnswersAlikeOnEachWay(t *testing.T) {
 	refused := status.Error(codes.PermissionDenied, "not this one")
-	_, conns := connections(t, Options{
+	conns := connections(t, Options{
 		Handlers: echo(), MaxMessage: 64 << 10, Stopped: errStopped,
 		Refuse: func(name string) error {
 			if name == HealthWatch {
@@ -142,12 +153,9 @@ func TestServerAnswersAlikeOnEachWay(t *testing.T) {
 }
 
 func TestStreamCarriesBothWays(t *testing.T) {
-	_, conns := connections(t, Options{Handlers: echo(), Stopped: errStopped})
+	conns := connections(t, Options{Handlers: echo(), Stopped: errStopped})
 	for way, conn := range conns {
-		s, err := conn.NewStream(t.Context(), &grpc.StreamDesc{ServerStreams: true, ClientStreams: true}, Watch)
-		if err != nil {
-			t.Fatal(err)
-		}
+		s := testkit.Value(conn.NewStream(t.Context(), bothWays, Watch))(t)
 		for _, text := range []string{"a", string(make([]byte, 100<<10))} {
 			var out healthpb.HealthCheckRequest
 			if err := errors.Join(s.SendMsg(check(text)), s.RecvMsg(&out)); err != nil || out.Service != text {
@@ -166,10 +174,7 @@ func TestStreamCarriesBothWays(t *testing.T) {
 		if trailer := s.Trailer().Get("end"); len(trailer) != 1 || trailer[0] != "of echo" {
 			t.Errorf("%s: trailer %v", way, trailer)
 		}
-		one, err := conn.NewStream(t.Context(), &grpc.StreamDesc{ServerStreams: true}, HealthWatch)
-		if err != nil {
-			t.Fatal(err)
-		}
+		one := testkit.Value(conn.NewStream(t.Context(), &grpc.StreamDesc{ServerStreams: true}, HealthWatch))(t)
 		var out healthpb.HealthCheckRequest
 		if err := errors.Join(one.SendMsg(check("b")), one.CloseSend(), one.RecvMsg(&out)); err != nil || out.Service != "b" {
 			t.Errorf("%s: got %q, %v", way, out.Service, err)
@@ -180,25 +185,17 @@ func TestStreamCarriesBothWays(t *testing.T) {
 // TestReceivingEndsWithTheCall also for a goroutine that the handler has left behind.
 func TestReceivingEndsWithTheCall(t *testing.T) {
 	received := make(chan error, 1)
-	_, conns := connections(t, Options{Stopped: errStopped, Handlers: Handlers{Watch: {Stream: func(s Stream) error {
+	conns := connections(t, Options{Stopped: errStopped, Handlers: Handlers{Watch: {Stream: func(s Stream) error {
 		go func() { received <- s.Receive(&Message{}) }()
 		return nil
 	}}}})
 	for way, conn := range conns {
-		s, err := conn.NewStream(t.Context(), &grpc.StreamDesc{ServerStreams: true, ClientStreams: true}, Watch)
-		if err != nil {
-			t.Fatal(err)
-		}
+		s := testkit.Value(conn.NewStream(t.Context(), bothWays, Watch))(t)
 		if err := s.RecvMsg(check("")); !errors.Is(err, io.EOF) {
 			t.Errorf("%s: the end is %v", way, err)
 		}
-		select {
-		case err := <-received:
-			if status.Code(err) != codes.Canceled {
-				t.Errorf("%s: receiving ends with %v", way, err)
-			}
-		case <-time.After(time.Minute):
-			t.Errorf("%s: the call has ended, and somebody still waits for its client", way)
+		if err := testkit.Receive(t, "the end of receiving", received); status.Code(err) != codes.Canceled {
+			t.Errorf("%s: receiving ends with %v", way, err)
 		}
 	}
 }
@@ -207,7 +204,7 @@ func TestReceivingEndsWithTheCall(t *testing.T) {
 // made for it.
 func TestOtherwiseServesWhatHasNoHandler(t *testing.T) {
 	type sentKey struct{}
-	_, conns := connections(t, Options{
+	conns := connections(t, Options{
 		Otherwise: func(name string, s Stream) error {
 			var m Message
 			if err := s.Receive(&m); err != nil {
@@ -222,10 +219,7 @@ func TestOtherwiseServesWhatHasNoHandler(t *testing.T) {
 	})
 	for way, conn := range conns {
 		ctx := metadata.AppendToOutgoingContext(t.Context(), "token", "x")
-		s, err := conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true, ClientStreams: true}, "/a.B/C")
-		if err != nil {
-			t.Fatal(err)
-		}
+		s := testkit.Value(conn.NewStream(ctx, bothWays, "/a.B/C"))(t)
 		var out healthpb.HealthCheckRequest
 		if err := errors.Join(s.SendMsg(check("")), s.RecvMsg(&out)); err != nil || out.Service != "/a.B/C x" {
 			t.Errorf("%s: got %q, %v", way, out.Service, err)
@@ -235,13 +229,10 @@ func TestOtherwiseServesWhatHasNoHandler(t *testing.T) {
 
 // TestRunEndsWhenAcceptingFails and tells its tasks.
 func TestRunEndsWhenAcceptingFails(t *testing.T) {
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+	l := newListener(t)
 	l.Close()
 	told := false
-	err = NewServer(Options{}).Run(t.Context(), []net.Listener{l}, func(ctx context.Context) { <-ctx.Done(); told = true })
+	err := NewServer(Options{}).Run(t.Context(), []net.Listener{l}, func(ctx context.Context) { <-ctx.Done(); told = true })
 	if !errors.Is(err, net.ErrClosed) || !told {
 		t.Errorf("got %v, the task was told: %v", err, told)
 	}
@@ -252,13 +243,8 @@ func TestRunEndsWhenAcceptingFails(t *testing.T) {
 func TestStopEndsCallsWithinTheProcess(t *testing.T) {
 	o := Options{Handlers: echo(), Grace: 10 * time.Millisecond, Stopped: errStopped}
 	s := NewServer(o)
-	w, err := s.Local().NewStream(t.Context(), &grpc.StreamDesc{ServerStreams: true, ClientStreams: true}, Watch)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := w.SendMsg(check("never read")); err != nil {
-		t.Fatal(err)
-	}
+	w := testkit.Value(s.Local().NewStream(t.Context(), bothWays, Watch))(t)
+	testkit.Must(t, w.SendMsg(check("never read")))
 	if _, err := w.Header(); err != nil { // so it is being answered
 		t.Fatal(err)
 	}
@@ -282,10 +268,7 @@ func TestStopEndsCallsWithinTheProcess(t *testing.T) {
 func TestLocalStreamEndsWithItsContext(t *testing.T) {
 	s := NewServer(Options{Handlers: echo(), Stopped: errStopped})
 	ctx, cancel := context.WithCancel(t.Context())
-	w, err := s.Local().NewStream(ctx, &grpc.StreamDesc{ServerStreams: true, ClientStreams: true}, Watch)
-	if err != nil {
-		t.Fatal(err)
-	}
+	w := testkit.Value(s.Local().NewStream(ctx, bothWays, Watch))(t)
 	cancel()
 	if err := w.RecvMsg(check("")); status.Code(err) != codes.Canceled {
 		t.Errorf("got %v", err)
@@ -304,10 +287,7 @@ func TestLocalStreamIsWaitedFor(t *testing.T) {
 		return s.Context().Err()
 	}})
 	ctx, cancel := context.WithCancel(t.Context())
-	w, err := s.Local().NewStream(ctx, &grpc.StreamDesc{ServerStreams: true, ClientStreams: true}, Watch)
-	if err != nil {
-		t.Fatal(err)
-	}
+	w := testkit.Value(s.Local().NewStream(ctx, bothWays, Watch))(t)
 	cancel()
 	if err := w.RecvMsg(check("")); status.Code(err) != codes.Canceled || !left {
 		t.Errorf("got %v, the handler has returned: %v", err, left)
@@ -336,14 +316,12 @@ func TestPeerIsThatOfTheConnection(t *testing.T) {
 		seen = append(seen, PeerOf(ctx))
 		return request, nil
 	}
-	_, conns := connections(t, Options{
+	conns := connections(t, Options{
 		Handlers: Handlers{HealthCheck: {Unary: note}},
 		TLS:      func(net.Conn) (tls.ConnectionState, bool) { return tls.ConnectionState{ServerName: "here"}, true },
 	})
 	for range 2 {
-		if err := conns["network"].Invoke(t.Context(), HealthCheck, check(""), check("")); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, conns["network"].Invoke(t.Context(), HealthCheck, check(""), check("")))
 	}
 	if seen[0] != seen[1] || seen[0].TLS().ServerName != "here" {
 		t.Errorf("the peers are %v", seen)
@@ -359,7 +337,7 @@ func TestPeerIsThatOfTheConnection(t *testing.T) {
 func TestAUserIsKnownByTheConnection(t *testing.T) {
 	for _, secure := range []bool{false, true} {
 		var seen Peer
-		_, conns := connections(t, Options{
+		conns := connections(t, Options{
 			Handlers: Handlers{HealthCheck: {Unary: func(ctx context.Context, request *Message) (*Message, error) {
 				seen = PeerOf(ctx)
 				return request, nil
@@ -367,9 +345,7 @@ func TestAUserIsKnownByTheConnection(t *testing.T) {
 			TLS:  func(net.Conn) (tls.ConnectionState, bool) { return tls.ConnectionState{}, secure },
 			User: func(net.Conn) string { return "ann" },
 		})
-		if err := conns["network"].Invoke(t.Context(), HealthCheck, check(""), check("")); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, conns["network"].Invoke(t.Context(), HealthCheck, check(""), check("")))
 		if got := seen.User(); (got == "ann") == secure {
 			t.Errorf("with TLS: %t: the user is %q", secure, got)
 		}

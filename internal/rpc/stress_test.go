@@ -18,6 +18,8 @@ import (
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/mem"
 	"google.golang.org/grpc/status"
+
+	"kvd/internal/testkit"
 )
 
 // soakEnv says for how long TestClientsThatComeAndGo goes on; a second for each way to serve.
@@ -86,10 +88,7 @@ func TestClientsThatComeAndGo(t *testing.T) {
 		handlers := echo()
 		handlers[HealthCheck] = served(handlers[HealthCheck])
 		server := newTransport(Options{Handlers: handlers, MaxMessage: 4 << 20, MaxStreams: 20, TryWriter: halfWriter})
-		l, err := net.Listen("tcp", "127.0.0.1:0")
-		if err != nil {
-			t.Fatal(err)
-		}
+		l := newListener(t)
 		var running sync.WaitGroup
 		running.Go(func() {
 			if err := server.serve(l); err != nil {
@@ -113,15 +112,7 @@ func TestClientsThatComeAndGo(t *testing.T) {
 			t.Error("the server does not stop by itself")
 		}
 		running.Wait()
-		for range 3000 {
-			if runtime.NumGoroutine() <= before {
-				break
-			}
-			time.Sleep(20 * time.Millisecond)
-		}
-		if n := runtime.NumGoroutine(); n > before {
-			t.Errorf("%d goroutines are left", n-before)
-		}
+		testkit.Eventually(t, "its goroutines to end", func() bool { return runtime.NumGoroutine() <= before })
 	}
 }
 
@@ -222,7 +213,7 @@ func comeAndGo(t *testing.T, address string, rough bool) {
 
 // talk sends a message on a stream until it has come back three times.
 func talk(ctx context.Context, conn *grpc.ClientConn, text string, out *healthpb.HealthCheckRequest) error {
-	s, err := conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true, ClientStreams: true}, Watch)
+	s, err := conn.NewStream(ctx, bothWays, Watch)
 	if err != nil {
 		return err
 	}

@@ -2,7 +2,6 @@ package rpc
 
 import (
 	"bytes"
-	"context"
 	"crypto/tls"
 	"errors"
 	"io"
@@ -10,38 +9,25 @@ import (
 	"net/http"
 	"testing"
 	"time"
+
+	"kvd/internal/testkit"
 )
 
 // webClient runs a server whose connections count as secure, and returns a client that speaks HTTP/2 alone.
 func webClient(t *testing.T, secure bool, handler http.HandlerFunc) (c *http.Client, url string) {
 	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
 	s := NewServer(Options{Handlers: echo(), TLS: func(net.Conn) (tls.ConnectionState, bool) { return tls.ConnectionState{}, secure }})
 	s.Web(handler)
-	ctx, cancel := context.WithCancel(context.Background())
-	ended := make(chan error, 1)
-	go func() { ended <- s.Run(ctx, []net.Listener{l}) }()
+	address := run(t, s, newListener(t))
 	transport := &http.Transport{Protocols: new(http.Protocols), ExpectContinueTimeout: time.Hour}
 	transport.Protocols.SetUnencryptedHTTP2(true)
-	t.Cleanup(func() {
-		transport.CloseIdleConnections()
-		cancel()
-		if err := <-ended; err != nil {
-			t.Errorf("serving ends with %v", err)
-		}
-	})
-	return &http.Client{Transport: transport, Timeout: time.Minute}, "http://" + l.Addr().String()
+	t.Cleanup(transport.CloseIdleConnections)
+	return &http.Client{Transport: transport, Timeout: time.Minute}, "http://" + address
 }
 
 func post(t *testing.T, c *http.Client, url, kind string, body io.Reader) (*http.Response, error) {
 	t.Helper()
-	r, err := http.NewRequestWithContext(t.Context(), http.MethodPost, url, body)
-	if err != nil {
-		t.Fatal(err)
-	}
+	r := testkit.Value(http.NewRequestWithContext(t.Context(), http.MethodPost, url, body))(t)
 	r.Header.Set("Content-Type", kind)
 	if kind == "application/json" {
 		r.Header.Set("Expect", "100-continue")
@@ -64,10 +50,7 @@ func TestWhatIsNotGRPCIsForTheWebHandler(t *testing.T) {
 		}
 	})
 	for _, body := range [][]byte{nil, []byte("short"), large} {
-		answer, err := post(t, c, url+"/echo?a=b", "application/json", bytes.NewReader(body))
-		if err != nil {
-			t.Fatal(err)
-		}
+		answer := testkit.Value(post(t, c, url+"/echo?a=b", "application/json", bytes.NewReader(body)))(t)
 		got, err := io.ReadAll(answer.Body)
 		answer.Body.Close()
 		if err != nil || !bytes.Equal(got, body) || answer.StatusCode != http.StatusOK || answer.Header.Get("Date") == "" {
@@ -78,10 +61,7 @@ func TestWhatIsNotGRPCIsForTheWebHandler(t *testing.T) {
 		answer.Body.Close()
 		t.Errorf("a handler that panics answers %s", answer.Status)
 	}
-	answer, err := post(t, c, url, "application/grpc-web", nil)
-	if err != nil {
-		t.Fatal(err)
-	}
+	answer := testkit.Value(post(t, c, url, "application/grpc-web", nil))(t)
 	answer.Body.Close()
 	if answer.StatusCode != http.StatusUnsupportedMediaType {
 		t.Errorf("another kind of gRPC gets %s", answer.Status)
@@ -90,10 +70,7 @@ func TestWhatIsNotGRPCIsForTheWebHandler(t *testing.T) {
 
 func TestInPlainTextAllHTTP2IsForGRPC(t *testing.T) {
 	c, url := webClient(t, false, func(http.ResponseWriter, *http.Request) { t.Error("the handler is asked") })
-	answer, err := post(t, c, url, "", nil)
-	if err != nil {
-		t.Fatal(err)
-	}
+	answer := testkit.Value(post(t, c, url, "", nil))(t)
 	answer.Body.Close()
 	if answer.StatusCode != http.StatusUnsupportedMediaType {
 		t.Error(answer.Status)
@@ -117,10 +94,7 @@ func TestAWebHandlerTalksWithItsClient(t *testing.T) {
 		ended <- err
 	})
 	body, say := io.Pipe()
-	answer, err := post(t, c, url, "application/json", io.MultiReader(bytes.NewReader([]byte("one ")), body))
-	if err != nil {
-		t.Fatal(err)
-	}
+	answer := testkit.Value(post(t, c, url, "application/json", io.MultiReader(bytes.NewReader([]byte("one ")), body)))(t)
 	heard := make([]byte, 4)
 	for i, word := range []string{"one ", "two "} {
 		if i > 0 {
@@ -160,10 +134,7 @@ func TestAWebHandlerHasDeadlines(t *testing.T) {
 		ended <- err
 	})
 	body, say := io.Pipe()
-	answer, err := post(t, c, url, "", io.MultiReader(bytes.NewReader([]byte("x")), body))
-	if err != nil {
-		t.Fatal(err)
-	}
+	answer := testkit.Value(post(t, c, url, "", io.MultiReader(bytes.NewReader([]byte("x")), body)))(t)
 	<-ended
 	say.Close()
 	answer.Body.Close()
