@@ -19,6 +19,7 @@ import (
 	"google.golang.org/grpc/mem"
 	"google.golang.org/grpc/status"
 
+	"kvd/internal/budget"
 	"kvd/internal/testkit"
 )
 
@@ -87,7 +88,8 @@ func TestClientsThatComeAndGo(t *testing.T) {
 		before := runtime.NumGoroutine()
 		handlers := echo()
 		handlers[HealthCheck] = served(handlers[HealthCheck])
-		server := newTransport(Options{Handlers: handlers, MaxMessage: 4 << 20, MaxStreams: 20, TryWriter: halfWriter})
+		memory := budget.Memory{Requests: budget.NewRequests(budget.RequestLimits{Admitted: 256 << 10})}.Complete() // so that many wait
+		server := newTransport(Options{Handlers: handlers, MaxMessage: 4 << 20, MaxStreams: 20, TryWriter: halfWriter, Memory: memory})
 		l := newListener(t)
 		var running sync.WaitGroup
 		running.Go(func() {
@@ -113,6 +115,9 @@ func TestClientsThatComeAndGo(t *testing.T) {
 		}
 		running.Wait()
 		testkit.Eventually(t, "its goroutines to end", func() bool { return runtime.NumGoroutine() <= before })
+		if requests, answers := memory.Requests.Used(), memory.Answers.Used(); requests != 0 || answers != 0 {
+			t.Errorf("%d bytes of requests and %d of answers still count", requests, answers)
+		}
 	}
 }
 
