@@ -177,7 +177,6 @@ func TestMetricsAreServedBeforeTheMemberIsOpen(t *testing.T) {
 }
 
 func TestAStopDuringTheStartIsNoFailure(t *testing.T) {
-	t.Parallel()
 	dir := t.TempDir()
 	testkit.Must(t, start(t, flags(dir)...).stop(t))
 	held(t, dir)
