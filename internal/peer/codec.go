@@ -93,7 +93,7 @@ const (
 // lastSent is what both ends of a stream of appends know about the last message.
 type lastSent struct{ term, index uint64 }
 
-func (p *lastSent) take(m *raftpb.Message) {
+func (p *lastSent) update(m *raftpb.Message) {
 	p.term, p.index = m.GetTerm(), m.GetIndex()
 	if n := len(m.Entries); n > 0 {
 		p.index = m.Entries[n-1].GetIndex()
@@ -107,7 +107,7 @@ func (*appendsEncoder) heartbeat(b []byte) []byte { return append(b, tagHeartbea
 
 func (e *appendsEncoder) message(b []byte, m *raftpb.Message) ([]byte, error) {
 	if m.GetIndex() != e.at.index || m.GetLogTerm() != e.at.term || m.GetTerm() != e.at.term {
-		e.at.take(m)
+		e.at.update(m)
 		return frames{}.message(append(b, tagMessage), m)
 	}
 	b = binary.BigEndian.AppendUint64(append(b, tagEntries), uint64(len(m.Entries)))
@@ -137,7 +137,7 @@ func (d *appendsDecoder) next() (*raftpb.Message, error) {
 	case tagMessage:
 		m, err := d.frame()
 		if err == nil {
-			d.at.take(m)
+			d.at.update(m)
 		}
 		return m, err
 	default:
