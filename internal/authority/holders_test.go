@@ -245,6 +245,7 @@ func TestAllHoldersKnowWhatOneHasIssuedAndRevoked(t *testing.T) {
 // TestTwoHoldersRotateTheCAsTogether has one or both begin, and then renew the members in any
 // order while requests and responses are lost. Some time one of them may be lost for good.
 func TestTwoHoldersRotateTheCAsTogether(t *testing.T) {
+	t.Parallel()
 	for seed := range uint64(8) {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
 			random, v := rand.New(rand.NewPCG(seed, 0)), newSharingFleet(t)

@@ -78,6 +78,7 @@ func verifyLikeOpenSSL(shown []byte, trusted ...*x509.Certificate) error {
 }
 
 func TestClientsThatTrustTheParentCAAcceptTheMembers(t *testing.T) {
+	t.Parallel()
 	for _, depth := range []int{1, -1} {
 		v, c := newFleet(t), newCorporation(t, depth)
 		testkit.Must(t, v.pass(v.open()))

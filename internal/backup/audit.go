@@ -123,7 +123,7 @@ func (s *session) applyAudit(result auditResult) (restartReason string) {
 
 // auditor keeps enough state between audits that each lists only the end of the generation.
 type auditor struct {
-	*destination
+	destination
 	generation string
 	ledger     *ledger
 	begun      time.Time

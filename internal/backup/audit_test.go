@@ -56,6 +56,7 @@ func (g *snapshotGate) Create(ctx context.Context, name string, content io.Reade
 }
 
 func TestALossIsReportedAndRepaired(t *testing.T) {
+	t.Parallel()
 	for _, loss := range losses {
 		t.Run(loss.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {

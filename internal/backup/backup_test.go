@@ -45,6 +45,7 @@ func change(n *node, random *rand.Rand) {
 // made of the backup has the hash that the member answered then. The member ends and starts,
 // and the sender with it.
 func TestEveryRevisionIsRestoredExactly(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		random := rand.New(rand.NewPCG(testkit.Seed(t), 1))
 		h, dir := newDataDir(t), t.TempDir()

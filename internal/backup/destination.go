@@ -20,8 +20,7 @@ import (
 	"kvd/internal/member"
 )
 
-// destination is a target and all that is needed to write to it. It does not change while a session
-// runs, so tasks in other goroutines may use it.
+// destination is a target and all that is needed to write to it. Each part of a session has a copy.
 type destination struct {
 	options Options
 	member  Dependencies // zero for a Recorder
@@ -32,13 +31,13 @@ type destination struct {
 	log     *slog.Logger
 }
 
-func newDestination(url, cluster string, o Options, m *metrics, log *slog.Logger) (*destination, error) {
+func newDestination(url, cluster string, o Options, m *metrics, log *slog.Logger) (destination, error) {
 	at, err := target.Parse(url)
 	if err != nil {
-		return nil, err
+		return destination{}, err
 	}
 	name := target.Shown(url)
-	return &destination{options: o, at: archive{at, cluster, o.Keys}, url: url, name: name, metrics: m.of(name), log: log}, nil
+	return destination{options: o, at: archive{at, cluster, o.Keys}, url: url, name: name, metrics: m.of(name), log: log}, nil
 }
 
 // newHeader returns the fields that the headers of all parts have.

@@ -48,6 +48,7 @@ func hashAt(t *testing.T, dir string, goal PointInTime) (KeysHash, error) {
 // TestNoDamageIsASilentGap damages parts of a backup in all ways at random: whoever asks for a
 // revision gets what the cluster had, or hears what is wrong.
 func TestNoDamageIsASilentGap(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		random := rand.New(rand.NewPCG(testkit.Seed(t), 1))
 		whole := t.TempDir()

@@ -29,7 +29,9 @@ type fault struct {
 
 // faults are the unrepaired faults of a target, and report changes in the log and in metrics.
 type faults struct {
-	*destination
+	metrics targetMetrics
+	log     *slog.Logger
+
 	loss         *fault // nil: no parts are lost
 	secondWriter bool
 	quiet        int // audits in a row that have not seen a second writer
@@ -95,7 +97,7 @@ func (f *faults) clearSecondWriter(generation string) {
 }
 
 func (f *faults) reset() {
-	*f = faults{destination: f.destination}
+	*f = faults{metrics: f.metrics, log: f.log}
 	for _, gauge := range f.metrics.fault {
 		gauge.Set(0)
 	}

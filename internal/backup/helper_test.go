@@ -184,7 +184,7 @@ func testKey(n byte) *Key { return newKey(bytes.Repeat([]byte{n}, keyBytes)) }
 
 // testShipper returns a shipper without a member.
 func testShipper(at target.Target, generation string) *shipper {
-	s := newShipper(&destination{at: archive{at, cluster.String(), nil}, name: "test", metrics: newMetrics(nil, true).of("test")}, new(atomic.Uint64))
+	s := newShipper(destination{at: archive{at, cluster.String(), nil}, name: "test", metrics: newMetrics(nil, true).of("test")}, new(atomic.Uint64))
 	s.generation = generation
 	return s
 }

@@ -55,6 +55,7 @@ func TestSmallPartsBecomeOne(t *testing.T) {
 // TestOtherPartsTakeThePlaceOfADamagedOne, whichever it is: a merged part and its small ones have the
 // same, and so have a snapshot and the one before it with the log since.
 func TestOtherPartsTakeThePlaceOfADamagedOne(t *testing.T) {
+	t.Parallel()
 	whole := t.TempDir()
 	synctest.Test(t, func(t *testing.T) {
 		n := newDataDir(t).start(t)

@@ -28,6 +28,7 @@ func writeBoth(d time.Duration, one *backedUpNode, value string, other *backedUp
 }
 
 func TestAClusterAndItsCopyBothReportASecondWriter(t *testing.T) {
+	t.Parallel()
 	for name, test := range map[string]struct {
 		ahead     time.Duration // for which the real one writes before the copy starts
 		value     string        // that it writes afterwards

@@ -18,7 +18,7 @@ const (
 
 // pruner removes expired parts in the background.
 type pruner struct {
-	*destination
+	destination
 	task[pruneResult]
 	next   time.Time // the earliest start of the next removal
 	denied bool      // the missing right to remove incomplete uploads has been logged

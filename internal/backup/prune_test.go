@@ -31,6 +31,7 @@ func writeDailySnapshots(t *testing.T, at target.Target, days int) {
 
 // Who may add files has no key, and so makes no header that counts.
 func TestAddedFilesRemoveNothing(t *testing.T) {
+	t.Parallel()
 	g := hourlyGeneration(1, 0, 24*5, days(0, 5, 1)...)
 	each := func(count int, part func(i int) Part) (all []Part) {
 		for i := range count {

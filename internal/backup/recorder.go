@@ -44,7 +44,7 @@ func NewRecorder(ctx context.Context, url, cluster string, o Options, log *slog.
 	if err != nil {
 		return nil, err
 	}
-	s := newSession(d, 0, &faults{destination: d}, new(atomic.Uint64))
+	s := newSession(d, 0, &faults{metrics: d.metrics, log: log}, new(atomic.Uint64))
 	return &Recorder{shipper: s.shipper, session: s}, d.claim(ctx)
 }
 

@@ -46,7 +46,7 @@ func New(urls []string, o Options, d Dependencies) (*Sender, error) {
 			return nil, fmt.Errorf("backup: %w", err)
 		}
 		to.member = d
-		s.streams = append(s.streams, &stream{destination: to, timeline: newTimeline(d.Replica, o.TimestampInterval), faults: faults{destination: to}})
+		s.streams = append(s.streams, &stream{destination: to, timeline: newTimeline(d.Replica, o.TimestampInterval), faults: faults{metrics: to.metrics, log: to.log}})
 	}
 	return s, nil
 }
@@ -81,7 +81,7 @@ func (s *Sender) Run(ctx context.Context) error {
 // stream sends to one target: it starts a session whenever this member becomes the leader, and retries
 // failures with backoff. Its goroutine owns it.
 type stream struct {
-	*destination
+	destination
 	timeline  *timeline
 	delivered atomic.Uint64 // the last entry at the target; 0 while this member does not know
 

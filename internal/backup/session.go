@@ -13,7 +13,7 @@ import (
 // of its parts runs, and passes results between them; they do not know each other. The stream's
 // goroutine owns it.
 type session struct {
-	*destination
+	destination
 	term   uint64
 	faults *faults // outlast the session
 
@@ -24,7 +24,7 @@ type session struct {
 	pruner   pruner   // removes expired parts
 }
 
-func newSession(d *destination, term uint64, f *faults, delivered *atomic.Uint64) *session {
+func newSession(d destination, term uint64, f *faults, delivered *atomic.Uint64) *session {
 	return &session{
 		destination: d, term: term, faults: f,
 		shipper: newShipper(d, delivered), uploader: uploader{destination: d}, verifier: verifier{destination: d}, pruner: pruner{destination: d},

@@ -204,7 +204,7 @@ func TestTimestampsAreThinnedAndTheLastStays(t *testing.T) {
 // TestAStaleBackupIsAnError, an hour later again, and nothing but the first failure in between.
 func TestAStaleBackupIsAnError(t *testing.T) {
 	var log testkit.Log
-	s := &stream{destination: &destination{log: slog.New(slog.NewTextHandler(&log, nil))}}
+	s := &stream{destination: destination{log: slog.New(slog.NewTextHandler(&log, nil))}}
 	for i := range 90 { // a failure a minute
 		s.failures++
 		s.logFailure(minute(i), errors.New("the disk is full"))
@@ -216,7 +216,7 @@ func TestAStaleBackupIsAnError(t *testing.T) {
 
 func TestEachCauseOfAFailureIsLoggedOnce(t *testing.T) {
 	var log testkit.Log
-	s := &stream{destination: &destination{log: slog.New(slog.NewTextHandler(&log, nil))}}
+	s := &stream{destination: destination{log: slog.New(slog.NewTextHandler(&log, nil))}}
 	taken := foreignTargetError{errors.New("the lasting cause")}
 	for _, err := range []error{target.ErrNotFound, taken, target.ErrNotFound, taken} {
 		s.failures++

@@ -25,7 +25,7 @@ const (
 
 // shipper sends the log of one generation in parts. The session's goroutine owns it.
 type shipper struct {
-	*destination
+	destination
 	generation string
 	tail       *wal.Tail      // nil for a Recorder, and before the first part
 	encoder    *zstd.Encoder  // reused for each part
@@ -38,7 +38,7 @@ type shipper struct {
 	logBytes int64 // of the log parts after it
 }
 
-func newShipper(d *destination, delivered *atomic.Uint64) *shipper {
+func newShipper(d destination, delivered *atomic.Uint64) *shipper {
 	return &shipper{destination: d, delivered: delivered, encoder: newEncoder()}
 }
 

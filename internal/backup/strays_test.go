@@ -18,6 +18,7 @@ import (
 )
 
 func TestFilesNamedLikePartsDoNotMisleadARestore(t *testing.T) {
+	t.Parallel()
 	_, whole := backedUp(t)
 	g := history(t, whole).Generations[0]
 	middle, end := g.Logs[2], g.Logs[len(g.Logs)-1]
@@ -109,6 +110,7 @@ func TestARestoreGoesOnWhileSmallPartsAreRemoved(t *testing.T) {
 }
 
 func TestABrokenConnectionIsNoDamage(t *testing.T) {
+	t.Parallel()
 	for _, keys := range []Keys{nil, {newKey(make([]byte, keyBytes))}} {
 		_, dir := backedUp(t, keys...)
 		g := history(t, dir, keys...).Generations[0]

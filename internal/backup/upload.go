@@ -28,7 +28,7 @@ const maxTimeoutDoublings = 4
 
 // uploader sends snapshots in the background, while the log goes on.
 type uploader struct {
-	*destination
+	destination
 	task[uploadResult]
 	wanted   bool      // the target does not restore the present, so a snapshot is due at once
 	next     time.Time // the earliest retry after a failure

@@ -24,7 +24,7 @@ var ErrVerifySkipped = errors.New("the backup was not restored")
 
 // verifier restores the backup each night, and compares it with the cluster.
 type verifier struct {
-	*destination
+	destination
 	task[verifyResult]
 	next       time.Time // the earliest start of the next one
 	verifiedAt time.Time // the newest point in time that was verified; zero: none

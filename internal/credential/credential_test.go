@@ -13,6 +13,8 @@ import (
 
 	"github.com/golang-jwt/jwt/v5"
 	"golang.org/x/crypto/bcrypt"
+
+	"kvd/internal/testkit"
 )
 
 // clock is a time that a test moves.
@@ -172,14 +174,8 @@ func TestPrefixesAreOfLettersAndNeverAlike(t *testing.T) {
 func TestARightPasswordIsRememberedForAWhileAndAWrongOneNever(t *testing.T) {
 	c := newClock()
 	p := NewPasswords(bcrypt.MinCost, c.now)
-	hash, err := p.Hash(t.Context(), "right")
-	if err != nil {
-		t.Fatal(err)
-	}
-	other, err := p.Hash(t.Context(), "right")
-	if err != nil {
-		t.Fatal(err)
-	}
+	hash := testkit.Value(p.Hash(t.Context(), "right"))(t)
+	other := testkit.Value(p.Hash(t.Context(), "right"))(t)
 	check := func(user string, hash []byte, password string) error {
 		_, err := p.Check(t.Context(), Login{Name: user}, hash, password)
 		return err
@@ -239,23 +235,15 @@ func TestOptionsSayWhatIsWrongWithThem(t *testing.T) {
 func hmacTokens(t testing.TB, c *clock) *JWT {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "key")
-	if err := os.WriteFile(path, []byte("a key of more than thirty-two bytes"), 0o600); err != nil {
-		t.Fatal(err)
-	}
-	j, err := NewJWT(JWTSpec{Method: "HS256", PrivateKey: path, TTL: time.Minute}, c.now)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, os.WriteFile(path, []byte("a key of more than thirty-two bytes"), 0o600))
+	j := testkit.Value(NewJWT(JWTSpec{Method: "HS256", PrivateKey: path, TTL: time.Minute}, c.now))(t)
 	return j
 }
 
 func TestASignedTokenEnds(t *testing.T) {
 	c := newClock()
 	j := hmacTokens(t, c)
-	token, err := j.Sign("ann", 7, c.now())
-	if err != nil {
-		t.Fatal(err)
-	}
+	token := testkit.Value(j.Sign("ann", 7, c.now()))(t)
 	if user, revision, err := j.Verify(token); err != nil || user != "ann" || revision != 7 {
 		t.Errorf("%q, %d, %v", user, revision, err)
 	}
@@ -277,18 +265,12 @@ func TestClaimsMustMakeSense(t *testing.T) {
 		"beyond counting": {"username": "ann", "revision": 1e300},
 		"not yet":         {"username": "ann", "revision": 1, "nbf": c.now().Add(time.Hour).Unix()},
 	} {
-		token, err := jwt.NewWithClaims(j.method, said).SignedString(j.sign)
-		if err != nil {
-			t.Fatal(err)
-		}
+		token := testkit.Value(jwt.NewWithClaims(j.method, said).SignedString(j.sign))(t)
 		if user, revision, err := j.Verify(token); err == nil {
 			t.Errorf("%s: %q, %d", name, user, revision)
 		}
 	}
-	other, err := jwt.NewWithClaims(jwt.SigningMethodHS512, jwt.MapClaims{"username": "ann", "revision": 1}).SignedString(j.sign)
-	if err != nil {
-		t.Fatal(err)
-	}
+	other := testkit.Value(jwt.NewWithClaims(jwt.SigningMethodHS512, jwt.MapClaims{"username": "ann", "revision": 1}).SignedString(j.sign))(t)
 	if _, _, err := j.Verify(other); err == nil {
 		t.Error("another method is taken")
 	}

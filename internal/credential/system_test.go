@@ -5,15 +5,14 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 // hostUsers has the users of a host of the tests.
 func hostUsers(t *testing.T, table ...string) *SystemUsers {
 	t.Helper()
-	s, err := ParseSystemUsers(table)
-	if err != nil {
-		t.Fatal(err)
-	}
+	s := testkit.Value(ParseSystemUsers(table))(t)
 	s.lookup = func(name string) (*user.User, error) {
 		if n, ok := map[string]string{"root": "0", "alice": "1000", "nobody": "65534"}[name]; ok {
 			return &user.User{Uid: n, Username: name}, nil

@@ -8,6 +8,8 @@ import (
 	"testing/synctest"
 
 	"golang.org/x/crypto/bcrypt"
+
+	"kvd/internal/testkit"
 )
 
 // busy returns passwords whose only slot is taken.
@@ -45,10 +47,7 @@ func TestWrongPasswordsOfOneNameKeepNoOtherOut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const room = 5
 		p := busy(room)
-		hash, err := bcrypt.GenerateFromPassword([]byte("right"), bcrypt.MinCost)
-		if err != nil {
-			t.Fatal(err)
-		}
+		hash := testkit.Value(bcrypt.GenerateFromPassword([]byte("right"), bcrypt.MinCost))(t)
 		check := func(name, password string) error {
 			_, err := p.Check(t.Context(), Login{Name: name}, hash, password)
 			return err

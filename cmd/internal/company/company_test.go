@@ -130,7 +130,7 @@ func newHolder(t *testing.T) *holder {
 	return &holder{t: t, key: issue(t, "kvd clients", nil).Key}
 }
 
-func (h *holder) ask(method string, question, answer any) error {
+func (h *holder) serve(method string, question, answer any) error {
 	if method == http.MethodPut {
 		h.signed = question.(state).Signed
 		return nil
@@ -141,7 +141,7 @@ func (h *holder) ask(method string, question, answer any) error {
 }
 
 func (h *holder) member() Member {
-	return Member{Ask: h.ask, Say: func(format string, args ...any) error {
+	return Member{Ask: h.serve, Say: func(format string, args ...any) error {
 		fmt.Fprintf(&h.said, format+"\n", args...)
 		return nil
 	}}

@@ -10,6 +10,8 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"kvd/internal/testkit"
 )
 
 // shelf answers ranges of keys with values, a page at a time.
@@ -52,9 +54,7 @@ func TestAllKeysAreReadWhateverMembersRefuse(t *testing.T) {
 	}
 	n := 0
 	for _, err := range Keys(read, "") {
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		n++
 	}
 	if n != len(all) || refused != 3 {

@@ -30,14 +30,12 @@ func TestAServerWithAPrivateCertificateIsTrustedByItsBundle(t *testing.T) {
 	url := "s3://backups/p?region=test&endpoint=" + server.URL
 
 	t.Setenv("AWS_CA_BUNDLE", bundle)
-	at, err := Parse(url)
-	testkit.Must(t, err)
+	at := testkit.Value(Parse(url))(t)
 	if got := names(t, at, ""); len(got) != 1 || got[0] != "a" {
 		t.Errorf("%q", got)
 	}
 	t.Setenv("AWS_CA_BUNDLE", filepath.Join(t.TempDir(), "none"))
-	at, err = Parse(url)
-	testkit.Must(t, err)
+	at = testkit.Value(Parse(url))(t)
 	if _, err := at.List(t.Context(), ""); err == nil || !strings.Contains(err.Error(), "AWS_CA_BUNDLE") {
 		t.Errorf("%v, want the variable", err)
 	}
@@ -46,8 +44,7 @@ func TestAServerWithAPrivateCertificateIsTrustedByItsBundle(t *testing.T) {
 		t.Errorf("once the bundle is there: %q", got)
 	}
 	t.Setenv("AWS_CA_BUNDLE", "")
-	at, err = Parse(url)
-	testkit.Must(t, err)
+	at = testkit.Value(Parse(url))(t)
 	if _, err := at.List(t.Context(), ""); err == nil || !strings.Contains(err.Error(), "certificate") {
 		t.Errorf("%v, want a certificate that nobody knows", err)
 	}
