@@ -69,7 +69,7 @@ func withCaller(ctx context.Context, c caller) context.Context {
 
 // authenticator finds out who calls, and creates tokens.
 type authenticator struct {
-	*core
+	core
 	tokens Tokens
 }
 

@@ -5,52 +5,55 @@ import (
 	"sync"
 
 	"kvd/internal/auth"
+	"kvd/internal/rpc"
 	"kvd/internal/state"
 )
 
-// reviews are the functions that check open calls again when users and roles have changed. The zero
-// value is ready.
-type reviews struct {
-	mu   sync.Mutex
-	open map[*func()]struct{}
+// openCalls are the calls that the server may have to end before their clients do.
+type openCalls struct {
+	rpc.Streams
+	view func() *state.View
+
+	mu      sync.Mutex
+	reviews map[*func()]struct{} // check the calls again when users and roles have changed
 }
 
-// add registers a function, which must not block.
-func (r *reviews) add(review func()) (remove func()) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if r.open == nil {
-		r.open = map[*func()]struct{}{}
+// addReview registers a function, which must not block.
+func (o *openCalls) addReview(review func()) (remove func()) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if o.reviews == nil {
+		o.reviews = map[*func()]struct{}{}
 	}
-	r.open[&review] = struct{}{}
+	o.reviews[&review] = struct{}{}
 	return func() {
-		r.mu.Lock()
-		defer r.mu.Unlock()
-		delete(r.open, &review)
+		o.mu.Lock()
+		defer o.mu.Unlock()
+		delete(o.reviews, &review)
 	}
 }
 
-func (r *reviews) run() {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	for review := range r.open {
+func (o *openCalls) review() {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	for review := range o.reviews {
 		(*review)()
 	}
 }
 
 // whilePermitted returns a context that is cancelled when a change of users and roles makes check fail
 // for the caller. The caller was identified when its call began: that its token expires changes nothing.
-func (c *core) whilePermitted(ctx context.Context, who caller, check func(*state.View, auth.Caller) error) (_ context.Context, done func()) {
+func (o *openCalls) whilePermitted(ctx context.Context, who caller, check func(*state.View, auth.Caller) error) (_ context.Context, done func()) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	who.hasRevision = false
 	review := func() {
-		if v := c.member.View(); v.Users.Enabled() {
+		if v := o.view(); v.Users.Enabled() {
 			if err := check(v, who.asOf(v.Users)); err != nil {
 				cancel(toStatus(err))
 			}
 		}
 	}
-	remove := c.reviews.add(review)
+	remove := o.addReview(review)
 	review() // for a change just before
 	return ctx, func() {
 		remove()

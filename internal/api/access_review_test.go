@@ -80,7 +80,7 @@ func TestSnapshotEndsWhenItsUserLosesTheRoleRoot(t *testing.T) {
 	receive := openCall(u.ann, t, u.dial(grpc.WithStaticStreamWindowSize(1<<16)), rpc.Snapshot, &pb.SnapshotRequest{})
 	testkit.Must(t, receive())
 	must(u.users.UserRevokeRole(u.root, &pb.AuthUserRevokeRoleRequest{Name: "ann", Role: "root"}))(t)
-	u.member.server.reviews.run()
+	u.member.server.open.review()
 	var err error
 	for err == nil {
 		err = receive()

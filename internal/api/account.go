@@ -11,6 +11,7 @@ import (
 	"kvd/internal/auth"
 	"kvd/internal/budget"
 	"kvd/internal/rpc"
+	"kvd/internal/state"
 	"kvd/internal/usage"
 )
 
@@ -52,6 +53,7 @@ const maxHosts = 8192
 
 // accounts has the accounts of all callers. Those of users are bounded by the users that exist.
 type accounts struct {
+	view         func() *state.View
 	since        time.Time
 	users, hosts sync.Map // of *account, by name
 	hostCount    atomic.Int64
@@ -180,7 +182,7 @@ func (all *accounts) payerOf(ctx context.Context) payer {
 
 // chargeUser makes the caller pay for a call, if that is a user. It refuses a call on one connection
 // more than the user may have.
-func (c *core) chargeUser(p *payer, who caller) error {
+func (all *accounts) chargeUser(p *payer, who caller) error {
 	if !who.known {
 		return nil
 	}
@@ -190,11 +192,11 @@ func (c *core) chargeUser(p *payer, who caller) error {
 			return nil
 		}
 	}
-	users := c.member.View().Users
+	users := all.view().Users
 	if !users.Exists(who.name) { // a certificate may have any name
 		return nil
 	}
-	if p.account = c.accounts.ofUser(who.name); p.conn == nil {
+	if p.account = all.ofUser(who.name); p.conn == nil {
 		return nil
 	}
 	return p.conn.addUser(p.account, users.LimitsOf(who.name))
@@ -203,13 +205,13 @@ func (c *core) chargeUser(p *payer, who caller) error {
 // accountKey is the key of the account in the context of a call.
 type accountKey struct{}
 
-// accountOf returns the account that pays for a call.
-func (c *core) accountOf(ctx context.Context) *account {
+// of returns the account that pays for a call.
+func (all *accounts) of(ctx context.Context) *account {
 	if a, ok := ctx.Value(accountKey{}).(*account); ok {
 		return a
 	}
-	if name := callerOf(ctx).name; c.member.View().Users.Exists(name) {
-		return c.accounts.ofUser(name)
+	if name := callerOf(ctx).name; all.view().Users.Exists(name) {
+		return all.ofUser(name)
 	}
-	return c.accounts.payerOf(ctx).account
+	return all.payerOf(ctx).account
 }

@@ -3,7 +3,6 @@ package api
 import (
 	"context"
 	"encoding/json"
-	"fmt"
 	"strings"
 	"time"
 
@@ -11,6 +10,7 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
+	"kvd/internal/member"
 	"kvd/internal/rpc"
 	"kvd/internal/usage"
 )
@@ -30,13 +30,13 @@ func (all *accounts) callers() []usage.Caller {
 	return callers
 }
 
-func (c *core) usageReport() usage.Report {
-	return usage.Report{Member: fmt.Sprintf("%x", uint64(c.memberID)), Seconds: time.Since(c.accounts.since).Seconds(), Callers: c.accounts.callers()}
+func (all *accounts) report(of member.ID) usage.Report {
+	return usage.Report{Member: of.String(), Seconds: time.Since(all.since).Seconds(), Callers: all.callers()}
 }
 
 func registerUsage(c *calls) {
 	unary(c, rpc.Usage, decodeProto[emptypb.Empty], func(context.Context, *emptypb.Empty, []byte) (any, error) {
-		report, err := json.Marshal(c.usageReport())
+		report, err := json.Marshal(c.accounts.report(c.memberID))
 		return wrapperspb.Bytes(report), err
 	})
 }

@@ -18,7 +18,10 @@ import (
 
 // calls has what every call passes, whatever its service.
 type calls struct {
-	*core
+	core
+	commands *proposer
+	accounts *accounts
+	open     *openCalls
 	authn    *authenticator
 	gate     *gate
 	traced   bool         // tracing is on
@@ -56,7 +59,7 @@ const (
 // checkCall checks whether this member serves the call and whether its metadata is valid,
 // and waits for a leader if the client demands one. The request is nil for a stream.
 func (m *method) checkCall(ctx context.Context, kind string, request any) (led bool, err error) {
-	if err := m.rule.checkServed(m.calls.core, request); err != nil {
+	if err := m.rule.checkServed(&m.calls.core, request); err != nil {
 		return false, err
 	}
 	version := "unknown"
@@ -101,7 +104,7 @@ func unary[R any](c *calls, name string, decode func([]byte) (R, error), serve f
 			}
 			return nil
 		})
-		if err := cmp.Or(err, c.chargeUser(&t.payer, t.caller)); err != nil {
+		if err := cmp.Or(err, c.accounts.chargeUser(&t.payer, t.caller)); err != nil {
 			return nil, m.rule.refusal(err)
 		}
 		if err := t.acquireSlot(); err != nil {
@@ -196,7 +199,7 @@ func (m *method) serve(s rpc.Stream, serve func(*call) error) error {
 	if m.info.Priority != rpc.Last {
 		return m.stream(s, serve)
 	}
-	return m.attend(s, func(s rpc.Stream) error { return m.stream(s, serve) })
+	return m.serveUnlessStalled(s, func(s rpc.Stream) error { return m.stream(s, serve) })
 }
 
 func (m *method) stream(s rpc.Stream, serve func(*call) error) (err error) {
@@ -218,7 +221,7 @@ func (m *method) stream(s rpc.Stream, serve func(*call) error) (err error) {
 	if m.rule.marks&reads != 0 {
 		ends |= endsWhenCorrupt
 	}
-	ctx, done := m.calls.streams.Add(s.Context(), ends)
+	ctx, done := m.calls.open.Add(s.Context(), ends)
 	defer done()
 	identified, err := m.rule.authorize(ctx, m.calls.authn, nil, noCheck)
 	if m.rule.marks&checkEachMessage == 0 { // otherwise each message is refused by itself
@@ -228,11 +231,11 @@ func (m *method) stream(s rpc.Stream, serve func(*call) error) (err error) {
 		ctx = identified
 	}
 	who := callerOf(identified)
-	if err := m.calls.chargeUser(&c.payer, who); err != nil {
+	if err := m.calls.accounts.chargeUser(&c.payer, who); err != nil {
 		return err
 	}
 	if c.account.user != "" && m.name != rpc.Watch { // which cancels each watcher with a reason, and stays open
-		ctx, done = m.calls.whilePermitted(ctx, who, m.rule.review)
+		ctx, done = m.calls.open.whilePermitted(ctx, who, m.rule.review)
 		defer done()
 	}
 	c.ctx = context.WithValue(ctx, accountKey{}, c.account)
@@ -315,9 +318,9 @@ func (c *call) failed(err error, doing, name string) {
 // noCheck is for requests that were checked already.
 func noCheck() error { return nil }
 
-// attend serves a call that holds memory or a snapshot of the store while its replies are
+// serveUnlessStalled serves a call that holds memory or a snapshot of the store while its replies are
 // sent. It ends the call if the client does not read.
-func (m *method) attend(in rpc.Stream, serve func(rpc.Stream) error) error {
+func (m *method) serveUnlessStalled(in rpc.Stream, serve func(rpc.Stream) error) error {
 	limit := m.calls.o.StreamStall
 	err := rpc.ServeUnlessStalled(in, limit, serve)
 	if errors.Is(err, rpc.ErrStalled) {

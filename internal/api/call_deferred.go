@@ -33,9 +33,9 @@ type deferral struct {
 }
 
 // proposeDeferred is propose for a call without a goroutine that waits.
-func (c *core) proposeDeferred(t *trace, req *state.Request, raw []byte) (any, error) {
+func (p *proposer) proposeDeferred(t *trace, req *state.Request, raw []byte) (any, error) {
 	t.mayDefer, t.deferral = false, &deferral{proposed: time.Now()}
-	if err := c.member.Start(t, &t.deferral.Proposal, req, raw, t); err != nil {
+	if err := p.member.Start(t, &t.deferral.Proposal, req, raw, t); err != nil {
 		return nil, err
 	}
 	return deferred, nil
@@ -51,7 +51,7 @@ func (t *trace) Answer(result any, err error) {
 	c := t.method.calls
 	if r, ok := incomplete(result); ok {
 		go func() {
-			t.respond(c.encodeIncomplete(t, r))
+			t.respond(c.commands.encodeIncomplete(t, r))
 			t.responder.Flush()
 		}()
 		return

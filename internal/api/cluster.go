@@ -19,7 +19,8 @@ import (
 
 // cluster serves the list of members and its changes.
 type cluster struct {
-	*core
+	core
+	open  *openCalls
 	authn *authenticator
 	peers Peers
 }
@@ -64,7 +65,7 @@ func (cl *cluster) memberAdd(ctx context.Context, r *pb.MemberAddRequest, _ []by
 	slices.Sort(urls)
 	m := member.Member{ID: member.AddedID(urls, time.Now()), PeerURLs: urls, Learner: r.IsLearner}
 	if cl.o.Strict {
-		if err := cl.member.View().Members.MayAdd(m.Learner, cl.sight()); err != nil {
+		if err := cl.member.View().Members.MayAdd(m.Learner, cl.connections()); err != nil {
 			return nil, cl.logRefusal(err)
 		}
 	}
@@ -86,7 +87,7 @@ func (cl *cluster) memberAdd(ctx context.Context, r *pb.MemberAddRequest, _ []by
 func (cl *cluster) memberRemove(ctx context.Context, r *pb.MemberRemoveRequest, _ []byte) (any, error) {
 	id := member.ID(r.ID)
 	if cl.o.Strict {
-		if err := cl.member.View().Members.MayRemove(id, cl.sight()); err != nil {
+		if err := cl.member.View().Members.MayRemove(id, cl.connections()); err != nil {
 			return nil, cl.logRefusal(err)
 		}
 	}
@@ -130,8 +131,8 @@ func (cl *cluster) logRefusal(err error) error {
 	return err
 }
 
-// sight returns which other members this one is connected to.
-func (cl *cluster) sight() member.Connections {
+// connections returns which other members this one is connected to.
+func (cl *cluster) connections() member.Connections {
 	return member.Connections{Self: cl.memberID, Now: time.Now(), ActiveSince: cl.peers.ActiveSince}
 }
 

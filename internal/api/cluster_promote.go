@@ -14,11 +14,11 @@ import (
 // memberPromote asks the leader to promote a learner, because only the leader knows how
 // much of the log the learner has.
 func (cl *cluster) memberPromote(ctx context.Context, r *pb.MemberPromoteRequest, _ []byte) (any, error) {
-	ctx, done := cl.streams.Add(ctx, 0)
+	ctx, done := cl.open.Add(ctx, 0)
 	defer done()
 	id := member.ID(r.ID)
 	token, shown := tokenOf(ctx)
-	members, err := atLeader(ctx, cl.core,
+	members, err := atLeader(ctx, &cl.core,
 		func(ctx context.Context) ([]member.Member, error) { return cl.promote(ctx, id) },
 		func(ctx context.Context, urls []string) ([]member.Member, error) {
 			if !shown { // the client has shown a certificate, which cannot be forwarded, and was found to be an administrator

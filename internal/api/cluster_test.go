@@ -418,7 +418,7 @@ func TestStopEndsForwardedCalls(t *testing.T) {
 		ended <- err
 	}()
 	<-asked
-	a.streams.EndAll(errStopped)
+	a.open.EndAll(errStopped)
 	expectError(t, <-ended, codes.Unavailable, "etcdserver: server stopped")
 }
 

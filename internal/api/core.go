@@ -12,7 +12,6 @@ import (
 	"kvd/internal/lease"
 	"kvd/internal/member"
 	"kvd/internal/replica"
-	"kvd/internal/rpc"
 	"kvd/internal/state"
 	"kvd/internal/store"
 )
@@ -61,23 +60,15 @@ type Store interface {
 	Hash() (uint32, error) // of all rows in the file: call Member.Flush before
 }
 
-// core has what all services use.
+// core has what all services use and none changes. Each has a copy.
 type core struct {
-	o           Options
-	member      Member
-	store       Store
-	clusterID   member.ClusterID
-	memberID    member.ID
-	log         *slog.Logger
-	metrics     *metrics
-	budget      *rangeBudget
-	bigReads    *turns
-	bigWrites   *turns
-	accounts    accounts
-	space       spaceLimits
-	leaseOwners leaseOwners
-	reviews     reviews
-	streams     rpc.Streams // calls that the server may have to end
+	o         Options
+	member    Member
+	store     Store
+	clusterID member.ClusterID
+	memberID  member.ID
+	log       *slog.Logger
+	metrics   *metrics
 }
 
 // header returns the header of a reply from view v.
@@ -89,48 +80,6 @@ func (c *core) header(v *state.View) state.Header {
 func (c *core) protoHeader(v *state.View) *pb.ResponseHeader {
 	h := c.header(v)
 	return &pb.ResponseHeader{ClusterId: h.Cluster, MemberId: h.Member, Revision: h.Revision, RaftTerm: h.Term}
-}
-
-// sign enters the caller's name into a command.
-func (c *core) sign(ctx context.Context, req *state.Request) {
-	if who := callerOf(ctx); who.known {
-		as := who.asOf(c.member.View().Users)
-		req.Header = &pb.RequestHeader{Username: as.Name, AuthRevision: as.Revision}
-	}
-}
-
-// submit runs a command in the caller's name.
-func (c *core) submit(ctx context.Context, req *state.Request, raw []byte) (any, error) {
-	c.sign(ctx, req)
-	if limits := c.limitsOf(ctx); limits != nil {
-		return c.submitWithin(ctx, limits, req, raw)
-	}
-	return c.member.Propose(ctx, req, raw)
-}
-
-// propose runs a command in the caller's name and encodes the reply, which may be deferred. So
-// whoever calls it returns what it returns.
-func (c *core) propose(ctx context.Context, req *state.Request, raw []byte) (any, error) {
-	if t, ok := ctx.(*trace); ok && t.mayDefer {
-		if t.caller.known && c.limitsOf(t) != nil { // checking them may take a while
-			return t.later(t, func(ctx context.Context) (any, error) { return c.propose(ctx, req, raw) })
-		}
-		c.sign(ctx, req)
-		return c.proposeDeferred(t, req, raw)
-	}
-	result, err := c.submit(ctx, req, raw)
-	if err != nil {
-		return nil, err
-	}
-	return c.encodeResult(ctx, result)
-}
-
-// encodeResult encodes the result of a command.
-func (c *core) encodeResult(ctx context.Context, result any) (any, error) {
-	if r, ok := incomplete(result); ok {
-		return c.encodeIncomplete(ctx, r)
-	}
-	return encode(result.(reply), c.header(c.member.View())), nil
 }
 
 func (c *core) noLeader() bool { return c.member.Status().Leader == 0 }
@@ -180,50 +129,4 @@ func (c *core) waitApplied(ctx context.Context) error {
 // ends writes on all members, and reads on this one.
 func (c *core) corrupt(v *state.View) bool {
 	return slices.Contains(v.Alarms, state.Alarm{Member: c.memberID, Type: pb.AlarmType_CORRUPT})
-}
-
-// maxPending is more than can ever wait to be written to the store. If there is more room
-// than this below the quota, fits need not ask how much waits.
-const maxPending = 512 << 20
-
-// fits reports whether the database has room for so many more bytes. Only pages in use
-// count, as free pages are reused; what waits to be written is added.
-func (c *core) fits(cost int64) bool {
-	used := c.store.InUse() + cost
-	return used+maxPending < c.o.QuotaBytes || used+int64(c.member.Pending()) < c.o.QuotaBytes
-}
-
-// checkQuota refuses a request that could take the database over its quota, or that adds to an
-// index which has reached its own. It raises the NOSPACE alarm of this member, after which all
-// members refuse. The alarm decides, not the size, because sizes and quotas differ between members.
-func (c *core) checkQuota(ctx context.Context, req *state.Request) error {
-	cost := state.Cost(req)
-	switch {
-	case cost == 0:
-		return nil
-	case c.o.QuotaBytes >= 0 && !c.fits(cost):
-		c.raiseNoSpace(ctx, "a request would take the database over its quota; the NOSPACE alarm is raised",
-			"in-use-bytes", c.store.InUse(), "request-bytes", cost, "quota", c.o.QuotaBytes)
-	case c.o.IndexQuotaBytes > 0 && c.member.View().Keys.IndexBytes() >= c.o.IndexQuotaBytes:
-		c.raiseNoSpace(ctx, "the index has reached quota-index-bytes; the NOSPACE alarm is raised",
-			"index-bytes", c.member.View().Keys.IndexBytes(), "quota", c.o.IndexQuotaBytes)
-	default:
-		return nil
-	}
-	return errNoSpace
-}
-
-// raiseNoSpace raises this member's NOSPACE alarm and logs why, unless it is raised already.
-func (c *core) raiseNoSpace(ctx context.Context, why string, attrs ...any) {
-	if slices.Contains(c.member.View().Alarms, state.Alarm{Member: c.memberID, Type: pb.AlarmType_NOSPACE}) {
-		return
-	}
-	_, err := c.member.Propose(ctx, &state.Request{Alarm: &pb.AlarmRequest{
-		MemberID: uint64(c.memberID), Action: pb.AlarmRequest_ACTIVATE, Alarm: pb.AlarmType_NOSPACE,
-	}}, nil)
-	if err != nil {
-		c.log.Error("the database is full and the alarm cannot be raised", "error", err)
-		return
-	}
-	c.log.Warn(why, attrs...)
 }

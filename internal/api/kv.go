@@ -15,8 +15,11 @@ import (
 
 // kv serves keys.
 type kv struct {
-	*core
-	writers writers
+	core
+	commands  *proposer
+	meters    *meters
+	bigWrites *turns
+	writers   writers
 }
 
 func (k *kv) register(c *calls) {
@@ -65,7 +68,7 @@ func (k *kv) rangeKeys(ctx context.Context, r *pb.RangeRequest, _ []byte) (any, 
 	var m *meter
 	var h *reservation
 	if len(r.RangeEnd) > 0 { // a single value is no larger than a request may be
-		m = k.newMeter(ctx)
+		m = k.meters.newMeter(ctx)
 		defer m.endTurn()
 		h = m.memory
 	}
@@ -129,19 +132,19 @@ func (k *kv) rangeNow(r *pb.RangeRequest, ok permission, m *meter) (*state.View,
 }
 
 func (k *kv) readRange(r *pb.RangeRequest, ok permission, m *meter) (*state.View, *state.RangeReply, error) {
-	return read(k.core, ok, func(v *state.View) (*state.RangeReply, error) { return m.on(v).Range(r) })
+	return read(&k.core, ok, func(v *state.View) (*state.RangeReply, error) { return m.on(v).Range(r) })
 }
 
-// read calls ask with the newest view, and again if a compaction has removed from memory
-// what ask was reading. Permission and answer are of the same view.
-func read[R any](c *core, ok permission, ask func(*state.View) (R, error)) (*state.View, R, error) {
+// read calls query with the newest view, and again if a compaction has removed from memory
+// what query was reading. Permission and answer are of the same view.
+func read[R any](c *core, ok permission, query func(*state.View) (R, error)) (*state.View, R, error) {
 	for {
 		v := c.member.View()
 		if err := ok(v); err != nil {
 			var none R
 			return v, none, err
 		}
-		r, err := ask(v)
+		r, err := query(v)
 		if !errors.Is(err, mvcc.ErrViewTooOld) {
 			return v, r, err
 		}
@@ -150,7 +153,7 @@ func read[R any](c *core, ok permission, ask func(*state.View) (R, error)) (*sta
 
 func (k *kv) put(ctx context.Context, r *pb.PutRequest, raw []byte) (any, error) {
 	req := &state.Request{Put: r}
-	if err := k.checkQuota(ctx, req); err != nil {
+	if err := k.commands.checkQuota(ctx, req); err != nil {
 		return nil, err
 	}
 	if err := checkPut(r); err != nil {
@@ -172,7 +175,7 @@ func (k *kv) deleteRange(ctx context.Context, r *pb.DeleteRangeRequest, raw []by
 
 func (k *kv) txn(ctx context.Context, r *pb.TxnRequest, raw []byte) (any, error) {
 	req := &state.Request{Txn: r}
-	if err := k.checkQuota(ctx, req); err != nil {
+	if err := k.commands.checkQuota(ctx, req); err != nil {
 		return nil, err
 	}
 	if err := checkTxn(r, k.o.MaxTxnOps); err != nil {
@@ -196,9 +199,9 @@ func (k *kv) readTxn(ctx context.Context, r *pb.TxnRequest, barrier bool) (any, 
 	}
 	req := &state.Request{Txn: r}
 	began := time.Now()
-	m := k.newMeter(ctx)
+	m := k.meters.newMeter(ctx)
 	defer m.endTurn()
-	v, reply, err := read(k.core, callerMay(ctx, req), func(v *state.View) (*state.TxnReply, error) { return m.on(v).ReadTxn(r) })
+	v, reply, err := read(&k.core, callerMay(ctx, req), func(v *state.View) (*state.TxnReply, error) { return m.on(v).ReadTxn(r) })
 	k.metrics.readTxns.observe(time.Since(began), err)
 	if err != nil {
 		m.memory.release()
@@ -208,5 +211,5 @@ func (k *kv) readTxn(ctx context.Context, r *pb.TxnRequest, barrier bool) (any, 
 }
 
 func (k *kv) compact(ctx context.Context, r *pb.CompactionRequest, _ []byte) (any, error) {
-	return k.propose(ctx, &state.Request{Compaction: r}, nil)
+	return k.commands.propose(ctx, &state.Request{Compaction: r}, nil)
 }

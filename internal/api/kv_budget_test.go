@@ -28,9 +28,9 @@ func TestRangeRefusedBeyondBudget(t *testing.T) {
 	}
 	released := func() {
 		t.Helper()
-		for end := time.Now().Add(time.Minute); a.kv.budget.used.Load() != 0; time.Sleep(time.Millisecond) {
+		for end := time.Now().Add(time.Minute); a.kv.meters.budget.used.Load() != 0; time.Sleep(time.Millisecond) {
 			if time.Now().After(end) {
-				t.Fatalf("%d bytes are still held", a.kv.budget.used.Load())
+				t.Fatalf("%d bytes are still held", a.kv.meters.budget.used.Load())
 			}
 		}
 	}
@@ -71,8 +71,8 @@ func TestRangeRefusedBeyondBudget(t *testing.T) {
 		n += len(r.RangeResponse.Kvs)
 	}
 	released()
-	if a.kv.budget.refused.Load() != 40 {
-		t.Errorf("%d refused", a.kv.budget.refused.Load())
+	if a.kv.meters.budget.refused.Load() != 40 {
+		t.Errorf("%d refused", a.kv.meters.budget.refused.Load())
 	}
 }
 
@@ -86,7 +86,7 @@ func TestBudgetCountsAnswersUntilSent(t *testing.T) {
 	held := func(least, most int64) {
 		t.Helper()
 		for end := time.Now().Add(time.Minute); ; time.Sleep(time.Millisecond) {
-			used := a.kv.budget.used.Load()
+			used := a.kv.meters.budget.used.Load()
 			if used >= least && used <= most {
 				return
 			}
@@ -140,16 +140,16 @@ func TestBudgetCountsLocalAnswersUntilSent(t *testing.T) {
 		if err := ask(sent{ctx: ctx}); err != nil {
 			t.Fatalf("%s: %v", name, err)
 		}
-		if used := a.kv.budget.used.Load(); used < 3<<20 { // it is there as bytes, decoded, and as text
+		if used := a.kv.meters.budget.used.Load(); used < 3<<20 { // it is there as bytes, decoded, and as text
 			t.Errorf("%s that is being sent counts as %d bytes", name, used)
 		}
 		if err := ask(sent{ctx: ctx}); status.Code(err) != codes.ResourceExhausted {
 			t.Errorf("%s beside it: %v", name, err)
 		}
 		cancel()
-		for end := time.Now().Add(time.Minute); a.kv.budget.used.Load() != 0; time.Sleep(time.Millisecond) {
+		for end := time.Now().Add(time.Minute); a.kv.meters.budget.used.Load() != 0; time.Sleep(time.Millisecond) {
 			if time.Now().After(end) {
-				t.Fatalf("%s: %d bytes are held after it was sent", name, a.kv.budget.used.Load())
+				t.Fatalf("%s: %d bytes are held after it was sent", name, a.kv.meters.budget.used.Load())
 			}
 		}
 	}

@@ -15,8 +15,15 @@ type meter struct {
 	hasTurn bool
 }
 
-func (c *core) newMeter(ctx context.Context) *meter {
-	return &meter{ctx: ctx, memory: c.budget.reserve(ctx, c.accountOf(ctx)), turns: c.bigReads}
+// meters has what all reads share: memory for answers, and turns for those that are big.
+type meters struct {
+	accounts *accounts
+	budget   *rangeBudget
+	turns    *turns
+}
+
+func (all *meters) newMeter(ctx context.Context) *meter {
+	return &meter{ctx: ctx, memory: all.budget.reserve(ctx, all.accounts.of(ctx)), turns: all.turns}
 }
 
 // on returns the view whose reads m measures. A nil meter measures nothing.

@@ -13,7 +13,7 @@ type remoteMember struct{ fakeMember }
 func (*remoteMember) Current() bool { return false }
 
 func TestWhichRangesArePrompt(t *testing.T) {
-	alone, inCluster := &kv{core: &core{member: &fakeMember{}}}, &kv{core: &core{member: &remoteMember{}}}
+	alone, inCluster := &kv{core: core{member: &fakeMember{}}}, &kv{core: core{member: &remoteMember{}}}
 	for _, c := range []struct {
 		what             string
 		request          *pb.RangeRequest

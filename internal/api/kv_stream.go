@@ -43,7 +43,7 @@ func (k *kv) rangeStream(c *call) error {
 		}
 	}
 	if r.CountOnly {
-		m := k.newMeter(c.ctx) // a count takes no memory
+		m := k.meters.newMeter(c.ctx) // a count takes no memory
 		v, page, err := k.rangeNow(r, ok, m)
 		m.endTurn()
 		if err != nil {
@@ -61,7 +61,7 @@ func (k *kv) rangeStream(c *call) error {
 // sorted sends the result of one range request in several messages. If the result is not
 // sorted by key, it cannot be read in parts, because the parts would overlap.
 func (k *kv) sorted(c *call, r *pb.RangeRequest, ok permission) error {
-	m := k.newMeter(c.ctx)
+	m := k.meters.newMeter(c.ctx)
 	defer m.memory.release()
 	v, page, err := k.rangeNow(r, ok, m)
 	m.endTurn()
@@ -105,7 +105,7 @@ func (k *kv) chunks(c *call, r *pb.RangeRequest, ok permission) error {
 			return err
 		}
 		asked := time.Now()
-		m := k.newMeter(c.ctx)
+		m := k.meters.newMeter(c.ctx)
 		page, err := m.on(v).RangeUpToLimit(r)
 		if err == nil && page.More && r.Limit == left { // the last message must count the keys beyond the limit
 			page, err = m.on(v).Range(r)

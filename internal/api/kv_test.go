@@ -50,7 +50,7 @@ func put(t testing.TB, kv pb.KVClient, key, value string) *pb.PutResponse {
 // TestPrefetchTakesTheKeysOfRequests and passes over what has none.
 func TestPrefetchTakesTheKeysOfRequests(t *testing.T) {
 	s := newFakeMember(t)
-	k := &kv{core: &core{member: s}}
+	k := &kv{core: core{member: s}}
 	var requests [][]byte
 	for _, r := range []*pb.RangeRequest{{Key: []byte("a"), Serializable: true}, {Limit: 1}, {Key: bytes.Repeat([]byte("b"), 300)}} {
 		data, err := proto.Marshal(r)

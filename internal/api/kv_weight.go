@@ -42,7 +42,7 @@ func (k *kv) proposeWrite(ctx context.Context, req *state.Request, raw []byte, w
 	if work > bigWrite || len(raw) > bigWriteBytes && k.writers.several() {
 		return k.proposeInTurn(ctx, req, raw)
 	}
-	return k.propose(ctx, req, raw)
+	return k.commands.propose(ctx, req, raw)
 }
 
 // proposeTxn proposes a transaction, unless it would keep the appliers of all members busy for
@@ -70,7 +70,7 @@ func (k *kv) proposeInTurn(ctx context.Context, req *state.Request, raw []byte) 
 			return nil, err
 		}
 		began := time.Now()
-		result, err := k.submit(context.WithoutCancel(ctx), req, raw) // it is applied even if its caller goes
+		result, err := k.commands.submit(context.WithoutCancel(ctx), req, raw) // it is applied even if its caller goes
 		if k.writers.several() {
 			time.AfterFunc(min(time.Since(began), sharedFor), k.bigWrites.release)
 		} else {
@@ -79,7 +79,7 @@ func (k *kv) proposeInTurn(ctx context.Context, req *state.Request, raw []byte) 
 		if err != nil {
 			return nil, err
 		}
-		return k.encodeResult(ctx, result)
+		return k.commands.encodeResult(ctx, result)
 	}
 	if t, ok := ctx.(*trace); ok {
 		return t.later(ctx, run)
@@ -114,14 +114,14 @@ func completeReply(reply deferringReply, m *meter) error {
 }
 
 // encodeIncomplete completes a reply and encodes it.
-func (c *core) encodeIncomplete(ctx context.Context, reply deferringReply) (any, error) {
-	m := c.newMeter(ctx)
+func (p *proposer) encodeIncomplete(ctx context.Context, reply deferringReply) (any, error) {
+	m := p.meters.newMeter(ctx)
 	defer m.endTurn()
 	if err := completeReply(reply, m); err != nil {
 		m.memory.release()
 		return nil, err
 	}
-	return encodeReserved(reply, c.header(c.member.View()), m.memory), nil
+	return encodeReserved(reply, p.header(p.member.View()), m.memory), nil
 }
 
 // incomplete returns the result of a command if it is a reply that must be completed.

@@ -18,9 +18,11 @@ import (
 
 // leases serves leases.
 type leases struct {
-	*core
-	peers Peers
-	ids   *replica.IDs
+	core
+	commands *proposer
+	open     *openCalls
+	peers    Peers
+	ids      *replica.IDs
 }
 
 func (l *leases) register(c *calls) {
@@ -34,16 +36,16 @@ func (l *leases) register(c *calls) {
 
 func (l *leases) leaseGrant(ctx context.Context, r *pb.LeaseGrantRequest, _ []byte) (any, error) {
 	req := &state.Request{LeaseGrant: r}
-	if err := l.checkQuota(ctx, req); err != nil {
+	if err := l.commands.checkQuota(ctx, req); err != nil {
 		return nil, err
 	}
 	if r.ID == 0 {
 		r.ID = l.newLease()
 	}
-	if err := l.checkLease(ctx, r); err != nil {
+	if err := l.commands.checkLease(ctx, r); err != nil {
 		return nil, err
 	}
-	return l.propose(ctx, req, nil)
+	return l.commands.propose(ctx, req, nil)
 }
 
 // newLease returns the ID of a new lease. It is chosen before the command is proposed, as
@@ -58,13 +60,13 @@ func (l *leases) newLease() int64 {
 }
 
 func (l *leases) leaseRevoke(ctx context.Context, r *pb.LeaseRevokeRequest, _ []byte) (any, error) {
-	return l.propose(ctx, &state.Request{LeaseRevoke: r}, nil)
+	return l.commands.propose(ctx, &state.Request{LeaseRevoke: r}, nil)
 }
 
 // leaseTimeToLive returns how long a lease has left, which only the leader knows; -1 if
 // the lease does not exist.
 func (l *leases) leaseTimeToLive(ctx context.Context, r *pb.LeaseTimeToLiveRequest, _ []byte) (any, error) {
-	ctx, done := l.streams.Add(ctx, 0)
+	ctx, done := l.open.Add(ctx, 0)
 	defer done()
 	id := lease.ID(r.ID)
 	before := l.member.View()
@@ -73,7 +75,7 @@ func (l *leases) leaseTimeToLive(ctx context.Context, r *pb.LeaseTimeToLiveReque
 			return nil, err
 		}
 	}
-	reply, err := atLeader(ctx, l.core,
+	reply, err := atLeader(ctx, &l.core,
 		func(ctx context.Context) (*pb.LeaseTimeToLiveResponse, error) {
 			return l.localTimeToLive(ctx, id, r.Keys)
 		},
@@ -278,7 +280,7 @@ func (l *leases) renew(ctx context.Context, id lease.ID) (ttl int64, err error) 
 
 // renewAtLeader renews a lease without checking permissions.
 func (l *leases) renewAtLeader(ctx context.Context, id lease.ID) (ttl int64, err error) {
-	return atLeader(ctx, l.core,
+	return atLeader(ctx, &l.core,
 		func(ctx context.Context) (int64, error) { return l.member.Renew(ctx, id) },
 		func(ctx context.Context, urls []string) (int64, error) { return l.peers.Renew(ctx, urls, id) },
 		lease.ErrNotFound)

@@ -51,24 +51,24 @@ func (c *core) limitsOf(ctx context.Context) []auth.Limit {
 
 // submitWithin proposes a command unless it would exceed a limit of its caller. Only puts can:
 // whatever removes something goes on.
-func (c *core) submitWithin(ctx context.Context, limits []auth.Limit, req *state.Request, raw []byte) (any, error) {
+func (p *proposer) submitWithin(ctx context.Context, limits []auth.Limit, req *state.Request, raw []byte) (any, error) {
 	writes, _ := mostPuts(req, func(*pb.PutRequest) (int64, error) { return 1, nil })
 	if writes == 0 {
-		return c.member.Propose(ctx, req, raw)
+		return p.member.Propose(ctx, req, raw)
 	}
 	// A caller without permission must not learn how full a prefix is, or reserve a part of it.
-	if err := permit(ctx, c.member.View(), req); err != nil {
+	if err := permit(ctx, p.member.View(), req); err != nil {
 		return nil, err
 	}
-	if err := c.accountOf(ctx).writes.check(limits, writes); err != nil {
+	if err := p.accounts.of(ctx).writes.check(limits, writes); err != nil {
 		return nil, err
 	}
-	release, err := c.space.reserve(c.member, limits, req)
+	release, err := p.space.reserve(p.member, limits, req)
 	if err != nil {
 		return nil, err
 	}
 	defer release()
-	return c.member.Propose(context.WithoutCancel(ctx), req, raw) // it is applied even if its caller goes
+	return p.member.Propose(context.WithoutCancel(ctx), req, raw) // it is applied even if its caller goes
 }
 
 // mostPuts adds up a number for each put of a command. Of the two branches of a transaction it takes

@@ -75,23 +75,23 @@ type leaseOwner struct {
 }
 
 // checkLease counts a lease that is about to be granted to the caller of ctx, or refuses it.
-func (c *core) checkLease(ctx context.Context, r *pb.LeaseGrantRequest) error {
-	a, limits, all := c.accountOf(ctx), c.limitsOf(ctx), c.member.View().Leases
+func (p *proposer) checkLease(ctx context.Context, r *pb.LeaseGrantRequest) error {
+	a, limits, all := p.accounts.of(ctx), p.limitsOf(ctx), p.member.View().Leases
 	if err := a.writes.check(limits, 1); err != nil || r.TTL > lease.MaxTTL {
 		return err
 	}
-	id, due := lease.ID(r.ID), time.Now().Add(c.o.RequestTimeout).Unix()
+	id, due := lease.ID(r.ID), time.Now().Add(p.o.RequestTimeout).Unix()
 	if _, exists := all.Lease(id); exists {
-		c.leaseOwners.regrant(id, due)
+		p.leaseOwners.regrant(id, due)
 		return nil
 	}
-	if !withinShare(a.leases.Load()+1, int64(all.Len())+1, c.o.MaxLeases) {
-		return shareError("leases", "max-leases", c.o.MaxLeases)
+	if !withinShare(a.leases.Load()+1, int64(all.Len())+1, p.o.MaxLeases) {
+		return shareError("leases", "max-leases", p.o.MaxLeases)
 	}
 	if err := addWithin(&a.leases, limits, usage.Leases); err != nil {
 		return err
 	}
-	c.leaseOwners.add(id, leaseOwner{account: a, due: due})
+	p.leaseOwners.add(id, leaseOwner{account: a, due: due})
 	return nil
 }
 
@@ -152,4 +152,4 @@ func (o *leaseOwners) prune(all lease.View, now time.Time) {
 
 // LeaseEnded must be called for each lease that is revoked or has expired, before the caller who has
 // revoked it is answered.
-func (s *Server) LeaseEnded(id lease.ID) { s.leaseOwners.remove(id) }
+func (s *Server) LeaseEnded(id lease.ID) { s.commands.leaseOwners.remove(id) }

@@ -33,7 +33,7 @@ func (l *locks) registerElections(c *calls) {
 // campaign answers when the caller is elected. If the caller goes away before, its key is
 // deleted.
 func (l *locks) campaign(ctx context.Context, r campaignRequest, _ []byte) (any, error) {
-	ctx, done := l.streams.Add(ctx, 0)
+	ctx, done := l.open.Add(ctx, 0)
 	defer done()
 	k, err := l.createKey(ctx, r.name, r.lease, r.value, false)
 	if err != nil {

@@ -157,7 +157,7 @@ func (l *locks) predecessor(ctx context.Context, k *lockKey) (key []byte, rev in
 	}
 	// k is in this member's view, or the read fails: so the view has everything that was
 	// created before it.
-	v, kvs, err := read(l.core, callerMay(ctx, &state.Request{Range: earlier}), func(v *state.View) ([][]byte, error) {
+	v, kvs, err := read(&l.core, callerMay(ctx, &state.Request{Range: earlier}), func(v *state.View) ([][]byte, error) {
 		found, err := v.Range(&pb.RangeRequest{Key: []byte(k.key), KeysOnly: true, MinCreateRevision: k.created, MaxCreateRevision: k.created})
 		if err != nil {
 			return nil, err
@@ -246,15 +246,15 @@ func (l *locks) detached(ctx context.Context) (context.Context, context.CancelFu
 // runCommand runs a command in the caller's name, under the rule of the RPC that would do
 // the same.
 func (l *locks) runCommand(ctx context.Context, method string, req *state.Request) (any, error) {
-	if err := rules[method].checkServed(l.core, req); err != nil {
+	if err := rules[method].checkServed(&l.core, req); err != nil {
 		return nil, err
 	}
-	return l.submit(ctx, req, nil)
+	return l.commands.submit(ctx, req, nil)
 }
 
 func (l *locks) runTxn(ctx context.Context, r *pb.TxnRequest) (*state.TxnReply, error) {
 	req := &state.Request{Txn: r}
-	if err := l.checkQuota(ctx, req); err != nil {
+	if err := l.commands.checkQuota(ctx, req); err != nil {
 		return nil, err
 	}
 	if err := checkTxn(r, l.o.MaxTxnOps); err != nil {
@@ -265,7 +265,7 @@ func (l *locks) runTxn(ctx context.Context, r *pb.TxnRequest) (*state.TxnReply, 
 		return nil, err
 	}
 	if r, ok := incomplete(reply); ok {
-		m := l.newMeter(ctx)
+		m := l.meters.newMeter(ctx)
 		defer m.memory.release()
 		defer m.endTurn()
 		return reply.(*state.TxnReply), completeReply(r, m)
@@ -276,10 +276,10 @@ func (l *locks) runTxn(ctx context.Context, r *pb.TxnRequest) (*state.TxnReply, 
 func (l *locks) grantLease(ctx context.Context) (lease int64, err error) {
 	r := &pb.LeaseGrantRequest{TTL: sessionTTL, ID: l.leases.newLease()}
 	req := &state.Request{LeaseGrant: r}
-	if err := l.checkQuota(ctx, req); err != nil {
+	if err := l.commands.checkQuota(ctx, req); err != nil {
 		return 0, err
 	}
-	if err := l.checkLease(ctx, r); err != nil {
+	if err := l.commands.checkLease(ctx, r); err != nil {
 		return 0, err
 	}
 	_, err = l.runCommand(ctx, rpc.LeaseGrant, req)
@@ -287,7 +287,7 @@ func (l *locks) grantLease(ctx context.Context) (lease int64, err error) {
 }
 
 func (l *locks) checkRead(ctx context.Context, r *pb.RangeRequest) error {
-	if err := rules[rpc.Range].checkServed(l.core, r); err != nil {
+	if err := rules[rpc.Range].checkServed(&l.core, r); err != nil {
 		return err
 	}
 	return permit(ctx, l.member.View(), &state.Request{Range: r})
@@ -295,7 +295,7 @@ func (l *locks) checkRead(ctx context.Context, r *pb.RangeRequest) error {
 
 // whileReadable returns a context that is cancelled when its caller may no longer read the keys of a name.
 func (l *locks) whileReadable(ctx context.Context, prefix string) (_ context.Context, done func()) {
-	return l.whilePermitted(ctx, callerOf(ctx), func(v *state.View, who auth.Caller) error {
+	return l.open.whilePermitted(ctx, callerOf(ctx), func(v *state.View, who auth.Caller) error {
 		return v.Permit(who, &state.Request{Range: firstCreated(prefix)})
 	})
 }

@@ -15,11 +15,14 @@ var errSessionExpired = errors.New("mutex: session is expired") // etcd's text
 
 // locks serves locks and elections, which are made of the same keys; see lockKey.
 type locks struct {
-	*core
-	kv     *kv
-	leases *leases
-	hub    *watch.Hub
-	shares *watcherShares
+	core
+	commands *proposer
+	meters   *meters
+	open     *openCalls
+	kv       *kv
+	leases   *leases
+	hub      *watch.Hub
+	shares   *watcherShares
 }
 
 func (l *locks) registerLocks(c *calls) {
@@ -30,7 +33,7 @@ func (l *locks) registerLocks(c *calls) {
 // lock answers when the caller's key holds the name. If the caller goes away before,
 // its key is deleted.
 func (l *locks) lock(ctx context.Context, r lockRequest, _ []byte) (any, error) {
-	ctx, done := l.streams.Add(ctx, 0)
+	ctx, done := l.open.Add(ctx, 0)
 	defer done()
 	k, err := l.createKey(ctx, r.name, r.lease, nil, true)
 	if err != nil {

@@ -21,9 +21,10 @@ import (
 
 // maintenance serves those who operate the member.
 type maintenance struct {
-	*core
-	health *health.Server
-	room   func(bytes int64) error // returns an error if the disk has no room for a copy of that size
+	core
+	commands *proposer
+	health   *health.Server
+	room     func(bytes int64) error // returns an error if the disk has no room for a copy of that size
 }
 
 func (m *maintenance) register(c *calls) {
@@ -38,7 +39,7 @@ func (m *maintenance) register(c *calls) {
 }
 
 func (m *maintenance) alarm(ctx context.Context, r *pb.AlarmRequest, _ []byte) (any, error) {
-	return m.propose(ctx, &state.Request{Alarm: r}, nil)
+	return m.commands.propose(ctx, &state.Request{Alarm: r}, nil)
 }
 
 func (m *maintenance) status(context.Context, *pb.StatusRequest, []byte) (any, error) {
@@ -122,7 +123,7 @@ func (m *maintenance) hashKV(ctx context.Context, r *pb.HashKVRequest, _ []byte)
 		compacted, at int64
 	}
 	began := time.Now()
-	v, s, err := read(m.core, alwaysAllowed, func(v *state.View) (s sum, err error) {
+	v, s, err := read(&m.core, alwaysAllowed, func(v *state.View) (s sum, err error) {
 		if err := m.member.Flush(ctx); err != nil {
 			return s, err
 		}

@@ -1,6 +1,7 @@
 package api
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"log/slog"
@@ -54,7 +55,10 @@ type Dependencies struct {
 
 // Server has the services of one member. New makes it, and Run serves it.
 type Server struct {
-	*core
+	core
+	commands    *proposer
+	accounts    *accounts
+	open        *openCalls
 	calls       *calls
 	authn       *authenticator
 	kv          *kv
@@ -70,40 +74,40 @@ type Server struct {
 
 // New makes the services. Nothing is served before Run.
 func New(o Options, p Dependencies) *Server {
-	c := &core{
+	c := core{
 		o: o.Complete(), member: timedMember{p.Member, p.Tracer}, store: p.Store,
-		clusterID: p.Cluster, memberID: p.ID, log: p.Log,
-		metrics: newMetrics(p.Registry, o.Extensive), budget: &rangeBudget{limit: o.RangeBytes, room: p.RangeRoom},
-		bigReads: newTurns(max(runtime.GOMAXPROCS(0)-1, 1)), bigWrites: newTurns(1),
-		accounts: accounts{since: time.Now()},
+		clusterID: p.Cluster, memberID: p.ID, log: p.Log, metrics: newMetrics(p.Registry, o.Extensive),
 	}
-	peers := p.Peers
-	if peers == nil {
-		peers = noPeers{}
-	}
-	s := &Server{core: c, health: health.NewServer()}
+	peers := cmp.Or[Peers](p.Peers, noPeers{})
+	accounts, open := &accounts{view: c.member.View, since: time.Now()}, &openCalls{view: c.member.View}
+	meters := &meters{accounts: accounts, budget: &rangeBudget{limit: o.RangeBytes, room: p.RangeRoom}, turns: newTurns(max(runtime.GOMAXPROCS(0)-1, 1))}
+	commands := &proposer{core: c, accounts: accounts, meters: meters}
+	s := &Server{core: c, commands: commands, accounts: accounts, open: open, health: health.NewServer()}
 	s.authn = &authenticator{core: c, tokens: p.Tokens}
-	s.calls = &calls{core: c, authn: s.authn, gate: newGate(c.o.MaxInflight), traced: p.Tracer != nil, handlers: rpc.Handlers{}}
-	s.kv = &kv{core: c}
-	s.watches = &watches{core: c, authn: s.authn, hub: p.Hub, shares: watcherShares{bound: o.MaxWatchers}}
-	s.leases = &leases{core: c, peers: peers, ids: replica.NewIDs(uint64(p.ID), time.Now())}
-	s.cluster = &cluster{core: c, authn: s.authn, peers: peers}
-	s.maintenance = &maintenance{core: c, health: s.health, room: p.Room}
+	s.calls = &calls{
+		core: c, commands: commands, accounts: accounts, open: open,
+		authn: s.authn, gate: newGate(c.o.MaxInflight), traced: p.Tracer != nil, handlers: rpc.Handlers{},
+	}
+	s.kv = &kv{core: c, commands: commands, meters: meters, bigWrites: newTurns(1)}
+	s.watches = &watches{core: c, accounts: accounts, open: open, authn: s.authn, hub: p.Hub, shares: watcherShares{bound: o.MaxWatchers}}
+	s.leases = &leases{core: c, commands: commands, open: open, peers: peers, ids: replica.NewIDs(uint64(p.ID), time.Now())}
+	s.cluster = &cluster{core: c, open: open, authn: s.authn, peers: peers}
+	s.maintenance = &maintenance{core: c, commands: commands, health: s.health, room: p.Room}
 	if p.Room == nil {
 		s.maintenance.room = func(int64) error { return nil }
 	}
-	s.users = &users{core: c, authn: s.authn, passwords: p.Passwords}
-	s.locks = &locks{core: c, kv: s.kv, leases: s.leases, hub: p.Hub, shares: &s.watches.shares}
+	s.users = &users{core: c, commands: commands, accounts: accounts, authn: s.authn, passwords: p.Passwords}
+	s.locks = &locks{core: c, commands: commands, meters: meters, open: open, kv: s.kv, leases: s.leases, hub: p.Hub, shares: &s.watches.shares}
 	if o.MetricsCallers > 0 {
-		p.Registry.MustRegister(newCallerMetrics(&c.accounts, o.MetricsCallers))
+		p.Registry.MustRegister(newCallerMetrics(accounts, o.MetricsCallers))
 	}
 	c.metrics.watchGate(p.Registry, s.calls.gate)
-	c.metrics.watchBudget(p.Registry, s.kv.budget)
-	c.metrics.watchTurns(p.Registry, map[string]*turns{"read": c.bigReads, "write": c.bigWrites})
+	c.metrics.watchBudget(p.Registry, meters.budget)
+	c.metrics.watchTurns(p.Registry, map[string]*turns{"read": meters.turns, "write": s.kv.bigWrites})
 	s.register()
 	s.server = rpc.NewServer(rpc.Options{
-		Handlers: s.calls.handlers, TLS: listen.ConnectionState, User: listen.LocalUser, TryWriter: listen.TryWriter, Stats: p.Stats, Malformed: c.unreadable,
-		Track: listen.Track, Connect: c.accounts.connect, Memory: p.Memory,
+		Handlers: s.calls.handlers, TLS: listen.ConnectionState, User: listen.LocalUser, TryWriter: listen.TryWriter, Stats: p.Stats, Malformed: s.unreadable,
+		Track: listen.Track, Connect: accounts.connect, Memory: p.Memory,
 		MaxMessage: c.o.MaxRequestBytes + overhead, MaxHeaderBytes: headerBytes, MaxStreams: c.o.MaxStreams, MaxOpenBytes: c.o.OpenRequestBytes,
 		KeepAliveMin: c.o.KeepAlive.Min, KeepAlive: c.o.KeepAlive.Interval, KeepAliveTimeout: c.o.KeepAlive.Timeout,
 		Grace: c.o.Grace, Ending: s.end, Stopped: errStopped, Dismissal: listen.Dismissal, MayPing: listen.OffersHTTP1,
@@ -146,7 +150,7 @@ func (s *Server) Web(handler http.Handler) { s.server.Web(handler) }
 // end ends the calls that would not end by themselves.
 func (s *Server) end() {
 	s.health.Shutdown()
-	s.streams.EndAll(errStopped)
+	s.open.EndAll(errStopped)
 }
 
 // Marks of streams, which say when they are ended; see rpc.Streams.
@@ -174,17 +178,17 @@ func (s *Server) watchMember(ctx context.Context) {
 			without = 0
 		}
 		if without >= 3 {
-			s.streams.End(errNoLeader, endsWithoutLeader)
+			s.open.End(errNoLeader, endsWithoutLeader)
 		}
 		v := s.member.View()
 		if v.Users != users {
 			users = v.Users
-			s.reviews.run()
+			s.open.review()
 		}
 		s.accounts.prune(users)
-		s.leaseOwners.prune(v.Leases, time.Now())
+		s.commands.leaseOwners.prune(v.Leases, time.Now())
 		if s.corrupt(v) {
-			s.streams.End(errCorrupt, endsWhenCorrupt)
+			s.open.End(errCorrupt, endsWhenCorrupt)
 		}
 	}
 }

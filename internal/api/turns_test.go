@@ -103,7 +103,7 @@ func TestBigCallsWaitForTheirTurnAndSmallOnesDoNot(t *testing.T) {
 	s.fill("b", bigRange, nil)
 	s.fill("c", bigWrite+1, nil)
 	conn, a := serving(t, s, Options{})
-	kv, atOnce := pb.NewKVClient(conn), map[*turns]int{a.bigReads: max(runtime.GOMAXPROCS(0)-1, 1), a.bigWrites: 1}
+	kv, atOnce := pb.NewKVClient(conn), map[*turns]int{a.kv.meters.turns: max(runtime.GOMAXPROCS(0)-1, 1), a.kv.bigWrites: 1}
 	greatest := &pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte("b"), Limit: 10, SortTarget: pb.RangeRequest_VALUE, SortOrder: pb.RangeRequest_DESCEND}
 	deletion := &pb.DeleteRangeRequest{Key: []byte("c"), RangeEnd: []byte("d")}
 	txn := func(r *pb.TxnRequest) func(context.Context) error {
@@ -127,16 +127,16 @@ func TestBigCallsWaitForTheirTurnAndSmallOnesDoNot(t *testing.T) {
 		turns *turns
 		call  func(context.Context) error
 	}{
-		"range":                {a.bigReads, func(ctx context.Context) error { _, err := kv.Range(ctx, greatest); return err }},
-		"stream":               {a.bigReads, streamed(&pb.RangeRequest{})},
-		"streamed old count":   {a.bigReads, streamed(&pb.RangeRequest{CountOnly: true, Revision: 1})},
-		"sorted stream":        {a.bigReads, streamed(&pb.RangeRequest{SortTarget: pb.RangeRequest_MOD})},
-		"many small ranges":    {a.bigReads, txn(&pb.TxnRequest{Success: slices.Repeat([]*pb.RequestOp{rangeOp(firstCreated("a00000"))}, 20)})},
-		"compare":              {a.bigReads, txn(nestedCompares("a", 1).Success[0].GetRequestTxn())},
-		"range beside a write": {a.bigReads, txn(&pb.TxnRequest{Success: append(reads, putOp("x", nil, 0))})},
-		"compare in the log":   {a.bigWrites, txn(nestedCompares("a", 1))},
-		"deletion":             {a.bigWrites, func(ctx context.Context) error { _, err := kv.DeleteRange(ctx, deletion); return err }},
-		"deletion in a transaction": {a.bigWrites, txn(&pb.TxnRequest{Success: []*pb.RequestOp{
+		"range":                {a.kv.meters.turns, func(ctx context.Context) error { _, err := kv.Range(ctx, greatest); return err }},
+		"stream":               {a.kv.meters.turns, streamed(&pb.RangeRequest{})},
+		"streamed old count":   {a.kv.meters.turns, streamed(&pb.RangeRequest{CountOnly: true, Revision: 1})},
+		"sorted stream":        {a.kv.meters.turns, streamed(&pb.RangeRequest{SortTarget: pb.RangeRequest_MOD})},
+		"many small ranges":    {a.kv.meters.turns, txn(&pb.TxnRequest{Success: slices.Repeat([]*pb.RequestOp{rangeOp(firstCreated("a00000"))}, 20)})},
+		"compare":              {a.kv.meters.turns, txn(nestedCompares("a", 1).Success[0].GetRequestTxn())},
+		"range beside a write": {a.kv.meters.turns, txn(&pb.TxnRequest{Success: append(reads, putOp("x", nil, 0))})},
+		"compare in the log":   {a.kv.bigWrites, txn(nestedCompares("a", 1))},
+		"deletion":             {a.kv.bigWrites, func(ctx context.Context) error { _, err := kv.DeleteRange(ctx, deletion); return err }},
+		"deletion in a transaction": {a.kv.bigWrites, txn(&pb.TxnRequest{Success: []*pb.RequestOp{
 			{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: deletion}},
 		}})},
 	} {
@@ -164,7 +164,7 @@ func TestBigCallsWaitForTheirTurnAndSmallOnesDoNot(t *testing.T) {
 func TestLargeWritesTakeTurnsOnlyWhileOthersWrite(t *testing.T) {
 	conn, a := serving(t, newFakeMember(t), Options{})
 	kv, large := pb.NewKVClient(conn), &pb.PutRequest{Key: []byte("k"), Value: make([]byte, bigWriteBytes)}
-	release := takeAll(t, a.bigWrites, 1)
+	release := takeAll(t, a.kv.bigWrites, 1)
 	testkit.Value(kv.Put(t.Context(), large))(t)
 
 	var puts sync.WaitGroup
@@ -182,13 +182,13 @@ func TestLargeWritesTakeTurnsOnlyWhileOthersWrite(t *testing.T) {
 			case <-done: // this goroutine stood still for longer than sharedFor
 				return true
 			default:
-				return a.bigWrites.waiters() > 0
+				return a.kv.bigWrites.waiters() > 0
 			}
 		})
-		return a.bigWrites.waiters() > 0
+		return a.kv.bigWrites.waiters() > 0
 	})
 	put(t, kv, "small", "v")
 	release()
 	puts.Wait()
-	takeAll(t, a.bigWrites, 1)() // it is given back after the rest
+	takeAll(t, a.kv.bigWrites, 1)() // it is given back after the rest
 }

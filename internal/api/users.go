@@ -20,7 +20,9 @@ import (
 
 // users serves users, roles and logins.
 type users struct {
-	*core
+	core
+	commands  *proposer
+	accounts  *accounts
 	authn     *authenticator
 	passwords *credential.Passwords
 }
@@ -55,7 +57,7 @@ func inLog[M any, P interface {
 	proto.Message
 }](c *calls, name string, command func(P) *state.Request) {
 	unary(c, name, decodeProto[M, P], func(ctx context.Context, r P, _ []byte) (any, error) {
-		return c.propose(ctx, command(r), nil)
+		return c.commands.propose(ctx, command(r), nil)
 	})
 }
 
@@ -111,7 +113,7 @@ func (u *users) authEnable(ctx context.Context, r *pb.AuthEnableRequest, _ []byt
 		return nil, status.Errorf(codes.FailedPrecondition, "kvd: passwords, tokens and writes would be open to everybody on the way to %s: "+
 			"use https URLs on all members first, or set allow-insecure-listen = true if the network is safe", strings.Join(u.o.Exposed, ", "))
 	}
-	return u.propose(ctx, &state.Request{AuthEnable: r}, nil)
+	return u.commands.propose(ctx, &state.Request{AuthEnable: r}, nil)
 }
 
 // shortPassword is the length in bytes below which a password is called short.
@@ -141,7 +143,7 @@ func (u *users) userAdd(ctx context.Context, r *pb.AuthUserAddRequest, _ []byte)
 		}
 	}
 	r.Password = ""
-	return u.propose(ctx, &state.Request{AuthUserAdd: r}, nil)
+	return u.commands.propose(ctx, &state.Request{AuthUserAdd: r}, nil)
 }
 
 // userChangePassword sets a password. Without a new one the user has none, and can no
@@ -154,14 +156,14 @@ func (u *users) userChangePassword(ctx context.Context, r *pb.AuthUserChangePass
 		}
 		r.Password = ""
 	}
-	return u.propose(ctx, &state.Request{AuthUserChangePassword: r}, nil)
+	return u.commands.propose(ctx, &state.Request{AuthUserChangePassword: r}, nil)
 }
 
 func (u *users) roleAdd(ctx context.Context, r *pb.AuthRoleAddRequest, _ []byte) (any, error) {
 	if err := checkName(r.Name); err != nil {
 		return nil, err
 	}
-	return u.propose(ctx, &state.Request{AuthRoleAdd: r}, nil)
+	return u.commands.propose(ctx, &state.Request{AuthRoleAdd: r}, nil)
 }
 
 // checkName refuses a name that etcd cannot store: every member of etcd would crash.

@@ -83,7 +83,7 @@ func (v Visitor) Keys(ctx context.Context, span mvcc.Span) (*mvcc.View, error) {
 	ctx = v.calling(ctx)
 	r := &pb.RangeRequest{Key: span.Key, RangeEnd: span.End, Serializable: true}
 	view := v.s.member.View()
-	err := rules[rpc.Range].checkServed(v.s.core, r)
+	err := rules[rpc.Range].checkServed(&v.s.core, r)
 	if err == nil {
 		err = checkRange(r)
 	}
@@ -125,7 +125,7 @@ func (v Visitor) Usage(ctx context.Context) (usage.Report, error) {
 	if v.audit(v.calling(ctx), rpc.Usage, nil, err); err != nil {
 		return usage.Report{}, err
 	}
-	return v.s.usageReport(), nil
+	return v.s.accounts.report(v.s.memberID), nil
 }
 
 // TimeToLive asks the leader how many seconds a lease has left; -1: it has ended.

@@ -20,7 +20,9 @@ import (
 
 // watches serves watch streams.
 type watches struct {
-	*core
+	core
+	accounts *accounts
+	open     *openCalls
 	authn    *authenticator
 	hub      *watch.Hub
 	senders  rpc.SendPool // shared by all streams
@@ -93,7 +95,7 @@ func (w *watches) watchKeys(c *call) error {
 	s.sink.SetOwner(c.account)
 	defer s.guard.close()
 	defer s.sink.Close()
-	defer w.reviews.add(s.sink.Wake)() // so that a quiet stream checks its permissions, too
+	defer w.open.addReview(s.sink.Wake)() // so that a quiet stream checks its permissions, too
 	defer context.AfterFunc(ctx, s.sender.Ready)()
 	// Reading ends with the stream, that is when this function returns.
 	go func() {
@@ -113,11 +115,11 @@ func (w *watchStream) supervise() error {
 	progress := time.NewTicker(interval + rand.N(interval/10))
 	defer progress.Stop()
 	limit := w.watches.o.StreamStall
-	var look <-chan time.Time
+	var stallCheck <-chan time.Time
 	if limit >= 0 {
 		ticker := w.stall.Ticker(limit)
 		defer ticker.Stop()
-		look = ticker.C
+		stallCheck = ticker.C
 	}
 	for {
 		select {
@@ -126,7 +128,7 @@ func (w *watchStream) supervise() error {
 		case <-progress.C:
 			w.progressDue.Store(true)
 			w.sender.Ready()
-		case <-look:
+		case <-stallCheck:
 			if w.stall.Stalled() {
 				return w.call.stalled(w.call.stream, limit, "watch again from the last revision that came")
 			}
