@@ -20,7 +20,7 @@ func openCall(ctx context.Context, t *testing.T, conn *grpc.ClientConn, method s
 	t.Helper()
 	ctx, cancel := context.WithTimeout(ctx, testkit.Timeout)
 	t.Cleanup(cancel)
-	stream := must(conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true, ClientStreams: true}, method))(t)
+	stream := testkit.Value(conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true, ClientStreams: true}, method))(t)
 	testkit.Must(t, stream.SendMsg(request))
 	if rpc.MethodOf(method).Kind != rpc.BidiStream {
 		testkit.Must(t, stream.CloseSend())
@@ -50,9 +50,9 @@ func TestQuietCallsEndWhenTheirUserLosesThePermission(t *testing.T) {
 			testkit.Must(t, receive())
 		}
 		if c.deleteUser {
-			must(u.users.UserDelete(u.root, &pb.AuthUserDeleteRequest{Name: "ann"}))(t)
+			testkit.Value(u.users.UserDelete(u.root, &pb.AuthUserDeleteRequest{Name: "ann"}))(t)
 		} else {
-			must(u.users.UserRevokeRole(u.root, &pb.AuthUserRevokeRoleRequest{Name: "ann", Role: "r"}))(t)
+			testkit.Value(u.users.UserRevokeRole(u.root, &pb.AuthUserRevokeRoleRequest{Name: "ann", Role: "r"}))(t)
 		}
 		if err := receive(); status.Convert(err).Message() != textDenied {
 			t.Errorf("%s, user deleted: %t: %v", c.method, c.deleteUser, err)
@@ -62,11 +62,11 @@ func TestQuietCallsEndWhenTheirUserLosesThePermission(t *testing.T) {
 
 func TestQuietWatchEndsWhenItsUserIsDeleted(t *testing.T) {
 	u := serveUsers(t, Options{Election: 10 * time.Millisecond})
-	stream := must(pb.NewWatchClient(u.conn).Watch(u.ann))(t)
+	stream := testkit.Value(pb.NewWatchClient(u.conn).Watch(u.ann))(t)
 	testkit.Must(t, stream.Send(watchRequest("a", "")))
-	must(stream.Recv())(t)
-	must(u.users.UserDelete(u.root, &pb.AuthUserDeleteRequest{Name: "ann"}))(t)
-	if r := must(stream.Recv())(t); !r.Canceled || r.CancelReason != errPermissionDenied.Error() {
+	testkit.Value(stream.Recv())(t)
+	testkit.Value(u.users.UserDelete(u.root, &pb.AuthUserDeleteRequest{Name: "ann"}))(t)
+	if r := testkit.Value(stream.Recv())(t); !r.Canceled || r.CancelReason != errPermissionDenied.Error() {
 		t.Errorf("got %v", r)
 	}
 }
@@ -76,10 +76,10 @@ func TestSnapshotEndsWhenItsUserLosesTheRoleRoot(t *testing.T) {
 	for _, key := range "abcdefgh" { // more than fits into the window
 		testkit.Must(t, u.put(u.root, string(key), 1<<20))
 	}
-	must(u.users.UserGrantRole(u.root, &pb.AuthUserGrantRoleRequest{User: "ann", Role: "root"}))(t)
+	testkit.Value(u.users.UserGrantRole(u.root, &pb.AuthUserGrantRoleRequest{User: "ann", Role: "root"}))(t)
 	receive := openCall(u.ann, t, u.dial(grpc.WithStaticStreamWindowSize(1<<16)), rpc.Snapshot, &pb.SnapshotRequest{})
 	testkit.Must(t, receive())
-	must(u.users.UserRevokeRole(u.root, &pb.AuthUserRevokeRoleRequest{Name: "ann", Role: "root"}))(t)
+	testkit.Value(u.users.UserRevokeRole(u.root, &pb.AuthUserRevokeRoleRequest{Name: "ann", Role: "root"}))(t)
 	u.member.server.open.review()
 	var err error
 	for err == nil {

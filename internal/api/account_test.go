@@ -42,14 +42,14 @@ func TestAUserIsChargedForWhatItUses(t *testing.T) {
 	u := serveUsers(t, Options{})
 	conn := u.dial()
 	kv := pb.NewKVClient(conn)
-	must(kv.Put(u.ann, &pb.PutRequest{Key: []byte("a"), Value: make([]byte, 10_000)}))(t)
+	testkit.Value(kv.Put(u.ann, &pb.PutRequest{Key: []byte("a"), Value: make([]byte, 10_000)}))(t)
 	for range 2 {
-		must(kv.Range(u.ann, &pb.RangeRequest{Key: []byte("a")}))(t)
+		testkit.Value(kv.Range(u.ann, &pb.RangeRequest{Key: []byte("a")}))(t)
 	}
-	must(pb.NewLeaseClient(conn).LeaseGrant(u.ann, &pb.LeaseGrantRequest{TTL: 60}))(t)
-	stream := must(pb.NewWatchClient(conn).Watch(u.ann))(t)
+	testkit.Value(pb.NewLeaseClient(conn).LeaseGrant(u.ann, &pb.LeaseGrantRequest{TTL: 60}))(t)
+	stream := testkit.Value(pb.NewWatchClient(conn).Watch(u.ann))(t)
 	testkit.Must(t, stream.Send(watchRequest("a", "")))
-	must(stream.Recv())(t)
+	testkit.Value(stream.Recv())(t)
 
 	got := usageOf(u.root, t, u.conn, "ann")
 	if got.Calls != 5 || got.ReceivedBytes/1000 != 10 || got.SentBytes/1000 != 20 || got.BusySeconds <= 0 ||
@@ -70,10 +70,10 @@ func TestAUserIsChargedForWhatItUses(t *testing.T) {
 func TestAccountsOfDeletedUsersAreClosed(t *testing.T) {
 	u := serveUsers(t, Options{Election: 10 * time.Millisecond})
 	conn := u.dial()
-	stream := must(pb.NewWatchClient(conn).Watch(u.ann))(t)
+	stream := testkit.Value(pb.NewWatchClient(conn).Watch(u.ann))(t)
 	createWatchers(t, stream, "a")
 	conn.Close()
-	must(u.users.UserDelete(u.root, &pb.AuthUserDeleteRequest{Name: "ann"}))(t)
+	testkit.Value(u.users.UserDelete(u.root, &pb.AuthUserDeleteRequest{Name: "ann"}))(t)
 	testkit.Eventually(t, "the end of her account", func() bool { return usageOf(u.root, t, u.conn, "ann").User == "" })
 }
 
@@ -105,7 +105,7 @@ func TestMetricsNameOnlyTheBusiestCallers(t *testing.T) {
 	}
 	registry := prometheus.NewPedanticRegistry()
 	registry.MustRegister(newCallerMetrics(&all, 2))
-	families := must(registry.Gather())(t)
+	families := testkit.Value(registry.Gather())(t)
 	for _, f := range families {
 		if len(f.Metric) != 2 || f.Metric[0].Label[1].GetValue() != "u3" || f.Metric[1].Label[1].GetValue() != "u4" {
 			t.Errorf("%v", f)
@@ -122,7 +122,7 @@ func TestOthersGetWatchersWhenOneHasTakenAll(t *testing.T) {
 		key  string
 		want int
 	}{{"a", 64}, {strings.Repeat("a", 2*WatcherBytes), 1}, {"a", 5}, {"a", 3}, {"a", 1}, {"a", 1}, {"a", 0}} {
-		got, reason := createWatchers(t, must(pb.NewWatchClient(server.Local()).Watch(fromHost(t.Context(), n)))(t), c.key)
+		got, reason := createWatchers(t, testkit.Value(pb.NewWatchClient(server.Local()).Watch(fromHost(t.Context(), n)))(t), c.key)
 		if got != c.want || !strings.Contains(fmt.Sprint(reason), "max-watchers (64)") {
 			t.Errorf("host %d got %d watchers, want %d, and then: %v", n, got, c.want, reason)
 		}

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"kvd/internal/rpc"
+	"kvd/internal/testkit"
 )
 
 func TestACallerTakesAllSlotsUntilAnotherNeedsSome(t *testing.T) {
@@ -44,9 +45,7 @@ func TestACallerTakesAllSlotsUntilAnotherNeedsSome(t *testing.T) {
 func TestACallerWithAllMemoryOfRangesLeavesSomeToOthers(t *testing.T) {
 	b := &rangeBudget{limit: 16 << 20, room: func() int64 { return 8 << 20 }}
 	var greedy, other account
-	if err := b.reserve(t.Context(), &greedy).add(8 << 20); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, b.reserve(t.Context(), &greedy).add(8<<20))
 	if b.reserve(t.Context(), &greedy).add(budgetStep) == nil {
 		t.Error("it gets more than there is room for")
 	}

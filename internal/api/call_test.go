@@ -1,10 +1,8 @@
 package api
 
 import (
-	"bytes"
 	"context"
 	"fmt"
-	"log/slog"
 	"strings"
 	"sync"
 	"testing"
@@ -22,6 +20,7 @@ import (
 	"kvd/internal/rpc"
 	"kvd/internal/sd"
 	"kvd/internal/state"
+	"kvd/internal/testkit"
 )
 
 func TestGateRefusesLowPriorityFirst(t *testing.T) {
@@ -83,65 +82,43 @@ func TestCallsServedByPriorityWhenFull(t *testing.T) {
 	expectError(t, err, codes.ResourceExhausted, "etcdserver: too many requests")
 	_, err = kv.Range(t.Context(), &pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte{0}})
 	expectError(t, err, codes.ResourceExhausted, "etcdserver: too many requests")
-	stream := must(kv.RangeStream(t.Context(), &pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte{0}}))(t)
+	stream := testkit.Value(kv.RangeStream(t.Context(), &pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte{0}}))(t)
 	_, err = stream.Recv()
 	expectError(t, err, codes.ResourceExhausted, "etcdserver: too many requests")
 
-	must(pb.NewMaintenanceClient(conn).Status(t.Context(), &pb.StatusRequest{}))(t)
-	must(pb.NewClusterClient(conn).MemberList(t.Context(), &pb.MemberListRequest{}))(t)
-	must(grpc_health_v1.NewHealthClient(conn).Check(t.Context(), &grpc_health_v1.HealthCheckRequest{}))(t)
+	testkit.Value(pb.NewMaintenanceClient(conn).Status(t.Context(), &pb.StatusRequest{}))(t)
+	testkit.Value(pb.NewClusterClient(conn).MemberList(t.Context(), &pb.MemberListRequest{}))(t)
+	testkit.Value(grpc_health_v1.NewHealthClient(conn).Check(t.Context(), &grpc_health_v1.HealthCheckRequest{}))(t)
 	_, err = pb.NewLeaseClient(conn).LeaseRevoke(t.Context(), &pb.LeaseRevokeRequest{ID: 9})
 	expectError(t, err, codes.NotFound, "etcdserver: requested lease not found")
-	alive := must(pb.NewLeaseClient(conn).LeaseKeepAlive(t.Context()))(t)
-	if err := alive.Send(&pb.LeaseKeepAliveRequest{ID: 9}); err != nil {
-		t.Fatal(err)
-	}
-	must(alive.Recv())(t)
+	alive := testkit.Value(pb.NewLeaseClient(conn).LeaseKeepAlive(t.Context()))(t)
+	testkit.Must(t, alive.Send(&pb.LeaseKeepAliveRequest{ID: 9}))
+	testkit.Value(alive.Recv())(t)
 	close(g.let)
 	puts.Wait()
-	must(kv.Range(t.Context(), &pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte{0}}))(t)
+	testkit.Value(kv.Range(t.Context(), &pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte{0}}))(t)
 }
 
 // TestSilentStreamsTakeNoPlace: otherwise a client could keep others from large ranges without a word.
 func TestSilentStreamsTakeNoPlace(t *testing.T) {
 	s := newFakeMember(t)
 	conn, a := servingMember(t, s, s, Options{MaxInflight: 4}, nil) // one large range at a time
-	must(conn.NewStream(t.Context(), &grpc.StreamDesc{ServerStreams: true}, rpc.RangeStream))(t)
-	waitUntil(t, "the call to begin", func() bool { return counted(t, a.metrics.requests.WithLabelValues("stream", "unknown")) == 1 })
-	must(pb.NewKVClient(conn).Range(t.Context(), &pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte{0}}))(t)
+	testkit.Value(conn.NewStream(t.Context(), &grpc.StreamDesc{ServerStreams: true}, rpc.RangeStream))(t)
+	testkit.Eventually(t, "the call to begin", func() bool { return counted(t, a.metrics.requests.WithLabelValues("stream", "unknown")) == 1 })
+	testkit.Value(pb.NewKVClient(conn).Range(t.Context(), &pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte{0}}))(t)
 }
-
-// logBuffer collects the log.
-type logBuffer struct {
-	mu   sync.Mutex
-	text bytes.Buffer
-}
-
-func (j *logBuffer) Write(b []byte) (int, error) {
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	return j.text.Write(b)
-}
-
-func (j *logBuffer) String() string {
-	j.mu.Lock()
-	defer j.mu.Unlock()
-	return j.text.String()
-}
-
-func (j *logBuffer) logger() *slog.Logger { return slog.New(slog.NewTextHandler(j, nil)) }
 
 func TestSlowCallIsLoggedWithDetails(t *testing.T) {
-	s, j := newFakeMember(t), &logBuffer{}
-	conn, _ := servingMember(t, s, s, Options{SlowRequest: time.Nanosecond}, j.logger())
+	s, log := newFakeMember(t), &testkit.Log{}
+	conn, _ := servingMember(t, s, s, Options{SlowRequest: time.Nanosecond}, log.Logger())
 	kv := pb.NewKVClient(conn)
 	put(t, kv, "some/key", "a secret")
-	must(kv.Txn(t.Context(), &pb.TxnRequest{
+	testkit.Value(kv.Txn(t.Context(), &pb.TxnRequest{
 		Compare: []*pb.Compare{{Key: []byte("c"), Target: pb.Compare_VALUE, TargetUnion: &pb.Compare_Value{Value: []byte("a secret")}}},
 		Failure: []*pb.RequestOp{{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: []byte("a"), RangeEnd: []byte("b")}}}},
 	}))(t)
-	must(kv.Range(t.Context(), &pb.RangeRequest{Key: []byte("s"), RangeEnd: []byte{0}}))(t)
-	text := j.String()
+	testkit.Value(kv.Range(t.Context(), &pb.RangeRequest{Key: []byte("s"), RangeEnd: []byte{0}}))(t)
+	text := log.String()
 	for _, want := range []string{
 		"method=/etcdserverpb.KV/Put", "remote=127.0.0.1:", `span="\"some/key\""`, "took=", "expected=1ns", "log=", "read-index=", "rest=",
 		"request-bytes=20", "reply-bytes=", `span="if \"c\", else delete [\"a\", \"b\")"`, `span="[\"s\", …)"`, "code=OK",
@@ -156,23 +133,18 @@ func TestSlowCallIsLoggedWithDetails(t *testing.T) {
 }
 
 func TestWatchEndsWhenClientDoesNotRead(t *testing.T) {
-	s, j := newFakeMember(t), &logBuffer{}
-	conn, a := servingMember(t, s, s, Options{StreamStall: 500 * time.Millisecond}, j.logger())
-	stream := must(pb.NewWatchClient(conn).Watch(t.Context()))(t)
-	create := &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte("k")}}}
-	if err := stream.Send(create); err != nil {
-		t.Fatal(err)
-	}
-	must(stream.Recv())(t)
+	t.Parallel()
+	s, log := newFakeMember(t), &testkit.Log{}
+	conn, a := servingMember(t, s, s, Options{StreamStall: 500 * time.Millisecond}, log.Logger())
+	stream := testkit.Value(pb.NewWatchClient(conn).Watch(t.Context()))(t)
+	create := watchRequest("k", "")
+	testkit.Must(t, stream.Send(create))
+	testkit.Value(stream.Recv())(t)
 	kv := pb.NewKVClient(conn)
 	for range 40 { // more than any window lets through
 		put(t, kv, "k", strings.Repeat("x", 1<<20))
 	}
-	for end := time.Now().Add(time.Minute); s.hub.Watchers() > 0; time.Sleep(10 * time.Millisecond) {
-		if time.Now().After(end) {
-			t.Fatal("the watcher is still there")
-		}
-	}
+	testkit.Eventually(t, "the end of the watcher", func() bool { return s.hub.Watchers() == 0 })
 	var err error
 	for err == nil {
 		_, err = stream.Recv()
@@ -180,8 +152,8 @@ func TestWatchEndsWhenClientDoesNotRead(t *testing.T) {
 	if status.Code(err) != codes.Unavailable || !strings.Contains(err.Error(), "was not read for 500ms") {
 		t.Errorf("ended with %v", err)
 	}
-	if !strings.Contains(j.String(), "its client does not read") {
-		t.Errorf("the log says\n%s", j.String())
+	if !strings.Contains(log.String(), "its client does not read") {
+		t.Errorf("the log says\n%s", log.String())
 	}
 	if n := counted(t, a.metrics.stalled); n != 1 {
 		t.Errorf("%v counted", n)
@@ -190,28 +162,33 @@ func TestWatchEndsWhenClientDoesNotRead(t *testing.T) {
 
 // TestAWatchEndsWhenItsProgressIsNotRead though nothing else is sent.
 func TestAWatchEndsWhenItsProgressIsNotRead(t *testing.T) {
+	t.Parallel()
 	_, a := serving(t, newFakeMember(t), Options{StreamStall: 100 * time.Millisecond, ProgressInterval: 100 * time.Millisecond})
-	stream := must(pb.NewWatchClient(a.Local()).Watch(t.Context()))(t) // where a single message waits for its reader
-	create := &pb.WatchCreateRequest{Key: []byte("k"), ProgressNotify: true}
-	if err := stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}); err != nil {
-		t.Fatal(err)
-	}
-	must(stream.Recv())(t)
-	waitUntil(t, "the watch to end", func() bool { return counted(t, a.metrics.stalled) == 1 })
+	var stalled float64
+	testkit.Eventually(t, "a watcher whose creation is read in time", func() bool {
+		stream := testkit.Value(pb.NewWatchClient(a.Local()).Watch(t.Context()))(t) // where a single message waits for its reader
+		create := &pb.WatchCreateRequest{Key: []byte("k"), ProgressNotify: true}
+		stalled = counted(t, a.metrics.stalled)
+		testkit.Must(t, stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}))
+		_, err := stream.Recv()
+		return err == nil
+	})
+	testkit.Eventually(t, "the watch to end", func() bool { return counted(t, a.metrics.stalled) == stalled+1 })
 }
 
 // TestRangeStreamReleasesSlotWhenClientDoesNotRead: otherwise a client could keep slots
 // and memory from others.
 func TestRangeStreamReleasesSlotWhenClientDoesNotRead(t *testing.T) {
-	s, j := newFakeMember(t), &logBuffer{}
-	conn, a := servingMember(t, s, s, Options{StreamStall: 500 * time.Millisecond}, j.logger())
+	t.Parallel()
+	s, log := newFakeMember(t), &testkit.Log{}
+	conn, a := servingMember(t, s, s, Options{StreamStall: 500 * time.Millisecond}, log.Logger())
 	kv := pb.NewKVClient(conn)
 	for i := range 40 { // more than any window lets through
 		put(t, kv, fmt.Sprint("k", i), strings.Repeat("x", 1<<20))
 	}
-	stream := must(kv.RangeStream(t.Context(), &pb.RangeRequest{Key: []byte("k"), RangeEnd: []byte("l")}))(t)
-	waitUntil(t, "the call to end", func() bool { return counted(t, a.metrics.stalled) == 1 })
-	waitUntil(t, "its place to be free", func() bool { return a.calls.gate.total.used.Load() == 0 })
+	stream := testkit.Value(kv.RangeStream(t.Context(), &pb.RangeRequest{Key: []byte("k"), RangeEnd: []byte("l")}))(t)
+	testkit.Eventually(t, "the call to end", func() bool { return counted(t, a.metrics.stalled) == 1 })
+	testkit.Eventually(t, "its place to be free", func() bool { return a.calls.gate.total.used.Load() == 0 })
 	var err error
 	for err == nil {
 		_, err = stream.Recv()
@@ -225,32 +202,28 @@ func TestRangeStreamReleasesSlotWhenClientDoesNotRead(t *testing.T) {
 func counted(t *testing.T, c prometheus.Counter) float64 {
 	t.Helper()
 	var m dto.Metric
-	if err := c.Write(&m); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, c.Write(&m))
 	return m.GetCounter().GetValue()
 }
 
 func TestAuditNamesCallerAndNoValues(t *testing.T) {
 	for _, mode := range []Audit{AuditNone, AuditWrites, AuditAll} {
-		s, j := newFakeMember(t), &logBuffer{}
-		conn, _ := servingMember(t, s, s, Options{Audit: mode}, j.logger())
+		s, log := newFakeMember(t), &testkit.Log{}
+		conn, _ := servingMember(t, s, s, Options{Audit: mode}, log.Logger())
 		kv := pb.NewKVClient(conn)
 		put(t, kv, "written", "a secret")
-		must(kv.Range(t.Context(), &pb.RangeRequest{Key: []byte("ranged")}))(t)
-		must(kv.Txn(t.Context(), &pb.TxnRequest{Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: []byte("in a txn")}}}}}))(t)
-		stream := must(kv.RangeStream(t.Context(), &pb.RangeRequest{Key: []byte("streamed")}))(t)
+		testkit.Value(kv.Range(t.Context(), &pb.RangeRequest{Key: []byte("ranged")}))(t)
+		testkit.Value(kv.Txn(t.Context(), &pb.TxnRequest{Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: []byte("in a txn")}}}}}))(t)
+		stream := testkit.Value(kv.RangeStream(t.Context(), &pb.RangeRequest{Key: []byte("streamed")}))(t)
 		for err := error(nil); err == nil; {
 			_, err = stream.Recv()
 		}
-		watching := must(pb.NewWatchClient(conn).Watch(t.Context()))(t)
-		if err := watching.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte("watched")}}}); err != nil {
-			t.Fatal(err)
-		}
-		must(watching.Recv())(t)
+		watching := testkit.Value(pb.NewWatchClient(conn).Watch(t.Context()))(t)
+		testkit.Must(t, watching.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte("watched")}}}))
+		testkit.Value(watching.Recv())(t)
 		_, err := pb.NewLeaseClient(conn).LeaseRevoke(t.Context(), &pb.LeaseRevokeRequest{ID: 0xbad})
 		expectError(t, err, codes.NotFound, "etcdserver: requested lease not found")
-		said := j.String()
+		said := log.String()
 		for word, least := range map[string]Audit{
 			`span="\"written\""`: AuditWrites, `span="lease bad"`: AuditWrites, "code=NotFound": AuditWrites,
 			sd.MessageIDKey + "=" + messageAudit: AuditWrites, "remote=127.0.0.1:": AuditWrites,
@@ -267,8 +240,8 @@ func TestAuditNamesCallerAndNoValues(t *testing.T) {
 }
 
 func TestSpansOfDeepTxnAreShort(t *testing.T) {
-	s, j := newFakeMember(t), &logBuffer{}
-	conn, _ := servingMember(t, s, s, Options{Audit: AuditWrites}, j.logger())
+	s, log := newFakeMember(t), &testkit.Log{}
+	conn, _ := servingMember(t, s, s, Options{Audit: AuditWrites}, log.Logger())
 	deep := ops{}
 	for range 300 {
 		deep = append(deep, opGet("k"))
@@ -282,19 +255,19 @@ func TestSpansOfDeepTxnAreShort(t *testing.T) {
 	if took := time.Since(began); took > time.Minute { // by its square it would be minutes
 		t.Errorf("it took %v", took)
 	}
-	if said := j.String(); !strings.Contains(said, "and 292 more") {
+	if said := log.String(); !strings.Contains(said, "and 292 more") {
 		t.Errorf("the audit says\n%.1000s", said)
 	}
 }
 
 func TestLogTruncatesNamesOfClients(t *testing.T) {
-	s, j := newFakeMember(t), &logBuffer{}
-	conn, _ := servingMember(t, s, s, Options{Audit: AuditWrites, SlowRequest: time.Nanosecond}, j.logger())
+	s, log := newFakeMember(t), &testkit.Log{}
+	conn, _ := servingMember(t, s, s, Options{Audit: AuditWrites, SlowRequest: time.Nanosecond}, log.Logger())
 	enableAuth(t, conn)
-	before := len(j.String())
+	before := len(log.String())
 	_, err := pb.NewAuthClient(conn).Authenticate(t.Context(), &pb.AuthenticateRequest{Name: strings.Repeat("x", 1<<20), Password: "x"})
 	expectError(t, err, codes.InvalidArgument, "etcdserver: authentication failed, invalid user ID or password")
-	if more := len(j.String()) - before; more > 10<<10 {
+	if more := len(log.String()) - before; more > 10<<10 {
 		t.Errorf("one call writes %d bytes", more)
 	}
 }

@@ -24,6 +24,7 @@ import (
 	"kvd/internal/peer"
 	"kvd/internal/replica"
 	"kvd/internal/state"
+	"kvd/internal/testkit"
 )
 
 // fakePeers are the other members, with answers that the test sets.
@@ -36,22 +37,22 @@ type fakePeers struct {
 
 func (o *fakePeers) ActiveSince(id member.ID) time.Time { return o.active[id] }
 
-func (o *fakePeers) ask(urls []string) (int64, error) {
+func (o *fakePeers) answerFor(urls []string) (int64, error) {
 	o.asked.Add(1)
 	return o.answer(urls)
 }
 
 func (o *fakePeers) Promote(_ context.Context, urls []string, id member.ID, _ string) ([]member.Member, error) {
-	_, err := o.ask(urls)
+	_, err := o.answerFor(urls)
 	return []member.Member{{ID: id, PeerURLs: urls}}, err
 }
 
 func (o *fakePeers) Renew(_ context.Context, urls []string, _ lease.ID) (int64, error) {
-	return o.ask(urls)
+	return o.answerFor(urls)
 }
 
 func (o *fakePeers) TimeToLive(_ context.Context, urls []string, id lease.ID, _ bool) (*pb.LeaseTimeToLiveResponse, error) {
-	ttl, err := o.ask(urls)
+	ttl, err := o.answerFor(urls)
 	if err != nil {
 		return nil, err
 	}
@@ -67,7 +68,7 @@ func TestMemberAddUpdateRemove(t *testing.T) {
 	s := newFakeMember(t)
 	cluster := pb.NewClusterClient(serve(t, s, Options{Strict: true}))
 	before := time.Now()
-	added := must(cluster.MemberAdd(t.Context(), &pb.MemberAddRequest{PeerURLs: []string{" http://b:2", "http://a:1"}}))(t)
+	added := testkit.Value(cluster.MemberAdd(t.Context(), &pb.MemberAddRequest{PeerURLs: []string{" http://b:2", "http://a:1"}}))(t)
 	after := time.Now()
 	urls := []string{"http://a:1", "http://b:2"}
 	if h := added.Header; h.Revision != 0 || h.ClusterId != 0xc1 || h.MemberId != fakeMemberID || h.RaftTerm != 2 {
@@ -87,14 +88,14 @@ func TestMemberAddUpdateRemove(t *testing.T) {
 	if len(added.Members) != 2 || !proto.Equal(added.Members[slices.IndexFunc(added.Members, func(m *pb.Member) bool { return m.ID == id })], added.Member) {
 		t.Errorf("the members are %v", added.Members)
 	}
-	updated := must(cluster.MemberUpdate(t.Context(), &pb.MemberUpdateRequest{ID: id, PeerURLs: []string{"https://d:4", "unix://c:3"}}))(t)
-	list := must(cluster.MemberList(t.Context(), &pb.MemberListRequest{Linearizable: true}))(t)
+	updated := testkit.Value(cluster.MemberUpdate(t.Context(), &pb.MemberUpdateRequest{ID: id, PeerURLs: []string{"https://d:4", "unix://c:3"}}))(t)
+	list := testkit.Value(cluster.MemberList(t.Context(), &pb.MemberListRequest{Linearizable: true}))(t)
 	for _, members := range [][]*pb.Member{updated.Members, list.Members} {
 		if m := members[slices.IndexFunc(members, func(m *pb.Member) bool { return m.ID == id })]; !slices.Equal(m.PeerURLs, []string{"https://d:4", "unix://c:3"}) {
 			t.Errorf("after the update there is %v", m)
 		}
 	}
-	removed := must(cluster.MemberRemove(t.Context(), &pb.MemberRemoveRequest{ID: id}))(t)
+	removed := testkit.Value(cluster.MemberRemove(t.Context(), &pb.MemberRemoveRequest{ID: id}))(t)
 	if len(removed.Members) != 1 || removed.Members[0].ID != fakeMemberID || removed.Header.Revision != 0 || updated.Header.Revision != 0 {
 		t.Errorf("remove answers %v", removed)
 	}
@@ -111,9 +112,10 @@ func TestMemberAddUpdateRemove(t *testing.T) {
 }
 
 func TestLearnerAddPromote(t *testing.T) {
+	t.Parallel()
 	s := newFakeMember(t)
 	cluster := pb.NewClusterClient(serve(t, s, Options{Strict: true}))
-	added := must(cluster.MemberAdd(t.Context(), &pb.MemberAddRequest{PeerURLs: []string{"http://a:1"}, IsLearner: true}))(t)
+	added := testkit.Value(cluster.MemberAdd(t.Context(), &pb.MemberAddRequest{PeerURLs: []string{"http://a:1"}, IsLearner: true}))(t)
 	id := added.Member.ID
 	if !added.Member.IsLearner || s.changes[0].Type != raftpb.ConfChangeAddLearnerNode {
 		t.Errorf("added is %v by %v", added.Member, s.changes[0])
@@ -130,7 +132,7 @@ func TestLearnerAddPromote(t *testing.T) {
 	_, err = promote(99)
 	expectError(t, err, codes.NotFound, "etcdserver: member not found")
 	s.matches[member.ID(id)] = 90
-	promoted := must(promote(id))(t)
+	promoted := testkit.Value(promote(id))(t)
 	if len(promoted.Members) != 2 || promoted.Members[0].IsLearner || promoted.Members[1].IsLearner || promoted.Header.Revision != 0 {
 		t.Errorf("promote answers %v", promoted)
 	}
@@ -186,8 +188,8 @@ func TestStrictChangesKeepTheQuorum(t *testing.T) {
 			t.Errorf("without strictness: %v", err)
 		}
 		// Learners do not count for the quorum.
-		must(cluster.MemberAdd(t.Context(), &pb.MemberAddRequest{PeerURLs: []string{"http://l:1"}, IsLearner: true}))(t)
-		must(cluster.MemberRemove(t.Context(), &pb.MemberRemoveRequest{ID: uint64(idOf("b"))}))(t)
+		testkit.Value(cluster.MemberAdd(t.Context(), &pb.MemberAddRequest{PeerURLs: []string{"http://l:1"}, IsLearner: true}))(t)
+		testkit.Value(cluster.MemberRemove(t.Context(), &pb.MemberRemoveRequest{ID: uint64(idOf("b"))}))(t)
 	}
 }
 
@@ -238,7 +240,7 @@ func TestFollowerForwardsToLeader(t *testing.T) {
 		}
 		return 42, nil
 	})
-	left := must(leases.LeaseTimeToLive(t.Context(), &pb.LeaseTimeToLiveRequest{ID: 7, Keys: true}))(t)
+	left := testkit.Value(leases.LeaseTimeToLive(t.Context(), &pb.LeaseTimeToLiveRequest{ID: 7, Keys: true}))(t)
 	want := &pb.LeaseTimeToLiveResponse{
 		Header: &pb.ResponseHeader{ClusterId: 0xc1, MemberId: fakeMemberID, Revision: 1, RaftTerm: 2},
 		ID:     7, TTL: 42, GrantedTTL: 100, Keys: [][]byte{[]byte("k")},
@@ -249,7 +251,7 @@ func TestFollowerForwardsToLeader(t *testing.T) {
 	if m := renew(t, leases, 7); m.ID != 7 || m.TTL != 42 || m.Header.MemberId != fakeMemberID {
 		t.Errorf("renew answers %v", m)
 	}
-	promoted := must(cluster.MemberPromote(t.Context(), &pb.MemberPromoteRequest{ID: 9}))(t)
+	promoted := testkit.Value(cluster.MemberPromote(t.Context(), &pb.MemberPromoteRequest{ID: 9}))(t)
 	if promoted.Header.MemberId != fakeMemberID || promoted.Header.Revision != 0 || len(promoted.Members) != 1 || promoted.Members[0].ID != 9 {
 		t.Errorf("promote answers %v", promoted)
 	}
@@ -288,10 +290,8 @@ func TestPromoteThroughFollowerWithCertificate(t *testing.T) {
 // once.
 func TestPromoteThroughFollowerWithoutPassword(t *testing.T) {
 	secret := filepath.Join(t.TempDir(), "secret")
-	if err := os.WriteFile(secret, []byte("secret"), 0o600); err != nil {
-		t.Fatal(err)
-	}
-	signer := must(credential.NewJWT(credential.JWTSpec{Method: "HS256", PrivateKey: secret, TTL: time.Minute}, nil))(t)
+	testkit.Must(t, os.WriteFile(secret, []byte("secret"), 0o600))
+	signer := testkit.Value(credential.NewJWT(credential.JWTSpec{Method: "HS256", PrivateKey: secret, TTL: time.Minute}, nil))(t)
 	for _, tokens := range []Tokens{{JWT: signer}, {Simple: credential.NewSimple(0, nil)}, {}} {
 		s := newFakeMember(t)
 		s.tokens = tokens
@@ -302,9 +302,9 @@ func TestPromoteThroughFollowerWithoutPassword(t *testing.T) {
 		conn, a := serving(t, s, Options{})
 		leader.verify = a.authn.verify
 		ctx, users := t.Context(), pb.NewAuthClient(conn)
-		must(users.UserAdd(ctx, &pb.AuthUserAddRequest{Name: "root", Options: &authpb.UserAddOptions{NoPassword: true}}))(t)
-		must(users.UserGrantRole(ctx, &pb.AuthUserGrantRoleRequest{User: "root", Role: "root"}))(t)
-		must(users.AuthEnable(ctx, &pb.AuthEnableRequest{}))(t)
+		testkit.Value(users.UserAdd(ctx, &pb.AuthUserAddRequest{Name: "root", Options: &authpb.UserAddOptions{NoPassword: true}}))(t)
+		testkit.Value(users.UserGrantRole(ctx, &pb.AuthUserGrantRoleRequest{User: "root", Role: "root"}))(t)
+		testkit.Value(users.AuthEnable(ctx, &pb.AuthEnableRequest{}))(t)
 		want := errNoToken
 		if tokens.JWT != nil {
 			want = nil
@@ -319,11 +319,9 @@ func TestPromoteThroughFollowerWithoutPassword(t *testing.T) {
 // renew sends one renewal and returns the answer.
 func renew(t *testing.T, leases pb.LeaseClient, id int64) *pb.LeaseKeepAliveResponse {
 	t.Helper()
-	stream := must(leases.LeaseKeepAlive(t.Context()))(t)
-	if err := stream.Send(&pb.LeaseKeepAliveRequest{ID: id}); err != nil {
-		t.Fatal(err)
-	}
-	return must(stream.Recv())(t)
+	stream := testkit.Value(leases.LeaseKeepAlive(t.Context()))(t)
+	testkit.Must(t, stream.Send(&pb.LeaseKeepAliveRequest{ID: id}))
+	return testkit.Value(stream.Recv())(t)
 }
 
 func TestForwardReturnsFinalErrorsAtOnce(t *testing.T) {
@@ -343,7 +341,7 @@ func TestForwardReturnsFinalErrorsAtOnce(t *testing.T) {
 		expectError(t, err, c.code, c.text)
 	}
 	answer.Store(&lease.ErrNotFound)
-	left := must(leases.LeaseTimeToLive(t.Context(), &pb.LeaseTimeToLiveRequest{ID: 7}))(t)
+	left := testkit.Value(leases.LeaseTimeToLive(t.Context(), &pb.LeaseTimeToLiveRequest{ID: 7}))(t)
 	if left.ID != 7 || left.TTL != -1 || left.GrantedTTL != 0 || left.Header.MemberId != fakeMemberID {
 		t.Errorf("time to live of no lease answers %v", left)
 	}
@@ -373,6 +371,7 @@ func TestForwardRetriesUntilLeaderAnswers(t *testing.T) {
 }
 
 func TestForwardTimesOut(t *testing.T) {
+	t.Parallel()
 	s, _, _, cluster, leases := serveFollower(t, Options{RequestTimeout: 60 * time.Millisecond}, alwaysAnswer(0, errors.New("connection refused")))
 	try := func(code codes.Code, text string) {
 		t.Helper()
@@ -380,7 +379,7 @@ func TestForwardTimesOut(t *testing.T) {
 		expectError(t, err, code, text)
 		_, err = leases.LeaseTimeToLive(t.Context(), &pb.LeaseTimeToLiveRequest{ID: 7})
 		expectError(t, err, code, text)
-		stream := must(leases.LeaseKeepAlive(t.Context()))(t)
+		stream := testkit.Value(leases.LeaseKeepAlive(t.Context()))(t)
 		if err := stream.Send(&pb.LeaseKeepAliveRequest{ID: 7}); err != nil && !errors.Is(err, io.EOF) {
 			t.Fatal(err)
 		}
@@ -400,7 +399,7 @@ func TestForwardAnswersLocallyAfterElection(t *testing.T) {
 		s.leader.Store(fakeMemberID)
 		return 0, errors.New("not a primary lessor")
 	}
-	must(leases.LeaseGrant(t.Context(), &pb.LeaseGrantRequest{ID: 7, TTL: 50}))(t)
+	testkit.Value(leases.LeaseGrant(t.Context(), &pb.LeaseGrantRequest{ID: 7, TTL: 50}))(t)
 	if m := renew(t, leases, 7); m.TTL != 50 {
 		t.Errorf("renew answers %v", m)
 	}
@@ -423,12 +422,11 @@ func TestStopEndsForwardedCalls(t *testing.T) {
 }
 
 func TestLocalAnswersHaveErrorsOfPeer(t *testing.T) {
+	t.Parallel()
 	s := newFakeMember(t)
 	s.add(member.Member{ID: idOf("l"), PeerURLs: []string{"http://l:1"}, Learner: true})
 	s.add(member.Member{ID: idOf("r"), PeerURLs: []string{"http://r:1"}})
-	if err := s.Change(t.Context(), member.Change{Type: raftpb.ConfChangeRemoveNode, ID: idOf("r")}); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, s.Change(t.Context(), member.Change{Type: raftpb.ConfChangeRemoveNode, ID: idOf("r")}))
 	_, a := serving(t, s, Options{})
 	if _, err := s.Propose(t.Context(), &state.Request{LeaseGrant: &pb.LeaseGrantRequest{ID: 7, TTL: 50}}, nil); err != nil {
 		t.Fatal(err)

@@ -24,6 +24,7 @@ import (
 	"kvd/internal/replica"
 	"kvd/internal/state"
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 	"kvd/internal/watch"
 )
 
@@ -64,18 +65,14 @@ func newFakeMember(t testing.TB) *fakeMember {
 func newUnknownMember(t testing.TB) *fakeMember {
 	t.Helper()
 	file, err := store.Open(filepath.Join(t.TempDir(), "db"), store.Options{NoSync: true, InitialMmapBytes: 64 << 20})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	t.Cleanup(func() { file.Close() })
 	s := &fakeMember{
 		t: t, file: file, granted: map[lease.ID]time.Time{},
 		tokens: Tokens{Simple: credential.NewSimple(0, nil)},
 	}
 	r, err := file.Read()
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer r.Close()
 	rows := func() (store.Reader, error) { return file.Read() }
 	if s.machine, err = state.Load(r, rows, state.Options{MinLeaseTTL: 2}); err != nil {
@@ -319,9 +316,7 @@ func servingMember(t testing.TB, s *fakeMember, m Member, o Options, log *slog.L
 		log = slog.New(slog.DiscardHandler)
 	}
 	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	a := s.services(m, o, log)
 	ctx, cancel := context.WithCancel(context.Background())
 	var running sync.WaitGroup
@@ -337,9 +332,7 @@ func servingMember(t testing.TB, s *fakeMember, m Member, o Options, log *slog.L
 	})
 	dial = append(dial, grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(64<<20)))
 	conn, err := grpc.NewClient(l.Addr().String(), dial...)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	t.Cleanup(func() {
 		conn.Close()
 		cancel()

@@ -13,6 +13,8 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"kvd/internal/testkit"
 )
 
 // rangeOfAll is a request for all keys.
@@ -28,14 +30,10 @@ func TestRangeRefusedBeyondBudget(t *testing.T) {
 	}
 	released := func() {
 		t.Helper()
-		for end := time.Now().Add(time.Minute); a.kv.meters.budget.used.Load() != 0; time.Sleep(time.Millisecond) {
-			if time.Now().After(end) {
-				t.Fatalf("%d bytes are still held", a.kv.meters.budget.used.Load())
-			}
-		}
+		testkit.Eventually(t, "the memory is given back", func() bool { return a.kv.meters.budget.used.Load() == 0 })
 	}
 	for range 20 { // 0.9 MB each, one after the other
-		if r := must(kv.Range(t.Context(), rangeOfAll))(t); r.Count != 9 {
+		if r := testkit.Value(kv.Range(t.Context(), rangeOfAll))(t); r.Count != 9 {
 			t.Fatalf("%d keys", r.Count)
 		}
 	}
@@ -54,9 +52,9 @@ func TestRangeRefusedBeyondBudget(t *testing.T) {
 		}
 	}
 	released()
-	must(kv.Range(t.Context(), &pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte{0}, Limit: 5}))(t)
-	must(kv.Range(t.Context(), &pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte{0}, CountOnly: true}))(t)
-	stream := must(kv.RangeStream(t.Context(), &pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte("l")}))(t)
+	testkit.Value(kv.Range(t.Context(), &pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte{0}, Limit: 5}))(t)
+	testkit.Value(kv.Range(t.Context(), &pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte{0}, CountOnly: true}))(t)
+	stream := testkit.Value(kv.RangeStream(t.Context(), &pb.RangeRequest{Key: []byte("a"), RangeEnd: []byte("l")}))(t)
 	for n := 0; ; {
 		r, err := stream.Recv()
 		if errors.Is(err, io.EOF) {
@@ -65,9 +63,7 @@ func TestRangeRefusedBeyondBudget(t *testing.T) {
 			}
 			break
 		}
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		n += len(r.RangeResponse.Kvs)
 	}
 	released()
@@ -99,12 +95,8 @@ func TestBudgetCountsAnswersUntilSent(t *testing.T) {
 	defer cancel()
 	for _, ends := range []string{"by taking it", "by hanging up"} {
 		call, err := conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true}, "/etcdserverpb.KV/Range")
-		if err != nil {
-			t.Fatal(err)
-		}
-		if err := errors.Join(call.SendMsg(rangeOfAll), call.CloseSend()); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
+		testkit.Must(t, errors.Join(call.SendMsg(rangeOfAll), call.CloseSend()))
 		held(1400<<10, 2<<20)
 		if _, err := kv.Range(t.Context(), rangeOfAll); status.Code(err) != codes.ResourceExhausted {
 			t.Errorf("%s: another one gets %v", ends, err)
@@ -147,10 +139,6 @@ func TestBudgetCountsLocalAnswersUntilSent(t *testing.T) {
 			t.Errorf("%s beside it: %v", name, err)
 		}
 		cancel()
-		for end := time.Now().Add(time.Minute); a.kv.meters.budget.used.Load() != 0; time.Sleep(time.Millisecond) {
-			if time.Now().After(end) {
-				t.Fatalf("%s: %d bytes are held after it was sent", name, a.kv.meters.budget.used.Load())
-			}
-		}
+		testkit.Eventually(t, "the memory is given back", func() bool { return a.kv.meters.budget.used.Load() == 0 })
 	}
 }

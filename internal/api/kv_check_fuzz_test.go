@@ -8,6 +8,7 @@ import (
 
 	"kvd/internal/state"
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 )
 
 // FuzzTxn checks transactions and applies those that pass: they must be applied without
@@ -44,14 +45,10 @@ func FuzzTxn(f *testing.F) {
 		}
 		disk := store.NewMem()
 		reader, err := disk.Read()
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		defer reader.Close()
 		m, err := state.Load(reader, disk.Read, state.Options{})
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		m.Apply(state.Entry{Index: 1, Term: 1, Request: &state.Request{Put: &pb.PutRequest{Key: []byte("a"), Value: []byte("v")}}})
 		out := m.Apply(state.Entry{Index: 2, Term: 1, Request: &state.Request{Txn: r}, NeedReply: true})
 		if out.Fatal != nil {

@@ -5,6 +5,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
+
+	"kvd/internal/testkit"
 )
 
 // remoteMember has to ask other members before a linearizable read.
@@ -26,9 +28,7 @@ func TestWhichRangesArePrompt(t *testing.T) {
 		{"no key", &pb.RangeRequest{}, true, false},
 	} {
 		raw, err := proto.Marshal(c.request)
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		if got := alone.isPrompt(raw); got != c.alone {
 			t.Errorf("%s, without other members: %t", c.what, got)
 		}

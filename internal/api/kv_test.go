@@ -23,6 +23,7 @@ import (
 	"kvd/internal/replica"
 	"kvd/internal/rpc"
 	"kvd/internal/state"
+	"kvd/internal/testkit"
 )
 
 func expectError(t *testing.T, err error, code codes.Code, text string) {
@@ -32,19 +33,9 @@ func expectError(t *testing.T, err error, code codes.Code, text string) {
 	}
 }
 
-func must[T any](v T, err error) func(testing.TB) T {
-	return func(t testing.TB) T {
-		t.Helper()
-		if err != nil {
-			t.Fatal(err)
-		}
-		return v
-	}
-}
-
 func put(t testing.TB, kv pb.KVClient, key, value string) *pb.PutResponse {
 	t.Helper()
-	return must(kv.Put(t.Context(), &pb.PutRequest{Key: []byte(key), Value: []byte(value)}))(t)
+	return testkit.Value(kv.Put(t.Context(), &pb.PutRequest{Key: []byte(key), Value: []byte(value)}))(t)
 }
 
 // TestPrefetchTakesTheKeysOfRequests and passes over what has none.
@@ -54,9 +45,7 @@ func TestPrefetchTakesTheKeysOfRequests(t *testing.T) {
 	var requests [][]byte
 	for _, r := range []*pb.RangeRequest{{Key: []byte("a"), Serializable: true}, {Limit: 1}, {Key: bytes.Repeat([]byte("b"), 300)}} {
 		data, err := proto.Marshal(r)
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		requests = append(requests, data)
 	}
 	requests = append(requests, nil, []byte{0x0a}, []byte{0x0a, 0x05, 'c'})
@@ -69,11 +58,11 @@ func TestPrefetchTakesTheKeysOfRequests(t *testing.T) {
 func TestPutThenRange(t *testing.T) {
 	kv := pb.NewKVClient(serve(t, newFakeMember(t), Options{}))
 	put(t, kv, "a", "1")
-	second := must(kv.Put(t.Context(), &pb.PutRequest{Key: []byte("a"), Value: []byte("2"), PrevKv: true}))(t)
+	second := testkit.Value(kv.Put(t.Context(), &pb.PutRequest{Key: []byte("a"), Value: []byte("2"), PrevKv: true}))(t)
 	if h := second.Header; h.Revision != 3 || h.ClusterId != 0xc1 || h.MemberId != fakeMemberID || h.RaftTerm != 2 || string(second.PrevKv.Value) != "1" {
 		t.Errorf("put answers %v", second)
 	}
-	got := must(kv.Range(t.Context(), &pb.RangeRequest{Key: []byte("a")}))(t)
+	got := testkit.Value(kv.Range(t.Context(), &pb.RangeRequest{Key: []byte("a")}))(t)
 	want := &pb.RangeResponse{
 		Header: second.Header, Count: 1,
 		Kvs: []*mvccpb.KeyValue{{Key: []byte("a"), Value: []byte("2"), CreateRevision: 2, ModRevision: 3, Version: 2}},
@@ -81,7 +70,7 @@ func TestPutThenRange(t *testing.T) {
 	if !proto.Equal(got, want) {
 		t.Errorf("got %v, want %v", got, want)
 	}
-	txn := must(kv.Txn(t.Context(), &pb.TxnRequest{
+	txn := testkit.Value(kv.Txn(t.Context(), &pb.TxnRequest{
 		Compare: []*pb.Compare{{Key: []byte("a"), Target: pb.Compare_VERSION, TargetUnion: &pb.Compare_Version{Version: 2}}},
 		Success: ops{opGet("a"), opDelete("a", ""), opPut("b"), opTxn(ops{opGet("b")}, nil)},
 	}))(t)
@@ -91,11 +80,11 @@ func TestPutThenRange(t *testing.T) {
 	if inner := txn.Responses[3].GetResponseTxn().Responses[0].GetResponseRange(); inner.Count != 1 || inner.Header.Revision != 4 {
 		t.Errorf("the nested range answers %v", inner)
 	}
-	gone := must(kv.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, PrevKv: true}))(t)
+	gone := testkit.Value(kv.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, PrevKv: true}))(t)
 	if gone.Deleted != 1 || len(gone.PrevKvs) != 1 || gone.Header.Revision != 5 {
 		t.Errorf("delete answers %v", gone)
 	}
-	compacted := must(kv.Compact(t.Context(), &pb.CompactionRequest{Revision: 5}))(t)
+	compacted := testkit.Value(kv.Compact(t.Context(), &pb.CompactionRequest{Revision: 5}))(t)
 	if compacted.Header.Revision != 5 {
 		t.Errorf("compact answers %v", compacted)
 	}
@@ -132,7 +121,7 @@ func TestRangeReturnsLongAnswers(t *testing.T) {
 		}
 	}
 	all := &pb.RangeRequest{Key: []byte("key"), RangeEnd: []byte("kez")}
-	got := must(kv.Range(t.Context(), all))(t)
+	got := testkit.Value(kv.Range(t.Context(), all))(t)
 	check(got.Kvs)
 	if got.Count != 300 || got.More || got.Header.Revision != 301 {
 		t.Errorf("count %d, more %v, header %v", got.Count, got.More, got.Header)
@@ -156,15 +145,13 @@ func TestRangeReturnsLongAnswers(t *testing.T) {
 
 func collect(t *testing.T, kv pb.KVClient, r *pb.RangeRequest) (chunks []*pb.RangeResponse) {
 	t.Helper()
-	stream := must(kv.RangeStream(t.Context(), r))(t)
+	stream := testkit.Value(kv.RangeStream(t.Context(), r))(t)
 	for {
 		m, err := stream.Recv()
 		if errors.Is(err, io.EOF) {
 			return chunks
 		}
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		chunks = append(chunks, m.RangeResponse)
 	}
 }
@@ -203,10 +190,10 @@ func TestRangeStreamLimits(t *testing.T) {
 			t.Errorf("%v: chunks of %v, count %d, more %v, header %v", c.request, sizes, last.Count, last.More, last.Header)
 		}
 	}
-	stream := must(kv.RangeStream(t.Context(), span(&pb.RangeRequest{SortOrder: pb.RangeRequest_DESCEND})))(t)
+	stream := testkit.Value(kv.RangeStream(t.Context(), span(&pb.RangeRequest{SortOrder: pb.RangeRequest_DESCEND})))(t)
 	_, err := stream.Recv()
 	expectError(t, err, codes.Unimplemented, "RangeStream does not support custom sort orders")
-	stream = must(kv.RangeStream(t.Context(), &pb.RangeRequest{}))(t)
+	stream = testkit.Value(kv.RangeStream(t.Context(), &pb.RangeRequest{}))(t)
 	_, err = stream.Recv()
 	expectError(t, err, codes.InvalidArgument, "etcdserver: key is not provided")
 }
@@ -221,7 +208,7 @@ func TestRangeStreamSortsByTarget(t *testing.T) {
 	for target := range pb.RangeRequest_SortTarget_name {
 		for _, limit := range []int64{0, 4, 20, -1} {
 			r := &pb.RangeRequest{Key: []byte("k"), RangeEnd: []byte("l"), SortTarget: pb.RangeRequest_SortTarget(target), Limit: limit}
-			want := must(kv.Range(t.Context(), r))(t)
+			want := testkit.Value(kv.Range(t.Context(), r))(t)
 			got := &pb.RangeResponse{}
 			for _, chunk := range collect(t, kv, r) {
 				got.Header, got.More, got.Count = chunk.Header, chunk.More, chunk.Count
@@ -237,13 +224,13 @@ func TestRangeStreamSortsByTarget(t *testing.T) {
 func TestRangeKeysOnlyHasLeases(t *testing.T) {
 	conn := serve(t, newFakeMember(t), Options{})
 	kv := pb.NewKVClient(conn)
-	lease := must(pb.NewLeaseClient(conn).LeaseGrant(t.Context(), &pb.LeaseGrantRequest{TTL: 600}))(t).ID
-	held := must(kv.Put(t.Context(), &pb.PutRequest{Key: []byte("k"), Value: []byte("v"), Lease: lease}))(t).Header.Revision
+	lease := testkit.Value(pb.NewLeaseClient(conn).LeaseGrant(t.Context(), &pb.LeaseGrantRequest{TTL: 600}))(t).ID
+	held := testkit.Value(kv.Put(t.Context(), &pb.PutRequest{Key: []byte("k"), Value: []byte("v"), Lease: lease}))(t).Header.Revision
 	put(t, kv, "k", "free")
 	for rev, want := range map[int64]int64{held: lease, 0: 0} {
 		for target := range pb.RangeRequest_SortTarget_name {
 			r := &pb.RangeRequest{Key: []byte("k"), KeysOnly: true, Revision: rev, SortTarget: pb.RangeRequest_SortTarget(target)}
-			if got := must(kv.Range(t.Context(), r))(t).Kvs[0]; got.Lease != want || len(got.Value) > 0 {
+			if got := testkit.Value(kv.Range(t.Context(), r))(t).Kvs[0]; got.Lease != want || len(got.Value) > 0 {
 				t.Errorf("at %d by %v: %v, want lease %d", rev, r.SortTarget, got, want)
 			}
 		}
@@ -293,12 +280,12 @@ func TestMetadataIsChecked(t *testing.T) {
 	kv := pb.NewKVClient(conn)
 	needing := metadata.AppendToOutgoingContext(t.Context(), "hasleader", "true", "client-api-version", "3.7")
 	get := &pb.RangeRequest{Key: []byte("k"), Serializable: true}
-	must(kv.Range(needing, get))(t)
+	testkit.Value(kv.Range(needing, get))(t)
 	s.leader.Store(0)
 	_, err := kv.Range(needing, get)
 	expectError(t, err, codes.Unavailable, "etcdserver: no leader")
-	must(kv.Range(t.Context(), get))(t)
-	stream := must(pb.NewWatchClient(conn).Watch(needing))(t)
+	testkit.Value(kv.Range(t.Context(), get))(t)
+	stream := testkit.Value(pb.NewWatchClient(conn).Watch(needing))(t)
 	_, err = stream.Recv()
 	expectError(t, err, codes.Unavailable, "etcdserver: no leader")
 }
@@ -314,16 +301,14 @@ func TestCallsReturnErrorsOfMember(t *testing.T) {
 	expectError(t, err, codes.Unknown, "etcdserver: too many requests")
 	_, err = kv.Range(t.Context(), &pb.RangeRequest{Key: []byte("k")})
 	expectError(t, err, codes.Unknown, "etcdserver: too many requests")
-	must(kv.Range(t.Context(), &pb.RangeRequest{Key: []byte("k"), Serializable: true}))(t)
+	testkit.Value(kv.Range(t.Context(), &pb.RangeRequest{Key: []byte("k"), Serializable: true}))(t)
 	local := []*pb.RequestOp{{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: []byte("k"), Serializable: true}}}}
-	must(kv.Txn(t.Context(), &pb.TxnRequest{Success: local}))(t)
+	testkit.Value(kv.Txn(t.Context(), &pb.TxnRequest{Success: local}))(t)
 }
 
 func TestPutRefusedWhenFull(t *testing.T) {
 	s := newFakeMember(t)
-	if err := s.Flush(t.Context()); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, s.Flush(t.Context()))
 	conn := serve(t, s, Options{QuotaBytes: s.file.InUse() + 300 + 256 + 5})
 	kv := pb.NewKVClient(conn)
 	put(t, kv, "k", "fits")
@@ -332,9 +317,9 @@ func TestPutRefusedWhenFull(t *testing.T) {
 	expectError(t, err, codes.ResourceExhausted, "etcdserver: mvcc: database space exceeded")
 	_, err = kv.Put(t.Context(), &pb.PutRequest{Key: []byte("k")})
 	expectError(t, err, codes.ResourceExhausted, "etcdserver: mvcc: database space exceeded")
-	must(kv.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: []byte("k")}))(t)
+	testkit.Value(kv.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: []byte("k")}))(t)
 	maintenance := pb.NewMaintenanceClient(conn)
-	alarms := must(maintenance.Alarm(t.Context(), &pb.AlarmRequest{}))(t)
+	alarms := testkit.Value(maintenance.Alarm(t.Context(), &pb.AlarmRequest{}))(t)
 	if len(alarms.Alarms) != 1 || alarms.Alarms[0].MemberID != fakeMemberID || alarms.Alarms[0].Alarm != pb.AlarmType_NOSPACE {
 		t.Errorf("alarms are %v", alarms.Alarms)
 	}
@@ -360,9 +345,7 @@ func FuzzReplies(f *testing.F) {
 		for range n {
 			kv := &mvccpb.KeyValue{Key: make([]byte, 1+r.IntN(10)), Value: make([]byte, r.IntN(size+1)), Version: r.Int64()}
 			b, err := proto.Marshal(kv)
-			if err != nil {
-				t.Fatal(err)
-			}
+			testkit.Must(t, err)
 			page.KVs = append(page.KVs, b)
 			want.Kvs = append(want.Kvs, kv)
 		}
@@ -384,9 +367,7 @@ func abs(n int) int { return max(n, -(n + 1)) }
 func expectSame(t *testing.T, got *rpc.Message, want proto.Message) {
 	t.Helper()
 	b, err := proto.MarshalOptions{Deterministic: true}.Marshal(want)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	if g := got.Data.Materialize(); !bytes.Equal(g, b) {
 		t.Fatalf("got %d bytes, want %d of %v", len(g), len(b), want.ProtoReflect().Descriptor().Name())
 	}

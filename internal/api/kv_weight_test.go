@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"kvd/internal/state"
+	"kvd/internal/testkit"
 )
 
 // fill puts n keys with this prefix, in one revision.
@@ -20,7 +21,7 @@ func (s *fakeMember) fill(prefix string, n int, value []byte) {
 	for i := range n {
 		r.Success = append(r.Success, putOp(fmt.Sprintf("%s%07d", prefix, i), value, 0))
 	}
-	must(s.apply(state.Entry{Request: &state.Request{Txn: r}}))(s.t)
+	testkit.Value(s.apply(state.Entry{Request: &state.Request{Txn: r}}))(s.t)
 }
 
 // nestedCompares returns a transaction with n times n compares of all keys that begin with prefix.
@@ -51,13 +52,13 @@ func TestHeavyTransactionNeverReachesTheLog(t *testing.T) {
 	if s.View().Applied != applied {
 		t.Error("a refused transaction is in the log")
 	}
-	must(kv.Txn(ann, nestedCompares("a", 10)))(t)
+	testkit.Value(kv.Txn(ann, nestedCompares("a", 10)))(t)
 }
 
 func TestWeightMayBeUnlimited(t *testing.T) {
 	s := newFakeMember(t)
 	s.fill("a", 2000, nil)
-	must(pb.NewKVClient(serve(t, s, Options{MaxTxnKeys: -1})).Txn(t.Context(), nestedCompares("a", 25)))(t)
+	testkit.Value(pb.NewKVClient(serve(t, s, Options{MaxTxnKeys: -1})).Txn(t.Context(), nestedCompares("a", 25)))(t)
 }
 
 func TestBigRangesOfAWritingTransactionAreReadWithinTheBudget(t *testing.T) {
@@ -74,7 +75,7 @@ func TestBigRangesOfAWritingTransactionAreReadWithinTheBudget(t *testing.T) {
 		}}
 	}
 	for name, kv := range map[string]pb.KVClient{"gRPC": pb.NewKVClient(conn), "within the process": pb.NewKVClient(a.Local())} {
-		r := must(kv.Txn(t.Context(), move("a")))(t)
+		r := testkit.Value(kv.Txn(t.Context(), move("a")))(t)
 		if got := r.Responses[0].GetResponseRange(); len(got.Kvs) != keys || got.Header.Revision != r.Header.Revision-1 {
 			t.Errorf("%s: %d keys at revision %d of %d", name, len(got.Kvs), got.Header.Revision, r.Header.Revision)
 		}
@@ -107,10 +108,10 @@ func TestPreviousValuesOfABigDeletionAreReadWithinTheBudget(t *testing.T) {
 func TestLockWithManyEarlierHolders(t *testing.T) {
 	s := newFakeMember(t)
 	s.fill("name/", 2*bigRange, nil)
-	must(s.apply(state.Entry{Request: &state.Request{DeleteRange: &pb.DeleteRangeRequest{Key: []byte("name/"), RangeEnd: prefixSpan("name/").End}}}))(t)
+	testkit.Value(s.apply(state.Entry{Request: &state.Request{DeleteRange: &pb.DeleteRangeRequest{Key: []byte("name/"), RangeEnd: prefixSpan("name/").End}}}))(t)
 	_, a := serving(t, s, Options{})
-	reply := must(a.locks.putKey(t.Context(), &lockKey{prefix: "name/", key: "name/1"}, nil, false))(t)
-	if holder := must(singleKV(reply.Responses[1]))(t); string(holder.Key) != "name/1" {
+	reply := testkit.Value(a.locks.putKey(t.Context(), &lockKey{prefix: "name/", key: "name/1"}, nil, false))(t)
+	if holder := testkit.Value(singleKV(reply.Responses[1]))(t); string(holder.Key) != "name/1" {
 		t.Errorf("%q holds the lock", holder.Key)
 	}
 }
@@ -125,6 +126,6 @@ func TestFullIndexRefusesPutsAndServesReadsAndDeletions(t *testing.T) {
 	if !s.View().HasAlarm(pb.AlarmType_NOSPACE) {
 		t.Error("no alarm is raised")
 	}
-	must(kv.Range(t.Context(), rangeOfAll))(t)
-	must(kv.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: []byte("a"), RangeEnd: []byte("b")}))(t)
+	testkit.Value(kv.Range(t.Context(), rangeOfAll))(t)
+	testkit.Value(kv.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: []byte("a"), RangeEnd: []byte("b")}))(t)
 }

@@ -14,6 +14,7 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	"kvd/internal/member"
+	"kvd/internal/testkit"
 )
 
 func TestLearnerRefusesMostCalls(t *testing.T) {
@@ -44,10 +45,10 @@ func TestLearnerRefusesMostCalls(t *testing.T) {
 		}
 	}
 	kv := pb.NewKVClient(conn)
-	must(kv.Range(t.Context(), &pb.RangeRequest{Key: []byte("k"), Serializable: true}))(t)
+	testkit.Value(kv.Range(t.Context(), &pb.RangeRequest{Key: []byte("k"), Serializable: true}))(t)
 	_, err := kv.Range(t.Context(), &pb.RangeRequest{Key: []byte("k")})
 	expectError(t, err, codes.FailedPrecondition, text)
-	if st := must(pb.NewMaintenanceClient(conn).Status(t.Context(), &pb.StatusRequest{}))(t); !st.IsLearner {
+	if st := testkit.Value(pb.NewMaintenanceClient(conn).Status(t.Context(), &pb.StatusRequest{}))(t); !st.IsLearner {
 		t.Errorf("its status is %v", st)
 	}
 }
@@ -75,7 +76,7 @@ func callEmpty(ctx context.Context, conn *grpc.ClientConn, name string, streams 
 
 func TestUnknownMemberIsNoLearner(t *testing.T) {
 	kv := pb.NewKVClient(serve(t, newUnknownMember(t), Options{}))
-	must(kv.Range(t.Context(), &pb.RangeRequest{Key: []byte("k")}))(t)
+	testkit.Value(kv.Range(t.Context(), &pb.RangeRequest{Key: []byte("k")}))(t)
 }
 
 func TestCorruptMemberRefusesReads(t *testing.T) {
@@ -85,13 +86,13 @@ func TestCorruptMemberRefusesReads(t *testing.T) {
 	put(t, kv, "k", "v")
 	w := newWatchClient(t, conn)
 	w.create(&pb.WatchCreateRequest{Key: []byte("k")})
-	must(w.stream.Recv())(t)
+	testkit.Value(w.stream.Recv())(t)
 	get := &pb.RangeRequest{Key: []byte("k")}
 	stale := &pb.RangeRequest{Key: []byte("k"), Serializable: true}
 	lookup := &pb.TxnRequest{Success: []*pb.RequestOp{opGet("k")}}
 	alarm := func(action pb.AlarmRequest_AlarmAction, id uint64) {
 		t.Helper()
-		must(maintenance.Alarm(t.Context(), &pb.AlarmRequest{Action: action, MemberID: id, Alarm: pb.AlarmType_CORRUPT}))(t)
+		testkit.Value(maintenance.Alarm(t.Context(), &pb.AlarmRequest{Action: action, MemberID: id, Alarm: pb.AlarmType_CORRUPT}))(t)
 	}
 	const text = "etcdserver: corrupt cluster"
 
@@ -101,12 +102,12 @@ func TestCorruptMemberRefusesReads(t *testing.T) {
 		alarm(pb.AlarmRequest_ACTIVATE, id)
 		_, err := kv.Put(t.Context(), &pb.PutRequest{Key: []byte("k")})
 		expectError(t, err, codes.DataLoss, text)
-		must(kv.Range(t.Context(), get))(t)
-		must(kv.Txn(t.Context(), lookup))(t)
+		testkit.Value(kv.Range(t.Context(), get))(t)
+		testkit.Value(kv.Txn(t.Context(), lookup))(t)
 		alarm(pb.AlarmRequest_DEACTIVATE, id)
 	}
 	put(t, kv, "k", "w")
-	must(w.stream.Recv())(t)
+	testkit.Value(w.stream.Recv())(t)
 
 	alarm(pb.AlarmRequest_ACTIVATE, fakeMemberID)
 	_, err := w.stream.Recv()
@@ -117,21 +118,21 @@ func TestCorruptMemberRefusesReads(t *testing.T) {
 	}
 	_, err = kv.Txn(t.Context(), lookup)
 	expectError(t, err, codes.DataLoss, text)
-	_, err = must(kv.RangeStream(t.Context(), get))(t).Recv()
+	_, err = testkit.Value(kv.RangeStream(t.Context(), get))(t).Recv()
 	expectError(t, err, codes.DataLoss, text)
-	_, err = must(pb.NewWatchClient(conn).Watch(t.Context()))(t).Recv()
+	_, err = testkit.Value(pb.NewWatchClient(conn).Watch(t.Context()))(t).Recv()
 	expectError(t, err, codes.DataLoss, text)
 
 	// What an operator needs to find and repair the fault is still served.
-	must(maintenance.HashKV(t.Context(), &pb.HashKVRequest{}))(t)
-	must(maintenance.Hash(t.Context(), &pb.HashRequest{}))(t)
-	must(must(maintenance.Snapshot(t.Context(), &pb.SnapshotRequest{}))(t).Recv())(t)
-	must(pb.NewClusterClient(conn).MemberList(t.Context(), &pb.MemberListRequest{Linearizable: true}))(t)
-	if st := must(maintenance.Status(t.Context(), &pb.StatusRequest{}))(t); len(st.Errors) != 1 {
+	testkit.Value(maintenance.HashKV(t.Context(), &pb.HashKVRequest{}))(t)
+	testkit.Value(maintenance.Hash(t.Context(), &pb.HashRequest{}))(t)
+	testkit.Value(testkit.Value(maintenance.Snapshot(t.Context(), &pb.SnapshotRequest{}))(t).Recv())(t)
+	testkit.Value(pb.NewClusterClient(conn).MemberList(t.Context(), &pb.MemberListRequest{Linearizable: true}))(t)
+	if st := testkit.Value(maintenance.Status(t.Context(), &pb.StatusRequest{}))(t); len(st.Errors) != 1 {
 		t.Errorf("its status is %v", st)
 	}
 	alarm(pb.AlarmRequest_DEACTIVATE, fakeMemberID)
-	if got := must(kv.Range(t.Context(), get))(t); string(got.Kvs[0].Value) != "w" {
+	if got := testkit.Value(kv.Range(t.Context(), get))(t); string(got.Kvs[0].Value) != "w" {
 		t.Errorf("after all, there is %v", got)
 	}
 }

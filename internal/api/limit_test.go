@@ -41,7 +41,7 @@ func serveUsers(t *testing.T, o Options) *withUsers {
 func (u *withUsers) limit(role string, kind usage.Kind, value int64, prefix string) {
 	u.t.Helper()
 	key := usage.Limit{Kind: kind, Value: value, Prefix: prefix}.Key()
-	must(u.users.RoleGrantPermission(u.root, &pb.AuthRoleGrantPermissionRequest{Name: role, Perm: &authpb.Permission{PermType: usage.PermissionType, Key: []byte(key)}}))(u.t)
+	testkit.Value(u.users.RoleGrantPermission(u.root, &pb.AuthRoleGrantPermissionRequest{Name: role, Perm: &authpb.Permission{PermType: usage.PermissionType, Key: []byte(key)}}))(u.t)
 }
 
 func (u *withUsers) put(ctx context.Context, key string, bytes int) error {
@@ -50,7 +50,7 @@ func (u *withUsers) put(ctx context.Context, key string, bytes int) error {
 }
 
 func (u *withUsers) dial(options ...grpc.DialOption) *grpc.ClientConn {
-	conn := must(grpc.NewClient(u.conn.Target(), append(options, grpc.WithTransportCredentials(insecure.NewCredentials()))...))(u.t)
+	conn := testkit.Value(grpc.NewClient(u.conn.Target(), append(options, grpc.WithTransportCredentials(insecure.NewCredentials()))...))(u.t)
 	u.t.Cleanup(func() { conn.Close() })
 	return conn
 }
@@ -84,8 +84,8 @@ func TestKeysBelowAPrefixAreLimited(t *testing.T) {
 	testkit.Must(t, u.put(u.ann, "a-elsewhere", 1))
 	testkit.Must(t, u.put(u.root, "a/3", 1))
 	testkit.Must(t, u.put(u.ann, "a/3", 1)) // beyond the limit, too
-	must(kv.DeleteRange(u.ann, &pb.DeleteRangeRequest{Key: []byte("a/2"), RangeEnd: []byte("a/4")}))(t)
-	must(kv.Txn(u.ann, &pb.TxnRequest{Success: []*pb.RequestOp{putOp("a/4", nil, 0)}, Failure: []*pb.RequestOp{putOp("a/5", nil, 0)}}))(t)
+	testkit.Value(kv.DeleteRange(u.ann, &pb.DeleteRangeRequest{Key: []byte("a/2"), RangeEnd: []byte("a/4")}))(t)
+	testkit.Value(kv.Txn(u.ann, &pb.TxnRequest{Success: []*pb.RequestOp{putOp("a/4", nil, 0)}, Failure: []*pb.RequestOp{putOp("a/5", nil, 0)}}))(t)
 }
 
 func TestPutsAtTheSameTimeDoNotExceedALimit(t *testing.T) {
@@ -126,10 +126,10 @@ func TestShrinkingWritesGoOnAtALimitOfBytes(t *testing.T) {
 func TestEveryLimitOfEveryRoleHoldsUntilTheRoleGoes(t *testing.T) {
 	u := serveUsers(t, Options{})
 	u.limit("r", usage.Keys, 2, "a")
-	must(u.users.RoleAdd(u.root, &pb.AuthRoleAddRequest{Name: "small"}))(t)
+	testkit.Value(u.users.RoleAdd(u.root, &pb.AuthRoleAddRequest{Name: "small"}))(t)
 	u.limit("small", usage.Keys, 1, "a")
 	for _, user := range []string{"ann", "root"} {
-		must(u.users.UserGrantRole(u.root, &pb.AuthUserGrantRoleRequest{User: user, Role: "small"}))(t)
+		testkit.Value(u.users.UserGrantRole(u.root, &pb.AuthUserGrantRoleRequest{User: user, Role: "small"}))(t)
 	}
 	testkit.Must(t, u.put(u.ann, "a1", 1))
 	wantLimit(t, u.put(u.ann, "a2", 1), `keys=1 below "a" of role "small"`)
@@ -145,9 +145,9 @@ func TestEveryLimitOfEveryRoleHoldsUntilTheRoleGoes(t *testing.T) {
 	}
 	testkit.Must(t, u.put(u.root, "b", 1))
 
-	must(u.users.RoleDelete(u.root, &pb.AuthRoleDeleteRequest{Role: "small"}))(t)
-	must(u.users.RoleAdd(u.root, &pb.AuthRoleAddRequest{Name: "small"}))(t)
-	must(u.users.UserGrantRole(u.root, &pb.AuthUserGrantRoleRequest{User: "ann", Role: "small"}))(t)
+	testkit.Value(u.users.RoleDelete(u.root, &pb.AuthRoleDeleteRequest{Role: "small"}))(t)
+	testkit.Value(u.users.RoleAdd(u.root, &pb.AuthRoleAddRequest{Name: "small"}))(t)
+	testkit.Value(u.users.UserGrantRole(u.root, &pb.AuthUserGrantRoleRequest{User: "ann", Role: "small"}))(t)
 	testkit.Must(t, u.put(u.ann, "a2", 1))
 	wantLimit(t, u.put(u.ann, "a3", 1), `keys=2 below "a" of role "r"`)
 }
@@ -160,12 +160,12 @@ func TestWritesASecondAreLimitedAndDeletesGoOn(t *testing.T) {
 	for i := range 1000 { // the writes of so many seconds
 		txn.Success = append(txn.Success, putOp(fmt.Sprint("a", i), nil, 0))
 	}
-	must(kv.Txn(u.ann, txn))(t)
+	testkit.Value(kv.Txn(u.ann, txn))(t)
 	wantLimit(t, u.put(u.ann, "a", 1), limit)
 	_, err := pb.NewLeaseClient(u.conn).LeaseGrant(u.ann, &pb.LeaseGrantRequest{TTL: 60})
 	wantLimit(t, err, limit)
-	must(kv.DeleteRange(u.ann, &pb.DeleteRangeRequest{Key: []byte("a1")}))(t)
-	must(kv.Txn(u.ann, &pb.TxnRequest{Success: []*pb.RequestOp{deleteOp("a2")}}))(t)
+	testkit.Value(kv.DeleteRange(u.ann, &pb.DeleteRangeRequest{Key: []byte("a1")}))(t)
+	testkit.Value(kv.Txn(u.ann, &pb.TxnRequest{Success: []*pb.RequestOp{deleteOp("a2")}}))(t)
 }
 
 func TestRateLimiterAllowsASecondsWritesAtOnce(t *testing.T) {
@@ -209,7 +209,7 @@ func createWatchers(t *testing.T, stream pb.Watch_WatchClient, key string) (n in
 	t.Helper()
 	for ; n < 1000; n++ {
 		testkit.Must(t, stream.Send(watchRequest(key, "")))
-		if r := must(stream.Recv())(t); r.Canceled {
+		if r := testkit.Value(stream.Recv())(t); r.Canceled {
 			return n, fmt.Errorf("%s", r.CancelReason)
 		}
 	}
@@ -220,14 +220,14 @@ func TestWatchesOfAUserAreLimited(t *testing.T) {
 	u := serveUsers(t, Options{})
 	const limit = `watches=2 of role "r"`
 	u.limit("r", usage.Watches, 2, "")
-	w := &watchClient{t: t, stream: must(pb.NewWatchClient(u.conn).Watch(u.ann))(t)}
+	w := &watchClient{t: t, stream: testkit.Value(pb.NewWatchClient(u.conn).Watch(u.ann))(t)}
 	n, err := createWatchers(t, w.stream, "a")
 	if wantLimit(t, err, limit); n != 2 {
 		t.Errorf("%d watchers", n)
 	}
 	wantLimit(t, callOnce(u.ann, t, u.conn, "v3electionpb.Election", "Observe"), limit)
 	w.cancel(0)
-	must(w.stream.Recv())(t)
+	testkit.Value(w.stream.Recv())(t)
 	if n, _ := createWatchers(t, w.stream, "a"); n != 1 {
 		t.Errorf("%d more watchers after one was cancelled", n)
 	}
@@ -239,10 +239,10 @@ func TestLeasesOfAUserAreLimited(t *testing.T) {
 	u.limit("r", usage.Leases, 1, "")
 	leases := pb.NewLeaseClient(u.conn)
 	for range 2 {
-		id := must(leases.LeaseGrant(u.ann, &pb.LeaseGrantRequest{TTL: 60}))(t).ID
+		id := testkit.Value(leases.LeaseGrant(u.ann, &pb.LeaseGrantRequest{TTL: 60}))(t).ID
 		_, err := leases.LeaseGrant(u.ann, &pb.LeaseGrantRequest{TTL: 60})
 		wantLimit(t, err, limit)
 		wantLimit(t, callOnce(u.ann, t, u.conn, "v3lockpb.Lock", "Lock"), limit)
-		must(leases.LeaseRevoke(u.root, &pb.LeaseRevokeRequest{ID: id}))(t)
+		testkit.Value(leases.LeaseRevoke(u.root, &pb.LeaseRevokeRequest{ID: id}))(t)
 	}
 }

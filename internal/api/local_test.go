@@ -14,6 +14,8 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
+
+	"kvd/internal/testkit"
 )
 
 func TestLocalCallsAnswerLikeRemoteCalls(t *testing.T) {
@@ -74,22 +76,16 @@ func TestLocalStreamsCarryBothWays(t *testing.T) {
 	_, a := serving(t, s, Options{})
 	kv := pb.NewKVClient(a.Local())
 	w, err := pb.NewWatchClient(a.Local()).Watch(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	create := &pb.WatchCreateRequest{Key: []byte("a")}
-	if err := w.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, w.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}))
 	if header, err := w.Header(); err != nil || len(header) == 0 {
 		t.Errorf("header %v, %v", header, err)
 	}
 	if r, err := w.Recv(); err != nil || !r.Created {
 		t.Fatalf("got %v, %v", r, err)
 	}
-	if err := w.CloseSend(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, w.CloseSend())
 	put(t, kv, "a", "1") // a watcher stays when its client has said all
 	if r, err := w.Recv(); err != nil || len(r.Events) != 1 {
 		t.Fatalf("got %v, %v", r, err)
@@ -98,9 +94,7 @@ func TestLocalStreamsCarryBothWays(t *testing.T) {
 	value := bytes.Repeat([]byte("x"), 1<<20)
 	put(t, kv, "long", string(value))
 	read, err := kv.RangeStream(t.Context(), &pb.RangeRequest{Key: []byte("long")})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	if r, err := read.Recv(); err != nil || !bytes.Equal(r.RangeResponse.Kvs[0].Value, value) {
 		t.Fatalf("the value does not arrive: %v", err)
 	}
@@ -108,9 +102,7 @@ func TestLocalStreamsCarryBothWays(t *testing.T) {
 		t.Errorf("the end is %v", err)
 	}
 	refused, err := kv.RangeStream(t.Context(), &pb.RangeRequest{})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	_, err = refused.Recv()
 	expectError(t, err, codes.InvalidArgument, "etcdserver: key is not provided")
 }
@@ -120,9 +112,7 @@ func TestLocalStreamEndsWithContext(t *testing.T) {
 	_, a := serving(t, s, Options{})
 	ctx, cancel := context.WithCancel(t.Context())
 	w, err := pb.NewWatchClient(a.Local()).Watch(ctx)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	cancel()
 	if _, err := w.Recv(); status.Code(err) != codes.Canceled {
 		t.Errorf("got %v", err)
@@ -133,9 +123,7 @@ func TestLocalCallsRefusedAfterStop(t *testing.T) {
 	s := newFakeMember(t)
 	_, a := serving(t, s, Options{})
 	w, err := pb.NewWatchClient(a.Local()).Watch(t.Context())
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	a.server.Stop()
 	if _, err := w.Recv(); status.Code(err) != codes.Unavailable {
 		t.Errorf("a stream ends with %v", err)

@@ -23,6 +23,7 @@ import (
 	"kvd/internal/mvcc"
 	"kvd/internal/replica"
 	"kvd/internal/state"
+	"kvd/internal/testkit"
 	"kvd/internal/wire"
 )
 
@@ -75,9 +76,7 @@ func octetsOf(t *testing.T, message []byte, num int) (b []byte) {
 	t.Helper()
 	fields := make([]any, num)
 	fields[num-1] = &b
-	if err := decodeFields(message, fields...); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, decodeFields(message, fields...))
 	return b
 }
 
@@ -96,9 +95,7 @@ func (c *lockClient) unlock(key string) {
 func (c *lockClient) lease() int64 {
 	c.t.Helper()
 	r, err := pb.NewLeaseClient(c.conn).LeaseGrant(c.t.Context(), &pb.LeaseGrantRequest{TTL: 600})
-	if err != nil {
-		c.t.Fatal(err)
-	}
+	testkit.Must(c.t, err)
 	return r.ID
 }
 
@@ -107,35 +104,19 @@ func (c *lockClient) keys(prefix string) (all []string) {
 	page, err := c.member.View().Range(&pb.RangeRequest{
 		Key: []byte(prefix), RangeEnd: prefixSpan(prefix).End, SortOrder: pb.RangeRequest_ASCEND, SortTarget: pb.RangeRequest_CREATE,
 	})
-	if err != nil {
-		c.t.Fatal(err)
-	}
+	testkit.Must(c.t, err)
 	for _, b := range page.KVs {
 		kv, err := mvcc.Parse(b)
-		if err != nil {
-			c.t.Fatal(err)
-		}
+		testkit.Must(c.t, err)
 		all = append(all, string(kv.Key))
 	}
 	return all
 }
 
-// waitUntil waits until other goroutines have made a condition true.
-func waitUntil(t *testing.T, what string, is func() bool) {
-	t.Helper()
-	for late := time.Now().Add(time.Minute); !is(); time.Sleep(time.Millisecond) {
-		if time.Now().After(late) {
-			t.Fatalf("%s: not within a minute", what)
-		}
-	}
-}
-
 func TestLockWakesWaitersInOrder(t *testing.T) {
 	c := newLockClient(t)
 	first, err := c.lock(t.Context(), "l", c.lease())
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	got := make(chan string, 3)
 	var running sync.WaitGroup
 	for i := range 3 {
@@ -147,7 +128,7 @@ func TestLockWakesWaitersInOrder(t *testing.T) {
 			}
 			got <- key
 		})
-		waitUntil(t, "a waiter", func() bool { return len(c.keys("l/")) == i+2 })
+		testkit.Eventually(t, "a waiter", func() bool { return len(c.keys("l/")) == i+2 })
 	}
 	places := c.keys("l/")
 	if places[0] != first {
@@ -172,7 +153,7 @@ func TestLockCancelledWhileWaitingDeletesKey(t *testing.T) {
 			t.Fatal(err)
 		}
 		for _, own := range []bool{true, false} {
-			lease, leases := int64(0), len(must(c.member.Leases(t.Context()))(t))
+			lease, leases := int64(0), len(testkit.Value(c.member.Leases(t.Context()))(t))
 			if own {
 				lease = c.lease()
 				leases++
@@ -183,13 +164,13 @@ func TestLockCancelledWhileWaitingDeletesKey(t *testing.T) {
 				_, err := c.call(ctx, method, campaignBytes("n", lease, "x"))
 				ended <- err
 			}()
-			waitUntil(t, "a waiter", func() bool { return len(c.keys("n/")) == 2 })
+			testkit.Eventually(t, "a waiter", func() bool { return len(c.keys("n/")) == 2 })
 			cancel()
 			if err := <-ended; status.Code(err) != codes.Canceled {
 				t.Errorf("%s: got %v", method, err)
 			}
-			waitUntil(t, "the waiter's key to go", func() bool { return len(c.keys("n/")) == 1 })
-			waitUntil(t, "only leases of clients", func() bool { return len(must(c.member.Leases(t.Context()))(t)) == leases })
+			testkit.Eventually(t, "the waiter's key to go", func() bool { return len(c.keys("n/")) == 1 })
+			testkit.Eventually(t, "only leases of clients", func() bool { return len(testkit.Value(c.member.Leases(t.Context()))(t)) == leases })
 		}
 	}
 }
@@ -255,7 +236,7 @@ func TestLockAgainWhileFirstCallIsCancelled(t *testing.T) {
 	h := blockingTxns{s, deletesFirst, make(chan struct{}, 1), make(chan struct{})}
 	conn, a := servingMember(t, s, h, Options{}, nil)
 	c := &lockClient{t, s, conn}
-	first := must(c.lock(t.Context(), "l", c.lease()))(t)
+	first := testkit.Value(c.lock(t.Context(), "l", c.lease()))(t)
 	lease := c.lease()
 	ctx, cancel := context.WithCancel(t.Context())
 	ended := make(chan error, 1)
@@ -263,7 +244,7 @@ func TestLockAgainWhileFirstCallIsCancelled(t *testing.T) {
 		_, err := a.locks.lock(ctx, lockRequest{name: []byte("l"), lease: lease}, nil)
 		ended <- err
 	}()
-	waitUntil(t, "a waiter", func() bool { return len(c.keys("l/")) == 2 })
+	testkit.Eventually(t, "a waiter", func() bool { return len(c.keys("l/")) == 2 })
 	cancel()
 	<-h.begun // to remove the key
 	c.unlock(first)
@@ -310,7 +291,7 @@ func TestLockAtTwoMembersWithOneLease(t *testing.T) {
 				stalling := s.services(h, Options{}, slog.New(slog.DiscardHandler))
 				conn, sound := servingMember(t, s, s, Options{}, nil)
 				c := &lockClient{t, s, conn}
-				first := must(c.lock(t.Context(), "n", c.lease()))(t)
+				first := testkit.Value(c.lock(t.Context(), "n", c.lease()))(t)
 				lease := c.lease()
 				ctx, cancel := context.WithCancel(t.Context())
 				ended, answered := make(chan error, 1), make(chan error, 1)
@@ -324,14 +305,12 @@ func TestLockAtTwoMembersWithOneLease(t *testing.T) {
 				for _, call := range calls {
 					rev := s.View().Keys.Revision()
 					go call()
-					waitUntil(t, "the key is put", func() bool { return s.View().Keys.Revision() > rev })
+					testkit.Eventually(t, "the key is put", func() bool { return s.View().Keys.Revision() > rev })
 				}
 				cancel()
 				<-h.begun // to remove the key
 				c.unlock(first)
-				if err := <-answered; err != nil {
-					t.Fatal(err)
-				}
+				testkit.Must(t, <-answered)
 				close(h.goOn)
 				if err := <-ended; !errors.Is(err, context.Canceled) {
 					t.Errorf("got %v", err)
@@ -351,20 +330,20 @@ func TestLockKeyDeletedAfterDeniedCallWithSameLease(t *testing.T) {
 	held, lease := c.lease(), c.lease()
 	enableAuth(t, c.conn)
 	root, ann := logIn(t, c.conn, "root"), logIn(t, c.conn, "ann")
-	must(c.lock(root, "l", held))(t)
+	testkit.Value(c.lock(root, "l", held))(t)
 	ctx, cancel := context.WithCancel(root)
 	ended := make(chan error, 1)
 	go func() {
 		_, err := c.lock(ctx, "l", lease)
 		ended <- err
 	}()
-	waitUntil(t, "a waiter", func() bool { return len(c.keys("l/")) == 2 })
+	testkit.Eventually(t, "a waiter", func() bool { return len(c.keys("l/")) == 2 })
 	if _, err := c.lock(ann, "l", lease); err == nil {
 		t.Fatal("ann may not have it")
 	}
 	cancel()
 	<-ended
-	waitUntil(t, "the waiter's key to go", func() bool { return len(c.keys("l/")) == 1 })
+	testkit.Eventually(t, "the waiter's key to go", func() bool { return len(c.keys("l/")) == 1 })
 }
 
 // cancellingMember is a member that cancels the call which puts a certain value.
@@ -391,7 +370,7 @@ func TestCampaignAgainCancelledKeepsLeader(t *testing.T) {
 	conn, a := servingMember(t, s, cancellingMember{s, "other", cancel}, Options{}, nil)
 	c := &lockClient{t, s, conn}
 	r := campaignRequest{name: []byte("e"), lease: c.lease(), value: []byte("one")}
-	must(a.locks.campaign(t.Context(), r, nil))(t)
+	testkit.Value(a.locks.campaign(t.Context(), r, nil))(t)
 	r.value = []byte("other")
 	if _, err := a.locks.campaign(ctx, r, nil); err != nil && !errors.Is(err, context.Canceled) {
 		t.Errorf("got %v", err)
@@ -407,21 +386,21 @@ func TestLockKeyDeletedAfterPermissionIsRevoked(t *testing.T) {
 	c := newLockClient(t)
 	enableAuth(t, c.conn)
 	root, ann := logIn(t, c.conn, "root"), logIn(t, c.conn, "ann")
-	must(c.lock(root, "a", 0))(t)
+	testkit.Value(c.lock(root, "a", 0))(t)
 	ctx, cancel := context.WithCancel(ann)
-	lease := must(pb.NewLeaseClient(c.conn).LeaseGrant(ann, &pb.LeaseGrantRequest{TTL: 600}))(t).ID
+	lease := testkit.Value(pb.NewLeaseClient(c.conn).LeaseGrant(ann, &pb.LeaseGrantRequest{TTL: 600}))(t).ID
 	ended := make(chan error, 1)
 	go func() {
 		_, err := c.lock(ctx, "a", lease)
 		ended <- err
 	}()
-	waitUntil(t, "a waiter", func() bool { return len(c.keys("a/")) == 2 })
-	must(pb.NewAuthClient(c.conn).UserRevokeRole(root, &pb.AuthUserRevokeRoleRequest{Name: "ann", Role: "r"}))(t)
+	testkit.Eventually(t, "a waiter", func() bool { return len(c.keys("a/")) == 2 })
+	testkit.Value(pb.NewAuthClient(c.conn).UserRevokeRole(root, &pb.AuthUserRevokeRoleRequest{Name: "ann", Role: "r"}))(t)
 	cancel()
 	if err := <-ended; status.Code(err) != codes.Canceled {
 		t.Error(err)
 	}
-	waitUntil(t, "the waiter's key to go", func() bool { return len(c.keys("a/")) == 1 })
+	testkit.Eventually(t, "the waiter's key to go", func() bool { return len(c.keys("a/")) == 1 })
 }
 
 func TestLockFailsWhenLeaseEnds(t *testing.T) {
@@ -438,7 +417,7 @@ func TestLockFailsWhenLeaseEnds(t *testing.T) {
 			_, err := c.call(t.Context(), method, campaignBytes("n", lease, "x"))
 			ended <- err
 		}()
-		waitUntil(t, "a waiter", func() bool { return len(c.keys("n/")) == 2 })
+		testkit.Eventually(t, "a waiter", func() bool { return len(c.keys("n/")) == 2 })
 		if _, err := pb.NewLeaseClient(c.conn).LeaseRevoke(t.Context(), &pb.LeaseRevokeRequest{ID: lease}); err != nil {
 			t.Fatal(err)
 		}
@@ -450,9 +429,7 @@ func TestLockTwiceWithOneLeaseHasOneKey(t *testing.T) {
 	c := newLockClient(t)
 	lease := c.lease()
 	first, err := c.lock(t.Context(), "l", lease)
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	again, err := c.lock(t.Context(), "l", lease)
 	if err != nil || again != first || first != fmt.Sprintf("l/%x", lease) {
 		t.Errorf("first %q, then %q, %v", first, again, err)
@@ -462,15 +439,13 @@ func TestLockTwiceWithOneLeaseHasOneKey(t *testing.T) {
 func TestLockWaitsThroughCompaction(t *testing.T) {
 	c := newLockClient(t)
 	first, err := c.lock(t.Context(), "l", c.lease())
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	lease, got := c.lease(), make(chan error)
 	go func() {
 		_, err := c.lock(t.Context(), "l", lease)
 		got <- err
 	}()
-	waitUntil(t, "a waiter", func() bool { return len(c.keys("l/")) == 2 })
+	testkit.Eventually(t, "a waiter", func() bool { return len(c.keys("l/")) == 2 })
 	kv := pb.NewKVClient(c.conn)
 	for range 10 {
 		put(t, kv, "other", "x")
@@ -487,22 +462,14 @@ func TestLockWaitsThroughCompaction(t *testing.T) {
 func TestObserveSendsLeaders(t *testing.T) {
 	c := newLockClient(t)
 	s, err := c.conn.NewStream(t.Context(), &grpc.StreamDesc{ServerStreams: true}, "/v3electionpb.Election/Observe", grpc.ForceCodecV2(rawCodec{}))
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	in := wire.AppendNonEmpty(nil, 1, []byte("e"))
-	if err := s.SendMsg(&in); err != nil {
-		t.Fatal(err)
-	}
-	if err := s.CloseSend(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, s.SendMsg(&in))
+	testkit.Must(t, s.CloseSend())
 	hears := func(value string) {
 		t.Helper()
 		var out []byte
-		if err := s.RecvMsg(&out); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, s.RecvMsg(&out))
 		kv, err := mvcc.Parse(octetsOf(t, out, 2))
 		if err != nil || string(kv.Value) != value {
 			t.Fatalf("hears %q, want %q (%v)", kv.Value, value, err)
@@ -511,13 +478,9 @@ func TestObserveSendsLeaders(t *testing.T) {
 	campaign := func(value string) leaderKey {
 		t.Helper()
 		out, err := c.call(t.Context(), "/v3electionpb.Election/Campaign", campaignBytes("e", c.lease(), value))
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		var k *leaderKey
-		if err := decodeFields(out, nil, &k); err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, decodeFields(out, nil, &k))
 		return *k
 	}
 	first := campaign("one")
@@ -559,7 +522,7 @@ func TestStopEndsWaitingLocks(t *testing.T) {
 		_, err := c.lock(context.WithoutCancel(t.Context()), "l", lease)
 		ended <- err
 	}()
-	waitUntil(t, "a waiter", func() bool { return len(c.keys("l/")) == 2 })
+	testkit.Eventually(t, "a waiter", func() bool { return len(c.keys("l/")) == 2 })
 }
 
 // FuzzLockRequests decodes bytes as each request of Election and Lock, and expects an

@@ -8,6 +8,8 @@ import (
 	"testing"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"kvd/internal/testkit"
 )
 
 func TestASnapshotHasNoKeyThatSignsTokens(t *testing.T) {
@@ -15,10 +17,10 @@ func TestASnapshotHasNoKeyThatSignsTokens(t *testing.T) {
 	conn := serve(t, s, Options{})
 	put(t, pb.NewKVClient(conn), "key", "a value that is found")
 	enableAuth(t, conn)
-	stream := must(pb.NewMaintenanceClient(conn).Snapshot(logIn(t, conn, "root"), &pb.SnapshotRequest{}))(t)
+	stream := testkit.Value(pb.NewMaintenanceClient(conn).Snapshot(logIn(t, conn, "root"), &pb.SnapshotRequest{}))(t)
 	var whole []byte
 	for m, err := stream.Recv(); !errors.Is(err, io.EOF); m, err = stream.Recv() {
-		whole = append(whole, must(m, err)(t).Blob...)
+		whole = append(whole, testkit.Value(m, err)(t).Blob...)
 	}
 	file := whole[:len(whole)-sha256.Size]
 	if sum := sha256.Sum256(file); !bytes.HasSuffix(whole, sum[:]) || !bytes.Contains(file, []byte("a value that is found")) {

@@ -5,6 +5,8 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+
+	"kvd/internal/testkit"
 )
 
 // TestMethodsAreShownBeforeTheirFirstCall looks between two methods, as somebody may while
@@ -15,9 +17,7 @@ func TestMethodsAreShownBeforeTheirFirstCall(t *testing.T) {
 	look := func(name string) (series int, sum float64) {
 		t.Helper()
 		families, err := registry.Gather()
-		if err != nil {
-			t.Fatal(err)
-		}
+		testkit.Must(t, err)
 		for _, f := range families {
 			if f.GetName() == name {
 				for _, s := range f.Metric {

@@ -21,6 +21,7 @@ import (
 
 	"kvd/internal/rpc"
 	"kvd/internal/state"
+	"kvd/internal/testkit"
 )
 
 // BenchmarkRange measures what a Range of one key costs without the kernel: the client is a net.Conn
@@ -50,9 +51,7 @@ func BenchmarkRange(b *testing.B) {
 	<-client.ended
 	b.StopTimer()
 	cancel()
-	if err := <-ended; err != nil {
-		b.Fatal(err)
-	}
+	testkit.Must(b, <-ended)
 }
 
 func benchKey(i int) []byte { return fmt.Appendf(nil, "/registry/benchmark/%08d", i) }

@@ -21,7 +21,7 @@ func TestTurnsGoRoundByClient(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		all := newTurns(1)
 		var order []string // guarded by the turn
-		must(0, all.acquire(t.Context(), "first"))(t)
+		testkit.Value(0, all.acquire(t.Context(), "first"))(t)
 		gone, leave := context.WithCancel(t.Context())
 		for _, call := range []string{"a1", "a2", "a3", "gone", "b1", "c1"} {
 			go func() {
@@ -57,17 +57,17 @@ func TestALongReadLetsOthersIn(t *testing.T) {
 		all := newTurns(1)
 		long := &meter{ctx: t.Context(), turns: all}
 		other := &meter{ctx: withCaller(t.Context(), caller{name: "ann", known: true}), turns: all}
-		must(0, long.Visited(bigRange+1))(t)
+		testkit.Value(0, long.Visited(bigRange+1))(t)
 		served := false
 		go func() {
 			defer other.endTurn()
 			served = other.Visited(bigRange+1) == nil
 		}()
 		synctest.Wait()
-		if must(0, long.Visited(turnKeys))(t); served {
+		if testkit.Value(0, long.Visited(turnKeys))(t); served {
 			t.Error("two reads have one turn")
 		}
-		if must(0, long.Visited(1))(t); !served {
+		if testkit.Value(0, long.Visited(1))(t); !served {
 			t.Error("the long read keeps its turn")
 		}
 	})
@@ -79,7 +79,7 @@ func takeAll(t *testing.T, all *turns, n int) (release func()) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	for range n {
-		must(0, all.acquire(ctx, "test"))(t)
+		testkit.Value(0, all.acquire(ctx, "test"))(t)
 	}
 	return func() {
 		for range n {
@@ -90,11 +90,7 @@ func takeAll(t *testing.T, all *turns, n int) (release func()) {
 
 func awaitWaiters(t *testing.T, all *turns, n int) {
 	t.Helper()
-	for end := time.Now().Add(time.Minute); all.waiters() != n; time.Sleep(time.Millisecond) {
-		if time.Now().After(end) {
-			t.Fatalf("%d calls wait for a turn, want %d", all.waiters(), n)
-		}
-	}
+	testkit.Eventually(t, "the waiters", func() bool { return all.waiters() == n })
 }
 
 func TestBigCallsWaitForTheirTurnAndSmallOnesDoNot(t *testing.T) {
@@ -149,13 +145,13 @@ func TestBigCallsWaitForTheirTurnAndSmallOnesDoNot(t *testing.T) {
 			}
 			awaitWaiters(t, tc.turns, 2)
 			put(t, kv, "x", "v")
-			must(kv.Range(t.Context(), &pb.RangeRequest{Key: []byte("b"), RangeEnd: []byte("c")}))(t)
-			must(kv.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: []byte("x"), RangeEnd: []byte("y")}))(t)
+			testkit.Value(kv.Range(t.Context(), &pb.RangeRequest{Key: []byte("b"), RangeEnd: []byte("c")}))(t)
+			testkit.Value(kv.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: []byte("x"), RangeEnd: []byte("y")}))(t)
 			leave()
 			<-ended
 			awaitWaiters(t, tc.turns, 1)
 			release()
-			must(0, <-ended)(t)
+			testkit.Value(0, <-ended)(t)
 			takeAll(t, tc.turns, atOnce[tc.turns])() // none is lost
 		})
 	}

@@ -23,6 +23,7 @@ import (
 	"kvd/internal/credential"
 	"kvd/internal/state"
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 )
 
 // enableAuth creates root, and ann, who may read and write keys that begin with a, and
@@ -30,21 +31,21 @@ import (
 func enableAuth(t testing.TB, conn grpc.ClientConnInterface) {
 	t.Helper()
 	ctx, users := t.Context(), pb.NewAuthClient(conn)
-	must(users.UserAdd(ctx, &pb.AuthUserAddRequest{Name: "root", Password: "rootpw"}))(t)
-	must(users.UserGrantRole(ctx, &pb.AuthUserGrantRoleRequest{User: "root", Role: "root"}))(t)
-	must(users.UserAdd(ctx, &pb.AuthUserAddRequest{Name: "ann", Password: "annpw"}))(t)
-	must(users.RoleAdd(ctx, &pb.AuthRoleAddRequest{Name: "r"}))(t)
-	must(users.RoleGrantPermission(ctx, &pb.AuthRoleGrantPermissionRequest{Name: "r", Perm: &authpb.Permission{
+	testkit.Value(users.UserAdd(ctx, &pb.AuthUserAddRequest{Name: "root", Password: "rootpw"}))(t)
+	testkit.Value(users.UserGrantRole(ctx, &pb.AuthUserGrantRoleRequest{User: "root", Role: "root"}))(t)
+	testkit.Value(users.UserAdd(ctx, &pb.AuthUserAddRequest{Name: "ann", Password: "annpw"}))(t)
+	testkit.Value(users.RoleAdd(ctx, &pb.AuthRoleAddRequest{Name: "r"}))(t)
+	testkit.Value(users.RoleGrantPermission(ctx, &pb.AuthRoleGrantPermissionRequest{Name: "r", Perm: &authpb.Permission{
 		PermType: authpb.READWRITE, Key: []byte("a"), RangeEnd: []byte("b"),
 	}}))(t)
-	must(users.UserGrantRole(ctx, &pb.AuthUserGrantRoleRequest{User: "ann", Role: "r"}))(t)
-	must(users.AuthEnable(ctx, &pb.AuthEnableRequest{}))(t)
+	testkit.Value(users.UserGrantRole(ctx, &pb.AuthUserGrantRoleRequest{User: "ann", Role: "r"}))(t)
+	testkit.Value(users.AuthEnable(ctx, &pb.AuthEnableRequest{}))(t)
 }
 
 // logIn returns a context with a user's token.
 func logIn(t testing.TB, conn grpc.ClientConnInterface, name string) context.Context {
 	t.Helper()
-	got := must(pb.NewAuthClient(conn).Authenticate(t.Context(), &pb.AuthenticateRequest{Name: name, Password: name + "pw"}))(t)
+	got := testkit.Value(pb.NewAuthClient(conn).Authenticate(t.Context(), &pb.AuthenticateRequest{Name: name, Password: name + "pw"}))(t)
 	return metadata.AppendToOutgoingContext(t.Context(), "token", got.Token)
 }
 
@@ -113,9 +114,7 @@ func callOnce(ctx context.Context, t *testing.T, conn *grpc.ClientConn, service,
 	if err := stream.SendMsg(request); err != nil && !errors.Is(err, io.EOF) { // an early refusal is told by RecvMsg
 		t.Fatal(err)
 	}
-	if err := stream.CloseSend(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, stream.CloseSend())
 	return stream.RecvMsg(&pb.StatusResponse{})
 }
 
@@ -148,11 +147,9 @@ func watchRequest(key, end string) *pb.WatchRequest {
 
 func watching(ctx context.Context, t *testing.T, conn *grpc.ClientConn, key, end string) pb.Watch_WatchClient {
 	t.Helper()
-	stream := must(pb.NewWatchClient(conn).Watch(ctx))(t)
-	if err := stream.Send(watchRequest(key, end)); err != nil {
-		t.Fatal(err)
-	}
-	if got := must(stream.Recv())(t); !got.Created || got.Canceled {
+	stream := testkit.Value(pb.NewWatchClient(conn).Watch(ctx))(t)
+	testkit.Must(t, stream.Send(watchRequest(key, end)))
+	if got := testkit.Value(stream.Recv())(t); !got.Created || got.Canceled {
 		t.Fatalf("got %v", got)
 	}
 	return stream
@@ -161,7 +158,7 @@ func watching(ctx context.Context, t *testing.T, conn *grpc.ClientConn, key, end
 // cancelled waits until a watcher is cancelled. It must get no event before.
 func cancelled(t *testing.T, stream pb.Watch_WatchClient, text string) {
 	t.Helper()
-	got := must(stream.Recv())(t)
+	got := testkit.Value(stream.Recv())(t)
 	if !got.Canceled || len(got.Events) > 0 || !strings.HasSuffix(got.CancelReason, text) {
 		t.Errorf("got %v, want the end because of %q", got, text)
 	}
@@ -175,22 +172,22 @@ func TestWatchEndsWhenPermissionIsRevoked(t *testing.T) {
 	root, ann, kv := logIn(t, conn, "root"), logIn(t, conn, "ann"), pb.NewKVClient(conn)
 	users := pb.NewAuthClient(conn)
 	all, hers, quiet := watching(root, t, conn, "\x00", "\x00"), watching(ann, t, conn, "a", "b"), watching(ann, t, conn, "aa", "ab")
-	must(kv.Put(ann, &pb.PutRequest{Key: []byte("a"), Value: []byte("1")}))(t)
+	testkit.Value(kv.Put(ann, &pb.PutRequest{Key: []byte("a"), Value: []byte("1")}))(t)
 	for _, s := range []pb.Watch_WatchClient{all, hers} {
-		if got := must(s.Recv())(t); len(got.Events) != 1 || string(got.Events[0].Kv.Value) != "1" {
+		if got := testkit.Value(s.Recv())(t); len(got.Events) != 1 || string(got.Events[0].Kv.Value) != "1" {
 			t.Errorf("got %v", got)
 		}
 	}
-	must(users.UserRevokeRole(root, &pb.AuthUserRevokeRoleRequest{Name: "ann", Role: "r"}))(t)
-	must(kv.Put(root, &pb.PutRequest{Key: []byte("a"), Value: []byte("2")}))(t)
+	testkit.Value(users.UserRevokeRole(root, &pb.AuthUserRevokeRoleRequest{Name: "ann", Role: "r"}))(t)
+	testkit.Value(kv.Put(root, &pb.PutRequest{Key: []byte("a"), Value: []byte("2")}))(t)
 	cancelled(t, hers, textDenied)
 	cancelled(t, quiet, textDenied)
-	if got := must(all.Recv())(t); len(got.Events) != 1 || string(got.Events[0].Kv.Value) != "2" {
+	if got := testkit.Value(all.Recv())(t); len(got.Events) != 1 || string(got.Events[0].Kv.Value) != "2" {
 		t.Errorf("root gets %v", got)
 	}
 	// A valid password does not give permissions.
-	must(users.UserChangePassword(root, &pb.AuthUserChangePasswordRequest{Name: "root", Password: "other"}))(t)
-	must(users.AuthStatus(t.Context(), &pb.AuthStatusRequest{}))(t)
+	testkit.Value(users.UserChangePassword(root, &pb.AuthUserChangePasswordRequest{Name: "root", Password: "other"}))(t)
+	testkit.Value(users.AuthStatus(t.Context(), &pb.AuthStatusRequest{}))(t)
 	if _, err := kv.Put(root, &pb.PutRequest{Key: []byte("a")}); status.Code(err) != codes.Unauthenticated {
 		t.Errorf("the token of another password: %v", err)
 	}
@@ -203,23 +200,19 @@ func TestUnusedTokenExpires(t *testing.T) {
 	conn := serve(t, s, Options{})
 	enableAuth(t, conn)
 	ann, kv := logIn(t, conn, "ann"), pb.NewKVClient(conn)
-	stream := must(pb.NewWatchClient(conn).Watch(ann))(t)
-	lives := must(pb.NewLeaseClient(conn).LeaseKeepAlive(ann))(t)
+	stream := testkit.Value(pb.NewWatchClient(conn).Watch(ann))(t)
+	lives := testkit.Value(pb.NewLeaseClient(conn).LeaseKeepAlive(ann))(t)
 	for range 3 { // each use prolongs its life
 		ahead.Add(int64(50 * time.Minute))
-		must(kv.Put(ann, &pb.PutRequest{Key: []byte("a")}))(t)
+		testkit.Value(kv.Put(ann, &pb.PutRequest{Key: []byte("a")}))(t)
 	}
 	ahead.Add(int64(61 * time.Minute))
 	_, err := kv.Put(ann, &pb.PutRequest{Key: []byte("a")})
 	expectError(t, err, codes.Unauthenticated, textInvalid)
 	// The same holds for streams that are open.
-	if err := stream.Send(watchRequest("a", "")); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, stream.Send(watchRequest("a", "")))
 	cancelled(t, stream, textInvalid)
-	if err := lives.Send(&pb.LeaseKeepAliveRequest{ID: 1}); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, lives.Send(&pb.LeaseKeepAliveRequest{ID: 1}))
 	_, err = lives.Recv()
 	expectError(t, err, codes.Unauthenticated, textInvalid)
 	s.tokens.Changed([]state.TokenChange{{}})
@@ -234,21 +227,17 @@ func TestAPasswordIsNeverInTheLogNorInTheStore(t *testing.T) {
 	conn := serve(t, s, Options{})
 	s.heard = spy.hear
 	users := pb.NewAuthClient(conn)
-	must(users.UserAdd(t.Context(), &pb.AuthUserAddRequest{Name: "p", Password: "topsecret"}))(t)
-	must(users.UserAdd(t.Context(), &pb.AuthUserAddRequest{Name: "n", Password: "topsecret", Options: &authpb.UserAddOptions{NoPassword: true}}))(t)
-	must(users.UserChangePassword(t.Context(), &pb.AuthUserChangePasswordRequest{Name: "p", Password: "topsecret"}))(t)
+	testkit.Value(users.UserAdd(t.Context(), &pb.AuthUserAddRequest{Name: "p", Password: "topsecret"}))(t)
+	testkit.Value(users.UserAdd(t.Context(), &pb.AuthUserAddRequest{Name: "n", Password: "topsecret", Options: &authpb.UserAddOptions{NoPassword: true}}))(t)
+	testkit.Value(users.UserChangePassword(t.Context(), &pb.AuthUserChangePasswordRequest{Name: "p", Password: "topsecret"}))(t)
 	enableAuth(t, conn)
 	_, err := users.Authenticate(t.Context(), &pb.AuthenticateRequest{Name: "p", Password: "topsecret"})
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	if spy.entries < 9 || spy.leaks > 0 {
 		t.Errorf("%d of %d entries have the password", spy.leaks, spy.entries)
 	}
-	if err := s.Flush(t.Context()); err != nil {
-		t.Fatal(err)
-	}
-	r := must(s.file.Read())(t)
+	testkit.Must(t, s.Flush(t.Context()))
+	r := testkit.Value(s.file.Read())(t)
 	defer r.Close()
 	r.Scan(store.AuthUsers, nil, nil, func(_, row []byte) bool {
 		if strings.Contains(string(row), "topsecret") {
@@ -275,7 +264,7 @@ func TestGuessableTokenIsRefused(t *testing.T) {
 	s := newFakeMember(t)
 	conn := serve(t, s, Options{})
 	enableAuth(t, conn)
-	reply := must(s.Propose(t.Context(), &state.Request{Authenticate: &pb.InternalAuthenticateRequest{Name: "root"}}, nil))(t)
+	reply := testkit.Value(s.Propose(t.Context(), &state.Request{Authenticate: &pb.InternalAuthenticateRequest{Name: "root"}}, nil))(t)
 	ctx := metadata.AppendToOutgoingContext(t.Context(), "token", reply.(*state.TokenReply).Token)
 	_, err := pb.NewKVClient(conn).Put(ctx, &pb.PutRequest{Key: []byte("a")})
 	expectError(t, err, codes.Unauthenticated, textInvalid)
@@ -319,20 +308,18 @@ func (b *laggingMember) Barrier(context.Context) error {
 
 func TestTokenOfFutureRevisionIsRefused(t *testing.T) {
 	key := filepath.Join(t.TempDir(), "key")
-	if err := os.WriteFile(key, []byte("a secret of some length, for tests"), 0o600); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, os.WriteFile(key, []byte("a secret of some length, for tests"), 0o600))
 	s := newFakeMember(t)
-	s.tokens = Tokens{JWT: must(credential.NewJWT(credential.JWTSpec{Method: "HS256", PrivateKey: key, TTL: time.Hour}, time.Now))(t)}
+	s.tokens = Tokens{JWT: testkit.Value(credential.NewJWT(credential.JWTSpec{Method: "HS256", PrivateKey: key, TTL: time.Hour}, time.Now))(t)}
 	m := &laggingMember{fakeMember: s}
 	conn, _ := servingMember(t, s, m, Options{}, slog.New(slog.DiscardHandler))
 	enableAuth(t, conn)
 	kv, users := pb.NewKVClient(conn), pb.NewAuthClient(conn)
 	at := func(revision uint64) context.Context {
-		return metadata.AppendToOutgoingContext(t.Context(), "token", must(s.tokens.JWT.Sign("root", revision, time.Now()))(t))
+		return metadata.AppendToOutgoingContext(t.Context(), "token", testkit.Value(s.tokens.JWT.Sign("root", revision, time.Now()))(t))
 	}
 	now := s.View().Users.Revision()
-	must(kv.Range(at(now), &pb.RangeRequest{Key: []byte("a")}))(t)
+	testkit.Value(kv.Range(at(now), &pb.RangeRequest{Key: []byte("a")}))(t)
 	const old = "etcdserver: revision of auth store is old"
 	for _, serializable := range []bool{false, true} {
 		_, err := kv.Range(at(now+3), &pb.RangeRequest{Key: []byte("a"), Serializable: serializable})
@@ -342,11 +329,11 @@ func TestTokenOfFutureRevisionIsRefused(t *testing.T) {
 	expectError(t, err, codes.InvalidArgument, old)
 
 	before := s.View()
-	must(users.UserChangePassword(at(now), &pb.AuthUserChangePasswordRequest{Name: "root", Password: "another"}))(t)
+	testkit.Value(users.UserChangePassword(at(now), &pb.AuthUserChangePasswordRequest{Name: "root", Password: "another"}))(t)
 	_, err = kv.Range(at(now+3), &pb.RangeRequest{Key: []byte("a")}) // it does not outlive the change
 	expectError(t, err, codes.InvalidArgument, old)
 	m.held.Store(before)
-	must(kv.Range(at(now+1), &pb.RangeRequest{Key: []byte("a")}))(t) // given out by a member that is ahead
+	testkit.Value(kv.Range(at(now+1), &pb.RangeRequest{Key: []byte("a")}))(t) // given out by a member that is ahead
 }
 
 // TestMalformedRequestRefusedBeforeItsCaller is why unary gets checks that the service

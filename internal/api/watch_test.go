@@ -13,6 +13,8 @@ import (
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/encoding/prototext"
 	"google.golang.org/protobuf/proto"
+
+	"kvd/internal/testkit"
 )
 
 // watchClient is one Watch stream.
@@ -24,7 +26,7 @@ type watchClient struct {
 
 func newWatchClient(t *testing.T, conn *grpc.ClientConn) *watchClient {
 	t.Helper()
-	return &watchClient{t, must(pb.NewWatchClient(conn).Watch(t.Context()))(t), pb.NewKVClient(conn)}
+	return &watchClient{t, testkit.Value(pb.NewWatchClient(conn).Watch(t.Context()))(t), pb.NewKVClient(conn)}
 }
 
 func (w *watchClient) create(r *pb.WatchCreateRequest) {
@@ -44,23 +46,19 @@ func (w *watchClient) askProgress() {
 
 func (w *watchClient) send(r *pb.WatchRequest) {
 	w.t.Helper()
-	if err := w.stream.Send(r); err != nil {
-		w.t.Fatal(err)
-	}
+	testkit.Must(w.t, w.stream.Send(r))
 }
 
 // expect compares the next response with its text form, without what every header has.
 func (w *watchClient) expect(want string) {
 	w.t.Helper()
-	got := must(w.stream.Recv())(w.t)
+	got := testkit.Value(w.stream.Recv())(w.t)
 	if h := got.Header; h.ClusterId != 0xc1 || h.MemberId != fakeMemberID || h.RaftTerm != 2 {
 		w.t.Errorf("header %v", h)
 	}
 	got.Header.ClusterId, got.Header.MemberId, got.Header.RaftTerm = 0, 0, 0
 	expected := &pb.WatchResponse{}
-	if err := prototext.Unmarshal([]byte(want), expected); err != nil {
-		w.t.Fatal(err)
-	}
+	testkit.Must(w.t, prototext.Unmarshal([]byte(want), expected))
 	if expected.Header == nil {
 		expected.Header = &pb.ResponseHeader{}
 	}
@@ -107,12 +105,12 @@ func TestWatchCreateCancelProgress(t *testing.T) {
 		events{kv{key:"w1" create_revision:2 mod_revision:2 version:1 value:"v"}}
 		events{kv{key:"w1" create_revision:2 mod_revision:4 version:2 value:"v"}}
 		events{kv{key:"w1" create_revision:2 mod_revision:5 version:3 value:"new"}}`)
-	must(w.kv.Txn(t.Context(), &pb.TxnRequest{Success: ops{opPut("w1"), opPut("w9"), opDelete("w2", "")}}))(t)
+	testkit.Value(w.kv.Txn(t.Context(), &pb.TxnRequest{Success: ops{opPut("w1"), opPut("w9"), opDelete("w2", "")}}))(t)
 	w.expect(`header{revision:6} watch_id:7 events{kv{key:"w1" create_revision:2 mod_revision:6 version:4}}`)
-	must(w.kv.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: key}))(t)
+	testkit.Value(w.kv.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: key}))(t)
 	seen := map[int64]bool{}
 	for range 2 { // in either order
-		m := must(w.stream.Recv())(t)
+		m := testkit.Value(w.stream.Recv())(t)
 		if e := m.Events[0]; e.Kv.ModRevision != 7 || e.Kv.Version != 0 || e.PrevKv != nil {
 			t.Errorf("got %v", m)
 		}
@@ -135,7 +133,7 @@ func TestWatchBehindCompaction(t *testing.T) {
 	for range 5 {
 		put(t, w.kv, "k", "v")
 	}
-	must(w.kv.Compact(t.Context(), &pb.CompactionRequest{Revision: 4}))(t)
+	testkit.Value(w.kv.Compact(t.Context(), &pb.CompactionRequest{Revision: 4}))(t)
 	w.create(&pb.WatchCreateRequest{Key: []byte("k"), WatchId: 3, StartRevision: 2})
 	w.expect(`header{revision:6} watch_id:3 created:true`)
 	w.expect(`watch_id:3 canceled:true compact_revision:4`)
@@ -146,7 +144,7 @@ func TestWatchBehindCompaction(t *testing.T) {
 	w.expect(`header{revision:6} watch_id:3 canceled:true`)
 	w.create(&pb.WatchCreateRequest{Key: []byte("k"), WatchId: 3, StartRevision: 5})
 	w.expect(`header{revision:6} watch_id:3 created:true`)
-	if m := must(w.stream.Recv())(t); len(m.Events) != 2 {
+	if m := testkit.Value(w.stream.Recv())(t); len(m.Events) != 2 {
 		t.Errorf("got %v", m)
 	}
 }
@@ -165,10 +163,10 @@ func TestWatchFragmentsLargeResponses(t *testing.T) {
 	w.create(span(&pb.WatchCreateRequest{PrevKv: true, WatchId: 2}))
 	w.expect(`header{revision:21} watch_id:1 created:true`)
 	w.expect(`header{revision:21} watch_id:2 created:true`)
-	must(w.kv.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: []byte("k"), RangeEnd: []byte("l")}))(t)
+	testkit.Value(w.kv.DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: []byte("k"), RangeEnd: []byte("l")}))(t)
 	events, parts, whole := 0, 0, 0
 	for events < 20 || whole < 20 {
-		m := must(w.stream.Recv())(t)
+		m := testkit.Value(w.stream.Recv())(t)
 		if m.WatchId == 2 {
 			whole = len(m.Events)
 			continue
@@ -188,13 +186,14 @@ func TestWatchFragmentsLargeResponses(t *testing.T) {
 }
 
 func TestWatchSendsProgressWhenIdle(t *testing.T) {
+	t.Parallel()
 	conn := serve(t, newFakeMember(t), Options{ProgressInterval: 100 * time.Millisecond})
 	w := newWatchClient(t, conn)
 	w.create(&pb.WatchCreateRequest{Key: []byte("k"), ProgressNotify: true})
 	w.create(&pb.WatchCreateRequest{Key: []byte("k"), ProgressNotify: true, StartRevision: 100})
 	w.create(&pb.WatchCreateRequest{Key: []byte("k")})
 	for id := int64(0); id < 3; { // progress of the first may come between them
-		r := must(w.stream.Recv())(t)
+		r := testkit.Value(w.stream.Recv())(t)
 		if r.WatchId != id || !r.Created || r.Canceled || r.Header.Revision != 1 {
 			if r.WatchId == 0 && !r.Created && !r.Canceled && len(r.Events) == 0 {
 				continue
@@ -206,7 +205,7 @@ func TestWatchSendsProgressWhenIdle(t *testing.T) {
 	w.expect(`header{revision:1}`)
 	put(t, w.kv, "other", "v")
 	for { // progress that was sent before the write may come first
-		r := must(w.stream.Recv())(t)
+		r := testkit.Value(w.stream.Recv())(t)
 		if r.WatchId != 0 || len(r.Events) > 0 || r.Header.Revision > 2 {
 			t.Fatalf("got %v", r)
 		}
@@ -221,16 +220,12 @@ func TestStreamsEndWithoutLeader(t *testing.T) {
 	s := newFakeMember(t)
 	conn := serve(t, s, Options{Election: time.Millisecond})
 	needing := metadata.AppendToOutgoingContext(t.Context(), "hasleader", "true")
-	watch := must(pb.NewWatchClient(conn).Watch(needing))(t)
-	if err := watch.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte("k")}}}); err != nil {
-		t.Fatal(err)
-	}
-	must(watch.Recv())(t)
-	alive := must(pb.NewLeaseClient(conn).LeaseKeepAlive(needing))(t)
-	if err := alive.Send(&pb.LeaseKeepAliveRequest{ID: 1}); err != nil {
-		t.Fatal(err)
-	}
-	must(alive.Recv())(t)
+	watch := testkit.Value(pb.NewWatchClient(conn).Watch(needing))(t)
+	testkit.Must(t, watch.Send(watchRequest("k", "")))
+	testkit.Value(watch.Recv())(t)
+	alive := testkit.Value(pb.NewLeaseClient(conn).LeaseKeepAlive(needing))(t)
+	testkit.Must(t, alive.Send(&pb.LeaseKeepAliveRequest{ID: 1}))
+	testkit.Value(alive.Recv())(t)
 	s.leader.Store(0)
 	_, err := watch.Recv()
 	expectError(t, err, codes.Unavailable, "etcdserver: no leader")
@@ -240,60 +235,47 @@ func TestStreamsEndWithoutLeader(t *testing.T) {
 
 // While leadership is handed over there is no leader for a moment.
 func TestAwaitLeaderWaitsForNextLeader(t *testing.T) {
+	t.Parallel()
 	s := newFakeMember(t)
 	conn := serve(t, s, Options{Election: 10 * time.Second})
 	needing := metadata.AppendToOutgoingContext(t.Context(), "hasleader", "true")
 	leader := s.leader.Swap(0)
 	time.AfterFunc(50*time.Millisecond, func() { s.leader.Store(leader) })
-	watch := must(pb.NewWatchClient(conn).Watch(needing))(t)
-	if err := watch.Send(watchRequest("k", "")); err != nil {
-		t.Fatal(err)
-	}
-	if got := must(watch.Recv())(t); !got.Created {
+	watch := testkit.Value(pb.NewWatchClient(conn).Watch(needing))(t)
+	testkit.Must(t, watch.Send(watchRequest("k", "")))
+	if got := testkit.Value(watch.Recv())(t); !got.Created {
 		t.Errorf("got %v", got)
 	}
 	s.leader.Store(0)
 	time.AfterFunc(50*time.Millisecond, func() { s.leader.Store(leader) })
-	must(pb.NewKVClient(conn).Range(needing, &pb.RangeRequest{Key: []byte("k"), Serializable: true}))(t)
+	testkit.Value(pb.NewKVClient(conn).Range(needing, &pb.RangeRequest{Key: []byte("k"), Serializable: true}))(t)
 }
 
 func TestStopEndsStreamsAtOnce(t *testing.T) {
 	s := newFakeMember(t)
 	conn, a := serving(t, s, Options{Grace: time.Hour})
-	watch := must(pb.NewWatchClient(conn).Watch(t.Context()))(t)
-	if err := watch.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte("k")}}}); err != nil {
-		t.Fatal(err)
-	}
-	must(watch.Recv())(t)
+	watch := testkit.Value(pb.NewWatchClient(conn).Watch(t.Context()))(t)
+	testkit.Must(t, watch.Send(watchRequest("k", "")))
+	testkit.Value(watch.Recv())(t)
 	stopped := make(chan struct{})
 	go func() { defer close(stopped); a.server.Stop() }()
 	_, err := watch.Recv()
 	expectError(t, err, codes.Unavailable, "etcdserver: server stopped")
-	select {
-	case <-stopped:
-	case <-time.After(time.Minute):
-		t.Fatal("it did not stop")
-	}
+	testkit.Receive(t, "the stop", stopped)
 }
 
 func TestWatchersEndWithTheirClient(t *testing.T) {
 	s := newFakeMember(t)
 	conn := serve(t, s, Options{})
 	ctx, cancel := context.WithCancel(t.Context())
-	stream := must(pb.NewWatchClient(conn).Watch(ctx))(t)
+	stream := testkit.Value(pb.NewWatchClient(conn).Watch(ctx))(t)
 	for range 10 {
-		if err := stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte("k")}}}); err != nil {
-			t.Fatal(err)
-		}
-		must(stream.Recv())(t)
+		testkit.Must(t, stream.Send(watchRequest("k", "")))
+		testkit.Value(stream.Recv())(t)
 	}
 	if n := s.hub.Watchers(); n != 10 {
 		t.Errorf("%d watchers, want 10", n)
 	}
 	cancel()
-	for deadline := time.Now().Add(time.Minute); s.hub.Watchers() > 0; time.Sleep(time.Millisecond) {
-		if time.Now().After(deadline) {
-			t.Fatalf("%d watchers are left", s.hub.Watchers())
-		}
-	}
+	testkit.Eventually(t, "the end of the watchers", func() bool { return s.hub.Watchers() == 0 })
 }

@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"kvd/internal/store"
+	"kvd/internal/testkit"
 )
 
 func load(t *testing.T, rows ...string) (*Users, error) {
@@ -14,18 +15,14 @@ func load(t *testing.T, rows ...string) (*Users, error) {
 	for i := 0; i < len(rows); i += 2 {
 		b.Put(store.Auth, []byte(rows[i]), []byte(rows[i+1]))
 	}
-	if err := m.Commit(store.Stamp{}, &b); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, m.Commit(store.Stamp{}, &b))
 	r, err := m.Read()
-	if err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, err)
 	defer r.Close()
 	return Load(r)
 }
 
-func TestBookSaysWhatTheRowsSay(t *testing.T) {
+func TestLoadReadsEnabledAndRevision(t *testing.T) {
 	for name, c := range map[string]struct {
 		rows     []string
 		enabled  bool

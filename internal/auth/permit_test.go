@@ -12,7 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/store"
-	"kvd/internal/testseed"
+	"kvd/internal/testkit"
 )
 
 // kept is Users and what it has stored.
@@ -32,9 +32,7 @@ func newKept(t *testing.T) *kept {
 func (k *kept) reload() {
 	k.t.Helper()
 	r, err := k.disk.Read()
-	if err != nil {
-		k.t.Fatal(err)
-	}
+	testkit.Must(k.t, err)
 	defer r.Close()
 	if k.Users, err = Load(r); err != nil {
 		k.t.Fatal(err)
@@ -90,7 +88,7 @@ func one(a Access) func(func(Access) bool) {
 // between them: a range is allowed if and only if all its keys are, and there is
 // no longer key between two of them that is not.
 func TestARangeIsAllowedIfAllItsKeysAre(t *testing.T) {
-	seed := testseed.New(t, testseed.Variable)
+	seed := testkit.Seed(t)
 	random := rand.New(rand.NewPCG(seed, 2))
 	var keys []string
 	for _, a := range "abcd" {

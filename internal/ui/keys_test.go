@@ -8,7 +8,7 @@ import (
 	"testing"
 
 	"kvd/internal/mvcc"
-	"kvd/internal/testseed"
+	"kvd/internal/testkit"
 )
 
 // walkOver shows the sorted keys as a keyspace does, and counts them.
@@ -25,7 +25,7 @@ func walkOver(keys []string, visited *int) func(mvcc.Span, func(string, int) boo
 }
 
 func TestPagesShowEveryReadableKeyOnce(t *testing.T) {
-	r := rand.New(rand.NewPCG(testseed.New(t, "KVD_TEST_SEED"), 0))
+	r := rand.New(rand.NewPCG(testkit.Seed(t), 0))
 	word := func(least, most int) (w string) {
 		for range least + r.IntN(most-least+1) {
 			w += []string{"/", ":", "a", "b", "\x00", "\xff"}[r.IntN(6)]

@@ -10,6 +10,8 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"kvd/internal/testkit"
 )
 
 func TestALinkWorksOnceAndEnds(t *testing.T) {
@@ -77,9 +79,7 @@ func TestTheLoopbackPortIsOpenWhileItIsNeeded(t *testing.T) {
 	open := func() error {
 		return l.open(http.NotFoundHandler(), slog.New(slog.DiscardHandler), func(at string) { address = at })
 	}
-	if err := open(); err != nil {
-		t.Fatal(err)
-	}
+	testkit.Must(t, open())
 	l.closeUnless(func() bool { return true })
 	answer, err := http.Get("http://" + address)
 	if host, _, _ := net.SplitHostPort(address); err != nil || host != "127.0.0.1" {

@@ -25,7 +25,7 @@ func newMember(t *testing.T) *member {
 	dir, err := os.MkdirTemp("", "ui") //nolint:usetesting // the path of a socket must be short
 	testkit.Must(t, err)
 	t.Cleanup(func() { os.RemoveAll(dir) })
-	return &member{t: t, socket: "unix://" + filepath.Join(dir, "kvd.sock"), page: "http://" + oracle.FreeAddress(t)}
+	return &member{t: t, socket: "unix://" + filepath.Join(dir, "kvd.sock"), page: "http://" + testkit.FreeAddress(t)}
 }
 
 func (m *member) args(more ...string) []string {

@@ -157,7 +157,7 @@ func TestWithTLSACertificateSaysWhoLooks(t *testing.T) {
 	own, alice := ca.Issue("member", valid), ca.Issue("alice")
 	args := []string{"--client-cert-auth", "--cert-file=" + own.CertFile, "--key-file=" + own.KeyFile, "--trusted-ca-file=" + ca.CertFile}
 	_, members := startThree(t, func(m *member, o *oracle.Options) {
-		secure := "https://" + oracle.FreeAddress(t)
+		secure := "https://" + testkit.FreeAddress(t)
 		m.page = strings.Replace(m.page, "http", "https", 1)
 		o.Args = append(append(o.Args, args...), "--listen-client-urls="+o.ClientURL+","+secure, "--advertise-client-urls="+secure, "--listen-ui-urls="+m.page)
 	})
