@@ -4,13 +4,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"kvd"
 	"log/slog"
 	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
 
+	"kvd"
 	"kvd/internal/daemon"
 	"kvd/internal/logging"
 	"kvd/internal/relay"

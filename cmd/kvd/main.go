@@ -8,12 +8,12 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"kvd"
 	"log/slog"
 	"os"
 	"runtime"
 	"strings"
 
+	"kvd"
 	"kvd/cmd/internal/cli"
 	"kvd/internal/config"
 	"kvd/internal/daemon"
