@@ -1,6 +1,7 @@
 package atomicfile
 
 import (
+	"bytes"
 	"io/fs"
 	"os"
 	"path/filepath"
@@ -36,7 +37,11 @@ func TestNoFileIsReplacedByHand(t *testing.T) {
 			if err != nil || filepath.Ext(path) != ".go" || strings.HasSuffix(path, "_test.go") || strings.Contains(path, "/testkit/") {
 				return err
 			}
-			found := call.Find(testkit.Value(os.ReadFile(path))(t))
+			text := testkit.Value(os.ReadFile(path))(t)
+			if !bytes.Contains(text, []byte(".Rename")) && !bytes.Contains(text, []byte(".CreateTemp")) {
+				return nil // the expression is slow
+			}
+			found := call.Find(text)
 			seen = seen || found != nil
 			if found != nil && byHand[filepath.Base(filepath.Dir(path))+"/"+filepath.Base(path)] == "" {
 				t.Errorf("%s calls %s…): use package atomicfile", path, found)
