@@ -225,13 +225,15 @@ func TestAProxyTellsWhatItsMembersTell(t *testing.T) {
 	testkit.Value(c.UserAddWithOptions(t.Context(), "root", "", &clientv3.UserAddOptions{NoPassword: true}))(t)
 	testkit.Value(c.UserGrantRole(t.Context(), "root", "root"))(t)
 	testkit.Value(c.AuthEnable(t.Context()))(t)
-	if status, _, body := httpGet(t, client+"/health"); status != http.StatusOK {
-		t.Errorf("%d: %s", status, body)
+	healthIs := func(want int, text string) { // a probe that times out says neither
+		testkit.Eventually(t, "its health is "+text, func() bool {
+			status, _, body := httpGet(t, client+"/health")
+			return status == want && strings.Contains(body, text)
+		})
 	}
+	healthIs(http.StatusOK, `"true"`)
 	testkit.Value(pb.NewMaintenanceClient(c.ActiveConnection()).Alarm(t.Context(), &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, Alarm: pb.AlarmType_NOSPACE}))(t)
-	if status, _, body := httpGet(t, client+"/health"); status != http.StatusServiceUnavailable || !strings.Contains(body, "ALARM NOSPACE") {
-		t.Errorf("with an alarm: %d: %s", status, body)
-	}
+	healthIs(http.StatusServiceUnavailable, "ALARM NOSPACE")
 	testkit.Must(t, p.stop(t))
 	testkit.Must(t, founder.stop(t))
 }

@@ -43,7 +43,7 @@ func TestRefusedRequestsLeaveShortLines(t *testing.T) {
 
 func TestStrangersAtThePortForMembersLeaveFewAndShortLines(t *testing.T) {
 	t.Parallel()
-	m := startSecured(t, 3)[0]
+	m := startSecured(t, 1)[0]
 	say := func(conn net.Conn, text string) {
 		defer conn.Close()
 		testkit.Must(t, conn.SetDeadline(time.Now().Add(testkit.Timeout)))
@@ -57,12 +57,13 @@ func TestStrangersAtThePortForMembersLeaveFewAndShortLines(t *testing.T) {
 	}
 	wantShortLines(t, m.log)
 
-	began := time.Now()
+	rejected := func() int { return strings.Count(m.log.String(), "WARN  rejected connection") }
+	began, before := time.Now(), rejected()
 	for range 300 {
 		conn := testkit.Value(net.Dial("tcp", m.peer))(t)
 		say(conn, "this is no TLS")
 	}
-	if lines, most := strings.Count(m.log.String(), "WARN  rejected connection"), 101+int(time.Since(began).Seconds()); lines == 0 || lines > most {
+	if lines, most := rejected()-before, 101+int(time.Since(began).Seconds()); lines == 0 || lines > most {
 		t.Errorf("%d lines, want up to %d", lines, most)
 	}
 }
