@@ -17,7 +17,7 @@ import (
 // mostWithSatellites limits the methods of a type together with those of its satellites: types of its
 // package that hold a pointer to it, as far as their methods use its unexported fields. Whoever changes
 // such a field has to read them all, so moving methods to a satellite does not make a type smaller.
-const mostWithSatellites = 105
+const mostWithSatellites = 50
 
 func TestNoTypeGrowsBySatellites(t *testing.T) {
 	files, packages := token.NewFileSet(), map[string][]*ast.File{}

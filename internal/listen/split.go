@@ -54,7 +54,7 @@ func (s *Split) Run(ctx context.Context) error {
 	stopped := make(chan struct{})
 	stop := context.AfterFunc(ctx, func() {
 		defer close(stopped)
-		s.root.Close() //nolint:errcheck // the accept that fails now reports it
+		s.root.Close() // the accept that fails now reports it
 	})
 	err := s.mux.Serve()
 	if !stop() {
@@ -72,7 +72,7 @@ func (s *Split) Run(ctx context.Context) error {
 // servers nothing has happened until they close their side.
 func (s *Split) Drain() {
 	s.root.draining.Store(true)
-	s.root.Close() //nolint:errcheck // the accept that fails now reports it
+	s.root.Close() // the accept that fails now reports it
 	<-s.root.drained
 }
 
@@ -94,7 +94,7 @@ func (r *splitRoot) Accept() (net.Conn, error) {
 		r.arriving.add(conn)
 		return conn, nil
 	}
-	r.Close() //nolint:errcheck // it has failed, or is closed
+	r.Close() // it has failed, or is closed
 	r.arriving.awaitEmpty(r.timeout)
 	for _, silent := range r.pending.all() {
 		if r.pending.remove(silent) {
