@@ -7,7 +7,7 @@ import (
 	"unsafe"
 )
 
-// hashIndex finds the entry of a single key without a walk through the B-tree, which
+// hashIndex finds the entry of a single key without a walk through the tree, which
 // would miss the processor's cache at every level. Most requests name a single key.
 //
 // It is not part of a view: the writer changes it in place while others read. That is

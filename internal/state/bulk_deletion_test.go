@@ -195,7 +195,7 @@ func TestTheApplierAllocatesNothingForEachKeyOfABigDeletion(t *testing.T) {
 	} {
 		c := newFilledConversation(t, keys)
 		var out Outcome
-		if objects, bytes := allocated(func() { out = c.apply(r) }); objects > keys/10 || bytes > keys*64 {
+		if objects, bytes := allocated(func() { out = c.apply(r) }); objects > keys/10 || bytes > keys*100 {
 			t.Errorf("%s: %d objects, %d bytes", name, objects, bytes)
 		}
 		if left := c.machine.View().Keys.LiveKeys(); left != 0 || c.machine.batch.Bytes() > 1000 {

@@ -199,7 +199,7 @@ func readAll(path string) (err error) {
 	}
 	defer f.Close()
 	defer Catch(&err)
-	if _, err := f.HashAll(); err != nil {
+	if _, err := f.HashEach(nil); err != nil {
 		return err
 	}
 	var b Batch

@@ -40,8 +40,8 @@ func TestHashOfEtcdFileMatchesEtcd(t *testing.T) {
 		t.Errorf("Hash %d, %v", hash, err)
 	}
 	f = open(t, unpack(t, etcdSnapshot))
-	if hash, err := f.HashAll(); err != nil || hash != etcdHashAll {
-		t.Errorf("HashAll %d, %v", hash, err)
+	if hash, err := f.HashEach(nil); err != nil || hash != etcdHashAll {
+		t.Errorf("HashEach %d, %v", hash, err)
 	}
 }
 

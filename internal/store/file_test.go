@@ -210,7 +210,7 @@ func TestCopyIsACompleteFile(t *testing.T) {
 
 func mustHash(t *testing.T, f *File) uint32 {
 	t.Helper()
-	hash := testkit.Value(f.HashAll())(t)
+	hash := testkit.Value(f.HashEach(nil))(t)
 	return hash
 }
 
@@ -227,7 +227,7 @@ func TestHashIgnoresRowsOfTheMember(t *testing.T) {
 	testkit.Must(t, f.Commit(Stamp{100, 9}, &b))
 	short2, all2 := hash()
 	if short2 != short || all2 == all {
-		t.Errorf("Hash %x then %x, HashAll %x then %x", short, short2, all, all2)
+		t.Errorf("Hash %x then %x, HashEach %x then %x", short, short2, all, all2)
 	}
 	fill(t, f, 50, 1)
 	if short3, _ := hash(); short3 == short {

@@ -14,11 +14,8 @@ var memberRows = [...]string{indexKey, termKey, "storageVersion"}
 // Hash call of etcd's maintenance API does.
 func (f *File) Hash() (uint32, error) { return f.hash(isMemberRow, nil) }
 
-// HashAll returns the hash over all rows, as etcdutl snapshot status does.
-func (f *File) HashAll() (uint32, error) { return f.HashEach(nil) }
-
-// HashEach returns the same as HashAll. It also calls visit with every row, and stops if that
-// returns an error. The slices are valid until visit returns.
+// HashEach returns the hash over all rows, as etcdutl snapshot status does. Unless visit is nil it
+// calls that with every row, and stops if it returns an error. The slices are valid until it returns.
 func (f *File) HashEach(visit func(bucket Bucket, key, value []byte) error) (uint32, error) {
 	return f.hash(func(string, []byte) bool { return false }, visit)
 }
