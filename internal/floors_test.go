@@ -97,7 +97,7 @@ func TestFloors(t *testing.T) {
 			continue
 		}
 		name := filepath.Dir(file)
-		if strings.HasPrefix(name, "testkit") || name == "freeport" || name == "testseed" || name == "hardened" {
+		if strings.HasPrefix(name, "testkit") {
 			continue // on no floor: only tests import it
 		}
 		place, known := places[name]

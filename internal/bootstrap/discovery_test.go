@@ -6,7 +6,6 @@ import (
 	"errors"
 	"log/slog"
 	"maps"
-	"net"
 	"os"
 	"path/filepath"
 	"slices"
@@ -18,11 +17,11 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
-	"google.golang.org/grpc"
 
 	"kvd/internal/datadir"
 	"kvd/internal/member"
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/fakeetcd"
 )
 
 // etcd is what discovery asks of one, in memory.
@@ -491,7 +490,7 @@ func TestDiscoveryEndsWithItsContext(t *testing.T) {
 
 // served is an etcd that other members have registered at.
 type served struct {
-	pb.UnimplementedKVServer
+	fakeetcd.Unimplemented
 	*etcd
 }
 
@@ -511,14 +510,10 @@ func TestADiscoveredMemberIsNotBegunTwice(t *testing.T) {
 	self := member.NewID([]string{peerURL}, "T")
 	e.set("/_etcd/registry/T/members/"+self.String(), "n1="+peerURL)
 	e.set("/_etcd/registry/T/members/2", "n2="+other)
-	listener := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
-	server := grpc.NewServer()
-	pb.RegisterKVServer(server, served{etcd: e})
-	go server.Serve(listener)
-	defer server.Stop()
+	registry := fakeetcd.Start(t, served{etcd: e})
 	o := alone(filepath.Join(t.TempDir(), "data"))
 	o.Cluster = nil
-	o.Discovery = Discovery{Endpoints: []string{listener.Addr().String()}, Token: "T", DialTimeout: time.Second, RequestTimeout: time.Second, InsecureTransport: true}
+	o.Discovery = Discovery{Endpoints: []string{registry.Addr}, Token: "T", DialTimeout: time.Second, RequestTimeout: time.Second, InsecureTransport: true}
 	o.Peers = &fakePeers{members: map[string][]member.Member{other: {{ID: self, Name: "n1", ClientURLs: []string{"http://127.0.0.1:1"}}}}}
 	if _, err := Open(t.Context(), o); !errors.Is(err, ErrCluster) || !strings.Contains(err.Error(), "has already been bootstrapped") {
 		t.Errorf("error %v", err)

@@ -11,13 +11,12 @@ import (
 	"golang.org/x/net/http2/hpack"
 
 	"kvd/internal/testkit"
-	"kvd/internal/testseed"
 )
 
 // TestRepeatedBlocksMeanWhatTheTableSays sends a few headers again and again, while others change the
 // table, so that equal blocks mean different headers and different blocks the same one.
 func TestRepeatedBlocksMeanWhatTheTableSays(t *testing.T) {
-	random := rand.New(rand.NewPCG(testseed.New(t, testseed.Variable), 0))
+	random := rand.New(rand.NewPCG(testkit.Seed(t), 0))
 	var block bytes.Buffer
 	encoder := hpack.NewEncoder(&block)
 	encoder.SetMaxDynamicTableSize(400) // few fields: the oldest are evicted soon

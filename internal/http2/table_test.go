@@ -11,7 +11,6 @@ import (
 	"golang.org/x/net/http2/hpack"
 
 	"kvd/internal/testkit"
-	"kvd/internal/testseed"
 )
 
 func TestStaticFieldsAreThoseOfTheSpecification(t *testing.T) {
@@ -87,7 +86,7 @@ func FuzzHeaderBlocks(f *testing.F) {
 
 // TestHeaderBlocksAreDecodedAsElsewhere sends blocks as clients make them, some with a fault.
 func TestHeaderBlocksAreDecodedAsElsewhere(t *testing.T) {
-	random := rand.New(rand.NewPCG(testseed.New(t, testseed.Variable), 0))
+	random := rand.New(rand.NewPCG(testkit.Seed(t), 0))
 	text := func() string { return strings.Repeat("abc-/7"[random.IntN(6):], random.IntN(20)) }
 	valid := 0
 	for range 500 {

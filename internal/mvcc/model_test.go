@@ -16,7 +16,7 @@ import (
 	"kvd/internal/testkit"
 )
 
-var seed = flag.Uint64("mvcc.seed", 0, "seed of the random tests; 0: as testseed says")
+var seed = flag.Uint64("mvcc.seed", 0, "seed of the random tests; 0: as testkit says")
 
 // model is a keyspace in its simplest form: a list of every change in order, and the last
 // compaction.

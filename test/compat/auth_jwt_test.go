@@ -47,20 +47,13 @@ func isEC(key crypto.Signer) bool {
 	return ok
 }
 
-func must[T any](v T, err error) T {
-	if err != nil {
-		panic(err)
-	}
-	return v
-}
-
 // A token that one of the two has signed is good for the other, by each method; after a new password it is old for both.
 // Any other change of users makes it old for etcd alone.
 func TestSignedTokensMatchEtcd(t *testing.T) {
 	t.Parallel()
 	secret := filepath.Join(t.TempDir(), "secret")
 	testkit.Must(t, os.WriteFile(secret, []byte("a secret of thirty-two bytes and more\n"), 0o600))
-	rsaPrivate, rsaPublic := keyFiles(t, must(rsa.GenerateKey(rand.Reader, 2048)))
+	rsaPrivate, rsaPublic := keyFiles(t, testkit.Value(rsa.GenerateKey(rand.Reader, 2048))(t))
 	options := map[string]string{}
 	for _, bits := range []string{"256", "384", "512"} {
 		options["HS"+bits] = "priv-key=" + secret
@@ -68,7 +61,7 @@ func TestSignedTokensMatchEtcd(t *testing.T) {
 		options["PS"+bits] = "priv-key=" + rsaPrivate + ",ttl=10m"
 	}
 	for name, curve := range map[string]elliptic.Curve{"ES256": elliptic.P256(), "ES384": elliptic.P384(), "ES512": elliptic.P521()} {
-		private, public := keyFiles(t, must(ecdsa.GenerateKey(curve, rand.Reader)))
+		private, public := keyFiles(t, testkit.Value(ecdsa.GenerateKey(curve, rand.Reader))(t))
 		options[name] = "priv-key=" + private + ",pub-key=" + public
 	}
 	_, edKey, err := ed25519.GenerateKey(rand.Reader)
@@ -131,7 +124,7 @@ func signedSession(t *testing.T, option string) {
 // A member that can only verify gives out no tokens.
 func TestAMemberWithThePublicKeyAloneVerifies(t *testing.T) {
 	t.Parallel()
-	private, public := keyFiles(t, must(ecdsa.GenerateKey(elliptic.P256(), rand.Reader)))
+	private, public := keyFiles(t, testkit.Value(ecdsa.GenerateKey(elliptic.P256(), rand.Reader))(t))
 	signs := newUsers(t, "--auth-token=jwt,sign-method=ES256,priv-key="+private)
 	verifies := newUsers(t, "--auth-token=jwt,sign-method=ES256,pub-key="+public)
 	for _, u := range []*users{signs, verifies} {
@@ -187,8 +180,8 @@ func TestTokensAreFoundWhereEtcdFindsThem(t *testing.T) {
 // What makes no sense as an option stops the start of both.
 func TestTokenOptionsAreRefusedAsInEtcd(t *testing.T) {
 	t.Parallel()
-	private, _ := keyFiles(t, must(ecdsa.GenerateKey(elliptic.P256(), rand.Reader)))
-	_, other := keyFiles(t, must(ecdsa.GenerateKey(elliptic.P256(), rand.Reader)))
+	private, _ := keyFiles(t, testkit.Value(ecdsa.GenerateKey(elliptic.P256(), rand.Reader))(t))
+	_, other := keyFiles(t, testkit.Value(ecdsa.GenerateKey(elliptic.P256(), rand.Reader))(t))
 	for _, option := range []string{
 		"paper", "simple,x", "simple,x=1,x=2", "jwt", "jwt,sign-method=none", "jwt,sign-method=ES256", "jwt,sign-method=ES256,priv-key=/nowhere",
 		"jwt,sign-method=ES256,priv-key=" + private + ",pub-key=" + other, "jwt,sign-method=RS256,priv-key=" + private,
