@@ -3,27 +3,30 @@ package api
 import (
 	"context"
 
+	"kvd/internal/budget"
 	"kvd/internal/state"
 )
 
 // meter measures the reads for one answer; it is an mvcc.Meter. One goroutine owns it.
 type meter struct {
-	ctx     context.Context
-	memory  *reservation // nil: not counted
-	turns   *turns
-	visited int // keys, since the read or its turn began
-	hasTurn bool
+	ctx              context.Context
+	memory           *reservation // nil: not counted
+	turns            *turns
+	processors       budget.Processors
+	visited          int    // keys, since the read or its turn began
+	releaseProcessor func() // nil: it has no turn
 }
 
 // meters has what all reads share: memory for answers, and turns for those that are big.
 type meters struct {
-	accounts *accounts
-	budget   *rangeBudget
-	turns    *turns
+	accounts   *accounts
+	budget     *rangeBudget
+	turns      *turns
+	processors budget.Processors
 }
 
 func (all *meters) newMeter(ctx context.Context) *meter {
-	return &meter{ctx: ctx, memory: all.budget.reserve(ctx, all.accounts.of(ctx)), turns: all.turns}
+	return &meter{ctx: ctx, memory: all.budget.reserve(ctx, all.accounts.of(ctx)), turns: all.turns, processors: all.processors}
 }
 
 // on returns the view whose reads m measures. A nil meter measures nothing.
@@ -50,23 +53,26 @@ const turnKeys = 32 << 10
 func (m *meter) Visited(keys int) (err error) {
 	m.visited += keys
 	switch {
-	case !m.hasTurn && m.visited > bigRange:
+	case m.releaseProcessor == nil && m.visited > bigRange:
 		err = m.turns.acquire(m.ctx, clientOf(m.ctx))
 	case m.visited > turnKeys:
+		m.releaseProcessor()
 		err = m.turns.yield(m.ctx, clientOf(m.ctx))
 	default:
 		return nil
 	}
-	if m.visited, m.hasTurn = 0, err == nil; err != nil {
+	if m.visited, m.releaseProcessor = 0, nil; err != nil {
 		return err
 	}
+	m.releaseProcessor = m.processors.Acquire(m.ctx)
 	return context.Cause(m.ctx)
 }
 
 // endTurn must be called when the answer is made, and before anything waits for the client.
 func (m *meter) endTurn() {
-	if m.hasTurn {
-		m.hasTurn = false
+	if m.releaseProcessor != nil {
+		m.releaseProcessor()
+		m.releaseProcessor = nil
 		m.turns.release()
 	}
 }

@@ -69,13 +69,7 @@ func (k *kv) proposeInTurn(ctx context.Context, req *state.Request, raw []byte) 
 		if err := k.bigWrites.acquire(ctx, clientOf(ctx)); err != nil {
 			return nil, err
 		}
-		began := time.Now()
-		result, err := k.commands.submit(context.WithoutCancel(ctx), req, raw) // it is applied even if its caller goes
-		if k.writers.several() {
-			time.AfterFunc(min(time.Since(began), sharedFor), k.bigWrites.release)
-		} else {
-			k.bigWrites.release()
-		}
+		result, err := k.submitInTurn(ctx, req, raw)
 		if err != nil {
 			return nil, err
 		}
@@ -85,6 +79,21 @@ func (k *kv) proposeInTurn(ctx context.Context, req *state.Request, raw []byte) 
 		return t.later(ctx, run)
 	}
 	return run(ctx)
+}
+
+// submitInTurn submits a command that has its turn, and ends that. The command is applied even if its caller goes.
+func (k *kv) submitInTurn(ctx context.Context, req *state.Request, raw []byte) (any, error) {
+	if k.writers.several() { // they wait while it is applied, so other long work must not slow it down
+		defer k.meters.processors.Acquire(ctx)()
+	}
+	began := time.Now()
+	result, err := k.commands.submit(context.WithoutCancel(ctx), req, raw)
+	if k.writers.several() {
+		time.AfterFunc(min(time.Since(began), sharedFor), k.bigWrites.release)
+	} else {
+		k.bigWrites.release()
+	}
+	return result, err
 }
 
 // deferringReply is a reply of which the applier may leave big reads to the caller.

@@ -46,11 +46,12 @@ type Dependencies struct {
 	Room   func(bytes int64) error
 	Memory budget.Memory // of all requests and answers; no limit where it is nil
 	// RangeRoom returns how much of Options.RangeBytes there is at present; nil: all.
-	RangeRoom func() int64
-	Log       *slog.Logger
-	Registry  prometheus.Registerer
-	Stats     stats.Handler    // gets events of every call over the network; may be nil
-	Tracer    oteltrace.Tracer // makes the spans within a call; may be nil
+	RangeRoom  func() int64
+	Processors budget.Processors // which big reads and writes share with other long work; may be nil
+	Log        *slog.Logger
+	Registry   prometheus.Registerer
+	Stats      stats.Handler    // gets events of every call over the network; may be nil
+	Tracer     oteltrace.Tracer // makes the spans within a call; may be nil
 }
 
 // Server has the services of one member. New makes it, and Run serves it.
@@ -80,7 +81,7 @@ func New(o Options, p Dependencies) *Server {
 	}
 	peers := cmp.Or[Peers](p.Peers, noPeers{})
 	accounts, open := &accounts{view: c.member.View, since: time.Now()}, &openCalls{view: c.member.View}
-	meters := &meters{accounts: accounts, budget: &rangeBudget{limit: o.RangeBytes, room: p.RangeRoom}, turns: newTurns(max(runtime.GOMAXPROCS(0)-1, 1))}
+	meters := &meters{processors: p.Processors, accounts: accounts, budget: &rangeBudget{limit: o.RangeBytes, room: p.RangeRoom}, turns: newTurns(max(runtime.GOMAXPROCS(0)-1, 1))}
 	commands := &proposer{core: c, accounts: accounts, meters: meters}
 	s := &Server{core: c, commands: commands, accounts: accounts, open: open, health: health.NewServer()}
 	s.authn = &authenticator{core: c, tokens: p.Tokens}

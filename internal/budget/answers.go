@@ -169,7 +169,7 @@ func (a *Answers) sweepSoonLocked() {
 }
 
 // sweep closes connections whose clients do not read, the one that has not for the longest first,
-// until the others are within the budget.
+// until the others take half of the budget: memory that stays full keeps the collector busy.
 func (a *Answers) sweep() {
 	for _, b := range a.evictStalled() {
 		if a.limits.Stalled != nil {
@@ -182,6 +182,7 @@ func (a *Answers) sweep() {
 func (a *Answers) evictStalled() (evicted []*Backlog) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
+	exceeded, half := a.Exceeded(), a.limits.Bytes()/2
 	movedAt := map[*Backlog]int64{}
 	for b := range a.backlogs {
 		if at := b.movedAt.Load(); time.Since(a.epoch)-time.Duration(at) >= stalledAfter {
@@ -189,7 +190,7 @@ func (a *Answers) evictStalled() (evicted []*Backlog) {
 		}
 	}
 	for _, b := range slices.SortedFunc(maps.Keys(movedAt), func(b, c *Backlog) int { return cmp.Compare(movedAt[b], movedAt[c]) }) {
-		if a.Exceeded() {
+		if exceeded && a.used.Load() > half {
 			b.evicted, evicted = b.counted, append(evicted, b)
 			b.countLocked(0)
 		}

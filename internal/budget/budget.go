@@ -1,7 +1,7 @@
 // Package budget bounds the memory that clients make a process hold, for all of them together and
 // whatever protocol they speak: Requests from their first byte until they are answered, and Answers
 // until they are sent. It only counts and decides. Holding a sender back, ending a request and
-// closing a connection are left to the transports.
+// closing a connection are left to the transports. Processors does the same for long work.
 package budget
 
 import "sync/atomic"

@@ -13,6 +13,8 @@ import (
 	"time"
 
 	"golang.org/x/crypto/bcrypt"
+
+	"kvd/internal/budget"
 )
 
 var (
@@ -36,6 +38,9 @@ const (
 // processor, so only a few are processed at once, hosts and users in turns, and a password that was
 // right recently is not hashed again.
 type Passwords struct {
+	// Processors are shared with other long work, if they are set before the first use.
+	Processors budget.Processors
+
 	cost  int
 	now   func() time.Time
 	turns *turns   // by the names that callers give, whether there are such users or not
@@ -69,6 +74,7 @@ func (p *Passwords) Hash(ctx context.Context, password string) ([]byte, error) {
 		return nil, err
 	}
 	defer p.turns.release()
+	defer p.Processors.Acquire(ctx)()
 	return bcrypt.GenerateFromPassword([]byte(password), p.cost)
 }
 
@@ -87,6 +93,7 @@ func (p *Passwords) Check(ctx context.Context, who Login, hash []byte, password 
 	if p.known(digest) { // many programs of one user have started together
 		return 0, nil
 	}
+	defer p.Processors.Acquire(ctx)()
 	began, against := p.now(), hash
 	if len(hash) == 0 {
 		against = p.dummy

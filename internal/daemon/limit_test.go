@@ -159,7 +159,7 @@ func TestAllBudgetsFitIntoTheLimit(t *testing.T) {
 	p := &settings{config: testkit.Value(config.Load(flags(t.TempDir()), nil, os.ReadFile))(t), limit: l}
 	for _, index := range []int64{0, p.indexQuota() / 2, p.indexQuota()} {
 		p.indexBytes.Store(index)
-		requests, replica, watch := l.requestLimits(), p.replicaOptions(), p.watchOptions()
+		requests, replica, watch := l.requestLimits(), p.replicaOptions(), p.watchOptions(nil)
 		sum := index + p.valueCache() + p.apiOptions(nil).OpenRequestBytes +
 			p.memberAnswerLimits().Bytes()*5/4 + requests.Admitted*3/2 + requests.MaxBuffered*5/4 +
 			int64(replica.QueueBytes+replica.CatchupBytes+replica.SendingBytes+replica.PendingBytes+watch.QueueBytes+watch.TotalBytes)

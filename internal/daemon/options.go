@@ -154,8 +154,11 @@ func (s *settings) replicaOptions() replica.Options {
 	}
 }
 
-func (s *settings) watchOptions() watch.Options {
-	return watch.Options{QueueBytes: int(s.limit.part(64<<20, 2*watchPart)), TotalBytes: int(s.limit.part(256<<20, watchPart))}
+func (s *settings) watchOptions(processors budget.Processors) watch.Options {
+	return watch.Options{
+		QueueBytes: int(s.limit.part(64<<20, 2*watchPart)), TotalBytes: int(s.limit.part(256<<20, watchPart)),
+		Processors: processors,
+	}
 }
 
 // allIfZero translates etcd's 0 for "keep all".

@@ -91,8 +91,8 @@ func TestBeyondTheBudgetWhoHasNotReadForTheLongestGoes(t *testing.T) {
 		pass(60, nil, func() { pinging.ok(pinging.WritePing(false, [8]byte{})) })
 
 		ask("/2000000")
-		pass(1, []int{2}, func() {})
-		pass(60, []int{2}, func() {})
+		pass(1, []int{2, 4}, func() {})
+		pass(60, []int{2, 4}, func() {})
 		ask("/20000000")
 		pass(1, []int{2, 4, 2}, func() {}) // it may be about to read
 		pass(5, []int{2, 4, 2, 20}, func() {})

@@ -1,6 +1,7 @@
 package watch
 
 import (
+	"context"
 	"errors"
 
 	"kvd/internal/mvcc"
@@ -15,7 +16,9 @@ func (h *Hub) catchUp() {
 		if w == nil {
 			return
 		}
+		release := h.o.Processors.Acquire(context.Background())
 		h.catchUpOnce(w)
+		release()
 	}
 }
 

@@ -22,6 +22,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"kvd/internal/budget"
 	"kvd/internal/mvcc"
 )
 
@@ -40,7 +41,8 @@ type Options struct {
 	MessageRevisions int // 1000
 	MessageBytes     int // of events, with what precedes them; 1 MiB
 
-	Workers int // goroutines that read history for unsynced watchers; the processors less one, 4 at most
+	Workers    int               // goroutines that read history for unsynced watchers; the processors less one, 4 at most
+	Processors budget.Processors // which they share with other long work; none
 
 	// Events gather while those before them are being sent, but no longer than this.
 	MaxBatchDelay time.Duration // 10 ms
