@@ -2,6 +2,7 @@ package mvcc
 
 import (
 	"iter"
+	"slices"
 	"unsafe"
 
 	"kvd/internal/store"
@@ -53,7 +54,7 @@ func (e *keyEntry) before(r *record) *record {
 	return r.previous.Load()
 }
 
-// prefetchDistance is how many entries ahead deleteBulk has the processor fetch from memory.
+// prefetchDistance is how many entries ahead a walk has the processor fetch from memory.
 const prefetchDistance = 16
 
 // deleteBulk deletes live keys, which are sorted. It keeps the slice.
@@ -75,6 +76,42 @@ func (w *WriteTxn) deleteBulk(entries []*keyEntry) {
 	k.unsettled.push(d)
 	k.batch.PutSequence(store.Key, d.rows)
 	w.addEvent(Event{entry: entries[0], key: entries[0].key, revision: d.tombstone.revision(), tombstone: true, bulk: d}, &d.tombstone, bytes)
+}
+
+// lookupVisits is how many keys a walk visits in the time that it takes to find one by its name.
+const lookupVisits = 5
+
+// denseSpan returns the span from the first to the last of many sorted keys, if a walk over it is
+// faster than to find each.
+func (k *Keyspace) denseSpan(keys iter.Seq[string]) (span Span, dense bool) {
+	n, first, last := 0, "", ""
+	for last = range keys {
+		if n++; n == 1 {
+			first = last
+		}
+	}
+	if k.bulkKeys < 0 || int64(n) <= k.bulkKeys {
+		return span, false
+	}
+	span = Span{Key: []byte(first), End: []byte(last + "\x00")}
+	_, live := k.index.root.count(span)
+	return span, live < n*lookupVisits
+}
+
+// withLease returns those of the live entries that have the lease.
+func withLease(entries []*keyEntry, lease int64) []*keyEntry {
+	kept, last := entries[:0], len(entries)-1
+	for i, e := range entries {
+		prefetchLine(unsafe.Pointer(entries[min(i+2*prefetchDistance, last)]))
+		prefetchLine(unsafe.Pointer(entries[min(i+prefetchDistance, last)].newest.Load()))
+		if e.newest.Load().lease == lease {
+			kept = append(kept, e)
+		}
+	}
+	if len(kept) < len(entries) {
+		return slices.Clone(kept) // the deletion would keep the others in memory
+	}
+	return kept
 }
 
 // rows yields the rows of the tombstones, for store.Batch.PutSequence.

@@ -129,10 +129,15 @@ func (w *WriteTxn) Delete(span Span, detach func(key string, lease int64)) (dele
 	return 1
 }
 
-// DeleteLeased is Delete for those of the keys, which are sorted, that exist with this lease.
-func (w *WriteTxn) DeleteLeased(keys iter.Seq[string], lease int64, detach func(key string, lease int64)) (deleted int64) {
+// DeleteLeased is Delete for those of the keys, which are sorted, that exist with this lease. All
+// says that no other key has the lease, which allows a faster way.
+func (w *WriteTxn) DeleteLeased(keys iter.Seq[string], all bool, lease int64, detach func(key string, lease int64)) (deleted int64) {
+	k := w.keyspace
+	if span, dense := k.denseSpan(keys); dense && all {
+		return w.deleteEntries(withLease(k.index.root.liveEntries(span), lease), detach)
+	}
 	var live []*keyEntry
-	w.keyspace.hashIndex.findAll(keys, func(e *keyEntry) {
+	k.hashIndex.findAll(keys, func(e *keyEntry) {
 		if e.newest.Load().lease == lease {
 			live = append(live, e)
 		}

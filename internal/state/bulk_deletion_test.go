@@ -1,6 +1,7 @@
 package state
 
 import (
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"math/rand/v2"
@@ -105,7 +106,8 @@ func describeStore(c *conversation) (lines []string) {
 // Two machines get the same entries. One deletes key by key; the other in bulk, and settles at random.
 func TestBulkDeletionsDifferInNothingFromPlainOnes(t *testing.T) {
 	t.Parallel()
-	for seed := testkit.FirstSeed(); seed < testkit.FirstSeed()+10; seed++ {
+	first := testkit.Seed(t)
+	for seed := first; seed < first+10; seed++ {
 		rng := rand.New(rand.NewPCG(seed, 0))
 		plain := newConversationWith(t, mvcc.Options{BulkKeys: -1})
 		bulk := newConversationWith(t, mvcc.Options{BulkKeys: 1 + rng.IntN(4), RecentRevisions: 1 + rng.IntN(8), CacheBytes: 1 + rng.Int64N(2000)})
@@ -206,6 +208,24 @@ func TestTheApplierAllocatesNothingForEachKeyOfABigDeletion(t *testing.T) {
 				t.Errorf("%d keys are deleted, and %d returned", reply.Deleted, len(reply.Previous))
 			}
 		}
+	}
+}
+
+// As in etcd, keys whose lease was missing at the start do not belong to a new lease with its ID.
+func TestRevokeLeavesKeysThatWereNeverAttached(t *testing.T) {
+	c := newFilledConversation(t, 10)
+	var rows store.Batch
+	rows.Delete(store.Lease, binary.BigEndian.AppendUint64(nil, 7))
+	testkit.Must(t, c.disk.Commit(store.Stamp{Index: c.index, Term: 1}, &rows))
+	c.load()
+	c.apply(&Request{LeaseGrant: &pb.LeaseGrantRequest{ID: 7, TTL: 100}})
+	for _, op := range append(puts("a", 100), puts("z", 100)...) {
+		op.GetRequestPut().Lease = 7
+		c.apply(&Request{Put: op.GetRequestPut()})
+	}
+	c.apply(&Request{LeaseRevoke: &pb.LeaseRevokeRequest{ID: 7}})
+	if left := c.machine.View().Keys.LiveKeys(); left != 10 {
+		t.Errorf("%d keys are left, want 10", left)
 	}
 }
 
