@@ -73,7 +73,7 @@ func printVersion(out io.Writer) int {
 }
 
 func printUsage(out io.Writer) int {
-	if err := config.Usage(out, manualVerbs(newRootCommand(newTool(out, out)), "")); err != nil {
+	if _, err := io.WriteString(out, config.Usage(manualVerbs(newRootCommand(newTool(out, out)), ""))); err != nil {
 		return 1
 	}
 	return 0

@@ -1,7 +1,7 @@
 package main
 
 import (
-	"io"
+	"errors"
 	"os"
 	"path/filepath"
 	"strings"
@@ -58,20 +58,9 @@ func newGenManCommand(t *tool) *cobra.Command {
 		Hidden: true,
 		Args:   cobra.ExactArgs(1),
 		Run: t.run(func(cmd *cobra.Command, args []string) error {
-			verbs := manualVerbs(cmd.Root(), "")
-			for name, write := range map[string]func(io.Writer) error{
-				"kvd.8":      func(w io.Writer) error { return config.DaemonPage(w, verbs) },
-				"kvd.toml.5": config.FilePage,
-			} {
-				var page strings.Builder
-				if err := write(&page); err != nil {
-					return err
-				}
-				if err := os.WriteFile(filepath.Join(args[0], name), []byte(page.String()), 0o644); err != nil {
-					return err
-				}
-			}
-			return nil
+			return errors.Join(
+				os.WriteFile(filepath.Join(args[0], "kvd.8"), []byte(config.DaemonPage(manualVerbs(cmd.Root(), ""))), 0o644),
+				os.WriteFile(filepath.Join(args[0], "kvd.toml.5"), []byte(config.FilePage()), 0o644))
 		}),
 	}
 }

@@ -64,20 +64,17 @@ func faultsOf(t *testing.T, s sources) Faults {
 
 func valueOf(t *testing.T, c *Config, name string) string {
 	t.Helper()
-	for _, o := range table() {
-		if o.name == name {
-			return o.bind(c).text()
-		}
+	o := c.option(name)
+	if o == nil {
+		t.Fatalf("no option %s", name)
 	}
-	t.Fatalf("no option %s", name)
-	return ""
+	return o.value.text()
 }
 
 func TestTheTableIsSound(t *testing.T) {
 	seen := map[string]bool{}
 	places := map[any]string{}
-	c := new(Config)
-	for _, o := range table() {
+	for _, o := range table(new(Config)) {
 		if seen[o.name] || slices.Contains(legacyFlags(), o.name) {
 			t.Errorf("%s twice", o.name)
 		}
@@ -85,21 +82,18 @@ func TestTheTableIsSound(t *testing.T) {
 		if o.help == "" || !strings.HasSuffix(o.help, ".") {
 			t.Errorf("%s: help %q is no sentence", o.name, o.help)
 		}
-		if !slices.Contains(sections(), o.section) {
-			t.Errorf("%s: section %q is not shown", o.name, o.section)
-		}
-		place := reflect.ValueOf(o.bind(c)).Field(0).Pointer()
+		place := reflect.ValueOf(o.value).Field(0).Pointer()
 		if other, taken := places[place]; taken {
 			t.Errorf("%s and %s share their place", o.name, other)
 		}
 		places[place] = o.name
 		if o.defaultText != "" {
-			v := o.bind(c)
+			v := o.value
 			if err := v.set(o.defaultText); err != nil {
 				t.Errorf("%s: default %q: %v", o.name, o.defaultText, err)
 				continue
 			}
-			again := o.bind(new(Config))
+			again := optionNamed(o.name).value
 			if err := again.set(v.text()); err != nil || again.text() != v.text() {
 				t.Errorf("%s: %q reads back as %q, %v", o.name, v.text(), again.text(), err)
 			}
@@ -157,7 +151,7 @@ func TestEveryOptionOfEtcdHasItsDefault(t *testing.T) {
 			t.Errorf("%s: not an option", name)
 			continue
 		}
-		want := o.bind(new(Config))
+		want := optionNamed(name).value
 		if err := want.set(standard); err != nil {
 			t.Errorf("%s: etcd's default %q: %v", name, standard, err)
 			continue

@@ -1,6 +1,7 @@
 package config
 
 import (
+	"cmp"
 	"crypto/tls"
 	"fmt"
 	"math"
@@ -95,7 +96,7 @@ func (l *loader) deriveLocalSocket() {
 // derived sets an option to what follows from others.
 func (l *loader) derived(name, from, text string) {
 	o := l.names[name]
-	if err := o.bind(l.config).set(text); err != nil {
+	if err := o.value.set(text); err != nil {
 		at := l.blame(from)
 		l.faults = append(l.faults, at.fault(name, fmt.Sprintf("derived from %s: %v", from, err), ""))
 		return
@@ -116,10 +117,7 @@ func (l *loader) blame(names string) at {
 // ownCluster returns the cluster of this member alone.
 func (l *loader) ownCluster() string {
 	c := l.config
-	name := c.Member.Name
-	if name == "" {
-		name = "default"
-	}
+	name := cmp.Or(c.Member.Name, "default")
 	var pairs []string
 	for _, u := range c.Advertise.Peer {
 		pairs = append(pairs, name+"="+u.String())
@@ -186,22 +184,15 @@ func (l *loader) deriveDataDir() {
 // deriveZeros replaces zeros that stand for a default.
 func (l *loader) deriveZeros() {
 	c := l.config
-	orDefault(&c.Raft.SnapshotCount, defaultSnapshotCount)
-	orDefault(&c.Store.QuotaBytes, defaultQuota)
-	orDefault(&c.Store.BatchLimit, defaultBatchLimit)
-	orDefault(&c.Compaction.BatchLimit, defaultCompactionBatch)
-	orDefault(&c.Compaction.SleepInterval, defaultCompactionSleep)
-	orDefault(&c.Limits.WarnUnary, defaultWarnUnary)
-	orDefault(&c.Watch.ProgressInterval, defaultProgress)
+	c.Raft.SnapshotCount = cmp.Or(c.Raft.SnapshotCount, defaultSnapshotCount)
+	c.Store.QuotaBytes = cmp.Or(c.Store.QuotaBytes, defaultQuota)
+	c.Store.BatchLimit = cmp.Or(c.Store.BatchLimit, defaultBatchLimit)
+	c.Compaction.BatchLimit = cmp.Or(c.Compaction.BatchLimit, defaultCompactionBatch)
+	c.Compaction.SleepInterval = cmp.Or(c.Compaction.SleepInterval, defaultCompactionSleep)
+	c.Limits.WarnUnary = cmp.Or(c.Limits.WarnUnary, defaultWarnUnary)
+	c.Watch.ProgressInterval = cmp.Or(c.Watch.ProgressInterval, defaultProgress)
 	if len(c.Log.Outputs) == 0 {
 		c.Log.Outputs = []string{"default"}
-	}
-}
-
-func orDefault[T comparable](to *T, standard T) {
-	var zero T
-	if *to == zero {
-		*to = standard
 	}
 }
 
@@ -288,10 +279,9 @@ func (l *loader) deriveCredentials() {
 		case !o.is(path):
 			continue
 		}
-		v := o.bind(l.config)
-		file, err := resolve(v.text())
+		file, err := resolve(o.value.text())
 		if err == nil {
-			err = v.set(file)
+			err = o.value.set(file)
 		}
 		if err != nil {
 			l.bad[o.name] = true

@@ -29,8 +29,8 @@ const (
 // Diff returns those of the settings that Edit has to write for a configuration to have them all.
 func (c *Config) Diff(settings []Setting, conflict OnConflict) (changes []Setting, faults []error) {
 	for _, s := range settings {
-		o, from := optionNamed(s.Name), c.Origin(s.Name)
-		has, wanted := o.bind(c), o.bind(new(Config))
+		o, from := c.option(s.Name), c.Origin(s.Name)
+		has, wanted := o.value, optionNamed(s.Name).value
 		remedy := "change it, or take it out"
 		if conflict == Overwrite {
 			remedy = "take it out there"

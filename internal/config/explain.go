@@ -32,7 +32,7 @@ func Check(args, environ []string, readFile ReadFile, examine func(*Config) Faul
 		Warnings []string `json:"warnings,omitempty"`
 	}{Valid: err == nil}
 	if err != nil && !errors.As(err, &verdict.Faults) {
-		return usage(nil), 0
+		return Usage(nil), 0
 	}
 	if c != nil {
 		verdict.Faults = append(verdict.Faults, c.checkFiles(readFile)...)
@@ -78,16 +78,16 @@ func Explain(args, environ []string, readFile ReadFile) (text string, status int
 		Origin  string `json:"origin"`
 	}
 	var rows []row
-	for _, o := range inSections() {
-		if o.is(notInFile) {
-			continue
+	for _, s := range sections(c) {
+		for _, o := range s.options {
+			text := o.value.text()
+			if g, ok := o.value.(gates); ok {
+				text = g.effective()
+			}
+			if !o.is(notInFile) {
+				rows = append(rows, row{s.title, o.name, o.shown(text), c.Origin(o.name).String()})
+			}
 		}
-		v := o.bind(c)
-		text := v.text()
-		if e, ok := v.(interface{ effective() string }); ok {
-			text = e.effective()
-		}
-		rows = append(rows, row{string(o.section), o.name, o.shown(text), c.Origin(o.name).String()})
 	}
 	if asJSON {
 		return toJSON(struct {

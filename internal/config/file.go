@@ -81,7 +81,7 @@ func (l *loader) fromFile(name, key string, v any, from at) {
 	if n, ok := tomlNumber(v); ok && name == "auto-compaction-retention" { // hours or revisions
 		v = n
 	}
-	text, ok := o.bind(l.config).toml(v)
+	text, ok := o.value.toml(v)
 	if !ok {
 		l.bad[name] = true
 		l.places[name] = from

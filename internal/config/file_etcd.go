@@ -14,12 +14,12 @@ func (o *option) inEtcd() bool { return !o.is(kvdOnly|notInFile) || o.name == "l
 func etcdSchema() etcdconfig.Schema {
 	var names []string
 	options := map[string]etcdconfig.Option{}
-	for _, o := range table() {
-		_, isDuration := o.bind(new(Config)).(duration)
+	for _, o := range table(new(Config)) {
+		_, isDuration := o.value.(duration)
 		names = append(names, o.name)
 		options[o.name] = etcdconfig.Option{
 			InEtcd: o.inEtcd(), InFile: !o.is(notInFile), Boolean: o.isBoolean(), Duration: isDuration, Secret: o.is(secret), Default: o.defaultText,
-			Check: func(text string) error { return o.bind(new(Config)).set(text) },
+			Check: o.value.set,
 		}
 	}
 	return etcdconfig.Schema{Options: options, Suggest: func(name string) string { return suggest(name, names) }}

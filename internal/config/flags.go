@@ -11,9 +11,9 @@ type Flag struct {
 // Flags returns all flags of the daemon, in the order in which people read them.
 func Flags() []Flag {
 	var all []Flag
-	for _, o := range inSections() {
+	for _, o := range table(new(Config)) {
 		f := Flag{Name: o.name, Help: o.help}
-		switch v := o.bind(new(Config)).(type) {
+		switch v := o.value.(type) {
 		case boolean:
 			f.Boolean = true
 		case choice:

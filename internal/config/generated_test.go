@@ -17,14 +17,10 @@ import (
 var update = flag.Bool("update", false, "write the generated files")
 
 func TestGeneratedFilesAreCurrent(t *testing.T) {
-	var sample, reference, help strings.Builder
-	for _, err := range []error{Sample(&sample), Reference(&reference), Usage(&help, []Verb{{"check [flags]", "Checks."}})} {
-		testkit.Must(t, err)
-	}
 	for name, text := range map[string]string{
-		"../../etc/kvd.toml":          sample.String(),
-		"../../docs/configuration.md": reference.String(),
-		"testdata/help.txt":           help.String(),
+		"../../etc/kvd.toml":          Sample(),
+		"../../docs/configuration.md": Reference(),
+		"testdata/help.txt":           Usage([]Verb{{"check [flags]", "Checks."}}),
 	} {
 		if *update {
 			testkit.Must(t, os.WriteFile(name, []byte(text), 0o644))
@@ -36,13 +32,11 @@ func TestGeneratedFilesAreCurrent(t *testing.T) {
 }
 
 func TestTheSampleHoldsEveryOptionWithItsDefault(t *testing.T) {
-	var b strings.Builder
-	testkit.Must(t, Sample(&b))
-	as := mustLoad(t, sources{file: b.String()})
+	as := mustLoad(t, sources{file: Sample()})
 	if reload, restart := Changes(mustLoad(t, sources{}), as); len(reload)+len(restart) > 0 {
 		t.Errorf("the sample changes %v %v", reload, restart)
 	}
-	written := regexp.MustCompile(`(?m)^# ([a-z][a-z0-9-]*) = `).ReplaceAllString(b.String(), "$1 = ")
+	written := regexp.MustCompile(`(?m)^# ([a-z][a-z0-9-]*) = `).ReplaceAllString(Sample(), "$1 = ")
 	c, err := sources{file: written}.load()
 	if err != nil {
 		t.Fatalf("with every option written out:\n%v", err)
@@ -51,7 +45,7 @@ func TestTheSampleHoldsEveryOptionWithItsDefault(t *testing.T) {
 	if len(reload)+len(restart) > 0 {
 		t.Errorf("written out, the sample changes %v %v", reload, restart)
 	}
-	for _, o := range table() {
+	for _, o := range table(new(Config)) {
 		if !o.is(notInFile) && !c.Given(o.name) {
 			t.Errorf("%s is not in the sample", o.name)
 		}
@@ -171,10 +165,8 @@ func TestMisspellingsAreRecognized(t *testing.T) {
 }
 
 func TestTheReferenceHasEveryOptionOnceAndTheEssentialOnesFirst(t *testing.T) {
-	var b strings.Builder
-	testkit.Must(t, Reference(&b))
 	var names []string
-	for _, row := range regexp.MustCompile("(?m)^\\| `([a-z0-9-]+)`").FindAllStringSubmatch(b.String(), -1) {
+	for _, row := range regexp.MustCompile("(?m)^\\| `([a-z0-9-]+)`").FindAllStringSubmatch(Reference(), -1) {
 		names = append(names, row[1])
 	}
 	if all := slices.Sorted(slices.Values(newLoader(nil).known)); !slices.Equal(slices.Sorted(slices.Values(names)), all) {

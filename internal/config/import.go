@@ -3,6 +3,7 @@ package config
 import (
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 
 	"kvd/internal/config/etcdconfig"
@@ -48,18 +49,15 @@ func toFile(from *etcdconfig.Config, err error) (*Imported, error) {
 	}
 	made := &Imported{}
 	var body, head strings.Builder
-	var at section
-	for _, o := range inSections() {
-		s := from.Settings[o.name]
-		if s == nil {
-			continue
+	for _, s := range sections(new(Config)) {
+		given := slices.DeleteFunc(s.options, func(o *option) bool { return from.Settings[o.name] == nil })
+		if len(given) > 0 {
+			fmt.Fprintf(&body, "\n# --- %s ---\n", s.title)
 		}
-		if o.section != at {
-			at = o.section
-			fmt.Fprintf(&body, "\n# --- %s ---\n", at)
+		for _, o := range given {
+			made.Secret = made.Secret || o.is(secret)
+			o.writeSetting(&body, from.Settings[o.name])
 		}
-		made.Secret = made.Secret || o.is(secret)
-		o.writeSetting(&body, s)
 	}
 	warnings := made.check(body.String())
 	undecidedLines := made.addLosses(from.Lost)
@@ -119,7 +117,7 @@ func (m *Imported) check(text string) (warnings []string) {
 
 // writeSetting writes the option with what it means and where it was set.
 func (o *option) writeSetting(b *strings.Builder, s *etcdconfig.Setting) {
-	v, byDefault := o.bind(new(Config)), o.bind(new(Config))
+	v, byDefault := o.value, optionNamed(o.name).value
 	valid := v.set(s.Text) == nil
 	origin := "Set by " + s.From.Text
 	if s.From.Text == "" {

@@ -122,7 +122,7 @@ func TestImportReadsIntegersWithAnExponent(t *testing.T) {
 // Each option that etcd has goes in with its default and comes out as valid.
 func TestImportedFilePassesTheCheck(t *testing.T) {
 	var environ []string
-	for _, o := range table() {
+	for _, o := range table(new(Config)) {
 		if o.inEtcd() && o.defaultText != "" {
 			environ = append(environ, "ETCD_"+variableSuffix(o.name)+"="+o.defaultText)
 		}

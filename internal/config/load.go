@@ -90,8 +90,9 @@ type loader struct {
 }
 
 func newLoader(environ []string) *loader {
+	c := &Config{origins: map[string]Origin{}, given: map[string]bool{}}
 	l := &loader{
-		config: &Config{origins: map[string]Origin{}, given: map[string]bool{}}, table: table(),
+		config: c, table: table(c),
 		names: map[string]*option{}, environ: map[string]string{},
 		places: map[string]at{}, bad: map[string]bool{},
 	}
@@ -101,7 +102,7 @@ func newLoader(environ []string) *loader {
 		if o.defaultText == "" { // its zero stays, which not every kind could read
 			continue
 		}
-		if err := o.bind(l.config).set(o.defaultText); err != nil {
+		if err := o.value.set(o.defaultText); err != nil {
 			panic(fmt.Sprintf("config: default of %s: %v", o.name, err))
 		}
 	}
@@ -118,8 +119,7 @@ func (l *loader) getenv(name string) string { return l.environ[name] }
 // assign sets an option from a source. A source of another layer replaces
 // what is there, also for options that gather.
 func (l *loader) assign(o *option, text string, from at, describe func(error) string) {
-	v := o.bind(l.config)
-	if gathering, ok := v.(interface{ reset() }); ok && l.places[o.name].Layer != from.Layer {
+	if gathering, ok := o.value.(gates); ok && l.places[o.name].Layer != from.Layer {
 		gathering.reset()
 	}
 	l.places[o.name] = from
@@ -127,9 +127,9 @@ func (l *loader) assign(o *option, text string, from at, describe func(error) st
 	l.config.given[o.name] = true
 	err := checkCurlyQuotes(o, text)
 	if err == nil {
-		err = v.set(text)
+		err = o.value.set(text)
 	}
-	odd := quotingHint(v, text)
+	odd := quotingHint(o.value, text)
 	if err != nil {
 		l.bad[o.name] = true
 		l.faults = append(l.faults, from.fault(o.name, describe(err), cmp.Or(odd, l.wanted(o, err))))

@@ -3,7 +3,6 @@ package config
 import (
 	"cmp"
 	"fmt"
-	"io"
 	"strings"
 )
 
@@ -13,8 +12,8 @@ type Verb struct {
 	Does string // in a line
 }
 
-// DaemonPage writes kvd(8).
-func DaemonPage(w io.Writer, verbs []Verb) error {
+// DaemonPage returns kvd(8).
+func DaemonPage(verbs []Verb) string {
 	p := &page{}
 	p.head("KVD", 8)
 	p.section("NAME", `kvd \- key\-value store with the etcd v3 API`)
@@ -53,15 +52,15 @@ tells what is wrong with it. kvctl(1) talks to the cluster.`))
 	p.section("JOURNAL", troff(`Records have the fields MEMBER_ID, CLUSTER_ID, TERM, REVISION and, where it is about another member,
 PEER. Those that somebody must act on have a MESSAGE_ID, and "journalctl --catalog -u kvd" explains them.`))
 	p.section("OPTIONS", troff("kvd.toml(5) says more about each, and in which form values are written."))
-	for _, o := range inSections() {
+	for _, o := range table(new(Config)) {
 		p.item("--"+o.name+" "+metavariable(o), o.help+" Default: "+cmp.Or(o.defaultText, "none")+".")
 	}
 	p.section("SEE ALSO", `\fBkvd.toml\fR(5), \fBkvctl\fR(1), \fBsystemctl\fR(1), \fBjournalctl\fR(1)`)
-	return p.to(w)
+	return p.b.String()
 }
 
-// FilePage writes kvd.toml(5).
-func FilePage(w io.Writer) error {
+// FilePage returns kvd.toml(5).
+func FilePage() string {
 	p := &page{}
 	p.head("KVD.TOML", 5)
 	p.section("NAME", `kvd.toml \- configuration of kvd`)
@@ -77,7 +76,7 @@ data to be where the packaged units have it, and do not look at credentials.`))
 	p.paragraph(troff(`Names, defaults and meanings are etcd's, but for options that are marked as kvd's own. An option that is marked as reloadable is
 taken over by "systemctl reload kvd"; the others need a restart.`))
 	for _, c := range chapters() {
-		p.section(strings.ToUpper(string(c.title)), "")
+		p.section(strings.ToUpper(c.title), "")
 		for _, o := range c.options {
 			if !o.is(notInFile) {
 				p.item(o.name+" = "+o.literal(), o.help+" "+upperFirst(o.want())+o.remark()+".")
@@ -85,7 +84,7 @@ taken over by "systemctl reload kvd"; the others need a restart.`))
 		}
 	}
 	p.section("SEE ALSO", `\fBkvd\fR(8), \fBsystemd.exec\fR(5)`)
-	return p.to(w)
+	return p.b.String()
 }
 
 // metavariable stands for the value of a flag.
@@ -124,11 +123,6 @@ func (p *page) paragraph(text string) { p.b.WriteString(".PP\n" + text + "\n") }
 // item writes a term and what it means.
 func (p *page) item(term, text string) {
 	fmt.Fprintf(&p.b, ".TP\n\\fB%s\\fR\n%s\n", troff(strings.TrimSpace(term)), troff(text))
-}
-
-func (p *page) to(w io.Writer) error {
-	_, err := io.WriteString(w, p.b.String())
-	return err
 }
 
 func quoted(text string) string { return `"` + troff(text) + `"` }

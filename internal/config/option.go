@@ -1,33 +1,32 @@
 package config
 
 import (
+	"cmp"
 	"slices"
 	"strings"
 	"time"
 )
 
-// section groups options where people read them.
-type section string
+// section is options under one heading.
+type section struct {
+	title   string
+	options []*option
+}
 
-const (
-	sectionMember     section = "Member"
-	sectionCluster    section = "Clustering"
-	sectionProxy      section = "Proxy"
-	sectionSecurity   section = "Security"
-	sectionAuth       section = "Auth"
-	sectionMonitoring section = "Profiling and Monitoring"
-	sectionLog        section = "Logging"
-	sectionTracing    section = "Distributed tracing"
-	sectionFeatures   section = "Features"
-	sectionOwn        section = "kvd's own"
-	sectionUnsafe     section = "Unsafe"
-)
-
-// sections returns the order in which they are shown.
-func sections() []section {
+// sections returns every option, in the order in which people read them. Their values are fields of c.
+func sections(c *Config) []section {
 	return []section{
-		sectionMember, sectionCluster, sectionProxy, sectionSecurity, sectionAuth, sectionMonitoring,
-		sectionLog, sectionTracing, sectionFeatures, sectionOwn, sectionUnsafe,
+		{"Member", memberOptions(c)},
+		{"Clustering", slices.Concat(clusterOptions(c), discoveryOptions(c))},
+		{"Proxy", proxyOptions(c)},
+		{"Security", slices.Concat(clientSecurity(c), peerSecurity(c), commonSecurity(c))},
+		{"Auth", authOptions(c)},
+		{"Profiling and Monitoring", monitoringOptions(c)},
+		{"Logging", logOptions(c)},
+		{"Distributed tracing", tracingOptions(c)},
+		{"Features", featureOptions(c)},
+		{"kvd's own", ownOptions(c)},
+		{"Unsafe", unsafeOptions(c)},
 	}
 }
 
@@ -45,18 +44,17 @@ const (
 // option is one row of the table.
 type option struct {
 	name        string
-	section     section
+	value       value  // its place in a Config
 	defaultText string // the default, as written on a command line
-	values      string // what may be written, for people; "" where the kind says it
+	accepts     string // what may be written, for people; "" where the kind says it
 	help        string
 	flags       optionFlag
-	bind        func(*Config) value // its place in a Config
 }
 
 func (o *option) is(t optionFlag) bool { return o.flags&t != 0 }
 
 func (o *option) isBoolean() bool {
-	_, is := o.bind(new(Config)).(boolean)
+	_, is := o.value.(boolean)
 	return is
 }
 
@@ -70,31 +68,22 @@ func variableSuffix(name string) string {
 }
 
 // want says what may be written for the option.
-func (o *option) want() string {
-	if o.values != "" {
-		return o.values
+func (o *option) want() string { return cmp.Or(o.accepts, o.value.want()) }
+
+// table returns the options of all sections.
+func table(c *Config) (all []*option) {
+	for _, s := range sections(c) {
+		all = append(all, s.options...)
 	}
-	return o.bind(new(Config)).want()
-}
-
-// table returns every option, in the order in which people read them.
-func table() []*option {
-	return slices.Concat(
-		memberOptions(), clusterOptions(), discoveryOptions(), proxyOptions(), clientSecurity(), peerSecurity(), commonSecurity(),
-		serviceOptions(), observeOptions(), featureOptions(), ownOptions(), unsafeOptions(),
-	)
-}
-
-// inSections returns the table by section, as the help shows it.
-func inSections() []*option {
-	all, order := table(), sections()
-	slices.SortStableFunc(all, func(a, b *option) int { return slices.Index(order, a.section) - slices.Index(order, b.section) })
 	return all
 }
 
-// optionNamed returns an option of the table; nil: there is none.
-func optionNamed(name string) *option {
-	for _, o := range table() {
+// optionNamed returns an option of a blank Config; nil: there is none.
+func optionNamed(name string) *option { return new(Config).option(name) }
+
+// option returns an option whose value is a field of c; nil: there is none.
+func (c *Config) option(name string) *option {
+	for _, o := range table(c) {
 		if o.name == name {
 			return o
 		}

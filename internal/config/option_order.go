@@ -27,28 +27,21 @@ func rareOptions() []string {
 	}
 }
 
-// chapter is options under one heading.
-type chapter struct {
-	title   section
-	options []*option
-}
-
 // chapters returns all options as the reference, the sample file and its manual show them: the
 // essential ones, the others by section, and the rare ones last.
-func chapters() []chapter {
-	left := table()
-	extract := func(title section, names []string) chapter {
-		c := chapter{title: title}
+func chapters() []section {
+	c := new(Config)
+	named := func(title string, names []string) section {
+		s := section{title: title}
 		for _, name := range names {
-			at := slices.IndexFunc(left, func(o *option) bool { return o.name == name })
-			c.options = append(c.options, left[at])
-			left = slices.Delete(left, at, at+1)
+			s.options = append(s.options, c.option(name))
 		}
-		return c
+		return s
 	}
-	all, rare := []chapter{extract("Essential", essentialOptions())}, extract("Rarely needed", rareOptions())
-	for _, s := range sections() {
-		all = append(all, chapter{s, slices.DeleteFunc(slices.Clone(left), func(o *option) bool { return o.section != s })})
+	all, apart := []section{named("Essential", essentialOptions())}, slices.Concat(essentialOptions(), rareOptions())
+	for _, s := range sections(c) {
+		s.options = slices.DeleteFunc(s.options, func(o *option) bool { return slices.Contains(apart, o.name) })
+		all = append(all, s)
 	}
-	return append(all, rare)
+	return append(all, named("Rarely needed", rareOptions()))
 }

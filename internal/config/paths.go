@@ -19,8 +19,8 @@ func (o *option) paths(c *Config) []string {
 			}
 		}
 		return keys
-	case o.is(path), strings.HasPrefix(o.values, "path"):
-		return []string{o.bind(c).text()}
+	case o.is(path), strings.HasPrefix(o.accepts, "path"):
+		return []string{o.value.text()}
 	}
 	return nil
 }

@@ -19,8 +19,8 @@ func TestEveryPathThatNoShellHasExpandedIsRefused(t *testing.T) {
 	t.Chdir(t.TempDir())
 	namesAPath := regexp.MustCompile(`-(file|dir|socket|outputs|cert|cacert|key)$`)
 	flags := []string{"--auth-token=jwt,sign-method=RS256,pub-key=", "--log-outputs=stderr,"}
-	for _, o := range table() {
-		if _, isSwitch := o.bind(new(Config)).(boolean); namesAPath.MatchString(o.name) && !isSwitch {
+	for _, o := range table(new(Config)) {
+		if _, isSwitch := o.value.(boolean); namesAPath.MatchString(o.name) && !isSwitch {
 			flags = append(flags, "--"+o.name+"=")
 		}
 	}

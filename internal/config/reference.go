@@ -2,18 +2,12 @@ package config
 
 import (
 	"fmt"
-	"io"
 	"strings"
 )
 
-// Usage writes the help of the daemon: the program's commands, and every flag with its
+// Usage returns the help of the daemon: the program's commands, and every flag with its
 // default.
-func Usage(w io.Writer, verbs []Verb) error {
-	_, err := io.WriteString(w, usage(verbs))
-	return err
-}
-
-func usage(verbs []Verb) string {
+func Usage(verbs []Verb) string {
 	var b strings.Builder
 	b.WriteString(`Usage:
 
@@ -31,23 +25,21 @@ Flags take their value as --flag value or --flag=value, booleans as --flag or --
 Each is also an option of the file and, as KVD_ and its name in capitals, an environment
 variable. A flag beats a variable, a variable beats the file.
 `)
-	var at section
-	for _, o := range inSections() {
-		if o.section != at {
-			at = o.section
-			fmt.Fprintf(&b, "\n%s:\n", at)
-		}
-		fmt.Fprintf(&b, "  --%s '%s'\n    %s\n", o.name, o.defaultText, o.help)
-		if o.bind(new(Config)).want() != "string" || o.values != "" {
-			fmt.Fprintf(&b, "    Value: %s.\n", o.want())
+	for _, s := range sections(new(Config)) {
+		fmt.Fprintf(&b, "\n%s:\n", s.title)
+		for _, o := range s.options {
+			fmt.Fprintf(&b, "  --%s '%s'\n    %s\n", o.name, o.defaultText, o.help)
+			if o.want() != "string" {
+				fmt.Fprintf(&b, "    Value: %s.\n", o.want())
+			}
 		}
 	}
 	return b.String()
 }
 
-// Sample writes the file that the packages install: every option, commented
+// Sample returns the file that the packages install: every option, commented
 // out, with its default.
-func Sample(w io.Writer) error {
+func Sample() string {
 	var b strings.Builder
 	b.WriteString(`# Configuration of kvd, in TOML.
 #
@@ -66,12 +58,11 @@ func Sample(w io.Writer) error {
 			}
 		}
 	}
-	_, err := io.WriteString(w, b.String())
-	return err
+	return b.String()
 }
 
-// Reference writes docs/configuration.md.
-func Reference(w io.Writer) error {
+// Reference returns docs/configuration.md.
+func Reference() string {
 	var b strings.Builder
 	b.WriteString(`# Configuration
 
@@ -112,13 +103,12 @@ addresses and certificates among them. The [rarely needed](#rarely-needed) ones 
 			fmt.Fprintf(&b, "| `%s` | %s | %s | %s%s |\n", o.name, cell(o.want()), cell(byDefault), cell(o.help), cell(o.marks()))
 		}
 	}
-	_, err := io.WriteString(w, b.String())
-	return err
+	return b.String()
 }
 
 // literal returns the default as TOML.
 func (o *option) literal() string {
-	switch v := o.bind(new(Config)).(type) {
+	switch v := o.value.(type) {
 	case boolean, number[int], number[uint], number[uint32], number[uint64], wholeUnits:
 		return o.defaultText
 	case size:

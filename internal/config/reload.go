@@ -4,8 +4,9 @@ package config
 // options whose new value can be taken over at once, and those that wait for
 // a restart.
 func Changes(running, read *Config) (reload, restart []string) {
-	for _, o := range table() {
-		if o.bind(running).text() == o.bind(read).text() {
+	before := table(running)
+	for i, o := range table(read) {
+		if o.value.text() == before[i].value.text() {
 			continue
 		}
 		if o.is(reloadable) {

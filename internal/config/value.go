@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"reflect"
 	"slices"
 	"strconv"
 	"strings"
@@ -69,22 +70,19 @@ func (boolean) toml(v any) (string, bool) {
 
 // number is an integer of the size of its type. The command line may also
 // hold it in Go's other bases.
-type number[T int | uint | uint32 | uint64] struct {
-	to   *T
-	bits int // 0: the size of int
-}
+type number[T int | uint | uint32 | uint64] struct{ to *T }
 
 func (n number[T]) set(s string) error {
 	var zero T
 	if zero-1 < 0 {
-		v, err := strconv.ParseInt(s, 0, n.bits)
+		v, err := strconv.ParseInt(s, 0, reflect.TypeFor[T]().Bits())
 		if err != nil {
 			return numberError(err)
 		}
 		*n.to = T(v)
 		return nil
 	}
-	v, err := strconv.ParseUint(s, 0, n.bits)
+	v, err := strconv.ParseUint(s, 0, reflect.TypeFor[T]().Bits())
 	if err != nil {
 		return numberError(err)
 	}
