@@ -87,8 +87,7 @@ func (l *loader) deriveLocalSocket() {
 	if dir == "" {
 		return
 	}
-	path := filepath.Join(dir, localSocket)
-	if _, taken := shared([]url.URL{{Scheme: "unix", Path: path}}, slices.Concat(c.Listen.Client, c.Listen.ClientHTTP, c.Listen.Metrics, c.Listen.Peer)); !taken {
+	if path := filepath.Join(dir, localSocket); !c.Listen.servesAt(path) {
 		l.derived("local-socket", from, path)
 	}
 }

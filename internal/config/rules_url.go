@@ -11,72 +11,57 @@ import (
 	"kvd/internal/localhost"
 )
 
-func urlRules() []rule {
-	var rules []rule
-	for option, urls := range map[string]func(*Config) []url.URL{
-		"listen-peer-urls":        func(c *Config) []url.URL { return c.Listen.Peer },
-		"listen-client-urls":      func(c *Config) []url.URL { return c.Listen.Client },
-		"listen-client-http-urls": func(c *Config) []url.URL { return c.Listen.ClientHTTP },
-		"listen-metrics-urls":     func(c *Config) []url.URL { return c.Listen.Metrics },
-		"listen-ui-urls":          func(c *Config) []url.URL { return c.Listen.UI },
-	} {
-		rules = append(rules, rule{[]string{option}, func(c *Config) (string, string) {
-			for _, u := range urls(c) {
-				if problem := unbindable(u); problem != "" {
-					return problem, "listen on an address of this machine, or on 0.0.0.0, and advertise the name"
-				}
+// checkBindable refuses host names where an address is listened on.
+func checkBindable(c *Config, reject rejectFunc) {
+	check := func(option string, all []url.URL) {
+		for _, u := range all {
+			if host := u.Hostname(); !isSocket(u) && !localhost.Is(host) && net.ParseIP(host) == nil {
+				reject(fmt.Sprintf("expected IP in URL for binding (%s)", &u), "listen on an address of this machine, or on 0.0.0.0, and advertise the name", option)
+				return
 			}
-			return "", ""
-		}})
+		}
 	}
-	slices.SortFunc(rules, func(a, b rule) int { return strings.Compare(a.options[0], b.options[0]) })
-	return slices.Concat(rules, uiRules(), []rule{
-		{[]string{"initial-advertise-peer-urls"}, func(c *Config) (string, string) {
-			return hostless(c.Advertise.Peer, `--initial-advertise-peer-urls %q must be "host:port" (%s)`), ""
-		}},
-		{[]string{"advertise-client-urls"}, func(c *Config) (string, string) {
-			return hostless(c.Advertise.Client, `--advertise-client-urls %q must be in the format "host:port", `+
-				`"unix:/path/to/socket" or "unixs:/path/to/socket" (%s)`), ""
-		}},
-		{[]string{"listen-client-urls", "advertise-client-urls"}, func(c *Config) (string, string) {
-			if !c.Given("listen-client-urls") || c.Given("advertise-client-urls") || mayBeProxy(c) {
-				return "", ""
-			}
-			return "--advertise-client-urls is required when --listen-client-urls is set explicitly",
-				"set it to the URL that clients reach this member at"
-		}},
-		{[]string{"listen-client-http-urls", "listen-client-urls"}, func(c *Config) (string, string) {
-			for _, u := range c.Listen.ClientHTTP {
-				if slices.ContainsFunc(c.Listen.Client, func(o url.URL) bool { return sameAddress(u, o) }) {
-					return "cannot bind both --listen-client-urls and --listen-client-http-urls on the same url " + u.String(), ""
-				}
-			}
-			return "", ""
-		}},
-		{
-			[]string{"listen-metrics-urls", "listen-client-urls", "listen-client-http-urls", "listen-peer-urls"},
-			func(c *Config) (string, string) {
-				clients := append(slices.Clone(c.Listen.Client), c.Listen.ClientHTTP...)
-				if u, both := shared(c.Listen.Metrics, clients); both {
-					return fmt.Sprintf("listen-metrics-urls and the client URLs both name %s", u), "give each its own port"
-				}
-				if u, both := shared(c.Listen.Peer, append(clients, c.Listen.Metrics...)); both {
-					return fmt.Sprintf("listen-peer-urls and another listener both name %s", u), "give each its own port"
-				}
-				return "", ""
-			},
-		},
-		{[]string{"local-socket"}, func(c *Config) (string, string) {
-			if _, path, isURL := strings.Cut(c.Listen.Local, "://"); isURL {
-				return "it is a path, not a URL: " + c.Listen.Local, "write " + path
-			}
-			others := slices.Concat(c.Listen.Client, c.Listen.ClientHTTP, c.Listen.Metrics, c.Listen.Peer)
-			if _, both := shared([]url.URL{{Scheme: "unix", Path: c.Listen.Local}}, others); both && c.Listen.Local != "" {
-				return "another listener is at " + c.Listen.Local, "give each its own path"
-			}
-			return "", ""
-		}},
-	})
+	check("listen-client-http-urls", c.Listen.ClientHTTP)
+	check("listen-client-urls", c.Listen.Client)
+	check("listen-metrics-urls", c.Listen.Metrics)
+	check("listen-peer-urls", c.Listen.Peer)
+	check("listen-ui-urls", c.Listen.UI)
+}
+
+func checkURLs(c *Config, reject rejectFunc) {
+	l := c.Listen
+	checkHosts(c.Advertise.Peer, `must be "host:port"`, reject, "initial-advertise-peer-urls")
+	checkHosts(c.Advertise.Client, `must be in the format "host:port", "unix:/path/to/socket" or "unixs:/path/to/socket"`, reject, "advertise-client-urls")
+	if c.Given("listen-client-urls") && !c.Given("advertise-client-urls") && !mayBeProxy(c) {
+		reject("--advertise-client-urls is required when --listen-client-urls is set explicitly",
+			"set it to the URL that clients reach this member at", "listen-client-urls", "advertise-client-urls")
+	}
+	if u, both := shared(l.ClientHTTP, l.Client); both {
+		reject("cannot bind both --listen-client-urls and --listen-client-http-urls on the same url "+u, "", "listen-client-http-urls", "listen-client-urls")
+	}
+	listeners := []string{"listen-metrics-urls", "listen-client-urls", "listen-client-http-urls", "listen-peer-urls"}
+	if u, both := shared(l.Metrics, l.clients()); both {
+		reject("listen-metrics-urls and the client URLs both name "+u, "give each its own port", listeners...)
+	} else if u, both := shared(l.Peer, append(l.clients(), l.Metrics...)); both {
+		reject("listen-peer-urls and another listener both name "+u, "give each its own port", listeners...)
+	}
+	if _, path, isURL := strings.Cut(l.Local, "://"); isURL {
+		reject("it is a path, not a URL: "+l.Local, "write "+path, "local-socket")
+	} else if l.Local != "" && l.servesAt(l.Local) {
+		reject("another listener is at "+l.Local, "give each its own path", "local-socket")
+	}
+}
+
+// clients returns the URLs that clients are served at.
+func (l Listen) clients() []url.URL { return slices.Concat(l.Client, l.ClientHTTP) }
+
+// services returns all URLs but those of the page.
+func (l Listen) services() []url.URL { return slices.Concat(l.clients(), l.Metrics, l.Peer) }
+
+// servesAt reports whether one of those is the socket at a path.
+func (l Listen) servesAt(path string) bool {
+	_, taken := shared([]url.URL{{Scheme: "unix", Path: path}}, l.services())
+	return taken
 }
 
 // mayBeProxy reports whether the process is, or may become, a proxy: by what its
@@ -88,36 +73,24 @@ func mayBeProxy(c *Config) bool {
 	return c.Proxy.Mode != "off" || len(c.Discovery.Endpoints) > 0 && c.Discovery.Fallback == "proxy"
 }
 
-// unbindable says why an address cannot be listened on.
-func unbindable(u url.URL) string {
-	if u.Scheme == "unix" || u.Scheme == "unixs" {
-		return ""
-	}
-	if host := u.Hostname(); !localhost.Is(host) && net.ParseIP(host) == nil {
-		return fmt.Sprintf("expected IP in URL for binding (%s)", u.String())
-	}
-	return ""
-}
+func isSocket(u url.URL) bool { return strings.HasPrefix(u.Scheme, "unix") }
 
-// hostless reports URLs that name no host.
-func hostless(all []url.URL, format string) string {
+// checkHosts refuses URLs that name no host.
+func checkHosts(all []url.URL, rule string, reject rejectFunc, option string) {
 	for _, u := range all {
-		if strings.HasPrefix(u.Scheme, "unix") {
-			continue
-		}
-		if u.Hostname() == "" {
-			return fmt.Sprintf(format, joinURLs(all), fmt.Sprintf("unexpected empty host (%s)", u.String()))
+		if !isSocket(u) && u.Hostname() == "" {
+			reject(fmt.Sprintf("--%s %q %s (unexpected empty host (%s))", option, joinURLs(all), rule, &u), "", option)
+			return
 		}
 	}
-	return ""
 }
 
 // sameAddress reports whether two URLs name one socket, whatever is spoken there.
 func sameAddress(a, b url.URL) bool {
-	if strings.HasPrefix(a.Scheme, "unix") != strings.HasPrefix(b.Scheme, "unix") {
+	if isSocket(a) != isSocket(b) {
 		return false
 	}
-	if strings.HasPrefix(a.Scheme, "unix") {
+	if isSocket(a) {
 		return a.Opaque+a.Host+a.Path == b.Opaque+b.Host+b.Path
 	}
 	return a.Host == b.Host && a.Port() != "0"

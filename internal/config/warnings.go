@@ -1,9 +1,6 @@
 package config
 
-import (
-	"net/url"
-	"slices"
-)
+import "net/url"
 
 // Sizes beyond which etcd warns.
 const (
@@ -55,7 +52,7 @@ func (c *Config) warnOfOddValues() {
 		c.warn("metrics %q is unknown; using basic", c.HTTP.Metrics)
 		c.HTTP.Metrics = "basic"
 	}
-	c.warnOfUnusedTLS("the client URLs", append(slices.Clone(c.Listen.Client), c.Listen.ClientHTTP...), c.ClientTLS)
+	c.warnOfUnusedTLS("the client URLs", c.Listen.clients(), c.ClientTLS)
 	c.warnOfUnusedTLS("listen-peer-urls", c.Listen.Peer, c.PeerTLS)
 }
 
