@@ -17,6 +17,9 @@ type Processors chan struct{}
 // NewProcessors returns turns on all but one of so many processors, or on the only one.
 func NewProcessors(n int) Processors { return make(Processors, max(n-1, 1)) }
 
+// Busy reports whether all are taken.
+func (p Processors) Busy() bool { return len(p) == cap(p) }
+
 // Acquire waits for a processor, at most until ctx ends, and returns what gives it back.
 func (p Processors) Acquire(ctx context.Context) (release func()) {
 	if p != nil {

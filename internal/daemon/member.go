@@ -5,12 +5,14 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"runtime"
 	"sync/atomic"
 	"time"
 
 	"kvd/internal/api"
 	"kvd/internal/backup"
 	"kvd/internal/bootstrap"
+	"kvd/internal/budget"
 	"kvd/internal/datadir"
 	"kvd/internal/gateway"
 	"kvd/internal/peer"
@@ -32,6 +34,8 @@ type memberRole struct {
 	answers      answers
 	web          *gateway.Gateway
 	metrics      *replica.Metrics
+	processors   budget.Processors // for long work
+	threads      threads
 
 	opened    *bootstrap.Member
 	space     *space
@@ -53,6 +57,8 @@ type memberRole struct {
 func runMember(ctx context.Context, p *process) error {
 	p.settings.openBudgets(p.settings.memberAnswerLimits(), p.log, p.registry)
 	m := &memberRole{process: p, answers: answers{status: p.status}, removed: make(chan struct{}, 1)}
+	m.processors, m.threads = budget.NewProcessors(runtime.GOMAXPROCS(0)), newThreads()
+	defer m.threads.restore()
 	if err := m.listen(ctx); err != nil {
 		m.status.set("not started: " + err.Error())
 		return err

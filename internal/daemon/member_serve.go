@@ -2,12 +2,10 @@ package daemon
 
 import (
 	"context"
-	"runtime"
 	"strconv"
 	"time"
 
 	"kvd/internal/api"
-	"kvd/internal/budget"
 	"kvd/internal/config"
 	"kvd/internal/lease"
 	"kvd/internal/member"
@@ -32,15 +30,14 @@ func (m *memberRole) connect() (err error) {
 		return err
 	}
 	m.cluster = &cluster{self: m.opened.ID, replica: m.replica, transport: m.transport, log: m.log}
-	processors := budget.NewProcessors(runtime.GOMAXPROCS(0))
-	m.auth.passwords.Processors = processors
-	m.hub = watch.New(m.settings.watchOptions(processors), func() *mvcc.View { return m.replica.View().Keys }, m.log, m.registry)
+	m.auth.passwords.Processors = m.processors
+	m.hub = watch.New(m.settings.watchOptions(m.processors), func() *mvcc.View { return m.replica.View().Keys }, m.log, m.registry)
 	tracing, err := m.startTracing(context.Background())
 	if err != nil {
 		return err
 	}
 	m.api = api.New(m.settings.apiOptions(m.plaintext.addresses), api.Dependencies{
-		Memory: m.settings.memory, RangeRoom: m.settings.rangeRoom(), Processors: processors,
+		Memory: m.settings.memory, RangeRoom: m.settings.rangeRoom(), Processors: m.processors,
 		Member: m.replica, Peers: otherMembers{m.transport.Client(), m.transport}, Hub: m.hub, Store: m.opened.Store,
 		Passwords: m.auth.passwords, Tokens: m.auth.tokens,
 		Cluster: m.opened.Cluster, ID: m.opened.ID, Room: m.space.roomToCopy, Log: m.log, Registry: m.registry,

@@ -11,9 +11,11 @@ import (
 // Pulse implements liveness.
 func (m *memberRole) Pulse(ctx context.Context) error { return m.replica.Pulse(ctx) }
 
-// poll implements role: it notices authentication that was switched on elsewhere.
+// poll implements role: it follows the size of the index and long work, and notices authentication that was
+// switched on elsewhere.
 func (m *memberRole) poll(ctx context.Context) {
 	m.settings.indexBytes.Store(m.replica.View().Keys.IndexBytes())
+	m.threads.adapt(m.processors.Busy())
 	m.plaintext.observeAuth(ctx, m.log, m.answers.authEnabled())
 }
 

@@ -1,0 +1,51 @@
+package daemon
+
+import (
+	"os"
+	"runtime"
+)
+
+// So many polls in a row must find all processors for long work taken before the runtime
+// gets more threads, and so many must not before it loses them.
+const busyPolls, calmPolls = 2, 50
+
+// threads gives the runtime more threads than there are processors while long work goes on. Go's scheduler
+// lets a goroutine that has woken wait for up to 10 ms behind that work and the collector's, at each step of a
+// call. The kernel runs a thread that has woken at once. At other times more threads would only cost.
+type threads struct {
+	processors int // 0: the operator or a quota has set another number of threads, which stays
+	raised     bool
+	polls      int // in a row that speak for a change
+}
+
+func newThreads() threads {
+	if n := runtime.NumCPU(); runtime.GOMAXPROCS(0) == n {
+		return threads{processors: n}
+	}
+	return threads{}
+}
+
+// adapt is called at each poll, with whether all processors for long work are taken.
+func (t *threads) adapt(busy bool) {
+	if t.polls++; busy == t.raised || t.processors == 0 {
+		t.polls = 0
+	}
+	switch {
+	case t.raised && t.polls >= calmPolls:
+		t.restore()
+	case !t.raised && t.polls >= busyPolls:
+		t.raised, t.polls = true, 0
+		runtime.GOMAXPROCS(t.processors + t.processors/4 + 2) // the collector takes a quarter
+	}
+}
+
+func (t *threads) restore() {
+	switch {
+	case !t.raised:
+	case os.Getenv("GOMAXPROCS") == "":
+		runtime.SetDefaultGOMAXPROCS() // which follows a quota that is set later
+	default:
+		runtime.GOMAXPROCS(t.processors)
+	}
+	t.raised, t.polls = false, 0
+}

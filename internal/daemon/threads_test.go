@@ -1,0 +1,34 @@
+package daemon
+
+import (
+	"runtime"
+	"testing"
+)
+
+func TestThereAreMoreThreadsWhileLongWorkGoesOn(t *testing.T) {
+	t.Setenv("GOMAXPROCS", "2")
+	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(2))
+	own, operators := &threads{processors: 2}, &threads{}
+	for i, step := range []struct {
+		threads     *threads
+		busy        bool
+		polls, want int
+	}{
+		{operators, true, calmPolls, 2},
+		{own, true, 1, 2},
+		{own, false, 1, 2},
+		{own, true, 1, 2},
+		{own, true, 1, 4},
+		{own, false, calmPolls - 1, 4},
+		{own, true, 1, 4},
+		{own, false, calmPolls - 1, 4},
+		{own, false, 1, 2},
+	} {
+		for range step.polls {
+			step.threads.adapt(step.busy)
+		}
+		if got := runtime.GOMAXPROCS(0); got != step.want {
+			t.Fatalf("step %d: %d threads, want %d", i, got, step.want)
+		}
+	}
+}
