@@ -34,7 +34,7 @@ func (p *process) serveClients(name string, web *gateway.Gateway, server rpcServ
 	}
 	handler := web.Client(rpcs)
 	if len(p.ports.http) == 0 { // else the other ports are for gRPC alone
-		server.Web(p.logPanics(handler))
+		server.Web(logPanics(handler, p.log))
 	}
 	listeners, forWeb := p.splitClients()
 	p.serveHTTP("client HTTP", handler, forWeb, nil)
@@ -43,11 +43,11 @@ func (p *process) serveClients(name string, web *gateway.Gateway, server rpcServ
 }
 
 // logPanics logs why a handler panics, which net/http does for its own.
-func (p *process) logPanics(handler http.Handler) http.Handler {
+func logPanics(handler http.Handler, log *slog.Logger) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		defer func() {
 			if why := recover(); why != nil {
-				p.log.Debug("a request ended in a panic", "remote", r.RemoteAddr, "panic", why, "stack", string(debug.Stack()))
+				log.Debug("a request ended in a panic", "remote", r.RemoteAddr, "panic", why, "stack", string(debug.Stack()))
 				panic(http.ErrAbortHandler)
 			}
 		}()

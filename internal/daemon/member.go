@@ -94,7 +94,7 @@ func (m *memberRole) listen(ctx context.Context) (err error) {
 	if err := m.openPorts(ctx, ports); err != nil {
 		return err
 	}
-	if err = (memberPage{m}).open(ctx); err != nil {
+	if err = m.ports.openPage(ctx, m.config.Listen, m.tls.clients, m.log); err != nil {
 		m.ports.close()
 	}
 	return err

@@ -116,7 +116,7 @@ func (m *memberRole) serve(ctx context.Context) error {
 	if err := m.watchHistory(ctx); err != nil {
 		return err
 	}
-	memberPage{m}.serve()
+	m.servePage()
 	m.serveClients("clients", m.web, m.api)
 	m.services.start("upkeep", m.upkeep.Run)
 	if m.backup != nil {

@@ -3,33 +3,32 @@ package daemon
 import (
 	"context"
 	"crypto/tls"
+	"log/slog"
 	"path/filepath"
 
+	"kvd/internal/config"
 	"kvd/internal/listen"
 	"kvd/internal/member"
 	"kvd/internal/ui"
 )
 
-// memberPage is a member as it shows its page.
-type memberPage struct{ *memberRole }
-
-// open opens the ports of listen-ui-urls, which have the TLS of the client ports.
-func (m memberPage) open(ctx context.Context) (err error) {
-	options := portOptions(m.config.Listen, m.tls.clients, listen.HTTP, m.log)
+// openPage opens the ports of listen-ui-urls, which have the TLS of the client ports.
+func (p *ports) openPage(ctx context.Context, l config.Listen, files *tlsFiles, log *slog.Logger) (err error) {
+	options := portOptions(l, files, listen.HTTP, log)
 	options.MaxConnections = ui.MaxConnections
-	m.ports.page, err = listen.Open(ctx, listen.Role{Option: "listen-ui-urls", URLs: m.config.Listen.UI, Options: options}, nil)
+	p.page, err = listen.Open(ctx, listen.Role{Option: "listen-ui-urls", URLs: l.UI, Options: options}, nil)
 	return err
 }
 
-// serve keeps the page's curves, serves it on its ports, and lets "kvctl ui" ask for a link. To be
+// servePage keeps the page's curves, serves it on its ports, and lets "kvctl ui" ask for a link. To be
 // called before the local socket is served.
-func (m memberPage) serve() {
+func (m *memberRole) servePage() {
 	c := m.config
 	page := ui.New(ui.Dependencies{
 		ID: m.opened.ID, Name: c.Member.Name, API: m.api, View: m.replica.View, Sample: m.sample, HasLeader: m.answers.hasLeader,
 		Connected: func(id member.ID) bool { return !m.transport.ActiveSince(id).IsZero() },
-		TLS:       m.tlsTowardsMembers,
-		Backup:    ui.Backup{Targets: c.Backup.Targets, KeyFile: c.Backup.KeyFile, Run: m.runPreview},
+		TLS:       m.tls.clientConfig,
+		Backup:    ui.Backup{Targets: c.Backup.Targets, KeyFile: c.Backup.KeyFile, Run: m.space.runPreview},
 		Hosts:     c.HTTP.HostWhitelist, Log: m.log,
 	})
 	m.localPages = guardPages(localPages(m.certificates, page.Link), m.replica.View)
@@ -41,7 +40,7 @@ func (m memberPage) serve() {
 }
 
 // sample reads what the curves are made of. Gathering the metrics would read hundreds of others, too.
-func (m memberPage) sample() ui.Sample {
+func (m *memberRole) sample() ui.Sample {
 	counts := m.replica.View().Counts()
 	s := ui.Sample{
 		Writes: counts.Puts + counts.Deletes, Reads: counts.Ranges, LeaderChanges: m.metrics.LeaderChanges(),
@@ -56,11 +55,11 @@ func (m memberPage) sample() ui.Sample {
 	return s
 }
 
-// tlsTowardsMembers returns the TLS of a connection to another member's port for clients, or for peers.
-func (m memberPage) tlsTowardsMembers(peer bool) *tls.Config {
-	files := m.tls.clients
+// clientConfig returns the TLS of a connection to another member's port for clients, or for peers.
+func (t *tlsSides) clientConfig(peer bool) *tls.Config {
+	files := t.clients
 	if peer {
-		files = m.tls.peers
+		files = t.peers
 	}
 	if files == nil {
 		return new(tls.Config)
@@ -70,9 +69,9 @@ func (m memberPage) tlsTowardsMembers(peer bool) *tls.Config {
 
 // runPreview runs this program with the arguments of a preview, which builds a database beside the member's.
 // The caller runs one at a time.
-func (m memberPage) runPreview(ctx context.Context, args ...string) (output []byte, err error) {
-	home := filepath.Dir(filepath.Dir(m.opened.Store.Path()))
-	if err := roomBeside(home, m.opened.Store.Size()*5/4, ownSpare); err != nil {
+func (s *space) runPreview(ctx context.Context, args ...string) (output []byte, err error) {
+	home := filepath.Dir(filepath.Dir(s.store.Path()))
+	if err := roomBeside(home, s.store.Size()*5/4, ownSpare); err != nil {
 		return nil, err
 	}
 	return RunSelf(ctx, filepath.Join(home, "kvd", "preview"), args...)
