@@ -106,17 +106,18 @@ func (b Backup) Describe(now time.Time) (Severity, string) {
 	return Fine, fmt.Sprintf("current, proven %s, %s", ago(b.Proven), b.Target)
 }
 
-func (e *examination) checkBackup() (all []Finding) {
+func (e *examination) checkBackup(r *report) {
 	leader := e.Leader()
 	if leader == nil || leader.metrics == nil {
-		return nil
+		return
 	}
 	if len(e.Backups()) == 0 {
 		remedy := "set backup in kvd.toml on every member, unless snapshots or \"kvd backup run\" are your backup"
 		if !leader.isKvd() {
 			remedy = "a leader of etcd cannot: let \"kvd backup run\" stand beside the cluster, unless snapshots are your backup"
 		}
-		return []Finding{{Note, "", "the leader sends no continuous backup", remedy}}
+		r.add(Note, "the leader sends no continuous backup", remedy)
+		return
 	}
 	for _, b := range e.Backups() {
 		severity, text := b.Describe(e.At)
@@ -124,17 +125,14 @@ func (e *examination) checkBackup() (all []Finding) {
 		const listed = "`kvd backup list TARGET` shows what can be restored"
 		switch {
 		case b.Fault == "second-writer":
-			all = append(all, Finding{severity, "", text, "stop the copy, or give it a backup of its own; " + listed + ", and from which history"})
+			r.add(severity, text, "stop the copy, or give it a backup of its own; "+listed+", and from which history")
 		case severity != Fine:
-			all = append(all, Finding{severity, "", text, "on the host of " + leader.Label() + ": `journalctl -u kvd -p warning`; " + listed})
+			r.add(severity, text, "on the host of "+leader.Label()+": `journalctl -u kvd -p warning`; "+listed)
 		case e.At.Sub(found) < recentFault:
-			all = append(all, Finding{
-				Warning, "", fmt.Sprintf("%s %s, as was found %s; it is current again", b.Target, describeFault(fault), humanize.RelTime(found, e.At, "ago", "from now")),
-				"find out who changes what lies there, such as a rule of the bucket; " + listed,
-			})
+			r.add(Warning, fmt.Sprintf("%s %s, as was found %s; it is current again", b.Target, describeFault(fault), humanize.RelTime(found, e.At, "ago", "from now")),
+				"find out who changes what lies there, such as a rule of the bucket; "+listed)
 		default:
-			all = append(all, Finding{Fine, "", text, ""})
+			r.add(Fine, text, "")
 		}
 	}
-	return all
 }

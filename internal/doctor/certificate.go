@@ -95,7 +95,7 @@ func Remaining(end, now time.Time) string {
 	return fmt.Sprintf("%d days", int(left.Hours()/24))
 }
 
-func (e *examination) checkCertificates() (all []Finding) {
+func (e *examination) checkCertificates(r *report) {
 	seen := 0
 	check := func(whose, remedy string, v Validity, renewed bool) {
 		if v.NotAfter.IsZero() {
@@ -108,13 +108,13 @@ func (e *examination) checkCertificates() (all []Finding) {
 		}
 		switch left := v.NotAfter.Sub(e.At); {
 		case left <= 0:
-			all = append(all, Finding{Problem, "", fmt.Sprintf("%s has expired (%s)", whose, v.NotAfter.Format(time.DateOnly)), remedy})
+			r.add(Problem, fmt.Sprintf("%s has expired (%s)", whose, v.NotAfter.Format(time.DateOnly)), remedy)
 		case v.NotBefore.After(e.At.Add(clockTolerance)):
-			all = append(all, Finding{Problem, "", fmt.Sprintf("%s is not valid before %s", whose, v.NotBefore.Format(time.RFC3339)), "if the clock of this computer is right: " + remedy})
+			r.add(Problem, fmt.Sprintf("%s is not valid before %s", whose, v.NotBefore.Format(time.RFC3339)), "if the clock of this computer is right: "+remedy)
 		case left < verySoon:
-			all = append(all, Finding{Problem, "", fmt.Sprintf("%s expires in %s", whose, Remaining(v.NotAfter, e.At)), remedy})
+			r.add(Problem, fmt.Sprintf("%s expires in %s", whose, Remaining(v.NotAfter, e.At)), remedy)
 		case left < soon:
-			all = append(all, Finding{Warning, "", fmt.Sprintf("%s expires in %s", whose, Remaining(v.NotAfter, e.At)), remedy})
+			r.add(Warning, fmt.Sprintf("%s expires in %s", whose, Remaining(v.NotAfter, e.At)), remedy)
 		}
 	}
 	renew, replace := "put a new one in the same files: kvd takes it up by itself", "get a new one from whoever runs the CA"
@@ -134,20 +134,19 @@ func (e *examination) checkCertificates() (all []Finding) {
 	}
 	check("the certificate given with --cert", replace, e.own, false)
 	if e.ownErr != nil {
-		all = append(all, Finding{Warning, "", e.ownErr.Error(), "check --cert"})
+		r.add(Warning, e.ownErr.Error(), "check --cert")
 	}
-	if len(all) == 0 && seen > 0 {
-		all = append(all, Finding{Fine, "", english.Plural(seen, "certificate", "") + ", none ends soon", ""})
+	if seen > 0 {
+		r.otherwise(english.Plural(seen, "certificate", "") + ", none ends soon")
 	}
-	return all
 }
 
 // joinAgain is the remedy for every host that is not believed in a cluster with an authority.
 const joinAgain = "`kvctl cluster invite`, and on its host `kvd cluster join TOKEN`: its data stays"
 
-func (e *examination) checkAuthority() []Finding {
+func (e *examination) checkAuthority(r *report) {
 	if !e.HasAuthority() {
-		return nil
+		return
 	}
 	const replace = "put a copy of the directory authority into a member's data directory and restart it; without a copy: `kvd cluster create --new-authority`"
 	unknown := e.filter(func(m *Member) bool {
@@ -155,12 +154,12 @@ func (e *examination) checkAuthority() []Finding {
 	})
 	switch signers := e.Signers(); {
 	case len(signers) == 0 && len(unknown) == 0:
-		return []Finding{{Problem, "", "nobody can renew certificates or let hosts join: no member has the authority's keys", replace}}
+		r.add(Problem, "nobody can renew certificates or let hosts join: no member has the authority's keys", replace)
 	case len(signers) == 0:
-		return []Finding{{Warning, "", "no member is known to have the authority's keys, which renew certificates; not told by " + Names(unknown), "start or upgrade those; if the keys are lost, " + replace}}
+		r.add(Warning, "no member is known to have the authority's keys, which renew certificates; not told by "+Names(unknown), "start or upgrade those; if the keys are lost, "+replace)
 	case len(signers) == 1 && len(unknown) == 0:
-		return []Finding{{Note, "", "only " + Names(signers) + " can sign and renew certificates", "keep a copy of the directory authority of its data directory elsewhere, or let several hosts have the keys: `kvctl cluster authority --signers=several`"}}
+		r.add(Note, "only "+Names(signers)+" can sign and renew certificates", "keep a copy of the directory authority of its data directory elsewhere, or let several hosts have the keys: `kvctl cluster authority --signers=several`")
 	default:
-		return []Finding{{Fine, "", Names(signers) + " can sign and renew certificates", ""}}
+		r.add(Fine, Names(signers)+" can sign and renew certificates", "")
 	}
 }

@@ -14,34 +14,30 @@ import (
 
 // Checks of who can reach the members, and where.
 
-func (e *examination) checkAccess() (all []Finding) {
-	clear, clearPeers := map[bool]int{}, map[bool]int{}
+func (e *examination) checkAccess(r *report) {
+	var clear, clearPeers bool // some URL beyond its host has no TLS
 	for _, m := range e.Members {
-		for _, u := range m.GetClientURLs() {
-			host, secure := hostOf(u)
-			clear[!secure && !isLoopback(host)]++
-		}
-		for _, u := range m.GetPeerURLs() {
-			host, secure := hostOf(u)
-			clearPeers[!secure && !isLoopback(host)]++
-		}
+		clear = clear || slices.ContainsFunc(m.GetClientURLs(), isExposed)
+		clearPeers = clearPeers || slices.ContainsFunc(m.GetPeerURLs(), isExposed)
 	}
 	switch {
 	case status.Code(e.AuthErr) == codes.Unimplemented: // an older server
 	case e.Auth == nil:
-		all = append(all, Finding{Note, "", "whether authentication is on is not told: " + Reason(e.AuthErr), e.adviceForError(e.AuthErr)})
-	case !e.Auth.GetEnabled() && clear[true] > 0:
-		all = append(all, Finding{Warning, "", "authentication is off and clients connect without TLS: whoever reaches the port may read and change all", "serve clients by TLS with client certificates (client-cert-auth), or turn authentication on: `kvctl user add root`; `kvctl auth enable`"})
-	case e.Auth.GetEnabled() && clear[true] > 0:
-		all = append(all, Finding{Warning, "", "clients connect without TLS: passwords and data can be read on the way", "set cert-file and key-file, and https:// in listen-client-urls and advertise-client-urls"})
+		r.add(Note, "whether authentication is on is not told: "+Reason(e.AuthErr), e.adviceForError(e.AuthErr))
+	case !e.Auth.GetEnabled() && clear:
+		r.add(Warning, "authentication is off and clients connect without TLS: whoever reaches the port may read and change all", "serve clients by TLS with client certificates (client-cert-auth), or turn authentication on: `kvctl user add root`; `kvctl auth enable`")
+	case e.Auth.GetEnabled() && clear:
+		r.add(Warning, "clients connect without TLS: passwords and data can be read on the way", "set cert-file and key-file, and https:// in listen-client-urls and advertise-client-urls")
 	}
-	if clearPeers[true] > 0 && len(e.Members) > 1 {
-		all = append(all, Finding{Warning, "", "members speak to each other without TLS: whoever reaches a peer port can join in", "set peer-cert-file, peer-key-file, peer-trusted-ca-file and peer-client-cert-auth"})
+	if clearPeers && len(e.Members) > 1 {
+		r.add(Warning, "members speak to each other without TLS: whoever reaches a peer port can join in", "set peer-cert-file, peer-key-file, peer-trusted-ca-file and peer-client-cert-auth")
 	}
-	if len(all) == 0 {
-		all = append(all, Finding{Fine, "", "nothing is open to the network without TLS", ""})
-	}
-	return all
+	r.otherwise("nothing is open to the network without TLS")
+}
+
+func isExposed(address string) bool {
+	host, secure := hostOf(address)
+	return !secure && !isLoopback(host)
 }
 
 func isLoopback(host string) bool {
@@ -49,10 +45,10 @@ func isLoopback(host string) bool {
 	return localhost.Is(host) || ip != nil && ip.IsLoopback()
 }
 
-func (e *examination) checkAddresses() (all []Finding) {
+func (e *examination) checkAddresses(r *report) {
 	owner := map[string]string{}
 	complain := func(m *Member, u, what string) {
-		all = append(all, Finding{Warning, "", fmt.Sprintf("%s advertises %s, %s", m.Label(), u, what), "set advertise-client-urls (or, for peers, kvctl member update --peer-urls) to what others reach it at"})
+		r.add(Warning, fmt.Sprintf("%s advertises %s, %s", m.Label(), u, what), "set advertise-client-urls (or, for peers, kvctl member update --peer-urls) to what others reach it at")
 	}
 	for _, m := range e.Members {
 		for _, u := range slices.Concat(m.GetClientURLs(), m.GetPeerURLs()) {
@@ -69,10 +65,7 @@ func (e *examination) checkAddresses() (all []Finding) {
 			owner[u] = m.Label()
 		}
 	}
-	if len(all) == 0 {
-		all = append(all, Finding{Fine, "", "every member has its own", ""})
-	}
-	return all
+	r.otherwise("every member has its own")
 }
 
 // onSeveralHosts reports whether the members are on several computers.

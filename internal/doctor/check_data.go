@@ -20,9 +20,10 @@ const (
 	historyWarning = 1_000_000
 )
 
-func (e *examination) checkAlarms() (all []Finding) {
+func (e *examination) checkAlarms(r *report) {
 	if e.AlarmsErr != nil {
-		return []Finding{{Warning, "", "the alarms are not told: " + Reason(e.AlarmsErr), e.adviceForError(e.AlarmsErr)}}
+		r.add(Warning, "the alarms are not told: "+Reason(e.AlarmsErr), e.adviceForError(e.AlarmsErr))
+		return
 	}
 	for _, a := range e.Alarms {
 		remedy := "it is not known to this program; `kvctl alarm disarm` ends it"
@@ -32,15 +33,12 @@ func (e *examination) checkAlarms() (all []Finding) {
 		case pb.AlarmType_CORRUPT:
 			remedy = "its data differs from the others': `kvctl endpoint hashkv --cluster` tells which is alone; replace that member (" + e.replacement() + "), then `kvctl alarm disarm`"
 		}
-		all = append(all, Finding{Problem, "", fmt.Sprintf("%s of %s", a.GetAlarm(), e.NameOf(a.GetMemberID())), remedy})
+		r.add(Problem, fmt.Sprintf("%s of %s", a.GetAlarm(), e.NameOf(a.GetMemberID())), remedy)
 	}
-	if len(all) == 0 {
-		all = append(all, Finding{Fine, "", "none", ""})
-	}
-	return all
+	r.otherwise("none")
 }
 
-func (e *examination) checkSpace() (all []Finding) {
+func (e *examination) checkSpace(r *report) {
 	fullest := 0.0
 	for _, m := range e.Members {
 		s := m.Status
@@ -49,10 +47,8 @@ func (e *examination) checkSpace() (all []Finding) {
 		}
 		holes := float64(s.GetDbSize()-s.GetDbSizeInUse()) / float64(s.GetDbSize())
 		if holes > holesWarning && s.GetDbSize() >= holesFrom {
-			all = append(all, Finding{
-				Warning, "", fmt.Sprintf("%.0f %% of %s's database file (%s) is holes", holes*100, m.Label(), humanize.Bytes(uint64(s.GetDbSize()))),
-				"`kvctl defrag --endpoints=" + m.Endpoint + "` gives the space back; etcd's members serve nothing meanwhile, the leader last",
-			})
+			r.add(Warning, fmt.Sprintf("%.0f %% of %s's database file (%s) is holes", holes*100, m.Label(), humanize.Bytes(uint64(s.GetDbSize()))),
+				"`kvctl defrag --endpoints="+m.Endpoint+"` gives the space back; etcd's members serve nothing meanwhile, the leader last")
 		}
 		if s.GetDbSizeQuota() <= 0 {
 			continue
@@ -65,19 +61,14 @@ func (e *examination) checkSpace() (all []Finding) {
 			severity = Problem
 		}
 		if full > quotaWarning {
-			all = append(all, Finding{
-				severity, "", fmt.Sprintf("%s's database has %s of its quota of %s", m.Label(), humanize.Bytes(uint64(taken)), humanize.Bytes(uint64(s.GetDbSizeQuota()))),
-				"find what is large (`kvctl top`), delete what is not needed, compact (kvctl compaction), defragment (kvctl defrag), or raise quota-backend-bytes: at the quota all writes are refused",
-			})
+			r.add(severity, fmt.Sprintf("%s's database has %s of its quota of %s", m.Label(), humanize.Bytes(uint64(taken)), humanize.Bytes(uint64(s.GetDbSizeQuota()))),
+				"find what is large (`kvctl top`), delete what is not needed, compact (kvctl compaction), defragment (kvctl defrag), or raise quota-backend-bytes: at the quota all writes are refused")
 		}
 	}
-	if len(all) == 0 {
-		all = append(all, Finding{Fine, "", fmt.Sprintf("the fullest member has %.0f %% of its quota", fullest*100), ""})
-	}
-	return all
+	r.otherwise(fmt.Sprintf("the fullest member has %.0f %% of its quota", fullest*100))
 }
 
-func (e *examination) checkCompaction() []Finding {
+func (e *examination) checkCompaction(r *report) {
 	now := e.Revision()
 	for _, m := range e.Members {
 		h, ok := e.hashes[m.GetID()]
@@ -86,24 +77,22 @@ func (e *examination) checkCompaction() []Finding {
 		}
 		compacted := max(h.GetCompactRevision(), 0)
 		if past := now - compacted; past > historyWarning {
-			return []Finding{{
-				Warning, "", fmt.Sprintf("%s revisions of the past are kept", humanize.Comma(past)),
-				"set auto-compaction-mode and auto-compaction-retention, or compact now and then (Kubernetes' API server does): `kvctl compaction <revision>`",
-			}}
+			r.add(Warning, fmt.Sprintf("%s revisions of the past are kept", humanize.Comma(past)),
+				"set auto-compaction-mode and auto-compaction-retention, or compact now and then (Kubernetes' API server does): `kvctl compaction <revision>`")
+		} else {
+			r.add(Fine, fmt.Sprintf("revisions from %s to %s are kept", humanize.Comma(max(compacted, 1)), humanize.Comma(now)), "")
 		}
-		return []Finding{{Fine, "", fmt.Sprintf("revisions from %s to %s are kept", humanize.Comma(max(compacted, 1)), humanize.Comma(now)), ""}}
+		return
 	}
-	return nil
 }
 
-func (e *examination) checkData() (all []Finding) {
+func (e *examination) checkData(r *report) {
 	replace := "take the majority for right, unless it lacks data that was restored; stop writing if there is none. Replace each that is wrong: " + e.replacement()
 	if a, b, found := e.diverged(); found {
-		return []Finding{{
-			Problem, "", fmt.Sprintf("the members' data differs: at entry %d of the log %s is at revision %d, at entry %d %s is at %d",
-				a.position.to, a.Label(), a.position.revision, b.position.from, b.Label(), b.position.revision),
-			replace,
-		}}
+		r.add(Problem, fmt.Sprintf("the members' data differs: at entry %d of the log %s is at revision %d, at entry %d %s is at %d",
+			a.position.to, a.Label(), a.position.revision, b.position.from, b.Label(), b.position.revision),
+			replace)
+		return
 	}
 	groups := map[string][]string{} // members by what they say
 	compared := 0
@@ -112,7 +101,7 @@ func (e *examination) checkData() (all []Finding) {
 		switch {
 		case !ok:
 		case h.err != nil:
-			all = append(all, Finding{Note, "", fmt.Sprintf("%s's data was not compared: %s", m.Label(), Reason(h.err)), e.adviceForError(h.err)})
+			r.add(Note, fmt.Sprintf("%s's data was not compared: %s", m.Label(), Reason(h.err)), e.adviceForError(h.err))
 		default:
 			compared++
 			// A hash covers the revisions after the compaction, so only equal ranges
@@ -137,16 +126,13 @@ func (e *examination) checkData() (all []Finding) {
 			}
 		}
 		slices.Sort(words)
-		return append(all, Finding{
-			Problem, "", "the members' data differs: " + strings.Join(words, " against "),
-			replace,
-		})
+		r.add(Problem, "the members' data differs: "+strings.Join(words, " against "), replace)
+		return
 	}
 	switch {
 	case compared > 1 && len(spans) == 1:
-		all = append(all, Finding{Fine, "", fmt.Sprintf("%d members have the same", compared), ""})
+		r.add(Fine, fmt.Sprintf("%d members have the same", compared), "")
 	case compared > 1:
-		all = append(all, Finding{Note, "", "members were being compacted while they were compared", "run it again"})
+		r.add(Note, "members were being compacted while they were compared", "run it again")
 	}
-	return all
 }

@@ -18,14 +18,11 @@ const (
 	clockTolerance = 5 * time.Second
 )
 
-func (e *examination) checkEndpoints() (all []Finding) {
+func (e *examination) checkEndpoints(r *report) {
 	for _, o := range e.Outsiders {
-		all = append(all, Finding{
-			Problem, "", o.Endpoint + " " + o.Why,
-			"programs that have these endpoints write here and read there. If they are meant to be one cluster, choose whose data stays; on each other host stop kvd, move its data away and add it as a new member. The other findings are about the first endpoint's cluster",
-		})
+		r.add(Problem, o.Endpoint+" "+o.Why,
+			"programs that have these endpoints write here and read there. If they are meant to be one cluster, choose whose data stays; on each other host stop kvd, move its data away and add it as a new member. The other findings are about the first endpoint's cluster")
 	}
-	return all
 }
 
 // canChange reports whether the cluster can agree on a change, such as of its members.
@@ -42,7 +39,7 @@ func (e *examination) replacement() string {
 	return "`kvd member rejoin` on its host"
 }
 
-func (e *examination) checkMembers() (all []Finding) {
+func (e *examination) checkMembers(r *report) {
 	for _, m := range e.Members {
 		switch {
 		case m.Up():
@@ -51,23 +48,22 @@ func (e *examination) checkMembers() (all []Finding) {
 				if !e.canChange() {
 					remedy = "it can get one when the cluster has a leader again"
 				}
-				all = append(all, Finding{Note, "", m.Label() + " is a learner and has no vote", remedy})
+				r.add(Note, m.Label()+" is a learner and has no vote", remedy)
 			}
 			for _, fault := range m.Status.GetErrors() {
 				if !strings.Contains(fault, "alarm") && !strings.Contains(fault, "memberID") { // checked below
-					all = append(all, Finding{Warning, "", m.Label() + " says: " + fault, "its log tells more (`journalctl -u kvd`)"})
+					r.add(Warning, m.Label()+" says: "+fault, "its log tells more (`journalctl -u kvd`)")
 				}
 			}
 		case m.GetName() == "":
-			all = append(all, Finding{Warning, "", fmt.Sprintf("member %x (%s) was added and has never started", m.GetID(), strings.Join(m.GetPeerURLs(), ",")), e.remedyForUnstarted(m)})
+			r.add(Warning, fmt.Sprintf("member %x (%s) was added and has never started", m.GetID(), strings.Join(m.GetPeerURLs(), ",")), e.remedyForUnstarted(m))
 		default:
-			all = append(all, Finding{Problem, "", fmt.Sprintf("%s at %s does not answer: %s", m.Label(), m.Endpoint, Reason(m.Err)), e.remedyForDown(m)})
+			r.add(Problem, fmt.Sprintf("%s at %s does not answer: %s", m.Label(), m.Endpoint, Reason(m.Err)), e.remedyForDown(m))
 		}
 	}
 	if len(e.up()) == len(e.Members) {
-		all = append(all, Finding{Fine, "", fmt.Sprintf("all %d answer", len(e.Members)), ""})
+		r.add(Fine, fmt.Sprintf("all %d answer", len(e.Members)), "")
 	}
-	return all
 }
 
 func (e *examination) remedyForUnstarted(m *Member) string {
@@ -95,39 +91,36 @@ func (e *examination) remedyForDown(m *Member) string {
 	return remedy
 }
 
-func (e *examination) checkQuorum() (all []Finding) {
+func (e *examination) checkQuorum(r *report) {
 	voters, up := e.voters()
 	quorum := voters/2 + 1
 	switch {
 	case up < quorum:
-		return []Finding{{
-			Problem, "", fmt.Sprintf("%d of %d voting members answer, %d are needed: nothing can be written", up, voters, quorum),
-			"start those that are down, one is enough for a start; only if too many are lost for good, restore a snapshot or start the best of the rest with force-new-cluster",
-		}}
+		r.add(Problem, fmt.Sprintf("%d of %d voting members answer, %d are needed: nothing can be written", up, voters, quorum),
+			"start those that are down, one is enough for a start; only if too many are lost for good, restore a snapshot or start the best of the rest with force-new-cluster")
+		return
 	case voters == 1:
 		remedy := "add two members: `kvctl member add`"
 		if e.HasAuthority() {
 			remedy = "add two hosts: `kvctl cluster invite --uses=2`, and there `kvd cluster join TOKEN`"
 		}
-		all = append(all, Finding{Warning, "", "the cluster has one voting member: if it fails, everything does", remedy})
+		r.add(Warning, "the cluster has one voting member: if it fails, everything does", remedy)
 	case voters%2 == 0:
-		all = append(all, Finding{Warning, "", fmt.Sprintf("%d voting members bear no more failures than %d would", voters, voters-1), "add or remove one: an odd number is best"})
+		r.add(Warning, fmt.Sprintf("%d voting members bear no more failures than %d would", voters, voters-1), "add or remove one: an odd number is best")
 	case voters > mostVoters:
-		all = append(all, Finding{Warning, "", fmt.Sprintf("%d voting members make every write slow", voters), "five bear two failures; more are seldom worth it"})
+		r.add(Warning, fmt.Sprintf("%d voting members make every write slow", voters), "five bear two failures; more are seldom worth it")
 	}
 	if up == quorum && voters > 1 && up < voters {
-		all = append(all, Finding{Problem, "", "no other member may fail now", "bring the members back that are down before anything else"})
+		r.add(Problem, "no other member may fail now", "bring the members back that are down before anything else")
 	}
-	if len(all) == 0 {
-		all = append(all, Finding{Fine, "", fmt.Sprintf("%d of %d voting members answer, %s", up, voters, failuresLeft(up-quorum)), ""})
-	}
-	return all
+	r.otherwise(fmt.Sprintf("%d of %d voting members answer, %s", up, voters, failuresLeft(up-quorum)))
 }
 
-func (e *examination) checkLeader() (all []Finding) {
+func (e *examination) checkLeader(r *report) {
 	leader := e.Leader()
 	if leader == nil {
-		return []Finding{{Problem, "", "no member says that it leads", "a majority must be up and reach each other at their peer URLs; elections that go on and on: look at the network and the disks"}}
+		r.add(Problem, "no member says that it leads", "a majority must be up and reach each other at their peer URLs; elections that go on and on: look at the network and the disks")
+		return
 	}
 	for _, m := range e.Members {
 		if m.Up() && m.Status.GetLeader() != leader.Status.GetHeader().GetMemberId() {
@@ -135,16 +128,13 @@ func (e *examination) checkLeader() (all []Finding) {
 			if m.Status.GetLeader() != 0 {
 				found = fmt.Sprintf("%s takes %s for the leader, which is %s", m.Label(), e.NameOf(m.Status.GetLeader()), leader.Label())
 			}
-			all = append(all, Finding{Warning, "", found, "ask again; if it stays so, it cannot reach the others at their peer URLs"})
+			r.add(Warning, found, "ask again; if it stays so, it cannot reach the others at their peer URLs")
 		}
 	}
-	if len(all) == 0 {
-		all = append(all, Finding{Fine, "", leader.Label() + " leads, and all agree", ""})
-	}
-	return all
+	r.otherwise(leader.Label() + " leads, and all agree")
 }
 
-func (e *examination) checkLag() (all []Finding) {
+func (e *examination) checkLag(r *report) {
 	var most uint64
 	for _, m := range e.Members {
 		n, known := e.Lag(m)
@@ -153,16 +143,13 @@ func (e *examination) checkLag() (all []Finding) {
 		}
 		most = max(most, n)
 		if n > lagWarning {
-			all = append(all, Finding{
-				Warning, "", fmt.Sprintf("%s is %s log entries behind the leader", m.Label(), humanize.Comma(int64(n))),
-				"a slow disk, a slow network, or a member that was down: if it does not shrink (`kvctl status --watch`), look at its disk first",
-			})
+			r.add(Warning, fmt.Sprintf("%s is %s log entries behind the leader", m.Label(), humanize.Comma(int64(n))),
+				"a slow disk, a slow network, or a member that was down: if it does not shrink (`kvctl status --watch`), look at its disk first")
 		}
 	}
-	if len(all) == 0 && e.Leader() != nil {
-		all = append(all, Finding{Fine, "", fmt.Sprintf("at most %d log entries", most), ""})
+	if e.Leader() != nil {
+		r.otherwise(fmt.Sprintf("at most %d log entries", most))
 	}
-	return all
 }
 
 // adviceForError returns what to do about an answer that did not come.
@@ -176,35 +163,32 @@ func (e *examination) adviceForError(err error) string {
 	return "see the findings above"
 }
 
-func (e *examination) checkNetwork() (all []Finding) {
+func (e *examination) checkNetwork(r *report) {
 	up, pairs := e.up(), e.Disconnected()
 	if len(up) > 2 && len(pairs) == len(up)*(len(up)-1)/2 {
 		var urls []string
 		for _, m := range up {
 			urls = append(urls, m.GetPeerURLs()...)
 		}
-		return []Finding{{
-			Problem, "", "no member reaches another one at its peer URL: " + strings.Join(urls, ", "),
-			"open those ports between the hosts; `journalctl -u kvd` says if certificates are refused. If the hosts have other addresses by now, see \"All hosts have new addresses\" in recovery.md",
-		}}
+		r.add(Problem, "no member reaches another one at its peer URL: "+strings.Join(urls, ", "),
+			"open those ports between the hosts; `journalctl -u kvd` says if certificates are refused. If the hosts have other addresses by now, see \"All hosts have new addresses\" in recovery.md")
+		return
 	}
 	for _, p := range pairs {
-		all = append(all, Finding{
-			Problem, "", fmt.Sprintf("%s and %s do not reach each other", p[0].Label(), p[1].Label()),
-			fmt.Sprintf("open %s and %s between their hosts, in both directions; `journalctl -u kvd` says if certificates are refused", strings.Join(p[0].GetPeerURLs(), ","), strings.Join(p[1].GetPeerURLs(), ",")),
-		})
+		r.add(Problem, fmt.Sprintf("%s and %s do not reach each other", p[0].Label(), p[1].Label()),
+			fmt.Sprintf("open %s and %s between their hosts, in both directions; `journalctl -u kvd` says if certificates are refused", strings.Join(p[0].GetPeerURLs(), ","), strings.Join(p[1].GetPeerURLs(), ",")))
 	}
-	if told := e.filter(func(m *Member) bool { return m.metrics != nil }); len(all) == 0 && len(told) > 1 {
-		all = append(all, Finding{Fine, "", fmt.Sprintf("%d members reach each other", len(told)), ""})
+	if told := e.filter(func(m *Member) bool { return m.metrics != nil }); len(told) > 1 {
+		r.otherwise(fmt.Sprintf("%d members reach each other", len(told)))
 	}
-	return all
 }
 
-func (e *examination) checkVersions() []Finding {
+func (e *examination) checkVersions(r *report) {
 	apis, kvds, programs := map[string]bool{}, map[string]bool{}, map[string]bool{}
 	for _, m := range e.up() {
 		if d := m.Status.GetDowngradeInfo(); d.GetEnabled() {
-			return []Finding{{Note, "", "a downgrade to " + d.GetTargetVersion() + " is under way", "replace the members' programs one by one, or end it: `kvctl downgrade cancel`"}}
+			r.add(Note, "a downgrade to "+d.GetTargetVersion()+" is under way", "replace the members' programs one by one, or end it: `kvctl downgrade cancel`")
+			return
 		}
 		programs[m.Program()] = true
 		if m.isKvd() {
@@ -216,36 +200,35 @@ func (e *examination) checkVersions() []Finding {
 	}
 	switch {
 	case len(programs) == 0:
-		return nil
 	case len(programs) == 1:
-		return []Finding{{Fine, "", "all run " + e.Programs(), ""}}
+		r.add(Fine, "all run "+e.Programs(), "")
 	case len(programs) == 2 && len(kvds) == 1 && len(apis) == 1:
-		return []Finding{{Note, "", "members run different programs (" + e.Programs() + ")", "they can stay together; a move from etcd goes on one member at a time"}}
+		r.add(Note, "members run different programs ("+e.Programs()+")", "they can stay together; a move from etcd goes on one member at a time")
+	default:
+		r.add(Warning, "members run different versions ("+e.Programs()+")", "finish the upgrade: the cluster does what its oldest member can")
 	}
-	return []Finding{{Warning, "", "members run different versions (" + e.Programs() + ")", "finish the upgrade: the cluster does what its oldest member can"}}
 }
 
-func (e *examination) checkLatency() (all []Finding) {
+func (e *examination) checkLatency(r *report) {
 	var most time.Duration
 	for _, m := range e.Members {
-		r, ok := e.reads[m.GetID()]
+		read, ok := e.reads[m.GetID()]
 		switch {
 		case !ok:
-		case r.err != nil:
-			all = append(all, Finding{Problem, "", fmt.Sprintf("%s cannot read through the leader: %s", m.Label(), Reason(r.err)), "without a leader that a majority hears, nothing is served: " + e.adviceForError(r.err)})
-		case r.took > slowRead:
-			all = append(all, Finding{Warning, "", fmt.Sprintf("a read through %s takes %s", m.Label(), r.took.Round(time.Millisecond)), "look at the load of its host and at the network between members"})
+		case read.err != nil:
+			r.add(Problem, fmt.Sprintf("%s cannot read through the leader: %s", m.Label(), Reason(read.err)), "without a leader that a majority hears, nothing is served: "+e.adviceForError(read.err))
+		case read.took > slowRead:
+			r.add(Warning, fmt.Sprintf("a read through %s takes %s", m.Label(), read.took.Round(time.Millisecond)), "look at the load of its host and at the network between members")
 		default:
-			most = max(most, r.took)
+			most = max(most, read.took)
 		}
 	}
-	if len(all) == 0 && most > 0 {
-		all = append(all, Finding{Fine, "", fmt.Sprintf("a read takes %s at most", most.Round(10*time.Microsecond)), ""})
+	if most > 0 {
+		r.otherwise(fmt.Sprintf("a read takes %s at most", most.Round(10*time.Microsecond)))
 	}
-	return all
 }
 
-func (e *examination) checkClocks() (all []Finding) {
+func (e *examination) checkClocks(r *report) {
 	told := e.filter(func(m *Member) bool { return m.metrics != nil })
 	for _, m := range told {
 		if off := m.metrics.clockAhead; off.Abs() > clockTolerance {
@@ -253,14 +236,11 @@ func (e *examination) checkClocks() (all []Finding) {
 			if off < 0 {
 				direction = "behind"
 			}
-			all = append(all, Finding{
-				Warning, "", fmt.Sprintf("the clock of %s is %s %s this computer's", m.Label(), off.Abs().Round(time.Second), direction),
-				"`timedatectl set-ntp true` where it is wrong: certificates and the moments of a backup go by it",
-			})
+			r.add(Warning, fmt.Sprintf("the clock of %s is %s %s this computer's", m.Label(), off.Abs().Round(time.Second), direction),
+				"`timedatectl set-ntp true` where it is wrong: certificates and the moments of a backup go by it")
 		}
 	}
-	if len(all) == 0 && len(told) > 0 {
-		all = append(all, Finding{Fine, "", fmt.Sprintf("none is more than %s off this computer's", clockTolerance), ""})
+	if len(told) > 0 {
+		r.otherwise(fmt.Sprintf("none is more than %s off this computer's", clockTolerance))
 	}
-	return all
 }

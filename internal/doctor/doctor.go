@@ -58,18 +58,25 @@ type Finding struct {
 	Remedy   string   `json:"remedy,omitempty"` // commands in it stand between backticks
 }
 
-// Commands returns the commands that the remedy names, each once.
-func (f Finding) Commands() (all []string) {
-	for i, part := range strings.Split(f.Remedy, "`") {
-		if i%2 == 1 && !slices.Contains(all, part) {
-			all = append(all, part)
-		}
-	}
-	return all
-}
-
 // PlainRemedy returns the remedy without the marks around its commands.
 func (f Finding) PlainRemedy() string { return strings.ReplaceAll(f.Remedy, "`", "") }
+
+// report collects the findings of one check.
+type report struct {
+	check    string
+	findings []Finding
+}
+
+func (r *report) add(s Severity, found, remedy string) {
+	r.findings = append(r.findings, Finding{s, r.check, found, remedy})
+}
+
+// otherwise reports that all is fine, unless something was found.
+func (r *report) otherwise(found string) {
+	if len(r.findings) == 0 {
+		r.add(Fine, found, "")
+	}
+}
 
 // Options select what Examine checks besides the survey.
 type Options struct {
@@ -104,7 +111,7 @@ func Examine(ctx context.Context, c *Client, v *Cluster, o Options) []Finding {
 func (e *examination) diagnose() (all []Finding) {
 	for _, check := range []struct {
 		name string
-		run  func() []Finding
+		run  func(*report)
 	}{
 		{"endpoints", e.checkEndpoints},
 		{"members", e.checkMembers},
@@ -125,10 +132,9 @@ func (e *examination) diagnose() (all []Finding) {
 		{"access", e.checkAccess},
 		{"addresses", e.checkAddresses},
 	} {
-		for _, f := range check.run() {
-			f.Check = check.name
-			all = append(all, f)
-		}
+		r := report{check: check.name}
+		check.run(&r)
+		all = append(all, r.findings...)
 	}
 	return all
 }

@@ -226,11 +226,11 @@ func TestFreePagesOfKvdDoNotCountAgainstItsQuota(t *testing.T) {
 	e := well(3)
 	s := e.Members[0].Status
 	s.DbSize, s.DbSizeInUse = 2<<30-1, 3<<29
-	if found := e.checkSpace(); found[0].Severity != Problem {
+	if found := findingsOf(e.checkSpace); found[0].Severity != Problem {
 		t.Errorf("etcd's: %v", found)
 	}
 	e.Members[0].metrics.kvdVersion = "1.4.0"
-	if found := e.checkSpace(); len(found) != 1 || found[0].Severity != Fine {
+	if found := findingsOf(e.checkSpace); len(found) != 1 || found[0].Severity != Fine {
 		t.Errorf("kvd's: %v", found)
 	}
 }
@@ -251,7 +251,7 @@ func TestMembersThatLagUnderWritesHaveNotDiverged(t *testing.T) {
 func TestShortLivedCertificatesThatAreRenewedAreNoProblem(t *testing.T) {
 	e := well(3).authority(1, 2)
 	e.Members[0].PeerCertificate = Validity{examined.Add(-2 * day), examined.Add(day)}
-	if found := e.checkCertificates(); len(found) != 1 || found[0].Severity != Fine {
+	if found := findingsOf(e.checkCertificates); len(found) != 1 || found[0].Severity != Fine {
 		t.Error(found)
 	}
 }
@@ -259,7 +259,14 @@ func TestShortLivedCertificatesThatAreRenewedAreNoProblem(t *testing.T) {
 func TestCommandsOfARemedyCanBeCopied(t *testing.T) {
 	e := well(3)
 	e.Alarms = []*pb.AlarmMember{{MemberID: 2, Alarm: pb.AlarmType_NOSPACE}}
-	if got, want := e.checkAlarms()[0].Commands(), []string{"kvctl compaction 500", "kvctl defrag --cluster", "kvctl alarm disarm"}; !slices.Equal(got, want) {
+	remedy := findingsOf(e.checkAlarms)[0].Remedy
+	if got, want := regexp.MustCompile("`.*?`").FindAllString(remedy, -1), []string{"`kvctl compaction 500`", "`kvctl defrag --cluster`", "`kvctl alarm disarm`"}; !slices.Equal(got, want) {
 		t.Errorf("%q, want %q", got, want)
 	}
+}
+
+func findingsOf(check func(*report)) []Finding {
+	var r report
+	check(&r)
+	return r.findings
 }
