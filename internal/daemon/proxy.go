@@ -91,7 +91,7 @@ func (r *proxyRole) listen(ctx context.Context, founders []string) (err error) {
 func (r *proxyRole) finder(founders []string) (proxy.Finder, error) {
 	c := r.config
 	if len(c.Proxy.Endpoints) > 0 {
-		return proxy.Fixed(c.Proxy.Endpoints), nil
+		return proxy.Fixed(c.Proxy.Endpoints...), nil
 	}
 	peers := &proxy.Peers{
 		Client: r.peers, StateFile: filepath.Join(c.Member.DataDir, "proxy", "cluster"), Log: r.log,
@@ -111,9 +111,9 @@ func (r *proxyRole) finder(founders []string) (proxy.Finder, error) {
 		}
 	case srv.Domain != "":
 		peers.Source = func(ctx context.Context) ([]string, error) { return srv.PeerURLs(ctx, nil) }
-		return proxy.Func(func(ctx context.Context) ([]string, error) { return findBySRV(ctx, peers, srv) }), nil
+		return func(ctx context.Context) ([]string, error) { return findBySRV(ctx, peers, srv) }, nil
 	}
-	return peers, nil
+	return peers.Find, nil
 }
 
 // findBySRV asks the members that a domain's records name, or takes the clients' URLs

@@ -10,6 +10,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -88,11 +89,7 @@ func (c *Client) request(ctx context.Context, verb, url, path string, header map
 }
 
 func (c *Client) send(ctx context.Context, verb, url string, header map[string]string, body []byte, limit int64) (*answer, error) {
-	var content io.Reader
-	if body != nil {
-		content = bytes.NewReader(body)
-	}
-	request, err := http.NewRequestWithContext(ctx, verb, url, content)
+	request, err := http.NewRequestWithContext(ctx, verb, url, bytes.NewReader(body))
 	if err != nil {
 		return nil, err
 	}
@@ -128,12 +125,7 @@ func try[T any](ctx context.Context, urls []string, ask func(url string) (T, err
 		if it, err = ask(url); err == nil {
 			return it, nil
 		}
-		for _, s := range finalErrors {
-			if errors.Is(err, s) {
-				return none, err
-			}
-		}
-		if ctx.Err() != nil {
+		if ctx.Err() != nil || slices.ContainsFunc(finalErrors, func(final error) bool { return errors.Is(err, final) }) {
 			break
 		}
 	}

@@ -83,18 +83,13 @@ func (r *connector) send(request *http.Request) (*http.Response, error) {
 
 // CloseIdleConnections closes connections that are not in use.
 func (r *connector) CloseIdleConnections() {
-	for _, t := range r.transports() {
-		t.CloseIdleConnections()
-	}
-}
-
-func (r *connector) transports() []*http.Transport {
 	r.mu.Lock()
-	defer r.mu.Unlock()
-	if r.tcp == nil {
-		return nil
+	tcp, local := r.tcp, r.local
+	r.mu.Unlock()
+	if tcp != nil {
+		tcp.CloseIdleConnections()
+		local.CloseIdleConnections()
 	}
-	return []*http.Transport{r.tcp, r.local}
 }
 
 func (r *connector) current() (tcp, local *http.Transport) {

@@ -1,6 +1,7 @@
 package peer
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -142,28 +143,19 @@ func (q *queries) hash(w http.ResponseWriter, r *http.Request) {
 	}
 	hash, err := q.HashKV(r.Context(), question.Revision)
 	switch {
-	case err == nil:
 	case errors.Is(err, mvcc.ErrCompacted):
 		http.Error(w, textCompacted, http.StatusBadRequest)
-		return
 	case errors.Is(err, mvcc.ErrFuture):
 		http.Error(w, textFuture, http.StatusBadRequest)
-		return
-	default:
+	case err != nil:
 		http.Error(w, err.Error(), http.StatusBadRequest)
-		return
+	default:
+		q.self.setClusterHeader(w)
+		answerJSON(w, http.StatusOK, &pb.HashKVResponse{
+			Header: &pb.ResponseHeader{Revision: hash.Revision},
+			Hash:   hash.Hash, CompactRevision: hash.Compacted, HashRevision: hash.At,
+		})
 	}
-	answer, err := json.Marshal(&pb.HashKVResponse{
-		Header: &pb.ResponseHeader{Revision: hash.Revision},
-		Hash:   hash.Hash, CompactRevision: hash.Compacted, HashRevision: hash.At,
-	})
-	if err != nil {
-		http.Error(w, err.Error(), http.StatusInternalServerError)
-		return
-	}
-	q.self.setClusterHeader(w)
-	w.Header().Set("Content-Type", "application/json")
-	w.Write(answer) //nolint:errcheck // the member that asked has gone
 }
 
 // Texts of errors between members, as in etcd.
@@ -281,19 +273,7 @@ func (q *queries) versions(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	v := q.Versions()
-	if v.Cluster == "" {
-		v.Cluster = "not_decided"
-	}
-	if v.Storage == "" {
-		v.Storage = "unknown"
-	}
-	answer, err := json.Marshal(versionsJSON(v))
-	if err != nil {
-		http.Error(w, err.Error(), http.StatusInternalServerError)
-		return
-	}
-	w.Header().Set("Content-Type", "application/json")
-	w.Write(answer) //nolint:errcheck // the member that asked has gone
+	answerJSON(w, http.StatusOK, versionsJSON{v.Server, cmp.Or(v.Cluster, "not_decided"), cmp.Or(v.Storage, "unknown")})
 }
 
 // versionsJSON are the versions under etcd's names.

@@ -3,6 +3,7 @@ package peer
 import (
 	"context"
 	"log/slog"
+	"maps"
 	"sync"
 	"time"
 )
@@ -50,11 +51,7 @@ func (l *limitedLog) due(fact string, now time.Time) bool {
 		return false
 	}
 	if len(l.lastLogged) >= limitedLogFacts {
-		for old, at := range l.lastLogged {
-			if now.Sub(at) >= limitedLogInterval {
-				delete(l.lastLogged, old)
-			}
-		}
+		maps.DeleteFunc(l.lastLogged, func(_ string, at time.Time) bool { return now.Sub(at) >= limitedLogInterval })
 	}
 	if len(l.lastLogged) >= limitedLogFacts {
 		return false

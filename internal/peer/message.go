@@ -27,7 +27,6 @@ const (
 	messageRejectHint = 11
 	messageContext    = 12
 	messageVote       = 13
-	messageResponses  = 14
 )
 
 var errMalformed = errors.New("malformed message")

@@ -59,27 +59,16 @@ func (s *outStream) attach() (o *streamWriter, lost int) {
 	return o, lost
 }
 
-// detach closes the stream, unless it has been opened again meanwhile. The messages in
-// the queue are lost.
-func (s *outStream) detach(o *streamWriter) (was bool, lost int) {
+// detach closes the stream, unless it has been opened again meanwhile. It returns the messages in
+// the queue, which are lost unless the writer sends them.
+func (s *outStream) detach(o *streamWriter) (was bool, rest []*raftpb.Message) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.writer != o {
-		return false, 0
+		return false, nil
 	}
-	lost = len(s.queue)
-	s.writer, s.queue, s.signalled = nil, nil, false
-	return true, lost
-}
-
-// handOver closes the stream like detach, and returns the queue for its writer to send.
-func (s *outStream) handOver(o *streamWriter) (rest []*raftpb.Message) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.writer == o {
-		rest, s.writer, s.queue, s.signalled = s.queue, nil, nil, false
-	}
-	return rest
+	rest, s.writer, s.queue, s.signalled = s.queue, nil, nil, false
+	return true, rest
 }
 
 // dequeue returns the queue and puts empty in its place. It is called after a signal of

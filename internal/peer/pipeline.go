@@ -65,18 +65,16 @@ func (r *remote) postAll() {
 		m := p.queue[0]
 		p.queue = p.queue[1:]
 		p.mu.Unlock()
-		if n, err := r.postOne(m); err != nil {
+		n, err := r.postOne(m)
+		if err != nil {
 			r.down("post a message", err)
 			r.lost(1)
-			if m.GetType() == raftpb.MsgSnap {
-				r.links.raft.SnapshotSent(r.id, false)
-			}
 		} else {
 			r.up()
 			r.count.sentBytes.Add(float64(n))
-			if m.GetType() == raftpb.MsgSnap {
-				r.links.raft.SnapshotSent(r.id, true)
-			}
+		}
+		if m.GetType() == raftpb.MsgSnap {
+			r.links.raft.SnapshotSent(r.id, err == nil)
 		}
 	}
 }

@@ -55,16 +55,12 @@ func (r *reader) run() {
 // pause waits for about as long as the pause, or until the member has connected to this
 // one.
 func (r *reader) pause(pause time.Duration) {
-	timer := time.NewTimer(pause - pause/8 + rand.N(pause/4))
-	defer timer.Stop()
 	select {
-	case <-timer.C:
+	case <-time.After(pause - pause/8 + rand.N(pause/4)):
 	case <-r.retryNow[r.kind]:
 		// Not at once: the member may be about to refuse, and its refusal would signal again.
-		again := time.NewTimer(min(pause, minPause))
-		defer again.Stop()
 		select {
-		case <-again.C:
+		case <-time.After(min(pause, minPause)):
 		case <-r.ctx.Done():
 		}
 	case <-r.ctx.Done():

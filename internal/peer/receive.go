@@ -153,11 +153,15 @@ func (t *Transport) admitPosted(w http.ResponseWriter, m *raftpb.Message) bool {
 
 // jsonError answers with an error as JSON.
 func jsonError(w http.ResponseWriter, status int, text string) {
-	b, err := json.Marshal(struct {
-		Message string `json:"message"`
-	}{text})
+	answerJSON(w, status, map[string]string{"message": text})
+}
+
+// answerJSON answers with a value in JSON, without a newline behind it.
+func answerJSON(w http.ResponseWriter, status int, value any) {
+	b, err := json.Marshal(value)
 	if err != nil {
-		panic("peer: a string has no JSON: " + err.Error())
+		http.Error(w, err.Error(), http.StatusInternalServerError)
+		return
 	}
 	w.Header().Set("Content-Type", "application/json")
 	w.WriteHeader(status)

@@ -252,12 +252,7 @@ func (t *Transport) AddRemote(id member.ID, urls []string) {
 			return
 		}
 		if len(next.remotes) >= t.o.MaxRemotes {
-			var oldest *remote
-			for _, r := range next.remotes {
-				if oldest == nil || r.added.Before(oldest.added) {
-					oldest = r
-				}
-			}
+			oldest := slices.MinFunc(slices.Collect(maps.Values(next.remotes)), func(a, b *remote) int { return a.added.Compare(b.added) })
 			delete(next.remotes, oldest.id)
 			oldest.cancel()
 		}

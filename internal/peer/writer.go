@@ -4,6 +4,7 @@ import (
 	"errors"
 	"net/http"
 	"path"
+	"slices"
 	"time"
 
 	"go.etcd.io/raft/v3/raftpb"
@@ -141,8 +142,8 @@ func (p *peer) write(k kind, answer http.ResponseWriter, r *http.Request) {
 			p.outStreams[k].detach(o)
 			return
 		case <-p.links.draining:
-			_, lost := p.outStreams[k].detach(o)
-			p.lost(lost)
+			_, rest := p.outStreams[k].detach(o)
+			p.lost(len(rest))
 			return
 		}
 		if err != nil {
@@ -155,7 +156,7 @@ func (p *peer) write(k kind, answer http.ResponseWriter, r *http.Request) {
 // finish ends a stream without the loss of a message. The member opens another one, by the certificate
 // that it has now; until then messages are posted.
 func (w *writer) finish(o *streamWriter) {
-	w.batch = w.outStreams[w.kind].handOver(o)
+	_, w.batch = w.outStreams[w.kind].detach(o)
 	if w.messages() != nil {
 		w.lost(len(w.batch))
 	}
@@ -194,15 +195,13 @@ func (w *writer) send() error {
 
 func (w *writer) put() error {
 	w.count.sentBytes.Add(float64(len(w.buf)))
-	for rest := w.buf; len(rest) > 0; {
-		piece := rest[:min(len(rest), writePiece)]
+	for piece := range slices.Chunk(w.buf, writePiece) {
 		if err := w.deadline(); err != nil {
 			return err
 		}
 		if _, err := w.answer.Write(piece); err != nil {
 			return err
 		}
-		rest = rest[len(piece):]
 	}
 	return nil
 }
@@ -220,8 +219,8 @@ func (w *writer) deadline() error {
 
 // failed closes a stream that broke while n messages were being sent.
 func (w *writer) failed(o *streamWriter, err error, n int) {
-	open, lost := w.outStreams[w.kind].detach(o)
-	w.lost(lost + n)
+	open, rest := w.outStreams[w.kind].detach(o)
+	w.lost(len(rest) + n)
 	if !open {
 		return // another stream has taken its place
 	}

@@ -7,7 +7,6 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
-	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/rpc"
 )
@@ -21,13 +20,7 @@ type direct struct {
 
 // Invoke implements grpc.ClientConnInterface.
 func (d direct) Invoke(ctx context.Context, method string, args, reply any, opts ...grpc.CallOption) error {
-	if n := d.namespace; len(n) > 0 {
-		if m, ok := args.(proto.Message); ok {
-			inside := proto.Clone(m)
-			n.into(inside)
-			args = inside
-		}
-	}
+	args = d.namespace.copyInto(args)
 	for left := d.endpoints.healthy(); ; left-- {
 		e, err := d.endpoints.choose(ctx, nil, d.endpoints.dialTimeout)
 		if err != nil {
@@ -82,12 +75,7 @@ type namespacedStream struct {
 }
 
 func (s namespacedStream) SendMsg(m any) error {
-	if in, ok := m.(proto.Message); ok {
-		inside := proto.Clone(in)
-		s.namespace.into(inside)
-		m = inside
-	}
-	return s.ClientStream.SendMsg(m)
+	return s.ClientStream.SendMsg(s.namespace.copyInto(m))
 }
 
 func (s namespacedStream) RecvMsg(m any) error {

@@ -57,7 +57,7 @@ func TestMembersAreLookedForAtTheRefreshInterval(t *testing.T) {
 	one, two := startFake(t, newHistory()), startFake(t, newHistory())
 	f := &finding{urls: []string{one.address}}
 	p := New(Options{Refresh: interval, DialTimeout: time.Second, Grace: time.Second},
-		Dependencies{Finder: f, Log: slog.New(slog.DiscardHandler), Metrics: NewMetrics(prometheus.NewRegistry())})
+		Dependencies{Finder: f.Find, Log: slog.New(slog.DiscardHandler), Metrics: NewMetrics(prometheus.NewRegistry())})
 	ctx, cancel := context.WithCancel(context.Background())
 	ended := make(chan error, 1)
 	go func() { ended <- p.Run(ctx) }()
@@ -94,7 +94,7 @@ func TestMembersAreLookedForEverySecondWhileNoneIsKnown(t *testing.T) {
 	t.Parallel()
 	f := &finding{err: errors.New("nobody answers")}
 	p := New(Options{Refresh: time.Hour, Grace: time.Second},
-		Dependencies{Finder: f, Log: slog.New(slog.DiscardHandler), Metrics: NewMetrics(prometheus.NewRegistry())})
+		Dependencies{Finder: f.Find, Log: slog.New(slog.DiscardHandler), Metrics: NewMetrics(prometheus.NewRegistry())})
 	ctx, cancel := context.WithCancel(context.Background())
 	ended := make(chan error, 1)
 	go func() { ended <- p.Run(ctx) }()
@@ -338,7 +338,7 @@ func TestAnEndpointThatLeadsBackIsNotUsed(t *testing.T) {
 	member := startFake(t, newHistory())
 	l := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
 	back := "http://" + l.Addr().String()
-	p, conn := serveProxy(t, Options{}, l, Fixed{back})
+	p, conn := serveProxy(t, Options{}, l, []string{back})
 	knowsItself := func() {
 		t.Helper()
 		testkit.Eventually(t, "it knows itself", func() bool {

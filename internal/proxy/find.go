@@ -25,23 +25,13 @@ const (
 	stateFileMode = 0o600
 )
 
-// Finder discovers the members.
-type Finder interface {
-	// Find returns the members' client URLs.
-	Find(ctx context.Context) ([]string, error)
+// Finder returns the members' client URLs.
+type Finder func(ctx context.Context) ([]string, error)
+
+// Fixed finds endpoints that do not change.
+func Fixed(urls ...string) Finder {
+	return func(context.Context) ([]string, error) { return urls, nil }
 }
-
-// Fixed are endpoints that do not change.
-type Fixed []string
-
-// Find implements Finder.
-func (f Fixed) Find(context.Context) ([]string, error) { return f, nil }
-
-// Func is a Finder made of a function, such as a lookup in DNS.
-type Func func(ctx context.Context) ([]string, error)
-
-// Find implements Finder.
-func (f Func) Find(ctx context.Context) ([]string, error) { return f(ctx) }
 
 // Peers finds the client URLs by asking the members' peer ports. What it has
 // learned last is kept in a file, so that a cluster whose first members are all
@@ -80,7 +70,7 @@ func (p *Peers) Load() error {
 	return nil
 }
 
-// Find implements Finder. One goroutine at a time may call it.
+// Find is a Finder. One goroutine at a time may call it.
 func (p *Peers) Find(ctx context.Context) ([]string, error) {
 	known := slices.Clone(p.learned)
 	for _, u := range p.Configured {

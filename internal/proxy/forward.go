@@ -49,7 +49,8 @@ func (f *forwarder) pass(ctx context.Context, c *call, request *frame) (*frame, 
 	asked, key := f.cache.cacheable(ctx, c.name, request)
 	if asked != nil {
 		if known, ok := f.cache.get(key); ok && !f.order.older(c, &frame{Data: known}) {
-			return f.answer(c.name, &frame{known})
+			answer := &frame{known}
+			return answer, f.namespace.answer(c.name, answer)
 		}
 	}
 	answer := &frame{}
@@ -59,7 +60,7 @@ func (f *forwarder) pass(ctx context.Context, c *call, request *frame) (*frame, 
 	if asked != nil {
 		f.cache.put(asked, key, answer.Data.Materialize())
 	}
-	return f.answer(c.name, answer)
+	return answer, f.namespace.answer(c.name, answer)
 }
 
 // Invoke has a member answer a call that the proxy makes: in the name of the caller whose
@@ -84,14 +85,6 @@ func (f *forwarder) Invoke(ctx context.Context, name string, in, out proto.Messa
 		return err
 	}
 	return codec{}.Unmarshal(answer.Data, out)
-}
-
-// answer takes the keys of an answer out of the namespace.
-func (f *forwarder) answer(name string, a *frame) (*frame, error) {
-	if err := f.namespace.answer(name, a); err != nil {
-		return nil, err
-	}
-	return a, nil
 }
 
 // send sends a request to a member, and to another if that fails and a repetition is harmless.

@@ -3,6 +3,7 @@ package proxy
 import (
 	"context"
 	"errors"
+	"slices"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -63,10 +64,5 @@ func (es *endpoints) preferOther(e *endpoint) bool {
 	if e.unhealthySince.IsZero() || time.Since(e.unhealthySince) < 2*es.checkInterval {
 		return false
 	}
-	for _, other := range es.all {
-		if other.ready && !other.loops && other.unhealthySince.IsZero() {
-			return true
-		}
-	}
-	return false
+	return slices.ContainsFunc(es.all, func(other *endpoint) bool { return other.ready && !other.loops && other.unhealthySince.IsZero() })
 }

@@ -35,10 +35,7 @@ func (p *Proxy) leased(ctx context.Context, c *call, request *frame) (answer any
 	switch c.name {
 	case rpc.Range:
 		answer, err := p.leasedRange(ctx, c, request)
-		if err != nil {
-			return nil, true, err
-		}
-		return answer, true, nil
+		return answer, true, err
 	case rpc.Put:
 		var r pb.PutRequest
 		if proto.Unmarshal(request.Data.Materialize(), &r) == nil {

@@ -374,7 +374,7 @@ func counted(f *fake, what func() int) int {
 // startProxy starts a proxy in front of members, and returns a connection to it.
 func startProxy(t *testing.T, o Options, members ...*fake) (*Proxy, *grpc.ClientConn) {
 	t.Helper()
-	var urls Fixed
+	var urls []string
 	for _, f := range members {
 		urls = append(urls, f.address)
 	}
@@ -385,10 +385,10 @@ func startProxy(t *testing.T, o Options, members ...*fake) (*Proxy, *grpc.Client
 }
 
 // serveProxy starts a proxy on a listener.
-func serveProxy(t *testing.T, o Options, l net.Listener, urls Fixed) (*Proxy, *grpc.ClientConn) {
+func serveProxy(t *testing.T, o Options, l net.Listener, urls []string) (*Proxy, *grpc.ClientConn) {
 	t.Helper()
 	o.Refresh, o.FailureWait, o.DialTimeout, o.Grace = time.Hour, time.Second, time.Minute, time.Second
-	p := New(o, Dependencies{Finder: urls, Log: slog.New(slog.DiscardHandler), Metrics: NewMetrics(prometheus.NewRegistry())})
+	p := New(o, Dependencies{Finder: Fixed(urls...), Log: slog.New(slog.DiscardHandler), Metrics: NewMetrics(prometheus.NewRegistry())})
 	ctx, cancel := context.WithCancel(context.Background())
 	ended := make(chan error, 1)
 	go func() { ended <- p.Run(ctx, l) }()

@@ -130,6 +130,15 @@ func (n namespace) into(m any) {
 	}
 }
 
+// copyInto returns a request with its keys in the namespace, and leaves the caller's unchanged.
+func (n namespace) copyInto(request any) any {
+	if m, ok := request.(proto.Message); ok && len(n) > 0 {
+		request = proto.Clone(m)
+		n.into(request)
+	}
+	return request
+}
+
 // outOf takes the keys of an answer out of the namespace.
 func (n namespace) outOf(m any) {
 	if len(n) == 0 {

@@ -140,7 +140,7 @@ func (p *Proxy) refresh(ctx context.Context) {
 	known := false
 	logged := "" // the last error: one that does not change is logged once
 	for {
-		urls, err := p.deps.Finder.Find(ctx)
+		urls, err := p.deps.Finder(ctx)
 		switch {
 		case ctx.Err() != nil:
 			return

@@ -36,7 +36,7 @@ func TestWhyAProxyIsNotRegisteredIsSaidOnce(t *testing.T) {
 	member.refuse = status.Error(codes.PermissionDenied, "etcdserver: permission denied")
 	var said strings.Builder
 	p := New(Options{Refresh: time.Hour, DialTimeout: time.Minute, Registration: Registration{Prefix: "proxies", Address: "here:1", TTL: time.Minute}},
-		Dependencies{Finder: Fixed{member.address}, Log: slog.New(slog.NewTextHandler(&said, nil)), Metrics: NewMetrics(prometheus.NewRegistry())})
+		Dependencies{Finder: Fixed(member.address), Log: slog.New(slog.NewTextHandler(&said, nil)), Metrics: NewMetrics(prometheus.NewRegistry())})
 	ctx, cancel := context.WithCancel(t.Context())
 	var running sync.WaitGroup
 	running.Go(func() { _ = p.Run(ctx) })

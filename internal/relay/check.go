@@ -21,22 +21,19 @@ func (r *Relay) watch(ctx context.Context) {
 	defer due.Stop()
 	status := time.NewTicker(statusEvery)
 	defer status.Stop()
+	r.tryAll(ctx)
 	for {
-		r.tryAll(ctx)
 		r.report()
-		for waiting := true; waiting; {
-			select {
-			case <-ctx.Done():
-				return
-			case <-status.C:
-				r.report()
-				continue
-			case <-due.C:
-			case <-r.retry:
-			}
-			waiting = false
+		select {
+		case <-ctx.Done():
+			return
+		case <-status.C:
+			continue
+		case <-due.C:
+		case <-r.retry:
 		}
 		r.rediscover(ctx)
+		r.tryAll(ctx)
 	}
 }
 

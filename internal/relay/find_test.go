@@ -78,7 +78,7 @@ func TestAnEndpointThatStaysKeepsItsStateWhenDNSIsAskedAgain(t *testing.T) {
 	one, two := echo(t, "one"), echo(t, "two")
 	dns := &names{records: map[string][]*net.SRV{"etcd-client-x": {{Target: "127.0.0.1", Port: portOf(one)}}}}
 	r, out, _, _ := run(t, Options{SRV: SRV{"ex.test", "x", true}, RetryDelay: 10 * time.Millisecond}, dns)
-	got, err := exchange(r.Addr(), "")
+	got, err := exchange(r.listener.Addr(), "")
 	if err != nil || got != "one:" {
 		t.Fatalf("%q, %v", got, err)
 	}
@@ -86,14 +86,14 @@ func TestAnEndpointThatStaysKeepsItsStateWhenDNSIsAskedAgain(t *testing.T) {
 	dns.err = &net.DNSError{Err: "server misbehaving", IsTemporary: true}
 	dns.mu.Unlock()
 	testkit.Eventually(t, "the trouble is told", func() bool { return strings.Contains(out.String(), "going on with those that are known") })
-	if got, err := exchange(r.Addr(), ""); err != nil || got != "one:" {
+	if got, err := exchange(r.listener.Addr(), ""); err != nil || got != "one:" {
 		t.Fatalf("while DNS has trouble: %q, %v", got, err)
 	}
 	dns.mu.Lock()
 	dns.err = nil
 	dns.records = map[string][]*net.SRV{"etcd-client-x": {{Target: "127.0.0.1.", Port: portOf(two)}}}
 	dns.mu.Unlock()
-	testkit.Eventually(t, "the new endpoint is used", func() bool { got, err := exchange(r.Addr(), ""); return err == nil && got == "two:" })
+	testkit.Eventually(t, "the new endpoint is used", func() bool { got, err := exchange(r.listener.Addr(), ""); return err == nil && got == "two:" })
 }
 
 func TestWithoutTLSNothingIsDiscoveredUnlessAllowed(t *testing.T) {
@@ -120,7 +120,7 @@ func TestWithoutTLSNothingIsDiscoveredUnlessAllowed(t *testing.T) {
 		if got := r.targets.names(); len(got) != 1 || got[0] != "127.0.0.1:1" {
 			t.Errorf("%s: endpoints %v", c.name, got)
 		}
-		testkit.Must(t, r.Close())
+		testkit.Must(t, r.listener.Close())
 	}
 }
 
@@ -140,7 +140,7 @@ func TestAdvisoryEndpointsOfTheCommandLineAreAuthenticatedToo(t *testing.T) {
 	}
 	r, out, status, _ := run(t, Options{Endpoints: all, TrustedCAFile: ours.CertFile, RetryDelay: time.Hour}, nil)
 	for range 12 {
-		if got, err := exchangeTLS(r.Addr(), ours, "127.0.0.1"); err != nil || got != "good:hello" {
+		if got, err := exchangeTLS(r.listener.Addr(), ours, "127.0.0.1"); err != nil || got != "good:hello" {
 			t.Fatalf("%q, %v", got, err)
 		}
 	}
@@ -159,7 +159,7 @@ func TestWhenNoEndpointIsAuthenticClientsAreTurnedAway(t *testing.T) {
 	ours, others := testkit.NewCA(t), testkit.NewCA(t)
 	bad := secureMember(t, "bad", &tls.Config{Certificates: []tls.Certificate{issue(others, "127.0.0.1")}})
 	r, _, _, _ := run(t, Options{Endpoints: []string{bad.Addr().String()}, TrustedCAFile: ours.CertFile, RetryDelay: time.Hour}, nil)
-	if got, err := exchangeTLS(r.Addr(), others, "127.0.0.1"); err == nil {
+	if got, err := exchangeTLS(r.listener.Addr(), others, "127.0.0.1"); err == nil {
 		t.Errorf("a client was sent there: %q", got)
 	}
 }
@@ -172,7 +172,7 @@ func TestAdvisoryThatAnEndpointAcceptsConnectionsIsNotEnough(t *testing.T) {
 	dns := &names{records: map[string][]*net.SRV{"etcd-client-ssl": {{Target: "127.0.0.1", Port: portOf(plain)}}}}
 	r, out, status, _ := run(t, Options{SRV: SRV{Domain: "ex.test"}, TrustedCAFile: ours.CertFile, DialTimeout: 300 * time.Millisecond, RetryDelay: time.Hour}, dns)
 	testkit.Eventually(t, "it is refused", func() bool { return strings.Contains(out.String(), "is not accepted") })
-	if got, _ := exchange(r.Addr(), "x"); got != "" {
+	if got, _ := exchange(r.listener.Addr(), "x"); got != "" {
 		t.Errorf("a client was sent there: %q", got)
 	}
 	if text, ready := status.now(); ready {
@@ -192,7 +192,7 @@ func TestAdvisoryAnEndpointIsAuthenticatedAgain(t *testing.T) {
 	testkit.Eventually(t, "it is active", func() bool { _, ready := status.now(); return ready })
 	shows.Store(&bad)
 	testkit.Eventually(t, "it is refused", func() bool { return strings.Contains(out.String(), "deactivated endpoint") })
-	if got, err := exchangeTLS(r.Addr(), others, "127.0.0.1"); err == nil {
+	if got, err := exchangeTLS(r.listener.Addr(), others, "127.0.0.1"); err == nil {
 		t.Errorf("a client was sent there: %q", got)
 	}
 }
@@ -296,7 +296,7 @@ func TestARealNameServiceTellsTheMembers(t *testing.T) {
 	}
 	got := map[string]int{}
 	for n := 0; n < 60 || got["first:hello"] == 0 && n < 1000; n++ { // one of ten goes to the first
-		answer := testkit.Value(exchangeTLS(r.Addr(), ours, "service.test"))(t)
+		answer := testkit.Value(exchangeTLS(r.listener.Addr(), ours, "service.test"))(t)
 		got[answer]++
 	}
 	if got["heavy:hello"] < 35 || len(got) != 2 {
@@ -304,7 +304,7 @@ func TestARealNameServiceTellsTheMembers(t *testing.T) {
 	}
 	members["first"].Close()
 	members["heavy"].Close()
-	if answer, err := exchangeTLS(r.Addr(), ours, "service.test"); err != nil || answer != "last:hello" {
+	if answer, err := exchangeTLS(r.listener.Addr(), ours, "service.test"); err != nil || answer != "last:hello" {
 		t.Errorf("when the better ones are gone: %q, %v", answer, err)
 	}
 }

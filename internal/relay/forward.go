@@ -35,10 +35,7 @@ func (r *Relay) serve(ctx context.Context, client *net.TCPConn) {
 	defer r.closeTracked(client)
 	_ = client.SetKeepAliveConfig(keepAlive) // without, it only lasts longer
 	member := r.connectAny(ctx)
-	if member == nil {
-		return
-	}
-	if !r.track(member) {
+	if member == nil || !r.track(member) {
 		return
 	}
 	defer r.closeTracked(member)

@@ -95,7 +95,7 @@ type Relay struct {
 }
 
 // New checks the options, finds the endpoints and opens the listener: clients that
-// connect from then on wait for Run. The caller must call Run or Close.
+// connect from then on wait for Run. The caller must call Run.
 func New(ctx context.Context, o Options, parts Dependencies) (*Relay, error) {
 	if err := o.complete(); err != nil {
 		return nil, err
@@ -129,12 +129,6 @@ func New(ctx context.Context, o Options, parts Dependencies) (*Relay, error) {
 	r.targets.replace(found)
 	return r, nil
 }
-
-// Addr is where it listens.
-func (r *Relay) Addr() net.Addr { return r.listener.Addr() }
-
-// Close closes a relay that was not run.
-func (r *Relay) Close() error { return r.listener.Close() }
 
 // Retry checks the failed endpoints, DNS and the certificate authorities at once, instead
 // of at the next interval.
@@ -177,19 +171,18 @@ func (r *Relay) accept(ctx context.Context) {
 			return
 		}
 		client, err := r.listener.AcceptTCP()
-		switch {
-		case err == nil:
+		if err == nil {
 			r.work.Go(func() {
 				r.clients.Add(1)
 				defer func() { r.clients.Add(-1); <-r.slots }()
 				r.serve(ctx, client)
 			})
 			continue
-		case ctx.Err() != nil || errors.Is(err, net.ErrClosed):
-			<-r.slots
-			return
 		}
 		<-r.slots
+		if ctx.Err() != nil || errors.Is(err, net.ErrClosed) {
+			return
+		}
 		r.log.Warn("a client's connection is not accepted", "error", err)
 		select {
 		case <-ctx.Done():
@@ -204,12 +197,10 @@ func (r *Relay) accept(ctx context.Context) {
 func (r *Relay) drain() {
 	over := make(chan struct{})
 	go func() { r.work.Wait(); close(over) }()
-	late := time.NewTimer(r.o.Grace)
-	defer late.Stop()
 	select {
 	case <-over:
 		return
-	case <-late.C:
+	case <-time.After(r.o.Grace):
 	}
 	r.mu.Lock()
 	if n := len(r.conns); n > 0 {

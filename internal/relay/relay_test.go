@@ -24,7 +24,7 @@ func TestBytesPassUntouchedBothWaysAndHalvesCloseOneByOne(t *testing.T) {
 	big := make([]byte, 3<<20)
 	rand.Read(big)
 	for _, word := range []string{"", "hello", string(big)} {
-		got, err := exchange(r.Addr(), word)
+		got, err := exchange(r.listener.Addr(), word)
 		if err != nil || got != "m:"+word {
 			t.Errorf("%d bytes came back of %d: %v", len(got), len(word)+2, err)
 		}
@@ -38,7 +38,7 @@ func TestAMemberThatEndsEndsTheClient(t *testing.T) {
 	checked, err := l.Accept() // the first look
 	testkit.Must(t, err)
 	checked.Close()
-	client := testkit.Value(net.Dial("tcp", r.Addr().String()))(t)
+	client := testkit.Value(net.Dial("tcp", r.listener.Addr().String()))(t)
 	defer client.Close()
 	member := testkit.Value(l.Accept())(t)
 	testkit.Must(t, member.(*net.TCPConn).SetLinger(0)) // a reset, as of a member that is killed
@@ -55,7 +55,7 @@ func TestAFailedEndpointGetsNothingUntilItAnswersAgain(t *testing.T) {
 	alive := echo(t, "alive")
 	r, out, status, _ := run(t, Options{Endpoints: []string{place, alive.Addr().String()}, RetryDelay: time.Hour}, nil)
 	for range 6 {
-		if got, err := exchange(r.Addr(), "x"); err != nil || got != "alive:x" {
+		if got, err := exchange(r.listener.Addr(), "x"); err != nil || got != "alive:x" {
 			t.Fatalf("%q, %v", got, err)
 		}
 	}
@@ -70,7 +70,7 @@ func TestAFailedEndpointGetsNothingUntilItAnswersAgain(t *testing.T) {
 	testkit.Eventually(t, "both are active", func() bool { active, _ := r.targets.counts(); return active == 2 })
 	heard := map[string]bool{}
 	for range 4 {
-		got := testkit.Value(exchange(r.Addr(), ""))(t)
+		got := testkit.Value(exchange(r.listener.Addr(), ""))(t)
 		heard[got] = true
 	}
 	if !heard["alive:"] || !heard["back:"] {
@@ -93,7 +93,7 @@ func TestWhenAllHaveFailedTheyAreTriedAllTheSame(t *testing.T) {
 	place := testkit.FreeAddress(t)
 	r, out, _, _ := run(t, Options{Endpoints: []string{place}, RetryDelay: time.Hour}, nil)
 	for range 2 {
-		if got, err := exchange(r.Addr(), "x"); got != "" {
+		if got, err := exchange(r.listener.Addr(), "x"); got != "" {
 			t.Fatalf("%q, %v", got, err)
 		}
 	}
@@ -103,7 +103,7 @@ func TestWhenAllHaveFailedTheyAreTriedAllTheSame(t *testing.T) {
 	}
 	back := testkit.Value(net.Listen("tcp", place))(t)
 	serveEcho(t, back, "back")
-	if got, err := exchange(r.Addr(), "x"); err != nil || got != "back:x" {
+	if got, err := exchange(r.listener.Addr(), "x"); err != nil || got != "back:x" {
 		t.Errorf("%q, %v", got, err)
 	}
 }
@@ -113,7 +113,7 @@ func TestClientsBeyondTheLimitWait(t *testing.T) {
 	r, _, _, _ := run(t, Options{Endpoints: []string{member.Addr().String()}, MaxConnections: 2}, nil)
 	var first []net.Conn
 	for range 2 {
-		conn, err := net.Dial("tcp", r.Addr().String())
+		conn, err := net.Dial("tcp", r.listener.Addr().String())
 		testkit.Must(t, err)
 		defer conn.Close()
 		_, err = conn.Write([]byte("x"))
@@ -122,7 +122,7 @@ func TestClientsBeyondTheLimitWait(t *testing.T) {
 	}
 	testkit.Eventually(t, "both are taken", func() bool { return r.clients.Load() == 2 })
 	answered := make(chan string, 1)
-	go func() { got, _ := exchange(r.Addr(), "third"); answered <- got }()
+	go func() { got, _ := exchange(r.listener.Addr(), "third"); answered <- got }()
 	select {
 	case got := <-answered:
 		t.Fatalf("the third was answered: %q", got)
@@ -142,7 +142,7 @@ func TestAStopLetsConnectionsEndAndThenEndsThem(t *testing.T) {
 		busy  bool // it ends by itself
 	}{{"busy", time.Minute, true}, {"idle", 10 * time.Millisecond, false}} {
 		r, _, _, cancel := run(t, Options{Listen: testkit.FreeAddress(t), Endpoints: []string{member.Addr().String()}, Grace: c.grace}, nil)
-		conn, err := net.Dial("tcp", r.Addr().String())
+		conn, err := net.Dial("tcp", r.listener.Addr().String())
 		testkit.Must(t, err)
 		defer conn.Close()
 		conn.SetDeadline(time.Now().Add(time.Minute))
@@ -151,7 +151,7 @@ func TestAStopLetsConnectionsEndAndThenEndsThem(t *testing.T) {
 		testkit.Eventually(t, "it is passed on", func() bool { r.mu.Lock(); defer r.mu.Unlock(); return len(r.conns) == 2 })
 		cancel()
 		testkit.Eventually(t, "nobody is let in", func() bool {
-			conn, err := net.Dial("tcp", r.Addr().String())
+			conn, err := net.Dial("tcp", r.listener.Addr().String())
 			if err == nil {
 				conn.Close()
 			}
@@ -175,7 +175,7 @@ func TestManyConnectionsAtOnce(t *testing.T) {
 	word := strings.Repeat("w", 10_000)
 	for range 100 {
 		all.Go(func() {
-			if got, err := exchange(r.Addr(), word); err != nil || got != "m:"+word {
+			if got, err := exchange(r.listener.Addr(), word); err != nil || got != "m:"+word {
 				t.Errorf("%d bytes, %v", len(got), err)
 			}
 		})
@@ -213,7 +213,7 @@ func TestADialEndsAtItsTimeout(t *testing.T) {
 	alive := echo(t, "alive")
 	r, _, _, _ := run(t, Options{Endpoints: []string{l.Addr().String(), alive.Addr().String()}, DialTimeout: 100 * time.Millisecond, RetryDelay: time.Hour}, nil)
 	for range 3 { // on a busy machine the other one may not answer in time either
-		testkit.Eventually(t, "a client is sent to the one that answers", func() bool { got, err := exchange(r.Addr(), ""); return err == nil && got == "alive:" })
+		testkit.Eventually(t, "a client is sent to the one that answers", func() bool { got, err := exchange(r.listener.Addr(), ""); return err == nil && got == "alive:" })
 	}
 }
 
@@ -232,7 +232,7 @@ func TestBadOptionsAreRefused(t *testing.T) {
 		r, err := New(t.Context(), o, Dependencies{Log: slog.New(slog.DiscardHandler)})
 		contains(t, err, want)
 		if err == nil {
-			r.Close()
+			r.listener.Close()
 		}
 	}
 }
@@ -255,12 +255,12 @@ func TestAdvisoryAGatewayThatLeadsToItself(t *testing.T) {
 		r, err := New(t.Context(), Options{Listen: c.listen, Endpoints: []string{other, c.endpoint}}, Dependencies{Log: slog.New(slog.DiscardHandler)})
 		contains(t, err, "every connection would come back to it")
 		if err == nil {
-			r.Close()
+			r.listener.Close()
 		}
 	}
 	// The same port of another host is none of its business.
 	r := testkit.Value(New(t.Context(), Options{Listen: "127.0.0.1:" + port, Endpoints: []string{"127.0.0.2:" + port}}, Dependencies{Log: slog.New(slog.DiscardHandler)}))(t)
-	testkit.Must(t, r.Close())
+	testkit.Must(t, r.listener.Close())
 }
 
 // TestAdvisoryANameThatComesToLeadToTheGateway: what a name leads to may change
@@ -268,7 +268,7 @@ func TestAdvisoryAGatewayThatLeadsToItself(t *testing.T) {
 func TestAdvisoryANameThatComesToLeadToTheGateway(t *testing.T) {
 	member := echo(t, "m")
 	r := testkit.Value(New(t.Context(), Options{Listen: "127.0.0.1:0", Endpoints: []string{member.Addr().String()}}, Dependencies{Log: slog.New(slog.DiscardHandler)}))(t)
-	defer r.Close()
+	defer r.listener.Close()
 	r.own = member.Addr().(*net.TCPAddr).AddrPort() // as if the name led here now
 	if _, err := r.dial(t.Context(), member.Addr().String()); !errors.Is(err, errOwnAddress) {
 		t.Errorf("it connects to itself: %v", err)

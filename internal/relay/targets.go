@@ -163,13 +163,6 @@ func (ts *targets) isActive(t *target) bool {
 	return t.active
 }
 
-// list returns a copy of the endpoints.
-func (ts *targets) list() []*target {
-	ts.mu.Lock()
-	defer ts.mu.Unlock()
-	return slices.Clone(ts.all)
-}
-
 // toCheck returns the endpoints to check at the next interval.
 func (ts *targets) toCheck() []*target {
 	ts.mu.Lock()
@@ -178,8 +171,10 @@ func (ts *targets) toCheck() []*target {
 }
 
 func (ts *targets) names() []string {
+	ts.mu.Lock()
+	defer ts.mu.Unlock()
 	var all []string
-	for _, t := range ts.list() {
+	for _, t := range ts.all {
 		all = append(all, t.address())
 	}
 	return all
