@@ -66,5 +66,4 @@ func (a alarmAnswer) fields(g *page) {
 	}
 }
 
-func (a alarmAnswer) json(bool) any          { return a.AlarmResponse }
 func (a alarmAnswer) message() proto.Message { return a.AlarmResponse }

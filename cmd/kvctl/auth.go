@@ -3,6 +3,7 @@ package main
 import (
 	"context"
 	"errors"
+	"fmt"
 
 	"github.com/spf13/cobra"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -35,32 +36,25 @@ $ kvctl --user root auth status`,
 			Long: `Turns authentication on. The role root is made and granted to the user root where
 that has not been done; the user root itself must exist.
 `,
-			Run: p.run(func(p *program, cmd *cobra.Command, args []string) error {
-				return runAuthSwitch(p, cmd, args, "auth enable", "Authentication Enabled", enableAuth)
-			}),
+			Run: p.run(switchAuth(enableAuth, "Authentication Enabled")),
 		},
-		&cobra.Command{
-			Use:   "disable",
-			Short: "Turns authentication off",
-			Run: p.run(func(p *program, cmd *cobra.Command, args []string) error {
-				return runAuthSwitch(p, cmd, args, "auth disable", "Authentication Disabled", disableAuth)
-			}),
-		},
+		&cobra.Command{Use: "disable", Short: "Turns authentication off", Run: p.run(switchAuth(disableAuth, "Authentication Disabled"))},
 		&cobra.Command{Use: "status", Short: "Shows whether authentication is on", Run: p.run(runAuthStatus)},
 	)
 	return group
 }
 
-// runAuthSwitch turns authentication on or off: name is the command and done says what
-// it has done.
-func runAuthSwitch(p *program, cmd *cobra.Command, args []string, name, done string, change request) error {
-	if err := noArguments(name, args); err != nil {
-		return err
+// switchAuth returns the command that turns authentication on or off, and then prints done.
+func switchAuth(change request, done string) command {
+	return func(p *program, cmd *cobra.Command, args []string) error {
+		if err := noArguments("auth "+cmd.Name(), args); err != nil {
+			return err
+		}
+		if err := p.call(cmd, change); err != nil {
+			return err
+		}
+		return p.printLine("%s", done)
 	}
-	if err := p.call(cmd, change); err != nil {
-		return err
-	}
-	return p.printLine("%s", done)
 }
 
 // enableAuth turns authentication on. It makes the role root first if that is missing.
@@ -92,24 +86,14 @@ func runAuthStatus(p *program, cmd *cobra.Command, args []string) error {
 	if err := noArguments("auth status", args); err != nil {
 		return err
 	}
-	return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (authStatusAnswer, error) {
+	return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (textAnswer, error) {
 		resp, err := c.AuthStatus(ctx)
-		return authStatusAnswer{(*pb.AuthStatusResponse)(resp)}, err
+		r := (*pb.AuthStatusResponse)(resp)
+		return textAnswer{r, fmt.Sprintf("Authentication Status: %t\nAuthRevision: %d", r.GetEnabled(), r.GetAuthRevision())}, err
 	})
 }
 
-type authStatusAnswer struct{ *pb.AuthStatusResponse }
-
-func (a authStatusAnswer) simple(g *page) {
-	g.line("Authentication Status:", a.GetEnabled())
-	g.line("AuthRevision:", a.GetAuthRevision())
-}
-
-func (a authStatusAnswer) json(bool) any          { return a.AuthStatusResponse }
-func (a authStatusAnswer) message() proto.Message { return a.AuthStatusResponse }
-
-// emptyAnswer answers a change of users or roles. It holds only a header, so the simple
-// form says what was done.
+// emptyAnswer is a response that holds only a header, so the simple form says what was done.
 type emptyAnswer struct {
 	resp interface {
 		proto.Message
@@ -120,5 +104,4 @@ type emptyAnswer struct {
 
 func (a emptyAnswer) simple(g *page)         { g.line(a.text) }
 func (a emptyAnswer) fields(g *page)         { g.header(a.resp.GetHeader()) }
-func (a emptyAnswer) json(bool) any          { return a.resp }
 func (a emptyAnswer) message() proto.Message { return a.resp }

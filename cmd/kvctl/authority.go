@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"net/http"
 	"strings"
 	"time"
@@ -35,14 +36,12 @@ stay on this host, and the others delete theirs: keep a copy of <data-dir>/autho
 			if cmd.Flags().Changed("certificate-life") {
 				wanted.Life = life.String()
 			}
-			var now authorityPolicy
-			var err error
+			method := http.MethodPut
 			if wanted.Signers == "" && wanted.Life == "" {
-				err = s.callLocalAPI(http.MethodGet, "/policy", nil, &now)
-			} else {
-				err = s.callLocalAPI(http.MethodPut, "/policy", wanted, &now)
+				method = http.MethodGet
 			}
-			if err != nil {
+			var now authorityPolicy
+			if err := s.callLocalAPI(method, "/policy", wanted, &now); err != nil {
 				return err
 			}
 			return s.printLine("%s", now.describe())
@@ -55,10 +54,7 @@ stay on this host, and the others delete theirs: keep a copy of <data-dir>/autho
 }
 
 func (a *authorityPolicy) describe() string {
-	signers := a.Signers
-	if signers == "" {
-		signers = "one, as nobody has chosen; with --signers=several the loss of a host costs nothing"
-	}
+	signers := cmp.Or(a.Signers, "one, as nobody has chosen; with --signers=several the loss of a host costs nothing")
 	lines := []string{"Signers: " + signers, "Life of members' certificates: " + a.Life}
 	if a.Holders != nil {
 		lines = append(lines, "Can sign now: "+strings.Join(a.Holders, ", "))

@@ -1,11 +1,8 @@
 package main
 
 import (
-	"bytes"
-	"fmt"
 	"net/http"
 	"strings"
-	"text/tabwriter"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -73,19 +70,16 @@ func listCertificates(s *session) error {
 	if err := s.callLocalAPI(http.MethodGet, "/certificates", nil, &all); err != nil {
 		return err
 	}
-	var b bytes.Buffer
-	t := tabwriter.NewWriter(&b, 0, 0, 2, ' ', 0)
-	fmt.Fprintln(t, "OF\tFOR\tENDS\tLEFT\t")
+	rows := [][]string{{"OF", "FOR", "ENDS", "LEFT", ""}}
 	now := time.Now()
 	for _, e := range all {
 		ends := "-"
 		if !e.Ends.IsZero() {
 			ends = e.Ends.Local().Format(time.DateTime)
 		}
-		fmt.Fprintf(t, "%s\t%s\t%s\t%s\t%s\n", e.Of, e.For, ends, doctor.Remaining(e.Ends, now), e.remark())
+		rows = append(rows, []string{e.Of, e.For, ends, doctor.Remaining(e.Ends, now), e.remark()})
 	}
-	t.Flush() //nolint:errcheck // a buffer takes everything
-	return s.printLine("%s", strings.TrimRight(b.String(), "\n"))
+	return s.write([]byte(alignColumns(rows)))
 }
 
 // exportOptions say for whom files are written.

@@ -1,10 +1,11 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"slices"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -24,43 +25,33 @@ const (
 	cleanupTimeout = 30 * time.Second
 )
 
-// perfLoad is how hard "check perf" tries.
-type perfLoad struct {
-	writesPerSecond int
+// checkLoad is how hard a check tries.
+type checkLoad struct {
 	clients         int
+	writesPerSecond int // of perf
+	keys            int // of datascale
 }
 
-func perfLoads() map[string]perfLoad {
-	return map[string]perfLoad{"s": {150, 50}, "m": {1000, 200}, "l": {8000, 500}, "xl": {15000, 1000}}
-}
-
-// scaleLoad is how much "check datascale" writes.
-type scaleLoad struct {
-	keys    int
-	clients int
-}
-
-func scaleLoads() map[string]scaleLoad {
-	return map[string]scaleLoad{"s": {10_000, 50}, "m": {100_000, 200}, "l": {1_000_000, 500}, "xl": {3_000_000, 1000}}
-}
-
-// loadNames are the names of the loads, short ones first.
-var loadNames = []string{"s", "m", "l", "xl", "small", "medium", "large", "xLarge"}
-
-func loadName(name string) string {
-	if i := slices.Index(loadNames, name); i >= 4 {
-		return loadNames[i-4]
+func loadNamed(name string) (checkLoad, error) {
+	switch name {
+	case "s", "small":
+		return checkLoad{50, 150, 10_000}, nil
+	case "m", "medium":
+		return checkLoad{200, 1000, 100_000}, nil
+	case "l", "large":
+		return checkLoad{500, 8000, 1_000_000}, nil
+	case "xl", "xLarge":
+		return checkLoad{1000, 15000, 3_000_000}, nil
 	}
-	return name
+	return checkLoad{}, cli.Failf(cli.ExitBadFeature, "unknown load option %v", name)
 }
 
 // checkOptions are the flags that both checks have.
 type checkOptions struct {
-	load     string
-	prefix   string
-	compact  bool
-	defrag   bool
-	duration time.Duration // of perf; tests take less
+	load    string
+	prefix  string
+	compact bool
+	defrag  bool
 }
 
 func (o *checkOptions) bind(cmd *cobra.Command, prefix string) {
@@ -78,7 +69,7 @@ func newCheckCommand(p *program) *cobra.Command {
 		Short:   "Measures what a cluster can take",
 		GroupID: groupUtility,
 	}
-	perf, scale := checkOptions{duration: perfDuration}, checkOptions{}
+	var perf, scale checkOptions
 	perfCmd := &cobra.Command{
 		Use:   "perf [options]",
 		Short: "Measures whether a cluster keeps up with a load",
@@ -92,7 +83,7 @@ clients      50    200    500    1000
 It writes real data (1 KiB a key) to the cluster that it measures: not for one
 that is short of space or whose clients are sensitive.
 `,
-		Run: p.run(func(p *program, cmd *cobra.Command, _ []string) error { return runCheckPerf(p, cmd, &perf) }),
+		Run: p.run(perf.command(perf.runPerf)),
 	}
 	perf.bind(perfCmd, "/etcdctl-check-perf/")
 	scaleCmd := &cobra.Command{
@@ -105,7 +96,7 @@ load          s        m          l          xl
 keys     10,000  100,000  1,000,000   3,000,000    of 1 KiB each
 clients      50      200        500        1000
 `,
-		Run: p.run(func(p *program, cmd *cobra.Command, _ []string) error { return runCheckScale(p, cmd, &scale) }),
+		Run: p.run(scale.command(scale.runScale)),
 	}
 	scale.bind(scaleCmd, "/etcdctl-check-datascale/")
 	group.AddCommand(perfCmd, scaleCmd)
@@ -113,14 +104,12 @@ clients      50      200        500        1000
 }
 
 // checkPrefixEmpty refuses to write among keys that are there already.
-func checkPrefixEmpty(prefix string) request {
-	return func(ctx context.Context, c *clientv3.Client) error {
-		resp, err := c.Get(ctx, prefix, clientv3.WithPrefix(), clientv3.WithLimit(1), clientv3.WithKeysOnly())
-		if err == nil && len(resp.Kvs) > 0 {
-			return cli.Failf(cli.ExitInvalidInput, "prefix %q has keys. Delete with 'kvctl del --prefix %s' first", prefix, prefix)
-		}
-		return err
+func (o *checkOptions) checkPrefixEmpty(ctx context.Context, c *clientv3.Client) error {
+	resp, err := c.Get(ctx, o.prefix, clientv3.WithPrefix(), clientv3.WithLimit(1), clientv3.WithKeysOnly())
+	if err == nil && len(resp.Kvs) > 0 {
+		return cli.Failf(cli.ExitInvalidInput, "prefix %q has keys. Delete with 'kvctl del --prefix %[1]s' first", o.prefix)
 	}
+	return err
 }
 
 // deleteCheckKeys deletes what a check wrote and gives the space back if it was asked.
@@ -159,38 +148,34 @@ func deleteCheckKeys(s *session, c *clientv3.Client, o *checkOptions) error {
 	return nil
 }
 
-// startCheck connects the clients of a check, which is to write below prefix. The caller
-// closes them.
-func startCheck(p *program, cmd *cobra.Command, prefix string, clients int) (*session, loadClients, error) {
-	s, err := p.prepare(cmd)
-	if err != nil {
-		return nil, nil, err
+// command returns a command that connects the clients of a check, and runs it if there are no keys below its prefix.
+func (o *checkOptions) command(check func(*session, loadClients, checkLoad) error) command {
+	return func(p *program, cmd *cobra.Command, _ []string) error {
+		load, err := loadNamed(o.load)
+		if err != nil {
+			return err
+		}
+		s, err := p.prepare(cmd)
+		if err != nil {
+			return err
+		}
+		all, err := newLoadClients(s, load.clients)
+		if err != nil {
+			return err
+		}
+		defer all.close()
+		if err := s.callWith(all[0], o.checkPrefixEmpty); err != nil {
+			return err
+		}
+		return check(s, all, load)
 	}
-	all, err := newLoadClients(s, clients)
-	if err != nil {
-		return nil, nil, err
-	}
-	if err := s.callWith(all[0], checkPrefixEmpty(prefix)); err != nil {
-		all.close()
-		return nil, nil, err
-	}
-	return s, all, nil
 }
 
-func runCheckPerf(p *program, cmd *cobra.Command, o *checkOptions) error {
-	load, ok := perfLoads()[loadName(o.load)]
-	if !ok {
-		return cli.Failf(cli.ExitBadFeature, "unknown load option %v", o.load)
-	}
-	s, all, err := startCheck(p, cmd, o.prefix, load.clients)
-	if err != nil {
-		return err
-	}
-	defer all.close()
+func (o *checkOptions) runPerf(s *session, all loadClients, load checkLoad) error {
 	ctx, cancel := signalContext()
 	defer cancel()
-	shown := s.bar("writing", int64(o.duration), cli.Time())
-	tokens := paced(ctx, load.writesPerSecond, o.duration, load.clients, func(passed time.Duration) { shown.Set(int64(passed)) })
+	shown := s.bar("writing", int64(perfDuration), cli.Time())
+	tokens := paced(ctx, load.writesPerSecond, perfDuration, load.clients, func(passed time.Duration) { shown.Set(int64(passed)) })
 	t := all.load(ctx, tokens, o.prefix, perfKeyBytes, perfValBytes, func() {})
 	shown.Clear()
 	if err := deleteCheckKeys(s, all[0], o); err != nil {
@@ -201,10 +186,8 @@ func runCheckPerf(p *program, cmd *cobra.Command, o *checkOptions) error {
 	}
 	lines, passed := t.verdict(load.writesPerSecond)
 	end := map[bool]string{true: "PASS", false: "FAIL"}[passed]
-	for _, l := range append(lines, end) {
-		if err := p.printLine("%s", l); err != nil {
-			return err
-		}
+	if err := s.printLine("%s\n%s", strings.Join(lines, "\n"), end); err != nil {
+		return err
 	}
 	if !passed {
 		return &cli.Error{Code: cli.ExitError, Hint: "disks that sync slowly are the usual reason: look at kvd's wal_fsync and backend_commit durations in /metrics; then at the network between members, and at other work on the hosts"}
@@ -212,21 +195,12 @@ func runCheckPerf(p *program, cmd *cobra.Command, o *checkOptions) error {
 	return nil
 }
 
-func runCheckScale(p *program, cmd *cobra.Command, o *checkOptions) error {
-	load, ok := scaleLoads()[loadName(o.load)]
-	if !ok {
-		return cli.Failf(cli.ExitBadFeature, "unknown load option %v", o.load)
-	}
-	s, all, err := startCheck(p, cmd, o.prefix, load.clients)
-	if err != nil {
-		return err
-	}
-	defer all.close()
+func (o *checkOptions) runScale(s *session, all loadClients, load checkLoad) error {
 	before, err := residentBytes(s)
 	if err != nil {
 		return cli.Failf(cli.ExitError, "could not read process_resident_memory_bytes before the put operations: %w", err)
 	}
-	if err := p.printLine("Start data scale check for work load [%v key-value pairs, %v bytes per key-value, %v concurrent clients].",
+	if err := s.printLine("Start data scale check for work load [%v key-value pairs, %v bytes per key-value, %v concurrent clients].",
 		load.keys, scaleKeyBytes+scaleValBytes, load.clients); err != nil {
 		return err
 	}
@@ -243,12 +217,7 @@ func runCheckScale(p *program, cmd *cobra.Command, o *checkOptions) error {
 	case ctx.Err() != nil:
 		return cli.Failf(cli.ExitInterrupted, "interrupted; what was written is deleted again")
 	case len(t.errors) > 0:
-		for _, l := range t.errorLines() {
-			if err := p.printLine("%s", l); err != nil {
-				return err
-			}
-		}
-		return &cli.Error{Code: cli.ExitError}
+		return cmp.Or[error](s.printLine("%s", strings.Join(t.errorLines(), "\n")), &cli.Error{Code: cli.ExitError})
 	}
-	return p.printLine("PASS: Approximate system memory used : %.2f MB.", (after-before)/(1<<20))
+	return s.printLine("PASS: Approximate system memory used : %.2f MB.", (after-before)/(1<<20))
 }

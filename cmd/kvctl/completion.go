@@ -66,10 +66,7 @@ PowerShell:  kvctl completion powershell | Out-String | Invoke-Expression
 				"fish":       func() error { return root.GenFishCompletion(p.out, true) },
 				"powershell": func() error { return root.GenPowerShellCompletionWithDesc(p.out) },
 			}
-			if err := generate[args[0]](); err != nil {
-				return cli.Fail(cli.ExitIO, err)
-			}
-			return nil
+			return withExitCode(cli.ExitIO, generate[args[0]]())
 		}),
 	}
 }

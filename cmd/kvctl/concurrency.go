@@ -27,20 +27,31 @@ func signalContext() (context.Context, context.CancelFunc) {
 	return signal.NotifyContext(context.Background(), syscall.SIGINT, syscall.SIGTERM)
 }
 
-// newLockSession grants the lease of a lock or candidacy and renews it until the session
-// is closed. It fails at once if the cluster does not answer; the library would wait
-// forever.
-func newLockSession(s *session, c *clientv3.Client, ttl int) (*concurrency.Session, error) {
+// withLease grants the lease of a lock or candidacy, and renews it while do runs; a signal ends the context of do.
+// It fails at once if the cluster does not answer; the library would wait forever.
+func withLease(p *program, cmd *cobra.Command, ttl int, answers []answer, do func(context.Context, *session, *concurrency.Session) error) error {
+	s, c, err := p.open(cmd, answers...)
+	if err != nil {
+		return err
+	}
+	defer closeClient(c)
+	ctx, stop := signalContext()
+	defer stop()
 	if ttl <= 0 {
 		ttl = defaultTTL
 	}
-	ctx, cancel := s.context()
+	granting, cancel := s.context()
 	defer cancel()
-	lease, err := c.Grant(ctx, int64(ttl))
+	lease, err := c.Grant(granting, int64(ttl))
 	if err != nil {
-		return nil, err
+		return s.clusterError(cli.ExitError, err)
 	}
-	return concurrency.NewSession(c, concurrency.WithTTL(ttl), concurrency.WithLease(lease.ID))
+	held, err := concurrency.NewSession(c, concurrency.WithTTL(ttl), concurrency.WithLease(lease.ID))
+	if err != nil {
+		return s.clusterError(cli.ExitError, err)
+	}
+	defer held.Close() //nolint:errcheck // the lease ends by itself, too
+	return do(ctx, s, held)
 }
 
 func newLockCommand(p *program) *cobra.Command {
@@ -71,36 +82,27 @@ func runLock(p *program, cmd *cobra.Command, args []string, ttl int) error {
 	if len(args) == 1 { // where a command runs, nothing is printed
 		answers = append(answers, getAnswer{})
 	}
-	s, c, err := p.open(cmd, answers...)
-	if err != nil {
-		return err
-	}
-	defer closeClient(c)
-	ctx, cancel := signalContext()
-	defer cancel()
-	held, err := newLockSession(s, c, ttl)
-	if err != nil {
-		return s.clusterError(cli.ExitError, err)
-	}
-	defer held.Close() //nolint:errcheck // the lease ends by itself, too
-	m := concurrency.NewMutex(held, args[0])
-	if err := m.Lock(ctx); err != nil {
-		return s.clusterError(cli.ExitError, err)
-	}
-	unlock := func(ctx context.Context, _ *clientv3.Client) error { return m.Unlock(ctx) }
-	if len(args) > 1 {
-		err = runUnderLock(s, held, m, args[1:])
-		return errors.Join(err, s.callWith(c, unlock))
-	}
-	if err := printHeldKey(ctx, s, c, m.Key(), "lock lost on init"); err != nil {
-		return err
-	}
-	select {
-	case <-ctx.Done():
-		return s.callWith(c, unlock)
-	case <-held.Done():
-		return cli.Failf(cli.ExitError, "session expired")
-	}
+	return withLease(p, cmd, ttl, answers, func(ctx context.Context, s *session, held *concurrency.Session) error {
+		c := held.Client()
+		m := concurrency.NewMutex(held, args[0])
+		if err := m.Lock(ctx); err != nil {
+			return s.clusterError(cli.ExitError, err)
+		}
+		unlock := func(ctx context.Context, _ *clientv3.Client) error { return m.Unlock(ctx) }
+		if len(args) > 1 {
+			err := runUnderLock(s, held, m, args[1:])
+			return errors.Join(err, s.callWith(c, unlock))
+		}
+		if err := printHeldKey(ctx, s, c, m.Key(), "lock lost on init"); err != nil {
+			return err
+		}
+		select {
+		case <-ctx.Done():
+			return s.callWith(c, unlock)
+		case <-held.Done():
+			return cli.Failf(cli.ExitError, "session expired")
+		}
+	})
 }
 
 // printHeldKey prints the pair whose key is held.
@@ -155,14 +157,10 @@ func lockEnviron(environ []string, key string, rev int64) []string {
 
 // commandFailure returns how a command ended as an error with the same exit code.
 func commandFailure(err error) error {
-	if err == nil {
-		return nil
-	}
-	var exit *exec.ExitError
-	if errors.As(err, &exit) {
+	if exit, ok := errors.AsType[*exec.ExitError](err); ok {
 		return cli.Fail(exit.ExitCode()&0xff, err) // 255 if a signal ended it
 	}
-	return cli.Fail(cli.ExitError, err)
+	return err
 }
 
 func newElectCommand(p *program) *cobra.Command {
@@ -192,34 +190,25 @@ func runElect(p *program, cmd *cobra.Command, args []string, listen bool) error 
 	case len(args) == 2 && listen:
 		return cli.Failf(cli.ExitBadArgs, "proposal given but -l is set")
 	}
-	s, c, err := p.open(cmd, getAnswer{})
-	if err != nil {
-		return err
-	}
-	defer closeClient(c)
-	ctx, cancel := signalContext()
-	defer cancel()
-	held, err := newLockSession(s, c, defaultTTL)
-	if err != nil {
-		return s.clusterError(cli.ExitError, err)
-	}
-	defer held.Close() //nolint:errcheck // the lease ends by itself, too
-	e := concurrency.NewElection(held, args[0])
-	if listen {
-		return observeElection(ctx, s, e)
-	}
-	if err := e.Campaign(ctx, args[1]); err != nil {
-		return s.clusterError(cli.ExitError, err)
-	}
-	if err := printHeldKey(ctx, s, c, e.Key(), "elect: office lost on init"); err != nil {
-		return err
-	}
-	select {
-	case <-held.Done():
-		return cli.Failf(cli.ExitError, "elect: session expired")
-	case <-ctx.Done():
-	}
-	return s.callWith(c, func(ctx context.Context, _ *clientv3.Client) error { return e.Resign(ctx) })
+	return withLease(p, cmd, defaultTTL, []answer{getAnswer{}}, func(ctx context.Context, s *session, held *concurrency.Session) error {
+		c := held.Client()
+		e := concurrency.NewElection(held, args[0])
+		if listen {
+			return observeElection(ctx, s, e)
+		}
+		if err := e.Campaign(ctx, args[1]); err != nil {
+			return s.clusterError(cli.ExitError, err)
+		}
+		if err := printHeldKey(ctx, s, c, e.Key(), "elect: office lost on init"); err != nil {
+			return err
+		}
+		select {
+		case <-held.Done():
+			return cli.Failf(cli.ExitError, "elect: session expired")
+		case <-ctx.Done():
+		}
+		return s.callWith(c, func(ctx context.Context, _ *clientv3.Client) error { return e.Resign(ctx) })
+	})
 }
 
 // observeElection prints each winner until ctx ends.

@@ -111,5 +111,4 @@ func (a delAnswer) fields(g *page) {
 	}
 }
 
-func (a delAnswer) json(bool) any          { return a.DeleteRangeResponse }
 func (a delAnswer) message() proto.Message { return a.DeleteRangeResponse }

@@ -8,6 +8,7 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/doctor"
+	"kvd/internal/prose"
 )
 
 func newDoctorCommand(p *program) *cobra.Command {
@@ -69,8 +70,6 @@ func (d diagnosis) count(s doctor.Severity) (n int) {
 	return n
 }
 
-func (d diagnosis) json(bool) any { return d }
-
 func (d diagnosis) table() (header []string, rows [][]string) {
 	for _, f := range d {
 		rows = append(rows, []string{string(f.Severity), f.Check, escaped(f.Found), escaped(f.Remedy)})
@@ -87,12 +86,12 @@ func (d diagnosis) simple(g *page) {
 	for _, f := range d {
 		g.wrapped(fmt.Sprintf("%-8s %-12s ", f.Severity, f.Check), f.Found)
 		if f.Remedy != "" {
-			for i, line := range wrapText(escaped(f.Remedy), width) {
+			for i, line := range prose.Wrap(escaped(f.Remedy), width) {
 				g.linef("%*s%s", indent, []string{"-> ", ""}[min(i, 1)], line)
 			}
 		}
 	}
-	g.linef("\n%s, %s, %d checks passed", plural(d.count(doctor.Problem), "problem"), plural(d.count(doctor.Warning), "warning"), d.count(doctor.Fine))
+	g.linef("\n%s, %s, %d checks passed", prose.Plural(d.count(doctor.Problem), "problem"), prose.Plural(d.count(doctor.Warning), "warning"), d.count(doctor.Fine))
 }
 
 // wrapped prints text, which may hold what others have written, behind a label: on a terminal
@@ -102,7 +101,7 @@ func (g *page) wrapped(label, text string) {
 		g.line(label + escaped(text))
 		return
 	}
-	for _, line := range wrapText(escaped(text), g.width-len(label)) {
+	for _, line := range prose.Wrap(escaped(text), g.width-len(label)) {
 		g.line(label + line)
 		label = strings.Repeat(" ", len(label))
 	}
@@ -110,25 +109,3 @@ func (g *page) wrapped(label, text string) {
 
 // escaped returns text that others have written as one harmless line.
 func escaped(text string) string { return cli.EscapeControls(text, "") }
-
-func plural(n int, what string) string {
-	if n == 1 {
-		return "1 " + what
-	}
-	return fmt.Sprintf("%d %ss", n, what)
-}
-
-// wrapText breaks text into lines of at most width, where it has spaces.
-func wrapText(text string, width int) (lines []string) {
-	line := ""
-	for _, word := range strings.Fields(text) {
-		if line != "" && len(line)+1+len(word) > width {
-			lines, line = append(lines, line), ""
-		}
-		if line != "" {
-			line += " "
-		}
-		line += word
-	}
-	return append(lines, line)
-}

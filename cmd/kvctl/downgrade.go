@@ -2,11 +2,11 @@ package main
 
 import (
 	"context"
+	"fmt"
 
 	"github.com/spf13/cobra"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"google.golang.org/protobuf/proto"
 
 	"kvd/cmd/internal/cli"
 )
@@ -19,60 +19,31 @@ func newDowngradeCommand(p *program) *cobra.Command {
 		GroupID: groupCluster,
 	}
 	group.AddCommand(
-		&cobra.Command{
-			Use:   "validate <version>",
-			Short: "Tells whether the cluster could go to an older version",
-			Run: p.run(func(p *program, cmd *cobra.Command, args []string) error {
-				return runDowngradeTo(p, cmd, args, clientv3.DowngradeValidate, "validate")
-			}),
-		},
-		&cobra.Command{
-			Use:   "enable <version>",
-			Short: "Has all members write what the older version can read",
-			Run: p.run(func(p *program, cmd *cobra.Command, args []string) error {
-				return runDowngradeTo(p, cmd, args, clientv3.DowngradeEnable, "enable")
-			}),
-		},
-		&cobra.Command{
-			Use:   "cancel",
-			Short: "Ends a downgrade that is under way",
-			Run: p.run(func(p *program, cmd *cobra.Command, _ []string) error {
-				return runDowngrade(p, cmd, clientv3.DowngradeCancel, "cancel", "")
-			}),
-		},
+		&cobra.Command{Use: "validate <version>", Short: "Tells whether the cluster could go to an older version", Run: p.run(runDowngrade)},
+		&cobra.Command{Use: "enable <version>", Short: "Has all members write what the older version can read", Run: p.run(runDowngrade)},
+		&cobra.Command{Use: "cancel", Short: "Ends a downgrade that is under way", Run: p.run(runDowngrade)},
 	)
 	return group
 }
 
-func runDowngradeTo(p *program, cmd *cobra.Command, args []string, action clientv3.DowngradeAction, name string) error {
+func runDowngrade(p *program, cmd *cobra.Command, args []string) error {
+	action, version := clientv3.DowngradeCancel, ""
 	switch {
+	case cmd.Name() == "cancel":
 	case len(args) < 1:
 		return cli.Failf(cli.ExitBadArgs, "TARGET_VERSION not provided")
 	case len(args) > 1:
 		return cli.Failf(cli.ExitBadArgs, "too many arguments")
 	case args[0] == "":
 		return cli.Failf(cli.ExitBadArgs, "target version not provided")
+	case cmd.Name() == "enable":
+		action, version = clientv3.DowngradeEnable, args[0]
+	default:
+		action, version = clientv3.DowngradeValidate, args[0]
 	}
-	return runDowngrade(p, cmd, action, name, args[0])
-}
-
-func runDowngrade(p *program, cmd *cobra.Command, action clientv3.DowngradeAction, name, version string) error {
-	return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (downgradeAnswer, error) {
+	return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (textAnswer, error) {
 		resp, err := c.Downgrade(ctx, action, version)
-		return downgradeAnswer{(*pb.DowngradeResponse)(resp), name}, err
+		r := (*pb.DowngradeResponse)(resp)
+		return textAnswer{r, fmt.Sprintf("Downgrade %s success, cluster version %s", cmd.Name(), r.GetVersion())}, err
 	})
 }
-
-// downgradeAnswer has no fields form; neither has etcdctl's.
-type downgradeAnswer struct {
-	*pb.DowngradeResponse
-
-	action string
-}
-
-func (a downgradeAnswer) simple(g *page) {
-	g.linef("Downgrade %s success, cluster version %s", a.action, a.GetVersion())
-}
-
-func (a downgradeAnswer) json(bool) any          { return a.DowngradeResponse }
-func (a downgradeAnswer) message() proto.Message { return a.DowngradeResponse }

@@ -52,14 +52,10 @@ func newEndpointCommand(p *program) *cobra.Command {
 // targetEndpoints returns the endpoints to ask: the given ones or, with --cluster, those
 // that the members advertise.
 func targetEndpoints(s *session, cmd *cobra.Command) ([]string, error) {
-	cluster, err := cmd.Flags().GetBool("cluster")
-	if err != nil {
-		return nil, cli.Fail(cli.ExitError, err)
-	}
 	if len(s.spec.Endpoints) == 0 { // else the command would succeed without a request
 		return nil, s.clusterError(cli.ExitBadConnection, clientv3.ErrNoAvailableEndpoints)
 	}
-	if !cluster {
+	if cluster, _ := cmd.Flags().GetBool("cluster"); !cluster { // each of these commands has the flag
 		return s.spec.Endpoints, nil
 	}
 	endpoints, err := clientURLs(s, "failed to fetch endpoints from etcd cluster member list: ")
@@ -94,27 +90,22 @@ func runEndpointHealth(p *program, cmd *cobra.Command, _ []string) error {
 		return err
 	}
 	var asked sync.WaitGroup
-	found := make([]endpointHealth, len(endpoints))
+	a := make(healthAnswer, len(endpoints))
 	sessionFor := s.sessionPerEndpoint()
 	for i, e := range endpoints {
-		asked.Go(func() { found[i] = checkHealth(sessionFor(e), e) })
+		asked.Go(func() { a[i] = checkHealth(sessionFor(e), e) })
 	}
 	asked.Wait()
 
-	var a healthAnswer
 	var failure error
 	var unhealthy []string
-	for _, h := range found {
-		a = append(a, h)
-		if h.err != nil {
-			failure, unhealthy = h.err, append(unhealthy, h.Endpoint)
+	for _, h := range a {
+		if h.err == nil {
+			continue
 		}
-	}
-	if p.globals.format == "simple" {
-		for _, h := range a {
-			if h.Error != "" {
-				p.warnf("%s is unhealthy: failed to commit proposal: %v\n", h.Endpoint, h.Error)
-			}
+		failure, unhealthy = h.err, append(unhealthy, h.Endpoint)
+		if p.globals.format == "simple" {
+			p.warnf("%s is unhealthy: failed to commit proposal: %v\n", h.Endpoint, h.Error)
 		}
 	}
 	if err := p.print(a); err != nil {
@@ -260,8 +251,6 @@ func (a healthAnswer) fields(g *page) {
 	}
 }
 
-func (a healthAnswer) json(bool) any { return a }
-
 func (a healthAnswer) table() (header []string, rows [][]string) {
 	for _, h := range a {
 		rows = append(rows, []string{h.Endpoint, strconv.FormatBool(h.Health), h.Took, h.Error})
@@ -283,8 +272,6 @@ var statusColumns = []string{
 }
 
 func (a statusAnswer) simple(g *page) { g.rows(a.table()) }
-
-func (a statusAnswer) json(bool) any { return a }
 
 func (a statusAnswer) table() (header []string, rows [][]string) {
 	for _, e := range a {
@@ -344,8 +331,6 @@ type endpointHash struct {
 type hashAnswer []endpointHash
 
 func (a hashAnswer) simple(g *page) { g.rows(a.table()) }
-
-func (a hashAnswer) json(bool) any { return a }
 
 func (a hashAnswer) table() (header []string, rows [][]string) {
 	for _, e := range a {

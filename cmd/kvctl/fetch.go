@@ -107,30 +107,20 @@ func (s *session) send(endpoint string, req *http.Request) (*http.Response, erro
 	return client.Do(req)
 }
 
-// fetch reads a page that must be there.
-func (s *session) fetch(ctx context.Context, endpoint, path string) (io.ReadCloser, error) {
-	resp, err := s.request(ctx, endpoint, path)
-	if err != nil {
-		return nil, err
-	}
-	if resp.StatusCode != http.StatusOK {
-		resp.Body.Close()
-		return nil, fmt.Errorf("%s: %s", pageURL(endpoint, path), resp.Status)
-	}
-	return resp.Body, nil
-}
-
 // residentBytes returns how much memory the first endpoint's server uses, from its
 // metrics.
 func residentBytes(s *session) (float64, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
-	body, err := s.fetch(ctx, s.spec.Endpoints[0], "/metrics")
+	resp, err := s.request(ctx, s.spec.Endpoints[0], "/metrics")
 	if err != nil {
 		return 0, err
 	}
-	defer body.Close()
-	lines := bufio.NewScanner(io.LimitReader(body, pageBytes))
+	defer resp.Body.Close()
+	if resp.StatusCode != http.StatusOK {
+		return 0, fmt.Errorf("%s: %s", pageURL(s.spec.Endpoints[0], "/metrics"), resp.Status)
+	}
+	lines := bufio.NewScanner(io.LimitReader(resp.Body, pageBytes))
 	for lines.Scan() {
 		if value, ok := strings.CutPrefix(lines.Text(), "process_resident_memory_bytes "); ok {
 			return strconv.ParseFloat(strings.TrimSpace(value), 64)

@@ -80,12 +80,8 @@ func (o *getOptions) request(args []string) (key string, opts []clientv3.OpOptio
 	case o.keysOnly && o.countOnly:
 		return "", nil, cli.Failf(cli.ExitBadArgs, "`--keys-only` and `--count-only` cannot be set at the same time, choose one")
 	}
-	serializable, err := serializable(o.consistency)
-	if err != nil {
+	if opts, err = readConsistency(o.consistency); err != nil {
 		return "", nil, err
-	}
-	if serializable {
-		opts = append(opts, clientv3.WithSerializable())
 	}
 	key = args[0]
 	if len(args) > 1 {
@@ -94,10 +90,7 @@ func (o *getOptions) request(args []string) (key string, opts []clientv3.OpOptio
 		}
 		opts = append(opts, clientv3.WithRange(args[1]))
 	}
-	opts = append(opts, clientv3.WithLimit(o.limit))
-	if o.rev > 0 {
-		opts = append(opts, clientv3.WithRev(o.rev))
-	}
+	opts = append(opts, clientv3.WithLimit(o.limit), clientv3.WithRev(max(o.rev, 0)))
 	sorted, err := o.sort()
 	if err != nil {
 		return "", nil, err
@@ -142,36 +135,28 @@ func (o *getOptions) sort() (clientv3.OpOption, error) {
 
 // bounds returns the filters by revision. The names in its messages are etcdctl's own
 // variables; scripts may look for them.
-func (o *getOptions) bounds() (opts []clientv3.OpOption, err error) {
-	if o.minCreateRev > 0 {
-		opts = append(opts, clientv3.WithMinCreateRev(o.minCreateRev))
+func (o *getOptions) bounds() ([]clientv3.OpOption, error) {
+	switch {
+	case o.maxCreateRev > 0 && o.minCreateRev > o.maxCreateRev:
+		return nil, cli.Failf(cli.ExitBadFeature, "getMinCreateRev(=%v) > getMaxCreateRev(=%v)", o.minCreateRev, o.maxCreateRev)
+	case o.maxModRev > 0 && o.minModRev > o.maxModRev:
+		return nil, cli.Failf(cli.ExitBadFeature, "getMinModRev(=%v) > getMaxModRev(=%v)", o.minModRev, o.maxModRev)
 	}
-	if o.maxCreateRev > 0 {
-		if o.minCreateRev > o.maxCreateRev {
-			return nil, cli.Failf(cli.ExitBadFeature, "getMinCreateRev(=%v) > getMaxCreateRev(=%v)", o.minCreateRev, o.maxCreateRev)
-		}
-		opts = append(opts, clientv3.WithMaxCreateRev(o.maxCreateRev))
-	}
-	if o.minModRev > 0 {
-		opts = append(opts, clientv3.WithMinModRev(o.minModRev))
-	}
-	if o.maxModRev > 0 {
-		if o.minModRev > o.maxModRev {
-			return nil, cli.Failf(cli.ExitBadFeature, "getMinModRev(=%v) > getMaxModRev(=%v)", o.minModRev, o.maxModRev)
-		}
-		opts = append(opts, clientv3.WithMaxModRev(o.maxModRev))
-	}
-	return opts, nil
+	return []clientv3.OpOption{ // 0 is no bound
+		clientv3.WithMinCreateRev(max(o.minCreateRev, 0)), clientv3.WithMaxCreateRev(max(o.maxCreateRev, 0)),
+		clientv3.WithMinModRev(max(o.minModRev, 0)), clientv3.WithMaxModRev(max(o.maxModRev, 0)),
+	}, nil
 }
 
-func serializable(consistency string) (bool, error) {
+// readConsistency returns the options for a value of --consistency.
+func readConsistency(consistency string) ([]clientv3.OpOption, error) {
 	switch consistency {
 	case "s":
-		return true, nil
+		return []clientv3.OpOption{clientv3.WithSerializable()}, nil
 	case "l":
-		return false, nil
+		return nil, nil
 	}
-	return false, cli.Failf(cli.ExitBadFeature, "unknown consistency flag %q", consistency)
+	return nil, cli.Failf(cli.ExitBadFeature, "unknown consistency flag %q", consistency)
 }
 
 // keyRange returns the range that --prefix and --from-key make of a key. Keys are never
@@ -263,5 +248,4 @@ func (a getAnswer) fields(g *page) {
 	g.line(`"Count" :`, a.GetCount())
 }
 
-func (a getAnswer) json(bool) any          { return a.RangeResponse }
 func (a getAnswer) message() proto.Message { return a.RangeResponse }

@@ -15,6 +15,8 @@ import (
 	"github.com/spf13/pflag"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"kvd/internal/prose"
 )
 
 // advice tells what to do about errors that the cluster returns.
@@ -81,8 +83,7 @@ func (s *session) hintAfter(err error, flag string, limit time.Duration) string 
 		return fmt.Sprintf("on its local socket the member knows you as system user %d, whom its system-users does not name: "+
 			"run this with sudo, or give --user name", os.Geteuid())
 	}
-	var noURL *url.Error
-	if errors.As(err, &noURL) && noURL.Op == "parse" {
+	if noURL, ok := errors.AsType[*url.Error](err); ok && noURL.Op == "parse" {
 		err = rpctypes.ErrMemberBadURLs
 	}
 	for _, a := range advice {
@@ -91,8 +92,7 @@ func (s *session) hintAfter(err error, flag string, limit time.Duration) string 
 		}
 	}
 	cause := s.last.String()
-	var network *net.OpError
-	if errors.As(err, &network) { // of a connection that kvctl has made itself
+	if _, ok := errors.AsType[*net.OpError](err); ok { // of a connection that kvctl has made itself
 		cause = err.Error()
 	}
 	where := strings.Join(s.spec.Endpoints, ", ")
@@ -127,7 +127,7 @@ func suggestFlag(cmd *cobra.Command, err error) error {
 	wrong := unknown.GetSpecifiedName()
 	nearest, least := "", max(2, len(wrong)/3)+1
 	cmd.Flags().VisitAll(func(f *pflag.Flag) {
-		if d := distance(wrong, f.Name); d < least {
+		if d := prose.Distance(wrong, f.Name); d < least {
 			nearest, least = f.Name, d
 		}
 	})
@@ -135,24 +135,4 @@ func suggestFlag(cmd *cobra.Command, err error) error {
 		return err
 	}
 	return fmt.Errorf("%w; did you mean --%s?", err, nearest)
-}
-
-// distance returns how many characters must be added, removed or replaced to make b of a.
-func distance(a, b string) int {
-	row := make([]int, len(b)+1)
-	for j := range row {
-		row[j] = j
-	}
-	for i := range len(a) {
-		before := row[0] // of the row above, one to the left
-		row[0] = i + 1
-		for j := range len(b) {
-			cost := before
-			if a[i] != b[j] {
-				cost = 1 + min(before, row[j], row[j+1])
-			}
-			before, row[j+1] = row[j+1], cost
-		}
-	}
-	return row[len(b)]
 }

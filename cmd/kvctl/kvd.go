@@ -38,8 +38,7 @@ func runKvd(ctx context.Context, p *program, in io.Reader, out io.Writer, args .
 	cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) }
 	cmd.Env, cmd.Stdin, cmd.Stdout, cmd.Stderr = p.environ, in, out, p.errs
 	err = cmd.Run()
-	var ended *exec.ExitError
-	if errors.As(err, &ended) {
+	if ended, ok := errors.AsType[*exec.ExitError](err); ok {
 		return &cli.Error{Code: max(ended.ExitCode(), cli.ExitError)} // it has said why
 	}
 	if err != nil {

@@ -82,12 +82,12 @@ func runLeaseRevoke(p *program, cmd *cobra.Command, args []string) error {
 	if err != nil {
 		return err
 	}
-	return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (revokeAnswer, error) {
+	return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (emptyAnswer, error) {
 		resp, err := c.Revoke(ctx, id)
 		if err != nil {
 			err = fmt.Errorf("failed to revoke lease (%w)", err)
 		}
-		return revokeAnswer{(*pb.LeaseRevokeResponse)(resp), id}, err
+		return emptyAnswer{(*pb.LeaseRevokeResponse)(resp), fmt.Sprintf("lease %016x revoked", id)}, err
 	})
 }
 
@@ -188,16 +188,6 @@ func (a grantAnswer) json(bool) any { return a.LeaseGrantResponse }
 func (a grantAnswer) message() proto.Message {
 	return &pb.LeaseGrantResponse{Header: a.ResponseHeader, ID: int64(a.ID), TTL: a.TTL, Error: a.Error}
 }
-
-type revokeAnswer struct {
-	*pb.LeaseRevokeResponse
-	id clientv3.LeaseID
-}
-
-func (a revokeAnswer) simple(g *page)         { g.linef("lease %016x revoked", a.id) }
-func (a revokeAnswer) fields(g *page)         { g.header(a.GetHeader()) }
-func (a revokeAnswer) json(bool) any          { return a.LeaseRevokeResponse }
-func (a revokeAnswer) message() proto.Message { return a.LeaseRevokeResponse }
 
 type keepAliveAnswer struct {
 	*clientv3.LeaseKeepAliveResponse

@@ -1,7 +1,7 @@
 // Command kvctl is a client of kvd and of every other server with the etcd v3 API. Its
 // commands, flags, output and exit codes are etcdctl's, so that scripts work with both.
-// It opens no files of a member, as the commands of kvd do, and imports only localhost
-// from kvd/internal.
+// It opens no files of a member, as the commands of kvd do, and imports from kvd/internal only
+// doctor and a few tools.
 package main
 
 import (

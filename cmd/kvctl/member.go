@@ -32,11 +32,9 @@ func newMemberCommand(p *program) *cobra.Command {
 }
 
 func runMemberList(p *program, cmd *cobra.Command, consistency string) error {
-	var opts []clientv3.OpOption
-	if serializable, err := serializable(consistency); err != nil {
+	opts, err := readConsistency(consistency)
+	if err != nil {
 		return err
-	} else if serializable {
-		opts = append(opts, clientv3.WithSerializable())
 	}
 	return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (membersAnswer, error) {
 		resp, err := c.MemberList(ctx, opts...)

@@ -202,14 +202,11 @@ func (m *mirroring) copy(ctx context.Context, sync mirror.Syncer) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel() // ends the reading if writing fails
 	pages, failed := sync.SyncBase(ctx)
-	var shown *cli.Bar
-	defer func() {
-		if shown != nil {
-			shown.Clear()
-		}
-	}()
+	shown := &cli.Bar{} // until the first page tells how many keys there are
+	defer func() { shown.Clear() }()
 	for page := range pages {
-		if shown == nil {
+		if m.changes.Load() == 0 {
+			shown.Clear()
 			shown = m.here.bar("copying", page.Count, cli.Count("keys"))
 		}
 		var ops []clientv3.Op
@@ -217,18 +214,16 @@ func (m *mirroring) copy(ctx context.Context, sync mirror.Syncer) error {
 		for _, kv := range page.Kvs {
 			size := len(kv.GetKey()) + len(kv.GetValue()) + len(m.destPrefix)
 			if len(ops) > 0 && (len(ops) >= int(m.maxTxnOps) || bytes+size > mirrorTxnBytes) {
-				if err := m.commit(ctx, ops); err != nil {
+				if err := m.commit(ctx, ops, shown); err != nil {
 					return err
 				}
-				shown.Add(int64(len(ops)))
 				ops, bytes = nil, 0
 			}
 			ops, bytes = append(ops, clientv3.OpPut(m.renamed(kv.GetKey()), string(kv.GetValue()))), bytes+size
 		}
-		if err := m.commit(ctx, ops); err != nil {
+		if err := m.commit(ctx, ops, shown); err != nil {
 			return err
 		}
-		shown.Add(int64(len(ops)))
 	}
 	if err := <-failed; err != nil {
 		return m.here.clusterError(cli.ExitError, err)
@@ -252,7 +247,7 @@ func (m *mirroring) follow(ctx context.Context, sync mirror.Syncer) error {
 		var rev int64
 		for _, e := range resp.Events {
 			if len(ops) > 0 && (e.GetKv().GetModRevision() > rev || len(ops) >= int(m.maxTxnOps)) {
-				if err := m.commit(ctx, ops); err != nil {
+				if err := m.commit(ctx, ops, shown); err != nil {
 					return err
 				}
 				ops = nil
@@ -265,11 +260,10 @@ func (m *mirroring) follow(ctx context.Context, sync mirror.Syncer) error {
 				ops = append(ops, clientv3.OpPut(key, string(e.GetKv().GetValue())))
 			}
 		}
-		if err := m.commit(ctx, ops); err != nil {
+		if err := m.commit(ctx, ops, shown); err != nil {
 			return err
 		}
 		m.followed = max(m.followed, rev)
-		shown.Add(int64(len(resp.Events)))
 	}
 	if ctx.Err() != nil {
 		return ctx.Err()
@@ -277,7 +271,7 @@ func (m *mirroring) follow(ctx context.Context, sync mirror.Syncer) error {
 	return cli.Fail(cli.ExitError, errors.New("the watch on the source has ended"))
 }
 
-func (m *mirroring) commit(ctx context.Context, ops []clientv3.Op) error {
+func (m *mirroring) commit(ctx context.Context, ops []clientv3.Op, shown *cli.Bar) error {
 	if len(ops) == 0 {
 		return nil
 	}
@@ -285,5 +279,6 @@ func (m *mirroring) commit(ctx context.Context, ops []clientv3.Op) error {
 		return m.there.clusterError(cli.ExitError, fmt.Errorf("write to the destination: %w", err))
 	}
 	m.changes.Add(int64(len(ops)))
+	shown.Add(int64(len(ops)))
 	return nil
 }

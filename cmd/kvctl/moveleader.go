@@ -7,8 +7,6 @@ import (
 
 	"github.com/spf13/cobra"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	clientv3 "go.etcd.io/etcd/client/v3"
-	"google.golang.org/protobuf/proto"
 
 	"kvd/cmd/internal/cli"
 )
@@ -31,7 +29,7 @@ func runMoveLeader(p *program, cmd *cobra.Command, args []string) error {
 	if len(args) != 1 {
 		return cli.Failf(cli.ExitBadArgs, "move-leader command needs 1 argument")
 	}
-	s, anyone, err := p.open(cmd, moveAnswer{})
+	s, anyone, err := p.open(cmd, textAnswer{})
 	if err != nil {
 		return err
 	}
@@ -63,7 +61,7 @@ func runMoveLeader(p *program, cmd *cobra.Command, args []string) error {
 		if err != nil {
 			return s.clusterError(cli.ExitError, err)
 		}
-		return p.print(moveAnswer{resp, leader, target})
+		return p.print(textAnswer{(*pb.MoveLeaderResponse)(resp), fmt.Sprintf("Leadership transferred from %x to %x", leader, target)})
 	}
 	hint := "there is no leader: kvctl doctor says why"
 	if leader != 0 {
@@ -71,16 +69,3 @@ func runMoveLeader(p *program, cmd *cobra.Command, args []string) error {
 	}
 	return &cli.Error{Code: cli.ExitBadArgs, Err: fmt.Errorf("no leader endpoint given at %v", s.spec.Endpoints), Hint: hint}
 }
-
-// moveAnswer has no fields form; neither has etcdctl's.
-type moveAnswer struct {
-	resp     *clientv3.MoveLeaderResponse
-	from, to uint64
-}
-
-func (a moveAnswer) simple(g *page) {
-	g.linef("Leadership transferred from %x to %x", a.from, a.to)
-}
-
-func (a moveAnswer) json(bool) any          { return (*pb.MoveLeaderResponse)(a.resp) }
-func (a moveAnswer) message() proto.Message { return (*pb.MoveLeaderResponse)(a.resp) }

@@ -5,8 +5,8 @@ import (
 	"encoding/hex"
 	"encoding/json"
 	"fmt"
-	"os"
 	"strings"
+	"text/tabwriter"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
@@ -15,12 +15,9 @@ import (
 	"kvd/cmd/internal/cli"
 )
 
-// answer can be printed. Every answer has a simple form and a JSON form; it may have the
-// others below.
-type answer interface {
-	simple(g *page)
-	json(hex bool) any
-}
+// answer can be printed. Every answer has a simple form and one in JSON (see jsonOf); it may
+// have the others below.
+type answer interface{ simple(g *page) }
 
 type (
 	fielder interface{ fields(g *page) }
@@ -29,6 +26,26 @@ type (
 	}
 	messager interface{ message() proto.Message }
 )
+
+// jsonOf returns what is encoded for an answer: its own JSON form, else its message, else itself.
+func jsonOf(a answer, hex bool) any {
+	switch a := a.(type) {
+	case interface{ json(hex bool) any }:
+		return a.json(hex)
+	case messager:
+		return a.message()
+	}
+	return a
+}
+
+// textAnswer is a response whose simple form is a given text. It has no fields form; neither has etcdctl's.
+type textAnswer struct {
+	resp proto.Message
+	text string
+}
+
+func (a textAnswer) simple(g *page)         { g.line(a.text) }
+func (a textAnswer) message() proto.Message { return a.resp }
 
 // supports returns an error if a cannot be printed in format.
 func supports(format string, a answer) error {
@@ -50,8 +67,8 @@ func supports(format string, a answer) error {
 // print writes a to standard output, in one piece.
 func (p *program) print(a answer) error {
 	g := &page{hex: p.globals.hex}
-	if screen, ok := p.out.(*os.File); ok && cli.IsTerminal(screen) {
-		g.width = cli.Width(screen)
+	if cli.IsTerminal(p.out) {
+		g.width = cli.Width(p.out)
 	}
 	switch p.globals.format {
 	case "simple":
@@ -59,7 +76,7 @@ func (p *program) print(a answer) error {
 	case "fields":
 		a.(fielder).fields(g)
 	case "json":
-		text, err := json.Marshal(a.json(g.hex))
+		text, err := json.Marshal(jsonOf(a, g.hex))
 		if err != nil {
 			return cli.Fail(cli.ExitError, err)
 		}
@@ -82,13 +99,11 @@ func (p *program) print(a answer) error {
 // write writes text to standard output. It escapes control characters on a terminal. If
 // the output cannot be written, the command fails.
 func (p *program) write(text []byte) error {
-	if screen, ok := p.out.(*os.File); ok && cli.IsTerminal(screen) {
+	if cli.IsTerminal(p.out) {
 		text = []byte(cli.EscapeControls(string(text), lines))
 	}
-	if _, err := p.out.Write(text); err != nil {
-		return cli.Fail(cli.ExitIO, err)
-	}
-	return nil
+	_, err := p.out.Write(text)
+	return withExitCode(cli.ExitIO, err)
 }
 
 // printLine prints a line that is the same in every format.
@@ -112,6 +127,17 @@ func (g *page) rows(_ []string, rows [][]string) {
 	for _, row := range rows {
 		g.line(strings.Join(row, ", "))
 	}
+}
+
+// alignColumns returns a line for each row, with the cells below each other.
+func alignColumns(rows [][]string) string {
+	var text strings.Builder
+	t := tabwriter.NewWriter(&text, 0, 0, 2, ' ', 0)
+	for _, row := range rows {
+		fmt.Fprintln(t, strings.Join(row, "\t"))
+	}
+	t.Flush() //nolint:errcheck // a buffer takes everything
+	return text.String()
 }
 
 // pair prints a key and its value, each on a line of its own.

@@ -62,9 +62,7 @@ func (o *putOptions) request(args []string, in io.Reader) (key, value string, op
 	if err != nil {
 		return "", "", nil, cli.Failf(cli.ExitBadArgs, "bad lease ID (%w), expecting ID in Hex", err)
 	}
-	if lease != 0 {
-		opts = append(opts, clientv3.WithLease(clientv3.LeaseID(lease)))
-	}
+	opts = append(opts, clientv3.WithLease(clientv3.LeaseID(lease))) // 0 is none
 	if o.prevKV {
 		opts = append(opts, clientv3.WithPrevKV())
 	}
@@ -128,5 +126,4 @@ func (a putAnswer) fields(g *page) {
 	}
 }
 
-func (a putAnswer) json(bool) any          { return a.PutResponse }
 func (a putAnswer) message() proto.Message { return a.PutResponse }

@@ -84,50 +84,30 @@ shows it): a part of a range cannot be taken back.
 	}
 	revoked.bind(revoke, "revoke")
 	group.AddCommand(
-		&cobra.Command{Use: "add <role name>", Short: "Makes a role", Run: p.run(runRoleAdd)},
-		&cobra.Command{Use: "delete <role name>", Short: "Deletes a role", Run: p.run(runRoleDelete)},
-		&cobra.Command{Use: "get <role name>", Short: "Shows what a role permits", Run: p.run(runRoleGet)},
+		&cobra.Command{Use: "add <role name>", Short: "Makes a role", Run: p.run(withName(runRoleAdd))},
+		&cobra.Command{Use: "delete <role name>", Short: "Deletes a role", Run: p.run(withName(runRoleDelete))},
+		&cobra.Command{Use: "get <role name>", Short: "Shows what a role permits", Run: p.run(withName(runRoleGet))},
 		&cobra.Command{Use: "list", Short: "Lists all roles", Run: p.run(runRoleList)},
 		grant, revoke, newRoleLimitCommand(p),
 	)
 	return group
 }
 
-// roleName returns the only argument of a command.
-func roleName(command string, args []string) (string, error) {
-	if len(args) != 1 {
-		return "", cli.Failf(cli.ExitBadArgs, "role %s command requires role name as its argument", command)
-	}
-	return args[0], nil
-}
-
-func runRoleAdd(p *program, cmd *cobra.Command, args []string) error {
-	name, err := roleName("add", args)
-	if err != nil {
-		return err
-	}
+func runRoleAdd(p *program, cmd *cobra.Command, name string) error {
 	return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (emptyAnswer, error) {
 		resp, err := c.RoleAdd(ctx, name)
 		return emptyAnswer{(*pb.AuthRoleAddResponse)(resp), fmt.Sprintf("Role %s created", name)}, err
 	})
 }
 
-func runRoleDelete(p *program, cmd *cobra.Command, args []string) error {
-	name, err := roleName("delete", args)
-	if err != nil {
-		return err
-	}
+func runRoleDelete(p *program, cmd *cobra.Command, name string) error {
 	return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (emptyAnswer, error) {
 		resp, err := c.RoleDelete(ctx, name)
 		return emptyAnswer{(*pb.AuthRoleDeleteResponse)(resp), fmt.Sprintf("Role %s deleted", name)}, err
 	})
 }
 
-func runRoleGet(p *program, cmd *cobra.Command, args []string) error {
-	name, err := roleName("get", args)
-	if err != nil {
-		return err
-	}
+func runRoleGet(p *program, cmd *cobra.Command, name string) error {
 	return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (roleAnswer, error) {
 		resp, err := c.RoleGet(ctx, name)
 		return roleAnswer{(*pb.AuthRoleGetResponse)(resp), name}, err
@@ -264,5 +244,4 @@ func (a rolesAnswer) fields(g *page) {
 	g.line()
 }
 
-func (a rolesAnswer) json(bool) any          { return a.AuthRoleListResponse }
 func (a rolesAnswer) message() proto.Message { return a.AuthRoleListResponse }

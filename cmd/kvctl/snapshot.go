@@ -146,7 +146,7 @@ func outputPath(p *program, name string) (path string, err error) {
 	if name == "-" {
 		name = "/dev/stdout"
 	}
-	if f, ok := p.out.(*os.File); ok && isOutput(name) && cli.IsTerminal(f) {
+	if isOutput(name) && cli.IsTerminal(p.out) {
 		return "", cli.Failf(cli.ExitBadArgs, "a terminal cannot show this: name a file, or let another program read it")
 	}
 	return name, nil

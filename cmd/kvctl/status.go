@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"io"
-	"os"
 	"strings"
 	"time"
 
@@ -59,16 +58,15 @@ func runStatus(s *session, watch bool, interval time.Duration) error {
 		}
 		return s.print(clusterAnswer{v})
 	}
-	screen, onScreen := s.out.(*os.File)
-	onScreen = onScreen && cli.IsTerminal(screen) && s.globals.format != "json"
+	onScreen := cli.IsTerminal(s.out) && s.globals.format != "json"
 	if onScreen {
-		fmt.Fprint(screen, hideCursor)
-		defer fmt.Fprint(screen, showCursor)
+		fmt.Fprint(s.out, hideCursor)
+		defer fmt.Fprint(s.out, showCursor)
 	}
 	tick := time.NewTicker(interval)
 	defer tick.Stop()
 	for {
-		if err := drawStatus(ctx, s, screen, onScreen); err != nil {
+		if err := drawStatus(ctx, s, onScreen); err != nil {
 			return err
 		}
 		select {
@@ -81,7 +79,7 @@ func runStatus(s *session, watch bool, interval time.Duration) error {
 
 // drawStatus shows the cluster once. If no endpoint answers, it shows that and goes on, as it
 // may pass.
-func drawStatus(ctx context.Context, s *session, screen *os.File, onScreen bool) error {
+func drawStatus(ctx context.Context, s *session, onScreen bool) error {
 	v, err := s.survey(ctx, s.doctorClient())
 	if ctx.Err() != nil {
 		return nil
@@ -93,7 +91,7 @@ func drawStatus(ctx context.Context, s *session, screen *os.File, onScreen bool)
 		}
 		return s.print(clusterAnswer{v})
 	}
-	g := &page{hex: s.globals.hex, width: cli.Width(screen)}
+	g := &page{hex: s.globals.hex, width: cli.Width(s.out)}
 	if err != nil {
 		g.linef("%s  no answer from %s\n\n%v", time.Now().Format(time.TimeOnly), strings.Join(s.spec.Endpoints, ", "), err)
 		if hint := s.hint(err); hint != "" {
@@ -102,10 +100,8 @@ func drawStatus(ctx context.Context, s *session, screen *os.File, onScreen bool)
 	} else {
 		clusterAnswer{v}.simple(g)
 	}
-	if _, err := io.WriteString(screen, clearScreen+fitToScreen(cli.EscapeControls(g.String(), lines), cli.Width(screen), cli.Height(screen))); err != nil {
-		return cli.Fail(cli.ExitIO, err)
-	}
-	return nil
+	_, err = io.WriteString(s.out, clearScreen+fitToScreen(cli.EscapeControls(g.String(), lines), cli.Width(s.out), cli.Height(s.out)))
+	return withExitCode(cli.ExitIO, err)
 }
 
 // fitToScreen cuts text to the size of a screen, so that it does not scroll.

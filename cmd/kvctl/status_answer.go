@@ -5,7 +5,6 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"text/tabwriter"
 	"time"
 	"unicode/utf8"
 
@@ -56,7 +55,7 @@ func (a clusterAnswer) simple(g *page) {
 	// Scripts count these columns.
 	g.wrapped("programs: ", a.Programs())
 	g.line()
-	g.WriteString(alignColumns(without(a.cells(), "program")))
+	g.WriteString(alignColumns(without(a.cells(), "PROGRAM")))
 }
 
 // forTerminal prints the members with as many columns as fit, and then why some are down.
@@ -64,14 +63,14 @@ func (a clusterAnswer) forTerminal(g *page) {
 	cells := a.cells()
 	for i, m := range a.Members {
 		row := cells[i+1]
-		row[slices.Index(cells[0], "version")] = row[slices.Index(cells[0], "program")]
-		row[slices.Index(cells[0], "endpoint")] = escaped(m.Endpoint)
+		row[slices.Index(cells[0], "VERSION")] = row[slices.Index(cells[0], "PROGRAM")]
+		row[slices.Index(cells[0], "ENDPOINT")] = escaped(m.Endpoint)
 	}
-	cells = without(cells, "program")
+	cells = without(cells, "PROGRAM")
 	if !slices.ContainsFunc(a.Members, func(m *doctor.Member) bool { return !m.CertificateEnd().IsZero() }) {
-		cells = without(cells, "certificate")
+		cells = without(cells, "CERTIFICATE")
 	}
-	for _, column := range []string{"database", "id", "quota", "in use", "lag", "certificate"} {
+	for _, column := range []string{"DATABASE", "ID", "QUOTA", "IN USE", "LAG", "CERTIFICATE"} {
 		if widest(alignColumns(cells)) > g.width {
 			cells = without(cells, column)
 		}
@@ -95,17 +94,6 @@ func without(cells [][]string, column string) (rest [][]string) {
 		rest = append(rest, slices.Concat(row[:at], row[at+1:]))
 	}
 	return rest
-}
-
-func alignColumns(cells [][]string) string {
-	var text strings.Builder
-	t := tabwriter.NewWriter(&text, 0, 0, 2, ' ', 0)
-	fmt.Fprintln(t, strings.ToUpper(strings.Join(cells[0], "\t")))
-	for _, row := range cells[1:] {
-		fmt.Fprintln(t, strings.Join(row, "\t"))
-	}
-	t.Flush() //nolint:errcheck // a buffer takes everything
-	return text.String()
 }
 
 func widest(text string) (columns int) {
@@ -138,7 +126,7 @@ func (a clusterAnswer) table() (header []string, rows [][]string) {
 
 // cells returns a header and a row for each member.
 func (a clusterAnswer) cells() [][]string {
-	cells := [][]string{{"member", "id", "role", "version", "lag", "database", "in use", "quota", "certificate", "endpoint", "program"}}
+	cells := [][]string{{"MEMBER", "ID", "ROLE", "VERSION", "LAG", "DATABASE", "IN USE", "QUOTA", "CERTIFICATE", "ENDPOINT", "PROGRAM"}}
 	for _, m := range a.Members {
 		row := []string{m.Label(), fmt.Sprintf("%x", m.GetID()), m.Role()}
 		certificate := doctor.Remaining(m.CertificateEnd(), a.At)

@@ -21,9 +21,6 @@ func TestScreensAreCutToTheTerminal(t *testing.T) {
 	if got := fitToScreen(text, 80, 0); got != text {
 		t.Errorf("%q", got)
 	}
-	if got := strings.Join(wrapText("aa bb ccc d eeeeeeee f", 5), "|"); got != "aa bb|ccc d|eeeeeeee|f" {
-		t.Errorf("%q", got)
-	}
 }
 
 func TestFindingsFitIntoTheTerminal(t *testing.T) {
@@ -74,7 +71,7 @@ func TestStatusKeepsItsColumnsForScripts(t *testing.T) {
 // quota-backend-bytes is negative where there is to be none.
 func TestAMemberWithoutAQuotaIsShownSo(t *testing.T) {
 	header, rows := threeHosts().table()
-	if got := rows[0][slices.Index(header, "quota")]; got != "none" {
+	if got := rows[0][slices.Index(header, "QUOTA")]; got != "none" {
 		t.Errorf("the quota is shown as %s", got)
 	}
 }

@@ -15,6 +15,7 @@ import (
 	"kvd/cmd/internal/cli"
 	"kvd/internal/atomicfile"
 	"kvd/internal/doctor"
+	"kvd/internal/prose"
 )
 
 // supportOptions are the flags of "support".
@@ -47,7 +48,7 @@ and addresses of members and hosts are not. The archive has 20 MB at most.`,
 	fs := cmd.Flags()
 	fs.StringVarP(&o.output, "output", "o", "", "file to write, or directory for it; -: standard output (kvd-support-TIME.tar.gz)")
 	fs.StringSliceVar(&o.configs, "config-file", nil, "configuration of a kvd on this computer (all of /etc/kvd)")
-	cmd.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error { return suggestFlag(cmd, err) })
+	cmd.SetFlagErrorFunc(suggestFlag)
 	return cmd
 }
 
@@ -76,7 +77,7 @@ func (o *supportOptions) run(s *session, _ *cobra.Command) error {
 		return cli.Fail(cli.ExitIO, err)
 	}
 	there, missing := a.count()
-	text := fmt.Sprintf("Saved %s: %s, %s", to.Path, humanize.Bytes(uint64(size)), plural(there, "part"))
+	text := fmt.Sprintf("Saved %s: %s, %s", to.Path, humanize.Bytes(uint64(size)), prose.Plural(there, "part"))
 	if missing > 0 {
 		text += fmt.Sprintf("; %d could not be had, see CONTENTS in it", missing)
 	}

@@ -9,7 +9,6 @@ import (
 	"io"
 	"os"
 	"strings"
-	"text/tabwriter"
 	"time"
 
 	"github.com/dustin/go-humanize"
@@ -84,8 +83,8 @@ func (a *supportArchive) write(to io.Writer) (size int64, err error) {
 			room -= taken
 		}
 	}
-	counted := &countingWriter{to: to}
-	packed := gzip.NewWriter(counted)
+	var whole bytes.Buffer
+	packed := gzip.NewWriter(&whole)
 	files := tar.NewWriter(packed)
 	add := func(name string, text []byte) error {
 		err := files.WriteHeader(&tar.Header{Name: a.name + "/" + name, Mode: 0o644, Size: int64(len(text)), ModTime: a.begun})
@@ -105,8 +104,10 @@ func (a *supportArchive) write(to io.Writer) (size int64, err error) {
 			return 0, err
 		}
 	}
-	err = errors.Join(files.Close(), packed.Close())
-	return counted.bytes, err
+	if err := errors.Join(files.Close(), packed.Close()); err != nil {
+		return 0, err
+	}
+	return whole.WriteTo(to)
 }
 
 // contents returns the table of contents, with the parts that are missing.
@@ -120,7 +121,7 @@ Values and keys of the store, passwords, tokens and private keys are left out:
 %s stands in their places. Names and addresses are not.
 
 `, host, a.begun.Format(time.RFC3339), release, commit, removed)
-	t := tabwriter.NewWriter(&text, 0, 0, 2, ' ', 0)
+	var rows [][]string
 	for _, p := range a.parts {
 		what := p.about
 		size := humanize.Comma(int64(len(p.text)))
@@ -132,20 +133,8 @@ Values and keys of the store, passwords, tokens and private keys are left out:
 		case p.cut:
 			what += " (cut)"
 		}
-		fmt.Fprintf(t, "%s\t%s\t%s\n", p.name, size, what)
+		rows = append(rows, []string{p.name, size, what})
 	}
-	t.Flush() //nolint:errcheck // a buffer takes everything
+	text.WriteString(alignColumns(rows))
 	return a.clean(supportPart{text: text.Bytes(), limit: contentsBytes - 1<<10}).text
-}
-
-// countingWriter counts what passes.
-type countingWriter struct {
-	to    io.Writer
-	bytes int64
-}
-
-func (w *countingWriter) Write(b []byte) (int, error) {
-	n, err := w.to.Write(b)
-	w.bytes += int64(n)
-	return n, err
 }

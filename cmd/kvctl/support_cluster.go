@@ -116,6 +116,9 @@ func endpointParts(ctx context.Context, s *session, endpoint string) []supportPa
 	if err := s.checkReachable(ctx, endpoint); err != nil {
 		return []supportPart{{name: dir, about: "all of " + endpoint, err: err}}
 	}
+	pageAt := func(path string) func() ([]byte, error) {
+		return func() ([]byte, error) { return readPage(ctx, s, endpoint, path) }
+	}
 	questions := []struct {
 		file, about string
 		limit       int
@@ -124,14 +127,14 @@ func endpointParts(ctx context.Context, s *session, endpoint string) []supportPa
 		{"status.json", "its status, by the API", answerBytes, nil},
 		{"members.json", "the members that it knows", answerBytes, nil},
 		{"alarms.json", "the alarms that it knows", answerBytes, nil},
-		{"version.json", "versions of the API", answerBytes, func() ([]byte, error) { return readPage(ctx, s, endpoint, "/version") }},
-		{"kvd-version.json", "version of kvd", answerBytes, func() ([]byte, error) { return readPage(ctx, s, endpoint, "/kvd/version") }},
-		{"health.txt", "/health", answerBytes, func() ([]byte, error) { return readPage(ctx, s, endpoint, "/health") }},
-		{"readyz.txt", "/readyz", answerBytes, func() ([]byte, error) { return readPage(ctx, s, endpoint, "/readyz?verbose") }},
-		{"livez.txt", "/livez", answerBytes, func() ([]byte, error) { return readPage(ctx, s, endpoint, "/livez?verbose") }},
+		{"version.json", "versions of the API", answerBytes, pageAt("/version")},
+		{"kvd-version.json", "version of kvd", answerBytes, pageAt("/kvd/version")},
+		{"health.txt", "/health", answerBytes, pageAt("/health")},
+		{"readyz.txt", "/readyz", answerBytes, pageAt("/readyz?verbose")},
+		{"livez.txt", "/livez", answerBytes, pageAt("/livez?verbose")},
 		{"variables.json", "settings of its command line, and variables", answerBytes, func() ([]byte, error) { return readVariables(ctx, s, endpoint) }},
-		{"metrics.txt", "/metrics", metricsBytes, func() ([]byte, error) { return readPage(ctx, s, endpoint, "/metrics") }},
-		{"goroutines.txt", "what the member is doing, with enable-pprof", metricsBytes, func() ([]byte, error) { return readPage(ctx, s, endpoint, "/debug/pprof/goroutine?debug=1") }},
+		{"metrics.txt", "/metrics", metricsBytes, pageAt("/metrics")},
+		{"goroutines.txt", "what the member is doing, with enable-pprof", metricsBytes, pageAt("/debug/pprof/goroutine?debug=1")},
 	}
 	parts := make([]supportPart, len(questions))
 	var asking sync.WaitGroup

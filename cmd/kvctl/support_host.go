@@ -162,22 +162,20 @@ func changedSettings(explained []byte) (text []byte, dirs []string, err error) {
 // output runs a program for at most hostWithin. If it fails, the error contains what it
 // printed.
 func output(ctx context.Context, program string, args ...string) ([]byte, error) {
-	return within(ctx, 2*hostWithin, func() ([]byte, error) { return runProgram(ctx, program, args...) })
-}
-
-func runProgram(ctx context.Context, program string, args ...string) ([]byte, error) {
-	ctx, cancel := context.WithTimeout(ctx, hostWithin)
-	defer cancel()
-	cmd := exec.CommandContext(ctx, program, args...)
-	cmd.WaitDelay = time.Second
-	var errs bytes.Buffer
-	cmd.Stderr = &errs
-	text, err := cmd.Output()
-	if err != nil {
-		said := bytes.TrimSpace(errs.Bytes())
-		return text, fmt.Errorf("%s: %w: %s", filepath.Base(program), err, said[:min(len(said), 1000)])
-	}
-	return text, nil
+	return within(ctx, 2*hostWithin, func() ([]byte, error) {
+		ctx, cancel := context.WithTimeout(ctx, hostWithin)
+		defer cancel()
+		cmd := exec.CommandContext(ctx, program, args...)
+		cmd.WaitDelay = time.Second
+		var errs bytes.Buffer
+		cmd.Stderr = &errs
+		text, err := cmd.Output()
+		if err != nil {
+			said := bytes.TrimSpace(errs.Bytes())
+			return text, fmt.Errorf("%s: %w: %s", filepath.Base(program), err, said[:min(len(said), 1000)])
+		}
+		return text, nil
+	})
 }
 
 // fileFacts reports the file systems that members use, and their files.

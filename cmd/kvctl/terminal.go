@@ -40,10 +40,7 @@ func (p *program) bar(label string, total int64, u *cli.Unit) *cli.Bar {
 }
 
 // isTyped reports whether standard input comes from a person, who also reads the errors.
-func (p *program) isTyped() bool {
-	f, ok := p.in.(*os.File)
-	return ok && p.terminal && cli.IsTerminal(f)
-}
+func (p *program) isTyped() bool { return p.terminal && cli.IsTerminal(p.in) }
 
 // expectTyping says what is read from standard input, if that is a person who might wonder why nothing happens.
 func (p *program) expectTyping(what string) {

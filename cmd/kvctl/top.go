@@ -8,7 +8,6 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"text/tabwriter"
 	"time"
 
 	"github.com/dustin/go-humanize"
@@ -139,11 +138,6 @@ func (o *topOptions) prefixOf(key string) string {
 	return key[:at]
 }
 
-// keyRange returns the range of all keys to read.
-func (o *topOptions) keyRange() (from string, opts []clientv3.OpOption) {
-	return keyRange(o.prefix, true, false)
-}
-
 // sampleWrites counts what is written for a while.
 func sampleWrites(ctx context.Context, s *session, c *clientv3.Client, o *topOptions, a *topAnswer) error {
 	writes := newCounters(topCounters, byCount)
@@ -154,7 +148,7 @@ func sampleWrites(ctx context.Context, s *session, c *clientv3.Client, o *topOpt
 	// Watch does not return before a member has answered, and its context must outlast that.
 	limit := time.AfterFunc(s.globals.commandTimeout, func() { cancel(context.DeadlineExceeded) })
 	defer limit.Stop()
-	from, opts := o.keyRange()
+	from, opts := keyRange(o.prefix, true, false)
 	watch := c.Watch(ctx, from, append(opts, clientv3.WithCreatedNotify(), clientv3.WithFragment())...)
 	var over <-chan time.Time // begins when the watch does
 	tick := time.NewTicker(cli.RedrawInterval)
@@ -270,34 +264,27 @@ func (a topAnswer) simple(g *page) {
 	if a.writes != nil {
 		seconds := a.watched.Seconds()
 		g.linef("Busiest prefixes, watched for %s: %.1f writes/s", a.watched.Round(100*time.Millisecond), float64(a.writes.sum.Count)/seconds)
-		a.list(g, "PREFIX\tWRITES/S\tBYTES/S", a.writes.top(a.topOptions.count), func(c counter) string {
-			return fmt.Sprintf("%s\t%.1f\t%s", a.name(c.Prefix), float64(c.Count)/seconds, cli.Bytes().Text(int64(float64(c.Bytes)/seconds)))
-		})
+		rows := [][]string{{"PREFIX", "WRITES/S", "BYTES/S"}}
+		for _, c := range a.writes.top(a.topOptions.count) {
+			rows = append(rows, []string{a.name(c.Prefix), fmt.Sprintf("%.1f", float64(c.Count)/seconds), cli.Bytes().Text(int64(float64(c.Bytes) / seconds))})
+		}
+		g.line(alignColumns(rows))
 	}
 	if a.sizes == nil {
 		return
 	}
 	g.linef("Largest prefixes, of %s keys with %s:", humanize.Comma(a.keys), cli.Bytes().Text(a.bytes))
-	a.list(g, "PREFIX\tKEYS\tBYTES", a.sizes.top(a.topOptions.count), func(c counter) string {
-		return fmt.Sprintf("%s\t%s\t%s", a.name(c.Prefix), humanize.Comma(c.Count), cli.Bytes().Text(c.Bytes))
-	})
+	rows := [][]string{{"PREFIX", "KEYS", "BYTES"}}
+	for _, c := range a.sizes.top(a.topOptions.count) {
+		rows = append(rows, []string{a.name(c.Prefix), humanize.Comma(c.Count), cli.Bytes().Text(c.Bytes)})
+	}
+	g.line(alignColumns(rows))
 	g.line("Largest keys:")
-	t := tabwriter.NewWriter(g, 0, 0, 2, ' ', 0)
-	fmt.Fprintln(t, "KEY\tBYTES\tVERSIONS")
+	rows = [][]string{{"KEY", "BYTES", "VERSIONS"}}
 	for _, l := range a.largest {
-		fmt.Fprintf(t, "%s\t%s\t%s\n", printable(l.Key), cli.Bytes().Text(l.Bytes), humanize.Comma(l.Version))
+		rows = append(rows, []string{printable(l.Key), cli.Bytes().Text(l.Bytes), humanize.Comma(l.Version)})
 	}
-	t.Flush() //nolint:errcheck // a buffer takes everything
-}
-
-func (a topAnswer) list(g *page, header string, top []counter, row func(counter) string) {
-	t := tabwriter.NewWriter(g, 0, 0, 2, ' ', 0)
-	fmt.Fprintln(t, header)
-	for _, c := range top {
-		fmt.Fprintln(t, row(c))
-	}
-	fmt.Fprintln(t)
-	t.Flush() //nolint:errcheck // a buffer takes everything
+	g.WriteString(alignColumns(rows))
 }
 
 func (a topAnswer) json(bool) any {

@@ -6,9 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 	"sync"
-	"text/tabwriter"
 	"time"
 
 	"github.com/dustin/go-humanize"
@@ -21,6 +19,7 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/prose"
 	"kvd/internal/usage"
 )
 
@@ -164,20 +163,13 @@ func (a usageAnswer) table() (header []string, rows [][]string) {
 }
 
 func (a usageAnswer) simple(g *page) {
-	members, when := "1 member", "since the start"
-	if n := len(a.reports()); n != 1 {
-		members = fmt.Sprint(n, " members")
-	}
+	when := "since the start"
 	if a.duration > 0 {
 		when = fmt.Sprint("watched for ", time.Duration(a.reports()[0].Seconds*float64(time.Second)).Round(100*time.Millisecond))
 	}
-	g.linef("Busiest callers of %s, %s:", members, when)
+	g.linef("Busiest callers of %s, %s:", prose.Plural(len(a.reports()), "member"), when)
 	header, rows := a.table()
-	t := tabwriter.NewWriter(g, 0, 0, 2, ' ', 0)
-	for _, row := range append([][]string{header}, rows...) {
-		fmt.Fprintln(t, strings.Join(row, "\t"))
-	}
-	t.Flush() //nolint:errcheck // a buffer takes everything
+	g.WriteString(alignColumns(append([][]string{header}, rows...)))
 }
 
 func (a usageAnswer) json(bool) any {

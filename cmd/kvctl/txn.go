@@ -293,7 +293,7 @@ func (a txnAnswer) fields(g *page) {
 func (a txnAnswer) message() proto.Message { return a.TxnResponse }
 
 // json has its own types: the library's would show Go's names and not the API's.
-func (a txnAnswer) json(hex bool) any {
+func (a txnAnswer) json(bool) any {
 	type named struct {
 		Range  any `json:"response_range,omitempty"`
 		Put    any `json:"response_put,omitempty"`
@@ -311,11 +311,11 @@ func (a txnAnswer) json(hex bool) any {
 		var r response
 		switch part := part.(type) {
 		case getAnswer:
-			r.Response.Range = part.json(hex)
+			r.Response.Range = part.message()
 		case putAnswer:
-			r.Response.Put = part.json(hex)
+			r.Response.Put = part.message()
 		case delAnswer:
-			r.Response.Delete = part.json(hex)
+			r.Response.Delete = part.message()
 		}
 		whole.Responses = append(whole.Responses, r)
 	}

@@ -92,8 +92,6 @@ type pageLink struct {
 	User   string    `json:"user,omitempty"` // "": authentication is off
 }
 
-func (l pageLink) json(bool) any { return l }
-
 func (l pageLink) simple(g *page) {
 	as := ""
 	if l.User != "" {

@@ -43,7 +43,7 @@ computer may see it), or is asked for twice; with --interactive=false it is the
 first word of standard input. A user without one (--no-password) can only come
 with a client certificate of that common name.
 `,
-		Run: p.run(func(p *program, cmd *cobra.Command, args []string) error { return runUserAdd(p, cmd, args, &o) }),
+		Run: p.run(withName(func(p *program, cmd *cobra.Command, user string) error { return runUserAdd(p, cmd, user, &o) })),
 	}
 	add.Flags().BoolVar(&o.interactive, "interactive", true, "ask for the password; false: read it from standard input")
 	add.Flags().StringVar(&o.password, "new-user-password", "", "the password")
@@ -53,9 +53,9 @@ with a client certificate of that common name.
 	passwd := &cobra.Command{
 		Use:   "passwd <user name> [options]",
 		Short: "Changes a user's password",
-		Run: p.run(func(p *program, cmd *cobra.Command, args []string) error {
-			return runUserPassword(p, cmd, args, interactive)
-		}),
+		Run: p.run(withName(func(p *program, cmd *cobra.Command, user string) error {
+			return runUserPassword(p, cmd, user, interactive)
+		})),
 	}
 	passwd.Flags().BoolVar(&interactive, "interactive", true, "ask for the password; false: read it from standard input")
 
@@ -63,11 +63,11 @@ with a client certificate of that common name.
 	get := &cobra.Command{
 		Use:   "get <user name> [options]",
 		Short: "Shows a user's roles",
-		Run:   p.run(func(p *program, cmd *cobra.Command, args []string) error { return runUserGet(p, cmd, args, detail) }),
+		Run:   p.run(withName(func(p *program, cmd *cobra.Command, user string) error { return runUserGet(p, cmd, user, detail) })),
 	}
 	get.Flags().BoolVar(&detail, "detail", false, "also show what the roles permit")
 	group.AddCommand(add, passwd, get,
-		&cobra.Command{Use: "delete <user name>", Short: "Deletes a user", Run: p.run(runUserDelete)},
+		&cobra.Command{Use: "delete <user name>", Short: "Deletes a user", Run: p.run(withName(runUserDelete))},
 		&cobra.Command{Use: "list", Short: "Lists all users", Run: p.run(runUserList)},
 		&cobra.Command{Use: "grant-role <user name> <role name>", Short: "Gives a user a role", Run: p.run(runUserGrant)},
 		&cobra.Command{Use: "revoke-role <user name> <role name>", Short: "Takes a role from a user", Run: p.run(runUserRevoke)},
@@ -75,19 +75,17 @@ with a client certificate of that common name.
 	return group
 }
 
-// userName returns the only argument of a command.
-func userName(command string, args []string) (string, error) {
-	if len(args) != 1 {
-		return "", cli.Failf(cli.ExitBadArgs, "user %s command requires user name as its argument", command)
+// withName adapts a command whose only argument is the name of a user or of a role.
+func withName(run func(p *program, cmd *cobra.Command, name string) error) command {
+	return func(p *program, cmd *cobra.Command, args []string) error {
+		if len(args) != 1 {
+			return cli.Failf(cli.ExitBadArgs, "%s %s command requires %[1]s name as its argument", cmd.Parent().Name(), cmd.Name())
+		}
+		return run(p, cmd, args[0])
 	}
-	return args[0], nil
 }
 
-func runUserAdd(p *program, cmd *cobra.Command, args []string, o *userAddOptions) error {
-	user, err := userName("add", args)
-	if err != nil {
-		return err
-	}
+func runUserAdd(p *program, cmd *cobra.Command, user string, o *userAddOptions) (err error) {
 	password := o.password
 	if !o.none && password == "" {
 		name, given, found := strings.Cut(user, ":")
@@ -137,11 +135,7 @@ func readNewPassword(p *program, user string, interactive bool) (password string
 	return password, nil
 }
 
-func runUserPassword(p *program, cmd *cobra.Command, args []string, interactive bool) error {
-	user, err := userName("passwd", args)
-	if err != nil {
-		return err
-	}
+func runUserPassword(p *program, cmd *cobra.Command, user string, interactive bool) error {
 	password, err := readNewPassword(p, user, interactive)
 	if err != nil {
 		return cli.Fail(cli.ExitBadArgs, err)
@@ -152,11 +146,7 @@ func runUserPassword(p *program, cmd *cobra.Command, args []string, interactive 
 	})
 }
 
-func runUserDelete(p *program, cmd *cobra.Command, args []string) error {
-	user, err := userName("delete", args)
-	if err != nil {
-		return err
-	}
+func runUserDelete(p *program, cmd *cobra.Command, user string) error {
 	return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (emptyAnswer, error) {
 		resp, err := c.UserDelete(ctx, user)
 		return emptyAnswer{(*pb.AuthUserDeleteResponse)(resp), fmt.Sprintf("User %s deleted", user)}, err
@@ -193,15 +183,12 @@ func runUserRevoke(p *program, cmd *cobra.Command, args []string) error {
 	})
 }
 
-func runUserGet(p *program, cmd *cobra.Command, args []string, detail bool) error {
-	user, err := userName("get", args)
-	if err != nil {
-		return err
-	}
+func runUserGet(p *program, cmd *cobra.Command, user string, detail bool) error {
 	if !detail {
-		return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (userAnswer, error) {
+		return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (textAnswer, error) {
 			resp, err := c.UserGet(ctx, user)
-			return userAnswer{(*pb.AuthUserGetResponse)(resp), user}, err
+			r := (*pb.AuthUserGetResponse)(resp)
+			return textAnswer{r, strings.Join(append([]string{"User: " + user + "\nRoles:"}, r.GetRoles()...), " ")}, err
 		})
 	}
 	return p.call(cmd, func(ctx context.Context, c *clientv3.Client) error {
@@ -228,19 +215,6 @@ func runUserGet(p *program, cmd *cobra.Command, args []string, detail bool) erro
 	}, roleAnswer{})
 }
 
-type userAnswer struct {
-	*pb.AuthUserGetResponse
-	name string
-}
-
-func (a userAnswer) simple(g *page) {
-	g.line("User:", a.name)
-	g.line(strings.Join(append([]string{"Roles:"}, a.GetRoles()...), " "))
-}
-
-func (a userAnswer) json(bool) any          { return a.AuthUserGetResponse }
-func (a userAnswer) message() proto.Message { return a.AuthUserGetResponse }
-
 type usersAnswer struct{ *pb.AuthUserListResponse }
 
 func (a usersAnswer) simple(g *page) {
@@ -249,5 +223,4 @@ func (a usersAnswer) simple(g *page) {
 	}
 }
 
-func (a usersAnswer) json(bool) any          { return a.AuthUserListResponse }
 func (a usersAnswer) message() proto.Message { return a.AuthUserListResponse }

@@ -149,29 +149,17 @@ func runWatch(p *program, cmd *cobra.Command, args []string, o *watchOptions) er
 	if err != nil {
 		return err
 	}
+	defer closeClient(c)
 	s.reportWaiting(c)
-	ctx := clientv3.WithRequireLeader(context.Background())
-	if err := followWatch(s, c.Watch(ctx, r.key, r.opts...), r.command); err != nil {
-		closeClient(c)
-		return err
-	}
-	if err := c.Close(); err != nil {
-		return cli.Fail(cli.ExitBadConnection, err)
-	}
-	return cli.Fail(cli.ExitInterrupted, errWatchEnded)
-}
-
-// followWatch prints the responses of a watch, and runs its command, until it ends.
-func followWatch(s *session, watch clientv3.WatchChan, command []string) error {
-	for resp := range watch {
+	for resp := range c.Watch(clientv3.WithRequireLeader(context.Background()), r.key, r.opts...) {
 		if err := printWatchResponse(s, resp); err != nil {
 			return err
 		}
-		if err := runWatchCommand(s, resp, command); err != nil {
+		if err := runWatchCommand(s, resp, r.command); err != nil {
 			return err
 		}
 	}
-	return nil
+	return cli.Fail(cli.ExitInterrupted, errWatchEnded)
 }
 
 func printWatchResponse(s *session, resp clientv3.WatchResponse) error {

@@ -114,8 +114,7 @@ func (m *pointInTimeFlags) find(ctx context.Context, t *tool, h *backup.History,
 
 // interactive reports whether the user can be prompted.
 func (t *tool) interactive() bool {
-	in, ok := t.in.(*os.File)
-	return ok && t.terminal && cli.IsTerminal(in)
+	return t.terminal && cli.IsTerminal(t.in)
 }
 
 // promptGeneration lets the user choose among overlapping generations.

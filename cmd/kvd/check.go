@@ -16,6 +16,7 @@ import (
 	"kvd/cmd/internal/cli"
 	"kvd/internal/bootstrap"
 	"kvd/internal/offline"
+	"kvd/internal/prose"
 )
 
 func newCheckCommand(t *tool) *cobra.Command {
@@ -108,7 +109,7 @@ func reportText(r *offline.Report) string {
 		line("database: %s, %s, layout of %s, at entry %d", r.Database, humanize.Bytes(uint64(r.Size)), cmp.Or(r.Version, "3.5 or older"), r.Applied)
 	}
 	if r.Revision > 0 {
-		line("keys:     %d in %d rows, revision %d, %s; %s, %s", r.Keys, r.Rows, r.Revision, compactedText(r.Compacted), plural(r.Leases, "lease"), plural(r.Members, "member"))
+		line("keys:     %d in %d rows, revision %d, %s; %s, %s", r.Keys, r.Rows, r.Revision, compactedText(r.Compacted), prose.Plural(r.Leases, "lease"), prose.Plural(r.Members, "member"))
 	}
 	counts := map[offline.Weight]int{}
 	for _, f := range r.Findings {
@@ -120,9 +121,9 @@ func reportText(r *offline.Report) string {
 	}
 	switch {
 	case !r.Sound():
-		line("NOT SOUND: %s", plural(counts[offline.Fault], "error"))
+		line("NOT SOUND: %s", prose.Plural(counts[offline.Fault], "error"))
 	case counts[offline.Doubt] > 0:
-		line("sound, with %s", plural(counts[offline.Doubt], "warning"))
+		line("sound, with %s", prose.Plural(counts[offline.Doubt], "warning"))
 	default:
 		line("sound")
 	}
@@ -134,11 +135,4 @@ func compactedText(rev int64) string {
 		return "never compacted"
 	}
 	return fmt.Sprintf("compacted at %d", rev)
-}
-
-func plural(n int, word string) string {
-	if n == 1 {
-		return "1 " + word
-	}
-	return fmt.Sprintf("%d %ss", n, word)
 }

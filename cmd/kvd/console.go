@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"os"
 	"slices"
 	"strings"
 
@@ -27,8 +26,7 @@ func (c console) printf(format string, args ...any) { fmt.Fprintf(c.out, format+
 
 // interactive reports whether there is a person to ask.
 func (c console) interactive() bool {
-	in, ok := c.in.(*os.File)
-	return ok && !c.yes && cli.IsTerminal(in)
+	return !c.yes && cli.IsTerminal(c.in)
 }
 
 // prompt asks a question, and returns the answer. It reads no further than that line, as the next one may

@@ -18,6 +18,7 @@ import (
 	"kvd/internal/backup"
 	"kvd/internal/member"
 	"kvd/internal/offline"
+	"kvd/internal/prose"
 )
 
 // liveFlags are the flags with which a restore makes no member: it compares with a cluster that runs, or
@@ -203,13 +204,13 @@ func (r *keyRestore) resultError(a *keysAnswer, result *putback.Result, failed e
 	}
 	switch left := a.Plan.Writes - result.Tried(); {
 	case errors.Is(failed, context.Canceled):
-		return fmt.Errorf("given up with %s to go; for the rest run %s", plural(left, "key"), again)
+		return fmt.Errorf("given up with %s to go; for the rest run %s", prose.Plural(left, "key"), again)
 	case failed != nil:
-		return fmt.Errorf("%w; when that is mended, run %s for the other %s", failed, again, plural(left, "key"))
+		return fmt.Errorf("%w; when that is mended, run %s for the other %s", failed, again, prose.Plural(left, "key"))
 	case result.TooLarge.Count > 0:
-		return fmt.Errorf("the cluster takes no request with %s of these; raise max-request-bytes on its members, and run %s", plural(result.TooLarge.Count, "key"), again)
+		return fmt.Errorf("the cluster takes no request with %s of these; raise max-request-bytes on its members, and run %s", prose.Plural(result.TooLarge.Count, "key"), again)
 	case result.Conflicts.Count > 0 && r.Overwrite:
-		return fmt.Errorf("somebody has written %s meanwhile; stop that writer, and run %s", plural(result.Conflicts.Count, "key"), again)
+		return fmt.Errorf("somebody has written %s meanwhile; stop that writer, and run %s", prose.Plural(result.Conflicts.Count, "key"), again)
 	}
 	return nil
 }
@@ -226,18 +227,18 @@ func (r *keyRestore) showPlan(to io.Writer, a *keysAnswer) {
 	showGroup(to, p.LeaseEnded, "whose lease has ended: left out, unless you add --regrant-leases")
 	showGroup(to, putback.Group{Count: p.Added.Count}, "added since: left alone")
 	showGroup(to, putback.Group{Count: p.Unchanged.Count}, "unchanged")
-	switch writes := fmt.Sprintf("%s (%s)", plural(p.Writes, "key"), humanize.Bytes(uint64(p.Bytes))); {
+	switch writes := fmt.Sprintf("%s (%s)", prose.Plural(p.Writes, "key"), humanize.Bytes(uint64(p.Bytes))); {
 	case p.Writes == 0:
 		fmt.Fprintln(to, "There is nothing to put back.")
 	case p.Regrants > 0:
-		fmt.Fprintf(to, "This writes %s, and grants %s again.\n", writes, plural(p.Regrants, "lease"))
+		fmt.Fprintf(to, "This writes %s, and grants %s again.\n", writes, prose.Plural(p.Regrants, "lease"))
 	default:
 		fmt.Fprintf(to, "This writes %s.\n", writes)
 	}
 }
 
 func showResult(to io.Writer, r *putback.Result) {
-	fmt.Fprintf(to, "Put back %s.\n", plural(r.Restored.Count, "key"))
+	fmt.Fprintf(to, "Put back %s.\n", prose.Plural(r.Restored.Count, "key"))
 	showGroup(to, r.Conflicts, "written by somebody meanwhile: left alone")
 	showGroup(to, r.LeaseEnded, "whose lease has ended meanwhile: left out")
 	showGroup(to, r.TooLarge, "too large for a request: left out")

@@ -33,11 +33,8 @@ func newTool(out, errs io.Writer) *tool {
 }
 
 func isTerminal(w io.Writer) bool {
-	if _, ok := w.(screen); ok {
-		return true
-	}
-	f, ok := w.(*os.File)
-	return ok && cli.IsTerminal(f)
+	_, simulated := w.(screen)
+	return simulated || cli.IsTerminal(w)
 }
 
 // execute runs the verb that args name and returns the exit code.

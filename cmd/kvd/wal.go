@@ -11,6 +11,7 @@ import (
 	"kvd/cmd/internal/cli"
 	"kvd/internal/bootstrap"
 	"kvd/internal/offline"
+	"kvd/internal/prose"
 )
 
 func newWALCommand(t *tool) *cobra.Command {
@@ -81,7 +82,7 @@ func runWALDump(t *tool, d *offline.Dump, at bootstrap.Options) error {
 		return write(out, &l)
 	})
 	if t.format == "simple" && err == nil {
-		fmt.Fprintf(out, "\n%s\n", plural(shown, "record"))
+		fmt.Fprintf(out, "\n%s\n", prose.Plural(shown, "record"))
 	}
 	if failed := out.Flush(); failed != nil {
 		return &cli.Error{Code: cli.ExitIO, Err: failed}

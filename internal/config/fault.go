@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+
+	"kvd/internal/prose"
 )
 
 // Fault is one thing that is wrong with the configuration.
@@ -114,7 +116,7 @@ func suggest(name string, known []string) string {
 func didYouMean(word string, known []string) string {
 	best, least := "", 1+max(1, min(3, len(word)/3))
 	for _, k := range known {
-		if d := distance(word, k); d < least {
+		if d := prose.Distance(word, k); d < least {
 			best, least = k, d
 		}
 	}
@@ -122,31 +124,4 @@ func didYouMean(word string, known []string) string {
 		return ""
 	}
 	return fmt.Sprintf("did you mean %q?", best)
-}
-
-// distance counts the letters to insert, delete, replace or swap with their
-// neighbour to make b of a. Case counts for nothing, and - is _.
-func distance(a, b string) int {
-	a = strings.ToLower(strings.ReplaceAll(a, "_", "-"))
-	b = strings.ToLower(strings.ReplaceAll(b, "_", "-"))
-	before, last := []int(nil), make([]int, len(b)+1)
-	for j := range last {
-		last[j] = j
-	}
-	for i := range len(a) {
-		row := make([]int, len(b)+1)
-		row[0] = i + 1
-		for j := range len(b) {
-			cost := 1
-			if a[i] == b[j] {
-				cost = 0
-			}
-			row[j+1] = min(last[j+1]+1, row[j]+1, last[j]+cost)
-			if i > 0 && j > 0 && a[i] == b[j-1] && a[i-1] == b[j] {
-				row[j+1] = min(row[j+1], before[j-1]+1)
-			}
-		}
-		before, last = last, row
-	}
-	return last[len(b)]
 }

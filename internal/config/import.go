@@ -8,6 +8,7 @@ import (
 
 	"kvd/internal/config/etcdconfig"
 	"kvd/internal/config/textfile"
+	"kvd/internal/prose"
 )
 
 // undecided is the line that keeps kvd from starting with a file that does not say
@@ -94,7 +95,7 @@ func writeList(b *strings.Builder, title string, items []string) {
 		b.WriteString("#\n# " + title + "\n")
 	}
 	for _, item := range items {
-		b.WriteString("# - " + strings.Join(wrap(textfile.OneLine(item), 74), "\n#   ") + "\n")
+		b.WriteString("# - " + strings.Join(prose.Wrap(textfile.OneLine(item), 74), "\n#   ") + "\n")
 	}
 }
 

@@ -3,6 +3,8 @@ package config
 import (
 	"fmt"
 	"strings"
+
+	"kvd/internal/prose"
 )
 
 // Usage returns the help of the daemon: the program's commands, and every flag with its
@@ -160,17 +162,5 @@ func (o *option) marks() string {
 // cell makes text fit into a cell of a Markdown table.
 func cell(text string) string { return strings.ReplaceAll(text, "|", `\|`) }
 
-// wrap breaks text into lines of at most width bytes where a word allows it.
-func wrap(text string, width int) (lines []string) {
-	for word := range strings.FieldsSeq(text) {
-		if last := len(lines) - 1; last >= 0 && len(lines[last])+1+len(word) <= width {
-			lines[last] += " " + word
-		} else {
-			lines = append(lines, word)
-		}
-	}
-	return lines
-}
-
 // tomlComment returns text as lines of a comment.
-func tomlComment(text string) string { return "# " + strings.Join(wrap(text, 76), "\n# ") + "\n" }
+func tomlComment(text string) string { return "# " + strings.Join(prose.Wrap(text, 76), "\n# ") + "\n" }

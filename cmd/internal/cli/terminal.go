@@ -13,8 +13,12 @@ import (
 
 const defaultWidth = 80
 
-// IsTerminal reports whether a person reads f, or types into it.
-func IsTerminal(f *os.File) bool {
+// IsTerminal reports whether a person reads a stream, or types into it.
+func IsTerminal(stream any) bool {
+	f, ok := stream.(*os.File)
+	if !ok {
+		return false
+	}
 	_, err := unix.IoctlGetTermios(int(f.Fd()), unix.TCGETS)
 	return err == nil
 }

@@ -1,0 +1,55 @@
+// Package prose shapes English text for people: plurals, lines of a width, and how near a
+// misspelled word is to another.
+package prose
+
+import (
+	"fmt"
+	"strings"
+)
+
+// Plural returns a number with a noun whose plural ends in s: "1 key", "2 keys".
+func Plural(n int, noun string) string {
+	if n == 1 {
+		return "1 " + noun
+	}
+	return fmt.Sprintf("%d %ss", n, noun)
+}
+
+// Wrap breaks text into lines of at most width bytes where a word allows it.
+func Wrap(text string, width int) (lines []string) {
+	for word := range strings.FieldsSeq(text) {
+		if last := len(lines) - 1; last >= 0 && len(lines[last])+1+len(word) <= width {
+			lines[last] += " " + word
+		} else {
+			lines = append(lines, word)
+		}
+	}
+	return lines
+}
+
+// Distance counts the letters to insert, delete, replace or swap with their
+// neighbour to make b of a. Case counts for nothing, and - is _.
+func Distance(a, b string) int {
+	a = strings.ToLower(strings.ReplaceAll(a, "_", "-"))
+	b = strings.ToLower(strings.ReplaceAll(b, "_", "-"))
+	before, last := []int(nil), make([]int, len(b)+1)
+	for j := range last {
+		last[j] = j
+	}
+	for i := range len(a) {
+		row := make([]int, len(b)+1)
+		row[0] = i + 1
+		for j := range len(b) {
+			cost := 1
+			if a[i] == b[j] {
+				cost = 0
+			}
+			row[j+1] = min(last[j+1]+1, row[j]+1, last[j]+cost)
+			if i > 0 && j > 0 && a[i] == b[j-1] && a[i-1] == b[j] {
+				row[j+1] = min(row[j+1], before[j-1]+1)
+			}
+		}
+		before, last = last, row
+	}
+	return last[len(b)]
+}

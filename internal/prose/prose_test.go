@@ -1,0 +1,28 @@
+package prose
+
+import (
+	"strings"
+	"testing"
+)
+
+func TestPlural(t *testing.T) {
+	for n, want := range map[int]string{0: "0 keys", 1: "1 key", 2000: "2000 keys"} {
+		if got := Plural(n, "key"); got != want {
+			t.Errorf("got %q, want %q", got, want)
+		}
+	}
+}
+
+func TestWrapBreaksAtSpaces(t *testing.T) {
+	if got := strings.Join(Wrap("aa bb ccc d eeeeeeee f", 5), "|"); got != "aa bb|ccc d|eeeeeeee|f" {
+		t.Error(got)
+	}
+}
+
+func TestDistance(t *testing.T) {
+	for word, want := range map[string]int{"DATA_DIR": 0, "datadir": 1, "data-dirs": 1, "dtaa-dir": 1, "date-dor": 2, "": 8} {
+		if got := Distance(word, "data-dir"); got != want {
+			t.Errorf("%q: got %d, want %d", word, got, want)
+		}
+	}
+}
