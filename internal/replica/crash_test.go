@@ -13,7 +13,7 @@ import (
 	"kvd/internal/mvcc"
 	"kvd/internal/store"
 	"kvd/internal/testkit"
-	"kvd/internal/vfs"
+	"kvd/internal/testkit/memfs"
 )
 
 // crash is what the disks hold if the member dies right after a commit to the store, or
@@ -97,14 +97,14 @@ func copyStore(from *store.File, path string) error {
 
 // survives starts a member from what a crash has left, and looks for the puts of these
 // revisions. It returns the entry of the log's last snapshot.
-func (h *home) survives(t *testing.T, files *vfs.Mem, c crash, revisions []int64) (marked uint64) {
+func (h *home) survives(t *testing.T, files *memfs.Mem, c crash, revisions []int64) (marked uint64) {
 	t.Helper()
 	again := *h
 	again.dir, again.store.OnCommit = t.TempDir(), nil
 	again.makeDirs(t)
 	db := testkit.Value(os.ReadFile(c.db))(t)
 	testkit.Must(t, os.WriteFile(filepath.Join(again.snapDir(), "db"), db, 0o600))
-	again.wal.Files = files.Crash(c.log, vfs.Kept, nil)
+	again.wal.Files = files.Crash(c.log, memfs.Kept, nil)
 	r := again.start(t)
 	defer r.close()
 	testkit.Must(t, r.Barrier(t.Context()))

@@ -12,7 +12,7 @@ import (
 	"kvd/internal/mvcc"
 	"kvd/internal/state"
 	"kvd/internal/testkit"
-	"kvd/internal/vfs"
+	"kvd/internal/testkit/memfs"
 )
 
 // TestWhatWasAcknowledgedOutlivesEveryEnd of a member that is alone, while the goroutine that writes its log applies and
@@ -26,8 +26,8 @@ func TestWhatWasAcknowledgedOutlivesEveryEnd(t *testing.T) {
 	acked := map[string]int64{}
 	for life := range 8 {
 		var failing atomic.Bool
-		files.Fault = func(_ int, op *vfs.Op) error {
-			if op.Kind == vfs.Sync && failing.Load() {
+		files.Fault = func(_ int, op *memfs.Op) error {
+			if op.Kind == memfs.Sync && failing.Load() {
 				return broken
 			}
 			return nil
@@ -50,7 +50,7 @@ func TestWhatWasAcknowledgedOutlivesEveryEnd(t *testing.T) {
 		if !errors.Is(r.err, broken) {
 			t.Errorf("Run: %v", r.err)
 		}
-		files = files.Crash(files.Ops(), vfs.Lost, nil)
+		files = files.Crash(files.Ops(), memfs.Lost, nil)
 		h.wal.Files = files
 	}
 	r := h.start(t)

@@ -18,14 +18,14 @@ import (
 	"kvd/internal/member"
 	"kvd/internal/store"
 	"kvd/internal/testkit"
-	"kvd/internal/vfs"
+	"kvd/internal/testkit/memfs"
 	"kvd/internal/wal"
 )
 
 // onMem puts the home's log into a file system that can fail.
-func onMem(t testing.TB, h *home) *vfs.Mem {
+func onMem(t testing.TB, h *home) *memfs.Mem {
 	t.Helper()
-	files := vfs.NewMem()
+	files := memfs.NewMem()
 	h.wal.Files = files
 	testkit.Must(t, files.Mkdir("/m", 0o700))
 	h.walPath = "/m/wal"
@@ -40,11 +40,11 @@ func TestFailedSyncEndsTheReplicaUnacknowledged(t *testing.T) {
 	broken := errors.New("broken disk")
 	var failing atomic.Bool
 	var synced atomic.Int64
-	files.Fault = func(_ int, op *vfs.Op) error {
-		if op.Kind == vfs.Sync && failing.Load() {
+	files.Fault = func(_ int, op *memfs.Op) error {
+		if op.Kind == memfs.Sync && failing.Load() {
 			return broken
 		}
-		if op.Kind == vfs.Sync {
+		if op.Kind == memfs.Sync {
 			synced.Add(1)
 		}
 		return nil
@@ -81,8 +81,8 @@ func TestEveryPutTimesOutWhileTheLogsDiskHangs(t *testing.T) {
 	r := h.start(t)
 	r.mustPut("a", "1")
 	hangs := make(chan struct{})
-	files.Fault = func(_ int, op *vfs.Op) error {
-		if op.Kind == vfs.Sync {
+	files.Fault = func(_ int, op *memfs.Op) error {
+		if op.Kind == memfs.Sync {
 			<-hangs
 		}
 		return nil
@@ -153,7 +153,7 @@ func TestPowerFailureLosesNothingAcknowledged(t *testing.T) {
 	r.close()
 	for range 20 {
 		at := made + rng.IntN(total-made+1)
-		how := []vfs.CrashMode{vfs.Lost, vfs.Kept, vfs.Torn}[rng.IntN(3)]
+		how := []memfs.CrashMode{memfs.Lost, memfs.Kept, memfs.Torn}[rng.IntN(3)]
 		again := *h
 		again.dir = t.TempDir()
 		again.makeDirs(t)

@@ -13,7 +13,7 @@ import (
 
 	"kvd/internal/lease"
 	"kvd/internal/testkit"
-	"kvd/internal/vfs"
+	"kvd/internal/testkit/memfs"
 )
 
 // stallable makes a cluster of three whose logs hang in a sync while stalled
@@ -22,7 +22,7 @@ func stallable(t *testing.T) (members []*running, stalled []*atomic.Bool) {
 	board := &switchboard{lines: map[uint64]*Replica{}}
 	for i := range 3 {
 		flag := &atomic.Bool{}
-		files := vfs.NewMem()
+		files := memfs.NewMem()
 		testkit.Must(t, files.Mkdir("/m", 0o700))
 		h := newHome(t)
 		h.dir, h.self, h.send, h.wal.Files, h.walPath = t.TempDir(), uint64(i+1), board.send, files, "/m/wal"
@@ -35,8 +35,8 @@ func stallable(t *testing.T) (members []*running, stalled []*atomic.Bool) {
 			}
 		}
 		h.createLog(t, ids...)
-		files.Fault = func(_ int, op *vfs.Op) error {
-			for op.Kind == vfs.Sync && flag.Load() {
+		files.Fault = func(_ int, op *memfs.Op) error {
+			for op.Kind == memfs.Sync && flag.Load() {
 				time.Sleep(time.Millisecond) // a disk that hangs
 			}
 			return nil

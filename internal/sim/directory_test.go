@@ -9,7 +9,7 @@ import (
 	"kvd/internal/member"
 	"kvd/internal/mvcc"
 	"kvd/internal/store"
-	"kvd/internal/vfs"
+	"kvd/internal/testkit/memfs"
 	"kvd/internal/wal"
 )
 
@@ -59,7 +59,7 @@ func (w *world) emptyDirectory(of lineage) directory {
 func (d *directory) copied(w *world) directory {
 	c := *d
 	c.disk = newDisk()
-	c.disk.Mem, c.disk.lies = d.disk.Crash(d.disk.Ops(), vfs.Kept, w.random), d.disk.lies
+	c.disk.Mem, c.disk.lies = d.disk.Crash(d.disk.Ops(), memfs.Kept, w.random), d.disk.lies
 	c.store, c.images = clone(d.store), map[uint64]*store.Mem{}
 	held := d.stamp().Index
 	for index, image := range d.images {

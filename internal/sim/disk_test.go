@@ -4,6 +4,7 @@ import (
 	"os"
 	"strings"
 
+	"kvd/internal/testkit/memfs"
 	"kvd/internal/vfs"
 )
 
@@ -11,14 +12,14 @@ import (
 // is allocated by a goroutine of its own, whenever that runs; it is kept apart,
 // so that it leaves no trace in the journal. Runs are too short to need it.
 type disk struct {
-	*vfs.Mem
-	spare *vfs.Mem
+	*memfs.Mem
+	spare *memfs.Mem
 	lies  bool // a planted bug: what is said to be synced is not
 }
 
 func newDisk() *disk {
-	d := &disk{Mem: vfs.NewMem(), spare: vfs.NewMem()}
-	for _, files := range []*vfs.Mem{d.Mem, d.spare} {
+	d := &disk{Mem: memfs.NewMem(), spare: memfs.NewMem()}
+	for _, files := range []*memfs.Mem{d.Mem, d.spare} {
 		must(files.Mkdir("/m", 0o700))
 		must(files.SyncDir("/"))
 		must(files.Mkdir("/m/wal", 0o700))
@@ -31,7 +32,7 @@ func newDisk() *disk {
 
 // crashed is the disk after the power failed at that operation.
 func (d *disk) crashed(w *world, at int) *disk {
-	how := []vfs.CrashMode{vfs.Lost, vfs.Kept, vfs.Torn}[w.random.IntN(3)]
+	how := []memfs.CrashMode{memfs.Lost, memfs.Kept, memfs.Torn}[w.random.IntN(3)]
 	fresh := newDisk()
 	fresh.Mem, fresh.lies = d.Crash(at, how, w.random), d.lies
 	return fresh

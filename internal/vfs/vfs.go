@@ -1,7 +1,5 @@
-// Package vfs is the file system interface of package wal, with two implementations: OS is the
-// real file system, and Mem is a file system in memory for tests. Tests can make operations of
-// Mem fail, and get the disk as a power failure would leave it. The interface has only what
-// package wal needs.
+// Package vfs is the file system interface of package wal. OS is the real file system; tests have
+// one in memory, testkit/memfs. The interface has only what package wal needs.
 package vfs
 
 import (

@@ -11,12 +11,13 @@ import (
 	"testing"
 
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/memfs"
 	"kvd/internal/vfs"
 )
 
 // TestConformance checks that both file systems behave alike.
 func TestConformance(t *testing.T) {
-	mem := vfs.NewMem()
+	mem := memfs.NewMem()
 	testkit.Must(t, mem.Mkdir("/tmp", 0o700))
 	for name, c := range map[string]struct {
 		fs  vfs.FS
@@ -105,7 +106,7 @@ func testFS(t *testing.T, fs vfs.FS, dir string) {
 }
 
 func TestCrashLosesUnsyncedWrites(t *testing.T) {
-	m := vfs.NewMem()
+	m := memfs.NewMem()
 	do := func(errs ...error) {
 		t.Helper()
 		testkit.Must(t, errors.Join(errs...))
@@ -115,7 +116,7 @@ func TestCrashLosesUnsyncedWrites(t *testing.T) {
 	_, err = f.WriteAt(bytes.Repeat([]byte{1}, 2048), 0)
 	do(err, m.Rename("/f", "/g"))
 
-	content := func(m *vfs.Mem, name string) []byte {
+	content := func(m *memfs.Mem, name string) []byte {
 		f, err := m.Open(name, 0, 0)
 		if err != nil {
 			return nil
@@ -125,19 +126,19 @@ func TestCrashLosesUnsyncedWrites(t *testing.T) {
 		_, _ = f.ReadAt(b, 0)
 		return b
 	}
-	if b := content(m.Crash(m.Ops(), vfs.Lost, nil), "/f"); !bytes.Equal(b, make([]byte, 2048)) {
+	if b := content(m.Crash(m.Ops(), memfs.Lost, nil), "/f"); !bytes.Equal(b, make([]byte, 2048)) {
 		t.Errorf("lost: %v", b)
 	}
-	if b := content(m.Crash(m.Ops(), vfs.Kept, nil), "/g"); !bytes.Equal(b, bytes.Repeat([]byte{1}, 2048)) {
+	if b := content(m.Crash(m.Ops(), memfs.Kept, nil), "/g"); !bytes.Equal(b, bytes.Repeat([]byte{1}, 2048)) {
 		t.Errorf("kept: %v", b)
 	}
-	if b := content(m.Crash(2, vfs.Kept, nil), "/f"); len(b) != 0 {
+	if b := content(m.Crash(2, memfs.Kept, nil), "/f"); len(b) != 0 {
 		t.Errorf("before the allocation: %v", b)
 	}
 	torn := 0
 	rng := rand.New(rand.NewPCG(1, 2))
 	for range 100 {
-		disk := m.Crash(m.Ops(), vfs.Torn, rng)
+		disk := m.Crash(m.Ops(), memfs.Torn, rng)
 		b := append(content(disk, "/f"), content(disk, "/g")...)
 		if len(b) != 2048 {
 			t.Fatalf("torn: %d bytes", len(b))
@@ -160,9 +161,9 @@ func TestCrashLosesUnsyncedWrites(t *testing.T) {
 }
 
 func TestFaultPreventsChange(t *testing.T) {
-	m := vfs.NewMem()
+	m := memfs.NewMem()
 	f := testkit.Value(m.Open("/f", os.O_CREATE, 0))(t)
-	m.Fault = func(_ int, op *vfs.Op) error {
+	m.Fault = func(_ int, op *memfs.Op) error {
 		op.Partial = 2
 		return syscall.ENOSPC
 	}

@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/memfs"
 	"kvd/internal/vfs"
 )
 
@@ -31,7 +32,7 @@ func (f meteredFile) ReadAt(p []byte, at int64) (int, error) {
 }
 
 func TestSpaceThatWasOnlyAllocatedIsNotRead(t *testing.T) {
-	files := &meter{FS: vfs.NewMem()}
+	files := &meter{FS: memfs.NewMem()}
 	o := Options{Files: files, SegmentBytes: 8 << 20}
 	l, err := Create("log", Identity{Member: 1, Cluster: 2}, o)
 	testkit.Must(t, err)

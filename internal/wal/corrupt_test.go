@@ -9,7 +9,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/testkit"
-	"kvd/internal/vfs"
+	"kvd/internal/testkit/memfs"
 )
 
 // TestDamageIsRefused checks that Open reports damage that no crash can cause, and changes
@@ -17,31 +17,31 @@ import (
 func TestDamageIsRefused(t *testing.T) {
 	for _, c := range []struct {
 		name string
-		make func(t *testing.T, m *vfs.Mem)
+		make func(t *testing.T, m *memfs.Mem)
 		file string // in the error
 		text string
 	}{
-		{"segment missing in the middle", func(t *testing.T, m *vfs.Mem) {
+		{"segment missing in the middle", func(t *testing.T, m *memfs.Mem) {
 			testkit.Must(t, m.Remove(segmentPath(t, m, 2)))
 		}, "/wal", "segment 0000000000000002-….wal is missing between 0000000000000001-000000000000000b.wal and 0000000000000003-000000000000001f.wal"},
-		{"oldest segment missing", func(t *testing.T, m *vfs.Mem) {
+		{"oldest segment missing", func(t *testing.T, m *memfs.Mem) {
 			testkit.Must(t, m.Remove(segmentPath(t, m, 0)))
 		}, "/wal", "no valid snapshot record"},
-		{"bit rot in an older segment", func(t *testing.T, m *vfs.Mem) {
+		{"bit rot in an older segment", func(t *testing.T, m *memfs.Mem) {
 			editFile(t, m, segmentPath(t, m, 1), func(b []byte) []byte { b[300] ^= 4; return b })
 		}, "0000000000000001-", "CRC of the entry record"},
-		{"older segment cut", func(t *testing.T, m *vfs.Mem) {
+		{"older segment cut", func(t *testing.T, m *memfs.Mem) {
 			editFile(t, m, segmentPath(t, m, 1), func(b []byte) []byte { return b[:len(b)-3] })
 		}, "0000000000000001-", "past the end of the file"},
-		{"older segment cut at a frame", func(t *testing.T, m *vfs.Mem) {
+		{"older segment cut at a frame", func(t *testing.T, m *memfs.Mem) {
 			path := segmentPath(t, m, 1)
 			at := frameOffsets(t, m, path)
 			editFile(t, m, path, func(b []byte) []byte { return b[:at[len(at)-2]] })
 		}, "0000000000000002-", "records are missing"},
-		{"last segment empty", func(t *testing.T, m *vfs.Mem) {
+		{"last segment empty", func(t *testing.T, m *memfs.Mem) {
 			editFile(t, m, segmentPath(t, m, -1), func([]byte) []byte { return nil })
 		}, "0000000000000004-", "no intact record"},
-		{"segment of another log", func(t *testing.T, m *vfs.Mem) {
+		{"segment of another log", func(t *testing.T, m *memfs.Mem) {
 			rewriteSegment(t, m, segmentPath(t, m, 1), func(e *encoder, r Record) {
 				if r.Kind == KindMetadata {
 					r.Identity.Cluster++
@@ -49,7 +49,7 @@ func TestDamageIsRefused(t *testing.T) {
 				e.addRecord(t, r)
 			})
 		}, "0000000000000001-", "another member or cluster"},
-		{"unknown record", func(t *testing.T, m *vfs.Mem) {
+		{"unknown record", func(t *testing.T, m *memfs.Mem) {
 			rewriteSegment(t, m, segmentPath(t, m, -1), func(e *encoder, r Record) {
 				e.addRecord(t, r)
 				if r.Kind == KindMetadata {
@@ -57,7 +57,7 @@ func TestDamageIsRefused(t *testing.T) {
 				}
 			})
 		}, "0000000000000004-", "unknown kind 9"},
-		{"gap between entries", func(t *testing.T, m *vfs.Mem) {
+		{"gap between entries", func(t *testing.T, m *memfs.Mem) {
 			rewriteSegment(t, m, segmentPath(t, m, -1), func(e *encoder, r Record) {
 				if r.Kind == KindEntry {
 					r.Entry.Index = new(r.Entry.GetIndex() + 1)
@@ -65,7 +65,7 @@ func TestDamageIsRefused(t *testing.T) {
 				e.addRecord(t, r)
 			})
 		}, "0000000000000004-", "are missing"},
-		{"commit index without its entries", func(t *testing.T, m *vfs.Mem) {
+		{"commit index without its entries", func(t *testing.T, m *memfs.Mem) {
 			rewriteSegment(t, m, segmentPath(t, m, -1), func(e *encoder, r Record) {
 				if r.Kind == KindState {
 					r.State.Commit += 100
@@ -73,7 +73,7 @@ func TestDamageIsRefused(t *testing.T) {
 				e.addRecord(t, r)
 			})
 		}, "/wal", "were committed"},
-		{"snapshot of another term", func(t *testing.T, m *vfs.Mem) {
+		{"snapshot of another term", func(t *testing.T, m *memfs.Mem) {
 			rewriteSegment(t, m, segmentPath(t, m, -1), func(e *encoder, r Record) {
 				e.addRecord(t, r)
 				if r.Kind == KindMetadata {
@@ -103,7 +103,7 @@ func TestDamageIsRefused(t *testing.T) {
 }
 
 // rewriteSegment replaces the records of a segment, with matching CRCs.
-func rewriteSegment(t *testing.T, m *vfs.Mem, path string, put func(e *encoder, r Record)) {
+func rewriteSegment(t *testing.T, m *memfs.Mem, path string, put func(e *encoder, r Record)) {
 	t.Helper()
 	e := &encoder{}
 	f := testkit.Value(m.Open(path, 0, 0))(t)

@@ -16,7 +16,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/testkit"
-	"kvd/internal/vfs"
+	"kvd/internal/testkit/memfs"
 )
 
 const crashDir = "/member/wal"
@@ -136,7 +136,7 @@ func (l *Log) waitForPreallocation() *Log {
 	return l
 }
 
-func newDisk(t *testing.T) (*vfs.Mem, Options) {
+func newDisk(t *testing.T) (*memfs.Mem, Options) {
 	m, o := inMemory(4096)
 	testkit.Must(t, errors.Join(m.Mkdir("/member", 0o700), m.SyncDir("/")))
 	return m, o
@@ -144,7 +144,7 @@ func newDisk(t *testing.T) (*vfs.Mem, Options) {
 
 // runCalls runs calls, with Create before and Close after them, until one fails. It sets
 // opsAfter of each call.
-func runCalls(t *testing.T, m *vfs.Mem, o Options, calls []call) ([]call, error) {
+func runCalls(t *testing.T, m *memfs.Mem, o Options, calls []call) ([]call, error) {
 	t.Helper()
 	created := call{name: "create"}
 	created.after.state, created.after.synced = State{}, State{}
@@ -169,7 +169,7 @@ func runCalls(t *testing.T, m *vfs.Mem, o Options, calls []call) ([]call, error)
 
 // openAfterCrash opens a log and checks its content. The crash has interrupted the call
 // pending, which may be nil.
-func openAfterCrash(disk *vfs.Mem, acknowledged model, pending *call) (*Log, error) {
+func openAfterCrash(disk *memfs.Mem, acknowledged model, pending *call) (*Log, error) {
 	l, err := Open(crashDir, Options{Files: disk, SegmentBytes: 4096})
 	if err != nil {
 		return nil, err
@@ -229,7 +229,7 @@ func checkContent(l *Log, acknowledged model, pending *call) error {
 }
 
 // checkAppend checks that a log can be appended to and opened again.
-func checkAppend(l *Log, disk *vfs.Mem) error {
+func checkAppend(l *Log, disk *memfs.Mem) error {
 	last, _ := l.LastIndex()
 	hs, _, _ := l.InitialState()
 	e := entry(hs.GetTerm()+1, last+1, "after the crash")
@@ -289,7 +289,7 @@ func TestOpenAfterEveryCrash(t *testing.T) {
 			begin := m.Ops()
 			calls := testkit.Value(runCalls(t, m, o, randomCalls(rng, 60)))(t)
 			for n := begin; n <= m.Ops(); n++ {
-				for _, s := range []vfs.CrashMode{vfs.Lost, vfs.Kept, vfs.Torn, vfs.Torn, vfs.Torn} {
+				for _, s := range []memfs.CrashMode{memfs.Lost, memfs.Kept, memfs.Torn, memfs.Torn, memfs.Torn} {
 					repaired, err := crashAt(m, calls, n, s, rng)
 					if err != nil {
 						t.Fatalf("crash after %d operations, %v, unsynced writes %v: %v", n, m.Journal()[n-1:n],
@@ -308,7 +308,7 @@ func TestOpenAfterEveryCrash(t *testing.T) {
 }
 
 // crashAt crashes the disk after n operations, opens the log, and appends to it.
-func crashAt(m *vfs.Mem, calls []call, n int, s vfs.CrashMode, rng *rand.Rand) (repaired bool, err error) {
+func crashAt(m *memfs.Mem, calls []call, n int, s memfs.CrashMode, rng *rand.Rand) (repaired bool, err error) {
 	disk := m.Crash(n, s, rng)
 	at := slices.IndexFunc(calls, func(c call) bool { return c.opsAfter > n }) // the interrupted call
 	if at == 0 {
@@ -334,7 +334,7 @@ func crashAt(m *vfs.Mem, calls []call, n int, s vfs.CrashMode, rng *rand.Rand) (
 		return false, fmt.Errorf("acknowledged %q: %w", calls[max(at, 1)-1].name, err)
 	}
 	if rng.IntN(3) == 0 { // crash again while Open repairs the log
-		disk = disk.Crash(before+rng.IntN(disk.Ops()-before+1), vfs.Torn, rng)
+		disk = disk.Crash(before+rng.IntN(disk.Ops()-before+1), memfs.Torn, rng)
 		if l, err = openAfterCrash(disk, acknowledged, pending); err != nil {
 			return false, fmt.Errorf("after a second crash: %w", err)
 		}
@@ -368,16 +368,16 @@ func faultAt(t *testing.T, steps []call, n int, rng *rand.Rand) error {
 	m, o := newDisk(t)
 	full := rng.IntN(2) == 0 // otherwise fsync fails
 	hit := false
-	m.Fault = func(at int, op *vfs.Op) error {
+	m.Fault = func(at int, op *memfs.Op) error {
 		if at < n {
 			return nil
 		}
 		switch {
-		case full && (op.Kind == vfs.Write || op.Kind == vfs.Allocate || op.Kind == vfs.Create):
+		case full && (op.Kind == memfs.Write || op.Kind == memfs.Allocate || op.Kind == memfs.Create):
 			op.Partial = rng.IntN(len(op.Data) + 1)
 			hit = true
 			return syscall.ENOSPC
-		case !full && op.Kind == vfs.Sync:
+		case !full && op.Kind == memfs.Sync:
 			hit = true
 			return syscall.EIO
 		}
@@ -395,7 +395,7 @@ func faultAt(t *testing.T, steps []call, n int, rng *rand.Rand) error {
 		return nil // Create has failed
 	}
 	acknowledged, pending := calls[len(calls)-2].after, &calls[len(calls)-1]
-	for _, s := range []vfs.CrashMode{vfs.Kept, vfs.Lost, vfs.Torn, vfs.Torn} {
+	for _, s := range []memfs.CrashMode{memfs.Kept, memfs.Lost, memfs.Torn, memfs.Torn} {
 		disk := m.Crash(m.Ops(), s, rng)
 		l, err := openAfterCrash(disk, acknowledged, pending)
 		if err != nil {
@@ -413,8 +413,8 @@ func faultAt(t *testing.T, steps []call, n int, rng *rand.Rand) error {
 func TestAppendAfterDiskWasFull(t *testing.T) {
 	m, o := inMemory(4096)
 	l := testkit.Value(Create("/wal", testID, o))(t).waitForPreallocation()
-	m.Fault = func(_ int, op *vfs.Op) error {
-		if op.Kind == vfs.Allocate {
+	m.Fault = func(_ int, op *memfs.Op) error {
+		if op.Kind == memfs.Allocate {
 			return syscall.ENOSPC
 		}
 		return nil
@@ -438,8 +438,8 @@ func TestFailedLogRefusesWrites(t *testing.T) {
 	m, o := inMemory(1 << 16)
 	l := testkit.Value(Create("/wal", testID, o))(t).waitForPreallocation()
 	testkit.Must(t, l.Append(hardState(1, 1, 1), makeEntries(1, 1, 3), true))
-	m.Fault = func(_ int, op *vfs.Op) error {
-		if op.Kind == vfs.Sync {
+	m.Fault = func(_ int, op *memfs.Op) error {
+		if op.Kind == memfs.Sync {
 			return syscall.EIO
 		}
 		return nil
@@ -481,7 +481,7 @@ func TestWhatOpenHasFoundSurvivesPowerFailure(t *testing.T) {
 	testkit.Must(t, err)
 	for n := begin; n < m.Ops(); n++ {
 		disk, o := newDisk(t)
-		disk.Fault = func(at int, _ *vfs.Op) error {
+		disk.Fault = func(at int, _ *memfs.Op) error {
 			if at >= n {
 				return syscall.EIO
 			}
@@ -495,7 +495,7 @@ func TestWhatOpenHasFoundSurvivesPowerFailure(t *testing.T) {
 			continue
 		}
 		found := testkit.Value(Open(crashDir, o))(t).waitForPreallocation()
-		o.Files = disk.Crash(disk.Ops(), vfs.Lost, nil)
+		o.Files = disk.Crash(disk.Ops(), memfs.Lost, nil)
 		left, err := Open(crashDir, o)
 		if err != nil {
 			t.Fatalf("killed before %v: %v", m.Journal()[n], err)
@@ -514,8 +514,8 @@ func TestOpenDoesNotFindWhatCouldNotBeSynced(t *testing.T) {
 	m, o := inMemory(1 << 16)
 	l := testkit.Value(Create("/wal", testID, o))(t).waitForPreallocation()
 	testkit.Must(t, l.Append(hardState(1, 1, 1), makeEntries(1, 1, 3), true))
-	m.Fault = func(_ int, op *vfs.Op) error {
-		if op.Kind == vfs.Sync {
+	m.Fault = func(_ int, op *memfs.Op) error {
+		if op.Kind == memfs.Sync {
 			return syscall.EIO
 		}
 		return nil

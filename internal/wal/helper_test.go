@@ -15,6 +15,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/memfs"
 	"kvd/internal/vfs"
 )
 
@@ -24,8 +25,8 @@ var (
 )
 
 // inMemory returns options for a log in a file system in memory.
-func inMemory(segmentBytes int64) (*vfs.Mem, Options) {
-	m := vfs.NewMem()
+func inMemory(segmentBytes int64) (*memfs.Mem, Options) {
+	m := memfs.NewMem()
 	return m, Options{Files: m, SegmentBytes: segmentBytes}
 }
 

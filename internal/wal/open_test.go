@@ -12,12 +12,13 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/memfs"
 	"kvd/internal/vfs"
 )
 
 // newTestLog writes a log of one segment with entries 1 to 12 of term 1, in batches of three,
 // and a snapshot record at 4. The last batch is several sectors long.
-func newTestLog(t testing.TB) (*vfs.Mem, Options) {
+func newTestLog(t testing.TB) (*memfs.Mem, Options) {
 	t.Helper()
 	m, o := inMemory(1 << 14)
 	l := testkit.Value(Create("/wal", testID, o))(t)
@@ -39,7 +40,7 @@ func newTestLog(t testing.TB) (*vfs.Mem, Options) {
 
 // newSegmentedLog writes a log of five segments with entries 1 to 46: ten in each segment, and
 // six in the last.
-func newSegmentedLog(t testing.TB) (*vfs.Mem, Options) {
+func newSegmentedLog(t testing.TB) (*memfs.Mem, Options) {
 	t.Helper()
 	m, o := inMemory(1024)
 	l := testkit.Value(Create("/wal", testID, o))(t)
@@ -52,7 +53,7 @@ func newSegmentedLog(t testing.TB) (*vfs.Mem, Options) {
 	return m, o
 }
 
-func segmentPath(t testing.TB, m *vfs.Mem, i int) string {
+func segmentPath(t testing.TB, m *memfs.Mem, i int) string {
 	t.Helper()
 	segments, _, err := listSegments(m, "/wal")
 	testkit.Must(t, err)
@@ -62,7 +63,7 @@ func segmentPath(t testing.TB, m *vfs.Mem, i int) string {
 	return segments[i].path
 }
 
-func editFile(t testing.TB, m *vfs.Mem, path string, change func(b []byte) []byte) {
+func editFile(t testing.TB, m *memfs.Mem, path string, change func(b []byte) []byte) {
 	t.Helper()
 	writeFile(t, m, path, change(readFile(t, m, path)))
 }
@@ -71,39 +72,39 @@ func editFile(t testing.TB, m *vfs.Mem, path string, change func(b []byte) []byt
 func TestOpenRepairsStatesAfterCrash(t *testing.T) {
 	for _, c := range []struct {
 		name string
-		make func(t *testing.T, m *vfs.Mem, path string)
+		make func(t *testing.T, m *memfs.Mem, path string)
 		want uint64 // last entry
 	}{
-		{"as closed", func(*testing.T, *vfs.Mem, string) {}, 12},
-		{"left-over files", func(t *testing.T, m *vfs.Mem, _ string) {
+		{"as closed", func(*testing.T, *memfs.Mem, string) {}, 12},
+		{"left-over files", func(t *testing.T, m *memfs.Mem, _ string) {
 			writeFile(t, m, "/wal/0.tmp", []byte("headers of a segment that never was"))
 			writeFile(t, m, "/wal/1.tmp", nil)
 			testkit.Must(t, m.Mkdir("/wal.tmp", 0o700))
 			writeFile(t, m, "/wal.tmp/"+segmentName(0, 0), []byte("x"))
 		}, 12},
-		{"foreign files", func(t *testing.T, m *vfs.Mem, _ string) {
+		{"foreign files", func(t *testing.T, m *memfs.Mem, _ string) {
 			writeFile(t, m, "/wal/README", []byte("hello"))
 			writeFile(t, m, "/wal/"+segmentName(7, 7)+".broken", []byte("x"))
 		}, 12},
-		{"no allocated space after the data", func(t *testing.T, m *vfs.Mem, path string) {
+		{"no allocated space after the data", func(t *testing.T, m *memfs.Mem, path string) {
 			n := usedBytes(t, m, path)
 			editFile(t, m, path, func(b []byte) []byte { return b[:n] })
 		}, 12},
-		{"file ends in a length word", func(t *testing.T, m *vfs.Mem, path string) {
+		{"file ends in a length word", func(t *testing.T, m *memfs.Mem, path string) {
 			at := frameOffsets(t, m, path)
 			editFile(t, m, path, func(b []byte) []byte { return b[:at[len(at)-2]+3] })
 		}, 12}, // the last frame is a state
-		{"file ends in a record", func(t *testing.T, m *vfs.Mem, path string) {
+		{"file ends in a record", func(t *testing.T, m *memfs.Mem, path string) {
 			at := frameOffsets(t, m, path)
 			editFile(t, m, path, func(b []byte) []byte { return b[:at[len(at)-3]+20] })
 		}, 11},
-		{"sector of a record lost", func(t *testing.T, m *vfs.Mem, path string) {
+		{"sector of a record lost", func(t *testing.T, m *memfs.Mem, path string) {
 			n := usedBytes(t, m, path)
 			lost := (n - 1) &^ 511
 			editFile(t, m, path, func(b []byte) []byte { clear(b[lost:]); return b })
 			writeFile(t, m, "/wal/"+segmentName(0, 0)+".broken", []byte("of an earlier crash"))
 		}, 11},
-		{"first sector of a batch lost, a later one not", func(t *testing.T, m *vfs.Mem, path string) {
+		{"first sector of a batch lost, a later one not", func(t *testing.T, m *memfs.Mem, path string) {
 			n := (usedBytes(t, m, path) + 511) &^ 511
 			editFile(t, m, path, func(b []byte) []byte { copy(b[n+512:], bytes.Repeat([]byte{7}, 512)); return b })
 		}, 12},
@@ -281,7 +282,7 @@ func TestOpenRefusesLockedLog(t *testing.T) {
 		dir string
 	}{
 		"os":  {Options{SegmentBytes: 4096}, filepath.Join(t.TempDir(), "wal")},
-		"mem": {Options{SegmentBytes: 4096, Files: vfs.NewMem()}, "/wal"},
+		"mem": {Options{SegmentBytes: 4096, Files: memfs.NewMem()}, "/wal"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			l := testkit.Value(Create(c.dir, testID, c.o))(t)
@@ -362,12 +363,12 @@ func TestAppendDelaysCommitIndex(t *testing.T) {
 		t.Errorf("a commit index was written: %v", m.Journal()[before:])
 	}
 	testkit.Must(t, l.Append(hardState(2, 1, 5), nil, false))
-	if ops := m.Journal()[before:]; len(ops) != 2 || ops[1].Kind != vfs.Sync {
+	if ops := m.Journal()[before:]; len(ops) != 2 || ops[1].Kind != memfs.Sync {
 		t.Errorf("a new term is to be written and synced at once: %v", ops)
 	}
 	before = m.Ops()
 	testkit.Must(t, l.Append(hardState(2, 1, 5), makeEntries(2, 6, 69), false))
-	if ops := m.Journal()[before:]; len(ops) != 2 || ops[0].Kind != vfs.Write || ops[1].Kind != vfs.Sync {
+	if ops := m.Journal()[before:]; len(ops) != 2 || ops[0].Kind != memfs.Write || ops[1].Kind != memfs.Sync {
 		t.Errorf("a batch is one write and one sync, not %v", ops)
 	}
 	testkit.Must(t, l.Append(hardState(2, 1, 60), nil, false))
@@ -421,11 +422,11 @@ func TestOpenRepairsOnAFullDisk(t *testing.T) {
 	editFile(t, m, path, func(b []byte) []byte { clear(b[lost:]); return b })
 	writeFile(t, m, "/wal/0.tmp", make([]byte, o.SegmentBytes))
 	full := true
-	m.Fault = func(_ int, op *vfs.Op) error {
-		if op.Kind == vfs.Unlink && op.Name == "/wal/0.tmp" {
+	m.Fault = func(_ int, op *memfs.Op) error {
+		if op.Kind == memfs.Unlink && op.Name == "/wal/0.tmp" {
 			full = false
 		}
-		if full && op.Kind == vfs.Write {
+		if full && op.Kind == memfs.Write {
 			return syscall.ENOSPC
 		}
 		return nil

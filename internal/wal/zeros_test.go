@@ -7,7 +7,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/testkit"
-	"kvd/internal/vfs"
+	"kvd/internal/testkit/memfs"
 )
 
 // TestZerosAhead checks that few batches reach space that nothing has been written to, for these make
@@ -26,7 +26,7 @@ func TestZerosAhead(t *testing.T) {
 		testkit.Must(t, l.Append(nil, []*raftpb.Entry{entry(1, i+1, data)}, true))
 	}
 	for _, op := range m.Journal() {
-		if end := op.Off + int64(len(op.Data)); op.Kind == vfs.Write && end > reached {
+		if end := op.Off + int64(len(op.Data)); op.Kind == memfs.Write && end > reached {
 			reached = end
 			slow++
 		}

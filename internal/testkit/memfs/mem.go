@@ -1,4 +1,6 @@
-package vfs
+// Package memfs is a vfs.FS in memory. Tests can make its operations fail, and get the disk as a
+// power failure would leave it.
+package memfs
 
 import (
 	"fmt"
@@ -8,6 +10,8 @@ import (
 	"slices"
 	"strings"
 	"sync"
+
+	"kvd/internal/vfs"
 )
 
 // Mem is a file system in memory for tests. It keeps a journal of all operations, from which
@@ -163,7 +167,7 @@ func (n *memInode) grow(size int64) {
 }
 
 // Open opens a file.
-func (m *Mem) Open(name string, flag int, _ os.FileMode) (File, error) {
+func (m *Mem) Open(name string, flag int, _ os.FileMode) (vfs.File, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	dir, base, err := m.parentLocked("open", name)
@@ -365,7 +369,7 @@ func (f *memFile) Lock() error {
 	defer f.m.mu.Unlock()
 	inode := f.m.files[f.id]
 	if inode.locked && !f.locked {
-		return fmt.Errorf("lock %s: %w", f.name, ErrLocked)
+		return fmt.Errorf("lock %s: %w", f.name, vfs.ErrLocked)
 	}
 	inode.locked, f.locked = true, true
 	return nil
