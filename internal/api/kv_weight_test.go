@@ -123,7 +123,7 @@ func TestFullIndexRefusesPutsAndServesReadsAndDeletions(t *testing.T) {
 	s.fill("a", 100, nil)
 	_, err := kv.Put(t.Context(), &pb.PutRequest{Key: []byte("c")})
 	expectError(t, err, codes.ResourceExhausted, "etcdserver: mvcc: database space exceeded")
-	if !s.View().HasAlarm(pb.AlarmType_NOSPACE) {
+	if alarms := s.View().Alarms; len(alarms) == 0 || alarms[0].Type != pb.AlarmType_NOSPACE {
 		t.Error("no alarm is raised")
 	}
 	testkit.Value(kv.Range(t.Context(), rangeOfAll))(t)

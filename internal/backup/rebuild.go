@@ -21,7 +21,6 @@ import (
 type Rebuilt struct {
 	At       PointInTime // exactly; for the other members of a new cluster
 	Revision int64
-	Entries  uint64 // that were applied after the snapshot
 }
 
 // Rebuild restores the plan's database to path, which must not exist. After an error the caller removes what is
@@ -63,7 +62,7 @@ func (p *Plan) advance(ctx context.Context, r *replay, from Part, progress Progr
 		return made, err
 	}
 	index, _ := r.machine.Applied()
-	made = Rebuilt{PointInTime{Generation: from.Generation, Index: index}, r.machine.Revision(), index - from.Last}
+	made = Rebuilt{PointInTime{Generation: from.Generation, Index: index}, r.machine.Revision()}
 	if p.Revision > made.Revision || p.Revision == 0 && p.Index != index {
 		return made, fmt.Errorf("%w: the log ends at %s, revision %d", ErrNoPointInTime, made.At, made.Revision)
 	}

@@ -7,7 +7,6 @@
 package datadir
 
 import (
-	"crypto/rand"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -68,24 +67,6 @@ func (d Dir) Write(name string, data []byte) error {
 		return err
 	}
 	return atomicfile.WriteIn(d.Root, name, data, atomicfile.Options{Owner: d.Owner})
-}
-
-// WriteAll makes a directory with files in it, which appear together.
-func (d Dir) WriteAll(directory string, files map[string][]byte) error {
-	temp := directory + "." + rand.Text() + ".new"
-	err := d.mkdirAll(temp)
-	for name, data := range files {
-		if err == nil {
-			err = d.Write(filepath.Join(temp, name), data)
-		}
-	}
-	if err == nil {
-		err = d.Rename(temp, directory)
-	}
-	if err != nil {
-		return errors.Join(err, d.Root.RemoveAll(temp))
-	}
-	return nil
 }
 
 // Rename renames something within its directory, durably.

@@ -95,12 +95,11 @@ func TestWhatRootWritesBelongsToTheOwner(t *testing.T) {
 	d := testkit.Value(Open(path))(t)
 	defer d.Close()
 	testkit.Must(t, d.Write("a/b/file", nil))
-	testkit.Must(t, d.WriteAll("all", map[string][]byte{"file": nil}))
 	testkit.Must(t, os.WriteFile(filepath.Join(path, "a", "roots"), nil, 0o600))
 	testkit.Must(t, os.WriteFile(filepath.Join(top, "outside"), nil, 0o600))
 	testkit.Must(t, os.Link(filepath.Join(top, "outside"), filepath.Join(path, "a", "second name")))
 	testkit.Must(t, d.ChownAll("a"))
-	for name, want := range map[string]int{"a/b": runner, "a/b/file": runner, "all": runner, "all/file": runner, "a/roots": runner, "a/second name": 0} {
+	for name, want := range map[string]int{"a/b": runner, "a/b/file": runner, "a/roots": runner, "a/second name": 0} {
 		if got := uidOf(testkit.Value(d.Root.Lstat(name))(t)); got != want {
 			t.Errorf("%s belongs to %d, want %d", name, got, want)
 		}

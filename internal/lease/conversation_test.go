@@ -179,11 +179,10 @@ func (s *scene) lead(c []string, n func(int) int64) string {
 			lines = append(lines, fmt.Sprintf("%d at %v\n", id, at.Sub(s.clock.zero)))
 		}
 		slices.Sort(lines)
-		next, ok := d.Next()
-		if !ok {
+		if len(d.ends.heap) == 0 {
 			return strings.Join(lines, "") + "nothing next\n"
 		}
-		return strings.Join(lines, "") + fmt.Sprintf("next at %v\n", next.Sub(s.clock.zero))
+		return strings.Join(lines, "") + fmt.Sprintf("next at %v\n", d.ends.heap[0].due.Sub(s.clock.zero))
 	default:
 		s.t.Fatalf("unknown command %v", c)
 	}

@@ -57,14 +57,6 @@ func (d *Deadlines) Deadline(id ID) (at time.Time, ok bool) {
 	return e.deadline, true
 }
 
-// Next returns when Expired may have something to return.
-func (d *Deadlines) Next() (at time.Time, ok bool) {
-	if len(d.ends.heap) == 0 {
-		return time.Time{}, false
-	}
-	return d.ends.heap[0].due, true
-}
-
 // Expired returns up to most leases that have ended, beginning with the one that ended
 // first. A lease is returned again after Retry, until it is removed, gets a new deadline,
 // or its revocation is Proposed and not Refused.

@@ -286,9 +286,6 @@ func (ms *Members) Removed(id ID) bool { return ms.View().Removed(id) }
 // they have agreed on one.
 func (ms *Members) ClusterVersion() Version { return ms.now.version }
 
-// Downgrade returns the downgrade.
-func (ms *Members) Downgrade() Downgrade { return ms.now.downgrade }
-
 // ConfState returns raft's configuration, which follows from the members.
 func (ms *Members) ConfState() *raftpb.ConfState { return ms.View().ConfState() }
 

@@ -32,11 +32,6 @@ type Revision struct {
 	Sub  int64 // 0, 1, … for the changes of a transaction, in order
 }
 
-// Before reports whether r is older than o.
-func (r Revision) Before(o Revision) bool {
-	return r.Main < o.Main || r.Main == o.Main && r.Sub < o.Sub
-}
-
 func (r Revision) String() string { return fmt.Sprintf("%d_%d", r.Main, r.Sub) }
 
 const (

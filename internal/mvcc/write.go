@@ -35,9 +35,6 @@ func (w *WriteTxn) Revision() int64 {
 	return w.main
 }
 
-// Changed reports whether the transaction has changed something.
-func (w *WriteTxn) Changed() bool { return w.changes > 0 }
-
 // Item is the state of a key at some revision, without its value.
 type Item struct{ record *record }
 

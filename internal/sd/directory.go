@@ -37,11 +37,8 @@ type Directory string
 
 // The directories of a unit, named by the variable that carries their path.
 const (
-	State         Directory = "STATE_DIRECTORY"
-	Runtime       Directory = "RUNTIME_DIRECTORY"
-	Cache         Directory = "CACHE_DIRECTORY"
-	Logs          Directory = "LOGS_DIRECTORY"
-	Configuration Directory = "CONFIGURATION_DIRECTORY"
+	State   Directory = "STATE_DIRECTORY"
+	Runtime Directory = "RUNTIME_DIRECTORY"
 )
 
 // Path returns the first path that systemd has prepared, or "" if there is none.

@@ -27,9 +27,6 @@ func NewNotifier() Notifier {
 	return Notifier{socket: os.Getenv("NOTIFY_SOCKET")}
 }
 
-// Enabled reports whether systemd wants notifications.
-func (n Notifier) Enabled() bool { return n.socket != "" }
-
 // Ready reports that the start or a reload is complete.
 func (n Notifier) Ready(status string) error {
 	return n.send("READY=1", statusLine(status))

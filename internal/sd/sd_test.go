@@ -34,7 +34,7 @@ func TestNotifierMessages(t *testing.T) {
 	conn, path := listenDatagrams(t)
 	t.Setenv("NOTIFY_SOCKET", path)
 	n := NewNotifier()
-	if !n.Enabled() {
+	if n.socket != path {
 		t.Fatal("the socket was not seen")
 	}
 	for _, c := range []struct {
@@ -201,7 +201,7 @@ func TestDirectoryPath(t *testing.T) {
 	if got := State.Path(env); got != "/var/lib/a" {
 		t.Errorf("state directory %q", got)
 	}
-	if got := Cache.Path(env); got != "" {
-		t.Errorf("cache directory %q", got)
+	if got := Runtime.Path(env); got != "" {
+		t.Errorf("runtime directory %q", got)
 	}
 }

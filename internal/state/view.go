@@ -72,13 +72,3 @@ func (v *View) RangeUpToLimit(r *pb.RangeRequest) (*RangeReply, error) {
 	}
 	return rangeReply(page), nil
 }
-
-// HasAlarm reports whether any member has raised an alarm of this type.
-func (v *View) HasAlarm(kind pb.AlarmType) bool {
-	for _, a := range v.Alarms {
-		if a.Type == kind {
-			return true
-		}
-	}
-	return false
-}

@@ -14,7 +14,6 @@ type Health struct {
 	Start    Snapshot // snapshot at which Open would start
 	State    State
 	Last     uint64 // index of the last entry
-	Segments int
 	Torn     string // what a crash has left at the end, for Open to repair; or empty
 	view     *memoryLog
 }
@@ -48,7 +47,7 @@ func Check(dir string, o Options) (h Health, err error) {
 	}
 	p := &r.replay
 	h = Health{
-		Identity: p.identity, Start: p.start, State: p.state, Segments: len(segments),
+		Identity: p.identity, Start: p.start, State: p.state,
 		view: &memoryLog{compacted: position{p.start.Index, p.start.Term}, entries: p.entries, bytes: entriesSize(p.entries), state: p.state},
 	}
 	h.Last = h.view.lastIndex()
