@@ -41,8 +41,8 @@ var (
 
 // Seed is one member of the cluster that a new member begins with.
 type Seed struct {
-	Name     string
-	PeerURLs []string
+	Name     string   `json:"name"`
+	PeerURLs []string `json:"peer-urls"`
 }
 
 // Options say where the member lives and, for a new one, who it is.

@@ -8,11 +8,12 @@ import (
 	"path/filepath"
 
 	"go.etcd.io/raft/v3/raftpb"
+	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/atomicfile"
+	"kvd/internal/member"
 	"kvd/internal/store"
 	"kvd/internal/wal"
-	"kvd/internal/wire"
 )
 
 // create makes a new member: the database first, the log last, each by rename,
@@ -82,30 +83,22 @@ func (m *Member) begin(as *identity, vote uint64) error {
 	if len(as.changes) == 0 {
 		return nil
 	}
-	entries := make([]*raftpb.Entry, 0, len(as.changes))
-	for i, change := range as.changes {
-		data, err := encodeChange(change)
-		if err != nil {
-			return err
-		}
-		entries = append(entries, &raftpb.Entry{
-			Type: raftpb.EntryConfChange.Enum(), Term: new(uint64(1)), Index: new(uint64(i + 1)), Data: data,
-		})
-	}
-	state := &raftpb.HardState{Term: new(uint64(1)), Vote: &vote, Commit: new(uint64(len(entries)))}
-	if err := m.Log.Append(state, entries, true); err != nil {
+	if err := m.appendCommitted(as.changes, 0, member.FoundingTerm, vote); err != nil {
 		return fmt.Errorf("begin the log: %w", err)
 	}
 	return nil
 }
 
-// encodeChange serializes a ConfChange as etcd writes the first entries of a
-// log: type and node, explicitly, and the context.
-func encodeChange(c *raftpb.ConfChange) ([]byte, error) {
-	if c.GetId() != 0 {
-		return nil, errors.New("a change that founds a cluster has no request ID")
+// appendCommitted writes changes of the membership behind an entry of the log, as committed.
+func (m *Member) appendCommitted(changes []*raftpb.ConfChange, index, term, vote uint64) error {
+	var entries []*raftpb.Entry
+	for _, c := range changes {
+		data, err := proto.Marshal(c)
+		if err != nil {
+			return err
+		}
+		index++
+		entries = append(entries, &raftpb.Entry{Type: raftpb.EntryConfChange.Enum(), Term: &term, Index: new(index), Data: data})
 	}
-	b := wire.AppendVarint(nil, 2, uint64(c.GetType()))
-	b = wire.AppendVarint(b, 3, c.GetNodeId())
-	return wire.AppendBytes(b, 4, c.GetContext()), nil
+	return m.Log.Append(&raftpb.HardState{Term: &term, Vote: &vote, Commit: &index}, entries, true)
 }

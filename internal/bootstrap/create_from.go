@@ -1,6 +1,7 @@
 package bootstrap
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -68,15 +69,7 @@ func MayCreate(ctx context.Context, o Options) error {
 // founder completes the options, checks them, and returns who the member is going to be.
 func (o *Options) founder(ctx context.Context) (*identity, error) {
 	o.complete()
-	c := candidate{o}
-	own, err := c.ownSeed(o.Cluster)
-	if err != nil {
-		return nil, err
-	}
-	if err := errors.Join(c.checkAdvertised(ctx, own.PeerURLs), distinct("initial cluster", o.Cluster)); err != nil {
-		return nil, err
-	}
-	as, err := c.asFounder(o.Cluster, o.Token)
+	as, err := candidate{o}.checkFounder(ctx, o.Cluster)
 	if err != nil {
 		return nil, err
 	}
@@ -117,10 +110,7 @@ func (b *build) make(ctx context.Context, from Source) error {
 	if err := os.Mkdir(snap, datadir.Mode); err != nil {
 		return b.member.Explain(err)
 	}
-	rows := from.Rows
-	if rows == nil {
-		rows = &store.Batch{}
-	}
+	rows := cmp.Or(from.Rows, &store.Batch{})
 	book, err := member.Load(emptyStore{})
 	if err != nil {
 		return err

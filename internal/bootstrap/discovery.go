@@ -74,8 +74,8 @@ const (
 	// rereadInterval is how long an unchanged registry is trusted: a watch may be dead
 	// without saying so.
 	rereadInterval = 30 * time.Second
-	// maxDoublings is how often the pause between two tries doubles: 256 s.
-	maxDoublings = 8
+	// The pause between two tries doubles from minBackoff to maxBackoff.
+	minBackoff, maxBackoff = 2 * time.Second, 256 * time.Second
 )
 
 // registry is where members register: a few rows of an etcd.
@@ -141,7 +141,6 @@ type registration struct {
 	registry registry
 	log      *slog.Logger
 	progress func(string)
-	retries  int // since something went well
 }
 
 func newRegistration(token string, id member.ID, self Seed, log *slog.Logger, progress func(string)) *registration {
@@ -149,22 +148,20 @@ func newRegistration(token string, id member.ID, self Seed, log *slog.Logger, pr
 	return &registration{home: home, key: path.Join(home, "members", id.String()), self: self, log: log, progress: progress}
 }
 
-// connect dials. It retries, unless the service does not know the user.
-func (d Discovery) connect(ctx context.Context, m *registration) (*discoveryClient, error) {
+// connect dials. A login is retried, unless the service does not know the user.
+func (d Discovery) connect(ctx context.Context, m *registration) (client *discoveryClient, err error) {
 	secure, err := d.secure()
 	if err != nil {
 		return nil, err
 	}
-	for {
-		b, err := d.dial(ctx, secure)
-		if err == nil || d.User == "" || errors.Is(err, rpctypes.ErrAuthFailed) {
-			m.retries = 0
-			return b, err
-		}
-		if err := m.backOff(ctx, "log in", err); err != nil {
-			return nil, err
-		}
+	if d.User == "" {
+		return d.dial(ctx, secure)
 	}
+	err = m.retry(ctx, "log in", func() (err error) {
+		client, err = d.dial(ctx, secure)
+		return err
+	}, rpctypes.ErrAuthFailed)
+	return client, err
 }
 
 func (m *registration) members() string { return path.Join(m.home, "members") }
@@ -227,19 +224,11 @@ func (m *registration) await(ctx context.Context, revision int64) error {
 // readRegistry reads how many are wanted and who is there, in the order in which they
 // came. It retries.
 func (m *registration) readRegistry(ctx context.Context) (size int, found []entry, revision int64, err error) {
-	for {
+	err = m.retry(ctx, "cluster status check", func() (err error) {
 		size, found, revision, err = m.readRegistryOnce(ctx)
-		switch {
-		case err == nil:
-			m.retries = 0
-			return size, found, revision, nil
-		case errors.Is(err, errSizeMissing), errors.Is(err, errSizeBad):
-			return 0, nil, 0, err
-		}
-		if err := m.backOff(ctx, "cluster status check", err); err != nil {
-			return 0, nil, 0, err
-		}
-	}
+		return err
+	}, errSizeMissing, errSizeBad)
+	return size, found, revision, err
 }
 
 func (m *registration) readRegistryOnce(ctx context.Context) (size int, found []entry, revision int64, err error) {
@@ -273,17 +262,11 @@ func (m *registration) readRegistryOnce(ctx context.Context) (size int, found []
 
 // register writes this member's row. A member that was registered before keeps its place.
 func (m *registration) register(ctx context.Context) error {
-	for {
-		err := m.registry.put(ctx, m.key, pairs(m.self))
-		if err == nil {
-			m.retries = 0
-			m.log.Info("register member itself successfully", "memberKey", m.key, "memberInfo", pairs(m.self))
-			return nil
-		}
-		if err := m.backOff(ctx, "register member itself", err); err != nil {
-			return err
-		}
+	if err := m.retry(ctx, "register member itself", func() error { return m.registry.put(ctx, m.key, pairs(m.self)) }); err != nil {
+		return err
 	}
+	m.log.Info("register member itself successfully", "memberKey", m.key, "memberInfo", pairs(m.self))
+	return nil
 }
 
 // unregister removes the row of a member that came too late. It does no harm if
@@ -294,18 +277,20 @@ func (m *registration) unregister(ctx context.Context) {
 	}
 }
 
-// backOff waits before the next try, longer each time. It returns when ctx ends
-// with what was being tried.
-func (m *registration) backOff(ctx context.Context, step string, cause error) error {
-	m.retries = min(m.retries+1, maxDoublings)
-	backoff := time.Second << m.retries
-	m.log.Warn("retry connecting to discovery service", "reason", step, "backoff", backoff, "error", cause)
-	m.progress(fmt.Sprintf("waiting for the discovery service: %s (%v)", step, cause))
-	select {
-	case <-ctx.Done():
-		return fmt.Errorf("%s: %w (%w)", step, cause, ctx.Err())
-	case <-time.After(backoff):
-		return nil
+// retry repeats a step until it succeeds, fails with one of the final errors, or ctx ends.
+func (m *registration) retry(ctx context.Context, step string, try func() error, final ...error) error {
+	for backoff := minBackoff; ; backoff = min(2*backoff, maxBackoff) {
+		err := try()
+		if err == nil || slices.ContainsFunc(final, func(f error) bool { return errors.Is(err, f) }) {
+			return err
+		}
+		m.log.Warn("retry connecting to discovery service", "reason", step, "backoff", backoff, "error", err)
+		m.progress(fmt.Sprintf("waiting for the discovery service: %s (%v)", step, err))
+		select {
+		case <-ctx.Done():
+			return fmt.Errorf("%s: %w (%w)", step, err, ctx.Err())
+		case <-time.After(backoff):
+		}
 	}
 }
 
@@ -319,7 +304,7 @@ func seedsOf(rows []entry) ([]Seed, error) {
 				continue
 			}
 			name, place, _ := strings.Cut(pair, "=")
-			if err := checkURL(place); err != nil {
+			if _, err := ParseURL(place); err != nil {
 				return nil, fmt.Errorf("%w: %s: %w", errBadURL, e.value, err)
 			}
 			if other, taken := names[name]; taken && other != e.key {
@@ -333,21 +318,22 @@ func seedsOf(rows []entry) ([]Seed, error) {
 	return merge(seeds), nil
 }
 
-// checkURL checks a URL that another member has written.
-func checkURL(text string) error {
+// ParseURL reads the URL of a member by etcd's rules.
+func ParseURL(text string) (*url.URL, error) {
 	u, err := url.Parse(text)
 	switch {
 	case err != nil:
-		return err
-	case !slices.Contains([]string{"http", "https", "unix", "unixs"}, u.Scheme):
-		return fmt.Errorf("URL scheme must be http, https, unix, or unixs: %s", text)
+		return nil, err
 	case u.Scheme == "unix" || u.Scheme == "unixs":
-		return nil
-	case u.Path != "":
-		return fmt.Errorf("URL must not contain a path: %s", text)
+		return u, nil
+	case u.Scheme != "http" && u.Scheme != "https":
+		return nil, fmt.Errorf("URL scheme must be http, https, unix, or unixs: %s", text)
 	}
 	if _, _, err := net.SplitHostPort(u.Host); err != nil {
-		return fmt.Errorf(`URL address does not have the form "host:port": %s`, text)
+		return nil, fmt.Errorf(`URL address does not have the form "host:port": %s`, text)
 	}
-	return nil
+	if u.Path != "" {
+		return nil, fmt.Errorf("URL must not contain a path: %s", text)
+	}
+	return u, nil
 }

@@ -57,22 +57,10 @@ func (m *Member) forceNew(o *Options) error {
 	if last > commit {
 		log.Info("discarding uncommitted WAL entries", "entry-index", commit+1, "number-of-discarded-entries", last-commit)
 	}
-	entries := make([]*raftpb.Entry, 0, len(changes))
-	for i, c := range changes {
-		data, err := proto.Marshal(c)
-		if err != nil {
-			return err
-		}
-		entries = append(entries, &raftpb.Entry{
-			Type: raftpb.EntryConfChange.Enum(), Term: &term, Index: new(commit + uint64(i+1)), Data: data,
-		})
-	}
-	commit += uint64(len(entries))
-	forced := &raftpb.HardState{Term: &term, Vote: new(hard.GetVote()), Commit: &commit}
-	if err := m.Log.Append(forced, entries, true); err != nil {
+	if err := m.appendCommitted(changes, commit, term, hard.GetVote()); err != nil {
 		return fmt.Errorf("cut this member off its cluster: %w", err)
 	}
-	log.Info("forcing restart member", "commit-index", commit)
+	log.Info("forcing restart member", "commit-index", commit+uint64(len(changes)))
 	return nil
 }
 

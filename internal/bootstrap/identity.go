@@ -51,21 +51,23 @@ func (c candidate) find(ctx context.Context) (*identity, error) {
 // newCluster makes a new cluster of the seeds, unless this member has begun it
 // before and lost its data since.
 func (c candidate) newCluster(ctx context.Context, seeds []Seed) (*identity, error) {
-	own, err := c.ownSeed(seeds)
-	if err != nil {
-		return nil, err
-	}
-	if err := c.checkAdvertised(ctx, own.PeerURLs); err != nil {
-		return nil, err
-	}
-	if err := distinct("initial cluster", seeds); err != nil {
-		return nil, err
-	}
-	as, err := c.asFounder(seeds, c.o.Token)
+	as, err := c.checkFounder(ctx, seeds)
 	if err != nil {
 		return nil, err
 	}
 	return as, c.o.survey().checkNeverRan(ctx, seeds, as)
+}
+
+// checkFounder checks the initial cluster, and returns who this member is in it.
+func (c candidate) checkFounder(ctx context.Context, seeds []Seed) (*identity, error) {
+	own, err := c.ownSeed(seeds)
+	if err != nil {
+		return nil, err
+	}
+	if err := errors.Join(c.checkAdvertised(ctx, own.PeerURLs), distinct("initial cluster", seeds)); err != nil {
+		return nil, err
+	}
+	return c.asFounder(seeds, c.o.Token)
 }
 
 // ownSeed returns this member among the seeds.

@@ -108,11 +108,9 @@ func (r nameResolver) addressOf(ctx context.Context, host, port string) (netip.A
 	}
 	address, err := netip.ParseAddr(host)
 	if err != nil {
-		if address, err = r.lookUp(ctx, host); err != nil {
-			return netip.AddrPort{}, err
-		}
+		address, err = r.lookUp(ctx, host)
 	}
-	return netip.AddrPortFrom(address.Unmap(), uint16(n)), nil
+	return netip.AddrPortFrom(address.Unmap(), uint16(n)), err
 }
 
 // without returns the texts of all that are not among others, sorted.

@@ -33,17 +33,12 @@ func (r *Rejoin) command() string { return cmp.Or(r.Command, "kvd member rejoin"
 
 // rejoinRow is how a Rejoin is written.
 type rejoinRow struct {
-	Note    string     `json:"note"`
-	Member  string     `json:"member"` // hex
-	Name    string     `json:"name"`
-	Cluster []seedsRow `json:"cluster"`
-	Promote bool       `json:"promote"`
-	Command string     `json:"command,omitempty"`
-}
-
-type seedsRow struct {
-	Name     string   `json:"name"`
-	PeerURLs []string `json:"peer-urls"`
+	Note    string `json:"note"`
+	Member  string `json:"member"` // hex
+	Name    string `json:"name"`
+	Cluster []Seed `json:"cluster"`
+	Promote bool   `json:"promote"`
+	Command string `json:"command,omitempty"`
 }
 
 const rejoinNote = "Written by '%s'. The next start joins this cluster; kvd removes the file when it has a vote there."
@@ -89,19 +84,12 @@ func ReadRejoin(dataDir string) (*Rejoin, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", path, err)
 	}
-	r := &Rejoin{Member: id, Name: row.Name, Promote: row.Promote, Command: row.Command}
-	for _, s := range row.Cluster {
-		r.Cluster = append(r.Cluster, Seed(s))
-	}
-	return r, nil
+	return &Rejoin{Member: id, Name: row.Name, Cluster: row.Cluster, Promote: row.Promote, Command: row.Command}, nil
 }
 
 // Write leaves r for the next start, in one step and durably.
 func (r *Rejoin) Write(dataDir string) error {
-	row := rejoinRow{Note: fmt.Sprintf(rejoinNote, r.command()), Member: r.Member.String(), Name: r.Name, Promote: r.Promote, Command: r.Command}
-	for _, s := range r.Cluster {
-		row.Cluster = append(row.Cluster, seedsRow(s))
-	}
+	row := rejoinRow{Note: fmt.Sprintf(rejoinNote, r.command()), Member: r.Member.String(), Name: r.Name, Cluster: r.Cluster, Promote: r.Promote, Command: r.Command}
 	text, err := json.MarshalIndent(row, "", "  ")
 	if err != nil {
 		return err

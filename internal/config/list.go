@@ -109,28 +109,12 @@ func parseURLs(texts []string) ([]url.URL, error) {
 	return slices.CompactFunc(all, func(a, b url.URL) bool { return a.String() == b.String() }), nil
 }
 
+// parseURL also says what to write for a bare HOST:PORT.
 func parseURL(text string) (*url.URL, error) {
-	u, err := url.Parse(text)
-	if _, _, split := net.SplitHostPort(text); split == nil && !strings.Contains(text, "/") && !strings.HasPrefix(text, "unix") {
+	if _, _, err := net.SplitHostPort(text); err == nil && !strings.Contains(text, "/") && !strings.HasPrefix(text, "unix") {
 		return nil, fmt.Errorf("URL scheme must be http, https, unix, or unixs: %s; write http://%[1]s, or https:// for TLS", text)
 	}
-	if err != nil {
-		return nil, err
-	}
-	switch u.Scheme {
-	case "unix", "unixs":
-		return u, nil
-	case "http", "https":
-	default:
-		return nil, fmt.Errorf("URL scheme must be http, https, unix, or unixs: %s", text)
-	}
-	if _, _, err := net.SplitHostPort(u.Host); err != nil {
-		return nil, fmt.Errorf(`URL address does not have the form "host:port": %s`, text)
-	}
-	if u.Path != "" {
-		return nil, fmt.Errorf("URL must not contain a path: %s", text)
-	}
-	return u, nil
+	return bootstrap.ParseURL(text)
 }
 
 // URLStrings returns URLs as text.
