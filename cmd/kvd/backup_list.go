@@ -1,7 +1,6 @@
 package main
 
 import (
-	"encoding/json"
 	"fmt"
 	"slices"
 	"strings"
@@ -137,9 +136,7 @@ func (t *tool) printReport(whole any, summary []field, header []string, rows [][
 	var text strings.Builder
 	switch t.format {
 	case "json":
-		if err := json.NewEncoder(&text).Encode(whole); err != nil {
-			return err
-		}
+		return t.writeJSON(whole)
 	case "fields":
 		for _, row := range rows {
 			for i, value := range row {

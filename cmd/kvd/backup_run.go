@@ -1,7 +1,6 @@
 package main
 
 import (
-	"bytes"
 	"context"
 	"crypto/rand"
 	"crypto/sha256"
@@ -22,6 +21,7 @@ import (
 	"kvd/cmd/internal/cli"
 	"kvd/internal/backup"
 	"kvd/internal/member"
+	"kvd/internal/offline"
 )
 
 // maxBuffered bounds the entries that wait in memory for an unreachable target.
@@ -291,21 +291,10 @@ func (g *generation) saveSnapshot(ctx context.Context, path string) (err error) 
 	if err != nil {
 		return err
 	}
-	content, digest := size-sha256.Size, make([]byte, sha256.Size)
-	if content <= 0 {
-		return errors.New("it is empty")
-	}
-	sum := sha256.New()
-	if _, err := io.Copy(sum, io.NewSectionReader(file, 0, content)); err != nil {
+	if err := offline.VerifyDigest(path, &offline.Options{}); err != nil {
 		return err
 	}
-	if _, err := file.ReadAt(digest, content); err != nil {
-		return err
-	}
-	if !bytes.Equal(digest, sum.Sum(nil)) {
-		return errors.New("its content does not fit its digest")
-	}
-	return file.Truncate(content)
+	return file.Truncate(size - sha256.Size)
 }
 
 // addEvents adds events, which come in whole revisions.

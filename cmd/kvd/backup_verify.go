@@ -82,9 +82,12 @@ func runBackupVerify(t *tool, f *verifyFlags, args []string) error {
 	if err != nil {
 		return err
 	}
-	return t.print(verifyAnswer{
-		Cluster: history.Cluster, At: made.At.String(), Time: made.Time, Revision: made.KeysHash.Revision, Hash: made.Hash,
-	})
+	a := verifyAnswer{Cluster: history.Cluster, At: made.At.String(), Time: made.Time, Revision: made.KeysHash.Revision, Hash: made.Hash}
+	when := a.Time.Format(time.RFC3339Nano)
+	return t.printRow(a,
+		[]field{{"Cluster", a.Cluster}, {"Moment", a.At}, {"Time", when}, {"Revision", a.Revision}, {"Hash", a.Hash}},
+		[]string{"cluster", "moment", "time", "revision", "hash"},
+		[]string{a.Cluster, a.At, when, fmt.Sprint(a.Revision), fmt.Sprint(a.Hash)})
 }
 
 // throttle keeps this process from slowing down a member on the same host. A service may not be allowed to lower
@@ -127,21 +130,6 @@ type verifyAnswer struct {
 	Time     time.Time `json:"time"`
 	Revision int64     `json:"revision"`
 	Hash     uint32    `json:"hash"`
-}
-
-func (a verifyAnswer) fields() []field {
-	return []field{
-		{"Cluster", a.Cluster},
-		{"Moment", a.At},
-		{"Time", a.Time.Format(time.RFC3339Nano)},
-		{"Revision", a.Revision},
-		{"Hash", a.Hash},
-	}
-}
-
-func (a verifyAnswer) row() (header, row []string) {
-	return []string{"cluster", "moment", "time", "revision", "hash"},
-		[]string{a.Cluster, a.At, a.Time.Format(time.RFC3339Nano), fmt.Sprint(a.Revision), fmt.Sprint(a.Hash)}
 }
 
 // verifyBackup runs "kvd backup verify" in a child process, for a member.

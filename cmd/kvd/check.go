@@ -2,13 +2,9 @@ package main
 
 import (
 	"cmp"
-	"context"
-	"encoding/json"
 	"fmt"
 	"os"
-	"os/signal"
 	"strings"
-	"syscall"
 
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
@@ -66,7 +62,7 @@ func runCheck(t *tool, at *bootstrap.Options, args []string) error {
 	if err != nil {
 		return err
 	}
-	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM, syscall.SIGINT)
+	ctx, stop := interruptContext()
 	defer stop()
 	var report *offline.Report
 	if len(args) == 1 {
@@ -77,21 +73,15 @@ func runCheck(t *tool, at *bootstrap.Options, args []string) error {
 	if err != nil {
 		return err
 	}
-	text := reportText(report)
 	if t.format == "json" {
-		line, err := json.Marshal(report)
-		if err != nil {
-			return err
-		}
-		text = string(line) + "\n"
+		err = t.writeJSON(report)
+	} else {
+		err = t.write(reportText(report))
 	}
-	if err := t.write(text); err != nil {
-		return err
-	}
-	if !report.Sound() {
+	if err == nil && !report.Sound() {
 		return &cli.Error{Code: cli.ExitError}
 	}
-	return nil
+	return err
 }
 
 func reportText(r *offline.Report) string {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 
+	"github.com/dustin/go-humanize/english"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"kvd/internal/authority"
@@ -42,10 +43,7 @@ func (m localMember) clusterState(ctx context.Context) (*clusterState, error) {
 
 // String says in one line what the cluster is, and what it can stand.
 func (s *clusterState) String() string {
-	text := fmt.Sprintf("%d members", s.voters)
-	if s.voters == 1 {
-		text = "1 member"
-	}
+	text := english.Plural(s.voters, "member", "")
 	if len(s.closed) > 0 {
 		text += fmt.Sprintf(" (%d not reached from here)", len(s.closed))
 	}

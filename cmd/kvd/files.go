@@ -4,8 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os/signal"
-	"syscall"
 
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
@@ -46,18 +44,10 @@ func runHashKV(t *tool, path string, rev int64) error {
 	if err != nil {
 		return err
 	}
-	return t.print(hashAnswer(h))
-}
-
-type hashAnswer offline.HashKV
-
-func (h hashAnswer) fields() []field {
-	return []field{{"Hash", h.Hash}, {"Hash revision", h.HashRevision}, {"Compact revision", h.CompactRevision}}
-}
-
-func (h hashAnswer) row() (header, row []string) {
-	return []string{"hash", "hash revision", "compact revision"},
-		[]string{fmt.Sprint(h.Hash), fmt.Sprint(h.HashRevision), fmt.Sprint(h.CompactRevision)}
+	return t.printRow(h,
+		[]field{{"Hash", h.Hash}, {"Hash revision", h.HashRevision}, {"Compact revision", h.CompactRevision}},
+		[]string{"hash", "hash revision", "compact revision"},
+		[]string{fmt.Sprint(h.Hash), fmt.Sprint(h.HashRevision), fmt.Sprint(h.CompactRevision)})
 }
 
 func newDefragCommand(t *tool) *cobra.Command {
@@ -90,7 +80,7 @@ func runDefrag(t *tool, at bootstrap.Options) error {
 	if err != nil {
 		return err
 	}
-	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM, syscall.SIGINT)
+	ctx, stop := interruptContext()
 	defer stop()
 	named := at
 	var d offline.Defragmented

@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"io"
 	"os"
-	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -138,9 +137,5 @@ func reportFaults(t *tool, f *importFlags, made *config.Imported) error {
 	if len(made.Faults) == 0 {
 		return nil
 	}
-	var texts []string
-	for _, fault := range made.Faults {
-		texts = append(texts, fault.Error())
-	}
-	return cli.Failf(config.ExitStatus, "kvd would not start with it:\n%s", strings.Join(texts, "\n"))
+	return cli.Failf(config.ExitStatus, "kvd would not start with it:\n%w", made.Faults)
 }

@@ -7,11 +7,9 @@ import (
 	"fmt"
 	"io"
 	"os"
-	"os/signal"
 	"path/filepath"
 	"slices"
 	"strings"
-	"syscall"
 	"time"
 
 	"kvd/internal/authority"
@@ -119,7 +117,7 @@ func runMember(args []string, in io.Reader, out, errs io.Writer) int {
 		fmt.Fprintln(errs, err)
 		return config.ExitStatus
 	}
-	ctx, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM, syscall.SIGINT)
+	ctx, stop := interruptContext()
 	defer stop()
 	if err := rejoinHere(ctx, c, o, in, out); err != nil {
 		fmt.Fprintln(errs, "kvd member rejoin:", err)

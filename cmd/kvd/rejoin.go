@@ -14,6 +14,7 @@ import (
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
+	"kvd/internal/authority"
 	"kvd/internal/bootstrap"
 	"kvd/internal/datadir"
 	"kvd/internal/member"
@@ -309,17 +310,8 @@ func (r *rejoin) retry(ctx context.Context, try func() error) error {
 // nextStart returns how the next start joins the cluster.
 func (r *rejoin) nextStart(id member.ID, all []member.Member, promote bool) *bootstrap.Rejoin {
 	next := &bootstrap.Rejoin{Member: id, Name: r.who.Name, Promote: promote}
-	taken := map[string]bool{r.who.Name: true}
-	for _, m := range all {
-		name := m.Name
-		switch {
-		case m.ID == id:
-			name = r.who.Name
-		case name == "" || taken[name]: // names need not differ, but those in the file must
-			name = m.ID.String()
-		}
-		taken[name] = true
-		next.Cluster = append(next.Cluster, bootstrap.Seed{Name: name, PeerURLs: m.PeerURLs})
+	for _, peer := range authority.PeersOf(all, id, r.who.Name) {
+		next.Cluster = append(next.Cluster, bootstrap.Seed(peer))
 	}
 	return next
 }

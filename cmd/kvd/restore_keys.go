@@ -3,7 +3,6 @@ package main
 import (
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -181,8 +180,7 @@ func (r *keyRestore) run(ctx context.Context, then *pastDatabase) (err error) {
 	if r.tool.format != "json" {
 		return err
 	}
-	line, failed := json.Marshal(a)
-	return cmp.Or(failed, r.tool.write(string(line)+"\n"), err)
+	return cmp.Or(r.tool.writeJSON(a), err)
 }
 
 func (r *keyRestore) confirm(ctx context.Context) error {

@@ -53,16 +53,8 @@ func runSnapshotStatus(t *tool, args []string) error {
 	if err != nil {
 		return err
 	}
-	return t.print(statusAnswer(s))
-}
-
-type statusAnswer offline.Status
-
-func (s statusAnswer) fields() []field {
-	return []field{{"Hash", s.Hash}, {"Revision", s.Revision}, {"Keys", s.TotalKey}, {"Size", s.TotalSize}, {"Version", s.Version}}
-}
-
-func (s statusAnswer) row() (header, row []string) {
-	return []string{"hash", "revision", "total keys", "total size", "version"},
-		[]string{fmt.Sprintf("%x", s.Hash), fmt.Sprint(s.Revision), fmt.Sprint(s.TotalKey), humanize.Bytes(uint64(s.TotalSize)), s.Version}
+	return t.printRow(s,
+		[]field{{"Hash", s.Hash}, {"Revision", s.Revision}, {"Keys", s.TotalKey}, {"Size", s.TotalSize}, {"Version", s.Version}},
+		[]string{"hash", "revision", "total keys", "total size", "version"},
+		[]string{fmt.Sprintf("%x", s.Hash), fmt.Sprint(s.Revision), fmt.Sprint(s.TotalKey), humanize.Bytes(uint64(s.TotalSize)), s.Version})
 }

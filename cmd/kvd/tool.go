@@ -89,12 +89,7 @@ func (t *tool) fileOptions() (offline.Options, error) {
 	return o, nil
 }
 
-// answer can be printed. It is encoded as it is in JSON.
-type answer interface {
-	fields() []field
-	row() (header, row []string)
-}
-
+// field is a line of the format "fields".
 type field struct {
 	name  string
 	value any
@@ -111,29 +106,33 @@ func (t *tool) checkFormat() error {
 	return nil
 }
 
-// print writes a to standard output, in one piece.
-func (t *tool) print(a answer) error {
+// printRow prints an answer of one row as etcdutl does, in one piece.
+func (t *tool) printRow(whole any, fields []field, header, row []string) error {
 	var text strings.Builder
-	header, row := a.row()
 	switch t.format {
+	case "json":
+		return t.writeJSON(whole)
 	case "simple":
 		fmt.Fprintln(&text, strings.Join(row, ", "))
 	case "fields":
-		for _, f := range a.fields() {
+		for _, f := range fields {
 			fmt.Fprintf(&text, "%q : %v\n", f.name, f.value)
 		}
-	case "json":
-		line, err := json.Marshal(a)
-		if err != nil {
-			return err
-		}
-		fmt.Fprintln(&text, string(line))
 	case "table":
 		if err := cli.WriteTable(&text, header, [][]string{row}); err != nil {
 			return err
 		}
 	}
 	return t.write(text.String())
+}
+
+// writeJSON writes a line of JSON to standard output.
+func (t *tool) writeJSON(v any) error {
+	line, err := json.Marshal(v)
+	if err != nil {
+		return err
+	}
+	return t.write(string(line) + "\n")
 }
 
 // write writes text to standard output. If that fails, the verb fails.

@@ -102,11 +102,4 @@ func dumpText(out io.Writer, l *offline.Line) error {
 	return err
 }
 
-func dumpJSON(out io.Writer, l *offline.Line) error {
-	line, err := json.Marshal(l)
-	if err != nil {
-		return err
-	}
-	_, err = fmt.Fprintf(out, "%s\n", line)
-	return err
-}
+func dumpJSON(out io.Writer, l *offline.Line) error { return json.NewEncoder(out).Encode(l) }

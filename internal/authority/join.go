@@ -158,8 +158,8 @@ func (a *joiningHost) findMember(all []member.Member, earlier *JoinedHost) (*mem
 	return &all[at], nil
 }
 
-// peersOf returns the addresses of all members, with unique names.
-func peersOf(all []member.Member, self member.ID, own string) (list []Peer) {
+// PeersOf returns the addresses of all members, with unique names.
+func PeersOf(all []member.Member, self member.ID, own string) (list []Peer) {
 	taken := map[string]bool{own: true}
 	for _, m := range all {
 		name := m.Name

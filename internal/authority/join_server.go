@@ -156,7 +156,7 @@ func (s *JoinServer) handleToken(ctx context.Context, a *Authority, secret [secr
 
 // issue issues the certificates of a member's host, and reports its progress. validity is as in Identity.
 func (s *JoinServer) issue(a *Authority, who *joiningHost, is *member.Member, all []member.Member, validity time.Duration) (_ *JoinResponse, err error) {
-	answer := &JoinResponse{Member: is.ID, Cluster: peersOf(all, is.ID, who.Name), Votes: is.Started() && !is.Learner, Settings: s.cluster.Settings()}
+	answer := &JoinResponse{Member: is.ID, Cluster: PeersOf(all, is.ID, who.Name), Votes: is.Started() && !is.Learner, Settings: s.cluster.Settings()}
 	switch {
 	case !is.Started():
 		answer.Wait = "the member has not started"

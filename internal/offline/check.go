@@ -82,7 +82,7 @@ func CheckFile(ctx context.Context, path string, o Options) (*Report, error) {
 	if err := c.database(ctx); err != nil {
 		return nil, err
 	}
-	switch err := verifyDigest(path, &o); {
+	switch err := VerifyDigest(path, &o); {
 	case errors.Is(err, ErrDigest):
 		c.add(Fault, path, remedyAnother, "%v", ErrDigest)
 	case errors.Is(err, ErrNoDigest) && !c.Sound(): // it was cut off, too

@@ -42,15 +42,14 @@ var ours = []store.Bucket{
 // finding; the error is for a file that cannot be looked at.
 func (c *checker) database(ctx context.Context) (err error) {
 	file, err := c.options.open(ctx, c.Database)
-	if err != nil {
-		if damage, ok := errors.AsType[*store.CorruptError](err); ok {
-			c.add(Fault, c.Database, c.remedy, "%s", damage.Reason)
-			return nil
-		}
-		if errors.Is(err, errEmpty) {
-			c.add(Fault, c.Database, c.remedy, "it %v", errEmpty)
-			return nil
-		}
+	switch damage, damaged := errors.AsType[*store.CorruptError](err); {
+	case damaged:
+		c.add(Fault, c.Database, c.remedy, "%s", damage.Reason)
+		return nil
+	case errors.Is(err, errEmpty):
+		c.add(Fault, c.Database, c.remedy, "it %v", errEmpty)
+		return nil
+	case err != nil:
 		return err
 	}
 	defer func() { err = errors.Join(err, file.Close()) }()

@@ -48,7 +48,7 @@ func (r *Restore) Run(ctx context.Context, o Options) (made Outcome, err error) 
 		return made, err
 	}
 	defer func() { err = errors.Join(err, file.Close()) }()
-	if err := verifyDigest(r.Snapshot, &o); err != nil {
+	if err := VerifyDigest(r.Snapshot, &o); err != nil {
 		switch {
 		case r.Unverified:
 		case errors.Is(err, ErrNoDigest):

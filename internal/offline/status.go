@@ -6,7 +6,6 @@ import (
 	"crypto/sha256"
 	"errors"
 	"fmt"
-	"hash"
 	"io"
 	"os"
 
@@ -42,7 +41,7 @@ func StatusOf(path string, o Options) (s Status, err error) {
 		return s, err
 	}
 	defer func() { err = errors.Join(err, file.Close()) }()
-	if err := verifyDigest(path, &o); err != nil && !errors.Is(err, ErrNoDigest) {
+	if err := VerifyDigest(path, &o); err != nil && !errors.Is(err, ErrNoDigest) {
 		return s, err
 	}
 	defer store.Catch(&err)
@@ -99,8 +98,8 @@ const sector = 512
 // hasDigest reports whether a file of size bytes is a snapshot with a digest.
 func hasDigest(size int64) bool { return size%sector == sha256.Size }
 
-// verifyDigest compares a snapshot with the SHA-256 at its end.
-func verifyDigest(path string, o *Options) error {
+// VerifyDigest compares a snapshot with the SHA-256 at its end.
+func VerifyDigest(path string, o *Options) error {
 	file, err := os.Open(path)
 	if err != nil {
 		return err
@@ -117,12 +116,8 @@ func verifyDigest(path string, o *Options) error {
 	if _, err := io.Copy(sum, &progressReader{from: io.LimitReader(file, size), total: size, what: "comparing the digest", options: o}); err != nil {
 		return fmt.Errorf("%s: %w", path, err)
 	}
-	return compareDigest(path, file, sum)
-}
-
-func compareDigest(path string, rest io.Reader, sum hash.Hash) error {
 	want := make([]byte, sha256.Size)
-	if _, err := io.ReadFull(rest, want); err != nil {
+	if _, err := io.ReadFull(file, want); err != nil {
 		return fmt.Errorf("%s: read the digest: %w", path, err)
 	}
 	if got := sum.Sum(nil); !bytes.Equal(got, want) {
