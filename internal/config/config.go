@@ -11,6 +11,9 @@ import (
 	"log/slog"
 	"net/url"
 	"time"
+
+	"kvd/internal/bootstrap"
+	"kvd/internal/logging"
 )
 
 // ExitStatus is how a process ends whose configuration is refused: EX_CONFIG
@@ -27,7 +30,8 @@ type Config struct {
 	Listen     Listen
 	Advertise  Advertise
 	Cluster    Cluster
-	Discovery  Discovery
+	Discovery  bootstrap.Discovery
+	SRV        bootstrap.SRV
 	Proxy      Proxy
 	Raft       Raft
 	Store      Store
@@ -91,29 +95,10 @@ type Cluster struct {
 	MaxLearners    int
 }
 
-// Discovery is how a new member finds the others through a third party.
-type Discovery struct {
-	Endpoints          []string
-	Token              string
-	DialTimeout        time.Duration
-	RequestTimeout     time.Duration
-	KeepAliveTime      time.Duration
-	KeepAliveTimeout   time.Duration
-	InsecureTransport  bool
-	InsecureSkipVerify bool
-	CertFile           string
-	KeyFile            string
-	CAFile             string
-	User               string // may hold ":password"
-	Password           string
-	Fallback           string
-	SRVDomain          string
-	SRVName            string
-}
-
 // Proxy is how a process serves a cluster of which it is no member.
 type Proxy struct {
 	Mode        string   // "off", "on" or "readonly"; what the data directory holds decides before it
+	Fallback    string   // "proxy" or "exit": what to become if the cluster to discover is full
 	Endpoints   []string // client URLs; empty: found by asking the members
 	Refresh     time.Duration
 	FailureWait time.Duration
@@ -268,21 +253,11 @@ type Log struct {
 	RotationJSON string // RotationPlan reads it
 }
 
-// Rotation is when a log file is replaced, and what stays of the old ones.
-type Rotation struct {
-	MaxSize    int  `json:"maxsize"`    // MiB; 0: 100
-	MaxAge     int  `json:"maxage"`     // days; 0: no limit
-	MaxBackups int  `json:"maxbackups"` // files; 0: no limit
-	LocalTime  bool `json:"localtime"`  // in the names of old files, instead of UTC
-	Compress   bool `json:"compress"`
-}
-
 // RotationPlan reads RotationJSON. In a loaded Config with Rotation it is well
 // formed.
-func (l Log) RotationPlan() (Rotation, error) {
-	var r Rotation
-	err := json.Unmarshal([]byte(l.RotationJSON), &r)
-	return r, err
+func (l Log) RotationPlan() (*logging.Rotation, error) {
+	r := new(logging.Rotation)
+	return r, json.Unmarshal([]byte(l.RotationJSON), r)
 }
 
 // Tracing is where spans are sent.

@@ -45,7 +45,7 @@ func (l *loader) derive(host func() (string, error)) {
 	case "":
 		c.Log.Format = "auto"
 	}
-	discovering := c.Discovery.SRVDomain != "" || c.Discovery.SRVName != "" || len(c.Discovery.Endpoints) > 0
+	discovering := c.SRV.Domain != "" || c.SRV.Suffix != "" || len(c.Discovery.Endpoints) > 0
 	if discovering && !c.Given("initial-cluster") {
 		l.derived("initial-cluster", "a discovery option", "")
 	}

@@ -107,15 +107,15 @@ func discoveryOptions(c *Config) []*option {
 			help: "Password of that user, if not given with the name.",
 		},
 		{
-			name: "discovery-fallback", value: choice{&c.Discovery.Fallback, []string{"exit", "proxy"}, ""}, defaultText: "proxy",
+			name: "discovery-fallback", value: choice{&c.Proxy.Fallback, []string{"exit", "proxy"}, ""}, defaultText: "proxy",
 			help: "What to become when the cluster to discover is full: a proxy of it, or nothing (exit).",
 		},
 		{
-			name: "discovery-srv", value: text{&c.Discovery.SRVDomain}, accepts: "DNS domain",
+			name: "discovery-srv", value: text{&c.SRV.Domain}, accepts: "DNS domain",
 			help: "Domain whose SRV records name the members of a new cluster.",
 		},
 		{
-			name: "discovery-srv-name", value: text{&c.Discovery.SRVName},
+			name: "discovery-srv-name", value: text{&c.SRV.Suffix},
 			help: "Suffix of the service name that is asked for.",
 		},
 	}

@@ -93,7 +93,7 @@ func checkRotation(c *Config, reject rejectFunc) {
 
 func checkCluster(c *Config, reject rejectFunc) {
 	d := c.Discovery
-	listed, bySRV, byService := len(c.Cluster.Initial.Members) > 0, d.SRVDomain != "", len(d.Endpoints) > 0
+	listed, bySRV, byService := len(c.Cluster.Initial.Members) > 0, c.SRV.Domain != "", len(d.Endpoints) > 0
 	if listed && (bySRV || byService) || bySRV && byService {
 		reject(`multiple discovery or bootstrap flags are set. Choose one of "initial-cluster", "discovery-endpoints" or "discovery-srv"`,
 			"", "initial-cluster", "discovery-endpoints", "discovery-srv")

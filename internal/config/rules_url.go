@@ -70,7 +70,7 @@ func mayBeProxy(c *Config) bool {
 	if kind, err := datadir.Identify(c.Member.DataDir); err == nil && kind == datadir.Proxy {
 		return true
 	}
-	return c.Proxy.Mode != "off" || len(c.Discovery.Endpoints) > 0 && c.Discovery.Fallback == "proxy"
+	return c.Proxy.Mode != "off" || len(c.Discovery.Endpoints) > 0 && c.Proxy.Fallback == "proxy"
 }
 
 func isSocket(u url.URL) bool { return strings.HasPrefix(u.Scheme, "unix") }

@@ -73,7 +73,7 @@ func Run(ctx context.Context, in Inputs) error {
 	}
 	err = runMember(ctx, p)
 	var full *bootstrap.FullError
-	if !errors.As(err, &full) || in.Config.Discovery.Fallback != "proxy" {
+	if !errors.As(err, &full) || in.Config.Proxy.Fallback != "proxy" {
 		return err
 	}
 	p.log.Warn("the cluster to discover is full; becoming a proxy of it", "peer-urls", full.PeerURLs)

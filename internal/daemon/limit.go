@@ -196,11 +196,3 @@ func (s *settings) catchupBytes() int {
 	}
 	return int(s.limit.part(512<<20, logPart))
 }
-
-// orNone is what the keyspace takes for no bytes.
-func orNone(n int64) int64 {
-	if n == 0 {
-		return -1
-	}
-	return n
-}

@@ -46,7 +46,7 @@ type show func(value float64, labels ...string)
 func (m *memberRole) registerMetrics() {
 	c := &memberCollector{
 		replica: m.replica, store: m.opened.Store, id: m.opened.ID,
-		quota: quota(m.config.Store.QuotaBytes), cache: m.settings.valueCache(), gates: m.config.Gates.States(),
+		quota: m.config.Store.QuotaBytes, cache: m.settings.valueCache(), gates: m.config.Gates.States(),
 	}
 	for _, topic := range [][]family{memberFamilies(), keyFamilies(), storeFamilies(), processFamilies()} {
 		c.families = append(c.families, topic...)

@@ -13,11 +13,3 @@ func storeFamilies() []family {
 		}),
 	}
 }
-
-// quota returns what the services make of the option.
-func quota(bytes int64) int64 {
-	if bytes == 0 {
-		return 2 << 30
-	}
-	return bytes
-}

@@ -44,6 +44,8 @@ type settings struct {
 const (
 	requestOverhead = 512 << 10 // of a message beyond what is limited, as etcd has it
 	proxyGrace      = 5 * time.Second
+	// off is what components take for none, never or no limit. Options say 0 for that, which is a component's default.
+	off = -1
 )
 
 // OpenLog opens the log that a configuration asks for.
@@ -54,8 +56,7 @@ func OpenLog(c config.Log) (*logging.Logger, error) {
 		if err != nil {
 			return nil, fmt.Errorf("log-rotation-config-json: %w", err)
 		}
-		rotation := logging.Rotation(plan)
-		o.Rotation = &rotation
+		o.Rotation = plan
 	}
 	return logging.New(o)
 }
@@ -70,23 +71,8 @@ func identityOptions(c *config.Config) bootstrap.Options {
 		Advertised: config.URLStrings(c.Advertise.Peer),
 		Token:      c.Cluster.Token,
 		Existing:   c.Cluster.State == "existing",
-		SRV:        srvOptions(c.Discovery),
-		Discovery:  discoveryOptions(c.Discovery),
-	}
-}
-
-func srvOptions(d config.Discovery) bootstrap.SRV {
-	return bootstrap.SRV{Domain: d.SRVDomain, Suffix: d.SRVName}
-}
-
-func discoveryOptions(d config.Discovery) bootstrap.Discovery {
-	return bootstrap.Discovery{
-		Endpoints: d.Endpoints, Token: d.Token,
-		DialTimeout: d.DialTimeout, RequestTimeout: d.RequestTimeout,
-		KeepAliveTime: d.KeepAliveTime, KeepAliveTimeout: d.KeepAliveTimeout,
-		InsecureTransport: d.InsecureTransport, InsecureSkipVerify: d.InsecureSkipVerify,
-		CertFile: d.CertFile, KeyFile: d.KeyFile, CAFile: d.CAFile,
-		User: d.User, Password: d.Password,
+		SRV:        c.SRV,
+		Discovery:  c.Discovery,
 	}
 }
 
@@ -114,9 +100,9 @@ func (p *process) bootstrapOptions(peers bootstrap.Peers, metrics *replica.Metri
 
 func (s *settings) machineOptions() state.Options {
 	return state.Options{
-		Keys:        mvcc.Options{CacheBytes: orNone(s.valueCache())},
+		Keys:        mvcc.Options{CacheBytes: cmp.Or(s.valueCache(), off)},
 		MinLeaseTTL: minLeaseTTL(s.config.Raft),
-		MaxLearners: cmp.Or(s.config.Cluster.MaxLearners, -1), // 0 is none
+		MaxLearners: cmp.Or(s.config.Cluster.MaxLearners, off),
 	}
 }
 
@@ -142,8 +128,8 @@ func (s *settings) replicaOptions() replica.Options {
 		CatchupEntries:   c.Raft.SnapshotCatchupEntries,
 		CatchupBytes:     s.catchupBytes(),
 		SendingBytes:     int(limit.part(512<<20, sendingPart)),
-		MaxSnapshots:     allIfZero(c.Raft.MaxSnapshots),
-		MaxSegments:      allIfZero(c.Raft.MaxWALs),
+		MaxSnapshots:     cmp.Or(int(c.Raft.MaxSnapshots), off),
+		MaxSegments:      cmp.Or(int(c.Raft.MaxWALs), off),
 		CompactionBatch:  c.Compaction.BatchLimit,
 		CompactionPause:  c.Compaction.SleepInterval,
 		Retention:        replica.Retention{Window: c.Compaction.Window, Revisions: c.Compaction.Revisions},
@@ -161,19 +147,11 @@ func (s *settings) watchOptions(processors budget.Processors) watch.Options {
 	}
 }
 
-// allIfZero translates etcd's 0 for "keep all".
-func allIfZero(n uint) int {
-	if n == 0 {
-		return -1
-	}
-	return int(n)
-}
-
 func (s *settings) apiOptions(plaintext []string) api.Options {
 	c := s.config
 	return api.Options{
 		MaxTxnOps:        int(c.Limits.TxnOps),
-		MaxTxnKeys:       orNone(int64(c.Limits.TxnKeys)),
+		MaxTxnKeys:       cmp.Or(int64(c.Limits.TxnKeys), off),
 		MaxRequestBytes:  int(c.Limits.RequestBytes),
 		MaxStreams:       c.Limits.ConcurrentStreams,
 		OpenRequestBytes: s.limit.part(256<<20, openCallsPart),
@@ -186,7 +164,7 @@ func (s *settings) apiOptions(plaintext []string) api.Options {
 		QuotaBytes:       c.Store.QuotaBytes,
 		IndexQuotaBytes:  s.indexQuota(),
 		ProgressInterval: c.Watch.ProgressInterval,
-		StreamStall:      neverIfZero(c.Watch.StallTimeout),
+		StreamStall:      cmp.Or(c.Watch.StallTimeout, off),
 		SlowRequest:      c.Limits.WarnUnary,
 		Election:         c.Raft.ElectionTimeout,
 		Strict:           c.Cluster.StrictReconfig,
@@ -200,14 +178,6 @@ func (s *settings) apiOptions(plaintext []string) api.Options {
 
 // auditLevels are the values of audit-log.
 var auditLevels = map[string]api.Audit{"none": api.AuditNone, "writes": api.AuditWrites, "all": api.AuditAll}
-
-// neverIfZero translates 0, which the services take for their default.
-func neverIfZero(d time.Duration) time.Duration {
-	if d == 0 {
-		return -1
-	}
-	return d
-}
 
 func peerOptions(c *config.Config, opened *bootstrap.Member, secure *tlsFiles) peer.Options {
 	return peer.Options{

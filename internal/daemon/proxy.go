@@ -103,15 +103,14 @@ func (r *proxyRole) finder(founders []string) (proxy.Finder, error) {
 	if err := peers.Load(); err != nil {
 		return nil, &ConfigError{err}
 	}
-	srv := srvOptions(c.Discovery)
 	switch {
 	case len(c.Discovery.Endpoints) > 0:
 		peers.Source = func(ctx context.Context) ([]string, error) {
-			return discoveryOptions(c.Discovery).Observe(ctx, r.log, r.status.progress)
+			return c.Discovery.Observe(ctx, r.log, r.status.progress)
 		}
-	case srv.Domain != "":
-		peers.Source = func(ctx context.Context) ([]string, error) { return srv.PeerURLs(ctx, nil) }
-		return func(ctx context.Context) ([]string, error) { return findBySRV(ctx, peers, srv) }, nil
+	case c.SRV.Domain != "":
+		peers.Source = func(ctx context.Context) ([]string, error) { return c.SRV.PeerURLs(ctx, nil) }
+		return func(ctx context.Context) ([]string, error) { return findBySRV(ctx, peers, c.SRV) }, nil
 	}
 	return peers.Find, nil
 }

@@ -162,7 +162,7 @@ func (l tlsLoader) peers() (*tlsFiles, error) {
 	// A certificate that a member made itself is known to nobody, so others that
 	// did the same are not verified.
 	terms.SkipVerify = c.PeerTLS.Auto && c.PeerTLS.CertFile == "" && c.PeerTLS.KeyFile == ""
-	if domain := c.Discovery.SRVDomain; domain != "" && c.PeerTLS.TrustedCAFile == "" {
+	if domain := c.SRV.Domain; domain != "" && c.PeerTLS.TrustedCAFile == "" {
 		terms.ServerName = domain // members that DNS names show certificates of its domain, as etcd has it
 	}
 	shown := names

@@ -10,11 +10,11 @@ import (
 
 // Rotation says when a log file is replaced, and which old files are kept.
 type Rotation struct {
-	MaxSize    int  // MiB; 0: 100
-	MaxAge     int  // days; 0: no limit
-	MaxBackups int  // files; 0: no limit
-	LocalTime  bool // in the names of old files, instead of UTC
-	Compress   bool
+	MaxSize    int  `json:"maxsize"`    // MiB; 0: 100
+	MaxAge     int  `json:"maxage"`     // days; 0: no limit
+	MaxBackups int  `json:"maxbackups"` // files; 0: no limit
+	LocalTime  bool `json:"localtime"`  // in the names of old files, instead of UTC
+	Compress   bool `json:"compress"`
 }
 
 // outputFile is an output that can be opened again under its name, where logrotate
