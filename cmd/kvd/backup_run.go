@@ -20,6 +20,7 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/backup"
+	"kvd/internal/config"
 	"kvd/internal/member"
 	"kvd/internal/offline"
 )
@@ -84,7 +85,7 @@ func (r *backupRun) run() error {
 	r.options = backup.Options{Keys: keys, Retention: r.retention, Run: rand.Text()}
 	ctx, stop := interruptContext()
 	defer stop()
-	connected, err := r.dial(context.Background(), r.endpoints) // it outlives the signal for the last events
+	connected, err := r.dial(context.Background(), r.endpoints, config.Certificates{}) // it outlives the signal for the last events
 	if err != nil {
 		return err
 	}

@@ -48,12 +48,11 @@ The flags are those of the daemon; see kvd --help.
 
 // rejoinOptions are the options of the command itself.
 type rejoinOptions struct {
-	endpoints         []string
-	dryRun, yes       bool
-	voter, delete     bool
-	user              string
-	cacert, cert, key string
-	retryFor          time.Duration // for a cluster that is not healthy at once
+	endpoints     []string
+	dryRun, yes   bool
+	voter, delete bool
+	connection
+	retryFor time.Duration // for a cluster that is not healthy at once
 }
 
 // parseRejoinOptions parses the options of the command itself. rest are the daemon's, which
@@ -156,7 +155,7 @@ func rejoinHere(ctx context.Context, c *config.Config, o rejoinOptions, in io.Re
 			return err
 		}
 	}
-	others, err := dialCluster(ctx, o, c)
+	others, err := o.dial(ctx, o.endpoints, c.ClientTLS)
 	if err != nil {
 		return err
 	}

@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/dustin/go-humanize"
-	"github.com/spf13/pflag"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
@@ -17,21 +16,6 @@ import (
 	"kvd/internal/config"
 	"kvd/internal/offline"
 )
-
-// connection are the flags with which a cluster is reached.
-type connection struct{ cacert, cert, key, user string }
-
-func (c *connection) add(flags *pflag.FlagSet) {
-	flags.StringVar(&c.cacert, "cacert", "", "File with the CA certificates that the endpoints are verified against")
-	flags.StringVar(&c.cert, "cert", "", "File with the TLS certificate for the endpoints")
-	flags.StringVar(&c.key, "key", "", "File with the key of that certificate")
-	flags.StringVar(&c.user, "user", "", "NAME[:PASSWORD] to log in with; a missing password is read from KVD_PASSWORD")
-}
-
-func (c *connection) dial(ctx context.Context, endpoints []string) (*clusterClient, error) {
-	o := rejoinOptions{endpoints: endpoints, cacert: c.cacert, cert: c.cert, key: c.key, user: c.user}
-	return dialCluster(ctx, o, &config.Config{})
-}
 
 // runPreview prints what a point in time holds, and how a running cluster differs from it.
 func runPreview(ctx context.Context, t *tool, from string, m *pointInTimeFlags, p *liveFlags, o offline.Options) error {
@@ -46,7 +30,7 @@ func runPreview(ctx context.Context, t *tool, from string, m *pointInTimeFlags, 
 		a.Oldest, a.Newest = history.Range()
 		now := func(*pb.RangeRequest) (*pb.RangeResponse, error) { return &pb.RangeResponse{}, nil }
 		if a.Compared {
-			running, err := p.dial(ctx, p.endpoints)
+			running, err := p.dial(ctx, p.endpoints, config.Certificates{})
 			if err != nil {
 				return err
 			}

@@ -1,13 +1,16 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"os"
+	"slices"
 	"strings"
 	"time"
 
+	"github.com/spf13/pflag"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
@@ -28,32 +31,36 @@ const (
 // clusterClient is a cluster that is reached by etcd's client.
 type clusterClient struct{ client *clientv3.Client }
 
-// dialCluster connects to the other members.
-func dialCluster(ctx context.Context, o rejoinOptions, c *config.Config) (*clusterClient, error) {
-	spec := &clientv3.ConfigSpec{Endpoints: o.endpoints, DialTimeout: dialLimit, Secure: &clientv3.SecureConfig{
-		Cacert: o.cacert, Cert: o.cert, Key: o.key,
+// connection are the flags with which a cluster is reached.
+type connection struct{ cacert, cert, key, user string }
+
+func (c *connection) add(flags *pflag.FlagSet) {
+	flags.StringVar(&c.cacert, "cacert", "", "File with the CA certificates that the endpoints are verified against")
+	flags.StringVar(&c.cert, "cert", "", "File with the TLS certificate for the endpoints")
+	flags.StringVar(&c.key, "key", "", "File with the key of that certificate")
+	flags.StringVar(&c.user, "user", "", "NAME[:PASSWORD] to log in with; a missing password is read from KVD_PASSWORD")
+}
+
+// dial connects to a cluster. Files that the flags do not name are those of own, a member's client port.
+func (c *connection) dial(ctx context.Context, endpoints []string, own config.Certificates) (*clusterClient, error) {
+	spec := &clientv3.ConfigSpec{Endpoints: endpoints, DialTimeout: dialLimit, Secure: &clientv3.SecureConfig{
+		Cacert: c.cacert, Cert: c.cert, Key: c.key,
 		InsecureTransport: true, // a socket speaks no TLS; https:// always does
 	}}
-	for _, endpoint := range o.endpoints {
-		if !strings.HasPrefix(endpoint, "https://") {
-			continue
-		}
-		if o.cacert == "" {
-			spec.Secure.Cacert = c.ClientTLS.TrustedCAFile
-		}
+	if slices.ContainsFunc(endpoints, func(e string) bool { return strings.HasPrefix(e, "https://") }) {
+		spec.Secure.Cacert = cmp.Or(c.cacert, own.TrustedCAFile)
 		// Without a certificate the client is accepted where none is required.
-		if o.cert == "" && o.key == "" && (c.ClientTLS.ClientCertAuth || !strings.HasPrefix(c.ClientTLS.KeyFile, credentialPrefix)) {
-			spec.Secure.Cert, spec.Secure.Key = c.ClientTLS.CertFile, c.ClientTLS.KeyFile
+		if c.cert == "" && c.key == "" && (own.ClientCertAuth || !strings.HasPrefix(own.KeyFile, credentialPrefix)) {
+			spec.Secure.Cert, spec.Secure.Key = own.CertFile, own.KeyFile
 		}
-		break
 	}
 	for _, file := range []struct{ flag, path string }{{"--cacert", spec.Secure.Cacert}, {"--cert", spec.Secure.Cert}, {"--key", spec.Secure.Key}} {
 		if strings.HasPrefix(file.path, credentialPrefix) {
-			return nil, fmt.Errorf("connect to %s: %s is there for the service alone; name a file with %s", strings.Join(o.endpoints, ", "), file.path, file.flag)
+			return nil, fmt.Errorf("connect to %s: %s is there for the service alone; name a file with %s", strings.Join(endpoints, ", "), file.path, file.flag)
 		}
 	}
-	if o.user != "" {
-		name, secret, given := strings.Cut(o.user, ":")
+	if c.user != "" {
+		name, secret, given := strings.Cut(c.user, ":")
 		if !given {
 			secret = os.Getenv(passwordVariable)
 		}
@@ -61,12 +68,12 @@ func dialCluster(ctx context.Context, o rejoinOptions, c *config.Config) (*clust
 	}
 	cfg, err := clientv3.NewClientConfig(spec, zap.NewNop())
 	if err != nil {
-		return nil, fmt.Errorf("connect to %s: %w", strings.Join(o.endpoints, ", "), err)
+		return nil, fmt.Errorf("connect to %s: %w", strings.Join(endpoints, ", "), err)
 	}
 	cfg.Context = ctx
 	client, err := cli.Connect(*cfg)
 	if err != nil {
-		return nil, fmt.Errorf("connect to %s: %w", strings.Join(o.endpoints, ", "), err)
+		return nil, fmt.Errorf("connect to %s: %w", strings.Join(endpoints, ", "), err)
 	}
 	return &clusterClient{client}, nil
 }

@@ -21,7 +21,7 @@ func (lister) MemberList(context.Context, *pb.MemberListRequest) (*pb.MemberList
 func TestAClusterIsReachedByTheSocketOfItsMember(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "s")
 	fakeetcd.New(lister{}).Listen(t, "unix", path)
-	c := testkit.Value(dialCluster(t.Context(), rejoinOptions{endpoints: []string{"unix://" + path}}, &config.Config{}))(t)
+	c := testkit.Value(new(connection).dial(t.Context(), []string{"unix://" + path}, config.Certificates{}))(t)
 	defer c.close()
 	if cluster, members, err := c.members(t.Context()); err != nil || cluster != 7 || len(members) != 1 {
 		t.Errorf("cluster %v, members %v: %v", cluster, members, err)

@@ -366,7 +366,7 @@ func TestARejoinNamesTheFileThatOnlyTheServiceHas(t *testing.T) {
 	c := &config.Config{}
 	c.ClientTLS.TrustedCAFile, c.ClientTLS.CertFile, c.ClientTLS.KeyFile = "/ca", "credential:crt", "credential:key"
 	c.ClientTLS.ClientCertAuth = true
-	_, err := dialCluster(t.Context(), rejoinOptions{endpoints: []string{"https://127.0.0.1:1"}}, c)
+	_, err := new(connection).dial(t.Context(), []string{"https://127.0.0.1:1"}, c.ClientTLS)
 	if err == nil || !strings.Contains(err.Error(), "credential:crt is there for the service alone; name a file with --cert") {
 		t.Error(err)
 	}

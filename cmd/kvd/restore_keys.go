@@ -15,6 +15,7 @@ import (
 	"kvd/cmd/internal/cli"
 	"kvd/cmd/internal/putback"
 	"kvd/internal/backup"
+	"kvd/internal/config"
 	"kvd/internal/member"
 	"kvd/internal/offline"
 	"kvd/internal/prose"
@@ -94,7 +95,7 @@ func restoreKeys(ctx context.Context, t *tool, from string, m *pointInTimeFlags,
 		return cli.Failf(cli.ExitBadArgs, "%s is a snapshot, which has no times: --at, --before, --generation and --backup-key-file are for a continuous backup; --revision names an earlier moment in it", from)
 	}
 	r := &keyRestore{liveFlags: p, tool: t, files: o, endpoint: strings.Join(p.into, ", ")}
-	if r.running, err = p.dial(ctx, p.into); err != nil {
+	if r.running, err = p.dial(ctx, p.into, config.Certificates{}); err != nil {
 		return explainCancel(err)
 	}
 	defer r.running.close()
