@@ -12,27 +12,6 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Check reads every page and every row of the current state, as Open does, while the file is
-// in use. If there is damage, the error is a *CorruptError.
-func (f *File) Check(ctx context.Context) error {
-	m, err := f.newReader()
-	if err != nil {
-		return err
-	}
-	w := fileChecker{
-		ctx:        ctx,
-		pageSize:   m.handle.db.Info().PageSize,
-		root:       uint64(m.tx.Cursor().Bucket().RootPage()),
-		freelistID: noFreelist,
-	}
-	w.highWater = uint64(m.tx.Size()) / uint64(w.pageSize)
-	err = withMapping(m.handle.file, f.path, func(data []byte) error {
-		w.data, w.mapped = data, true
-		return w.checkAll()
-	})
-	return errors.Join(err, m.Close())
-}
-
 // checkFile checks all of a file before bbolt opens it, because bbolt panics on damage,
 // sometimes in a goroutine where the panic cannot be recovered. Nobody may be writing to the
 // file. An empty file is valid: it has yet to be created.

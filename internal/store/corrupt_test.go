@@ -1,6 +1,7 @@
 package store
 
 import (
+	"context"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -259,4 +260,25 @@ func TestCatchLetsOtherPanicsPass(t *testing.T) {
 	r, _ := f.Read()
 	defer r.Close()
 	r.Scan(Key, nil, nil, func(_, _ []byte) bool { panic("mine") })
+}
+
+// Check reads every page and every row of the current state, as Open does, while the file is
+// in use. If there is damage, the error is a *CorruptError.
+func (f *File) Check(ctx context.Context) error {
+	m, err := f.newReader()
+	if err != nil {
+		return err
+	}
+	w := fileChecker{
+		ctx:        ctx,
+		pageSize:   m.handle.db.Info().PageSize,
+		root:       uint64(m.tx.Cursor().Bucket().RootPage()),
+		freelistID: noFreelist,
+	}
+	w.highWater = uint64(m.tx.Size()) / uint64(w.pageSize)
+	err = withMapping(m.handle.file, f.path, func(data []byte) error {
+		w.data, w.mapped = data, true
+		return w.checkAll()
+	})
+	return errors.Join(err, m.Close())
 }

@@ -3,7 +3,6 @@ package cli
 import (
 	"io"
 	"strings"
-	"unicode"
 
 	"github.com/clipperhouse/displaywidth"
 )
@@ -18,7 +17,7 @@ func WriteTable(to io.Writer, header []string, rows [][]string) error {
 	if len(header) > 0 {
 		words := make([]string, len(header))
 		for i, name := range header {
-			words[i] = heading(name)
+			words[i] = strings.ToUpper(strings.ReplaceAll(name, "_", " "))
 		}
 		head = cellLines(words)
 	}
@@ -109,50 +108,4 @@ func writeLine(t *strings.Builder, widths []int, cells []string, before func(gap
 		t.WriteString("│ " + strings.Repeat(" ", left) + text + strings.Repeat(" ", gap-left) + " ")
 	}
 	t.WriteString("│\n")
-}
-
-// heading returns the name of a column in capitals, as words: "RAFT TERM" for raft_term or
-// RaftTerm.
-func heading(name string) string {
-	runes := []rune(name)
-	var words []string
-	start := 0
-	for i := 1; i <= len(runes); i++ {
-		if i < len(runes) && !wordBegins(runes, i) {
-			continue
-		}
-		if word := string(runes[start:i]); strings.Trim(word, "_ ") != "" {
-			words = append(words, word)
-		}
-		start = i
-	}
-	return strings.ToUpper(strings.Join(words, " "))
-}
-
-// wordBegins reports whether a word begins at a rune that has one before it.
-func wordBegins(runes []rune, at int) bool {
-	was, is := kindOf(runes[at-1]), kindOf(runes[at])
-	if was == upper && is == upper {
-		return at+1 < len(runes) && kindOf(runes[at+1]) == lower // IDName
-	}
-	return was != is && (was != upper || is != lower)
-}
-
-const (
-	other = iota
-	lower
-	upper
-	digit
-)
-
-func kindOf(r rune) int {
-	switch {
-	case unicode.IsLower(r):
-		return lower
-	case unicode.IsUpper(r):
-		return upper
-	case unicode.IsDigit(r):
-		return digit
-	}
-	return other
 }

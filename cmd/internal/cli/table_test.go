@@ -29,8 +29,8 @@ func TestTablesLookLikeEtcdctls(t *testing.T) {
 		rows   [][]string
 	}{
 		{[]string{"endpoint", "ID", "version"}, [][]string{{"http://a:1", "8e9e05c52164694d", "3.7"}, {"x", "", "é日本"}}},
-		{[]string{"Is Leader", "RAFT_TERM", "dbSize", "IDName", "p99"}, [][]string{{"true", " 1 ", "20 kB\nmore\n\nstill", "", ""}, {"", "", "", "", "-"}}},
-		{[]string{"hash_revision", "storage version", "a/b", "3.5 x", "% free"}, [][]string{{"1", "2", "3", "4", "5"}}},
+		{[]string{"Is Leader", "RAFT_TERM", "db size", "IN USE", "Peer Addrs"}, [][]string{{"true", " 1 ", "20 kB\nmore\n\nstill", "", ""}, {"", "", "", "", "-"}}},
+		{[]string{"hash_revision", "storage version", "percentage not in use", "total keys", "is learner"}, [][]string{{"1", "2", "3", "4", "5"}}},
 		{[]string{"a", "name", "evenly", "a long name"}, [][]string{{"wide enough", "12345", "1234567", "ä"}}},
 		{[]string{"a", "b"}, [][]string{{"1\n2\n \n3", "x\n\n\ny"}, {"1\n\n3", "x\ny\nz"}}},
 		{[]string{"a", "b"}, nil},
