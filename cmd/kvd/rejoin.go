@@ -99,11 +99,15 @@ func (r *rejoin) run(ctx context.Context) error {
 	if err := r.old.MaySetAside(); err != nil {
 		return fmt.Errorf("the old data cannot be set aside, and nothing has been done: %w", err)
 	}
-	id, all, err := r.cluster.members(ctx)
-	if err != nil {
-		return withAdvice(fmt.Errorf("ask the cluster who is in it: %w", err))
-	}
-	p, err := r.plan(id, all)
+	var p rejoinPlan
+	err := r.retry(ctx, func() error {
+		id, all, err := r.cluster.members(ctx)
+		if err != nil {
+			return withAdvice(fmt.Errorf("ask the cluster who is in it: %w", err))
+		}
+		p, err = r.plan(id, all)
+		return err
+	})
 	if err != nil {
 		return err
 	}
@@ -288,12 +292,13 @@ func (r *rejoin) add(ctx context.Context, p rejoinPlan) (id member.ID, err error
 }
 
 // retry repeats a change that the cluster refuses because its members have not been
-// connected for some seconds.
+// connected for some seconds, or because the host that has rejoined before is still a learner.
 func (r *rejoin) retry(ctx context.Context, try func() error) error {
 	until := r.now().Add(r.options.retryFor)
 	for first := true; ; first = false {
 		err := try()
-		if !errors.Is(err, rpctypes.ErrUnhealthy) && !errors.Is(err, rpctypes.ErrMemberNotEnoughStarted) || r.now().After(until) {
+		passes := errors.Is(err, rpctypes.ErrUnhealthy) || errors.Is(err, rpctypes.ErrMemberNotEnoughStarted) || errors.Is(err, rpctypes.ErrTooManyLearners)
+		if !passes || r.now().After(until) {
 			return err
 		}
 		if first {

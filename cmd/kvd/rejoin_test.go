@@ -24,13 +24,14 @@ import (
 
 // fakeCluster is a cluster that does as it is told.
 type fakeCluster struct {
-	id      member.ClusterID
-	all     []member.Member
-	corrupt []member.ID
-	next    member.ID // that the next member gets
-	moody   int       // refusals before it is healthy
-	fail    string    // the call that fails, once: its effect is there, and its answer is lost
-	done    []string
+	id        member.ClusterID
+	all       []member.Member
+	corrupt   []member.ID
+	next      member.ID // that the next member gets
+	moody     int       // refusals before it is healthy
+	promoting int       // so many lists show the first member as a learner
+	fail      string    // the call that fails, once: its effect is there, and its answer is lost
+	done      []string
 }
 
 var errLost = errors.New("the connection is lost")
@@ -44,7 +45,12 @@ func (t *fakeCluster) lose(call string) error {
 }
 
 func (t *fakeCluster) members(context.Context) (member.ClusterID, []member.Member, error) {
-	return t.id, slices.Clone(t.all), nil
+	all := slices.Clone(t.all)
+	if t.promoting > 0 {
+		t.promoting--
+		all[0].Learner = true
+	}
+	return t.id, all, nil
 }
 
 func (t *fakeCluster) remove(_ context.Context, id member.ID) error {
@@ -218,6 +224,14 @@ func TestTheOldDataIsDeletedOnlyWhenAsked(t *testing.T) {
 	if got := s.left(); !slices.Equal(got, []string{"kvd-rejoin.json"}) {
 		t.Errorf("left are %v", got)
 	}
+}
+
+func TestTheLearnerThatHasRejoinedBeforeIsWaitedFor(t *testing.T) {
+	s := newRejoinFixture(t)
+	s.fakeCluster.promoting = 1
+	s.rejoin.retryFor = time.Minute
+	testkit.Must(t, s.run())
+	s.wantRejoined("remove "+s.id.String(), "add learner abc")
 }
 
 func TestAClusterThatIsNotHealthyForTheMomentIsWaitedFor(t *testing.T) {

@@ -41,7 +41,8 @@ func lossesWithAnAuthority(s *site) {
 	s.hosts.step("the backup was emptied", func() {
 		one.run("rm -r /mnt/backup/kvd/0*")
 		one.moveLeader("host2") // a new leader looks at once
-		one.waitFor("kvctl doctor", "file:///mnt/backup/kvd was emptied")
+		// If the last leader has sent one more part of the log, only the snapshot is missing.
+		one.waitFor(`kvctl doctor | grep -E 'was emptied|has lost its snapshot'`, "file:///mnt/backup/kvd")
 		s.waitBackup()
 		s.follow("The backup has a fault")
 	})
