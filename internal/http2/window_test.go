@@ -26,6 +26,7 @@ func TestAPausedConnectionIsNotClosedForPingsThatItsReaderHasNotSeen(t *testing.
 		go io.Copy(io.Discard, c.conn)
 		connsAfter := func() int {
 			time.Sleep(3 * o.KeepAlive)
+			synctest.Wait()
 			s.mu.Lock()
 			defer s.mu.Unlock()
 			return len(s.conns)
