@@ -9,6 +9,10 @@ import (
 // gets more threads, and so many must not before it loses them.
 const busyPolls, calmPolls = 2, 50
 
+// spareThreads is enough for the readers of some busy connections and the stages of a write. With 2,
+// a put beside all of test/neighbours took half as long again at the 99th percentile.
+const spareThreads = 14
+
 // threads gives the runtime more threads than there are processors while long work goes on. Go's scheduler
 // lets a goroutine that has woken wait for up to 10 ms behind that work and the collector's, at each step of a
 // call. The kernel runs a thread that has woken at once. At other times more threads would only cost.
@@ -35,7 +39,7 @@ func (t *threads) adapt(busy bool) {
 		t.restore()
 	case !t.raised && t.polls >= busyPolls:
 		t.raised, t.polls = true, 0
-		runtime.GOMAXPROCS(t.processors + t.processors/4 + 2) // the collector takes a quarter
+		runtime.GOMAXPROCS(t.processors + t.processors/4 + spareThreads) // the collector takes a quarter
 	}
 }
 

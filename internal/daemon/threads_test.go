@@ -18,10 +18,10 @@ func TestThereAreMoreThreadsWhileLongWorkGoesOn(t *testing.T) {
 		{own, true, 1, 2},
 		{own, false, 1, 2},
 		{own, true, 1, 2},
-		{own, true, 1, 4},
-		{own, false, calmPolls - 1, 4},
-		{own, true, 1, 4},
-		{own, false, calmPolls - 1, 4},
+		{own, true, 1, 2 + spareThreads},
+		{own, false, calmPolls - 1, 2 + spareThreads},
+		{own, true, 1, 2 + spareThreads},
+		{own, false, calmPolls - 1, 2 + spareThreads},
 		{own, false, 1, 2},
 	} {
 		for range step.polls {
