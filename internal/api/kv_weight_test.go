@@ -41,7 +41,7 @@ func TestHeavyTransactionNeverReachesTheLog(t *testing.T) {
 	applied := s.View().Applied
 
 	_, err := kv.Txn(ann, nestedCompares("a", 62))
-	if status.Code(err) != codes.ResourceExhausted || !strings.Contains(err.Error(), "max-txn-keys (400000)") {
+	if status.Code(err) != codes.ResourceExhausted || !strings.Contains(err.Error(), "max-txn-keys (200000)") {
 		t.Errorf("62 times 62 compares of 2000 keys: %v", err)
 	}
 	// The errors that etcd has come first.

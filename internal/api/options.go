@@ -8,7 +8,7 @@ import (
 // Options of the services. A zero field gets the default that its comment names last.
 type Options struct {
 	MaxTxnOps        int           // operations in a transaction; 128
-	MaxTxnKeys       int64         // weight of a transaction that goes through the log, in keys; 400,000; negative: no limit
+	MaxTxnKeys       int64         // weight of a transaction that goes through the log, in keys; 200,000; negative: no limit
 	MaxRequestBytes  int           // largest request; 1.5 MiB
 	Audit            Audit         // which calls are logged; none
 	RangeBytes       int64         // memory for the answers to range requests; 0: no limit
@@ -44,7 +44,7 @@ type KeepAlive struct {
 // Complete fills in the defaults.
 func (o Options) Complete() Options {
 	o.MaxTxnOps = cmp.Or(o.MaxTxnOps, 128)
-	o.MaxTxnKeys = cmp.Or(o.MaxTxnKeys, 400_000)
+	o.MaxTxnKeys = cmp.Or(o.MaxTxnKeys, 200_000)
 	o.MaxRequestBytes = cmp.Or(o.MaxRequestBytes, 3<<19)
 	o.MaxInflight = cmp.Or(o.MaxInflight, 16384)
 	o.OpenRequestBytes = cmp.Or(o.OpenRequestBytes, 256<<20)

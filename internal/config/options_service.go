@@ -169,7 +169,7 @@ func ownOptions(c *Config) []*option {
 			help: "Number of requests that run at once, of all clients together; more are refused (ResourceExhausted). Big ranges may take a quarter, writes and small ranges seven eighths; the rest is for revokes, members, alarms and health.",
 		},
 		{
-			name: "max-txn-keys", value: number[uint]{&c.Limits.TxnKeys}, defaultText: "400000", flags: kvdOnly,
+			name: "max-txn-keys", value: number[uint]{&c.Limits.TxnKeys}, defaultText: "200000", flags: kvdOnly,
 			help: "Number of keys that a transaction which writes may visit, with the compares and operations of all its levels (0 means no limit). It may read and delete each key once besides. A larger one is refused (ResourceExhausted), because all members would write nothing else meanwhile.",
 		},
 		{
