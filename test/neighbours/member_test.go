@@ -12,6 +12,7 @@ import (
 	"testing"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"golang.org/x/sys/unix"
 
 	"kvd/internal/testkit"
 	"kvd/test/oracle"
@@ -72,8 +73,7 @@ func startConfined(t *testing.T, server oracle.Binary, data string) *oracle.Memb
 	return oracle.Start(t, server, oracle.Options{
 		DataDir: dir,
 		Args:    []string{"--cors=https://allowed.test:443"},
-		Env:     []string{"GOMAXPROCS=2"},
-		Under:   append(memoryLimit(t), "prlimit", fmt.Sprint("--nofile=", openFiles)),
+		Under:   append(memoryLimit(t), "taskset", "-c", twoProcessors(t), "prlimit", fmt.Sprint("--nofile=", openFiles)),
 	})
 }
 
@@ -116,4 +116,18 @@ func login(ctx context.Context, auth pb.AuthClient, user string) (token string, 
 
 func put(key string, value []byte) *pb.RequestOp {
 	return &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte(key), Value: value}}}
+}
+
+// twoProcessors lists two of the processors that this process may use.
+func twoProcessors(t *testing.T) string {
+	t.Helper()
+	var allowed unix.CPUSet
+	testkit.Must(t, unix.SchedGetaffinity(0, &allowed))
+	var list []string
+	for i := 0; len(list) < min(2, allowed.Count()); i++ {
+		if allowed.IsSet(i) {
+			list = append(list, strconv.Itoa(i))
+		}
+	}
+	return strings.Join(list, ",")
 }

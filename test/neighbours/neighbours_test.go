@@ -112,6 +112,9 @@ func measure(t *testing.T, m *oracle.Member, neighbours []int, length time.Durat
 	for k, i := range neighbours {
 		running = append(running, startNeighbour(t, i, m.Address(), tokens[k]))
 	}
+	for _, p := range running {
+		p.begin()
+	}
 	waiting := func(p *process) bool { return p.begun.Load() == 0 }
 	unfinished := func(p *process) bool { return *full && len(running) == 1 && p.begun.Load() < p.calls }
 

@@ -33,17 +33,23 @@ func TestMain(m *testing.M) {
 	m.Run()
 }
 
-// runNeighbour runs a neighbour and prints its counts, until its input ends.
+// runNeighbour says that it is ready, begins at the first byte of its input, and prints its counts until that ends.
 func runNeighbour(i int, address, token string) {
 	n := all()[i]
 	c := &client{address: address, source: net.IPv4(127, 0, 1, byte(i+1))}
 	ctx := metadata.AppendToOutgoingContext(context.Background(), "token", token)
+	fmt.Println(0, 0)
+	os.Stdin.Read(make([]byte, 1))
 	for range n.connections {
 		conn := c.dial(nil)
 		for range n.callers {
 			go func() {
 				for {
-					if n.call(ctx, c, conn, int(c.begun.Add(1))) == nil {
+					nth := int(c.begun.Add(1))
+					if nth == 1 { // the goroutine that prints may not get a processor for long
+						fmt.Println(nth, 0)
+					}
+					if n.call(ctx, c, conn, nth) == nil {
 						c.served.Add(1)
 					}
 				}
@@ -103,20 +109,23 @@ func (c stallingConn) Read(p []byte) (int, error) {
 // A process is a neighbour that runs.
 type process struct {
 	neighbour
+	input         io.Writer
 	begun, served atomic.Int64
 }
 
-// startNeighbour runs a neighbour until the test ends. It gets the processors that the member
-// leaves, as if it were on another host.
+func (p *process) begin() { p.input.Write([]byte{0}) }
+
+// startNeighbour starts a neighbour, which waits for begin and runs until the test ends. It has the
+// lowest priority, so that it loads the member by its calls and not by taking its processors.
 func startNeighbour(t *testing.T, i int, address, token string) *process {
 	t.Helper()
 	cmd := exec.Command("nice", "-n19", os.Args[0], "neighbour", strconv.Itoa(i), address, token)
 	cmd.Stderr = os.Stderr
-	testkit.Value(cmd.StdinPipe())(t)
+	p := &process{neighbour: all()[i], input: testkit.Value(cmd.StdinPipe())(t)}
 	counts := bufio.NewReader(testkit.Value(cmd.StdoutPipe())(t))
 	testkit.Must(t, cmd.Start())
+	counts.ReadString('\n') // it is ready; if it has ended, the cleanup says so
 
-	p := &process{neighbour: all()[i]}
 	var reader sync.WaitGroup
 	reader.Go(func() {
 		for {
@@ -124,7 +133,7 @@ func startNeighbour(t *testing.T, i int, address, token string) *process {
 			if _, err := fmt.Fscanln(counts, &begun, &served); err != nil {
 				return
 			}
-			p.begun.Store(begun)
+			p.begun.Store(max(begun, p.begun.Load()))
 			p.served.Store(served)
 		}
 	})

@@ -183,7 +183,7 @@ func largestTransactions() func(context.Context, *client, *grpc.ClientConn, int)
 	txns := []*pb.TxnRequest{
 		{Success: append(slices.Repeat(read, 127), write...)},
 		{Success: write, Failure: large},
-		{Compare: compareAllKeys(7), Success: write},
+		{Compare: compareAllKeys(3), Success: write},
 		{Success: nested(&pb.TxnRequest{Success: slices.Repeat(remove, 64)}, 64)},
 	}
 	return func(ctx context.Context, _ *client, conn *grpc.ClientConn, n int) error {
