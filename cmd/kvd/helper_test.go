@@ -47,6 +47,9 @@ func TestMain(m *testing.M) {
 		fmt.Fprintln(os.Stderr, err)
 		os.Exit(1)
 	}
+	for _, name := range []string{"KVD_TEST_ETCD", "KVD_TEST_ETCDCTL", "KVD_TEST_ETCDUTL"} {
+		os.Unsetenv(name) // they are for other packages, and kvd would take them for options
+	}
 	flag.Set("test.parallel", "4") // the tests mostly wait for processes; the command line beats this
 	status := m.Run()
 	os.RemoveAll(home)

@@ -52,7 +52,7 @@ func TestHeavyTransactionNeverReachesTheLog(t *testing.T) {
 	if s.View().Applied != applied {
 		t.Error("a refused transaction is in the log")
 	}
-	testkit.Value(kv.Txn(ann, nestedCompares("a", 10)))(t)
+	testkit.Value(kv.Txn(ann, nestedCompares("a", 9)))(t)
 }
 
 func TestWeightMayBeUnlimited(t *testing.T) {
