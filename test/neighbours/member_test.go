@@ -90,7 +90,7 @@ func memoryLimit(t *testing.T) []string {
 		}
 		return []string{"systemd-run", "--scope", "--quiet", "-p", fmt.Sprint("MemoryMax=", memoryMax), "-p", "MemorySwapMax=0"}
 	}
-	group, err := os.MkdirTemp(filepath.Join("/sys/fs/cgroup/memory", string(own[1])), "kvd-")
+	group, err := os.MkdirTemp(filepath.Join("/sys/fs/cgroup/memory", string(own[1])), "kvd-") //nolint:usetesting // a control group, not a directory for files
 	if err != nil {
 		t.Skip("no control group can be made:", err)
 	}
