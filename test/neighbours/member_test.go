@@ -70,6 +70,7 @@ func startConfined(t *testing.T, server oracle.Binary, data string) *oracle.Memb
 	if out, err := exec.Command("cp", "-a", data, dir).CombinedOutput(); err != nil {
 		t.Fatal(err, string(out))
 	}
+	unix.Sync() // or the member's syncs wait for the copy, and for what the last test has removed
 	return oracle.Start(t, server, oracle.Options{
 		DataDir: dir,
 		Args:    []string{"--cors=https://allowed.test:443"},
@@ -107,6 +108,19 @@ func anonymousMiB(pid int) int {
 	kib, _, _ := strings.Cut(strings.TrimSpace(rest), " ")
 	n, _ := strconv.Atoi(kib)
 	return n >> 10
+}
+
+// slowSyncs counts the syncs of the log that took more than 64 ms; 0 if the member does not say.
+func slowSyncs(t *testing.T, m *oracle.Member) int {
+	ctx, cancel := context.WithTimeout(t.Context(), callTimeout)
+	defer cancel()
+	_, page, _ := m.Get(ctx, "/metrics")
+	upTo := func(seconds string) (n int) {
+		_, rest, _ := strings.Cut(page, `etcd_disk_wal_fsync_duration_seconds_bucket{le="`+seconds+`"}`)
+		fmt.Sscan(rest, &n)
+		return n
+	}
+	return upTo("+Inf") - upTo("0.064")
 }
 
 func login(ctx context.Context, auth pb.AuthClient, user string) (token string, err error) {

@@ -80,6 +80,7 @@ func eachNeighbourhood(t *testing.T, server oracle.Binary, judge func(*testing.T
 type result struct {
 	puts, gets []time.Duration // of all calls, failed ones too
 	failures   []error
+	slowSyncs  int // of the log, above 64 ms: the disk's part in a bad result
 	peakMiB    int
 	logBytes   int64
 	killed     bool
@@ -87,8 +88,8 @@ type result struct {
 }
 
 func (r result) String() string {
-	return fmt.Sprintf("p99 of a put %v, of a get %v; %d of %d failed; %d MiB; killed: %t; served: %s",
-		p99(r.puts), p99(r.gets), len(r.failures), len(r.puts)+len(r.gets), r.peakMiB, r.killed, strings.Join(r.neighbours, ", "))
+	return fmt.Sprintf("p99 of a put %v, of a get %v; %d of %d failed; %d slow syncs; %d MiB; killed: %t; served: %s",
+		p99(r.puts), p99(r.gets), len(r.failures), len(r.puts)+len(r.gets), r.slowSyncs, r.peakMiB, r.killed, strings.Join(r.neighbours, ", "))
 }
 
 func p99(latencies []time.Duration) time.Duration {
@@ -146,6 +147,7 @@ func measure(t *testing.T, m *oracle.Member, neighbours []int, length time.Durat
 	}
 	r.puts, r.gets, r.failures = app.puts, app.gets, app.failures
 	r.killed = r.killed || anonymousMiB(m.Pid()) == 0
+	r.slowSyncs = slowSyncs(t, m)
 	r.logBytes = testkit.Value(os.Stat(m.LogFile()))(t).Size()
 	return r
 }
