@@ -109,6 +109,10 @@ func measure(t *testing.T, m *oracle.Member, neighbours []int, length time.Durat
 	defer app.conn.Close()
 	testkit.Must(t, errorOf(kv(app.conn).Put(ctx, &pb.PutRequest{Key: []byte("ordinary/key")})))
 
+	if *full {
+		app.waitForQuiet(ctx, t)
+	}
+
 	var running []*process
 	for k, i := range neighbours {
 		running = append(running, startNeighbour(t, i, m.Address(), tokens[k]))
@@ -160,6 +164,22 @@ type ordinaryClient struct {
 	mu         sync.Mutex
 	puts, gets []time.Duration
 	failures   []error
+}
+
+// waitForQuiet returns when no put has been slow for some seconds. A virtual machine can stand still
+// while it gives back the memory of the member before, which is no neighbour's doing.
+func (c *ordinaryClient) waitForQuiet(ctx context.Context, t *testing.T) {
+	quietSince := time.Now()
+	testkit.Eventually(t, "the machine is quiet", func() bool {
+		for range 20 {
+			begin := time.Now()
+			testkit.Value(kv(c.conn).Put(ctx, &pb.PutRequest{Key: []byte("ordinary/key")}))(t)
+			if time.Since(begin) > latencyGoal/4 {
+				quietSince = time.Now()
+			}
+		}
+		return time.Since(quietSince) > 5*time.Second
+	})
 }
 
 // putAndGet makes the nth pair of calls; each twentieth on a new connection.
