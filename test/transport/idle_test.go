@@ -44,19 +44,21 @@ func TestIdleConnectionsTakeLittleMemory(t *testing.T) {
 			c.Close()
 		}
 	}()
-	memoryWith := func(n int) int {
+	connect := func(n int) {
 		for len(conns) < n {
 			conns = append(conns, askOnce(t, member.Address(), request))
 		}
-		return settled(t, member.Pid())
 	}
-	few := memoryWith(mostConnections / 10)
-	many := memoryWith(mostConnections)
-	each := (many - few) / (mostConnections - mostConnections/10)
-	t.Logf("%d bytes for each connection, %d MiB for %d", each, many>>20, mostConnections)
-	if each > mostPerConnection || many > mostOfAll {
-		t.Errorf("a connection takes %d bytes, and %d of them %d MiB", each, mostConnections, many>>20)
-	}
+	connect(mostConnections / 10)
+	few := settled(t, member.Pid())
+	connect(mostConnections)
+	// If there is much garbage, this lasts until the idle member gives it back.
+	testkit.Eventually(t, "the connections take little memory", func() bool {
+		many := settled(t, member.Pid())
+		each := (many - few) / (mostConnections - mostConnections/10)
+		t.Logf("%d bytes for each connection, %d MiB for %d", each, many>>20, mostConnections)
+		return each <= mostPerConnection && many <= mostOfAll
+	})
 }
 
 // rangeRequest is all that a client sends that reads one key.
