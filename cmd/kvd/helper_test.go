@@ -178,13 +178,6 @@ func inShell(cmd *exec.Cmd, script string) *exec.Cmd {
 	return cmd
 }
 
-func requireRoot(t testing.TB) {
-	t.Helper()
-	if os.Geteuid() != 0 {
-		t.Skip("it takes root, to work as another user or with that user's files")
-	}
-}
-
 func chownAll(t testing.TB, dir string, user int) {
 	t.Helper()
 	testkit.Must(t, filepath.WalkDir(dir, func(path string, _ os.DirEntry, err error) error {

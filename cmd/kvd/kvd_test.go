@@ -139,7 +139,7 @@ func waitStopped(t testing.TB, pid int) {
 }
 
 func TestADirectoryThatIsNotOursIsNamed(t *testing.T) {
-	requireRoot(t)
+	testkit.RequireRoot(t)
 	dir := t.TempDir()
 	testkit.Must(t, os.Chmod(filepath.Dir(dir), 0o755)) // the other user may get here
 	for _, data := range []string{dir, filepath.Join(dir, "data")} {
@@ -158,7 +158,7 @@ func asNobody(t *testing.T, args ...string) *process {
 }
 
 func TestTheOwnerOfADirectoryOfAnotherUserIsNamed(t *testing.T) {
-	requireRoot(t)
+	testkit.RequireRoot(t)
 	dir := t.TempDir()
 	testkit.Must(t, os.Chmod(filepath.Dir(dir), 0o755))
 	testkit.Must(t, os.Mkdir(filepath.Join(dir, "member"), 0o700))
@@ -170,7 +170,7 @@ func TestTheOwnerOfADirectoryOfAnotherUserIsNamed(t *testing.T) {
 
 // A log on a disk of its own, below a directory of root's.
 func TestARestartNeedsOnlyTheDirectoryOfTheLog(t *testing.T) {
-	requireRoot(t)
+	testkit.RequireRoot(t)
 	top := t.TempDir()
 	testkit.Must(t, os.Chmod(filepath.Dir(top), 0o755))
 	testkit.Must(t, os.Chmod(top, 0o755))

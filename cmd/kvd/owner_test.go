@@ -29,7 +29,7 @@ func memberOwnedBy(t testing.TB, top, name string, user int) (data string) {
 }
 
 func TestRootRewritesADatabaseWithItsOwnersRights(t *testing.T) {
-	requireRoot(t)
+	testkit.RequireRoot(t)
 	const user = 12345
 	top := t.TempDir()
 	data, precious := memberOwnedBy(t, top, "data", user), memberOwnedBy(t, top, "precious", 0)
@@ -57,7 +57,7 @@ func TestRootRewritesADatabaseWithItsOwnersRights(t *testing.T) {
 
 // A container runs kvd as root, with a directory of a user's as its volume.
 func TestRootRewritesItsOwnDatabaseInADirectoryOfAnother(t *testing.T) {
-	requireRoot(t)
+	testkit.RequireRoot(t)
 	data := memberOwnedBy(t, t.TempDir(), "data", 0)
 	testkit.Must(t, os.Chown(data, 12345, 12345))
 	for _, verb := range [][]string{{"defrag"}, {"migrate", "--target-version=3.6"}} {
@@ -68,7 +68,7 @@ func TestRootRewritesItsOwnDatabaseInADirectoryOfAnother(t *testing.T) {
 // systemd gives the service the state directory of its unit, with all that is in it, when it starts. The
 // service could not read an invitation that was root's, and nobody could join by it.
 func TestTokensBelongToTheServiceWhereRootHasMadeTheDataDirectory(t *testing.T) {
-	requireRoot(t)
+	testkit.RequireRoot(t)
 	const user = 12345
 	dir := t.TempDir()
 	data := filepath.Join(dir, "data")

@@ -152,7 +152,7 @@ func TestCompletionKnowsTheVerbs(t *testing.T) {
 
 // The package gives /etc/kvd/kvd.toml to the group of the service.
 func TestImportConfigKeepsTheGroupThatMayReadTheFile(t *testing.T) {
-	requireRoot(t)
+	testkit.RequireRoot(t)
 	dir := t.TempDir()
 	from, to := filepath.Join(dir, "etcd.conf.yml"), filepath.Join(dir, "kvd.toml")
 	testkit.Must(t, os.WriteFile(from, []byte("name: n1\ndiscovery-config: {client: {auth: {password: secret}}}\n"), 0o600))

@@ -14,31 +14,6 @@ import (
 // runner is the user that a member runs as in these tests.
 const runner = 12345
 
-// asRoot skips a test that another user's rights keep from failing.
-func asRoot(t testing.TB) {
-	t.Helper()
-	if os.Geteuid() != 0 {
-		t.Skip("only root has something to lose")
-	}
-}
-
-// owned makes a directory of a user.
-func owned(t testing.TB, user int, path ...string) string {
-	t.Helper()
-	dir := filepath.Join(path...)
-	testkit.Must(t, os.Mkdir(dir, 0o700))
-	testkit.Must(t, os.Chown(dir, user, user))
-	return dir
-}
-
-func linked(t testing.TB, user int, to string, path ...string) string {
-	t.Helper()
-	link := filepath.Join(path...)
-	testkit.Must(t, os.Symlink(to, link))
-	testkit.Must(t, os.Lchown(link, user, user))
-	return link
-}
-
 // belongs says whose a file is, if that is not who it should be.
 func belongs(t testing.TB, path string, user int) {
 	t.Helper()
@@ -49,11 +24,11 @@ func belongs(t testing.TB, path string, user int) {
 }
 
 func TestARejoinWritesToNoFileBehindALink(t *testing.T) {
-	asRoot(t)
+	testkit.RequireRoot(t)
 	top := t.TempDir()
-	data, victim := owned(t, runner, top, "data"), filepath.Join(top, "victim")
+	data, victim := testkit.MkdirAs(t, runner, top, "data"), filepath.Join(top, "victim")
 	testkit.Must(t, os.WriteFile(victim, []byte("precious"), 0o600))
-	linked(t, runner, victim, data, RejoinFile)
+	testkit.SymlinkAs(t, runner, victim, data, RejoinFile)
 	testkit.Must(t, (&Rejoin{Name: "n1"}).Write(data))
 	if text, err := os.ReadFile(victim); err != nil || string(text) != "precious" {
 		t.Errorf("the file elsewhere holds %q, %v", text, err)
@@ -66,19 +41,19 @@ func TestARejoinWritesToNoFileBehindALink(t *testing.T) {
 }
 
 func TestARejoinMovesNoDirectoryBehindALink(t *testing.T) {
-	asRoot(t)
+	testkit.RequireRoot(t)
 	top := t.TempDir()
-	o := alone(owned(t, runner, top, "data"))
-	precious := owned(t, 0, top, "precious")
-	o.WALDir = linked(t, runner, precious, o.DataDir, "log")
+	o := alone(testkit.MkdirAs(t, runner, top, "data"))
+	precious := testkit.MkdirAs(t, 0, top, "precious")
+	o.WALDir = testkit.SymlinkAs(t, runner, precious, o.DataDir, "log")
 	if _, err := Inspect(o); err == nil || !strings.Contains(err.Error(), o.WALDir+" is a link to "+precious) {
 		t.Errorf("error %v", err)
 	}
 	// One that the administrator has made for a disk is followed, and stays.
-	disk := owned(t, 0, top, "disk")
-	log := owned(t, runner, disk, "log")
-	owned(t, runner, log, "of a log")
-	o.WALDir = linked(t, 0, log, top, "log")
+	disk := testkit.MkdirAs(t, 0, top, "disk")
+	log := testkit.MkdirAs(t, runner, disk, "log")
+	testkit.MkdirAs(t, runner, log, "of a log")
+	o.WALDir = testkit.SymlinkAs(t, 0, log, top, "log")
 	r := testkit.Value(Inspect(o))(t)
 	defer r.Release()
 	aside := testkit.Value(r.SetAside(".bad"))(t)

@@ -12,50 +12,25 @@ import (
 // runner is the user that a member runs as in these tests.
 const runner = 12345
 
-// asRoot skips a test that another user's rights keep from failing.
-func asRoot(t testing.TB) {
-	t.Helper()
-	if os.Geteuid() != 0 {
-		t.Skip("only root has something to lose")
-	}
-}
-
-// owned makes a directory of a user.
-func owned(t testing.TB, user int, path ...string) string {
-	t.Helper()
-	dir := filepath.Join(path...)
-	testkit.Must(t, os.Mkdir(dir, 0o700))
-	testkit.Must(t, os.Chown(dir, user, user))
-	return dir
-}
-
-func linked(t testing.TB, user int, to string, path ...string) string {
-	t.Helper()
-	link := filepath.Join(path...)
-	testkit.Must(t, os.Symlink(to, link))
-	testkit.Must(t, os.Lchown(link, user, user))
-	return link
-}
-
 func TestRootFollowsNoLinkToWhatIsNotItsMakers(t *testing.T) {
-	asRoot(t)
+	testkit.RequireRoot(t)
 	top := t.TempDir()
-	his, precious := owned(t, runner, top, "his"), owned(t, 0, top, "precious")
-	disk := owned(t, runner, top, "disk")
+	his, precious := testkit.MkdirAs(t, runner, top, "his"), testkit.MkdirAs(t, 0, top, "precious")
+	disk := testkit.MkdirAs(t, runner, top, "disk")
 	testkit.Must(t, os.Mkdir(filepath.Join(disk, "below"), 0o700))
 	for _, c := range []struct {
 		name, path string
 		followed   bool
 	}{
-		{"the administrator's, to the service's disk", linked(t, 0, disk, top, "a"), true},
-		{"the administrator's, to root's directory", linked(t, 0, "precious", top, "b"), true},
-		{"the service's, to its own disk", linked(t, runner, "../disk", his, "c"), true},
-		{"the administrator's in the service's directory, to its disk", linked(t, 0, disk, his, "d"), true},
-		{"the service's, to root's directory", linked(t, runner, precious, his, "e"), false},
-		{"one that root seems to have made in the service's directory", linked(t, 0, "../precious", his, "f"), false},
-		{"the service's in root's directory", linked(t, runner, "precious", top, "g"), false},
-		{"on the way, not at its end", filepath.Join(linked(t, runner, top, his, "h"), "precious"), false},
-		{"a chain", linked(t, 0, filepath.Join(his, "e"), top, "i"), false},
+		{"the administrator's, to the service's disk", testkit.SymlinkAs(t, 0, disk, top, "a"), true},
+		{"the administrator's, to root's directory", testkit.SymlinkAs(t, 0, "precious", top, "b"), true},
+		{"the service's, to its own disk", testkit.SymlinkAs(t, runner, "../disk", his, "c"), true},
+		{"the administrator's in the service's directory, to its disk", testkit.SymlinkAs(t, 0, disk, his, "d"), true},
+		{"the service's, to root's directory", testkit.SymlinkAs(t, runner, precious, his, "e"), false},
+		{"one that root seems to have made in the service's directory", testkit.SymlinkAs(t, 0, "../precious", his, "f"), false},
+		{"the service's in root's directory", testkit.SymlinkAs(t, runner, "precious", top, "g"), false},
+		{"on the way, not at its end", filepath.Join(testkit.SymlinkAs(t, runner, top, his, "h"), "precious"), false},
+		{"a chain", testkit.SymlinkAs(t, 0, filepath.Join(his, "e"), top, "i"), false},
 	} {
 		place, err := Open(c.path)
 		switch {
@@ -70,7 +45,7 @@ func TestRootFollowsNoLinkToWhatIsNotItsMakers(t *testing.T) {
 			t.Errorf("%s: the refusal is %v", c.name, err)
 		}
 	}
-	linked(t, 0, "round", top, "round")
+	testkit.SymlinkAs(t, 0, "round", top, "round")
 	if _, err := Open(filepath.Join(top, "round")); err == nil || !strings.Contains(err.Error(), "too many levels") {
 		t.Errorf("a link to itself: %v", err)
 	}
@@ -89,9 +64,9 @@ func TestTheLockIsNoLink(t *testing.T) {
 }
 
 func TestWhatRootWritesBelongsToTheOwner(t *testing.T) {
-	asRoot(t)
+	testkit.RequireRoot(t)
 	top := t.TempDir()
-	path := owned(t, runner, top, "data")
+	path := testkit.MkdirAs(t, runner, top, "data")
 	d := testkit.Value(Open(path))(t)
 	defer d.Close()
 	testkit.Must(t, d.Write("a/b/file", nil))

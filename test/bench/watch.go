@@ -122,7 +122,7 @@ type watcher struct {
 	audience *audience
 	stream   grpc.ClientStream
 	out      reply
-	answers  int          // and at first a number of its own, so that not all look at once
+	answers  int          // and at first a number of its own, so that not all check at once
 	got      atomic.Int64 // events
 	last     int64        // revision of the last event looked at
 
@@ -211,7 +211,7 @@ func (w *watcher) receive() error {
 			return errors.New("the server cancelled a watcher")
 		}
 		if w.answers%sampleEvents == 0 {
-			if err := w.look(); err != nil {
+			if err := w.checkEvents(); err != nil {
 				return err
 			}
 		}
@@ -221,8 +221,8 @@ func (w *watcher) receive() error {
 	}
 }
 
-// look decodes the answer that just came and checks its events.
-func (w *watcher) look() error {
+// checkEvents decodes the answer that just came and checks its events.
+func (w *watcher) checkEvents() error {
 	now := sinceStart()
 	var r pb.WatchResponse
 	if err := proto.Unmarshal(w.out.body, &r); err != nil {
