@@ -166,7 +166,7 @@ func ownOptions(c *Config) []*option {
 		},
 		{
 			name: "max-inflight-requests", value: number[uint]{&c.Limits.Inflight}, defaultText: "16384", accepts: "1 to 1000000", flags: kvdOnly,
-			help: "Number of requests that run at once, of all clients together; more are refused (ResourceExhausted). Big ranges may take a quarter, writes and small ranges seven eighths; the rest is for revokes, members, alarms and health.",
+			help: "Number of requests that run at once, of all clients together; more are refused (ResourceExhausted). Big ranges may take a quarter, writes and small ranges seven eighths; the rest is for revokes, members, alarms and health, and for callers who have less than an equal share.",
 		},
 		{
 			name: "max-txn-keys", value: number[uint]{&c.Limits.TxnKeys}, defaultText: "200000", flags: kvdOnly,
