@@ -24,7 +24,7 @@ const (
 const leaseSeconds = 36_000 // no lease ends during a run
 
 // workloads are the rows, in the order in which they are played on one
-// server. The leases come last, for they stay.
+// server. Leases and large values come last, for they stay.
 func workloads() []workload {
 	return []workload{
 		callers("get", "Range one key, linearizable, 64 callers", 64, 8, func(c caller) op { return getOp(c, false) }),
@@ -46,6 +46,7 @@ func workloads() []workload {
 		{"keepalive", "10,000 keep-alives a second, as etcd's clients send them", keepBursts},
 		{"keepalive1", "10,000 keep-alives a second, one at a time", keepEvenly},
 		callers("lease", "LeaseGrant, 64 callers", 64, 8, leaseOp),
+		{"bigput", "Put 1 MB, 12 callers", bigPuts},
 	}
 }
 
