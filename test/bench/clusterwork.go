@@ -43,6 +43,7 @@ func clusterWorkloads() []clusterWorkload {
 		spread("put3", 64, 9, (*clusterStage).servers, putOp),
 		spread("put3x512", 512, 24, (*clusterStage).servers, putOp),
 		spread("get3", 64, 8, func(cs *clusterStage) []*process { return cs.others }, linear),
+		{calmName3, watchCalm3},
 		{"failover", failOvers},
 		{"learner", catchUp},
 	}

@@ -118,7 +118,7 @@ func watchThrough(ctx context.Context, ps *proxyStage) (metrics, error) {
 		return nil, err
 	}
 	who := crowd{proxyWatchers, proxyConns, oneKey, appendWatch(nil, oneKey.key(0), nil)}
-	a, err := openAudience(ctx, ps.process.addr, who)
+	a, err := openAudience(ctx, []*process{ps.process}, who)
 	if err != nil {
 		return nil, err
 	}

@@ -46,6 +46,14 @@ func watchCalm(ctx context.Context, st *stage) (metrics, error) {
 	return watch(ctx, st, calmName, puts, calmPerS)
 }
 
+// calmName3 is the same with three members, over which the watchers are spread. The leader gets the puts.
+const calmName3 = calmName + "3"
+
+func watchCalm3(ctx context.Context, cs *clusterStage) (metrics, error) {
+	puts := int64(float64(calmPerS) * cs.duration.Seconds())
+	return watch(ctx, &cs.stage, calmName3, puts, calmPerS)
+}
+
 // watchFlood measures events when the writers put as fast as they can. The
 // number of puts is fixed, so that the faster server is not given more to do.
 func watchFlood(ctx context.Context, st *stage) (metrics, error) {
@@ -59,7 +67,7 @@ func watchFlood(ctx context.Context, st *stage) (metrics, error) {
 func watch(ctx context.Context, st *stage, name string, puts, perSecond int64) (metrics, error) {
 	ctx, cancel := context.WithTimeout(ctx, 2*st.duration+drainPatience)
 	defer cancel()
-	a, err := openAudience(ctx, st.process.addr, everyEvent)
+	a, err := openAudience(ctx, st.servers(), everyEvent)
 	if err != nil {
 		return nil, err
 	}
@@ -130,11 +138,11 @@ type watcher struct {
 	latencies []int64 // of sampled events, from before the put to the decoded event
 }
 
-// openAudience creates all watchers and waits until the server has confirmed
-// each.
-func openAudience(ctx context.Context, addr string, who crowd) (*audience, error) {
+// openAudience creates all watchers, on connections to the servers in turn, and waits until
+// each is confirmed.
+func openAudience(ctx context.Context, servers []*process, who crowd) (*audience, error) {
 	ctx, cancel := context.WithCancel(ctx)
-	conns, closeConns, err := dialMany(addr, who.conns)
+	conns, closeConns, err := dialAll(servers, who.conns)
 	if err != nil {
 		cancel()
 		return nil, err
