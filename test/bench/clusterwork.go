@@ -249,7 +249,7 @@ func addLearner(ctx context.Context, lead, p *process) error {
 // serves waits until a learner has the last key of the space, checks that it
 // has all, and returns the time since its start until the first.
 func (p *process) serves(ctx context.Context, keys space) (time.Duration, error) {
-	ctx, cancel := context.WithTimeout(ctx, 5*time.Minute)
+	ctx, cancel := context.WithTimeout(ctx, longest)
 	defer cancel()
 	conn, err := dial(p.addr)
 	if err != nil {

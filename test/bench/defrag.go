@@ -14,6 +14,9 @@ import (
 
 const defragName = "defrag"
 
+// longest is how long a compaction or a copy of the largest store may take.
+const longest = 20 * time.Minute
+
 // Names of metrics of a defragmentation.
 const (
 	idleTail      = "idle_p99_us"
@@ -144,7 +147,7 @@ func (p *process) defragment(ctx context.Context, idle time.Duration, seed uint6
 
 // compactOnce compacts to the present, and returns when what is past is removed.
 func compactOnce(ctx context.Context, conn *grpc.ClientConn) (time.Duration, error) {
-	ctx, cancel := context.WithTimeout(ctx, 5*time.Minute)
+	ctx, cancel := context.WithTimeout(ctx, longest)
 	defer cancel()
 	keys := pb.NewKVClient(conn)
 	now, err := keys.Range(ctx, &pb.RangeRequest{Key: []byte{0}})
@@ -157,7 +160,7 @@ func compactOnce(ctx context.Context, conn *grpc.ClientConn) (time.Duration, err
 }
 
 func defragmentOnce(ctx context.Context, conn *grpc.ClientConn) (time.Duration, error) {
-	ctx, cancel := context.WithTimeout(ctx, 5*time.Minute)
+	ctx, cancel := context.WithTimeout(ctx, longest)
 	defer cancel()
 	at := time.Now()
 	_, err := pb.NewMaintenanceClient(conn).Defragment(ctx, &pb.DefragmentRequest{})

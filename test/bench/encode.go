@@ -29,6 +29,15 @@ type space struct {
 	prefix string
 	n      int
 	bytes  int // of a value
+	among  int // operations choose among so many numbers, evenly spread; 0: among all
+}
+
+// pick returns a random number.
+func (s space) pick(rng *rand.Rand) int {
+	if s.among == 0 || s.among >= s.n {
+		return rng.IntN(s.n)
+	}
+	return rng.IntN(s.among) * (s.n / s.among)
 }
 
 // key returns the key of a number.

@@ -35,7 +35,7 @@ func workloads() []workload {
 		callers("put", "Put 256 B, 64 callers, 8 connections", 64, 8, putOp),
 		callers("put1", "Put 256 B, 1 caller", 1, 1, putOp),
 		secureCallers("tlsput", "Put 256 B over TLS, 64 callers, 8 connections", 64, 8, putOp),
-		callers("update", "Kubernetes update (Range, then Txn), 64 callers", 64, 8, updateOp),
+		callers("update", "Kubernetes update (Range, then Txn), 64 callers", 64, 8, small.update),
 		{"watch", "Watch, 100 watchers, 500 puts/s", watchPaced},
 		{calmName, "Watch, 100 watchers, 300 puts/s", watchCalm},
 		{"watchflood", "Watch, 100 watchers, puts unpaced", watchFlood},
@@ -46,6 +46,7 @@ func workloads() []workload {
 		{"keepalive", "10,000 keep-alives a second, as etcd's clients send them", keepBursts},
 		{"keepalive1", "10,000 keep-alives a second, one at a time", keepEvenly},
 		callers("lease", "LeaseGrant, 64 callers", 64, 8, leaseOp),
+		{pageName, "A page of 100 keys where 200,000 follow", pages},
 		{"bigput", "Put 1 MB, 12 callers", bigPuts},
 	}
 }
@@ -85,17 +86,21 @@ func (c caller) numbers() *rand.Rand {
 	return rand.New(rand.NewPCG(c.seed, uint64(c.id)))
 }
 
-// getOp reads a random key.
-func getOp(c caller, serializable bool) op {
+// getOp and putOp are the operations of most works.
+func getOp(c caller, serializable bool) op { return small.get(c, serializable) }
+func putOp(c caller) op                    { return small.put(c) }
+
+// get reads a random key.
+func (s space) get(c caller, serializable bool) op {
 	rng := c.numbers()
-	key := small.key(0)
-	u := unary{conn: c.conn, method: methodRange, sample: sampleSmall, least: small.bytes}
+	key := s.key(0)
+	u := unary{conn: c.conn, method: methodRange, sample: sampleSmall, least: s.bytes}
 	u.in.bytes = appendRange(nil, key, nil, 0, serializable)
 	inRequest := u.in.bytes[2 : 2+len(key)] // behind its tag and length
 	return func(ctx context.Context) error {
-		number := rng.IntN(small.n)
+		number := s.pick(rng)
 		setDigits(inRequest, number)
-		return u.call(ctx, func(body []byte) error { return checkGet(body, small, number) })
+		return u.call(ctx, func(body []byte) error { return checkGet(body, s, number) })
 	}
 }
 
@@ -119,14 +124,14 @@ func checkGet(body []byte, s space, number int) error {
 	return nil
 }
 
-// putOp puts a random key.
-func putOp(c caller) op {
+// put puts a random key.
+func (s space) put(c caller) op {
 	rng := c.numbers()
 	u := unary{conn: c.conn, method: methodPut, sample: sampleSmall, least: 4}
 	var last int64
 	return func(ctx context.Context) error {
-		number := rng.IntN(small.n)
-		u.in.bytes = appendPut(u.in.bytes[:0], small.key(number), small.value(number))
+		number := s.pick(rng)
+		u.in.bytes = appendPut(u.in.bytes[:0], s.key(number), s.value(number))
 		return u.call(ctx, func(body []byte) error {
 			var r pb.PutResponse
 			if err := proto.Unmarshal(body, &r); err != nil {
@@ -146,16 +151,16 @@ func later(last *int64, revision int64) error {
 	return nil
 }
 
-// updateOp does what an API server does to change an object: read it, then
+// update does what an API server does to change an object: read it, then
 // put it if it is still the same. One operation is both calls.
-func updateOp(c caller) op {
+func (s space) update(c caller) op {
 	rng := c.numbers()
-	read := unary{conn: c.conn, method: methodRange, sample: 1, least: small.bytes}
+	read := unary{conn: c.conn, method: methodRange, sample: 1, least: s.bytes}
 	write := unary{conn: c.conn, method: methodTxn, sample: sampleSmall, least: 4}
 	var last int64
 	return func(ctx context.Context) error {
-		number := rng.IntN(small.n)
-		key := small.key(number)
+		number := s.pick(rng)
+		key := s.key(number)
 		read.in.bytes = appendRange(read.in.bytes[:0], key, nil, 1, false)
 		var revision int64
 		err := read.call(ctx, func(body []byte) (err error) {
@@ -165,7 +170,7 @@ func updateOp(c caller) op {
 		if err != nil {
 			return err
 		}
-		write.in.bytes = appendUpdate(write.in.bytes[:0], key, revision, small.value(number))
+		write.in.bytes = appendUpdate(write.in.bytes[:0], key, revision, s.value(number))
 		return write.call(ctx, func(body []byte) error { return checkUpdate(body, &last) })
 	}
 }

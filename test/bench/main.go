@@ -73,9 +73,11 @@ func (o *options) show(r *results) error {
 	if err != nil {
 		return err
 	}
-	text, err := intoDocument(string(document), r.markdown())
-	if err != nil {
-		return fmt.Errorf("%s: %w", o.markdown, err)
+	text := string(document)
+	for _, part := range r.parts() {
+		if text, err = intoDocument(text, part.name, r.markdown(part)); err != nil {
+			return fmt.Errorf("%s: %w", o.markdown, err)
+		}
 	}
 	return os.WriteFile(o.markdown, []byte(text), 0o644)
 }
@@ -125,6 +127,9 @@ func measure(ctx context.Context, o options, log io.Writer) (*results, error) {
 	if err == nil && o.wants(restartName) {
 		err = c.restarts(ctx)
 	}
+	if err == nil && o.wants(sizesName) {
+		err = c.sizes(ctx)
+	}
 	c.results.Took = time.Since(c.results.Began).Round(time.Second).String()
 	return c.results, err
 }
@@ -158,6 +163,9 @@ func (c *contest) record(ctx context.Context, m measurement, err error) error {
 func (m *measurement) summary() string {
 	if m.Fault != "" {
 		return "FAULT: " + m.Fault
+	}
+	if _, ok := m.Metrics[keyCount]; ok {
+		return m.sizeSummary()
 	}
 	if wall, ok := m.Metrics["start_wall_s"]; ok {
 		return fmt.Sprintf("start %s, resident %s", figure("_s", wall), figure("_mb", m.Metrics[residentAfter]))

@@ -5,7 +5,9 @@ import (
 	"flag"
 	"fmt"
 	"io"
+	"math"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 )
@@ -25,6 +27,9 @@ type options struct {
 	learnerMB int
 	defragMB  int
 	pastOf    int
+	sizes     []int   // numbers of keys, ascending
+	defragTo  float64 // millions of keys
+	largeOf   string  // names of the subjects for sizes and crowds
 	quick     bool
 	dir       string
 	out       string
@@ -50,7 +55,11 @@ func parseOptions(args []string, output io.Writer) (options, error) {
 	f.IntVar(&o.learnerMB, "learner-mb", 1024, "`MiB` of values that a new learner catches up")
 	f.IntVar(&o.defragMB, "defrag-mb", 1024, "`MiB` of values that are defragmented")
 	f.IntVar(&o.pastOf, "past-of", 4, "one of so many of those values has been overwritten, and its past is compacted")
-	f.BoolVar(&o.quick, "quick", false, "two rounds of 1.5s, 200000 keys, 3s to settle, 3 kills, 128 MiB for the learner and the defragmentation, where no option says otherwise")
+	o.sizes = []int{1_000_000, 10_000_000, 30_000_000}
+	f.Func("sizes", "`millions` of keys for the work sizes, ascending, with commas (default 1,10,30)", o.setSizes)
+	f.Float64Var(&o.defragTo, "defrag-up-to", 100, "`millions` of keys beyond which the work sizes leaves out the defragmentation, its longest step")
+	f.StringVar(&o.largeOf, "large-of", kvdName, "`names` of the servers that play sizes and crowds, with commas: etcd, base, kvd")
+	f.BoolVar(&o.quick, "quick", false, "two rounds of 1.5s, 200000 keys, 3s to settle, 3 kills, 128 MiB for the learner and the defragmentation, sizes of 0.1 and 1 million, where no option says otherwise")
 	f.StringVar(&o.dir, "dir", "", "where to make the `directory` for the data, and later remove it (default /var/tmp)")
 	f.StringVar(&o.out, "out", "results.json", "`file` for the raw results")
 	f.StringVar(&o.markdown, "markdown", "", "`file` in which to replace the table, between the markers")
@@ -91,6 +100,27 @@ func (o *options) hurry(given map[string]bool) {
 	if !given["defrag-mb"] {
 		o.defragMB = 128
 	}
+	if !given["sizes"] {
+		o.sizes = []int{100_000, 1_000_000}
+	}
+}
+
+func (o *options) setSizes(list string) error {
+	o.sizes = nil
+	last := 0
+	for text := range strings.SplitSeq(list, ",") {
+		millions, err := strconv.ParseFloat(text, 64)
+		size := int(math.Round(millions * 1e6))
+		if err != nil || size < 1000 || size >= 100_000_000 || size <= last {
+			return fmt.Errorf("%q: want ascending millions from 0.001 to 99", text)
+		}
+		o.sizes, last = append(o.sizes, size), size
+	}
+	return nil
+}
+
+func (o *options) wantsLarge(subject string) bool {
+	return slices.Contains(strings.Split(o.largeOf, ","), subject)
 }
 
 func (o *options) check(rest []string) error {
@@ -109,6 +139,11 @@ func (o *options) check(rest []string) error {
 	}
 	if o.defragMB < 1 || o.defragMB > 4096 || o.pastOf < 1 || o.pastOf > 1000 {
 		faults = append(faults, errors.New("at least -defrag-mb 1 and -past-of 1, at most -defrag-mb 4096 and -past-of 1000"))
+	}
+	for name := range strings.SplitSeq(o.largeOf, ",") {
+		if name != etcdName && name != baseName && name != kvdName {
+			faults = append(faults, fmt.Errorf("-large-of: no server %q; there are etcd, base and kvd", name))
+		}
 	}
 	if o.pgo != "" && o.profile == "" {
 		faults = append(faults, errors.New("-pgo needs -profile"))
@@ -152,5 +187,5 @@ func workloadNames() []string {
 	for _, w := range proxyWorkloads() {
 		names = append(names, w.name)
 	}
-	return append(names, defragName, restartName)
+	return append(names, defragName, restartName, sizesName)
 }

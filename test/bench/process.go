@@ -25,6 +25,13 @@ type subject struct {
 	args func(p *process, profiling bool) []string
 }
 
+// with returns the subject with more flags.
+func (s *subject) with(flags ...string) *subject {
+	other := *s
+	other.args = func(p *process, profiling bool) []string { return append(s.args(p, profiling), flags...) }
+	return &other
+}
+
 // process is a subject that runs, on loopback, with a data directory.
 type process struct {
 	subject *subject

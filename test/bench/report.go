@@ -77,8 +77,29 @@ func (r *results) hasBase() bool {
 	return slices.ContainsFunc(r.Measurements, func(m measurement) bool { return m.Subject == baseName })
 }
 
-// goalColumn is where the two columns about goals begin.
-const goalColumn = 6
+// part is what has a place of its own in a document, and is replaced only by a run that has measured it.
+type part struct {
+	name   string
+	tables [][][]string // each with its header
+}
+
+// parts are those that have anything to show.
+func (r *results) parts() []part {
+	var parts []part
+	if cells := r.table(); len(cells) > 0 {
+		parts = append(parts, part{"bench", [][][]string{append([][]string{r.header()}, cells...)}})
+	}
+	sizes := part{name: sizesName}
+	for _, s := range r.Subjects {
+		if cells := r.sizesTable(s.Name); cells != nil {
+			sizes.tables = append(sizes.tables, cells)
+		}
+	}
+	if sizes.tables != nil {
+		parts = append(parts, sizes)
+	}
+	return parts
+}
 
 // table returns the lines that have anything to show, as cells.
 func (r *results) table() [][]string {
@@ -143,16 +164,19 @@ func figure(metric string, v float64) string {
 	return fmt.Sprintf("%.2f", v)
 }
 
-// print writes the table for a terminal.
+// print writes the tables for a terminal.
 func (r *results) print(w io.Writer) error {
 	for _, text := range r.description() {
 		fmt.Fprintln(w, text)
 	}
-	fmt.Fprintln(w)
 	tw := tabwriter.NewWriter(w, 0, 0, 2, ' ', 0)
-	fmt.Fprintln(tw, strings.Join(r.header(), "\t"))
-	for _, cells := range r.table() {
-		fmt.Fprintln(tw, strings.Join(cells, "\t"))
+	for _, p := range r.parts() {
+		for _, table := range p.tables {
+			fmt.Fprintln(tw)
+			for _, cells := range table {
+				fmt.Fprintln(tw, strings.Join(cells, "\t"))
+			}
+		}
 	}
 	return tw.Flush()
 }
@@ -176,36 +200,30 @@ func (r *results) description() []string {
 	return text
 }
 
-// markdown writes the same for a document, which has no use for the goals.
-func (r *results) markdown() string {
-	shown := func(cells []string) string {
-		return strings.Join(slices.Delete(slices.Clone(cells), goalColumn, goalColumn+2), " | ")
-	}
+// markdown writes a part for a document.
+func (r *results) markdown(p part) string {
 	var b strings.Builder
 	for _, text := range r.description() {
 		fmt.Fprintf(&b, "- %s\n", strings.ReplaceAll(text, "\n", " "))
 	}
-	fmt.Fprintf(&b, "\n| %s |\n|%s\n", shown(r.header()), strings.Repeat(" --- |", len(r.header())-2))
-	for _, cells := range r.table() {
-		fmt.Fprintf(&b, "| %s |\n", shown(cells))
+	for _, table := range p.tables {
+		fmt.Fprintf(&b, "\n| %s |\n|%s\n", strings.Join(table[0], " | "), strings.Repeat(" --- |", len(table[0])))
+		for _, cells := range table[1:] {
+			fmt.Fprintf(&b, "| %s |\n", strings.Join(cells, " | "))
+		}
 	}
 	return b.String()
 }
 
-// What stands between the markers in a document belongs to this program.
-const (
-	markerBegin = "<!-- bench: begin -->"
-	markerEnd   = "<!-- bench: end -->"
-)
-
-// intoDocument replaces what stands between the markers.
-func intoDocument(document, content string) (string, error) {
-	before, rest, found := strings.Cut(document, markerBegin)
-	_, after, closed := strings.Cut(rest, markerEnd)
+// intoDocument replaces what stands between the markers of a part: that belongs to this program.
+func intoDocument(document, name, content string) (string, error) {
+	begin, end := "<!-- "+name+": begin -->", "<!-- "+name+": end -->"
+	before, rest, found := strings.Cut(document, begin)
+	_, after, closed := strings.Cut(rest, end)
 	if !found || !closed {
-		return "", fmt.Errorf("no %q followed by %q in the document", markerBegin, markerEnd)
+		return "", fmt.Errorf("no %q followed by %q in the document", begin, end)
 	}
-	return before + markerBegin + "\n" + content + markerEnd + after, nil
+	return before + begin + "\n" + content + end + after, nil
 }
 
 // save keeps the raw results.

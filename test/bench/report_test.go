@@ -88,14 +88,15 @@ func TestFaultsAreShown(t *testing.T) {
 }
 
 func TestDocumentKeepsWhatIsOutsideTheMarkers(t *testing.T) {
+	const markerBegin, markerEnd = "<!-- bench: begin -->", "<!-- bench: end -->"
 	document := "before\n" + markerBegin + "\nold\n" + markerEnd + "\nafter\n"
-	got, err := intoDocument(document, "new\n")
+	got, err := intoDocument(document, "bench", "new\n")
 	testkit.Must(t, err)
 	if want := "before\n" + markerBegin + "\nnew\n" + markerEnd + "\nafter\n"; got != want {
 		t.Errorf("got %q, want %q", got, want)
 	}
 	for _, bad := range []string{"", markerBegin, markerEnd + markerBegin} {
-		if _, err := intoDocument(bad, "new"); err == nil {
+		if _, err := intoDocument(bad, "bench", "new"); err == nil {
 			t.Errorf("%q was taken for a document with markers", bad)
 		}
 	}
@@ -107,7 +108,7 @@ func TestResultsSurviveTheirFile(t *testing.T) {
 	testkit.Must(t, r.save(name))
 	loaded, err := loadResults(name)
 	testkit.Must(t, err)
-	if got, want := loaded.markdown(), r.markdown(); got != want {
+	if got, want := loaded.markdown(loaded.parts()[0]), r.markdown(r.parts()[0]); got != want {
 		t.Errorf("after the file:\n%s\nbefore:\n%s", got, want)
 	}
 }

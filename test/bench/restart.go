@@ -23,19 +23,24 @@ const (
 
 // fill puts all numbers of the space, a hundred at a time.
 func fill(ctx context.Context, addr string, s space) error {
+	return fillFrom(ctx, addr, s, 0, putsPerTxn)
+}
+
+// fillFrom puts the numbers of the space from one on, so many at a time.
+func fillFrom(ctx context.Context, addr string, s space, from, perTxn int) error {
 	conns, closeAll, err := dialMany(addr, 2)
 	if err != nil {
 		return err
 	}
 	defer closeAll()
-	batches := (s.n + putsPerTxn - 1) / putsPerTxn
+	batches := (s.n - from + perTxn - 1) / perTxn
 	var next atomic.Int64
 	ops := make([]op, fillers)
 	for i := range ops {
 		u := unary{conn: conns[i%len(conns)], method: methodTxn, sample: 64, least: 4}
 		ops[i] = func(ctx context.Context) error {
-			first := int(next.Add(1)-1) * putsPerTxn
-			u.in.bytes = appendPuts(u.in.bytes[:0], s, first, min(first+putsPerTxn, s.n))
+			first := from + int(next.Add(1)-1)*perTxn
+			u.in.bytes = appendPuts(u.in.bytes[:0], s, first, min(first+perTxn, s.n))
 			return u.call(ctx, func(body []byte) error {
 				var r pb.TxnResponse
 				if err := proto.Unmarshal(body, &r); err != nil {
@@ -111,7 +116,7 @@ func (t *trial) again(ctx context.Context) (metrics, error) {
 		if err != nil {
 			return nil, err
 		}
-		return metrics{"start_cpu_s": u.CPU.Seconds()}, t.check(ctx, p)
+		return metrics{"start_cpu_s": u.CPU.Seconds()}, p.holds(ctx, t.keys)
 	})
 }
 
@@ -140,7 +145,7 @@ func (t *trial) run(ctx context.Context, f func(p *process) (metrics, error)) (m
 		return nil, err
 	}
 	m.addMemory(mem)
-	m["rss_peak_mb"] = float64(mem.Peak) / 1e6
+	m[peakAfter] = float64(mem.Peak) / 1e6
 	t.profile.heap(p, "memory")
 	stop, err := p.stop()
 	if err != nil {
@@ -155,31 +160,31 @@ func (t *trial) run(ctx context.Context, f func(p *process) (metrics, error)) (m
 	return m, nil
 }
 
-// check reads after a restart what was there before it.
-func (t *trial) check(ctx context.Context, p *process) error {
+// holds reads after a restart what was there before it.
+func (p *process) holds(ctx context.Context, keys space) error {
 	conn, err := dial(p.addr)
 	if err != nil {
 		return err
 	}
 	defer func() { _ = conn.Close() }()
 	out := reply{keep: true}
-	for _, number := range []int{0, t.keys.n / 2, t.keys.n - 1} {
-		if err := conn.Invoke(ctx, methodRange, &request{appendRange(nil, t.keys.key(number), nil, 0, false)}, &out); err != nil {
+	for _, number := range []int{0, keys.n / 2, keys.n - 1} {
+		if err := conn.Invoke(ctx, methodRange, &request{appendRange(nil, keys.key(number), nil, 0, false)}, &out); err != nil {
 			return err
 		}
-		if err := checkGet(out.body, t.keys, number); err != nil {
+		if err := checkGet(out.body, keys, number); err != nil {
 			return fmt.Errorf("after a restart: %w", err)
 		}
 	}
-	if err := conn.Invoke(ctx, methodRange, &request{appendCount(nil, []byte(t.keys.prefix), t.keys.end())}, &out); err != nil {
+	if err := conn.Invoke(ctx, methodRange, &request{appendCount(nil, []byte(keys.prefix), keys.end())}, &out); err != nil {
 		return err
 	}
 	var r pb.RangeResponse
 	if err := proto.Unmarshal(out.body, &r); err != nil {
 		return err
 	}
-	if r.Count != int64(t.keys.n) {
-		return fmt.Errorf("after a restart: %d keys, of %d that were put", r.Count, t.keys.n)
+	if r.Count != int64(keys.n) {
+		return fmt.Errorf("after a restart: %d keys, of %d that were put", r.Count, keys.n)
 	}
 	return nil
 }

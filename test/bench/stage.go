@@ -84,7 +84,7 @@ func (st *stage) window(workload string, f func() (tally, error)) (metrics, erro
 	ops := float64(t.ops)
 	m := metrics{
 		"ops":        ops,
-		"wall_s":     t.wall.Seconds(),
+		wallTime:     t.wall.Seconds(),
 		opsPerSecond: ops / t.wall.Seconds(),
 		cpuPerOp:     micros(after.CPU-before.CPU) / ops,
 		generatorCPU: micros(ownAfter-own) / ops,

@@ -1,0 +1,126 @@
+package main
+
+import (
+	"fmt"
+	"maps"
+	"math"
+	"slices"
+	"strings"
+)
+
+// mostGrowth is what a cost may grow by from the smallest size to any other, but
+// those of memory, restarts and copies.
+const mostGrowth = 1.2
+
+// sizeLine is one line of the table of sizes.
+type sizeLine struct {
+	figure string // as shown
+	step   string
+	metric string
+	flat   bool            // the goal is mostGrowth
+	atMost map[int]float64 // or these values, by size
+}
+
+func sizeLines() []sizeLine {
+	const million = 1_000_000
+	return []sizeLine{
+		{"Put to any key: CPU", "put", cpuPerOp, true, nil},
+		{"Range of one of 100,000 keys: CPU", "get", cpuPerOp, true, nil},
+		{"Range of any key: CPU", "getall", cpuPerOp, true, nil},
+		{"update of one of 100,000 keys: CPU", "update", cpuPerOp, true, nil},
+		{"page of 100 keys: CPU", "page", cpuPerOp, true, nil},
+		{"compaction of as many rows: CPU", "compact", cpuTime, true, nil},
+		{"the same: wall", "compact", wallTime, false, nil},
+		{"defragmentation: wall", "defrag", wallTime, false, nil},
+		{"the same: CPU", "defrag", cpuTime, false, nil},
+		{"database after it", "defrag", fileSize, false, nil},
+		{"new member, until it serves", "learner", wallTime, false, nil},
+		{"its peak VmRSS", "learner", peakAfter, false, nil},
+		{"graceful stop", "restart", "stop_s", false, nil},
+		{"restart, until the first answer", "restart", wallTime, false, map[int]float64{million: 0.5, 10 * million: 3}},
+		{"the same, until all keys are counted", "restart", wholeWall, false, nil},
+		{"restart after kill -9, until the first answer", "crash", wallTime, false, nil},
+		{"VmRSS after the fill", "fill", residentAfter, false, map[int]float64{10 * million: 1200}},
+		{"peak VmRSS during the fill", "fill", peakAfter, false, nil},
+		{"VmRSS after the restart", "restart", residentAfter, false, map[int]float64{10 * million: 900}},
+		{"peak VmRSS during the restart", "restart", peakAfter, false, nil},
+	}
+}
+
+// bySize returns a line's value for each size at which it was measured.
+func (r *results) bySize(subject string, l sizeLine) map[int]float64 {
+	values := map[int]float64{}
+	for _, m := range r.Measurements {
+		if v, ok := m.Metrics[l.metric]; ok && m.Subject == subject && m.Workload == sizesName+"/"+l.step {
+			values[int(m.Metrics[keyCount])] = v
+		}
+	}
+	return values
+}
+
+// sizesTable returns a subject's table of sizes with its header, or nil if it has none.
+func (r *results) sizesTable(subject string) [][]string {
+	sizes := slices.Sorted(maps.Keys(r.bySize(subject, sizeLine{step: "fill", metric: keyCount})))
+	if len(sizes) == 0 {
+		return nil
+	}
+	head := []string{subject + ", keys of 256 B"}
+	for _, size := range sizes {
+		head = append(head, amount(size))
+	}
+	cells := [][]string{append(head, "growth", "goal", "reached?")}
+	for _, l := range sizeLines() {
+		values := r.bySize(subject, l)
+		row, growth := []string{l.figure}, math.NaN()
+		for i, size := range sizes {
+			v, ok := values[size]
+			if !ok {
+				v = math.NaN()
+			}
+			row = append(row, figure(l.metric, v))
+			if ratio := v / values[sizes[0]]; i > 0 && (math.IsNaN(growth) || ratio > growth) {
+				growth = ratio
+			}
+		}
+		goal, reached := l.judge(values, growth)
+		cells = append(cells, append(row, figure("", growth), goal, reached))
+	}
+	return cells
+}
+
+// judge writes the line's goals, and whether each is reached.
+func (l sizeLine) judge(values map[int]float64, growth float64) (goals, reached string) {
+	if l.flat {
+		return "growth " + atMost(mostGrowth).String(), atMost(mostGrowth).reached(growth)
+	}
+	var each, met []string
+	for _, size := range slices.Sorted(maps.Keys(l.atMost)) {
+		if v, ok := values[size]; ok {
+			each = append(each, fmt.Sprintf("≤ %s at %s", figure(l.metric, l.atMost[size]), amount(size)))
+			met = append(met, atMost(l.atMost[size]).reached(v))
+		}
+	}
+	if len(each) == 0 {
+		return "–", "–"
+	}
+	return strings.Join(each, "; "), strings.Join(met, "; ")
+}
+
+// amount writes a number of keys.
+func amount(n int) string {
+	if n%1_000_000 == 0 {
+		return fmt.Sprintf("%d million", n/1_000_000)
+	}
+	return fmt.Sprint(n)
+}
+
+// sizeSummary is a step's line of progress.
+func (m *measurement) sizeSummary() string {
+	parts := []string{amount(int(m.Metrics[keyCount])) + " keys"}
+	for _, l := range sizeLines() {
+		if m.Workload == sizesName+"/"+l.step {
+			parts = append(parts, l.figure+" "+figure(l.metric, m.Metrics[l.metric]))
+		}
+	}
+	return strings.Join(parts, "; ")
+}

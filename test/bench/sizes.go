@@ -1,0 +1,329 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"slices"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"golang.org/x/sys/unix"
+)
+
+const (
+	sizesName = "sizes"
+	// workingSet is how many keys are in use, whatever the size; they lie evenly among the others.
+	workingSet = 100_000
+	// writesPerS is how many writes are measured for each second of -duration. Their
+	// number is fixed, so that each size's compaction has as much to remove.
+	writesPerS = 40_000
+	// diskPerKey is what the stage needs: the database, and one copy of it at a time.
+	diskPerKey = 1000
+	bigTxn     = 2000 // puts in a transaction of the fill
+)
+
+// Names of metrics of sizes.
+const (
+	keyCount  = "keys"
+	wallTime  = "wall_s"
+	cpuTime   = "cpu_s"
+	wholeWall = "counted_s" // from a start until all keys are counted
+	peakAfter = "rss_peak_mb"
+	fileSize  = "database_mb"
+)
+
+// growing is one store that grows from size to size.
+type growing struct {
+	stage
+	keys   space // that it holds
+	settle time.Duration
+	log    io.Writer
+}
+
+// step is one thing that is measured at each size.
+type step struct {
+	name string
+	run  func(g *growing, ctx context.Context) (metrics, error)
+}
+
+// steps follow each other on one server, after the fill.
+func steps() []step {
+	get := func(s space, c caller) op { return s.get(c, false) }
+	page := func(s space, c caller) op { return s.page(c, s) }
+	return []step{
+		reads("get", workingSet, 64, get),
+		reads("getall", 0, 64, get),
+		reads("page", workingSet/pageKeys, 4, page),
+		writes("update", workingSet, space.update),
+		writes("put", 0, space.put),
+		{"compact", (*growing).compact},
+		{defragName, (*growing).defragment},
+		{"restart", (*growing).restart},
+		{"crash", (*growing).crash},
+		{"learner", (*growing).copyToLearner},
+	}
+}
+
+// sizes measures all sizes on one subject after the other.
+func (c *contest) sizes(ctx context.Context) error {
+	if err := haveDisk(c.dir, c.options.sizes[len(c.options.sizes)-1]); err != nil {
+		return err
+	}
+	for _, sub := range c.largeSubjects() {
+		if err := c.grow(ctx, sub); err != nil {
+			if err := c.record(ctx, measurement{Workload: sizesName, Subject: sub.Name, Round: 1}, err); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// largeSubjects are those that play the works which take minutes.
+func (c *contest) largeSubjects() []*subject {
+	return chosenOf(slices.Clone(c.results.Subjects), func(s *subject) bool { return c.options.wantsLarge(s.Name) })
+}
+
+// haveDisk refuses at once what would fill the disk after minutes.
+func haveDisk(dir string, keys int) error {
+	var fs unix.Statfs_t
+	if err := unix.Statfs(dir, &fs); err != nil {
+		return err
+	}
+	if need, free := float64(keys)*diskPerKey, float64(fs.Bavail)*float64(fs.Bsize); need > free {
+		return fmt.Errorf("%d keys need %.0f GB in %s, and %.0f GB are free: give other -sizes, or another -dir", keys, need/1e9, filepath.Dir(dir), free/1e9)
+	}
+	return nil
+}
+
+// grow fills a new store up to each size, and plays the steps there. A step that fails ends it.
+func (c *contest) grow(ctx context.Context, sub *subject) error {
+	dir, err := os.MkdirTemp(c.dir, "sizes-"+sub.Name+"-")
+	if err != nil {
+		return err
+	}
+	defer func() { _ = os.RemoveAll(dir) }()
+	p, err := sub.with("--quota-backend-bytes=68719476736", fmt.Sprint("--max-txn-ops=", bigTxn)).start(dir, c.options.profile != "")
+	if err != nil {
+		return err
+	}
+	defer p.kill()
+	if _, err := p.ready(ctx, small.key(0)); err != nil {
+		return err
+	}
+	g := &growing{stage: c.stage(1), keys: space{prefix: "/registry/pods/restart/pod-", bytes: 256}, settle: c.options.settle, log: c.log}
+	g.process = p
+	for _, size := range c.options.sizes {
+		fill := step{"fill", func(g *growing, ctx context.Context) (metrics, error) { return g.fillTo(ctx, size) }}
+		for _, s := range append([]step{fill}, steps()...) {
+			if s.name == defragName && float64(size) > c.options.defragTo*1e6 {
+				continue
+			}
+			m, err := s.run(g, ctx)
+			if err != nil {
+				return fmt.Errorf("%s at %d keys: %w", s.name, size, err)
+			}
+			m[keyCount] = float64(size)
+			if err := c.record(ctx, measurement{sizesName + "/" + s.name, sub.Name, 1, m, ""}, nil); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+// fillTo adds keys until there are so many, and reads the memory when it has settled.
+func (g *growing) fillTo(ctx context.Context, size int) (metrics, error) {
+	const part = 2_000_000 // keys between two lines of progress
+	m, err := g.timed(sizesName+"-fill", func() error {
+		for g.keys.n < size {
+			first, at := g.keys.n, time.Now()
+			g.keys.n = min(size, first+part)
+			if err := fillFrom(ctx, g.process.addr, g.keys, first, bigTxn); err != nil {
+				return err
+			}
+			fmt.Fprintf(g.log, "%d of %d keys, %.0f a second\n", g.keys.n, size, float64(g.keys.n-first)/time.Since(at).Seconds())
+		}
+		return putSome(ctx, g.process.addr, g.keys, tailPuts)
+	})
+	if err != nil {
+		return nil, err
+	}
+	return m, g.settled(ctx, m)
+}
+
+// timed measures one long operation.
+func (g *growing) timed(name string, f func() error) (metrics, error) {
+	m, err := g.window(name, func() (tally, error) {
+		at := time.Now()
+		err := f()
+		return tally{ops: 1, wall: time.Since(at)}, err
+	})
+	if err != nil {
+		return nil, err
+	}
+	return metrics{wallTime: m[wallTime], cpuTime: m[cpuPerOp] / 1e6}, nil
+}
+
+// settled adds the memory to m, after a while without work.
+func (g *growing) settled(ctx context.Context, m metrics) error {
+	if err := pause(ctx, g.settle); err != nil {
+		return err
+	}
+	mem, err := memoryOf(g.process.pid())
+	m.addMemory(mem)
+	m[peakAfter] = float64(mem.Peak) / 1e6
+	return err
+}
+
+// reads returns a step that reads among so many keys, or all. It warms up for as long as it measures.
+func reads(name string, among, callers int, build func(space, caller) op) step {
+	return step{name, func(g *growing, ctx context.Context) (metrics, error) {
+		st := g.stage
+		st.warm = st.duration
+		return g.load(ctx, &st, name, among, callers, build)
+	}}
+}
+
+// writes returns a step that writes a fixed number of times among so many keys, or all.
+func writes(name string, among int, build func(space, caller) op) step {
+	return step{name, func(g *growing, ctx context.Context) (metrics, error) {
+		st := g.stage
+		st.warm, st.duration, st.limit = 0, 5*time.Minute, int64(writesPerS*st.duration.Seconds())
+		st.profile = profiler{} // a profile takes as long as the stage may
+		return g.load(ctx, &st, name, among, 64, build)
+	}}
+}
+
+func (g *growing) load(ctx context.Context, st *stage, name string, among, callers int, build func(space, caller) op) (metrics, error) {
+	conns, closeAll, err := dialMany(g.process.addr, min(callers, 8))
+	if err != nil {
+		return nil, err
+	}
+	defer closeAll()
+	keys := g.keys
+	keys.among = among
+	return st.callers(ctx, sizesName+"-"+name, conns, callers, func(c caller) op { return build(keys, c) })
+}
+
+// compact removes what the writes have left behind.
+func (g *growing) compact(ctx context.Context) (metrics, error) {
+	conn, err := dialPlain(g.process.addr)
+	if err != nil {
+		return nil, err
+	}
+	defer conn.Close()
+	return g.timed(sizesName+"-compact", func() error {
+		_, err := compactOnce(ctx, conn)
+		return err
+	})
+}
+
+func (g *growing) defragment(ctx context.Context) (metrics, error) {
+	conn, err := dialPlain(g.process.addr)
+	if err != nil {
+		return nil, err
+	}
+	defer conn.Close()
+	m, err := g.timed(sizesName+"-defrag", func() error {
+		_, err := defragmentOnce(ctx, conn)
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	s, err := pb.NewMaintenanceClient(conn).Status(ctx, &pb.StatusRequest{})
+	m[fileSize] = float64(s.GetDbSize()) / 1e6
+	return m, err
+}
+
+// restart stops the server gracefully and starts it again.
+func (g *growing) restart(ctx context.Context) (metrics, error) {
+	stop, err := g.process.stop()
+	if err != nil {
+		return nil, err
+	}
+	m, err := g.startAgain(ctx)
+	if err != nil {
+		return nil, err
+	}
+	m["stop_s"] = stop.Seconds()
+	return m, g.settled(ctx, m)
+}
+
+// crash kills the server right after many puts, and starts it again.
+func (g *growing) crash(ctx context.Context) (metrics, error) {
+	if err := putSome(ctx, g.process.addr, g.keys, tailPuts); err != nil {
+		return nil, err
+	}
+	g.process.kill()
+	return g.startAgain(ctx)
+}
+
+func (g *growing) startAgain(ctx context.Context) (metrics, error) {
+	p := g.process
+	if err := p.launch(g.profile.on()); err != nil {
+		return nil, err
+	}
+	wall, err := p.ready(ctx, g.keys.key(g.keys.n-1))
+	if err != nil {
+		return nil, err
+	}
+	if err := p.holds(ctx, g.keys); err != nil {
+		return nil, err
+	}
+	return metrics{wallTime: wall.Seconds(), wholeWall: time.Since(p.started).Seconds()}, nil
+}
+
+// copyToLearner lets a new member fetch the store, and removes it again.
+func (g *growing) copyToLearner(ctx context.Context) (metrics, error) {
+	addrs, err := freeAddrs(2)
+	if err != nil {
+		return nil, err
+	}
+	lead := g.process
+	p := &process{subject: lead.subject, name: "learner", dir: filepath.Join(lead.dir, "learner"), addr: addrs[0], peer: addrs[1], joins: true}
+	p.cluster = lead.entry() + "," + p.entry()
+	if err := os.Mkdir(p.dir, 0o700); err != nil {
+		return nil, err
+	}
+	defer func() { _ = os.RemoveAll(p.dir) }()
+	if err := addLearner(ctx, lead, p); err != nil {
+		return nil, err
+	}
+	if err := p.launch(false); err != nil {
+		return nil, err
+	}
+	defer p.kill()
+	wall, err := p.serves(ctx, g.keys)
+	if err != nil {
+		return nil, err
+	}
+	mem, err := memoryOf(p.pid())
+	if err != nil {
+		return nil, err
+	}
+	p.kill()
+	return metrics{wallTime: wall.Seconds(), peakAfter: float64(mem.Peak) / 1e6}, removeLearner(ctx, lead)
+}
+
+func removeLearner(ctx context.Context, lead *process) error {
+	conn, err := dialPlain(lead.addr)
+	if err != nil {
+		return err
+	}
+	defer conn.Close()
+	cluster := pb.NewClusterClient(conn)
+	list, err := cluster.MemberList(ctx, &pb.MemberListRequest{})
+	for _, m := range list.GetMembers() {
+		if m.IsLearner {
+			_, err := cluster.MemberRemove(ctx, &pb.MemberRemoveRequest{ID: m.ID})
+			return err
+		}
+	}
+	return errors.Join(errors.New("no learner to remove"), err)
+}
