@@ -29,13 +29,19 @@ func (g goal) String() string {
 	switch {
 	case g.ratio == 0:
 		return "–"
-	case g.own:
-		return fmt.Sprintf("kvd's ≤ %.2f", g.ratio)
 	case g.more:
 		return fmt.Sprintf("≥ %.2f", g.ratio)
 	default:
 		return fmt.Sprintf("≤ %.2f", g.ratio)
 	}
+}
+
+// of writes the goal of a metric: kvd's own figure has the metric's unit.
+func (g goal) of(metric string) string {
+	if g.own {
+		return "kvd's ≤ " + figure(metric, g.ratio)
+	}
+	return g.String()
 }
 
 // reached says whether a ratio meets the goal.
@@ -53,7 +59,7 @@ func (g goal) reached(ratio float64) string {
 // lines are the table: the figures, and for each work also the memory after it.
 func lines() []line {
 	var all []line
-	figures := figures()
+	figures := append(figures(), crowdLines()...)
 	for i, l := range figures {
 		all = append(all, l)
 		last := i+1 == len(figures) || figures[i+1].workload != l.workload

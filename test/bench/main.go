@@ -127,6 +127,9 @@ func measure(ctx context.Context, o options, log io.Writer) (*results, error) {
 	if err == nil && o.wants(restartName) {
 		err = c.restarts(ctx)
 	}
+	if err == nil {
+		err = c.crowds(ctx)
+	}
 	if err == nil && o.wants(sizesName) {
 		err = c.sizes(ctx)
 	}
@@ -163,6 +166,9 @@ func (c *contest) record(ctx context.Context, m measurement, err error) error {
 func (m *measurement) summary() string {
 	if m.Fault != "" {
 		return "FAULT: " + m.Fault
+	}
+	if _, ok := m.Metrics[comeTail]; ok {
+		return m.crowdSummary()
 	}
 	if _, ok := m.Metrics[keyCount]; ok {
 		return m.sizeSummary()

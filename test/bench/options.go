@@ -187,5 +187,8 @@ func workloadNames() []string {
 	for _, w := range proxyWorkloads() {
 		names = append(names, w.name)
 	}
+	for _, w := range crowdWorks() {
+		names = append(names, w.name)
+	}
 	return append(names, defragName, restartName, sizesName)
 }

@@ -125,7 +125,7 @@ func (r *results) table() [][]string {
 			work, l.figure,
 			figure(l.metric, median(etcd)), figure(l.metric, median(kvd)),
 			figure("", ratio), byRound(kvd, etcd),
-			l.goal.String(), l.goal.reached(judged),
+			l.goal.of(l.metric), l.goal.reached(judged),
 		}
 		if hasBase {
 			row = append(row, figure(l.metric, median(base)), figure("", median(kvd)/median(base)), byRound(kvd, base))
@@ -156,6 +156,8 @@ func figure(metric string, v float64) string {
 		return fmt.Sprintf("%.2f ms", v/1000)
 	case strings.Contains(metric, "_us"):
 		return fmt.Sprintf("%.1f µs", v)
+	case strings.HasSuffix(metric, "_bytes"):
+		return fmt.Sprintf("%.0f B", v)
 	case strings.HasSuffix(metric, "_mb"):
 		return fmt.Sprintf("%.0f MB", v)
 	case strings.HasSuffix(metric, "_s"):

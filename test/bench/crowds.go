@@ -1,0 +1,212 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/grpc"
+)
+
+// Names of metrics of crowds.
+const (
+	comeTail   = "come_p99_us" // of an ordinary put, while the crowd comes
+	stayTail   = "stay_p99_us"
+	leaveTail  = "leave_p99_us"
+	comeCPU    = "come_cpu_us" // for one of the crowd
+	leaveCPU   = "leave_cpu_us"
+	eachMemory = "each_bytes"
+	comeWall   = "come_s"
+	leaveLag   = "lag_s" // from when the last one left until the server had forgotten all
+)
+
+// visitors are very many of one kind that come to a server, stay and leave.
+type visitors interface {
+	come(ctx context.Context) error
+	stay(ctx context.Context, d time.Duration) error
+	// leave returns when the server has forgotten them, and how long after the last one left that was.
+	leave(ctx context.Context) (lag time.Duration, err error)
+	// close frees what is left, whatever has failed.
+	close()
+}
+
+// crowdWork is one crowd.
+type crowdWork struct {
+	name, title string
+	n           int
+	filled      bool // each has a key before it comes
+	gather      func(p *process, keys space) visitors
+}
+
+func crowdWorks() []crowdWork {
+	return []crowdWork{
+		{"manywatches", "A watch for each of a million keys", 1_000_000, true, newKeyWatches},
+		{"manyleases", "100,000 leases with a key each, which end in one minute", 100_000, false, leasesEnding(20*time.Second, time.Minute)},
+		{"manyconns", "10,000 connections", 10_000, true, newConnections},
+	}
+}
+
+// crowdLines are the lines of all crowds in the table.
+func crowdLines() []line {
+	const mostTail = 50_000 // µs
+	var all []line
+	for _, w := range crowdWorks() {
+		all = append(all, []line{
+			{w.title, "p99 of a put while they come", w.name, comeTail, ownAtMost(mostTail)},
+			{"", "while they stay", w.name, stayTail, ownAtMost(mostTail)},
+			{"", "while they leave", w.name, leaveTail, ownAtMost(mostTail)},
+			{"", "CPU for one that comes", w.name, comeCPU, goal{}},
+			{"", "CPU for one that leaves", w.name, leaveCPU, goal{}},
+			{"", "memory for one", w.name, eachMemory, goal{}},
+			{"", "until all have come", w.name, comeWall, goal{}},
+			{"", "from the last one's end until all are gone", w.name, leaveLag, goal{}},
+			{"", "VmRSS with them", w.name, residentAfter, goal{}},
+		}...)
+	}
+	return all
+}
+
+// crowds plays each crowd once, on a server of its own.
+func (c *contest) crowds(ctx context.Context) error {
+	for _, w := range chosenOf(crowdWorks(), func(w crowdWork) bool { return c.options.wants(w.name) }) {
+		for _, sub := range c.largeSubjects() {
+			m, err := c.crowd(ctx, sub, w)
+			if err := c.record(ctx, measurement{w.name, sub.Name, 1, m, ""}, err); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+func (c *contest) crowd(ctx context.Context, sub *subject, w crowdWork) (metrics, error) {
+	ctx, cancel := context.WithTimeout(ctx, longest)
+	defer cancel()
+	dir, err := os.MkdirTemp(c.dir, w.name+"-")
+	if err != nil {
+		return nil, err
+	}
+	defer func() { _ = os.RemoveAll(dir) }()
+	p, err := sub.start(dir, c.options.profile != "")
+	if err != nil {
+		return nil, err
+	}
+	defer p.kill()
+	keys := space{prefix: "/registry/pods/crowd/pod-", n: w.n, bytes: 256}
+	if _, err = p.ready(ctx, keys.key(0)); err != nil {
+		return nil, err
+	}
+	ordinary := small
+	if w.filled {
+		ordinary = keys
+		if err := fill(ctx, p.addr, keys); err != nil {
+			return nil, err
+		}
+	}
+	if err := pause(ctx, c.options.settle); err != nil {
+		return nil, err
+	}
+	who := w.gather(p, keys)
+	defer who.close()
+	return p.visitedBy(ctx, who, w.n, ordinary, c.options.duration)
+}
+
+// phase is what was measured while a crowd did one thing.
+type phase struct {
+	wall, cpu time.Duration
+	tail      float64 // µs
+	memory    memory  // at its end
+}
+
+// visitedBy measures n visitors, and ordinary puts meanwhile. What those cost alone is subtracted.
+func (p *process) visitedBy(ctx context.Context, who visitors, n int, ordinary space, d time.Duration) (metrics, error) {
+	conns, closeAll, err := dialMany(p.addr, meanwhileCallers)
+	if err != nil {
+		return nil, err
+	}
+	defer closeAll()
+	var lag time.Duration
+	var alone, come, stay, leave phase
+	for i, each := range []struct {
+		name string
+		into *phase
+		do   func() error
+	}{
+		{"are not there yet", &alone, func() error { return pause(ctx, d) }},
+		{"come", &come, func() error { return who.come(ctx) }},
+		{"stay", &stay, func() error { return who.stay(ctx, d) }},
+		{"leave", &leave, func() (err error) { lag, err = who.leave(ctx); return err }},
+	} {
+		before, err := usageOf(p.pid())
+		if err != nil {
+			return nil, err
+		}
+		var began time.Time
+		latencies, err := meanwhileAtLeastOne(ctx, conns, uint64(i), ordinary.put, func() error {
+			began = time.Now()
+			return each.do()
+		})
+		if err != nil {
+			return nil, fmt.Errorf("while they %s: %w", each.name, err)
+		}
+		after, err := usageOf(p.pid())
+		if err != nil {
+			return nil, err
+		}
+		*each.into = phase{wall: time.Since(began), cpu: after.CPU - before.CPU, tail: micros(time.Duration(percentile(latencies, 99)))}
+		if each.into.memory, err = memoryOf(p.pid()); err != nil {
+			return nil, err
+		}
+	}
+	cost := func(of phase) float64 {
+		return (micros(of.cpu) - micros(alone.cpu)*of.wall.Seconds()/alone.wall.Seconds()) / float64(n)
+	}
+	m := metrics{
+		idleTail: alone.tail, comeTail: come.tail, stayTail: stay.tail, leaveTail: leave.tail,
+		comeCPU: cost(come), leaveCPU: cost(leave), comeWall: come.wall.Seconds(), leaveLag: lag.Seconds(),
+		eachMemory: float64(stay.memory.Anon-alone.memory.Anon) / float64(n),
+	}
+	m.addMemory(stay.memory)
+	return m, nil
+}
+
+// meanwhileAtLeastOne is meanwhile for an f that may end before a put has begun.
+func meanwhileAtLeastOne(ctx context.Context, conns []*grpc.ClientConn, seed uint64, build func(caller) op, f func() error) ([]int64, error) {
+	begun, begin := context.WithCancel(ctx)
+	defer begin()
+	return meanwhile(ctx, conns, seed, func(c caller) op {
+		put := build(c)
+		return func(ctx context.Context) error { begin(); return put(ctx) }
+	}, func(context.Context) error {
+		<-begun.Done()
+		return f()
+	})
+}
+
+// until asks again and again, until done says so.
+func until(ctx context.Context, done func() (bool, error)) error {
+	for {
+		if ok, err := done(); ok || err != nil {
+			return err
+		}
+		if err := pause(ctx, 50*time.Millisecond); err != nil {
+			return err
+		}
+	}
+}
+
+// inTurn calls f for the numbers below n, from so many goroutines.
+func inTurn(ctx context.Context, n, callers int, f func(ctx context.Context, number int) error) error {
+	var next atomic.Int64
+	one := op(func(ctx context.Context) error { return f(ctx, int(next.Add(1)-1)) })
+	_, err := drive(ctx, slices.Repeat([]op{one}, callers), longest, int64(n))
+	return err
+}
+
+func (m *measurement) crowdSummary() string {
+	at := func(metric string) string { return figure(metric, m.Metrics[metric]) }
+	return fmt.Sprintf("puts p99 %s alone, %s, %s and %s while they come, stay and leave", at(idleTail), at(comeTail), at(stayTail), at(leaveTail))
+}
