@@ -185,7 +185,7 @@ func (a roleAnswer) simple(g *page) {
 			}
 		}
 	}
-	for i, l := range limitsIn(a.GetPerm()) {
+	for i, l := range usage.LimitsIn(a.GetPerm()) {
 		if i == 0 {
 			g.line("Limits:")
 		}
@@ -222,7 +222,7 @@ func (a roleAnswer) json(bool) any {
 	return struct {
 		*pb.AuthRoleGetResponse
 		Limits []usage.Limit `json:"limits,omitempty"`
-	}{a.AuthRoleGetResponse, limitsIn(a.GetPerm())}
+	}{a.AuthRoleGetResponse, usage.LimitsIn(a.GetPerm())}
 }
 
 func (a roleAnswer) message() proto.Message { return a.AuthRoleGetResponse }

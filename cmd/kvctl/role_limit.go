@@ -11,7 +11,6 @@ import (
 
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
-	"go.etcd.io/etcd/api/v3/authpb"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -120,7 +119,7 @@ func changeLimits(ctx context.Context, c *clientv3.Client, role string, changes 
 	if err != nil {
 		return err
 	}
-	before := limitsIn(stored.Perm)
+	before := usage.LimitsIn(stored.Perm)
 	after := slices.Clone(before)
 	for _, l := range changes {
 		if l.Value == lifted && !slices.ContainsFunc(before, sameSubject(l)) {
@@ -148,14 +147,4 @@ func changeLimits(ctx context.Context, c *clientv3.Client, role string, changes 
 		}
 	}
 	return nil
-}
-
-// limitsIn returns the limits among the permissions of a role.
-func limitsIn(permissions []*authpb.Permission) (limits []usage.Limit) {
-	for _, p := range permissions {
-		if l, ok := usage.Parse(int32(p.GetPermType()), p.GetKey()); ok {
-			limits = append(limits, l)
-		}
-	}
-	return limits
 }

@@ -21,6 +21,24 @@ func limitError(l auth.Limit) error {
 		"etcdserver: the limit %v of role %q is reached; a user with the role root can change it with \"kvctl role limit\"", l.Limit, l.Role)
 }
 
+// roleGrantPermission proposes a grant, unless it stores a limit that makes no sense beside the role's others.
+func (u *users) roleGrantPermission(ctx context.Context, r *pb.AuthRoleGrantPermissionRequest, _ []byte) (any, error) {
+	if r.GetPerm().GetPermType() == usage.PermissionType {
+		if err := u.member.Barrier(ctx); err != nil { // the others may just have been changed at another member
+			return nil, err
+		}
+		users := u.member.View().Users
+		if err := users.Admin(callerOf(ctx).asOf(users)); err != nil { // the refusal names limits
+			return nil, err
+		}
+		stored, _ := users.Permissions(r.Name)
+		if err := usage.CheckGrant(usage.PermissionType, r.Perm.Key, usage.LimitsIn(stored)); err != nil {
+			return nil, status.Errorf(codes.InvalidArgument, "etcdserver: %v", err)
+		}
+	}
+	return u.commands.propose(ctx, &state.Request{AuthRoleGrantPermission: r}, nil)
+}
+
 // lowestLimit returns the lowest limit of a kind that has no prefix.
 func lowestLimit(limits []auth.Limit, kind usage.Kind) (lowest auth.Limit, ok bool) {
 	for _, l := range limits {

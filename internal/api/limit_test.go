@@ -40,8 +40,12 @@ func serveUsers(t *testing.T, o Options) *withUsers {
 
 func (u *withUsers) limit(role string, kind usage.Kind, value int64, prefix string) {
 	u.t.Helper()
-	key := usage.Limit{Kind: kind, Value: value, Prefix: prefix}.Key()
-	testkit.Value(u.users.RoleGrantPermission(u.root, &pb.AuthRoleGrantPermissionRequest{Name: role, Perm: &authpb.Permission{PermType: usage.PermissionType, Key: []byte(key)}}))(u.t)
+	testkit.Must(u.t, u.grantLimit(u.root, role, usage.Limit{Kind: kind, Value: value, Prefix: prefix}.Key()))
+}
+
+func (u *withUsers) grantLimit(ctx context.Context, role, key string) error {
+	_, err := u.users.RoleGrantPermission(ctx, &pb.AuthRoleGrantPermissionRequest{Name: role, Perm: &authpb.Permission{PermType: usage.PermissionType, Key: []byte(key)}})
+	return err
 }
 
 func (u *withUsers) put(ctx context.Context, key string, bytes int) error {
@@ -59,6 +63,32 @@ func wantLimit(t *testing.T, err error, limit string) {
 	t.Helper()
 	if want := "the limit " + limit + " is reached; a user with the role root can change it"; err == nil || !strings.Contains(err.Error(), want) {
 		t.Fatalf("got %v, want %s", err, want)
+	}
+}
+
+func TestAMemberRefusesLimitsThatContradictEachOther(t *testing.T) {
+	u := serveUsers(t, Options{})
+	u.limit("r", usage.Keys, 10, "a/")
+	for key, want := range map[string]string{
+		"keys=11:a/b/":   `keys=11 below "a/b/" contradicts keys=10 below "a/"`,
+		"keys=9:":        `keys=10 below "a/" contradicts keys=9,`,
+		"bytes=19:a":     "the names of so many keys alone take more",
+		"connections=0:": "would allow nothing",
+		"leases=1:a/":    "not counted by prefix",
+	} {
+		if err := u.grantLimit(u.root, "r", "kvd-limit:"+key); status.Code(err) != codes.InvalidArgument || !strings.Contains(err.Error(), want) {
+			t.Errorf("%s: %v, want %s", key, err, want)
+		}
+		if err := u.grantLimit(u.ann, "r", "kvd-limit:"+key); status.Code(err) != codes.PermissionDenied {
+			t.Errorf("%s, by who is no administrator: %v", key, err)
+		}
+	}
+	if role := testkit.Value(u.users.RoleGet(u.root, &pb.AuthRoleGetRequest{Role: "r"}))(t); len(usage.LimitsIn(role.Perm)) != 1 {
+		t.Errorf("the role has %v", role.Perm)
+	}
+	// One that fits, two that replace the limits of a prefix, and one of a later version.
+	for _, key := range []string{"keys=10:a/b/", "bytes=40:a/", "keys=99:a/", "future=0:"} {
+		testkit.Must(t, u.grantLimit(u.root, "r", "kvd-limit:"+key))
 	}
 }
 

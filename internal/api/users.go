@@ -43,9 +43,7 @@ func (u *users) register(c *calls) {
 	unary(c, rpc.RoleGet, decodeProto[pb.AuthRoleGetRequest], u.roleGet)
 	unary(c, rpc.RoleList, decodeProto[pb.AuthRoleListRequest], u.roleList)
 	inLog(c, rpc.RoleDelete, func(r *pb.AuthRoleDeleteRequest) *state.Request { return &state.Request{AuthRoleDelete: r} })
-	inLog(c, rpc.RoleGrantPermission, func(r *pb.AuthRoleGrantPermissionRequest) *state.Request {
-		return &state.Request{AuthRoleGrantPermission: r}
-	})
+	unary(c, rpc.RoleGrantPermission, decodeProto[pb.AuthRoleGrantPermissionRequest], u.roleGrantPermission)
 	inLog(c, rpc.RoleRevokePermission, func(r *pb.AuthRoleRevokePermissionRequest) *state.Request {
 		return &state.Request{AuthRoleRevokePermission: r}
 	})

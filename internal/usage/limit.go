@@ -1,6 +1,7 @@
 package usage
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"strconv"
@@ -55,6 +56,12 @@ func (l Limit) Key() string { return fmt.Sprintf("%s%s=%d:%s", keyStart, l.Kind,
 // Parse returns the limit that a permission stores. It returns false for other permissions, and for
 // limits that this version does not know.
 func Parse(permissionType int32, key []byte) (l Limit, ok bool) {
+	l, ok = decode(permissionType, key)
+	return l, ok && l.check() == nil
+}
+
+// decode is Parse, but also returns limits that make no sense.
+func decode(permissionType int32, key []byte) (l Limit, ok bool) {
 	if permissionType != PermissionType {
 		return Limit{}, false
 	}
@@ -62,7 +69,7 @@ func Parse(permissionType int32, key []byte) (l Limit, ok bool) {
 	kind, number, _ := strings.Cut(setting, "=")
 	value, err := strconv.ParseInt(number, 10, 64)
 	l = Limit{Kind: Kind(kind), Value: value, Prefix: prefix}
-	return l, err == nil && l.check() == nil && l.Key() == string(key)
+	return l, err == nil && slices.Contains(Kinds(), l.Kind) && l.Key() == string(key)
 }
 
 // check returns an error if a limit makes no sense by itself.
@@ -88,16 +95,54 @@ func Check(limits []Limit) error {
 			return err
 		}
 		for _, outer := range limits {
-			if !strings.HasPrefix(l.Prefix, outer.Prefix) {
-				continue
-			}
-			if l.Kind == outer.Kind && l.Value > outer.Value {
-				return fmt.Errorf("%v contradicts %v, which counts the same and allows less", l, outer)
-			}
-			if l.Kind == Keys && outer.Kind == Bytes && l.Value > outer.Value/int64(max(len(l.Prefix), 1)) {
-				return fmt.Errorf("%v contradicts %v: the names of so many keys alone take more", l, outer)
+			if err := l.checkWithin(outer); err != nil {
+				return err
 			}
 		}
 	}
 	return nil
+}
+
+// CheckGrant is Check for one permission that is added to a role with these limits. Limits of its own prefix are left
+// out: a client grants the new ones of a prefix before it revokes those that they replace.
+func CheckGrant(permissionType int32, key []byte, stored []Limit) error {
+	l, ok := decode(permissionType, key)
+	if !ok {
+		return nil
+	}
+	err := l.check()
+	for _, other := range stored {
+		if other.Prefix != l.Prefix {
+			err = cmp.Or(err, l.checkWithin(other), other.checkWithin(l))
+		}
+	}
+	return err
+}
+
+// checkWithin returns an error if outer counts all that l counts, and keeps l from being reached.
+func (l Limit) checkWithin(outer Limit) error {
+	switch {
+	case !strings.HasPrefix(l.Prefix, outer.Prefix):
+	case l.Kind == outer.Kind && l.Value > outer.Value:
+		return fmt.Errorf("%v contradicts %v, which counts the same and allows less", l, outer)
+	case l.Kind == Keys && outer.Kind == Bytes && l.Value > outer.Value/int64(max(len(l.Prefix), 1)):
+		return fmt.Errorf("%v contradicts %v: the names of so many keys alone take more", l, outer)
+	}
+	return nil
+}
+
+// permission is a permission of a role, as the API has it.
+type permission[T ~int32] interface {
+	GetPermType() T
+	GetKey() []byte
+}
+
+// LimitsIn returns the limits among the permissions of a role.
+func LimitsIn[T ~int32, P permission[T]](permissions []P) (limits []Limit) {
+	for _, p := range permissions {
+		if l, ok := Parse(int32(p.GetPermType()), p.GetKey()); ok {
+			limits = append(limits, l)
+		}
+	}
+	return limits
 }
