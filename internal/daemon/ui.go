@@ -29,6 +29,7 @@ func (m *memberRole) servePage() {
 		Connected: func(id member.ID) bool { return !m.transport.ActiveSince(id).IsZero() },
 		TLS:       m.tls.clientConfig,
 		Backup:    ui.Backup{Targets: c.Backup.Targets, KeyFile: c.Backup.KeyFile, Run: m.space.runPreview},
+		Identify:  func(user uint32) string { return m.ports.local[0].Identify(user) }, // links come from that socket
 		Hosts:     c.HTTP.HostWhitelist, Log: m.log,
 	})
 	m.localPages = guardPages(localPages(m.certificates, page.Link), m.replica.View)

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
+	"net/http"
 	"net/url"
 	"os"
 	"path/filepath"
@@ -88,6 +89,22 @@ func (p *Port) Reidentify(identify func(user uint32) string) {
 			}
 		}
 	}
+}
+
+// Identify returns by which name a local socket knows a system user at present; "": by none.
+func (p *Port) Identify(user uint32) string {
+	l := p.Listener.(*localListener)
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.identify(user)
+}
+
+// SystemUserOf returns the system user who has sent a request, if it came by a local socket.
+func SystemUserOf(r *http.Request) (user uint32, ok bool) {
+	if who := connOf(acceptedOf(r)).local; who != nil {
+		return who.Uid, true
+	}
+	return 0, false
 }
 
 // localListener accepts connections with the name of the user who made them.

@@ -37,6 +37,9 @@ func (p *Page) newLink(w http.ResponseWriter, r *http.Request) (made link, err e
 	}
 	users := p.d.View().Users
 	who := proof{user: listen.UserOf(r), revision: users.Revision(), enforced: users.Enabled()}
+	if user, ok := listen.SystemUserOf(r); ok {
+		who.systemUser = &user
+	}
 	if c.User != "" && who.enforced {
 		if who, err = p.checkPassword(r, c); err != nil {
 			return made, err

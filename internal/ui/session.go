@@ -50,10 +50,14 @@ func sessionOf(r *http.Request) (secret string, given bool) {
 	return strings.CutPrefix(r.Header.Get("Authorization"), "Bearer ")
 }
 
-// isValid reports whether a proof is still good: its user is there and has the same password.
+// isValid reports whether a proof is still good: its user is there and has the same password, and its system
+// user still stands for that user.
 func (p *Page) isValid(of proof) bool {
 	users := p.d.View().Users
-	return !users.Enabled() || of.enforced && users.SameSince(of.revision, of.user)
+	if !users.Enabled() {
+		return true
+	}
+	return of.enforced && users.SameSince(of.revision, of.user) && (of.systemUser == nil || p.d.Identify(*of.systemUser) == of.user)
 }
 
 // credentials are what a session is given for: a link, or a password.

@@ -24,6 +24,8 @@ type proof struct {
 	revision uint64 // of users and roles at that time
 	enforced bool   // authentication was on
 	linked   bool   // it came from the local socket
+	// systemUser is who stood for the user on that socket; nil: a password was given.
+	systemUser *uint32
 }
 
 // ticket is a link or a session: a proof, kept for whoever knows a secret.

@@ -43,6 +43,7 @@ type Dependencies struct {
 	HasLeader func() bool
 	Connected func(member.ID) bool        // by its peer port
 	TLS       func(peer bool) *tls.Config // of connections to other members' ports for clients, or for peers
+	Identify  func(user uint32) string    // by which name the local socket knows a system user
 	Backup    Backup
 	Hosts     []string // names that requests without TLS may ask for, beside localhost and addresses
 	Log       *slog.Logger
@@ -119,7 +120,8 @@ func (p *Page) handler(at port) http.Handler {
 // answerer answers a visitor's question.
 type answerer[Q, A any] func(ctx context.Context, v api.Visitor, question Q) (A, error)
 
-// view serves the answers to one kind of question, to visitors who are known.
+// view serves the answers to one kind of question, to visitors who are known. Some answers take minutes to
+// find, so the visitor is judged again before one is sent.
 func view[Q, A any](at port, answer answerer[Q, A]) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		var question Q
@@ -131,7 +133,13 @@ func view[Q, A any](at port, answer answerer[Q, A]) http.HandlerFunc {
 			reply(w, nil, err)
 			return
 		}
+		wasAdmin := v.Admin()
 		a, err := answer(r.Context(), v, question)
+		if _, ended := at.identify(r); ended != nil {
+			err = ended
+		} else if wasAdmin && !v.Admin() {
+			err = errNoAdmin
+		}
 		reply(w, a, err)
 	}
 }
