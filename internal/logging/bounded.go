@@ -7,7 +7,6 @@ import (
 	"log/slog"
 	"slices"
 	"strings"
-	"sync"
 	"time"
 )
 
@@ -18,18 +17,18 @@ const (
 	textBytes        = 16 << 10 // the same for other records
 	repeatBurst      = 100      // warnings or errors with one message that are logged at once
 	repeatInterval   = time.Second
-	maxMessages      = 1024 // that are counted; beyond it the counts begin anew
+	maxMessages      = 1024 // that are counted; further ones are all logged
 )
 
 // boundedHandler shortens long texts, and leaves out warnings and errors that repeat too often. Records
 // of lower levels are all passed on: the audit log is among them.
 type boundedHandler struct {
 	slog.Handler
-	repeats *repeats // shared with the handlers derived from it
+	repeats *Limiter // by message, so that a flood of one hides no other; shared with the handlers derived from it
 }
 
 func newBoundedHandler(next slog.Handler) slog.Handler {
-	return boundedHandler{next, &repeats{byMessage: map[string]repeat{}}}
+	return boundedHandler{next, &Limiter{Burst: repeatBurst, Interval: repeatInterval, Keys: maxMessages, PassOthers: true}}
 }
 
 // WithAttrs implements slog.Handler.
@@ -52,7 +51,7 @@ func (h boundedHandler) Handle(ctx context.Context, r slog.Record) error {
 	skipped := 0
 	if r.Level >= slog.LevelWarn {
 		var ok bool
-		if skipped, ok = h.repeats.admit(short.Message, time.Now()); !ok {
+		if skipped, ok = h.repeats.Admit(short.Message); !ok {
 			return nil
 		}
 	}
@@ -102,32 +101,4 @@ func shortenText(text string, limit int) string {
 	}
 	head, tail := strings.ToValidUTF8(text[:limit/2], ""), strings.ToValidUTF8(text[len(text)-limit/2:], "")
 	return fmt.Sprintf("%s… (%d bytes) …%s", head, len(text), tail)
-}
-
-// repeats is a token bucket for each message, so that a flood of one hides no other.
-type repeats struct {
-	mu        sync.Mutex
-	byMessage map[string]repeat
-}
-
-type repeat struct {
-	full    time.Time // when the bucket is full again
-	skipped int       // since the last record that was logged
-}
-
-// admit reports whether a record is logged, and how many with its message were left out before it.
-func (r *repeats) admit(message string, now time.Time) (skipped int, ok bool) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	was, known := r.byMessage[message]
-	if !known && len(r.byMessage) >= maxMessages {
-		clear(r.byMessage)
-	}
-	debt := max(was.full.Sub(now), 0) + repeatInterval
-	if debt > repeatBurst*repeatInterval {
-		r.byMessage[message] = repeat{was.full, was.skipped + 1}
-		return 0, false
-	}
-	r.byMessage[message] = repeat{full: now.Add(debt)}
-	return was.skipped, true
 }

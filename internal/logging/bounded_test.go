@@ -58,11 +58,18 @@ func TestAFloodOfOneWarningIsCountedAndHidesNothingElse(t *testing.T) {
 	})
 }
 
-func TestTheMessagesThatAreCountedAreBounded(t *testing.T) {
-	r := repeats{byMessage: map[string]repeat{}}
-	for i := range 3 * maxMessages {
-		if _, ok := r.admit(fmt.Sprint(i), time.Now()); !ok || len(r.byMessage) > maxMessages {
-			t.Fatalf("message %d: logged %v, %d are counted", i, ok, len(r.byMessage))
+func TestTheKeysThatAreCountedAreBounded(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		for _, others := range []bool{false, true} {
+			l := Limiter{Burst: 1, Interval: time.Second, Keys: 4, PassOthers: others}
+			for i := range 24 {
+				if i == 12 {
+					time.Sleep(l.Interval) // the first keys make room
+				}
+				if _, ok := l.Admit(fmt.Sprint(i)); ok != (others || i%12 < l.Keys) || len(l.buckets) > l.Keys {
+					t.Fatalf("key %d: logged %v, %d are counted", i, ok, len(l.buckets))
+				}
+			}
 		}
-	}
+	})
 }

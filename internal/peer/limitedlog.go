@@ -3,9 +3,9 @@ package peer
 import (
 	"context"
 	"log/slog"
-	"maps"
-	"sync"
 	"time"
+
+	"kvd/internal/logging"
 )
 
 // A fact that comes up again and again is logged once in this interval; in between it
@@ -17,14 +17,12 @@ const (
 
 // limitedLog is a log for facts that strangers and lost members can cause all the time.
 type limitedLog struct {
-	log *slog.Logger
-
-	mu         sync.Mutex
-	lastLogged map[string]time.Time
+	log   *slog.Logger
+	facts logging.Limiter
 }
 
 func newLimitedLog(log *slog.Logger) *limitedLog {
-	return &limitedLog{log: log, lastLogged: map[string]time.Time{}}
+	return &limitedLog{log: log, facts: logging.Limiter{Burst: 1, Interval: limitedLogInterval, Keys: limitedLogFacts}}
 }
 
 // warn logs a fact about a subject.
@@ -38,24 +36,8 @@ func (l *limitedLog) info(text, subject string, args ...any) {
 }
 
 func (l *limitedLog) write(level slog.Level, text, subject string, args []any) {
-	if !l.due(text+" "+subject, time.Now()) {
+	if _, due := l.facts.Admit(text + " " + subject); !due {
 		level = slog.LevelDebug
 	}
 	l.log.Log(context.Background(), level, text, args...)
-}
-
-func (l *limitedLog) due(fact string, now time.Time) bool {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	if at, ok := l.lastLogged[fact]; ok && now.Sub(at) < limitedLogInterval {
-		return false
-	}
-	if len(l.lastLogged) >= limitedLogFacts {
-		maps.DeleteFunc(l.lastLogged, func(_ string, at time.Time) bool { return now.Sub(at) >= limitedLogInterval })
-	}
-	if len(l.lastLogged) >= limitedLogFacts {
-		return false
-	}
-	l.lastLogged[fact] = now
-	return true
 }
