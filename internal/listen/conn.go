@@ -133,6 +133,8 @@ func (c *conn) Close() error {
 	}
 	if c.pool != nil {
 		defer c.pool.release(c)
+		c.pool.closing.Lock()
+		defer c.pool.closing.Unlock()
 	}
 	return c.Conn.Close()
 }

@@ -39,6 +39,10 @@ const (
 type pool struct {
 	poolOptions
 
+	// closing has sockets closed one at a time. When thousands of clients leave at once, their
+	// goroutines wait here, and not for the processors in front of other clients' calls.
+	closing sync.Mutex
+
 	mu       sync.Mutex
 	conns    map[*conn]struct{} // at most limit
 	held     map[string]int     // how many of conns each client has

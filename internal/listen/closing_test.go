@@ -1,0 +1,42 @@
+package listen
+
+import (
+	"net"
+	"runtime"
+	"sync"
+	"sync/atomic"
+	"testing"
+)
+
+// slowlyClosing counts how often it is closed while another is.
+type slowlyClosing struct {
+	net.Conn
+	closing, together *atomic.Int64
+}
+
+func (c slowlyClosing) Close() error {
+	if c.closing.Add(1) > 1 {
+		c.together.Add(1)
+	}
+	runtime.Gosched()
+	c.closing.Add(-1)
+	return nil
+}
+
+func TestACrowdThatLeavesTakesOneProcessor(t *testing.T) {
+	const crowd = 1000
+	p := newPool(poolOptions{limit: crowd})
+	var closing, together atomic.Int64
+	var leaving sync.WaitGroup
+	now := make(chan struct{})
+	for range crowd {
+		c := &conn{Conn: slowlyClosing{closing: &closing, together: &together}, pool: p}
+		p.admit(c, nil)
+		leaving.Go(func() { <-now; c.Close() })
+	}
+	close(now)
+	leaving.Wait()
+	if together.Load() > 0 || len(p.conns) > 0 {
+		t.Errorf("%d sockets were closed while another was, %d are left", together.Load(), len(p.conns))
+	}
+}
