@@ -72,12 +72,26 @@ func (s *valueReader) listPlain(q *Query, rev int64, result *RangeResult) (err e
 			if kv, err = s.kv(r); err != nil {
 				return false
 			}
+			if n := len(result.KVs); n == cap(result.KVs) && n >= fewKVs {
+				result.KVs = slices.Grow(result.KVs, moreKVs(n, min(int64(v.CountLive(q.Span)), limit)))
+			}
 			result.KVs = append(result.KVs, kv)
 		}
 		return result.Count < most
 	})
 	result.More = result.Count > limit
 	return cmp.Or(err, stopped)
+}
+
+// fewKVs is the length up to which a list grows by append: asking the index for its size costs more.
+const fewKVs = 32
+
+// moreKVs returns for how many more KeyValues a full list of n makes room, if so many are expected in all.
+// Left to append, a long list would be allocated five times over. The meter has not heard of the room yet,
+// so there is a limit to it.
+func moreKVs(n int, expected int64) int {
+	const most = 16 << 10
+	return int(max(min(expected-int64(n), int64(32*n), most), int64(n/4)))
 }
 
 // match is a key that the query has found.

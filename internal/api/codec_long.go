@@ -1,0 +1,74 @@
+package api
+
+import (
+	"kvd/internal/state"
+	"kvd/internal/wire"
+)
+
+// Numbers of the fields of RangeResponse, and the largest size of a field's tag and length.
+const (
+	fieldKVs   = 2
+	fieldMore  = 3
+	fieldCount = 4
+	prefixRoom = 16
+)
+
+// longReply is a reply that is encoded while it is sent: its pairs are copied once, from where the keyspace
+// has them into the buffer that is written. It is an rpc.Source. The fields hold what is left, in order.
+type longReply struct {
+	head  []byte // what precedes the pairs, or the prefix of one that is sent in parts
+	value []byte // of that pair
+	kvs   [][]byte
+	tail  []byte
+
+	prefix [prefixRoom]byte // memory for head
+	sent   func()           // may be nil
+}
+
+// newList returns a RangeResponse.
+func newList(r *state.RangeReply, h state.Header) *longReply {
+	return &longReply{
+		head: (&state.RangeReply{Revision: r.Revision}).AppendTo(nil, h),
+		kvs:  r.KVs,
+		tail: wire.AppendInt(wire.AppendBool(nil, fieldMore, r.More), fieldCount, uint64(r.Count)),
+	}
+}
+
+// size returns how many bytes are left.
+func (r *longReply) size() int {
+	n := len(r.head) + len(r.value) + len(r.tail)
+	for _, kv := range r.kvs {
+		n += wire.SizeBytes(fieldKVs, len(kv))
+	}
+	return n
+}
+
+// AppendNext implements rpc.Source.
+func (r *longReply) AppendNext(b []byte, n int) []byte {
+	end := len(b) + n
+	for {
+		b = appendUpTo(appendUpTo(b, end, &r.head), end, &r.value)
+		kvs := r.kvs
+		for len(kvs) > 0 && len(b)+prefixRoom+len(kvs[0]) <= end {
+			b, kvs = wire.AppendBytes(b, fieldKVs, kvs[0]), kvs[1:]
+		}
+		if r.kvs = kvs; len(b) == end || len(kvs) == 0 {
+			return appendUpTo(b, end, &r.tail)
+		}
+		r.head, r.value, r.kvs = wire.AppendLength(r.prefix[:0], fieldKVs, len(kvs[0])), kvs[0], kvs[1:]
+	}
+}
+
+// appendUpTo moves bytes from the start of rest to b, until that has the length end.
+func appendUpTo(b []byte, end int, rest *[]byte) []byte {
+	n := min(len(*rest), end-len(b))
+	b, *rest = append(b, (*rest)[:n]...), (*rest)[n:]
+	return b
+}
+
+// Close implements rpc.Source.
+func (r *longReply) Close() {
+	if r.sent != nil {
+		r.sent()
+	}
+}
