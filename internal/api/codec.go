@@ -11,7 +11,6 @@ import (
 
 	"kvd/internal/rpc"
 	"kvd/internal/state"
-	"kvd/internal/wire"
 )
 
 // replyMessage returns a reply as a message, and counts its bytes. A reply that is not a
@@ -60,7 +59,7 @@ type sized interface {
 // encode encodes a reply with its header.
 func encode(r reply, h state.Header) *rpc.Message {
 	if page, ok := r.(*state.RangeReply); ok {
-		return encodeRange(page, h)
+		return encodeRange(page, h, nil)
 	}
 	return encodeWhole(r, h, encodedSize(r, h))
 }
@@ -86,33 +85,21 @@ func encodeWhole(r reply, h state.Header, size int) *rpc.Message {
 const (
 	// smallBytes is the size up to which a reply does not need a pooled buffer.
 	smallBytes = 2 << 10
-	// bufferBytes is the size of the buffers that long replies are made of.
+	// bufferBytes is the size of pooled buffers. A longer list is not encoded beforehand; see longReply.
 	bufferBytes = 32 << 10
-	// aliasBytes is the size from which on a value is not copied but sent from where it
-	// lies. For smaller values a copy costs less than one more buffer: for 10,000 values
-	// of 512 B it was 0.8 ms against 1.3.
-	aliasBytes = 16 << 10
 )
 
-// encodeRange encodes the reply to a range request. Long replies are made of several
-// buffers, so that no buffer as large as the reply is needed.
-func encodeRange(r *state.RangeReply, h state.Header) *rpc.Message {
-	return encodeReservedRange(r, h, nil)
-}
-
-// encodeReservedRange is encodeRange for an answer with a reservation, which is released
-// when the answer is sent.
-func encodeReservedRange(r *state.RangeReply, h state.Header, of *reservation) *rpc.Message {
-	if size := r.Size(h); size <= bufferBytes {
+// encodeRange encodes the reply to a range request. Its reservation, which may be nil, is released
+// when it is sent.
+func encodeRange(r *state.RangeReply, h state.Header, of *reservation) *rpc.Message {
+	size := r.Size(h)
+	if size <= bufferBytes {
 		of.release()
 		return encodeWhole(r, h, size)
 	}
-	s := messageBuilder{}
-	s.begin()
-	*s.buf = (&state.RangeReply{Revision: r.Revision}).AppendTo(*s.buf, h)
-	s.kvs(r.KVs)
-	s.tail(r)
-	return &rpc.Message{Data: append(s.out, mem.NewBuffer(s.buf, of.whenSent()))}
+	list := newList(r, h)
+	list.sent = of.whenSent()
+	return rpc.MessageOf(list, size)
 }
 
 // encodeReserved encodes a reply with a reservation, which is
@@ -124,7 +111,7 @@ func encodeReserved(r sized, h state.Header, of *reservation) *rpc.Message {
 		return encodeWhole(r, h, size)
 	}
 	buf := r.AppendTo(make([]byte, 0, size), h)
-	return &rpc.Message{Data: mem.BufferSlice{mem.NewBuffer(&buf, of.whenSent())}}
+	return rpc.MessageOf(&longReply{head: buf, sent: of.whenSent()}, len(buf))
 }
 
 // buffers is the pool of buffers of bufferBytes. Unlike gRPC's pool it does not clear
@@ -152,74 +139,4 @@ func (p *bufferPool) Put(b *[]byte) {
 	if cap(*b) == bufferBytes {
 		p.free.Put(b)
 	}
-}
-
-// messageBuilder joins encoded parts to a long message.
-type messageBuilder struct {
-	out mem.BufferSlice
-	buf *[]byte // the buffer that is being filled, never beyond its capacity
-}
-
-func (s *messageBuilder) begin() {
-	s.buf = buffers.Get(0)
-}
-
-// room makes sure that the buffer has room for n more bytes.
-func (s *messageBuilder) room(n int) {
-	if cap(*s.buf)-len(*s.buf) < n {
-		s.cut()
-		s.begin()
-	}
-}
-
-func (s *messageBuilder) cut() {
-	s.out = append(s.out, mem.NewBuffer(s.buf, buffers))
-	s.buf = nil
-}
-
-// alias appends b without copying it.
-func (s *messageBuilder) alias(b []byte) {
-	s.cut()
-	s.out = append(s.out, mem.SliceBuffer(b))
-	small := make([]byte, 0, smallBytes)
-	s.buf = &small
-}
-
-// Numbers of the fields of RangeResponse, and the largest size of a field's tag and
-// length.
-const (
-	fieldKVs   = 2
-	fieldMore  = 3
-	fieldCount = 4
-	prefixRoom = 16
-)
-
-// kvs appends the pairs of a RangeResponse.
-func (s *messageBuilder) kvs(all [][]byte) {
-	for _, kv := range all {
-		alias := len(kv) >= aliasBytes
-		if alias {
-			s.room(prefixRoom)
-		} else {
-			s.room(prefixRoom + len(kv))
-		}
-		*s.buf = wire.AppendLength(*s.buf, fieldKVs, len(kv))
-		if !alias {
-			*s.buf = append(*s.buf, kv...)
-			continue
-		}
-		s.alias(kv)
-	}
-}
-
-// tail appends the fields of a RangeResponse that follow the pairs.
-func (s *messageBuilder) tail(r *state.RangeReply) {
-	s.room(2 * prefixRoom)
-	*s.buf = wire.AppendBool(*s.buf, fieldMore, r.More)
-	*s.buf = wire.AppendInt(*s.buf, fieldCount, uint64(r.Count))
-}
-
-func (s *messageBuilder) finish() mem.BufferSlice {
-	s.cut()
-	return s.out
 }

@@ -80,7 +80,7 @@ func (k *kv) rangeKeys(ctx context.Context, r *pb.RangeRequest, _ []byte) (any, 
 	if t, ok := ctx.(*trace); ok && h == nil {
 		return t.encode(page, k.header(v)), nil
 	}
-	return encodeReservedRange(page, k.header(v), h), nil
+	return encodeRange(page, k.header(v), h), nil
 }
 
 // permission returns an error if the caller must not see an answer from this view.

@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/mem"
 	"google.golang.org/grpc/status"
 
 	"kvd/internal/rpc"
@@ -39,7 +38,7 @@ type reservation struct {
 	bytes    int64           // gathered, times factor
 	reserved int64           // taken from the budget, in steps
 	factor   int64           // memory for each byte that is gathered
-	sent     context.Context // ends when the answer has been sent; nil: gRPC frees the last buffer
+	sent     context.Context // ends when the answer has been sent; nil: the transport frees the message
 	once     sync.Once
 }
 
@@ -84,27 +83,16 @@ func (r *reservation) release() {
 	}
 }
 
-// whenSent arranges that the reservation is released when gRPC has sent the answer. The
-// caller must take the last buffer of the answer from the pool that it returns: gRPC
-// frees that buffer last.
-func (r *reservation) whenSent() mem.BufferPool {
+// whenSent arranges that the reservation is released when the answer has been sent. The caller
+// calls the result, unless that is nil, when the transport has taken the last byte.
+func (r *reservation) whenSent() (taken func()) {
 	if r == nil || r.reserved == 0 {
-		return buffers
+		return nil
 	}
 	if r.sent != nil {
 		context.AfterFunc(r.sent, r.release)
-		return buffers
+		return nil
 	}
 	late := time.AfterFunc(maxReservation, r.release)
-	return &lastBuffer{func() { late.Stop(); r.release() }}
-}
-
-// lastBuffer is a pool for the last buffer of an answer.
-type lastBuffer struct{ freed func() }
-
-func (p *lastBuffer) Get(length int) *[]byte { return buffers.Get(length) }
-
-func (p *lastBuffer) Put(b *[]byte) {
-	buffers.Put(b)
-	p.freed()
+	return func() { late.Stop(); r.release() }
 }

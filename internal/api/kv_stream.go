@@ -161,31 +161,12 @@ func nextChunk(limit int64, size, target int) int64 {
 // encodeChunk encodes a RangeStreamResponse. The last message has the header, the count
 // and whether there is more.
 func encodeChunk(r *state.RangeReply, h state.Header, last bool) *rpc.Message {
-	s := messageBuilder{}
-	s.begin()
-	// The message has one field. Room is left for its length, which is known at the end.
-	const lengthRoom = 5
-	const head = 1 + lengthRoom
-	*s.buf = (*s.buf)[:head]
+	list := &longReply{kvs: r.KVs}
 	if last {
-		*s.buf = (&state.RangeReply{Revision: r.Revision}).AppendTo(*s.buf, h)
+		list = newList(r, h)
 	}
-	s.kvs(r.KVs)
-	if last {
-		s.tail(r)
-	}
-	out := s.finish()
-	size := out.Len() - head
-	first := out[0].ReadOnlyData()
-	prefix := wire.AppendLength(make([]byte, 0, head), 1, size)
-	// The length may take less than its room: then the message begins later in the
-	// buffer.
-	at := head - len(prefix)
-	copy(first[at:], prefix)
-	if at > 0 {
-		whole := out[0]
-		out[0] = whole.Slice(at, len(first))
-		whole.Free()
-	}
-	return &rpc.Message{Data: out}
+	size := list.size()
+	prefix := wire.AppendLength(nil, 1, size) // the message has one field
+	list.head = append(prefix, list.head...)
+	return rpc.MessageOf(list, len(prefix)+size)
 }

@@ -101,7 +101,7 @@ func TestRangeReturnsLongAnswers(t *testing.T) {
 	r := rand.New(rand.NewPCG(1, 1))
 	want := map[string][]byte{}
 	for i := range 300 {
-		value := make([]byte, []int{0, 10, 500, aliasBytes - 20, aliasBytes + 1, bufferBytes, 3 * bufferBytes}[r.IntN(7)])
+		value := make([]byte, []int{0, 10, 500, bufferBytes/2 - 20, bufferBytes/2 + 1, bufferBytes, 3 * bufferBytes}[r.IntN(7)])
 		for j := range value {
 			value[j] = byte(r.Uint32())
 		}
@@ -335,7 +335,7 @@ func TestPutRefusedWhenFull(t *testing.T) {
 func FuzzReplies(f *testing.F) {
 	f.Add(uint64(1), int64(5), true, int64(3), 40, 1000)
 	f.Add(uint64(0), int64(0), false, int64(0), 0, 0)
-	f.Add(uint64(1<<63), int64(-1), true, int64(1<<40), 3, aliasBytes)
+	f.Add(uint64(1<<63), int64(-1), true, int64(1<<40), 3, bufferBytes/2)
 	f.Fuzz(func(t *testing.T, member uint64, rev int64, more bool, count int64, n, size int) {
 		n, size = abs(n)%200, abs(size)%(3*bufferBytes)
 		r := rand.New(rand.NewPCG(member, uint64(rev)))
@@ -349,7 +349,7 @@ func FuzzReplies(f *testing.F) {
 			page.KVs = append(page.KVs, b)
 			want.Kvs = append(want.Kvs, kv)
 		}
-		expectSame(t, encodeRange(page, h), want)
+		expectSame(t, encodeRange(page, h, nil), want)
 		expectSame(t, encode(page, h), want)
 		expectSame(t, encodeChunk(page, h, true), &pb.RangeStreamResponse{RangeResponse: want})
 		expectSame(t, encodeChunk(page, h, false), &pb.RangeStreamResponse{RangeResponse: &pb.RangeResponse{Kvs: want.Kvs}})

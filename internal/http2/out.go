@@ -129,11 +129,11 @@ func (o *outbox) appendQueuedData(s *Stream) {
 	s.unsent -= n
 	o.unsent -= n
 	for n > 0 {
-		b := s.queue[0].ReadOnlyData()[s.offset:]
-		took := min(len(b), n)
-		o.buf = append(o.buf, b[:took]...)
+		left := s.queue[0].Len() - s.offset
+		took := min(left, n)
+		o.buf = appendPart(o.buf, s.queue[0], s.offset, took)
 		n -= took
-		if took < len(b) {
+		if took < left {
 			s.offset += took
 			break
 		}

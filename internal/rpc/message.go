@@ -7,11 +7,21 @@ import (
 	"google.golang.org/grpc/mem"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
+
+	"kvd/internal/http2"
 )
 
 // Message is the bytes of one message, in buffers that go back to where they are
 // from once they are freed. The receiver of a Message frees it.
 type Message struct{ Data mem.BufferSlice }
+
+// Source makes a long message part by part, while its client reads.
+type Source = http2.Source
+
+// MessageOf returns the message of the size bytes that a source makes. It is sent once.
+func MessageOf(s Source, size int) *Message {
+	return &Message{mem.BufferSlice{http2.BufferOf(s, size)}}
+}
 
 // Free gives the buffers back. The message holds nothing afterwards.
 func (m *Message) Free() {

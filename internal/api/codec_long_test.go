@@ -1,0 +1,66 @@
+package api
+
+import (
+	"bytes"
+	"math/rand/v2"
+	"runtime"
+	"testing"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"kvd/internal/state"
+	"kvd/internal/testkit"
+)
+
+func TestALongReplyIsTheSameInAnyParts(t *testing.T) {
+	r := rand.New(rand.NewPCG(testkit.Seed(t), 0))
+	h := state.Header{Cluster: 1, Member: 2, Revision: 3, Term: 4}
+	for range 2000 {
+		page := &state.RangeReply{Revision: 3, More: r.IntN(2) == 0, Count: r.Int64N(300)}
+		for range r.IntN(12) {
+			page.KVs = append(page.KVs, bytes.Repeat([]byte{byte(r.Int())}, r.IntN(1<<r.IntN(10))))
+		}
+		list, want := newList(page, h), page.AppendTo(nil, h)
+		var got []byte
+		for most := 1 << r.IntN(12); len(got) < len(want); {
+			if left := list.size(); left != len(want)-len(got) {
+				t.Fatalf("%d bytes are left after %d of %d", left, len(got), len(want))
+			}
+			n := min(1+r.IntN(most), list.size())
+			end := len(got) + n
+			if got = list.AppendNext(got, n); len(got) != end {
+				t.Fatalf("a part of %d bytes ends at %d, want %d", n, len(got), end)
+			}
+		}
+		if !bytes.Equal(got, want) {
+			t.Fatalf("got %x, want %x", got, want)
+		}
+	}
+}
+
+// Until it is sent, a list takes the memory of its index and no more.
+func TestAListIsNotCopiedBeforeItIsSent(t *testing.T) {
+	const keys, sliceBytes = 10_000, 24
+	s := newFakeMember(t)
+	fill := &pb.TxnRequest{}
+	for i := range keys {
+		put := &pb.PutRequest{Key: benchKey(i), Value: make([]byte, 512)}
+		fill.Success = append(fill.Success, &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: put}})
+	}
+	testkit.Value(s.apply(state.Entry{Request: &state.Request{Txn: fill}}))(t)
+	least := uint64(1 << 62)
+	for range 5 { // others in the process may allocate meanwhile
+		var before, after runtime.MemStats
+		runtime.ReadMemStats(&before)
+		page := testkit.Value(s.View().Range(&pb.RangeRequest{Key: benchKey(0), RangeEnd: benchKey(keys)}))(t)
+		m := encodeRange(page, state.Header{}, nil)
+		runtime.ReadMemStats(&after)
+		if m.Data.Len() < keys*512 {
+			t.Fatalf("the list has %d bytes", m.Data.Len())
+		}
+		least = min(least, after.TotalAlloc-before.TotalAlloc)
+	}
+	if most := uint64(3 * keys * sliceBytes); least > most {
+		t.Errorf("a list of %d keys allocates %d bytes, want %d at most", keys, least, most)
+	}
+}
