@@ -3,7 +3,6 @@ package api
 import (
 	"context"
 	"errors"
-	"io"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -13,7 +12,6 @@ import (
 	"kvd/internal/replica"
 	"kvd/internal/rpc"
 	"kvd/internal/state"
-	"kvd/internal/wire"
 )
 
 // leases serves leases.
@@ -142,123 +140,13 @@ func (l *leases) leaseLeases(ctx context.Context, _ *pb.LeaseLeasesRequest, _ []
 	return reply, nil
 }
 
-// maxPendingRenewals is how many requests of a stream are read before the first of them
-// is answered. After that the client must wait.
-const maxPendingRenewals = 256
-
-// leaseKeepAlive renews leases in the order of the requests; if a lease does not exist,
-// its TTL is 0. It ends when the client closes its side, or at the first other error.
-// Clients renew all leases that are due at the same time, so requests that have come in
-// meanwhile are handled together.
-func (l *leases) leaseKeepAlive(c *call) error {
-	asked := make(chan lease.ID, maxPendingRenewals)
-	var end error
-	go func() { // ends with the stream, that is when this function returns
-		defer close(asked)
-		end = l.readKeepAlives(c, asked)
-	}()
-	r := renewals{leases: l, call: c}
-	for {
-		select {
-		case id, more := <-asked:
-			if !more {
-				return end
-			}
-			if err := r.renewAndReply(takePending(r.ids[:0], id, asked)); err != nil {
-				return err
-			}
-		case <-c.ctx.Done():
-			return context.Cause(c.ctx)
-		}
-	}
-}
-
-// readKeepAlives reads requests until the client closes its side.
-func (l *leases) readKeepAlives(c *call, asked chan<- lease.ID) error {
-	for {
-		in, err := c.receive()
-		if errors.Is(err, io.EOF) {
-			return nil
-		}
-		if err != nil {
-			c.failed(err, "receive", "lease-keepalive")
-			return err
-		}
-		id, err := decodeRenewal(in)
-		if err != nil {
-			return c.malformed(err)
-		}
-		select {
-		case asked <- id:
-		case <-c.ctx.Done():
-			return context.Cause(c.ctx)
-		}
-	}
-}
-
-// takePending appends the first ID and those that wait behind it.
-func takePending(ids []lease.ID, first lease.ID, asked <-chan lease.ID) []lease.ID {
-	ids = append(ids, first)
-	for len(ids) < maxPendingRenewals {
-		select {
-		case id, more := <-asked:
-			if !more {
-				return ids // the caller will find the channel closed, too
-			}
-			ids = append(ids, id)
-		default:
-			return ids
-		}
-	}
-	return ids
-}
-
-// renewals answers the requests of one LeaseKeepAlive call.
-type renewals struct {
-	leases *leases
-	call   *call
-	ids    []lease.ID                // reused
-	ttls   [maxPendingRenewals]int64 // reused
-}
-
-// renewAndReply renews leases and answers for each of them, in order.
-func (r *renewals) renewAndReply(ids []lease.ID) error {
-	r.ids = ids
-	// The header is taken before renewing. Otherwise its revision could be one at which
-	// the lease has ended already.
-	h := r.leases.header(r.leases.member.View())
-	ctx, err := r.call.authorize()
-	if err != nil {
-		return err
-	}
-	for len(ids) > 0 {
-		n := r.leases.renewLocal(ctx, ids, r.ttls[:])
-		if n == 0 {
-			ttl, err := r.leases.renew(ctx, ids[0])
-			if errors.Is(err, lease.ErrNotFound) {
-				ttl, err = 0, nil
-			}
-			if err != nil {
-				return err
-			}
-			r.ttls[0], n = ttl, 1
-		}
-		for i, id := range ids[:n] {
-			if err := r.call.send(encode(renewal{id, r.ttls[i]}, h)); err != nil {
-				r.call.failed(err, "send", "lease-keepalive")
-				return err
-			}
-		}
-		ids = ids[n:]
-	}
-	return nil
-}
+func (l *leases) leads() bool { return l.member.Status().Leader == uint64(l.memberID) }
 
 // renewLocal renews the first of some leases, as many as this member can renew without
 // waiting, and returns their number.
 func (l *leases) renewLocal(ctx context.Context, ids []lease.ID, ttls []int64) int {
 	v := l.member.View()
-	if l.member.Status().Leader != uint64(l.memberID) || v.PermitLeases(callerOf(ctx).asOf(v.Users), true, ids...) != nil {
+	if !l.leads() || v.PermitLeases(callerOf(ctx).asOf(v.Users), true, ids...) != nil {
 		return 0
 	}
 	n, err := l.member.RenewNow(ctx, ids, ttls)
@@ -284,25 +172,4 @@ func (l *leases) renewAtLeader(ctx context.Context, id lease.ID) (ttl int64, err
 		func(ctx context.Context) (int64, error) { return l.member.Renew(ctx, id) },
 		func(ctx context.Context, urls []string) (int64, error) { return l.peers.Renew(ctx, urls, id) },
 		lease.ErrNotFound)
-}
-
-// decodeRenewal decodes a LeaseKeepAliveRequest.
-func decodeRenewal(b []byte) (lease.ID, error) {
-	if f := wire.Read(b); f.Next() && f.IsVarint(1) && len(f.Raw()) == len(b) {
-		return lease.ID(f.Uint), nil
-	}
-	r, err := decodeProto[pb.LeaseKeepAliveRequest](b)
-	return lease.ID(r.ID), err
-}
-
-// renewal is a LeaseKeepAliveResponse.
-type renewal struct {
-	id  lease.ID
-	ttl int64
-}
-
-func (r renewal) AppendTo(b []byte, h state.Header) []byte {
-	b = appendHeader(b, h)
-	b = wire.AppendInt(b, 2, uint64(r.id))
-	return wire.AppendInt(b, 3, uint64(r.ttl))
 }

@@ -176,6 +176,14 @@ func (s *Stream) Wait() error {
 	return nil
 }
 
+// Backlogged reports whether data of the stream waits for a window or for room in the buffer.
+func (s *Stream) Backlogged() bool {
+	c := s.conn
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return s.unsent > 0
+}
+
 // Reset sends RST_STREAM unless the stream has ended.
 func (s *Stream) Reset(code http2.ErrCode) {
 	c := s.conn

@@ -31,20 +31,22 @@ func (r *Replica) Renew(ctx context.Context, id lease.ID) (ttl int64, err error)
 // RenewNow renews leases in their order, up to the first that cannot be renewed at once:
 // because it has expired, say, or because this member does not lead. It returns how many
 // it has renewed and puts their TTLs, in seconds, into ttls, which must be as long as
-// ids. One call to the loop serves them all.
+// ids. If nobody has the loop, the caller takes it for the moment: waking the loop's goroutine and being
+// woken by it would cost more than all else that a renewal does.
 func (r *Replica) RenewNow(ctx context.Context, ids []lease.ID, ttls []int64) (n int, err error) {
-	return callLoop(ctx, r, func(l *loop, reply reply[int]) {
-		n := 0
-		for n < len(ids) {
-			ttl, ok := l.renewals.renewAtOnce(ids[n])
-			if !ok {
-				break
-			}
-			ttls[n] = ttl
-			n++
+	if rounds := r.inbox.rounds; rounds.tryAcquire() {
+		l, now := rounds.loop, time.Now()
+		// After a pause a round has to come first: it finds out whether this member still leads.
+		steady := rounds.failed == nil && now.Sub(l.health.lastRound) <= pausedHeartbeats*r.options.Heartbeat
+		if steady {
+			l.now = now
+			n = l.renewals.renewFirst(ids, ttls)
 		}
-		reply(n, nil)
-	})
+		if rounds.release(); steady {
+			return n, nil
+		}
+	}
+	return callLoop(ctx, r, func(l *loop, reply reply[int]) { reply(l.renewals.renewFirst(ids, ttls), nil) })
 }
 
 // Remaining returns the time that a lease has left; it is negative for a lease that has
@@ -106,6 +108,17 @@ func newRenewals(s *raftState, o *Options, m leaseMember, propose func(*state.Re
 		few: fewLeases, deadlines: lease.Deadlines{Retry: o.requestTimeout(), Checkpoints: o.LeaseCheckpoints},
 		revoking: map[lease.ID]uint64{}, ending: map[lease.ID][]waiting[int64]{}, resets: map[lease.ID][]reply[int64]{},
 	}
+}
+
+// renewFirst renews leases up to the first for which something stands in the way, and returns their number.
+func (rn *renewals) renewFirst(ids []lease.ID, ttls []int64) int {
+	for i, id := range ids {
+		var ok bool
+		if ttls[i], ok = rn.renewAtOnce(id); !ok {
+			return i
+		}
+	}
+	return len(ids)
 }
 
 // renewAtOnce renews a lease if nothing stands in the way.

@@ -78,8 +78,7 @@ func (c *call) refuse(code int, why *status.Status) {
 func (c *call) Data(part []byte, last bool) (run bool) {
 	switch {
 	case c.inbox != nil:
-		c.inbox.add(part, last)
-		return false
+		return c.inbox.add(part, last)
 	case c.body.ended:
 		return false
 	case c.request.rejection != nil:

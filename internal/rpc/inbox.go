@@ -26,6 +26,8 @@ type inbox struct {
 
 	request *budget.Request // counts buf; nil: that is short
 	counted int
+
+	prompt promptReceiver
 }
 
 func newInbox(c *call) *inbox {
@@ -34,19 +36,27 @@ func newInbox(c *call) *inbox {
 	return i
 }
 
-// add adds a part of the body of a streaming call.
-func (i *inbox) add(part []byte, last bool) {
+// add adds a part of the body of a streaming call. If it returns true, the caller must call offer.
+func (i *inbox) add(part []byte, last bool) (offer bool) {
 	i.mu.Lock()
 	defer i.mu.Unlock()
 	if i.endErr != nil {
-		return
+		return false
 	}
 	i.buf = append(i.buf, part...)
 	if last {
 		i.endErr = io.EOF
 	}
 	i.countLocked()
-	i.more.Signal()
+	switch p := &i.prompt; {
+	case p.offering: // offer sees to this part, too
+	case p.answer != nil && p.idle:
+		p.offering = true
+		return true
+	default:
+		i.more.Signal()
+	}
+	return false
 }
 
 // countLocked brings the budget up to date with the buffer.
@@ -87,7 +97,13 @@ func (i *inbox) end(why error) {
 func (i *inbox) next(most int) (flag byte, message []byte, err error) {
 	i.mu.Lock()
 	defer i.mu.Unlock()
+	i.prompt.idle = true
+	defer func() { i.prompt.idle = false }()
 	for {
+		if i.prompt.offering {
+			i.more.Wait()
+			continue
+		}
 		if len(i.buf) >= messageHeaderLen {
 			n, err := messageLength(i.buf, most)
 			if err != nil {
@@ -96,9 +112,7 @@ func (i *inbox) next(most int) (flag byte, message []byte, err error) {
 			if end := messageHeaderLen + n; len(i.buf) >= end {
 				flag = i.buf[0]
 				message = i.takeMessage(n)
-				i.countLocked()
-				i.stream.Consume(end - min(i.consumed, end))
-				i.consumed = max(i.consumed-end, 0)
+				i.takenLocked(end)
 				return flag, message, nil
 			}
 		}
@@ -110,6 +124,13 @@ func (i *inbox) next(most int) (flag byte, message []byte, err error) {
 		i.consumed = len(i.buf)
 		i.more.Wait()
 	}
+}
+
+// takenLocked counts n bytes that have been removed from the buffer.
+func (i *inbox) takenLocked(n int) {
+	i.countLocked()
+	i.stream.Consume(n - min(i.consumed, n))
+	i.consumed = max(i.consumed-n, 0)
 }
 
 // takeMessage removes a message of n bytes from the buffer. If more input follows, the message is

@@ -65,6 +65,10 @@ func (r Responder) FlushNow() (wrote bool) { return r.call.FlushNow() }
 
 // Run implements http2.Exchange.
 func (c *call) Run() (finished bool) {
+	if c.inbox != nil {
+		c.inbox.offer(c.transport.o.MaxMessage)
+		return false
+	}
 	start := c.request.handler.Start
 	if start == nil || c.transport.o.Stats != nil {
 		c.unary()

@@ -1,0 +1,207 @@
+package api
+
+import (
+	"context"
+	"errors"
+	"io"
+	"sync"
+	"sync/atomic"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"kvd/internal/lease"
+	"kvd/internal/rpc"
+	"kvd/internal/state"
+	"kvd/internal/wire"
+)
+
+// maxPendingRenewals is how many requests of a stream are read before the first of them
+// is answered. After that the client must wait.
+const maxPendingRenewals = rpc.PromptMessages
+
+// leaseKeepAlive renews leases in the order of the requests; if a lease does not exist,
+// its TTL is 0. It ends when the client closes its side, or at the first other error.
+// Clients renew all leases that are due at the same time, so requests that have come in
+// meanwhile are handled together. What this member can renew at once it renews in the goroutine that reads the
+// connection; the two goroutines here are for the rest.
+func (l *leases) leaseKeepAlive(c *call) error {
+	r := &renewals{leases: l, call: c}
+	c.stream.ReceivePromptly(r.renewPromptly)
+	defer r.end()
+	asked := make(chan lease.ID, maxPendingRenewals)
+	var end error
+	go func() { // ends with the stream, that is when this function returns
+		defer close(asked)
+		end = r.read(asked)
+	}()
+	for {
+		select {
+		case id, more := <-asked:
+			if !more {
+				return end
+			}
+			if err := r.renewAndReply(id, asked); err != nil {
+				return err
+			}
+		case <-c.ctx.Done():
+			return context.Cause(c.ctx)
+		}
+	}
+}
+
+// renewals answers the requests of one LeaseKeepAlive call.
+type renewals struct {
+	leases *leases
+	call   *call
+	// unanswered counts the requests that read has taken and renewAndReply has not answered. No later one
+	// may overtake them.
+	unanswered atomic.Int32
+
+	mu    sync.Mutex // held while requests are answered
+	ended bool
+	ids   []lease.ID                // reused
+	ttls  [maxPendingRenewals]int64 // reused
+}
+
+// end returns when nothing is answered any more.
+func (r *renewals) end() {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.ended = true
+}
+
+// renewPromptly answers the first requests, as many as this member can renew without waiting. What fails
+// here is done again by read and renewAndReply, which report it.
+func (r *renewals) renewPromptly(requests [][]byte) int {
+	if r.unanswered.Load() > 0 {
+		return 0
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	l, c := r.leases, r.call
+	if r.ended || c.ctx.Err() != nil || !l.leads() {
+		return 0
+	}
+	r.ids = r.ids[:0]
+	for _, request := range requests {
+		id, err := decodeRenewal(request)
+		if err != nil {
+			return 0
+		}
+		r.ids = append(r.ids, id)
+	}
+	h := l.header(l.member.View()) // before renewing; see renewAndReply
+	ctx, err := c.authorize()
+	if err != nil {
+		return 0
+	}
+	n := l.renewLocal(ctx, r.ids, r.ttls[:])
+	for i, id := range r.ids[:n] {
+		c.received.Add(1)
+		l.countReceived(c.account, len(requests[i]))
+		if c.queue(encode(renewal{id, r.ttls[i]}, h)) != nil {
+			return i + 1 // the call has ended
+		}
+	}
+	return n
+}
+
+// read reads requests until the client closes its side.
+func (r *renewals) read(asked chan<- lease.ID) error {
+	c := r.call
+	for {
+		in, err := c.receive()
+		if errors.Is(err, io.EOF) {
+			return nil
+		}
+		if err != nil {
+			c.failed(err, "receive", "lease-keepalive")
+			return err
+		}
+		id, err := decodeRenewal(in)
+		if err != nil {
+			return c.malformed(err)
+		}
+		r.unanswered.Add(1)
+		select {
+		case asked <- id:
+		case <-c.ctx.Done():
+			return context.Cause(c.ctx)
+		}
+	}
+}
+
+// takePending appends the first ID and those that wait behind it.
+func takePending(ids []lease.ID, first lease.ID, asked <-chan lease.ID) []lease.ID {
+	ids = append(ids, first)
+	for len(ids) < maxPendingRenewals {
+		select {
+		case id, more := <-asked:
+			if !more {
+				return ids // the caller will find the channel closed, too
+			}
+			ids = append(ids, id)
+		default:
+			return ids
+		}
+	}
+	return ids
+}
+
+// renewAndReply renews a lease and those that wait behind it, and answers for each of them, in order.
+func (r *renewals) renewAndReply(first lease.ID, asked <-chan lease.ID) error {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.ids = takePending(r.ids[:0], first, asked)
+	ids := r.ids
+	// The header is taken before renewing. Otherwise its revision could be one at which
+	// the lease has ended already.
+	h := r.leases.header(r.leases.member.View())
+	ctx, err := r.call.authorize()
+	if err != nil {
+		return err
+	}
+	for len(ids) > 0 {
+		n := r.leases.renewLocal(ctx, ids, r.ttls[:])
+		if n == 0 {
+			ttl, err := r.leases.renew(ctx, ids[0])
+			if errors.Is(err, lease.ErrNotFound) {
+				ttl, err = 0, nil
+			}
+			if err != nil {
+				return err
+			}
+			r.ttls[0], n = ttl, 1
+		}
+		for i, id := range ids[:n] {
+			if err := r.call.send(encode(renewal{id, r.ttls[i]}, h)); err != nil {
+				r.call.failed(err, "send", "lease-keepalive")
+				return err
+			}
+		}
+		ids = ids[n:]
+	}
+	r.unanswered.Add(-int32(len(r.ids)))
+	return nil
+}
+
+// decodeRenewal decodes a LeaseKeepAliveRequest.
+func decodeRenewal(b []byte) (lease.ID, error) {
+	if f := wire.Read(b); f.Next() && f.IsVarint(1) && len(f.Raw()) == len(b) {
+		return lease.ID(f.Uint), nil
+	}
+	r, err := decodeProto[pb.LeaseKeepAliveRequest](b)
+	return lease.ID(r.ID), err
+}
+
+// renewal is a LeaseKeepAliveResponse.
+type renewal struct {
+	id  lease.ID
+	ttl int64
+}
+
+func (r renewal) AppendTo(b []byte, h state.Header) []byte {
+	b = appendHeader(b, h)
+	b = wire.AppendInt(b, 2, uint64(r.id))
+	return wire.AppendInt(b, 3, uint64(r.ttl))
+}
