@@ -125,6 +125,10 @@ func (f *osFile) extend(size int64) error {
 	return f.Truncate(size)
 }
 
+func (f *osFile) Evict(offset, size int64) {
+	_ = unix.Fadvise(f.fd, offset, size, unix.FADV_DONTNEED) // the next sync reports a write that fails
+}
+
 func (f *osFile) Datasync() error {
 	return f.pathError("fdatasync", retryInterrupted(func() error { return unix.Fdatasync(f.fd) }))
 }

@@ -41,6 +41,9 @@ type File interface {
 	// Allocate reserves space for size bytes, and extends the file with zeros to this size. It
 	// never shortens the file.
 	Allocate(size int64) error
+	// Evict says that a range will hardly be read. The disk begins to write what it lacks of it, and
+	// the rest leaves the kernel's cache. It is advice, and makes nothing durable.
+	Evict(offset, size int64)
 	// Datasync makes the content and size durable.
 	Datasync() error
 	// Sync makes the content, size and metadata durable.

@@ -63,6 +63,7 @@ type Log struct {
 	diskMu         sync.Mutex   // guards the following fields
 	segments       []segment    // open segments, oldest first; Append writes to the last
 	offset         int64        // end of the data in the last segment
+	unsynced       int64        // bytes of a batch that have been written behind offset
 	written        int64        // end of the zeros behind that data, as far as this process knows
 	encoder        encoder      // holds the frames that flush will write
 	hardState      State        // newest hard state; after Compact memoryLog may have a greater commit index
@@ -230,8 +231,8 @@ func (l *Log) Append(hs *raftpb.HardState, entries []*raftpb.Entry, sync bool) e
 	}
 	if len(entries) > 0 {
 		l.mustFollowLast(entries)
-		for _, e := range entries {
-			l.encoder.addEntry(e)
+		if err := l.encodeEntries(entries); err != nil {
+			return err
 		}
 		sync = true
 	}

@@ -6,11 +6,14 @@ import (
 	"path/filepath"
 	"time"
 
+	"go.etcd.io/raft/v3/raftpb"
+
 	"kvd/internal/invariant"
 )
 
 const (
 	maxIdleBuffer = 4 << 20     // a larger encoder buffer is freed after the write
+	pieceBytes    = 512 << 10   // of a batch are written before more of it is encoded
 	slowSync      = time.Second // an fsync that takes longer is logged
 
 	// zeroBytes are written with zeros behind a batch that reaches space which was only
@@ -28,19 +31,58 @@ func (l *Log) encodeUnwrittenState() {
 	}
 }
 
-// flush writes the encoder's buffer with one write and one fsync. A delayed hard state comes
+// encodeEntries adds entries to the batch, and writes a large one in pieces of whole frames. So the
+// buffer stays small, and the disk works on one piece while the next is encoded.
+func (l *Log) encodeEntries(entries []*raftpb.Entry) error {
+	for _, e := range entries {
+		if l.encoder.addEntry(e); len(l.encoder.buf) < pieceBytes {
+			continue
+		}
+		from := l.offset + l.unsynced
+		if err := l.write(l.encoder.buf); err != nil {
+			return err
+		}
+		l.evict(from, l.offset+l.unsynced)
+	}
+	return nil
+}
+
+// flush ends the batch: it writes the encoder's buffer, and syncs once. A delayed hard state comes
 // last.
 func (l *Log) flush() error {
 	l.encodeUnwrittenState()
-	tail := &l.segments[len(l.segments)-1]
-	if len(l.encoder.buf) == 0 {
+	large := l.unsynced > 0
+	if len(l.encoder.buf) > 0 {
+		if err := l.write(l.addZeros()); err != nil {
+			return err
+		}
+	}
+	if l.unsynced == 0 {
 		return nil // every write has been synced
 	}
+	tail := &l.segments[len(l.segments)-1]
+	if err := l.datasync(tail); err != nil {
+		// The kernel may take what it could not write for written, and still show it: the next
+		// Open would count on it.
+		return l.fail(errors.Join(err, tail.file.Truncate(l.offset)))
+	}
+	if large { // the next batch takes the same memory, which costs less than finding other
+		l.evict(l.offset, l.offset+l.unsynced)
+	}
+	l.sinceSnapshot.Add(l.unsynced)
+	l.offset, l.unsynced = l.offset+l.unsynced, 0
+	return nil
+}
+
+// write writes the encoder's buffer and empties it. Padded is that buffer, perhaps with zeros
+// behind it.
+func (l *Log) write(padded []byte) error {
 	if invariant.On {
 		l.encoder.checkFrames()
 	}
+	tail := &l.segments[len(l.segments)-1]
 	begin := time.Now()
-	if _, err := tail.file.WriteAt(l.addZeros(), l.offset); err != nil {
+	if _, err := tail.file.WriteAt(padded, l.offset+l.unsynced); err != nil {
 		// The next Open might take a partial batch for corruption. None of it was
 		// acknowledged, so it is cut off, which works on a full disk, too.
 		err = fmt.Errorf("write %s: %w", tail.path, err)
@@ -49,25 +91,26 @@ func (l *Log) flush() error {
 	if l.o.OnWrite != nil {
 		l.o.OnWrite(len(l.encoder.buf), time.Since(begin))
 	}
-	if err := l.datasync(tail); err != nil {
-		// The kernel may take what it could not write for written, and still show it: the next
-		// Open would count on it.
-		return l.fail(errors.Join(err, tail.file.Truncate(l.offset)))
-	}
-	l.offset += int64(len(l.encoder.buf))
-	l.sinceSnapshot.Add(int64(len(l.encoder.buf)))
+	l.unsynced += int64(len(l.encoder.buf))
 	if l.encoder.buf = l.encoder.buf[:0]; cap(l.encoder.buf) > maxIdleBuffer {
 		l.encoder.buf = nil
 	}
 	return nil
 }
 
+// evict is vfs.File.Evict for a part of the last segment.
+func (l *Log) evict(from, to int64) {
+	if !l.o.NoSync {
+		l.segments[len(l.segments)-1].file.Evict(from, to-from)
+	}
+}
+
 // addZeros returns the encoder's buffer, with zeros behind it if it reaches past what has been
-// written.
+// written. A large batch gets none: the next one of its kind would reach past them anyway.
 func (l *Log) addZeros() []byte {
 	batch := l.encoder.buf
 	end := l.offset + int64(len(batch))
-	if end <= l.written || l.o.NoSync {
+	if end <= l.written || l.unsynced > 0 || l.o.NoSync {
 		return batch
 	}
 	l.written = max(end, min((end/zeroBytes+1)*zeroBytes, l.o.SegmentBytes))

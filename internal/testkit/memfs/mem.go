@@ -347,6 +347,8 @@ func (f *memFile) Size() (int64, error) {
 	return int64(len(f.m.files[f.id].data)), nil
 }
 
+func (f *memFile) Evict(_, _ int64) {}
+
 func (f *memFile) NextData(offset int64) (from, to int64, err error) {
 	f.m.mu.Lock()
 	defer f.m.mu.Unlock()
