@@ -57,13 +57,32 @@ func (u *unaryBody) append(part []byte, most int) (complete bool, err error) {
 			return false, err
 		}
 	}
-	// The buffer grows with the input: a client could announce a length and send nothing.
 	part = part[:min(len(part), u.size-len(u.buf))]
 	if need := len(u.buf) + len(part); need > cap(u.buf) {
-		u.buf = append(make([]byte, 0, min(max(need, 2*cap(u.buf)), u.size)), u.buf...)
+		u.buf = append(make([]byte, 0, u.room(need)), u.buf...)
 	}
 	u.buf = append(u.buf, part...)
 	return len(u.buf) == u.size, nil
+}
+
+// room returns the size for a buffer that is too small for need bytes. It grows with the input: a client could
+// announce a length and send nothing. An admitted request counts with its whole size, so it gets that as soon as
+// a sixteenth has come, and the rest is copied only once.
+func (u *unaryBody) room(need int) int {
+	if need >= u.size/16 && u.admission.Load().granted() {
+		return u.size
+	}
+	return min(max(need, 2*cap(u.buf)), u.size)
+}
+
+// granted reports whether the whole request counts in the budget. A nil admission does not.
+func (a *admission) granted() bool {
+	if a == nil {
+		return false
+	}
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return a.receiving
 }
 
 // flag returns whether the message is compressed.
