@@ -17,6 +17,10 @@ import (
 // purgeInterval is how often old files are looked for and removed.
 const purgeInterval = 30 * time.Second
 
+// fewestRows are worth a commit before its time, however large they are: each commit writes up to four
+// older rows again, those of the store's last leaf.
+const fewestRows = 16
+
 // flusher writes rows to the store, some time after the commands that changed them were
 // acknowledged. Only the flusher commits and opens copies. It also makes the snapshots of
 // the log, which may not be ahead of the store.
@@ -35,7 +39,7 @@ type flusher struct {
 	mu             sync.Mutex
 	lessPending    *sync.Cond // signals that fewer bytes wait, or that waiting is over
 	rows           []*store.Batch
-	bytes          int
+	bytes, count   int         // of rows
 	urgent         bool        // the queue has been woken because of the rows
 	view           *state.View // the state that the rows lead to
 	aborted        bool        // the applier need not wait for room
@@ -124,12 +128,12 @@ func (f *flusher) put(rows *store.Batch, view *state.View) {
 	if rows != nil {
 		f.rows = append(f.rows, rows)
 		f.bytes += rows.Bytes()
+		f.count += rows.Len()
 	}
 	f.view = view
-	wake := first || f.bytes >= f.options.FlushBytes && !f.urgent || f.longLog(view)
-	if f.bytes >= f.options.FlushBytes {
-		f.urgent = true
-	}
+	enough := f.bytes >= f.options.FlushBytes && (f.count >= fewestRows || f.bytes >= f.options.PendingBytes/2)
+	wake := first || enough && !f.urgent || f.longLog(view)
+	f.urgent = f.urgent || enough
 	f.mu.Unlock()
 	if wake {
 		f.queue.signal()
@@ -200,6 +204,8 @@ func (f *flusher) commitAndRun(tasks []task, now bool) error {
 		}
 		return nil
 	}
+	f.timer.Stop() // it was for rows of this commit; the next row wakes the flusher again
+	f.armed = false
 	err := f.commit()
 	for _, t := range tasks {
 		if err != nil {
@@ -217,7 +223,7 @@ func (f *flusher) commit() error {
 	rows, view := f.rows, f.view
 	f.committing, f.bytes = f.bytes, 0
 	f.measuredBefore = f.deps.Store.MeasurementCount()
-	f.rows, f.urgent = nil, false
+	f.rows, f.count, f.urgent = nil, 0, false
 	f.mu.Unlock()
 	stored := f.stored.Load()
 	if len(rows) == 0 && view.Applied == stored {

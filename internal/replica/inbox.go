@@ -24,8 +24,8 @@ type inbox struct {
 	maxBytes int           // of pending, and of entries in messages; a single item may exceed it
 	wake     chan struct{} // one signal at most
 	waiters  sync.Pool     // of *waiter
-	buffers  sync.Pool     // of *buffer
-	rounds   *rounds       // nil in tests: there is no loop
+	buffers  buffers
+	rounds   *rounds // nil in tests: there is no loop
 
 	mu        sync.Mutex
 	refusing  error // the error for new requests once the member stops
@@ -78,7 +78,6 @@ type delayedAnswer struct {
 func newInbox(most int) *inbox {
 	in := &inbox{maxBytes: most, wake: make(chan struct{}, 1), pending: map[uint64]*waiter{}}
 	in.waiters.New = func() any { return &waiter{done: make(chan answer, 1)} }
-	in.buffers.New = func() any { return &buffer{} }
 	return in
 }
 

@@ -10,6 +10,8 @@ const (
 	// aloneCatchup entries stay in memory while there are no other members: a member that is
 	// added gets a snapshot anyway.
 	aloneCatchup = 100
+	// aloneCatchupBytes is how much these may take.
+	aloneCatchupBytes = 4 << 20
 	// fewestCatchup entries stay in memory however large they are, so that a member which is
 	// hardly behind needs no snapshot.
 	fewestCatchup = 16
@@ -19,15 +21,15 @@ const (
 // older entries is sent a snapshot.
 func (l *loop) compactLog() error {
 	const step = 64 // entries; compacting has a price
-	keep, log := l.r.options.CatchupEntries, l.r.deps.Log
+	keep, bytes, fewest, log := l.r.options.CatchupEntries, l.r.options.CatchupBytes, uint64(fewestCatchup), l.r.deps.Log
 	if l.core.Alone() {
-		keep = min(keep, aloneCatchup)
+		keep, bytes, fewest = min(keep, aloneCatchup), min(bytes, aloneCatchupBytes), 0
 	}
 	oldest := l.snapshots.oldest()
 	to := min(max(l.core.applied, keep)-keep, oldest)
 	least := uint64(step)
-	most := min(max(l.core.applied, fewestCatchup)-fewestCatchup, oldest)
-	if over := log.CompactionIndex(l.r.options.CatchupBytes, most); over > to {
+	most := min(max(l.core.applied, fewest)-fewest, oldest)
+	if over := log.CompactionIndex(bytes, most); over > to {
 		to, least = over, 1
 	}
 	if to < l.compacted+least {

@@ -24,7 +24,7 @@ type Options struct {
 	MaxRequestBytes int           // of a command as it goes into the log; 1.5 MiB
 
 	FlushInterval time.Duration // rows wait this long for a commit to the store; 100 ms
-	FlushBytes    int           // this many are committed at once; 4 MiB
+	FlushBytes    int           // this many are committed at once, unless they are very few rows; 4 MiB
 	PendingBytes  int           // of rows not committed; the applier waits past it; 64 MiB
 
 	QueueBytes int // of unanswered proposals, and as much of entries that peers have sent; 512 MiB

@@ -1,6 +1,9 @@
 package replica
 
 import (
+	"slices"
+	"sync"
+
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/raft/v3/raftpb"
 
@@ -18,32 +21,52 @@ type proposal struct {
 // buffer is memory for the data of one proposal after the other.
 type buffer struct{ data []byte }
 
-// maxBuffer bytes are the most that a buffer keeps.
-const maxBuffer = 4 << 10
+// buffers are those that are not in use. Large ones are apart, so that no small proposal holds one.
+type buffers struct{ small, large sync.Pool }
+
+// smallBuffer bytes are the most that a small buffer keeps.
+const smallBuffer = 4 << 10
+
+// get returns a buffer for the entry of a request of this size.
+func (bs *buffers) get(size int) *buffer {
+	pool := &bs.small
+	if size+headerRoom > smallBuffer {
+		pool = &bs.large
+	}
+	b, ok := pool.Get().(*buffer)
+	if !ok {
+		b = &buffer{}
+	}
+	// Only the data counts as queued, so a large buffer must not be much larger.
+	if need := size + headerRoom; cap(b.data) < need || cap(b.data) > max(2*need, smallBuffer) {
+		b.data = slices.Grow([]byte(nil), need)
+	}
+	return b
+}
+
+// headerRoom is what an entry has beside the request, unless its user has a long name.
+const headerRoom = 64
+
+// put takes back the memory of proposals whose data nobody reads any more.
+func (bs *buffers) put(done []proposal) {
+	for i := range done {
+		switch b := done[i].from; {
+		case b == nil:
+		case cap(b.data) > smallBuffer:
+			bs.large.Put(b)
+		default:
+			bs.small.Put(b)
+		}
+	}
+}
 
 // entryOf encodes a command, with an ID of its own.
-func (r *Replica) entryOf(request *state.Request, raw []byte) (p proposal, err error) {
+func (r *Replica) entryOf(request *state.Request, raw []byte) (_ proposal, err error) {
 	if request.Header == nil {
 		request.Header = &pb.RequestHeader{}
 	}
 	request.Header.ID = r.ids.Next()
-	p = proposal{id: request.Header.ID, kind: raftpb.EntryNormal}
-	if len(raw) > maxBuffer/2 {
-		p.data, err = state.Encode(request, raw)
-		return p, err
-	}
-	b := r.inbox.buffers.Get().(*buffer)
-	if p.data, err = state.AppendEncoded(b.data[:0], request, raw); cap(p.data) <= maxBuffer {
-		b.data, p.from = p.data, b
-	}
-	return p, err
-}
-
-// freeData takes back the memory of proposals whose data nobody reads any more.
-func (in *inbox) freeData(done []proposal) {
-	for i := range done {
-		if b := done[i].from; b != nil {
-			in.buffers.Put(b)
-		}
-	}
+	b := r.inbox.buffers.get(len(raw))
+	b.data, err = state.AppendEncoded(b.data[:0], request, raw)
+	return proposal{id: request.Header.ID, kind: raftpb.EntryNormal, data: b.data, from: b}, err
 }

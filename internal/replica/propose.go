@@ -243,7 +243,7 @@ func (l *loop) propose() {
 		l.entries = nil
 		return
 	}
-	l.r.inbox.freeData(batch)
+	l.r.inbox.buffers.put(batch)
 	for _, e := range entries {
 		e.Data = nil
 	}

@@ -1,0 +1,49 @@
+package replica
+
+import (
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"kvd/internal/store"
+	"kvd/internal/testkit"
+)
+
+func TestLargeValuesAreCommittedManyAtOnceAndLeaveMemory(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const size, commits = 256 << 10, 3
+		h := newHome(t)
+		h.options.FlushBytes = 4 * size
+		var committed atomic.Int64
+		h.store.OnCommit = func(store.CommitTimes) { committed.Add(1) }
+		r := h.start(t)
+		r.mustPut("k", "v")
+		testkit.Must(t, r.Flush(t.Context()))
+		before := committed.Load()
+		for range commits * fewestRows {
+			r.mustPut("k", string(make([]byte, size)))
+			time.Sleep(r.options.FlushInterval / fewestRows * 3 / 4) // so the interval passes, but not between two commits
+		}
+		if n := committed.Load() - before; n != commits {
+			t.Errorf("%d commits, want %d", n, commits)
+		}
+		time.Sleep(r.options.Heartbeat)
+		synctest.Wait()
+		first, last := testkit.Value(r.log.FirstIndex())(t), testkit.Value(r.log.LastIndex())(t)
+		if kept := int(last+1-first) * size; kept > aloneCatchupBytes {
+			t.Errorf("the log keeps %d bytes in memory", kept)
+		}
+	})
+}
+
+func TestBuffersFitTheirProposals(t *testing.T) {
+	var bs buffers
+	for _, size := range []int{1 << 20, 100, 1 << 20, 10 << 10, smallBuffer - headerRoom, 0, 1 << 20} {
+		b := bs.get(size)
+		if room := cap(b.data); room < size+headerRoom || room > max(3*size, smallBuffer) {
+			t.Errorf("a request of %d bytes gets a buffer of %d", size, room)
+		}
+		bs.put([]proposal{{from: b}, {}})
+	}
+}
