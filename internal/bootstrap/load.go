@@ -2,7 +2,6 @@ package bootstrap
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"runtime"
 	"sync"
@@ -31,8 +30,7 @@ func (m *Member) loadMachine(ctx context.Context, o *Options) (err error) {
 // read by one goroutine per core.
 func (m *Member) Load(ctx context.Context, open func() (store.Reader, error)) (*state.Machine, error) {
 	began := time.Now()
-	hash := mvcc.NewHashSeed()
-	parts, err := readParts(hash, open)
+	index, err := mvcc.ReadIndex(m.machine.Keys, open, mvcc.Workers{Count: runtime.GOMAXPROCS(0), Run: inParallel})
 	if err != nil {
 		return nil, fmt.Errorf("read the database: %w", err)
 	}
@@ -44,13 +42,7 @@ func (m *Member) Load(ctx context.Context, open func() (store.Reader, error)) (*
 		return nil, fmt.Errorf("read the database: %w", err)
 	}
 	defer reader.Close()
-	whole := mvcc.MergeParts(hash, parts...)
-	var hashing sync.WaitGroup
-	for i := range parts {
-		hashing.Go(func() { whole.FillHashIndex(i, len(parts)) })
-	}
-	machine, err := state.Load(reader, m.Store.Read, m.machine, whole)
-	hashing.Wait()
+	machine, err := state.Load(reader, m.Store.Read, m.machine, index)
 	if err != nil {
 		return nil, fmt.Errorf("read the database: %w", err)
 	}
@@ -59,37 +51,10 @@ func (m *Member) Load(ctx context.Context, open func() (store.Reader, error)) (*
 	return machine, nil
 }
 
-func readParts(hash mvcc.HashSeed, open func() (store.Reader, error)) ([]*mvcc.IndexPart, error) {
-	reader, err := open()
-	if err != nil {
-		return nil, err
+func inParallel(n int, work func(i int)) {
+	var working sync.WaitGroup
+	for i := range n {
+		working.Go(func() { work(i) })
 	}
-	bounds, err := bounds(reader)
-	reader.Close()
-	if err != nil {
-		return nil, err
-	}
-	parts := make([]*mvcc.IndexPart, len(bounds)-1)
-	errs := make([]error, len(parts))
-	var reading sync.WaitGroup
-	for i := range parts {
-		reading.Go(func() { parts[i], errs[i] = readPart(hash, open, bounds[i], bounds[i+1]) })
-	}
-	reading.Wait()
-	return parts, errors.Join(errs...)
-}
-
-func bounds(r store.Reader) (_ []int64, err error) {
-	defer store.Catch(&err)
-	return mvcc.SplitRevisions(r, runtime.GOMAXPROCS(0))
-}
-
-func readPart(hash mvcc.HashSeed, open func() (store.Reader, error), from, to int64) (_ *mvcc.IndexPart, err error) {
-	defer store.Catch(&err)
-	reader, err := open()
-	if err != nil {
-		return nil, err
-	}
-	defer reader.Close()
-	return mvcc.ReadPart(hash, reader, from, to)
+	working.Wait()
 }

@@ -2,7 +2,7 @@ package mvcc
 
 import (
 	"iter"
-	"slices"
+	"sort"
 	"unsafe"
 
 	"kvd/internal/store"
@@ -14,7 +14,7 @@ import (
 // events for whoever watches the keys, and the rest by Settle. This is what becomes of a key:
 //
 //	newest ─▶ old
-//	   │  WriteTxn.deleteBulk
+//	   │  bulkDeletion.bury
 //	   ▼
 //	newest ─▶ the deletion's tombstone ··▶ old     readers find old by a search in the deletion
 //	   │                  │  Put or Sweep, before they change the key: Keyspace.unshare
@@ -24,58 +24,124 @@ import (
 //	   ▼
 //	newest ─▶ the deletion's settled tombstone; history ─▶ the row of old
 //
-// So a tombstone with the flag bulk is always the newest record of its key. On both ways it is
-// Settle that queues the key's dead rows and has its lease detached.
+// So a tombstone of the kind bulk is always the newest record of its key. On both ways it is
+// Settle that queues the key's dead rows and has its lease detached. A packed key has no newest record
+// to replace: its slot is pointed to its place in the list, and it gets an entry only on these ways.
 
-// bulkDeletion never changes once it is published, but for the last two fields.
+// bulkDeletion never changes once its transaction has ended, but for settled.
 type bulkDeletion struct {
-	tombstone record      // must be first, see bulkOf; its sub is that of the first key
-	entries   []*keyEntry // by key
-	before    []*record   // what each was before
+	tombstone record       // must be first, see bulkOf; its sub is that of the first key
+	keys      []deletedKey // sorted
+	lastKey   string
 
 	settledTombstone *record // does not keep the deletion in memory
-	settled          int     // so many entries are; only for the writer
+	settled          int     // so many keys are; only for the writer
+}
+
+// deletedKey is a key of a bulk deletion.
+type deletedKey struct {
+	key    keyRef  // an entry or a packed key
+	before *record // what an entry was before; for a packed key the deletion's tombstone
 }
 
 // bulkOf returns the deletion whose tombstone r is.
 func bulkOf(r *record) *bulkDeletion { return (*bulkDeletion)(unsafe.Pointer(r)) }
 
-// ref returns the row of the tombstone of entries[i].
+// ref returns the row of the tombstone of keys[i].
 func (d *bulkDeletion) ref(i int) rowRef {
 	return newRowRef(d.tombstone.main, d.tombstone.sub+int32(i), true)
 }
 
+// search returns how many of the keys are less than key.
+func (d *bulkDeletion) search(key string) int {
+	return sort.Search(len(d.keys), func(i int) bool { return d.keys[i].key.compare(key) >= 0 })
+}
+
+// before returns what keys[i] was before the deletion.
+func (d *bulkDeletion) before(i int) *record {
+	k := d.keys[i]
+	if !k.key.isPacked() {
+		return k.before
+	}
+	r := &record{}
+	k.key.packedRow().fillRecord(r)
+	return r
+}
+
 // before returns the record of e that r has overwritten; nil if that is in the history.
 func (e *keyEntry) before(r *record) *record {
-	if r.bulk {
+	if r.kind == bulk {
 		d := bulkOf(r)
-		return d.before[searchEntries(d.entries, e.key)]
+		return d.before(d.search(e.key))
 	}
 	return r.previous.Load()
 }
 
-// prefetchDistance is how many entries ahead a walk has the processor fetch from memory.
+// prefetchDistance is how many keys ahead a walk has the processor fetch from memory.
 const prefetchDistance = 16
 
-// deleteBulk deletes live keys, which are sorted. It keeps the slice.
-func (w *WriteTxn) deleteBulk(entries []*keyEntry) {
-	k := w.keyspace
-	d := &bulkDeletion{
-		tombstone: record{main: w.main, sub: int32(w.changes), tombstone: true, bulk: true},
-		entries:   entries, before: make([]*record, len(entries)),
+// inBulk reports whether a deletion of n keys is made in bulk.
+func (w *WriteTxn) inBulk(n int) bool {
+	return n > 1 && w.keyspace.bulkKeys > 0 && w.changes+int64(n) > w.keyspace.bulkKeys
+}
+
+// deleteSpanInBulk deletes the n live keys of span.
+func (w *WriteTxn) deleteSpanInBulk(span Span, n int) {
+	x, keys := &w.keyspace.index, make([]deletedKey, 0, n)
+	x.root.eachLive(span, func(s *slot) { keys = append(keys, deletedKey{key: s.load()}) })
+	d, i, bytes := w.newBulkDeletion(keys), 0, 0
+	x.root.eachLive(span, func(s *slot) {
+		if bytes += d.bury(i); keys[i].key.isPacked() {
+			s.store(refOfDeleted(&keys[i]))
+		}
+		i++
+	})
+	x.clearLive(span, w.main)
+	w.addBulkDeletion(d, bytes)
+}
+
+// deleteInBulk deletes live keys, which are sorted.
+func (w *WriteTxn) deleteInBulk(entries []*keyEntry) {
+	keys := make([]deletedKey, len(entries))
+	for i, e := range entries {
+		keys[i].key = refOf(e)
+	}
+	d, bytes := w.newBulkDeletion(keys), 0
+	for i := range keys {
+		bytes += d.bury(i)
+	}
+	w.addBulkDeletion(d, bytes)
+}
+
+// newBulkDeletion needs all keys before the first is buried: from then on readers search them.
+func (w *WriteTxn) newBulkDeletion(keys []deletedKey) *bulkDeletion {
+	return &bulkDeletion{
+		tombstone: record{main: w.main, sub: int32(w.changes), tombstone: true, kind: bulk},
+		keys:      keys, lastKey: keys[len(keys)-1].key.key(),
 		settledTombstone: &record{main: w.main, sub: int32(w.changes), tombstone: true},
 	}
-	bytes := 0
-	for i, e := range entries {
-		prefetchLine(unsafe.Pointer(entries[min(i+prefetchDistance, len(entries)-1)]))
-		d.before[i] = e.newest.Load() // first: a reader may follow the tombstone at once
-		e.newest.Store(&d.tombstone)
-		bytes += len(e.key) + int(unsafe.Sizeof(record{}))
+}
+
+// bury links keys[i] to the tombstone, and returns about how many bytes the key keeps in memory.
+func (d *bulkDeletion) bury(i int) (bytes int) {
+	prefetchLine(d.keys[min(i+prefetchDistance, len(d.keys)-1)].key.p)
+	k := &d.keys[i]
+	e := k.key.entry()
+	if e == nil {
+		k.before = &d.tombstone
+		return int(unsafe.Sizeof(record{}))
 	}
-	w.changes += int64(len(entries))
-	k.unsettled.push(d)
-	k.batch.PutSequence(store.Key, d.rows)
-	w.addEvent(Event{entry: entries[0], key: entries[0].key, revision: d.tombstone.revision(), tombstone: true, bulk: d}, &d.tombstone, bytes)
+	k.before = e.newest.Load() // first: a reader may follow the tombstone at once
+	e.newest.Store(&d.tombstone)
+	return len(e.key) + int(unsafe.Sizeof(record{}))
+}
+
+// addBulkDeletion adds the rows and the event of a deletion whose keys are buried.
+func (w *WriteTxn) addBulkDeletion(d *bulkDeletion, bytes int) {
+	w.changes += int64(len(d.keys))
+	w.keyspace.unsettled.push(d)
+	w.keyspace.batch.PutSequence(store.Key, d.rows)
+	w.addEvent(Event{key: d.keys[0].key.key(), revision: d.tombstone.revision(), tombstone: true, bulk: d}, &d.tombstone, bytes)
 }
 
 // lookupVisits is how many keys a walk visits in the time that it takes to find one by its name.
@@ -98,8 +164,15 @@ func (k *Keyspace) denseSpan(keys iter.Seq[string]) (span Span, dense bool) {
 	return span, live < n*lookupVisits
 }
 
-// withLease returns those of the live entries that have the lease.
-func withLease(entries []*keyEntry, lease int64) []*keyEntry {
+// withLease returns the live keys of span that have the lease. No packed key has one.
+func (k *Keyspace) withLease(span Span, lease int64) []*keyEntry {
+	_, live := k.index.root.count(span)
+	entries := make([]*keyEntry, 0, live)
+	k.index.root.eachLive(span, func(s *slot) {
+		if e := s.load().entry(); e != nil {
+			entries = append(entries, e)
+		}
+	})
 	kept, last := entries[:0], len(entries)-1
 	for i, e := range entries {
 		prefetchLine(unsafe.Pointer(entries[min(i+2*prefetchDistance, last)]))
@@ -108,9 +181,6 @@ func withLease(entries []*keyEntry, lease int64) []*keyEntry {
 			kept = append(kept, e)
 		}
 	}
-	if len(kept) < len(entries) {
-		return slices.Clone(kept) // the deletion would keep the others in memory
-	}
 	return kept
 }
 
@@ -118,19 +188,19 @@ func withLease(entries []*keyEntry, lease int64) []*keyEntry {
 func (d *bulkDeletion) rows(yield func(key, value []byte) bool) {
 	var key, value []byte
 	var values byteSlab
-	for i, e := range d.entries {
-		key, value = d.ref(i).appendRowKey(key[:0]), wire.AppendNonEmpty(value[:0], fieldKey, e.key)
+	for i := range d.keys {
+		key, value = d.ref(i).appendRowKey(key[:0]), wire.AppendNonEmpty(value[:0], fieldKey, d.keys[i].key.key())
 		if !yield(key, values.copy(value)) {
 			return
 		}
 	}
 }
 
-// within returns which of the entries lie in span.
+// within returns which of the keys lie in span.
 func (d *bulkDeletion) within(span Span) (from, to int) {
-	from, to = searchEntries(d.entries, string(span.Key)), len(d.entries)
+	from, to = d.search(stringOf(span.Key)), len(d.keys)
 	if !span.Open() {
-		to = from + searchEntries(d.entries[from:], string(span.asRange().End))
+		to = max(from, d.search(stringOf(span.asRange().End)))
 	}
 	return from, to
 }
@@ -141,7 +211,7 @@ func (e *Event) Len() int {
 	if e.bulk == nil {
 		return 1
 	}
-	return len(e.bulk.entries)
+	return len(e.bulk.keys)
 }
 
 // LastKey returns the last of the keys that the event stands for.
@@ -149,7 +219,7 @@ func (e *Event) LastKey() string {
 	if e.bulk == nil {
 		return e.key
 	}
-	return e.bulk.entries[len(e.bulk.entries)-1].key
+	return e.bulk.lastKey
 }
 
 // Touches reports whether the event stands for any key of span.
@@ -170,7 +240,11 @@ func (e *Event) Within(span Span) iter.Seq[*Event] {
 			return
 		}
 		for i, to := d.within(span); i < to; i++ {
-			if !yield(&Event{entry: d.entries[i], key: d.entries[i].key, revision: d.ref(i).revision(), tombstone: true}) {
+			entry := d.keys[i].key.entry()
+			if entry == nil {
+				entry = refOfDeleted(&d.keys[i]).unpack(nil)
+			}
+			if !yield(&Event{entry: entry, key: entry.key, revision: d.ref(i).revision(), tombstone: true}) {
 				return
 			}
 		}
@@ -181,14 +255,15 @@ func (e *Event) Within(span Span) iter.Seq[*Event] {
 // of its own. The writer must call it before it changes the records of a key.
 func (k *Keyspace) unshare(e *keyEntry) *record {
 	r := e.newest.Load()
-	if r == nil || !r.bulk {
+	if r == nil || r.kind != bulk {
 		return r
 	}
 	d := bulkOf(r)
-	i := searchEntries(d.entries, e.key)
-	k.queueForCompaction(e, d.before[i])
+	i := d.search(e.key)
+	old := d.before(i)
+	k.queueForCompaction(e, old)
 	own := &record{main: r.main, sub: r.sub + int32(i), tombstone: true}
-	own.previous.Store(d.before[i])
+	own.previous.Store(old)
 	e.newest.Store(own)
 	return own
 }
@@ -204,7 +279,7 @@ func (k *Keyspace) Settle(limit int, detach func(key string, lease int64)) {
 		if !ok || d.tombstone.main > k.stored {
 			return
 		}
-		e, old := d.entries[d.settled], d.before[d.settled]
+		e, old := k.entry(bytesOf(d.keys[d.settled].key.key())), d.before(d.settled)
 		k.deadRows.bulkDeleted.push(deadRow{old.ref(), d.tombstone.main})
 		k.deadRows.bulkTombstones.push(deadRow{d.ref(d.settled), d.tombstone.main + 1})
 		if e.newest.Load() == &d.tombstone {
@@ -217,7 +292,7 @@ func (k *Keyspace) Settle(limit int, detach func(key string, lease int64)) {
 		if old.lease != 0 && old.lease != e.newest.Load().lease {
 			detach(e.key, old.lease)
 		}
-		if d.settled++; d.settled == len(d.entries) {
+		if d.settled++; d.settled == len(d.keys) {
 			k.unsettled.pop()
 		}
 	}

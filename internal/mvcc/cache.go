@@ -46,6 +46,9 @@ func (c *cache) restore(r *record, kv []byte) {
 		return // the next evict makes room
 	}
 	c.used.Add(cost(len(kv)))
+	if r.kind == copied {
+		r.install()
+	}
 	o := &restoredRecord{record: r}
 	for {
 		o.next = c.restored.Load()
@@ -87,10 +90,11 @@ func withValue(q *fifo[*record]) (kept fifo[*record], sum int64) {
 }
 
 // evict brings the cache back below its budget. Values that were read since the last call
-// get a second chance.
-func (c *cache) evict() {
+// get a second chance. It returns how many values readers have restored.
+func (c *cache) evict() (restored int) {
 	for o := c.restored.Swap(nil); o != nil; o = o.next {
 		c.keep(o.record)
+		restored++
 	}
 	c.dropEmpty()
 	for c.unreadCost > c.budget/unreadShare {
@@ -102,11 +106,12 @@ func (c *cache) evict() {
 	for c.used.Load() > c.budget {
 		r, ok := c.read.front()
 		if !ok {
-			return
+			break
 		}
 		c.read.pop()
 		c.keepIfAccessed(r)
 	}
+	return restored
 }
 
 // keepIfAccessed moves a record that was read since the last evict to the end of the

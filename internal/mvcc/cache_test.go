@@ -2,6 +2,7 @@ package mvcc
 
 import (
 	"fmt"
+	"hash/maphash"
 	"runtime"
 	"testing"
 
@@ -45,7 +46,7 @@ func overwrite(k *Keyspace, times int) {
 
 func TestOverwrittenValuesLeaveTheCache(t *testing.T) {
 	k := newKeyspace(Options{}, nil)
-	k.hashIndex = newHashIndex(NewHashSeed(), 0)
+	k.hashIndex = newHashIndex(maphash.MakeSeed(), 0)
 	overwrite(k, 20_000)
 	if most := int64(defaultRecentRevisions+10) * cost(1100); k.cache.used.Load() > most {
 		t.Errorf("ten keys of 1 kB take %d bytes, want %d at the most", k.cache.used.Load(), most)
@@ -63,7 +64,7 @@ func TestOverwrittenValuesLeaveTheCache(t *testing.T) {
 // An overwritten record that is on disk takes memory only for a rowRef and a deadRow.
 func TestHistoryTakesLittleMemory(t *testing.T) {
 	k := newKeyspace(Options{}, nil)
-	k.hashIndex = newHashIndex(NewHashSeed(), 0)
+	k.hashIndex = newHashIndex(maphash.MakeSeed(), 0)
 	live := func() int64 {
 		runtime.GC()
 		var m runtime.MemStats
@@ -92,7 +93,7 @@ func TestHistoryTakesLittleMemory(t *testing.T) {
 func TestCachePrefersValuesThatWereRead(t *testing.T) {
 	const keys, size = 1000, 1000
 	k := newKeyspace(Options{CacheBytes: keys * cost(size+100)}, nil)
-	k.hashIndex = newHashIndex(NewHashSeed(), 0)
+	k.hashIndex = newHashIndex(maphash.MakeSeed(), 0)
 	put := func(name string, read bool) (in int) {
 		for i := range keys {
 			w := k.Begin()
@@ -126,7 +127,7 @@ func TestCacheKeepsNewValuesOfKeysThatWereRead(t *testing.T) {
 	const keys, size = 1000, 1000
 	disk := store.NewMem()
 	k := newKeyspace(Options{CacheBytes: keys * cost(size+100), RecentRevisions: 1}, disk.Read)
-	k.hashIndex = newHashIndex(NewHashSeed(), 0)
+	k.hashIndex = newHashIndex(maphash.MakeSeed(), 0)
 	inMemory := func() (n int) {
 		for i := range keys {
 			if k.hashIndex.find(fmt.Append(nil, "k", i)).newest.Load().kv() != nil {

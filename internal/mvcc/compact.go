@@ -111,6 +111,8 @@ func (k *Keyspace) compactNextKey(limit int) (dropped int) {
 	case e.compactable(head):
 		k.compactQueue.push(e)
 		k.size.nextDiscount += discountOf(e, k.compacted)
+	default:
+		k.packing.candidates++
 	}
 	return dropped
 }

@@ -19,6 +19,7 @@ type CompactionHasher struct {
 	index      *node // nil until all rows before the compaction are on disk
 	hashIndex  *hashIndex
 	openReader OpenReader
+	settled    bool // all bulk deletions up to the compaction were, when index was taken
 	started    bool
 	anyLive    bool     // see historyHash
 	next       Revision // the first row not yet read
@@ -41,7 +42,7 @@ func (k *Keyspace) PendingHash() *CompactionHasher {
 		return nil
 	}
 	if h.index == nil {
-		h.index, h.hashIndex = k.View().index, k.hashIndex
+		h.index, h.hashIndex, h.settled = k.View().index, k.hashIndex, !k.unsettledUpTo(k.compacted)
 	}
 	return h
 }
@@ -74,7 +75,8 @@ func (h *CompactionHasher) Step(limit int) (more bool, err error) {
 	if !h.started {
 		h.started, h.anyLive = true, sum.hasLiveKey(true)
 	}
-	sum.anyLive = h.anyLive
+	finished, _, _ := ParseRowKey(reader.Value(store.Meta, []byte(finishedCompact))) // if there is none, 0
+	sum.anyLive, sum.missingKept = h.anyLive, h.settled && finished.Main == h.result.Previous
 	read, size := 0, 0
 	reader.Scan(store.Key, h.next.AppendRowKey(nil), Revision{Main: h.result.Revision + 1}.AppendRowKey(nil), func(key, value []byte) bool {
 		if more = read == limit || size > hashStepBytes; more {

@@ -78,7 +78,7 @@ func (v *View) Previous(e *Event) (kv []byte, ok bool, err error) {
 	}
 	entry := e.entry
 	if entry == nil {
-		if entry = v.hashIndex.find([]byte(e.key)); entry == nil {
+		if entry = findEntry(v.index, v.hashIndex, bytesOf(e.key)); entry == nil {
 			return nil, false, nil
 		}
 	}

@@ -86,7 +86,10 @@ type historyHash struct {
 	hashIndex      *hashIndex
 	rev, compacted int64
 	anyLive        bool // the result of hasLiveKey
-	crc            uint32
+	// missingKept says that every row up to the last compaction is the only one of a live key, unless the
+	// hash index has the key. It saves a walk down the tree for each packed key.
+	missingKept bool
+	crc         uint32
 }
 
 // hasLiveKey reports whether a compaction at rev would keep any key. If it would not, etcd
@@ -146,8 +149,11 @@ func (h *historyHash) includes(row Revision, tombstone bool, value []byte) (bool
 		return false, fmt.Errorf("row %v: %w", row, err)
 	}
 	e := h.hashIndex.find(f.Key)
+	if e == nil && !h.missingKept {
+		e = findEntry(h.index, h.hashIndex, f.Key)
+	}
 	if e == nil {
-		return false, nil
+		return h.missingKept, nil
 	}
 	m := keptRef(e, h.rev)
 	if !h.anyLive {

@@ -13,15 +13,24 @@ import (
 // It is not part of a view: the writer changes it in place while others read. That is
 // safe because a view asks an entry for its record at the view's revision. For a newer
 // key there is none, and View.tooOldFor tells if a key has been removed by a compaction.
+//
+// Once keys are packed it is partial: who misses a key must ask the tree. It has all keys with a lease,
+// and, but for bulk deletions that are not settled, all of which a compaction could remove anything.
 type hashIndex struct {
-	seed   maphash.Seed
-	shards [shardCount]atomic.Pointer[shard] // each grows by itself, so that no write waits long
+	seed    maphash.Seed
+	partial atomic.Bool                       // set before the first key is left out
+	shards  [shardCount]atomic.Pointer[shard] // each grows by itself, so that no write waits long
+
+	suggested      [maxSuggestions]atomic.Pointer[keyEntry]
+	suggestedCount atomic.Uint32 // since the writer last looked
 }
 
 const (
 	shardBits  = 8
 	shardCount = 1 << shardBits
 	minSlots   = 8
+
+	maxSuggestions = 4096 // the writer adds so many in some milliseconds
 
 	prefetchKeys = 16 // so many are fetched from memory at the same time
 )
@@ -38,12 +47,12 @@ type shard struct {
 var deletedSlot = &keyEntry{}
 
 // newHashIndex returns an index with room for n entries.
-func newHashIndex(h HashSeed, n int) *hashIndex {
+func newHashIndex(seed maphash.Seed, n int) *hashIndex {
 	slots := minSlots
 	for slots*shardCount*5 < n*8 { // some room, as shards differ a little in size
 		slots *= 2
 	}
-	p := &hashIndex{seed: h.seed}
+	p := &hashIndex{seed: seed}
 	for i := range p.shards {
 		p.shards[i].Store(newShard(slots))
 	}
@@ -160,7 +169,7 @@ func (p *hashIndex) findAll(keys iter.Seq[string], visit func(*keyEntry)) {
 	}
 	for key := range keys {
 		prefetchLine(unsafe.Pointer(unsafe.StringData(key)))
-		if group = append(group, unsafe.Slice(unsafe.StringData(key), len(key))); len(group) == prefetchKeys { // only read
+		if group = append(group, bytesOf(key)); len(group) == prefetchKeys {
 			flush()
 		}
 	}
@@ -223,15 +232,16 @@ func (p *hashIndex) grow(old *shard) *shard {
 	s := newShard(slots)
 	for i := range old.slots {
 		if e := old.slots[i].Load(); e != nil && e != deletedSlot {
-			_, tag, at := p.hash([]byte(e.key))
+			_, tag, at := p.hash(bytesOf(e.key))
 			s.insert(e, tag, at)
 		}
 	}
 	return s
 }
 
+// remove removes an entry, if it is there.
 func (p *hashIndex) remove(e *keyEntry) {
-	i, _, at := p.hash([]byte(e.key))
+	i, _, at := p.hash(bytesOf(e.key))
 	s := p.shards[i].Load()
 	mask := uint64(len(s.slots) - 1)
 	for i := at & mask; ; i = (i + 1) & mask {
@@ -240,7 +250,23 @@ func (p *hashIndex) remove(e *keyEntry) {
 			s.slots[i].Store(deletedSlot)
 			return
 		case nil:
-			panic("mvcc: a key to be removed is not there")
+			return
+		}
+	}
+}
+
+// suggest asks the writer to add an entry. Any goroutine may call it; a suggestion may get lost.
+func (p *hashIndex) suggest(e *keyEntry) {
+	if p.suggestedCount.Load() < maxSuggestions {
+		p.suggested[(p.suggestedCount.Add(1)-1)%maxSuggestions].Store(e)
+	}
+}
+
+// suggestions yields the entries that were suggested since the last call.
+func (p *hashIndex) suggestions(yield func(*keyEntry) bool) {
+	for i := range min(p.suggestedCount.Swap(0), maxSuggestions) {
+		if e := p.suggested[i].Swap(nil); e != nil && !yield(e) {
+			return
 		}
 	}
 }

@@ -2,6 +2,7 @@ package mvcc
 
 import (
 	"fmt"
+	"hash/maphash"
 	"math/rand/v2"
 	"sync"
 	"testing"
@@ -12,7 +13,7 @@ import (
 func TestHashIndexMatchesMap(t *testing.T) {
 	seed := testkit.Seed(t)
 	r := rand.New(rand.NewPCG(seed, 0))
-	p, model := newHashIndex(NewHashSeed(), 0), map[string]*keyEntry{}
+	p, model := newHashIndex(maphash.MakeSeed(), 0), map[string]*keyEntry{}
 	for range 100_000 {
 		key := fmt.Sprint("key/", r.IntN(5000))
 		e := p.find([]byte(key))
@@ -31,7 +32,7 @@ func TestHashIndexMatchesMap(t *testing.T) {
 
 // TestPrefetchFindsWhatFindFinds also beyond deleted entries, and more keys than it takes at once.
 func TestPrefetchFindsWhatFindFinds(t *testing.T) {
-	p := newHashIndex(NewHashSeed(), 0)
+	p := newHashIndex(maphash.MakeSeed(), 0)
 	var keys [][]byte
 	for i := range 200 {
 		e := &keyEntry{key: fmt.Sprint("key/", i)}
@@ -51,7 +52,7 @@ func TestPrefetchFindsWhatFindFinds(t *testing.T) {
 }
 
 func TestHashIndexReadsDuringChanges(t *testing.T) {
-	p := newHashIndex(NewHashSeed(), 0)
+	p := newHashIndex(maphash.MakeSeed(), 0)
 	stays := &keyEntry{key: "stays"}
 	p.add(stays)
 	done := make(chan struct{})

@@ -42,7 +42,7 @@ func (m rowRef) appendRowKey(b []byte) []byte {
 
 // partialRecord returns a record with the fields that are known without reading the row.
 func (m rowRef) partialRecord() *record {
-	return &record{main: m.main(), sub: int32(m.sub &^ tombstoneBit), tombstone: m.tombstone(), partial: true}
+	return &record{main: m.main(), sub: int32(m.sub &^ tombstoneBit), tombstone: m.tombstone(), kind: partial}
 }
 
 // history has the references to a key's older rows, oldest first. Only the writer appends.

@@ -7,13 +7,13 @@ import (
 )
 
 const (
-	// splitSize is the number of entries or children at which a node is split. The entries of a
+	// splitSize is the number of keys or children at which a node is split. The keys of a
 	// leaf must fit into node.liveBits.
 	splitSize = 64
 	// mergeSize is the size below which a node is merged with a neighbour, if both fit into one.
 	mergeSize = splitSize / 4
-	// spareEntries is the room that a leaf gets for further entries when it is copied.
-	spareEntries = 4
+	// spareSlots is the room that a leaf gets for further keys when it is copied.
+	spareSlots = 4
 )
 
 // index is a B+ tree of all keys, deleted ones included. Each node knows how many keys below it
@@ -27,32 +27,22 @@ type index struct {
 // node is a leaf if it has no children. All leaves are at the same depth; one may be empty.
 type node struct {
 	generation uint64
-	keys, live int32 // entries below the node, and those of them that are not deleted
+	keys, live int32 // keys below the node, and those of them that are not deleted
 	changed    int64 // no key below the node was created or deleted after this revision
 
-	entries       []*keyEntry // of a leaf, by key
-	liveBits      uint64      // bit i is set if entries[i] is not deleted
-	sharesEntries bool        // with a node of a snapshot
+	slots       []slot // of a leaf, by key
+	liveBits    uint64 // bit i is set if the key of slots[i] is not deleted
+	sharesSlots bool   // with a node of a snapshot
 
 	children []*node
 	bounds   []string // children[i] < bounds[i] <= children[i+1]; replaced, never edited
 }
 
-// newIndex returns the index of entries, which are sorted by key.
-func newIndex(entries []*keyEntry) index {
-	var level []*node
-	var firstKeys []string
-	for part := range slices.Chunk(entries, splitSize-1) {
-		leaf := &node{entries: slices.Clone(part)}
-		for i, e := range part {
-			if r := e.newest.Load(); r.tombstone {
-				leaf.changed = max(leaf.changed, r.main)
-			} else {
-				leaf.changed = max(leaf.changed, r.create)
-				leaf.liveBits |= 1 << i
-			}
-		}
-		level, firstKeys = append(level, leaf.recount()), append(firstKeys, part[0].key)
+// newIndex returns the index with these leaves, none of which is empty.
+func newIndex(level []*node) index {
+	firstKeys := make([]string, len(level))
+	for i, leaf := range level {
+		firstKeys[i] = leaf.slots[0].load().key()
 	}
 	for len(level) > 1 {
 		var parents []*node
@@ -80,7 +70,7 @@ func (x *index) snapshot() *node {
 func (x *index) mutable(place **node) *node {
 	if n := *place; n.generation != x.generation {
 		fresh := *n
-		fresh.generation, fresh.children, fresh.sharesEntries = x.generation, slices.Clone(n.children), true
+		fresh.generation, fresh.children, fresh.sharesSlots = x.generation, slices.Clone(n.children), true
 		*place = &fresh
 	}
 	return *place
@@ -98,11 +88,11 @@ func (x *index) insert(e *keyEntry, rev int64) {
 func (x *index) insertBelow(n *node, e *keyEntry, rev int64) {
 	n.keys, n.live, n.changed = n.keys+1, n.live+1, rev
 	if n.isLeaf() {
-		i := searchEntries(n.entries, e.key)
-		if n.sharesEntries || len(n.entries) == cap(n.entries) {
-			n.copyEntries()
+		i := searchSlots(n.slots, e.key)
+		if n.sharesSlots || len(n.slots) == cap(n.slots) {
+			n.copySlots()
 		}
-		n.entries = slices.Insert(n.entries, i, e)
+		n.slots = slices.Insert(n.slots, i, slot(refOf(e)))
 		n.liveBits = n.liveBits&lowBits(i) | 1<<i | n.liveBits>>i<<(i+1)
 		return
 	}
@@ -124,8 +114,8 @@ func (x *index) toggleLive(entries []*keyEntry, rev int64) { x.toggleBelow(&x.ro
 func (x *index) toggleBelow(place **node, end string, entries []*keyEntry, rev int64) (rest []*keyEntry, added int32) {
 	n, rest := x.mutable(place), entries
 	if n.isLeaf() {
-		for i := 0; i < len(n.entries) && len(rest) > 0; i++ {
-			if n.entries[i] == rest[0] { // pointers are compared, because each key would be fetched from memory
+		for i := 0; i < len(n.slots) && len(rest) > 0; i++ {
+			if n.slots[i].load() == refOf(rest[0]) { // pointers are compared, because each key would be fetched from memory
 				n.liveBits, rest = n.liveBits^(1<<i), rest[1:]
 			}
 		}
@@ -146,6 +136,32 @@ func (x *index) toggleBelow(place **node, end string, entries []*keyEntry, rev i
 	return rest, added
 }
 
+// clearLive records that all keys of span, which is not a single key, were deleted at revision rev.
+func (x *index) clearLive(span Span, rev int64) {
+	start, end := span.bounds()
+	x.clearBelow(&x.root, start, end, rev)
+}
+
+func (x *index) clearBelow(place **node, start, end string, rev int64) {
+	if (*place).live == 0 {
+		return
+	}
+	n := x.mutable(place)
+	from, to := n.between(start, end)
+	if n.isLeaf() {
+		n.liveBits &^= lowBits(to) &^ lowBits(from)
+	}
+	for i := from; i < to && !n.isLeaf(); i, start = i+1, "" {
+		if i < to-1 {
+			x.clearBelow(&n.children[i], start, "", rev)
+		} else {
+			x.clearBelow(&n.children[i], start, end, rev)
+		}
+	}
+	n.changed = rev
+	n.recount()
+}
+
 // remove removes a deleted key.
 func (x *index) remove(e *keyEntry) {
 	x.removeBelow(x.mutable(&x.root), e)
@@ -157,11 +173,11 @@ func (x *index) remove(e *keyEntry) {
 func (x *index) removeBelow(n *node, e *keyEntry) {
 	n.keys--
 	if n.isLeaf() {
-		i := slices.Index(n.entries, e)
-		if n.sharesEntries {
-			n.copyEntries()
+		if n.sharesSlots {
+			n.copySlots()
 		}
-		n.entries = slices.Delete(n.entries, i, i+1)
+		i := slices.Index(n.slots, slot(refOf(e)))
+		n.slots = slices.Delete(n.slots, i, i+1)
 		n.liveBits = n.liveBits&lowBits(i) | n.liveBits>>(i+1)<<i
 		return
 	}
@@ -180,27 +196,33 @@ func (x *index) removeBelow(n *node, e *keyEntry) {
 
 func (n *node) isLeaf() bool { return n.children == nil }
 
-func (n *node) size() int { return len(n.entries) + len(n.children) }
+func (n *node) size() int { return len(n.slots) + len(n.children) }
 
 // childFor returns the number of the child in which key is, or would be.
 func (n *node) childFor(key string) int {
 	return sort.Search(len(n.bounds), func(i int) bool { return n.bounds[i] > key })
 }
 
-// searchEntries returns how many of the sorted entries are less than key.
-func searchEntries(entries []*keyEntry, key string) int {
-	return sort.Search(len(entries), func(i int) bool { return entries[i].key >= key })
+// find returns the slot of key, or nil.
+func (n *node) find(key string) *slot {
+	for !n.isLeaf() {
+		n = n.children[n.childFor(key)]
+	}
+	if i := searchSlots(n.slots, key); i < len(n.slots) && n.slots[i].load().compare(key) == 0 {
+		return &n.slots[i]
+	}
+	return nil
 }
 
 func lowBits(n int) uint64 { return 1<<n - 1 }
 
-func (n *node) copyEntries() {
-	n.entries, n.sharesEntries = append(make([]*keyEntry, 0, min(len(n.entries)+spareEntries, splitSize)), n.entries...), false
+func (n *node) copySlots() {
+	n.slots, n.sharesSlots = appendSlots(make([]slot, 0, min(len(n.slots)+spareSlots, splitSize)), n.slots), false
 }
 
 // recount sets the sums of n from what it holds, and returns it.
 func (n *node) recount() *node {
-	n.keys, n.live = int32(len(n.entries)), int32(bits.OnesCount64(n.liveBits))
+	n.keys, n.live = int32(len(n.slots)), int32(bits.OnesCount64(n.liveBits))
 	for _, child := range n.children {
 		n.keys, n.live, n.changed = n.keys+child.keys, n.live+child.live, max(n.changed, child.changed)
 	}
@@ -212,8 +234,8 @@ func (n *node) split() (right *node, bound string) {
 	const half = splitSize / 2
 	right = &node{generation: n.generation}
 	if n.isLeaf() {
-		bound, right.changed = n.entries[half].key, n.changed
-		n.entries, right.entries = slices.Clone(n.entries[:half]), slices.Clone(n.entries[half:])
+		bound, right.changed = n.slots[half].load().key(), n.changed
+		n.slots, right.slots = slices.Clone(n.slots[:half]), slices.Clone(n.slots[half:])
 		n.liveBits, right.liveBits = n.liveBits&lowBits(half), n.liveBits>>half
 	} else {
 		bound = n.bounds[half-1]
@@ -227,8 +249,8 @@ func (n *node) split() (right *node, bound string) {
 // merge adds to n what its right neighbour holds.
 func (n *node) merge(bound string, right *node) {
 	if n.isLeaf() {
-		n.liveBits |= right.liveBits << len(n.entries)
-		n.entries, n.sharesEntries = slices.Concat(n.entries, right.entries), false
+		n.liveBits |= right.liveBits << len(n.slots)
+		n.slots, n.sharesSlots = appendSlots(appendSlots(make([]slot, 0, n.size()+right.size()), n.slots), right.slots), false
 	} else {
 		n.children = slices.Concat(n.children, right.children)
 		n.bounds = slices.Concat(n.bounds, []string{bound}, right.bounds)
@@ -238,14 +260,11 @@ func (n *node) merge(bound string, right *node) {
 }
 
 // scan visits the keys of span, which is not a single key, leaf by leaf until visit returns false:
-// they are leaf.entries[from:to]. A node that lies within span as a whole is first passed to skip,
+// they are leaf.slots[from:to]. A node that lies within span as a whole is first passed to skip,
 // which may be nil, and is left out if that returns true.
 func (n *node) scan(span Span, skip func(*node) bool, visit func(leaf *node, from, to int) bool) {
-	end := ""
-	if !span.Open() {
-		end = string(span.End)
-	}
-	n.scanBetween(string(span.Key), end, skip, visit)
+	start, end := span.bounds()
+	n.scanBetween(start, end, skip, visit)
 }
 
 // scanBetween is scan for start <= key < end. An empty start or end is no bound.
@@ -253,21 +272,9 @@ func (n *node) scanBetween(start, end string, skip func(*node) bool, visit func(
 	if start == "" && end == "" && skip != nil && skip(n) {
 		return true
 	}
-	from, to := 0, n.size()
+	from, to := n.between(start, end)
 	if n.isLeaf() {
-		if start != "" {
-			from = searchEntries(n.entries, start)
-		}
-		if end != "" {
-			to = from + searchEntries(n.entries[from:], end)
-		}
 		return from == to || visit(n, from, to)
-	}
-	if start != "" {
-		from = n.childFor(start)
-	}
-	if end != "" {
-		to = n.childFor(end) + 1
 	}
 	for i := from; i < to-1; i++ {
 		if !n.children[i].scanBetween(start, "", skip, visit) {
@@ -278,7 +285,28 @@ func (n *node) scanBetween(start, end string, skip func(*node) bool, visit func(
 	return from >= to || n.children[to-1].scanBetween(start, end, skip, visit)
 }
 
-// liveIn returns how many of the leaf's entries[from:to] are not deleted.
+// between returns which slots or children have the keys with start <= key < end. An empty start or end is no bound.
+func (n *node) between(start, end string) (from, to int) {
+	to = n.size()
+	if n.isLeaf() {
+		if start != "" {
+			from = searchSlots(n.slots, start)
+		}
+		if end != "" {
+			to = from + searchSlots(n.slots[from:], end)
+		}
+		return from, to
+	}
+	if start != "" {
+		from = n.childFor(start)
+	}
+	if end != "" {
+		to = n.childFor(end) + 1
+	}
+	return from, to
+}
+
+// liveIn returns how many of the leaf's slots[from:to] are not deleted.
 func (n *node) liveIn(from, to int) int { return bits.OnesCount64(n.liveBits & lowBits(to) >> from) }
 
 // count returns how many keys lie in span, which is not a single key, and how many of them are live.
@@ -293,17 +321,14 @@ func (n *node) count(span Span) (keys, live int) {
 	return keys, live
 }
 
-// liveEntries returns the live keys of span, which is not a single key, in order.
-func (n *node) liveEntries(span Span) []*keyEntry {
-	_, live := n.count(span)
-	entries := make([]*keyEntry, 0, live)
+// eachLive visits the live keys of span, which is not a single key, in order.
+func (n *node) eachLive(span Span, visit func(*slot)) {
 	n.scan(span, func(whole *node) bool { return whole.live == 0 }, func(leaf *node, from, to int) bool {
 		for i := from; i < to; i++ {
 			if leaf.liveBits&(1<<i) != 0 {
-				entries = append(entries, leaf.entries[i])
+				visit(&leaf.slots[i])
 			}
 		}
 		return true
 	})
-	return entries
 }

@@ -2,6 +2,7 @@ package mvcc
 
 import (
 	"fmt"
+	"hash/maphash"
 	"math/rand/v2"
 	"slices"
 	"strings"
@@ -20,9 +21,9 @@ type plainKey struct {
 // checkNode compares a subtree with the keys that it begins with, and returns the rest and its height.
 func checkNode(t *testing.T, n *node, keys []plainKey) (rest []plainKey, height int) {
 	t.Helper()
-	rest = keys[len(n.entries):]
-	for i, e := range n.entries {
-		if e != keys[i].entry || keys[i].live != (n.liveBits&(1<<i) != 0) {
+	rest = keys[len(n.slots):]
+	for i := range n.slots {
+		if e := n.slots[i].read(); e != keys[i].entry || keys[i].live != (n.liveBits&(1<<i) != 0) {
 			t.Fatalf("entry %s with bits %b, want %+v", e.key, n.liveBits, keys[i])
 		}
 	}
@@ -62,7 +63,7 @@ func checkIndex(t *testing.T, r *rand.Rand, root *node, keys []plainKey) (height
 		if i == 0 {
 			span.End = []byte{0}
 		}
-		var all, live, walked []*keyEntry
+		var all, live, walked, walkedLive []*keyEntry
 		for _, k := range keys {
 			if span.containsString(k.entry.key) {
 				if all = append(all, k.entry); k.live {
@@ -71,8 +72,9 @@ func checkIndex(t *testing.T, r *rand.Rand, root *node, keys []plainKey) (height
 			}
 		}
 		walk(root, nil, span, func(e *keyEntry) bool { walked = append(walked, e); return true })
+		root.eachLive(span, func(s *slot) { walkedLive = append(walkedLive, s.read()) })
 		n, nLive := root.count(span)
-		if n != len(all) || nLive != len(live) || !slices.Equal(walked, all) || !slices.Equal(root.liveEntries(span), live) {
+		if n != len(all) || nLive != len(live) || !slices.Equal(walked, all) || !slices.Equal(walkedLive, live) {
 			t.Fatalf("%q: %d keys, %d live, %d walked; want %d, %d live", span, n, nLive, len(walked), len(all), len(live))
 		}
 	}
@@ -85,13 +87,15 @@ func TestIndexAndItsSnapshotsMatchASortedList(t *testing.T) {
 	t.Parallel()
 	r := rand.New(rand.NewPCG(testkit.FirstSeed(), 2))
 	var keys []plainKey
-	var loaded []*keyEntry
+	loaded := partBuilder{seed: maphash.MakeSeed()}
 	for i := range r.IntN(5000) {
-		e := &keyEntry{key: fmt.Sprintf("%05d", 5*i)}
-		e.newest.Store(&record{main: 1, create: 1, tombstone: i%3 == 0})
-		keys, loaded = append(keys, plainKey{e, i%3 != 0, 1}), append(loaded, e)
+		loaded.addRow(&row{key: fmt.Sprintf("%05d", 5*i), create: 1, ref: newRowRef(1, int32(i), i%3 == 0)})
 	}
-	x, rev, highest := newIndex(loaded), int64(1), 0
+	part := loaded.finish()
+	for i, e := range part.entries {
+		keys = append(keys, plainKey{e, i%3 != 0, 1})
+	}
+	x, rev, highest := newIndex(part.leaves), int64(1), 0
 	insert := func() {
 		e := &keyEntry{key: randomName(r)}
 		if i, found := slices.BinarySearchFunc(keys, e.key, func(k plainKey, key string) int { return strings.Compare(k.entry.key, key) }); !found {
@@ -107,6 +111,16 @@ func TestIndexAndItsSnapshotsMatchASortedList(t *testing.T) {
 			keys[i].live, keys[i].changed, entries = !keys[i].live, rev, append(entries, keys[i].entry)
 		}
 		x.toggleLive(entries, rev)
+	}
+	clearSpan := func() {
+		span := Span{Key: []byte(randomName(r)), End: []byte(randomName(r))}
+		rev++
+		for i := range keys {
+			if keys[i].live && span.containsString(keys[i].entry.key) {
+				keys[i].live, keys[i].changed = false, rev
+			}
+		}
+		x.clearLive(span, rev)
 	}
 	remove := func(i int) {
 		if keys[i].live {
@@ -127,6 +141,9 @@ func TestIndexAndItsSnapshotsMatchASortedList(t *testing.T) {
 			if round >= 30 && len(keys) > 0 { // at random, or from the front
 				remove(r.IntN(len(keys)) * (round % 2))
 			}
+		}
+		if round%4 == 0 {
+			clearSpan()
 		}
 		highest = max(highest, checkIndex(t, r, x.root, keys))
 		checkIndex(t, r, snapshot, before)

@@ -18,6 +18,7 @@ const (
 
 	defaultCacheBytes = 64 << 20
 	defaultBulkKeys   = 64
+	defaultPackAbove  = 256 << 10
 )
 
 // Options tune a keyspace. A zero field takes the default named beside it.
@@ -27,7 +28,11 @@ type Options struct {
 	// A deletion of several keys is made in bulk if its transaction then has more than BulkKeys
 	// changes. The owner must then expand events (Event.Within) and call Settle. 64; negative: never.
 	BulkKeys int
+	// Keys at rest are packed if there are more than PackAbove keys. 262,144.
+	PackAbove int
 }
+
+func (o Options) packAbove() int { return cmp.Or(o.PackAbove, defaultPackAbove) }
 
 // OpenReader opens the rows as they are on disk now.
 type OpenReader func() (store.Reader, error)
@@ -37,6 +42,7 @@ type OpenReader func() (store.Reader, error)
 type Keyspace struct {
 	index     index      // for ranges
 	hashIndex *hashIndex // for single keys
+	packing   packing
 
 	current   int64 // newest main revision
 	stored    int64 // newest main revision whose rows are on disk
@@ -75,6 +81,7 @@ func newKeyspace(o Options, rows OpenReader) *Keyspace {
 		keepRecent:   cmp.Or(o.RecentRevisions, defaultRecentRevisions),
 		index:        newIndex(nil),
 		bulkKeys:     int64(cmp.Or(o.BulkKeys, defaultBulkKeys)),
+		packing:      packing{above: o.packAbove()},
 		current:      1,
 		compacted:    -1,
 		swept:        -1,
@@ -137,7 +144,7 @@ func (k *Keyspace) MarkStored(rev int64) {
 	if k.recent = k.recent[cut:]; before-k.storedBytes > recentBytes/8 {
 		k.recent = slices.Clone(k.recent) // the array, which views share, would keep what was cut off
 	}
-	k.cache.evict()
+	k.Tidy()
 }
 
 // retire lets go of the records that g has overwritten. Until g leaves recent, watchers may ask for
@@ -160,8 +167,12 @@ func (k *Keyspace) moveToHistory(e *keyEntry, r *record) {
 	}
 }
 
-// EvictCache brings the value cache back below its budget.
-func (k *Keyspace) EvictCache() { k.cache.evict() }
+// Tidy brings the value cache back below its budget, and packs some keys.
+func (k *Keyspace) Tidy() {
+	k.packing.candidates += k.cache.evict()
+	k.indexSuggested()
+	k.packStep()
+}
 
 // recentIndex returns the position in recent of the first revision at or after rev.
 func (k *Keyspace) recentIndex(rev int64) int { return searchRevision(k.recent, rev) }

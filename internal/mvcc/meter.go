@@ -26,8 +26,8 @@ func (s *valueReader) walk(span Span, visit func(*keyEntry) bool) error {
 		return nil
 	}
 	return s.scan(span, nil, func(leaf *node, from, to int) (int, bool) {
-		for i, e := range leaf.entries[from:to] {
-			if !visit(e) {
+		for i := range to - from {
+			if !visit(leaf.slots[from+i].read()) {
 				return i + 1, false
 			}
 		}

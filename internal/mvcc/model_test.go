@@ -8,7 +8,6 @@ import (
 	"hash/crc32"
 	"math/rand/v2"
 	"slices"
-	"sync"
 	"testing"
 
 	"kvd/internal/mvcc"
@@ -195,23 +194,15 @@ func (p *modelTest) load() {
 	reader, err := p.disk.Read()
 	testkit.Must(p.t, err)
 	defer reader.Close()
-	bounds, err := mvcc.SplitRevisions(reader, 1+p.rand.IntN(3))
+	o := mvcc.Options{
+		CacheBytes: int64(p.rand.IntN(2000)) + 1, RecentRevisions: p.rand.IntN(20), BulkKeys: p.rand.IntN(4), PackAbove: p.rand.IntN(3),
+	}
+	if p.rand.IntN(2) == 0 {
+		o.CacheBytes = 60 // a key whose value is in memory is not packed
+	}
+	index, err := mvcc.ReadIndex(o, p.disk.Read, mvcc.Workers{Count: 1 + p.rand.IntN(3), Run: mvcc.InParallel})
 	testkit.Must(p.t, err)
-	hash := mvcc.NewHashSeed()
-	var parts []*mvcc.IndexPart
-	for i := range len(bounds) - 1 {
-		part, err := mvcc.ReadPart(hash, reader, bounds[i], bounds[i+1])
-		testkit.Must(p.t, err)
-		parts = append(parts, part)
-	}
-	o := mvcc.Options{CacheBytes: int64(p.rand.IntN(2000)) + 1, RecentRevisions: p.rand.IntN(20), BulkKeys: p.rand.IntN(4)}
-	whole := mvcc.MergeParts(hash, parts...)
-	var hashing sync.WaitGroup
-	for i := range parts {
-		hashing.Go(func() { whole.FillHashIndex(i, len(parts)) })
-	}
-	p.keys, err = mvcc.NewKeyspace(o, p.disk.Read, reader, func(string, int64) {}, whole)
-	hashing.Wait()
+	p.keys, err = mvcc.NewKeyspace(o, p.disk.Read, reader, func(string, int64) {}, index)
 	testkit.Must(p.t, err)
 	p.keys.SetBatch(p.batch)
 }

@@ -82,6 +82,14 @@ func (s Span) asRange() Span {
 	return s
 }
 
+// bounds returns the keys between which a span lies that is not a single key. An empty one is no bound.
+func (s Span) bounds() (start, end string) {
+	if s.Open() {
+		return string(s.Key), ""
+	}
+	return string(s.Key), string(s.End)
+}
+
 // Contains reports whether key lies in the span.
 func (s Span) Contains(key []byte) bool {
 	switch {

@@ -203,7 +203,7 @@ func (s *valueReader) count(span Span, rev int64) (n int64, err error) {
 			n += int64(leaf.liveIn(from, to))
 			return 0, true
 		}
-		return to - from, visitEach(leaf.entries[from:to], countEntry)
+		return to - from, visitEach(leaf.slots[from:to], countEntry)
 	})
 	return n, err
 }

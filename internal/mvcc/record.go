@@ -26,10 +26,18 @@ type record struct {
 	sub       int32
 	accessed  atomic.Bool // was read since the cache last looked at it, or overwrote a record that was
 	tombstone bool
-	bulk      bool // is the tombstone within a bulkDeletion, and stands for all its keys; see keyEntry.before
 	kept      bool // is in the cache's queue of values that were read; only for the writer
-	partial   bool // made from a rowRef for one reader: create, version and lease are only in the row
+	kind      recordKind
 }
+
+type recordKind uint8
+
+const (
+	_       recordKind = iota
+	bulk               // the tombstone within a bulkDeletion, which stands for all its keys; see keyEntry.before
+	partial            // made from a rowRef for one reader: create, version and lease are only in the row
+	copied             // within a copiedRecord
+)
 
 // kv returns the serialized KeyValue if it is in memory, else nil. It is never empty in
 // memory: it has at least the key, except in the row that BumpRevision writes, which is

@@ -11,7 +11,7 @@ func (v *View) Sizes(span Span, visit func(key string, bytes int) bool) (err err
 		if r == nil || r.tombstone {
 			return true
 		}
-		if !r.partial {
+		if r.kind != partial {
 			return visit(e.key, int(r.kvSize))
 		}
 		var kv []byte

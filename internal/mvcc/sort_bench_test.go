@@ -6,12 +6,12 @@ import (
 	"testing"
 )
 
-// BenchmarkSort sorts half a million rows, as at a start: keys that concurrent clients have
+// BenchmarkSort sorts the rows of a run, as at a start: keys that concurrent clients have
 // written almost in order, and keys in random order.
 func BenchmarkSort(b *testing.B) {
-	const n = 500_000
+	const n = runRows
 	key := func(i int) string { return fmt.Sprintf("/registry/secrets/namespace-%d/secret-%08d", i%1000, i) }
-	near, any := make([]loadedRow, n), make([]loadedRow, n)
+	near, any := make([]row, n), make([]row, n)
 	r := rand.New(rand.NewPCG(1, 1))
 	for i := range near {
 		near[i].key = fmt.Sprintf("/registry/secrets/learner/secret-%08d", i)
@@ -22,11 +22,8 @@ func BenchmarkSort(b *testing.B) {
 		r.Shuffle(len(some), func(i, j int) { some[i], some[j] = some[j], some[i] })
 	}
 	r.Shuffle(n, func(i, j int) { any[i], any[j] = any[j], any[i] })
-	for name, all := range map[string][]loadedRow{"near": near, "any": any} {
-		var rows rowChunks
-		for _, row := range all {
-			rows.add(row)
-		}
+	for name, all := range map[string][]row{"near": near, "any": any} {
+		rows := rowSorter{rows: all}
 		b.Run(name, func(b *testing.B) {
 			for b.Loop() {
 				rows.sortedByKey()

@@ -12,7 +12,7 @@ func TestRowsAreSortedByKey(t *testing.T) {
 	seed := testkit.Seed(t)
 	r := rand.New(rand.NewPCG(seed, 0))
 	for range 200 {
-		var rows rowChunks
+		var rows rowSorter
 		n := r.IntN(400)
 		want := make([]string, 0, n)
 		for range n {
@@ -20,13 +20,13 @@ func TestRowsAreSortedByKey(t *testing.T) {
 			for j := range key {
 				key[j] = byte(r.IntN(3)) // zero bytes, and many that share a beginning
 			}
-			rows.add(loadedRow{key: string(key)})
+			rows.rows = append(rows.rows, row{key: string(key)})
 			want = append(want, string(key))
 		}
 		slices.Sort(want)
 		places := rows.sortedByKey()
 		for i, p := range places {
-			if key := rows.at(p.row).key; key != want[i] {
+			if key := rows.rows[p.row].key; key != want[i] {
 				t.Fatalf("row %d of %d is %q, want %q", i, n, key, want[i])
 			}
 			if i > 0 && want[i] == want[i-1] && p.row < places[i-1].row {

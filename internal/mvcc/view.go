@@ -78,18 +78,18 @@ func (v *View) TooOld() bool { return v.tooOldFor(v.revision) }
 // walk visits the entries of span in key order until visit returns false.
 func walk(index *node, hashIndex *hashIndex, span Span, visit func(*keyEntry) bool) {
 	if span.Single() {
-		if e := hashIndex.find(span.Key); e != nil {
+		if e := findEntry(index, hashIndex, span.Key); e != nil {
 			visit(e)
 		}
 		return
 	}
-	index.scan(span, nil, func(leaf *node, from, to int) bool { return visitEach(leaf.entries[from:to], visit) })
+	index.scan(span, nil, func(leaf *node, from, to int) bool { return visitEach(leaf.slots[from:to], visit) })
 }
 
 // visitEach reports whether visit has returned true for all entries.
-func visitEach(entries []*keyEntry, visit func(*keyEntry) bool) bool {
-	for _, e := range entries {
-		if !visit(e) {
+func visitEach(slots []slot, visit func(*keyEntry) bool) bool {
+	for i := range slots {
+		if !visit(slots[i].read()) {
 			return false
 		}
 	}
@@ -170,7 +170,7 @@ func (s *valueReader) load(r *record) ([]byte, error) {
 
 // complete sets the fields that a partial record lacks.
 func (s *valueReader) complete(r *record) error {
-	if !r.partial {
+	if r.kind != partial {
 		return nil
 	}
 	kv, err := s.load(r)
@@ -181,7 +181,7 @@ func (s *valueReader) complete(r *record) error {
 	if err != nil {
 		return fmt.Errorf("row %v: %w", r.revision(), err)
 	}
-	r.create, r.version, r.lease, r.partial = f.Create, f.Version, f.Lease, false
+	r.create, r.version, r.lease, r.kind = f.Create, f.Version, f.Lease, 0
 	return nil
 }
 

@@ -19,7 +19,7 @@ func TestViewsAreConsistentDuringWrites(t *testing.T) {
 	const keys, rounds = 40, 400
 	disk := store.NewMem()
 	reader := testkit.Value(disk.Read())(t)
-	k, err := mvcc.Load(mvcc.Options{CacheBytes: 500, RecentRevisions: 3, BulkKeys: 10}, disk.Read, reader, nil)
+	k, err := mvcc.Load(mvcc.Options{CacheBytes: 500, RecentRevisions: 3, BulkKeys: 10, PackAbove: 1}, disk.Read, reader, nil)
 	reader.Close()
 	testkit.Must(t, err)
 	var shown atomic.Pointer[mvcc.View]
@@ -124,7 +124,7 @@ func (w *writer) round(round, keys int) {
 		w.keys.MarkStored(w.keys.Revision())
 	}
 	hashAndSweep(w.t, w.keys, 50)
-	w.keys.EvictCache()
+	w.keys.Tidy()
 }
 
 // hashAndSweep takes one step of a compaction: of its hash, or of the removal.

@@ -52,7 +52,7 @@ func (i Item) Lease() int64 { return i.record.lease }
 
 // Item returns the newest state of key, and false if the key does not exist.
 func (w *WriteTxn) Item(key []byte) (Item, bool) {
-	e := w.keyspace.hashIndex.find(key)
+	e := w.keyspace.entry(key)
 	if e == nil {
 		return Item{}, false
 	}
@@ -84,7 +84,7 @@ func (w *WriteTxn) Compacted() int64 { return w.keyspace.compacted }
 // of key and value are copied.
 func (w *WriteTxn) Put(key, value []byte, lease int64) (previous Item, existed bool) {
 	k := w.keyspace
-	e := k.hashIndex.find(key)
+	e := k.entry(key)
 	exists := e != nil
 	if !exists {
 		e = &keyEntry{key: string(key)}
@@ -107,6 +107,7 @@ func (w *WriteTxn) Put(key, value []byte, lease int64) (previous Item, existed b
 		k.index.insert(e, w.main)
 		k.size.names += int64(len(key))
 		k.hashIndex.add(e)
+		k.packing.candidates++
 	}
 	return previous, existed
 }
@@ -115,9 +116,9 @@ func (w *WriteTxn) Put(key, value []byte, lease int64) (previous Item, existed b
 // or by Settle if they are deleted in bulk.
 func (w *WriteTxn) Delete(span Span, detach func(key string, lease int64)) (deleted int64) {
 	if !span.Single() {
-		return w.deleteEntries(w.keyspace.index.root.liveEntries(span), detach)
+		return w.deleteSpan(span, detach)
 	}
-	e := w.keyspace.hashIndex.find(span.Key)
+	e := w.keyspace.entry(span.Key)
 	if e == nil || e.newest.Load().tombstone {
 		return 0
 	}
@@ -131,7 +132,7 @@ func (w *WriteTxn) Delete(span Span, detach func(key string, lease int64)) (dele
 func (w *WriteTxn) DeleteLeased(keys iter.Seq[string], all bool, lease int64, detach func(key string, lease int64)) (deleted int64) {
 	k := w.keyspace
 	if span, dense := k.denseSpan(keys); dense && all {
-		return w.deleteEntries(withLease(k.index.root.liveEntries(span), lease), detach)
+		return w.deleteEntries(k.withLease(span, lease), detach)
 	}
 	var live []*keyEntry
 	k.hashIndex.findAll(keys, func(e *keyEntry) {
@@ -142,21 +143,33 @@ func (w *WriteTxn) DeleteLeased(keys iter.Seq[string], all bool, lease int64, de
 	return w.deleteEntries(live, detach)
 }
 
+// deleteSpan is Delete for a span that is not a single key.
+func (w *WriteTxn) deleteSpan(span Span, detach func(key string, lease int64)) (deleted int64) {
+	k := w.keyspace
+	_, n := k.index.root.count(span)
+	if w.inBulk(n) {
+		w.deleteSpanInBulk(span, n)
+		return int64(n)
+	}
+	live := make([]*keyEntry, 0, n)
+	k.index.root.eachLive(span, func(s *slot) { live = append(live, k.entry(bytesOf(s.load().key()))) })
+	return w.deleteEntries(live, detach)
+}
+
 // deleteEntries deletes live keys, which are sorted.
 func (w *WriteTxn) deleteEntries(live []*keyEntry, detach func(key string, lease int64)) (deleted int64) {
-	k, n := w.keyspace, int64(len(live))
-	if n == 0 {
+	if len(live) == 0 {
 		return 0
 	}
-	k.index.toggleLive(live, w.main)
-	if n > 1 && k.bulkKeys > 0 && w.changes+n > k.bulkKeys {
-		w.deleteBulk(live)
-		return n
+	w.keyspace.index.toggleLive(live, w.main)
+	if w.inBulk(len(live)) {
+		w.deleteInBulk(live)
+		return int64(len(live))
 	}
 	for _, e := range live {
 		w.deleteOne(e, detach)
 	}
-	return n
+	return int64(len(live))
 }
 
 func (w *WriteTxn) deleteOne(e *keyEntry, detach func(key string, lease int64)) {

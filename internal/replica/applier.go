@@ -103,7 +103,7 @@ func (a *applier) run() error {
 		case <-tidy.C:
 			if a.takeTurn() {
 				a.reportStored()
-				a.machine.EvictCache()
+				a.machine.Tidy()
 			}
 		}
 	}

@@ -108,7 +108,7 @@ func (n *node) start() {
 func (n *node) load() {
 	reader, err := n.store.Read()
 	must(err)
-	n.machine, err = state.Load(reader, n.read, state.Options{MinLeaseTTL: 1, Keys: mvcc.Options{BulkKeys: 1}})
+	n.machine, err = state.Load(reader, n.read, state.Options{MinLeaseTTL: 1, Keys: mvcc.Options{BulkKeys: 1, PackAbove: 1}})
 	must(err)
 	must(reader.Close())
 	n.view = n.machine.View()

@@ -103,14 +103,16 @@ func describeStore(c *conversation) (lines []string) {
 	return append(lines, fmt.Sprint(v.Keys.IndexedKeys()))
 }
 
-// Two machines get the same entries. One deletes key by key; the other in bulk, and settles at random.
+// Two machines get the same entries. One deletes key by key; the other in bulk, settles at random, and packs keys.
 func TestBulkDeletionsDifferInNothingFromPlainOnes(t *testing.T) {
 	t.Parallel()
 	first := testkit.Seed(t)
 	for seed := first; seed < first+10; seed++ {
 		rng := rand.New(rand.NewPCG(seed, 0))
 		plain := newConversationWith(t, mvcc.Options{BulkKeys: -1})
-		bulk := newConversationWith(t, mvcc.Options{BulkKeys: 1 + rng.IntN(4), RecentRevisions: 1 + rng.IntN(8), CacheBytes: 1 + rng.Int64N(2000)})
+		bulk := newConversationWith(t, mvcc.Options{
+			BulkKeys: 1 + rng.IntN(4), RecentRevisions: 1 + rng.IntN(8), CacheBytes: 1 + rng.Int64N(2000), PackAbove: 1,
+		})
 		same := func(what string, describe func(*conversation) []string) {
 			t.Helper()
 			if got, want := describe(bulk), describe(plain); !slices.Equal(got, want) {

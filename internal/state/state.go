@@ -189,8 +189,8 @@ func (m *Machine) PendingHash() *mvcc.CompactionHasher { return m.keys.PendingHa
 // FinishHash stores a completed hash.
 func (m *Machine) FinishHash(h *mvcc.CompactionHasher) { m.keys.FinishHash(h) }
 
-// EvictCache keeps the value cache within its budget. It must be called regularly.
-func (m *Machine) EvictCache() { m.keys.EvictCache() }
+// Tidy keeps the value cache within its budget and the index small. It must be called regularly.
+func (m *Machine) Tidy() { m.keys.Tidy() }
 
 // InvalidateViews makes the keyspace of all older views return mvcc.ErrViewTooOld, because
 // another machine, read from another store, replaces this one.

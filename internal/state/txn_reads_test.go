@@ -38,7 +38,7 @@ func randomOps(rng *rand.Rand, rev int64) (ops []*pb.RequestOp) {
 // ranges are deferred; they are read when other writes and a compaction have followed.
 func TestDeferredRangesSeeWhatTheTransactionSaw(t *testing.T) {
 	rng := rand.New(rand.NewPCG(testkit.Seed(t), 0))
-	inline, deferring := newConversation(t), newConversationWith(t, mvcc.Options{BulkKeys: 1})
+	inline, deferring := newConversation(t), newConversationWith(t, mvcc.Options{BulkKeys: 1, PackAbove: 1})
 	both := func(r *Request) { inline.apply(r); deferring.apply(r) }
 	both(&Request{Txn: txnOf(puts("z", inlineKeys+1)...)})
 	for round := range 200 {

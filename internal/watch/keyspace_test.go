@@ -36,7 +36,7 @@ func newKeyspace(t testing.TB, o Options) *keyspace {
 	testkit.Must(t, err)
 	defer r.Close()
 	// Without a cache, stored events are read from the store.
-	k.keys, err = mvcc.Load(mvcc.Options{CacheBytes: -1, BulkKeys: 2}, k.mem.Read, r, func(string, int64) {})
+	k.keys, err = mvcc.Load(mvcc.Options{CacheBytes: -1, BulkKeys: 2, PackAbove: 1}, k.mem.Read, r, func(string, int64) {})
 	testkit.Must(t, err)
 	k.shown.Store(k.keys.View())
 	k.hub = New(o, k.shown.Load, slog.New(slog.DiscardHandler), prometheus.NewRegistry())

@@ -1,0 +1,131 @@
+package mvcc
+
+// In a large keyspace the writer passes over the leaves from time to time, and packs the keys that are at rest.
+
+const (
+	// A pass begins when one key in passPart may have become packable since the last one began.
+	passPart = 16
+
+	// The work of a pass is counted in looks at a slot, of some nanoseconds each.
+	entryWork  = 32 // to look at an entry
+	packWork   = 16 // to write a key into a block
+	stepWork   = 500_000
+	workPerKey = 400 // more in a step for each new candidate, so that a pass keeps up with the writes
+	mostWork   = 10 * stepWork
+)
+
+// packing is the state of the passes.
+type packing struct {
+	above      int    // keys up to which nothing is packed
+	candidates int    // entries that were made, or have lost their history, since the last pass began
+	counted    int    // candidates at the last step
+	running    bool   // a pass is under way
+	next       string // and goes on at this key
+	builder    blockBuilder
+}
+
+// packStep does a piece of a pass, if one is due.
+func (k *Keyspace) packStep() {
+	p, keys := &k.packing, int(k.index.root.keys)
+	work := min(stepWork+(p.candidates-p.counted)*workPerKey, mostWork)
+	if !p.running && keys > p.above && p.candidates > max(p.above/2, keys/passPart) {
+		p.running, p.next, p.candidates = true, "", 0
+		k.hashIndex.partial.Store(true)
+	}
+	if p.counted = p.candidates; !p.running {
+		return
+	}
+	p.running = false
+	k.index.root.scanBetween(p.next, "", nil, func(leaf *node, from, _ int) bool {
+		if work <= 0 {
+			p.running, p.next = true, leaf.slots[from].load().key()
+			return false
+		}
+		work -= k.packLeaf(leaf)
+		return true
+	})
+}
+
+// packLeaf packs the entries of a leaf that are at rest, into one block with the keys that are packed already.
+func (k *Keyspace) packLeaf(leaf *node) (work int) {
+	due := false
+	for i := 0; i < len(leaf.slots) && !due; i++ {
+		work++
+		if e := leaf.slots[i].load().entry(); e != nil {
+			work, due = work+entryWork, e.atRest()
+		}
+	}
+	if !due {
+		return work
+	}
+	b := &k.packing.builder
+	for i := range leaf.slots {
+		s := &leaf.slots[i]
+		work += packWork
+		if key := s.load(); key.isPacked() {
+			prefix, suffix := key.name()
+			b.add(s, prefix, suffix, key.packedRow())
+		} else if e := key.entry(); e != nil && e.atRest() {
+			r := e.newest.Load()
+			b.add(s, "", e.key, row{create: r.create, version: r.version, ref: r.ref(), kvSize: r.kvSize})
+			k.hashIndex.remove(e)
+			work += 2 * entryWork
+		}
+	}
+	b.finish()
+	return work
+}
+
+// atRest reports whether a packed key can say all that e says. A value that is not in memory is on disk.
+func (e *keyEntry) atRest() bool {
+	r := e.newest.Load()
+	return !e.compactable(r) && r.lease == 0 && r.kvData.Load() == nil
+}
+
+// entry returns the entry of key for the writer to change, or nil. From then on it is in the hash index.
+func (k *Keyspace) entry(key []byte) *keyEntry {
+	if e := k.hashIndex.find(key); e != nil || !k.hashIndex.partial.Load() {
+		return e
+	}
+	s := k.index.root.find(stringOf(key))
+	if s == nil {
+		return nil
+	}
+	ref := s.load()
+	e := ref.entry()
+	if e == nil {
+		e = ref.unpack(&record{})
+		s.store(refOf(e))
+		k.packing.candidates++
+	}
+	k.hashIndex.add(e)
+	return e
+}
+
+// findEntry returns the entry of key for a reader, or nil.
+func findEntry(index *node, hashIndex *hashIndex, key []byte) *keyEntry {
+	if e := hashIndex.find(key); e != nil || !hashIndex.partial.Load() {
+		return e
+	}
+	s := index.find(stringOf(key))
+	if s == nil {
+		return nil
+	}
+	if e := s.load().entry(); e != nil { // a reader has installed it, so it is read at least the second time
+		hashIndex.suggest(e)
+		return e
+	}
+	return s.read()
+}
+
+// indexSuggested adds to the hash index the entries that readers have missed there.
+func (k *Keyspace) indexSuggested() {
+	for e := range k.hashIndex.suggestions {
+		if k.hashIndex.find(bytesOf(e.key)) != nil {
+			continue
+		}
+		if s := k.index.root.find(e.key); s != nil && s.load() == refOf(e) {
+			k.hashIndex.add(e)
+		}
+	}
+}

@@ -1,0 +1,158 @@
+package mvcc
+
+import (
+	"bytes"
+	"encoding/binary"
+	"slices"
+	"sort"
+	"strings"
+	"unsafe"
+)
+
+const (
+	// A run is sorted within the processor's cache.
+	runRows     = 32 << 10
+	runKeyBytes = 4 << 20
+	// markRows is after how many rows a run can be entered.
+	markRows = 512
+)
+
+// sortedRun has the rows of some revisions, by key and then by revision, in about a tenth of the memory that a
+// []row takes. Each has only what differs from the key before.
+type sortedRun struct {
+	data  []byte
+	rows  int
+	marks []runMark
+}
+
+// runMark is a row that has its whole key.
+type runMark struct {
+	key    string
+	offset int
+}
+
+// runWriter makes runs of rows that come in the order of revisions.
+type runWriter struct {
+	runs   []sortedRun
+	sorter rowSorter
+	keys   keyBuffer
+	data   []byte
+}
+
+// add copies the row's key.
+func (w *runWriter) add(r row) {
+	r.key = w.keys.add("", r.key)
+	if w.sorter.rows = append(w.sorter.rows, r); len(w.sorter.rows) == runRows || len(w.keys) >= runKeyBytes {
+		w.flush()
+	}
+}
+
+// flush ends the run that is being collected.
+func (w *runWriter) flush() {
+	if len(w.sorter.rows) == 0 {
+		return
+	}
+	run, out, last := sortedRun{rows: len(w.sorter.rows)}, w.data[:0], ""
+	for i, item := range w.sorter.sortedByKey() {
+		r := &w.sorter.rows[item.row]
+		if i%markRows == 0 {
+			run.marks, last = append(run.marks, runMark{strings.Clone(r.key), len(out)}), ""
+		}
+		shared := commonPrefix(last, r.key)
+		out, last = appendString(binary.AppendUvarint(out, uint64(shared)), r.key[shared:]), r.key
+		sub := int64(r.ref.sub<<1 | r.ref.sub>>31) // the tombstone's bit is the lowest
+		for _, n := range [...]int64{r.ref.main(), sub, r.ref.main() - r.create, r.version, r.lease, int64(r.kvSize)} {
+			out = binary.AppendUvarint(out, uint64(n))
+		}
+	}
+	run.data = slices.Clone(append(out, 0)) // a blockReader must not point behind it
+	w.runs, w.sorter.rows, w.keys, w.data = append(w.runs, run), w.sorter.rows[:0], w.keys[:0], out
+}
+
+// runCursor is at a row of a run. The key of row is valid until the cursor moves.
+type runCursor struct {
+	row    row
+	key    []byte
+	at     blockReader
+	left   int // rows behind this one
+	number int // of the run
+}
+
+// seek returns a cursor at the first row whose key is at least from; nil if there is none.
+func (r *sortedRun) seek(from string, number int) *runCursor {
+	i := max(sort.Search(len(r.marks), func(i int) bool { return r.marks[i].key >= from })-1, 0)
+	c := &runCursor{at: blockReader{unsafe.Pointer(&r.data[r.marks[i].offset])}, left: r.rows - i*markRows, number: number}
+	for c.next() {
+		if c.row.key >= from {
+			return c
+		}
+	}
+	return nil
+}
+
+func (c *runCursor) next() bool {
+	if c.left == 0 {
+		return false
+	}
+	c.left--
+	r := c.at
+	shared := r.number()
+	c.key = append(c.key[:shared], r.string()...)
+	main, sub := r.number(), r.number()
+	c.row.key, c.row.ref = stringOf(c.key), newRowRef(main, int32(sub>>1), sub&1 != 0)
+	c.row.create, c.row.version, c.row.lease, c.row.kvSize = main-r.number(), r.number(), r.number(), uint32(r.number())
+	c.at = r
+	return true
+}
+
+func (c *runCursor) less(o *runCursor) bool {
+	order := bytes.Compare(c.key, o.key)
+	return order < 0 || order == 0 && c.number < o.number
+}
+
+// mergeRuns visits the rows with from <= key < to, by key and then by revision. An empty to is no bound.
+// The runs are in the order of revisions.
+func mergeRuns(runs []sortedRun, from, to string, visit func(*row)) {
+	var heap []*runCursor
+	for i := range runs {
+		if c := runs[i].seek(from, i); c != nil {
+			heap = append(heap, c)
+		}
+	}
+	sort.Slice(heap, func(i, j int) bool { return heap[i].less(heap[j]) })
+	for len(heap) > 0 && (to == "" || heap[0].row.key < to) {
+		if visit(&heap[0].row); !heap[0].next() {
+			heap[0], heap = heap[len(heap)-1], heap[:len(heap)-1]
+		}
+		siftDown(heap)
+	}
+}
+
+// siftDown moves the first cursor to its place. container/heap would make three indirect calls for each step.
+func siftDown(heap []*runCursor) {
+	for at, child := 0, 1; child < len(heap); at, child = child, 2*child+1 {
+		if child+1 < len(heap) && heap[child+1].less(heap[child]) {
+			child++
+		}
+		if !heap[child].less(heap[at]) {
+			return
+		}
+		heap[at], heap[child] = heap[child], heap[at]
+	}
+}
+
+// splitKeys returns the first keys of up to n ranges that have about the same number of rows.
+func splitKeys(runs []sortedRun, n int) []string {
+	samples := []string{""}
+	for _, run := range runs {
+		for _, mark := range run.marks {
+			samples = append(samples, mark.key)
+		}
+	}
+	slices.Sort(samples)
+	firsts := make([]string, n)
+	for i := range firsts {
+		firsts[i] = samples[i*len(samples)/n]
+	}
+	return slices.Compact(firsts)
+}
