@@ -80,7 +80,12 @@ func newUnknownMember(t testing.TB) *fakeMember {
 	}
 	s.shown.Store(s.machine.View())
 	s.leader.Store(fakeMemberID)
-	s.hub = watch.New(watch.Options{}, func() *mvcc.View { return s.shown.Load().Keys }, slog.New(slog.DiscardHandler), prometheus.NewRegistry())
+	return s.withHub(watch.Options{})
+}
+
+// withHub replaces the hub, before the member is served.
+func (s *fakeMember) withHub(o watch.Options) *fakeMember {
+	s.hub = watch.New(o, func() *mvcc.View { return s.shown.Load().Keys }, slog.New(slog.DiscardHandler), prometheus.NewRegistry())
 	return s
 }
 

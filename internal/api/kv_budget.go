@@ -2,6 +2,7 @@ package api
 
 import (
 	"context"
+	"math"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -19,6 +20,17 @@ type rangeBudget struct {
 	room  func() int64 // how much of limit there is at present; nil: all
 	shares
 	refused atomic.Int64
+}
+
+// available returns how much all answers together may take at present.
+func (b *rangeBudget) available() int64 {
+	switch {
+	case b.limit <= 0:
+		return math.MaxInt64 / 2 // there is a reserve beyond it
+	case b.room != nil:
+		return b.room()
+	}
+	return b.limit
 }
 
 const (
@@ -62,10 +74,7 @@ func (r *reservation) add(n int) error {
 	if r.bytes += int64(n) * r.factor; r.bytes < r.reserved+budgetStep {
 		return nil
 	}
-	more, limit := r.bytes-r.reserved, r.budget.limit
-	if r.budget.room != nil {
-		limit = r.budget.room()
-	}
+	more, limit := r.bytes-r.reserved, r.budget.available()
 	if !r.budget.acquire(&r.account.ranges, more, limit, limit+limit/8) {
 		r.budget.refused.Add(1)
 		return status.Errorf(codes.ResourceExhausted,

@@ -200,8 +200,8 @@ func (o *observer) observeLeader() error {
 }
 
 // follow passes the events of a span after revision rev to see, each with the newest
-// revision of its message. It returns when see says that it is over, or when a compaction
-// has removed events that were not read yet.
+// revision of its message. It returns when see says that it is over, or when events that
+// were not read yet are compacted, or too many for memory.
 func (o *observer) follow(span mvcc.Span, rev int64, see func(rev int64, e *mvccpb.Event) (over bool, err error)) error {
 	sink := o.locks.hub.NewSink()
 	sink.SetOwner(o.call.account)
@@ -223,6 +223,9 @@ func (o *observer) follow(span mvcc.Span, rev int64, see func(rev int64, e *mvcc
 				}
 				return nil
 			case watch.Events:
+				if m.Large != nil {
+					return nil
+				}
 				if over, err := eachEvent(m, see); over || err != nil {
 					return err
 				}

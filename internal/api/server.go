@@ -90,7 +90,10 @@ func New(o Options, p Dependencies) *Server {
 		authn: s.authn, gate: newGate(c.o.MaxInflight), traced: p.Tracer != nil, handlers: rpc.Handlers{},
 	}
 	s.kv = &kv{core: c, commands: commands, meters: meters, bigWrites: newTurns(1)}
-	s.watches = &watches{core: c, accounts: accounts, open: open, authn: s.authn, hub: p.Hub, shares: watcherShares{bound: o.MaxWatchers}}
+	s.watches = &watches{
+		core: c, accounts: accounts, open: open, authn: s.authn, hub: p.Hub, shares: watcherShares{bound: o.MaxWatchers},
+		budget: meters.budget, answers: p.Memory.Complete().Answers,
+	}
 	s.leases = &leases{core: c, commands: commands, open: open, peers: peers, ids: replica.NewIDs(uint64(p.ID), time.Now())}
 	s.cluster = &cluster{core: c, open: open, authn: s.authn, peers: peers}
 	s.maintenance = &maintenance{core: c, commands: commands, health: s.health, room: p.Room}

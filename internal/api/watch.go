@@ -13,6 +13,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/protobuf/proto"
 
+	"kvd/internal/budget"
 	"kvd/internal/mvcc"
 	"kvd/internal/rpc"
 	"kvd/internal/watch"
@@ -25,7 +26,9 @@ type watches struct {
 	open     *openCalls
 	authn    *authenticator
 	hub      *watch.Hub
-	senders  rpc.SendPool // shared by all streams
+	budget   *rangeBudget    // has the memory for large revisions
+	answers  *budget.Answers // counts what waits on connections
+	senders  rpc.SendPool    // shared by all streams
 	lastSent atomic.Pointer[lastEvents]
 	shares   watcherShares
 }
@@ -74,6 +77,7 @@ type tag struct {
 	id       int64
 	progress bool
 	fragment bool
+	failed   bool // the client was told that it is cancelled; the sender owns it
 	owner    caller
 	account  *account
 	key, end []byte
@@ -277,7 +281,11 @@ const longestSend = 0.001
 func (w *watchStream) drain() error {
 	began, messages, events := time.Now(), 0, 0
 	for m := w.sink.Take(); m != nil; m = w.sink.Take() {
-		if err := w.sendMessage(m); err != nil {
+		err := w.sendMessage(m)
+		if err == nil && w.watches.answers.Exceeded() { // then the hub must go on counting the message, and hold back others
+			err = w.awaitSent()
+		}
+		if err != nil {
 			w.call.failed(err, "send", "watch")
 			if w.call.ctx.Err() != nil {
 				return w.endError(w.call.ctx)
@@ -312,6 +320,13 @@ func (w *watchStream) queue(m *rpc.Message) error {
 	return w.call.queue(m)
 }
 
+// awaitSent blocks until the client's connection has taken what was queued.
+func (w *watchStream) awaitSent() error {
+	w.stall.Begin()
+	defer w.stall.End()
+	return w.call.stream.AwaitSent()
+}
+
 func (w *watchStream) sendMessage(m *watch.Message) error {
 	h := w.watches.header(w.watches.member.View())
 	h.Revision = m.Revision
@@ -325,7 +340,7 @@ func (w *watchStream) sendMessage(m *watch.Message) error {
 	t := m.Watcher.Tag.(*tag)
 	r.id = t.id
 	w.guard.recheck()
-	if t.revoked != "" && m.Kind == watch.Events {
+	if m.Kind == watch.Events && (t.revoked != "" || t.failed) || t.failed && m.Compacted != 0 {
 		return nil
 	}
 	switch m.Kind {
@@ -340,6 +355,9 @@ func (w *watchStream) sendMessage(m *watch.Message) error {
 	case watch.Events:
 		if t.progress {
 			w.idle[m.Watcher] = false
+		}
+		if m.Large != nil {
+			return w.sendLarge(r, m)
 		}
 		if limit := w.watches.o.MaxRequestBytes + overhead; t.fragment && m.Count > 1 && r.size()+m.Bytes >= limit {
 			return w.fragments(&r, m.Pieces, limit)

@@ -141,7 +141,7 @@ const (
 	logPart        = 16 // entries in memory
 	sendingPart    = 32 // more of them, while a member is sent a snapshot
 	pendingPart    = 32 // rows that wait for the flusher
-	watchPart      = 32 // events that wait for watchers; half as many more wait for the hub
+	watchPart      = 32 // events that wait for watchers, half as many more in a rush, and as many for the hub
 )
 
 // valueCache is what the values in memory may take, in bytes.
@@ -167,6 +167,14 @@ func (s *settings) rangeRoom() func() int64 {
 // indexQuota is what the keys and their history may take, in bytes; 0: there is no quota.
 func (s *settings) indexQuota() int64 {
 	return max(cmp.Or(s.config.Store.IndexQuotaBytes, s.limit.heap/indexPart), 0)
+}
+
+// largeRevision is from which size on the events of a revision take their memory from that for ranges; 0: never.
+func (s *settings) largeRevision() int {
+	if s.limit.heap == 0 {
+		return 0
+	}
+	return int(s.limit.part(64<<20, 3*watchPart))
 }
 
 // maxWatchers is how many watchers take a sixteenth of the heap, unless the operator says; 0: no limit.

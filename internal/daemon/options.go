@@ -143,7 +143,7 @@ func (s *settings) replicaOptions() replica.Options {
 func (s *settings) watchOptions(processors budget.Processors) watch.Options {
 	return watch.Options{
 		QueueBytes: int(s.limit.part(64<<20, 2*watchPart)), TotalBytes: int(s.limit.part(256<<20, watchPart)),
-		Processors: processors,
+		LargeBytes: s.largeRevision(), Processors: processors,
 	}
 }
 

@@ -159,11 +159,16 @@ func (s *Stream) queueData(n int, a *Answer) {
 }
 
 // Wait blocks while much data waits in the stream's queue, unless the last part is among it.
-func (s *Stream) Wait() error {
+func (s *Stream) Wait() error { return s.waitBelow(maxQueuedData) }
+
+// WaitSent is Wait until the queue is empty.
+func (s *Stream) WaitSent() error { return s.waitBelow(1) }
+
+func (s *Stream) waitBelow(bytes int) error {
 	c := s.conn
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for s.unsent >= maxQueuedData && !s.closed && !s.trailerKnown {
+	for s.unsent >= bytes && !s.closed && !s.trailerKnown {
 		if s.spaceFreed == nil {
 			s.spaceFreed = sync.NewCond(&c.mu)
 		}

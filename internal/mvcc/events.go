@@ -95,71 +95,109 @@ func (v *View) Previous(e *Event) (kv []byte, ok bool, err error) {
 	return kv, err == nil, err
 }
 
-// Events returns the events of single keys in span, from revision from on, in whole revisions. It
-// stops after maxRevisions revisions with such events, or after about maxBytes. Next is
-// where to continue; it is greater than Revision once everything was read.
-func (v *View) Events(span Span, from int64, maxRevisions, maxBytes int) (groups []*RevisionEvents, next int64, err error) {
-	if from < v.compacted || v.tooOldFor(from) {
+// EventLimit says where Events stops.
+type EventLimit struct {
+	Revisions int // after so many that have events
+	Bytes     int // after the revision that brings the KeyValues to so many
+	// RevisionBytes: within a revision, once its events take so much memory; 0: never.
+	RevisionBytes int
+}
+
+// Events returns the events of single keys in span, beginning with the change from. Next is where to
+// continue. Its Sub is 0 unless the last revision has more events, and its Main is greater than
+// Revision once everything was read.
+func (v *View) Events(span Span, from Revision, limit EventLimit) (groups []*RevisionEvents, next Revision, err error) {
+	if from.Main < v.compacted || v.tooOldFor(from.Main) {
 		return nil, from, ErrCompacted
 	}
 	first := v.revision + 1
 	if len(v.recent) > 0 {
 		first = v.recent[0].Revision
 	}
-	g := eventCollector{span: span, maxRevisions: maxRevisions, maxBytes: maxBytes, next: from}
-	if from < first {
+	g := eventCollector{span: span, limit: limit, next: from}
+	if from.Main < first {
 		if err := v.collectRows(&g, from, first); err != nil {
 			return nil, from, err
 		}
-		if v.tooOldFor(from) {
+		if v.tooOldFor(from.Main) {
 			return nil, from, ErrCompacted
 		}
 	}
-	for _, group := range v.recent[searchRevision(v.recent, g.next):] {
+	for _, group := range v.recent[searchRevision(v.recent, g.next.Main):] {
 		if g.full {
 			break
 		}
-		for _, e := range group.Events {
-			for one := range e.Within(span) {
-				g.add(one)
-			}
-		}
-		g.endRevision(group.Revision)
+		g.addRevision(group)
 	}
 	if !g.full {
-		g.next = v.revision + 1
+		g.next = Revision{Main: v.revision + 1}
 	}
 	return g.groups, g.next, nil
 }
 
 // eventCollector collects events up to its limits.
 type eventCollector struct {
-	span                   Span
-	maxRevisions, maxBytes int
-	groups                 []*RevisionEvents
-	current                []*Event // of the revision being read
-	bytes                  int
-	next                   int64
-	full                   bool
+	span         Span
+	limit        EventLimit
+	groups       []*RevisionEvents
+	current      []*Event // of the revision being read
+	currentBytes int      // their memory
+	bytes        int
+	next         Revision
+	full         bool
 }
 
-func (g *eventCollector) add(e *Event) {
+// eventOverhead is about the memory of an Event besides its KeyValue.
+const eventOverhead = 128
+
+// add adds an event, or reports false if the revision is cut before it.
+func (g *eventCollector) add(e *Event) bool {
+	if most := g.limit.RevisionBytes; most > 0 && g.currentBytes >= most {
+		g.endRevision(e.revision.Main)
+		g.next, g.full = e.revision, true
+		return false
+	}
 	g.current = append(g.current, e)
+	g.currentBytes += e.kvSize() + eventOverhead
 	g.bytes += e.kvSize()
+	return true
+}
+
+// addRevision adds the events of a revision that is in memory, from g.next on.
+func (g *eventCollector) addRevision(group *RevisionEvents) {
+	var from int64
+	if group.Revision == g.next.Main {
+		from = g.next.Sub
+	}
+	for _, e := range group.Events {
+		span, before := g.span, from-e.revision.Sub
+		if before >= int64(e.Len()) {
+			continue
+		}
+		if before > 0 { // a bulk deletion was cut here, so the key is in the span
+			span = Span{Key: []byte(e.bulk.entries[before].key), End: span.End}
+		}
+		for one := range e.Within(span) {
+			if !g.add(one) {
+				return
+			}
+		}
+	}
+	g.endRevision(group.Revision)
 }
 
 // endRevision completes revision rev.
 func (g *eventCollector) endRevision(rev int64) {
 	if len(g.current) > 0 {
 		g.groups = append(g.groups, &RevisionEvents{Revision: rev, Events: g.current})
-		g.current = nil
+		g.current, g.currentBytes = nil, 0
 	}
-	g.next = rev + 1
-	g.full = len(g.groups) >= g.maxRevisions || g.bytes >= g.maxBytes
+	g.next = Revision{Main: rev + 1}
+	g.full = len(g.groups) >= g.limit.Revisions || g.bytes >= g.limit.Bytes
 }
 
-// collectRows reads events of the revisions from <= rev < to from the store.
-func (v *View) collectRows(g *eventCollector, from, to int64) error {
+// collectRows reads events from the store: from the change from on, and before revision to.
+func (v *View) collectRows(g *eventCollector, from Revision, to int64) error {
 	reader, err := v.openReader()
 	if err != nil {
 		return fmt.Errorf("read history: %w", err)
@@ -167,7 +205,7 @@ func (v *View) collectRows(g *eventCollector, from, to int64) error {
 	defer reader.Close()
 	var bad error
 	var last int64
-	reader.Scan(store.Key, Revision{Main: from}.AppendRowKey(nil), Revision{Main: to}.AppendRowKey(nil), func(k, value []byte) bool {
+	reader.Scan(store.Key, from.AppendRowKey(nil), Revision{Main: to}.AppendRowKey(nil), func(k, value []byte) bool {
 		rev, tombstone, err := ParseRowKey(k)
 		if err != nil {
 			bad = err
@@ -184,10 +222,8 @@ func (v *View) collectRows(g *eventCollector, from, to int64) error {
 			bad = fmt.Errorf("row %v: %w", rev, err)
 			return false
 		}
-		if g.span.Contains(f.Key) {
+		return !g.span.Contains(f.Key) ||
 			g.add(&Event{key: string(f.Key), revision: rev, create: f.Create, tombstone: tombstone, rowValue: append([]byte(nil), value...)})
-		}
-		return true
 	})
 	if bad != nil {
 		return fmt.Errorf("read history: %w", bad)

@@ -319,13 +319,13 @@ func (p *modelTest) compare(v *mvcc.View) {
 func (p *modelTest) compareEvents(v *mvcc.View, span mvcc.Span, from int64) {
 	p.t.Helper()
 	var got, want []string
-	for next := from; next <= v.Revision(); {
-		groups, after, err := v.Events(span, next, 1+p.rand.IntN(5), 1+p.rand.IntN(200))
+	for next := (mvcc.Revision{Main: from}); next.Main <= v.Revision(); {
+		groups, after, err := v.Events(span, next, mvcc.EventLimit{Revisions: 1 + p.rand.IntN(5), Bytes: 1 + p.rand.IntN(200), RevisionBytes: 100 * int(next.Main%4)})
 		if err != nil {
-			p.t.Fatalf("events from %d: %v", next, err)
+			p.t.Fatalf("events from %v: %v", next, err)
 		}
-		if after <= next {
-			p.t.Fatalf("events from %d did not advance", next)
+		if after.Main < next.Main || after.Main == next.Main && after.Sub <= next.Sub {
+			p.t.Fatalf("events from %v did not advance", next)
 		}
 		next = after
 		for _, g := range groups {

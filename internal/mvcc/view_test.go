@@ -80,7 +80,7 @@ func checkView(v *mvcc.View, keys int) error {
 		}
 	}
 	from := max(v.Revision()-5, v.Compacted(), 1)
-	groups, _, err := v.Events(all, from, 100, 1<<20)
+	groups, _, err := v.Events(all, mvcc.Revision{Main: from}, mvcc.EventLimit{Revisions: 100, Bytes: 1 << 20})
 	if err != nil {
 		return err
 	}

@@ -120,7 +120,7 @@ func (l *local) NewStream(ctx context.Context, desc *grpc.StreamDesc, name strin
 	ctx, cancel := context.WithCancel(l.handlerContext(ctx))
 	s := &localStream{
 		local: l, ctx: ctx, oneRequest: !desc.ClientStreams,
-		requests: make(chan mem.BufferSlice, 1), answers: make(chan mem.BufferSlice),
+		requests: make(chan mem.BufferSlice, 1), answers: make(chan mem.BufferSlice), receiving: make(chan struct{}),
 		began: make(chan struct{}), ended: make(chan struct{}),
 	}
 	// It ends with its context, and Stop waits for it.
@@ -144,6 +144,7 @@ type localStream struct {
 	requests   chan mem.BufferSlice
 	closing    sync.Once
 	answers    chan mem.BufferSlice
+	receiving  chan struct{} // see awaitReceiving
 	start      sync.Once
 	began      chan struct{} // closed when the first answer is there
 	ended      chan struct{} // closed when the handler has returned err
@@ -203,6 +204,8 @@ func (s clientSide) RecvMsg(m any) error {
 	select {
 	case data := <-s.answers:
 		return decode(data, m)
+	case <-s.receiving:
+		return s.RecvMsg(m)
 	case <-s.ended: // and no answer is left: the handler waits for each to be taken
 		return s.err
 	case <-s.ctx.Done():
@@ -253,6 +256,18 @@ func (s serverSide) SendMsg(m any) error {
 	}
 	data.Free()
 	return err
+}
+
+// awaitReceiving blocks until the client waits for the next answer.
+func (s serverSide) awaitReceiving() error {
+	select {
+	case s.receiving <- struct{}{}:
+		return nil
+	case <-s.ctx.Done():
+		return status.FromContextError(s.ctx.Err()).Err()
+	case <-s.local.late:
+		return s.local.o.Stopped
+	}
 }
 
 func (s serverSide) RecvMsg(m any) error {

@@ -51,6 +51,26 @@ func (s Stream) Flush() {
 	}
 }
 
+// AwaitSent blocks until nothing that was queued waits for the client any more. A client within the
+// process has passed a message on when it asks for the next.
+func (s Stream) AwaitSent() error {
+	switch c := s.carrier.(type) {
+	case *networkStream:
+		if err := c.WaitSent(); err != nil {
+			return c.failed(c.sendError(err))
+		}
+	case serverSide:
+		return c.awaitReceiving()
+	}
+	return nil
+}
+
+// InProcess reports whether the client is within the process, where it decodes the messages.
+func (s Stream) InProcess() bool {
+	_, ok := s.carrier.(serverSide)
+	return ok
+}
+
 // SendProto encodes a message and sends it.
 func (s Stream) SendProto(m proto.Message) error { return s.carrier.SendMsg(m) }
 

@@ -74,7 +74,7 @@ func describeView(t *testing.T, v *View, rev int64) (lines []string) {
 		page := testkit.Value(v.Keys.Range(mvcc.Query{Span: mvcc.AllKeys(), Revision: rev, Limit: limit}))(t)
 		lines = append(lines, fmt.Sprintf("%d %q", page.Count, page.KVs))
 	}
-	groups, _, err := v.Keys.Events(mvcc.Span{Key: []byte("1"), End: []byte("3")}, rev+1, 10, 1<<20)
+	groups, _, err := v.Keys.Events(mvcc.Span{Key: []byte("1"), End: []byte("3")}, mvcc.Revision{Main: rev + 1}, mvcc.EventLimit{Revisions: 10, Bytes: 1 << 20})
 	testkit.Must(t, err)
 	for _, g := range groups {
 		lines = append(lines, describeEvents(t, v.Keys, g.Events)...)

@@ -53,11 +53,12 @@ func showChanges(ctx context.Context, v api.Visitor, q changesQuestion) (changes
 			from = min(max(wanted, a.Next-changesRevisions, keys.Compacted()), a.Next)
 			a.Skipped = from > wanted
 		}
-		groups, next, err := keys.Events(part.span(), from, changesRevisions, changesBytes)
+		groups, next, err := keys.Events(part.span(), mvcc.Revision{Main: from},
+			mvcc.EventLimit{Revisions: changesRevisions, Bytes: changesBytes, RevisionBytes: changesBytes})
 		if err != nil {
 			return a, err
 		}
-		a.Skipped = a.Skipped || next < a.Next
+		a.Skipped = a.Skipped || next.Main < a.Next
 		a.add(groups)
 	}
 	return a, nil
@@ -69,7 +70,7 @@ func (a *changesAnswer) add(groups []*mvcc.RevisionEvents) {
 		if group.Revision >= a.Next {
 			break
 		}
-		events := group.Events[:min(len(group.Events), changesShown+1)] // one delete may have millions
+		events := group.Events[:min(len(group.Events), changesShown+1)] // one delete may have thousands
 		for _, e := range events {
 			c := change{Key: keyText(e.Key()), Kind: "changed", Revision: group.Revision, Shown: group.Revision}
 			if e.Delete() {

@@ -57,3 +57,34 @@ func TestManyStreamsOfOneClientKeepWithinTheTotal(t *testing.T) {
 		t.Errorf("%d bytes and %d overdrafts are left", held, owners)
 	}
 }
+
+func TestSmallEventsOfVeryManyStreamsKeepBelowTheCeiling(t *testing.T) {
+	const total, size, streams = 100 << 10, 10 << 10, 100
+	k := newKeyspace(t, Options{TotalBytes: total, Workers: 1})
+	k.run()
+	var sinks []*Sink
+	for range streams {
+		s := k.hub.NewSink()
+		s.SetOwner("greedy")
+		k.expect(s, Created, k.watch(s, Spec{Span: prefix("a")}))
+		sinks = append(sinks, s)
+	}
+	other := k.hub.NewSink()
+	w := k.watch(other, Spec{Span: prefix("b")})
+	k.put("a", strings.Repeat("v", size))
+	k.put("b", "small")
+	k.expect(other, Created, w)
+	k.expect(other, Events, w) // behind all others in the queue of the one worker
+	if held := k.hub.queuedBytes.Load(); held > total*3/2+3*size {
+		t.Errorf("%d bytes wait, the total is %d", held, total)
+	}
+	got := 0
+	testkit.Eventually(t, "each stream gets its event once it is read", func() bool {
+		for _, s := range sinks {
+			for m := s.Take(); m != nil; m = s.Take() {
+				got += m.Count
+			}
+		}
+		return got == streams
+	})
+}

@@ -58,17 +58,17 @@ func (h *Hub) catchUpOnce(w *Watcher) {
 		h.cancelFailed(w, err)
 		return
 	}
-	if w.nextIsLarge = len(b.bytes) > guaranteedBytes; h.blockIfOverdrawn(w) {
+	if w.nextBytes = int32(min(b.weight(), guaranteedBytes+1)); h.blockIfOverdrawn(w) {
 		return
 	}
-	overdraft := w.nextIsLarge && h.overTotal()
+	overdraft := h.needsOverdraft(int(w.nextBytes))
 	if overdraft {
 		h.overdrafts.owners[w.sink.owner] = struct{}{}
 	}
-	if b.count > 0 {
+	if b.weight() > 0 {
 		w.sink.pushHistory(w, &b, next-1, overdraft)
 	}
-	w.next, w.nextIsLarge = next, false
+	w.next, w.nextBytes = next, 0
 	if w.next > h.distributed {
 		h.addSynced(w)
 	} else {
@@ -79,10 +79,16 @@ func (h *Hub) catchUpOnce(w *Watcher) {
 // readHistory reads at most one message of history for w. The result next is the first
 // revision that it has not read.
 func (h *Hub) readHistory(view *mvcc.View, w *Watcher) (b batch, next int64, err error) {
-	limit := h.historyBytes()
-	groups, next, err := view.Events(w.spec.Span, w.next, h.o.MessageRevisions, limit)
+	limit, room := h.historyBytes(), h.encoderRoom()
+	groups, after, err := view.Events(w.spec.Span, mvcc.Revision{Main: w.next},
+		mvcc.EventLimit{Revisions: h.o.MessageRevisions, Bytes: limit, RevisionBytes: room})
 	if err != nil {
-		return b, next, err
+		return b, w.next, err
+	}
+	if next = after.Main; after.Sub > 0 { // the last one is not whole
+		if groups = groups[:len(groups)-1]; len(groups) == 0 {
+			return largeBatch(w, next), next + 1, nil
+		}
 	}
 	var events []*mvcc.Event
 	for _, g := range groups {
@@ -95,12 +101,18 @@ func (h *Hub) readHistory(view *mvcc.View, w *Watcher) (b batch, next int64, err
 	if len(events) == 0 {
 		return b, next, nil
 	}
-	enc := encoder{view: view, events: events, log: h.log}
+	enc := encoder{view: view, events: events, log: h.log, room: room}
 	all := enc.allEvents()
 	if n := enc.fitting(all, w.spec.PrevKV, limit); n < len(all) {
-		all, next = all[:n], events[n].Revision().Main
+		if all, next = all[:n], events[n].Revision().Main; n == 0 {
+			return largeBatch(w, next), next + 1, nil
+		}
 	}
 	return enc.batch(all, w.spec.PrevKV), next, nil
+}
+
+func largeBatch(w *Watcher, rev int64) batch {
+	return batch{first: rev, last: rev, revisions: 1, large: &Large{watcher: w, next: mvcc.Revision{Main: rev}}}
 }
 
 // cancelFailed cancels a watcher whose history cannot be read.

@@ -19,6 +19,15 @@ type batch struct {
 	revisions   int
 	count       int    // events
 	bytes       []byte // WatchResponse.events fields
+	large       *Large // stands for the events of one revision, in place of bytes
+}
+
+// weight is what the batch counts as in a sink. A large one holds next to nothing, but their number needs a bound, too.
+func (b *batch) weight() int {
+	if b.large != nil {
+		return smallMessageBytes
+	}
+	return len(b.bytes)
 }
 
 // encoder encodes each event at most once with and once without the previous key-value pair.
@@ -26,6 +35,7 @@ type encoder struct {
 	view        *mvcc.View
 	events      []*mvcc.Event
 	log         *slog.Logger
+	room        int      // bytes that it may still encode
 	withoutPrev [][]byte // encoded events, by index; nil if not needed yet
 	withPrev    [][]byte // the same with prev_kv
 
@@ -39,7 +49,7 @@ type encodedBulk struct {
 	count int
 }
 
-// event returns the encoded event i.
+// event returns the encoded event i; nil if there is no room for it.
 func (x *encoder) event(i int32, previous bool) []byte {
 	e := x.events[i]
 	if e.Len() > 1 {
@@ -54,7 +64,7 @@ func (x *encoder) event(i int32, previous bool) []byte {
 		*cache = make([][]byte, len(x.events))
 	}
 	if (*cache)[i] == nil {
-		(*cache)[i] = x.appendEvent(nil, e, previous)
+		(*cache)[i] = x.append(nil, e, previous)
 	}
 	return (*cache)[i]
 }
@@ -66,7 +76,9 @@ func (x *encoder) bulkEvents(i int32, previous bool) []byte {
 		return b.bytes
 	}
 	for e := range x.events[i].Within(x.span) {
-		b = encodedBulk{x.appendEvent(b.bytes, e, previous), b.count + 1}
+		if b = (encodedBulk{x.append(b.bytes, e, previous), b.count + 1}); b.bytes == nil {
+			return nil
+		}
 	}
 	if x.bulk == nil {
 		x.bulk = map[int32]encodedBulk{}
@@ -75,23 +87,35 @@ func (x *encoder) bulkEvents(i int32, previous bool) []byte {
 	return b.bytes
 }
 
-func (x *encoder) appendEvent(b []byte, e *mvcc.Event, previous bool) []byte {
+// append appends an event. If there is no room it returns nil, and so it does from then on: finding
+// that out costs as much as encoding.
+func (x *encoder) append(b []byte, e *mvcc.Event, previous bool) []byte {
+	if x.room <= 0 {
+		return nil
+	}
 	var before []byte
 	if previous {
-		before = x.prevKV(e)
+		before = prevKV(x.view, e, x.log)
 	}
-	size := e.Size(before)
+	size := wire.SizeBytes(eventsField, e.Size(before))
+	if x.room -= size; x.room < 0 {
+		return nil
+	}
 	if b == nil {
-		b = make([]byte, 0, wire.SizeBytes(eventsField, size))
+		b = make([]byte, 0, size)
 	}
-	return e.Append(wire.AppendLength(b, eventsField, size), before)
+	return appendEvent(b, e, before)
+}
+
+func appendEvent(b []byte, e *mvcc.Event, previous []byte) []byte {
+	return e.Append(wire.AppendLength(b, eventsField, e.Size(previous)), previous)
 }
 
 // prevKV returns nil if a compaction has removed the previous key-value pair, as in etcd.
-func (x *encoder) prevKV(e *mvcc.Event) []byte {
-	before, ok, err := x.view.Previous(e)
+func prevKV(view *mvcc.View, e *mvcc.Event, log *slog.Logger) []byte {
+	before, ok, err := view.Previous(e)
 	if err != nil {
-		x.log.Error("an event is sent without its previous state", "revision", e.Revision().String(), "error", err)
+		log.Error("an event is sent without its previous state", "revision", e.Revision().String(), "error", err)
 	}
 	if err != nil || !ok {
 		return nil
@@ -99,25 +123,23 @@ func (x *encoder) prevKV(e *mvcc.Event) []byte {
 	return before
 }
 
-// fitting returns how many of the events with the given indexes fit into a message: whole revisions, and at least one.
-// What precedes events counts, too: some clients take no message of more than 4 MiB.
+// fitting returns how many of the events with the given indexes fit into a message: whole revisions, and at least one
+// unless the encoder has no room for it. What precedes events counts, too: some clients take no message of more than 4 MiB.
 func (x *encoder) fitting(matched []int32, previous bool, most int) int {
-	if len(matched) == 1 {
-		return 1
-	}
 	bytes, whole := 0, 0
 	for at, i := range matched {
 		if at > 0 && x.events[i].Revision().Main != x.events[matched[at-1]].Revision().Main {
 			whole = at
 		}
-		if bytes += len(x.event(i, previous)); bytes > most && whole > 0 {
+		encoded := x.event(i, previous)
+		if bytes += len(encoded); encoded == nil || bytes > most && whole > 0 {
 			return whole
 		}
 	}
 	return len(matched)
 }
 
-// batch joins the events with the given indexes; there must be at least one. Batches of the
+// batch joins the events with the given indexes, which are fitting; there must be at least one. Batches of the
 // same single event share its bytes.
 func (x *encoder) batch(matched []int32, previous bool) batch {
 	first, last := x.events[matched[0]], x.events[matched[len(matched)-1]]

@@ -162,6 +162,9 @@ func (k *keyspace) until(holds func() bool) {
 // decode reads the events of a message as a client would.
 func (k *keyspace) decode(m *Message) []*mvccpb.Event {
 	k.t.Helper()
+	if m.Large != nil {
+		return k.decodeLarge(m.Large, 100)
+	}
 	var b []byte
 	for _, p := range m.Pieces {
 		b = append(b, p...)
@@ -172,6 +175,21 @@ func (k *keyspace) decode(m *Message) []*mvccpb.Event {
 		k.t.Fatalf("message of %d bytes and %d events says %d and %d", len(b), len(r.Events), m.Bytes, m.Count)
 	}
 	return r.Events
+}
+
+// decodeLarge reads the events of a large revision in parts of so many bytes.
+func (k *keyspace) decodeLarge(l *Large, most int) (events []*mvccpb.Event) {
+	k.t.Helper()
+	for p := (Part{}); !p.Last; {
+		if p = testkit.Value(l.Weigh(k.t.Context(), most))(k.t); p.Count > 1 && p.Bytes > most {
+			k.t.Fatalf("a part has %d bytes, at most %d were asked for", p.Bytes, most)
+		}
+		if p.Count > 0 {
+			b := testkit.Value(l.Encode(k.t.Context(), p))(k.t)
+			events = append(events, k.decode(&Message{Pieces: [][]byte{b}, Bytes: p.Bytes, Count: p.Count})...)
+		}
+	}
+	return events
 }
 
 func prefix(key string) mvcc.Span {

@@ -21,7 +21,8 @@ type Message struct {
 	Reason    string   // Refused, or Cancelled because of an error
 	Pieces    [][]byte // Events: encoded WatchResponse.events fields; shared, so read-only
 	Count     int      // events in Pieces
-	Bytes     int      // size of Pieces
+	Bytes     int      // size of Pieces; with Large, what the message counts as
+	Large     *Large   // Events: those of Revision, in place of Pieces; nil unless Options.LargeBytes is set
 
 	revisions int
 	epoch     int       // Sink.epoch when the message was queued

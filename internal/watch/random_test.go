@@ -23,6 +23,7 @@ func TestRandomWatchersGetAllEvents(t *testing.T) {
 func testRandomWatchers(t *testing.T, r *rand.Rand) {
 	k := newKeyspace(t, Options{
 		QueueEvents: 1 + r.IntN(200), SinkBytes: 1 + r.IntN(2000), MessageBytes: 1 + r.IntN(1000), MessageRevisions: 1 + r.IntN(20),
+		LargeBytes: r.IntN(2) * r.IntN(500),
 	})
 	k.run()
 	key := func() []byte { return fmt.Appendf(nil, "%c%d", 'a'+r.IntN(3), r.IntN(4)) }
@@ -33,8 +34,7 @@ func testRandomWatchers(t *testing.T, r *rand.Rand) {
 		got  []string
 	}
 	var all []*reader
-	takeOne := func(x *reader) bool {
-		m := x.sink.Take()
+	read := func(x *reader, m *Message) bool {
 		if m == nil {
 			return false
 		}
@@ -44,6 +44,7 @@ func testRandomWatchers(t *testing.T, r *rand.Rand) {
 		x.sink.Recycle(m)
 		return true
 	}
+	takeOne := func(x *reader) bool { return read(x, x.sink.Take()) }
 	for range 400 {
 		switch p := r.IntN(100); {
 		case p < 60:
@@ -88,11 +89,9 @@ func testRandomWatchers(t *testing.T, r *rand.Rand) {
 				want = append(want, fmt.Sprintf("%d %s", e.Revision().Main, e.Key()))
 			}
 		}
-		k.until(func() bool {
-			for takeOne(x) {
-			}
-			return len(x.got) >= len(want)
-		})
+		for len(x.got) < len(want) {
+			read(x, k.next(x.sink))
+		}
 		k.settle()
 		for takeOne(x) {
 		}

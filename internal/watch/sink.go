@@ -230,7 +230,7 @@ func (s *Sink) appendLocked(m *Message) {
 func (s *Sink) tryPushEvents(w *Watcher, b *batch) (ok, needsWake bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if len(s.blocked) > 0 || s.bytes > 0 && s.bytes+len(b.bytes) > s.limit || s.bytes+len(b.bytes) > guaranteedBytes && s.hub.overTotal() {
+	if len(s.blocked) > 0 || s.bytes > 0 && s.bytes+len(b.bytes) > s.limit || s.hub.needsOverdraft(s.bytes+len(b.bytes)) {
 		return false, false
 	}
 	if s.head == len(s.queue) && !s.awaited && !s.closed {
@@ -257,8 +257,8 @@ func (s *Sink) pushEventsLocked(w *Watcher, b *batch, at int64) (newMessage bool
 		return false
 	}
 	h := s.hub
-	m := w.lastMessage
-	if m == nil || m.epoch != s.epoch || m.revisions+b.revisions > h.o.MessageRevisions || m.Bytes+len(b.bytes) > h.o.MessageBytes {
+	m, weight := w.lastMessage, b.weight()
+	if m == nil || b.large != nil || m.epoch != s.epoch || m.revisions+b.revisions > h.o.MessageRevisions || m.Bytes+weight > h.o.MessageBytes {
 		if m = s.spare.Swap(nil); m == nil {
 			m = &Message{}
 		}
@@ -267,13 +267,17 @@ func (s *Sink) pushEventsLocked(w *Watcher, b *batch, at int64) (newMessage bool
 		w.lastMessage, newMessage = m, true
 		s.appendLocked(m)
 	}
-	m.Pieces = append(m.Pieces, b.bytes)
-	m.Bytes += len(b.bytes)
+	if b.large != nil {
+		m.Large, w.lastMessage = b.large, nil
+	} else {
+		m.Pieces = append(m.Pieces, b.bytes)
+	}
+	m.Bytes += weight
 	m.Count += b.count
 	m.revisions += b.revisions
 	m.Revision = max(m.Revision, at)
-	s.bytes += len(b.bytes)
-	h.queuedBytes.Add(int64(len(b.bytes)))
+	s.bytes += weight
+	h.queuedBytes.Add(int64(weight))
 	h.metrics.pending.Add(float64(b.count))
 	return newMessage
 }

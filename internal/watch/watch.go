@@ -41,6 +41,10 @@ type Options struct {
 	MessageRevisions int // 1000
 	MessageBytes     int // of events, with what precedes them; 1 MiB
 
+	// LargeBytes is the most that is encoded at once, for all synced watchers together or for an unsynced
+	// one. A revision that takes more for one watcher is left to its sender: see Large.
+	LargeBytes int // no limit
+
 	Workers    int               // goroutines that read history for unsynced watchers; the processors less one, 4 at most
 	Processors budget.Processors // which they share with other long work; none
 
@@ -229,7 +233,7 @@ func (h *Hub) distributeChunk(view *mvcc.View, events []*mvcc.Event) {
 	if rev := events[0].Revision().Main; rev <= h.distributed {
 		panic(fmt.Sprintf("watch: revision %d published after %d", rev, h.distributed))
 	}
-	enc := encoder{view: view, events: events, log: h.log}
+	enc := encoder{view: view, events: events, log: h.log, room: h.encoderRoom()}
 	for i, e := range events {
 		match := func(g *group) {
 			if !g.wants(e) {
@@ -248,8 +252,12 @@ func (h *Hub) distributeChunk(view *mvcc.View, events []*mvcc.Event) {
 	}
 	for _, g := range h.matchedGroups {
 		enc.span, enc.bulk = g.span, nil
-		for rest := g.matched; len(rest) > 0; {
+		for rest := g.matched; len(rest) > 0 && len(g.watchers) > 0; {
 			n := enc.fitting(rest, g.prevKV, h.o.MessageBytes)
+			if n == 0 {
+				h.unsyncGroup(g, events[rest[0]].Revision().Main) // catch-up workers take turns with other long work
+				break
+			}
 			b := enc.batch(rest[:n], g.prevKV)
 			h.deliver(g, &b, &enc)
 			rest = rest[n:]
@@ -292,12 +300,17 @@ func (h *Hub) unsyncAll(rev int64) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	for _, g := range h.groups.all() {
-		for i := len(g.watchers) - 1; i >= 0; i-- {
-			w := g.watchers[i]
-			w.next = max(w.next, h.distributed+1)
-			h.unsync(w)
-		}
+		h.unsyncGroup(g, h.distributed+1)
 	}
 	h.distributed = rev
 	h.answerProgress()
+}
+
+// unsyncGroup makes the watchers of a group unsynced. They have got all events before revision rev.
+func (h *Hub) unsyncGroup(g *group, rev int64) {
+	for i := len(g.watchers) - 1; i >= 0; i-- {
+		w := g.watchers[i]
+		w.next = max(w.next, rev)
+		h.unsync(w)
+	}
 }

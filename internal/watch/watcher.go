@@ -42,8 +42,8 @@ type Watcher struct {
 	group    *group // while synced
 	groupPos int    // position in group.watchers
 	sinkPos  int    // position in sink.watchers
-	// nextIsLarge says that the history at next was read, and is more than guaranteedBytes.
-	nextIsLarge bool
+	// nextBytes is the weight of the history at next, as far as that matters to needsOverdraft; 0: not known.
+	nextBytes int32
 
 	// guarded by Sink.mu
 	lastMessage *Message // in the sink's queue, if events may be added to it

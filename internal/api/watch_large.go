@@ -1,0 +1,121 @@
+package api
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"kvd/internal/mvcc"
+	"kvd/internal/watch"
+)
+
+const (
+	// largeFragmentBytes is the size of the fragments of a large revision.
+	largeFragmentBytes = 256 << 10
+	// largeWait is how long a part of it waits for memory that other answers hold, and largeRetry how
+	// often it asks: the budget keeps no queue.
+	largeWait  = 30 * time.Second
+	largeRetry = 20 * time.Millisecond
+	// decodedEventBytes is what a decoded event takes besides its keys and values.
+	decodedEventBytes = 128
+)
+
+// errNoRoom says that a part of a large revision does not fit into the memory for answers.
+var errNoRoom = errors.New("no memory for the events")
+
+// sendLarge sends the events of a large revision within the memory for the answers to ranges: in
+// fragments if the client has asked for them, and otherwise in one response. Nothing else is sent on the
+// stream meanwhile, because clients join only fragments that follow each other.
+func (w *watchStream) sendLarge(r watchReply, m *watch.Message) error {
+	t, budget := m.Watcher.Tag.(*tag), w.watches.budget
+	for {
+		w.call.stream.Flush() // what was queued before shall not wait for this
+		most := int(budget.available())
+		if t.fragment {
+			most = min(most, largeFragmentBytes)
+		}
+		part, err := m.Large.Weigh(w.ctx, most)
+		if err == nil && !part.Last && !t.fragment {
+			err = errNoRoom
+		}
+		if err != nil {
+			return w.cancelLarge(r, m, err)
+		}
+		if part.Count == 0 { // its filters have left none
+			return nil
+		}
+		r.fragment = !part.Last
+		if sent, err := w.sendPart(r, m, part); !sent || part.Last {
+			return err
+		}
+	}
+}
+
+// sendPart sends a part, and holds memory for it until the client has it. If that cannot be done, it
+// cancels the watcher. An error ends the stream.
+func (w *watchStream) sendPart(r watchReply, m *watch.Message, part watch.Part) (sent bool, err error) {
+	bytes, account := int64(part.Bytes), m.Watcher.Tag.(*tag).account
+	if w.call.stream.InProcess() {
+		bytes = decodedCost * (bytes + int64(part.Count)*decodedEventBytes)
+	}
+	if err := w.watches.budget.await(w.ctx, account, bytes); err != nil {
+		return false, w.cancelLarge(r, m, err)
+	}
+	defer w.watches.budget.release(&account.ranges, bytes)
+	events, err := m.Large.Encode(w.ctx, part)
+	if err != nil {
+		return false, w.cancelLarge(r, m, err)
+	}
+	if err = w.queue(r.encode([][]byte{events})); err == nil {
+		err = w.awaitSent()
+	}
+	return err == nil, err
+}
+
+// cancelLarge cancels a watcher that cannot get the events of m. It is told that they are compacted,
+// also if they are too large: then clients read the keys anew and watch from there. After any other
+// cancellation they would ask for the same revision again, for ever.
+func (w *watchStream) cancelLarge(r watchReply, m *watch.Message, why error) error {
+	r.header.Revision, r.fragment, r.canceled = 0, false, true
+	switch {
+	case w.ctx.Err() != nil:
+		return w.endError(w.ctx)
+	case errors.Is(why, mvcc.ErrCompacted):
+		r.compacted = max(w.watches.hub.Compacted(), m.Revision+1)
+	case errors.Is(why, errNoRoom):
+		limit := w.watches.budget.available()
+		r.compacted = m.Revision + 1
+		r.reason = fmt.Sprintf("etcdserver: the events of revision %d need more memory than range-memory-bytes (%d) allows at once; "+
+			"read the keys again and watch from there, or watch with fragment; the cluster's operator can raise that option", m.Revision, limit)
+		w.watches.budget.refused.Add(1)
+		w.watches.log.Warn("a watcher is cancelled: the events of one revision do not fit into memory",
+			"revision", m.Revision, "range-memory-bytes", limit, "client", clientOf(w.ctx))
+	default:
+		r.header.Revision, r.reason = m.Revision-1, why.Error()
+		w.watches.log.Error("a watcher is cancelled: its history cannot be read", "error", why)
+	}
+	m.Watcher.Tag.(*tag).failed = true
+	m.Watcher.Fail()
+	delete(w.idle, m.Watcher)
+	return w.queue(r.encode(nil))
+}
+
+// await takes bytes from the budget, as soon as other answers leave room. It returns errNoRoom if they
+// can never fit, or have not for largeWait.
+func (b *rangeBudget) await(ctx context.Context, a *account, bytes int64) error {
+	for began := time.Now(); ; {
+		limit := b.available()
+		if bytes > limit || time.Since(began) > largeWait {
+			return errNoRoom
+		}
+		if b.acquire(&a.ranges, bytes, limit, limit+limit/8) {
+			return nil
+		}
+		select {
+		case <-time.After(largeRetry):
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+}

@@ -1,0 +1,126 @@
+package api
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc"
+
+	"kvd/internal/testkit"
+	"kvd/internal/watch"
+)
+
+// The deletion in these tests has 1 MB of previous values, and is revision 22.
+const largeKeys, largeValue = 20, 50_000
+
+func serveLarge(t *testing.T, rangeBytes int64) (*grpc.ClientConn, *Server) {
+	t.Helper()
+	conn, s := serving(t, newFakeMember(t).withHub(watch.Options{LargeBytes: 100_000}), Options{RangeBytes: rangeBytes},
+		grpc.WithInitialWindowSize(64<<10)) // so that what is not read stays with the member
+	for i := range largeKeys {
+		put(t, pb.NewKVClient(conn), fmt.Sprintf("k%02d", i), strings.Repeat("x", largeValue))
+	}
+	testkit.Value(pb.NewKVClient(conn).DeleteRange(t.Context(), &pb.DeleteRangeRequest{Key: []byte("k"), RangeEnd: []byte("l")}))(t)
+	put(t, pb.NewKVClient(conn), "k", "after")
+	return conn, s
+}
+
+func watchLarge(ctx context.Context, t *testing.T, conn grpc.ClientConnInterface, fragment bool) *watchClient {
+	t.Helper()
+	w := &watchClient{t: t, stream: testkit.Value(pb.NewWatchClient(conn).Watch(ctx))(t)}
+	w.create(&pb.WatchCreateRequest{Key: []byte("k"), RangeEnd: []byte("l"), StartRevision: 22, PrevKv: true, Fragment: fragment})
+	w.expect(`header{revision:23} created:true`)
+	return w
+}
+
+// expectDeletion returns in how many responses it came.
+func (w *watchClient) expectDeletion() (responses int) {
+	w.t.Helper()
+	for events := 0; events < largeKeys; responses++ {
+		m := testkit.Value(w.stream.Recv())(w.t)
+		for _, e := range m.Events {
+			if string(e.Kv.Key) != fmt.Sprintf("k%02d", events) || len(e.PrevKv.GetValue()) != largeValue {
+				w.t.Fatalf("event %d is of %s", events, e.Kv.Key)
+			}
+			events++
+		}
+		if m.Canceled || m.Header.Revision != 22 || m.Fragment != (events < largeKeys) {
+			w.t.Fatalf("after %d events: header %v, fragment %t, reason %q", events, m.Header, m.Fragment, m.CancelReason)
+		}
+	}
+	w.expect(`header{revision:23} events{kv{key:"k" value:"after" create_revision:23 mod_revision:23 version:1}}`)
+	return responses
+}
+
+func TestFragmentsOfALargeRevisionNeedLittleMemory(t *testing.T) {
+	conn, _ := serveLarge(t, 400_000)
+	if n := watchLarge(t.Context(), t, conn, true).expectDeletion(); n != 4 {
+		t.Errorf("%d fragments", n)
+	}
+}
+
+func TestARevisionThatCannotFitCancelsItsWatcherAsCompacted(t *testing.T) {
+	conn, s := serveLarge(t, 400_000)
+	w := watchLarge(t.Context(), t, conn, false)
+	m := testkit.Value(w.stream.Recv())(t)
+	if !m.Canceled || m.CompactRevision != 23 || len(m.Events) > 0 || !strings.Contains(m.CancelReason, "range-memory-bytes (400000)") {
+		t.Fatalf("got %v", m)
+	}
+	w.cancel(0)
+	w.expect(`header{revision:23} canceled:true`) // and not the event that followed
+	w.create(&pb.WatchCreateRequest{Key: []byte("k"), RangeEnd: []byte("l"), StartRevision: m.CompactRevision})
+	w.expect(`header{revision:23} watch_id:1 created:true`)
+	w.expect(`header{revision:23} watch_id:1 events{kv{key:"k" value:"after" create_revision:23 mod_revision:23 version:1}}`)
+	if used := s.watches.budget.used.Load(); used != 0 {
+		t.Errorf("%d bytes are still counted", used)
+	}
+}
+
+func TestWatchersOfALargeRevisionTakeTurnsWithTheMemory(t *testing.T) {
+	const room = 1_500_000
+	conn, s := serveLarge(t, room)
+	used := &s.watches.budget.used
+	ctx, leave := context.WithCancel(t.Context())
+	defer leave()
+	watchLarge(ctx, t, conn, false) // and does not read
+	testkit.Eventually(t, "the unread response counts", func() bool { return used.Load() > largeKeys*largeValue })
+	done := make(chan int)
+	for range 5 {
+		w := watchLarge(t.Context(), t, conn, false)
+		go func() {
+			m, _ := w.stream.Recv()
+			done <- len(m.GetEvents())
+		}()
+	}
+	select {
+	case <-done:
+		t.Fatal("two responses were in memory at once")
+	case <-time.After(5 * largeRetry):
+	}
+	leave()
+	for range 5 {
+		if n := <-done; n != largeKeys {
+			t.Errorf("a response has %d events", n)
+		}
+	}
+	testkit.Eventually(t, "the memory is given back", func() bool { return used.Load() == 0 })
+}
+
+func TestALargeRevisionInJSONCountsUntilItIsPassedOn(t *testing.T) {
+	_, s := serveLarge(t, 4_000_000)
+	w := watchLarge(t.Context(), t, s.Local(), false)
+	if m := testkit.Value(w.stream.Recv())(t); len(m.Events) != largeKeys {
+		t.Fatalf("%d events", len(m.Events))
+	}
+	if used := s.watches.budget.used.Load(); used < decodedCost*largeKeys*largeValue {
+		t.Errorf("%d bytes are counted", used)
+	}
+	testkit.Value(w.stream.Recv())(t)
+	if used := s.watches.budget.used.Load(); used != 0 {
+		t.Errorf("%d bytes are still counted", used)
+	}
+}
