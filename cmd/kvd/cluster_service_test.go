@@ -13,8 +13,6 @@ import (
 	"syscall"
 	"testing"
 
-	"golang.org/x/sys/unix"
-
 	"kvd/internal/bootstrap"
 	"kvd/internal/testkit"
 )
@@ -87,19 +85,8 @@ func (h *testHost) typed(t *testing.T, args ...string) *exec.Cmd {
 // answering gives a command a terminal, at which somebody types some lines.
 func answering(t *testing.T, cmd *exec.Cmd, lines string) *exec.Cmd {
 	t.Helper()
-	keyboard, err := os.OpenFile("/dev/ptmx", os.O_RDWR|unix.O_NOCTTY, 0)
-	if err != nil {
-		t.Skipf("there are no terminals here: %v", err)
-	}
-	t.Cleanup(func() { keyboard.Close() })
-	number, err := unix.IoctlGetInt(int(keyboard.Fd()), unix.TIOCGPTN)
-	testkit.Must(t, err)
-	testkit.Must(t, unix.IoctlSetPointerInt(int(keyboard.Fd()), unix.TIOCSPTLCK, 0))
-	terminal, err := os.OpenFile(fmt.Sprintf("/dev/pts/%d", number), os.O_RDWR|unix.O_NOCTTY, 0)
-	testkit.Must(t, err)
-	t.Cleanup(func() { terminal.Close() })
-	_, err = keyboard.WriteString(lines + "\x04") // a question too many gets no answer
-	testkit.Must(t, err)
+	keyboard, terminal := testkit.Terminal(t, 0)
+	testkit.Value(keyboard.WriteString(lines + "\x04"))(t) // a question too many gets no answer
 	cmd.Stdin = terminal
 	return cmd
 }

@@ -2,11 +2,12 @@ package main
 
 import (
 	"bytes"
-	"fmt"
 	"io"
 	"os"
+	"strings"
 	"unicode"
-	"unicode/utf8"
+
+	"kvd/cmd/internal/cli"
 )
 
 // screen is a terminal. It escapes control characters, because names of members, paths
@@ -27,19 +28,21 @@ func (s screen) Write(text []byte) (int, error) {
 	if !bytes.ContainsFunc(text, isControl) {
 		return s.to.Write(text)
 	}
-	var shown []byte
-	for _, r := range string(text) {
-		if isControl(r) {
-			shown = fmt.Appendf(shown, `\x%02x`, r)
-		} else {
-			shown = utf8.AppendRune(shown, r)
-		}
-	}
-	if _, err := s.to.Write(shown); err != nil {
+	if _, err := io.WriteString(s.to, cli.EscapeControls(string(text), formatting)); err != nil {
 		return 0, err
 	}
 	return len(text), nil
 }
 
-// isControl reports control characters except those that kvd uses to format lines.
-func isControl(r rune) bool { return unicode.IsControl(r) && r != '\n' && r != '\t' && r != '\r' }
+// formatting are the control characters that kvd uses to format lines.
+const formatting = "\n\t\r"
+
+func isControl(r rune) bool { return unicode.IsControl(r) && !strings.ContainsRune(formatting, r) }
+
+// unescaped returns the terminal behind a screen, for a bar: that escapes its text itself, and erases lines.
+func unescaped(w io.Writer) io.Writer {
+	if s, ok := w.(screen); ok {
+		return s.to
+	}
+	return w
+}

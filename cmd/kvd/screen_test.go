@@ -12,7 +12,7 @@ func TestControlCharactersAreEscapedOnATerminal(t *testing.T) {
 	if err != nil || n != len("Zoë\t1\r\n\x1b]0;title\a\u009b2J") {
 		t.Errorf("%d, %v", n, err)
 	}
-	if got, want := out.String(), "Zoë\t1\r\n"+`\x1b]0;title\x07\x9b2J`; got != want {
+	if got, want := out.String(), "Zoë\t1\r\n"+`\x1b]0;title\x07\u009b2J`; got != want {
 		t.Errorf("got %q, want %q", got, want)
 	}
 	if !isTerminal(screen{&out}) {

@@ -84,7 +84,7 @@ func (t *tool) fileOptions() (offline.Options, error) {
 	}
 	o := offline.Options{Timeout: t.timeout}
 	if t.terminal {
-		o.Progress = cli.NewSteps(t.errs, t.now).Show
+		o.Progress = cli.Steps(unescaped(t.errs))
 	}
 	return o, nil
 }

@@ -87,8 +87,7 @@ func addDigest(t *testing.T, path string) {
 func peak(t *testing.T, bin oracle.Binary, writes string, args ...string) (bytes int64, shown string) {
 	t.Helper()
 	cmd := exec.CommandContext(t.Context(), bin.Path, args...)
-	terminal, screen := pseudoTerminal(t)
-	defer terminal.Close()
+	terminal, screen := testkit.Terminal(t, 80)
 	cmd.Stderr, cmd.Dir = screen, t.TempDir()
 	cmd.Env = []string{"PATH=" + os.Getenv("PATH")} // no GOMEMLIMIT
 	testkit.Must(t, cmd.Start())
@@ -120,20 +119,6 @@ func peak(t *testing.T, bin oracle.Binary, writes string, args ...string) (bytes
 			held += 4 * step
 		}
 	}
-}
-
-// pseudoTerminal opens one: what a program writes to the screen is read from the
-// terminal.
-func pseudoTerminal(t *testing.T) (terminal, screen *os.File) {
-	t.Helper()
-	terminal, err := os.OpenFile("/dev/ptmx", os.O_RDWR, 0)
-	testkit.Must(t, err)
-	testkit.Must(t, unix.IoctlSetPointerInt(int(terminal.Fd()), unix.TIOCSPTLCK, 0))
-	number, err := unix.IoctlGetInt(int(terminal.Fd()), unix.TIOCGPTN)
-	testkit.Must(t, err)
-	screen, err = os.OpenFile(fmt.Sprintf("/dev/pts/%d", number), os.O_RDWR|unix.O_NOCTTY, 0)
-	testkit.Must(t, err)
-	return terminal, screen
 }
 
 // highWater is VmHWM of a process; 0 when it is gone.
@@ -169,7 +154,7 @@ func TestAMillionKeysAreRestoredWithinHalfAGibibyte(t *testing.T) {
 	if got == 0 || got > min(limit, info.Size()) {
 		t.Errorf("%d MiB were resident", got>>20)
 	}
-	if !strings.Contains(shown, "\rcopying the database [###") || !strings.Contains(shown, "% ") && !strings.Contains(shown, " %") {
+	if !strings.Contains(shown, "\r\x1b[Kcopying the database  [=") || !strings.Contains(shown, "%") {
 		t.Errorf("no progress on the terminal: %q", shown)
 	}
 	var s snapshotStatus

@@ -17,7 +17,10 @@ const RedrawInterval = 200 * time.Millisecond
 // draws itself again.
 const EraseLine = "\r\x1b[K"
 
-const barWidth = 24
+const (
+	barWidth  = 24
+	stepDelay = 300 * time.Millisecond // a step that is quicker needs no bar
+)
 
 // Bar shows on a terminal how far long work has come, and redraws itself until Clear.
 // Nothing else may write to the terminal meanwhile. The zero Bar shows nothing.
@@ -25,7 +28,7 @@ type Bar struct {
 	to    io.Writer // nil: nothing is drawn
 	label string
 	total int64 // 0: not known
-	unit  *Unit // nil: the work reports nothing until it is done
+	unit  *Unit // nil: none is shown
 	begun time.Time
 
 	done  atomic.Int64
@@ -60,9 +63,30 @@ func Time() *Unit {
 // NewBar begins to show work of so many units on a terminal.
 func NewBar(to io.Writer, label string, total int64, u *Unit) *Bar {
 	b := &Bar{to: to, label: label, total: total, unit: u, begun: time.Now(), stop: make(chan struct{}), ended: make(chan struct{})}
-	b.draw()
+	b.draw(0)
 	go b.run()
 	return b
+}
+
+// Steps returns a function by which work of several steps shows on a terminal how far each has come.
+// Only that function draws, so others may write between the steps. A step that is done leaves no trace.
+func Steps(to io.Writer) func(step string, done, total int64) {
+	b := &Bar{to: to}
+	var drawn time.Time // zero: the line is empty
+	return func(step string, done, total int64) {
+		if (step != b.label || done >= total) && !drawn.IsZero() {
+			fmt.Fprint(to, EraseLine)
+			drawn = time.Time{}
+		}
+		if step != b.label {
+			b.label, b.begun = step, time.Now()
+		}
+		if took := time.Since(b.begun); done < total && took >= stepDelay && time.Since(drawn) >= RedrawInterval {
+			b.total, drawn = total, time.Now()
+			b.Set(done)
+			b.draw(took)
+		}
+	}
 }
 
 func (b *Bar) run() {
@@ -72,7 +96,7 @@ func (b *Bar) run() {
 	for {
 		select {
 		case <-t.C:
-			b.draw()
+			b.draw(time.Since(b.begun))
 		case <-b.stop:
 			return
 		}
@@ -102,8 +126,8 @@ func (b *Bar) Clear() {
 	b.to = nil
 }
 
-func (b *Bar) draw() {
-	fmt.Fprint(b.to, EraseLine, Cut(EscapeControls(b.text(time.Since(b.begun)), ""), Width(b.to)-1))
+func (b *Bar) draw(took time.Duration) {
+	fmt.Fprint(b.to, EraseLine+Cut(EscapeControls(b.text(took), ""), Width(b.to)-1)) // a second line could not be erased
 }
 
 // text returns the line after so much time.
@@ -111,29 +135,26 @@ func (b *Bar) text(took time.Duration) string {
 	done := b.done.Load()
 	rate := float64(done) / max(took.Seconds(), 0.001)
 	parts := []string{b.label}
-	switch {
-	case b.unit == nil:
-		return fmt.Sprintf("%s  %s", b.label, took.Truncate(time.Second))
-	case b.total <= 0:
-		parts = append(parts, b.unit.text(done))
-	default:
+	if b.total > 0 {
 		share := min(float64(done)/float64(b.total), 1)
-		parts = append(parts,
-			"["+cells(int(share*barWidth), barWidth, "=", " ")+"]",
-			fmt.Sprintf("%3.0f%%", share*100),
-			fmt.Sprintf("%s of %s", b.unit.text(done), b.unit.text(b.total)))
+		parts = append(parts, fmt.Sprintf("[%-*s]  %3.0f%%", barWidth, strings.Repeat("=", int(share*barWidth)), share*100))
 	}
-	if !b.unit.rated {
-		return strings.Join(parts, "  ")
+	switch {
+	case b.unit != nil && b.total > 0:
+		parts = append(parts, b.unit.text(done)+" of "+b.unit.text(b.total))
+	case b.unit != nil:
+		parts = append(parts, b.unit.text(done))
+	case b.total <= 0:
+		parts = append(parts, took.Truncate(time.Second).String())
 	}
-	parts = append(parts, b.unit.text(int64(rate))+"/s")
-	if left := b.total - done; b.total > 0 && left > 0 && rate >= 1 && took > time.Second {
-		parts = append(parts, (time.Duration(float64(left)/rate)*time.Second).Truncate(time.Second).String()+" left")
+	if b.unit != nil {
+		if !b.unit.rated {
+			return strings.Join(parts, "  ")
+		}
+		parts = append(parts, b.unit.text(int64(rate))+"/s")
+	}
+	if left := b.total - done; left > 0 && done > 0 && took > time.Second {
+		parts = append(parts, (time.Duration(float64(left)/rate)*time.Second).String()+" left")
 	}
 	return strings.Join(parts, "  ")
-}
-
-// cells draws a bar of which so much is full.
-func cells(full, width int, done, left string) string {
-	return strings.Repeat(done, full) + strings.Repeat(left, width-full)
 }

@@ -5,7 +5,10 @@ import (
 	"io"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
+
+	"kvd/internal/testkit"
 )
 
 func TestBarsSayHowFarTheWorkIs(t *testing.T) {
@@ -58,5 +61,45 @@ func TestBarIsShownAndTakenAway(t *testing.T) {
 	b.Clear() // once more does no harm
 	if got := line.String(); !strings.Contains(got, "saving  0 B") || !strings.HasSuffix(got, EraseLine) || b.done.Load() != 3 {
 		t.Errorf("shown: %q, counted %d", got, b.done.Load())
+	}
+}
+
+func TestStepsShowLongWorkAndLeaveNothing(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var out strings.Builder
+		show := Steps(&out)
+		for _, c := range []struct {
+			after       time.Duration
+			step        string
+			done, total int64
+			want        string
+		}{
+			{0, "copying", 1, 100, ""}, // it has just begun
+			{2 * time.Second, "copying", 25, 100, EraseLine + "copying  [======                  ]   25%  6s left"},
+			{time.Millisecond, "copying", 26, 100, ""}, // too soon
+			{time.Second, "copying", 100, 100, EraseLine},
+			{0, "syncing", 0, 0, ""}, // nothing to do
+			{time.Hour, "syncing", 5, 0, ""},
+		} {
+			time.Sleep(c.after)
+			out.Reset()
+			if show(c.step, c.done, c.total); out.String() != c.want {
+				t.Errorf("%s, %d of %d: %q, not %q", c.step, c.done, c.total, out.String(), c.want)
+			}
+		}
+	})
+}
+
+// Of a line that has become two, the first would stay on the screen each time.
+func TestTheBarFitsIntoANarrowTerminal(t *testing.T) {
+	const columns = 40
+	person, program := testkit.Terminal(t, columns)
+	b := &Bar{to: program, label: "reading the database", total: 100}
+	b.Set(50)
+	b.draw(time.Minute)
+	shown := make([]byte, 1000)
+	n := testkit.Value(person.Read(shown))(t)
+	if line := strings.TrimPrefix(string(shown[:n]), EraseLine); !strings.HasPrefix(line, "reading the database  [=") || len(line) >= columns {
+		t.Errorf("%d columns have %q", columns, line)
 	}
 }
