@@ -8,7 +8,6 @@ require (
 	github.com/anishathalye/porcupine v1.3.1
 	github.com/chromedp/cdproto v0.160.1
 	github.com/chromedp/chromedp v0.24.0
-	github.com/creack/pty v1.1.24
 	github.com/google/pprof v0.0.0-20261207092506-5fc685c84086
 	github.com/summerwind/h2spec v2.2.1+incompatible
 	github.com/ulikunitz/xz v0.5.17

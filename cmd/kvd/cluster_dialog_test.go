@@ -45,7 +45,7 @@ func TestSettingUpThreeHostsAsksOneQuestion(t *testing.T) {
 		t.Errorf("they say\n%s", said)
 	}
 	for _, h := range []*testHost{one, two, three} {
-		if text := read(t, h.file); strings.Count(text, `auto-compaction-retention = "1h"`) != 1 {
+		if text := testkit.Read(t, h.file); strings.Count(text, `auto-compaction-retention = "1h"`) != 1 {
 			t.Errorf("%s has\n%s", h.name, text)
 		}
 	}
@@ -70,14 +70,14 @@ func TestCompactionIsNotTurnedOnUnasked(t *testing.T) {
 	declines := newServiceHost(t, "declines")
 	ends(t, answering(t, declines.typed(t, "create", "--no-start"), "n\n"), 0, "[Y/n]")
 	for _, h := range []*testHost{one, declines} {
-		if text := read(t, h.file); strings.Contains(text, retentionOption) {
+		if text := testkit.Read(t, h.file); strings.Contains(text, retentionOption) {
 			t.Errorf("%s has\n%s", h.name, text)
 		}
 	}
 	one.addConfig(t, retentionOption+" = \"5m\"\n")
 	one.service(t, "restart")
 	two.sets(t, startByHand, "join", one.token(t))
-	if text := read(t, two.file); strings.Contains(text, retentionOption) {
+	if text := testkit.Read(t, two.file); strings.Contains(text, retentionOption) {
 		t.Errorf("two has\n%s", text)
 	}
 
@@ -92,7 +92,7 @@ func TestCompactionIsNotTurnedOnUnasked(t *testing.T) {
 func TestResetTakesCreateBackAndDeletesNothing(t *testing.T) {
 	t.Parallel()
 	h := newServiceHost(t, "one")
-	before := read(t, h.file)
+	before := testkit.Read(t, h.file)
 	ends(t, h.typed(t, "create", "--ask"), 1, "--yes does so for scripts")
 	ends(t, h.typed(t, "reset"), 0, "nothing to take back")
 	asked := h.typed(t, "create", "--ask", "--"+retentionOption+"=1h")
@@ -106,7 +106,7 @@ func TestResetTakesCreateBackAndDeletesNothing(t *testing.T) {
 	ends(t, answering(t, h.typed(t, "reset"), "\n"), 1, "with 1 key,", "given up")
 	h.wantGreeting(t)
 	ends(t, h.typed(t, "reset", "--yes"), 0, "This host is in no cluster.")
-	if text := read(t, h.file); text != before+own {
+	if text := testkit.Read(t, h.file); text != before+own {
 		t.Errorf("the configuration is\n%s", text)
 	}
 	for _, pattern := range []string{"member.bad-*Z/snap/db", "member.bad-*-tls/member.key", "member.bad-*-authority/keys"} {
@@ -251,8 +251,8 @@ func TestTheHostWithTheClosedPortIsNamed(t *testing.T) {
 	}
 	a, b, self := at(1, "a"), at(2, "b"), at(3, "c")
 	s := &clusterState{self: 3, closed: []authority.Peer{{Name: "a"}}}
-	contains(t, explainPair([2]*doctor.Member{b, self}, s), "b does not reach c at https://10.0.0.3:2380.\nSee that kvd runs on 10.0.0.3, and open port 2380 there")
-	contains(t, explainPair([2]*doctor.Member{a, b}, s), "a and b are not connected")
+	testkit.Contains(t, explainPair([2]*doctor.Member{b, self}, s), "b does not reach c at https://10.0.0.3:2380.\nSee that kvd runs on 10.0.0.3, and open port 2380 there")
+	testkit.Contains(t, explainPair([2]*doctor.Member{a, b}, s), "a and b are not connected")
 	if said := explainPair([2]*doctor.Member{a, self}, s); said != "" {
 		t.Errorf("it blames this host for a port that is closed elsewhere: %s", said)
 	}

@@ -16,13 +16,13 @@ import (
 // wantRefusedUnchanged refuses a command, and wants neither side to be changed.
 func wantRefusedUnchanged(t *testing.T, first, h *testHost, want string, args ...string) {
 	t.Helper()
-	before, text := h.files(t), read(t, h.file)
+	before, text := h.files(t), testkit.Read(t, h.file)
 	status, said := h.set(t, args...)
 	if status == 0 || !strings.Contains(said, want) {
 		t.Errorf("%q: status %d, want %q in\n%s", args, status, want, said)
 	}
-	if after := h.files(t); !slices.Equal(before, after) || read(t, h.file) != text {
-		t.Errorf("%q: it leaves %q, %s", args, after, read(t, h.file))
+	if after := h.files(t); !slices.Equal(before, after) || testkit.Read(t, h.file) != text {
+		t.Errorf("%q: it leaves %q, %s", args, after, testkit.Read(t, h.file))
 	}
 	list := testkit.Value(first.client(t).MemberList(t.Context()))(t)
 	if len(list.Members) != 1 {
@@ -98,13 +98,13 @@ func TestAListenerThatIsNotTheClusterLearnsNothing(t *testing.T) {
 	token := authority.Token{Addresses: []string{l.Addr().String()}}
 	copy(token.Secret[:], "a secret of ours")
 	h := newTestHost(t, "two-is-my-name")
-	before, text := h.files(t), read(t, h.file)
+	before, text := h.files(t), testkit.Read(t, h.file)
 	ends(t, h.setting(t, "join", token.String()), 1)
 	all := <-heard
 	if !bytes.Contains(all, []byte(authority.Protocol)) || bytes.Contains(all, token.Secret[:]) || bytes.Contains(all, []byte(h.name)) || bytes.Contains(all, []byte(h.peerPort)) {
 		t.Errorf("it has heard %q", all)
 	}
-	if after := h.files(t); !slices.Equal(before, after) || read(t, h.file) != text {
+	if after := h.files(t); !slices.Equal(before, after) || testkit.Read(t, h.file) != text {
 		t.Errorf("it leaves %q", after)
 	}
 }

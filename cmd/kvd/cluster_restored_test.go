@@ -83,7 +83,7 @@ func TestALostClusterComesBackByItsCommands(t *testing.T) {
 
 	other := newTestHost(t, "other")
 	other.address = "127.0.0.2" // by default a member has localhost alone
-	settings := read(t, other.file)
+	settings := testkit.Read(t, other.file)
 	local := fmt.Sprintf("listen-client-urls = \"http://127.0.0.1:%s\"\nadvertise-client-urls = \"http://127.0.0.1:%[1]s\"\nlisten-peer-urls = \"http://127.0.0.1:%s\"\n", other.userPort, other.peerPort)
 	testkit.Must(t, os.WriteFile(other.file, []byte(settings+local), 0o600))
 	alone := other.restored(t, file)

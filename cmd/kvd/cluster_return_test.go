@@ -41,7 +41,7 @@ func TestAHostWithARejectedCertificateJoinsAgainWithItsData(t *testing.T) {
 
 	// Its settings are lost with the package.
 	three.service(t, "stop")
-	purged, _ := withoutClusterLines([]byte(read(t, three.file)))
+	purged, _ := withoutClusterLines([]byte(testkit.Read(t, three.file)))
 	testkit.Must(t, os.WriteFile(three.file, purged, 0o600))
 	ends(t, three.typed(t, "join", one.token(t)), 0, isMember)
 	three.wantGreeting(t)
@@ -54,7 +54,7 @@ func TestAHostWithARejectedCertificateJoinsAgainWithItsData(t *testing.T) {
 	three.wantGreeting(t)
 	three.wantPeerAddress(t, id, "127.0.0.3")
 	three.service(t, "stop")
-	testkit.Must(t, os.WriteFile(three.file, []byte(strings.ReplaceAll(read(t, three.file), "127.0.0.3", "203.0.113.3")), 0o600))
+	testkit.Must(t, os.WriteFile(three.file, []byte(strings.ReplaceAll(testkit.Read(t, three.file), "127.0.0.3", "203.0.113.3")), 0o600))
 	three.address = ""
 	ends(t, three.typed(t, "join", one.token(t)), 0, "The address of this host was 203.0.113.3, and is 127.0.0.1.")
 	three.wantGreeting(t)
@@ -65,9 +65,9 @@ func TestAHostWithARejectedCertificateJoinsAgainWithItsData(t *testing.T) {
 
 	// Another cluster's token changes nothing.
 	_, foreign := found(t)
-	before := read(t, filepath.Join(three.data(), "tls", "members.crt"))
+	before := testkit.Read(t, filepath.Join(three.data(), "tls", "members.crt"))
 	ends(t, three.typed(t, "join", foreign), 1)
-	if read(t, filepath.Join(three.data(), "tls", "members.crt")) != before {
+	if testkit.Read(t, filepath.Join(three.data(), "tls", "members.crt")) != before {
 		t.Error("it trusts another cluster")
 	}
 }

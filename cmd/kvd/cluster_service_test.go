@@ -54,7 +54,7 @@ func newServiceHost(t *testing.T, name string) *testHost {
 				exec.Command("flock", filepath.Join(h.dir, "running"), "true").Run()
 			}
 			if t.Failed() {
-				t.Logf("the member of %s said:\n%s", name, read(t, filepath.Join(h.dir, "log")))
+				t.Logf("the member of %s said:\n%s", name, testkit.Read(t, filepath.Join(h.dir, "log")))
 			}
 		}
 	})

@@ -92,7 +92,7 @@ func (h *testHost) client(t *testing.T) *clientv3.Client {
 // addConfig appends to the host's configuration.
 func (h *testHost) addConfig(t *testing.T, lines string) {
 	t.Helper()
-	testkit.Must(t, os.WriteFile(h.file, []byte(read(t, h.file)+lines), 0o600))
+	testkit.Must(t, os.WriteFile(h.file, []byte(testkit.Read(t, h.file)+lines), 0o600))
 }
 
 var tokenWord = regexp.MustCompile(`kvd1-\S+`)
@@ -104,7 +104,7 @@ func found(t *testing.T) (h *testHost, token string) {
 	h.sets(t, startByHand, "create")
 	h.start(t).hear(t, "ready to serve client requests")
 	said := h.sets(t, "kvd cluster join kvd1-", "create")
-	contains(t, said, `auto-compaction-retention = "1h"`) // a cluster that nobody compacts is full some day
+	testkit.Contains(t, said, `auto-compaction-retention = "1h"`) // a cluster that nobody compacts is full some day
 	return h, tokenWord.FindString(said)
 }
 
@@ -160,7 +160,7 @@ func TestAMemberThatRunsBecomesTheFirstWithItsData(t *testing.T) {
 	t.Parallel()
 	one := newTestHost(t, "one")
 	one.address = "127.0.0.2" // by which others reach it
-	settings := read(t, one.file)
+	settings := testkit.Read(t, one.file)
 	plain, peers := "http://127.0.0.1:"+one.userPort, "http://127.0.0.1:"+one.peerPort
 	present := fmt.Appendf(nil, "%sname = \"one\"\nlisten-client-urls = %q\nadvertise-client-urls = %[2]q\nlisten-peer-urls = %q\ninitial-advertise-peer-urls = %[3]q\n", settings, plain, peers)
 	testkit.Must(t, os.WriteFile(one.file, present, 0o600))
@@ -203,12 +203,6 @@ func (h *testHost) files(t *testing.T) (all []string) {
 		return err
 	}))
 	return all
-}
-
-func read(t *testing.T, path string) string {
-	t.Helper()
-	text := testkit.Value(os.ReadFile(path))(t)
-	return string(text)
 }
 
 // callTokens calls the member's page of join tokens.
@@ -274,7 +268,7 @@ func TestSettingUpIsCutAtEveryStepAndGoesOn(t *testing.T) {
 	one.addConfig(t, "max-learners = 2\n")
 	one.start(t).hear(t, "ready to serve client requests")
 	token := tokenWord.FindString(one.sets(t, "kvd cluster join kvd1-", "create"))
-	if text := read(t, one.file); strings.Count(text, "initial-cluster-token") != 1 || strings.Count(text, "initial-cluster-state") != 1 {
+	if text := testkit.Read(t, one.file); strings.Count(text, "initial-cluster-token") != 1 || strings.Count(text, "initial-cluster-state") != 1 {
 		t.Errorf("the configuration is %s", text)
 	}
 

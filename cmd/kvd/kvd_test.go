@@ -14,15 +14,6 @@ import (
 	"kvd/internal/testkit"
 )
 
-func contains(t *testing.T, text string, parts ...string) {
-	t.Helper()
-	for _, part := range parts {
-		if !strings.Contains(text, part) {
-			t.Errorf("%s\nlacks %q", text, part)
-		}
-	}
-}
-
 func TestAllFaultsAreListedAtOnce(t *testing.T) {
 	dir := t.TempDir()
 	file := filepath.Join(dir, "kvd.toml")
@@ -82,6 +73,7 @@ func TestSystemdIsNotifiedOfStartReloadAndStop(t *testing.T) {
 	args := append(flags(filepath.Join(dir, "data")), "--config-file="+file)
 	p := launch(t, command(t, []string{"NOTIFY_SOCKET=" + m.path}, args...))
 	before := m.expect(t, "READY=1\nSTATUS=leader")
+	p.hear(t, "ready to serve client requests") // the phrase that alerts read
 	for _, part := range []string{"STATUS=opening the database", "EXTEND_TIMEOUT_USEC="} {
 		if !slices.ContainsFunc(before, func(s string) bool { return strings.Contains(s, part) }) {
 			t.Errorf("not told %q before it was ready, but %q", part, before)
@@ -92,13 +84,13 @@ func TestSystemdIsNotifiedOfStartReloadAndStop(t *testing.T) {
 	p.signal(t, syscall.SIGHUP)
 	m.expect(t, "RELOADING=1\nMONOTONIC_USEC=")
 	m.expect(t, "READY=1")
-	contains(t, p.hear(t, "reloaded the configuration"), "changed=[log-level]")
+	testkit.Contains(t, p.hear(t, "reloaded the configuration"), "changed=[log-level]")
 
 	testkit.Must(t, os.WriteFile(file, []byte("nonsense = 1\n"), 0o600))
 	p.signal(t, syscall.SIGHUP)
 	m.expect(t, "RELOADING=1")
 	m.expect(t, "READY=1")
-	contains(t, p.hear(t, "the configuration was not reloaded"), file+":1", "nonsense")
+	testkit.Contains(t, p.hear(t, "the configuration was not reloaded"), file+":1", "nonsense")
 
 	p.signal(t, syscall.SIGTERM)
 	m.expect(t, "STOPPING=1")
@@ -165,7 +157,7 @@ func TestTheOwnerOfADirectoryOfAnotherUserIsNamed(t *testing.T) {
 	testkit.Must(t, os.Chmod(dir, 0o700)) // so that nobody sees what is in it
 	p := asNobody(t, flags(dir)...)
 	p.status(t)
-	contains(t, p.said(), "permission denied", "user ID 65534", dir+" belongs to root", "chown")
+	testkit.Contains(t, p.said(), "permission denied", "user ID 65534", dir+" belongs to root", "chown")
 }
 
 // A log on a disk of its own, below a directory of root's.

@@ -33,8 +33,8 @@ func TestTheManualHasEveryOptionAndVerb(t *testing.T) {
 			t.Errorf("kvd(8) lacks --%s", f.Name)
 		}
 	}
-	contains(t, all["kvd.8"], `kvd snapshot status <filename>`, `kvd config check|explain`, `kvd member rejoin`, `\-\-config\-file VALUE`, ".TP\n\\fB78\\fR\n")
-	contains(t, all["kvd.toml.5"], `\fBlisten\-client\-urls = ["http://localhost:2379"]\fR`, "; reloadable.", ".SH \"SECURITY\"")
+	testkit.Contains(t, all["kvd.8"], `kvd snapshot status <filename>`, `kvd config check|explain`, `kvd member rejoin`, `\-\-config\-file VALUE`, ".TP\n\\fB78\\fR\n")
+	testkit.Contains(t, all["kvd.toml.5"], `\fBlisten\-client\-urls = ["http://localhost:2379"]\fR`, "; reloadable.", ".SH \"SECURITY\"")
 	if strings.Contains(all["kvd.toml.5"], `\fBconfig\-file`) {
 		t.Error("kvd.toml(5) has an option that cannot be in the file")
 	}
@@ -73,7 +73,7 @@ func TestCommandLinesAreCompleted(t *testing.T) {
 		if status != 0 {
 			t.Errorf("%q: status %d", c.args, status)
 		}
-		contains(t, said, c.want...)
+		testkit.Contains(t, said, c.want...)
 	}
 	for shell, part := range map[string]string{"bash": "__start_kvd", "zsh": "#compdef kvd", "fish": "complete -c kvd"} {
 		status, said := outcome(t, nil, "completion", shell)

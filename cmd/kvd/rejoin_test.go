@@ -173,7 +173,7 @@ func TestABadMemberIsReplaced(t *testing.T) {
 	if got := s.left(); !slices.Equal(got, []string{"kvd-rejoin.json", "member.bad"}) {
 		t.Errorf("left are %v", got)
 	}
-	contains(t, s.said.String(), "remove member "+s.id.String(), "as a learner", "Start kvd now", "member.bad-")
+	testkit.Contains(t, s.said.String(), "remove member "+s.id.String(), "as a learner", "Start kvd now", "member.bad-")
 }
 
 func TestItCanBeRepeatedAfterEveryStep(t *testing.T) {
@@ -209,7 +209,7 @@ func TestNothingIsDoneWithoutAYes(t *testing.T) {
 		if len(s.fakeCluster.done) != 0 || !slices.Equal(s.left(), []string{"member"}) {
 			t.Errorf("done is %v, left are %v", s.fakeCluster.done, s.left())
 		}
-		contains(t, s.said.String(), "remove member "+s.id.String(), "set "+filepath.Join(s.options.DataDir, "member")+" aside")
+		testkit.Contains(t, s.said.String(), "remove member "+s.id.String(), "set "+filepath.Join(s.options.DataDir, "member")+" aside")
 	}
 	s := newRejoinFixture(t)
 	s.rejoin.yes, s.answer = false, true
@@ -240,7 +240,7 @@ func TestAClusterThatIsNotHealthyForTheMomentIsWaitedFor(t *testing.T) {
 	s.rejoin.retryFor = 10 * time.Second
 	testkit.Must(t, s.run())
 	s.wantRejoined("remove "+s.id.String(), "add learner abc")
-	contains(t, s.said.String(), "Waiting for up to 10s: the cluster takes no change yet (etcdserver: unhealthy cluster)")
+	testkit.Contains(t, s.said.String(), "Waiting for up to 10s: the cluster takes no change yet (etcdserver: unhealthy cluster)")
 	s = newRejoinFixture(t)
 	s.fakeCluster.moody = 1
 	s.rejoin.retryFor = -1

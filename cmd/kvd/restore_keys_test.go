@@ -119,7 +119,7 @@ func (m *backedUpMember) into(in scriptedInput, from string, more ...string) (sa
 func (m *backedUpMember) expect(status int, in scriptedInput, from string, args []string, words ...string) {
 	m.t.Helper()
 	said, got := m.into(in, from, args...)
-	if contains(m.t, said, words...); got != status {
+	if testkit.Contains(m.t, said, words...); got != status {
 		m.t.Errorf("%q: status %d, want %d:\n%s", args, got, status, said)
 	}
 }
@@ -329,7 +329,7 @@ func TestARestoreSaysThatTheBackupIsOld(t *testing.T) {
 
 func TestAFullDiskIsExplainedForARestore(t *testing.T) {
 	err := explainMemberSpace(fmt.Errorf("%w; nothing that was acknowledged is lost", syscall.ENOSPC), "data")
-	if contains(t, err.Error(), "no room in data", "twice"); strings.Contains(err.Error(), "acknowledged") {
+	if testkit.Contains(t, err.Error(), "no room in data", "twice"); strings.Contains(err.Error(), "acknowledged") {
 		t.Error(err)
 	}
 }
@@ -339,7 +339,7 @@ func TestAPersonChoosesAGenerationByItsName(t *testing.T) {
 	for typed, want := range map[string]string{"000001-00000000\n": "000001-00000000", "yes\n": "", "": ""} {
 		var errs bytes.Buffer
 		got, err := promptGeneration(t.Context(), &tool{in: strings.NewReader(typed), errs: &errs}, overlap)
-		if contains(t, errs.String(), "000002-00000000", "000001-00000000"); got != want || (err == nil) != (want != "") {
+		if testkit.Contains(t, errs.String(), "000002-00000000", "000001-00000000"); got != want || (err == nil) != (want != "") {
 			t.Errorf("%q: %q, %v", typed, got, err)
 		}
 	}
@@ -357,7 +357,7 @@ func TestCandidatesAreListedWithTheChosenOne(t *testing.T) {
 	if len(lines) != 2+maxCandidates+1 || !strings.HasPrefix(lines[len(lines)-1], "*") {
 		t.Fatal(said.String())
 	}
-	contains(t, lines[0], "Found: 3000 keys")
-	contains(t, lines[2], "1 deleted, ordinary", "--at 000001-00000000/100")
-	contains(t, lines[len(lines)-1], "3000 deleted, at once", "--at 000001-00000000/92")
+	testkit.Contains(t, lines[0], "Found: 3000 keys")
+	testkit.Contains(t, lines[2], "1 deleted, ordinary", "--at 000001-00000000/100")
+	testkit.Contains(t, lines[len(lines)-1], "3000 deleted, at once", "--at 000001-00000000/92")
 }

@@ -32,14 +32,14 @@ func TestARestoreTakesTheWALDirOfTheConfiguration(t *testing.T) {
 		if status != want {
 			t.Fatalf("status %d: %s", status, said)
 		}
-		contains(t, said, parts...)
+		testkit.Contains(t, said, parts...)
 	}
 	restore(1, data, disk, "move what is there away first")
 	restore(0, filepath.Join(dir, "another"))
 	testkit.Must(t, os.Remove(old))
 	restore(0, data+"/", "Its log is in "+disk)
 	status, said := outcome(t, environ, "check", "--data-dir="+data)
-	if contains(t, said, disk); status != 0 {
+	if testkit.Contains(t, said, disk); status != 0 {
 		t.Errorf("status %d: %s", status, said)
 	}
 }

@@ -1,6 +1,8 @@
 package main
 
 import (
+	"fmt"
+	"io"
 	"net"
 	"os"
 	"os/exec"
@@ -32,27 +34,27 @@ func handing(t testing.TB, names string, files []*os.File, args ...string) *exec
 }
 
 func TestInheritedSocketsReplaceTheConfigured(t *testing.T) {
-	client, clientAt := socket(t)
-	metrics, metricsAt := socket(t)
-	p := launch(t, handing(t, "client:metrics", []*os.File{client, metrics}, "--config-file=", "--name=n1", "--data-dir="+t.TempDir(),
-		"--listen-peer-urls=http://127.0.0.1:0", "--initial-advertise-peer-urls=http://127.0.0.1:2"))
-	if got := p.client(t); got != clientAt {
-		t.Errorf("clients at %s, want the inherited %s", got, clientAt)
-	}
-	_, err := dial(t, clientAt).Put(limited(t), "k", "v")
-	testkit.Must(t, err)
-	contains(t, p.hear(t, "now serving peer/client/metrics"), "listen-metrics-urls=[http://"+metricsAt+"]")
-	conn, err := net.Dial("tcp", metricsAt)
-	testkit.Must(t, err)
-	defer conn.Close()
-	testkit.Must(t, conn.SetDeadline(time.Now().Add(testkit.Timeout)))
-	_, err = conn.Write([]byte("GET /readyz HTTP/1.0\r\n\r\n"))
-	testkit.Must(t, err)
-	answer := make([]byte, 12)
-	_, err = conn.Read(answer)
-	testkit.Must(t, err)
-	if string(answer) != "HTTP/1.0 200" {
-		t.Errorf("%q", answer)
+	for _, named := range []bool{false, true} { // by the options, too
+		client, clientAt := socket(t)
+		metrics, metricsAt := socket(t)
+		args := []string{"--config-file=", "--name=n1", "--data-dir=" + t.TempDir(), "--listen-peer-urls=http://127.0.0.1:0", "--initial-advertise-peer-urls=http://127.0.0.1:2"}
+		if named {
+			args = append(args, "--listen-client-urls=http://"+clientAt, "--advertise-client-urls=http://"+clientAt, "--listen-metrics-urls=http://"+metricsAt)
+		}
+		p := launch(t, handing(t, "client:metrics", []*os.File{client, metrics}, args...))
+		if got := p.client(t); got != clientAt {
+			t.Errorf("clients at %s, want the inherited %s", got, clientAt)
+		}
+		testkit.Value(dial(t, clientAt).Put(limited(t), "k", "v"))(t)
+		testkit.Contains(t, p.hear(t, "now serving peer/client/metrics"), "listen-metrics-urls=[http://"+metricsAt+"]")
+		for page, want := range map[string]string{"/readyz": "HTTP/1.0 200", "/metrics": "etcd_server_has_leader 1"} {
+			conn := testkit.Value(net.Dial("tcp", metricsAt))(t)
+			defer conn.Close()
+			testkit.Must(t, conn.SetDeadline(time.Now().Add(testkit.Timeout)))
+			testkit.Value(fmt.Fprintf(conn, "GET %s HTTP/1.0\r\n\r\n", page))(t)
+			testkit.Contains(t, string(testkit.Value(io.ReadAll(conn))(t)), want)
+		}
+		p.stop(t)
 	}
 }
 
@@ -65,10 +67,12 @@ func TestSocketsThatDoNotMatchAreAConfigurationError(t *testing.T) {
 		{"client", []string{"--listen-client-urls=http://127.0.0.1:1", "--advertise-client-urls=http://127.0.0.1:1"}, []string{"ListenStream=", "listen-client-urls"}},
 		{"clients", nil, []string{`"clients"`, "FileDescriptorName="}},
 	} {
-		file, _ := socket(t)
+		file, at := socket(t)
 		dir := filepath.Join(t.TempDir(), "data")
 		p := launch(t, handing(t, c.names, []*os.File{file}, append([]string{"--config-file=", "--data-dir=" + dir, "--listen-peer-urls=http://127.0.0.1:0"}, c.args...)...))
-		p.wantStatus(t, 78, c.parts...)
+		if said := p.wantStatus(t, 78, c.parts...); c.names == "client" {
+			testkit.Contains(t, said, at)
+		}
 		if _, err := os.Stat(dir); err == nil {
 			t.Error("something was written")
 		}

@@ -103,7 +103,7 @@ func TestARenamedLogIsBegunAnew(t *testing.T) {
 		log.Reopen()
 		log.Info("anew")
 		closeLog(t, log)
-		old, now := read(t, path+".1"), read(t, path)
+		old, now := testkit.Read(t, path+".1"), testkit.Read(t, path)
 		if strings.Count(old, "\n") != 3 || strings.Count(now, "\n") != 1 || !strings.Contains(now, "anew") {
 			t.Errorf("rotation %t:\n%s---\n%s", rotation != nil, old, now)
 		}

@@ -29,7 +29,7 @@ func TestNoTextMakesAWarningLong(t *testing.T) {
 			log := testkit.Value(New(Options{Format: format, Outputs: []string{file}}))(t)
 			warn(log.Logger)
 			closeLog(t, log)
-			line := read(t, file)
+			line := testkit.Read(t, file)
 			if len(line) > warningTextBytes+300 || !utf8.ValidString(line) ||
 				!strings.Contains(line, "beginä") || !strings.Contains(line, " bytes) …ä") || !strings.Contains(line, "äend") {
 				t.Errorf("%s as %s: %d bytes: %.2000s", name, format, len(line), line)

@@ -115,7 +115,7 @@ func TestAnOutputThatFailsKeepsNothingFromTheOthers(t *testing.T) {
 	log := testkit.Value(New(Options{Outputs: []string{"/dev/full", path}, Format: "text"}))(t)
 	log.Info("a line")
 	closeLog(t, log)
-	if text := read(t, path); !strings.Contains(text, "a line") {
+	if text := testkit.Read(t, path); !strings.Contains(text, "a line") {
 		t.Errorf("beside a full disk the log is %q", text)
 	}
 }

@@ -1,18 +1,11 @@
 package logging
 
 import (
-	"os"
 	"testing"
 	"time"
 
 	"kvd/internal/testkit"
 )
-
-func read(t testing.TB, path string) string {
-	t.Helper()
-	b := testkit.Value(os.ReadFile(path))(t)
-	return string(b)
-}
 
 // closeLog closes a log whose outputs take everything, however long they need: Close waits for
 // them as long as the end of a process may.

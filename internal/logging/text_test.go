@@ -68,7 +68,7 @@ func TestJSONHasEtcdsKeys(t *testing.T) {
 		slog.Any("error", errors.New("late")), slog.Any("urls", []string{"a", "b"}), slog.Group("g", slog.Duration("d", time.Second)))
 	closeLog(t, l)
 	var got map[string]any
-	testkit.Must(t, json.Unmarshal([]byte(read(t, path)), &got))
+	testkit.Must(t, json.Unmarshal([]byte(testkit.Read(t, path)), &got))
 	at, err := time.Parse("2006-01-02T15:04:05.000000Z0700", got["ts"].(string))
 	if err != nil || time.Since(at) > time.Minute {
 		t.Errorf("ts %v: %v", got["ts"], err)
@@ -91,7 +91,7 @@ func TestEveryOutputGetsTheLog(t *testing.T) {
 	l.Info("hello")
 	closeLog(t, l)
 	for _, path := range paths {
-		if got := read(t, path); !strings.HasSuffix(got, "INFO  hello\n") {
+		if got := testkit.Read(t, path); !strings.HasSuffix(got, "INFO  hello\n") {
 			t.Errorf("%s: %q", path, got)
 		}
 	}

@@ -37,3 +37,12 @@ func SeedFrom(t testing.TB, variable string) uint64 {
 	t.Logf("%s=%d repeats this run", variable, seed)
 	return seed
 }
+
+// Number returns the number in a variable of the environment, or otherwise if it is not set.
+func Number(t testing.TB, variable string, otherwise int) int {
+	t.Helper()
+	if text := os.Getenv(variable); text != "" {
+		return Value(strconv.Atoi(text))(t)
+	}
+	return otherwise
+}

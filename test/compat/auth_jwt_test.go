@@ -187,7 +187,7 @@ func TestTokenOptionsAreRefusedAsInEtcd(t *testing.T) {
 		"jwt,sign-method=ES256,priv-key=" + private + ",pub-key=" + other, "jwt,sign-method=RS256,priv-key=" + private,
 		"jwt,sign-method=HS256", "jwt,sign-method=ES256,priv-key=" + private + ",ttl=x",
 	} {
-		for _, binary := range []oracle.Binary{oracle.Etcd(t), target(t)} {
+		for _, binary := range []oracle.Binary{oracle.Etcd(t), oracle.UnderTest(t)} {
 			m := oracle.Launch(t, binary, oracle.Options{Args: []string{"--auth-token=" + option}})
 			exit := m.WaitExit()
 			if exit.InOrder() || !strings.Contains(m.Log(), "auth") {

@@ -1,19 +1,14 @@
 package compat
 
 import (
-	"bytes"
 	"context"
 	"errors"
-	"fmt"
 	"io"
 	"maps"
-	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
-	bolt "go.etcd.io/bbolt"
 	"go.etcd.io/etcd/api/v3/authpb"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc/metadata"
@@ -39,7 +34,7 @@ const (
 
 func newUsers(t *testing.T, flags ...string) *users {
 	t.Helper()
-	etcd, kvd := pairOf(t, oracle.Etcd(t), target(t), append([]string{"--bcrypt-cost=4", "--auth-token-ttl=3600"}, flags...))
+	etcd, kvd := pairOf(t, oracle.Etcd(t), oracle.UnderTest(t), append([]string{"--bcrypt-cost=4", "--auth-token-ttl=3600"}, flags...))
 	u := &users{t: t, sides: [2]*side{newSide(t, etcd), newSide(t, kvd)}}
 	for i := range u.tokens {
 		u.tokens[i] = map[string]string{stranger: "abcdefghijklmnop.1"}
@@ -181,9 +176,7 @@ func authenticate(name, password string) op {
 }
 
 func watchOf(key, end string) op {
-	return op{method: methodWatch, req: &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{
-		CreateRequest: &pb.WatchCreateRequest{Key: []byte(key), RangeEnd: []byte(end)},
-	}}}
+	return op{method: methodWatch, req: oracle.Watch(&pb.WatchCreateRequest{Key: []byte(key), RangeEnd: []byte(end)})}
 }
 
 var authStatus = authOp("AuthStatus", &pb.AuthStatusRequest{})
@@ -280,7 +273,7 @@ func keyOps() (all []op) {
 			kv("Txn", &pb.TxnRequest{Failure: []*pb.RequestOp{rangeOp(key, end)}}),
 			kv("Txn", &pb.TxnRequest{Failure: []*pb.RequestOp{rangeOp(key, end), putOp([]byte("a"), false)}}),
 			kv("DeleteRange", &pb.DeleteRangeRequest{Key: key, RangeEnd: end, PrevKv: true}),
-			kv("Txn", &pb.TxnRequest{Success: []*pb.RequestOp{txnOp(&pb.TxnRequest{Failure: []*pb.RequestOp{deleteOp(key, end, false)}})}}),
+			kv("Txn", &pb.TxnRequest{Success: []*pb.RequestOp{oracle.Op(&pb.TxnRequest{Failure: []*pb.RequestOp{deleteOp(key, end, false)}})}}),
 			kv("Txn", &pb.TxnRequest{Success: []*pb.RequestOp{deleteOp(key, end, true)}}),
 			watchOf(span[0], span[1]),
 		)
@@ -289,7 +282,7 @@ func keyOps() (all []op) {
 				kv("Put", &pb.PutRequest{Key: key, Value: []byte("1")}),
 				kv("Put", &pb.PutRequest{Key: key, Value: []byte("2"), PrevKv: true}),
 				kv("Put", &pb.PutRequest{Key: key, Lease: 1}), kv("Put", &pb.PutRequest{Key: key, Lease: 2}), kv("Put", &pb.PutRequest{Key: key, IgnoreLease: true}),
-				kv("Txn", &pb.TxnRequest{Success: []*pb.RequestOp{txnOp(&pb.TxnRequest{Success: []*pb.RequestOp{putOp(key, true)}})}}),
+				kv("Txn", &pb.TxnRequest{Success: []*pb.RequestOp{oracle.Op(&pb.TxnRequest{Success: []*pb.RequestOp{putOp(key, true)}})}}),
 			)
 		}
 	}
@@ -301,21 +294,15 @@ func keyOps() (all []op) {
 }
 
 func rangeOp(key, end []byte) *pb.RequestOp {
-	return &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: key, RangeEnd: end}}}
+	return oracle.Op(&pb.RangeRequest{Key: key, RangeEnd: end})
 }
 
 func putOp(key []byte, previous bool) *pb.RequestOp {
-	return &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: key, PrevKv: previous}}}
+	return oracle.Op(&pb.PutRequest{Key: key, PrevKv: previous})
 }
 
 func deleteOp(key, end []byte, previous bool) *pb.RequestOp {
-	return &pb.RequestOp{Request: &pb.RequestOp_RequestDeleteRange{
-		RequestDeleteRange: &pb.DeleteRangeRequest{Key: key, RangeEnd: end, PrevKv: previous},
-	}}
-}
-
-func txnOp(r *pb.TxnRequest) *pb.RequestOp {
-	return &pb.RequestOp{Request: &pb.RequestOp_RequestTxn{RequestTxn: r}}
+	return oracle.Op(&pb.DeleteRangeRequest{Key: key, RangeEnd: end, PrevKv: previous})
 }
 
 // otherOps are all that is left of the API, but for what manages users.
@@ -406,7 +393,7 @@ func (u *users) compareStores() {
 	var rows [2]map[string]string
 	for i, s := range u.sides {
 		s.member.Stop()
-		rows[i] = authRows(u.t, filepath.Join(s.member.DataDir, "member", "snap", "db"))
+		rows[i] = withoutSalts(u.t, s.member.AuthRows(u.t))
 	}
 	for key, row := range rows[0] {
 		if rows[1][key] != row {
@@ -418,37 +405,14 @@ func (u *users) compareStores() {
 	}
 }
 
-// authRows are the rows of users and roles, but for the hashes of passwords,
-// which differ by a salt.
-func authRows(t testing.TB, path string) map[string]string {
+// withoutSalts hides the hashes of passwords, which differ from member to member.
+func withoutSalts(t testing.TB, rows map[string]string) map[string]string {
 	t.Helper()
-	db, err := bolt.Open(path, 0o600, &bolt.Options{ReadOnly: true, Timeout: 10 * time.Second})
-	testkit.Must(t, err)
-	defer db.Close()
-	rows := map[string]string{}
-	err = db.View(func(tx *bolt.Tx) error {
-		for _, name := range []string{"auth", "authUsers", "authRoles"} {
-			bucket := tx.Bucket([]byte(name))
-			if bucket == nil {
-				return fmt.Errorf("no bucket %s", name)
-			}
-			err := bucket.ForEach(func(key, row []byte) error {
-				if name == "authUsers" {
-					u := &authpb.User{}
-					if err := proto.Unmarshal(row, u); err != nil {
-						return err
-					}
-					row = bytes.ReplaceAll(row, u.Password, bytes.Repeat([]byte("*"), len(u.Password)))
-				}
-				rows[name+" "+string(key)] = string(row)
-				return nil
-			})
-			if err != nil {
-				return err
-			}
+	for key, row := range rows {
+		if u := (&authpb.User{}); strings.HasPrefix(key, "authUsers ") {
+			testkit.Must(t, proto.Unmarshal([]byte(row), u))
+			rows[key] = strings.ReplaceAll(row, string(u.Password), strings.Repeat("*", len(u.Password)))
 		}
-		return nil
-	})
-	testkit.Must(t, err)
+	}
 	return rows
 }

@@ -294,7 +294,7 @@ func (c *claims) edgeCases() {
 // lease that it has granted for the waiter.
 func TestWaitersLeaveNoLeaseBehind(t *testing.T) {
 	t.Parallel()
-	m := oracle.Start(t, target(t), oracle.Options{})
+	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{})
 	conn := m.Dial()
 	lock, leases := v3lockpb.NewLockClient(conn), pb.NewLeaseClient(conn)
 	testkit.Value(lock.Lock(t.Context(), &v3lockpb.LockRequest{Name: []byte("l")}))(t)
@@ -324,7 +324,7 @@ func TestWaitersLeaveNoLeaseBehind(t *testing.T) {
 // TestALockHoldsAcrossMembers has waiters on every member of a cluster.
 func TestALockHoldsAcrossMembers(t *testing.T) {
 	t.Parallel()
-	c := oracle.StartCluster(t, []oracle.Binary{target(t)}, oracle.ClusterOptions{
+	c := oracle.StartCluster(t, []oracle.Binary{oracle.UnderTest(t)}, oracle.ClusterOptions{
 		Size: 3, Args: []string{"--election-timeout=5000"}, // an election would end a call without an answer
 	})
 	ctx, cancel := context.WithTimeout(t.Context(), 5*oracle.SettleWithin)
@@ -373,7 +373,7 @@ func TestALockHoldsAcrossMembers(t *testing.T) {
 // the end of the server.
 func TestElectionObserverGetsTheLastValue(t *testing.T) {
 	t.Parallel()
-	m := oracle.Start(t, target(t), oracle.Options{})
+	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{})
 	e := v3electionpb.NewElectionClient(m.Dial())
 	testkit.Value(e.Campaign(t.Context(), &v3electionpb.CampaignRequest{Name: []byte("e"), Value: []byte("v")}))(t)
 	s, err := e.Observe(t.Context(), &v3electionpb.LeaderRequest{Name: []byte("e")})

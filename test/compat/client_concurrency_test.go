@@ -15,6 +15,7 @@ import (
 	"go.etcd.io/etcd/client/v3/concurrency"
 
 	"kvd/internal/testkit"
+	"kvd/test/oracle"
 )
 
 func mustSession(t *testing.T, c *clientv3.Client, opts ...concurrency.SessionOption) *concurrency.Session {
@@ -27,12 +28,12 @@ func mustSession(t *testing.T, c *clientv3.Client, opts ...concurrency.SessionOp
 
 func TestClientsElectLockAndTransact(t *testing.T) {
 	t.Parallel()
-	l := newSharedCluster(t)
+	shared := oracle.StartCluster(t, []oracle.Binary{oracle.UnderTest(t)}, oracle.ClusterOptions{})
 	// Alone: others ask for a key and watch from the answer's revision on, which must not be compacted in between.
-	t.Run("an observer hears of a leader behind a compaction", func(t *testing.T) { electionCompacted(t, l) })
+	t.Run("an observer hears of a leader behind a compaction", func(t *testing.T) { electionCompacted(t, shared) })
 	for _, c := range []struct {
 		name string
-		run  func(*testing.T, *sharedCluster)
+		run  func(*testing.T, *oracle.Cluster)
 	}{
 		{"one at a time is elected, and observers hear of each", electionsInTurn},
 		{"an election passes on when its leader's lease ends", electionFailover},
@@ -55,17 +56,17 @@ func TestClientsElectLockAndTransact(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
-			c.run(t, l)
+			c.run(t, shared)
 		})
 	}
 }
 
-func electionsInTurn(t *testing.T, l *sharedCluster) {
+func electionsInTurn(t *testing.T, shared *oracle.Cluster) {
 	const candidates, observers = 3, 3
 	heard := make(chan string, candidates*observers)
 	ctx := testContext(t)
 	for i := range observers {
-		e := concurrency.NewElection(mustSession(t, l.client(t, i)), "turn")
+		e := concurrency.NewElection(mustSession(t, shared.Client(t, i)), "turn")
 		ch := e.Observe(ctx)
 		go func() {
 			for r := range ch {
@@ -76,7 +77,7 @@ func electionsInTurn(t *testing.T, l *sharedCluster) {
 	var leads atomic.Int32
 	elected := make(chan *concurrency.Election, candidates)
 	for i := range candidates {
-		e := concurrency.NewElection(mustSession(t, l.client(t, i)), "turn")
+		e := concurrency.NewElection(mustSession(t, shared.Client(t, i)), "turn")
 		go func() {
 			if err := e.Campaign(ctx, strconv.Itoa(i)); err != nil {
 				t.Error(err)
@@ -112,9 +113,9 @@ func electionsInTurn(t *testing.T, l *sharedCluster) {
 	}
 }
 
-func electionFailover(t *testing.T, l *sharedCluster) {
+func electionFailover(t *testing.T, shared *oracle.Cluster) {
 	ctx := testContext(t)
-	first := mustSession(t, l.client(t, 0))
+	first := mustSession(t, shared.Client(t, 0))
 	e := concurrency.NewElection(first, "failover")
 	testkit.Must(t, e.Campaign(ctx, "foo"))
 	r, ok := <-e.Observe(ctx)
@@ -122,7 +123,7 @@ func electionFailover(t *testing.T, l *sharedCluster) {
 		t.Fatalf("heard %v", r)
 	}
 	next := make(chan error, 1)
-	second := concurrency.NewElection(mustSession(t, l.client(t, 1)), "failover")
+	second := concurrency.NewElection(mustSession(t, shared.Client(t, 1)), "failover")
 	go func() { next <- second.Campaign(ctx, "bar") }()
 	testkit.Must(t, first.Close())
 	testkit.Must(t, <-next)
@@ -131,9 +132,9 @@ func electionFailover(t *testing.T, l *sharedCluster) {
 	}
 }
 
-func electionAgain(t *testing.T, l *sharedCluster) {
+func electionAgain(t *testing.T, shared *oracle.Cluster) {
 	ctx := testContext(t)
-	s := mustSession(t, l.client(t, 0))
+	s := mustSession(t, shared.Client(t, 0))
 	one, two := concurrency.NewElection(s, "again"), concurrency.NewElection(s, "again")
 	testkit.Must(t, one.Campaign(ctx, "foo"))
 	watching, stop := context.WithCancel(ctx)
@@ -148,17 +149,17 @@ func electionAgain(t *testing.T, l *sharedCluster) {
 	}
 }
 
-func electionOnPrefix(t *testing.T, l *sharedCluster) {
-	c := l.client(t, 0)
+func electionOnPrefix(t *testing.T, shared *oracle.Cluster) {
+	c := shared.Client(t, 0)
 	mustPut(t, c, "onprefix", "")
 	if err := concurrency.NewElection(mustSession(t, c), "onprefi").Campaign(testContext(t), "v"); err != nil {
 		t.Error(err)
 	}
 }
 
-func electionResumed(t *testing.T, l *sharedCluster) {
+func electionResumed(t *testing.T, shared *oracle.Cluster) {
 	ctx := testContext(t)
-	s := mustSession(t, l.client(t, 0))
+	s := mustSession(t, shared.Client(t, 0))
 	first := concurrency.NewElection(s, "resumed")
 	testkit.Must(t, first.Campaign(ctx, "candidate1"))
 	leader, err := first.Leader(ctx)
@@ -181,9 +182,9 @@ func electionResumed(t *testing.T, l *sharedCluster) {
 	}
 }
 
-func electionCompacted(t *testing.T, l *sharedCluster) {
+func electionCompacted(t *testing.T, shared *oracle.Cluster) {
 	ctx := testContext(t)
-	c := l.client(t, 0)
+	c := shared.Client(t, 0)
 	s := mustSession(t, c)
 	e := concurrency.NewElection(s, "compacted")
 	testkit.Must(t, e.Campaign(ctx, "abc"))
@@ -196,18 +197,18 @@ func electionCompacted(t *testing.T, l *sharedCluster) {
 	}
 }
 
-func mutexExcludes(t *testing.T, l *sharedCluster) {
+func mutexExcludes(t *testing.T, shared *oracle.Cluster) {
 	ctx := testContext(t)
 	var held atomic.Int32
 	for _, err := range concurrently(9, func(i int) error {
-		m := concurrency.NewMutex(mustSession(t, l.client(t, i%3)), "mutex")
+		m := concurrency.NewMutex(mustSession(t, shared.Client(t, i%3)), "mutex")
 		if err := m.Lock(ctx); err != nil {
 			return err
 		}
 		if n := held.Add(1); n != 1 {
 			return fmt.Errorf("%d hold the mutex", n)
 		}
-		r, err := l.client(t, i%3).Txn(ctx).If(m.IsOwner()).Commit()
+		r, err := shared.Client(t, i%3).Txn(ctx).If(m.IsOwner()).Commit()
 		if err != nil || !r.Succeeded {
 			return fmt.Errorf("the owner is not: %w", err)
 		}
@@ -220,11 +221,11 @@ func mutexExcludes(t *testing.T, l *sharedCluster) {
 	}
 }
 
-func mutexTried(t *testing.T, l *sharedCluster) {
+func mutexTried(t *testing.T, shared *oracle.Cluster) {
 	ctx := testContext(t)
 	got := atomic.Int32{}
 	for _, err := range concurrently(6, func(i int) error {
-		err := concurrency.NewMutex(mustSession(t, l.client(t, i%3)), "tried").TryLock(ctx)
+		err := concurrency.NewMutex(mustSession(t, shared.Client(t, i%3)), "tried").TryLock(ctx)
 		if err == nil {
 			got.Add(1)
 		}
@@ -242,9 +243,9 @@ func mutexTried(t *testing.T, l *sharedCluster) {
 	}
 }
 
-func mutexReleasedOnce(t *testing.T, l *sharedCluster) {
+func mutexReleasedOnce(t *testing.T, shared *oracle.Cluster) {
 	ctx := testContext(t)
-	m := concurrency.NewMutex(mustSession(t, l.client(t, 0)), "once")
+	m := concurrency.NewMutex(mustSession(t, shared.Client(t, 0)), "once")
 	if err := m.Unlock(ctx); !errors.Is(err, concurrency.ErrLockReleased) {
 		t.Errorf("before it is locked: %v", err)
 	}
@@ -257,20 +258,20 @@ func mutexReleasedOnce(t *testing.T, l *sharedCluster) {
 	}
 }
 
-func mutexAgain(t *testing.T, l *sharedCluster) {
+func mutexAgain(t *testing.T, shared *oracle.Cluster) {
 	ctx := testContext(t)
-	s := mustSession(t, l.client(t, 1))
+	s := mustSession(t, shared.Client(t, 1))
 	testkit.Must(t, concurrency.NewMutex(s, "relock").Lock(ctx))
 	if err := concurrency.NewMutex(s, "relock").Lock(ctx); err != nil {
 		t.Error(err)
 	}
 }
 
-func mutexSessionEnds(t *testing.T, l *sharedCluster) {
+func mutexSessionEnds(t *testing.T, shared *oracle.Cluster) {
 	ctx := testContext(t)
-	holder := concurrency.NewMutex(mustSession(t, l.client(t, 0)), "expires")
+	holder := concurrency.NewMutex(mustSession(t, shared.Client(t, 0)), "expires")
 	testkit.Must(t, holder.Lock(ctx))
-	c := l.client(t, 1)
+	c := shared.Client(t, 1)
 	s := mustSession(t, c)
 	waiter := concurrency.NewMutex(s, "expires")
 	ended := make(chan error, 1)
@@ -286,13 +287,13 @@ func mutexSessionEnds(t *testing.T, l *sharedCluster) {
 	}
 }
 
-func mutexWaitsForHolder(t *testing.T, l *sharedCluster) {
+func mutexWaitsForHolder(t *testing.T, shared *oracle.Cluster) {
 	ctx := testContext(t)
-	c := l.client(t, 0)
+	c := shared.Client(t, 0)
 	holding := mustSession(t, c)
 	holder := concurrency.NewMutex(holding, "holder")
 	testkit.Must(t, holder.Lock(ctx))
-	waiter := concurrency.NewMutex(mustSession(t, l.client(t, 2)), "holder")
+	waiter := concurrency.NewMutex(mustSession(t, shared.Client(t, 2)), "holder")
 	got := make(chan error, 1)
 	go func() { got <- waiter.Lock(ctx) }()
 	testkit.Eventually(t, "the waiter's key", func() bool {
@@ -310,8 +311,8 @@ func mutexWaitsForHolder(t *testing.T, l *sharedCluster) {
 	}
 }
 
-func sessionEnds(t *testing.T, l *sharedCluster) {
-	c := l.client(t, 0)
+func sessionEnds(t *testing.T, shared *oracle.Cluster) {
+	c := shared.Client(t, 0)
 	s := mustSession(t, c, concurrency.WithTTL(3))                                                               // it hears of its end when it next renews
 	if _, err := c.Revoke(testContext(t), s.Lease()); err != nil && !errors.Is(err, rpctypes.ErrLeaseNotFound) { // it has ended by itself
 		t.Fatal(err)
@@ -329,8 +330,8 @@ func sessionEnds(t *testing.T, l *sharedCluster) {
 	}
 }
 
-func stmConflict(t *testing.T, l *sharedCluster) {
-	c := l.client(t, 0)
+func stmConflict(t *testing.T, shared *oracle.Cluster) {
+	c := shared.Client(t, 0)
 	const keys, each = 5, 100
 	key := func(i int) string { return fmt.Sprintf("stm/%d", i) }
 	for i := range keys {
@@ -342,7 +343,7 @@ func stmConflict(t *testing.T, l *sharedCluster) {
 		if from == to {
 			return nil
 		}
-		_, err := concurrency.NewSTM(l.client(t, i%3), func(s concurrency.STM) error {
+		_, err := concurrency.NewSTM(shared.Client(t, i%3), func(s concurrency.STM) error {
 			a, errA := strconv.Atoi(s.Get(from))
 			b, errB := strconv.Atoi(s.Get(to))
 			part := rng.IntN(a + 1)
@@ -369,14 +370,14 @@ func stmConflict(t *testing.T, l *sharedCluster) {
 	}
 }
 
-func stmPutsNew(t *testing.T, l *sharedCluster) {
-	c := l.client(t, 0)
+func stmPutsNew(t *testing.T, shared *oracle.Cluster) {
+	c := shared.Client(t, 0)
 	testkit.Value(concurrency.NewSTM(c, func(s concurrency.STM) error { s.Put("stm-new", "bar"); return nil }))(t)
 	wantValue(t, c, "stm-new", "bar")
 }
 
-func stmAborted(t *testing.T, l *sharedCluster) {
-	c := l.client(t, 0)
+func stmAborted(t *testing.T, shared *oracle.Cluster) {
+	c := shared.Client(t, 0)
 	ctx, cancel := context.WithCancel(testContext(t))
 	_, err := concurrency.NewSTM(c, func(s concurrency.STM) error {
 		s.Put("stm-abort", "baz")
@@ -390,9 +391,9 @@ func stmAborted(t *testing.T, l *sharedCluster) {
 	wantValue(t, c, "stm-abort", "")
 }
 
-func stmSerialize(t *testing.T, l *sharedCluster) {
+func stmSerialize(t *testing.T, shared *oracle.Cluster) {
 	for _, level := range []concurrency.Isolation{concurrency.SerializableSnapshot, concurrency.Serializable} {
-		c := l.client(t, 0)
+		c := shared.Client(t, 0)
 		keys := []string{fmt.Sprintf("ser%d/a", level), fmt.Sprintf("ser%d/b", level), fmt.Sprintf("ser%d/c", level)}
 		ctx, stop := context.WithCancel(testContext(t))
 		wrote := make(chan error, 1)
@@ -411,7 +412,7 @@ func stmSerialize(t *testing.T, l *sharedCluster) {
 		for _, err := range concurrently(3, func(i int) error {
 			for range 5 {
 				same := true
-				_, err := concurrency.NewSTM(l.client(t, i), func(s concurrency.STM) error {
+				_, err := concurrency.NewSTM(shared.Client(t, i), func(s concurrency.STM) error {
 					first := s.Get(keys[0])
 					same = s.Get(keys[1]) == first && s.Get(keys[2]) == first
 					return nil
@@ -436,14 +437,14 @@ func stmSerialize(t *testing.T, l *sharedCluster) {
 	}
 }
 
-func stmSeesDeletion(t *testing.T, l *sharedCluster) {
-	c := l.client(t, 0)
+func stmSeesDeletion(t *testing.T, shared *oracle.Cluster) {
+	c := shared.Client(t, 0)
 	mustPut(t, c, "stm-del", "bar")
 	// Repeatable reads are serializable: that member may not have the key yet, and
 	// then the deletion changes nothing of what was read.
-	wantValue(t, l.client(t, 1), "stm-del", "bar")
+	wantValue(t, shared.Client(t, 1), "stm-del", "bar")
 	tries := 0
-	_, err := concurrency.NewSTM(l.client(t, 1), func(s concurrency.STM) error {
+	_, err := concurrency.NewSTM(shared.Client(t, 1), func(s concurrency.STM) error {
 		tries++
 		s.Get("stm-del")
 		if tries == 1 {
@@ -461,12 +462,12 @@ func stmSeesDeletion(t *testing.T, l *sharedCluster) {
 	wantValue(t, c, "stm-del2", "baz")
 }
 
-func stmSnapshotPut(t *testing.T, l *sharedCluster) {
-	c := l.client(t, 0)
+func stmSnapshotPut(t *testing.T, shared *oracle.Cluster) {
+	c := shared.Client(t, 0)
 	mustPut(t, c, "stm-snap", "")
 	mustPut(t, c, "stm-snap", "")
 	tries := 0
-	_, err := concurrency.NewSTM(l.client(t, 2), func(s concurrency.STM) error {
+	_, err := concurrency.NewSTM(shared.Client(t, 2), func(s concurrency.STM) error {
 		tries++
 		s.Get("stm-snap")
 		if tries == 1 {

@@ -29,11 +29,11 @@ func leasingKV(t *testing.T, c *clientv3.Client, prefix string, opts ...concurre
 
 func TestClientsLeaseKeys(t *testing.T) {
 	t.Parallel()
-	m := oracle.Start(t, target(t), oracle.Options{})
-	l := &sharedCluster{&oracle.Cluster{Members: []*oracle.Member{m}}}
+	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{})
+	shared := &oracle.Cluster{Members: []*oracle.Member{m}}
 	for _, c := range []struct {
 		name string
-		run  func(t *testing.T, l *sharedCluster, p string)
+		run  func(t *testing.T, shared *oracle.Cluster, p string)
 	}{
 		{"what one puts another gets", leasingPutGet},
 		{"ranges are of now", leasingRanges},
@@ -51,14 +51,14 @@ func TestClientsLeaseKeys(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			t.Parallel()
-			c.run(t, l, strings.ReplaceAll(c.name, " ", "-"))
+			c.run(t, shared, strings.ReplaceAll(c.name, " ", "-"))
 		})
 	}
 }
 
-func leasingPutGet(t *testing.T, l *sharedCluster, p string) {
-	c := l.client(t, 0)
-	one, two := leasingKV(t, c, "leases/"+p), leasingKV(t, l.client(t, 0), "leases/"+p)
+func leasingPutGet(t *testing.T, shared *oracle.Cluster, p string) {
+	c := shared.Client(t, 0)
+	one, two := leasingKV(t, c, "leases/"+p), leasingKV(t, shared.Client(t, 0), "leases/"+p)
 	wantValue(t, one, p+"k", "")
 	mustPut(t, two, p+"k", "def")
 	r, err := one.Get(testContext(t), p+"k")
@@ -67,8 +67,8 @@ func leasingPutGet(t *testing.T, l *sharedCluster, p string) {
 	}
 }
 
-func leasingRanges(t *testing.T, l *sharedCluster, p string) {
-	c := l.client(t, 0)
+func leasingRanges(t *testing.T, shared *oracle.Cluster, p string) {
+	c := shared.Client(t, 0)
 	kv := leasingKV(t, c, "leases/"+p)
 	for i := range 5 {
 		mustPut(t, c, fmt.Sprintf("%s%d", p, i), "x")
@@ -88,9 +88,9 @@ func leasingRanges(t *testing.T, l *sharedCluster, p string) {
 	}
 }
 
-func leasingInvalidates(t *testing.T, l *sharedCluster, p string) {
-	c := l.client(t, 0)
-	owner, other := leasingKV(t, c, "leases/"+p), leasingKV(t, l.client(t, 0), "leases/"+p)
+func leasingInvalidates(t *testing.T, shared *oracle.Cluster, p string) {
+	c := shared.Client(t, 0)
+	owner, other := leasingKV(t, c, "leases/"+p), leasingKV(t, shared.Client(t, 0), "leases/"+p)
 	wantValue(t, owner, p+"new", "") // a key that is not there is leased, too
 	mustPut(t, other, p+"new", "1")
 	wantValue(t, owner, p+"new", "1")
@@ -125,8 +125,8 @@ func leasingInvalidates(t *testing.T, l *sharedCluster, p string) {
 	}
 }
 
-func leasingCached(t *testing.T, l *sharedCluster, p string) {
-	c := l.client(t, 0)
+func leasingCached(t *testing.T, shared *oracle.Cluster, p string) {
+	c := shared.Client(t, 0)
 	kv := leasingKV(t, c, "leases/"+p)
 	mustPut(t, kv, p+"k", "abc")
 	mustPut(t, kv, p+"k", "def")
@@ -160,10 +160,9 @@ func leasingCached(t *testing.T, l *sharedCluster, p string) {
 	}
 }
 
-func leasingDisconnected(t *testing.T, l *sharedCluster, p string) {
-	own := oracle.Start(t, l.cluster.Members[0].Binary, oracle.Options{}) // it is stopped for a while
-	mine := &sharedCluster{&oracle.Cluster{Members: []*oracle.Member{own}}}
-	c := mine.client(t, 0)
+func leasingDisconnected(t *testing.T, shared *oracle.Cluster, p string) {
+	own := oracle.Start(t, shared.Members[0].Binary, oracle.Options{}) // it is stopped for a while
+	c := connect(t, own.ClientURL)
 	kv := leasingKV(t, c, "leases/"+p)
 	mustPut(t, c, p+"k", "abc")
 	wantValue(t, kv, p+"k", "abc")
@@ -174,9 +173,9 @@ func leasingDisconnected(t *testing.T, l *sharedCluster, p string) {
 	wantValue(t, c, p+"k", "def")
 }
 
-func leasingDeletes(t *testing.T, l *sharedCluster, p string) {
-	c := l.client(t, 0)
-	owner, other := leasingKV(t, c, "leases/"+p), leasingKV(t, l.client(t, 0), "leases/"+p)
+func leasingDeletes(t *testing.T, shared *oracle.Cluster, p string) {
+	c := shared.Client(t, 0)
+	owner, other := leasingKV(t, c, "leases/"+p), leasingKV(t, shared.Client(t, 0), "leases/"+p)
 	mustPut(t, c, p+"k", "abc")
 	wantValue(t, owner, p+"k", "abc")
 	r, err := owner.Delete(testContext(t), p+"k", clientv3.WithPrevKV())
@@ -205,8 +204,8 @@ func leasingDeletes(t *testing.T, l *sharedCluster, p string) {
 	}
 }
 
-func leasingTxns(t *testing.T, l *sharedCluster, p string) {
-	c := l.client(t, 0)
+func leasingTxns(t *testing.T, shared *oracle.Cluster, p string) {
+	c := shared.Client(t, 0)
 	kv := leasingKV(t, c, "leases/"+p)
 	ctx := testContext(t)
 	mustPut(t, c, p+"k", "abc")
@@ -246,9 +245,9 @@ func leasingTxns(t *testing.T, l *sharedCluster, p string) {
 	}
 }
 
-func leasingOtherTxns(t *testing.T, l *sharedCluster, p string) {
-	c := l.client(t, 0)
-	owner, other := leasingKV(t, c, "leases/"+p), leasingKV(t, l.client(t, 0), "leases/"+p)
+func leasingOtherTxns(t *testing.T, shared *oracle.Cluster, p string) {
+	c := shared.Client(t, 0)
+	owner, other := leasingKV(t, c, "leases/"+p), leasingKV(t, shared.Client(t, 0), "leases/"+p)
 	for i := range 5 {
 		mustPut(t, c, fmt.Sprintf("%s%d", p, i), "a")
 		wantValue(t, owner, fmt.Sprintf("%s%d", p, i), "a")
@@ -267,9 +266,9 @@ func leasingOtherTxns(t *testing.T, l *sharedCluster, p string) {
 
 // leasingRandom has an owner and another client run random transactions, and
 // looks whether the owner sees what is there.
-func leasingRandom(t *testing.T, l *sharedCluster, p string) {
-	c := l.client(t, 0)
-	owner, other := leasingKV(t, c, "leases/"+p), leasingKV(t, l.client(t, 0), "leases/"+p)
+func leasingRandom(t *testing.T, shared *oracle.Cluster, p string) {
+	c := shared.Client(t, 0)
+	owner, other := leasingKV(t, c, "leases/"+p), leasingKV(t, shared.Client(t, 0), "leases/"+p)
 	const keys = 6
 	key := func(i int) string { return fmt.Sprintf("%s%d", p, i) }
 	for i := range keys {
@@ -316,8 +315,8 @@ func leasingRandom(t *testing.T, l *sharedCluster, p string) {
 	}
 }
 
-func leasingErrors(t *testing.T, l *sharedCluster, p string) {
-	kv := leasingKV(t, l.client(t, 0), "leases/"+p)
+func leasingErrors(t *testing.T, shared *oracle.Cluster, p string) {
+	kv := leasingKV(t, shared.Client(t, 0), "leases/"+p)
 	wantValue(t, kv, p+"k", "")
 	ended, cancel := context.WithCancel(testContext(t))
 	cancel()
@@ -332,11 +331,11 @@ func leasingErrors(t *testing.T, l *sharedCluster, p string) {
 	}
 }
 
-func leasingAtOnce(t *testing.T, l *sharedCluster, p string) {
+func leasingAtOnce(t *testing.T, shared *oracle.Cluster, p string) {
 	ctx := testContext(t)
 	kvs := make([]clientv3.KV, 4)
 	for i := range kvs {
-		kvs[i] = leasingKV(t, l.client(t, 0), "leases/"+p)
+		kvs[i] = leasingKV(t, shared.Client(t, 0), "leases/"+p)
 	}
 	for _, err := range concurrently(len(kvs), func(i int) error {
 		for range 10 {
@@ -359,9 +358,9 @@ func leasingAtOnce(t *testing.T, l *sharedCluster, p string) {
 	wantValue(t, kvs[0], p+"k", "")
 }
 
-func leasingDo(t *testing.T, l *sharedCluster, p string) {
+func leasingDo(t *testing.T, shared *oracle.Cluster, p string) {
 	ctx := testContext(t)
-	kv := leasingKV(t, l.client(t, 0), "leases/"+p)
+	kv := leasingKV(t, shared.Client(t, 0), "leases/"+p)
 	r, err := kv.Do(ctx, clientv3.OpTxn(
 		[]clientv3.Cmp{clientv3.Compare(clientv3.Version(p+"k"), "=", 0)},
 		[]clientv3.Op{clientv3.OpPut(p+"k", "1"), clientv3.OpGet(p + "k")}, nil))
@@ -380,11 +379,11 @@ func leasingDo(t *testing.T, l *sharedCluster, p string) {
 	wantValue(t, kv, p+"k", "2")
 }
 
-func leasingSessionEnds(t *testing.T, l *sharedCluster, p string) {
+func leasingSessionEnds(t *testing.T, shared *oracle.Cluster, p string) {
 	ctx := testContext(t)
-	c := l.client(t, 0)
+	c := shared.Client(t, 0)
 	owner := leasingKV(t, c, "leases/"+p, concurrency.WithTTL(3))
-	other := leasingKV(t, l.client(t, 0), "leases/"+p)
+	other := leasingKV(t, shared.Client(t, 0), "leases/"+p)
 	testkit.Eventually(t, "the end of a session that owns", func() bool { // on a busy machine it may end by itself
 		wantValue(t, owner, p+"k", "")
 		leased, err := c.Get(ctx, "leases/"+p, clientv3.WithPrefix())

@@ -12,29 +12,8 @@ import (
 )
 
 // The tests in client_*_test.go drive a cluster of kvd through what etcd's client
-// library builds over the API, and assert what the library promises.
-
-// sharedCluster is a cluster that such tests share; each has a prefix of its own.
-type sharedCluster struct {
-	cluster *oracle.Cluster
-}
-
-// newSharedCluster starts a cluster of three.
-func newSharedCluster(t *testing.T) *sharedCluster {
-	t.Helper()
-	return &sharedCluster{oracle.StartCluster(t, []oracle.Binary{target(t)}, oracle.ClusterOptions{Size: 3})}
-}
-
-// client is one of its own at a member, which ends with the test.
-func (l *sharedCluster) client(t *testing.T, member int) *clientv3.Client {
-	t.Helper()
-	return l.connect(t, l.cluster.Members[member].ClientURL)
-}
-
-func (l *sharedCluster) connect(t *testing.T, urls ...string) *clientv3.Client {
-	t.Helper()
-	return oracle.NewClient(t, clientv3.Config{Endpoints: urls})
-}
+// library builds over the API, and assert what the library promises. They share a
+// cluster, in which each has a prefix of its own.
 
 // testContext is a context that outlives no test, but a thousand calls on a busy machine.
 func testContext(t *testing.T) context.Context {
@@ -74,4 +53,10 @@ func concurrently(n int, do func(i int) error) []error {
 	}
 	running.Wait()
 	return errs
+}
+
+// connect returns a client that ends with the test.
+func connect(t *testing.T, urls ...string) *clientv3.Client {
+	t.Helper()
+	return oracle.NewClient(t, clientv3.Config{Endpoints: urls})
 }

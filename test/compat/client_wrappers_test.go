@@ -19,9 +19,8 @@ import (
 
 func TestNamespacesPrefixEveryKey(t *testing.T) {
 	t.Parallel()
-	m := oracle.Start(t, target(t), oracle.Options{})
-	l := &sharedCluster{&oracle.Cluster{Members: []*oracle.Member{m}}}
-	c := l.client(t, 0)
+	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{})
+	c := m.Client()
 	ctx := testContext(t)
 	kv := namespace.NewKV(c.KV, "foo/")
 	mustPut(t, kv, "abc", "bar")
@@ -82,9 +81,8 @@ func TestNamespacesPrefixEveryKey(t *testing.T) {
 // TestAMirrorFollows copies a keyspace and keeps up with it.
 func TestAMirrorFollows(t *testing.T) {
 	t.Parallel()
-	m := oracle.Start(t, target(t), oracle.Options{})
-	l := &sharedCluster{&oracle.Cluster{Members: []*oracle.Member{m}}}
-	c := l.client(t, 0)
+	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{})
+	c := m.Client()
 	ctx, cancel := context.WithCancel(testContext(t))
 	defer cancel()
 	const keys = 2500 // more than one page of the syncer
@@ -136,9 +134,8 @@ func TestAMirrorFollows(t *testing.T) {
 // TestAMirrorOfEverythingBeginsAtARevision is the syncer without a prefix.
 func TestAMirrorOfEverythingBeginsAtARevision(t *testing.T) {
 	t.Parallel()
-	m := oracle.Start(t, target(t), oracle.Options{})
-	l := &sharedCluster{&oracle.Cluster{Members: []*oracle.Member{m}}}
-	c := l.client(t, 0)
+	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{})
+	c := m.Client()
 	ctx, cancel := context.WithCancel(testContext(t))
 	defer cancel()
 	mustPut(t, c, "a", "1")
@@ -168,22 +165,22 @@ func TestAMirrorOfEverythingBeginsAtARevision(t *testing.T) {
 // it: answers that are older than what the client has seen are found out.
 func TestAnOlderAnswerIsDetected(t *testing.T) {
 	t.Parallel()
-	l := newSharedCluster(t)
+	shared := oracle.StartCluster(t, []oracle.Binary{oracle.UnderTest(t)}, oracle.ClusterOptions{})
 	ctx := testContext(t)
-	behind := l.cluster.Members[2]
-	if l.cluster.Leader() == behind {
-		behind = l.cluster.Members[1]
+	behind := shared.Members[2]
+	if shared.Leader() == behind {
+		behind = shared.Members[1]
 	}
 	var ahead []string
-	for _, m := range l.cluster.Members {
+	for _, m := range shared.Members {
 		if m != behind {
 			ahead = append(ahead, m.ClientURL)
 		}
 	}
-	c := l.connect(t, ahead...)
+	c := connect(t, ahead...)
 	mustPut(t, c, "foo", "bar")
 	testkit.Eventually(t, "the put at the member that falls behind", func() bool {
-		r, err := l.connect(t, behind.ClientURL).Get(ctx, "foo", clientv3.WithSerializable())
+		r, err := connect(t, behind.ClientURL).Get(ctx, "foo", clientv3.WithSerializable())
 		return err == nil && len(r.Kvs) == 1
 	})
 	behind.Kill()
@@ -195,7 +192,7 @@ func TestAnOlderAnswerIsDetected(t *testing.T) {
 	testkit.Value(kv.Txn(ctx).If(clientv3.Compare(clientv3.Value("foo"), ">", "b")).Then(clientv3.OpGet("foo")).Commit())(t)
 	// The others are gone when the one that is behind comes back, so it stays
 	// behind.
-	for _, m := range l.cluster.Members {
+	for _, m := range shared.Members {
 		if m != behind {
 			m.Kill()
 		}

@@ -22,7 +22,7 @@ import (
 // sessionOf is a session that no generator drives.
 func sessionOf(t *testing.T, flags ...string) *session {
 	t.Helper()
-	return newSession(t, oracle.Etcd(t), target(t), flags)
+	return newSession(t, oracle.Etcd(t), oracle.UnderTest(t), flags)
 }
 
 // play sends ops and fails the test at the first difference.
@@ -80,7 +80,7 @@ func TestKeepAliveKeepsALeaseAlive(t *testing.T) {
 
 func TestServerChoosesALeaseIDThatIsFree(t *testing.T) {
 	t.Parallel()
-	m := oracle.Start(t, target(t), oracle.Options{})
+	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{})
 	leases, seen := pb.NewLeaseClient(m.Dial()), map[int64]bool{}
 	for range 50 {
 		resp, err := leases.LeaseGrant(context.Background(), &pb.LeaseGrantRequest{TTL: 100})
@@ -165,14 +165,12 @@ func TestWatchOutlivesTheEndOfRequests(t *testing.T) {
 // A client that does not read must neither lose events nor hold up the others.
 func TestSlowWatcherLosesNothing(t *testing.T) {
 	t.Parallel()
-	m := oracle.Start(t, target(t), oracle.Options{})
+	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{})
 	ctx := t.Context() // 3,000 puts, one after the other, may take many minutes
 	stream, err := pb.NewWatchClient(m.Dial()).Watch(ctx)
 	testkit.Must(t, err)
 	for range 3 {
-		err := stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{
-			CreateRequest: &pb.WatchCreateRequest{Key: []byte("s"), RangeEnd: []byte("t"), PrevKv: true},
-		}})
+		err := stream.Send(oracle.Watch(&pb.WatchCreateRequest{Key: []byte("s"), RangeEnd: []byte("t"), PrevKv: true}))
 		testkit.Must(t, err)
 		testkit.Value(stream.Recv())(t)
 	}
@@ -219,9 +217,7 @@ func TestQuotaIsHeldAsEtcdHoldsIt(t *testing.T) {
 		refused("put", err)
 		_, err = pb.NewLeaseClient(conn).LeaseGrant(ctx, &pb.LeaseGrantRequest{TTL: 100})
 		refused("grant", err)
-		_, err = keys.Txn(ctx, &pb.TxnRequest{Failure: []*pb.RequestOp{{Request: &pb.RequestOp_RequestPut{
-			RequestPut: &pb.PutRequest{Key: []byte("not taken")},
-		}}}})
+		_, err = keys.Txn(ctx, &pb.TxnRequest{Failure: []*pb.RequestOp{oracle.Op(&pb.PutRequest{Key: []byte("not taken")})}})
 		refused("txn with a put in the other branch", err)
 		must := func(what string, err error) {
 			t.Helper()
@@ -269,12 +265,12 @@ func TestPeriodicCompactionHappens(t *testing.T) {
 
 func TestPutThatKeepsWhatTheTxnDeleted(t *testing.T) {
 	t.Parallel()
-	m := oracle.Start(t, target(t), oracle.Options{})
+	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{})
 	keys := pb.NewKVClient(m.Dial())
 	testkit.Value(keys.Put(context.Background(), &pb.PutRequest{Key: []byte("k"), Value: []byte("v")}))(t)
 	_, err := keys.Txn(context.Background(), &pb.TxnRequest{Success: []*pb.RequestOp{
-		{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: []byte("a"), RangeEnd: []byte{0}}}},
-		{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte("k"), IgnoreValue: true}}},
+		oracle.Op(&pb.DeleteRangeRequest{Key: []byte("a"), RangeEnd: []byte{0}}),
+		oracle.Op(&pb.PutRequest{Key: []byte("k"), IgnoreValue: true}),
 	}})
 	if err != nil {
 		t.Errorf("refused: %v", err)
@@ -289,13 +285,13 @@ func TestPutThatKeepsWhatTheTxnDeleted(t *testing.T) {
 
 func TestCompactionKeepsWhatItsRevisionPutAgain(t *testing.T) {
 	t.Parallel()
-	m := oracle.Start(t, target(t), oracle.Options{})
+	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{})
 	keys := pb.NewKVClient(m.Dial())
 	for _, o := range []*pb.TxnRequest{
-		{Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte("k"), Value: []byte("1")}}}}},
+		{Success: []*pb.RequestOp{oracle.Op(&pb.PutRequest{Key: []byte("k"), Value: []byte("1")})}},
 		{Success: []*pb.RequestOp{
-			{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: []byte("a"), RangeEnd: []byte{0}}}},
-			{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte("k"), Value: []byte("2")}}},
+			oracle.Op(&pb.DeleteRangeRequest{Key: []byte("a"), RangeEnd: []byte{0}}),
+			oracle.Op(&pb.PutRequest{Key: []byte("k"), Value: []byte("2")}),
 		}},
 	} {
 		testkit.Value(keys.Txn(context.Background(), o))(t)
@@ -315,7 +311,7 @@ func TestCompactionKeepsWhatItsRevisionPutAgain(t *testing.T) {
 
 func TestAlarmWithAnUnknownAction(t *testing.T) {
 	t.Parallel()
-	m := oracle.Start(t, target(t), oracle.Options{})
+	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{})
 	resp, err := pb.NewMaintenanceClient(m.Dial()).Alarm(context.Background(), &pb.AlarmRequest{Action: 9})
 	if err != nil || len(resp.Alarms) != 0 {
 		t.Errorf("answer: %v, %v", resp, err)

@@ -39,7 +39,7 @@ func TestDamagedFilesOfEtcdAreDiagnosed(t *testing.T) {
 	whole := t.TempDir()
 	unpackDataDir(t, whole)
 	snapshot := kubernetesSnapshot(t)
-	others := oracle.Start(t, target(t), oracle.Options{})
+	others := oracle.Start(t, oracle.UnderTest(t), oracle.Options{})
 	for _, one := range []struct {
 		file       string // of the data directory; empty: the snapshot
 		corruption corruption

@@ -36,14 +36,14 @@ var variants = []struct {
 // difference are shown, and with KVD_COMPAT_SHRINK=1 fewer operations are
 // looked for that make the first difference.
 func TestEveryAnswerMatchesEtcd(t *testing.T) {
-	judge, judged := oracle.Etcd(t), target(t)
+	judge, judged := oracle.Etcd(t), oracle.UnderTest(t)
 	if text := os.Getenv("KVD_COMPAT_SEED"); text != "" {
 		seed, err := strconv.ParseUint(text, 10, 64)
 		testkit.Must(t, err)
-		runSequence(t, judge, judged, seed, min(number(t, "KVD_COMPAT_OPS", opsOfASequence), opsOfASequence))
+		runSequence(t, judge, judged, seed, min(testkit.Number(t, "KVD_COMPAT_OPS", opsOfASequence), opsOfASequence))
 		return
 	}
-	total := number(t, "KVD_COMPAT_OPS", opsInAll)
+	total := testkit.Number(t, "KVD_COMPAT_OPS", opsInAll)
 	first := testkit.FirstSeed()
 	for i := 0; total > 0; i++ {
 		seed, n := first+uint64(i), min(total, opsOfASequence)
@@ -53,27 +53,6 @@ func TestEveryAnswerMatchesEtcd(t *testing.T) {
 			runSequence(t, judge, judged, seed, n)
 		})
 	}
-}
-
-// target is the program under test: kvd, or what KVD_COMPAT_TARGET names.
-func target(t testing.TB) oracle.Binary {
-	if path := os.Getenv("KVD_COMPAT_TARGET"); path != "" {
-		return oracle.Binary{Name: "target", Path: path}
-	}
-	return oracle.Kvd(t)
-}
-
-// number reads a variable that holds one.
-func number(t testing.TB, name string, otherwise int) int {
-	text := os.Getenv(name)
-	if text == "" {
-		return otherwise
-	}
-	n, err := strconv.Atoi(text)
-	if err != nil {
-		t.Fatalf("%s: %v", name, err)
-	}
-	return n
 }
 
 // runSequence sends the n operations that follow from a seed.
@@ -101,12 +80,12 @@ func runSequence(t *testing.T, judge, judged oracle.Binary, seed uint64, n int) 
 		}
 		if d != nil {
 			t.Errorf("seed %d (%s), operation %d: %v\nafter\n%sreplay with KVD_COMPAT_SEED=%d",
-				seed, variant.name, len(ops)-1, d, script(ops, number(t, "KVD_COMPAT_SCRIPT", 12)), seed)
+				seed, variant.name, len(ops)-1, d, script(ops, testkit.Number(t, "KVD_COMPAT_SCRIPT", 12)), seed)
 			if os.Getenv("KVD_COMPAT_SHRINK") == "1" {
 				ops = shrink(t, judge, judged, variant.flags, ops)
 				t.Fatalf("%d operations are enough:\n%s", len(ops), script(ops, len(ops)))
 			}
-			if differences++; differences >= number(t, "KVD_COMPAT_DIFFERENCES", 1) {
+			if differences++; differences >= testkit.Number(t, "KVD_COMPAT_DIFFERENCES", 1) {
 				return
 			}
 		}

@@ -82,14 +82,14 @@ func discovering(t *testing.T, r *registry, name string, more ...string) oracle.
 // of the other, at a service of each kind.
 func TestMembersRegisterAsEtcdsDo(t *testing.T) {
 	t.Parallel()
-	for _, service := range []oracle.Binary{oracle.Etcd(t), target(t)} {
+	for _, service := range []oracle.Binary{oracle.Etcd(t), oracle.UnderTest(t)} {
 		t.Run("at "+service.Name, func(t *testing.T) {
 			t.Parallel()
 			r := newRegistry(t, service, "2")
 			o := discovering(t, r, "m1")
 			o.Args = append(o.Args, "--initial-advertise-peer-urls="+o.PeerURL+",http://127.0.0.1:7,http://127.0.0.1:1")
 			var rows [2]string
-			for i, bin := range []oracle.Binary{oracle.Etcd(t), target(t)} {
+			for i, bin := range []oracle.Binary{oracle.Etcd(t), oracle.UnderTest(t)} {
 				m := oracle.Launch(t, bin, o)
 				rows[i] = r.registered(t, 1)[0]
 				m.WaitLog("waiting for peers from discovery service")
@@ -110,7 +110,7 @@ func TestMembersRegisterAsEtcdsDo(t *testing.T) {
 func TestMembersOfBothKindsDiscoverEachOther(t *testing.T) {
 	t.Parallel()
 	r := newRegistry(t, oracle.Etcd(t), "2")
-	ours := oracle.Launch(t, target(t), discovering(t, r, "m1"))
+	ours := oracle.Launch(t, oracle.UnderTest(t), discovering(t, r, "m1"))
 	r.registered(t, 1)
 	theirs := oracle.Launch(t, oracle.Etcd(t), discovering(t, r, "m2"))
 	for _, m := range []*oracle.Member{ours, theirs} {
@@ -178,16 +178,13 @@ func TestDiscoveryFailsAsEtcds(t *testing.T) {
 		if c.row != "" {
 			r.put(t, "/_etcd/registry/T/members/7", c.row)
 		}
-		for _, bin := range []oracle.Binary{oracle.Etcd(t), target(t)} {
+		for _, bin := range []oracle.Binary{oracle.Etcd(t), oracle.UnderTest(t)} {
 			o := discovering(t, r, "m1")
 			if bin != oracle.Etcd(t) {
 				o.Args = append(o.Args, "--discovery-fallback=exit") // etcd does not become a proxy
 			}
 			m := oracle.Launch(t, bin, o)
-			exit, err := m.Wait(oracle.ReadyWithin)
-			if err != nil || exit.InOrder() || !strings.Contains(m.Log(), c.want) {
-				t.Errorf("size %q, %s: %v, %v\n%s", c.size, bin.Name, exit, err, m.Log())
-			}
+			m.WantFailure(t, oracle.AnyStatus, c.want)
 		}
 	}
 }
@@ -196,16 +193,16 @@ func TestDiscoveryFailsAsEtcds(t *testing.T) {
 // Later starts do not ask again.
 func TestAMemberDiscoversItself(t *testing.T) {
 	t.Parallel()
-	r := newRegistry(t, target(t), "1")
+	r := newRegistry(t, oracle.UnderTest(t), "1")
 	o := discovering(t, r, "m1")
-	m := oracle.Start(t, target(t), o)
+	m := oracle.Start(t, oracle.UnderTest(t), o)
 	id := memberID(m.PeerURL, "T")
 	if rows := r.rows(t); len(rows) != 1 || !strings.Contains(rows[0], "/"+id+" m1="+m.PeerURL) {
 		t.Errorf("registered: %q", rows)
 	}
 	m.Stop()
 	r.Stop()
-	m = oracle.Start(t, target(t), m.Options)
+	m = oracle.Start(t, oracle.UnderTest(t), m.Options)
 	list, err := pb.NewClusterClient(m.Dial()).MemberList(context.Background(), &pb.MemberListRequest{})
 	if err != nil || len(list.Members) != 1 || fmt.Sprintf("%x", list.Members[0].ID) != id {
 		t.Errorf("%v, %v", list, err)
@@ -241,10 +238,10 @@ func TestDiscoveryLogsInOverTLS(t *testing.T) {
 			o := discovering(t, r, "m1", c.args...)
 			o.Args = append(o.Args, "--discovery-endpoints="+secure)
 			if c.fail != "" {
-				oracle.Launch(t, target(t), o).WaitLog(c.fail)
+				oracle.Launch(t, oracle.UnderTest(t), o).WaitLog(c.fail)
 				return
 			}
-			member := oracle.Start(t, target(t), o)
+			member := oracle.Start(t, oracle.UnderTest(t), o)
 			if id := membersOf(t, member).Members[0].ID; fmt.Sprintf("%x", id) != memberID(member.PeerURL, "T") {
 				t.Errorf("it is member %x", id)
 			}

@@ -12,7 +12,7 @@ func TestEndpointsOfSeveralClustersAreAProblem(t *testing.T) {
 	t.Parallel()
 	kvctl := oracle.Kvctl(t)
 	defaults := []string{"--initial-advertise-peer-urls=http://localhost:2380", "--initial-cluster=same=http://localhost:2380"}
-	for _, server := range []oracle.Binary{target(t), oracle.Etcd(t)} {
+	for _, server := range []oracle.Binary{oracle.UnderTest(t), oracle.Etcd(t)} {
 		t.Run(server.Name, func(t *testing.T) {
 			one := oracle.Start(t, server, oracle.Options{Name: "same", Args: defaults})
 			twin := oracle.Start(t, server, oracle.Options{Name: "same", Args: defaults})
@@ -38,13 +38,13 @@ func TestEndpointsOfSeveralClustersAreAProblem(t *testing.T) {
 
 func TestStatusTellsKvdFromEtcdAndMembersAreFoundByAnyName(t *testing.T) {
 	t.Parallel()
-	c := oracle.StartCluster(t, []oracle.Binary{target(t), oracle.Etcd(t), target(t)}, oracle.ClusterOptions{
+	c := oracle.StartCluster(t, []oracle.Binary{oracle.UnderTest(t), oracle.Etcd(t), oracle.UnderTest(t)}, oracle.ClusterOptions{
 		Member: func(i int, o *oracle.Options) { o.Name = []string{"a", "b", "db1"}[i] },
 	})
 	run := func(args ...string) string {
 		return oracle.Kvctl(t).MustRun(t, append(args, append(patient, "--endpoints="+c.Members[0].ClientURL)...)...)
 	}
-	version, _, _ := strings.Cut(strings.TrimPrefix(target(t).MustRun(t, "--version"), "kvd Version: "), "\n")
+	version, _, _ := strings.Cut(strings.TrimPrefix(oracle.UnderTest(t).MustRun(t, "--version"), "kvd Version: "), "\n")
 	if out := run("status"); !strings.Contains(out, ": b; kvd "+version+": a db1\n") || !strings.Contains(out, "programs: etcd 3.7.") {
 		t.Error(out)
 	}

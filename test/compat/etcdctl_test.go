@@ -162,7 +162,7 @@ func debiansEtcdctl() (oracle.Binary, error) {
 func compareSessions(t *testing.T, client oracle.Binary, steps []step, others ...oracle.Binary) {
 	t.Helper()
 	judge := &terminal{t: t, client: client, member: oracle.Start(t, oracle.Etcd(t), oracle.Options{})}
-	judged := []*terminal{{t: t, client: client, member: oracle.Start(t, target(t), oracle.Options{})}}
+	judged := []*terminal{{t: t, client: client, member: oracle.Start(t, oracle.UnderTest(t), oracle.Options{})}}
 	for _, other := range others {
 		judged = append(judged, &terminal{t: t, client: other, member: oracle.Start(t, oracle.Etcd(t), oracle.Options{})})
 	}

@@ -55,7 +55,7 @@ func TestForceNewClusterFreesAMemberOfEtcds(t *testing.T) {
 			etcd := oracle.Start(t, oracle.Etcd(t), theirs)
 			want, members := stateOf(t, etcd), membersOf(t, etcd)
 			etcd.Stop()
-			kvd := oracle.Start(t, target(t), forced)
+			kvd := oracle.Start(t, oracle.UnderTest(t), forced)
 			got, ours := stateOf(t, kvd), membersOf(t, kvd)
 			compareStates(t, want, got)
 			if len(ours.Members) != 1 || len(members.Members) != 1 || ours.Members[0].String() != members.Members[0].String() || ours.Header.ClusterId != members.Header.ClusterId {
@@ -72,7 +72,7 @@ func TestForceNewClusterFreesAMemberOfEtcds(t *testing.T) {
 			<-etcd.Ended()
 			again := kvd.Options
 			again.Args = survivor.Args
-			compareStates(t, before, stateOf(t, oracle.Start(t, target(t), again)))
+			compareStates(t, before, stateOf(t, oracle.Start(t, oracle.UnderTest(t), again)))
 		})
 	}
 }

@@ -170,7 +170,7 @@ func TestACertificateIsNoUserAtTheGateway(t *testing.T) {
 	}
 	root := a.ClientConfig(a.Issue("root"))
 	var told [2][]string
-	for i, bin := range []oracle.Binary{oracle.Etcd(t), target(t)} {
+	for i, bin := range []oracle.Binary{oracle.Etcd(t), oracle.UnderTest(t)} {
 		m, address := startSecure(t, bin, flags...)
 		auth := pb.NewAuthClient(m.Dial())
 		ask := func() {

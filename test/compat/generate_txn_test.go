@@ -5,6 +5,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
+
+	"kvd/test/oracle"
 )
 
 // txn makes a transaction, nested at most depth times.
@@ -58,7 +60,7 @@ func keepNothing(r *pb.TxnRequest) {
 
 func (g *generator) reads() (ops []*pb.RequestOp) {
 	for range g.IntN(4) {
-		ops = append(ops, &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: g.rangeInTxn()}})
+		ops = append(ops, oracle.Op(g.rangeInTxn()))
 	}
 	return ops
 }
@@ -68,7 +70,7 @@ func (g *generator) ops(n, depth int) (ops []*pb.RequestOp) {
 	if n > 20 && g.one(2) {
 		for i := range n - 1 - g.IntN(5) {
 			put := &pb.PutRequest{Key: []byte{'c', '/', byte(i >> 8), byte(i)}, Value: g.value()}
-			ops = append(ops, &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: put}})
+			ops = append(ops, oracle.Op(put))
 		}
 		return ops
 	}
@@ -172,7 +174,7 @@ func (g *generator) oversize() op {
 	}
 	put := &pb.PutRequest{Key: []byte("big"), Value: []byte(strings.Repeat("x", size))}
 	if g.one(3) {
-		return kv("Txn", &pb.TxnRequest{Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestPut{RequestPut: put}}}})
+		return kv("Txn", &pb.TxnRequest{Success: []*pb.RequestOp{oracle.Op(put)}})
 	}
 	return kv("Put", put)
 }

@@ -88,7 +88,7 @@ func TestPagesMatchEtcd(t *testing.T) {
 // pair starts one server of each kind with the same flags.
 func pair(t *testing.T, flags ...string) (judge, judged *oracle.Member) {
 	t.Helper()
-	return pairOf(t, oracle.Etcd(t), target(t), flags)
+	return pairOf(t, oracle.Etcd(t), oracle.UnderTest(t), flags)
 }
 
 func comparePages(t *testing.T, when string, judge, judged *oracle.Member, pages []page) {
@@ -162,7 +162,7 @@ func TestMetricsPortMatchesEtcd(t *testing.T) {
 	t.Parallel()
 	at := [2]string{"http://" + testkit.FreeAddress(t), "http://" + testkit.FreeAddress(t)}
 	oracle.Start(t, oracle.Etcd(t), oracle.Options{Args: []string{"--listen-metrics-urls", at[0]}})
-	oracle.Start(t, target(t), oracle.Options{Args: []string{"--listen-metrics-urls", at[1]}})
+	oracle.Start(t, oracle.UnderTest(t), oracle.Options{Args: []string{"--listen-metrics-urls", at[1]}})
 	for _, path := range []string{"/health", "/livez", "/readyz?verbose", "/version", "/debug/pprof/", "/", "/v3/kv/range"} {
 		p := page{method: "GET", path: path}
 		if a, b := fetch(t, at[0], p), fetch(t, at[1], p); a != b {
@@ -176,7 +176,7 @@ func TestMetricsPortMatchesEtcd(t *testing.T) {
 
 func TestProfilesAreServedOnlyWhenEnabled(t *testing.T) {
 	t.Parallel()
-	m := oracle.Start(t, target(t), oracle.Options{Args: []string{"--enable-pprof"}})
+	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{Args: []string{"--enable-pprof"}})
 	for _, path := range []string{"/debug/pprof/", "/debug/pprof/goroutine?debug=1", "/debug/pprof/cmdline"} {
 		if status, _, err := m.Get(context.Background(), path); err != nil || status != http.StatusOK {
 			t.Errorf("%s: %d, %v", path, status, err)

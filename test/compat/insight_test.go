@@ -215,11 +215,11 @@ func TestAlertsAndDashboardQueryMetricsThatExist(t *testing.T) {
 // etcd's names are as they are.
 func shownByMembers(t *testing.T, tool string) map[string]bool {
 	t.Helper()
-	c := oracle.StartCluster(t, []oracle.Binary{target(t)}, oracle.ClusterOptions{Args: []string{"--metrics=extensive"}})
+	c := oracle.StartCluster(t, []oracle.Binary{oracle.UnderTest(t)}, oracle.ClusterOptions{Args: []string{"--metrics=extensive"}})
 	client := c.Client(t, 0)
 	exerciseMetrics(t, client)
 	secure := "http://" + testkit.FreeAddress(t)
-	oracle.Launch(t, target(t), oracle.Options{
+	oracle.Launch(t, oracle.UnderTest(t), oracle.Options{
 		ClientURL: "https://" + testkit.FreeAddress(t), Args: []string{"--auto-tls", "--listen-metrics-urls=" + secure, "--backup=file://" + t.TempDir()},
 	})
 	texts := []string{"", metricsOfASigner(t)}

@@ -16,7 +16,7 @@ import (
 func TestASecondMemberJoinsEitherKind(t *testing.T) {
 	t.Parallel()
 	for _, c := range []struct{ first, second oracle.Binary }{
-		{oracle.Etcd(t), target(t)}, {target(t), oracle.Etcd(t)}, {target(t), target(t)},
+		{oracle.Etcd(t), oracle.UnderTest(t)}, {oracle.UnderTest(t), oracle.Etcd(t)}, {oracle.UnderTest(t), oracle.UnderTest(t)},
 	} {
 		t.Run(c.second.Name+" joins "+c.first.Name, func(t *testing.T) {
 			t.Parallel()
@@ -29,10 +29,7 @@ func TestASecondMemberJoinsEitherKind(t *testing.T) {
 			}
 
 			early := oracle.Launch(t, c.second, o)
-			exit, err := early.Wait(oracle.ReadyWithin)
-			if err != nil || exit.InOrder() || !strings.Contains(early.Log(), "member count is unequal") {
-				t.Errorf("before it was added: %v, %v\n%s", exit, err, early.Log())
-			}
+			early.WantFailure(t, oracle.AnyStatus, "member count is unequal")
 			o.DataDir = early.DataDir // what the attempt has left is a first start again
 
 			added, err := pb.NewClusterClient(first.Dial()).MemberAdd(t.Context(), &pb.MemberAddRequest{PeerURLs: []string{o.PeerURL}})
@@ -59,7 +56,7 @@ func TestASecondMemberJoinsEitherKind(t *testing.T) {
 // TestAMemberThatLostItsDataIsNotBootstrappedAgain: the others know that it has run.
 func TestAMemberThatLostItsDataIsNotBootstrappedAgain(t *testing.T) {
 	t.Parallel()
-	for _, bin := range []oracle.Binary{oracle.Etcd(t), target(t)} {
+	for _, bin := range []oracle.Binary{oracle.Etcd(t), oracle.UnderTest(t)} {
 		t.Run(bin.Name, func(t *testing.T) {
 			t.Parallel()
 			all := startEtcdCluster(t)
@@ -74,10 +71,7 @@ func TestAMemberThatLostItsDataIsNotBootstrappedAgain(t *testing.T) {
 				testkit.Eventually(t, "it ends or starts", func() bool { return !m.Running() || strings.Contains(m.Log(), "starting local member") })
 				return !m.Running()
 			})
-			exit, err := m.Wait(oracle.ReadyWithin)
-			if err != nil || exit.InOrder() || !strings.Contains(m.Log(), "has already been bootstrapped") {
-				t.Errorf("%v, %v\n%s", exit, err, m.Log())
-			}
+			m.WantFailure(t, oracle.AnyStatus, "has already been bootstrapped")
 		})
 	}
 }

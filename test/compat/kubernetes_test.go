@@ -142,7 +142,7 @@ func leaseIDsOf(t *testing.T, m *oracle.Member) (ids []int64) {
 
 func TestKubernetesDirectoryIsServedAsRecorded(t *testing.T) {
 	t.Parallel()
-	m := oracle.Start(t, target(t), kubernetesOptions(t))
+	m := oracle.Start(t, oracle.UnderTest(t), kubernetesOptions(t))
 	want := readRecorded(t)
 	checkRecorded(t, m, want)
 	for _, id := range want.leases {
@@ -170,7 +170,7 @@ func TestKubernetesHistoryIsWatchedAsEtcdDoes(t *testing.T) {
 	t.Parallel()
 	want := readRecorded(t)
 	var told [2][]event
-	for i, bin := range []oracle.Binary{oracle.Etcd(t), target(t)} {
+	for i, bin := range []oracle.Binary{oracle.Etcd(t), oracle.UnderTest(t)} {
 		m := oracle.Start(t, bin, kubernetesOptions(t))
 		told[i] = watched(t, m, want.compacted+1, want.revision)
 	}
@@ -189,9 +189,9 @@ func watched(t *testing.T, m *oracle.Member, from, to int64) (events []event) {
 	defer cancel()
 	stream, err := pb.NewWatchClient(m.Dial()).Watch(ctx)
 	testkit.Must(t, err)
-	err = stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{
+	err = stream.Send(oracle.Watch(&pb.WatchCreateRequest{
 		Key: []byte{0}, RangeEnd: []byte{0}, StartRevision: from, PrevKv: true,
-	}}})
+	}))
 	for err == nil {
 		var r *pb.WatchResponse
 		if r, err = stream.Recv(); err != nil {
@@ -210,7 +210,7 @@ func watched(t *testing.T, m *oracle.Member, from, to int64) (events []event) {
 func TestKubernetesDirectoryReturnsToEtcd(t *testing.T) {
 	t.Parallel()
 	o := kubernetesOptions(t)
-	m := oracle.Start(t, target(t), o)
+	m := oracle.Start(t, oracle.UnderTest(t), o)
 	checkRecorded(t, m, readRecorded(t))
 	write(t, m)
 	before := stateOf(t, m)
@@ -220,7 +220,7 @@ func TestKubernetesDirectoryReturnsToEtcd(t *testing.T) {
 	write(t, etcd)
 	before = stateOf(t, etcd)
 	etcd.Stop()
-	compareStates(t, before, stateOf(t, oracle.Start(t, target(t), o)))
+	compareStates(t, before, stateOf(t, oracle.Start(t, oracle.UnderTest(t), o)))
 }
 
 // A directory that kvd made goes to etcd and back, stopped in order and not.
@@ -229,7 +229,7 @@ func TestDirectoryOfKvdIsOpenedByEtcd(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
 			o := oracle.Options{DataDir: filepath.Join(t.TempDir(), "data")}
-			m := oracle.Start(t, target(t), o)
+			m := oracle.Start(t, oracle.UnderTest(t), o)
 			for range 3 {
 				write(t, m)
 				before := stateOf(t, m)
@@ -239,7 +239,7 @@ func TestDirectoryOfKvdIsOpenedByEtcd(t *testing.T) {
 				write(t, m)
 				before = stateOf(t, m)
 				end(m)
-				m = oracle.Start(t, target(t), o)
+				m = oracle.Start(t, oracle.UnderTest(t), o)
 				compareStates(t, before, stateOf(t, m))
 			}
 		})
@@ -357,9 +357,9 @@ func write(t *testing.T, m *oracle.Member) {
 		_, err := kv.Txn(ctx, &pb.TxnRequest{
 			Compare: []*pb.Compare{{Key: []byte("w/20"), Target: pb.Compare_VERSION, Result: pb.Compare_GREATER, TargetUnion: &pb.Compare_Version{}}},
 			Success: []*pb.RequestOp{
-				{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte("t/1"), Value: []byte("one")}}},
-				{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: []byte("w/20")}}},
-				{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte("t/2"), Lease: kept.ID}}},
+				oracle.Op(&pb.PutRequest{Key: []byte("t/1"), Value: []byte("one")}),
+				oracle.Op(&pb.DeleteRangeRequest{Key: []byte("w/20")}),
+				oracle.Op(&pb.PutRequest{Key: []byte("t/2"), Lease: kept.ID}),
 			},
 		})
 		return err

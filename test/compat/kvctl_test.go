@@ -22,7 +22,7 @@ var patient = []string{"--dial-timeout=20s", "--command-timeout=20s"}
 func TestKvctlTellsHowAClusterIs(t *testing.T) {
 	t.Parallel()
 	kvctl := oracle.Kvctl(t)
-	for _, server := range []oracle.Binary{target(t), oracle.Etcd(t)} {
+	for _, server := range []oracle.Binary{oracle.UnderTest(t), oracle.Etcd(t)} {
 		t.Run(server.Name, func(t *testing.T) {
 			c := oracle.StartCluster(t, []oracle.Binary{server}, oracle.ClusterOptions{})
 			run := func(args string) (string, error) {
@@ -104,15 +104,15 @@ func TestMirrorsMatchEtcdctl(t *testing.T) {
 	t.Parallel()
 	connected := func(server oracle.Binary) (url string, c *clientv3.Client) {
 		url = oracle.Start(t, server, oracle.Options{}).ClientURL
-		return url, new(sharedCluster).connect(t, url)
+		return url, connect(t, url)
 	}
-	url, source := connected(target(t))
+	url, source := connected(oracle.UnderTest(t))
 	mustPut(t, source, "before", "1")
 	for i := range 21 {
 		mustPut(t, source, fmt.Sprintf("app/%d", i%10), fmt.Sprint(i))
 	}
 	theirURL, theirs := connected(oracle.Etcd(t))
-	ourURL, ours := connected(target(t))
+	ourURL, ours := connected(oracle.UnderTest(t))
 	for _, flags := range []string{"", "--prefix=app/", "--prefix=app/ --dest-prefix=copy/", "--prefix=app/ --no-dest-prefix", "--dest-prefix=x --max-txn-ops=2"} {
 		ends := []func(){startMirror(t, oracle.Etcdctl(t), url, theirURL, flags), startMirror(t, oracle.Kvctl(t), url, ourURL, flags)}
 		same := func(word string) {

@@ -34,7 +34,7 @@ func TestTLSFlagsOfKvctlMatchEtcdctl(t *testing.T) {
 	a.Issue("client")
 	stranger.Issue("client")
 	var all []*secured
-	for _, server := range []oracle.Binary{oracle.Etcd(t), target(t)} {
+	for _, server := range []oracle.Binary{oracle.Etcd(t), oracle.UnderTest(t)} {
 		for _, client := range []secured{{client: oracle.Etcdctl(t), prefix: "ETCDCTL_"}, {client: oracle.Kvctl(t), prefix: "KVCTL_"}, {client: oracle.Kvctl(t), prefix: "ETCDCTL_"}} {
 			m, address := startSecure(t, server, "--cert-file="+a.File("server.crt"), "--key-file="+a.File("server.key"),
 				"--trusted-ca-file="+a.File("ca.crt"), "--client-cert-auth")
@@ -116,10 +116,10 @@ func TestAMirrorWritesOverTLS(t *testing.T) {
 	a := testkit.NewCA(t)
 	a.Issue("server")
 	a.Issue("client")
-	there, address := startSecure(t, target(t), "--cert-file="+a.File("server.crt"), "--key-file="+a.File("server.key"),
+	there, address := startSecure(t, oracle.UnderTest(t), "--cert-file="+a.File("server.crt"), "--key-file="+a.File("server.key"),
 		"--trusted-ca-file="+a.File("ca.crt"), "--client-cert-auth")
-	here := oracle.Start(t, target(t), oracle.Options{})
-	source, destination := new(sharedCluster).connect(t, here.ClientURL), new(sharedCluster).connect(t, there.ClientURL)
+	here := oracle.Start(t, oracle.UnderTest(t), oracle.Options{})
+	source, destination := connect(t, here.ClientURL), connect(t, there.ClientURL)
 	for i, client := range []oracle.Binary{oracle.Etcdctl(t), oracle.Kvctl(t)} {
 		key := []string{"one", "two"}[i]
 		mustPut(t, source, key, "mirrored")

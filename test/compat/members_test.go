@@ -61,8 +61,8 @@ func compareMemberships(t *testing.T, size int, session func(*membership)) {
 	etcdctl, kvctl := oracle.Etcdctl(t), oracle.Kvctl(t)
 	sessions := []*membership{
 		{server: oracle.Etcd(t), client: etcdctl},
-		{server: target(t), client: etcdctl},
-		{server: target(t), client: kvctl},
+		{server: oracle.UnderTest(t), client: etcdctl},
+		{server: oracle.UnderTest(t), client: kvctl},
 	}
 	var held sync.WaitGroup // they mostly wait: all at once, however few processors there are
 	for _, s := range sessions {

@@ -124,7 +124,7 @@ func TestFilesOfEtcdAreCheckedDumpedAndDefragmented(t *testing.T) {
 // The files of a member that runs, of either kind, are refused by every verb.
 func TestFilesOfAMemberThatRunsAreRefused(t *testing.T) {
 	t.Parallel()
-	for _, bin := range []oracle.Binary{target(t), oracle.Etcd(t)} {
+	for _, bin := range []oracle.Binary{oracle.UnderTest(t), oracle.Etcd(t)} {
 		m := oracle.Start(t, bin, oracle.Options{})
 		write(t, m)
 		db := filepath.Join(m.DataDir, "member/snap/db")
@@ -156,7 +156,7 @@ func TestFilesOfAMemberThatRunsAreRefused(t *testing.T) {
 // is one that kvd would start with.
 func TestAMemberStartsByEtcdsFile(t *testing.T) {
 	t.Parallel()
-	for _, bin := range []oracle.Binary{oracle.Etcd(t), target(t)} {
+	for _, bin := range []oracle.Binary{oracle.Etcd(t), oracle.UnderTest(t)} {
 		dir := t.TempDir()
 		o := oracle.Options{ClientURL: "http://" + testkit.FreeAddress(t), PeerURL: "http://" + testkit.FreeAddress(t), DataDir: filepath.Join(dir, "data")}
 		file := filepath.Join(dir, "etcd.yml")
@@ -175,7 +175,7 @@ func TestAMemberStartsByEtcdsFile(t *testing.T) {
 		if len(members) != 1 || members[0].Name != "by-file" || members[0].ClientURLs[0] != o.ClientURL {
 			t.Errorf("%s: members %v", bin.Name, members)
 		}
-		put := &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: []byte("a")}}}
+		put := oracle.Op(&pb.RangeRequest{Key: []byte("a")})
 		_, err := pb.NewKVClient(m.Dial()).Txn(context.Background(), &pb.TxnRequest{Success: []*pb.RequestOp{put, put, put, put}})
 		if err == nil || !strings.Contains(err.Error(), "too many operations") {
 			t.Errorf("%s: max-txn-ops has no effect: %v", bin.Name, err)

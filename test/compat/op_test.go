@@ -11,6 +11,8 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/reflect/protoregistry"
+
+	"kvd/test/oracle"
 )
 
 // Methods that are not called as plain unary ones.
@@ -104,9 +106,7 @@ func cluster(method string, req proto.Message) op {
 }
 
 func watchCreate(stream int, req *pb.WatchCreateRequest) op {
-	return op{method: methodWatch, stream: stream, req: &pb.WatchRequest{
-		RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: req},
-	}}
+	return op{method: methodWatch, stream: stream, req: oracle.Watch(req)}
 }
 
 func watchCancel(stream int, id int64) op {

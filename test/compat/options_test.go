@@ -42,7 +42,7 @@ func sizeOf(t *testing.T, m *oracle.Member) int64 {
 
 func TestDatabaseIsDefragmentedAtStart(t *testing.T) {
 	t.Parallel()
-	for _, bin := range []oracle.Binary{oracle.Etcd(t), target(t)} {
+	for _, bin := range []oracle.Binary{oracle.Etcd(t), oracle.UnderTest(t)} {
 		m := oracle.Start(t, bin, oracle.Options{})
 		churn(t, m)
 		if n := sizeOf(t, m); n < 4<<20 {
@@ -146,7 +146,7 @@ func TestDatabaseIsLockedInMemory(t *testing.T) {
 
 func TestFullLogFileIsRotated(t *testing.T) {
 	t.Parallel()
-	for _, bin := range []oracle.Binary{oracle.Etcd(t), target(t)} {
+	for _, bin := range []oracle.Binary{oracle.Etcd(t), oracle.UnderTest(t)} {
 		dir := t.TempDir()
 		log := filepath.Join(dir, "member.log")
 		testkit.Must(t, os.WriteFile(log, bytes.Repeat([]byte("old line\n"), 1<<17), 0o600))

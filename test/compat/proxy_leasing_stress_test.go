@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
-	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -65,7 +64,7 @@ func TestLeasedReadsAreLinearizable(t *testing.T) {
 		p, _ := leasingProxy(t, c.Members[i], fmt.Sprintf("proxy%d", i), "--proxy-leasing-ttl=2s", "--proxy-failure-wait=300ms")
 		proxies = append(proxies, p)
 		for range clients {
-			kvs = append(kvs, (&sharedCluster{}).connect(t, p.ClientURL))
+			kvs = append(kvs, connect(t, p.ClientURL))
 		}
 	}
 	running, stop := context.WithCancel(t.Context())
@@ -129,8 +128,8 @@ func TestLeasedReadsAreLinearizable(t *testing.T) {
 	pause(proxies[1], ttl+ttl/2)
 	leased := func() (ranges, txns, read int) {
 		for _, p := range proxies {
-			ranges += metricOf(t, p, "kvd_proxy_leased_ranges_total")
-			txns += metricOf(t, p, "kvd_proxy_leased_txns_total")
+			ranges += int(p.Metric(t, "kvd_proxy_leased_ranges_total"))
+			txns += int(p.Metric(t, "kvd_proxy_leased_txns_total"))
 		}
 		mu.Lock()
 		defer mu.Unlock()
@@ -187,12 +186,12 @@ func TestAPausedProxyAnswersNothingStale(t *testing.T) {
 	bothKinds(t, func(t *testing.T, m *oracle.Member) {
 		owner, c := leasingProxy(t, m, "owner", "--proxy-leasing-ttl=2s")
 		_, other := leasingProxy(t, m, "other")
-		direct := (&sharedCluster{}).connect(t, m.ClientURL)
+		direct := connect(t, m.ClientURL)
 		mustPut(t, other, "k", "old")
 		readUntilLeased(t, c, direct, "k")
 		testkit.Eventually(t, "the owner answers", func() bool {
 			wantValue(t, c, "k", "old")
-			return metricOf(t, owner, "kvd_proxy_leased_ranges_total") > 0
+			return owner.Metric(t, "kvd_proxy_leased_ranges_total") > 0
 		})
 		testkit.Must(t, owner.Pause())
 		mustPut(t, other, "k", "new") // once the session has ended
@@ -221,19 +220,4 @@ func TestAPausedProxyAnswersNothingStale(t *testing.T) {
 			}
 		}
 	})
-}
-
-// metricOf is the value of a metric without labels.
-func metricOf(t *testing.T, m *oracle.Member, name string) (value int) {
-	t.Helper()
-	_, body, err := m.Get(testContext(t), "/metrics")
-	testkit.Must(t, err)
-	var f float64
-	for line := range strings.Lines(body) {
-		if _, err := fmt.Sscanf(line, name+" %g", &f); err == nil {
-			return int(f)
-		}
-	}
-	t.Fatalf("%s tells of no %s", m.Name, name)
-	return 0
 }

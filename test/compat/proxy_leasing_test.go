@@ -26,7 +26,7 @@ const leasedBelow = "leases/"
 func leasingProxy(t *testing.T, m *oracle.Member, name string, more ...string) (*oracle.Member, *clientv3.Client) {
 	t.Helper()
 	p := proxyBefore(t, m, oracle.Options{Name: name, Args: append([]string{"--proxy-leasing-prefix=" + leasedBelow}, more...)})
-	return p, (&sharedCluster{}).connect(t, p.ClientURL)
+	return p, connect(t, p.ClientURL)
 }
 
 // owner is the lease that owns a key, as a member tells; 0: nobody does.
@@ -78,7 +78,7 @@ func TestALeasingProxyAnswersWithoutTheMember(t *testing.T) {
 	t.Parallel()
 	bothKinds(t, func(t *testing.T, m *oracle.Member) {
 		p, c := leasingProxy(t, m, "proxy", "--proxy-leasing-ttl=600s")
-		direct := (&sharedCluster{}).connect(t, m.ClientURL)
+		direct := connect(t, m.ClientURL)
 		put := mustPut(t, c, "k", "v")
 		for _, key := range []string{"k", "absent"} {
 			readUntilLeased(t, c, direct, key)
@@ -113,7 +113,7 @@ func TestALeasingProxyAnswersWithoutTheMember(t *testing.T) {
 				t.Errorf("%s: %v", one.what, got)
 			}
 		}
-		if n := metricOf(t, p, "kvd_proxy_leased_txns_total"); n != len(leasedTxns(0)) {
+		if n := int(p.Metric(t, "kvd_proxy_leased_txns_total")); n != len(leasedTxns(0)) {
 			t.Errorf("%d transactions are counted", n)
 		}
 		if text := postJSON(t, p, "/v3/kv/range", `{"key":"aw=="}`); !strings.Contains(text, `"value":"dg=="`) {
@@ -177,8 +177,8 @@ func TestLeasingMatchesEtcd(t *testing.T) {
 	t.Parallel()
 	bothKinds(t, func(t *testing.T, m *oracle.Member) {
 		_, ours := leasingProxy(t, m, "proxy")
-		direct := (&sharedCluster{}).connect(t, m.ClientURL)
-		etcds := leasingKV(t, (&sharedCluster{}).connect(t, m.ClientURL), leasedBelow)
+		direct := connect(t, m.ClientURL)
+		etcds := leasingKV(t, connect(t, m.ClientURL), leasedBelow)
 		_, second := leasingProxy(t, m, "second")
 		takeTurns(t, direct, map[string]clientv3.KV{"our proxy": ours, "etcd's client": etcds, "another proxy": second})
 	})
@@ -194,9 +194,9 @@ func TestLeasingMatchesTheGRPCProxy(t *testing.T) {
 	testkit.Must(t, theirs.Start())
 	t.Cleanup(func() { theirs.Process.Kill(); theirs.Wait() })
 	_, ours := leasingProxy(t, m, "proxy")
-	etcds := (&sharedCluster{}).connect(t, "http://"+address)
+	etcds := connect(t, "http://"+address)
 	testkit.Must(t, testkit.RetryFor(2*testkit.Timeout, func(context.Context) error { _, err := etcds.Get(testContext(t), "k"); return err }))
-	takeTurns(t, (&sharedCluster{}).connect(t, m.ClientURL), map[string]clientv3.KV{"our proxy": ours, "etcd's proxy": etcds})
+	takeTurns(t, connect(t, m.ClientURL), map[string]clientv3.KV{"our proxy": ours, "etcd's proxy": etcds})
 }
 
 // takeTurns has each own keys that the others write.
@@ -276,7 +276,7 @@ func TestALeasingProxyGivesUpWhatItMayNotKeep(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{})
 	p, c := leasingProxy(t, m, "proxy", "--proxy-namespace=ns/")
-	outside := (&sharedCluster{}).connect(t, m.ClientURL)
+	outside := connect(t, m.ClientURL)
 	ctx := testContext(t)
 	lease, err := c.Grant(ctx, 60)
 	testkit.Must(t, err)
@@ -319,7 +319,7 @@ func TestLeasingNeedsNoTrustOnceThereAreUsers(t *testing.T) {
 	t.Parallel()
 	bothKinds(t, func(t *testing.T, m *oracle.Member) {
 		p, c := leasingProxy(t, m, "proxy")
-		direct := (&sharedCluster{}).connect(t, m.ClientURL)
+		direct := connect(t, m.ClientURL)
 		ctx := testContext(t)
 		mustPut(t, c, "k", "v")
 		readUntilLeased(t, c, direct, "k")

@@ -21,8 +21,7 @@ func TestANamespaceIsSeenFromOutsideOnly(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{})
 	p := proxyBefore(t, m, oracle.Options{Name: "proxy", Args: []string{"--proxy-namespace=ns/"}})
-	lib := &sharedCluster{}
-	inside, outside := lib.connect(t, p.ClientURL), lib.connect(t, m.ClientURL)
+	inside, outside := connect(t, p.ClientURL), connect(t, m.ClientURL)
 	ctx := testContext(t)
 	mustPut(t, outside, "a", "outside")
 	mustPut(t, outside, "ns0", "behind")
@@ -88,8 +87,7 @@ func TestANamespaceIsSeenFromOutsideOnly(t *testing.T) {
 func TestProxiesAreListedAsMembers(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{})
-	lib := &sharedCluster{}
-	direct := lib.connect(t, m.ClientURL)
+	direct := connect(t, m.ClientURL)
 	var proxies []*oracle.Member
 	var want []string
 	for _, name := range []string{"p1", "p2"} {
@@ -103,7 +101,7 @@ func TestProxiesAreListedAsMembers(t *testing.T) {
 	slices.Sort(want)
 	told := func() (addresses []string) {
 		t.Helper()
-		list, err := lib.connect(t, proxies[0].ClientURL).MemberList(testContext(t))
+		list, err := connect(t, proxies[0].ClientURL).MemberList(testContext(t))
 		testkit.Must(t, err)
 		host, err := os.Hostname()
 		testkit.Must(t, err)

@@ -23,8 +23,8 @@ func TestACachedRangeIsNeverTakenBack(t *testing.T) {
 	t.Parallel()
 	bothKinds(t, func(t *testing.T, m *oracle.Member) {
 		p := proxyBefore(t, m, oracle.Options{Name: "proxy", Args: []string{"--proxy-cache-bytes=1MiB"}})
-		through, direct := (&sharedCluster{}).connect(t, p.ClientURL), (&sharedCluster{}).connect(t, m.ClientURL)
-		hits := func() int { return metricOf(t, p, "etcd_grpc_proxy_cache_hits_total") }
+		through, direct := connect(t, p.ClientURL), connect(t, m.ClientURL)
+		hits := func() int { return int(p.Metric(t, "etcd_grpc_proxy_cache_hits_total")) }
 		ctx := testContext(t)
 		newest := int64(0)
 		for round := range 5 {
@@ -66,7 +66,7 @@ func TestOrderedReadsAreNeverOlderThanWhatWasSeen(t *testing.T) {
 	p := proxyBefore(t, c.Members[0], oracle.Options{Name: "proxy", Args: []string{
 		"--proxy-serializable-ordering", "--proxy-endpoints=" + strings.Join(urls, ","),
 	}})
-	client := (&sharedCluster{}).connect(t, p.ClientURL)
+	client := connect(t, p.ClientURL)
 	ctx := testContext(t)
 	for i := range 300 {
 		var put *clientv3.PutResponse
@@ -91,10 +91,10 @@ func TestRenewalsOfALeaseAreJoinedAtAProxy(t *testing.T) {
 	bothKinds(t, func(t *testing.T, m *oracle.Member) {
 		const holders = 50
 		p := proxyBefore(t, m, oracle.Options{Name: "proxy"})
-		client := (&sharedCluster{}).connect(t, p.ClientURL)
+		client := connect(t, p.ClientURL)
 		lease, err := client.Grant(testContext(t), 60)
 		testkit.Must(t, err)
-		renewed := func() int { return metricOf(t, m, "etcd_debugging_lease_renewed_total") }
+		renewed := func() int { return int(m.Metric(t, "etcd_debugging_lease_renewed_total")) }
 		var streams []pb.Lease_LeaseKeepAliveClient
 		for range holders {
 			s, err := pb.NewLeaseClient(p.Dial()).LeaseKeepAlive(testContext(t))
@@ -130,7 +130,7 @@ func TestWatchesOverJSONAreJoinedToo(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{})
 	p := proxyBefore(t, m, oracle.Options{Name: "proxy"})
-	client := (&sharedCluster{}).connect(t, p.ClientURL)
+	client := connect(t, p.ClientURL)
 	ctx, cancel := context.WithCancel(testContext(t))
 	defer cancel()
 	if r := <-client.Watch(ctx, "k", clientv3.WithCreatedNotify()); !r.Created {
@@ -159,7 +159,7 @@ func TestWatchesOverJSONAreJoinedToo(t *testing.T) {
 		}
 	}
 	testkit.Eventually(t, "they share a watch", func() bool {
-		return metricOf(t, p, "kvd_proxy_member_watches") == 1 && metricOf(t, p, "etcd_grpc_proxy_watchers_coalescing_total") == readers+1
+		return p.Metric(t, "kvd_proxy_member_watches") == 1 && int(p.Metric(t, "etcd_grpc_proxy_watchers_coalescing_total")) == readers+1
 	})
 	mustPut(t, client, "k", "v")
 	for _, d := range answers {
@@ -169,7 +169,7 @@ func TestWatchesOverJSONAreJoinedToo(t *testing.T) {
 		}
 	}
 	cancel()
-	testkit.Eventually(t, "nothing of them is left", func() bool { return metricOf(t, p, "kvd_proxy_member_watches") == 0 })
+	testkit.Eventually(t, "nothing of them is left", func() bool { return p.Metric(t, "kvd_proxy_member_watches") == 0 })
 }
 
 // addedAtMost is what a proxy adds to a call at the median, as docs/proxy.md
@@ -181,7 +181,7 @@ const addedAtMost = time.Millisecond
 func TestAProxyAddsNoMoreThanItSays(t *testing.T) {
 	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{})
 	p := proxyBefore(t, m, oracle.Options{Name: "proxy"})
-	mustWrite(t, m, "k", "v")
+	mustPut(t, m.Client(), "k", "v")
 	direct, through := pb.NewKVClient(m.Dial()), pb.NewKVClient(p.Dial())
 	ctx := testContext(t)
 	for what, call := range map[string]func(kv pb.KVClient) error{

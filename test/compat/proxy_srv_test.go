@@ -23,7 +23,7 @@ func TestAProxyFindsTheMembersByDNS(t *testing.T) {
 		t.Skip("needs root: the name service listens on port 53 of a loopback address")
 	}
 	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{})
-	mustWrite(t, m, "k", "v")
+	mustPut(t, m.Client(), "k", "v")
 	for service, at := range map[string]string{"etcd-server": m.PeerURL, "etcd-client": m.ClientURL} {
 		t.Run(service, func(t *testing.T) {
 			t.Parallel()

@@ -42,13 +42,6 @@ func wantServed(t *testing.T, m *oracle.Member, key, want string) {
 	}
 }
 
-func mustWrite(t *testing.T, m *oracle.Member, key, value string) {
-	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), oracle.SettleWithin)
-	defer cancel()
-	testkit.Value(pb.NewKVClient(m.Dial()).Put(ctx, &pb.PutRequest{Key: []byte(key), Value: []byte(value)}))(t)
-}
-
 // waitProxyState waits for a proxy's state file and returns the peer URLs in it.
 func waitProxyState(t *testing.T, dir string, done func(urls []string) bool) []string {
 	t.Helper()
@@ -77,7 +70,7 @@ func exists(path string) bool {
 func TestTheDataDirectoryDecidesWhetherItIsAProxy(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{})
-	mustWrite(t, m, "k", "v")
+	mustPut(t, m.Client(), "k", "v")
 	dir := filepath.Join(t.TempDir(), "data")
 
 	p := proxyBefore(t, m, oracle.Options{Name: "empty", DataDir: dir})
@@ -108,10 +101,7 @@ func TestTheDataDirectoryDecidesWhetherItIsAProxy(t *testing.T) {
 
 	testkit.Must(t, os.Mkdir(filepath.Join(m.DataDir, "proxy"), 0o700))
 	m.Relaunch()
-	exit, err := m.Wait(oracle.ReadyWithin)
-	if err != nil || exit.ExitCode() != 78 || !strings.Contains(m.Log(), "both member and proxy directories exist") {
-		t.Errorf("a directory of both kinds: %v, %v\n%s", exit, err, m.Log())
-	}
+	m.WantFailure(t, 78, "both member and proxy directories exist")
 	for _, path := range []string{"member", "proxy"} {
 		if !exists(filepath.Join(m.DataDir, path)) {
 			t.Errorf("the refusal has removed %s", path)
@@ -125,16 +115,13 @@ func TestABrokenStateFileIsRefused(t *testing.T) {
 	testkit.Must(t, os.Mkdir(filepath.Join(dir, "proxy"), 0o700))
 	testkit.Must(t, os.WriteFile(filepath.Join(dir, "proxy", "cluster"), []byte(`{"PeerURLs":[`), 0o600))
 	p := oracle.Launch(t, oracle.Kvd(t), oracle.Options{DataDir: dir, Proxy: "on", Cluster: "m=http://127.0.0.1:1"})
-	exit, err := p.Wait(oracle.ReadyWithin)
-	if err != nil || exit.ExitCode() != 78 || !strings.Contains(p.Log(), filepath.Join(dir, "proxy", "cluster")) || !strings.Contains(p.Log(), "remove the file") {
-		t.Errorf("%v, %v\n%s", exit, err, p.Log())
-	}
+	p.WantFailure(t, 78, filepath.Join(dir, "proxy", "cluster"), "remove the file")
 }
 
 func TestADirectoryIsOfAProxyByItsTOML(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{})
-	mustWrite(t, m, "k", "v")
+	mustPut(t, m.Client(), "k", "v")
 	file := filepath.Join(t.TempDir(), "kvd.toml")
 	address := "http://" + testkit.FreeAddress(t)
 	text := "data-dir = \"" + filepath.Join(t.TempDir(), "data") + "\"\nproxy = \"readonly\"\ninitial-cluster = \"m1=" + m.PeerURL + "\"\nlisten-client-urls = [\"" + address + "\"]\n"
@@ -148,20 +135,15 @@ func TestAFullDiscoveryMakesAProxyOrEnds(t *testing.T) {
 	r := newRegistry(t, oracle.Etcd(t), "1")
 	first := discovering(t, r, "m1")
 	m := oracle.Start(t, oracle.Kvd(t), first)
-	mustWrite(t, m, "k", "v")
+	mustPut(t, m.Client(), "k", "v")
 
 	late := discovering(t, r, "m2", "--discovery-fallback=exit")
 	refused := oracle.Launch(t, oracle.Kvd(t), late)
-	exit, err := refused.Wait(oracle.ReadyWithin)
-	if err != nil || exit.ExitCode() != 78 || !strings.Contains(refused.Log(), "cluster is full") {
-		t.Errorf("with exit: %v, %v\n%s", exit, err, refused.Log())
-	}
+	refused.WantFailure(t, 78, "cluster is full")
 
 	// The default is to become a proxy, which finds the members by what discovery says.
 	p := oracle.Launch(t, oracle.Kvd(t), discovering(t, r, "m3"))
-	if err := testkit.RetryFor(2*testkit.Timeout, func(context.Context) error { return isReady(p) }); err != nil {
-		t.Fatalf("%v\n%s", err, p.Log())
-	}
+	testkit.Must(t, testkit.RetryFor(2*testkit.Timeout, func(context.Context) error { return isReady(p) }))
 	wantServed(t, p, "k", "v")
 	waitProxyState(t, p.DataDir, func(urls []string) bool { return slices.Equal(urls, []string{m.PeerURL}) })
 	if exists(filepath.Join(p.DataDir, "member")) {
@@ -175,9 +157,7 @@ func TestAFullDiscoveryMakesAProxyOrEnds(t *testing.T) {
 	p.Kill()
 	r.Kill()
 	p.Relaunch()
-	if err := testkit.RetryFor(2*testkit.Timeout, func(context.Context) error { return isReady(p) }); err != nil {
-		t.Fatalf("%v\n%s", err, p.Log())
-	}
+	testkit.Must(t, testkit.RetryFor(2*testkit.Timeout, func(context.Context) error { return isReady(p) }))
 	wantServed(t, p, "k", "v")
 }
 
@@ -188,7 +168,7 @@ func TestAProxyObservesDiscovery(t *testing.T) {
 	o := discovering(t, r, "p")
 	p := oracle.Launch(t, oracle.Kvd(t), oracle.Options{Proxy: "on", Args: o.Args})
 	m := oracle.Start(t, oracle.Kvd(t), discovering(t, r, "m1"))
-	mustWrite(t, m, "k", "v")
+	mustPut(t, m.Client(), "k", "v")
 	testkit.Must(t, testkit.RetryFor(2*testkit.Timeout, func(context.Context) error { return isReady(p) }))
 	wantServed(t, p, "k", "v")
 	if rows := r.registered(t, 1); len(rows) != 1 || !strings.Contains(rows[0], "m1=") {
@@ -211,7 +191,7 @@ func isReady(m *oracle.Member) error {
 func TestAProxyWhoseClusterMovedFindsIt(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{})
-	mustWrite(t, m, "k", "v")
+	mustPut(t, m.Client(), "k", "v")
 	gone := "http://" + testkit.FreeAddress(t)
 	for _, c := range []struct{ name, state, configured string }{
 		{"the file is stale", gone, m.PeerURL},

@@ -47,7 +47,7 @@ var readers = []string{
 func TestAReadOnlyProxyRefusesEveryRPCThatWrites(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{})
-	mustWrite(t, m, "k", "v")
+	mustPut(t, m.Client(), "k", "v")
 	p := proxyBefore(t, m, oracle.Options{Name: "readonly", Proxy: "readonly"})
 	conn := p.Dial()
 	known := map[string]bool{}
@@ -78,7 +78,7 @@ func TestAReadOnlyProxyRefusesEveryRPCThatWrites(t *testing.T) {
 		calls.Go(func() { readOnlyPath(t, p, path) })
 	}
 	calls.Wait()
-	put := &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte("k")}}}
+	put := oracle.Op(&pb.PutRequest{Key: []byte("k")})
 	_, err := pb.NewKVClient(conn).Txn(testContext(t), &pb.TxnRequest{Failure: []*pb.RequestOp{put}})
 	if status.Code(err) != codes.PermissionDenied {
 		t.Errorf("a transaction that writes: %v", err)
@@ -137,7 +137,7 @@ func TestEveryAnswerThroughAProxyMatchesEtcd(t *testing.T) {
 			t.Parallel()
 			judged := bin
 			judged.Through = oracle.Kvd(t).Path
-			runSequence(t, oracle.Etcd(t), judged, first+uint64(i), min(number(t, "KVD_COMPAT_OPS", opsOfASequence), opsOfASequence))
+			runSequence(t, oracle.Etcd(t), judged, first+uint64(i), min(testkit.Number(t, "KVD_COMPAT_OPS", opsOfASequence), opsOfASequence))
 		})
 	}
 }
@@ -150,7 +150,7 @@ func TestAProxyServesClustersOfBothKinds(t *testing.T) {
 			t.Parallel()
 			c := oracle.StartCluster(t, []oracle.Binary{bin}, oracle.ClusterOptions{Size: 3})
 			p := proxyBefore(t, c.Members[0], oracle.Options{Name: "proxy"})
-			client := (&sharedCluster{}).connect(t, p.ClientURL)
+			client := connect(t, p.ClientURL)
 			useAll(t, client, "all up")
 			c.Members[1].Kill()
 			useAll(t, client, "one down")
@@ -230,7 +230,7 @@ func TestAProxyOutlivesAllMembersThatItKnew(t *testing.T) {
 	c := oracle.StartCluster(t, []oracle.Binary{oracle.Kvd(t)}, oracle.ClusterOptions{Size: 3, Args: []string{"--strict-reconfig-check=false"}})
 	first := slices.Clone(c.Members)
 	p := proxyBefore(t, first[0], oracle.Options{Name: "proxy"})
-	client := (&sharedCluster{}).connect(t, p.ClientURL)
+	client := connect(t, p.ClientURL)
 	events := client.Watch(t.Context(), "k", clientv3.WithCreatedNotify())
 	if r := <-events; !r.Created {
 		t.Fatal(r)
@@ -362,7 +362,7 @@ func usersShareNothing(t *testing.T, p *oracle.Member) {
 		t.Helper()
 		s, err := pb.NewWatchClient(conn).Watch(as(user))
 		must(err)
-		must(s.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte("k")}}}))
+		must(s.Send(oracle.Watch(&pb.WatchCreateRequest{Key: []byte("k")})))
 		r, err := s.Recv()
 		must(err)
 		return r

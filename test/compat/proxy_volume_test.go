@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"os"
 	"testing"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -26,7 +25,7 @@ func TestAProxyHoldsNoBigRange(t *testing.T) {
 	for i := range values {
 		testkit.Value(kv.Put(testContext(t), &pb.PutRequest{Key: fmt.Appendf(nil, "big/%03d", i), Value: value}))(t)
 	}
-	before := mostMemory(t, p)
+	before := testkit.Value(testkit.Memory(p.Pid(), "VmHWM"))(t)
 	s, err := pb.NewKVClient(p.Dial()).RangeStream(testContext(t), &pb.RangeRequest{Key: []byte("big/"), RangeEnd: []byte("big0")})
 	testkit.Must(t, err)
 	got := 0
@@ -44,17 +43,7 @@ func TestAProxyHoldsNoBigRange(t *testing.T) {
 	if got != values {
 		t.Errorf("%d of %d values came", got, values)
 	}
-	if after := mostMemory(t, p); after-before > mostMiB<<10 {
-		t.Errorf("the proxy grew from %d to %d MiB for a range of %d MiB", before>>10, after>>10, values)
+	if after := testkit.Value(testkit.Memory(p.Pid(), "VmHWM"))(t); after-before > mostMiB<<20 {
+		t.Errorf("the proxy grew from %d to %d MiB for a range of %d MiB", before>>20, after>>20, values)
 	}
-}
-
-// mostMemory is the most that a process had in memory so far, in KiB.
-func mostMemory(t *testing.T, m *oracle.Member) (kib int) {
-	t.Helper()
-	text, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", m.Pid()))
-	testkit.Must(t, err)
-	_, rest, _ := bytes.Cut(text, []byte("VmHWM:"))
-	testkit.Value(fmt.Sscan(string(rest), &kib))(t)
-	return kib
 }

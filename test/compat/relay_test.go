@@ -28,13 +28,13 @@ func TestGatewaysPassTLSThrough(t *testing.T) {
 	a := testkit.NewCA(t)
 	a.Issue("server", testkit.Hosts("127.0.0.1", "localhost"))
 	var members []string
-	for _, bin := range []oracle.Binary{oracle.Etcd(t), target(t)} {
+	for _, bin := range []oracle.Binary{oracle.Etcd(t), oracle.UnderTest(t)} {
 		_, address := startSecure(t, bin,
 			"--cert-file="+a.File("server.crt"), "--key-file="+a.File("server.key"), "--trusted-ca-file="+a.File("ca.crt"), "--client-cert-auth")
 		members = append(members, address)
 	}
 	for _, member := range members {
-		for _, bin := range []oracle.Binary{oracle.Etcd(t), target(t)} {
+		for _, bin := range []oracle.Binary{oracle.Etcd(t), oracle.UnderTest(t)} {
 			gateway := runGateway(t, bin, "--endpoints=https://"+member, "--trusted-ca-file="+a.File("ca.crt"), "--retry-delay=100ms")
 			c := oracle.NewClient(t, clientv3.Config{Endpoints: []string{"https://" + gateway}, TLS: a.ClientConfig(a.Issue("visitor")), DialTimeout: answerWithin})
 			watch := c.Watch(t.Context(), "key")
@@ -62,13 +62,13 @@ func TestGatewaysPassTLSThrough(t *testing.T) {
 // come back when it does.
 func TestAGatewayLeavesAMemberThatStops(t *testing.T) {
 	t.Parallel()
-	bins := []oracle.Binary{oracle.Etcd(t), target(t), target(t)}
+	bins := []oracle.Binary{oracle.Etcd(t), oracle.UnderTest(t), oracle.UnderTest(t)}
 	cluster := oracle.StartCluster(t, bins, oracle.ClusterOptions{})
 	var endpoints []string
 	for _, m := range cluster.Members {
 		endpoints = append(endpoints, strings.TrimPrefix(m.ClientURL, "http://"))
 	}
-	gateway := runGateway(t, target(t), "--endpoints="+strings.Join(endpoints, ","), "--retry-delay=50ms")
+	gateway := runGateway(t, oracle.UnderTest(t), "--endpoints="+strings.Join(endpoints, ","), "--retry-delay=50ms")
 	c := oracle.NewClient(t, clientv3.Config{Endpoints: []string{"http://" + gateway}, DialTimeout: answerWithin})
 	put := func(value string) {
 		t.Helper()

@@ -9,7 +9,6 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -109,7 +108,8 @@ func peak(t *testing.T, bin oracle.Binary, writes string, args ...string) (bytes
 			}
 			return bytes, text
 		case <-time.After(step):
-			bytes = max(bytes, highWater(cmd.Process.Pid))
+			now, _ := testkit.Memory(cmd.Process.Pid, "VmHWM") // 0 once it has ended
+			bytes = max(bytes, now)
 			if _, err := os.Stat(writes); err != nil || held >= 500*time.Millisecond {
 				continue
 			}
@@ -119,21 +119,6 @@ func peak(t *testing.T, bin oracle.Binary, writes string, args ...string) (bytes
 			held += 4 * step
 		}
 	}
-}
-
-// highWater is VmHWM of a process; 0 when it is gone.
-func highWater(pid int) int64 {
-	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
-	if err != nil {
-		return 0
-	}
-	for line := range strings.Lines(string(status)) {
-		if f := strings.Fields(line); len(f) == 3 && f[0] == "VmHWM:" {
-			kib, _ := strconv.ParseInt(f[1], 10, 64)
-			return kib << 10
-		}
-	}
-	return 0
 }
 
 // What is mapped counts, too; so a snapshot that is read whole at some point

@@ -240,7 +240,7 @@ func TestWholeClusterIsRestoredFromOneSnapshot(t *testing.T) {
 		o.Cluster = cluster
 		oracle.Kvd(t).MustRun(t, "snapshot", "restore", file, "--name", o.Name, "--data-dir", o.DataDir, "--initial-cluster", cluster,
 			"--initial-cluster-token", o.Token, "--initial-advertise-peer-urls", o.PeerURL)
-		bin := target(t)
+		bin := oracle.UnderTest(t)
 		if i == 1 {
 			bin = oracle.Etcd(t)
 		}

@@ -37,7 +37,7 @@ const servedWithin = 2 * time.Second
 // its gateway, with an empty message.
 func TestNoCallIsUnimplemented(t *testing.T) {
 	t.Parallel()
-	m := oracle.Start(t, target(t), oracle.Options{})
+	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{})
 	conn := m.Dial()
 	var calls sync.WaitGroup
 	n := 0
@@ -136,7 +136,7 @@ func TestNoFlagIsUnknown(t *testing.T) {
 		if f == "config-file" || f == "version" || f == "help" {
 			continue // they end the program before it looks at others
 		}
-		if unknownFlag(target(t).Path, f) {
+		if unknownFlag(oracle.UnderTest(t).Path, f) {
 			if !unknownFlag(oracle.Etcd(t).Path, f) { // its help names one that it no longer has
 				t.Errorf("--%s is not known", f)
 			}
@@ -146,7 +146,7 @@ func TestNoFlagIsUnknown(t *testing.T) {
 			t.Errorf("--%s is not in docs/configuration.md", f)
 		}
 	}
-	for _, bin := range []oracle.Binary{target(t), oracle.Etcd(t)} {
+	for _, bin := range []oracle.Binary{oracle.UnderTest(t), oracle.Etcd(t)} {
 		if !unknownFlag(bin.Path, "nosuch") {
 			t.Errorf("%s knows a flag that does not exist", bin.Name)
 		}

@@ -71,9 +71,7 @@ func (s *session) watchAll(from int64) error {
 		if err != nil {
 			return fmt.Errorf("%s: watch: %w", one.name, err)
 		}
-		err = w.stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{
-			CreateRequest: &pb.WatchCreateRequest{Key: []byte{0}, RangeEnd: []byte{0}, StartRevision: from, PrevKv: true},
-		}})
+		err = w.stream.Send(oracle.Watch(&pb.WatchCreateRequest{Key: []byte{0}, RangeEnd: []byte{0}, StartRevision: from, PrevKv: true}))
 		if err != nil {
 			return fmt.Errorf("%s: watch: %w", one.name, err)
 		}

@@ -54,7 +54,7 @@ func restored(t *testing.T, file string, flags ...string) oracle.Options {
 // saved writes to a fresh member of kvd and saves a snapshot with kvctl.
 func saved(t *testing.T) (file string, before state) {
 	t.Helper()
-	m := oracle.Start(t, target(t), oracle.Options{})
+	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{})
 	write(t, m)
 	before = stateOf(t, m)
 	file = filepath.Join(t.TempDir(), "snapshot.db")
@@ -81,7 +81,7 @@ func TestDirectoryThatEtcdutlRestoredIsServed(t *testing.T) {
 	t.Parallel()
 	file, before := saved(t)
 	o := restored(t, file)
-	m := oracle.Start(t, target(t), o)
+	m := oracle.Start(t, oracle.UnderTest(t), o)
 	after := stateOf(t, m)
 	before.identity = after.identity
 	compareStates(t, before, after)
@@ -97,7 +97,7 @@ func TestRestoreWithABumpedRevisionIsAsEtcdServesIt(t *testing.T) {
 	t.Parallel()
 	file, before := saved(t)
 	var told [2]state
-	for i, bin := range []oracle.Binary{oracle.Etcd(t), target(t)} {
+	for i, bin := range []oracle.Binary{oracle.Etcd(t), oracle.UnderTest(t)} {
 		o := restored(t, file, "--bump-revision", "1000000", "--mark-compacted")
 		m := oracle.Start(t, bin, o)
 		if got := revisionOf(t, m); got != before.keys.Header.Revision+1_000_000 {
@@ -125,13 +125,13 @@ func TestSnapshotOfKubernetesIsRestoredAndServed(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "snapshot.db")
 	unpackFile(t, filepath.Join(kubernetesFiles, "snapshot.db.xz"), file)
 	want := readRecorded(t)
-	checkRecorded(t, oracle.Start(t, target(t), restored(t, file)), want)
+	checkRecorded(t, oracle.Start(t, oracle.UnderTest(t), restored(t, file)), want)
 }
 
 // The stream itself: pieces of 32 KiB, then the digest of all before.
 func TestSnapshotStreamIsCutAsEtcdCutsIt(t *testing.T) {
 	t.Parallel()
-	for _, bin := range []oracle.Binary{oracle.Etcd(t), target(t)} {
+	for _, bin := range []oracle.Binary{oracle.Etcd(t), oracle.UnderTest(t)} {
 		m := oracle.Start(t, bin, oracle.Options{})
 		write(t, m)
 		stream, err := pb.NewMaintenanceClient(m.Dial()).Snapshot(context.Background(), &pb.SnapshotRequest{})

@@ -1,11 +1,8 @@
 package compat
 
 import (
-	"context"
 	"fmt"
-	"regexp"
 	"slices"
-	"strconv"
 	"strings"
 	"testing"
 
@@ -17,19 +14,15 @@ import (
 )
 
 func putOf(key string) *pb.RequestOp {
-	return &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: []byte(key), Value: []byte("v")}}}
+	return oracle.Op(&pb.PutRequest{Key: []byte(key), Value: []byte("v")})
 }
 
 func rangeOf(key string) *pb.RequestOp {
-	return &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: []byte(key)}}}
+	return oracle.Op(&pb.RangeRequest{Key: []byte(key)})
 }
 
 func deleteOf(key string) *pb.RequestOp {
-	return &pb.RequestOp{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: []byte(key)}}}
-}
-
-func txnOf(t *pb.TxnRequest) *pb.RequestOp {
-	return &pb.RequestOp{Request: &pb.RequestOp_RequestTxn{RequestTxn: t}}
+	return oracle.Op(&pb.DeleteRangeRequest{Key: []byte(key)})
 }
 
 func txn(then, otherwise []*pb.RequestOp) op {
@@ -60,8 +53,8 @@ func TestAlarmsRefuseWhatEtcdRefuses(t *testing.T) {
 			txn([]*pb.RequestOp{deleteOf(key)}, nil),
 			txn([]*pb.RequestOp{rangeOf(key)}, nil),
 			txn([]*pb.RequestOp{rangeOf(key), deleteOf("other")}, nil),
-			txn([]*pb.RequestOp{txnOf(&pb.TxnRequest{Failure: []*pb.RequestOp{putOf(key)}})}, nil),
-			txn([]*pb.RequestOp{txnOf(&pb.TxnRequest{Failure: []*pb.RequestOp{deleteOf(key)}})}, nil),
+			txn([]*pb.RequestOp{oracle.Op(&pb.TxnRequest{Failure: []*pb.RequestOp{putOf(key)}})}, nil),
+			txn([]*pb.RequestOp{oracle.Op(&pb.TxnRequest{Failure: []*pb.RequestOp{deleteOf(key)}})}, nil),
 			txn(nil, nil),
 			lease("LeaseGrant", &pb.LeaseGrantRequest{ID: id, TTL: 1000}),
 			lease("LeaseGrant", &pb.LeaseGrantRequest{ID: id, TTL: 1 << 60}),
@@ -102,7 +95,7 @@ func TestAlarmsRefuseWhatEtcdRefuses(t *testing.T) {
 // before the member.
 func TestACorruptAlarmOutlivesARestart(t *testing.T) {
 	t.Parallel()
-	judged := target(t)
+	judged := oracle.UnderTest(t)
 	through := judged
 	through.Through = oracle.Kvd(t).Path
 	for name, bin := range map[string]oracle.Binary{"direct": judged, "through a proxy": through} {
@@ -114,20 +107,6 @@ func TestACorruptAlarmOutlivesARestart(t *testing.T) {
 				setAlarm(pb.AlarmRequest_DEACTIVATE, pb.AlarmType_CORRUPT, 0), put("k", "taken"), kv("Range", everything()))
 		})
 	}
-}
-
-// metric reads a metric of a member.
-func metric(t testing.TB, m *oracle.Member, name string) float64 {
-	t.Helper()
-	_, text, err := m.Get(context.Background(), "/metrics")
-	testkit.Must(t, err)
-	found := regexp.MustCompile(`(?m)^` + regexp.QuoteMeta(name) + ` (\S+)$`).FindStringSubmatch(text)
-	if found == nil {
-		t.Fatalf("%s shows no %s", m.Name, name)
-	}
-	v, err := strconv.ParseFloat(found[1], 64)
-	testkit.Must(t, err)
-	return v
 }
 
 // fill puts values of 100 KiB until there is no space.
@@ -157,7 +136,7 @@ func fillBy(t testing.TB, c *clientv3.Client, size int) (revision int64) {
 // goes by itself, and is in the log for all members.
 func TestAFullClusterServesAgainWhenThereIsSpace(t *testing.T) {
 	t.Parallel()
-	c := oracle.StartCluster(t, []oracle.Binary{target(t)}, oracle.ClusterOptions{Args: []string{"--quota-backend-bytes=4000000"}})
+	c := oracle.StartCluster(t, []oracle.Binary{oracle.UnderTest(t)}, oracle.ClusterOptions{Args: []string{"--quota-backend-bytes=4000000"}})
 	client := c.Client(t, 0)
 	last := fill(t, client)
 	if alarms, err := client.AlarmList(t.Context()); err != nil || len(alarms.Alarms) == 0 {
@@ -182,12 +161,12 @@ func TestAFullClusterServesAgainWhenThereIsSpace(t *testing.T) {
 	}
 	sum := 0.0
 	for _, m := range c.Members {
-		sum += metric(t, m, "kvd_nospace_disarmed_total")
+		sum += m.Metric(t, "kvd_nospace_disarmed_total")
 	}
 	if sum < 1 {
 		t.Errorf("%v alarms were lowered by members", sum)
 	}
-	if s := metric(t, c.Members[0], "etcd_mvcc_db_total_size_in_bytes"); s < 3e6 {
+	if s := c.Members[0].Metric(t, "etcd_mvcc_db_total_size_in_bytes"); s < 3e6 {
 		t.Errorf("the file has %v bytes: it was defragmented", s)
 	}
 }
@@ -201,7 +180,7 @@ func alarmed(t *testing.T, c *clientv3.Client) bool {
 // anybody's hand: no compaction, no defragmentation, no alarm to lower.
 func TestAFullMemberWithAutoCompactionRecoversByItself(t *testing.T) {
 	t.Parallel()
-	m := oracle.Start(t, target(t), oracle.Options{Args: []string{
+	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{Args: []string{
 		"--quota-backend-bytes=4000000", "--auto-compaction-mode=periodic", "--auto-compaction-retention=5s",
 	}})
 	c := m.Client()
@@ -221,7 +200,7 @@ func TestAnAlarmStaysWhereAutomaticDisarmingIsOff(t *testing.T) {
 	t.Parallel()
 	const quota = "--quota-backend-bytes=4000000"
 	full := func(args ...string) *clientv3.Client {
-		c := oracle.Start(t, target(t), oracle.Options{Args: append(args, quota)}).Client()
+		c := oracle.Start(t, oracle.UnderTest(t), oracle.Options{Args: append(args, quota)}).Client()
 		testkit.Value(c.Compact(t.Context(), fill(t, c), clientv3.WithCompactPhysical()))(t)
 		return c
 	}
@@ -246,7 +225,7 @@ func TestAnAlarmStaysWhereAutomaticDisarmingIsOff(t *testing.T) {
 // An alarm outlives a restart, and goes by itself when the restart has brought space.
 func TestARaisedQuotaEndsTheAlarm(t *testing.T) {
 	t.Parallel()
-	m := oracle.Start(t, target(t), oracle.Options{Args: []string{"--quota-backend-bytes=4000000"}})
+	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{Args: []string{"--quota-backend-bytes=4000000"}})
 	fill(t, m.Client())
 	m.Stop()
 	m.Restart()
@@ -265,7 +244,7 @@ func TestARaisedQuotaEndsTheAlarm(t *testing.T) {
 
 func TestMembersDefragmentThemselvesOneByOne(t *testing.T) {
 	t.Parallel()
-	c := oracle.StartCluster(t, []oracle.Binary{target(t)}, oracle.ClusterOptions{
+	c := oracle.StartCluster(t, []oracle.Binary{oracle.UnderTest(t)}, oracle.ClusterOptions{
 		Args: []string{"--auto-defrag-interval=300ms", "--auto-defrag-free-percent=60", "--auto-defrag-free-bytes=4MiB"},
 	})
 	client := c.Client(t, 0)
@@ -279,15 +258,15 @@ func TestMembersDefragmentThemselvesOneByOne(t *testing.T) {
 	testkit.Value(client.Compact(t.Context(), last))(t)
 	testkit.Eventually(t, "all members defragment", func() bool {
 		return !slices.ContainsFunc(c.Members, func(m *oracle.Member) bool {
-			return metric(t, m, `kvd_auto_defragmentations_total{result="done"}`) == 0
+			return m.Metric(t, `kvd_auto_defragmentations_total{result="done"}`) == 0
 		})
 	})
 	for _, m := range c.Members {
-		if s := metric(t, m, "etcd_mvcc_db_total_size_in_bytes"); s > 4e6 {
+		if s := m.Metric(t, "etcd_mvcc_db_total_size_in_bytes"); s > 4e6 {
 			t.Errorf("%s: the file has %v bytes", m.Name, s)
 		}
-		at := metric(t, m, "kvd_auto_defragmentation_last_timestamp_seconds")
-		if mine := metric(t, leader, "kvd_auto_defragmentation_last_timestamp_seconds"); mine < at && c.Leader() == leader {
+		at := m.Metric(t, "kvd_auto_defragmentation_last_timestamp_seconds")
+		if mine := leader.Metric(t, "kvd_auto_defragmentation_last_timestamp_seconds"); mine < at && c.Leader() == leader {
 			t.Errorf("the leader was not last, but %s", m.Name)
 		}
 	}

@@ -145,7 +145,7 @@ func TestClientCertificatesAreAcceptedAsInEtcd(t *testing.T) {
 				flags = append(flags, strings.NewReplacer("CA", a.File("ca.crt"), "CRL", a.File("revoked.crl")).Replace(flag))
 			}
 			_, judge := startSecure(t, oracle.Etcd(t), flags...)
-			_, judged := startSecure(t, target(t), flags...)
+			_, judged := startSecure(t, oracle.UnderTest(t), flags...)
 			in := 0
 			for visitor, config := range who {
 				want, got := getOverTLS(t, "tcp", judge, config), getOverTLS(t, "tcp", judged, config)
@@ -213,7 +213,7 @@ func TestPeerCertificatesAreAcceptedAsInEtcd(t *testing.T) {
 				flags = append(flags, strings.NewReplacer("CA", a.File("ca.crt"), "CRL", a.File("revoked.crl")).Replace(flag))
 			}
 			var at [2]string
-			for i, bin := range []oracle.Binary{oracle.Etcd(t), target(t)} {
+			for i, bin := range []oracle.Binary{oracle.Etcd(t), oracle.UnderTest(t)} {
 				at[i] = testkit.FreeAddress(t)
 				oracle.Start(t, bin, oracle.Options{PeerURL: "https://" + at[i], Args: flags})
 			}
@@ -230,7 +230,7 @@ func TestUnixSocketsServeClients(t *testing.T) {
 	t.Parallel()
 	a := testkit.NewCA(t)
 	a.Issue("server", testkit.Hosts("127.0.0.1", "localhost"))
-	for _, bin := range []oracle.Binary{oracle.Etcd(t), target(t)} {
+	for _, bin := range []oracle.Binary{oracle.Etcd(t), oracle.UnderTest(t)} {
 		dir := t.TempDir()
 		plain, secure := filepath.Join(dir, "plain"), filepath.Join(dir, "secure")
 		tcp := "http://" + testkit.FreeAddress(t)
@@ -254,7 +254,7 @@ func TestHTTPAndGRPCMayHaveSecurePortsOfTheirOwn(t *testing.T) {
 	t.Parallel()
 	a := testkit.NewCA(t)
 	a.Issue("server")
-	for _, bin := range []oracle.Binary{oracle.Etcd(t), target(t)} {
+	for _, bin := range []oracle.Binary{oracle.Etcd(t), oracle.UnderTest(t)} {
 		calls, web, plain := testkit.FreeAddress(t), testkit.FreeAddress(t), "http://"+testkit.FreeAddress(t)
 		oracle.Start(t, bin, oracle.Options{ClientURL: plain, Args: []string{
 			"--listen-client-urls=https://" + calls, "--listen-client-http-urls=" + plain + ",https://" + web,
@@ -284,7 +284,7 @@ func TestOneAddressServesBothSchemes(t *testing.T) {
 	t.Parallel()
 	a := testkit.NewCA(t)
 	a.Issue("server")
-	for _, bin := range []oracle.Binary{oracle.Etcd(t), target(t)} {
+	for _, bin := range []oracle.Binary{oracle.Etcd(t), oracle.UnderTest(t)} {
 		address := testkit.FreeAddress(t)
 		oracle.Start(t, bin, oracle.Options{ClientURL: "http://" + address, Args: []string{
 			"--listen-client-urls=http://" + address + ",https://" + address,
@@ -316,7 +316,7 @@ func TestMembersOfBothKindsMeetOverTLS(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			c := oracle.StartCluster(t, []oracle.Binary{oracle.Etcd(t), target(t), target(t)}, oracle.ClusterOptions{
+			c := oracle.StartCluster(t, []oracle.Binary{oracle.Etcd(t), oracle.UnderTest(t), oracle.UnderTest(t)}, oracle.ClusterOptions{
 				Args:   flags,
 				Member: func(_ int, o *oracle.Options) { o.PeerURL = strings.Replace(o.PeerURL, "http:", "https:", 1) },
 			})
@@ -330,7 +330,7 @@ func TestMembersOfBothKindsMeetOverTLS(t *testing.T) {
 func TestMembersOfBothKindsMeetOverUnixSockets(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
-	c := oracle.StartCluster(t, []oracle.Binary{oracle.Etcd(t), target(t), target(t)}, oracle.ClusterOptions{
+	c := oracle.StartCluster(t, []oracle.Binary{oracle.Etcd(t), oracle.UnderTest(t), oracle.UnderTest(t)}, oracle.ClusterOptions{
 		Member: func(i int, o *oracle.Options) {
 			o.PeerURL = fmt.Sprintf("unix://localhost:%d", i+1)
 			o.Under = []string{"/bin/sh", "-c", `cd ` + dir + ` && exec "$0" "$@"`}

@@ -22,7 +22,7 @@ func bulk(round int) op {
 	r := &pb.TxnRequest{}
 	for i := range 100 {
 		put := &pb.PutRequest{Key: fmt.Appendf(nil, "v/%04d", (round*37+i*7)%1500), Value: bytes.Repeat([]byte{byte(round)}, 700)}
-		r.Success = append(r.Success, &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: put}})
+		r.Success = append(r.Success, oracle.Op(put))
 	}
 	return kv("Txn", r)
 }
@@ -57,7 +57,7 @@ func TestManyKeysAreListedAsEtcdListsThem(t *testing.T) {
 // 3.7.4 loses or repeats keys over it. kvd streams what Range answers.
 func TestRangeStreamWithATargetIsWhatRangeAnswers(t *testing.T) {
 	t.Parallel()
-	m := oracle.Start(t, target(t), oracle.Options{})
+	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{})
 	one := newSide(t, m)
 	for round := range 10 {
 		if a := one.send(bulk(round)); a.msg == nil {
@@ -112,7 +112,7 @@ func TestLargeCompactionMatchesEtcd(t *testing.T) {
 func TestManySegmentsAreReadByTheOther(t *testing.T) {
 	t.Parallel()
 	flags := []string{"--snapshot-count=30", "--snapshot-catchup-entries=10", "--max-wals=2"}
-	for _, order := range [][2]oracle.Binary{{oracle.Etcd(t), target(t)}, {target(t), oracle.Etcd(t)}} {
+	for _, order := range [][2]oracle.Binary{{oracle.Etcd(t), oracle.UnderTest(t)}, {oracle.UnderTest(t), oracle.Etcd(t)}} {
 		o := oracle.Options{DataDir: filepath.Join(t.TempDir(), "data"), Args: flags}
 		m := oracle.Start(t, order[0], o)
 		keys := pb.NewKVClient(m.Dial())
@@ -134,7 +134,7 @@ func TestManySegmentsAreReadByTheOther(t *testing.T) {
 // A snapshot that is saved while others write is of one moment.
 func TestSnapshotUnderLoadIsOfOneMoment(t *testing.T) {
 	t.Parallel()
-	m := oracle.Start(t, target(t), oracle.Options{})
+	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{})
 	ctx, cancel := context.WithCancel(context.Background())
 	var all sync.WaitGroup
 	for w := range 4 {
@@ -144,7 +144,7 @@ func TestSnapshotUnderLoadIsOfOneMoment(t *testing.T) {
 				r := &pb.TxnRequest{} // the same value under two keys far apart
 				for _, key := range []string{"a", "z"} {
 					put := &pb.PutRequest{Key: fmt.Appendf(nil, "%s/%d", key, w), Value: fmt.Appendf(nil, "%d", i)}
-					r.Success = append(r.Success, &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: put}})
+					r.Success = append(r.Success, oracle.Op(put))
 				}
 				if _, err := keys.Txn(ctx, r); err != nil && ctx.Err() == nil {
 					t.Errorf("txn: %v", err)

@@ -10,6 +10,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/protobuf/proto"
+
+	"kvd/test/oracle"
 )
 
 // watch sends one request on a watch stream of both servers and compares the
@@ -196,9 +198,9 @@ func (s *side) sentinel(revision int64) error {
 	if err != nil {
 		return err
 	}
-	err = stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{
+	err = stream.Send(oracle.Watch(&pb.WatchCreateRequest{
 		Key: []byte{0}, RangeEnd: []byte{0}, StartRevision: revision,
-	}}})
+	}))
 	for err == nil {
 		var r *pb.WatchResponse
 		if r, err = stream.Recv(); err == nil && len(r.Events) > 0 {

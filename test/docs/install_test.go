@@ -63,11 +63,7 @@ func TestAMakeInstallThatFailsLeavesNoFileHalfWritten(t *testing.T) {
 
 // The host is a mount namespace in which /etc, /var and /opt keep their changes to themselves.
 func TestTheStepsThatMakeInstallPrintsWork(t *testing.T) {
-	for _, tool := range []string{"unshare", "systemd-sysusers", "systemd-tmpfiles", "systemctl"} {
-		if _, err := exec.LookPath(tool); err != nil {
-			t.Skip(err)
-		}
-	}
+	testkit.Need(t, "util-linux, systemd", "unshare", "systemd-sysusers", "systemd-tmpfiles", "systemctl")
 	const script = `
 mount -t tmpfs tmpfs "$1" || exit 77
 for dir in etc var opt; do

@@ -37,6 +37,14 @@ func Etcdutl(t testing.TB) Binary { return tool(t, "etcdutl", "go.etcd.io/etcd/e
 // Kvd is the server that is judged, built from the module above this one.
 func Kvd(t testing.TB) Binary { return ours(t, "kvd") }
 
+// UnderTest is kvd, or the server that KVD_COMPAT_TARGET names.
+func UnderTest(t testing.TB) Binary {
+	if path := os.Getenv("KVD_COMPAT_TARGET"); path != "" {
+		return Binary{Name: "target", Path: path}
+	}
+	return Kvd(t)
+}
+
 // Kvctl is kvd's client, built from the module above this one.
 func Kvctl(t testing.TB) Binary { return ours(t, "kvctl") }
 
@@ -47,7 +55,7 @@ const s3Server = "github.com/versity/versitygw/cmd/versitygw@v1.8.0"
 // S3 is a server with S3's API that checks signatures.
 func S3(t testing.TB) Binary {
 	t.Helper()
-	return build(t, "versitygw", func(_, cache string) (string, error) {
+	return build(t, "s3", func(_, cache string) (string, error) {
 		_, version, _ := strings.Cut(s3Server, "@")
 		path := filepath.Join(cache, "versitygw-"+version)
 		if _, err := os.Stat(path); err == nil {
@@ -95,7 +103,7 @@ func ours(t testing.TB, name string) Binary {
 // build finds or makes a program under the lock that all test processes share.
 func build(t testing.TB, name string, make func(dir, cache string) (string, error)) Binary {
 	t.Helper()
-	if path := os.Getenv(override(name)); path != "" {
+	if path := os.Getenv("KVD_TEST_" + strings.ToUpper(name)); path != "" {
 		return Binary{Name: name, Path: path}
 	}
 	built.Lock()
@@ -109,7 +117,7 @@ func build(t testing.TB, name string, make func(dir, cache string) (string, erro
 	dir, err := root()
 	testkit.Must(t, err)
 	cache := filepath.Join(dir, ".cache", "bin")
-	unlock, err := lock(cache)
+	unlock, err := Lock(cache)
 	testkit.Must(t, err)
 	defer unlock()
 	path, err := make(dir, cache)
@@ -121,26 +129,8 @@ func build(t testing.TB, name string, make func(dir, cache string) (string, erro
 	return Binary{Name: name, Path: path}
 }
 
-// override is the variable that names a program built elsewhere.
-func override(name string) string {
-	switch name {
-	case "etcd":
-		return "KVD_TEST_ETCD"
-	case "etcdctl":
-		return "KVD_TEST_ETCDCTL"
-	case "etcdutl":
-		return "KVD_TEST_ETCDUTL"
-	case "versitygw":
-		return "KVD_TEST_S3"
-	case "kvctl":
-		return "KVD_TEST_KVCTL"
-	default:
-		return "KVD_TEST_KVD"
-	}
-}
-
-// lock takes the lock of the cache, among all processes of this machine.
-func lock(cache string) (unlock func(), err error) {
+// Lock makes a directory of the cache and takes its lock, among all processes of this machine.
+func Lock(cache string) (unlock func(), err error) {
 	if err := os.MkdirAll(cache, 0o755); err != nil {
 		return nil, err
 	}
@@ -165,4 +155,20 @@ func compile(dir, path, pkg string) error {
 		return fmt.Errorf("go build %s: %w\n%s", pkg, err, out)
 	}
 	return os.Rename(fresh, path)
+}
+
+// root returns the directory of the test module.
+func root() (string, error) {
+	dir, err := os.Getwd()
+	if err != nil {
+		return "", err
+	}
+	for ; ; dir = filepath.Dir(dir) {
+		if _, err := os.Stat(filepath.Join(dir, "go.mod")); err == nil {
+			return dir, nil
+		}
+		if dir == filepath.Dir(dir) {
+			return "", fmt.Errorf("find the test module: no go.mod above the working directory")
+		}
+	}
 }

@@ -8,9 +8,7 @@ package oracle
 
 import (
 	"context"
-	"fmt"
 	"net"
-	"os"
 	"path/filepath"
 	"strings"
 	"syscall"
@@ -48,9 +46,6 @@ type Options struct {
 	// by itself; a plain dial.
 	Connect func(ctx context.Context, address string) (net.Conn, error)
 
-	// Sockets are handed down as systemd does, under these names.
-	Sockets []Socket
-
 	// Proxy makes the server a proxy of the cluster, which Cluster or flags name:
 	// on, readonly, or ByFile; not a proxy. It has no peer URL.
 	Proxy string
@@ -61,12 +56,6 @@ type Options struct {
 // ByFile is the Proxy of Options whose Args are the whole command line: one that
 // names a configuration file, for instance.
 const ByFile = "by the file"
-
-// A Socket is a listener that a server inherits.
-type Socket struct {
-	Name string
-	File *os.File
-}
 
 // complete fills in what the caller left to us.
 func (o *Options) complete(t testing.TB) error {
@@ -156,21 +145,5 @@ func TryStart(t testing.TB, bin Binary, o Options) (*Member, error) {
 		}
 		m.Kill()
 		o.DataDir = m.DataDir
-	}
-}
-
-// root returns the directory of the test module.
-func root() (string, error) {
-	dir, err := os.Getwd()
-	if err != nil {
-		return "", err
-	}
-	for ; ; dir = filepath.Dir(dir) {
-		if _, err := os.Stat(filepath.Join(dir, "go.mod")); err == nil {
-			return dir, nil
-		}
-		if dir == filepath.Dir(dir) {
-			return "", fmt.Errorf("find the test module: no go.mod above the working directory")
-		}
 	}
 }

@@ -16,7 +16,7 @@ func between(t testing.TB, bin Binary, o *Options) (*Member, error) {
 	if bin.Through == "" && os.Getenv("KVD_TEST_PROXY") != "" && bin.Name != "etcd" {
 		bin.Through = Kvd(t).Path
 	}
-	if bin.Through == "" || o.Proxy != "" || !strings.HasPrefix(o.ClientURL, "http://") || len(o.Sockets) > 0 {
+	if bin.Through == "" || o.Proxy != "" || !strings.HasPrefix(o.ClientURL, "http://") {
 		return nil, nil
 	}
 	o.listen = "http://" + testkit.FreeAddress(t)

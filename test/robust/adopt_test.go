@@ -166,7 +166,7 @@ func TestAPlainClusterGetsAnAuthorityWhileItServes(t *testing.T) {
 	hosts[0].Kill()
 	hosts = hosts[1:]
 	id, _, _ := strings.Cut(lineWith(hosts[0].MustKvctl("member", "list"), ", one, "), ",")
-	testkit.Retry(t, "the lost member is removed", func(context.Context) error { _, err := hosts[0].Kvctl("member", "remove", id); return err })
+	hosts[0].removeMember(id)
 	p = beginPrograms(t, hosts, exported(t, files))
 	p.waitWrites()
 	if said := hosts[0].KvdCluster("create", "--new-authority"); !strings.Contains(said, "Restart the member now") {

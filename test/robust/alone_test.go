@@ -8,6 +8,8 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"kvd/internal/testkit"
 )
 
 // TestAMemberThatIsAloneSurvivesKills and gets a learner and a second voter in between: alone it answers reads without
@@ -92,7 +94,7 @@ func (c *cluster) addSecond(l *load) (guest int) {
 	c.mu.Unlock()
 	fresh.options.Cluster, fresh.options.Existing = c.names(), true
 	c.launch(guest)
-	c.eventually("the learner follows", func(ctx context.Context) error {
+	testkit.Retry(c.t, "the learner follows", func(ctx context.Context) error {
 		r, err := c.status(ctx, guest)
 		if err == nil && r.Leader == 0 {
 			err = errors.New("it has no leader")
@@ -139,7 +141,7 @@ func (c *cluster) reconcileMember(what string, s *node, change func(context.Cont
 	conn := c.dial(0)
 	defer conn.Close()
 	cluster := pb.NewClusterClient(conn)
-	c.eventually(what, func(ctx context.Context) error {
+	testkit.Retry(c.t, what, func(ctx context.Context) error {
 		all, err := cluster.MemberList(ctx, &pb.MemberListRequest{Linearizable: true})
 		if err != nil {
 			return err

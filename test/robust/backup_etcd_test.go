@@ -58,15 +58,9 @@ func TestBackupRunBacksUpAClusterOfEtcd(t *testing.T) {
 	var seen [][2]int64
 	for range 2 {
 		end := startBackup(t, kvd, target, m, "200ms")
-		testkit.Eventually(t, "the backup has all", func() bool {
-			revision, err := restored(t, kvd, nil, target)
-			return err == nil && revision >= w.newest
-		})
+		waitBackup(t, nil, target, w.newest)
 		from, to := write(60)
-		testkit.Eventually(t, "the backup has all", func() bool {
-			revision, err := restored(t, kvd, nil, target)
-			return err == nil && revision >= to
-		})
+		waitBackup(t, nil, target, to)
 		end()
 		seen = append(seen, [2]int64{from, to})
 		write(20)
@@ -76,7 +70,7 @@ func TestBackupRunBacksUpAClusterOfEtcd(t *testing.T) {
 		for _, s := range seen {
 			if revision > s[0] && revision <= s[1] && tried < 8 {
 				tried++
-				if got := restoreAt(t, kvd, nil, target, revision); got != want {
+				if got := restoreAt(t, nil, target, revision); got != want {
 					t.Errorf("revision %d: %+v, etcd answered %+v", revision, got, want)
 				}
 			}
@@ -101,15 +95,12 @@ func checkCompactionAndUserAreBackedUp(t *testing.T, kvd oracle.Binary, target s
 	last, err := client.Put(t.Context(), "last", "") // before it, calls may have been given up that were done
 	testkit.Must(t, err)
 	w.newest = last.Header.Revision
-	testkit.Eventually(t, "the backup has all", func() bool {
-		revision, err := restored(t, kvd, nil, target)
-		return err == nil && revision == w.newest
-	})
+	waitBackup(t, nil, target, w.newest)
 	testkit.Value(client.Compact(t.Context(), w.newest-5))(t)
 	answer, err := client.HashKV(t.Context(), client.Endpoints()[0], w.newest)
 	testkit.Must(t, err)
 	testkit.Eventually(t, "the backup is compacted", func() bool {
-		return restoreAt(t, kvd, nil, target, 0) == keyHash{answer.Hash, answer.CompactRevision}
+		return restoreAt(t, nil, target, 0) == keyHash{answer.Hash, answer.CompactRevision}
 	})
 	testkit.Value(client.UserAdd(t.Context(), "alice", "secret"))(t)
 	testkit.Eventually(t, "the backup has the user", func() bool {

@@ -31,10 +31,7 @@ func TestOfTwoClustersWithOnePrefixOneIsRefused(t *testing.T) {
 		}
 		return first || second
 	})
-	testkit.Eventually(t, "the other is backed up", func() bool {
-		_, err := restored(t, oracle.Kvd(t), s3.variables, "s3://backups/shared")
-		return err == nil
-	})
+	waitBackup(t, s3.variables, "s3://backups/shared", 0)
 }
 
 // TestLargeSnapshotIsRestoredOverBreakingConnections: a real server checks the pieces on their way up, and answers the ranges.
@@ -53,13 +50,10 @@ func TestLargeSnapshotIsRestoredOverBreakingConnections(t *testing.T) {
 		server.ServeHTTP(&breaking{ResponseWriter: answer, left: 3 << 20, breaks: &breaks}, r)
 		return true
 	})
-	testkit.Eventually(t, "the backup has all", func() bool {
-		revision, err := restored(t, kvd, s3.variables, target)
-		return err == nil && revision == newest
-	})
+	waitBackup(t, s3.variables, target, newest)
 	hash, err := pb.NewMaintenanceClient(m.Dial()).HashKV(t.Context(), &pb.HashKVRequest{Revision: newest})
 	testkit.Must(t, err)
-	if got := restoreAt(t, kvd, s3.variables, target, newest); got.Hash != hash.GetHash() {
+	if got := restoreAt(t, s3.variables, target, newest); got.Hash != hash.GetHash() {
 		t.Errorf("the backup has the hash %d, the member answered %d", got.Hash, hash.GetHash())
 	}
 	if pieces.Load() < 2 || breaks.Load() < 6 {
@@ -86,20 +80,14 @@ func TestBackupCatchesUpAfterItsDiskWasFull(t *testing.T) {
 	dir, grow := smallDisk(t, "1m")
 	target := "file://" + dir
 	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{Args: append([]string{"--backup=" + target}, slowElections...)})
-	testkit.Eventually(t, "there is a snapshot", func() bool {
-		_, err := restored(t, oracle.Kvd(t), nil, target)
-		return err == nil
-	})
+	waitBackup(t, nil, target, 0)
 	newest := putNoise(t, m, 40, 64<<10)
 	m.WaitLog("no space left on device")
 	grow("64m")
-	testkit.Eventually(t, "the backup has all", func() bool {
-		revision, err := restored(t, oracle.Kvd(t), nil, target)
-		return err == nil && revision == newest
-	})
+	waitBackup(t, nil, target, newest)
 	hash, err := pb.NewMaintenanceClient(m.Dial()).HashKV(t.Context(), &pb.HashKVRequest{Revision: newest - 20})
 	testkit.Must(t, err)
-	if got := restoreAt(t, oracle.Kvd(t), nil, target, newest-20); got.Hash != hash.GetHash() {
+	if got := restoreAt(t, nil, target, newest-20); got.Hash != hash.GetHash() {
 		t.Errorf("revision %d has the hash %d, the member answered %d", newest-20, got.Hash, hash.GetHash())
 	}
 }

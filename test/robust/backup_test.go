@@ -112,7 +112,7 @@ var backupFaults = []backupFault{
 // hash with what the cluster had answered. KVD_BACKUP_MOMENTS says how many.
 func TestAnyRevisionOfABackupIsRestored(t *testing.T) {
 	t.Parallel()
-	most := number(t, "KVD_BACKUP_MOMENTS", 12)
+	most := testkit.Number(t, "KVD_BACKUP_MOMENTS", 12)
 	directory, s3 := t.TempDir(), startS3(t)
 	targets := []string{"file://" + directory, "s3://backups/a/prefix"}
 	kvd := oracle.Kvd(t)
@@ -122,10 +122,7 @@ func TestAnyRevisionOfABackupIsRestored(t *testing.T) {
 	})
 	w := &backupWriter{random: rand.New(rand.NewPCG(testkit.SeedFrom(t, "KVD_ROBUST_SEED"), 1)), answers: map[int64]keyHash{}}
 	for _, target := range targets {
-		testkit.Eventually(t, target+" has a snapshot", func() bool {
-			_, err := restored(t, kvd, s3.variables, target)
-			return err == nil
-		})
+		waitBackup(t, s3.variables, target, 0)
 	}
 	for _, now := range backupFaults {
 		leader := cluster.Leader()
@@ -145,10 +142,7 @@ func TestAnyRevisionOfABackupIsRestored(t *testing.T) {
 		t.Logf("revision %d: %s", w.newest, now.what)
 	}
 	for _, target := range targets {
-		testkit.Eventually(t, target+" has all", func() bool {
-			revision, err := restored(t, kvd, s3.variables, target)
-			return err == nil && revision >= w.newest
-		})
+		waitBackup(t, s3.variables, target, w.newest)
 	}
 	revisions := slices.Sorted(maps.Keys(w.answers))
 	if len(revisions) < most {
@@ -158,7 +152,7 @@ func TestAnyRevisionOfABackupIsRestored(t *testing.T) {
 	begun := time.Now()
 	for i, revision := range revisions[:most] {
 		target, want := targets[i%len(targets)], w.answers[revision]
-		if got := restoreAt(t, kvd, s3.variables, target, revision); got != want {
+		if got := restoreAt(t, s3.variables, target, revision); got != want {
 			t.Errorf("revision %d from %s: %+v, the cluster answered %+v", revision, target, got, want)
 		}
 	}
@@ -184,9 +178,9 @@ type preview struct {
 }
 
 // previewed asks a backup what would be restored.
-func previewed(t *testing.T, kvd oracle.Binary, variables []string, target string, more ...string) (answer preview, err error) {
+func previewed(t *testing.T, variables []string, target string, more ...string) (answer preview, err error) {
 	t.Helper()
-	out, err := runWith(kvd, variables, append([]string{"restore", target, "--preview", "-w", "json", "--data-dir", filepath.Join(t.TempDir(), "none")}, more...)...)
+	out, err := runWith(oracle.Kvd(t), variables, append([]string{"restore", target, "--preview", "-w", "json", "--data-dir", filepath.Join(t.TempDir(), "none")}, more...)...)
 	if err != nil {
 		return answer, err
 	}
@@ -196,23 +190,16 @@ func previewed(t *testing.T, kvd oracle.Binary, variables []string, target strin
 	return answer, nil
 }
 
-// restored returns the newest revision of a backup.
-func restored(t *testing.T, kvd oracle.Binary, variables []string, target string) (int64, error) {
-	t.Helper()
-	answer, err := previewed(t, kvd, variables, target)
-	return answer.Revision, err
-}
-
 // restoreAt restores a member as of a revision, and returns the hash of its keys.
-func restoreAt(t *testing.T, kvd oracle.Binary, variables []string, target string, revision int64) (hash keyHash) {
+func restoreAt(t *testing.T, variables []string, target string, revision int64) (hash keyHash) {
 	t.Helper()
 	dir := filepath.Join(t.TempDir(), "restored")
 	defer os.RemoveAll(dir) // a thousand of them fill a disk
-	if _, err := runWith(kvd, variables, "restore", target, "--revision", fmt.Sprint(revision), "--bump-revision=0", "--data-dir", dir); err != nil {
+	if _, err := runWith(oracle.Kvd(t), variables, "restore", target, "--revision", fmt.Sprint(revision), "--bump-revision=0", "--data-dir", dir); err != nil {
 		t.Error(err)
 		return hash
 	}
-	out, err := runWith(kvd, nil, "hashkv", "-w", "json", filepath.Join(dir, "member", "snap", "db"))
+	out, err := runWith(oracle.Kvd(t), nil, "hashkv", "-w", "json", filepath.Join(dir, "member", "snap", "db"))
 	if err == nil {
 		err = json.Unmarshal(out, &hash)
 	}
@@ -229,10 +216,7 @@ func TestBackupKeepsWriteTimesAcrossALeaderChange(t *testing.T) {
 	directory, kvd := t.TempDir(), oracle.Kvd(t)
 	target := "file://" + directory
 	cluster := oracle.StartCluster(t, []oracle.Binary{kvd}, oracle.ClusterOptions{Args: []string{"--backup=" + target, "--backup-verify=false"}})
-	testkit.Eventually(t, "there is a snapshot", func() bool {
-		_, err := restored(t, kvd, nil, target)
-		return err == nil
-	})
+	waitBackup(t, nil, target, 0)
 	leader := cluster.Leader()
 	client := cluster.Client(t, (slices.Index(cluster.Members, leader)+1)%len(cluster.Members))
 	put := func() (revision int64) {
@@ -259,15 +243,24 @@ func TestBackupKeepsWriteTimesAcrossALeaderChange(t *testing.T) {
 	asked := time.Now()
 	leader.Kill()
 	last := put()
-	testkit.Eventually(t, "the backup has all", func() bool {
-		revision, err := restored(t, kvd, nil, target)
-		return err == nil && revision >= last
-	})
-	got, err := previewed(t, kvd, nil, target, "--at", asked.Format(time.RFC3339Nano))
+	waitBackup(t, nil, target, last)
+	got, err := previewed(t, nil, target, "--at", asked.Format(time.RFC3339Nano))
 	switch {
 	case err != nil && strings.Contains(err.Error(), "not when each was made"):
 		t.Logf("the host was too busy for the follower to look, and the restore says so: %v", err)
 	case err != nil || got.Revision != want:
 		t.Errorf("right before the end of the leader: revision %d, %v; want %d", got.Revision, err, want)
 	}
+}
+
+// waitBackup waits until a backup has a snapshot, and all up to a revision.
+func waitBackup(t *testing.T, variables []string, target string, revision int64) {
+	t.Helper()
+	testkit.Retry(t, target+" has all", func(context.Context) error {
+		has, err := previewed(t, variables, target)
+		if err == nil && has.Revision < revision {
+			err = fmt.Errorf("it has revision %d of %d", has.Revision, revision)
+		}
+		return err
+	})
 }

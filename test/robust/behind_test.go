@@ -82,7 +82,7 @@ func (c *cluster) compact(l *load, through int) {
 	conn := c.dial(through)
 	r, err := pb.NewKVClient(conn).Range(c.t.Context(), &pb.RangeRequest{Key: []byte("k")})
 	testkit.Must(c.t, err)
-	c.eventually("watchers are told", func(context.Context) error {
+	testkit.Retry(c.t, "watchers are told", func(context.Context) error {
 		if told := l.observers[0].told.Load(); told < r.Header.Revision {
 			return fmt.Errorf("up to %d of %d", told, r.Header.Revision)
 		}
@@ -97,7 +97,7 @@ func (c *cluster) compact(l *load, through int) {
 func (c *cluster) waitReceivingSnapshot(i int) {
 	c.t.Helper()
 	o := c.members[i].options
-	c.eventually("a snapshot comes in", func(context.Context) error {
+	testkit.Retry(c.t, "a snapshot comes in", func(context.Context) error {
 		var size int64
 		filepath.WalkDir(filepath.Join(o.DataDir, "member", "snap"), func(path string, d fs.DirEntry, err error) error {
 			if err == nil && !d.IsDir() && d.Name() != "db" {

@@ -122,7 +122,7 @@ func TestABackupOutlivesStepsOfTheClock(t *testing.T) {
 		testkit.Must(t, err)
 		s := step{revision: put.Header.Revision}
 		testkit.Eventually(t, "the backup has the change", func() bool {
-			there, err := previewed(t, kvd, nil, target)
+			there, err := previewed(t, nil, target)
 			s.at = there.Newest
 			return err == nil && there.Revision == s.revision
 		})
@@ -135,18 +135,18 @@ func TestABackupOutlivesStepsOfTheClock(t *testing.T) {
 		steps = append(steps, s)
 	}
 	for _, s := range steps {
-		if got := restoreAt(t, kvd, nil, target, s.revision); got != s.hash {
+		if got := restoreAt(t, nil, target, s.revision); got != s.hash {
 			t.Errorf("revision %d: %+v, the member answered %+v", s.revision, got, s.hash)
 		}
 	}
 	// A time means the last moment at which the clock showed no more than that.
 	for at, want := range map[int]int{0: 2, 2: 2, 3: 3} {
-		there, err := previewed(t, kvd, nil, target, "--at", steps[at].at.Format(time.RFC3339Nano))
+		there, err := previewed(t, nil, target, "--at", steps[at].at.Format(time.RFC3339Nano))
 		if err != nil || there.Revision != steps[want].revision {
 			t.Errorf("--at the time of revision %d: %d, %v; want %d", steps[at].revision, there.Revision, err, steps[want].revision)
 		}
 	}
-	if _, err := previewed(t, kvd, nil, target, "--at", steps[1].at.Format(time.RFC3339Nano)); err == nil || !strings.Contains(err.Error(), "the newest before") {
+	if _, err := previewed(t, nil, target, "--at", steps[1].at.Format(time.RFC3339Nano)); err == nil || !strings.Contains(err.Error(), "the newest before") {
 		t.Errorf("%v, for a time that is to come", err)
 	}
 }

@@ -73,10 +73,10 @@ func electionFlag(after time.Duration) []string {
 // newCluster starts the members and returns when each has served a read.
 func newCluster(t *testing.T, p clusterConfig) *cluster {
 	t.Helper()
-	seed := number(t, "KVD_ROBUST_SEED", int(testkit.FirstSeed()))
+	seed := testkit.Number(t, "KVD_ROBUST_SEED", int(testkit.FirstSeed()))
 	t.Logf("KVD_ROBUST_SEED=%d go test -run '^%s$' ./robust", seed, strings.ReplaceAll(t.Name(), "/", "$/^"))
 	c := &cluster{
-		Rand: rand.New(rand.NewPCG(uint64(seed), 0)), t: t, bin: underTest(t), seed: seed, clusterConfig: p,
+		Rand: rand.New(rand.NewPCG(uint64(seed), 0)), t: t, bin: oracle.UnderTest(t), seed: seed, clusterConfig: p,
 	}
 	for range p.size {
 		c.members = append(c.members, &node{options: c.memberOptions(len(c.members))})
@@ -201,18 +201,12 @@ func (c *cluster) running() (which []int) {
 	return which
 }
 
-// eventually retries until it succeeds, and fails the test if that takes too long.
-func (c *cluster) eventually(what string, try func(ctx context.Context) error) {
-	c.t.Helper()
-	testkit.Retry(c.t, what, try)
-}
-
 // waitServing waits until a member answers a linearizable read.
 func (c *cluster) waitServing(i int) {
 	c.t.Helper()
 	conn := c.dial(i)
 	defer conn.Close()
-	c.eventually(fmt.Sprintf("member %d serves", i), func(ctx context.Context) error {
+	testkit.Retry(c.t, fmt.Sprintf("member %d serves", i), func(ctx context.Context) error {
 		if !c.members[i].Running() {
 			c.t.Fatalf("member %d has ended", i)
 		}
@@ -243,7 +237,7 @@ func (c *cluster) leader(among ...int) (leader int) {
 	if len(among) == 0 {
 		among = c.running()
 	}
-	c.eventually(fmt.Sprintf("a leader among %v", among), func(ctx context.Context) error {
+	testkit.Retry(c.t, fmt.Sprintf("a leader among %v", among), func(ctx context.Context) error {
 		leader = -1
 		var ids, terms []uint64
 		for _, i := range among {
@@ -288,7 +282,7 @@ func (c *cluster) checkHashes() (revision int64) {
 	c.t.Helper()
 	which := c.running()
 	hashes := make([]*pb.HashKVResponse, len(which))
-	c.eventually("members come to one revision", func(ctx context.Context) error {
+	testkit.Retry(c.t, "members come to one revision", func(ctx context.Context) error {
 		for at, i := range which {
 			conn := c.dial(i)
 			h, err := pb.NewMaintenanceClient(conn).HashKV(ctx, &pb.HashKVRequest{})

@@ -4,9 +4,7 @@ import (
 	"context"
 	"fmt"
 	"math/rand/v2"
-	"os"
 	"path/filepath"
-	"strconv"
 	"sync"
 	"testing"
 	"time"
@@ -40,8 +38,8 @@ var quick = []string{"--heartbeat-interval=20", "--election-timeout=200"}
 // half there, and a watch that goes on where it was must see every revision
 // once. At the end etcd must read the same from the directory.
 func TestKillLosesNothingAcknowledged(t *testing.T) {
-	rounds := number(t, "KVD_CRASH_ROUNDS", roundsInAll)
-	seed := uint64(number(t, "KVD_CRASH_SEED", int(testkit.FirstSeed())))
+	rounds := testkit.Number(t, "KVD_CRASH_ROUNDS", roundsInAll)
+	seed := uint64(testkit.Number(t, "KVD_CRASH_SEED", int(testkit.FirstSeed())))
 	for i := range lanes {
 		t.Run(fmt.Sprintf("lane %d", i), func(t *testing.T) {
 			t.Parallel()
@@ -49,27 +47,6 @@ func TestKillLosesNothingAcknowledged(t *testing.T) {
 			crash(t, rand.New(rand.NewPCG(seed, uint64(i))), (rounds+lanes-1)/lanes)
 		})
 	}
-}
-
-// number reads a variable that holds one.
-func number(t testing.TB, name string, otherwise int) int {
-	text := os.Getenv(name)
-	if text == "" {
-		return otherwise
-	}
-	n, err := strconv.Atoi(text)
-	if err != nil {
-		t.Fatalf("%s: %v", name, err)
-	}
-	return n
-}
-
-// underTest is the program under test: kvd, or what KVD_COMPAT_TARGET names.
-func underTest(t testing.TB) oracle.Binary {
-	if path := os.Getenv("KVD_COMPAT_TARGET"); path != "" {
-		return oracle.Binary{Name: "target", Path: path}
-	}
-	return oracle.Kvd(t)
 }
 
 // A lane is one server that is killed, and all that is known of its data.
@@ -99,18 +76,18 @@ func crash(t *testing.T, random *rand.Rand, rounds int) {
 	}
 	for round := range rounds {
 		if l.IntN(10) == 0 { // not even ready
-			m := oracle.Launch(t, underTest(t), l.options)
+			m := oracle.Launch(t, oracle.UnderTest(t), l.options)
 			time.Sleep(time.Duration(l.IntN(150)) * time.Millisecond)
 			m.Kill()
 		}
-		m := oracle.Start(t, underTest(t), l.options)
+		m := oracle.Start(t, oracle.UnderTest(t), l.options)
 		l.check(m, fmt.Sprintf("round %d", round))
 		if t.Failed() {
 			return
 		}
 		l.load(m)
 	}
-	m := oracle.Start(t, underTest(t), l.options)
+	m := oracle.Start(t, oracle.UnderTest(t), l.options)
 	l.check(m, "last start")
 	hash := hashOf(t, m)
 	m.Stop()
@@ -211,9 +188,9 @@ func follow(m *oracle.Member, from int64) map[int64][]string {
 }
 
 func watchFrom(revision int64) *pb.WatchRequest {
-	return &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{
+	return oracle.Watch(&pb.WatchCreateRequest{
 		Key: []byte{0}, RangeEnd: []byte{0}, StartRevision: revision,
-	}}}
+	})
 }
 
 // recordEvents files the events of a message by their revision. A revision that comes

@@ -18,7 +18,7 @@ import (
 // the change of files, to the end. The bench measures how much slower they are.
 func TestPutsGoOnWhileADatabaseIsDefragmented(t *testing.T) {
 	t.Parallel()
-	m := oracle.Start(t, underTest(t), oracle.Options{Args: slowElections})
+	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{Args: slowElections})
 	conn := m.Dial()
 	keys := pb.NewKVClient(conn)
 	const txns, ops, size = 64, 64, 16 << 10 // 64 MiB
@@ -26,7 +26,7 @@ func TestPutsGoOnWhileADatabaseIsDefragmented(t *testing.T) {
 		var all []*pb.RequestOp
 		for j := range ops {
 			put := &pb.PutRequest{Key: fmt.Appendf(nil, "fill/%d/%d", i, j), Value: make([]byte, size)}
-			all = append(all, &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: put}})
+			all = append(all, oracle.Op(put))
 		}
 		testkit.Value(keys.Txn(t.Context(), &pb.TxnRequest{Success: all}))(t)
 	}

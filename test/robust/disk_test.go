@@ -31,42 +31,29 @@ func smallDisk(t *testing.T, size string) (dir string, grow func(size string)) {
 		t.Skipf("mounting a small file system needs root: %v", err)
 	}
 	testkit.Must(t, err)
-	t.Cleanup(func() {
-		if err := retryUnmount(func() error { return syscall.Unmount(dir, 0) }); err != nil {
-			t.Errorf("unmount %s: %v", dir, err)
-		}
-	})
+	t.Cleanup(func() { testkit.Must(t, unmount(dir)) })
 	return dir, func(size string) {
 		testkit.Must(t, syscall.Mount("tmpfs", dir, "tmpfs", syscall.MS_REMOUNT, "mode=0700,size="+size))
 	}
 }
 
-// retryUnmount tries to unmount a file system until nobody uses it. A loop device may use its image for a moment
+// unmount tries to unmount a file system until nobody uses it. A loop device may use its image for a moment
 // after it was unmounted itself: the kernel frees it later, and udev looks at it.
-func retryUnmount(unmount func() error) error {
-	return testkit.RetryFor(callTimeout, func(context.Context) error { return unmount() })
+func unmount(dir string) error {
+	return testkit.RetryFor(callTimeout, func(context.Context) error { return syscall.Unmount(dir, 0) })
 }
 
 func TestFullDiskEndsTheProcessWithoutAcknowledging(t *testing.T) {
 	t.Parallel()
 	dir, grow := smallDisk(t, "200m")
 	o := oracle.Options{DataDir: filepath.Join(dir, "data"), Args: slowElections}
-	m := oracle.Start(t, underTest(t), o)
+	m := oracle.Start(t, oracle.UnderTest(t), o)
 	acked := fill(t, m)
-	exit, err := m.Wait(callTimeout)
-	testkit.Must(t, err)
-	if exit.InOrder() {
-		t.Errorf("the process ended with %s on a full disk", exit)
-	}
-	for _, word := range []string{"no space left on device", "member/"} { // why and where
-		if !strings.Contains(m.Log(), word) {
-			t.Errorf("the log does not say %q", word)
-		}
-	}
+	m.WantFailure(t, oracle.AnyStatus, "no space left on device", "member/") // why and where
 	checkNoPanic(t, m)
 
 	grow("600m")
-	m = oracle.Start(t, underTest(t), o)
+	m = oracle.Start(t, oracle.UnderTest(t), o)
 	keys := pb.NewKVClient(m.Dial())
 	for i := range acked {
 		r, err := keys.Range(context.Background(), &pb.RangeRequest{Key: fillKey(i)})
@@ -124,7 +111,7 @@ func checkNoPanic(t *testing.T, m *oracle.Member) {
 func filledDataDir(t *testing.T) (o oracle.Options, keys int) {
 	t.Helper()
 	o = oracle.Options{DataDir: filepath.Join(t.TempDir(), "data"), Args: slowElections}
-	m := oracle.Start(t, underTest(t), o)
+	m := oracle.Start(t, oracle.UnderTest(t), o)
 	kv := pb.NewKVClient(m.Dial())
 	const n = 500
 	for i := range n {
@@ -196,19 +183,8 @@ func TestBrokenFileIsRefused(t *testing.T) {
 			testkit.Must(t, err)
 			testkit.Must(t, os.WriteFile(names[0], f.smash(content), 0o600))
 			before := contents(t, o.DataDir)
-			m := oracle.Launch(t, underTest(t), o)
-			exit, err := m.Wait(callTimeout)
-			if err != nil {
-				t.Fatalf("started on it: %v", err)
-			}
-			if exit.InOrder() {
-				t.Errorf("ended with %s", exit)
-			}
-			for _, word := range append(f.says, filepath.Base(names[0])) {
-				if !strings.Contains(m.Log(), word) {
-					t.Errorf("the log does not say %q", word)
-				}
-			}
+			m := oracle.Launch(t, oracle.UnderTest(t), o)
+			m.WantFailure(t, oracle.AnyStatus, append(f.says, filepath.Base(names[0]))...)
 			checkNoPanic(t, m)
 			after := contents(t, o.DataDir)
 			for name, was := range before {
@@ -256,7 +232,7 @@ func TestTornTailOfTheLogIsRepaired(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			o, spare := withCopyOfData(t, sound), withCopyOfData(t, sound).DataDir
-			m := oracle.Start(t, underTest(t), o)
+			m := oracle.Start(t, oracle.UnderTest(t), o)
 			put := &pb.PutRequest{Key: []byte("large"), Value: bytes.Repeat([]byte("large "), 5000)}
 			testkit.Value(pb.NewKVClient(m.Dial()).Put(context.Background(), put))(t)
 			m.Kill()
@@ -268,7 +244,7 @@ func TestTornTailOfTheLogIsRepaired(t *testing.T) {
 			content = tear(content, large(content)+15_000)
 			o.DataDir = spare
 			testkit.Must(t, os.WriteFile(logOf(t, spare), content, 0o600))
-			m = oracle.Start(t, underTest(t), o)
+			m = oracle.Start(t, oracle.UnderTest(t), o)
 			all, err := pb.NewKVClient(m.Dial()).Range(context.Background(), &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, CountOnly: true})
 			testkit.Must(t, err)
 			if all.Count != int64(n) {

@@ -19,7 +19,7 @@ func TestTheDoctorNamesTwoMembersThatDoNotReachEachOther(t *testing.T) {
 	pair := c.others(leader)
 	says := func(command, want string) {
 		args := append(c.net.spaces[leader].enter(), oracle.Kvctl(t).Path, command, "--endpoints="+c.members[leader].ClientURL)
-		c.eventually(command+" says "+want, func(context.Context) error {
+		testkit.Retry(c.t, command+" says "+want, func(context.Context) error {
 			cmd := exec.Command(args[0], args[1:]...)
 			cmd.Env = oracle.Environment()
 			if out, _ := cmd.CombinedOutput(); !strings.Contains(string(out), want) {
@@ -41,13 +41,7 @@ func TestRemovingTheLastSignerWarns(t *testing.T) {
 	if said := hosts[1].MustKvctl("status"); !strings.Contains(said, "can sign certificates: one\n") {
 		t.Error(said)
 	}
-	var said string
-	if err := testkit.RetryFor(recoveryTimeout, func(context.Context) (err error) { // refused until the members have been connected for a while
-		said, err = hosts[1].Kvctl("member", "remove", "one")
-		return err
-	}); err != nil || !strings.Contains(said, "Warning: without one no member that answers has the authority's keys") {
-		t.Fatal(err, said)
-	}
+	testkit.Contains(t, hosts[1].removeMember("one"), "Warning: without one no member that answers has the authority's keys")
 	if said, _ := hosts[1].Kvctl("doctor"); !strings.Contains(said, "nobody can renew certificates") {
 		t.Error(said)
 	}
@@ -56,11 +50,5 @@ func TestRemovingTheLastSignerWarns(t *testing.T) {
 func TestRemovingAMemberOffersToEndItsCertificate(t *testing.T) {
 	t.Parallel()
 	hosts := formCluster(t, newManaged(t, "one"), newManaged(t, "two"))
-	var said string
-	if err := testkit.RetryFor(recoveryTimeout, func(context.Context) (err error) { // refused until the members have been connected for a while
-		said, err = hosts[0].Kvctl("member", "remove", "two")
-		return err
-	}); err != nil || !strings.Contains(said, "If the disk of two may get into other hands, exchange the authority: kvctl cluster rotate") {
-		t.Fatal(err, said)
-	}
+	testkit.Contains(t, hosts[0].removeMember("two"), "If the disk of two may get into other hands, exchange the authority: kvctl cluster rotate")
 }

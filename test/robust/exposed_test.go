@@ -33,10 +33,6 @@ func TestAuthenticationAndPlainPortsDoNotGoTogether(t *testing.T) {
 			Args: append([]string{fmt.Sprintf("--listen-client-urls=%s,unix://%s", listen, socket)}, more...),
 		})
 	}
-	ready := func(m *oracle.Member) {
-		t.Helper()
-		m.WaitReady()
-	}
 	enable := func(m *oracle.Member) error {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
@@ -46,7 +42,7 @@ func TestAuthenticationAndPlainPortsDoNotGoTogether(t *testing.T) {
 	const warning = "listening beyond this machine in plain text"
 
 	m := begin("", plain)
-	ready(m)
+	m.WaitReady()
 	m.WaitLog(warning)
 	users := pb.NewAuthClient(m.Dial())
 	testkit.Value(users.UserAdd(t.Context(), &pb.AuthUserAddRequest{Name: "root", Password: "x"}))(t)
@@ -58,7 +54,7 @@ func TestAuthenticationAndPlainPortsDoNotGoTogether(t *testing.T) {
 	m.Stop()
 
 	m = begin(data, plain, "--allow-insecure-listen")
-	ready(m)
+	m.WaitReady()
 	if strings.Contains(m.Log(), warning) {
 		t.Error("it warns of what was allowed")
 	}
@@ -68,12 +64,9 @@ func TestAuthenticationAndPlainPortsDoNotGoTogether(t *testing.T) {
 	m.Stop()
 
 	m = begin(data, plain)
-	exit, err := m.Wait(oracle.ReadyWithin)
-	if err != nil || exit.ExitCode() != 78 || !strings.Contains(m.Log(), "allow-insecure-listen") {
-		t.Errorf("a start with authentication on: %v, %v", exit, err)
-	}
+	m.WantFailure(t, 78, "allow-insecure-listen")
 
 	m = begin(data, loopback)
-	ready(m)
+	m.WaitReady()
 	m.Stop()
 }

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"io"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -54,7 +53,7 @@ func TestForeignDataDirectoryMixesNoHistories(t *testing.T) {
 	}
 	l.swap(host, all[0])
 	o := c.members[host].options
-	mustRun(t, c.bin, "member", "rejoin", "--yes", "--name", o.Name, "--data-dir", o.DataDir, "--initial-cluster", o.Cluster,
+	c.bin.MustRun(t, "member", "rejoin", "--yes", "--name", o.Name, "--data-dir", o.DataDir, "--initial-cluster", o.Cluster,
 		"--listen-peer-urls", o.PeerURL, "--initial-advertise-peer-urls", o.PeerURL)
 	c.launch(host)
 	l.waitWrites(0, 1, 2)
@@ -72,7 +71,7 @@ func (c *cluster) swaps(host int) []swap {
 
 	restore := func(snapshot string, flags ...string) string {
 		dir := filepath.Join(c.t.TempDir(), "restored")
-		mustRun(c.t, c.bin, append([]string{"snapshot", "restore", snapshot, "--data-dir", dir}, flags...)...)
+		c.bin.MustRun(c.t, append([]string{"snapshot", "restore", snapshot, "--data-dir", dir}, flags...)...)
 		return dir
 	}
 	asHost := []string{
@@ -108,7 +107,7 @@ func (l *load) swap(host int, e swap) (own string, got outcome) {
 	replaceTree(l.t, filepath.Join(s.options.DataDir, e.part), filepath.Join(e.from, e.part))
 	m := l.launchFor(host, e)
 	keys := pb.NewKVClient(m.Dial(fastReconnect))
-	l.eventually(e.name+" is refused, kept out or brought up to date", func(ctx context.Context) (err error) {
+	testkit.Retry(l.t, e.name+" is refused, kept out or brought up to date", func(ctx context.Context) (err error) {
 		select {
 		case <-m.Ended():
 			got = refused
@@ -173,12 +172,5 @@ func (c *cluster) snapshot(i int) string {
 func replaceTree(t *testing.T, to, from string) {
 	t.Helper()
 	testkit.Must(t, os.RemoveAll(to))
-	if out, err := exec.Command("cp", "-a", "--sparse=always", from, to).CombinedOutput(); err != nil {
-		t.Fatalf("copy %s: %v: %s", from, err, out)
-	}
-}
-
-func mustRun(t *testing.T, kvd oracle.Binary, args ...string) {
-	t.Helper()
-	testkit.Value(runWith(kvd, nil, args...))(t)
+	testkit.Output(t, "cp", "-a", "--sparse=always", from, to)
 }

@@ -49,7 +49,7 @@ func TestGarbageOnPeerPortsHarmsNoCluster(t *testing.T) {
 	}
 	l.waitWrites(0, 1, 2)
 	sent := crowd()
-	c.eventually("strangers are forgotten", func(context.Context) error {
+	testkit.Retry(c.t, "strangers are forgotten", func(context.Context) error {
 		for i, now := range c.footprints() {
 			if now.files > before[i].files+20 { // clients and peers come and go
 				return fmt.Errorf("member %d has %d files open, had %d", i, now.files, before[i].files)
@@ -218,7 +218,7 @@ func TestMemberThatAnswersGarbageHarmsNoCluster(t *testing.T) {
 	})
 	members := pb.NewClusterClient(c.dial(c.leader()))
 	var id uint64
-	c.eventually("the garbage server is added", func(ctx context.Context) (err error) {
+	testkit.Retry(c.t, "the garbage server is added", func(ctx context.Context) (err error) {
 		id, err = add(ctx, members, "http://"+listener.Addr().String(), true)
 		return err
 	})
@@ -227,7 +227,7 @@ func TestMemberThatAnswersGarbageHarmsNoCluster(t *testing.T) {
 		c.bounded(before, strangers)
 	}
 	l.waitWrites(0, 1, 2)
-	c.eventually("the garbage server is removed", func(ctx context.Context) error {
+	testkit.Retry(c.t, "the garbage server is removed", func(ctx context.Context) error {
 		return ignoring(rpctypes.ErrMemberNotFound, errOf(members.MemberRemove(ctx, &pb.MemberRemoveRequest{ID: id})))
 	})
 	l.waitWrites(0, 1, 2)

@@ -7,6 +7,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
+
+	"kvd/test/oracle"
 )
 
 // Clients work on groups of a few keys. A request touches one group only, so
@@ -119,15 +121,11 @@ func (c *call) ops(acts []subOp) (ops []*pb.RequestOp) {
 		key, end := a.span(c.Group)
 		switch a.Do {
 		case "put":
-			ops = append(ops, &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: key, Value: []byte(a.Value)}}})
+			ops = append(ops, oracle.Op(&pb.PutRequest{Key: key, Value: []byte(a.Value)}))
 		case "delete":
-			ops = append(ops, &pb.RequestOp{Request: &pb.RequestOp_RequestDeleteRange{
-				RequestDeleteRange: &pb.DeleteRangeRequest{Key: key, RangeEnd: end},
-			}})
+			ops = append(ops, oracle.Op(&pb.DeleteRangeRequest{Key: key, RangeEnd: end}))
 		default:
-			ops = append(ops, &pb.RequestOp{Request: &pb.RequestOp_RequestRange{
-				RequestRange: &pb.RangeRequest{Key: key, RangeEnd: end, Serializable: c.Serializable},
-			}})
+			ops = append(ops, oracle.Op(&pb.RangeRequest{Key: key, RangeEnd: end, Serializable: c.Serializable}))
 		}
 	}
 	return ops

@@ -5,6 +5,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"kvd/test/oracle"
 )
 
 // TestAHostJoinsByItsSecondAddress: its connections come from the first one, and members want the address of
@@ -18,7 +20,7 @@ func TestAHostJoinsByItsSecondAddress(t *testing.T) {
 	}
 	two := hosts[1]
 	two.IP = "10.77.0.102"
-	n.ip("-n", n.spaces[1].name, "address", "add", two.IP+"/24", "dev", "eth0")
+	oracle.IP(t, n.spaces[1].name, "address", "add", two.IP+"/24", "dev", "eth0")
 	formCluster(t, hosts...)
 	if said := hosts[0].MustKvctl("member", "list"); !strings.Contains(said, "two, https://"+two.IP+":") || strings.Contains(said, "true") {
 		t.Errorf("the members are\n%s", said)

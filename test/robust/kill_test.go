@@ -14,7 +14,7 @@ import (
 )
 
 // rounds is how often a test of a cluster repeats its fault.
-func rounds(t *testing.T) int { return number(t, "KVD_ROBUST_ROUNDS", 1) }
+func rounds(t *testing.T) int { return testkit.Number(t, "KVD_ROBUST_ROUNDS", 1) }
 
 func TestClusterSurvivesKillOfAnyMember(t *testing.T) {
 	t.Parallel()
@@ -91,21 +91,17 @@ func (c *cluster) replace(l *load, old int, learner bool) {
 	c.members[old].gone, c.members[old].up = true, false
 	c.mu.Unlock()
 	through := pb.NewClusterClient(c.dial(rest[c.IntN(len(rest))]))
-	c.eventually(fmt.Sprintf("member %d is removed", old), func(ctx context.Context) error {
+	testkit.Retry(c.t, fmt.Sprintf("member %d is removed", old), func(ctx context.Context) error {
 		return ignoring(rpctypes.ErrMemberNotFound, errOf(through.MemberRemove(ctx, &pb.MemberRemoveRequest{ID: status.Header.MemberId})))
 	})
-	exit, err := c.members[old].Wait(recoveryTimeout)
-	if err != nil {
-		c.t.Fatalf("removed member: %v", err)
-	}
-	if !exit.InOrder() {
+	if exit := c.members[old].WaitExit(); !exit.InOrder() {
 		c.t.Errorf("removed member ended with %s", exit)
 	}
 	l.waitWrites(rest...)
 
 	fresh := &node{options: c.memberOptions(len(c.members))}
 	var id uint64
-	c.eventually("a member is added", func(ctx context.Context) (err error) {
+	testkit.Retry(c.t, "a member is added", func(ctx context.Context) (err error) {
 		id, err = add(ctx, through, fresh.options.PeerURL, learner)
 		return err
 	})
@@ -117,7 +113,7 @@ func (c *cluster) replace(l *load, old int, learner bool) {
 	fresh.options.Existing = true
 	c.launch(i)
 	if learner {
-		c.eventually("the learner is promoted", func(ctx context.Context) error {
+		testkit.Retry(c.t, "the learner is promoted", func(ctx context.Context) error {
 			return ignoring(rpctypes.ErrMemberNotLearner, errOf(through.MemberPromote(ctx, &pb.MemberPromoteRequest{ID: id})))
 		})
 	}

@@ -114,7 +114,7 @@ func (l *load) waitWrites(members ...int) {
 	for i := range l.acked {
 		at[i] = l.acked[i].Load()
 	}
-	l.eventually(fmt.Sprintf("writes go on through members %v", members), func(context.Context) error {
+	testkit.Retry(l.t, fmt.Sprintf("writes go on through members %v", members), func(context.Context) error {
 		for _, i := range members {
 			if n := l.acked[i].Load() - at[i]; n < some {
 				return fmt.Errorf("member %d has acknowledged %d", i, n)
@@ -176,7 +176,7 @@ func (l *load) waitLeasesExpire(member int) {
 	l.t.Helper()
 	conn := l.dial(member)
 	defer conn.Close()
-	l.eventually("leases lapse", func(ctx context.Context) error {
+	testkit.Retry(l.t, "leases lapse", func(ctx context.Context) error {
 		r, err := pb.NewKVClient(conn).Range(ctx, &pb.RangeRequest{
 			Key: []byte(leaseSpace), RangeEnd: []byte("lease0"), CountOnly: true,
 		})

@@ -80,3 +80,13 @@ func awaitSigners(t *testing.T, hosts []*managed, want int) {
 		return nil
 	})
 }
+
+// removeMember removes a member, which is refused until the members have been connected for a while.
+func (h *managed) removeMember(name string) (said string) {
+	h.t.Helper()
+	testkit.Retry(h.t, name+" is removed", func(context.Context) (err error) {
+		said, err = h.Kvctl("member", "remove", name)
+		return err
+	})
+	return said
+}

@@ -6,12 +6,9 @@ import (
 	"fmt"
 	"maps"
 	"math/rand/v2"
-	"path/filepath"
 	"slices"
 	"testing"
-	"time"
 
-	bolt "go.etcd.io/bbolt"
 	"go.etcd.io/etcd/api/v3/authpb"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
@@ -172,8 +169,8 @@ func (g *authCluster) randomCall(random *rand.Rand) error {
 		// Whether the put is done depends on a range that may have no key in it.
 		return g.call(at, who, "KV/Txn", &pb.TxnRequest{
 			Compare: []*pb.Compare{{Key: key(), RangeEnd: end(), Target: pb.Compare_VERSION, Result: pb.Compare_GREATER}},
-			Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestPut{RequestPut: &pb.PutRequest{Key: key(), Value: []byte("s")}}}},
-			Failure: []*pb.RequestOp{{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: key(), RangeEnd: end()}}}},
+			Success: []*pb.RequestOp{oracle.Op(&pb.PutRequest{Key: key(), Value: []byte("s")})},
+			Failure: []*pb.RequestOp{oracle.Op(&pb.DeleteRangeRequest{Key: key(), RangeEnd: end()})},
 		}, &pb.TxnResponse{})
 	default:
 		return g.call(at, who, "KV/Put", &pb.PutRequest{Key: key(), Value: key(), PrevKv: random.IntN(2) == 0}, &pb.PutResponse{})
@@ -208,7 +205,7 @@ func (g *authCluster) checkAuthRows() {
 	var all []map[string]string
 	for _, m := range g.cluster.Members {
 		m.Stop()
-		all = append(all, authRows(g.t, filepath.Join(m.DataDir, "member", "snap", "db")))
+		all = append(all, m.AuthRows(g.t))
 	}
 	for i, rows := range all[1:] {
 		if !maps.Equal(rows, all[0]) {
@@ -218,28 +215,6 @@ func (g *authCluster) checkAuthRows() {
 	if len(all[0]) < 7 {
 		g.t.Errorf("there are only the rows %q", slices.Sorted(maps.Keys(all[0])))
 	}
-}
-
-func authRows(t *testing.T, path string) map[string]string {
-	t.Helper()
-	db, err := bolt.Open(path, 0o600, &bolt.Options{ReadOnly: true, Timeout: 10 * time.Second})
-	testkit.Must(t, err)
-	defer db.Close()
-	rows := map[string]string{}
-	err = db.View(func(tx *bolt.Tx) error {
-		for _, name := range []string{"auth", "authUsers", "authRoles"} {
-			err := tx.Bucket([]byte(name)).ForEach(func(key, row []byte) error {
-				rows[name+" "+string(key)] = string(row)
-				return nil
-			})
-			if err != nil {
-				return err
-			}
-		}
-		return nil
-	})
-	testkit.Must(t, err)
-	return rows
 }
 
 // A cluster of etcd with users becomes one of kvd, member by member on its data,

@@ -49,9 +49,7 @@ func TestMigrationByReplacementFromEtcdAndBack(t *testing.T) {
 					_, err := c.Client(t, 1).MemberRemove(ctx, status.Header.MemberId)
 					return ignoring(rpctypes.ErrMemberNotFound, err)
 				})
-				if _, err := old.Wait(testkit.Timeout); err != nil {
-					t.Errorf("the removed member: %v", err)
-				}
+				old.WaitExit()
 				c.Members = c.Members[1:]
 				c.AddMember(binaryOf(t, to), oracle.Options{Name: old.Name + string(to)})
 			})

@@ -8,10 +8,8 @@ import (
 	"net"
 	"os"
 	"os/exec"
-	"path/filepath"
 	"runtime"
 	"strings"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -27,7 +25,7 @@ import (
 // not touch them.
 type network struct {
 	t      testing.TB
-	name   string // what the names of its namespaces begin with
+	hub    string // the namespace of the bridge
 	spaces []*space
 	wire   *wire // nil: a bridge
 	cuts   map[[2]int]bool
@@ -39,15 +37,7 @@ type space struct {
 	handle        *os.File
 }
 
-const (
-	spaceNames = "kvd-robust-" // then the process that made it
-	spacesDir  = "/run/netns"
-)
-
-var networks atomic.Int64 // numbers those of this process
-
-// newNetwork makes namespaces for so many members. They are gone with the
-// test, or with the next that makes some if this process is killed.
+// newNetwork makes namespaces for so many members.
 func newNetwork(t testing.TB, members int) *network {
 	t.Helper()
 	return makeNetwork(t, members, nil)
@@ -55,75 +45,26 @@ func newNetwork(t testing.TB, members int) *network {
 
 func makeNetwork(t testing.TB, members int, w *wire) *network {
 	t.Helper()
-	for _, tool := range []string{"ip", "tc", "nft", "nsenter"} {
-		if _, err := exec.LookPath(tool); err != nil {
-			t.Skipf("network namespaces: %v (Debian: iproute2, nftables, util-linux)", err)
-		}
-	}
-	if os.Geteuid() != 0 {
-		t.Skip("network namespaces are for root to make")
-	}
-	sweep()
-	n := &network{
-		t: t, name: fmt.Sprintf("%s%d-%d", spaceNames, os.Getpid(), networks.Add(1)), wire: w, cuts: map[[2]int]bool{},
-	}
-	hub := n.name + "-hub"
-	if out, err := exec.Command("ip", "netns", "add", hub).CombinedOutput(); err != nil {
-		t.Skipf("network namespaces cannot be made here: %v: %s", err, out)
-	}
-	t.Cleanup(func() { exec.Command("ip", "netns", "del", hub).Run() })
-	n.ip("-n", hub, "link", "add", "bridge", "type", "bridge")
-	n.ip("-n", hub, "link", "set", "bridge", "up")
+	testkit.Need(t, "iproute2, nftables, util-linux", "tc", "nft", "nsenter")
+	bridge := oracle.NewNetwork(t)
+	n := &network{t: t, hub: bridge.Hub, wire: w, cuts: map[[2]int]bool{}}
 	for i := range members {
-		n.add(i, hub)
+		s, host := &space{address: fmt.Sprintf("10.77.0.%d", i+1)}, fmt.Sprintf("m%d", i+1)
+		if w == nil {
+			s.name = bridge.Join(host, "eth0", s.address)
+		} else {
+			s.name = bridge.Add(host)
+		}
+		s.handle = testkit.Value(os.Open(oracle.NamespacePath(s.name)))(t)
+		t.Cleanup(func() { s.handle.Close() })
+		if w != nil {
+			w.join(t, s)
+			oracle.SetAddress(t, s.name, "eth0", s.address)
+		}
+		n.nft(s, "add table inet cut\nadd chain inet cut in { type filter hook input priority 0; }\n")
+		n.spaces = append(n.spaces, s)
 	}
 	return n
-}
-
-// sweep removes what test processes left that are no more.
-func sweep() {
-	left, _ := filepath.Glob(filepath.Join(spacesDir, spaceNames+"*"))
-	for _, path := range left {
-		var pid int
-		name := filepath.Base(path)
-		if _, err := fmt.Sscanf(name, spaceNames+"%d-", &pid); err == nil && unix.Kill(pid, 0) == unix.ESRCH {
-			exec.Command("ip", "netns", "del", name).Run()
-		}
-	}
-}
-
-// add makes a member's namespace and joins it to the others.
-func (n *network) add(i int, hub string) {
-	n.t.Helper()
-	s := &space{name: fmt.Sprintf("%s-m%d", n.name, i+1), address: fmt.Sprintf("10.77.0.%d", i+1)}
-	n.ip("netns", "add", s.name)
-	n.t.Cleanup(func() {
-		s.handle.Close()
-		exec.Command("ip", "netns", "del", s.name).Run()
-	})
-	var err error
-	if s.handle, err = os.Open(filepath.Join(spacesDir, s.name)); err != nil {
-		n.t.Fatal(err)
-	}
-	n.spaces = append(n.spaces, s)
-	n.ip("-n", s.name, "link", "set", "lo", "up")
-	if n.wire != nil {
-		n.wire.join(n.t, s)
-	} else {
-		port := fmt.Sprintf("port%d", i+1)
-		n.ip("-n", hub, "link", "add", port, "type", "veth", "peer", "name", "eth0", "netns", s.name)
-		n.ip("-n", hub, "link", "set", port, "master", "bridge", "up")
-	}
-	n.ip("-n", s.name, "address", "add", s.address+"/24", "dev", "eth0")
-	n.ip("-n", s.name, "link", "set", "eth0", "up")
-	n.nft(s, "add table inet cut\nadd chain inet cut in { type filter hook input priority 0; }\n")
-}
-
-func (n *network) ip(args ...string) {
-	n.t.Helper()
-	if out, err := exec.Command("ip", args...).CombinedOutput(); err != nil {
-		n.t.Fatalf("ip %s: %v: %s", strings.Join(args, " "), err, out)
-	}
 }
 
 // nft runs a script in a namespace, all of it or none.
@@ -139,7 +80,7 @@ func (n *network) nft(s *space, script string) {
 
 // enter is a command that runs another in the namespace.
 func (s *space) enter() []string {
-	return []string{"nsenter", "--net=" + filepath.Join(spacesDir, s.name), "--"}
+	return []string{"nsenter", "--net=" + oracle.NamespacePath(s.name), "--"}
 }
 
 // place says where a member lives.
@@ -225,7 +166,7 @@ func (n *network) fast(i int) {
 // tc sets the queue of the bridge's port to a member.
 func (n *network) tc(i int, verb string, args ...string) {
 	n.t.Helper()
-	args = append([]string{"-n", n.name + "-hub", "qdisc", verb, "dev", fmt.Sprintf("port%d", i+1)}, args...)
+	args = append([]string{"-n", n.hub, "qdisc", verb, "dev", fmt.Sprintf("m%d", i+1)}, args...)
 	out, err := exec.Command("tc", args...).CombinedOutput()
 	if bytes.Contains(out, []byte("qdisc kind is unknown")) {
 		n.t.Skipf("this kernel has no tbf: %s", out)

@@ -32,7 +32,7 @@ func TestPausedLeaderActsOnNoStaleState(t *testing.T) {
 		end := c.keepAlive(lease, rest)
 		c.pause(old)
 		c.leader(rest...)
-		c.eventually("the new leader takes a write", func(ctx context.Context) error {
+		testkit.Retry(c.t, "the new leader takes a write", func(ctx context.Context) error {
 			return errOf(pb.NewKVClient(c.dial(rest[0])).Put(ctx, &pb.PutRequest{Key: key, Value: []byte("new"), Lease: lease}))
 		})
 		reads := c.queueReads(old, key)

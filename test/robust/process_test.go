@@ -26,18 +26,9 @@ import (
 
 func TestSecondProcessSaysWhoHoldsTheDirectory(t *testing.T) {
 	t.Parallel()
-	first := oracle.Start(t, underTest(t), oracle.Options{Args: slowElections})
-	second := oracle.Launch(t, underTest(t), oracle.Options{DataDir: first.DataDir, Args: slowElections})
-	exit, err := second.Wait(callTimeout)
-	testkit.Must(t, err)
-	if exit.Success() {
-		t.Errorf("the second process ended with %s", exit)
-	}
-	for _, word := range []string{strconv.Itoa(first.Pid()), first.DataDir} {
-		if !strings.Contains(second.Log(), word) {
-			t.Errorf("the second process does not say %q", word)
-		}
-	}
+	first := oracle.Start(t, oracle.UnderTest(t), oracle.Options{Args: slowElections})
+	second := oracle.Launch(t, oracle.UnderTest(t), oracle.Options{DataDir: first.DataDir, Args: slowElections})
+	second.WantFailure(t, oracle.AnyStatus, strconv.Itoa(first.Pid()), first.DataDir)
 	if _, err := pb.NewKVClient(first.Dial()).Put(context.Background(), &pb.PutRequest{Key: []byte("a")}); err != nil {
 		t.Errorf("the first process: %v", err)
 	}
@@ -64,7 +55,7 @@ func TestStopFinishesWhatIsUnderWay(t *testing.T) {
 // was cut off.
 func stopWhileItAnswers(t *testing.T) (took time.Duration, cutOff error) {
 	t.Helper()
-	m := oracle.Start(t, underTest(t), oracle.Options{Args: slowElections})
+	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{Args: slowElections})
 	const n, size = 100, 50 << 10
 	keys, value := pb.NewKVClient(m.Dial(grpc.WithInitialWindowSize(2*size))), make([]byte, size) // most of the answer stays with the member
 	for i := range n {
@@ -116,7 +107,7 @@ func listens(address string) bool {
 func TestStopUnderLoadLosesNothing(t *testing.T) {
 	t.Parallel()
 	o := oracle.Options{DataDir: filepath.Join(t.TempDir(), "data"), Args: slowElections}
-	m := oracle.Start(t, underTest(t), o)
+	m := oracle.Start(t, oracle.UnderTest(t), o)
 	stream, err := pb.NewWatchClient(m.Dial()).Watch(context.Background())
 	if err == nil {
 		err = stream.Send(watchFrom(0))
@@ -143,7 +134,7 @@ func TestStopUnderLoadLosesNothing(t *testing.T) {
 	time.Sleep(300 * time.Millisecond) // some load, so that something is under way
 	m.Stop()
 	all.Wait()
-	m = oracle.Start(t, underTest(t), o)
+	m = oracle.Start(t, oracle.UnderTest(t), o)
 	for i, n := range acked {
 		r, err := pb.NewKVClient(m.Dial()).Range(context.Background(),
 			&pb.RangeRequest{Key: fmt.Appendf(nil, "%d/", i), RangeEnd: fmt.Appendf(nil, "%d0", i), CountOnly: true})
@@ -183,84 +174,4 @@ func TestHangupReloadsTheLogLevel(t *testing.T) {
 		t.Errorf("the watch from before: %v, %v", r, err)
 	}
 	m.Stop()
-}
-
-// systemd is told when the member has joined, and when it stops.
-func TestSystemdIsNotified(t *testing.T) {
-	t.Parallel()
-	path := filepath.Join(t.TempDir(), "notify")
-	socket, err := net.ListenUnixgram("unixgram", &net.UnixAddr{Name: path, Net: "unixgram"})
-	testkit.Must(t, err)
-	defer socket.Close()
-	m := oracle.Launch(t, underTest(t), oracle.Options{Args: slowElections, Env: []string{"NOTIFY_SOCKET=" + path}})
-	waitNotify(t, socket, "READY=1")            // read from the start: the socket keeps a few messages only
-	m.WaitLog("ready to serve client requests") // the phrase that alerts read
-	testkit.Must(t, m.Signal(syscall.SIGTERM))
-	waitNotify(t, socket, "STOPPING=1")
-}
-
-// waitNotify waits for a message that has a line.
-func waitNotify(t *testing.T, socket *net.UnixConn, line string) {
-	t.Helper()
-	testkit.Must(t, socket.SetReadDeadline(time.Now().Add(callTimeout)))
-	message := make([]byte, 4096)
-	for {
-		n, err := socket.Read(message)
-		if err != nil {
-			t.Fatalf("%s was not sent: %v", line, err)
-		}
-		for one := range strings.Lines(string(message[:n])) {
-			if strings.TrimSpace(one) == line {
-				return
-			}
-		}
-	}
-}
-
-// Listeners that systemd hands down are served in place of those that the
-// options would open.
-func TestInheritedListenersAreServed(t *testing.T) {
-	t.Parallel()
-	client, clientURL := inherited(t, "client")
-	metrics, metricsURL := inherited(t, "metrics")
-	m := oracle.Start(t, oracle.Kvd(t), oracle.Options{
-		ClientURL: clientURL, Args: append([]string{"--listen-metrics-urls", metricsURL}, slowElections...),
-		Sockets: []oracle.Socket{client, metrics},
-	})
-	if _, err := pb.NewKVClient(m.Dial()).Put(context.Background(), &pb.PutRequest{Key: []byte("a")}); err != nil {
-		t.Error(err)
-	}
-	m.ClientURL = metricsURL
-	if status, body, err := m.Get(context.Background(), "/metrics"); err != nil || !strings.Contains(body, "etcd_server_has_leader 1") {
-		t.Errorf("metrics: %d, %v", status, err)
-	}
-	m.Stop()
-}
-
-// A socket that fits no option is a mistake in a unit, and named.
-func TestInheritedListenerThatFitsNothingIsRefused(t *testing.T) {
-	t.Parallel()
-	for _, name := range []string{"client", "clyent"} {
-		odd, url := inherited(t, name)
-		m := oracle.Launch(t, oracle.Kvd(t), oracle.Options{Args: slowElections, Sockets: []oracle.Socket{odd}})
-		exit, err := m.Wait(callTimeout)
-		testkit.Must(t, err)
-		told := m.Log()
-		if exit.Success() || !strings.Contains(told, name) || name == "client" && !strings.Contains(told, strings.TrimPrefix(url, "http://")) {
-			t.Errorf("%s: ended with %s, saying:\n%s", name, exit, lastLines(told, 3))
-		}
-		checkNoPanic(t, m)
-	}
-}
-
-// inherited is a listener to hand down, and its URL.
-func inherited(t *testing.T, name string) (s oracle.Socket, url string) {
-	t.Helper()
-	l, err := net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)})
-	testkit.Must(t, err)
-	defer l.Close()
-	f, err := l.File()
-	testkit.Must(t, err)
-	t.Cleanup(func() { f.Close() })
-	return oracle.Socket{Name: name, File: f}, "http://" + l.Addr().String()
 }

@@ -20,6 +20,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	"kvd/internal/testkit"
+	"kvd/test/oracle"
 )
 
 // Programs call a cluster of managed hosts, one program for each, which writes and watches there.
@@ -153,9 +154,9 @@ func (p *programs) follow(ctx context.Context, c *connection, at int, last *int6
 	if err != nil {
 		return err
 	}
-	if err := stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{
+	if err := stream.Send(oracle.Watch(&pb.WatchCreateRequest{
 		Key: []byte(p.space), RangeEnd: []byte("program0"), StartRevision: *last + 1,
-	}}}); err != nil {
+	})); err != nil {
 		return err
 	}
 	for {

@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -36,7 +35,7 @@ func TestAThousandWatchersThroughAProxyMissAndRepeatNothing(t *testing.T) {
 	for i := range proxyStreams {
 		crowd = append(crowd, watchMany(t, ctx, conns[i%len(conns)], proxyWatchers/proxyStreams))
 	}
-	testkit.Eventually(t, "all watchers of one key have one watch at a member", func() bool { return memberWatches(t, p) == "1" })
+	testkit.Eventually(t, "all watchers of one key have one watch at a member", func() bool { return p.Metric(t, "kvd_proxy_member_watches") == 1 })
 
 	stop := make(chan struct{})
 	var writing sync.WaitGroup
@@ -102,7 +101,7 @@ func watchMany(t *testing.T, ctx context.Context, conn *grpc.ClientConn, n int) 
 	w := &watching{t: t, stream: stream, seen: map[int64][]int64{}, moved: make(chan struct{}, 1)}
 	for range n {
 		create := &pb.WatchCreateRequest{Key: []byte("k")}
-		testkit.Must(t, stream.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}))
+		testkit.Must(t, stream.Send(oracle.Watch(create)))
 	}
 	for range n {
 		r, err := stream.Recv()
@@ -193,7 +192,7 @@ func history(t *testing.T, m *oracle.Member, last int64) (revisions []int64) {
 	s, err := pb.NewWatchClient(m.Dial()).Watch(ctx)
 	testkit.Must(t, err)
 	create := &pb.WatchCreateRequest{Key: []byte("k"), StartRevision: 1}
-	testkit.Must(t, s.Send(&pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}))
+	testkit.Must(t, s.Send(oracle.Watch(create)))
 	for len(revisions) == 0 || revisions[len(revisions)-1] < last {
 		r, err := s.Recv()
 		testkit.Must(t, err)
@@ -202,18 +201,6 @@ func history(t *testing.T, m *oracle.Member, last int64) (revisions []int64) {
 		}
 	}
 	return revisions
-}
-
-func memberWatches(t *testing.T, p *oracle.Member) string {
-	t.Helper()
-	_, body, err := p.Get(t.Context(), "/metrics")
-	testkit.Must(t, err)
-	for line := range strings.Lines(body) {
-		if n, ok := strings.CutPrefix(line, "kvd_proxy_member_watches "); ok {
-			return strings.TrimSpace(n)
-		}
-	}
-	return "no metric"
 }
 
 func firstDifference(seen, want []int64) string {

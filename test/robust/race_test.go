@@ -19,7 +19,7 @@ import (
 // and no read may be older than what was acknowledged before it began.
 func TestCompareAndPutLosesNoCount(t *testing.T) {
 	t.Parallel()
-	m := oracle.Start(t, underTest(t), oracle.Options{Args: slowElections})
+	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{Args: slowElections})
 	var known, done atomic.Int64 // counts acknowledged at least; counts in all
 	ctx := t.Context()
 	const callers, each = 8, 150
@@ -67,10 +67,8 @@ func count(ctx context.Context, keys pb.KVClient, known *atomic.Int64) (counted 
 	}
 	t, err := keys.Txn(ctx, &pb.TxnRequest{
 		Compare: []*pb.Compare{{Key: key, Target: pb.Compare_MOD, TargetUnion: &pb.Compare_ModRevision{ModRevision: revision}}},
-		Success: []*pb.RequestOp{{Request: &pb.RequestOp_RequestPut{
-			RequestPut: &pb.PutRequest{Key: key, Value: strconv.AppendInt(nil, value+1, 10)},
-		}}},
-		Failure: []*pb.RequestOp{{Request: &pb.RequestOp_RequestRange{RequestRange: &pb.RangeRequest{Key: key}}}},
+		Success: []*pb.RequestOp{oracle.Op(&pb.PutRequest{Key: key, Value: strconv.AppendInt(nil, value+1, 10)})},
+		Failure: []*pb.RequestOp{oracle.Op(&pb.RangeRequest{Key: key})},
 	})
 	if err != nil || !t.Succeeded {
 		return false, err

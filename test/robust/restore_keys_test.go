@@ -89,7 +89,7 @@ func TestKeysArePutBackIntoEtcd(t *testing.T) {
 // quiet machine.
 func TestHowFastKeysAreBack(t *testing.T) {
 	const valueBytes, deleted = 10 << 10, 3000
-	keys := number(t, "KVD_RESTORE_MIB", 0) << 20 / valueBytes
+	keys := testkit.Number(t, "KVD_RESTORE_MIB", 0) << 20 / valueBytes
 	if keys < deleted {
 		t.Skip("KVD_RESTORE_MIB=1024 turns it on")
 	}

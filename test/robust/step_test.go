@@ -9,6 +9,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
+
+	"kvd/test/oracle"
 )
 
 // A record is a key as it must be. A zero create or mod is not known: nobody
@@ -87,12 +89,10 @@ func (s step) send(ctx context.Context, conn *grpc.ClientConn) (revision int64, 
 	default:
 		r := &pb.TxnRequest{}
 		for _, p := range s.puts {
-			r.Success = append(r.Success, &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: p.request()}})
+			r.Success = append(r.Success, oracle.Op(p.request()))
 		}
 		for _, key := range s.dels {
-			r.Success = append(r.Success, &pb.RequestOp{Request: &pb.RequestOp_RequestDeleteRange{
-				RequestDeleteRange: &pb.DeleteRangeRequest{Key: []byte(key)},
-			}})
+			r.Success = append(r.Success, oracle.Op(&pb.DeleteRangeRequest{Key: []byte(key)}))
 		}
 		answer, err = kv.Txn(ctx, r)
 	}

@@ -7,6 +7,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"syscall"
@@ -21,7 +22,7 @@ import (
 // setLeader makes a member the leader, or another one if it is not to be.
 func (c *cluster) setLeader(i int, yes bool) {
 	c.t.Helper()
-	c.eventually(fmt.Sprintf("member %d leads: %t", i, yes), func(ctx context.Context) error {
+	testkit.Retry(c.t, fmt.Sprintf("member %d leads: %t", i, yes), func(ctx context.Context) error {
 		leader := c.leader()
 		if (leader == i) == yes {
 			return nil
@@ -87,18 +88,10 @@ func TestMemberWhoseDiskFailsIsSurvived(t *testing.T) {
 func (c *cluster) waitFailure(i int, says []string) {
 	c.t.Helper()
 	m := c.members[i].Member
-	exit, err := m.Wait(recoveryTimeout)
-	testkit.Must(c.t, err)
+	m.WantFailure(c.t, oracle.AnyStatus)
 	c.kill(i)
-	if exit.InOrder() {
-		c.t.Errorf("member %d ended with %s on a broken disk", i, exit)
-	}
 	c.t.Logf("member %d: %.1000s", i, lastLines(m.Log(), 2))
-	said := false
-	for _, word := range says {
-		said = said || strings.Contains(m.Log(), word)
-	}
-	if !said {
+	if !slices.ContainsFunc(says, func(word string) bool { return strings.Contains(m.Log(), word) }) {
 		c.t.Errorf("the log of member %d says none of %q", i, says)
 	}
 	if c.bin.Name == "kvd" {
@@ -126,16 +119,15 @@ func fullDisk(t *testing.T) disk {
 func failingDisk(t *testing.T) disk {
 	dir, image := loopDisk(t)
 	ballast := filepath.Join(filepath.Dir(image), "ballast")
-	umount := func() error { return run("umount", dir) }
 	return disk{
 		dir:   dir,
 		smash: func() { fillDisk(t, ballast) },
 		mend: func() {
-			testkit.Must(t, errors.Join(os.Remove(ballast), retryUnmount(umount)))
-			if err := run("e2fsck", "-fy", image); err != nil {
-				t.Log(err) // it says 1 when it had to repair something
+			testkit.Must(t, errors.Join(os.Remove(ballast), unmount(dir)))
+			if out, err := exec.Command("e2fsck", "-fy", image).CombinedOutput(); err != nil {
+				t.Logf("%v: %s", err, out) // it says 1 when it had to repair something
 			}
-			testkit.Must(t, run("mount", "-o", "loop", image, dir))
+			testkit.Output(t, "mount", "-o", "loop", image, dir)
 		},
 		says: []string{syscall.EIO.Error(), syscall.EROFS.Error(), syscall.ENOSPC.Error()}, // as the kernel passes it on
 	}
@@ -146,9 +138,7 @@ func failingDisk(t *testing.T) disk {
 // written to it waits.
 func TestLeaderWhoseDiskStallsStepsDown(t *testing.T) {
 	t.Parallel()
-	if _, err := exec.LookPath("fsfreeze"); err != nil {
-		t.Skipf("a disk that stalls: %v (Debian: util-linux)", err)
-	}
+	testkit.Need(t, "util-linux", "fsfreeze")
 	dir, _ := loopDisk(t)
 	c := newCluster(t, clusterConfig{size: 3, place: func(i int, o *oracle.Options) {
 		if i == 0 {
@@ -159,12 +149,8 @@ func TestLeaderWhoseDiskStallsStepsDown(t *testing.T) {
 	for range rounds(t) {
 		l.waitWrites(0, 1, 2)
 		c.setLeader(0, true)
-		testkit.Must(t, run("fsfreeze", "-f", dir))
-		thaw := sync.OnceFunc(func() {
-			if err := run("fsfreeze", "-u", dir); err != nil {
-				t.Error(err)
-			}
-		})
+		testkit.Output(t, "fsfreeze", "-f", dir)
+		thaw := sync.OnceFunc(func() { testkit.Output(t, "fsfreeze", "-u", dir) })
 		t.Cleanup(thaw) // a process that waits for it cannot even be killed
 		l.waitWrites(1, 2)
 		c.leader(1, 2)
@@ -175,39 +161,19 @@ func TestLeaderWhoseDiskStallsStepsDown(t *testing.T) {
 	l.finish()
 }
 
-// run runs a program to its end.
-func run(name string, args ...string) error {
-	if out, err := exec.Command(name, args...).CombinedOutput(); err != nil {
-		return fmt.Errorf("%s %s: %w: %s", name, strings.Join(args, " "), err, out)
-	}
-	return nil
-}
-
 // loopDisk mounts an ext4 whose image lies in a small file system of its own.
 func loopDisk(t *testing.T) (dir, image string) {
 	t.Helper()
-	for _, tool := range []string{"mkfs.ext4", "e2fsck", "mount", "umount"} {
-		if _, err := exec.LookPath(tool); err != nil {
-			t.Skipf("a file system on a loop device: %v (Debian: e2fsprogs, mount)", err)
-		}
-	}
+	testkit.Need(t, "e2fsprogs, mount", "mkfs.ext4", "e2fsck", "mount")
 	below, _ := smallDisk(t, "100m")
 	dir, image = t.TempDir(), filepath.Join(below, "image")
-	must := func(err error) {
-		t.Helper()
-		testkit.Must(t, err)
+	testkit.Must(t, os.WriteFile(image, nil, 0o600))
+	testkit.Must(t, os.Truncate(image, 512<<20))
+	testkit.Output(t, "mkfs.ext4", "-q", "-F", "-E", "nodiscard,lazy_itable_init=1", image)
+	if out, err := exec.Command("mount", "-o", "loop", image, dir).CombinedOutput(); err != nil {
+		t.Skipf("loop devices cannot be mounted here: %v: %s", err, out)
 	}
-	must(os.WriteFile(image, nil, 0o600))
-	must(os.Truncate(image, 512<<20))
-	must(run("mkfs.ext4", "-q", "-F", "-E", "nodiscard,lazy_itable_init=1", image))
-	if err := run("mount", "-o", "loop", image, dir); err != nil {
-		t.Skipf("loop devices cannot be mounted here: %v", err)
-	}
-	t.Cleanup(func() {
-		if err := retryUnmount(func() error { return run("umount", dir) }); err != nil {
-			t.Error(err)
-		}
-	})
+	t.Cleanup(func() { testkit.Must(t, unmount(dir)) })
 	return dir, image
 }
 

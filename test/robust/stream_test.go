@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"net"
-	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -22,18 +21,18 @@ import (
 // behind, and nobody else may notice.
 func TestBrokenStreamsLeaveNothingBehind(t *testing.T) {
 	t.Parallel()
-	m := oracle.Start(t, underTest(t), oracle.Options{Args: slowElections})
+	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{Args: slowElections})
 	keys := pb.NewKVClient(m.Dial())
 	for i := range 200 {
 		testkit.Value(keys.Put(context.Background(), &pb.PutRequest{Key: fillKey(i), Value: make([]byte, 20<<10)}))(t)
 	}
-	baseline := gauge(t, m, "go_goroutines")
+	baseline := m.Metric(t, "go_goroutines")
 	for range 40 {
 		abandonStreams(t, m)
 	}
 	const slack = 30 // of the idle connection that asks, and of the runtime
 	testkit.Must(t, testkit.RetryFor(callTimeout, func(context.Context) error {
-		watchers, goroutines := gauge(t, m, "etcd_debugging_mvcc_watcher_total"), gauge(t, m, "go_goroutines")
+		watchers, goroutines := m.Metric(t, "etcd_debugging_mvcc_watcher_total"), m.Metric(t, "go_goroutines")
 		if watchers != 0 || goroutines > baseline+slack {
 			return fmt.Errorf("%v watchers and %v goroutines are left; %v goroutines before", watchers, goroutines, baseline)
 		}
@@ -78,27 +77,11 @@ func abandonStreams(t *testing.T, m *oracle.Member) {
 	socket.Close()
 }
 
-// gauge reads one number of the metrics.
-func gauge(t *testing.T, m *oracle.Member, name string) float64 {
-	t.Helper()
-	_, text, err := m.Get(context.Background(), "/metrics")
-	testkit.Must(t, err)
-	for line := range strings.Lines(text) {
-		if value, ok := strings.CutPrefix(line, name+" "); ok {
-			number, err := strconv.ParseFloat(strings.TrimSpace(value), 64)
-			testkit.Must(t, err)
-			return number
-		}
-	}
-	t.Fatalf("no metric %s", name)
-	return 0
-}
-
 // What is no protocol at all, on the port for clients and on that for peers,
 // is turned away.
 func TestGarbageOnThePortsHarmsNoMember(t *testing.T) {
 	t.Parallel()
-	m := oracle.Start(t, underTest(t), oracle.Options{Args: slowElections})
+	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{Args: slowElections})
 	preface := "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 	noise := make([]byte, 64<<10)
 	random := rand.New(rand.NewPCG(1, 2))

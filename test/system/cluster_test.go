@@ -2,55 +2,11 @@ package system
 
 import (
 	"fmt"
-	"os"
-	"os/exec"
 	"strings"
-	"sync/atomic"
 	"testing"
+
+	"kvd/test/oracle"
 )
-
-// network joins network namespaces of hosts by a bridge, in one more.
-type network struct {
-	t    *testing.T
-	name string
-}
-
-var networks atomic.Int64 // numbers the networks, whose hosts have the same names
-
-func newNetwork(t *testing.T) *network {
-	t.Helper()
-	n := &network{t: t, name: fmt.Sprintf("%s%d-%d-", groupNames, os.Getpid(), networks.Add(1))}
-	n.add("hub")
-	n.ip("-n", n.name+"hub", "link", "add", "bridge", "type", "bridge")
-	n.ip("-n", n.name+"hub", "link", "set", "bridge", "up")
-	return n
-}
-
-// add makes a namespace, which is gone with the test.
-func (n *network) add(name string) {
-	n.t.Helper()
-	n.ip("netns", "add", n.name+name)
-	n.t.Cleanup(func() { exec.Command("ip", "netns", "del", n.name+name).Run() })
-	n.ip("-n", n.name+name, "link", "set", "lo", "up")
-}
-
-// join makes a namespace with an address on the bridge.
-func (n *network) join(host, address string) (space string) {
-	n.t.Helper()
-	n.add(host)
-	n.ip("-n", n.name+"hub", "link", "add", host, "type", "veth", "peer", "name", "host0", "netns", n.name+host)
-	n.ip("-n", n.name+"hub", "link", "set", host, "master", "bridge", "up")
-	n.ip("-n", n.name+host, "address", "add", address+"/24", "dev", "host0")
-	n.ip("-n", n.name+host, "link", "set", "host0", "up")
-	return n.name + host
-}
-
-func (n *network) ip(args ...string) {
-	n.t.Helper()
-	if out, err := exec.Command("ip", args...).CombinedOutput(); err != nil {
-		n.t.Fatalf("ip %s: %v: %s", strings.Join(args, " "), err, out)
-	}
-}
 
 // memberConfig is what an administrator adds to a member's configuration. $N is
 // its number.
@@ -92,12 +48,12 @@ func on(hosts ...string) string {
 // are a cluster in plain text that gets an authority. Then three commands make a cluster of them.
 func TestAClusterOfHosts(t *testing.T) {
 	t.Parallel()
-	net := newNetwork(t)
+	net := oracle.NewNetwork(t)
 	_, p := fixtures(t)
 	hosts := make(hostGroup, 3)
 	for i := range hosts {
 		name, address := fmt.Sprintf("kvd%d", i+1), fmt.Sprintf("10.78.0.%d", i+1)
-		hosts[i] = newHostIn(t, name, net.join(name, address))
+		hosts[i] = newHostIn(t, name, net.Join(name, "host0", address))
 	}
 	one, two, three := hosts[0], hosts[1], hosts[2]
 	one.run("mkdir -p /etc/kvd && " + makeKeys)

@@ -16,10 +16,11 @@ import (
 	"golang.org/x/sys/unix"
 
 	"kvd/internal/testkit"
+	"kvd/test/oracle"
 )
 
 const (
-	groupNames = "kvd-system-" // of control groups and network namespaces; then the process that made it
+	groupNames = "kvd-system-" // of control groups; then the process that made it
 
 	bootLimit    = 4 * time.Minute
 	commandLimit = 4 * time.Minute
@@ -137,7 +138,7 @@ func (h *host) powerOn() {
 	if h.space == "" {
 		args = append(args, "--private-network")
 	} else {
-		args = append(args, "--network-namespace-path=/run/netns/"+h.space)
+		args = append(args, "--network-namespace-path="+oracle.NamespacePath(h.space))
 	}
 	h.cmd = exec.Command("unshare", append(args, h.more...)...)
 	console, err := os.Create(h.console())

@@ -9,12 +9,10 @@ import (
 	"path/filepath"
 	"strings"
 	"sync"
-	"syscall"
 	"testing"
 
-	"golang.org/x/sys/unix"
-
 	"kvd/internal/testkit"
+	"kvd/test/oracle"
 )
 
 const (
@@ -39,17 +37,11 @@ func makeTree() (string, error) {
 	}
 	recipe := sha256.Sum256([]byte(suite + included + hosts + needless))
 	path := filepath.Join(cache, fmt.Sprintf("%s-%x", suite, recipe[:6]))
-	if err := os.MkdirAll(cache, 0o755); err != nil {
-		return "", err
-	}
-	lock, err := os.OpenFile(filepath.Join(cache, ".lock"), os.O_CREATE|os.O_RDWR, 0o644)
+	unlock, err := oracle.Lock(cache)
 	if err != nil {
 		return "", err
 	}
-	defer lock.Close()
-	if err := unix.Flock(int(lock.Fd()), unix.LOCK_EX); err != nil {
-		return "", err
-	}
+	defer unlock()
 	if _, err := os.Stat(path); err == nil {
 		return path, nil
 	}
@@ -209,34 +201,8 @@ func sweep() error {
 	if err != nil {
 		return err
 	}
-	left, err := filepath.Glob(filepath.Join(groups, groupNames+"*"))
-	if err != nil {
-		return err
+	for _, path := range oracle.Orphans(filepath.Join(groups, groupNames)) {
+		err = errors.Join(err, removeGroup(path))
 	}
-	for _, path := range left {
-		if orphaned(filepath.Base(path), groupNames) {
-			if err := removeGroup(path); err != nil {
-				return err
-			}
-		}
-	}
-	spaces, err := filepath.Glob(filepath.Join("/run/netns", groupNames+"*"))
-	if err != nil {
-		return err
-	}
-	for _, path := range spaces {
-		if name := filepath.Base(path); orphaned(name, groupNames) {
-			if out, err := exec.Command("ip", "netns", "del", name).CombinedOutput(); err != nil {
-				return fmt.Errorf("%w: %s", err, out)
-			}
-		}
-	}
-	return nil
-}
-
-// orphaned says that the process in a name "PREFIX<pid>-…" is gone.
-func orphaned(name, prefix string) bool {
-	var pid int
-	_, err := fmt.Sscanf(name, prefix+"%d-", &pid)
-	return err == nil && errors.Is(unix.Kill(pid, 0), syscall.ESRCH)
+	return err
 }

@@ -205,12 +205,12 @@ type site struct {
 
 func newSite(t *testing.T, book *runbook) *site {
 	s := &site{book: book}
-	net, shared := newNetwork(t), t.TempDir()
+	net, shared := oracle.NewNetwork(t), t.TempDir()
 	testkit.Must(t, os.Chmod(shared, 0o755))
 	_, p := fixtures(t)
 	for i := range 3 {
 		name := fmt.Sprint("host", i+1)
-		h := newHostIn(t, name, net.join(name, fmt.Sprint("10.0.0.", i+1)), "--bind="+shared+":/mnt/backup", "--bind-ro="+oracle.Etcd(t).Path+":/opt/etcd")
+		h := newHostIn(t, name, net.Join(name, "host0", fmt.Sprint("10.0.0.", i+1)), "--bind="+shared+":/mnt/backup", "--bind-ro="+oracle.Etcd(t).Path+":/opt/etcd")
 		h.write("/etc/systemd/system/kvd.service.d/backup.conf", "[Service]\nReadWritePaths=-/mnt/backup/kvd\n")
 		h.run("dpkg -i " + p.deb + ` && install -d -o kvd -g kvd /mnt/backup/kvd && cp /etc/kvd/kvd.toml default.toml &&
 			printf 'backup = ["file:///mnt/backup/kvd"]\nquota-backend-bytes = "8MiB"\n' >>/etc/kvd/kvd.toml && cp /etc/kvd/kvd.toml own.toml`)
@@ -258,9 +258,7 @@ func (s *site) changeAddress(kind string) {
 
 // changeAddress gives the host another address, from outside: the host has no right to.
 func (h *host) changeAddress(address string) {
-	n := network{t: h.t}
-	n.ip("-n", h.space, "-4", "address", "flush", "dev", "host0")
-	n.ip("-n", h.space, "address", "add", address+"/24", "dev", "host0")
+	oracle.SetAddress(h.t, h.space, "host0", address)
 }
 
 // moveLeader lets a member lead.

@@ -12,7 +12,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/creack/pty"
 	"golang.org/x/sys/unix"
 
 	"kvd/internal/testkit"
@@ -54,9 +53,7 @@ func TestMain(m *testing.M) {
 // open runs a command on a new terminal of 24 lines.
 func open(t *testing.T, bin oracle.Binary, columns uint16, args ...string) *screen {
 	t.Helper()
-	side, other, err := pty.Open()
-	testkit.Must(t, err)
-	testkit.Must(t, pty.Setsize(side, &pty.Winsize{Rows: 24, Cols: columns}))
+	side, other := testkit.Terminal(t, columns)
 	s := &screen{t: t, side: side, other: other, ended: make(chan struct{}), changed: make(chan struct{})}
 	s.cmd = exec.Command(bin.Path, args...)
 	s.cmd.Dir = t.TempDir()

@@ -40,14 +40,6 @@ func TestClientsInOtherLanguages(t *testing.T) {
 	})
 }
 
-// installed skips the test if there is no such program.
-func installed(t *testing.T, program, from string) {
-	t.Helper()
-	if _, err := exec.LookPath(program); err != nil {
-		t.Skipf("%s is not installed: %s has it", program, from)
-	}
-}
-
 func run(t *testing.T, c *exec.Cmd) string {
 	t.Helper()
 	late := time.AfterFunc(3*time.Minute, func() { c.Process.Kill() })
@@ -70,7 +62,7 @@ func message(t *testing.T, m proto.Message) string {
 }
 
 func callByCurl(t *testing.T, member *oracle.Member) {
-	installed(t, "curl", "Debian's package curl")
+	testkit.Need(t, "curl", "curl")
 	call := func(method string, m proto.Message) []byte {
 		return []byte(run(t, exec.CommandContext(t.Context(), "curl", "--silent", "--show-error", "--fail", "--http2-prior-knowledge",
 			"--header", "content-type: application/grpc", "--header", "te: trailers", "--data-binary", "@"+message(t, m), member.ClientURL+method)))
@@ -83,7 +75,7 @@ func callByCurl(t *testing.T, member *oracle.Member) {
 
 // callByH2load has several connections make many calls at once.
 func callByH2load(t *testing.T, member *oracle.Member) {
-	installed(t, "h2load", "Debian's package nghttp2-client")
+	testkit.Need(t, "nghttp2-client", "h2load")
 	out := run(t, exec.CommandContext(t.Context(), "h2load", "--requests=20000", "--clients=10", "--max-concurrent-streams=100",
 		"--header=content-type: application/grpc", "--header=te: trailers", "--data="+message(t, &pb.RangeRequest{Key: []byte("key")}), member.ClientURL+rpc.Range))
 	if !strings.Contains(out, "20000 succeeded, 0 failed, 0 errored, 0 timeout") {
@@ -94,8 +86,8 @@ func callByH2load(t *testing.T, member *oracle.Member) {
 // nodeModules returns where Node.js finds gRPC, which npm gets once.
 func nodeModules(t *testing.T) string {
 	t.Helper()
-	installed(t, "node", "Debian's package nodejs")
-	installed(t, "npm", "Debian's package npm")
+	testkit.Need(t, "nodejs", "node")
+	testkit.Need(t, "npm", "npm")
 	at := testkit.Value(filepath.Abs("../.cache/npm"))(t)
 	modules := filepath.Join(at, "node_modules")
 	if _, err := os.Stat(filepath.Join(modules, "@grpc", "grpc-js")); err == nil {

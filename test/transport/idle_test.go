@@ -2,11 +2,7 @@ package transport
 
 import (
 	"bytes"
-	"fmt"
 	"net"
-	"os"
-	"strconv"
-	"strings"
 	"syscall"
 	"testing"
 	"time"
@@ -113,10 +109,7 @@ func settled(t *testing.T, pid int) int {
 	t.Helper()
 	least, since := 1<<62, time.Now()
 	for time.Since(since) < 10*time.Second {
-		text := testkit.Value(os.ReadFile(fmt.Sprintf("/proc/%d/status", pid)))(t)
-		_, rest, _ := strings.Cut(string(text), "\nRssAnon:")
-		n := testkit.Value(strconv.Atoi(strings.Fields(rest)[0]))(t)
-		if n <<= 10; n < least-1<<18 {
+		if n := int(testkit.Value(testkit.Memory(pid, "RssAnon"))(t)); n < least-1<<18 {
 			least, since = n, time.Now()
 		}
 		time.Sleep(100 * time.Millisecond)

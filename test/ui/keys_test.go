@@ -8,6 +8,8 @@ import (
 
 	"github.com/chromedp/chromedp"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"kvd/test/oracle"
 )
 
 func (m *member) put(key, value string) {
@@ -26,7 +28,7 @@ func TestAHundredThousandKeysAreShownAPageAtATime(t *testing.T) {
 		txn := &pb.TxnRequest{}
 		for i := range 5000 {
 			put := &pb.PutRequest{Key: fmt.Appendf(nil, "/jobs/%06d", from+i), Value: []byte("waiting")}
-			txn.Success = append(txn.Success, &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: put}})
+			txn.Success = append(txn.Success, oracle.Op(put))
 		}
 		if _, err := kv.Txn(t.Context(), txn); err != nil {
 			t.Fatal(err)

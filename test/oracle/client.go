@@ -1,0 +1,107 @@
+package oracle
+
+import (
+	"context"
+	"io"
+	"net/http"
+	"strconv"
+	"strings"
+	"testing"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/protobuf/proto"
+
+	"kvd/internal/testkit"
+)
+
+// Address is where clients connect, host:port.
+func (m *Member) Address() string { return strings.TrimPrefix(m.ClientURL, "http://") }
+
+// Get asks for a page of the client port.
+func (m *Member) Get(ctx context.Context, path string) (status int, body string, err error) {
+	return m.get(ctx, m.ClientURL+path)
+}
+
+func (m *Member) get(ctx context.Context, url string) (status int, body string, err error) {
+	ctx, cancel := context.WithTimeout(ctx, SettleWithin)
+	defer cancel()
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
+	if err != nil {
+		return 0, "", err
+	}
+	resp, err := m.http.Do(req)
+	if err != nil {
+		return 0, "", err
+	}
+	defer resp.Body.Close()
+	b, err := io.ReadAll(resp.Body)
+	return resp.StatusCode, string(b), err
+}
+
+// Dial connects to the client port; the connection ends with the test. Nothing
+// is retried by it.
+func (m *Member) Dial(more ...grpc.DialOption) *grpc.ClientConn {
+	m.t.Helper()
+	conn, err := grpc.NewClient("passthrough:///"+m.Address(), append([]grpc.DialOption{
+		grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithDisableRetry(),
+		grpc.WithDisableServiceConfig(),
+		grpc.WithContextDialer(m.Connect),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(1<<30), grpc.MaxCallSendMsgSize(1<<30)),
+	}, more...)...)
+	testkit.Must(m.t, err)
+	m.t.Cleanup(func() { conn.Close() })
+	return conn
+}
+
+// Client returns a client of etcd's library that knows this member alone, and so
+// retries nothing at another. It ends with the test.
+func (m *Member) Client() *clientv3.Client {
+	m.t.Helper()
+	return NewClient(m.t, clientv3.Config{Endpoints: []string{m.ClientURL}})
+}
+
+// NewClient returns a client of etcd's library that logs nothing and ends with the test.
+func NewClient(t testing.TB, config clientv3.Config) *clientv3.Client {
+	t.Helper()
+	config.Logger = zap.NewNop()
+	client := testkit.Value(clientv3.New(config))(t)
+	t.Cleanup(func() { _ = client.Close() })
+	return client
+}
+
+// Metric returns the value of a series of /metrics, which must be there.
+func (m *Member) Metric(t testing.TB, series string) float64 {
+	t.Helper()
+	_, text, err := m.Get(context.Background(), "/metrics")
+	testkit.Must(t, err)
+	for line := range strings.Lines(text) {
+		if value, ok := strings.CutPrefix(line, series+" "); ok {
+			return testkit.Value(strconv.ParseFloat(strings.TrimSpace(value), 64))(t)
+		}
+	}
+	t.Fatalf("%s shows no %s", m.Name, series)
+	return 0
+}
+
+// Op makes a Range, Put, DeleteRange or Txn request an operation of a transaction.
+func Op(request proto.Message) *pb.RequestOp {
+	switch r := request.(type) {
+	case *pb.RangeRequest:
+		return &pb.RequestOp{Request: &pb.RequestOp_RequestRange{RequestRange: r}}
+	case *pb.PutRequest:
+		return &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: r}}
+	case *pb.DeleteRangeRequest:
+		return &pb.RequestOp{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: r}}
+	}
+	return &pb.RequestOp{Request: &pb.RequestOp_RequestTxn{RequestTxn: request.(*pb.TxnRequest)}}
+}
+
+// Watch returns the request that creates a watch on a stream.
+func Watch(create *pb.WatchCreateRequest) *pb.WatchRequest {
+	return &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}
+}

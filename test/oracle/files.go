@@ -1,0 +1,65 @@
+package oracle
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	bolt "go.etcd.io/bbolt"
+
+	"kvd/internal/testkit"
+)
+
+// Log returns what the member has written so far.
+func (m *Member) Log() string {
+	b, err := os.ReadFile(m.log)
+	if err != nil && !errors.Is(err, os.ErrNotExist) {
+		return err.Error()
+	}
+	return string(b)
+}
+
+// LogFile names the file that holds what all processes of the member wrote.
+func (m *Member) LogFile() string { return m.log }
+
+// WaitLog waits until the log has a text. A member does not wait for its log, so a
+// line may come after the answer to the call that it is about.
+func (m *Member) WaitLog(text string) {
+	m.t.Helper()
+	testkit.Eventually(m.t, fmt.Sprintf("%s logs %q", m.Name, text), func() bool { return strings.Contains(m.Log(), text) })
+}
+
+// tail returns the last lines of the log.
+func (m *Member) tail(lines int) string {
+	all := bytes.Split(bytes.TrimSpace([]byte(m.Log())), []byte("\n"))
+	if len(all) > lines {
+		all = all[len(all)-lines:]
+	}
+	for i, line := range all {
+		all[i] = line[:min(len(line), 600)]
+	}
+	return string(bytes.Join(all, []byte("\n")))
+}
+
+// AuthRows returns the rows of users and roles in the database of a member that has ended, by
+// "BUCKET KEY".
+func (m *Member) AuthRows(t testing.TB) map[string]string {
+	t.Helper()
+	db := testkit.Value(bolt.Open(filepath.Join(m.DataDir, "member/snap/db"), 0o600, &bolt.Options{ReadOnly: true, Timeout: testkit.Timeout}))(t)
+	defer db.Close() //nolint:errcheck // it was only read
+	rows := map[string]string{}
+	testkit.Must(t, db.View(func(tx *bolt.Tx) (err error) {
+		for _, name := range []string{"auth", "authUsers", "authRoles"} {
+			err = errors.Join(err, tx.Bucket([]byte(name)).ForEach(func(key, row []byte) error {
+				rows[name+" "+string(key)] = string(row)
+				return nil
+			}))
+		}
+		return err
+	}))
+	return rows
+}

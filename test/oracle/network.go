@@ -1,0 +1,98 @@
+package oracle
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"syscall"
+	"testing"
+
+	"kvd/internal/testkit"
+)
+
+// namespacePrefix begins the names of network namespaces. The ID of the process that made them follows.
+const namespacePrefix = "kvd-test-"
+
+var networks atomic.Int64 // numbers those of this process
+
+// A Network is network namespaces that a bridge joins, in one more. Nothing of it is in the namespace of
+// this process. It is gone with the test, or with the next Network if this process is killed.
+type Network struct {
+	Hub string // the namespace of the bridge
+
+	t      testing.TB
+	prefix string
+}
+
+// NewNetwork makes the bridge, or skips the test where that is not allowed.
+func NewNetwork(t testing.TB) *Network {
+	t.Helper()
+	testkit.Need(t, "iproute2", "ip")
+	testkit.RequireRoot(t)
+	for _, left := range Orphans(NamespacePath(namespacePrefix)) {
+		removeNamespace(filepath.Base(left))
+	}
+	n := &Network{t: t, prefix: fmt.Sprintf("%s%d-%d-", namespacePrefix, os.Getpid(), networks.Add(1))}
+	n.Hub = n.prefix + "hub"
+	if out, err := exec.Command("ip", "netns", "add", n.Hub).CombinedOutput(); err != nil {
+		t.Skipf("network namespaces cannot be made here: %v: %s", err, out)
+	}
+	t.Cleanup(func() { removeNamespace(n.Hub) })
+	IP(t, n.Hub, "link", "add", "bridge", "up", "type", "bridge")
+	return n
+}
+
+// Add makes the namespace of a host, with nothing but loopback, and returns its name.
+func (n *Network) Add(host string) (namespace string) {
+	n.t.Helper()
+	namespace = n.prefix + host
+	testkit.Output(n.t, "ip", "netns", "add", namespace)
+	n.t.Cleanup(func() { removeNamespace(namespace) })
+	IP(n.t, namespace, "link", "set", "lo", "up")
+	return namespace
+}
+
+// Join is Add with a device that has an address on the bridge. The bridge's port has the name of the host.
+func (n *Network) Join(host, device, address string) (namespace string) {
+	n.t.Helper()
+	namespace = n.Add(host)
+	IP(n.t, n.Hub, "link", "add", host, "up", "master", "bridge", "type", "veth", "peer", "name", device, "netns", namespace)
+	SetAddress(n.t, namespace, device, address)
+	return namespace
+}
+
+// SetAddress gives a device an address of a /24 in place of those that it had, and brings it up.
+func SetAddress(t testing.TB, namespace, device, address string) {
+	t.Helper()
+	IP(t, namespace, "-4", "address", "flush", "dev", device)
+	IP(t, namespace, "address", "add", address+"/24", "dev", device)
+	IP(t, namespace, "link", "set", device, "up")
+}
+
+// IP runs ip(8) in a namespace.
+func IP(t testing.TB, namespace string, args ...string) {
+	t.Helper()
+	testkit.Output(t, "ip", append([]string{"-n", namespace}, args...)...)
+}
+
+// NamespacePath returns the file by which a namespace is entered.
+func NamespacePath(namespace string) string { return "/run/netns/" + namespace }
+
+func removeNamespace(name string) {
+	_ = exec.Command("ip", "netns", "del", name).Run() // else the next Network does
+}
+
+// Orphans returns the paths "PREFIX<pid>-…" whose process has ended.
+func Orphans(prefix string) []string {
+	all, _ := filepath.Glob(prefix + "*") // the pattern is well formed
+	return slices.DeleteFunc(all, func(path string) bool {
+		var pid int
+		_, err := fmt.Sscanf(strings.TrimPrefix(path, prefix), "%d-", &pid)
+		return err != nil || !errors.Is(syscall.Kill(pid, 0), syscall.ESRCH)
+	})
+}
