@@ -94,7 +94,7 @@ compat: build oracle etcdctl34 promtool ## differential and interchange tests, w
 .PHONY: test-e2e
 test-e2e: build oracle etcd34 ## clusters under faults and mixed with etcd, the documents' commands, other clients
 	cd test && $(BUILT) $(GO) $(TEST) -count=1 -timeout 30m ./robust \
-		$$($(GO) list ./... | grep -Ev '/(compat|packages|system|neighbours)$$') # the longest first; these four have targets of their own
+		$$($(GO) list ./... | grep -Ev '/(compat|system|neighbours)$$') # the longest first; these three have targets of their own
 
 .PHONY: neighbours
 neighbours: build oracle ## what one client's load costs the others; needs root and a quiet machine; FULL=1 for all of it
@@ -235,18 +235,18 @@ ifdef PACKAGED
 else
 	$(MAKE) package ARCHES=$(ARCH) DIST=$(DIST)/system
 endif
-	cd test && KVD_TEST_PACKAGES=$(abspath $(DIST)) $(GO) test -parallel 16 -count=1 -timeout 20m ./system # which has its own limit
+	cd test && KVD_TEST_PACKAGES=$(abspath $(DIST)) $(GO) test -parallel 16 -count=1 -timeout 20m ./system -hosts # which has its own limit
 
 .PHONY: system-needs
 system-needs: system-tree test/.cache/packages-$(OLDEST) ## what "make test-system" makes first, and keeps
 
 .PHONY: system-tree
 system-tree:
-	cd test && KVD_TEST_PACKAGES=$(abspath $(DIST)) $(GO) test -count=1 -timeout 1h -run '^TestHostsShareATree$$' ./system
+	cd test && KVD_TEST_PACKAGES=$(abspath $(DIST)) $(GO) test -count=1 -timeout 1h -run '^TestHostsShareATree$$' ./system -hosts
 
 .PHONY: test-packages
 test-packages: $(if $(PACKAGED),,package) ## what the packages' scripts do, interrupted ones too; needs root
-	cd test && KVD_TEST_PACKAGES=$(abspath $(DIST)) $(GO) test -parallel 4 -count=1 -timeout 30m ./packages
+	cd test && KVD_TEST_PACKAGES=$(abspath $(DIST)) $(GO) test -parallel 4 -count=1 -timeout 30m ./system
 
 .PHONY: bench
 bench: build $(if $(BASE),bench-base) ## measure kvd and etcd side by side, with BASE=COMMIT also kvd as it was then; see test/bench

@@ -22,7 +22,7 @@ allow-insecure-listen = true
 func adoptAuthority(one, two, three *host) {
 	all := hostGroup{one, two, three}
 	all.step("a cluster that was set up by hand gets an authority while it serves", func() {
-		_, p := fixtures(one.t)
+		p := fixtures(one.t)
 		for i, h := range all {
 			h.run("apt-get install -y " + p.deb)
 			h.write("/root/more.toml", strings.ReplaceAll(plainConfig, "$N", fmt.Sprint(i+1)))

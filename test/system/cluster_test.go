@@ -48,8 +48,7 @@ func on(hosts ...string) string {
 // are a cluster in plain text that gets an authority. Then three commands make a cluster of them.
 func TestAClusterOfHosts(t *testing.T) {
 	t.Parallel()
-	net := oracle.NewNetwork(t)
-	_, p := fixtures(t)
+	p, net := fixtures(t), oracle.NewNetwork(t)
 	hosts := make(hostGroup, 3)
 	for i := range hosts {
 		name, address := fmt.Sprintf("kvd%d", i+1), fmt.Sprintf("10.78.0.%d", i+1)

@@ -25,7 +25,7 @@ func (h *host) wipe() {
 // installAndRun installs kvd and runs the one command that makes the host a member. Nobody answers a question.
 func (h *host) installAndRun(command string, parts ...string) string {
 	h.t.Helper()
-	_, p := fixtures(h.t)
+	p := fixtures(h.t)
 	return h.expect("cp "+p.deb+" kvd.deb && apt install -y ./kvd.deb && "+command+" </dev/null", parts...)
 }
 

@@ -123,7 +123,7 @@ func (h *host) boot() {
 // powerOn starts the host.
 func (h *host) powerOn() {
 	h.t.Helper()
-	root, packages := fixtures(h.t)
+	root, packages := hostTree(h.t), fixtures(h.t)
 	groups, err := controlGroups()
 	testkit.Must(h.t, err)
 	h.group = filepath.Join(groups, fmt.Sprintf("%s%d-%d", groupNames, os.Getpid(), booted.Add(1)))

@@ -3,6 +3,7 @@ package system
 import (
 	"crypto/sha256"
 	"errors"
+	"flag"
 	"fmt"
 	"os"
 	"os/exec"
@@ -31,6 +32,14 @@ var tree = sync.OnceValues(makeTree)
 // makeTree makes the tree unless it is in the cache. It appears whole or not at
 // all, and one process makes it at a time.
 func makeTree() (string, error) {
+	for _, tool := range []string{"debootstrap", "systemd-nspawn", "nsenter", "unshare", "ip"} {
+		if _, err := exec.LookPath(tool); err != nil {
+			return "", fmt.Errorf("%w (Debian: debootstrap, systemd-container, util-linux, iproute2)", err)
+		}
+	}
+	if err := sweep(); err != nil {
+		return "", fmt.Errorf("remove what is left of an earlier run: %w", err)
+	}
 	cache, err := filepath.Abs("../.cache/system")
 	if err != nil {
 		return "", err
@@ -138,27 +147,19 @@ var built = sync.OnceValues(collect)
 // workdir is removed with all in it when the tests have run.
 var workdir string
 
+var withHosts = flag.Bool("hosts", false, "run the tests that boot hosts, and not those that boot none")
+
 func TestMain(m *testing.M) {
 	if os.Getenv("KVD_TEST_PACKAGES") == "" {
-		fmt.Println("system: skipped; make test-system runs these tests")
+		fmt.Println("system: skipped; make test-packages and make test-system run these tests")
 		return
 	}
 	os.Exit(runAll(m))
 }
 
 func runAll(m *testing.M) int {
-	for _, tool := range []string{"debootstrap", "systemd-nspawn", "nsenter", "unshare", "ip"} {
-		if _, err := exec.LookPath(tool); err != nil {
-			fmt.Printf("%v (Debian: debootstrap, systemd-container, util-linux, iproute2)\n", err)
-			return 1
-		}
-	}
 	if os.Geteuid() != 0 {
-		fmt.Println("the containers of these tests are for root to boot")
-		return 1
-	}
-	if err := sweep(); err != nil {
-		fmt.Println("removing what is left of an earlier run:", err)
+		fmt.Println("only root can install packages and boot containers")
 		return 1
 	}
 	var err error
@@ -177,21 +178,25 @@ func runAll(m *testing.M) int {
 // TestHostsShareATree makes the tree. That takes a while where it is not in the cache, so "make
 // system-needs" runs this test beforehand.
 func TestHostsShareATree(t *testing.T) {
-	root, err := tree()
-	testkit.Must(t, err)
-	if _, err := os.Stat(filepath.Join(root, "usr/lib/systemd/systemd")); err != nil {
+	if _, err := os.Stat(filepath.Join(hostTree(t), "usr/lib/systemd/systemd")); err != nil {
 		t.Error(err)
 	}
 }
 
-// fixtures returns the tree and the packages.
-func fixtures(t testing.TB) (string, packages) {
+// hostTree returns the tree, for a test that boots hosts.
+func hostTree(t testing.TB) string {
 	t.Helper()
-	root, err := tree()
-	testkit.Must(t, err)
-	p, err := built()
-	testkit.Must(t, err)
-	return root, p
+	if !*withHosts {
+		t.Skip("it boots hosts; make test-system runs it")
+	}
+	return testkit.Value(tree())(t)
+}
+
+// fixtures returns the packages as booted hosts see them.
+func fixtures(t testing.TB) packages {
+	t.Helper()
+	hostTree(t)
+	return testkit.Value(built())(t)
 }
 
 // sweep removes what test processes left that are no more. Their containers

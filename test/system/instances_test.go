@@ -82,7 +82,7 @@ func TestInstancesAreMembersOfTheirOwn(t *testing.T) {
 		h.run("cat /root/good.toml >/etc/kvd/west.toml; systemctl start kvd@west")
 	})
 	h.step("an upgrade restarts those that run, and a removal stops them", func() {
-		_, p := fixtures(h.t)
+		p := fixtures(h.t)
 		h.run("systemctl stop kvd@west")
 		main, east := h.property("kvd", "MainPID"), h.property("kvd@east", "MainPID")
 		h.run("apt-get install -y --reinstall " + p.deb)

@@ -5,7 +5,7 @@ import "testing"
 // TestAnInstallationThatIsCutShortIsFinishedLater kills it at several points.
 func TestAnInstallationThatIsCutShortIsFinishedLater(t *testing.T) {
 	t.Parallel()
-	_, p := fixtures(t)
+	p := fixtures(t)
 	h := newHost(t, "cutshort")
 	whole := func() {
 		h.t.Helper()
@@ -87,7 +87,7 @@ func TestTheTimerSavesSnapshots(t *testing.T) {
 // Debian, so rpm is told to ask nobody for dependencies.
 func TestTheRPMRunsItsScripts(t *testing.T) {
 	t.Parallel()
-	_, p := fixtures(t)
+	p := fixtures(t)
 	h := newHost(t, "rpm")
 	h.run("rpm -i --nodeps --force-debian " + p.olderRPM)
 	h.expect("id kvd", "(kvd)")

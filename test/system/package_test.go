@@ -15,7 +15,7 @@ const configure = `sed -i 's/^# name = .*/name = "one"/' /etc/kvd/kvd.toml`
 // install installs the package as apt does.
 func (h *host) install() {
 	h.t.Helper()
-	_, p := fixtures(h.t)
+	p := fixtures(h.t)
 	h.run("apt-get install -y " + p.deb)
 }
 
@@ -284,7 +284,7 @@ func (h *host) acknowledged() int {
 // writes, and goes back.
 func TestAnUpgradeLosesNoAcknowledgedWrite(t *testing.T) {
 	t.Parallel()
-	_, p := fixtures(t)
+	p := fixtures(t)
 	h := newHost(t, "upgraded")
 	h.run("apt-get install -y " + p.olderDeb)
 	h.write("/etc/systemd/system/kvd.service.d/mine.conf", "[Service]\nNice=1\n")

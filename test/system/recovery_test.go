@@ -13,6 +13,7 @@ import (
 // TestEveryRecoveryWorksAsDocumented has each loss of docs/recovery.md happen, and types what the page says.
 func TestEveryRecoveryWorksAsDocumented(t *testing.T) {
 	t.Parallel()
+	hostTree(t)
 	book := readRunbook(t)
 	ran := 0
 	t.Cleanup(func() {
@@ -205,9 +206,8 @@ type site struct {
 
 func newSite(t *testing.T, book *runbook) *site {
 	s := &site{book: book}
-	net, shared := oracle.NewNetwork(t), t.TempDir()
+	p, net, shared := fixtures(t), oracle.NewNetwork(t), t.TempDir()
 	testkit.Must(t, os.Chmod(shared, 0o755))
-	_, p := fixtures(t)
 	for i := range 3 {
 		name := fmt.Sprint("host", i+1)
 		h := newHostIn(t, name, net.Join(name, "host0", fmt.Sprint("10.0.0.", i+1)), "--bind="+shared+":/mnt/backup", "--bind-ro="+oracle.Etcd(t).Path+":/opt/etcd")

@@ -27,12 +27,8 @@ type repository struct {
 
 func newRepository(t *testing.T) *repository {
 	t.Helper()
-	for _, tool := range []string{"apt-ftparchive", "createrepo_c", "gpg", "rpmsign"} {
-		if _, err := exec.LookPath(tool); err != nil {
-			t.Skipf("%v (Debian: apt-utils, createrepo-c, gpg, rpm)", err)
-		}
-	}
-	_, p := fixtures(t)
+	testkit.Need(t, "apt-utils, createrepo-c, gpg, rpm", "apt-ftparchive", "createrepo_c", "gpg", "rpmsign")
+	p := fixtures(t)
 	home, err := os.MkdirTemp("", "kvd-gpg-") //nolint:usetesting // a socket in it needs a short path
 	testkit.Must(t, err)
 	r := &repository{t: t, dir: filepath.Join(p.dir, "repository"), home: home, path: os.Getenv("PATH")}
@@ -127,9 +123,7 @@ func (r *repository) interrupted() {
 // dnf installs into a directory, with an empty package in the place of what kvd
 // depends on.
 func (r *repository) dnf(t *testing.T) {
-	if _, err := exec.LookPath("dnf"); err != nil {
-		t.Skip(err)
-	}
+	testkit.Need(t, "dnf", "dnf")
 	root := t.TempDir()
 	block := strings.NewReplacer(
 		published, "file://"+r.dir,

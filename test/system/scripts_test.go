@@ -1,7 +1,6 @@
-package packages
+package system
 
 import (
-	"bytes"
 	"context"
 	"fmt"
 	"os"
@@ -17,36 +16,16 @@ import (
 	"kvd/internal/testkit"
 )
 
-// patience is what one script of a test may take, on a machine that is busy.
-const patience = 10 * time.Minute
+// scriptLimit is what one script of a test may take, on a machine that is busy.
+const scriptLimit = 10 * time.Minute
 
-// packageDir is where "make package" has put the packages.
+// packageDir is where "make package" has put the packages, for a test that boots no host.
 func packageDir(t *testing.T) string {
 	t.Helper()
-	dir := os.Getenv("KVD_TEST_PACKAGES")
-	if dir == "" {
-		t.Skip("KVD_TEST_PACKAGES names no packages; make test-packages does")
+	if *withHosts {
+		t.Skip("it boots no host; make test-packages runs it")
 	}
-	if os.Geteuid() != 0 {
-		t.Fatal("only root can install packages")
-	}
-	dir, err := filepath.Abs(dir)
-	testkit.Must(t, err)
-	return dir
-}
-
-// workdir is removed with all in it when the tests have run.
-var workdir string
-
-func TestMain(m *testing.M) {
-	var err error
-	if workdir, err = os.MkdirTemp("", "kvd-packages-"); err != nil {
-		fmt.Fprintln(os.Stderr, err)
-		os.Exit(1)
-	}
-	status := m.Run()
-	os.RemoveAll(workdir)
-	os.Exit(status)
+	return testkit.Value(filepath.Abs(os.Getenv("KVD_TEST_PACKAGES")))(t)
 }
 
 func findPackage(t *testing.T, pattern string) string {
@@ -134,8 +113,8 @@ dpkg-deb -Znone -b "$2" "$3"`, "sh", os.Getenv("KVD_TEST_PACKAGES"), filepath.Jo
 	return path, nil
 })
 
-// tryScript runs a script in a root of its own, and returns what it printed.
-func tryScript(t *testing.T, script string) (string, error) {
+// runScript runs a script in a root of its own, and returns what it printed. It must not fail.
+func runScript(t *testing.T, script string) string {
 	t.Helper()
 	rpm := findPackage(t, "kvd-*.x86_64.rpm")
 	deb, err := slim()
@@ -143,24 +122,15 @@ func tryScript(t *testing.T, script string) (string, error) {
 	scratch := t.TempDir()
 	file := filepath.Join(t.TempDir(), "script")
 	testkit.Must(t, os.WriteFile(file, []byte(library+script), 0o755))
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	ctx, cancel := context.WithTimeout(t.Context(), scriptLimit)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, "unshare", "--mount", "--pid", "--fork", "--kill-child", "sh", "-c", setup)
 	cmd.Env = append(os.Environ(), "SCRATCH="+scratch, "SCRIPT="+file, "DEB="+deb, "RPM="+rpm)
-	var out bytes.Buffer
-	cmd.Stdout, cmd.Stderr = &out, &out
-	err = cmd.Run()
-	return out.String(), err
-}
-
-// runScript is in, and the script must not fail.
-func runScript(t *testing.T, script string) string {
-	t.Helper()
-	out, err := tryScript(t, script)
+	out, err := cmd.CombinedOutput()
 	if err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}
-	return out
+	return string(out)
 }
 
 func wantLines(t *testing.T, out string, lines ...string) {

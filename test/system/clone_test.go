@@ -1,4 +1,4 @@
-package packages
+package system
 
 import (
 	"os"
@@ -22,7 +22,7 @@ func serves(t *testing.T, bin string) {
 	m := oracle.Start(t, oracle.Binary{Name: "kvd", Path: filepath.Join(bin, "kvd")}, oracle.Options{})
 	ask := func(command ...string) string {
 		patient := []string{"--endpoints=" + m.Address(), "--command-timeout=1m", "--dial-timeout=1m"}
-		return output(t, filepath.Join(bin, "kvctl"), append(patient, command...)...)
+		return testkit.Output(t, filepath.Join(bin, "kvctl"), append(patient, command...)...)
 	}
 	if out := ask("put", "greeting", "hello"); out != "OK\n" {
 		t.Errorf("put: %s", out)
@@ -53,10 +53,10 @@ func TestACloneBuildsAndInstallsWhatServes(t *testing.T) {
 	testkit.Must(t, err)
 	t.Cleanup(func() { os.RemoveAll(base) })
 	clone, home := filepath.Join(base, "clone"), filepath.Join(base, "home")
-	output(t, "chmod", "0755", base)
-	output(t, "install", "-d", "-o", "nobody", home)
-	output(t, "git", "clone", "--quiet", "--depth=1", "file://"+strings.TrimSpace(string(top)), clone)
-	output(t, "make", "-C", clone)
+	testkit.Output(t, "chmod", "0755", base)
+	testkit.Output(t, "install", "-d", "-o", "nobody", home)
+	testkit.Output(t, "git", "clone", "--quiet", "--depth=1", "file://"+strings.TrimSpace(string(top)), clone)
+	testkit.Output(t, "make", "-C", clone)
 
 	install := exec.CommandContext(t.Context(), "make", "-C", clone, "install", "GO=true", "PREFIX="+filepath.Join(home, "kvd"))
 	install.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: nobody, Gid: nobody}}
@@ -72,13 +72,13 @@ func TestACloneBuildsAndInstallsWhatServes(t *testing.T) {
 		t.Fatalf("%v\n%s", err, out)
 	}
 	made := func(program string) string {
-		_, settings, _ := strings.Cut(output(t, "go", "version", "-m", program), "\n")
+		_, settings, _ := strings.Cut(testkit.Output(t, "go", "version", "-m", program), "\n")
 		return regexp.MustCompile(`(?m)^\tbuild\t-ldflags=.*\n`).ReplaceAllString(settings, "")
 	}
 	if plainly, byMake := made(filepath.Join(base, "kvd")), made(filepath.Join(clone, "bin/kvd")); plainly != byMake {
 		t.Errorf("go install makes\n%s\nand make\n%s", plainly, byMake)
 	}
 
-	output(t, "rm", "-r", clone)
+	testkit.Output(t, "rm", "-r", clone)
 	serves(t, filepath.Join(home, "kvd/bin"))
 }

@@ -1,4 +1,4 @@
-package packages
+package system
 
 import (
 	"fmt"
@@ -50,12 +50,12 @@ PATH=%s exec %s "$@"
 		if out, err := cmd.CombinedOutput(); err != nil && cut < 0 {
 			t.Fatalf("%v\n%s", err, out)
 		}
-		fmt.Sscan(output(t, "cat", count), &calls)
+		fmt.Sscan(testkit.Read(t, count), &calls)
 		return calls
 	}
 	// state is the content of all files, with their paths.
 	state := func(root string) string {
-		return output(t, "sh", "-c", `cd "$0" && find . -type f -exec sha256sum {} + | sort -k2`, root)
+		return testkit.Output(t, "sh", "-c", `cd "$0" && find . -type f -exec sha256sum {} + | sort -k2`, root)
 	}
 	before, after := t.TempDir(), t.TempDir()
 	install(older, before, "none", -1)
@@ -67,7 +67,7 @@ PATH=%s exec %s "$@"
 	// The first half of the commands writes, the second renames.
 	for cut, want := range map[int]string{calls / 4: was, calls * 3 / 4: is} {
 		root := filepath.Join(t.TempDir(), "root")
-		output(t, "cp", "-a", before, root)
+		testkit.Output(t, "cp", "-a", before, root)
 		install(newer, root, "TERM", cut)
 		if got := state(root); got != want {
 			t.Errorf("ended at command %d of %d, it leaves\n%s", cut, calls, got)

@@ -1,4 +1,4 @@
-package packages
+package system
 
 import (
 	"io/fs"

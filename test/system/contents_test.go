@@ -1,4 +1,4 @@
-package packages
+package system
 
 import (
 	"bytes"
@@ -54,25 +54,12 @@ var files = []struct{ both, deb, rpm string }{
 // architectures by Debian's name and by rpm's.
 var architectures = map[string]string{"amd64": "x86_64", "arm64": "aarch64"}
 
-// output runs a program to its end.
-func output(t *testing.T, name string, args ...string) string {
-	t.Helper()
-	cmd := exec.CommandContext(t.Context(), name, args...)
-	var said bytes.Buffer
-	cmd.Stderr = &said
-	out, err := cmd.Output()
-	if err != nil {
-		t.Fatalf("%s %s: %v\n%s", name, strings.Join(args, " "), err, said.Bytes())
-	}
-	return string(out)
-}
-
 // debFiles are "mode owner:group path" of the files of a deb, without the
 // directories that it shares with others.
 func debFiles(t *testing.T, deb string) []string {
 	t.Helper()
 	var found []string
-	for line := range strings.Lines(output(t, "dpkg-deb", "-c", deb)) {
+	for line := range strings.Lines(testkit.Output(t, "dpkg-deb", "-c", deb)) {
 		f := strings.Fields(line)
 		path := strings.TrimSuffix(strings.TrimPrefix(f[5], "."), "/")
 		if f[0][0] == 'd' && path != "/etc/kvd" {
@@ -88,7 +75,7 @@ func debFiles(t *testing.T, deb string) []string {
 
 func rpmFiles(t *testing.T, rpm string) []string {
 	t.Helper()
-	out := output(t, "rpm", "-qp", "--qf", `[%{FILEMODES:perms} %{FILEUSERNAME}:%{FILEGROUPNAME} %{FILENAMES}\n]`, rpm)
+	out := testkit.Output(t, "rpm", "-qp", "--qf", `[%{FILEMODES:perms} %{FILEUSERNAME}:%{FILEGROUPNAME} %{FILENAMES}\n]`, rpm)
 	return strings.Split(strings.TrimSpace(out), "\n")
 }
 
@@ -147,12 +134,12 @@ func TestConfigurationIsTheAdministrators(t *testing.T) {
 	t.Parallel()
 	deb, rpm := unpack(t, runtime.GOARCH)
 	for _, packed := range []string{deb + "/usr/share/kvd/kvd.toml", rpm + "/usr/share/kvd/kvd.toml", rpm + "/etc/kvd/kvd.toml"} {
-		output(t, "cmp", "../../etc/kvd.toml", packed)
+		testkit.Output(t, "cmp", "../../etc/kvd.toml", packed)
 	}
-	if got := output(t, "dpkg-deb", "-I", findPackage(t, "kvd_*_amd64.deb"), "conffiles"); got != "/etc/kvd/backup.env\n" {
+	if got := testkit.Output(t, "dpkg-deb", "-I", findPackage(t, "kvd_*_amd64.deb"), "conffiles"); got != "/etc/kvd/backup.env\n" {
 		t.Errorf("conffiles: %q", got)
 	}
-	out := output(t, "rpm", "-qp", "--qf", `[%{FILEFLAGS:fflags} %{FILENAMES}\n]`, findPackage(t, "kvd-*.x86_64.rpm"))
+	out := testkit.Output(t, "rpm", "-qp", "--qf", `[%{FILEFLAGS:fflags} %{FILENAMES}\n]`, findPackage(t, "kvd-*.x86_64.rpm"))
 	wantLines(t, out, "cn /etc/kvd/kvd.toml", "cn /etc/kvd/backup.env")
 	if n := len(regexp.MustCompile(`(?m)^[a-z]*c`).FindAllString(out, -1)); n != 2 {
 		t.Errorf("%d files are configuration:\n%s", n, out)
@@ -168,8 +155,8 @@ func unpack(t *testing.T, debian string) (deb, rpm string) {
 	if _, err := os.Stat(rpm); err == nil {
 		return deb, rpm
 	}
-	output(t, "dpkg-deb", "-x", findPackage(t, "kvd_*_"+debian+".deb"), deb)
-	output(t, "sh", "-euc", `mkdir "$1.part"; rpm2cpio "$0" | (cd "$1.part" && cpio -id --quiet --no-absolute-filenames); mv "$1.part" "$1"`,
+	testkit.Output(t, "dpkg-deb", "-x", findPackage(t, "kvd_*_"+debian+".deb"), deb)
+	testkit.Output(t, "sh", "-euc", `mkdir "$1.part"; rpm2cpio "$0" | (cd "$1.part" && cpio -id --quiet --no-absolute-filenames); mv "$1.part" "$1"`,
 		findPackage(t, "kvd-*."+architectures[debian]+".rpm"), rpm)
 	return deb, rpm
 }
@@ -179,7 +166,7 @@ var unpacking sync.Mutex
 
 func TestTheProgramsAreStaticPositionIndependentAndKnowTheirVersion(t *testing.T) {
 	t.Parallel()
-	version := strings.TrimSpace(output(t, "cat", "../../VERSION"))
+	version := strings.TrimSpace(testkit.Read(t, "../../VERSION"))
 	for debian := range architectures {
 		deb, rpm := unpack(t, debian)
 		for _, name := range []string{"kvd", "kvctl"} {
@@ -207,7 +194,7 @@ func TestTheProgramsAreStaticPositionIndependentAndKnowTheirVersion(t *testing.T
 			if debian != runtime.GOARCH {
 				continue
 			}
-			said := output(t, path, "version")
+			said := testkit.Output(t, path, "version")
 			if !strings.Contains(said, version) || !regexp.MustCompile(`\b([0-9a-f]{12}|unknown)\b`).MatchString(said) {
 				t.Errorf("%s version says\n%s", name, said)
 			}
@@ -222,7 +209,7 @@ func TestManPagesAndCompletionsAreOfThisVersion(t *testing.T) {
 	deb, _ := unpack(t, runtime.GOARCH)
 	for _, page := range []string{"man8/kvd.8", "man1/kvctl.1", "man5/kvd.toml.5"} {
 		path := filepath.Join(deb, "usr/share/man", page+".gz")
-		source := output(t, "gzip", "-dc", path)
+		source := testkit.Output(t, "gzip", "-dc", path)
 		title := strings.TrimSuffix(filepath.Base(page), filepath.Ext(page))
 		if !regexp.MustCompile(`(?m)^\.TH "?(?i:` + regexp.QuoteMeta(title) + `)"? "?` + page[3:4]).MatchString(source) {
 			t.Errorf("%s: no title in %.200s", page, source)
@@ -244,7 +231,7 @@ func TestManPagesAndCompletionsAreOfThisVersion(t *testing.T) {
 			$(complete -p %s | sed 's/.*-F \([^ ]*\).*/\1/')
 			printf '%%s\n' "${COMPREPLY[@]}"`,
 			deb, deb, program, strings.Join(words, " "), strings.Join(words, " "), len(words)-1, program)
-		return output(t, "bash", "-c", script)
+		return testkit.Output(t, "bash", "-c", script)
 	}
 	wantLines(t, completes("kvctl", "endp"), `endpoint\s*`)
 	wantLines(t, completes("kvd", "sna"), `snapshot\s*`)
@@ -255,8 +242,8 @@ func TestManPagesAndCompletionsAreOfThisVersion(t *testing.T) {
 			}
 			file := filepath.Join(deb, "usr/share", path+name)
 			if _, err := exec.LookPath(shell); err == nil {
-				output(t, shell, "-n", file)
-			} else if text := output(t, "cat", file); !strings.Contains(text, strings.TrimSuffix(name, ".fish")) {
+				testkit.Output(t, shell, "-n", file)
+			} else if text := testkit.Read(t, file); !strings.Contains(text, strings.TrimSuffix(name, ".fish")) {
 				t.Errorf("%s is not about %s", file, name)
 			}
 		}
@@ -266,15 +253,15 @@ func TestManPagesAndCompletionsAreOfThisVersion(t *testing.T) {
 func TestRulesAndDashboardCanBeRead(t *testing.T) {
 	t.Parallel()
 	deb, _ := unpack(t, runtime.GOARCH)
-	if !json.Valid([]byte(output(t, "cat", filepath.Join(deb, "usr/share/kvd/grafana/kvd.json")))) {
+	if !json.Valid([]byte(testkit.Read(t, filepath.Join(deb, "usr/share/kvd/grafana/kvd.json")))) {
 		t.Error("the dashboard is no JSON")
 	}
-	rules := output(t, "cat", filepath.Join(deb, "usr/share/kvd/prometheus/kvd.rules.yml"))
+	rules := testkit.Read(t, filepath.Join(deb, "usr/share/kvd/prometheus/kvd.rules.yml"))
 	if !strings.Contains(rules, "groups:") || strings.Count(rules, "- alert:") < 5 {
 		t.Errorf("the rules are %.300s", rules)
 	}
-	changes := output(t, "gzip", "-dc", filepath.Join(deb, "usr/share/doc/kvd/changelog.Debian.gz"))
-	control := output(t, "dpkg-deb", "-f", findPackage(t, "kvd_*_"+runtime.GOARCH+".deb"), "Version")
+	changes := testkit.Output(t, "gzip", "-dc", filepath.Join(deb, "usr/share/doc/kvd/changelog.Debian.gz"))
+	control := testkit.Output(t, "dpkg-deb", "-f", findPackage(t, "kvd_*_"+runtime.GOARCH+".deb"), "Version")
 	if !strings.HasPrefix(changes, "kvd ("+strings.TrimSpace(control)+") ") {
 		t.Errorf("version %sbut the changelog begins %.100s", control, changes)
 	}
