@@ -175,7 +175,7 @@ func (g *eventCollector) addRevision(group *RevisionEvents) {
 			continue
 		}
 		if before > 0 { // a bulk deletion was cut here, so the key is in the span
-			span = Span{Key: []byte(e.bulk.entries[before].key), End: span.End}
+			span = Span{Key: []byte(e.bulk.keys[before].key.key()), End: span.End}
 		}
 		for one := range e.Within(span) {
 			if !g.add(one) {
