@@ -15,9 +15,10 @@ import (
 )
 
 const (
-	expiryInterval = 500 * time.Millisecond
-	expiryBatch    = 500         // leases revoked at once
-	catchUpTimeout = time.Second // for committed entries to be applied
+	expiryInterval  = 500 * time.Millisecond
+	backlogInterval = 50 * time.Millisecond // at least, after a full batch
+	expiryBatch     = 500                   // leases revoked at once
+	catchUpTimeout  = time.Second           // for committed entries to be applied
 )
 
 // Renew gives a lease its full time again and returns its TTL in seconds. Only the leader
@@ -353,7 +354,11 @@ func (rn *renewals) tick() {
 
 // revoke prepares the entries that revoke expired leases.
 func (rn *renewals) revoke() {
-	for _, id := range rn.deadlines.Expired(rn.now, expiryBatch) {
+	expired := rn.deadlines.Expired(rn.now, expiryBatch)
+	if len(expired) == expiryBatch {
+		rn.nextScan = rn.now.Add(backlogInterval)
+	}
+	for _, id := range expired {
 		p, err := rn.member.ownEntry(&state.Request{LeaseRevoke: &pb.LeaseRevokeRequest{ID: int64(id)}})
 		if err != nil {
 			rn.log.Error("lease not revoked", "lease", int64(id), "error", err)

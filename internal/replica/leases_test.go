@@ -196,19 +196,23 @@ func TestANewLeaderGoesOnWhileItsDeadlinesAreMade(t *testing.T) {
 func TestManyLeasesEndAtABoundedRate(t *testing.T) {
 	h := newHome(t)
 	inFakeTime(t, h, func(t *testing.T, r *running) {
-		const leases = 1200
+		const leases = 2200
 		for id := range lease.ID(leases) {
 			r.grant(id+1, 10)
 		}
 		time.Sleep(10*time.Second - 100*time.Millisecond)
-		last := leases
+		last, began := leases, time.Now()
 		for last > 0 {
-			time.Sleep(100 * time.Millisecond)
+			time.Sleep(backlogInterval)
+			synctest.Wait()
 			now := r.View().Leases.Len()
 			if last-now > expiryBatch {
-				t.Errorf("%d leases ended within 100 ms, want %d at most", last-now, expiryBatch)
+				t.Errorf("%d leases ended within %v, want %d at most", last-now, backlogInterval, expiryBatch)
 			}
 			last = now
+		}
+		if took := time.Since(began); took > 3*expiryInterval {
+			t.Errorf("they took %v to end: a backlog must not wait for the next interval", took)
 		}
 	})
 }
