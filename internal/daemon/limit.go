@@ -166,7 +166,7 @@ func (s *settings) rangeRoom() func() int64 {
 
 // indexQuota is what the keys and their history may take, in bytes; 0: there is no quota.
 func (s *settings) indexQuota() int64 {
-	return max(cmp.Or(s.config.Store.IndexQuotaBytes, s.limit.heap/indexPart), 0)
+	return max(cmp.Or(s.config.Store.IndexQuotaBytes, s.capacity.indexQuota(s.limit)), 0)
 }
 
 // largeRevision is from which size on the events of a revision take their memory from that for ranges; 0: never.

@@ -118,6 +118,9 @@ func (m *memberRole) open(ctx context.Context) error {
 		member, err := bootstrap.Open(ctx, m.bootstrapOptions(client, m.metrics))
 		done <- result{member, err}
 	}()
+	tooLarge := make(chan error, 1)
+	stopGuard := m.settings.capacity.guard(takenByRuntime, func(err error) { tooLarge <- err })
+	defer stopGuard()
 	extend := time.NewTicker(extendBy / 3)
 	defer extend.Stop()
 	for {
@@ -131,6 +134,8 @@ func (m *memberRole) open(ctx context.Context) error {
 			}
 			m.opened = r.member
 			return m.checkOpened()
+		case err := <-tooLarge:
+			return &ConfigError{err} // another start would end alike, and there is no time to wait for Open
 		case <-extend.C:
 			m.status.extend()
 		case <-ctx.Done():

@@ -46,7 +46,7 @@ func (m *memberRole) connect() (err error) {
 	m.certificates.connect(m.opened.ID, joinable{m.replica, m.api, m.config}, m.transport.Client())
 	handlers := m.peerHandlers()
 	handlers.History = m.history
-	m.transport.Handle(m.replica, handlers)
+	m.transport.Handle(receiver{m.replica, m.space.roomToCopy}, handlers)
 	for _, r := range m.opened.Remotes {
 		if r.ID != m.opened.ID {
 			m.transport.AddRemote(r.ID, r.PeerURLs)
@@ -75,6 +75,9 @@ func (m *memberRole) newReplica() (*replica.Replica, error) {
 		Machine: m.opened.Machine,
 		SnapDir: m.opened.SnapDir,
 		Load: func(open func() (store.Reader, error)) (*state.Machine, error) {
+			// The next start reads the snapshot without the old index beside it, and may have room.
+			stopGuard := m.settings.capacity.guard(takenByRuntime, m.services.fail)
+			defer stopGuard()
 			return m.opened.Load(context.Background(), open)
 		},
 		Send:         m.transport.Send,

@@ -37,6 +37,7 @@ import (
 type settings struct {
 	config     *config.Config
 	limit      limit
+	capacity   capacity
 	memory     budget.Memory // of clients' requests and answers; see openBudgets
 	indexBytes atomic.Int64  // of a member, a moment ago
 }

@@ -57,7 +57,9 @@ func newProcess(in Inputs) *process {
 		in: in, config: in.Config, log: in.Log.Logger, status: newManagerStatus(in.Notifier),
 		registry: prometheus.NewRegistry(), services: newServices(),
 	}
-	p.settings = &settings{config: in.Config, limit: findLimit(cmp.Or(in.Root, "/"), runtimeLimit())}
+	root := cmp.Or(in.Root, "/")
+	limit := findLimit(root, runtimeLimit())
+	p.settings = &settings{config: in.Config, limit: limit, capacity: findCapacity(root, limit)}
 	p.heap = newHeap(p.settings.limit, p.log)
 	p.registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	return p

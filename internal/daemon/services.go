@@ -36,11 +36,16 @@ func (s *services) start(name string, run func(context.Context) error) {
 		if err == nil || s.stopping.Load() && errors.Is(err, net.ErrClosed) {
 			return // a port that another service has closed is part of stopping
 		}
-		select {
-		case s.failed <- fmt.Errorf("%s: %w", name, err):
-		default: // the first failure counts
-		}
+		s.fail(fmt.Errorf("%s: %w", name, err))
 	}()
+}
+
+// fail has the process end for a reason. For any goroutine.
+func (s *services) fail(err error) {
+	select {
+	case s.failed <- err:
+	default: // the first failure counts
+	}
 }
 
 // stop ends every service and waits for it, the youngest first. It tells each name

@@ -99,8 +99,8 @@ func (s *space) roomToDefragment(bytes int64) error {
 	return roomBeside(filepath.Dir(s.store.Path()), bytes, ownSpare)
 }
 
-// roomToCopy returns why there is no room for a copy that was asked for. A small copy
-// takes no time in which much is written.
+// roomToCopy returns why there is no room for a copy that was asked for, or that the leader sends. A
+// small copy takes no time in which much is written.
 func (s *space) roomToCopy(bytes int64) error {
 	err := roomBeside(filepath.Dir(s.store.Path()), bytes, min(logSpare, bytes))
 	if err == nil || errors.Is(err, errNoRoom) {

@@ -1,0 +1,105 @@
+package daemon
+
+import (
+	"bytes"
+	"fmt"
+	"math"
+	"os"
+	"path/filepath"
+	"runtime/debug"
+	"runtime/metrics"
+	"sync"
+	"time"
+)
+
+// capacity is the memory that there is, whether or not anybody has set a limit.
+type capacity struct {
+	host  int64  // without swap; 0: not known
+	bytes int64  // with more the kernel ends the process; 0: not known
+	from  string // what says so
+	most  int64  // what Go's runtime may have of them while a database is read
+	bound int64  // what it is held to meanwhile; 0: it has a bound already
+}
+
+// capacityInterval is the time between two looks at the memory while a database is read, in which a
+// few MiB are taken.
+const capacityInterval = 10 * time.Millisecond
+
+// findCapacity reads the memory of the host below root. Of the limits only one counts that ends a
+// process: beyond memory.high or GOMEMLIMIT it is only slow.
+func findCapacity(root string, l limit) capacity {
+	info := filepath.Join(root, "proc/meminfo")
+	text, _ := os.ReadFile(info) // a sandbox may hide it
+	host, swap := bytesAfter(text, "MemTotal:"), bytesAfter(text, "SwapTotal:")
+	c := capacity{host: host, bytes: host + swap, from: info}
+	c.most = c.bytes / 8 * 7 // the rest is the kernel's, and that of other processes
+	if l.heap == 0 {
+		c.bound = c.bytes - c.bytes/outsideHeap
+	}
+	if group, file := groupLimit(root); group > 0 && filepath.Base(file) != "memory.high" && (host == 0 || group < host) {
+		c.bytes, c.from = group+swap, file
+		c.most = c.bytes - min(c.bytes/outsideHeap, mostOutside)/4
+	}
+	return c
+}
+
+// bytesAfter returns the size in a line of /proc/meminfo, or 0.
+func bytesAfter(text []byte, label string) int64 {
+	var kib int64
+	if _, rest, found := bytes.Cut(text, []byte(label)); found {
+		_, _ = fmt.Sscan(string(rest), &kib) // 0, then
+	}
+	return kib << 10
+}
+
+// indexQuota is the quota of the index where the operator has set none: a part of the heap, and of the host's memory.
+func (c capacity) indexQuota(l limit) int64 {
+	if l.heap == 0 || c.host > 0 && c.host < l.heap {
+		return c.host / indexPart
+	}
+	return l.heap / indexPart
+}
+
+// guard watches the memory while a database is read, until stop is called. Shortly before the kernel
+// would end the process without a word, it calls fail, which is to end it with one. What a database
+// needs is measured and not estimated, as one that fits must never be refused.
+func (c capacity) guard(taken func() int64, fail func(error)) (stop func()) {
+	if c.bytes == 0 {
+		return func() {}
+	}
+	if c.bound > 0 {
+		debug.SetMemoryLimit(c.bound) // garbage must not count
+	}
+	done := make(chan struct{})
+	var watching sync.WaitGroup
+	watching.Go(func() {
+		tick := time.NewTicker(capacityInterval)
+		defer tick.Stop()
+		for {
+			select {
+			case <-done:
+				return
+			case <-tick.C:
+			}
+			if n := taken(); n > c.most {
+				fail(fmt.Errorf("the database does not fit into memory: %s of %s (%s) are taken, and its index is not yet read; "+
+					"give this member more memory, then delete keys and compact", amount(n), amount(c.bytes), c.from))
+				return
+			}
+		}
+	})
+	return func() {
+		close(done)
+		watching.Wait()
+		if c.bound > 0 {
+			debug.SetMemoryLimit(math.MaxInt64)
+		}
+	}
+}
+
+// takenByRuntime returns the memory that Go's runtime has of the system.
+func takenByRuntime() int64 {
+	s := []metrics.Sample{{Name: "/memory/classes/total:bytes"}, {Name: "/memory/classes/heap/released:bytes"}}
+	metrics.Read(s)
+	return int64(s[0].Value.Uint64() - s[1].Value.Uint64())
+}

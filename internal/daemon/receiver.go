@@ -1,0 +1,42 @@
+package daemon
+
+import (
+	"bufio"
+	"context"
+	"fmt"
+	"io"
+	"time"
+
+	"go.etcd.io/raft/v3/raftpb"
+
+	"kvd/internal/peer"
+	"kvd/internal/store"
+)
+
+// refusalDelay is how long the refusal of a snapshot takes: the leader sends the next one soon after it.
+const refusalDelay = 2 * time.Second
+
+// receiver is the replica for the transport. It refuses a snapshot that has no room before a byte
+// of it is saved: it would fill the disk, and the next write to the log would end the member.
+type receiver struct {
+	peer.Raft
+	room func(bytes int64) error
+}
+
+// Receive implements peer.Raft.
+func (r receiver) Receive(ctx context.Context, m *raftpb.Message, image io.Reader) error {
+	buffered := bufio.NewReader(image)
+	head, err := buffered.Peek(store.ImageHeadBytes)
+	if err != nil {
+		return fmt.Errorf("read the beginning of the database: %w", err)
+	}
+	size, _ := store.ImageSize(head) // what is no database is refused by the replica
+	if err := r.room(size); err != nil {
+		select {
+		case <-ctx.Done():
+		case <-time.After(refusalDelay):
+		}
+		return fmt.Errorf("a database of %s: %w", amount(size), err)
+	}
+	return r.Raft.Receive(ctx, m, buffered)
+}

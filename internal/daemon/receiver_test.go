@@ -1,0 +1,58 @@
+package daemon
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"io"
+	"path/filepath"
+	"strings"
+	"testing"
+	"testing/synctest"
+
+	"go.etcd.io/raft/v3/raftpb"
+
+	"kvd/internal/peer"
+	"kvd/internal/store"
+	"kvd/internal/testkit"
+)
+
+// keepsImages is a peer.Raft that only receives.
+type keepsImages struct {
+	peer.Raft
+	saved *bytes.Buffer
+}
+
+func (k keepsImages) Receive(_ context.Context, _ *raftpb.Message, image io.Reader) error {
+	_, err := k.saved.ReadFrom(image)
+	return err
+}
+
+func TestASnapshotWithoutRoomIsRefusedBeforeItIsSaved(t *testing.T) {
+	f := testkit.Value(store.Open(filepath.Join(t.TempDir(), "db"), store.Options{}))(t)
+	var rows store.Batch
+	rows.Put(store.Key, []byte("k"), make([]byte, mib))
+	testkit.Must(t, f.Commit(store.Stamp{Index: 7, Term: 1}, &rows))
+	var image bytes.Buffer
+	c := testkit.Value(f.Copy())(t)
+	size := testkit.Value(c.WriteTo(&image))(t)
+	testkit.Must(t, errors.Join(c.Close(), f.Close()))
+
+	synctest.Test(t, func(t *testing.T) {
+		var saved bytes.Buffer
+		receive := func(free int64) error {
+			return receiver{keepsImages{saved: &saved}, func(bytes int64) error {
+				if bytes > free {
+					return errNoRoom
+				}
+				return nil
+			}}.Receive(t.Context(), nil, bytes.NewReader(image.Bytes()))
+		}
+		if err := receive(size - 1); !errors.Is(err, errNoRoom) || !strings.Contains(err.Error(), amount(size)) || saved.Len() > 0 {
+			t.Errorf("with a byte too few: %v, and %d bytes are saved", err, saved.Len())
+		}
+		if err := receive(size); err != nil || !bytes.Equal(saved.Bytes(), image.Bytes()) {
+			t.Errorf("with room: %v, and %d of %d bytes are saved", err, saved.Len(), size)
+		}
+	})
+}
