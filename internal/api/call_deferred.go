@@ -75,8 +75,11 @@ func (t *trace) FlushNow() (wrote bool) { return t.responder.FlushNow() }
 
 // Cancel implements rpc.Canceler.
 func (t *trace) Cancel(why error) {
-	if t.deferral != nil { // otherwise later has the call
+	switch { // with neither, later has the call
+	case t.deferral != nil:
 		t.deferral.Cancel(why)
+	case t.read != nil:
+		t.read.Cancel(why)
 	}
 }
 

@@ -34,10 +34,11 @@ type trace struct {
 
 	// Of a call that is answered by responder; see method.start.
 	responder rpc.Responder
-	responds  bool      // there is a responder
-	mayDefer  bool      // the reply may be deferred
-	deferral  *deferral // nil: no command was proposed for the call
-	reply     reply     // a short reply, which is encoded when it is sent
+	responds  bool          // there is a responder
+	mayDefer  bool          // the reply may be deferred
+	deferral  *deferral     // nil: no command was proposed for the call
+	read      *replica.Read // nil: no barrier was started for it
+	reply     reply         // a short reply, which is encoded when it is sent
 	header    state.Header
 	size      int // of reply
 }

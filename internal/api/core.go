@@ -26,6 +26,8 @@ type Member interface {
 	Start(ctx context.Context, p *replica.Proposal, req *state.Request, raw []byte, to replica.Proposer) error
 	// Barrier waits until View has every write that was acknowledged before the call.
 	Barrier(ctx context.Context) error
+	// StartBarrier is Barrier without waiting: another goroutine gives its error to the proposer.
+	StartBarrier(read *replica.Read, to replica.Proposer) error
 	// Current reports whether Barrier returns at once.
 	Current() bool
 	View() *state.View

@@ -20,9 +20,11 @@ type kv struct {
 	meters    *meters
 	bigWrites *turns
 	writers   writers
+	defers    bool // calls may be answered by others than the goroutine that has begun them
 }
 
 func (k *kv) register(c *calls) {
+	k.defers = !c.traced
 	unary(c, rpc.Range, state.DecodeRange, k.rangeKeys, checkRange)
 	c.answerPromptly(rpc.Range, k.isPrompt, k.prefetch)
 	unary(c, rpc.Put, state.DecodePut, k.put, checkPut)
@@ -35,19 +37,19 @@ func (k *kv) register(c *calls) {
 	stream(c, rpc.RangeStream, k.rangeStream)
 }
 
-// isPrompt reports whether a Range is answered at once: it reads a single key, and no other
-// member is asked.
+// isPrompt reports whether a Range is begun at once: it reads a single key, and either no other
+// member is asked, or nobody waits for that.
 func (k *kv) isPrompt(request []byte) bool {
 	const rangeEnd, serializable = 2, 7
-	local := k.member.Current()
+	prompt := k.member.Current() || k.defers && k.startsPromptly(request)
 	r := wire.Read(request)
 	for r.Next() {
 		if r.Num == rangeEnd {
 			return false
 		}
-		local = local || r.IsVarint(serializable) // false is not encoded
+		prompt = prompt || r.IsVarint(serializable) // false is not encoded
 	}
-	return local && r.Err() == nil
+	return prompt && r.Err() == nil
 }
 
 // prefetch has the keyspace fetch the keys of Ranges that are answered next. It replaces each request by its key.
@@ -64,6 +66,9 @@ func (k *kv) prefetch(requests [][]byte) {
 func (k *kv) rangeKeys(ctx context.Context, r *pb.RangeRequest, _ []byte) (any, error) {
 	if err := checkRange(r); err != nil {
 		return nil, err
+	}
+	if t, ok := ctx.(*trace); ok && t.mayDefer && len(r.RangeEnd) == 0 && !r.Serializable && !k.member.Current() {
+		return k.deferRange(t, r)
 	}
 	var m *meter
 	var h *reservation

@@ -6,6 +6,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/protobuf/proto"
 
+	"kvd/internal/replica"
 	"kvd/internal/testkit"
 )
 
@@ -14,8 +15,11 @@ type remoteMember struct{ fakeMember }
 
 func (*remoteMember) Current() bool { return false }
 
+func (*remoteMember) Status() replica.Status { return replica.Status{Leader: 2} }
+
 func TestWhichRangesArePrompt(t *testing.T) {
 	alone, inCluster := &kv{core: core{member: &fakeMember{}}}, &kv{core: core{member: &remoteMember{}}}
+	deferring := &kv{core: inCluster.core, defers: true}
 	for _, c := range []struct {
 		what             string
 		request          *pb.RangeRequest
@@ -33,6 +37,9 @@ func TestWhichRangesArePrompt(t *testing.T) {
 			t.Errorf("%s, without other members: %t", c.what, got)
 		}
 		if got := inCluster.isPrompt(raw); got != c.inCluster {
+			t.Errorf("%s, with other members and tracing: %t", c.what, got)
+		}
+		if got := deferring.isPrompt(raw); got != c.alone {
 			t.Errorf("%s, with other members: %t", c.what, got)
 		}
 	}

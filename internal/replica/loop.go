@@ -61,7 +61,7 @@ type loop struct {
 func newLoop(r *Replica, core *Core) *loop {
 	l := &loop{raftState: raftState{core: core}, r: r, done: make(chan struct{}), campaign: core.commit, begun: time.Now()}
 	shared, o := &l.raftState, &r.options
-	l.reads = reads{raftState: shared, ids: r.ids, sendToPeers: l.sendToPeers, log: r.log, metrics: r.metrics}
+	l.reads = reads{raftState: shared, ids: r.ids, sendToPeers: l.sendToPeers, log: r.log, metrics: r.metrics, timeout: o.requestTimeout()}
 	l.ownProposals = ownProposals{start: r.startOwn, free: r.inbox.freeWaiter}
 	l.renewals = newRenewals(shared, o, r, l.ownProposals.send, r.log, r.metrics)
 	l.snapshots = snapshots{raftState: shared, maxBytes: int64(o.SendingBytes), export: r.queueExport, log: r.log, out: map[uint64]*outgoing{}, rest: map[uint64]time.Time{}}

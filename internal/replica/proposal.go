@@ -1,6 +1,7 @@
 package replica
 
 import (
+	"context"
 	"slices"
 	"sync"
 
@@ -16,6 +17,14 @@ type proposal struct {
 	kind raftpb.EntryType
 	data []byte
 	from *buffer // that data lies in, or nil
+}
+
+// check returns an error if the proposal is not to be made.
+func (p *proposal) check(ctx context.Context, maxBytes int) error {
+	if p.kind == raftpb.EntryNormal && len(p.data) > maxBytes {
+		return ErrTooLarge
+	}
+	return ctx.Err()
 }
 
 // buffer is memory for the data of one proposal after the other.

@@ -47,14 +47,6 @@ func (r *Replica) Propose(ctx context.Context, request *state.Request, raw []byt
 	return reply, err
 }
 
-// checkEntry returns an error if a proposal is not to be made.
-func (r *Replica) checkEntry(ctx context.Context, p *proposal) error {
-	if p.kind == raftpb.EntryNormal && len(p.data) > r.options.MaxRequestBytes {
-		return ErrTooLarge
-	}
-	return ctx.Err()
-}
-
 // dueTime is when a proposal that is made now has waited too long, on the loop's clock.
 func (r *Replica) dueTime() int64 {
 	return r.loop.clock.Load() + int64(r.options.requestTimeout())
@@ -100,7 +92,7 @@ func (r *Replica) startWaiting(ctx context.Context, p proposal, request *state.R
 }
 
 func (r *Replica) propose(ctx context.Context, p proposal, request *state.Request) (any, error) {
-	if err := r.checkEntry(ctx, &p); err != nil {
+	if err := p.check(ctx, r.options.MaxRequestBytes); err != nil {
 		return nil, err
 	}
 	w, err := r.startWaiting(ctx, p, request)

@@ -27,7 +27,9 @@ type reads struct {
 	sendToPeers func([]*raftpb.Message)
 	log         *slog.Logger
 	metrics     *Metrics
+	timeout     time.Duration
 
+	started       startedReads
 	next          []waiting[struct{}]
 	remote        []*raftpb.Message // MsgReadIndex of other members, for the next round
 	round         []waiting[struct{}]
@@ -57,7 +59,10 @@ func (rs *reads) joinRemote(m *raftpb.Message) {
 // entry of its own term: a leader without other voters would otherwise answer from a
 // commit index that may be too old.
 func (rs *reads) begin() {
-	if rs.contexts != nil || len(rs.next)+len(rs.remote) == 0 || rs.core.leader == 0 || rs.core.Leading() && rs.servingTerm == 0 {
+	if rs.contexts != nil || rs.core.leader == 0 || rs.core.Leading() && rs.servingTerm == 0 {
+		return
+	}
+	if rs.joinStarted(); len(rs.next)+len(rs.remote) == 0 {
 		return
 	}
 	rs.round, rs.next = rs.next, nil
@@ -132,6 +137,7 @@ func (rs *reads) release(applied uint64) {
 
 // tick repeats a round that may be lost, and answers the calls that have waited too long.
 func (rs *reads) tick() {
+	rs.joinStarted() // so that they have a deadline, even if no round can begin
 	now := rs.now
 	rs.next = rs.overdue(rs.next, now)
 	rs.round = rs.overdue(rs.round, now)
@@ -163,5 +169,6 @@ func (rs *reads) fail(err error) {
 			replyToAll(b.round, err)
 		}
 		rs.next, rs.awaitingApply = nil, nil
+		rs.started.close()
 	}
 }

@@ -95,7 +95,7 @@ func (r *Replica) Start(ctx context.Context, p *Proposal, request *state.Request
 	if err != nil {
 		return err
 	}
-	if err = r.checkEntry(ctx, &entry); err == nil {
+	if err = entry.check(ctx, r.options.MaxRequestBytes); err == nil {
 		p.replica, p.proposer, p.began = r, to, began
 		p.waiter = waiter{request: request, due: r.dueTime(), started: p}
 		p.waiter.applyTime, _ = ctx.Value(ApplyTimeKey{}).(*atomic.Int64)
