@@ -163,7 +163,7 @@ func warnOfLastSigner(s *session, id uint64) {
 		return
 	}
 	if slices.ContainsFunc(v.Signers(), func(m *doctor.Member) bool { return m.GetID() != id }) {
-		s.warnf("If the disk of %s may get into other hands, exchange the authority: kvctl cluster rotate\n", escaped(v.NameOf(id)))
+		s.warnf("If the disk of %s may get into other hands, rotate the authority: kvctl cluster rotate\n", escaped(v.NameOf(id)))
 		return
 	}
 	s.warnf("Warning: without %s no member that answers has the authority's keys: nobody renews certificates or lets hosts join. "+

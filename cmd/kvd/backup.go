@@ -42,9 +42,9 @@ func newRestoreCommand(t *tool) *cobra.Command {
 	f, m, p := &restoreFlags{}, &pointInTimeFlags{}, &liveFlags{}
 	cmd := &cobra.Command{
 		Use:   "restore <target> --data-dir {output dir} [options]",
-		Short: "Restores a continuous backup as of any moment: a new member, or keys into a running cluster",
+		Short: "Restores a continuous backup as of any point in time: a new member, or keys into a running cluster",
 		Long: `Makes the data directory of a member that begins a new cluster with the data that
-the backed-up cluster had at a moment: the newest, one of the past (--at), right
+the backed-up cluster had at a point in time: the newest, one of the past (--at), right
 after a revision was written (--revision), or right before a key was deleted or
 changed (--before). The target is what the option "backup" of that cluster names.
 
@@ -57,11 +57,11 @@ replaced. Keys keep their leases. It can be run again, and also reads a snapshot
 writes nothing. With --endpoints it compares that with a cluster that runs.
 
 For a cluster of several members run it once for each, with the same
---initial-cluster and the same moment, which the first run prints; then start all of
+--initial-cluster and the same point in time, which the first run prints; then start all of
 them. As with "kvd snapshot restore", the revision is raised for clients that have
 seen later ones.
 
-A part of the backup that is lost or damaged is named, and an earlier moment
+A part of the backup that is lost or damaged is named, and an earlier point in time
 offered. The database is first made in a directory beside the member's, which takes as
 much space again for as long as the command runs.`,
 		Example: `  kvd restore s3://backups/kvd --preview
@@ -154,7 +154,7 @@ func restoreMember(ctx context.Context, t *tool, from string, f *restoreFlags, m
 		return explainMemberSpace(err, r.Member.DataDir)
 	}
 	r.Snapshot = from
-	reportRestored(t, &r, outcome, "moment (--at "+made.At.String()+")")
+	reportRestored(t, &r, outcome, "point in time (--at "+made.At.String()+")")
 	if outcome.Cluster.String() != history.Cluster {
 		fmt.Fprintf(t.errs, "Is it to be backed up, too, set backup to another place on its members, like %s: this one stays with the old cluster.\n", backup.Beside(from))
 	}

@@ -17,10 +17,10 @@ func newBackupListCommand(t *tool) *cobra.Command {
 	var keyFile string
 	cmd := &cobra.Command{
 		Use:   "list <target>",
-		Short: "Shows what a continuous backup can restore: from when to when, gaps, proofs and size",
-		Long: `Shows the spans of time in which every moment can be restored, the oldest first, and
+		Short: "Shows what a continuous backup can restore: from when to when, gaps, verifications and size",
+		Long: `Shows the spans of time in which any point can be restored, the oldest first, and
 the gaps where parts were lost. Of older days one snapshot each is kept, which is a
-span of one moment. If two clusters have written at the same time, both are named.
+span of one point. If two clusters have written at the same time, both are named.
 
 It reads names and a few heads, so it is quick and needs no room; "kvd backup verify"
 shows that the content is whole. The exit code is 1 if nothing can be restored.`,

@@ -32,9 +32,9 @@ type pointInTimeFlags struct {
 }
 
 func (m *pointInTimeFlags) add(flags *pflag.FlagSet) {
-	flags.StringVar(&m.at, "at", "", "The moment, like 2026-12-18T14:03:00Z, or as another run printed it (default: the newest)")
-	flags.Int64Var(&m.revision, "revision", 0, "The moment right after this revision was written")
-	flags.StringVar(&m.before, "before", "", "The moment right before 'deleted KEY' or 'changed KEY', searched back from the newest one or --at; a KEY that ends in / or * stands for all that begin so")
+	flags.StringVar(&m.at, "at", "", "The point in time, like 2026-12-18T14:03:00Z, or as another run printed it (default: the newest)")
+	flags.Int64Var(&m.revision, "revision", 0, "The point in time right after this revision was written")
+	flags.StringVar(&m.before, "before", "", "The point in time right before 'deleted KEY' or 'changed KEY', searched back from the newest one or --at; a KEY that ends in / or * stands for all that begin so")
 	flags.StringVar(&m.generation, "generation", "", "The generation of the backup to read, where two clusters have written to it")
 	flags.StringVar(&m.keyFile, "backup-key-file", "", "File with the key of an encrypted backup")
 }
@@ -48,7 +48,7 @@ func (m *pointInTimeFlags) goal() (backup.PointInTime, error) {
 	case m.revision < 0:
 		return backup.PointInTime{}, cli.Failf(cli.ExitBadArgs, "--revision must be 1 or more, and is %d", m.revision)
 	case m.revision > 0 && m.at != "":
-		return backup.PointInTime{}, cli.Failf(cli.ExitBadArgs, "--at and --revision each name a moment; give one of them")
+		return backup.PointInTime{}, cli.Failf(cli.ExitBadArgs, "--at and --revision each name a point in time; give one of them")
 	case m.at == "":
 		return backup.PointInTime{Revision: m.revision, Generation: m.generation}, nil
 	}
@@ -62,7 +62,7 @@ func (m *pointInTimeFlags) goal() (backup.PointInTime, error) {
 	case goal.Generation == "":
 		goal.Generation = m.generation
 	case m.generation != "" && m.generation != goal.Generation:
-		return goal, cli.Failf(cli.ExitBadArgs, "--at names a moment of generation %s, and --generation another; give one of them", goal.Generation)
+		return goal, cli.Failf(cli.ExitBadArgs, "--at names a point in time of generation %s, and --generation another; give one of them", goal.Generation)
 	}
 	return goal, nil
 }

@@ -24,7 +24,7 @@ func newBackupReadCommand(t *tool) *cobra.Command {
 	var serve bool
 	cmd := &cobra.Command{
 		Use:    "read <target>",
-		Short:  "Answers a request of kvctl's about a moment of a backup",
+		Short:  "Answers a request of kvctl's about a point in time of a backup",
 		Hidden: true,
 		Args:   cobra.ExactArgs(1),
 		Run: t.run(func(_ *cobra.Command, args []string) error {

@@ -71,7 +71,7 @@ all keys and save snapshots (root). Run one of it for a cluster, as a service.`,
 	flags.StringSliceVar(&r.endpoints, "endpoints", nil, "Client URLs of the cluster")
 	r.connection.add(flags)
 	flags.StringVar(&r.keyFile, "backup-key-file", "", "File with the key that encrypts the backup")
-	flags.IntVar(&r.retention.All, "backup-keep-all", 2, "Days before the newest of which every moment is kept (0: nothing is ever removed)")
+	flags.IntVar(&r.retention.All, "backup-keep-all", 2, "Days before the newest of which every point in time is kept (0: nothing is ever removed)")
 	flags.IntVar(&r.retention.Daily, "backup-keep-daily", 30, "Days before the newest of which a snapshot each is kept")
 	flags.DurationVar(&r.interval, "interval", 5*time.Second, "Time between two parts of the backup")
 	return cmd

@@ -30,7 +30,7 @@ func newBackupVerifyCommand(t *tool) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "verify <target>",
 		Short: "Restores a continuous backup into a scratch directory, and compares it with the cluster it is of",
-		Long: `Makes a database of the newest moment whose hash the cluster has sent along, which
+		Long: `Makes a database of the newest point in time whose hash the cluster has sent along, which
 it does once a day, and compares the hash of its keys with that. The log since is
 read, too. It needs no cluster that runs, and changes nothing at the target. What is
 lost, damaged or different is named, with exit code 1.

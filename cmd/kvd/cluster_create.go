@@ -34,7 +34,7 @@ func planCreate(ctx context.Context, s setup) (action, []error) {
 		return nil, []error{err}
 	}
 	if keys != nil && !migrated && o.newAuthority {
-		return nil, []error{errors.New(`--new-authority: the cluster's authority is not lost, as this host holds its keys; "kvctl cluster rotate" exchanges it`)}
+		return nil, []error{errors.New(`--new-authority: the cluster's authority is not lost, as this host holds its keys; "kvctl cluster rotate" replaces it`)}
 	}
 	faults := o.checkAddress()
 	var alsoListen []string

@@ -63,7 +63,7 @@ func newMigration(s setup) (*migration, []error) {
 		{Name: "peer-trusted-ca-file", Value: file(authority.MembersCAFile)},
 		{Name: "peer-client-cert-auth", Value: "true"},
 	}
-	if c.ClientTLS.CertFile == "" && !c.ClientTLS.Auto { // else clients are let in as they are
+	if c.ClientTLS.CertFile == "" && !c.ClientTLS.Auto { // else clients authenticate as before
 		plain := config.URLStrings(c.Listen.Client)
 		settings = append(settings,
 			config.Setting{Name: "listen-client-urls", Value: strings.Join(append(withTLS(c.Listen.Client), plain...), ",")},

@@ -92,7 +92,7 @@ func restoreKeys(ctx context.Context, t *tool, from string, m *pointInTimeFlags,
 	}
 	path, isFile := snapshotFile(from)
 	if isFile && cmp.Or(m.at, m.before, m.generation, m.keyFile) != "" {
-		return cli.Failf(cli.ExitBadArgs, "%s is a snapshot, which has no times: --at, --before, --generation and --backup-key-file are for a continuous backup; --revision names an earlier moment in it", from)
+		return cli.Failf(cli.ExitBadArgs, "%s is a snapshot, which has no times: --at, --before, --generation and --backup-key-file are for a continuous backup; --revision names an earlier point in time in it", from)
 	}
 	r := &keyRestore{liveFlags: p, tool: t, files: o, endpoint: strings.Join(p.into, ", ")}
 	if r.running, err = p.dial(ctx, p.into, config.Certificates{}); err != nil {
@@ -163,7 +163,7 @@ func (r *keyRestore) run(ctx context.Context, then *pastDatabase) (err error) {
 		return fmt.Errorf("cluster at %s: %w", r.endpoint, err)
 	}
 	if a.Plan.Missing.Count+a.Plan.Changed.Count+a.Plan.LeaseEnded.Count+a.Plan.Unchanged.Count == 0 {
-		return fmt.Errorf("at revision %d no key began with %q; name an earlier moment with --before, --at or --revision. --preview without --into shows the prefixes of a backup", then.Revision, r.Prefix)
+		return fmt.Errorf("at revision %d no key began with %q; name an earlier point in time with --before, --at or --revision. --preview without --into shows the prefixes of a backup", then.Revision, r.Prefix)
 	}
 	say := r.tool.out
 	if r.tool.format == "json" {
@@ -199,7 +199,7 @@ func (r *keyRestore) confirm(ctx context.Context) error {
 func (r *keyRestore) resultError(a *keysAnswer, result *putback.Result, failed error) error {
 	again := "the same command again"
 	if a.At != "" { // --before and the newest point in time move on
-		again = "the command again with --at " + a.At + " as its moment"
+		again = "the command again with --at " + a.At + " as its point in time"
 	}
 	switch left := a.Plan.Writes - result.Tried(); {
 	case errors.Is(failed, context.Canceled):

@@ -119,7 +119,7 @@ func (v *testFleet) serve(url string) error {
 	return err
 }
 
-func (v *testFleet) Shown(_ context.Context, urls []string) (*x509.Certificate, error) {
+func (v *testFleet) servedCertificate(_ context.Context, urls []string) (*x509.Certificate, error) {
 	return v.served[urls[0]], nil
 }
 
@@ -179,7 +179,7 @@ func (v *testFleet) call(url string, routes func(*http.ServeMux), r *http.Reques
 // renewal returns what runs on the first host.
 func (v *testFleet) renewal(a *Authority) *Renewal {
 	return &Renewal{
-		Fleet:     Fleet{Members: v.Members, EverMember: v.Had, Self: v.all[0].ID, Host: v.holder(), Remote: v, ServedCertificate: v.Shown, Sources: func(context.Context, []string) []string { return nil }},
+		Fleet:     Fleet{Members: v.Members, EverMember: v.Had, Self: v.all[0].ID, Host: v.holder(), Remote: v, ServedCertificate: v.servedCertificate, Sources: func(context.Context, []string) []string { return nil }},
 		Authority: a, Log: slog.New(slog.DiscardHandler),
 	}
 }

@@ -120,11 +120,11 @@ func newJoinFixtureWith(t *testing.T, authority func(Files) error) *joinFixture 
 	return i
 }
 
-// serve has a door answer until the test ends.
-func serve(t *testing.T, door *JoinServer, l net.Listener) {
+// serve has a server answer until the test ends.
+func serve(t *testing.T, server *JoinServer, l net.Listener) {
 	ctx, cancel := context.WithCancel(context.Background())
 	done := make(chan error, 1)
-	go func() { done <- door.Serve(ctx, l) }()
+	go func() { done <- server.Serve(ctx, l) }()
 	t.Cleanup(func() {
 		cancel()
 		if err := <-done; err != nil {

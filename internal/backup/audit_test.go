@@ -64,19 +64,19 @@ func TestALossIsReportedAndRepaired(t *testing.T) {
 				w := newRealisticDataDir(t).start(t).backUp(dir, g.before, Options{Verify: verifyIn(t)})
 				w.write("before", 70*time.Second)
 				if w.activeFaults() != "" || gaugeOf(t, w.metrics.verified) == 0 {
-					t.Fatalf("before the loss: fault %q, proven at %f", w.activeFaults(), gaugeOf(t, w.metrics.verified))
+					t.Fatalf("before the loss: fault %q, verified at %f", w.activeFaults(), gaugeOf(t, w.metrics.verified))
 				}
 				g.shut.Store(true)
 				lost := seconds(time.Now())
 				loss.do(t, dir, history(t, dir).Generations[0])
 				w.write("after", 62*time.Second)
 				if w.activeFaults() != string(loss.kind) || gaugeOf(t, w.metrics.last) > lost || gaugeOf(t, w.metrics.verified) != 0 {
-					t.Errorf("a minute after the loss at %f: fault %q, current until %f, proven at %f", lost, w.activeFaults(), gaugeOf(t, w.metrics.last), gaugeOf(t, w.metrics.verified))
+					t.Errorf("a minute after the loss at %f: fault %q, current until %f, verified at %f", lost, w.activeFaults(), gaugeOf(t, w.metrics.last), gaugeOf(t, w.metrics.verified))
 				}
 				g.shut.Store(false)
 				w.write("mended", 15*time.Second)
 				if w.activeFaults() != "" || gaugeOf(t, w.metrics.last) < lost || gaugeOf(t, w.metrics.verified) < lost || gaugeOf(t, w.metrics.lastFault[loss.kind]) < lost {
-					t.Errorf("after the snapshot: fault %q, current until %f, proven at %f", w.activeFaults(), gaugeOf(t, w.metrics.last), gaugeOf(t, w.metrics.verified))
+					t.Errorf("after the snapshot: fault %q, current until %f, verified at %f", w.activeFaults(), gaugeOf(t, w.metrics.last), gaugeOf(t, w.metrics.verified))
 				}
 				advance(3 * time.Minute)
 				w.checkCurrent(t)
@@ -115,7 +115,7 @@ func TestTheNextLeaderFindsWhatWasLost(t *testing.T) {
 				w = n.backUp(dir, g.before, Options{Verify: verifyIn(t)})
 				w.write("after", 10*time.Second)
 				if w.activeFaults() != string(losses[loss].kind) || gaugeOf(t, w.metrics.last) > lost || gaugeOf(t, w.metrics.verified) != 0 {
-					t.Errorf("fault %q, current until %f, proven at %f", w.activeFaults(), gaugeOf(t, w.metrics.last), gaugeOf(t, w.metrics.verified))
+					t.Errorf("fault %q, current until %f, verified at %f", w.activeFaults(), gaugeOf(t, w.metrics.last), gaugeOf(t, w.metrics.verified))
 				}
 				g.shut.Store(false)
 				advance(10 * time.Second)

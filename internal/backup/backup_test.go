@@ -100,11 +100,11 @@ func TestEveryRevisionIsRestoredExactly(t *testing.T) {
 			newest = max(newest, rev)
 		}
 		if got := hashOf(t, view.Keys); made.Revision != newest || got.Hash != answers[newest].Hash && got.Compacted == answers[newest].Compacted {
-			t.Errorf("the newest moment is of revision %d, want %d", made.Revision, newest)
+			t.Errorf("the newest point in time is of revision %d, want %d", made.Revision, newest)
 		}
 		again, _ := rebuild(t, there, made.At)
 		if again.At != made.At {
-			t.Errorf("the moment %v gives %v", made.At, again.At)
+			t.Errorf("the point in time %v gives %v", made.At, again.At)
 		}
 	})
 }

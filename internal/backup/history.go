@@ -242,7 +242,7 @@ func newGap(before, after Part) *GapError {
 }
 
 func (e *GapError) Error() string {
-	return fmt.Sprintf("entries %d to %d are missing from the backup, between %s and %s: they were removed as old, or lost; the newest moment before them is --at %s",
+	return fmt.Sprintf("entries %d to %d are missing from the backup, between %s and %s: they were removed as old, or lost; the newest point in time before them is --at %s",
 		e.First, e.Last, e.Before, e.After, PointInTime{Generation: e.Generation, Index: e.Before.Last})
 }
 

@@ -15,8 +15,8 @@ func TestTheInventoryTellsGapsFromWhatWasRemovedAsOld(t *testing.T) {
 	to := dirTarget(t, dir)
 	g := without(all, Retention{All: 1, Daily: 30}.expired(all, anyPart))[0]
 	g.Logs = slices.DeleteFunc(g.Logs, func(p Part) bool { return p.Time.Equal(hour(60)) || p.Time.Equal(hour(90)) })
-	proof := Part{Generation: g.Name, Kind: verificationPart, First: 830, Last: 830, Time: hour(82)}
-	writeEmptyParts(t, archive{Target: to, cluster: cluster.String()}, slices.Concat(g.Snapshots, g.Logs, []Part{proof})...)
+	verification := Part{Generation: g.Name, Kind: verificationPart, First: 830, Last: 830, Time: hour(82)}
+	writeEmptyParts(t, archive{Target: to, cluster: cluster.String()}, slices.Concat(g.Snapshots, g.Logs, []Part{verification})...)
 	for _, added := range []Part{ // they would close the last gap
 		{Generation: g.Name, Kind: snapshotPart, First: 970, Last: 970, Time: hour(200)},
 		{Generation: g.Name, Kind: logPart, First: 911, Last: 2000, Time: hour(200)},
@@ -28,14 +28,14 @@ func TestTheInventoryTellsGapsFromWhatWasRemovedAsOld(t *testing.T) {
 	for _, s := range inventory[0].Spans {
 		fmt.Fprintf(&got, "%v-%v", s.From.Sub(hour(0)).Hours(), s.To.Sub(hour(0)).Hours())
 		if !s.Verified.IsZero() {
-			got.WriteString(" proven")
+			got.WriteString(" verified")
 		}
 		if s.Gap != nil {
 			fmt.Fprintf(&got, " gap %d-%d until %v", s.Gap.First, s.Gap.Last, s.Gap.Until.Sub(hour(0)).Hours())
 		}
 		got.WriteString("; ")
 	}
-	if want := "0-0; 24-24; 48-59 gap 611-620 until 80; 80-89 proven gap 911-920 until 95; "; got.String() != want || inventory[0].Snapshots != 4 || inventory[0].Unreadable != 2 {
+	if want := "0-0; 24-24; 48-59 gap 611-620 until 80; 80-89 verified gap 911-920 until 95; "; got.String() != want || inventory[0].Snapshots != 4 || inventory[0].Unreadable != 2 {
 		t.Errorf("%s%d snapshots, %d unreadable; want %s", &got, inventory[0].Snapshots, inventory[0].Unreadable, want)
 	}
 }

@@ -24,8 +24,8 @@ func newMetrics(registry prometheus.Registerer, verifies bool) *metrics {
 	m := &metrics{
 		sending:   gauge("kvd_backup_sending", "1 if this member sends the cluster's backup to the target, which the leader does, else 0."),
 		last:      gauge("kvd_backup_last_timestamp_seconds", "When everything that this member had applied could last be restored from the target."),
-		verified:  gauge("kvd_backup_proven_timestamp_seconds", "The newest moment that was restored from the target to prove the backup, and had the hash that the cluster had; 0 if this member knows of none."),
-		broken:    gauge("kvd_backup_broken", "1 if this member sends the backup, and the last attempt to restore it to prove it failed, else 0."),
+		verified:  gauge("kvd_backup_proven_timestamp_seconds", "The newest point in time that was restored from the target to verify the backup, and had the hash that the cluster had; 0 if this member knows of none."),
+		broken:    gauge("kvd_backup_broken", "1 if this member sends the backup, and the last attempt to restore it to verify it failed, else 0."),
 		fault:     gauge("kvd_backup_fault", "1 if this member sends the backup, and has found a fault at the target that is not mended yet, by kind: wiped, snapshot-missing, gap or second-writer; else 0.", "kind"),
 		lastFault: gauge("kvd_backup_last_fault_timestamp_seconds", "When this member last saw a fault of that kind at the target, mended or not; 0 if it never did.", "kind"),
 		bytes:     counter("kvd_backup_sent_bytes_total", "Bytes that this member has sent to the target, by what they are: log or snapshot.", "kind"),

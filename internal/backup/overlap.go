@@ -161,7 +161,7 @@ type ForkError struct {
 
 func (e *ForkError) Error() string {
 	before := PointInTime{Generation: e.One.Generation, Index: min(e.One.First, e.Other.First) - 1}
-	return fmt.Sprintf("two clusters have written to this backup at the same time: %s and %s have different entries at index %d; the newest moment before both is --at %s",
+	return fmt.Sprintf("two clusters have written to this backup at the same time: %s and %s have different entries at index %d; the newest point in time before both is --at %s",
 		e.One, e.Other, e.Index, before)
 }
 

@@ -13,7 +13,7 @@ import (
 )
 
 // ErrNoPointInTime says that a backup does not cover the requested point in time.
-var ErrNoPointInTime = errors.New("the backup does not hold that moment")
+var ErrNoPointInTime = errors.New("the backup does not hold that point in time")
 
 // PointInTime selects what to restore. The zero value is the newest state.
 type PointInTime struct {
@@ -48,7 +48,7 @@ func (g PointInTime) String() string {
 	case !g.Time.IsZero():
 		return g.Time.Format(time.RFC3339Nano)
 	}
-	return "the newest moment"
+	return "the newest point in time"
 }
 
 // Plan is the snapshot and the log parts that restore a point in time.

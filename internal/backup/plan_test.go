@@ -44,12 +44,12 @@ func (p planner) add(part Part, h header) {
 }
 
 // log adds a part that ends with the last of the points in time.
-func (p planner) log(generation string, first uint64, moments ...Timestamp) {
+func (p planner) log(generation string, first uint64, times ...Timestamp) {
 	p.t.Helper()
 	s := testShipper(p.at, generation)
-	s.timestamps = moments
+	s.timestamps = times
 	var all []*raftpb.Entry
-	for i := first; i <= moments[len(moments)-1].Index; i++ {
+	for i := first; i <= times[len(times)-1].Index; i++ {
 		all = append(all, &raftpb.Entry{Index: &i, Term: new(uint64(1))})
 	}
 	var err error

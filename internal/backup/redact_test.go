@@ -64,7 +64,7 @@ func TestNoTokenAndNoKeyLeavesTheCluster(t *testing.T) {
 
 		there := history(t, dir)
 		if g := there.Generations[0]; len(there.Generations) != 1 || len(g.Verifications) == 0 || len(g.redundant(anyPart)) == 0 {
-			t.Fatalf("want one generation that is proven and has merged parts: %+v", there.Generations)
+			t.Fatalf("want one generation that is verified and has merged parts: %+v", there.Generations)
 		}
 		content := contentOf(t, there)
 		if !bytes.Contains(content, []byte("a value that is found")) {

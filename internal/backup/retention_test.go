@@ -144,7 +144,7 @@ func TestARemovalMayEndAnywhere(t *testing.T) {
 			cut := random.IntN(len(gone) + 1)
 			snapshots, logs := restorable(without(all, gone[:cut]))
 			if missing := lacks(snapshots, keptSnapshots) + lacks(logs, keptLogs); missing > 0 {
-				t.Fatalf("%d moments that are to be kept cannot be restored after %d of %d steps", missing, cut, len(gone))
+				t.Fatalf("%d points in time that are to be kept cannot be restored after %d of %d steps", missing, cut, len(gone))
 			}
 			for _, p := range rule.expired(without(all, gone[:cut]), anyPart) {
 				if !slices.Contains(gone[cut:], p) {

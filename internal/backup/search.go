@@ -97,7 +97,7 @@ func (r *Reader) Before(ctx context.Context, c Change, until PointInTime) (found
 		case err != nil:
 			return found, fmt.Errorf("since %s there was not %s; %w", begun.Format(time.RFC3339Nano), c, err)
 		default:
-			return found, fmt.Errorf("%w: since %s there was not %s; --at names an earlier moment to search back from", ErrNoPointInTime, begun.Format(time.RFC3339Nano), c)
+			return found, fmt.Errorf("%w: since %s there was not %s; --at names an earlier point in time to search back from", ErrNoPointInTime, begun.Format(time.RFC3339Nano), c)
 		}
 	}
 }

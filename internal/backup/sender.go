@@ -190,7 +190,7 @@ func (s *stream) work(ctx context.Context, final, paused bool) error {
 	}
 	err := s.send(ctx, view, seen, final)
 	if errors.Is(err, wal.ErrMissing) {
-		s.log.Warn("the backup was away for longer than the log is kept: it begins anew with a snapshot, and moments since are not in it; "+
+		s.log.Warn("the backup was away for longer than the log is kept: it begins anew with a snapshot, and points in time since are not in it; "+
 			"a larger backup-keep-log keeps more of the log", "error", err)
 		s.endSession()
 		return nil

@@ -47,7 +47,7 @@ func TestAClusterThatWasRolledBackBeginsAGeneration(t *testing.T) {
 		stop()
 		there := history(t, dir)
 		if got := restored(t, there, PointInTime{}); got != "of the second life" {
-			t.Errorf("the newest moment is %s", got)
+			t.Errorf("the newest point in time is %s", got)
 		}
 		if got := restored(t, there, PointInTime{Revision: old}); got != "of the first life" {
 			t.Errorf("revision %d is %s", old, got)

@@ -24,7 +24,7 @@ func (h *History) skipDamaged(damage *DamagedError, from Part, index uint64, rev
 		end = gap.Before
 	}
 	if reached := end.Last >= index || revision != 0 && end.Revision >= revision; err != nil || !reached {
-		return fmt.Errorf("%w; no other part has the same, and the newest moment before it is --at %s", damage, PointInTime{Generation: rest.Name, Index: end.Last})
+		return fmt.Errorf("%w; no other part has the same, and the newest point in time before it is --at %s", damage, PointInTime{Generation: rest.Name, Index: end.Last})
 	}
 	*g = rest
 	h.Damaged = append(h.Damaged, damage)

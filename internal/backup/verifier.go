@@ -81,15 +81,15 @@ func (v *verifier) collect() (wantSnapshot bool) {
 		v.log.Info("the backup was restored, and has the keys that the cluster had", sd.Message(sd.MessageBackupProven), slog.Time("moment", result.at))
 	case !result.broken:
 		v.metrics.failures.Inc()
-		v.log.Warn("the backup cannot be proven now; that is tried again, and nothing old is removed if the last proof is two days old", "error", result.err, "in", v.options.VerifyRetry)
+		v.log.Warn("the backup cannot be verified now; that is tried again, and nothing old is removed if the last verification is two days old", "error", result.err, "in", v.options.VerifyRetry)
 	default:
 		v.broken = true
 		v.metrics.broken.Set(1)
-		v.log.Error("the backup is NOT PROVEN: it could not be restored as the cluster was; nothing old is removed from it until it can. "+
+		v.log.Error("the backup is NOT VERIFIED: it could not be restored as the cluster was; nothing old is removed from it until it can. "+
 			"Run 'kvd backup verify' on another host; if that fails, too, let the backup begin anew at another prefix, and keep this one", sd.Message(sd.MessageBackupBroken), slog.Any("error", result.err))
 		if wantSnapshot = !now.Before(v.nextRepair); wantSnapshot {
 			v.nextRepair = now.Add(v.options.SnapshotInterval)
-			v.log.Info("another snapshot is sent for the backup, and proven, as the last proof failed")
+			v.log.Info("another snapshot is sent for the backup, and verified, as the last verification failed")
 		}
 	}
 	return wantSnapshot

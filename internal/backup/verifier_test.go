@@ -41,7 +41,7 @@ func TestTheLeaderVerifiesTheBackup(t *testing.T) {
 		o := fastOptions()
 		o.Verify = verifyIn(t)
 		stop := n.send(dir, o)
-		eventually(t, "the backup is proven", func() bool { return len(history(t, dir).Generations[0].Verifications) == 1 })
+		eventually(t, "the backup is verified", func() bool { return len(history(t, dir).Generations[0].Verifications) == 1 })
 		n.put("key", "later")
 		stop()
 		made := testkit.Value(history(t, dir).Verify(t.Context(), t.TempDir(), nil))(t)
@@ -121,7 +121,7 @@ func TestADamagedBackupRepairsItself(t *testing.T) {
 			return err
 		}
 		n.send(dir, o)
-		eventually(t, "the backup is proven", func() bool { return len(history(t, dir).Generations[0].Verifications) == 1 })
+		eventually(t, "the backup is verified", func() bool { return len(history(t, dir).Generations[0].Verifications) == 1 })
 		if made := snapshots(dir); made != 2 {
 			t.Errorf("%d snapshots, want 2", made)
 		}
@@ -198,11 +198,11 @@ func TestTheNextLeaderKnowsWhatTheBackupHas(t *testing.T) {
 		o := fastOptions()
 		o.Verify = verifyIn(t)
 		stop := n.send(dir, o)
-		eventually(t, "the backup is proven", func() bool { return len(history(t, dir).Generations[0].Verifications) == 1 })
+		eventually(t, "the backup is verified", func() bool { return len(history(t, dir).Generations[0].Verifications) == 1 })
 		stop()
-		proof := history(t, dir).Generations[0].Verifications[0]
+		verification := history(t, dir).Generations[0].Verifications[0]
 
-		o.Verify = func(context.Context, string) error { t.Error("it is proven again"); return nil }
+		o.Verify = func(context.Context, string) error { t.Error("it is verified again"); return nil }
 		o.Interval = time.Hour // nothing is sent that would say the same
 		registry := n.backUp(dir, nil, o).sender.streams[0].member.Registry.(prometheus.Gatherer)
 		value := func(name string) float64 {
@@ -215,10 +215,10 @@ func TestTheNextLeaderKnowsWhatTheBackupHas(t *testing.T) {
 			return -1
 		}
 		eventually(t, "the leader sends", func() bool { return value("kvd_backup_sending") == 1 })
-		if got := value("kvd_backup_proven_timestamp_seconds"); got != seconds(proof.Time) {
-			t.Errorf("proven at %f, want %f", got, seconds(proof.Time))
+		if got := value("kvd_backup_proven_timestamp_seconds"); got != seconds(verification.Time) {
+			t.Errorf("verified at %f, want %f", got, seconds(verification.Time))
 		}
-		if got := value("kvd_backup_last_timestamp_seconds"); got < seconds(proof.Time)-60 {
+		if got := value("kvd_backup_last_timestamp_seconds"); got < seconds(verification.Time)-60 {
 			t.Errorf("it has all until %f", got)
 		}
 	})

@@ -236,7 +236,7 @@ type Watch struct {
 type Backup struct {
 	Targets   []string // URLs; none: nowhere
 	KeyFile   string   // of what encrypts them; empty: nothing
-	KeepAll   uint     // days of which every moment is kept; 0: nothing is removed
+	KeepAll   uint     // days of which every point in time is kept; 0: nothing is removed
 	KeepDaily uint     // days of which a snapshot is kept
 	Verify    bool     // restore the newest each night
 	KeepLog   int64    // bytes of the log that are kept for a target that is away

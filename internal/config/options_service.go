@@ -226,7 +226,7 @@ func ownOptions(c *Config) []*option {
 		},
 		{
 			name: "backup-keep-all", value: number[uint]{&c.Backup.KeepAll}, defaultText: "2", accepts: "days", flags: kvdOnly,
-			help: "Days before the newest of which the backup keeps every moment (0 means that nothing is ever removed). Days on which nothing was sent do not count.",
+			help: "Days before the newest of which the backup keeps every point in time (0 means that nothing is ever removed). Days on which nothing was sent do not count.",
 		},
 		{
 			name: "backup-keep-daily", value: number[uint]{&c.Backup.KeepDaily}, defaultText: "30", accepts: "days", flags: kvdOnly,

@@ -47,7 +47,7 @@ func (c *Config) checkFiles(readFile func(string) ([]byte, error)) (faults Fault
 	}
 	text, err := readFile(file)
 	if err != nil {
-		return nil // the administrator may not be let in where the service is
+		return nil // the administrator may lack access to what the service can read
 	}
 	block, rest := pem.Decode(text)
 	for block != nil && block.Type != "CERTIFICATE" { // the key may come first

@@ -12,21 +12,21 @@ import (
 const (
 	// oldBackup is the age from which a backup is held up: the leader sends every five seconds.
 	oldBackup = time.Minute
-	// oldProof is the age from which a backup is unproven: the leader restores it each night.
-	oldProof = 48 * time.Hour
+	// staleVerification is the age from which a backup counts as unverified: the leader restores it each night.
+	staleVerification = 48 * time.Hour
 	// recentFault is for how long a fault that the leader has repaired is still reported.
 	recentFault = 24 * time.Hour
 )
 
 // Backup is how current a continuous backup is, and whether it can be restored.
 type Backup struct {
-	Target string    `json:"target"`
-	Last   time.Time `json:"last,omitzero"`    // when it had everything; zero: not since the leader began
-	Proven time.Time `json:"proven,omitzero"`  // the newest moment that was restored to prove it; zero: none
-	Broken bool      `json:"broken,omitempty"` // the last such attempt failed
-	Fault  string    `json:"fault,omitempty"`  // what the leader finds wrong at the target: a kind of kvd_backup_fault
+	Target   string    `json:"target"`
+	Last     time.Time `json:"last,omitzero"`    // when it had everything; zero: not since the leader began
+	Verified time.Time `json:"proven,omitzero"`  // the newest point in time that was restored to verify it; zero: none
+	Broken   bool      `json:"broken,omitempty"` // the last such attempt failed
+	Fault    string    `json:"fault,omitempty"`  // what the leader finds wrong at the target: a kind of kvd_backup_fault
 
-	proofs    bool // the leader makes them
+	verifies  bool // the leader does so
 	failures  bool // an attempt to send has failed
 	lastFault string
 	lastFound time.Time
@@ -48,7 +48,7 @@ func addBackupSample(all []Backup, s sample) []Backup {
 	case "last_timestamp_seconds":
 		b.Last = timeOf(s.value)
 	case "proven_timestamp_seconds":
-		b.Proven, b.proofs = timeOf(s.value), true
+		b.Verified, b.verifies = timeOf(s.value), true
 	case "broken":
 		b.Broken = s.value != 0
 	case "failures_total":
@@ -96,14 +96,14 @@ func (b Backup) Describe(now time.Time) (Severity, string) {
 		return Problem, fmt.Sprintf("HELD UP, %s has all until %s; the leader's journal says why", b.Target, ago(b.Last))
 	case b.Broken:
 		return Problem, fmt.Sprintf("NOT PROVEN, %s could not be restored as the cluster was; the leader's journal says why", b.Target)
-	case !b.proofs:
+	case !b.verifies:
 		return Fine, "current, " + b.Target
-	case b.Proven.IsZero():
+	case b.Verified.IsZero():
 		return Fine, "current, not proven yet, " + b.Target
-	case now.Sub(b.Proven) > oldProof:
-		return Warning, fmt.Sprintf("NOT PROVEN since %s, %s; the leader's journal says why", ago(b.Proven), b.Target)
+	case now.Sub(b.Verified) > staleVerification:
+		return Warning, fmt.Sprintf("NOT PROVEN since %s, %s; the leader's journal says why", ago(b.Verified), b.Target)
 	}
-	return Fine, fmt.Sprintf("current, proven %s, %s", ago(b.Proven), b.Target)
+	return Fine, fmt.Sprintf("current, proven %s, %s", ago(b.Verified), b.Target)
 }
 
 func (e *examination) checkBackup(r *report) {

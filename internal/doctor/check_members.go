@@ -237,7 +237,7 @@ func (e *examination) checkClocks(r *report) {
 				direction = "behind"
 			}
 			r.add(Warning, fmt.Sprintf("the clock of %s is %s %s this computer's", m.Label(), off.Abs().Round(time.Second), direction),
-				"`timedatectl set-ntp true` where it is wrong: certificates and the moments of a backup go by it")
+				"`timedatectl set-ntp true` where it is wrong: certificates and the points in time of a backup go by it")
 		}
 	}
 	if len(told) > 0 {

@@ -44,7 +44,7 @@ func Message(id string) slog.Attr { return slog.String(MessageIDKey, id) }
 // The MESSAGE_IDs of events about continuous backups.
 const (
 	MessageBackupOld    = "6e9a3b0c51f14c0e9d2d1f7f0a5b7c41" // a target does not take what is sent, for long
-	MessageBackupBroken = "6e9a3b0c51f14c0e9d2d1f7f0a5b7c42" // a backup could not be restored to prove it
+	MessageBackupBroken = "6e9a3b0c51f14c0e9d2d1f7f0a5b7c42" // a backup could not be restored to verify it
 	MessageBackupProven = "6e9a3b0c51f14c0e9d2d1f7f0a5b7c43"
 	MessageBackupFault  = "6e9a3b0c51f14c0e9d2d1f7f0a5b7c44" // what was sent is not at the target, or another cluster writes there
 )

@@ -36,7 +36,7 @@ func backupsOf(c *doctor.Cluster) []backupAnswer {
 	all := []backupAnswer{}
 	for _, b := range c.Backups() {
 		severity, state := b.Describe(c.At)
-		all = append(all, backupAnswer{escapeLines(b.Target), escapeLines(state), severity == doctor.Fine, b.Last, b.Proven})
+		all = append(all, backupAnswer{escapeLines(b.Target), escapeLines(state), severity == doctor.Fine, b.Last, b.Verified})
 	}
 	return all
 }

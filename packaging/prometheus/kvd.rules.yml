@@ -294,7 +294,7 @@ groups:
           severity: critical
         annotations:
           summary: 'Parts of the backup of {{ $labels.job }} at {{ $labels.target }} were gone within the last hour ({{ $labels.kind }}).'
-          description: 'The leader sends another snapshot. Find out what removed them; `kvd backup list` shows which moments are left.'
+          description: 'The leader sends another snapshot. Find out what removed them; `kvd backup list` shows which points in time are left.'
       - alert: KvdBackupSecondWriter
         expr: |-
           max by (job, target) (kvd_backup_fault{job=~"kvd.*", kind="second-writer"}) == 1
@@ -319,5 +319,5 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: 'The backup of {{ $labels.job }} at {{ $labels.target }} was not restored for two days to prove it.'
+          summary: 'The backup of {{ $labels.job }} at {{ $labels.target }} was not restored for two days to verify it.'
           description: '`journalctl -u kvd` on the leader says why; run `kvd backup verify` meanwhile.'

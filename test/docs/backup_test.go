@@ -25,7 +25,7 @@ func TestCommandsOnABackupDoAsShown(t *testing.T) {
 	all := sessions(t, name, "<!-- tested with a backup -->")
 	dir := newClone(t)
 	cacheHome := "XDG_RUNTIME_DIR=" + dir // the process that keeps a database ends with it
-	waitBackup(t, m, target)              // what is before the first snapshot has no moments
+	waitBackup(t, m, target)              // what is before the first snapshot has no points in time
 	for _, s := range all {
 		for _, c := range s.commands {
 			c.run(t, name, dir, places{{address, m.Address()}, {"file:///mnt/backup/kvd", target}}, "KVCTL_ENDPOINTS="+m.Address(), cacheHome)

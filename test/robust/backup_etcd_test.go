@@ -77,13 +77,13 @@ func TestBackupRunBacksUpAClusterOfEtcd(t *testing.T) {
 		}
 	}
 	if tried < 4 {
-		t.Errorf("only %d moments", tried)
+		t.Errorf("only %d points in time", tried)
 	}
 	lost := seen[0][1] + 1
 	if out, err := runWith(kvd, nil, "restore", target, "--revision", "999999", "--preview"); err == nil {
 		t.Errorf("a revision that never was: %s", out)
 	}
-	if out, err := runWith(kvd, nil, "restore", target, "--preview", "--revision", fmt.Sprint(lost)); err == nil || !strings.Contains(err.Error(), "does not hold that moment") {
+	if out, err := runWith(kvd, nil, "restore", target, "--preview", "--revision", fmt.Sprint(lost)); err == nil || !strings.Contains(err.Error(), "does not hold that point in time") {
 		t.Errorf("revision %d, which nobody has seen: %s, %v", lost, out, err)
 	}
 	defer startBackup(t, kvd, target, m, "50ms")()

@@ -108,7 +108,7 @@ var backupFaults = []backupFault{
 }
 
 // TestAnyRevisionOfABackupIsRestored injects faults into the leader, which sends the backup, and
-// the target, while much is written; then it restores moments at random and compares their
+// the target, while much is written; then it restores points in time at random and compares their
 // hash with what the cluster had answered. KVD_BACKUP_MOMENTS says how many.
 func TestAnyRevisionOfABackupIsRestored(t *testing.T) {
 	t.Parallel()
@@ -146,7 +146,7 @@ func TestAnyRevisionOfABackupIsRestored(t *testing.T) {
 	}
 	revisions := slices.Sorted(maps.Keys(w.answers))
 	if len(revisions) < most {
-		t.Fatalf("the cluster has answered for %d moments only", len(revisions))
+		t.Fatalf("the cluster has answered for %d points in time only", len(revisions))
 	}
 	w.random.Shuffle(len(revisions), func(i, j int) { revisions[i], revisions[j] = revisions[j], revisions[i] })
 	begun := time.Now()
@@ -156,7 +156,7 @@ func TestAnyRevisionOfABackupIsRestored(t *testing.T) {
 			t.Errorf("revision %d from %s: %+v, the cluster answered %+v", revision, target, got, want)
 		}
 	}
-	t.Logf("%d of %d moments were restored in %v", most, len(revisions), time.Since(begun).Round(time.Second))
+	t.Logf("%d of %d points in time were restored in %v", most, len(revisions), time.Since(begun).Round(time.Second))
 }
 
 func runWith(kvd oracle.Binary, variables []string, args ...string) ([]byte, error) {

@@ -50,5 +50,5 @@ func TestRemovingTheLastSignerWarns(t *testing.T) {
 func TestRemovingAMemberOffersToEndItsCertificate(t *testing.T) {
 	t.Parallel()
 	hosts := formCluster(t, newManaged(t, "one"), newManaged(t, "two"))
-	testkit.Contains(t, hosts[0].removeMember("two"), "If the disk of two may get into other hands, exchange the authority: kvctl cluster rotate")
+	testkit.Contains(t, hosts[0].removeMember("two"), "If the disk of two may get into other hands, rotate the authority: kvctl cluster rotate")
 }

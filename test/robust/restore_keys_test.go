@@ -139,5 +139,5 @@ func TestHowFastKeysAreBack(t *testing.T) {
 	before := fmt.Sprint("--at=", filled)
 	measure("the first get", 20*time.Second, "secrets/0", oracle.Kvctl(t), get("/registry/secrets/0", before)...)
 	measure("the second get", time.Second, "pods/1", oracle.Kvctl(t), get("/registry/pods/1", before)...)
-	measure("a get of a later moment", time.Second, "later", oracle.Kvctl(t), get("later", fmt.Sprint("--at=", accident+1))...)
+	measure("a get of a later point in time", time.Second, "later", oracle.Kvctl(t), get("later", fmt.Sprint("--at=", accident+1))...)
 }

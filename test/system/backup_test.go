@@ -8,7 +8,7 @@ func (h *host) checkBackupVerification() {
 	h.write("/etc/systemd/system/kvd.service.d/backup.conf", "[Service]\nReadWritePaths=-/mnt/backup/kvd\nMemoryMax=256M\n")
 	h.run(`echo 'backup = ["file:///mnt/backup/kvd"]' >>/etc/kvd/kvd.toml; systemctl daemon-reload && systemctl restart kvd`)
 	h.waitFor("kvctl status; journalctl -u kvd", "backup: current, proven ", "the backup was restored, and has the keys that the cluster had")
-	h.expectNot("journalctl -u kvd; ls -R /var/lib/kvd", "NOT PROVEN", "kvd-verify")
+	h.expectNot("journalctl -u kvd; ls -R /var/lib/kvd", "NOT VERIFIED", "kvd-verify")
 	h.expect("kvd restore file:///mnt/backup/kvd --preview", "previewed: ")
 	h.run("mv /mnt/backup /mnt/away; systemctl restart kvd") // as if it was not mounted
 	h.expect("kvctl get greeting", "hello")

@@ -72,7 +72,7 @@ func TestTheTimerSavesSnapshots(t *testing.T) {
 	h.run("systemctl stop kvd-backup.timer")
 	h.waitFor("systemctl is-active kvd-backup.service || true", "inactive") // one that is stopped halfway may leave a third file
 	h.expect("ls /var/backups/kvd/*.db | wc -l; stat -c '%a %U' /var/backups/kvd/*.db", "2", "600 kvd")
-	h.step("the service proves its continuous backup", h.checkBackupVerification)
+	h.step("the service verifies its continuous backup", h.checkBackupVerification)
 	h.step("without a member it fails, says so, and removes nothing", func() {
 		h.run("systemctl stop kvd")
 		if _, status := h.try("systemctl start kvd-backup"); status == 0 {

@@ -163,7 +163,7 @@ func TestThePreviewTellsWhatARestoreWouldChange(t *testing.T) {
 	moment := currentBeyond(time.Now()).Add(time.Second) // the page has whole seconds
 	currentBeyond(moment)
 	b.sees("#backups .well", "current, proven")
-	b.sees("#backups", "proven up to 2")
+	b.sees("#backups", "verified up to 2")
 	for _, line := range []string{"put /app/x/changed 2", "del /app/x/gone", "del /app/x/too", "put /new 1"} {
 		m.kvctl(line)
 	}

@@ -1,4 +1,4 @@
-// The backup: how current it is, and what a restore of a chosen moment would change.
+// The backup: how current it is, and what a restore of a chosen point in time would change.
 import { bytes, command, count, facts, faint, field, fill, form, h, moment, plural, refill, table } from './dom.js';
 import { post, show } from './member.js';
 
@@ -11,7 +11,7 @@ export function backupView(place, { watch, signal }) {
 
 const backup = b => [
   h('p', { class: b.well ? 'well' : 'wrong' }, b.state),
-  facts(['current up to', b.last ? moment(b.last) : 'nothing yet'], ['proven up to', b.proven ? moment(b.proven) : 'nothing yet']),
+  facts(['current up to', b.last ? moment(b.last) : 'nothing yet'], ['verified up to', b.proven ? moment(b.proven) : 'nothing yet']),
 ];
 
 const none = cluster => cluster.members.some(m => m.role === 'leader')
@@ -24,11 +24,11 @@ function chooser(targets, signal) {
   const at = h('input', { type: 'datetime-local', step: 1 });
   const result = h('div', { id: 'preview', role: 'status' });
   const run = () => {
-    fill(result, faint('Restoring that moment beside the member, to compare it. A large database takes minutes…'));
+    fill(result, faint('Restoring that point in time beside the member, to compare it. A large database takes minutes…'));
     const question = { target: target.value, at: at.value && new Date(at.value).toISOString() };
     show(result, signal, async () => preview(await post('preview', question, signal, true)));
   };
-  return [form(run, field('Backup', target), field('Moment (empty: the newest)', at), h('button', null, 'Preview')), result];
+  return [form(run, field('Backup', target), field('Point in time (empty: the newest)', at), h('button', null, 'Preview')), result];
 }
 
 function preview(p) {
@@ -43,6 +43,6 @@ function preview(p) {
       table('Prefixes', ['prefix', 'keys', 'size', ...p.compared ? ['brought back', 'changed back', 'lost'] : []], (p.prefixes ?? []).map(columns))),
     p.omitted > 0 && faint(`and ${plural(p.omitted, 'further prefix', 'further prefixes')}`),
     faint('To put the keys of a prefix back into the running cluster:'), command(p.putBack),
-    faint('To make the data directory of a new cluster as of that moment:'), command(p.restore),
+    faint('To make the data directory of a new cluster as of that point in time:'), command(p.restore),
   ];
 }

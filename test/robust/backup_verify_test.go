@@ -20,7 +20,7 @@ func TestAMemberVerifiesItsBackup(t *testing.T) {
 	client := c.Client(t, 0)
 	testkit.Value(client.Put(t.Context(), "key", "value"))(t)
 	var said []byte
-	testkit.Eventually(t, "the status says that the backup is proven", func() bool {
+	testkit.Eventually(t, "the status says that the backup is verified", func() bool {
 		said, _ = runWith(kvctl, nil, "--endpoints="+client.Endpoints()[0], "status")
 		return strings.Contains(string(said), "backup: current, proven ")
 	})
