@@ -1,7 +1,6 @@
 package main
 
 import (
-	"context"
 	"fmt"
 	"os"
 	"os/exec"
@@ -9,11 +8,7 @@ import (
 	"strings"
 	"testing"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-
 	"kvd/internal/testkit"
-	"kvd/internal/testkit/fakeetcd"
 )
 
 // nobody is an address at which nothing listens.
@@ -60,15 +55,8 @@ func TestABackupIsTakenWhenTheQuotaIsFull(t *testing.T) {
 	}
 }
 
-// wantsUser is a member with authentication on, asked by somebody whom it does not know.
-type wantsUser struct{ fakeetcd.Unimplemented }
-
-func (wantsUser) Status(context.Context, *pb.StatusRequest) (*pb.StatusResponse, error) {
-	return nil, rpctypes.ErrGRPCUserEmpty
-}
-
 func TestABackupWithoutAUserDoesNotBlameTheMember(t *testing.T) {
-	said, err := backup(t, t.TempDir(), fakeetcd.Start(t, wantsUser{}).Addr)
+	said, err := backup(t, t.TempDir(), serveDenials(t))
 	if err == nil || !strings.Contains(said, `=root" to system-users`) || strings.Contains(said, "does not answer") {
 		t.Errorf("%v\n%s", err, said)
 	}

@@ -1,7 +1,6 @@
 package main
 
 import (
-	"context"
 	"slices"
 	"strings"
 	"testing"
@@ -29,7 +28,7 @@ func completion(t *testing.T, endpoint string, words ...string) (found []string,
 func TestCompletionAsksTheCluster(t *testing.T) {
 	t.Parallel()
 	a, _ := newFakes(t)
-	a.keys = []string{"-flag", "a b", "config/a", "config/b", "config/sub/x", "config/sub/y", "d", "\xff/x", "\xff\xff/y"}
+	a.Keys = keysOf("-flag", "a b", "config/a", "config/b", "config/sub/x", "config/sub/y", "d", "\xff/x", "\xff\xff/y")
 	const noFiles, noSpaceEither = ":4", ":6"
 	for _, c := range []struct {
 		line      string
@@ -89,47 +88,36 @@ func TestMembersMayBeNamed(t *testing.T) {
 	}
 }
 
-// oddNames is a cluster in which every name would steer a terminal, or a shell's completion.
-type oddNames struct{ fakeetcd.Unimplemented }
-
-func (oddNames) all() []string {
-	return []string{"plain", "title\x1b]0;x\a", "two\nlines", "tab\tbed", "c1\u009b2J"}
-}
-
-func (o oddNames) MemberList(context.Context, *pb.MemberListRequest) (*pb.MemberListResponse, error) {
-	list := &pb.MemberListResponse{}
-	for i, name := range o.all() {
-		list.Members = append(list.Members, &pb.Member{ID: uint64(i + 1), Name: name, PeerURLs: []string{"http://" + name}})
-	}
-	return list, nil
-}
-
-func (o oddNames) UserList(context.Context, *pb.AuthUserListRequest) (*pb.AuthUserListResponse, error) {
-	return &pb.AuthUserListResponse{Users: o.all()}, nil
-}
-
-func (o oddNames) RoleList(context.Context, *pb.AuthRoleListRequest) (*pb.AuthRoleListResponse, error) {
-	return &pb.AuthRoleListResponse{Roles: o.all()}, nil
-}
-
 func TestCompletionShowsNamesAsText(t *testing.T) {
-	odd := fakeetcd.Start(t, oddNames{}).Addr
-	a, _ := newFakes(t)
-	a.keys = slices.Sorted(slices.Values(oddNames{}.all()))
-	for _, c := range []struct{ endpoint, command, want string }{
-		{a.addr, "get", "plain\n"},
-		{odd, "user get", "plain\n"},
-		{odd, "role get", "plain\n"},
-		{odd, "member remove", "plain\t1 http://plain\n1\tplain http://plain\n" +
+	// Each but the first would steer a terminal, or a shell's completion.
+	names := []string{"plain", "title\x1b]0;x\a", "two\nlines", "tab\tbed", "c1\u009b2J"}
+	odd := &fakeetcd.Member{Keys: keysOf(names...), Users: names, Roles: names}
+	for i, name := range names {
+		odd.Members = append(odd.Members, &pb.Member{ID: uint64(i + 1), Name: name, PeerURLs: []string{"http://" + name}})
+	}
+	endpoint := fakeetcd.Start(t, odd).Addr
+	for _, c := range []struct{ command, want string }{
+		{"get", "plain\n"},
+		{"user get", "plain\n"},
+		{"role get", "plain\n"},
+		{"member remove", "plain\t1 http://plain\n1\tplain http://plain\n" +
 			"2\t" + `title\x1b]0;x\x07 http://title\x1b]0;x\x07` + "\n3\t" + `two\x0alines http://two\x0alines` +
 			"\n4\t" + `tab\x09bed http://tab\x09bed` + "\n5\t" + `c1\u009b2J http://c1\u009b2J` + "\n"},
 	} {
 		got := ":4\n"
 		for i := 0; i < 30 && got == ":4\n"; i++ { // a cluster that does not answer within a second completes nothing
-			got = runHere(t, talk{env: []string{"KVCTL_ENDPOINTS=" + c.endpoint}}, strings.Split("__complete "+c.command+" ", " ")).out
+			got = runHere(t, talk{env: []string{"KVCTL_ENDPOINTS=" + endpoint}}, strings.Split("__complete "+c.command+" ", " ")).out
 		}
 		if got != c.want+":4\n" {
 			t.Errorf("%s completes to %q", c.command, got)
 		}
 	}
+}
+
+func keysOf(names ...string) fakeetcd.Keys {
+	keys := fakeetcd.Keys{}
+	for _, name := range names {
+		keys[name] = ""
+	}
+	return keys
 }

@@ -29,12 +29,6 @@ func listenOnLoopback(t *testing.T) net.Listener {
 	return l
 }
 
-// serveGRPC answers all calls with one handler until the test ends, and returns its address.
-func serveGRPC(t *testing.T, handle func(grpc.ServerStream) error) string {
-	t.Helper()
-	return fakeetcd.Start(t, nil, grpc.UnknownServiceHandler(func(_ any, s grpc.ServerStream) error { return handle(s) })).Addr
-}
-
 // serveHTTP1 returns the address of a port that answers as one for HTTP/1 does, like that for peers.
 func serveHTTP1(t *testing.T) string {
 	t.Helper()
@@ -58,7 +52,7 @@ func serveHTTP1(t *testing.T) string {
 // serveDenials returns the address of a cluster that has authentication on, as a caller without a name meets it.
 func serveDenials(t *testing.T) string {
 	t.Helper()
-	return serveGRPC(t, func(s grpc.ServerStream) error {
+	return fakeetcd.StartAll(t, func(s grpc.ServerStream) error {
 		if method, _ := grpc.MethodFromServerStream(s); !strings.HasSuffix(method, "/Watch") {
 			s.RecvMsg(&emptypb.Empty{}) // else the client may find the stream closed, and not hear why
 			return rpctypes.ErrGRPCUserEmpty
@@ -67,7 +61,7 @@ func serveDenials(t *testing.T) string {
 			s.SendMsg(&pb.WatchResponse{Header: &pb.ResponseHeader{}, WatchId: -1, Created: true, Canceled: true, CancelReason: rpctypes.ErrGRPCUserEmpty.Error()})
 		}
 		return nil
-	})
+	}).Addr
 }
 
 func TestEveryCommandSaysWhyItReachesNoCluster(t *testing.T) {
@@ -116,14 +110,14 @@ func startKvctl(t *testing.T, args ...string) (cmd *exec.Cmd, out, errs *testkit
 func silent(t *testing.T) (address string, asked <-chan struct{}) {
 	t.Helper()
 	calls := make(chan struct{}, 1)
-	return serveGRPC(t, func(s grpc.ServerStream) error {
+	return fakeetcd.StartAll(t, func(s grpc.ServerStream) error {
 		select {
 		case calls <- struct{}{}:
 		default:
 		}
 		<-s.Context().Done()
 		return nil
-	}), calls
+	}).Addr, calls
 }
 
 func TestInterruptedWorkHasOneStatus(t *testing.T) {

@@ -23,12 +23,11 @@ import (
 // fake is a member whose answers depend on the request alone. It shows what
 // kvctl asked for, and answers what no healthy cluster would.
 type fake struct {
-	fakeetcd.Unimplemented
+	fakeetcd.Member // if it has Keys, ranges are answered from them
 
 	name string // "A" leads and is well; "B" is a learner and is not
 	addr string
 	ends []string // the client URLs of the member list
-	keys []string // in order: what there is, instead of what the request alone decides
 	full bool     // NOSPACE is raised
 	size int64    // of the database; 0: 25 MB
 	late bool     // it is behind the others, and knows no revision of theirs before it asks the leader
@@ -98,18 +97,8 @@ func (f *fake) rangeAnswer(r *pb.RangeRequest) (*pb.RangeResponse, error) {
 	if f.late && r.Revision > 0 && r.Serializable {
 		return nil, rpctypes.ErrGRPCFutureRev
 	}
-	if f.keys != nil {
-		for _, key := range f.keys {
-			within := key == string(r.Key) || len(r.RangeEnd) > 0 && key > string(r.Key) && (string(r.RangeEnd) == "\x00" || key < string(r.RangeEnd))
-			switch {
-			case !within:
-			case r.Limit == 0 || int64(len(resp.Kvs)) < r.Limit:
-				resp.Kvs = append(resp.Kvs, &mvccpb.KeyValue{Key: []byte(key)})
-			default:
-				resp.More = true
-			}
-		}
-		return resp, nil
+	if f.Keys != nil {
+		return f.Keys.Range(r)
 	}
 	switch key := string(r.Key); {
 	case key == "compacted":

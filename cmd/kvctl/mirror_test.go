@@ -57,24 +57,12 @@ func TestAMirrorsReportHasALineOfItsOwn(t *testing.T) {
 	})
 }
 
-// busy never ends a transaction.
-type busy struct {
-	fakeetcd.Unimplemented
-	asked chan struct{}
-}
-
-func (b *busy) Txn(ctx context.Context, _ *pb.TxnRequest) (*pb.TxnResponse, error) {
-	b.asked <- struct{}{}
-	<-ctx.Done()
-	return nil, ctx.Err()
-}
-
 // systemd takes the end by SIGTERM for a success when it stops a service, and an exit code for a failure.
 func TestAMirrorIsStoppedAsAService(t *testing.T) {
 	a, _ := newFakes(t)
-	to := &busy{asked: make(chan struct{}, 9)}
-	cmd, _, _ := startKvctl(t, "make-mirror", "--endpoints", a.addr, fakeetcd.Start(t, to).Addr)
-	testkit.Receive(t, "a write at the destination", to.asked)
+	to, asked := silent(t)
+	cmd, _, _ := startKvctl(t, "make-mirror", "--endpoints", a.addr, to)
+	testkit.Receive(t, "a write at the destination", asked)
 	testkit.Must(t, cmd.Process.Signal(syscall.SIGTERM))
 	_ = cmd.Wait() // the state says it
 	if state := cmd.ProcessState; state.Sys().(syscall.WaitStatus).Signal() != syscall.SIGTERM {

@@ -1,51 +1,14 @@
 package main
 
 import (
-	"context"
-	"slices"
 	"strings"
-	"sync"
 	"testing"
-
-	"go.etcd.io/etcd/api/v3/authpb"
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"kvd/internal/testkit/fakeetcd"
 )
 
-// oneRole is a member of etcd that keeps the permissions of one role.
-type oneRole struct {
-	fakeetcd.Unimplemented
-	mu      sync.Mutex
-	granted []*authpb.Permission
-}
-
-func (*oneRole) AuthStatus(context.Context, *pb.AuthStatusRequest) (*pb.AuthStatusResponse, error) {
-	return &pb.AuthStatusResponse{Enabled: true}, nil
-}
-
-func (f *oneRole) RoleGet(context.Context, *pb.AuthRoleGetRequest) (*pb.AuthRoleGetResponse, error) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	return &pb.AuthRoleGetResponse{Perm: slices.Clone(f.granted)}, nil
-}
-
-func (f *oneRole) RoleGrantPermission(_ context.Context, r *pb.AuthRoleGrantPermissionRequest) (*pb.AuthRoleGrantPermissionResponse, error) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	f.granted = append(f.granted, r.Perm)
-	return &pb.AuthRoleGrantPermissionResponse{}, nil
-}
-
-func (f *oneRole) RoleRevokePermission(_ context.Context, r *pb.AuthRoleRevokePermissionRequest) (*pb.AuthRoleRevokePermissionResponse, error) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	f.granted = slices.DeleteFunc(f.granted, func(p *authpb.Permission) bool { return string(p.Key) == string(r.Key) })
-	return &pb.AuthRoleRevokePermissionResponse{}, nil
-}
-
 func TestLimitsOfARoleAreSetReplacedAndLifted(t *testing.T) {
-	endpoint := fakeetcd.Start(t, &oneRole{}).Addr
+	endpoint := fakeetcd.Start(t, &fakeetcd.Member{}).Addr
 	const role = "Role app\nKV Read:\nKV Write:\n"
 	for _, step := range []struct{ line, out, errs string }{
 		{"limit app keys=10 bytes=1KiB watches=3 --prefix a/", role + "Limits:\n\tkeys=10 below \"a/\"\n\tbytes=1024 below \"a/\"\n\twatches=3\n", "does not enforce them"},

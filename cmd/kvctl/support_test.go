@@ -9,7 +9,6 @@ import (
 	"fmt"
 	"io"
 	"math/rand/v2"
-	"net"
 	"net/http"
 	"os"
 	"os/exec"
@@ -34,10 +33,6 @@ const secretWord = "S3CRETword"
 // newFakeWithPages is a member with pages as a member has them, and secrets in them.
 func newFakeWithPages(t *testing.T) *fake {
 	t.Helper()
-	l := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
-	f := &fake{name: "A", addr: l.Addr().String()}
-	f.ends = []string{"http://" + f.addr, "http://root:" + secretWord + "@127.0.0.1:1"}
-	calls := fakeetcd.New(f)
 	pages := map[string]string{
 		"/version":     `{"etcdserver":"3.7.4"}`,
 		"/kvd/version": `{"version":"1.2.3","token":"` + secretWord + `"}`,
@@ -47,19 +42,15 @@ func newFakeWithPages(t *testing.T) *fake {
 		"/debug/vars": `{"cmdline":["kvd","--name=n1","--discovery-password","` + secretWord + `","--discovery-user=root:` + secretWord + `","--proxy-namespace",` +
 			`"` + secretWord + `"],"raft.status":{"Term":3,"password":"` + secretWord + `"}}`,
 	}
-	server := &http.Server{Protocols: new(http.Protocols), Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	f := &fake{name: "A"}
+	f.addr = fakeetcd.StartWithPages(t, f, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if page, ok := pages[r.URL.Path]; ok {
 			fmt.Fprint(w, page)
-		} else if strings.HasPrefix(r.Header.Get("Content-Type"), "application/grpc") {
-			calls.ServeHTTP(w, r)
 		} else {
 			http.NotFound(w, r)
 		}
-	})}
-	server.Protocols.SetHTTP1(true)
-	server.Protocols.SetUnencryptedHTTP2(true)
-	go func() { _ = server.Serve(l) }() // ends with Close
-	t.Cleanup(func() { server.Close() })
+	})).Addr
+	f.ends = []string{"http://" + f.addr, "http://root:" + secretWord + "@127.0.0.1:1"}
 	return f
 }
 

@@ -9,6 +9,7 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/fakeetcd"
 )
 
 func TestCountersAreExactWhileTheyAreFew(t *testing.T) {
@@ -92,9 +93,9 @@ func TestOnlyTheLargestKeysAreKept(t *testing.T) {
 // The endpoints take turns, and one may not have what another has shown already.
 func TestTopReadsOnAtAMemberThatIsBehind(t *testing.T) {
 	a, _ := newFakes(t)
-	a.late = true
+	a.late, a.Keys = true, fakeetcd.Keys{}
 	for i := range 501 { // several pages
-		a.keys = append(a.keys, fmt.Sprintf("%04d", i))
+		a.Keys[fmt.Sprintf("%04d", i)] = ""
 	}
 	if r := runHere(t, talk{}, []string{"top", "--time=0", "--endpoints", a.addr}); r.code != 0 || !strings.Contains(r.out, " 501 keys") {
 		t.Errorf("%+v", r)

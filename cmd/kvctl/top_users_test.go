@@ -17,13 +17,13 @@ import (
 // startCounting starts a member whose counters grow by the same amount from report to report, as in two seconds.
 func startCounting(t *testing.T, member string) string {
 	var reports atomic.Int64
-	return fakeetcd.Start(t, nil, grpc.UnknownServiceHandler(func(_ any, s grpc.ServerStream) error {
+	return fakeetcd.StartAll(t, func(s grpc.ServerStream) error {
 		n := reports.Add(1)
 		return s.SendMsg(wrapperspb.Bytes(testkit.Value(json.Marshal(usage.Report{Member: member, Seconds: float64(2 * n), Callers: []usage.Caller{
 			{Host: "10.0.0.1", Calls: n, Connections: 1},
 			{User: "a\tb", Calls: 3000 * n, ReceivedBytes: 4000 * n, SentBytes: 5e6 * n, BusySeconds: float64(n) / 4, Connections: 2, Watches: 3, Leases: 4, MemoryBytes: 5},
 		}}))(t)))
-	})).Addr
+	}).Addr
 }
 
 func TestTopSumsWhatUsersUseOverTheMembers(t *testing.T) {

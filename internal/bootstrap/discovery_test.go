@@ -15,9 +15,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/mvccpb"
-
 	"kvd/internal/datadir"
 	"kvd/internal/member"
 	"kvd/internal/testkit"
@@ -488,29 +485,15 @@ func TestDiscoveryEndsWithItsContext(t *testing.T) {
 	}
 }
 
-// served is an etcd that other members have registered at.
-type served struct {
-	fakeetcd.Unimplemented
-	*etcd
-}
-
-func (s served) Range(ctx context.Context, r *pb.RangeRequest) (*pb.RangeResponse, error) {
-	rows, revision, err := s.list(ctx, string(r.Key))
-	reply := &pb.RangeResponse{Header: &pb.ResponseHeader{Revision: revision}}
-	for _, e := range rows {
-		reply.Kvs = append(reply.Kvs, &mvccpb.KeyValue{Key: []byte(e.key), Value: []byte(e.value), CreateRevision: e.created})
-	}
-	return reply, err
-}
-
 // A row outlives the data of its member, who would find its old place.
 func TestADiscoveredMemberIsNotBegunTwice(t *testing.T) {
 	const other = "http://127.0.0.1:31192"
-	e := newEtcd("2")
 	self := member.NewID([]string{peerURL}, "T")
-	e.set("/_etcd/registry/T/members/"+self.String(), "n1="+peerURL)
-	e.set("/_etcd/registry/T/members/2", "n2="+other)
-	registry := fakeetcd.Start(t, served{etcd: e})
+	registry := fakeetcd.Start(t, &fakeetcd.Member{Keys: fakeetcd.Keys{
+		"/_etcd/registry/T/_config/size":             "2",
+		"/_etcd/registry/T/members/" + self.String(): "n1=" + peerURL,
+		"/_etcd/registry/T/members/2":                "n2=" + other,
+	}})
 	o := alone(filepath.Join(t.TempDir(), "data"))
 	o.Cluster = nil
 	o.Discovery = Discovery{Endpoints: []string{registry.Addr}, Token: "T", DialTimeout: time.Second, RequestTimeout: time.Second, InsecureTransport: true}

@@ -1,10 +1,8 @@
 package proxy
 
 import (
-	"errors"
 	"fmt"
 	"log/slog"
-	"net"
 	"net/http"
 	"slices"
 	"sync/atomic"
@@ -12,36 +10,10 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"google.golang.org/grpc"
 
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/fakeetcd"
 )
-
-// startPages serves gRPC, of which there is nothing, and pages at one address, as
-// a member does.
-func startPages(t *testing.T, pages http.Handler) (url string) {
-	t.Helper()
-	l := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
-	rpcs := grpc.NewServer()
-	both := &http.Server{Protocols: &http.Protocols{}, Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if r.ProtoMajor == 2 {
-			rpcs.ServeHTTP(w, r)
-			return
-		}
-		pages.ServeHTTP(w, r)
-	})}
-	both.Protocols.SetHTTP1(true)
-	both.Protocols.SetUnencryptedHTTP2(true)
-	ended := make(chan error, 1)
-	go func() { ended <- both.Serve(l) }()
-	t.Cleanup(func() {
-		both.Close()
-		if err := <-ended; !errors.Is(err, http.ErrServerClosed) {
-			t.Error(err)
-		}
-	})
-	return "http://" + l.Addr().String()
-}
 
 // before is a proxy that is connected to members at these URLs and serves nobody.
 func before(t *testing.T, urls ...string) *Proxy {
@@ -59,15 +31,15 @@ func TestAProxyTellsTheVersionsOfItsMembers(t *testing.T) {
 	t.Parallel()
 	var line atomic.Int64
 	line.Store(6)
-	silent := startPages(t, http.NotFoundHandler())
-	talks := startPages(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	silent := fakeetcd.StartWithPages(t, nil, http.NotFoundHandler()).URL()
+	talks := fakeetcd.StartWithPages(t, nil, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		now := line.Load()
 		if r.URL.Path != "/version" || now == 0 {
 			http.NotFound(w, r)
 			return
 		}
 		fmt.Fprintf(w, `{"etcdserver":"3.9.9","etcdcluster":"3.%d.0","storage":"3.%[1]d.0"}`, now)
-	}))
+	})).URL()
 	p := before(t, silent, talks)
 	testkit.Eventually(t, "it tells the version of the cluster", func() bool { return p.Versions() == Versions{"3.6.0", "3.6.0"} })
 	line.Store(7)
@@ -83,7 +55,7 @@ func TestAProxyTellsTheVersionsOfItsMembers(t *testing.T) {
 // TestAlarmsAreKnownWhereOnlyUsersMayAskForThem: by the pages of a member.
 func TestAlarmsAreKnownWhereOnlyUsersMayAskForThem(t *testing.T) {
 	t.Parallel()
-	p := before(t, startPages(t, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	p := before(t, fakeetcd.StartWithPages(t, nil, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		for _, name := range []string{"NOSPACE", "CORRUPT"} {
 			if !slices.Contains(r.URL.Query()["exclude"], name) {
 				http.Error(w, `{"health":"false","reason":"ALARM `+name+`"}`, http.StatusServiceUnavailable)
@@ -91,7 +63,7 @@ func TestAlarmsAreKnownWhereOnlyUsersMayAskForThem(t *testing.T) {
 			}
 		}
 		fmt.Fprint(w, `{"health":"true","reason":""}`)
-	})))
+	})).URL())
 	testkit.Eventually(t, "it knows of both alarms", func() bool {
 		return slices.Equal(p.endpoints.alarmsByPage(t.Context()), []string{"NOSPACE", "CORRUPT"})
 	})

@@ -6,38 +6,20 @@ import (
 	"testing"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"kvd/internal/testkit"
+	"kvd/internal/testkit/fakeetcd"
 )
-
-// shelf answers ranges of keys with values, a page at a time.
-type shelf map[string]string
-
-func (s shelf) read(r *pb.RangeRequest) (*pb.RangeResponse, error) {
-	var keys []string
-	for key := range s {
-		if key >= string(r.Key) {
-			keys = append(keys, key)
-		}
-	}
-	slices.Sort(keys)
-	answer := &pb.RangeResponse{Header: &pb.ResponseHeader{Revision: 9}, More: int64(len(keys)) > r.Limit}
-	for _, key := range keys[:min(int64(len(keys)), r.Limit)] {
-		answer.Kvs = append(answer.Kvs, &mvccpb.KeyValue{Key: []byte(key), Value: []byte(s[key])})
-	}
-	return answer, nil
-}
 
 func unavailable(*pb.RangeRequest) (*pb.RangeResponse, error) {
 	return nil, status.Error(codes.Unavailable, "gone")
 }
 
 func TestAllKeysAreReadWhateverMembersRefuse(t *testing.T) {
-	all := shelf{}
+	all := fakeetcd.Keys{}
 	for i := range 900 {
 		all[fmt.Sprint(i)] = "x"
 	}
@@ -50,7 +32,7 @@ func TestAllKeysAreReadWhateverMembersRefuse(t *testing.T) {
 			refused++
 			return nil, rpctypes.ErrGRPCCompacted
 		}
-		return all.read(r)
+		return all.Range(r)
 	}
 	n := 0
 	for _, err := range Keys(read, "") {
@@ -73,13 +55,13 @@ func TestAllKeysAreReadWhateverMembersRefuse(t *testing.T) {
 }
 
 func TestPairsMatchKeysAcrossPages(t *testing.T) {
-	then, now := shelf{}, shelf{}
+	then, now := fakeetcd.Keys{}, fakeetcd.Keys{}
 	for i := range 1300 {
 		then[fmt.Sprint(i)], now[fmt.Sprint(i)] = "same", "same"
 	}
 	then["7"], then["50-gone"], now["!"], now["60-added"], now["zebra"] = "old", "1", "2", "3", "4"
 	var got []string
-	for pair, err := range Pairs(then.read, now.read, "") {
+	for pair, err := range Pairs(then.Range, now.Range, "") {
 		if err != nil || pair.Then == nil || pair.Now == nil || pair.Changed() {
 			got = append(got, fmt.Sprintf("%s>%s %v", pair.Then.GetKey(), pair.Now.GetKey(), err))
 		}
@@ -91,7 +73,7 @@ func TestPairsMatchKeysAcrossPages(t *testing.T) {
 
 // A page that cannot be read must not pass for the end of the keys: all after it would be missing.
 func TestNoKeyIsMissingBecauseOfAnError(t *testing.T) {
-	all := shelf{}
+	all := fakeetcd.Keys{}
 	for i := range 100 {
 		all[fmt.Sprint(i)] = "x"
 	}
@@ -100,10 +82,10 @@ func TestNoKeyIsMissingBecauseOfAnError(t *testing.T) {
 		if pages++; pages > 1 {
 			return unavailable(r)
 		}
-		return all.read(r)
+		return all.Range(r)
 	}
 	var failed error
-	for pair, err := range Pairs(all.read, now, "") {
+	for pair, err := range Pairs(all.Range, now, "") {
 		if failed = err; err == nil && (pair.Then == nil || pair.Now == nil) {
 			t.Errorf("%v", pair)
 		}

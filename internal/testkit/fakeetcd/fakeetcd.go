@@ -1,18 +1,22 @@
-// Package fakeetcd serves etcd's gRPC API from methods that a test writes.
+// Package fakeetcd is the etcd of tests that need no real one.
 //
-// A fake embeds Unimplemented and defines the calls that its test is about:
+// Member answers from what a test has put into it. A test that wants answers which no healthy cluster
+// gives embeds Member, or Unimplemented, and defines the calls that it is about:
 //
-//	type noLeader struct{ fakeetcd.Unimplemented }
+//	type noLeader struct{ fakeetcd.Member }
 //
-//	func (noLeader) Put(context.Context, *pb.PutRequest) (*pb.PutResponse, error) {
+//	func (*noLeader) Put(context.Context, *pb.PutRequest) (*pb.PutResponse, error) {
 //		return nil, rpctypes.ErrGRPCNoLeader
 //	}
 //
-//	member := fakeetcd.Start(t, noLeader{})
+//	member := fakeetcd.Start(t, &noLeader{})
 package fakeetcd
 
 import (
 	"net"
+	"net/http"
+	"net/http/httptest"
+	"strings"
 	"sync"
 	"testing"
 
@@ -57,8 +61,28 @@ func Start(t testing.TB, api API, options ...grpc.ServerOption) *Server {
 	return New(api, options...).Listen(t, "tcp", "127.0.0.1:0")
 }
 
+// StartAll answers all calls by one handler, on a loopback port until the test ends.
+func StartAll(t testing.TB, handle func(grpc.ServerStream) error) *Server {
+	t.Helper()
+	return Start(t, nil, grpc.UnknownServiceHandler(func(_ any, s grpc.ServerStream) error { return handle(s) }))
+}
+
+// StartWithPages is Start with pages at the same port, as a member has them.
+func StartWithPages(t testing.TB, api API, pages http.Handler) *Server {
+	t.Helper()
+	s := New(api)
+	web := httptest.NewUnstartedServer(s.WithPages(pages))
+	web.Config.Protocols = new(http.Protocols)
+	web.Config.Protocols.SetHTTP1(true)
+	web.Config.Protocols.SetUnencryptedHTTP2(true)
+	web.Start()
+	t.Cleanup(func() { _ = web.Config.Close() }) // web.Close would wait for the streams of clients
+	s.Addr = web.Listener.Addr().String()
+	return s
+}
+
 // New returns a server that does not listen yet: for Listen, or as an http.Handler.
-// With a nil api it has no services, for a grpc.UnknownServiceHandler among the options.
+// With a nil api it has no services.
 func New(api API, options ...grpc.ServerOption) *Server {
 	s := &Server{Server: grpc.NewServer(options...), Health: health.NewServer()}
 	if api != nil {
@@ -89,3 +113,14 @@ func (s *Server) Listen(t testing.TB, network, address string) *Server {
 
 // URL is the client URL of a server on TCP without TLS.
 func (s *Server) URL() string { return "http://" + s.Addr }
+
+// WithPages returns a handler that gives calls of gRPC to s, and other requests to pages.
+func (s *Server) WithPages(pages http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if strings.HasPrefix(r.Header.Get("Content-Type"), "application/grpc") {
+			s.ServeHTTP(w, r)
+		} else {
+			pages.ServeHTTP(w, r)
+		}
+	})
+}
