@@ -116,6 +116,9 @@ func measure(ctx context.Context, o options, log io.Writer) (*results, error) {
 	}
 	err = c.rounds(ctx)
 	if err == nil {
+		err = c.smallStores(ctx)
+	}
+	if err == nil {
 		err = c.clusterRounds(ctx)
 	}
 	if err == nil && o.wants(defragName) {

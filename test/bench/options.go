@@ -181,6 +181,9 @@ func workloadNames() []string {
 	for _, w := range workloads() {
 		names = append(names, w.name)
 	}
+	for _, w := range smallStoreWorks() {
+		names = append(names, w.name)
+	}
 	for _, w := range clusterWorkloads() {
 		names = append(names, w.name)
 	}

@@ -1,0 +1,80 @@
+package main
+
+import (
+	"context"
+	"os"
+	"time"
+)
+
+// smallKeys are the keys of a small store.
+var smallKeys = space{prefix: "/registry/pods/bench/pod-", n: 10_000, bytes: 256}
+
+// smallStoreWorks ask what memory a small store takes under load. Each has a new, empty server, and
+// all servers get the same number of puts: each is a revision that stays.
+func smallStoreWorks() []workload {
+	return []workload{
+		{"smallstore", "A small store: puts to 10,000 keys as fast as they are answered", smallStore{"smallstore", 25_000, 0}.run},
+		{"smallstorecalm", "A small store: 4,000 puts a second to 10,000 keys", smallStore{"smallstorecalm", 12_000, 4000}.run},
+	}
+}
+
+// smallStore is puts by 64 callers.
+type smallStore struct {
+	name      string
+	puts      int // for each second of -duration
+	perSecond int // 0: as fast as they are answered
+}
+
+func (s smallStore) run(ctx context.Context, st *stage) (metrics, error) {
+	conns, closeAll, err := dialMany(st.process.addr, 8)
+	if err != nil {
+		return nil, err
+	}
+	defer closeAll()
+	ops := make([]op, authCallers)
+	for i := range ops {
+		ops[i] = authPut{perSecond: s.perSecond}.paced(smallKeys.put(caller{conn: conns[i%len(conns)], id: i, seed: st.seed}))
+	}
+	puts := int64(float64(s.puts) * st.duration.Seconds())
+	m, err := st.window(s.name, func() (tally, error) { return drive(ctx, ops, 10*time.Minute, puts) })
+	if err != nil {
+		return nil, err
+	}
+	st.profile.heap(st.process, s.name)
+	mem, err := memoryOf(st.process.pid())
+	m[peakAfter] = float64(mem.Peak) / 1e6
+	return m, err
+}
+
+// smallStores plays the works of a small store on one subject after the other.
+func (c *contest) smallStores(ctx context.Context) error {
+	for _, w := range chosenOf(smallStoreWorks(), func(w workload) bool { return c.options.wants(w.name) }) {
+		for round := 1; round <= c.options.rounds; round++ {
+			for _, sub := range c.results.Subjects {
+				m, err := c.playOnEmpty(ctx, round, sub, w)
+				if err := c.record(ctx, measurement{w.name, sub.Name, round, m, ""}, err); err != nil {
+					return err
+				}
+			}
+		}
+	}
+	return nil
+}
+
+// playOnEmpty runs a workload on a new server without data.
+func (c *contest) playOnEmpty(ctx context.Context, round int, sub *subject, w workload) (metrics, error) {
+	dir, err := os.MkdirTemp(c.dir, sub.Name+"-")
+	if err != nil {
+		return nil, err
+	}
+	defer func() { _ = os.RemoveAll(dir) }()
+	st := c.stage(round)
+	if st.process, err = sub.start(dir, c.options.profile != ""); err != nil {
+		return nil, err
+	}
+	defer st.process.kill()
+	if _, err := st.process.ready(ctx, smallKeys.key(0)); err != nil {
+		return nil, err
+	}
+	return w.run(ctx, &st)
+}
