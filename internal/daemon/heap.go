@@ -21,8 +21,9 @@ const (
 	// least: a rush begins sooner than the next check at it.
 	leastSlackBytes = 16 << 20
 	leastSlackPart  = 8
-	// It is at most three quarters of what lives, from rushSlackBytes to
-	// mostSlackBytes, or mostSlackPercent of a large heap.
+	// It is at most as much as lives up to rushSlackBytes, and three quarters of that up to
+	// mostSlackBytes. In a large heap it is mostSlackPercent of what has pointers: the rest
+	// costs a collection next to nothing.
 	rushSlackBytes   = 40 << 20
 	mostSlackBytes   = 160 << 20
 	mostSlackPercent = 40
@@ -120,7 +121,7 @@ func (h *heap) Run(ctx context.Context) error {
 			case <-tick.C:
 				due = true
 			case <-collected: // what lives may have grown tenfold since the last check
-				h.adapt(readHeap().live)
+				h.adapt(readHeap())
 			}
 		}
 	}
@@ -145,6 +146,7 @@ func signalCollections(ctx context.Context, collected chan<- struct{}) {
 // heapState is what the runtime says of its memory, in bytes.
 type heapState struct {
 	live      uint64 // after the last collection
+	scanned   uint64 // of that and of what was allocated since: the objects with pointers
 	allocated uint64 // since the process began
 	held      uint64 // by the heap, from the system
 }
@@ -156,10 +158,11 @@ func readHeap() heapState {
 		{Name: "/memory/classes/heap/objects:bytes"},
 		{Name: "/memory/classes/heap/free:bytes"},
 		{Name: "/memory/classes/heap/unused:bytes"},
+		{Name: "/gc/scan/heap:bytes"},
 	}
 	metrics.Read(s)
 	return heapState{
-		live: s[0].Value.Uint64(), allocated: s[1].Value.Uint64(),
+		live: s[0].Value.Uint64(), allocated: s[1].Value.Uint64(), scanned: s[5].Value.Uint64(),
 		held: s[2].Value.Uint64() + s[3].Value.Uint64() + s[4].Value.Uint64(),
 	}
 }
@@ -173,7 +176,7 @@ func (h *heap) tune(s heapState) {
 		return
 	}
 	h.pace = max(fresh, h.pace-h.pace/calmPart)
-	h.adapt(s.live)
+	h.adapt(s)
 	idle := h.idleLongEnough(s, fresh)
 	if !h.settled && s.held >= tinyHeapBytes || idle {
 		debug.FreeOSMemory()
@@ -182,12 +185,12 @@ func (h *heap) tune(s heapState) {
 }
 
 // adapt sets how much garbage may gather until the next collection.
-func (h *heap) adapt(live uint64) {
+func (h *heap) adapt(s heapState) {
 	if !h.adaptive || h.loading.Load() {
 		return
 	}
 	// Setting it stops the world for a moment: small steps are not worth that.
-	if percent := gcPercent(live, h.pace); max(percent, h.percent)*9 > min(percent, h.percent)*10 {
+	if percent := gcPercent(s, h.pace); max(percent, h.percent)*9 > min(percent, h.percent)*10 {
 		debug.SetGCPercent(percent)
 		h.percent = percent
 	}
@@ -227,10 +230,11 @@ func (h *heap) warn(live uint64) {
 
 // gcPercent is the garbage to allow, in per cent of what lives, when pace bytes are
 // allocated in paceEvery.
-func gcPercent(live, pace uint64) int {
+func gcPercent(s heapState, pace uint64) int {
+	live := s.live
 	collection := float64(live) / (1 << 20) * markTime.Seconds()
 	slack := uint64(float64(pace) / paceEvery.Seconds() * collection * gcPart)
-	slack = min(slack, max(min(max(live/4*3, rushSlackBytes), mostSlackBytes), live/100*mostSlackPercent))
+	slack = min(slack, max(min(live, rushSlackBytes), min(live/4*3, mostSlackBytes), min(s.scanned, live)/100*mostSlackPercent))
 	slack = max(slack, leastSlackBytes, live/leastSlackPart)
 	return int(min(slack*100/max(live, 1), mostGC))
 }
