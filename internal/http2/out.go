@@ -10,8 +10,9 @@ import (
 )
 
 const (
-	// batchBytes is the most that one write takes, but for its last frame.
-	batchBytes = 64 << 10
+	// batchBytes is the most that one write takes, but for its last frame. With that it is below 64 KiB, which
+	// the kernel passes on as one packet: a few bytes more would make a second one for each write.
+	batchBytes = 47 << 10
 	// maxBufferedOut is how many bytes of frames may wait before the client's input is no longer
 	// read.
 	maxBufferedOut = 256 << 10
