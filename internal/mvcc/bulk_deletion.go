@@ -5,6 +5,7 @@ import (
 	"sort"
 	"unsafe"
 
+	"kvd/internal/prefetch"
 	"kvd/internal/store"
 	"kvd/internal/wire"
 )
@@ -124,7 +125,7 @@ func (w *WriteTxn) newBulkDeletion(keys []deletedKey) *bulkDeletion {
 
 // bury links keys[i] to the tombstone, and returns about how many bytes the key keeps in memory.
 func (d *bulkDeletion) bury(i int) (bytes int) {
-	prefetchLine(d.keys[min(i+prefetchDistance, len(d.keys)-1)].key.p)
+	prefetch.Line(d.keys[min(i+prefetchDistance, len(d.keys)-1)].key.p)
 	k := &d.keys[i]
 	e := k.key.entry()
 	if e == nil {
@@ -175,8 +176,8 @@ func (k *Keyspace) withLease(span Span, lease int64) []*keyEntry {
 	})
 	kept, last := entries[:0], len(entries)-1
 	for i, e := range entries {
-		prefetchLine(unsafe.Pointer(entries[min(i+2*prefetchDistance, last)]))
-		prefetchLine(unsafe.Pointer(entries[min(i+prefetchDistance, last)].newest.Load()))
+		prefetch.Line(unsafe.Pointer(entries[min(i+2*prefetchDistance, last)]))
+		prefetch.Line(unsafe.Pointer(entries[min(i+prefetchDistance, last)].newest.Load()))
 		if e.newest.Load().lease == lease {
 			kept = append(kept, e)
 		}

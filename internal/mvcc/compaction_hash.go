@@ -75,8 +75,7 @@ func (h *CompactionHasher) Step(limit int) (more bool, err error) {
 	if !h.started {
 		h.started, h.anyLive = true, sum.hasLiveKey(true)
 	}
-	finished, _, _ := ParseRowKey(reader.Value(store.Meta, []byte(finishedCompact))) // if there is none, 0
-	sum.anyLive, sum.missingKept = h.anyLive, h.settled && finished.Main == h.result.Previous
+	sum.anyLive, sum.missingKept = h.anyLive, h.settled && sum.onlyPackedKeysMiss(reader)
 	read, size := 0, 0
 	reader.Scan(store.Key, h.next.AppendRowKey(nil), Revision{Main: h.result.Revision + 1}.AppendRowKey(nil), func(key, value []byte) bool {
 		if more = read == limit || size > hashStepBytes; more {

@@ -59,7 +59,7 @@ func (v *View) hash(rev int64, tombstones bool) (uint32, error) {
 		return 0, ErrViewTooOld
 	}
 	h := historyHash{index: v.index, hashIndex: v.hashIndex, rev: rev, compacted: v.compacted, crc: crc32.Checksum([]byte(store.Key), castagnoli)}
-	h.anyLive = h.hasLiveKey(tombstones)
+	h.anyLive, h.missingKept = h.hasLiveKey(tombstones), !v.unsettled && h.onlyPackedKeysMiss(reader)
 	reader.Scan(store.Key, nil, Revision{Main: rev + 1}.AppendRowKey(nil), func(key, value []byte) bool {
 		err = h.add(key, value)
 		return err == nil
@@ -67,7 +67,7 @@ func (v *View) hash(rev int64, tombstones bool) (uint32, error) {
 	if err != nil {
 		return 0, fmt.Errorf("hash: %w", err)
 	}
-	if v.tooOldFor(rev) || !h.anyLive && removing() { // includes has read the index for these revisions
+	if v.tooOldFor(rev) || (!h.anyLive || h.missingKept) && removing() { // includes has read the index for these revisions
 		return 0, ErrViewTooOld
 	}
 	return h.crc, nil
@@ -90,6 +90,13 @@ type historyHash struct {
 	// hash index has the key. It saves a walk down the tree for each packed key.
 	missingKept bool
 	crc         uint32
+}
+
+// onlyPackedKeysMiss reports whether missingKept holds for the rows of r, while no later compaction removes anything and
+// the bulk deletions are settled.
+func (h *historyHash) onlyPackedKeysMiss(r store.Reader) bool {
+	finished, _, err := ParseRowKey(r.Value(store.Meta, []byte(finishedCompact)))
+	return err == nil && finished.Main == h.compacted && h.hashIndex.partial.Load()
 }
 
 // hasLiveKey reports whether a compaction at rev would keep any key. If it would not, etcd

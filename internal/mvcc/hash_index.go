@@ -5,6 +5,8 @@ import (
 	"iter"
 	"sync/atomic"
 	"unsafe"
+
+	"kvd/internal/prefetch"
 )
 
 // hashIndex finds the entry of a single key without a walk through the tree, which
@@ -114,7 +116,7 @@ func (s *shard) find(key []byte, tag uint32, at uint64) *keyEntry {
 		// It is the key, but for one in four billion. Key, record and value are far apart in memory,
 		// so they are fetched together.
 		if r := e.newest.Load(); r != nil {
-			prefetch(r.kvData.Load())
+			prefetch.Value(r.kvData.Load())
 		}
 		if e.key == string(key) {
 			return e
@@ -138,18 +140,18 @@ func (p *hashIndex) prefetch(keys [][]byte) {
 			s := p.shards[n].Load()
 			at &= uint64(len(s.slots) - 1)
 			now[i].shard, now[i].tag, now[i].at = s, tag, at
-			prefetchLine(unsafe.Pointer(&s.slots[at]))
-			prefetchLine(unsafe.Pointer(&s.tags[at]))
+			prefetch.Line(unsafe.Pointer(&s.slots[at]))
+			prefetch.Line(unsafe.Pointer(&s.tags[at]))
 		}
 		for i := range now {
 			l := &now[i]
 			l.entry = l.shard.candidate(l.tag, l.at)
-			prefetchLine(unsafe.Pointer(l.entry))
+			prefetch.Line(unsafe.Pointer(l.entry))
 		}
 		for i := range now {
 			if e := now[i].entry; e != nil {
-				prefetchLine(unsafe.Pointer(unsafe.StringData(e.key)))
-				prefetchLine(unsafe.Pointer(e.newest.Load()))
+				prefetch.Line(unsafe.Pointer(unsafe.StringData(e.key)))
+				prefetch.Line(unsafe.Pointer(e.newest.Load()))
 			}
 		}
 	}
@@ -168,7 +170,7 @@ func (p *hashIndex) findAll(keys iter.Seq[string], visit func(*keyEntry)) {
 		group = group[:0]
 	}
 	for key := range keys {
-		prefetchLine(unsafe.Pointer(unsafe.StringData(key)))
+		prefetch.Line(unsafe.Pointer(unsafe.StringData(key)))
 		if group = append(group, bytesOf(key)); len(group) == prefetchKeys {
 			flush()
 		}

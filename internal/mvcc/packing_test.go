@@ -200,6 +200,11 @@ func TestPackedKeysDifferInNothingFromEntries(t *testing.T) {
 		}
 		views := &twinViews{plain.View(), packing.View()}
 		views.compare(t, step, keys)
+		if plain.stored == plain.current && step%4 == 0 {
+			if got, want := fmt.Sprint(views.packing.HashKV(0)), fmt.Sprint(views.plain.HashKV(0)); got != want {
+				t.Errorf("hash %s, want %s", got, want)
+			}
+		}
 		shown[step%uint64(len(shown))].Store(views)
 		questions <- step * 3
 		_, packed, deleted := packing.forms()

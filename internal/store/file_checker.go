@@ -9,8 +9,11 @@ import (
 	"runtime/debug"
 	"sync"
 	"sync/atomic"
+	"unsafe"
 
 	"golang.org/x/sys/unix"
+
+	"kvd/internal/prefetch"
 )
 
 // The format of a bbolt file, as far as the checker needs it. All numbers are in the byte
@@ -216,7 +219,9 @@ func (w *fileChecker) branch(id uint64, page []byte, in bounds, depth int) error
 		child, from := branchRow(page, i)
 		to := in.to
 		if i+1 < rows {
-			_, to = branchRow(page, i+1)
+			var next uint64
+			next, to = branchRow(page, i+1)
+			w.prefetchPage(next)
 		}
 		return w.tree(child, bounds{from, to}, depth+1)
 	})
@@ -269,6 +274,7 @@ func (w *fileChecker) eachChild(n int, do func(w *fileChecker, child int) error)
 }
 
 func (w *fileChecker) leaf(id uint64, page []byte, in bounds, depth int) error {
+	prefetchKeys(page)
 	var before []byte
 	for i := range int(order.Uint16(page[10:])) {
 		row, err := rowAt(id, page, i)
@@ -293,6 +299,23 @@ func (w *fileChecker) leaf(id uint64, page []byte, in bounds, depth int) error {
 		}
 	}
 	return nil
+}
+
+// prefetchKeys has the keys of a leaf, which is not checked yet, fetched from memory together.
+func prefetchKeys(page []byte) {
+	end := min(headerBytes+int(order.Uint16(page[10:]))*rowBytes, len(page))
+	for at := headerBytes; at+rowBytes <= end; at += rowBytes {
+		if key := uint64(at) + uint64(order.Uint32(page[at+4:])); key < uint64(len(page)) {
+			prefetch.Line(unsafe.Pointer(&page[key]))
+		}
+	}
+}
+
+// prefetchPage has the head of a page fetched from memory. The number is not checked yet.
+func (w *fileChecker) prefetchPage(id uint64) {
+	if id < w.highWater {
+		prefetch.Value(&w.data[id*uint64(w.pageSize)])
+	}
 }
 
 // bucket checks a bucket. Its rows are on pages of their own or, if they are few, in value

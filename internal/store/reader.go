@@ -5,8 +5,11 @@ import (
 	"fmt"
 	"io"
 	"sync/atomic"
+	"unsafe"
 
 	bolt "go.etcd.io/bbolt"
+
+	"kvd/internal/prefetch"
 )
 
 // fileReader is a read transaction, which keeps its handle open. It implements Reader.
@@ -78,11 +81,22 @@ func (m *fileReader) Value(bucket Bucket, key []byte) []byte {
 
 // Scan implements Reader.
 func (m *fileReader) Scan(bucket Bucket, from, to []byte, visit func(key, value []byte) bool) {
+	var ahead [scanAhead]row
 	c, key, value := m.seek(bucket, from)
-	for key != nil && (to == nil || bytes.Compare(key, to) < 0) && visit(key, value) {
-		key, value = m.next(c)
+	rows := append(ahead[:0], row{key: key, value: value})
+	for key != nil && len(rows) > 0 {
+		for _, r := range rows {
+			if to != nil && bytes.Compare(r.key, to) >= 0 || !visit(r.key, r.value) {
+				return
+			}
+		}
+		rows = m.next(c, ahead[:0:min(2*len(rows), scanAhead)])
 	}
 }
+
+// scanAhead is how many rows a long Scan finds before it looks at the first. Each lies in other lines of the
+// processor's cache, and so they are fetched together.
+const scanAhead = 32
 
 // seek and next are separate from Scan so that only a panic of bbolt is taken for damage, and
 // not one of visit.
@@ -101,9 +115,19 @@ func (m *fileReader) seek(bucket Bucket, from []byte) (c *bolt.Cursor, key, valu
 	return c, key, value
 }
 
-func (m *fileReader) next(c *bolt.Cursor) (key, value []byte) {
+// next fills rows up to its capacity, or to the end of the bucket.
+func (m *fileReader) next(c *bolt.Cursor, rows []row) []row {
 	defer m.catchDamage()
-	return c.Next()
+	for len(rows) < cap(rows) {
+		key, value := c.Next()
+		if key == nil {
+			break
+		}
+		prefetch.Line(unsafe.Pointer(unsafe.SliceData(key)))
+		prefetch.Line(unsafe.Pointer(unsafe.SliceData(value[min(len(value)/2, 48):])))
+		rows = append(rows, row{key: key, value: value})
+	}
+	return rows
 }
 
 func (m *fileReader) catchDamage() {

@@ -1,7 +1,7 @@
 #include "textflag.h"
 
-// func prefetch(value *byte)
-TEXT ·prefetch(SB), NOSPLIT|NOFRAME, $0-8
+// func Value(value *byte)
+TEXT ·Value(SB), NOSPLIT|NOFRAME, $0-8
 	MOVQ value+0(FP), AX
 	PREFETCHT0 (AX)
 	PREFETCHT0 64(AX)
@@ -10,8 +10,8 @@ TEXT ·prefetch(SB), NOSPLIT|NOFRAME, $0-8
 	PREFETCHT0 256(AX)
 	RET
 
-// func prefetchLine(address unsafe.Pointer)
-TEXT ·prefetchLine(SB), NOSPLIT|NOFRAME, $0-8
+// func Line(address unsafe.Pointer)
+TEXT ·Line(SB), NOSPLIT|NOFRAME, $0-8
 	MOVQ address+0(FP), AX
 	PREFETCHT0 (AX)
 	RET

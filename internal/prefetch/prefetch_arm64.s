@@ -1,7 +1,7 @@
 #include "textflag.h"
 
-// func prefetch(value *byte)
-TEXT ·prefetch(SB), NOSPLIT|NOFRAME, $0-8
+// func Value(value *byte)
+TEXT ·Value(SB), NOSPLIT|NOFRAME, $0-8
 	MOVD value+0(FP), R0
 	PRFM (R0), PLDL1KEEP
 	PRFM 64(R0), PLDL1KEEP
@@ -10,8 +10,8 @@ TEXT ·prefetch(SB), NOSPLIT|NOFRAME, $0-8
 	PRFM 256(R0), PLDL1KEEP
 	RET
 
-// func prefetchLine(address unsafe.Pointer)
-TEXT ·prefetchLine(SB), NOSPLIT|NOFRAME, $0-8
+// func Line(address unsafe.Pointer)
+TEXT ·Line(SB), NOSPLIT|NOFRAME, $0-8
 	MOVD address+0(FP), R0
 	PRFM (R0), PLDL1KEEP
 	RET

@@ -1,9 +1,0 @@
-//go:build !amd64 && !arm64
-
-package mvcc
-
-import "unsafe"
-
-func prefetch(*byte) {}
-
-func prefetchLine(unsafe.Pointer) {}
