@@ -55,11 +55,11 @@ func (k *Keyspace) Sweep(limit int) (more bool) {
 		return true
 	}
 	k.removedBelow.Store(k.compacted) // before anything is removed, see View.tooOldFor
-	if k.queueCompaction != k.compacted {
-		k.queueCompaction, k.queueLeft = k.compacted, k.compactQueue.len()
+	if k.compactQueue.compaction != k.compacted {
+		k.compactQueue.compaction, k.compactQueue.left = k.compacted, k.compactQueue.len()
 		k.size.nextDiscount = 0
 	}
-	for left := limit; left > 0 && k.queueLeft > 0; left-- {
+	for left := limit; left > 0 && k.compactQueue.left > 0; left-- {
 		left -= k.compactNextKey(left)
 	}
 	for range limit {
@@ -70,12 +70,19 @@ func (k *Keyspace) Sweep(limit int) (more bool) {
 		k.removed++
 		k.batch.Delete(store.Key, queue.pop().appendRowKey(make([]byte, 0, tombstoneBytes)))
 	}
-	if k.queueLeft > 0 || k.deadRows.next(k.compacted) != nil {
+	if k.compactQueue.left > 0 || k.deadRows.next(k.compacted) != nil {
 		return true
 	}
 	k.swept, k.size.discount = k.compacted, k.size.nextDiscount
 	k.batch.Put(store.Meta, []byte(finishedCompact), Revision{Main: k.compacted}.AppendRowKey(nil))
 	return false
+}
+
+// compactQueue has the keys of which a compaction could remove anything from memory.
+type compactQueue struct {
+	fifo[*keyEntry]
+	compaction int64 // the one that left belongs to
+	left       int   // keys at the front that it still has to visit
 }
 
 // queueForCompaction puts a key into compactQueue whose newest record is about to be overwritten,
@@ -101,7 +108,7 @@ func (k *Keyspace) compactNextKey(limit int) (dropped int) {
 		dropped++
 	})
 	k.compactQueue.pop()
-	k.queueLeft--
+	k.compactQueue.left--
 	switch head := e.newest.Load(); {
 	case head.tombstone && head.main < k.compacted:
 		k.cache.remove(head, head.main <= k.stored)

@@ -59,14 +59,12 @@ type Keyspace struct {
 	bulkKeys  int64
 	unsettled fifo[*bulkDeletion] // oldest first
 
-	deadRows        deadRows          // rows that a compaction will remove from the store
-	compactQueue    fifo[*keyEntry]   // keys of which a compaction could remove anything from memory
-	queueCompaction int64             // the compaction that queueLeft belongs to
-	queueLeft       int               // keys at the front of compactQueue that it still has to visit
-	pendingHash     *CompactionHasher // of the compaction under way; nil: none, or done
-	hashes          []CompactionHash  // of the last compactions, ascending; replaced, never edited
-	pins            []*Pin            // oldest first
-	removed         int64             // records that compactions have removed since the start
+	deadRows     deadRows // rows that a compaction will remove from the store
+	compactQueue compactQueue
+	pendingHash  *CompactionHasher // of the compaction under way; nil: none, or done
+	hashes       []CompactionHash  // of the last compactions, ascending; replaced, never edited
+	pins         []*Pin            // oldest first
+	removed      int64             // records that compactions have removed since the start
 
 	cache        *cache
 	removedBelow *atomic.Int64 // shared with all views, see View.tooOldFor
