@@ -112,7 +112,7 @@ func answers(v *View, seed uint64, keys int) (all []any, err error) {
 		}
 		all = append(all, result)
 	}
-	groups, _, err := v.Events(AllKeys(), max(v.revision-1, oldest+1), 2, 1<<20)
+	groups, _, err := v.Events(AllKeys(), Revision{Main: max(v.revision-1, oldest+1)}, EventLimit{Revisions: 2, Bytes: 1 << 20})
 	for _, g := range groups {
 		for _, e := range g.Events {
 			previous, _, bad := v.Previous(e)
