@@ -9,7 +9,7 @@ import (
 	"kvd/internal/wal"
 )
 
-// appender writes to the log: everything that waits, with one write and one sync.
+// appender writes to the log: everything that waits, as one batch with one sync.
 type appender struct {
 	*environment
 	inbox   *inbox

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"runtime"
+	"slices"
 	"sync/atomic"
 	"time"
 
@@ -244,8 +245,9 @@ func (l *loop) propose() {
 // entriesOf makes entries of proposals, reusing l.entries as far as they go.
 func (l *loop) entriesOf(batch []proposal, own []revocation) []*raftpb.Entry {
 	n := len(batch) + len(own)
-	for len(l.entries) < n {
-		more := make([]raftpb.Entry, max(64, n-len(l.entries)))
+	if lacking := n - len(l.entries); lacking > 0 { // no more: a follower needs new ones for each message
+		more := make([]raftpb.Entry, lacking)
+		l.entries = slices.Grow(l.entries, lacking)
 		for i := range more {
 			l.entries = append(l.entries, &more[i])
 		}

@@ -1,0 +1,91 @@
+package replica
+
+import (
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"go.etcd.io/raft/v3/raftpb"
+)
+
+// disks counts the writes and syncs of logs, and can hold them up.
+type disks struct {
+	writes, syncs atomic.Int64
+	held          atomic.Pointer[chan struct{}] // a sync ends when it is closed
+}
+
+func (d *disks) attach(h *home) {
+	h.wal.OnWrite = func(int, time.Duration) { d.writes.Add(1) }
+	h.wal.OnFsync = func(time.Duration) {
+		d.syncs.Add(1)
+		if held := d.held.Load(); held != nil {
+			<-*held
+		}
+	}
+}
+
+// during returns the writes and syncs of f, and of what follows from it at once.
+func (d *disks) during(f func()) (writes, syncs int64) {
+	synctest.Wait()
+	writes, syncs = d.writes.Load(), d.syncs.Load()
+	f()
+	synctest.Wait()
+	return d.writes.Load() - writes, d.syncs.Load() - syncs
+}
+
+func TestLonePutIsOneWriteAndOneSyncOnEachMember(t *testing.T) {
+	for _, n := range []int64{1, 3} {
+		synctest.Test(t, func(t *testing.T) {
+			var d disks
+			_, _, members := startCluster(t, int(n), d.attach)
+			leader, _ := leaderOf(t, members)
+			leader.mustPut("k", "v")
+			time.Sleep(time.Second) // all have all
+			if writes, syncs := d.during(func() { leader.mustPut("k", "v") }); writes != n || syncs != n {
+				t.Errorf("%d members made %d writes and %d syncs", n, writes, syncs)
+			}
+		})
+	}
+}
+
+func TestPutsThatWaitForOneSyncShareTheNext(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var d disks
+		board, _, members := startCluster(t, 3, d.attach)
+		leader, follower := leaderOf(t, members)
+		leader.mustPut("k", "v")
+		time.Sleep(time.Second)
+		synctest.Wait()
+		messages := 0
+		board.mu.Lock()
+		board.tap = func(m *raftpb.Message) bool {
+			if len(m.GetEntries()) > 0 {
+				messages++
+			}
+			return true
+		}
+		board.mu.Unlock()
+		_, syncs := d.during(func() {
+			held := make(chan struct{})
+			d.held.Store(&held)
+			var callers sync.WaitGroup
+			for range 64 {
+				callers.Go(func() {
+					if _, err := follower.put("k", "v"); err != nil {
+						t.Error(err)
+					}
+				})
+				synctest.Wait()
+			}
+			close(held)
+			callers.Wait()
+		})
+		board.mu.Lock()
+		defer board.mu.Unlock()
+		if syncs != 2*3 || messages != 2*3 { // the first put, then the others: to the leader, and from there to two
+			t.Errorf("64 puts made %d syncs and %d messages with entries, want 6 of each", syncs, messages)
+		}
+	})
+}
