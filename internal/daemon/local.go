@@ -25,38 +25,35 @@ const (
 
 // openLocal opens the socket by which users of this host reach the member. A socket that
 // nobody has asked for is not worth a start that fails.
-func (p *process) openLocal(ctx context.Context, path string, connections int, evicted func()) error {
-	if path == "" {
+func (p *process) openLocal(ctx context.Context, local listen.Local) error {
+	if local.Path == "" {
 		return nil
 	}
-	port, err := p.listenLocal(ctx, path, connections, evicted)
+	port, err := p.listenLocal(ctx, local)
 	if err == nil {
 		p.ports.local = listen.Ports{port}
 		return nil
 	}
 	if p.config.Given("local-socket") {
-		return fmt.Errorf("local-socket: listen on %s: %w", path, err)
+		return fmt.Errorf("local-socket: listen on %s: %w", local.Path, err)
 	}
-	p.log.Warn("there is no local socket for users of this host", "path", path, "error", err)
+	p.log.Warn("there is no local socket for users of this host", "path", local.Path, "error", err)
 	return nil
 }
 
-func (p *process) listenLocal(ctx context.Context, path string, connections int, evicted func()) (*listen.Port, error) {
+func (p *process) listenLocal(ctx context.Context, local listen.Local) (*listen.Port, error) {
 	users, err := p.readSystemUsers(p.config)
 	if err != nil {
 		return nil, err
 	}
-	local := listen.Local{Path: path, Identify: users.Find, MaxConnections: connections, Evicted: evicted, Log: p.log}
-	if connections < localConnections {
-		local.LimitFrom = fileLimit
-	}
+	local.Identify = users.Find
 	port, err := listen.OpenLocal(ctx, local)
 	if err != nil {
 		return nil, err
 	}
 	if slices.ContainsFunc(p.ports.client, atDefaultEndpoint) {
 		if err := port.Alias(defaultEndpoint); err != nil {
-			p.log.Warn("kvctl will not find the local socket by itself", "path", path, "error", err)
+			p.log.Warn("kvctl will not find the local socket by itself", "path", local.Path, "error", err)
 		}
 	}
 	return port, nil

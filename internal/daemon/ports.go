@@ -32,8 +32,20 @@ func (p *ports) close() {
 // can open its next file.
 const reservedShare = 10
 
-// fileLimit tells where the limits on connections come from.
-const fileLimit = "a part of the limit on open files, LimitNOFILE= in the unit"
+// Where the limits on connections come from.
+const (
+	fileLimit   = "a part of the limit on open files, LimitNOFILE= in the unit"
+	memoryLimit = "a part of the limit on memory, MemoryMax= in the unit"
+)
+
+// connectionBytes is about the memory of an idle connection.
+const connectionBytes = 16 << 10
+
+// maxConnections is how many connections of all ports take a third of the heap; 0: no limit.
+func (l limit) maxConnections() int { return int(l.heap / 3 / connectionBytes) }
+
+// socketBytes is what the kernel may hold for the sockets of clients: half of what is outside the heap; 0: no limit.
+func (l limit) socketBytes() int64 { return min(l.heap/(outsideHeap-1), mostOutside) / 2 }
 
 // openPorts opens all ports, or takes over those that the service manager has
 // opened. From then on connections wait in the kernel to be served.
@@ -41,6 +53,10 @@ func (p *process) openPorts(ctx context.Context, l config.Listen) error {
 	limit, err := listen.ConnectionLimit()
 	if err != nil {
 		return err
+	}
+	from := fileLimit
+	if fitting := p.settings.limit.maxConnections(); fitting > 0 && fitting < limit {
+		limit, from = fitting, memoryLimit
 	}
 	inherited, err := sd.Inherit()
 	if err != nil {
@@ -57,7 +73,10 @@ func (p *process) openPorts(ctx context.Context, l config.Listen) error {
 	evicted := prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "kvd_connections_evicted_total", Help: "Connections that were closed to make room for new ones, by the option of their port.",
 	}, []string{"option"})
-	p.registry.MustRegister(rejected, evicted, p.in.Log.Dropped())
+	reset := prometheus.NewCounter(prometheus.CounterOpts{
+		Name: "kvd_unread_connections_reset_total", Help: "Connections that were reset because the kernel held too much for the sockets of clients.",
+	})
+	p.registry.MustRegister(rejected, evicted, reset, p.in.Log.Dropped())
 	reserved := max(limit/reservedShare, 1)
 	local := 0
 	if l.Local != "" {
@@ -69,7 +88,12 @@ func (p *process) openPorts(ctx context.Context, l config.Listen) error {
 	}
 	peers := portOptions(l, p.tls.peers, listen.HTTP, p.log)
 	peers.CheckRemote, peers.Guests = !p.config.PeerTLS.SkipSANCheck, p.guests
-	forClients := func(protocol listen.Protocol) listen.Options { return portOptions(l, p.tls.clients, protocol, p.log) }
+	buffers := listen.NewBuffers(listen.BufferOptions{Limit: p.settings.limit.socketBytes(), From: memoryLimit, Evicted: reset.Inc, Log: p.log})
+	forClients := func(protocol listen.Protocol) listen.Options {
+		o := portOptions(l, p.tls.clients, protocol, p.log)
+		o.Buffers = buffers
+		return o
+	}
 	for _, r := range []struct {
 		to    *listen.Ports
 		files string
@@ -83,7 +107,7 @@ func (p *process) openPorts(ctx context.Context, l config.Listen) error {
 	} {
 		r.role.Name = r.files
 		r.role.Configured = p.config.Given(r.role.Option)
-		r.role.Options.MaxConnections, r.role.Options.LimitFrom = r.most, fileLimit
+		r.role.Options.MaxConnections, r.role.Options.LimitFrom = r.most, from
 		r.role.Options.Rejected = rejected.WithLabelValues(r.role.Option).Inc
 		r.role.Options.Evicted = evicted.WithLabelValues(r.role.Option).Inc
 		*r.to, err = listen.Open(ctx, r.role, inherited[r.files])
@@ -96,7 +120,11 @@ func (p *process) openPorts(ctx context.Context, l config.Listen) error {
 		}
 		return explainAddress(err, p.config)
 	}
-	if err := p.openLocal(ctx, l.Local, local, evicted.WithLabelValues("local-socket").Inc); err != nil {
+	socket := listen.Local{Path: l.Local, MaxConnections: local, Evicted: evicted.WithLabelValues("local-socket").Inc, Buffers: buffers, Log: p.log}
+	if local < localConnections {
+		socket.LimitFrom = from
+	}
+	if err := p.openLocal(ctx, socket); err != nil {
 		p.ports.close()
 		return err
 	}

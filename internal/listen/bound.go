@@ -20,10 +20,11 @@ const (
 // bounded is a listener with a bound on its open connections.
 type bounded struct {
 	net.Listener
-	log    *slog.Logger
-	pool   *pool // shared with other ports; nil: no bound
-	closed chan struct{}
-	once   sync.Once
+	log     *slog.Logger
+	pool    *pool    // shared with other ports; nil: no bound
+	buffers *Buffers // shared, too; may be nil
+	closed  chan struct{}
+	once    sync.Once
 }
 
 func bound(l net.Listener, pool *pool, log *slog.Logger) *bounded {
@@ -39,6 +40,7 @@ func (b *bounded) Accept() (net.Conn, error) {
 			return nil, err
 		}
 		c := newConn(socket, b.pool, b.log)
+		b.buffers.add(c)
 		if b.pool == nil || b.pool.admit(c, b.closed) {
 			return c, nil
 		}

@@ -53,6 +53,8 @@ type Options struct {
 	LimitFrom      string // what sets MaxConnections, for messages; "": it is fixed
 	Evicted        func() // told of each connection that had to make room; may be nil
 
+	Buffers *Buffers // bounds the kernel's memory for the connections, with those of other roles; may be nil
+
 	// TLS, used by the URLs whose scheme asks for it.
 	Credentials      *Credentials
 	CheckRemote      bool          // a certificate must name the address that it comes from
@@ -124,6 +126,7 @@ func Open(ctx context.Context, role Role, inherited []*os.File) (Ports, error) {
 	room := newPool(poolOptions{limit: o.MaxConnections, source: o.LimitFrom, evicted: o.Evicted, log: o.Log})
 	for _, port := range ports {
 		l := bound(port.Listener, room, o.Log)
+		l.buffers = o.Buffers
 		if port.Listener = l; port.Secure() {
 			port.Listener = startHandshakes(l, role, port.Mixed, defaultPatience)
 		}

@@ -24,10 +24,11 @@ type Local struct {
 	Path string
 	// Identify returns by which name the system user with a number is known; "": by none.
 	Identify func(user uint32) string
-	// MaxConnections, LimitFrom and Evicted are those of Options.
+	// MaxConnections, LimitFrom, Evicted and Buffers are those of Options.
 	MaxConnections int
 	LimitFrom      string
 	Evicted        func()
+	Buffers        *Buffers
 	Log            *slog.Logger
 }
 
@@ -49,8 +50,10 @@ func OpenLocal(ctx context.Context, o Local) (*Port, error) {
 		return nil, errors.Join(err, l.Close())
 	}
 	room := newPool(poolOptions{limit: o.MaxConnections, source: o.LimitFrom, evicted: o.Evicted, log: o.Log})
+	accepting := bound(l, room, o.Log)
+	accepting.buffers = o.Buffers
 	return &Port{
-		Listener: &localListener{Listener: bound(l, room, o.Log), identify: o.Identify},
+		Listener: &localListener{Listener: accepting, identify: o.Identify},
 		URL:      url.URL{Scheme: "unix", Path: o.Path},
 	}, nil
 }

@@ -17,6 +17,7 @@ type socket struct {
 	streamConn
 	raw     syscall.RawConn
 	in, out transfer
+	buffer  *buffer // nil: the kernel's memory is not counted
 }
 
 // streamConn is what *net.TCPConn and *net.UnixConn have in common.
@@ -59,6 +60,8 @@ func Direct(conn net.Conn) net.Conn {
 
 // Read implements net.Conn.
 func (s *socket) Read(p []byte) (int, error) {
+	s.buffer.beginRead()
+	defer s.buffer.endRead()
 	if len(p) == 0 || len(p) > maxDirect {
 		return s.streamConn.Read(p)
 	}
@@ -79,6 +82,8 @@ func (s *socket) Read(p []byte) (int, error) {
 
 // Write implements net.Conn.
 func (s *socket) Write(p []byte) (int, error) {
+	s.buffer.beginWrite()
+	defer s.buffer.endWrite()
 	if len(p) == 0 || len(p) > maxDirect {
 		return s.streamConn.Write(p)
 	}
@@ -92,6 +97,12 @@ func (s *socket) Write(p []byte) (int, error) {
 		return t.n, s.failed("write", err, t.err)
 	}
 	return t.n, nil
+}
+
+// Close implements net.Conn.
+func (s *socket) Close() error {
+	s.buffer.linger()
+	return s.streamConn.Close()
 }
 
 // TryWriter returns a function that writes to a plain connection as much as its socket takes at once, and
@@ -112,6 +123,8 @@ func (s *socket) tryWrite(p []byte) int {
 		return 0
 	}
 	defer t.mu.Unlock()
+	s.buffer.beginWrite()
+	defer s.buffer.endWrite()
 	t.begin(p[:min(len(p), maxDirect)])
 	t.now = true
 	s.raw.Write(t.step) //nolint:errcheck // the next Write fails, too

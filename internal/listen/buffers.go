@@ -1,0 +1,281 @@
+package listen
+
+import (
+	"cmp"
+	"log/slog"
+	"maps"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+	"unsafe"
+
+	"golang.org/x/sys/unix"
+)
+
+const (
+	// maxUnsent is how much a socket takes beyond what is on its way to the client. The kernel would take
+	// 4 MiB. What is on its way is not bounded, so a distant client is served as fast as without this.
+	maxUnsent = 64 << 10
+	// measureInterval is how often the sockets that may hold something are measured.
+	measureInterval = 50 * time.Millisecond
+	// maxLingering closed sockets may have something left to send. Their descriptors are among reservedFiles.
+	maxLingering = 32
+)
+
+// BufferOptions say what Buffers allows.
+type BufferOptions struct {
+	Limit   int64  // bytes
+	From    string // what sets it, for the log
+	Evicted func() // told of each connection that is reset; may be nil
+	Log     *slog.Logger
+}
+
+// Buffers bounds what the kernel holds for the sockets of ports, in both directions: a control group pays for
+// that like for the heap. Beyond the limit the client that holds most loses connections, first those on which
+// nothing has moved for the longest. A nil Buffers bounds nothing.
+//
+// A socket cannot fill while somebody waits to read it and nobody writes. So only the others are measured, and
+// no timer runs while there are none.
+type Buffers struct {
+	o BufferOptions
+
+	mu        sync.Mutex
+	listed    []*buffer // to be measured next
+	lingering []*buffer // closed, with something left to send; the oldest first
+	measuring bool      // a timer is set, or runs
+}
+
+// NewBuffers returns nil if there is no limit.
+func NewBuffers(o BufferOptions) *Buffers {
+	if o.Limit == 0 {
+		return nil
+	}
+	return &Buffers{o: o}
+}
+
+// buffer is what the kernel holds for one socket. The methods that a socket calls accept nil.
+type buffer struct {
+	all    *Buffers
+	client string
+	socket *socket // nil: it lingers
+	fd     int     // of one that lingers; -1 once that is closed. Guarded by Buffers.mu
+
+	reading, writing atomic.Bool
+	moved            atomic.Bool // a read has ended or a write has begun since it was measured
+	listed           atomic.Bool
+
+	// Of Buffers.measure.
+	bytes int64
+	still int // measurements since something has moved
+}
+
+// add counts a connection that nobody uses yet.
+func (all *Buffers) add(c *conn) {
+	s, ok := c.Conn.(*socket)
+	if all == nil || !ok {
+		return
+	}
+	onDescriptor(s.raw, func(fd int) error { //nolint:errcheck // unix sockets have no such option, and small buffers
+		return unix.SetsockoptInt(fd, unix.IPPROTO_TCP, unix.TCP_NOTSENT_LOWAT, maxUnsent)
+	})
+	s.buffer = &buffer{all: all, client: c.client, socket: s}
+	s.buffer.list()
+}
+
+func (b *buffer) beginRead() {
+	if b != nil {
+		b.reading.Store(true)
+	}
+}
+
+func (b *buffer) endRead() {
+	if b != nil {
+		b.reading.Store(false)
+		b.touch()
+	}
+}
+
+func (b *buffer) beginWrite() {
+	if b != nil {
+		b.writing.Store(true)
+		b.touch()
+	}
+}
+
+func (b *buffer) endWrite() {
+	if b != nil {
+		b.writing.Store(false)
+	}
+}
+
+func (b *buffer) touch() {
+	if !b.moved.Load() {
+		b.moved.Store(true)
+	}
+	b.list()
+}
+
+// list has the socket measured.
+func (b *buffer) list() {
+	if b.listed.Load() || b.listed.Swap(true) {
+		return
+	}
+	b.all.mu.Lock()
+	defer b.all.mu.Unlock()
+	b.all.listed = append(b.all.listed, b)
+	b.all.measureSoonLocked()
+}
+
+// linger keeps a socket that is about to be closed, if its client has no room for all that was written. The
+// kernel would go on holding that for minutes, where nobody can measure it or take it back.
+func (b *buffer) linger() {
+	if b == nil {
+		return
+	}
+	onDescriptor(b.socket.raw, func(fd int) error { //nolint:errcheck // then it is closed as any other
+		if unsent, err := unix.IoctlGetInt(fd, unix.SIOCOUTQNSD); err != nil || unsent == 0 {
+			return err
+		}
+		kept, err := unix.FcntlInt(uintptr(fd), unix.F_DUPFD_CLOEXEC, 0)
+		if err != nil {
+			return err
+		}
+		b.all.keep(&buffer{all: b.all, client: b.client, fd: kept})
+		return unix.Shutdown(fd, unix.SHUT_WR) // the client learns of the end as it would by closing
+	})
+}
+
+func (all *Buffers) keep(b *buffer) {
+	all.mu.Lock()
+	defer all.mu.Unlock()
+	if len(all.lingering) >= maxLingering {
+		all.closeDrainedLocked()
+	}
+	if len(all.lingering) >= maxLingering {
+		all.lingering[0].resetLocked()
+	}
+	all.lingering = append(all.lingering, b)
+	all.measureSoonLocked()
+}
+
+func (all *Buffers) closeDrainedLocked() {
+	for _, b := range slices.Clone(all.lingering) {
+		if _, out := heldFor(b.fd); out == 0 {
+			b.closeLocked()
+		}
+	}
+}
+
+func (all *Buffers) measureSoonLocked() {
+	if !all.measuring && len(all.listed)+len(all.lingering) > 0 {
+		all.measuring = true
+		time.AfterFunc(measureInterval, all.measure)
+	}
+}
+
+// measure adds up what the sockets hold, and resets some if that is too much.
+func (all *Buffers) measure() {
+	all.mu.Lock()
+	listed := all.listed
+	all.listed = nil
+	all.closeDrainedLocked()
+	holding := slices.Clone(all.lingering)
+	for _, b := range holding {
+		b.note(heldFor(b.fd))
+	}
+	all.mu.Unlock()
+
+	for _, b := range listed {
+		b.listed.Store(false) // first: what begins from here on lists it again
+		mayFill := !b.reading.Load() || b.writing.Load()
+		if onDescriptor(b.socket.raw, func(fd int) error { b.note(heldFor(fd)); return nil }) != nil {
+			continue // it is closed
+		}
+		if b.bytes > 0 {
+			holding = append(holding, b)
+		}
+		if b.bytes > 0 || mayFill {
+			b.list()
+		}
+	}
+	all.evict(holding)
+
+	all.mu.Lock()
+	defer all.mu.Unlock()
+	all.measuring = false
+	all.measureSoonLocked()
+}
+
+func (b *buffer) note(in, out int64) {
+	b.bytes = in + out
+	if b.still++; b.moved.Swap(false) {
+		b.still = 0
+	}
+}
+
+// evict resets sockets if all hold more than the limit, until a quarter of it is free.
+func (all *Buffers) evict(holding []*buffer) {
+	var total int64
+	for _, b := range holding {
+		total += b.bytes
+	}
+	if total <= all.o.Limit {
+		return
+	}
+	slices.SortFunc(holding, func(a, b *buffer) int { return cmp.Or(b.still-a.still, cmp.Compare(b.bytes, a.bytes)) })
+	held, sockets := map[string]int64{}, map[string][]*buffer{}
+	for _, b := range holding {
+		held[b.client] += b.bytes
+		sockets[b.client] = append(sockets[b.client], b)
+	}
+	clients := slices.Collect(maps.Keys(held))
+	most := func() string {
+		return slices.MaxFunc(clients, func(a, b string) int { return cmp.Compare(held[a], held[b]) })
+	}
+	all.o.Log.Warn("the buffers of sockets take too much memory: connections of the client that holds most are reset",
+		"bytes", total, "limit", all.o.Limit, "limit-from", all.o.From, "client", most())
+	for total > all.o.Limit*3/4 {
+		client := most()
+		b := sockets[client][0]
+		sockets[client] = sockets[client][1:]
+		held[client] -= b.bytes
+		total -= b.bytes
+		all.mu.Lock()
+		b.resetLocked()
+		all.mu.Unlock()
+	}
+}
+
+// resetLocked closes the socket so that the kernel drops what it holds. Whoever serves it reports the end.
+func (b *buffer) resetLocked() {
+	discard := func(fd int) error {
+		return unix.SetsockoptLinger(fd, unix.SOL_SOCKET, unix.SO_LINGER, &unix.Linger{Onoff: 1})
+	}
+	if b.socket != nil {
+		onDescriptor(b.socket.raw, discard) //nolint:errcheck // it is closed already
+		go b.socket.streamConn.Close()      //nolint:errcheck // it waits for those who use the descriptor, and linger may want mu
+	} else if b.fd >= 0 {
+		discard(b.fd) //nolint:errcheck // it is closed in any case
+		b.closeLocked()
+	}
+	if evicted := b.all.o.Evicted; evicted != nil {
+		evicted()
+	}
+}
+
+// closeLocked ends lingering.
+func (b *buffer) closeLocked() {
+	unix.Close(b.fd) //nolint:errcheck // nobody waits for it
+	b.fd = -1
+	b.all.lingering = slices.DeleteFunc(b.all.lingering, func(other *buffer) bool { return other == b })
+}
+
+// heldFor returns the kernel's memory for what a socket has received and for what it has to send; 0 if it does not say.
+func heldFor(fd int) (in, out int64) {
+	var info [unix.SK_MEMINFO_VARS]uint32
+	size := uint32(unsafe.Sizeof(info))
+	unix.RawSyscall6(unix.SYS_GETSOCKOPT, uintptr(fd), unix.SOL_SOCKET, unix.SO_MEMINFO, //nolint:errcheck // info stays 0
+		uintptr(unsafe.Pointer(&info)), uintptr(unsafe.Pointer(&size)), 0)
+	return int64(info[unix.SK_MEMINFO_RMEM_ALLOC]), int64(max(info[unix.SK_MEMINFO_WMEM_QUEUED], info[unix.SK_MEMINFO_WMEM_ALLOC]))
+}
