@@ -1,6 +1,7 @@
 package api
 
 import (
+	"kvd/internal/prefetch"
 	"kvd/internal/state"
 	"kvd/internal/wire"
 )
@@ -50,12 +51,26 @@ func (r *longReply) AppendNext(b []byte, n int) []byte {
 		b = appendUpTo(appendUpTo(b, end, &r.head), end, &r.value)
 		kvs := r.kvs
 		for len(kvs) > 0 && len(b)+prefixRoom+len(kvs[0]) <= end {
+			if len(kvs) > prefetchAhead {
+				prefetchPair(kvs[prefetchAhead])
+			}
 			b, kvs = wire.AppendBytes(b, fieldKVs, kvs[0]), kvs[1:]
 		}
 		if r.kvs = kvs; len(b) == end || len(kvs) == 0 {
 			return appendUpTo(b, end, &r.tail)
 		}
 		r.head, r.value, r.kvs = wire.AppendLength(r.prefix[:0], fieldKVs, len(kvs[0])), kvs[0], kvs[1:]
+	}
+}
+
+// prefetchAhead is how many pairs before its copy a pair is fetched from memory.
+const prefetchAhead = 4
+
+// prefetchPair has the processor fetch the begin of a pair. The rest of a long one it fetches unasked.
+func prefetchPair(kv []byte) {
+	const step, most = 320, 1 << 10 // bytes; a step is what prefetch.Value takes
+	for at := 0; at < min(len(kv), most); at += step {
+		prefetch.Value(&kv[at])
 	}
 }
 

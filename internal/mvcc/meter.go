@@ -1,5 +1,11 @@
 package mvcc
 
+import (
+	"unsafe"
+
+	"kvd/internal/prefetch"
+)
+
 // Meter is told what an answer takes while it is read. An error from it ends the answer.
 type Meter interface {
 	// Gathered counts bytes that the answer holds. It must not block.
@@ -25,7 +31,12 @@ func (s *valueReader) walk(span Span, visit func(*keyEntry) bool) error {
 		walk(s.view.index, s.view.hashIndex, span, visit)
 		return nil
 	}
+	long := false // most walks that end soon do so in their first leaf
 	return s.scan(span, nil, func(leaf *node, from, to int) (int, bool) {
+		if long {
+			prefetchSlots(leaf.slots[from:to])
+		}
+		long = true
 		for i := range to - from {
 			if !visit(leaf.slots[from+i].read()) {
 				return i + 1, false
@@ -33,6 +44,18 @@ func (s *valueReader) walk(span Span, visit func(*keyEntry) bool) error {
 		}
 		return to - from, true
 	})
+}
+
+// prefetchSlots has the processor fetch the keys of a leaf and their newest records, all at the same time.
+func prefetchSlots(slots []slot) {
+	for i := range slots {
+		prefetch.Line(slots[i].load().p)
+	}
+	for i := range slots {
+		if e := slots[i].load().entry(); e != nil {
+			prefetch.Line(unsafe.Pointer(e.newest.Load()))
+		}
+	}
 }
 
 // scan is node.scan that tells the meter how many keys visit says that it has looked at.
