@@ -69,7 +69,7 @@ func encodedSize(r reply, h state.Header) int {
 	if s, ok := r.(sized); ok {
 		return s.Size(h)
 	}
-	return 128 // enough for the other replies: a header and a few numbers
+	return shortReplyBytes
 }
 
 // encodeWhole encodes a reply of size bytes into one buffer.
@@ -83,22 +83,26 @@ func encodeWhole(r reply, h state.Header, size int) *rpc.Message {
 }
 
 const (
+	// shortReplyBytes is enough for a header and a few numbers.
+	shortReplyBytes = 128
 	// smallBytes is the size up to which a reply does not need a pooled buffer.
 	smallBytes = 2 << 10
 	// bufferBytes is the size of pooled buffers. A longer list is not encoded beforehand; see longReply.
 	bufferBytes = 32 << 10
 )
 
-// encodeRange encodes the reply to a range request. Its reservation, which may be nil, is released
-// when it is sent.
-func encodeRange(r *state.RangeReply, h state.Header, of *reservation) *rpc.Message {
+// encodeRange encodes the reply to a range request. If it was read with a meter, the message takes over
+// the meter's reservation and r.KVs, and gives both back when it has been sent.
+func encodeRange(r *state.RangeReply, h state.Header, m *meter) *rpc.Message {
 	size := r.Size(h)
 	if size <= bufferBytes {
-		of.release()
+		m.release()
 		return encodeWhole(r, h, size)
 	}
 	list := newList(r, h)
-	list.sent = of.whenSent()
+	if m != nil {
+		list.sent, list.lists, list.index = m.memory.whenSent(), m.lists, r.KVs
+	}
 	return rpc.MessageOf(list, size)
 }
 

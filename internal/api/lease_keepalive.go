@@ -59,6 +59,7 @@ type renewals struct {
 
 	mu    sync.Mutex // held while requests are answered
 	ended bool
+	reply renewalEncoder
 	ids   []lease.ID                // reused
 	ttls  [maxPendingRenewals]int64 // reused
 }
@@ -90,7 +91,7 @@ func (r *renewals) renewPromptly(requests [][]byte) int {
 		}
 		r.ids = append(r.ids, id)
 	}
-	h := l.header(l.member.View()) // before renewing; see renewAndReply
+	r.reply.header = l.header(l.member.View()) // before renewing; see renewAndReply
 	ctx, err := c.authorize()
 	if err != nil {
 		return 0
@@ -99,11 +100,22 @@ func (r *renewals) renewPromptly(requests [][]byte) int {
 	for i, id := range r.ids[:n] {
 		c.received.Add(1)
 		l.countReceived(c.account, len(requests[i]))
-		if c.queue(encode(renewal{id, r.ttls[i]}, h)) != nil {
+		if r.queueReply(id, r.ttls[i]) != nil {
 			return i + 1 // the call has ended
 		}
 	}
 	return n
+}
+
+// queueReply answers a request with the header of r.reply.
+func (r *renewals) queueReply(id lease.ID, ttl int64) error {
+	r.reply.renewal = renewal{id, ttl}
+	if err := r.call.stream.QueueEncoded(&r.reply); err != nil {
+		return err
+	}
+	r.call.sent.Add(1)
+	r.leases.countSent(r.call.account, r.reply.size)
+	return nil
 }
 
 // read reads requests until the client closes its side.
@@ -204,4 +216,20 @@ func (r renewal) AppendTo(b []byte, h state.Header) []byte {
 	b = appendHeader(b, h)
 	b = wire.AppendInt(b, 2, uint64(r.id))
 	return wire.AppendInt(b, 3, uint64(r.ttl))
+}
+
+// renewalEncoder is an rpc.Encoder of a renewal.
+type renewalEncoder struct {
+	renewal renewal
+	header  state.Header
+	size    int // what AppendTo has appended last
+}
+
+func (e *renewalEncoder) Size() int { return shortReplyBytes }
+
+func (e *renewalEncoder) AppendTo(b []byte) []byte {
+	before := len(b)
+	b = e.renewal.AppendTo(b, e.header)
+	e.size = len(b) - before
+	return b
 }

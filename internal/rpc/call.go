@@ -20,7 +20,7 @@ type call struct {
 	body      unaryBody // receives if the call is unary,
 	inbox     *inbox    // and this otherwise; else nil
 	out       response
-	encoder   Encoder // of the answer; only Responder.Encode sets it
+	encoder   Encoder // of the answer; see Responder.Encode and Stream.QueueEncoded
 	unshared  bool    // after the answer: no timer or derived context refers to the call
 	callContext
 	deadlineEntry

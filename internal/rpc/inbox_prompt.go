@@ -4,7 +4,7 @@ package rpc
 const PromptMessages = 256
 
 // ReceivePromptly offers the messages that come while Receive waits to a function, in the goroutine that reads
-// the connection: so no other one is woken for them. The function answers the first few by Queue, without waiting
+// the connection: so no other one is woken for them. The function answers the first few by Queue or QueueEncoded, without waiting
 // or long work, and returns their number. Receive returns the others, and waits meanwhile. The messages are valid
 // until the function returns.
 //

@@ -36,12 +36,17 @@ type Encoder interface {
 func (r Responder) Encode(e Encoder) {
 	c := r.call
 	if c.request.compressor != nil {
-		r.Reply(&Message{mem.BufferSlice{mem.SliceBuffer(e.AppendTo(make([]byte, 0, e.Size())))}}, nil)
+		r.Reply(encoded(e), nil)
 		return
 	}
 	defer c.done()
 	c.encoder = e
 	c.sendReply(&http2.Answer{Encoder: (*encodedReply)(c)}) //nolint:errcheck // the client has got it
+}
+
+// encoded returns the message that e makes.
+func encoded(e Encoder) *Message {
+	return &Message{mem.BufferSlice{mem.SliceBuffer(e.AppendTo(make([]byte, 0, e.Size())))}}
 }
 
 // encodedReply is the message that call.encoder makes, with its header.

@@ -6,6 +6,8 @@ import (
 
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/protobuf/proto"
+
+	"kvd/internal/http2"
 )
 
 // Stream is the handler's side of a call with a stream of messages on either side or
@@ -42,6 +44,24 @@ func (s Stream) Queue(m *Message) error {
 		return n.queue(m)
 	}
 	return s.carrier.SendMsg(m)
+}
+
+// QueueEncoded is Queue for a short message that is encoded at once, into the memory that is written.
+// One goroutine at a time may call it.
+func (s Stream) QueueEncoded(e Encoder) error {
+	n, ok := s.carrier.(*networkStream)
+	if !ok || n.request.compressor != nil || n.watch.handler != nil {
+		return s.Queue(encoded(e))
+	}
+	err := n.Wait()
+	if err == nil {
+		n.encoder = e
+		err = n.out.sendMessage(&http2.Answer{Encoder: (*encodedReply)(n.call)})
+	}
+	if err != nil {
+		return n.failed(n.sendError(err))
+	}
+	return nil
 }
 
 // Flush sends what was queued on the stream's connection. It blocks while the client does not read.
