@@ -1,6 +1,9 @@
 package api
 
 import (
+	"slices"
+	"sync"
+
 	"kvd/internal/prefetch"
 	"kvd/internal/state"
 	"kvd/internal/wire"
@@ -24,6 +27,8 @@ type longReply struct {
 
 	prefix [prefixRoom]byte // memory for head
 	sent   func()           // may be nil
+	lists  *lists           // gets index when the reply has been sent; may be nil
+	index  [][]byte         // what kvs was at first
 }
 
 // newList returns a RangeResponse.
@@ -85,5 +90,33 @@ func appendUpTo(b []byte, end int, rest *[]byte) []byte {
 func (r *longReply) Close() {
 	if r.sent != nil {
 		r.sent()
+	}
+	if r.lists != nil {
+		r.lists.free(r.index)
+	}
+}
+
+// lists has the indexes of long lists that have been sent, for the next ones. They would be all the garbage
+// that a list makes, and collecting it a tenth of its cost.
+type lists struct{ pool sync.Pool } // of *[][]byte, empty
+
+// pooledKVs is the length from which on an index is used again.
+const pooledKVs = 2 << 10
+
+// grow is slices.Grow. An index that is much too large is not used: the budget would not count it.
+func (l *lists) grow(kvs [][]byte, n int) [][]byte {
+	if need := len(kvs) + n; need >= pooledKVs {
+		if free, ok := l.pool.Get().(*[][]byte); ok && need <= cap(*free) && cap(*free) <= 2*need {
+			return append(*free, kvs...)
+		}
+	}
+	return slices.Grow(kvs, n)
+}
+
+// free takes an index to which nobody refers.
+func (l *lists) free(kvs [][]byte) {
+	if cap(kvs) >= pooledKVs {
+		clear(kvs)
+		l.pool.Put(new(kvs[:0]))
 	}
 }

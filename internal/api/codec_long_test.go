@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"math/rand/v2"
 	"runtime"
+	"sync"
 	"testing"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -42,12 +43,7 @@ func TestALongReplyIsTheSameInAnyParts(t *testing.T) {
 func TestAListIsNotCopiedBeforeItIsSent(t *testing.T) {
 	const keys, sliceBytes = 10_000, 24
 	s := newFakeMember(t)
-	fill := &pb.TxnRequest{}
-	for i := range keys {
-		put := &pb.PutRequest{Key: benchKey(i), Value: make([]byte, 512)}
-		fill.Success = append(fill.Success, &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: put}})
-	}
-	testkit.Value(s.apply(state.Entry{Request: &state.Request{Txn: fill}}))(t)
+	fillKeys(t, s, keys, 512)
 	least := uint64(1 << 62)
 	for range 5 { // others in the process may allocate meanwhile
 		var before, after runtime.MemStats
@@ -63,4 +59,41 @@ func TestAListIsNotCopiedBeforeItIsSent(t *testing.T) {
 	if most := uint64(3 * keys * sliceBytes); least > most {
 		t.Errorf("a list of %d keys allocates %d bytes, want %d at most", keys, least, most)
 	}
+}
+
+// Lists of several sizes are sent at once, and each may get the index of another.
+func TestListsDoNotMix(t *testing.T) {
+	const keys = 3 * pooledKVs
+	s := newFakeMember(t)
+	fillKeys(t, s, keys, 8)
+	kv := pb.NewKVClient(serve(t, s, Options{}))
+	var callers sync.WaitGroup
+	for first := 0; first < keys-pooledKVs; first += pooledKVs / 2 {
+		callers.Go(func() {
+			for range 10 {
+				got, err := kv.Range(t.Context(), &pb.RangeRequest{Key: benchKey(first), RangeEnd: benchKey(keys)})
+				if err != nil || len(got.Kvs) != keys-first {
+					t.Errorf("%d keys from %d on: %v", len(got.GetKvs()), first, err)
+					return
+				}
+				for i, pair := range got.Kvs {
+					if !bytes.Equal(pair.Key, benchKey(first+i)) {
+						t.Errorf("key %d from %d on is %q", i, first, pair.Key)
+						return
+					}
+				}
+			}
+		})
+	}
+	callers.Wait()
+}
+
+func fillKeys(t *testing.T, s *fakeMember, keys, valueBytes int) {
+	t.Helper()
+	fill := &pb.TxnRequest{}
+	for i := range keys {
+		put := &pb.PutRequest{Key: benchKey(i), Value: make([]byte, valueBytes)}
+		fill.Success = append(fill.Success, &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: put}})
+	}
+	testkit.Value(s.apply(state.Entry{Request: &state.Request{Txn: fill}}))(t)
 }

@@ -71,21 +71,19 @@ func (k *kv) rangeKeys(ctx context.Context, r *pb.RangeRequest, _ []byte) (any, 
 		return k.deferRange(t, r)
 	}
 	var m *meter
-	var h *reservation
 	if len(r.RangeEnd) > 0 { // a single value is no larger than a request may be
 		m = k.meters.newMeter(ctx)
 		defer m.endTurn()
-		h = m.memory
 	}
 	v, page, err := k.answerRange(ctx, r, callerMay(ctx, &state.Request{Range: r}), m)
 	if err != nil {
-		h.release()
+		m.release()
 		return nil, err
 	}
-	if t, ok := ctx.(*trace); ok && h == nil {
+	if t, ok := ctx.(*trace); ok && m == nil {
 		return t.encode(page, k.header(v)), nil
 	}
-	return encodeRange(page, k.header(v), h), nil
+	return encodeRange(page, k.header(v), m), nil
 }
 
 // permission returns an error if the caller must not see an answer from this view.

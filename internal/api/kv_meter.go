@@ -11,6 +11,7 @@ import (
 type meter struct {
 	ctx              context.Context
 	memory           *reservation // nil: not counted
+	lists            *lists
 	turns            *turns
 	processors       budget.Processors
 	visited          int    // keys, since the read or its turn began
@@ -21,12 +22,13 @@ type meter struct {
 type meters struct {
 	accounts   *accounts
 	budget     *rangeBudget
+	lists      lists
 	turns      *turns
 	processors budget.Processors
 }
 
 func (all *meters) newMeter(ctx context.Context) *meter {
-	return &meter{ctx: ctx, memory: all.budget.reserve(ctx, all.accounts.of(ctx)), turns: all.turns, processors: all.processors}
+	return &meter{ctx: ctx, memory: all.budget.reserve(ctx, all.accounts.of(ctx)), lists: &all.lists, turns: all.turns, processors: all.processors}
 }
 
 // on returns the view whose reads m measures. A nil meter measures nothing.
@@ -44,6 +46,16 @@ func (m *meter) Gathered(bytes int) error {
 	}
 	return m.memory.add(bytes)
 }
+
+// release gives back what was gathered. A nil meter has nothing.
+func (m *meter) release() {
+	if m != nil {
+		m.memory.release()
+	}
+}
+
+// Grow implements mvcc.Grower.
+func (m *meter) Grow(kvs [][]byte, n int) [][]byte { return m.lists.grow(kvs, n) }
 
 // turnKeys is how many keys a read visits in one turn: some milliseconds of work.
 const turnKeys = 32 << 10

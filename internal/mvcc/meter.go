@@ -1,6 +1,7 @@
 package mvcc
 
 import (
+	"slices"
 	"unsafe"
 
 	"kvd/internal/prefetch"
@@ -13,6 +14,12 @@ type Meter interface {
 	// Visited counts keys of the index that were looked at, deleted ones included. It may
 	// block: the store is not open meanwhile.
 	Visited(keys int) error
+}
+
+// Grower is a Meter that has memory for RangeResult.KVs.
+type Grower interface {
+	// Grow is slices.Grow.
+	Grow(kvs [][]byte, n int) [][]byte
 }
 
 // WithMeter returns the view for a single answer, which m measures.
@@ -83,6 +90,14 @@ func (s *valueReader) visited(keys int) error {
 	}
 	s.close() // an open reader holds up commits that grow the file
 	return s.view.meter.Visited(keys)
+}
+
+// grow makes room for n more KeyValues.
+func (s *valueReader) grow(kvs [][]byte, n int) [][]byte {
+	if g, ok := s.view.meter.(Grower); ok {
+		return g.Grow(kvs, n)
+	}
+	return slices.Grow(kvs, n)
 }
 
 // kvOverhead is what a KeyValue takes in an answer in addition to its bytes.

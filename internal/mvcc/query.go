@@ -73,7 +73,7 @@ func (s *valueReader) listPlain(q *Query, rev int64, result *RangeResult) (err e
 				return false
 			}
 			if n := len(result.KVs); n == cap(result.KVs) && n >= fewKVs {
-				result.KVs = slices.Grow(result.KVs, moreKVs(n, min(int64(v.CountLive(q.Span)), limit)))
+				result.KVs = s.grow(result.KVs, moreKVs(n, min(int64(v.CountLive(q.Span)), limit)))
 			}
 			result.KVs = append(result.KVs, kv)
 		}
