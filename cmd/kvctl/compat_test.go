@@ -303,8 +303,7 @@ func startServer(t *testing.T, binary string, flags ...string) *member {
 	t.Helper()
 	dir := t.TempDir()
 	m := &member{addr: testkit.FreeAddress(t)}
-	logs, err := os.Create(filepath.Join(dir, "log"))
-	testkit.Must(t, err)
+	logs := testkit.Value(os.Create(filepath.Join(dir, "log")))(t)
 	const claimed = "http://127.0.0.1:1" // the identities are made of it; nobody dials it
 	cmd := exec.Command(binary, append(flags,
 		"--name=default", "--data-dir="+filepath.Join(dir, "data"),
@@ -324,8 +323,7 @@ func startServer(t *testing.T, binary string, flags ...string) *member {
 			t.Logf("the last of %s's log:\n%s", m.addr, text[max(0, len(text)-2000):])
 		}
 	})
-	m.client, err = clientv3.New(clientv3.Config{Endpoints: []string{m.addr}, Logger: zap.NewNop()})
-	testkit.Must(t, err)
+	m.client = testkit.Value(clientv3.New(clientv3.Config{Endpoints: []string{m.addr}, Logger: zap.NewNop()}))(t)
 	t.Cleanup(func() { m.client.Close() })
 	testkit.Must(t, testkit.RetryFor(serversAnswerIn, func(ctx context.Context) error {
 		status, err := m.client.Status(ctx, m.addr)

@@ -66,11 +66,9 @@ func (c *watchedCluster) Get(context.Context, string, ...clientv3.OpOption) (*cl
 func (c *watchedCluster) backedUp(t *testing.T, test func(ended <-chan error)) {
 	t.Helper()
 	dir := t.TempDir()
-	file, err := store.Open(filepath.Join(dir, "db"), store.Options{})
-	testkit.Must(t, err)
+	file := testkit.Value(store.Open(filepath.Join(dir, "db"), store.Options{}))(t)
 	testkit.Must(t, file.Close())
-	c.database, err = os.ReadFile(filepath.Join(dir, "db"))
-	testkit.Must(t, err)
+	c.database = testkit.Value(os.ReadFile(filepath.Join(dir, "db")))(t)
 	c.id.Store(1)
 	synctest.Test(t, func(t *testing.T) {
 		client := clientv3.NewCtxClient(t.Context())

@@ -98,8 +98,7 @@ func TestResetTakesCreateBackAndDeletesNothing(t *testing.T) {
 	asked := h.typed(t, "create", "--ask", "--"+retentionOption+"=1h")
 	asked.Stdin = strings.NewReader("y\n")
 	ends(t, asked, 0)
-	_, err := h.client(t).Put(limited(t), "greeting", "hello")
-	testkit.Must(t, err)
+	testkit.Value(h.client(t).Put(limited(t), "greeting", "hello"))(t)
 	const own = "max-learners = 2\n"
 	h.addConfig(t, own)
 
@@ -134,8 +133,7 @@ func TestAHostThatHasRunAloneJoinsAfterOneQuestion(t *testing.T) {
 	_, token := found(t)
 	two := newServiceHost(t, "two")
 	ends(t, two.typed(t, "create"), 0)
-	_, err := two.client(t).Put(limited(t), "greeting", "hello")
-	testkit.Must(t, err)
+	testkit.Value(two.client(t).Put(limited(t), "greeting", "hello"))(t)
 	ends(t, answering(t, two.typed(t, "join", token, "--yes"), ""), 78, "which this host has founded by itself", "kvd cluster reset")
 	ends(t, answering(t, two.typed(t, "join", token), "n\n"), 1, "with 1 key,", "given up")
 	two.wantGreeting(t)

@@ -13,14 +13,11 @@ import (
 // snapshot saves what the member has.
 func (h *testHost) snapshot(t *testing.T) (file string) {
 	t.Helper()
-	from, err := h.client(t).Snapshot(limited(t))
-	testkit.Must(t, err)
+	from := testkit.Value(h.client(t).Snapshot(limited(t)))(t)
 	defer from.Close()
-	to, err := os.Create(filepath.Join(h.dir, "snapshot.db"))
-	testkit.Must(t, err)
+	to := testkit.Value(os.Create(filepath.Join(h.dir, "snapshot.db")))(t)
 	defer to.Close()
-	_, err = io.Copy(to, from)
-	testkit.Must(t, err)
+	testkit.Value(io.Copy(to, from))(t)
 	return to.Name()
 }
 
@@ -71,8 +68,7 @@ func TestALostClusterComesBackByItsCommands(t *testing.T) {
 	first := one.start(t)
 	first.hear(t, "ready to serve client requests")
 	second := two.joins(t, one.token(t))
-	_, err := one.client(t).Put(limited(t), "greeting", "hello")
-	testkit.Must(t, err)
+	testkit.Value(one.client(t).Put(limited(t), "greeting", "hello"))(t)
 	file := one.snapshot(t)
 	two.stopped(t, second)
 	one.stopped(t, first)

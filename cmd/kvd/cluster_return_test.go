@@ -89,8 +89,7 @@ func TestAClusterWhoseHostsHaveAllMovedIsFoundedAgainWithItsData(t *testing.T) {
 	t.Parallel()
 	one, two := newServiceHost(t, "one"), newServiceHost(t, "two")
 	ends(t, two.typed(t, "join", tokenWord.FindString(ends(t, one.typed(t, "create"), 0))), 0)
-	_, err := one.client(t).Put(limited(t), "greeting", "hello")
-	testkit.Must(t, err)
+	testkit.Value(one.client(t).Put(limited(t), "greeting", "hello"))(t)
 	two.service(t, "stop")
 	one.service(t, "stop")
 	one.address, two.address = "127.0.0.11", "127.0.0.12"

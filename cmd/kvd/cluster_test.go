@@ -124,8 +124,7 @@ func TestThreeCommandsMakeACluster(t *testing.T) {
 	others[0].sets(t, "votes", "join", tokenWord.FindString(one.sets(t, "kvd cluster join kvd1-", "create"))) // by another token, too
 	ctx := limited(t)
 	c := one.client(t)
-	list, err := c.MemberList(ctx)
-	testkit.Must(t, err)
+	list := testkit.Value(c.MemberList(ctx))(t)
 	for _, m := range list.Members {
 		if m.IsLearner || !strings.HasPrefix(m.PeerURLs[0], "https://") || !strings.HasPrefix(m.ClientURLs[0], "https://") {
 			t.Errorf("a member is %v", m)
@@ -137,8 +136,7 @@ func TestThreeCommandsMakeACluster(t *testing.T) {
 	if status, err := c.AuthStatus(ctx); err != nil || !status.Enabled {
 		t.Errorf("authentication is %v, %v", status, err)
 	}
-	all, err := c.Get(ctx, "", clientv3.WithPrefix())
-	testkit.Must(t, err)
+	all := testkit.Value(c.Get(ctx, "", clientv3.WithPrefix()))(t)
 	if all.Count != 0 {
 		t.Errorf("%d keys are visible", all.Count)
 	}
@@ -166,8 +164,7 @@ func TestAMemberThatRunsBecomesTheFirstWithItsData(t *testing.T) {
 	testkit.Must(t, os.WriteFile(one.file, present, 0o600))
 	member := one.start(t)
 	member.hear(t, "ready to serve client requests")
-	_, err := dial(t, plain).Put(limited(t), "greeting", "hello")
-	testkit.Must(t, err)
+	testkit.Value(dial(t, plain).Put(limited(t), "greeting", "hello"))(t)
 	ends(t, one.setting(t, "create"), 78, "listen-client-urls is")
 	testkit.Must(t, os.WriteFile(one.file, []byte(settings), 0o600)) // as by default
 	member.stop(t)

@@ -32,8 +32,7 @@ func TestSystemdIsNotifiedByAGateway(t *testing.T) {
 	p.hear(t, "activated")
 
 	c := dial(t, at)
-	_, err := c.Put(limited(t), "k", "v")
-	testkit.Must(t, err)
+	testkit.Value(c.Put(limited(t), "k", "v"))(t)
 	answer := testkit.Value(c.Get(limited(t), "k"))(t)
 	if len(answer.Kvs) != 1 || string(answer.Kvs[0].Value) != "v" {
 		t.Errorf("got %v", answer.Kvs)
@@ -54,8 +53,7 @@ func TestAGatewayEndsConnectionsWhoseTimeIsOver(t *testing.T) {
 	at := testkit.FreeAddress(t)
 	p := launch(t, command(t, nil, "gateway", "--listen-addr="+at, "--endpoints="+place, "--drain-timeout=100ms"))
 	p.hear(t, "activated")
-	conn, err := net.Dial("tcp", at)
-	testkit.Must(t, err)
+	conn := testkit.Value(net.Dial("tcp", at))(t)
 	defer conn.Close()
 	testkit.Must(t, conn.SetDeadline(time.Now().Add(testkit.Timeout)))
 	for range 2 { // the gateway's own look, and the client's

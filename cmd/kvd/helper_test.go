@@ -236,11 +236,9 @@ func newManager(t testing.TB) *manager {
 // mark waits until all has been read that was told before, and forgets it.
 func (m *manager) mark(t testing.TB) {
 	t.Helper()
-	conn, err := net.DialUnix("unixgram", nil, &net.UnixAddr{Name: m.path, Net: "unixgram"})
-	testkit.Must(t, err)
+	conn := testkit.Value(net.DialUnix("unixgram", nil, &net.UnixAddr{Name: m.path, Net: "unixgram"}))(t)
 	defer conn.Close()
-	_, err = conn.Write([]byte("MARK"))
-	testkit.Must(t, err)
+	testkit.Value(conn.Write([]byte("MARK")))(t)
 	m.expect(t, "MARK")
 }
 

@@ -191,16 +191,12 @@ func TestACorruptLogEndsTheStartWithStatusOne(t *testing.T) {
 	p := launch(t, command(t, nil, flags(dir)...))
 	c := dial(t, p.client(t))
 	for range 20 {
-		_, err := c.Put(limited(t), "k", strings.Repeat("v", 100))
-		testkit.Must(t, err)
+		testkit.Value(c.Put(limited(t), "k", strings.Repeat("v", 100)))(t)
 	}
 	p.stop(t)
-	segments, err := filepath.Glob(filepath.Join(dir, "member", "wal", "*.wal"))
-	testkit.Must(t, err)
-	f, err := os.OpenFile(segments[0], os.O_RDWR, 0)
-	testkit.Must(t, err)
-	_, err = f.WriteAt([]byte("damage"), 900)
-	testkit.Must(t, err)
+	segments := testkit.Value(filepath.Glob(filepath.Join(dir, "member", "wal", "*.wal")))(t)
+	f := testkit.Value(os.OpenFile(segments[0], os.O_RDWR, 0))(t)
+	testkit.Value(f.WriteAt([]byte("damage"), 900))(t)
 	testkit.Must(t, f.Close())
 	ends(t, command(t, nil, flags(dir)...), 1, "log is corrupt", segments[0], "at offset", "restore")
 }

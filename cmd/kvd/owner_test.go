@@ -80,8 +80,7 @@ func TestTokensBelongToTheServiceWhereRootHasMadeTheDataDirectory(t *testing.T) 
 	defer s.data.close()
 	testkit.Must(t, err)
 	testkit.Must(t, creation{s}.install(t.Context(), true))
-	_, err = s.data.createToken([]string{s.options.peerAddress()}, 2)
-	testkit.Must(t, err)
+	testkit.Value(s.data.createToken([]string{s.options.peerAddress()}, 2))(t)
 	if others := notOwnedBy(t, data, user); len(others) > 0 {
 		t.Errorf("the user does not own %q", others)
 	}

@@ -125,8 +125,7 @@ func newRejoinFixture(t *testing.T) *rejoinFixture {
 
 func (s *rejoinFixture) run() error {
 	s.t.Helper()
-	old, err := bootstrap.Inspect(s.options)
-	testkit.Must(s.t, err)
+	old := testkit.Value(bootstrap.Inspect(s.options))(s.t)
 	defer old.Release()
 	who := identity{ID: old.ID, Cluster: old.Cluster, Name: "n3", PeerURLs: []string{badURL}}
 	r := &rejoin{
@@ -138,8 +137,7 @@ func (s *rejoinFixture) run() error {
 
 // left are the names in the data directory.
 func (s *rejoinFixture) left() (names []string) {
-	entries, err := os.ReadDir(s.options.DataDir)
-	testkit.Must(s.t, err)
+	entries := testkit.Value(os.ReadDir(s.options.DataDir))(s.t)
 	for _, e := range entries {
 		name, _, _ := strings.Cut(e.Name(), "-2")
 		names = append(names, name)
@@ -158,8 +156,7 @@ func (s *rejoinFixture) wantRejoined(done ...string) {
 	if !slices.Equal(s.fakeCluster.done, done) {
 		s.t.Errorf("the cluster was told %q, want %q", s.fakeCluster.done, done)
 	}
-	note, err := bootstrap.ReadRejoin(s.options.DataDir)
-	testkit.Must(s.t, err)
+	note := testkit.Value(bootstrap.ReadRejoin(s.options.DataDir))(s.t)
 	if note == nil || !reflect.DeepEqual(*note, wantNote) {
 		s.t.Errorf("left is %+v, want %+v", note, wantNote)
 	}

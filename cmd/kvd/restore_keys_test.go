@@ -49,10 +49,8 @@ func startBackedUp(t *testing.T, more ...string) *backedUpMember {
 // sent waits until the backup has all that the member has.
 func (m *backedUpMember) sent(keyFile string) {
 	m.t.Helper()
-	now, err := m.Get(limited(m.t), "any")
-	testkit.Must(m.t, err)
-	keys, err := backup.ReadKeys(keyFile)
-	testkit.Must(m.t, err)
+	now := testkit.Value(m.Get(limited(m.t), "any"))(m.t)
+	keys := testkit.Value(backup.ReadKeys(keyFile))(m.t)
 	testkit.Eventually(m.t, "the backup has all", func() bool {
 		h, err := backup.Open(m.t.Context(), m.target, keys)
 		testkit.Must(m.t, err)
@@ -135,10 +133,8 @@ func TestADeletedPrefixIsPutBack(t *testing.T) {
 	m.fill("app/", 300)
 	m.do(clientv3.OpPut("app/\xff\x00", "old"), clientv3.OpPut("app0", "old"))
 	revision := m.do(clientv3.OpDelete("app/", clientv3.WithPrefix()), clientv3.OpDelete("app0"))
-	_, err := m.Compact(limited(t), revision)
-	testkit.Must(t, err)
-	_, err = m.Revoke(limited(t), 8)
-	testkit.Must(t, err)
+	testkit.Value(m.Compact(limited(t), revision))(t)
+	testkit.Value(m.Revoke(limited(t), 8))(t)
 	m.do(clientv3.OpPut("app/001", "new"), clientv3.OpPut("app/added", "new"))
 	m.sent("")
 	args := func(more ...string) []string {

@@ -131,8 +131,7 @@ func TestAStrangerGetsNoCertificates(t *testing.T) {
 		})
 	}
 	connect := func() net.Conn {
-		conn, err := dial(t.Context(), i.address, []string{Protocol}, nil)
-		testkit.Must(t, err)
+		conn := testkit.Value(dial(t.Context(), i.address, []string{Protocol}, nil))(t)
 		t.Cleanup(func() { conn.Close() })
 		return conn
 	}
@@ -190,8 +189,7 @@ func TestATokenGivesAMembersHostCertificatesAgain(t *testing.T) {
 		t.Helper()
 		g.Token, g.Member = token, 2
 		testkit.Must(t, g.Check(t.Context()))
-		a, err := join(t, g)
-		testkit.Must(t, err)
+		a := testkit.Value(join(t, g))(t)
 		if !a.Votes || a.Member != 2 || a.Settings["shared"] != "yes" || verifyChain(a.Certificates.Peer, a.Certificates.Members, time.Now().Add(DefaultValidity/2)) != nil {
 			t.Errorf("it is answered %+v", a)
 		}

@@ -247,14 +247,12 @@ func TestATargetThatAnotherClusterHasTakenIsLeft(t *testing.T) {
 // newTestRecorder returns a recorder that has sent the snapshot of an empty database.
 func newTestRecorder(t *testing.T, dir, run string, log *testkit.Log) *Recorder {
 	database := filepath.Join(t.TempDir(), "db")
-	file, err := store.Open(database, store.Options{NoSync: true})
-	testkit.Must(t, err)
+	file := testkit.Value(store.Open(database, store.Options{NoSync: true}))(t)
 	testkit.Must(t, file.Close())
 	r, err := NewRecorder(t.Context(), "file://"+dir, cluster.String(), Options{Run: run}, slog.New(slog.NewTextHandler(log, nil)))
 	testkit.Must(t, err)
 	t.Cleanup(func() { testkit.Must(t, r.Close()) })
-	_, err = r.Begin(t.Context(), database)
-	testkit.Must(t, err)
+	testkit.Value(r.Begin(t.Context(), database))(t)
 	return r
 }
 

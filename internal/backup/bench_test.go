@@ -20,8 +20,7 @@ import (
 // BenchmarkSend is what the sender does for each entry of a kilobyte, which looks like what
 // Kubernetes writes: it is read from the log, compressed and written to a directory.
 func BenchmarkSend(b *testing.B) {
-	log, err := wal.Create(b.TempDir()+"/wal", wal.Identity{Member: 1, Cluster: 1}, wal.Options{NoSync: true})
-	testkit.Must(b, err)
+	log := testkit.Value(wal.Create(b.TempDir()+"/wal", wal.Identity{Member: 1, Cluster: 1}, wal.Options{NoSync: true}))(b)
 	defer log.Close()
 	random := rand.New(rand.NewPCG(1, 1))
 	for i := range uint64(b.N) {
@@ -31,8 +30,7 @@ func BenchmarkSend(b *testing.B) {
 		testkit.Must(b, err)
 		testkit.Must(b, log.Append(&raftpb.HardState{Term: new(uint64(1)), Commit: new(i)}, []*raftpb.Entry{{Index: new(i + 1), Term: new(uint64(1)), Data: lease}}, true))
 	}
-	at, err := target.Parse("file://" + b.TempDir())
-	testkit.Must(b, err)
+	at := testkit.Value(target.Parse("file://" + b.TempDir()))(b)
 	s := testShipper(at, "000001-00000000")
 	s.tail = log.Tail(1)
 	defer s.tail.Close()
@@ -43,8 +41,7 @@ func BenchmarkSend(b *testing.B) {
 		s.timestamps = []Timestamp{{Time: minute(1), Index: uint64(b.N), Revision: 1}}
 		all, err := s.tail.Next(uint64(b.N), 1, 5<<20) // five seconds of a thousand writes
 		testkit.Must(b, err)
-		s.waiting, err = s.encode(all)
-		testkit.Must(b, err)
+		s.waiting = testkit.Value(s.encode(all))(b)
 		s.sent = s.waiting.part.Last
 		sent += s.waiting.part.Size
 		testkit.Must(b, s.sendWaiting(context.Background()))

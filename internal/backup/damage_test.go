@@ -108,8 +108,7 @@ func TestPartsThatOverlapDoNoHarm(t *testing.T) {
 	before, _ := rebuild(t, there, PointInTime{})
 	// Another sender has cut the log in other places.
 	g := there.Generations[0]
-	reader, err := newLogReader(there.at)
-	testkit.Must(t, err)
+	reader := testkit.Value(newLogReader(there.at))(t)
 	defer reader.close()
 	var all []*raftpb.Entry
 	for _, p := range g.Logs[2:5] {
@@ -120,8 +119,7 @@ func TestPartsThatOverlapDoNoHarm(t *testing.T) {
 	all = all[1 : len(all)-1]
 	s := testShipper(there.at, g.Name)
 	s.timestamps = []Timestamp{{Time: g.Logs[4].Time, Index: g.Logs[4].Last, Revision: g.Logs[4].Revision}}
-	s.waiting, err = s.encode(encoded(all))
-	testkit.Must(t, err)
+	s.waiting = testkit.Value(s.encode(encoded(all)))(t)
 	testkit.Must(t, s.sendWaiting(context.Background()))
 	testkit.Must(t, os.Remove(path(dir, g.Logs[3])))
 	if after, _ := rebuild(t, history(t, dir), PointInTime{}); after != before {

@@ -84,8 +84,7 @@ func TestTwoWritersOfOneGenerationAreNotMixed(t *testing.T) {
 	_, whole := backedUp(t)
 	there := history(t, whole)
 	g := there.Generations[0]
-	reader, err := newLogReader(there.at)
-	testkit.Must(t, err)
+	reader := testkit.Value(newLogReader(there.at))(t)
 	defer reader.close()
 	victim := g.Logs[3]
 	h, own, err := reader.read(t.Context(), victim)

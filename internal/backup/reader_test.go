@@ -45,8 +45,7 @@ func TestAReaderAnswersForEveryPointInTimeWithOneDatabase(t *testing.T) {
 				n.put(key, fmt.Sprint(i))
 			}
 			view := n.View()
-			keys, err := (&Database{Revision: view.Keys.Revision(), Cluster: uint64(cluster), view: view}).Range(all)
-			testkit.Must(t, err)
+			keys := testkit.Value((&Database{Revision: view.Keys.Revision(), Cluster: uint64(cluster), view: view}).Range(all))(t)
 			had[PointInTime{Generation: generation, Index: view.Applied}] = truth{keys, view.Keys.Compacted()}
 		}
 		stop()

@@ -197,8 +197,7 @@ func TestOldPartsLeaveATarget(t *testing.T) {
 	}
 	parts, err := removeExpired(context.Background(), at, Retention{All: 1, Daily: 5})
 	testkit.Must(t, err)
-	h, err := List(context.Background(), p.at, nil)
-	testkit.Must(t, err)
+	h := testkit.Value(List(context.Background(), p.at, nil))(t)
 	var left []string
 	for _, g := range h.Generations {
 		left = append(left, fmt.Sprintf("%d: %d snapshots, %d logs", g.number, len(g.Snapshots), len(g.Logs)))

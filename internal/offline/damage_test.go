@@ -210,10 +210,8 @@ func examine(t *testing.T, dir, name string) (sound bool) {
 		}
 	}
 	if r, err := CheckFile(t.Context(), db, Options{}); err == nil && r.Sound() {
-		_, err := StatusOf(db, Options{})
-		testkit.Must(t, err)
-		_, err = HashKVOf(db, 0, Options{})
-		testkit.Must(t, err)
+		testkit.Value(StatusOf(db, Options{}))(t)
+		testkit.Value(HashKVOf(db, 0, Options{}))(t)
 	} else {
 		_, _ = StatusOf(db, Options{})
 		_, _ = HashKVOf(db, 0, Options{})
@@ -265,8 +263,7 @@ func patch(content, patches []byte, cut uint32) []byte {
 
 // FuzzDatabase has all that reads a database read damaged ones.
 func FuzzDatabase(f *testing.F) {
-	content, err := os.ReadFile(sample(f, "etcd-3.7.3.db"))
-	testkit.Must(f, err)
+	content := testkit.Value(os.ReadFile(sample(f, "etcd-3.7.3.db")))(f)
 	f.Add([]byte{}, uint32(0))
 	f.Add([]byte{1, 2, 3, 4, 5}, uint32(0))
 	f.Add([]byte{0, 16, 0, 0, 5, 8, 48, 0, 0, 7}, uint32(4096))
@@ -290,10 +287,8 @@ func FuzzDatabase(f *testing.F) {
 func FuzzLog(f *testing.F) {
 	packed, err := os.ReadFile(filepath.Join("..", "wal", "testdata", "etcd-3.7.3", "snapshots", "0000000000000000-0000000000000000.wal.gz"))
 	testkit.Must(f, err)
-	in, err := gzip.NewReader(bytes.NewReader(packed))
-	testkit.Must(f, err)
-	content, err := io.ReadAll(in)
-	testkit.Must(f, err)
+	in := testkit.Value(gzip.NewReader(bytes.NewReader(packed)))(f)
+	content := testkit.Value(io.ReadAll(in))(f)
 	content = bytes.TrimRight(content, "\x00")
 	f.Add([]byte{}, uint32(0))
 	f.Add([]byte{0, 1, 0, 0, 9}, uint32(100))

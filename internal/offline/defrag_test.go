@@ -18,8 +18,7 @@ func TestADefragmentedDatabaseBelongsToWhomItBelonged(t *testing.T) {
 	at := options(dir)
 	path := at.Paths().Database
 	testkit.Must(t, os.Chown(path, 12345, 12346))
-	_, err := Defrag(t.Context(), at, Options{})
-	testkit.Must(t, err)
+	testkit.Value(Defrag(t.Context(), at, Options{}))(t)
 	info := testkit.Value(os.Stat(path))(t)
 	if s := info.Sys().(*syscall.Stat_t); s.Uid != 12345 || s.Gid != 12346 {
 		t.Errorf("%s belongs to %d:%d", filepath.Base(path), s.Uid, s.Gid)

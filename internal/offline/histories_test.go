@@ -17,8 +17,7 @@ import (
 func restore(t *testing.T, o bootstrap.Options, bump uint64) {
 	t.Helper()
 	r := Restore{Snapshot: snapshot(t), Member: o, Bump: bump}
-	_, err := r.Run(t.Context(), Options{})
-	testkit.Must(t, err)
+	testkit.Value(r.Run(t.Context(), Options{}))(t)
 }
 
 // lead gives a member's log the first entry of a leader; with flushed the database has it, too.

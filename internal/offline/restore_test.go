@@ -125,8 +125,7 @@ func TestRestoredFilesBelongToTheOwnerOfTheDirectory(t *testing.T) {
 	testkit.Must(t, os.Mkdir(dir, 0o700))
 	testkit.Must(t, os.Chown(dir, 12345, 12346))
 	r := Restore{Snapshot: snapshot(t), Member: options(dir)}
-	_, err := r.Run(t.Context(), Options{})
-	testkit.Must(t, err)
+	testkit.Value(r.Run(t.Context(), Options{}))(t)
 	testkit.Must(t, filepath.WalkDir(dir, func(path string, d os.DirEntry, err error) error {
 		if err != nil {
 			return err
@@ -199,8 +198,7 @@ func TestDirectoriesMadeForARestoreBelongToTheOwnerOfWhatTheyAreIn(t *testing.T)
 	testkit.Must(t, os.Chown(home, 12345, 12346))
 	r := Restore{Snapshot: snapshot(t), Member: options(filepath.Join(home, "a", "b"))}
 	r.Member.WALDir = filepath.Join(home, "c", "d")
-	_, err := r.Run(t.Context(), Options{})
-	testkit.Must(t, err)
+	testkit.Value(r.Run(t.Context(), Options{}))(t)
 	testkit.Must(t, filepath.WalkDir(home, func(path string, d os.DirEntry, err error) error {
 		if err != nil {
 			return err

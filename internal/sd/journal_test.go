@@ -247,15 +247,13 @@ func receiveFile(t *testing.T, conn *net.UnixConn) (seals int, record map[string
 	if err != nil || len(messages) != 1 {
 		t.Fatalf("%v, %v", messages, err)
 	}
-	fds, err := unix.ParseUnixRights(&messages[0])
-	testkit.Must(t, err)
+	fds := testkit.Value(unix.ParseUnixRights(&messages[0]))(t)
 	file := os.NewFile(uintptr(fds[0]), "memfd")
 	defer file.Close()
 	if seals, err = unix.FcntlInt(file.Fd(), unix.F_GET_SEALS, 0); err != nil {
 		t.Fatal(err)
 	}
-	data, err := io.ReadAll(io.NewSectionReader(file, 0, 1<<30))
-	testkit.Must(t, err)
+	data := testkit.Value(io.ReadAll(io.NewSectionReader(file, 0, 1<<30)))(t)
 	return seals, parseFields(t, string(data))
 }
 

@@ -110,8 +110,7 @@ func TestAClientCertificateAuthenticatesItsUser(t *testing.T) {
 	secure, err := transport.TLSInfo{CertFile: dir + "/kube.crt", KeyFile: dir + "/kube.key", TrustedCAFile: dir + "/ca.crt"}.ClientConfig()
 	testkit.Must(t, err)
 	checkKubernetesCalls(t, oracle.NewClient(t, clientv3.Config{Endpoints: []string{"https://127.0.0.1:" + h.ClientPort}, TLS: secure}))
-	key, err := os.ReadFile(dir + "/kube.key")
-	testkit.Must(t, err)
+	key := testkit.Value(os.ReadFile(dir + "/kube.key"))(t)
 	if said := h.MustKvctl(make...); strings.Contains(said, "already exists") { // renews it
 		t.Errorf("a renewal warns:\n%s", said)
 	}

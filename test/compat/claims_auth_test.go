@@ -92,8 +92,7 @@ func TestAWaiterThatCancelsLeavesNoKeyWithAuthOn(t *testing.T) {
 	locks, kv := v3lockpb.NewLockClient(conn), pb.NewKVClient(conn)
 	testkit.Value(locks.Lock(ctx, &v3lockpb.LockRequest{Name: []byte("mine"), Lease: 0xa1}))(t)
 	keys := func() int64 {
-		r, err := kv.Range(ctx, &pb.RangeRequest{Key: []byte("mine/"), RangeEnd: []byte("mine0"), CountOnly: true})
-		testkit.Must(t, err)
+		r := testkit.Value(kv.Range(ctx, &pb.RangeRequest{Key: []byte("mine/"), RangeEnd: []byte("mine0"), CountOnly: true}))(t)
 		return r.Count
 	}
 	wait := func(n int64) {

@@ -248,8 +248,7 @@ func (c *claims) elections() {
 
 // observe begins to observe; what it returns writes down what is heard next.
 func (c *claims) observe(name string) (heard func()) {
-	s, err := c.election.Observe(c.ctx, &v3electionpb.LeaderRequest{Name: []byte(name)})
-	testkit.Must(c.t, err)
+	s := testkit.Value(c.election.Observe(c.ctx, &v3electionpb.LeaderRequest{Name: []byte(name)}))(c.t)
 	return func() {
 		r, err := s.Recv()
 		c.answer("observe", r.GetHeader(), fmt.Sprintf("%s %s", r.GetKv().GetKey(), r.GetKv().GetValue()), err)
@@ -299,8 +298,7 @@ func TestWaitersLeaveNoLeaseBehind(t *testing.T) {
 	lock, leases := v3lockpb.NewLockClient(conn), pb.NewLeaseClient(conn)
 	testkit.Value(lock.Lock(t.Context(), &v3lockpb.LockRequest{Name: []byte("l")}))(t)
 	count := func() int {
-		r, err := leases.LeaseLeases(t.Context(), &pb.LeaseLeasesRequest{})
-		testkit.Must(t, err)
+		r := testkit.Value(leases.LeaseLeases(t.Context(), &pb.LeaseLeasesRequest{}))(t)
 		return len(r.Leases)
 	}
 	ctx, cancel := context.WithCancel(t.Context())
@@ -376,8 +374,7 @@ func TestElectionObserverGetsTheLastValue(t *testing.T) {
 	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{})
 	e := v3electionpb.NewElectionClient(m.Dial())
 	testkit.Value(e.Campaign(t.Context(), &v3electionpb.CampaignRequest{Name: []byte("e"), Value: []byte("v")}))(t)
-	s, err := e.Observe(t.Context(), &v3electionpb.LeaderRequest{Name: []byte("e")})
-	testkit.Must(t, err)
+	s := testkit.Value(e.Observe(t.Context(), &v3electionpb.LeaderRequest{Name: []byte("e")}))(t)
 	if r, err := s.Recv(); err != nil || string(r.Kv.Value) != "v" {
 		t.Fatalf("heard %v, %v", r, err)
 	}

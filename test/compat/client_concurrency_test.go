@@ -20,8 +20,7 @@ import (
 
 func mustSession(t *testing.T, c *clientv3.Client, opts ...concurrency.SessionOption) *concurrency.Session {
 	t.Helper()
-	s, err := concurrency.NewSession(c, append([]concurrency.SessionOption{concurrency.WithTTL(60)}, opts...)...)
-	testkit.Must(t, err)
+	s := testkit.Value(concurrency.NewSession(c, append([]concurrency.SessionOption{concurrency.WithTTL(60)}, opts...)...))(t)
 	t.Cleanup(s.Orphan)
 	return s
 }
@@ -162,8 +161,7 @@ func electionResumed(t *testing.T, shared *oracle.Cluster) {
 	s := mustSession(t, shared.Client(t, 0))
 	first := concurrency.NewElection(s, "resumed")
 	testkit.Must(t, first.Campaign(ctx, "candidate1"))
-	leader, err := first.Leader(ctx)
-	testkit.Must(t, err)
+	leader := testkit.Value(first.Leader(ctx))(t)
 	again := concurrency.ResumeElection(s, "resumed/", string(leader.Kvs[0].Key), leader.Kvs[0].CreateRevision)
 	heard := again.Observe(ctx)
 	if r := <-heard; string(r.Kvs[0].Value) != "candidate1" {
@@ -323,8 +321,7 @@ func sessionEnds(t *testing.T, shared *oracle.Cluster) {
 		t.Error("the session does not end")
 	}
 	// One that takes over another's lease keeps it.
-	grant, err := c.Grant(testContext(t), 60)
-	testkit.Must(t, err)
+	grant := testkit.Value(c.Grant(testContext(t), 60))(t)
 	if s := mustSession(t, c, concurrency.WithLease(grant.ID)); s.Lease() != grant.ID {
 		t.Errorf("the session's lease is %x", s.Lease())
 	}
@@ -359,10 +356,8 @@ func stmConflict(t *testing.T, shared *oracle.Cluster) {
 	}
 	sum := 0
 	for i := range keys {
-		r, err := c.Get(testContext(t), key(i))
-		testkit.Must(t, err)
-		n, err := strconv.Atoi(string(r.Kvs[0].Value))
-		testkit.Must(t, err)
+		r := testkit.Value(c.Get(testContext(t), key(i)))(t)
+		n := testkit.Value(strconv.Atoi(string(r.Kvs[0].Value)))(t)
 		sum += n
 	}
 	if sum != keys*each {

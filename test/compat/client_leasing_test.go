@@ -109,8 +109,7 @@ func leasingInvalidates(t *testing.T, shared *oracle.Cluster, p string) {
 		done <- nil
 	}()
 	for last := ""; last != "0019"; {
-		r, err := owner.Get(ctx, p+"count")
-		testkit.Must(t, err)
+		r := testkit.Value(owner.Get(ctx, p+"count"))(t)
 		if len(r.Kvs) == 0 {
 			continue
 		}
@@ -305,8 +304,7 @@ func leasingRandom(t *testing.T, shared *oracle.Cluster, p string) {
 		}
 	}
 	for i := range keys {
-		want, err := c.Get(ctx, key(i))
-		testkit.Must(t, err)
+		want := testkit.Value(c.Get(ctx, key(i)))(t)
 		for _, kv := range []clientv3.KV{owner, other} {
 			if got, err := kv.Get(ctx, key(i)); err != nil || fmt.Sprint(got.Kvs) != fmt.Sprint(want.Kvs) {
 				t.Errorf("%s: got %v, %v; want %v", key(i), got, err, want.Kvs)

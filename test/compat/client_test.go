@@ -25,16 +25,14 @@ func testContext(t *testing.T) context.Context {
 
 func mustPut(t *testing.T, kv clientv3.KV, key, value string, opts ...clientv3.OpOption) *clientv3.PutResponse {
 	t.Helper()
-	r, err := kv.Put(testContext(t), key, value, opts...)
-	testkit.Must(t, err)
+	r := testkit.Value(kv.Put(testContext(t), key, value, opts...))(t)
 	return r
 }
 
 // wantValue asserts what a key's value is; "" for a key that is not there.
 func wantValue(t *testing.T, kv clientv3.KV, key, value string) {
 	t.Helper()
-	r, err := kv.Get(testContext(t), key)
-	testkit.Must(t, err)
+	r := testkit.Value(kv.Get(testContext(t), key))(t)
 	got := ""
 	if len(r.Kvs) > 0 {
 		got = string(r.Kvs[0].Value)

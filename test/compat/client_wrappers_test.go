@@ -65,8 +65,7 @@ func TestNamespacesPrefixEveryKey(t *testing.T) {
 	}
 
 	leases := namespace.NewLease(c.Lease, "foo/")
-	grant, err := leases.Grant(ctx, 60)
-	testkit.Must(t, err)
+	grant := testkit.Value(leases.Grant(ctx, 60))(t)
 	mustPut(t, kv, "leased", "x", clientv3.WithLease(grant.ID))
 	mustPut(t, c, "outside", "x", clientv3.WithLease(grant.ID))
 	ttl, err := leases.TimeToLive(ctx, grant.ID, clientv3.WithAttachedKeys())

@@ -24,8 +24,7 @@ const compactions = "../../internal/replica/testdata/compactions.txt"
 // TestCompactionModesMatchEtcd plays all that the file plays with etcd's own
 // compactor, by a clock of its own.
 func TestCompactionModesMatchEtcd(t *testing.T) {
-	kept, err := os.ReadFile(compactions)
-	testkit.Must(t, err)
+	kept := testkit.Value(os.ReadFile(compactions))(t)
 	var played bytes.Buffer
 	cases := 0
 	for line := range strings.Lines(string(kept)) {
@@ -43,13 +42,11 @@ func TestCompactionModesMatchEtcd(t *testing.T) {
 			e := &etcdCompactions{began: time.Now(), fails: span(t, words[5]), out: &played}
 			retention := time.Duration(0)
 			if words[0] == v3compactor.ModeRevision {
-				_, err := fmt.Sscan(words[1], &retention)
-				testkit.Must(t, err)
+				testkit.Value(fmt.Sscan(words[1], &retention))(t)
 			} else {
 				retention = span(t, words[1])
 			}
-			c, err := v3compactor.New(nil, words[0], retention, e, e)
-			testkit.Must(t, err)
+			c := testkit.Value(v3compactor.New(nil, words[0], retention, e, e))(t)
 			c.Run()
 			time.Sleep(span(t, words[3]) + time.Millisecond)
 			c.Stop()
@@ -65,8 +62,7 @@ func TestCompactionModesMatchEtcd(t *testing.T) {
 
 func span(t *testing.T, text string) time.Duration {
 	t.Helper()
-	d, err := time.ParseDuration(text)
-	testkit.Must(t, err)
+	d := testkit.Value(time.ParseDuration(text))(t)
 	return d
 }
 

@@ -83,8 +83,7 @@ func TestServerChoosesALeaseIDThatIsFree(t *testing.T) {
 	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{})
 	leases, seen := pb.NewLeaseClient(m.Dial()), map[int64]bool{}
 	for range 50 {
-		resp, err := leases.LeaseGrant(context.Background(), &pb.LeaseGrantRequest{TTL: 100})
-		testkit.Must(t, err)
+		resp := testkit.Value(leases.LeaseGrant(context.Background(), &pb.LeaseGrantRequest{TTL: 100}))(t)
 		if resp.ID <= 0 || seen[resp.ID] || resp.TTL != 100 {
 			t.Fatalf("granted id %d, %d s", resp.ID, resp.TTL)
 		}
@@ -167,8 +166,7 @@ func TestSlowWatcherLosesNothing(t *testing.T) {
 	t.Parallel()
 	m := oracle.Start(t, oracle.UnderTest(t), oracle.Options{})
 	ctx := t.Context() // 3,000 puts, one after the other, may take many minutes
-	stream, err := pb.NewWatchClient(m.Dial()).Watch(ctx)
-	testkit.Must(t, err)
+	stream := testkit.Value(pb.NewWatchClient(m.Dial()).Watch(ctx))(t)
 	for range 3 {
 		err := stream.Send(oracle.Watch(&pb.WatchCreateRequest{Key: []byte("s"), RangeEnd: []byte("t"), PrevKv: true}))
 		testkit.Must(t, err)
@@ -275,8 +273,7 @@ func TestPutThatKeepsWhatTheTxnDeleted(t *testing.T) {
 	if err != nil {
 		t.Errorf("refused: %v", err)
 	}
-	r, err := keys.Range(context.Background(), &pb.RangeRequest{Key: []byte("k")})
-	testkit.Must(t, err)
+	r := testkit.Value(keys.Range(context.Background(), &pb.RangeRequest{Key: []byte("k")}))(t)
 	if len(r.Kvs) != 1 || len(r.Kvs[0].Value) != 0 || r.Kvs[0].Version != 1 {
 		t.Errorf("the key is %v, not a new one without a value: there was none to keep", r.Kvs)
 	}

@@ -77,8 +77,7 @@ func TestDamagedFilesOfEtcdAreDiagnosed(t *testing.T) {
 // damage writes a file's content to path, with harm done to it.
 func damage(t *testing.T, rng *rand.Rand, file, path string, h corruption) {
 	t.Helper()
-	content, err := os.ReadFile(file)
-	testkit.Must(t, err)
+	content := testkit.Value(os.ReadFile(file))(t)
 	content = h.do(rng, content, len(bytes.TrimRight(content, "\x00")))
 	used := bytes.TrimRight(content, "\x00")
 	testkit.Must(t, os.WriteFile(path, used, 0o600))
@@ -172,8 +171,7 @@ func examineMember(t *testing.T, dir, path, corruption string, certain bool) {
 	if !inLog && dump.status != 0 || inLog && corruption == emptied.name && dump.status != 1 {
 		t.Errorf("%s: wal dump: status %d\n%s", what, dump.status, dump.errs)
 	}
-	before, err := os.ReadFile(db)
-	testkit.Must(t, err)
+	before := testkit.Value(os.ReadFile(db))(t)
 	if said := examine(t, what, dir, "defrag", "--data-dir", dir); said.status != 0 {
 		if after, err := os.ReadFile(db); err != nil || !bytes.Equal(before, after) {
 			t.Errorf("%s: a defragmentation that failed has changed the database (%v)", what, err)

@@ -38,8 +38,7 @@ var variants = []struct {
 func TestEveryAnswerMatchesEtcd(t *testing.T) {
 	judge, judged := oracle.Etcd(t), oracle.UnderTest(t)
 	if text := os.Getenv("KVD_COMPAT_SEED"); text != "" {
-		seed, err := strconv.ParseUint(text, 10, 64)
-		testkit.Must(t, err)
+		seed := testkit.Value(strconv.ParseUint(text, 10, 64))(t)
 		runSequence(t, judge, judged, seed, min(testkit.Number(t, "KVD_COMPAT_OPS", opsOfASequence), opsOfASequence))
 		return
 	}

@@ -44,8 +44,7 @@ func (r *registry) put(t *testing.T, key, value string) {
 func (r *registry) rows(t *testing.T) []string {
 	t.Helper()
 	const from, to = "/_etcd/registry/T/members/", "/_etcd/registry/T/members0"
-	answer, err := r.kv.Range(t.Context(), &pb.RangeRequest{Key: []byte(from), RangeEnd: []byte(to)})
-	testkit.Must(t, err)
+	answer := testkit.Value(r.kv.Range(t.Context(), &pb.RangeRequest{Key: []byte(from), RangeEnd: []byte(to)}))(t)
 	var rows []string
 	for _, kv := range answer.Kvs {
 		rows = append(rows, fmt.Sprintf("%s %s", kv.Key, kv.Value))

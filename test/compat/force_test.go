@@ -21,8 +21,7 @@ func startEtcdCluster(t *testing.T) []*oracle.Member {
 
 func membersOf(t *testing.T, m *oracle.Member) (answer *pb.MemberListResponse) {
 	t.Helper()
-	answer, err := pb.NewClusterClient(m.Dial()).MemberList(context.Background(), &pb.MemberListRequest{})
-	testkit.Must(t, err)
+	answer = testkit.Value(pb.NewClusterClient(m.Dial()).MemberList(context.Background(), &pb.MemberListRequest{}))(t)
 	return answer
 }
 

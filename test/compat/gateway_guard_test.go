@@ -54,8 +54,7 @@ func TestOnlyListedHostsReachTheGateway(t *testing.T) {
 			req, err := http.NewRequestWithContext(t.Context(), http.MethodPost, m.ClientURL+"/v3/kv/put", strings.NewReader(`{"key":"Zm9v"}`))
 			testkit.Must(t, err)
 			req.Host = host
-			resp, err := http.DefaultTransport.RoundTrip(req)
-			testkit.Must(t, err)
+			resp := testkit.Value(http.DefaultTransport.RoundTrip(req))(t)
 			resp.Body.Close()
 			if resp.StatusCode != want || resp.Header.Get("Access-Control-Allow-Origin") == "" != (want == 421) {
 				t.Errorf("%s, host %s: %s, want %d", m.Binary.Name, host, resp.Status, want)
@@ -131,8 +130,7 @@ func tokenFor(t *testing.T, m *oracle.Member, name string) string {
 	body := fmt.Sprintf(`{"name":%q,"password":"pw"}`, name)
 	req, err := http.NewRequestWithContext(ctx, http.MethodPost, m.ClientURL+"/v3/auth/authenticate", strings.NewReader(body))
 	testkit.Must(t, err)
-	resp, err := http.DefaultTransport.RoundTrip(req)
-	testkit.Must(t, err)
+	resp := testkit.Value(http.DefaultTransport.RoundTrip(req))(t)
 	defer resp.Body.Close()
 	var r struct{ Token string }
 	if err := json.NewDecoder(resp.Body).Decode(&r); err != nil || r.Token == "" {
@@ -215,8 +213,7 @@ func TestACertificateIsNoUserAtTheGateway(t *testing.T) {
 
 func answerOf(t *testing.T, client *http.Client, method, url string) string {
 	t.Helper()
-	req, err := http.NewRequestWithContext(t.Context(), method, url, strings.NewReader(`{}`))
-	testkit.Must(t, err)
+	req := testkit.Value(http.NewRequestWithContext(t.Context(), method, url, strings.NewReader(`{}`)))(t)
 	resp, err := client.Do(req)
 	if err != nil {
 		return err.Error()

@@ -272,8 +272,7 @@ func newGatewayClient(t *testing.T, m *oracle.Member) gatewayClient {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), answerWithin)
 	defer cancel()
-	s, err := pb.NewMaintenanceClient(m.Dial()).Status(ctx, &pb.StatusRequest{})
-	testkit.Must(t, err)
+	s := testkit.Value(pb.NewMaintenanceClient(m.Dial()).Status(ctx, &pb.StatusRequest{}))(t)
 	return gatewayClient{t: t, url: m.ClientURL, names: strings.NewReplacer(
 		fmt.Sprint(s.Header.ClusterId), "CLUSTER", fmt.Sprint(s.Header.MemberId), "MEMBER",
 		m.ClientURL, "CLIENT", m.PeerURL, "PEER", m.ClientURL[len("http://"):], "CLIENTADDRESS",
@@ -292,8 +291,7 @@ var hash = regexp.MustCompile(`"hash": ?[0-9]+`)
 func (d gatewayClient) send(l gatewayRequest) string {
 	ctx, cancel := context.WithTimeout(context.Background(), answerWithin)
 	defer cancel()
-	req, err := http.NewRequestWithContext(ctx, http.MethodPost, d.url+l.path, strings.NewReader(l.body))
-	testkit.Must(d.t, err)
+	req := testkit.Value(http.NewRequestWithContext(ctx, http.MethodPost, d.url+l.path, strings.NewReader(l.body)))(d.t)
 	for i := 0; i+1 < len(l.header); i += 2 {
 		req.Header.Set(l.header[i], l.header[i+1])
 	}

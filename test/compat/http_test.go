@@ -109,8 +109,7 @@ func fetch(t *testing.T, url string, p page) string {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), answerWithin)
 	defer cancel()
-	req, err := http.NewRequestWithContext(ctx, p.method, url+p.path, nil)
-	testkit.Must(t, err)
+	req := testkit.Value(http.NewRequestWithContext(ctx, p.method, url+p.path, nil))(t)
 	if p.origin != "" {
 		req.Header.Set("Origin", p.origin)
 	}

@@ -36,8 +36,7 @@ func promtool(t *testing.T) string {
 	places := []string{os.Getenv("KVD_TEST_PROMTOOL"), "../.cache/bin/promtool", "/usr/bin/promtool"}
 	for _, place := range places {
 		if _, err := os.Stat(place); err == nil {
-			path, err := filepath.Abs(place)
-			testkit.Must(t, err)
+			path := testkit.Value(filepath.Abs(place))(t)
 			return path
 		}
 	}
@@ -61,8 +60,7 @@ func runPromtool(t *testing.T, tool, in string, args ...string) (said string, er
 // their own.
 func ruleExpressions(t *testing.T) (all []string) {
 	t.Helper()
-	text, err := os.ReadFile(rulesFile)
-	testkit.Must(t, err)
+	text := testkit.Value(os.ReadFile(rulesFile))(t)
 	lines := strings.Split(string(text), "\n")
 	for i, line := range lines {
 		if strings.TrimSpace(line) == "expr: |-" {
@@ -75,8 +73,7 @@ func ruleExpressions(t *testing.T) (all []string) {
 // panelExpressions are those of the dashboard, as Grafana would send them.
 func panelExpressions(t *testing.T) (all []string) {
 	t.Helper()
-	text, err := os.ReadFile(dashboardFile)
-	testkit.Must(t, err)
+	text := testkit.Value(os.ReadFile(dashboardFile))(t)
 	var board struct {
 		Panels []struct {
 			Type, Title string
@@ -164,8 +161,7 @@ func TestAuthorityAlertsAllowForOlderMembers(t *testing.T) {
 func testRules(t *testing.T, cases string) {
 	t.Helper()
 	tool := promtool(t)
-	rules, err := filepath.Abs(rulesFile)
-	testkit.Must(t, err)
+	rules := testkit.Value(filepath.Abs(rulesFile))(t)
 	file := filepath.Join(t.TempDir(), "cases.yml")
 	text := fmt.Sprintf("rule_files: [%q]\nevaluation_interval: 1m\ntests:\n%s", rules, cases)
 	testkit.Must(t, os.WriteFile(file, []byte(text), 0o644))

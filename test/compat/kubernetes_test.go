@@ -52,8 +52,7 @@ func readRecorded(t *testing.T) recorded {
 		r.leases = append(r.leases, l.ID)
 	}
 	slices.Sort(r.leases)
-	f, err := os.Open(filepath.Join(kubernetesFiles, "keys.tsv"))
-	testkit.Must(t, err)
+	f := testkit.Value(os.Open(filepath.Join(kubernetesFiles, "keys.tsv")))(t)
 	defer f.Close()
 	lines := bufio.NewScanner(f)
 	lines.Scan() // the heading
@@ -69,8 +68,7 @@ func readRecorded(t *testing.T) recorded {
 
 func readJSON(t *testing.T, name string, into any) {
 	t.Helper()
-	b, err := os.ReadFile(filepath.Join(kubernetesFiles, name))
-	testkit.Must(t, err)
+	b := testkit.Value(os.ReadFile(filepath.Join(kubernetesFiles, name)))(t)
 	if err := json.Unmarshal(b, into); err != nil {
 		t.Fatalf("%s: %v", name, err)
 	}
@@ -88,8 +86,7 @@ func kubernetesOptions(t *testing.T) oracle.Options {
 func checkRecorded(t *testing.T, m *oracle.Member, want recorded) {
 	t.Helper()
 	kv := pb.NewKVClient(m.Dial())
-	all, err := kv.Range(context.Background(), everything())
-	testkit.Must(t, err)
+	all := testkit.Value(kv.Range(context.Background(), everything()))(t)
 	if all.Header.Revision != want.revision {
 		t.Errorf("revision %d, recorded %d", all.Header.Revision, want.revision)
 	}
@@ -105,8 +102,7 @@ func checkRecorded(t *testing.T, m *oracle.Member, want recorded) {
 			t.Errorf("%s: lost", key)
 		}
 	}
-	hash, err := pb.NewMaintenanceClient(m.Dial()).HashKV(context.Background(), &pb.HashKVRequest{})
-	testkit.Must(t, err)
+	hash := testkit.Value(pb.NewMaintenanceClient(m.Dial()).HashKV(context.Background(), &pb.HashKVRequest{}))(t)
 	if hash.Hash != want.hash || hash.CompactRevision != want.compacted {
 		t.Errorf("hash %d compacted %d, recorded %d and %d", hash.Hash, hash.CompactRevision, want.hash, want.compacted)
 	}
@@ -131,8 +127,7 @@ func line(kv *mvccpb.KeyValue) string {
 
 func leaseIDsOf(t *testing.T, m *oracle.Member) (ids []int64) {
 	t.Helper()
-	resp, err := pb.NewLeaseClient(m.Dial()).LeaseLeases(context.Background(), &pb.LeaseLeasesRequest{})
-	testkit.Must(t, err)
+	resp := testkit.Value(pb.NewLeaseClient(m.Dial()).LeaseLeases(context.Background(), &pb.LeaseLeasesRequest{}))(t)
 	for _, l := range resp.Leases {
 		ids = append(ids, l.ID)
 	}

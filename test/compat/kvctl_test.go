@@ -161,8 +161,7 @@ func startMirror(t *testing.T, client oracle.Binary, from, to, flags string) (en
 // content is all that a server has, a line for each key and value.
 func content(t *testing.T, c *clientv3.Client) string {
 	t.Helper()
-	r, err := c.Get(testContext(t), "", clientv3.WithPrefix())
-	testkit.Must(t, err)
+	r := testkit.Value(c.Get(testContext(t), "", clientv3.WithPrefix()))(t)
 	var all strings.Builder
 	for _, kv := range r.Kvs {
 		fmt.Fprintf(&all, "%s\n%s\n", kv.Key, kv.Value)

@@ -22,8 +22,7 @@ import (
 // copied is a copy of a file, for a tool that may change it.
 func copied(t *testing.T, path string) string {
 	t.Helper()
-	b, err := os.ReadFile(path)
-	testkit.Must(t, err)
+	b := testkit.Value(os.ReadFile(path))(t)
 	to := filepath.Join(t.TempDir(), filepath.Base(path))
 	testkit.Must(t, os.WriteFile(to, b, 0o600))
 	return to

@@ -35,8 +35,7 @@ func churn(t *testing.T, m *oracle.Member) {
 
 func sizeOf(t *testing.T, m *oracle.Member) int64 {
 	t.Helper()
-	resp, err := pb.NewMaintenanceClient(m.Dial()).Status(context.Background(), &pb.StatusRequest{})
-	testkit.Must(t, err)
+	resp := testkit.Value(pb.NewMaintenanceClient(m.Dial()).Status(context.Background(), &pb.StatusRequest{}))(t)
 	return resp.DbSize
 }
 
@@ -72,8 +71,7 @@ func TestHealthDuringDefragmentationFollowsItsGate(t *testing.T) {
 			conn := m.Dial()
 			ctx, cancel := context.WithTimeout(context.Background(), 2*oracle.SettleWithin)
 			defer cancel()
-			health, err := healthpb.NewHealthClient(conn).Watch(ctx, &healthpb.HealthCheckRequest{})
-			testkit.Must(t, err)
+			health := testkit.Value(healthpb.NewHealthClient(conn).Watch(ctx, &healthpb.HealthCheckRequest{}))(t)
 			heard := make(chan healthpb.HealthCheckResponse_ServingStatus, 100)
 			go func() {
 				defer close(heard)
@@ -169,8 +167,7 @@ func TestAllFeatureGatesMayBeOn(t *testing.T) {
 	judge, judged := pair(t, "--feature-gates=AllAlpha=true,AllBeta=true")
 	for _, m := range []*oracle.Member{judge, judged} {
 		leases, keys := pb.NewLeaseClient(m.Dial()), pb.NewKVClient(m.Dial())
-		granted, err := leases.LeaseGrant(context.Background(), &pb.LeaseGrantRequest{TTL: 3600})
-		testkit.Must(t, err)
+		granted := testkit.Value(leases.LeaseGrant(context.Background(), &pb.LeaseGrantRequest{TTL: 3600}))(t)
 		if _, err := keys.Put(context.Background(), &pb.PutRequest{Key: []byte("a"), Lease: granted.ID}); err != nil {
 			t.Error(err)
 		}

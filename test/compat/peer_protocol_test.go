@@ -168,10 +168,8 @@ func newTwoSides(t *testing.T) *twoSides {
 // view is the membership that kvd is told of.
 func (p *twoSides) view(t *testing.T, removed ...member.ID) member.View {
 	t.Helper()
-	reader, err := store.NewMem().Read()
-	testkit.Must(t, err)
-	book, err := member.Load(reader)
-	testkit.Must(t, err)
+	reader := testkit.Value(store.NewMem().Read())(t)
+	book := testkit.Value(member.Load(reader))(t)
 	for id, url := range map[member.ID]string{etcdSide: p.etcdURL, kvdSide: p.kvdURL, removedOne: "http://127.0.0.1:1"} {
 		m := member.Member{ID: id, PeerURLs: []string{url}}
 		book.Apply(member.Change{Type: raftpb.ConfChangeAddNode, ID: id, Member: m}, &store.Batch{})
@@ -352,16 +350,14 @@ func snapshotFor(from, to member.ID) *raftpb.Message {
 func TestPeersOfBothKindsExchangeSnapshots(t *testing.T) {
 	p := newTwoSides(t)
 	p.addPeers(t)
-	f, err := store.Open(filepath.Join(t.TempDir(), "db"), store.Options{})
-	testkit.Must(t, err)
+	f := testkit.Value(store.Open(filepath.Join(t.TempDir(), "db"), store.Options{}))(t)
 	defer f.Close()
 	rows := &store.Batch{}
 	for i := range 3 {
 		rows.Put(store.Key, fmt.Appendf(nil, "%d", i), bytes.Repeat([]byte{byte(i)}, 1<<20))
 	}
 	testkit.Must(t, f.Commit(store.Stamp{Index: 7, Term: 2}, rows))
-	image, err := f.Copy()
-	testkit.Must(t, err)
+	image := testkit.Value(f.Copy())(t)
 	var want bytes.Buffer
 	testkit.Value(image.WriteTo(&want))(t)
 	p.kvd.SendSnapshot(snapshotFor(kvdSide, etcdSide), image)
@@ -461,8 +457,7 @@ func TestPeerPortsAnswerAlike(t *testing.T) {
 // the same.
 func (p *twoSides) request(t *testing.T, url, verb, path string, change []string, body []byte) string {
 	t.Helper()
-	r, err := http.NewRequestWithContext(t.Context(), verb, url+path, bytes.NewReader(body))
-	testkit.Must(t, err)
+	r := testkit.Value(http.NewRequestWithContext(t.Context(), verb, url+path, bytes.NewReader(body)))(t)
 	for name, value := range map[string]string{
 		"X-Server-From": "1", "X-Server-Version": "3.7.4", "X-Min-Cluster-Version": "3.0.0", "X-Etcd-Cluster-Id": peerCluster.String(),
 	} {
@@ -471,11 +466,9 @@ func (p *twoSides) request(t *testing.T, url, verb, path string, change []string
 	for i := 0; i < len(change); i += 2 {
 		r.Header.Set(change[i], change[i+1])
 	}
-	answer, err := (&http.Transport{DisableKeepAlives: true}).RoundTrip(r)
-	testkit.Must(t, err)
+	answer := testkit.Value((&http.Transport{DisableKeepAlives: true}).RoundTrip(r))(t)
 	defer answer.Body.Close()
-	text, err := io.ReadAll(answer.Body)
-	testkit.Must(t, err)
+	text := testkit.Value(io.ReadAll(answer.Body))(t)
 	answer.Header.Del("Date")
 	var head bytes.Buffer
 	testkit.Must(t, answer.Header.Write(&head))

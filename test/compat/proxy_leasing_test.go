@@ -32,8 +32,7 @@ func leasingProxy(t *testing.T, m *oracle.Member, name string, more ...string) (
 // owner is the lease that owns a key, as a member tells; 0: nobody does.
 func owner(t *testing.T, direct *clientv3.Client, key string) int64 {
 	t.Helper()
-	r, err := direct.Get(testContext(t), leasedBelow+key)
-	testkit.Must(t, err)
+	r := testkit.Value(direct.Get(testContext(t), leasedBelow+key))(t)
 	if len(r.Kvs) == 0 {
 		return 0
 	}
@@ -54,11 +53,9 @@ func postJSON(t *testing.T, m *oracle.Member, path, body string) string {
 	t.Helper()
 	r, err := http.NewRequestWithContext(testContext(t), http.MethodPost, m.ClientURL+path, strings.NewReader(body))
 	testkit.Must(t, err)
-	answer, err := http.DefaultClient.Do(r)
-	testkit.Must(t, err)
+	answer := testkit.Value(http.DefaultClient.Do(r))(t)
 	defer answer.Body.Close()
-	text, err := io.ReadAll(answer.Body)
-	testkit.Must(t, err)
+	text := testkit.Value(io.ReadAll(answer.Body))(t)
 	return string(text)
 }
 
@@ -84,12 +81,10 @@ func TestALeasingProxyAnswersWithoutTheMember(t *testing.T) {
 			readUntilLeased(t, c, direct, key)
 		}
 		wantValue(t, c, "k", "v")
-		want, err := direct.Get(testContext(t), "k")
-		testkit.Must(t, err)
+		want := testkit.Value(direct.Get(testContext(t), "k"))(t)
 		testkit.Must(t, m.Pause())
 		for _, o := range [][]clientv3.OpOption{nil, {clientv3.WithKeysOnly()}, {clientv3.WithCountOnly()}, {clientv3.WithSerializable()}, {clientv3.WithLimit(1)}} {
-			got, err := c.Get(testContext(t), "k", o...)
-			testkit.Must(t, err)
+			got := testkit.Value(c.Get(testContext(t), "k", o...))(t)
 			keysOnly, countOnly := len(o) > 0 && clientv3.OpGet("k", o...).IsKeysOnly(), len(o) > 0 && clientv3.OpGet("k", o...).IsCountOnly()
 			switch {
 			case got.Count != 1 || got.More || (len(got.Kvs) == 1) == countOnly:
@@ -242,8 +237,7 @@ func takeTurns(t *testing.T, direct *clientv3.Client, all map[string]clientv3.KV
 				t.Errorf("%sdelete: %v, %v", say, r, err)
 			}
 			see("a delete", p+"a", "")
-			before, err := direct.Get(ctx, p+"b")
-			testkit.Must(t, err)
+			before := testkit.Value(direct.Get(ctx, p+"b"))(t)
 			txn, err := writing.Txn(ctx).If(clientv3.Compare(clientv3.ModRevision(p+"b"), "=", before.Kvs[0].ModRevision)).
 				Then(clientv3.OpPut(p+"b", "2"), clientv3.OpTxn(nil, []clientv3.Op{clientv3.OpPut(p+"c", "2"), clientv3.OpDelete(p + "d")}, nil)).
 				Else(clientv3.OpPut(p+"e", "2")).Commit()
@@ -278,8 +272,7 @@ func TestALeasingProxyGivesUpWhatItMayNotKeep(t *testing.T) {
 	p, c := leasingProxy(t, m, "proxy", "--proxy-namespace=ns/")
 	outside := connect(t, m.ClientURL)
 	ctx := testContext(t)
-	lease, err := c.Grant(ctx, 60)
-	testkit.Must(t, err)
+	lease := testkit.Value(c.Grant(ctx, 60))(t)
 	mustPut(t, c, "k", "v")
 	testkit.Eventually(t, "k is owned, inside the namespace", func() bool {
 		wantValue(t, c, "k", "v")

@@ -27,8 +27,7 @@ func TestANamespaceIsSeenFromOutsideOnly(t *testing.T) {
 	mustPut(t, outside, "ns0", "behind")
 	events := inside.Watch(ctx, "", clientv3.WithFromKey(), clientv3.WithPrevKV(), clientv3.WithCreatedNotify())
 	<-events
-	lease, err := inside.Grant(ctx, 60)
-	testkit.Must(t, err)
+	lease := testkit.Value(inside.Grant(ctx, 60))(t)
 	mustPut(t, inside, "a", "1", clientv3.WithLease(lease.ID))
 	txn, err := inside.Txn(ctx).If(clientv3.Compare(clientv3.Value("a"), "=", "1")).
 		Then(clientv3.OpPut("b", "2"), clientv3.OpTxn(nil, []clientv3.Op{clientv3.OpGet("", clientv3.WithFromKey())}, nil), clientv3.OpDelete("a", clientv3.WithPrevKV())).Commit()
@@ -65,8 +64,7 @@ func TestANamespaceIsSeenFromOutsideOnly(t *testing.T) {
 		t.Errorf("the lease holds %v, %v", ttl, err)
 	}
 	testkit.Value(inside.Delete(ctx, "", clientv3.WithFromKey()))(t)
-	all, err := outside.Get(ctx, "", clientv3.WithFromKey(), clientv3.WithKeysOnly())
-	testkit.Must(t, err)
+	all := testkit.Value(outside.Get(ctx, "", clientv3.WithFromKey(), clientv3.WithKeysOnly()))(t)
 	keys = nil
 	for _, kv := range all.Kvs {
 		keys = append(keys, string(kv.Key))
@@ -101,10 +99,8 @@ func TestProxiesAreListedAsMembers(t *testing.T) {
 	slices.Sort(want)
 	told := func() (addresses []string) {
 		t.Helper()
-		list, err := connect(t, proxies[0].ClientURL).MemberList(testContext(t))
-		testkit.Must(t, err)
-		host, err := os.Hostname()
-		testkit.Must(t, err)
+		list := testkit.Value(connect(t, proxies[0].ClientURL).MemberList(testContext(t)))(t)
+		host := testkit.Value(os.Hostname())(t)
 		for _, m := range list.Members {
 			addresses = append(addresses, m.ClientURLs...)
 			if m.Name != host || m.ID != 0 {
@@ -115,15 +111,13 @@ func TestProxiesAreListedAsMembers(t *testing.T) {
 		return addresses
 	}
 	testkit.Eventually(t, "both proxies are told", func() bool { return slices.Equal(told(), want) })
-	manager, err := endpoints.NewManager(direct, "proxies")
-	testkit.Must(t, err)
+	manager := testkit.Value(endpoints.NewManager(direct, "proxies"))(t)
 	found, err := manager.List(testContext(t))
 	if err != nil || len(found) != 2 || found["proxies/"+want[0]].Addr != want[0] {
 		t.Errorf("etcd's resolver finds %v, %v", found, err)
 	}
 	// The metadata is text, as etcd's proxies write it.
-	rows, err := direct.Get(testContext(t), "proxies/", clientv3.WithPrefix())
-	testkit.Must(t, err)
+	rows := testkit.Value(direct.Get(testContext(t), "proxies/", clientv3.WithPrefix()))(t)
 	for _, kv := range rows.Kvs {
 		var row struct {
 			Op             int

@@ -30,8 +30,7 @@ func TestACachedRangeIsNeverTakenBack(t *testing.T) {
 		for round := range 5 {
 			put := mustPut(t, direct, "c/a", fmt.Sprint(round))
 			testkit.Eventually(t, "the write is seen", func() bool {
-				r, err := through.Get(ctx, "c/", clientv3.WithPrefix(), clientv3.WithSerializable())
-				testkit.Must(t, err)
+				r := testkit.Value(through.Get(ctx, "c/", clientv3.WithPrefix(), clientv3.WithSerializable()))(t)
 				if r.Header.Revision < newest {
 					t.Fatalf("revision %d comes after %d", r.Header.Revision, newest)
 				}
@@ -92,13 +91,11 @@ func TestRenewalsOfALeaseAreJoinedAtAProxy(t *testing.T) {
 		const holders = 50
 		p := proxyBefore(t, m, oracle.Options{Name: "proxy"})
 		client := connect(t, p.ClientURL)
-		lease, err := client.Grant(testContext(t), 60)
-		testkit.Must(t, err)
+		lease := testkit.Value(client.Grant(testContext(t), 60))(t)
 		renewed := func() int { return int(m.Metric(t, "etcd_debugging_lease_renewed_total")) }
 		var streams []pb.Lease_LeaseKeepAliveClient
 		for range holders {
-			s, err := pb.NewLeaseClient(p.Dial()).LeaseKeepAlive(testContext(t))
-			testkit.Must(t, err)
+			s := testkit.Value(pb.NewLeaseClient(p.Dial()).LeaseKeepAlive(testContext(t)))(t)
 			testkit.Must(t, s.Send(&pb.LeaseKeepAliveRequest{ID: int64(lease.ID)}))
 			testkit.Value(s.Recv())(t) // it is open
 			streams = append(streams, s)
@@ -141,8 +138,7 @@ func TestWatchesOverJSONAreJoinedToo(t *testing.T) {
 	for range readers {
 		r, err := http.NewRequestWithContext(ctx, http.MethodPost, p.ClientURL+"/v3/watch", strings.NewReader(`{"create_request":{"key":"aw=="}}`))
 		testkit.Must(t, err)
-		answer, err := http.DefaultClient.Do(r)
-		testkit.Must(t, err)
+		answer := testkit.Value(http.DefaultClient.Do(r))(t)
 		defer answer.Body.Close()
 		answers = append(answers, json.NewDecoder(answer.Body))
 	}

@@ -27,8 +27,7 @@ func TestAProxyFindsTheMembersByDNS(t *testing.T) {
 	for service, at := range map[string]string{"etcd-server": m.PeerURL, "etcd-client": m.ClientURL} {
 		t.Run(service, func(t *testing.T) {
 			t.Parallel()
-			u, err := url.Parse(at)
-			testkit.Must(t, err)
+			u := testkit.Value(url.Parse(at))(t)
 			resolv := serveNames(t, "--srv-host=_"+service+"._tcp.ex.test,n1.ex.test,"+u.Port(), "--host-record=n1.ex.test,127.0.0.1")
 			p := oracle.Launch(t, oracle.Kvd(t), oracle.Options{
 				Name: "proxy", Proxy: "on", Args: []string{"--discovery-srv=ex.test", "--proxy-refresh-interval=200ms"},

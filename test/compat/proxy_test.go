@@ -267,8 +267,7 @@ func TestAProxyOutlivesAllMembersThatItKnew(t *testing.T) {
 		waitProxyState(t, p.DataDir, func(urls []string) bool { return !slices.Contains(urls, gone.PeerURL) })
 		write()
 	}
-	get, err := client.Get(testContext(t), "k")
-	testkit.Must(t, err)
+	get := testkit.Value(client.Get(testContext(t), "k"))(t)
 	for version := int64(0); version < get.Kvs[0].Version; {
 		r, ok := <-events
 		if !ok || r.Err() != nil {
@@ -290,8 +289,7 @@ func TestAProxyOutlivesAllMembersThatItKnew(t *testing.T) {
 
 func memberOf(t *testing.T, client *clientv3.Client, name string) uint64 {
 	t.Helper()
-	list, err := client.MemberList(testContext(t))
-	testkit.Must(t, err)
+	list := testkit.Value(client.MemberList(testContext(t)))(t)
 	for _, m := range list.Members {
 		if m.Name == name {
 			return m.ID

@@ -27,8 +27,7 @@ import (
 func bigSnapshot(t *testing.T, n, valueBytes int) string {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "big.db")
-	db, err := bolt.Open(path, 0o600, &bolt.Options{NoSync: true, NoFreelistSync: true, NoGrowSync: true})
-	testkit.Must(t, err)
+	db := testkit.Value(bolt.Open(path, 0o600, &bolt.Options{NoSync: true, NoFreelistSync: true, NoGrowSync: true}))(t)
 	value := make([]byte, valueBytes)
 	for at := 0; at < n; {
 		err := db.Update(func(tx *bolt.Tx) error {
@@ -71,8 +70,7 @@ func bigSnapshot(t *testing.T, n, valueBytes int) string {
 // addDigest makes a snapshot of a database.
 func addDigest(t *testing.T, path string) {
 	t.Helper()
-	f, err := os.OpenFile(path, os.O_RDWR, 0)
-	testkit.Must(t, err)
+	f := testkit.Value(os.OpenFile(path, os.O_RDWR, 0))(t)
 	defer f.Close()
 	sum := sha256.New()
 	testkit.Value(io.Copy(sum, f))(t)
@@ -130,8 +128,7 @@ func TestAMillionKeysAreRestoredWithinHalfAGibibyte(t *testing.T) {
 	t.Parallel() // only the program's own memory counts
 	const keys, limit = 1_000_000, 512 << 20
 	file := bigSnapshot(t, keys, 120)
-	info, err := os.Stat(file)
-	testkit.Must(t, err)
+	info := testkit.Value(os.Stat(file))(t)
 	dir := filepath.Join(t.TempDir(), "data")
 	began := time.Now()
 	got, shown := peak(t, oracle.Kvd(t), filepath.Join(dir, "member.restoring/snap/db"), "snapshot", "restore", file, "--data-dir", dir)

@@ -95,8 +95,7 @@ func wantSameMember(t *testing.T, ours, theirs, ourWAL, theirWAL string) {
 	}
 	var names [2][]string
 	for i, dir := range []string{ours, theirs} {
-		all, err := filepath.Glob(filepath.Join(dir, "member/*/*"))
-		testkit.Must(t, err)
+		all := testkit.Value(filepath.Glob(filepath.Join(dir, "member/*/*")))(t)
 		for _, name := range all {
 			names[i] = append(names[i], strings.TrimPrefix(name, dir))
 		}
@@ -113,8 +112,7 @@ func read(t *testing.T, pattern string) string {
 	if err != nil || len(names) != 1 {
 		t.Fatalf("%s: %q, %v", pattern, names, err)
 	}
-	b, err := os.ReadFile(names[0])
-	testkit.Must(t, err)
+	b := testkit.Value(os.ReadFile(names[0]))(t)
 	return string(b)
 }
 
@@ -168,8 +166,7 @@ func TestRestoreRefusesWhatEtcdutlRefuses(t *testing.T) {
 	t.Parallel()
 	file := kubernetesSnapshot(t)
 	bad := filepath.Join(t.TempDir(), "bad")
-	b, err := os.ReadFile(file)
-	testkit.Must(t, err)
+	b := testkit.Value(os.ReadFile(file))(t)
 	plain := filepath.Join(t.TempDir(), "plain")
 	for path, content := range map[string][]byte{bad: append(slices.Clone(b[:len(b)-1]), ^b[len(b)-1]), plain: b[:len(b)-32]} {
 		testkit.Must(t, os.WriteFile(path, content, 0o600))

@@ -125,10 +125,8 @@ func TestNoFlagIsUnknown(t *testing.T) {
 	if len(flags) < 100 {
 		t.Fatalf("etcd's help names only %d flags", len(flags))
 	}
-	page, err := os.ReadFile("../../docs/configuration.md")
-	testkit.Must(t, err)
-	differences, err := os.ReadFile("../../docs/compatibility.md")
-	testkit.Must(t, err)
+	page := testkit.Value(os.ReadFile("../../docs/configuration.md"))(t)
+	differences := testkit.Value(os.ReadFile("../../docs/compatibility.md"))(t)
 	for _, f := range flags {
 		if !bytes.Contains(differences, []byte("`"+f+"`")) {
 			t.Errorf("--%s is not in docs/compatibility.md", f)
@@ -165,8 +163,7 @@ func unknownFlag(path, flag string) bool {
 // TestCompatibilityListsEverything looks for every RPC and path in the document
 // that says how kvd behaves.
 func TestCompatibilityListsEverything(t *testing.T) {
-	page, err := os.ReadFile("../../docs/compatibility.md")
-	testkit.Must(t, err)
+	page := testkit.Value(os.ReadFile("../../docs/compatibility.md"))(t)
 	for _, path := range gatewayPaths(t) {
 		if !bytes.Contains(page, []byte("`"+path+"`")) {
 			t.Errorf("%s is not listed", path)

@@ -115,8 +115,7 @@ func TestRestoreWithABumpedRevisionIsAsEtcdServesIt(t *testing.T) {
 
 func revisionOf(t *testing.T, m *oracle.Member) int64 {
 	t.Helper()
-	r, err := pb.NewKVClient(m.Dial()).Range(context.Background(), &pb.RangeRequest{Key: []byte("a")})
-	testkit.Must(t, err)
+	r := testkit.Value(pb.NewKVClient(m.Dial()).Range(context.Background(), &pb.RangeRequest{Key: []byte("a")}))(t)
 	return r.Header.Revision
 }
 
@@ -134,8 +133,7 @@ func TestSnapshotStreamIsCutAsEtcdCutsIt(t *testing.T) {
 	for _, bin := range []oracle.Binary{oracle.Etcd(t), oracle.UnderTest(t)} {
 		m := oracle.Start(t, bin, oracle.Options{})
 		write(t, m)
-		stream, err := pb.NewMaintenanceClient(m.Dial()).Snapshot(context.Background(), &pb.SnapshotRequest{})
-		testkit.Must(t, err)
+		stream := testkit.Value(pb.NewMaintenanceClient(m.Dial()).Snapshot(context.Background(), &pb.SnapshotRequest{}))(t)
 		var parts []*pb.SnapshotResponse
 		for {
 			part, err := stream.Recv()
@@ -183,8 +181,7 @@ func checkParts(t *testing.T, name string, parts []*pb.SnapshotResponse) {
 func TestSnapshotWithAWrongDigestIsRefused(t *testing.T) {
 	t.Parallel()
 	file, _ := saved(t)
-	b, err := os.ReadFile(file)
-	testkit.Must(t, err)
+	b := testkit.Value(os.ReadFile(file))(t)
 	b[len(b)-1] ^= 1
 	testkit.Must(t, os.WriteFile(file, b, 0o600))
 	if out, err := oracle.Etcdutl(t).Run(t, "snapshot", "restore", file, "--data-dir", filepath.Join(t.TempDir(), "data")); err == nil {

@@ -250,8 +250,7 @@ func TestMembersDefragmentThemselvesOneByOne(t *testing.T) {
 	client := c.Client(t, 0)
 	var last int64
 	for range 100 {
-		r, err := client.Put(t.Context(), "fill", strings.Repeat("x", 100<<10))
-		testkit.Must(t, err)
+		r := testkit.Value(client.Put(t.Context(), "fill", strings.Repeat("x", 100<<10)))(t)
 		last = r.Header.Revision
 	}
 	leader := c.Leader()

@@ -39,8 +39,7 @@ func startSecure(t *testing.T, bin oracle.Binary, flags ...string) (m *oracle.Me
 func getOverTLS(t *testing.T, network, address string, config *tls.Config) string {
 	t.Helper()
 	dialer := &net.Dialer{Timeout: answerWithin}
-	raw, err := dialer.Dial(network, address)
-	testkit.Must(t, err)
+	raw := testkit.Value(dialer.Dial(network, address))(t)
 	defer raw.Close()
 	testkit.Must(t, raw.SetDeadline(time.Now().Add(answerWithin)))
 	conn := tls.Client(raw, config)
@@ -177,8 +176,7 @@ func TestClientCertificatesAreAcceptedAsInEtcd(t *testing.T) {
 // plainOver forgets the s of https.
 func plainOver(t *testing.T, address string) string {
 	t.Helper()
-	conn, err := net.DialTimeout("tcp", address, answerWithin)
-	testkit.Must(t, err)
+	conn := testkit.Value(net.DialTimeout("tcp", address, answerWithin))(t)
 	defer conn.Close()
 	conn.SetDeadline(time.Now().Add(answerWithin)) // the read tells
 	if _, err := io.WriteString(conn, "GET /health HTTP/1.1\r\nHost: x\r\n\r\n"); err != nil {

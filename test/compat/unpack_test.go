@@ -58,11 +58,9 @@ var dataDir = sync.OnceValues(func() (all []packed, err error) {
 // unpackDataDir writes the recorded data directory to dir.
 func unpackDataDir(t *testing.T, dir string) {
 	t.Helper()
-	all, err := dataDir()
-	testkit.Must(t, err)
+	all := testkit.Value(dataDir())(t)
 	testkit.Must(t, os.MkdirAll(dir, 0o700))
-	root, err := os.OpenRoot(dir)
-	testkit.Must(t, err)
+	root := testkit.Value(os.OpenRoot(dir))(t)
 	defer root.Close()
 	for _, one := range all {
 		if err := one.writeTo(root); err != nil {
@@ -89,15 +87,13 @@ func (p packed) writeTo(root *os.Root) error {
 // unpackFile writes what a .xz file holds.
 func unpackFile(t *testing.T, archive, file string) {
 	t.Helper()
-	f, err := os.Open(archive)
-	testkit.Must(t, err)
+	f := testkit.Value(os.Open(archive))(t)
 	defer f.Close()
 	plain, err := xz.NewReader(bufio.NewReader(f)) // which reads one byte at a time
 	if err != nil {
 		t.Fatalf("%s: %v", archive, err)
 	}
-	out, err := os.Create(file)
-	testkit.Must(t, err)
+	out := testkit.Value(os.Create(file))(t)
 	defer out.Close()
 	if _, err := io.Copy(out, plain); err != nil {
 		t.Fatalf("%s: %v", archive, err)

@@ -163,8 +163,7 @@ func TestSnapshotUnderLoadIsOfOneMoment(t *testing.T) {
 	all.Wait()
 	for _, file := range files {
 		r := oracle.Start(t, oracle.Etcd(t), restored(t, file))
-		got, err := pb.NewKVClient(r.Dial()).Range(context.Background(), everything())
-		testkit.Must(t, err)
+		got := testkit.Value(pb.NewKVClient(r.Dial()).Range(context.Background(), everything()))(t)
 		values := map[string]string{}
 		for _, kv := range got.Kvs {
 			values[string(kv.Key)] = string(kv.Value)

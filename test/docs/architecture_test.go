@@ -46,7 +46,6 @@ func floorsShown(t *testing.T) (floors [][]string) {
 
 func lines(t *testing.T, path string) []string {
 	t.Helper()
-	b, err := os.ReadFile(path)
-	testkit.Must(t, err)
+	b := testkit.Value(os.ReadFile(path))(t)
 	return strings.Split(string(b), "\n")
 }

@@ -78,8 +78,7 @@ func documentsMetrics(t *testing.T, m *oracle.Member) {
 // waitBackup waits until the backup has what the member has.
 func waitBackup(t *testing.T, m *oracle.Member, target string) {
 	t.Helper()
-	status, err := pb.NewKVClient(m.Dial()).Range(t.Context(), &pb.RangeRequest{Key: []byte("a")})
-	testkit.Must(t, err)
+	status := testkit.Value(pb.NewKVClient(m.Dial()).Range(t.Context(), &pb.RangeRequest{Key: []byte("a")}))(t)
 	testkit.Must(t, testkit.RetryFor(2*commandTimeout, func(context.Context) error {
 		var there struct{ Revision int64 }
 		out, err := exec.CommandContext(t.Context(), oracle.Kvd(t).Path, "restore", target, "--preview", "-w", "json").Output()

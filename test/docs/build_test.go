@@ -13,8 +13,7 @@ import (
 // TestAPlainBuildIsTheReleased builds kvd without the Makefile and looks for the
 // version of VERSION and for the profile.
 func TestAPlainBuildIsTheReleased(t *testing.T) {
-	version, err := os.ReadFile("../../VERSION")
-	testkit.Must(t, err)
+	version := testkit.Value(os.ReadFile("../../VERSION"))(t)
 	program := filepath.Join(t.TempDir(), "kvd")
 	run := func(name string, args ...string) string {
 		cmd := exec.CommandContext(t.Context(), name, args...)

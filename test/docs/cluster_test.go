@@ -41,8 +41,7 @@ func startTrialCluster(t *testing.T, first int) *trialCluster {
 	t.Helper()
 	dir := newClone(t)
 	c := &trialCluster{t: t, log: filepath.Join(dir, "output"), ended: make(chan error, 1)}
-	out, err := os.Create(c.log)
-	testkit.Must(t, err)
+	out := testkit.Value(os.Create(c.log))(t)
 	defer out.Close()
 	c.cmd = exec.CommandContext(t.Context(), "../../tools/cluster", "3")
 	c.cmd.Env = append(environment(dir, ""), "BIN="+filepath.Join(dir, "bin"), "DIR="+dir, fmt.Sprint("FIRST=", first))
@@ -100,8 +99,7 @@ func TestMakeClusterServesAndOutlivesAMember(t *testing.T) {
 
 func TestMakeClusterSaysWhichPortIsInUse(t *testing.T) {
 	first := firstPort(t)
-	taken, err := net.Listen("tcp", fmt.Sprint("127.0.0.1:", first))
-	testkit.Must(t, err)
+	taken := testkit.Value(net.Listen("tcp", fmt.Sprint("127.0.0.1:", first)))(t)
 	defer taken.Close()
 	c := startTrialCluster(t, first)
 	c.waitOutput(fmt.Sprintf(`member a has ended with status \d+: .*:%d.* in use.*\nFor other ports: make cluster FIRST=`, first))

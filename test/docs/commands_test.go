@@ -130,8 +130,7 @@ func newClone(t *testing.T) string {
 	dir := t.TempDir()
 	testkit.Must(t, os.Mkdir(filepath.Join(dir, "bin"), 0o755))
 	for _, b := range []oracle.Binary{oracle.Kvd(t), oracle.Kvctl(t), oracle.Etcdctl(t), oracle.Etcdutl(t)} {
-		path, err := filepath.Abs(b.Path)
-		testkit.Must(t, err)
+		path := testkit.Value(filepath.Abs(b.Path))(t)
 		testkit.Must(t, os.Symlink(path, filepath.Join(dir, "bin", b.Name)))
 	}
 	return dir
@@ -160,8 +159,7 @@ func (c command) run(t *testing.T, file, dir string, at places, more ...string) 
 	cmd := exec.CommandContext(ctx, "bash", "-c", "exec 2>&1; "+theirs.Replace(c.text))
 	cmd.Dir, cmd.Env = dir, append(environment(dir, member), more...)
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
-	out, err := cmd.StdoutPipe()
-	testkit.Must(t, err)
+	out := testkit.Value(cmd.StdoutPipe())(t)
 	testkit.Must(t, cmd.Start())
 	endless := strings.HasSuffix(c.text, untilInterrupt)
 	var got []string

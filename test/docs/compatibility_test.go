@@ -43,12 +43,10 @@ func TestTestsOfAdvisoriesExist(t *testing.T) {
 // testsOf is the source of a package's tests.
 func testsOf(t *testing.T, pkg string) string {
 	t.Helper()
-	files, err := filepath.Glob("../../internal/" + pkg + "/*_test.go")
-	testkit.Must(t, err)
+	files := testkit.Value(filepath.Glob("../../internal/" + pkg + "/*_test.go"))(t)
 	var all strings.Builder
 	for _, file := range files {
-		text, err := os.ReadFile(file)
-		testkit.Must(t, err)
+		text := testkit.Value(os.ReadFile(file))(t)
 		all.Write(text)
 	}
 	return all.String()

@@ -76,16 +76,14 @@ func parse(program string, args []string) call {
 func TestCommandsThatDocumentsNameExist(t *testing.T) {
 	t.Parallel()
 	root := filepath.Join("..", "..")
-	documents, err := filepath.Glob(filepath.Join(root, "docs", "*.md"))
-	testkit.Must(t, err)
+	documents := testkit.Value(filepath.Glob(filepath.Join(root, "docs", "*.md")))(t)
 	for _, name := range []string{"README.md", "CONTRIBUTING.md", "SECURITY.md", "CHANGELOG.md"} {
 		documents = append(documents, filepath.Join(root, name))
 	}
 	known := map[string]string{} // by the command's words, what its help says
 	tried := 0
 	for _, path := range documents {
-		text, err := os.ReadFile(path)
-		testkit.Must(t, err)
+		text := testkit.Value(os.ReadFile(path))(t)
 		for _, c := range calls(string(text)) {
 			tried++
 			line := strings.Join(slices.Concat([]string{c.program}, c.words), " ")

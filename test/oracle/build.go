@@ -114,11 +114,9 @@ func build(t testing.TB, name string, make func(dir, cache string) (string, erro
 	if err := built.err[name]; err != nil {
 		t.Fatalf("build %s: %v", name, err)
 	}
-	dir, err := root()
-	testkit.Must(t, err)
+	dir := testkit.Value(root())(t)
 	cache := filepath.Join(dir, ".cache", "bin")
-	unlock, err := Lock(cache)
-	testkit.Must(t, err)
+	unlock := testkit.Value(Lock(cache))(t)
 	defer unlock()
 	path, err := make(dir, cache)
 	if err != nil {

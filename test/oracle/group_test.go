@@ -19,8 +19,7 @@ func TestAMembersChildrenHaveEndedWithIt(t *testing.T) {
 	testkit.Must(t, cmd.Run())
 	testkit.Must(t, write.Close())
 	awaitChildren(cmd.Process.Pid)
-	raw, err := read.SyscallConn()
-	testkit.Must(t, err)
+	raw := testkit.Value(read.SyscallConn())(t)
 	err = raw.Read(func(fd uintptr) bool {
 		n, err := syscall.Read(int(fd), make([]byte, 1))
 		if n != 0 || err != nil {

@@ -33,8 +33,7 @@ type Member struct {
 // its log is printed if the test fails.
 func Launch(t testing.TB, bin Binary, o Options) *Member {
 	t.Helper()
-	m, err := launch(t, bin, o)
-	testkit.Must(t, err)
+	m := testkit.Value(launch(t, bin, o))(t)
 	return m
 }
 

@@ -123,8 +123,7 @@ func (o *Options) flags() []string {
 // with the test; its log is printed if the test fails.
 func Start(t testing.TB, bin Binary, o Options) *Member {
 	t.Helper()
-	m, err := TryStart(t, bin, o)
-	testkit.Must(t, err)
+	m := testkit.Value(TryStart(t, bin, o))(t)
 	return m
 }
 

@@ -12,8 +12,7 @@ import (
 
 func TestEtcdStartsAnswersAndStops(t *testing.T) {
 	m := Start(t, Etcd(t), Options{})
-	resp, err := pb.NewMaintenanceClient(m.Dial()).Status(context.Background(), &pb.StatusRequest{})
-	testkit.Must(t, err)
+	resp := testkit.Value(pb.NewMaintenanceClient(m.Dial()).Status(context.Background(), &pb.StatusRequest{}))(t)
 	if resp.Version != Version {
 		t.Errorf("etcd says it is %s, not %s", resp.Version, Version)
 	}
@@ -37,8 +36,7 @@ func TestClusterOfEtcdLosesItsLeaderAndGrows(t *testing.T) {
 		return nil
 	})
 	c.AddMember(Etcd(t), Options{})
-	list, err := c.Client(t, 4).MemberList(context.Background())
-	testkit.Must(t, err)
+	list := testkit.Value(c.Client(t, 4).MemberList(context.Background()))(t)
 	if len(list.Members) != 5 {
 		t.Errorf("5 members are wanted: %v", list.Members)
 	}

@@ -58,10 +58,8 @@ func installed(t *testing.T) programs {
 	if err != nil {
 		t.Skipf("skipped, as PostgreSQL does not run as root: %v", err)
 	}
-	uid, err := strconv.ParseUint(nobody.Uid, 10, 32)
-	testkit.Must(t, err)
-	gid, err := strconv.ParseUint(nobody.Gid, 10, 32)
-	testkit.Must(t, err)
+	uid := testkit.Value(strconv.ParseUint(nobody.Uid, 10, 32))(t)
+	gid := testkit.Value(strconv.ParseUint(nobody.Gid, 10, 32))(t)
 	p.as = &syscall.Credential{Uid: uint32(uid), Gid: uint32(gid)}
 	return p
 }
@@ -128,8 +126,7 @@ func (n *node) path(name string) string { return filepath.Join(n.dir, name) }
 // start runs Patroni, which starts PostgreSQL.
 func (n *node) start() {
 	n.t.Helper()
-	log, err := os.OpenFile(n.path("log"), os.O_CREATE|os.O_WRONLY|os.O_APPEND, 0o644)
-	testkit.Must(n.t, err)
+	log := testkit.Value(os.OpenFile(n.path("log"), os.O_CREATE|os.O_WRONLY|os.O_APPEND, 0o644))(n.t)
 	defer log.Close()
 	cmd := exec.Command(n.programs.patroni, n.path("patroni.yml"))
 	cmd.Dir, cmd.Stdout, cmd.Stderr = n.dir, log, log
@@ -170,8 +167,7 @@ func (n *node) kill() {
 	}
 	testkit.Must(n.t, err)
 	first, _, _ := strings.Cut(string(text), "\n")
-	pid, err := strconv.Atoi(first)
-	testkit.Must(n.t, err)
+	pid := testkit.Value(strconv.Atoi(first))(n.t)
 	if where, err := os.Readlink(fmt.Sprintf("/proc/%d/cwd", pid)); err != nil || where != n.path("data") {
 		return // it has ended, and the ID may be another's
 	}
@@ -179,8 +175,7 @@ func (n *node) kill() {
 		n.t.Error(err)
 	}
 	n.eventually("PostgreSQL has ended", func() bool { // its other processes see that, and end
-		all, err := filepath.Glob("/proc/[0-9]*/cwd")
-		testkit.Must(n.t, err)
+		all := testkit.Value(filepath.Glob("/proc/[0-9]*/cwd"))(n.t)
 		return !slices.ContainsFunc(all, func(link string) bool {
 			where, err := os.Readlink(link)
 			return err == nil && where == n.path("data")
@@ -192,8 +187,7 @@ func (n *node) kill() {
 func (n *node) is(role string) bool {
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 	defer cancel()
-	r, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+n.web+"/"+role, nil)
-	testkit.Must(n.t, err)
+	r := testkit.Value(http.NewRequestWithContext(ctx, http.MethodGet, "http://"+n.web+"/"+role, nil))(n.t)
 	answer, err := http.DefaultClient.Do(r)
 	if err != nil {
 		return false

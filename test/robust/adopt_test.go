@@ -27,8 +27,7 @@ func setByHand(t *testing.T, scheme string, lines ...string) (hosts []*managed) 
 		hosts, all = append(hosts, h), append(all, name+"="+scheme+"://127.0.0.1:"+h.PeerPort)
 	}
 	for _, h := range hosts {
-		before, err := os.ReadFile(h.ConfigFile)
-		testkit.Must(t, err)
+		before := testkit.Value(os.ReadFile(h.ConfigFile))(t)
 		config := append([]string{
 			string(before), fmt.Sprintf("name = %q", h.Name), fmt.Sprintf("initial-cluster = %q", strings.Join(all, ",")),
 			fmt.Sprintf("listen-peer-urls = %q", scheme+"://127.0.0.1:"+h.PeerPort), fmt.Sprintf("initial-advertise-peer-urls = %q", scheme+"://127.0.0.1:"+h.PeerPort),

@@ -97,8 +97,7 @@ func checkCompactionAndUserAreBackedUp(t *testing.T, kvd oracle.Binary, target s
 	w.newest = last.Header.Revision
 	waitBackup(t, nil, target, w.newest)
 	testkit.Value(client.Compact(t.Context(), w.newest-5))(t)
-	answer, err := client.HashKV(t.Context(), client.Endpoints()[0], w.newest)
-	testkit.Must(t, err)
+	answer := testkit.Value(client.HashKV(t.Context(), client.Endpoints()[0], w.newest))(t)
 	testkit.Eventually(t, "the backup is compacted", func() bool {
 		return restoreAt(t, nil, target, 0) == keyHash{answer.Hash, answer.CompactRevision}
 	})

@@ -51,8 +51,7 @@ func TestLargeSnapshotIsRestoredOverBreakingConnections(t *testing.T) {
 		return true
 	})
 	waitBackup(t, s3.variables, target, newest)
-	hash, err := pb.NewMaintenanceClient(m.Dial()).HashKV(t.Context(), &pb.HashKVRequest{Revision: newest})
-	testkit.Must(t, err)
+	hash := testkit.Value(pb.NewMaintenanceClient(m.Dial()).HashKV(t.Context(), &pb.HashKVRequest{Revision: newest}))(t)
 	if got := restoreAt(t, s3.variables, target, newest); got.Hash != hash.GetHash() {
 		t.Errorf("the backup has the hash %d, the member answered %d", got.Hash, hash.GetHash())
 	}
@@ -68,8 +67,7 @@ func putNoise(t *testing.T, m *oracle.Member, values, size int) (newest int64) {
 	for i := range values {
 		value := make([]byte, size)
 		random.Read(value) // it never fails
-		put, err := keys.Put(t.Context(), &pb.PutRequest{Key: fmt.Appendf(nil, "%d", i), Value: value})
-		testkit.Must(t, err)
+		put := testkit.Value(keys.Put(t.Context(), &pb.PutRequest{Key: fmt.Appendf(nil, "%d", i), Value: value}))(t)
 		newest = put.GetHeader().GetRevision()
 	}
 	return newest
@@ -85,8 +83,7 @@ func TestBackupCatchesUpAfterItsDiskWasFull(t *testing.T) {
 	m.WaitLog("no space left on device")
 	grow("64m")
 	waitBackup(t, nil, target, newest)
-	hash, err := pb.NewMaintenanceClient(m.Dial()).HashKV(t.Context(), &pb.HashKVRequest{Revision: newest - 20})
-	testkit.Must(t, err)
+	hash := testkit.Value(pb.NewMaintenanceClient(m.Dial()).HashKV(t.Context(), &pb.HashKVRequest{Revision: newest - 20}))(t)
 	if got := restoreAt(t, nil, target, newest-20); got.Hash != hash.GetHash() {
 		t.Errorf("revision %d has the hash %d, the member answered %d", newest-20, got.Hash, hash.GetHash())
 	}

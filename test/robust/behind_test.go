@@ -80,8 +80,7 @@ func (c *cluster) putMany(through, entries int) {
 func (c *cluster) compact(l *load, through int) {
 	c.t.Helper()
 	conn := c.dial(through)
-	r, err := pb.NewKVClient(conn).Range(c.t.Context(), &pb.RangeRequest{Key: []byte("k")})
-	testkit.Must(c.t, err)
+	r := testkit.Value(pb.NewKVClient(conn).Range(c.t.Context(), &pb.RangeRequest{Key: []byte("k")}))(c.t)
 	testkit.Retry(c.t, "watchers are told", func(context.Context) error {
 		if told := l.observers[0].told.Load(); told < r.Header.Revision {
 			return fmt.Errorf("up to %d of %d", told, r.Header.Revision)

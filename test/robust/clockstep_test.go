@@ -60,8 +60,7 @@ func stepClock(t *testing.T, m *oracle.Member, ahead time.Duration) {
 // clockFunction returns where a process has the function that tells the time.
 func clockFunction(t *testing.T, process string, memory *os.File) (from, size uint64) {
 	t.Helper()
-	maps, err := os.ReadFile(filepath.Join(process, "maps"))
-	testkit.Must(t, err)
+	maps := testkit.Value(os.ReadFile(filepath.Join(process, "maps")))(t)
 	for line := range strings.Lines(string(maps)) {
 		var begin, end uint64
 		if _, err := fmt.Sscanf(line, "%x-%x", &begin, &end); err != nil || !strings.HasSuffix(strings.TrimSpace(line), "[vdso]") {
@@ -69,10 +68,8 @@ func clockFunction(t *testing.T, process string, memory *os.File) (from, size ui
 		}
 		image := make([]byte, end-begin)
 		testkit.Value(memory.ReadAt(image, int64(begin)))(t)
-		library, err := elf.NewFile(bytes.NewReader(image))
-		testkit.Must(t, err)
-		symbols, err := library.DynamicSymbols()
-		testkit.Must(t, err)
+		library := testkit.Value(elf.NewFile(bytes.NewReader(image)))(t)
+		symbols := testkit.Value(library.DynamicSymbols())(t)
 		for _, s := range symbols {
 			if s.Name == "__vdso_clock_gettime" && s.Size >= uint64(len(steppedClock)) {
 				return begin + s.Value, s.Size
@@ -86,8 +83,7 @@ func clockFunction(t *testing.T, process string, memory *os.File) (from, size ui
 // runsIn reports whether a thread of a paused process is between two addresses.
 func runsIn(t *testing.T, process string, from, to uint64) bool {
 	t.Helper()
-	threads, err := filepath.Glob(filepath.Join(process, "task", "*", "syscall"))
-	testkit.Must(t, err)
+	threads := testkit.Value(filepath.Glob(filepath.Join(process, "task", "*", "syscall")))(t)
 	for _, thread := range threads {
 		text, err := os.ReadFile(thread)
 		if err != nil {
@@ -118,8 +114,7 @@ func TestABackupOutlivesStepsOfTheClock(t *testing.T) {
 		if ahead != 0 || len(steps) > 0 {
 			stepClock(t, m, ahead)
 		}
-		put, err := client.Put(t.Context(), "key", ahead.String())
-		testkit.Must(t, err)
+		put := testkit.Value(client.Put(t.Context(), "key", ahead.String()))(t)
 		s := step{revision: put.Header.Revision}
 		testkit.Eventually(t, "the backup has the change", func() bool {
 			there, err := previewed(t, nil, target)
@@ -129,8 +124,7 @@ func TestABackupOutlivesStepsOfTheClock(t *testing.T) {
 		if off := time.Until(s.at) - ahead; off.Abs() > 10*time.Minute {
 			t.Fatalf("the clock was set %v ahead, and the backup is of %v", ahead, s.at)
 		}
-		hash, err := client.HashKV(t.Context(), m.ClientURL, s.revision)
-		testkit.Must(t, err)
+		hash := testkit.Value(client.HashKV(t.Context(), m.ClientURL, s.revision))(t)
 		s.hash = keyHash{hash.Hash, hash.CompactRevision}
 		steps = append(steps, s)
 	}

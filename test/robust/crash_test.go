@@ -103,8 +103,7 @@ func crash(t *testing.T, random *rand.Rand, rounds int) {
 
 func hashOf(t *testing.T, m *oracle.Member) *pb.HashKVResponse {
 	t.Helper()
-	h, err := pb.NewMaintenanceClient(m.Dial()).HashKV(context.Background(), &pb.HashKVRequest{})
-	testkit.Must(t, err)
+	h := testkit.Value(pb.NewMaintenanceClient(m.Dial()).HashKV(context.Background(), &pb.HashKVRequest{}))(t)
 	return h
 }
 

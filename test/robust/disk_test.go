@@ -56,8 +56,7 @@ func TestFullDiskEndsTheProcessWithoutAcknowledging(t *testing.T) {
 	m = oracle.Start(t, oracle.UnderTest(t), o)
 	keys := pb.NewKVClient(m.Dial())
 	for i := range acked {
-		r, err := keys.Range(context.Background(), &pb.RangeRequest{Key: fillKey(i)})
-		testkit.Must(t, err)
+		r := testkit.Value(keys.Range(context.Background(), &pb.RangeRequest{Key: fillKey(i)}))(t)
 		if len(r.Kvs) != 1 || !bytes.Equal(r.Kvs[0].Value, fillValue(i)) {
 			t.Fatalf("key %d of %d acknowledged is lost or another", i, acked)
 		}
@@ -179,8 +178,7 @@ func TestBrokenFileIsRefused(t *testing.T) {
 			if err != nil || len(names) == 0 {
 				t.Fatalf("no %s: %v", f.file, err)
 			}
-			content, err := os.ReadFile(names[0])
-			testkit.Must(t, err)
+			content := testkit.Value(os.ReadFile(names[0]))(t)
 			testkit.Must(t, os.WriteFile(names[0], f.smash(content), 0o600))
 			before := contents(t, o.DataDir)
 			m := oracle.Launch(t, oracle.UnderTest(t), o)
@@ -239,8 +237,7 @@ func TestTornTailOfTheLogIsRepaired(t *testing.T) {
 			// The database from before, and the log as if its last write had
 			// been cut short.
 			log := logOf(t, o.DataDir)
-			content, err := os.ReadFile(log)
-			testkit.Must(t, err)
+			content := testkit.Value(os.ReadFile(log))(t)
 			content = tear(content, large(content)+15_000)
 			o.DataDir = spare
 			testkit.Must(t, os.WriteFile(logOf(t, spare), content, 0o600))

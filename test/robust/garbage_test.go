@@ -40,8 +40,7 @@ func TestGarbageOnPeerPortsHarmsNoCluster(t *testing.T) {
 	l.waitWrites(0, 1, 2)
 	term := c.term()
 	before := c.footprints()
-	status, err := c.status(t.Context(), 1)
-	testkit.Must(t, err)
+	status := testkit.Value(c.status(t.Context(), 1))(t)
 	crowd := startGarbageClients(c, fmt.Sprintf("%x", status.Header.ClusterId), fmt.Sprintf("%x", status.Header.MemberId))
 	for range 4 * rounds(t) {
 		l.runFor(time.Second)
@@ -72,12 +71,9 @@ func (c *cluster) footprints() (all []footprint) {
 	c.t.Helper()
 	for _, i := range c.running() {
 		proc := filepath.Join("/proc", strconv.Itoa(c.members[i].Pid()))
-		files, err := os.ReadDir(filepath.Join(proc, "fd"))
-		testkit.Must(c.t, err)
-		statm, err := os.ReadFile(filepath.Join(proc, "statm"))
-		testkit.Must(c.t, err)
-		resident, err := strconv.ParseInt(strings.Fields(string(statm))[1], 10, 64)
-		testkit.Must(c.t, err)
+		files := testkit.Value(os.ReadDir(filepath.Join(proc, "fd")))(c.t)
+		statm := testkit.Value(os.ReadFile(filepath.Join(proc, "statm")))(c.t)
+		resident := testkit.Value(strconv.ParseInt(strings.Fields(string(statm))[1], 10, 64))(c.t)
 		all = append(all, footprint{bytes: resident * int64(os.Getpagesize()), files: int64(len(files))})
 	}
 	return all
@@ -204,8 +200,7 @@ func TestMemberThatAnswersGarbageHarmsNoCluster(t *testing.T) {
 	l.waitWrites(0, 1, 2)
 	term := c.term()
 	before := c.footprints()
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
-	testkit.Must(t, err)
+	listener := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
 	r := &garbageServer{listener: listener, random: rand.New(rand.NewPCG(c.Uint64(), 0))}
 	served := make(chan struct{})
 	go func() {

@@ -85,8 +85,7 @@ func (c *cluster) replace(l *load, old int, learner bool) {
 	ctx := context.Background()
 	rest := c.others(old)
 	l.waitWrites(rest...)
-	status, err := c.status(ctx, old)
-	testkit.Must(c.t, err)
+	status := testkit.Value(c.status(ctx, old))(c.t)
 	c.mu.Lock()
 	c.members[old].gone, c.members[old].up = true, false
 	c.mu.Unlock()

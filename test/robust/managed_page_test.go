@@ -26,8 +26,7 @@ func TestThePageOfAManagedHostSeesAllMembers(t *testing.T) {
 	ask := func(path, question string) []byte {
 		r, _ := http.NewRequestWithContext(t.Context(), http.MethodPost, page+"api/"+path, strings.NewReader(question))
 		r.Header = http.Header{"Content-Type": {"application/json"}, "Authorization": {"Bearer " + signedIn.Session}}
-		response, err := http.DefaultClient.Do(r)
-		testkit.Must(t, err)
+		response := testkit.Value(http.DefaultClient.Do(r))(t)
 		defer response.Body.Close()
 		answer, _ := io.ReadAll(response.Body)
 		return answer

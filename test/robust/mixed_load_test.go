@@ -205,8 +205,7 @@ func (l *mixedLoad) finish() {
 	checkHashes(l.t, l.c)
 	ctx, cancel := context.WithTimeout(context.Background(), testkit.Timeout)
 	defer cancel()
-	mark, err := l.c.Client(l.t, runningMembers(l.c)[0]).Put(ctx, "own/last", "")
-	testkit.Must(l.t, err)
+	mark := testkit.Value(l.c.Client(l.t, runningMembers(l.c)[0]).Put(ctx, "own/last", ""))(l.t)
 	l.last.Store(mark.Header.Revision)
 	told := make(chan struct{})
 	go func() { l.watched.Wait(); close(told) }()
@@ -228,8 +227,7 @@ func (l *mixedLoad) finish() {
 func (l *mixedLoad) verify(ctx context.Context) {
 	l.t.Helper()
 	for _, i := range runningMembers(l.c) {
-		got, err := l.c.Client(l.t, i).Get(ctx, "own/", clientv3.WithPrefix())
-		testkit.Must(l.t, err)
+		got := testkit.Value(l.c.Client(l.t, i).Get(ctx, "own/", clientv3.WithPrefix()))(l.t)
 		there := map[string]string{}
 		for _, kv := range got.Kvs {
 			there[string(kv.Key)] = string(kv.Value)

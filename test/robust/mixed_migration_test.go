@@ -43,8 +43,7 @@ func TestMigrationByReplacementFromEtcdAndBack(t *testing.T) {
 			l.waitWrites(60)
 			l.changeMembers(func() {
 				old := c.Members[0]
-				status, err := c.Client(t, 0).Status(t.Context(), old.ClientURL)
-				testkit.Must(t, err)
+				status := testkit.Value(c.Client(t, 0).Status(t.Context(), old.ClientURL))(t)
 				testkit.Retry(t, "a member is removed", func(ctx context.Context) error {
 					_, err := c.Client(t, 1).MemberRemove(ctx, status.Header.MemberId)
 					return ignoring(rpctypes.ErrMemberNotFound, err)

@@ -108,8 +108,7 @@ func TestMixedClusterServesLeasesAtEveryMember(t *testing.T) {
 	defer cancel()
 	for leader := range c.Members {
 		c.MoveLeader(leader)
-		granted, err := c.Client(t, (leader+1)%3).Grant(ctx, 100)
-		testkit.Must(t, err)
+		granted := testkit.Value(c.Client(t, (leader+1)%3).Grant(ctx, 100))(t)
 		testkit.Value(c.Client(t, leader).Put(ctx, "held", "", clientv3.WithLease(granted.ID)))(t)
 		for i := range c.Members {
 			client := c.Client(t, i)
@@ -130,8 +129,7 @@ func TestMixedClusterServesLeasesAtEveryMember(t *testing.T) {
 		if _, err := c.Client(t, (leader+2)%3).Revoke(ctx, granted.ID); err != nil {
 			t.Error(err)
 		}
-		short, err := c.Client(t, (leader+2)%3).Grant(ctx, 2)
-		testkit.Must(t, err)
+		short := testkit.Value(c.Client(t, (leader+2)%3).Grant(ctx, 2))(t)
 		testkit.Value(c.Client(t, leader).Put(ctx, "short", "", clientv3.WithLease(short.ID)))(t)
 		testkit.Retry(t, "the lease ends", func(ctx context.Context) error {
 			r, err := c.Client(t, (leader+1)%3).Get(ctx, "short")

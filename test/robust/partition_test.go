@@ -95,11 +95,9 @@ func TestBridgeBetweenTwoSidesKeepsOneLeader(t *testing.T) {
 		p := c.Perm(5)
 		c.net.split(p[:2], p[3:])
 		l.waitWrites(p[2])
-		before, err := c.status(t.Context(), p[2])
-		testkit.Must(t, err)
+		before := testkit.Value(c.status(t.Context(), p[2]))(t)
 		l.runFor(2 * longElection)
-		after, err := c.status(t.Context(), p[2])
-		testkit.Must(t, err)
+		after := testkit.Value(c.status(t.Context(), p[2]))(t)
 		if before.Leader != 0 && before.RaftTerm != after.RaftTerm {
 			t.Errorf("the sides depose each other's leaders: term %d, then %d", before.RaftTerm, after.RaftTerm)
 		}

@@ -43,8 +43,7 @@ func TestPausedLeaderActsOnNoStaleState(t *testing.T) {
 		l.waitWrites(0, 1, 2)
 		l.runFor(leaseTTL * time.Second)
 		end()
-		r, err := pb.NewKVClient(c.dial(rest[0])).Range(t.Context(), &pb.RangeRequest{Key: key})
-		testkit.Must(t, err)
+		r := testkit.Value(pb.NewKVClient(c.dial(rest[0])).Range(t.Context(), &pb.RangeRequest{Key: key}))(t)
 		if len(r.Kvs) != 1 {
 			t.Error("a lease that was renewed all the time has ended")
 		}
@@ -136,7 +135,6 @@ func TestPausedFollowerCausesNoElection(t *testing.T) {
 // term is the one that the members agree on.
 func (c *cluster) term() uint64 {
 	c.t.Helper()
-	s, err := c.status(context.Background(), c.leader())
-	testkit.Must(c.t, err)
+	s := testkit.Value(c.status(context.Background(), c.leader()))(c.t)
 	return s.RaftTerm
 }

@@ -61,10 +61,8 @@ func stopWhileItAnswers(t *testing.T) (took time.Duration, cutOff error) {
 	for i := range n {
 		testkit.Value(keys.Put(context.Background(), &pb.PutRequest{Key: fillKey(i), Value: value}))(t)
 	}
-	stream, err := keys.RangeStream(context.Background(), &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})
-	testkit.Must(t, err)
-	first, err := stream.Recv()
-	testkit.Must(t, err)
+	stream := testkit.Value(keys.RangeStream(context.Background(), &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}}))(t)
+	first := testkit.Value(stream.Recv())(t)
 	told := time.Now() // before it is: the member counts from a little later
 	testkit.Must(t, m.Signal(syscall.SIGTERM))
 	waitRefusing(t, m)

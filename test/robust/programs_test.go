@@ -43,10 +43,8 @@ type programs struct {
 // exported returns how programs connect that have the files of "kvctl cluster certificates --export".
 func exported(t *testing.T, dir string) *tls.Config {
 	t.Helper()
-	pair, err := tls.LoadX509KeyPair(filepath.Join(dir, "root.crt"), filepath.Join(dir, "root.key"))
-	testkit.Must(t, err)
-	text, err := os.ReadFile(filepath.Join(dir, "ca.crt"))
-	testkit.Must(t, err)
+	pair := testkit.Value(tls.LoadX509KeyPair(filepath.Join(dir, "root.crt"), filepath.Join(dir, "root.key")))(t)
+	text := testkit.Value(os.ReadFile(filepath.Join(dir, "ca.crt")))(t)
 	roots := x509.NewCertPool()
 	roots.AppendCertsFromPEM(text)
 	return &tls.Config{Certificates: []tls.Certificate{pair}, RootCAs: roots}

@@ -96,8 +96,7 @@ type watching struct {
 
 func watchMany(t *testing.T, ctx context.Context, conn *grpc.ClientConn, n int) *watching {
 	t.Helper()
-	stream, err := pb.NewWatchClient(conn).Watch(ctx)
-	testkit.Must(t, err)
+	stream := testkit.Value(pb.NewWatchClient(conn).Watch(ctx))(t)
 	w := &watching{t: t, stream: stream, seen: map[int64][]int64{}, moved: make(chan struct{}, 1)}
 	for range n {
 		create := &pb.WatchCreateRequest{Key: []byte("k")}
@@ -189,13 +188,11 @@ func history(t *testing.T, m *oracle.Member, last int64) (revisions []int64) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), oracle.SettleWithin)
 	defer cancel()
-	s, err := pb.NewWatchClient(m.Dial()).Watch(ctx)
-	testkit.Must(t, err)
+	s := testkit.Value(pb.NewWatchClient(m.Dial()).Watch(ctx))(t)
 	create := &pb.WatchCreateRequest{Key: []byte("k"), StartRevision: 1}
 	testkit.Must(t, s.Send(oracle.Watch(create)))
 	for len(revisions) == 0 || revisions[len(revisions)-1] < last {
-		r, err := s.Recv()
-		testkit.Must(t, err)
+		r := testkit.Value(s.Recv())(t)
 		for _, e := range r.Events {
 			revisions = append(revisions, e.Kv.ModRevision)
 		}

@@ -41,8 +41,7 @@ func TestCompareAndPutLosesNoCount(t *testing.T) {
 		})
 	}
 	all.Wait()
-	r, err := pb.NewKVClient(m.Dial()).Range(ctx, &pb.RangeRequest{Key: []byte("count")})
-	testkit.Must(t, err)
+	r := testkit.Value(pb.NewKVClient(m.Dial()).Range(ctx, &pb.RangeRequest{Key: []byte("count")}))(t)
 	if string(r.Kvs[0].Value) != strconv.FormatInt(done.Load(), 10) || r.Kvs[0].Version != done.Load() {
 		t.Errorf("the count is %s, version %d, after %d counts", r.Kvs[0].Value, r.Kvs[0].Version, done.Load())
 	}

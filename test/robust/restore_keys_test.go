@@ -24,8 +24,7 @@ func commitAll(t *testing.T, c *clientv3.Client, total, each int, op func(i int)
 		for ; i < total && len(ops) < each; i++ {
 			ops = append(ops, op(i))
 		}
-		answer, err := c.Txn(t.Context()).Then(ops...).Commit()
-		testkit.Must(t, err)
+		answer := testkit.Value(c.Txn(t.Context()).Then(ops...).Commit())(t)
 		revision = answer.Header.Revision
 	}
 	return revision
@@ -51,8 +50,7 @@ func TestKeysArePutBackIntoEtcd(t *testing.T) {
 	client := m.Client()
 	var leases [2]clientv3.LeaseID
 	for i := range leases {
-		granted, err := client.Grant(t.Context(), 900)
-		testkit.Must(t, err)
+		granted := testkit.Value(client.Grant(t.Context(), 900))(t)
 		leases[i] = granted.ID
 	}
 	filled := commitAll(t, client, 200, 5, func(i int) clientv3.Op {

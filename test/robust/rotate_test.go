@@ -24,8 +24,7 @@ type rotationState struct {
 
 func (h *managed) rotationState() string {
 	h.t.Helper()
-	text, err := os.ReadFile(h.DataFile("authority/keys"))
-	testkit.Must(h.t, err)
+	text := testkit.Value(os.ReadFile(h.DataFile("authority/keys")))(h.t)
 	var e rotationState
 	testkit.Must(h.t, json.Unmarshal(text, &e))
 	return fmt.Sprintf("%s %d %d", e.Step, len(e.Members), len(e.Clients))

@@ -180,8 +180,7 @@ func loopDisk(t *testing.T) (dir, image string) {
 // fillDisk writes a file until the file system has no room any more.
 func fillDisk(t *testing.T, path string) {
 	t.Helper()
-	f, err := os.Create(path)
-	testkit.Must(t, err)
+	f := testkit.Value(os.Create(path))(t)
 	defer f.Close()
 	for size := 1 << 20; size >= 512; { // to the last byte
 		_, err := f.Write(make([]byte, size))

@@ -56,8 +56,7 @@ func abandonStreams(t *testing.T, m *oracle.Member) {
 	defer conn.Close()
 	ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
 	defer cancel()
-	watch, err := pb.NewWatchClient(conn).Watch(ctx)
-	testkit.Must(t, err)
+	watch := testkit.Value(pb.NewWatchClient(conn).Watch(ctx))(t)
 	for range 5 {
 		testkit.Must(t, watch.Send(watchFrom(2)))
 	}

@@ -123,8 +123,7 @@ const secretFile = "/dev/shm/authority.secret"
 // write in the editor.
 func (h *host) sealingRecipe() (commands []string, edited string) {
 	h.t.Helper()
-	text, err := os.ReadFile("../../docs/security.md")
-	testkit.Must(h.t, err)
+	text := testkit.Value(os.ReadFile("../../docs/security.md"))(h.t)
 	_, section, _ := strings.Cut(string(text), "### Seal the keys\n")
 	parts := strings.Split(section, "```\n")
 	if len(parts) < 3 {

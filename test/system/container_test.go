@@ -124,12 +124,10 @@ func (h *host) boot() {
 func (h *host) powerOn() {
 	h.t.Helper()
 	root, packages := hostTree(h.t), fixtures(h.t)
-	groups, err := controlGroups()
-	testkit.Must(h.t, err)
+	groups := testkit.Value(controlGroups())(h.t)
 	h.group = filepath.Join(groups, fmt.Sprintf("%s%d-%d", groupNames, os.Getpid(), booted.Add(1)))
 	testkit.Must(h.t, os.Mkdir(h.group, 0o755))
-	group, err := os.Open(h.group)
-	testkit.Must(h.t, err)
+	group := testkit.Value(os.Open(h.group))(h.t)
 	defer group.Close()
 	args := []string{
 		"--mount", "--propagation=private", "sh", "-c", start, "sh", root, h.dir,
@@ -141,8 +139,7 @@ func (h *host) powerOn() {
 		args = append(args, "--network-namespace-path="+oracle.NamespacePath(h.space))
 	}
 	h.cmd = exec.Command("unshare", append(args, h.more...)...)
-	console, err := os.Create(h.console())
-	testkit.Must(h.t, err)
+	console := testkit.Value(os.Create(h.console()))(h.t)
 	defer console.Close()
 	h.cmd.Stdout, h.cmd.Stderr = console, console
 	h.cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL, Setpgid: true, UseCgroupFD: true, CgroupFD: int(group.Fd())}

@@ -171,13 +171,11 @@ func TestTheProgramsAreStaticPositionIndependentAndKnowTheirVersion(t *testing.T
 		deb, rpm := unpack(t, debian)
 		for _, name := range []string{"kvd", "kvctl"} {
 			path := filepath.Join(deb, "usr/bin", name)
-			program, err := os.ReadFile(path)
-			testkit.Must(t, err)
+			program := testkit.Value(os.ReadFile(path))(t)
 			if same, err := os.ReadFile(filepath.Join(rpm, "usr/bin", name)); err != nil || !bytes.Equal(program, same) {
 				t.Errorf("%s of the rpm for %s is another one (%v)", name, debian, err)
 			}
-			info, err := buildinfo.Read(bytes.NewReader(program))
-			testkit.Must(t, err)
+			info := testkit.Value(buildinfo.Read(bytes.NewReader(program)))(t)
 			settings := ""
 			for _, s := range info.Settings {
 				settings += s.Key + "=" + s.Value + "\n"

@@ -17,8 +17,7 @@ const (
 // blocks are those of docs/install.md behind a mark, in order.
 func blocks(t *testing.T, mark string) []string {
 	t.Helper()
-	b, err := os.ReadFile("../../docs/install.md")
-	testkit.Must(t, err)
+	b := testkit.Value(os.ReadFile("../../docs/install.md"))(t)
 	var all []string
 	for _, part := range strings.Split(string(b), mark+"\n")[1:] {
 		text, ok := strings.CutPrefix(part, "```sh\n")

@@ -275,8 +275,7 @@ func (h *host) acknowledgedBeyond(n int) {
 // acknowledged is how many writes of the writer were.
 func (h *host) acknowledged() int {
 	h.t.Helper()
-	n, err := strconv.Atoi(h.run("wc -l </root/acknowledged"))
-	testkit.Must(h.t, err)
+	n := testkit.Value(strconv.Atoi(h.run("wc -l </root/acknowledged")))(h.t)
 	return n
 }
 

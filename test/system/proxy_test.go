@@ -54,8 +54,7 @@ advertise-client-urls = "http://127.0.0.1:12379"
 		h.waitFor(front+"get greeting", "hello")
 	})
 	h.step("the gateway's unit is as docs/proxy.md has it", func() {
-		text, err := os.ReadFile("../../docs/proxy.md")
-		testkit.Must(h.t, err)
+		text := testkit.Value(os.ReadFile("../../docs/proxy.md"))(h.t)
 		_, unit, _ := strings.Cut(string(text), "```ini\n")
 		unit, _, _ = strings.Cut(unit, "```")
 		h.write("/etc/systemd/system/kvd-gateway.service", strings.NewReplacer("0.0.0.0:2379", "127.0.0.1:13790", "--discovery-srv=example.com", "--endpoints=127.0.0.1:2379").Replace(unit))

@@ -22,8 +22,7 @@ type runbook struct {
 
 func readRunbook(t *testing.T) *runbook {
 	t.Helper()
-	text, err := os.ReadFile("../../docs/recovery.md")
-	testkit.Must(t, err)
+	text := testkit.Value(os.ReadFile("../../docs/recovery.md"))(t)
 	r := &runbook{blocks: map[string][]string{}, typed: map[string]bool{}}
 	var section, where string
 	fenced := false

@@ -117,8 +117,7 @@ dpkg-deb -Znone -b "$2" "$3"`, "sh", os.Getenv("KVD_TEST_PACKAGES"), filepath.Jo
 func runScript(t *testing.T, script string) string {
 	t.Helper()
 	rpm := findPackage(t, "kvd-*.x86_64.rpm")
-	deb, err := slim()
-	testkit.Must(t, err)
+	deb := testkit.Value(slim())(t)
 	scratch := t.TempDir()
 	file := filepath.Join(t.TempDir(), "script")
 	testkit.Must(t, os.WriteFile(file, []byte(library+script), 0o755))

@@ -166,8 +166,7 @@ func (s *screen) drained() {
 // echoes says whether the terminal shows what is typed.
 func (s *screen) echoes() bool {
 	s.t.Helper()
-	state, err := unix.IoctlGetTermios(int(s.other.Fd()), unix.TCGETS)
-	testkit.Must(s.t, err)
+	state := testkit.Value(unix.IoctlGetTermios(int(s.other.Fd()), unix.TCGETS))(s.t)
 	return state.Lflag&unix.ECHO != 0
 }
 

@@ -60,8 +60,7 @@ type tab struct {
 
 func newTab(t *testing.T) *tab {
 	t.Helper()
-	shared, err := browser()
-	testkit.Must(t, err)
+	shared := testkit.Value(browser())(t)
 	if shared == nil {
 		t.Skip("there is no chromium")
 	}

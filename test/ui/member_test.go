@@ -95,8 +95,7 @@ func (c caller) post(path, question string) (status int, answer string) {
 	if c.session != "" {
 		r.Header.Set("Authorization", "Bearer "+c.session)
 	}
-	response, err := c.client.Do(r)
-	testkit.Must(c.t, err)
+	response := testkit.Value(c.client.Do(r))(c.t)
 	defer response.Body.Close()
 	body, _ := io.ReadAll(response.Body)
 	return response.StatusCode, string(body)
