@@ -83,7 +83,7 @@ test/.cache/bin/etcdctl-$(JUDGE): PACKAGE := etcdctl
 test/.cache/bin/etcdutl-$(JUDGE): PACKAGE := etcdutl
 $(ORACLE):
 	@mkdir -p $(@D)
-	cd test && $(GO) build -buildvcs=false -o .cache/bin/$(@F).make go.etcd.io/etcd/$(PACKAGE)/v3
+	cd test && $(GO) build -buildvcs=false -ldflags '-s -w' -o .cache/bin/$(@F).make go.etcd.io/etcd/$(PACKAGE)/v3
 	@mv $@.make $@
 
 .PHONY: compat
@@ -145,11 +145,17 @@ promtool:
 # detector has nothing to find in them, and makes them take a multiple. "make unit" runs them.
 # Each has its whole name here, so that no other test is left out with it.
 ALONE := TestASupportArchiveIsNeverLargerThan20MB TestEncoderWritesSameBytesAsEtcd TestCheckSnapFindsDamage \
-	TestGuardsCoverWhatIsWritten TestHistoryTakesLittleMemory TestARemovalMayEndAnywhere
+	TestGuardsCoverWhatIsWritten TestHistoryTakesLittleMemory TestARemovalMayEndAnywhere \
+	TestTheApplierAllocatesNothingForEachKeyOfABigDeletion TestIndexBytesAreNearTheMemoryThatIsTaken \
+	TestRandomDamageNeverCrashes TestDamageIsNamedAndRefused TestDropCacheFreesResidentMemory
+# Packages that have one goroutine in all of their tests.
+SERIAL := kvd kvd/internal $(addprefix kvd/cmd/internal/,company manual putback) \
+	$(addprefix kvd/internal/,atomicfile auth config datadir invariant lease localhost member prose proxy/keyrange sim usage userpath)
 
 .PHONY: race
-race: ## unit tests under the race detector, but for the simulator and a few others with one goroutine
-	$(GO) test -race -p 4 -vet=off -skip '^($(subst $(SPACE),|,$(strip $(ALONE))))$$' $$($(GO) list ./... | grep -v '/internal/sim$$')
+race: ## unit tests under the race detector, but for those with one goroutine
+	$(GO) test -race -p 4 -vet=off -gcflags=kvd/...=-dwarf=false -skip '^($(subst $(SPACE),|,$(strip $(ALONE))))$$' \
+		$(filter-out $(SERIAL),$(shell $(GO) list ./...))
 
 .PHONY: stress
 stress: ## PKG=./internal/x: its tests a hundred times under the race detector
@@ -159,7 +165,7 @@ stress: ## PKG=./internal/x: its tests a hundred times under the race detector
 .PHONY: sim
 sim: ## SEEDS=n (200) simulated clusters, from SEED (0) on
 	@seeds=$(or $(SEEDS),200); from=$(or $(SEED),0); half=$$(( (seeds + 1) / 2 )); \
-	$(GO) test -c -o $(BIN)/sim.test ./internal/sim && status=0; cd internal/sim; \
+	$(GO) test -c -ldflags '-s -w' -o $(BIN)/sim.test ./internal/sim && status=0; cd internal/sim; \
 	../../$(BIN)/sim.test -test.run EveryRun -test.v -sim.seeds $$half -sim.seed $$from & first=$$!; \
 	[ $$seeds -eq $$half ] || ../../$(BIN)/sim.test -test.run EveryRun -test.v -sim.seeds $$((seeds - half)) -sim.seed $$((from + half)) || status=1; \
 	wait $$first || status=1; exit $$status
@@ -176,14 +182,15 @@ explore: build oracle ## random tests with new seeds for FOR (10m), until one fa
 soak: ## faults at random on a cluster of five, then on a member that is alone, for SOAK (10m) each; needs root
 	cd test && KVD_TEST_EXPLORE=1 KVD_ROBUST_SOAK=$(or $(SOAK),10m) $(GO) test -count=1 -timeout 24h -v -run '^TestSoak' ./robust
 
+# The linter and the generators compile the tests. With the tag of "make unit" that is done once for all three.
 .PHONY: lint
 lint: ## golangci-lint, as CI runs it, in both modules
-	$(GO) tool -modfile=tools/go.mod golangci-lint run ./...
+	$(GO) tool -modfile=tools/go.mod golangci-lint run --build-tags invariants ./...
 	cd test && $(GO) tool -modfile=../tools/go.mod golangci-lint run ./...
 
 .PHONY: generate
 generate: ## write the files that come from code: sample configuration, reference
-	$(GO) generate ./...
+	GOFLAGS="$$GOFLAGS -tags=invariants" $(GO) generate ./...
 
 .PHONY: package
 package: export VERSION := $(VERSION)

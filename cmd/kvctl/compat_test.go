@@ -19,7 +19,6 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 
-	"kvd/internal/invariant"
 	"kvd/internal/testkit"
 )
 
@@ -39,13 +38,7 @@ func TestEqualsEtcdctl(t *testing.T) {
 	}
 	self := testkit.Value(os.Executable())(t)
 	kvd := filepath.Join(t.TempDir(), "kvd")
-	words := []string{"build", "-ldflags=-s -w", "-o", kvd}
-	if invariant.On { // its packages are compiled so for the unit tests
-		words = append(words, "-tags=invariants")
-	}
-	if out, err := exec.CommandContext(t.Context(), "go", append(words, "../kvd")...).CombinedOutput(); err != nil {
-		t.Fatalf("build kvd: %v\n%s", err, out)
-	}
+	testkit.Output(t, "go", "build", "-tags=invariants", "-ldflags=-s -w", "-o", kvd, "../kvd") // as "make unit" has compiled it
 	for name, script := range compatScripts() {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

@@ -20,7 +20,6 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 
-	"kvd/internal/invariant"
 	"kvd/internal/testkit"
 )
 
@@ -30,11 +29,7 @@ var home string
 // build makes the program, once for all tests, where every user may run it.
 var build = sync.OnceValues(func() (string, error) {
 	program := filepath.Join(home, "kvd")
-	words := []string{"build", "-o", program}
-	if invariant.On { // its packages are compiled so for this test already
-		words = append(words, "-tags=invariants")
-	}
-	out, err := exec.Command("go", append(words, ".")...).CombinedOutput()
+	out, err := exec.Command("go", "build", "-tags=invariants", "-ldflags=-s -w", "-o", program, ".").CombinedOutput() // as "make unit" has compiled it
 	if err != nil {
 		return "", fmt.Errorf("%w\n%s", err, out)
 	}

@@ -61,7 +61,7 @@ func S3(t testing.TB) Binary {
 		if _, err := os.Stat(path); err == nil {
 			return path, nil
 		}
-		cmd := exec.Command("go", "install", s3Server)
+		cmd := exec.Command("go", "install", "-ldflags=-s -w", s3Server)
 		cmd.Env = append(os.Environ(), "GOBIN="+cache)
 		if out, err := cmd.CombinedOutput(); err != nil {
 			return "", fmt.Errorf("go install %s: %w\n%s", s3Server, err, out)
