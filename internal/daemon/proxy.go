@@ -1,6 +1,7 @@
 package daemon
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -12,7 +13,6 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus/promhttp"
-	"google.golang.org/grpc/credentials"
 
 	"kvd/internal/bootstrap"
 	"kvd/internal/gateway"
@@ -77,9 +77,8 @@ func (r *proxyRole) listen(ctx context.Context, founders []string) (err error) {
 	if err != nil {
 		return err
 	}
-	secure := memberTLS{&r.tls}
 	r.proxy = proxy.New(r.settings.proxyOptions(), proxy.Dependencies{
-		Finder: finder, Secure: secure, TLS: secure.config, Log: r.log, Metrics: proxy.NewMetrics(r.registry),
+		Finder: finder, TLS: r.tls.memberTLS, Log: r.log, Metrics: proxy.NewMetrics(r.registry),
 	})
 	ports := r.config.Listen
 	ports.Peer = nil // it has nothing to tell members
@@ -191,38 +190,13 @@ func (r *proxyRole) statusLine(bool) string {
 	return fmt.Sprintf("%s, %d of %d endpoints connected", mode, healthy, all) + r.tls.remark()
 }
 
-// memberTLS is the TLS of connections to members' client ports: with the
-// files of the client side, as they are when a connection is made.
-type memberTLS struct{ sides *tlsSides }
+// memberFiles returns the files of a proxy's connections to members' client ports; nil if there are none.
+func (t *tlsSides) memberFiles() *tlsFiles { return cmp.Or(t.members, t.clients) }
 
-func (t memberTLS) config() *tls.Config {
-	for _, files := range []*tlsFiles{t.sides.members, t.sides.clients} {
-		if files != nil {
-			return files.Client()
-		}
+// memberTLS returns the TLS of a new connection to a member's client port.
+func (t *tlsSides) memberTLS() *tls.Config {
+	if files := t.memberFiles(); files != nil {
+		return files.Client()
 	}
 	return &tls.Config{MinVersion: tls.VersionTLS12}
-}
-
-func (t memberTLS) now() credentials.TransportCredentials { return credentials.NewTLS(t.config()) }
-
-// ClientHandshake implements credentials.TransportCredentials.
-func (t memberTLS) ClientHandshake(ctx context.Context, name string, conn net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	return t.now().ClientHandshake(ctx, name, conn)
-}
-
-// ServerHandshake implements credentials.TransportCredentials.
-func (memberTLS) ServerHandshake(net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	return nil, nil, errors.New("these credentials are for connections to members")
-}
-
-// Info implements credentials.TransportCredentials.
-func (t memberTLS) Info() credentials.ProtocolInfo { return t.now().Info() }
-
-// Clone implements credentials.TransportCredentials.
-func (t memberTLS) Clone() credentials.TransportCredentials { return t }
-
-// OverrideServerName implements credentials.TransportCredentials.
-func (memberTLS) OverrideServerName(string) error {
-	return errors.New("the name of a member is in its URL")
 }

@@ -65,7 +65,7 @@ func forward(ctx context.Context, received metadata.MD) context.Context {
 	return metadata.NewOutgoingContext(ctx, out)
 }
 
-// withoutDeadline hides a deadline from gRPC. A member need not know it: the call to the
+// withoutDeadline hides a deadline from rpc.Client. A member need not know it: the call to the
 // member ends with the caller's, and a header that is new in every call costs both sides.
 type withoutDeadline struct{ context.Context }
 

@@ -26,7 +26,7 @@ func (d direct) Invoke(ctx context.Context, method string, args, reply any, opts
 		if err != nil {
 			return err
 		}
-		if err = e.conn.Invoke(ctx, method, args, reply, opts...); err == nil {
+		if err = e.calls.Invoke(ctx, method, args, reply, opts...); err == nil {
 			break
 		}
 		if !servesNoClients(err) || left <= 1 {
@@ -44,7 +44,7 @@ func (d direct) NewStream(ctx context.Context, desc *grpc.StreamDesc, method str
 	if err != nil {
 		return nil, err
 	}
-	out, err := e.conn.NewStream(ctx, desc, method, opts...)
+	out, err := e.calls.NewStream(ctx, desc, method, opts...)
 	if err != nil || len(d.namespace) == 0 {
 		return out, err
 	}

@@ -4,54 +4,36 @@ import (
 	"cmp"
 	"context"
 	"crypto/tls"
-	"errors"
 	"fmt"
 	"log/slog"
-	"math"
+	"math/rand/v2"
 	"net"
-	"net/url"
 	"slices"
-	"strconv"
 	"strings"
 	"sync"
 	"time"
 
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/connectivity"
-	"google.golang.org/grpc/credentials"
-	"google.golang.org/grpc/credentials/insecure"
-	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/status"
 
-	"kvd/internal/listen"
-	"kvd/internal/localhost"
 	"kvd/internal/rpc"
 )
 
-const (
-	// pingAfter is how long a connection may say nothing while calls wait. etcd
-	// refuses clients that ask more often than every 5 seconds.
-	pingAfter   = 10 * time.Second
-	pingTimeout = 5 * time.Second
-	// maxBackoff bounds the time between two attempts to connect.
-	maxBackoff = 2 * time.Second
-	bufferSize = 64 << 10
-	windowSize = 4 << 20
-)
+// The time between two attempts to connect begins at minBackoff, and grows while they fail.
+const minBackoff, maxBackoff = 100 * time.Millisecond, 2 * time.Second
 
 // endpoint is a client URL of a member, with a connection that is kept.
 type endpoint struct {
 	url            string
-	conn           *grpc.ClientConn // for calls
-	streams        streamConnections
-	ready          bool      // conn is
-	loops          bool      // it leads back to this proxy
-	unhealthySince time.Time // zero: the last health check has passed
-	ejectedUntil   time.Time // until then it is chosen only if there is no other
-	failed         string    // why it was ejected last
-	since          time.Time // when ready changed last
+	place          place
+	calls          *rpc.Client
+	streams        *rpc.Client // for watches and renewals, which last: they take no room from calls, nor wait behind a long answer
+	ready          bool        // calls is connected
+	loops          bool        // it leads back to this proxy
+	unhealthySince time.Time   // zero: the last health check has passed
+	ejectedUntil   time.Time   // until then it is chosen only if there is no other
+	failed         string      // why it was ejected last
+	since          time.Time   // when ready changed last
 	drop           context.CancelFunc
 }
 
@@ -60,10 +42,9 @@ type endpoint struct {
 type endpoints struct {
 	log           *slog.Logger
 	failureWait   time.Duration
-	dialTimeout   time.Duration                    // how long a call waits for an endpoint to be reached
-	secure        credentials.TransportCredentials // for https and unixs; nil: not possible
-	tls           func() *tls.Config               // the same for pages
-	agent         string                           // see refuseOwn
+	dialTimeout   time.Duration      // how long a call waits for an endpoint to be reached
+	tls           func() *tls.Config // for https and unixs; nil: not possible
+	agent         string             // see refuseOwn
 	checkInterval time.Duration
 
 	running sync.WaitGroup
@@ -77,7 +58,7 @@ type endpoints struct {
 func newEndpoints(o Options, deps Dependencies) *endpoints {
 	return &endpoints{
 		log: deps.Log, failureWait: o.FailureWait, dialTimeout: o.DialTimeout, checkInterval: cmp.Or(o.CheckInterval, checkInterval),
-		secure: deps.Secure, tls: deps.TLS, agent: newAgent(), changed: make(chan struct{}),
+		tls: deps.TLS, agent: newAgent(), changed: make(chan struct{}),
 	}
 }
 
@@ -120,144 +101,72 @@ func (es *endpoints) wakeLocked() {
 	es.changed = make(chan struct{})
 }
 
-// open makes a connection, which is followed until the endpoint is dropped. It
-// is closed once nothing uses it: at the latest with the calls on it.
+// open makes an endpoint, which is followed until it is dropped.
 func (es *endpoints) open(text string) (*endpoint, error) {
-	target, secure, err := targetOf(text)
+	at, err := placeOf(text)
 	if err != nil {
 		return nil, err
 	}
-	transport := insecure.NewCredentials()
-	if secure {
-		if es.secure == nil {
-			return nil, fmt.Errorf("%s needs TLS, and there is no certificate authority to trust; set trusted-ca-file", text)
-		}
-		transport = es.secure.Clone()
-	}
-	options := []grpc.DialOption{
-		grpc.WithTransportCredentials(directConnections{transport}),
-		grpc.WithDefaultCallOptions(grpc.ForceCodecV2(codec{}), grpc.MaxCallRecvMsgSize(math.MaxInt32), grpc.MaxCallSendMsgSize(math.MaxInt32)),
-		grpc.WithDisableServiceConfig(), grpc.WithDisableRetry(), // the proxy chooses where to ask again
-		grpc.WithIdleTimeout(0), grpc.WithUserAgent(es.agent),
-		grpc.WithReadBufferSize(bufferSize), grpc.WithWriteBufferSize(bufferSize),
-		grpc.WithInitialWindowSize(windowSize), grpc.WithInitialConnWindowSize(windowSize),
-		grpc.WithConnectParams(grpc.ConnectParams{
-			Backoff:           backoff.Config{BaseDelay: 100 * time.Millisecond, Multiplier: 1.6, Jitter: 0.2, MaxDelay: maxBackoff},
-			MinConnectTimeout: 2 * time.Second,
-		}),
-		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: pingAfter, Timeout: pingTimeout}),
-	}
-	if localhost.Names(text) {
-		options = append(options, grpc.WithContextDialer(localhost.DialTarget))
-	}
-	dial := func() (*grpc.ClientConn, error) { return grpc.NewClient(target, options...) }
-	conn, err := dial()
-	if err != nil {
-		return nil, err
+	if at.secure && es.tls == nil {
+		return nil, fmt.Errorf("%s needs TLS, and there is no certificate authority to trust; set trusted-ca-file", text)
 	}
 	ctx, cancel := context.WithCancel(context.Background())
-	e := &endpoint{url: text, conn: conn, streams: streamConnections{dial: dial}, drop: cancel, since: time.Now()}
+	e := &endpoint{url: text, place: at, drop: cancel, since: time.Now()}
+	o := rpc.ClientOptions{
+		Dial:   func(ctx context.Context) (net.Conn, error) { return es.dial(ctx, at, "h2") },
+		Secure: at.secure, Authority: at.authority, UserAgent: es.agent,
+	}
+	e.calls = rpc.NewClient(o)
+	o.Grow = true
+	e.streams = rpc.NewClient(o)
 	es.running.Go(func() { es.follow(ctx, e) })
 	return e, nil
 }
 
-// directConnections are credentials for connections by listen.Direct. gRPC's own dialer stays, which
-// respects the environment's HTTP proxy.
-type directConnections struct {
-	credentials.TransportCredentials
-}
-
-// ClientHandshake implements credentials.TransportCredentials.
-func (c directConnections) ClientHandshake(ctx context.Context, authority string, conn net.Conn) (net.Conn, credentials.AuthInfo, error) {
-	return c.TransportCredentials.ClientHandshake(ctx, authority, listen.Direct(conn))
-}
-
-// Clone implements credentials.TransportCredentials.
-func (c directConnections) Clone() credentials.TransportCredentials {
-	return directConnections{c.TransportCredentials.Clone()}
-}
-
-// targetOf returns gRPC's target for a client URL, which may be a host and port without a
-// scheme.
-func targetOf(text string) (target string, secure bool, err error) {
-	if !strings.Contains(text, "://") {
-		return "passthrough:///" + text, false, nil
-	}
-	u, err := url.Parse(text)
-	if err != nil {
-		return "", false, err
-	}
-	switch u.Scheme {
-	case "http", "https":
-		return "passthrough:///" + u.Host, u.Scheme == "https", nil
-	case "unix", "unixs":
-		return "unix:" + u.Host + u.Path, u.Scheme == "unixs", nil
-	}
-	return "", false, fmt.Errorf("the scheme of %s is none of http, https, unix and unixs", text)
-}
-
-// follow keeps the connection up and notes how it is, until it is dropped.
+// follow keeps the connection for calls up and notes how it is, until the endpoint is dropped. Then it ends
+// all that is under way there.
 func (es *endpoints) follow(ctx context.Context, e *endpoint) {
-	defer e.conn.Close()
-	defer e.streams.close()
-	for ctx.Err() == nil {
-		state := e.conn.GetState()
-		var failure error
-		switch state {
-		case connectivity.Idle:
-			e.conn.Connect()
-		case connectivity.TransientFailure:
-			failure = lastFailure(ctx, e.conn)
+	defer e.calls.Close()
+	defer e.streams.Close()
+	for wait, failing := minBackoff, false; ; {
+		began := time.Now()
+		lost, err := e.calls.Connect(ctx)
+		switch {
+		case err == nil:
+			es.recordState(e, true)
+			es.checkHealthUntil(ctx, e, lost)
+			es.recordState(e, false)
+			wait = minBackoff
+		case ctx.Err() == nil && !failing: // once, or a member that is back would wait for the end of its ejection
+			es.eject(e, err)
+		case ctx.Err() == nil:
+			es.recordFailure(e, err)
 		}
-		es.recordState(e, state, failure)
-		es.await(ctx, e, state)
-	}
-}
-
-// await waits until a connection has left a state. As long as it is ready, health is checked.
-func (es *endpoints) await(ctx context.Context, e *endpoint, state connectivity.State) {
-	if state != connectivity.Ready {
-		e.conn.WaitForStateChange(ctx, state)
-		return
-	}
-	for left := false; !left && ctx.Err() == nil; {
-		es.checkHealth(ctx, e)
-		pause, cancel := context.WithTimeout(ctx, es.checkInterval)
-		left = e.conn.WaitForStateChange(pause, state)
-		cancel()
-	}
-}
-
-// lastFailure returns why a connection could not be made. gRPC returns that only to a call.
-func lastFailure(ctx context.Context, conn *grpc.ClientConn) error {
-	ctx, cancel := context.WithTimeout(ctx, time.Second) // it may be connected by now
-	defer cancel()
-	_, err := conn.NewStream(ctx, &grpc.StreamDesc{}, rpc.Watch)
-	text := status.Convert(err).Message()
-	if _, quoted, found := strings.Cut(text, "desc = "); found {
-		if plain, err := strconv.Unquote(quoted); err == nil {
-			text = plain
+		failing = err != nil
+		select {
+		case <-time.After(wait - rand.N(wait/5) - time.Since(began)): // by chance, so that proxies do not come all at once
+		case <-ctx.Done():
+			return
 		}
+		wait = min(wait*8/5, maxBackoff)
 	}
-	return errors.New("cannot be reached: " + text)
 }
 
-// recordState records the state of a connection, and why it could not be made.
-func (es *endpoints) recordState(e *endpoint, state connectivity.State, failure error) {
+// recordState records that the connection for calls has been made, or lost.
+func (es *endpoints) recordState(e *endpoint, ready bool) {
 	es.mu.Lock()
 	defer es.mu.Unlock()
-	was := e.ready
-	e.ready = state == connectivity.Ready
-	if e.ready != was {
-		e.since, e.loops, e.unhealthySince = time.Now(), false, time.Time{}
-	}
-	switch {
-	case e.ready && !was:
-		e.streams.reconnect()
+	e.ready, e.since, e.loops, e.unhealthySince = ready, time.Now(), false, time.Time{}
+	if ready {
 		es.wakeLocked()
-	case state == connectivity.TransientFailure:
-		es.ejectLocked(e, failure.Error())
 	}
+}
+
+// recordFailure records why a further attempt to connect has failed.
+func (es *endpoints) recordFailure(e *endpoint, failure error) {
+	es.mu.Lock()
+	defer es.mu.Unlock()
+	e.failed = failure.Error()
 }
 
 // eject keeps an endpoint that has failed from being chosen for a while, if there is another. One that
@@ -266,11 +175,7 @@ func (es *endpoints) eject(e *endpoint, failure error) {
 	es.mu.Lock()
 	defer es.mu.Unlock()
 	e.loops = e.loops || loopsToSelf(failure)
-	es.ejectLocked(e, status.Convert(failure).Message())
-}
-
-func (es *endpoints) ejectLocked(e *endpoint, why string) {
-	now := time.Now()
+	now, why := time.Now(), status.Convert(failure).Message()
 	if now.After(e.ejectedUntil) {
 		es.log.Warn("an endpoint is set aside", "endpoint", e.url, "for", es.failureWait, "reason", why)
 	}

@@ -9,7 +9,6 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/mem"
-	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 
@@ -39,6 +38,7 @@ type call struct {
 	ctx    context.Context // with the metadata for the member; see forward
 	reads  bool            // and its answer must not be older than newest; see ordering
 	newest int64           // revision of any answer when the call began
+	tried  []*endpoint     // in vain
 }
 
 // pass has the cache answer, or a member.
@@ -84,43 +84,46 @@ func (f *forwarder) Invoke(ctx context.Context, name string, in, out proto.Messa
 	if err := f.namespace.answer(name, &answer); err != nil {
 		return err
 	}
-	return codec{}.Unmarshal(answer.Data, out)
+	return rpc.Codec{}.Unmarshal(answer.Data, out)
 }
 
 // send sends a request to a member, and to another if that fails and a repetition is harmless.
 func (f *forwarder) send(c *call, request, answer *frame) error {
-	var tried []*endpoint
 	for {
 		wait := f.endpoints.dialTimeout
-		if len(tried) > 0 {
+		if len(c.tried) > 0 {
 			wait = 0 // only the first attempt waits for a connection
 		}
-		e, err := f.endpoints.choose(c.ctx, tried, wait)
+		e, err := f.endpoints.choose(c.ctx, c.tried, wait)
 		if err != nil {
 			return err
 		}
-		err = cancelledByMember(c.ctx, e.conn.Invoke(withoutDeadline{c.ctx}, c.name, request, answer))
-		if f.retry(c, e, err) {
-			if loopsToSelf(err) {
-				continue // as if it had never been there
-			}
-			tried = append(tried, e)
-			if f.endpoints.pick(tried) != nil {
-				continue
-			}
+		err = e.calls.Invoke(withoutDeadline{c.ctx}, c.name, request.message(), answer.message())
+		if again, err := f.judge(c, e, request, answer, err); !again {
+			return err
 		}
-		if err == nil && f.order.older(c, answer) {
-			answer.free()
-			if tried = append(tried, e); f.endpoints.pick(tried) != nil {
-				continue
-			}
-			err = errOlder
+	}
+}
+
+// judge takes the outcome of an attempt. It returns the outcome of the call, or that there is to be another attempt.
+func (f *forwarder) judge(c *call, e *endpoint, request, answer *frame, err error) (again bool, _ error) {
+	err = cancelledByMember(c.ctx, err)
+	switch {
+	case f.retry(c, e, err):
+		if loopsToSelf(err) {
+			return true, err // as if it had never been there
 		}
+	case err == nil && f.order.older(c, answer):
+		answer.free()
+		err = errOlder
+	default:
 		if err == nil {
 			f.cache.recordWrite(c.name, request, answer)
 		}
-		return err
+		return false, err
 	}
+	c.tried = append(c.tried, e)
+	return f.endpoints.pick(c.tried) != nil, err
 }
 
 // prepare puts the keys of a request into the namespace, or refuses the request.
@@ -137,19 +140,10 @@ func (f *forwarder) prepare(c *call, request *frame) error {
 	return f.namespace.request(c.name, request)
 }
 
-// passHeader passes on what a member says before its answer, beyond what every
-// answer has.
-func (c *call) passHeader(header metadata.MD) {
-	delete(header, "content-type")
-	if len(header) > 0 {
-		_ = c.in.SetHeader(header) // fails only once the call is over
-	}
-}
-
 // retry reports whether another member may be asked after err. It ejects a member that
 // did not answer; etcd's own refusals are answers.
 func (f *forwarder) retry(c *call, e *endpoint, err error) bool {
-	if servesNoClients(err) && c.ctx.Err() == nil {
+	if (servesNoClients(err) || rpc.Unprocessed(err)) && c.ctx.Err() == nil {
 		f.endpoints.eject(e, err)
 		return true // it has done nothing
 	}
@@ -164,8 +158,8 @@ func (f *forwarder) retry(c *call, e *endpoint, err error) bool {
 }
 
 // cancelledByMember returns err, or that a member is unavailable if err is a cancellation
-// and the caller, whose context is ctx, has not cancelled the call: the proxy did, because
-// the member has left.
+// and the caller, whose context is ctx, has not cancelled the call: the member did, as
+// one does that stops.
 func cancelledByMember(ctx context.Context, err error) error {
 	if status.Code(err) == codes.Canceled && ctx.Err() == nil {
 		return status.Error(codes.Unavailable, status.Convert(err).Message())

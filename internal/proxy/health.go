@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/connectivity"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
@@ -26,14 +25,33 @@ var (
 	errNoAnswer   = errors.New("it does not answer")
 )
 
+// checkHealthUntil checks the health of a member again and again, until its connection is lost or ctx ends.
+func (es *endpoints) checkHealthUntil(ctx context.Context, e *endpoint, lost <-chan struct{}) {
+	for {
+		es.checkHealth(ctx, e, lost)
+		select {
+		case <-time.After(es.checkInterval):
+		case <-lost:
+			return
+		case <-ctx.Done():
+			return
+		}
+	}
+}
+
 // checkHealth calls the health service of a member. A partitioned member is reachable, but blocks each call until
 // its deadline. The service needs no credentials, and with "hasleader" it fails if there is no leader.
-func (es *endpoints) checkHealth(ctx context.Context, e *endpoint) {
+func (es *endpoints) checkHealth(ctx context.Context, e *endpoint, lost <-chan struct{}) {
 	limited, cancel := context.WithTimeout(metadata.AppendToOutgoingContext(ctx, "hasleader", "true"), checkTimeout)
 	defer cancel()
-	r, err := healthpb.NewHealthClient(e.conn).Check(limited, &healthpb.HealthCheckRequest{})
+	r, err := healthpb.NewHealthClient(e.calls).Check(limited, &healthpb.HealthCheckRequest{})
+	select {
+	case <-lost: // that says more
+		return
+	default:
+	}
 	switch {
-	case ctx.Err() != nil, e.conn.GetState() != connectivity.Ready:
+	case ctx.Err() != nil:
 		return
 	case loopsToSelf(err):
 		es.eject(e, err)

@@ -17,7 +17,6 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
-	"kvd/internal/localhost"
 	"kvd/internal/rpc"
 )
 
@@ -104,25 +103,10 @@ func (es *endpoints) page(ctx context.Context, path string, to any) error {
 func (es *endpoints) pageOf(ctx context.Context, e *endpoint, path string, to any) error {
 	ctx, cancel := context.WithTimeout(ctx, pageLimit/2) // a member that stands still leaves time for the next
 	defer cancel()
-	target, secure, err := targetOf(e.url)
-	if err != nil {
-		return err
-	}
-	network, address, host := "tcp", strings.TrimPrefix(target, "passthrough:///"), ""
-	if socket, ok := strings.CutPrefix(target, "unix:"); ok {
-		network, address, host = "unix", socket, "localhost"
-	}
 	web := http.Transport{DisableKeepAlives: true, DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
-		if !secure {
-			return localhost.Dial(ctx, &net.Dialer{}, network, address)
-		}
-		config := es.tls().Clone()
-		if config.ServerName == "" && host != "" {
-			config.ServerName = host
-		}
-		return localhost.DialTLS(ctx, config, network, address)
+		return es.dial(ctx, e.place, "")
 	}}
-	r, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+cmp.Or(host, address)+path, nil)
+	r, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+e.place.authority+path, nil)
 	if err != nil {
 		return err
 	}

@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials"
 
 	"kvd/internal/budget"
 	"kvd/internal/listen"
@@ -51,13 +50,15 @@ type Options struct {
 // Dependencies are what a proxy works with.
 type Dependencies struct {
 	Finder  Finder
-	Secure  credentials.TransportCredentials // for members with https; nil: there is no TLS
-	TLS     func() *tls.Config               // returns the same for the members' pages; it must not be changed
+	TLS     func() *tls.Config // for members with https; the result must not be changed. nil: there is no TLS
 	Log     *slog.Logger
 	Metrics *Metrics
 }
 
-const watchBuffer = 16 << 20
+const (
+	watchBuffer = 16 << 20
+	readBuffer  = 64 << 10
+)
 
 // Proxy serves the API of a cluster by passing calls on to its members. Make it with New,
 // then Run it.
@@ -92,8 +93,8 @@ func New(o Options, deps Dependencies) *Proxy {
 	}
 	p.server = rpc.NewServer(rpc.Options{
 		Handlers: p.handlers(), Otherwise: p.serveStream, Refuse: p.refuse, Context: forward, TLS: listen.ConnectionState,
-		Track: listen.Track, Memory: o.Memory,
-		MaxMessage: o.MaxRequestBytes, MaxStreams: o.MaxStreams, MaxOpenBytes: o.OpenRequestBytes, ReadBuffer: bufferSize,
+		Track: listen.Track, TryWriter: listen.TryWriter, Memory: o.Memory,
+		MaxMessage: o.MaxRequestBytes, MaxStreams: o.MaxStreams, MaxOpenBytes: o.OpenRequestBytes, ReadBuffer: readBuffer,
 		KeepAliveMin: o.KeepAliveMin, KeepAlive: o.KeepAlive, KeepAliveTimeout: o.KeepAliveTimeout,
 		Grace: o.Grace, Ending: p.end, Malformed: p.unreadable, Dismissal: listen.Dismissal, MayPing: listen.OffersHTTP1,
 	})

@@ -17,11 +17,18 @@ var errStopping = status.Error(codes.Unavailable, "kvd proxy: the proxy is stopp
 func (p *Proxy) handlers() rpc.Handlers {
 	all := rpc.Handlers{}
 	for name, m := range rpc.Methods() {
-		if m.Kind == rpc.Unary {
-			all[name] = rpc.Handler{Unary: func(ctx context.Context, request *rpc.Message) (*rpc.Message, error) {
-				return p.serveUnary(ctx, name, m, (*frame)(request))
-			}}
+		if m.Kind != rpc.Unary {
+			continue
 		}
+		h := rpc.Handler{Unary: func(ctx context.Context, request *rpc.Message) (*rpc.Message, error) {
+			return p.serveUnary(ctx, name, m, (*frame)(request))
+		}}
+		if p.o.passesAsItIs(name) {
+			h.Prompt, h.Start = isPrompt, func(ctx context.Context, request []byte, to rpc.Responder) rpc.Canceler {
+				return p.forwarder.start(call{name: name, method: m, ctx: ctx}, request, to)
+			}
+		}
+		all[name] = h
 	}
 	return all
 }
@@ -64,9 +71,9 @@ func (p *Proxy) serveUnary(ctx context.Context, name string, m rpc.Method, reque
 		return nil, err
 	}
 	if f, ok := answer.(*frame); ok {
-		return (*rpc.Message)(f), nil
+		return f.message(), nil
 	}
-	data, err := codec{}.Marshal(answer)
+	data, err := rpc.Codec{}.Marshal(answer)
 	if err != nil {
 		return nil, status.Errorf(codes.Internal, "grpc: error while marshaling: %v", err)
 	}

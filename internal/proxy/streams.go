@@ -6,14 +6,43 @@ import (
 	"io"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 
 	"kvd/internal/rpc"
 )
 
+// openStream opens a stream at a member.
+func (es *endpoints) openStream(ctx context.Context, name string) (grpc.ClientStream, *endpoint, error) {
+	var tried []*endpoint
+	for {
+		e, err := es.choose(ctx, tried, es.dialTimeout)
+		if err != nil {
+			return nil, nil, err
+		}
+		client := e.calls
+		if name == rpc.Watch || name == rpc.LeaseKeepAlive {
+			client = e.streams
+		}
+		out, err := client.NewStream(ctx, nil, name)
+		if err == nil {
+			return out, e, nil
+		}
+		if status.Code(err) != codes.Unavailable || ctx.Err() != nil {
+			return nil, nil, err
+		}
+		es.eject(e, err)
+		tried = append(tried, e)
+		if es.pick(tried) == nil {
+			return nil, nil, err
+		}
+	}
+}
+
 // passAnswers passes one message on and a stream of answers back, each as it comes.
 func (f *forwarder) passAnswers(c *call) error {
 	var request frame
-	if err := c.in.Receive((*rpc.Message)(&request)); err != nil {
+	if err := c.in.Receive(request.message()); err != nil {
 		return err
 	}
 	defer request.free()
@@ -23,8 +52,12 @@ func (f *forwarder) passAnswers(c *call) error {
 	if err := f.namespace.request(c.name, &request); err != nil {
 		return err
 	}
-	for left := f.endpoints.healthy(); ; left-- {
+	for left, resent := f.endpoints.healthy(), false; ; left-- {
 		e, err := f.passAnswersOf(c, &request)
+		if e != nil && rpc.Unprocessed(err) && !resent { // it has crossed a GOAWAY
+			left, resent = left+1, true
+			continue
+		}
 		if !servesNoClients(err) || left <= 1 {
 			return err
 		}
@@ -40,7 +73,7 @@ func (f *forwarder) passAnswersOf(c *call, request *frame) (*endpoint, error) {
 	if err != nil {
 		return e, err
 	}
-	if err := out.SendMsg(request); err != nil && !errors.Is(err, io.EOF) {
+	if err := out.SendMsg(request.message()); err != nil && !errors.Is(err, io.EOF) {
 		return e, err
 	}
 	_ = out.CloseSend() // RecvMsg returns the stream's error
@@ -51,16 +84,16 @@ func (f *forwarder) passAnswersOf(c *call, request *frame) (*endpoint, error) {
 // the member's stream.
 func (f *forwarder) passBack(ctx context.Context, c *call, out grpc.ClientStream) error {
 	if header, err := out.Header(); err == nil {
-		c.passHeader(header)
+		_ = c.in.SetHeader(header) // fails only once the call is over
 	}
 	for {
 		var answer frame
-		err := cancelledByMember(ctx, out.RecvMsg(&answer))
+		err := cancelledByMember(ctx, out.RecvMsg(answer.message()))
 		if err == nil {
 			err = f.namespace.answer(c.name, &answer)
 		}
 		if err == nil {
-			if err = c.in.Send((*rpc.Message)(&answer)); err != nil {
+			if err = c.in.Send(answer.message()); err != nil {
 				return err
 			}
 			continue
@@ -84,7 +117,7 @@ func (f *forwarder) passBothWays(c *call) error {
 	go func() { // ends with the call: its context ends RecvMsg
 		for {
 			var request frame
-			if err := c.in.Receive((*rpc.Message)(&request)); err != nil {
+			if err := c.in.Receive(request.message()); err != nil {
 				if errors.Is(err, io.EOF) {
 					_ = out.CloseSend() // RecvMsg returns the stream's error
 				} else {
@@ -92,7 +125,7 @@ func (f *forwarder) passBothWays(c *call) error {
 				}
 				return
 			}
-			err := out.SendMsg(&request)
+			err := out.SendMsg(request.message())
 			request.free()
 			if err != nil {
 				return

@@ -188,7 +188,7 @@ func (u *upstreamWatch) follow(ctx context.Context) (answered bool, err error) {
 func (u *upstreamWatch) receive(ctx context.Context, out grpc.ClientStream, to chan<- *response) error {
 	for {
 		var in frame
-		if err := out.RecvMsg(&in); err != nil {
+		if err := out.RecvMsg(in.message()); err != nil {
 			if errors.Is(err, io.EOF) {
 				err = status.Error(codes.Unavailable, "the member has ended the watch")
 			}

@@ -4,4 +4,6 @@
 // A handler gets a context and the bytes of a message, and gives bytes back. What
 // they mean is the handler's to know, and which connection they came on is this
 // package's.
+//
+// Client is the other end, by which a proxy calls members.
 package rpc

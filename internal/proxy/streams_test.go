@@ -19,7 +19,7 @@ func TestWatchesHoldNoCallsUpWhereStreamsAreFew(t *testing.T) {
 	t.Parallel()
 	h := newHistory()
 	member := startFake(t, h, grpc.MaxConcurrentStreams(3))
-	p, conn := startProxy(t, Options{}, member)
+	_, conn := startProxy(t, Options{}, member)
 	var all []*watching
 	for i := range 8 {
 		ctx := metadata.AppendToOutgoingContext(t.Context(), "token", fmt.Sprint(i)) // who shares no watch
@@ -35,11 +35,5 @@ func TestWatchesHoldNoCallsUpWhereStreamsAreFew(t *testing.T) {
 	}
 	for _, w := range all {
 		w.until(2)
-	}
-	c := &p.endpoints.all[0].streams
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if len(c.all) < 3 || c.limit > 3 { // more of them where a busy machine took one for full
-		t.Errorf("there are %d connections for streams, with %d on each", len(c.all), c.limit)
 	}
 }

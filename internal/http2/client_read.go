@@ -1,0 +1,338 @@
+package http2
+
+import (
+	"encoding/binary"
+	"errors"
+	"fmt"
+
+	"golang.org/x/net/http2"
+	"golang.org/x/net/http2/hpack"
+)
+
+const (
+	// maxAnswerHeader bounds the header of an answer, packed and unpacked. It is grpc-go's bound: the
+	// text of an error may repeat a request.
+	maxAnswerHeader = 16 << 20
+	// maxReplies is how many pings and settings a server may send while it reads none of the replies.
+	maxReplies = 10000
+)
+
+const (
+	errProtocol    = http2.ConnectionError(http2.ErrCodeProtocol)
+	errFrameSize   = http2.ConnectionError(http2.ErrCodeFrameSize)
+	errFlowControl = http2.ConnectionError(http2.ErrCodeFlowControl)
+	errCompression = http2.ConnectionError(http2.ErrCodeCompression)
+	errFlood       = http2.ConnectionError(http2.ErrCodeEnhanceYourCalm)
+)
+
+var errNoSettings = errors.New("the server does not begin as HTTP/2 does")
+
+// answerReader reads what a server sends. Its own fields are only for the goroutine that reads.
+type answerReader struct {
+	client  *Client
+	in      frameReader
+	greeted bool
+	decoder *hpack.Decoder
+
+	// The header block that is being read.
+	stream           uint32 // 0: none
+	last             bool
+	fields           []hpack.HeaderField
+	packed, unpacked int
+}
+
+func newAnswerReader(c *Client) *answerReader {
+	r := &answerReader{client: c, in: frameReader{conn: c.net, maxRead: c.o.ReadBuffer}}
+	r.decoder = hpack.NewDecoder(maxTableSize, func(f hpack.HeaderField) {
+		if r.unpacked += int(f.Size()); r.unpacked <= maxAnswerHeader {
+			r.fields = append(r.fields, f)
+		}
+	})
+	r.decoder.SetMaxStringLength(maxAnswerHeader)
+	return r
+}
+
+// read handles frames until the connection ends, and returns why.
+func (r *answerReader) read() error {
+	for {
+		f, ok, err := r.in.next()
+		switch {
+		case !r.greeted && (err != nil || ok && f.kind != http2.FrameSettings):
+			return errNoSettings
+		case ok:
+			err = r.frame(&f)
+		case err == nil:
+			r.client.o.BeforeRead()
+			if err := r.in.fill(); err != nil {
+				return fmt.Errorf("error reading from server: %w", err)
+			}
+			r.client.heard.Store(true)
+		}
+		if err != nil {
+			return err
+		}
+	}
+}
+
+func (r *answerReader) frame(f *frame) error {
+	if continues := f.kind == http2.FrameContinuation; continues != (r.stream != 0) || continues && f.stream != r.stream {
+		return errProtocol
+	}
+	switch f.kind {
+	case http2.FrameHeaders, http2.FrameContinuation:
+		return r.headers(f)
+	case http2.FrameData:
+		return r.data(f)
+	case http2.FrameRSTStream:
+		return r.reset(f)
+	case http2.FrameWindowUpdate:
+		return r.windowUpdate(f)
+	case http2.FrameSettings:
+		return r.settings(f)
+	case http2.FramePing:
+		return r.ping(f)
+	case http2.FrameGoAway:
+		return r.goAway(f)
+	case http2.FramePushPromise:
+		return errProtocol
+	}
+	return nil
+}
+
+// findLocked returns the stream of a frame; nil if it has ended. One that was never opened is an error.
+func (c *Client) findLocked(id uint32) (*ClientStream, error) {
+	if id%2 == 0 || id >= c.nextID {
+		return nil, errProtocol
+	}
+	return c.streams[id], nil
+}
+
+// deliver ends a stream if its receiver has failed, or has got the last part.
+func (s *ClientStream) deliver(err error, last bool) {
+	if err != nil {
+		s.Cancel(err)
+	} else if last {
+		s.end(http2.ErrCodeNo, nil)
+	}
+}
+
+// headers decodes a fragment, also for streams that have ended: the table must stay in step with the server's.
+func (r *answerReader) headers(f *frame) (err error) {
+	part := f.payload
+	if f.kind == http2.FrameHeaders {
+		if part, err = f.unpadded(); err != nil {
+			return err
+		}
+		if f.flags.Has(http2.FlagHeadersPriority) {
+			if len(part) < 5 {
+				return errFrameSize
+			}
+			part = part[5:]
+		}
+		if cap(r.fields) > manyFields {
+			r.fields = nil
+		}
+		r.stream, r.last, r.fields, r.packed, r.unpacked = f.stream, f.flags.Has(http2.FlagHeadersEndStream), r.fields[:0], 0, 0
+	}
+	if _, err := r.decoder.Write(part); err != nil {
+		return errCompression
+	}
+	if r.packed += frameHeaderLen + len(part); max(r.packed, r.unpacked) > maxAnswerHeader {
+		return errFlood
+	}
+	if !f.flags.Has(http2.FlagHeadersEndHeaders) && r.stream != 0 {
+		return nil
+	}
+	if r.stream = 0; r.decoder.Close() != nil {
+		return errCompression
+	}
+	c := r.client
+	c.mu.Lock()
+	s, err := c.findLocked(f.stream)
+	if s != nil {
+		s.answered = true
+	}
+	c.mu.Unlock()
+	if s != nil {
+		s.deliver(s.to.Header(r.fields, r.last), r.last)
+	}
+	return err
+}
+
+// data gives the window of the connection back at once, so that a stream which is not read holds up no other.
+func (r *answerReader) data(f *frame) error {
+	part, err := f.unpadded()
+	if err != nil {
+		return err
+	}
+	c := r.client
+	c.mu.Lock()
+	if c.consumed += int64(len(f.payload)); c.consumed >= int64(c.o.ConnWindow/4) {
+		c.out.buf, c.consumed = appendWindowUpdate(c.out.buf, 0, uint32(c.consumed)), 0
+		c.out.wake()
+	}
+	s, err := c.findLocked(f.stream)
+	if s == nil {
+		c.mu.Unlock()
+		return err
+	}
+	s.recvWindow -= int64(len(f.payload))
+	exceeded := s.recvWindow < 0
+	s.consumeLocked(len(f.payload) - len(part))
+	c.mu.Unlock()
+	if exceeded {
+		s.end(http2.ErrCodeFlowControl, &Abort{Cause: ResetError(http2.ErrCodeFlowControl)})
+		return nil
+	}
+	s.deliver(s.to.Data(part), f.flags.Has(http2.FlagDataEndStream))
+	return nil
+}
+
+func (r *answerReader) reset(f *frame) error {
+	if len(f.payload) != 4 {
+		return errFrameSize
+	}
+	code := http2.ErrCode(binary.BigEndian.Uint32(f.payload))
+	c := r.client
+	c.mu.Lock()
+	s, err := c.findLocked(f.stream)
+	if s == nil {
+		c.mu.Unlock()
+		return err
+	}
+	c.removeLocked(s)
+	c.mu.Unlock()
+	s.abort(Abort{Unprocessed: code == http2.ErrCodeRefusedStream, Cause: ResetError(code)})
+	return nil
+}
+
+func (r *answerReader) windowUpdate(f *frame) error {
+	if len(f.payload) != 4 {
+		return errFrameSize
+	}
+	more := int64(binary.BigEndian.Uint32(f.payload) & maxWindow)
+	if more == 0 {
+		return errProtocol
+	}
+	c := r.client
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	window := &c.out.window
+	if f.stream == 0 {
+		*window += more
+	} else if s, err := c.findLocked(f.stream); s == nil {
+		return err
+	} else {
+		window = &s.sendWindow
+		*window += more
+		c.out.list(s)
+	}
+	if *window > maxWindow {
+		return errFlowControl
+	}
+	if len(c.out.waiting) > 0 {
+		c.out.wake()
+	}
+	return nil
+}
+
+func (r *answerReader) settings(f *frame) error {
+	switch ack := f.flags.Has(http2.FlagSettingsAck); {
+	case f.stream != 0:
+		return errProtocol
+	case len(f.payload)%6 != 0, ack && len(f.payload) > 0:
+		return errFrameSize
+	case ack:
+		return nil
+	}
+	c := r.client
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for b := f.payload; len(b) > 0; b = b[6:] {
+		if err := c.setLocked(http2.Setting{ID: http2.SettingID(binary.BigEndian.Uint16(b)), Val: binary.BigEndian.Uint32(b[2:])}); err != nil {
+			return err
+		}
+	}
+	if !r.greeted {
+		r.greeted = true
+		close(c.greeted)
+	}
+	c.out.buf = appendFrameHeader(c.out.buf, 0, http2.FrameSettings, http2.FlagSettingsAck, 0)
+	c.out.wake()
+	return c.out.countReply()
+}
+
+// setLocked takes a setting. That of the size of frames is of no use: all have the least.
+func (c *Client) setLocked(setting http2.Setting) error {
+	if err := setting.Valid(); err != nil {
+		return err
+	}
+	switch value := int64(setting.Val); setting.ID {
+	case http2.SettingHeaderTableSize:
+		c.out.encoder.SetMaxDynamicTableSize(setting.Val)
+	case http2.SettingMaxConcurrentStreams:
+		c.limits.streams = value
+	case http2.SettingMaxHeaderListSize:
+		c.limits.headerList = value
+	case http2.SettingInitialWindowSize:
+		for _, s := range c.streams {
+			if s.sendWindow += value - c.limits.streamWindow; s.sendWindow > maxWindow {
+				return errFlowControl
+			}
+			c.out.list(s)
+		}
+		c.limits.streamWindow = value
+	}
+	return nil
+}
+
+func (o *requestBuffer) countReply() error {
+	if o.replies++; o.replies > maxReplies {
+		return errFlood
+	}
+	return nil
+}
+
+func (r *answerReader) ping(f *frame) error {
+	switch {
+	case f.stream != 0:
+		return errProtocol
+	case len(f.payload) != 8:
+		return errFrameSize
+	case f.flags.Has(http2.FlagPingAck):
+		return nil
+	}
+	c := r.client
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.out.buf = appendPing(c.out.buf, http2.FlagPingAck, [8]byte(f.payload))
+	// grpc-go's server sends a windowPing after nearly every request. Its answer matters only for
+	// the data behind it, so it takes no write of its own.
+	if string(f.payload) != windowPing {
+		c.out.wake()
+	}
+	return c.out.countReply()
+}
+
+func (r *answerReader) goAway(f *frame) error {
+	switch {
+	case f.stream != 0:
+		return errProtocol
+	case len(f.payload) < 8:
+		return errFrameSize
+	}
+	last, code, text := binary.BigEndian.Uint32(f.payload)&maxWindow, http2.ErrCode(binary.BigEndian.Uint32(f.payload[4:])), string(f.payload[8:])
+	why := fmt.Errorf("the server has sent GOAWAY: %v %.200q", code, text)
+	if code == http2.ErrCodeEnhanceYourCalm && text == "too_many_pings" {
+		why = ErrTooManyPings
+	}
+	c := r.client
+	c.mu.Lock()
+	if code != http2.ErrCodeNo {
+		c.farewell = why
+	}
+	c.drainLocked()
+	c.mu.Unlock()
+	c.abortAbove(last, Abort{Unprocessed: true, Cause: why})
+	return nil
+}

@@ -1,0 +1,74 @@
+package http2
+
+import (
+	"errors"
+	"io"
+	"math"
+	"net"
+	"testing"
+	"testing/synctest"
+
+	"golang.org/x/net/http2/hpack"
+
+	"kvd/internal/testkit"
+)
+
+// The other tests of Client are in package rpc, which knows what its answers mean.
+
+// ending is a Receiver that passes the end on.
+type ending chan error
+
+func (ending) Header([]hpack.HeaderField, bool) error { return nil }
+func (ending) Data([]byte) error                      { return nil }
+func (e ending) End(err error)                        { e <- err }
+
+// runClient returns a client whose server has the other end of a pipe, and the end of its Run.
+func runClient() (_ *Client, server net.Conn, ended ending) {
+	ours, server := net.Pipe()
+	c := NewClient(ours, ClientOptions{StreamWindow: 1 << 20, ConnWindow: 1 << 20, Room: func() {}, BeforeRead: func() {}})
+	ended = make(ending, 1)
+	go func() { ended <- c.Run() }()
+	synctest.Wait()
+	return c, server, ended
+}
+
+func openAt(c *Client, to Receiver) (*ClientStream, error) {
+	s := new(ClientStream)
+	return s, c.Open(s, to, []hpack.HeaderField{{Name: ":path", Value: "/"}}, nil, nil, true)
+}
+
+func TestAClientEndsAfterItsLastStreamID(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, server, ended := runClient()
+		go io.Copy(io.Discard, server)
+		c.nextID = math.MaxInt32
+		last := testkit.Value(openAt(c, make(ending, 1)))(t)
+		<-c.Draining()
+		if _, err := openAt(c, nil); !errors.Is(err, ErrDraining) {
+			t.Errorf("one more: %v", err)
+		}
+		if synctest.Wait(); len(ended) > 0 {
+			t.Error("it has not waited for the last stream")
+		}
+		last.Cancel(io.EOF)
+		<-ended
+	})
+}
+
+func TestAClientBoundsAndKnowsWhatIsNotWritten(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, server, ended := runClient()
+		unwritten := make(ending, 1)
+		testkit.Value(openAt(c, unwritten))(t)
+		for s, err := openAt(c, make(ending, 1)); !errors.Is(err, ErrFull); s, err = openAt(c, make(ending, 1)) {
+			if s.Cancel(io.EOF); err != nil || len(c.out.buf) > 2*maxBufferedOut {
+				t.Fatalf("%d bytes wait for a server that does not read: %v", len(c.out.buf), err)
+			}
+		}
+		server.Close()
+		if abort, ok := errors.AsType[*Abort](<-unwritten); !ok || !abort.Unprocessed {
+			t.Errorf("it ends with %+v", abort)
+		}
+		<-ended
+	})
+}

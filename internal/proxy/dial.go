@@ -1,0 +1,127 @@
+package proxy
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"crypto/tls"
+	"encoding/base64"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/url"
+	"strings"
+
+	"kvd/internal/listen"
+	"kvd/internal/localhost"
+)
+
+// place is where a client URL leads.
+type place struct {
+	network, address string
+	authority        string // whom requests ask for; its host is what a certificate must name
+	secure           bool
+}
+
+// placeOf returns the place of a client URL, which may be a host and port without a scheme.
+func placeOf(text string) (place, error) {
+	if !strings.Contains(text, "://") {
+		if path, ok := strings.CutPrefix(text, "unix:"); ok {
+			return place{"unix", path, "localhost", false}, nil
+		}
+		return place{"tcp", text, text, false}, nil
+	}
+	u, err := url.Parse(text)
+	if err != nil {
+		return place{}, err
+	}
+	switch u.Scheme {
+	case "http", "https":
+		return place{"tcp", u.Host, u.Host, u.Scheme == "https"}, nil
+	case "unix", "unixs":
+		return place{"unix", u.Host + u.Path, "localhost", u.Scheme == "unixs"}, nil
+	}
+	return place{}, fmt.Errorf("the scheme of %s is none of http, https, unix and unixs", text)
+}
+
+// dial connects to a member. With TLS it offers a protocol, if one is given.
+func (es *endpoints) dial(ctx context.Context, to place, protocol string) (net.Conn, error) {
+	conn, err := to.dial(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if conn = listen.Direct(conn); !to.secure {
+		return conn, nil
+	}
+	config := es.tls().Clone()
+	config.ServerName = cmp.Or(config.ServerName, (&url.URL{Host: to.authority}).Hostname())
+	if protocol != "" {
+		config.NextProtos = []string{protocol}
+	}
+	secured := tls.Client(conn, config)
+	if err := secured.HandshakeContext(ctx); err != nil {
+		conn.Close()
+		return nil, fmt.Errorf("authentication handshake failed: %w", err)
+	}
+	return secured, nil
+}
+
+// dial connects without TLS: through the HTTPS_PROXY of the environment, if it names one for this place, as
+// clients of gRPC do.
+func (p place) dial(ctx context.Context) (net.Conn, error) {
+	if p.network == "tcp" && !localhost.Names(p.address) {
+		via, err := http.ProxyFromEnvironment(&http.Request{URL: &url.URL{Scheme: "https", Host: p.address}})
+		if err != nil {
+			return nil, err
+		}
+		if via != nil {
+			return tunnel(ctx, via, p.address)
+		}
+	}
+	return localhost.Dial(ctx, new(net.Dialer), p.network, p.address)
+}
+
+// tunnel connects to an address through an HTTP proxy.
+func tunnel(ctx context.Context, via *url.URL, address string) (net.Conn, error) {
+	conn, err := localhost.Dial(ctx, new(net.Dialer), "tcp", net.JoinHostPort(via.Hostname(), cmp.Or(via.Port(), "443")))
+	if err != nil {
+		return nil, err
+	}
+	request := http.Request{Method: http.MethodConnect, URL: &url.URL{Host: address}, Header: http.Header{}}
+	if via.User != nil {
+		password, _ := via.User.Password()
+		request.Header.Set("Proxy-Authorization", "Basic "+base64.StdEncoding.EncodeToString([]byte(via.User.Username()+":"+password)))
+	}
+	stop := context.AfterFunc(ctx, func() { conn.Close() })
+	if err = request.Write(conn); err == nil {
+		err = awaitTunnel(conn)
+	}
+	if !stop() {
+		err = ctx.Err()
+	}
+	if err != nil {
+		conn.Close()
+		return nil, fmt.Errorf("HTTP proxy %s: %w", via.Host, err)
+	}
+	return conn, nil
+}
+
+// awaitTunnel reads the answer to CONNECT a byte at a time: what follows it is the member's.
+func awaitTunnel(conn io.Reader) error {
+	var head []byte
+	for b := make([]byte, 1); !bytes.HasSuffix(head, []byte("\r\n\r\n")) && !bytes.HasSuffix(head, []byte("\n\n")); head = append(head, b[0]) {
+		if len(head) > pageBytes {
+			return errors.New("its answer has no end")
+		}
+		if _, err := io.ReadFull(conn, b); err != nil {
+			return err
+		}
+	}
+	line, _, _ := strings.Cut(string(head), "\n")
+	if words := strings.Fields(line); len(words) < 2 || words[1] != "200" {
+		return fmt.Errorf("it answers %.100q", strings.TrimSpace(line))
+	}
+	return nil
+}

@@ -1,0 +1,88 @@
+package proxy
+
+import (
+	"context"
+	"net"
+	"runtime"
+	"sync/atomic"
+	"testing"
+
+	"google.golang.org/grpc/mem"
+
+	"kvd/internal/rpc"
+	"kvd/internal/testkit"
+)
+
+// holder is a member that hands its ranges to the test, and counts those that are cancelled.
+type holder struct {
+	calls     chan rpc.Responder
+	cancelled atomic.Int64
+}
+
+func (h *holder) Cancel(error) { h.cancelled.Add(1) }
+
+// results is an rpc.Answerer that passes errors on.
+type results chan error
+
+func (r results) Answer(_ mem.BufferSlice, err error) { r <- err }
+func (results) Flush()                                {}
+
+// throughProxy returns a member and a client of a proxy before it. Neither has a goroutine for a call.
+func throughProxy(t *testing.T) (*Proxy, *holder, *rpc.Client) {
+	h := &holder{calls: make(chan rpc.Responder, 1000)}
+	member := rpc.NewServer(rpc.Options{Handlers: rpc.Handlers{rpc.Range: {
+		Unary:  func(_ context.Context, m *rpc.Message) (*rpc.Message, error) { return m, nil },
+		Prompt: isPrompt,
+		Start:  func(_ context.Context, _ []byte, to rpc.Responder) rpc.Canceler { h.calls <- to; return h },
+	}}})
+	behind, front := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t), testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
+	ended := make(chan error, 1)
+	go func() { ended <- member.Run(t.Context(), []net.Listener{behind}) }()
+	t.Cleanup(func() { <-ended })
+	p, _ := serveProxy(t, Options{}, front, []string{behind.Addr().String()})
+	testkit.Eventually(t, "the member is connected", func() bool { return p.Healthy() == 1 })
+	client := rpc.NewClient(rpc.ClientOptions{Authority: "proxy", Dial: func(ctx context.Context) (net.Conn, error) {
+		return new(net.Dialer).DialContext(ctx, "tcp", front.Addr().String())
+	}})
+	t.Cleanup(client.Close)
+	testkit.Retry(t, "the client is connected", func(ctx context.Context) error { _, err := client.Connect(ctx); return err })
+	return p, h, client
+}
+
+func TestCallsThatWaitAtAMemberHaveNoGoroutineAndAreCancelledThere(t *testing.T) {
+	p, member, client := throughProxy(t)
+	calls, ended, before := make([]rpc.Call, 500), make(results, 500), runtime.NumGoroutine()
+	for i := range calls {
+		client.Start(t.Context(), &calls[i], rpc.Range, []byte("request"), ended)
+	}
+	testkit.Eventually(t, "all are at the member", func() bool { return len(member.calls) == len(calls) })
+	if more := runtime.NumGoroutine() - before; more > 50 {
+		t.Errorf("%d calls take %d goroutines", len(calls), more)
+	}
+	for i := range calls {
+		calls[i].Cancel(context.Canceled)
+	}
+	testkit.Eventually(t, "all are cancelled there", func() bool { return int(member.cancelled.Load()) == len(calls) })
+	for range calls {
+		(<-member.calls).Reply(nil, context.Canceled)
+	}
+	if reason := p.Endpoints()[0].Reason; reason == context.Canceled.Error() {
+		t.Error("the member is blamed")
+	}
+}
+
+func TestACallThroughAProxyAllocatesLittle(t *testing.T) {
+	_, member, client := throughProxy(t)
+	request, ended := []byte("request"), make(results, 1)
+	answer := &rpc.Message{Data: mem.BufferSlice{mem.SliceBuffer("answer")}}
+	allocations := testing.AllocsPerRun(300, func() {
+		client.Start(t.Context(), new(rpc.Call), rpc.Range, request, ended)
+		to := <-member.calls
+		to.Reply(answer, nil)
+		to.Flush()
+		testkit.Must(t, <-ended)
+	})
+	if t.Log(allocations); allocations > 25 {
+		t.Errorf("client, proxy and member allocate %.0f times", allocations)
+	}
+}
