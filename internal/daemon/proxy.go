@@ -41,7 +41,6 @@ func runProxy(ctx context.Context, p *process, founders []string) error {
 		return err
 	}
 	defer r.ports.close()
-	defer r.peers.CloseIdleConnections()
 	pages := r.proxy.Pages()
 	pages["/proxy/metrics"] = promhttp.HandlerFor(r.registry, promhttp.HandlerOpts{}).ServeHTTP // where etcd's has its own
 	web := r.newGateway(r.questions(), pages)
@@ -72,13 +71,14 @@ func (r *proxyRole) listen(ctx context.Context, founders []string) (err error) {
 	if r.tls, err = (tlsLoader{config: r.config, log: r.log}).proxy(); err != nil {
 		return err
 	}
-	r.peers = &http.Client{Transport: &http.Transport{DialTLSContext: r.dialPeer, ResponseHeaderTimeout: peerTimeout}}
+	// No connection is kept, so whoever tells who the members are is judged by the files of that moment.
+	r.peers = &http.Client{Transport: &http.Transport{DialTLSContext: r.dialPeer, DisableKeepAlives: true, ResponseHeaderTimeout: peerTimeout}}
 	finder, err := r.finder(founders)
 	if err != nil {
 		return err
 	}
 	r.proxy = proxy.New(r.settings.proxyOptions(), proxy.Dependencies{
-		Finder: finder, TLS: r.tls.memberTLS, Log: r.log, Metrics: proxy.NewMetrics(r.registry),
+		Finder: finder, TLS: r.tls.memberTLS, Review: r.tls.reviewMember, Log: r.log, Metrics: proxy.NewMetrics(r.registry),
 	})
 	ports := r.config.Listen
 	ports.Peer = nil // it has nothing to tell members
@@ -199,4 +199,12 @@ func (t *tlsSides) memberTLS() *tls.Config {
 		return files.Client()
 	}
 	return &tls.Config{MinVersion: tls.VersionTLS12}
+}
+
+// reviewMember returns why the member of an open connection is not accepted any more.
+func (t *tlsSides) reviewMember(state *tls.ConnectionState) error {
+	if files := t.memberFiles(); files != nil {
+		return files.ReviewServer(state)
+	}
+	return nil
 }

@@ -7,6 +7,8 @@ import (
 	"strings"
 	"testing"
 
+	clientv3 "go.etcd.io/etcd/client/v3"
+
 	"kvd/internal/testkit"
 )
 
@@ -87,4 +89,36 @@ func TestAProxyKeepsItsCertificateIfTheNextNamesAUser(t *testing.T) {
 		told = field(p.log.wait(t, "the new files of member TLS are not used, the old ones stay in service", n), "error")
 	}
 	testkit.Must(t, put(t, p.dial(t), "k", "v"))
+}
+
+// The member goes on trusting the proxy, as an impostor would.
+func TestAProxyLeavesAMemberWhoseCertificateIsRefused(t *testing.T) {
+	t.Parallel()
+	for _, why := range []string{"unknown authority", "is revoked"} {
+		t.Run(why, func(t *testing.T) {
+			t.Parallel()
+			a, dir, place := testkit.NewCA(t), t.TempDir(), testkit.FreeAddress(t)
+			shown := a.Issue("member")
+			start(t, append(flags(t.TempDir()),
+				"--listen-client-urls=https://"+place, "--advertise-client-urls=https://"+place, "--cert-file="+shown.CertFile, "--key-file="+shown.KeyFile)...)
+			p := start(t, proxyFlags(dir, "https://"+place, "--trusted-ca-file="+a.CertFile)...)
+			if r := <-p.dial(t).Watch(t.Context(), "k", clientv3.WithCreatedNotify()); !r.Created {
+				t.Fatal(r.Err())
+			}
+			then := []string{"--trusted-ca-file=" + testkit.NewCA(t).CertFile}
+			if why == "is revoked" {
+				then = []string{"--trusted-ca-file=" + a.CertFile, "--client-crl-file=" + a.Revoke("crl", shown)}
+			}
+			p.reload <- Reload{Config: configured(t, proxyFlags(dir, "https://"+place, then...)...)}
+			for i := range 2 { // that for calls, and that for watches
+				if told := field(p.log.wait(t, "a connection to a member is ended: its certificate is not accepted any more", i), "error"); !strings.Contains(told, why) {
+					t.Errorf("because %s", told)
+				}
+			}
+			testkit.Eventually(t, "the member is not used", func() bool {
+				all, _ := seen(t, "http://"+p.client(t))
+				return strings.Contains(all[0].Reason, why)
+			})
+		})
+	}
 }

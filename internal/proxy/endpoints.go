@@ -42,9 +42,10 @@ type endpoint struct {
 type endpoints struct {
 	log           *slog.Logger
 	failureWait   time.Duration
-	dialTimeout   time.Duration      // how long a call waits for an endpoint to be reached
-	tls           func() *tls.Config // for https and unixs; nil: not possible
-	agent         string             // see refuseOwn
+	dialTimeout   time.Duration                    // how long a call waits for an endpoint to be reached
+	tls           func() *tls.Config               // for https and unixs; nil: not possible
+	reviewServer  func(*tls.ConnectionState) error // may be nil
+	agent         string                           // see refuseOwn
 	checkInterval time.Duration
 
 	running sync.WaitGroup
@@ -58,7 +59,7 @@ type endpoints struct {
 func newEndpoints(o Options, deps Dependencies) *endpoints {
 	return &endpoints{
 		log: deps.Log, failureWait: o.FailureWait, dialTimeout: o.DialTimeout, checkInterval: cmp.Or(o.CheckInterval, checkInterval),
-		tls: deps.TLS, agent: newAgent(), changed: make(chan struct{}),
+		tls: deps.TLS, reviewServer: deps.Review, agent: newAgent(), changed: make(chan struct{}),
 	}
 }
 
@@ -115,6 +116,9 @@ func (es *endpoints) open(text string) (*endpoint, error) {
 	o := rpc.ClientOptions{
 		Dial:   func(ctx context.Context) (net.Conn, error) { return es.dial(ctx, at, "h2") },
 		Secure: at.secure, Authority: at.authority, UserAgent: es.agent,
+	}
+	if at.secure {
+		o.Review = es.review
 	}
 	e.calls = rpc.NewClient(o)
 	o.Grow = true

@@ -49,8 +49,10 @@ type Options struct {
 
 // Dependencies are what a proxy works with.
 type Dependencies struct {
-	Finder  Finder
-	TLS     func() *tls.Config // for members with https; the result must not be changed. nil: there is no TLS
+	Finder Finder
+	TLS    func() *tls.Config // for members with https; the result must not be changed. nil: there is no TLS
+	// Review returns why the member of an open connection with TLS is not accepted any more. May be nil.
+	Review  func(*tls.ConnectionState) error
 	Log     *slog.Logger
 	Metrics *Metrics
 }

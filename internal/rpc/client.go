@@ -23,6 +23,9 @@ type ClientOptions struct {
 	UserAgent string
 	// Grow has a call get a further connection, instead of waiting, when the server takes no more on those that are there.
 	Grow bool
+	// Review is asked each second whether a connection may stay. After an error it takes no more calls, and
+	// those that are open have the grace to end. May be nil.
+	Review func(net.Conn) (grace time.Duration, why error)
 }
 
 const (
@@ -244,7 +247,7 @@ func (c *Client) start(socket net.Conn) (_ *serverConn, ended <-chan error) {
 		BeforeRead: conn.flushAnswers, Room: c.signalRoom,
 	})
 	ctx, cancel := context.WithCancel(c.ctx)
-	c.running.Go(func() { c.tend(ctx, conn) })
+	c.running.Go(func() { c.tend(ctx, conn, socket) })
 	c.running.Go(func() {
 		defer cancel()
 		err := conn.Run()
@@ -272,8 +275,9 @@ func (s *serverConn) flushAnswers() {
 	s.answered = s.answered[:0]
 }
 
-// tend looks after a connection until ctx ends, and ends it then, or before if it is dead or not needed.
-func (c *Client) tend(ctx context.Context, conn *serverConn) {
+// tend looks after a connection until ctx ends, and ends it then, or before if it is dead, refused or not needed.
+func (c *Client) tend(ctx context.Context, conn *serverConn, socket net.Conn) {
+	review := c.o.Review
 	tick := time.NewTicker(tendInterval)
 	defer tick.Stop()
 	for {
@@ -286,6 +290,15 @@ func (c *Client) tend(ctx context.Context, conn *serverConn) {
 		conn.KeepAlive(tendInterval)
 		if slices.Contains(c.connections(), conn) && c.first() != conn && conn.Idle() {
 			conn.Drain()
+		}
+		if review == nil {
+			continue
+		}
+		if grace, why := review(socket); why != nil {
+			conn.Drain()
+			late := time.AfterFunc(grace, func() { conn.Fail(why) })
+			defer late.Stop()
+			review = nil
 		}
 	}
 }

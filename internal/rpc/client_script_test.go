@@ -446,3 +446,29 @@ func TestCallsShareAnAttemptToConnect(t *testing.T) {
 		}
 	})
 }
+
+func TestAConnectionThatIsRefusedTakesNoMoreCallsAndEndsAfterItsGrace(t *testing.T) {
+	const grace = 5 * time.Second
+	var refuse atomic.Bool
+	review := func(net.Conn) (time.Duration, error) {
+		if refuse.Swap(false) {
+			return grace, errors.New("not this one")
+		}
+		return 0, nil
+	}
+	onStage(t, ClientOptions{Review: review}, nil, func(st *stage, s *scripted) {
+		quick, slow := st.invoke(st.t.Context()), st.invoke(st.t.Context())
+		began := time.Now()
+		refuse.Store(true)
+		time.Sleep(2 * tendInterval)
+		s.heard()
+		st.invoke(st.t.Context())
+		s.answer(1, grpcMessage(0, ""))
+		if n, _ := s.sum(http2.FrameHeaders); n != 0 || len(st.servers) != 1 || <-quick != nil {
+			st.t.Errorf("%d more calls come by it, or the open one fails", n)
+		}
+		if err := <-slow; status.Convert(err).Message() != "not this one" || time.Since(began) != tendInterval+grace || !s.closed() {
+			st.t.Errorf("after %v: %v", time.Since(began), err)
+		}
+	})
+}
