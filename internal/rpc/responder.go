@@ -36,7 +36,7 @@ type Encoder interface {
 func (r Responder) Encode(e Encoder) {
 	c := r.call
 	if c.request.compressor != nil {
-		r.Reply(encoded(e), nil)
+		r.Reply(encodeAtOnce(e), nil)
 		return
 	}
 	defer c.done()
@@ -44,8 +44,8 @@ func (r Responder) Encode(e Encoder) {
 	c.sendReply(&http2.Answer{Encoder: (*encodedReply)(c)}) //nolint:errcheck // the client has got it
 }
 
-// encoded returns the message that e makes.
-func encoded(e Encoder) *Message {
+// encodeAtOnce returns the message that e makes.
+func encodeAtOnce(e Encoder) *Message {
 	return &Message{mem.BufferSlice{mem.SliceBuffer(e.AppendTo(make([]byte, 0, e.Size())))}}
 }
 

@@ -51,7 +51,7 @@ func (s Stream) Queue(m *Message) error {
 func (s Stream) QueueEncoded(e Encoder) error {
 	n, ok := s.carrier.(*networkStream)
 	if !ok || n.request.compressor != nil || n.watch.handler != nil {
-		return s.Queue(encoded(e))
+		return s.Queue(encodeAtOnce(e))
 	}
 	err := n.Wait()
 	if err == nil {
