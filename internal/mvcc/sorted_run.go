@@ -1,17 +1,18 @@
 package mvcc
 
 import (
-	"bytes"
 	"encoding/binary"
 	"slices"
 	"sort"
 	"strings"
 	"unsafe"
+
+	"kvd/internal/prefetch"
 )
 
 const (
 	// A run is sorted within the processor's cache.
-	runRows     = 32 << 10
+	runRows     = 16 << 10
 	runKeyBytes = 4 << 20
 	// markRows is after how many rows a run can be entered.
 	markRows = 512
@@ -25,7 +26,7 @@ type sortedRun struct {
 	marks []runMark
 }
 
-// runMark is a row that has its whole key.
+// runMark is a row at which a run can be entered.
 type runMark struct {
 	key    string
 	offset int
@@ -53,10 +54,14 @@ func (w *runWriter) flush() {
 		return
 	}
 	run, out, last := sortedRun{rows: len(w.sorter.rows)}, w.data[:0], ""
-	for i, item := range w.sorter.sortedByKey() {
-		r := &w.sorter.rows[item.row]
+	rows, items := w.sorter.rows, w.sorter.sortedByKey()
+	for i, item := range items {
+		prefetch.Ends(unsafe.Pointer(&rows[items[min(i+2*prefetchDistance, len(items)-1)].row]), int(unsafe.Sizeof(row{})))
+		soon := rows[items[min(i+prefetchDistance, len(items)-1)].row].key
+		prefetch.Ends(unsafe.Pointer(unsafe.StringData(soon)), len(soon))
+		r := &rows[item.row]
 		if i%markRows == 0 {
-			run.marks, last = append(run.marks, runMark{strings.Clone(r.key), len(out)}), ""
+			run.marks = append(run.marks, runMark{strings.Clone(r.key), len(out)})
 		}
 		shared := commonPrefix(last, r.key)
 		out, last = appendString(binary.AppendUvarint(out, uint64(shared)), r.key[shared:]), r.key
@@ -75,13 +80,13 @@ type runCursor struct {
 	key    []byte
 	at     blockReader
 	left   int // rows behind this one
-	number int // of the run
+	shared int // bytes that its key has in common with that of the row before
 }
 
 // seek returns a cursor at the first row whose key is at least from; nil if there is none.
-func (r *sortedRun) seek(from string, number int) *runCursor {
+func (r *sortedRun) seek(from string) *runCursor {
 	i := max(sort.Search(len(r.marks), func(i int) bool { return r.marks[i].key >= from })-1, 0)
-	c := &runCursor{at: blockReader{unsafe.Pointer(&r.data[r.marks[i].offset])}, left: r.rows - i*markRows, number: number}
+	c := &runCursor{at: blockReader{unsafe.Pointer(&r.data[r.marks[i].offset])}, left: r.rows - i*markRows, key: []byte(r.marks[i].key)}
 	for c.next() {
 		if c.row.key >= from {
 			return c
@@ -96,49 +101,13 @@ func (c *runCursor) next() bool {
 	}
 	c.left--
 	r := c.at
-	shared := r.number()
-	c.key = append(c.key[:shared], r.string()...)
+	c.shared = int(r.number())
+	c.key = append(c.key[:c.shared], r.string()...)
 	main, sub := r.number(), r.number()
 	c.row.key, c.row.ref = stringOf(c.key), newRowRef(main, int32(sub>>1), sub&1 != 0)
 	c.row.create, c.row.version, c.row.lease, c.row.kvSize = main-r.number(), r.number(), r.number(), uint32(r.number())
 	c.at = r
 	return true
-}
-
-func (c *runCursor) less(o *runCursor) bool {
-	order := bytes.Compare(c.key, o.key)
-	return order < 0 || order == 0 && c.number < o.number
-}
-
-// mergeRuns visits the rows with from <= key < to, by key and then by revision. An empty to is no bound.
-// The runs are in the order of revisions.
-func mergeRuns(runs []sortedRun, from, to string, visit func(*row)) {
-	var heap []*runCursor
-	for i := range runs {
-		if c := runs[i].seek(from, i); c != nil {
-			heap = append(heap, c)
-		}
-	}
-	sort.Slice(heap, func(i, j int) bool { return heap[i].less(heap[j]) })
-	for len(heap) > 0 && (to == "" || heap[0].row.key < to) {
-		if visit(&heap[0].row); !heap[0].next() {
-			heap[0], heap = heap[len(heap)-1], heap[:len(heap)-1]
-		}
-		siftDown(heap)
-	}
-}
-
-// siftDown moves the first cursor to its place. container/heap would make three indirect calls for each step.
-func siftDown(heap []*runCursor) {
-	for at, child := 0, 1; child < len(heap); at, child = child, 2*child+1 {
-		if child+1 < len(heap) && heap[child+1].less(heap[child]) {
-			child++
-		}
-		if !heap[child].less(heap[at]) {
-			return
-		}
-		heap[at], heap[child] = heap[child], heap[at]
-	}
 }
 
 // splitKeys returns the first keys of up to n ranges that have about the same number of rows.

@@ -1,16 +1,10 @@
-//go:build amd64 || arm64
-
+// Package prefetch has the processor fetch from memory what is needed soon, so that the waits overlap.
 package prefetch
 
 import "unsafe"
 
-// Value has the processor fetch the begin of a value from memory while it goes on. The address may
-// be nil.
-//
-//go:noescape
-func Value(value *byte)
-
-// Line is Value for what fits into a single line of the processor's cache.
-//
-//go:noescape
-func Line(address unsafe.Pointer)
+// Ends fetches the first and the last of some bytes, which may lie in two lines of the processor's cache.
+func Ends(start unsafe.Pointer, bytes int) {
+	Line(start)
+	Line(unsafe.Add(start, max(bytes-1, 0)))
+}

@@ -306,7 +306,7 @@ func prefetchKeys(page []byte) {
 	end := min(headerBytes+int(order.Uint16(page[10:]))*rowBytes, len(page))
 	for at := headerBytes; at+rowBytes <= end; at += rowBytes {
 		if key := uint64(at) + uint64(order.Uint32(page[at+4:])); key < uint64(len(page)) {
-			prefetch.Line(unsafe.Pointer(&page[key]))
+			prefetch.Ends(unsafe.Pointer(&page[key]), int(min(uint64(order.Uint32(page[at+8:])), uint64(len(page))-key)))
 		}
 	}
 }

@@ -123,8 +123,8 @@ func (m *fileReader) next(c *bolt.Cursor, rows []row) []row {
 		if key == nil {
 			break
 		}
-		prefetch.Line(unsafe.Pointer(unsafe.SliceData(key)))
-		prefetch.Line(unsafe.Pointer(unsafe.SliceData(value[min(len(value)/2, 48):])))
+		prefetch.Ends(unsafe.Pointer(unsafe.SliceData(key)), len(key))
+		prefetch.Ends(unsafe.Pointer(unsafe.SliceData(value)), min(len(value), 64)) // where its first fields are
 		rows = append(rows, row{key: key, value: value})
 	}
 	return rows
