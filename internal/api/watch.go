@@ -367,26 +367,6 @@ func (w *watchStream) sendMessage(m *watch.Message) error {
 	return w.queue(r.encode(m.Pieces))
 }
 
-// fragments sends a response in parts that stay below limit. Each part has at least one
-// event.
-func (w *watchStream) fragments(r *watchReply, pieces [][]byte, limit int) error {
-	events := splitEvents(pieces)
-	r.fragment = true
-	for len(events) > 0 {
-		n, size := 1, r.size()+len(events[0])
-		for n < len(events) && size+len(events[n]) < limit {
-			size += len(events[n])
-			n++
-		}
-		r.fragment = n < len(events)
-		if err := w.queue(r.encode(events[:n])); err != nil {
-			return err
-		}
-		events = events[n:]
-	}
-	return nil
-}
-
 // progress sends the current revision to watchers that asked for progress messages and
 // got nothing since the last interval.
 func (w *watchStream) progress() error {

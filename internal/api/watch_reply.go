@@ -97,6 +97,26 @@ func appendHeader(b []byte, h state.Header) []byte {
 	return b
 }
 
+// fragments sends a response in parts that stay below limit. Each part has at least one
+// event.
+func (w *watchStream) fragments(r *watchReply, pieces [][]byte, limit int) error {
+	events := splitEvents(pieces)
+	r.fragment = true
+	for len(events) > 0 {
+		n, size := 1, r.size()+len(events[0])
+		for n < len(events) && size+len(events[n]) < limit {
+			size += len(events[n])
+			n++
+		}
+		r.fragment = n < len(events)
+		if err := w.queue(r.encode(events[:n])); err != nil {
+			return err
+		}
+		events = events[n:]
+	}
+	return nil
+}
+
 // splitEvents splits joined events fields.
 func splitEvents(pieces [][]byte) [][]byte {
 	var events [][]byte

@@ -46,7 +46,10 @@ func (p *process) listenLocal(ctx context.Context, local listen.Local) (*listen.
 	if err != nil {
 		return nil, err
 	}
-	local.Identify = users.Find
+	local.Identify, local.Log = users.Find, p.log
+	if local.MaxConnections == localConnections {
+		local.LimitFrom = ""
+	}
 	port, err := listen.OpenLocal(ctx, local)
 	if err != nil {
 		return nil, err

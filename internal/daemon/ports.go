@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"net"
 	"syscall"
 
@@ -41,11 +42,22 @@ const (
 // connectionBytes is about the memory of an idle connection.
 const connectionBytes = 16 << 10
 
-// maxConnections is how many connections of all ports take a third of the heap; 0: no limit.
-func (l limit) maxConnections() int { return int(l.heap / 3 / connectionBytes) }
+// connections returns how many all ports may have, and what says so: the limit on files, or a third of the heap.
+func (l limit) connections(byFiles int) (n int, from string) {
+	if fitting := int(l.heap / 3 / connectionBytes); fitting > 0 && fitting < byFiles {
+		return fitting, memoryLimit
+	}
+	return byFiles, fileLimit
+}
 
-// socketBytes is what the kernel may hold for the sockets of clients: half of what is outside the heap; 0: no limit.
-func (l limit) socketBytes() int64 { return min(l.heap/(outsideHeap-1), mostOutside) / 2 }
+// clientBuffers leaves the sockets of clients half of the memory outside the heap; nil: there is no limit.
+func clientBuffers(l limit, registry prometheus.Registerer, log *slog.Logger) *listen.Buffers {
+	reset := prometheus.NewCounter(prometheus.CounterOpts{
+		Name: "kvd_connections_reset_total", Help: "Connections that were reset because the kernel held too much for the sockets of clients.",
+	})
+	registry.MustRegister(reset)
+	return listen.NewBuffers(listen.BufferOptions{Limit: min(l.heap/(outsideHeap-1), mostOutside) / 2, From: memoryLimit, Evicted: reset.Inc, Log: log})
+}
 
 // openPorts opens all ports, or takes over those that the service manager has
 // opened. From then on connections wait in the kernel to be served.
@@ -54,10 +66,7 @@ func (p *process) openPorts(ctx context.Context, l config.Listen) error {
 	if err != nil {
 		return err
 	}
-	from := fileLimit
-	if fitting := p.settings.limit.maxConnections(); fitting > 0 && fitting < limit {
-		limit, from = fitting, memoryLimit
-	}
+	limit, from := p.settings.limit.connections(limit)
 	inherited, err := sd.Inherit()
 	if err != nil {
 		return &ConfigError{err}
@@ -73,10 +82,7 @@ func (p *process) openPorts(ctx context.Context, l config.Listen) error {
 	evicted := prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "kvd_connections_evicted_total", Help: "Connections that were closed to make room for new ones, by the option of their port.",
 	}, []string{"option"})
-	reset := prometheus.NewCounter(prometheus.CounterOpts{
-		Name: "kvd_unread_connections_reset_total", Help: "Connections that were reset because the kernel held too much for the sockets of clients.",
-	})
-	p.registry.MustRegister(rejected, evicted, reset, p.in.Log.Dropped())
+	p.registry.MustRegister(rejected, evicted, p.in.Log.Dropped())
 	reserved := max(limit/reservedShare, 1)
 	local := 0
 	if l.Local != "" {
@@ -88,7 +94,7 @@ func (p *process) openPorts(ctx context.Context, l config.Listen) error {
 	}
 	peers := portOptions(l, p.tls.peers, listen.HTTP, p.log)
 	peers.CheckRemote, peers.Guests = !p.config.PeerTLS.SkipSANCheck, p.guests
-	buffers := listen.NewBuffers(listen.BufferOptions{Limit: p.settings.limit.socketBytes(), From: memoryLimit, Evicted: reset.Inc, Log: p.log})
+	buffers := clientBuffers(p.settings.limit, p.registry, p.log)
 	forClients := func(protocol listen.Protocol) listen.Options {
 		o := portOptions(l, p.tls.clients, protocol, p.log)
 		o.Buffers = buffers
@@ -120,10 +126,7 @@ func (p *process) openPorts(ctx context.Context, l config.Listen) error {
 		}
 		return explainAddress(err, p.config)
 	}
-	socket := listen.Local{Path: l.Local, MaxConnections: local, Evicted: evicted.WithLabelValues("local-socket").Inc, Buffers: buffers, Log: p.log}
-	if local < localConnections {
-		socket.LimitFrom = from
-	}
+	socket := listen.Local{Path: l.Local, MaxConnections: local, LimitFrom: from, Evicted: evicted.WithLabelValues("local-socket").Inc, Buffers: buffers}
 	if err := p.openLocal(ctx, socket); err != nil {
 		p.ports.close()
 		return err

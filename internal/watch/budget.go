@@ -1,6 +1,9 @@
 package watch
 
-import "math"
+import (
+	"math"
+	"sync/atomic"
+)
 
 // What all sinks may hold together is Options.TotalBytes. Beyond it small events still flow, and large ones
 // pass one sink of each owner at a time. Very many sinks could hold any amount of small ones. So half as much
@@ -12,49 +15,53 @@ const (
 	smallMessageBytes = 16 << 10
 )
 
-// overdrafts are the large messages that were queued beyond the total. Hub.mu guards them.
-type overdrafts struct {
-	owners  map[any]struct{} // of the sinks that hold one
-	waiting []*Watcher       // unsynced watchers whose owner has one already
+// sinkBudget counts the events in all sinks, and those being sent.
+type sinkBudget struct {
+	total  int64 // Options.TotalBytes
+	queued atomic.Int64
+
+	// Overdrafts are the messages that were queued beyond the total. Hub.mu guards them.
+	overdrawn map[any]struct{} // the owners of the sinks that hold one
+	waiting   []*Watcher       // unsynced watchers whose owner has one already
 }
 
-func (h *Hub) overTotal() bool { return h.queuedBytes.Load() > int64(h.o.TotalBytes) }
+func (b *sinkBudget) ceiling() int64 { return b.total * 3 / 2 }
 
-func (h *Hub) ceiling() int64 { return int64(h.o.TotalBytes) * 3 / 2 }
+func (b *sinkBudget) overTotal() bool { return b.queued.Load() > b.total }
 
-func (h *Hub) overCeiling() bool { return h.queuedBytes.Load() > h.ceiling() }
+func (b *sinkBudget) overCeiling() bool { return b.queued.Load() > b.ceiling() }
 
 // needsOverdraft reports whether a sink may hold so many bytes only by its owner's overdraft.
-func (h *Hub) needsOverdraft(bytes int) bool {
-	return bytes > guaranteedBytes && h.overTotal() || bytes > 0 && h.overCeiling()
+func (b *sinkBudget) needsOverdraft(bytes int) bool {
+	return bytes > guaranteedBytes && b.overTotal() || bytes > 0 && b.overCeiling()
 }
 
 // encoderRoom is how much may be encoded at once.
-func (h *Hub) encoderRoom() int {
+func (b *sinkBudget) encoderRoom(o *Options) int {
 	switch {
-	case h.o.LargeBytes == 0:
+	case o.LargeBytes == 0:
 		return math.MaxInt
-	case h.overCeiling():
-		return min(h.o.LargeBytes, guaranteedBytes)
+	case b.overCeiling():
+		return min(o.LargeBytes, guaranteedBytes)
 	}
-	return h.o.LargeBytes
+	return o.LargeBytes
 }
 
 // historyBytes is the size of the next message of history, unless one revision is larger.
-func (h *Hub) historyBytes() int {
-	if h.overTotal() {
-		return min(smallMessageBytes, h.o.MessageBytes)
+func (b *sinkBudget) historyBytes(o *Options) int {
+	if b.overTotal() {
+		return min(smallMessageBytes, o.MessageBytes)
 	}
-	return h.o.MessageBytes
+	return o.MessageBytes
 }
 
 // blockIfOverdrawn returns false if w may have its next message. Otherwise it keeps the
 // watcher until there is room. It needs Hub.mu.
-func (h *Hub) blockIfOverdrawn(w *Watcher) bool {
-	if _, overdrawn := h.overdrafts.owners[w.sink.owner]; !overdrawn || !h.needsOverdraft(int(w.nextBytes)) {
+func (b *sinkBudget) blockIfOverdrawn(w *Watcher) bool {
+	if _, overdrawn := b.overdrawn[w.sink.owner]; !overdrawn || !b.needsOverdraft(int(w.nextBytes)) {
 		return false
 	}
-	h.overdrafts.waiting = append(h.overdrafts.waiting, w)
+	b.waiting = append(b.waiting, w)
 	return true
 }
 
@@ -64,17 +71,17 @@ func (h *Hub) release(s *Sink, bytes int, overdraft bool) {
 	if bytes == 0 && !overdraft {
 		return
 	}
-	left, total := h.queuedBytes.Add(-int64(bytes)), int64(h.o.TotalBytes)
+	left := h.budget.queued.Add(-int64(bytes))
 	fellBelow := func(bound int64) bool { return left <= bound && left+int64(bytes) > bound }
-	if !fellBelow(total) && !fellBelow(h.ceiling()) && !overdraft {
+	if !fellBelow(h.budget.total) && !fellBelow(h.budget.ceiling()) && !overdraft {
 		return
 	}
 	h.mu.Lock()
 	if overdraft {
-		delete(h.overdrafts.owners, s.owner)
+		delete(h.budget.overdrawn, s.owner)
 	}
-	waiting := h.overdrafts.waiting
-	h.overdrafts.waiting = nil
+	waiting := h.budget.waiting
+	h.budget.waiting = nil
 	h.mu.Unlock()
 	h.unblock(waiting)
 }

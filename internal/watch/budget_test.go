@@ -26,7 +26,7 @@ func TestManyStreamsOfOneClientKeepWithinTheTotal(t *testing.T) {
 	testkit.Eventually(t, "all watchers have history or wait for memory", func() bool {
 		k.hub.mu.Lock()
 		defer k.hub.mu.Unlock()
-		n := len(k.hub.overdrafts.waiting)
+		n := len(k.hub.budget.waiting)
 		for _, s := range unread {
 			if s.bytes > 0 { // nobody takes, and workers push under Hub.mu
 				n++
@@ -34,7 +34,7 @@ func TestManyStreamsOfOneClientKeepWithinTheTotal(t *testing.T) {
 		}
 		return n == streams
 	})
-	if held := k.hub.queuedBytes.Load(); held > total+3*size {
+	if held := k.hub.budget.queued.Load(); held > total+3*size {
 		t.Errorf("%d bytes wait, the total is %d", held, total)
 	}
 
@@ -53,7 +53,7 @@ func TestManyStreamsOfOneClientKeepWithinTheTotal(t *testing.T) {
 		}
 		return got == streams
 	})
-	if held, owners := k.hub.queuedBytes.Load(), len(k.hub.overdrafts.owners); held != 0 || owners != 0 {
+	if held, owners := k.hub.budget.queued.Load(), len(k.hub.budget.overdrawn); held != 0 || owners != 0 {
 		t.Errorf("%d bytes and %d overdrafts are left", held, owners)
 	}
 }
@@ -75,7 +75,7 @@ func TestSmallEventsOfVeryManyStreamsKeepBelowTheCeiling(t *testing.T) {
 	k.put("b", "small")
 	k.expect(other, Created, w)
 	k.expect(other, Events, w) // behind all others in the queue of the one worker
-	if held := k.hub.queuedBytes.Load(); held > total*3/2+3*size {
+	if held := k.hub.budget.queued.Load(); held > total*3/2+3*size {
 		t.Errorf("%d bytes wait, the total is %d", held, total)
 	}
 	got := 0

@@ -33,7 +33,7 @@ func (h *Hub) nextUnsynced() *Watcher {
 		switch {
 		case w == nil:
 			h.moreUnsynced.Wait()
-		case w.state == stateUnsynced && !w.sink.blockIfFull(w) && !h.blockIfOverdrawn(w): // the sink may have become full since w was queued
+		case w.state == stateUnsynced && !w.sink.blockIfFull(w) && !h.budget.blockIfOverdrawn(w): // the sink may have become full since w was queued
 			return w
 		}
 	}
@@ -58,12 +58,12 @@ func (h *Hub) catchUpOnce(w *Watcher) {
 		h.cancelFailed(w, err)
 		return
 	}
-	if w.nextBytes = int32(min(b.weight(), guaranteedBytes+1)); h.blockIfOverdrawn(w) {
+	if w.nextBytes = int32(min(b.weight(), guaranteedBytes+1)); h.budget.blockIfOverdrawn(w) {
 		return
 	}
-	overdraft := h.needsOverdraft(int(w.nextBytes))
+	overdraft := h.budget.needsOverdraft(int(w.nextBytes))
 	if overdraft {
-		h.overdrafts.owners[w.sink.owner] = struct{}{}
+		h.budget.overdrawn[w.sink.owner] = struct{}{}
 	}
 	if b.weight() > 0 {
 		w.sink.pushHistory(w, &b, next-1, overdraft)
@@ -79,7 +79,7 @@ func (h *Hub) catchUpOnce(w *Watcher) {
 // readHistory reads at most one message of history for w. The result next is the first
 // revision that it has not read.
 func (h *Hub) readHistory(view *mvcc.View, w *Watcher) (b batch, next int64, err error) {
-	limit, room := h.historyBytes(), h.encoderRoom()
+	limit, room := h.budget.historyBytes(&h.o), h.budget.encoderRoom(&h.o)
 	groups, after, err := view.Events(w.spec.Span, mvcc.Revision{Main: w.next},
 		mvcc.EventLimit{Revisions: h.o.MessageRevisions, Bytes: limit, RevisionBytes: room})
 	if err != nil {

@@ -230,7 +230,7 @@ func (s *Sink) appendLocked(m *Message) {
 func (s *Sink) tryPushEvents(w *Watcher, b *batch) (ok, needsWake bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if len(s.blocked) > 0 || s.bytes > 0 && s.bytes+len(b.bytes) > s.limit || s.hub.needsOverdraft(s.bytes+len(b.bytes)) {
+	if len(s.blocked) > 0 || s.bytes > 0 && s.bytes+len(b.bytes) > s.limit || s.hub.budget.needsOverdraft(s.bytes+len(b.bytes)) {
 		return false, false
 	}
 	if s.head == len(s.queue) && !s.awaited && !s.closed {
@@ -277,7 +277,7 @@ func (s *Sink) pushEventsLocked(w *Watcher, b *batch, at int64) (newMessage bool
 	m.revisions += b.revisions
 	m.Revision = max(m.Revision, at)
 	s.bytes += weight
-	h.queuedBytes.Add(int64(weight))
+	h.budget.queued.Add(int64(weight))
 	h.metrics.pending.Add(float64(b.count))
 	return newMessage
 }
@@ -287,7 +287,7 @@ func (s *Sink) pushEventsLocked(w *Watcher, b *batch, at int64) (newMessage bool
 func (s *Sink) blockIfFull(w *Watcher) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.closed || s.bytes <= s.limit/2 && (s.bytes < smallMessageBytes || !s.hub.overTotal()) {
+	if s.closed || s.bytes <= s.limit/2 && (s.bytes < smallMessageBytes || !s.hub.budget.overTotal()) {
 		return false
 	}
 	s.blocked = append(s.blocked, w)

@@ -79,11 +79,10 @@ type Hub struct {
 	unsynced         fifo // watchers that wait for a catch-up worker
 	progressRequests []*progressRequest
 	moreUnsynced     *sync.Cond // signals catch-up workers
-	overdrafts       overdrafts
 	closed           bool
 
 	unsyncedCount atomic.Int64 // all unsynced watchers, also those that wait for room in their sink
-	queuedBytes   atomic.Int64 // events in all sinks, and those being sent
+	budget        sinkBudget
 	inbox         inbox
 	sending       sendingSinks
 	matchedGroups []*group // reused by distributeChunk
@@ -95,7 +94,7 @@ type Hub struct {
 func New(o Options, source func() *mvcc.View, log *slog.Logger, registry prometheus.Registerer) *Hub {
 	h := &Hub{o: o.complete(), source: source, log: log, distributed: source().Revision()}
 	h.moreUnsynced = sync.NewCond(&h.mu)
-	h.overdrafts.owners = map[any]struct{}{}
+	h.budget.total, h.budget.overdrawn = int64(h.o.TotalBytes), map[any]struct{}{}
 	h.groups.singles = map[string][]*group{}
 	h.inbox.wake, h.sending.done = make(chan struct{}, 1), make(chan struct{}, 1)
 	h.metrics = newMetrics(h, registry)
@@ -233,7 +232,7 @@ func (h *Hub) distributeChunk(view *mvcc.View, events []*mvcc.Event) {
 	if rev := events[0].Revision().Main; rev <= h.distributed {
 		panic(fmt.Sprintf("watch: revision %d published after %d", rev, h.distributed))
 	}
-	enc := encoder{view: view, events: events, log: h.log, room: h.encoderRoom()}
+	enc := encoder{view: view, events: events, log: h.log, room: h.budget.encoderRoom(&h.o)}
 	for i, e := range events {
 		match := func(g *group) {
 			if !g.wants(e) {

@@ -501,7 +501,7 @@ func TestTotalBytesLimitsUnreadStreams(t *testing.T) {
 		k.put("a", value)
 	}
 	k.settle()
-	if held, most := k.hub.queuedBytes.Load(), int64(total+streams*(guaranteedBytes+64<<10)); held > most {
+	if held, most := k.hub.budget.queued.Load(), int64(total+streams*(guaranteedBytes+64<<10)); held > most {
 		t.Errorf("%d bytes wait, at most %d may", held, most)
 	}
 	for i, s := range sinks {
@@ -525,7 +525,7 @@ func TestTotalBytesLimitsUnreadStreams(t *testing.T) {
 	for _, s := range sinks {
 		s.Take() // the last message is sent
 	}
-	if held := k.hub.queuedBytes.Load(); held != 0 {
+	if held := k.hub.budget.queued.Load(); held != 0 {
 		t.Errorf("%d bytes are counted for empty sinks", held)
 	}
 }
