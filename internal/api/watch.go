@@ -6,6 +6,7 @@ import (
 	"errors"
 	"io"
 	"math/rand/v2"
+	"runtime"
 	"sync/atomic"
 	"time"
 
@@ -80,7 +81,6 @@ type tag struct {
 	failed   bool // the client was told that it is cancelled; the sender owns it
 	owner    caller
 	account  *account
-	key, end []byte
 	revoked  string // why the owner lost the permission; the sender owns it
 }
 
@@ -182,6 +182,9 @@ func (w *watchStream) read(ctx context.Context) error {
 		default:
 			w.watches.log.Debug("a watch request of an unknown kind is ignored")
 		}
+		// Else each of many streams that create watchers runs for as long as it has requests, and a put
+		// waits behind them all.
+		runtime.Gosched()
 	}
 }
 
@@ -222,9 +225,7 @@ func (w *watchStream) create(r *pb.WatchCreateRequest) {
 		w.sink.Refuse(reasonDuplicate)
 		return
 	}
-	watcher, err := w.guard.watch(spec, w.sink, &tag{
-		id: id, progress: r.ProgressNotify, fragment: r.Fragment, owner: owner, key: r.Key, end: r.RangeEnd,
-	}, by)
+	watcher, err := w.guard.watch(spec, w.sink, &tag{id: id, progress: r.ProgressNotify, fragment: r.Fragment, owner: owner}, by)
 	if err != nil {
 		w.sink.Refuse(err.Error())
 		return

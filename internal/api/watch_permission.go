@@ -6,6 +6,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"kvd/internal/auth"
+	"kvd/internal/mvcc"
 	"kvd/internal/state"
 	"kvd/internal/watch"
 )
@@ -49,7 +50,7 @@ func (g *watchGuard) watch(spec watch.Spec, sink *watch.Sink, t *tag, by *auth.V
 	if t.account = g.call.account; t.account.user != t.owner.name && by.Exists(t.owner.name) {
 		t.account = g.watches.accounts.ofUser(t.owner.name) // the stream is older than authentication
 	}
-	weight := watcherWeight(t.key, t.end)
+	weight := watcherWeight(spec.Span.Key, spec.Span.End)
 	if err := g.watches.shares.acquire(t.account, by.LimitsOf(t.owner.name), weight); err != nil {
 		return nil, err
 	}
@@ -75,8 +76,7 @@ func (g *watchGuard) remove(w *watch.Watcher) {
 
 func (g *watchGuard) removeLocked(w *watch.Watcher) {
 	if _, ok := g.watchers[w]; ok {
-		t := w.Tag.(*tag)
-		g.watches.shares.release(t.account, watcherWeight(t.key, t.end))
+		g.watches.shares.release(w.Tag.(*tag).account, watcherWeight(w.Span().Key, w.Span().End))
 		delete(g.watchers, w)
 	}
 }
@@ -102,7 +102,7 @@ func (g *watchGuard) recheck() {
 	g.seen = v.Users
 	for w := range g.watchers {
 		t := w.Tag.(*tag)
-		if err := g.checkWatcher(v, t); err != nil {
+		if err := g.checkWatcher(v, t.owner, w.Span()); err != nil {
 			t.revoked = toStatus(err).Error()
 			g.removeLocked(w)
 			w.Cancel()
@@ -113,11 +113,10 @@ func (g *watchGuard) recheck() {
 // checkWatcher returns an error if the owner of a watcher has lost the permission. The
 // owner was identified when the watcher was created: an expired or outdated token changes
 // nothing.
-func (g *watchGuard) checkWatcher(v *state.View, t *tag) error {
+func (g *watchGuard) checkWatcher(v *state.View, who caller, keys mvcc.Span) error {
 	if !v.Users.Enabled() {
 		return nil
 	}
-	who := t.owner
 	if !who.known { // created while authentication was off
 		var err error
 		if who, err = g.watches.authn.identify(g.call.ctx); err != nil {
@@ -125,5 +124,5 @@ func (g *watchGuard) checkWatcher(v *state.View, t *tag) error {
 		}
 	}
 	who.hasRevision = false
-	return v.Permit(who.asOf(v.Users), rangeRequest(t.key, t.end))
+	return v.Permit(who.asOf(v.Users), rangeRequest(keys.Key, keys.End))
 }

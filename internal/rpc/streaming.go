@@ -17,7 +17,7 @@ import (
 type networkStream struct {
 	*call
 	ctx           context.Context
-	watch         *observer
+	watch         observer
 	singleRequest bool // the client must send exactly one message
 	read          bool // a message was received
 }
@@ -27,11 +27,11 @@ func (c *call) stream() {
 	defer c.done()
 	watch := c.observe()
 	s := &networkStream{
-		call: c, ctx: c.transport.o.context(watch.ctx, c.request.metadata), watch: &watch,
+		call: c, ctx: c.transport.o.context(watch.ctx, c.request.metadata), watch: watch,
 		singleRequest: c.request.method.Kind == ServerStream && c.request.handler.Stream != nil,
 	}
 	err := c.transport.o.serve(c.request.name, Stream{s})
-	watch.end(c.out.end(err))
+	s.watch.end(c.out.end(err))
 }
 
 func (s *networkStream) Context() context.Context       { return s.ctx }

@@ -2,23 +2,29 @@ package watch
 
 import (
 	"math/rand/v2"
-	"slices"
 	"strings"
 
 	"kvd/internal/mvcc"
 )
 
 // group holds the synced watchers that want the same events, which are then matched and
-// encoded once for all of them. A group of a key range is also a node of the tree in
-// groupIndex.
+// encoded once for all of them. There may be one for each of a million keys.
 type group struct {
-	span              mvcc.Span
-	key, end          string // range; end is "" for a single key, and if openEnd
-	openEnd           bool   // the range has no upper end
+	key               string
 	noPuts, noDeletes bool
 	prevKV            bool
 	watchers          []*Watcher
-	matched           []int32 // reused by Hub.distributeChunk: indexes of matching events
+	first             [1]*Watcher // saves an allocation while watchers has one element
+	matched           []int32     // reused by Hub.distributeChunk: indexes of matching events
+
+	sameKey   *group // the next group of the same single key
+	*interval        // nil for a single key
+}
+
+// interval makes the group of a key range a node of the tree in groupIndex.
+type interval struct {
+	end     string // "" if openEnd
+	openEnd bool   // the range has no upper end
 
 	left, right *group
 	priority    uint32
@@ -26,11 +32,14 @@ type group struct {
 	maxEndOpen  bool   // openEnd in this subtree
 }
 
+// span returns the keys of a group that has watchers.
+func (g *group) span() mvcc.Span { return g.watchers[0].spec.Span }
+
 func (g *group) wants(e *mvcc.Event) bool {
 	return e.Delete() && !g.noDeletes || !e.Delete() && !g.noPuts
 }
 
-// compare defines a total order of groups, in which the start of the range comes first.
+// compare defines a total order of the groups of ranges, in which the start comes first.
 func (g *group) compare(o *group) int {
 	if d := strings.Compare(g.key, o.key); d != 0 {
 		return d
@@ -43,7 +52,7 @@ func (g *group) compare(o *group) int {
 
 func (g *group) flags() int {
 	n := 0
-	for i, b := range [...]bool{g.openEnd, g.noPuts, g.noDeletes, g.prevKV} {
+	for i, b := range [...]bool{g.interval != nil && g.openEnd, g.noPuts, g.noDeletes, g.prevKV} {
 		if b {
 			n |= 1 << i
 		}
@@ -55,25 +64,25 @@ func (g *group) flags() int {
 // map. Groups of a range are in an interval tree: a treap ordered by the start of the range,
 // in which each node knows the largest end of its subtree.
 type groupIndex struct {
-	singles map[string][]*group
-	ranges  *group // root of the tree
+	singles map[string]*group // the first of a key
+	ranges  *group            // root of the tree
 }
 
 // group returns the group of a spec, and creates it if necessary.
 func (x *groupIndex) group(s *Spec) *group {
-	want := &group{
-		span: s.Span, key: string(s.Span.Key), noPuts: s.NoPuts, noDeletes: s.NoDeletes, prevKV: s.PrevKV,
-	}
+	want := &group{key: string(s.Span.Key), noPuts: s.NoPuts, noDeletes: s.NoDeletes, prevKV: s.PrevKV}
+	want.watchers = want.first[:0]
 	if s.Span.Single() {
-		for _, g := range x.singles[want.key] {
-			if g.compare(want) == 0 {
+		want.sameKey = x.singles[want.key]
+		for g := want.sameKey; g != nil; g = g.sameKey {
+			if g.flags() == want.flags() {
 				return g
 			}
 		}
-		x.singles[want.key] = append(x.singles[want.key], want)
+		x.singles[want.key] = want
 		return want
 	}
-	if want.openEnd = s.Span.Open(); !want.openEnd {
+	if want.interval = (&interval{openEnd: s.Span.Open()}); !want.openEnd {
 		want.end = string(s.Span.End)
 	}
 	for g := x.ranges; g != nil; {
@@ -94,15 +103,23 @@ func (x *groupIndex) group(s *Spec) *group {
 func (x *groupIndex) empty() bool { return len(x.singles) == 0 && x.ranges == nil }
 
 func (x *groupIndex) remove(g *group) {
-	if g.end != "" || g.openEnd {
+	if g.interval != nil {
 		x.ranges = removeNode(x.ranges, g)
 		return
 	}
-	all := slices.DeleteFunc(x.singles[g.key], func(o *group) bool { return o == g })
-	if len(all) == 0 {
+	switch before := x.singles[g.key]; {
+	case before != g:
+		for before.sameKey != g {
+			before = before.sameKey
+		}
+		before.sameKey = g.sameKey
+	case g.sameKey != nil:
+		x.singles[g.key] = g.sameKey
+	default:
 		delete(x.singles, g.key)
-	} else {
-		x.singles[g.key] = all
+	}
+	if len(x.singles) == 0 {
+		x.singles = map[string]*group{} // a map keeps the room that it has needed
 	}
 }
 
@@ -113,7 +130,7 @@ func (x *groupIndex) visit(key string, f func(*group)) {
 }
 
 func (x *groupIndex) visitSingles(key string, f func(*group)) {
-	for _, g := range x.singles[key] {
+	for g := x.singles[key]; g != nil; g = g.sameKey {
 		f(g)
 	}
 }
@@ -121,7 +138,7 @@ func (x *groupIndex) visitSingles(key string, f func(*group)) {
 // visitBulk calls f once with every group whose range contains a key of a bulk deletion.
 func (x *groupIndex) visitBulk(e *mvcc.Event, f func(*group)) {
 	ifTouched := func(g *group) {
-		if e.Touches(g.span) {
+		if e.Touches(g.span()) {
 			f(g)
 		}
 	}
@@ -154,8 +171,10 @@ func (g *group) visit(first, last string, f func(*group)) {
 
 func (x *groupIndex) all() []*group {
 	var all []*group
-	for _, some := range x.singles {
-		all = append(all, some...)
+	for _, g := range x.singles {
+		for ; g != nil; g = g.sameKey {
+			all = append(all, g)
+		}
 	}
 	var walk func(*group)
 	walk = func(g *group) {

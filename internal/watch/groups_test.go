@@ -3,6 +3,7 @@ package watch
 import (
 	"fmt"
 	"math/rand/v2"
+	"runtime"
 	"slices"
 	"testing"
 
@@ -14,7 +15,7 @@ func TestGroupIndexFindsRangesWithKey(t *testing.T) {
 	seed := testkit.Seed(t)
 	r := rand.New(rand.NewPCG(seed, 1))
 	key := func() []byte { return fmt.Appendf(nil, "%x", r.IntN(64)) }
-	x := groupIndex{singles: map[string][]*group{}}
+	x := groupIndex{singles: map[string]*group{}}
 	type spec struct {
 		Spec
 		c *group
@@ -60,6 +61,55 @@ func TestGroupIndexFindsRangesWithKey(t *testing.T) {
 				t.Fatalf("seed %d: a class that contains %s is not found", seed, at)
 			}
 		}
+	}
+}
+
+func TestAWatcherOfOneKeyTakesLittleMemory(t *testing.T) {
+	const watchers, mostBytes, mostObjects = 50_000, 400, 4 // the watcher, its group, and the key for each
+	heap := func() (m runtime.MemStats) {
+		runtime.GC()
+		runtime.ReadMemStats(&m)
+		return m
+	}
+	k := newKeyspace(t, Options{})
+	s := k.hub.NewSink()
+	before := heap()
+	for i := range watchers {
+		k.watch(s, Spec{Span: mvcc.Span{Key: fmt.Appendf(nil, "/registry/pods/%015d", i)}})
+		s.Take()
+	}
+	after := heap()
+	bytes, objects := (after.HeapAlloc-before.HeapAlloc)/watchers, (after.HeapObjects-before.HeapObjects)/watchers
+	if t.Logf("%d bytes in %d objects", bytes, objects); bytes > mostBytes || objects > mostObjects {
+		t.Errorf("that is more than %d in %d", mostBytes, mostObjects)
+	}
+	s.Close()
+	if left := int64(heap().HeapAlloc - before.HeapAlloc); k.hub.Watchers() > 0 || left > 20*watchers {
+		t.Errorf("%d watchers and %d bytes are left", k.hub.Watchers(), left)
+	}
+}
+
+func TestAnEventAllocatesNothingForEachWatcher(t *testing.T) {
+	allocations := func(watchers int) float64 {
+		k := newKeyspace(t, Options{})
+		sinks := make([]*Sink, watchers)
+		for i := range sinks {
+			sinks[i] = k.hub.NewSink()
+			k.watch(sinks[i], Spec{Span: prefix("a")})
+		}
+		return testing.AllocsPerRun(100, func() {
+			k.put("a", "value")
+			all, _ := k.hub.inbox.takeAll()
+			k.hub.distributeAll(all)
+			for _, s := range sinks {
+				for m := s.Take(); m != nil; m = s.Take() {
+					s.Recycle(m)
+				}
+			}
+		})
+	}
+	if one, many := allocations(1), allocations(100); many > one+10 {
+		t.Errorf("%v allocations for one watcher, %v for a hundred", one, many)
 	}
 }
 

@@ -58,7 +58,7 @@ func (h *Hub) allSynced(s *Sink) bool {
 // its sink. It returns false if the watcher is unsynced or has messages waiting, and before
 // its start revision.
 func (w *Watcher) Progress() (rev int64, ok bool) {
-	h := w.hub
+	h := w.sink.hub
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if w.state != stateSynced || h.distributed < w.spec.From || w.sink.hasQueued(w) {

@@ -2,6 +2,7 @@ package watch
 
 import (
 	"context"
+	"runtime"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -148,15 +149,24 @@ func (s *Sink) Refuse(reason string) {
 	s.pushReply(&Message{Kind: Refused, Reason: reason, Revision: h.source().Revision()})
 }
 
+// closeAtOnce is how many watchers Close cancels before it lets events and other calls pass: less than a millisecond.
+const closeAtOnce = 512
+
 // Close cancels the sink's watchers and discards its messages.
 func (s *Sink) Close() {
 	h := s.hub
 	h.mu.Lock()
-	for _, w := range s.watchers {
+	s.closing = true
+	for n := 1; len(s.watchers) > 0; n++ {
+		w := s.watchers[len(s.watchers)-1]
 		h.stopWatcher(w, stateCancelled)
+		s.removeWatcher(w)
+		if n%closeAtOnce == 0 {
+			h.mu.Unlock()
+			runtime.Gosched()
+			h.mu.Lock()
+		}
 	}
-	h.metrics.watchers.Sub(float64(len(s.watchers)))
-	s.watchers, s.closing = nil, true
 	h.mu.Unlock()
 	h.metrics.streams.Dec()
 
@@ -183,7 +193,7 @@ func (s *Sink) sentLocked() {
 
 // addWatcher needs Hub.mu.
 func (s *Sink) addWatcher(w *Watcher) {
-	w.sinkPos = len(s.watchers)
+	w.sinkPos = int32(len(s.watchers))
 	s.watchers = append(s.watchers, w)
 	s.hub.metrics.watchers.Inc()
 }

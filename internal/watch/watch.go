@@ -95,7 +95,7 @@ func New(o Options, source func() *mvcc.View, log *slog.Logger, registry prometh
 	h := &Hub{o: o.complete(), source: source, log: log, distributed: source().Revision()}
 	h.moreUnsynced = sync.NewCond(&h.mu)
 	h.budget.total, h.budget.overdrawn = int64(h.o.TotalBytes), map[any]struct{}{}
-	h.groups.singles = map[string][]*group{}
+	h.groups.singles = map[string]*group{}
 	h.inbox.wake, h.sending.done = make(chan struct{}, 1), make(chan struct{}, 1)
 	h.metrics = newMetrics(h, registry)
 	return h
@@ -250,7 +250,7 @@ func (h *Hub) distributeChunk(view *mvcc.View, events []*mvcc.Event) {
 		}
 	}
 	for _, g := range h.matchedGroups {
-		enc.span, enc.bulk = g.span, nil
+		enc.span, enc.bulk = g.span(), nil
 		for rest := g.matched; len(rest) > 0 && len(g.watchers) > 0; {
 			n := enc.fitting(rest, g.prevKV, h.o.MessageBytes)
 			if n == 0 {

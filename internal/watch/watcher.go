@@ -30,24 +30,23 @@ func (s *Spec) wants(e *mvcc.Event) bool {
 type Watcher struct {
 	Tag any // the caller's own data; must not change
 
-	hub  *Hub
 	sink *Sink
 	spec Spec
 
 	// guarded by Hub.mu
-	state state
 	// next is the first revision that the watcher still needs. While the watcher is synced,
 	// next does not grow with each event: the watcher needs all that is published from next on.
 	next     int64
 	group    *group // while synced
-	groupPos int    // position in group.watchers
-	sinkPos  int    // position in sink.watchers
+	groupPos int32  // position in group.watchers
+	sinkPos  int32  // position in sink.watchers
 	// nextBytes is the weight of the history at next, as far as that matters to needsOverdraft; 0: not known.
 	nextBytes int32
+	state     state
 
 	// guarded by Sink.mu
 	lastMessage *Message // in the sink's queue, if events may be added to it
-	queued      int      // messages in the sink's queue
+	queued      int32    // messages in the sink's queue
 }
 
 type state uint8
@@ -66,7 +65,7 @@ func (h *Hub) Watch(spec Spec, sink *Sink, tag any) (*Watcher, error) {
 	if spec.Span.Empty() {
 		return nil, ErrEmpty
 	}
-	w := &Watcher{Tag: tag, hub: h, sink: sink, spec: spec}
+	w := &Watcher{Tag: tag, sink: sink, spec: spec}
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if sink.closing {
@@ -90,10 +89,13 @@ func (h *Hub) Watch(spec Spec, sink *Sink, tag any) (*Watcher, error) {
 	return w, nil
 }
 
+// Span returns the keys that the watcher watches.
+func (w *Watcher) Span() mvcc.Span { return w.spec.Span }
+
 // Cancel ends the watcher. A Cancelled message follows the events that are in the sink
 // already. Cancel returns false if it was called before.
 func (w *Watcher) Cancel() bool {
-	h := w.hub
+	h := w.sink.hub
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if w.state == stateCancelled {
@@ -109,8 +111,10 @@ func (w *Watcher) Cancel() bool {
 func (h *Hub) addSynced(w *Watcher) {
 	w.setState(stateSynced)
 	w.group = h.groups.group(&w.spec)
-	w.groupPos = len(w.group.watchers)
-	w.group.watchers = append(w.group.watchers, w)
+	w.groupPos = int32(len(w.group.watchers))
+	if w.group.watchers = append(w.group.watchers, w); w.groupPos > 0 {
+		w.group.first[0] = nil // it is no longer in use, and would keep that watcher in memory
+	}
 }
 
 // leaveGroup removes a synced watcher from its group.
@@ -155,10 +159,10 @@ func (h *Hub) stopWatcher(w *Watcher, s state) {
 
 func (w *Watcher) setState(s state) {
 	if w.state == stateUnsynced {
-		w.hub.unsyncedCount.Add(-1)
+		w.sink.hub.unsyncedCount.Add(-1)
 	}
 	if s == stateUnsynced {
-		w.hub.unsyncedCount.Add(1)
+		w.sink.hub.unsyncedCount.Add(1)
 	}
 	w.state = s
 }
