@@ -172,7 +172,7 @@ func (o *checkOptions) command(check func(*session, loadClients, checkLoad) erro
 }
 
 func (o *checkOptions) runPerf(s *session, all loadClients, load checkLoad) error {
-	ctx, cancel := signalContext()
+	ctx, cancel := cli.InterruptContext()
 	defer cancel()
 	shown := s.bar("writing", int64(perfDuration), cli.Time())
 	tokens := paced(ctx, load.writesPerSecond, perfDuration, load.clients, func(passed time.Duration) { shown.Set(int64(passed)) })
@@ -204,7 +204,7 @@ func (o *checkOptions) runScale(s *session, all loadClients, load checkLoad) err
 		load.keys, scaleKeyBytes+scaleValBytes, load.clients); err != nil {
 		return err
 	}
-	ctx, cancel := signalContext()
+	ctx, cancel := cli.InterruptContext()
 	defer cancel()
 	shown := s.bar("writing", int64(load.keys), cli.Count("keys"))
 	t := all.load(ctx, numberOf(ctx, load.keys), o.prefix, scaleKeyBytes, scaleValBytes, func() { shown.Add(1) })

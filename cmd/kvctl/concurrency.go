@@ -21,12 +21,6 @@ import (
 // defaultTTL is the lease of a lock or candidacy, in seconds, if no valid one was given.
 const defaultTTL = 60
 
-// signalContext returns a context that ends when the user or a supervisor interrupts the
-// command.
-func signalContext() (context.Context, context.CancelFunc) {
-	return signal.NotifyContext(context.Background(), syscall.SIGINT, syscall.SIGTERM)
-}
-
 // withLease grants the lease of a lock or candidacy, and renews it while do runs; a signal ends the context of do.
 // It fails at once if the cluster does not answer; the library would wait forever.
 func withLease(p *program, cmd *cobra.Command, ttl int, answers []answer, do func(context.Context, *session, *concurrency.Session) error) error {
@@ -35,7 +29,7 @@ func withLease(p *program, cmd *cobra.Command, ttl int, answers []answer, do fun
 		return err
 	}
 	defer closeClient(c)
-	ctx, stop := signalContext()
+	ctx, stop := cli.InterruptContext()
 	defer stop()
 	if ttl <= 0 {
 		ttl = defaultTTL

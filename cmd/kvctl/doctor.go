@@ -29,7 +29,7 @@ authentication on, use a user who has the role root: others may see less.`,
 }
 
 func runDoctor(s *session, _ *cobra.Command) error {
-	ctx, cancel := signalContext()
+	ctx, cancel := cli.InterruptContext()
 	defer cancel()
 	client := s.silenceLog().doctorClient()
 	v, err := s.survey(ctx, client)

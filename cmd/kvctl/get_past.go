@@ -45,7 +45,7 @@ func runGetPast(p *program, cmd *cobra.Command, o *getOptions, key string, opts 
 	if err := o.checkFormat(p); err != nil {
 		return err
 	}
-	ctx, cancel := signalContext()
+	ctx, cancel := cli.InterruptContext()
 	defer cancel()
 	resp, err := clientv3.NewKVFromKVClient(pastKV{program: p, options: &o.past}, nil).Get(ctx, key, opts...)
 	if err != nil {

@@ -76,7 +76,7 @@ func runFileCommand(p *program, cmd *cobra.Command, args []string) error {
 			words = append(words, "--"+f.Name+"="+f.Value.String())
 		}
 	})
-	ctx, cancel := signalContext()
+	ctx, cancel := cli.InterruptContext()
 	defer cancel()
 	return runKvd(ctx, p, p.in, p.out, slices.Concat(words, []string{"--"}, args)...)
 }

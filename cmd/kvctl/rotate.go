@@ -43,7 +43,7 @@ Programs keep their certificates until they have new ones ("kvctl client-certifi
 the authority before is trusted for them alone. With --now it is not: programs with old
 certificates, and members that are away, are cut off.`,
 		Run: p.runInSession(func(s *session, _ *cobra.Command) error {
-			ctx, cancel := signalContext()
+			ctx, cancel := cli.InterruptContext()
 			defer cancel()
 			return rotate(ctx, s, now)
 		}),

@@ -49,7 +49,7 @@ what is seen here.`,
 
 func runStatus(s *session, watch bool, interval time.Duration) error {
 	s.silenceLog()
-	ctx, cancel := signalContext()
+	ctx, cancel := cli.InterruptContext()
 	defer cancel()
 	if !watch {
 		v, err := s.survey(ctx, s.doctorClient())

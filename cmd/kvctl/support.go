@@ -95,7 +95,7 @@ func (o *supportOptions) run(s *session, _ *cobra.Command) error {
 	return nil
 }
 
-// hangUpContext is signalContext that also ends when the terminal is closed, unless the
+// hangUpContext is cli.InterruptContext that also ends when the terminal is closed, unless the
 // process is to survive that (nohup).
 func hangUpContext() (context.Context, context.CancelFunc) {
 	signals := []os.Signal{syscall.SIGINT, syscall.SIGTERM}

@@ -102,7 +102,7 @@ func runTop(p *program, cmd *cobra.Command, o *topOptions) error {
 		return err
 	}
 	defer closeClient(c)
-	ctx, cancel := signalContext()
+	ctx, cancel := cli.InterruptContext()
 	defer cancel()
 	a := topAnswer{topOptions: o}
 	if o.duration > 0 {

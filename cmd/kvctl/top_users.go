@@ -55,7 +55,7 @@ func runTopUsers(p *program, cmd *cobra.Command, o *topOptions) error {
 	if err != nil {
 		return err
 	}
-	ctx, cancel := signalContext()
+	ctx, cancel := cli.InterruptContext()
 	defer cancel()
 	a := usageAnswer{topOptions: o, endpoints: make([]endpointUsage, len(endpoints))}
 	sessionFor := s.sessionPerEndpoint()

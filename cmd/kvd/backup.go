@@ -5,10 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"os/signal"
 	"path/filepath"
 	"strings"
-	"syscall"
 
 	"github.com/spf13/cobra"
 
@@ -96,7 +94,7 @@ func runRestore(t *tool, cmd *cobra.Command, f *restoreFlags, m *pointInTimeFlag
 	if err != nil {
 		return err
 	}
-	ctx, stop := interruptContext()
+	ctx, stop := cli.InterruptContext()
 	defer stop()
 	switch {
 	case len(p.into) > 0:
@@ -105,11 +103,6 @@ func runRestore(t *tool, cmd *cobra.Command, f *restoreFlags, m *pointInTimeFlag
 		return explainCancel(runPreview(ctx, t, from, m, p, o))
 	}
 	return explainCancel(restoreMember(ctx, t, from, f, m, o))
-}
-
-// interruptContext returns a context that SIGINT and SIGTERM cancel.
-func interruptContext() (context.Context, context.CancelFunc) {
-	return signal.NotifyContext(context.Background(), syscall.SIGTERM, syscall.SIGINT)
 }
 
 // snapshotFile returns the path of the file that names a backup; false if that is no file.

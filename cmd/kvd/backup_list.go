@@ -39,7 +39,7 @@ func runBackupList(t *tool, keyFile string, args []string) error {
 	if err := t.checkFormat(); err != nil {
 		return err
 	}
-	ctx, stop := interruptContext()
+	ctx, stop := cli.InterruptContext()
 	defer stop()
 	history, err := openBackup(ctx, args[0], keyFile)
 	if err != nil {

@@ -28,7 +28,7 @@ func newBackupReadCommand(t *tool) *cobra.Command {
 		Hidden: true,
 		Args:   cobra.ExactArgs(1),
 		Run: t.run(func(_ *cobra.Command, args []string) error {
-			ctx, stop := interruptContext()
+			ctx, stop := cli.InterruptContext()
 			defer stop()
 			if serve {
 				return serveCache(ctx, args[0], m.keyFile)

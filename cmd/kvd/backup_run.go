@@ -83,7 +83,7 @@ func (r *backupRun) run() error {
 		return err
 	}
 	r.options = backup.Options{Keys: keys, Retention: r.retention, Run: rand.Text()}
-	ctx, stop := interruptContext()
+	ctx, stop := cli.InterruptContext()
 	defer stop()
 	connected, err := r.dial(context.Background(), r.endpoints, config.Certificates{}) // it outlives the signal for the last events
 	if err != nil {

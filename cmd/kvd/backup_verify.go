@@ -64,7 +64,7 @@ func runBackupVerify(t *tool, f *verifyFlags, args []string) error {
 	if f.throttle {
 		progress = throttle(progress)
 	}
-	ctx, stop := interruptContext()
+	ctx, stop := cli.InterruptContext()
 	defer stop()
 	history, err := openBackup(ctx, args[0], f.keyFile)
 	if err != nil {

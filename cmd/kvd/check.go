@@ -62,7 +62,7 @@ func runCheck(t *tool, at *bootstrap.Options, args []string) error {
 	if err != nil {
 		return err
 	}
-	ctx, stop := interruptContext()
+	ctx, stop := cli.InterruptContext()
 	defer stop()
 	var report *offline.Report
 	if len(args) == 1 {

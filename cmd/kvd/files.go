@@ -8,6 +8,7 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/cobra"
 
+	"kvd/cmd/internal/cli"
 	"kvd/internal/bootstrap"
 	"kvd/internal/offline"
 )
@@ -80,7 +81,7 @@ func runDefrag(t *tool, at bootstrap.Options) error {
 	if err != nil {
 		return err
 	}
-	ctx, stop := interruptContext()
+	ctx, stop := cli.InterruptContext()
 	defer stop()
 	named := at
 	var d offline.Defragmented

@@ -12,6 +12,7 @@ import (
 	"strings"
 	"time"
 
+	"kvd/cmd/internal/cli"
 	"kvd/internal/authority"
 	"kvd/internal/bootstrap"
 	"kvd/internal/config"
@@ -116,7 +117,7 @@ func runMember(args []string, in io.Reader, out, errs io.Writer) int {
 		fmt.Fprintln(errs, err)
 		return config.ExitStatus
 	}
-	ctx, stop := interruptContext()
+	ctx, stop := cli.InterruptContext()
 	defer stop()
 	if err := rejoinHere(ctx, c, o, in, out); err != nil {
 		fmt.Fprintln(errs, "kvd member rejoin:", err)

@@ -95,7 +95,7 @@ func runSnapshotRestore(t *tool, cmd *cobra.Command, f *restoreFlags, args []str
 	if err != nil {
 		return err
 	}
-	ctx, stop := interruptContext()
+	ctx, stop := cli.InterruptContext()
 	defer stop()
 	made, err := r.Run(ctx, o)
 	if err != nil {

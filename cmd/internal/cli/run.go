@@ -1,10 +1,13 @@
 package cli
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io"
+	"os/signal"
 	"strings"
+	"syscall"
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
@@ -15,6 +18,11 @@ type Streams struct {
 	In        io.Reader
 	Out, Errs io.Writer
 	Terminal  bool // Errs is a person's
+}
+
+// InterruptContext returns a context that SIGINT and SIGTERM cancel.
+func InterruptContext() (context.Context, context.CancelFunc) {
+	return signal.NotifyContext(context.Background(), syscall.SIGINT, syscall.SIGTERM)
 }
 
 // Execute runs the command of root that args name. It reports false, and has printed why,
