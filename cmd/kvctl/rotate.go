@@ -33,8 +33,8 @@ func newRotateCommand(p *program) *cobra.Command {
 	var now bool
 	cmd := &cobra.Command{
 		Use:   "rotate",
-		Short: "Exchanges the cluster's authority while everything serves",
-		Long: `Exchanges the cluster's authority while everything serves: all members trust the next
+		Short: "Rotates the cluster's authority while everything serves",
+		Long: `Rotates the cluster's authority while everything serves: all members trust the next
 one, then get certificates from it, then forget the one before. Do so when the disk of
 a host that holds the authority may have been read by others.
 
