@@ -26,6 +26,14 @@ func (c *core) startsPromptly(request []byte) bool {
 	return len(request) <= promptBytes && !c.noLeader()
 }
 
+// proposePromptly has the commands of an RPC proposed by the goroutine that has read them. A traced call is
+// not deferred: that goroutine would wait for the log, and the other calls of its connection with it.
+func (c *calls) proposePromptly(name string) {
+	if !c.traced {
+		c.answerPromptly(name, c.startsPromptly, nil)
+	}
+}
+
 // deferral is what a call needs whose command is on its way.
 type deferral struct {
 	replica.Proposal

@@ -32,7 +32,7 @@ func (k *kv) register(c *calls) {
 	unary(c, rpc.Txn, state.DecodeTxn, k.txn, func(r *pb.TxnRequest) error { return checkTxn(r, k.o.MaxTxnOps) })
 	unary(c, rpc.Compact, decodeProto[pb.CompactionRequest], k.compact)
 	for _, name := range []string{rpc.Put, rpc.DeleteRange, rpc.Txn} {
-		c.answerPromptly(name, k.startsPromptly, nil)
+		c.proposePromptly(name)
 	}
 	stream(c, rpc.RangeStream, k.rangeStream)
 }

@@ -1,12 +1,17 @@
 package api
 
 import (
+	"log/slog"
 	"testing"
 
+	"github.com/prometheus/client_golang/prometheus"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	oteltrace "go.opentelemetry.io/otel/trace"
+	"go.opentelemetry.io/otel/trace/noop"
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/replica"
+	"kvd/internal/rpc"
 	"kvd/internal/testkit"
 )
 
@@ -46,6 +51,20 @@ func TestWhichRangesArePrompt(t *testing.T) {
 	for _, broken := range []string{"\x0a", "\x0a\x05k", "\xff"} {
 		if alone.isPrompt([]byte(broken)) {
 			t.Errorf("%q, which cannot be decoded, is prompt", broken)
+		}
+	}
+}
+
+func TestTracedCommandsDoNotHoldUpTheirConnection(t *testing.T) {
+	m := newFakeMember(t)
+	for _, tracer := range []oteltrace.Tracer{nil, noop.Tracer{}} {
+		s := New(Options{}, Dependencies{
+			Member: m, Hub: m.hub, Store: m.file, Tracer: tracer, Log: slog.New(slog.DiscardHandler), Registry: prometheus.NewRegistry(),
+		})
+		for _, name := range []string{rpc.Put, rpc.DeleteRange, rpc.Txn, rpc.LeaseGrant} {
+			if prompt := s.calls.handlers[name].Prompt != nil; prompt != (tracer == nil) {
+				t.Errorf("%s with the tracer %T: prompt is %t", name, tracer, prompt)
+			}
 		}
 	}
 }

@@ -25,7 +25,7 @@ type leases struct {
 
 func (l *leases) register(c *calls) {
 	unary(c, rpc.LeaseGrant, state.DecodeLeaseGrant, l.leaseGrant)
-	c.answerPromptly(rpc.LeaseGrant, l.startsPromptly, nil)
+	c.proposePromptly(rpc.LeaseGrant)
 	unary(c, rpc.LeaseRevoke, decodeProto[pb.LeaseRevokeRequest], l.leaseRevoke)
 	unary(c, rpc.LeaseTimeToLive, decodeProto[pb.LeaseTimeToLiveRequest], l.leaseTimeToLive)
 	unary(c, rpc.LeaseLeases, decodeProto[pb.LeaseLeasesRequest], l.leaseLeases)
