@@ -38,5 +38,28 @@ func (r receiver) Receive(ctx context.Context, m *raftpb.Message, image io.Reade
 		}
 		return fmt.Errorf("a database of %s: %w", amount(size), err)
 	}
-	return r.Raft.Receive(ctx, m, buffered)
+	return r.Raft.Receive(ctx, m, &whileRoom{Reader: buffered, room: r.room, left: size})
+}
+
+// whileRoom reads an image as long as the rest of it has room: others write to the disk, too.
+type whileRoom struct {
+	io.Reader
+	room      func(bytes int64) error
+	left      int64 // of the image
+	unchecked int   // bytes read since the last check
+}
+
+// roomCheckBytes is how much of an image is read between two checks; far less than logSpare.
+const roomCheckBytes = 4 << 20
+
+func (r *whileRoom) Read(p []byte) (int, error) {
+	if r.unchecked >= roomCheckBytes {
+		if err := r.room(max(r.left, 0)); err != nil {
+			return 0, fmt.Errorf("the last %s of a database: %w", amount(r.left), err)
+		}
+		r.unchecked = 0
+	}
+	n, err := r.Reader.Read(p)
+	r.left, r.unchecked = r.left-int64(n), r.unchecked+n
+	return n, err
 }
