@@ -3,6 +3,7 @@ package lease
 import (
 	"iter"
 	"math"
+	"sort"
 
 	"github.com/tidwall/btree"
 )
@@ -34,6 +35,16 @@ func (v View) LastAttached(id ID) (key string) {
 		v.keys.Descend(attachment{id: id + 1}, stop)
 	}
 	return key
+}
+
+// CountAttached returns how many keys Attached returns, without a visit to each.
+func (v View) CountAttached(id ID) int {
+	idAt := func(i int) ID {
+		a, _ := v.keys.GetAt(i)
+		return a.id
+	}
+	n := v.keys.Len()
+	return sort.Search(n, func(i int) bool { return idAt(i) > id }) - sort.Search(n, func(i int) bool { return idAt(i) >= id })
 }
 
 // All returns every lease, by ID.

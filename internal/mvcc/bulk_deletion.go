@@ -2,10 +2,10 @@ package mvcc
 
 import (
 	"iter"
+	"slices"
 	"sort"
 	"unsafe"
 
-	"kvd/internal/prefetch"
 	"kvd/internal/store"
 	"kvd/internal/wire"
 )
@@ -78,55 +78,53 @@ func (e *keyEntry) before(r *record) *record {
 	return r.previous.Load()
 }
 
-// prefetchDistance is how many keys ahead a walk has the processor fetch from memory.
-const prefetchDistance = 16
-
 // inBulk reports whether a deletion of n keys is made in bulk.
 func (w *WriteTxn) inBulk(n int) bool {
 	return n > 1 && w.keyspace.bulkKeys > 0 && w.changes+int64(n) > w.keyspace.bulkKeys
 }
 
+// liveKeys lists the n live keys of span.
+func (x *index) liveKeys(span Span, n int) []deletedKey {
+	keys := make([]deletedKey, 0, n)
+	x.root.eachLive(span, func(s *slot) { keys = append(keys, deletedKey{key: s.load()}) })
+	return keys
+}
+
 // deleteSpanInBulk deletes the n live keys of span.
 func (w *WriteTxn) deleteSpanInBulk(span Span, n int) {
-	x, keys := &w.keyspace.index, make([]deletedKey, 0, n)
-	x.root.eachLive(span, func(s *slot) { keys = append(keys, deletedKey{key: s.load()}) })
-	d, i, bytes := w.newBulkDeletion(keys), 0, 0
-	x.root.eachLive(span, func(s *slot) {
-		if bytes += d.bury(i); keys[i].key.isPacked() {
-			s.store(refOfDeleted(&keys[i]))
-		}
-		i++
-	})
-	x.clearLive(span, w.main)
-	w.addBulkDeletion(d, bytes)
+	x := &w.keyspace.index
+	keys := x.liveKeys(span, n)
+	w.deleteInBulk(keys)
+	if i := 0; slices.ContainsFunc(keys, func(k deletedKey) bool { return k.key.isPacked() }) {
+		x.root.eachLive(span, func(s *slot) {
+			if keys[i].key.isPacked() {
+				s.store(refOfDeleted(&keys[i]))
+			}
+			i++
+		})
+	}
+	x.clearLive(span, w.main, nil)
 }
 
-// deleteInBulk deletes live keys, which are sorted.
-func (w *WriteTxn) deleteInBulk(entries []*keyEntry) {
-	keys := make([]deletedKey, len(entries))
-	for i, e := range entries {
-		keys[i].key = refOf(e)
-	}
-	d, bytes := w.newBulkDeletion(keys), 0
-	for i := range keys {
-		bytes += d.bury(i)
-	}
-	w.addBulkDeletion(d, bytes)
-}
-
-// newBulkDeletion needs all keys before the first is buried: from then on readers search them.
-func (w *WriteTxn) newBulkDeletion(keys []deletedKey) *bulkDeletion {
-	return &bulkDeletion{
+// deleteInBulk buries live keys, which are sorted, and adds their rows and their event. It keeps the list.
+func (w *WriteTxn) deleteInBulk(keys []deletedKey) {
+	d := &bulkDeletion{ // with all keys before the first is buried: from then on readers search them
 		tombstone: record{main: w.main, sub: int32(w.changes), tombstone: true, kind: bulk},
 		keys:      keys, lastKey: keys[len(keys)-1].key.key(),
 		settledTombstone: &record{main: w.main, sub: int32(w.changes), tombstone: true},
 	}
+	bytes := 0
+	for k := range inMemoryOrder(keys, (*deletedKey).keyAddress) {
+		bytes += d.bury(k)
+	}
+	w.changes += int64(len(keys))
+	w.keyspace.unsettled.push(d)
+	w.keyspace.batch.PutSequence(store.Key, d.rows)
+	w.addEvent(Event{key: keys[0].key.key(), revision: d.tombstone.revision(), tombstone: true, bulk: d}, &d.tombstone, bytes)
 }
 
-// bury links keys[i] to the tombstone, and returns about how many bytes the key keeps in memory.
-func (d *bulkDeletion) bury(i int) (bytes int) {
-	prefetch.Line(d.keys[min(i+prefetchDistance, len(d.keys)-1)].key.p)
-	k := &d.keys[i]
+// bury links one of the keys to the tombstone, and returns about how many bytes it keeps in memory.
+func (d *bulkDeletion) bury(k *deletedKey) (bytes int) {
 	e := k.key.entry()
 	if e == nil {
 		k.before = &d.tombstone
@@ -137,52 +135,51 @@ func (d *bulkDeletion) bury(i int) (bytes int) {
 	return len(e.key) + int(unsafe.Sizeof(record{}))
 }
 
-// addBulkDeletion adds the rows and the event of a deletion whose keys are buried.
-func (w *WriteTxn) addBulkDeletion(d *bulkDeletion, bytes int) {
-	w.changes += int64(len(d.keys))
-	w.keyspace.unsettled.push(d)
-	w.keyspace.batch.PutSequence(store.Key, d.rows)
-	w.addEvent(Event{key: d.keys[0].key.key(), revision: d.tombstone.revision(), tombstone: true, bulk: d}, &d.tombstone, bytes)
-}
-
 // lookupVisits is how many keys a walk visits in the time that it takes to find one by its name.
-const lookupVisits = 5
+const lookupVisits = 16
 
-// denseSpan returns the span from the first to the last of many sorted keys, if a walk over it is
-// faster than to find each.
-func (k *Keyspace) denseSpan(keys iter.Seq[string]) (span Span, dense bool) {
-	n, first, last := 0, "", ""
-	for last = range keys {
+// spanOfMany returns the span from the first to the last of the keys, and their number, if they are
+// enough for a bulk deletion.
+func (l LeasedKeys) spanOfMany(bulkKeys int64) (span Span, n int, many bool) {
+	first := ""
+	for key := range l.Keys {
 		if n++; n == 1 {
-			first = last
+			first = key
+		}
+		if bulkKeys >= 0 && int64(n) > bulkKeys {
+			last, n := l.Last()
+			return Span{Key: []byte(first), End: []byte(last + "\x00")}, n, true
 		}
 	}
-	if k.bulkKeys < 0 || int64(n) <= k.bulkKeys {
-		return span, false
-	}
-	span = Span{Key: []byte(first), End: []byte(last + "\x00")}
-	_, live := k.index.root.count(span)
-	return span, live < n*lookupVisits
+	return span, n, false
 }
 
-// withLease returns the live keys of span that have the lease. No packed key has one.
-func (k *Keyspace) withLease(span Span, lease int64) []*keyEntry {
-	_, live := k.index.root.count(span)
-	entries := make([]*keyEntry, 0, live)
-	k.index.root.eachLive(span, func(s *slot) {
-		if e := s.load().entry(); e != nil {
-			entries = append(entries, e)
-		}
-	})
-	kept, last := entries[:0], len(entries)-1
-	for i, e := range entries {
-		prefetch.Line(unsafe.Pointer(entries[min(i+2*prefetchDistance, last)]))
-		prefetch.Line(unsafe.Pointer(entries[min(i+prefetchDistance, last)].newest.Load()))
-		if e.newest.Load().lease == lease {
-			kept = append(kept, e)
+// deleteLeasedIn deletes those of the live keys of span that have the lease. No packed key has one.
+func (w *WriteTxn) deleteLeasedIn(span Span, live int, lease int64, detach func(key string, lease int64)) (deleted int64) {
+	x := &w.keyspace.index
+	all := x.liveKeys(span, live)
+	for k := range inMemoryOrder(all, (*deletedKey).keyAddress) {
+		if e := k.key.entry(); e != nil {
+			k.before = e.newest.Load()
 		}
 	}
-	return kept
+	for k := range inMemoryOrder(all, (*deletedKey).recordAddress) {
+		if k.before != nil && k.before.lease != lease {
+			k.before = nil
+		}
+	}
+	keys, next := all[:0], 0
+	x.clearLive(span, w.main, func() bool {
+		k := all[next]
+		if next++; k.before != nil {
+			keys = append(keys, k)
+		}
+		return k.before != nil
+	})
+	if len(keys) < live/2 {
+		keys = slices.Clone(keys) // the deletion would keep the whole list in memory
+	}
+	return w.deleteCleared(keys, detach)
 }
 
 // rows yields the rows of the tombstones, for store.Batch.PutSequence.

@@ -4,6 +4,9 @@ import (
 	"math/bits"
 	"slices"
 	"sort"
+	"unsafe"
+
+	"kvd/internal/prefetch"
 )
 
 const (
@@ -136,26 +139,33 @@ func (x *index) toggleBelow(place **node, end string, entries []*keyEntry, rev i
 	return rest, added
 }
 
-// clearLive records that all keys of span, which is not a single key, were deleted at revision rev.
-func (x *index) clearLive(span Span, rev int64) {
+// clearLive records that the keys of span, which is not a single key, were deleted at revision rev: all, or
+// those for which deleted returns true. It is called for each live key, in order.
+func (x *index) clearLive(span Span, rev int64, deleted func() bool) {
 	start, end := span.bounds()
-	x.clearBelow(&x.root, start, end, rev)
+	x.clearBelow(&x.root, start, end, rev, deleted)
 }
 
-func (x *index) clearBelow(place **node, start, end string, rev int64) {
+func (x *index) clearBelow(place **node, start, end string, rev int64, deleted func() bool) {
 	if (*place).live == 0 {
 		return
 	}
 	n := x.mutable(place)
 	from, to := n.between(start, end)
 	if n.isLeaf() {
-		n.liveBits &^= lowBits(to) &^ lowBits(from)
+		gone := n.liveBits & lowBits(to) &^ lowBits(from)
+		for rest := gone; rest != 0 && deleted != nil; rest &= rest - 1 {
+			if !deleted() {
+				gone &^= rest & -rest
+			}
+		}
+		n.liveBits &^= gone
 	}
 	for i := from; i < to && !n.isLeaf(); i, start = i+1, "" {
 		if i < to-1 {
-			x.clearBelow(&n.children[i], start, "", rev)
+			x.clearBelow(&n.children[i], start, "", rev, deleted)
 		} else {
-			x.clearBelow(&n.children[i], start, end, rev)
+			x.clearBelow(&n.children[i], start, end, rev, deleted)
 		}
 	}
 	n.changed = rev
@@ -323,7 +333,18 @@ func (n *node) count(span Span) (keys, live int) {
 
 // eachLive visits the live keys of span, which is not a single key, in order.
 func (n *node) eachLive(span Span, visit func(*slot)) {
-	n.scan(span, func(whole *node) bool { return whole.live == 0 }, func(leaf *node, from, to int) bool {
+	const slotsInLine = 8
+	n.scan(span, func(whole *node) bool {
+		for _, child := range whole.children { // so that the leaves are fetched from memory side by side
+			prefetch.Line(unsafe.Pointer(child))
+		}
+		for _, child := range whole.children {
+			for i := 0; i < len(child.slots) && child.live > 0; i += slotsInLine {
+				prefetch.Line(unsafe.Pointer(&child.slots[i]))
+			}
+		}
+		return whole.live == 0
+	}, func(leaf *node, from, to int) bool {
 		for i := from; i < to; i++ {
 			if leaf.liveBits&(1<<i) != 0 {
 				visit(&leaf.slots[i])

@@ -120,7 +120,7 @@ func TestIndexAndItsSnapshotsMatchASortedList(t *testing.T) {
 				keys[i].live, keys[i].changed = false, rev
 			}
 		}
-		x.clearLive(span, rev)
+		x.clearLive(span, rev, nil)
 	}
 	remove := func(i int) {
 		if keys[i].live {

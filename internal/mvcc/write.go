@@ -127,16 +127,28 @@ func (w *WriteTxn) Delete(span Span, detach func(key string, lease int64)) (dele
 	return 1
 }
 
-// DeleteLeased is Delete for those of the keys, which are sorted, that exist with this lease. All
-// says that no other key has the lease, which allows a faster way.
-func (w *WriteTxn) DeleteLeased(keys iter.Seq[string], all bool, lease int64, detach func(key string, lease int64)) (deleted int64) {
+// LeasedKeys are the keys that are attached to a lease. All of them exist with it, unless a bulk deletion is unsettled.
+type LeasedKeys struct {
+	Lease int64
+	Keys  iter.Seq[string]           // sorted
+	Last  func() (key string, n int) // of Keys, and how many they are
+	All   bool                       // no other key has the lease, which allows a faster way
+}
+
+// DeleteLeased is Delete for those of the keys that exist with their lease.
+func (w *WriteTxn) DeleteLeased(l LeasedKeys, detach func(key string, lease int64)) (deleted int64) {
 	k := w.keyspace
-	if span, dense := k.denseSpan(keys); dense && all {
-		return w.deleteEntries(k.withLease(span, lease), detach)
+	if span, n, many := l.spanOfMany(k.bulkKeys); many {
+		switch _, live := k.index.root.count(span); {
+		case live == n && !k.Unsettled(): // no other key lies between them
+			return w.deleteSpan(span, detach)
+		case live < n*lookupVisits && l.All:
+			return w.deleteLeasedIn(span, live, l.Lease, detach)
+		}
 	}
 	var live []*keyEntry
-	k.hashIndex.findAll(keys, func(e *keyEntry) {
-		if e.newest.Load().lease == lease {
+	k.hashIndex.findAll(l.Keys, func(e *keyEntry) {
+		if e.newest.Load().lease == l.Lease {
 			live = append(live, e)
 		}
 	})
@@ -162,14 +174,23 @@ func (w *WriteTxn) deleteEntries(live []*keyEntry, detach func(key string, lease
 		return 0
 	}
 	w.keyspace.index.toggleLive(live, w.main)
-	if w.inBulk(len(live)) {
-		w.deleteInBulk(live)
-		return int64(len(live))
+	keys := make([]deletedKey, len(live))
+	for i, e := range live {
+		keys[i].key = refOf(e)
 	}
-	for _, e := range live {
-		w.deleteOne(e, detach)
+	return w.deleteCleared(keys, detach)
+}
+
+// deleteCleared deletes entries, which are sorted, that the tree does not count as live any more.
+func (w *WriteTxn) deleteCleared(keys []deletedKey, detach func(key string, lease int64)) (deleted int64) {
+	if w.inBulk(len(keys)) {
+		w.deleteInBulk(keys)
+		return int64(len(keys))
 	}
-	return int64(len(live))
+	for _, k := range keys {
+		w.deleteOne(k.key.entry(), detach)
+	}
+	return int64(len(keys))
 }
 
 func (w *WriteTxn) deleteOne(e *keyEntry, detach func(key string, lease int64)) {

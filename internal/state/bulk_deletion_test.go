@@ -49,7 +49,7 @@ func randomRequest(rng *rand.Rand) *Request {
 }
 
 // describeEvents returns what a watcher of all keys with prev_kv gets.
-func describeEvents(t *testing.T, v *mvcc.View, events []*mvcc.Event) (lines []string) {
+func describeEvents(t testing.TB, v *mvcc.View, events []*mvcc.Event) (lines []string) {
 	for _, many := range events {
 		for e := range many.Within(mvcc.AllKeys()) {
 			previous, _, err := v.Previous(e)
@@ -256,5 +256,22 @@ func TestPermissionForALeaseCoversItsExistingKeysWithoutAVisitToEach(t *testing.
 	}
 	if objects, _ := allocated(func() { testkit.Must(t, as(auth.Root, &Request{LeaseRevoke: &pb.LeaseRevokeRequest{ID: 7}})) }); objects > 500 {
 		t.Errorf("%d allocations for a revoke", objects)
+	}
+}
+
+// The index's sums say that the lease's keys are all that there are between its first and last one, unless some
+// of them are attached though deleted.
+func TestRevokeLeavesAKeyOfNoLeaseBetweenItsOwn(t *testing.T) {
+	for _, settled := range []bool{false, true} {
+		c := newFilledConversation(t, 1000)
+		gone := c.apply(&Request{DeleteRange: &pb.DeleteRangeRequest{Key: []byte("k5"), RangeEnd: []byte("k6")}}).Reply.(*DeleteReply).Deleted
+		c.apply(&Request{Txn: txnOf(puts("k5-", int(gone))...)})
+		if settled {
+			describeStore(c)
+		}
+		c.apply(&Request{LeaseRevoke: &pb.LeaseRevokeRequest{ID: 7}})
+		if left := c.machine.View().Keys.LiveKeys(); int64(left) != gone {
+			t.Errorf("settled %t: %d keys are left, want %d", settled, left, gone)
+		}
 	}
 }

@@ -30,7 +30,11 @@ func (m *Machine) revoke(r *pb.LeaseRevokeRequest) Outcome {
 	m.counts.Revoked++
 	defer m.counts.endTxn(m.counts.calls())
 	w := m.keys.Begin()
-	m.counts.Deletes += uint64(w.DeleteLeased(m.leases.Now().Attached(id), !m.orphaned[id], r.ID, m.detach))
+	leases := m.leases.Now()
+	m.counts.Deletes += uint64(w.DeleteLeased(mvcc.LeasedKeys{
+		Lease: r.ID, Keys: leases.Attached(id), All: !m.orphaned[id],
+		Last: func() (string, int) { return leases.LastAttached(id), leases.CountAttached(id) },
+	}, m.detach))
 	out := endWrite(w, nil)
 	out.Reply = &RevokeReply{Revision: out.Revision}
 	out.Leases = []LeaseChange{{Lease: lease.Lease{ID: id}, Ended: true}}

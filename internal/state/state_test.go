@@ -23,7 +23,7 @@ var update = flag.Bool("update", false, "rewrite the golden files")
 
 // conversation runs the commands of a golden file on a machine and prints the results.
 type conversation struct {
-	t       *testing.T
+	t       testing.TB
 	options mvcc.Options
 	machine *Machine
 	disk    *store.Mem
@@ -31,9 +31,9 @@ type conversation struct {
 	out     strings.Builder
 }
 
-func newConversation(t *testing.T) *conversation { return newConversationWith(t, mvcc.Options{}) }
+func newConversation(t testing.TB) *conversation { return newConversationWith(t, mvcc.Options{}) }
 
-func newConversationWith(t *testing.T, o mvcc.Options) *conversation {
+func newConversationWith(t testing.TB, o mvcc.Options) *conversation {
 	c := &conversation{t: t, options: o, disk: store.NewMem()}
 	c.load()
 	return c
@@ -88,7 +88,7 @@ func (c *conversation) flush() {
 	}
 }
 
-func kv(t *testing.T, wire []byte) string {
+func kv(t testing.TB, wire []byte) string {
 	p := testkit.Value(mvcc.Parse(wire))(t)
 	s := fmt.Sprintf("%s=%s (create %d, mod %d, version %d", p.Key, p.Value, p.Create, p.Mod, p.Version)
 	if p.Lease != 0 {

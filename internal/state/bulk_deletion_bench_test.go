@@ -1,0 +1,53 @@
+package state
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"runtime"
+	"slices"
+	"testing"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+)
+
+// BenchmarkBigDeletion times the one entry that deletes a million keys, or every so many of them. Keys
+// that were put in a random order lie scattered in memory.
+func BenchmarkBigDeletion(b *testing.B) {
+	const keys = 1_000_000
+	revoke := &Request{LeaseRevoke: &pb.LeaseRevokeRequest{ID: 7}}
+	for _, c := range []struct {
+		name    string
+		every   int
+		request *Request
+	}{
+		{"range", 1, &Request{DeleteRange: &pb.DeleteRangeRequest{Key: []byte("/"), RangeEnd: []byte("0")}}},
+		{"revoke", 1, revoke},
+		{"revoke-every-2nd", 2, revoke},
+		{"revoke-every-17th", 17, revoke},
+	} {
+		b.Run(c.name, func(b *testing.B) {
+			for range b.N {
+				b.StopTimer()
+				m := newConversation(b)
+				m.apply(&Request{LeaseGrant: &pb.LeaseGrantRequest{ID: 7, TTL: 100}})
+				m.apply(&Request{LeaseGrant: &pb.LeaseGrantRequest{ID: 8, TTL: 100}})
+				for numbers := range slices.Chunk(rand.New(rand.NewPCG(1, 2)).Perm(keys), 1000) {
+					var ops []*pb.RequestOp
+					for _, n := range numbers {
+						op := opPut(fmt.Sprintf("/registry/events/default/event-%08d", n), []byte("value"))
+						op.GetRequestPut().Lease = 7 + int64(min(n%c.every, 1))
+						ops = append(ops, op)
+					}
+					m.apply(&Request{Txn: txnOf(ops...)})
+					m.machine.TakeBatch()
+				}
+				m.machine.View()
+				runtime.GC()
+				b.StartTimer()
+				if out := m.apply(c.request); out.Err != nil {
+					b.Fatal(out.Err)
+				}
+			}
+		})
+	}
+}
