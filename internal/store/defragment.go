@@ -14,7 +14,8 @@ import (
 
 // Limits of a copy. While commits continue, the copy is throttled: it syncs after every
 // syncBytes, because an fdatasync of the raft log has to wait for everything that the disk
-// was given before, and then rests for restFactor times as long as that took.
+// was given before, and then rests for restFactor times as long as that took, unless nothing
+// has been committed for quietAfter.
 const (
 	txnRows    = 10_000    // rows in a bbolt transaction; more would take too much memory
 	txnBytes   = 16 << 20  // bytes of rows in a bbolt transaction
@@ -22,6 +23,7 @@ const (
 	syncBytes  = 256 << 10 // bytes between two syncs, if throttled
 	restFactor = 2
 	maxRest    = 50 * time.Millisecond
+	quietAfter = 2 * time.Second
 )
 
 // Defragment rewrites the file without its free pages, as fast as it can. Only the
@@ -234,7 +236,7 @@ func (c *copier) pause(began time.Time, sync func() error) error {
 	if c.onProgress != nil {
 		c.onProgress(min(c.done, c.total), c.total)
 	}
-	if !c.throttle {
+	if !c.throttle || c.from.file.sinceCommit() > quietAfter {
 		return nil
 	}
 	rest := time.NewTimer(min(restFactor*time.Since(began), maxRest))

@@ -37,7 +37,8 @@ type File struct {
 	failed       error            // the error of the first failed commit; only for the committer
 	defrag       *Defragmentation // the current defragmentation, which records all commits; only for the committer
 	size, inUse  atomic.Int64
-	measurements atomic.Uint64 // counts updates of size and inUse; set before them
+	measured     atomic.Pointer[time.Time] // when they were set: by Open, or after a commit
+	measurements atomic.Uint64             // counts updates of size and inUse; set before them
 
 	freeing sync.WaitGroup // goroutines that free the space of replaced files
 	closed  chan struct{}
@@ -238,6 +239,8 @@ func (f *File) InUse() int64 { return f.inUse.Load() }
 // has not changed, InUse does not include a newer commit.
 func (f *File) MeasurementCount() uint64 { return f.measurements.Load() }
 
+func (f *File) sinceCommit() time.Duration { return time.Since(*f.measured.Load()) }
+
 func (f *File) measure(h *handle) error {
 	tx, err := h.db.Begin(false)
 	if err != nil {
@@ -252,6 +255,7 @@ func (f *File) measure(h *handle) error {
 	stats := h.db.Stats()
 	free := int64(stats.FreePageN+stats.PendingPageN) * int64(h.db.Info().PageSize)
 	f.measurements.Add(1)
+	f.measured.Store(new(time.Now()))
 	f.size.Store(size)
 	f.inUse.Store(size - free)
 	return nil

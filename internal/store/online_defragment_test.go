@@ -242,6 +242,14 @@ func TestCopyRoundIsThrottled(t *testing.T) {
 		if took, want := time.Since(began), (1+restFactor)*takes*time.Duration(pieces); took != want {
 			t.Errorf("%d pieces took %v, want %v", pieces, took, want)
 		}
+
+		testkit.Must(t, w.Close())
+		time.Sleep(quietAfter)
+		pieces, last, began = 0, 0, time.Now()
+		testkit.Must(t, startDefragment(t, f).CopyRound(t.Context()))
+		if took, want := time.Since(began), takes*time.Duration(pieces); took != want || pieces < 2 {
+			t.Errorf("long after the last commit, %d pieces took %v, want %v", pieces, took, want)
+		}
 	})
 }
 
