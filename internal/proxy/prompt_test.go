@@ -82,7 +82,7 @@ func TestACallThroughAProxyAllocatesLittle(t *testing.T) {
 		to.Flush()
 		testkit.Must(t, <-ended)
 	})
-	if t.Log(allocations); allocations > 25 {
+	if t.Log(allocations); allocations > 30 { // 20, and 23 under the race detector
 		t.Errorf("client, proxy and member allocate %.0f times", allocations)
 	}
 }
