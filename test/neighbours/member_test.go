@@ -3,6 +3,7 @@ package neighbours
 import (
 	"context"
 	"fmt"
+	"net/netip"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -13,6 +14,9 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"golang.org/x/sys/unix"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/metadata"
+	"google.golang.org/grpc/status"
 
 	"kvd/internal/testkit"
 	"kvd/test/oracle"
@@ -110,15 +114,58 @@ func anonymousMiB(pid int) int {
 	return n >> 10
 }
 
-// slowSyncs counts the syncs of the log that took more than 64 ms; 0 if the member does not say.
-func slowSyncs(t *testing.T, m *oracle.Member) int {
+// socketsMiB is the data that waits in a member's sockets. Version 1 of control groups does not count it in the limit.
+func socketsMiB(m *oracle.Member) int {
+	table, _ := os.ReadFile("/proc/net/tcp")
+	local := fmt.Sprintf(":%04X", netip.MustParseAddrPort(m.Address()).Port())
+	sum := 0
+	for line := range strings.Lines(string(table)) {
+		if fields := strings.Fields(line); strings.HasSuffix(fields[1], local) {
+			var out, in int
+			fmt.Sscanf(fields[4], "%x:%x", &out, &in)
+			sum += out + in
+		}
+	}
+	return sum >> 20
+}
+
+// fillIndex adds keys until the index is at its quota. First it writes what neighbours need, whose own puts will be refused.
+func fillIndex(t *testing.T, m *oracle.Member) {
+	conn := m.Dial()
+	ctx := metadata.AppendToOutgoingContext(t.Context(), "token", testkit.Value(login(t.Context(), pb.NewAuthClient(conn), fillsIndex))(t))
+	testkit.Must(t, putUnread(ctx, conn))
+	for n := range doomedKeys {
+		testkit.Must(t, putDoomed(ctx, conn, n))
+	}
+	var err error
+	for n := 0; err == nil; n++ {
+		err = longKeys(ctx, nil, conn, n)
+	}
+	if bytes, quota := metric(t, m, "\nkvd_index_bytes "), metric(t, m, "\nkvd_index_quota_bytes "); !refusedAsFull(err) || bytes < quota*3/4 {
+		t.Fatalf("with an index of %d bytes of %d: %v", bytes, quota, err)
+	}
+}
+
+// metric returns the number that follows a text in the member's metrics; 0 if the member does not say.
+func metric(t *testing.T, m *oracle.Member, after string) int {
 	ctx, cancel := context.WithTimeout(t.Context(), callTimeout)
 	defer cancel()
 	_, page, _ := m.Get(ctx, "/metrics")
-	upTo := func(seconds string) (n int) {
-		_, rest, _ := strings.Cut(page, `etcd_disk_wal_fsync_duration_seconds_bucket{le="`+seconds+`"}`)
-		fmt.Sscan(rest, &n)
-		return n
+	_, rest, _ := strings.Cut(page, after)
+	var n float64
+	fmt.Sscan(rest, &n)
+	return int(n)
+}
+
+// refusedAsFull reports whether a write was refused for want of space.
+func refusedAsFull(err error) bool {
+	return status.Code(err) == codes.ResourceExhausted && strings.Contains(err.Error(), "space exceeded")
+}
+
+// slowSyncs counts the syncs of the log that took more than 64 ms; 0 if the member does not say.
+func slowSyncs(t *testing.T, m *oracle.Member) int {
+	upTo := func(seconds string) int {
+		return metric(t, m, `etcd_disk_wal_fsync_duration_seconds_bucket{le="`+seconds+`"}`)
 	}
 	return upTo("+Inf") - upTo("0.064")
 }

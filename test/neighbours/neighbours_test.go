@@ -37,6 +37,9 @@ func TestAnOrdinaryClientIsServedBesideBadNeighbours(t *testing.T) {
 		if len(r.failures) > 0 {
 			t.Errorf("%d calls failed, the first with: %v", len(r.failures), r.failures[0])
 		}
+		if r.socketsMiB > memoryMax/4>>20 {
+			t.Errorf("the member's sockets have held %d MiB, more than lies outside its heap", r.socketsMiB)
+		}
 		if r.logBytes > 1<<20 {
 			t.Errorf("the member has logged %d bytes", r.logBytes)
 		}
@@ -63,17 +66,30 @@ func eachNeighbourhood(t *testing.T, server oracle.Binary, judge func(*testing.T
 	}
 	run := func(name, does string, length time.Duration, neighbours ...int) {
 		t.Run(name, func(t *testing.T) {
-			r := measure(t, startConfined(t, server, data), neighbours, length)
+			m := startConfined(t, server, data)
+			if name == fillsIndex {
+				fillIndex(t, m)
+			}
+			r := measure(t, m, neighbours, length)
 			t.Logf("%s: %v", does, r)
 			judge(t, r)
 		})
 	}
 	var everybody []int
 	for i, n := range all() {
-		run(n.name, n.does, length, i)
-		everybody = append(everybody, i)
+		if everybody = append(everybody, i); n.name != fillsIndex {
+			run(n.name, n.does, length, i)
+			continue
+		}
+		together := length + 7*time.Second
+		if *full {
+			together += 3 * time.Second
+		}
+		run("all", "all together", together, everybody[:i]...)
+		if server.Name == "kvd" { // etcd's index has no quota
+			run(n.name, n.does, length+3*time.Second, everybody...)
+		}
 	}
-	run("all", "all together", length+10*time.Second, everybody...)
 }
 
 // A result is what the ordinary client has seen, and what became of the member.
@@ -82,14 +98,15 @@ type result struct {
 	failures   []error
 	slowSyncs  int // of the log, above 64 ms: the disk's part in a bad result
 	peakMiB    int
+	socketsMiB int // at their peak
 	logBytes   int64
 	killed     bool
 	neighbours []string // how many calls each was served
 }
 
 func (r result) String() string {
-	return fmt.Sprintf("p99 of a put %v, of a get %v; %d of %d failed; %d slow syncs; %d MiB; killed: %t; served: %s",
-		p99(r.puts), p99(r.gets), len(r.failures), len(r.puts)+len(r.gets), r.slowSyncs, r.peakMiB, r.killed, strings.Join(r.neighbours, ", "))
+	return fmt.Sprintf("p99 of a put %v, of a get %v; %d of %d failed; %d slow syncs; %d MiB, %d in sockets; killed: %t; served: %s",
+		p99(r.puts), p99(r.gets), len(r.failures), len(r.puts)+len(r.gets), r.slowSyncs, r.peakMiB, r.socketsMiB, r.killed, strings.Join(r.neighbours, ", "))
 }
 
 func p99(latencies []time.Duration) time.Duration {
@@ -107,7 +124,8 @@ func measure(t *testing.T, m *oracle.Member, neighbours []int, length time.Durat
 	app := &ordinaryClient{client: client{address: m.Address(), source: net.IPv4(127, 0, 0, 1)}}
 	app.conn = app.dial(nil)
 	defer app.conn.Close()
-	testkit.Must(t, errorOf(kv(app.conn).Put(ctx, &pb.PutRequest{Key: []byte("ordinary/key")})))
+	app.mayBeFull = slices.ContainsFunc(neighbours, func(i int) bool { return all()[i].name == fillsIndex })
+	testkit.Must(t, app.put(ctx, app.conn, nil))
 
 	if *full {
 		app.waitForQuiet(ctx, t)
@@ -120,7 +138,9 @@ func measure(t *testing.T, m *oracle.Member, neighbours []int, length time.Durat
 	for _, p := range running {
 		p.begin()
 	}
-	waiting := func(p *process) bool { return p.begun.Load() == 0 }
+	waiting := func(p *process) bool {
+		return p.begun.Load() == 0 || p.name == "deletions" && len(running) == 1 && p.served.Load() == 0
+	}
 	unfinished := func(p *process) bool { return *full && len(running) == 1 && p.begun.Load() < p.calls }
 
 	// Calls begin by the clock, so that a member that stands still is asked as often as one that answers.
@@ -135,6 +155,9 @@ func measure(t *testing.T, m *oracle.Member, neighbours []int, length time.Durat
 		}
 		calls.Go(func() { app.putAndGet(ctx, n) })
 		r.peakMiB = max(r.peakMiB, anonymousMiB(m.Pid()))
+		if n%50 == 49 {
+			r.socketsMiB = max(r.socketsMiB, socketsMiB(m))
+		}
 		select {
 		case <-tick.C:
 		case <-m.Ended():
@@ -145,7 +168,7 @@ func measure(t *testing.T, m *oracle.Member, neighbours []int, length time.Durat
 
 	for _, p := range running {
 		if waiting(p) && !r.killed {
-			t.Errorf("the neighbour %s has not begun", p.name)
+			t.Errorf("the neighbour %s has not got to its point", p.name)
 		}
 		r.neighbours = append(r.neighbours, fmt.Sprintf("%s %d of %d", p.name, p.served.Load(), p.begun.Load()))
 	}
@@ -161,9 +184,19 @@ type ordinaryClient struct {
 	client
 	conn *grpc.ClientConn
 
+	mayBeFull bool // a put that is refused for want of space is no failure
+
 	mu         sync.Mutex
 	puts, gets []time.Duration
 	failures   []error
+}
+
+func (c *ordinaryClient) put(ctx context.Context, conn *grpc.ClientConn, value []byte) error {
+	err := errorOf(kv(conn).Put(ctx, &pb.PutRequest{Key: []byte("ordinary/key"), Value: value}))
+	if c.mayBeFull && refusedAsFull(err) {
+		return nil
+	}
+	return err
 }
 
 // waitForQuiet returns when no put has been slow for some seconds. A virtual machine can stand still
@@ -173,7 +206,7 @@ func (c *ordinaryClient) waitForQuiet(ctx context.Context, t *testing.T) {
 	testkit.Eventually(t, "the machine is quiet", func() bool {
 		for range 20 {
 			begin := time.Now()
-			testkit.Value(kv(c.conn).Put(ctx, &pb.PutRequest{Key: []byte("ordinary/key")}))(t)
+			testkit.Must(t, c.put(ctx, c.conn, nil))
 			if time.Since(begin) > latencyGoal/4 {
 				quietSince = time.Now()
 			}
@@ -202,8 +235,6 @@ func (c *ordinaryClient) putAndGet(ctx context.Context, n int) {
 			c.failures = append(c.failures, err)
 		}
 	}
-	timed(&c.puts, func(ctx context.Context) error {
-		return errorOf(kv(conn).Put(ctx, &pb.PutRequest{Key: key, Value: make([]byte, 256)}))
-	})
+	timed(&c.puts, func(ctx context.Context) error { return c.put(ctx, conn, make([]byte, 256)) })
 	timed(&c.gets, func(ctx context.Context) error { return errorOf(kv(conn).Range(ctx, &pb.RangeRequest{Key: key})) })
 }

@@ -77,8 +77,8 @@ func (c *client) connect(ctx context.Context) (net.Conn, error) {
 }
 
 // dial returns a connection for gRPC, which reads nothing more once stalled is true.
-func (c *client) dial(stalled *atomic.Bool) *grpc.ClientConn {
-	conn, err := grpc.NewClient("passthrough:///"+c.address,
+func (c *client) dial(stalled *atomic.Bool, options ...grpc.DialOption) *grpc.ClientConn {
+	conn, err := grpc.NewClient("passthrough:///"+c.address, append(options,
 		grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(math.MaxInt32), grpc.WaitForReady(true)),
 		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
@@ -87,7 +87,7 @@ func (c *client) dial(stalled *atomic.Bool) *grpc.ClientConn {
 				return conn, err
 			}
 			return stallingConn{conn, stalled}, nil
-		}))
+		}))...)
 	if err != nil {
 		panic(err) // the options are wrong
 	}

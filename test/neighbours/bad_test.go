@@ -2,11 +2,13 @@ package neighbours
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
 	"fmt"
 	"io"
 	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -22,10 +24,13 @@ type neighbour struct {
 	call                 func(ctx context.Context, c *client, conn *grpc.ClientConn, n int) error
 }
 
+// fillsIndex is the neighbour whom the others notice: a full store is full for all.
+const fillsIndex = "index"
+
 func all() []neighbour {
 	return []neighbour{
 		{"compares", "nested transactions with 3,844 compares of 50,000 keys each", 1, 4, 0, nestedCompares},
-		{"unread", "30 connections ask for 60 MB each and do not read", 1, 30, 0, unreadAnswers},
+		{"unread", "30 connections ask for 60 MB each and do not read", 1, 30, 0, unreadAnswers(2000)},
 		{"connections", "more connections than the member has files: silent, half-begun, with a watch", 1, 3000, 0, holdConnection},
 		{"sorts", "500 calls at once sort 50,000 keys by value", 10, 50, 0, sortedRange},
 		{"log", "refused pages with a path of 500 kB", 1, 4, 0, refusedPage},
@@ -36,12 +41,17 @@ func all() []neighbour {
 		{"puts", "600 puts of 1 MB at once", 12, 50, 0, largePut(make([]byte, 1_000_000))},
 		{"logins", "200 wrong passwords at once, under many names", 4, 50, 0, wrongLogin},
 		{"transactions", "transactions at each limit: operations, size, keys, levels", 4, 8, 0, largestTransactions()},
+		{"deletions", "40 watches with prev_kv of a deletion of 40 MB, again and again", 4, 10, 0, watchDeletion()},
+		{"sockets", "300 connections with wide windows ask for 6 MB each and do not read", 1, 300, 0, unreadAnswers(200, wideWindows()...)},
+		{fillsIndex, "all together, when long keys have filled the index", 1, 4, 0, longKeys},
 	}
 }
 
 const (
 	sharedFirst = "shared/keys/"
 	sharedEnd   = "shared/keys0"
+	unreadKey   = "shared/unread"
+	doomedKeys  = 40 // below "shared/doomed/"
 )
 
 func compareAllKeys(times int) []*pb.Compare {
@@ -57,22 +67,34 @@ func nestedCompares(ctx context.Context, _ *client, conn *grpc.ClientConn, _ int
 	return errorOf(kv(conn).Txn(ctx, &pb.TxnRequest{Success: append(ops, put("shared/compared", nil))}))
 }
 
-func unreadAnswers(ctx context.Context, c *client, _ *grpc.ClientConn, _ int) error {
-	var stalled atomic.Bool
-	conn, key := c.dial(&stalled), []byte("shared/unread")
-	if _, err := kv(conn).Put(ctx, &pb.PutRequest{Key: key, Value: make([]byte, 30_000)}); err != nil {
-		conn.Close()
-		return err
-	}
-	stalled.Store(true)
-	for range 2000 {
-		stream, err := conn.NewStream(ctx, &grpc.StreamDesc{}, "/etcdserverpb.KV/Range")
-		if err != nil {
+// unreadAnswers asks so many times for 30 kB.
+func unreadAnswers(times int, options ...grpc.DialOption) func(context.Context, *client, *grpc.ClientConn, int) error {
+	return func(ctx context.Context, c *client, _ *grpc.ClientConn, _ int) error {
+		var stalled atomic.Bool
+		conn := c.dial(&stalled, options...)
+		if err := putUnread(ctx, conn); err != nil && !refusedAsFull(err) {
+			conn.Close()
 			return err
 		}
-		stream.SendMsg(&pb.RangeRequest{Key: key})
+		stalled.Store(true)
+		for range times {
+			stream, err := conn.NewStream(ctx, &grpc.StreamDesc{}, "/etcdserverpb.KV/Range")
+			if err != nil {
+				return err
+			}
+			stream.SendMsg(&pb.RangeRequest{Key: []byte(unreadKey)})
+		}
+		select {}
 	}
-	select {}
+}
+
+func putUnread(ctx context.Context, conn *grpc.ClientConn) error {
+	return errorOf(kv(conn).Put(ctx, &pb.PutRequest{Key: []byte(unreadKey), Value: make([]byte, 30_000)}))
+}
+
+// wideWindows let the member write until its socket is full.
+func wideWindows() []grpc.DialOption {
+	return []grpc.DialOption{grpc.WithInitialWindowSize(1 << 30), grpc.WithInitialConnWindowSize(1 << 30)}
 }
 
 func holdConnection(ctx context.Context, c *client, _ *grpc.ClientConn, n int) error {
@@ -146,6 +168,53 @@ func listEverything(ctx context.Context, _ *client, conn *grpc.ClientConn, _ int
 
 func watchHistory(ctx context.Context, _ *client, conn *grpc.ClientConn, _ int) error {
 	return watch(ctx, conn, &pb.WatchCreateRequest{Key: []byte("shared/"), RangeEnd: []byte("shared0"), StartRevision: 1}, sharedKeys)
+}
+
+// watchDeletion watches one deletion of large values, which its first call makes; every other time in fragments.
+func watchDeletion() func(context.Context, *client, *grpc.ClientConn, int) error {
+	first, end := []byte("shared/doomed/"), []byte("shared/doomed0")
+	var mu sync.Mutex
+	var written int
+	var revision int64
+	deletion := func(ctx context.Context, conn *grpc.ClientConn) (int64, error) {
+		mu.Lock()
+		defer mu.Unlock()
+		for ; written < doomedKeys; written++ {
+			if err := putDoomed(ctx, conn, written); refusedAsFull(err) {
+				break
+			} else if err != nil {
+				return 0, err
+			}
+		}
+		if revision > 0 {
+			return revision, nil
+		}
+		r, err := kv(conn).DeleteRange(ctx, &pb.DeleteRangeRequest{Key: first, RangeEnd: end})
+		revision = r.GetHeader().GetRevision()
+		return revision, err
+	}
+	return func(ctx context.Context, _ *client, conn *grpc.ClientConn, n int) error {
+		from, err := deletion(ctx, conn)
+		if err != nil {
+			return err
+		}
+		return watch(ctx, conn, &pb.WatchCreateRequest{Key: first, RangeEnd: end, StartRevision: from, PrevKv: true, Fragment: n%2 == 0}, doomedKeys)
+	}
+}
+
+func putDoomed(ctx context.Context, conn *grpc.ClientConn, n int) error {
+	return errorOf(kv(conn).Put(ctx, &pb.PutRequest{Key: fmt.Append(nil, "shared/doomed/", n), Value: make([]byte, 1_000_000)}))
+}
+
+// longKeys adds 1 MB of keys that have little in common.
+func longKeys(ctx context.Context, _ *client, conn *grpc.ClientConn, _ int) error {
+	txn := &pb.TxnRequest{}
+	for range 128 {
+		name := make([]byte, 8000)
+		rand.Read(name)
+		txn.Success = append(txn.Success, put("shared/long/"+string(name), nil))
+	}
+	return errorOf(kv(conn).Txn(ctx, txn))
 }
 
 func grantLease(ctx context.Context, _ *client, conn *grpc.ClientConn, _ int) error {
