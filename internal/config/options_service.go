@@ -198,7 +198,7 @@ func ownOptions(c *Config) []*option {
 		},
 		{
 			name: "quota-index-bytes", value: size{&c.Store.IndexQuotaBytes, true}, defaultText: "0", flags: kvdOnly,
-			help: "Memory for the keys and their history, at which the alarm NOSPACE is raised and writes are refused (0 means half of the heap where memory is limited, and else half of the host's memory; negative no quota).",
+			help: "Memory for the keys and their history, at which the alarm NOSPACE is raised and writes are refused (0 means half of the heap where memory is limited, and else two thirds of the host's memory; negative no quota).",
 		},
 		{
 			name: "auto-disarm-nospace", value: boolean{&c.Store.AutoDisarm}, defaultText: "true", flags: kvdOnly,

@@ -52,10 +52,11 @@ func bytesAfter(text []byte, label string) int64 {
 	return kib << 10
 }
 
-// indexQuota is the quota of the index where the operator has set none: a part of the heap, and of the host's memory.
+// indexQuota is the quota of the index where the operator has set none: a part of the heap, or two thirds of
+// the host's memory. That is more than under a limit, because the other budgets do not grow with a host.
 func (c capacity) indexQuota(l limit) int64 {
 	if l.heap == 0 || c.host > 0 && c.host < l.heap {
-		return c.host / indexPart
+		return c.host / 3 * 2
 	}
 	return l.heap / indexPart
 }

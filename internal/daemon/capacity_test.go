@@ -26,10 +26,10 @@ func TestTheHostIsTheLimitWhereNoneIsLess(t *testing.T) {
 		from         string
 	}{
 		"nothing is known":    {nil, math.MaxInt64, 0, 0, "meminfo"},
-		"the host alone":      {map[string]string{info: fourGiBHost}, math.MaxInt64, 4 * gib, 2 * gib, "meminfo"},
-		"with swap":           {map[string]string{info: "MemTotal: 1048576 kB\nSwapTotal: 1048576 kB"}, math.MaxInt64, 2 * gib, gib / 2, "meminfo"},
+		"the host alone":      {map[string]string{info: fourGiBHost}, math.MaxInt64, 4 * gib, 4 * gib / 3 * 2, "meminfo"},
+		"with swap":           {map[string]string{info: "MemTotal: 1048576 kB\nSwapTotal: 1048576 kB"}, math.MaxInt64, 2 * gib, gib / 3 * 2, "meminfo"},
 		"a limit":             {map[string]string{info: fourGiBHost, group + "memory.max": "536870912"}, math.MaxInt64, 512 * mib, 192 * mib, "memory.max"},
-		"one beyond the host": {map[string]string{info: fourGiBHost, group + "memory.max": "68719476736"}, math.MaxInt64, 4 * gib, 2 * gib, "meminfo"},
+		"one beyond the host": {map[string]string{info: fourGiBHost, group + "memory.max": "68719476736"}, math.MaxInt64, 4 * gib, 4 * gib / 3 * 2, "meminfo"},
 		"one that throttles":  {map[string]string{info: fourGiBHost, group + "memory.high": "536870912"}, math.MaxInt64, 4 * gib, 192 * mib, "meminfo"},
 		"GOMEMLIMIT":          {map[string]string{info: fourGiBHost}, 100 * mib, 4 * gib, 50 * mib, "meminfo"},
 	} {
