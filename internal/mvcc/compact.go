@@ -51,7 +51,7 @@ func (k *Keyspace) Sweep(limit int) (more bool) {
 	if k.swept >= k.compacted {
 		return false
 	}
-	if k.pendingHash != nil || k.pinned() || k.unsettledUpTo(k.compacted) {
+	if k.pendingHash != nil || k.pins.heldBefore(k.compacted) || k.unsettledUpTo(k.compacted) {
 		return true
 	}
 	k.removedBelow.Store(k.compacted) // before anything is removed, see View.tooOldFor

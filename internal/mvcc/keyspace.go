@@ -63,8 +63,8 @@ type Keyspace struct {
 	compactQueue compactQueue
 	pendingHash  *CompactionHasher // of the compaction under way; nil: none, or done
 	hashes       []CompactionHash  // of the last compactions, ascending; replaced, never edited
-	pins         []*Pin            // oldest first
-	removed      int64             // records that compactions have removed since the start
+	pins         pins
+	removed      int64 // records that compactions have removed since the start
 
 	cache        *cache
 	removedBelow *atomic.Int64 // shared with all views, see View.tooOldFor

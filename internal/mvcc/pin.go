@@ -26,7 +26,7 @@ type Pin struct {
 // later compactions remove nothing.
 func (k *Keyspace) Pin() *Pin {
 	p := &Pin{view: k.View(), compacted: k.compacted}
-	k.pins = append(k.heldPins(), p)
+	k.pins = append(k.pins.held(), p)
 	return p
 }
 
@@ -46,19 +46,22 @@ func (p *Pin) Release() {
 	p.released.Store(true)
 }
 
-// heldPins returns the pins without those at the front that were released.
-func (k *Keyspace) heldPins() []*Pin {
-	for len(k.pins) > 0 && k.pins[0].released.Load() {
-		k.pins = k.pins[1:]
+// pins are those that may still be held, the oldest first.
+type pins []*Pin
+
+// held forgets the pins at the front that were released, and returns the rest.
+func (ps *pins) held() pins {
+	for len(*ps) > 0 && (*ps)[0].released.Load() {
+		*ps = (*ps)[1:]
 	}
-	return k.pins
+	return *ps
 }
 
-// pinned reports whether a pin from before the last compaction is held. Later pins do not need
+// heldBefore reports whether a pin from before a compaction is held. Later pins do not need
 // what it removes, so a stream of them does not hold it up.
-func (k *Keyspace) pinned() bool {
-	pins := k.heldPins()
-	return len(pins) > 0 && pins[0].compacted < k.compacted
+func (ps *pins) heldBefore(compacted int64) bool {
+	held := ps.held()
+	return len(held) > 0 && held[0].compacted < compacted
 }
 
 // find is keyEntry.find, without the changes that follow the view's position.
