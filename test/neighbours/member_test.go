@@ -141,20 +141,26 @@ func fillIndex(t *testing.T, m *oracle.Member) {
 	for n := 0; err == nil; n++ {
 		err = longKeys(ctx, nil, conn, n)
 	}
-	if bytes, quota := metric(t, m, "\nkvd_index_bytes "), metric(t, m, "\nkvd_index_quota_bytes "); !refusedAsFull(err) || bytes < quota*3/4 {
-		t.Fatalf("with an index of %d bytes of %d: %v", bytes, quota, err)
+	if !refusedAsFull(err) {
+		t.Fatal(err)
 	}
+	testkit.Eventually(t, "the index, and not the database, is what is full", func() bool { // the gauge follows once a second
+		after := metrics(t, m)
+		return after("\nkvd_index_bytes ") >= after("\nkvd_index_quota_bytes ")*9/10
+	})
 }
 
-// metric returns the number that follows a text in the member's metrics; 0 if the member does not say.
-func metric(t *testing.T, m *oracle.Member, after string) int {
+// metrics reads the member's metrics. Its result finds the number that follows a text; 0 if the member does not say.
+func metrics(t *testing.T, m *oracle.Member) (after func(text string) int) {
 	ctx, cancel := context.WithTimeout(t.Context(), callTimeout)
 	defer cancel()
 	_, page, _ := m.Get(ctx, "/metrics")
-	_, rest, _ := strings.Cut(page, after)
-	var n float64
-	fmt.Sscan(rest, &n)
-	return int(n)
+	return func(text string) int {
+		_, rest, _ := strings.Cut(page, text)
+		var n float64
+		fmt.Sscan(rest, &n)
+		return int(n)
+	}
 }
 
 // refusedAsFull reports whether a write was refused for want of space.
@@ -164,10 +170,9 @@ func refusedAsFull(err error) bool {
 
 // slowSyncs counts the syncs of the log that took more than 64 ms; 0 if the member does not say.
 func slowSyncs(t *testing.T, m *oracle.Member) int {
-	upTo := func(seconds string) int {
-		return metric(t, m, `etcd_disk_wal_fsync_duration_seconds_bucket{le="`+seconds+`"}`)
-	}
-	return upTo("+Inf") - upTo("0.064")
+	const upTo = "etcd_disk_wal_fsync_duration_seconds_bucket"
+	after := metrics(t, m)
+	return after(upTo+`{le="+Inf"}`) - after(upTo+`{le="0.064"}`)
 }
 
 func login(ctx context.Context, auth pb.AuthClient, user string) (token string, err error) {
