@@ -254,7 +254,7 @@ func (b *buffer) resetLocked() {
 	}
 	if b.socket != nil {
 		onDescriptor(b.socket.raw, discard) //nolint:errcheck // it is closed already
-		go b.socket.streamConn.Close()      //nolint:errcheck // it waits for those who use the descriptor, and linger may want mu
+		go b.socket.streamConn.Close()      // it waits for those who use the descriptor, and linger may want mu
 	} else if b.fd >= 0 {
 		discard(b.fd) //nolint:errcheck // it is closed in any case
 		b.closeLocked()
