@@ -20,6 +20,7 @@ import (
 	"google.golang.org/protobuf/types/known/emptypb"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
+	"kvd/internal/lease"
 	"kvd/internal/rpc"
 	"kvd/internal/testkit"
 	"kvd/internal/usage"
@@ -156,6 +157,24 @@ func TestALeaseThatWasNeverGrantedCountsUntilItsGrantIsOverdue(t *testing.T) {
 	}
 	if owners.prune(none, now.Add(time.Second)); !a.idle() {
 		t.Error("it counts for ever")
+	}
+}
+
+func TestPruningComesToEveryLeaseInTurn(t *testing.T) {
+	var owners leaseOwners
+	var a account
+	now, none := time.Now(), newFakeMember(t).View().Leases
+	for id := range lease.ID(leasesPruned) { // these stay
+		owners.add(id+1, leaseOwner{account: &account{}, due: now.Unix()})
+	}
+	a.leases.Add(2)
+	owners.add(-1, leaseOwner{account: &a})
+	owners.add(leasesPruned+1, leaseOwner{account: &a})
+	for range 3 {
+		owners.prune(none, now)
+	}
+	if !a.idle() {
+		t.Errorf("%d leases still count", a.leases.Load())
 	}
 }
 

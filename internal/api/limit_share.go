@@ -2,10 +2,12 @@ package api
 
 import (
 	"context"
+	"math"
 	"sync"
 	"sync/atomic"
 	"time"
 
+	"github.com/tidwall/btree"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -64,8 +66,9 @@ func (s *watcherShares) release(a *account, weight int64) {
 // leaseOwners knows for whom this member has granted leases since it started. The cluster's data does
 // not say whose a lease is. The zero value is ready.
 type leaseOwners struct {
-	mu   sync.Mutex
-	byID map[lease.ID]leaseOwner
+	mu     sync.Mutex
+	byID   btree.Map[lease.ID, leaseOwner] // the IDs that a member chooses ascend, so a grant stays in the processor's cache
+	pruned lease.ID                        // where prune goes on
 }
 
 type leaseOwner struct {
@@ -99,11 +102,9 @@ func (p *proposer) checkLease(ctx context.Context, r *pb.LeaseGrantRequest) erro
 func (o *leaseOwners) add(id lease.ID, owner leaseOwner) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	if o.byID == nil {
-		o.byID = map[lease.ID]leaseOwner{}
+	if old, replaced := o.byID.Load(id, owner); replaced {
+		old.account.leases.Add(-1)
 	}
-	o.removeLocked(id)
-	o.byID[id] = owner
 }
 
 // regrant notes the grant of a lease that exists. It will fail, unless the lease is revoked just
@@ -111,42 +112,48 @@ func (o *leaseOwners) add(id lease.ID, owner leaseOwner) {
 func (o *leaseOwners) regrant(id lease.ID, due int64) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	if owner, ok := o.byID[id]; ok {
-		o.byID[id] = leaseOwner{owner.account, due, true}
+	if owner, ok := o.byID.Get(id); ok {
+		o.byID.Set(id, leaseOwner{owner.account, due, true})
 	}
 }
 
 func (o *leaseOwners) remove(id lease.ID) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	if !o.byID[id].regranted {
+	if owner, _ := o.byID.Get(id); !owner.regranted {
 		o.removeLocked(id)
 	}
 }
 
 func (o *leaseOwners) removeLocked(id lease.ID) {
-	if owner, ok := o.byID[id]; ok {
+	if owner, ok := o.byID.Delete(id); ok {
 		owner.account.leases.Add(-1)
-		delete(o.byID, id)
 	}
 }
 
 // leasesPruned is how many leases prune looks at.
 const leasesPruned = 2048
 
-// prune looks at some leases, chosen at random, and removes those that do not exist although nothing
+// prune looks at the next leases in turn, and removes those that do not exist although nothing
 // has reported their end: the grant has failed, or a snapshot has replaced the data.
 func (o *leaseOwners) prune(all lease.View, now time.Time) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	seen := 0
-	for id, owner := range o.byID {
+	from, seen := o.pruned, 0
+	o.pruned = math.MinInt64
+	var gone []lease.ID
+	o.byID.Ascend(from, func(id lease.ID, owner leaseOwner) bool {
+		if seen++; seen > leasesPruned {
+			o.pruned = id
+			return false
+		}
 		if _, exists := all.Lease(id); !exists && owner.due < now.Unix() {
-			o.removeLocked(id)
+			gone = append(gone, id)
 		}
-		if seen++; seen == leasesPruned {
-			return
-		}
+		return true
+	})
+	for _, id := range gone {
+		o.removeLocked(id)
 	}
 }
 

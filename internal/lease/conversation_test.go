@@ -3,7 +3,6 @@ package lease
 import (
 	"cmp"
 	"fmt"
-	"maps"
 	"os"
 	"slices"
 	"strconv"
@@ -174,7 +173,7 @@ func (s *scene) lead(c []string, n func(int) int64) string {
 		return fmt.Sprintf("%v\n", order(d))
 	case "deadlines":
 		var lines []string
-		for id := range d.ends.byID {
+		for _, id := range d.ends.byID.Keys() {
 			at, _ := d.Deadline(id)
 			lines = append(lines, fmt.Sprintf("%d at %v\n", id, at.Sub(s.clock.zero)))
 		}
@@ -191,7 +190,9 @@ func (s *scene) lead(c []string, n func(int) int64) string {
 
 // order returns the leases of a leader in the order in which they end.
 func order(d *Deadlines) []ID {
-	return slices.SortedFunc(maps.Keys(d.ends.byID), func(a, b ID) int {
-		return cmp.Or(d.ends.byID[a].deadline.Compare(d.ends.byID[b].deadline), cmp.Compare(a, b))
+	return slices.SortedFunc(slices.Values(d.ends.byID.Keys()), func(a, b ID) int {
+		endA, _ := d.Deadline(a)
+		endB, _ := d.Deadline(b)
+		return cmp.Or(endA.Compare(endB), cmp.Compare(a, b))
 	})
 }

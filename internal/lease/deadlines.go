@@ -46,11 +46,11 @@ func (d *Deadlines) Remove(id ID) {
 func (d *Deadlines) Clear() { d.ends, d.checks = queue{}, queue{} }
 
 // Len returns the number of leases.
-func (d *Deadlines) Len() int { return len(d.ends.byID) }
+func (d *Deadlines) Len() int { return d.ends.byID.Len() }
 
 // Deadline returns when the lease ends, or has ended.
 func (d *Deadlines) Deadline(id ID) (at time.Time, ok bool) {
-	e, ok := d.ends.byID[id]
+	e, ok := d.ends.byID.Get(id)
 	if !ok {
 		return time.Time{}, false
 	}

@@ -3,13 +3,15 @@ package lease
 import (
 	"container/heap"
 	"time"
+
+	"github.com/tidwall/btree"
 )
 
 // queue holds a time for each lease and finds the earliest that is due. Leases with the
 // same time are ordered by ID.
 type queue struct {
 	heap times
-	byID map[ID]*entry
+	byID btree.Map[ID, *entry] // most IDs ascend: in a hash map each grant, and the collector for each lease, would miss the cache
 }
 
 type entry struct {
@@ -19,11 +21,14 @@ type entry struct {
 	heapIndex int       // index in the heap, or notInHeap
 }
 
-const notInHeap = -1
+const (
+	notInHeap  = -1
+	treeDegree = 64 // twice the usual: half as many nodes to allocate
+)
 
 // set sets the time of a lease, whatever was set before.
 func (q *queue) set(id ID, at time.Time) {
-	e, ok := q.byID[id]
+	e, ok := q.byID.Get(id)
 	if !ok {
 		q.add(id, at)
 		return
@@ -38,17 +43,14 @@ func (q *queue) set(id ID, at time.Time) {
 
 // setNew sets the time of a lease that has none.
 func (q *queue) setNew(id ID, at time.Time) {
-	if _, ok := q.byID[id]; !ok {
+	if _, ok := q.byID.Get(id); !ok {
 		q.add(id, at)
 	}
 }
 
 func (q *queue) add(id ID, at time.Time) {
-	if q.byID == nil {
-		q.byID = map[ID]*entry{}
-	}
 	e := &entry{id: id, deadline: at, due: at}
-	q.byID[id] = e
+	q.byID.Load(id, e)
 	heap.Push(&q.heap, e)
 }
 
@@ -56,7 +58,7 @@ func (q *queue) add(id ID, at time.Time) {
 // adding them one by one would.
 func (q *queue) fill(leases []Lease, at func(Lease) time.Time) {
 	const together = 128 // entries in one piece of memory, which is freed when the last of them is
-	q.byID, q.heap = make(map[ID]*entry, len(leases)), make(times, len(leases))
+	q.byID, q.heap = *btree.NewMap[ID, *entry](treeDegree), make(times, len(leases))
 	var free []entry
 	for i, l := range leases {
 		if len(free) == 0 {
@@ -65,21 +67,22 @@ func (q *queue) fill(leases []Lease, at func(Lease) time.Time) {
 		e, when := &free[0], at(l)
 		free = free[1:]
 		*e = entry{id: l.ID, deadline: when, due: when, heapIndex: i}
-		q.heap[i], q.byID[l.ID] = e, e
+		q.heap[i] = e
+		q.byID.Load(l.ID, e)
 	}
 	heap.Init(&q.heap)
 }
 
 // postpone makes due return a lease later.
 func (q *queue) postpone(id ID, due time.Time) {
-	e := q.byID[id]
+	e, _ := q.byID.Get(id)
 	e.due = due
 	heap.Fix(&q.heap, e.heapIndex)
 }
 
 // suspend keeps a lease's time, but due does not return the lease any more.
 func (q *queue) suspend(id ID) {
-	if e, ok := q.byID[id]; ok && e.heapIndex != notInHeap {
+	if e, ok := q.byID.Get(id); ok && e.heapIndex != notInHeap {
 		heap.Remove(&q.heap, e.heapIndex)
 		e.heapIndex = notInHeap
 	}
@@ -87,7 +90,7 @@ func (q *queue) suspend(id ID) {
 
 // resume lets due return a suspended lease again.
 func (q *queue) resume(id ID, due time.Time) {
-	if e, ok := q.byID[id]; ok && e.heapIndex == notInHeap {
+	if e, ok := q.byID.Get(id); ok && e.heapIndex == notInHeap {
 		e.due = due
 		heap.Push(&q.heap, e)
 	}
@@ -95,7 +98,7 @@ func (q *queue) resume(id ID, due time.Time) {
 
 func (q *queue) remove(id ID) {
 	q.suspend(id)
-	delete(q.byID, id)
+	q.byID.Delete(id)
 }
 
 // due returns the earliest lease if its time has come. The lease stays in the queue.
