@@ -18,6 +18,8 @@ type fileReader struct {
 	handle *handle
 	file   *File
 	closed bool
+
+	askedAhead int // the offset that readAhead has asked for last
 }
 
 // newReader opens a reader of the current state.
@@ -126,6 +128,9 @@ func (m *fileReader) next(c *bolt.Cursor, rows []row) []row {
 		prefetch.Ends(unsafe.Pointer(unsafe.SliceData(key)), len(key))
 		prefetch.Ends(unsafe.Pointer(unsafe.SliceData(value)), min(len(value), 64)) // where its first fields are
 		rows = append(rows, row{key: key, value: value})
+	}
+	if len(rows) == scanAhead {
+		m.readAhead(rows)
 	}
 	return rows
 }
