@@ -1,6 +1,7 @@
 package api
 
 import (
+	"runtime"
 	"sync"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -86,7 +87,9 @@ func (g *watchGuard) close() {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	for w := range g.watchers {
-		g.removeLocked(w)
+		if g.removeLocked(w); len(g.watchers)%watch.CloseAtOnce == 0 {
+			runtime.Gosched() // many streams may end together
+		}
 	}
 }
 

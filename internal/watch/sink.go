@@ -149,8 +149,8 @@ func (s *Sink) Refuse(reason string) {
 	s.pushReply(&Message{Kind: Refused, Reason: reason, Revision: h.source().Revision()})
 }
 
-// closeAtOnce is how many watchers Close cancels before it lets events and other calls pass: less than a millisecond.
-const closeAtOnce = 512
+// CloseAtOnce is how many watchers Close cancels before it lets events and other calls pass: less than a millisecond.
+const CloseAtOnce = 512
 
 // Close cancels the sink's watchers and discards its messages.
 func (s *Sink) Close() {
@@ -161,7 +161,7 @@ func (s *Sink) Close() {
 		w := s.watchers[len(s.watchers)-1]
 		h.stopWatcher(w, stateCancelled)
 		s.removeWatcher(w)
-		if n%closeAtOnce == 0 {
+		if n%CloseAtOnce == 0 {
 			h.mu.Unlock()
 			runtime.Gosched()
 			h.mu.Lock()
