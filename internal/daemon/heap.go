@@ -19,12 +19,10 @@ const (
 	gcPart   = 200
 	// The garbage is leastSlackBytes, and a part in leastSlackPart of what lives, at
 	// least: a rush begins sooner than the next check at it.
-	leastSlackBytes = 16 << 20
+	leastSlackBytes = 10 << 20
 	leastSlackPart  = 8
-	// It is at most as much as lives up to rushSlackBytes, and three quarters of that up to
-	// mostSlackBytes. In a large heap it is mostSlackPercent of what has pointers: the rest
-	// costs a collection next to nothing.
-	rushSlackBytes   = 40 << 20
+	// It is at most three quarters of what lives, up to mostSlackBytes. In a large heap it is
+	// mostSlackPercent of what has pointers: the rest costs a collection next to nothing.
 	mostSlackBytes   = 160 << 20
 	mostSlackPercent = 40
 	paceEvery        = time.Second
@@ -234,7 +232,7 @@ func gcPercent(s heapState, pace uint64) int {
 	live := s.live
 	collection := float64(live) / (1 << 20) * markTime.Seconds()
 	slack := uint64(float64(pace) / paceEvery.Seconds() * collection * gcPart)
-	slack = min(slack, max(min(live, rushSlackBytes), min(live/4*3, mostSlackBytes), min(s.scanned, live)/100*mostSlackPercent))
+	slack = min(slack, max(min(live/4*3, mostSlackBytes), min(s.scanned, live)/100*mostSlackPercent))
 	slack = max(slack, leastSlackBytes, live/leastSlackPart)
 	return int(min(slack*100/max(live, 1), mostGC))
 }

@@ -15,12 +15,12 @@ func TestGarbageGathersAsFastAsItIsMade(t *testing.T) {
 		flat       uint64 // MiB of live that have no pointers
 		slack      uint64 // MiB, at least; and not a quarter more
 	}{
-		{live: 50, pace: 0, slack: 16},   // at rest
-		{live: 20, pace: 2, slack: 16},   // 150 puts a second
+		{live: 50, pace: 0, slack: 10},   // at rest
+		{live: 20, pace: 2, slack: 10},   // 150 puts a second
 		{live: 50, pace: 8, slack: 28},   // 500
-		{live: 50, pace: 160, slack: 40}, // 11,000: as much as a small heap may have
-		{live: 12, pace: 160, slack: 16}, // a small store stays small
-		{live: 30, pace: 160, slack: 30},
+		{live: 50, pace: 160, slack: 37}, // 11,000: as much as a small heap may have
+		{live: 12, pace: 160, slack: 10}, // a small store stays small
+		{live: 30, pace: 160, slack: 22},
 		{live: 800, flat: 700, pace: 1 << 20, slack: 160}, // ten million keys
 		{live: 100, pace: 500, slack: 75},                 // three quarters
 		{live: 1000, pace: 0, slack: 125},                 // a rush may come
