@@ -66,8 +66,8 @@ func TestADatabaseBeyondTheMemoryIsGivenUpWithTheNumbers(t *testing.T) {
 	})
 }
 
-func TestWithoutALimitTheIndexHasHalfOfTheHostAndCrowdsHaveNoBound(t *testing.T) {
-	root := system(t, map[string]string{"proc/meminfo": "MemTotal: 1073741824 kB"})
+func TestWithoutALimitTheIndexHasTwoThirdsOfTheHostAndCrowdsHaveNoBound(t *testing.T) {
+	root := system(t, map[string]string{"proc/meminfo": "MemTotal: 805306368 kB"})
 	d := run(t, Inputs{Config: configured(t, flags(t.TempDir())...), Root: root})
 	d.ready(t)
 	testkit.Eventually(t, "the quota is in the metrics", func() bool {
