@@ -99,11 +99,11 @@ func (s *scene) do(c []string, rows *store.Batch) string {
 	case "checkpoint-in-memory":
 		s.leases.Checkpoint(ID(n(1)), n(2), nil)
 	case "attach":
-		if !s.leases.Attach(ID(n(1)), c[2]) {
+		if !s.leases.Attach(ID(n(1)), keyName(c[2])) {
 			return "no such lease\n"
 		}
 	case "detach":
-		s.leases.Detach(ID(n(1)), c[2])
+		s.leases.Detach(ID(n(1)), keyName(c[2]))
 	case "reload":
 		s.reload()
 	case "raise":
@@ -196,3 +196,8 @@ func order(d *Deadlines) []ID {
 		return cmp.Or(endA.Compare(endB), cmp.Compare(a, b))
 	})
 }
+
+// keyName is a Key that has nothing else.
+type keyName string
+
+func (n keyName) Name() string { return string(n) }

@@ -45,17 +45,20 @@ func (l Lease) Left() int64 {
 	return l.TTL
 }
 
-// attachment is a key of a lease. Attachments are ordered by lease, then by key.
+// Key is the caller's reference to a key. A revocation gets it back, and so looks up no name.
+type Key interface{ Name() string }
+
+// attachment is a key of a lease. Attachments are ordered by lease, then by name.
 type attachment struct {
 	id  ID
-	key string
+	key Key // nil: before all keys of the lease
 }
 
 func before(a, b attachment) bool {
 	if a.id != b.id {
 		return a.id < b.id
 	}
-	return a.key < b.key
+	return b.key != nil && (a.key == nil || a.key.Name() < b.key.Name())
 }
 
 // Leases holds every lease and the keys attached to it.
@@ -156,7 +159,7 @@ func (ls *Leases) set(l Lease) {
 // Attach adds a key that is to be deleted when the lease ends. It reports whether the
 // lease exists. A key belongs to one lease at most: callers detach it from the previous
 // one.
-func (ls *Leases) Attach(id ID, key string) bool {
+func (ls *Leases) Attach(id ID, key Key) bool {
 	if _, ok := ls.leases.Get(id); !ok {
 		return false
 	}
@@ -166,7 +169,7 @@ func (ls *Leases) Attach(id ID, key string) bool {
 }
 
 // Detach removes the key from the lease, if it is attached.
-func (ls *Leases) Detach(id ID, key string) {
+func (ls *Leases) Detach(id ID, key Key) {
 	if _, ok := ls.keys.Delete(attachment{id, key}); ok {
 		ls.view = View{}
 	}

@@ -107,14 +107,14 @@ func TestBookAgreesWithASlowOne(t *testing.T) {
 				slow[id] = map[string]bool{}
 			}
 		case 1, 2, 3:
-			if known := s.leases.Attach(id, key); known != (slow[id] != nil) {
+			if known := s.leases.Attach(id, keyName(key)); known != (slow[id] != nil) {
 				t.Fatalf("attach to %d: %v", id, known)
 			}
 			if slow[id] != nil {
 				slow[id][key] = true
 			}
 		case 4:
-			s.leases.Detach(id, key)
+			s.leases.Detach(id, keyName(key))
 			delete(slow[id], key)
 		case 5:
 			if random.IntN(4) > 0 {
@@ -137,7 +137,7 @@ func TestBookAgreesWithASlowOne(t *testing.T) {
 			t.Fatalf("lease %d has %v, want %v", id, keys, want)
 		}
 		for i, key := range keys {
-			if !want[key] || i > 0 && keys[i-1] >= key {
+			if !want[key.Name()] || i > 0 && keys[i-1].Name() >= key.Name() {
 				t.Fatalf("lease %d has %v, want %v", id, keys, want)
 			}
 		}
@@ -166,7 +166,7 @@ func alone(t *testing.T) *Leases {
 func TestViewIsFreeWithoutAChange(t *testing.T) {
 	b := alone(t)
 	v := b.View()
-	b.Detach(1, "nothing")
+	b.Detach(1, keyName("nothing"))
 	if b.View() != v {
 		t.Error("another view, and nothing had changed")
 	}
@@ -177,15 +177,15 @@ func TestViewIsFreeWithoutAChange(t *testing.T) {
 
 func TestEveryChangeShowsInTheNextView(t *testing.T) {
 	for name, change := range map[string]func(*Leases){
-		"attach":     func(b *Leases) { b.Attach(1, "b") },
-		"detach":     func(b *Leases) { b.Detach(1, "a") },
+		"attach":     func(b *Leases) { b.Attach(1, keyName("b")) },
+		"detach":     func(b *Leases) { b.Detach(1, keyName("a")) },
 		"checkpoint": func(b *Leases) { b.Checkpoint(1, 5, nil) },
 		"raise":      func(b *Leases) { b.Raise(100) },
 		"grant":      func(b *Leases) { _, _ = b.Grant(2, 60, 1, &store.Batch{}) },
 		"revoke":     func(b *Leases) { _ = b.Revoke(1, &store.Batch{}) },
 	} {
 		b := alone(t)
-		b.Attach(1, "a")
+		b.Attach(1, keyName("a"))
 		before := show(b.View())
 		if change(b); show(b.View()) == before {
 			t.Errorf("%s: still\n%s", name, before)
@@ -194,7 +194,7 @@ func TestEveryChangeShowsInTheNextView(t *testing.T) {
 }
 
 // revoke ends a lease as the machine does, and returns its keys.
-func revoke(ls *Leases, id ID, rows *store.Batch) ([]string, error) {
+func revoke(ls *Leases, id ID, rows *store.Batch) ([]Key, error) {
 	keys := slices.Collect(ls.Now().Attached(id))
 	for _, key := range keys {
 		ls.Detach(id, key)

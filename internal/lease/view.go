@@ -20,14 +20,14 @@ func (v View) Lease(id ID) (Lease, bool) { return v.leases.Get(id) }
 
 // Attached returns the keys that are attached to a lease, in key order. Keys that were deleted in bulk
 // are detached some time later: state.View.LeaseKeys leaves them out.
-func (v View) Attached(id ID) iter.Seq[string] {
-	return func(yield func(string) bool) {
+func (v View) Attached(id ID) iter.Seq[Key] {
+	return func(yield func(Key) bool) {
 		v.keys.Ascend(attachment{id: id}, func(a attachment) bool { return a.id == id && yield(a.key) })
 	}
 }
 
 // LastAttached returns the last key that Attached returns, of which there must be one.
-func (v View) LastAttached(id ID) (key string) {
+func (v View) LastAttached(id ID) (key Key) {
 	stop := func(a attachment) bool { key = a.key; return a.id != id }
 	if id == math.MaxInt64 {
 		v.keys.Reverse(stop)

@@ -26,7 +26,7 @@ import (
 //	newest ─▶ the deletion's settled tombstone; history ─▶ the row of old
 //
 // So a tombstone of the kind bulk is always the newest record of its key. On both ways it is
-// Settle that queues the key's dead rows and has its lease detached. A packed key has no newest record
+// Settle that queues the key's dead rows and, unless a Put has, detaches its lease. A packed key has no newest record
 // to replace: its slot is pointed to its place in the list, and it gets an entry only on these ways.
 
 // bulkDeletion never changes once its transaction has ended, but for settled.
@@ -103,7 +103,7 @@ func (w *WriteTxn) deleteSpanInBulk(span Span, n int) {
 			i++
 		})
 	}
-	x.clearLive(span, w.main, nil)
+	x.clearLive(span, w.main)
 }
 
 // deleteInBulk buries live keys, which are sorted, and adds their rows and their event. It keeps the list.
@@ -114,7 +114,7 @@ func (w *WriteTxn) deleteInBulk(keys []deletedKey) {
 		settledTombstone: &record{main: w.main, sub: int32(w.changes), tombstone: true},
 	}
 	bytes := 0
-	for k := range inMemoryOrder(keys, (*deletedKey).keyAddress) {
+	for k := range inMemoryOrder(keys) {
 		bytes += d.bury(k)
 	}
 	w.changes += int64(len(keys))
@@ -133,53 +133,6 @@ func (d *bulkDeletion) bury(k *deletedKey) (bytes int) {
 	k.before = e.newest.Load() // first: a reader may follow the tombstone at once
 	e.newest.Store(&d.tombstone)
 	return len(e.key) + int(unsafe.Sizeof(record{}))
-}
-
-// lookupVisits is how many keys a walk visits in the time that it takes to find one by its name.
-const lookupVisits = 16
-
-// spanOfMany returns the span from the first to the last of the keys, and their number, if they are
-// enough for a bulk deletion.
-func (l LeasedKeys) spanOfMany(bulkKeys int64) (span Span, n int, many bool) {
-	first := ""
-	for key := range l.Keys {
-		if n++; n == 1 {
-			first = key
-		}
-		if bulkKeys >= 0 && int64(n) > bulkKeys {
-			last, n := l.Last()
-			return Span{Key: []byte(first), End: []byte(last + "\x00")}, n, true
-		}
-	}
-	return span, n, false
-}
-
-// deleteLeasedIn deletes those of the live keys of span that have the lease. No packed key has one.
-func (w *WriteTxn) deleteLeasedIn(span Span, live int, lease int64, detach func(key string, lease int64)) (deleted int64) {
-	x := &w.keyspace.index
-	all := x.liveKeys(span, live)
-	for k := range inMemoryOrder(all, (*deletedKey).keyAddress) {
-		if e := k.key.entry(); e != nil {
-			k.before = e.newest.Load()
-		}
-	}
-	for k := range inMemoryOrder(all, (*deletedKey).recordAddress) {
-		if k.before != nil && k.before.lease != lease {
-			k.before = nil
-		}
-	}
-	keys, next := all[:0], 0
-	x.clearLive(span, w.main, func() bool {
-		k := all[next]
-		if next++; k.before != nil {
-			keys = append(keys, k)
-		}
-		return k.before != nil
-	})
-	if len(keys) < live/2 {
-		keys = slices.Clone(keys) // the deletion would keep the whole list in memory
-	}
-	return w.deleteCleared(keys, detach)
 }
 
 // rows yields the rows of the tombstones, for store.Batch.PutSequence.
@@ -250,7 +203,8 @@ func (e *Event) Within(span Span) iter.Seq[*Event] {
 }
 
 // unshare returns the newest record of e, after replacing the tombstone of a bulk deletion by one
-// of its own. The writer must call it before it changes the records of a key.
+// of its own, which has the key's lease for Put to return. The writer must call it before it changes
+// the records of a key.
 func (k *Keyspace) unshare(e *keyEntry) *record {
 	r := e.newest.Load()
 	if r == nil || r.kind != bulk {
@@ -260,7 +214,7 @@ func (k *Keyspace) unshare(e *keyEntry) *record {
 	i := d.search(e.key)
 	old := d.before(i)
 	k.queueForCompaction(e, old)
-	own := &record{main: r.main, sub: r.sub + int32(i), tombstone: true}
+	own := &record{main: r.main, sub: r.sub + int32(i), tombstone: true, lease: old.lease}
 	own.previous.Store(old)
 	e.newest.Store(own)
 	return own
@@ -270,8 +224,8 @@ func (k *Keyspace) unshare(e *keyEntry) *record {
 func (k *Keyspace) Unsettled() bool { return k.unsettled.len() > 0 }
 
 // Settle finishes the bulk deletion of up to limit keys whose rows are on disk. It passes to detach
-// those that have lost a lease by it, unless they have the same lease again.
-func (k *Keyspace) Settle(limit int, detach func(key string, lease int64)) {
+// those that have lost a lease by it, unless they exist again.
+func (k *Keyspace) Settle(limit int, detach func(key Key, lease int64)) {
 	for range limit {
 		d, ok := k.unsettled.front()
 		if !ok || d.tombstone.main > k.stored {
@@ -287,8 +241,8 @@ func (k *Keyspace) Settle(limit int, detach func(key string, lease int64)) {
 			e.newest.Store(d.settledTombstone)
 			k.cache.remove(old, true)
 		}
-		if old.lease != 0 && old.lease != e.newest.Load().lease {
-			detach(e.key, old.lease)
+		if old.lease != 0 && e.newest.Load().tombstone {
+			detach(Key{e}, old.lease)
 		}
 		if d.settled++; d.settled == len(d.keys) {
 			k.unsettled.pop()

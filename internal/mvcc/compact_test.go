@@ -14,7 +14,7 @@ func TestADeletedKeyStaysDeletedWhileACompactionRemovesIt(t *testing.T) {
 	one := Span{Key: []byte("k")}
 	for _, change := range []func(*WriteTxn){
 		func(w *WriteTxn) { w.Put(one.Key, []byte("before"), 0) },
-		func(w *WriteTxn) { w.Delete(one, func(string, int64) {}) },
+		func(w *WriteTxn) { w.Delete(one, func(Key, int64) {}) },
 		func(w *WriteTxn) { w.Put([]byte("other"), nil, 0) },
 		func(w *WriteTxn) { w.Put(one.Key, []byte("after"), 0) },
 	} {

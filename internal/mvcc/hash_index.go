@@ -2,7 +2,6 @@ package mvcc
 
 import (
 	"hash/maphash"
-	"iter"
 	"sync/atomic"
 	"unsafe"
 
@@ -155,27 +154,6 @@ func (p *hashIndex) prefetch(keys [][]byte) {
 			}
 		}
 	}
-}
-
-// findAll visits the entries of those keys that have one. It is faster than find for each.
-func (p *hashIndex) findAll(keys iter.Seq[string], visit func(*keyEntry)) {
-	group := make([][]byte, 0, prefetchKeys)
-	flush := func() {
-		p.prefetch(group)
-		for _, key := range group {
-			if e := p.find(key); e != nil {
-				visit(e)
-			}
-		}
-		group = group[:0]
-	}
-	for key := range keys {
-		prefetch.Line(unsafe.Pointer(unsafe.StringData(key)))
-		if group = append(group, bytesOf(key)); len(group) == prefetchKeys {
-			flush()
-		}
-	}
-	flush()
 }
 
 // candidate returns the first entry that may be the one with this hash, or nil.

@@ -4,9 +4,6 @@ import (
 	"math/bits"
 	"slices"
 	"sort"
-	"unsafe"
-
-	"kvd/internal/prefetch"
 )
 
 const (
@@ -106,70 +103,6 @@ func (x *index) insertBelow(n *node, e *keyEntry, rev int64) {
 		n.children = slices.Insert(n.children, i+1, right)
 		n.bounds = slices.Concat(n.bounds[:i], []string{bound}, n.bounds[i:])
 	}
-}
-
-// toggleLive records that keys of the index were deleted, or created again, at revision rev. The
-// entries are sorted by key.
-func (x *index) toggleLive(entries []*keyEntry, rev int64) { x.toggleBelow(&x.root, "", entries, rev) }
-
-// toggleBelow toggles the entries that a node holds, whose keys are less than end unless that is
-// empty. It returns the rest, and by how much the number of live keys has changed.
-func (x *index) toggleBelow(place **node, end string, entries []*keyEntry, rev int64) (rest []*keyEntry, added int32) {
-	n, rest := x.mutable(place), entries
-	if n.isLeaf() {
-		for i := 0; i < len(n.slots) && len(rest) > 0; i++ {
-			if n.slots[i].load() == refOf(rest[0]) { // pointers are compared, because each key would be fetched from memory
-				n.liveBits, rest = n.liveBits^(1<<i), rest[1:]
-			}
-		}
-		if len(rest) == len(entries) {
-			panic("mvcc: a key to be deleted is not in its leaf")
-		}
-		added = int32(bits.OnesCount64(n.liveBits)) - n.live
-	}
-	for !n.isLeaf() && len(rest) > 0 && (end == "" || rest[0].key < end) {
-		i, childEnd, more := n.childFor(rest[0].key), end, int32(0)
-		if i < len(n.bounds) {
-			childEnd = n.bounds[i]
-		}
-		rest, more = x.toggleBelow(&n.children[i], childEnd, rest, rev)
-		added += more
-	}
-	n.live, n.changed = n.live+added, rev
-	return rest, added
-}
-
-// clearLive records that the keys of span, which is not a single key, were deleted at revision rev: all, or
-// those for which deleted returns true. It is called for each live key, in order.
-func (x *index) clearLive(span Span, rev int64, deleted func() bool) {
-	start, end := span.bounds()
-	x.clearBelow(&x.root, start, end, rev, deleted)
-}
-
-func (x *index) clearBelow(place **node, start, end string, rev int64, deleted func() bool) {
-	if (*place).live == 0 {
-		return
-	}
-	n := x.mutable(place)
-	from, to := n.between(start, end)
-	if n.isLeaf() {
-		gone := n.liveBits & lowBits(to) &^ lowBits(from)
-		for rest := gone; rest != 0 && deleted != nil; rest &= rest - 1 {
-			if !deleted() {
-				gone &^= rest & -rest
-			}
-		}
-		n.liveBits &^= gone
-	}
-	for i := from; i < to && !n.isLeaf(); i, start = i+1, "" {
-		if i < to-1 {
-			x.clearBelow(&n.children[i], start, "", rev, deleted)
-		} else {
-			x.clearBelow(&n.children[i], start, end, rev, deleted)
-		}
-	}
-	n.changed = rev
-	n.recount()
 }
 
 // remove removes a deleted key.
@@ -329,27 +262,4 @@ func (n *node) count(span Span) (keys, live int) {
 		return true
 	})
 	return keys, live
-}
-
-// eachLive visits the live keys of span, which is not a single key, in order.
-func (n *node) eachLive(span Span, visit func(*slot)) {
-	const slotsInLine = 8
-	n.scan(span, func(whole *node) bool {
-		for _, child := range whole.children { // so that the leaves are fetched from memory side by side
-			prefetch.Line(unsafe.Pointer(child))
-		}
-		for _, child := range whole.children {
-			for i := 0; i < len(child.slots) && child.live > 0; i += slotsInLine {
-				prefetch.Line(unsafe.Pointer(&child.slots[i]))
-			}
-		}
-		return whole.live == 0
-	}, func(leaf *node, from, to int) bool {
-		for i := from; i < to; i++ {
-			if leaf.liveBits&(1<<i) != 0 {
-				visit(&leaf.slots[i])
-			}
-		}
-		return true
-	})
 }

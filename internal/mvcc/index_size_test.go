@@ -56,7 +56,7 @@ func TestDeletingAndCompactingMakesRoomInTheIndex(t *testing.T) {
 		return k.View().IndexBytes()
 	}
 	w := k.Begin()
-	w.Delete(mvcc.Span{Key: []byte("k"), End: []byte("l")}, func(string, int64) {})
+	w.Delete(mvcc.Span{Key: []byte("k"), End: []byte("l")}, func(mvcc.Key, int64) {})
 	w.End()
 	if left := compact(); left > full*6/10 {
 		t.Errorf("%d of %d bytes are left after a compaction at the deletion", left, full)

@@ -105,12 +105,22 @@ func TestIndexAndItsSnapshotsMatchASortedList(t *testing.T) {
 		}
 	}
 	toggle := func() {
-		var entries []*keyEntry
+		k := &keys[r.IntN(len(keys))]
 		rev++
-		for i, step, n := r.IntN(len(keys)), 1+r.IntN(1<<r.IntN(9)), r.IntN(1<<r.IntN(13)); i < len(keys) && len(entries) <= n; i += step {
-			keys[i].live, keys[i].changed, entries = !keys[i].live, rev, append(entries, keys[i].entry)
+		k.live, k.changed = !k.live, rev
+		x.toggleLive(k.entry, rev)
+	}
+	clearEach := func() {
+		var named, live []deletedKey
+		rev++
+		for i, step, n := r.IntN(len(keys)), 1+r.IntN(1<<r.IntN(9)), r.IntN(1<<r.IntN(13)); i < len(keys) && len(named) <= n; i += step {
+			if named = append(named, deletedKey{key: refOf(keys[i].entry)}); keys[i].live {
+				keys[i].live, keys[i].changed, live = false, rev, append(live, named[len(named)-1])
+			}
 		}
-		x.toggleLive(entries, rev)
+		if got := x.clearEach(named, rev); !slices.Equal(got, live) {
+			t.Fatalf("%d keys were cleared, and %d were live", len(got), len(live))
+		}
 	}
 	clearSpan := func() {
 		span := Span{Key: []byte(randomName(r)), End: []byte(randomName(r))}
@@ -120,11 +130,11 @@ func TestIndexAndItsSnapshotsMatchASortedList(t *testing.T) {
 				keys[i].live, keys[i].changed = false, rev
 			}
 		}
-		x.clearLive(span, rev, nil)
+		x.clearLive(span, rev)
 	}
 	remove := func(i int) {
 		if keys[i].live {
-			x.toggleLive([]*keyEntry{keys[i].entry}, rev)
+			x.toggleLive(keys[i].entry, rev)
 		}
 		x.remove(keys[i].entry)
 		keys = slices.Delete(keys, i, i+1)
@@ -137,6 +147,7 @@ func TestIndexAndItsSnapshotsMatchASortedList(t *testing.T) {
 			}
 			if len(keys) > 0 && r.IntN(30) == 0 {
 				toggle()
+				clearEach()
 			}
 			if round >= 30 && len(keys) > 0 { // at random, or from the front
 				remove(r.IntN(len(keys)) * (round % 2))

@@ -198,7 +198,7 @@ func (b *partBuilder) finish() indexPart {
 
 // NewKeyspace returns the keyspace with a loaded index, which it uses up. It calls visit for every
 // existing key that is attached to a lease, in key order.
-func NewKeyspace(o Options, rows OpenReader, meta store.Reader, visit func(key string, lease int64), loaded *LoadedIndex) (*Keyspace, error) {
+func NewKeyspace(o Options, rows OpenReader, meta store.Reader, visit func(key Key, lease int64), loaded *LoadedIndex) (*Keyspace, error) {
 	k := newKeyspace(o, rows)
 	k.index, k.hashIndex = loaded.index, loaded.hashIndex
 	k.current = max(k.current, loaded.last)
@@ -218,7 +218,7 @@ func NewKeyspace(o Options, rows OpenReader, meta store.Reader, visit func(key s
 				k.size.discount += discountOf(e, k.swept)
 			}
 			if !r.tombstone && r.lease != 0 {
-				visit(e.key, r.lease)
+				visit(Key{e}, r.lease)
 			}
 		}
 	}
@@ -260,7 +260,7 @@ func (k *Keyspace) loadCompaction(meta store.Reader) error {
 }
 
 // Load reads a whole keyspace with a single reader.
-func Load(o Options, rows OpenReader, r store.Reader, visit func(key string, lease int64)) (*Keyspace, error) {
+func Load(o Options, rows OpenReader, r store.Reader, visit func(key Key, lease int64)) (*Keyspace, error) {
 	runs, err := readRuns(r, 0, math.MaxInt64)
 	if err != nil {
 		return nil, fmt.Errorf("read the key index: %w", err)

@@ -8,7 +8,7 @@ import (
 	"kvd/internal/prefetch"
 )
 
-// Keys that were put in a random order have their entries and records all over the heap. A walk by key then
+// Keys that were put in a random order have their entries all over the heap. A walk by key then
 // finds each on another page of memory, and to look up a page takes several times as long as to fetch from it.
 const (
 	orderedKeys = 1 << 17 // are ordered at once: their list stays in the processor's cache
@@ -18,13 +18,13 @@ const (
 	prefetchDistance = 16
 )
 
-// inMemoryOrder yields each of the keys once, those one after the other whose targets share a page.
+// inMemoryOrder yields each of the keys once, those one after the other whose entries share a page.
 // Nothing but speed may depend on the order.
-func inMemoryOrder(keys []deletedKey, target func(*deletedKey) unsafe.Pointer) iter.Seq[*deletedKey] {
+func inMemoryOrder(keys []deletedKey) iter.Seq[*deletedKey] {
 	return func(yield func(*deletedKey) bool) {
 		order := make([]int32, min(len(keys), orderedKeys))
 		starts := make([]int32, min(1<<bits.Len(uint(len(keys))), pageBuckets))
-		bucket := func(k *deletedKey) *int32 { return &starts[int(uintptr(target(k))>>pageShift)&(len(starts)-1)] }
+		bucket := func(k *deletedKey) *int32 { return &starts[int(uintptr(k.key.p)>>pageShift)&(len(starts)-1)] }
 		for ; len(keys) > 0; keys = keys[len(order):] {
 			order = order[:min(len(keys), len(order))]
 			clear(starts)
@@ -42,7 +42,7 @@ func inMemoryOrder(keys []deletedKey, target func(*deletedKey) unsafe.Pointer) i
 			}
 			for at, i := range order {
 				prefetch.Line(unsafe.Pointer(&keys[order[min(at+2*prefetchDistance, len(order)-1)]]))
-				prefetch.Line(target(&keys[order[min(at+prefetchDistance, len(order)-1)]]))
+				prefetch.Line(keys[order[min(at+prefetchDistance, len(order)-1)]].key.p)
 				if !yield(&keys[i]) {
 					return
 				}
@@ -50,6 +50,3 @@ func inMemoryOrder(keys []deletedKey, target func(*deletedKey) unsafe.Pointer) i
 		}
 	}
 }
-
-func (k *deletedKey) keyAddress() unsafe.Pointer    { return k.key.p }
-func (k *deletedKey) recordAddress() unsafe.Pointer { return unsafe.Pointer(k.before) }

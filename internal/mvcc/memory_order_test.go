@@ -12,7 +12,7 @@ func TestKeysInMemoryOrderComeOnceEachAndPageByPage(t *testing.T) {
 			keys[i].key = refOf(&entries[at])
 		}
 		seen, page, visits, pages := &record{}, uintptr(0), 0, 0
-		for k := range inMemoryOrder(keys, (*deletedKey).keyAddress) {
+		for k := range inMemoryOrder(keys) {
 			if k.before == seen {
 				t.Fatalf("one of %d keys comes twice", n)
 			}

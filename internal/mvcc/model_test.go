@@ -202,7 +202,7 @@ func (p *modelTest) load() {
 	}
 	index, err := mvcc.ReadIndex(o, p.disk.Read, mvcc.Workers{Count: 1 + p.rand.IntN(3), Run: mvcc.InParallel})
 	testkit.Must(p.t, err)
-	p.keys, err = mvcc.NewKeyspace(o, p.disk.Read, reader, func(string, int64) {}, index)
+	p.keys, err = mvcc.NewKeyspace(o, p.disk.Read, reader, func(mvcc.Key, int64) {}, index)
 	testkit.Must(p.t, err)
 	p.keys.SetBatch(p.batch)
 }
@@ -222,7 +222,7 @@ func (p *modelTest) change() {
 			continue
 		}
 		end := p.key()
-		w.Delete(mvcc.Span{Key: []byte(key), End: []byte(end)}, func(string, int64) {})
+		w.Delete(mvcc.Span{Key: []byte(key), End: []byte(end)}, func(mvcc.Key, int64) {})
 		for _, k := range p.model.keys() {
 			if k >= key && k < end && p.model.remove(sub, k) {
 				sub++

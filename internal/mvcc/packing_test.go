@@ -42,7 +42,7 @@ func (k *storedKeyspace) load() {
 	r := testkit.Value(k.disk.Read())(k.t)
 	defer r.Close()
 	index := testkit.Value(ReadIndex(k.options, k.disk.Read, Workers{3, InParallel}))(k.t)
-	k.Keyspace = testkit.Value(NewKeyspace(k.options, k.disk.Read, r, func(string, int64) {}, index))(k.t)
+	k.Keyspace = testkit.Value(NewKeyspace(k.options, k.disk.Read, r, func(Key, int64) {}, index))(k.t)
 }
 
 func (k *storedKeyspace) flush() {
@@ -64,7 +64,7 @@ func (k *storedKeyspace) compact(rev int64) {
 	}
 	k.FinishHash(h)
 	for k.Sweep(1000) {
-		k.Settle(1000, func(string, int64) {})
+		k.Settle(1000, func(Key, int64) {})
 	}
 }
 
@@ -155,14 +155,14 @@ func (k *storedKeyspace) changeAtRandom(seed uint64, keys int) {
 		k.write(func(w *WriteTxn) {
 			key := numberedKey(r.IntN(keys))
 			prefix := key[:len(key)-r.IntN(3)]
-			w.Delete(Span{Key: prefix, End: fmt.Appendf(nil, "%s~", prefix)}, func(string, int64) {})
+			w.Delete(Span{Key: prefix, End: fmt.Appendf(nil, "%s~", prefix)}, func(Key, int64) {})
 			w.Put(key, nil, 0)
-			w.Delete(Span{Key: numberedKey(r.IntN(keys))}, func(string, int64) {})
+			w.Delete(Span{Key: numberedKey(r.IntN(keys))}, func(Key, int64) {})
 		})
 	case n < 80:
 		k.flush()
 	case n < 85:
-		k.Settle(r.IntN(50), func(string, int64) {})
+		k.Settle(r.IntN(50), func(Key, int64) {})
 	case n < 90:
 		k.Tidy()
 	case n < 99:

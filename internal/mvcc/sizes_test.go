@@ -39,7 +39,7 @@ func TestCountIsThatOfAWalk(t *testing.T) {
 		k.put(string(name(2 * i)))
 	}
 	w := k.Begin()
-	w.Delete(mvcc.Span{Key: name(100), End: name(3000)}, func(string, int64) {}) // they still count
+	w.Delete(mvcc.Span{Key: name(100), End: name(3000)}, func(mvcc.Key, int64) {}) // they still count
 	w.End()
 	v := k.View()
 	for _, from := range []int{0, 1, 126, 4001, 2*keys - 2, 2 * keys} {
@@ -77,7 +77,7 @@ func TestCountOfAPageVisitsOnlyWhatChangedSinceItsRevision(t *testing.T) {
 	k.put("05000") // overwritten
 	k.put("07000+")
 	w := k.Begin()
-	w.Delete(mvcc.Span{Key: name(9000), End: name(9010)}, func(string, int64) {})
+	w.Delete(mvcc.Span{Key: name(9000), End: name(9010)}, func(mvcc.Key, int64) {})
 	w.End()
 	span := mvcc.Span{Key: name(1000), End: name(keys)}
 	for rev, want := range map[int64]int64{first: 19_000, first + 2: 19_001, 0: 18_991} {

@@ -102,7 +102,7 @@ type writer struct {
 func (w *writer) round(round, keys int) {
 	tx := w.keys.Begin()
 	if round%7 == 6 || round%35 < 5 { // the next puts come before the deletion is settled, or after
-		tx.Delete(mvcc.Span{Key: []byte("k"), End: []byte("l")}, func(string, int64) {})
+		tx.Delete(mvcc.Span{Key: []byte("k"), End: []byte("l")}, func(mvcc.Key, int64) {})
 	} else {
 		for i := range keys {
 			tx.Put(fmt.Appendf(nil, "k/%02d", i), fmt.Append(nil, w.keys.Revision()+1), 0)
@@ -139,7 +139,7 @@ func hashAndSweep(t *testing.T, k *mvcc.Keyspace, limit int) (more bool) {
 		}
 		return true
 	}
-	k.Settle(limit, func(string, int64) {})
+	k.Settle(limit, func(mvcc.Key, int64) {})
 	return k.Sweep(limit)
 }
 

@@ -80,9 +80,15 @@ func (w *WriteTxn) KV(i Item) ([]byte, error) {
 // Compacted returns the revision of the last compaction, -1 before the first.
 func (w *WriteTxn) Compacted() int64 { return w.keyspace.compacted }
 
-// Put sets key to value, attaches it to lease, and returns its previous state. The bytes
-// of key and value are copied.
-func (w *WriteTxn) Put(key, value []byte, lease int64) (previous Item, existed bool) {
+// Key refers to a key without its name being looked up. It is valid while the key is attached to a lease.
+type Key struct{ entry *keyEntry }
+
+// Name returns the key.
+func (k Key) Name() string { return k.entry.key }
+
+// Put sets key to value, with lease. The bytes of key and value are copied. It returns the lease that the key had:
+// one that did not exist has one if it was deleted in bulk, and may not be detached yet.
+func (w *WriteTxn) Put(key, value []byte, lease int64) (stored Key, oldLease int64, existed bool) {
 	k := w.keyspace
 	e := k.entry(key)
 	exists := e != nil
@@ -91,9 +97,11 @@ func (w *WriteTxn) Put(key, value []byte, lease int64) (previous Item, existed b
 	}
 	r := &record{main: w.main, sub: int32(w.changes), create: w.main, version: 1, lease: lease}
 	old := k.unshare(e)
-	if old != nil && !old.tombstone {
+	if old != nil {
+		oldLease, existed = old.lease, !old.tombstone
+	}
+	if existed {
 		r.create, r.version = old.create, old.version+1
-		previous, existed = Item{old}, true
 		if old.kept || old.accessed.Load() {
 			r.accessed.Store(true) // who has read the key will read it again
 		}
@@ -101,7 +109,7 @@ func (w *WriteTxn) Put(key, value []byte, lease int64) (previous Item, existed b
 	kv := encode(e.key, r.create, r.main, r.version, value, lease)
 	w.addRecord(e, old, r, kv)
 	if exists && !existed {
-		k.index.toggleLive([]*keyEntry{e}, w.main)
+		k.index.toggleLive(e, w.main)
 	}
 	if !exists { // last, as readers find the entry from here on, and it needs a record
 		k.index.insert(e, w.main)
@@ -109,12 +117,12 @@ func (w *WriteTxn) Put(key, value []byte, lease int64) (previous Item, existed b
 		k.hashIndex.add(e)
 		k.packing.candidates++
 	}
-	return previous, existed
+	return Key{e}, oldLease, existed
 }
 
 // Delete deletes every existing key of span. Those that have a lease are passed to detach: at once,
 // or by Settle if they are deleted in bulk.
-func (w *WriteTxn) Delete(span Span, detach func(key string, lease int64)) (deleted int64) {
+func (w *WriteTxn) Delete(span Span, detach func(key Key, lease int64)) (deleted int64) {
 	if !span.Single() {
 		return w.deleteSpan(span, detach)
 	}
@@ -122,82 +130,70 @@ func (w *WriteTxn) Delete(span Span, detach func(key string, lease int64)) (dele
 	if e == nil || e.newest.Load().tombstone {
 		return 0
 	}
-	w.keyspace.index.toggleLive([]*keyEntry{e}, w.main)
+	w.keyspace.index.toggleLive(e, w.main)
 	w.deleteOne(e, detach)
 	return 1
 }
 
-// LeasedKeys are the keys that are attached to a lease. All of them exist with it, unless a bulk deletion is unsettled.
-type LeasedKeys struct {
-	Lease int64
-	Keys  iter.Seq[string]           // sorted
-	Last  func() (key string, n int) // of Keys, and how many they are
-	All   bool                       // no other key has the lease, which allows a faster way
+// KeySet is some keys of the keyspace, of which those may not exist that were deleted in bulk and are not settled.
+type KeySet struct {
+	All  iter.Seq[Key] // sorted
+	Len  int
+	Last func() string
 }
 
-// DeleteLeased is Delete for those of the keys that exist with their lease.
-func (w *WriteTxn) DeleteLeased(l LeasedKeys, detach func(key string, lease int64)) (deleted int64) {
+// DeleteSet is Delete for a set of keys.
+func (w *WriteTxn) DeleteSet(set KeySet, detach func(key Key, lease int64)) (deleted int64) {
 	k := w.keyspace
-	if span, n, many := l.spanOfMany(k.bulkKeys); many {
-		switch _, live := k.index.root.count(span); {
-		case live == n && !k.Unsettled(): // no other key lies between them
-			return w.deleteSpan(span, detach)
-		case live < n*lookupVisits && l.All:
-			return w.deleteLeasedIn(span, live, l.Lease, detach)
+	var keys []deletedKey
+	for key := range set.All {
+		if keys == nil {
+			if span, whole := w.spanOf(set, key); whole {
+				return w.deleteSpan(span, detach)
+			}
+			keys = make([]deletedKey, 0, set.Len)
 		}
+		keys = append(keys, deletedKey{key: refOf(key.entry)})
 	}
-	var live []*keyEntry
-	k.hashIndex.findAll(l.Keys, func(e *keyEntry) {
-		if e.newest.Load().lease == l.Lease {
-			live = append(live, e)
-		}
-	})
-	return w.deleteEntries(live, detach)
-}
-
-// deleteSpan is Delete for a span that is not a single key.
-func (w *WriteTxn) deleteSpan(span Span, detach func(key string, lease int64)) (deleted int64) {
-	k := w.keyspace
-	_, n := k.index.root.count(span)
-	if w.inBulk(n) {
-		w.deleteSpanInBulk(span, n)
-		return int64(n)
-	}
-	live := make([]*keyEntry, 0, n)
-	k.index.root.eachLive(span, func(s *slot) { live = append(live, k.entry(bytesOf(s.load().key()))) })
-	return w.deleteEntries(live, detach)
-}
-
-// deleteEntries deletes live keys, which are sorted.
-func (w *WriteTxn) deleteEntries(live []*keyEntry, detach func(key string, lease int64)) (deleted int64) {
-	if len(live) == 0 {
-		return 0
-	}
-	w.keyspace.index.toggleLive(live, w.main)
-	keys := make([]deletedKey, len(live))
-	for i, e := range live {
-		keys[i].key = refOf(e)
-	}
-	return w.deleteCleared(keys, detach)
-}
-
-// deleteCleared deletes entries, which are sorted, that the tree does not count as live any more.
-func (w *WriteTxn) deleteCleared(keys []deletedKey, detach func(key string, lease int64)) (deleted int64) {
-	if w.inBulk(len(keys)) {
+	if keys = k.index.clearEach(keys, w.main); w.inBulk(len(keys)) {
 		w.deleteInBulk(keys)
 		return int64(len(keys))
 	}
-	for _, k := range keys {
-		w.deleteOne(k.key.entry(), detach)
+	for _, key := range keys {
+		w.deleteOne(key.key.entry(), detach)
 	}
 	return int64(len(keys))
 }
 
-func (w *WriteTxn) deleteOne(e *keyEntry, detach func(key string, lease int64)) {
+// spanOf returns the span of a large set, and whether the set is all that exists in it.
+func (w *WriteTxn) spanOf(set KeySet, first Key) (span Span, whole bool) {
+	if !w.inBulk(set.Len) || w.keyspace.Unsettled() {
+		return span, false
+	}
+	span = Span{Key: []byte(first.Name()), End: []byte(set.Last() + "\x00")}
+	_, live := w.keyspace.index.root.count(span)
+	return span, live == set.Len
+}
+
+// deleteSpan is Delete for a span that is not a single key.
+func (w *WriteTxn) deleteSpan(span Span, detach func(key Key, lease int64)) (deleted int64) {
+	x := &w.keyspace.index
+	_, n := x.root.count(span)
+	if w.inBulk(n) {
+		w.deleteSpanInBulk(span, n)
+		return int64(n)
+	}
+	for _, key := range x.liveKeys(span, n) {
+		w.Delete(Span{Key: bytesOf(key.key.key())}, detach)
+	}
+	return int64(n)
+}
+
+func (w *WriteTxn) deleteOne(e *keyEntry, detach func(key Key, lease int64)) {
 	old := e.newest.Load()
 	w.addRecord(e, old, &record{main: w.main, sub: int32(w.changes), tombstone: true}, encode(e.key, 0, 0, 0, nil, 0))
 	if old.lease != 0 {
-		detach(e.key, old.lease)
+		detach(Key{e}, old.lease)
 	}
 }
 

@@ -136,7 +136,7 @@ func (k *keys) end() (alive int) {
 
 // index makes the index of a member and compares it with the rows.
 func (k *keys) index(file *store.File, r store.Reader) error {
-	made, err := mvcc.Load(mvcc.Options{}, file.Read, r, func(string, int64) {})
+	made, err := mvcc.Load(mvcc.Options{}, file.Read, r, func(mvcc.Key, int64) {})
 	if err != nil {
 		return err
 	}

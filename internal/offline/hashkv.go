@@ -34,7 +34,7 @@ func HashKVOf(path string, rev int64, o Options) (h HashKV, err error) {
 	if err := checkKnownFormat(file, reader, path); err != nil {
 		return h, fmt.Errorf("%s: %w", path, err)
 	}
-	keys, err := mvcc.Load(mvcc.Options{}, file.Read, reader, func(string, int64) {})
+	keys, err := mvcc.Load(mvcc.Options{}, file.Read, reader, func(mvcc.Key, int64) {})
 	if err != nil {
 		return h, fmt.Errorf("%s: %w", path, err)
 	}

@@ -259,7 +259,7 @@ func TestABulkDeletionHoldsUpNoPutAndIsSettledUnasked(t *testing.T) {
 		close(resume)
 		testkit.Eventually(t, "the deletion is settled", func() bool { return !r.View().Keys.Unsettled() })
 		for key := range r.View().Leases.Attached(7) {
-			t.Fatalf("%s is still attached", key)
+			t.Fatalf("%s is still attached", key.Name())
 		}
 	})
 }

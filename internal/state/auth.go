@@ -168,7 +168,7 @@ func (m *Machine) checkPermission(r *Request) error {
 // the whole range from the first to the last: a lease may have millions.
 func keysToCheck(users *auth.View, c auth.Caller, leases lease.View, keys *mvcc.View, id lease.ID) iter.Seq[string] {
 	for first := range leases.Attached(id) {
-		all := auth.Access{Key: []byte(first), End: []byte(leases.LastAttached(id) + "\x00"), Write: true, OfLease: true}
+		all := auth.Access{Key: []byte(first.Name()), End: []byte(leases.LastAttached(id).Name() + "\x00"), Write: true, OfLease: true}
 		if users.Permit(c, slices.Values([]auth.Access{all})) != nil {
 			return leaseKeys(leases, keys, id)
 		}

@@ -15,15 +15,17 @@ import (
 func BenchmarkBigDeletion(b *testing.B) {
 	const keys = 1_000_000
 	revoke := &Request{LeaseRevoke: &pb.LeaseRevokeRequest{ID: 7}}
+	all := func(int) bool { return true }
 	for _, c := range []struct {
 		name    string
-		every   int
+		leased  func(n int) bool
 		request *Request
 	}{
-		{"range", 1, &Request{DeleteRange: &pb.DeleteRangeRequest{Key: []byte("/"), RangeEnd: []byte("0")}}},
-		{"revoke", 1, revoke},
-		{"revoke-every-2nd", 2, revoke},
-		{"revoke-every-17th", 17, revoke},
+		{"range", all, &Request{DeleteRange: &pb.DeleteRangeRequest{Key: []byte("/"), RangeEnd: []byte("0")}}},
+		{"revoke", all, revoke},
+		{"revoke-all-but-one", func(n int) bool { return n != keys/2 }, revoke},
+		{"revoke-every-2nd", func(n int) bool { return n%2 == 0 }, revoke},
+		{"revoke-every-17th", func(n int) bool { return n%17 == 0 }, revoke},
 	} {
 		b.Run(c.name, func(b *testing.B) {
 			for range b.N {
@@ -35,7 +37,9 @@ func BenchmarkBigDeletion(b *testing.B) {
 					var ops []*pb.RequestOp
 					for _, n := range numbers {
 						op := opPut(fmt.Sprintf("/registry/events/default/event-%08d", n), []byte("value"))
-						op.GetRequestPut().Lease = 7 + int64(min(n%c.every, 1))
+						if op.GetRequestPut().Lease = 8; c.leased(n) {
+							op.GetRequestPut().Lease = 7
+						}
 						ops = append(ops, op)
 					}
 					m.apply(&Request{Txn: txnOf(ops...)})

@@ -98,7 +98,9 @@ func describeStore(c *conversation) (lines []string) {
 	}
 	v := c.machine.View()
 	for id := range lease.ID(4) {
-		lines = append(lines, fmt.Sprint(id, slices.Collect(v.Leases.Attached(id))))
+		for key := range v.Leases.Attached(id) {
+			lines = append(lines, fmt.Sprint(id, key.Name()))
+		}
 	}
 	return append(lines, fmt.Sprint(v.Keys.IndexedKeys()))
 }

@@ -104,19 +104,12 @@ func (m *Machine) runPut(w *mvcc.WriteTxn, r *pb.PutRequest) (*PutReply, error) 
 	}
 	m.counts.Puts++
 	m.counts.PutBytes += uint64(len(r.Key) + len(value))
-	before, existed := w.Put(r.Key, value, id)
-	var old int64
-	if existed {
-		old = before.Lease()
+	key, old, existed := w.Put(r.Key, value, id)
+	if old != 0 && old != id {
+		m.detach(key, old)
 	}
-	if old != id {
-		key := string(r.Key)
-		if old != 0 {
-			m.leases.Detach(lease.ID(old), key)
-		}
-		if id != 0 {
-			m.leases.Attach(lease.ID(id), key)
-		}
+	if id != 0 && (old != id || !existed) {
+		m.leases.Attach(lease.ID(id), key)
 	}
 	reply.Revision = w.Revision()
 	return reply, nil

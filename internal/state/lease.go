@@ -31,9 +31,11 @@ func (m *Machine) revoke(r *pb.LeaseRevokeRequest) Outcome {
 	defer m.counts.endTxn(m.counts.calls())
 	w := m.keys.Begin()
 	leases := m.leases.Now()
-	m.counts.Deletes += uint64(w.DeleteLeased(mvcc.LeasedKeys{
-		Lease: r.ID, Keys: leases.Attached(id), All: !m.orphaned[id],
-		Last: func() (string, int) { return leases.LastAttached(id), leases.CountAttached(id) },
+	m.counts.Deletes += uint64(w.DeleteSet(mvcc.KeySet{
+		All: func(yield func(mvcc.Key) bool) {
+			leases.Attached(id)(func(key lease.Key) bool { return yield(key.(mvcc.Key)) })
+		},
+		Len: leases.CountAttached(id), Last: func() string { return leases.LastAttached(id).Name() },
 	}, m.detach))
 	out := endWrite(w, nil)
 	out.Reply = &RevokeReply{Revision: out.Revision}
@@ -41,7 +43,7 @@ func (m *Machine) revoke(r *pb.LeaseRevokeRequest) Outcome {
 	return out
 }
 
-func (m *Machine) detach(key string, id int64) { m.leases.Detach(lease.ID(id), key) }
+func (m *Machine) detach(key mvcc.Key, id int64) { m.leases.Detach(lease.ID(id), key) }
 
 // LeaseKeys returns the keys of a lease, in order.
 func (v *View) LeaseKeys(id lease.ID) iter.Seq[string] { return leaseKeys(v.Leases, v.Keys, id) }
@@ -52,7 +54,7 @@ func leaseKeys(leases lease.View, keys *mvcc.View, id lease.ID) iter.Seq[string]
 	return func(yield func(string) bool) {
 		filter := keys != nil && keys.Unsettled()
 		for key := range leases.Attached(id) {
-			if (!filter || keys.HasLease(key, int64(id))) && !yield(key) {
+			if (!filter || keys.HasLease(key.Name(), int64(id))) && !yield(key.Name()) {
 				return
 			}
 		}

@@ -56,18 +56,17 @@ type Options struct {
 
 // Machine is the state after some entry of the log.
 type Machine struct {
-	options  Options
-	keys     *mvcc.Keyspace
-	leases   *lease.Leases
-	orphaned map[lease.ID]bool // leases that keys had at the start, though they did not exist: those keys are attached to nothing
-	users    *auth.Users
-	members  *member.Members
-	alarms   []Alarm // by type, then member; replaced on change, never edited
-	batch    *store.Batch
-	applied  uint64
-	term     uint64
-	counts   Counts
-	reads    *readCounts
+	options Options
+	keys    *mvcc.Keyspace
+	leases  *lease.Leases
+	users   *auth.Users
+	members *member.Members
+	alarms  []Alarm // by type, then member; replaced on change, never edited
+	batch   *store.Batch
+	applied uint64
+	term    uint64
+	counts  Counts
+	reads   *readCounts
 
 	allowance allowance // of the transaction that runs; here, so that it takes no allocation
 }
@@ -111,7 +110,7 @@ type TokenChange struct{ User, Token string }
 // the index, too.
 func Load(r store.Reader, rows mvcc.OpenReader, o Options, whole ...*mvcc.LoadedIndex) (_ *Machine, err error) {
 	defer store.Catch(&err)
-	m := &Machine{options: o, batch: &store.Batch{}, reads: &readCounts{}, orphaned: map[lease.ID]bool{}}
+	m := &Machine{options: o, batch: &store.Batch{}, reads: &readCounts{}}
 	switch n := m.options.MaxLearners; {
 	case n == 0:
 		m.options.MaxLearners = 1
@@ -132,11 +131,8 @@ func Load(r store.Reader, rows mvcc.OpenReader, o Options, whole ...*mvcc.Loaded
 		return nil, fmt.Errorf("load leases: %w", err)
 	}
 	m.leases.Raise(o.MinLeaseTTL)
-	attach := func(key string, id int64) {
-		if !m.leases.Attach(lease.ID(id), key) {
-			m.orphaned[lease.ID(id)] = true
-		}
-	}
+	// As in etcd, a key whose lease is missing stays attached to nothing.
+	attach := func(key mvcc.Key, id int64) { m.leases.Attach(lease.ID(id), key) }
 	if len(whole) > 0 {
 		m.keys, err = mvcc.NewKeyspace(o.Keys, rows, r, attach, whole[0])
 	} else {

@@ -36,7 +36,7 @@ func newKeyspace(t testing.TB, o Options) *keyspace {
 	testkit.Must(t, err)
 	defer r.Close()
 	// Without a cache, stored events are read from the store.
-	k.keys, err = mvcc.Load(mvcc.Options{CacheBytes: -1, BulkKeys: 2, PackAbove: 1}, k.mem.Read, r, func(string, int64) {})
+	k.keys, err = mvcc.Load(mvcc.Options{CacheBytes: -1, BulkKeys: 2, PackAbove: 1}, k.mem.Read, r, func(mvcc.Key, int64) {})
 	testkit.Must(t, err)
 	k.shown.Store(k.keys.View())
 	k.hub = New(o, k.shown.Load, slog.New(slog.DiscardHandler), prometheus.NewRegistry())
@@ -77,7 +77,7 @@ func (k *keyspace) put(key, value string) int64 {
 }
 
 func (k *keyspace) remove(key string) int64 {
-	return k.write(func(w *mvcc.WriteTxn) { w.Delete(mvcc.Span{Key: []byte(key)}, func(string, int64) {}) })
+	return k.write(func(w *mvcc.WriteTxn) { w.Delete(mvcc.Span{Key: []byte(key)}, func(mvcc.Key, int64) {}) })
 }
 
 // flush stores all events, so that history is read from the store.

@@ -20,7 +20,7 @@ func (k *keyspace) fill(keys, size int) {
 }
 
 func (k *keyspace) removeAll() int64 {
-	return k.write(func(w *mvcc.WriteTxn) { w.Delete(prefix("a"), func(string, int64) {}) })
+	return k.write(func(w *mvcc.WriteTxn) { w.Delete(prefix("a"), func(mvcc.Key, int64) {}) })
 }
 
 func TestALargeRevisionWaitsInNoSink(t *testing.T) {

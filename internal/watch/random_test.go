@@ -51,7 +51,7 @@ func testRandomWatchers(t *testing.T, r *rand.Rand) {
 			k.write(func(w *mvcc.WriteTxn) {
 				for range 1 + r.IntN(3) {
 					if r.IntN(4) == 0 {
-						w.Delete(mvcc.Span{Key: key(), End: [][]byte{nil, key(), {0}}[r.IntN(3)]}, func(string, int64) {})
+						w.Delete(mvcc.Span{Key: key(), End: [][]byte{nil, key(), {0}}[r.IntN(3)]}, func(mvcc.Key, int64) {})
 					} else {
 						w.Put(key(), make([]byte, r.IntN(50)), 0)
 					}

@@ -265,7 +265,7 @@ func TestMessagesAreShortAndNameTheirLastRevision(t *testing.T) {
 	var together []*mvcc.Event
 	for i := range n {
 		w := k.keys.Begin()
-		w.Delete(mvcc.Span{Key: fmt.Append(nil, "a", i)}, func(string, int64) {})
+		w.Delete(mvcc.Span{Key: fmt.Append(nil, "a", i)}, func(mvcc.Key, int64) {})
 		_, events := w.End()
 		together = append(together, events...)
 	}
