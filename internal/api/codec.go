@@ -1,7 +1,6 @@
 package api
 
 import (
-	"fmt"
 	"sync"
 
 	"google.golang.org/grpc/codes"
@@ -87,7 +86,7 @@ const (
 	shortReplyBytes = 128
 	// smallBytes is the size up to which a reply does not need a pooled buffer.
 	smallBytes = 2 << 10
-	// bufferBytes is the size of pooled buffers. A longer list is not encoded beforehand; see longReply.
+	// bufferBytes is the largest size of pooled buffers. A longer list is not encoded beforehand; see longReply.
 	bufferBytes = 32 << 10
 )
 
@@ -118,29 +117,31 @@ func encodeReserved(r sized, h state.Header, of *reservation) *rpc.Message {
 	return rpc.MessageOf(&longReply{head: buf, sent: of.whenSent()}, len(buf))
 }
 
-// buffers is the pool of buffers of bufferBytes. Unlike gRPC's pool it does not clear
+// buffers is the pool of buffers of up to bufferBytes. Unlike gRPC's pool it does not clear
 // them, because they are written before they are read.
 var buffers = &bufferPool{}
 
-type bufferPool struct{ free sync.Pool }
+// bufferStep is how much larger than its reply a buffer may be: an answer that waits counts with its length.
+const bufferStep = 1 << 10
 
-// Get returns a buffer of length 0 and capacity bufferBytes, which length must not
-// exceed.
+// bufferPool has a pool for each multiple of bufferStep.
+type bufferPool struct {
+	free [bufferBytes/bufferStep + 1]sync.Pool
+}
+
+// Get returns an empty buffer with room for length bytes, at most bufferBytes.
 func (p *bufferPool) Get(length int) *[]byte {
-	if length > bufferBytes {
-		panic(fmt.Sprintf("api: a piece of %d bytes", length))
-	}
-	if b, ok := p.free.Get().(*[]byte); ok {
+	steps := (length + bufferStep - 1) / bufferStep
+	if b, ok := p.free[steps].Get().(*[]byte); ok {
 		*b = (*b)[:0]
 		return b
 	}
-	b := make([]byte, 0, bufferBytes)
-	return &b
+	return new(make([]byte, 0, steps*bufferStep))
 }
 
 // Put takes a buffer back.
 func (p *bufferPool) Put(b *[]byte) {
-	if cap(*b) == bufferBytes {
-		p.free.Put(b)
+	if cap(*b) <= bufferBytes {
+		p.free[cap(*b)/bufferStep].Put(b)
 	}
 }

@@ -97,3 +97,14 @@ func fillKeys(t *testing.T, s *fakeMember, keys, valueBytes int) {
 	}
 	testkit.Value(s.apply(state.Entry{Request: &state.Request{Txn: fill}}))(t)
 }
+
+// An answer that waits for its client counts with its length.
+func TestAReplyKeepsLittleMoreMemoryThanItsLength(t *testing.T) {
+	for size := bufferBytes - 100; size > smallBytes; size -= 777 {
+		m := encode(&state.RangeReply{KVs: [][]byte{make([]byte, size)}}, state.Header{})
+		if b := m.Data[0].ReadOnlyData(); cap(b) > len(b)+bufferStep {
+			t.Errorf("a reply of %d bytes keeps %d", len(b), cap(b))
+		}
+		m.Free()
+	}
+}

@@ -65,7 +65,7 @@ func checkTxn(r *pb.TxnRequest, limit int) error {
 	}
 	// Overlaps are checked last, when the number of operations is known to be small.
 	for _, ops := range [...][]*pb.RequestOp{r.Success, r.Failure} {
-		if len(ops) < 2 && !nested(ops) {
+		if len(ops) < 2 && !nested(ops) || !hasPut(ops) {
 			continue
 		}
 		if _, _, err := checkOverlap(ops); err != nil {
@@ -112,6 +112,13 @@ func checkOp(op *pb.RequestOp, limit int) error {
 
 func nested(ops []*pb.RequestOp) bool {
 	return slices.ContainsFunc(ops, func(op *pb.RequestOp) bool { return op.GetRequestTxn() != nil })
+}
+
+func hasPut(ops []*pb.RequestOp) bool {
+	return slices.ContainsFunc(ops, func(op *pb.RequestOp) bool {
+		t := op.GetRequestTxn()
+		return op.GetRequestPut() != nil || t != nil && (hasPut(t.Success) || hasPut(t.Failure))
+	})
 }
 
 // checkOverlap refuses a list that puts a key twice, or puts a key that it deletes. Of a
