@@ -75,8 +75,9 @@ func TestConnectionsShareTheirHeaders(t *testing.T) {
 	}
 	testkit.Eventually(t, "headers without a connection to go", func() bool {
 		runtime.GC()
-		shared.mu.Lock()
-		defer shared.mu.Unlock()
-		return len(shared.byHash) == 0
+		for range shared.byHash.Range {
+			return false
+		}
+		return true
 	})
 }

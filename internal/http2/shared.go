@@ -15,14 +15,11 @@ import (
 // alive, so that a client's secrets leave memory with its connection.
 type sharedHeaders struct {
 	seed maphash.Seed
-
-	mu     sync.Mutex
-	byHash map[uint64]weak.Pointer[Header]
+	// byHash has weak pointers. It takes no lock, as making or reading one may wait for the collector.
+	byHash sync.Map
 }
 
-func newSharedHeaders() *sharedHeaders {
-	return &sharedHeaders{seed: maphash.MakeSeed(), byHash: map[uint64]weak.Pointer[Header]{}}
-}
+func newSharedHeaders() *sharedHeaders { return &sharedHeaders{seed: maphash.MakeSeed()} }
 
 func (s *sharedHeaders) hash(fields []hpack.HeaderField) uint64 {
 	var h maphash.Hash
@@ -38,28 +35,17 @@ func (s *sharedHeaders) hash(fields []hpack.HeaderField) uint64 {
 
 // find returns the header with these fields, or nil.
 func (s *sharedHeaders) find(fields []hpack.HeaderField) *Header {
-	hash := s.hash(fields)
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if h := s.byHash[hash].Value(); h != nil && slices.Equal(h.Fields, fields) {
-		return h
+	if p, ok := s.byHash.Load(s.hash(fields)); ok {
+		if h := p.(weak.Pointer[Header]).Value(); h != nil && slices.Equal(h.Fields, fields) {
+			return h
+		}
 	}
 	return nil
 }
 
+// add adds a header until no connection has it any more.
 func (s *sharedHeaders) add(h *Header) {
-	hash := s.hash(h.Fields)
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.byHash[hash] = weak.Make(h)
-	runtime.AddCleanup(h, s.remove, hash)
-}
-
-// remove removes a header that no connection has any more.
-func (s *sharedHeaders) remove(hash uint64) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.byHash[hash].Value() == nil {
-		delete(s.byHash, hash)
-	}
+	hash, p := s.hash(h.Fields), weak.Make(h)
+	s.byHash.Store(hash, p)
+	runtime.AddCleanup(h, func(hash uint64) { s.byHash.CompareAndDelete(hash, p) }, hash)
 }

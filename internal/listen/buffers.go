@@ -40,10 +40,13 @@ type BufferOptions struct {
 type Buffers struct {
 	o BufferOptions
 
+	// Reads and writes of all connections list their sockets, so that takes no lock: who is held up with
+	// it, as by the collector, would hold up every client.
+	listed    atomic.Pointer[buffer] // to be measured next, linked by buffer.next
+	measuring atomic.Bool            // a timer is set, or runs
+
 	mu        sync.Mutex
-	listed    []*buffer // to be measured next
 	lingering []*buffer // closed, with something left to send; the oldest first
-	measuring bool      // a timer is set, or runs
 }
 
 // NewBuffers returns nil if there is no limit.
@@ -64,6 +67,7 @@ type buffer struct {
 	reading, writing atomic.Bool
 	moved            atomic.Bool // a read has ended or a write has begun since it was measured
 	listed           atomic.Bool
+	next             *buffer // belongs to who has set listed, then to Buffers.measure
 
 	// Of Buffers.measure.
 	bytes int64
@@ -121,10 +125,12 @@ func (b *buffer) list() {
 	if b.listed.Load() || b.listed.Swap(true) {
 		return
 	}
-	b.all.mu.Lock()
-	defer b.all.mu.Unlock()
-	b.all.listed = append(b.all.listed, b)
-	b.all.measureSoonLocked()
+	for {
+		if b.next = b.all.listed.Load(); b.all.listed.CompareAndSwap(b.next, b) {
+			b.all.measureSoon()
+			return
+		}
+	}
 }
 
 // linger keeps a socket that is about to be closed, if its client has no room for all that was written. The
@@ -153,10 +159,10 @@ func (all *Buffers) keep(b *buffer) {
 		all.closeDrainedLocked()
 	}
 	if len(all.lingering) >= maxLingering {
-		all.lingering[0].resetLocked()
+		all.lingering[0].resetLingeringLocked()
 	}
 	all.lingering = append(all.lingering, b)
-	all.measureSoonLocked()
+	all.measureSoon()
 }
 
 func (all *Buffers) closeDrainedLocked() {
@@ -167,9 +173,8 @@ func (all *Buffers) closeDrainedLocked() {
 	}
 }
 
-func (all *Buffers) measureSoonLocked() {
-	if !all.measuring && len(all.listed)+len(all.lingering) > 0 {
-		all.measuring = true
+func (all *Buffers) measureSoon() {
+	if !all.measuring.Load() && !all.measuring.Swap(true) {
 		time.AfterFunc(measureInterval, all.measure)
 	}
 }
@@ -177,8 +182,6 @@ func (all *Buffers) measureSoonLocked() {
 // measure adds up what the sockets hold, and resets some if that is too much.
 func (all *Buffers) measure() {
 	all.mu.Lock()
-	listed := all.listed
-	all.listed = nil
 	all.closeDrainedLocked()
 	holding := slices.Clone(all.lingering)
 	for _, b := range holding {
@@ -186,7 +189,9 @@ func (all *Buffers) measure() {
 	}
 	all.mu.Unlock()
 
-	for _, b := range listed {
+	for next := all.listed.Swap(nil); next != nil; {
+		b := next
+		next, b.next = b.next, nil
 		b.listed.Store(false) // first: what begins from here on lists it again
 		mayFill := !b.reading.Load() || b.writing.Load()
 		if onDescriptor(b.socket.raw, func(fd int) error { b.note(heldFor(fd)); return nil }) != nil {
@@ -203,8 +208,10 @@ func (all *Buffers) measure() {
 
 	all.mu.Lock()
 	defer all.mu.Unlock()
-	all.measuring = false
-	all.measureSoonLocked()
+	all.measuring.Store(false) // first: who lists a socket from here on sets the timer
+	if all.listed.Load() != nil || len(all.lingering) > 0 {
+		all.measureSoon()
+	}
 }
 
 func (b *buffer) note(in, out int64) {
@@ -241,26 +248,38 @@ func (all *Buffers) evict(holding []*buffer) {
 		sockets[client] = sockets[client][1:]
 		held[client] -= b.bytes
 		total -= b.bytes
-		all.mu.Lock()
-		b.resetLocked()
-		all.mu.Unlock()
+		b.reset()
 	}
 }
 
-// resetLocked closes the socket so that the kernel drops what it holds. Whoever serves it reports the end.
-func (b *buffer) resetLocked() {
-	discard := func(fd int) error {
-		return unix.SetsockoptLinger(fd, unix.SOL_SOCKET, unix.SO_LINGER, &unix.Linger{Onoff: 1})
+// reset closes the socket so that the kernel drops what it holds. Whoever serves it reports the end.
+func (b *buffer) reset() {
+	if b.socket == nil {
+		b.all.mu.Lock()
+		defer b.all.mu.Unlock()
+		b.resetLingeringLocked()
+		return
 	}
-	if b.socket != nil {
-		onDescriptor(b.socket.raw, discard) //nolint:errcheck // it is closed already
-		go b.socket.streamConn.Close()      // it waits for those who use the descriptor, and linger may want mu
-	} else if b.fd >= 0 {
-		discard(b.fd) //nolint:errcheck // it is closed in any case
+	onDescriptor(b.socket.raw, discardOnClose) //nolint:errcheck // it is closed already
+	b.all.countEvicted()
+	b.socket.streamConn.Close() // without mu: it waits for those who use the descriptor, such as linger
+}
+
+func (b *buffer) resetLingeringLocked() {
+	if b.fd >= 0 {
+		discardOnClose(b.fd) //nolint:errcheck // it is closed in any case
+		b.all.countEvicted()
 		b.closeLocked()
 	}
-	if evicted := b.all.o.Evicted; evicted != nil {
-		evicted()
+}
+
+func discardOnClose(fd int) error {
+	return unix.SetsockoptLinger(fd, unix.SOL_SOCKET, unix.SO_LINGER, &unix.Linger{Onoff: 1})
+}
+
+func (all *Buffers) countEvicted() {
+	if all.o.Evicted != nil {
+		all.o.Evicted()
 	}
 }
 

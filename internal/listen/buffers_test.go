@@ -38,9 +38,9 @@ func (p *bufferedPort) connect(host byte) (accepted, client net.Conn) {
 }
 
 func (p *bufferedPort) rests() bool {
-	p.port.buffers.mu.Lock()
+	p.port.buffers.mu.Lock() // after a measurement, a timer is set again with it
 	defer p.port.buffers.mu.Unlock()
-	return !p.port.buffers.measuring
+	return !p.port.buffers.measuring.Load()
 }
 
 // fill writes what a socket takes at once, and returns how much that was.
@@ -60,6 +60,16 @@ func TestAClientThatDoesNotReadGetsLittleOfTheKernelsMemory(t *testing.T) {
 		}
 		return nil
 	})
+}
+
+func TestReadsAndWritesDoNotWaitForTheBookkeeping(t *testing.T) {
+	p := newBufferedPort(t, 1<<30)
+	p.port.buffers.mu.Lock()
+	defer p.port.buffers.mu.Unlock()
+	accepted, client := p.connect(1)
+	testkit.Value(client.Write([]byte("a")))(t)
+	testkit.Value(accepted.Read(make([]byte, 1)))(t)
+	testkit.Value(accepted.Write([]byte("b")))(t)
 }
 
 func TestTheClientWhoseSocketsHoldMostLosesSome(t *testing.T) {
