@@ -131,7 +131,7 @@ func (l limit) option(given bool, value, parts int64) int64 {
 const (
 	indexPart      = 2
 	rangesPart     = 4  // while the index leaves room; see rangeRoom
-	leastRangePart = 8  // beside a full index
+	leastRangePart = 16 // beside a full index
 	answersPart    = 32 // unsent, besides ranges
 	valueCachePart = 16
 	openCallsPart  = 16 // without their messages
@@ -155,14 +155,17 @@ func (s *settings) rangeMemory() int64 {
 }
 
 // rangeRoom returns a function for how much of rangeMemory there is at present. Unless the operator has
-// set it, it falls to half as the index goes from half its quota to all.
+// set it, it falls to a quarter as the index goes from half its quota to all.
 func (s *settings) rangeRoom() func() int64 {
 	most, heap := s.rangeMemory(), s.limit.heap
 	if heap == 0 || s.config.Given("range-memory-bytes") {
 		return func() int64 { return most }
 	}
-	return func() int64 { return min(most, heap/leastRangePart+max(heap/indexPart-s.indexBytes.Load(), 0)/2) }
+	return func() int64 { return min(most, heap/leastRangePart+s.leftByIndex()/4*3) }
 }
+
+// leftByIndex returns what the index does not use of its part of the heap.
+func (s *settings) leftByIndex() int64 { return max(s.limit.heap/indexPart-s.indexBytes.Load(), 0) }
 
 // indexQuota is what the keys and their history may take, in bytes; 0: there is no quota.
 func (s *settings) indexQuota() int64 {
