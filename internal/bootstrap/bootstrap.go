@@ -75,6 +75,9 @@ type Options struct {
 	// it before the member starts. 0: none are.
 	DefragmentFrom int64
 
+	// SaveIndexFrom is how many keys are worth saving their index at a stop; 100,000.
+	SaveIndexFrom int
+
 	// Resolver finds hosts and services; nil: the system's.
 	Resolver Resolver
 
@@ -119,6 +122,9 @@ type Member struct {
 	lock    *datadir.Lock
 	machine state.Options
 	log     *slog.Logger
+
+	paths         Paths
+	saveIndexFrom int
 }
 
 // Close closes the files and lets go of the directory.
@@ -157,7 +163,8 @@ func Open(ctx context.Context, o Options) (_ *Member, err error) {
 	if err != nil {
 		return nil, err
 	}
-	m := &Member{SnapDir: o.Paths().Snap, lock: lock}
+	m := &Member{SnapDir: o.Paths().Snap, lock: lock, paths: o.Paths(), saveIndexFrom: o.SaveIndexFrom}
+	found := fileState(m.paths.Database)
 	defer func() {
 		if err != nil {
 			m.abandon()
@@ -182,7 +189,7 @@ func Open(ctx context.Context, o Options) (_ *Member, err error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := m.loadMachine(ctx, &o); err != nil {
+	if err := m.loadMachine(ctx, &o, found); err != nil {
 		return nil, err
 	}
 	m.warnOfStaleOptions(&o)

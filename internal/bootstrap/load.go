@@ -12,11 +12,11 @@ import (
 	"kvd/internal/store"
 )
 
-// loadMachine reads the machine out of the store.
-func (m *Member) loadMachine(ctx context.Context, o *Options) (err error) {
+// loadMachine reads the machine out of the store, whose fileState was found before it was opened.
+func (m *Member) loadMachine(ctx context.Context, o *Options, found []byte) (err error) {
 	o.Progress("reading the key index")
 	m.machine, m.log = o.Machine, o.Logger
-	if m.Machine, err = m.Load(ctx, m.Store.Read); err != nil {
+	if m.Machine, err = m.load(ctx, m.Store.Read, m.takeSavedIndex(found)); err != nil {
 		return err
 	}
 	if err := m.Store.DropCache(); err != nil {
@@ -29,9 +29,16 @@ func (m *Member) loadMachine(ctx context.Context, o *Options) (err error) {
 // that is about to take its place. The key index, by far the largest part, is
 // read by one goroutine per core.
 func (m *Member) Load(ctx context.Context, open func() (store.Reader, error)) (*state.Machine, error) {
-	began := time.Now()
-	index, err := mvcc.ReadIndex(m.machine.Keys, open, mvcc.Workers{Count: runtime.GOMAXPROCS(0), Run: inParallel})
-	if err != nil {
+	return m.load(ctx, open, nil)
+}
+
+// load is Load with the runs of a saved index, if there is one.
+func (m *Member) load(ctx context.Context, open func() (store.Reader, error), saved [][]byte) (_ *state.Machine, err error) {
+	began, workers := time.Now(), mvcc.Workers{Count: runtime.GOMAXPROCS(0), Run: inParallel}
+	var index *mvcc.LoadedIndex
+	if saved != nil {
+		index = mvcc.LoadSavedIndex(m.machine.Keys, saved, workers)
+	} else if index, err = mvcc.ReadIndex(m.machine.Keys, open, workers); err != nil {
 		return nil, fmt.Errorf("read the database: %w", err)
 	}
 	if err := ctx.Err(); err != nil {
@@ -47,7 +54,7 @@ func (m *Member) Load(ctx context.Context, open func() (store.Reader, error)) (*
 		return nil, fmt.Errorf("read the database: %w", err)
 	}
 	m.log.Info("read the database", "revision", machine.Revision(), "keys", machine.View().Keys.IndexedKeys(),
-		"applied", reader.Stamp().Index, "took", time.Since(began))
+		"applied", reader.Stamp().Index, "saved-index", saved != nil, "took", time.Since(began))
 	return machine, nil
 }
 

@@ -21,6 +21,7 @@ type Paths struct {
 	Database string
 	Log      string
 	Own      string // what kvd alone needs
+	Index    string // saved from a stop to the next start
 }
 
 // Paths says where the files of the member are.
@@ -29,6 +30,7 @@ func (o *Options) Paths() Paths {
 	p.Snap = filepath.Join(p.Member, "snap")
 	p.Database = filepath.Join(p.Snap, "db")
 	p.Own = filepath.Join(p.Member, "kvd")
+	p.Index = filepath.Join(p.Own, "index")
 	switch {
 	case o.log != "":
 		p.Log = o.log

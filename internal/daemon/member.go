@@ -209,10 +209,18 @@ func (m *memberRole) stop(ctx context.Context) error {
 	m.cluster.handOver(ctx, m.status.progress)
 	m.stopServices()
 	m.status.progress("stopping: closing log and database")
-	if err := errors.Join(m.services.failure(), m.opened.Close()); err != nil {
+	if err := m.closeData(); err != nil {
 		return fmt.Errorf("stop: %w", datadir.Explain(err))
 	}
 	m.status.set("stopped")
 	m.log.Info("stopped")
 	return nil
+}
+
+// closeData closes the files of a member whose services have ended.
+func (m *memberRole) closeData() error {
+	if err := m.services.failure(); err != nil {
+		return errors.Join(err, m.opened.Close())
+	}
+	return m.opened.CloseAndSaveIndex(m.replica.View().Keys)
 }

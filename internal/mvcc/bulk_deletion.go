@@ -39,6 +39,12 @@ type bulkDeletion struct {
 	settled          int     // so many keys are; only for the writer
 }
 
+// bulkRows says where the tombstones of a bulk deletion are, until a compaction removes them.
+type bulkRows struct {
+	main        int64
+	first, keys int32
+}
+
 // deletedKey is a key of a bulk deletion.
 type deletedKey struct {
 	key    keyRef  // an entry or a packed key
@@ -117,6 +123,7 @@ func (w *WriteTxn) deleteInBulk(keys []deletedKey) {
 	for k := range inMemoryOrder(keys) {
 		bytes += d.bury(k)
 	}
+	w.keyspace.bulkRows = append(w.keyspace.bulkRows, bulkRows{w.main, int32(w.changes), int32(len(keys))})
 	w.changes += int64(len(keys))
 	w.keyspace.unsettled.push(d)
 	w.keyspace.batch.PutSequence(store.Key, d.rows)

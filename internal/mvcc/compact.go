@@ -74,6 +74,7 @@ func (k *Keyspace) Sweep(limit int) (more bool) {
 		return true
 	}
 	k.swept, k.size.discount = k.compacted, k.size.nextDiscount
+	k.bulkRows = slices.DeleteFunc(slices.Clone(k.bulkRows), func(b bulkRows) bool { return b.main < k.compacted })
 	k.batch.Put(store.Meta, []byte(finishedCompact), Revision{Main: k.compacted}.AppendRowKey(nil))
 	return false
 }

@@ -58,6 +58,7 @@ type Keyspace struct {
 
 	bulkKeys  int64
 	unsettled fifo[*bulkDeletion] // oldest first
+	bulkRows  []bulkRows          // ascending; views share them
 
 	deadRows     deadRows // rows that a compaction will remove from the store
 	compactQueue compactQueue
@@ -192,6 +193,7 @@ func (k *Keyspace) View() *View {
 		compacted:    k.compacted,
 		recent:       k.recent,
 		hashes:       k.hashes,
+		bulkRows:     k.bulkRows,
 		indexBytes:   k.indexBytes(),
 		unsettled:    k.Unsettled(),
 		cache:        k.cache,

@@ -200,11 +200,31 @@ func (p *modelTest) load() {
 	if p.rand.IntN(2) == 0 {
 		o.CacheBytes = 60 // a key whose value is in memory is not packed
 	}
-	index, err := mvcc.ReadIndex(o, p.disk.Read, mvcc.Workers{Count: 1 + p.rand.IntN(3), Run: mvcc.InParallel})
-	testkit.Must(p.t, err)
-	p.keys, err = mvcc.NewKeyspace(o, p.disk.Read, reader, func(mvcc.Key, int64) {}, index)
-	testkit.Must(p.t, err)
+	workers, stopped := mvcc.Workers{Count: 1 + p.rand.IntN(3), Run: mvcc.InParallel}, p.keys
+	open := func(index *mvcc.LoadedIndex) *mvcc.Keyspace {
+		return testkit.Value(mvcc.NewKeyspace(o, p.disk.Read, reader, func(mvcc.Key, int64) {}, index))(p.t)
+	}
+	p.keys = open(testkit.Value(mvcc.ReadIndex(o, p.disk.Read, workers))(p.t))
+	if stopped != nil {
+		var onDisk store.KeySum
+		reader.Scan(store.Key, nil, nil, func(key, _ []byte) bool { onDisk = onDisk.With(key); return true })
+		saved, sum := p.saveIndex(stopped)
+		if sum != onDisk && stopped.Swept() == stopped.Compacted() {
+			p.t.Fatal("the saved index has other rows than the store")
+		}
+		if read, _ := p.saveIndex(p.keys); sum == onDisk && !slices.EqualFunc(saved, read, bytes.Equal) {
+			p.t.Fatalf("the saved index is\n%x, that of the store\n%x", saved, read)
+		}
+		if sum == onDisk && p.rand.IntN(2) == 0 {
+			p.keys = open(mvcc.LoadSavedIndex(o, saved, workers))
+		}
+	}
 	p.keys.SetBatch(p.batch)
+}
+
+func (p *modelTest) saveIndex(k *mvcc.Keyspace) (runs [][]byte, sum store.KeySum) {
+	sum = testkit.Value(k.View().SaveIndex(func(run []byte) error { runs = append(runs, slices.Clone(run)); return nil }))(p.t)
+	return runs, sum
 }
 
 func (p *modelTest) key() string { return string(rune('a' + p.rand.IntN(12))) }

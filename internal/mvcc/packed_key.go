@@ -129,8 +129,12 @@ func (k keyRef) packedName() (prefix, suffix string, numbers blockReader) {
 }
 
 // packedRow returns the row of a packed key, without the name.
-func (k keyRef) packedRow() (w row) {
-	_, _, r := k.packedName()
+func (k keyRef) packedRow() row {
+	_, _, numbers := k.packedName()
+	return numbers.row()
+}
+
+func (r *blockReader) row() (w row) {
 	main := r.number()
 	w.ref = newRowRef(main, int32(r.number()), false)
 	w.create, w.version, w.kvSize = main-r.number(), r.number(), uint32(r.number())

@@ -37,7 +37,7 @@ type runWriter struct {
 	runs   []sortedRun
 	sorter rowSorter
 	keys   keyBuffer
-	data   []byte
+	run    runEncoder
 }
 
 // add copies the row's key.
@@ -53,25 +53,43 @@ func (w *runWriter) flush() {
 	if len(w.sorter.rows) == 0 {
 		return
 	}
-	run, out, last := sortedRun{rows: len(w.sorter.rows)}, w.data[:0], ""
 	rows, items := w.sorter.rows, w.sorter.sortedByKey()
 	for i, item := range items {
 		prefetch.Ends(unsafe.Pointer(&rows[items[min(i+2*prefetchDistance, len(items)-1)].row]), int(unsafe.Sizeof(row{})))
 		soon := rows[items[min(i+prefetchDistance, len(items)-1)].row].key
 		prefetch.Ends(unsafe.Pointer(unsafe.StringData(soon)), len(soon))
-		r := &rows[item.row]
-		if i%markRows == 0 {
-			run.marks = append(run.marks, runMark{strings.Clone(r.key), len(out)})
-		}
-		shared := commonPrefix(last, r.key)
-		out, last = appendString(binary.AppendUvarint(out, uint64(shared)), r.key[shared:]), r.key
-		sub := int64(r.ref.sub<<1 | r.ref.sub>>31) // the tombstone's bit is the lowest
-		for _, n := range [...]int64{r.ref.main(), sub, r.ref.main() - r.create, r.version, r.lease, int64(r.kvSize)} {
-			out = binary.AppendUvarint(out, uint64(n))
-		}
+		w.run.add(&rows[item.row])
 	}
-	run.data = slices.Clone(append(out, 0)) // a blockReader must not point behind it
-	w.runs, w.sorter.rows, w.keys, w.data = append(w.runs, run), w.sorter.rows[:0], w.keys[:0], out
+	run := w.run.finish()
+	run.data = slices.Clone(run.data)
+	w.runs, w.sorter.rows, w.keys = append(w.runs, run), w.sorter.rows[:0], w.keys[:0]
+}
+
+// runEncoder makes a run of rows that come by key, and then by revision.
+type runEncoder struct {
+	sortedRun
+	last []byte // the key before
+}
+
+func (e *runEncoder) add(r *row) {
+	if e.rows%markRows == 0 {
+		e.marks = append(e.marks, runMark{strings.Clone(r.key), len(e.data)})
+	}
+	shared := commonPrefix(stringOf(e.last), r.key)
+	out := appendString(binary.AppendUvarint(e.data, uint64(shared)), r.key[shared:])
+	sub := int64(r.ref.sub<<1 | r.ref.sub>>31) // the tombstone's bit is the lowest
+	for _, n := range [...]int64{r.ref.main(), sub, r.ref.main() - r.create, r.version, r.lease, int64(r.kvSize)} {
+		out = binary.AppendUvarint(out, uint64(n))
+	}
+	e.data, e.last, e.rows = out, append(e.last[:shared], r.key[shared:]...), e.rows+1
+}
+
+// finish returns the run, whose data is valid until the next add.
+func (e *runEncoder) finish() sortedRun {
+	run := e.sortedRun
+	run.data = append(run.data, 0) // a blockReader must not point behind it
+	e.sortedRun, e.last = sortedRun{data: run.data[:0]}, e.last[:0]
+	return run
 }
 
 // runCursor is at a row of a run. The key of row is valid until the cursor moves.

@@ -21,6 +21,7 @@ type View struct {
 	compacted    int64
 	recent       []*RevisionEvents
 	hashes       []CompactionHash
+	bulkRows     []bulkRows
 	indexBytes   int64
 	unsettled    bool
 	cache        *cache

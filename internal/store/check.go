@@ -25,9 +25,13 @@ func checkFile(ctx context.Context, file *os.File, path string) (newest headPage
 		if err != nil {
 			return err
 		}
-		newest = headPage{int64(w.head), bytes.Clone(data[w.head:min(w.head+w.pageSize, len(data))])}
+		newest = headPage{offset: int64(w.head), content: bytes.Clone(data[w.head:min(w.head+w.pageSize, len(data))])}
 		w.mapped, w.helpers = true, runtime.GOMAXPROCS(0) // during Open nothing else needs the processors
-		return w.checkAll()
+		if err := w.checkAll(); err != nil {
+			return err
+		}
+		newest.keys = KeySum(w.keys.Load())
+		return nil
 	})
 	return newest, err
 }
@@ -36,6 +40,7 @@ func checkFile(ctx context.Context, file *os.File, path string) (newest headPage
 type headPage struct {
 	offset  int64
 	content []byte
+	keys    KeySum // of that state
 }
 
 // settle makes durable what an opened file shows. A process that was killed may have written its last

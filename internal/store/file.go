@@ -28,8 +28,9 @@ const freelistMinBytes = 64 << 20
 // File is a store in a bbolt file. Only one goroutine at a time, the committer, may call
 // Commit, Replace, Defragment and StartDefragment. Any goroutine may call the other methods.
 type File struct {
-	path    string
-	options Options
+	path       string
+	options    Options
+	openedKeys KeySum
 
 	mu   sync.Mutex // guards live and the count of readers of each handle
 	live *handle    // what new readers open; nil once closed

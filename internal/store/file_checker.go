@@ -3,7 +3,6 @@ package store
 import (
 	"bytes"
 	"context"
-	"encoding/binary"
 	"fmt"
 	"hash/fnv"
 	"runtime/debug"
@@ -16,32 +15,7 @@ import (
 	"kvd/internal/prefetch"
 )
 
-// The format of a bbolt file, as far as the checker needs it. All numbers are in the byte
-// order of the machine.
-const (
-	magic       = 0xED0CDAED
-	version     = 2
-	headerBytes = 16 // of a page: id u64, flags u16, count u16, overflow u32
-	metaBytes   = 64 // magic, version, page size, flags u32; root, sequence, freelist, high, tx, checksum u64
-	rowBytes    = 16 // of a branch: pos, ksize u32, page u64; of a leaf: flags, pos, ksize, vsize u32
-	bucketBytes = 16 // root, sequence u64
-
-	metaPages   = 2
-	maxPageRows = 0xFFFE
-
-	branchPage   = 0x01
-	leafPage     = 0x02
-	metaPage     = 0x04
-	freelistPage = 0x10
-	bucketRow    = 0x01
-
-	noFreelist = ^uint64(0)
-	maxDepth   = 64 // no disk could hold a deeper tree
-
-	releaseEvery = 16 << 10 // pages read before their memory is released
-)
-
-var order = binary.NativeEndian
+const releaseEvery = 16 << 10 // pages read before their memory is released
 
 // formatError says what is wrong in a file.
 type formatError struct{ reason string }
@@ -67,6 +41,9 @@ type fileChecker struct {
 
 	seen  []uint64      // a bit for each page that was read; shared by the helpers
 	pages *atomic.Int64 // number of pages read; shared by the helpers
+
+	keys   *atomic.Uint64 // the KeySum of bucket Key; shared by the helpers
+	inKeys bool           // the page that is read belongs to that bucket
 }
 
 // newFileChecker reads the meta pages, and uses the newer one.
@@ -119,7 +96,7 @@ func (w *fileChecker) checkAll() error {
 	if need := w.highWater * uint64(w.pageSize); need > uint64(len(w.data)) {
 		return formatErrorf("it was cut short: %d bytes of %d", len(w.data), need)
 	}
-	w.seen, w.pages = make([]uint64, w.highWater/64+1), new(atomic.Int64)
+	w.seen, w.pages, w.keys = make([]uint64, w.highWater/64+1), new(atomic.Int64), new(atomic.Uint64)
 	if err := w.tree(w.root, bounds{}, 0); err != nil {
 		return err
 	}
@@ -276,6 +253,7 @@ func (w *fileChecker) eachChild(n int, do func(w *fileChecker, child int) error)
 func (w *fileChecker) leaf(id uint64, page []byte, in bounds, depth int) error {
 	prefetchKeys(page)
 	var before []byte
+	var sum KeySum
 	for i := range int(order.Uint16(page[10:])) {
 		row, err := rowAt(id, page, i)
 		if err != nil {
@@ -291,12 +269,18 @@ func (w *fileChecker) leaf(id uint64, page []byte, in bounds, depth int) error {
 		}
 		before = key
 		if flags&bucketRow == 0 {
+			sum = sum.With(key)
 			continue
 		}
 		value, _ := sliceWithin(row, keyLen, pos, valueLen, 0)
-		if err := w.bucket(id, value, depth); err != nil {
+		inner := *w
+		inner.inKeys = Bucket(key) == Key
+		if err := inner.bucket(id, value, depth); err != nil {
 			return err
 		}
+	}
+	if w.inKeys {
+		w.keys.Add(uint64(sum))
 	}
 	return nil
 }

@@ -103,6 +103,7 @@ func (f *File) open(checked bool) (h *handle, err error) {
 	var newest headPage
 	if err == nil && !checked {
 		newest, err = checkFile(context.Background(), file, f.path)
+		f.openedKeys = newest.keys
 	}
 	if err == nil && !f.options.ReadOnly && !f.options.NoSync {
 		err = settle(file, newest)

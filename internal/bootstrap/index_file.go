@@ -1,0 +1,140 @@
+package bootstrap
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/binary"
+	"errors"
+	"hash/crc32"
+	"io"
+	"os"
+	"syscall"
+	"time"
+
+	"kvd/internal/mvcc"
+	"kvd/internal/store"
+)
+
+// A member with many keys saves its index when it stops, so that the next start need not read and sort all rows.
+// The file serves one start, and only if the database is the very file that the member has left:
+//
+//	indexMagic │ fileState of the database │ length, run │ … │ entry, key sum │ CRC of all before
+//
+// It is not synced: a torn one fails its CRC. Numbers are big-endian, lengths and the CRC of 32 bits, others of 64.
+const (
+	indexMagic = "kvd index 1\n"
+	// defaultSaveIndexFrom keys take a twentieth of a second to read.
+	defaultSaveIndexFrom = 100_000
+	indexTrailerBytes    = 8 + 8 + crc32.Size
+)
+
+// fileState changes with every write to a file, and with every copy or move of it. It is nil if there is no file.
+func fileState(path string) (state []byte) {
+	info, err := os.Stat(path)
+	if err != nil {
+		return nil
+	}
+	stat := info.Sys().(*syscall.Stat_t)
+	for _, n := range []uint64{stat.Ino, uint64(stat.Size), uint64(stat.Mtim.Nano()), uint64(stat.Ctim.Nano())} {
+		state = binary.BigEndian.AppendUint64(state, n)
+	}
+	return state
+}
+
+// CloseAndSaveIndex is Close for a member whose store has all that keys shows.
+func (m *Member) CloseAndSaveIndex(keys *mvcc.View) error {
+	reader, err := m.Store.Read()
+	if err != nil {
+		return errors.Join(err, m.Close())
+	}
+	entry := reader.Stamp().Index
+	err = errors.Join(reader.Close(), m.Log.Close(), m.Store.Close())
+	if err == nil && keys.IndexedKeys() >= cmp.Or(m.saveIndexFrom, defaultSaveIndexFrom) {
+		began := time.Now()
+		if err := saveIndex(m.paths, entry, keys); err != nil {
+			m.log.Warn("the index is not saved; the next start reads it from the database", "error", errors.Join(err, removeIndex(m.paths)))
+		} else {
+			m.log.Info("saved the index", "keys", keys.IndexedKeys(), "took", time.Since(began))
+		}
+	}
+	return errors.Join(err, m.lock.Release())
+}
+
+func saveIndex(p Paths, entry uint64, keys *mvcc.View) (err error) {
+	file, err := os.OpenFile(p.Index, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, file.Close()) }()
+	crc := crc32.NewIEEE()
+	out := io.MultiWriter(file, crc)
+	if _, err := out.Write(append([]byte(indexMagic), fileState(p.Database)...)); err != nil {
+		return err
+	}
+	sum, err := keys.SaveIndex(func(run []byte) error {
+		if err := binary.Write(out, binary.BigEndian, uint32(len(run))); err != nil {
+			return err
+		}
+		_, err := out.Write(run)
+		return err
+	})
+	if err != nil {
+		return err
+	}
+	if err := binary.Write(out, binary.BigEndian, []uint64{entry, uint64(sum)}); err != nil {
+		return err
+	}
+	_, err = file.Write(crc.Sum(nil))
+	return err
+}
+
+func removeIndex(p Paths) error {
+	if err := os.Remove(p.Index); !errors.Is(err, os.ErrNotExist) {
+		return err
+	}
+	return nil
+}
+
+// takeSavedIndex removes the saved index, and returns its runs if it belongs to the store; else nil. Found
+// is the fileState of the database before it was opened.
+func (m *Member) takeSavedIndex(found []byte) [][]byte {
+	data, err := os.ReadFile(m.paths.Index)
+	if errors.Is(err, os.ErrNotExist) {
+		return nil
+	}
+	var runs [][]byte
+	if err = errors.Join(err, removeIndex(m.paths)); err == nil {
+		runs, err = parseIndex(data, found, m.Store)
+	}
+	if err != nil {
+		m.log.Info("the saved index is not used", "reason", err)
+	}
+	return runs
+}
+
+func parseIndex(data, found []byte, file *store.File) (runs [][]byte, err error) {
+	head := len(indexMagic) + len(found)
+	if len(data) < head+indexTrailerBytes || crc32.ChecksumIEEE(data[:len(data)-crc32.Size]) != binary.BigEndian.Uint32(data[len(data)-crc32.Size:]) {
+		return nil, errors.New("it is incomplete or damaged")
+	}
+	if !bytes.HasPrefix(data, []byte(indexMagic)) {
+		return nil, errors.New("another version has written it")
+	}
+	if found == nil || !bytes.HasPrefix(data[len(indexMagic):], found) {
+		return nil, errors.New("the database was changed or copied since")
+	}
+	reader, err := file.Read()
+	if err != nil {
+		return nil, err
+	}
+	defer reader.Close()
+	rest, trailer := data[head:len(data)-indexTrailerBytes], data[len(data)-indexTrailerBytes:]
+	if binary.BigEndian.Uint64(trailer) != reader.Stamp().Index || store.KeySum(binary.BigEndian.Uint64(trailer[8:])) != file.OpenedKeys() {
+		return nil, errors.New("the database has other rows, as after a stop within a compaction")
+	}
+	for len(rest) > 0 {
+		end := 4 + int(binary.BigEndian.Uint32(rest))
+		runs, rest = append(runs, rest[4:end]), rest[end:]
+	}
+	return runs, nil
+}

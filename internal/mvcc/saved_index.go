@@ -1,0 +1,125 @@
+package mvcc
+
+import (
+	"cmp"
+	"encoding/binary"
+	"slices"
+	"unsafe"
+
+	"kvd/internal/store"
+)
+
+// An index is saved as sorted runs, the same that a start makes of the rows. All numbers are varints.
+//
+//	run:   rows, marks │ mark │ mark │ … │ the data of a sortedRun
+//	mark:  offset │ length, key
+
+// savedRunBytes is the size from which on a run is passed on.
+const savedRunBytes = 4 << 20
+
+// SaveIndex passes the index to write, in runs that are valid during the call. It returns the store.KeySum of the rows
+// that they stand for. While a compaction removes rows, those differ from the store's. The writer must have ended.
+func (v *View) SaveIndex(write func(run []byte) error) (sum store.KeySum, err error) {
+	s := indexSaver{bulk: v.bulkRows, seen: make([]int32, len(v.bulkRows))}
+	flush := func() {
+		if s.run.rows > 0 && err == nil {
+			s.encoded = s.run.finish().appendTo(s.encoded[:0])
+			err = write(s.encoded)
+		}
+	}
+	v.index.scanBetween("", "", nil, func(leaf *node, _, _ int) bool {
+		for i := range leaf.slots {
+			s.addKey(&leaf.slots[i])
+		}
+		if len(s.run.data) >= savedRunBytes {
+			flush()
+		}
+		return err == nil
+	})
+	flush()
+	return s.sum, err
+}
+
+// indexSaver makes rows of the keys of an index, which come in order.
+type indexSaver struct {
+	run     runEncoder
+	sum     store.KeySum
+	bulk    []bulkRows
+	seen    []int32 // keys of each of bulk
+	key     keyBuffer
+	records []*record
+	rowKey  []byte
+	encoded []byte
+}
+
+func (s *indexSaver) addKey(from *slot) {
+	if key := from.load(); key.isPacked() {
+		prefix, suffix, numbers := key.packedName()
+		w := numbers.row()
+		s.key = s.key[:0]
+		w.key = s.key.add(prefix, suffix)
+		s.add(&w)
+		return
+	}
+	e := from.read()
+	for _, ref := range e.history.Load().all() {
+		s.add(&row{key: e.key, ref: ref})
+	}
+	s.records = s.records[:0]
+	for r := e.newest.Load(); r != nil; r = e.before(r) {
+		s.records = append(s.records, r)
+	}
+	for i, r := range slices.Backward(s.records) {
+		w := row{key: e.key, ref: r.ref()}
+		if i == 0 && !r.tombstone { // of other rows a start keeps only where they are
+			w.create, w.version, w.lease, w.kvSize = r.create, r.version, r.lease, r.kvSize
+		}
+		s.add(&w)
+	}
+}
+
+func (s *indexSaver) add(w *row) {
+	if w.ref.tombstone() {
+		w.ref = s.ownTombstone(w.ref)
+	}
+	s.rowKey = w.ref.appendRowKey(s.rowKey[:0])
+	s.sum = s.sum.With(s.rowKey)
+	s.run.add(w)
+}
+
+// ownTombstone returns the row of the next key that has this tombstone: the keys of a bulk deletion may share that of the first.
+func (s *indexSaver) ownTombstone(ref rowRef) rowRef {
+	at := ref.revision()
+	i, _ := slices.BinarySearchFunc(s.bulk, at, func(b bulkRows, at Revision) int {
+		return cmp.Or(cmp.Compare(b.main, at.Main), cmp.Compare(int64(b.first+b.keys-1), at.Sub))
+	})
+	if i == len(s.bulk) || s.bulk[i].main != at.Main || int64(s.bulk[i].first) > at.Sub {
+		return ref
+	}
+	s.seen[i]++
+	return newRowRef(at.Main, s.bulk[i].first+s.seen[i]-1, true)
+}
+
+func (r sortedRun) appendTo(b []byte) []byte {
+	b = binary.AppendUvarint(binary.AppendUvarint(b, uint64(r.rows)), uint64(len(r.marks)))
+	for _, m := range r.marks {
+		b = appendString(binary.AppendUvarint(b, uint64(m.offset)), m.key)
+	}
+	return append(b, r.data...)
+}
+
+// LoadSavedIndex returns the index that SaveIndex has written. The caller has made sure that the runs
+// are unchanged: they are not checked.
+func LoadSavedIndex(o Options, saved [][]byte, w Workers) *LoadedIndex {
+	runs := make([]sortedRun, len(saved))
+	for i, b := range saved {
+		r := blockReader{unsafe.Pointer(&b[0])}
+		runs[i].rows = int(r.number())
+		for range r.number() {
+			offset := int(r.number())
+			runs[i].marks = append(runs[i].marks, runMark{r.string(), offset})
+		}
+		runs[i].data = b[uintptr(r.p)-uintptr(unsafe.Pointer(&b[0])):]
+	}
+	return buildIndex(o, runs, w)
+}

@@ -1,0 +1,27 @@
+package store
+
+import "encoding/binary"
+
+// The format of a bbolt file. All numbers are in the byte order of the machine.
+const (
+	magic       = 0xED0CDAED
+	version     = 2
+	headerBytes = 16 // of a page: id u64, flags u16, count u16, overflow u32
+	metaBytes   = 64 // magic, version, page size, flags u32; root, sequence, freelist, high, tx, checksum u64
+	rowBytes    = 16 // of a branch: pos, ksize u32, page u64; of a leaf: flags, pos, ksize, vsize u32
+	bucketBytes = 16 // root, sequence u64
+
+	metaPages   = 2
+	maxPageRows = 0xFFFE
+
+	branchPage   = 0x01
+	leafPage     = 0x02
+	metaPage     = 0x04
+	freelistPage = 0x10
+	bucketRow    = 0x01
+
+	noFreelist = ^uint64(0)
+	maxDepth   = 64 // no disk could hold a deeper tree
+)
+
+var order = binary.NativeEndian
