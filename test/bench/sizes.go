@@ -42,6 +42,7 @@ type growing struct {
 	keys   space // that it holds
 	settle time.Duration
 	log    io.Writer
+	cached time.Time // when the database was last read
 }
 
 // step is one thing that is measured at each size.
@@ -123,6 +124,9 @@ func (c *contest) grow(ctx context.Context, sub *subject) error {
 			if s.name == defragName && float64(size) > c.options.defragTo*1e6 {
 				continue
 			}
+			if err := g.cacheDatabase(); err != nil {
+				return err
+			}
 			m, err := s.run(g, ctx)
 			if err != nil {
 				return fmt.Errorf("%s at %d keys: %w", s.name, size, err)
@@ -134,6 +138,22 @@ func (c *contest) grow(ctx context.Context, sub *subject) error {
 		}
 	}
 	return nil
+}
+
+// cacheDatabase reads the database, unless it has just done so. A kernel may drop from its cache what
+// nobody has used for a minute, and a step would then measure the disk.
+func (g *growing) cacheDatabase() error {
+	if time.Since(g.cached) < 15*time.Second {
+		return nil
+	}
+	file, err := os.Open(filepath.Join(g.process.dir, "data", "member", "snap", "db"))
+	if err != nil {
+		return err
+	}
+	defer file.Close()
+	_, err = io.CopyBuffer(struct{ io.Writer }{io.Discard}, struct{ io.Reader }{file}, make([]byte, 1<<20))
+	g.cached = time.Now()
+	return err
 }
 
 // fillTo adds keys until there are so many, and reads the memory when it has settled.
@@ -153,6 +173,7 @@ func (g *growing) fillTo(ctx context.Context, size int) (metrics, error) {
 	if err != nil {
 		return nil, err
 	}
+	g.cached = time.Time{}
 	return m, g.settled(ctx, m)
 }
 
@@ -180,11 +201,12 @@ func (g *growing) settled(ctx context.Context, m metrics) error {
 	return err
 }
 
-// reads returns a step that reads among so many keys, or all. It warms up for as long as it measures.
+// reads returns a step that reads among so many keys, or all. It warms up for three times as long as it
+// measures, so that the keys in use have been read before.
 func reads(name string, among, callers int, build func(space, caller) op) step {
 	return step{name, func(g *growing, ctx context.Context) (metrics, error) {
 		st := g.stage
-		st.warm = st.duration
+		st.warm = 3 * st.duration
 		return g.load(ctx, &st, name, among, callers, build)
 	}}
 }
