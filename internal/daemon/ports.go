@@ -83,15 +83,7 @@ func (p *process) openPorts(ctx context.Context, l config.Listen) error {
 		Name: "kvd_connections_evicted_total", Help: "Connections that were closed to make room for new ones, by the option of their port.",
 	}, []string{"option"})
 	p.registry.MustRegister(rejected, evicted, p.in.Log.Dropped())
-	reserved := max(limit/reservedShare, 1)
-	local := 0
-	if l.Local != "" {
-		local = min(localConnections, reserved)
-	}
-	clients := max(limit-2*reserved-local, 1)
-	if len(l.ClientHTTP) > 0 {
-		clients = max(clients/2, 1) // for each of their roles
-	}
+	reserved, local, clients := shareConnections(limit, l)
 	peers := portOptions(l, p.tls.peers, listen.HTTP, p.log)
 	peers.CheckRemote, peers.Guests = !p.config.PeerTLS.SkipSANCheck, p.guests
 	buffers := clientBuffers(p.settings.limit, p.registry, p.log)
@@ -133,6 +125,19 @@ func (p *process) openPorts(ctx context.Context, l config.Listen) error {
 	}
 	p.tls.follow(p.services, p.registry)
 	return nil
+}
+
+// shareConnections divides the connections of a process: so many for peers and for metrics each, for the
+// local socket, and for each role of clients' ports.
+func shareConnections(limit int, l config.Listen) (reserved, local, clients int) {
+	reserved = max(limit/reservedShare, 1)
+	if l.Local != "" {
+		local = min(localConnections, reserved)
+	}
+	if clients = limit - 2*reserved - local; len(l.ClientHTTP) > 0 {
+		clients /= 2
+	}
+	return reserved, local, max(clients, 1)
 }
 
 // explainAddress adds what to do if the host lacks an address. That is no fault of the configuration:

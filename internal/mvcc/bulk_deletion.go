@@ -26,8 +26,9 @@ import (
 //	newest ─▶ the deletion's settled tombstone; history ─▶ the row of old
 //
 // So a tombstone of the kind bulk is always the newest record of its key. On both ways it is
-// Settle that queues the key's dead rows and, unless a Put has, detaches its lease. A packed key has no newest record
-// to replace: its slot is pointed to its place in the list, and it gets an entry only on these ways.
+// Settle that queues the key's dead rows and, unless a Put has, detaches its lease. A packed key has no
+// newest record to replace: its slot is pointed to its place in the list, and it gets an entry only on
+// these ways.
 
 // bulkDeletion never changes once its transaction has ended, but for settled.
 type bulkDeletion struct {
