@@ -16,6 +16,7 @@ import (
 func (m *Member) loadMachine(ctx context.Context, o *Options, found []byte) (err error) {
 	o.Progress("reading the key index")
 	m.machine, m.log = o.Machine, o.Logger
+	m.machine.Keys.Workers = mvcc.Workers{Count: runtime.GOMAXPROCS(0), Run: inParallel}
 	if m.Machine, err = m.load(ctx, m.Store.Read, m.takeSavedIndex(found)); err != nil {
 		return err
 	}
@@ -34,7 +35,7 @@ func (m *Member) Load(ctx context.Context, open func() (store.Reader, error)) (*
 
 // load is Load with the runs of a saved index, if there is one.
 func (m *Member) load(ctx context.Context, open func() (store.Reader, error), saved [][]byte) (_ *state.Machine, err error) {
-	began, workers := time.Now(), mvcc.Workers{Count: runtime.GOMAXPROCS(0), Run: inParallel}
+	began, workers := time.Now(), m.machine.Keys.Workers
 	var index *mvcc.LoadedIndex
 	if saved != nil {
 		index = mvcc.LoadSavedIndex(m.machine.Keys, saved, workers)

@@ -4,6 +4,7 @@ import (
 	"iter"
 	"slices"
 	"sort"
+	"sync/atomic"
 	"unsafe"
 
 	"kvd/internal/store"
@@ -38,6 +39,12 @@ type bulkDeletion struct {
 
 	settledTombstone *record // does not keep the deletion in memory
 	settled          int     // so many keys are; only for the writer
+}
+
+// bulkOptions are Options.BulkKeys and Options.Workers.
+type bulkOptions struct {
+	keys    int
+	workers Workers
 }
 
 // bulkRows says where the tombstones of a bulk deletion are, until a compaction removes them.
@@ -87,7 +94,7 @@ func (e *keyEntry) before(r *record) *record {
 
 // inBulk reports whether a deletion of n keys is made in bulk.
 func (w *WriteTxn) inBulk(n int) bool {
-	return n > 1 && w.keyspace.bulkKeys > 0 && w.changes+int64(n) > w.keyspace.bulkKeys
+	return n > 1 && w.keyspace.bulk.keys > 0 && int(w.changes)+n > w.keyspace.bulk.keys
 }
 
 // liveKeys lists the n live keys of span.
@@ -120,15 +127,34 @@ func (w *WriteTxn) deleteInBulk(keys []deletedKey) {
 		keys:      keys, lastKey: keys[len(keys)-1].key.key(),
 		settledTombstone: &record{main: w.main, sub: int32(w.changes), tombstone: true},
 	}
-	bytes := 0
-	for k := range inMemoryOrder(keys) {
-		bytes += d.bury(k)
-	}
+	bytes := d.buryAll(w.keyspace.bulk)
 	w.keyspace.bulkRows = append(w.keyspace.bulkRows, bulkRows{w.main, int32(w.changes), int32(len(keys))})
 	w.changes += int64(len(keys))
 	w.keyspace.unsettled.push(d)
 	w.keyspace.batch.PutSequence(store.Key, d.rows)
 	w.addEvent(Event{key: keys[0].key.key(), revision: d.tombstone.revision(), tombstone: true, bulk: d}, &d.tombstone, bytes)
+}
+
+// keysForWorker times Options.BulkKeys are worth a goroutine.
+const keysForWorker = 1 << 10
+
+// buryAll buries the keys. It mostly waits for memory, which workers do side by side.
+func (d *bulkDeletion) buryAll(o bulkOptions) int {
+	var sum atomic.Int64
+	parts := max(min(o.workers.Count, len(d.keys)/(o.keys*keysForWorker)), 1)
+	bury := func(i int) {
+		bytes := 0
+		for k := range inMemoryOrder(d.keys[len(d.keys)*i/parts : len(d.keys)*(i+1)/parts]) {
+			bytes += d.bury(k)
+		}
+		sum.Add(int64(bytes))
+	}
+	if parts == 1 {
+		bury(0)
+	} else {
+		o.workers.Run(parts, bury)
+	}
+	return int(sum.Load())
 }
 
 // bury links one of the keys to the tombstone, and returns about how many bytes it keeps in memory.

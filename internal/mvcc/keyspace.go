@@ -30,6 +30,8 @@ type Options struct {
 	BulkKeys int
 	// Keys at rest are packed if there are more than PackAbove keys. 262,144.
 	PackAbove int
+	// Workers help with a very large deletion; none.
+	Workers Workers
 }
 
 func (o Options) packAbove() int { return cmp.Or(o.PackAbove, defaultPackAbove) }
@@ -56,7 +58,7 @@ type Keyspace struct {
 	keepRecent  int // how many revisions stay in recent after they are on disk
 	storedBytes int // bytes of the revisions in recent that are on disk
 
-	bulkKeys  int64
+	bulk      bulkOptions
 	unsettled fifo[*bulkDeletion] // oldest first
 	bulkRows  []bulkRows          // ascending; views share them
 
@@ -79,7 +81,7 @@ func newKeyspace(o Options, rows OpenReader) *Keyspace {
 	return &Keyspace{
 		keepRecent:   cmp.Or(o.RecentRevisions, defaultRecentRevisions),
 		index:        newIndex(nil),
-		bulkKeys:     int64(cmp.Or(o.BulkKeys, defaultBulkKeys)),
+		bulk:         bulkOptions{cmp.Or(o.BulkKeys, defaultBulkKeys), o.Workers},
 		packing:      packing{above: o.packAbove()},
 		current:      1,
 		compacted:    -1,

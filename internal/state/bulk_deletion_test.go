@@ -7,6 +7,7 @@ import (
 	"math/rand/v2"
 	"runtime"
 	"slices"
+	"sync"
 	"testing"
 
 	"go.etcd.io/etcd/api/v3/authpb"
@@ -162,6 +163,33 @@ func TestBulkDeletionsDifferInNothingFromPlainOnes(t *testing.T) {
 				}
 			}
 			same("view", func(c *conversation) []string { return describeView(t, c.machine.View(), rev) })
+		}
+	}
+}
+
+// workers lends n goroutines, as a member does.
+func workers(n int) mvcc.Workers {
+	return mvcc.Workers{Count: n, Run: func(n int, work func(int)) {
+		var all sync.WaitGroup
+		for i := range n {
+			all.Go(func() { work(i) })
+		}
+		all.Wait()
+	}}
+}
+
+func TestWorkersDeleteEveryKeyOfALargeDeletion(t *testing.T) {
+	const keys = 3500
+	c := newConversationWith(t, mvcc.Options{BulkKeys: 1, Workers: workers(3)})
+	ops := puts("k", keys)
+	c.apply(&Request{Txn: txnOf(ops...)})
+	c.apply(&Request{DeleteRange: &pb.DeleteRangeRequest{Key: []byte("k"), RangeEnd: []byte("l")}})
+	v := c.machine.View().Keys
+	for _, op := range ops {
+		span := mvcc.Span{Key: op.GetRequestPut().Key}
+		before := testkit.Value(v.Range(mvcc.Query{Span: span, Revision: v.Revision() - 1}))(t)
+		if after := testkit.Value(v.Range(mvcc.Query{Span: span}))(t); before.Count != 1 || after.Count != 0 {
+			t.Fatalf("%s is found %d times before, and %d times after", span.Key, before.Count, after.Count)
 		}
 	}
 }
