@@ -203,11 +203,15 @@ func (c *contest) rounds(ctx context.Context) error {
 	if len(chosen) == 0 {
 		return nil
 	}
+	together := 1
+	if c.options.turns > 1 {
+		together = len(c.results.Subjects)
+	}
 	for round := 1; round <= c.options.rounds; round++ {
-		for _, sub := range c.results.Subjects {
-			if err := c.play(ctx, round, sub, chosen); err != nil {
-				err = fmt.Errorf("round %d on %s: %w", round, sub.Name, err)
-				if err := c.record(ctx, measurement{Workload: "round", Subject: sub.Name, Round: round}, err); err != nil {
+		for subs := range slices.Chunk(c.results.Subjects, together) {
+			if err := c.play(ctx, round, subs, chosen); err != nil {
+				err = fmt.Errorf("round %d: %w", round, err)
+				if err := c.record(ctx, measurement{Workload: "round", Subject: subs[0].Name, Round: round}, err); err != nil {
 					return err
 				}
 			}
@@ -216,28 +220,37 @@ func (c *contest) rounds(ctx context.Context) error {
 	return nil
 }
 
-// play runs the workloads on a fresh server with fresh data.
-func (c *contest) play(ctx context.Context, round int, sub *subject, chosen []workload) error {
-	dir, err := os.MkdirTemp(c.dir, sub.Name+"-")
+// play runs the workloads on fresh servers with fresh data, which take turns. Each turn counts as a round.
+func (c *contest) play(ctx context.Context, round int, subs []*subject, chosen []workload) (err error) {
+	dir, err := os.MkdirTemp(c.dir, "round-")
 	if err != nil {
 		return err
 	}
 	defer func() { _ = os.RemoveAll(dir) }()
-	p, err := sub.startFilled(ctx, dir, c.options.profile != "")
-	if err != nil {
-		return err
+	servers := make([]*process, len(subs))
+	for i, sub := range subs {
+		if servers[i], err = sub.startFilled(ctx, dir, c.options.profile != ""); err != nil {
+			return fmt.Errorf("%s: %w", sub.Name, err)
+		}
+		defer servers[i].kill()
 	}
-	defer p.kill()
-	st := c.stage(round)
-	st.process = p
 	for _, w := range chosen {
-		m, err := w.run(ctx, &st)
-		if err := c.record(ctx, measurement{w.name, sub.Name, round, m, ""}, err); err != nil {
+		for turn := range c.options.turns * len(subs) {
+			i, n := turn%len(subs), (round-1)*c.options.turns+turn/len(subs)+1
+			st := c.stage(n)
+			st.process = servers[i]
+			m, err := w.run(ctx, &st)
+			if err := c.record(ctx, measurement{w.name, subs[i].Name, n, m, ""}, err); err != nil {
+				return err
+			}
+		}
+	}
+	for _, p := range servers {
+		if _, err := p.stop(); err != nil {
 			return err
 		}
 	}
-	_, err = p.stop()
-	return err
+	return nil
 }
 
 // chosenOf are the works that are wanted, in order.
@@ -260,8 +273,12 @@ func (c *contest) profiler(round int) profiler {
 	return profiler{dir: c.options.profile, round: round, log: c.log}
 }
 
-// startFilled executes a server and gives it the keys of small and large.
-func (s *subject) startFilled(ctx context.Context, dir string, profiling bool) (*process, error) {
+// startFilled executes a server in a new directory below parent, and gives it the keys of small and large.
+func (s *subject) startFilled(ctx context.Context, parent string, profiling bool) (*process, error) {
+	dir, err := os.MkdirTemp(parent, s.Name+"-")
+	if err != nil {
+		return nil, err
+	}
 	p, err := s.start(dir, profiling)
 	if err != nil {
 		return nil, err

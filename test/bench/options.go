@@ -20,6 +20,7 @@ type options struct {
 	base      string // kvd's binary of an older commit, or empty
 	only      string
 	rounds    int
+	turns     int
 	duration  time.Duration
 	fillKeys  int
 	settle    time.Duration
@@ -48,6 +49,7 @@ func parseOptions(args []string, output io.Writer) (options, error) {
 	f.StringVar(&o.base, "base", "", "an older `binary` of kvd, to be compared with")
 	f.StringVar(&o.only, "only", "", "`names` of the workloads to run, with commas: "+strings.Join(workloadNames(), ","))
 	f.IntVar(&o.rounds, "rounds", 3, "how often each server is measured, in turn")
+	f.IntVar(&o.turns, "turns", 1, "above 1, the servers of a round run together and take so many turns at each work of one member")
 	f.DurationVar(&o.duration, "duration", 4*time.Second, "of each workload in each round")
 	f.IntVar(&o.fillKeys, "fill-keys", 1_000_000, "keys of 256 B for the restart and the memory")
 	f.DurationVar(&o.settle, "settle", 8*time.Second, "time before the memory is read")
@@ -131,8 +133,8 @@ func (o *options) check(rest []string) error {
 	if o.from == "" && o.etcd == "" && o.kvd == "" && o.base == "" {
 		faults = append(faults, errors.New("nothing to measure: give -etcd, -kvd or -base"))
 	}
-	if o.rounds < 1 || o.duration < 100*time.Millisecond || o.fillKeys < 1000 || o.settle < 0 {
-		faults = append(faults, errors.New("at least: -rounds 1, -duration 100ms, -fill-keys 1000, -settle 0s"))
+	if o.rounds < 1 || o.turns < 1 || o.duration < 100*time.Millisecond || o.fillKeys < 1000 || o.settle < 0 {
+		faults = append(faults, errors.New("at least: -rounds 1, -turns 1, -duration 100ms, -fill-keys 1000, -settle 0s"))
 	}
 	if o.kills < 1 || o.learnerMB < 1 || o.learnerMB > 4096 {
 		faults = append(faults, errors.New("at least: -kills 1, -learner-mb 1; at most -learner-mb 4096"))
@@ -170,6 +172,9 @@ func (o *options) wants(name string) bool {
 func (o *options) String() string {
 	s := fmt.Sprintf("%d rounds of %v, %d keys for the restart, %v to settle, %d kills, %d MiB for the learner, %d MiB defragmented",
 		o.rounds, o.duration, o.fillKeys, o.settle, o.kills, o.learnerMB, o.defragMB)
+	if o.turns > 1 {
+		s += fmt.Sprintf(", %d turns in a round", o.turns)
+	}
 	if o.profile != "" {
 		s += ", profiled"
 	}
