@@ -164,7 +164,7 @@ func Open(ctx context.Context, o Options) (_ *Member, err error) {
 		return nil, err
 	}
 	m := &Member{SnapDir: o.Paths().Snap, lock: lock, paths: o.Paths(), saveIndexFrom: o.SaveIndexFrom}
-	found := fileState(m.paths.Database)
+	stateAtStart := fileState(m.paths.Database)
 	defer func() {
 		if err != nil {
 			m.abandon()
@@ -189,7 +189,7 @@ func Open(ctx context.Context, o Options) (_ *Member, err error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := m.loadMachine(ctx, &o, found); err != nil {
+	if err := m.loadMachine(ctx, &o, stateAtStart); err != nil {
 		return nil, err
 	}
 	m.warnOfStaleOptions(&o)

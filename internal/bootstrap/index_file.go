@@ -23,7 +23,7 @@ import (
 // It is not synced: a torn one fails its CRC. Numbers are big-endian, lengths and the CRC of 32 bits, others of 64.
 const (
 	indexMagic = "kvd index 1\n"
-	// defaultSaveIndexFrom keys take a twentieth of a second to read.
+	// Fewer keys than defaultSaveIndexFrom are read in no time that matters.
 	defaultSaveIndexFrom = 100_000
 	indexTrailerBytes    = 8 + 8 + crc32.Size
 )
@@ -95,16 +95,16 @@ func removeIndex(p Paths) error {
 	return nil
 }
 
-// takeSavedIndex removes the saved index, and returns its runs if it belongs to the store; else nil. Found
-// is the fileState of the database before it was opened.
-func (m *Member) takeSavedIndex(found []byte) [][]byte {
+// takeSavedIndex removes the saved index, and returns its runs if it belongs to the store; else nil.
+// stateAtStart is the fileState of the database before it was opened.
+func (m *Member) takeSavedIndex(stateAtStart []byte) [][]byte {
 	data, err := os.ReadFile(m.paths.Index)
 	if errors.Is(err, os.ErrNotExist) {
 		return nil
 	}
 	var runs [][]byte
 	if err = errors.Join(err, removeIndex(m.paths)); err == nil {
-		runs, err = parseIndex(data, found, m.Store)
+		runs, err = parseIndex(data, stateAtStart, m.Store)
 	}
 	if err != nil {
 		m.log.Info("the saved index is not used", "reason", err)
@@ -112,15 +112,15 @@ func (m *Member) takeSavedIndex(found []byte) [][]byte {
 	return runs
 }
 
-func parseIndex(data, found []byte, file *store.File) (runs [][]byte, err error) {
-	head := len(indexMagic) + len(found)
+func parseIndex(data, stateAtStart []byte, file *store.File) (runs [][]byte, err error) {
+	head := len(indexMagic) + len(stateAtStart)
 	if len(data) < head+indexTrailerBytes || crc32.ChecksumIEEE(data[:len(data)-crc32.Size]) != binary.BigEndian.Uint32(data[len(data)-crc32.Size:]) {
 		return nil, errors.New("it is incomplete or damaged")
 	}
 	if !bytes.HasPrefix(data, []byte(indexMagic)) {
 		return nil, errors.New("another version has written it")
 	}
-	if found == nil || !bytes.HasPrefix(data[len(indexMagic):], found) {
+	if stateAtStart == nil || !bytes.HasPrefix(data[len(indexMagic):], stateAtStart) {
 		return nil, errors.New("the database was changed or copied since")
 	}
 	reader, err := file.Read()

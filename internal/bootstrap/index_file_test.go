@@ -5,6 +5,7 @@ import (
 	"os"
 	"strings"
 	"testing"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
@@ -28,6 +29,8 @@ func stopWithKeys(t *testing.T, o Options, lost bool) {
 		}
 		testkit.Must(t, m.Store.Commit(store.Stamp{Index: i + 1, Term: 1}, rows))
 	}
+	// A test is quick enough to write again within one tick of the file system's clock.
+	testkit.Must(t, os.Chtimes(o.Paths().Database, time.Time{}, time.Unix(1, 0)))
 	testkit.Must(t, m.CloseAndSaveIndex(m.Machine.View().Keys))
 }
 

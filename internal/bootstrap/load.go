@@ -12,12 +12,12 @@ import (
 	"kvd/internal/store"
 )
 
-// loadMachine reads the machine out of the store, whose fileState was found before it was opened.
-func (m *Member) loadMachine(ctx context.Context, o *Options, found []byte) (err error) {
+// loadMachine reads the machine out of the store, which had the fileState stateAtStart before it was opened.
+func (m *Member) loadMachine(ctx context.Context, o *Options, stateAtStart []byte) (err error) {
 	o.Progress("reading the key index")
 	m.machine, m.log = o.Machine, o.Logger
 	m.machine.Keys.Workers = mvcc.Workers{Count: runtime.GOMAXPROCS(0), Run: inParallel}
-	if m.Machine, err = m.load(ctx, m.Store.Read, m.takeSavedIndex(found)); err != nil {
+	if m.Machine, err = m.load(ctx, m.Store.Read, m.takeSavedIndex(stateAtStart)); err != nil {
 		return err
 	}
 	if err := m.Store.DropCache(); err != nil {

@@ -161,11 +161,8 @@ func (s *settings) rangeRoom() func() int64 {
 	if heap == 0 || s.config.Given("range-memory-bytes") {
 		return func() int64 { return most }
 	}
-	return func() int64 { return min(most, heap/leastRangePart+s.leftByIndex()/4*3) }
+	return func() int64 { return min(most, heap/leastRangePart+max(heap/indexPart-s.indexBytes.Load(), 0)/4*3) }
 }
-
-// leftByIndex returns what the index does not use of its part of the heap.
-func (s *settings) leftByIndex() int64 { return max(s.limit.heap/indexPart-s.indexBytes.Load(), 0) }
 
 // indexQuota is what the keys and their history may take, in bytes; 0: there is no quota.
 func (s *settings) indexQuota() int64 {

@@ -15,7 +15,7 @@ import (
 // alive, so that a client's secrets leave memory with its connection.
 type sharedHeaders struct {
 	seed maphash.Seed
-	// byHash has weak pointers. It takes no lock, as making or reading one may wait for the collector.
+	// byHash has weak pointers. They are made and read outside any lock, as that may wait for the collector.
 	byHash sync.Map
 }
 
