@@ -62,15 +62,11 @@ func (k *Keyspace) Sweep(limit int) (more bool) {
 	for left := limit; left > 0 && k.compactQueue.left > 0; left-- {
 		left -= k.compactNextKey(left)
 	}
-	for range limit {
-		queue := k.deadRows.next(k.compacted)
-		if queue == nil {
-			break
-		}
+	moreRows := k.deadRows.remove(k.compacted, limit, func(row rowRef) {
 		k.removed++
-		k.batch.Delete(store.Key, queue.pop().appendRowKey(make([]byte, 0, tombstoneBytes)))
-	}
-	if k.compactQueue.left > 0 || k.deadRows.next(k.compacted) != nil {
+		k.batch.Delete(store.Key, row.appendRowKey(make([]byte, 0, tombstoneBytes)))
+	})
+	if k.compactQueue.left > 0 || moreRows {
 		return true
 	}
 	k.swept, k.size.discount = k.compacted, k.size.nextDiscount

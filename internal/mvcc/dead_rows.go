@@ -11,10 +11,13 @@ type deadRow struct {
 
 // deadRows has all dead rows. Those of bulk deletions are queued late, and so need queues of their
 // own to be in order.
-type deadRows struct{ single, bulkDeleted, bulkTombstones deadRowQueue }
+type deadRows struct {
+	single, bulkDeleted, bulkTombstones deadRowQueue
+	due                                 dueRows // taken from the queues
+}
 
 func (d *deadRows) count() int64 {
-	return d.single.count + d.bulkDeleted.count + d.bulkTombstones.count
+	return d.single.count + d.bulkDeleted.count + d.bulkTombstones.count + d.due.count
 }
 
 // next returns the queue with the row that a compaction at rev removes next; nil if there is none.

@@ -1,0 +1,71 @@
+package mvcc
+
+import (
+	"math/rand/v2"
+	"slices"
+	"testing"
+)
+
+// dying returns the dead rows of so many changes of keys at random, each a revision, and the key of each revision.
+func dying(keys, changes int) (d *deadRows, keyOf []int) {
+	rng, newest := rand.New(rand.NewPCG(1, 2)), make([]rowRef, keys)
+	d, keyOf = &deadRows{}, []int{-1}
+	for main := int64(1); main <= int64(changes); main++ {
+		key := rng.IntN(keys)
+		old := newest[key]
+		newest[key], keyOf = newRowRef(main, 0, old.live() && rng.IntN(3) == 0), append(keyOf, key)
+		if old.live() {
+			d.single.push(deadRow{old, main})
+		}
+		if newest[key].tombstone() {
+			d.single.push(deadRow{newest[key], main + 1})
+		}
+	}
+	return d, keyOf
+}
+
+// removeAll returns the rows in the order of their removal.
+func removeAll(t *testing.T, d *deadRows, rev int64, limit int) (rows []rowRef) {
+	t.Helper()
+	all := d.count()
+	for more := true; more; {
+		before := len(rows)
+		more = d.remove(rev, limit, func(row rowRef) { rows = append(rows, row) })
+		if len(rows)-before > limit || d.count() != all-int64(len(rows)) || d.due.count > int64(limit*dueRunLimits*maxDueRuns) {
+			t.Fatalf("a step has removed %d rows; %d of %d are removed, %d left, %d sorted", len(rows)-before, len(rows), all, d.count(), d.due.count)
+		}
+	}
+	return rows
+}
+
+func TestRowsAreRemovedInTheOrderOfTheFile(t *testing.T) {
+	d, _ := dying(3000, 10_000)
+	all := d.count()
+	rows := removeAll(t, d, 10_001, 10)
+	if int64(len(rows)) != all || !slices.IsSortedFunc(rows, func(a, b rowRef) int { return int(a.main() - b.main()) }) {
+		t.Errorf("%d of %d rows are removed, or not by revision", len(rows), all)
+	}
+}
+
+func TestNoTombstoneIsRemovedBeforeWhatItHasDeleted(t *testing.T) {
+	d, keyOf := dying(3000, 10_000) // more than can be sorted at once
+	removed := map[int]int64{}      // the newest revision of each key
+	for _, rev := range []int64{5000, 10_001} {
+		for _, row := range removeAll(t, d, rev, 1) {
+			key := keyOf[row.main()]
+			if row.main() <= removed[key] || row.main() >= rev {
+				t.Fatalf("the compaction at %d removes revision %d of a key after its %d", rev, row.main(), removed[key])
+			}
+			removed[key] = row.main()
+		}
+	}
+	if d.count() != 0 {
+		t.Errorf("%d rows are left", d.count())
+	}
+}
+
+func TestATombstoneIsSortedByItsRevision(t *testing.T) {
+	if compareRefs(newRowRef(7, 1, true), newRowRef(7, 2, false)) >= 0 || compareRefs(newRowRef(7, 0, false), newRowRef(7, 1, true)) >= 0 {
+		t.Error("a tombstone does not lie between the changes of its transaction")
+	}
+}
