@@ -9,11 +9,16 @@ const recordOverhead = 24
 // store that is only written to needs no more memory.
 const unreadShare = 4
 
+// admitOneIn of the values that readers load are kept if the cache is full. A value in use soon gets in. One that
+// is read once would only cost an entry, the eviction of another value, and packing its key again.
+const admitOneIn = 8
+
 // cache limits the memory for values whose rows are on disk, with a second-chance queue.
 // It belongs to the writer, except for restore, which any reader may call.
 type cache struct {
 	budget     int64
 	used       atomic.Int64
+	offered    atomic.Uint32                  // values, while there was no room
 	restored   atomic.Pointer[restoredRecord] // by readers, since the last evict
 	unread     fifo[*record]                  // values that were never read; oldest in front
 	unreadCost int64                          // of all records in unread, with a value or not
@@ -40,10 +45,10 @@ func (c *cache) add(r *record) {
 	}
 }
 
-// restore keeps a value that a reader had to load from disk, if there is room.
+// restore keeps a value that a reader had to load from disk, if it is admitted.
 func (c *cache) restore(r *record, kv []byte) {
-	if len(kv) == 0 || c.used.Load()+cost(len(kv)) > c.budget+c.budget/8 || !r.restoreKV(kv) {
-		return // the next evict makes room
+	if len(kv) == 0 || !c.admits(len(kv)) || !r.restoreKV(kv) {
+		return
 	}
 	c.used.Add(cost(len(kv)))
 	if r.kind == copied {
@@ -56,6 +61,12 @@ func (c *cache) restore(r *record, kv []byte) {
 			return
 		}
 	}
+}
+
+// admits reports whether a loaded value may stay. The budget may be exceeded by an eighth until the next evict.
+func (c *cache) admits(size int) bool {
+	used := c.used.Load() + cost(size)
+	return used <= c.budget || used <= c.budget+c.budget/8 && c.offered.Add(1)%admitOneIn == 0
 }
 
 // remove drops the value of a record that a compaction or a newer value makes obsolete.

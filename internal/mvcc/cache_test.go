@@ -160,3 +160,36 @@ func TestCacheKeepsNewValuesOfKeysThatWereRead(t *testing.T) {
 		t.Errorf("%d bytes are in use, %d are allowed", used, k.cache.budget)
 	}
 }
+
+func TestValuesThatAreReadOnceDisplaceFewOthers(t *testing.T) {
+	const room, size = 1000, 100
+	c := newCache(room * cost(size))
+	read := func(records []record) (hits int) {
+		for i := range records {
+			r := &records[i]
+			if r.accessed.Store(true); r.kv() != nil {
+				hits++
+				continue
+			}
+			r.kvSize = size
+			c.restore(r, make([]byte, size))
+			c.evict()
+		}
+		return hits
+	}
+	used := make([]record, room/2)
+	if read(used); read(used) != len(used) {
+		t.Error("a cache with room has not kept all values")
+	}
+	read(make([]record, 3*room))
+	if hits := read(used); hits < len(used)*9/10 {
+		t.Errorf("%d of %d values in use are left after a scan", hits, len(used))
+	}
+	next := make([]record, room/2)
+	for range 4 * admitOneIn {
+		read(next)
+	}
+	if hits := read(next); hits < len(next)*9/10 {
+		t.Errorf("a full cache has taken %d of %d values that are read again and again", hits, len(next))
+	}
+}
