@@ -1,6 +1,7 @@
 package daemon
 
 import (
+	"cmp"
 	"context"
 	"log/slog"
 	"os"
@@ -21,9 +22,11 @@ const (
 	// least: a rush begins sooner than the next check at it.
 	leastSlackBytes = 10 << 20
 	leastSlackPart  = 8
-	// It is at most three quarters of what lives, up to mostSlackBytes. In a large heap it is
-	// mostSlackPercent of what has pointers: the rest costs a collection next to nothing.
+	// It is at most three quarters of what lives, so that a call costs the same in a store of any size.
+	// But it stays within the largest of mostSlackBytes, a part in mostSlackPart of the memory that
+	// there is, and mostSlackPercent of what has pointers. With a full index all of these fit.
 	mostSlackBytes   = 160 << 20
+	mostSlackPart    = 16
 	mostSlackPercent = 40
 	paceEvery        = time.Second
 	calmPart         = 8      // of the pace of allocation is forgotten in paceEvery
@@ -51,6 +54,7 @@ const (
 type heap struct {
 	log      *slog.Logger
 	limit    limit
+	memory   uint64      // of the host, or the limit if that is less; 0: not known
 	adaptive bool        // the operator has set no pace of collections
 	loading  atomic.Bool // a member is being opened
 
@@ -65,11 +69,11 @@ type heap struct {
 
 // newHeap bounds the heap. An operator who sets GOGC or GOMEMLIMIT has said what is
 // wanted, and is not overruled in that.
-func newHeap(l limit, log *slog.Logger) *heap {
+func newHeap(l limit, c capacity, log *slog.Logger) *heap {
 	if l.heap > 0 && !l.given {
 		debug.SetMemoryLimit(l.heap)
 	}
-	h := &heap{log: log, limit: l, adaptive: os.Getenv("GOGC") == "" && !l.given}
+	h := &heap{log: log, limit: l, memory: uint64(min(cmp.Or(l.bytes, c.host), c.host)), adaptive: os.Getenv("GOGC") == "" && !l.given}
 	if h.adaptive {
 		debug.SetGCPercent(mostGC) // or the start itself collects once
 	}
@@ -188,7 +192,7 @@ func (h *heap) adapt(s heapState) {
 		return
 	}
 	// Setting it stops the world for a moment: small steps are not worth that.
-	if percent := gcPercent(s, h.pace); max(percent, h.percent)*9 > min(percent, h.percent)*10 {
+	if percent := gcPercent(s, h.pace, h.memory); max(percent, h.percent)*9 > min(percent, h.percent)*10 {
 		debug.SetGCPercent(percent)
 		h.percent = percent
 	}
@@ -228,11 +232,11 @@ func (h *heap) warn(live uint64) {
 
 // gcPercent is the garbage to allow, in per cent of what lives, when pace bytes are
 // allocated in paceEvery.
-func gcPercent(s heapState, pace uint64) int {
+func gcPercent(s heapState, pace, memory uint64) int {
 	live := s.live
 	collection := float64(live) / (1 << 20) * markTime.Seconds()
 	slack := uint64(float64(pace) / paceEvery.Seconds() * collection * gcPart)
-	slack = min(slack, max(min(live/4*3, mostSlackBytes), min(s.scanned, live)/100*mostSlackPercent))
+	slack = min(slack, max(min(live/4*3, max(mostSlackBytes, memory/mostSlackPart)), min(s.scanned, live)/100*mostSlackPercent))
 	slack = max(slack, leastSlackBytes, live/leastSlackPart)
 	return int(min(slack*100/max(live, 1), mostGC))
 }

@@ -13,6 +13,7 @@ func TestGarbageGathersAsFastAsItIsMade(t *testing.T) {
 	for _, c := range []struct {
 		live, pace uint64 // MiB
 		flat       uint64 // MiB of live that have no pointers
+		memory     uint64 // MiB
 		slack      uint64 // MiB, at least; and not a quarter more
 	}{
 		{live: 50, pace: 0, slack: 10},   // at rest
@@ -21,17 +22,20 @@ func TestGarbageGathersAsFastAsItIsMade(t *testing.T) {
 		{live: 50, pace: 160, slack: 37}, // 11,000: as much as a small heap may have
 		{live: 12, pace: 160, slack: 10}, // a small store stays small
 		{live: 30, pace: 160, slack: 22},
-		{live: 800, flat: 700, pace: 1 << 20, slack: 160}, // ten million keys
-		{live: 100, pace: 500, slack: 75},                 // three quarters
-		{live: 1000, pace: 0, slack: 125},                 // a rush may come
-		{live: 1000, pace: 1 << 20, slack: 400},           // a large heap may take more
+		{live: 800, flat: 700, pace: 1 << 20, slack: 160},               // ten million keys
+		{live: 800, flat: 700, memory: 8000, pace: 1 << 20, slack: 500}, // on a host that has room
+		{live: 800, flat: 700, memory: 64000, pace: 1 << 20, slack: 600},
+		{live: 800, flat: 700, memory: 64000, pace: 0, slack: 100}, // but only in a rush
+		{live: 100, pace: 500, slack: 75},                          // three quarters
+		{live: 1000, pace: 0, slack: 125},                          // a rush may come
+		{live: 1000, pace: 1 << 20, slack: 400},                    // a large heap may take more
 	} {
-		slack := c.live * uint64(gcPercent(heapState{live: c.live * mib, scanned: (c.live - c.flat) * mib}, c.pace*mib)) / 100
+		slack := c.live * uint64(gcPercent(heapState{live: c.live * mib, scanned: (c.live - c.flat) * mib}, c.pace*mib, c.memory*mib)) / 100
 		if slack < c.slack*95/100 || slack > c.slack*5/4 {
 			t.Errorf("%d MiB live, %d MiB a second: %d MiB of garbage, want %d", c.live, c.pace, slack, c.slack)
 		}
 	}
-	if got := gcPercent(heapState{}, 0); got != mostGC {
+	if got := gcPercent(heapState{}, 0, 0); got != mostGC {
 		t.Errorf("an empty heap: %d %%", got)
 	}
 }

@@ -60,7 +60,7 @@ func newProcess(in Inputs) *process {
 	root := cmp.Or(in.Root, "/")
 	limit := findLimit(root, runtimeLimit())
 	p.settings = &settings{config: in.Config, limit: limit, capacity: findCapacity(root, limit)}
-	p.heap = newHeap(p.settings.limit, p.log)
+	p.heap = newHeap(limit, p.settings.capacity, p.log)
 	p.registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	return p
 }
