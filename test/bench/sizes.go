@@ -63,9 +63,9 @@ func steps() []step {
 		writes("put", 0, space.put),
 		{"compact", (*growing).compact},
 		{defragName, (*growing).defragment},
-		{"restart", (*growing).restart},
-		{"crash", (*growing).crash},
 		{"learner", (*growing).copyToLearner},
+		{"restart", (*growing).restart},
+		{"crash", (*growing).crash}, // last: the next fill's memory is to be without the database
 	}
 }
 
@@ -124,8 +124,10 @@ func (c *contest) grow(ctx context.Context, sub *subject) error {
 			if s.name == defragName && float64(size) > c.options.defragTo*1e6 {
 				continue
 			}
-			if err := g.cacheDatabase(); err != nil {
-				return err
+			if s.name != fill.name {
+				if err := g.cacheDatabase(ctx); err != nil {
+					return err
+				}
 			}
 			m, err := s.run(g, ctx)
 			if err != nil {
@@ -140,18 +142,18 @@ func (c *contest) grow(ctx context.Context, sub *subject) error {
 	return nil
 }
 
-// cacheDatabase reads the database, unless it has just done so. A kernel may drop from its cache what
-// nobody has used for a minute, and a step would then measure the disk.
-func (g *growing) cacheDatabase() error {
+// cacheDatabase has the server read its database, as each compaction does, unless it has just done so. A kernel may drop
+// from its cache what nobody has used for a minute, and a step would then measure the disk.
+func (g *growing) cacheDatabase(ctx context.Context) error {
 	if time.Since(g.cached) < 15*time.Second {
 		return nil
 	}
-	file, err := os.Open(filepath.Join(g.process.dir, "data", "member", "snap", "db"))
+	conn, err := dialPlain(g.process.addr)
 	if err != nil {
 		return err
 	}
-	defer file.Close()
-	_, err = io.CopyBuffer(struct{ io.Writer }{io.Discard}, struct{ io.Reader }{file}, make([]byte, 1<<20))
+	defer conn.Close()
+	_, err = pb.NewMaintenanceClient(conn).Hash(ctx, &pb.HashRequest{})
 	g.cached = time.Now()
 	return err
 }
@@ -259,6 +261,7 @@ func (g *growing) defragment(ctx context.Context) (metrics, error) {
 		return nil, err
 	}
 	s, err := pb.NewMaintenanceClient(conn).Status(ctx, &pb.StatusRequest{})
+	g.cached = time.Time{}
 	m[fileSize] = float64(s.GetDbSize()) / 1e6
 	return m, err
 }
