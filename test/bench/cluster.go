@@ -184,42 +184,41 @@ func (c *contest) clusterRounds(ctx context.Context) error {
 	if len(chosen) == 0 {
 		return nil
 	}
-	for round := 1; round <= c.options.rounds; round++ {
-		for _, sub := range c.results.Subjects {
-			if err := c.playCluster(ctx, round, sub, chosen); err != nil {
-				err = fmt.Errorf("round %d on three of %s: %w", round, sub.Name, err)
-				if err := c.record(ctx, measurement{Workload: "cluster", Subject: sub.Name, Round: round}, err); err != nil {
-					return err
-				}
-			}
-		}
-	}
-	return nil
+	return c.eachRound(ctx, "cluster", func(round int, subs []*subject) error { return c.playClusters(ctx, round, subs, chosen) })
 }
 
-// playCluster runs the works on a fresh cluster with fresh data.
-func (c *contest) playCluster(ctx context.Context, round int, sub *subject, chosen []clusterWorkload) error {
-	dir, err := os.MkdirTemp(c.dir, sub.Name+"-")
-	if err != nil {
-		return err
+// playClusters runs the works on fresh clusters with fresh data.
+func (c *contest) playClusters(ctx context.Context, round int, subs []*subject, chosen []clusterWorkload) (err error) {
+	stages := make([]clusterStage, len(subs))
+	for i, sub := range subs {
+		dir, err := os.MkdirTemp(c.dir, sub.Name+"-")
+		if err != nil {
+			return err
+		}
+		defer func() { _ = os.RemoveAll(dir) }()
+		members, err := startCluster(ctx, sub, dir, c.options.profile != "")
+		defer members.kill()
+		if err == nil {
+			err = fill(ctx, members.members[0].addr, small)
+		}
+		if err != nil {
+			return fmt.Errorf("%s: %w", sub.Name, err)
+		}
+		stages[i] = clusterStage{cluster: members, dir: dir, options: c.options}
 	}
-	defer func() { _ = os.RemoveAll(dir) }()
-	members, err := startCluster(ctx, sub, dir, c.options.profile != "")
-	defer members.kill()
-	if err != nil {
-		return err
-	}
-	if err := fill(ctx, members.members[0].addr, small); err != nil {
-		return err
-	}
-	cs := &clusterStage{cluster: members, dir: dir, options: c.options, stage: c.stage(round)}
 	for _, w := range chosen {
-		m, err := cs.play(ctx, w)
-		if err := c.record(ctx, measurement{w.name, sub.Name, round, m, ""}, err); err != nil {
+		err := c.takeTurns(ctx, round, subs, w.name, func(i int, st stage) (metrics, error) {
+			stages[i].stage = st
+			return stages[i].play(ctx, w)
+		})
+		if err != nil {
 			return err
 		}
 	}
-	return members.alive()
+	for _, cs := range stages {
+		err = errors.Join(err, cs.cluster.alive())
+	}
+	return err
 }
 
 // play runs one work, the leader being where it is now.

@@ -203,24 +203,10 @@ func (c *contest) rounds(ctx context.Context) error {
 	if len(chosen) == 0 {
 		return nil
 	}
-	together := 1
-	if c.options.turns > 1 {
-		together = len(c.results.Subjects)
-	}
-	for round := 1; round <= c.options.rounds; round++ {
-		for subs := range slices.Chunk(c.results.Subjects, together) {
-			if err := c.play(ctx, round, subs, chosen); err != nil {
-				err = fmt.Errorf("round %d: %w", round, err)
-				if err := c.record(ctx, measurement{Workload: "round", Subject: subs[0].Name, Round: round}, err); err != nil {
-					return err
-				}
-			}
-		}
-	}
-	return nil
+	return c.eachRound(ctx, "round", func(round int, subs []*subject) error { return c.play(ctx, round, subs, chosen) })
 }
 
-// play runs the workloads on fresh servers with fresh data, which take turns. Each turn counts as a round.
+// play runs the workloads on fresh servers with fresh data.
 func (c *contest) play(ctx context.Context, round int, subs []*subject, chosen []workload) (err error) {
 	dir, err := os.MkdirTemp(c.dir, "round-")
 	if err != nil {
@@ -235,14 +221,12 @@ func (c *contest) play(ctx context.Context, round int, subs []*subject, chosen [
 		defer servers[i].kill()
 	}
 	for _, w := range chosen {
-		for turn := range c.options.turns * len(subs) {
-			i, n := turn%len(subs), (round-1)*c.options.turns+turn/len(subs)+1
-			st := c.stage(n)
+		err := c.takeTurns(ctx, round, subs, w.name, func(i int, st stage) (metrics, error) {
 			st.process = servers[i]
-			m, err := w.run(ctx, &st)
-			if err := c.record(ctx, measurement{w.name, subs[i].Name, n, m, ""}, err); err != nil {
-				return err
-			}
+			return w.run(ctx, &st)
+		})
+		if err != nil {
+			return err
 		}
 	}
 	for _, p := range servers {

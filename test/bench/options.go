@@ -49,7 +49,7 @@ func parseOptions(args []string, output io.Writer) (options, error) {
 	f.StringVar(&o.base, "base", "", "an older `binary` of kvd, to be compared with")
 	f.StringVar(&o.only, "only", "", "`names` of the workloads to run, with commas: "+strings.Join(workloadNames(), ","))
 	f.IntVar(&o.rounds, "rounds", 3, "how often each server is measured, in turn")
-	f.IntVar(&o.turns, "turns", 1, "above 1, the servers of a round run together and take so many turns at each work of one member")
+	f.IntVar(&o.turns, "turns", 1, "above 1, the servers of a round run together and take so many turns at each work of one or three members")
 	f.DurationVar(&o.duration, "duration", 4*time.Second, "of each workload in each round")
 	f.IntVar(&o.fillKeys, "fill-keys", 1_000_000, "keys of 256 B for the restart and the memory")
 	f.DurationVar(&o.settle, "settle", 8*time.Second, "time before the memory is read")
