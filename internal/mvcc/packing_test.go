@@ -284,3 +284,32 @@ func TestDeletingPackedKeysAllocatesNothingForEach(t *testing.T) {
 		t.Errorf("%d keys are deleted; with the start that took %.0f allocations", deleted, objects)
 	}
 }
+
+// interruptedReader calls a function before it scans.
+type interruptedReader struct {
+	store.Reader
+	before func()
+}
+
+func (r interruptedReader) Scan(bucket store.Bucket, from, to []byte, visit func(key, value []byte) bool) {
+	r.before()
+	r.Reader.Scan(bucket, from, to, visit)
+}
+
+// A hash takes a key that the hash index lacks for a packed one. One that a compaction removes meanwhile is none.
+func TestAHashNoticesACompactionThatRemovesKeysBesideIt(t *testing.T) {
+	k := newStoredKeyspace(t, Options{PackAbove: 1, CacheBytes: -1})
+	fillPods(k, 1000)
+	k.compact(k.current)
+	k.write(func(w *WriteTxn) { w.Delete(Span{Key: podKey(1)}, func(Key, int64) {}) })
+	k.write(func(w *WriteTxn) { w.Put(podKey(2), nil, 0) })
+	k.flush()
+	view := k.View()
+	view.openReader = func() (store.Reader, error) {
+		r, err := k.disk.Read()
+		return interruptedReader{r, func() { k.compact(k.current) }}, err
+	}
+	if hash, _, _, err := view.HashKV(0); !errors.Is(err, ErrViewTooOld) {
+		t.Errorf("hash %d, %v; want ErrViewTooOld", hash, err)
+	}
+}
