@@ -1,6 +1,7 @@
 package mvcc
 
 import (
+	"bytes"
 	"fmt"
 	"hash/crc32"
 
@@ -21,8 +22,8 @@ type CompactionHasher struct {
 	openReader OpenReader
 	settled    bool // all bulk deletions up to the compaction were, when index was taken
 	started    bool
-	anyLive    bool     // see historyHash
-	next       Revision // the first row not yet read
+	anyLive    bool   // see historyHash
+	next       []byte // the key of the first row not yet read
 	done       bool
 }
 
@@ -77,14 +78,12 @@ func (h *CompactionHasher) Step(limit int) (more bool, err error) {
 	}
 	sum.anyLive, sum.missingKept = h.anyLive, h.settled && sum.onlyPackedKeysMiss(reader)
 	read, size := 0, 0
-	reader.Scan(store.Key, h.next.AppendRowKey(nil), Revision{Main: h.result.Revision + 1}.AppendRowKey(nil), func(key, value []byte) bool {
+	err = sum.addRows(reader, h.next, func(key, value []byte) bool {
 		if more = read == limit || size > hashStepBytes; more {
-			h.next, _, err = ParseRowKey(key)
-			return false
+			h.next = bytes.Clone(key)
 		}
 		read, size = read+1, size+len(key)+len(value)
-		err = sum.add(key, value)
-		return err == nil
+		return !more
 	})
 	if err != nil {
 		return false, fmt.Errorf("hash for compaction: %w", err)

@@ -60,11 +60,7 @@ func (v *View) hash(rev int64, tombstones bool) (uint32, error) {
 	}
 	h := historyHash{index: v.index, hashIndex: v.hashIndex, rev: rev, compacted: v.compacted, crc: crc32.Checksum([]byte(store.Key), castagnoli)}
 	h.anyLive, h.missingKept = h.hasLiveKey(tombstones), !v.unsettled && h.onlyPackedKeysMiss(reader)
-	reader.Scan(store.Key, nil, Revision{Main: rev + 1}.AppendRowKey(nil), func(key, value []byte) bool {
-		err = h.add(key, value)
-		return err == nil
-	})
-	if err != nil {
+	if err := h.addRows(reader, nil, func([]byte, []byte) bool { return true }); err != nil {
 		return 0, fmt.Errorf("hash: %w", err)
 	}
 	if v.tooOldFor(rev) || (!h.anyLive || h.missingKept) && removing() { // includes has read the index for these revisions
@@ -128,43 +124,63 @@ func keptRef(e *keyEntry, rev int64) rowRef {
 	return m
 }
 
-// add adds a row to the hash, if it belongs to it.
-func (h *historyHash) add(key, value []byte) error {
-	row, tombstone, err := ParseRowKey(key)
-	if err != nil {
-		return err
+// hashedRow is a row that may belong to a hash.
+type hashedRow struct {
+	key, value []byte
+	at         Revision
+}
+
+// addRows adds the rows from a row key on that belong to the hash, until take returns false. The keys of several
+// rows are looked up together: in a large store waiting for each would be two fifths of the work.
+func (h *historyHash) addRows(r store.Reader, from []byte, take func(key, value []byte) bool) (err error) {
+	rows, names := make([]hashedRow, 0, prefetchKeys), make([][]byte, 0, prefetchKeys)
+	add := func() {
+		h.hashIndex.prefetch(names)
+		for i, row := range rows {
+			if i >= len(names) || h.includes(row.at, names[i]) {
+				h.crc = crc32.Update(crc32.Update(h.crc, castagnoli, row.key), castagnoli, row.value)
+			}
+		}
+		rows, names = rows[:0], names[:0]
 	}
-	counts, err := h.includes(row, tombstone, value)
-	if err == nil && counts {
-		h.crc = crc32.Update(crc32.Update(h.crc, castagnoli, key), castagnoli, value)
-	}
+	r.Scan(store.Key, from, Revision{Main: h.rev + 1}.AppendRowKey(nil), func(key, value []byte) bool {
+		if !take(key, value) {
+			return false
+		}
+		at, tombstone, bad := ParseRowKey(key)
+		if err = bad; err != nil || at.Main == h.compacted && tombstone { // new versions of etcd keep that, old ones remove it
+			return err == nil
+		}
+		if at.Main <= h.compacted { // these come first; all later rows belong to the hash
+			f, bad := Parse(value)
+			if bad != nil {
+				err = fmt.Errorf("row %v: %w", at, bad)
+				return false
+			}
+			names = append(names, f.Key)
+		}
+		if rows = append(rows, hashedRow{key, value, at}); len(rows) == cap(rows) {
+			add()
+		}
+		return true
+	})
+	add()
 	return err
 }
 
-// includes reports whether a row belongs to the hash. Rows up to the last compaction do
-// if they are the newest of a key that exists at rev; or, if no key exists at rev, if the
-// compaction has kept them.
-func (h *historyHash) includes(row Revision, tombstone bool, value []byte) (bool, error) {
-	if row.Main == h.compacted && tombstone {
-		return false, nil // new versions of etcd keep it, old ones remove it
-	}
-	if row.Main > h.compacted {
-		return true, nil
-	}
-	f, err := Parse(value)
-	if err != nil {
-		return false, fmt.Errorf("row %v: %w", row, err)
-	}
-	e := h.hashIndex.find(f.Key)
+// includes reports whether a row up to the last compaction belongs to the hash: if it is the newest
+// of a key that exists at rev; or, if no key exists at rev, if the compaction has kept it.
+func (h *historyHash) includes(row Revision, key []byte) bool {
+	e := h.hashIndex.find(key)
 	if e == nil && !h.missingKept {
-		e = findEntry(h.index, h.hashIndex, f.Key)
+		e = findEntry(h.index, h.hashIndex, key)
 	}
 	if e == nil {
-		return h.missingKept, nil
+		return h.missingKept
 	}
 	m := keptRef(e, h.rev)
 	if !h.anyLive {
 		m, _ = e.find(h.compacted)
 	}
-	return !m.isZero() && !m.tombstone() && m.revision() == row, nil
+	return !m.isZero() && !m.tombstone() && m.revision() == row
 }
