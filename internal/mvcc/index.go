@@ -22,6 +22,9 @@ const (
 type index struct {
 	root       *node
 	generation uint64 // nodes of earlier generations belong to snapshots, and are copied before a change
+	// ascending says that the key that was inserted last, newest, lies right behind the one before it.
+	newest    *keyEntry
+	ascending bool
 }
 
 // node is a leaf if it has no children. All leaves are at the same depth; one may be empty.
@@ -80,7 +83,7 @@ func (x *index) mutable(place **node) *node {
 func (x *index) insert(e *keyEntry, rev int64) {
 	root := x.mutable(&x.root)
 	if x.insertBelow(root, e, rev); root.size() == splitSize {
-		right, bound := root.split()
+		right, bound := root.split(x.splitPoint(root))
 		x.root = (&node{generation: x.generation, children: []*node{root, right}, bounds: []string{bound}}).recount()
 	}
 }
@@ -92,6 +95,7 @@ func (x *index) insertBelow(n *node, e *keyEntry, rev int64) {
 		if n.sharesSlots || len(n.slots) == cap(n.slots) {
 			n.copySlots()
 		}
+		x.newest, x.ascending = e, i > 0 && n.slots[i-1] == slot(refOf(x.newest))
 		n.slots = slices.Insert(n.slots, i, slot(refOf(e)))
 		n.liveBits = n.liveBits&lowBits(i) | 1<<i | n.liveBits>>i<<(i+1)
 		return
@@ -99,7 +103,7 @@ func (x *index) insertBelow(n *node, e *keyEntry, rev int64) {
 	i := n.childFor(e.key)
 	child := x.mutable(&n.children[i])
 	if x.insertBelow(child, e, rev); child.size() == splitSize {
-		right, bound := child.split()
+		right, bound := child.split(x.splitPoint(child))
 		n.children = slices.Insert(n.children, i+1, right)
 		n.bounds = slices.Concat(n.bounds[:i], []string{bound}, n.bounds[i:])
 	}
@@ -172,18 +176,26 @@ func (n *node) recount() *node {
 	return n
 }
 
-// split moves the upper half of n into a new node, and returns that with its lower bound.
-func (n *node) split() (right *node, bound string) {
-	const half = splitSize / 2
+// splitPoint returns how many keys or children stay in a full node. Keys that come in ascending order would leave all
+// leaves half empty, and a garbage collection costs as much for each of these as for a full one.
+func (x *index) splitPoint(n *node) int {
+	if n.isLeaf() && x.ascending {
+		return min(max(n.slotOf(refOf(x.newest))+1, splitSize/2), splitSize-spareSlots)
+	}
+	return splitSize / 2
+}
+
+// split moves all but the first keep keys or children of n into a new node, and returns that with its lower bound.
+func (n *node) split(keep int) (right *node, bound string) {
 	right = &node{generation: n.generation}
 	if n.isLeaf() {
-		bound, right.changed = n.slots[half].load().key(), n.changed
-		n.slots, right.slots = slices.Clone(n.slots[:half]), slices.Clone(n.slots[half:])
-		n.liveBits, right.liveBits = n.liveBits&lowBits(half), n.liveBits>>half
+		bound, right.changed = n.slots[keep].load().key(), n.changed
+		n.slots, right.slots = slices.Clone(n.slots[:keep]), slices.Clone(n.slots[keep:])
+		n.liveBits, right.liveBits = n.liveBits&lowBits(keep), n.liveBits>>keep
 	} else {
-		bound = n.bounds[half-1]
-		n.children, right.children = slices.Clone(n.children[:half]), slices.Clone(n.children[half:])
-		n.bounds, right.bounds = slices.Clone(n.bounds[:half-1]), slices.Clone(n.bounds[half:])
+		bound = n.bounds[keep-1]
+		n.children, right.children = slices.Clone(n.children[:keep]), slices.Clone(n.children[keep:])
+		n.bounds, right.bounds = slices.Clone(n.bounds[:keep-1]), slices.Clone(n.bounds[keep:])
 	}
 	n.recount()
 	return right.recount(), bound

@@ -163,3 +163,22 @@ func TestIndexAndItsSnapshotsMatchASortedList(t *testing.T) {
 		t.Errorf("the height was at most %d; the empty tree has %d children", highest, len(x.root.children))
 	}
 }
+
+func TestAscendingKeysFillTheirLeaves(t *testing.T) {
+	x, keys := newIndex(nil), make([]plainKey, 20_000)
+	for _, first := range []int{15_000, 0, 10_000, 5000} { // at the end, at the beginning, and between others
+		for i := first; i < first+5000; i++ {
+			keys[i] = plainKey{entry: &keyEntry{key: fmt.Sprintf("%05d", i)}, live: true}
+			x.insert(keys[i].entry, 1)
+		}
+	}
+	checkNode(t, x.root, keys)
+	leaves := 0
+	x.root.scan(AllKeys(), nil, func(*node, int, int) bool {
+		leaves++
+		return true
+	})
+	if each := len(keys) / leaves; each < splitSize*9/10 {
+		t.Errorf("a leaf has %d keys of %d", each, splitSize)
+	}
+}
