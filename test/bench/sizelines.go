@@ -71,14 +71,19 @@ func (r *results) sizesTable(subject string) [][]string {
 	cells := [][]string{append(head, "growth", "goal", "reached?")}
 	for _, l := range sizeLines() {
 		values := r.bySize(subject, l)
+		controls := r.bySize(subject, sizeLine{step: l.step, metric: ofControl + l.metric})
 		row, growth := []string{l.figure}, math.NaN()
 		for i, size := range sizes {
 			v, ok := values[size]
 			if !ok {
 				v = math.NaN()
 			}
-			row = append(row, figure(l.metric, v))
-			if ratio := v / values[sizes[0]]; i > 0 && (math.IsNaN(growth) || ratio > growth) {
+			cell, ratio := figure(l.metric, v), v/values[sizes[0]]
+			if control, ok := controls[size]; ok {
+				ratio = v / control
+				cell += " (" + figure("", ratio) + ")"
+			}
+			if row = append(row, cell); i > 0 && (math.IsNaN(growth) || ratio > growth) {
 				growth = ratio
 			}
 		}
@@ -118,8 +123,12 @@ func amount(n int) string {
 func (m *measurement) sizeSummary() string {
 	parts := []string{amount(int(m.Metrics[keyCount])) + " keys"}
 	for _, l := range sizeLines() {
-		if m.Workload == sizesName+"/"+l.step {
-			parts = append(parts, l.figure+" "+figure(l.metric, m.Metrics[l.metric]))
+		if m.Workload != sizesName+"/"+l.step {
+			continue
+		}
+		parts = append(parts, l.figure+" "+figure(l.metric, m.Metrics[l.metric]))
+		if control, ok := m.Metrics[ofControl+l.metric]; ok {
+			parts = append(parts, "the control "+figure(l.metric, control))
 		}
 	}
 	return strings.Join(parts, "; ")

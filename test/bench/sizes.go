@@ -16,11 +16,6 @@ import (
 
 const (
 	sizesName = "sizes"
-	// workingSet is how many keys are in use, whatever the size; they lie evenly among the others.
-	workingSet = 100_000
-	// writesPerS is how many writes are measured for each second of -duration. Their
-	// number is fixed, so that each size's compaction has as much to remove.
-	writesPerS = 40_000
 	// diskPerKey is what the stage needs: the database, and one copy of it at a time.
 	diskPerKey = 1000
 	bigTxn     = 2000 // puts in a transaction of the fill
@@ -43,6 +38,8 @@ type growing struct {
 	settle time.Duration
 	log    io.Writer
 	cached time.Time // when the database was last read
+	// control keeps the first size, and gets the same works by turns: a machine's speed wanders by more than a fifth.
+	control *growing
 }
 
 // step is one thing that is measured at each size.
@@ -53,6 +50,7 @@ type step struct {
 
 // steps follow each other on one server, after the fill.
 func steps() []step {
+	const workingSet = 100_000 // keys in use, whatever the size; they lie evenly among the others
 	get := func(s space, c caller) op { return s.get(c, false) }
 	page := func(s space, c caller) op { return s.page(c, s) }
 	return []step{
@@ -61,17 +59,17 @@ func steps() []step {
 		reads("page", workingSet/pageKeys, 4, page),
 		writes("update", workingSet, space.update),
 		writes("put", 0, space.put),
-		{"compact", (*growing).compact},
+		{"compact", (*growing).compactBoth},
 		{defragName, (*growing).defragment},
-		{"learner", (*growing).copyToLearner},
 		{"restart", (*growing).restart},
-		{"crash", (*growing).crash}, // last: the next fill's memory is to be without the database
+		{"crash", (*growing).crash},
+		{"learner", (*growing).copyToLearner},
 	}
 }
 
 // sizes measures all sizes on one subject after the other.
 func (c *contest) sizes(ctx context.Context) error {
-	if err := haveDisk(c.dir, c.options.sizes[len(c.options.sizes)-1]); err != nil {
+	if err := haveDisk(c.dir, c.options.sizes[0]+c.options.sizes[len(c.options.sizes)-1]); err != nil {
 		return err
 	}
 	for _, sub := range c.largeSubjects() {
@@ -108,16 +106,32 @@ func (c *contest) grow(ctx context.Context, sub *subject) error {
 		return err
 	}
 	defer func() { _ = os.RemoveAll(dir) }()
-	p, err := sub.with("--quota-backend-bytes=68719476736", fmt.Sprint("--max-txn-ops=", bigTxn)).start(dir, c.options.profile != "")
-	if err != nil {
-		return err
+	var stores [2]*growing
+	for i := range stores {
+		own, err := os.MkdirTemp(dir, "")
+		if err != nil {
+			return err
+		}
+		p, err := sub.with("--quota-backend-bytes=68719476736", fmt.Sprint("--max-txn-ops=", bigTxn)).start(own, c.options.profile != "")
+		if err != nil {
+			return err
+		}
+		defer p.kill()
+		if _, err := p.ready(ctx, small.key(0)); err != nil {
+			return err
+		}
+		stores[i] = &growing{stage: c.stage(1), keys: space{prefix: "/registry/pods/restart/pod-", bytes: 256}, settle: c.options.settle, log: c.log}
+		stores[i].process = p
 	}
-	defer p.kill()
-	if _, err := p.ready(ctx, small.key(0)); err != nil {
-		return err
+	g := stores[0]
+	g.control, stores[1].profile = stores[1], profiler{}
+	if _, err := g.control.fillTo(ctx, c.options.sizes[0]); err != nil {
+		return fmt.Errorf("fill the control: %w", err)
 	}
-	g := &growing{stage: c.stage(1), keys: space{prefix: "/registry/pods/restart/pod-", bytes: 256}, settle: c.options.settle, log: c.log}
-	g.process = p
+	return c.playSizes(ctx, sub, g)
+}
+
+func (c *contest) playSizes(ctx context.Context, sub *subject, g *growing) error {
 	for _, size := range c.options.sizes {
 		fill := step{"fill", func(g *growing, ctx context.Context) (metrics, error) { return g.fillTo(ctx, size) }}
 		for _, s := range append([]step{fill}, steps()...) {
@@ -125,7 +139,7 @@ func (c *contest) grow(ctx context.Context, sub *subject) error {
 				continue
 			}
 			if s.name != fill.name {
-				if err := g.cacheDatabase(ctx); err != nil {
+				if err := errors.Join(g.cacheDatabase(ctx), g.control.cacheDatabase(ctx)); err != nil {
 					return err
 				}
 			}
@@ -203,50 +217,6 @@ func (g *growing) settled(ctx context.Context, m metrics) error {
 	return err
 }
 
-// reads returns a step that reads among so many keys, or all. It warms up for three times as long as it
-// measures, so that the keys in use have been read before.
-func reads(name string, among, callers int, build func(space, caller) op) step {
-	return step{name, func(g *growing, ctx context.Context) (metrics, error) {
-		st := g.stage
-		st.warm = 3 * st.duration
-		return g.load(ctx, &st, name, among, callers, build)
-	}}
-}
-
-// writes returns a step that writes a fixed number of times among so many keys, or all.
-func writes(name string, among int, build func(space, caller) op) step {
-	return step{name, func(g *growing, ctx context.Context) (metrics, error) {
-		st := g.stage
-		st.warm, st.duration, st.limit = 0, 5*time.Minute, int64(writesPerS*st.duration.Seconds())
-		st.profile = profiler{} // a profile takes as long as the stage may
-		return g.load(ctx, &st, name, among, 64, build)
-	}}
-}
-
-func (g *growing) load(ctx context.Context, st *stage, name string, among, callers int, build func(space, caller) op) (metrics, error) {
-	conns, closeAll, err := dialMany(g.process.addr, min(callers, 8))
-	if err != nil {
-		return nil, err
-	}
-	defer closeAll()
-	keys := g.keys
-	keys.among = among
-	return st.callers(ctx, sizesName+"-"+name, conns, callers, func(c caller) op { return build(keys, c) })
-}
-
-// compact removes what the writes have left behind.
-func (g *growing) compact(ctx context.Context) (metrics, error) {
-	conn, err := dialPlain(g.process.addr)
-	if err != nil {
-		return nil, err
-	}
-	defer conn.Close()
-	return g.timed(sizesName+"-compact", func() error {
-		_, err := compactOnce(ctx, conn)
-		return err
-	})
-}
-
 func (g *growing) defragment(ctx context.Context) (metrics, error) {
 	conn, err := dialPlain(g.process.addr)
 	if err != nil {
@@ -301,6 +271,7 @@ func (g *growing) startAgain(ctx context.Context) (metrics, error) {
 	if err := p.holds(ctx, g.keys); err != nil {
 		return nil, err
 	}
+	g.cached = time.Now() // a start reads all of it, and leaves none of it in the memory of the process
 	return metrics{wallTime: wall.Seconds(), wholeWall: time.Since(p.started).Seconds()}, nil
 }
 

@@ -21,8 +21,8 @@ func TestEveryLineOfSizesIsMeasuredAtEachSize(t *testing.T) {
 	if faults := c.results.faults(); len(faults) > 0 || len(table) != 1+len(sizeLines()) {
 		t.Fatalf("%d lines, faults: %q", len(table), faults)
 	}
-	for _, row := range table[1:] {
-		if slices.Contains(row[1:3], "–") {
+	for i, row := range table[1:] {
+		if slices.Contains(row[1:3], "–") || sizeLines()[i].flat != strings.Contains(row[2], "(") {
 			t.Errorf("a figure is missing: %q", row)
 		}
 	}
@@ -34,6 +34,7 @@ func TestSizesAreJudgedByTheLargestGrowthOrAtTheirOwnSize(t *testing.T) {
 		r.Measurements = append(r.Measurements,
 			measurement{Workload: "sizes/fill", Subject: kvdName, Metrics: metrics{keyCount: size}},
 			measurement{Workload: "sizes/put", Subject: kvdName, Metrics: metrics{keyCount: size, cpuPerOp: v}},
+			measurement{Workload: "sizes/get", Subject: kvdName, Metrics: metrics{keyCount: size, cpuPerOp: v, ofControl + cpuPerOp: v / 1.1}},
 			measurement{Workload: "sizes/restart", Subject: kvdName, Metrics: metrics{keyCount: size, wallTime: v}})
 	}
 	var rows []string
@@ -43,6 +44,7 @@ func TestSizesAreJudgedByTheLargestGrowthOrAtTheirOwnSize(t *testing.T) {
 	for _, want := range []string{
 		"1 million|10 million|30 million|growth|goal|reached?",
 		"1.0 µs|1.5 µs|1.1 µs|1.50|growth ≤ 1.20|NO",
+		"1.0 µs (1.10)|1.5 µs (1.10)|1.1 µs (1.10)|1.10|growth ≤ 1.20|yes",
 		"1.00 s|1.50 s|1.10 s|1.50|≤ 0.50 s at 1 million; ≤ 3.00 s at 10 million|NO; yes",
 	} {
 		if !slices.Contains(rows, want) {
