@@ -177,7 +177,7 @@ func (n *node) recount() *node {
 }
 
 // splitPoint returns how many keys or children stay in a full node. Keys that come in ascending order would leave all
-// leaves half empty, and a garbage collection costs as much for each of these as for a full one.
+// leaves half empty, which takes four more bytes for each key.
 func (x *index) splitPoint(n *node) int {
 	if n.isLeaf() && x.ascending {
 		return min(max(n.slotOf(refOf(x.newest))+1, splitSize/2), splitSize-spareSlots)
