@@ -157,17 +157,17 @@ func (s *Sink) Close() {
 	h := s.hub
 	h.mu.Lock()
 	s.closing = true
-	for n := 1; len(s.watchers) > 0; n++ {
-		w := s.watchers[len(s.watchers)-1]
-		h.stopWatcher(w, stateCancelled)
-		s.removeWatcher(w)
-		if n%CloseAtOnce == 0 {
-			h.mu.Unlock()
-			runtime.Gosched()
-			h.mu.Lock()
-		}
-	}
+	many := len(s.watchers) > CloseAtOnce
 	h.mu.Unlock()
+	if many {
+		h.closeMu.Lock()
+	}
+	for s.cancelSome() {
+		runtime.Gosched()
+	}
+	if many {
+		h.closeMu.Unlock()
+	}
 	h.metrics.streams.Dec()
 
 	s.mu.Lock()
@@ -181,6 +181,18 @@ func (s *Sink) Close() {
 	s.sentLocked()
 	s.mu.Unlock()
 	h.release(s, held, overdraft)
+}
+
+// cancelSome cancels up to CloseAtOnce watchers, and reports whether there are more.
+func (s *Sink) cancelSome() (more bool) {
+	s.hub.mu.Lock()
+	defer s.hub.mu.Unlock()
+	for range min(len(s.watchers), CloseAtOnce) {
+		w := s.watchers[len(s.watchers)-1]
+		s.hub.stopWatcher(w, stateCancelled)
+		s.removeWatcher(w)
+	}
+	return len(s.watchers) > 0
 }
 
 // sentLocked tells the hub that everything has been sent.

@@ -71,6 +71,10 @@ type Hub struct {
 	log     *slog.Logger
 	metrics *metrics
 
+	// closeMu lets sinks with many watchers close one after the other. Otherwise whoever needs mu, or
+	// a processor, would wait for a piece of each.
+	closeMu sync.Mutex
+
 	// mu guards the following fields and all watchers. Sink.mu may be locked while mu is
 	// held, but not the other way round.
 	mu               sync.Mutex
