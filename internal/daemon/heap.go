@@ -22,7 +22,7 @@ const (
 	// least: a rush begins sooner than the next check at it.
 	leastSlackBytes = 10 << 20
 	leastSlackPart  = 8
-	// It is at most three quarters of what lives, so that a call costs the same in a store of any size.
+	// It is at most three quarters of what lives, so that the collector's share of a call hardly grows with the store.
 	// But it stays within the largest of mostSlackBytes, a part in mostSlackPart of the memory that
 	// there is, and mostSlackPercent of what has pointers. With a full index all of these fit.
 	mostSlackBytes   = 160 << 20
