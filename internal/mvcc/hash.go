@@ -131,7 +131,7 @@ type hashedRow struct {
 }
 
 // addRows adds the rows from a row key on that belong to the hash, until take returns false. The keys of several
-// rows are looked up together: in a large store waiting for each would be two fifths of the work.
+// rows are looked up together, which saves a seventh of the time in a large store.
 func (h *historyHash) addRows(r store.Reader, from []byte, take func(key, value []byte) bool) (err error) {
 	rows, names := make([]hashedRow, 0, prefetchKeys), make([][]byte, 0, prefetchKeys)
 	add := func() {
