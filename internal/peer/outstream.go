@@ -26,6 +26,13 @@ type streamWriter struct {
 	replaced chan struct{} // closed when another request opens the stream
 }
 
+// isOpen reports whether the member has the stream open.
+func (s *outStream) isOpen() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.writer != nil
+}
+
 // offer puts a message into the queue, unless the stream is not open or the queue is
 // full.
 func (s *outStream) offer(m *raftpb.Message) (open, taken bool) {

@@ -119,6 +119,9 @@ func (r *reader) read(body io.Reader) error {
 			}
 			return err
 		}
+		if m == nil && r.outStreams[r.kind].isOpen() {
+			r.status.up() // nothing else would, if a post has failed after the streams were opened
+		}
 		if m != nil && r.links.self.checkRecipient(m) == nil {
 			r.links.raft.Deliver(m)
 		}
