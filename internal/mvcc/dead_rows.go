@@ -20,7 +20,7 @@ func (d *deadRows) count() int64 {
 	return d.single.count + d.bulkDeleted.count + d.bulkTombstones.count + d.due.count
 }
 
-// next returns the queue with the row that a compaction at rev removes next; nil if there is none.
+// next returns the queue with the row that a compaction at rev takes next; nil if there is none.
 // The order matters: if a tombstone went before what it has deleted, a crash would revive the key.
 func (d *deadRows) next(rev int64) (first *deadRowQueue) {
 	for _, q := range [...]*deadRowQueue{&d.single, &d.bulkDeleted, &d.bulkTombstones} {

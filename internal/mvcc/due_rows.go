@@ -22,7 +22,7 @@ type dueRows struct {
 }
 
 // remove does a step of the compaction at rev, and passes up to limit rows to visit. It reports whether more are to come.
-// A tombstone is never removed before what it has deleted: that is in no later run, and has a lower revision.
+// A tombstone is never removed before what it has deleted: that is due no later, and has a lower revision.
 func (d *deadRows) remove(rev int64, limit int, visit func(rowRef)) (more bool) {
 	due := &d.due
 	if !due.removing {

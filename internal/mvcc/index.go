@@ -22,9 +22,9 @@ const (
 type index struct {
 	root       *node
 	generation uint64 // nodes of earlier generations belong to snapshots, and are copied before a change
-	// ascending says that the key that was inserted last, newest, lies right behind the one before it.
-	newest    *keyEntry
-	ascending bool
+
+	newest    *keyEntry // inserted last
+	ascending bool      // newest lies right behind the key that was inserted before it
 }
 
 // node is a leaf if it has no children. All leaves are at the same depth; one may be empty.
