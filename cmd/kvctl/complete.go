@@ -90,7 +90,7 @@ func isCompletable(word string) bool {
 	})
 }
 
-// completable returns those of the names that a shell can insert as they are.
+// completable returns the names that a shell can insert as they are.
 func completable(names []string) []string {
 	return slices.DeleteFunc(names, func(name string) bool { return !isCompletable(name) })
 }

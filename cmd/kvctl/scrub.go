@@ -114,8 +114,8 @@ var (
 	addresses  = pattern(`^"(?:https?|unixs?)://`)
 )
 
-// plainAttributes are those of kvd's log that are words and never hold a key of the
-// store. One that is missing here is shown if it is a number.
+// plainAttributes are the attributes of kvd's log that are words and never hold a key of the
+// store. An attribute that is not listed is shown if it is a number.
 var plainAttributes = []string{
 	"address", "addr", "listen-addr", "remote", "remote-addr", "resolved-addr", "host",
 	"url", "peer-urls", "remote-peer-urls", "endpoint", "endpoints",

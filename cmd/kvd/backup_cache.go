@@ -149,7 +149,7 @@ func ownedByMe(info os.FileInfo) bool { return int(info.Sys().(*syscall.Stat_t).
 
 // startCache starts the process, with a socket that takes connections at once.
 func startCache(socket, target, keyFile string) error {
-	if err := os.Remove(socket); err != nil && !errors.Is(err, os.ErrNotExist) { // of one that was killed
+	if err := os.Remove(socket); err != nil && !errors.Is(err, os.ErrNotExist) { // left by a killed process
 		return err
 	}
 	listener, err := net.ListenUnix("unix", &net.UnixAddr{Name: socket, Net: "unix"})

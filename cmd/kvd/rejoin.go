@@ -62,7 +62,7 @@ func sameURLs(a, b []string) bool {
 	return slices.Equal(slices.Sorted(slices.Values(a)), slices.Sorted(slices.Values(b)))
 }
 
-// cluster is how the other members are asked. Errors are those of etcd's client.
+// cluster is how the other members are asked. Errors come from etcd's client.
 type cluster interface {
 	// members returns all members of the cluster, as its majority knows them.
 	members(ctx context.Context) (member.ClusterID, []member.Member, error)

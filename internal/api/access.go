@@ -14,10 +14,10 @@ import (
 type access uint8
 
 const (
-	// denied is the zero value: an RPC without a rule is for nobody.
+	// denied is the zero value: an RPC without a rule is refused.
 	denied         access = iota
-	public                // anybody, even with an invalid token
-	validToken            // anybody, unless with an invalid token
+	public                // any caller, even with an invalid token
+	validToken            // any caller without an invalid token
 	authenticated         // any authenticated user
 	keyPermission         // permission for the keys of the request, or of its lease; checked with the answer
 	checkedAtApply        // usually the root role; checked when the command is applied, or with the answer

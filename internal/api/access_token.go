@@ -14,7 +14,7 @@ import (
 	"kvd/internal/state"
 )
 
-// Tokens makes and verifies tokens. At most one of the two is set; without either nobody
+// Tokens makes and verifies tokens. At most one of the two is set; without either no user
 // gets a token.
 type Tokens struct {
 	Simple *credential.Simple

@@ -80,7 +80,7 @@ func (m *method) checkCall(ctx context.Context, kind string, request any) (led b
 }
 
 // unary registers an RPC with one request and one reply. Decode decodes the request,
-// which may refer to the bytes given to it; serve gets both. Checks are those that serve
+// which may refer to the bytes given to it; serve gets both. Checks are what serve
 // makes as well: while authentication is on, etcd reports a malformed request before it
 // reports a missing permission.
 func unary[R any](c *calls, name string, decode func([]byte) (R, error), serve func(ctx context.Context, r R, raw []byte) (any, error), checks ...func(R) error) {

@@ -6,7 +6,7 @@ import (
 )
 
 // shares counts an amount that callers take parts of. A caller may take all of it while the others lack
-// nothing. When one finds it used up, that one may exceed the limit, and for some time nobody gets
+// nothing. When one finds it used up, that one may exceed the limit, and for some time no caller gets
 // more than an equal share. The zero value is ready, and no call waits or takes a lock.
 type shares struct {
 	used    atomic.Int64
@@ -14,7 +14,7 @@ type shares struct {
 	shortAt atomic.Pointer[time.Time] // when a caller within its share last found the limit reached
 }
 
-// sharedFor is how long shares are enforced after somebody has found too little.
+// sharedFor is how long shares are enforced after a call has found the limit used up.
 const sharedFor = time.Second
 
 // acquire adds n to what a caller holds, and reports whether that is allowed. Callers within their

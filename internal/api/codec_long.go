@@ -113,7 +113,7 @@ func (l *lists) grow(kvs [][]byte, n int) [][]byte {
 	return slices.Grow(kvs, n)
 }
 
-// free takes an index to which nobody refers.
+// free takes an index that is not referenced any more.
 func (l *lists) free(kvs [][]byte) {
 	if cap(kvs) >= pooledKVs {
 		clear(kvs)

@@ -38,7 +38,7 @@ func (k *kv) register(c *calls) {
 }
 
 // isPrompt reports whether a Range is begun at once: it reads a single key, and either no other
-// member is asked, or nobody waits for that.
+// member is asked, or no call waits for that.
 func (k *kv) isPrompt(request []byte) bool {
 	const rangeEnd, serializable = 2, 7
 	prompt := k.member.Current() || k.defers && k.startsPromptly(request)

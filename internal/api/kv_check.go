@@ -219,7 +219,7 @@ func (all intervals) holds(key []byte) bool {
 }
 
 // readsOnly reports whether a transaction only reads, so that it needs no entry in the
-// log, and whether it needs a barrier. One that only compares does: with it, clients ask
+// log, and whether it needs a barrier. A transaction that only compares does: with it, clients ask
 // whether they still hold a lock.
 func readsOnly(r *pb.TxnRequest) (only, barrier bool) {
 	barrier = len(r.Success)+len(r.Failure) == 0

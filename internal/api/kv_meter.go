@@ -18,7 +18,7 @@ type meter struct {
 	releaseProcessor func() // nil: it has no turn
 }
 
-// meters has what all reads share: memory for answers, and turns for those that are big.
+// meters has what all reads share: memory for answers, and turns for big reads.
 type meters struct {
 	accounts   *accounts
 	budget     *rangeBudget

@@ -18,7 +18,7 @@ import (
 )
 
 // withinShare reports whether a caller may have what it holds, the new thing included, when all
-// together hold total. Up to the bound anybody may, so a caller who is alone can have all of it. Watchers
+// together hold total. Up to the bound any caller may, so a caller who is alone can have all of it. Watchers
 // and leases cannot be taken back, so there is a reserve of a quarter beyond the bound, of which a caller
 // gets no more than it leaves to others. A bound of 0 is none.
 func withinShare(held, total, bound int64) bool {

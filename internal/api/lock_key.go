@@ -24,7 +24,7 @@ import (
 // key, perhaps at another member, while the first call is still being cancelled. That
 // cancellation must not delete the key that the second call relies on. Therefore each
 // call that finds the key puts it again, and a call that gives up deletes the key only if
-// nobody has put it since. A caller is told that it holds the name only if its call was
+// no other call has put it since. A caller is answered that it holds the name only if its call was
 // the last to put the key, or if a later call has seen that the key holds the name; and a
 // call that has seen this never deletes the key.
 
@@ -82,7 +82,7 @@ func (l *locks) createKey(call context.Context, name []byte, lease int64, value 
 		return nil, err
 	}
 	k.holdsName = owner.Create == k.created
-	if reply.Succeeded && call.Err() != nil { // nobody would learn that the key exists
+	if reply.Succeeded && call.Err() != nil { // no client would learn that the key exists
 		l.release(ctx, k)
 		return nil, context.Cause(call)
 	}

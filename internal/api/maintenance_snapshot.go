@@ -66,7 +66,7 @@ type databaseFile interface {
 }
 
 // withoutTokenKeys returns the file that a client gets of an image: its reader must not be able to sign
-// tokens. Where nobody has ever logged in that is the image itself, as etcd sends it.
+// tokens. Where no user has ever logged in that is the image itself, as etcd sends it.
 func withoutTokenKeys(ctx context.Context, image *store.Copy) (databaseFile, error) {
 	if !auth.HasTokenKeyRow(image.Value) {
 		return image, nil

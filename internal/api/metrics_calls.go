@@ -38,8 +38,8 @@ func (c *count) done(err error, began time.Time) {
 }
 
 // callCounters show the counters of all methods. As in etcd, each method is there before its
-// first call, with every code. That is a thousand series, so they are made when somebody
-// looks, and not at each start.
+// first call, with every code. That is a thousand series, so they are made at the first
+// scrape, and not at each start.
 type callCounters struct {
 	started, handled, received, sent *prometheus.Desc
 

@@ -36,7 +36,7 @@ func (p *proposer) submit(ctx context.Context, req *state.Request, raw []byte) (
 }
 
 // propose runs a command in the caller's name and encodes the reply, which may be deferred. So
-// whoever calls it returns what it returns.
+// its caller returns what it returns.
 func (p *proposer) propose(ctx context.Context, req *state.Request, raw []byte) (any, error) {
 	if t, ok := ctx.(*trace); ok && t.mayDefer {
 		if t.caller.known && p.limitsOf(t) != nil { // checking them may take a while

@@ -12,7 +12,7 @@ import (
 // first come, first served within a client. The gate bounds how many wait.
 type turns struct {
 	mu      sync.Mutex
-	free    int                        // 0 while anybody waits
+	free    int                        // 0 while a call waits
 	waiting map[string][]chan struct{} // by client; closed when it is the call's turn; no list is empty
 	order   []string                   // the clients in waiting; the first is next
 }

@@ -21,12 +21,12 @@ import (
 	"kvd/internal/usage"
 )
 
-// Visitor is somebody who reads through this process and not by RPCs of their own: who looks
-// at the page. All that a visitor asks for passes the rule of the RPC that would answer it, by the
+// Visitor is a user who reads through this process and not by RPCs: the user
+// of the page. All that a visitor asks for passes the rule of the RPC that would answer it, by the
 // users and roles that this member knows: no majority is needed. Errors are those of that RPC.
 type Visitor struct {
 	s    *Server
-	name string // "": nobody, which is enough while authentication is off
+	name string // "": anonymous, which is enough while authentication is off
 	from net.Addr
 }
 
@@ -40,7 +40,7 @@ type visitorAddress string
 func (visitorAddress) Network() string  { return "page" }
 func (a visitorAddress) String() string { return string(a) }
 
-// CertificateUser returns the user whom a client's certificate stands for in RPCs; "": nobody.
+// CertificateUser returns the user whom a client's certificate stands for in RPCs; "": none.
 func (s *Server) CertificateUser(state *tls.ConnectionState) string {
 	if state == nil || !s.o.ClientCertAuth {
 		return ""
@@ -140,7 +140,7 @@ func (v Visitor) TimeToLive(ctx context.Context, id int64) (int64, error) {
 }
 
 // Serve answers the RPCs by which keys are read and a member is examined, until ctx ends. Every
-// client of the listener is taken for the visitor, so nobody else must be able to connect.
+// client of the listener is taken for the visitor, so no other client must be able to connect.
 func (v Visitor) Serve(ctx context.Context, l net.Listener) error {
 	handlers := rpc.Handlers{}
 	for _, name := range []string{rpc.Range, rpc.Status, rpc.MemberList, rpc.Alarm, rpc.AuthStatus, rpc.HashKV} {

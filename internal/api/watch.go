@@ -78,7 +78,7 @@ type tag struct {
 	id       int64
 	progress bool
 	fragment bool
-	failed   bool // the client was told that it is cancelled; the sender owns it
+	failed   bool // its cancellation was sent; the sender owns it
 	owner    caller
 	account  *account
 	revoked  string // why the owner lost the permission; the sender owns it

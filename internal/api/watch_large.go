@@ -73,7 +73,7 @@ func (w *watchStream) sendPart(r watchReply, m *watch.Message, part watch.Part) 
 	return err == nil, err
 }
 
-// cancelLarge cancels a watcher that cannot get the events of m. It is told that they are compacted,
+// cancelLarge cancels a watcher that cannot get the events of m. The response says that they are compacted,
 // also if they are too large: then clients read the keys anew and watch from there. After any other
 // cancellation they would ask for the same revision again, for ever.
 func (w *watchStream) cancelLarge(r watchReply, m *watch.Message, why error) error {

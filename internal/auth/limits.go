@@ -13,7 +13,7 @@ type Limit struct {
 }
 
 // LimitsOf returns the limits of all roles of a user, each of which holds. Administrators have none,
-// and nobody has while authentication is off. The caller must not change them.
+// and no user has while authentication is off. The caller must not change them.
 func (v *View) LimitsOf(name string) []Limit { return v.limits[name] }
 
 // indexLimits notes the limits that the permissions of a role store.

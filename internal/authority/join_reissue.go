@@ -148,7 +148,7 @@ func removedElsewhere(ctx context.Context, id member.ID, all []member.Member) bo
 }
 
 // provesMembership reports whether the host has the key of a certificate, expired or not, that was issued to the
-// member whose data it has. An external CA does not count: it may sign for anybody.
+// member whose data it has. An external CA does not count: it may sign for any name.
 func (a *joiningHost) provesMembership(k *keys) bool {
 	if a.cert == nil || !a.bound || a.memberID == 0 || MemberOf(a.cert) != a.memberID || !bytes.Equal(a.cert.RawSubjectPublicKeyInfo, a.rawKey) {
 		return false

@@ -72,7 +72,7 @@ func (s *shipper) sendMerged(ctx context.Context, run logRun) (err error) {
 
 // redundant returns, in log order, the log parts whose entries and timestamps are all in an authentic other one.
 func (g *Generation) redundant(authentic func(Part) bool) (parts []Part) {
-	var widest Part // of those that begin no later
+	var widest Part // of the parts that begin no later
 	for _, p := range g.Logs {
 		covered := p.Last <= widest.Last && !p.Time.After(widest.Time)
 		switch {

@@ -6,7 +6,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 )
 
-// metrics are those of all targets.
+// metrics are shared by all targets.
 type metrics struct {
 	sending, last, verified, broken *prometheus.GaugeVec
 	fault, lastFault                *prometheus.GaugeVec
@@ -40,7 +40,7 @@ func newMetrics(registry prometheus.Registerer, verifies bool) *metrics {
 	return m
 }
 
-// targetMetrics are those of one target.
+// targetMetrics are the series of one target.
 type targetMetrics struct {
 	sending, last, verified, broken prometheus.Gauge
 	failures, logs, snapshot        prometheus.Counter

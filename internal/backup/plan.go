@@ -159,7 +159,7 @@ func (p *Plan) Span() Span {
 // snapshotOf returns the newest snapshot of a generation that is not after the plan's end; false if there is none.
 func (p *Plan) snapshotOf(g *Generation) (newest Part, ok bool) {
 	for _, s := range g.Snapshots {
-		// One that has the revision may be later than the entry that made it: it is the last resort.
+		// A snapshot that has the revision may be later than the entry that made it: it is the last resort.
 		if p.Revision == 0 && s.Last <= p.Index || s.Revision < p.Revision || !ok && p.Revision != 0 && s.Revision == p.Revision {
 			newest, ok = s, true
 		}

@@ -69,7 +69,7 @@ func (p *Plan) advance(ctx context.Context, r *replay, from Part, progress Progr
 	return made, nil
 }
 
-// applyLogs applies the log parts. One that is damaged or was removed is replaced by others with the same entries.
+// applyLogs applies the log parts. A part that is damaged or was removed is replaced by others with the same entries.
 func (p *Plan) applyLogs(ctx context.Context, r *replay, before Part, progress Progress, observe observer) error {
 	reader, err := newLogReader(p.history.at)
 	if err != nil {

@@ -38,7 +38,7 @@ type replay struct {
 	recorded bool // see stateOptions.Recorded
 }
 
-// commit is one that is under way.
+// commit is a commit of the store that is in progress.
 type commit struct {
 	revision int64 // up to which it has the rows
 	done     chan error

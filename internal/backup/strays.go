@@ -33,7 +33,7 @@ func unreadable(err error) bool {
 }
 
 // dropStrays removes the files from a generation that only have the names of its newest parts. Otherwise anyone
-// with write access could move the end of the backup. One that continues the log stays: it is more likely a
+// with write access could move the end of the backup. A part that continues the log stays: it is more likely a
 // damaged part, which a restore must not skip.
 func (h *History) dropStrays(ctx context.Context, g *Generation) error {
 	if g.straysDropped {

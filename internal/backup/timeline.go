@@ -14,9 +14,9 @@ import (
 const (
 	// maxTimeline bounds a timeline: four hours of writes, and thinned timestamps before them.
 	maxTimeline = 1 << 14
-	// maxPendingTimestamps bounds those that wait for an unreachable target: a day and a half.
+	// maxPendingTimestamps bounds the timestamps that wait for an unreachable target: a day and a half.
 	maxPendingTimestamps = 1 << 17
-	// maxPartTimestamps bounds those of a part, whose header is read as a whole.
+	// maxPartTimestamps bounds the timestamps of a part, whose header is read as a whole.
 	maxPartTimestamps = 1 << 12
 	// maxTimestampGap is how long entries may go without a timestamp before the next one sets Since.
 	maxTimestampGap = 2 * time.Second

@@ -32,7 +32,7 @@ type Answers struct {
 	epoch  time.Time // of Backlog.movedAt
 
 	mu       sync.Mutex
-	backlogs map[*Backlog]struct{} // those that count
+	backlogs map[*Backlog]struct{} // the backlogs that count
 	accounts int64                 // that they belong to
 	sweeping bool                  // a timer runs that calls sweep
 }
@@ -54,7 +54,7 @@ func (a *Answers) Exceeded() bool {
 	return used > 0 && used > a.limits.Bytes()
 }
 
-// Dropped returns what a client is told in place of an answer for which Backlog.Fits was false.
+// Dropped returns the error that a client gets in place of an answer for which Backlog.Fits was false.
 func (a *Answers) Dropped() string {
 	return fmt.Sprintf("etcdserver: the answer was dropped (a write may have taken effect): answers that wait to be read take more "+
 		"than %d bytes (%s), and this connection has more than its share; make fewer calls at once", a.limits.Bytes(), a.limits.From)

@@ -26,7 +26,7 @@ const (
 	Overwrite OnConflict = true  // it is changed, if the file sets it
 )
 
-// Diff returns those of the settings that Edit has to write for a configuration to have them all.
+// Diff returns the settings that Edit has to write for a configuration to have them all.
 func (c *Config) Diff(settings []Setting, conflict OnConflict) (changes []Setting, faults []error) {
 	for _, s := range settings {
 		o, from := c.option(s.Name), c.Origin(s.Name)

@@ -59,7 +59,7 @@ func (l *loader) warnOfEtcdVariable(name, ours string, byVariable map[string]*op
 	l.config.warn("%s is not read; kvd's name for it is %s", name, ours)
 }
 
-// checkEtcdDataDir refuses to begin without data where etcd had some: whoever exchanges the program alone, in a container
+// checkEtcdDataDir refuses to begin without data where etcd had some: an operator who replaces only the program, in a container
 // for one, would have an empty store.
 func (l *loader) checkEtcdDataDir() {
 	const name = "ETCD_DATA_DIR"

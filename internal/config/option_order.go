@@ -15,7 +15,7 @@ func essentialOptions() []string {
 	}
 }
 
-// rareOptions returns the options that hardly anybody needs to set.
+// rareOptions returns the options that rarely have to be set.
 func rareOptions() []string {
 	return []string{
 		"flush-interval", "backend-batch-interval", "auto-defrag-interval", "compact-hash-check-time", "downgrade-check-time",

@@ -66,7 +66,7 @@ func RandomPrefix() string {
 // the same tokens again.
 //
 // A token with nothing before its dot was made by a member with another kind of tokens:
-// no user got it, and anybody could guess it. So Add ignores it.
+// no user got it, and it can be guessed. So Add ignores it.
 func (s *Simple) Add(token, user string) {
 	if strings.HasPrefix(token, ".") {
 		return

@@ -20,7 +20,7 @@ const otherUsers = "*"
 // SystemUsers says which user of the cluster a user of this host is.
 type SystemUsers struct {
 	table  []systemUser
-	others string // whom everybody else is; "": nobody
+	others string // the cluster's user for all other system users; "": none
 	lookup func(name string) (*user.User, error)
 }
 
@@ -54,7 +54,7 @@ func ParseSystemUsers(table []string) (*SystemUsers, error) {
 	return s, errors.Join(faults...)
 }
 
-// Find returns the cluster's user for the system user with a number; "" for nobody.
+// Find returns the cluster's user for the system user with a number; "" if there is none.
 // Names are looked up each time, as the host's users may change.
 func (s *SystemUsers) Find(id uint32) string {
 	if id != hiddenUser {
@@ -80,7 +80,7 @@ func (s *SystemUsers) number(name string) (uint32, error) {
 	return uint32(n), err
 }
 
-// Unseen returns the system users of the table that nobody can be found to be: they do
+// Unseen returns the system users of the table that no connection can match: they do
 // not exist, or this process's user namespace, of which uidMap is the kernel's
 // description, does not have them.
 func (s *SystemUsers) Unseen(uidMap string) (missing, hidden []string) {

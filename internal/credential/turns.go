@@ -13,7 +13,7 @@ type Login struct{ Host, Name string }
 // of one host are in the way of another host no more than one is, and likewise for the names of a host.
 type turns struct {
 	mu      sync.Mutex
-	free    int      // slots; 0 while anybody waits
+	free    int      // slots; 0 while a caller waits
 	room    int      // for further callers to wait
 	waiting []waiter // the first is next
 }

@@ -15,7 +15,7 @@ type authentication struct {
 }
 
 // newAuthentication reads the keys of tokens: a member that cannot make the tokens that
-// it was told to make does not start.
+// it is configured to make does not start.
 func newAuthentication(c config.Auth, log *slog.Logger) (authentication, error) {
 	a := authentication{passwords: credential.NewPasswords(c.BcryptCost, nil)}
 	spec, err := credential.ParseSpec(c.Token)

@@ -44,7 +44,7 @@ type certificates interface {
 	pages() []localPage
 }
 
-// manualCertificates are those that an administrator looks after.
+// manualCertificates are certificates that an administrator manages.
 type manualCertificates struct{}
 
 func (manualCertificates) prepare(*tlsLoader, *tlsSides, *config.Listen) *listen.Guests { return nil }

@@ -51,7 +51,7 @@ func (q invitationRequest) life() (time.Duration, error) {
 // invitationAnswer is an invitation as administrators see it.
 type invitationAnswer struct {
 	ID      string    `json:"id"`
-	Token   string    `json:"token,omitempty"` // only when it is made: nobody keeps it
+	Token   string    `json:"token,omitempty"` // only when it is made: it is not stored
 	Ends    time.Time `json:"ends"`
 	Uses    int       `json:"uses"`
 	Joiners []string  `json:"joiners,omitempty"`
@@ -127,7 +127,7 @@ func (c *clusterAuthority) inviteHere(wanted invitationRequest, from member.ID, 
 	return &invitationAnswer{ID: made.ID(), Token: token.String(), Ends: made.Expires, Uses: made.Uses}, nil
 }
 
-// listInvitations returns those of all holders that answer.
+// listInvitations returns the invitations of all holders that answer.
 func (c *clusterAuthority) listInvitations(r *http.Request) (any, error) {
 	others := c.otherHolders(r.Context())
 	if c.keyring.Authority() == nil && others == nil {

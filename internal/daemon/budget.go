@@ -45,7 +45,7 @@ func (l limit) requestLimits() budget.RequestLimits {
 }
 
 // memberAnswerLimits are what a member's answers may take while they wait for their clients: more than
-// ranges may take, so that ranges that were let in do not exceed it alone.
+// ranges may take, so that admitted ranges do not exceed it alone.
 func (s *settings) memberAnswerLimits() budget.AnswerLimits {
 	if s.rangeMemory() == 0 {
 		return budget.AnswerLimits{}

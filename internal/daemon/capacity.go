@@ -12,7 +12,7 @@ import (
 	"time"
 )
 
-// capacity is the memory that there is, whether or not anybody has set a limit.
+// capacity is the memory that there is, whether or not a limit is set.
 type capacity struct {
 	host  int64  // without swap; 0: not known
 	bytes int64  // with more the kernel ends the process; 0: not known
@@ -63,7 +63,7 @@ func (c capacity) indexQuota(l limit) int64 {
 
 // guard watches the memory while a database is read, until stop is called. Shortly before the kernel
 // would end the process without a word, it calls fail, which is to end it with one. What a database
-// needs is measured and not estimated, as one that fits must never be refused.
+// needs is measured and not estimated, as a database that fits must never be refused.
 func (c capacity) guard(taken func() int64, fail func(error)) (stop func()) {
 	if c.bytes == 0 {
 		return func() {}

@@ -17,7 +17,7 @@ import (
 	"kvd/internal/member"
 )
 
-// signs makes a page of one that takes the authority's keys.
+// signs wraps a page that needs the authority's keys.
 func (c *clusterAuthority) signs(page func(*http.Request, *signing.Authority) (any, error)) func(*http.Request) (any, error) {
 	return func(r *http.Request) (any, error) {
 		keys := c.keyring.Authority()
@@ -55,8 +55,8 @@ func (c *clusterAuthority) setPolicy(r *http.Request, keys *signing.Authority) (
 	return now, nil
 }
 
-// rotate begins to exchange the authority, and tells how far that is. With now=true
-// it goes to the next step, whoever is away.
+// rotate begins a CA rotation, and tells how far that is. With now=true
+// it goes to the next step, even if members are unreachable.
 func (c *clusterAuthority) rotate(r *http.Request, keys *signing.Authority) (any, error) {
 	var wanted struct{ Begin, Now bool }
 	if err := json.NewDecoder(http.MaxBytesReader(nil, r.Body, 1<<10)).Decode(&wanted); err != nil {
@@ -175,7 +175,7 @@ func (c *clusterAuthority) signMember(r *http.Request, keys *signing.Authority) 
 	// A cluster that waits for its second member has no majority to ask.
 	all := c.cluster.Known().Members()
 	at := slices.IndexFunc(all, func(it member.Member) bool { return it.Name == q.Name && isAt(it, q.Host) })
-	if at < 0 { // one that has not started has no name
+	if at < 0 { // a member that has not started has no name
 		at = slices.IndexFunc(all, func(it member.Member) bool { return !it.Started() && isAt(it, q.Host) })
 	}
 	if at < 0 {

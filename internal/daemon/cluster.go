@@ -46,7 +46,7 @@ func (c *cluster) role(s replica.Status) string {
 }
 
 // nameOf returns what the operator calls a member, or its ID as long as it has not
-// told its name.
+// published its name.
 func (c *cluster) nameOf(id member.ID) string {
 	if it, ok := c.replica.View().Members.Member(id); ok && it.Name != "" {
 		return it.Name
@@ -77,7 +77,7 @@ func (c *cluster) longestConnected(members []member.ID) (longest member.ID) {
 	return longest
 }
 
-// handOver lets another voter lead before this member stops, so that nobody has
+// handOver lets another voter lead before this member stops, so that no client has
 // to wait for an election. It tells progress before.
 func (c *cluster) handOver(ctx context.Context, progress func(string)) {
 	if !c.replica.Status().Leading() {

@@ -1,8 +1,8 @@
-// Package daemon runs a process of kvd until it is told to stop: a member of a cluster,
+// Package daemon runs a process of kvd until shutdown: a member of a cluster,
 // or a proxy. It wires them together from the packages below.
 //
-// A process has what both share: configuration, ports, TLS, the status that systemd is
-// told, and one loop. memberRole and proxyRole have what only they need. What a step
+// A process has what both share: configuration, ports, TLS, the status for
+// systemd, and one loop. memberRole and proxyRole have what only they need. What a step
 // does is the business of the package that it calls; this one decides the order, and
 // undoes it in reverse.
 package daemon
@@ -80,7 +80,7 @@ func Run(ctx context.Context, in Inputs) error {
 	return runProxy(ctx, newProcess(in), full.PeerURLs)
 }
 
-// KindOf returns what a process with this configuration is to be, as far as can be told
+// KindOf returns what a process with this configuration is to be, as far as is known
 // before discovery: what the data directory holds decides, and the option only where
 // it holds nothing.
 func KindOf(c *config.Config) (datadir.Kind, error) {

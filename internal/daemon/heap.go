@@ -37,7 +37,7 @@ const (
 	mostGC           = 400      // per cent; no heap is so small that it needs more
 
 	// idleFor is how long a process must have done next to nothing before it gives
-	// back what it does not need: that takes a collection, which nobody waits for then.
+	// back what it does not need: that takes a collection, which delays no call then.
 	idleFor = 30 * time.Second
 	// idleBytes is what it may allocate in a second and be idle: heartbeats, probes.
 	idleBytes = 1 << 20
@@ -130,7 +130,7 @@ func (h *heap) Run(ctx context.Context) error {
 }
 
 // signalCollections signals the end of each collection until ctx ends: then the runtime finalizes what
-// nobody refers to.
+// is not referenced.
 func signalCollections(ctx context.Context, collected chan<- struct{}) {
 	type unused struct{ _ *int }
 	runtime.SetFinalizer(&unused{}, func(*unused) {

@@ -49,7 +49,7 @@ func findLimit(root string, ofRuntime int64) limit {
 	return l
 }
 
-// runtimeLimit is what GOMEMLIMIT has told the runtime.
+// runtimeLimit is the runtime's limit from GOMEMLIMIT.
 func runtimeLimit() int64 {
 	if os.Getenv("GOMEMLIMIT") == "" {
 		return math.MaxInt64

@@ -18,13 +18,13 @@ const (
 	// localConnections are kept for users of this host: however many clients there are, an
 	// administrator gets through.
 	localConnections = 256
-	// defaultEndpoint is where clients look for a member that are told nothing. The local
+	// defaultEndpoint is where clients connect if no endpoint is given. The local
 	// socket has it as a second name if this member is there, which kvctl looks for.
 	defaultEndpoint = "127.0.0.1:2379"
 )
 
 // openLocal opens the socket by which users of this host reach the member. A socket that
-// nobody has asked for is not worth a start that fails.
+// was not asked for is not worth a start that fails.
 func (p *process) openLocal(ctx context.Context, local listen.Local) error {
 	if local.Path == "" {
 		return nil
@@ -111,7 +111,7 @@ func (p *process) serveLocal(handler http.Handler) (forRPCs []net.Listener) {
 	return forRPCs
 }
 
-// atDefaultEndpoint reports whether clients that are told nothing reach a port.
+// atDefaultEndpoint reports whether clients without a given endpoint reach a port.
 func atDefaultEndpoint(port *listen.Port) bool {
 	at, ok := port.Addr().(*net.TCPAddr)
 	return ok && at.Port == 2379 && (at.IP == nil || at.IP.IsUnspecified() || at.IP.Equal(net.IPv4(127, 0, 0, 1)))

@@ -11,7 +11,7 @@ import (
 	"kvd/internal/state"
 )
 
-// pageAccess says which system users may ask for a page of the local socket. The zero value is nobody.
+// pageAccess says which system users may ask for a page of the local socket. The zero value admits none.
 type pageAccess int
 
 const (

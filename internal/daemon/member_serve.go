@@ -19,7 +19,7 @@ import (
 
 // connect makes the parts of the member, each out of the parts before it: the transport,
 // the replica that sends by it, the watches on the replica, the services over all of them.
-// At last the transport is told who gets what other members send. Nothing runs yet.
+// At last the transport gets the handlers for what other members send. Nothing runs yet.
 func (m *memberRole) connect() (err error) {
 	m.space = &space{store: m.opened.Store, quota: m.config.Store.QuotaBytes, indexQuota: m.settings.indexQuota(), autoDisarm: m.config.Store.AutoDisarm, log: m.log}
 	m.transport, err = peer.New(peerOptions(m.config, m.opened, m.tls.peers), peer.Dependencies{Log: m.log, Registry: m.registry})

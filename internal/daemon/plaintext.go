@@ -16,19 +16,19 @@ import (
 	"kvd/internal/sd"
 )
 
-// plaintextPorts are the ports on which somebody on the way can listen in and write as
-// he likes: plain ones of clients and of members, beyond this machine. Ports of metrics
+// plaintextPorts are the ports on which an attacker on the network can read and write:
+// plain ones of clients and of members, beyond this machine. Ports of metrics
 // take no secrets and no orders.
 //
-// With authentication on, passwords and tokens would cross the network there for
-// everybody to use, and a plain port of members takes writes without asking who
+// With authentication on, passwords and tokens would cross the network there in
+// the clear, and a plain port of members takes writes without asking who
 // sends them: users would be safe in appearance only. So
 //
 //   - a start with authentication on is refused,
 //   - AuthEnable is refused by a member with such ports, before anything is
 //     proposed, and
 //   - a member on which authentication was switched on through another one goes
-//     on, as an outage helps nobody, but says in journal, status and metrics
+//     on, as an outage is worse, but says in journal, status and metrics
 //     that its next start will be refused.
 //
 // allow-insecure-listen lifts all three.

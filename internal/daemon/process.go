@@ -46,7 +46,7 @@ type role interface {
 	reporter
 	// awaitReady returns when clients are served as they should be.
 	awaitReady(ctx context.Context) error
-	// poll is called every statusPoll, before the status line is told.
+	// poll is called every statusPoll, before the status line is sent.
 	poll(ctx context.Context)
 	// awaitEnd returns why the role ends by itself, or nil with ctx.
 	awaitEnd(ctx context.Context) error
@@ -126,8 +126,8 @@ func (p *process) reasonOf(err error) error {
 	}
 }
 
-// ready tells everybody that clients are served, and returns the status line that it
-// told with it.
+// ready announces that clients are served, and returns the status line that it
+// sent with that.
 func (p *process) ready(ctx context.Context, r role) (told string) {
 	traffic := "grpc+http"
 	if len(p.ports.http) > 0 {
@@ -146,7 +146,7 @@ func (p *process) ready(ctx context.Context, r role) (told string) {
 	return told
 }
 
-// logTraffic warns of ports that anybody on the way can listen in on.
+// logTraffic warns of ports whose traffic is not encrypted.
 func (p *process) logTraffic(ports listen.Ports, traffic string) {
 	for _, port := range ports {
 		address := port.Addr().String()
@@ -167,7 +167,7 @@ func (p *process) logTraffic(ports listen.Ports, traffic string) {
 // the files of TLS, which are read again whether their names have changed or not.
 // A configuration that could not be started with changes nothing. What needs a
 // restart is named each time until there is one. reload returns the status line that
-// it told at the end.
+// it sent at the end.
 func (p *process) reload(ctx context.Context, again Reload, r role) (told string) {
 	if err := p.in.Notifier.Reloading("taking over the configuration"); err != nil {
 		p.log.Warn("could not tell the service manager of the reload", "error", err)
@@ -203,7 +203,7 @@ func (p *process) reload(ctx context.Context, again Reload, r role) (told string
 }
 
 // abortStart ends a start that did not get as far as serving clients. A process that
-// was told to stop has not failed.
+// was asked to stop has not failed.
 func (p *process) abortStart(ctx context.Context, err error) error {
 	stopped := ctx.Err() != nil && errors.Is(err, ctx.Err())
 	why := "stopping before the member was open"

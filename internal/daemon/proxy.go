@@ -32,7 +32,7 @@ type proxyRole struct {
 }
 
 // runProxy serves a cluster until ctx ends. founders are more peer URLs of the cluster,
-// if discovery has told them.
+// if discovery has found them.
 func runProxy(ctx context.Context, p *process, founders []string) error {
 	p.settings.openBudgets(p.settings.limit.proxyAnswerLimits(), p.log, p.registry)
 	r := &proxyRole{process: p}
@@ -71,7 +71,7 @@ func (r *proxyRole) listen(ctx context.Context, founders []string) (err error) {
 	if r.tls, err = (tlsLoader{config: r.config, log: r.log}).proxy(); err != nil {
 		return err
 	}
-	// No connection is kept, so whoever tells who the members are is judged by the files of that moment.
+	// No connection is kept, so the server that lists the members is verified with the files of that moment.
 	r.peers = &http.Client{Transport: &http.Transport{DialTLSContext: r.dialPeer, DisableKeepAlives: true, ResponseHeaderTimeout: peerTimeout}}
 	finder, err := r.finder(founders)
 	if err != nil {
@@ -174,7 +174,7 @@ func (*proxyRole) awaitEnd(ctx context.Context) error {
 	return nil
 }
 
-// statusKey implements reporter: all that the line says is told at once.
+// statusKey implements reporter: all that the line says is sent at once.
 func (r *proxyRole) statusKey() any { return r.statusLine(true) }
 
 // statusLine implements reporter.

@@ -60,7 +60,7 @@ func (s *services) stop(stopping func(name string)) {
 	s.running = nil
 }
 
-// failure returns the first failure, if there was one that nobody has taken.
+// failure returns the first failure, unless it was received already.
 func (s *services) failure() error {
 	select {
 	case err := <-s.failed:

@@ -23,7 +23,7 @@ type space struct {
 	indexQuota int64 // the same
 	autoDisarm bool
 	log        *slog.Logger
-	fill       atomic.Uint32 // upkeep.Fill, as it was told last; for any goroutine
+	fill       atomic.Uint32 // upkeep.Fill, as last reported; for any goroutine
 }
 
 // measure measures the database for upkeep; pending is what waits to be written to it.
@@ -71,7 +71,7 @@ func (s *space) reportIndex(was, fill upkeep.Fill, used int64) {
 }
 
 // remark returns what the status line says of the space: how much of the quota is
-// in use, and whether that calls for somebody.
+// in use, and whether that needs an operator.
 func (s *space) remark() string {
 	text := amount(s.store.InUse())
 	if s.quota > 0 {
@@ -93,8 +93,8 @@ const (
 	logSpare = 64 << 20  // when it is asked to: one file of the log
 )
 
-// roomToDefragment returns why there is no room for a copy of the database that nobody
-// has asked for.
+// roomToDefragment returns why there is no room for the copy of the database that an automatic
+// defragmentation makes.
 func (s *space) roomToDefragment(bytes int64) error {
 	return roomBeside(filepath.Dir(s.store.Path()), bytes, ownSpare)
 }

@@ -18,11 +18,11 @@ const (
 	extendBy = 30 * time.Second
 )
 
-// managerStatus tells the service manager in words where the process is. A notice that nobody
-// gets harms nobody, so its errors are dropped.
+// managerStatus tells the service manager in words where the process is. A notice that is
+// lost does no harm, so its errors are dropped.
 type managerStatus struct {
 	notify sd.Notifier
-	text   atomic.Value // string: what was told last; for any goroutine
+	text   atomic.Value // string: the last status; for any goroutine
 }
 
 func newManagerStatus(notify sd.Notifier) *managerStatus {
@@ -31,7 +31,7 @@ func newManagerStatus(notify sd.Notifier) *managerStatus {
 	return s
 }
 
-// last returns what was told last. For any goroutine.
+// last returns the last status. For any goroutine.
 func (s *managerStatus) last() string { return s.text.Load().(string) }
 
 func (s *managerStatus) set(text string) {
@@ -81,7 +81,7 @@ func newReport(s *managerStatus, about reporter) *report {
 	return r
 }
 
-// becomeReady follows a role that has told with a status line that it is ready.
+// becomeReady follows a role that has announced with a status line that it is ready.
 func (r *report) becomeReady(told string) {
 	r.ready, r.updated = true, time.Now()
 	r.key = r.about.statusKey()

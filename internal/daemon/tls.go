@@ -155,11 +155,11 @@ func (l tlsLoader) peers() (*tlsFiles, error) {
 		return nil, err
 	}
 	terms := tlsTerms(c, c.PeerTLS)
-	// A member that was removed is told so, which takes a connection; see ownCertificates.guard.
+	// A member that was removed is answered that it was, which takes a connection; see ownCertificates.guard.
 	// Expiry ends no connection here: that would stop a cluster, and a member's key gets a new certificate anyway.
 	terms.Guests, terms.RefuseServer, terms.RefuseOpen = l.guests, l.refuse, l.refuse
 	terms.Mutual = true
-	// A certificate that a member made itself is known to nobody, so others that
+	// A certificate that a member made itself has no known issuer, so others that
 	// did the same are not verified.
 	terms.SkipVerify = c.PeerTLS.Auto && c.PeerTLS.CertFile == "" && c.PeerTLS.KeyFile == ""
 	if domain := c.SRV.Domain; domain != "" && c.PeerTLS.TrustedCAFile == "" {
@@ -181,7 +181,7 @@ func (l tlsLoader) peers() (*tlsFiles, error) {
 // member's own work. Such a certificate names the hosts of the URLs named; there is
 // none if no URL of users asks for TLS.
 //
-// With a certificate of its own etcd forgets whom it was to let in. kvd goes on asking
+// With a certificate of its own etcd forgets which clients it was to admit. kvd goes on asking
 // clients for certificates: an operator who wants both gets both.
 func (l tlsLoader) names(side string, c config.Certificates, named, users []url.URL) (f listen.Files, own bool, err error) {
 	f = tlsFileNames(c)

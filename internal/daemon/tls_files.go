@@ -35,7 +35,7 @@ type tlsFiles struct {
 	// shown says which files are shown, by those of the configuration; nil: these.
 	shown func(listen.Files) listen.Files
 	mu    sync.Mutex   // of who replaces them
-	named listen.Files // those of the configuration in force; guarded by mu
+	named listen.Files // the files of the configuration in force; guarded by mu
 
 	replaced, refused atomic.Uint64
 }
@@ -134,7 +134,7 @@ func (f *tlsFiles) remedy(e listen.Expiry) string {
 
 // expiring returns what expires soon, or has expired: within 30 days, or in the last
 // third of its life if that is less, as short-lived certificates would be warned
-// of for ever. A list of revoked certificates is told of when it is late.
+// of for ever. A list of revoked certificates is logged when it is late.
 func (f *tlsFiles) expiring(now time.Time) []listen.Expiry {
 	var soon []listen.Expiry
 	for _, e := range f.Expiries() {

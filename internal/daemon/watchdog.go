@@ -17,7 +17,7 @@ type liveness interface {
 // watchdog tells the service manager that the process lives, as long as its loop
 // and its applier move. A process that hangs is killed and started anew.
 type watchdog struct {
-	due    <-chan time.Time // nil: nobody watches
+	due    <-chan time.Time // nil: there is no watchdog
 	ticker *time.Ticker
 	limit  time.Duration // for an answer
 	of     liveness

@@ -75,7 +75,7 @@ func survey(ctx context.Context, c *Client, sources []string) (*Cluster, []endpo
 	answers := queryEndpoints(asked, c, endpoints)
 	v.assign(answers, c.Endpoints, list.Header.GetMemberId())
 
-	// One that does not answer has taken all of that time.
+	// A member that does not answer has taken all of that time.
 	probeCtx, cancel := context.WithTimeout(ctx, c.Timeout)
 	defer cancel()
 	for _, m := range v.Members {

@@ -37,7 +37,7 @@ type jsonHandler struct {
 	services Services
 	limit    int64 // bytes of one request
 	memory   budget.Memory
-	stall    time.Duration // an answer ends if nobody reads it for so long; 0: never
+	stall    time.Duration // an answer ends if it is not read for so long; 0: never
 	log      *slog.Logger
 }
 
@@ -161,7 +161,7 @@ func (t *jsonHandler) readRequest(ctx context.Context, w http.ResponseWriter, r 
 	} else if _, err := io.Copy(io.Discard, body); err != nil {
 		return nil, body.fault(err)
 	}
-	if err := body.complete(ctx); err != nil { // from here on nobody ends it
+	if err := body.complete(ctx); err != nil { // from here on the budget cannot end it
 		return nil, body.fault(err)
 	}
 	control.SetReadDeadline(time.Time{}) //nolint:errcheck // the same

@@ -56,7 +56,7 @@ func (t *jsonHandler) socket(w http.ResponseWriter, r *http.Request) {
 }
 
 // receive writes each frame and a newline, until the websocket is closed. It continues
-// after the call has ended, so that the client can still be told why.
+// after the call has ended, so that the client can still get the reason.
 func (t *jsonHandler) receive(conn *websocket.Conn, to io.Writer) error {
 	body := &meteredBody{budget: t.memory.Requests, abort: func() { conn.NetConn().SetReadDeadline(time.Unix(1, 0)) }} //nolint:errcheck // it is closed then
 	defer body.finished()

@@ -6,7 +6,7 @@ package http2
 //	    └──────────────────┴──── Fail, a broken connection, a fault of the server ───────────▲
 //
 // One goroutine reads and one writes; all others only append frames. Each stream that was opened ends
-// exactly once: whoever takes it out of Client.streams calls its Receiver's End, without the lock.
+// exactly once: the goroutine that takes it out of Client.streams calls its Receiver's End, without the lock.
 
 import (
 	"bytes"

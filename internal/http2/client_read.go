@@ -99,7 +99,7 @@ func (r *answerReader) frame(f *frame) error {
 	return nil
 }
 
-// findLocked returns the stream of a frame; nil if it has ended. One that was never opened is an error.
+// findLocked returns the stream of a frame; nil if it has ended. A stream that was never opened is an error.
 func (c *Client) findLocked(id uint32) (*ClientStream, error) {
 	if id%2 == 0 || id >= c.nextID {
 		return nil, errProtocol

@@ -28,7 +28,7 @@ type Header struct {
 // recentHeader is the header of an earlier request of the connection.
 type recentHeader struct {
 	*Header
-	// numbers are those of the fields in the client's table when they came last; nil: some are not
+	// numbers are the indexes of the fields in the client's table when they came last; nil: some are not
 	// there.
 	numbers []uint64
 }

@@ -25,7 +25,7 @@ func (p *pingPolicy) text() string {
 }
 
 // ping answers a PING. After each answer that it was sent, a client may ping once at any time. On a connection
-// without requests it may ping as often as on others, which grpc-go's server does not allow unless it is told to: some
+// without requests it may ping as often as on others, which grpc-go's server does not allow by default: some
 // clients always do.
 func (c *reader) ping(f *frame) error {
 	switch {

@@ -2,7 +2,7 @@ package http2
 
 import "golang.org/x/net/http2"
 
-// readyExchanges are those that the reading goroutine answers next. They wait until no complete
+// readyExchanges are the exchanges that the reading goroutine answers next. They wait until no complete
 // frame is left to read, so that BeforeRun can prepare for all of them at once.
 type readyExchanges struct {
 	all  [8]Exchange

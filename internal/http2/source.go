@@ -26,7 +26,7 @@ func BufferOf(s Source, size int) mem.Buffer {
 
 // sourceBuffer is what BufferOf returns.
 type sourceBuffer struct {
-	mem.Buffer // all bytes; nil until somebody asks for them
+	mem.Buffer // all bytes; nil until first used
 	source     Source
 	size       int
 	refs       atomic.Int32

@@ -31,8 +31,8 @@ func bound(l net.Listener, pool *pool, log *slog.Logger) *bounded {
 	return &bounded{Listener: l, log: cmp.Or(log, slog.New(slog.DiscardHandler)), pool: pool, closed: make(chan struct{})}
 }
 
-// Accept waits for a connection, then until there is room for it: a port at which
-// nobody calls takes none from the others.
+// Accept waits for a connection, then until there is room for it: a port that
+// is not used takes none from the others.
 func (b *bounded) Accept() (net.Conn, error) {
 	for {
 		socket, err := b.accept()

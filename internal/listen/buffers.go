@@ -27,7 +27,7 @@ const (
 type BufferOptions struct {
 	Limit   int64  // bytes
 	From    string // what sets it, for the log
-	Evicted func() // told of each connection that is reset; may be nil
+	Evicted func() // called for each connection that is reset; may be nil
 	Log     *slog.Logger
 }
 
@@ -35,7 +35,7 @@ type BufferOptions struct {
 // that like for the heap. Beyond the limit the client that holds most loses connections, first those on which
 // nothing has moved for the longest. A nil Buffers bounds nothing.
 //
-// A socket cannot fill while somebody waits to read it and nobody writes. So only the others are measured, and
+// A socket cannot fill while a read of it is pending and no write. So only the others are measured, and
 // no timer runs while there are none.
 type Buffers struct {
 	o BufferOptions
@@ -62,7 +62,7 @@ type buffer struct {
 	all    *Buffers
 	client string
 	socket *socket // nil: it lingers
-	fd     int     // of one that lingers; -1 once that is closed. Guarded by Buffers.mu
+	fd     int     // of a lingering socket; -1 once that is closed. Guarded by Buffers.mu
 
 	reading, writing atomic.Bool
 	moved            atomic.Bool // a read has ended or a write has begun since it was measured
@@ -74,7 +74,7 @@ type buffer struct {
 	still int // measurements since something has moved
 }
 
-// add counts a connection that nobody uses yet.
+// add counts a connection that is not in use yet.
 func (all *Buffers) add(c *conn) {
 	s, ok := c.Conn.(*socket)
 	if all == nil || !ok {
@@ -134,7 +134,7 @@ func (b *buffer) list() {
 }
 
 // linger keeps a socket that is about to be closed, if its client has no room for all that was written. The
-// kernel would go on holding that for minutes, where nobody can measure it or take it back.
+// kernel would go on holding that for minutes, where it can be neither measured nor freed.
 func (b *buffer) linger() {
 	if b == nil {
 		return
@@ -252,7 +252,7 @@ func (all *Buffers) evict(holding []*buffer) {
 	}
 }
 
-// reset closes the socket so that the kernel drops what it holds. Whoever serves it reports the end.
+// reset closes the socket so that the kernel drops what it holds. Its server reports the end.
 func (b *buffer) reset() {
 	if b.socket == nil {
 		b.all.mu.Lock()
@@ -285,7 +285,7 @@ func (all *Buffers) countEvicted() {
 
 // closeLocked ends lingering.
 func (b *buffer) closeLocked() {
-	unix.Close(b.fd) //nolint:errcheck // nobody waits for it
+	unix.Close(b.fd) //nolint:errcheck // the connection has ended
 	b.fd = -1
 	b.all.lingering = slices.DeleteFunc(b.all.lingering, func(other *buffer) bool { return other == b })
 }

@@ -139,7 +139,7 @@ func (c *conn) Close() error {
 	return c.Conn.Close()
 }
 
-// abort closes the connection for somebody who does not own it. The owner's next read reports that.
+// abort closes the connection from a goroutine that does not own it. The owner's next read reports that.
 func (c *conn) abort() { c.Close() } //nolint:errcheck // the owner reports it
 
 // setTimerLocked replaces the connection's timer by one that calls f; nil: by none.

@@ -28,7 +28,7 @@ type Files struct {
 }
 
 // Terms are what certificates do not say. They do not change while a member
-// runs. The zero value asks nobody for a certificate.
+// runs. The zero value requests no client certificate.
 type Terms struct {
 	ClientCertAuth   bool // clients must show a certificate; without a trusted CA, one that the system's roots have signed
 	AllowedCNs       []string
@@ -37,14 +37,14 @@ type Terms struct {
 	MinVersion       uint16   // 0: TLS 1.2
 	MaxVersion       uint16   // 0: Go's choice
 	ServerName       string   // that servers must have that this member connects to; the host that is dialled
-	// Guests is a protocol by which clients without a certificate are let in, to a listener
+	// Guests is a protocol by which clients without a certificate are admitted, to a listener
 	// of their own; see Guests. "": there is none.
 	Guests     string
-	SkipVerify bool // connect to anybody: as members do whose certificates they made themselves
+	SkipVerify bool // accept any server certificate: as members do whose certificates they made themselves
 	// RefuseClient and RefuseServer judge the verified certificate of the other end; nil: any
 	// will do.
 	RefuseClient, RefuseServer func(cert *x509.Certificate) error
-	// RefuseOpen judges the certificate of a client that was let in; see Review. nil: any will do.
+	// RefuseOpen judges the certificate of an admitted client; see Review. nil: any will do.
 	RefuseOpen func(cert *x509.Certificate) error
 	// Mutual says that clients judge this side by the same authorities; see ReviewServer. A connection that
 	// they are about to cut is dismissed, which loses nothing that is on its way.
@@ -79,7 +79,7 @@ type set struct {
 	served   verified         // the own certificate, if Terms.Mutual
 	revoked  revocations
 	expiries []Expiry
-	// authorities are those that are trusted; nil: the system's, if any.
+	// authorities are the trusted CAs; nil: the system's, if any.
 	authorities []*x509.Certificate
 }
 
@@ -103,7 +103,7 @@ func (c *Credentials) replaceLocked(files Files) error {
 	c.tried = stamp(files) // before they are read: what changes meanwhile is seen later
 	fresh, err := c.read(files)
 	if was := c.now.Load(); err == nil && was != nil && was.server[Both] != nil && fresh.server[Both] == nil {
-		err = ErrNoCertificate // the ports stay those that they are
+		err = ErrNoCertificate // a reload does not turn TLS off
 	}
 	if err != nil {
 		c.fault.Store(&err)

@@ -10,7 +10,7 @@ import (
 	"time"
 )
 
-// Follow keeps the credentials those that are on disk, until ctx ends. It looks
+// Follow keeps the credentials in step with their files, until ctx ends. It looks
 // at the files at each interval and reads them when they have changed and then
 // stood still for one: certificate and key are seldom written at one moment.
 // Report hears how each reading went; the same files are read once only. After a
@@ -35,7 +35,7 @@ func (c *Credentials) Follow(ctx context.Context, every time.Duration, report fu
 	}
 }
 
-// follow reads the files if they are others than those that were read, and the
+// follow reads the files if they differ from what was read, and the
 // same as at the last tick.
 func (c *Credentials) follow(last *string) (read bool, err error) {
 	c.mu.Lock()

@@ -40,14 +40,14 @@ func letGuestsIn(config *tls.Config, protocol string, shown *tls.Certificate) {
 	}
 }
 
-// isGuest reports whether a connection is one of a guest, who must reach nobody else.
+// isGuest reports whether a connection is one of a guest, who must reach no other server.
 func (c *Credentials) isGuest(conn net.Conn) bool {
 	secured, ok := conn.(*tls.Conn)
 	return ok && c.terms.Guests != "" && secured.ConnectionState().NegotiatedProtocol == c.terms.Guests
 }
 
-// offer hands a guest over. It never waits, so guests hold up nobody's handshake: who finds
-// no room is sent away. Without a listener for guests that is everybody.
+// offer hands a guest over. It never waits, so guests delay no handshake: a guest that finds
+// no room is closed, as are all without a listener for guests.
 func (g *Guests) offer(conn net.Conn) {
 	if g != nil {
 		g.mu.Lock()
@@ -82,7 +82,7 @@ func (g *Guests) Close() error {
 	g.ended = true
 	close(g.conns)
 	for conn := range g.conns {
-		conn.Close() // nobody has accepted it
+		conn.Close() // it was never accepted
 	}
 	return nil
 }

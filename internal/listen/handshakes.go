@@ -29,7 +29,7 @@ const (
 )
 
 // handshakes is a listener whose connections have passed their handshake. Each
-// handshake has a goroutine, so that a slow client delays nobody else.
+// handshake has a goroutine, so that a slow client delays no other.
 type handshakes struct {
 	net.Listener
 	o        Options
@@ -118,7 +118,7 @@ func (s *handshakes) abortSlowest() time.Duration {
 }
 
 // handOver does one handshake and hands the connection over. It keeps its slot
-// until then, so that a port that nobody accepts from yet stays bounded too.
+// until then, so that a port that is not served yet stays bounded too.
 func (s *handshakes) handOver(c *conn) {
 	defer func() { <-s.slots }()
 	served, err := s.secure(c)
@@ -141,7 +141,7 @@ func (s *handshakes) handOver(c *conn) {
 const lingerTimeout = 500 * time.Millisecond
 
 // closeGently closes a connection once its client has had the time to read the alert: one
-// that is closed with unread bytes takes back what was sent. Clients that were let in
+// that is closed with unread bytes takes back what was sent. Clients that were admitted
 // as far as they know, by TLS 1.3, have sent their first request already.
 func closeGently(c *conn) {
 	defer c.abort()

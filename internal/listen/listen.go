@@ -51,7 +51,7 @@ type Options struct {
 	// Track or PrepareHTTP.
 	MaxConnections int
 	LimitFrom      string // what sets MaxConnections, for messages; "": it is fixed
-	Evicted        func() // told of each connection that had to make room; may be nil
+	Evicted        func() // called for each connection that had to make room; may be nil
 
 	Buffers *Buffers // bounds the kernel's memory for the connections, with those of other roles; may be nil
 
@@ -61,7 +61,7 @@ type Options struct {
 	HandshakeTimeout time.Duration // 10 s
 	MaxHandshakes    int           // at once; further connections wait, or take the place of a client that says nothing for a second; 1024
 	Guests           *Guests       // gets the clients of another protocol; nil: there are none
-	Rejected         func()        // told of each connection that failed its handshake; may be nil
+	Rejected         func()        // called for each connection that failed its handshake; may be nil
 
 	Log *slog.Logger // nil: silent
 }
@@ -237,7 +237,7 @@ func removeStale(path string) error {
 	}
 	conn, err := net.DialTimeout("unix", path, time.Second)
 	if err == nil {
-		conn.Close() // it only asked whether somebody answers
+		conn.Close() // it was only a probe
 		return fmt.Errorf("%s: %w: another process answers there", path, syscall.EADDRINUSE)
 	}
 	if !errors.Is(err, syscall.ECONNREFUSED) {

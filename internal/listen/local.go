@@ -24,7 +24,7 @@ type Local struct {
 	Path string
 	// Identify returns by which name the system user with a number is known; "": by none.
 	Identify func(user uint32) string
-	// MaxConnections, LimitFrom, Evicted and Buffers are those of Options.
+	// MaxConnections, LimitFrom, Evicted and Buffers are as in Options.
 	MaxConnections int
 	LimitFrom      string
 	Evicted        func()
@@ -39,7 +39,7 @@ func OpenLocal(ctx context.Context, o Local) (*Port, error) {
 		return nil, err
 	}
 	config := net.ListenConfig{Control: func(_, _ string, c syscall.RawConn) error {
-		// The file gets this mode, less the umask: nobody else ever finds it open.
+		// The file gets this mode, less the umask: it is never more open than that.
 		return onDescriptor(c, func(fd int) error { return unix.Fchmod(fd, localMode) })
 	}}
 	l, err := config.Listen(ctx, "unix", o.Path)
@@ -140,7 +140,7 @@ func (l *localListener) Accept() (net.Conn, error) {
 
 func (l *localListener) Close() error {
 	for _, path := range l.aliases {
-		os.Remove(path) //nolint:errcheck // who finds it finds nobody behind it
+		os.Remove(path) //nolint:errcheck // a stale socket refuses connections
 	}
 	return l.Listener.Close()
 }

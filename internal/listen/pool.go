@@ -48,7 +48,7 @@ type pool struct {
 	held     map[string]int     // how many of conns each client has
 	leaving  []*conn            // evicted and still open, the oldest first
 	idle     []idleConn         // found by the last scan, the longest idle first
-	freed    chan struct{}      // closed when a connection ends; nil: nobody waits
+	freed    chan struct{}      // closed when a connection ends; nil: no Accept waits
 	scanned  time.Time
 	warned   time.Time
 	heldUpAt time.Time // start of the holdUpPeriod
@@ -187,7 +187,7 @@ func (p *pool) mayWaitLocked(asking string) bool {
 	return time.Since(p.heldUpAt) < maxHoldUp
 }
 
-// evictLocked takes a connection's place away. One whose client was told stays open for
+// evictLocked takes a connection's place away. One whose client was notified stays open for
 // its server to close, until maxLeaving others have followed it.
 func (p *pool) evictLocked(c *conn, why string) {
 	p.removeLocked(c)
@@ -201,7 +201,7 @@ func (p *pool) evictLocked(c *conn, why string) {
 		c = p.leaving[0]
 		p.leaving = slices.Delete(p.leaving, 0, 1)
 	}
-	c.Conn.Close() // whoever serves it reports the end
+	c.Conn.Close() // its server reports the end
 }
 
 // release forgets a connection that was closed. It may be called more than once.

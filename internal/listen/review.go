@@ -55,7 +55,7 @@ type verified struct {
 	chains [][]*x509.Certificate
 }
 
-// judgeOpen returns why a connection that was let in may not stay.
+// judgeOpen returns why an admitted connection may not stay.
 func (c *Credentials) judgeOpen(s *set, conn *conn) error {
 	if len(conn.shown.certs) == 0 && s.authorities != nil {
 		return errors.New("clients have to show a certificate")

@@ -107,7 +107,7 @@ func (s *socket) Close() error {
 
 // TryWriter returns a function that writes to a plain connection as much as its socket takes at once, and
 // returns how much that was. A failure counts as nothing: the next Write reports it. It returns nil for
-// connections with TLS, which cannot write a record in parts, and for those without a socket. Nobody else
+// connections with TLS, which cannot write a record in parts, and for those without a socket. No other goroutine
 // may write meanwhile.
 func TryWriter(conn net.Conn) func([]byte) int {
 	c := connOf(conn)

@@ -1,8 +1,8 @@
 // Package localhost knows localhost: it is this host's own loopback address, and
-// nobody is asked for it (RFC 6761, 6.3). A minimal host has no line for it in
+// no resolver is asked for it (RFC 6761, 6.3). A minimal host has no line for it in
 // /etc/hosts, and a name server may answer anything. Names below it are looked up
 // as all others: containers have such aliases for each other.
-// Whoever listens, dials or looks up a name that an operator wrote does it here.
+// Code that listens, dials or looks up a name that an operator wrote does it here.
 package localhost
 
 import (

@@ -12,7 +12,7 @@ const (
 	// backlogBytes is how much of the log may wait to be written.
 	backlogBytes = 1 << 20
 	// writeTimeout is how long a goroutine that logs waits for room, once. A file keeps
-	// up with any burst this way; a pipe that nobody reads holds up nobody.
+	// up with any burst this way; a pipe that is not read blocks no caller.
 	writeTimeout = 20 * time.Millisecond
 	// closeTimeout is how long the end of a process waits for its log to be written.
 	closeTimeout = 2 * time.Second
@@ -21,7 +21,7 @@ const (
 // errNotTaken says that an output did not take the log.
 var errNotTaken = errors.New("the log was not taken to its end")
 
-// backlog queues lines for an output that may stall: a pipe that nobody reads, a
+// backlog queues lines for an output that may stall: a pipe that is not read, a
 // journal that has stopped, a disk that hangs. Its goroutine alone writes. Lines that
 // find no room are dropped and counted, and the log says so when it goes on.
 type backlog struct {
@@ -33,7 +33,7 @@ type backlog struct {
 	waiting  []task
 	bytes    int           // of the lines that wait, and of the one that is being written
 	freed    chan struct{} // closed and replaced when there is room again
-	stalled  bool          // nobody waits for room until half of it is free
+	stalled  bool          // no caller waits for room until half of it is free
 	closing  bool
 	lost     uint64 // since the log last said so
 	dropped  uint64 // in all

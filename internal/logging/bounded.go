@@ -10,7 +10,7 @@ import (
 	"time"
 )
 
-// Whoever reaches a port can cause warnings, and choose some of their text. These bounds keep that
+// Any client that reaches a port can cause warnings, and choose some of their text. These bounds keep that
 // from driving other records out of the journal.
 const (
 	warningTextBytes = 1 << 10  // of the message and of each value of a warning

@@ -10,7 +10,7 @@ import (
 // Its fields must not change once it is in use.
 type Limiter struct {
 	Burst      int           // records of a key that pass at once
-	Interval   time.Duration // between those that follow
+	Interval   time.Duration // between the records that follow
 	Keys       int           // that are counted at a time
 	PassOthers bool          // records of further keys all pass; else none does
 

@@ -11,7 +11,7 @@ import (
 type Version struct{ Major, Minor, Patch uint }
 
 // EtcdVersion is the version of etcd whose behaviour, API, files and flags kvd has.
-// Clients and other members are told this version.
+// Clients and other members see this version.
 const EtcdVersion = "3.7.4"
 
 // ParseVersion reads major.minor.patch, or major.minor with patch 0.

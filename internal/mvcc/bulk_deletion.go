@@ -12,8 +12,8 @@ import (
 )
 
 // A bulk deletion deletes many keys with one store to each. What a deletion otherwise makes for
-// every key is made later from the list of keys, and piece by piece: rows by whoever commits them,
-// events for whoever watches the keys, and the rest by Settle. This is what becomes of a key:
+// every key is made later from the list of keys, and piece by piece: rows by the commit,
+// events for the keys' watchers, and the rest by Settle. This is what becomes of a key:
 //
 //	newest ─▶ old
 //	   │  bulkDeletion.bury

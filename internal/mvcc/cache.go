@@ -5,11 +5,11 @@ import "sync/atomic"
 // recordOverhead is what a cached value costs in addition to its bytes.
 const recordOverhead = 24
 
-// unreadShare limits values that nobody has read yet to this part of the budget (1/4): a
+// unreadShare limits values that were not read yet to this part of the budget (1/4): a
 // store that is only written to needs no more memory.
 const unreadShare = 4
 
-// admitOneIn of the values that readers load are kept if the cache is full. A value in use soon gets in. One that
+// admitOneIn of the values that readers load are kept if the cache is full. A value in use soon gets in. A value that
 // is read once would only cost an entry, the eviction of another value, and packing its key again.
 const admitOneIn = 8
 

@@ -78,7 +78,7 @@ func (k *Keyspace) Sweep(limit int) (more bool) {
 // compactQueue has the keys of which a compaction could remove anything from memory.
 type compactQueue struct {
 	fifo[*keyEntry]
-	compaction int64 // the one that left belongs to
+	compaction int64 // the revision that left belongs to
 	left       int   // keys at the front that it still has to visit
 }
 

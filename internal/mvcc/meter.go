@@ -7,7 +7,7 @@ import (
 	"kvd/internal/prefetch"
 )
 
-// Meter is told what an answer takes while it is read. An error from it ends the answer.
+// Meter counts the memory of an answer while it is read. An error from it ends the answer.
 type Meter interface {
 	// Gathered counts bytes that the answer holds. It must not block.
 	Gathered(bytes int) error

@@ -46,7 +46,7 @@ func (p *Pin) Release() {
 	p.released.Store(true)
 }
 
-// pins are those that may still be held, the oldest first.
+// pins lists each Pin that may still be held, the oldest first.
 type pins []*Pin
 
 // held forgets the pins at the front that were released, and returns the rest.

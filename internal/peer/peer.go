@@ -29,7 +29,7 @@ const minClusterVersion = "3.0.0"
 
 var (
 	// ErrRemoved says that another member knows this one as removed. A removed member is
-	// never let in again.
+	// never admitted again.
 	ErrRemoved = errors.New("the member has been permanently removed from the cluster")
 	// ErrMismatch says that the other side belongs to another cluster.
 	ErrMismatch = errors.New("cluster ID mismatch")

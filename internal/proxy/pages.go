@@ -54,7 +54,7 @@ func (p *Proxy) Pulse(ctx context.Context) error {
 }
 
 // Pages returns handlers for the pages of a proxy over HTTP, by path: whether a member
-// answers, and how the proxy sees the members. They check no caller: whoever may use HTTP
+// answers, and how the proxy sees the members. They check no caller: a client that may use HTTP
 // may read them.
 func (p *Proxy) Pages() map[string]http.HandlerFunc {
 	return map[string]http.HandlerFunc{"/proxy/health": p.healthPage, "/proxy/endpoints": p.endpointsPage}

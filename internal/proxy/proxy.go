@@ -141,7 +141,7 @@ func (p *Proxy) end() {
 // refresh looks the members up, again and again.
 func (p *Proxy) refresh(ctx context.Context) {
 	known := false
-	logged := "" // the last error: one that does not change is logged once
+	logged := "" // the last error, which is not logged again
 	for {
 		urls, err := p.deps.Finder(ctx)
 		switch {

@@ -54,7 +54,7 @@ func (r Registration) value() ([]byte, error) {
 
 // keep keeps the proxy's row until ctx ends, then removes it.
 func (r Registration) keep(ctx context.Context, conn grpc.ClientConnInterface, log *slog.Logger) {
-	logged := "" // the last error: one that does not change is logged once
+	logged := "" // the last error, which is not logged again
 	for ctx.Err() == nil {
 		began := time.Now()
 		err := r.register(ctx, conn, log)

@@ -51,7 +51,7 @@ func snapDBName(index uint64) string { return fmt.Sprintf("%016x.snap.db", index
 
 // Receive takes a snapshot that another member sends: the message, and the database that
 // follows it. It returns when the database is on disk, has been found whole and of the
-// entry that the message names, and raft has been told. Before that nothing has changed.
+// entry that the message names, and raft has the message. Before that nothing has changed.
 // It may take long.
 func (r *Replica) Receive(_ context.Context, m *raftpb.Message, image io.Reader) error {
 	if !r.receiving.TryLock() {
@@ -195,7 +195,7 @@ func (a *appender) restart(m *raftpb.Message) error {
 func (a *applier) queueSnapshot(s *raftpb.Snapshot) { a.queue.put(order{snapshot: s}) }
 
 // install replaces the machine and the store by what another member has sent. Readers of
-// older views are told to take the newest view, as they are after a compaction.
+// older views get an error and take the newest view, as they are after a compaction.
 func (a *applier) install(s *raftpb.Snapshot) error {
 	index := s.GetMetadata().GetIndex()
 	if at, _ := a.machine.Applied(); index <= at {

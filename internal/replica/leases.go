@@ -32,7 +32,7 @@ func (r *Replica) Renew(ctx context.Context, id lease.ID) (ttl int64, err error)
 // RenewNow renews leases in their order, up to the first that cannot be renewed at once:
 // because it has expired, say, or because this member does not lead. It returns how many
 // it has renewed and puts their TTLs, in seconds, into ttls, which must be as long as
-// ids. If nobody has the loop, the caller takes it for the moment: waking the loop's goroutine and being
+// ids. If the loop is idle, the caller takes it for the moment: waking the loop's goroutine and being
 // woken by it would cost more than all else that a renewal does.
 func (r *Replica) RenewNow(ctx context.Context, ids []lease.ID, ttls []int64) (n int, err error) {
 	if rounds := r.inbox.rounds; rounds.tryAcquire() {

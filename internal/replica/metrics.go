@@ -105,7 +105,7 @@ func NewMetrics(registry prometheus.Registerer) *Metrics {
 }
 
 // RequestDurations returns the family etcd_server_request_duration_seconds and registers
-// it if nobody has: the replica measures proposals with it, and the services measure
+// it on first use: the replica measures proposals with it, and the services measure
 // reads.
 func RequestDurations(registry prometheus.Registerer) *prometheus.HistogramVec {
 	vec := prometheus.NewHistogramVec(prometheus.HistogramOpts{

@@ -137,7 +137,7 @@ type Dependencies struct {
 	Metrics *Metrics     // nil: not measured
 }
 
-// complete fills in those that may be nil.
+// complete fills in the options that may be nil.
 func (p *Dependencies) complete() {
 	if p.Logger == nil {
 		p.Logger = slog.New(slog.DiscardHandler)

@@ -11,7 +11,7 @@ import (
 // fewLeases get their deadlines in the loop, in some milliseconds.
 const fewLeases = 20_000
 
-// deadlinesInMaking are those of a new leader with many leases: for a million that takes so
+// deadlinesInMaking are the deadlines of a new leader with many leases: for a million that takes so
 // long that the others would miss its heartbeats. A goroutine makes them; meanwhile no lease
 // ends, and renewals wait.
 type deadlinesInMaking struct {

@@ -30,7 +30,7 @@ func (p *proposal) check(ctx context.Context, maxBytes int) error {
 // buffer is memory for the data of one proposal after the other.
 type buffer struct{ data []byte }
 
-// buffers are those that are not in use. Large ones are apart, so that no small proposal holds one.
+// buffers are the free buffers. Large ones are apart, so that no small proposal holds one.
 type buffers struct{ small, large sync.Pool }
 
 // smallBuffer bytes are the most that a small buffer keeps.
@@ -56,7 +56,7 @@ func (bs *buffers) get(size int) *buffer {
 // headerRoom is what an entry has beside the request, unless its user has a long name.
 const headerRoom = 64
 
-// put takes back the memory of proposals whose data nobody reads any more.
+// put takes back the memory of proposals whose data is not read any more.
 func (bs *buffers) put(done []proposal) {
 	for i := range done {
 		switch b := done[i].from; {

@@ -112,7 +112,7 @@ func (r *Replica) propose(ctx context.Context, p proposal, request *state.Reques
 		return nil, ctx.Err()
 	}
 	if request.GetCompaction().GetPhysical() {
-		return nil, ctx.Err() // its removals may take long; nobody reads the answer, so the waiter must not be reused
+		return nil, ctx.Err() // its removals may take long; the answer is not received, so the waiter must not be reused
 	}
 	// The proposal is being applied or answered. Wait, since the applier may be reading
 	// the request, which belongs to the caller again once we return.

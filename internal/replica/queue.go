@@ -60,7 +60,7 @@ func (q *queue[T]) takeAll(buf []T) (items []T, then next) {
 	return items, then
 }
 
-// takeAllIf is takeAll if all waiting items are as the function says and nobody has stopped the queue. Otherwise it
+// takeAllIf is takeAll if all waiting items are as the function says and the queue is not stopped. Otherwise it
 // takes nothing.
 func (q *queue[T]) takeAllIf(are func(T) bool, buf []T) (items []T, ok bool) {
 	q.mu.Lock()

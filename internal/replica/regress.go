@@ -22,7 +22,7 @@ func newRegression(format string, v ...any) regression {
 		ErrLogRegressed, fmt.Sprintf(format, v...))}
 }
 
-// Error makes the panic readable if nobody recovers it.
+// Error makes the panic readable if it is not recovered.
 func (r regression) Error() string { return r.err.Error() }
 
 func (r regression) Unwrap() error { return r.err }

@@ -1,6 +1,6 @@
 // Package replica is this member's copy of the data, kept by raft: it puts proposals in
 // order, makes them durable, applies them to the machine and publishes the views that
-// everybody reads. Other packages mainly use Propose, Barrier, View and Status; the other
+// all readers use. Other packages mainly use Propose, Barrier, View and Status; the other
 // calls are upkeep.
 //
 // The package does not know what a command does (package state), how bytes lie on disk
@@ -207,7 +207,7 @@ func (r *Replica) Run(ctx context.Context) error {
 		case err = <-failed:
 		}
 	}
-	r.inbox.close() // nobody is answered after this
+	r.inbox.close() // no proposal is answered after this
 	if err == nil {
 		select {
 		case err = <-failed:

@@ -8,7 +8,7 @@ import (
 
 // rounds decides which goroutine runs the loop's next round, and so owns the loop's state. Mostly
 // that is the loop's own. But where there is little to do, waking it costs several times as much as
-// a round. So the goroutine that brings something runs the round itself, if nobody else does.
+// a round. So the goroutine that brings something runs the round itself, if no other does.
 type rounds struct {
 	loop  *loop
 	state atomic.Uint32

@@ -18,7 +18,7 @@ import (
 )
 
 const (
-	// maxOutgoing copies are on their way at once. For a further copy raft is told that
+	// maxOutgoing copies are on their way at once. For a further copy raft gets the report that
 	// it failed, and will ask again.
 	maxOutgoing = 4
 	// keepAfterSent is how long the entries after a copy are kept once the copy has

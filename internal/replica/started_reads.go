@@ -43,7 +43,7 @@ func (r *Read) answer(err error) (to Proposer) {
 	return to
 }
 
-// startedReads are those that the loop has yet to take into a round.
+// startedReads are the reads that the loop has yet to take into a round.
 type startedReads struct {
 	answering sync.WaitGroup // only the loop adds to it
 

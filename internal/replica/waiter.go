@@ -29,7 +29,7 @@ type answer struct {
 	err   error
 }
 
-// answer gives the waiter its answer. It may be called once, by whoever has claimed the waiter.
+// answer gives the waiter its answer. It may be called once, by the goroutine that has claimed the waiter.
 func (w *waiter) answer(a answer) {
 	w.give(a)
 	w.flush()

@@ -137,7 +137,7 @@ func (a *admission) done() {
 // admitDecompressed waits for room for a request of a size that was not known when it came. The
 // caller must call Done of the result.
 func (c *call) admitDecompressed(size int) (*budget.Request, error) {
-	c.body.admission.Load().done() // to hold it while waiting could hold up everybody for ever
+	c.body.admission.Load().done() // to hold it while waiting could deadlock all calls
 	r := c.beginRequest(func() {})
 	r.Add(size)
 	r.Complete()

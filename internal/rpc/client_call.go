@@ -32,7 +32,7 @@ type opening struct {
 	to       http2.Receiver
 	name     string
 	metadata metadata.MD
-	deadline time.Time // zero: the server is told none
+	deadline time.Time // zero: none is sent
 	unary    bool
 	message  []byte // if unary
 }

@@ -106,7 +106,7 @@ func (p Priority) String() string {
 	return [...]string{"ordinary", "first", "last"}[p]
 }
 
-// Method is what is known of an RPC whoever serves it. The zero value stands for an
+// Method is what is known of an RPC in a member and a proxy alike. The zero value stands for an
 // RPC that is not in the table.
 type Method struct {
 	Kind       Kind
@@ -118,7 +118,7 @@ type Method struct {
 
 // methods has a row for each RPC. Who may call it is for the services to know.
 //
-// A renewal writes and is routine, as it changes nothing that anybody asked for. A
+// A renewal writes and is routine, as it changes no data. A
 // login and a snapshot write nothing and are no routine, as they give much away.
 var methods = map[string]Method{
 	Range:       {Kind: Unary, Idempotent: true, Routine: true},

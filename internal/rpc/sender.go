@@ -201,7 +201,7 @@ func (p *SendPool) append(g *sendGroup) {
 	p.groups = append(p.groups, g)
 }
 
-// work serves those that wait until there are none.
+// work serves the streams that wait until there are none.
 func (p *SendPool) work(w *sendWorker) {
 	for p.next(w) {
 		g := w.group

@@ -51,7 +51,7 @@ func (w *walker) write(key, end []byte) bool {
 	return w.yield(auth.Access{Key: key, End: end, Write: true})
 }
 
-// lease visits the keys of a lease: whoever revokes it deletes them. Each lease is visited once,
+// lease visits the keys of a lease: a revoke deletes them. Each lease is visited once,
 // however many puts name it.
 func (w *walker) lease(id int64) bool {
 	switch {

@@ -75,8 +75,8 @@ func (x *txnRun) pinDeferred() *deferredReads {
 	return &deferredReads{x.machine.keys.Pin(), x.deferred}
 }
 
-// Incomplete reports whether the reply lacks the answers to ranges, or previous KeyValues. Then whoever
-// has got it must call Complete, because compactions wait for that.
+// Incomplete reports whether the reply lacks the answers to ranges, or previous KeyValues. Then its
+// receiver must call Complete, because compactions wait for that.
 func (d *deferredReads) Incomplete() bool { return d != nil && d.pin != nil }
 
 // Complete reads what an incomplete reply lacks, each range as the write saw it. Any goroutine may call

@@ -13,7 +13,7 @@ import (
 )
 
 // checkFile checks all of a file before bbolt opens it, because bbolt panics on damage,
-// sometimes in a goroutine where the panic cannot be recovered. Nobody may be writing to the
+// sometimes in a goroutine where the panic cannot be recovered. No process may be writing to the
 // file. An empty file is valid: it has yet to be created.
 func checkFile(ctx context.Context, file *os.File, path string) (newest headPage, err error) {
 	info, err := file.Stat()

@@ -107,7 +107,7 @@ func makeBuckets(db *bolt.DB) error {
 }
 
 // Commit writes the batches, in order, and the stamp: all of it or nothing. It returns when
-// they are on disk. After an error the file takes no more commits, because nobody knows what
+// they are on disk. After an error the file takes no more commits, because it is unknown what
 // the disk holds.
 func (f *File) Commit(s Stamp, batches ...*Batch) error {
 	if f.options.ReadOnly {

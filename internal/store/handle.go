@@ -22,7 +22,7 @@ const lockRetry = 50 * time.Millisecond
 // its readers.
 type handle struct {
 	db         *bolt.DB
-	file       *os.File // the one that bbolt uses
+	file       *os.File // bbolt's descriptor
 	users      atomic.Int64
 	replacedIn *File // set once another file has replaced this one for certain; then its space may be freed
 }
@@ -75,7 +75,7 @@ func (f *File) swapHandle(fresh *handle) (old *handle) {
 	return old
 }
 
-// acquire returns the live handle and counts a user, so that nobody closes it meanwhile.
+// acquire returns the live handle and counts a user, so that it is not closed meanwhile.
 func (f *File) acquire() (*handle, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()

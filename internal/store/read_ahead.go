@@ -14,7 +14,7 @@ const (
 )
 
 // readAhead has the kernel read the part of the file behind rows that lie side by side, as those do that
-// were appended. bbolt has told it to read single pages, so a long scan of a file that is not cached would
+// were appended. bbolt has advised it to read single pages, so a long scan of a file that is not cached would
 // wait for the disk at each.
 func (m *fileReader) readAhead(rows []row) {
 	data, size := m.handle.db.Info().Data, 0

@@ -30,7 +30,7 @@ func guard(next http.Handler, hosts []string) http.Handler {
 			http.Error(w, "Without TLS the page answers at localhost, at an address, and at the names in host-whitelist: use one of these.", http.StatusMisdirectedRequest)
 			return
 		}
-		// Another origin cannot send this type without asking first, and is never told that it may.
+		// Another origin cannot send this type without a preflight request, which never succeeds.
 		if r.Method == http.MethodPost && r.Header.Get("Content-Type") != "application/json" || new(http.CrossOriginProtection).Check(r) != nil {
 			http.Error(w, "Only the page itself may ask for this.", http.StatusForbidden)
 			return

@@ -116,7 +116,7 @@ type leaseQuestion struct{ Lease string }
 // leaseAnswer is in seconds.
 type leaseAnswer struct {
 	Granted int64  `json:"granted"`        // 0: it has ended
-	Left    *int64 `json:"left,omitempty"` // nil: no leader has told
+	Left    *int64 `json:"left,omitempty"` // nil: no leader has answered
 }
 
 // showLease tells what every user may ask of any lease.

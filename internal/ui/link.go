@@ -70,7 +70,7 @@ type loopback struct {
 	ended   bool   // it is not opened again
 }
 
-// open opens the port unless it is open, and calls then before anybody can close it.
+// open opens the port unless it is open, and calls then before it can be closed.
 func (l *loopback) open(handler http.Handler, log *slog.Logger, then func(address string)) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()

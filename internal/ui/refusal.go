@@ -10,7 +10,7 @@ import (
 	"kvd/internal/mvcc"
 )
 
-// refusal is what a visitor is told in place of an answer: one sentence, and the command that helps.
+// refusal is what a visitor gets in place of an answer: one sentence, and the command that helps.
 type refusal struct {
 	status   int
 	Problem  string `json:"problem"`

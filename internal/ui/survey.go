@@ -31,7 +31,7 @@ type surveys struct {
 	last survey    // the zero value is none
 }
 
-// survey is what the members have told a user.
+// survey is what the members have answered to a user.
 type survey struct {
 	*doctor.Cluster
 	user, token string

@@ -36,7 +36,7 @@ func escapeIf(raw string, hidden func(rune) bool) string {
 	return text.String()
 }
 
-// unescape undoes escape. Any other backslash, which somebody has typed, stands for itself.
+// unescape undoes escape. Any other backslash, typed by a user, stands for itself.
 func unescape(text string) string {
 	var raw strings.Builder
 	for i := 0; i < len(text); i++ {

@@ -28,7 +28,7 @@ type proof struct {
 	systemUser *uint32
 }
 
-// ticket is a link or a session: a proof, kept for whoever knows a secret.
+// ticket is a link or a session: a proof, kept for the holder of a secret.
 type ticket struct {
 	proof
 	made, used time.Time

@@ -27,7 +27,7 @@ var static embed.FS
 // Bounds on what visitors can make a member do.
 const (
 	requestBytes   = 8 << 20 // of a request, which may name a key of the largest size, escaped
-	signInBytes    = 4 << 10 // of a request of somebody who is not known yet
+	signInBytes    = 4 << 10 // of a request before authentication
 	writeTimeout   = 30 * time.Second
 	readers        = 2  // requests that read keys at once; further ones wait
 	MaxConnections = 32 // of each kind of port; further ones wait
@@ -69,7 +69,7 @@ func New(d Dependencies) *Page {
 	}
 }
 
-// Run takes a sample for the curves at each step, and closes the loopback port when nobody can use
+// Run takes a sample for the curves at each step, and closes the loopback port when no session can use
 // it any more. It returns when ctx has ended and that port is closed.
 func (p *Page) Run(ctx context.Context) error {
 	defer p.loopback.end()

@@ -80,7 +80,7 @@ func (c *checker) compare(ctx context.Context) {
 	v := c.Member.View()
 	peers := others(v.Members.Members(), c.ID)
 	if c.leading() == 0 || len(peers) == 0 {
-		return // alone there is nobody to disagree with
+		return // a single member has nothing to compare with
 	}
 	size := len(v.Members.Members())
 	found, checked, err := c.findWrong(ctx, peers, size)
@@ -156,7 +156,7 @@ func (c *checker) findWrong(ctx context.Context, peers []member.Member, size int
 }
 
 // isAhead reports whether a member claims what the leader, after a barrier,
-// does not have: nobody can have applied more than was committed.
+// does not have: no member can have applied more than was committed.
 func (c *checker) isAhead(a answer, leader Hash) bool {
 	id := a.member.ID.String()
 	if a.hash.Revision > leader.Revision {
@@ -239,7 +239,7 @@ func (c *checker) logSkipped(own Hash, answers []answer) {
 	}
 }
 
-// logMismatch logs what every member has answered: whoever repairs the cluster
+// logMismatch logs what every member has answered: the operator who repairs the cluster
 // wants to see it.
 func (c *checker) logMismatch(text string, own Hash, answers []answer, ruling verdict) {
 	log := c.Log.With("leader-id", c.ID.String(), "revision", own.At, "compact-revision", own.Compacted,

@@ -21,7 +21,7 @@ import (
 const DefragLease lease.ID = 0x6b76642d74696479
 
 const (
-	// turnTTL is how long a turn lasts that nobody renews: its holder has died, or
+	// turnTTL is how long a turn lasts that is not renewed: its holder has died, or
 	// does not know that it was granted.
 	turnTTL = time.Minute
 	// turnRenewal is the time between two renewals.
@@ -31,7 +31,7 @@ const (
 	turnLost = 50 * time.Second
 	// turnTime is the longest turn.
 	turnTime = 25 * time.Minute
-	// leaderChecks is how many checks the leader has found nobody at work before
+	// leaderChecks is how many checks the leader has found no member defragmenting before
 	// it takes a turn: the others would have taken theirs by then, so it is last.
 	leaderChecks = 3
 	// defragRest is the least time between two turns of one member.
@@ -70,7 +70,7 @@ func newDefragmenter(d duty) *defragmenter {
 
 // run defragments the database when too much of the file is free.
 func (d *defragmenter) run(ctx context.Context) {
-	idle := 0 // checks in a row that found it worth while, and nobody at work
+	idle := 0 // checks in a row that found it worth while, and no member defragmenting
 	wait := d.o.DefragInterval
 	for pause(ctx, wait) {
 		wait = d.o.DefragInterval

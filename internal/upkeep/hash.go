@@ -83,7 +83,7 @@ type verdict struct {
 	compared int // members whose hashes could be compared with this one's
 	agreed   bool
 	decided  bool        // a majority of all members agrees
-	bad      []member.ID // those that the majority contradicts, ascending
+	bad      []member.ID // the members that the majority contradicts, ascending
 }
 
 // judge compares hashes of one revision. Only those that leave out the same
@@ -103,7 +103,7 @@ func judge(self member.ID, own Hash, answers []answer, size int) verdict {
 	for hash, ids := range groups {
 		if len(ids) > size/2 {
 			v.decided = true
-			delete(groups, hash) // those that are left are wrong
+			delete(groups, hash) // the groups that are left are wrong
 			break
 		}
 	}
@@ -117,7 +117,7 @@ func judge(self member.ID, own Hash, answers []answer, size int) verdict {
 }
 
 // accused returns who gets an alarm: the bad ones, or the cluster as a whole (0) if
-// its members disagree and nobody can say who is right.
+// its members disagree and no majority says which are right.
 func (v verdict) accused() []member.ID {
 	if !v.agreed && !v.decided {
 		return []member.ID{0}

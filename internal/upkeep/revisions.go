@@ -81,7 +81,7 @@ func (s *Start) checkNotAhead(ctx context.Context, self Standing, reports map[me
 			}
 		}
 	}
-	if voters < 2 || up <= voters/2 { // nobody can say what is committed
+	if voters < 2 || up <= voters/2 { // without a quorum the commit index is unknown
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, s.AskTimeout)

@@ -78,7 +78,7 @@ func newQuotas(d duty) *quotas {
 	}
 }
 
-// run also warns when the disk gets full, whoever fills it.
+// run also warns when the disk gets full, for any reason.
 func (q *quotas) run(ctx context.Context) {
 	var diskFull bool
 	var diskDue time.Time
@@ -166,7 +166,7 @@ func (q *quotas) disarm(ctx context.Context, id member.ID) error {
 	}})
 }
 
-// disarmRemoved lowers the alarms of members that are gone: nobody else would.
+// disarmRemoved lowers the alarms of members that are gone: they cannot do it themselves.
 func (q *quotas) disarmRemoved(ctx context.Context, v *state.View) {
 	for _, a := range v.Alarms {
 		if a.Type != pb.AlarmType_NOSPACE || !slices.Contains(v.Members.RemovedIDs(), a.Member) {

@@ -37,13 +37,13 @@ type Start struct {
 	AskTimeout  time.Duration       // for a sign of life; members without one are left out; 1 s
 	HashTimeout time.Duration       // for a living member's hash; 30 s
 	Log         *slog.Logger        // nil: no logging
-	Progress    func(status string) // told what is waited for; may be nil
+	Progress    func(status string) // called with what is waited for; may be nil
 }
 
 // CheckStart compares a member that is about to start with those that run.
 // It fails if the data of this one is wrong (ErrCorrupt), or may be
 // (ErrUndecided), or is of another history (see Standing.Judge). Members that do not answer, are behind or have compacted
-// further are left out: when all start at once there may be nobody to ask.
+// further are left out: when all start at once none may answer.
 func CheckStart(ctx context.Context, s Start) error {
 	s.complete()
 	all := s.View.Members.Members()

@@ -66,7 +66,7 @@ type Hash struct {
 // Options tune upkeep. A zero field takes the default named beside it, but for
 // those that can be switched off.
 type Options struct {
-	Version          string        // of this program, as others are told; state.ClusterVersion
+	Version          string        // of this program, as it is published; state.ClusterVersion
 	VersionInterval  time.Duration // between two checks of the members' versions; 4 s
 	DowngradeCheck   time.Duration // between two checks of whether a downgrade is done; 5 s
 	CorruptCheck     time.Duration // between two comparisons of the data; 0: never
@@ -77,7 +77,7 @@ type Options struct {
 
 	QuotaBytes        int64         // what Space.Used is judged by; 0 and below: no quota
 	IndexQuotaBytes   int64         // what the memory of the index is judged by; 0: no quota
-	ManualDisarm      bool          // the NOSPACE alarm stays until somebody lowers it
+	ManualDisarm      bool          // the NOSPACE alarm stays until an operator lowers it
 	SpaceInterval     time.Duration // between two checks of the space; 1 s
 	DefragFreePercent int           // defragment when so much of the file is free; 0: never
 	DefragFreeBytes   int64         // and at least so much
@@ -107,27 +107,27 @@ type Dependencies struct {
 	Cluster member.ClusterID
 	// History is this member's; nil: it is not compared.
 	History func() member.History
-	// Corrupt is told the members that are alarmed as corrupt whenever they
+	// Corrupt is called with the members that are alarmed as corrupt whenever they
 	// change, 0 standing for the whole cluster; empty: none is any more. It must
 	// not block. May be nil.
 	Corrupt func(members []member.ID)
 	// Promote gives this member, a learner, its vote if it is fit for it. It is
-	// called again and again until that is done. Nil: others see to that, or
-	// nobody is to.
+	// called again and again until that is done. Nil: the member is promoted by hand, or
+	// stays a learner.
 	Promote func(ctx context.Context) error
-	// Joined is told once when this member is in the cluster as it is to be: with
+	// Joined is called once when this member is in the cluster as it is to be: with
 	// a vote, if Promote is there. May be nil.
 	Joined func()
-	// Space measures the database. Nil: nobody checks after its space.
+	// Space measures the database. Nil: its space is not checked.
 	Space func() Space
-	// Filled is told when the database or the index gets near its quota, or away from it. It
+	// Filled is called when the database or the index gets near its quota, or away from it. It
 	// must not block. Nil if Space is.
 	Filled func(fill Fill, used Usage)
 	// Room says why the disk has no place for a copy of so many bytes, and
 	// Defragment makes one and puts it in place. Nil if Space is.
 	Room       func(bytes int64) error
 	Defragment func(ctx context.Context) error
-	// Renew gives a lease its full time again, whoever leads. It returns an error
+	// Renew gives a lease its full time again, at the current leader. It returns an error
 	// that wraps lease.ErrNotFound if there is none. Nil if Space is.
 	Renew func(ctx context.Context, id lease.ID) error
 

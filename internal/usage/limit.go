@@ -11,7 +11,7 @@ import (
 // Kind is what a limit bounds. The names are stored.
 type Kind string
 
-// The kinds of limits. Keys and Bytes are of the cluster's keys below a prefix, whoever has written
+// The kinds of limits. Keys and Bytes are of the cluster's keys below a prefix, whichever user has written
 // them. The others are for each user of the role, at each member.
 const (
 	Keys        Kind = "keys"

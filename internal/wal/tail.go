@@ -53,7 +53,7 @@ func (l *Log) Tail(index uint64) *Tail {
 	return &Tail{files: l.o.Files, dir: l.dir, last: position{index: max(index, 1) - 1}}
 }
 
-// reserve is what is kept of the log for somebody who reads it late.
+// reserve is what is kept of the log for a reader that lags.
 type reserve struct {
 	bytes  int64
 	needed func() uint64
@@ -220,7 +220,7 @@ func (t *Tail) entry(at position, encoded []byte) error {
 	return nil
 }
 
-// snapshot notices one that came from the leader: the entries before it are not here.
+// snapshot notices a snapshot that came from the leader: the entries before it are not here.
 func (t *Tail) snapshot(s Snapshot) error {
 	if s.Index <= t.last.index {
 		return nil // its entries were returned, or are not asked for

@@ -137,8 +137,8 @@ func (l *Log) datasync(s *segment) error {
 	return nil
 }
 
-// fail makes all later writes fail if err is not nil. After a failed write or fsync nobody
-// knows what is on disk, so the log never tries again.
+// fail makes all later writes fail if err is not nil. After a failed write or fsync it is
+// unknown what is on disk, so the log never tries again.
 func (l *Log) fail(err error) error {
 	if err != nil && l.err == nil {
 		l.err = fmt.Errorf("log is dead: %w", err)

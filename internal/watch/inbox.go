@@ -8,7 +8,7 @@ import (
 
 // inbox is the queue between Publish and the hub. If it exceeds its limit it discards all
 // events and remembers only their newest revision. The largest publication does not count: if
-// somebody deletes very many keys at once, it costs far more that each watcher searches history
+// a request deletes very many keys at once, it costs far more that each watcher searches history
 // for its own.
 type inbox struct {
 	mu           sync.Mutex

@@ -97,7 +97,7 @@ func (l *Large) step(view *mvcc.View, from mvcc.Revision, see func(*mvcc.Event, 
 	return next, next.Main == from.Main, nil
 }
 
-// Fail ends the distribution to a watcher whose client has been told that it is cancelled. Messages that
+// Fail ends the distribution to a watcher whose cancellation has been sent. Messages that
 // wait for it stay in the sink, and its owner may still call Cancel.
 func (w *Watcher) Fail() {
 	h := w.sink.hub

@@ -262,7 +262,7 @@ func (s *Sink) tryPushEvents(w *Watcher, b *batch) (ok, needsWake bool) {
 }
 
 // pushHistory queues a batch for an unsynced watcher, which then has all events up to revision at. The client must not be
-// told of a newer one: some ask for what follows that.
+// sent a newer one: some ask for what follows that.
 func (s *Sink) pushHistory(w *Watcher, b *batch, at int64, overdraft bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

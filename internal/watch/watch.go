@@ -71,7 +71,7 @@ type Hub struct {
 	log     *slog.Logger
 	metrics *metrics
 
-	// closeMu lets sinks with many watchers close one after the other. Otherwise whoever needs mu, or
+	// closeMu lets sinks with many watchers close one after the other. Otherwise a goroutine that needs mu, or
 	// a processor, would wait for a piece of each.
 	closeMu sync.Mutex
 
@@ -180,8 +180,8 @@ func (h *Hub) wakeSinks() {
 	h.toWake = h.toWake[:0]
 }
 
-// rest lets Publish discard events, without waking the hub, while there is no watcher and nobody waits for a
-// revision. Whoever changes that must call attend first, with mu locked.
+// rest lets Publish discard events, without waking the hub, while there is no watcher and no call waits for a
+// revision. Code that changes that must call attend first, with mu locked.
 func (h *Hub) rest() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -190,7 +190,7 @@ func (h *Hub) rest() {
 	}
 }
 
-// attend ends rest: the hub gets all events that are published from here on. Those before it were for nobody.
+// attend ends rest: the hub gets all events that are published from here on. Those before it had no watcher.
 func (h *Hub) attend() { h.distributed = max(h.distributed, h.inbox.attend()) }
 
 func (h *Hub) stop() {

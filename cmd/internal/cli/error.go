@@ -8,7 +8,7 @@ import (
 	"fmt"
 )
 
-// Exit codes, those of etcdctl and etcdutl: scripts tell a refused argument from a
+// Exit codes, as etcdctl and etcdutl have them: scripts tell a refused argument from a
 // dead server by them.
 const (
 	ExitError         = 1   // the request was refused, or the command line could not be read

@@ -19,7 +19,7 @@ const txnKeys, txnBytes = 128, 512 << 10
 // Result is what came of a plan. Each key that was tried is in one group.
 type Result struct {
 	Restored   Group `json:"restored"`
-	Conflicts  Group `json:"conflicts"`   // somebody has written them since the comparison
+	Conflicts  Group `json:"conflicts"`   // written since the comparison
 	LeaseEnded Group `json:"lease_ended"` // since the comparison
 	TooLarge   Group `json:"too_large"`   // for a request to this cluster
 }
@@ -53,7 +53,7 @@ func (p *Plan) Apply(ctx context.Context, progress func(what string, done, total
 // applier is one run of a plan.
 type applier struct {
 	*Plan
-	mostKeys, mostBytes int // of a transaction, as far as the cluster has told
+	mostKeys, mostBytes int // of a transaction, as far as the cluster's refusals show
 	result              Result
 }
 

@@ -1,6 +1,6 @@
 // Package putback compares the keys of a past point in time with those of a running cluster, and puts back what
 // is missing there. It is a client like any other: the cluster may be of kvd or etcd, and goes on serving.
-// It never deletes a key, and never writes one that somebody has written since the comparison; so a run
+// It never deletes a key, and never overwrites a key that was written since the comparison; so a run
 // that was cut short is completed by another.
 package putback
 

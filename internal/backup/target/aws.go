@@ -36,7 +36,7 @@ type awsTransport struct {
 	keys     *credentials.Credentials
 	bucket   string
 	endpoint *url.URL
-	named    bool // somebody has chosen the endpoint
+	named    bool // the endpoint is configured
 }
 
 // RoundTrip implements http.RoundTripper.

@@ -33,7 +33,7 @@ type download struct {
 	body        io.ReadCloser // nil between two answers
 	etag        string        // of the first answer: the rest has to be of the same content
 	offset, end int64         // offset <= end; end is math.MaxInt64 until the size is known
-	sized       bool          // the server has told the object's size
+	sized       bool          // the server has sent the object's size
 	failures    int           // since the last byte
 	failing     time.Time     // when the first of them began
 	err         error         // ends all reading

@@ -175,7 +175,7 @@ func (b *bucket) stat(ctx context.Context, name string) (minio.ObjectInfo, error
 }
 
 // RemoveIncomplete implements Target: a server keeps the pieces of an object, and lets them be
-// paid for, until somebody says that no more will come.
+// paid for, until the upload is aborted.
 func (b *bucket) RemoveIncomplete(ctx context.Context, before time.Time, ours func(name string) bool) error {
 	for key, id := "", ""; ; {
 		page, err := b.client.ListMultipartUploads(ctx, b.name, b.prefix, key, id, "", 0)

@@ -67,7 +67,7 @@ type Target interface {
 }
 
 // Parse returns the target that a URL names: file:///DIRECTORY or s3://BUCKET/PREFIX. It
-// looks at nothing but the URL and the environment: it reads no file and connects to nobody.
+// looks at nothing but the URL and the environment: it reads no file and opens no connection.
 func Parse(text string) (Target, error) {
 	u, err := parseURL(text)
 	if err != nil {
@@ -151,7 +151,7 @@ func checkBucket(u *url.URL, shown string) error {
 		return fmt.Errorf("%q: want addressing=path or addressing=virtual", shown)
 	}
 	if !slices.Contains([]string{"", webIdentity, instanceRole, containerRole}, query.Get("credentials")) {
-		// Its value is not shown: somebody may have put keys there.
+		// Its value is not shown: it may contain credentials.
 		return fmt.Errorf("%q: want credentials=%s, %s or %s, or none for the keys of AWS_ACCESS_KEY_ID or AWS_SHARED_CREDENTIALS_FILE",
 			Shown(shown), webIdentity, instanceRole, containerRole)
 	}

@@ -22,8 +22,8 @@ const (
 	entrySize       = 256             // what a key costs beside its bytes
 )
 
-// ownedKeys is the table of the keys that this proxy owns. By the leasing protocol nobody
-// else writes an owned key before the proxy has released it. The table has a lock and makes
+// ownedKeys is the table of the keys that this proxy owns. By the leasing protocol no other client
+// writes an owned key before the proxy has released it. The table has a lock and makes
 // no calls.
 type ownedKeys struct {
 	mu           sync.Mutex
@@ -132,8 +132,8 @@ func (o *ownedKeys) noteHeader(head []byte) {
 	}
 }
 
-// read answers a range of one key if the key is owned, what it holds is known, and nobody
-// else can have written it by now. If only what it holds is missing there is a token.
+// read answers a range of one key if the key is owned, what it holds is known, and no other client
+// can have written it by now. If only what it holds is missing there is a token.
 func (o *ownedKeys) read(key string, r *pb.RangeRequest) (answer []byte, revision int64, t *ReadToken) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -154,7 +154,7 @@ func (o *ownedKeys) read(key string, r *pb.RangeRequest) (answer []byte, revisio
 	return append(wire.AppendBytes(answer, responseHeader, o.head), e.whole...), o.revision, nil
 }
 
-// learn keeps what a reader with a token was told, unless the key was written meanwhile.
+// learn keeps the answer that a reader with a token got, unless the key was written meanwhile.
 func (o *ownedKeys) learn(t *ReadToken, kv *mvccpb.KeyValue) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -211,7 +211,7 @@ func (o *ownedKeys) tryAcquire(key string) *acquisition {
 	return a
 }
 
-// notAcquired records that a key could not be acquired, or that nobody knows.
+// notAcquired records that a key could not be acquired, or that the outcome is unknown.
 func (o *ownedKeys) notAcquired(a *acquisition) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
@@ -269,7 +269,7 @@ func (o *ownedKeys) revokeRequested(key string, created, revision, lease int64) 
 	o.disownLocked(key, created)
 }
 
-// ownershipDeleted records that an ownership key is gone, whoever deleted it.
+// ownershipDeleted records that an ownership key is gone, for any reason.
 func (o *ownedKeys) ownershipDeleted(key string, revision int64) {
 	o.mu.Lock()
 	defer o.mu.Unlock()

@@ -71,7 +71,7 @@ func (l *Leasing) noteHeader(h *pb.ResponseHeader) {
 }
 
 // Read answers a range of an owned key, or acquires the key. Without an answer a member
-// has to be asked, and Learn told what it said; the token, if there is one, lets it
+// has to be asked, and its answer passed to Learn; the token, if there is one, lets it
 // learn what the key holds.
 func (l *Leasing) Read(ctx context.Context, request []byte) (answer []byte, t *ReadToken) {
 	var r pb.RangeRequest
@@ -134,7 +134,7 @@ func only(kvs []*mvccpb.KeyValue) *mvccpb.KeyValue {
 	return kvs[0]
 }
 
-// Write does what an operation writes once nobody else owns the keys. Nil: it writes
+// Write does what an operation writes once no other client owns the keys. Nil: it writes
 // none, and a member may do it as it is.
 func (l *Leasing) Write(ctx context.Context, op *pb.RequestOp) (proto.Message, error) {
 	ranges := narrow(l.o.Prefix, keyrange.Written(op))

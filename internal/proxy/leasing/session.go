@@ -32,7 +32,7 @@ func (l *Leasing) Run(ctx context.Context) {
 	defer work.Wait()
 	work.Go(func() { l.watch(ctx) })
 	work.Go(func() { l.deleteReleased(ctx) })
-	logged := "" // the last error: one that does not change is logged once
+	logged := "" // the last error, which is not logged again
 	for ctx.Err() == nil {
 		err := l.session(ctx)
 		if ctx.Err() == nil && err.Error() != logged {

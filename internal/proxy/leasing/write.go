@@ -94,7 +94,7 @@ func rangeGuards(prefix string, r keyrange.Range) []guard {
 	return guards
 }
 
-// end ends the write. If nobody knows whether it is done, or will be, its keys are released:
+// end ends the write. If its outcome is unknown, its keys are released:
 // once their ownership is new, the guards do not let the write be done any more.
 func (w *pendingWrite) end(err error) {
 	w.keys.mu.Lock()
@@ -145,7 +145,7 @@ func narrow(prefix string, all []keyrange.Range) []keyrange.Range {
 	return []keyrange.Range{{Key: low, End: high + "\x00"}}
 }
 
-// write has a member do an operation of a caller once nobody else owns the keys that it
+// write has a member do an operation of a caller once no other client owns the keys that it
 // writes.
 func (l *Leasing) write(ctx context.Context, op *pb.RequestOp, ranges []keyrange.Range) (*pb.TxnResponse, error) {
 	patience := time.Now().Add(ownersPatience)

@@ -14,7 +14,7 @@ import (
 // ClusterID is the cluster of every Member.
 const ClusterID = 7
 
-// Member is a member with authentication on that lets everybody read. Its exported fields must not
+// Member is a member with authentication on that lets every user read. Its exported fields must not
 // change while it is asked.
 type Member struct {
 	Unimplemented
