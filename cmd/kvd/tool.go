@@ -33,7 +33,7 @@ func newTool(out, errs io.Writer) *tool {
 }
 
 func isTerminal(w io.Writer) bool {
-	_, simulated := w.(screen)
+	_, simulated := w.(terminalWriter)
 	return simulated || cli.IsTerminal(w)
 }
 

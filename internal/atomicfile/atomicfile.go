@@ -78,7 +78,7 @@ func Create(path string, o Options) (*File, error) {
 	case IsStdout(target.Path):
 		return &File{Writer: cmp.Or[io.Writer](o.Stdout, os.Stdout), Target: target}, nil
 	case !target.Stream:
-		return createTemp(anywhere{}, target, o)
+		return createTemp(wholeFS{}, target, o)
 	}
 	stream, err := os.OpenFile(target.Path, os.O_WRONLY, 0)
 	if err != nil {
@@ -162,7 +162,7 @@ func Rename(from, to string) error {
 }
 
 // SyncDir makes durable what was created, renamed or removed in a directory.
-func SyncDir(path string) error { return syncDir(anywhere{}, path) }
+func SyncDir(path string) error { return syncDir(wholeFS{}, path) }
 
 // SyncDirIn is SyncDir for a name within root.
 func SyncDirIn(root *os.Root, name string) error { return syncDir(root, name) }
@@ -182,11 +182,11 @@ type directory interface {
 	Remove(name string) error
 }
 
-// anywhere is the whole file system.
-type anywhere struct{}
+// wholeFS is the whole file system.
+type wholeFS struct{}
 
-func (anywhere) OpenFile(name string, flag int, perm fs.FileMode) (*os.File, error) {
+func (wholeFS) OpenFile(name string, flag int, perm fs.FileMode) (*os.File, error) {
 	return os.OpenFile(name, flag, perm)
 }
-func (anywhere) Rename(from, to string) error { return os.Rename(from, to) }
-func (anywhere) Remove(name string) error     { return os.Remove(name) }
+func (wholeFS) Rename(from, to string) error { return os.Rename(from, to) }
+func (wholeFS) Remove(name string) error     { return os.Remove(name) }

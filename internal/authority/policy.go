@@ -43,8 +43,8 @@ func (a *Authority) SetPolicy(p Policy, self member.ID) error {
 	if p.Signers != "" && p.Signers != One && p.Signers != Several {
 		faults = append(faults, fmt.Errorf("signers cannot be %q: want %s or %s", p.Signers, One, Several))
 	}
-	life, err := time.ParseDuration(cmp.Or(p.Validity, DefaultValidity.String()))
-	if err != nil || life < minValidity || life > maxValidity {
+	validity, err := time.ParseDuration(cmp.Or(p.Validity, DefaultValidity.String()))
+	if err != nil || validity < minValidity || validity > maxValidity {
 		faults = append(faults, fmt.Errorf("a member's certificate cannot live for %q: want %v to %v", p.Validity, minValidity, maxValidity))
 	}
 	if len(faults) > 0 {
@@ -57,7 +57,7 @@ func (a *Authority) SetPolicy(p Policy, self member.ID) error {
 			k.holders = []member.ID{self}
 		}
 		if p.Validity != "" {
-			k.validity = life
+			k.validity = validity
 		}
 		return nil
 	})

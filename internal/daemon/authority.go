@@ -34,7 +34,7 @@ const surveyTimeout = 2 * time.Second
 type certificates interface {
 	// prepare changes how the files of TLS are read into sides, and which ports are opened. It returns
 	// the listener for hosts that want to join; nil: they cannot here.
-	prepare(files *tlsLoader, sides *tlsSides, ports *config.Listen) *listen.Guests
+	prepare(files *tlsLoader, sides *tlsSides, ports *config.Listen) *listen.Anonymous
 	connect(self member.ID, cluster joinable, peers *peer.Client)
 	// membersChanged does not wait.
 	membersChanged(member.View)
@@ -47,12 +47,14 @@ type certificates interface {
 // manualCertificates are certificates that an administrator manages.
 type manualCertificates struct{}
 
-func (manualCertificates) prepare(*tlsLoader, *tlsSides, *config.Listen) *listen.Guests { return nil }
-func (manualCertificates) connect(member.ID, joinable, *peer.Client)                    {}
-func (manualCertificates) membersChanged(member.View)                                   {}
-func (manualCertificates) guard(mux *http.ServeMux) http.Handler                        { return mux }
-func (manualCertificates) start(*services, prometheus.Registerer)                       {}
-func (manualCertificates) pages() []localPage                                           { return nil }
+func (manualCertificates) prepare(*tlsLoader, *tlsSides, *config.Listen) *listen.Anonymous {
+	return nil
+}
+func (manualCertificates) connect(member.ID, joinable, *peer.Client) {}
+func (manualCertificates) membersChanged(member.View)                {}
+func (manualCertificates) guard(mux *http.ServeMux) http.Handler     { return mux }
+func (manualCertificates) start(*services, prometheus.Registerer)    {}
+func (manualCertificates) pages() []localPage                        { return nil }
 
 // clusterAuthority is this host's part in the cluster's authority. It may hold the keys or not, and
 // that changes while it runs.
@@ -61,7 +63,7 @@ type clusterAuthority struct {
 	log         *slog.Logger
 	keyring     *signing.Keyring
 	invitations *signing.TokenStore
-	guests      *listen.Guests
+	anonymous   *listen.Anonymous
 	own         *ownCertificates // nil: this host shows certificates of another authority
 
 	// Set by connect.
@@ -101,7 +103,7 @@ func openCertificates(c *config.Config, log *slog.Logger) (_ certificates, err e
 			return nil, err
 		}
 	}
-	a := &clusterAuthority{config: c, log: log, invitations: signing.NewTokenStore(withSecret), guests: listen.NewGuests()}
+	a := &clusterAuthority{config: c, log: log, invitations: signing.NewTokenStore(withSecret), anonymous: listen.NewAnonymous()}
 	if a.keyring, err = signing.OpenKeyring(withSecret, log); err != nil {
 		return nil, refuseFile(c.Member.DataDir, "the cluster's authority", err)
 	}
@@ -111,12 +113,12 @@ func openCertificates(c *config.Config, log *slog.Logger) (_ certificates, err e
 	return a, err
 }
 
-func (c *clusterAuthority) prepare(files *tlsLoader, sides *tlsSides, ports *config.Listen) *listen.Guests {
-	files.guests = signing.Protocol
+func (c *clusterAuthority) prepare(files *tlsLoader, sides *tlsSides, ports *config.Listen) *listen.Anonymous {
+	files.anonymous = signing.Protocol
 	if c.own != nil {
 		c.own.prepare(files, sides, ports)
 	}
-	return c.guests
+	return c.anonymous
 }
 
 func (c *clusterAuthority) connect(self member.ID, cluster joinable, peers *peer.Client) {
@@ -148,7 +150,7 @@ func (c *clusterAuthority) guard(mux *http.ServeMux) http.Handler {
 // those of all members while this host signs them.
 func (c *clusterAuthority) start(s *services, registry prometheus.Registerer) {
 	joins := signing.NewJoinServer(c.keyring, c.invitations, c.cluster, c.log)
-	s.start("joining hosts", func(ctx context.Context) error { return joins.Serve(ctx, c.guests) })
+	s.start("joining hosts", func(ctx context.Context) error { return joins.Serve(ctx, c.anonymous) })
 	if c.own == nil {
 		return
 	}

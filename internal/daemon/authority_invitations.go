@@ -35,17 +35,17 @@ type invitationRequest struct {
 	Uses int    `json:"uses"`
 }
 
-// life returns how long the invitation is to last, or what is wrong with the request.
-func (q invitationRequest) life() (time.Duration, error) {
-	life, err := time.ParseDuration(q.TTL)
+// ttl returns how long the invitation is to last, or what is wrong with the request.
+func (q invitationRequest) ttl() (time.Duration, error) {
+	ttl, err := time.ParseDuration(q.TTL)
 	var faults []error
-	if err != nil || life <= 0 || life > longestInvitation {
+	if err != nil || ttl <= 0 || ttl > longestInvitation {
 		faults = append(faults, fmt.Errorf("a token cannot live for %q: want up to %v, such as 1h", q.TTL, longestInvitation))
 	}
 	if q.Uses < 1 || q.Uses > mostUses {
 		faults = append(faults, fmt.Errorf("a token cannot be for %d hosts: want 1 to %d", q.Uses, mostUses))
 	}
-	return life, errors.Join(faults...)
+	return ttl, errors.Join(faults...)
 }
 
 // invitationAnswer is an invitation as administrators see it.
@@ -72,7 +72,7 @@ func (c *clusterAuthority) invite(r *http.Request) (any, error) {
 	if err := json.NewDecoder(http.MaxBytesReader(nil, r.Body, 1<<10)).Decode(&wanted); err != nil {
 		return nil, err
 	}
-	if _, err := wanted.life(); err != nil {
+	if _, err := wanted.ttl(); err != nil {
 		return nil, err
 	}
 	if c.keyring.Authority() != nil {
@@ -111,7 +111,7 @@ func (c *clusterAuthority) inviteForMember(r *http.Request, wanted invitationReq
 }
 
 func (c *clusterAuthority) inviteHere(wanted invitationRequest, from member.ID, by string) (*invitationAnswer, error) {
-	life, err := wanted.life()
+	ttl, err := wanted.ttl()
 	if err != nil {
 		return nil, err
 	}
@@ -119,7 +119,7 @@ func (c *clusterAuthority) inviteHere(wanted invitationRequest, from member.ID, 
 	for _, u := range c.config.Advertise.Peer {
 		addresses = append(addresses, u.Host)
 	}
-	token, made, err := c.invitations.CreateFor(from, addresses, life, wanted.Uses, time.Now())
+	token, made, err := c.invitations.CreateFor(from, addresses, ttl, wanted.Uses, time.Now())
 	if err != nil {
 		return nil, err
 	}

@@ -109,13 +109,13 @@ func TestEachHostInvites(t *testing.T) {
 	token := testkit.Value(signing.ParseToken(made.Token))(t)
 	key, _, err := signing.NewKey()
 	testkit.Must(t, err)
-	guest := &signing.JoinClient{Token: token, Key: key, Name: "four", PeerURL: "https://127.0.0.1:1"}
-	testkit.Must(t, guest.Check(t.Context()))
+	joiner := &signing.JoinClient{Token: token, Key: key, Name: "four", PeerURL: "https://127.0.0.1:1"}
+	testkit.Must(t, joiner.Check(t.Context()))
 	for _, m := range c {
 		answers(m, http.MethodGet, "invitations", "", http.StatusOK, made.ID)
 	}
 	answers(without, http.MethodDelete, "invitations/"+made.ID, "", http.StatusOK)
-	if err := guest.Check(t.Context()); err == nil || !strings.Contains(err.Error(), "it was revoked") {
+	if err := joiner.Check(t.Context()); err == nil || !strings.Contains(err.Error(), "it was revoked") {
 		t.Errorf("after it was revoked: %v", err)
 	}
 	answers(without, http.MethodPost, "rotation", "{}", http.StatusNotFound, "does not hold the cluster's authority: ask on the host of ", first.name, second.name)

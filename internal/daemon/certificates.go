@@ -77,14 +77,14 @@ func (c *ownCertificates) readRevoked() error {
 }
 
 // shown has the member show others what it has shown before its cluster had an authority, until all
-// of them trust that. Guests trust nothing else from the start.
+// of them trust that. Joining hosts trust nothing else from the start.
 func (c *ownCertificates) shown(f listen.Files) listen.Files {
 	there := func(name string) bool {
 		_, err := os.Stat(filepath.Join(c.dir, name))
 		return err == nil
 	}
 	if there(signing.JoinCertFile) {
-		f.GuestCert, f.GuestKey = filepath.Join(c.dir, signing.JoinCertFile), filepath.Join(c.dir, signing.KeyFile)
+		f.AnonymousCert, f.AnonymousKey = filepath.Join(c.dir, signing.JoinCertFile), filepath.Join(c.dir, signing.KeyFile)
 	}
 	if there(signing.PreviousCertFile) {
 		f.Cert = filepath.Join(c.dir, signing.PreviousCertFile)

@@ -153,11 +153,11 @@ func (c *clusterAuthority) signClient(r *http.Request, keys *signing.Authority) 
 	if err != nil {
 		return nil, err
 	}
-	life, err := time.ParseDuration(q.Life)
+	ttl, err := time.ParseDuration(q.Life)
 	if err != nil {
 		return nil, err
 	}
-	made, err := keys.SignClient(request.PublicKey, q.User, life)
+	made, err := keys.SignClient(request.PublicKey, q.User, ttl)
 	if err != nil {
 		return nil, err
 	}

@@ -240,7 +240,7 @@ func presented(t *testing.T, address string) (certs []*x509.Certificate) {
 	return certs
 }
 
-func TestNoCallFailsWhileCertificatesAndAuthorityAreExchanged(t *testing.T) {
+func TestNoCallFailsDuringRenewalsAndACARotation(t *testing.T) {
 	t.Parallel() // it waits most of the time
 	c := startSecured(t, 3)
 	c.appointOperator(t)

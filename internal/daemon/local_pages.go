@@ -15,13 +15,13 @@ import (
 type pageAccess int
 
 const (
-	// toLook is for administrators, and while authentication is off for all who may open the socket.
-	toLook pageAccess = iota + 1
-	// toChange is for those who are administrators when authentication is on, also while it is off:
+	// readAccess is for administrators, and while authentication is off for all who may open the socket.
+	readAccess pageAccess = iota + 1
+	// writeAccess is for those who are administrators when authentication is on, also while it is off:
 	// tokens, certificates and authorities stay valid when it is switched on.
-	toChange
-	// toSignIn is for all: the page gives who asks that user's own rights, or none.
-	toSignIn
+	writeAccess
+	// signInAccess is for all: the page gives who asks that user's own rights, or none.
+	signInAccess
 )
 
 // localPage is a row of the table of pages.
@@ -34,25 +34,25 @@ type localPage struct {
 // pages returns the rows for the cluster's authority.
 func (c *clusterAuthority) pages() []localPage {
 	rows := []localPage{
-		{"GET /kvd/cluster/invitations", toLook, inJSON(c.listInvitations)},
-		{"POST /kvd/cluster/invitations", toChange, inJSON(c.invite)},
-		{"DELETE /kvd/cluster/invitations/{id}", toChange, inJSON(c.uninvite)},
+		{"GET /kvd/cluster/invitations", readAccess, inJSON(c.listInvitations)},
+		{"POST /kvd/cluster/invitations", writeAccess, inJSON(c.invite)},
+		{"DELETE /kvd/cluster/invitations/{id}", writeAccess, inJSON(c.uninvite)},
 	}
 	signed := []localPage{
-		{"GET /kvd/cluster/certificates", toLook, inJSON(c.listCertificates)},
-		{"POST /kvd/cluster/certificates/client", toChange, inJSON(c.signs(c.signClient))},
-		{"POST /kvd/cluster/certificates/member", toChange, inJSON(c.signs(c.signMember))},
-		{"DELETE /kvd/cluster/certificates/{name}", toChange, inJSON(c.signs(c.revoke))},
-		{"GET /kvd/cluster/policy", toLook, inJSON(c.policy)},
-		{"PUT /kvd/cluster/policy", toChange, inJSON(c.signs(c.setPolicy))},
-		{"POST /kvd/cluster/rotation", toChange, inJSON(c.signs(c.rotate))},
-		{"GET /kvd/cluster/authority", toLook, inJSON(c.signs(c.company))},
-		{"PUT /kvd/cluster/authority", toChange, inJSON(c.signs(c.certify))},
+		{"GET /kvd/cluster/certificates", readAccess, inJSON(c.listCertificates)},
+		{"POST /kvd/cluster/certificates/client", writeAccess, inJSON(c.signs(c.signClient))},
+		{"POST /kvd/cluster/certificates/member", writeAccess, inJSON(c.signs(c.signMember))},
+		{"DELETE /kvd/cluster/certificates/{name}", writeAccess, inJSON(c.signs(c.revoke))},
+		{"GET /kvd/cluster/policy", readAccess, inJSON(c.policy)},
+		{"PUT /kvd/cluster/policy", writeAccess, inJSON(c.signs(c.setPolicy))},
+		{"POST /kvd/cluster/rotation", writeAccess, inJSON(c.signs(c.rotate))},
+		{"GET /kvd/cluster/authority", readAccess, inJSON(c.signs(c.company))},
+		{"PUT /kvd/cluster/authority", writeAccess, inJSON(c.signs(c.certify))},
 	}
 	switch {
 	case c.own != nil:
 		rows = append(rows, signed...)
-		rows = append(rows, localPage{"GET /kvd/cluster/files", toLook, inJSON(c.certificateFiles)})
+		rows = append(rows, localPage{"GET /kvd/cluster/files", readAccess, inJSON(c.certificateFiles)})
 	case c.elsewhere():
 		for _, row := range signed {
 			row.serve = inJSON(func(*http.Request) (any, error) { return nil, signing.ErrExternal })
@@ -65,7 +65,7 @@ func (c *clusterAuthority) pages() []localPage {
 // localPages returns the table of pages that a member has on its local socket alone. There is no other way
 // to that socket. Link answers "kvctl ui".
 func localPages(c certificates, link http.HandlerFunc) []localPage {
-	return append(c.pages(), localPage{"POST /kvd/cluster/ui", toSignIn, link})
+	return append(c.pages(), localPage{"POST /kvd/cluster/ui", signInAccess, link})
 }
 
 // guardPages returns pages by their patterns, each for those whom its row admits.
@@ -86,12 +86,12 @@ func guardPages(table []localPage, view func() *state.View) map[string]http.Hand
 // refuses returns the answer for a user who may not ask; why is empty for one who may.
 func (a pageAccess) refuses(users *auth.View, name string) (status int, why string) {
 	switch {
-	case a == toSignIn:
-	case a != toLook && a != toChange:
+	case a == signInAccess:
+	case a != readAccess && a != writeAccess:
 		return http.StatusForbidden, "this page is for nobody"
 	case users.Enabled() && (name == "" || users.Admin(auth.Caller{Name: name, Revision: users.Revision()}) != nil):
 		return http.StatusForbidden, "this takes a system user who is one with the role root (system-users)"
-	case a == toChange && !users.WouldAdmin(name):
+	case a == writeAccess && !users.WouldAdmin(name):
 		return http.StatusBadRequest, "authentication is off, and a token or a certificate stays valid when it is switched on: " +
 			"this takes a system user who is one with the role root then (system-users), such as root"
 	}

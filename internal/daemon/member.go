@@ -87,7 +87,7 @@ func (m *memberRole) listen(ctx context.Context) (err error) {
 		return err
 	}
 	files, ports := tlsLoader{config: m.config, log: m.log}, m.config.Listen
-	m.guests = m.certificates.prepare(&files, &m.tls, &ports)
+	m.anonymous = m.certificates.prepare(&files, &m.tls, &ports)
 	if m.tls, err = files.member(); err != nil {
 		return err
 	}

@@ -85,7 +85,7 @@ func (p *process) openPorts(ctx context.Context, l config.Listen) error {
 	p.registry.MustRegister(rejected, evicted, p.in.Log.Dropped())
 	reserved, local, clients := shareConnections(limit, l)
 	peers := portOptions(l, p.tls.peers, listen.HTTP, p.log)
-	peers.CheckRemote, peers.Guests = !p.config.PeerTLS.SkipSANCheck, p.guests
+	peers.CheckRemote, peers.Anonymous = !p.config.PeerTLS.SkipSANCheck, p.anonymous
 	buffers := clientBuffers(p.settings.limit, p.registry, p.log)
 	forClients := func(protocol listen.Protocol) listen.Options {
 		o := portOptions(l, p.tls.clients, protocol, p.log)

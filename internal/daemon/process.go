@@ -35,8 +35,8 @@ type process struct {
 	splits []*listen.Split // of the client ports
 	// localPages are served on the local socket alone, by their patterns.
 	localPages  map[string]http.HandlerFunc
-	systemUsers []string       // the table that is in force on the local socket
-	guests      *listen.Guests // hosts that want to join the cluster; nil: they cannot here
+	systemUsers []string          // the table that is in force on the local socket
+	anonymous   *listen.Anonymous // hosts that want to join the cluster; nil: they cannot here
 	heap        *heap
 }
 

@@ -38,11 +38,11 @@ func (r receiver) Receive(ctx context.Context, m *raftpb.Message, image io.Reade
 		}
 		return fmt.Errorf("a database of %s: %w", amount(size), err)
 	}
-	return r.Raft.Receive(ctx, m, &whileRoom{Reader: buffered, room: r.room, left: size})
+	return r.Raft.Receive(ctx, m, &spaceCheckReader{Reader: buffered, room: r.room, left: size})
 }
 
-// whileRoom reads an image as long as the rest of it has room: others write to the disk, too.
-type whileRoom struct {
+// spaceCheckReader reads an image as long as the rest of it has room: others write to the disk, too.
+type spaceCheckReader struct {
 	io.Reader
 	room      func(bytes int64) error
 	left      int64 // of the image
@@ -52,7 +52,7 @@ type whileRoom struct {
 // roomCheckBytes is how much of an image is read between two checks; far less than logSpare.
 const roomCheckBytes = 4 << 20
 
-func (r *whileRoom) Read(p []byte) (int, error) {
+func (r *spaceCheckReader) Read(p []byte) (int, error) {
 	if r.unchecked >= roomCheckBytes {
 		if err := r.room(max(r.left, 0)); err != nil {
 			return 0, fmt.Errorf("the last %s of a database: %w", amount(r.left), err)

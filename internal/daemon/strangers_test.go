@@ -50,8 +50,8 @@ func TestStrangersAtThePortForMembersLeaveFewAndShortLines(t *testing.T) {
 		fmt.Fprint(conn, text)
 		io.Copy(io.Discard, conn)
 	}
-	guest := testkit.Value(tls.Dial("tcp", m.peer, &tls.Config{InsecureSkipVerify: true, NextProtos: []string{signing.Protocol}}))(t)
-	say(guest, fmt.Sprintf(`{"name":%q}`, strings.Repeat("a", 60_000)))
+	joiner := testkit.Value(tls.Dial("tcp", m.peer, &tls.Config{InsecureSkipVerify: true, NextProtos: []string{signing.Protocol}}))(t)
+	say(joiner, fmt.Sprintf(`{"name":%q}`, strings.Repeat("a", 60_000)))
 	if name := field(m.log.wait(t, "join refused", 0), "name"); !strings.Contains(name, "(60000 bytes)") {
 		t.Errorf("its name is logged as %.100s", name)
 	}

@@ -82,11 +82,11 @@ func (t *tlsSides) remark() (text string) {
 
 // tlsLoader reads the files of TLS that a configuration names.
 type tlsLoader struct {
-	config *config.Config
-	log    *slog.Logger
-	guests string                             // protocol by which hosts without a certificate may talk to the port for members; "": none
-	refuse func(cert *x509.Certificate) error // judges the certificates of others; nil: any will do
-	signed string                             // see tlsFiles
+	config    *config.Config
+	log       *slog.Logger
+	anonymous string                             // protocol by which hosts without a certificate may talk to the port for members; "": none
+	refuse    func(cert *x509.Certificate) error // judges the certificates of others; nil: any will do
+	signed    string                             // see tlsFiles
 	// shown says which files members are shown, by those of the configuration; nil: these.
 	shown func(listen.Files) listen.Files
 }
@@ -157,7 +157,7 @@ func (l tlsLoader) peers() (*tlsFiles, error) {
 	terms := tlsTerms(c, c.PeerTLS)
 	// A member that was removed is answered that it was, which takes a connection; see ownCertificates.guard.
 	// Expiry ends no connection here: that would stop a cluster, and a member's key gets a new certificate anyway.
-	terms.Guests, terms.RefuseServer, terms.RefuseOpen = l.guests, l.refuse, l.refuse
+	terms.Anonymous, terms.RefuseServer, terms.RefuseOpen = l.anonymous, l.refuse, l.refuse
 	terms.Mutual = true
 	// A certificate that a member made itself has no known issuer, so others that
 	// did the same are not verified.

@@ -150,7 +150,7 @@ func (f *tlsFiles) expiring(now time.Time) []listen.Expiry {
 }
 
 // notice returns how long before its end a certificate is warned of.
-func notice(life time.Duration) time.Duration { return min(expiryNotice, life/3) }
+func notice(validity time.Duration) time.Duration { return min(expiryNotice, validity/3) }
 
 func days(d time.Duration) int { return int(d / (24 * time.Hour)) }
 

@@ -22,7 +22,7 @@ import (
 //	waits for room ───────────── refused: its client has its share (pool.admit)
 //	  ▼
 //	TLS handshake ────────────── failed, too slow, or its slot is needed (handshakes)
-//	  │    └─► Guests            clients without a certificate, by ALPN
+//	  │    └─► Anonymous         clients without a certificate, by ALPN
 //	  ▼
 //	first bytes ──────────────── silent for too long, or the port closes (Split)
 //	  ├─► HTTP/2: package rpc    gRPC, and over TLS everything else as well

@@ -20,11 +20,11 @@ var ErrNoCertificate = errors.New("the scheme asks for TLS, but certificate and 
 // Files are what one side of this member proves itself with and judges others
 // by. An empty name is none.
 type Files struct {
-	Cert, Key             string // shown to clients, and to servers that this member connects to
-	ClientCert, ClientKey string // shown instead to servers that this member connects to
-	TrustedCA             string // clients must show a certificate signed by it, and so must servers that this member connects to
-	CRL                   string // certificates that are refused
-	GuestCert, GuestKey   string // shown instead to guests; see Terms.Guests
+	Cert, Key                   string // shown to clients, and to servers that this member connects to
+	ClientCert, ClientKey       string // shown instead to servers that this member connects to
+	TrustedCA                   string // clients must show a certificate signed by it, and so must servers that this member connects to
+	CRL                         string // certificates that are refused
+	AnonymousCert, AnonymousKey string // shown instead to anonymous clients
 }
 
 // Terms are what certificates do not say. They do not change while a member
@@ -37,9 +37,9 @@ type Terms struct {
 	MinVersion       uint16   // 0: TLS 1.2
 	MaxVersion       uint16   // 0: Go's choice
 	ServerName       string   // that servers must have that this member connects to; the host that is dialled
-	// Guests is a protocol by which clients without a certificate are admitted, to a listener
-	// of their own; see Guests. "": there is none.
-	Guests     string
+	// Anonymous is a protocol by which clients without a certificate are admitted, to a listener
+	// of their own; see Anonymous. "": there is none.
+	Anonymous  string
 	SkipVerify bool // accept any server certificate: as members do whose certificates they made themselves
 	// RefuseClient and RefuseServer judge the verified certificate of the other end; nil: any
 	// will do.
@@ -73,12 +73,12 @@ type Credentials struct {
 
 // set is what one reading of the files has given.
 type set struct {
-	server   [HTTP + 1]*tls.Config // by protocol; all nil without a certificate
-	client   *tls.Config
-	guests   *tls.Certificate // shown to them; nil: what others are shown
-	served   verified         // the own certificate, if Terms.Mutual
-	revoked  revocations
-	expiries []Expiry
+	server    [HTTP + 1]*tls.Config // by protocol; all nil without a certificate
+	client    *tls.Config
+	anonymous *tls.Certificate // shown to anonymous clients; nil: what others are shown
+	served    verified         // the own certificate, if Terms.Mutual
+	revoked   revocations
+	expiries  []Expiry
 	// authorities are the trusted CAs; nil: the system's, if any.
 	authorities []*x509.Certificate
 }
@@ -149,7 +149,7 @@ func (c *Credentials) read(files Files) (*set, error) {
 	if err != nil {
 		return nil, err
 	}
-	if s.guests, err = readPair(files.GuestCert, files.GuestKey); err != nil {
+	if s.anonymous, err = readPair(files.AnonymousCert, files.AnonymousKey); err != nil {
 		return nil, err
 	}
 	s.expires("certificate", files.Cert, own)
@@ -214,8 +214,8 @@ func (c *Credentials) serverConfig(s *set, own *tls.Certificate, pool *x509.Cert
 		config.ClientAuth, config.ClientCAs = tls.RequireAndVerifyClientCert, pool
 	}
 	config.VerifyConnection = func(state tls.ConnectionState) error { return c.judge(s, state, c.terms.RefuseClient) }
-	if protocol == HTTP && c.terms.Guests != "" {
-		letGuestsIn(config, c.terms.Guests, s.guests)
+	if protocol == HTTP && c.terms.Anonymous != "" {
+		admitAnonymous(config, c.terms.Anonymous, s.anonymous)
 	}
 	return config
 }

@@ -115,9 +115,9 @@ func TestFilesAreFollowedOnceTheyStandStill(t *testing.T) {
 	ca.Issue("third")
 	cert, key := ca.File("now.crt"), ca.File("now.key")
 	install(t, ca, "first", cert, key)
-	guest, guestKey := ca.File("guest.crt"), ca.File("guest.key")
-	install(t, ca, "first", guest, guestKey)
-	credentials := credentialsOf(t, ca, Files{Cert: cert, Key: key, GuestCert: guest, GuestKey: guestKey}, Terms{})
+	other, otherKey := ca.File("other.crt"), ca.File("other.key")
+	install(t, ca, "first", other, otherKey)
+	credentials := credentialsOf(t, ca, Files{Cert: cert, Key: key, AnonymousCert: other, AnonymousKey: otherKey}, Terms{})
 	var last string
 	look := func(want bool, name string) error {
 		t.Helper()
@@ -154,7 +154,7 @@ func TestFilesAreFollowedOnceTheyStandStill(t *testing.T) {
 		t.Errorf("once all is there: %v, %v", err, credentials.Fault())
 	}
 
-	install(t, ca, "second", guest, guestKey)
+	install(t, ca, "second", other, otherKey)
 	look(false, "third") // they still change
 	look(true, "third")
 }

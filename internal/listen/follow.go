@@ -52,7 +52,7 @@ func (c *Credentials) follow(last *string) (read bool, err error) {
 // stamp returns a text that changes when one of the files does.
 func stamp(f Files) string {
 	var b strings.Builder
-	for _, file := range []string{f.Cert, f.Key, f.ClientCert, f.ClientKey, f.GuestCert, f.GuestKey, f.TrustedCA, f.CRL} {
+	for _, file := range []string{f.Cert, f.Key, f.ClientCert, f.ClientKey, f.AnonymousCert, f.AnonymousKey, f.TrustedCA, f.CRL} {
 		if file == "" {
 			continue
 		}

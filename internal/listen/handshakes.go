@@ -126,8 +126,8 @@ func (s *handshakes) handOver(c *conn) {
 		closeGently(c)
 		return
 	}
-	if s.o.Credentials.isGuest(served) {
-		s.o.Guests.offer(served)
+	if s.o.Credentials.isAnonymous(served) {
+		s.o.Anonymous.offer(served)
 		return
 	}
 	select {
@@ -171,7 +171,7 @@ func (s *handshakes) secure(c *conn) (net.Conn, error) {
 		s.reject(c.secured, err)
 		return nil, err
 	}
-	if !s.o.Credentials.isGuest(c.secured) {
+	if !s.o.Credentials.isAnonymous(c.secured) {
 		s.o.Credentials.track(c)
 	}
 	return c.secured, nil

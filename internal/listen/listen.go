@@ -60,7 +60,7 @@ type Options struct {
 	CheckRemote      bool          // a certificate must name the address that it comes from
 	HandshakeTimeout time.Duration // 10 s
 	MaxHandshakes    int           // at once; further connections wait, or take the place of a client that says nothing for a second; 1024
-	Guests           *Guests       // gets the clients of another protocol; nil: there are none
+	Anonymous        *Anonymous    // gets the clients of another protocol; nil: there are none
 	Rejected         func()        // called for each connection that failed its handshake; may be nil
 
 	Log *slog.Logger // nil: silent

@@ -8,8 +8,8 @@ import (
 	"kvd/internal/store"
 )
 
-// stretch is the revisions from <= main < to, with about so many rows.
-type stretch struct {
+// revisionRange is the revisions from <= main < to, with about so many rows.
+type revisionRange struct {
 	from, to int64
 	rows     float64
 }
@@ -19,7 +19,7 @@ type stretch struct {
 func SplitRevisions(r store.Reader, n int) ([]int64, error) {
 	const pieces = 64 // the number of rows in each is estimated from a sample
 	last := LastRevision(r)
-	all := append(make([]stretch, 0, pieces), stretch{from: 0, to: last + 1})
+	all := append(make([]revisionRange, 0, pieces), revisionRange{from: 0, to: last + 1})
 	for len(all) < pieces {
 		at, most := 0, -1.0 // halve the one with the most rows: after a restore, nearly all revisions have none
 		for i, s := range all {
@@ -40,8 +40,8 @@ func SplitRevisions(r store.Reader, n int) ([]int64, error) {
 		if err != nil {
 			return nil, err
 		}
-		all[at] = stretch{whole.from, middle, first}
-		all = slices.Insert(all, at+1, stretch{middle, whole.to, second})
+		all[at] = revisionRange{whole.from, middle, first}
+		all = slices.Insert(all, at+1, revisionRange{middle, whole.to, second})
 	}
 	total := 0.0
 	for _, s := range all {

@@ -150,18 +150,18 @@ func (r *connector) dial(dialer *net.Dialer, network string) func(context.Contex
 		if err != nil {
 			return nil, err
 		}
-		return &timed{Conn: listen.Direct(conn), read: r.read, write: r.write}, nil
+		return &timeoutConn{Conn: listen.Direct(conn), read: r.read, write: r.write}, nil
 	}
 }
 
-// timed is a connection on which no read and no write may take longer than the given
+// timeoutConn is a connection on which no read and no write may take longer than the given
 // times; 0 means no limit.
-type timed struct {
+type timeoutConn struct {
 	net.Conn
 	read, write time.Duration
 }
 
-func (c *timed) Read(b []byte) (int, error) {
+func (c *timeoutConn) Read(b []byte) (int, error) {
 	if c.read > 0 {
 		if err := c.SetReadDeadline(time.Now().Add(c.read)); err != nil {
 			return 0, err
@@ -170,7 +170,7 @@ func (c *timed) Read(b []byte) (int, error) {
 	return c.Conn.Read(b)
 }
 
-func (c *timed) Write(b []byte) (int, error) {
+func (c *timeoutConn) Write(b []byte) (int, error) {
 	if c.write > 0 {
 		if err := c.SetWriteDeadline(time.Now().Add(c.write)); err != nil {
 			return 0, err

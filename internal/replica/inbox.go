@@ -89,7 +89,7 @@ func (in *inbox) signal() {
 }
 
 // runRound has the loop look at the inbox. The caller may hold no lock: see rounds.run.
-func (in *inbox) runRound(by bringer) (apply bool) {
+func (in *inbox) runRound(by roundRunner) (apply bool) {
 	return in.rounds != nil && in.rounds.run(by)
 }
 

@@ -67,7 +67,7 @@ type renewals struct {
 	metrics *Metrics
 
 	deadlines      lease.Deadlines               // empty unless this member leads
-	making         *deadlinesInMaking            // nil: deadlines has them all
+	making         *deadlineBuild                // nil: deadlines has them all
 	makers         sync.WaitGroup                // who makes deadlines; the loop ends after them
 	few            int                           // up to so many leases get their deadlines at once
 	oldLeaderUntil time.Time                     // until then the last leader may renew leases, too

@@ -57,7 +57,7 @@ func NewMetrics(registry prometheus.Registerer) *Metrics {
 	if registry == nil {
 		registry = prometheus.NewRegistry()
 	}
-	make := maker{registry}
+	make := metricFactory{registry}
 	m := &Metrics{
 		hasLeader:     make.gauge("etcd_server_has_leader", "Whether or not a leader exists. 1 is existence, 0 is not."),
 		isLeader:      make.gauge("etcd_server_is_leader", "Whether or not this member is a leader. 1 if is, 0 otherwise."),
@@ -123,21 +123,22 @@ func RequestDurations(registry prometheus.Registerer) *prometheus.HistogramVec {
 	return vec
 }
 
-type maker struct{ registry prometheus.Registerer }
+// metricFactory makes metrics and registers them.
+type metricFactory struct{ registry prometheus.Registerer }
 
-func (m maker) gauge(name, help string) prometheus.Gauge {
+func (m metricFactory) gauge(name, help string) prometheus.Gauge {
 	g := prometheus.NewGauge(prometheus.GaugeOpts{Name: name, Help: help})
 	m.registry.MustRegister(g)
 	return g
 }
 
-func (m maker) counter(name, help string) prometheus.Counter {
+func (m metricFactory) counter(name, help string) prometheus.Counter {
 	c := prometheus.NewCounter(prometheus.CounterOpts{Name: name, Help: help})
 	m.registry.MustRegister(c)
 	return c
 }
 
-func (m maker) histogram(name, help string, first float64, buckets int) prometheus.Observer {
+func (m metricFactory) histogram(name, help string, first float64, buckets int) prometheus.Observer {
 	h := prometheus.NewHistogram(prometheus.HistogramOpts{
 		Name: name, Help: help, Buckets: prometheus.ExponentialBuckets(first, 2, buckets),
 	})

@@ -11,10 +11,10 @@ import (
 // fewLeases get their deadlines in the loop, in some milliseconds.
 const fewLeases = 20_000
 
-// deadlinesInMaking are the deadlines of a new leader with many leases: for a million that takes so
-// long that the others would miss its heartbeats. A goroutine makes them; meanwhile no lease
+// deadlineBuild makes the deadlines of a new leader with many leases: for a million that takes so
+// long that the others would miss its heartbeats. A goroutine does it; meanwhile no lease
 // ends, and renewals wait.
-type deadlinesInMaking struct {
+type deadlineBuild struct {
 	deadlines lease.Deadlines
 	done      atomic.Bool         // from then on the loop has deadlines
 	missed    []state.LeaseChange // since they were begun; the loop's
@@ -26,7 +26,7 @@ func (rn *renewals) ready() bool { return rn.servingTerm != 0 && rn.making == ni
 // makeDeadlines has promote fill new deadlines for so many leases.
 func (rn *renewals) makeDeadlines(promote func(*lease.Deadlines), leases int) {
 	rn.deadlines.Clear()
-	made := &deadlinesInMaking{deadlines: rn.deadlines}
+	made := &deadlineBuild{deadlines: rn.deadlines}
 	rn.making = made
 	if leases <= rn.few {
 		promote(&made.deadlines)

@@ -19,13 +19,13 @@ type rounds struct {
 	left    bool  // and there are some
 }
 
-// bringer is a goroutine, other than the loop's, that may run a round.
-type bringer int
+// roundRunner is a goroutine, other than the loop's, that may run a round.
+type roundRunner int
 
 const (
-	proposer bringer = iota // whose caller waits for an answer
-	applying                // has applied entries
-	writing                 // has written to the log
+	proposer roundRunner = iota // whose caller waits for an answer
+	applying                    // has applied entries
+	writing                     // has written to the log
 )
 
 const (
@@ -70,7 +70,7 @@ func (r *rounds) release() {
 // run has a round run soon, and perhaps before it returns. For a proposal it leaves that to the
 // loop's goroutine while there are many: until that runs, more of them come together. If run returns true,
 // the caller must call applier.applyWritten, which only the appender is asked to do.
-func (r *rounds) run(by bringer) (apply bool) {
+func (r *rounds) run(by roundRunner) (apply bool) {
 	if !r.tryAcquire() {
 		return false
 	}

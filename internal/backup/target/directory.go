@@ -98,7 +98,7 @@ func (d directory) Create(ctx context.Context, name string, content io.Reader, _
 		return d.explain(err)
 	}
 	defer os.Remove(f.Name()) //nolint:errcheck // RemoveIncomplete takes what stays
-	if _, err = io.Copy(f, untilDone{ctx, content}); err == nil {
+	if _, err = io.Copy(f, contextReader{ctx, content}); err == nil {
 		err = f.Sync()
 	}
 	if err := errors.Join(err, f.Close()); err != nil {
@@ -208,15 +208,15 @@ func (d directory) syncFolder(path string) error {
 	return nil
 }
 
-// untilDone reads until its context ends.
-type untilDone struct {
+// contextReader reads until its context ends.
+type contextReader struct {
 	ctx  context.Context
 	from io.Reader
 }
 
-func (u untilDone) Read(b []byte) (int, error) {
-	if err := u.ctx.Err(); err != nil {
+func (r contextReader) Read(b []byte) (int, error) {
+	if err := r.ctx.Err(); err != nil {
 		return 0, err
 	}
-	return u.from.Read(b)
+	return r.from.Read(b)
 }

@@ -9,13 +9,13 @@ import (
 	"kvd/internal/testkit"
 )
 
-const guestProtocol = "test/1"
+const anonymousProtocol = "test/1"
 
-// port for clients that must show a certificate, and for guests.
-func portWithGuests(t *testing.T, ca *testkit.CA, guests *Guests) *Port {
+// port for clients that must show a certificate, and for anonymous ones.
+func portWithAnonymous(t *testing.T, ca *testkit.CA, anonymous *Anonymous) *Port {
 	t.Helper()
 	role := secureRole(t, ca, Options{
-		Protocol: HTTP, Guests: guests, Credentials: credentialsOf(t, ca, Files{TrustedCA: ca.CertFile}, Terms{ClientCertAuth: true, Guests: guestProtocol}),
+		Protocol: HTTP, Anonymous: anonymous, Credentials: credentialsOf(t, ca, Files{TrustedCA: ca.CertFile}, Terms{ClientCertAuth: true, Anonymous: anonymousProtocol}),
 	})
 	return openRole(t, role)[0]
 }
@@ -25,10 +25,10 @@ func offering(config *tls.Config, protocols ...string) *tls.Config {
 	return config
 }
 
-func TestGuestsReachTheirOwnListenerAlone(t *testing.T) {
+func TestAnonymousClientsReachOnlyTheirOwnListener(t *testing.T) {
 	ca := testkit.NewCA(t)
-	guests := NewGuests()
-	port := portWithGuests(t, ca, guests)
+	anonymous := NewAnonymous()
+	port := portWithAnonymous(t, ca, anonymous)
 	others := make(chan net.Conn, 10)
 	go func() {
 		defer close(others)
@@ -40,11 +40,11 @@ func TestGuestsReachTheirOwnListenerAlone(t *testing.T) {
 			others <- conn
 		}
 	}()
-	testkit.Value(shake(t, port, offering(ca.ClientConfig(), guestProtocol)))(t)
-	conn, err := guests.Accept()
+	testkit.Value(shake(t, port, offering(ca.ClientConfig(), anonymousProtocol)))(t)
+	conn, err := anonymous.Accept()
 	testkit.Must(t, err)
 	conn.Close()
-	for _, protocols := range [][]string{nil, {"http/1.1"}, {guestProtocol, "http/1.1"}, {"http/1.1", guestProtocol}} {
+	for _, protocols := range [][]string{nil, {"http/1.1"}, {anonymousProtocol, "http/1.1"}, {"http/1.1", anonymousProtocol}} {
 		conn, err := shake(t, port, offering(ca.ClientConfig(), protocols...))
 		if err == nil { // by TLS 1.3 the client hears of it later
 			_, err = conn.Read(make([]byte, 1))
@@ -57,16 +57,16 @@ func TestGuestsReachTheirOwnListenerAlone(t *testing.T) {
 	for conn := range others {
 		t.Errorf("%v was let in", conn.RemoteAddr())
 	}
-	guests.Close()
-	if _, err := guests.Accept(); err == nil {
-		t.Error("guests come after the end")
+	anonymous.Close()
+	if _, err := anonymous.Accept(); err == nil {
+		t.Error("a closed listener accepts")
 	}
 }
 
-func TestWithoutAListenerGuestsReachNobody(t *testing.T) {
+func TestWithoutTheirListenerAnonymousClientsAreClosed(t *testing.T) {
 	ca := testkit.NewCA(t)
-	port := portWithGuests(t, ca, nil)
-	conn := testkit.Value(shake(t, port, offering(ca.ClientConfig(), guestProtocol)))(t)
+	port := portWithAnonymous(t, ca, nil)
+	conn := testkit.Value(shake(t, port, offering(ca.ClientConfig(), anonymousProtocol)))(t)
 	if _, err := io.Copy(io.Discard, conn); err != nil && isTimeout(err) {
 		t.Error("it stays open")
 	}

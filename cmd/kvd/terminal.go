@@ -10,21 +10,21 @@ import (
 	"kvd/cmd/internal/cli"
 )
 
-// screen is a terminal. It escapes control characters, because names of members, paths
+// terminalWriter writes to a terminal. It escapes control characters, because names of members, paths
 // and contents of damaged files come from others. Files and pipes get the bytes as they
 // are.
-type screen struct{ to io.Writer }
+type terminalWriter struct{ to io.Writer }
 
 // outputFor returns f, as a screen if it is a terminal.
 func outputFor(f *os.File) io.Writer {
 	if isTerminal(f) {
-		return screen{f}
+		return terminalWriter{f}
 	}
 	return f
 }
 
 // Write implements io.Writer.
-func (s screen) Write(text []byte) (int, error) {
+func (s terminalWriter) Write(text []byte) (int, error) {
 	if !bytes.ContainsFunc(text, isControl) {
 		return s.to.Write(text)
 	}
@@ -41,7 +41,7 @@ func isControl(r rune) bool { return unicode.IsControl(r) && !strings.ContainsRu
 
 // unescaped returns the terminal behind a screen, for a bar: that escapes its text itself, and erases lines.
 func unescaped(w io.Writer) io.Writer {
-	if s, ok := w.(screen); ok {
+	if s, ok := w.(terminalWriter); ok {
 		return s.to
 	}
 	return w
