@@ -17,8 +17,8 @@ import (
 // stands on the same floor and before it: those behind it in the same package may
 // import it, and nobody else.
 var floors = [][]string{
-	{"invariant", "vfs", "atomicfile", "sd", "localhost", "userpath", "prose", "wire", "prefetch", "srv", "usage", "entries", "budget", "http2"}, // tools
-	{"datadir", "listen", "store", "wal", "credential", "rpc", "logging"},                                                                        // devices
+	{"invariant", "clock", "metric", "vfs", "atomicfile", "sd", "localhost", "userpath", "prose", "wire", "prefetch", "srv", "usage", "entries", "budget", "http2"}, // tools
+	{"datadir", "listen", "store", "wal", "credential", "rpc", "logging"},                                                                                           // devices
 	{"mvcc", "lease", "auth", "member"}, // model: no goroutine, no lock, no I/O
 	{"state"},                           // machine: the same
 	{"replica", "peer", "watch"},        // engine
@@ -40,7 +40,7 @@ var protocol = map[string]int{
 	"go.etcd.io/etcd/api/v3/authpb":           2,
 	"go.etcd.io/etcd/client/v3":               6,
 	"go.etcd.io/etcd/api/v3/mvccpb":           2,
-	"github.com/prometheus/client_golang":     1,
+	"github.com/prometheus/client_golang":     0,
 	"github.com/coreos/go-systemd":            0,
 	"go.etcd.io/bbolt":                        1,
 	"go.etcd.io/raft/v3":                      0,

@@ -19,6 +19,7 @@ import (
 	"go.etcd.io/etcd/client/v3/mirror"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/clock"
 )
 
 const (
@@ -167,18 +168,11 @@ type mirroring struct {
 
 // reportProgress prints at intervals how many changes were copied.
 func (m *mirroring) reportProgress(ctx context.Context) {
-	t := time.NewTicker(mirrorReportInterval)
-	defer t.Stop()
-	for {
-		select {
-		case <-t.C:
-			if m.here.terminal {
-				fmt.Fprint(m.here.errs, cli.EraseLine)
-			}
-			_ = m.here.printLine("%d", m.changes.Load()) // the copy matters more than what is said about it
-		case <-ctx.Done():
-			return
+	for range clock.Every(ctx, mirrorReportInterval) {
+		if m.here.terminal {
+			fmt.Fprint(m.here.errs, cli.EraseLine)
 		}
+		_ = m.here.printLine("%d", m.changes.Load()) // the copy matters more than what is said about it
 	}
 }
 

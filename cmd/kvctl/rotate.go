@@ -9,6 +9,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/clock"
 )
 
 // rotation is the progress of a CA rotation.
@@ -80,9 +81,7 @@ func rotate(ctx context.Context, s *session, now bool) error {
 			reported = r.Waiting
 			s.warnf("Waiting: %s\n", reported)
 		}
-		select {
-		case <-time.After(500 * time.Millisecond):
-		case <-ctx.Done():
+		if clock.Sleep(ctx, 500*time.Millisecond) != nil {
 			return cli.Failf(cli.ExitInterrupted, "stopped looking; the members go on by themselves, and this command shows how far they are")
 		}
 	}

@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/clock"
 )
 
 const (
@@ -63,18 +64,12 @@ func runStatus(s *session, watch bool, interval time.Duration) error {
 		fmt.Fprint(s.out, hideCursor)
 		defer fmt.Fprint(s.out, showCursor)
 	}
-	tick := time.NewTicker(interval)
-	defer tick.Stop()
-	for {
+	for range clock.NowAndEvery(ctx, interval) {
 		if err := drawStatus(ctx, s, onScreen); err != nil {
 			return err
 		}
-		select {
-		case <-tick.C:
-		case <-ctx.Done():
-			return nil
-		}
 	}
+	return nil
 }
 
 // drawStatus shows the cluster once. If no endpoint answers, it shows that and goes on, as it

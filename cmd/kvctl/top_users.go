@@ -19,6 +19,7 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/clock"
 	"kvd/internal/prose"
 	"kvd/internal/usage"
 )
@@ -106,10 +107,7 @@ func sampleUsage(ctx context.Context, s *session, endpoint string, during time.D
 	if during <= 0 {
 		return &first, nil
 	}
-	select {
-	case <-ctx.Done():
-	case <-time.After(during):
-	}
+	_ = clock.Sleep(ctx, during)
 	second, err := fetch()
 	if err != nil {
 		return nil, err

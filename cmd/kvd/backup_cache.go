@@ -24,6 +24,7 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/backup"
+	"kvd/internal/clock"
 )
 
 // defaultCacheTime and maxCacheTime are how long the process waits for the next request.
@@ -114,9 +115,7 @@ func lockCacheDir(ctx context.Context, t *tool) (*os.File, error) {
 		if tries == tellAfter && t.terminal {
 			fmt.Fprintln(t.errs, "Waiting for another \"kvctl get --backup\" of yours to end.")
 		}
-		select {
-		case <-time.After(pause):
-		case <-ctx.Done():
+		if clock.Sleep(ctx, pause) != nil {
 			return nil, errors.Join(ctx.Err(), dir.Close())
 		}
 	}

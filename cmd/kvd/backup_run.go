@@ -20,6 +20,7 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/backup"
+	"kvd/internal/clock"
 	"kvd/internal/config"
 	"kvd/internal/member"
 	"kvd/internal/offline"
@@ -127,9 +128,7 @@ func (r *backupRun) generations(ctx context.Context) error {
 			return last.err
 		}
 		r.log.Warn("the backup begins anew with a snapshot", "error", last.err)
-		select {
-		case <-time.After(min(time.Second<<min(failures, 10), maxBackupBackoff)):
-		case <-ctx.Done():
+		if clock.Sleep(ctx, min(time.Second<<min(failures, 10), maxBackupBackoff)) != nil {
 			return nil
 		}
 	}

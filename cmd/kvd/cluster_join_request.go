@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"kvd/internal/authority"
+	"kvd/internal/clock"
 )
 
 // joinPollInterval is the time between two requests of a host that joins.
@@ -111,9 +112,7 @@ func (r *joinRequest) poll(ctx context.Context, last *authority.JoinResponse, do
 				r.printf("Waiting: %s.", shown)
 			}
 		}
-		select {
-		case <-time.After(joinPollInterval):
-		case <-ctx.Done():
+		if clock.Sleep(ctx, joinPollInterval) != nil {
 			return nil, errors.Join(errors.New(last.Wait), err)
 		}
 	}

@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd"
+	"kvd/internal/clock"
 	"kvd/internal/daemon"
 	"kvd/internal/logging"
 	"kvd/internal/relay"
@@ -129,15 +130,8 @@ func (n *gatewayNotifier) feedWatchdog(ctx context.Context, r *relay.Relay) {
 	if err != nil || interval == 0 {
 		return
 	}
-	ticks := time.NewTicker(interval / 3)
-	defer ticks.Stop()
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-ticks.C:
-			r.CheckLiveness()
-			n.warnOf(n.to.Alive())
-		}
+	for range clock.Every(ctx, interval/3) {
+		r.CheckLiveness()
+		n.warnOf(n.to.Alive())
 	}
 }

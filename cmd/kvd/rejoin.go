@@ -16,6 +16,7 @@ import (
 
 	"kvd/internal/authority"
 	"kvd/internal/bootstrap"
+	"kvd/internal/clock"
 	"kvd/internal/datadir"
 	"kvd/internal/member"
 	"kvd/internal/vfs"
@@ -304,10 +305,8 @@ func (r *rejoin) retry(ctx context.Context, try func() error) error {
 		if first {
 			r.printf("Waiting for up to %v: the cluster takes no change yet (%v).", r.options.retryFor, err)
 		}
-		select {
-		case <-ctx.Done():
+		if clock.Sleep(ctx, time.Second) != nil {
 			return errors.Join(err, ctx.Err())
-		case <-time.After(time.Second):
 		}
 	}
 }

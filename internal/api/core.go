@@ -9,6 +9,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc/status"
 
+	"kvd/internal/clock"
 	"kvd/internal/lease"
 	"kvd/internal/member"
 	"kvd/internal/replica"
@@ -95,12 +96,10 @@ func (c *core) awaitLeader(ctx context.Context) error {
 		if waited >= c.o.Election {
 			return errNoLeader
 		}
-		select {
-		case <-ctx.Done():
+		if clock.Sleep(ctx, pause) != nil {
 			return status.FromContextError(ctx.Err()).Err()
-		case <-time.After(pause):
-			waited += pause
 		}
+		waited += pause
 	}
 	return nil
 }
@@ -118,10 +117,8 @@ func (c *core) waitApplied(ctx context.Context) error {
 		if !time.Now().Before(late) {
 			return replica.ErrTimeoutApply
 		}
-		select {
-		case <-ctx.Done():
+		if clock.Sleep(ctx, applyPoll) != nil {
 			return context.Cause(ctx)
-		case <-time.After(applyPoll):
 		}
 	}
 	return nil

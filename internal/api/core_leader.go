@@ -8,6 +8,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"kvd/internal/clock"
 	"kvd/internal/lease"
 	"kvd/internal/member"
 	"kvd/internal/replica"
@@ -75,10 +76,8 @@ func atLeader[T any](ctx context.Context, c *core,
 				return answer, err
 			}
 		}
-		select {
-		case <-within.Done():
+		if clock.Sleep(within, forwardPause) != nil {
 			return none, timeoutError(ctx, known)
-		case <-time.After(forwardPause):
 		}
 	}
 }

@@ -8,6 +8,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/grpc/status"
 
+	"kvd/internal/metric"
 	"kvd/internal/replica"
 	"kvd/internal/rpc"
 )
@@ -32,55 +33,38 @@ type metrics struct {
 }
 
 func newMetrics(registry prometheus.Registerer, extensive bool) *metrics {
-	m := &metrics{}
-	counter := func(namespace, subsystem, name, help string, labels ...string) *prometheus.CounterVec {
-		c := prometheus.NewCounterVec(prometheus.CounterOpts{Namespace: namespace, Subsystem: subsystem, Name: name, Help: help}, labels)
-		registry.MustRegister(c)
-		return c
-	}
-	histogram := func(name, help string, first float64, buckets int) prometheus.Histogram {
-		h := prometheus.NewHistogram(prometheus.HistogramOpts{
-			Name: name, Help: help, Buckets: prometheus.ExponentialBuckets(first, 2, buckets),
-		})
-		registry.MustRegister(h)
-		return h
-	}
+	f := metric.In(registry)
 	sendLoop := func(name, help string) prometheus.Histogram {
-		return histogram("etcd_debugging_server_watch_send_loop_"+name+"_seconds", help, 0.001, 14)
+		return f.Histogram("etcd_debugging_server_watch_send_loop_"+name+"_seconds", help, metric.Doubling(0.001, 14))
 	}
-	m.calls = newCallCounters()
+	requests := replica.RequestDurations(registry)
+	m := &metrics{
+		calls:            newCallCounters(),
+		requests:         f.Counters("etcd_server_client_requests_total", "Requests by the version of the client's API.", "type", "client_api_version"),
+		sentBytes:        f.Counter("etcd_network_client_grpc_sent_bytes_total", "Bytes of messages sent to gRPC clients."),
+		receivedBytes:    f.Counter("etcd_network_client_grpc_received_bytes_total", "Bytes of messages received from gRPC clients."),
+		streamFailures:   f.Counters("etcd_network_server_stream_failures_total", "Streams of this member that failed.", "Type", "API"),
+		sendEvents:       sendLoop("watch_stream_duration", "Time to send one watch response with events."),
+		sendPerEvent:     sendLoop("watch_stream_duration_per_event", "The same, by the number of events in it."),
+		sendControl:      sendLoop("control_stream_duration", "Time to send one watch response without events."),
+		sendProgress:     sendLoop("progress_duration", "Time to look for watchers that are due a progress response."),
+		ranges:           newDurations(f.Histograms("etcd_server_range_duration_seconds", "Time to read a range, once the view to read is there.", metric.Doubling(0.0001, 20), "success")),
+		rangeRequests:    newDurations(requests, "Range"),
+		readTxns:         newDurations(requests, "ReadonlyTxn"),
+		hash:             f.Histogram("etcd_mvcc_hash_duration_seconds", "Time to hash the database.", metric.Doubling(0.01, 15)),
+		hashKV:           f.Histogram("etcd_mvcc_hash_rev_duration_seconds", "Time to hash the keys at a revision.", metric.Doubling(0.01, 15)),
+		promotions:       f.Counter("etcd_server_learner_promote_successes", "Learners that were promoted while this member led."),
+		failedPromotions: f.Counters("etcd_server_learner_promote_failures", "Learners that were not promoted while this member led.", "Reason"),
+		snapshot:         f.Histogram("etcd_disk_backend_snapshot_duration_seconds", "Time that an image of the database was open for sending.", metric.Doubling(0.01, 17)),
+		slow:             f.Counter("kvd_slow_requests_total", "Unary calls that took longer than warning-unary-request-duration."),
+		stalled:          f.Counter("kvd_streams_stalled_total", "Streams that were ended because their clients did not read."),
+		malformed:        f.Counter("kvd_malformed_requests_total", "Calls and connections that were ended because what the client had sent cannot be read."),
+	}
 	registry.MustRegister(m.calls)
 	if extensive {
-		m.handling = prometheus.NewHistogramVec(prometheus.HistogramOpts{
-			Namespace: "grpc", Subsystem: "server", Name: "handling_seconds", Help: "Time until the server had handled a call.", Buckets: prometheus.DefBuckets,
-		}, []string{"grpc_type", "grpc_service", "grpc_method"})
-		registry.MustRegister(m.handling)
+		m.handling = f.Histograms("grpc_server_handling_seconds", "Time until the server had handled a call.", prometheus.DefBuckets, "grpc_type", "grpc_service", "grpc_method")
 	}
-	m.requests = counter("etcd", "server", "client_requests_total", "Requests by the version of the client's API.", "type", "client_api_version")
-	m.sentBytes = counter("etcd", "network", "client_grpc_sent_bytes_total", "Bytes of messages sent to gRPC clients.").WithLabelValues()
-	m.receivedBytes = counter("etcd", "network", "client_grpc_received_bytes_total", "Bytes of messages received from gRPC clients.").WithLabelValues()
-	m.streamFailures = counter("etcd", "network", "server_stream_failures_total", "Streams of this member that failed.", "Type", "API")
-	m.sendEvents = sendLoop("watch_stream_duration", "Time to send one watch response with events.")
-	m.sendPerEvent = sendLoop("watch_stream_duration_per_event", "The same, by the number of events in it.")
-	m.sendControl = sendLoop("control_stream_duration", "Time to send one watch response without events.")
-	m.sendProgress = sendLoop("progress_duration", "Time to look for watchers that are due a progress response.")
-	ranges := prometheus.NewHistogramVec(prometheus.HistogramOpts{
-		Namespace: "etcd", Subsystem: "server", Name: "range_duration_seconds", Help: "Time to read a range, once the view to read is there.",
-		Buckets: prometheus.ExponentialBuckets(0.0001, 2, 20),
-	}, []string{"success"})
-	registry.MustRegister(ranges)
-	m.ranges = newDurations(ranges)
-	requests := replica.RequestDurations(registry)
-	m.rangeRequests, m.readTxns = newDurations(requests, "Range"), newDurations(requests, "ReadonlyTxn")
-	m.hash = histogram("etcd_mvcc_hash_duration_seconds", "Time to hash the database.", 0.01, 15)
-	m.hashKV = histogram("etcd_mvcc_hash_rev_duration_seconds", "Time to hash the keys at a revision.", 0.01, 15)
-	m.promotions = counter("etcd", "server", "learner_promote_successes", "Learners that were promoted while this member led.").WithLabelValues()
-	m.failedPromotions = counter("etcd", "server", "learner_promote_failures", "Learners that were not promoted while this member led.", "Reason")
-	m.snapshot = histogram("etcd_disk_backend_snapshot_duration_seconds", "Time that an image of the database was open for sending.", 0.01, 17)
-	m.slow = counter("kvd", "", "slow_requests_total", "Unary calls that took longer than warning-unary-request-duration.").WithLabelValues()
-	m.stalled = counter("kvd", "", "streams_stalled_total", "Streams that were ended because their clients did not read.").WithLabelValues()
-	m.malformed = counter("kvd", "", "malformed_requests_total", "Calls and connections that were ended because what the client had sent cannot be read.").WithLabelValues()
-	refused := counter("kvd", "", "requests_refused_total", "Calls that were refused because too many were running, by what goes first.", "class")
+	refused := f.Counters("kvd_requests_refused_total", "Calls that were refused because too many were running, by what goes first.", "class")
 	for p := range rpc.Priorities {
 		m.refused[p] = refused.WithLabelValues(p.String())
 	}
@@ -90,29 +74,22 @@ func newMetrics(registry prometheus.Registerer, extensive bool) *metrics {
 // watchGate registers the numbers of running calls.
 func (m *metrics) watchGate(registry prometheus.Registerer, g *gate) {
 	for p := range rpc.Priorities {
-		registry.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-			Name: "kvd_requests_running", Help: "Calls that run, by what goes first; streams of watches and renewals are not counted.",
-			ConstLabels: prometheus.Labels{"class": p.String()},
-		}, func() float64 { return float64(g.running[p].Load()) }))
+		metric.Labelled(registry, "class", p.String()).GaugeFunc("kvd_requests_running",
+			"Calls that run, by what goes first; streams of watches and renewals are not counted.", g.running[p].Load)
 	}
 }
 
 // watchBudget registers the memory of answers to range requests.
 func (m *metrics) watchBudget(registry prometheus.Registerer, b *rangeBudget) {
-	registry.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-		Name: "kvd_range_memory_bytes", Help: "Memory of the answers to ranges that are read or on their way to clients.",
-	}, func() float64 { return float64(b.used.Load()) }), prometheus.NewCounterFunc(prometheus.CounterOpts{
-		Name: "kvd_ranges_refused_total", Help: "Ranges that were refused because range-memory-bytes was used up.",
-	}, func() float64 { return float64(b.refused.Load()) }))
+	f := metric.In(registry)
+	f.GaugeFunc("kvd_range_memory_bytes", "Memory of the answers to ranges that are read or on their way to clients.", b.used.Load)
+	f.CounterFunc("kvd_ranges_refused_total", "Ranges that were refused because range-memory-bytes was used up.", b.refused.Load)
 }
 
 // watchTurns registers the numbers of calls that wait for their turn, by kind.
 func (m *metrics) watchTurns(registry prometheus.Registerer, kinds map[string]*turns) {
 	for kind, t := range kinds {
-		registry.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-			Name: "kvd_big_requests_waiting", Help: "Reads and writes of many keys that wait for their turn.",
-			ConstLabels: prometheus.Labels{"kind": kind},
-		}, func() float64 { return float64(t.waiters()) }))
+		metric.Labelled(registry, "kind", kind).GaugeFunc("kvd_big_requests_waiting", "Reads and writes of many keys that wait for their turn.", t.waiters)
 	}
 }
 

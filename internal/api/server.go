@@ -19,6 +19,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"kvd/internal/budget"
+	"kvd/internal/clock"
 	"kvd/internal/credential"
 	"kvd/internal/lease"
 	"kvd/internal/listen"
@@ -167,15 +168,8 @@ const (
 // election timeouts, and the streams that read when this member is found to be corrupt. It has open calls
 // checked again when users and roles have changed, and prunes the accounts.
 func (s *Server) watchMember(ctx context.Context) {
-	tick := time.NewTicker(s.o.Election)
-	defer tick.Stop()
 	without, users := 0, s.member.View().Users
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-tick.C:
-		}
+	for range clock.Every(ctx, s.o.Election) {
 		if s.noLeader() {
 			without++
 		} else {

@@ -63,11 +63,11 @@ func (t *turns) release() {
 }
 
 // waiters returns how many calls wait.
-func (t *turns) waiters() (n int) {
+func (t *turns) waiters() (n int64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, calls := range t.waiting {
-		n += len(calls)
+		n += int64(len(calls))
 	}
 	return n
 }

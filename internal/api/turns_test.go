@@ -90,7 +90,7 @@ func takeAll(t *testing.T, all *turns, n int) (release func()) {
 
 func awaitWaiters(t *testing.T, all *turns, n int) {
 	t.Helper()
-	testkit.Eventually(t, "the waiters", func() bool { return all.waiters() == n })
+	testkit.Eventually(t, "the waiters", func() bool { return all.waiters() == int64(n) })
 }
 
 func TestBigCallsWaitForTheirTurnAndSmallOnesDoNot(t *testing.T) {

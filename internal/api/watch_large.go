@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"time"
 
+	"kvd/internal/clock"
 	"kvd/internal/mvcc"
 	"kvd/internal/watch"
 )
@@ -112,10 +113,8 @@ func (b *rangeBudget) await(ctx context.Context, a *account, bytes int64) error 
 		if b.acquire(&a.ranges, bytes, limit, limit+limit/8) {
 			return nil
 		}
-		select {
-		case <-time.After(largeRetry):
-		case <-ctx.Done():
-			return ctx.Err()
+		if err := clock.Sleep(ctx, largeRetry); err != nil {
+			return err
 		}
 	}
 }

@@ -10,6 +10,7 @@ import (
 	"strings"
 	"time"
 
+	"kvd/internal/clock"
 	"kvd/internal/member"
 )
 
@@ -50,9 +51,7 @@ func (r *Recovery) Run(ctx context.Context) error {
 			logged = err.Error()
 			r.Log.Warn("this member cannot rejoin its cluster yet; retrying", "error", err)
 		}
-		select {
-		case <-time.After(pause):
-		case <-ctx.Done():
+		if clock.Sleep(ctx, pause) != nil {
 			return nil
 		}
 	}

@@ -228,7 +228,7 @@ func TestNoStepOfASenderLosesAnything(t *testing.T) {
 	})
 }
 
-// TestOfTwoClustersThatBeginAtOnceOneIsRefused lets two clusters claim a target at the same point in time.
+// TestOfTwoClustersThatBeginAtOnceOneIsRefused lets two clusters claim a target at the same time.
 func TestOfTwoClustersThatBeginAtOnceOneIsRefused(t *testing.T) {
 	for range 20 {
 		at := dirTarget(t, t.TempDir())

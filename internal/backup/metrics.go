@@ -4,6 +4,8 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
+
+	"kvd/internal/metric"
 )
 
 // metrics are shared by all targets.
@@ -15,29 +17,20 @@ type metrics struct {
 
 // newMetrics registers the metrics. Those of verification are omitted if that is off, or they would look overdue.
 func newMetrics(registry prometheus.Registerer, verifies bool) *metrics {
-	gauge := func(name, help string, labels ...string) *prometheus.GaugeVec {
-		return prometheus.NewGaugeVec(prometheus.GaugeOpts{Name: name, Help: help}, append([]string{"target"}, labels...))
+	f, verification := metric.In(registry), metric.In(nil)
+	if verifies {
+		verification = f
 	}
-	counter := func(name, help string, labels ...string) *prometheus.CounterVec {
-		return prometheus.NewCounterVec(prometheus.CounterOpts{Name: name, Help: help}, append([]string{"target"}, labels...))
+	return &metrics{
+		sending:   f.Gauges("kvd_backup_sending", "1 if this member sends the cluster's backup to the target, which the leader does, else 0.", "target"),
+		last:      f.Gauges("kvd_backup_last_timestamp_seconds", "When everything that this member had applied could last be restored from the target.", "target"),
+		verified:  verification.Gauges("kvd_backup_proven_timestamp_seconds", "The newest point in time that was restored from the target to verify the backup, and had the hash that the cluster had; 0 if this member knows of none.", "target"),
+		broken:    verification.Gauges("kvd_backup_broken", "1 if this member sends the backup, and the last attempt to restore it to verify it failed, else 0.", "target"),
+		fault:     f.Gauges("kvd_backup_fault", "1 if this member sends the backup, and has found a fault at the target that is not mended yet, by kind: wiped, snapshot-missing, gap or second-writer; else 0.", "target", "kind"),
+		lastFault: f.Gauges("kvd_backup_last_fault_timestamp_seconds", "When this member last saw a fault of that kind at the target, mended or not; 0 if it never did.", "target", "kind"),
+		bytes:     f.Counters("kvd_backup_sent_bytes_total", "Bytes that this member has sent to the target, by what they are: log or snapshot.", "target", "kind"),
+		failures:  f.Counters("kvd_backup_failures_total", "Attempts to send that have failed; they are repeated.", "target"),
 	}
-	m := &metrics{
-		sending:   gauge("kvd_backup_sending", "1 if this member sends the cluster's backup to the target, which the leader does, else 0."),
-		last:      gauge("kvd_backup_last_timestamp_seconds", "When everything that this member had applied could last be restored from the target."),
-		verified:  gauge("kvd_backup_proven_timestamp_seconds", "The newest point in time that was restored from the target to verify the backup, and had the hash that the cluster had; 0 if this member knows of none."),
-		broken:    gauge("kvd_backup_broken", "1 if this member sends the backup, and the last attempt to restore it to verify it failed, else 0."),
-		fault:     gauge("kvd_backup_fault", "1 if this member sends the backup, and has found a fault at the target that is not mended yet, by kind: wiped, snapshot-missing, gap or second-writer; else 0.", "kind"),
-		lastFault: gauge("kvd_backup_last_fault_timestamp_seconds", "When this member last saw a fault of that kind at the target, mended or not; 0 if it never did.", "kind"),
-		bytes:     counter("kvd_backup_sent_bytes_total", "Bytes that this member has sent to the target, by what they are: log or snapshot.", "kind"),
-		failures:  counter("kvd_backup_failures_total", "Attempts to send that have failed; they are repeated."),
-	}
-	if registry != nil {
-		registry.MustRegister(m.sending, m.last, m.fault, m.lastFault, m.bytes, m.failures)
-		if verifies {
-			registry.MustRegister(m.verified, m.broken)
-		}
-	}
-	return m
 }
 
 // targetMetrics are the series of one target.

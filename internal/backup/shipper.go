@@ -11,6 +11,7 @@ import (
 	"github.com/klauspost/compress/zstd"
 
 	"kvd/internal/backup/target"
+	"kvd/internal/clock"
 	"kvd/internal/state"
 	"kvd/internal/wal"
 )
@@ -148,7 +149,7 @@ func (s *shipper) sendLog(ctx context.Context, view *state.View, pause func() bo
 			break
 		}
 		// Catching up must not slow the member down.
-		if err := sleep(ctx, time.Duration(size)*time.Second/time.Duration(s.options.SnapshotRate)-time.Since(begun)); err != nil {
+		if err := clock.Sleep(ctx, time.Duration(size)*time.Second/time.Duration(s.options.SnapshotRate)-time.Since(begun)); err != nil {
 			return err
 		}
 	}

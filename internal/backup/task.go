@@ -1,9 +1,6 @@
 package backup
 
-import (
-	"context"
-	"time"
-)
+import "context"
 
 // task runs background work of a session, one at a time. The session's goroutine owns it, and polls for the
 // result. The zero value is idle.
@@ -46,15 +43,5 @@ func (t *task[T]) cancel() {
 		t.stop()
 		<-t.done
 		t.done = nil
-	}
-}
-
-// sleep waits for a duration, or returns the error of ctx when that ends.
-func sleep(ctx context.Context, d time.Duration) error {
-	select {
-	case <-time.After(d):
-		return nil
-	case <-ctx.Done():
-		return ctx.Err()
 	}
 }

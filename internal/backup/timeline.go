@@ -7,6 +7,7 @@ import (
 	"sync"
 	"time"
 
+	"kvd/internal/clock"
 	"kvd/internal/replica"
 	"kvd/internal/state"
 )
@@ -40,14 +41,7 @@ func newTimeline(r *replica.Replica, every time.Duration) *timeline {
 
 // run records timestamps until ctx ends, whenever the sender is blocked on its target.
 func (t *timeline) run(ctx context.Context) {
-	tick := time.NewTicker(t.every / 2)
-	defer tick.Stop()
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-tick.C:
-		}
+	for range clock.Every(ctx, t.every/2) {
 		t.mu.Lock()
 		overdue := time.Since(t.recorded) > t.every*5/4
 		t.mu.Unlock()

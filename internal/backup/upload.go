@@ -11,6 +11,7 @@ import (
 	"github.com/klauspost/compress/zstd"
 
 	"kvd/internal/auth"
+	"kvd/internal/clock"
 	"kvd/internal/mvcc"
 	"kvd/internal/store"
 )
@@ -124,5 +125,5 @@ func (p *rateLimitedWriter) Write(b []byte) (int, error) {
 	if ahead < 10*time.Millisecond {
 		return n, p.ctx.Err()
 	}
-	return n, sleep(p.ctx, ahead)
+	return n, clock.Sleep(p.ctx, ahead)
 }

@@ -8,6 +8,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"kvd/internal/clock"
 	"kvd/internal/mvcc"
 	"kvd/internal/sd"
 	"kvd/internal/state"
@@ -102,7 +103,7 @@ func (d *destination) verify(ctx context.Context, generation string, delivered *
 		return verifyResult{err: fmt.Errorf("hash the keys: %w", err)}
 	}
 	for delivered.Load() < view.Applied {
-		if err := sleep(ctx, d.options.TimestampInterval); err != nil {
+		if err := clock.Sleep(ctx, d.options.TimestampInterval); err != nil {
 			return verifyResult{err: err}
 		}
 	}

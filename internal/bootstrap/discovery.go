@@ -16,6 +16,7 @@ import (
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
+	"kvd/internal/clock"
 	"kvd/internal/member"
 )
 
@@ -214,10 +215,7 @@ func (m *registration) await(ctx context.Context, revision int64) error {
 	if err := m.registry.changed(limited, m.members(), revision); err == nil {
 		return nil
 	}
-	select {
-	case <-limited.Done():
-	case <-time.After(resolvePause): // the watch failed; that must not become a busy loop
-	}
+	_ = clock.Sleep(limited, resolvePause) // the watch failed; that must not become a busy loop
 	return ctx.Err()
 }
 
@@ -286,10 +284,8 @@ func (m *registration) retry(ctx context.Context, step string, try func() error,
 		}
 		m.log.Warn("retry connecting to discovery service", "reason", step, "backoff", backoff, "error", err)
 		m.progress(fmt.Sprintf("waiting for the discovery service: %s (%v)", step, err))
-		select {
-		case <-ctx.Done():
+		if clock.Sleep(ctx, backoff) != nil {
 			return fmt.Errorf("%s: %w (%w)", step, err, ctx.Err())
-		case <-time.After(backoff):
 		}
 	}
 }

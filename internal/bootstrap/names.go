@@ -11,6 +11,7 @@ import (
 	"strconv"
 	"time"
 
+	"kvd/internal/clock"
 	"kvd/internal/localhost"
 )
 
@@ -92,10 +93,8 @@ func (r nameResolver) lookUp(ctx context.Context, host string) (netip.Addr, erro
 			err = fmt.Errorf("lookup %s: it has no address", host)
 		}
 		r.log.Warn("failed to resolve URL Host", "host", host, "retry-interval", resolvePause, "error", err)
-		select {
-		case <-ctx.Done():
+		if clock.Sleep(ctx, resolvePause) != nil {
 			return netip.Addr{}, err
-		case <-time.After(resolvePause):
 		}
 	}
 }

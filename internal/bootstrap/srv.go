@@ -10,8 +10,8 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"time"
 
+	"kvd/internal/clock"
 	"kvd/internal/srv"
 )
 
@@ -165,10 +165,8 @@ func (f srvFinder) lookUpRecords(ctx context.Context, s srv.Service) ([]*net.SRV
 			return records, err
 		}
 		f.log.Warn("failed to look up SRV records", "service-name", s.Name, "discovery-srv", f.domain.Domain, "retry-interval", resolvePause, "error", err)
-		select {
-		case <-ctx.Done():
+		if clock.Sleep(ctx, resolvePause) != nil {
 			return nil, err
-		case <-time.After(resolvePause):
 		}
 	}
 }

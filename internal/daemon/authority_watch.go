@@ -9,21 +9,16 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	signing "kvd/internal/authority"
+	"kvd/internal/clock"
 	"kvd/internal/sd"
 )
 
 // watch warns of what an operator has to do for the authority, at once and every day.
 func (c *clusterAuthority) watch(ctx context.Context) error {
-	again := time.NewTicker(expiryRepeat)
-	defer again.Stop()
-	for {
+	for range clock.NowAndEvery(ctx, expiryRepeat) {
 		c.warn(ctx, time.Now(), len(c.cluster.Known().Members()))
-		select {
-		case <-again.C:
-		case <-ctx.Done():
-			return nil
-		}
 	}
+	return nil
 }
 
 // fewestToShare is the number of members from which on a cluster survives the loss of a host.

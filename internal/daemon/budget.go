@@ -6,29 +6,23 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 
 	"kvd/internal/budget"
+	"kvd/internal/metric"
 )
 
 // openBudgets makes the budgets of clients' requests and answers, and registers their metrics.
 func (s *settings) openBudgets(unsent budget.AnswerLimits, log *slog.Logger, registry prometheus.Registerer) {
-	stalled := prometheus.NewCounter(prometheus.CounterOpts{
-		Name: "kvd_connections_stalled_total", Help: "Connections that were closed because their clients did not read, as all unsent answers together took too much memory.",
-	})
+	f := metric.In(registry)
+	stalled := f.Counter("kvd_connections_stalled_total", "Connections that were closed because their clients did not read, as all unsent answers together took too much memory.")
 	unsent.Stalled = func(client string, waiting int) {
 		stalled.Inc()
 		log.Warn("closed a connection whose client does not read its answers", "remote-addr", client,
 			"unsent-bytes", waiting, "limit", unsent.Bytes(), "limit-from", unsent.From)
 	}
 	requests, answers := budget.NewRequests(s.limit.requestLimits()), budget.NewAnswers(unsent)
-	gauge := func(name, help string, value func() int64) prometheus.Collector {
-		return prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: name, Help: help}, func() float64 { return float64(value()) })
-	}
-	registry.MustRegister(stalled,
-		prometheus.NewCounterFunc(prometheus.CounterOpts{
-			Name: "kvd_unread_requests_ended_total", Help: "Requests that were ended while they were being read, as all of them together took too much memory.",
-		}, func() float64 { return float64(requests.Ended()) }),
-		gauge("kvd_request_memory_bytes", "Memory of the requests above 2 KiB that arrive, wait or run.", requests.Used),
-		gauge("kvd_requests_waiting", "Requests that wait for memory.", requests.Waiting),
-		gauge("kvd_answer_memory_bytes", "Memory of the answers that wait for their clients.", answers.Used))
+	f.CounterFunc("kvd_unread_requests_ended_total", "Requests that were ended while they were being read, as all of them together took too much memory.", requests.Ended)
+	f.GaugeFunc("kvd_request_memory_bytes", "Memory of the requests above 2 KiB that arrive, wait or run.", requests.Used)
+	f.GaugeFunc("kvd_requests_waiting", "Requests that wait for memory.", requests.Waiting)
+	f.GaugeFunc("kvd_answer_memory_bytes", "Memory of the answers that wait for their clients.", answers.Used)
 	s.memory = budget.Memory{Requests: requests, Answers: answers}
 }
 

@@ -10,6 +10,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/membershippb"
 
+	"kvd/internal/clock"
 	"kvd/internal/config"
 	"kvd/internal/replica"
 	"kvd/internal/sd"
@@ -88,10 +89,8 @@ func proposeUntilApplied(ctx context.Context, log *slog.Logger, propose func(con
 		default:
 			log.Warn("waiting for the cluster to accept this member", sd.Message(sd.MessageWaiting), slog.Any("error", err))
 		}
-		select {
-		case <-ctx.Done():
-			return ctx.Err()
-		case <-time.After(retryJoin):
+		if err := clock.Sleep(ctx, retryJoin); err != nil {
+			return err
 		}
 	}
 }

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"time"
 
+	"kvd/internal/clock"
 	"kvd/internal/member"
 )
 
@@ -55,9 +56,7 @@ func (m *memberRole) awaitEnd(ctx context.Context) error {
 	}
 	last := time.Now().Add(successorLimit)
 	for {
-		select {
-		case <-time.After(removalGrace):
-		case <-ctx.Done():
+		if clock.Sleep(ctx, removalGrace) != nil {
 			return nil
 		}
 		if !time.Now().Before(last) || !m.cluster.waitForSuccessor(ctx) {

@@ -13,6 +13,7 @@ import (
 
 	"kvd/internal/config"
 	"kvd/internal/listen"
+	"kvd/internal/metric"
 	"kvd/internal/sd"
 )
 
@@ -78,9 +79,8 @@ func (p *plaintextPorts) refuse(auth bool) error {
 
 // warn tells of ports that are open to others.
 func (p *plaintextPorts) warn(ctx context.Context, log *slog.Logger, registry prometheus.Registerer) {
-	registry.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-		Name: "kvd_insecure_listeners", Help: "Plain ports beyond this machine that allow-insecure-listen has not allowed.",
-	}, func() float64 { return float64(len(p.addresses)) }))
+	metric.In(registry).GaugeFunc("kvd_insecure_listeners", "Plain ports beyond this machine that allow-insecure-listen has not allowed.",
+		func() int64 { return int64(len(p.addresses)) })
 	if len(p.addresses) == 0 {
 		return
 	}

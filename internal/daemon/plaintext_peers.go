@@ -14,6 +14,7 @@ import (
 	"time"
 
 	signing "kvd/internal/authority"
+	"kvd/internal/clock"
 	"kvd/internal/config"
 	"kvd/internal/member"
 )
@@ -88,9 +89,7 @@ func (p *plaintextPeers) run(ctx context.Context, known func() signing.Membershi
 	}
 	pause := plaintextInterval
 	for {
-		select {
-		case <-time.After(pause):
-		case <-ctx.Done():
+		if clock.Sleep(ctx, pause) != nil {
 			return nil
 		}
 		over := !slices.ContainsFunc(known().Members(), isPlain)

@@ -12,6 +12,7 @@ import (
 
 	"kvd/internal/config"
 	"kvd/internal/listen"
+	"kvd/internal/metric"
 	"kvd/internal/sd"
 )
 
@@ -52,10 +53,7 @@ func (l limit) connections(byFiles int) (n int, from string) {
 
 // clientBuffers leaves the sockets of clients half of the memory outside the heap; nil: there is no limit.
 func clientBuffers(l limit, registry prometheus.Registerer, log *slog.Logger) *listen.Buffers {
-	reset := prometheus.NewCounter(prometheus.CounterOpts{
-		Name: "kvd_connections_reset_total", Help: "Connections that were reset because the kernel held too much for the sockets of clients.",
-	})
-	registry.MustRegister(reset)
+	reset := metric.In(registry).Counter("kvd_connections_reset_total", "Connections that were reset because the kernel held too much for the sockets of clients.")
 	return listen.NewBuffers(listen.BufferOptions{Limit: min(l.heap/(outsideHeap-1), mostOutside) / 2, From: memoryLimit, Evicted: reset.Inc, Log: log})
 }
 
@@ -76,13 +74,10 @@ func (p *process) openPorts(ctx context.Context, l config.Listen) error {
 	if len(l.ClientHTTP) > 0 {
 		both = listen.GRPC
 	}
-	rejected := prometheus.NewCounterVec(prometheus.CounterOpts{
-		Name: "kvd_tls_rejected_connections_total", Help: "Connections that failed their TLS handshake, by the option of their port.",
-	}, []string{"option"})
-	evicted := prometheus.NewCounterVec(prometheus.CounterOpts{
-		Name: "kvd_connections_evicted_total", Help: "Connections that were closed to make room for new ones, by the option of their port.",
-	}, []string{"option"})
-	p.registry.MustRegister(rejected, evicted, p.in.Log.Dropped())
+	f := metric.In(p.registry)
+	rejected := f.Counters("kvd_tls_rejected_connections_total", "Connections that failed their TLS handshake, by the option of their port.", "option")
+	evicted := f.Counters("kvd_connections_evicted_total", "Connections that were closed to make room for new ones, by the option of their port.", "option")
+	f.CounterFunc("kvd_log_dropped_lines_total", "Lines of the log that were dropped because their output had stalled.", p.in.Log.Dropped)
 	reserved, local, clients := shareConnections(limit, l)
 	peers := portOptions(l, p.tls.peers, listen.HTTP, p.log)
 	peers.CheckRemote, peers.Anonymous = !p.config.PeerTLS.SkipSANCheck, p.anonymous

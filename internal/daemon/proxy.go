@@ -15,6 +15,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
 	"kvd/internal/bootstrap"
+	"kvd/internal/clock"
 	"kvd/internal/gateway"
 	"kvd/internal/localhost"
 	"kvd/internal/member"
@@ -153,13 +154,9 @@ func (r *proxyRole) Pulse(ctx context.Context) error { return r.proxy.Pulse(ctx)
 
 // awaitReady implements role: a member is reached.
 func (r *proxyRole) awaitReady(ctx context.Context) error {
-	tick := time.NewTicker(statusPoll)
-	defer tick.Stop()
 	for r.proxy.Healthy() == 0 {
-		select {
-		case <-tick.C:
-		case <-ctx.Done():
-			return ctx.Err()
+		if err := clock.Sleep(ctx, statusPoll); err != nil {
+			return err
 		}
 	}
 	return nil

@@ -9,6 +9,7 @@ import (
 
 	"go.etcd.io/raft/v3/raftpb"
 
+	"kvd/internal/clock"
 	"kvd/internal/peer"
 	"kvd/internal/store"
 )
@@ -32,10 +33,7 @@ func (r receiver) Receive(ctx context.Context, m *raftpb.Message, image io.Reade
 	}
 	size, _ := store.ImageSize(head) // what is no database is refused by the replica
 	if err := r.room(size); err != nil {
-		select {
-		case <-ctx.Done():
-		case <-time.After(refusalDelay):
-		}
+		_ = clock.Sleep(ctx, refusalDelay)
 		return fmt.Errorf("a database of %s: %w", amount(size), err)
 	}
 	return r.Raft.Receive(ctx, m, &spaceCheckReader{Reader: buffered, room: r.room, left: size})

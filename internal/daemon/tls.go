@@ -12,6 +12,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"kvd/internal/clock"
 	"kvd/internal/config"
 	"kvd/internal/datadir"
 	"kvd/internal/listen"
@@ -43,18 +44,12 @@ func (t *tlsSides) follow(s *services, registry prometheus.Registerer) {
 
 // watchExpiry warns of certificates that expire, at once and every day.
 func (t *tlsSides) watchExpiry(ctx context.Context) error {
-	again := time.NewTicker(expiryRepeat)
-	defer again.Stop()
-	for {
+	for range clock.NowAndEvery(ctx, expiryRepeat) {
 		for _, files := range t.all() {
 			files.warn(ctx, time.Now())
 		}
-		select {
-		case <-again.C:
-		case <-ctx.Done():
-			return nil
-		}
 	}
+	return nil
 }
 
 // reload reads the files of a configuration.

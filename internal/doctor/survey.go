@@ -12,6 +12,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
+
+	"kvd/internal/clock"
 )
 
 // A member that has just started connects to the others within moments, so a missing
@@ -234,10 +236,8 @@ func (v *Cluster) awaitConnections(ctx context.Context, c *Client) {
 	ctx, cancel := context.WithTimeout(ctx, connectTimeout)
 	defer cancel()
 	for len(v.Disconnected()) > 0 {
-		select {
-		case <-ctx.Done():
+		if clock.Sleep(ctx, connectPoll) != nil {
 			return
-		case <-time.After(connectPoll):
 		}
 		fresh := queryMembers(v, func(m *Member) *metrics {
 			read, _ := c.metrics(ctx, m.Endpoint) // without them, those from before stay

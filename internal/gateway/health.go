@@ -11,6 +11,8 @@ import (
 	"strings"
 
 	"github.com/prometheus/client_golang/prometheus"
+
+	"kvd/internal/metric"
 )
 
 // metrics have etcd's names, except for the one about this program.
@@ -21,22 +23,14 @@ type metrics struct {
 }
 
 func newMetrics(registry prometheus.Registerer, build Build) *metrics {
-	etcd := func(name, help string) prometheus.Opts {
-		return prometheus.Opts{Namespace: "etcd", Subsystem: "server", Name: name, Help: help}
+	f := metric.In(registry)
+	f.Gauges("kvd_build_info", "The program that serves; always 1.", "version", "commit", "go").WithLabelValues(build.Version, build.Commit, build.Go).Set(1)
+	return &metrics{
+		healthy:   f.Counter("etcd_server_health_success", "Health checks that succeeded."),
+		unhealthy: f.Counter("etcd_server_health_failures", "Health checks that failed."),
+		result:    f.Gauges("etcd_server_healthcheck", "The last result of each check.", "type", "name"),
+		results:   f.Counters("etcd_server_healthchecks_total", "Checks by result.", "type", "name", "status"),
 	}
-	m := &metrics{
-		healthy:   prometheus.NewCounter(prometheus.CounterOpts(etcd("health_success", "Health checks that succeeded."))),
-		unhealthy: prometheus.NewCounter(prometheus.CounterOpts(etcd("health_failures", "Health checks that failed."))),
-		result:    prometheus.NewGaugeVec(prometheus.GaugeOpts(etcd("healthcheck", "The last result of each check.")), []string{"type", "name"}),
-		results:   prometheus.NewCounterVec(prometheus.CounterOpts(etcd("healthchecks_total", "Checks by result.")), []string{"type", "name", "status"}),
-	}
-	info := prometheus.NewGauge(prometheus.GaugeOpts{
-		Name: "kvd_build_info", Help: "The program that serves; always 1.",
-		ConstLabels: prometheus.Labels{"version": build.Version, "commit": build.Commit, "go": build.Go},
-	})
-	info.Set(1)
-	registry.MustRegister(m.healthy, m.unhealthy, m.result, m.results, info)
-	return m
 }
 
 // health reports on the whole member: alarms, a leader, a read.

@@ -8,6 +8,8 @@ import (
 	"strings"
 	"syscall"
 	"time"
+
+	"kvd/internal/clock"
 )
 
 // Follow keeps the credentials in step with their files, until ctx ends. It looks
@@ -20,19 +22,13 @@ import (
 // stands for, which is how Kubernetes and systemd exchange credentials, is seen
 // this way, and on every file system. A poll costs some microseconds.
 func (c *Credentials) Follow(ctx context.Context, every time.Duration, report func(error)) error {
-	tick := time.NewTicker(every)
-	defer tick.Stop()
 	var last string
-	for {
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-tick.C:
-		}
+	for range clock.Every(ctx, every) {
 		if read, err := c.follow(&last); read {
 			report(err)
 		}
 	}
+	return nil
 }
 
 // follow reads the files if they differ from what was read, and the

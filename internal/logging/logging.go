@@ -11,8 +11,6 @@ import (
 	"os"
 	"slices"
 
-	"github.com/prometheus/client_golang/prometheus"
-
 	"kvd/internal/sd"
 )
 
@@ -155,16 +153,12 @@ func (l *Logger) Reopen() {
 	})
 }
 
-// Dropped counts the lines that no output has taken.
-func (l *Logger) Dropped() prometheus.Collector {
-	return prometheus.NewCounterFunc(prometheus.CounterOpts{
-		Name: "kvd_log_dropped_lines_total", Help: "Lines of the log that were dropped, as nobody took them.",
-	}, func() float64 {
-		if l.backlog == nil {
-			return 0
-		}
-		return float64(l.backlog.count())
-	})
+// Dropped returns how many lines no output has taken.
+func (l *Logger) Dropped() int64 {
+	if l.backlog == nil {
+		return 0
+	}
+	return int64(l.backlog.count())
 }
 
 // Close waits a moment until all records are written, and closes the outputs that

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"kvd/internal/bootstrap"
+	"kvd/internal/clock"
 	"kvd/internal/datadir"
 	"kvd/internal/member"
 	"kvd/internal/store"
@@ -136,10 +137,8 @@ func await(ctx context.Context, wait time.Duration, held error, try func() error
 		if !errors.Is(err, held) || wait > 0 && time.Now().After(until) {
 			return err
 		}
-		select {
-		case <-ctx.Done():
-			return ctx.Err()
-		case <-time.After(pause):
+		if err := clock.Sleep(ctx, pause); err != nil {
+			return err
 		}
 	}
 }

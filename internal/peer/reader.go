@@ -11,6 +11,8 @@ import (
 	"strings"
 	"syscall"
 	"time"
+
+	"kvd/internal/clock"
 )
 
 // The pauses between attempts to open a stream. A stream that has lasted is
@@ -59,10 +61,7 @@ func (r *reader) pause(pause time.Duration) {
 	case <-time.After(pause - pause/8 + rand.N(pause/4)):
 	case <-r.retryNow[r.kind]:
 		// Not at once: the member may be about to refuse, and its refusal would signal again.
-		select {
-		case <-time.After(min(pause, minPause)):
-		case <-r.ctx.Done():
-		}
+		_ = clock.Sleep(r.ctx, min(pause, minPause))
 	case <-r.ctx.Done():
 	}
 }

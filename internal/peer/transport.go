@@ -40,15 +40,11 @@ func New(o Options, p Dependencies) (*Transport, error) {
 	if p.Log == nil {
 		p.Log = slog.New(slog.DiscardHandler)
 	}
-	metrics, err := newMetrics(p.Registry)
-	if err != nil {
-		return nil, err
-	}
 	w := newDialOptions(o.TLS, o.LocalAddress, o.Election)
 	w.review = o.ReviewServer
 	limited := newLimitedLog(p.Log)
 	t := &Transport{links: &links{
-		o: o, log: p.Log, limitedLog: limited, metrics: metrics,
+		o: o, log: p.Log, limitedLog: limited, metrics: newMetrics(p.Registry),
 		self:     &identity{id: o.Member, cluster: o.Cluster, urls: strings.Join(usable(o.URLs), ","), log: limited},
 		streams:  w.connector(o.ReadTimeout, o.WriteTimeout, false),
 		images:   w.connector(0, max(o.WriteTimeout, imageTimeout), false),

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"kvd/internal/clock"
 	"kvd/internal/rpc"
 )
 
@@ -147,9 +148,7 @@ func (es *endpoints) follow(ctx context.Context, e *endpoint) {
 			es.recordFailure(e, err)
 		}
 		failing = err != nil
-		select {
-		case <-time.After(wait - rand.N(wait/5) - time.Since(began)): // by chance, so that proxies do not come all at once
-		case <-ctx.Done():
+		if clock.Sleep(ctx, wait-rand.N(wait/5)-time.Since(began)) != nil { // by chance, so that proxies do not come all at once
 			return
 		}
 		wait = min(wait*8/5, maxBackoff)

@@ -2,8 +2,8 @@ package proxy
 
 import (
 	"github.com/prometheus/client_golang/prometheus"
-	"github.com/prometheus/client_golang/prometheus/promauto"
 
+	"kvd/internal/metric"
 	"kvd/internal/proxy/leasing"
 )
 
@@ -22,20 +22,15 @@ type Metrics struct {
 // NewMetrics registers a proxy's metrics, with the names of etcd's grpc-proxy
 // where it has them.
 func NewMetrics(registry prometheus.Registerer) *Metrics {
-	gauge := func(name, help string) prometheus.Gauge {
-		return promauto.With(registry).NewGauge(prometheus.GaugeOpts{Name: name, Help: help})
-	}
-	counter := func(name, help string) prometheus.Counter {
-		return promauto.With(registry).NewCounter(prometheus.CounterOpts{Name: name, Help: help})
-	}
+	f := metric.In(registry)
 	return &Metrics{
-		watchers:      gauge("etcd_grpc_proxy_watchers_coalescing_total", "Watches of clients that are served by shared watches at members."),
-		memberWatches: gauge("kvd_proxy_member_watches", "Watches at members."),
-		events:        counter("etcd_grpc_proxy_events_coalescing_total", "Responses with events that were passed to watchers."),
-		malformed:     counter("kvd_malformed_requests_total", "Calls and connections that were ended because what the client had sent cannot be read."),
-		cached:        gauge("etcd_grpc_proxy_cache_keys_total", "Ranges whose answers are kept."),
-		hits:          gauge("etcd_grpc_proxy_cache_hits_total", "Serializable ranges answered from what is kept."),
-		misses:        gauge("etcd_grpc_proxy_cache_misses_total", "Serializable ranges passed to a member, though they could have been kept."),
+		watchers:      f.Gauge("etcd_grpc_proxy_watchers_coalescing_total", "Watches of clients that are served by shared watches at members."),
+		memberWatches: f.Gauge("kvd_proxy_member_watches", "Watches at members."),
+		events:        f.Counter("etcd_grpc_proxy_events_coalescing_total", "Responses with events that were passed to watchers."),
+		malformed:     f.Counter("kvd_malformed_requests_total", "Calls and connections that were ended because what the client had sent cannot be read."),
+		cached:        f.Gauge("etcd_grpc_proxy_cache_keys_total", "Ranges whose answers are kept."),
+		hits:          f.Gauge("etcd_grpc_proxy_cache_hits_total", "Serializable ranges answered from what is kept."),
+		misses:        f.Gauge("etcd_grpc_proxy_cache_misses_total", "Serializable ranges passed to a member, though they could have been kept."),
 		leasing:       leasing.NewMetrics(registry),
 	}
 }

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc"
 
 	"kvd/internal/budget"
+	"kvd/internal/clock"
 	"kvd/internal/listen"
 	"kvd/internal/proxy/leasing"
 	"kvd/internal/rpc"
@@ -161,10 +162,8 @@ func (p *Proxy) refresh(ctx context.Context) {
 		if !known {
 			wait = min(wait, findSoon)
 		}
-		select {
-		case <-ctx.Done():
+		if clock.Sleep(ctx, wait) != nil {
 			return
-		case <-time.After(wait):
 		}
 	}
 }

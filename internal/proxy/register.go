@@ -11,6 +11,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"google.golang.org/grpc"
 
+	"kvd/internal/clock"
 	"kvd/internal/proxy/leasing"
 )
 
@@ -65,10 +66,7 @@ func (r Registration) keep(ctx context.Context, conn grpc.ClientConnInterface, l
 			logged = err.Error()
 			log.Warn("this proxy is not registered; trying again", "prefix", r.Prefix, "error", err)
 		}
-		select {
-		case <-time.After(registerAgain):
-		case <-ctx.Done():
-		}
+		_ = clock.Sleep(ctx, registerAgain)
 	}
 }
 
@@ -97,14 +95,7 @@ func (r Registration) register(ctx context.Context, conn grpc.ClientConnInterfac
 		return err
 	}
 	log.Info("registered this proxy", "key", string(r.key()), "lease-ttl", r.TTL)
-	renew := time.NewTicker(r.TTL / 3)
-	defer renew.Stop()
-	for {
-		select {
-		case <-renew.C:
-		case <-ctx.Done():
-			return ctx.Err()
-		}
+	for range clock.Every(ctx, r.TTL/3) {
 		sent := time.Now()
 		switch err := leasing.Renew(ctx, leases, lease.ID, r.TTL/3); {
 		case err == nil:
@@ -113,6 +104,7 @@ func (r Registration) register(ctx context.Context, conn grpc.ClientConnInterfac
 			return err
 		}
 	}
+	return ctx.Err()
 }
 
 // listAsMembers answers a request for the members with the proxies that are registered,

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"kvd/internal/clock"
 	"kvd/internal/rpc"
 )
 
@@ -95,10 +96,7 @@ func (u *upstreamWatch) run(ctx context.Context) {
 			return
 		}
 		u.set.log.Debug("a watch looks for another member", "error", err)
-		select {
-		case <-time.After(wait):
-		case <-ctx.Done():
-		}
+		_ = clock.Sleep(ctx, wait)
 		wait = min(2*wait, maxWatchBackoff)
 	}
 }

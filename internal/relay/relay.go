@@ -19,6 +19,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"kvd/internal/clock"
 	"kvd/internal/localhost"
 	"kvd/internal/srv"
 )
@@ -184,10 +185,8 @@ func (r *Relay) accept(ctx context.Context) {
 			return
 		}
 		r.log.Warn("a client's connection is not accepted", "error", err)
-		select {
-		case <-ctx.Done():
+		if clock.Sleep(ctx, acceptPause) != nil {
 			return
-		case <-time.After(acceptPause):
 		}
 	}
 }

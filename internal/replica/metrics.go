@@ -8,6 +8,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"kvd/internal/metric"
 	"kvd/internal/mvcc"
 	"kvd/internal/state"
 	"kvd/internal/store"
@@ -54,65 +55,56 @@ type sweep struct {
 
 // NewMetrics makes the metrics and registers them, unless registry is nil.
 func NewMetrics(registry prometheus.Registerer) *Metrics {
-	if registry == nil {
-		registry = prometheus.NewRegistry()
-	}
-	make := metricFactory{registry}
-	m := &Metrics{
-		hasLeader:     make.gauge("etcd_server_has_leader", "Whether or not a leader exists. 1 is existence, 0 is not."),
-		isLeader:      make.gauge("etcd_server_is_leader", "Whether or not this member is a leader. 1 if is, 0 otherwise."),
-		leaderChanges: make.counter("etcd_server_leader_changes_seen_total", "The number of leader changes seen."),
-		committed:     make.gauge("etcd_server_proposals_committed_total", "The total number of consensus proposals committed."),
-		applied:       make.gauge("etcd_server_proposals_applied_total", "The total number of consensus proposals applied."),
-		pending:       make.gauge("etcd_server_proposals_pending", "The current number of pending proposals to commit."),
-		failed:        make.counter("etcd_server_proposals_failed_total", "The total number of failed proposals seen."),
-		slowApply:     make.counter("etcd_server_slow_apply_total", "The total number of slow apply requests (likely overloaded from slow disk)."),
-		slowReads:     make.counter("etcd_server_slow_read_indexes_total", "The total number of pending read indexes not in sync with leader's or timed out read index requests."),
-		failedReads:   make.counter("etcd_server_read_indexes_failed_total", "The total number of failed read indexes seen."),
-		renewed:       make.counter("etcd_debugging_lease_renewed_total", "The number of renewed leases seen by the leader."),
-		expired:       make.counter("etcd_debugging_server_lease_expired_total", "The total number of expired leases."),
-		logSync:       make.histogram("etcd_disk_wal_fsync_duration_seconds", "The latency distributions of fsync called by WAL.", 0.001, 14),
-		logWrite:      make.histogram("etcd_disk_wal_write_duration_seconds", "The latency distributions of write called by WAL.", 0.001, 14),
-		logBytes:      make.gauge("etcd_disk_wal_write_bytes_total", "Total number of bytes written in WAL."),
-		commit:        make.histogram("etcd_disk_backend_commit_duration_seconds", "The latency distributions of commit called by backend.", 0.001, 14),
-		rebalance:     make.histogram("etcd_debugging_disk_backend_commit_rebalance_duration_seconds", "The latency distributions of commit.rebalance called by bboltdb backend.", 0.001, 14),
-		spill:         make.histogram("etcd_debugging_disk_backend_commit_spill_duration_seconds", "The latency distributions of commit.spill called by bboltdb backend.", 0.001, 14),
-		write:         make.histogram("etcd_debugging_disk_backend_commit_write_duration_seconds", "The latency distributions of commit.write called by bboltdb backend.", 0.001, 14),
-		defragment:    make.histogram("etcd_disk_backend_defrag_duration_seconds", "The latency distribution of backend defragmentation.", 0.1, 13),
-		appliesVec: prometheus.NewHistogramVec(prometheus.HistogramOpts{
-			Name:    "etcd_server_apply_duration_seconds",
-			Help:    "The latency distributions of v2 apply called by backend.",
-			Buckets: prometheus.ExponentialBuckets(0.0001, 2, 20),
-		}, []string{"version", "op", "success"}),
+	f := metric.In(registry)
+	latency := metric.Doubling(0.001, 14)
+	return &Metrics{
+		hasLeader:     f.Gauge("etcd_server_has_leader", "1 if this member knows a leader, else 0."),
+		isLeader:      f.Gauge("etcd_server_is_leader", "1 if this member leads, else 0."),
+		leaderChanges: f.Counter("etcd_server_leader_changes_seen_total", "Changes of the leader that this member has seen."),
+		committed:     f.Gauge("etcd_server_proposals_committed_total", "Index of the last entry that is known as committed."),
+		applied:       f.Gauge("etcd_server_proposals_applied_total", "Index of the last entry that this member has applied."),
+		pending:       f.Gauge("etcd_server_proposals_pending", "Proposals of this member that wait for their answer."),
+		failed:        f.Counter("etcd_server_proposals_failed_total", "Proposals of this member that timed out or were cancelled."),
+		slowApply:     f.Counter("etcd_server_slow_apply_total", "Commands that took longer to apply than warning-apply-duration."),
+		slowReads:     f.Counter("etcd_server_slow_read_indexes_total", "Read index requests that were answered after their round had ended."),
+		failedReads:   f.Counter("etcd_server_read_indexes_failed_total", "Linearizable reads that got no read index."),
+		renewed:       f.Counter("etcd_debugging_lease_renewed_total", "Renewals of leases while this member led."),
+		expired:       f.Counter("etcd_debugging_server_lease_expired_total", "Leases that expired while this member led."),
+		logSync:       f.Histogram("etcd_disk_wal_fsync_duration_seconds", "Time to sync the log.", latency),
+		logWrite:      f.Histogram("etcd_disk_wal_write_duration_seconds", "Time to write to the log, without the sync.", latency),
+		logBytes:      f.Gauge("etcd_disk_wal_write_bytes_total", "Bytes written to the log."),
+		commit:        f.Histogram("etcd_disk_backend_commit_duration_seconds", "Time of a commit of the database.", latency),
+		rebalance:     f.Histogram("etcd_debugging_disk_backend_commit_rebalance_duration_seconds", "Time of a commit in which bbolt merges nodes.", latency),
+		spill:         f.Histogram("etcd_debugging_disk_backend_commit_spill_duration_seconds", "Time of a commit in which bbolt splits nodes into pages.", latency),
+		write:         f.Histogram("etcd_debugging_disk_backend_commit_write_duration_seconds", "Time of a commit in which bbolt writes and syncs pages.", latency),
+		defragment:    f.Histogram("etcd_disk_backend_defrag_duration_seconds", "Time of a defragmentation.", metric.Doubling(0.1, 13)),
+		appliesVec:    f.Histograms("etcd_server_apply_duration_seconds", "Time to apply a command.", metric.Doubling(0.0001, 20), "version", "op", "success"),
 		requestsVec:   RequestDurations(registry),
-		leaseTTL:      make.histogram("etcd_debugging_lease_ttl_total", "Bucketed histogram of lease TTLs.", 1, 24),
-		defragmenting: make.gauge("etcd_disk_defrag_inflight", "Whether or not defrag is active on the member. 1 means active, 0 means not."),
+		leaseTTL:      f.Histogram("etcd_debugging_lease_ttl_total", "TTLs of the leases that were granted, in seconds.", metric.Doubling(1, 24)),
+		defragmenting: f.Gauge("etcd_disk_defrag_inflight", "1 while this member defragments, else 0."),
 
-		snapEncode:      make.histogram("etcd_debugging_snap_save_marshalling_duration_seconds", "The marshalling cost distributions of save called by snapshot.", 0.001, 14),
-		snapSync:        make.histogram("etcd_snap_fsync_duration_seconds", "The latency distributions of fsync called by snap.", 0.001, 14),
-		snapTotal:       make.histogram("etcd_debugging_snap_save_total_duration_seconds", "The total latency distributions of save called by snapshot.", 0.001, 14),
-		snapReceived:    make.histogram("etcd_snap_db_save_total_duration_seconds", "Time to save a database that another member has sent.", 0.1, 10),
-		snapReceiveSync: make.histogram("etcd_snap_db_fsync_duration_seconds", "Time to sync a database that another member has sent.", 0.001, 14),
-		snapApplying:    make.gauge("etcd_server_snapshot_apply_in_progress_total", "1 while a snapshot from another member is taken over, else 0."),
+		snapEncode:      f.Histogram("etcd_debugging_snap_save_marshalling_duration_seconds", "Time to encode a snapshot of the log.", latency),
+		snapSync:        f.Histogram("etcd_snap_fsync_duration_seconds", "Time to write and sync a snapshot of the log.", latency),
+		snapTotal:       f.Histogram("etcd_debugging_snap_save_total_duration_seconds", "Time to save a snapshot of the log.", latency),
+		snapReceived:    f.Histogram("etcd_snap_db_save_total_duration_seconds", "Time to save a database that another member has sent.", metric.Doubling(0.1, 10)),
+		snapReceiveSync: f.Histogram("etcd_snap_db_fsync_duration_seconds", "Time to sync a database that another member has sent.", latency),
+		snapApplying:    f.Gauge("etcd_server_snapshot_apply_in_progress_total", "1 while a snapshot from another member is taken over, else 0."),
 
-		sweepPiece:  make.histogram("etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds", "Bucketed histogram of db compaction pause duration.", 1, 13),
-		sweepHeld:   make.histogram("etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds", "Bucketed histogram of index compaction pause duration.", 0.5, 14),
-		sweepsTotal: make.histogram("etcd_debugging_mvcc_db_compaction_total_duration_milliseconds", "Bucketed histogram of db compaction total duration.", 100, 14),
-		sweepLast:   make.gauge("etcd_debugging_mvcc_db_compaction_last", "The unix time of the last db compaction. Resets to 0 on start."),
+		sweepPiece:  f.Histogram("etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds", "Time for which one step of a compaction delays writes.", metric.Doubling(1, 13)),
+		sweepHeld:   f.Histogram("etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds", "Time for which all steps of a compaction delay writes.", metric.Doubling(0.5, 14)),
+		sweepsTotal: f.Histogram("etcd_debugging_mvcc_db_compaction_total_duration_milliseconds", "Time of a compaction from its start to its last removal.", metric.Doubling(100, 14)),
+		sweepLast:   f.Gauge("etcd_debugging_mvcc_db_compaction_last", "When the last compaction ended, in Unix time; 0 if none has since the start."),
 	}
-	registry.MustRegister(m.appliesVec)
-	return m
 }
 
 // RequestDurations returns the family etcd_server_request_duration_seconds and registers
 // it on first use: the replica measures proposals with it, and the services measure
 // reads.
 func RequestDurations(registry prometheus.Registerer) *prometheus.HistogramVec {
-	vec := prometheus.NewHistogramVec(prometheus.HistogramOpts{
-		Name:    "etcd_server_request_duration_seconds",
-		Help:    "Response latency distribution in seconds for each type.",
-		Buckets: prometheus.ExponentialBuckets(0.001, 2, 14),
-	}, []string{"type", "success"})
+	vec := metric.In(nil).Histograms("etcd_server_request_duration_seconds", "Time to answer a request, by its type.", metric.Doubling(0.001, 14), "type", "success")
+	if registry == nil {
+		return vec
+	}
 	var known prometheus.AlreadyRegisteredError
 	switch err := registry.Register(vec); {
 	case errors.As(err, &known):
@@ -121,29 +113,6 @@ func RequestDurations(registry prometheus.Registerer) *prometheus.HistogramVec {
 		panic(err) // another metric has this name
 	}
 	return vec
-}
-
-// metricFactory makes metrics and registers them.
-type metricFactory struct{ registry prometheus.Registerer }
-
-func (m metricFactory) gauge(name, help string) prometheus.Gauge {
-	g := prometheus.NewGauge(prometheus.GaugeOpts{Name: name, Help: help})
-	m.registry.MustRegister(g)
-	return g
-}
-
-func (m metricFactory) counter(name, help string) prometheus.Counter {
-	c := prometheus.NewCounter(prometheus.CounterOpts{Name: name, Help: help})
-	m.registry.MustRegister(c)
-	return c
-}
-
-func (m metricFactory) histogram(name, help string, first float64, buckets int) prometheus.Observer {
-	h := prometheus.NewHistogram(prometheus.HistogramOpts{
-		Name: name, Help: help, Buckets: prometheus.ExponentialBuckets(first, 2, buckets),
-	})
-	m.registry.MustRegister(h)
-	return h
 }
 
 // LogSynced is wal.Options.OnFsync.

@@ -10,6 +10,8 @@ import (
 
 	bolt "go.etcd.io/bbolt"
 	"golang.org/x/sys/unix"
+
+	"kvd/internal/clock"
 )
 
 // Limits of a copy. While commits continue, the copy is throttled: it syncs after every
@@ -239,12 +241,5 @@ func (c *copier) pause(began time.Time, sync func() error) error {
 	if !c.throttle || c.from.file.sinceCommit() > quietAfter {
 		return nil
 	}
-	rest := time.NewTimer(min(restFactor*time.Since(began), maxRest))
-	defer rest.Stop()
-	select {
-	case <-rest.C:
-		return nil
-	case <-c.ctx.Done():
-		return c.ctx.Err()
-	}
+	return clock.Sleep(c.ctx, min(restFactor*time.Since(began), maxRest))
 }

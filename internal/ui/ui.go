@@ -17,6 +17,7 @@ import (
 	"time"
 
 	"kvd/internal/api"
+	"kvd/internal/clock"
 	"kvd/internal/member"
 	"kvd/internal/state"
 )
@@ -73,17 +74,11 @@ func New(d Dependencies) *Page {
 // it any more. It returns when ctx has ended and that port is closed.
 func (p *Page) Run(ctx context.Context) error {
 	defer p.loopback.end()
-	step := time.NewTicker(curveStep)
-	defer step.Stop()
-	for {
+	for range clock.NowAndEvery(ctx, curveStep) {
 		p.curves.add(time.Now(), p.d.Sample())
 		p.loopback.closeUnless(func() bool { return p.links.anyLinked() || p.sessions.anyLinked() })
-		select {
-		case <-step.C:
-		case <-ctx.Done():
-			return nil
-		}
 	}
+	return nil
 }
 
 // Handler returns what the ports of listen-ui-urls serve. There a visitor is known as on the client

@@ -6,10 +6,11 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"github.com/prometheus/client_golang/prometheus/promauto"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"kvd/internal/clock"
 	"kvd/internal/member"
+	"kvd/internal/metric"
 	"kvd/internal/sd"
 	"kvd/internal/state"
 )
@@ -39,15 +40,12 @@ type checker struct {
 }
 
 func newChecker(d duty) *checker {
+	f := metric.In(d.Registry)
 	c := &checker{
-		duty: d,
-		results: promauto.With(d.Registry).NewCounterVec(prometheus.CounterOpts{
-			Name: "kvd_corruption_checks_total", Help: "Comparisons of the members' data that this member made as the leader, by result.",
-		}, []string{"check", "result"}),
-		agreedAt: promauto.With(d.Registry).NewGaugeVec(prometheus.GaugeOpts{
-			Name: "kvd_corruption_check_agreed_timestamp_seconds", Help: "When this member, as the leader, last found all members to agree.",
-		}, []string{"check"}),
-		corrupt: d.gauge("kvd_corrupt", "Whether this member is alarmed as corrupt, by itself or with the whole cluster."),
+		duty:     d,
+		results:  f.Counters("kvd_corruption_checks_total", "Comparisons of the members' data that this member made as the leader, by result.", "check", "result"),
+		agreedAt: f.Gauges("kvd_corruption_check_agreed_timestamp_seconds", "When this member, as the leader, last found all members to agree.", "check"),
+		corrupt:  f.Gauge("kvd_corrupt", "Whether this member is alarmed as corrupt, by itself or with the whole cluster."),
 	}
 	for _, check := range []string{"periodic", "compaction"} {
 		for _, result := range []string{resultAgreed, resultDisagreed, resultIncomplete, resultFailed} {
@@ -67,7 +65,7 @@ func (c *checker) count(check, result string) {
 // runPeriodic compares the members' data now and then, while this one leads.
 func (c *checker) runPeriodic(ctx context.Context) {
 	wait := c.o.CorruptCheck
-	for pause(ctx, wait) {
+	for clock.Sleep(ctx, wait) == nil {
 		began := time.Now()
 		c.compare(ctx)
 		wait = max(c.o.CorruptCheck, restFactor*time.Since(began))
@@ -175,7 +173,7 @@ func (c *checker) isAhead(a answer, leader Hash) bool {
 // runCompactions compares the hashes that members took when they compacted, while
 // this one leads.
 func (c *checker) runCompactions(ctx context.Context) {
-	for pause(ctx, c.o.CompactHashCheck) {
+	for clock.Sleep(ctx, c.o.CompactHashCheck) == nil {
 		if c.leading() != 0 {
 			c.compareCompactions(ctx)
 		}

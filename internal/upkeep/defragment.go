@@ -7,10 +7,11 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"github.com/prometheus/client_golang/prometheus/promauto"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"kvd/internal/clock"
 	"kvd/internal/lease"
+	"kvd/internal/metric"
 	"kvd/internal/state"
 )
 
@@ -60,19 +61,18 @@ const (
 )
 
 func newDefragmenter(d duty) *defragmenter {
-	results := promauto.With(d.Registry).NewCounterVec(prometheus.CounterOpts{
-		Name: "kvd_auto_defragmentations_total", Help: "Defragmentations that this member made of its own accord, by result.",
-	}, []string{"result"})
+	f := metric.In(d.Registry)
+	results := f.Counters("kvd_auto_defragmentations_total", "Defragmentations that this member made of its own accord, by result.", "result")
 	results.WithLabelValues(defragDone)
 	results.WithLabelValues(defragFailed)
-	return &defragmenter{d, logOnce{}, results, d.gauge("kvd_auto_defragmentation_last_timestamp_seconds", "When the last of them was done.")}
+	return &defragmenter{d, logOnce{}, results, f.Gauge("kvd_auto_defragmentation_last_timestamp_seconds", "When the last of them was done.")}
 }
 
 // run defragments the database when too much of the file is free.
 func (d *defragmenter) run(ctx context.Context) {
 	idle := 0 // checks in a row that found it worth while, and no member defragmenting
 	wait := d.o.DefragInterval
-	for pause(ctx, wait) {
+	for clock.Sleep(ctx, wait) == nil {
 		wait = d.o.DefragInterval
 		v := d.Member.View()
 		if _, busy := v.Leases.Lease(DefragLease); busy || !d.worthDefragmenting(v) {
@@ -137,7 +137,7 @@ func (d *defragmenter) takeTurn(ctx context.Context, v *state.View) bool {
 // keepTurn renews the turn until ctx ends, and ends the work when that has failed for
 // too long. The turn was good at a moment.
 func (d *defragmenter) keepTurn(ctx context.Context, good time.Time, lose context.CancelCauseFunc) {
-	for pause(ctx, turnRenewal) {
+	for clock.Sleep(ctx, turnRenewal) == nil {
 		began := time.Now()
 		within, cancel := context.WithDeadline(ctx, good.Add(turnLost))
 		err := d.Renew(within, DefragLease)

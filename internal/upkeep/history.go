@@ -9,6 +9,7 @@ import (
 	"strings"
 	"time"
 
+	"kvd/internal/clock"
 	"kvd/internal/member"
 )
 
@@ -149,7 +150,7 @@ func (w *HistoryWatch) CheckFounders(ctx context.Context) error {
 	s := w.standing()
 	// A first start has the founders in its view a moment after its replica runs.
 	for end := time.Now().Add(historyTimeout); w.Founding && s.History.Applied.Index < s.History.Origin.Index; s = w.standing() {
-		if time.Now().After(end) || !pause(ctx, time.Millisecond) {
+		if time.Now().After(end) || clock.Sleep(ctx, time.Millisecond) != nil {
 			return nil
 		}
 	}
@@ -161,7 +162,7 @@ func (w *HistoryWatch) CheckFounders(ctx context.Context) error {
 
 // Run checks once a second. It returns when ctx ends, or why this member must.
 func (w *HistoryWatch) Run(ctx context.Context) (err error) {
-	for err == nil && pause(ctx, historyInterval) {
+	for err == nil && clock.Sleep(ctx, historyInterval) == nil {
 		err = w.Check(ctx)
 	}
 	return err

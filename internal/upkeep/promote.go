@@ -3,6 +3,8 @@ package upkeep
 import (
 	"context"
 	"time"
+
+	"kvd/internal/clock"
 )
 
 // promoteInterval is the pause between two times that a learner asks for its
@@ -12,7 +14,7 @@ const promoteInterval = time.Second
 // waitForPromotion sees a new member to its place in the cluster, and ends then.
 func (d *duty) waitForPromotion(ctx context.Context) {
 	reason := ""
-	for pause(ctx, promoteInterval) {
+	for clock.Sleep(ctx, promoteInterval) == nil {
 		self, known := d.Member.View().Members.Member(d.ID)
 		switch {
 		case !known || d.Member.Status().Leader == 0: // it has learned nothing yet

@@ -6,10 +6,11 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"github.com/prometheus/client_golang/prometheus/promauto"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
+	"kvd/internal/clock"
 	"kvd/internal/member"
+	"kvd/internal/metric"
 	"kvd/internal/state"
 )
 
@@ -66,15 +67,14 @@ type quotas struct {
 }
 
 func newQuotas(d duty) *quotas {
-	d.gauge("kvd_index_quota_bytes", "Memory of the index that raises the alarm NOSPACE; 0 if none does.").Set(float64(d.o.IndexQuotaBytes))
+	f := metric.In(d.Registry)
+	f.Gauge("kvd_index_quota_bytes", "Memory of the index that raises the alarm NOSPACE; 0 if none does.").Set(float64(d.o.IndexQuotaBytes))
 	return &quotas{
 		duty: d, patience: calmChecks,
-		level: d.gauge("kvd_quota_level",
+		level: f.Gauge("kvd_quota_level",
 			"0: the database and the index are far from their quotas. 1: one is past 80 % of it. 2: one is full, and the NOSPACE alarm of this member is raised."),
-		index: d.gauge("kvd_index_bytes", "Estimated memory of the keys and their history, without values."),
-		disarmed: promauto.With(d.Registry).NewCounter(prometheus.CounterOpts{
-			Name: "kvd_nospace_disarmed_total", Help: "NOSPACE alarms of this member that it has lowered because there was space again.",
-		}),
+		index:    f.Gauge("kvd_index_bytes", "Estimated memory of the keys and their history, without values."),
+		disarmed: f.Counter("kvd_nospace_disarmed_total", "NOSPACE alarms of this member that it has lowered because there was space again."),
 	}
 }
 
@@ -82,7 +82,7 @@ func newQuotas(d duty) *quotas {
 func (q *quotas) run(ctx context.Context) {
 	var diskFull bool
 	var diskDue time.Time
-	for pause(ctx, q.o.SpaceInterval) {
+	for clock.Sleep(ctx, q.o.SpaceInterval) == nil {
 		now := time.Now()
 		q.check(ctx, now)
 		if now.After(diskDue) {

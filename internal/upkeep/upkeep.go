@@ -18,7 +18,6 @@ import (
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
-	"github.com/prometheus/client_golang/prometheus/promauto"
 
 	"kvd/internal/lease"
 	"kvd/internal/member"
@@ -239,10 +238,6 @@ func (u *Upkeep) observe(ctx context.Context) {
 	}
 }
 
-func (d *duty) gauge(name, help string) prometheus.Gauge {
-	return promauto.With(d.Registry).NewGauge(prometheus.GaugeOpts{Name: name, Help: help})
-}
-
 // leading returns the term in which this member leads and has applied an entry, so
 // that its view is the cluster's newest; 0 if it does not lead.
 func (d *duty) leading() uint64 {
@@ -273,16 +268,6 @@ func each[M, T any](members []M, ask func(M) T) []T {
 	}
 	all.Wait()
 	return answers
-}
-
-// pause waits, and reports whether ctx goes on.
-func pause(ctx context.Context, d time.Duration) bool {
-	select {
-	case <-ctx.Done():
-		return false
-	case <-time.After(d):
-		return true
-	}
 }
 
 func (d *duty) propose(ctx context.Context, r *state.Request) error {

@@ -8,6 +8,7 @@ import (
 
 	"go.etcd.io/etcd/api/v3/membershippb"
 
+	"kvd/internal/clock"
 	"kvd/internal/member"
 	"kvd/internal/state"
 )
@@ -205,7 +206,7 @@ func (r *versioner) lowest(servers []server) (lowest member.Version) {
 
 // runDowngrades ends a downgrade that every member has made, while this one leads.
 func (r *versioner) runDowngrades(ctx context.Context) {
-	for pause(ctx, r.o.DowngradeCheck) {
+	for clock.Sleep(ctx, r.o.DowngradeCheck) == nil {
 		v := r.Member.View()
 		job := v.Members.Downgrade()
 		if r.leading() == 0 || !job.Enabled {

@@ -1,6 +1,10 @@
 package watch
 
-import "github.com/prometheus/client_golang/prometheus"
+import (
+	"github.com/prometheus/client_golang/prometheus"
+
+	"kvd/internal/metric"
+)
 
 // metrics have the names of etcd's metrics.
 type metrics struct {
@@ -11,22 +15,14 @@ type metrics struct {
 }
 
 func newMetrics(h *Hub, registry prometheus.Registerer) *metrics {
-	gauge := func(name, help string) prometheus.Gauge {
-		return prometheus.NewGauge(prometheus.GaugeOpts{Namespace: "etcd_debugging", Subsystem: "mvcc", Name: name, Help: help})
+	f := metric.In(registry)
+	f.GaugeFunc("etcd_debugging_mvcc_slow_watcher_total", "Watchers that lag and are served from history.", h.unsyncedCount.Load)
+	return &metrics{
+		streams:  f.Gauge("etcd_debugging_mvcc_watch_stream_total", "Watch streams that are open."),
+		watchers: f.Gauge("etcd_debugging_mvcc_watcher_total", "Watchers that are open."),
+		pending:  f.Gauge("etcd_debugging_mvcc_pending_events_total", "Events waiting to be sent."),
+		events:   f.Counter("etcd_debugging_mvcc_events_total", "Events sent by this member."),
 	}
-	m := &metrics{
-		streams:  gauge("watch_stream_total", "Watch streams that are open."),
-		watchers: gauge("watcher_total", "Watchers that are open."),
-		pending:  gauge("pending_events_total", "Events waiting to be sent."),
-		events: prometheus.NewCounter(prometheus.CounterOpts{
-			Namespace: "etcd_debugging", Subsystem: "mvcc", Name: "events_total", Help: "Events sent by this member.",
-		}),
-	}
-	slow := prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-		Namespace: "etcd_debugging", Subsystem: "mvcc", Name: "slow_watcher_total", Help: "Watchers that lag and are served from history.",
-	}, func() float64 { return float64(h.unsyncedCount.Load()) })
-	registry.MustRegister(m.streams, m.watchers, m.pending, m.events, slow)
-	return m
 }
 
 func (m *metrics) countTaken(msg *Message) {

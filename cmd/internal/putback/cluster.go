@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/clock"
 )
 
 const (
@@ -63,15 +64,13 @@ func call[Request, Answer any](ctx context.Context, method func(context.Context,
 		if !passing(err) || time.Now().After(end) {
 			return answer, err
 		}
-		select {
-		case <-time.After(retryPause):
-		case <-ctx.Done():
+		if clock.Sleep(ctx, retryPause) != nil {
 			return answer, ctx.Err()
 		}
 	}
 }
 
-// passing reports whether an error may be gone in a point in time.
+// passing reports whether an error may be temporary.
 func passing(err error) bool {
 	code := status.Code(err)
 	return code == codes.Unavailable || code == codes.DeadlineExceeded || errors.Is(err, context.DeadlineExceeded) || is(err, rpctypes.ErrTooManyRequests)

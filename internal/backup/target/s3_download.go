@@ -10,6 +10,8 @@ import (
 	"time"
 
 	"github.com/minio/minio-go/v7"
+
+	"kvd/internal/clock"
 )
 
 // maxFailures is how often in a row a download may fail without having got a byte.
@@ -110,12 +112,7 @@ func (d *download) backOff(began time.Time, failure error) error {
 	if d.failures == maxFailures || time.Since(d.failing) >= responseTimeout {
 		return failure
 	}
-	select {
-	case <-time.After(time.Duration(d.failures-1) * time.Second):
-		return nil
-	case <-d.ctx.Done():
-		return d.ctx.Err()
-	}
+	return clock.Sleep(d.ctx, time.Duration(d.failures-1)*time.Second)
 }
 
 // request makes one attempt. It begins with no HEAD, whose refusals have no body that says why.

@@ -55,7 +55,7 @@ func (p piece) digests() (md5Base64, sha256Hex string) {
 }
 
 // Create implements Target. Where the server is given no condition, it is asked before whether the
-// name is free: of two that write it at the same point in time, the later one wins.
+// name is free: of two that write it at the same time, the later one wins.
 func (b *bucket) Create(ctx context.Context, name string, content io.Reader, size int64) error {
 	room := b.pieceBytes
 	if size >= 0 {

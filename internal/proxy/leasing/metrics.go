@@ -1,6 +1,10 @@
 package leasing
 
-import "github.com/prometheus/client_golang/prometheus"
+import (
+	"github.com/prometheus/client_golang/prometheus"
+
+	"kvd/internal/metric"
+)
 
 // Metrics are what leasing counts.
 type Metrics struct {
@@ -11,17 +15,12 @@ type Metrics struct {
 
 // NewMetrics registers the metrics of leasing.
 func NewMetrics(registry prometheus.Registerer) *Metrics {
-	m := &Metrics{
-		owned: prometheus.NewGauge(prometheus.GaugeOpts{Name: "kvd_proxy_leased_keys", Help: "Keys that this proxy owns by proxy-leasing-prefix."}),
-		ranges: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "kvd_proxy_leased_ranges_total", Help: "Ranges answered from keys that this proxy owns, without a member.",
-		}),
-		txns: prometheus.NewCounter(prometheus.CounterOpts{
-			Name: "kvd_proxy_leased_txns_total", Help: "Transactions answered from keys that this proxy owns, without a member.",
-		}),
+	f := metric.In(registry)
+	return &Metrics{
+		owned:  f.Gauge("kvd_proxy_leased_keys", "Keys that this proxy owns by proxy-leasing-prefix."),
+		ranges: f.Counter("kvd_proxy_leased_ranges_total", "Ranges answered from keys that this proxy owns, without a member."),
+		txns:   f.Counter("kvd_proxy_leased_txns_total", "Transactions answered from keys that this proxy owns, without a member."),
 	}
-	registry.MustRegister(m.owned, m.ranges, m.txns)
-	return m
 }
 
 // counted keeps the metric of keys that are owned.

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 
+	"kvd/internal/clock"
 	"kvd/internal/proxy/keyrange"
 	"kvd/internal/rpc"
 )
@@ -87,10 +88,7 @@ func (l *Leasing) watch(ctx context.Context) {
 			l.restartSession()
 			next = 0
 		}
-		select {
-		case <-time.After(pause):
-		case <-ctx.Done():
-		}
+		_ = clock.Sleep(ctx, pause)
 		pause = min(2*pause, maxWatchBackoff)
 	}
 }

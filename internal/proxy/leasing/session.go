@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"kvd/internal/clock"
 	"kvd/internal/rpc"
 )
 
@@ -39,10 +40,7 @@ func (l *Leasing) Run(ctx context.Context) {
 			logged = err.Error()
 			l.o.Log.Warn("no keys are leased; trying again", "prefix", l.o.Prefix, "error", err)
 		}
-		select {
-		case <-time.After(sessionRetry):
-		case <-ctx.Done():
-		}
+		_ = clock.Sleep(ctx, sessionRetry)
 	}
 }
 

@@ -1,0 +1,52 @@
+package clock
+
+import (
+	"context"
+	"errors"
+	"iter"
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+func TestSleepEndsWithItsTimeOrItsContext(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		began := time.Now()
+		if err := Sleep(ctx, time.Second); err != nil || time.Since(began) != time.Second {
+			t.Errorf("a second took %v: %v", time.Since(began), err)
+		}
+		if err := Sleep(ctx, time.Hour); !errors.Is(err, context.DeadlineExceeded) || time.Since(began) != time.Minute {
+			t.Errorf("an hour ended after %v: %v", time.Since(began), err)
+		}
+	})
+}
+
+func TestTicksEndWithTheContextOrTheLoop(t *testing.T) {
+	for name, c := range map[string]struct {
+		ticks func(context.Context, time.Duration) iter.Seq[time.Time]
+		most  int
+		want  []float64
+	}{
+		"every":            {Every, 9, []float64{2, 4}},
+		"every, left":      {Every, 1, []float64{2}},
+		"now and every":    {NowAndEvery, 9, []float64{0, 2, 4}},
+		"now and then end": {NowAndEvery, 1, []float64{0}},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
+			defer cancel()
+			began, seconds := time.Now(), []float64(nil)
+			for now := range c.ticks(ctx, 2*time.Second) {
+				if seconds = append(seconds, now.Sub(began).Seconds()); len(seconds) == c.most {
+					break
+				}
+			}
+			if !slices.Equal(seconds, c.want) {
+				t.Errorf("%s: ticks at %v, want %v", name, seconds, c.want)
+			}
+		})
+	}
+}
