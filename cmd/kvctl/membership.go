@@ -144,15 +144,18 @@ func memberID(ctx context.Context, c *clientv3.Client, word string) (uint64, err
 	return id, err
 }
 
-// signerTimeout is how long a member that is down delays a removal.
-const signerTimeout = time.Second
+// signerTimeout is how long a member that is down delays a removal: a second by default, and longer
+// for a user who expects slow answers.
+func signerTimeout(command time.Duration) time.Duration {
+	return min(command, max(time.Second, command/5), 10*time.Second)
+}
 
 // warnOfLastSigner warns if no other member is known to renew the cluster's certificates without the
 // member id. On a terminal it leaves time to interrupt.
 func warnOfLastSigner(s *session, id uint64) {
 	quiet := *s
 	client := quiet.silenceLog().doctorClient()
-	client.Timeout = min(client.Timeout, signerTimeout)
+	client.Timeout = signerTimeout(client.Timeout)
 	ctx, cancel := s.context()
 	defer cancel()
 	if !client.SignsCertificates(ctx) {

@@ -6,6 +6,7 @@ import (
 	"os/exec"
 	"strings"
 	"testing"
+	"time"
 
 	"kvd/internal/testkit"
 	"kvd/test/oracle"
@@ -47,8 +48,13 @@ func TestRemovingTheLastSignerWarns(t *testing.T) {
 	}
 }
 
+// The signer answers late, as on a busy host, but well within the command's timeout.
 func TestRemovingAMemberOffersToEndItsCertificate(t *testing.T) {
 	t.Parallel()
 	hosts := formCluster(t, newManaged(t, "one"), newManaged(t, "two"))
-	testkit.Contains(t, hosts[0].removeMember("two"), "If the disk of two may get into other hands, rotate the authority: kvctl cluster rotate")
+	id, _, _ := strings.Cut(lineWith(hosts[1].MustKvctl("member", "list"), ", two, "), ",")
+	testkit.Must(t, hosts[0].Pause())
+	defer time.AfterFunc(4*time.Second, func() { _ = hosts[0].Resume() }).Stop()
+	said, _ := hosts[1].Kvctl("member", "remove", id) // the advice comes first, even if the removal is refused
+	testkit.Contains(t, said, "If the disk of two may get into other hands, rotate the authority: kvctl cluster rotate")
 }
