@@ -15,9 +15,8 @@ import (
 
 func TestCheckpointOutlivesARestart(t *testing.T) {
 	for _, on := range []bool{true, false} {
-		h := newHome(t)
+		h := newHomeWithDefaultTicks(t)
 		h.options.LeaseCheckpoints = on
-		h.options.Election = time.Second
 		inFakeTime(t, h, func(t *testing.T, r *running) {
 			r.grant(7, 3600)
 			time.Sleep(21 * time.Minute)
@@ -48,7 +47,7 @@ func TestCheckpointOutlivesARestart(t *testing.T) {
 }
 
 func TestRenewalTakesTheCheckpointBack(t *testing.T) {
-	h := newHome(t)
+	h := newHomeWithDefaultTicks(t)
 	h.options.LeaseCheckpoints = true
 	inFakeTime(t, h, func(t *testing.T, r *running) {
 		r.grant(7, 3600)
@@ -100,7 +99,7 @@ func TestRenewalTakesBackACheckpointThatWasOnItsWay(t *testing.T) {
 
 // Who switches checkpoints off has leases that know their last one.
 func TestRenewalTakesBackACheckpointWhereTheyAreOff(t *testing.T) {
-	h := newHome(t)
+	h := newHomeWithDefaultTicks(t)
 	h.options.LeaseCheckpoints = true
 	inFakeTime(t, h, func(t *testing.T, r *running) {
 		r.grant(7, 3600)
@@ -121,7 +120,7 @@ func TestRenewalTakesBackACheckpointWhereTheyAreOff(t *testing.T) {
 }
 
 func TestShortLeasesHaveNoCheckpoints(t *testing.T) {
-	h := newHome(t)
+	h := newHomeWithDefaultTicks(t)
 	h.options.LeaseCheckpoints = true
 	inFakeTime(t, h, func(t *testing.T, r *running) {
 		r.grant(7, 300)

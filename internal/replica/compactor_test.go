@@ -166,7 +166,7 @@ func TestStopOfTheClockDoesNotCutIntoTheWindow(t *testing.T) {
 func TestLeaderCompactsByItself(t *testing.T) {
 	for _, keep := range []Retention{{Window: 10 * time.Minute}, {Revisions: 3}} {
 		t.Run(fmt.Sprint(keep), func(t *testing.T) {
-			h := newHome(t)
+			h := newHomeWithDefaultTicks(t)
 			h.options.Retention = keep
 			inFakeTime(t, h, func(t *testing.T, r *running) {
 				for i := range 10 {
@@ -218,7 +218,7 @@ func TestFollowersLeaveCompactionToTheLeader(t *testing.T) {
 }
 
 func TestClientThatCompactsFirstIsNoFailure(t *testing.T) {
-	h := newHome(t)
+	h := newHomeWithDefaultTicks(t)
 	h.options.Retention = Retention{Revisions: 2}
 	inFakeTime(t, h, func(t *testing.T, r *running) {
 		for range 5 {

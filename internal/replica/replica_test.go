@@ -61,6 +61,13 @@ func newHome(t testing.TB) *home {
 	return h
 }
 
+// newHomeWithDefaultTicks is for tests that let many minutes of fake time pass: each tick is a round of the loop.
+func newHomeWithDefaultTicks(t testing.TB) *home {
+	h := newHome(t)
+	h.options.Heartbeat, h.options.Election = 100*time.Millisecond, time.Second
+	return h
+}
+
 func (h *home) makeDirs(t testing.TB) { testkit.Must(t, os.MkdirAll(h.snapDir(), 0o700)) }
 
 func (h *home) walDir() string {
