@@ -13,10 +13,11 @@ LDFLAGS := -s -w -X main.version=$(VERSION) -X main.commit=$(COMMIT)
 # does, and kvctl's too, which shares the packages. Tests do not, or each package
 # would be compiled once more.
 PGO     := cmd/kvd/default.pgo
+# Without its path in what is compiled, all clones share Go's cache.
+export GOFLAGS := $(filter-out -pgo=% -trimpath,$(shell $(GO) env GOFLAGS)) -pgo=off -trimpath
 # Version and commit are written above: Go need not ask git, which refuses where
 # the tree belongs to somebody else.
-export GOFLAGS := $(filter-out -pgo=%,$(shell $(GO) env GOFLAGS)) -pgo=off
-BUILD   := $(GO) build -buildvcs=false -trimpath -pgo=$(PGO) $(BUILDFLAGS) -ldflags '$(LDFLAGS)'
+BUILD   := $(GO) build -buildvcs=false -pgo=$(PGO) $(BUILDFLAGS) -ldflags '$(LDFLAGS)'
 
 # A member for trying things out, all of it below this directory.
 RUN_DIR := run
@@ -141,20 +142,26 @@ promtool:
 	@test -x test/.cache/bin/promtool || test/promtool test/.cache/bin/promtool 2>/dev/null || \
 		echo 'promtool cannot be had here; the shipped alerts are not checked'
 
-# Tests that compute for seconds in one goroutine, also in the code that they test: the race
-# detector has nothing to find in them, and makes them take a multiple. "make unit" runs them.
-# Each has its whole name here, so that no other test is left out with it.
-ALONE := TestASupportArchiveIsNeverLargerThan20MB TestEncoderWritesSameBytesAsEtcd TestCheckSnapFindsDamage \
+# Tests that compute for seconds, to measure something or to try every case. They have one goroutine, or
+# none that shorter tests do not run as well: the race detector would only make them take a multiple.
+# "make unit" runs them. Each has its whole name here, so that no other test is left out with it.
+COMPUTING := TestASupportArchiveIsNeverLargerThan20MB TestEncoderWritesSameBytesAsEtcd TestCheckSnapFindsDamage \
 	TestGuardsCoverWhatIsWritten TestHistoryTakesLittleMemory TestARemovalMayEndAnywhere \
 	TestTheApplierAllocatesNothingForEachKeyOfABigDeletion TestIndexBytesAreNearTheMemoryThatIsTaken \
-	TestRandomDamageNeverCrashes TestDamageIsNamedAndRefused TestDropCacheFreesResidentMemory
+	TestRandomDamageNeverCrashes TestDamageIsNamedAndRefused TestDropCacheFreesResidentMemory \
+	TestPackedKeysDifferInNothingFromEntries TestKeysAtRestTakeLittleMemory TestIndexAndItsSnapshotsMatchASortedList \
+	TestDeletingPackedKeysAllocatesNothingForEach TestBulkDeletionsDifferInNothingFromPlainOnes \
+	TestDeferredRangesSeeWhatTheTransactionSaw TestOpenAfterEveryCrash TestOpenWithFlippedBitKeepsEntries \
+	TestOpenRepairsTornTailAtEveryLength TestDamageIsDiagnosed TestFileBuilderWritesValidBboltFiles \
+	TestCloseWritesFreelistOfLargeFile TestADayTakesLittleSpace TestPeriodicCompactionNeverCutsIntoTheWindow \
+	TestARotationGoesOnAfterEachCut
 # Packages that have one goroutine in all of their tests.
 SERIAL := kvd kvd/internal $(addprefix kvd/cmd/internal/,company manual putback) \
-	$(addprefix kvd/internal/,atomicfile auth config datadir invariant lease localhost member prose proxy/keyrange sim usage userpath)
+	$(addprefix kvd/internal/,atomicfile auth config datadir entries invariant lease localhost member metric prose proxy/keyrange sim usage userpath wire)
 
 .PHONY: race
-race: ## unit tests under the race detector, but for those with one goroutine
-	$(GO) test -race -p 4 -vet=off -gcflags=kvd/...=-dwarf=false -skip '^($(subst $(SPACE),|,$(strip $(ALONE))))$$' \
+race: ## unit tests under the race detector, but for those that only compute
+	$(GO) test -race -p 4 -vet=off -gcflags=kvd/...=-dwarf=false -skip '^($(subst $(SPACE),|,$(strip $(COMPUTING))))$$' \
 		$(filter-out $(SERIAL),$(shell $(GO) list ./...))
 
 .PHONY: stress
@@ -223,11 +230,12 @@ repository: ## an apt and dnf repository of what "make package" has built, signe
 # The oldest packages from which an upgrade is tested, and the way back. With the
 # compiler and the profile of today's packages, what both depend on is built once.
 OLDEST := a15a94f
-ARCHIVE = git -c safe.directory=$(CURDIR) archive
-test/.cache/packages-$(OLDEST):
+GIT     = git -c safe.directory=$(CURDIR)
+OLDER  := test/.cache/system/packages-$(shell { $(GIT) rev-parse -q --verify '$(OLDEST)^{commit}' || $(GIT) rev-parse HEAD; } 2>/dev/null)
+test/.cache/system/packages-%:
+	@case $* in $(OLDEST)*) ;; *) echo 'this clone has no commit $(OLDEST): today'"'"'s packages stand for its' >&2 ;; esac
 	rm -rf $@.make && mkdir -p $@.make
-	@{ $(ARCHIVE) $(OLDEST) || { echo 'this clone has no commit $(OLDEST): today'"'"'s packages stand for its' >&2; $(ARCHIVE) HEAD; }; } | \
-		tar -x -C $@.make
+	$(GIT) archive $* | tar -x -C $@.make
 	GOTOOLCHAIN=$$($(GO) env GOVERSION) $(MAKE) -C $@.make package VERSION=0.1.0-dev COMMIT=$(OLDEST) \
 		SOURCE_DATE_EPOCH=0 ARCHES=$(ARCH) DIST=dist PGO=$(abspath $(PGO))
 	mkdir $@.make/packages && mv $@.make/dist/kvd* $@.make/packages/
@@ -235,7 +243,7 @@ test/.cache/packages-$(OLDEST):
 
 # With PACKAGED=1 this and test-packages take the packages that "make package" has left in DIST.
 .PHONY: test-system
-test-system: test/.cache/packages-$(OLDEST) ## install the packages on booted Debians and use them there; needs root, debootstrap, systemd-nspawn
+test-system: $(OLDER) ## install the packages on booted Debians and use them there; needs root, debootstrap, systemd-nspawn
 	mkdir -p $(DIST) && rm -rf $(DIST)/previous $(DIST)/system && cp -r $< $(DIST)/previous
 ifdef PACKAGED
 	mkdir $(DIST)/system && cp $(DIST)/kvd_*_$(ARCH).deb $(DIST)/kvd-*.$(if $(filter amd64,$(ARCH)),x86_64,aarch64).rpm $(DIST)/system/
@@ -245,7 +253,7 @@ endif
 	cd test && KVD_TEST_PACKAGES=$(abspath $(DIST)) $(GO) test -parallel 16 -count=1 -timeout 20m ./system -hosts # which has its own limit
 
 .PHONY: system-needs
-system-needs: system-tree test/.cache/packages-$(OLDEST) ## what "make test-system" makes first, and keeps
+system-needs: system-tree $(OLDER) ## what "make test-system" makes first, and keeps
 
 .PHONY: system-tree
 system-tree:

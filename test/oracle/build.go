@@ -94,8 +94,8 @@ func tool(t testing.TB, name, pkg string) Binary {
 // ours returns a program of kvd's, built anew in each test process.
 func ours(t testing.TB, name string) Binary {
 	t.Helper()
-	return build(t, name, func(dir, cache string) (string, error) {
-		path := filepath.Join(cache, name)
+	return build(t, name, func(dir, _ string) (string, error) {
+		path := filepath.Join(dir, ".cache", name) // not in bin, which clones may share
 		return path, compile(filepath.Dir(dir), path, "kvd/cmd/"+name)
 	})
 }

@@ -88,7 +88,7 @@ func nodeModules(t *testing.T) string {
 	t.Helper()
 	testkit.Need(t, "nodejs", "node")
 	testkit.Need(t, "npm", "npm")
-	at := testkit.Value(filepath.Abs("../.cache/npm"))(t)
+	at := testkit.Value(filepath.Abs(filepath.Join("../.cache/npm", filepath.Base(grpcJS))))(t)
 	modules := filepath.Join(at, "node_modules")
 	if _, err := os.Stat(filepath.Join(modules, "@grpc", "grpc-js")); err == nil {
 		return modules
