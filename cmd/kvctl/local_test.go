@@ -178,7 +178,7 @@ func TestTheDefaultEndpointIsFoundOnAHostWithoutIPv4(t *testing.T) {
 	}
 }
 
-func TestASystemUserWithoutANameIsToldOfSystemUsers(t *testing.T) {
+func TestASystemUserWithoutANameGetsAHintAtSystemUsers(t *testing.T) {
 	dir := t.TempDir()
 	endpoint, _ := answering(t, "tcp", "127.0.0.1:0", "port")
 	s := &session{program: &program{member: localMember{endpoint: endpoint, dir: dir}}, local: true, last: &lastWarning{}, spec: &clientv3.ConfigSpec{}}

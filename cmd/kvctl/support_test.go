@@ -325,7 +325,7 @@ func TestSecretsAreTakenOutOfTexts(t *testing.T) {
 }
 
 // kvd says what it has found where a value should be.
-func TestAWrongConfigurationIsToldWithoutSecrets(t *testing.T) {
+func TestAWrongConfigurationIsReportedWithoutSecrets(t *testing.T) {
 	text, _, err := changedSettings([]byte(`{"valid": false, "faults": [
 		{"source": "a.toml:1:22", "key": "discovery-password", "problem": "expected value but found \"hunter\" instead", "suggestion": "strings need quotes"},
 		{"source": "a.toml:2:1", "problem": "found \"hunter\" instead"},

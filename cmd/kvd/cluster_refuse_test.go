@@ -55,7 +55,7 @@ func TestARefusedJoinSaysWhyAndLeavesNothing(t *testing.T) {
 	wantRefusedUnchanged(t, one, contrary, "client-cert-auth is \"false\", and has to be \"true\"", "join", token)
 }
 
-func TestAllFaultsOfTheCommandAreToldAtOnce(t *testing.T) {
+func TestAllFaultsOfTheCommandAreReportedAtOnce(t *testing.T) {
 	t.Parallel()
 	h := newTestHost(t, "a b")
 	h.addConfig(t, "client-cert-auth = false\nlisten-peer-urls = \"http://127.0.0.1:1\"\n")

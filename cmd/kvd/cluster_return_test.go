@@ -100,7 +100,7 @@ func TestAClusterWhoseHostsHaveAllMovedIsFoundedAgainWithItsData(t *testing.T) {
 	two.wantGreeting(t)
 }
 
-func TestTheLastMemberWithoutTheKeysIsToldOfANewAuthority(t *testing.T) {
+func TestTheLastMemberWithoutTheKeysGetsAHintAtANewAuthority(t *testing.T) {
 	t.Parallel()
 	one, two := newServiceHost(t, "one"), newServiceHost(t, "two")
 	ends(t, one.typed(t, "create"), 0)

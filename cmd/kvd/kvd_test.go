@@ -38,7 +38,7 @@ func TestTheConfigurationIsExplained(t *testing.T) {
 	ends(t, command(t, nil, "config", "--help"), 0, "config explain")
 }
 
-func TestVersionAndHelpAreTold(t *testing.T) {
+func TestVersionAndHelpArePrinted(t *testing.T) {
 	for _, args := range [][]string{{"--version"}, {"-version"}, {"version"}, {"--version=true", "--name=x"}} {
 		status, said := outcome(t, nil, args...)
 		if status != 0 || !strings.HasPrefix(said, "kvd Version: ") || !strings.Contains(said, "etcd API: 3.7.4") {
@@ -57,7 +57,7 @@ func TestVersionAndHelpAreTold(t *testing.T) {
 	}
 }
 
-func TestASecondKvdIsToldWhoHoldsTheDirectory(t *testing.T) {
+func TestASecondKvdNamesTheHolderOfTheDirectory(t *testing.T) {
 	dir := t.TempDir()
 	first := launch(t, command(t, nil, flags(dir)...))
 	first.client(t)

@@ -323,7 +323,7 @@ func TestMembersOfOneNameAreToldApart(t *testing.T) {
 	}
 }
 
-func TestTheOptionsOfRejoinAreToldFromTheDaemons(t *testing.T) {
+func TestTheOptionsOfRejoinAreSeparatedFromTheDaemons(t *testing.T) {
 	o, rest, err := parseRejoinOptions(strings.Fields("--endpoints http://a:1,http://b:1 --name=n3 --yes --data-dir d --user=root:x --delete"))
 	if err != nil || !slices.Equal(o.endpoints, []string{"http://a:1", "http://b:1"}) || !o.yes || !o.delete || o.user != "root:x" ||
 		!slices.Equal(rest, []string{"--name=n3", "--data-dir", "d"}) {

@@ -55,7 +55,7 @@ const (
 	textInvalid = "etcdserver: invalid auth token"
 )
 
-func TestNobodyGetsAnythingFromAnyCall(t *testing.T) {
+func TestAnUnauthenticatedCallerGetsNothingFromAnyCall(t *testing.T) {
 	conn := serve(t, newFakeMember(t), Options{})
 	enableAuth(t, conn)
 	bad := metadata.AppendToOutgoingContext(t.Context(), "token", "bad.1")

@@ -163,7 +163,7 @@ func TestThePolicyIsCheckedAndCertificatesFollowIt(t *testing.T) {
 	}
 }
 
-func TestKeysWithoutAPolicyStayUntilSomebodyChooses(t *testing.T) {
+func TestKeysWithoutAPolicyStayUntilOneIsSet(t *testing.T) {
 	v := newFleet(t)
 	text := testkit.Value(v.holder().Files.Read(KeysFile))(t)
 	testkit.Must(t, v.holder().Files.Write(KeysFile, regexp.MustCompile(`(?s),\s*"signers".*`).ReplaceAll(text, []byte("}"))))

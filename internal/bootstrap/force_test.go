@@ -163,8 +163,8 @@ func TestForceNewClusterOfAMemberThatWasRemovedIsRefused(t *testing.T) {
 	refused(t, o, nil, "was removed from its cluster")
 }
 
-// TestForceNewClusterLeftInTheConfigurationCutsNobodyOff who was added afterwards.
-func TestForceNewClusterLeftInTheConfigurationCutsNobodyOff(t *testing.T) {
+// TestForceNewClusterLeftInTheConfigurationCutsNoMemberOff who was added afterwards.
+func TestForceNewClusterLeftInTheConfigurationCutsNoMemberOff(t *testing.T) {
 	added := member.Change{Type: raftpb.ConfChangeAddNode, ID: 0x44, Member: member.Member{PeerURLs: []string{"http://127.0.0.1:7"}}}
 	for name, forceFirst := range map[string]bool{"a first start": true, "a later one": false} {
 		o := alone(t.TempDir())

@@ -471,7 +471,7 @@ func TestWhatStandsAroundAValueIsWarnedOf(t *testing.T) {
 }
 
 // Without a name the initial cluster is etcd's default, whatever is advertised.
-func TestWhoAdvertisesWithoutANameIsToldWhatIsMissing(t *testing.T) {
+func TestAdvertisingWithoutANameReportsWhatIsMissing(t *testing.T) {
 	const advertised, missing = "--initial-advertise-peer-urls=http://10.0.0.1:2380", "is refused: set name"
 	for _, c := range []struct {
 		args []string

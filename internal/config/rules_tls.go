@@ -61,7 +61,7 @@ func (l *loader) derivePeerAuth() {
 	switch {
 	case !side.Auto || !side.empty():
 	case side.TrustedCAFile != "":
-		l.config.warn("with peer-auto-tls every member signs its own certificate, and is let in only if peer-trusted-ca-file has it; leave out one of the two")
+		l.config.warn("with peer-auto-tls every member signs its own certificate, and is admitted only if peer-trusted-ca-file has it; leave out one of the two")
 	case side.ClientCertAuth:
 		l.derived("peer-client-cert-auth", "peer-auto-tls", "false")
 		l.config.warn("peer-client-cert-auth has no effect with peer-auto-tls, whose certificates nobody can verify: whoever reaches the peer port passes for a member; " +

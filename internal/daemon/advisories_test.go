@@ -52,7 +52,7 @@ func (b besieged) denied(what string, err error) {
 
 // CVE-2026-33413, GHSA-q8m4-xhhv-38mg: members, alarms, leases and compaction
 // without a name, or with the name of anybody.
-func TestAdvisoryCallsThatAskedNobody(t *testing.T) {
+func TestAdvisoryCallsThatCheckedNoPermission(t *testing.T) {
 	b := newBesieged(t)
 	nobody := t.Context()
 	for who, ctx := range map[string]context.Context{"nobody": nobody, "bob": b.bob} {

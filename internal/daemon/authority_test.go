@@ -170,7 +170,7 @@ func TestAMemberServesWithoutKeysThatAreSealedElsewhere(t *testing.T) {
 	}
 }
 
-func TestKeysThatNobodyHasChosenToShareAreWarnedOf(t *testing.T) {
+func TestKeysWithoutASharingPolicyAreWarnedOf(t *testing.T) {
 	m := &securedMember{files: newFiles(t)}
 	testkit.Must(t, signing.Create(m.files, time.Now()))
 	text := testkit.Value(m.files.Read(signing.KeysFile))(t)

@@ -198,9 +198,9 @@ func TestEndlessHeadersAreCutOff(t *testing.T) {
 	testkit.Must(t, put(t, secureClient(t, address, a.ClientConfig()), "k", "v"))
 }
 
-// TestThousandsOfIdleConnectionsHarmNobody opens connections that say nothing:
+// TestThousandsOfIdleConnectionsHarmNoClient opens connections that say nothing:
 // most of them not even a TLS handshake, others one and no more.
-func TestThousandsOfIdleConnectionsHarmNobody(t *testing.T) {
+func TestThousandsOfIdleConnectionsHarmNoClient(t *testing.T) {
 	d, a := startSecure(t)
 	address := d.client(t)
 	good := secureClient(t, address, a.ClientConfig())

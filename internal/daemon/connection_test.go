@@ -20,7 +20,7 @@ func nextFrame[F http2.Frame](t *testing.T, f *http2.Framer, good func(F) bool) 
 	}
 }
 
-func TestAConnectionIsToldHowManyStreamsItMayHave(t *testing.T) {
+func TestAConnectionIsSentItsLimitOfStreams(t *testing.T) {
 	d, a := startSecure(t, "--max-concurrent-streams=3")
 	conn, f := greeted(t, a, d.client(t))
 	settings := nextFrame(t, f, func(s *http2.SettingsFrame) bool { return !s.IsAck() })

@@ -32,7 +32,7 @@ func greetHTTP2(t *testing.T, network, address string) *http2.Framer {
 	return frames
 }
 
-func TestIdleConnectionsKeepNobodyOut(t *testing.T) {
+func TestIdleConnectionsKeepNoClientOut(t *testing.T) {
 	t.Parallel()
 	path := filepath.Join(t.TempDir(), "s")
 	d := start(t, append(flags(t.TempDir()), "--local-socket="+path)...)
@@ -63,7 +63,7 @@ func TestIdleConnectionsKeepNobodyOut(t *testing.T) {
 	testkit.Must(t, d.stop(t))
 }
 
-func TestConnectionsWithAWatchEachKeepNobodyOut(t *testing.T) {
+func TestConnectionsWithAWatchEachKeepNoClientOut(t *testing.T) {
 	var files syscall.Rlimit
 	testkit.Must(t, syscall.Getrlimit(syscall.RLIMIT_NOFILE, &files))
 	testkit.Must(t, syscall.Setrlimit(syscall.RLIMIT_NOFILE, &syscall.Rlimit{Cur: 650, Max: files.Max})) // room for 400 clients
@@ -88,7 +88,7 @@ func TestConnectionsWithAWatchEachKeepNobodyOut(t *testing.T) {
 	}
 }
 
-func TestAnswersThatNobodyReadsAreBounded(t *testing.T) {
+func TestUnreadAnswersAreBounded(t *testing.T) {
 	t.Parallel()
 	path := filepath.Join(t.TempDir(), "s")
 	d := start(t, append(flags(t.TempDir()), "--local-socket="+path, "--range-memory-bytes=1MiB")...)

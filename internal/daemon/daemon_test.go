@@ -195,7 +195,7 @@ func TestAStopDuringTheStartIsNoFailure(t *testing.T) {
 	}
 }
 
-func TestTheServiceManagerIsToldInOrder(t *testing.T) {
+func TestTheServiceManagerIsNotifiedInOrder(t *testing.T) {
 	manager, notifier := newManager(t)
 	d := run(t, Inputs{Config: configured(t, flags(t.TempDir())...), Notifier: notifier})
 	ready := manager.expect(t, "READY=1", "STATUS=leader, term 2, 1 of 1 members up, ")

@@ -49,7 +49,7 @@ func TestNoLocalPageServesWhoIsNoAdministrator(t *testing.T) {
 	})
 }
 
-func TestALocalPageWhoseRowNamesNobodyIsRefused(t *testing.T) {
+func TestALocalPageWithoutAnAccessRuleIsRefused(t *testing.T) {
 	if status, _ := (localPage{}).access.refuses(nil, "root"); status != http.StatusForbidden {
 		t.Errorf("it is answered %d", status)
 	}

@@ -100,7 +100,7 @@ func TestOpenConnectionsFollowAReloadOfSystemUsers(t *testing.T) {
 	wantStatus(t, "a new connection", err, codes.PermissionDenied, denied)
 }
 
-func TestASocketThatNobodyAskedForFailsNoStart(t *testing.T) {
+func TestASocketThatIsNotConfiguredFailsNoStart(t *testing.T) {
 	t.Setenv("RUNTIME_DIRECTORY", filepath.Join(t.TempDir(), "gone"))
 	in := configured(t, flags(t.TempDir())...)
 	in.Listen.Local = filepath.Join(os.Getenv("RUNTIME_DIRECTORY"), "kvd.sock") // as the environment of a unit has it

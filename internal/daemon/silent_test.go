@@ -32,8 +32,8 @@ func putAndNeverRead(t *testing.T, conn net.Conn, key string, puts uint32) {
 	}
 }
 
-// TestAClientThatNeverReadsHoldsUpNobody though the goroutine that writes the log sends the answers.
-func TestAClientThatNeverReadsHoldsUpNobody(t *testing.T) {
+// TestAClientThatNeverReadsDelaysNoOther though the goroutine that writes the log sends the answers.
+func TestAClientThatNeverReadsDelaysNoOther(t *testing.T) {
 	a := testkit.NewCA(t)
 	a.Issue("now")
 	local := filepath.Join(t.TempDir(), "s")

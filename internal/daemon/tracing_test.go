@@ -87,8 +87,8 @@ func TestCallsAreTraced(t *testing.T) {
 	}
 }
 
-// TestACollectorThatIsAwayIsToldOfOnce, in the log of the member.
-func TestACollectorThatIsAwayIsToldOfOnce(t *testing.T) {
+// TestACollectorThatIsAwayIsLoggedOnce, in the log of the member.
+func TestACollectorThatIsAwayIsLoggedOnce(t *testing.T) {
 	log := newRecords()
 	away := &collects{err: errors.New("unavailable")}
 	e := &exports{SpanExporter: away, log: slog.New(log)}

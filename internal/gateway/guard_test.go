@@ -10,7 +10,7 @@ import (
 	"testing"
 )
 
-func TestOriginsAreToldWhetherTheyMayRead(t *testing.T) {
+func TestCORSHeadersSayWhetherAnOriginMayRead(t *testing.T) {
 	const allowed = "Access-Control-Allow-Origin"
 	all := (&member{}).gateway(Options{}).client()
 	if r := serveRequest(all, "GET", "/health", "Origin", "http://a.example:80"); r.Header.Get(allowed) != "*" {

@@ -33,8 +33,8 @@ func (c *client) answered(n int) (streams []uint32) {
 	return streams
 }
 
-// TestRequestsThatComeTogetherAreToldTogether and answered in their order.
-func TestRequestsThatComeTogetherAreToldTogether(t *testing.T) {
+// TestRequestsThatComeTogetherAreAnnouncedTogether and answered in their order.
+func TestRequestsThatComeTogetherAreAnnouncedTogether(t *testing.T) {
 	told := make(chan int, 10)
 	o := pages()
 	o.BeforeRun = func(_ any, next []Exchange) {

@@ -60,8 +60,8 @@ func TestAnswersComeWithinTheClientsWindows(t *testing.T) {
 	}
 }
 
-// TestAnAnswerThatTakesLongHoldsUpNobody although the goroutine that reads makes it.
-func TestAnAnswerThatTakesLongHoldsUpNobody(t *testing.T) {
+// TestAnAnswerThatTakesLongDelaysNoOther although the goroutine that reads makes it.
+func TestAnAnswerThatTakesLongDelaysNoOther(t *testing.T) {
 	release := make(chan struct{})
 	o := pages()
 	o.New = func(any) Exchange { return &slowPage{release: release} }

@@ -9,8 +9,8 @@ import (
 	"google.golang.org/grpc/mem"
 )
 
-// TestNobodyWaitsToAddToACompleteAnswer whose client does not read.
-func TestNobodyWaitsToAddToACompleteAnswer(t *testing.T) {
+// TestAddingToACompleteAnswerDoesNotBlock even if its client does not read.
+func TestAddingToACompleteAnswerDoesNotBlock(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o, asked := pages(), make(chan *page, 1)
 		o.New = func(any) Exchange {

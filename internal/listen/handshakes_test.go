@@ -36,7 +36,7 @@ func portWithPatience(t *testing.T, role Role, patience time.Duration) *Port {
 	return port
 }
 
-func TestManyWhoSayNothingKeepNobodyOut(t *testing.T) {
+func TestManySilentConnectionsKeepNoClientOut(t *testing.T) {
 	ca := testkit.NewCA(t)
 	port := portWithPatience(t, secureRole(t, ca, Options{MaxHandshakes: 8, HandshakeTimeout: time.Hour}), 10*time.Millisecond)
 	echoing(t, port)
@@ -191,7 +191,7 @@ func TestCloseEndsWhoSaysNothingOnAMixedPort(t *testing.T) {
 	}
 }
 
-func TestAConnectionAcceptedWhileThePortClosesHoldsNobodyUp(t *testing.T) {
+func TestAConnectionAcceptedWhileThePortClosesBlocksNothing(t *testing.T) {
 	closed, cancel := context.WithCancel(t.Context())
 	cancel()
 	client, server := net.Pipe()

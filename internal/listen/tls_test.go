@@ -147,7 +147,7 @@ func TestAPeerMustComeFromWhereItsCertificateSays(t *testing.T) {
 	}
 }
 
-func TestASlowHandshakeDelaysNobodyAndEnds(t *testing.T) {
+func TestASlowHandshakeDelaysNoOtherAndEnds(t *testing.T) {
 	ca := testkit.NewCA(t)
 	port := openRole(t, secureRole(t, ca, Options{HandshakeTimeout: time.Hour}))[0]
 	echoing(t, port)

@@ -29,7 +29,7 @@ func (nobody) LookupNetIP(context.Context, string, string) ([]netip.Addr, error)
 	return nil, errors.New("it was asked")
 }
 
-func TestNobodyIsAskedForLocalhost(t *testing.T) {
+func TestNoResolverIsAskedForLocalhost(t *testing.T) {
 	if got := places("tcp", "localhost:1"); !slices.Equal(got, []string{"127.0.0.1:1", "[::1]:1"}) {
 		t.Errorf("it is looked for at %q", got)
 	}

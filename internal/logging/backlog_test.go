@@ -26,7 +26,7 @@ func (r *reader) write(line []byte) error {
 	return nil
 }
 
-func TestALogThatNobodyReadsHoldsUpNobody(t *testing.T) {
+func TestALogThatIsNotReadBlocksNoCaller(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		r := &reader{reads: make(chan bool)}
 		missing := 0

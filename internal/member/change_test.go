@@ -48,7 +48,7 @@ func TestChangesAreWrittenAsEtcdDoes(t *testing.T) {
 	}
 }
 
-func TestChangesThatNobodyWroteAreRefused(t *testing.T) {
+func TestMalformedChangesAreRefused(t *testing.T) {
 	five := uint64(5)
 	for want, cc := range map[string]*raftpb.ConfChange{
 		"unknown type":       {Type: raftpb.ConfChangeType(9).Enum(), NodeId: &five},

@@ -138,7 +138,7 @@ func TestRestoredFilesBelongToTheOwnerOfTheDirectory(t *testing.T) {
 	}))
 }
 
-func TestADatabaseOfSomebodyElseIsNotRestored(t *testing.T) {
+func TestADatabaseOfALaterVersionIsNotRestored(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "other.db")
 	from := testkit.Value(store.Open(sample(t, "etcd-3.7.3.db"), store.Options{InitialMmapBytes: 1 << 20}))(t)
 	later := &store.Batch{}

@@ -265,7 +265,7 @@ func TestAFullQueueDropsAndTells(t *testing.T) {
 	}
 }
 
-func TestAStreamThatNobodyReadsIsGivenUp(t *testing.T) {
+func TestAStreamThatIsNotReadIsGivenUp(t *testing.T) {
 	b := lone(t, func(o *Options, _ *receivers) { o.WriteTimeout = shortTimeout })
 	_, conn := b.openStream(t, appends)
 	conn.(*net.TCPConn).SetReadBuffer(4 << 10)

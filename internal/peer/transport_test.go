@@ -49,7 +49,7 @@ func TestThreeMembersHearEachOther(t *testing.T) {
 	}
 }
 
-func TestMessagesToNobodyAreDropped(t *testing.T) {
+func TestMessagesToUnknownMembersAreDropped(t *testing.T) {
 	a := newMember(t, 0xa)
 	a.Send([]*raftpb.Message{heartbeat(0xa, 0, 1), heartbeat(0xa, 0xff, 1)})
 	a.SendSnapshot(heartbeat(0xa, 0xff, 1), image(t, 1))
@@ -124,7 +124,7 @@ func TestOtherURLsAreUsed(t *testing.T) {
 	b.meet(a)
 }
 
-func TestARemovedMemberIsTold(t *testing.T) {
+func TestARemovedMemberLearnsOfItsRemoval(t *testing.T) {
 	t.Run("by a stream", func(t *testing.T) {
 		a, b := newMember(t, 0xa), newMember(t, 0xb)
 		connectAll(t, a, b)

@@ -318,7 +318,7 @@ func TestNothingIsLostOrRepeatedWhenAMemberGoes(t *testing.T) {
 	}
 }
 
-func TestASlowReaderMissesNothingAndHoldsNobodyUp(t *testing.T) {
+func TestASlowReaderMissesNothingAndDelaysNoOther(t *testing.T) {
 	h := newHistory()
 	member := startFake(t, h)
 	_, conn := startProxy(t, Options{WatchBuffer: 4 << 10}, member)
@@ -385,7 +385,7 @@ func TestRequestsWaitWhileAClientDoesNotRead(t *testing.T) {
 	<-asked
 }
 
-func TestProgressIsToldForTheWholeStream(t *testing.T) {
+func TestProgressIsSentForTheWholeStream(t *testing.T) {
 	h := newHistory()
 	_, conn := startProxy(t, Options{}, startFake(t, h))
 	w := watchK(t, conn, 0)

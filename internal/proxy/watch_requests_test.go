@@ -35,9 +35,9 @@ func sent(p *Proxy) bool {
 	return true
 }
 
-// TestProgressIsNotToldOfAWatchThatLagsMeanwhile: events that came behind the question
+// TestNoProgressIsSentForAWatchThatLagsMeanwhile: events that came behind the question
 // found no room, and were not sent when the answer came.
-func TestProgressIsNotToldOfAWatchThatLagsMeanwhile(t *testing.T) {
+func TestNoProgressIsSentForAWatchThatLagsMeanwhile(t *testing.T) {
 	h, large := newHistory(), string(make([]byte, 100<<10))
 	h.asked = func(deliver func() error) {
 		for _, at, _ := h.from(1<<40, "k"); at < 5; { // 4 is being sent, and 5 has no room

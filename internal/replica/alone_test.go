@@ -97,7 +97,7 @@ func TestCoreIsAloneOnceItHasWhatTheOtherMayHaveAcknowledged(t *testing.T) {
 
 // A new leader may have two changes of members ahead of it that are committed. Until they
 // are applied it counts on voters who need not be a majority any more.
-func TestALeaderVouchesForNobodyBeforeItKnowsTheVoters(t *testing.T) {
+func TestALeaderVouchesForNoReadBeforeItKnowsTheVoters(t *testing.T) {
 	b := newBench(t, 1, 2, 3)
 	lead := b.cores[1]
 	lead.busy = true

@@ -460,7 +460,7 @@ func TestCompactionCutShortGoesOnAfterARestart(t *testing.T) {
 
 // A member that has lost the others keeps what it is asked to propose. Who has stopped
 // waiting was told that it failed, and may have written something newer since.
-func TestWhatNobodyWaitsForIsNotProposedLater(t *testing.T) {
+func TestAnAbandonedProposalIsNotProposedLater(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		board, _, members := startCluster(t, 3)
 		leader, other := leaderOf(t, members)

@@ -284,7 +284,7 @@ func TestOfThreeVotersTheOneThatAsksIsTheQuorum(t *testing.T) {
 	}
 }
 
-func TestALeaderVouchesForNobodyBeforeItKnowsWhatIsCommitted(t *testing.T) {
+func TestALeaderVouchesForNoReadBeforeItKnowsWhatIsCommitted(t *testing.T) {
 	b := newBench(t, 1, 2, 3)
 	testkit.Must(t, b.cores[1].core.Campaign())
 	b.work()

@@ -15,7 +15,7 @@ import (
 // lease at whoever agrees to. What was granted by either must be kept by the
 // one who leads in the end: no lease ends before its time, and a deposed leader
 // ends none.
-func TestNoLeaseEndsEarlyWhoeverRenewedIt(t *testing.T) {
+func TestNoLeaseEndsEarlyWhicheverMemberRenewedIt(t *testing.T) {
 	const ttl = 2 * time.Second
 	for seed := range uint64(12) {
 		synctest.Test(t, func(t *testing.T) {

@@ -10,7 +10,7 @@ import (
 )
 
 // A call to the loop's goroutine allocates, so none was made.
-func TestRenewNowWakesNobody(t *testing.T) {
+func TestRenewNowWakesNoGoroutine(t *testing.T) {
 	inFakeTime(t, newHome(t), func(t *testing.T, r *running) {
 		r.grant(7, 10)
 		r.putWith("a", 7)

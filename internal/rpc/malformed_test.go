@@ -6,8 +6,8 @@ import (
 	"testing"
 )
 
-// TestWhatCannotBeReadIsToldOnce with who has sent it; what is refused for other reasons is not.
-func TestWhatCannotBeReadIsToldOnce(t *testing.T) {
+// TestWhatCannotBeReadIsReportedOnce with who has sent it; what is refused for other reasons is not.
+func TestWhatCannotBeReadIsReportedOnce(t *testing.T) {
 	var mu sync.Mutex
 	var told []string
 	server := NewServer(Options{Handlers: oddHandlers(), MaxMessage: oddMax, Malformed: func(from string, why error) {

@@ -121,9 +121,9 @@ func TestThoseOfOneConnectionComeAfterEachOther(t *testing.T) {
 	})
 }
 
-// TestNobodyWaitsLongForWhoIsHeldUp: a client that does not read holds up its own
+// TestNoStreamWaitsLongForABlockedOne: a client that does not read holds up its own
 // stream alone.
-func TestNobodyWaitsLongForWhoIsHeldUp(t *testing.T) {
+func TestNoStreamWaitsLongForABlockedOne(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var p SendPool
 		release := make(chan struct{})

@@ -294,7 +294,7 @@ func TestLocalStreamIsWaitedFor(t *testing.T) {
 	}
 }
 
-func TestLocalKnowsNobodyByACertificate(t *testing.T) {
+func TestLocalKnowsNoUserByACertificate(t *testing.T) {
 	l := newLocal(Options{})
 	who := &peer.Peer{Addr: &net.TCPAddr{IP: net.IPv4(10, 0, 0, 1), Port: 7}, AuthInfo: &credentials.TLSInfo{}}
 	ctx := l.handlerContext(peer.NewContext(metadata.AppendToOutgoingContext(t.Context(), "authorization", "x"), who))

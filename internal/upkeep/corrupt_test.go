@@ -480,7 +480,7 @@ func TestAStartMissesACompactionOfDeletedKeys(t *testing.T) {
 	}
 }
 
-func TestAStartThatIsToldToStopEnds(t *testing.T) {
+func TestACancelledStartEnds(t *testing.T) {
 	c := filled(t, 3)
 	c.find(2).hang, c.find(3).hang = true, true
 	ctx, cancel := context.WithCancel(context.Background())

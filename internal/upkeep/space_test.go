@@ -142,7 +142,7 @@ func TestTheAlarmGoesWhenThereIsSpaceAgain(t *testing.T) {
 	})
 }
 
-func TestAFullDiskIsToldOnce(t *testing.T) {
+func TestAFullDiskIsLoggedOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, f, log := newCluster(t, 1), newFiles(t), &testkit.Log{}
 		f.full = errors.New("12 MB free")
@@ -267,7 +267,7 @@ func TestAMemberAloneNeedsNoTurn(t *testing.T) {
 	})
 }
 
-func TestNobodyDefragmentsForLittleOrWithoutRoom(t *testing.T) {
+func TestNoMemberDefragmentsForLittleOrWithoutRoom(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, f := newCluster(t, 3), newFiles(t)
 		c.setVersion("3.7.0")
@@ -311,7 +311,7 @@ func TestATurnEnds(t *testing.T) {
 	})
 }
 
-func TestATurnThatNobodyKnowsOfCostsAMinute(t *testing.T) {
+func TestAnOrphanedTurnCostsAMinute(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, f := newCluster(t, 3), newFiles(t)
 		c.setVersion("3.7.0")

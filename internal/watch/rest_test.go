@@ -50,8 +50,8 @@ func TestAWatcherThatJoinsWhileTheHubRestsMissesNothing(t *testing.T) {
 	writing.Wait()
 }
 
-// TestProgressIsToldWhileTheHubRests of what was written for nobody.
-func TestProgressIsToldWhileTheHubRests(t *testing.T) {
+// TestProgressIsSentWhileTheHubRests, for writes that had no watcher.
+func TestProgressIsSentWhileTheHubRests(t *testing.T) {
 	k := newKeyspace(t, Options{})
 	k.run()
 	k.put("k", "v")

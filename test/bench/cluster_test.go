@@ -15,7 +15,7 @@ import (
 
 var threeAddrs = []string{"h:1", "h:2", "h:3", "h:4", "h:5", "h:6"}
 
-func TestEveryMemberIsToldOfAllMembers(t *testing.T) {
+func TestEveryMembersFlagsNameAllMembers(t *testing.T) {
 	c := newCluster(&subject{}, "/data", threeAddrs, false)
 	const all = "--initial-cluster=m1=http://h:2,m2=http://h:4,m3=http://h:6"
 	for i, p := range c.members {

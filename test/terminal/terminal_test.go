@@ -185,7 +185,7 @@ func TestStatusIsDrawnAnewUntilCtrlC(t *testing.T) {
 	}
 }
 
-func TestStatusTellsThatNobodyAnswersAndGoesOn(t *testing.T) {
+func TestStatusReportsThatNoMemberAnswersAndGoesOn(t *testing.T) {
 	t.Parallel()
 	s := open(t, oracle.Kvctl(t), 100, "status", "--watch", "--interval", "50ms", "--command-timeout", "300ms", "--endpoints", "127.0.0.1:1")
 	for range 2 {
@@ -211,7 +211,7 @@ func TestTransactionsAreAskedFor(t *testing.T) {
 	}
 }
 
-func TestWhoForgetsAValueIsToldThatItIsWaitedFor(t *testing.T) {
+func TestPutWithoutAValuePromptsForIt(t *testing.T) {
 	t.Parallel()
 	m, kvctl := member(t)
 	s := open(t, kvctl, 80, "put", "a", "--endpoints", m.ClientURL)
