@@ -29,12 +29,13 @@ func TestMain(m *testing.M) {
 	os.Exit(m.Run())
 }
 
-// simulate makes one run.
-func simulate(t *testing.T, seed uint64, b bug) (w *world, fault string) {
+// simulate makes one run. A trace takes a quarter of its time.
+func simulate(t *testing.T, seed uint64, b bug, traced bool) (w *world, fault string) {
 	t.Helper()
 	t.Run("", func(t *testing.T) { // raft's own randomness ends with the subtest
 		cryptotest.SetGlobalRandom(t, seed)
 		w = newWorld(seed, b)
+		w.traced = traced
 		fault = w.run()
 	})
 	return w, fault
@@ -44,8 +45,9 @@ func TestEveryRunHolds(t *testing.T) {
 	answered, snapshots := 0, 0
 	did := map[string]int{}
 	for s := *seed; s < *seed+*seeds; s++ {
-		w, fault := simulate(t, s, none)
+		w, fault := simulate(t, s, none, false)
 		if fault != "" {
+			w, _ = simulate(t, s, none, true)
 			t.Fatalf("seed %d: %s\nagain: make sim SEED=%d SEEDS=1\nthe end of its trace:\n%s", s, fault, s, w.tail())
 		}
 		for _, o := range w.history {
@@ -86,8 +88,8 @@ func TestEveryRunHolds(t *testing.T) {
 
 func TestSameSeedMakesTheSameRun(t *testing.T) {
 	for s := uint64(1); s < 6; s++ {
-		first, _ := simulate(t, s, none)
-		again, _ := simulate(t, s, none)
+		first, _ := simulate(t, s, none, true)
+		again, _ := simulate(t, s, none, true)
 		if first.sum != again.sum {
 			t.Errorf("seed %d: two runs differ", s)
 		}
@@ -128,7 +130,7 @@ func TestPlantedBugsAreFound(t *testing.T) {
 	} {
 		found := false
 		for s := uint64(1000); s < 1200 && !found; s++ {
-			_, fault := simulate(t, s, c.bug)
+			_, fault := simulate(t, s, c.bug, false)
 			found = fault != "" && strings.Contains(fault, c.says)
 			if found {
 				t.Logf("%s: seed %d: %s", name, s, fault)

@@ -59,8 +59,9 @@ type world struct {
 	did      map[string]int // what has happened, by kind
 	entries  []uint64       // hash of each entry that was applied somewhere
 
-	trace []string // the newest lines
-	sum   uint64   // of all lines
+	traced bool
+	trace  []string // the newest lines
+	sum    uint64   // of all lines
 }
 
 // packet is a message on its way.
@@ -111,6 +112,9 @@ func must(err error) {
 
 // tracef adds a line to the trace.
 func (w *world) tracef(format string, args ...any) {
+	if !w.traced {
+		return
+	}
 	line := fmt.Sprintf("%5d %s", w.now, fmt.Sprintf(format, args...))
 	h := fnv.New64a()
 	fmt.Fprintf(h, "%d", w.sum)
@@ -352,7 +356,9 @@ func (w *world) pass(p *packet, lost bool) {
 	to := w.nodes[p.to]
 	arrives := !lost && to != nil && to.up && !to.paused && !w.blocked[[2]uint64{p.from, p.to}] && to.admits(p)
 	if arrives {
-		w.tracef("%d to %d: %s", p.from, p.to, raft.DescribeMessage(p.m, func([]byte) string { return "" }))
+		if w.traced {
+			w.tracef("%d to %d: %s", p.from, p.to, raft.DescribeMessage(p.m, func([]byte) string { return "" }))
+		}
 		if p.image != nil {
 			to.images[p.m.GetSnapshot().GetMetadata().GetIndex()] = p.image
 		}
