@@ -38,8 +38,10 @@ func TestManyStreamsOfOneClientKeepWithinTheTotal(t *testing.T) {
 		t.Errorf("%d bytes wait, the total is %d", held, total)
 	}
 
-	// Its own small events flow, and the large ones of another client.
-	for _, s := range []*Sink{open("greedy", "b"), open("other", "a")} {
+	// Its own small events flow, and the large ones of another client. One after the other: the large
+	// event reaches the ceiling, and there small ones wait, too.
+	for _, c := range []struct{ owner, key string }{{"greedy", "b"}, {"other", "a"}} {
+		s := open(c.owner, c.key)
 		k.expect(s, Created, s.watchers[0])
 		k.expect(s, Events, s.watchers[0])
 		s.Close()
