@@ -400,16 +400,19 @@ func (m *securedMember) greet(t *testing.T, as *tls.Config) (*tls.Conn, error) {
 	return conn, err
 }
 
-// revokes has a program's certificate revoked, and returns it. Who has it loses its connections.
+// revokes has a program's certificate revoked, and returns it once it has lost its connections to the
+// first two members. They get the list in any order.
 func (c securedCluster) revokes(t *testing.T) *tls.Config {
 	t.Helper()
 	thief := c.program(t, "thief")
-	open := testkit.Value(c[1].greet(t, thief))(t)
+	open := []*tls.Conn{testkit.Value(c[0].greet(t, thief))(t), testkit.Value(c[1].greet(t, thief))(t)}
 	if status, said := c[0].administer(t, http.MethodDelete, "/kvd/cluster/certificates/thief", ""); status != http.StatusOK || !strings.Contains(said, `"note":"revoked"`) {
 		t.Errorf("%d %s", status, said)
 	}
-	if _, err := open.Read(make([]byte, 1)); err == nil || errors.Is(err, os.ErrDeadlineExceeded) {
-		t.Errorf("its connection goes on: %v", err)
+	for i, conn := range open {
+		if _, err := conn.Read(make([]byte, 1)); err == nil || errors.Is(err, os.ErrDeadlineExceeded) {
+			t.Errorf("its connection to %s goes on: %v", c[i].name, err)
+		}
 	}
 	return thief
 }
