@@ -158,11 +158,13 @@ COMPUTING := TestASupportArchiveIsNeverLargerThan20MB TestEncoderWritesSameBytes
 # Packages that have one goroutine in all of their tests.
 SERIAL := kvd kvd/internal $(addprefix kvd/cmd/internal/,company manual putback) \
 	$(addprefix kvd/internal/,atomicfile auth config datadir entries invariant lease localhost member metric prose proxy/keyrange sim usage userpath wire)
+# Its tests wait the longest, so it begins first.
+LONGEST := kvd/internal/daemon
 
 .PHONY: race
 race: ## unit tests under the race detector, but for those that only compute
 	$(GO) test -race -p 4 -vet=off -gcflags=kvd/...=-dwarf=false -skip '^($(subst $(SPACE),|,$(strip $(COMPUTING))))$$' \
-		$(filter-out $(SERIAL),$(shell $(GO) list ./...))
+		$(LONGEST) $(filter-out $(SERIAL) $(LONGEST),$(shell $(GO) list ./...))
 
 .PHONY: stress
 stress: ## PKG=./internal/x: its tests a hundred times under the race detector
