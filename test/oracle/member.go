@@ -96,7 +96,7 @@ func (m *Member) Ready(within time.Duration) error {
 	ctx, cancel := context.WithTimeout(context.Background(), within)
 	defer cancel()
 	p := m.current()
-	for {
+	for pause := 10 * time.Millisecond; ; pause = min(pause*5/4, 100*time.Millisecond) { // an election may take seconds
 		err := m.ready(ctx)
 		select {
 		case <-p.ended: // if there is an answer, another server is at the port
@@ -110,7 +110,7 @@ func (m *Member) Ready(within time.Duration) error {
 		case <-p.ended: // as above
 		case <-ctx.Done():
 			return fmt.Errorf("%s is not ready after %s: %w", m.Binary.Name, within, err)
-		case <-time.After(10 * time.Millisecond):
+		case <-time.After(pause):
 		}
 	}
 }
