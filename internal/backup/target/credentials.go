@@ -1,19 +1,17 @@
 package target
 
 import (
-	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"net/http"
-	"net/url"
 	"os"
-	"strings"
+	"sync"
 	"time"
 
 	"github.com/minio/minio-go/v7/pkg/credentials"
+
+	"kvd/internal/clock"
 )
 
 // The sources of short-lived credentials, as the parameter "credentials" of a URL names them.
@@ -23,45 +21,162 @@ const (
 	containerRole = "container-role"
 )
 
-// credentialsTimeout is how long a request for credentials may take. The library passes no
-// context, so a stop may wait for it.
-const credentialsTimeout = 5 * time.Second
+const (
+	// credentialsTimeout limits one HTTP request for credentials, or one read of a file.
+	credentialsTimeout = 5 * time.Second
+	// processTimeout limits one run of a credential_process, as in the AWS SDK for Go.
+	processTimeout = time.Minute
 
-// newProvider returns the source of credentials that has a name, and without one the variables
-// and the file that all clients of S3 know. No source stands in for another.
-func newProvider(name, sts string, trusting http.RoundTripper, network *http.Transport) credentials.Provider {
+	// A transient failure is retried after retryDelay, which grows with each of at most maxAttempts.
+	maxAttempts = 3
+	retryDelay  = 250 * time.Millisecond
+	// minRenewalInterval protects a source whose credentials are already expired by this host's clock.
+	minRenewalInterval = time.Second
+
+	// maxCredentialsBytes limits the response of a source.
+	maxCredentialsBytes = 64 << 10
+)
+
+// transientError marks a failure of a source that may go away without an operator.
+type transientError struct {
+	error
+	final bool // the attempt took too long to repeat it within the same request
+}
+
+// provider caches the credentials of one source. It renews them when half of their remaining
+// lifetime has passed. If the renewal fails, the old ones are used until they expire.
+//
+// minio-go calls a credentials.Provider under a mutex and without the caller's cancellation, so
+// a source that hangs there would block a shutdown. The library therefore only reads the cache,
+// and the bucket calls refresh before each request. All methods are safe for concurrent use.
+type provider struct {
+	name           string // of the URL's parameter; empty for the variables and the shared files
+	fetch          func(context.Context) (credentials.Value, error)
+	processTimeout time.Duration
+	library        *credentials.Credentials // minio-go's view of the cache
+
+	fetching chan struct{} // semaphore: one caller at a time queries the source
+	reading  chan struct{} // semaphore: held until a read returns, even if it was abandoned
+
+	mu       sync.Mutex
+	keys     credentials.Value
+	fresh    bool      // there are keys, and the server has not rejected them
+	renewAt  time.Time // zero: the keys do not expire
+	renewals int       // completed so far, including failed ones
+	err      error     // result of the last renewal
+}
+
+// newProvider returns the provider for a named source or, without a name, for the variables and
+// the shared files. It never falls back to another source.
+func newProvider(name, sts string, trusting http.RoundTripper, network *http.Transport) *provider {
 	direct := network.Clone()
-	direct.Proxy = nil // a proxy would answer with the role of its own machine
-	p := &provider{name: name}
+	direct.Proxy = nil // a proxy would respond with the role of its own host
+	p := &provider{name: name, processTimeout: processTimeout, fetching: make(chan struct{}, 1), reading: make(chan struct{}, 1)}
+	p.library = credentials.New(p)
 	switch name {
 	case webIdentity:
-		p.fetch = func() (credentials.Value, error) { return assumeRole(credentialsClient(trusting), sts) }
+		p.fetch = roleService{credentialsClient(trusting), p.readFile}.webIdentity(sts)
 	case instanceRole:
-		p.fetch = metadata{credentialsClient(direct)}.instanceRole
+		p.fetch = roleService{credentialsClient(direct), p.readFile}.instanceRole
 	case containerRole:
-		p.fetch = metadata{credentialsClient(direct)}.containerRole
+		p.fetch = roleService{credentialsClient(direct), p.readFile}.containerRole
 	default:
-		p.fetch = storedKeys
+		p.fetch = p.storedKeys
 	}
 	return p
 }
 
-// credentialsClient follows no redirection, which would take a token along.
-func credentialsClient(transport http.RoundTripper) *http.Client {
-	return &http.Client{
-		Transport: transport, Timeout: credentialsTimeout,
-		CheckRedirect: func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse },
+// refresh queries the source if the cached credentials are missing, rejected or due for renewal.
+// Concurrent callers share one result. A transient failure is reported as ErrUnavailable.
+func (p *provider) refresh(ctx context.Context) error {
+	p.mu.Lock()
+	seen, usable := p.renewals, p.fresh && (p.renewAt.IsZero() || time.Now().Before(p.renewAt))
+	p.mu.Unlock()
+	if usable {
+		return nil
+	}
+	select {
+	case p.fetching <- struct{}{}:
+		defer func() { <-p.fetching }()
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+	p.mu.Lock()
+	renewed, err := p.renewals != seen, p.err
+	p.mu.Unlock()
+	if renewed {
+		return err
+	}
+	keys, err := p.fetchWithRetries(ctx)
+	if ctx.Err() != nil {
+		return ctx.Err()
+	}
+	err = p.record(keys, err)
+	p.library.Expire()
+	return err
+}
+
+func (p *provider) fetchWithRetries(ctx context.Context) (credentials.Value, error) {
+	for attempt := 1; ; attempt++ {
+		keys, err := p.fetch(ctx)
+		if err == nil && (keys.AccessKeyID == "" || keys.SecretAccessKey == "") {
+			err = errors.New("the response has no keys")
+		}
+		if failure, ok := errors.AsType[transientError](err); !ok || failure.final || attempt == maxAttempts {
+			return keys, err
+		}
+		if err := clock.Sleep(ctx, time.Duration(attempt)*retryDelay); err != nil {
+			return keys, err
+		}
 	}
 }
 
-// provider renews credentials when half of their remaining time is over. If that fails, they
-// serve on until they expire. The library calls it under a lock.
-type provider struct {
-	name  string
-	fetch func() (credentials.Value, error)
+// record stores the result of a renewal, and returns an error if no usable credentials remain.
+func (p *provider) record(keys credentials.Value, err error) error {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.renewals++
+	p.err, p.renewAt = nil, time.Time{}
+	if err == nil {
+		p.keys = keys
+	} else if !time.Now().Before(p.keys.Expiration) {
+		p.err = p.describe(err)
+	}
+	p.fresh = p.err == nil
+	if !p.keys.Expiration.IsZero() {
+		p.renewAt = time.Now().Add(max(time.Until(p.keys.Expiration)/2, minRenewalInterval))
+	}
+	return p.err
+}
 
-	keys    credentials.Value
-	renewAt time.Time // zero: when the server refuses them
+// describe names the source. It does not wrap the cause, because callers would mistake a missing
+// file for a missing object, and a truncated response for a damaged one.
+func (p *provider) describe(cause error) error {
+	err := errors.New(cause.Error())
+	if p.name != "" {
+		err = fmt.Errorf("credentials=%s: %w", p.name, err)
+	}
+	if errors.As(cause, new(transientError)) {
+		return unavailable(err)
+	}
+	return err
+}
+
+// invalidate makes the next refresh query the source, which may have newer credentials.
+func (p *provider) invalidate() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.fresh = false
+}
+
+// Retrieve implements credentials.Provider. It returns what refresh has cached.
+func (p *provider) Retrieve() (credentials.Value, error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.keys.AccessKeyID == "" {
+		return p.keys, errors.New("no credentials have been loaded") // empty ones would make the request anonymous
+	}
+	return p.keys, nil
 }
 
 // RetrieveWithCredContext implements credentials.Provider.
@@ -69,149 +184,34 @@ func (p *provider) RetrieveWithCredContext(*credentials.CredContext) (credential
 	return p.Retrieve()
 }
 
-// Retrieve implements credentials.Provider.
-func (p *provider) Retrieve() (credentials.Value, error) {
-	keys, err := p.fetch()
-	if err == nil && (keys.AccessKeyID == "" || keys.SecretAccessKey == "") {
-		err = errors.New("the answer has no keys")
-	}
-	switch {
-	case err == nil:
-		p.keys = keys
-	case time.Now().Before(p.keys.Expiration):
-	case p.name == "":
-		return credentials.Value{}, err
-	default:
-		return credentials.Value{}, fmt.Errorf("credentials=%s: %s", p.name, err.Error()) // a missing file is no missing object
-	}
-	p.renewAt = time.Time{}
-	if !p.keys.Expiration.IsZero() {
-		p.renewAt = time.Now().Add(time.Until(p.keys.Expiration) / 2)
-	}
-	return p.keys, nil
-}
+// IsExpired implements credentials.Provider. It is refresh that expires the library's copy.
+func (p *provider) IsExpired() bool { return false }
 
-// IsExpired implements credentials.Provider.
-func (p *provider) IsExpired() bool { return !p.renewAt.IsZero() && !time.Now().Before(p.renewAt) }
-
-// storedKeys reads the variables, or else the file.
-func storedKeys() (credentials.Value, error) {
-	if keys, err := new(credentials.EnvAWS).RetrieveWithCredContext(nil); err == nil && !keys.SignerType.IsAnonymous() {
-		return keys, nil
+// readFile is os.ReadFile with a deadline. A read from a hung mount cannot be interrupted, so it
+// is abandoned, and no other read starts until it has returned.
+func (p *provider) readFile(ctx context.Context, path string) ([]byte, error) {
+	ctx, cancel := context.WithTimeout(ctx, credentialsTimeout)
+	defer cancel()
+	timeout := transientError{error: fmt.Errorf("read %s: timed out after %v", path, credentialsTimeout), final: true}
+	select {
+	case p.reading <- struct{}{}:
+	case <-ctx.Done():
+		return nil, timeout
 	}
-	var file credentials.FileAWSCredentials
-	keys, err := file.RetrieveWithCredContext(nil)
-	if err == nil && keys.AccessKeyID != "" && keys.SecretAccessKey != "" {
-		return keys, nil
+	var (
+		text []byte
+		err  error
+	)
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+		text, err = os.ReadFile(path)
+		<-p.reading
+	}()
+	select {
+	case <-done:
+		return text, err
+	case <-ctx.Done():
+		return nil, timeout
 	}
-	found := fmt.Sprintf("%s gives no keys for the profile %s", file.Filename, file.Profile) // a parser's error may quote a secret
-	if unreadable, ok := errors.AsType[*os.PathError](err); ok {
-		found = unreadable.Error()
-	} else if file.Filename == "" {
-		found = "no file is named"
-	}
-	return keys, fmt.Errorf("there are no credentials for the bucket (%s): set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, "+
-		"or AWS_SHARED_CREDENTIALS_FILE to a file with them, which may be a credential of the service; "+
-		"or add credentials=%s, %s or %s to the URL", found, webIdentity, instanceRole, containerRole)
-}
-
-// assumeRole exchanges the token of a web identity, which its file has anew now and then.
-func assumeRole(client *http.Client, sts string) (credentials.Value, error) {
-	file := os.Getenv("AWS_WEB_IDENTITY_TOKEN_FILE")
-	if file == "" {
-		return credentials.Value{}, errors.New("set AWS_WEB_IDENTITY_TOKEN_FILE to the file with the token, and AWS_ROLE_ARN to the role")
-	}
-	token, err := os.ReadFile(file)
-	if err != nil {
-		return credentials.Value{}, fmt.Errorf("AWS_WEB_IDENTITY_TOKEN_FILE: %w", err)
-	}
-	exchange := credentials.STSWebIdentity{
-		Client: client, STSEndpoint: sts, RoleARN: os.Getenv("AWS_ROLE_ARN"),
-		GetWebIDTokenExpiry: func() (*credentials.WebIdentityToken, error) {
-			return &credentials.WebIdentityToken{Token: strings.TrimSpace(string(token))}, nil
-		},
-	}
-	keys, err := exchange.RetrieveWithCredContext(nil)
-	if err != nil {
-		return keys, fmt.Errorf("exchange the token of %s at %s: %w", file, sts, err)
-	}
-	return keys, nil
-}
-
-// metadata asks the services that know the role of a machine or a container. The library's
-// client for them chooses among all sources by itself.
-type metadata struct{ client *http.Client }
-
-// instanceRole speaks version 2 of EC2's instance metadata service.
-func (m metadata) instanceRole() (credentials.Value, error) {
-	service := strings.TrimSuffix(cmp.Or(os.Getenv("AWS_EC2_METADATA_SERVICE_ENDPOINT"), credentials.DefaultIAMRoleEndpoint), "/")
-	token, err := m.request(http.MethodPut, service+credentials.TokenPath, credentials.TokenRequestTTLHeader, "60")
-	if err != nil {
-		return credentials.Value{}, err
-	}
-	roles := service + credentials.DefaultIAMSecurityCredsPath
-	role, err := m.request(http.MethodGet, roles, credentials.TokenRequestHeader, token)
-	if err != nil {
-		return credentials.Value{}, fmt.Errorf("%w; attach a role to the machine", err)
-	}
-	return m.keys(roles+url.PathEscape(role), credentials.TokenRequestHeader, token)
-}
-
-// containerRole asks the agent of ECS or of EKS Pod Identity.
-func (m metadata) containerRole() (credentials.Value, error) {
-	address := os.Getenv("AWS_CONTAINER_CREDENTIALS_FULL_URI")
-	if path := os.Getenv("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI"); path != "" {
-		address = credentials.DefaultECSRoleEndpoint + "/" + strings.TrimPrefix(path, "/")
-	}
-	if address == "" {
-		return credentials.Value{}, errors.New("neither AWS_CONTAINER_CREDENTIALS_FULL_URI nor AWS_CONTAINER_CREDENTIALS_RELATIVE_URI is set; give the task or the pod a role")
-	}
-	token := os.Getenv("AWS_CONTAINER_AUTHORIZATION_TOKEN")
-	if file := os.Getenv("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"); file != "" {
-		text, err := os.ReadFile(file)
-		if err != nil {
-			return credentials.Value{}, fmt.Errorf("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE: %w", err)
-		}
-		token = strings.TrimSpace(string(text))
-	}
-	return m.keys(address, "Authorization", token)
-}
-
-func (m metadata) keys(address, header, value string) (credentials.Value, error) {
-	text, err := m.request(http.MethodGet, address, header, value)
-	if err != nil {
-		return credentials.Value{}, err
-	}
-	var answer struct {
-		AccessKeyID, SecretAccessKey, Token string
-		Expiration                          time.Time
-	}
-	if err := json.Unmarshal([]byte(text), &answer); err != nil {
-		return credentials.Value{}, fmt.Errorf("the answer of %s: %w", address, err)
-	}
-	return credentials.Value{
-		AccessKeyID: answer.AccessKeyID, SecretAccessKey: answer.SecretAccessKey, SessionToken: answer.Token,
-		Expiration: answer.Expiration, SignerType: credentials.SignatureV4,
-	}, nil
-}
-
-// request makes a request with one header, if that has a value.
-func (m metadata) request(method, address, header, value string) (string, error) {
-	r, err := http.NewRequestWithContext(context.Background(), method, address, http.NoBody)
-	if err != nil {
-		return "", err
-	}
-	if value != "" {
-		r.Header.Set(header, value)
-	}
-	answer, err := m.client.Do(r)
-	if err != nil {
-		return "", err
-	}
-	defer answer.Body.Close()
-	if answer.StatusCode != http.StatusOK {
-		return "", fmt.Errorf("%s answers %s", address, answer.Status)
-	}
-	text, err := io.ReadAll(io.LimitReader(answer.Body, 64<<10))
-	return strings.TrimSpace(string(text)), err
 }

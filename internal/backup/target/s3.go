@@ -14,15 +14,14 @@ import (
 	"sync/atomic"
 
 	"github.com/minio/minio-go/v7"
-	"github.com/minio/minio-go/v7/pkg/credentials"
 )
 
 // bucket is a target with S3's API. It uses the library for single requests alone, and decides
 // itself which to make: see DESIGN.md.
 type bucket struct {
 	client       *minio.Core
-	keys         *credentials.Credentials
-	name, prefix string // the prefix ends in a slash, or is empty
+	keys         *provider // call refresh before each request of client
+	name, prefix string    // the prefix ends in a slash, or is empty
 	pieceBytes   int64
 
 	unconditional atomic.Bool // the server refuses If-None-Match
@@ -43,14 +42,14 @@ func newBucket(u *url.URL, network *http.Transport) (*bucket, error) {
 		b.prefix = prefix + "/"
 	}
 	trusting := &bundleTransport{network: network, bundle: os.Getenv("AWS_CA_BUNDLE")}
-	b.keys = credentials.New(newProvider(query.Get("credentials"), stsEndpoint(endpoint, region), trusting, network))
+	b.keys = newProvider(query.Get("credentials"), stsEndpoint(endpoint, region), trusting, network)
 	var transport http.RoundTripper = stallTransport{trusting}
 	if hostIsReplaced(endpoint) {
-		transport = awsTransport{next: transport, keys: b.keys, bucket: b.name, endpoint: endpoint, named: named != ""}
+		transport = awsTransport{next: transport, keys: b.keys.library, bucket: b.name, endpoint: endpoint, named: named != ""}
 	}
 	lookup := map[string]minio.BucketLookupType{"": minio.BucketLookupAuto, "path": minio.BucketLookupPath, "virtual": minio.BucketLookupDNS}
 	b.client, err = minio.NewCore(endpoint.Host, &minio.Options{
-		Creds: b.keys, Secure: endpoint.Scheme == "https", Transport: transport,
+		Creds: b.keys.library, Secure: endpoint.Scheme == "https", Transport: transport,
 		Region: region, BucketLookup: lookup[query.Get("addressing")],
 		MaxRetries: 3, // the sender retries, and logs it
 	})
@@ -85,17 +84,26 @@ func (b *bucket) ListAfter(ctx context.Context, folder, after string) ([]Object,
 }
 
 func (b *bucket) list(ctx context.Context, options minio.ListObjectsOptions) (all []Object, err error) {
+	if err := b.keys.refresh(ctx); err != nil {
+		return nil, err
+	}
 	for o := range b.client.ListObjectsIter(ctx, b.name, options) {
 		if o.Err != nil {
 			return nil, o.Err
 		}
 		all = append(all, Object{Name: strings.TrimPrefix(o.Key, options.Prefix), Size: o.Size})
+		if err := b.keys.refresh(ctx); err != nil { // for the next page
+			return nil, err
+		}
 	}
 	return all, ctx.Err() // NB: the library ends a listing in silence when its context ends
 }
 
 // Remove implements Target.
 func (b *bucket) Remove(ctx context.Context, name string) error {
+	if err := b.keys.refresh(ctx); err != nil {
+		return err
+	}
 	err := b.client.RemoveObject(ctx, b.name, b.prefix+name, minio.RemoveObjectOptions{})
 	if errorResponse(err).Code == "NoSuchKey" { // as Google says; AWS says nothing
 		return nil
@@ -129,7 +137,7 @@ func (b *bucket) explain(ctx context.Context, err error) error {
 		return fmt.Errorf("%s answers 404 for the bucket %s; want the address of a server with S3's API as endpoint, "+
 			"and addressing=virtual if it knows buckets by host name", b.client.EndpointURL(), b.name)
 	case slices.Contains([]string{"AccessDenied", "InvalidAccessKeyId", "SignatureDoesNotMatch", "ExpiredToken", "InvalidToken"}, answer.Code):
-		b.keys.Expire() // the next request asks their source again, which may have new ones
+		b.keys.invalidate() // the next request asks their source again, which may have new ones
 		return fmt.Errorf("%w for the bucket %s: %w", ErrDenied, b.name, err)
 	case slices.Contains([]string{"AuthorizationHeaderMalformed", "PermanentRedirect", "InvalidRegion"}, answer.Code):
 		return fmt.Errorf("%w; name the bucket's region in the URL: region=%s", err, cmp.Or(answer.Region, "REGION"))
@@ -144,15 +152,22 @@ func transient(err error) bool {
 	if errors.As(err, new(*tls.CertificateVerificationError)) || errors.Is(err, errBundle) {
 		return false
 	}
-	switch answer := errorResponse(err); answer.StatusCode {
-	case 0:
+	answer := errorResponse(err)
+	if answer.StatusCode == 0 {
 		return errors.As(err, new(*url.Error))
+	}
+	return transientStatus(answer.StatusCode) || answer.Code == "RequestTimeout"
+}
+
+// transientStatus reports whether an HTTP status calls for a retry.
+func transientStatus(status int) bool {
+	switch status {
 	case http.StatusNotImplemented, http.StatusInsufficientStorage:
 		return false
 	case http.StatusRequestTimeout, http.StatusTooManyRequests:
 		return true
 	default:
-		return answer.StatusCode >= http.StatusInternalServerError || answer.Code == "RequestTimeout"
+		return status >= http.StatusInternalServerError
 	}
 }
 

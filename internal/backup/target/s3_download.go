@@ -117,6 +117,9 @@ func (d *download) backOff(began time.Time, failure error) error {
 
 // request makes one attempt. It begins with no HEAD, whose refusals have no body that says why.
 func (d *download) request() error {
+	if err := d.bucket.keys.refresh(d.ctx); err != nil {
+		return err
+	}
 	var o minio.GetObjectOptions
 	ranged := d.offset > 0 || d.sized
 	if d.sized {

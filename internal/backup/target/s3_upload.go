@@ -78,6 +78,9 @@ func (b *bucket) Create(ctx context.Context, name string, content io.Reader, siz
 func (b *bucket) put(ctx context.Context, name string, p piece) error {
 	md5Base64, sha256Hex := p.digests()
 	send := func(o minio.PutObjectOptions) error {
+		if err := b.keys.refresh(ctx); err != nil {
+			return err
+		}
 		_, err := b.client.PutObject(ctx, b.name, b.prefix+name, bytes.NewReader(p.data), int64(len(p.data)), md5Base64, sha256Hex, o)
 		return err
 	}
@@ -128,6 +131,9 @@ func (b *bucket) putPieces(ctx context.Context, name string, first piece, rest i
 	if err != nil {
 		return err
 	}
+	if err := b.keys.refresh(ctx); err != nil {
+		return err
+	}
 	_, err = b.client.CompleteMultipartUpload(ctx, b.name, key, id, sent, minio.PutObjectOptions{})
 	if err != nil {
 		if there, err := b.stat(ctx, name); err == nil && there.Size == size {
@@ -140,6 +146,9 @@ func (b *bucket) putPieces(ctx context.Context, name string, first piece, rest i
 // sendPieces sends all of an upload, in the buffer of its first piece.
 func (b *bucket) sendPieces(ctx context.Context, key, id string, p piece, rest io.Reader) (sent []minio.CompletePart, size int64, err error) {
 	for buffer := p.data; len(p.data) > 0; {
+		if err := b.keys.refresh(ctx); err != nil {
+			return nil, 0, err
+		}
 		o := minio.PutObjectPartOptions{DisableContentSha256: true}
 		o.Md5Base64, o.Sha256Hex = p.digests()
 		part, err := b.client.PutObjectPart(ctx, b.name, key, id, len(sent)+1, bytes.NewReader(p.data), int64(len(p.data)), o)
@@ -170,6 +179,9 @@ func (b *bucket) checkFree(ctx context.Context, name string) error {
 }
 
 func (b *bucket) stat(ctx context.Context, name string) (minio.ObjectInfo, error) {
+	if err := b.keys.refresh(ctx); err != nil {
+		return minio.ObjectInfo{}, err
+	}
 	info, err := b.client.StatObject(ctx, b.name, b.prefix+name, minio.StatObjectOptions{})
 	return info, b.explainObject(ctx, name, err)
 }
@@ -178,6 +190,9 @@ func (b *bucket) stat(ctx context.Context, name string) (minio.ObjectInfo, error
 // paid for, until the upload is aborted.
 func (b *bucket) RemoveIncomplete(ctx context.Context, before time.Time, ours func(name string) bool) error {
 	for key, id := "", ""; ; {
+		if err := b.keys.refresh(ctx); err != nil {
+			return err
+		}
 		page, err := b.client.ListMultipartUploads(ctx, b.name, b.prefix, key, id, "", 0)
 		if err != nil {
 			return b.explainRight(ctx, err, "s3:ListBucketMultipartUploads")
