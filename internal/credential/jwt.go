@@ -5,6 +5,8 @@ import (
 	"crypto"
 	"crypto/ecdsa"
 	"crypto/ed25519"
+	"crypto/fips140"
+	"crypto/rsa"
 	"errors"
 	"fmt"
 	"maps"
@@ -107,7 +109,34 @@ func NewJWT(s JWTSpec, now func() time.Time) (*JWT, error) {
 	if err := j.keys(private, public); err != nil {
 		return nil, fmt.Errorf("auth-token jwt, %s: %w", method.Alg(), err)
 	}
+	if err := j.checkFIPS(); err != nil {
+		return nil, fmt.Errorf("auth-token jwt, %s: GODEBUG=fips140=only does not allow this key: %w", method.Alg(), err)
+	}
 	return j, nil
+}
+
+// The minimum key sizes in FIPS 140-only mode.
+const (
+	minHMACBytes = 14
+	minRSABits   = 2048
+)
+
+// checkFIPS rejects a key that would cause a panic or an error at each login in FIPS 140-only mode.
+func (j *JWT) checkFIPS() error {
+	if !fips140.Enforced() {
+		return nil
+	}
+	switch key := j.verify.(type) {
+	case []byte:
+		if len(key) < minHMACBytes {
+			return fmt.Errorf("it has %d bytes; want at least %d", len(key), minHMACBytes)
+		}
+	case *rsa.PublicKey:
+		if key.N.BitLen() < minRSABits {
+			return fmt.Errorf("it has %d bits; want at least %d", key.N.BitLen(), minRSABits)
+		}
+	}
+	return nil
 }
 
 func readKey(option, path string) ([]byte, error) {
