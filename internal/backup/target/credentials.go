@@ -2,6 +2,7 @@ package target
 
 import (
 	"context"
+	"crypto/fips140"
 	"errors"
 	"fmt"
 	"net/http"
@@ -35,6 +36,8 @@ const (
 
 	// maxCredentialsBytes limits the response of a source.
 	maxCredentialsBytes = 64 << 10
+	// minFIPSSecretBytes makes the signer's HMAC key, "AWS4" and the secret, 112 bits long.
+	minFIPSSecretBytes = 10
 )
 
 // transientError marks a failure of a source that may go away without an operator.
@@ -119,8 +122,8 @@ func (p *provider) refresh(ctx context.Context) error {
 func (p *provider) fetchWithRetries(ctx context.Context) (credentials.Value, error) {
 	for attempt := 1; ; attempt++ {
 		keys, err := p.fetch(ctx)
-		if err == nil && (keys.AccessKeyID == "" || keys.SecretAccessKey == "") {
-			err = errors.New("the response has no keys")
+		if err == nil {
+			err = checkKeys(keys)
 		}
 		if failure, ok := errors.AsType[transientError](err); !ok || failure.final || attempt == maxAttempts {
 			return keys, err
@@ -129,6 +132,17 @@ func (p *provider) fetchWithRetries(ctx context.Context) (credentials.Value, err
 			return keys, err
 		}
 	}
+}
+
+// checkKeys returns an error if keys cannot sign a request.
+func checkKeys(keys credentials.Value) error {
+	switch {
+	case keys.AccessKeyID == "" || keys.SecretAccessKey == "":
+		return errors.New("the response has no keys")
+	case fips140.Enforced() && len(keys.SecretAccessKey) < minFIPSSecretBytes: // the signer would panic
+		return fmt.Errorf("the bucket's secret access key is too short for GODEBUG=fips140=only; want at least %d characters", minFIPSSecretBytes)
+	}
+	return nil
 }
 
 // record stores the result of a renewal, and returns an error if no usable credentials remain.

@@ -3,6 +3,7 @@ package target
 import (
 	"bytes"
 	"context"
+	"crypto/fips140"
 	"crypto/md5"
 	"crypto/sha256"
 	"encoding/base64"
@@ -44,7 +45,10 @@ func readPiece(content io.Reader, buffer []byte) (p piece, err error) {
 	if err != nil && err != io.EOF { // a wrapped one is a failure
 		return p, err
 	}
-	return piece{data: buffer[:n], last: err != nil, md5: md5.Sum(buffer[:n])}, nil
+	p = piece{data: buffer[:n], last: err != nil}
+	// Content-MD5 is only a checksum, so it is allowed in FIPS 140-only mode. The signature covers the SHA-256.
+	fips140.WithoutEnforcement(func() { p.md5 = md5.Sum(p.data) })
+	return p, nil
 }
 
 // digests returns Content-MD5 and X-Amz-Content-Sha256. With the latter the body is signed as a

@@ -35,7 +35,8 @@ type store struct {
 	mu       sync.Mutex
 	rules    []rule
 	region   string
-	keys     string // the access key that it takes; its secret is "secret"
+	keys     string // the access key that it takes
+	secret   string // of that key
 	objects  map[string][]byte
 	uploads  map[string]*upload
 	requests []string // "METHOD HOST/PATH?QUERY RANGE"
@@ -69,7 +70,7 @@ func withStore(t *testing.T, test func(t *testing.T, s *store)) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &store{
 			t: t, connections: make(chan net.Conn), closed: make(chan struct{}),
-			region: "test", keys: "key", objects: map[string][]byte{}, uploads: map[string]*upload{},
+			region: "test", keys: "key", secret: "secret", objects: map[string][]byte{}, uploads: map[string]*upload{},
 		}
 		server := &http.Server{Handler: s}
 		go server.Serve(s)
@@ -161,7 +162,7 @@ func (s *store) signed(r *http.Request) (valid bool) {
 		if r.URL.Query().Has("location") {
 			region = firstRegion
 		}
-		valid = signer.SignV4(again, s.keys, "secret", "", region).Header.Get("Authorization") == r.Header.Get("Authorization")
+		valid = signer.SignV4(again, s.keys, s.secret, "", region).Header.Get("Authorization") == r.Header.Get("Authorization")
 	})
 	return valid
 }
