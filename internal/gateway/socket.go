@@ -3,6 +3,7 @@ package gateway
 import (
 	"bytes"
 	"context"
+	"crypto/fips140"
 	"io"
 	"net/http"
 	"strings"
@@ -28,7 +29,12 @@ func (t *jsonHandler) socket(w http.ResponseWriter, r *http.Request) {
 		header = http.Header{"Sec-WebSocket-Protocol": {"Bearer"}}
 	}
 	upgrader := websocket.Upgrader{CheckOrigin: func(*http.Request) bool { return true }} // the guard has looked
-	conn, err := upgrader.Upgrade(w, r, header)
+	var (
+		conn *websocket.Conn
+		err  error
+	)
+	// The handshake's SHA-1 (RFC 6455) protects nothing, so it is allowed in FIPS 140-only mode.
+	fips140.WithoutEnforcement(func() { conn, err = upgrader.Upgrade(w, r, header) })
 	if err != nil {
 		t.log.Debug("a websocket was not opened", "remote", r.RemoteAddr, "error", err)
 		return // the upgrader has answered
