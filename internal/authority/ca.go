@@ -2,6 +2,7 @@ package authority
 
 import (
 	"crypto"
+	"crypto/fips140"
 	"crypto/sha1"
 	"crypto/x509"
 	"crypto/x509/pkix"
@@ -60,7 +61,8 @@ func keyID(key crypto.PublicKey) ([]byte, error) {
 		Key       asn1.BitString
 	}
 	_, err = asn1.Unmarshal(der, &info)
-	sum := sha1.Sum(info.Key.Bytes)
+	var sum [sha1.Size]byte
+	fips140.WithoutEnforcement(func() { sum = sha1.Sum(info.Key.Bytes) })
 	return sum[:], err
 }
 

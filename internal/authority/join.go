@@ -95,7 +95,7 @@ type joiningHost struct {
 // parse validates a request that has arrived on a connection.
 func (q *joinRequest) parse(conn net.Conn) (*joiningHost, error) {
 	request, err := x509.ParseCertificateRequest(append(q.Request, q.DryRun...))
-	if err != nil || request.CheckSignature() != nil || len(q.Secret) != secretBytes && q.Secret != nil {
+	if err != nil || CheckRequestSignature(request) != nil || len(q.Secret) != secretBytes && q.Secret != nil {
 		return nil, refused(reasonUnreadable)
 	}
 	sum := sha256.Sum256(request.RawSubjectPublicKeyInfo)

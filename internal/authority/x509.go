@@ -5,6 +5,7 @@ import (
 	"crypto"
 	"crypto/ecdsa"
 	"crypto/elliptic"
+	"crypto/fips140"
 	"crypto/rand"
 	"crypto/x509"
 	"encoding/pem"
@@ -140,4 +141,14 @@ func validAt(cert *x509.Certificate, now time.Time) bool {
 
 func sameKey(a, b *x509.Certificate) bool {
 	return bytes.Equal(a.RawSubjectPublicKeyInfo, b.RawSubjectPublicKeyInfo)
+}
+
+// CheckRequestSignature verifies the signature of a certificate signing request. In FIPS 140-only
+// mode it rejects SHA-1, for which crypto/x509 would panic.
+func CheckRequestSignature(request *x509.CertificateRequest) error {
+	withSHA1 := []x509.SignatureAlgorithm{x509.SHA1WithRSA, x509.DSAWithSHA1, x509.ECDSAWithSHA1}
+	if fips140.Enforced() && slices.Contains(withSHA1, request.SignatureAlgorithm) {
+		return errors.New("the request is signed with SHA-1, which GODEBUG=fips140=only does not allow; sign it with SHA-256")
+	}
+	return request.CheckSignature()
 }

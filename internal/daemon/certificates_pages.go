@@ -143,7 +143,7 @@ func readSigningRequest(r *http.Request) (q signingRequest, request *x509.Certif
 	}
 	request, err = x509.ParseCertificateRequest(q.Request)
 	if err == nil {
-		err = request.CheckSignature()
+		err = signing.CheckRequestSignature(request)
 	}
 	return q, request, err
 }

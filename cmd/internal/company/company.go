@@ -6,6 +6,7 @@ import (
 	"bytes"
 	"cmp"
 	"crypto"
+	"crypto/fips140"
 	"crypto/rand"
 	"crypto/x509"
 	"errors"
@@ -104,8 +105,15 @@ func (a *Authority) chain(from *x509.Certificate) []*x509.Certificate {
 	return chain
 }
 
+// selfSigned reports whether a certificate is a root. That grants no trust, so the SHA-1 signature
+// of an old root may be checked in FIPS 140-only mode.
 func selfSigned(cert *x509.Certificate) bool {
-	return bytes.Equal(cert.RawSubject, cert.RawIssuer) && cert.CheckSignature(cert.SignatureAlgorithm, cert.RawTBSCertificate, cert.Signature) == nil
+	if !bytes.Equal(cert.RawSubject, cert.RawIssuer) {
+		return false
+	}
+	var err error
+	fips140.WithoutEnforcement(func() { err = cert.CheckSignature(cert.SignatureAlgorithm, cert.RawTBSCertificate, cert.Signature) })
+	return err == nil
 }
 
 // check returns why a CA cannot sign an intermediate; chain leads from it to its root.
