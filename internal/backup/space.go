@@ -23,7 +23,8 @@ func checkSpace(dir string, needed int64) error {
 	if unix.Statfs(dir, &disk) != nil || disk.Blocks == 0 {
 		return nil //nolint:nilerr // a write says more
 	}
-	if free := int64(disk.Bavail) * cmp.Or(disk.Frsize, disk.Bsize); free < needed {
+	blockSize := int64(cmp.Or(disk.Frsize, disk.Bsize)) //nolint:unconvert // the fields are uint32 on s390x
+	if free := int64(disk.Bavail) * blockSize; free < needed {
 		return &NoSpaceError{needed, free}
 	}
 	return nil

@@ -127,5 +127,5 @@ func roomBeside(dir string, bytes, spare int64) error {
 // freeBytes returns what a process without privileges may still write. Blocks are counted
 // in units of f_frsize; f_bsize is what is best written at once, and more on FUSE.
 func freeBytes(disk *unix.Statfs_t) int64 {
-	return int64(disk.Bavail) * cmp.Or(disk.Frsize, disk.Bsize)
+	return int64(disk.Bavail) * int64(cmp.Or(disk.Frsize, disk.Bsize)) //nolint:unconvert // the fields are uint32 on s390x
 }

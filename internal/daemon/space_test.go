@@ -14,9 +14,13 @@ import (
 )
 
 func TestFreeSpaceIsCountedInFragments(t *testing.T) {
-	for _, c := range []struct{ bsize, frsize, want int64 }{{4096, 4096, 4096_0}, {1 << 20, 4096, 4096_0}, {512, 0, 512_0}} {
-		if got := freeBytes(&unix.Statfs_t{Bavail: 10, Bsize: c.bsize, Frsize: c.frsize}); got != c.want {
-			t.Errorf("blocks of %d, fragments of %d: %d bytes, want %d", c.bsize, c.frsize, got, c.want)
+	for disk, want := range map[unix.Statfs_t]int64{
+		{Bavail: 10, Bsize: 4096, Frsize: 4096}:    4096_0,
+		{Bavail: 10, Bsize: 1 << 20, Frsize: 4096}: 4096_0,
+		{Bavail: 10, Bsize: 512}:                   512_0,
+	} {
+		if got := freeBytes(&disk); got != want {
+			t.Errorf("blocks of %d, fragments of %d: %d bytes, want %d", disk.Bsize, disk.Frsize, got, want)
 		}
 	}
 	dir := t.TempDir()
