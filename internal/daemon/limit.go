@@ -1,16 +1,11 @@
 package daemon
 
 import (
-	"bufio"
-	"bytes"
 	"cmp"
 	"log/slog"
 	"math"
 	"os"
-	"path/filepath"
 	"runtime/debug"
-	"strconv"
-	"strings"
 
 	"kvd/internal/api"
 )
@@ -55,58 +50,6 @@ func runtimeLimit() int64 {
 		return math.MaxInt64
 	}
 	return debug.SetMemoryLimit(-1)
-}
-
-// groupLimit is the least limit of the process's control groups and those above
-// them, and the file that has it; 0 if there is none. In a container the path of a
-// group may be the host's, of which only the end is mounted: so each directory up
-// to the mounted one is asked, and what is not there says nothing.
-func groupLimit(root string) (least int64, file string) {
-	groups, err := os.ReadFile(filepath.Join(root, "proc/self/cgroup"))
-	if err != nil {
-		groups = []byte("0::/\n")
-	}
-	search := func(mount, group string, names ...string) {
-		top := filepath.Join(root, "sys/fs/cgroup", mount)
-		for dir := filepath.Join("/", group); ; dir = filepath.Dir(dir) {
-			for _, name := range names {
-				path := filepath.Join(top, dir, name)
-				if n := numberIn(path); n > 0 && (least == 0 || n < least) {
-					least, file = n, path
-				}
-			}
-			if dir == "/" {
-				return
-			}
-		}
-	}
-	for lines := bufio.NewScanner(bytes.NewReader(groups)); lines.Scan(); {
-		_, rest, _ := strings.Cut(lines.Text(), ":")
-		controllers, group, _ := strings.Cut(rest, ":")
-		if controllers == "" { // version 2
-			search("", group, "memory.max", "memory.high")
-			search("unified", group, "memory.max", "memory.high")
-		}
-		for c := range strings.SplitSeq(controllers, ",") {
-			if c == "memory" {
-				search("memory", group, "memory.limit_in_bytes")
-			}
-		}
-	}
-	return least, file
-}
-
-// numberIn reads a limit; 0: there is none.
-func numberIn(path string) int64 {
-	text, err := os.ReadFile(path)
-	if err != nil {
-		return 0
-	}
-	n, err := strconv.ParseInt(strings.TrimSpace(string(text)), 10, 64)
-	if err != nil || n >= unlimited { // "max"
-		return 0
-	}
-	return n
 }
 
 // part is what something may take that takes standard bytes where there is no

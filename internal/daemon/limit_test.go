@@ -70,6 +70,20 @@ func TestLeastLimitOfAllGroupsCounts(t *testing.T) {
 			files: map[string]string{"proc/self/cgroup": "4:memory:/docker/0123", "sys/fs/cgroup/memory/memory.limit_in_bytes": "157286400"},
 			bytes: 150 * mib, from: "cgroup/memory/memory.limit_in_bytes",
 		},
+		"cgroup v1, limit on a parent that is not mounted": {
+			files: map[string]string{
+				"proc/self/cgroup": "4:memory:/ecs/task/0123", "sys/fs/cgroup/memory/memory.limit_in_bytes": "9223372036854771712",
+				"sys/fs/cgroup/memory/memory.stat": "rss 1\nhierarchical_memory_limit 157286400\nhierarchical_memsw_limit 1",
+			},
+			bytes: 150 * mib, from: "cgroup/memory/memory.stat",
+		},
+		"cgroup v1 without a limit": {
+			files: map[string]string{"proc/self/cgroup": "4:memory:/", "sys/fs/cgroup/memory/memory.stat": "hierarchical_memory_limit 9223372036854771712"},
+		},
+		"cgroup v2, limit three levels up": {
+			files: map[string]string{"proc/self/cgroup": "0::/a/b/c/d", "sys/fs/cgroup/a/memory.max": "157286400", "sys/fs/cgroup/a/b/c/d/memory.max": "max"},
+			bytes: 150 * mib, from: "cgroup/a/memory.max",
+		},
 		"no /proc": {files: map[string]string{"sys/fs/cgroup/memory.max": "157286400"}, bytes: 150 * mib, from: "cgroup/memory.max"},
 	} {
 		t.Run(name, func(t *testing.T) {
