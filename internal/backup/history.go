@@ -77,7 +77,7 @@ type Generation struct {
 func Open(ctx context.Context, url string, keys Keys) (*History, error) {
 	at, err := target.Parse(url)
 	if err != nil {
-		return nil, err
+		return nil, asAccessError(err)
 	}
 	h, err := List(ctx, at, keys)
 	if errors.Is(err, os.ErrPermission) {
@@ -101,6 +101,7 @@ func (h *History) Range() (from, to time.Time) {
 
 // List lists a target.
 func List(ctx context.Context, at target.Target, keys Keys) (*History, error) {
+	at = accessTarget{at}
 	id, err := identityAt(ctx, at)
 	lost := errors.Is(err, target.ErrNotFound) || errors.Is(err, target.ErrArchived)
 	if err != nil && !lost {
