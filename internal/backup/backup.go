@@ -35,7 +35,7 @@ type Options struct {
 	MergeInterval     time.Duration // after which small log parts are merged, or once they have PartBytes; 1 h
 	MergeFrom         int           // parts in a merge, at least; 8
 	TimestampInterval time.Duration // the resolution of points in time; 1 s
-	VerifyRetry       time.Duration // between two verifications, at least; 1 h
+	VerifyRetry       time.Duration // after a verification that ran, and at most after one that could not; 1 h
 
 	Retention Retention // the zero value removes nothing
 	// Verify runs History.Verify for the backup at a URL without slowing the member down. Nil:

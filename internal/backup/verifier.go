@@ -18,10 +18,14 @@ const (
 	verifyTimeout = 6 * time.Hour
 	// maxVerifiedAge is how old the last verification may be for expired parts to be removed.
 	maxVerifiedAge = 48 * time.Hour
+	// firstVerifyRetry is the pause after a verification that could not run. It doubles up to Options.VerifyRetry.
+	firstVerifyRetry = 30 * time.Second
+	// maxPostponement is how long verifications may fail to run before that is logged as an error.
+	maxPostponement = 24 * time.Hour
 )
 
 // ErrVerifySkipped says that a verification did not run, for a reason other than the backup.
-var ErrVerifySkipped = errors.New("the backup was not restored")
+var ErrVerifySkipped = errors.New("the verification was postponed")
 
 // verifier restores the backup each night, and compares it with the cluster.
 type verifier struct {
@@ -31,6 +35,9 @@ type verifier struct {
 	verifiedAt time.Time // the newest point in time that was verified; zero: none
 	broken     bool      // the last verification failed
 	nextRepair time.Time // the earliest snapshot because of that
+
+	postponedSince time.Time     // since when no verification could run; zero: the last one ran
+	retryPause     time.Duration // after the last one that could not run
 }
 
 type verifyResult struct {
@@ -73,27 +80,46 @@ func (v *verifier) collect() (wantSnapshot bool) {
 		return false
 	}
 	now := time.Now()
-	v.next = now.Add(v.options.VerifyRetry)
-	switch {
-	case result.err == nil:
+	if result.err != nil && !result.broken {
+		v.postpone(now, result.err)
+		return false
+	}
+	v.next, v.postponedSince, v.retryPause = now.Add(v.options.VerifyRetry), time.Time{}, 0
+	if result.err == nil {
 		v.broken = false
 		v.setVerified(result.at)
 		v.metrics.broken.Set(0)
 		v.log.Info("the backup was restored, and has the keys that the cluster had", sd.Message(sd.MessageBackupProven), slog.Time("moment", result.at))
-	case !result.broken:
-		v.metrics.failures.Inc()
-		v.log.Warn("the backup cannot be verified now; that is tried again, and nothing old is removed if the last verification is two days old", "error", result.err, "in", v.options.VerifyRetry)
-	default:
-		v.broken = true
-		v.metrics.broken.Set(1)
-		v.log.Error("the backup is NOT VERIFIED: it could not be restored as the cluster was; nothing old is removed from it until it can. "+
-			"Run 'kvd backup verify' on another host; if that fails, too, let the backup begin anew at another prefix, and keep this one", sd.Message(sd.MessageBackupBroken), slog.Any("error", result.err))
-		if wantSnapshot = !now.Before(v.nextRepair); wantSnapshot {
-			v.nextRepair = now.Add(v.options.SnapshotInterval)
-			v.log.Info("another snapshot is sent for the backup, and verified, as the last verification failed")
-		}
+		return false
 	}
-	return wantSnapshot
+	v.broken = true
+	v.metrics.broken.Set(1)
+	v.log.Error("the backup is NOT VERIFIED: it could not be restored as the cluster was; nothing old is removed from it until it can. "+
+		"Run 'kvd backup verify' on another host; if that fails, too, let the backup begin anew at another prefix, and keep this one", sd.Message(sd.MessageBackupBroken), slog.Any("error", result.err))
+	if now.Before(v.nextRepair) {
+		return false
+	}
+	v.nextRepair = now.Add(v.options.SnapshotInterval)
+	v.log.Info("another snapshot is sent for the backup, and verified, as the last verification failed")
+	return true
+}
+
+// postpone schedules the retry of a verification that could not run. The previous verdict on the backup stands.
+func (v *verifier) postpone(now time.Time, cause error) {
+	if v.postponedSince.IsZero() {
+		v.postponedSince = now
+	}
+	v.retryPause = min(max(2*v.retryPause, firstVerifyRetry), v.options.VerifyRetry)
+	v.next = now.Add(v.retryPause)
+	v.metrics.failures.Inc()
+	overdue := !v.verifiedAt.IsZero() && now.Sub(v.verifiedAt) >= maxVerifiedAge
+	if overdue || now.Sub(v.postponedSince) >= maxPostponement {
+		v.log.Error("the backup cannot be verified now and verification is overdue, so expired backups are not removed; "+
+			"fix the cause, or set backup-verify = false and run 'kvd backup verify' on another host", "error", cause, "in", v.retryPause)
+		return
+	}
+	v.log.Warn("the backup cannot be verified now, which does not mean that it is damaged; kvd will retry, "+
+		"and removes expired backups only within two days of a verification", "error", cause, "in", v.retryPause)
 }
 
 // verify sends the cluster's hash, has the backup restored, and records the success at the target.
@@ -112,7 +138,7 @@ func (d *destination) verify(ctx context.Context, generation string, delivered *
 		return verifyResult{err: err}
 	}
 	if err := d.options.Verify(ctx, d.url); err != nil {
-		return verifyResult{err: err, broken: !errors.Is(err, ErrVerifySkipped)}
+		return verifyResult{err: err, broken: !errors.Is(err, ErrVerifySkipped) && ctx.Err() == nil}
 	}
 	p.Kind = verificationPart
 	return verifyResult{at: p.Time, err: d.sendHash(ctx, p, view.Term, hash)}

@@ -223,3 +223,56 @@ func TestTheNextLeaderKnowsWhatTheBackupHas(t *testing.T) {
 		}
 	})
 }
+
+// TestAPostponedVerificationIsRetriedWithBackoff, and becomes an error in the log after a day.
+func TestAPostponedVerificationIsRetriedWithBackoff(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var logs testkit.Log
+		v := &verifier{destination: testShipper(nil, "").destination}
+		v.log = logs.Logger()
+		v.options.complete()
+		attempt := func(err error) (pause time.Duration) {
+			v.start(t.Context(), func(context.Context) verifyResult { return verifyResult{at: time.Now(), err: err} })
+			synctest.Wait()
+			if v.collect() || v.broken {
+				t.Fatal("the backup counts as broken")
+			}
+			pause = time.Until(v.next)
+			time.Sleep(pause)
+			return pause
+		}
+		for _, seconds := range []time.Duration{30, 60, 120, 240, 480, 960, 1920, 3600, 3600} {
+			if pause := attempt(ErrVerifySkipped); pause != seconds*time.Second {
+				t.Errorf("retried after %v, want %v", pause, seconds*time.Second)
+			}
+		}
+		if logs.Count("overdue") > 0 {
+			t.Errorf("overdue within hours:\n%s", &logs)
+		}
+		time.Sleep(maxPostponement)
+		attempt(ErrVerifySkipped)
+		if logs.Count("ERROR", "overdue", "backup-verify = false") != 1 {
+			t.Errorf("no error after a day:\n%s", &logs)
+		}
+		attempt(nil)
+		if pause := attempt(ErrVerifySkipped); pause != firstVerifyRetry || logs.Count("overdue") != 1 {
+			t.Errorf("a success does not reset the backoff: %v\n%s", pause, &logs)
+		}
+	})
+}
+
+func TestAVerificationThatTimesOutIsNotDamage(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		o := fastOptions()
+		o.Interval, o.TimestampInterval, o.AuditInterval = time.Minute, time.Minute, time.Hour
+		o.Verify = func(ctx context.Context, _ string) error {
+			<-ctx.Done()
+			return errors.New("signal: killed")
+		}
+		w := newDataDir(t).start(t).backUp(t.TempDir(), nil, o)
+		time.Sleep(verifyTimeout + time.Hour)
+		if logs := w.logs.String(); !strings.Contains(logs, "cannot be verified now") || strings.Contains(logs, "NOT VERIFIED") {
+			t.Error(logs)
+		}
+	})
+}
