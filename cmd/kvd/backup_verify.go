@@ -60,15 +60,21 @@ func runBackupVerify(t *tool, f *verifyFlags, args []string) error {
 	if err != nil {
 		return err
 	}
+	stopGuard := daemon.GuardChild(t.errs)
+	defer stopGuard()
 	progress := o.Progress
 	if f.throttle {
 		progress = throttle(progress)
 	}
 	ctx, stop := cli.InterruptContext()
 	defer stop()
-	history, err := openBackup(ctx, args[0], f.keyFile)
+	keys, err := backup.ReadKeys(f.keyFile)
 	if err != nil {
 		return err
+	}
+	history, err := backup.Open(ctx, args[0], keys)
+	if err != nil {
+		return withVerdict(err)
 	}
 	dir, err := makeTemp(f.dir, "kvd-verify-*")
 	if err != nil {
@@ -80,7 +86,7 @@ func runBackupVerify(t *tool, f *verifyFlags, args []string) error {
 		return errors.New("given up; nothing was found to be wrong so far")
 	}
 	if err != nil {
-		return err
+		return withVerdict(err)
 	}
 	a := verifyAnswer{Cluster: history.Cluster, At: made.At.String(), Time: made.Time, Revision: made.KeysHash.Revision, Hash: made.Hash}
 	when := a.Time.Format(time.RFC3339Nano)
@@ -132,8 +138,16 @@ type verifyAnswer struct {
 	Hash     uint32    `json:"hash"`
 }
 
-// verifyBackup runs "kvd backup verify" in a child process, for a member.
-func verifyBackup(ctx context.Context, target, keyFile, dir string) error {
-	_, err := daemon.RunSelf(ctx, dir, "backup", "verify", target, "--gently", "--backup-key-file="+keyFile, "--dir="+dir)
+// verifyBackup returns the arguments of the child process that verifies a member's backup.
+func verifyBackup(target, keyFile string) []string {
+	return []string{"backup", "verify", target, "--gently", "--backup-key-file=" + keyFile}
+}
+
+// withVerdict tells a member, by the exit code, that an error of its child shows a broken backup.
+// For users and scripts every failed verification has exit code 1.
+func withVerdict(err error) error {
+	if daemon.IsChild() && backup.IsBroken(err) {
+		return cli.Fail(daemon.ExitBackupBroken, err)
+	}
 	return err
 }

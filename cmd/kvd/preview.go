@@ -14,11 +14,14 @@ import (
 
 	"kvd/cmd/internal/putback"
 	"kvd/internal/config"
+	"kvd/internal/daemon"
 	"kvd/internal/offline"
 )
 
 // runPreview prints what a point in time holds, and how a running cluster differs from it.
 func runPreview(ctx context.Context, t *tool, from string, m *pointInTimeFlags, p *liveFlags, o offline.Options) error {
+	stopGuard := daemon.GuardChild(t.errs)
+	defer stopGuard()
 	history, err := m.list(ctx, from)
 	if err != nil {
 		return err

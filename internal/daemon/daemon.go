@@ -35,9 +35,9 @@ type Inputs struct {
 	// for it, or what was wrong with it.
 	Reload <-chan Reload
 	Files  vfs.FS // that the log is kept on; nil: the operating system's
-	// VerifyBackup restores the backup at a target in a directory that nothing else uses, and compares
-	// it with what the cluster said, in a process of its own. Nil: backups are not verified.
-	VerifyBackup func(ctx context.Context, target, keyFile, dir string) error
+	// VerifyBackup returns the arguments with which this binary verifies the backup at a target. The command
+	// must call GuardChild, work in TMPDIR, and report damage as ExitBackupBroken. Nil: backups are not verified.
+	VerifyBackup func(target, keyFile string) (args []string)
 }
 
 // Reload is the configuration read again.

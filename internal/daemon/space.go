@@ -24,6 +24,7 @@ type space struct {
 	autoDisarm bool
 	log        *slog.Logger
 	fill       atomic.Uint32 // upkeep.Fill, as last reported; for any goroutine
+	children   *childRunner  // build copies of the database; nil if no backup is configured
 }
 
 // measure measures the database for upkeep; pending is what waits to be written to it.

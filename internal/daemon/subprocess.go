@@ -4,35 +4,206 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"runtime"
+	"runtime/debug"
+	"slices"
 	"strings"
+	"sync"
 	"syscall"
+	"time"
+
+	"kvd/internal/clock"
 )
 
-// RunSelf runs a command of this program in a child process, so that its memory is not the member's, and
-// returns its standard output. The child dies with the member. scratch is its TMPDIR, which exists only meanwhile.
-func RunSelf(ctx context.Context, scratch string, args ...string) ([]byte, error) {
-	if err := errors.Join(os.RemoveAll(scratch), os.MkdirAll(scratch, 0o700)); err != nil { // the last child may have been killed
+const (
+	// childBaseBytes is the least memory that a child needs besides its index.
+	childBaseBytes = 16 << 20
+	// unknownAllowance is a child's allowance if neither a cgroup nor the host reports its memory.
+	unknownAllowance = 1 << 50
+	// maxGrowthPerMillisecond is how fast the member and a child are assumed to allocate at most, in bytes.
+	maxGrowthPerMillisecond = 2 << 20
+	// outputFraction of its allowance is what a child may print. The member holds that, and decodes it.
+	outputFraction = 8
+	// pipeTimeout ends the wait for a pipe that a child's own child, such as a credential_process, keeps open.
+	pipeTimeout = 5 * time.Second
+)
+
+var (
+	errNoMemory  = errors.New("not enough memory")
+	errChildBusy = errors.New("a backup verification or another preview is running on this member")
+)
+
+// childRunner runs commands of this binary that build a copy of the database: backup verification and
+// restore preview. They run in a child process, so that their failure is not the member's.
+//
+// The child shares the member's cgroup, and Kubernetes kills the whole container after one OOM kill.
+// A cgroup for the child would need privileges, and RLIMIT_AS would count the mapped database. So the
+// child is kept away from the limit in four steps:
+//
+//  1. It starts only if the estimate of its memory fits beside the member's reserve.
+//  2. It gets what is spare as its allowance, and exits when it outgrows that; see GuardChild.
+//  3. The member kills it when half of the reserve is gone, whichever process has grown. The child
+//     cannot do that, as it may be waiting for a processor.
+//  4. If the kernel is faster still, the child is the OOM killer's first choice.
+//
+// One child runs at a time. All methods are safe for concurrent use.
+type childRunner struct {
+	slot       chan struct{} // holds a value while a child runs
+	home       string        // the member's directory, which holds the scratch directories
+	pools      func() []memoryPool
+	indexBytes func() int64 // of the member
+	fileBytes  func() int64 // of the member's database
+}
+
+// childError says that a child process has failed.
+type childError struct {
+	status  int // -1 if a signal killed it
+	message string
+}
+
+func (e *childError) Error() string { return e.message }
+
+// run waits until no other child runs, runs a command, and returns its standard output. name is that of
+// the child's scratch directory, which is its TMPDIR and exists only while it runs.
+func (r *childRunner) run(ctx context.Context, name string, args ...string) ([]byte, error) {
+	select {
+	case r.slot <- struct{}{}:
+		defer func() { <-r.slot }()
+		return r.runLocked(ctx, name, args)
+	case <-ctx.Done():
+		return nil, ctx.Err()
+	}
+}
+
+// tryRun is like run, but returns errChildBusy instead of waiting.
+func (r *childRunner) tryRun(ctx context.Context, name string, args ...string) ([]byte, error) {
+	select {
+	case r.slot <- struct{}{}:
+		defer func() { <-r.slot }()
+		return r.runLocked(ctx, name, args)
+	default:
+		return nil, errChildBusy
+	}
+}
+
+func (r *childRunner) runLocked(ctx context.Context, name string, args []string) ([]byte, error) {
+	scratch := filepath.Join(r.home, "kvd", name)
+	if err := errors.Join(os.RemoveAll(scratch), os.MkdirAll(scratch, 0o700)); err != nil { // the member may have been killed
 		return nil, err
 	}
 	defer os.RemoveAll(scratch) //nolint:errcheck // the next call does it
-	runtime.LockOSThread()      // Pdeathsig fires when the thread that started the child ends
+	if err := roomBeside(r.home, r.fileBytes()*5/4, ownSpare); err != nil {
+		return nil, err
+	}
+	pools := r.pools()
+	if len(pools) == 0 {
+		return runSelf(ctx, scratch, unknownAllowance, args)
+	}
+	allowance, err := childAllowance(pools, r.indexBytes()+childBaseBytes)
+	if err != nil {
+		return nil, err
+	}
+	ctx, kill := context.WithCancelCause(ctx)
+	var watching sync.WaitGroup
+	defer watching.Wait()
+	defer kill(nil)
+	watching.Go(func() { kill(watchHeadroom(ctx, pools)) })
+	return runSelf(ctx, scratch, allowance, args)
+}
+
+// childAllowance returns how much memory a child may use, or errNoMemory if that is less than it needs.
+func childAllowance(pools []memoryPool, needed int64) (int64, error) {
+	h := measureHeadroom(pools)
+	if h.spare() < 2*needed { // the estimate is a lower bound, so it is worth returning the member's garbage
+		debug.FreeOSMemory()
+		h = measureHeadroom(pools)
+	}
+	if h.spare() < needed {
+		return 0, fmt.Errorf("%w: about %s are needed and %s are reserved for the member, but only %s of %s (%s) are free",
+			errNoMemory, amount(needed), amount(h.reserve()), amount(h.free), amount(h.size), h.from)
+	}
+	return h.spare(), nil
+}
+
+// watchHeadroom returns errNoMemory when half of the member's reserve is in use, or ctx's error.
+// It measures more often as the headroom shrinks.
+func watchHeadroom(ctx context.Context, pools []memoryPool) error {
+	for {
+		h := measureHeadroom(pools)
+		margin := h.free - h.reserve()/2
+		if margin < 0 {
+			return fmt.Errorf("%w: the child process was stopped because only %s of %s (%s) were still free",
+				errNoMemory, amount(h.free), amount(h.size), h.from)
+		}
+		pause := time.Duration(margin/maxGrowthPerMillisecond) * time.Millisecond
+		if err := clock.Sleep(ctx, min(max(pause, capacityInterval), time.Second)); err != nil {
+			return err
+		}
+	}
+}
+
+// runSelf runs a command of this binary in a child process that dies with the member. If ctx ends, it
+// kills the child and returns the cause.
+func runSelf(ctx context.Context, scratch string, allowance int64, args []string) ([]byte, error) {
+	ctx, kill := context.WithCancelCause(ctx)
+	defer kill(nil)
+	runtime.LockOSThread() // Pdeathsig fires when the thread that started the child ends
 	defer runtime.UnlockOSThread()
 	cmd := exec.CommandContext(ctx, "/proc/self/exe", args...) // the running binary, even after an upgrade
-	cmd.Args[0], cmd.Env = filepath.Base(os.Args[0]), append(os.Environ(), "TMPDIR="+scratch)
+	cmd.Args[0] = filepath.Base(os.Args[0])
+	cmd.Env = slices.Concat(os.Environ(), []string{"TMPDIR=" + scratch}, childEnvironment(allowance))
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	var stderr bytes.Buffer
-	cmd.Stderr = &stderr
-	output, err := cmd.Output()
-	message := stderr.String()
-	if _, rest, ok := strings.Cut(message, "Error: "); ok {
-		message = rest
+	cmd.WaitDelay = pipeTimeout
+	stdout := &boundedBuffer{limit: allowance / outputFraction, overflow: kill}
+	stderr := &boundedBuffer{limit: allowance / outputFraction, overflow: kill}
+	cmd.Stdout, cmd.Stderr = stdout, stderr
+	err := cmd.Run()
+	if ctx.Err() != nil {
+		return nil, context.Cause(ctx)
 	}
-	if message = strings.TrimSpace(message); err != nil && ctx.Err() == nil && message != "" {
-		err = errors.New(message)
+	if exit, ok := errors.AsType[*exec.ExitError](err); ok {
+		return nil, explainExit(exit, stderr.buffer.String())
 	}
-	return output, err
+	if err != nil && !errors.Is(err, exec.ErrWaitDelay) {
+		return nil, fmt.Errorf("run a child process: %w", err)
+	}
+	return stdout.buffer.Bytes(), nil
+}
+
+// explainExit returns why a child has failed, in its own words if it has printed any.
+func explainExit(exit *exec.ExitError, stderr string) error {
+	if _, rest, ok := strings.Cut(stderr, "Error: "); ok && !strings.HasPrefix(stderr, panicPrefix) {
+		stderr = rest
+	}
+	message := strings.TrimSpace(stderr)
+	switch {
+	case exit.ExitCode() == exitNoMemory:
+		return fmt.Errorf("%w: %s", errNoMemory, message)
+	case !exit.Exited() || message == "":
+		message = "the child process ended with " + exit.Error()
+	}
+	return &childError{status: exit.ExitCode(), message: message}
+}
+
+// panicPrefix starts the output of a Go program that has panicked.
+const panicPrefix = "panic: "
+
+// boundedBuffer collects the output of a child. Beyond limit it calls overflow and fails.
+type boundedBuffer struct {
+	buffer   bytes.Buffer
+	limit    int64
+	overflow func(error)
+}
+
+func (b *boundedBuffer) Write(p []byte) (int, error) {
+	if int64(b.buffer.Len()+len(p)) > b.limit {
+		err := fmt.Errorf("%w: the output of the child process exceeds %s", errNoMemory, amount(b.limit))
+		b.overflow(err)
+		return 0, err
+	}
+	return b.buffer.Write(p)
 }

@@ -3,8 +3,9 @@ package daemon
 import (
 	"context"
 	"crypto/tls"
+	"errors"
+	"fmt"
 	"log/slog"
-	"path/filepath"
 
 	"kvd/internal/config"
 	"kvd/internal/listen"
@@ -68,12 +69,12 @@ func (t *tlsSides) clientConfig(peer bool) *tls.Config {
 	return files.Client().Clone()
 }
 
-// runPreview runs this program with the arguments of a preview, which builds a database beside the member's.
-// The caller runs one at a time.
-func (s *space) runPreview(ctx context.Context, args ...string) (output []byte, err error) {
-	home := filepath.Dir(filepath.Dir(s.store.Path()))
-	if err := roomBeside(home, s.store.Size()*5/4, ownSpare); err != nil {
-		return nil, err
+// runPreview runs this binary with the arguments of a preview, which builds a database beside the member's.
+// It does not wait for a verification, which can take hours.
+func (s *space) runPreview(ctx context.Context, args ...string) ([]byte, error) {
+	output, err := s.children.tryRun(ctx, "preview", args...)
+	if errors.Is(err, errChildBusy) || errors.Is(err, errNoMemory) || errors.Is(err, errNoRoom) {
+		return nil, fmt.Errorf("%w; try again later, or run this command on another host", err)
 	}
-	return RunSelf(ctx, filepath.Join(home, "kvd", "preview"), args...)
+	return output, err
 }
