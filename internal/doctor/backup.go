@@ -27,7 +27,7 @@ type Backup struct {
 	Fault    string    `json:"fault,omitempty"`  // what the leader finds wrong at the target: a kind of kvd_backup_fault
 
 	verifies  bool // the leader does so
-	failures  bool // an attempt to send has failed
+	failures  bool // an attempt to send or to verify has failed
 	lastFault string
 	lastFound time.Time
 }
@@ -98,6 +98,8 @@ func (b Backup) Describe(now time.Time) (Severity, string) {
 		return Problem, fmt.Sprintf("NOT PROVEN, %s could not be restored as the cluster was; the leader's journal says why", b.Target)
 	case !b.verifies:
 		return Fine, "current, " + b.Target
+	case b.Verified.IsZero() && b.failures: // a verification that cannot run counts as a failure
+		return Warning, fmt.Sprintf("NOT PROVEN yet, %s; the leader's journal says what has failed", b.Target)
 	case b.Verified.IsZero():
 		return Fine, "current, not proven yet, " + b.Target
 	case now.Sub(b.Verified) > staleVerification:
@@ -126,6 +128,9 @@ func (e *examination) checkBackup(r *report) {
 		switch {
 		case b.Fault == "second-writer":
 			r.add(severity, text, "stop the copy, or give it a backup of its own; "+listed+", and from which history")
+		case severity == Warning && !b.Last.IsZero(): // current, but not verified
+			r.add(severity, text, "expired backups are not removed until a verification succeeds. On the host of "+leader.Label()+
+				", `journalctl -u kvd -p warning` shows the cause: fix it, or set backup-verify = false and run `kvd backup verify TARGET` on another host")
 		case severity != Fine:
 			r.add(severity, text, "on the host of "+leader.Label()+": `journalctl -u kvd -p warning`; "+listed)
 		case e.At.Sub(found) < recentFault:

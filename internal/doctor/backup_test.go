@@ -21,7 +21,7 @@ func TestStatusSaysHowCurrentTheBackupIs(t *testing.T) {
 	broken := prometheus.NewGaugeVec(prometheus.GaugeOpts{Name: "kvd_backup_broken", Help: "x"}, []string{"target"})
 	registry.MustRegister(last, proven, broken)
 	for target, state := range map[string]struct{ proven, broken float64 }{
-		"e:never": {}, "f:fresh": {float64(now.Add(-3 * time.Hour).Unix()), 0},
+		"e:never": {}, "e:postponed": {}, "f:fresh": {float64(now.Add(-3 * time.Hour).Unix()), 0},
 		"g:broken": {float64(now.Add(-3 * time.Hour).Unix()), 1}, "h:old": {float64(now.Add(-72 * time.Hour).Unix()), 0},
 	} {
 		last.WithLabelValues(target).Set(float64(now.Unix() - 3))
@@ -35,10 +35,14 @@ func TestStatusSaysHowCurrentTheBackupIs(t *testing.T) {
 	registry.MustRegister(fault)
 	fault.WithLabelValues("file:///a", "gap").Set(0)
 	fault.WithLabelValues("t:wiped", "wiped").Set(1)
+	failures := prometheus.NewCounterVec(prometheus.CounterOpts{Name: "kvd_backup_failures_total", Help: "x"}, []string{"target"})
+	registry.MustRegister(failures)
+	failures.WithLabelValues("e:postponed").Inc()
 	page := httptest.NewRecorder()
 	promhttp.HandlerFor(registry, promhttp.HandlerOpts{}).ServeHTTP(page, httptest.NewRequest("GET", "/metrics", nil))
 	want := []string{
 		"current, not proven yet, e:never",
+		"NOT PROVEN yet, e:postponed; the leader's journal says what has failed",
 		"current, proven 3 hours ago, f:fresh",
 		"current, file:///a",
 		`HELD UP, file:///b "quoted"} 7 has all until 2 hours ago; the leader's journal says why`,

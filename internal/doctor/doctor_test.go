@@ -174,6 +174,9 @@ func TestTheDoctorFindsEachFaultAndKnowsItsRemedy(t *testing.T) {
 		{"no backup of etcd", 3, func(e *examination) { e.Members[0].metrics.backups = nil }, Note, "backup", "no continuous backup", "kvd backup run"},
 		{"nothing ever sent", 3, func(e *examination) { e.Backups()[0] = Backup{Target: "x", failures: true} }, Problem, "backup", "NOTHING", "journalctl"},
 		{"a backup held up", 3, func(e *examination) { e.Backups()[0].Last = examined.Add(-time.Hour) }, Problem, "backup", "HELD UP", "kvd backup list"},
+		{"a backup that is never verified", 3, func(e *examination) {
+			e.Backups()[0].verifies, e.Backups()[0].failures = true, true
+		}, Warning, "backup", "NOT PROVEN yet", "backup-verify = false"},
 		{"a wiped backup", 3, func(e *examination) { e.Backups()[0].Fault = "wiped" }, Problem, "backup", "file:///b was emptied", "kvd backup list"},
 		{"a second writer", 3, func(e *examination) { e.Backups()[0].Fault = "second-writer" }, Problem, "backup", "a copy of this cluster", "stop the copy"},
 		{"a gap that an earlier leader has mended", 3, func(e *examination) {
