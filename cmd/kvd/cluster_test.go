@@ -29,6 +29,7 @@ type testHost struct {
 	name               string
 	address            string
 	peerPort, userPort string
+	environ            []string // of its processes
 }
 
 func newTestHost(t *testing.T, name string) *testHost {
@@ -47,7 +48,7 @@ func (h *testHost) socket() string { return filepath.Join(h.dir, "s") }
 // setting is a command that sets the host up.
 func (h *testHost) setting(t *testing.T, up ...string) *exec.Cmd {
 	t.Helper()
-	return command(t, nil, append(slices.Concat([]string{"cluster"}, up), "--config-file="+h.file, "--name="+h.name,
+	return command(t, h.environ, append(slices.Concat([]string{"cluster"}, up), "--config-file="+h.file, "--name="+h.name,
 		"--address="+h.address, "--peer-port="+h.peerPort, "--client-port="+h.userPort, "--no-start", "--yes")...)
 }
 
@@ -74,7 +75,7 @@ func (h *testHost) sets(t *testing.T, want string, up ...string) string {
 // start runs the member until the test ends.
 func (h *testHost) start(t *testing.T) *process {
 	t.Helper()
-	return launch(t, command(t, nil, "--config-file="+h.file))
+	return launch(t, command(t, h.environ, "--config-file="+h.file))
 }
 
 // awaitSocket waits until the member can be asked for.

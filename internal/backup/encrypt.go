@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"crypto/aes"
 	"crypto/cipher"
+	"crypto/fips140"
 	"crypto/hkdf"
 	"crypto/hmac"
 	"crypto/rand"
@@ -35,6 +36,10 @@ type Keys []*Key
 func ReadKeys(path string) (all Keys, err error) {
 	if path == "" {
 		return nil, nil
+	}
+	if fips140.Enforced() { // newChunks would panic
+		return nil, errors.New("backup encryption is not available with GODEBUG=fips140=only, which does not allow AES-GCM with counter nonces; " +
+			"use GODEBUG=fips140=on, or remove backup-key-file and encrypt the storage instead")
 	}
 	text, err := os.ReadFile(path)
 	if err != nil {

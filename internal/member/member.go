@@ -6,6 +6,7 @@ package member
 
 import (
 	"cmp"
+	"crypto/fips140"
 	"crypto/sha1" // etcd makes its IDs with it
 	"encoding/binary"
 	"fmt"
@@ -57,8 +58,10 @@ func ClusterIDOf(ids []ID) ClusterID {
 	return ClusterID(hash(string(b)))
 }
 
+// hash derives an ID as etcd does. An ID is only a name, so SHA-1 is allowed in FIPS 140-only mode.
 func hash(s string) uint64 {
-	sum := sha1.Sum([]byte(s))
+	var sum [sha1.Size]byte
+	fips140.WithoutEnforcement(func() { sum = sha1.Sum([]byte(s)) })
 	return binary.BigEndian.Uint64(sum[:8])
 }
 
