@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"net/http"
 	"os"
+	"strconv"
 	"sync"
 	"time"
 
@@ -56,6 +57,7 @@ type provider struct {
 	name           string // of the URL's parameter; empty for the variables and the shared files
 	fetch          func(context.Context) (credentials.Value, error)
 	processTimeout time.Duration
+	attempts       int
 	library        *credentials.Credentials // minio-go's view of the cache
 
 	fetching chan struct{} // semaphore: one caller at a time queries the source
@@ -74,19 +76,39 @@ type provider struct {
 func newProvider(name, sts string, trusting http.RoundTripper, network *http.Transport) *provider {
 	direct := network.Clone()
 	direct.Proxy = nil // a proxy would respond with the role of its own host
-	p := &provider{name: name, processTimeout: processTimeout, fetching: make(chan struct{}, 1), reading: make(chan struct{}, 1)}
+	p := &provider{name: name, processTimeout: processTimeout, attempts: maxAttempts, fetching: make(chan struct{}, 1), reading: make(chan struct{}, 1)}
 	p.library = credentials.New(p)
 	switch name {
 	case webIdentity:
 		p.fetch = roleService{credentialsClient(trusting), p.readFile}.webIdentity(sts)
 	case instanceRole:
-		p.fetch = roleService{credentialsClient(direct), p.readFile}.instanceRole
+		client := credentialsClient(direct)
+		seconds, badTimeout := positiveVariable("AWS_METADATA_SERVICE_TIMEOUT", int(credentialsTimeout/time.Second))
+		attempts, badAttempts := positiveVariable("AWS_METADATA_SERVICE_NUM_ATTEMPTS", maxAttempts)
+		client.Timeout, p.attempts = time.Duration(seconds)*time.Second, attempts
+		p.fetch = roleService{client, p.readFile}.instanceRole
+		if err := errors.Join(badTimeout, badAttempts); err != nil {
+			p.fetch = func(context.Context) (credentials.Value, error) { return credentials.Value{}, err }
+		}
 	case containerRole:
 		p.fetch = roleService{credentialsClient(direct), p.readFile}.containerRole
 	default:
 		p.fetch = p.storedKeys
 	}
 	return p
+}
+
+// positiveVariable returns the number in an environment variable, or a default if it is not set.
+func positiveVariable(name string, otherwise int) (int, error) {
+	text := os.Getenv(name)
+	if text == "" {
+		return otherwise, nil
+	}
+	n, err := strconv.ParseUint(text, 10, 16)
+	if err != nil || n == 0 {
+		return otherwise, fmt.Errorf("%s is %q; want a whole number from 1 to 65535", name, text)
+	}
+	return int(n), nil
 }
 
 // refresh queries the source if the cached credentials are missing, rejected or due for renewal.
@@ -125,7 +147,7 @@ func (p *provider) fetchWithRetries(ctx context.Context) (credentials.Value, err
 		if err == nil {
 			err = checkKeys(keys)
 		}
-		if failure, ok := errors.AsType[transientError](err); !ok || failure.final || attempt == maxAttempts {
+		if failure, ok := errors.AsType[transientError](err); !ok || failure.final || attempt == p.attempts {
 			return keys, err
 		}
 		if err := clock.Sleep(ctx, time.Duration(attempt)*retryDelay); err != nil {

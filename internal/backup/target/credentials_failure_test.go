@@ -134,3 +134,22 @@ func (slowEnd) Read([]byte) (int, error) {
 	time.Sleep(2 * time.Hour)
 	return 0, io.EOF
 }
+
+func TestTheMetadataServiceHasTheTimeoutAndAttemptsOfItsVariables(t *testing.T) {
+	withStore(t, func(t *testing.T, s *store) {
+		const url = "s3://backups/p?region=test&endpoint=http://store.test&credentials=" + instanceRole
+		offerAll(t)
+		t.Setenv("AWS_METADATA_SERVICE_TIMEOUT", "20")
+		t.Setenv("AWS_METADATA_SERVICE_NUM_ATTEMPTS", "2")
+		s.follow(neverResponding)
+		began := time.Now()
+		_, err := s.bucketAt(url).List(t.Context(), "")
+		if took := time.Since(began); err == nil || took != 40*time.Second+retryDelay {
+			t.Errorf("%v after %v", err, took)
+		}
+		t.Setenv("AWS_METADATA_SERVICE_TIMEOUT", "soon")
+		if _, err := s.bucketAt(url).List(t.Context(), ""); err == nil || !strings.Contains(err.Error(), "AWS_METADATA_SERVICE_TIMEOUT") {
+			t.Errorf("got %v", err)
+		}
+	})
+}
