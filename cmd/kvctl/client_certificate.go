@@ -159,7 +159,8 @@ func (o *clientCertificateOptions) seal(s *session, out outputDirectory, user st
 		return err
 	}
 	name := user + ".key"
-	cmd := exec.Command("systemd-creds", "encrypt", "--name="+name, "-", "-")
+	// By default the credential is bound to PCR 7, which a firmware update can change.
+	cmd := exec.Command("systemd-creds", "encrypt", "--tpm2-pcrs=", "--name="+name, "-", "-")
 	cmd.Stdin = bytes.NewReader(key)
 	var sealed, said bytes.Buffer
 	cmd.Stdout, cmd.Stderr = &sealed, &said

@@ -137,7 +137,7 @@ func TestAClientCertificateAuthenticatesItsUser(t *testing.T) {
 	if out, err := cmd.CombinedOutput(); err != nil || !strings.Contains(string(out), "LoadCredentialEncrypted=app.key:"+dir+"/app.key.cred\n") {
 		t.Errorf("as a credential: %v %s", err, out)
 	}
-	if sealed, err := os.ReadFile(dir + "/app.key.cred"); err != nil || !strings.HasPrefix(string(sealed), "encrypt --name=app.key - -\n2") {
+	if sealed, err := os.ReadFile(dir + "/app.key.cred"); err != nil || !strings.HasPrefix(string(sealed), "encrypt --tpm2-pcrs= --name=app.key - -\n2") {
 		t.Errorf("%v: systemd was asked for %s", err, sealed)
 	}
 	if said, err := h.Kvctl("client-certificate", "a/b", "--ttl=-1s", "--for=x"); err == nil || strings.Count(said, "\n") < 3 {
