@@ -36,12 +36,12 @@ type handshakes struct {
 	role     string
 	mixed    bool            // plain connections are let through
 	patience time.Duration   // see defaultPatience
+	grace    time.Duration   // see Close
 	ready    chan net.Conn   // unbuffered: a connection not taken is closed at the end
 	slots    chan struct{}   // one element per handshake; full: see awaitSlot
-	ctx      context.Context // ends with Close, and handshakes with it
+	ctx      context.Context // ends when Close stops waiting, and handshakes with it
 	cancel   context.CancelFunc
-	running  sync.WaitGroup
-	failed   chan struct{} // closed when accepting ended
+	failed   chan struct{} // closed when accepting and all handshakes have ended
 	err      error         // why; readable after failed
 	underWay connSet[*conn]
 }
@@ -49,17 +49,19 @@ type handshakes struct {
 // startHandshakes ends the TLS of a port, until Close.
 func startHandshakes(l *bounded, role Role, mixed bool, patience time.Duration) *handshakes {
 	s := &handshakes{
-		Listener: l, o: role.Options, role: cmp.Or(role.Name, role.Option), mixed: mixed, patience: patience, ready: make(chan net.Conn),
+		Listener: l, o: role.Options, role: cmp.Or(role.Name, role.Option), mixed: mixed, patience: patience, grace: drainTimeout, ready: make(chan net.Conn),
 		slots: make(chan struct{}, cmp.Or(role.Options.MaxHandshakes, defaultMaxHandshakes)), failed: make(chan struct{}),
 	}
 	s.o.Log, s.o.HandshakeTimeout = l.log, cmp.Or(s.o.HandshakeTimeout, defaultHandshakeTimeout)
 	s.ctx, s.cancel = context.WithCancel(context.Background())
-	s.running.Go(s.run)
+	go s.run() // Close waits for it
 	return s
 }
 
 func (s *handshakes) run() {
 	defer close(s.failed)
+	var started sync.WaitGroup
+	defer started.Wait()
 	for {
 		conn, err := s.Listener.Accept()
 		if err != nil {
@@ -71,7 +73,7 @@ func (s *handshakes) run() {
 			s.err = net.ErrClosed
 			return
 		}
-		s.running.Go(func() { s.handOver(connOf(conn)) })
+		started.Go(func() { s.handOver(connOf(conn)) })
 	}
 }
 
@@ -256,10 +258,13 @@ func (s *handshakes) Accept() (net.Conn, error) {
 	}
 }
 
-// Close stops accepting and waits for the handshakes under way, which fail.
+// Close stops accepting, and waits for the handshakes under way. Accept still returns those that
+// complete within the grace period: their clients could have waited in systemd's socket for the next
+// process, had this one not accepted them. The others fail.
 func (s *handshakes) Close() error {
-	s.cancel()
+	defer s.cancel()
+	defer time.AfterFunc(s.grace, s.cancel).Stop()
 	err := s.Listener.Close()
-	s.running.Wait()
+	<-s.failed
 	return err
 }

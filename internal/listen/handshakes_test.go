@@ -191,6 +191,23 @@ func TestCloseEndsWhoSaysNothingOnAMixedPort(t *testing.T) {
 	}
 }
 
+func TestAHandshakeUnderWayIsCompletedWhenThePortCloses(t *testing.T) {
+	ca := testkit.NewCA(t)
+	port := portWithPatience(t, secureRole(t, ca, Options{}), time.Hour)
+	s := port.Listener.(*handshakes)
+	s.grace = time.Hour
+	echoing(t, port)
+	raw := dial(t, port)
+	testkit.Eventually(t, "the connection is accepted", func() bool { return len(s.underWay.all()) == 1 })
+	go port.Close()
+	<-s.Listener.(*bounded).closed
+	config := ca.ClientConfig()
+	config.ServerName = "127.0.0.1"
+	client := tls.Client(raw, config)
+	testkit.Value(client.Write([]byte("x")))(t)
+	testkit.Value(client.Read(make([]byte, 1)))(t)
+}
+
 func TestAConnectionAcceptedWhileThePortClosesBlocksNothing(t *testing.T) {
 	closed, cancel := context.WithCancel(t.Context())
 	cancel()
