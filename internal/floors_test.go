@@ -18,14 +18,14 @@ import (
 // import it, and nobody else.
 var floors = [][]string{
 	{"invariant", "clock", "metric", "vfs", "atomicfile", "sd", "localhost", "userpath", "prose", "wire", "prefetch", "srv", "usage", "entries", "budget", "http2"}, // tools
-	{"datadir", "listen", "store", "wal", "credential", "rpc", "logging"},                                                                                           // devices
+	{"datadir", "listen", "store", "wal", "credential", "rpc", "logging", "rolling"},                                                                                // devices
 	{"mvcc", "lease", "auth", "member"}, // model: no goroutine, no lock, no I/O
 	{"state"},                           // machine: the same
 	{"replica", "peer", "watch"},        // engine
-	{"api", "gateway", "upkeep", "proxy/keyrange", "proxy/leasing", "proxy", "relay", "backup/target", "backup", "authority"}, // service
+	{"api", "gateway", "upkeep", "proxy/keyrange", "proxy/leasing", "proxy", "relay", "backup/target", "backup", "authority", "restart"}, // service
 	{"bootstrap", "doctor"}, // startup
 	{"config/textfile", "config/etcdconfig", "config", "offline", "ui"}, // settings; files of who does not run; the page
-	{"daemon"}, // assembly
+	{"daemon", "units"}, // assembly
 }
 
 // pure lists what the model and the machine must not reach for.

@@ -54,6 +54,7 @@ func (q *queries) routes(mux *http.ServeMux) {
 		"/leases/internal":   {q.timeToLive, q.TimeToLive != nil},
 		"/version":           {q.versions, q.Versions != nil},
 		"/downgrade/enabled": {q.downgrade, q.Downgrade != nil},
+		restartPath:          {q.restart, q.Restarts != nil},
 	} {
 		if question.answered {
 			mux.HandleFunc(path, question.answer)

@@ -136,6 +136,7 @@ type Handlers struct {
 	// otherwise return ErrBehind.
 	Renew      func(ctx context.Context, id lease.ID) (ttl int64, err error)
 	TimeToLive func(ctx context.Context, id lease.ID, keys bool) (*pb.LeaseTimeToLiveResponse, error)
+	Restarts   Restarts
 }
 
 // Versions are what a member says about itself. Cluster and Storage are empty while they

@@ -1,0 +1,82 @@
+package peer
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+
+	"kvd/internal/member"
+	"kvd/internal/rolling"
+)
+
+// restartPath is where kvd members coordinate restarts: GET returns a member's state, and POST
+// requests or cancels its restart.
+const restartPath = "/kvd/restart"
+
+// ErrUnsupported means that a member does not know a request: it is etcd, or an older kvd.
+var ErrUnsupported = errors.New("the member does not support this request")
+
+// Restarts is a member's restart coordinator.
+type Restarts interface {
+	State(ctx context.Context) rolling.Member
+	Handle(r rolling.Request) error
+}
+
+func (q *queries) restart(w http.ResponseWriter, r *http.Request) {
+	if r.Header.Get(headerCluster) != q.self.cluster.String() {
+		http.Error(w, ErrMismatch.Error(), http.StatusPreconditionFailed)
+		return
+	}
+	if r.Method == http.MethodGet {
+		answerJSON(w, http.StatusOK, q.Restarts.State(r.Context()))
+		return
+	}
+	if !method(w, r, http.MethodPost) {
+		return
+	}
+	var request rolling.Request
+	body, err := q.question(w, r)
+	if err == nil {
+		err = json.Unmarshal(body, &request)
+	}
+	if err == nil {
+		err = q.Restarts.Handle(request)
+	}
+	if err != nil {
+		http.Error(w, err.Error(), http.StatusBadRequest)
+	}
+}
+
+// RestartState asks a member for the state of its restart coordinator. The error may be ErrUnsupported.
+func (c *Client) RestartState(ctx context.Context, url string, cluster member.ClusterID) (state rolling.Member, err error) {
+	body, err := c.askRestart(ctx, http.MethodGet, url, cluster, nil)
+	if err != nil {
+		return state, err
+	}
+	err = json.Unmarshal(body, &state)
+	return state, err
+}
+
+// RequestRestart sends a request to a member's restart coordinator. The error may be ErrUnsupported.
+func (c *Client) RequestRestart(ctx context.Context, url string, cluster member.ClusterID, r rolling.Request) error {
+	body, err := json.Marshal(r)
+	if err == nil {
+		_, err = c.askRestart(ctx, http.MethodPost, url, cluster, body)
+	}
+	return err
+}
+
+func (c *Client) askRestart(ctx context.Context, verb, url string, cluster member.ClusterID, body []byte) ([]byte, error) {
+	a, err := c.request(ctx, verb, url, restartPath, map[string]string{headerCluster: cluster.String()}, body, maxAnswerBytes)
+	switch {
+	case err != nil:
+		return nil, err
+	case a.status == http.StatusNotFound:
+		return nil, ErrUnsupported
+	case a.status != http.StatusOK:
+		return nil, fmt.Errorf("restart coordinator at %s: %w", url, a.unexpected())
+	}
+	return a.body, nil
+}

@@ -1,0 +1,87 @@
+package restart
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"kvd/internal/lease"
+	"kvd/internal/member"
+	"kvd/internal/rolling"
+	"kvd/internal/state"
+)
+
+// LockLease is the cluster's restart lock: a lease without keys, whose ID is ASCII for "kvd-boot".
+const LockLease lease.ID = 0x6b76642d626f6f74
+
+// lockTTL is how long the lock outlives a holder that does not come back. A lease has no owner, so
+// the holder adds its position in the member list to the TTL, in seconds.
+const lockTTL = 5 * time.Minute
+
+// lockHolder returns whether the lock is held, and by which member. The holder is 0 if the member
+// list has shrunk since.
+func lockHolder(v *state.View) (holder member.ID, held bool) {
+	l, held := v.Leases.Lease(LockLease)
+	members := v.Members.Members()
+	if at := l.TTL - int64(lockTTL/time.Second); held && at >= 0 && at < int64(len(members)) {
+		holder = members[at].ID
+	}
+	return holder, held
+}
+
+// waitForLock returns a wait if another member holds the lock.
+func (c *Coordinator) waitForLock(v *state.View) rolling.Wait {
+	switch holder, held := lockHolder(v); {
+	case !held, holder == c.ID:
+		return rolling.Wait{}
+	case holder == 0:
+		return rolling.Wait{Reason: rolling.ForLock, Detail: "the restart lock"}
+	default:
+		return rolling.Wait{Reason: rolling.ForLock, Detail: "the restart lock, which " + nameOf(v, holder) + " holds"}
+	}
+}
+
+// takeLock takes the lock, or renews it if this member holds it.
+func (c *Coordinator) takeLock(ctx context.Context, v *state.View) rolling.Wait {
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+	var err error
+	if holder, _ := lockHolder(v); holder == c.ID {
+		err = c.Renew(ctx, LockLease)
+	} else {
+		at := slices.IndexFunc(v.Members.Members(), func(m member.Member) bool { return m.ID == c.ID })
+		grant := &pb.LeaseGrantRequest{ID: int64(LockLease), TTL: int64(lockTTL/time.Second) + int64(at)}
+		_, err = c.Member.Propose(ctx, &state.Request{LeaseGrant: grant}, nil)
+	}
+	if err == nil {
+		return rolling.Wait{}
+	}
+	if wait := c.waitForLock(c.Member.View()); wait.Reason != "" { // another member was faster
+		return wait
+	}
+	c.Log.Debug("could not take the restart lock", "error", err)
+	return rolling.Wait{Reason: rolling.ForLock, Detail: "the restart lock"}
+}
+
+// releaseUnneededLock releases a lock that this member holds although it is not about to stop: after
+// a restart, after an attempt that failed, after a grant whose response was lost, and when a
+// permission to stop has expired. If that fails, the next poll tries again.
+func (c *Coordinator) releaseUnneededLock(ctx context.Context) {
+	holds := func() bool {
+		holder, _ := lockHolder(c.Member.View())
+		return holder == c.ID
+	}
+	// The second look follows a barrier: a member that is behind may see a lock that is long gone.
+	if !holds() || c.unavailable(ctx) != "" || !holds() {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+	_, err := c.Member.Propose(ctx, &state.Request{LeaseRevoke: &pb.LeaseRevokeRequest{ID: int64(LockLease)}}, nil)
+	if err != nil && !errors.Is(err, lease.ErrNotFound) {
+		c.Log.Debug("could not release the restart lock", "error", err)
+	}
+}

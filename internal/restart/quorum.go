@@ -1,0 +1,208 @@
+package restart
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"kvd/internal/member"
+	"kvd/internal/rolling"
+	"kvd/internal/state"
+)
+
+const (
+	// minUptime is how long a member must have been connected to count toward quorum. A release
+	// that crashes right after its start does not get that far.
+	minUptime = 5 * time.Second
+	// quorumLost is how long a member must have been without a leader before it concludes that
+	// there is no quorum to protect. An election takes far less.
+	quorumLost = 30 * time.Second
+	// barrierTimeout is shorter than requestTimeout, so that a member without a leader can say so.
+	barrierTimeout = 2 * time.Second
+)
+
+// acquire makes one attempt to get permission to stop.
+//
+// If there is nothing to wait for, either the member holds the lock and c.intent is set, or the note
+// says why waiting would not help. The caller holds c.deciding, and clears c.intent.
+func (c *Coordinator) acquire(ctx context.Context, skipCheck bool) (note string, wait rolling.Wait) {
+	current := c.barrier(ctx) == nil
+	v := c.Member.View()
+	note = c.exemption(v, current)
+	if note == "" {
+		wait = c.obstacle(ctx, v, current)
+	}
+	if wait.Reason == "" && c.Supervised && !skipCheck {
+		wait = c.check(ctx)
+	}
+	if wait.Reason != "" || note != "" {
+		return note, wait
+	}
+	if wait = c.takeLock(ctx, v); wait.Reason != "" {
+		return "", wait
+	}
+	// Announce first, then ask. Of two members that get here together, at least one sees the
+	// other's intent, even if the lock has expired or was revoked.
+	c.setIntent(true)
+	wait = c.waitForQuorum(ctx, c.Member.View())
+	c.setIntent(wait.Reason == "")
+	return "", wait
+}
+
+func (c *Coordinator) setIntent(intent bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.intent = intent
+}
+
+// exemption returns why the member need not wait for the others, or "". current says that v
+// follows a barrier.
+func (c *Coordinator) exemption(v *state.View, current bool) string {
+	c.mu.Lock()
+	leaderless := time.Since(c.lastLeader)
+	c.mu.Unlock()
+	self, _ := v.Members.Member(c.ID)
+	switch n := len(voters(v)); {
+	case !current && leaderless >= quorumLost:
+		return fmt.Sprintf("this member has had no leader for over %s, so it is not part of a quorum", quorumLost)
+	case !current: // the member list may be out of date
+		return ""
+	case self.Learner:
+		return "a learner does not count toward quorum"
+	case n == 1:
+		return "this is the only voter, so the cluster is unavailable until it is back"
+	case n == 2:
+		return "a cluster of two voters needs both, so it is unavailable until this one is back"
+	}
+	return ""
+}
+
+// obstacle returns what keeps the member from taking the lock.
+func (c *Coordinator) obstacle(ctx context.Context, v *state.View, current bool) rolling.Wait {
+	if !current {
+		return rolling.Wait{Reason: rolling.ForQuorum, Detail: "a leader"}
+	}
+	if len(v.Alarms) > 0 {
+		return rolling.Wait{Reason: rolling.ForAlarm, Detail: fmt.Sprintf("the alarm %s to be cleared", v.Alarms[0].Type)}
+	}
+	if wait := c.waitForLock(v); wait.Reason != "" {
+		return wait
+	}
+	return c.waitForQuorum(ctx, v)
+}
+
+// waitForQuorum asks the other voters, and returns a wait unless they have quorum without this member.
+func (c *Coordinator) waitForQuorum(ctx context.Context, v *state.View) rolling.Wait {
+	all := voters(v)
+	quorum := len(all)/2 + 1
+	others := slices.DeleteFunc(all, func(m member.Member) bool { return m.ID == c.ID })
+	var available []rolling.Member
+	var missing []string
+	for _, m := range c.states(ctx, v, others) {
+		since := c.Peers.ActiveSince(member.ID(m.ID))
+		switch {
+		case m.Unavailable != "":
+			missing = append(missing, m.Name+" "+m.Unavailable)
+		case since.IsZero():
+			missing = append(missing, m.Name+" is not connected")
+		case time.Since(since) < minUptime:
+			missing = append(missing, m.Name+" has just connected")
+		default:
+			available = append(available, m)
+		}
+	}
+	if slices.ContainsFunc(available, func(m rolling.Member) bool { return reach(m, available) >= quorum }) {
+		return rolling.Wait{}
+	}
+	if len(available) >= quorum {
+		missing = []string{"the other voters are not connected to each other"}
+	}
+	return rolling.Wait{Reason: rolling.ForQuorum, Detail: "quorum without this member: " + strings.Join(missing, ", ")}
+}
+
+// reach counts the available members that m could lead, itself included. A member without a
+// coordinator does not report its connections, and is assumed to have all of them.
+func reach(m rolling.Member, available []rolling.Member) (n int) {
+	connected := func(a, b rolling.Member) bool { return a.Process == "" || slices.Contains(a.Connected, b.ID) }
+	for _, other := range available {
+		if other.ID == m.ID || connected(m, other) && connected(other, m) {
+			n++
+		}
+	}
+	return n
+}
+
+func voters(v *state.View) []member.Member {
+	return slices.DeleteFunc(slices.Clone(v.Members.Members()), func(m member.Member) bool { return m.Learner })
+}
+
+// Members returns the state of every member.
+func (c *Coordinator) Members(ctx context.Context) []rolling.Member {
+	v := c.Member.View()
+	return c.states(ctx, v, v.Members.Members())
+}
+
+// states asks members for their state, concurrently.
+func (c *Coordinator) states(ctx context.Context, v *state.View, members []member.Member) []rolling.Member {
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+	states := make([]rolling.Member, len(members))
+	var requests sync.WaitGroup
+	for i, m := range members {
+		requests.Go(func() {
+			var s rolling.Member
+			var err error
+			if m.ID == c.ID {
+				s = c.State(ctx)
+			} else {
+				s, err = c.Peers.RestartState(ctx, m)
+			}
+			if err != nil || s.Process != "" && s.ID != uint64(m.ID) {
+				s = rolling.Member{Unavailable: "does not respond"}
+			}
+			s.ID, s.Name, s.Leader = uint64(m.ID), nameOf(v, m.ID), uint64(m.ID) == c.Member.Status().Leader
+			states[i] = s
+		})
+	}
+	requests.Wait()
+	return states
+}
+
+// State returns the state of this member, after a barrier.
+func (c *Coordinator) State(ctx context.Context) rolling.Member {
+	s := rolling.Member{ID: uint64(c.ID), Process: c.process, Supervised: c.Supervised, Unavailable: c.unavailable(ctx)}
+	for _, m := range c.Member.View().Members.Members() {
+		if m.ID != c.ID && !c.Peers.ActiveSince(m.ID).IsZero() {
+			s.Connected = append(s.Connected, uint64(m.ID))
+		}
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	s.Pending, s.Wait, s.Note = c.pending, c.wait, c.note
+	return s
+}
+
+// unavailable returns why other members cannot count on this one, or "".
+func (c *Coordinator) unavailable(ctx context.Context) string {
+	c.mu.Lock()
+	stopping := c.intent || c.exiting || time.Now().Before(c.stopUntil)
+	c.mu.Unlock()
+	switch {
+	case stopping:
+		return "is about to stop"
+	case !c.Serving():
+		return "is starting"
+	case c.barrier(ctx) != nil:
+		return "has not caught up with a leader"
+	}
+	return ""
+}
+
+func (c *Coordinator) barrier(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, barrierTimeout)
+	defer cancel()
+	return c.Member.Barrier(ctx)
+}

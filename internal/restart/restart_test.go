@@ -1,0 +1,432 @@
+package restart
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"math/rand/v2"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/raft/v3/raftpb"
+
+	"kvd/internal/clock"
+	"kvd/internal/lease"
+	"kvd/internal/member"
+	"kvd/internal/replica"
+	"kvd/internal/rolling"
+	"kvd/internal/state"
+	"kvd/internal/store"
+	"kvd/internal/testkit"
+)
+
+// cluster is coordinators that share one real state machine, which commits while a quorum is up.
+// Each member is started again after its coordinator has let it exit, as under systemd.
+type cluster struct {
+	t     *testing.T
+	nodes []*node // by ID, from 1
+
+	mu      sync.Mutex
+	machine *state.Machine
+	index   uint64
+	random  *rand.Rand
+	cut     map[[2]member.ID]bool // links that are down
+	maxDown int                   // the most members that were down at once
+	noLock  bool                  // every grant succeeds and has no effect
+}
+
+// node is one member. cluster.mu guards its fields.
+type node struct {
+	c           *cluster
+	id          member.ID
+	coordinator *Coordinator // nil while it is down
+	since       time.Time
+	stop        context.CancelFunc
+	restarts    int
+	broken      bool  // it does not come back
+	etcd        bool  // it has no coordinator
+	checkErr    error // the result of the check
+}
+
+func withCluster(t *testing.T, voters int, test func(t *testing.T, c *cluster)) {
+	t.Helper()
+	synctest.Test(t, func(t *testing.T) {
+		disk := store.NewMem()
+		reader := testkit.Value(disk.Read())(t)
+		defer reader.Close()
+		c := &cluster{t: t, cut: map[[2]member.ID]bool{}, random: rand.New(rand.NewPCG(testkit.FirstSeed(), 0))}
+		c.machine = testkit.Value(state.Load(reader, disk.Read, state.Options{}))(t)
+		for range voters {
+			c.add(raftpb.ConfChangeAddNode)
+		}
+		t.Cleanup(func() { time.Sleep(time.Second) }) // for requests that are under way
+		time.Sleep(minUptime)
+		test(t, c)
+	})
+}
+
+func (c *cluster) add(change raftpb.ConfChangeType) *node {
+	c.mu.Lock()
+	n := &node{c: c, id: member.ID(len(c.nodes) + 1)}
+	name := fmt.Sprint("n", len(c.nodes)+1)
+	m := member.Member{ID: n.id, Name: name, PeerURLs: []string{"http://" + name}, Learner: change == raftpb.ConfChangeAddLearnerNode}
+	c.index++
+	testkit.Must(c.t, c.machine.Apply(state.Entry{Index: c.index, Term: 1, Change: member.Change{Type: change, ID: n.id, Member: m}.Entry(0)}).Err)
+	c.nodes = append(c.nodes, n)
+	c.mu.Unlock()
+	n.start()
+	return n
+}
+
+// with runs f under the cluster's lock.
+func (c *cluster) with(f func()) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	f()
+}
+
+func (c *cluster) downLocked() (n int) {
+	for _, node := range c.nodes {
+		if node.coordinator == nil {
+			n++
+		}
+	}
+	return n
+}
+
+func (c *cluster) quorumLocked() bool { return c.downLocked() <= (len(c.nodes)-1)/2 }
+
+func (c *cluster) commit(r *state.Request) error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if !c.quorumLocked() {
+		return errors.New("no quorum")
+	}
+	if c.noLock && r.GetLeaseGrant() != nil {
+		return nil
+	}
+	c.index++
+	return c.machine.Apply(state.Entry{Index: c.index, Term: 1, Request: r, NeedReply: true}).Err
+}
+
+// delay stands for the network, and lets concurrent attempts interleave.
+func (c *cluster) delay() {
+	var d time.Duration
+	c.with(func() { d = time.Duration(c.random.IntN(50)) * time.Millisecond })
+	time.Sleep(d)
+}
+
+func (c *cluster) scheduleAll() {
+	for _, n := range c.nodes {
+		if coordinator := n.current(); coordinator != nil {
+			testkit.Must(c.t, coordinator.Schedule())
+		}
+	}
+}
+
+// expect lets some minutes pass, and then checks the number of restarts and of members down at once.
+func (c *cluster) expect(restarts, maxDown int) {
+	c.t.Helper()
+	time.Sleep(3 * time.Minute)
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	total := 0
+	for _, n := range c.nodes {
+		total += n.restarts
+	}
+	if total != restarts || c.maxDown != maxDown {
+		c.t.Fatalf("%d restarts with %d members down at once; want %d with %d", total, c.maxDown, restarts, maxDown)
+	}
+}
+
+func (c *cluster) locked() bool {
+	_, held := lockHolder(c.nodes[0].View())
+	return held
+}
+
+func (c *cluster) expireLock() {
+	testkit.Must(c.t, c.commit(&state.Request{LeaseRevoke: &pb.LeaseRevokeRequest{ID: int64(LockLease)}}))
+}
+
+func (n *node) start() {
+	ctx, cancel := context.WithCancel(n.c.t.Context())
+	coordinator := New(Dependencies{
+		ID: n.id, Member: n, Peers: n, Serving: func() bool { return true }, Supervised: true, Log: slog.New(slog.DiscardHandler),
+		Renew: func(context.Context, lease.ID) error { return nil },
+		Check: func(context.Context) (err error) {
+			n.c.with(func() { err = n.checkErr })
+			return err
+		},
+	})
+	n.c.with(func() { n.coordinator, n.since, n.stop = coordinator, time.Now(), cancel })
+	go coordinator.Run(ctx)
+	go func() {
+		select {
+		case <-ctx.Done():
+			return
+		case <-coordinator.Due():
+		}
+		clock.Sleep(ctx, time.Second) // the member still responds while it stops
+		n.powerOff()
+		var broken bool
+		n.c.with(func() { n.restarts, broken = n.restarts+1, n.broken })
+		if !broken && clock.Sleep(n.c.t.Context(), 10*time.Second) == nil {
+			n.start()
+		}
+	}()
+}
+
+func (n *node) powerOff() {
+	n.c.with(func() {
+		n.stop()
+		n.coordinator = nil
+		n.c.maxDown = max(n.c.maxDown, n.c.downLocked())
+	})
+}
+
+func (n *node) current() (coordinator *Coordinator) {
+	n.c.with(func() { coordinator = n.coordinator })
+	return coordinator
+}
+
+func (n *node) View() (v *state.View) {
+	n.c.with(func() { v = n.c.machine.View() })
+	return v
+}
+
+func (n *node) Status() (s replica.Status) {
+	n.c.with(func() {
+		if n.c.quorumLocked() {
+			s.Leader = 1
+		}
+	})
+	return s
+}
+
+func (n *node) Propose(_ context.Context, r *state.Request, _ []byte) (any, error) {
+	return nil, n.c.commit(r)
+}
+
+func (n *node) Barrier(context.Context) error {
+	if n.Status().Leader == 0 {
+		return errors.New("no leader")
+	}
+	return nil
+}
+
+func (n *node) ActiveSince(id member.ID) (since time.Time) {
+	n.c.with(func() {
+		if other := n.c.nodes[id-1]; other.coordinator != nil && !n.c.cut[[2]member.ID{min(id, n.id), max(id, n.id)}] {
+			since = other.since
+		}
+	})
+	return since
+}
+
+func (n *node) RestartState(ctx context.Context, m member.Member) (rolling.Member, error) {
+	n.c.delay()
+	defer n.c.delay()
+	var other node
+	n.c.with(func() { other = *n.c.nodes[m.ID-1] })
+	switch {
+	case other.coordinator == nil:
+		return rolling.Member{}, errors.New("connection refused")
+	case other.etcd:
+		return rolling.Member{}, nil
+	}
+	return other.coordinator.State(ctx), nil
+}
+
+func (n *node) RequestRestart(_ context.Context, m member.Member, r rolling.Request) error {
+	return n.c.nodes[m.ID-1].current().Handle(r)
+}
+
+func (n *node) expectStatus(want string) {
+	n.c.t.Helper()
+	testkit.Contains(n.c.t, n.current().StatusLine(), want)
+}
+
+func TestMembersThatAreAskedAtOnceRestartOneAtATime(t *testing.T) {
+	for _, voters := range []int{3, 4, 5} {
+		withCluster(t, voters, func(t *testing.T, c *cluster) {
+			c.scheduleAll()
+			c.expect(voters, 1)
+			if c.locked() {
+				t.Error("the last member has not released the lock")
+			}
+		})
+	}
+}
+
+func TestQuorumIsKeptEvenIfTheLockExcludesNobody(t *testing.T) {
+	for seed := range uint64(50) {
+		withCluster(t, 3, func(t *testing.T, c *cluster) {
+			c.with(func() { c.noLock, c.random = true, rand.New(rand.NewPCG(seed, 1)) })
+			c.scheduleAll()
+			c.expect(3, 1)
+		})
+	}
+}
+
+func TestNoMemberRestartsWhileOneOfThreeIsDown(t *testing.T) {
+	withCluster(t, 3, func(t *testing.T, c *cluster) {
+		c.nodes[2].powerOff()
+		c.scheduleAll()
+		c.expect(0, 1)
+		c.nodes[0].expectStatus("restart pending: waiting for quorum without this member: n3 does not respond")
+		c.nodes[2].start()
+		c.expect(2, 1)
+	})
+}
+
+func TestFiveMembersRestartWhileOneIsDown(t *testing.T) {
+	withCluster(t, 5, func(t *testing.T, c *cluster) {
+		c.nodes[4].powerOff()
+		c.scheduleAll()
+		c.expect(4, 2)
+	})
+}
+
+func TestAReleaseThatDoesNotStartNeverCostsQuorum(t *testing.T) {
+	for voters, lost := range map[int]int{3: 1, 5: 2} {
+		withCluster(t, voters, func(t *testing.T, c *cluster) {
+			for _, n := range c.nodes {
+				c.with(func() { n.broken = true })
+			}
+			c.scheduleAll()
+			c.expect(1, 1)
+			for c.locked() {
+				c.expireLock()
+				c.expect(lost, lost)
+			}
+		})
+	}
+}
+
+func TestAMemberThatConnectsTheOthersDoesNotRestart(t *testing.T) {
+	withCluster(t, 3, func(t *testing.T, c *cluster) {
+		c.with(func() { c.cut[[2]member.ID{2, 3}] = true })
+		testkit.Must(t, c.nodes[0].current().Schedule())
+		c.expect(0, 0)
+		c.nodes[0].expectStatus("the other voters are not connected to each other")
+	})
+}
+
+func TestAMemberThatHasJustStartedDoesNotCount(t *testing.T) {
+	withCluster(t, 3, func(t *testing.T, c *cluster) {
+		c.nodes[1].powerOff()
+		c.nodes[1].start()
+		testkit.Contains(t, c.nodes[0].current().MayStop(t.Context(), false).Wait.Detail, "n2 has just connected")
+	})
+}
+
+func TestMembersWithoutACoordinatorCountTowardQuorum(t *testing.T) {
+	withCluster(t, 3, func(t *testing.T, c *cluster) {
+		c.with(func() { c.nodes[1].etcd, c.nodes[2].etcd = true, true })
+		testkit.Must(t, c.nodes[0].current().Schedule())
+		c.expect(1, 1)
+	})
+}
+
+func TestAnAlarmPostponesARestart(t *testing.T) {
+	withCluster(t, 3, func(t *testing.T, c *cluster) {
+		testkit.Must(t, c.commit(&state.Request{Alarm: &pb.AlarmRequest{Action: pb.AlarmRequest_ACTIVATE, MemberID: 2, Alarm: pb.AlarmType_NOSPACE}}))
+		c.scheduleAll()
+		c.expect(0, 0)
+		c.nodes[0].expectStatus("the alarm NOSPACE")
+	})
+}
+
+func TestAFailedCheckPostponesOnlyThatMembersRestart(t *testing.T) {
+	withCluster(t, 3, func(t *testing.T, c *cluster) {
+		first := c.nodes[0]
+		c.with(func() { first.checkErr = errors.New("secret: unknown option") })
+		c.scheduleAll()
+		c.expect(2, 1)
+		if wait := first.current().State(t.Context()).Wait; wait.Reason != rolling.ForCheck || strings.Contains(wait.Detail, "secret") || !strings.Contains(wait.Output, "secret") {
+			t.Errorf("it waits for %+v", wait)
+		}
+		if first.current().MayStop(t.Context(), false).Granted || !first.current().MayStop(t.Context(), true).Granted {
+			t.Error("may-stop does not depend on the check")
+		}
+		first.current().Release(t.Context())
+		c.with(func() { first.checkErr = nil })
+		c.expect(3, 1)
+	})
+}
+
+func TestAMemberDoesNotWaitWhenWaitingCannotHelp(t *testing.T) {
+	for note, c := range map[string]struct {
+		voters int
+		member func(*cluster) *node
+	}{
+		"only voter": {1, func(c *cluster) *node { return c.nodes[0] }},
+		"two voters": {2, func(c *cluster) *node { return c.nodes[0] }},
+		"a learner":  {3, func(c *cluster) *node { return c.add(raftpb.ConfChangeAddLearnerNode) }},
+		"no leader": {3, func(c *cluster) *node {
+			c.nodes[1].powerOff()
+			c.nodes[2].powerOff()
+			time.Sleep(quorumLost - time.Second)
+			if c.nodes[0].current().MayStop(c.t.Context(), false).Granted {
+				c.t.Error("an election is taken for a lost quorum")
+			}
+			time.Sleep(time.Second)
+			return c.nodes[0]
+		}},
+	} {
+		withCluster(t, c.voters, func(t *testing.T, all *cluster) {
+			if p := c.member(all).current().MayStop(t.Context(), false); !p.Granted || !strings.Contains(p.Note, note) || all.locked() {
+				t.Errorf("%s: %+v", note, p)
+			}
+		})
+	}
+}
+
+func TestOnlyOneMemberMayStop(t *testing.T) {
+	withCluster(t, 3, func(t *testing.T, c *cluster) {
+		first, second := c.nodes[0].current(), c.nodes[1].current()
+		for range 2 { // the command may be repeated
+			if p := first.MayStop(t.Context(), false); !p.Granted {
+				t.Fatalf("%+v", p)
+			}
+		}
+		testkit.Contains(t, second.MayStop(t.Context(), false).Wait.Detail, "the restart lock, which n1 holds")
+		c.expireLock()
+		testkit.Contains(t, second.MayStop(t.Context(), false).Wait.Detail, "n1 is about to stop")
+		first.Release(t.Context())
+		if p := second.MayStop(t.Context(), false); !p.Granted {
+			t.Fatalf("%+v", p)
+		}
+		time.Sleep(lockTTL + time.Second)
+		if c.locked() {
+			t.Error("a permission that was not used keeps the lock")
+		}
+	})
+}
+
+func TestAPendingRestartDoesNotSpendThePermissionToStop(t *testing.T) {
+	withCluster(t, 3, func(t *testing.T, c *cluster) {
+		c.nodes[0].current().MayStop(t.Context(), false)
+		c.scheduleAll()
+		c.expect(0, 0)
+	})
+}
+
+func TestARequestAppliesToOneProcess(t *testing.T) {
+	withCluster(t, 3, func(t *testing.T, c *cluster) {
+		via := c.nodes[0].current()
+		request := rolling.Request{Process: via.Members(t.Context())[1].Process}
+		testkit.Must(t, via.Request(t.Context(), 2, request))
+		testkit.Must(t, via.Request(t.Context(), 2, rolling.Request{Process: request.Process, Cancel: true}))
+		c.expect(0, 0)
+		for range 2 {
+			testkit.Must(t, via.Request(t.Context(), 2, request))
+			c.expect(1, 1)
+		}
+	})
+}

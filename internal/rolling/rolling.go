@@ -1,0 +1,145 @@
+package rolling
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"kvd/internal/clock"
+)
+
+const pollInterval = 250 * time.Millisecond
+
+// Cluster reaches the restart coordinators of all members through one of them. Its calls fail while
+// that member restarts, and each has a deadline of its own.
+type Cluster interface {
+	Members(ctx context.Context) ([]Member, error)
+	Request(ctx context.Context, id uint64, r Request) error
+}
+
+// Options configure a rolling restart.
+type Options struct {
+	Timeout   time.Duration // for each member, from the request until it serves again
+	SkipCheck bool          // do not check the members' configurations first
+	Progress  func(line string)
+}
+
+// Restart restarts every member, one at a time and the leader last, and waits until each serves again.
+// It restarts none unless all can be restarted, and stops at the first that does not come back.
+//
+// The members decide when it is safe to stop, so several runs and package upgrades may overlap.
+func Restart(ctx context.Context, c Cluster, o Options) error {
+	members, err := c.Members(ctx)
+	if err != nil {
+		return err
+	}
+	if err := checkRestartable(members); err != nil {
+		return fmt.Errorf("%w\nno member was restarted", err)
+	}
+	remaining := slices.Clone(members)
+	for total := len(remaining); len(remaining) > 0; {
+		// Leadership may have moved since the last step.
+		next := max(0, slices.IndexFunc(remaining, func(m Member) bool { return !find(members, m.ID).Leader }))
+		m := remaining[next]
+		remaining = slices.Delete(remaining, next, next+1)
+		s := step{Cluster: c, Options: o, member: m, prefix: fmt.Sprintf("[%d/%d] %s: ", total-len(remaining), total, m.Name)}
+		if members, err = s.run(ctx); err != nil {
+			return fmt.Errorf("%s: %w\n%d of %d members were restarted", m.Name, err, total-len(remaining)-1, total)
+		}
+	}
+	return nil
+}
+
+func checkRestartable(members []Member) error {
+	var errs []error
+	for _, m := range members {
+		switch {
+		case m.Process == "" && m.Unavailable != "":
+			errs = append(errs, fmt.Errorf("%s %s: start it or remove it first", m.Name, m.Unavailable))
+		case m.Process == "":
+			errs = append(errs, fmt.Errorf("%s runs etcd or a kvd before 1.8, which cannot be restarted remotely", m.Name))
+		case !m.Supervised:
+			errs = append(errs, fmt.Errorf("%s does not run as a systemd service, so nothing would start it again", m.Name))
+		}
+	}
+	return errors.Join(errs...)
+}
+
+// find returns the member with an ID, or the zero value.
+func find(members []Member, id uint64) Member {
+	if at := slices.IndexFunc(members, func(m Member) bool { return m.ID == id }); at >= 0 {
+		return members[at]
+	}
+	return Member{}
+}
+
+// step is the restart of one member.
+type step struct {
+	Cluster
+	Options
+	member Member // as it was when the rolling restart began
+	prefix string // of progress lines
+	last   string // the last progress line
+}
+
+// run returns the state of all members once this one serves again.
+func (s *step) run(ctx context.Context) (members []Member, err error) {
+	defer func() {
+		if err != nil && !s.member.Pending { // a restart that a package upgrade has requested stays pending
+			err = errors.Join(err, s.cancel(context.WithoutCancel(ctx)))
+		}
+	}()
+	began := time.Now()
+	ctx, cancel := context.WithTimeout(ctx, s.Timeout)
+	defer cancel()
+	s.report("restart requested")
+	for range clock.NowAndEvery(ctx, pollInterval) {
+		members, err = s.Members(ctx)
+		now := find(members, s.member.ID)
+		switch {
+		case ctx.Err() != nil:
+		case err == nil && now.ID == 0:
+			return nil, errors.New("it was removed from the cluster")
+		case now.Process == "", now.Process != s.member.Process && now.Unavailable != "":
+			s.report("restarting")
+		case now.Process != s.member.Process:
+			s.report(fmt.Sprintf("serving again after %s", time.Since(began).Round(100*time.Millisecond)))
+			return members, nil
+		case !now.Pending, s.SkipCheck && now.Wait.Reason == ForCheck:
+			if err := s.Request(ctx, now.ID, Request{Process: now.Process, SkipCheck: s.SkipCheck}); err != nil {
+				s.report("the request failed and is repeated: " + err.Error())
+			}
+		case now.Wait.Reason == ForCheck:
+			return nil, fmt.Errorf("it would not start again, and was left running:\n%s", now.Wait.Output)
+		case now.Wait.Reason != "":
+			s.report("waiting for " + now.Wait.Detail)
+		case now.Note != "":
+			s.report("restarting at once: " + now.Note)
+		}
+	}
+	if errors.Is(ctx.Err(), context.DeadlineExceeded) {
+		return nil, fmt.Errorf("timed out after %s (%s); \"kvctl doctor\" and \"systemctl status kvd\" on its host show why", s.Timeout, s.last)
+	}
+	return nil, ctx.Err()
+}
+
+// cancel withdraws the request, if the member still waits.
+func (s *step) cancel(ctx context.Context) error {
+	members, _ := s.Members(ctx) // without a response the member is taken to be restarting
+	if now := find(members, s.member.ID); now.Process != s.member.Process || !now.Pending {
+		return nil
+	}
+	if err := s.Request(ctx, s.member.ID, Request{Process: s.member.Process, Cancel: true}); err != nil {
+		return fmt.Errorf("its restart is still pending: %w", err)
+	}
+	return nil
+}
+
+func (s *step) report(line string) {
+	if line != s.last {
+		s.last = line
+		s.Progress(s.prefix + line)
+	}
+}
