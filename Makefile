@@ -233,29 +233,36 @@ repository: ## an apt and dnf repository of what "make package" has built, signe
 # compiler and the profile of today's packages, what both depend on is built once.
 OLDEST := a15a94f
 GIT     = git -c safe.directory=$(CURDIR)
-OLDER  := test/.cache/system/packages-$(shell { $(GIT) rev-parse -q --verify '$(OLDEST)^{commit}' || $(GIT) rev-parse HEAD; } 2>/dev/null)
+packages_of = test/.cache/system/packages-$(shell { $(GIT) rev-parse -q --verify '$(1)^{commit}' || $(GIT) rev-parse HEAD; } 2>/dev/null)
+OLDER  := $(call packages_of,$(OLDEST))
+# The packages of 1.7.2, the last release that does not coordinate its restarts.
+UNCOORDINATED_COMMIT := 72778b0a
+UNCOORDINATED := $(call packages_of,$(UNCOORDINATED_COMMIT))
+$(OLDER):         RELEASE := VERSION=0.1.0-dev COMMIT=$(OLDEST)
+$(UNCOORDINATED): RELEASE := VERSION=1.7.2 COMMIT=$(UNCOORDINATED_COMMIT)
 test/.cache/system/packages-%:
-	@case $* in $(OLDEST)*) ;; *) echo 'this clone has no commit $(OLDEST): today'"'"'s packages stand for its' >&2 ;; esac
+	@case $* in $(OLDEST)* | $(UNCOORDINATED_COMMIT)*) ;; *) echo 'this clone lacks the commit of $(RELEASE): today'"'"'s packages stand for its' >&2 ;; esac
 	rm -rf $@.make && mkdir -p $@.make
 	$(GIT) archive $* | tar -x -C $@.make
-	GOTOOLCHAIN=$$($(GO) env GOVERSION) $(MAKE) -C $@.make package VERSION=0.1.0-dev COMMIT=$(OLDEST) \
+	GOTOOLCHAIN=$$($(GO) env GOVERSION) $(MAKE) -C $@.make package $(RELEASE) \
 		SOURCE_DATE_EPOCH=0 ARCHES=$(ARCH) DIST=dist PGO=$(abspath $(PGO))
 	mkdir $@.make/packages && mv $@.make/dist/kvd* $@.make/packages/
 	mv -T $@.make/packages $@ && rm -rf $@.make
 
 # With PACKAGED=1 this and test-packages take the packages that "make package" has left in DIST.
 .PHONY: test-system
-test-system: $(OLDER) ## install the packages on booted Debians and use them there; needs root, debootstrap, systemd-nspawn
-	mkdir -p $(DIST) && rm -rf $(DIST)/previous $(DIST)/system && cp -r $< $(DIST)/previous
+test-system: $(OLDER) $(UNCOORDINATED) ## install the packages on booted Debians and use them there; needs root, debootstrap, systemd-nspawn
+	mkdir -p $(DIST) && rm -rf $(DIST)/previous $(DIST)/uncoordinated $(DIST)/system
+	cp -r $(OLDER) $(DIST)/previous && cp -r $(UNCOORDINATED) $(DIST)/uncoordinated
 ifdef PACKAGED
 	mkdir $(DIST)/system && cp $(DIST)/kvd_*_$(ARCH).deb $(DIST)/kvd-*.$(if $(filter amd64,$(ARCH)),x86_64,aarch64).rpm $(DIST)/system/
 else
 	$(MAKE) package ARCHES=$(ARCH) DIST=$(DIST)/system
 endif
-	cd test && KVD_TEST_PACKAGES=$(abspath $(DIST)) $(GO) test -parallel 16 -count=1 -timeout 20m ./system -hosts # which has its own limit
+	cd test && KVD_TEST_PACKAGES=$(abspath $(DIST)) $(GO) test -parallel 16 -count=1 -timeout 40m ./system -hosts # which has its own limit
 
 .PHONY: system-needs
-system-needs: system-tree $(OLDER) ## what "make test-system" makes first, and keeps
+system-needs: system-tree $(OLDER) $(UNCOORDINATED) ## what "make test-system" makes first, and keeps
 
 .PHONY: system-tree
 system-tree:

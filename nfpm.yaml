@@ -48,10 +48,19 @@ contents:
   - {src: systemd/kvd@.service, dst: /usr/lib/systemd/system/kvd@.service, file_info: {mode: 0644}}
   - {src: systemd/kvd.socket, dst: /usr/lib/systemd/system/kvd.socket, file_info: {mode: 0644}}
   - {src: systemd/kvd-peer.socket, dst: /usr/lib/systemd/system/kvd-peer.socket, file_info: {mode: 0644}}
+  - {src: systemd/kvd@.socket, dst: /usr/lib/systemd/system/kvd@.socket, file_info: {mode: 0644}}
+  - {src: systemd/kvd-peer@.socket, dst: /usr/lib/systemd/system/kvd-peer@.socket, file_info: {mode: 0644}}
+  - {src: systemd/kvd-sockets.service, dst: /usr/lib/systemd/system/kvd-sockets.service, file_info: {mode: 0644}}
+  - {src: systemd/kvd-sockets@.service, dst: /usr/lib/systemd/system/kvd-sockets@.service, file_info: {mode: 0644}}
+  - {src: systemd/kvd-check.socket, dst: /usr/lib/systemd/system/kvd-check.socket, file_info: {mode: 0644}}
+  - {src: systemd/kvd-check@.service, dst: /usr/lib/systemd/system/kvd-check@.service, file_info: {mode: 0644}}
   - {src: systemd/kvd-backup.service, dst: /usr/lib/systemd/system/kvd-backup.service, file_info: {mode: 0644}}
   - {src: systemd/kvd-backup.timer, dst: /usr/lib/systemd/system/kvd-backup.timer, file_info: {mode: 0644}}
   - {src: systemd/kvd-backup@.service, dst: /usr/lib/systemd/system/kvd-backup@.service, file_info: {mode: 0644}}
   - {src: systemd/kvd-backup@.timer, dst: /usr/lib/systemd/system/kvd-backup@.timer, file_info: {mode: 0644}}
+  - {src: ../../../bin/kvd, dst: /usr/lib/systemd/system-generators/kvd-generator, type: symlink}
+  - {src: systemd/system-preset/80-kvd.preset, dst: /usr/lib/systemd/system-preset/80-kvd.preset, file_info: {mode: 0644}}
+  - {src: packaging/needrestart.conf, dst: /etc/needrestart/conf.d/kvd.conf, type: config|noreplace, file_info: {mode: 0644}}
   - {src: systemd/sysusers.d/kvd.conf, dst: /usr/lib/sysusers.d/kvd.conf, file_info: {mode: 0644}}
   - {src: systemd/tmpfiles.d/kvd.conf, dst: /usr/lib/tmpfiles.d/kvd.conf, file_info: {mode: 0644}}
   - {src: systemd/catalog/kvd.catalog, dst: /usr/lib/systemd/catalog/kvd.catalog, file_info: {mode: 0644}}
@@ -73,6 +82,25 @@ contents:
   # The names that kvd@.service refuses.
   - {dst: /usr/share/kvd/reserved/member, type: dir, file_info: {mode: 0755}}
   - {dst: /usr/share/kvd/reserved/proxy, type: dir, file_info: {mode: 0755}}
+
+  # rpm removes only the directories that a package owns. Those of optional programs
+  # are owned together with them.
+  - {dst: /usr/share/kvd, type: dir, packager: rpm, file_info: {mode: 0755}}
+  - {dst: /usr/share/kvd/prometheus, type: dir, packager: rpm, file_info: {mode: 0755}}
+  - {dst: /usr/share/kvd/grafana, type: dir, packager: rpm, file_info: {mode: 0755}}
+  - {dst: /usr/share/kvd/reserved, type: dir, packager: rpm, file_info: {mode: 0755}}
+  - {dst: /usr/share/doc/kvd, type: dir, packager: rpm, file_info: {mode: 0755}}
+  - {dst: /usr/share/doc/kvd/docs, type: dir, packager: rpm, file_info: {mode: 0755}}
+  - {dst: /usr/share/doc/kvd/examples, type: dir, packager: rpm, file_info: {mode: 0755}}
+  - {dst: /usr/share/licenses/kvd, type: dir, packager: rpm, file_info: {mode: 0755}}
+  - {dst: /etc/needrestart, type: dir, packager: rpm, file_info: {mode: 0755}}
+  - {dst: /etc/needrestart/conf.d, type: dir, packager: rpm, file_info: {mode: 0755}}
+  - {dst: /usr/share/zsh, type: dir, packager: rpm, file_info: {mode: 0755}}
+  - {dst: /usr/share/zsh/site-functions, type: dir, packager: rpm, file_info: {mode: 0755}}
+  - {dst: /usr/share/fish, type: dir, packager: rpm, file_info: {mode: 0755}}
+  - {dst: /usr/share/fish/vendor_completions.d, type: dir, packager: rpm, file_info: {mode: 0755}}
+  - {dst: /usr/share/bash-completion, type: dir, packager: rpm, file_info: {mode: 0755}}
+  - {dst: /usr/share/bash-completion/completions, type: dir, packager: rpm, file_info: {mode: 0755}}
 
   # dpkg unpacks before the group exists, and packaging/deb/postinst gives them to
   # it; rpm has a script that runs before.

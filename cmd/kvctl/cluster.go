@@ -15,7 +15,7 @@ import (
 func newClusterCommand(p *program) *cobra.Command {
 	group := &cobra.Command{
 		Use:     "cluster <subcommand>",
-		Short:   "Lets hosts join the cluster, and shows its certificates",
+		Short:   "Lets hosts join the cluster, manages its certificates, and restarts it",
 		GroupID: groupCluster,
 		Long: `Lets hosts join a cluster that "kvd cluster create" has founded, and looks after its
 certificates. Run it on a member's host, as a system user who is one with the role root. Each
@@ -32,7 +32,7 @@ host invites; what signs or revokes takes one with the keys ("kvctl cluster auth
 	invite.Flags().DurationVar(&ttl, "ttl", time.Hour, "time until the token ends")
 	invite.Flags().IntVar(&uses, "uses", 1, "number of hosts that it is for")
 	group.AddCommand(
-		newAuthorityCommand(p), newCertificatesCommand(p), newRotateCommand(p), newCertifyCommand(p), newRevokeCommand(p), invite,
+		newAuthorityCommand(p), newCertificatesCommand(p), newRotateCommand(p), newCertifyCommand(p), newRevokeCommand(p), newClusterRestartCommand(p), invite,
 		&cobra.Command{Use: "invitations", Short: "Lists the tokens that have not ended, without their secrets", Run: p.run(func(p *program, cmd *cobra.Command, args []string) error {
 			return manageInvitations(p, cmd, args, 0, http.MethodGet, "", nil, showInvitations)
 		})},

@@ -68,7 +68,7 @@ func TestNothingOfTheHouseIsImported(t *testing.T) {
 		f := testkit.Value(parser.ParseFile(token.NewFileSet(), file, nil, parser.ImportsOnly))(t)
 		for _, spec := range f.Imports {
 			forTests := strings.HasSuffix(file, "_test.go") && slices.Contains([]string{`"kvd/internal/testkit"`, `"kvd/internal/testkit/fakeetcd"`}, spec.Path.Value)
-			if strings.HasPrefix(spec.Path.Value, `"kvd/internal`) && !forTests && !slices.Contains([]string{`"kvd/internal/atomicfile"`, `"kvd/internal/clock"`, `"kvd/internal/localhost"`, `"kvd/internal/usage"`, `"kvd/internal/prose"`, `"kvd/internal/doctor"`}, spec.Path.Value) {
+			if strings.HasPrefix(spec.Path.Value, `"kvd/internal`) && !forTests && !slices.Contains([]string{`"kvd/internal/atomicfile"`, `"kvd/internal/clock"`, `"kvd/internal/localhost"`, `"kvd/internal/usage"`, `"kvd/internal/prose"`, `"kvd/internal/doctor"`, `"kvd/internal/rolling"`}, spec.Path.Value) {
 				t.Errorf("%s imports %s; kvctl speaks the API only", file, spec.Path.Value)
 			}
 		}

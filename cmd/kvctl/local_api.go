@@ -35,6 +35,9 @@ func (s *session) socket() string {
 // notHeld begins the answer of a member that cannot sign.
 const notHeld = "this host does not hold the cluster's authority"
 
+// errNoLocalEndpoint means that the member does not serve a path. Most paths need the built-in CA.
+var errNoLocalEndpoint = errors.New(notHeld + ": ask on the one where \"kvd cluster create\" ran (a cluster that was set up by hand has none)")
+
 // callLocalAPI sends a request to the administrative API of the member on this host, at its local socket.
 func (s *session) callLocalAPI(method, path string, question, answer any) error {
 	ctx, cancel := s.context()
@@ -51,7 +54,7 @@ func (s *session) callLocalAPI(method, path string, question, answer any) error 
 	case status == http.StatusNotFound && path == "/certificates":
 		return cli.Fail(cli.ExitError, errors.New("this cluster does not make its certificates itself: \"kvd cluster create\" has not founded it"))
 	case status == http.StatusNotFound || status == http.StatusMethodNotAllowed:
-		return cli.Fail(cli.ExitError, errors.New(notHeld+": ask on the one where \"kvd cluster create\" ran (a cluster that was set up by hand has none)"))
+		return cli.Fail(cli.ExitError, errNoLocalEndpoint)
 	case status != http.StatusOK:
 		return cli.Fail(cli.ExitError, errors.New(strings.TrimSpace(string(body))))
 	}

@@ -27,7 +27,7 @@ func newMemberCommand(p *program) *cobra.Command {
 		Run: p.run(func(p *program, cmd *cobra.Command, _ []string) error { return runMemberList(p, cmd, consistency) }),
 	}
 	list.Flags().StringVar(&consistency, "consistency", "l", "Linearizable(l) or Serializable(s)")
-	group.AddCommand(list, newMemberAddCommand(p), newMemberUpdateCommand(p), newMemberRemoveCommand(p), newMemberPromoteCommand(p))
+	group.AddCommand(list, newMemberAddCommand(p), newMemberUpdateCommand(p), newMemberRemoveCommand(p), newMemberPromoteCommand(p), newMayStopCommand(p))
 	return group
 }
 

@@ -68,6 +68,12 @@ func (f *configFile) changes() bool { return len(f.planned) > 0 }
 
 func (f *configFile) moved() bool { return f.oldAddress != "" }
 
+// preview returns the configuration with the planned lines.
+func (f *configFile) preview() (*config.Config, error) {
+	text, err := f.text()
+	return f.parse(config.Edit(text, replacedComment, f.planned), err)
+}
+
 // show prints the planned lines.
 func (f *configFile) show(c console) {
 	lines := ""

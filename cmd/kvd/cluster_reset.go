@@ -122,7 +122,7 @@ func (r *reset) certificates() []string {
 // show lists the steps.
 func (r *reset) show() {
 	if !r.options.noStart {
-		r.printf("  - stop and disable the service %s", r.service.unit)
+		r.printf("  - stop and disable the service %s and its socket units", r.service.unit)
 	}
 	aside := filepath.Join(r.data.path, bootstrap.AsidePrefix) + "…"
 	if r.content != "" {

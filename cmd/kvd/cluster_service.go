@@ -1,7 +1,6 @@
 package main
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -13,6 +12,7 @@ import (
 	"time"
 
 	"kvd/internal/config"
+	"kvd/internal/units"
 )
 
 const (
@@ -82,23 +82,19 @@ func (s service) enable(ctx context.Context) error { return systemctl(ctx, "enab
 
 func (s service) stop(ctx context.Context) error { return systemctl(ctx, "stop", s.unit) }
 
-// disable stops the service, and keeps a boot or a connection from starting it.
+// disable stops the service, and keeps a boot or a connection from starting it. The sockets stay
+// disabled, because a connection to them would bootstrap a new cluster.
 func (s service) disable(ctx context.Context) error {
-	if s.unit == "kvd" {
-		systemctl(ctx, "disable", "--now", "kvd.socket", "kvd-peer.socket") //nolint:errcheck // a unit written by hand has none
+	if packaged, err := units.ParseService(s.unit); err == nil {
+		systemctl(ctx, append([]string{"disable", "--now"}, packaged.Sockets()...)...) //nolint:errcheck // a unit written by hand has none
 	}
 	return systemctl(ctx, "disable", "--now", s.unit)
 }
 
 func systemctl(ctx context.Context, args ...string) error {
-	cmd := exec.CommandContext(ctx, "systemctl", args...)
-	cmd.WaitDelay = time.Second // its helpers may keep the output open
-	out, err := cmd.CombinedOutput()
+	_, err := units.Systemctl(ctx, args...)
 	if errors.Is(err, exec.ErrNotFound) {
 		return errors.New("this host has no systemctl: start and stop the member yourself (--no-start, or --no-stop for a reset)")
 	}
-	if err != nil {
-		return fmt.Errorf("systemctl %s: %w\n%s", strings.Join(args, " "), err, cmp.Or(strings.TrimSpace(string(out)), "it said nothing"))
-	}
-	return nil
+	return err
 }

@@ -15,6 +15,7 @@ import (
 	"kvd/internal/authority"
 	"kvd/internal/bootstrap"
 	"kvd/internal/config"
+	"kvd/internal/units"
 )
 
 // setup is the parts of this host that "kvd cluster" works on. Each part keeps its own state.
@@ -62,13 +63,45 @@ func runSetup(ctx context.Context, t *tool, o *clusterOptions, plan func(setup) 
 		run, more = plan(s)
 		faults = append(faults, more...)
 	}
+	if errors.Join(faults...) == nil {
+		faults = append(faults, s.checkSockets(ctx))
+	}
 	if err := errors.Join(faults...); err != nil {
 		return cli.Fail(config.ExitStatus, err)
+	}
+	if err := s.closeIdleSockets(ctx); err != nil {
+		return cli.Fail(cli.ExitError, withRootHint(err))
 	}
 	if err := run(ctx); err != nil {
 		return cli.Fail(cli.ExitError, withRootHint(err))
 	}
 	return nil
+}
+
+// checkSockets returns the sockets that would make the start with the planned configuration fail.
+func (s setup) checkSockets(ctx context.Context) error {
+	service, packaged := units.ServiceOf(s.config.path)
+	if !packaged {
+		return nil
+	}
+	planned, err := s.config.preview()
+	if err != nil {
+		return nil // writing the configuration reports it
+	}
+	if faults := service.CheckSockets(ctx, planned, planned); len(faults) > 0 {
+		return fmt.Errorf("with the new settings the member would not start, so nothing was changed:\n%w", faults)
+	}
+	return nil
+}
+
+// closeIdleSockets closes the sockets of a member that does not run. A connection to them would start it
+// while it is half configured, and they may hold the port on which a joining host has to be reached.
+func (s setup) closeIdleSockets(ctx context.Context) error {
+	service, packaged := units.ServiceOf(s.config.path)
+	if !packaged || s.options.noStart || s.member.runs() {
+		return nil
+	}
+	return service.StopSockets(ctx)
 }
 
 // withRootHint adds the remedy to an error that root would not have had.

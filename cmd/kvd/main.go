@@ -10,6 +10,7 @@ import (
 	"io"
 	"log/slog"
 	"os"
+	"path/filepath"
 	"runtime"
 	"strings"
 
@@ -19,14 +20,20 @@ import (
 	"kvd/internal/daemon"
 	"kvd/internal/datadir"
 	"kvd/internal/member"
+	"kvd/internal/restart"
 	"kvd/internal/sd"
+	"kvd/internal/units"
 )
 
 // version and commit are set by the linker; see kvd.Release.
 var version, commit string
 
 func main() {
-	os.Exit(run(os.Args[1:], outputFor(os.Stdout), outputFor(os.Stderr)))
+	args := os.Args[1:]
+	if filepath.Base(os.Args[0]) == generatorName && len(args) > 0 {
+		args = []string{"systemd", "generate", args[0]} // the directory of normal priority
+	}
+	os.Exit(run(args, outputFor(os.Stdout), outputFor(os.Stderr)))
 }
 
 // run runs the verb that args name, or the daemon if there is none.
@@ -98,7 +105,8 @@ func logConfigError(err error, errs io.Writer) {
 }
 
 // runDaemon runs a member until a signal stops it. The first SIGTERM or SIGINT stops it
-// gracefully, a second one at once; SIGHUP reloads the configuration.
+// gracefully, a second one at once; SIGHUP reloads the configuration, and SIGUSR1 requests a
+// coordinated restart.
 func runDaemon(args []string, out, errs io.Writer) int {
 	c, err := load(args)
 	switch {
@@ -136,10 +144,15 @@ func runDaemon(args []string, out, errs io.Writer) int {
 	defer s.release()
 	version, commit := kvd.Release(version, commit)
 	log.Info("starting kvd", "version", version, "commit", commit, "etcd-version", member.EtcdVersion, "config-file", c.File)
-	err = daemon.Run(ctx, daemon.Inputs{Config: c, Log: log, Version: version, Commit: commit, Notifier: sd.NewNotifier(), Reload: s.reload, VerifyBackup: verifyBackup})
+	err = daemon.Run(ctx, daemon.Inputs{
+		Config: c, Log: log, Version: version, Commit: commit, Notifier: sd.NewNotifier(),
+		Reload: s.reload, Restart: s.restart, CheckRestart: units.RequestCheck, VerifyBackup: verifyBackup,
+	})
 	var refused *daemon.ConfigError
 	var removed *daemon.RemovedError
 	switch {
+	case errors.Is(err, daemon.ErrRestart):
+		return restart.ExitStatus
 	case errors.As(err, &removed):
 		log.Error("kvd ends and should not be started again here", sd.Message(sd.MessageRemoved), slog.Any("error", err))
 		return config.ExitStatus

@@ -16,20 +16,22 @@ const repeatWindow = 200 * time.Millisecond
 
 // signals are the signals that the process handles while it runs.
 type signals struct {
-	reload chan daemon.Reload
-	hangUp chan os.Signal // apart: many of these leave room for one to end
-	stop   chan os.Signal
-	ended  chan struct{}
+	reload  chan daemon.Reload
+	hangUp  chan os.Signal // apart: many of these leave room for one to end
+	restart chan os.Signal
+	stop    chan os.Signal
+	ended   chan struct{}
 }
 
 // watchSignals handles signals: the first one to end calls stop, a second one ends the
 // process at once, after writing the log. SIGHUP reads the configuration again.
 func watchSignals(log *logging.Logger, stop func(), reread func() daemon.Reload) *signals {
 	s := &signals{
-		reload: make(chan daemon.Reload, 1), hangUp: make(chan os.Signal, 1),
+		reload: make(chan daemon.Reload, 1), hangUp: make(chan os.Signal, 1), restart: make(chan os.Signal, 1),
 		stop: make(chan os.Signal, 4), ended: make(chan struct{}),
 	}
 	signal.Notify(s.hangUp, syscall.SIGHUP)
+	signal.Notify(s.restart, syscall.SIGUSR1)
 	signal.Notify(s.stop, syscall.SIGTERM, syscall.SIGINT)
 	go func() {
 		defer close(s.ended)
@@ -70,6 +72,7 @@ func (s *signals) renew(with daemon.Reload) {
 // release restores the default effect of the signals.
 func (s *signals) release() {
 	signal.Stop(s.hangUp)
+	signal.Stop(s.restart)
 	signal.Stop(s.stop)
 	close(s.stop)
 	<-s.ended

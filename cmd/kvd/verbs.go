@@ -60,6 +60,9 @@ func allVerbs() []namedVerb {
 		{"member", func(t *tool) *cobra.Command {
 			return completeWords(newPlainCommand(t, "member", "Replaces a member whose data is lost", memberUsage, runMemberHere), "rejoin")
 		}},
+		{"systemd", func(t *tool) *cobra.Command {
+			return newPlainCommand(t, "systemd", "Runs the steps that kvd's systemd units and packages need", systemdUsage, runSystemd)
+		}},
 		{"version", func(t *tool) *cobra.Command {
 			return newPlainCommand(t, "version", "Prints the version", "", runVersion)
 		}},

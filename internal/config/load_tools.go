@@ -44,6 +44,9 @@ func unitRuntimeDir(file string) (unit, dir string) {
 // credential returns where a path is that may name a credential. Only the service has
 // credentials: to a tool they are not there.
 func (l *loader) credential(option, path string) (string, error) {
+	if l.forTool && l.getenv("CREDENTIALS_DIRECTORY") != "" && filepath.Dir(filepath.Dir(path)) == "/run/credentials" {
+		path = "credential:" + filepath.Base(path) // the check runs in another unit, which has the same credentials
+	}
 	file, err := sd.CredentialPath(path, l.getenv)
 	if !l.forTool || l.getenv("CREDENTIALS_DIRECTORY") != "" {
 		return file, err

@@ -10,6 +10,7 @@ package daemon
 import (
 	"context"
 	"errors"
+	"os"
 
 	"golang.org/x/sys/unix"
 
@@ -34,7 +35,12 @@ type Inputs struct {
 	// Reload delivers the configuration read anew each time the operator asks
 	// for it, or what was wrong with it.
 	Reload <-chan Reload
-	Files  vfs.FS // that the log is kept on; nil: the operating system's
+	// Restart delivers requests for a coordinated restart. It may be nil.
+	Restart <-chan os.Signal
+	// CheckRestart returns why the service would not start again. It is required if the Notifier is
+	// connected to systemd.
+	CheckRestart func(ctx context.Context) error
+	Files        vfs.FS // that the log is kept on; nil: the operating system's
 	// VerifyBackup returns the arguments with which this binary verifies the backup at a target. The command
 	// must call GuardChild, work in TMPDIR, and report damage as ExitBackupBroken. Nil: backups are not verified.
 	VerifyBackup func(target, keyFile string) (args []string)

@@ -1,6 +1,7 @@
 package daemon
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -23,15 +24,21 @@ import (
 // has expired does not keep a member from starting, and is a warning.
 // A key of the backup that cannot be read does not either, but is a fault: nothing is sent.
 func Examine(c *config.Config) config.Faults {
-	faults := examine(c)
+	faults := examine(c, false)
 	if len(faults) == 0 {
 		warnOfUser(c)
 	}
 	return faults
 }
 
-func examine(c *config.Config) config.Faults {
-	e := &examination{config: c, log: slog.New(slog.DiscardHandler)}
+// ExamineAsService is Examine for a process that has the service's user and sandbox, so a file that it
+// cannot read is a fault. It also checks the running member's data against this version's limits.
+func ExamineAsService(ctx context.Context, c *config.Config) config.Faults {
+	return append(examine(c, true), examineRunning(ctx, c)...)
+}
+
+func examine(c *config.Config, asService bool) config.Faults {
+	e := &examination{config: c, asService: asService, log: slog.New(slog.DiscardHandler)}
 	kind, err := KindOf(c)
 	e.found("data-dir", err)
 	if !isCredential(c.Auth.Token) {
@@ -45,10 +52,13 @@ func examine(c *config.Config) config.Faults {
 			e.found("data-dir", o.Paths().Writable())
 		}
 		e.found("initial-cluster", o.Precheck())
-		for _, warning := range []string{o.FoundedAlone(), lostSettings(c)} {
-			if warning != "" {
-				c.Warnings = append(c.Warnings, warning)
-			}
+		if warning := o.FoundedAlone(); warning != "" {
+			c.Warnings = append(c.Warnings, warning)
+		}
+		if lost := lostSettings(c); lost != "" && asService { // it would start, but outside of its cluster
+			e.found("peer-cert-file", errors.New(lost))
+		} else if lost != "" {
+			c.Warnings = append(c.Warnings, lost)
 		}
 		if key := c.Backup.KeyFile; len(c.Backup.Targets) > 0 && !isCredential(key) {
 			_, err := backup.ReadKeys(key)
@@ -63,9 +73,10 @@ func examine(c *config.Config) config.Faults {
 func isCredential(value string) bool { return strings.Contains(value, "credential:") }
 
 type examination struct {
-	config *config.Config
-	log    *slog.Logger
-	faults config.Faults
+	config    *config.Config
+	asService bool // this process has the permissions of the service
+	log       *slog.Logger
+	faults    config.Faults
 }
 
 // found notes what is wrong with an option. What this user may not look at, the
@@ -74,7 +85,7 @@ func (e *examination) found(option string, err error) {
 	var file *fs.PathError
 	switch {
 	case err == nil:
-	case errors.Is(err, fs.ErrPermission) && errors.As(err, &file) && os.Geteuid() != 0:
+	case errors.Is(err, fs.ErrPermission) && errors.As(err, &file) && os.Geteuid() != 0 && !e.asService:
 		e.config.Warnings = append(e.config.Warnings, fmt.Sprintf("%s: not looked at, which takes root or the user of the service: %v", option, err))
 	default:
 		source := "the configuration"

@@ -129,6 +129,6 @@ func warnUnseen(users *credential.SystemUsers, log *slog.Logger) {
 	}
 	if len(hidden) > 0 {
 		log.Warn("users of this host will not be known on the local socket, as the service does not see them: "+
-			"set PrivateUsers=no in a drop-in of its unit, or name them all by * in system-users", "users", hidden)
+			"remove PrivateUsers= from its unit, or name them all by * in system-users", "users", hidden)
 	}
 }

@@ -4,10 +4,12 @@ import (
 	"encoding/json"
 	"errors"
 	"net/http"
+	"slices"
 
 	"kvd/internal/auth"
 	signing "kvd/internal/authority"
 	"kvd/internal/listen"
+	"kvd/internal/restart"
 	"kvd/internal/state"
 )
 
@@ -18,7 +20,7 @@ const (
 	// readAccess is for administrators, and while authentication is off for all who may open the socket.
 	readAccess pageAccess = iota + 1
 	// writeAccess is for those who are administrators when authentication is on, also while it is off:
-	// tokens, certificates and authorities stay valid when it is switched on.
+	// tokens, certificates and authorities stay valid when it is switched on, and restarts are for administrators.
 	writeAccess
 	// signInAccess is for all: the page gives who asks that user's own rights, or none.
 	signInAccess
@@ -64,8 +66,8 @@ func (c *clusterAuthority) pages() []localPage {
 
 // localPages returns the table of pages that a member has on its local socket alone. There is no other way
 // to that socket. Link answers "kvctl ui".
-func localPages(c certificates, link http.HandlerFunc) []localPage {
-	return append(c.pages(), localPage{"POST /kvd/cluster/ui", signInAccess, link})
+func localPages(c certificates, restarts *restart.Coordinator, link http.HandlerFunc) []localPage {
+	return slices.Concat(c.pages(), restartPages(restarts), []localPage{{"POST /kvd/cluster/ui", signInAccess, link}})
 }
 
 // guardPages returns pages by their patterns, each for those whom its row admits.
@@ -92,7 +94,7 @@ func (a pageAccess) refuses(users *auth.View, name string) (status int, why stri
 	case users.Enabled() && (name == "" || users.Admin(auth.Caller{Name: name, Revision: users.Revision()}) != nil):
 		return http.StatusForbidden, "this takes a system user who is one with the role root (system-users)"
 	case a == writeAccess && !users.WouldAdmin(name):
-		return http.StatusBadRequest, "authentication is off, and a token or a certificate stays valid when it is switched on: " +
+		return http.StatusBadRequest, "authentication is off, but a restart affects the whole cluster, and a token or a certificate stays valid when it is switched on: " +
 			"this takes a system user who is one with the role root then (system-users), such as root"
 	}
 	return http.StatusOK, ""

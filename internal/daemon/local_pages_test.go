@@ -14,7 +14,7 @@ import (
 
 // walkLocalPages calls visit with each page that a member can have.
 func walkLocalPages(visit func(method, path string)) {
-	for _, row := range localPages(&clusterAuthority{own: &ownCertificates{}}, nil) {
+	for _, row := range localPages(&clusterAuthority{own: &ownCertificates{}}, nil, nil) {
 		method, path, _ := strings.Cut(row.pattern, " ")
 		visit(method, strings.NewReplacer("{", "", "}", "").Replace(path))
 	}

@@ -1,6 +1,7 @@
 package daemon
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -17,6 +18,7 @@ import (
 	"kvd/internal/gateway"
 	"kvd/internal/peer"
 	"kvd/internal/replica"
+	"kvd/internal/restart"
 	"kvd/internal/sd"
 	"kvd/internal/upkeep"
 	"kvd/internal/watch"
@@ -45,6 +47,7 @@ type memberRole struct {
 	hub       *watch.Hub
 	api       *api.Server
 	upkeep    *upkeep.Upkeep
+	restarts  *restart.Coordinator
 	backup    *backup.Sender // nil: none is configured
 
 	first   uint64        // entry that was applied when the member began to serve
@@ -59,6 +62,7 @@ func runMember(ctx context.Context, p *process) error {
 	m := &memberRole{process: p, answers: answers{status: p.status}, removed: make(chan struct{}, 1)}
 	m.processors, m.threads = budget.NewProcessors(runtime.GOMAXPROCS(0)), newThreads()
 	defer m.threads.restore()
+	defer markRestartable(m.log)()
 	if err := m.listen(ctx); err != nil {
 		m.status.set("not started: " + err.Error())
 		return err
@@ -91,13 +95,7 @@ func (m *memberRole) listen(ctx context.Context) (err error) {
 	if m.tls, err = files.member(); err != nil {
 		return err
 	}
-	if err := m.openPorts(ctx, ports); err != nil {
-		return err
-	}
-	if err = m.ports.openPage(ctx, m.config.Listen, m.tls.clients, m.log); err != nil {
-		m.ports.close()
-	}
-	return err
+	return m.openPorts(ctx, ports)
 }
 
 // open opens or makes the member in the data directory. It asks for more time
@@ -181,6 +179,9 @@ func (m *memberRole) prepare(ctx context.Context) error {
 
 // end stops a member that has served, in the way that fits why it ends.
 func (m *memberRole) end(ctx context.Context, err error) error {
+	if errors.Is(err, ErrRestart) {
+		return cmp.Or(m.stop(context.WithoutCancel(ctx)), err)
+	}
 	var refused *ConfigError
 	if errors.As(err, &refused) {
 		return errors.Join(err, m.stop(context.WithoutCancel(ctx)))
@@ -204,6 +205,7 @@ func (m *memberRole) end(ctx context.Context, err error) error {
 
 // stop ends a member in order: clients first, the files last.
 func (m *memberRole) stop(ctx context.Context) error {
+	m.restarts.Stopping()
 	m.status.stopping("stopping")
 	m.log.LogAttrs(ctx, slog.LevelInfo, "stopping", sd.Message(sd.MessageStopping))
 	m.cluster.handOver(ctx, m.status.progress)

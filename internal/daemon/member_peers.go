@@ -31,6 +31,7 @@ func (m *memberRole) peerHandlers() peer.Handlers {
 		Promote:    m.api.PromoteLocal,
 		Renew:      m.api.RenewLocal,
 		TimeToLive: m.api.TimeToLiveLocal,
+		Restarts:   m.restarts,
 	}
 }
 

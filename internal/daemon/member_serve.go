@@ -12,6 +12,7 @@ import (
 	"kvd/internal/mvcc"
 	"kvd/internal/peer"
 	"kvd/internal/replica"
+	"kvd/internal/restart"
 	"kvd/internal/state"
 	"kvd/internal/store"
 	"kvd/internal/watch"
@@ -44,6 +45,11 @@ func (m *memberRole) connect() (err error) {
 		Stats: tracing.handler, Tracer: tracing.tracer,
 	})
 	m.certificates.connect(m.opened.ID, joinable{m.replica, m.api, m.config}, m.transport.Client())
+	m.restarts = restart.New(restart.Dependencies{
+		ID: m.opened.ID, Member: m.replica, Peers: restartPeers{m.transport, m.opened.Cluster}, Serving: m.joined.Load, Renew: m.renewLease,
+		Check:      m.in.CheckRestart,
+		Supervised: m.in.Notifier.Supervised(), Log: m.log, Registry: m.registry,
+	})
 	handlers := m.peerHandlers()
 	handlers.History = m.history
 	m.transport.Handle(receiver{m.replica, m.space.roomToCopy}, handlers)
@@ -122,6 +128,8 @@ func (m *memberRole) serve(ctx context.Context) error {
 	m.servePage()
 	m.serveClients("clients", m.web, m.api)
 	m.services.start("upkeep", m.upkeep.Run)
+	m.services.start("restart coordinator", m.restarts.Run)
+	m.services.start("restart requests", func(ctx context.Context) error { return scheduleRestarts(ctx, m.in.Restart, m.restarts, m.log) })
 	if m.backup != nil {
 		m.services.start("backup", m.backup.Run)
 	}

@@ -25,17 +25,26 @@ type memberKey struct {
 	leading      bool
 	up, members  int
 	alarms       int
+	restart      string
 }
 
 // statusKey implements reporter.
 func (m *memberRole) statusKey() any {
 	s, view := m.replica.Status(), m.replica.View()
 	up, members := m.cluster.countUp()
-	return memberKey{leader: s.Leader, term: s.Term, leading: s.Leading(), up: up, members: members, alarms: len(view.Alarms)}
+	return memberKey{leader: s.Leader, term: s.Term, leading: s.Leading(), up: up, members: members, alarms: len(view.Alarms), restart: m.restarts.StatusLine()}
 }
 
 // statusLine implements reporter.
 func (m *memberRole) statusLine(ready bool) string {
+	if restart := m.restarts.StatusLine(); restart != "" {
+		return restart + "; " + m.condition(ready)
+	}
+	return m.condition(ready)
+}
+
+// condition describes the member and its cluster, or what its start waits for.
+func (m *memberRole) condition(ready bool) string {
 	s, view := m.replica.Status(), m.replica.View()
 	if !ready && s.Leader == 0 && m.opened.KnownAt != "" {
 		return waitingFor(s, m.first) + "; the cluster knows this member at " + m.opened.KnownAt + ", which its configuration does not have: see the log"

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
+	"os"
 	"syscall"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -65,11 +66,15 @@ func (p *process) openPorts(ctx context.Context, l config.Listen) error {
 		return err
 	}
 	limit, from := p.settings.limit.connections(limit)
-	inherited, err := sd.Inherit()
+	sockets, err := sd.Inherit()
 	if err != nil {
 		return &ConfigError{err}
 	}
-	defer inherited.Close()
+	defer sockets.Close()
+	inherited, err := assignSockets(sockets, p.config, p.log)
+	if err != nil {
+		return &ConfigError{err}
+	}
 	both := listen.Both
 	if len(l.ClientHTTP) > 0 {
 		both = listen.GRPC
@@ -88,22 +93,22 @@ func (p *process) openPorts(ctx context.Context, l config.Listen) error {
 		return o
 	}
 	for _, r := range []struct {
-		to    *listen.Ports
-		files string
-		most  int // connections
-		role  listen.Role
+		to   *listen.Ports
+		name string
+		most int // connections
+		role listen.Role
 	}{
 		{&p.ports.peer, sd.SocketPeer, reserved, listen.Role{Option: "listen-peer-urls", URLs: l.Peer, Options: peers}},
 		{&p.ports.client, sd.SocketClient, clients, listen.Role{Option: "listen-client-urls", URLs: l.Client, Options: forClients(both)}},
 		{&p.ports.http, "", clients, listen.Role{Option: "listen-client-http-urls", URLs: l.ClientHTTP, Options: forClients(listen.HTTP)}},
 		{&p.ports.metrics, sd.SocketMetrics, reserved, listen.Role{Option: "listen-metrics-urls", URLs: l.Metrics, Options: forClients(listen.HTTP)}},
 	} {
-		r.role.Name = r.files
+		r.role.Name = r.name
 		r.role.Configured = p.config.Given(r.role.Option)
 		r.role.Options.MaxConnections, r.role.Options.LimitFrom = r.most, from
 		r.role.Options.Rejected = rejected.WithLabelValues(r.role.Option).Inc
 		r.role.Options.Evicted = evicted.WithLabelValues(r.role.Option).Inc
-		*r.to, err = listen.Open(ctx, r.role, inherited[r.files])
+		*r.to, err = listen.Open(ctx, r.role, inherited[r.role.Option])
 		if err == nil {
 			continue
 		}
@@ -114,12 +119,52 @@ func (p *process) openPorts(ctx context.Context, l config.Listen) error {
 		return explainAddress(err, p.config)
 	}
 	socket := listen.Local{Path: l.Local, MaxConnections: local, LimitFrom: from, Evicted: evicted.WithLabelValues("local-socket").Inc, Buffers: buffers}
-	if err := p.openLocal(ctx, socket); err != nil {
+	if err = p.openLocal(ctx, socket); err == nil {
+		err = p.ports.openPage(ctx, l, p.tls.clients, inherited[uiOption], p.log)
+	}
+	if err != nil {
 		p.ports.close()
 		return err
 	}
 	p.tls.follow(p.services, p.registry)
 	return nil
+}
+
+// assignSockets groups the inherited sockets by the option that configures each.
+func assignSockets(sockets sd.Sockets, c *config.Config, log *slog.Logger) (map[string][]*os.File, error) {
+	byOption := map[string][]*os.File{}
+	for name, files := range sockets {
+		for _, file := range files {
+			address, err := listen.InheritedAddress(file)
+			if err != nil {
+				return nil, err
+			}
+			option, err := c.OptionOfSocket(name, address)
+			if err != nil {
+				return nil, fmt.Errorf("%w: systemd's %s socket %w; 'kvd config check' names the ListenStream= line and the command that fixes it",
+					listen.ErrMismatch, name, err)
+			}
+			byOption[option] = append(byOption[option], file)
+			warnOfAbsentAddress(address, c, log)
+		}
+	}
+	return byOption, nil
+}
+
+// warnOfAbsentAddress warns of a socket on an address that this host does not have. With FreeBind=
+// systemd binds it without an error, and no client reaches it.
+func warnOfAbsentAddress(address net.Addr, c *config.Config, log *slog.Logger) {
+	tcp, ok := address.(*net.TCPAddr)
+	if !ok {
+		return
+	}
+	probe, err := net.ListenUDP("udp", &net.UDPAddr{IP: tcp.IP, Zone: tcp.Zone})
+	if err == nil {
+		probe.Close()
+	} else if errors.Is(err, syscall.EADDRNOTAVAIL) {
+		log.Warn("this host does not have the address of a socket, so the socket is unreachable until the address is assigned",
+			"address", address.String(), "error", explainAddress(err, c))
+	}
 }
 
 // shareConnections divides the connections of a process: so many for peers and for metrics each, for the

@@ -57,12 +57,16 @@ func newProcess(in Inputs) *process {
 		in: in, config: in.Config, log: in.Log.Logger, status: newManagerStatus(in.Notifier),
 		registry: prometheus.NewRegistry(), services: newServices(),
 	}
-	root := cmp.Or(in.Root, "/")
-	limit := findLimit(root, runtimeLimit())
-	p.settings = &settings{config: in.Config, limit: limit, capacity: findCapacity(root, limit)}
-	p.heap = newHeap(limit, p.settings.capacity, p.log)
+	p.settings = newSettings(in.Config, cmp.Or(in.Root, "/"))
+	p.heap = newHeap(p.settings.limit, p.settings.capacity, p.log)
 	p.registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	return p
+}
+
+// newSettings finds the memory limits that apply to this process in the file system at root.
+func newSettings(c *config.Config, root string) *settings {
+	limit := findLimit(root, runtimeLimit())
+	return &settings{config: c, limit: limit, capacity: findCapacity(root, limit)}
 }
 
 // run waits until the role is ready, says so, and returns when ctx ends, a service

@@ -84,6 +84,7 @@ func (r *proxyRole) listen(ctx context.Context, founders []string) (err error) {
 	ports := r.config.Listen
 	ports.Peer = nil // it has nothing to tell members
 	ports.Local = "" // nor does it know users
+	ports.UI = nil
 	return r.openPorts(ctx, ports)
 }
 

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"os"
 
 	"kvd/internal/config"
 	"kvd/internal/listen"
@@ -13,11 +14,13 @@ import (
 	"kvd/internal/ui"
 )
 
+const uiOption = "listen-ui-urls"
+
 // openPage opens the ports of listen-ui-urls, which have the TLS of the client ports.
-func (p *ports) openPage(ctx context.Context, l config.Listen, files *tlsFiles, log *slog.Logger) (err error) {
+func (p *ports) openPage(ctx context.Context, l config.Listen, files *tlsFiles, inherited []*os.File, log *slog.Logger) (err error) {
 	options := portOptions(l, files, listen.HTTP, log)
 	options.MaxConnections = ui.MaxConnections
-	p.page, err = listen.Open(ctx, listen.Role{Option: "listen-ui-urls", URLs: l.UI, Options: options}, nil)
+	p.page, err = listen.Open(ctx, listen.Role{Option: uiOption, URLs: l.UI, Configured: true, Options: options}, inherited)
 	return err
 }
 
@@ -33,7 +36,7 @@ func (m *memberRole) servePage() {
 		Identify:  func(user uint32) string { return m.ports.local[0].Identify(user) }, // links come from that socket
 		Hosts:     c.HTTP.HostWhitelist, Log: m.log,
 	})
-	m.localPages = guardPages(localPages(m.certificates, page.Link), m.replica.View)
+	m.localPages = guardPages(localPages(m.certificates, m.restarts, page.Link), m.replica.View)
 	m.services.start("page", page.Run)
 	m.serveHTTP("page HTTP", page.Handler(), listeners(m.ports.page), ui.Prepare)
 	if len(m.ports.page) > 0 {
@@ -50,6 +53,7 @@ func (m *memberRole) sample() ui.Sample {
 	}
 	s.Syncs, s.Puts = m.metrics.Latencies()
 	state := m.statusKey().(memberKey)
+	state.restart = "" // a pending restart changes nothing in the charts
 	if state.leader == 0 {
 		state.term = 0 // it grows with each election that fails
 	}

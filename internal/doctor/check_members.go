@@ -6,6 +6,8 @@ import (
 	"time"
 
 	"github.com/dustin/go-humanize"
+
+	"kvd/internal/rolling"
 )
 
 // Checks of who is there, and of how the members get along.
@@ -206,6 +208,24 @@ func (e *examination) checkVersions(r *report) {
 		r.add(Note, "members run different programs ("+e.Programs()+")", "they can stay together; a move from etcd goes on one member at a time")
 	default:
 		r.add(Warning, "members run different versions ("+e.Programs()+")", "finish the upgrade: the cluster does what its oldest member can")
+	}
+}
+
+// checkRestarts reports restarts that a package upgrade or an operator has requested, and that wait.
+func (e *examination) checkRestarts(r *report) {
+	for _, m := range e.up() {
+		if m.metrics == nil || m.metrics.restart.Reason == "" {
+			continue
+		}
+		found := m.Label() + " has a restart pending, and is waiting for " + m.metrics.restart.Detail
+		switch m.metrics.restart.Reason {
+		case rolling.ForLock, rolling.ForStop:
+			r.add(Note, found, "none is needed: members restart one at a time")
+		case rolling.ForCheck:
+			r.add(Warning, found, "on its host, fix what `kvd config check --unit` reports; the member then restarts automatically")
+		default:
+			r.add(Warning, found, "resolve the findings about members and alarms; the member then restarts automatically")
+		}
 	}
 }
 

@@ -120,6 +120,7 @@ func (e *examination) diagnose() (all []Finding) {
 		{"network", e.checkNetwork},
 		{"lag", e.checkLag},
 		{"versions", e.checkVersions},
+		{"restarts", e.checkRestarts},
 		{"alarms", e.checkAlarms},
 		{"space", e.checkSpace},
 		{"compaction", e.checkCompaction},

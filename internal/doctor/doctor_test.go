@@ -11,6 +11,8 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
+	"kvd/internal/rolling"
 )
 
 const day = 24 * time.Hour
@@ -105,6 +107,12 @@ func TestTheDoctorFindsEachFaultAndKnowsItsRemedy(t *testing.T) {
 		{"a member is down", 3, func(e *examination) { e.down(2, errors.New("dial tcp: connect: connection refused")) }, Problem, "members", "m3 at https://10.0.0.3:2379 does not answer: connection refused", "kvd member rejoin"},
 		{"none may fail", 3, func(e *examination) { e.down(2, errors.New("x")) }, Problem, "quorum", "no other member may fail", "before anything else"},
 		{"no quorum", 3, func(e *examination) { e.down(1, errors.New("x")); e.down(2, errors.New("x")) }, Problem, "quorum", "1 of 3 voting members answer, 2 are needed", "force-new-cluster"},
+		{"a restart waits for quorum", 3, func(e *examination) {
+			e.Members[0].metrics.restart = rolling.Wait{Reason: rolling.ForQuorum, Detail: "a leader"}
+		}, Warning, "restarts", "m1 has a restart pending, and is waiting for a leader", "restarts automatically"},
+		{"a restart has failed its check", 3, func(e *examination) {
+			e.Members[0].metrics.restart = rolling.Wait{Reason: rolling.ForCheck, Detail: "a configuration"}
+		}, Warning, "restarts", "waiting for a configuration", "kvd config check --unit"},
 		{"one member", 1, func(*examination) {}, Warning, "quorum", "one voting member", "member add"},
 		{"an even number", 4, func(*examination) {}, Warning, "quorum", "4 voting members bear no more failures than 3", "odd"},
 		{"many members", 9, func(*examination) {}, Warning, "quorum", "9 voting members", "five"},

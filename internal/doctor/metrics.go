@@ -10,6 +10,8 @@ import (
 	"strconv"
 	"strings"
 	"time"
+
+	"kvd/internal/rolling"
 )
 
 // pageBytes is the most that is read of a member's page.
@@ -22,6 +24,7 @@ type metrics struct {
 	kvdVersion string          // "": it is etcd
 	peers      map[uint64]bool // the members that it is connected to
 	backups    []Backup
+	restart    rolling.Wait // of a pending restart
 
 	hasAuthority, signs bool
 	clientUser          string    // whose certificate, of those that it has signed, ends first
@@ -85,6 +88,8 @@ func readMetrics(page io.Reader) (*metrics, error) {
 		case "etcd_network_active_peers":
 			id, _ := strconv.ParseUint(s.labels["Remote"], 16, 64) // the same
 			m.peers[id] = s.value > 0
+		case "kvd_restart_pending":
+			m.restart = rolling.Wait{Reason: rolling.Reason(s.labels["reason"]), Detail: s.labels["detail"]}
 		case "kvd_authority_signer":
 			m.hasAuthority, m.signs = true, s.value > 0
 		case "kvd_authority_client_certificate_expiry_timestamp_seconds":

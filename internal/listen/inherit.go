@@ -17,51 +17,51 @@ import (
 // not fit together.
 var ErrMismatch = errors.New("inherited sockets do not match the configuration")
 
-// adopt makes ports of inherited sockets. If the operator wrote URLs for the
-// role, each socket must be one of them and each of them must be there:
-// serving an address that was not asked for, or not serving one that was, is
-// worse than not starting. On an error it returns the ports made so far.
+// adopt makes ports of inherited sockets. If the operator has configured URLs for
+// the role, each socket must be one of them: serving an address that was not asked
+// for is worse than not starting. On an error it returns the ports made so far.
 func adopt(role Role, files []*os.File) (Ports, error) {
 	defer closeFiles(files) // FileListener duplicates the descriptor
 	var ports Ports
-	found := map[string]bool{}
 	for _, file := range files {
-		if err := checkSocket(file); err != nil {
-			return ports, fmt.Errorf("%w: %s socket %s: %w", ErrMismatch, role.Name, file.Name(), err)
-		}
-		l, err := net.FileListener(file)
+		l, err := fileListener(file)
 		if err != nil {
-			return ports, fmt.Errorf("%w: %s socket: %w", ErrMismatch, role.Name, err)
+			return ports, err
 		}
 		port := &Port{Listener: l, Inherited: true, URL: urlOf(l.Addr())}
 		ports = append(ports, port)
 		if !role.Configured {
 			continue
 		}
-		u, ok := match(role.URLs, l.Addr())
+		u, ok := Match(role.URLs, l.Addr())
 		if !ok {
-			return ports, fmt.Errorf("%w: systemd passed the %s socket %s, but %s = %s; "+
-				"let ListenStream= and the option agree, or leave the option out",
-				ErrMismatch, role.Name, l.Addr(), role.Option, list(role.URLs))
+			return ports, fmt.Errorf("%w: systemd passed the socket %s (ListenStream=), but %s = %s",
+				ErrMismatch, l.Addr(), role.Option, list(role.URLs))
 		}
 		port.URL = u
-		for _, other := range role.URLs {
-			if other == u || port.shared(other) {
-				found[other.String()] = true
-			}
-		}
-	}
-	if !role.Configured {
-		return ports, nil
-	}
-	for _, u := range role.URLs {
-		if !found[u.String()] {
-			return ports, fmt.Errorf("%w: %s names %s, but systemd passed no such %s socket; "+
-				"add it to the socket unit, or leave the option out",
-				ErrMismatch, role.Option, u.String(), role.Name)
-		}
 	}
 	return ports, nil
+}
+
+// InheritedAddress returns the address that an inherited socket listens on. The file stays open.
+func InheritedAddress(file *os.File) (net.Addr, error) {
+	l, err := fileListener(file)
+	if err != nil {
+		return nil, err
+	}
+	defer l.Close()
+	return l.Addr(), nil
+}
+
+// fileListener returns a listener on a duplicate of an inherited socket.
+func fileListener(file *os.File) (l net.Listener, err error) {
+	if err = checkSocket(file); err == nil {
+		l, err = net.FileListener(file)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("%w: %s socket: %w", ErrMismatch, file.Name(), err)
+	}
+	return l, nil
 }
 
 // checkSocket refuses what cannot be listened on: datagram sockets, accepted
@@ -105,8 +105,8 @@ func urlOf(addr net.Addr) url.URL {
 	return url.URL{Scheme: "http", Host: addr.String()}
 }
 
-// match finds the URL that names the address of a socket.
-func match(urls []url.URL, addr net.Addr) (url.URL, bool) {
+// Match finds the URL that names the address of a socket.
+func Match(urls []url.URL, addr net.Addr) (url.URL, bool) {
 	for _, u := range urls {
 		network, address := Address(u)
 		switch socket := addr.(type) {

@@ -112,12 +112,14 @@ func TestMismatchesOfInheritedSocketsAreRefused(t *testing.T) {
 	}
 }
 
-func TestEachConfiguredAddressMustBeInherited(t *testing.T) {
+func TestAConfiguredAddressWithoutAnInheritedSocketIsOpened(t *testing.T) {
 	file, addr := socketFile(t, "tcp", "127.0.0.1:0")
-	_, err := Open(t.Context(), clients(t, "http://"+addr.String(), "unix:///run/other"), []*os.File{file})
-	if !errors.Is(err, ErrMismatch) || !strings.Contains(err.Error(), "unix:///run/other") {
-		t.Errorf("got %v", err)
+	ports := openRole(t, clients(t, "unix://"+filepath.Join(t.TempDir(), "s"), "http://"+addr.String()), file)
+	if len(ports) != 2 || !ports[0].Inherited || ports[1].Inherited {
+		t.Fatalf("got %+v", ports)
 	}
+	exchange(t, ports[0])
+	exchange(t, ports[1])
 }
 
 func TestWaysToWriteAnAddressAreEqual(t *testing.T) {
@@ -135,7 +137,7 @@ func TestWaysToWriteAnAddressAreEqual(t *testing.T) {
 		{"http://0.0.0.0:1", net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: 1}, false},
 		{"http://127.0.0.1:2", net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: 1}, false},
 	} {
-		_, same := match([]url.URL{parseURL(t, c.url)}, &c.socket)
+		_, same := Match([]url.URL{parseURL(t, c.url)}, &c.socket)
 		if same != c.same {
 			t.Errorf("%s and %v: %v", c.url, c.socket.String(), same)
 		}

@@ -68,7 +68,7 @@ type Options struct {
 
 // Role is a set of ports that serve the same, and where they come from.
 type Role struct {
-	Name       string // client, peer or metrics: names the sockets of systemd
+	Name       string // client, peer or metrics
 	Option     string // the option that holds the URLs, for error texts
 	URLs       []url.URL
 	Configured bool // the URLs were written by the operator; no default
@@ -104,20 +104,18 @@ func (p Ports) Close() error {
 	return errors.Join(errs...)
 }
 
-// Open returns the ports of a role: made of the inherited sockets if there
-// are any, else opened at the URLs. All of them or none; the files are closed
-// either way. Connections are accepted by the kernel from now on, and wait.
+// Open returns the ports of a role. It takes over the inherited sockets and opens
+// the URLs that have none; inherited sockets replace URLs that are only defaults.
+// It returns all ports or none, and closes the files either way. The kernel accepts
+// connections from now on, and queues them.
 func Open(ctx context.Context, role Role, inherited []*os.File) (Ports, error) {
 	if slices.ContainsFunc(role.URLs, Secure) && !role.Options.Credentials.serves() {
 		closeFiles(inherited)
 		return nil, fmt.Errorf("%s: %w", role.Option, ErrNoCertificate)
 	}
-	var ports Ports
-	var err error
-	if len(inherited) > 0 {
-		ports, err = adopt(role, inherited)
-	} else {
-		ports, err = open(ctx, role)
+	ports, err := adopt(role, inherited)
+	if err == nil && (role.Configured || len(ports) == 0) {
+		ports, err = open(ctx, role, ports)
 	}
 	if err != nil {
 		return nil, errors.Join(err, ports.Close())
@@ -134,12 +132,15 @@ func Open(ctx context.Context, role Role, inherited []*os.File) (Ports, error) {
 	return ports, nil
 }
 
-// open listens at every URL of the role. On an error it returns the ports
-// opened so far.
-func open(ctx context.Context, role Role) (Ports, error) {
-	var ports Ports
+// open adds a port for every URL of the role that has none. On an error it returns
+// the ports so far.
+func open(ctx context.Context, role Role, ports Ports) (Ports, error) {
 	for _, u := range role.URLs {
-		if slices.ContainsFunc(ports, func(p *Port) bool { return p.shared(u) }) {
+		served := false
+		for _, p := range ports { // localhost may have a socket for each address family
+			served = p.shared(u) || served
+		}
+		if served {
 			continue
 		}
 		l, err := openOne(ctx, u, role.Options)

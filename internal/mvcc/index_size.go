@@ -32,3 +32,6 @@ func (k *Keyspace) indexBytes() int64 {
 // IndexBytes estimates the memory of the keys and their history, without values. It falls only
 // when a compaction removes something.
 func (v *View) IndexBytes() int64 { return v.indexBytes }
+
+// MinIndexBytes returns the least that IndexBytes is for a number of keys.
+func MinIndexBytes(keys int64) int64 { return keys * entryBytes }

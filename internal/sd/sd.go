@@ -27,6 +27,9 @@ func NewNotifier() Notifier {
 	return Notifier{socket: os.Getenv("NOTIFY_SOCKET")}
 }
 
+// Supervised reports whether systemd runs the process as a service and receives its notifications.
+func (n Notifier) Supervised() bool { return n.socket != "" }
+
 // Ready reports that the start or a reload is complete.
 func (n Notifier) Ready(status string) error {
 	return n.send("READY=1", statusLine(status))

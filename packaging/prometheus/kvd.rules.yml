@@ -321,3 +321,12 @@ groups:
         annotations:
           summary: 'The backup of {{ $labels.job }} at {{ $labels.target }} was not restored for two days to verify it.'
           description: '`journalctl -u kvd` on the leader says why; run `kvd backup verify` meanwhile.'
+      - alert: KvdRestartPending
+        expr: |-
+          max by (job, instance) (kvd_restart_pending{job=~"kvd.*"}) == 1
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.instance }} has been waiting to restart for an hour, and may still run an old version.'
+          description: '`kvctl doctor` and `systemctl status kvd` show what it waits for.'

@@ -82,6 +82,10 @@ func TestAClusterOfHosts(t *testing.T) {
 			h.run("apt-get install -y " + p.deb)
 			h.waitFor("systemctl status kvd", "Active: active (running)", `Status: "follower of kvd`, "3 of 3 members up", " in use, revision ")
 			h.waitFor("journalctl -u kvd", "handed leadership over", "version="+olderVersion, "Stopped kvd.service")
+			if i == 0 { // older members count toward quorum, but cannot be restarted remotely
+				h.run("kvctl member may-stop --wait=2m && kvctl member may-stop --release")
+				h.expectFailure(1, "kvctl cluster restart", "kvd1 runs etcd or a kvd before 1.8", "no member was restarted")
+			}
 			one.expect(fmt.Sprintf("kvctl --endpoints=%s put mark %d", on("kvd1", "kvd2", "kvd3"), i), "OK")
 		}
 		one.waitFor("journalctl -u watcher -o cat", "mark\n0\n", "mark\n1\n", "mark\n2")

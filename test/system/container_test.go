@@ -31,6 +31,7 @@ const (
 // test, and with this process if that is killed.
 type host struct {
 	t     *testing.T
+	os    debian
 	name  string   // host name, too
 	dir   string   // what it has changed of the tree
 	space string   // network namespace; empty: one of its own, with loopback alone
@@ -51,17 +52,29 @@ var singleHosts = make(chan struct{}, 2)
 // newHost boots a host with nothing but loopback.
 func newHost(t *testing.T, name string) *host {
 	t.Helper()
+	return debian12.newHost(t, name)
+}
+
+// newHost boots a host of this release with nothing but loopback.
+func (d debian) newHost(t *testing.T, name string, more ...string) *host {
+	t.Helper()
 	singleHosts <- struct{}{}
 	t.Cleanup(func() { <-singleHosts })
-	return newHostIn(t, name, "")
+	return d.newHostIn(t, name, "", more...)
 }
 
 // newHostIn boots a host in a network namespace.
 func newHostIn(t *testing.T, name, space string, more ...string) *host {
 	t.Helper()
-	h := &host{t: t, name: name, space: space, more: more, dir: filepath.Join(t.TempDir(), name)}
-	for _, d := range []string{"upper", "work", "root"} {
-		testkit.Must(t, os.MkdirAll(filepath.Join(h.dir, d), 0o755))
+	return debian12.newHostIn(t, name, space, more...)
+}
+
+// newHostIn boots a host of this release in a network namespace.
+func (d debian) newHostIn(t *testing.T, name, space string, more ...string) *host {
+	t.Helper()
+	h := &host{t: t, os: d, name: name, space: space, more: more, dir: filepath.Join(t.TempDir(), name)}
+	for _, dir := range []string{"upper", "work", "root"} {
+		testkit.Must(t, os.MkdirAll(filepath.Join(h.dir, dir), 0o755))
 	}
 	// What is lost with the power of the real machine is lost with the test.
 	quick := filepath.Join(h.dir, "upper/etc/dpkg/dpkg.cfg.d/quick")
@@ -123,7 +136,7 @@ func (h *host) boot() {
 // powerOn starts the host.
 func (h *host) powerOn() {
 	h.t.Helper()
-	root, packages := hostTree(h.t), fixtures(h.t)
+	root, packages := hostTree(h.t, h.os), fixtures(h.t)
 	groups := testkit.Value(controlGroups())(h.t)
 	h.group = filepath.Join(groups, fmt.Sprintf("%s%d-%d", groupNames, os.Getpid(), booted.Add(1)))
 	testkit.Must(h.t, os.Mkdir(h.group, 0o755))
@@ -178,6 +191,18 @@ func (h *host) awaitBoot() {
 		console, err := os.ReadFile(h.console())
 		h.t.Fatalf("%s does not boot: %s\n%s%v", h.name, out, console, err)
 	}
+}
+
+// waitForSystemd waits until commands can be run on a host that is booting.
+func (h *host) waitForSystemd() {
+	h.t.Helper()
+	testkit.Within(h.t, bootLimit, "systemd responds", func() bool {
+		if h.leader = child(h.cmd.Process.Pid); h.leader == 0 {
+			return false
+		}
+		out, _ := h.try("systemctl is-active sockets.target")
+		return out == "active"
+	})
 }
 
 // child is the first child of a process, 0 if it has none.

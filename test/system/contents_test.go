@@ -27,6 +27,10 @@ var files = []struct{ both, deb, rpm string }{
 	{both: `-rwxr-xr-x root:root /usr/libexec/kvd-backup`},
 	{both: `-rwxr-xr-x root:root /usr/libexec/kvd-restart`},
 	{both: `-rw-r--r-- root:root /usr/lib/systemd/system/kvd[a-z@-]*\.(service|socket|timer)`},
+	{both: `lrwxrwxrwx root:root /usr/lib/systemd/system-generators/kvd-generator`},
+	{both: `-rw-r--r-- root:root /usr/lib/systemd/system-preset/80-kvd\.preset`},
+	{both: `-rw-r--r-- root:root /etc/needrestart/conf\.d/kvd\.conf`},
+	{rpm: `drwxr-xr-x root:root (/etc/needrestart|/usr/share/(kvd|doc/kvd|licenses/kvd|zsh|fish|bash-completion))(/[a-z_.-]+)?`},
 	{both: `-rw-r--r-- root:root /usr/lib/sysusers\.d/kvd\.conf`},
 	{both: `-rw-r--r-- root:root /usr/lib/tmpfiles\.d/kvd\.conf`},
 	{both: `-rw-r--r-- root:root /usr/lib/systemd/catalog/kvd\.catalog`},
@@ -136,12 +140,12 @@ func TestConfigurationIsTheAdministrators(t *testing.T) {
 	for _, packed := range []string{deb + "/usr/share/kvd/kvd.toml", rpm + "/usr/share/kvd/kvd.toml", rpm + "/etc/kvd/kvd.toml"} {
 		testkit.Output(t, "cmp", "../../etc/kvd.toml", packed)
 	}
-	if got := testkit.Output(t, "dpkg-deb", "-I", findPackage(t, "kvd_*_amd64.deb"), "conffiles"); got != "/etc/kvd/backup.env\n" {
+	if got := testkit.Output(t, "dpkg-deb", "-I", findPackage(t, "kvd_*_amd64.deb"), "conffiles"); got != "/etc/kvd/backup.env\n/etc/needrestart/conf.d/kvd.conf\n" {
 		t.Errorf("conffiles: %q", got)
 	}
 	out := testkit.Output(t, "rpm", "-qp", "--qf", `[%{FILEFLAGS:fflags} %{FILENAMES}\n]`, findPackage(t, "kvd-*.x86_64.rpm"))
-	wantLines(t, out, "cn /etc/kvd/kvd.toml", "cn /etc/kvd/backup.env")
-	if n := len(regexp.MustCompile(`(?m)^[a-z]*c`).FindAllString(out, -1)); n != 2 {
+	wantLines(t, out, "cn /etc/kvd/kvd.toml", "cn /etc/kvd/backup.env", "cn /etc/needrestart/conf.d/kvd.conf")
+	if n := len(regexp.MustCompile(`(?m)^[a-z]*c`).FindAllString(out, -1)); n != 3 {
 		t.Errorf("%d files are configuration:\n%s", n, out)
 	}
 }

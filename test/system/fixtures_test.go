@@ -17,21 +17,36 @@ import (
 )
 
 const (
-	suite = "bookworm"
-	// included is what a host has that somebody administers, beyond the minimum.
-	included = "systemd,systemd-sysv,dbus,libpam-systemd,iproute2,procps,curl,openssl,rpm"
+	// included is what every host has beyond the minimum.
+	included = "systemd,systemd-sysv,dbus,libpam-systemd,iproute2,curl,openssl,rpm"
 	hosts    = "127.0.0.1 localhost\n::1 localhost ip6-localhost\n" +
 		"10.78.0.1 kvd1\n10.78.0.2 kvd2\n10.78.0.3 kvd3\n10.78.0.4 client\n"
 	// needless are files of apt: it would read all that Debian has at each of its calls.
 	needless = "var/cache/apt/archives/*.deb var/cache/apt/*.bin var/lib/apt/lists/*_*"
 )
 
-// tree is Debian as all containers see it below their own changes.
-var tree = sync.OnceValues(makeTree)
+// debian is a release of Debian that hosts boot.
+type debian struct {
+	name    string
+	systemd string                 // its version
+	tree    func() (string, error) // the file tree that containers see below their own changes
+}
+
+func newDebian(suite, systemd, packages string) debian {
+	return debian{suite, systemd, sync.OnceValues(func() (string, error) { return makeTree(suite, included+packages) })}
+}
+
+// Tests boot Debian 12 unless they name another release. Debian 11 has no procps.
+var (
+	debian11 = newDebian("bullseye", "247", "")
+	debian12 = newDebian("bookworm", "252", ",procps")
+	debian13 = newDebian("trixie", "257", ",procps,needrestart")
+	debians  = []debian{debian11, debian12, debian13}
+)
 
 // makeTree makes the tree unless it is in the cache. It appears whole or not at
 // all, and one process makes it at a time.
-func makeTree() (string, error) {
+func makeTree(suite, included string) (string, error) {
 	for _, tool := range []string{"debootstrap", "systemd-nspawn", "nsenter", "unshare", "ip"} {
 		if _, err := exec.LookPath(tool); err != nil {
 			return "", fmt.Errorf("%w (Debian: debootstrap, systemd-container, util-linux, iproute2)", err)
@@ -104,6 +119,7 @@ const olderVersion = "0.1.0-dev"
 type packages struct {
 	dir                          string
 	deb, rpm, olderDeb, olderRPM string // where a host has them
+	uncoordinatedDeb             string // of 1.7.2
 }
 
 // collect copies the packages that were built to where hosts see them, as
@@ -118,6 +134,7 @@ func collect() (packages, error) {
 		{"system/kvd-*.rpm", "dist", &p.rpm},
 		{"previous/kvd_*.deb", "previous", &p.olderDeb},
 		{"previous/kvd-*.rpm", "previous", &p.olderRPM},
+		{"uncoordinated/kvd_*.deb", "uncoordinated", &p.uncoordinatedDeb},
 	} {
 		found, err := filepath.Glob(filepath.Join(os.Getenv("KVD_TEST_PACKAGES"), c.from))
 		if err != nil {
@@ -175,27 +192,35 @@ func runAll(m *testing.M) int {
 	return m.Run()
 }
 
-// TestHostsShareATree makes the tree. That takes a while where it is not in the cache, so "make
+// TestHostsShareATree makes the trees. That takes a while where they are not in the cache, so "make
 // system-needs" runs this test beforehand.
 func TestHostsShareATree(t *testing.T) {
-	if _, err := os.Stat(filepath.Join(hostTree(t), "usr/lib/systemd/systemd")); err != nil {
-		t.Error(err)
+	for _, d := range debians {
+		if _, err := os.Stat(filepath.Join(hostTree(t, d), "lib/systemd/systemd")); err != nil {
+			t.Error(err)
+		}
 	}
 }
 
-// hostTree returns the tree, for a test that boots hosts.
-func hostTree(t testing.TB) string {
+// hostTree returns the tree of a release.
+func hostTree(t testing.TB, d debian) string {
+	t.Helper()
+	needHosts(t)
+	return testkit.Value(d.tree())(t)
+}
+
+// needHosts skips a test that boots hosts, unless those are asked for.
+func needHosts(t testing.TB) {
 	t.Helper()
 	if !*withHosts {
 		t.Skip("it boots hosts; make test-system runs it")
 	}
-	return testkit.Value(tree())(t)
 }
 
 // fixtures returns the packages as booted hosts see them.
 func fixtures(t testing.TB) packages {
 	t.Helper()
-	hostTree(t)
+	needHosts(t)
 	return testkit.Value(built())(t)
 }
 

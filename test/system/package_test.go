@@ -134,7 +134,7 @@ func (h *host) checkSandbox() {
 	} else {
 		h.expect("ss -ltnH 'sport = :2379' | awk '{ print \"queue\", $3 }'", "queue "+somaxconn)
 	}
-	h.run("systemd-analyze security --threshold=12 kvd")
+	h.run("systemd-analyze security --threshold=14 kvd")
 	h.expect("kvd config explain", "/var/lib/kvd ")
 }
 

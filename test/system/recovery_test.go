@@ -13,20 +13,22 @@ import (
 // TestEveryRecoveryWorksAsDocumented has each loss of docs/recovery.md happen, and types what the page says.
 func TestEveryRecoveryWorksAsDocumented(t *testing.T) {
 	t.Parallel()
-	hostTree(t)
+	needHosts(t)
 	book := readRunbook(t)
 	ran := 0
 	t.Cleanup(func() {
-		if untyped := book.untyped(); ran == 2 && !t.Failed() && len(untyped) > 0 {
+		if untyped := book.untyped(); ran == 4 && !t.Failed() && len(untyped) > 0 {
 			t.Errorf("no test types the commands below %q", untyped)
 		}
 	})
 	for name, losses := range map[string]func(*site){"with its own authority": lossesWithAnAuthority, "by hand": lossesByHand} {
-		t.Run(name, func(t *testing.T) {
-			ran++
-			t.Parallel()
-			losses(newSite(t, book))
-		})
+		for suffix, sockets := range map[string]bool{"": false, " and sockets": true} {
+			t.Run(name+suffix, func(t *testing.T) {
+				ran++
+				t.Parallel()
+				losses(newSite(t, book, sockets))
+			})
+		}
 	}
 }
 
@@ -168,6 +170,7 @@ func lossesBesideEtcd(s *site) {
 		s.checkServing()
 		s.follow("One member's data is bad/A member of etcd")
 		s.checkServing()
+		one.run("kvctl member may-stop --wait=2m && kvctl member may-stop --release") // etcd counts toward quorum
 	})
 	s.hosts.step("the wrong keys were deleted beside etcd", func() {
 		for _, h := range []*host{one, two} { // the page begins with a backup at this place
@@ -199,13 +202,14 @@ func lossesBesideEtcd(s *site) {
 
 // site is the three hosts of docs/recovery.md, which share a directory for backups.
 type site struct {
-	book   *runbook
-	hosts  hostGroup
-	writes int // keys below app/ that were acknowledged
+	book    *runbook
+	hosts   hostGroup
+	sockets bool // the socket units are enabled
+	writes  int  // keys below app/ that were acknowledged
 }
 
-func newSite(t *testing.T, book *runbook) *site {
-	s := &site{book: book}
+func newSite(t *testing.T, book *runbook, sockets bool) *site {
+	s := &site{book: book, sockets: sockets}
 	p, net, shared := fixtures(t), oracle.NewNetwork(t), t.TempDir()
 	testkit.Must(t, os.Chmod(shared, 0o755))
 	for i := range 3 {
@@ -214,6 +218,9 @@ func newSite(t *testing.T, book *runbook) *site {
 		h.write("/etc/systemd/system/kvd.service.d/backup.conf", "[Service]\nReadWritePaths=-/mnt/backup/kvd\n")
 		h.run("dpkg -i " + p.deb + ` && install -d -o kvd -g kvd /mnt/backup/kvd && cp /etc/kvd/kvd.toml default.toml &&
 			printf 'backup = ["file:///mnt/backup/kvd"]\nquota-backend-bytes = "8MiB"\n' >>/etc/kvd/kvd.toml && cp /etc/kvd/kvd.toml own.toml`)
+		if sockets {
+			h.run(enableBoth)
+		}
 		s.hosts = append(s.hosts, h)
 	}
 	return s
@@ -227,6 +234,10 @@ func (s *site) checkServing() {
 	s.hosts[0].waitFor(fmt.Sprintf("kvctl put app/%d kept", s.writes), "OK")
 	for _, h := range s.hosts {
 		h.waitFor("echo keys: $(kvctl get --prefix app/ | grep -c kept).", fmt.Sprintf("keys: %d.", s.writes))
+		if s.sockets && h.property("kvd", "ActiveState") == "active" { // and not etcd
+			h.run("systemctl -q is-enabled kvd.socket || { " + enableBoth + " && systemctl restart kvd; }") // after "kvd cluster reset"
+			h.expect("ss -ltnpH 'sport = :2380'", `"systemd",pid=1,`)
+		}
 	}
 }
 
@@ -277,5 +288,5 @@ func (h *host) damageData() {
 // loseDisk makes it a new host with the package, and the settings that an administrator had given the old one.
 func (h *host) loseDisk() {
 	h.t.Helper()
-	h.run("systemctl kill -s KILL kvd; systemctl disable --now kvd; rm -rf /var/lib/kvd/*; cat own.toml >/etc/kvd/kvd.toml")
+	h.run("systemctl kill -s KILL kvd; systemctl disable --now kvd; systemctl stop kvd.socket kvd-peer.socket kvd; rm -rf /var/lib/kvd/*; cat own.toml >/etc/kvd/kvd.toml")
 }

@@ -78,16 +78,15 @@ dpkg -i /newer.deb </dev/null
 func TestAnUpgradeLeavesAloneWhatWouldNotStartAgain(t *testing.T) {
 	t.Parallel()
 	out := runScript(t, `
-printf '#!/bin/sh\ncase "$*" in *second.toml) echo "fault: name"; exit 78 ;; */kvd.toml) [ -e /etc/kvd/kvd.toml ] ;; esac\n' >/small/usr/bin/kvd
+printf '#!/bin/sh\ncase "$*" in *--unit=kvd@second.service) echo "fault: name"; exit 78 ;; esac\n' >/small/usr/bin/kvd
 dpkg-deb -Znone -b /small "$deb" >/dev/null
 older
 dpkg -i /older.deb
-rm /etc/kvd/kvd.toml # which kvd.service does without
 run kvd.service kvd@second.service kvd@third.service
 dpkg -i "$deb"
 cat /told /log
 `)
-	wantLines(t, out, "systemctl try-restart kvd.service kvd@third.service", "fault: name", "Mend that, then: systemctl restart kvd@second.service")
+	wantLines(t, out, "systemctl try-restart kvd.service kvd@third.service", "fault: name", "Fix that, then: systemctl restart kvd@second.service")
 }
 
 func TestARestartThatFailsDoesNotBreakTheUpgrade(t *testing.T) {

@@ -40,6 +40,19 @@ cat /told
 	wantAbsent(t, out, "enable kvd-peer.socket")
 }
 
+func TestAnRPMKeepsAConfigurationThatIsNewerThanTheSavedOne(t *testing.T) {
+	t.Parallel()
+	out := runScript(t, byRPM+`
+rpm -i "$rpm"
+echo 'name = "old"' >>/etc/kvd/kvd.toml
+rpm -e kvd
+echo 'name = "new"' >/etc/kvd/kvd.toml
+rpm -i "$rpm"
+tail -qn 1 /etc/kvd/kvd.toml /etc/kvd/kvd.toml.rpmsave | xargs
+`)
+	wantLines(t, out, "name = new name = old")
+}
+
 func TestAnRPMWithoutItsUserIsNotInstalledByHalves(t *testing.T) {
 	t.Parallel()
 	out := runScript(t, byRPM+`

@@ -65,7 +65,6 @@ echo "systemctl $*" >>/told
 case "$*" in
 *is-enabled*) exit 1 ;;
 list-units*) cat /running ;;
-cat*) echo 'ExecStart=/usr/bin/kvd' ;;
 esac
 END
 chmod +x "$root/usr/bin/systemctl"

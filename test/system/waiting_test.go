@@ -12,7 +12,7 @@ func TestAMinimalHostIsNotHeldUp(t *testing.T) {
 	h.step("the boot does not wait for a member that waits", func() {
 		h.run(`printf 'name = "a"\ninitial-cluster = "a=http://localhost:2380,b=http://127.0.0.1:1"\n' >>/etc/kvd/kvd.toml
 			systemctl enable kvd; systemctl stop multi-user.target; systemctl start multi-user.target`)
-		h.expect("systemctl is-active multi-user.target kvd || true", "active\nactivating")
+		h.waitFor("systemctl is-active multi-user.target kvd || true", "active\nactivating")
 	})
 	h.step("localhost needs no file", func() {
 		h.run("systemctl stop kvd; rm -r /var/lib/kvd/*; cp -p default.toml /etc/kvd/kvd.toml; systemctl start kvd")

@@ -11,7 +11,7 @@ import (
 func OwnCommands(program string) []string {
 	if program == "kvd" {
 		return []string{
-			"backup", "config", "gateway", "hashkv", "import-config", "migrate", "restore", "wal",
+			"backup", "config", "gateway", "hashkv", "import-config", "migrate", "restore", "systemd", "wal",
 			"cluster create", "cluster join", "cluster reset", "member rejoin",
 		}
 	}
@@ -19,8 +19,8 @@ func OwnCommands(program string) []string {
 		"alarm", "auth", "client-certificate", "compaction", "del", "doctor", "downgrade", "elect", "endpoint", "get", "lease",
 		"lock", "make-mirror", "move-leader", "options", "put", "role", "status", "support", "top", "txn", "ui", "user", "watch",
 		"check datascale", "check perf",
-		"cluster authority", "cluster certificates", "cluster certify", "cluster invitations", "cluster invite", "cluster revoke", "cluster rotate", "cluster uninvite",
-		"member add", "member list", "member promote", "member remove", "member update",
+		"cluster authority", "cluster certificates", "cluster certify", "cluster invitations", "cluster invite", "cluster restart", "cluster revoke", "cluster rotate", "cluster uninvite",
+		"member add", "member list", "member may-stop", "member promote", "member remove", "member update",
 		"snapshot save",
 	}
 }

@@ -1,0 +1,124 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"slices"
+	"strings"
+
+	"kvd/cmd/internal/cli"
+	"kvd/internal/config"
+	"kvd/internal/daemon"
+	"kvd/internal/units"
+)
+
+// generatorName is the link to this binary in systemd's directory of generators.
+const generatorName = "kvd-generator"
+
+const systemdUsage = `usage:
+  kvd systemd generate DIR         writes the socket units' addresses from /etc/kvd/*.toml into DIR
+  kvd systemd sync-sockets UNIT    reopens the sockets whose addresses have changed, before a start
+  kvd systemd after-stop UNIT      closes the sockets if the service is to stay stopped
+  kvd systemd check UNIT [flags]   checks the configuration and the running member's data
+  kvd systemd serve-check          checks the unit of the member that is connected to standard input
+
+kvd's units call these commands. To check a service yourself, run "kvd config check --unit".
+`
+
+func runSystemd(args []string, out, errs io.Writer) int {
+	ctx := context.Background()
+	command, service, err := parseSystemdArgs(args)
+	switch {
+	case isHelp(command):
+		fmt.Fprint(out, systemdUsage)
+		return 0
+	case err != nil:
+		fmt.Fprintf(errs, "Error: %v\n%s", err, systemdUsage)
+		return cli.ExitBadArgs
+	case command == "check":
+		return checkAsService(ctx, service, args[2:], out)
+	case command == "serve-check":
+		err = units.ServeCheck(ctx, os.Stdin)
+	case command == "generate":
+		err = generateUnits(args[1])
+	case command == "after-stop":
+		err = service.AfterStop(ctx, os.Getenv("EXIT_STATUS"))
+	default:
+		var reopened []string
+		if reopened, err = service.SyncSockets(ctx); err == nil && reopened != nil {
+			fmt.Fprintf(out, "reopened %s on the configured addresses\n", strings.Join(reopened, " and "))
+		}
+	}
+	if err != nil {
+		fmt.Fprintln(errs, "Error:", err)
+		return cli.ExitError
+	}
+	return 0
+}
+
+// parseSystemdArgs returns the command and, if it takes one, its service.
+func parseSystemdArgs(args []string) (command string, service units.Service, err error) {
+	if len(args) > 0 {
+		command = args[0]
+	}
+	switch {
+	case command == "serve-check" && len(args) == 1, command == "generate" && len(args) == 2:
+	case command == "check" && len(args) >= 2, (command == "sync-sockets" || command == "after-stop") && len(args) == 2:
+		service, err = units.ParseService(args[1])
+	default:
+		err = errors.New("kvd systemd takes one of these commands and its arguments")
+	}
+	return command, service, err
+}
+
+func generateUnits(dir string) error {
+	binary, err := os.Executable()
+	if err != nil {
+		return err
+	}
+	return units.Generate(dir, binary)
+}
+
+// checkAsService is "kvd config check" for a process that has all that systemd gives the service.
+func checkAsService(ctx context.Context, service units.Service, flags []string, out io.Writer) int {
+	text, status := config.Check(flags, os.Environ(), os.ReadFile, func(c *config.Config) config.Faults {
+		_, err := load(flags) // unlike a tool, the daemon rejects a credential that the unit does not pass
+		if faults, ok := errors.AsType[config.Faults](err); ok {
+			return faults
+		}
+		return slices.Concat(daemon.ExamineAsService(ctx, c), service.CheckSockets(ctx, c, nil), service.CheckAddresses(ctx, c))
+	})
+	fmt.Fprint(out, text)
+	return status
+}
+
+// runUnitCheck is "kvd config check --unit[=NAME]".
+func runUnitCheck(args []string, out, errs io.Writer) int {
+	name := "kvd"
+	if _, value, ok := strings.Cut(args[0], "="); ok {
+		name, args = value, args[1:]
+	} else if args = args[1:]; len(args) > 0 && !strings.HasPrefix(args[0], "-") {
+		name, args = args[0], args[1:]
+	}
+	service, err := units.ParseService(name)
+	switch {
+	case len(args) > 0:
+		err = errors.New("--unit takes the flags from the unit, and cannot be combined with others")
+	case err == nil && os.Geteuid() != 0:
+		err = errors.New("--unit starts a temporary unit: run the command as root (sudo)")
+	case err == nil:
+		var text string
+		text, err = service.Check(context.Background())
+		fmt.Fprint(out, text)
+	}
+	if err == nil {
+		return 0
+	}
+	if !errors.Is(err, units.ErrRejected) {
+		fmt.Fprintln(errs, "Error:", err)
+	}
+	return config.ExitStatus
+}

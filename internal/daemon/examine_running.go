@@ -1,0 +1,140 @@
+package daemon
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/url"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/prometheus/common/expfmt"
+	"github.com/prometheus/common/model"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+
+	"kvd/internal/config"
+	"kvd/internal/datadir"
+	"kvd/internal/doctor"
+	"kvd/internal/listen"
+	"kvd/internal/localhost"
+	"kvd/internal/mvcc"
+)
+
+const (
+	examineTimeout  = 10 * time.Second // for the running member's responses
+	maxMetricsBytes = 16 << 20
+)
+
+// examineRunning asks the running member, which may be an older version, what it holds. It returns
+// what this version would reject of that if it were started with a configuration. The default limits
+// follow from the memory limit, so the caller must have the service's. If the member cannot be
+// asked, a warning in c says so.
+func examineRunning(ctx context.Context, c *config.Config) config.Faults {
+	if kind, err := KindOf(c); err != nil || kind != datadir.Member {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, examineTimeout)
+	defer cancel()
+	gauges, err := readGauges(ctx, c.Listen.Local)
+	if err != nil {
+		c.Warnings = append(c.Warnings, fmt.Sprintf("the data was not checked against this version's limits, because the member does not respond on its local socket: %v", err))
+		return nil
+	}
+	e := &examination{config: c}
+	e.limits(newSettings(c, "/"), gauges)
+	exposed := plaintextPorts{addresses: plaintextURLs(c.Listen)}
+	if exposed.refusal() != nil {
+		enabled, err := authEnabledAt(ctx, c.Listen.Local)
+		if err != nil {
+			c.Warnings = append(c.Warnings, fmt.Sprintf("could not find out whether authentication is enabled, which the unencrypted ports would prevent: %v", err))
+		} else if enabled {
+			e.found("allow-insecure-listen", exposed.refusal())
+		}
+	}
+	return e.faults
+}
+
+// limits finds the limits that the running member's data would exceed. A limit that is exceeded under
+// the running version as well is no reason to prevent a restart.
+func (e *examination) limits(s *settings, gauges map[string]int64) {
+	count := func(n int64) string { return strconv.FormatInt(n, 10) }
+	index := cmp.Or(gauges["kvd_index_bytes"], mvcc.MinIndexBytes(gauges["etcd_debugging_mvcc_keys_total"]))
+	for _, l := range []struct {
+		option, what, effect string
+		used, limit, running int64 // a limit of 0 or less is none
+		format               func(int64) string
+	}{
+		{
+			"quota-backend-bytes", "the database takes", "raise the NOSPACE alarm",
+			gauges["etcd_mvcc_db_total_size_in_use_in_bytes"], s.config.Store.QuotaBytes, gauges["etcd_server_quota_backend_bytes"], amount,
+		},
+		{"quota-index-bytes", "the index takes", "raise the NOSPACE alarm", index, s.indexQuota(), gauges["kvd_index_quota_bytes"], amount},
+		{"max-leases", "the number of leases is", "reject new leases", gauges["kvd_leases"], s.maxLeases(), 0, count},
+		{"max-watchers", "the number of watchers is", "reject watchers", gauges["etcd_debugging_mvcc_watcher_total"], s.maxWatchers(), 0, count},
+	} {
+		if l.limit > 0 && l.used > l.limit && (l.running <= 0 || l.used <= l.running) {
+			e.found(l.option, fmt.Errorf("%s %s and the limit would be %s, so the member would %s after a restart; set a higher limit",
+				l.what, l.format(l.used), l.format(l.limit), l.effect))
+		}
+	}
+}
+
+// readGauges returns the gauges without labels of the member at a local socket.
+func readGauges(ctx context.Context, socket string) (map[string]int64, error) {
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://localhost/metrics", nil)
+	if err != nil {
+		return nil, err
+	}
+	transport := &http.Transport{DisableKeepAlives: true, DialContext: func(ctx context.Context, _, _ string) (net.Conn, error) {
+		return new(net.Dialer).DialContext(ctx, "unix", socket)
+	}}
+	response, err := transport.RoundTrip(request)
+	if err != nil {
+		return nil, err
+	}
+	defer response.Body.Close()
+	if response.StatusCode != http.StatusOK {
+		return nil, fmt.Errorf("GET /metrics: %s", response.Status)
+	}
+	parser := expfmt.NewTextParser(model.UTF8Validation)
+	families, err := parser.TextToMetricFamilies(io.LimitReader(response.Body, maxMetricsBytes))
+	gauges := map[string]int64{}
+	for name, family := range families {
+		if all := family.GetMetric(); len(all) == 1 {
+			gauges[name] = int64(all[0].GetGauge().GetValue())
+		}
+	}
+	return gauges, err
+}
+
+// plaintextURLs is findPlaintextPorts for ports that are not open.
+func plaintextURLs(l config.Listen) []string {
+	if l.AllowPlain {
+		return nil
+	}
+	return config.URLStrings(slices.DeleteFunc(slices.Concat(l.Client, l.ClientHTTP, l.Peer), func(u url.URL) bool {
+		return listen.Secure(u) || strings.HasPrefix(u.Scheme, "unix") || localhost.Is(u.Hostname()) || net.ParseIP(u.Hostname()).IsLoopback()
+	}))
+}
+
+// authEnabledAt asks the member at a local socket whether authentication is enabled.
+func authEnabledAt(ctx context.Context, socket string) (bool, error) {
+	conn, err := grpc.NewClient("unix:"+socket, grpc.WithTransportCredentials(insecure.NewCredentials()))
+	if err != nil {
+		return false, err
+	}
+	defer conn.Close()
+	status, err := pb.NewAuthClient(conn).AuthStatus(ctx, &pb.AuthStatusRequest{})
+	if doctor.IsPermission(rpctypes.Error(err)) {
+		return true, nil
+	}
+	return status.GetEnabled(), err
+}

@@ -1,0 +1,58 @@
+package daemon
+
+import (
+	"path/filepath"
+	"testing"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"kvd/internal/testkit"
+)
+
+func TestDataBeyondTheNewLimitsIsReported(t *testing.T) {
+	const mib = 1 << 20
+	for name, c := range map[string]struct {
+		gauges map[string]int64
+		want   string
+	}{
+		"fits":                    {map[string]int64{"kvd_index_bytes": 10 * mib, "kvd_leases": 10}, ""},
+		"index":                   {map[string]int64{"kvd_index_bytes": 90 * mib, "kvd_index_quota_bytes": 100 * mib}, "quota-index-bytes"},
+		"version without a gauge": {map[string]int64{"etcd_debugging_mvcc_keys_total": 600_000}, "quota-index-bytes"},
+		"full before, too":        {map[string]int64{"kvd_index_bytes": 90 * mib, "kvd_index_quota_bytes": 80 * mib}, ""},
+		"database":                {map[string]int64{"etcd_mvcc_db_total_size_in_use_in_bytes": 3 << 30, "etcd_server_quota_backend_bytes": -1}, "quota-backend-bytes"},
+		"leases":                  {map[string]int64{"kvd_leases": 10_000_000}, "max-leases"},
+		"watchers":                {map[string]int64{"etcd_debugging_mvcc_watcher_total": 10_000_000}, "max-watchers"},
+	} {
+		e := &examination{config: configured(t, flags(t.TempDir())...)}
+		e.limits(&settings{config: e.config, limit: limit{heap: 96 * mib}}, c.gauges)
+		if len(e.faults) != min(len(c.want), 1) || c.want != "" && e.faults[0].Key != c.want {
+			t.Errorf("%s: %v", name, e.faults)
+		}
+	}
+}
+
+func TestTheRunningMemberIsAskedForItsDataAndAuthentication(t *testing.T) {
+	t.Parallel()
+	dir := t.TempDir()
+	args := flags(filepath.Join(dir, "data"), "--local-socket="+filepath.Join(dir, "s"))
+	d := start(t, args...)
+	client := d.dial(t)
+	for range 2 {
+		testkit.Value(client.Grant(t.Context(), 600))(t)
+	}
+	next := append(args, "--max-leases=1", "--listen-peer-urls=http://192.0.2.1:2380")
+	if faults := examineRunning(t.Context(), configured(t, next...)); len(faults) != 1 || faults[0].Key != "max-leases" {
+		t.Errorf("without authentication: %v", faults)
+	}
+	testkit.Value(client.UserAddWithOptions(t.Context(), "root", "", &clientv3.UserAddOptions{NoPassword: true}))(t)
+	testkit.Value(client.UserGrantRole(t.Context(), "root", "root"))(t)
+	testkit.Value(client.AuthEnable(t.Context()))(t)
+	testkit.Contains(t, examineRunning(t.Context(), configured(t, next...)).Error(), "authentication is on", "192.0.2.1:2380")
+
+	testkit.Must(t, d.stop(t))
+	c := configured(t, next...)
+	if faults := examineRunning(t.Context(), c); faults != nil || len(c.Warnings) == 0 {
+		t.Fatalf("of a stopped member: %v, %q", faults, c.Warnings)
+	}
+	testkit.Contains(t, c.Warnings[len(c.Warnings)-1], "the data was not checked")
+}

@@ -1,0 +1,101 @@
+package daemon
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"log/slog"
+	"net/http"
+	"os"
+	"path/filepath"
+
+	"kvd/internal/member"
+	"kvd/internal/peer"
+	"kvd/internal/restart"
+	"kvd/internal/rolling"
+	"kvd/internal/sd"
+)
+
+// ErrRestart means that the member has stopped in order to be started again.
+var ErrRestart = errors.New("stopped for a coordinated restart")
+
+// restartMarker is a file in the unit's runtime directory. It tells the package's scripts that the
+// running process, which may be of any version, restarts safely when it receives SIGUSR1.
+const restartMarker = "restarts-on-sigusr1"
+
+// markRestartable creates the marker, and returns a function that removes it.
+func markRestartable(log *slog.Logger) (remove func()) {
+	dir := sd.Runtime.Path(os.Getenv)
+	if dir == "" {
+		return func() {}
+	}
+	path := filepath.Join(dir, restartMarker)
+	if err := os.WriteFile(path, nil, 0o600); err != nil {
+		log.Warn("a package upgrade will restart this member without waiting for the others", "error", err)
+	}
+	return func() { os.Remove(path) } //nolint:errcheck // systemd removes the directory, too
+}
+
+// scheduleRestarts passes the package's restart requests on to the coordinator, until ctx ends.
+func scheduleRestarts(ctx context.Context, requests <-chan os.Signal, c *restart.Coordinator, log *slog.Logger) error {
+	for {
+		select {
+		case <-ctx.Done():
+			return nil
+		case <-requests:
+		}
+		if err := c.Schedule(); err != nil {
+			log.Warn("ignoring the request to restart", "error", err)
+		}
+	}
+}
+
+// restartPages returns the endpoints of the local socket for "kvctl cluster restart" and "kvctl member may-stop".
+func restartPages(c *restart.Coordinator) []localPage {
+	return []localPage{
+		{"GET /kvd/cluster/restart", readAccess, inJSON(func(r *http.Request) (any, error) { return c.Members(r.Context()), nil })},
+		{"POST /kvd/cluster/restart/{id}", writeAccess, inJSON(func(r *http.Request) (any, error) {
+			id, err := member.ParseID(r.PathValue("id"))
+			if err != nil {
+				return nil, err
+			}
+			var request rolling.Request
+			if err := json.NewDecoder(http.MaxBytesReader(nil, r.Body, 1<<10)).Decode(&request); err != nil {
+				return nil, err
+			}
+			return nil, c.Request(r.Context(), id, request)
+		})},
+		{"POST /kvd/cluster/may-stop", writeAccess, inJSON(func(r *http.Request) (any, error) {
+			return c.MayStop(r.Context(), r.URL.Query().Has("skip-check")), nil
+		})},
+		{"DELETE /kvd/cluster/may-stop", writeAccess, inJSON(func(r *http.Request) (any, error) {
+			c.Release(r.Context())
+			return nil, nil
+		})},
+	}
+}
+
+// restartPeers implements restart.Peers.
+type restartPeers struct {
+	*peer.Transport
+	cluster member.ClusterID
+}
+
+// RestartState implements restart.Peers.
+func (p restartPeers) RestartState(ctx context.Context, m member.Member) (rolling.Member, error) {
+	return firstAnswer(ctx, m.PeerURLs, func(ctx context.Context, url string) (rolling.Member, error) {
+		state, err := p.Client().RestartState(ctx, url, p.cluster)
+		if errors.Is(err, peer.ErrUnsupported) {
+			_, err = p.Client().DowngradeEnabled(ctx, url) // etcd responds to it after a linearizable read
+		}
+		return state, err
+	})
+}
+
+// RequestRestart implements restart.Peers.
+func (p restartPeers) RequestRestart(ctx context.Context, m member.Member, r rolling.Request) error {
+	_, err := firstAnswer(ctx, m.PeerURLs, func(ctx context.Context, url string) (struct{}, error) {
+		return struct{}{}, p.Client().RequestRestart(ctx, url, p.cluster, r)
+	})
+	return err
+}

@@ -1,0 +1,66 @@
+package units
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"kvd/internal/config"
+)
+
+// CheckSockets returns the sockets in use that a start with the configuration c would reject. It adds
+// warnings to c for generated sockets that the next start will move. file is what the configuration
+// file alone says, or nil if the one on disk counts.
+func (s Service) CheckSockets(ctx context.Context, c, file *config.Config) (faults config.Faults) {
+	if file == nil {
+		var err error
+		if file, err = s.loadFile(); err != nil {
+			return nil // c has been loaded from it, so it has changed this moment
+		}
+	}
+	for _, u := range s.socketUnits() {
+		if u.role == "" || !s.inUse(ctx, u) {
+			continue
+		}
+		addresses := s.addresses(u, file)
+		for _, address := range addresses {
+			if _, err := c.OptionOfSocket(u.role, parseListenStream(address)); err != nil {
+				faults = append(faults, s.mismatch(u, err))
+			}
+		}
+		generated := socketUnit{name: u.name}
+		s.applySocketFile(&generated, filepath.Join(generatorDir, u.name+".d", dropIn), true)
+		if u.overriddenIn == "" && generated.listen != nil && !sameAddresses(generated.listen, addresses) {
+			c.Warnings = append(c.Warnings, fmt.Sprintf("%s listens on %s, but the configuration now says %s; \"systemctl restart %s\" moves the socket",
+				u.name, describe(generated.listen), describe(addresses), s.Name()))
+		}
+	}
+	return faults
+}
+
+// describe lists values of ListenStream= for a message.
+func describe(values []string) string {
+	var all []string
+	for _, value := range values {
+		all = append(all, parseListenStream(value).String())
+	}
+	return cmp.Or(strings.Join(all, ", "), "no TCP address")
+}
+
+// mismatch returns the fault for a socket that does not fit the configuration.
+func (s Service) mismatch(u socketUnit, err error) config.Fault {
+	f := config.Fault{Source: u.overriddenIn, Key: "ListenStream=", Problem: fmt.Sprintf("%s %v", u.name, err)}
+	switch {
+	case u.overriddenIn == "":
+		f.Source = s.configFile()
+		f.Suggestion = "the sockets follow this file, so set the listen addresses here and not by flags, environment variables or another file; or run: systemctl disable --now " + u.name
+	case slices.Contains(s.Sockets(), u.name):
+		f.Suggestion = fmt.Sprintf("to let the socket follow %s, run: systemctl revert %s && systemctl enable %[2]s", s.configFile(), u.name)
+	default:
+		f.Suggestion = fmt.Sprintf("to do without this socket, run: systemctl disable --now %s", u.name)
+	}
+	return f
+}

@@ -1,0 +1,108 @@
+package units
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+
+	"kvd/internal/config"
+	"kvd/internal/sd"
+)
+
+// ErrRejected means that the check ran and found that the service must not be restarted.
+var ErrRejected = errors.New("the configuration is rejected")
+
+// Check runs "kvd systemd check" as systemd would run the service at its next start: with the
+// user, flags, environment, credentials, sandbox and memory limit of its unit files. It returns what
+// the check printed. It needs root.
+//
+// The check runs in a temporary copy of the unit. systemd-run would do, except that it accepts
+// neither specifiers nor every setting.
+func (s Service) Check(ctx context.Context) (string, error) {
+	definition, err := Systemctl(ctx, "cat", s.unit())
+	if err != nil {
+		return "", fmt.Errorf("%w\nif unit files have changed, run \"systemctl daemon-reload\" first", err)
+	}
+	loaded, err := show(ctx, s.unit(), "Slice", "LoadState")
+	if err != nil {
+		return "", err
+	}
+	if loaded.get("LoadState") == "masked" {
+		return "", fmt.Errorf("%s is masked, so it would not start again", s.unit())
+	}
+	dir, err := os.MkdirTemp("/run", "kvd-check-")
+	if err != nil {
+		return "", err
+	}
+	defer os.RemoveAll(dir) //nolint:errcheck // /run is emptied by the next boot
+	unit, output := filepath.Base(dir)+".service", filepath.Join(dir, "output")
+	text, err := s.checkUnit(definition, loaded.get("Slice"), output)
+	if err != nil {
+		return "", err
+	}
+	path := filepath.Join(runtimeDir, unit)
+	if err := os.WriteFile(path, []byte(text), 0o644); err != nil {
+		return "", err
+	}
+	defer os.Remove(path) //nolint:errcheck // the same
+
+	_, failed := Systemctl(ctx, "start", unit)
+	printed, _ := os.ReadFile(output) // there is none if the process did not start
+	if failed == nil {
+		return string(printed), nil
+	}
+	ctx = context.WithoutCancel(ctx)
+	defer Systemctl(ctx, "reset-failed", unit) //nolint:errcheck // it is only cosmetic
+	result, err := show(ctx, unit, "ExecMainStatus", "Result")
+	switch {
+	case err != nil:
+		return string(printed), errors.Join(failed, err)
+	case result.get("ExecMainStatus") == strconv.Itoa(config.ExitStatus):
+		return string(printed), ErrRejected
+	}
+	return string(printed), fmt.Errorf("the check did not run with the settings of %s (result %s, status %s), so a restart would probably fail, too; \"journalctl -u %s\" shows the cause",
+		s.unit(), result.get("Result"), result.get("ExecMainStatus"), unit)
+}
+
+// checkUnit returns the text of a unit that runs the check with the settings of a service definition.
+func (s Service) checkUnit(definition, slice, output string) (string, error) {
+	// These specifiers would otherwise name the copy.
+	specifiers := strings.NewReplacer("%%", "%%", "%n", s.unit(), "%N", s.Name(), "%p", "kvd", "%i", s.instance, "%I", s.instance)
+	var text strings.Builder
+	fmt.Fprintf(&text, "[Unit]\nDescription=Configuration check of %s\nDefaultDependencies=no\n[Service]\n", s.unit())
+	var command string
+	for _, setting := range sd.ParseUnit(definition) {
+		value := specifiers.Replace(setting.Value)
+		switch {
+		case setting.Section != "Service":
+		case setting.Name == "ExecStart":
+			command = value
+		case !controlsLifecycle(setting.Name):
+			fmt.Fprintf(&text, "%s=%s\n", setting.Name, value)
+		}
+	}
+	program, flags, _ := strings.Cut(strings.TrimPrefix(command, "-"), " ")
+	if filepath.Base(strings.Trim(program, `"'`)) != "kvd" || strings.HasPrefix(program, "@") {
+		return "", fmt.Errorf("the configuration cannot be checked, because %s does not run kvd directly (ExecStart=%s)", s.unit(), program)
+	}
+	// The runtime directory belongs to the running member, so the copy must not remove it.
+	fmt.Fprintf(&text, "Type=oneshot\nExecStart=%s systemd check %s %s\nTimeoutStartSec=2min\nRuntimeDirectoryPreserve=yes\nSlice=%s\nStandardOutput=file:%s\nStandardError=inherit\n",
+		program, s.Name(), flags, slice, output)
+	return text.String(), nil
+}
+
+// controlsLifecycle reports whether a setting says how a service is started, supervised and
+// stopped, and not in which environment it runs.
+func controlsLifecycle(name string) bool {
+	switch name {
+	case "Type", "ExitType", "Sockets", "PIDFile", "BusName", "RemainAfterExit", "RemoveIPC", "SuccessExitStatus", "FailureAction", "RuntimeMaxSec":
+		return true
+	}
+	return slices.ContainsFunc([]string{"ExecStart", "ExecStop", "ExecReload", "ExecCondition", "Restart", "Timeout", "Watchdog", "StartLimit"},
+		func(prefix string) bool { return strings.HasPrefix(name, prefix) })
+}

@@ -1,0 +1,130 @@
+package units
+
+import (
+	"maps"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"kvd/internal/sd"
+)
+
+// The directories of unit files. Unit files are read here, and not through systemd, because a
+// generator cannot ask systemd, and neither can the service's user on a host without D-Bus.
+const (
+	adminDir     = "/etc/systemd/system"
+	runtimeDir   = "/run/systemd/system"
+	generatorDir = "/run/systemd/generator"
+)
+
+// unitDirs returns the directories of unit files by falling priority, without the generators'.
+func unitDirs() []string {
+	return []string{adminDir, runtimeDir, "/usr/local/lib/systemd/system", "/usr/lib/systemd/system"}
+}
+
+// socketUnit is what the files of a socket unit say, without the generated drop-in.
+type socketUnit struct {
+	name    string
+	service string   // the unit that it activates
+	role    string   // its FileDescriptorName=
+	listen  []string // canonical values of ListenStream=
+	// overriddenIn is the last file in which the administrator sets ListenStream=. If it is
+	// empty, the addresses are generated.
+	overriddenIn string
+}
+
+// readSocket merges the files of a socket unit as systemd does.
+func (s Service) readSocket(name string) socketUnit {
+	u := socketUnit{name: name, service: strings.TrimSuffix(name, ".socket") + ".service"}
+	for _, file := range s.unitFiles(name) {
+		packaged := strings.HasPrefix(file, "/usr/") && filepath.Ext(file) == ".socket"
+		s.applySocketFile(&u, file, packaged)
+	}
+	return u
+}
+
+// applySocketFile applies the settings of one file to a socket unit.
+func (s Service) applySocketFile(u *socketUnit, file string, packaged bool) {
+	text, _ := os.ReadFile(s.root + file) // systemd ignores what it cannot read, too
+	_, instance, _ := strings.Cut(strings.TrimSuffix(u.name, ".socket"), "@")
+	for _, setting := range sd.ParseUnit(string(text)) {
+		value := strings.ReplaceAll(setting.Value, "%i", instance)
+		switch setting.Section + "." + setting.Name {
+		case "Socket.Service":
+			u.service = value
+		case "Socket.FileDescriptorName":
+			u.role = value
+		case "Socket.ListenStream":
+			if value == "" {
+				u.listen = nil
+			} else {
+				u.listen = append(u.listen, canonical(value))
+			}
+			if !packaged {
+				u.overriddenIn = file
+			}
+		}
+	}
+}
+
+// unitFiles returns the file of a unit and then its drop-ins, in the order in which they apply.
+func (s Service) unitFiles(unit string) (files []string) {
+	names := []string{unit}
+	if prefix, _, ok := strings.Cut(unit, "@"); ok {
+		names = append(names, prefix+"@"+filepath.Ext(unit))
+	}
+	dropIns := map[string]string{} // by base name
+	for _, name := range names {
+		for _, dir := range unitDirs() {
+			if _, err := os.Stat(s.root + filepath.Join(dir, name)); err == nil && files == nil {
+				files = []string{filepath.Join(dir, name)}
+			}
+			for _, base := range s.list(filepath.Join(dir, name+".d"), ".conf") {
+				if dropIns[base] == "" {
+					dropIns[base] = filepath.Join(dir, name+".d", base)
+				}
+			}
+		}
+	}
+	for _, base := range slices.Sorted(maps.Keys(dropIns)) {
+		files = append(files, dropIns[base])
+	}
+	return files
+}
+
+// extraSockets returns the socket units that the administrator has written for the service.
+func (s Service) extraSockets() (all []socketUnit) {
+	for _, name := range slices.Concat(s.list(adminDir, ".socket"), s.list(runtimeDir, ".socket")) {
+		if u := s.readSocket(name); u.service == s.unit() && !slices.Contains(s.Sockets(), name) {
+			all = append(all, u)
+		}
+	}
+	return all
+}
+
+// socketUnits returns all socket units of the service, whether they are in use or not.
+func (s Service) socketUnits() (all []socketUnit) {
+	for _, name := range s.Sockets() {
+		all = append(all, s.readSocket(name))
+	}
+	return append(all, s.extraSockets()...)
+}
+
+// enabled reports whether "systemctl enable" has linked a socket unit.
+func (s Service) enabled(socket string) bool {
+	return slices.ContainsFunc([]string{adminDir, runtimeDir}, func(dir string) bool {
+		return slices.Contains(s.list(filepath.Join(dir, "sockets.target.wants"), ".socket"), socket)
+	})
+}
+
+// list returns the names in a directory that have a suffix. A missing directory has none.
+func (s Service) list(dir, suffix string) (names []string) {
+	entries, _ := os.ReadDir(s.root + dir)
+	for _, e := range entries {
+		if strings.HasSuffix(e.Name(), suffix) {
+			names = append(names, e.Name())
+		}
+	}
+	return names
+}

@@ -1,0 +1,133 @@
+package units
+
+import (
+	"context"
+	"slices"
+	"strconv"
+	"strings"
+
+	"kvd/internal/restart"
+)
+
+// SyncSockets runs before every start of the service. It reopens those sockets in use that are not
+// where the configuration wants them, and returns their names. The others stay open, with the
+// connections that wait in them.
+func (s Service) SyncSockets(ctx context.Context) ([]string, error) {
+	file, err := s.loadFile()
+	if err != nil {
+		return nil, nil //nolint:nilerr // the start reports the error
+	}
+	var stale []string
+	reload := false
+	for _, u := range s.socketUnits() {
+		if !s.inUse(ctx, u) {
+			continue
+		}
+		moved, reopen, err := compareSocket(ctx, u.name, s.addresses(u, file))
+		if err != nil {
+			return nil, err
+		}
+		if reload = reload || moved; reopen {
+			stale = append(stale, u.name)
+		}
+	}
+	if stale == nil && !reload {
+		return nil, nil
+	}
+	// "systemctl start" of a service that already runs gets here, too.
+	if p, err := show(ctx, s.unit(), "MainPID"); err != nil || p.get("MainPID") != "0" {
+		return nil, err
+	}
+	if reload {
+		_, err = Systemctl(ctx, "daemon-reload")
+	}
+	if err == nil && stale != nil {
+		_, err = Systemctl(ctx, append([]string{"restart"}, stale...)...)
+	}
+	return stale, err
+}
+
+// compareSocket reports whether systemd has loaded other addresses for a socket unit than it should
+// have, and whether the unit must be restarted to listen on them.
+func compareSocket(ctx context.Context, unit string, want []string) (moved, reopen bool, err error) {
+	p, err := show(ctx, unit, "ActiveState", "LoadState", "Listen")
+	if err != nil || p.get("LoadState") == "masked" {
+		return false, false, err
+	}
+	if !sameAddresses(want, loadedAddresses(p)) {
+		return true, len(want) > 0, nil
+	}
+	// After a daemon-reload systemd shows the new addresses, but has not bound them.
+	listeners, err := readListeners()
+	unbound := slices.ContainsFunc(want, func(address string) bool { return !bound(listeners, address) })
+	return false, unbound && p.get("ActiveState") != "failed", err
+}
+
+// loadedAddresses returns the canonical addresses in the property Listen.
+func loadedAddresses(p properties) (all []string) {
+	for _, value := range p["Listen"] {
+		if address, ok := strings.CutSuffix(value, " (Stream)"); ok {
+			all = append(all, canonical(address))
+		}
+	}
+	return all
+}
+
+func sameAddresses(a, b []string) bool {
+	return slices.Equal(slices.Sorted(slices.Values(a)), slices.Sorted(slices.Values(b)))
+}
+
+// AfterStop runs when the service's process has exited with a status, as $EXIT_STATUS has it.
+//
+// If the service is being stopped or has exited with an error, AfterStop closes its sockets, so that
+// the next connection does not start it again. They stay open across a restart and after a kill by a
+// signal. Dependencies between units cannot express that, because they propagate a restart together
+// with a stop. A member that has exited for a coordinated restart is started again without the delay
+// of RestartSec=.
+//
+// The jobs are queued without waiting, because they are ordered after the stop that calls this.
+func (s Service) AfterStop(ctx context.Context, exitStatus string) error {
+	jobs, err := Systemctl(ctx, "list-jobs", "--no-legend", "--full", s.unit())
+	if err != nil {
+		return err
+	}
+	job := strings.Fields(jobs)           // ID, unit, type, state
+	status, _ := strconv.Atoi(exitStatus) // 0 for the name of a signal
+	switch {
+	case slices.Contains(job, "restart"):
+	case slices.Contains(job, "stop"), status != 0 && status != restart.ExitStatus:
+		// If a drop-in makes the service require a socket, its automatic restart must survive this.
+		err = s.stopSockets(ctx, "--no-block", "--job-mode=ignore-requirements")
+	case status == restart.ExitStatus:
+		_, err = Systemctl(ctx, "restart", "--no-block", "--job-mode=fail", s.unit())
+	}
+	return err
+}
+
+// StopSockets closes the service's sockets. Those that are enabled open again with its next start.
+func (s Service) StopSockets(ctx context.Context) error { return s.stopSockets(ctx) }
+
+func (s Service) stopSockets(ctx context.Context, flags ...string) error {
+	var names []string
+	for _, u := range s.socketUnits() {
+		if active(ctx, u.name) {
+			names = append(names, u.name)
+		}
+	}
+	if names == nil {
+		return nil
+	}
+	_, err := Systemctl(ctx, slices.Concat([]string{"stop"}, flags, names)...)
+	return err
+}
+
+// inUse reports whether the next start of the service gets a socket unit's sockets.
+func (s Service) inUse(ctx context.Context, u socketUnit) bool {
+	return s.enabled(u.name) || active(ctx, u.name)
+}
+
+// active reports whether systemd says that a unit is active.
+func active(ctx context.Context, unit string) bool {
+	p, err := show(ctx, unit, "ActiveState")
+	return err == nil && p.get("ActiveState") == "active"
+}

@@ -1,0 +1,105 @@
+package units
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"slices"
+	"syscall"
+
+	"github.com/prometheus/procfs"
+
+	"kvd/internal/config"
+	"kvd/internal/sd"
+)
+
+// listener is a listening TCP socket of any process on this host.
+type listener struct {
+	address *net.TCPAddr
+	uid     int // of the process that opened it
+}
+
+func readListeners() (all []listener, err error) {
+	const stateListen = 10
+	self, err := procfs.NewFS("/proc/self")
+	if err != nil {
+		return nil, err
+	}
+	v4, err := self.NetTCP() //nolint:staticcheck // the sandbox allows no netlink, which replaces it
+	if err != nil {
+		return nil, fmt.Errorf("list the listening sockets: %w", err)
+	}
+	v6, _ := self.NetTCP6() //nolint:staticcheck // the same; and the host may have no IPv6
+	for _, socket := range slices.Concat(v4, v6) {
+		if socket.St == stateListen {
+			all = append(all, listener{&net.TCPAddr{IP: socket.LocalAddr, Port: int(socket.LocalPort)}, int(socket.UID)})
+		}
+	}
+	return all, nil
+}
+
+// bound reports whether something listens on exactly this canonical address. It is true of all but TCP addresses.
+func bound(listeners []listener, address string) bool {
+	return parseListenStream(address).Network() != "tcp" ||
+		slices.ContainsFunc(listeners, func(l listener) bool { return canonical(l.address.String()) == address })
+}
+
+// overlap reports whether two addresses cannot both be bound.
+func overlap(a, b *net.TCPAddr) bool {
+	return a.Port == b.Port && (a.IP.IsUnspecified() || b.IP.IsUnspecified() || a.IP.Equal(b.IP))
+}
+
+// CheckAddresses returns the listen addresses that a start could not bind now, or that would be
+// unreachable. The caller has the service's user, whose sockets are taken for the running member's.
+func (s Service) CheckAddresses(ctx context.Context, c *config.Config) config.Faults {
+	listeners, err := readListeners()
+	if err != nil {
+		c.Warnings = append(c.Warnings, fmt.Sprintf("the listen addresses were not checked: %v", err))
+		return nil
+	}
+	activated := slices.ContainsFunc(s.socketUnits(), func(u socketUnit) bool { return s.inUse(ctx, u) })
+	ours := func(l listener) bool { return l.uid == os.Geteuid() || l.uid == 0 && activated }
+	return checkAddresses(c, listeners, ours)
+}
+
+func checkAddresses(c *config.Config, listeners []listener, ours func(listener) bool) (faults config.Faults) {
+	urls := c.SocketURLs(sd.SocketClient)
+	if c.Proxy.Mode == "off" { // a proxy opens no peer port
+		urls = append(urls, c.SocketURLs(sd.SocketPeer)...)
+	}
+	seen := map[string]*net.TCPAddr{} // by host and port as written; one of them may have two schemes
+	for _, u := range urls {
+		value, ok := listenStream(u)
+		if !ok || seen[u.Host] != nil {
+			continue
+		}
+		address := parseListenStream(value).(*net.TCPAddr)
+		reject := func(problem, suggestion string) {
+			faults = append(faults, config.Fault{Source: u.String(), Problem: problem, Suggestion: suggestion})
+		}
+		for host, other := range seen {
+			if overlap(address, other) && !c.Listen.ReusePort {
+				reject("it overlaps the listen address "+host, "remove one of them; a wildcard address includes all others, in IPv4 and IPv6")
+			}
+		}
+		seen[u.Host] = address
+		switch {
+		case !c.Listen.ReusePort && slices.ContainsFunc(listeners, func(l listener) bool { return overlap(address, l.address) && !ours(l) }):
+			reject("another process listens on this port", fmt.Sprintf("'ss -ltnp sport = :%d' shows which", address.Port))
+		case !bound(listeners, value) && absent(address.IP): // one that is bound already may be a floating address
+			reject("this host does not have the address", "'ip address' lists those that it has")
+		}
+	}
+	return faults
+}
+
+// absent reports whether it is certain that this host does not have an address.
+func absent(ip net.IP) bool {
+	probe, err := net.ListenUDP("udp", &net.UDPAddr{IP: ip})
+	if err == nil {
+		probe.Close()
+	}
+	return errors.Is(err, syscall.EADDRNOTAVAIL) && !ip.IsLoopback() // localhost may be ::1 instead
+}

@@ -1,0 +1,102 @@
+// Package units keeps kvd's systemd units in line with its configuration. It derives the socket
+// units' addresses from kvd.toml, opens and closes the sockets around the service, and runs the
+// configuration check with a unit's own user, environment and credentials.
+//
+// Only RequestCheck runs in the daemon: systemd and the package's scripts call the rest through
+// "kvd systemd". packaging/DESIGN.md has the design.
+package units
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"fmt"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"time"
+
+	"kvd/internal/config"
+)
+
+// Service is kvd.service or an instance of kvd@.service.
+type Service struct {
+	instance string // empty for kvd.service
+	root     string // of the file system; empty except in tests
+}
+
+var serviceName = regexp.MustCompile(`^kvd(?:@([\w:.\\-]+?))?(?:\.service)?$`)
+
+// ParseService returns the service with a name such as "kvd" or "kvd@second.service".
+func ParseService(name string) (Service, error) {
+	found := serviceName.FindStringSubmatch(name)
+	if found == nil {
+		return Service{}, fmt.Errorf("%q is not a service of kvd; want kvd or kvd@NAME", name)
+	}
+	return Service{instance: found[1]}, nil
+}
+
+// ServiceOf returns the packaged service that reads a configuration file, if there is one.
+func ServiceOf(file string) (Service, bool) {
+	name, ok := strings.CutSuffix(filepath.Base(file), ".toml")
+	if !ok || filepath.Dir(file) != filepath.Dir(config.DefaultFile) {
+		return Service{}, false
+	}
+	if file == config.DefaultFile {
+		return Service{}, true
+	}
+	s, err := ParseService("kvd@" + name + ".service")
+	return s, err == nil
+}
+
+// Name returns the name that operators type: "kvd" or "kvd@NAME".
+func (s Service) Name() string { return s.withInstance("kvd") }
+
+func (s Service) unit() string { return s.Name() + ".service" }
+
+// Sockets returns the names of the service's packaged socket units.
+func (s Service) Sockets() []string {
+	return []string{s.withInstance("kvd") + ".socket", s.withInstance("kvd-peer") + ".socket"}
+}
+
+func (s Service) withInstance(prefix string) string {
+	if s.instance == "" {
+		return prefix
+	}
+	return prefix + "@" + s.instance
+}
+
+func (s Service) configFile() string {
+	return filepath.Join(filepath.Dir(config.DefaultFile), cmp.Or(s.instance, "kvd")+".toml")
+}
+
+// Systemctl runs systemctl and returns its standard output. The error includes what it printed.
+func Systemctl(ctx context.Context, args ...string) (string, error) {
+	cmd := exec.CommandContext(ctx, "systemctl", args...)
+	cmd.WaitDelay = time.Second // its helpers may keep the output open
+	var stderr bytes.Buffer
+	cmd.Stderr = &stderr
+	out, err := cmd.Output()
+	if err != nil {
+		return string(out), fmt.Errorf("systemctl %s: %w\n%s", strings.Join(args, " "), err, cmp.Or(strings.TrimSpace(stderr.String()), strings.TrimSpace(string(out)), "it printed nothing"))
+	}
+	return string(out), nil
+}
+
+// properties are the properties of a unit. Some, such as Listen, have several values.
+type properties map[string][]string
+
+func (p properties) get(name string) string { return strings.Join(p[name], " ") }
+
+// show returns some properties of a unit as systemd has loaded it.
+func show(ctx context.Context, unit string, names ...string) (properties, error) {
+	out, err := Systemctl(ctx, "show", "--property="+strings.Join(names, ","), unit)
+	p := properties{}
+	for line := range strings.Lines(out) {
+		if name, value, ok := strings.Cut(strings.TrimSpace(line), "="); ok {
+			p[name] = append(p[name], value)
+		}
+	}
+	return p, err
+}

@@ -1,0 +1,269 @@
+package system
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+
+	"kvd/internal/restart"
+	"kvd/internal/sd"
+	"kvd/internal/testkit"
+	"kvd/test/oracle"
+)
+
+// mixedHosts boots three hosts on a bridge, one of each release.
+func mixedHosts(t *testing.T) hostGroup {
+	t.Helper()
+	needHosts(t)
+	net := oracle.NewNetwork(t)
+	var hosts hostGroup
+	for i, d := range debians {
+		name := fmt.Sprint("kvd", i+1)
+		hosts = append(hosts, d.newHostIn(t, name, net.Join(name, "host0", hostAddress(i))))
+	}
+	return hosts
+}
+
+func hostAddress(i int) string { return fmt.Sprint("10.78.0.", i+1) }
+
+// createCluster types the README's three commands.
+func (g hostGroup) createCluster() {
+	g[0].t.Helper()
+	next := joinCommand.FindString(g[0].run("kvd cluster create </dev/null"))
+	g[1].run(next + " </dev/null")
+	g[2].expect(next+" </dev/null", "The cluster has 3 members, TLS, users on; 1 may fail.")
+	archive := g[0].run("kvctl client-certificate root --dir=/root/tls >/dev/null 2>&1 && tar -cz tls | base64")
+	for _, h := range g[1:] {
+		h.write("/root/archive", archive)
+		h.run("base64 -d archive | tar -xz")
+	}
+}
+
+const (
+	allEndpoints = "https://10.78.0.1:2379,https://10.78.0.2:2379,https://10.78.0.3:2379"
+	rootTLS      = " --cacert /root/tls/ca.crt --cert /root/tls/root.crt --key /root/tls/root.key"
+	enableBoth   = "systemctl enable kvd.socket kvd-peer.socket"
+)
+
+// TestAClusterWithSocketsSurvivesAReboot has the sockets enabled before the cluster is created. At the
+// reboot, the hosts get their addresses only after the sockets have been opened.
+func TestAClusterWithSocketsSurvivesAReboot(t *testing.T) {
+	t.Parallel()
+	hosts := mixedHosts(t)
+	for _, h := range hosts {
+		h.run("dpkg -i " + fixtures(t).deb + " && " + enableBoth + " --now")
+	}
+	hosts.createCluster()
+	hosts[0].expect("kvctl put greeting hello", "OK")
+	hosts[1].run("systemctl disable kvd") // a connection has to start this one
+	for _, h := range hosts {
+		h.powerOff()
+		oracle.IP(t, h.space, "address", "flush", "dev", "host0")
+		h.powerOn()
+	}
+	for i, h := range hosts {
+		h.waitForSystemd()
+		h.expectSockets(hostAddress(i)+":2379", hostAddress(i)+":2380")
+	}
+	for i, h := range hosts {
+		h.changeAddress(hostAddress(i))
+	}
+	for i, h := range hosts {
+		h.waitFor("kvctl get greeting --endpoints=https://"+hostAddress(i)+":2379"+rootTLS, "hello")
+		h.expect("systemctl is-system-running --wait", "running")
+	}
+	for i, h := range hosts { // systemd knows the new port after the reload, but has not bound it
+		h.run(`echo 'listen-metrics-urls = "http://127.0.0.1:2381"' >>/etc/kvd/kvd.toml; systemctl daemon-reload; systemctl restart kvd`)
+		h.expectSockets(hostAddress(i)+":2379", hostAddress(i)+":2380", "127.0.0.1:2381")
+	}
+}
+
+// TestUpgradesInTheSameSecondKeepQuorum upgrades three hosts at once while a client writes.
+func TestUpgradesInTheSameSecondKeepQuorum(t *testing.T) {
+	t.Parallel()
+	hosts, p := mixedHosts(t), fixtures(t)
+	one, two, three := hosts[0], hosts[1], hosts[2]
+	for _, h := range hosts {
+		h.run("dpkg -i " + p.uncoordinatedDeb)
+	}
+	hosts.createCluster()
+	stopWriter := one.writer(allEndpoints + rootTLS)
+
+	hosts.step("from 1.7.2 the members restart at once, and come back", func() {
+		before := hosts.processes()
+		hosts.upgrade(p.deb)
+		hosts.awaitRestarts(before)
+	})
+	since := one.run("date +%s.%N")
+	hosts.step("a rolling restart ends with the leader, and moves the ports to the sockets", func() {
+		for _, h := range hosts {
+			h.run(enableBoth)
+		}
+		one.moveLeader("kvd1")
+		before := hosts.processes()
+		two.expect("kvctl cluster restart", "[1/3]", "[3/3] kvd1: serving again", "All members have been restarted.")
+		hosts.awaitRestarts(before)
+		three.expectSockets("10.78.0.3:2379", "10.78.0.3:2380")
+	})
+	hosts.step("the members restart one at a time, and refuse no connection", func() {
+		for i, h := range hosts {
+			h.write("/root/connect", fmt.Sprintf(`while :; do curl -s --max-time 60 -o /dev/null %s https://%s:2379/version; echo $? >>/root/results; sleep 0.05; done`, rootTLS, hostAddress(i)))
+			h.run("systemd-run --unit=connect sh /root/connect")
+		}
+		before := hosts.processes()
+		hosts.upgrade(p.deb)
+		hosts.awaitRestarts(before)
+		for _, h := range hosts {
+			if statuses := h.run("systemctl stop connect; sort -u /root/results"); statuses != "0" {
+				h.t.Errorf("%s: curl exited with %q", h.name, statuses)
+			}
+		}
+	})
+	hosts.step("may-stop lets one member go", func() {
+		two.expect("kvctl member may-stop --wait=2m", "kvd2 may be stopped")
+		three.expectFailure(1, "kvctl member may-stop", "the restart lock, which kvd2 holds")
+		three.expectFailure(128, "kvctl member may-stop --endpoints=10.78.0.2:2379", "local socket")
+		two.run("kvctl member may-stop --release")
+		three.run("kvctl member may-stop --wait=2m && systemctl restart kvd")
+		hosts.awaitIdle()
+	})
+	hosts.checkOneDownAtATime(since)
+
+	hosts.step("while a host is off the others wait", func() {
+		three.powerOff()
+		before := hosts[:2].processes()
+		hosts[:2].upgrade(p.deb)
+		hosts[:2].expectWaiting(before, "kvd3")
+		three.boot()
+		hosts[:2].awaitRestarts(before)
+		hosts[:2].checkOneDownAtATime(since)
+	})
+	hosts.step("a release that does not start takes one member", func() { hosts.checkBrokenRelease() })
+	t.Logf("%d writes acknowledged", stopWriter())
+}
+
+// brokenRelease makes /root/broken.deb, whose kvd passes its check and then fails to start.
+const brokenRelease = `dpkg-deb -R %s broken && mv broken/usr/bin/kvd broken/usr/libexec/kvd-real && cat >broken/usr/bin/kvd <<'END' &&
+#!/bin/sh
+case "$0 $1" in
+*generator*) exec /usr/libexec/kvd-real systemd generate "$1" ;;
+*config | *systemd) exec /usr/libexec/kvd-real "$@" ;;
+esac
+exit 1
+END
+chmod +x broken/usr/bin/kvd && dpkg-deb -Znone -b broken broken.deb`
+
+func (g hostGroup) checkBrokenRelease() {
+	p := fixtures(g[0].t)
+	for _, h := range g {
+		h.run(fmt.Sprintf(brokenRelease, p.deb))
+	}
+	g.awaitIdle()
+	before := g.processes()
+	g.upgrade("/root/broken.deb")
+	var failed int
+	testkit.Within(g[0].t, patience, "one member restarts", func() bool {
+		failed = slices.IndexFunc(g, func(h *host) bool { return !slices.Contains(before, h.property("kvd", "InvocationID")) })
+		return failed >= 0
+	})
+	others := slices.Delete(slices.Clone(g), failed, failed+1)
+	before = slices.Delete(before, failed, failed+1)
+	others[0].waitFor("systemctl status kvd", "the restart lock, which "+g[failed].name+" holds")
+	others[0].run(fmt.Sprintf("kvctl lease revoke %x", int64(restart.LockLease))) // as if it had expired
+	others.expectWaiting(before, g[failed].name)
+
+	others.upgrade(p.deb)
+	g[failed].run("dpkg -i " + p.deb + " && systemctl start kvd")
+	others.awaitRestarts(before)
+}
+
+// processes identifies the current process of each member.
+func (g hostGroup) processes() (ids []string) {
+	for _, h := range g {
+		ids = append(ids, h.property("kvd", "InvocationID"))
+	}
+	return ids
+}
+
+// upgrade installs a package on all hosts. Their scripts reach the restart at the same time.
+func (g hostGroup) upgrade(deb string) {
+	g[0].t.Helper()
+	for _, h := range g {
+		h.run("rm -f go status; mkfifo go; dpkg --unpack " + deb + " && systemd-run sh -c 'read line </root/go; dpkg --configure kvd; echo status $? >/root/status'")
+	}
+	for _, h := range g {
+		h.run("echo >go")
+	}
+	for _, h := range g {
+		h.waitFor("cat status", "status 0")
+	}
+}
+
+// awaitRestarts waits until every member serves in another process than before.
+func (g hostGroup) awaitRestarts(before []string) {
+	g[0].t.Helper()
+	for i, h := range g {
+		h.waitFor("test $(systemctl show --value -p InvocationID kvd) != "+before[i]+" && systemctl status kvd", "Active: active (running)")
+	}
+	g.awaitIdle()
+}
+
+// awaitIdle waits until the restart lock is free and the writer on the first host makes progress.
+func (g hostGroup) awaitIdle() {
+	g[0].t.Helper()
+	g[0].waitFor("kvctl lease list", "found 0 leases")
+	g[0].waitFor("kvctl put idle yes", "OK")
+}
+
+// expectWaiting checks that the members wait for one that is down, say so, and serve meanwhile.
+func (g hostGroup) expectWaiting(before []string, down string) {
+	g[0].t.Helper()
+	waiting := "waiting for quorum without this member: " + down + " does not respond"
+	for _, h := range g {
+		h.waitFor("systemctl status kvd", "restart pending: "+waiting)
+		g[0].waitFor("kvctl doctor --command-timeout=2s | xargs", h.name+" has a restart pending, and is "+waiting)
+		h.expectFailure(1, "kvctl member may-stop", down)
+		h.expect("kvctl put while waiting", "OK")
+	}
+	if now := g.processes(); !slices.Equal(now, before) {
+		g[0].t.Fatalf("processes %q became %q", before, now)
+	}
+}
+
+// checkOneDownAtATime reads from the journals when each member began to stop and when it served
+// again. The hosts share a clock.
+func (g hostGroup) checkOneDownAtATime(since string) {
+	t := g[0].t
+	t.Helper()
+	type event struct {
+		at    float64
+		host  string
+		stops bool
+	}
+	var events []event
+	for _, h := range g {
+		out := h.run("journalctl --sync; journalctl -q -o short-unix --since=@" + since[:len(since)-3] + " MESSAGE_ID=" + sd.MessageStopping + " MESSAGE_ID=" + sd.MessageReady)
+		for line := range strings.Lines(out) {
+			at, _, _ := strings.Cut(line, " ")
+			events = append(events, event{testkit.Value(strconv.ParseFloat(at, 64))(t), h.name, !strings.Contains(line, "ready to serve")})
+		}
+	}
+	slices.SortFunc(events, func(a, b event) int { return cmp.Compare(a.at, b.at) })
+	down, stops := "", 0
+	for _, e := range events {
+		switch {
+		case e.stops && down != "":
+			t.Fatalf("%s stopped while %s was down: %v", e.host, down, events)
+		case e.stops:
+			down, stops = e.host, stops+1
+		case e.host == down:
+			down = ""
+		}
+	}
+	if stops < 2*len(g) {
+		t.Fatalf("the journals have only %d stops: %v", stops, events)
+	}
+}
