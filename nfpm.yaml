@@ -52,8 +52,8 @@ contents:
   - {src: systemd/kvd-peer@.socket, dst: /usr/lib/systemd/system/kvd-peer@.socket, file_info: {mode: 0644}}
   - {src: systemd/kvd-sockets.service, dst: /usr/lib/systemd/system/kvd-sockets.service, file_info: {mode: 0644}}
   - {src: systemd/kvd-sockets@.service, dst: /usr/lib/systemd/system/kvd-sockets@.service, file_info: {mode: 0644}}
-  - {src: systemd/kvd-check.socket, dst: /usr/lib/systemd/system/kvd-check.socket, file_info: {mode: 0644}}
-  - {src: systemd/kvd-check@.service, dst: /usr/lib/systemd/system/kvd-check@.service, file_info: {mode: 0644}}
+  - {src: systemd/kvd-restart.socket, dst: /usr/lib/systemd/system/kvd-restart.socket, file_info: {mode: 0644}}
+  - {src: systemd/kvd-restart@.service, dst: /usr/lib/systemd/system/kvd-restart@.service, file_info: {mode: 0644}}
   - {src: systemd/kvd-backup.service, dst: /usr/lib/systemd/system/kvd-backup.service, file_info: {mode: 0644}}
   - {src: systemd/kvd-backup.timer, dst: /usr/lib/systemd/system/kvd-backup.timer, file_info: {mode: 0644}}
   - {src: systemd/kvd-backup@.service, dst: /usr/lib/systemd/system/kvd-backup@.service, file_info: {mode: 0644}}

@@ -16,7 +16,7 @@ import (
 
 const configUsage = `usage:
   kvd config check [flags]      says what is wrong with the configuration; status 78 if anything is
-  kvd config check --unit[=kvd@NAME]
+  kvd config check --unit [kvd@NAME]
                                 checks with the service's own user, flags, environment and credentials,
                                 and checks the running member's data against the limits; needs root
   kvd config explain [flags]    shows every effective value and where it came from
@@ -69,6 +69,9 @@ func runConfig(args []string, out, errs io.Writer) int {
 	if len(args) == 0 || show[args[0]] == nil {
 		fmt.Fprint(errs, configUsage)
 		return config.ExitStatus
+	}
+	if slices.Contains(args, "--help") {
+		fmt.Fprint(out, configUsage+"\n") // the daemon's flags follow
 	}
 	text, status := show[args[0]](args[1:], os.Environ(), os.ReadFile)
 	fmt.Fprint(out, text)

@@ -20,7 +20,6 @@ import (
 	"kvd/internal/daemon"
 	"kvd/internal/datadir"
 	"kvd/internal/member"
-	"kvd/internal/restart"
 	"kvd/internal/sd"
 	"kvd/internal/units"
 )
@@ -146,13 +145,12 @@ func runDaemon(args []string, out, errs io.Writer) int {
 	log.Info("starting kvd", "version", version, "commit", commit, "etcd-version", member.EtcdVersion, "config-file", c.File)
 	err = daemon.Run(ctx, daemon.Inputs{
 		Config: c, Log: log, Version: version, Commit: commit, Notifier: sd.NewNotifier(),
-		Reload: s.reload, Restart: s.restart, CheckRestart: units.RequestCheck, VerifyBackup: verifyBackup,
+		Reload: s.reload, RestartRequests: s.restart, CheckUnit: units.RequestCheck, RestartUnit: units.RequestRestart,
+		VerifyBackup: verifyBackup,
 	})
 	var refused *daemon.ConfigError
 	var removed *daemon.RemovedError
 	switch {
-	case errors.Is(err, daemon.ErrRestart):
-		return restart.ExitStatus
 	case errors.As(err, &removed):
 		log.Error("kvd ends and should not be started again here", sd.Message(sd.MessageRemoved), slog.Any("error", err))
 		return config.ExitStatus

@@ -23,7 +23,7 @@ const systemdUsage = `usage:
   kvd systemd sync-sockets UNIT    reopens the sockets whose addresses have changed, before a start
   kvd systemd after-stop UNIT      closes the sockets if the service is to stay stopped
   kvd systemd check UNIT [flags]   checks the configuration and the running member's data
-  kvd systemd serve-check          checks the unit of the member that is connected to standard input
+  kvd systemd serve                checks or restarts the unit of the member that is connected to standard input
 
 kvd's units call these commands. To check a service yourself, run "kvd config check --unit".
 `
@@ -32,7 +32,7 @@ func runSystemd(args []string, out, errs io.Writer) int {
 	ctx := context.Background()
 	command, service, err := parseSystemdArgs(args)
 	switch {
-	case isHelp(command):
+	case isHelp(command), slices.Contains(args, "--help"):
 		fmt.Fprint(out, systemdUsage)
 		return 0
 	case err != nil:
@@ -40,12 +40,12 @@ func runSystemd(args []string, out, errs io.Writer) int {
 		return cli.ExitBadArgs
 	case command == "check":
 		return checkAsService(ctx, service, args[2:], out)
-	case command == "serve-check":
-		err = units.ServeCheck(ctx, os.Stdin)
+	case command == "serve":
+		err = units.Serve(ctx, os.Stdin)
 	case command == "generate":
 		err = generateUnits(args[1])
 	case command == "after-stop":
-		err = service.AfterStop(ctx, os.Getenv("EXIT_STATUS"))
+		err = service.AfterStop(ctx, os.Getenv("EXIT_CODE"))
 	default:
 		var reopened []string
 		if reopened, err = service.SyncSockets(ctx); err == nil && reopened != nil {
@@ -65,7 +65,7 @@ func parseSystemdArgs(args []string) (command string, service units.Service, err
 		command = args[0]
 	}
 	switch {
-	case command == "serve-check" && len(args) == 1, command == "generate" && len(args) == 2:
+	case command == "serve" && len(args) == 1, command == "generate" && len(args) == 2:
 	case command == "check" && len(args) >= 2, (command == "sync-sockets" || command == "after-stop") && len(args) == 2:
 		service, err = units.ParseService(args[1])
 	default:

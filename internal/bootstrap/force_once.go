@@ -41,3 +41,9 @@ func (o *Options) recordForced() error {
 	}
 	return nil
 }
+
+// Forced reports whether ForceNew has been carried out, and so has no effect while it stays set.
+func (p Paths) Forced() bool {
+	_, err := os.Stat(filepath.Join(p.Own, forcedFile))
+	return err == nil
+}

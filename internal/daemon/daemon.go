@@ -35,12 +35,12 @@ type Inputs struct {
 	// Reload delivers the configuration read anew each time the operator asks
 	// for it, or what was wrong with it.
 	Reload <-chan Reload
-	// Restart delivers requests for a coordinated restart. It may be nil.
-	Restart <-chan os.Signal
-	// CheckRestart returns why the service would not start again. It is required if the Notifier is
-	// connected to systemd.
-	CheckRestart func(ctx context.Context) error
-	Files        vfs.FS // that the log is kept on; nil: the operating system's
+	// RestartRequests delivers requests for a coordinated restart. It may be nil.
+	RestartRequests <-chan os.Signal
+	// CheckUnit returns why the service would not start again, and RestartUnit has systemd restart it.
+	// They are required if the Notifier is connected to systemd.
+	CheckUnit, RestartUnit func(ctx context.Context) error
+	Files                  vfs.FS // that the log is kept on; nil: the operating system's
 	// VerifyBackup returns the arguments with which this binary verifies the backup at a target. The command
 	// must call GuardChild, work in TMPDIR, and report damage as ExitBackupBroken. Nil: backups are not verified.
 	VerifyBackup func(target, keyFile string) (args []string)

@@ -34,7 +34,7 @@ func Examine(c *config.Config) config.Faults {
 // ExamineAsService is Examine for a process that has the service's user and sandbox, so a file that it
 // cannot read is a fault. It also checks the running member's data against this version's limits.
 func ExamineAsService(ctx context.Context, c *config.Config) config.Faults {
-	return append(examine(c, true), examineRunning(ctx, c)...)
+	return slices.Concat(examine(c, true), examineResources(c), examineRunning(ctx, c))
 }
 
 func examine(c *config.Config, asService bool) config.Faults {

@@ -38,17 +38,19 @@ const (
 // follow from the memory limit, so the caller must have the service's. If the member cannot be
 // asked, a warning in c says so.
 func examineRunning(ctx context.Context, c *config.Config) config.Faults {
-	if kind, err := KindOf(c); err != nil || kind != datadir.Member {
-		return nil
-	}
 	ctx, cancel := context.WithTimeout(ctx, examineTimeout)
 	defer cancel()
 	gauges, err := readGauges(ctx, c.Listen.Local)
 	if err != nil {
-		c.Warnings = append(c.Warnings, fmt.Sprintf("the data was not checked against this version's limits, because the member does not respond on its local socket: %v", err))
+		if kind, _ := KindOf(c); kind == datadir.Member { // examine reports an error
+			c.Warnings = append(c.Warnings, fmt.Sprintf("the data was not checked against this version's limits, because the member does not respond on its local socket: %v", err))
+		}
 		return nil
 	}
 	e := &examination{config: c}
+	if o := identityOptions(c); !datadir.Held(o.Paths().Own) {
+		e.found("data-dir", fmt.Errorf("the running member's data is not in %s, so a restart would abandon it: move the data while the member is stopped, or change the option back", c.Member.DataDir))
+	}
 	e.limits(newSettings(c, "/"), gauges)
 	exposed := plaintextPorts{addresses: plaintextURLs(c.Listen)}
 	if exposed.refusal() != nil {

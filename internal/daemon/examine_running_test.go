@@ -2,6 +2,8 @@ package daemon
 
 import (
 	"path/filepath"
+	"slices"
+	"strings"
 	"testing"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -48,6 +50,20 @@ func TestTheRunningMemberIsAskedForItsDataAndAuthentication(t *testing.T) {
 	testkit.Value(client.UserGrantRole(t.Context(), "root", "root"))(t)
 	testkit.Value(client.AuthEnable(t.Context()))(t)
 	testkit.Contains(t, examineRunning(t.Context(), configured(t, next...)).Error(), "authentication is on", "192.0.2.1:2380")
+
+	for flag, want := range map[string]string{
+		"--data-dir=" + filepath.Join(dir, "empty"):            "a restart would abandon it",
+		"--wal-dir=" + filepath.Join(dir, "empty"):             "has no WAL",
+		"--log-outputs=" + filepath.Join(dir, "none/log"):      "cannot write",
+		"--listen-metrics-urls=unix://" + dir + "/none/socket": "cannot write",
+		"--force-new-cluster":                                  "would remove all other members",
+		"--log-outputs=" + filepath.Join(dir, "log"):           "",
+	} {
+		faults := ExamineAsService(t.Context(), configured(t, append(slices.Clone(args), flag)...))
+		if (len(faults) == 0) != (want == "") || !strings.Contains(faults.Error(), want) {
+			t.Errorf("%s: %v", flag, faults)
+		}
+	}
 
 	testkit.Must(t, d.stop(t))
 	c := configured(t, next...)

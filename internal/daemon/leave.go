@@ -46,13 +46,11 @@ func (m *memberRole) membersChanged(v member.View) {
 	}
 }
 
-// awaitEnd implements role: a member ends for a coordinated restart, or because it was removed
-// from its cluster. A removed member leaves when the others can do without it, and soon in any case.
+// awaitEnd implements role: a member that was removed from its cluster leaves when the
+// others can do without it, and soon in any case.
 func (m *memberRole) awaitEnd(ctx context.Context) error {
 	select {
 	case <-m.removed:
-	case <-m.restarts.Due():
-		return ErrRestart
 	case <-ctx.Done():
 		return nil
 	}

@@ -1,7 +1,6 @@
 package daemon
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -179,9 +178,6 @@ func (m *memberRole) prepare(ctx context.Context) error {
 
 // end stops a member that has served, in the way that fits why it ends.
 func (m *memberRole) end(ctx context.Context, err error) error {
-	if errors.Is(err, ErrRestart) {
-		return cmp.Or(m.stop(context.WithoutCancel(ctx)), err)
-	}
 	var refused *ConfigError
 	if errors.As(err, &refused) {
 		return errors.Join(err, m.stop(context.WithoutCancel(ctx)))

@@ -16,9 +16,6 @@ import (
 	"kvd/internal/sd"
 )
 
-// ErrRestart means that the member has stopped in order to be started again.
-var ErrRestart = errors.New("stopped for a coordinated restart")
-
 // restartMarker is a file in the unit's runtime directory. It tells the package's scripts that the
 // running process, which may be of any version, restarts safely when it receives SIGUSR1.
 const restartMarker = "restarts-on-sigusr1"

@@ -47,7 +47,7 @@ func (m *memberRole) connect() (err error) {
 	m.certificates.connect(m.opened.ID, joinable{m.replica, m.api, m.config}, m.transport.Client())
 	m.restarts = restart.New(restart.Dependencies{
 		ID: m.opened.ID, Member: m.replica, Peers: restartPeers{m.transport, m.opened.Cluster}, Serving: m.joined.Load, Renew: m.renewLease,
-		Check:      m.in.CheckRestart,
+		Check: m.in.CheckUnit, Restart: m.in.RestartUnit,
 		Supervised: m.in.Notifier.Supervised(), Log: m.log, Registry: m.registry,
 	})
 	handlers := m.peerHandlers()
@@ -129,7 +129,7 @@ func (m *memberRole) serve(ctx context.Context) error {
 	m.serveClients("clients", m.web, m.api)
 	m.services.start("upkeep", m.upkeep.Run)
 	m.services.start("restart coordinator", m.restarts.Run)
-	m.services.start("restart requests", func(ctx context.Context) error { return scheduleRestarts(ctx, m.in.Restart, m.restarts, m.log) })
+	m.services.start("restart requests", func(ctx context.Context) error { return scheduleRestarts(ctx, m.in.RestartRequests, m.restarts, m.log) })
 	if m.backup != nil {
 		m.services.start("backup", m.backup.Run)
 	}

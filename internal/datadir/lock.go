@@ -38,6 +38,16 @@ func Acquire(dir string) (*Lock, error) {
 	return &Lock{file}, nil
 }
 
+// Held reports whether a process has the lock in dir. It creates nothing.
+func Held(dir string) bool {
+	file, err := os.OpenFile(filepath.Join(dir, "lock"), os.O_RDONLY|unix.O_NOFOLLOW, 0)
+	if err != nil {
+		return false
+	}
+	defer file.Close()
+	return errors.Is(unix.Flock(int(file.Fd()), unix.LOCK_SH|unix.LOCK_NB), unix.EWOULDBLOCK)
+}
+
 // Release lets go of the lock. The file stays: removing it would let two
 // processes lock two files of one name.
 func (l *Lock) Release() error { return l.file.Close() }

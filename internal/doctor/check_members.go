@@ -222,7 +222,7 @@ func (e *examination) checkRestarts(r *report) {
 		case rolling.ForLock, rolling.ForStop:
 			r.add(Note, found, "none is needed: members restart one at a time")
 		case rolling.ForCheck:
-			r.add(Warning, found, "on its host, fix what `kvd config check --unit` reports; the member then restarts automatically")
+			r.add(Warning, found, "on its host, fix what `journalctl -u kvd` and `kvd config check --unit` report; the member then restarts automatically")
 		default:
 			r.add(Warning, found, "resolve the findings about members and alarms; the member then restarts automatically")
 		}

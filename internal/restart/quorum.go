@@ -24,18 +24,28 @@ const (
 	barrierTimeout = 2 * time.Second
 )
 
+// attempt is the conditions of one attempt to get permission to stop.
+type attempt struct {
+	skipCheck bool
+	// needsQuorum is set for a restart that was requested while there was quorum. If that is lost while it
+	// waits, the cause may be a release that does not start, and the restart would lose this member, too.
+	needsQuorum bool
+}
+
 // acquire makes one attempt to get permission to stop.
 //
 // If there is nothing to wait for, either the member holds the lock and c.intent is set, or the note
 // says why waiting would not help. The caller holds c.deciding, and clears c.intent.
-func (c *Coordinator) acquire(ctx context.Context, skipCheck bool) (note string, wait rolling.Wait) {
+func (c *Coordinator) acquire(ctx context.Context, a attempt) (note string, wait rolling.Wait) {
 	current := c.barrier(ctx) == nil
 	v := c.Member.View()
-	note = c.exemption(v, current)
+	if current || !a.needsQuorum {
+		note = c.exemption(v, current)
+	}
 	if note == "" {
 		wait = c.obstacle(ctx, v, current)
 	}
-	if wait.Reason == "" && c.Supervised && !skipCheck {
+	if wait.Reason == "" && c.Supervised && !a.skipCheck {
 		wait = c.check(ctx)
 	}
 	if wait.Reason != "" || note != "" {
@@ -188,7 +198,7 @@ func (c *Coordinator) State(ctx context.Context) rolling.Member {
 // unavailable returns why other members cannot count on this one, or "".
 func (c *Coordinator) unavailable(ctx context.Context) string {
 	c.mu.Lock()
-	stopping := c.intent || c.exiting || time.Now().Before(c.stopUntil)
+	stopping := c.intent || c.leavingLocked() || time.Now().Before(c.stopUntil)
 	c.mu.Unlock()
 	switch {
 	case stopping:

@@ -22,12 +22,11 @@ import (
 	"kvd/internal/state"
 )
 
-// ExitStatus is the status with which a member exits in order to be started again: EX_TEMPFAIL.
-const ExitStatus = 75
-
 const (
 	pollInterval  = 500 * time.Millisecond
 	checkInterval = 30 * time.Second // between two runs of a check that fails
+	// restartTimeout is how long systemd may take to begin a restart that it has queued.
+	restartTimeout = 5 * time.Minute
 	// requestTimeout bounds a barrier, a proposal and a request to another member.
 	requestTimeout = 3 * time.Second
 )
@@ -61,20 +60,20 @@ type Dependencies struct {
 	Serving func() bool
 	// Renew gives a lease its full TTL again.
 	Renew func(ctx context.Context, id lease.ID) error
-	// Check returns why the installed binary would not start in place of this process. It is
-	// called only if the process is supervised.
-	Check func(ctx context.Context) error
-	// Supervised says that the process is started again after it has exited with ExitStatus.
+	// Supervised says that the process runs under systemd. Otherwise Check and Restart are not called.
 	Supervised bool
-	Log        *slog.Logger
-	Registry   prometheus.Registerer
+	// Check returns why the installed binary would not start in place of this process.
+	Check func(ctx context.Context) error
+	// Restart has systemd queue a restart of the service.
+	Restart  func(ctx context.Context) error
+	Log      *slog.Logger
+	Registry prometheus.Registerer
 }
 
 // Coordinator is a member's part in coordinated restarts. All methods are safe for concurrent use.
 type Coordinator struct {
 	Dependencies
 	process string
-	due     chan struct{} // closed when the process is to exit
 	gauge   *prometheus.GaugeVec
 
 	// deciding is a semaphore that serializes everything that takes or releases the restart lock. It is held across
@@ -82,21 +81,23 @@ type Coordinator struct {
 	deciding  chan struct{}
 	nextCheck time.Time // deciding guards it
 
-	mu         sync.Mutex
-	pending    bool
-	skipCheck  bool
-	wait       rolling.Wait
-	note       string
-	intent     bool      // the member is about to stop, or is finding out whether it may
-	stopUntil  time.Time // an operator may stop the member until then
-	exiting    bool
-	lastLeader time.Time // when the member last had a leader, or started
+	mu           sync.Mutex
+	pending      bool
+	skipCheck    bool
+	wait         rolling.Wait
+	note         string
+	intent       bool      // the member is about to stop, or is finding out whether it may
+	stopUntil    time.Time // an operator may stop the member until then
+	restartUntil time.Time // systemd is expected to stop the member before then
+	exiting      bool
+	hadQuorum    bool      // at some time since the restart was requested
+	lastLeader   time.Time // when the member last had a leader, or started
 }
 
 // New returns a coordinator. Run starts it.
 func New(d Dependencies) *Coordinator {
 	c := &Coordinator{
-		Dependencies: d, process: rand.Text(), due: make(chan struct{}), deciding: make(chan struct{}, 1), lastLeader: time.Now(),
+		Dependencies: d, process: rand.Text(), deciding: make(chan struct{}, 1), lastLeader: time.Now(),
 		gauge: metric.In(d.Registry).Gauges("kvd_restart_pending", "1 while a requested restart waits, by what it waits for.", "reason", "detail"),
 	}
 	c.gauge.WithLabelValues("", "")
@@ -111,9 +112,6 @@ func (c *Coordinator) Run(ctx context.Context) error {
 	}
 	return nil
 }
-
-// Due returns a channel that is closed when the process is to stop and exit with ExitStatus.
-func (c *Coordinator) Due() <-chan struct{} { return c.due }
 
 // Stopping tells the other members from now on that they cannot count on this one.
 func (c *Coordinator) Stopping() {
@@ -132,7 +130,7 @@ func (c *Coordinator) Handle(r rolling.Request) error {
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if r.Process != c.process || c.exiting {
+	if r.Process != c.process || c.leavingLocked() {
 		return nil
 	}
 	if r.Cancel {
@@ -140,7 +138,7 @@ func (c *Coordinator) Handle(r rolling.Request) error {
 	} else if !c.pending {
 		c.Log.Info("a restart was requested; it begins when the cluster can do without this member")
 	}
-	c.pending, c.skipCheck = !r.Cancel, r.SkipCheck
+	c.pending, c.skipCheck, c.hadQuorum = !r.Cancel, r.SkipCheck, false
 	c.setWaitLocked(rolling.Wait{})
 	return nil
 }
@@ -151,14 +149,14 @@ func (c *Coordinator) MayStop(ctx context.Context, skipCheck bool) rolling.Permi
 	defer c.decide()()
 	p := rolling.Permission{Name: nameOf(c.Member.View(), c.ID)}
 	c.mu.Lock()
-	exiting := c.exiting
+	leaving := c.leavingLocked()
 	c.mu.Unlock()
-	if exiting {
+	if leaving {
 		p.Wait = rolling.Wait{Reason: rolling.ForStop, Detail: "the restart that is in progress"}
 		return p
 	}
 	began := time.Now()
-	p.Note, p.Wait = c.acquire(ctx, skipCheck)
+	p.Note, p.Wait = c.acquire(ctx, attempt{skipCheck: skipCheck})
 	p.Granted = p.Wait.Reason == ""
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -200,24 +198,40 @@ func (c *Coordinator) decide() (done func()) {
 	return func() { <-c.deciding }
 }
 
+// leavingLocked reports whether the process is being stopped, or systemd has been asked to restart it.
+func (c *Coordinator) leavingLocked() bool { return c.exiting || time.Now().Before(c.restartUntil) }
+
 // poll advances a pending restart by one attempt.
 func (c *Coordinator) poll(ctx context.Context) {
 	defer c.decide()()
 	c.mu.Lock()
 	if c.Member.Status().Leader != 0 {
-		c.lastLeader = time.Now()
+		c.lastLeader, c.hadQuorum = time.Now(), true
 	}
-	attempt, skipCheck, permitted := c.pending && !c.exiting, c.skipCheck, time.Now().Before(c.stopUntil)
-	checkFailed := c.wait.Reason == rolling.ForCheck
+	due, permitted := c.pending && !c.leavingLocked(), time.Now().Before(c.stopUntil)
+	next, failed := attempt{skipCheck: c.skipCheck, needsQuorum: c.hadQuorum}, c.wait.Reason == rolling.ForCheck
 	c.mu.Unlock()
 	switch {
-	case !attempt, checkFailed && time.Now().Before(c.nextCheck):
+	case !due, failed && time.Now().Before(c.nextCheck):
 	case permitted: // a restart now would release the lock that the operator relies on
 		c.conclude("", rolling.Wait{Reason: rolling.ForStop, Detail: `the stop that "kvctl member may-stop" has allowed`})
-	default:
-		c.conclude(c.acquire(ctx, skipCheck))
+	case c.conclude(c.acquire(ctx, next)):
+		c.restart(ctx)
 	}
 	c.releaseUnneededLock(ctx)
+}
+
+// restart has systemd restart the service. If that fails, the restart stays pending.
+func (c *Coordinator) restart(ctx context.Context) {
+	err := c.Restart(ctx)
+	if err == nil || ctx.Err() != nil {
+		return
+	}
+	c.nextCheck = time.Now().Add(checkInterval)
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.restartUntil = time.Time{}
+	c.setWaitLocked(rolling.Wait{Reason: rolling.ForCheck, Detail: "systemd to accept the restart (see the journal)", Output: err.Error()})
 }
 
 // check runs the configuration check.
@@ -227,28 +241,28 @@ func (c *Coordinator) check(ctx context.Context) rolling.Wait {
 		return rolling.Wait{}
 	}
 	c.nextCheck = time.Now().Add(checkInterval)
-	return rolling.Wait{Reason: rolling.ForCheck, Detail: "a configuration that the installed kvd accepts (kvd config check --unit)", Output: err.Error()}
+	return rolling.Wait{Reason: rolling.ForCheck, Detail: "the configuration check to pass (see the journal)", Output: err.Error()}
 }
 
-// conclude records the result of an attempt, and begins the restart if there is nothing to wait for.
-func (c *Coordinator) conclude(note string, wait rolling.Wait) {
+// conclude records the result of an attempt, and reports whether the restart is to begin.
+func (c *Coordinator) conclude(note string, wait rolling.Wait) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.intent = false
 	if !c.pending || c.exiting { // canceled or stopped meanwhile
-		return
+		return false
 	}
 	c.setWaitLocked(wait)
 	if wait.Reason != "" {
-		return
+		return false
 	}
-	c.exiting, c.note = true, note
+	c.restartUntil, c.note = time.Now().Add(restartTimeout), note
 	if note == "" {
 		c.Log.Info("restarting: this member holds the restart lock, and the others have quorum without it")
 	} else {
 		c.Log.Warn("restarting without waiting for other members", "reason", note)
 	}
-	close(c.due)
+	return true
 }
 
 func (c *Coordinator) setWaitLocked(wait rolling.Wait) {
@@ -263,7 +277,7 @@ func (c *Coordinator) setWaitLocked(wait rolling.Wait) {
 	}
 	c.gauge.WithLabelValues(string(wait.Reason), wait.Detail).Set(1)
 	if wait.Reason == rolling.ForCheck {
-		c.Log.Error("the restart is postponed, because the installed kvd would not start", "error", wait.Output)
+		c.Log.Error("the restart is postponed, because it would fail", "error", wait.Output)
 	} else {
 		c.Log.Info("the restart is postponed", "waiting-for", wait.Detail)
 	}

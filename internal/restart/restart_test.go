@@ -26,7 +26,7 @@ import (
 )
 
 // cluster is coordinators that share one real state machine, which commits while a quorum is up.
-// Each member is started again after its coordinator has let it exit, as under systemd.
+// Each member is started again after its coordinator has asked for that.
 type cluster struct {
 	t     *testing.T
 	nodes []*node // by ID, from 1
@@ -50,6 +50,7 @@ type node struct {
 	restarts    int
 	broken      bool  // it does not come back
 	etcd        bool  // it has no coordinator
+	restartErr  error // the result of asking systemd
 	checkErr    error // the result of the check
 }
 
@@ -155,9 +156,17 @@ func (c *cluster) expireLock() {
 
 func (n *node) start() {
 	ctx, cancel := context.WithCancel(n.c.t.Context())
+	due := make(chan struct{})
 	coordinator := New(Dependencies{
 		ID: n.id, Member: n, Peers: n, Serving: func() bool { return true }, Supervised: true, Log: slog.New(slog.DiscardHandler),
 		Renew: func(context.Context, lease.ID) error { return nil },
+		Restart: func(context.Context) (err error) {
+			n.c.with(func() { err = n.restartErr })
+			if err == nil {
+				close(due)
+			}
+			return err
+		},
 		Check: func(context.Context) (err error) {
 			n.c.with(func() { err = n.checkErr })
 			return err
@@ -169,7 +178,7 @@ func (n *node) start() {
 		select {
 		case <-ctx.Done():
 			return
-		case <-coordinator.Due():
+		case <-due:
 		}
 		clock.Sleep(ctx, time.Second) // the member still responds while it stops
 		n.powerOff()
@@ -306,6 +315,28 @@ func TestAReleaseThatDoesNotStartNeverCostsQuorum(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestLosingQuorumDoesNotSetOffAPendingRestart(t *testing.T) {
+	withCluster(t, 3, func(t *testing.T, c *cluster) {
+		c.nodes[2].powerOff()
+		c.scheduleAll()
+		c.expect(0, 1)
+		c.nodes[1].powerOff()
+		c.expect(0, 2)
+		c.scheduleAll() // a later upgrade, which may be the remedy
+		c.expect(1, 3)
+	})
+}
+
+func TestARestartThatSystemdRejectsDoesNotBlockTheOthers(t *testing.T) {
+	withCluster(t, 3, func(t *testing.T, c *cluster) {
+		c.with(func() { c.nodes[0].restartErr = errors.New("refused") })
+		c.scheduleAll()
+		c.expect(2, 1)
+		c.with(func() { c.nodes[0].restartErr = nil })
+		c.expect(3, 1)
+	})
 }
 
 func TestAMemberThatConnectsTheOthersDoesNotRestart(t *testing.T) {

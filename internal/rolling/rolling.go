@@ -1,6 +1,7 @@
 package rolling
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -103,7 +104,7 @@ func (s *step) run(ctx context.Context) (members []Member, err error) {
 		case err == nil && now.ID == 0:
 			return nil, errors.New("it was removed from the cluster")
 		case now.Process == "", now.Process != s.member.Process && now.Unavailable != "":
-			s.report("restarting")
+			s.report("restarting: it " + cmp.Or(now.Unavailable, "does not respond"))
 		case now.Process != s.member.Process:
 			s.report(fmt.Sprintf("serving again after %s", time.Since(began).Round(100*time.Millisecond)))
 			return members, nil
@@ -112,7 +113,7 @@ func (s *step) run(ctx context.Context) (members []Member, err error) {
 				s.report("the request failed and is repeated: " + err.Error())
 			}
 		case now.Wait.Reason == ForCheck:
-			return nil, fmt.Errorf("it would not start again, and was left running:\n%s", now.Wait.Output)
+			return nil, fmt.Errorf("the restart would fail, so it was left running:\n%s", now.Wait.Output)
 		case now.Wait.Reason != "":
 			s.report("waiting for " + now.Wait.Detail)
 		case now.Note != "":

@@ -10,7 +10,7 @@ const (
 	ForLock   Reason = "lock"   // another member holds the restart lock
 	ForQuorum Reason = "quorum" // the other voters would not have quorum
 	ForAlarm  Reason = "alarm"  // the cluster has an active alarm
-	ForCheck  Reason = "check"  // the installed binary rejects the configuration or the data
+	ForCheck  Reason = "check"  // the configuration check or the request to systemd has failed
 	ForStop   Reason = "stop"   // an operator has been allowed to stop this member
 )
 

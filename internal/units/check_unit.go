@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io/fs"
 	"os"
 	"path/filepath"
 	"slices"
@@ -76,24 +77,50 @@ func (s Service) checkUnit(definition, slice, output string) (string, error) {
 	var text strings.Builder
 	fmt.Fprintf(&text, "[Unit]\nDescription=Configuration check of %s\nDefaultDependencies=no\n[Service]\n", s.unit())
 	var command string
+	var preparations []string
 	for _, setting := range sd.ParseUnit(definition) {
 		value := specifiers.Replace(setting.Value)
 		switch {
 		case setting.Section != "Service":
 		case setting.Name == "ExecStart":
 			command = value
+		case setting.Name == "ExecStartPre" && value == "":
+			preparations = nil
+		case setting.Name == "ExecStartPre":
+			preparations = append(preparations, value)
 		case !controlsLifecycle(setting.Name):
 			fmt.Fprintf(&text, "%s=%s\n", setting.Name, value)
 		}
 	}
 	program, flags, _ := strings.Cut(strings.TrimPrefix(command, "-"), " ")
-	if filepath.Base(strings.Trim(program, `"'`)) != "kvd" || strings.HasPrefix(program, "@") {
+	if err := checkPrograms(preparations); err != nil {
+		return "", err
+	}
+	path := strings.Trim(program, `"'`)
+	target, _ := filepath.EvalSymlinks(path) // empty if systemd is to search for it
+	if filepath.Base(path) != "kvd" && filepath.Base(target) != "kvd" || strings.HasPrefix(program, "@") {
 		return "", fmt.Errorf("the configuration cannot be checked, because %s does not run kvd directly (ExecStart=%s)", s.unit(), program)
 	}
 	// The runtime directory belongs to the running member, so the copy must not remove it.
 	fmt.Fprintf(&text, "Type=oneshot\nExecStart=%s systemd check %s %s\nTimeoutStartSec=2min\nRuntimeDirectoryPreserve=yes\nSlice=%s\nStandardOutput=file:%s\nStandardError=inherit\n",
 		program, s.Name(), flags, slice, output)
 	return text.String(), nil
+}
+
+// checkPrograms returns an error if a command of ExecStartPre= names a program that does not exist.
+// The commands are not run, because they may change something.
+func checkPrograms(commands []string) error {
+	for _, command := range commands {
+		program, _, _ := strings.Cut(strings.TrimLeft(command, "@:+!"), " ") // with "-" it may fail
+		// The caller's sandbox hides the home directories and /tmp.
+		if !slices.ContainsFunc([]string{"/usr/", "/bin/", "/sbin/", "/opt/", "/etc/"}, func(dir string) bool { return strings.HasPrefix(program, dir) }) {
+			continue
+		}
+		if _, err := os.Stat(program); errors.Is(err, fs.ErrNotExist) && !strings.Contains(program, "%") {
+			return fmt.Errorf("the service would not start, because ExecStartPre=%s does not exist", program)
+		}
+	}
+	return nil
 }
 
 // controlsLifecycle reports whether a setting says how a service is started, supervised and

@@ -3,10 +3,7 @@ package units
 import (
 	"context"
 	"slices"
-	"strconv"
 	"strings"
-
-	"kvd/internal/restart"
 )
 
 // SyncSockets runs before every start of the service. It reopens those sockets in use that are not
@@ -77,31 +74,20 @@ func sameAddresses(a, b []string) bool {
 	return slices.Equal(slices.Sorted(slices.Values(a)), slices.Sorted(slices.Values(b)))
 }
 
-// AfterStop runs when the service's process has exited with a status, as $EXIT_STATUS has it.
+// AfterStop runs when the service's process has ended. exitCode is $EXIT_CODE: "exited", "killed" or "dumped".
 //
-// If the service is being stopped or has exited with an error, AfterStop closes its sockets, so that
-// the next connection does not start it again. They stay open across a restart and after a kill by a
-// signal. Dependencies between units cannot express that, because they propagate a restart together
-// with a stop. A member that has exited for a coordinated restart is started again without the delay
-// of RestartSec=.
-//
-// The jobs are queued without waiting, because they are ordered after the stop that calls this.
-func (s Service) AfterStop(ctx context.Context, exitStatus string) error {
+// It closes the service's sockets, so that the next connection does not start it again. They stay open
+// across a restart, and after a kill that is not part of a stop. Dependencies between units cannot
+// express that, because they propagate a restart together with a stop.
+func (s Service) AfterStop(ctx context.Context, exitCode string) error {
 	jobs, err := Systemctl(ctx, "list-jobs", "--no-legend", "--full", s.unit())
-	if err != nil {
+	job := strings.Fields(jobs) // ID, unit, type, state
+	if err != nil || slices.Contains(job, "restart") || exitCode != "exited" && !slices.Contains(job, "stop") {
 		return err
 	}
-	job := strings.Fields(jobs)           // ID, unit, type, state
-	status, _ := strconv.Atoi(exitStatus) // 0 for the name of a signal
-	switch {
-	case slices.Contains(job, "restart"):
-	case slices.Contains(job, "stop"), status != 0 && status != restart.ExitStatus:
-		// If a drop-in makes the service require a socket, its automatic restart must survive this.
-		err = s.stopSockets(ctx, "--no-block", "--job-mode=ignore-requirements")
-	case status == restart.ExitStatus:
-		_, err = Systemctl(ctx, "restart", "--no-block", "--job-mode=fail", s.unit())
-	}
-	return err
+	// The job is ordered after the stop that calls this, so it is not waited for. If a drop-in makes
+	// the service require a socket, the service's automatic restart must survive it.
+	return s.stopSockets(ctx, "--no-block", "--job-mode=ignore-requirements")
 }
 
 // StopSockets closes the service's sockets. Those that are enabled open again with its next start.

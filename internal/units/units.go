@@ -2,7 +2,7 @@
 // units' addresses from kvd.toml, opens and closes the sockets around the service, and runs the
 // configuration check with a unit's own user, environment and credentials.
 //
-// Only RequestCheck runs in the daemon: systemd and the package's scripts call the rest through
+// Only RequestCheck and RequestRestart run in the daemon: systemd and the package's scripts call the rest through
 // "kvd systemd". packaging/DESIGN.md has the design.
 package units
 

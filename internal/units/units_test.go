@@ -146,7 +146,7 @@ func TestOnlyAnOutdatedServiceUnitIsCompleted(t *testing.T) {
 		t.Error("the packaged unit got a drop-in")
 	}
 	testkit.Contains(t, testkit.Read(t, root+generatorDir+"/kvd@east.service.d/"+dropIn),
-		"After=kvd-sockets@east.service\n", "ExecStopPost=-+/usr/bin/kvd systemd after-stop %n\n", "RestartForceExitStatus=75\n")
+		"After=kvd-sockets@east.service\n", "ExecStopPost=-+/usr/bin/kvd systemd after-stop %n\n")
 }
 
 func TestAddressesThatCannotBeServedAreReported(t *testing.T) {

@@ -13,6 +13,7 @@ func TestTheServiceOnEachDebian(t *testing.T) {
 		h.step("the check before a restart has the unit's settings", h.checkUnitSettings)
 		h.step("the check before a restart looks at the data", h.checkDataLimits)
 		h.step("a restart from another host is checked in the same way", h.checkRemoteRestart)
+		h.step("a coordinated restart works for another user, and restarts dependent units", h.checkOtherUser)
 		h.step("a copy of an older unit works", h.checkCopiedUnit)
 		h.step("a check that cannot run prevents the restart", h.checkUnrunnableCheck)
 		if h.os.name == debian13.name {
@@ -114,6 +115,25 @@ func (h *host) checkRemoteRestart() {
 	})
 }
 
+func (h *host) checkOtherUser() {
+	h.write("/etc/systemd/system/app.service", "[Unit]\nBindsTo=kvd@other.service\nAfter=kvd@other.service\n[Service]\nExecStart=sleep infinity\n")
+	h.write("/etc/systemd/system/kvd@other.service.d/user.conf", "[Service]\nUser=etcd\nGroup=etcd\nStateDirectory=\nStateDirectory=etcd\n"+
+		"ExecStart=\nExecStart=/usr/local/bin/etcd --config-file=/etc/other.toml\n")
+	h.run("useradd -r etcd && ln -s /usr/bin/kvd /usr/local/bin/etcd && install -m 0644 /etc/kvd/other.toml /etc/other.toml && systemctl daemon-reload && systemctl start app")
+	before := h.property("kvd@other", "MainPID")
+	h.run("kvctl cluster restart --timeout=2m --endpoints=unix:///run/kvd-other/kvd.sock")
+	if h.property("kvd@other", "MainPID") == before {
+		h.t.Errorf("process %s was not replaced", before)
+	}
+	h.waitFor("systemctl show -p ActiveState app", "=active")
+	h.run("systemctl stop kvd@other")
+	// A process that is no member is not served.
+	h.keepsProcess(func() {
+		h.try("curl -s --http0.9 --max-time 60 --unix-socket /run/kvd-restart.sock -o response http://localhost/")
+		h.expect("cat response", "not the main process")
+	})
+}
+
 func (h *host) checkCopiedUnit() {
 	h.run("dpkg-deb -x " + fixtures(h.t).uncoordinatedDeb + " old && grep -v ^Restart old/usr/lib/systemd/system/kvd.service >/etc/systemd/system/kvd.service; systemctl daemon-reload")
 	h.setConfig(`listen-metrics-urls = "http://127.0.0.1:2381"`)
@@ -132,6 +152,10 @@ func (h *host) checkUnrunnableCheck() {
 		h.write(serviceDropIn, "[Service]\nLoadCredentialEncrypted=kvd-authority:/etc/kvd/environment\n")
 		h.upgradeIsHeldBack("the check did not run", "status 243")
 	}
+	h.write(serviceDropIn, "[Service]\nExecStartPre=/usr/local/bin/gone\n")
+	h.upgradeIsHeldBack("/usr/local/bin/gone does not exist")
+	h.write(serviceDropIn, "[Service]\nLimitNOFILE=64\n")
+	h.upgradeIsHeldBack("64 is too low")
 	h.write(serviceDropIn, "[Service]\nExecStart=\nExecStart=/bin/sh -c 'exec /usr/bin/kvd'\n")
 	h.upgradeIsHeldBack("does not run kvd directly")
 	h.run("rm " + serviceDropIn + "; systemctl daemon-reload")

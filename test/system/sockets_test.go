@@ -230,6 +230,9 @@ func (h *host) checkCreateWithSockets() {
 	h.expect("kvd cluster create --address=10.9.0.1 --yes", "kvd cluster join")
 	h.expectSockets("10.9.0.1:2379", "10.9.0.1:2380", "127.0.0.1:2379")
 	h.expect("kvctl get greeting", "hello")
+	h.run("kill $(systemctl show --value -p MainPID kvd)") // it exits with 0, as a removed member does
+	h.expectSockets()
+	h.run("systemctl start kvd")
 	h.expect("kvd cluster reset --yes", "This host is in no cluster.")
 	h.expectSockets()
 }

@@ -1,0 +1,121 @@
+package units
+
+import (
+	"bufio"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"os"
+	"strconv"
+	"strings"
+	"time"
+
+	"golang.org/x/sys/unix"
+)
+
+// A running member has no privileges to start or restart a unit, so it asks kvd-restart.socket.
+// The server finds the unit by the member's process ID, so a member can act only on its own.
+//
+// The request is one line. The response is text for the operator, followed by the line responseOK
+// if the request has succeeded. Running members of every version since 1.8 rely on this.
+const (
+	restartSocket = "/run/kvd-restart.sock"
+
+	requestCheck   = "check\n"
+	requestRestart = "restart\n"
+	responseOK     = "ok\n"
+
+	requestTimeout   = 150 * time.Second // more than the check's own limit
+	maxResponseBytes = 1 << 20
+)
+
+// RequestCheck returns why the service of this process would not start again, or why that could not be checked.
+func RequestCheck(ctx context.Context) error { return request(ctx, requestCheck) }
+
+// RequestRestart has systemd queue a restart of the service of this process.
+func RequestRestart(ctx context.Context) error { return request(ctx, requestRestart) }
+
+func request(ctx context.Context, line string) error {
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+	conn, err := new(net.Dialer).DialContext(ctx, "unix", restartSocket)
+	if err != nil {
+		return fmt.Errorf("%w; run \"systemctl start kvd-restart.socket\"", err)
+	}
+	defer conn.Close()
+	defer context.AfterFunc(ctx, func() { conn.Close() })()
+	_, sendErr := io.WriteString(conn, line)
+	// A server that rejects this process reads nothing, so an error may follow its response.
+	response, err := io.ReadAll(io.LimitReader(conn, maxResponseBytes))
+	switch {
+	case len(response) == 0:
+		return fmt.Errorf("kvd-restart.socket gave no response, and \"journalctl -u 'kvd-restart@*'\" shows why: %w", errors.Join(sendErr, err, io.ErrUnexpectedEOF))
+	case strings.HasSuffix("\n"+string(response), "\n"+responseOK):
+		return nil
+	}
+	return errors.New(strings.TrimSpace(string(response)))
+}
+
+// Serve responds to one request on a connection that systemd has accepted.
+func Serve(ctx context.Context, conn *os.File) error {
+	output, err := handle(ctx, conn)
+	switch {
+	case err == nil:
+		output += responseOK
+	case !errors.Is(err, ErrRejected):
+		output += err.Error()
+	}
+	_, err = io.WriteString(conn, output)
+	return err
+}
+
+func handle(ctx context.Context, conn *os.File) (string, error) {
+	s, err := serviceOfPeer(ctx, conn)
+	if err != nil {
+		return "", err
+	}
+	line, err := bufio.NewReader(io.LimitReader(conn, int64(len(requestRestart)))).ReadString('\n')
+	switch {
+	case err != nil:
+		return "", fmt.Errorf("read the request: %w", err)
+	case line == requestRestart:
+		// The mode keeps it from replacing a stop that an operator has queued.
+		return Systemctl(ctx, "try-restart", "--no-block", "--job-mode=fail", s.unit())
+	case line != requestCheck:
+		return "", fmt.Errorf("unknown request %q", line)
+	}
+	p, err := show(ctx, s.unit(), "NeedDaemonReload")
+	if p.get("NeedDaemonReload") == "yes" { // else the restart would not use the files that are checked
+		_, err = Systemctl(ctx, "daemon-reload")
+	}
+	if err != nil {
+		return "", err
+	}
+	return s.Check(ctx)
+}
+
+// serviceOfPeer returns the service whose main process is at the other end of a connection.
+func serviceOfPeer(ctx context.Context, conn *os.File) (Service, error) {
+	peer, err := unix.GetsockoptUcred(int(conn.Fd()), unix.SOL_SOCKET, unix.SO_PEERCRED)
+	if err != nil {
+		return Service{}, fmt.Errorf("identify the member: %w", err)
+	}
+	loaded, err := Systemctl(ctx, "list-units", "--plain", "--no-legend", "--full", "kvd.service", "kvd@*.service")
+	if err != nil {
+		return Service{}, err
+	}
+	for line := range strings.Lines(loaded) {
+		name, _, _ := strings.Cut(strings.TrimSpace(line), " ")
+		s, err := ParseService(name)
+		if err != nil {
+			continue
+		}
+		// A peer in another PID namespace has the ID 0, as has a service that does not run.
+		if p, err := show(ctx, name, "MainPID"); err != nil || peer.Pid > 0 && p.get("MainPID") == strconv.Itoa(int(peer.Pid)) {
+			return s, err
+		}
+	}
+	return Service{}, errors.New("the member is not the main process of kvd.service or kvd@NAME.service, so it cannot be checked or restarted")
+}
