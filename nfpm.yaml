@@ -58,7 +58,7 @@ contents:
   - {src: systemd/kvd-backup.timer, dst: /usr/lib/systemd/system/kvd-backup.timer, file_info: {mode: 0644}}
   - {src: systemd/kvd-backup@.service, dst: /usr/lib/systemd/system/kvd-backup@.service, file_info: {mode: 0644}}
   - {src: systemd/kvd-backup@.timer, dst: /usr/lib/systemd/system/kvd-backup@.timer, file_info: {mode: 0644}}
-  - {src: ../../../bin/kvd, dst: /usr/lib/systemd/system-generators/kvd-generator, type: symlink}
+  - {src: ../../../bin/kvd, dst: /usr/lib/systemd/system-generators/kvd-generator, type: symlink, file_info: {mode: 0777}}
   - {src: systemd/system-preset/80-kvd.preset, dst: /usr/lib/systemd/system-preset/80-kvd.preset, file_info: {mode: 0644}}
   - {src: packaging/needrestart.conf, dst: /etc/needrestart/conf.d/kvd.conf, type: config|noreplace, file_info: {mode: 0644}}
   - {src: systemd/sysusers.d/kvd.conf, dst: /usr/lib/sysusers.d/kvd.conf, file_info: {mode: 0644}}

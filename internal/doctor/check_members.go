@@ -221,7 +221,7 @@ func (e *examination) checkRestarts(r *report) {
 		switch m.metrics.restart.Reason {
 		case rolling.ForLock, rolling.ForStop:
 			r.add(Note, found, "none is needed: members restart one at a time")
-		case rolling.ForCheck:
+		case rolling.ForCheck, rolling.ForSystemd:
 			r.add(Warning, found, "on its host, fix what `journalctl -u kvd` and `kvd config check --unit` report; the member then restarts automatically")
 		default:
 			r.add(Warning, found, "resolve the findings about members and alarms; the member then restarts automatically")

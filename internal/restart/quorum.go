@@ -27,8 +27,8 @@ const (
 // attempt is the conditions of one attempt to get permission to stop.
 type attempt struct {
 	skipCheck bool
-	// needsQuorum is set for a restart that was requested while there was quorum. If that is lost while it
-	// waits, the cause may be a release that does not start, and the restart would lose this member, too.
+	// needsQuorum is set for a restart, which may be unattended. A cluster without quorum regains it when
+	// a partition heals, but not if its members have meanwhile restarted into a release that does not start.
 	needsQuorum bool
 }
 
@@ -39,7 +39,7 @@ type attempt struct {
 func (c *Coordinator) acquire(ctx context.Context, a attempt) (note string, wait rolling.Wait) {
 	current := c.barrier(ctx) == nil
 	v := c.Member.View()
-	if current || !a.needsQuorum {
+	if current || !a.needsQuorum || len(voters(v)) <= 2 {
 		note = c.exemption(v, current)
 	}
 	if note == "" {

@@ -90,7 +90,6 @@ type Coordinator struct {
 	stopUntil    time.Time // an operator may stop the member until then
 	restartUntil time.Time // systemd is expected to stop the member before then
 	exiting      bool
-	hadQuorum    bool      // at some time since the restart was requested
 	lastLeader   time.Time // when the member last had a leader, or started
 }
 
@@ -138,7 +137,7 @@ func (c *Coordinator) Handle(r rolling.Request) error {
 	} else if !c.pending {
 		c.Log.Info("a restart was requested; it begins when the cluster can do without this member")
 	}
-	c.pending, c.skipCheck, c.hadQuorum = !r.Cancel, r.SkipCheck, false
+	c.pending, c.skipCheck = !r.Cancel, r.SkipCheck
 	c.setWaitLocked(rolling.Wait{})
 	return nil
 }
@@ -182,6 +181,8 @@ func (c *Coordinator) StatusLine() string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	switch {
+	case c.pending && c.leavingLocked():
+		return "restart queued"
 	case c.pending && c.wait.Reason != "":
 		return "restart pending: waiting for " + c.wait.Detail
 	case c.pending:
@@ -206,10 +207,10 @@ func (c *Coordinator) poll(ctx context.Context) {
 	defer c.decide()()
 	c.mu.Lock()
 	if c.Member.Status().Leader != 0 {
-		c.lastLeader, c.hadQuorum = time.Now(), true
+		c.lastLeader = time.Now()
 	}
 	due, permitted := c.pending && !c.leavingLocked(), time.Now().Before(c.stopUntil)
-	next, failed := attempt{skipCheck: c.skipCheck, needsQuorum: c.hadQuorum}, c.wait.Reason == rolling.ForCheck
+	next, failed := attempt{skipCheck: c.skipCheck, needsQuorum: true}, c.wait.Output != ""
 	c.mu.Unlock()
 	switch {
 	case !due, failed && time.Now().Before(c.nextCheck):
@@ -231,7 +232,7 @@ func (c *Coordinator) restart(ctx context.Context) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.restartUntil = time.Time{}
-	c.setWaitLocked(rolling.Wait{Reason: rolling.ForCheck, Detail: "systemd to accept the restart (see the journal)", Output: err.Error()})
+	c.setWaitLocked(rolling.Wait{Reason: rolling.ForSystemd, Detail: "systemd to accept the restart (see the journal)", Output: err.Error()})
 }
 
 // check runs the configuration check.
@@ -276,7 +277,7 @@ func (c *Coordinator) setWaitLocked(wait rolling.Wait) {
 		return
 	}
 	c.gauge.WithLabelValues(string(wait.Reason), wait.Detail).Set(1)
-	if wait.Reason == rolling.ForCheck {
+	if wait.Output != "" {
 		c.Log.Error("the restart is postponed, because it would fail", "error", wait.Output)
 	} else {
 		c.Log.Info("the restart is postponed", "waiting-for", wait.Detail)

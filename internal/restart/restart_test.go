@@ -317,15 +317,19 @@ func TestAReleaseThatDoesNotStartNeverCostsQuorum(t *testing.T) {
 	}
 }
 
-func TestLosingQuorumDoesNotSetOffAPendingRestart(t *testing.T) {
+func TestNoMemberRestartsWhileQuorumIsLost(t *testing.T) {
 	withCluster(t, 3, func(t *testing.T, c *cluster) {
 		c.nodes[2].powerOff()
 		c.scheduleAll()
 		c.expect(0, 1)
 		c.nodes[1].powerOff()
 		c.expect(0, 2)
-		c.scheduleAll() // a later upgrade, which may be the remedy
-		c.expect(1, 3)
+		c.scheduleAll()
+		c.expect(0, 2)
+		c.nodes[0].expectStatus("waiting for a leader")
+		c.nodes[1].start()
+		c.nodes[2].start()
+		c.expect(1, 2)
 	})
 }
 

@@ -112,7 +112,7 @@ func (s *step) run(ctx context.Context) (members []Member, err error) {
 			if err := s.Request(ctx, now.ID, Request{Process: now.Process, SkipCheck: s.SkipCheck}); err != nil {
 				s.report("the request failed and is repeated: " + err.Error())
 			}
-		case now.Wait.Reason == ForCheck:
+		case now.Wait.Reason == ForCheck, now.Wait.Reason == ForSystemd:
 			return nil, fmt.Errorf("the restart would fail, so it was left running:\n%s", now.Wait.Output)
 		case now.Wait.Reason != "":
 			s.report("waiting for " + now.Wait.Detail)

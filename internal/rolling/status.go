@@ -7,11 +7,12 @@ type Reason string
 
 // The reasons for waiting.
 const (
-	ForLock   Reason = "lock"   // another member holds the restart lock
-	ForQuorum Reason = "quorum" // the other voters would not have quorum
-	ForAlarm  Reason = "alarm"  // the cluster has an active alarm
-	ForCheck  Reason = "check"  // the configuration check or the request to systemd has failed
-	ForStop   Reason = "stop"   // an operator has been allowed to stop this member
+	ForLock    Reason = "lock"    // another member holds the restart lock
+	ForQuorum  Reason = "quorum"  // the other voters would not have quorum
+	ForAlarm   Reason = "alarm"   // the cluster has an active alarm
+	ForCheck   Reason = "check"   // the configuration check has failed
+	ForSystemd Reason = "systemd" // the request to restart the unit has failed
+	ForStop    Reason = "stop"    // an operator has been allowed to stop this member
 )
 
 // Wait says why a member may not stop yet. The zero value means that it may.
@@ -19,7 +20,7 @@ type Wait struct {
 	Reason Reason `json:"reason,omitempty"`
 	// Detail continues "waiting for …". It contains no configuration values.
 	Detail string `json:"detail,omitempty"`
-	// Output is what a failed check has printed. Only administrators and peers see it.
+	// Output is why a check or a request to systemd has failed. Only administrators and peers see it.
 	Output string `json:"output,omitempty"`
 }
 

@@ -99,7 +99,7 @@ func (s Service) checkUnit(definition, slice, output string) (string, error) {
 	path := strings.Trim(program, `"'`)
 	target, _ := filepath.EvalSymlinks(path) // empty if systemd is to search for it
 	if filepath.Base(path) != "kvd" && filepath.Base(target) != "kvd" || strings.HasPrefix(program, "@") {
-		return "", fmt.Errorf("the configuration cannot be checked, because %s does not run kvd directly (ExecStart=%s)", s.unit(), program)
+		return "", fmt.Errorf("the configuration cannot be checked, because %s does not run kvd directly (ExecStart=%s); move what the wrapper does into the unit", s.unit(), program)
 	}
 	// The runtime directory belongs to the running member, so the copy must not remove it.
 	fmt.Fprintf(&text, "Type=oneshot\nExecStart=%s systemd check %s %s\nTimeoutStartSec=2min\nRuntimeDirectoryPreserve=yes\nSlice=%s\nStandardOutput=file:%s\nStandardError=inherit\n",

@@ -9,7 +9,20 @@ import (
 // SyncSockets runs before every start of the service. It reopens those sockets in use that are not
 // where the configuration wants them, and returns their names. The others stay open, with the
 // connections that wait in them.
-func (s Service) SyncSockets(ctx context.Context) ([]string, error) {
+func (s Service) SyncSockets(ctx context.Context) (reopened []string, err error) {
+	if !slices.ContainsFunc(s.socketUnits(), func(u socketUnit) bool { return s.inUse(ctx, u) }) {
+		return nil, nil
+	}
+	// A stop cancels the service's start, but not this step, and runs no hook while there is no process.
+	defer func() {
+		if p, unknown := show(ctx, s.unit(), "ActiveState", "Job"); unknown == nil && p.get("Job") == "" && slices.Contains([]string{"inactive", "failed"}, p.get("ActiveState")) {
+			reopened, err = nil, s.StopSockets(ctx)
+		}
+	}()
+	return s.reopenStaleSockets(ctx)
+}
+
+func (s Service) reopenStaleSockets(ctx context.Context) ([]string, error) {
 	file, err := s.loadFile()
 	if err != nil {
 		return nil, nil //nolint:nilerr // the start reports the error
@@ -31,8 +44,8 @@ func (s Service) SyncSockets(ctx context.Context) ([]string, error) {
 	if stale == nil && !reload {
 		return nil, nil
 	}
-	// "systemctl start" of a service that already runs gets here, too.
-	if p, err := show(ctx, s.unit(), "MainPID"); err != nil || p.get("MainPID") != "0" {
+	// "systemctl start" of a service that already runs gets here, too, and so does a canceled start.
+	if p, err := show(ctx, s.unit(), "MainPID", "Job"); err != nil || p.get("MainPID") != "0" || p.get("Job") == "" {
 		return nil, err
 	}
 	if reload {
@@ -74,7 +87,8 @@ func sameAddresses(a, b []string) bool {
 	return slices.Equal(slices.Sorted(slices.Values(a)), slices.Sorted(slices.Values(b)))
 }
 
-// AfterStop runs when the service's process has ended. exitCode is $EXIT_CODE: "exited", "killed" or "dumped".
+// AfterStop runs when the service's process has ended. exitCode is $EXIT_CODE: "exited", "killed" or "dumped",
+// or empty if the start has failed before there was a process.
 //
 // It closes the service's sockets, so that the next connection does not start it again. They stay open
 // across a restart, and after a kill that is not part of a stop. Dependencies between units cannot
@@ -82,7 +96,8 @@ func sameAddresses(a, b []string) bool {
 func (s Service) AfterStop(ctx context.Context, exitCode string) error {
 	jobs, err := Systemctl(ctx, "list-jobs", "--no-legend", "--full", s.unit())
 	job := strings.Fields(jobs) // ID, unit, type, state
-	if err != nil || slices.Contains(job, "restart") || exitCode != "exited" && !slices.Contains(job, "stop") {
+	killed := exitCode == "killed" || exitCode == "dumped"
+	if err != nil || slices.Contains(job, "restart") || killed && !slices.Contains(job, "stop") {
 		return err
 	}
 	// The job is ordered after the stop that calls this, so it is not waited for. If a drop-in makes

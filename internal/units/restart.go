@@ -42,7 +42,7 @@ func request(ctx context.Context, line string) error {
 	defer cancel()
 	conn, err := new(net.Dialer).DialContext(ctx, "unix", restartSocket)
 	if err != nil {
-		return fmt.Errorf("%w; run \"systemctl start kvd-restart.socket\"", err)
+		return fmt.Errorf("%w; kvd-restart.socket must be active: systemctl unmask kvd-restart.socket && systemctl start kvd-restart.socket", err)
 	}
 	defer conn.Close()
 	defer context.AfterFunc(ctx, func() { conn.Close() })()

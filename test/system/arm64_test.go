@@ -18,7 +18,9 @@ func TestTheARM64BinariesServe(t *testing.T) {
 	testkit.Need(t, "qemu-user-static libc6-arm64-cross", qemu)
 	root, _ := unpack(t, "arm64")
 	emulate := func(ctx context.Context, program string, args ...string) *exec.Cmd {
-		return exec.CommandContext(ctx, qemu, append([]string{"-L", "/usr/aarch64-linux-gnu", root + "/usr/bin/" + program}, args...)...)
+		cmd := exec.CommandContext(ctx, qemu, append([]string{"-L", "/usr/aarch64-linux-gnu", root + "/usr/bin/" + program}, args...)...)
+		cmd.Env = []string{} // kvd rejects the variables of the tests
+		return cmd
 	}
 	testkit.Contains(t, string(testkit.Value(emulate(t.Context(), "kvd", "version").Output())(t)), "linux/arm64")
 	dir, client, peer := t.TempDir(), "http://"+testkit.FreeAddress(t), "http://"+testkit.FreeAddress(t)

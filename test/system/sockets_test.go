@@ -126,6 +126,11 @@ func (h *host) checkStopClosesSockets() {
 	h.run("systemctl start kvd")
 	h.expectSockets("127.0.0.1:2379", "127.0.0.1:2380")
 
+	h.run("systemctl restart --no-block kvd; systemctl stop kvd")
+	h.waitFor("systemctl list-jobs", "No jobs running")
+	h.expectSockets()
+	h.run("systemctl start kvd")
+
 	// systemd runs no hook for the stop of a service that waits for its automatic restart.
 	h.write(serviceDropIn, "[Unit]\nRequires=kvd.socket\n[Service]\nRestartSec=1h\n")
 	h.run("systemctl daemon-reload; systemctl stop kvd; cd /var/lib/kvd/member; mv wal wal.away; touch wal; ! systemctl start kvd")
