@@ -131,9 +131,20 @@ func (h *host) checkStopClosesSockets() {
 	h.expectSockets()
 	h.run("systemctl start kvd")
 
+	// A connection waits while the service has a start job and no process.
+	h.write("/etc/systemd/system/slow.service", "[Service]\nType=oneshot\nExecStart=sleep infinity\n")
+	h.write(serviceDropIn, "[Unit]\nWants=slow.service\nAfter=slow.service\n")
+	h.run("systemctl daemon-reload; systemctl restart --no-block kvd")
+	h.waitFor("systemctl is-active kvd slow; systemctl list-jobs kvd-sockets.service", "inactive\nactivating", "No jobs")
+	h.run("systemd-run --collect curl -s http://127.0.0.1:2380/version")
+	h.waitFor(`ss -ltnH 'sport = :2380' | awk '{ print "waiting", $2 }'`, "waiting 1")
+	h.run("systemctl stop kvd.socket kvd-peer.socket kvd && systemctl stop slow")
+	h.expectSockets()
+	h.expect("systemctl list-jobs; systemctl is-active kvd || true", "No jobs", "inactive")
+
 	// systemd runs no hook for the stop of a service that waits for its automatic restart.
 	h.write(serviceDropIn, "[Unit]\nRequires=kvd.socket\n[Service]\nRestartSec=1h\n")
-	h.run("systemctl daemon-reload; systemctl stop kvd; cd /var/lib/kvd/member; mv wal wal.away; touch wal; ! systemctl start kvd")
+	h.run("systemctl daemon-reload; cd /var/lib/kvd/member; mv wal wal.away; touch wal; ! systemctl start kvd")
 	h.expectSockets()
 	h.expect("systemctl show -p SubState kvd", "auto-restart")
 	h.run("systemctl stop kvd; cd /var/lib/kvd/member; rm wal " + serviceDropIn + "; mv wal.away wal; systemctl daemon-reload; systemctl start kvd")
