@@ -11,6 +11,7 @@ import (
 	"github.com/dustin/go-humanize"
 
 	"kvd/internal/doctor"
+	"kvd/internal/notice"
 )
 
 // clusterView is the view of "status".
@@ -33,6 +34,9 @@ func (a clusterView) simple(out *outputBuffer) {
 	for _, m := range a.Members {
 		for _, s := range m.Symptoms() {
 			out.wrapped("impaired: ", m.Label()+": "+s.Text)
+		}
+		for _, n := range m.Notices() {
+			out.wrapped("self-healing: ", m.Label()+": "+n.String())
 		}
 	}
 	for _, b := range a.Backups() {
@@ -169,23 +173,24 @@ func (a clusterView) json(bool) any {
 		Text string `json:"text"`
 	}
 	type member struct {
-		Name        string    `json:"name"`
-		ID          string    `json:"id"`
-		Role        string    `json:"role"`
-		Endpoint    string    `json:"endpoint,omitempty"`
-		Error       string    `json:"error,omitempty"`
-		Version     string    `json:"version,omitempty"`
-		Program     string    `json:"program,omitempty"`
-		Lag         *uint64   `json:"lag,omitempty"`
-		RaftTerm    uint64    `json:"raft_term,omitempty"`
-		DBSize      int64     `json:"db_size,omitempty"`
-		DBSizeInUse int64     `json:"db_size_in_use,omitempty"`
-		DBSizeQuota int64     `json:"db_size_quota,omitempty"`
-		CertEnds    time.Time `json:"certificate_ends,omitzero"`
-		PeerEnds    time.Time `json:"peer_certificate_ends,omitzero"`
-		Signs       bool      `json:"signs,omitempty"`
-		CanWrite    bool      `json:"can_write"`
-		Symptoms    []symptom `json:"symptoms,omitempty"`
+		Name        string          `json:"name"`
+		ID          string          `json:"id"`
+		Role        string          `json:"role"`
+		Endpoint    string          `json:"endpoint,omitempty"`
+		Error       string          `json:"error,omitempty"`
+		Version     string          `json:"version,omitempty"`
+		Program     string          `json:"program,omitempty"`
+		Lag         *uint64         `json:"lag,omitempty"`
+		RaftTerm    uint64          `json:"raft_term,omitempty"`
+		DBSize      int64           `json:"db_size,omitempty"`
+		DBSizeInUse int64           `json:"db_size_in_use,omitempty"`
+		DBSizeQuota int64           `json:"db_size_quota,omitempty"`
+		CertEnds    time.Time       `json:"certificate_ends,omitzero"`
+		PeerEnds    time.Time       `json:"peer_certificate_ends,omitzero"`
+		Signs       bool            `json:"signs,omitempty"`
+		CanWrite    bool            `json:"can_write"`
+		Symptoms    []symptom       `json:"symptoms,omitempty"`
+		Notices     []notice.Notice `json:"notices,omitempty"`
 	}
 	whole := struct {
 		ClusterID string            `json:"cluster_id"`
@@ -204,6 +209,7 @@ func (a clusterView) json(bool) any {
 			Version: s.GetVersion(), Program: m.Program(), RaftTerm: s.GetRaftTerm(),
 			DBSize: s.GetDbSize(), DBSizeInUse: s.GetDbSizeInUse(), DBSizeQuota: s.GetDbSizeQuota(),
 			CertEnds: m.ClientCertificate.NotAfter, PeerEnds: m.PeerCertificate.NotAfter, Signs: m.Signs(), CanWrite: m.CanWrite(),
+			Notices: m.Notices(),
 		}
 		for _, s := range m.Symptoms() {
 			one.Symptoms = append(one.Symptoms, symptom{string(s.Kind), s.Text})

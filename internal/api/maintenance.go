@@ -17,6 +17,7 @@ import (
 
 	"kvd/internal/etcdversion"
 	"kvd/internal/member"
+	"kvd/internal/notice"
 	"kvd/internal/rpc"
 	"kvd/internal/state"
 	"kvd/internal/symptom"
@@ -27,6 +28,7 @@ type maintenance struct {
 	core
 	commands       *proposer
 	health         *healthService
+	notices        *notice.Board
 	checkDiskSpace func(bytes int64) error                                            // see Dependencies.CheckDiskSpace
 	raise          func(ctx context.Context, dryRun bool) (etcdversion.Change, error) // see Dependencies.RaiseVersion
 }
@@ -74,6 +76,11 @@ func (m *maintenance) status(ctx context.Context, _ *pb.StatusRequest, _ []byte)
 	for _, s := range at.Condition.Symptoms() {
 		if s.Kind.FailsReadiness() || len(rpc.Metadata(ctx, symptom.WarningsKey)) > 0 {
 			reply.Errors = append(reply.Errors, s.StatusError())
+		}
+	}
+	if len(rpc.Metadata(ctx, notice.MetadataKey)) > 0 {
+		for _, n := range m.notices.Current() {
+			reply.Errors = append(reply.Errors, n.StatusError())
 		}
 	}
 	return reply, nil

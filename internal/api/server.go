@@ -25,6 +25,7 @@ import (
 	"kvd/internal/lease"
 	"kvd/internal/listen"
 	"kvd/internal/member"
+	"kvd/internal/notice"
 	"kvd/internal/replica"
 	"kvd/internal/rpc"
 	"kvd/internal/state"
@@ -55,6 +56,7 @@ type Dependencies struct {
 	// nil, all of it is.
 	CurrentRangeBytes func() int64
 	Processors        admission.Processors // shared with other expensive work; may be nil
+	Notices           *notice.Board        // may be nil
 	Logger            *slog.Logger
 	Registry          prometheus.Registerer
 	Stats             stats.Handler    // receives the events of every RPC from the network; may be nil
@@ -106,7 +108,7 @@ func New(o Options, p Dependencies) *Server {
 	}
 	s.leases = &leases{core: c, commands: commands, open: open, peers: peers, ids: replica.NewIDs(uint64(p.ID), time.Now())}
 	s.cluster = &cluster{core: c, open: open, authn: s.authn, peers: peers, unwritable: p.Unwritable}
-	s.maintenance = &maintenance{core: c, commands: commands, health: s.health, checkDiskSpace: p.CheckDiskSpace, raise: p.RaiseVersion}
+	s.maintenance = &maintenance{core: c, commands: commands, health: s.health, checkDiskSpace: p.CheckDiskSpace, raise: p.RaiseVersion, notices: p.Notices}
 	if p.CheckDiskSpace == nil {
 		s.maintenance.checkDiskSpace = func(int64) error { return nil }
 	}

@@ -47,6 +47,7 @@ type Config struct {
 	Checks     Checks
 	Watch      Watch
 	Backup     Backup
+	Healing    Healing
 	Log        Log
 	Tracing    Tracing
 	Gates      Gates

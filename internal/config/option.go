@@ -25,6 +25,7 @@ func sections(c *Config) []section {
 		{"Logging", logOptions(c)},
 		{"Distributed tracing", tracingOptions(c)},
 		{"Features", featureOptions(c)},
+		{"Self-healing", healingOptions(c)},
 		{"kvd extensions", ownOptions(c)},
 		{"Unsafe", unsafeOptions(c)},
 	}

@@ -64,7 +64,7 @@ type memberRole struct {
 // runMember runs a member until ctx is canceled or the member fails.
 func runMember(ctx context.Context, p *process) error {
 	p.settings.openBudgets(p.settings.memberResponseLimits(), p.logger, p.registry)
-	m := &memberRole{process: p, info: memberInfo{status: p.status}, removed: make(chan struct{}, 1)}
+	m := &memberRole{process: p, info: memberInfo{status: p.status, notices: newNotices(p.logger, p.registry)}, removed: make(chan struct{}, 1)}
 	m.processors, m.threads = admission.NewProcessors(runtime.GOMAXPROCS(0)), memlimit.NewThreads()
 	defer m.threads.Restore()
 	defer markRestartable(m.logger)()

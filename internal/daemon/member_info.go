@@ -11,6 +11,7 @@ import (
 	"kvd/internal/api"
 	"kvd/internal/httpapi"
 	"kvd/internal/member"
+	"kvd/internal/notice"
 	"kvd/internal/replica"
 	"kvd/internal/symptom"
 )
@@ -18,8 +19,9 @@ import (
 // memberInfo provides the member state that the HTTP endpoints report. Those endpoints are served
 // before the member is open, and report it as unhealthy until then. It is safe for concurrent use.
 type memberInfo struct {
-	status *managerStatus
-	live   atomic.Pointer[liveMember] // nil until the member is open
+	status  *managerStatus
+	notices *notice.Board
+	live    atomic.Pointer[liveMember] // nil until the member is open
 }
 
 type liveMember struct {

@@ -46,7 +46,7 @@ func (m *memberRole) connect() (err error) {
 		Member: m.replica, Peers: otherMembers{m.transport.Client(), m.transport}, Hub: m.hub, Store: m.opened.Store,
 		Passwords: m.auth.passwords, Tokens: m.auth.tokens, Unwritable: m.cluster.unwritableVoters,
 		Cluster: m.opened.Cluster, ID: m.opened.ID, CheckDiskSpace: m.space.checkSpaceToCopy, Logger: m.logger, Registry: m.registry,
-		Stats: tracing.handler, Tracer: tracing.tracer,
+		Notices: m.info.notices, Stats: tracing.handler, Tracer: tracing.tracer,
 		RaiseVersion: func(ctx context.Context, dryRun bool) (etcdversion.Change, error) {
 			return m.maintenance.RaiseVersion(ctx, dryRun) // The manager is created below.
 		},

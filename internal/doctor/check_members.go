@@ -8,6 +8,7 @@ import (
 	"github.com/dustin/go-humanize"
 
 	"kvd/internal/etcdversion"
+	"kvd/internal/notice"
 	"kvd/internal/rolling"
 	"kvd/internal/symptom"
 )
@@ -71,7 +72,8 @@ func (e *examination) checkStatusErrors(r *report) {
 	for _, m := range e.Members {
 		for _, text := range m.Status.GetErrors() {
 			_, isSymptom := symptom.ParseStatusError(text)
-			if !isSymptom && !strings.Contains(text, "alarm") && !strings.Contains(text, "memberID") {
+			_, isNotice := notice.ParseStatusError(text)
+			if !isSymptom && !isNotice && !strings.Contains(text, "alarm") && !strings.Contains(text, "memberID") {
 				r.add(Warning, m.Label()+" reports: "+text, "see the member's journal (`journalctl -u kvd`)").dueTo(causeAt(e.Cluster, m))
 			}
 		}

@@ -146,6 +146,7 @@ func (e *examination) diagnose() (all []Finding) {
 		{"leader", e.checkLeader},
 		{"writes", e.checkWrites},
 		{"members", e.checkStatusErrors},
+		{"self-healing", e.checkNotices},
 		{"lag", e.checkLag},
 		{"versions", e.checkVersions},
 		{"versions", e.checkTxnPermissions},

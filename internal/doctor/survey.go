@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	"kvd/internal/clock"
+	"kvd/internal/notice"
 	"kvd/internal/symptom"
 )
 
@@ -197,7 +198,7 @@ func (a *endpointResult) queryStatus(ctx context.Context, c *Client) error {
 
 // requestStatus asks a member for its status, including its warnings.
 func requestStatus(ctx context.Context, client *clientv3.Client, options ...grpc.CallOption) (*pb.StatusResponse, error) {
-	ctx = metadata.AppendToOutgoingContext(ctx, symptom.WarningsKey, "true")
+	ctx = metadata.AppendToOutgoingContext(ctx, symptom.WarningsKey, "true", notice.MetadataKey, "true")
 	return pb.NewMaintenanceClient(client.ActiveConnection()).Status(ctx, &pb.StatusRequest{}, options...)
 }
 

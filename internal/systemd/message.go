@@ -51,3 +51,6 @@ const (
 	// uploaded objects are missing, or another cluster writes to the target
 	MessageBackupFault = "6e9a3b0c51f14c0e9d2d1f7f0a5b7c44"
 )
+
+// MessageSelfHealing is the MESSAGE_ID of an automatic action, or of a reason for not taking one.
+const MessageSelfHealing = "6e9a3b0c51f14c0e9d2d1f7f0a5b7c51"

@@ -1,0 +1,37 @@
+package config
+
+import "time"
+
+// Healing holds the options for self-healing.
+type Healing struct {
+	AutoRejoin     bool
+	Autopilot      bool
+	DeadAfter      time.Duration
+	Spare          bool
+	LeaderPriority uint
+}
+
+func healingOptions(c *Config) []*option {
+	return []*option{
+		{
+			name: "auto-rejoin", value: boolean{&c.Healing.AutoRejoin}, defaultText: "false", flags: kvdOnly,
+			help: "Makes a member whose data is missing or damaged replace itself under a new member ID, while the other members have quorum.",
+		},
+		{
+			name: "autopilot", value: boolean{&c.Healing.Autopilot}, defaultText: "false", flags: kvdOnly | clusterWide,
+			help: "Makes the leader replace a voter that has been down for dead-after with a spare. Use the same value on all members.",
+		},
+		{
+			name: "dead-after", value: duration{&c.Healing.DeadAfter}, defaultText: "10m", flags: kvdOnly | clusterWide,
+			help: "Time for which a voter must be down before autopilot replaces it. Choose a time much longer than a reboot. Use the same value on all members.",
+		},
+		{
+			name: "spare", value: boolean{&c.Healing.Spare}, defaultText: "false", flags: kvdOnly,
+			help: "Keeps this member a learner until autopilot promotes it in place of a dead voter.",
+		},
+		{
+			name: "leader-priority", value: number[uint]{&c.Healing.LeaderPriority}, defaultText: "1", accepts: "number", flags: kvdOnly,
+			help: "Preference for this member as the leader. A leader transfers leadership to a healthy voter with a higher priority. A member with priority 0 leads only while no other voter can.",
+		},
+	}
+}

@@ -1,0 +1,29 @@
+package doctor
+
+import "kvd/internal/notice"
+
+// Notices returns what the member's self-healing mechanisms report.
+func (m *Member) Notices() (all []notice.Notice) {
+	for _, text := range m.Status.GetErrors() {
+		if n, ok := notice.ParseStatusError(text); ok {
+			all = append(all, n)
+		}
+	}
+	return all
+}
+
+func (e *examination) checkNotices(r *report) {
+	for _, m := range e.Members {
+		for _, n := range m.Notices() {
+			found := m.Label() + ": " + n.String()
+			switch n.State {
+			case notice.Blocked:
+				r.add(Problem, found, "follow the advice above; `journalctl -u kvd` on the member's host has details")
+			case notice.Waiting:
+				r.add(Warning, found, "the member continues automatically once the condition is met")
+			case notice.Acted:
+				r.add(Fine, found, "")
+			}
+		}
+	}
+}
