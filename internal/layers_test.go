@@ -31,7 +31,7 @@ var layers = []layer{
 		pki/parentca pki/adminclient pki pki/admin
 		proxy/keyrange proxy/leasing proxy
 		restart tcpproxy`},
-	{"startup and clients", `apiclient apiclient/memberlist bootstrap doctor`},
+	{"startup and clients", `apiclient apiclient/memberlist bootstrap browse doctor`},
 	{"tools", `backup/restore/putback config/etcdconfig config keystats loadtest mirror offline
 		snapshotfile support txnsyntax ui`},
 	{"assembly", `backup/external daemon units`},
@@ -58,7 +58,7 @@ var lowestImporter = map[string]string{
 	"go.etcd.io/etcd/client/v3":             "startup and clients",
 	"github.com/spf13/pflag":                "tools",
 	"github.com/BurntSushi/toml":            "tools",
-	"go.yaml.in/yaml/v3":                    "tools",
+	"go.yaml.in/yaml/v3":                    "startup and clients",
 }
 
 // A position locates a package in the layers.

@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"kvd/internal/api"
+	"kvd/internal/browse"
 	"kvd/internal/doctor"
 )
 
@@ -36,7 +37,7 @@ func backupsOf(c *doctor.Cluster) []backupResponse {
 	all := []backupResponse{}
 	for _, b := range c.Backups() {
 		severity, state := b.Describe(c.At)
-		all = append(all, backupResponse{escapeLines(b.Target), escapeLines(state), severity == doctor.Fine, b.Last, b.Verified})
+		all = append(all, backupResponse{browse.EscapeLines(b.Target), browse.EscapeLines(state), severity == doctor.Fine, b.Last, b.Verified})
 	}
 	return all
 }
@@ -110,13 +111,13 @@ func (p *Server) showPreview(ctx context.Context, v api.UIUser, q previewRequest
 		err = json.Unmarshal(output, &a)
 	}
 	if err != nil {
-		return a, &userError{status: http.StatusUnprocessableEntity, Problem: "Preview failed: " + escapeLines(err.Error()), Command: shellLine("kvd", append(restore, "--preview")...)}
+		return a, &userError{status: http.StatusUnprocessableEntity, Problem: "Preview failed: " + browse.EscapeLines(err.Error()), Command: shellLine("kvd", append(restore, "--preview")...)}
 	}
 	slices.SortStableFunc(a.Prefixes, func(x, y prefixSummary) int { return int(min(y.differences(), 1) - min(x.differences(), 1)) })
 	a.Omitted = max(len(a.Prefixes)-previewPrefixes, 0)
 	a.Prefixes = a.Prefixes[:len(a.Prefixes)-a.Omitted]
 	for i, s := range a.Prefixes {
-		a.Prefixes[i].Prefix = escape(s.Prefix)
+		a.Prefixes[i].Prefix = browse.Escape(s.Prefix)
 	}
 	moment := shellLine("kvd", append(restore, "--at="+a.Moment)...)
 	a.Restore, a.PutBack = moment+" --data-dir=DIRECTORY", moment+" --prefix=PREFIX --into=URL"

@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"kvd/internal/api"
+	"kvd/internal/browse"
 	"kvd/internal/mvcc"
 )
 
@@ -18,7 +19,7 @@ const (
 )
 
 type changesRequest struct {
-	Prefix keyText
+	Prefix browse.Key
 	From   int64 `json:",string"` // Next from the previous response; 0 starts at the current revision
 }
 
@@ -29,21 +30,21 @@ type changesResponse struct {
 }
 
 type change struct {
-	Key      keyText `json:"key"`
-	Kind     string  `json:"kind"`
-	Revision int64   `json:"revision,string"`
-	Shown    int64   `json:"shown,string"` // a revision at which the key exists
+	Key      browse.Key `json:"key"`
+	Kind     string     `json:"kind"`
+	Revision int64      `json:"revision,string"`
+	Shown    int64      `json:"shown,string"` // a revision at which the key exists
 }
 
 func showChanges(ctx context.Context, v api.UIUser, q changesRequest) (changesResponse, error) {
 	a := changesResponse{Changes: []change{}}
-	parts, err := readable(v, string(q.Prefix))
+	parts, err := browse.Readable(ctx, source{v}, string(q.Prefix))
 	if err != nil {
 		return a, err
 	}
 	var from int64
 	for i, part := range parts {
-		keys, err := v.Keys(ctx, part.span())
+		keys, err := v.Keys(ctx, spanOf(part))
 		if err != nil {
 			return a, err
 		}
@@ -54,7 +55,7 @@ func showChanges(ctx context.Context, v api.UIUser, q changesRequest) (changesRe
 			from = min(max(wanted, a.Next-changesRevisions, keys.Compacted()), a.Next)
 			a.Skipped = from > wanted
 		}
-		groups, next, err := keys.Events(part.span(), mvcc.Revision{Main: from},
+		groups, next, err := keys.Events(spanOf(part), mvcc.Revision{Main: from},
 			mvcc.EventLimit{Revisions: changesRevisions, Bytes: changesBytes, RevisionBytes: changesBytes})
 		if err != nil {
 			return a, err
@@ -73,7 +74,7 @@ func (a *changesResponse) add(groups []*mvcc.RevisionEvents) {
 		}
 		events := group.Events[:min(len(group.Events), changesShown+1)] // one delete can produce thousands of events
 		for _, e := range events {
-			c := change{Key: keyText(e.Key()), Kind: "changed", Revision: group.Revision, Shown: group.Revision}
+			c := change{Key: browse.Key(e.Key()), Kind: "changed", Revision: group.Revision, Shown: group.Revision}
 			if e.Delete() {
 				c.Kind, c.Shown = "deleted", group.Revision-1
 			} else if e.Created() {

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"kvd/internal/api"
+	"kvd/internal/browse"
 	"kvd/internal/doctor"
 	"kvd/internal/member"
 )
@@ -45,7 +46,7 @@ func (p *Server) showCluster(ctx context.Context, v api.UIUser, _ struct{}) (clu
 		return clusterResponse{}, err
 	}
 	a := clusterResponse{
-		Health: escapeLines(s.Health()), Healthy: s.Healthy(), Since: p.charts.stableSince(time.Now(), p.d.Sample().State),
+		Health: browse.EscapeLines(s.Health()), Healthy: s.Healthy(), Since: p.charts.stableSince(time.Now(), p.d.Sample().State),
 		ID: fmt.Sprintf("%x", s.ID), Revision: s.Revision(), Backups: backupsOf(s.Cluster),
 	}
 	for _, m := range s.Members {
@@ -57,11 +58,11 @@ func (p *Server) showCluster(ctx context.Context, v api.UIUser, _ struct{}) (clu
 func (p *Server) describe(c *doctor.Cluster, m *doctor.Member) memberResponse {
 	id := member.ID(m.GetID())
 	a := memberResponse{
-		Name: escape(m.Label()), Self: id == p.d.ID, Role: m.Role(), Up: m.Up(), Endpoint: escape(m.Endpoint),
+		Name: browse.Escape(m.Label()), Self: id == p.d.ID, Role: m.Role(), Up: m.Up(), Endpoint: browse.Escape(m.Endpoint),
 		Certificate: m.CertificateEnd(), Waits: waitsOf(c, m),
 	}
 	if !m.Up() {
-		a.Fault = escapeLines(doctor.Reason(m.Err))
+		a.Fault = browse.EscapeLines(doctor.Reason(m.Err))
 		if p.d.Connected(id) {
 			a.Fault += "; the member is running, because its peer port is connected to this member"
 		}
@@ -71,8 +72,8 @@ func (p *Server) describe(c *doctor.Cluster, m *doctor.Member) memberResponse {
 	for _, s := range m.Symptoms() {
 		symptoms = append(symptoms, s.Text)
 	}
-	a.Fault, a.CanWrite = escapeLines(strings.Join(symptoms, "; ")), m.CanWrite()
-	a.Program, a.Used, a.Quota = escape(m.Program()), m.Used(), m.Status.GetDbSizeQuota()
+	a.Fault, a.CanWrite = browse.EscapeLines(strings.Join(symptoms, "; ")), m.CanWrite()
+	a.Program, a.Used, a.Quota = browse.Escape(m.Program()), m.Used(), m.Status.GetDbSizeQuota()
 	if lag, known := c.Lag(m); known {
 		a.Lag = &lag
 	}
@@ -94,7 +95,7 @@ func waitsOf(c *doctor.Cluster, m *doctor.Member) []string {
 	for _, pair := range c.Disconnected() {
 		for i, one := range pair {
 			if one == m {
-				waits = append(waits, "a connection to "+escape(pair[1-i].Label()))
+				waits = append(waits, "a connection to "+browse.Escape(pair[1-i].Label()))
 			}
 		}
 	}
@@ -132,7 +133,7 @@ func (p *Server) showFindings(ctx context.Context, v api.UIUser, q findingsReque
 	defer done()
 	findings := doctor.Examine(ctx, client, s.Cluster, doctor.Options{Hashes: q.Hashes})
 	for i, f := range findings {
-		findings[i].Found, findings[i].Remedy = escapeLines(f.Found), escapeLines(f.Remedy)
+		findings[i].Found, findings[i].Remedy = browse.EscapeLines(f.Found), browse.EscapeLines(f.Remedy)
 	}
 	return findings, nil
 }

@@ -7,6 +7,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/status"
 
+	"kvd/internal/browse"
 	"kvd/internal/mvcc"
 )
 
@@ -65,8 +66,10 @@ func toUserError(err error) *userError {
 	switch {
 	case errors.As(err, &own):
 		return own
-	case errors.Is(err, rpctypes.ErrGRPCPermissionDenied), errors.Is(err, rpctypes.ErrGRPCUserEmpty):
+	case errors.Is(err, browse.ErrDenied), errors.Is(err, rpctypes.ErrGRPCPermissionDenied), errors.Is(err, rpctypes.ErrGRPCUserEmpty):
 		return errDenied
+	case errors.Is(err, browse.ErrNoKey):
+		return errNoKey
 	case errors.Is(err, rpctypes.ErrGRPCCorrupt):
 		return errCorrupt
 	case errors.Is(err, mvcc.ErrCompacted):

@@ -4,6 +4,7 @@ import (
 	"io/fs"
 	"net/http"
 	"net/http/httptest"
+	"os"
 	"strings"
 	"testing"
 )
@@ -42,7 +43,11 @@ func TestOtherSitesGetNothing(t *testing.T) {
 }
 
 func TestThePageIsSmall(t *testing.T) {
-	total := len(kubernetesFields)
+	table, err := os.ReadFile("../browse/kubernetes.txt")
+	if err != nil {
+		t.Fatal(err)
+	}
+	total := len(table)
 	files, _ := fs.Glob(static, "static/*")
 	for _, file := range files {
 		text, _ := static.ReadFile(file)

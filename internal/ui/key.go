@@ -2,18 +2,13 @@ package ui
 
 import (
 	"context"
-	"errors"
-	"fmt"
 	"net/http"
 	"strconv"
 	"time"
 
-	"go.etcd.io/etcd/api/v3/mvccpb"
-	"google.golang.org/protobuf/proto"
-
 	"kvd/internal/api"
+	"kvd/internal/browse"
 	"kvd/internal/lease"
-	"kvd/internal/mvcc"
 )
 
 const (
@@ -23,32 +18,14 @@ const (
 
 // keyRequest requests a key at a revision.
 type keyRequest struct {
-	Key      keyText
-	Revision int64  `json:",string"` // 0 for the latest
-	Format   format // of the value; empty selects the best format
-}
-
-// version describes one version of a key. Numbers that can need all 64 bits are encoded as JSON
-// strings.
-type version struct {
-	Version  int64  `json:"version"`
-	Created  int64  `json:"created,string"`
-	Revision int64  `json:"revision,string"`
-	Bytes    int    `json:"bytes"`
-	Lease    string `json:"lease,omitempty"` // hexadecimal, as in kvctl
-}
-
-func versionOf(kv *mvccpb.KeyValue) version {
-	v := version{Version: kv.Version, Created: kv.CreateRevision, Revision: kv.ModRevision, Bytes: len(kv.Value)}
-	if kv.Lease != 0 {
-		v.Lease = fmt.Sprintf("%016x", kv.Lease)
-	}
-	return v
+	Key      browse.Key
+	Revision int64         `json:",string"` // 0 for the latest
+	Format   browse.Format // of the value; empty selects the best format
 }
 
 type keyResponse struct {
-	version
-	rendering
+	browse.Version
+	browse.Rendering
 }
 
 var errNoKey = &userError{
@@ -57,60 +34,15 @@ var errNoKey = &userError{
 }
 
 func showKey(ctx context.Context, v api.UIUser, q keyRequest) (keyResponse, error) {
-	keys, err := v.Keys(ctx, mvcc.Span{Key: []byte(q.Key)})
+	kv, err := browse.Get(ctx, source{v}, string(q.Key), q.Revision)
 	if err != nil {
 		return keyResponse{}, err
 	}
-	kv, err := get(keys, q.Key, q.Revision)
-	if err != nil {
-		return keyResponse{}, err
-	}
-	return keyResponse{versionOf(kv), render(kv.Value, q.Format)}, nil
+	return keyResponse{browse.VersionOf(kv), browse.Render(kv.Value, q.Format)}, nil
 }
 
-func get(keys *mvcc.View, key keyText, revision int64) (*mvccpb.KeyValue, error) {
-	found, err := keys.Range(mvcc.Query{Span: mvcc.Span{Key: []byte(key)}, Revision: revision})
-	if err != nil {
-		return nil, err
-	}
-	if len(found.KVs) == 0 {
-		return nil, errNoKey
-	}
-	kv := &mvccpb.KeyValue{}
-	return kv, proto.Unmarshal(found.KVs[0], kv)
-}
-
-// historyResponse lists the versions of a key, newest first, starting at the requested revision.
-type historyResponse struct {
-	Versions  []version `json:"versions"`
-	Next      int64     `json:"next,string,omitempty"` // the revision to request for older versions
-	Compacted bool      `json:"compacted,omitempty"`   // older versions have been compacted
-}
-
-func showHistory(ctx context.Context, v api.UIUser, q keyRequest) (a historyResponse, err error) {
-	keys, err := v.Keys(ctx, mvcc.Span{Key: []byte(q.Key)})
-	if err != nil {
-		return a, err
-	}
-	for revision := q.Revision; ; {
-		kv, err := get(keys, q.Key, revision)
-		if errors.Is(err, mvcc.ErrCompacted) && len(a.Versions) > 0 {
-			a.Compacted = true
-			return a, nil
-		}
-		if err != nil {
-			return a, err
-		}
-		if len(a.Versions) == pageVersions {
-			a.Next = revision
-			return a, nil
-		}
-		a.Versions = append(a.Versions, versionOf(kv))
-		if kv.ModRevision <= kv.CreateRevision {
-			return a, nil
-		}
-		revision = kv.ModRevision - 1
-	}
+func showHistory(ctx context.Context, v api.UIUser, q keyRequest) (browse.VersionPage, error) {
+	return browse.Versions(ctx, source{v}, string(q.Key), q.Revision, pageVersions)
 }
 
 type leaseRequest struct{ Lease string }

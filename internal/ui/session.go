@@ -9,6 +9,7 @@ import (
 	"google.golang.org/grpc/status"
 
 	"kvd/internal/api"
+	"kvd/internal/browse"
 )
 
 // port serves the web UI on a listener and holds that listener's sign-in policy.
@@ -116,9 +117,9 @@ type userResponse struct {
 }
 
 func (p *Server) showUser(_ context.Context, v api.UIUser, _ struct{}) (userResponse, error) {
-	a := userResponse{Member: escape(p.d.Name), Admin: v.Admin()}
+	a := userResponse{Member: browse.Escape(p.d.Name), Admin: v.Admin()}
 	if p.d.View().Users.Enabled() {
-		a.User = escape(v.Name())
+		a.User = browse.Escape(v.Name())
 	}
 	return a, nil
 }

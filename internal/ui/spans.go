@@ -4,68 +4,80 @@ import (
 	"context"
 	"errors"
 
-	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.etcd.io/etcd/api/v3/mvccpb"
+	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/api"
+	"kvd/internal/browse"
 	"kvd/internal/mvcc"
 )
 
-// lowest is the smallest possible key. As the end of a span, it means that the span is unbounded.
-const lowest = "\x00"
+// scanKeys is the number of keys that source.Scan reads at a time. It is small because each value
+// can be large.
+const scanKeys = 64
 
-// interval is the set of keys with from <= key < to. An empty to means no upper bound.
-type interval struct{ from, to string }
+// source implements browse.Source with the permissions of a user of the web UI.
+type source struct{ user api.UIUser }
 
-// below returns the interval of the keys with a prefix.
-func below(prefix string) interval {
-	return intervalOf(mvcc.Span{Key: []byte(max(prefix, lowest)), End: []byte(clientv3.GetPrefixRangeEnd(prefix))})
-}
-
-func intervalOf(s mvcc.Span) interval {
-	switch {
-	case s.Single():
-		return interval{string(s.Key), string(s.Key) + lowest}
-	case s.Open():
-		return interval{from: string(s.Key)}
+// Grants implements browse.Source.
+func (s source) Grants(context.Context) (grants []browse.Interval, _ error) {
+	for _, span := range s.user.Readable() {
+		grants = append(grants, browse.IntervalOf(span.Key, span.End))
 	}
-	return interval{string(s.Key), string(s.End)}
+	return grants, nil
 }
 
-func (i interval) span() mvcc.Span {
-	return mvcc.Span{Key: []byte(i.from), End: []byte(max(i.to, lowest))}
-}
-
-func (i interval) empty() bool { return i.to != "" && i.from >= i.to }
-
-// within returns the intersection of the interval with the spans, as ordered, non-overlapping
-// parts. The spans must be sorted by start key.
-func (i interval) within(spans []mvcc.Span) (parts []interval) {
-	for _, s := range spans {
-		part := intervalOf(s)
-		part.from = max(part.from, i.from)
-		if part.to == "" || i.to != "" && i.to < part.to {
-			part.to = i.to
-		}
-		if part.empty() {
-			continue
-		}
-		parts = append(parts, part)
-		if part.to == "" {
-			break
-		}
-		i.from = part.to
+// Sizes implements browse.Source.
+func (s source) Sizes(ctx context.Context, part browse.Interval, visit func(string, int) bool) error {
+	keys, err := s.user.Keys(ctx, spanOf(part))
+	if err != nil {
+		return err
 	}
-	return parts
+	return keys.Sizes(spanOf(part), visit)
 }
 
-// readable returns the parts of a prefix that the user may read. It returns errDenied if there are
-// none.
-func readable(v api.UIUser, prefix string) ([]interval, error) {
-	parts := below(prefix).within(v.Readable())
-	if len(parts) == 0 {
-		return nil, errDenied
+// Scan implements browse.Source.
+func (s source) Scan(ctx context.Context, q browse.Query, visit func(*mvccpb.KeyValue) bool) (int64, error) {
+	keys, err := s.user.Keys(ctx, spanOf(q.Interval))
+	if err != nil {
+		return 0, err
 	}
-	return parts, nil
+	if q.Revision == 0 {
+		q.Revision = keys.Revision()
+	}
+	for more := true; more && ctx.Err() == nil; {
+		page, err := keys.Range(mvcc.Query{Span: spanOf(q.Interval), Revision: q.Revision, KeysOnly: q.KeysOnly, Limit: scanKeys, StopAtLimit: true})
+		if errors.Is(err, mvcc.ErrCompacted) {
+			return 0, errors.Join(err, browse.ErrCompacted)
+		}
+		if err != nil {
+			return 0, err
+		}
+		for _, encoded := range page.KVs {
+			kv := &mvccpb.KeyValue{}
+			if err := proto.Unmarshal(encoded, kv); err != nil {
+				return 0, err
+			}
+			if !visit(kv) {
+				return q.Revision, nil
+			}
+			q.From = browse.After(string(kv.Key))
+		}
+		more = len(page.KVs) == scanKeys && !q.Empty()
+	}
+	return q.Revision, ctx.Err()
+}
+
+// TimeToLive implements browse.Source.
+func (s source) TimeToLive(ctx context.Context, lease int64) (int64, error) {
+	ctx, cancel := context.WithTimeout(ctx, leaderWait)
+	defer cancel()
+	return s.user.TimeToLive(ctx, lease)
+}
+
+func spanOf(i browse.Interval) mvcc.Span {
+	key, end := i.Range()
+	return mvcc.Span{Key: key, End: end}
 }
 
 // reads wraps a handler that reads keys. The wrapper waits for the semaphore, and retries if a

@@ -4,6 +4,7 @@ import (
 	"context"
 
 	"kvd/internal/api"
+	"kvd/internal/browse"
 	"kvd/internal/usage"
 )
 
@@ -14,7 +15,7 @@ func showUsage(ctx context.Context, v api.UIUser, _ struct{}) (usage.Report, err
 		return report, errNoAdmin
 	}
 	for i, c := range report.Callers {
-		report.Callers[i].User = escape(c.User)
+		report.Callers[i].User = browse.Escape(c.User)
 	}
 	return report, nil
 }

@@ -1,4 +1,4 @@
-package ui
+package browse
 
 import (
 	"bytes"
@@ -20,40 +20,41 @@ const (
 	maxNodes   = 50_000    // a larger document is shown undecoded
 )
 
-// format is a display format for a value.
-type format string
+// Format is a display format for a value.
+type Format string
 
+// The display formats.
 const (
-	asJSON format = "json"
-	asYAML format = "yaml"
-	asText format = "text"
-	asHex  format = "hex"
+	JSON Format = "json"
+	YAML Format = "yaml"
+	Text Format = "text"
+	Hex  Format = "hex"
 )
 
-// rendering is a value formatted for display.
-type rendering struct {
-	Formats []format `json:"formats"` // the available formats, best first
-	Format  format   `json:"format"`
+// Rendering is a value formatted for display.
+type Rendering struct {
+	Formats []Format `json:"formats"` // the available formats, best first
+	Format  Format   `json:"format"`
 	Text    string   `json:"text"`
 	Cut     bool     `json:"cut,omitempty"`  // the text is truncated
 	Note    string   `json:"note,omitempty"` // describes the detected type of the value
 }
 
-// render formats a value in the wanted format, or in the best one if the wanted format does not
+// Render formats a value in the wanted format, or in the best one if the wanted format does not
 // apply.
-func render(value []byte, wanted format) (r rendering) {
+func Render(value []byte, wanted Format) (r Rendering) {
 	document, err := parseJSON(value, new(nodeBudget), 0)
 	if err == nil {
-		r.Formats = []format{asJSON, asYAML}
+		r.Formats = []Format{JSON, YAML}
 	} else if document, err = parseKubernetes(value); err == nil {
-		r.Formats, r.Note = []format{asYAML, asJSON}, "A Kubernetes object, decoded from protobuf."
+		r.Formats, r.Note = []Format{YAML, JSON}, "A Kubernetes object, decoded from protobuf."
 	} else if bytes.HasPrefix(value, []byte("k8s:enc:")) {
 		r.Note = "Encrypted by the Kubernetes API server. Only the API server has the encryption key."
 	}
-	if isText(value) {
-		r.Formats = append(r.Formats, asText, asHex)
+	if IsText(value) {
+		r.Formats = append(r.Formats, Text, Hex)
 	} else {
-		r.Formats = append(r.Formats, asHex, asText)
+		r.Formats = append(r.Formats, Hex, Text)
 	}
 	r.Format = r.Formats[0]
 	if slices.Contains(r.Formats, wanted) {
@@ -61,20 +62,35 @@ func render(value []byte, wanted format) (r rendering) {
 	}
 	var text []byte
 	switch r.Format {
-	case asJSON:
+	case JSON:
 		text = appendJSON(nil, document, "\n")
-	case asYAML:
+	case YAML:
 		text = yamlOf(document)
-	case asText:
+	case Text:
 		text = value
-	case asHex:
+	case Hex:
 		text = []byte(hex.Dump(value[:min(len(value), shownBytes/4)])) // the dump has over four characters per byte
 	}
-	r.Text, r.Cut = escapeLines(string(text[:min(len(text), shownBytes)])), len(text) > shownBytes
+	r.Text, r.Cut = EscapeLines(string(text[:min(len(text), shownBytes)])), len(text) > shownBytes
 	return r
 }
 
-func isText(value []byte) bool {
+// Decode returns a Kubernetes object that is stored as protobuf or JSON, or any other JSON document,
+// as YAML. Unlike Render, it neither truncates nor escapes the text. It reports false for all other
+// values.
+func Decode(value []byte) ([]byte, bool) {
+	document, err := parseJSON(value, new(nodeBudget), 0)
+	if err != nil {
+		document, err = parseKubernetes(value)
+	}
+	if err != nil {
+		return nil, false
+	}
+	return yamlOf(document), true
+}
+
+// IsText reports whether value is UTF-8 without control characters other than white space.
+func IsText(value []byte) bool {
 	return utf8.Valid(value) && !bytes.ContainsFunc(value, func(r rune) bool { return unicode.IsControl(r) && !unicode.IsSpace(r) })
 }
 

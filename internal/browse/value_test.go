@@ -1,4 +1,4 @@
-package ui
+package browse
 
 import (
 	"encoding/json"
@@ -19,25 +19,25 @@ func TestAValueIsShownInTheFormatThatSuitsIt(t *testing.T) {
 	deep := strings.Repeat("[", 5000) + strings.Repeat("]", 5000)
 	for _, c := range []struct {
 		value       string
-		wanted, got format
+		wanted, got Format
 		text        string
 	}{
-		{document, "", asJSON, "{\n  \"z\": 12345678901234567890,\n  \"a\": [\n    \"<b>\",\n    \"true\",\n    null,\n    {}\n  ]\n}"},
-		{document, asYAML, asYAML, "z: 12345678901234567890\na:\n  - <b>\n  - \"true\"\n  - null\n  - {}\n"},
-		{document, asText, asText, document},
-		{"a: 1\n\tb\\", asJSON, asText, "a: 1\n\tb\\"},
-		{"42", "", asText, "42"},
-		{"\u202eevil", "", asText, `\xe2\x80\xaeevil`},
-		{"\x00\xff", "", asHex, "00000000  00 ff                                             |..|\n"},
-		{"\x00\xff", asText, asText, `\x00\xff`},
-		{deep, "", asText, deep},
+		{document, "", JSON, "{\n  \"z\": 12345678901234567890,\n  \"a\": [\n    \"<b>\",\n    \"true\",\n    null,\n    {}\n  ]\n}"},
+		{document, YAML, YAML, "z: 12345678901234567890\na:\n  - <b>\n  - \"true\"\n  - null\n  - {}\n"},
+		{document, Text, Text, document},
+		{"a: 1\n\tb\\", JSON, Text, "a: 1\n\tb\\"},
+		{"42", "", Text, "42"},
+		{"\u202eevil", "", Text, `\xe2\x80\xaeevil`},
+		{"\x00\xff", "", Hex, "00000000  00 ff                                             |..|\n"},
+		{"\x00\xff", Text, Text, `\x00\xff`},
+		{deep, "", Text, deep},
 	} {
-		if r := render([]byte(c.value), c.wanted); r.Format != c.got || r.Text != c.text || r.Cut {
+		if r := Render([]byte(c.value), c.wanted); r.Format != c.got || r.Text != c.text || r.Cut {
 			t.Errorf("%.60q as %q: %s, %.200q", c.value, c.wanted, r.Format, r.Text)
 		}
 	}
-	for _, f := range []format{asText, asHex} {
-		if r := render([]byte(strings.Repeat("x", shownBytes+1)), f); !r.Cut || len(r.Text) != shownBytes {
+	for _, f := range []Format{Text, Hex} {
+		if r := Render([]byte(strings.Repeat("x", shownBytes+1)), f); !r.Cut || len(r.Text) != shownBytes {
 			t.Errorf("a long value as %s: %d bytes, cut: %t", f, len(r.Text), r.Cut)
 		}
 	}
@@ -58,17 +58,17 @@ func objects(t testing.TB) map[string][]byte {
 
 func TestObjectsOfKubernetesAreDecoded(t *testing.T) {
 	for file, value := range objects(t) {
-		got, golden := render(value, "").Text, strings.TrimSuffix(file, ".pb")+".yaml"
+		got, golden := Render(value, "").Text, strings.TrimSuffix(file, ".pb")+".yaml"
 		if *update {
 			os.WriteFile(golden, []byte(got), 0o644)
 		}
 		if want, _ := os.ReadFile(golden); got != string(want) {
 			t.Errorf("%s:\n%s\nwant\n%s", file, got, want)
 		}
-		if text := render(value, asJSON).Text; !json.Valid([]byte(text)) {
+		if text := Render(value, JSON).Text; !json.Valid([]byte(text)) {
 			t.Errorf("%s as JSON: %s", file, text)
 		}
-		if r := render(value[:len(value)/2], ""); r.Format != asHex {
+		if r := Render(value[:len(value)/2], ""); r.Format != Hex {
 			t.Errorf("half of %s is shown as %s", file, r.Format)
 		}
 	}
@@ -96,8 +96,8 @@ func FuzzEveryValueCanBeShown(f *testing.F) {
 	}
 	f.Add([]byte(`{"a":[1,"b"]}`))
 	f.Fuzz(func(t *testing.T, value []byte) {
-		for _, wanted := range render(value, "").Formats {
-			if r := render(value, wanted); r.Format != wanted || len(r.Text) > 4*shownBytes {
+		for _, wanted := range Render(value, "").Formats {
+			if r := Render(value, wanted); r.Format != wanted || len(r.Text) > 4*shownBytes {
 				t.Errorf("as %s: %d bytes of %s", wanted, len(r.Text), r.Format)
 			}
 		}

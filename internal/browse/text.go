@@ -1,4 +1,4 @@
-package ui
+package browse
 
 import (
 	"fmt"
@@ -8,17 +8,17 @@ import (
 	"unicode/utf8"
 )
 
-// escape returns the form of a key that the web UI displays and sends in requests. Bytes that are
+// Escape returns the form of a key that is displayed, and that the web UI sends. Bytes that are
 // invalid UTF-8, are invisible or would reorder the surrounding text are written like \xff, and a
 // backslash is doubled. Such bytes therefore cannot make two keys look alike, and every key can be
 // typed.
-func escape(raw string) string {
+func Escape(raw string) string {
 	return escapeIf(strings.ReplaceAll(raw, `\`, `\\`), func(r rune) bool { return !unicode.IsPrint(r) })
 }
 
-// escapeLines escapes text that is only displayed, such as values. It keeps newlines, tabs and
+// EscapeLines escapes text that is only displayed, such as values. It keeps newlines, tabs and
 // backslashes.
-func escapeLines(raw string) string {
+func EscapeLines(raw string) string {
 	return escapeIf(raw, func(r rune) bool { return !unicode.IsGraphic(r) && r != '\n' && r != '\t' })
 }
 
@@ -38,9 +38,9 @@ func escapeIf(raw string, hidden func(rune) bool) string {
 	return text.String()
 }
 
-// unescape reverses escape. A backslash that begins no escape sequence, as a user may type it, is
+// Unescape reverses Escape. A backslash that begins no escape sequence, as a user may type it, is
 // kept.
-func unescape(text string) string {
+func Unescape(text string) string {
 	var raw strings.Builder
 	for i := 0; i < len(text); i++ {
 		b, rest := text[i], text[i:]
@@ -56,14 +56,14 @@ func unescape(text string) string {
 	return raw.String()
 }
 
-// keyText is a key, or part of a key, that is escaped in JSON.
-type keyText string
+// Key is a key, or part of a key, that is escaped in JSON.
+type Key string
 
 // MarshalText implements encoding.TextMarshaler.
-func (k keyText) MarshalText() ([]byte, error) { return []byte(escape(string(k))), nil }
+func (k Key) MarshalText() ([]byte, error) { return []byte(Escape(string(k))), nil }
 
 // UnmarshalText implements encoding.TextUnmarshaler.
-func (k *keyText) UnmarshalText(text []byte) error {
-	*k = keyText(unescape(string(text)))
+func (k *Key) UnmarshalText(text []byte) error {
+	*k = Key(Unescape(string(text)))
 	return nil
 }

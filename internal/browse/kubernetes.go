@@ -1,4 +1,4 @@
-package ui
+package browse
 
 import (
 	"bytes"
@@ -34,7 +34,7 @@ func parseKubernetes(value []byte) (*yaml.Node, error) {
 	}
 	typeMeta := wire.Find(envelope, 1).Bytes
 	version, kind := string(wire.Find(typeMeta, 1).Bytes), string(wire.Find(typeMeta, 2).Bytes)
-	if kind == "" || !isText([]byte(version+kind)) {
+	if kind == "" || !IsText([]byte(version+kind)) {
 		return nil, errNoDocument
 	}
 	d := &objectDecoder{messages: map[string]map[wire.Number]field{}}
@@ -150,7 +150,7 @@ func (d *objectDecoder) value(kind string, w wire.Field, depth int) (*yaml.Node,
 		return literalNode(strconv.FormatBool(w.Uint != 0)), nil
 	case w.Type == wire.Varint:
 		return literalNode(strconv.FormatInt(int64(w.Uint), 10)), nil
-	case kind == "string", kind == "" && (!isMessage(w.Bytes) || isText(w.Bytes) && !bytes.HasPrefix(w.Bytes, []byte("\n"))):
+	case kind == "string", kind == "" && (!isMessage(w.Bytes) || IsText(w.Bytes) && !bytes.HasPrefix(w.Bytes, []byte("\n"))):
 		return textNode(w.Bytes), nil
 	case kind == "bytes":
 		return stringNode(base64.StdEncoding.EncodeToString(w.Bytes)), nil
@@ -174,7 +174,7 @@ func (d *objectDecoder) value(kind string, w wire.Field, depth int) (*yaml.Node,
 
 // textNode returns a node with raw as text, or in base64 if raw is binary.
 func textNode(raw []byte) *yaml.Node {
-	if !isText(raw) {
+	if !IsText(raw) {
 		return stringNode(base64.StdEncoding.EncodeToString(raw))
 	}
 	return stringNode(string(raw))

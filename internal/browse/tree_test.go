@@ -1,4 +1,4 @@
-package ui
+package browse
 
 import (
 	"fmt"
@@ -7,17 +7,16 @@ import (
 	"strings"
 	"testing"
 
-	"kvd/internal/mvcc"
 	"kvd/internal/testkit"
 )
 
 // walkOver returns a function that visits the sorted keys as a keyspace does, and counts the
 // visits.
-func walkOver(keys []string, visited *int) func(mvcc.Span, func(string, int) bool) error {
-	return func(s mvcc.Span, visit func(string, int) bool) error {
-		from, _ := slices.BinarySearch(keys, string(s.Key))
+func walkOver(keys []string, visited *int) func(Interval, func(string, int) bool) error {
+	return func(s Interval, visit func(string, int) bool) error {
+		from, _ := slices.BinarySearch(keys, s.From)
 		for _, key := range keys[from:] {
-			if *visited++; !s.Contains([]byte(key)) || !visit(key, len(key)) {
+			if *visited++; !s.Contains(key) || !visit(key, len(key)) {
 				break
 			}
 		}
@@ -35,23 +34,23 @@ func TestPagesShowEveryReadableKeyOnce(t *testing.T) {
 	}
 	for range 300 {
 		var keys []string
-		var grants []mvcc.Span
+		var grants []Interval
 		for range 600 {
 			keys = append(keys, word(1, 6))
 		}
 		for range 1 + r.IntN(4) {
-			grants = append(grants, mvcc.Span{Key: []byte(word(1, 2)), End: []byte(word(0, 2))})
+			grants = append(grants, IntervalOf([]byte(word(1, 2)), []byte(word(0, 2))))
 		}
 		slices.Sort(keys)
 		keys = slices.Compact(keys)
-		slices.SortFunc(grants, func(a, b mvcc.Span) int { return strings.Compare(string(a.Key), string(b.Key)) })
-		q := keysRequest{Prefix: keyText(word(0, 1)), Separator: keyText(word(0, 2))}
+		slices.SortFunc(grants, func(a, b Interval) int { return strings.Compare(a.From, b.From) })
+		q := ListRequest{Prefix: Key(word(0, 1)), Separator: Key(word(0, 2))}
 		want := slices.DeleteFunc(slices.Clone(keys), func(key string) bool {
-			return !strings.HasPrefix(key, string(q.Prefix)) || !slices.ContainsFunc(grants, func(s mvcc.Span) bool { return s.Contains([]byte(key)) })
+			return !strings.HasPrefix(key, string(q.Prefix)) || !slices.ContainsFunc(grants, func(s Interval) bool { return s.Contains(key) })
 		})
 		for more := true; more; {
 			l := newListing(q, pageCounted)
-			l.fill(below(string(q.Prefix)).within(grants), walkOver(keys, new(int)))
+			l.fill(Prefix(string(q.Prefix)).Within(grants), walkOver(keys, new(int)))
 			want = checkEntries(t, l.Entries, want)
 			q.From, more = l.Next, l.Next != ""
 		}
@@ -62,7 +61,7 @@ func TestPagesShowEveryReadableKeyOnce(t *testing.T) {
 }
 
 // checkEntries checks that entries represent a prefix of keys, and returns the remaining keys.
-func checkEntries(t *testing.T, entries []entry, keys []string) []string {
+func checkEntries(t *testing.T, entries []Entry, keys []string) []string {
 	t.Helper()
 	for _, e := range entries {
 		n, bytes := 0, 0
@@ -84,11 +83,11 @@ func TestCountingIsBoundedAndHidesNoFolder(t *testing.T) {
 			keys = append(keys, fmt.Sprintf("%s%04d", folder, i))
 		}
 	}
-	l, visited := newListing(keysRequest{Separator: "/"}, 6500), 0
-	l.fill([]interval{below("")}, walkOver(keys, &visited))
+	l, visited := newListing(ListRequest{Separator: "/"}, 6500), 0
+	l.fill([]Interval{Prefix("")}, walkOver(keys, &visited))
 	var got []string
 	for _, e := range l.Entries {
-		got = append(got, fmt.Sprint(escape(string(e.Name)), " ", e.Keys, e.More))
+		got = append(got, fmt.Sprint(Escape(string(e.Name)), " ", e.Keys, e.More))
 	}
 	if want := []string{"/a/ 5000 false", "/b/ 1500 true", `\xff/ 1000 true`}; !slices.Equal(got, want) || visited > 7510 {
 		t.Errorf("%q after %d keys, want %q", got, visited, want)
@@ -100,9 +99,9 @@ func FuzzEveryKeyHasOneVisibleText(f *testing.F) {
 		f.Add(key)
 	}
 	f.Fuzz(func(t *testing.T, key string) {
-		text := escape(key)
-		if unescape(text) != key || strings.ToValidUTF8(text, "") != text || strings.ContainsAny(text, "\x00\n\u202e\u00a0") {
-			t.Errorf("%q is shown as %q, and read as %q", key, text, unescape(text))
+		text := Escape(key)
+		if Unescape(text) != key || strings.ToValidUTF8(text, "") != text || strings.ContainsAny(text, "\x00\n\u202e\u00a0") {
+			t.Errorf("%q is shown as %q, and read as %q", key, text, Unescape(text))
 		}
 	})
 }

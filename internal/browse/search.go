@@ -1,0 +1,82 @@
+package browse
+
+import (
+	"context"
+	"regexp"
+
+	"go.etcd.io/etcd/api/v3/mvccpb"
+)
+
+// Limits on one page of a search.
+const (
+	searchKeys  = 200_000  // keys examined
+	searchBytes = 64 << 20 // bytes examined
+)
+
+// SearchRequest requests one page of the keys that match a pattern.
+type SearchRequest struct {
+	Prefix     Key
+	Pattern    string // a substring, unless Regexp is set
+	Regexp     bool   // Pattern has RE2 syntax
+	IgnoreCase bool
+	Values     bool  // search the values instead of the names
+	From       Key   // Next from the previous page
+	Revision   int64 `json:",string"` // Revision from the previous page; 0 for the latest
+}
+
+// SearchPage is one page of a search. It can have a Next but no matches, because the work for a page
+// is limited.
+type SearchPage struct {
+	Matches  []Key `json:"matches"`
+	Examined int   `json:"examined"` // the number of keys
+	Revision int64 `json:"revision,string"`
+	Next     Key   `json:"next,omitempty"`    // start of the next page; empty on the last page
+	Limited  bool  `json:"limited,omitempty"` // the user's roles cover only part of the prefix
+}
+
+// Compile returns the request's pattern as a regular expression.
+func (q SearchRequest) Compile() (*regexp.Regexp, error) {
+	pattern := q.Pattern
+	if !q.Regexp {
+		pattern = regexp.QuoteMeta(pattern)
+	}
+	if q.IgnoreCase {
+		pattern = "(?i)" + pattern
+	}
+	return regexp.Compile(pattern)
+}
+
+// Search returns one page with up to limit matches. Values are matched as they are stored, so a
+// string inside a Kubernetes object is found, but the name of its field is not.
+func Search(ctx context.Context, source Source, q SearchRequest, limit int) (SearchPage, error) {
+	page := SearchPage{Matches: []Key{}}
+	pattern, err := q.Compile()
+	if err != nil {
+		return page, err
+	}
+	parts, err := Readable(ctx, source, string(q.Prefix))
+	if err != nil {
+		return page, err
+	}
+	page.Limited = !Covers(parts, Prefix(string(q.Prefix)))
+	var examinedBytes, matchedBytes int
+	query := Query{Interval: Interval{From: string(q.From)}, Revision: q.Revision, KeysOnly: !q.Values}
+	page.Revision, err = ScanParts(ctx, source, parts, query, func(kv *mvccpb.KeyValue) bool {
+		if len(page.Matches) == limit || matchedBytes > pageBytes || page.Examined == searchKeys || examinedBytes > searchBytes {
+			page.Next = Key(kv.Key)
+			return false
+		}
+		subject := kv.Key
+		if q.Values {
+			subject = kv.Value
+		}
+		page.Examined++
+		examinedBytes += len(subject)
+		if pattern.Match(subject) {
+			page.Matches = append(page.Matches, Key(kv.Key))
+			matchedBytes += len(kv.Key)
+		}
+		return true
+	})
+	return page, err
+}
