@@ -25,7 +25,7 @@ var layers = []layer{
 	{"model", `auth lease member mvcc`},
 	{"state", `state`},
 	{"engine", `peer replica watch`},
-	{"services", `api
+	{"services", `api autopilot
 		backup/target backup backup/restore backup/ship
 		httpapi maintenance
 		pki/parentca pki/adminclient pki pki/admin
