@@ -1,0 +1,152 @@
+// Package autorejoin implements the option auto-rejoin, with which a member whose data is missing
+// or damaged replaces itself under a new member ID.
+//
+// [Decide] holds all rules. The member without data runs them in a loop, and so does the running
+// member that changes the membership on its behalf. DESIGN.md has the safety argument.
+package autorejoin
+
+import (
+	"slices"
+	"strconv"
+	"time"
+
+	"kvd/internal/member"
+)
+
+// Self describes the member that has no usable data.
+type Self struct {
+	Name     string           `json:"name"`
+	PeerURLs []string         `json:"peer-urls"`
+	Damaged  bool             `json:"damaged,omitempty"` // it has data, which cannot be used
+	Member   member.ID        `json:"member,omitempty"`  // the ID in that data; 0 if unknown
+	Cluster  member.ClusterID `json:"cluster,omitempty"` // the cluster that it belonged to; 0 if unknown
+	Initial  bool             `json:"initial,omitempty"` // initial-cluster-state is "new"
+	// Running is set by a member that is still connected, and asks whether it could be replaced if
+	// it stopped.
+	Running bool    `json:"running,omitempty"`
+	Intent  *Intent `json:"intent,omitempty"` // the result of the last Record step
+}
+
+// State says what a peer has. Its values are sent between members.
+type State string
+
+// The states.
+const (
+	Silent  State = ""        // it has not responded
+	Empty   State = "empty"   // it has no data, and is deciding what to do
+	Damaged State = "damaged" // it has unusable data, or is being replaced
+	Running State = "running" // it runs as a member
+)
+
+// Peer is the response of another member.
+type Peer struct {
+	Name  string `json:"-"`
+	State State  `json:"state"`
+	// WasEmpty is true if the peer had no data at some time since the observing process started.
+	WasEmpty bool `json:"-"`
+	// Obstacle says why the peer cannot change the membership for others, as the predicate of a
+	// sentence. It is empty if the peer can.
+	Obstacle string `json:"obstacle,omitempty"`
+
+	// The following fields are set if the peer is Running.
+	Cluster member.ClusterID `json:"cluster,omitempty"`
+	Members []member.Member  `json:"members,omitempty"`
+	// Confirmed is true if Members was read after a linearizable read barrier.
+	Confirmed bool `json:"confirmed,omitempty"`
+
+	// The following fields are set only by a Running peer that has auto-rejoin enabled.
+	Elections   bool        `json:"elections,omitempty"` // its Raft term shows that an election has begun
+	Removed     []member.ID `json:"removed,omitempty"`
+	Connected   []member.ID `json:"connected,omitempty"` // including the peer itself
+	Corrupt     []member.ID `json:"corrupt,omitempty"`   // the members with a CORRUPT alarm; 0 is the whole cluster
+	MaxLearners int         `json:"max-learners,omitempty"`
+}
+
+func (p Peer) report() member.Report { return member.Report{Cluster: p.Cluster, Members: p.Members} }
+
+// at returns the member that p lists at this host's peer URLs.
+func (s Self) at(p Peer) (member.Member, bool) { return p.report().At(s.PeerURLs) }
+
+func (s Self) cluster() member.ClusterID {
+	if s.Intent != nil {
+		return s.Intent.Cluster
+	}
+	return s.Cluster
+}
+
+// mayHaveRunWith reports whether p's response rules out that this host is starting for the first
+// time as an initial member.
+func (s Self) mayHaveRunWith(p Peer) bool {
+	if p.State != Running {
+		return p.State == Damaged
+	}
+	m, listed := s.at(p)
+	return !listed || !m.Started() || m.HasRun() || p.Elections && !p.WasEmpty
+}
+
+// isAddedVoterOf reports whether p lists this host as a voter that was added and has not run.
+func (s Self) isAddedVoterOf(p Peer) bool {
+	m, listed := s.at(p)
+	return listed && !m.Learner && !m.Started()
+}
+
+// isKnownTo reports whether p knows, or may have forgotten, that this host has run.
+func (s Self) isKnownTo(p Peer) bool {
+	m, _ := s.at(p)
+	return m.Started() || p.State == Empty || p.State == Damaged
+}
+
+const (
+	// intentFresh is how long after Record the old member may be removed. An older Intent is
+	// recorded again, so that the time in the new ID is that of the replacement.
+	intentFresh = time.Minute
+	// intentLifetime is how long after Record the new member may be added.
+	intentLifetime = 24 * time.Hour
+)
+
+// Intent is the plan for one replacement. The host stores it before the old member is removed. It
+// is what distinguishes that removal from one by an operator or by autopilot.
+type Intent struct {
+	Cluster  member.ClusterID `json:"cluster"`
+	Old      member.ID        `json:"old"`
+	New      member.ID        `json:"new"`
+	PeerURLs []string         `json:"peer-urls"`
+	Promote  bool             `json:"promote"` // the new member is to become a voter
+	Voters   []member.ID      `json:"voters"`  // the voters before the removal, in ascending order
+}
+
+func (i *Intent) recorded() time.Time { return timeIn(i.New) }
+
+// origin is what the ID of an automatically added member says about it. The membership has no room
+// for another field, and the host may lose every file, so the ID is the only place where all
+// members can find this.
+type origin struct {
+	at    time.Time // when the ID was chosen, in whole seconds
+	voter bool      // the member replaces a voter
+}
+
+// id returns the member ID. Its lower half is the Unix time, and its upper half is a hash.
+func (o origin) id(peerURLs []string) member.ID {
+	seconds := uint32(o.at.Unix())
+	hash := member.NewID(peerURLs, "auto-rejoin "+strconv.FormatUint(uint64(seconds), 10)+" "+strconv.FormatBool(o.voter))
+	return hash>>32<<32 | member.ID(seconds)
+}
+
+func timeIn(id member.ID) time.Time { return time.Unix(int64(uint32(id)), 0) }
+
+// originOf is the inverse of origin.id. It returns false for a member that was added in another
+// way, or whose peer URLs have changed since.
+func originOf(m member.Member) (origin, bool) {
+	candidates := []origin{{timeIn(m.ID), true}, {timeIn(m.ID), false}}
+	at := slices.IndexFunc(candidates, func(o origin) bool { return o.id(m.PeerURLs) == m.ID })
+	if at < 0 {
+		return origin{}, false
+	}
+	return candidates[at], true
+}
+
+// wantsVote reports whether m is a voter, or a learner that replaces one.
+func wantsVote(m member.Member) bool {
+	from, _ := originOf(m)
+	return !m.Learner || from.voter
+}

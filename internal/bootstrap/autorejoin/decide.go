@@ -1,0 +1,252 @@
+package autorejoin
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"kvd/internal/member"
+)
+
+// Action is the next step of a member that has no usable data. Its values are sent between members.
+type Action string
+
+// The actions. A replacement consists of Record, Remove, Add and Join, in that order.
+const (
+	Wait      Action = "wait"      // observe again later
+	Blocked   Action = "blocked"   // like Wait, but an operator must act
+	Bootstrap Action = "bootstrap" // start as an initial member of a new cluster
+	Start     Action = "start"     // start as the new member that an operator has added
+	Record    Action = "record"    // store the Intent durably
+	Remove    Action = "remove"    // remove Intent.Old from the cluster
+	Add       Action = "add"       // add Intent.New as a learner
+	Join      Action = "join"      // set the old data aside and start as Intent.New
+)
+
+// Observation is everything that Decide takes into account.
+type Observation struct {
+	Self     Self
+	Peers    []Peer // every other member that this host knows of, including those that are Silent
+	Now      time.Time
+	Interval time.Duration // the minimum time between two replacements of one member
+}
+
+// Decision is the result of Decide.
+type Decision struct {
+	Action Action `json:"action"`
+	// Reason explains Wait and Blocked. It stays the same for as long as its cause does.
+	Reason string  `json:"reason,omitempty"`
+	Intent *Intent `json:"intent,omitempty"` // set for the steps of a replacement
+	Via    int     `json:"-"`                // for those steps, the index of the peer that they are based on
+}
+
+func waitf(format string, args ...any) Decision {
+	return Decision{Action: Wait, Reason: fmt.Sprintf(format, args...)}
+}
+
+func blockedf(format string, args ...any) Decision {
+	return Decision{Action: Blocked, Reason: fmt.Sprintf(format, args...)}
+}
+
+// Decide returns the next step of a member whose data is missing or damaged. The caller performs
+// the step, observes again and calls Decide again, until the action is Bootstrap, Start or Join.
+// Only Self.Intent has to survive a crash. Decide is a pure function, and DESIGN.md explains why its
+// rules are safe.
+func Decide(o Observation) Decision {
+	empty := !o.Self.Damaged && o.Self.Intent == nil
+	if empty && o.Self.Initial && !slices.ContainsFunc(o.Peers, o.Self.mayHaveRunWith) {
+		return o.onceAllRespond(Bootstrap, "a new cluster is bootstrapped only when every member has confirmed that it has no data")
+	}
+	via := o.bestPeer()
+	if via >= 0 {
+		d := o.decideWith(o.Peers[via])
+		if obstacle := o.Peers[via].Obstacle; obstacle != "" && slices.Contains([]Action{Record, Remove, Add}, d.Action) {
+			return blockedf("no running member can change the membership for this one (%s); correct that on one of them, or replace this member manually", o.obstacles())
+		}
+		d.Via = via
+		return d
+	}
+	// The addition of a voter can leave a cluster without quorum until that voter starts.
+	if empty && slices.ContainsFunc(o.Peers, o.Self.isAddedVoterOf) && !slices.ContainsFunc(o.Peers, o.Self.isKnownTo) {
+		return o.onceAllRespond(Start, "the cluster has no quorum, so every member must confirm that this one has never run")
+	}
+	return waitf("the other members have no quorum without this one (%s); if quorum is permanently lost, run 'kvd cluster recover' on a host that has the data", o.describePeers())
+}
+
+// onceAllRespond returns the action if no peer is silent.
+func (o Observation) onceAllRespond(action Action, why string) Decision {
+	if slices.ContainsFunc(o.Peers, func(p Peer) bool { return p.State == Silent }) {
+		return waitf("%s (%s)", why, o.describePeers())
+	}
+	return Decision{Action: action}
+}
+
+// bestPeer returns the index of a peer whose membership a quorum has confirmed, or -1. It prefers
+// the cluster that this host belongs to, and then a peer that can act.
+func (o Observation) bestPeer() int {
+	best, bestRank := -1, 0
+	for i, p := range o.Peers {
+		if !p.Confirmed {
+			continue
+		}
+		rank := 1
+		if _, listed := o.Self.at(p); p.Cluster == o.Self.cluster() || listed && o.Self.cluster() == 0 {
+			rank += 2
+		}
+		if p.Obstacle == "" {
+			rank++
+		}
+		if rank > bestRank {
+			best, bestRank = i, rank
+		}
+	}
+	return best
+}
+
+// decideWith decides on the basis of a confirmed membership.
+func (o Observation) decideWith(p Peer) Decision {
+	s := o.Self
+	here, listed := s.at(p)
+	_, automatic := originOf(here)
+	if listed && !here.Started() && !automatic && !s.Damaged {
+		return Decision{Action: Start}
+	}
+	if known := s.cluster(); known != 0 && known != p.Cluster {
+		return blockedf("%s is in cluster %s, but this host was a member of cluster %s; to join that cluster, replace this member manually", p.Name, p.Cluster, known)
+	}
+	if listed && !here.Started() && automatic && here.Learner && here.ID != s.Member {
+		return Decision{Action: Join, Intent: &Intent{Cluster: p.Cluster, New: here.ID, PeerURLs: here.PeerURLs, Promote: wantsVote(here)}}
+	}
+	if s.Member != 0 {
+		here, listed = p.report().Member(s.Member)
+	}
+	switch {
+	case listed && s.Member == 0 && here.Name != s.Name:
+		return blockedf("the member at this host's peer URL is named %q, not %q; check name and initial-advertise-peer-urls", here.Name, s.Name)
+	case listed:
+		return o.replace(p, here)
+	case s.Intent != nil:
+		return o.resume(p)
+	}
+	return stayOut("this host is not a member of the cluster, or has been removed from it")
+}
+
+func stayOut(why string) Decision {
+	return blockedf("%s, so it stays out; to use it again, add it as a new member", why)
+}
+
+// replace decides whether old may be removed now. Nothing has been changed yet, so it also checks
+// that the later steps can succeed.
+func (o Observation) replace(p Peer, old member.Member) Decision {
+	voters := votersOf(p.Members)
+	others := slices.DeleteFunc(slices.Clone(voters), func(id member.ID) bool { return id == old.ID || !slices.Contains(p.Connected, id) })
+	last, automatic := originOf(old)
+	switch {
+	case p.Obstacle != "": // It does not report its connections or alarms.
+		return Decision{Action: Record}
+	case slices.Contains(p.Connected, old.ID) && !o.Self.Running:
+		return waitf("member %s is still connected to %s; if it runs on another host, check this host's name and peer URL", old.ID, p.Name)
+	case len(others) <= len(voters)/2:
+		return waitf("the other members have no quorum without this one: %d of %d voters remain connected to %s", len(others), len(voters), p.Name)
+	case slices.ContainsFunc(p.Corrupt, func(id member.ID) bool { return id != old.ID }):
+		return blockedf("the cluster has a CORRUPT alarm that is not this member's, so the others' data cannot be trusted; run 'kvctl doctor'")
+	case automatic && o.Now.Sub(last.at).Abs() < o.Interval:
+		return waitf("this member was already replaced at %s, and is not replaced again before %s (auto-rejoin-interval); check its disk",
+			last.at.UTC().Format(time.RFC3339), last.at.Add(o.Interval).UTC().Format(time.RFC3339))
+	}
+	if d, full := p.checkLearners(old.ID); full {
+		return d
+	}
+	if i := o.Self.Intent; i != nil && i.Old == old.ID && slices.Equal(i.Voters, voters) && o.Now.Sub(i.recorded()).Abs() < intentFresh {
+		return Decision{Action: Remove, Intent: i}
+	}
+	i := &Intent{Cluster: p.Cluster, Old: old.ID, PeerURLs: old.PeerURLs, Promote: wantsVote(old), Voters: voters}
+	for at := o.Now; i.New == 0 || i.New == old.ID || slices.Contains(p.Removed, i.New); at = at.Add(time.Second) {
+		i.New = origin{at, i.Promote}.id(i.PeerURLs)
+	}
+	return Decision{Action: Record, Intent: i}
+}
+
+// resume continues a replacement whose old member is no longer in the cluster.
+func (o Observation) resume(p Peer) Decision {
+	i := o.Self.Intent
+	_, taken := p.report().At(i.PeerURLs)
+	newcomer := slices.ContainsFunc(p.Members, func(m member.Member) bool {
+		from, automatic := originOf(m)
+		return !m.Learner && !slices.Contains(i.Voters, m.ID) && (!automatic || !from.voter)
+	})
+	switch {
+	case slices.Contains(p.Removed, i.New):
+		return stayOut(fmt.Sprintf("member %s, which this host was to become, has been removed", i.New))
+	case taken, i.Promote && newcomer && len(votersOf(p.Members)) >= len(i.Voters):
+		return stayOut("another member has taken this one's place")
+	case o.Now.Sub(i.recorded()) > intentLifetime:
+		return stayOut("the replacement of this member was interrupted more than a day ago")
+	}
+	if d, full := p.checkLearners(0); full && p.Obstacle == "" {
+		return d
+	}
+	return Decision{Action: Add, Intent: i}
+}
+
+// checkLearners reports whether the cluster has no room for a learner, even without the member
+// leaving, and returns the decision for that case.
+func (p Peer) checkLearners(leaving member.ID) (d Decision, full bool) {
+	var names []string
+	temporary := false
+	for _, m := range p.Members {
+		if m.Learner && m.ID != leaving {
+			names = append(names, cmp.Or(m.Name, m.ID.String()))
+			temporary = temporary || wantsVote(m) || !m.Started()
+		}
+	}
+	switch {
+	case len(names) < p.MaxLearners:
+		return d, false
+	case temporary:
+		return waitf("the cluster accepts no more learners until one of these is promoted or removed: %s", strings.Join(names, ", ")), true
+	}
+	return blockedf("this member must return as a learner, but the cluster accepts only %d and has %d; raise max-learners on all members, or remove a learner", p.MaxLearners, len(names)), true
+}
+
+func votersOf(members []member.Member) (ids []member.ID) {
+	for _, m := range members {
+		if !m.Learner {
+			ids = append(ids, m.ID)
+		}
+	}
+	slices.Sort(ids)
+	return ids
+}
+
+// describePeers lists the state of each peer.
+func (o Observation) describePeers() string {
+	var all []string
+	for _, p := range o.Peers {
+		text := "is running"
+		switch p.State {
+		case Silent:
+			text = cmp.Or(p.Obstacle, "does not respond")
+		case Empty:
+			text = "has no data"
+		case Damaged:
+			text = "has damaged data"
+		case Running:
+		}
+		all = append(all, p.Name+" "+text)
+	}
+	return cmp.Or(strings.Join(all, ", "), "no other member is known")
+}
+
+// obstacles lists the peers that cannot act, with the reasons.
+func (o Observation) obstacles() string {
+	var all []string
+	for _, p := range o.Peers {
+		if p.Obstacle != "" {
+			all = append(all, p.Name+" "+p.Obstacle)
+		}
+	}
+	return strings.Join(all, "; ")
+}

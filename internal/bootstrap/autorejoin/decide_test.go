@@ -1,0 +1,232 @@
+package autorejoin
+
+import (
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"kvd/internal/member"
+)
+
+func testTime() time.Time { return time.Unix(1_800_000_000, 0) }
+
+func urlsOf(name string) []string { return []string{"http://" + name + ":2380"} }
+
+func voter(id member.ID, name string) member.Member {
+	return member.Member{ID: id, Name: name, PeerURLs: urlsOf(name), ClientURLs: []string{"http://" + name + ":2379"}}
+}
+
+func learner(id member.ID, name string) member.Member {
+	m := voter(id, name)
+	m.Learner = true
+	return m
+}
+
+// wiped returns what member c observes after it has lost its data, while a and b have quorum. Only a
+// responds.
+func wiped() Observation {
+	return Observation{
+		Self: Self{Name: "c", PeerURLs: urlsOf("c"), Initial: true}, Now: testTime(), Interval: time.Hour,
+		Peers: []Peer{{
+			Name: "a", State: Running, Cluster: 7, Confirmed: true, Elections: true, MaxLearners: 1,
+			Members: []member.Member{voter(1, "a"), voter(2, "b"), voter(3, "c")}, Connected: []member.ID{1, 2},
+		}, {Name: "b"}},
+	}
+}
+
+func (p *Peer) remove(id member.ID) {
+	p.Members = slices.DeleteFunc(p.Members, func(m member.Member) bool { return m.ID == id })
+	p.Removed = append(p.Removed, id)
+}
+
+// advance performs steps until Decide returns the given action, and returns that decision.
+func advance(t *testing.T, o *Observation, until Action) Decision {
+	t.Helper()
+	for range 5 {
+		d := Decide(*o)
+		p := &o.Peers[d.Via]
+		switch d.Action {
+		case until:
+			return d
+		case Record:
+			o.Self.Intent = d.Intent
+		case Remove:
+			p.remove(d.Intent.Old)
+		case Add:
+			p.Members = append(p.Members, member.Member{ID: d.Intent.New, PeerURLs: d.Intent.PeerURLs, Learner: true})
+		default:
+			t.Fatalf("got %+v before %s", d, until)
+		}
+	}
+	t.Fatalf("%s was never reached", until)
+	return Decision{}
+}
+
+func expect(t *testing.T, o Observation, action Action, reason string) {
+	t.Helper()
+	if d := Decide(o); d.Action != action || !strings.Contains(d.Reason, reason) {
+		t.Errorf("got %s %q, want %s %q", d.Action, d.Reason, action, reason)
+	}
+}
+
+func TestReplacementUsesANewIDAndKeepsTheRole(t *testing.T) {
+	for _, wasLearner := range []bool{false, true} {
+		o := wiped()
+		o.Peers[0].Members[2].Learner = wasLearner
+		for _, step := range []Action{Record, Remove, Add} {
+			advance(t, &o, step)
+		}
+		i := advance(t, &o, Join).Intent
+		if i.New == 3 || i.New != o.Self.Intent.New || i.Promote == wasLearner || !slices.Equal(o.Peers[0].Removed, []member.ID{3}) {
+			t.Errorf("was a learner: %v; got %+v after removing %v", wasLearner, i, o.Peers[0].Removed)
+		}
+		o.Self.Intent = nil // The disk is wiped again before the first start.
+		if again := advance(t, &o, Join).Intent; again.New != i.New || again.Promote != i.Promote {
+			t.Errorf("without the intent: %+v, want %+v", again, i)
+		}
+	}
+}
+
+func TestConditionsThatPreventARemoval(t *testing.T) {
+	for name, c := range map[string]struct {
+		change func(*Self, *Peer)
+		action Action
+		reason string
+	}{
+		"no quorum":     {func(_ *Self, p *Peer) { p.Confirmed = false }, Wait, "a is running, b does not respond"},
+		"connected":     {func(_ *Self, p *Peer) { p.Connected = []member.ID{1, 2, 3} }, Wait, "still connected"},
+		"needed":        {func(s *Self, p *Peer) { s.Running, p.Connected = true, []member.ID{1, 3} }, Wait, "1 of 3 voters"},
+		"cluster alarm": {func(_ *Self, p *Peer) { p.Corrupt = []member.ID{0} }, Blocked, "CORRUPT"},
+		"two alarms":    {func(_ *Self, p *Peer) { p.Corrupt = []member.ID{2, 3} }, Blocked, "CORRUPT"},
+		"own alarm":     {func(_ *Self, p *Peer) { p.Corrupt = []member.ID{3} }, Remove, ""},
+		"other cluster": {func(_ *Self, p *Peer) { p.Cluster = 8 }, Blocked, "was a member of cluster 7"},
+		"other name":    {func(s *Self, _ *Peer) { s.Name = "d" }, Blocked, `named "c"`},
+		"only etcd":     {func(_ *Self, p *Peer) { p.Obstacle, p.Connected = "runs etcd", nil }, Blocked, "a runs etcd"},
+		"spare":         {func(_ *Self, p *Peer) { p.Members = append(p.Members, learner(4, "d")) }, Blocked, "max-learners"},
+		"other rejoin": {func(_ *Self, p *Peer) {
+			p.Members = append(p.Members, learner(origin{testTime(), true}.id(urlsOf("d")), "d"))
+		}, Wait, "promoted or removed: d"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			o := wiped()
+			advance(t, &o, Remove)
+			c.change(&o.Self, &o.Peers[0])
+			expect(t, o, c.action, c.reason)
+		})
+	}
+}
+
+func TestAPeerThatCanActIsPreferred(t *testing.T) {
+	o := wiped()
+	o.Peers[1] = o.Peers[0]
+	o.Peers[0].Obstacle = "runs etcd"
+	if d := Decide(o); d.Action != Record || d.Via != 1 {
+		t.Errorf("got %+v", d)
+	}
+}
+
+func TestAMemberIsReplacedAtMostOncePerInterval(t *testing.T) {
+	o := wiped()
+	id := advance(t, &o, Join).Intent.New
+	o.Peers[0].Members[2], o.Self.Intent = learner(id, "c"), nil
+	o.Now = o.Now.Add(time.Hour - time.Second)
+	expect(t, o, Wait, "not replaced again before 2027-01-15T09:00:00Z")
+	o.Now = o.Now.Add(time.Second)
+	if i := advance(t, &o, Join).Intent; i.New == id || !i.Promote {
+		t.Errorf("a learner that was replacing a voter got %+v", i)
+	}
+}
+
+func TestASpentIDIsNotChosenAgain(t *testing.T) {
+	o := wiped()
+	o.Interval = 0
+	seen := map[member.ID]bool{}
+	for range 3 {
+		id := advance(t, &o, Join).Intent.New
+		if seen[id] {
+			t.Fatalf("%s was chosen twice", id)
+		}
+		seen[id], o.Peers[0].Members[2], o.Self.Intent = true, voter(id, "c"), nil
+	}
+}
+
+func TestARemovedMemberStaysOut(t *testing.T) {
+	for name, change := range map[string]func(*Observation, *Peer){
+		"without an intent": func(o *Observation, _ *Peer) { o.Self.Intent = nil },
+		"with damaged data": func(o *Observation, p *Peer) {
+			o.Self.Intent, o.Self.Damaged, o.Self.Member = nil, true, 3
+			p.Members = append(p.Members, voter(4, "c"))
+		},
+		"replaced by a spare": func(_ *Observation, p *Peer) { p.Members = append(p.Members, voter(4, "d")) },
+		"replaced by a spare that had rejoined": func(_ *Observation, p *Peer) {
+			p.Members = append(p.Members, voter(origin{testTime(), false}.id(urlsOf("d")), "d"))
+		},
+		"new ID removed": func(o *Observation, p *Peer) { p.remove(o.Self.Intent.New) },
+		"after a day":    func(o *Observation, _ *Peer) { o.Now = o.Now.Add(25 * time.Hour) },
+	} {
+		t.Run(name, func(t *testing.T) {
+			o := wiped()
+			advance(t, &o, Add)
+			change(&o, &o.Peers[0])
+			expect(t, o, Blocked, "stays out")
+		})
+	}
+}
+
+func TestAnotherRejoiningVoterDoesNotTakeThePlace(t *testing.T) {
+	o := wiped()
+	advance(t, &o, Add)
+	p := &o.Peers[0]
+	p.Members = append(p.Members, learner(origin{testTime(), true}.id(urlsOf("d")), "d"))
+	expect(t, o, Wait, "promoted or removed: d")
+	p.Members[2].Learner = false
+	expect(t, o, Add, "")
+}
+
+func TestBootstrapNeedsEveryMember(t *testing.T) {
+	initial := wiped().Peers[0]
+	initial.Confirmed, initial.Elections = false, false
+	stale := initial
+	initial.Members = slices.Clone(initial.Members)
+	initial.Members[2].ClientURLs = nil
+	elected, electedSince := initial, initial
+	elected.Elections = true
+	electedSince.Elections, electedSince.WasEmpty, stale.WasEmpty = true, true, true
+	for name, c := range map[string]struct {
+		other Peer
+		want  Action
+	}{
+		"empty":                     {Peer{State: Empty}, Bootstrap},
+		"silent":                    {Peer{WasEmpty: true}, Wait},
+		"damaged":                   {Peer{State: Damaged}, Wait},
+		"just bootstrapped":         {initial, Bootstrap},
+		"may have had this vote":    {elected, Wait},
+		"elected since this start":  {electedSince, Bootstrap},
+		"knows that this one ran":   {stale, Wait},
+		"does not list this member": {Peer{State: Running, Members: initial.Members[:2]}, Wait},
+	} {
+		t.Run(name, func(t *testing.T) {
+			o := wiped()
+			o.Peers = []Peer{{State: Empty}, c.other}
+			expect(t, o, c.want, "")
+			o.Self.Damaged = true
+			expect(t, o, Wait, "")
+			o.Self.Damaged, o.Self.Initial = false, false
+			expect(t, o, Wait, "")
+		})
+	}
+}
+
+func TestAMemberThatAnOperatorAddedStarts(t *testing.T) {
+	o := wiped()
+	o.Self.Initial, o.Self.Cluster = false, 8
+	o.Peers[0].Members[2] = member.Member{ID: 3, PeerURLs: urlsOf("c")}
+	expect(t, o, Start, "")
+	o.Peers[0].Confirmed = false
+	expect(t, o, Wait, "b does not respond")
+	o.Peers[1] = o.Peers[0]
+	expect(t, o, Start, "")
+	o.Peers[1].Members = wiped().Peers[0].Members
+	expect(t, o, Wait, "no quorum")
+}
