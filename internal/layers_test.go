@@ -24,7 +24,7 @@ var layers = []layer{
 	{"I/O", `credential datadir httpproxy listen logging memlimit rolling rpc store wal`},
 	{"model", `auth lease member mvcc`},
 	{"state", `state`},
-	{"engine", `peer replica watch`},
+	{"engine", `peer/address peer replica watch`},
 	{"services", `api autopilot
 		backup/target backup backup/restore backup/ship
 		httpapi maintenance

@@ -1,0 +1,226 @@
+// Package address decides what a member does about changed peer addresses: at which URL it dials
+// another member, whether a process is a clone, and whether it publishes its own URLs.
+//
+// The package performs no I/O and reads no clock. peer.Locator collects the observations and carries
+// out the decisions. The section "Changed addresses" of ../DESIGN.md explains the rules.
+package address
+
+import (
+	"slices"
+	"strings"
+	"time"
+
+	"kvd/internal/member"
+	"kvd/internal/notice"
+)
+
+// Instance identifies one run of a member's process. Two instances that respond under one member ID
+// at the same time are a member and its clone. Zero stands for etcd and for kvd 1.9 or older.
+type Instance uint64
+
+// Response is what a server said about itself when it was asked at URL.
+type Response struct {
+	URL      string           `json:"-"`
+	Cluster  member.ClusterID `json:"cluster"`
+	History  member.History   `json:"history"`
+	Member   member.ID        `json:"member"` // zero if Instance is zero
+	Instance Instance         `json:"instance"`
+	// Claims lists the URLs at which the server wants to be dialed. See Observations.Claims.
+	Claims []string `json:"claims"`
+}
+
+// Observations holds what a member knows at the end of a round of requests.
+type Observations struct {
+	Self     member.ID
+	Instance Instance
+	Cluster  member.ClusterID
+	History  member.History
+	Members  []member.Member // the local membership, which may be stale
+
+	Configured []string // the advertised peer URLs
+	// Settled holds the advertised peer URLs of the last Decision.Settle, and is stored with the
+	// member's data. It is nil if there was none. It is empty, but not nil, from just before a
+	// publication until the next Settle.
+	Settled []string
+	// Original is Decision.Original of the previous round of this process.
+	Original string
+
+	// Responses must include a response from every registered URL that gave one in this round.
+	Responses []Response
+	// DialedAt lists the URLs at which other members last dialed this process. It has an empty
+	// string for a member that does not say, and that therefore knows only registered URLs.
+	DialedAt []string
+
+	Quorum  time.Duration // for how long a quorum has confirmed Members; zero if none does
+	Running time.Duration // for how long this process has run
+}
+
+// Decision is what a member must do after a round.
+type Decision struct {
+	// Hints holds the URL to dial for each member that is not at its registered URLs.
+	Hints map[member.ID]string
+	// Original is not empty if this process is a clone. It is the URL of the process that was
+	// copied. A clone must neither send nor receive Raft messages.
+	Original string
+	// Publish holds the peer URLs that this member must register, or is nil.
+	Publish []string
+	// Settle means that the configured URLs need no publication, and must be stored as Settled.
+	Settle bool
+
+	// State and Text say why the member is not acting. State is empty if there is nothing to say.
+	State notice.State
+	Text  string
+}
+
+// Decide applies all rules to the observations of one round.
+func Decide(o Observations) Decision {
+	d := Decision{Hints: map[member.ID]string{}, Original: o.original()}
+	if d.Original != "" {
+		d.State, d.Text = notice.Blocked, o.describeOwnClone(d.Original)
+		return d
+	}
+	for _, m := range o.Members {
+		if hint := o.hint(m); hint != "" && m.ID != o.Self {
+			d.Hints[m.ID] = hint
+		}
+	}
+	o.decideOwnURLs(&d)
+	for _, m := range o.Members {
+		if first, second := o.twins(m); second != "" {
+			d.State, d.Text = notice.Blocked, DescribeClone(m, first, second)
+		}
+	}
+	return d
+}
+
+// OriginalOf returns the URL at which another process runs as member id, or "" if there is none. The
+// responses must come from the URLs at which that member is dialed, and must have been requested
+// after the given instance made itself known. If there is an original, the instance is a clone, and
+// its requests must be rejected for as long as it runs.
+func (o Observations) OriginalOf(id member.ID, instance Instance) string {
+	for _, r := range o.Responses {
+		if o.mayBe(r, id) && r.Instance != instance {
+			return r.URL
+		}
+	}
+	return ""
+}
+
+// Moved reports whether this member has an address that it may have to publish. A member whose
+// configuration has not changed has not moved, whatever an operator has registered for it.
+func (o Observations) Moved() bool {
+	self, known := o.self()
+	return known && o.Unsettled() && len(o.Configured) > 0 && !overlap(o.Configured, self.PeerURLs)
+}
+
+// Unsettled reports whether the configured URLs have changed since the last Decision.Settle.
+func (o Observations) Unsettled() bool {
+	return o.Settled == nil || !slices.Equal(slices.Sorted(slices.Values(o.Settled)), slices.Sorted(slices.Values(o.Configured)))
+}
+
+// Claims returns the URLs at which this member wants to be dialed.
+func (o Observations) Claims() []string {
+	self, _ := o.self()
+	switch {
+	case o.Original != "":
+		return nil
+	case o.Moved():
+		return o.Configured
+	}
+	return self.PeerURLs
+}
+
+func (o Observations) self() (member.Member, bool) {
+	at := slices.IndexFunc(o.Members, func(m member.Member) bool { return m.ID == o.Self })
+	if at < 0 {
+		return member.Member{}, false
+	}
+	return o.Members[at], true
+}
+
+// inCluster reports whether a response comes from this cluster.
+func (o Observations) inCluster(r Response) bool {
+	return r.Cluster == o.Cluster && !o.History.Contradicts(r.History)
+}
+
+// mayBe reports whether a response comes from member id, or from a member that does not tell its ID.
+func (o Observations) mayBe(r Response, id member.ID) bool {
+	return o.inCluster(r) && (r.Member == id || r.Instance == 0)
+}
+
+// atHome returns the response of m from one of its registered URLs.
+func (o Observations) atHome(m member.Member) (Response, bool) {
+	at := slices.IndexFunc(o.Responses, func(r Response) bool { return o.mayBe(r, m.ID) && contains(m.PeerURLs, r.URL) })
+	if at < 0 {
+		return Response{}, false
+	}
+	return o.Responses[at], true
+}
+
+// twins returns the URLs of two processes that both run as m, the registered one first. second is
+// empty if there is at most one.
+func (o Observations) twins(m member.Member) (first, second string) {
+	one, found := o.atHome(m)
+	for _, r := range o.Responses {
+		switch {
+		case !o.inCluster(r) || r.Member != m.ID:
+		case !found:
+			one, found = r, true
+		case r.Instance != one.Instance && !contains(m.PeerURLs, r.URL):
+			return one.URL, r.URL
+		}
+	}
+	return "", ""
+}
+
+// original returns the URL that shows this process to be a clone. Only a member that has moved can
+// be one. It is a clone if its old address still responds under its ID. It is part of a copy of the
+// cluster if that is true of a member that it has found at a new address.
+func (o Observations) original() string {
+	if o.Original != "" || !o.Moved() || len(o.Members) == 1 {
+		return o.Original
+	}
+	self, _ := o.self()
+	if r, found := o.atHome(self); found && r.Instance != o.Instance {
+		return r.URL
+	}
+	for _, m := range o.Members {
+		if first, second := o.twins(m); second != "" && contains(m.PeerURLs, first) && m.ID != o.Self {
+			return first
+		}
+	}
+	return ""
+}
+
+// hint returns the URL at which m must be dialed, or "" for its registered URLs.
+func (o Observations) hint(m member.Member) string {
+	_, home := o.atHome(m)
+	if _, twin := o.twins(m); home || twin != "" {
+		return ""
+	}
+	for _, r := range o.Responses {
+		if o.inCluster(r) && r.Member == m.ID && contains(r.Claims, r.URL) && (Secure(r.URL) || !slices.ContainsFunc(m.PeerURLs, Secure)) {
+			return r.URL
+		}
+	}
+	return ""
+}
+
+// Secure reports whether a URL uses TLS.
+func Secure(url string) bool {
+	return strings.HasPrefix(url, "https://") || strings.HasPrefix(url, "unixs://")
+}
+
+// hostPort strips the scheme from a URL, because a migration to TLS is not a move.
+func hostPort(url string) string {
+	_, rest, _ := strings.Cut(strings.TrimRight(url, "/"), "://")
+	return rest
+}
+
+func contains(urls []string, url string) bool {
+	return slices.ContainsFunc(urls, func(u string) bool { return hostPort(u) == hostPort(url) })
+}
+
+func overlap(a, b []string) bool {
+	return slices.ContainsFunc(a, func(u string) bool { return contains(b, u) })
+}

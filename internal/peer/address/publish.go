@@ -1,0 +1,136 @@
+package address
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"kvd/internal/member"
+	"kvd/internal/notice"
+)
+
+const (
+	// ShortGrace is how long a moved member that has a quorum waits to be dialed at its registered
+	// URLs, once another member has dialed it at a configured URL.
+	ShortGrace = time.Second
+	// LongGrace is the same wait if no member dials it at all.
+	LongGrace = 5 * time.Second
+	// SearchTime is how long a moved member looks for a quorum before it asks for an operator. It
+	// keeps looking afterward.
+	SearchTime = 30 * time.Second
+)
+
+// decideOwnURLs decides whether this member publishes its configured URLs.
+func (o Observations) decideOwnURLs(d *Decision) {
+	self, known := o.self()
+	switch {
+	case !known || !o.Unsettled():
+	case !o.Moved():
+		d.Settle = o.Settled == nil || o.Quorum > 0 // A stale membership may agree by chance.
+	case o.Quorum == 0:
+		d.State, d.Text = o.describeSearch(self, d.Hints)
+	case overlap(self.PeerURLs, alias(o.Configured)):
+		if holder, taken := o.holder(o.Configured); taken {
+			d.State = notice.Waiting
+			d.Text = fmt.Sprintf("this member is registered at %s until %s, which is still registered at this address, has published its new address or is removed",
+				list(self.PeerURLs), label(holder))
+		} else {
+			d.Publish = o.Configured
+		}
+	case o.reachedAt(self.PeerURLs) || slices.Contains(o.DialedAt, ""), o.Settled == nil && len(o.Members) == 1:
+		d.Settle = true
+	default:
+		o.decidePublication(self, d)
+	}
+}
+
+// decidePublication handles a moved member that has a quorum, and is not reached at its registered
+// URLs.
+func (o Observations) decidePublication(self member.Member, d *Decision) {
+	witnessed := overlap(o.DialedAt, o.Configured)
+	// Without a witness, the member acts only if it has seen its configuration change.
+	edited := o.Settled != nil && o.reachedAt(o.Configured)
+	switch {
+	case witnessed && o.Quorum >= ShortGrace, edited && (o.Quorum >= LongGrace || len(o.Members) == 1):
+		d.Publish = o.Configured
+		if _, taken := o.holder(o.Configured); taken {
+			d.Publish = alias(o.Configured)
+		}
+	case o.Quorum >= SearchTime:
+		d.State = notice.Blocked
+		d.Text = fmt.Sprintf("no member reaches this one at %s, where it is registered, or at %s, which it advertises; "+
+			"check the firewall and initial-advertise-peer-urls, or run \"kvctl member update %s --peer-urls=%[2]s\"", list(self.PeerURLs), list(o.Configured), o.Self)
+	}
+}
+
+// reachedAt reports whether a request to one of the URLs has arrived at this process.
+func (o Observations) reachedAt(urls []string) bool {
+	return overlap(o.DialedAt, urls) ||
+		slices.ContainsFunc(o.Responses, func(r Response) bool { return r.Instance == o.Instance && contains(urls, r.URL) })
+}
+
+// holder returns another member that is registered at one of the URLs.
+func (o Observations) holder(urls []string) (member.Member, bool) {
+	for _, m := range o.Members {
+		if m.ID != o.Self && overlap(m.PeerURLs, urls) {
+			return m, true
+		}
+	}
+	return member.Member{}, false
+}
+
+// alias returns other spellings of the URLs, with a zero before the port. The membership rejects a
+// URL that another member has, so of two members that have swapped addresses, neither could go
+// first. An alias frees the old URL, and reaches the member as the new URL does.
+func alias(urls []string) (aliases []string) {
+	for _, u := range urls {
+		port := strings.LastIndexByte(u, ':') + 1
+		aliases = append(aliases, u[:port]+"0"+u[port:])
+	}
+	return aliases
+}
+
+// describeSearch says why a moved member has no quorum.
+func (o Observations) describeSearch(self member.Member, hints map[member.ID]string) (notice.State, string) {
+	var missing []string
+	for _, m := range o.Members {
+		if _, home := o.atHome(m); m.ID != o.Self && !home && hints[m.ID] == "" {
+			missing = append(missing, label(m))
+		}
+	}
+	text := fmt.Sprintf("this member has moved from %s to %s, and needs a quorum to publish that", list(self.PeerURLs), list(o.Configured))
+	if len(missing) == 0 {
+		return notice.Waiting, text
+	}
+	text += "; it has not found " + strings.Join(missing, ", ")
+	for _, r := range o.Responses {
+		if _, registered := o.holder([]string{r.URL}); o.inCluster(r) && r.Instance == 0 && !registered {
+			return notice.Blocked, text + fmt.Sprintf("; the member at %s runs etcd or kvd 1.9 or older, which cannot follow a move without a quorum; run this version of kvd there", r.URL)
+		}
+	}
+	if o.Running < SearchTime {
+		return notice.Waiting, text
+	}
+	return notice.Blocked, text + "; start them, or if they have moved too, list their new peer URLs in initial-cluster and restart this member"
+}
+
+func (o Observations) describeOwnClone(original string) string {
+	return fmt.Sprintf("this host is a copy and takes no part in the cluster, because the original still runs at %s; "+
+		"stop this member, and delete its data before you add the host as a new member", original)
+}
+
+// DescribeClone returns the notice about a second process that runs as member m.
+func DescribeClone(m member.Member, original, clone string) string {
+	return fmt.Sprintf("%s runs twice, at %s and at %s; the second is a copy and is rejected; stop it, and delete its data before you add its host as a new member",
+		label(m), original, clone)
+}
+
+func label(m member.Member) string {
+	if m.Name == "" {
+		return "member " + m.ID.String()
+	}
+	return "member " + m.Name
+}
+
+func list(urls []string) string { return strings.Join(urls, ",") }
