@@ -4,6 +4,8 @@ import (
 	"sync"
 
 	"go.etcd.io/raft/v3/raftpb"
+
+	"kvd/internal/listen"
 )
 
 // outStreamMessages is how many messages may wait for one stream; further messages are
@@ -24,6 +26,7 @@ type outStream struct {
 type streamWriter struct {
 	wake     chan struct{} // signaled when the queue becomes non-empty; capacity 1
 	replaced chan struct{} // closed when another request opens the stream
+	link     listen.Link
 }
 
 // isOpen reports whether the member has the stream open.
@@ -53,8 +56,8 @@ func (s *outStream) offer(m *raftpb.Message) (open, taken bool) {
 
 // attach opens the stream, replacing any request that had it open. It drops the queued messages and
 // returns their number.
-func (s *outStream) attach() (o *streamWriter, lost int) {
-	o = &streamWriter{wake: make(chan struct{}, 1), replaced: make(chan struct{})}
+func (s *outStream) attach(link listen.Link) (o *streamWriter, lost int) {
+	o = &streamWriter{wake: make(chan struct{}, 1), replaced: make(chan struct{}), link: link}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.writer != nil {
@@ -63,6 +66,16 @@ func (s *outStream) attach() (o *streamWriter, lost int) {
 	lost = len(s.queue)
 	s.writer, s.queue, s.signalled = o, nil, false
 	return o, lost
+}
+
+// link returns the stream's connection, or false if the stream is not open.
+func (s *outStream) link() (listen.Link, bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.writer == nil {
+		return listen.Link{}, false
+	}
+	return s.writer.link, true
 }
 
 // detach closes the stream, unless another request has replaced o. It returns the queued messages,

@@ -37,6 +37,7 @@ type health struct {
 	pauses        pauseMonitor
 	peers         peerHealth
 	commits       commitWatch
+	losses        lossWatch
 	resignation   resignation
 	published     atomic.Pointer[Condition] // may be read by any goroutine
 
@@ -56,8 +57,13 @@ func newHealth(s *raftState, e *environment) *health {
 		database: diskMonitor{interval: o.Heartbeat, hungAfter: databaseHungAfter * o.Election},
 		peers:    peerHealth{raftState: s, validFor: o.Election, received: map[uint64]receivedReport{}},
 		commits:  commitWatch{core: s.core, options: o},
+		losses:   lossWatch{core: s.core, options: o, segments: e.deps.Segments},
 	}
-	h.resignation = resignation{raftState: s, options: o, peers: &h.peers, commits: &h.commits, send: e.deps.Send, logger: e.logger, metrics: e.metrics}
+	h.losses.reset()
+	h.resignation = resignation{
+		raftState: s, options: o, peers: &h.peers, commits: &h.commits,
+		send: e.deps.Send, discard: e.deps.DiscardUnsent, logger: e.logger, metrics: e.metrics,
+	}
 	h.published.Store(&Condition{})
 	return h
 }
@@ -172,7 +178,11 @@ func (h *health) notReceiving() bool { return h.published.Load().NotReceiving > 
 // resignIfImpaired sets c.CommitStalled, and transfers leadership if another voter would do better.
 func (h *health) resignIfImpaired(c *Condition) {
 	r := &h.resignation
+	r.discardLateMessages()
 	stall, lag := h.commits.update(h.now, h.resumed, h.peers.followerMayBeWriting())
+	if h.losses.update(h.now, h.commits.lastIndex) {
+		r.resignOverLoss()
+	}
 	var reason ResignReason
 	maxLatency := max(h.wal.low, stall) / fasterBy
 	switch {
@@ -223,6 +233,7 @@ func (h *health) leadershipChanged() {
 	}
 	h.resignation.leadershipChanged()
 	h.commits.reset(h.now)
+	h.losses.reset()
 }
 
 // logChanges logs each impairment when it begins and when it ends.

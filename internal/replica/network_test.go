@@ -163,3 +163,48 @@ func TestAMembershipChangeWaitsForALeaderThatAppliesLate(t *testing.T) {
 		}
 	})
 }
+
+func TestALeaderResignsIfAFollowerLagsAndAllOfItsLinksAreLossy(t *testing.T) {
+	for name, c := range map[string]struct {
+		lossyLinks   int
+		followerLags bool
+		resigns      bool
+	}{
+		"all links":         {lossyLinks: 2, followerLags: true, resigns: true},
+		"one link":          {lossyLinks: 1, followerLags: true},
+		"all links, no lag": {lossyLinks: 2},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				var lossy sync.Map // member IDs
+				var discarded atomic.Bool
+				begun := time.Now()
+				board, _, members := startCluster(t, 3, func(h *home) {
+					defaultTimeouts(h)
+					h.discardUnsent = func() { discarded.Store(true) }
+					h.segments = func(id member.ID) (sent, retransmitted int64) {
+						sent = time.Since(begun).Milliseconds()
+						if _, ok := lossy.Load(id); ok {
+							return sent, sent / 3
+						}
+						return sent, sent / 50
+					}
+				})
+				leader, lagging := leaderOf(t, members)
+				for _, m := range members {
+					if m == lagging || c.lossyLinks == 2 {
+						lossy.Store(member.ID(m.deps.Member), true)
+					}
+				}
+				board.drop(func(m *raftpb.Message) bool {
+					return m.GetFrom() == leader.deps.Member &&
+						(m.GetType() == raftpb.MsgTimeoutNow || c.followerLags && m.GetTo() == lagging.deps.Member && m.GetType() == raftpb.MsgApp)
+				})
+				writeDuring(5*time.Second, leader, 0)
+				if leads := leader.Status().Leading(); leads == c.resigns || discarded.Load() != c.resigns {
+					t.Errorf("it leads: %t; it discarded its unsent messages: %t", leads, discarded.Load())
+				}
+			})
+		})
+	}
+}

@@ -16,6 +16,8 @@ const (
 	resignedFor = 5 * time.Minute
 	// fasterBy is how many times faster than the leader's disk a successor's disk must be.
 	fasterBy = 10
+	// discardAfter is how many heartbeat intervals a resigning leader allows for MsgTimeoutNow to arrive.
+	discardAfter = 3
 )
 
 // resignation transfers leadership away from a leader that degrades the cluster, if the other
@@ -26,6 +28,7 @@ type resignation struct {
 	peers   *peerHealth
 	commits *commitWatch
 	send    func([]*raftpb.Message)
+	discard func() // see Dependencies.DiscardUnsent
 	logger  *slog.Logger
 	metrics *Metrics
 
@@ -34,6 +37,7 @@ type resignation struct {
 	reason    ResignReason // reason for the latest successful attempt
 	at        time.Time    // when it succeeded
 
+	discardAt   time.Time // when to call discard; zero if it is not due
 	successorAt time.Time // when resignOverLag last found a successor
 
 	ledTerm        uint64    // term in which this member is the leader; 0 if it is not
@@ -95,6 +99,16 @@ func (r *resignation) resign(reason ResignReason, to uint64) {
 	// Raft's transfer would first wait for the successor to catch up, but entries are not reaching
 	// it. Tell it to start an election instead, which is safe at any time.
 	r.send([]*raftpb.Message{{Type: raftpb.MsgTimeoutNow.Enum(), From: new(r.core.self), To: &to, Term: new(r.core.term)}})
+	r.discardAt = r.now.Add(discardAfter * r.options.Heartbeat)
+}
+
+// discardLateMessages completes the silence of a resigning leader. On a lossy link, TCP would keep
+// delivering its earlier messages for seconds, and each would restart a follower's election timer.
+func (r *resignation) discardLateMessages() {
+	if !r.discardAt.IsZero() && !r.now.Before(r.discardAt) {
+		r.discardAt = time.Time{}
+		r.discard()
+	}
 }
 
 // resignOverLag resigns if commits lag and a successor has been available for two ticks in a row.
@@ -108,6 +122,21 @@ func (r *resignation) resignOverLag(lag time.Duration) {
 		r.resign(ResignCommitStalled, to)
 	}
 	r.successorAt = r.now
+}
+
+// resignOverLoss resigns in favor of the voter with the longest log. It does not require recent
+// reports, because the loss delays them. If the loss affects all members, leadership stops moving
+// once the other voters have resigned too.
+func (r *resignation) resignOverLoss() {
+	voters := r.core.Voters()
+	var best, bestMatch uint64
+	r.core.Progress(func(id, match uint64) {
+		report := r.peers.received[id].report
+		if id != r.core.self && slices.Contains(voters, id) && !report.has(reportStalled|reportResigned) && report != 0 && match > bestMatch {
+			best, bestMatch = id, match
+		}
+	})
+	r.resign(ResignCommitStalled, best)
 }
 
 // silent reports whether this leader withholds heartbeats and appends, because it is resigning over
@@ -127,6 +156,9 @@ func (r *resignation) leadershipChanged() {
 		r.ledTerm = r.core.term
 		return
 	}
+	if r.ledTerm != 0 && r.ledTerm == r.core.term { // In a later term, the others ignore late messages.
+		r.discard()
+	}
 	switch {
 	case r.attempt != "" && r.now.Sub(r.attemptAt) <= 2*r.options.Election, r.silent(r.now):
 		r.reason, r.at = r.attempt, r.now
@@ -135,7 +167,7 @@ func (r *resignation) leadershipChanged() {
 	case r.ledTerm != 0 && r.ledTerm == r.core.term && len(r.core.Voters()) > 2:
 		r.standBackUntil = r.now.Add(2 * r.options.Election)
 	}
-	r.attempt, r.ledTerm = "", 0
+	r.attempt, r.ledTerm, r.discardAt = "", 0, time.Time{}
 }
 
 // recent returns why this member resigned, if it did within resignedFor.
