@@ -202,7 +202,7 @@ func reportFound(to io.Writer, change restore.Change, found restore.Candidates) 
 		if c.Mass {
 			kind = "at once"
 		}
-		fmt.Fprintf(to, "%s %s  revision %-10d %7d deleted, %-8s  --at %s\n", mark, c.Time.Format(time.RFC3339), c.Revision, c.Keys, kind, c.At)
+		fmt.Fprintf(to, "%s %s  revision %-10d %7d %s, %-8s  --at %s\n", mark, c.Time.Format(time.RFC3339), c.Revision, c.Keys, what, kind, c.At)
 	}
 }
 

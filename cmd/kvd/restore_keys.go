@@ -8,13 +8,17 @@ import (
 	"io"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/pflag"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/apiclient"
 	"kvd/internal/apiclient/memberlist"
+	"kvd/internal/backup"
 	"kvd/internal/backup/restore"
 	"kvd/internal/backup/restore/putback"
 	"kvd/internal/member"
@@ -104,6 +108,9 @@ func restoreKeys(ctx context.Context, t *tool, from string, m *pointInTimeFlags,
 	// backup.
 	r.cluster = putback.NewCluster(r.running.ActiveConnection())
 	header, err := r.cluster.Probe(ctx, p.Prefix)
+	if p.User != "" && errors.Is(err, rpctypes.ErrUserEmpty) {
+		return cli.Failf(cli.ExitError, "--user has no password; use NAME:PASSWORD, or set %s", apiclient.PasswordVariable)
+	}
 	if err != nil {
 		return explainCancel(fmt.Errorf("read the cluster at %s: %w; specify --cacert, --cert, --key and --user as for kvctl, or on a member's host use --into unix:///run/kvd/kvd.sock, which needs none of them",
 			r.endpoint, cmp.Or(ctx.Err(), err)))
@@ -119,7 +126,28 @@ func restoreKeys(ctx context.Context, t *tool, from string, m *pointInTimeFlags,
 	if history.Cluster != r.id.String() && !p.otherCluster {
 		return r.otherClusterError("the backup belongs to cluster " + history.Cluster)
 	}
+	// A search in a backup that lacks the accident would find an earlier change, and older values.
+	if history.Cluster == r.id.String() && m.before != "" && m.at == "" && m.revision == 0 && m.generation == "" {
+		history, err = r.awaitBackup(ctx, func() (*backup.History, error) { return m.list(ctx, from) }, header.GetRevision())
+		if err != nil {
+			return explainCancel(err)
+		}
+	}
 	return explainCancel(m.read(ctx, t, history, o.Progress, func(then *pastDatabase) error { return r.run(ctx, then) }))
+}
+
+// backupCatchUp is how long --into waits for the backup to reach the cluster's revision.
+const backupCatchUp = 30 * time.Second
+
+func (r *keyRestore) awaitBackup(ctx context.Context, list func() (*backup.History, error), revision int64) (*backup.History, error) {
+	history, err := restore.AwaitRevision(ctx, list, revision, backupCatchUp, func(e *restore.BehindError) {
+		fmt.Fprintf(r.tool.errs, "Waiting for up to %s: %v.\n", backupCatchUp, e)
+	})
+	if behind, ok := errors.AsType[*restore.BehindError](err); ok {
+		err = fmt.Errorf("%w, so the backup may lack the change that you are looking for; nothing has been changed. \"kvctl status\" shows why the backup is behind. "+
+			"To search the backup as it is, add --revision %d", err, behind.Backup)
+	}
+	return history, err
 }
 
 func (r *keyRestore) otherClusterError(found string) error {
@@ -161,6 +189,11 @@ func (r *keyRestore) run(ctx context.Context, then *pastDatabase) (err error) {
 	if then.history != nil {
 		a.At = then.At.String()
 	}
+	if !r.otherCluster {
+		if err := r.cluster.CheckNames(ctx, then, then.Revision, r.Prefix); err != nil {
+			return fmt.Errorf("cluster at %s: %w; nothing has been changed. Pass the client URL of a member to --into, and the full prefix to --prefix", r.endpoint, err)
+		}
+	}
 	a.Plan, err = putback.Compare(ctx, then, r.cluster, r.Options)
 	if err != nil {
 		return fmt.Errorf("cluster at %s: %w", r.endpoint, err)
@@ -174,6 +207,9 @@ func (r *keyRestore) run(ctx context.Context, then *pastDatabase) (err error) {
 	}
 	r.showPlan(say, &a)
 	if a.Plan.Writes > 0 && !r.preview {
+		if err := a.Plan.CheckQuota(ctx); err != nil {
+			return err
+		}
 		if err := r.confirm(ctx); err != nil {
 			return err
 		}

@@ -21,6 +21,8 @@ var ErrNoEndpoint = errors.New("kvd proxy: no member of the cluster can be reach
 // errReadOnly is the error for a write to a read-only proxy.
 var errReadOnly = status.Error(codes.PermissionDenied, "kvd proxy: this proxy is read-only; send writes to a member, or to a proxy without proxy = \"readonly\"")
 
+var errNamespace = status.Error(codes.FailedPrecondition, "kvd proxy: this proxy has a namespace, and the client needs the full names of keys")
+
 // forwarder forwards requests to members and returns their responses. It implements
 // leasing.Members.
 type forwarder struct {
@@ -44,6 +46,9 @@ type call struct {
 
 // pass serves a unary call from the cache if possible, and otherwise forwards it to a member.
 func (f *forwarder) pass(ctx context.Context, c *call, request *frame) (*frame, error) {
+	if len(f.namespace) > 0 && len(rpc.Metadata(ctx, rpc.RejectNamespaceKey)) > 0 {
+		return nil, errNamespace
+	}
 	if err := f.prepare(c, request); err != nil {
 		return nil, err
 	}

@@ -72,6 +72,10 @@ type connKey struct{}
 // accessors make.
 type metadataKey struct{}
 
+// RejectNamespaceKey is the metadata key with which a client asks a proxy that has a namespace to
+// reject its unary call.
+const RejectNamespaceKey = "kvd-reject-namespace"
+
 // Metadata returns the values that the client sent for a key, which must be in lower case. The
 // caller must not modify the result.
 func Metadata(ctx context.Context, key string) []string {

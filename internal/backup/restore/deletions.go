@@ -27,38 +27,48 @@ const (
 )
 
 // step holds the deletions of one second, or those of a single revision that deletes at least
-// massKeys keys.
+// massKeys keys. A search for changes counts overwrites in the same way.
 type step struct {
 	Match
 	atomic bool // the step is such a single revision
 }
 
-// changes collects the steps of a search. It keeps all steps when searching for deletions, and only
-// the newest otherwise.
+// changes collects the matches of a search.
 type changes struct {
 	wanted     Change
 	generation string
-	steps      []step
+	latest     Match
+	steps      []step // of deletions, or of the overwrites under a prefix
+	recent     recentKeys
 }
 
 // observe records the matching events of one entry. It has the signature of an observer.
 func (c *changes) observe(index uint64, at time.Time, events []*mvcc.Event) {
+	var all Match
 	var next step
+	count := func(m *Match, e *mvcc.Event) {
+		if m.Changes == 0 {
+			*m = Match{Before: backup.PointInTime{Generation: c.generation, Index: index - 1}, Revision: e.Revision().Main, First: at, Last: at, Key: e.Key()}
+		}
+		m.Changes++
+		m.lastRevision = e.Revision().Main
+	}
 	for _, e := range events {
 		if !c.wanted.matches(e) {
 			continue
 		}
-		if next.Changes == 0 {
-			next.Match = Match{Before: backup.PointInTime{Generation: c.generation, Index: index - 1}, Revision: e.Revision().Main, First: at, Last: at, Key: e.Key()}
+		count(&all, e)
+		if c.wanted.Deleted || c.wanted.Prefix && c.recent.countsTowardBurst(e, at) {
+			count(&next.Match, e)
 		}
-		next.Changes++
+	}
+	if all.Changes > 0 {
+		c.latest = all
 	}
 	next.atomic = next.Changes >= massKeys
 	last := len(c.steps) - 1
 	switch {
 	case next.Changes == 0:
-	case !c.wanted.Deleted:
-		c.steps = append(c.steps[:0], next)
 	case last >= 0 && !next.atomic && !c.steps[last].atomic && at.Unix() == c.steps[last].Last.Unix():
 		c.steps[last].add(next.Match)
 	default:
@@ -68,7 +78,7 @@ func (c *changes) observe(index uint64, at time.Time, events []*mvcc.Event) {
 
 // add extends the match with later changes.
 func (f *Match) add(later Match) {
-	f.Last = later.Last
+	f.Last, f.lastRevision = later.Last, later.lastRevision
 	f.Changes += later.Changes
 }
 
@@ -76,11 +86,11 @@ func (f *Match) add(later Match) {
 // back.
 func gapBetween(earlier, later Match) time.Duration { return later.First.Sub(earlier.Last).Abs() }
 
-// candidatesOf groups the steps and chooses the most likely group. There must be at least one step.
+// candidatesOf groups the steps of deletions and chooses the most likely group. There must be at least one step.
 // searched is the length of the period that was searched.
 func candidatesOf(c Change, steps []step, searched time.Duration) Candidates {
 	var bursts []burst
-	if c.Deleted && c.Prefix {
+	if c.Prefix {
 		bursts = massDeletions(steps, searched)
 	}
 	// Consecutive mass deletions form one group, and so do consecutive ordinary deletions.

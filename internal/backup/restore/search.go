@@ -1,6 +1,7 @@
 package restore
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"strings"
@@ -50,14 +51,16 @@ func (c Change) matches(e *mvcc.Event) bool {
 	return (e.Key() == c.Key || c.Prefix && strings.HasPrefix(e.Key(), c.Key)) && (e.Delete() || !c.Deleted)
 }
 
-// Match is a change of keys, or a group of related deletions.
+// Match is a change of keys, or a group of related changes.
 type Match struct {
 	Before      backup.PointInTime // the point in time just before the first change
 	Revision    int64              // revision of the first change
 	First, Last time.Time          // as precise as the backup's timestamps
 	Key         string             // the first key that changed
 	Changes     int
-	Mass        bool // a mass deletion, which stands out from the surrounding deletions
+	Mass        bool // a mass deletion or a burst of overwrites, which stands out from its surroundings
+
+	lastRevision int64
 }
 
 // Candidates holds the matches of a search, newest first.
@@ -66,17 +69,18 @@ type Candidates struct {
 	Chosen int // index in All of the most likely match
 }
 
-// lookBack is how far back a search looks for a mass deletion if it finds only ordinary deletions.
+// lookBack is how far back a search looks for a mass change if it finds only ordinary changes.
 const lookBack = time.Hour
 
-// Before searches backward from a point in time for a change, and chooses the newest match. When it
-// searches for deletions under a prefix, it prefers the newest mass deletion.
+// Before searches backward from a point in time for a change, and chooses the newest match. Under a
+// prefix, it prefers the newest mass deletion or burst of overwrites.
 func (r *Reader) Before(ctx context.Context, c Change, until backup.PointInTime) (found Candidates, err error) {
 	p, err := NewPlan(ctx, r.history, until)
 	if err != nil {
 		return found, err
 	}
 	var steps []step
+	var latest Match
 	end := backup.LastOf(p.Snapshot, p.Segments).Time
 	for {
 		earlier := &changes{wanted: c, generation: p.Snapshot.Generation}
@@ -85,15 +89,21 @@ func (r *Reader) Before(ctx context.Context, c Change, until backup.PointInTime)
 		}
 		steps = append(earlier.steps, steps...)
 		begun := p.Snapshot.Time
-		if len(steps) > 0 {
-			if found = candidatesOf(c, steps, end.Sub(begun)); found.settled(c, begun, end) {
+		latest = cmp.Or(latest, earlier.latest)
+		if latest.Changes > 0 {
+			if c.Deleted {
+				found = candidatesOf(c, steps, end.Sub(begun))
+			} else {
+				found = changeCandidates(latest, steps, end.Sub(begun))
+			}
+			if found.settled(c, begun, end) {
 				return found, nil
 			}
 		}
 		p, err = planBefore(r.history, p)
 		switch {
 		case err == nil && p != nil:
-		case len(steps) > 0:
+		case latest.Changes > 0:
 			return found, nil
 		case err != nil:
 			return found, fmt.Errorf("since %s there has been no %s; %w", begun.Format(time.RFC3339Nano), c, err)
@@ -106,7 +116,7 @@ func (r *Reader) Before(ctx context.Context, c Change, until backup.PointInTime)
 // settled reports whether searching further back than begun is unlikely to change the chosen match.
 func (f Candidates) settled(c Change, begun, end time.Time) bool {
 	switch chosen := f.All[f.Chosen]; {
-	case !c.Deleted:
+	case !c.Deleted && !c.Prefix:
 		return true
 	case chosen.Mass:
 		return chosen.First.Sub(begun) > burstPause

@@ -4,12 +4,17 @@ import (
 	"bytes"
 	"context"
 	"fmt"
+	"strings"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"kvd/internal/clock"
+	"kvd/internal/usage"
 )
 
 // txnKeys and txnBytes limit the size of a transaction. They are within the defaults of max-txn-ops
@@ -104,9 +109,10 @@ func (a *applier) prepare(ctx context.Context, writes []write) (puts []put, err 
 // commit writes keys in one transaction. If some of the keys make it fail, commit retries each half
 // recursively until it has isolated them.
 func (a *applier) commit(ctx context.Context, puts []put) error {
-	response, err := callWithRetry(ctx, a.cluster.KV.Txn, txnOf(puts))
-	tooMany, leaseEnded := is(err, rpctypes.ErrTooManyOps), is(err, rpctypes.ErrLeaseNotFound)
-	tooLarge := is(err, rpctypes.ErrRequestTooLarge) || status.Code(err) == codes.ResourceExhausted && !is(err, rpctypes.ErrNoSpace) && !isTransient(err)
+	response, err := a.send(ctx, puts)
+	leaseEnded, tooLarge := is(err, rpctypes.ErrLeaseNotFound), is(err, rpctypes.ErrRequestTooLarge) || isExhausted(err, "larger than max")
+	// A limit that rejects the transaction may admit fewer keys.
+	tooMany := is(err, rpctypes.ErrTooManyOps) || !tooLarge && isExhausted(err, "") && !is(err, rpctypes.ErrNoSpace) && !isTransient(err)
 	first := puts[0]
 	switch {
 	case err != nil && !tooLarge && !leaseEnded && (!tooMany || len(puts) == 1):
@@ -136,6 +142,25 @@ func (a *applier) commit(ctx context.Context, puts []put) error {
 		a.result.Conflicts.add(first.key)
 	}
 	return nil
+}
+
+// send sends the transaction that writes the keys. If a rate limit rejects even a single key, because
+// other clients of the role use it up, send waits for its turn.
+func (a *applier) send(ctx context.Context, puts []put) (*pb.TxnResponse, error) {
+	for end := time.Now().Add(retryFor); ; {
+		response, err := callWithRetry(ctx, a.cluster.KV.Txn, txnOf(puts))
+		if len(puts) > 1 || !isExhausted(err, string(usage.Writes)) || time.Now().After(end) {
+			return response, err
+		}
+		if err := clock.Sleep(ctx, retryPause); err != nil {
+			return nil, err
+		}
+	}
+}
+
+// isExhausted reports whether err is a ResourceExhausted status whose message contains text.
+func isExhausted(err error, text string) bool {
+	return status.Code(err) == codes.ResourceExhausted && strings.Contains(err.Error(), text)
 }
 
 func sizeOf(puts []put) (size int) {

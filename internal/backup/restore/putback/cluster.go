@@ -27,13 +27,14 @@ const (
 
 // Cluster is a client of a running kvd or etcd cluster.
 type Cluster struct {
-	KV     pb.KVClient
-	Leases pb.LeaseClient
+	KV          pb.KVClient
+	Leases      pb.LeaseClient
+	Maintenance pb.MaintenanceClient
 }
 
 // NewCluster returns a Cluster that uses conn.
 func NewCluster(conn grpc.ClientConnInterface) Cluster {
-	return Cluster{pb.NewKVClient(conn), pb.NewLeaseClient(conn)}
+	return Cluster{pb.NewKVClient(conn), pb.NewLeaseClient(conn), pb.NewMaintenanceClient(conn)}
 }
 
 // Probe checks that the keys with a prefix can be read, and returns the response header, which

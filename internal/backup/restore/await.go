@@ -1,0 +1,47 @@
+package restore
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"kvd/internal/backup"
+	"kvd/internal/clock"
+)
+
+// awaitInterval is the time between two listings of a backup that is catching up.
+const awaitInterval = 500 * time.Millisecond
+
+// BehindError means that a backup has not reached the revision of its cluster.
+type BehindError struct{ Backup, Cluster int64 }
+
+func (e *BehindError) Error() string {
+	return fmt.Sprintf("the backup ends at revision %d, but the cluster is at revision %d", e.Backup, e.Cluster)
+}
+
+// AwaitRevision lists a backup until it has reached the revision, and returns that listing. It calls
+// waiting once if it has to wait, and returns a BehindError if the timeout passes first.
+func AwaitRevision(ctx context.Context, list func() (*backup.History, error), revision int64, timeout time.Duration, waiting func(*BehindError)) (*backup.History, error) {
+	for end, first := time.Now().Add(timeout), true; ; first = false {
+		h, err := list()
+		if err != nil {
+			return nil, err
+		}
+		behind := &BehindError{Cluster: revision}
+		for i := range h.Generations {
+			span, _ := h.Generations[i].Span()
+			behind.Backup = max(behind.Backup, span.ToRevision)
+		}
+		switch {
+		case behind.Backup >= revision:
+			return h, nil
+		case time.Now().After(end):
+			return nil, behind
+		case first:
+			waiting(behind)
+		}
+		if err := clock.Sleep(ctx, awaitInterval); err != nil {
+			return nil, err
+		}
+	}
+}
