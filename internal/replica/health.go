@@ -178,10 +178,13 @@ func (h *health) notReceiving() bool { return h.published.Load().NotReceiving > 
 // resignIfImpaired sets c.CommitStalled, and transfers leadership if another voter would do better.
 func (h *health) resignIfImpaired(c *Condition) {
 	r := &h.resignation
-	r.discardLateMessages()
+	if !r.discardAt.IsZero() && !h.now.Before(r.discardAt) {
+		r.discardAt = time.Time{}
+		r.discard()
+	}
 	stall, lag := h.commits.update(h.now, h.resumed, h.peers.followerMayBeWriting())
 	if h.losses.update(h.now, h.commits.lastIndex) {
-		r.resignOverLoss()
+		r.resign(ResignCommitStalled, h.losses.successor(h.peers.received))
 	}
 	var reason ResignReason
 	maxLatency := max(h.wal.low, stall) / fasterBy

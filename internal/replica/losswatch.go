@@ -78,3 +78,16 @@ func (w *lossWatch) lossy(id uint64) bool {
 	sent, retransmitted = sent-w.baseline[id].sent, retransmitted-w.baseline[id].retransmitted
 	return sent > 0 && retransmitted >= minRetransmitted && retransmitted*lossyOneIn >= sent
 }
+
+// successor returns the kvd voter with the longest log, or zero if there is none. It accepts old
+// reports, because the loss delays them. It skips voters that have resigned recently, so that
+// leadership stops moving if the loss affects all members.
+func (w *lossWatch) successor(reports map[uint64]receivedReport) (best uint64) {
+	var bestMatch uint64
+	w.core.Progress(func(id, match uint64) {
+		if r := reports[id].report; r.has(reportKnown) && !r.has(reportStalled|reportResigned) && match > bestMatch && slices.Contains(w.core.Voters(), id) {
+			best, bestMatch = id, match
+		}
+	})
+	return best
+}

@@ -37,7 +37,7 @@ type resignation struct {
 	reason    ResignReason // reason for the latest successful attempt
 	at        time.Time    // when it succeeded
 
-	discardAt   time.Time // when to call discard; zero if it is not due
+	discardAt   time.Time // when to discard the messages that the network has delayed; zero if that is not due
 	successorAt time.Time // when resignOverLag last found a successor
 
 	ledTerm        uint64    // term in which this member is the leader; 0 if it is not
@@ -99,16 +99,9 @@ func (r *resignation) resign(reason ResignReason, to uint64) {
 	// Raft's transfer would first wait for the successor to catch up, but entries are not reaching
 	// it. Tell it to start an election instead, which is safe at any time.
 	r.send([]*raftpb.Message{{Type: raftpb.MsgTimeoutNow.Enum(), From: new(r.core.self), To: &to, Term: new(r.core.term)}})
+	// On a lossy link, TCP would keep delivering earlier messages for seconds, and each would restart
+	// a follower's election timer.
 	r.discardAt = r.now.Add(discardAfter * r.options.Heartbeat)
-}
-
-// discardLateMessages completes the silence of a resigning leader. On a lossy link, TCP would keep
-// delivering its earlier messages for seconds, and each would restart a follower's election timer.
-func (r *resignation) discardLateMessages() {
-	if !r.discardAt.IsZero() && !r.now.Before(r.discardAt) {
-		r.discardAt = time.Time{}
-		r.discard()
-	}
 }
 
 // resignOverLag resigns if commits lag and a successor has been available for two ticks in a row.
@@ -122,21 +115,6 @@ func (r *resignation) resignOverLag(lag time.Duration) {
 		r.resign(ResignCommitStalled, to)
 	}
 	r.successorAt = r.now
-}
-
-// resignOverLoss resigns in favor of the voter with the longest log. It does not require recent
-// reports, because the loss delays them. If the loss affects all members, leadership stops moving
-// once the other voters have resigned too.
-func (r *resignation) resignOverLoss() {
-	voters := r.core.Voters()
-	var best, bestMatch uint64
-	r.core.Progress(func(id, match uint64) {
-		report := r.peers.received[id].report
-		if id != r.core.self && slices.Contains(voters, id) && !report.has(reportStalled|reportResigned) && report != 0 && match > bestMatch {
-			best, bestMatch = id, match
-		}
-	})
-	r.resign(ResignCommitStalled, best)
 }
 
 // silent reports whether this leader withholds heartbeats and appends, because it is resigning over
