@@ -132,5 +132,6 @@ const ExitReplace = 65
 
 // MustReplace reports whether an error from Run means that the member must be replaced.
 func MustReplace(err error) bool {
-	return errors.Is(err, replica.ErrLogRegressed) || errors.Is(err, maintenance.ErrCorrupt) || errors.Is(err, maintenance.ErrHistory)
+	return errors.Is(err, replica.ErrLogRegressed) || errors.Is(err, replica.ErrDiverged) ||
+		errors.Is(err, maintenance.ErrCorrupt) || errors.Is(err, maintenance.ErrHistory)
 }

@@ -50,6 +50,7 @@ func TestACorruptMemberSaysSo(t *testing.T) {
 func TestOnlyWhatARestartCannotHealIsUnfit(t *testing.T) {
 	for err, want := range map[error]bool{
 		fmt.Errorf("replica: %w", replica.ErrLogRegressed): true,
+		fmt.Errorf("replica: %w", replica.ErrDiverged):     true,
 		fmt.Errorf("start: %w", maintenance.ErrCorrupt):    true,
 		fmt.Errorf("start: %w", maintenance.ErrUndecided):  false,
 		errors.New("disk full"):                            false,

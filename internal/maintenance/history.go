@@ -190,10 +190,11 @@ func (w *HistoryWatch) Run(ctx context.Context) (err error) {
 	return err
 }
 
-// Check compares this member with all others if there is no leader. Otherwise it compares it with
-// the initial members that have not run yet.
+// Check compares this member with all others if there is no leader, or if the member has not
+// participated in the cluster yet. Otherwise it compares it with the initial members that have not
+// run yet.
 func (w *HistoryWatch) Check(ctx context.Context) error {
-	if w.Member.Status().Leader == 0 {
+	if w.Member.Status().Leader == 0 || !w.Joined() {
 		return w.compare(ctx, others(w.standing().Members, w.ID))
 	}
 	return w.compareInitialMembers(ctx)

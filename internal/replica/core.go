@@ -22,9 +22,9 @@ const (
 // Core wraps raft's RawNode for the loop. It takes ticks, messages and proposals, and returns Work.
 // It has no goroutine and no clock, and it is not safe for concurrent use.
 type Core struct {
-	node *raft.RawNode
-	self uint64
-	tail tailGuard
+	node  *raft.RawNode
+	self  uint64
+	guard *logGuard
 
 	leader      uint64
 	state       raft.StateType
@@ -37,7 +37,7 @@ type Core struct {
 	aloneFrom     uint64
 	snapshotIndex uint64 // index of the newest snapshot received from another member; conf is at least as new
 	conf          *raftpb.ConfState
-	replies       []*raftpb.Message // ReadIndex responses that needed no heartbeat round
+	replies       []*raftpb.Message // messages that do not come from raft: direct ReadIndex responses, and the guard's
 }
 
 // CoreOptions configures raft. All fields are required.
@@ -72,13 +72,24 @@ func NewCore(o CoreOptions, storage raft.Storage, log *slog.Logger) (*Core, erro
 	if err != nil {
 		return nil, fmt.Errorf("start raft: %w", err)
 	}
-	c := &Core{node: node, self: o.Self, tail: tailGuard{log: storage}, conf: conf, applied: o.Applied}
+	c := &Core{node: node, self: o.Self, conf: conf, applied: o.Applied}
 	c.term, c.commit = hard.GetTerm(), max(hard.GetCommit(), o.Applied)
+	c.guard, err = newLogGuard(o, storage, c.commit, log)
+	if err != nil {
+		return nil, err
+	}
 	return c, nil
 }
 
 // Tick tells raft that one heartbeat interval has passed.
-func (c *Core) Tick() { c.node.Tick() }
+func (c *Core) Tick() {
+	switch {
+	case !c.guard.missesEntries():
+		c.node.Tick()
+	case c.guard.leaderTimedOut():
+		c.node.ForgetLeader() //nolint:errcheck // raft returns no error for this message
+	}
+}
 
 // Step passes a message to raft. The message comes from a peer, or is a response from the appender
 // or the applier. A message from an unknown peer and a dropped proposal are not errors, because
@@ -91,10 +102,17 @@ func (c *Core) Step(m *raftpb.Message) error {
 	if m.GetType() == raftpb.MsgReadIndex && !c.mayServeReads() {
 		return nil // the sender retries
 	}
-	if t := m.GetType(); t == raftpb.MsgHeartbeat || t == raftpb.MsgApp && c.tail.needsCheck(m) {
-		m = c.tail.check(m, c.node.BasicStatus().GetCommit())
+	v := c.guard.check(m, c.term, c.commit)
+	if v.reply != nil {
+		c.replies = append(c.replies, v.reply)
 	}
-	err := c.node.Step(m)
+	if v.forget && c.node.BasicStatus().Lead == m.GetFrom() {
+		return c.Forget()
+	}
+	if v.step == nil {
+		return nil
+	}
+	err := c.node.Step(v.step)
 	if errors.Is(err, raft.ErrStepPeerNotFound) || errors.Is(err, raft.ErrProposalDropped) {
 		return nil
 	}
@@ -262,6 +280,7 @@ func (c *Core) Work() (Work, bool) {
 		}
 		w.Send = w.Send[:n-1]
 	}
+	c.guard.observe(&w)
 	if s := w.Append.GetSnapshot(); s != nil {
 		c.conf = raftpb.EnsureConfState(s.GetMetadata().GetConfState())
 		c.snapshotIndex = s.GetMetadata().GetIndex()

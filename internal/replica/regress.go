@@ -4,22 +4,29 @@ import (
 	"errors"
 	"fmt"
 	"strings"
-
-	"go.etcd.io/raft/v3"
-	"go.etcd.io/raft/v3/raftpb"
 )
 
-// ErrLogRegressed means that this member's WAL lacks entries that the member has acknowledged. A
-// restart does not help. The member must be replaced.
-var ErrLogRegressed = errors.New("this member's WAL has lost acknowledged entries")
+// A restart does not help against these errors. The member must be replaced. See logGuard.
+var (
+	// ErrLogRegressed means that this member's WAL lacks entries that the member has acknowledged.
+	ErrLogRegressed = errors.New("this member's WAL has lost acknowledged entries")
+	// ErrDiverged means that a quorum follows a leader that lacks entries of this member.
+	ErrDiverged = errors.New("this member's data has diverged from the cluster's")
+)
 
-// regression is the panic value that signals ErrLogRegressed from inside raft. See catchRegression.
+// regression is the panic value that signals one of these errors while raft handles a message. See
+// catchRegression.
 type regression struct{ err error }
 
-func newRegression(format string, v ...any) regression {
-	return regression{fmt.Errorf("%w: %s; either the disk lost synced writes, or the data directory was replaced with an old copy; "+
-		"continuing could undo acknowledged writes, so replace the member with 'kvd member rejoin', or remove it and add it again",
-		ErrLogRegressed, fmt.Sprintf(format, v...))}
+// withRemedy adds the likely cause and the remedy to ErrLogRegressed or ErrDiverged.
+func withRemedy(err error) error {
+	if errors.Is(err, ErrDiverged) {
+		return fmt.Errorf("%w; either the other hosts were rolled back to an earlier state, or this host was left out of a restore; "+
+			"to keep the other members' data, replace this member with 'kvd member rejoin'; "+
+			"to keep this member's data, stop the other members and run 'kvd cluster recover' on this host", err)
+	}
+	return fmt.Errorf("%w; either the disk lost synced writes, or the data directory was replaced with an old copy; "+
+		"continuing could undo acknowledged writes, so replace the member with 'kvd member rejoin', or remove it and add it again", err)
 }
 
 // Error makes the panic readable if it is not recovered.
@@ -27,10 +34,12 @@ func (r regression) Error() string { return r.err.Error() }
 
 func (r regression) Unwrap() error { return r.err }
 
+const logTooShort = "the cluster has committed entry %d, which this member acknowledged, but its log ends at %d"
+
 // regressions maps the format prefixes of raft's panics about lost entries to messages for
 // operators.
 var regressions = []struct{ raft, words string }{
-	{"tocommit(%d) is out of range", "the cluster has committed entry %d, which this member acknowledged, but its log ends at %d"},
+	{"tocommit(%d) is out of range", logTooShort},
 	{"%x state.commit %d is out of range", "member %x has committed entry %d, but its log contains only entries %d to %d"},
 }
 
@@ -39,55 +48,10 @@ var regressions = []struct{ raft, words string }{
 func regressionOf(format string, v []any) (regression, bool) {
 	for _, r := range regressions {
 		if strings.HasPrefix(format, r.raft) {
-			return newRegression(r.words, v...), true
+			return regression{withRemedy(fmt.Errorf("%w: %s", ErrLogRegressed, fmt.Sprintf(r.words, v...)))}, true
 		}
 	}
 	return regression{}, false
-}
-
-// tailGuard detects a log regression that raft does not.
-//
-// A heartbeat commits entries by index alone, because the leader knows that the follower has
-// acknowledged them. But an old copy of the follower's log can have different, never committed
-// entries at those indexes, and the follower would apply them.
-type tailGuard struct {
-	log          raft.Storage
-	term, commit uint64 // from the last heartbeat whose commit index was ignored
-}
-
-// needsCheck reports whether the entry that precedes an append is covered by an ignored commit
-// index.
-func (g *tailGuard) needsCheck(m *raftpb.Message) bool {
-	return m.GetTerm() == g.term && m.GetIndex() <= g.commit
-}
-
-// check returns the message to pass to raft in place of m, which is a heartbeat or an append for
-// which needsCheck is true.
-//
-// It removes the commit index from a heartbeat unless the log ends with an entry from the current
-// leader's term, which proves that all earlier entries match. Until then, only appends advance the
-// commit index. If an append shows that an acknowledged entry differs, check panics with a
-// regression.
-func (g *tailGuard) check(m *raftpb.Message, committed uint64) *raftpb.Message {
-	if m.GetType() == raftpb.MsgApp {
-		if term, err := g.log.Term(m.GetIndex()); m.GetIndex() > committed && err == nil && term != m.GetLogTerm() {
-			panic(newRegression("the cluster has committed entry %d of term %d, which this member acknowledged, but its log has one of term %d",
-				m.GetIndex(), m.GetLogTerm(), term))
-		}
-		return m
-	}
-	if m.GetCommit() <= committed {
-		return m
-	}
-	last, err := g.log.LastIndex()
-	if err != nil || m.GetCommit() > last { // Raft detects this case itself.
-		return m
-	}
-	if term, err := g.log.Term(last); err == nil && term == m.GetTerm() {
-		return m
-	}
-	g.term, g.commit = m.GetTerm(), m.GetCommit()
-	return &raftpb.Message{Type: m.Type, From: m.From, To: m.To, Term: m.Term, Context: m.GetContext()}
 }
 
 // catchRegression calls run and converts a regression panic into an error. Other panics propagate.

@@ -85,54 +85,9 @@ func TestOtherPanicsPass(t *testing.T) {
 // Raft's panic message may change between versions, and the pattern that matches it must then
 // change too.
 func TestAHeartbeatPastTheLogIsExplained(t *testing.T) {
-	log := raft.NewMemoryStorage()
-	testkit.Must(t, log.Append([]*raftpb.Entry{{Index: new(uint64(1)), Term: new(uint64(1))}}))
-	testkit.Must(t, log.SetHardState(&raftpb.HardState{Term: new(uint64(1)), Vote: new(uint64(0)), Commit: new(uint64(1))}))
-	core, err := NewCore(CoreOptions{Self: 1, ElectionTicks: 10}, log, slog.New(slog.DiscardHandler))
-	testkit.Must(t, err)
-	beat := &raftpb.Message{Type: raftpb.MsgHeartbeat.Enum(), From: new(uint64(2)), To: new(uint64(1)), Term: new(uint64(3)), Commit: new(uint64(5))}
-	err = catchRegression(func() error { return core.Step(beat) })
+	core := guardedCore(t, 1, 1)
+	err := catchRegression(func() error { return core.node.Step(fromLeader(raftpb.MsgHeartbeat, 3, entryID{}, 5)) })
 	if !errors.Is(err, ErrLogRegressed) || !strings.Contains(err.Error(), "committed entry 5, which this member acknowledged, but its log ends at 1") {
 		t.Errorf("got %v", err)
-	}
-}
-
-// coreWithTail returns a member whose entry 2, of term 2, is not known to be committed.
-func coreWithTail(t *testing.T) *Core {
-	t.Helper()
-	log := raft.NewMemoryStorage()
-	testkit.Must(t, log.Append([]*raftpb.Entry{{Index: new(uint64(1)), Term: new(uint64(1))}, {Index: new(uint64(2)), Term: new(uint64(2))}}))
-	testkit.Must(t, log.SetHardState(&raftpb.HardState{Term: new(uint64(2)), Vote: new(uint64(0)), Commit: new(uint64(1))}))
-	core := testkit.Value(NewCore(CoreOptions{Self: 1, ElectionTicks: 10}, log, slog.New(slog.DiscardHandler)))(t)
-	return core
-}
-
-func TestATailIsCommittedOnlyIfItIsTheLeaders(t *testing.T) {
-	for name, c := range map[string]struct {
-		leader, entry   uint64 // the leader's term, and the term of its entry 2
-		beaten, applied uint64 // the commit index after the leader's heartbeat, and after its append
-		err             error
-	}{
-		"of this leader":                {leader: 2, entry: 2, beaten: 2, applied: 2},
-		"of an earlier one":             {leader: 3, entry: 2, beaten: 1, applied: 2},
-		"of an old copy, and overruled": {leader: 3, entry: 3, beaten: 1, applied: 1, err: ErrLogRegressed},
-	} {
-		core := coreWithTail(t)
-		step := func(kind raftpb.MessageType) error {
-			return catchRegression(func() error {
-				defer core.Work()
-				return core.Step(&raftpb.Message{
-					Type: &kind, From: new(uint64(2)), To: new(uint64(1)), Term: &c.leader,
-					Index: new(uint64(2)), LogTerm: &c.entry, Commit: new(uint64(2)),
-				})
-			})
-		}
-		testkit.Must(t, step(raftpb.MsgHeartbeat))
-		if s := core.Status(); s.Commit != c.beaten || s.Leader != 2 {
-			t.Errorf("%s: after the heartbeat: %+v", name, s)
-		}
-		if err := step(raftpb.MsgApp); !errors.Is(err, c.err) || core.Status().Commit != c.applied {
-			t.Errorf("%s: after the append: %+v, %v", name, core.Status(), err)
-		}
 	}
 }

@@ -1,0 +1,297 @@
+package replica
+
+import (
+	"bytes"
+	"fmt"
+	"log/slog"
+	"math"
+
+	"go.etcd.io/raft/v3"
+	"go.etcd.io/raft/v3/raftpb"
+
+	"kvd/internal/member"
+)
+
+// quorumCheckContext identifies the ReadIndex request that a logGuard sends. No request ID has this
+// value.
+const quorumCheckContext = "\x00\x00\x00\x00\x00\x00\x00\x00"
+
+// entryID identifies an entry of the Raft log.
+type entryID struct{ index, term uint64 }
+
+func idOf(e *raftpb.Entry) entryID { return entryID{e.GetIndex(), e.GetTerm()} }
+
+func idOfSnapshot(s *raftpb.Snapshot) entryID {
+	return entryID{s.GetMetadata().GetIndex(), s.GetMetadata().GetTerm()}
+}
+
+// excludes reports whether no log can contain both entries. Terms never decrease within a log.
+func (a entryID) excludes(b entryID) bool {
+	return a.index <= b.index && a.term > b.term || a.index >= b.index && a.term < b.term
+}
+
+// logGuard compares this member's log with the messages of each leader, before raft sees them.
+//
+// Raft assumes that no member ever loses an entry or a vote. It therefore acknowledges its
+// committed entries without comparing them, and takes entries with the same index and term to be
+// equal. A host that is rolled back to a snapshot breaks that assumption, in one of two ways:
+//
+//   - The leader lacks an entry that this member has applied (ErrDiverged).
+//   - This member lacks an entry that it has acknowledged to the leader (ErrLogRegressed).
+//
+// Neither shows which of the two members is the exception. So the guard first only rejects the
+// leader: it drops the leader's messages, and responds to each heartbeat with a ReadIndex request.
+// A response proves that a quorum follows the leader without this member, which then exits.
+// Otherwise the leader loses its quorum and steps down, and the next election decides.
+//
+// The guard needs only Raft's own messages, so the leader may run any version of kvd or etcd.
+type logGuard struct {
+	self          uint64
+	log           raft.Storage
+	logger        *slog.Logger
+	electionTicks int
+
+	last    entryID // the last entry that was handed to the appender
+	applied entryID // the last entry that was handed to the applier, or committed at startup
+
+	// unverified is true from startup until the content of the applied entry has been compared with
+	// a leader's. Members that were rolled back can use a term again, so terms alone prove nothing.
+	unverified bool
+	askedTerm  uint64 // term of the leader that was asked for that entry since the last heartbeat
+
+	ignored  entryID // commit index and term of the last heartbeat whose commit index was ignored
+	rejected struct {
+		term uint64 // term of the rejected leader, or 0
+		err  error
+	}
+	lost   entryID // a commit index that this member has lost, and the term of the leader that knew
+	silent int     // ticks since the last message from a leader; counted only while entries are lost
+}
+
+func newLogGuard(o CoreOptions, log raft.Storage, commit uint64, logger *slog.Logger) (*logGuard, error) {
+	g := &logGuard{self: o.Self, log: log, logger: logger, electionTicks: o.ElectionTicks, applied: entryID{index: commit}}
+	first, err := log.FirstIndex()
+	if err != nil {
+		return nil, fmt.Errorf("read the WAL's first index: %w", err)
+	}
+	g.last.index, err = log.LastIndex()
+	if err != nil {
+		return nil, fmt.Errorf("read the WAL's last index: %w", err)
+	}
+	for _, id := range []*entryID{&g.last, &g.applied} {
+		id.term, err = log.Term(id.index)
+		if err != nil {
+			return nil, fmt.Errorf("read the term of entry %d: %w", id.index, err)
+		}
+	}
+	g.unverified = commit >= first && g.applied.term > member.BootstrapTerm
+	return g, nil
+}
+
+// observe follows the log through raft's output.
+func (g *logGuard) observe(w *Work) {
+	if s := w.Append.GetSnapshot(); s != nil {
+		g.last, g.applied, g.unverified = idOfSnapshot(s), idOfSnapshot(s), false
+	}
+	if entries := w.Append.GetEntries(); len(entries) > 0 {
+		g.last = idOf(entries[len(entries)-1])
+	}
+	if entries := w.Apply.GetEntries(); len(entries) > 0 && entries[len(entries)-1].GetIndex() > g.applied.index {
+		g.applied, g.unverified = idOf(entries[len(entries)-1]), false
+	}
+}
+
+// verdict is what Core does with a message.
+type verdict struct {
+	step   *raftpb.Message // the message to pass to raft, or nil
+	reply  *raftpb.Message // a message to send, or nil
+	forget bool            // the sender must no longer count as the leader
+}
+
+// check judges a message. The term and the commit index are raft's as of the last Work. It panics
+// with a regression if this member must exit.
+func (g *logGuard) check(m *raftpb.Message, term, commit uint64) verdict {
+	switch m.GetType() {
+	case raftpb.MsgApp, raftpb.MsgHeartbeat, raftpb.MsgSnap, raftpb.MsgReadIndexResp:
+		return g.checkLeader(m, term, commit)
+	case raftpb.MsgAppResp:
+		// A follower that acknowledges more than the leader's log holds has other entries.
+		if m.GetTerm() == term && !m.GetReject() && m.GetIndex() > g.last.index {
+			return verdict{}
+		}
+	case raftpb.MsgVote, raftpb.MsgPreVote:
+		if g.missesEntries() && m.GetIndex() < g.lost.index {
+			return verdict{}
+		}
+	case raftpb.MsgTimeoutNow:
+		if g.missesEntries() || g.rejects(m) {
+			return verdict{}
+		}
+	default:
+	}
+	return verdict{step: m}
+}
+
+func (g *logGuard) rejects(m *raftpb.Message) bool {
+	return g.rejected.err != nil && m.GetTerm() == g.rejected.term
+}
+
+func (g *logGuard) checkLeader(m *raftpb.Message, term, commit uint64) verdict {
+	switch {
+	case g.rejects(m):
+		return g.checkQuorum(m)
+	case m.GetTerm() < g.applied.term: // A deposed leader may well lack the applied entry.
+		return verdict{step: m}
+	}
+	err := g.regressed(m, commit)
+	if err == nil {
+		err = g.diverged(m)
+	}
+	if err != nil {
+		g.rejected.term, g.rejected.err = m.GetTerm(), err
+		g.logger.Warn("not following a leader whose log contradicts this member's; this member exits if a quorum follows that leader, and otherwise waits for the next election",
+			"leader-id", member.ID(m.GetFrom()).String(), "term", m.GetTerm(), "error", err)
+		return verdict{reply: g.quorumCheck(m), forget: true}
+	}
+	if m.GetTerm() < term {
+		return verdict{step: m}
+	}
+	g.silent = 0
+	switch m.GetType() {
+	case raftpb.MsgHeartbeat:
+		// A commit index shows that the leader has accepted this log before, and will not resend it.
+		g.unverified, g.askedTerm = g.unverified && m.GetCommit() == 0, 0
+		return verdict{step: g.withSafeCommit(m, commit)}
+	case raftpb.MsgApp:
+		return g.verify(m)
+	case raftpb.MsgReadIndexResp:
+		// The read would be served from entries that have not been compared with this leader's.
+		if m.GetIndex() <= commit && (g.unverified || g.last.term < m.GetTerm()) {
+			return verdict{}
+		}
+	default:
+	}
+	return verdict{step: m}
+}
+
+// checkQuorum handles a message from the rejected leader.
+func (g *logGuard) checkQuorum(m *raftpb.Message) verdict {
+	switch entries := m.GetEntries(); {
+	case m.GetType() == raftpb.MsgHeartbeat:
+		return verdict{reply: g.quorumCheck(m)}
+	case m.GetType() == raftpb.MsgReadIndexResp && len(entries) == 1 && string(entries[0].GetData()) == quorumCheckContext:
+		panic(regression{withRemedy(g.rejected.err)})
+	}
+	return verdict{}
+}
+
+// quorumCheck returns a ReadIndex request for the sender of m. The request has a term, so that the
+// leader does not count this member toward its quorum (see Core.DirectReadIndex).
+func (g *logGuard) quorumCheck(m *raftpb.Message) *raftpb.Message {
+	return &raftpb.Message{
+		Type: raftpb.MsgReadIndex.Enum(), From: &g.self, To: new(m.GetFrom()), Term: new(m.GetTerm()),
+		Entries: []*raftpb.Entry{{Data: []byte(quorumCheckContext)}},
+	}
+}
+
+// verify makes the first leader after startup send the applied entry, so that diverged compares it.
+// It does so by rejecting an append that starts later, as a shorter log would.
+func (g *logGuard) verify(m *raftpb.Message) verdict {
+	switch {
+	case !g.unverified:
+	case m.GetIndex() < g.applied.index:
+		g.unverified = m.GetIndex()+uint64(len(m.GetEntries())) < g.applied.index
+	case g.askedTerm == m.GetTerm(): // A leader that cannot go back would repeat its append at once.
+		return verdict{}
+	default:
+		g.askedTerm = m.GetTerm()
+		return verdict{reply: &raftpb.Message{
+			Type: raftpb.MsgAppResp.Enum(), From: &g.self, To: new(m.GetFrom()), Term: new(m.GetTerm()),
+			Index: new(m.GetIndex()), Reject: new(true), RejectHint: new(g.applied.index - 1),
+		}}
+	}
+	return verdict{step: m}
+}
+
+// diverged returns ErrDiverged if m shows that its sender lacks an entry of this member.
+func (g *logGuard) diverged(m *raftpb.Message) error {
+	var theirs entryID // of the entries that m names, the nearest to the applied one
+	switch m.GetType() {
+	case raftpb.MsgApp:
+		theirs = entryID{m.GetIndex(), m.GetLogTerm()}
+		if entries := m.GetEntries(); theirs.index < g.applied.index && len(entries) > 0 {
+			theirs = idOf(entries[min(g.applied.index-theirs.index, uint64(len(entries)))-1])
+		}
+	case raftpb.MsgSnap:
+		theirs = idOfSnapshot(m.GetSnapshot())
+	default:
+		return nil
+	}
+	if g.applied.excludes(theirs) {
+		return fmt.Errorf("%w: this member has applied entry %d of term %d, but the leader has entry %d of term %d",
+			ErrDiverged, g.applied.index, g.applied.term, theirs.index, theirs.term)
+	}
+	for _, e := range m.GetEntries() {
+		if e.GetIndex() > g.last.index { // Normally the first entry is new.
+			break
+		}
+		if g.differs(e) {
+			return fmt.Errorf("%w: entry %d of term %d has different contents on this member and on the leader", ErrDiverged, e.GetIndex(), e.GetTerm())
+		}
+	}
+	return nil
+}
+
+// differs reports whether the log has another entry with the index and term of e. Each initial
+// member writes the entries of the bootstrap term itself, so their encoding may differ.
+func (g *logGuard) differs(e *raftpb.Entry) bool {
+	own, err := g.log.Entries(e.GetIndex(), e.GetIndex()+1, math.MaxUint64)
+	if err != nil || e.GetTerm() <= member.BootstrapTerm || own[0].GetTerm() != e.GetTerm() {
+		return false
+	}
+	return own[0].GetType() != e.GetType() || !bytes.Equal(own[0].GetData(), e.GetData())
+}
+
+// regressed returns ErrLogRegressed if m shows that this member has lost an entry that it had
+// acknowledged to the sender.
+func (g *logGuard) regressed(m *raftpb.Message, commit uint64) error {
+	if m.GetType() == raftpb.MsgHeartbeat && m.GetCommit() > g.last.index {
+		g.lost = entryID{m.GetCommit(), m.GetTerm()}
+		return fmt.Errorf("%w: "+logTooShort, ErrLogRegressed, m.GetCommit(), g.last.index)
+	}
+	if m.GetType() != raftpb.MsgApp || m.GetTerm() != g.ignored.term || m.GetIndex() > g.ignored.index || m.GetIndex() <= commit {
+		return nil
+	}
+	if term, err := g.log.Term(m.GetIndex()); err == nil && term != m.GetLogTerm() {
+		g.lost = g.ignored
+		return fmt.Errorf("%w: the cluster has committed entry %d of term %d, which this member acknowledged, but its log has one of term %d",
+			ErrLogRegressed, m.GetIndex(), m.GetLogTerm(), term)
+	}
+	return nil
+}
+
+// withSafeCommit removes the commit index from a heartbeat, unless the log ends with an entry from
+// the leader's term, which proves that all earlier entries match.
+//
+// A heartbeat commits entries by index alone, because the follower has acknowledged them. But an old
+// copy of the log can have different, never committed entries at those indexes. The next append
+// shows whether it has.
+func (g *logGuard) withSafeCommit(m *raftpb.Message, commit uint64) *raftpb.Message {
+	if m.GetCommit() <= commit || g.last.term == m.GetTerm() {
+		return m
+	}
+	g.ignored = entryID{m.GetCommit(), m.GetTerm()}
+	return &raftpb.Message{Type: m.Type, From: m.From, To: m.To, Term: m.Term, Context: m.GetContext()}
+}
+
+// missesEntries reports whether this member is known to lack committed entries that it had
+// acknowledged. It then neither campaigns nor votes for a member that lacks them too, because
+// such members could form a quorum. An entry from a later leader ends that state.
+func (g *logGuard) missesEntries() bool { return g.lost.index > 0 && g.last.term <= g.lost.term }
+
+// leaderTimedOut counts a tick that raft does not get, and reports whether no leader has been heard
+// for an election timeout.
+func (g *logGuard) leaderTimedOut() bool {
+	g.silent++
+	return g.silent >= g.electionTicks
+}

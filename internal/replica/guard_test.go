@@ -1,0 +1,190 @@
+package replica
+
+import (
+	"errors"
+	"log/slog"
+	"slices"
+	"strings"
+	"testing"
+
+	"go.etcd.io/raft/v3"
+	"go.etcd.io/raft/v3/raftpb"
+
+	"kvd/internal/testkit"
+)
+
+// guardedCore returns member 1 of three, whose log has entries of the given terms, all with the
+// contents "own".
+func guardedCore(t *testing.T, commit uint64, terms ...uint64) *Core {
+	t.Helper()
+	log := raft.NewMemoryStorage()
+	testkit.Must(t, log.Append(entriesAfter(0, "own", terms...)))
+	testkit.Must(t, log.SetHardState(&raftpb.HardState{Term: &terms[len(terms)-1], Vote: new(uint64(0)), Commit: &commit}))
+	o := CoreOptions{Self: 1, ElectionTicks: 10, PreVote: true, Applied: commit}
+	core := testkit.Value(NewCore(o, log, slog.New(slog.DiscardHandler)))(t)
+	for id := range uint64(3) {
+		core.Change(&raftpb.ConfChange{Type: raftpb.ConfChangeAddNode.Enum(), NodeId: new(id + 1)})
+	}
+	return core
+}
+
+func entriesAfter(index uint64, contents string, terms ...uint64) (entries []*raftpb.Entry) {
+	for i, term := range terms {
+		entries = append(entries, &raftpb.Entry{Index: new(index + uint64(i) + 1), Term: &term, Data: []byte(contents)})
+	}
+	return entries
+}
+
+// fromLeader returns a message from member 2.
+func fromLeader(kind raftpb.MessageType, term uint64, at entryID, commit uint64, entries ...*raftpb.Entry) *raftpb.Message {
+	return &raftpb.Message{
+		Type: &kind, From: new(uint64(2)), To: new(uint64(1)), Term: &term,
+		Index: &at.index, LogTerm: &at.term, Commit: &commit, Entries: entries,
+	}
+}
+
+// coreOutput is what a Core sends to other members, and the reads that it confirms.
+type coreOutput struct {
+	sent  []*raftpb.Message
+	reads int
+}
+
+func (o coreOutput) has(kind raftpb.MessageType) bool {
+	return slices.ContainsFunc(o.sent, func(m *raftpb.Message) bool { return m.GetType() == kind && !m.GetReject() })
+}
+
+func outputOf(core *Core) (o coreOutput) {
+	for w, ok := core.Work(); ok; w, ok = core.Work() {
+		o.sent = slices.Concat(o.sent, w.Send, w.Append.GetResponses())
+		o.reads += len(w.Reads)
+	}
+	return o
+}
+
+func stepGuarded(t *testing.T, core *Core, m *raftpb.Message) coreOutput {
+	t.Helper()
+	testkit.Must(t, catchRegression(func() error { return core.Step(m) }))
+	return outputOf(core)
+}
+
+// confirmQuorum responds to the guard's ReadIndex request, if there is one, and returns the error
+// with which the member exits.
+func confirmQuorum(core *Core, o coreOutput) error {
+	for _, m := range o.sent {
+		if m.GetType() == raftpb.MsgReadIndex {
+			return catchRegression(func() error {
+				return core.Step(fromLeader(raftpb.MsgReadIndexResp, m.GetTerm(), entryID{}, 0, m.GetEntries()...))
+			})
+		}
+	}
+	return nil
+}
+
+func TestAMemberExitsOnlyIfALeaderWithAQuorumLacksItsEntries(t *testing.T) {
+	snapshot := func(index, term uint64) *raftpb.Message {
+		m := fromLeader(raftpb.MsgSnap, 4, entryID{}, 0)
+		m.Snapshot = &raftpb.Snapshot{Metadata: &raftpb.SnapshotMetadata{Index: &index, Term: &term, ConfState: &raftpb.ConfState{Voters: []uint64{1, 2, 3}}}}
+		return m
+	}
+	app := func(term uint64, after entryID, contents string, terms ...uint64) *raftpb.Message {
+		return fromLeader(raftpb.MsgApp, term, after, 1, entriesAfter(after.index, contents, terms...)...)
+	}
+	for name, c := range map[string]struct {
+		m    *raftpb.Message
+		want error
+	}{
+		"a leader with a shorter log":       {app(4, entryID{2, 2}, "", 4), ErrDiverged},
+		"a leader with an older term":       {app(4, entryID{6, 2}, "", 4), ErrDiverged},
+		"another term at the applied entry": {app(5, entryID{4, 4}, "", 5), ErrDiverged},
+		"a term that was used twice":        {app(3, entryID{3, 3}, "other", 3), ErrDiverged},
+		"a snapshot of a shorter log":       {snapshot(3, 4), ErrDiverged},
+		"a repeated append":                 {app(3, entryID{1, 1}, "own", 2, 3), nil},
+		"an overwritten tail":               {app(4, entryID{3, 3}, "own", 3, 4), nil},
+		"a deposed leader":                  {app(2, entryID{2, 2}, "other", 2, 2, 2), nil},
+		"an old snapshot":                   {snapshot(2, 2), nil},
+		"a newer snapshot":                  {snapshot(9, 4), nil},
+	} {
+		core := guardedCore(t, 4, 1, 2, 3, 3, 3)
+		o := stepGuarded(t, core, c.m)
+		if acknowledged := o.has(raftpb.MsgAppResp); acknowledged != (c.want == nil) {
+			t.Errorf("%s: sent %v", name, o.sent)
+		}
+		err := confirmQuorum(core, o)
+		if !errors.Is(err, c.want) || err != nil && !strings.Contains(err.Error(), "kvd member rejoin") {
+			t.Errorf("%s: got %v, want %v", name, err, c.want)
+		}
+	}
+}
+
+func TestAReadWaitsUntilTheFirstLeaderHasSentTheAppliedEntry(t *testing.T) {
+	core := guardedCore(t, 3, 1, 2, 2)
+	readIndex := fromLeader(raftpb.MsgReadIndexResp, 2, entryID{index: 3}, 0, &raftpb.Entry{Data: []byte("12345678")})
+	stepGuarded(t, core, fromLeader(raftpb.MsgHeartbeat, 2, entryID{}, 0))
+	if stepGuarded(t, core, readIndex).reads > 0 {
+		t.Error("a read was confirmed before the comparison")
+	}
+	probe := fromLeader(raftpb.MsgApp, 2, entryID{3, 2}, 3)
+	if o := stepGuarded(t, core, probe); len(o.sent) != 1 || !o.sent[0].GetReject() || o.sent[0].GetRejectHint() != 2 {
+		t.Fatalf("the member did not ask for entry 3: %v", o.sent)
+	}
+	if o := stepGuarded(t, core, probe); len(o.sent) > 0 {
+		t.Errorf("the member asked again before the next heartbeat: %v", o.sent)
+	}
+	stepGuarded(t, core, fromLeader(raftpb.MsgApp, 2, entryID{2, 2}, 3, entriesAfter(2, "own", 2)...))
+	if !stepGuarded(t, core, probe).has(raftpb.MsgAppResp) || stepGuarded(t, core, readIndex).reads != 1 {
+		t.Error("the member does not follow after the comparison")
+	}
+	readIndex.Term = new(uint64(3))
+	if stepGuarded(t, core, readIndex).reads > 0 {
+		t.Error("a new leader confirmed a read before it had appended an entry")
+	}
+}
+
+func TestAMemberThatLostEntriesWaitsForALeaderThatHasThem(t *testing.T) {
+	core := guardedCore(t, 2, 1, 2)
+	if o := stepGuarded(t, core, fromLeader(raftpb.MsgHeartbeat, 2, entryID{}, 5)); o.has(raftpb.MsgHeartbeatResp) || !o.has(raftpb.MsgReadIndex) {
+		t.Fatalf("sent %v", o.sent)
+	}
+	campaigns := func() bool {
+		for range 20 {
+			core.Tick()
+		}
+		return outputOf(core).has(raftpb.MsgPreVote)
+	}
+	if campaigns() {
+		t.Error("the member campaigns")
+	}
+	if stepGuarded(t, core, fromLeader(raftpb.MsgVote, 3, entryID{4, 2}, 0)).has(raftpb.MsgVoteResp) {
+		t.Error("the member votes for a log that lacks entry 5")
+	}
+	if !stepGuarded(t, core, fromLeader(raftpb.MsgVote, 3, entryID{5, 2}, 0)).has(raftpb.MsgVoteResp) {
+		t.Error("the member does not vote for a complete log")
+	}
+	stepGuarded(t, core, fromLeader(raftpb.MsgApp, 3, entryID{1, 1}, 1, entriesAfter(1, "own", 2)...))
+	stepGuarded(t, core, fromLeader(raftpb.MsgApp, 3, entryID{2, 2}, 2, entriesAfter(2, "own", 2, 2, 2, 3)...))
+	if !campaigns() {
+		t.Error("the member does not campaign after it has caught up")
+	}
+}
+
+func TestATailIsCommittedOnlyIfItIsTheLeaders(t *testing.T) {
+	for name, c := range map[string]struct {
+		leader, entry   uint64 // the leader's term, and the term of its entry 2
+		beaten, applied uint64 // the commit index after the leader's heartbeat, and after its append
+		err             error
+	}{
+		"of this leader":                {leader: 2, entry: 2, beaten: 2, applied: 2},
+		"of an earlier one":             {leader: 3, entry: 2, beaten: 1, applied: 2},
+		"of an old copy, and overruled": {leader: 3, entry: 3, beaten: 1, applied: 1, err: ErrLogRegressed},
+	} {
+		core := guardedCore(t, 1, 1, 2)
+		stepGuarded(t, core, fromLeader(raftpb.MsgHeartbeat, c.leader, entryID{}, 2))
+		if s := core.Status(); s.Commit != c.beaten || s.Leader != 2 {
+			t.Errorf("%s: after the heartbeat: %+v", name, s)
+		}
+		o := stepGuarded(t, core, fromLeader(raftpb.MsgApp, c.leader, entryID{2, c.entry}, 2))
+		if err := confirmQuorum(core, o); !errors.Is(err, c.err) || core.Status().Commit != c.applied {
+			t.Errorf("%s: after the append: %+v, %v", name, core.Status(), err)
+		}
+	}
+}
