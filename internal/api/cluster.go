@@ -26,6 +26,7 @@ type cluster struct {
 	authn *authenticator
 	peers Peers
 
+	autopilot  Autopilot
 	unwritable func(context.Context) []member.ID // see Dependencies.Unwritable
 }
 

@@ -25,7 +25,7 @@ type learnerLimit struct {
 
 // checkLearner rejects a new learner before it is proposed if it would exceed the lowest
 // max-learners of any voter. Otherwise it returns the limit to store in the entry, which settles
-// concurrent additions that all pass this check.
+// concurrent additions that all pass this check. Spares raise the limit.
 //
 // If the cluster has a legacy member, the entry carries no limit. Every member then applies its
 // own, and agrees with the legacy member as long as the option has the same value everywhere.
@@ -34,15 +34,19 @@ func (cl *cluster) checkLearner(ctx context.Context, c member.Change) (entryLimi
 		return 0, err
 	}
 	limit := cl.learnerLimit(ctx)
+	spares, err := cl.autopilot.Spares(ctx)
+	if err != nil {
+		limit.source += "; " + err.Error()
+	}
 	members := cl.member.View().Members
-	err = members.Validate(c, limit.max)
+	err = members.Validate(c, limit.max+spares)
 	if errors.Is(err, member.ErrTooManyLearners) {
-		return 0, cl.logRejection(fmt.Errorf("%w: the cluster has %d, and max-learners is %d %s", err, len(members.ConfState().Learners), limit.max, limit.source))
+		return 0, cl.logRejection(fmt.Errorf("%w: the cluster has %d, and max-learners is %d %s", err, len(members.ConfState().Learners)-spares, limit.max, limit.source))
 	}
 	if err != nil || limit.legacy {
 		return 0, err
 	}
-	return limit.max, nil
+	return limit.max + spares, nil
 }
 
 // learnerLimit queries the other members for their limits. A legacy member reports no limit, and it

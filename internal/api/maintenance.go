@@ -28,6 +28,7 @@ type maintenance struct {
 	core
 	commands       *proposer
 	health         *healthService
+	autopilot      Autopilot
 	notices        *notice.Board
 	checkDiskSpace func(bytes int64) error                                            // see Dependencies.CheckDiskSpace
 	raise          func(ctx context.Context, dryRun bool) (etcdversion.Change, error) // see Dependencies.RaiseVersion
@@ -81,6 +82,9 @@ func (m *maintenance) status(ctx context.Context, _ *pb.StatusRequest, _ []byte)
 	if len(rpc.Metadata(ctx, notice.MetadataKey)) > 0 {
 		for _, n := range m.notices.Current() {
 			reply.Errors = append(reply.Errors, n.StatusError())
+		}
+		if m.autopilot.IsSpare() {
+			reply.Errors = append(reply.Errors, notice.SpareStatus)
 		}
 	}
 	return reply, nil
@@ -161,6 +165,7 @@ func (m *maintenance) moveLeader(ctx context.Context, r *pb.MoveLeaderRequest, _
 	if !ok || to.Learner {
 		return nil, errBadTransferee
 	}
+	m.autopilot.AnnouncePin(ctx, to.ID)
 	if to.ID != m.memberID {
 		if err := m.member.Transfer(ctx, to.ID); err != nil {
 			return nil, err

@@ -46,6 +46,7 @@ type Dependencies struct {
 	ID        member.ID
 	// Unwritable returns the other voters that report that they cannot write. It may be nil.
 	Unwritable func(context.Context) []member.ID
+	Autopilot  Autopilot // may be nil
 	// RaiseVersion raises a held cluster version. If it is nil, the RPC fails.
 	RaiseVersion func(ctx context.Context, dryRun bool) (etcdversion.Change, error)
 	// CheckDiskSpace returns an error if the disk has no space for a database copy of the given
@@ -89,6 +90,7 @@ func New(o Options, p Dependencies) *Server {
 		clusterID: p.Cluster, memberID: p.ID, logger: p.Logger, metrics: newMetrics(p.Registry, o.Extensive),
 	}
 	peers := cmp.Or[Peers](p.Peers, noPeers{})
+	autopilot := cmp.Or[Autopilot](p.Autopilot, noAutopilot{})
 	accounts, open := &accounts{view: c.member.View, since: time.Now()}, &openCalls{view: c.member.View}
 	accounts.rejections.logger, accounts.probeTimeout = p.Logger, min(c.o.KeepAlive.Timeout, maxProbeTimeout)
 	accounts.absent = func() int64 { return c.absentMembers(peers) }
@@ -107,8 +109,8 @@ func New(o Options, p Dependencies) *Server {
 		budget: meters.budget, responses: p.Memory.Complete().Responses,
 	}
 	s.leases = &leases{core: c, commands: commands, open: open, peers: peers, ids: replica.NewIDs(uint64(p.ID), time.Now())}
-	s.cluster = &cluster{core: c, open: open, authn: s.authn, peers: peers, unwritable: p.Unwritable}
-	s.maintenance = &maintenance{core: c, commands: commands, health: s.health, checkDiskSpace: p.CheckDiskSpace, raise: p.RaiseVersion, notices: p.Notices}
+	s.cluster = &cluster{core: c, open: open, authn: s.authn, peers: peers, unwritable: p.Unwritable, autopilot: autopilot}
+	s.maintenance = &maintenance{core: c, commands: commands, health: s.health, checkDiskSpace: p.CheckDiskSpace, raise: p.RaiseVersion, notices: p.Notices, autopilot: autopilot}
 	if p.CheckDiskSpace == nil {
 		s.maintenance.checkDiskSpace = func(int64) error { return nil }
 	}

@@ -62,6 +62,9 @@ type Options struct {
 	// apply it again, first open the member with ForceNew unset.
 	ForceNew bool
 
+	// Spares means that the cluster may have spares, so it may have more learners than max-learners.
+	Spares bool
+
 	// Peers queries the other members. If it is nil, they are treated as unreachable.
 	Peers Peers
 	// RequestTimeout limits a version request to another member. The default is 7 s.

@@ -40,7 +40,7 @@ func (c candidate) join(ctx context.Context, seeds []Seed) (*identity, error) {
 	if err := c.o.survey().checkVersions(ctx, seeds); err != nil {
 		return nil, err
 	}
-	if err := checkLearners(members, c.o.Machine.MaxLearners); err != nil {
+	if err := checkLearners(members, c.o); err != nil {
 		return nil, err
 	}
 	return &identity{cluster: report.Cluster, self: matched[own.Name], remotes: members, origin: report.History.Origin}, nil
@@ -93,16 +93,16 @@ func (c candidate) match(ctx context.Context, members []member.Member, seeds []S
 	return ids, nil
 }
 
-// checkLearners returns an error if the cluster has more learners than limit allows.
-func checkLearners(members []member.Member, limit int) error {
-	limit = max(cmp.Or(limit, 1), 0) // the same interpretation as in the state machine
+// checkLearners returns an error if the cluster has more learners than the options allow.
+func checkLearners(members []member.Member, o *Options) error {
+	limit := max(cmp.Or(o.Machine.MaxLearners, 1), 0) // the same interpretation as in the state machine
 	n := 0
 	for _, m := range members {
 		if m.Learner {
 			n++
 		}
 	}
-	if n > limit {
+	if n > limit && !o.Spares {
 		return fmt.Errorf("%w: there are %d, and max-learners is %d", member.ErrTooManyLearners, n, limit)
 	}
 	return nil

@@ -230,7 +230,7 @@ func (m *Member) checkMembers(o *Options) error {
 		return fmt.Errorf("%w: the cluster version is %s, but this kvd supports up to %s; start the version that ran here before, and use it to downgrade the cluster first if needed (downgrade enable)",
 			ErrVersion, v, state.ClusterVersion)
 	}
-	return checkLearners(members.Members(), o.Machine.MaxLearners)
+	return checkLearners(members.Members(), o)
 }
 
 // readMembers reads the membership from a database.

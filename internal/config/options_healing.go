@@ -23,15 +23,15 @@ func healingOptions(c *Config) []*option {
 		},
 		{
 			name: "dead-after", value: duration{&c.Healing.DeadAfter}, defaultText: "10m", flags: kvdOnly | clusterWide,
-			help: "Time for which a voter must be down before autopilot replaces it. Choose a time much longer than a reboot. Use the same value on all members.",
+			help: "Time for which a voter must be down before autopilot replaces it. Choose a time much longer than a reboot. A time below the default also shortens the other waits of autopilot and leader-priority. Use the same value on all members.",
 		},
 		{
 			name: "spare", value: boolean{&c.Healing.Spare}, defaultText: "false", flags: kvdOnly,
-			help: "Keeps this member a learner until autopilot promotes it in place of a dead voter.",
+			help: "Keeps this member a learner until autopilot promotes it in place of a dead voter. It has no effect on a voter.",
 		},
 		{
 			name: "leader-priority", value: number[uint]{&c.Healing.LeaderPriority}, defaultText: "1", accepts: "number", flags: kvdOnly,
-			help: "Preference for this member as the leader. A leader transfers leadership to a healthy voter with a higher priority. A member with priority 0 leads only while no other voter can.",
+			help: "Preference for this member as the leader. A leader transfers leadership to a healthy voter with a higher priority. A member with priority 0 is a tie-breaker: it leads only while no other voter can, and does not become a signer of the built-in CA.",
 		},
 	}
 }

@@ -160,6 +160,9 @@ func checkFeatures(c *Config, reject rejectFunc) {
 	checkNotNegative(c.Compaction.SleepInterval, reject, "compaction-sleep-interval")
 	checkNotNegative(c.Compaction.BatchLimit, reject, "compaction-batch-limit")
 	checkNotNegative(c.Cluster.MaxLearners, reject, "max-learners")
+	if c.Healing.DeadAfter < time.Second {
+		reject(fmt.Sprintf("%v is too short", c.Healing.DeadAfter), "want at least 1s; choose a time much longer than a reboot", "dead-after")
+	}
 	flush := c.Store.FlushInterval
 	if flush < minFlush || flush > maxFlush {
 		reject(fmt.Sprintf("%v is out of range", flush), fmt.Sprintf("want %v to %v", minFlush, durationText(maxFlush)), "flush-interval")

@@ -108,6 +108,7 @@ func openCertificates(c *config.Config, log *slog.Logger) (_ certManager, err er
 	if err != nil {
 		return nil, dataDirError(c.Member.DataDir, "open the cluster's CA", err)
 	}
+	a.keyring.Preference = signerPreference(c.Healing)
 	if hasManagedCertificates(c) && !a.keyring.External() {
 		a.managed, err = openManagedCertificates(c.Member.DataDir, files, a.keyring.CA())
 	}

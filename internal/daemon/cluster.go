@@ -1,11 +1,13 @@
 package daemon
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"log/slog"
 	"time"
 
+	"kvd/internal/autopilot"
 	"kvd/internal/member"
 	"kvd/internal/peer"
 	"kvd/internal/replica"
@@ -17,6 +19,7 @@ type cluster struct {
 	replica   *replica.Replica
 	transport *peer.Transport
 	peers     restartPeers
+	pilot     *autopilot.Pilot
 	logger    *slog.Logger
 }
 
@@ -40,6 +43,8 @@ func (c *cluster) role(s replica.Status) string {
 		return "leader"
 	case s.Leader == 0:
 		return "no leader"
+	case c.pilot.IsSpare():
+		return "spare, learner of " + c.nameOf(member.ID(s.Leader))
 	case self.Learner:
 		return "learner of " + c.nameOf(member.ID(s.Leader))
 	}
@@ -64,17 +69,17 @@ func (c *cluster) otherVoters() (all []member.ID) {
 	return all
 }
 
-// longestConnected returns the member that has been connected the longest, or 0 if none is
-// connected.
-func (c *cluster) longestConnected(members []member.ID) (longest member.ID) {
+// preferred returns the connected member with the highest priority, or 0 if none is connected. Among
+// equals, it returns the member that has been connected the longest.
+func (c *cluster) preferred(members []member.ID) (best member.ID) {
 	var since time.Time
 	for _, id := range members {
 		active := c.transport.ActiveSince(id)
-		if !active.IsZero() && (longest == 0 || active.Before(since)) {
-			longest, since = id, active
+		if !active.IsZero() && (best == 0 || cmp.Or(cmp.Compare(c.pilot.Priority(best), c.pilot.Priority(id)), active.Compare(since)) < 0) {
+			best, since = id, active
 		}
 	}
-	return longest
+	return best
 }
 
 // transferLeadership makes another voter the leader before this member stops, so that clients do

@@ -27,14 +27,14 @@ func (c *cluster) stateOf(ctx context.Context, id member.ID, timeout time.Durati
 	return c.peers.RestartState(ctx, m)
 }
 
-// successor returns the voter that should become the next leader: the available voter that has been
-// connected the longest. If none is known to be available, it falls back to any connected voter,
+// successor returns the voter that should become the next leader: the most preferred voter that is
+// available. If none is known to be available, it falls back to any connected voter,
 // which is still better than an election. It returns 0 if no voter is connected.
 func (c *cluster) successor(ctx context.Context, voters []member.ID) member.ID {
 	for rest := slices.Clone(voters); ; {
-		next := c.longestConnected(rest)
+		next := c.preferred(rest)
 		if next == 0 {
-			return c.longestConnected(voters)
+			return c.preferred(voters)
 		}
 		if s, err := c.stateOf(ctx, next, successorStateTimeout); err == nil && s.Unavailable == "" {
 			return next

@@ -20,15 +20,25 @@ const successorTimeout = 30 * time.Second
 type RemovedError struct {
 	Member  member.ID
 	DataDir string
+	// DeadAfter is the option dead-after if autopilot is enabled, and 0 otherwise.
+	DeadAfter time.Duration
 }
 
 func (e *RemovedError) Error() string {
-	return fmt.Sprintf("member %s has been permanently removed from the cluster; the data-dir used by this member must be removed: "+
+	text := fmt.Sprintf("member %s has been permanently removed from the cluster; the data-dir used by this member must be removed: "+
 		"move %s away, and add the host as a new member to use it again", e.Member, e.DataDir)
+	if e.DeadAfter > 0 {
+		text += fmt.Sprintf("; if this member was down for %s, autopilot has replaced it with a spare, and this host can become the next spare", e.DeadAfter)
+	}
+	return text
 }
 
 func (m *memberRole) removedError() *RemovedError {
-	return &RemovedError{m.opened.ID, m.config.Member.DataDir}
+	removed := &RemovedError{Member: m.opened.ID, DataDir: m.config.Member.DataDir}
+	if m.config.Healing.Autopilot {
+		removed.DeadAfter = m.config.Healing.DeadAfter
+	}
+	return removed
 }
 
 // membersChanged passes a new membership to the transport and the certManager. If this member was

@@ -89,5 +89,6 @@ func (m *memberRole) servePeers() {
 	})
 	mux := http.NewServeMux()
 	m.transport.Routes(mux)
+	peer.HandlePins(mux, m.cluster.pilot.Pin)
 	m.serveHTTP("peers", m.certificates.peerHandler(mux), listeners(m.ports.peer), m.transport.Prepare)
 }

@@ -35,6 +35,7 @@ func (m *memberRole) connect() (err error) {
 		return err
 	}
 	m.cluster = &cluster{self: m.opened.ID, replica: m.replica, transport: m.transport, peers: restartPeers{m.transport, m.opened.Cluster}, logger: m.logger}
+	m.cluster.pilot = newPilot(m)
 	m.auth.passwords.Processors = m.processors
 	m.hub = watch.New(m.settings.watchOptions(m.processors), func() *mvcc.View { return m.replica.View().Keys }, m.logger, m.registry)
 	tracing, err := m.startTracing(context.Background())
@@ -44,7 +45,7 @@ func (m *memberRole) connect() (err error) {
 	m.api = api.New(m.settings.apiOptions(m.plaintext.addresses), api.Dependencies{
 		Memory: m.settings.memory, CurrentRangeBytes: m.settings.rangeRoom(), Processors: m.processors,
 		Member: m.replica, Peers: otherMembers{m.transport.Client(), m.transport}, Hub: m.hub, Store: m.opened.Store,
-		Passwords: m.auth.passwords, Tokens: m.auth.tokens, Unwritable: m.cluster.unwritableVoters,
+		Passwords: m.auth.passwords, Tokens: m.auth.tokens, Unwritable: m.cluster.unwritableVoters, Autopilot: m.cluster.pilot,
 		Cluster: m.opened.Cluster, ID: m.opened.ID, CheckDiskSpace: m.space.checkSpaceToCopy, Logger: m.logger, Registry: m.registry,
 		Notices: m.info.notices, Stats: tracing.handler, Tracer: tracing.tracer,
 		RaiseVersion: func(ctx context.Context, dryRun bool) (etcdversion.Change, error) {
@@ -54,7 +55,7 @@ func (m *memberRole) connect() (err error) {
 	m.certificates.connect(m.opened.ID, caCluster{m.replica, m.api, m.config}, m.transport.Client())
 	m.restarts = restart.New(restart.Dependencies{
 		ID: m.opened.ID, Member: m.replica, Peers: m.cluster.peers, Serving: m.joined.Load, Renew: m.renewLease,
-		Check: m.in.CheckUnit, Restart: m.in.RestartUnit,
+		Check: m.in.CheckUnit, Restart: m.in.RestartUnit, Role: m.cluster.pilot.Role,
 		Supervised: m.in.Notifier.Supervised(), Logger: m.logger, Registry: m.registry,
 	})
 	handlers := m.peerHandlers()
@@ -146,6 +147,7 @@ func (m *memberRole) serve(ctx context.Context) error {
 	m.serveUI()
 	m.serveClients("clients", m.web, m.api)
 	m.services.start("maintenance", m.maintenance.Run)
+	m.services.start("autopilot", m.cluster.pilot.Run)
 	m.services.start("restart coordinator", m.restarts.Run)
 	m.services.start("restart requests", func(ctx context.Context) error {
 		return scheduleRestarts(ctx, m.in.RestartRequests, m.restarts, m.logger)

@@ -83,6 +83,7 @@ func identityOptions(c *config.Config) bootstrap.Options {
 func (p *process) bootstrapOptions(peers bootstrap.Peers, metrics *replica.Metrics) bootstrap.Options {
 	c, o := p.config, identityOptions(p.config)
 	o.ForceNew = c.Unsafe.ForceNewCluster
+	o.Spares = c.Healing.Autopilot || c.Healing.Spare
 	o.Peers = peers
 	// Like etcd, allow 5 seconds for a request, plus time for an election before and after it.
 	o.RequestTimeout = 5*time.Second + 2*c.Raft.ElectionTimeout
@@ -138,6 +139,7 @@ func (s *settings) replicaOptions() replica.Options {
 		Retention:        replica.Retention{Window: c.Compaction.Window, Revisions: c.Compaction.Revisions},
 		LeaseCheckpoints: c.Gates.On(config.LeaseCheckpoint),
 		RevokesFirst:     c.Gates.On(config.PriorityRequest),
+		CampaignLate:     c.Healing.LeaderPriority == 0,
 		AdvanceTicks:     c.Raft.InitialTickAdvance,
 		SlowApply:        c.Store.WarnApply,
 	}

@@ -47,6 +47,8 @@ func (e *examination) replacement() string {
 func (e *examination) checkMembers(r *report) {
 	for _, m := range e.Members {
 		switch {
+		case m.IsSpare():
+			r.add(Fine, m.Label()+" is a spare", "")
 		case m.Up():
 			if m.GetIsLearner() {
 				remedy := fmt.Sprintf("when it has caught up, run `kvctl member promote %x`", m.GetID())
@@ -73,7 +75,7 @@ func (e *examination) checkStatusErrors(r *report) {
 		for _, text := range m.Status.GetErrors() {
 			_, isSymptom := symptom.ParseStatusError(text)
 			_, isNotice := notice.ParseStatusError(text)
-			if !isSymptom && !isNotice && !strings.Contains(text, "alarm") && !strings.Contains(text, "memberID") {
+			if !isSymptom && !isNotice && text != notice.SpareStatus && !strings.Contains(text, "alarm") && !strings.Contains(text, "memberID") {
 				r.add(Warning, m.Label()+" reports: "+text, "see the member's journal (`journalctl -u kvd`)").dueTo(causeAt(e.Cluster, m))
 			}
 		}

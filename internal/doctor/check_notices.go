@@ -1,6 +1,13 @@
 package doctor
 
-import "kvd/internal/notice"
+import (
+	"slices"
+
+	"kvd/internal/notice"
+)
+
+// IsSpare reports whether the member is a learner that waits for autopilot to promote it.
+func (m *Member) IsSpare() bool { return slices.Contains(m.Status.GetErrors(), notice.SpareStatus) }
 
 // Notices returns what the member's self-healing mechanisms report.
 func (m *Member) Notices() (all []notice.Notice) {

@@ -69,6 +69,8 @@ func (m *Member) Role() string {
 		return "down"
 	case leads(m.Status):
 		return "leader"
+	case m.IsSpare():
+		return "spare"
 	case m.GetIsLearner():
 		return "learner"
 	case m.Status.GetLeader() == 0:

@@ -54,6 +54,10 @@ func (n Notice) String() string { return string(n.Mechanism) + ": " + n.Text }
 // Status response. Other clients would report them as failures.
 const MetadataKey = "kvd-notices"
 
+// SpareStatus is the entry in the errors of a Status response that identifies a spare. Like a notice,
+// it is sent only to a client that sets MetadataKey.
+const SpareStatus = "kvd role: spare"
+
 const statusPrefix = "kvd notice: "
 
 // StatusError formats the notice for the errors field of a Status response.

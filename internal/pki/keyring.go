@@ -22,6 +22,9 @@ const (
 // Keyring holds a member's CA, if the member is a signer. Other signers can install or delete the
 // CA while the member runs, so callers must not cache it. A Keyring is safe for concurrent use.
 type Keyring struct {
+	// Preference is reported to the signers. It must be set before the keyring is used.
+	Preference Preference
+
 	files   Files
 	logger  *slog.Logger
 	now     func() time.Time
@@ -91,12 +94,14 @@ type keyringStatus struct {
 	Version version `json:"version"`
 	Issued  string  `json:"issued,omitempty"` // hash of the member's issued-certificate records
 	Policy  Policy  `json:"policy"`
+
+	Preference Preference `json:"preference,omitempty"`
 }
 
 // status returns the keyring's status. The argument is the version of the caller's keys, or zero if
 // it has none. If the caller's keys are older, status wakes Renewal to update them.
 func (r *Keyring) status(caller version) (keyringStatus, error) {
-	s := keyringStatus{Seals: r.files.Secret != nil}
+	s := keyringStatus{Seals: r.files.Secret != nil, Preference: r.Preference}
 	// Otherwise a missing credential would cause the keys to be stored unsealed.
 	s.Accepts = s.Seals || r.Locked() == nil
 	a := r.CA()

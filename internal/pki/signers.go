@@ -1,6 +1,7 @@
 package pki
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -15,6 +16,16 @@ import (
 // keys: the validity period of member certificates divided by this value. The default of one day
 // keeps a reboot from spreading the keys to more hosts.
 const absenceDivisor = 90
+
+// Preference is how willing a voter is to become a signer when one is needed.
+type Preference int
+
+// The preferences. Their values are sent to other members.
+const (
+	Declines    Preference = -1 // the member is never chosen, but keeps keys that it already has
+	Indifferent Preference = 0
+	Volunteers  Preference = 1 // the member is chosen before others
+)
 
 // survey fetches the keyring status of all other members concurrently. The result omits unreachable
 // members. A member without a keyring, such as an etcd member, has the zero status.
@@ -136,7 +147,7 @@ func (r *Renewal) chooseSigners(k *keys, all []member.Member, seen map[member.ID
 			chosen, away = append(chosen, m.ID), away+1
 		case listed && (s.HasKeys || r.mayReceiveKeys(m, s)):
 			chosen = append(chosen, m.ID)
-		case !m.Learner && r.mayReceiveKeys(m, s):
+		case !m.Learner && s.Preference != Declines && r.mayReceiveKeys(m, s):
 			candidates = append(candidates, m.ID)
 		}
 	}
@@ -153,6 +164,7 @@ func (r *Renewal) chooseSigners(k *keys, all []member.Member, seen map[member.ID
 	} else if now.Sub(r.awaySince) > k.validity/absenceDivisor {
 		lacking += away
 	}
+	slices.SortStableFunc(candidates, func(a, b member.ID) int { return cmp.Compare(seen[b].Preference, seen[a].Preference) })
 	chosen = append(chosen, candidates[:min(max(lacking, 0), len(candidates))]...)
 	slices.Sort(chosen)
 	return chosen

@@ -30,6 +30,7 @@ type Core struct {
 	state       raft.StateType
 	term        uint64
 	commit      uint64 // highest committed entry that raft has reported
+	last        uint64 // index of the last entry that raft has asked to append
 	applied     uint64 // applied index as reported to raft; at most commit
 	appliedTerm uint64 // term of the last applied entry
 	// commit index when the last other member left; that member may have acknowledged writes up to
@@ -284,6 +285,9 @@ func (c *Core) Work() (Work, bool) {
 	if s := w.Append.GetSnapshot(); s != nil {
 		c.conf = raftpb.EnsureConfState(s.GetMetadata().GetConfState())
 		c.snapshotIndex = s.GetMetadata().GetIndex()
+	}
+	if entries := w.Append.GetEntries(); len(entries) > 0 {
+		c.last = entries[len(entries)-1].GetIndex()
 	}
 	if ready.SoftState != nil {
 		c.leader, c.state, w.LeadershipChanged = ready.Lead, ready.RaftState, true

@@ -39,6 +39,7 @@ type health struct {
 	commits       commitWatch
 	losses        lossWatch
 	resignation   resignation
+	candidacy     lateCandidacy
 	published     atomic.Pointer[Condition] // may be read by any goroutine
 
 	lastRound    time.Time // when the loop last read the clock

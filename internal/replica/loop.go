@@ -373,6 +373,7 @@ func (l *loop) sendToPeers(messages []*raftpb.Message) {
 			return m.GetType() == raftpb.MsgHeartbeat || m.GetType() == raftpb.MsgApp
 		})
 	}
+	messages = l.health.candidacy.filter(&l.raftState, &l.r.options, messages)
 	for _, m := range messages {
 		l.health.peers.attach(m)
 	}

@@ -46,6 +46,7 @@ type Options struct {
 
 	LeaseCheckpoints bool // the leader periodically writes remaining lease TTLs to the Raft log
 	RevokesFirst     bool // accept lease revocations even when the apply backlog rejects other proposals
+	CampaignLate     bool // give the other voters one election timeout to win first; requires PreVote
 	AdvanceTicks     bool // shorten the first election timeout if other members are up
 
 	SlowApply time.Duration // log entries that take longer to apply; default 100 ms

@@ -192,6 +192,9 @@ func (c *Coordinator) states(ctx context.Context, v *state.View, members []membe
 func (c *Coordinator) State(ctx context.Context) rolling.Member {
 	s := rolling.Member{ID: uint64(c.ID), Process: c.process, Supervised: c.Supervised, Unavailable: c.unavailable(ctx)}
 	_, s.CannotWrite = c.writeBlocker()
+	if c.Role != nil {
+		s.Role = c.Role()
+	}
 	for _, m := range c.Member.View().Members.Members() {
 		if m.ID != c.ID && !c.Peers.ActiveSince(m.ID).IsZero() {
 			s.Connected = append(s.Connected, uint64(m.ID))

@@ -61,6 +61,8 @@ type Dependencies struct {
 	Peers  Peers
 	// Serving reports whether the member has finished starting.
 	Serving func() bool
+	// Role returns the value of rolling.Member.Role. It may be nil.
+	Role func() *rolling.Role
 	// Renew resets a lease to its full TTL.
 	Renew func(ctx context.Context, id lease.ID) error
 	// Supervised is true if the process runs under systemd. Otherwise Check and Restart are not

@@ -49,6 +49,17 @@ type Member struct {
 	Wait       Wait `json:"wait"`    // of the pending restart
 	// Note, if set, explains why the restart does not wait for the other members.
 	Note string `json:"note,omitempty"`
+	// Role is nil if the member does not respond, or runs etcd or a kvd older than 1.10.
+	Role *Role `json:"role,omitempty"`
+}
+
+// Role holds what autopilot and the leader priorities need to know about a member.
+type Role struct {
+	Autopilot bool `json:"autopilot,omitempty"`
+	Spare     bool `json:"spare,omitempty"` // meaningless once the member is a voter
+	Priority  uint `json:"leader_priority"`
+	// Impaired is true if the member has recently resigned or had a slow disk.
+	Impaired bool `json:"impaired,omitempty"`
 }
 
 // NotCaughtUp is the value of Member.Unavailable for a member that cannot complete a linearizable

@@ -89,7 +89,7 @@ func waitsOf(c *doctor.Cluster, m *doctor.Member) []string {
 	if m.Status.GetLeader() == 0 {
 		waits = append(waits, "a leader")
 	}
-	if m.GetIsLearner() {
+	if m.GetIsLearner() && !m.IsSpare() {
 		waits = append(waits, "promotion")
 	}
 	for _, pair := range c.Disconnected() {

@@ -1,0 +1,26 @@
+package api
+
+import (
+	"context"
+
+	"kvd/internal/member"
+)
+
+// Autopilot is the services' interface to spares and leader priorities. All methods are safe for
+// concurrent use.
+type Autopilot interface {
+	// IsSpare reports whether this member is a spare.
+	IsSpare() bool
+	// Spares returns the number of learners that do not count toward max-learners. The error says why
+	// existing spares do count.
+	Spares(ctx context.Context) (int, error)
+	// AnnouncePin keeps the priorities from undoing the move to a leader that a client has chosen.
+	AnnouncePin(ctx context.Context, leader member.ID)
+}
+
+// noAutopilot implements Autopilot for a cluster without spares and priorities.
+type noAutopilot struct{}
+
+func (noAutopilot) IsSpare() bool                          { return false }
+func (noAutopilot) Spares(context.Context) (int, error)    { return 0, nil }
+func (noAutopilot) AnnouncePin(context.Context, member.ID) {}

@@ -1,0 +1,271 @@
+package autopilot
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/raft/v3/raftpb"
+
+	"kvd/internal/clock"
+	"kvd/internal/lease"
+	"kvd/internal/member"
+	"kvd/internal/notice"
+	"kvd/internal/replica"
+	"kvd/internal/rolling"
+	"kvd/internal/state"
+)
+
+// IntentLease stores the Intent. It is a lease without keys, whose ID is ASCII for "kvd-swap".
+const IntentLease lease.ID = 0x6b76642d73776170
+
+// intentTTL is the TTL of IntentLease, in seconds, before the Intent is added to it. The lease must
+// not expire while the cluster is owed a voter.
+const intentTTL = 1 << 30
+
+const (
+	// requestTimeout bounds a barrier and a request to another member.
+	requestTimeout = 3 * time.Second
+	// electionPoll is how often a member with priority 0 checks whether it has become the leader.
+	electionPoll = 100 * time.Millisecond
+)
+
+// Options holds the member's settings.
+type Options struct {
+	Autopilot bool
+	DeadAfter time.Duration
+	Spare     bool
+	Priority  uint
+}
+
+// Peers is the pilot's interface to the other members. All methods are safe for concurrent use.
+type Peers interface {
+	// RestartState returns the state of another member. If that member runs etcd, RestartState
+	// performs a linearizable read there instead, and returns the zero value.
+	RestartState(ctx context.Context, m member.Member) (rolling.Member, error)
+	// PinLeader calls Pilot.Pin on another member.
+	PinLeader(ctx context.Context, m member.Member, leader member.ID) error
+	// ActiveSince returns the time at which a member connected, or zero if it is not connected.
+	ActiveSince(id member.ID) time.Time
+}
+
+// Dependencies are the components that a Pilot uses.
+type Dependencies struct {
+	ID      member.ID
+	Replica *replica.Replica
+	Peers   Peers
+	// State returns this member's state, as RestartState would on another member.
+	State       func(context.Context) rolling.Member
+	RestartLock lease.ID
+	Notices     *notice.Board
+}
+
+// Pilot runs a Replacer and a Balancer in a member. All methods except Run are safe for concurrent
+// use.
+type Pilot struct {
+	Dependencies
+	options Options
+	timers  Timers
+	roles   roles
+
+	replacer Replacer // owned by Run
+	balancer Balancer // owned by Run
+
+	mu          sync.Mutex
+	pinned      member.ID
+	pinnedUntil time.Time
+	slowUntil   time.Time // this member is impaired until then
+}
+
+// New returns a pilot. Run starts it.
+func New(o Options, d Dependencies) *Pilot {
+	timers := NewTimers(o.DeadAfter)
+	return &Pilot{
+		Dependencies: d, options: o, timers: timers, roles: roles{peers: d.Peers, known: map[member.ID]knownRole{}},
+		replacer: Replacer{Timers: timers}, balancer: Balancer{Timers: timers},
+	}
+}
+
+// Run observes the cluster and acts until ctx is canceled. It returns nil.
+func (p *Pilot) Run(ctx context.Context) error {
+	interval := min(max(p.timers.TargetReady/2, electionPoll), time.Second)
+	tick := interval
+	if p.options.Priority == 0 {
+		tick = electionPoll
+	}
+	var leader uint64
+	var due time.Time
+	for range clock.Every(ctx, tick) {
+		if now := p.Replica.Status().Leader; now != leader || !time.Now().Before(due) {
+			leader, due = now, time.Now().Add(interval-tick)
+			p.poll(ctx)
+		}
+	}
+	return nil
+}
+
+// poll carries out decisions until there is nothing more to do now.
+func (p *Pilot) poll(ctx context.Context) {
+	if p.Replica.Status().Condition.WAL.Slow {
+		p.mu.Lock()
+		p.slowUntil = time.Now().Add(p.timers.Recovery)
+		p.mu.Unlock()
+	}
+	for {
+		o, err := p.observe(ctx)
+		if err != nil { // This member is losing leadership, and observes again at the next poll.
+			return
+		}
+		if !p.options.Autopilot || !p.carryOut(ctx, notice.Autopilot, &o, p.replacer.Decide(o)) {
+			p.carryOut(ctx, notice.LeaderPriority, &o, p.balancer.Decide(o))
+			return
+		}
+	}
+}
+
+// carryOut acts on a decision and reports it. It returns true if it has changed something.
+func (p *Pilot) carryOut(ctx context.Context, mechanism notice.Mechanism, o *Observation, d Decision) bool {
+	if d.Action == None {
+		p.Notices.Clear(mechanism)
+		return false
+	}
+	if state, idle := map[Action]notice.State{Wait: notice.Waiting, Blocked: notice.Blocked}[d.Action]; idle {
+		p.Notices.Post(mechanism, state, d.Reason)
+		return false
+	}
+	what, err := p.act(ctx, o, d)
+	switch {
+	case ctx.Err() != nil:
+	case err != nil:
+		p.Notices.Post(mechanism, notice.Waiting, fmt.Sprintf("failed to %s, and will retry: %v", what, err))
+	case d.Reason != "":
+		p.Notices.Post(mechanism, notice.Acted, d.Reason)
+	}
+	return err == nil
+}
+
+var errNoEffect = errors.New("the cluster rejected the request, possibly because of a concurrent change")
+
+// act performs an action. It returns a description of the action for an error message.
+func (p *Pilot) act(ctx context.Context, o *Observation, d Decision) (what string, err error) {
+	fence, name := replica.Fence{Term: o.Term, Voters: ids(o.voters())}, o.member(d.Member).Name
+	done := func(v *state.View) bool { return intentOf(v) == d.Intent }
+	switch d.Action {
+	case Record:
+		what, err = "begin replacing "+name, fence.Propose(ctx, p.Replica, state.NewGrant(int64(IntentLease), intentTTL+int64(d.Intent)))
+	case Clear:
+		what, err = "end a replacement", fence.Propose(ctx, p.Replica, &state.Request{LeaseRevoke: &pb.LeaseRevokeRequest{ID: int64(IntentLease)}})
+	case Remove:
+		what, err = "remove "+name, fence.Change(ctx, p.Replica, member.Change{Type: raftpb.ConfChangeRemoveNode, ID: d.Member})
+		done = func(v *state.View) bool { return v.Members.Removed(d.Member) }
+	case Promote:
+		what, err = "promote "+name, fence.Change(ctx, p.Replica, member.Change{ID: d.Member, Promote: true})
+		done = func(v *state.View) bool { m, found := v.Members.Member(d.Member); return found && !m.Learner }
+	case Transfer:
+		if d.Member == p.ID {
+			return "obtain leadership", replica.RequestLeadership(ctx, p.Replica)
+		}
+		return "transfer leadership to " + name, p.Replica.Transfer(ctx, d.Member)
+	case None, Wait, Blocked:
+	}
+	if err == nil && !done(p.Replica.View()) {
+		err = errNoEffect
+	}
+	return what, err
+}
+
+// intentOf returns the stored intent, or 0. A lease that a client has granted with the same ID
+// yields an intent that matches no voters.
+func intentOf(v *state.View) Intent {
+	l, held := v.Leases.Lease(IntentLease)
+	if !held {
+		return 0
+	}
+	return max(Intent(l.TTL-intentTTL), 1)
+}
+
+// Role returns what this member reports about itself to the others.
+func (p *Pilot) Role() *rolling.Role {
+	c := p.Replica.Status().Condition
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return &rolling.Role{
+		Autopilot: p.options.Autopilot, Spare: p.options.Spare, Priority: p.options.Priority,
+		Impaired: c.WAL.Slow || c.Resigned != "" || time.Now().Before(p.slowUntil),
+	}
+}
+
+// IsSpare reports whether this member is a learner that waits for autopilot to promote it.
+func (p *Pilot) IsSpare() bool {
+	self, _ := p.Replica.View().Members.Member(p.ID)
+	return self.Learner && p.options.Spare
+}
+
+// Pin records that move-leader has chosen a leader.
+func (p *Pilot) Pin(leader member.ID) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.pinned, p.pinnedUntil = leader, time.Now().Add(p.timers.Pin)
+}
+
+// AnnouncePin calls Pin on all connected members, if any of them could have a reason to undo the
+// move. It must be called before the transfer.
+func (p *Pilot) AnnouncePin(ctx context.Context, leader member.ID) {
+	p.Pin(leader)
+	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
+	defer cancel()
+	others := p.connected(p.Replica.View())
+	needed := p.options.Priority != DefaultPriority
+	for _, m := range others {
+		needed = needed || p.roles.stale(m.ID) || p.Priority(m.ID) != DefaultPriority
+	}
+	if !needed {
+		return
+	}
+	var requests sync.WaitGroup
+	for _, m := range others {
+		// A member that misses the pin applies the priorities, which is safe.
+		requests.Go(func() { p.Peers.PinLeader(ctx, m, leader) }) //nolint:errcheck // see above
+	}
+	requests.Wait()
+}
+
+// Priority returns the priority that another member last reported.
+func (p *Pilot) Priority(id member.ID) uint {
+	if role, _ := p.roles.of(id); role != nil {
+		return role.Priority
+	}
+	return DefaultPriority
+}
+
+// Spares returns the number of learners that do not count toward max-learners. Spares are exempt
+// only if all members have autopilot enabled, because any other member would not start while the
+// limit is exceeded. Otherwise the error names such a member.
+func (p *Pilot) Spares(ctx context.Context) (n int, err error) {
+	if !p.options.Autopilot {
+		return 0, nil
+	}
+	v := p.Replica.View()
+	p.roles.query(ctx, p.connected(v))
+	for _, m := range v.Members.Members() {
+		if m.ID == p.ID || !m.HasRun() {
+			continue
+		}
+		role, _ := p.roles.of(m.ID)
+		if role == nil || !role.Autopilot && !role.Spare {
+			err = fmt.Errorf("spares count toward the limit, because %s does not report that autopilot is enabled", m.Name)
+		} else if role.Spare && m.Learner {
+			n++
+		}
+	}
+	switch {
+	case n == 0:
+		return 0, nil
+	case err != nil:
+		return 0, err
+	}
+	return n, nil
+}

@@ -1,0 +1,47 @@
+package replica
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"go.etcd.io/raft/v3/raftpb"
+)
+
+// RequestLeadership asks the leader to transfer leadership to the replica's member, and returns when
+// that member is the leader. It also works if the leader runs etcd.
+func RequestLeadership(ctx context.Context, r *Replica) error {
+	_, err := callLoop(ctx, r, func(l *loop, reply reply[struct{}]) {
+		if l.core.Leading() {
+			reply(struct{}{}, nil)
+			return
+		}
+		l.core.Transfer(l.core.self) // Raft forwards the request to the leader.
+		l.handover.join(l.core.self, waiting[struct{}]{reply, l.now.Add(r.options.requestTimeout())})
+	})
+	return err
+}
+
+// lateCandidacy implements Options.CampaignLate. It drops the member's pre-vote requests for one
+// election timeout after the first. The member keeps its ticks, because a follower without them
+// would trust a dead leader forever and ignore the other candidates. The loop owns it.
+type lateCandidacy struct {
+	until time.Time // zero if the member has not campaigned since it last had a leader
+}
+
+// filter returns the messages that may be sent.
+func (c *lateCandidacy) filter(s *raftState, o *Options, messages []*raftpb.Message) []*raftpb.Message {
+	if !o.CampaignLate || s.core.leader != 0 {
+		c.until = time.Time{}
+		return messages
+	}
+	return slices.DeleteFunc(messages, func(m *raftpb.Message) bool {
+		if m.GetType() != raftpb.MsgPreVote {
+			return false
+		}
+		if c.until.IsZero() {
+			c.until = s.now.Add(o.Election - o.Heartbeat/2) // Raft's next attempt must not be dropped too.
+		}
+		return s.now.Before(c.until)
+	})
+}
