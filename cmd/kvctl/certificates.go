@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
-	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/doctor"
@@ -116,7 +115,7 @@ func (o *exportOptions) run(s *session) error {
 	if err != nil {
 		return withFileExitCode(err)
 	}
-	endpoints, err := clientURLs(s, "", clientv3.WithSerializable()) // must also work without quorum
+	endpoints, err := clientURLs(s)
 	if err != nil {
 		return err
 	}

@@ -111,7 +111,7 @@ func (o *clientCertificateOptions) run(s *session, user string) error {
 	if o.purpose == "" {
 		return nil
 	}
-	endpoints, err := clientURLs(s, "", clientv3.WithSerializable()) // must also work without quorum
+	endpoints, err := clientURLs(s)
 	if err != nil {
 		return err
 	}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -16,6 +17,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/rolling"
 )
 
 func newEndpointCommand(p *program) *cobra.Command {
@@ -70,12 +72,23 @@ func targetEndpoints(s *session, cmd *cobra.Command) ([]string, error) {
 	return endpoints, withExitCode(cli.ExitError, err)
 }
 
-// clientURLs returns the client URLs of all members. If the request fails, prefix is prepended to
-// the error.
-func clientURLs(s *session, prefix string, opts ...clientv3.OpOption) (urls []string, err error) {
-	members, err := listMembers(s, prefix, opts...)
+// clientURLs returns the URLs to give to clients, which are those of all members except tie-breakers
+// and spares. It needs the local socket, and works without quorum.
+func clientURLs(s *session) (urls []string, err error) {
+	members, err := listMembers(s, "", clientv3.WithSerializable())
+	states, _ := coordinator{s}.Members(context.Background()) // Without the roles, no member is left out.
+	var omitted []string
 	for _, m := range members {
-		urls = append(urls, m.GetClientURLs()...)
+		if slices.ContainsFunc(states, func(state rolling.Member) bool {
+			return state.ID == m.GetID() && state.Role != nil && (state.Role.Priority == 0 || state.Role.Spare && m.GetIsLearner())
+		}) {
+			omitted = append(omitted, m.GetClientURLs()...)
+		} else {
+			urls = append(urls, m.GetClientURLs()...)
+		}
+	}
+	if len(urls) == 0 {
+		return omitted, err
 	}
 	return urls, err
 }

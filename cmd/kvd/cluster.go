@@ -73,6 +73,7 @@ func newClusterCreateCommand(t *tool) *cobra.Command {
 	o.bind(cmd, "default: the address of the default route")
 	o.bindParentCA(cmd)
 	cmd.Flags().StringVar(&o.Retention, provision.RetentionOption, "", "How long to keep old revisions, such as 1h; joining hosts inherit the setting (default: no auto-compaction)")
+	cmd.Flags().BoolVar(&o.Autopilot, "autopilot", false, "Replace a voter that stays down with a spare; joining hosts inherit the setting")
 	cmd.Flags().BoolVar(&o.NewCA, "new-authority", false, "Create a new CA for this host's cluster after all copies of its CA keys were lost")
 	o.deferFlagErrors(cmd, t)
 	return cmd
@@ -114,6 +115,8 @@ func newClusterJoinCommand(t *tool) *cobra.Command {
 	o.bind(cmd, "default: the source address of the route to the cluster")
 	cmd.Flags().StringVar(&tokenFile, "token-file", "", "File that contains the join token")
 	cmd.Flags().StringVar(&o.CACert, "ca-cert", "", "With --cert: certificates of the external CA that all members trust")
+	cmd.Flags().BoolVar(&o.Spare, "spare", false, "Join as a spare, which holds all data and votes only after autopilot promotes it in place of a dead voter")
+	cmd.Flags().BoolVar(&o.TieBreaker, "tie-breaker", false, "Join as the small third host beside two main hosts: a voter that holds all data, but passes leadership on and holds no CA keys")
 	o.bindExternal(cmd)
 	cmd.Flags().DurationVar(&o.Wait, "wait", 10*time.Minute, "How long to wait for the member to become a voter")
 	o.deferFlagErrors(cmd, t)

@@ -11,7 +11,8 @@ type Setting struct{ Name, Value string }
 
 // String formats the setting as a line of TOML.
 func (s Setting) String() string {
-	if optionNamed(s.Name).isBoolean() {
+	o := optionNamed(s.Name)
+	if _, numeric := o.value.(number[uint]); numeric || o.isBoolean() {
 		return s.Name + " = " + s.Value
 	}
 	return s.Name + " = " + tomlText(s.Value)

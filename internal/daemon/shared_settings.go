@@ -10,9 +10,16 @@ import (
 
 // sharedSettings returns the options that a joining host copies from this member, keyed by name.
 func sharedSettings(c *config.Config) map[string]string {
+	shared := map[string]string{}
 	_, err := os.Stat(filepath.Join(c.Member.DataDir, pki.TLSDirectory, pki.SharedFile))
-	if err != nil || !c.Given("auto-compaction-retention") {
-		return nil
+	if err == nil && c.Given("auto-compaction-retention") {
+		shared["auto-compaction-mode"], shared["auto-compaction-retention"] = c.Compaction.Mode, c.Compaction.Retention
 	}
-	return map[string]string{"auto-compaction-mode": c.Compaction.Mode, "auto-compaction-retention": c.Compaction.Retention}
+	if c.Healing.Autopilot {
+		shared["autopilot"] = "true"
+	}
+	if c.Given("dead-after") {
+		shared["dead-after"] = c.Healing.DeadAfter.String()
+	}
+	return shared
 }

@@ -13,7 +13,7 @@ import (
 func TestCompactionIsSharedOnlyIfTheClusterWasMadeWithIt(t *testing.T) {
 	dir := t.TempDir()
 	compacts := configured(t, append(flags(dir), "--auto-compaction-retention=5m")...)
-	if got := sharedSettings(compacts); got != nil {
+	if got := sharedSettings(compacts); len(got) > 0 {
 		t.Errorf("a line that was added by hand is shared: %v", got)
 	}
 	testkit.Must(t, os.Mkdir(filepath.Join(dir, pki.TLSDirectory), 0o700))
@@ -21,7 +21,7 @@ func TestCompactionIsSharedOnlyIfTheClusterWasMadeWithIt(t *testing.T) {
 	if got := sharedSettings(compacts); !maps.Equal(got, map[string]string{"auto-compaction-mode": "periodic", "auto-compaction-retention": "5m"}) {
 		t.Errorf("it shares %v", got)
 	}
-	if got := sharedSettings(configured(t, flags(dir)...)); got != nil {
+	if got := sharedSettings(configured(t, flags(dir)...)); len(got) > 0 {
 		t.Errorf("a line that was taken out is shared: %v", got)
 	}
 }

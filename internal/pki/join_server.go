@@ -214,7 +214,8 @@ func (s *JoinServer) addLearner(ctx context.Context, all []member.Member, i *Tok
 		return nil, err
 	}
 	if err := s.cluster.AddLearner(ctx, host.URL); err != nil {
-		if at := slices.IndexFunc(all, func(m member.Member) bool { return m.Learner }); at >= 0 {
+		// A learner that has run may be a spare, which the message must not advise to remove.
+		if at := slices.IndexFunc(all, func(m member.Member) bool { return m.Learner && !m.HasRun() }); at >= 0 {
 			return nil, fmt.Errorf("another host is currently joining at %s (if it will not finish, run kvctl member remove %s): %w", strings.Join(all[at].PeerURLs, ","), all[at].ID, err)
 		}
 		return nil, err

@@ -46,7 +46,7 @@ func (c creation) offerCompaction() {
 func (f *configFile) setsCompaction() bool { return f.Given(RetentionOption) || f.Given(modeOption) }
 
 // inheritCompaction adds the cluster's shared auto-compaction settings to the planned configuration
-// of a new member, unless the member has its own. No other setting is inherited from the cluster.
+// of a new member, unless the member has its own.
 func (j *join) inheritCompaction(shared map[string]string) (inherited []config.Setting) {
 	if shared[RetentionOption] == "" || j.configured() || j.config.setsCompaction() {
 		return nil

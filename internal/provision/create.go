@@ -37,6 +37,9 @@ func createAction(ctx context.Context, s setup) (action, []error) {
 		return nil, []error{errors.New(`--new-authority: the cluster's CA is not lost, because this host holds its keys; to replace the CA, run "kvctl cluster rotate"`)}
 	}
 	problems := o.checkAddress()
+	if hasData && keys != nil {
+		problems = append(problems, s.checkRoleUnchanged()...)
+	}
 	var alsoListen []string
 	switch {
 	case hasData && keys != nil && s.hasMoved():
@@ -47,6 +50,9 @@ func createAction(ctx context.Context, s setup) (action, []error) {
 			return nil, []error{err}
 		}
 		if !alone || migrated || o.NewCA || s.configured() && o.external == nil {
+			if changed := s.checkRoleUnchanged(); changed != nil {
+				return nil, changed
+			}
 			return planMigration(ctx, s, keys != nil)
 		}
 		// Existing clients are all on this host, and continue to connect without TLS.
@@ -76,6 +82,7 @@ func (c creation) isSingleMember(ctx context.Context) (bool, error) {
 
 // bootstrapSettings returns the settings that only the first member has.
 func (c creation) bootstrapSettings() (settings []config.Setting) {
+	settings = c.options.roleSettings()
 	if c.options.Retention != "" {
 		settings = append(settings, config.Setting{Name: RetentionOption, Value: c.options.Retention})
 	}

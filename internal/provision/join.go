@@ -56,6 +56,8 @@ func joinAction(ctx context.Context, s setup, token pki.Token) (action, []error)
 		return j.run, j.planNew()
 	case otherCA && len(s.knownMembers(ctx)) == 1:
 		return j.run, j.planReplace(ctx)
+	case s.checkRoleUnchanged() != nil:
+		return nil, s.checkRoleUnchanged()
 	case s.configured():
 		return j.planReturn(otherCA)
 	case o.external != nil: // The cluster checks which member the data belongs to.
@@ -80,7 +82,7 @@ func (j *join) planNew() []error {
 	if j.hasMoved() {
 		return append(j.options.checkAddress(), j.planMove()...)
 	}
-	return append(j.options.checkAddress(), j.planSettings(append(j.memberSettings(), existingState))...)
+	return append(j.options.checkAddress(), j.planSettings(append(append(j.memberSettings(), existingState), j.options.roleSettings()...))...)
 }
 
 // planReplace plans the join of a host that has its own single-member cluster. Only an interactive
@@ -140,8 +142,15 @@ func (j *join) run(ctx context.Context) error {
 		j.askForStart()
 		return nil
 	}
-	if _, err := j.request.poll(ctx, response, func(r *pki.JoinResponse) bool { return r.Votes }); err != nil {
+	response, err = j.request.poll(ctx, response, func(r *pki.JoinResponse) bool { return r.Votes || j.config.Healing.Spare && j.member.isSpare(ctx) })
+	switch {
+	case err != nil && j.options.Spare:
+		return withRepeatHint(fmt.Errorf("the spare has not received the cluster's data yet: %w", err))
+	case err != nil:
 		return withRepeatHint(fmt.Errorf("the member has not been promoted to voter yet: %w", err))
+	case !response.Votes:
+		j.reportSpare(response.Settings)
+		return nil
 	}
 	return j.report(ctx)
 }
@@ -224,10 +233,11 @@ func (j *join) install(ctx context.Context, response *pki.JoinResponse) error {
 			return err
 		}
 	}
+	inherited = append(inherited, j.inheritAutopilot(response.Settings)...)
 	if !j.options.Ask || j.reset != nil {
 		j.showChanges()
 	} else if inherited != nil {
-		j.Printf("The cluster uses auto-compaction, so these settings are also added: %q", inherited)
+		j.Printf("The cluster shares these settings, so they are also added: %q", inherited)
 	}
 	if j.data.member == 0 && !j.configured() {
 		j.Printf("To undo this, run \"kvctl member remove %s\" and then %q.", response.Member, j.options.resetCommand())
@@ -262,7 +272,7 @@ func (j *join) store(response *pki.JoinResponse) (err error) {
 	}
 	// The membership may change before this member starts. The member list therefore goes into the
 	// rejoin file, which every run rewrites, instead of the configuration.
-	rejoin := &bootstrap.Rejoin{Member: response.Member, Name: j.options.Name, Promote: true, Command: "kvd cluster join"}
+	rejoin := &bootstrap.Rejoin{Member: response.Member, Name: j.options.Name, Promote: !j.options.Spare, Command: "kvd cluster join"}
 	for _, peer := range response.Cluster {
 		rejoin.Cluster = append(rejoin.Cluster, bootstrap.Seed(peer))
 	}
@@ -279,6 +289,7 @@ func (j *join) report(ctx context.Context) (err error) {
 		state, err = j.member.clusterState(ctx)
 	}
 	j.Printf(isMember)
+	j.reportTieBreaker()
 	if err != nil {
 		j.Printf("The cluster has no quorum yet (%v).\n"+
 			"Next: run \"kvctl doctor\" to see which members are missing. Start them, or run this command on their hosts.", err)

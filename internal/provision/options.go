@@ -36,6 +36,10 @@ type Options struct {
 	NewCA     bool
 	Retention string // auto-compaction retention; empty if not given
 
+	Autopilot  bool // for create
+	Spare      bool // for join
+	TieBreaker bool // for join
+
 	// route returns the address in found that the routing table selects, or "" if it selects none.
 	route         func(found []string) string
 	chosenByRoute bool // route selected Address from several addresses
@@ -75,6 +79,9 @@ func (o *Options) complete() (problems []error) {
 	}
 	if o.ClientPort == o.PeerPort || o.ClientPort == 0 || o.PeerPort == 0 {
 		problems = append(problems, errors.New("--client-port and --peer-port must be two different ports, and not 0"))
+	}
+	if o.Spare && o.TieBreaker {
+		problems = append(problems, errors.New("--spare and --tie-breaker cannot be combined"))
 	}
 	if o.Ask && o.Yes {
 		problems = append(problems, errors.New("--ask and --yes cannot be combined"))

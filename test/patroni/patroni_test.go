@@ -14,16 +14,27 @@ import (
 func TestPatroniFailsOver(t *testing.T) {
 	programs := installed(t)
 	kvd := oracle.Kvd(t)
-	for how, store := range map[string]func(*testing.T, *oracle.Member) map[string]any{
-		"directly": func(_ *testing.T, m *oracle.Member) map[string]any { return map[string]any{"hosts": m.Address()} },
-		"through a proxy": func(t *testing.T, m *oracle.Member) map[string]any {
+	// Each function returns Patroni's settings, and the members that share a host with nodes a and b.
+	for how, store := range map[string]func(*testing.T) (map[string]any, map[string]*oracle.Member){
+		// This is the example in docs/guides/topology.md.
+		"on two hosts and a tie-breaker": func(t *testing.T) (map[string]any, map[string]*oracle.Member) {
+			c := oracle.StartCluster(t, []oracle.Binary{kvd}, oracle.ClusterOptions{Size: 3, Member: func(i int, o *oracle.Options) {
+				if i == 2 {
+					o.Args = append(o.Args, "--leader-priority=0")
+				}
+			}})
+			a, b := c.Members[0], c.Members[1]
+			return map[string]any{"hosts": a.Address() + "," + b.Address(), "use_proxies": true}, map[string]*oracle.Member{"a": a, "b": b}
+		},
+		"through a proxy": func(t *testing.T) (map[string]any, map[string]*oracle.Member) {
+			m := oracle.Start(t, kvd, oracle.Options{})
 			proxy := oracle.Start(t, kvd, oracle.Options{Name: "proxy", Proxy: "on", Cluster: m.Name + "=" + m.PeerURL})
-			return map[string]any{"proxy": proxy.ClientURL}
+			return map[string]any{"proxy": proxy.ClientURL}, nil
 		},
 	} {
 		t.Run(how, func(t *testing.T) {
 			t.Parallel()
-			where := store(t, oracle.Start(t, kvd, oracle.Options{}))
+			where, members := store(t)
 			old, next := newNode(t, programs, "a", where), newNode(t, programs, "b", where)
 			began := time.Now()
 			lap := func(what string) {
@@ -52,10 +63,17 @@ func TestPatroniFailsOver(t *testing.T) {
 			lap("there is a replica")
 
 			old.kill()
+			local := members[old.name]
+			if local != nil { // The whole host fails.
+				local.Kill()
+			}
 			next.eventually("it takes over", next.leads)
 			lap("it has failed over")
 			next.do("INSERT INTO said VALUES ('since')")
 
+			if local != nil {
+				local.Restart()
+			}
 			old.start()
 			old.eventually("it comes back", func() bool { return old.is("replica") })
 			old.eventually("it has what it missed", said(old, "before since"))

@@ -1,0 +1,89 @@
+package provision
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc/metadata"
+
+	"kvd/internal/config"
+	"kvd/internal/notice"
+)
+
+// The options that --autopilot, --spare and --tie-breaker write, or that joining hosts inherit.
+const (
+	autopilotOption = "autopilot"
+	deadAfterOption = "dead-after"
+	spareOption     = "spare"
+	priorityOption  = "leader-priority"
+)
+
+// roleSettings returns the settings for --autopilot, --spare and --tie-breaker.
+func (o *Options) roleSettings() (settings []config.Setting) {
+	if o.Autopilot {
+		settings = append(settings, config.Setting{Name: autopilotOption, Value: "true"})
+	}
+	if o.Spare {
+		settings = append(settings, config.Setting{Name: spareOption, Value: "true"})
+	}
+	if o.TieBreaker {
+		settings = append(settings, config.Setting{Name: priorityOption, Value: "0"})
+	}
+	return settings
+}
+
+// checkRoleUnchanged rejects a flag that would change the role of an existing member, because the
+// command does not restart the member to apply it.
+func (s setup) checkRoleUnchanged() []error {
+	missing, problems := s.config.Diff(s.options.roleSettings(), config.Refuse)
+	for _, setting := range missing {
+		remedy := fmt.Sprintf("add %q to %s and restart the member", setting, s.config.path)
+		if setting.Name == spareOption {
+			remedy = fmt.Sprintf(`to make it a spare, run "kvctl member remove" and %q first`, s.options.resetCommand())
+		}
+		problems = append(problems, fmt.Errorf("this host is already a member; %s", remedy))
+	}
+	return problems
+}
+
+// inheritAutopilot adds the cluster's autopilot settings to the planned configuration of a new
+// member, unless the member has its own.
+func (j *join) inheritAutopilot(shared map[string]string) (inherited []config.Setting) {
+	for _, name := range []string{autopilotOption, deadAfterOption} {
+		if shared[name] != "" && !j.configured() && !j.config.Given(name) {
+			inherited = append(inherited, config.Setting{Name: name, Value: shared[name]})
+		}
+	}
+	j.config.planned = append(j.config.planned, inherited...)
+	return inherited
+}
+
+// isSpare reports whether the local member is running as a spare and has a leader.
+func (m localMember) isSpare(ctx context.Context) (spare bool) {
+	err := m.call(ctx, func(ctx context.Context, c *clientv3.Client) error {
+		ctx = metadata.AppendToOutgoingContext(ctx, notice.MetadataKey, "true")
+		status, err := pb.NewMaintenanceClient(c.ActiveConnection()).Status(ctx, &pb.StatusRequest{})
+		spare = status.GetLeader() != 0 && slices.Contains(status.GetErrors(), notice.SpareStatus)
+		return err
+	})
+	return err == nil && spare
+}
+
+// reportSpare prints the result of a join as a spare. shared holds the cluster's settings.
+func (j *join) reportSpare(shared map[string]string) {
+	j.Printf("This host is a spare. It holds all data, and votes once autopilot promotes it in place of a dead voter.")
+	if shared[autopilotOption] == "" {
+		j.Printf("Next: autopilot is not enabled in the cluster. Set autopilot = true on all members, then run \"kvctl cluster restart\".")
+	}
+}
+
+// reportTieBreaker states the limits of a tie-breaker, if this host is one.
+func (j *join) reportTieBreaker() {
+	if j.config.Healing.LeaderPriority == 0 {
+		j.Printf("This host is a tie-breaker. It holds all data, so protect it like the other members. While a main\n" +
+			"host is down, this host's disk and network latency limit the speed of writes.")
+	}
+}

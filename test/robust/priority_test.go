@@ -1,0 +1,78 @@
+package robust
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"testing"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"kvd/internal/testkit"
+	"kvd/test/oracle"
+)
+
+func TestLeadershipFollowsPrioritiesAndKeepsLeases(t *testing.T) {
+	t.Parallel()
+	const first, second, tieBreaker = 0, 1, 2
+	c := newCluster(t, clusterConfig{size: 3, args: []string{"--dead-after=40s"}, place: func(i int, o *oracle.Options) {
+		o.Args = append(o.Args, fmt.Sprintf("--leader-priority=%d", tieBreaker-i))
+	}})
+	awaitLeader := func(i int) {
+		t.Helper()
+		testkit.Eventually(t, fmt.Sprintf("member %d is the leader", i), func() bool { return c.leader() == i })
+	}
+	leases, lease := pb.NewLeaseClient(c.dial(tieBreaker)), &pb.LeaseGrantResponse{}
+	awaitLeader(first)
+
+	// The main hosts fail in turn. Only the tie-breaker has the lease, so it must win the election.
+	c.kill(second)
+	testkit.Retry(t, "a lease is granted", func(ctx context.Context) (err error) {
+		lease, err = leases.LeaseGrant(ctx, &pb.LeaseGrantRequest{TTL: 3600})
+		return err
+	})
+	c.kill(first)
+	c.launch(second)
+	awaitLeader(second)
+	c.launch(first)
+	awaitLeader(first)
+	testkit.Retry(t, "the lease is alive", func(ctx context.Context) error {
+		ttl, err := leases.LeaseTimeToLive(ctx, &pb.LeaseTimeToLiveRequest{ID: lease.ID})
+		if err == nil && ttl.TTL <= 0 {
+			t.Fatalf("the lease has expired: %v", ttl)
+		}
+		return err
+	})
+
+	testkit.Retry(t, "move-leader overrides the priorities", func(ctx context.Context) error {
+		status, err := c.status(ctx, tieBreaker)
+		if err != nil {
+			return err
+		}
+		conn := c.dial(c.leader())
+		defer conn.Close()
+		_, err = pb.NewMaintenanceClient(conn).MoveLeader(ctx, &pb.MoveLeaderRequest{TargetID: status.Header.MemberId})
+		if strings.Contains(c.members[tieBreaker].Log(), "m3 remains the leader for 40s after move-leader") {
+			return nil
+		}
+		return fmt.Errorf("no notice yet; move-leader returned: %w", err)
+	})
+}
+
+func TestPreferredMemberObtainsLeadershipFromEtcd(t *testing.T) {
+	t.Parallel()
+	c := oracle.StartCluster(t, binariesOf(t, "eek"), oracle.ClusterOptions{Member: func(i int, o *oracle.Options) {
+		if i == 2 {
+			o.Args = append(o.Args, "--leader-priority=2", "--dead-after=2s")
+		}
+	}})
+	testkit.Eventually(t, "m3 obtains leadership", func() bool {
+		if strings.Contains(c.Members[2].Log(), "(priority 1) to m3 (priority 2)") {
+			return true
+		}
+		if c.Leader() == c.Members[2] { // It won an election, or has not logged the transfer yet.
+			c.MoveLeader(0)
+		}
+		return false
+	})
+}
