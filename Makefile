@@ -181,6 +181,10 @@ race: ## run the unit tests under the race detector, except those marked slow
 stress: ## run the tests of PKG (for example ./internal/wal) 100 times under the race detector
 	$(GO) test -race -count=100 -failfast $(PKG)
 
+.PHONY: rejoin-time
+rejoin-time: build oracle ## measure how long a wiped member with 100 MB of data takes to vote again
+	cd test && $(BUILT) KVD_TEST_REJOIN_MB=100 $(GO) test -vet=off -count=1 -v -run '^TestTimeToRejoin$$' ./compat
+
 .PHONY: fault-matrix
 fault-matrix: build oracle ## compare kvd and etcd under disk, network and CPU faults; CELLS=regexp; needs root and an idle machine
 	cd test && $(BUILT) KVD_MATRIX='$(or $(CELLS),.)' $(GO) test -vet=off -count=1 -timeout 30m -v -run '^TestFaultMatrix$$' ./robust; \

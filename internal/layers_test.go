@@ -31,7 +31,7 @@ var layers = []layer{
 		pki/parentca pki/adminclient pki pki/admin
 		proxy/keyrange proxy/leasing proxy
 		restart tcpproxy`},
-	{"startup and clients", `apiclient apiclient/memberlist bootstrap browse doctor`},
+	{"startup and clients", `apiclient apiclient/memberlist bootstrap bootstrap/autorejoin browse doctor`},
 	{"tools", `backup/restore/putback config/etcdconfig config keystats loadtest mirror offline
 		snapshotfile support txnsyntax ui`},
 	{"assembly", `backup/external daemon units`},

@@ -73,6 +73,7 @@ func newClusterCreateCommand(t *tool) *cobra.Command {
 	o.bind(cmd, "default: the address of the default route")
 	o.bindParentCA(cmd)
 	cmd.Flags().StringVar(&o.Retention, provision.RetentionOption, "", "How long to keep old revisions, such as 1h; joining hosts inherit the setting (default: no auto-compaction)")
+	cmd.Flags().BoolVar(&o.AutoRejoin, "auto-rejoin", false, "Make a member whose data is missing or damaged replace itself; joining hosts inherit the setting")
 	cmd.Flags().BoolVar(&o.Autopilot, "autopilot", false, "Replace a voter that stays down with a spare; joining hosts inherit the setting")
 	cmd.Flags().BoolVar(&o.NewCA, "new-authority", false, "Create a new CA for this host's cluster after all copies of its CA keys were lost")
 	o.deferFlagErrors(cmd, t)

@@ -19,6 +19,7 @@ import (
 	"kvd/internal/config"
 	"kvd/internal/daemon"
 	"kvd/internal/datadir"
+	"kvd/internal/logging"
 	"kvd/internal/member"
 	"kvd/internal/systemd"
 	"kvd/internal/units"
@@ -162,9 +163,21 @@ func runDaemon(f frontend, args []string, out, errs io.Writer) int {
 		Reload: s.reload, RestartRequests: s.restart, CheckUnit: units.RequestCheck, RestartUnit: units.RequestRestart,
 		VerifyBackup: verifyBackup,
 	})
+	return reportExit(ctx, err, log, errs)
+}
+
+// reportExit logs why the daemon has stopped and returns its exit status. If the daemon needs a
+// restart and has no service manager, reportExit replaces the process instead.
+func reportExit(ctx context.Context, err error, log *logging.Logger, errs io.Writer) int {
 	var invalid *daemon.ConfigError
 	var removed *daemon.RemovedError
 	switch {
+	case errors.Is(err, daemon.ErrRestart):
+		log.Error("restarting, so that auto-rejoin can replace the member", systemd.Message(systemd.MessageSelfHealing), slog.Any("error", err))
+		if !systemd.NewNotifier().Supervised() && ctx.Err() == nil {
+			fmt.Fprintln(errs, "kvd:", errors.Join(log.Close(), daemon.Reexec()))
+		}
+		return 1
 	case errors.As(err, &removed):
 		log.Error("exiting: this member was removed from the cluster; do not restart it with this data directory", systemd.Message(systemd.MessageRemoved), slog.Any("error", err))
 		return config.ExitStatus

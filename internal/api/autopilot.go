@@ -13,7 +13,7 @@ type Autopilot interface {
 	IsSpare() bool
 	// Spares returns the number of learners that do not count toward max-learners. The error says why
 	// existing spares do count.
-	Spares(ctx context.Context) (int, error)
+	Spares(ctx context.Context, members []member.Member) (int, error)
 	// AnnouncePin keeps the priorities from undoing the move to a leader that a client has chosen.
 	AnnouncePin(ctx context.Context, leader member.ID)
 }
@@ -21,6 +21,6 @@ type Autopilot interface {
 // noAutopilot implements Autopilot for a cluster without spares and priorities.
 type noAutopilot struct{}
 
-func (noAutopilot) IsSpare() bool                          { return false }
-func (noAutopilot) Spares(context.Context) (int, error)    { return 0, nil }
-func (noAutopilot) AnnouncePin(context.Context, member.ID) {}
+func (noAutopilot) IsSpare() bool                                        { return false }
+func (noAutopilot) Spares(context.Context, []member.Member) (int, error) { return 0, nil }
+func (noAutopilot) AnnouncePin(context.Context, member.ID)               {}

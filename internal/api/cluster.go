@@ -68,7 +68,11 @@ func (cl *cluster) memberAdd(ctx context.Context, r *pb.MemberAddRequest, _ []by
 		return nil, errBadURLs
 	}
 	slices.Sort(urls)
-	m := member.Member{ID: member.AddedID(urls, time.Now()), PeerURLs: urls, Learner: r.IsLearner}
+	return cl.add(ctx, member.Member{ID: member.AddedID(urls, time.Now()), PeerURLs: urls, Learner: r.IsLearner})
+}
+
+// add adds a member and returns the response to a MemberAdd request.
+func (cl *cluster) add(ctx context.Context, m member.Member) (_ any, err error) {
 	if cl.o.Strict {
 		if err := cl.member.View().Members.MayAdd(m.Learner, cl.connections(ctx, 0)); err != nil {
 			return nil, cl.logRejection(err)

@@ -33,8 +33,9 @@ func (cl *cluster) checkLearner(ctx context.Context, c member.Change) (entryLimi
 	if err := cl.member.Barrier(ctx); err != nil {
 		return 0, err
 	}
-	limit := cl.learnerLimit(ctx)
-	spares, err := cl.autopilot.Spares(ctx)
+	all := cl.member.View().Members.Members()
+	limit := cl.learnerLimit(ctx, all)
+	spares, err := cl.autopilot.Spares(ctx, all)
 	if err != nil {
 		limit.source += "; " + err.Error()
 	}
@@ -52,8 +53,7 @@ func (cl *cluster) checkLearner(ctx context.Context, c member.Change) (entryLimi
 // learnerLimit queries the other members for their limits. A legacy member reports no limit, and it
 // exits if a learner that it has rejected starts, so it is assumed to use the default. The same is
 // assumed for a voter that does not respond, because it may be a legacy member.
-func (cl *cluster) learnerLimit(ctx context.Context) learnerLimit {
-	members := cl.member.View().Members.Members()
+func (cl *cluster) learnerLimit(ctx context.Context, members []member.Member) learnerLimit {
 	reports := cl.reports(ctx, members)
 	limit := learnerLimit{max: max(cl.o.Proposals.MaxLearners, 0), source: "on this member"}
 	if v := cl.member.View().Members.ClusterVersion(); v.Held() && v.Minor == 5 && limit.max > member.DefaultMaxLearners {

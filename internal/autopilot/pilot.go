@@ -241,16 +241,15 @@ func (p *Pilot) Priority(id member.ID) uint {
 	return DefaultPriority
 }
 
-// Spares returns the number of learners that do not count toward max-learners. Spares are exempt
-// only if all members have autopilot enabled, because any other member would not start while the
-// limit is exceeded. Otherwise the error names such a member.
-func (p *Pilot) Spares(ctx context.Context) (n int, err error) {
+// Spares returns how many of the members are learners that do not count toward max-learners. Spares
+// are exempt only if all members have autopilot enabled, because any other member would not start
+// while the limit is exceeded. Otherwise the error names such a member.
+func (p *Pilot) Spares(ctx context.Context, members []member.Member) (n int, err error) {
 	if !p.options.Autopilot {
 		return 0, nil
 	}
-	v := p.Replica.View()
-	p.roles.query(ctx, p.connected(v))
-	for _, m := range v.Members.Members() {
+	p.roles.query(ctx, p.connected(p.Replica.View()))
+	for _, m := range members {
 		if m.ID == p.ID || !m.HasRun() {
 			continue
 		}

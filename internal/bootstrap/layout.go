@@ -52,7 +52,7 @@ func (p Paths) warnOfModesAndStrangeFiles(log *slog.Logger) {
 	}
 	for _, e := range entries {
 		switch name := e.Name(); {
-		case slices.Contains([]string{"member", "proxy", "fixtures", "lost+found", "authority", "tls", RejoinFile}, name), strings.HasPrefix(name, AsidePrefix):
+		case slices.Contains([]string{"member", "proxy", "fixtures", "lost+found", "authority", "tls", RejoinFile, AutoRejoinFile}, name), strings.HasPrefix(name, AsidePrefix):
 		default:
 			log.Warn("found invalid file under data directory", "filename", e.Name(), "data-dir", p.Data)
 		}

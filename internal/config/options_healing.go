@@ -5,6 +5,8 @@ import "time"
 // Healing holds the options for self-healing.
 type Healing struct {
 	AutoRejoin     bool
+	RejoinDir      string
+	RejoinInterval time.Duration
 	Autopilot      bool
 	DeadAfter      time.Duration
 	Spare          bool
@@ -15,7 +17,15 @@ func healingOptions(c *Config) []*option {
 	return []*option{
 		{
 			name: "auto-rejoin", value: boolean{&c.Healing.AutoRejoin}, defaultText: "false", flags: kvdOnly,
-			help: "Makes a member whose data is missing or damaged replace itself under a new member ID, while the other members have quorum.",
+			help: "Makes a member whose data is missing or damaged replace itself under a new member ID, while the other members have quorum. A new cluster then starts only when all its initial members are running. Enable it on all members.",
+		},
+		{
+			name: "auto-rejoin-dir", value: text{&c.Healing.RejoinDir}, accepts: "path", flags: kvdOnly,
+			help: "Directory in which auto-rejoin keeps what must survive the loss of data-dir: the other members' addresses and, with the built-in CA, a credential. The default is /var/lib/kvd-rejoin in the packaged service, and otherwise data-dir with the suffix -rejoin.",
+		},
+		{
+			name: "auto-rejoin-interval", value: duration{&c.Healing.RejoinInterval}, defaultText: "1h", flags: kvdOnly,
+			help: "Minimum time between two automatic replacements of one member, so that a failing disk does not cause endless snapshots. Use the same value on all members.",
 		},
 		{
 			name: "autopilot", value: boolean{&c.Healing.Autopilot}, defaultText: "false", flags: kvdOnly | clusterWide,

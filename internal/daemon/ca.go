@@ -14,6 +14,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"kvd/internal/api"
+	"kvd/internal/bootstrap/autorejoin"
 	"kvd/internal/config"
 	"kvd/internal/datadir"
 	"kvd/internal/listen"
@@ -36,7 +37,7 @@ type certManager interface {
 	membersChanged(member.View)
 	// peerHandler returns the handler for the peer port. It may add routes to the mux and wrap it.
 	peerHandler(*http.ServeMux) http.Handler
-	start(*services, prometheus.Registerer)
+	start(*services, prometheus.Registerer, *autorejoin.Helper)
 	endpoints() []localEndpoint
 }
 
@@ -47,11 +48,11 @@ type manualCertificates struct{}
 func (manualCertificates) prepare(*tlsLoader, *tlsSides, *config.Listen) *listen.Anonymous {
 	return nil
 }
-func (manualCertificates) connect(member.ID, caCluster, *peer.Client)  {}
-func (manualCertificates) membersChanged(member.View)                  {}
-func (manualCertificates) peerHandler(mux *http.ServeMux) http.Handler { return mux }
-func (manualCertificates) start(*services, prometheus.Registerer)      {}
-func (manualCertificates) endpoints() []localEndpoint                  { return nil }
+func (manualCertificates) connect(member.ID, caCluster, *peer.Client)                 {}
+func (manualCertificates) membersChanged(member.View)                                 {}
+func (manualCertificates) peerHandler(mux *http.ServeMux) http.Handler                { return mux }
+func (manualCertificates) start(*services, prometheus.Registerer, *autorejoin.Helper) {}
+func (manualCertificates) endpoints() []localEndpoint                                 { return nil }
 
 // builtinCA is the certManager of a cluster that "kvd cluster create" set up. It connects packages
 // pki and admin to the member. The member may gain or lose the CA keys while it runs.
@@ -158,8 +159,11 @@ func (c *builtinCA) peerHandler(mux *http.ServeMux) http.Handler {
 
 // start starts the join server and the recovery of this member's certificates. It also starts the
 // renewal of all members' certificates, which is active while this member is a signer.
-func (c *builtinCA) start(s *services, registry prometheus.Registerer) {
+func (c *builtinCA) start(s *services, registry prometheus.Registerer, rejoins *autorejoin.Helper) {
 	joins := pki.NewJoinServer(c.keyring, c.tokens, c.cluster, c.logger)
+	if rejoins != nil {
+		joins.Rejoins = rejoins.ServeCredential
+	}
 	s.start("join server", func(ctx context.Context) error { return joins.Serve(ctx, c.anonymous) })
 	if c.managed == nil {
 		return

@@ -62,12 +62,17 @@ type memberRole struct {
 }
 
 // runMember runs a member until ctx is canceled or the member fails.
-func runMember(ctx context.Context, p *process) error {
+func runMember(ctx context.Context, p *process) (err error) {
 	p.settings.openBudgets(p.settings.memberResponseLimits(), p.logger, p.registry)
 	m := &memberRole{process: p, info: memberInfo{status: p.status, notices: newNotices(p.logger, p.registry)}, removed: make(chan struct{}, 1)}
 	m.processors, m.threads = admission.NewProcessors(runtime.GOMAXPROCS(0)), memlimit.NewThreads()
 	defer m.threads.Restore()
 	defer markRestartable(m.logger)()
+	rejoin := newAutoRejoin(p, m.info.notices)
+	defer func() { err = rejoin.ended(err) }()
+	if err := rejoin.beforeListen(ctx, p); err != nil {
+		return m.abortStart(ctx, err)
+	}
 	if err := m.listen(ctx); err != nil {
 		m.status.set("not started: " + err.Error())
 		return err
@@ -77,13 +82,16 @@ func runMember(ctx context.Context, p *process) error {
 	m.plaintext.warn(ctx, m.logger, m.registry)
 	m.web = m.newGateway(m.info.httpMember(), nil)
 	m.serveMetrics(m.web)
-	if err := m.open(ctx); err != nil {
+	if err := rejoin.beforeOpen(ctx, p); err != nil {
 		return m.abortStart(ctx, err)
+	}
+	if err := m.open(ctx); err != nil {
+		return m.abortStart(ctx, rejoin.openFailed(ctx, err))
 	}
 	if err := m.prepare(ctx); err != nil {
 		return m.abortStart(ctx, errors.Join(err, m.opened.Close()))
 	}
-	return m.end(ctx, m.serve(ctx))
+	return m.end(ctx, m.serve(ctx, newRejoinHelper(rejoin.host, m)))
 }
 
 // listen loads the credentials and opens the ports. If it succeeds, the caller must close the

@@ -7,6 +7,7 @@ import (
 	"sync"
 	"time"
 
+	"kvd/internal/bootstrap/autorejoin"
 	"kvd/internal/clock"
 	"kvd/internal/maintenance"
 	"kvd/internal/member"
@@ -79,7 +80,7 @@ func flushUnlessHung(ctx context.Context, r *replica.Replica) error {
 }
 
 // servePeers starts the transport and serves the peer ports.
-func (m *memberRole) servePeers() {
+func (m *memberRole) servePeers(rejoins *autorejoin.Helper) {
 	m.services.start("transport", func(ctx context.Context) error {
 		err := m.transport.Run(ctx)
 		if errors.Is(err, peer.ErrRemoved) {
@@ -90,5 +91,8 @@ func (m *memberRole) servePeers() {
 	mux := http.NewServeMux()
 	m.transport.Routes(mux)
 	peer.HandlePins(mux, m.cluster.pilot.Pin)
+	if rejoins != nil {
+		mux.Handle("POST "+peer.RejoinPath, rejoins)
+	}
 	m.serveHTTP("peers", m.certificates.peerHandler(mux), listeners(m.ports.peer), m.transport.Prepare)
 }

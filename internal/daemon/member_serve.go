@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"kvd/internal/api"
+	"kvd/internal/bootstrap/autorejoin"
 	"kvd/internal/config"
 	"kvd/internal/etcdversion"
 	"kvd/internal/lease"
@@ -135,12 +136,12 @@ func (m *memberRole) describe(field func(name, value string)) {
 }
 
 // serve starts all services and runs the main loop until ctx is canceled, a service fails, or the
-// member is removed.
-func (m *memberRole) serve(ctx context.Context) error {
+// member is removed. rejoins is nil without auto-rejoin.
+func (m *memberRole) serve(ctx context.Context, rejoins *autorejoin.Helper) error {
 	m.services.start("replica", m.replica.Run)
 	m.services.start("watch hub", m.hub.Run)
-	m.servePeers()
-	m.certificates.start(m.services, m.registry)
+	m.servePeers(rejoins)
+	m.certificates.start(m.services, m.registry, rejoins)
 	if err := m.watchHistory(ctx); err != nil {
 		return err
 	}
@@ -152,6 +153,9 @@ func (m *memberRole) serve(ctx context.Context) error {
 	m.services.start("restart requests", func(ctx context.Context) error {
 		return scheduleRestarts(ctx, m.in.RestartRequests, m.restarts, m.logger)
 	})
+	if rejoins != nil {
+		m.services.start("auto-rejoin", rejoins.Run)
+	}
 	if m.backup != nil {
 		m.services.start("backup", m.backup.Run)
 	}

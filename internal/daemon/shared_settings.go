@@ -15,6 +15,9 @@ func sharedSettings(c *config.Config) map[string]string {
 	if err == nil && c.Given("auto-compaction-retention") {
 		shared["auto-compaction-mode"], shared["auto-compaction-retention"] = c.Compaction.Mode, c.Compaction.Retention
 	}
+	if c.Healing.AutoRejoin {
+		shared["auto-rejoin"] = "true"
+	}
 	if c.Healing.Autopilot {
 		shared["autopilot"] = "true"
 	}

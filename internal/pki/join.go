@@ -5,6 +5,7 @@ import (
 	"crypto/sha256"
 	"crypto/x509"
 	"encoding/hex"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"net"
@@ -38,6 +39,8 @@ type joinRequest struct {
 	DryRun []byte `json:"trial,omitempty"`
 	// IsRemoved, if set, turns the request into a query whether that member was removed.
 	IsRemoved member.ID `json:"inquiry,omitempty"`
+	// Rejoin, if set, replaces all other fields.
+	Rejoin *rejoinRequest `json:"rejoin,omitempty"`
 }
 
 // JoinResponse is the response of a JoinServer.
@@ -56,6 +59,8 @@ type JoinResponse struct {
 
 	Delivery *signedMessage `json:"delivery,omitempty"` // the certificates, if the request had no token
 	Removed  bool           `json:"removed,omitempty"`  // the response to IsRemoved
+
+	Rejoin json.RawMessage `json:"rejoin,omitempty"` // the response of the RejoinHandler
 }
 
 // Peer is the name and address of a member. Names are unique within a response.

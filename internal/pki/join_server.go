@@ -44,6 +44,9 @@ type Cluster interface {
 // that still have the key of an old certificate. On a member without the CA keys, it only reports
 // whether a member was removed.
 type JoinServer struct {
+	// Rejoins serves hosts with a RejoinCredential. It may be nil, and must be set before Serve.
+	Rejoins RejoinHandler
+
 	keyring *Keyring
 	tokens  *TokenStore
 	cluster Cluster
@@ -97,6 +100,9 @@ func (s *JoinServer) serveConn(ctx context.Context, conn net.Conn) {
 func (s *JoinServer) handle(ctx context.Context, q *joinRequest, conn net.Conn) (*JoinResponse, error) {
 	if q.IsRemoved != 0 {
 		return &JoinResponse{Removed: s.cluster.Known().Removed(q.IsRemoved)}, nil
+	}
+	if q.Rejoin != nil {
+		return s.handleRejoin(ctx, q.Rejoin, conn)
 	}
 	host, err := q.parse(conn)
 	if err != nil {

@@ -183,6 +183,6 @@ func isClusterOption(name string) bool {
 		"cert-file", "key-file", "trusted-ca-file", "client-cert-auth",
 		"peer-cert-file", "peer-key-file", "peer-trusted-ca-file", "peer-client-cert-auth", "peer-cert-allowed-hostname",
 		"initial-cluster-token", "initial-cluster-state", RetentionOption, modeOption,
-		autopilotOption, deadAfterOption, spareOption, priorityOption,
+		autoRejoinOption, autopilotOption, deadAfterOption, spareOption, priorityOption,
 	}, name)
 }

@@ -233,7 +233,7 @@ func (j *join) install(ctx context.Context, response *pki.JoinResponse) error {
 			return err
 		}
 	}
-	inherited = append(inherited, j.inheritAutopilot(response.Settings)...)
+	inherited = append(inherited, j.inheritSelfHealing(response.Settings)...)
 	if !j.options.Ask || j.reset != nil {
 		j.showChanges()
 	} else if inherited != nil {

@@ -36,6 +36,7 @@ type Options struct {
 	NewCA     bool
 	Retention string // auto-compaction retention; empty if not given
 
+	AutoRejoin bool // for create
 	Autopilot  bool // for create
 	Spare      bool // for join
 	TieBreaker bool // for join

@@ -13,16 +13,20 @@ import (
 	"kvd/internal/notice"
 )
 
-// The options that --autopilot, --spare and --tie-breaker write, or that joining hosts inherit.
+// The options that --auto-rejoin, --autopilot, --spare and --tie-breaker write, or that joining hosts inherit.
 const (
-	autopilotOption = "autopilot"
-	deadAfterOption = "dead-after"
-	spareOption     = "spare"
-	priorityOption  = "leader-priority"
+	autoRejoinOption = "auto-rejoin"
+	autopilotOption  = "autopilot"
+	deadAfterOption  = "dead-after"
+	spareOption      = "spare"
+	priorityOption   = "leader-priority"
 )
 
-// roleSettings returns the settings for --autopilot, --spare and --tie-breaker.
+// roleSettings returns the settings for --auto-rejoin, --autopilot, --spare and --tie-breaker.
 func (o *Options) roleSettings() (settings []config.Setting) {
+	if o.AutoRejoin {
+		settings = append(settings, config.Setting{Name: autoRejoinOption, Value: "true"})
+	}
 	if o.Autopilot {
 		settings = append(settings, config.Setting{Name: autopilotOption, Value: "true"})
 	}
@@ -49,10 +53,10 @@ func (s setup) checkRoleUnchanged() []error {
 	return problems
 }
 
-// inheritAutopilot adds the cluster's autopilot settings to the planned configuration of a new
+// inheritSelfHealing adds the cluster's self-healing settings to the planned configuration of a new
 // member, unless the member has its own.
-func (j *join) inheritAutopilot(shared map[string]string) (inherited []config.Setting) {
-	for _, name := range []string{autopilotOption, deadAfterOption} {
+func (j *join) inheritSelfHealing(shared map[string]string) (inherited []config.Setting) {
+	for _, name := range []string{autoRejoinOption, autopilotOption, deadAfterOption} {
 		if shared[name] != "" && !j.configured() && !j.config.Given(name) {
 			inherited = append(inherited, config.Setting{Name: name, Value: shared[name]})
 		}

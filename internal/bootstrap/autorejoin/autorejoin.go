@@ -67,6 +67,9 @@ func (p Peer) report() member.Report { return member.Report{Cluster: p.Cluster, 
 // at returns the member that p lists at this host's peer URLs.
 func (s Self) at(p Peer) (member.Member, bool) { return p.report().At(s.PeerURLs) }
 
+// isEmpty reports whether nothing in the data directory shows that a member has run on this host.
+func (s Self) isEmpty() bool { return !s.Damaged && s.Intent == nil }
+
 func (s Self) cluster() member.ClusterID {
 	if s.Intent != nil {
 		return s.Intent.Cluster

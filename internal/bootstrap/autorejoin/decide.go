@@ -55,7 +55,7 @@ func blockedf(format string, args ...any) Decision {
 // Only Self.Intent has to survive a crash. Decide is a pure function, and DESIGN.md explains why its
 // rules are safe.
 func Decide(o Observation) Decision {
-	empty := !o.Self.Damaged && o.Self.Intent == nil
+	empty := o.Self.isEmpty()
 	if empty && o.Self.Initial && !slices.ContainsFunc(o.Peers, o.Self.mayHaveRunWith) {
 		return o.onceAllRespond(Bootstrap, "a new cluster is bootstrapped only when every member has confirmed that it has no data")
 	}
@@ -63,7 +63,7 @@ func Decide(o Observation) Decision {
 	if via >= 0 {
 		d := o.decideWith(o.Peers[via])
 		if obstacle := o.Peers[via].Obstacle; obstacle != "" && slices.Contains([]Action{Record, Remove, Add}, d.Action) {
-			return blockedf("no running member can change the membership for this one (%s); correct that on one of them, or replace this member manually", o.obstacles())
+			return o.noHelper()
 		}
 		d.Via = via
 		return d
@@ -72,7 +72,14 @@ func Decide(o Observation) Decision {
 	if empty && slices.ContainsFunc(o.Peers, o.Self.isAddedVoterOf) && !slices.ContainsFunc(o.Peers, o.Self.isKnownTo) {
 		return o.onceAllRespond(Start, "the cluster has no quorum, so every member must confirm that this one has never run")
 	}
-	return waitf("the other members have no quorum without this one (%s); if quorum is permanently lost, run 'kvd cluster recover' on a host that has the data", o.describePeers())
+	if len(o.Peers) > 0 && !slices.ContainsFunc(o.Peers, func(p Peer) bool { return p.State != Silent || p.Obstacle == "" }) {
+		return o.noHelper()
+	}
+	return waitf("the other members have not confirmed a quorum without this one (%s); if quorum is permanently lost, run 'kvd cluster recover' on a host that has the data", o.describePeers())
+}
+
+func (o Observation) noHelper() Decision {
+	return blockedf("no running member can change the membership for this one (%s); correct that on one of them, or replace this member manually", o.obstacles())
 }
 
 // onceAllRespond returns the action if no peer is silent.

@@ -228,5 +228,5 @@ func TestAMemberThatAnOperatorAddedStarts(t *testing.T) {
 	o.Peers[1] = o.Peers[0]
 	expect(t, o, Start, "")
 	o.Peers[1].Members = wiped().Peers[0].Members
-	expect(t, o, Wait, "no quorum")
+	expect(t, o, Wait, "not confirmed a quorum")
 }

@@ -1,0 +1,181 @@
+package autorejoin
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"slices"
+	"sync"
+	"time"
+
+	"kvd/internal/member"
+	"kvd/internal/notice"
+	"kvd/internal/peer"
+	"kvd/internal/pki"
+)
+
+// Cluster is a running member's access to its cluster. It must be safe for concurrent use.
+type Cluster interface {
+	// State returns the member's local view. It sets neither Confirmed nor MaxLearners.
+	State() Peer
+	// Barrier returns once the member has applied everything that was committed before the call.
+	Barrier(ctx context.Context) error
+	// LearnerLimit returns the number of learners that the cluster accepts without a member.
+	LearnerLimit(ctx context.Context, leaving member.ID) int
+	Remove(ctx context.Context, id member.ID) error
+	AddLearner(ctx context.Context, id member.ID, peerURLs []string) error
+	// Disarm clears a member's CORRUPT alarm.
+	Disarm(ctx context.Context, id member.ID) error
+}
+
+// Helper is the part of auto-rejoin that runs on a member with data. It changes the membership for
+// members that have none, and its Run method prepares for the loss of this member's own data.
+type Helper struct {
+	*Host
+	ID      member.ID
+	Cluster Cluster
+	Peers   *peer.Client
+	Ready   func() bool // reports whether the member has joined its cluster since it started
+
+	steps sync.Mutex // serializes steps, because Raft drops concurrent membership changes
+
+	mu      sync.Mutex
+	waiting Decision  // why another member was last told to wait
+	asked   time.Time // when that was
+}
+
+// ServeHTTP serves peer.RejoinPath. Like every request on the peer port, it is trusted: its sender
+// could propose the same changes through Raft.
+func (h *Helper) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	var q request
+	if err := json.NewDecoder(http.MaxBytesReader(w, r.Body, maxRequestBytes)).Decode(&q); err != nil {
+		http.Error(w, err.Error(), http.StatusBadRequest)
+		return
+	}
+	json.NewEncoder(w).Encode(h.serve(r.Context(), q, func(*Intent) bool { return true })) //nolint:errcheck // the requesting member has disconnected
+}
+
+// ServeCredential implements pki.RejoinHandler. The host is not trusted. It can replace only the
+// member that made its credential, and continue only an Intent that a signer has signed.
+func (h *Helper) ServeCredential(ctx context.Context, host *pki.RejoiningHost, body []byte) ([]byte, error) {
+	var q request
+	if err := json.Unmarshal(body, &q); err != nil {
+		return nil, err
+	}
+	owns := func(i *Intent) bool { return i != nil && (i.Old == host.Member || i.New == host.Member) }
+	signed, err := json.Marshal(q.Self.Intent)
+	if err != nil {
+		return nil, err
+	}
+	if !owns(q.Self.Intent) || !host.CheckTicket(signed, q.Ticket) {
+		q.Self.Intent = nil
+	}
+	q.Self.Name = host.Name
+	if state := h.Cluster.State(); q.Self.Intent == nil && slices.Contains(state.Removed, host.Member) {
+		// A removal is final, so it needs no barrier. The host learns nothing else.
+		return json.Marshal(response{Peer: Peer{State: Running, Cluster: state.Cluster, Confirmed: true}})
+	}
+	a := h.serve(ctx, q, func(i *Intent) bool {
+		return owns(i) || q.Self.Intent != nil && i.Old == 0 && i.New == q.Self.Intent.New
+	})
+	switch a.Decision.Action {
+	case Record:
+		signed, err = json.Marshal(a.Decision.Intent)
+		if err == nil {
+			a.Ticket, err = host.Ticket(signed)
+		}
+	case Join:
+		a.Certificates, err = host.Issue(a.Decision.Intent.New, q.Key)
+	default:
+	}
+	if err != nil {
+		return nil, err
+	}
+	return json.Marshal(a)
+}
+
+// serve responds to a request. It decides again, on its own view of the cluster, and performs a step
+// only if permitted accepts its Intent.
+func (h *Helper) serve(ctx context.Context, q request, permitted func(*Intent) bool) response {
+	if q.Act {
+		h.steps.Lock()
+		defer h.steps.Unlock()
+		q.Self.Running = false
+	}
+	p := h.observe(ctx, q.Self)
+	d := Decide(Observation{Self: q.Self, Peers: []Peer{p}, Now: time.Now(), Interval: h.Interval})
+	switch {
+	case d.Intent == nil:
+	case !permitted(d.Intent):
+		d = blockedf("this host's credential belongs to another member; run 'kvd cluster join TOKEN' with a token from 'kvctl cluster invite'")
+	case q.Act:
+		if err := h.perform(ctx, d, q.Self.Name, p); err != nil {
+			d = waitf("%s could not complete the step %q (%v); retrying", p.Name, d.Action, err)
+		}
+	}
+	if p.Confirmed && !q.Self.Running {
+		h.remember(q.Self.Name, d)
+	}
+	if !q.Act {
+		return response{Peer: p}
+	}
+	return response{Peer: p, Decision: d}
+}
+
+// observe returns this member's state, confirmed by a quorum if that is possible.
+func (h *Helper) observe(ctx context.Context, asking Self) Peer {
+	barrier, cancel := context.WithTimeout(ctx, barrierTimeout)
+	defer cancel()
+	confirmed := h.Cluster.Barrier(barrier) == nil
+	p := h.Cluster.State()
+	p.Name, p.Confirmed, p.MaxLearners = h.Member.Name, confirmed, min(h.MaxLearners, 1)
+	// Asking for the other members' limits is slow if one is down, and usually unnecessary.
+	leaving, _ := asking.at(p)
+	if confirmed && slices.ContainsFunc(p.Members, func(m member.Member) bool { return m.Learner && m.ID != leaving.ID }) {
+		p.MaxLearners = h.Cluster.LearnerLimit(ctx, leaving.ID)
+	}
+	return p
+}
+
+// perform makes the membership change of a step.
+func (h *Helper) perform(ctx context.Context, d Decision, name string, p Peer) error {
+	i := d.Intent
+	if d.Action != Remove && d.Action != Add {
+		return nil
+	}
+	if d.Action == Remove {
+		if err := h.Cluster.Remove(ctx, i.Old); err != nil && !errors.Is(err, member.ErrRemoved) {
+			return err
+		}
+		h.Notices.Post(notice.AutoRejoin, notice.Acted, fmt.Sprintf("removed member %s (%s), which has no usable data and is rejoining", i.Old, name))
+	}
+	// The alarm stops all requests, so clear it at once. Add does so if Remove was interrupted.
+	if slices.Contains(p.Corrupt, i.Old) && i.Old != 0 {
+		if err := h.Cluster.Disarm(ctx, i.Old); err != nil {
+			return err
+		}
+	}
+	if d.Action == Add {
+		if err := h.Cluster.AddLearner(ctx, i.New, i.PeerURLs); err != nil {
+			return err
+		}
+		h.Notices.Post(notice.AutoRejoin, notice.Acted, fmt.Sprintf("%s had no usable data, so its member %s was replaced with member %s", name, i.Old, i.New))
+	}
+	return nil
+}
+
+// remember keeps the reason for which another member waits. That member serves no clients, so this
+// one reports the reason for it.
+func (h *Helper) remember(name string, d Decision) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	switch {
+	case d.Reason != "":
+		d.Reason = fmt.Sprintf("%s has no usable data, and reports: %s", name, d.Reason)
+		h.waiting, h.asked = d, time.Now()
+	case d.Action != Record && d.Action != Add: // These two may be followed by the same reason again.
+		h.waiting = Decision{}
+	}
+}

@@ -1,0 +1,108 @@
+package autorejoin
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"reflect"
+	"slices"
+	"time"
+
+	"kvd/internal/clock"
+	"kvd/internal/notice"
+)
+
+const (
+	monitorInterval = time.Second
+	// waitingFor is how long after its last request another member still counts as waiting.
+	waitingFor = 2 * (observeTimeout + maxPause)
+)
+
+// ErrAlarm means that the member has stopped in order to be replaced.
+var ErrAlarm = errors.New("this member has a CORRUPT alarm, and the other members have quorum without it")
+
+// monitor is the state of Helper.Run.
+type monitor struct {
+	*Helper
+	current record // what should be stored
+	stored  record
+	tidied  bool // the progress file has been removed
+}
+
+// Run keeps the record outside the data directory up to date, and reports why a member is not being
+// replaced. It returns ErrAlarm if this member should be replaced, and nil once ctx is canceled.
+func (h *Helper) Run(ctx context.Context) error {
+	m := &monitor{Helper: h}
+	m.stored, _ = h.readRecord() // An unreadable record is overwritten.
+	for {
+		state := h.Cluster.State()
+		d := m.store(state)
+		if slices.Contains(state.Corrupt, h.ID) || slices.Contains(state.Corrupt, 0) {
+			d = m.judgeAlarm(ctx, state)
+		}
+		if d.Action == Record {
+			return ErrAlarm
+		}
+		m.report(d)
+		if clock.Sleep(ctx, monitorInterval) != nil {
+			return nil
+		}
+	}
+}
+
+// store updates the files. It returns a decision with a reason if the member could not recover from
+// the loss of its data.
+func (m *monitor) store(state Peer) (d Decision) {
+	if _, listed := state.report().Member(m.ID); !listed {
+		return d
+	}
+	if !m.tidied && m.Ready() {
+		m.tidied = m.writeProgress(progress{}) == nil
+	}
+	next := m.newRecord(state.Cluster, m.ID, state.Members)
+	var err error
+	if m.BuiltinCA {
+		next.Credential, err = m.credential(m.current.Credential)
+	}
+	changed := !reflect.DeepEqual(next, m.current)
+	m.current = next
+	if err == nil && !reflect.DeepEqual(next, m.stored) {
+		err = writeJSON(m.Dir, recordFile, next)
+	}
+	switch {
+	case err == nil:
+		m.stored = next
+	case m.BuiltinCA:
+		return blockedf("this member could not rejoin after losing its data, because its credential cannot be stored in %s; make that directory writable, or set auto-rejoin-dir", m.Dir)
+	case changed:
+		m.Logger.Warn("auto-rejoin: failed to store the member list; after losing its data, this member will ask only the members in initial-cluster", "auto-rejoin-dir", m.Dir, "error", err)
+	}
+	return d
+}
+
+// judgeAlarm returns Record if this member could be replaced now. It keeps running otherwise,
+// because the cluster may need its vote to clear the alarm.
+func (m *monitor) judgeAlarm(ctx context.Context, state Peer) Decision {
+	self := Self{Name: m.Member.Name, PeerURLs: m.current.PeerURLs, Damaged: true, Member: m.ID, Cluster: state.Cluster, Running: true}
+	peers := client{m.Peers, m.current.Credential, m.Logger}.observe(ctx, m.current.Peers, request{Self: self}, Peer.canAct)
+	d := Decide(Observation{Self: self, Peers: peers, Now: time.Now(), Interval: m.Interval})
+	if d.Action == Record && !slices.Contains(peers[d.Via].Corrupt, m.ID) {
+		return Decision{} // The alarm has just been cleared.
+	}
+	d.Reason = fmt.Sprintf("this member is not replaced for the CORRUPT alarm: %s", d.Reason)
+	return d
+}
+
+// report posts this member's own reason for not acting, or else that of a member that waits.
+func (m *monitor) report(d Decision) {
+	m.mu.Lock()
+	if d.Reason == "" && time.Since(m.asked) < waitingFor {
+		d = m.waiting
+	}
+	m.mu.Unlock()
+	if d.Reason == "" {
+		m.Notices.Clear(notice.AutoRejoin)
+		return
+	}
+	m.Notices.Post(notice.AutoRejoin, d.state(), d.Reason)
+}

@@ -1,0 +1,366 @@
+package autorejoin
+
+import (
+	"context"
+	"crypto/x509"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"kvd/internal/bootstrap"
+	"kvd/internal/clock"
+	"kvd/internal/datadir"
+	"kvd/internal/member"
+	"kvd/internal/notice"
+	"kvd/internal/peer"
+	"kvd/internal/pki"
+	"kvd/internal/store"
+	"kvd/internal/wal"
+)
+
+const (
+	// command identifies the rejoin files that this package writes.
+	command = "auto-rejoin"
+	// The pause between two observations doubles from minPause to maxPause.
+	minPause, maxPause = 100 * time.Millisecond, 2 * time.Second
+	maxRequestBytes    = 64 << 10
+)
+
+// Recovery is the start of a member that has no usable data. It runs before the member is opened,
+// and leaves the data directory in a state from which an ordinary start is safe.
+type Recovery struct {
+	*Host
+	client   client
+	self     Self
+	progress progress
+	damage   string // why the data cannot be used, if that is known
+	hadWAL   bool
+
+	mu       sync.Mutex       // guards the fields below; only Run changes seeds, so it may read them unlocked
+	seeds    []bootstrap.Seed // the other members
+	state    State            // what this member tells the others
+	wasEmpty map[string]bool  // see Peer.WasEmpty; keyed by name
+}
+
+// Prepare inspects the data directory. It returns nil if the member can start in the ordinary way.
+func (h *Host) Prepare(ctx context.Context) (*Recovery, error) {
+	p, err := h.readProgress()
+	if err != nil {
+		return nil, err
+	}
+	r := &Recovery{Host: h, progress: p, damage: p.Damage, hadWAL: wal.Exists(h.Member.Paths().Log), wasEmpty: map[string]bool{}}
+	if r.damage == "" && (r.hadWAL || r.preparedByCommand()) {
+		return nil, nil
+	}
+	if err := r.inspect(ctx); err != nil {
+		return nil, err
+	}
+	// If this process is stopped, the next one judges the data again. It may have been repaired.
+	r.progress.Damage = ""
+	if err := h.writeProgress(r.progress); err != nil {
+		return nil, err
+	}
+	switch {
+	case h.BuiltinCA && r.client.credential == nil:
+		return nil, r.giveUp("there is no credential in " + h.Dir + "; run 'kvd cluster join TOKEN' with a token from 'kvctl cluster invite'")
+	case len(r.seeds) > 0:
+		return r, nil
+	case r.damage != "":
+		return nil, r.giveUp("no other member is known that could supply the data")
+	}
+	return nil, nil // This is the first start of a single member, or discovery finds the others.
+}
+
+func (r *Recovery) giveUp(why string) error {
+	r.Notices.Post(notice.AutoRejoin, notice.Blocked, why)
+	return fmt.Errorf("%s, and auto-rejoin cannot replace the member: %s", r.problem(), why)
+}
+
+// problem describes what is wrong with the data.
+func (r *Recovery) problem() string {
+	switch {
+	case r.damage != "":
+		return "this member's data cannot be used (" + r.damage + ")"
+	case r.self.Damaged:
+		return "this member's WAL is missing"
+	}
+	return "this member has no data"
+}
+
+// preparedByCommand reports whether an operator has already added this host as a new member.
+func (r *Recovery) preparedByCommand() bool {
+	file, err := bootstrap.ReadRejoin(r.Member.DataDir)
+	return err == nil && file != nil && file.Command != command
+}
+
+// inspect collects what the host still knows about itself and its cluster.
+func (r *Recovery) inspect(ctx context.Context) error {
+	old, err := bootstrap.Inspect(r.Member)
+	if err != nil {
+		return err
+	}
+	old.Release()
+	known, err := r.readRecord()
+	if err != nil {
+		return err
+	}
+	_, corrupt := errors.AsType[*store.CorruptError](errors.Join(old.Faults...))
+	r.self = Self{
+		Name: r.Member.Name, PeerURLs: slices.Concat(r.Member.Advertised, known.PeerURLs), Initial: !r.Member.Existing,
+		Damaged: r.damage != "" || len(old.Members) > 0 || corrupt, Cluster: known.Cluster,
+	}
+	if old.ID != 0 {
+		r.self.Member, r.self.Cluster = old.ID, old.Cluster
+	}
+	if i := r.progress.Intent; i != nil && old.ID != 0 && old.ID != i.Old {
+		r.progress = progress{} // That replacement has finished.
+	}
+	r.self.Intent, r.state = r.progress.Intent, Empty
+	if !r.self.isEmpty() {
+		r.state = Damaged
+	}
+	r.client.logger = r.Logger
+	if r.BuiltinCA {
+		r.client.credential, _ = r.credential(known.Credential) // The certificates may be lost with the data.
+	}
+	seeds, err := r.Member.Seeds(ctx)
+	if err != nil {
+		return fmt.Errorf("look up the initial cluster: %w", err)
+	}
+	for _, s := range seeds {
+		if s.Name == r.self.Name {
+			r.self.PeerURLs = append(r.self.PeerURLs, s.PeerURLs...)
+		}
+	}
+	r.learn(slices.Concat(seeds, known.Peers))
+	r.learn(r.newRecord(0, old.ID, old.Members).Peers)
+	return nil
+}
+
+// learn adds members to those that are asked.
+func (r *Recovery) learn(seeds []bootstrap.Seed) {
+	for _, s := range seeds {
+		known := slices.ContainsFunc(r.seeds, func(other bootstrap.Seed) bool { return overlap(other.PeerURLs, s.PeerURLs) })
+		if !known && !overlap(r.self.PeerURLs, s.PeerURLs) {
+			r.seeds = append(r.seeds, s)
+		}
+	}
+}
+
+func overlap(a, b []string) bool {
+	return slices.ContainsFunc(a, func(url string) bool { return slices.Contains(b, url) })
+}
+
+// ServeHTTP serves the peer port while Run runs. It tells other members without data that this one
+// has none either. To every other request, the member must appear to be down.
+func (r *Recovery) ServeHTTP(w http.ResponseWriter, in *http.Request) {
+	var q request
+	if in.URL.Path != peer.RejoinPath || json.NewDecoder(http.MaxBytesReader(w, in.Body, maxRequestBytes)).Decode(&q) != nil {
+		panic(http.ErrAbortHandler)
+	}
+	r.mu.Lock()
+	for _, s := range r.seeds {
+		if q.Self.isEmpty() && overlap(s.PeerURLs, q.Self.PeerURLs) {
+			r.wasEmpty[s.Name] = true
+		}
+	}
+	state := r.state
+	r.mu.Unlock()
+	w.Header().Set("Connection", "close")                         // The next request may be for the member's own server.
+	json.NewEncoder(w).Encode(response{Peer: Peer{State: state}}) //nolint:errcheck // the requesting member has disconnected
+}
+
+// Run returns when the member can start, and reports whether it starts as a replacement. It keeps
+// trying until ctx is canceled or a local file operation fails. peers may be nil with the built-in
+// CA. status receives the reason for waiting.
+func (r *Recovery) Run(ctx context.Context, peers *peer.Client, status func(string)) (replaced bool, err error) {
+	r.client.peers = peers
+	if r.self.Damaged {
+		r.Logger.Error("auto-rejoin: " + r.problem())
+	}
+	for pause := minPause; ; {
+		// A volume may have been mounted, or an operator may have replaced the member.
+		if !r.hadWAL && (wal.Exists(r.Member.Paths().Log) || r.preparedByCommand()) {
+			r.Notices.Clear(notice.AutoRejoin)
+			return false, nil
+		}
+		d, err := r.step(ctx)
+		if ctx.Err() != nil || err != nil {
+			return false, errors.Join(ctx.Err(), err)
+		}
+		switch d.Action {
+		case Bootstrap, Start:
+			r.Notices.Clear(notice.AutoRejoin)
+			return false, bootstrap.ForgetRejoin(r.Member.DataDir)
+		case Join:
+			return true, nil
+		case Record, Remove, Add:
+			r.Logger.Info("auto-rejoin: completed a step", "step", d.Action, "old-member-id", d.Intent.Old.String(), "new-member-id", d.Intent.New.String())
+			pause = minPause
+		case Wait, Blocked:
+			text := "this member has no usable data; " + d.Reason
+			r.Notices.Post(notice.AutoRejoin, d.state(), text)
+			status(notice.Notice{Mechanism: notice.AutoRejoin, Text: text}.String())
+			pause = min(2*pause, maxPause)
+		}
+		if err := clock.Sleep(ctx, pause); err != nil {
+			return false, err
+		}
+	}
+}
+
+// state returns the state of the notice for Wait or Blocked.
+func (d Decision) state() notice.State {
+	if d.Action == Blocked {
+		return notice.Blocked
+	}
+	return notice.Waiting
+}
+
+// step observes the peers, and performs the next step of a replacement if there is one.
+func (r *Recovery) step(ctx context.Context) (Decision, error) {
+	q := request{Self: r.self, Ticket: r.progress.Ticket}
+	peers := r.observe(ctx, q)
+	d := Decide(Observation{Self: r.self, Peers: peers, Now: time.Now(), Interval: r.Interval})
+	if d.Intent == nil {
+		return d, nil
+	}
+	a := response{Peer: peers[d.Via], Decision: d}
+	if a.Peer.canAct() { // Otherwise the action is Join, for which the member list is enough.
+		if err := r.prepareRequest(&q); err != nil {
+			return d, err
+		}
+		limited, cancel := context.WithTimeout(ctx, stepTimeout)
+		defer cancel()
+		var err error
+		a, err = r.client.send(limited, r.seeds[d.Via].PeerURLs, q)
+		if err != nil || a.Decision.Intent == nil && a.Decision.Reason == "" {
+			r.Logger.Debug("auto-rejoin: a step failed", "step", d.Action, "error", err)
+			return waitf("%s did not complete the step %q; retrying", peers[d.Via].Name, d.Action), nil
+		}
+	}
+	switch d = a.Decision; d.Action {
+	case Record:
+		r.progress, r.self.Intent = progress{Intent: d.Intent, Ticket: a.Ticket}, d.Intent
+		r.mu.Lock()
+		r.state = Damaged
+		r.mu.Unlock()
+		return d, r.writeProgress(r.progress)
+	case Join:
+		return d, r.join(a)
+	default:
+		return d, nil
+	}
+}
+
+// prepareRequest turns q into a request to act, after checking that this host can follow up.
+func (r *Recovery) prepareRequest(q *request) error {
+	q.Act = true
+	if r.self.Intent == nil {
+		old, err := bootstrap.Inspect(r.Member)
+		if err != nil {
+			return err
+		}
+		defer old.Release()
+		if err := errors.Join(old.MaySetAside(), r.Member.Paths().Writable()); err != nil {
+			return fmt.Errorf("auto-rejoin cannot replace the member: %w", err)
+		}
+	}
+	if !r.BuiltinCA {
+		return nil
+	}
+	key, err := r.key()
+	if err != nil {
+		return err
+	}
+	q.Key, err = x509.MarshalPKIXPublicKey(key.Public())
+	return err
+}
+
+// observe asks the peers, and adds what this process has learned about them before.
+func (r *Recovery) observe(ctx context.Context, q request) []Peer {
+	peers := r.client.observe(ctx, r.seeds, q, func(p Peer) bool {
+		m, listed := r.self.at(p)
+		return p.canAct() && (listed && m.HasRun() || r.self.Intent != nil && p.Cluster == r.self.Intent.Cluster)
+	})
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for i, p := range peers {
+		m, listed := r.self.at(p)
+		if m.HasRun() {
+			clear(r.wasEmpty) // Those members may get their data back from this one.
+		}
+		if p.Confirmed && listed {
+			r.learn(r.newRecord(0, m.ID, p.Members).Peers)
+		}
+		if p.State == Empty {
+			r.wasEmpty[p.Name] = true
+		}
+		peers[i].WasEmpty = r.wasEmpty[p.Name]
+	}
+	return peers
+}
+
+// join prepares the data directory for the first start of the new member. As in "kvd member
+// rejoin", the rejoin file is written before the data is moved.
+func (r *Recovery) join(a response) error {
+	i := a.Decision.Intent
+	old, err := bootstrap.Inspect(r.Member)
+	if err != nil {
+		return err
+	}
+	defer old.Release()
+	next := &bootstrap.Rejoin{Member: i.New, Name: r.Member.Name, Promote: i.Promote, Command: command}
+	for _, p := range pki.PeersOf(a.Peer.Members, i.New, r.Member.Name) {
+		next.Cluster = append(next.Cluster, bootstrap.Seed(p))
+	}
+	if err := next.Write(r.Member.DataDir); err != nil {
+		return err
+	}
+	aside, err := old.SetAside(old.AsideSuffix(time.Now()))
+	if err != nil {
+		return err
+	}
+	if r.BuiltinCA {
+		if err := r.install(a.Certificates, r.newRecord(i.Cluster, i.New, a.Peer.Members)); err != nil {
+			return fmt.Errorf("install the new member's certificates: %w", err)
+		}
+	}
+	r.Notices.Post(notice.AutoRejoin, notice.Acted, describeJoin(i.New, r.self.Damaged, aside))
+	return nil
+}
+
+// install writes the new member's certificates, and the credential that replaces the spent one.
+func (r *Recovery) install(certificates *pki.Certificates, next record) error {
+	if certificates == nil {
+		return errors.New("the signer sent none")
+	}
+	err := within(r.Member.DataDir, func(dir datadir.Dir) error { return certificatesIn(dir).Write(certificates) })
+	if err != nil {
+		return err
+	}
+	next.Credential, err = r.credential(nil)
+	if err == nil {
+		err = writeJSON(r.Dir, recordFile, next)
+	}
+	if err != nil { // The running member tries again, and reports a failure.
+		r.Logger.Debug("auto-rejoin: failed to store the new credential", "error", err)
+	}
+	return nil
+}
+
+func describeJoin(id member.ID, damaged bool, aside []string) string {
+	text := fmt.Sprintf("this member had no data, and has rejoined the cluster as member %s", id)
+	if damaged {
+		text = fmt.Sprintf("this member's data was damaged, and it has rejoined the cluster as member %s", id)
+	}
+	if len(aside) > 0 {
+		text += "; the old data is in " + strings.Join(aside, " and ")
+	}
+	return text
+}

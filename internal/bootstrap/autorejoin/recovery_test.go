@@ -1,0 +1,163 @@
+package autorejoin
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"net/http/httptest"
+	"os"
+	"path/filepath"
+	"slices"
+	"sync"
+	"testing"
+	"time"
+
+	"kvd/internal/bootstrap"
+	"kvd/internal/member"
+	"kvd/internal/peer"
+	"kvd/internal/testkit"
+	"kvd/internal/wal"
+)
+
+// memoryCluster is a Cluster that always has quorum. While lossy is set, each change takes effect but
+// reports a failure.
+type memoryCluster struct {
+	mu    sync.Mutex
+	state Peer
+	lossy bool
+}
+
+func (c *memoryCluster) State() Peer {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	p := c.state
+	p.Members = slices.Clone(p.Members)
+	return p
+}
+
+func (c *memoryCluster) Barrier(context.Context) error               { return nil }
+func (c *memoryCluster) LearnerLimit(context.Context, member.ID) int { return 1 }
+
+func (c *memoryCluster) change(apply func(*Peer)) error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	apply(&c.state)
+	if c.lossy {
+		return errors.New("timed out")
+	}
+	return nil
+}
+
+func (c *memoryCluster) Remove(_ context.Context, id member.ID) error {
+	return c.change(func(p *Peer) { p.remove(id) })
+}
+
+func (c *memoryCluster) AddLearner(_ context.Context, id member.ID, urls []string) error {
+	return c.change(func(p *Peer) { p.Members = append(p.Members, member.Member{ID: id, PeerURLs: urls, Learner: true}) })
+}
+
+func (c *memoryCluster) Disarm(context.Context, member.ID) error {
+	return c.change(func(p *Peer) { p.Corrupt = nil })
+}
+
+// newHost returns host c, whose cluster is served by a real Helper as member a.
+func newHost(t *testing.T) (*Host, *memoryCluster) {
+	t.Helper()
+	cluster, logger := &memoryCluster{state: wiped().Peers[0]}, slog.New(slog.DiscardHandler)
+	server := httptest.NewServer(&Helper{Host: &Host{MaxLearners: 1, Interval: time.Hour, Logger: logger}, ID: 1, Cluster: cluster})
+	t.Cleanup(server.Close)
+	cluster.state.Members[0].PeerURLs, cluster.state.Members[1].PeerURLs = []string{server.URL}, []string{"http://" + testkit.FreeAddress(t)}
+	return &Host{Dir: t.TempDir(), Interval: time.Hour, Logger: logger, Member: bootstrap.Options{
+		DataDir: filepath.Join(t.TempDir(), "data"), Name: "c", Advertised: urlsOf("c"),
+		Cluster: []bootstrap.Seed{{Name: "a", PeerURLs: []string{server.URL}}, {Name: "c", PeerURLs: urlsOf("c")}},
+	}}, cluster
+}
+
+func createWAL(t *testing.T, h *Host) {
+	t.Helper()
+	testkit.Must(t, os.MkdirAll(h.Member.Paths().Member, 0o700))
+	log := testkit.Value(wal.Create(h.Member.Paths().Log, wal.Identity{Member: 3, Cluster: 7}, wal.Options{NoSync: true}))(t)
+	testkit.Must(t, log.Close())
+}
+
+// stepInNewProcess performs one step with nothing but the files of the earlier ones.
+func stepInNewProcess(t *testing.T, h *Host) Action {
+	t.Helper()
+	if wal.Exists(h.Member.Paths().Log) {
+		testkit.Must(t, h.MarkDamaged(errors.New("a bad checksum")))
+	}
+	r := testkit.Value(h.Prepare(t.Context()))(t)
+	r.client.peers = peer.NewClient(peer.ClientOptions{})
+	defer r.client.peers.Close()
+	return testkit.Value(r.step(t.Context()))(t).Action
+}
+
+func TestAReplacementSurvivesACrashAfterEveryStep(t *testing.T) {
+	t.Parallel()
+	for name, c := range map[string]struct{ damaged, lossy bool }{"wiped": {}, "damaged": {true, false}, "responses lost": {true, true}} {
+		t.Run(name, func(t *testing.T) {
+			h, cluster := newHost(t)
+			cluster.lossy = c.lossy
+			if c.damaged {
+				createWAL(t, h)
+				cluster.state.Corrupt = []member.ID{3}
+			}
+			for range 2 { // The second round follows a crash between Join and the first start.
+				testkit.Eventually(t, "the step Join", func() bool { return stepInNewProcess(t, h) == Join })
+			}
+			state, next := cluster.State(), testkit.Value(bootstrap.ReadRejoin(h.Member.DataDir))(t)
+			if !slices.Equal(state.Removed, []member.ID{3}) || len(state.Members) != 3 || state.Members[2].ID != next.Member || !next.Promote || state.Corrupt != nil {
+				t.Errorf("the cluster is %+v, and the rejoin file %+v", state, next)
+			}
+			aside := testkit.Value(filepath.Glob(filepath.Join(h.Member.DataDir, bootstrap.AsidePrefix+"*", "wal")))(t)
+			if wal.Exists(h.Member.Paths().Log) || c.damaged != (len(aside) == 1 && wal.Exists(aside[0])) {
+				t.Errorf("the old WAL is in %v", aside)
+			}
+		})
+	}
+}
+
+func TestAWaitingMemberUsesAVolumeThatIsMountedLate(t *testing.T) {
+	t.Parallel()
+	h, cluster := newHost(t)
+	cluster.state.Connected = []member.ID{1}
+	client := peer.NewClient(peer.ClientOptions{})
+	defer client.Close()
+	r := testkit.Value(h.Prepare(t.Context()))(t)
+	replaced, err := r.Run(t.Context(), client, func(string) { createWAL(t, h) })
+	if replaced || err != nil || len(cluster.State().Removed) > 0 || !wal.Exists(h.Member.Paths().Log) {
+		t.Errorf("replaced: %v, error: %v, cluster: %+v", replaced, err, cluster.State())
+	}
+}
+
+func TestTheFirstMemberOfAGrownClusterDoesNotBootstrapAgain(t *testing.T) {
+	t.Parallel()
+	h, cluster := newHost(t)
+	h.Member.Cluster = h.Member.Cluster[1:]
+	if r := testkit.Value(h.Prepare(t.Context()))(t); r != nil {
+		t.Fatal("the first start of a single member waits")
+	}
+	testkit.Must(t, writeJSON(h.Dir, recordFile, h.newRecord(7, 3, cluster.State().Members)))
+	testkit.Eventually(t, "the step Join", func() bool { return stepInNewProcess(t, h) == Join })
+
+	h.Member.DataDir, h.Member.Token = t.TempDir(), "another"
+	if r := testkit.Value(h.Prepare(t.Context()))(t); r != nil {
+		t.Error("the record of the old cluster prevents a new one")
+	}
+}
+
+func TestDamageIsFatalWithoutOtherMembers(t *testing.T) {
+	t.Parallel()
+	h, _ := newHost(t)
+	h.Member.Cluster = h.Member.Cluster[1:]
+	createWAL(t, h)
+	testkit.Must(t, h.MarkDamaged(errors.New("a bad checksum")))
+	_, err := h.Prepare(t.Context())
+	if err == nil {
+		t.Fatal("the start continues")
+	}
+	testkit.Contains(t, err.Error(), "a bad checksum", "no other member is known")
+	if r, err := h.Prepare(t.Context()); r != nil || err != nil {
+		t.Errorf("the next start does not try the data again: %v", err)
+	}
+}

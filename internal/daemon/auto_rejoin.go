@@ -1,0 +1,222 @@
+package daemon
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"kvd/internal/api"
+	"kvd/internal/bootstrap"
+	"kvd/internal/bootstrap/autorejoin"
+	"kvd/internal/config"
+	"kvd/internal/httpapi"
+	"kvd/internal/maintenance"
+	"kvd/internal/member"
+	"kvd/internal/notice"
+	"kvd/internal/peer"
+	"kvd/internal/replica"
+	"kvd/internal/state"
+	"kvd/internal/store"
+	"kvd/internal/systemd"
+	"kvd/internal/wal"
+)
+
+// ErrRestart means that auto-rejoin continues in a new process. A member that has failed cannot be
+// shut down cleanly, so it is not replaced within the same one.
+var ErrRestart = errors.New("auto-rejoin needs a restart")
+
+// restartPause keeps a start that fails repeatedly from using a whole core.
+const restartPause = 500 * time.Millisecond
+
+// Reexec replaces the process with a new one that has the same ID, arguments and environment. It is
+// for ErrRestart without a service manager, and returns only if it fails.
+func Reexec() error {
+	program, err := os.Executable()
+	if err != nil {
+		return err
+	}
+	time.Sleep(restartPause)
+	return os.NewSyscallError("execve", syscall.Exec(program, os.Args, os.Environ()))
+}
+
+// rejoinSuffix ends the default name of auto-rejoin-dir.
+const rejoinSuffix = "-rejoin"
+
+// rejoinDir returns auto-rejoin-dir or its default. The packaged units prepare a state directory
+// for it, because the service can write nowhere else.
+func rejoinDir(c *config.Config, getenv func(string) string) string {
+	if c.Healing.RejoinDir != "" {
+		return c.Healing.RejoinDir
+	}
+	for dir := range strings.SplitSeq(getenv(string(systemd.State)), ":") {
+		if slices.Contains(strings.Split(dir, "/"), "kvd"+rejoinSuffix) {
+			return dir
+		}
+	}
+	dir, err := filepath.Abs(c.Member.DataDir)
+	if err != nil {
+		dir = c.Member.DataDir
+	}
+	return dir + rejoinSuffix
+}
+
+// autoRejoin connects package autorejoin to a member. Its methods do nothing if the option is off.
+type autoRejoin struct {
+	host     *autorejoin.Host     // nil if the option is off
+	recovery *autorejoin.Recovery // not nil while the member has no usable data
+	replaced bool                 // this process has replaced the member
+}
+
+func newAutoRejoin(p *process, notices *notice.Board) *autoRejoin {
+	c := p.config
+	if !c.Healing.AutoRejoin || c.Unsafe.ForceNewCluster {
+		return &autoRejoin{}
+	}
+	return &autoRejoin{host: &autorejoin.Host{
+		Member: identityOptions(c), Dir: rejoinDir(c, os.Getenv), Interval: c.Healing.RejoinInterval, MaxLearners: c.Cluster.MaxLearners,
+		BuiltinCA: hasManagedCertificates(c), Notices: notices, Logger: p.logger,
+	}}
+}
+
+// beforeListen inspects the data directory. With the built-in CA it also replaces the member if
+// necessary, because no port can be opened without a certificate.
+func (a *autoRejoin) beforeListen(ctx context.Context, p *process) (err error) {
+	if a.host == nil {
+		return nil
+	}
+	a.recovery, err = a.host.Prepare(ctx)
+	if err != nil || a.recovery == nil || !a.host.BuiltinCA {
+		return err
+	}
+	return a.recover(ctx, p, nil)
+}
+
+// beforeOpen returns once it is safe to open the data directory. Meanwhile it borrows the peer
+// ports, on which members without data find each other.
+func (a *autoRejoin) beforeOpen(ctx context.Context, p *process) error {
+	if a.recovery == nil {
+		return nil
+	}
+	var borrowed []net.Listener
+	for _, port := range p.ports.peer {
+		shared := &sharedListener{Listener: port.Listener}
+		port.Listener = shared
+		borrowed = append(borrowed, shared.lend())
+	}
+	serving, stop := context.WithCancel(ctx)
+	defer stop()
+	served, handler := make(chan error, 1), a.recovery
+	go func() { served <- httpapi.Serve(serving, handler, nil, borrowed...) }()
+	client := peer.NewClient(peerClientOptions(p.config, p.tls.peers.Client))
+	defer client.Close()
+	err := a.recover(ctx, p, client)
+	stop()
+	return errors.Join(err, <-served)
+}
+
+func (a *autoRejoin) recover(ctx context.Context, p *process, client *peer.Client) (err error) {
+	p.status.progress("asking the other members, because this one has no usable data")
+	a.replaced, err = a.recovery.Run(ctx, client, p.status.progress)
+	a.recovery = nil
+	return err
+}
+
+// openFailed returns the result of a start that could not open the data directory. A replacement
+// fails to join if the membership has changed meanwhile, and must then ask again.
+func (a *autoRejoin) openFailed(ctx context.Context, err error) error {
+	if a.replaced && ctx.Err() == nil && !wal.Exists(a.host.Member.Paths().Log) {
+		return fmt.Errorf("%w: %w", ErrRestart, err)
+	}
+	return err
+}
+
+// ended returns the result of the process. If err shows that the member must be replaced, it records
+// that for the next start.
+func (a *autoRejoin) ended(err error) error {
+	if a.host == nil || err == nil {
+		return err
+	}
+	if errors.Is(err, maintenance.ErrHistory) {
+		a.host.Notices.Post(notice.AutoRejoin, notice.Blocked, "this member is not replaced, because its data may be the version to keep; compare the members, and replace the wrong ones manually")
+	}
+	removed, wasRemoved := errors.AsType[*RemovedError](err)
+	if !isDamage(err) && (!wasRemoved || !a.host.Removes(removed.Member)) {
+		return err
+	}
+	if failed := a.host.MarkDamaged(err); failed != nil {
+		return errors.Join(err, fmt.Errorf("auto-rejoin cannot replace the member: %w", failed))
+	}
+	return fmt.Errorf("%w: %w", ErrRestart, err)
+}
+
+// isDamage reports whether err means that this member's data is unusable. It excludes data that
+// comes from another history of the cluster, such as a restore that an operator has just made.
+func isDamage(err error) bool {
+	_, inWAL := errors.AsType[*wal.CorruptError](err)
+	_, inStore := errors.AsType[*store.CorruptError](err)
+	return inWAL || inStore || MustReplace(err) && !errors.Is(err, maintenance.ErrHistory) ||
+		errors.Is(err, bootstrap.ErrInconsistent) || errors.Is(err, replica.ErrMismatch) || errors.Is(err, autorejoin.ErrAlarm)
+}
+
+// newRejoinHelper returns the part of auto-rejoin that runs on a connected member, or nil if the
+// option is off.
+func newRejoinHelper(host *autorejoin.Host, m *memberRole) *autorejoin.Helper {
+	if host == nil {
+		return nil
+	}
+	return &autorejoin.Helper{
+		Host: host, ID: m.opened.ID, Peers: m.transport.Client(), Ready: m.joined.Load,
+		Cluster: rejoinCluster{m.api.Membership(), m.cluster, m.opened.Cluster, m.config.Raft.PreVote},
+	}
+}
+
+// rejoinCluster implements autorejoin.Cluster.
+type rejoinCluster struct {
+	api.Membership
+	local   *cluster
+	id      member.ClusterID
+	preVote bool
+}
+
+// State implements autorejoin.Cluster.
+func (c rejoinCluster) State() autorejoin.Peer {
+	view, status := c.local.replica.View(), c.local.replica.Status()
+	p := autorejoin.Peer{State: autorejoin.Running, Cluster: c.id, Members: view.Members.Members(), Removed: view.Members.RemovedIDs()}
+	// Without pre-vote, a member raises its term even if no other member has started.
+	p.Elections = c.preVote && status.Term > member.BootstrapTerm || status.Leader != 0 || status.Commit > uint64(len(p.Members))
+	for _, m := range p.Members {
+		if m.ID == c.local.self || !c.local.transport.ActiveSince(m.ID).IsZero() {
+			p.Connected = append(p.Connected, m.ID)
+		}
+	}
+	for _, alarm := range view.Alarms {
+		if alarm.Type == pb.AlarmType_CORRUPT {
+			p.Corrupt = append(p.Corrupt, alarm.Member)
+		}
+	}
+	return p
+}
+
+// Barrier implements autorejoin.Cluster. It fails at once if there is no leader.
+func (c rejoinCluster) Barrier(ctx context.Context) error {
+	if c.local.replica.Status().Leader == 0 {
+		return replica.ErrNotLeader
+	}
+	return c.local.replica.Barrier(ctx)
+}
+
+// Disarm implements autorejoin.Cluster.
+func (c rejoinCluster) Disarm(ctx context.Context, id member.ID) error {
+	alarm := &pb.AlarmRequest{Action: pb.AlarmRequest_DEACTIVATE, MemberID: uint64(id), Alarm: pb.AlarmType_CORRUPT}
+	_, err := c.local.replica.Propose(ctx, &state.Request{Header: &pb.RequestHeader{}, Alarm: alarm}, nil)
+	return err
+}

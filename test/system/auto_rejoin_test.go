@@ -1,0 +1,48 @@
+package system
+
+import (
+	"fmt"
+	"slices"
+	"testing"
+
+	"kvd/internal/testkit"
+	"kvd/test/oracle"
+)
+
+func TestMembersReplaceThemselvesInTheSandbox(t *testing.T) {
+	t.Parallel()
+	fixtures(t)
+	net, hosts := oracle.NewNetwork(t), make(hostGroup, 3)
+	for i := range hosts {
+		name := fmt.Sprintf("kvd%d", i+1)
+		hosts[i] = newHostIn(t, name, net.Join(name, "host0", fmt.Sprintf("10.78.0.%d", i+1)))
+	}
+	one, two, three := hosts[0], hosts[1], hosts[2]
+	next := joinCommand.FindString(one.installAndRun("kvd cluster create --auto-rejoin"))
+	two.installAndRun(next)
+	three.installAndRun(next)
+	one.expect("kvctl put greeting hello", "OK")
+	for _, h := range hosts {
+		h.waitFor("cat /var/lib/kvd-rejoin/member.json", `"kvd1"`, `"kvd2"`, `"kvd3"`, `"secret"`)
+		h.expect("stat -c '%a %U' /var/lib/kvd-rejoin/member.json", "600 kvd")
+	}
+	replaces := func(h *host, fault, report string) {
+		old := two.run("kvctl member list | grep " + h.name + " | cut -d, -f1")
+		h.run("systemctl stop kvd; " + fault + "; systemctl start --no-block kvd")
+		h.waitFor("journalctl -u kvd", report)
+		h.waitFor("kvctl get greeting", "hello")
+		two.waitFor("kvctl member list | grep -v "+old+" | grep -c ', started, .*, false$'", "3")
+	}
+	hosts.step("a host that has lost its data and its certificates rejoins", func() {
+		testkit.Eventually(t, "a second signer", func() bool {
+			return slices.ContainsFunc(hosts[1:], func(h *host) bool {
+				_, status := h.try("test -e /var/lib/kvd/authority/keys")
+				return status == 0
+			})
+		})
+		replaces(one, "rm -rf /var/lib/kvd", "this member had no data, and has rejoined the cluster")
+	})
+	hosts.step("damaged data is set aside", func() {
+		replaces(three, "truncate -s 5000 /var/lib/kvd/member/snap/db", "the old data is in /var/lib/kvd/member.bad-")
+	})
+}
