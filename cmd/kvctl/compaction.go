@@ -6,6 +6,7 @@ import (
 	"strconv"
 
 	"github.com/spf13/cobra"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/cmd/internal/cli"
@@ -16,6 +17,10 @@ func newCompactionCommand(p *program) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:     "compaction [options] <revision>",
 		Short:   "Discards the key history before a revision",
+		Long: `Discards the key history before a revision. Pass "current" as the revision to
+discard all history.`,
+		Example: `  kvctl compaction 81234
+  kvctl compaction --physical current`,
 		GroupID: groupKV,
 		Run: p.run(func(p *program, cmd *cobra.Command, args []string) error {
 			return runCompaction(p, cmd, args, physical)
@@ -29,11 +34,12 @@ func runCompaction(p *program, cmd *cobra.Command, args []string, physical bool)
 	if len(args) != 1 {
 		return &cli.Error{
 			Code: cli.ExitBadArgs, Err: errors.New("compaction command needs 1 argument"),
-			Hint: "specify the oldest revision to keep; to discard all history, use the current revision, which \"kvctl status\" shows",
+			Hint: "specify the oldest revision to keep; to discard all history, use \"kvctl compaction current\"",
 		}
 	}
+	current := args[0] == "current"
 	rev, err := strconv.ParseInt(args[0], 10, 64)
-	if err != nil {
+	if err != nil && !current {
 		return cli.Fail(cli.ExitError, err)
 	}
 	var opts []clientv3.CompactOption
@@ -41,7 +47,15 @@ func runCompaction(p *program, cmd *cobra.Command, args []string, physical bool)
 		opts = append(opts, clientv3.WithCompactPhysical())
 	}
 	return p.call(cmd, func(ctx context.Context, c *clientv3.Client) error {
-		if _, err := c.Compact(ctx, rev, opts...); err != nil {
+		if current {
+			now, err := c.Get(ctx, "\x00", clientv3.WithCountOnly())
+			if err != nil {
+				return err
+			}
+			rev = now.Header.GetRevision()
+		}
+		_, err := c.Compact(ctx, rev, opts...)
+		if err != nil && (!current || !errors.Is(err, rpctypes.ErrCompacted)) { // No history is left in that case, either.
 			return err
 		}
 		return p.printLine("compacted revision %d", rev)

@@ -127,9 +127,11 @@ func explainCancel(err error) error {
 // restoreMember creates a member's data directory from a continuous backup.
 func restoreMember(ctx context.Context, t *tool, from string, f *restoreFlags, m *pointInTimeFlags, o offline.Options) error {
 	r := offline.Restore{Bump: f.bump, Unverified: true} // the backup has its own digests
-	if err := f.memberOptions(&r.Member); err != nil {
+	done, err := f.describeMember(&r)
+	if err != nil {
 		return err
 	}
+	defer done()
 	// check first, because building the database may take minutes
 	if err := bootstrap.MayCreate(ctx, r.Member); err != nil {
 		return err
@@ -137,7 +139,7 @@ func restoreMember(ctx context.Context, t *tool, from string, f *restoreFlags, m
 	var history *backup.History
 	var made restore.Rebuilt
 	var outcome offline.Outcome
-	err := restore.WithScratchDir(r.Member.DataDir, func(scratch string) (err error) {
+	err = restore.WithScratchDir(r.Member.DataDir, func(scratch string) (err error) {
 		if history, err = m.list(ctx, from); err != nil {
 			return err
 		}

@@ -24,9 +24,10 @@ commands as root.
   host2# kvd cluster join TOKEN
 
 "kvd cluster create" prints the join token. If either command is interrupted,
-run it again and it resumes. "kvd cluster reset" undoes either command.`,
+run it again and it resumes. "kvd cluster reset" undoes either command, and
+"kvd cluster recover" recovers a cluster from quorum loss or from a backup.`,
 	}
-	cmd.AddCommand(newClusterCreateCommand(t), newClusterJoinCommand(t), newClusterResetCommand(t))
+	cmd.AddCommand(newClusterCreateCommand(t), newClusterJoinCommand(t), newClusterResetCommand(t), newClusterRecoverCommand(t))
 	return cmd
 }
 

@@ -11,7 +11,9 @@ import (
 	"kvd/cmd/internal/cli"
 	"kvd/internal/bootstrap"
 	"kvd/internal/config"
+	"kvd/internal/daemon"
 	"kvd/internal/offline"
+	"kvd/internal/peer"
 )
 
 // defaultBump is about a week of writes at 1500 per second, which is probably more than a cluster
@@ -92,9 +94,11 @@ func runSnapshotRestore(t *tool, cmd *cobra.Command, f *restoreFlags, args []str
 		f.bump = 0
 	}
 	r := offline.Restore{Snapshot: args[0], Bump: f.bump, Unverified: f.unverified}
-	if err := f.memberOptions(&r.Member); err != nil {
+	done, err := f.describeMember(&r)
+	if err != nil {
 		return err
 	}
+	defer done()
 	o, err := t.fileOptions()
 	if err != nil {
 		return err
@@ -107,6 +111,22 @@ func runSnapshotRestore(t *tool, cmd *cobra.Command, f *restoreFlags, args []str
 	}
 	reportRestored(t, &r, made, "file")
 	return nil
+}
+
+// describeMember fills in the new member from the flags. The caller must call done after the restore.
+func (f *restoreFlags) describeMember(r *offline.Restore) (done func(), err error) {
+	if err := f.memberOptions(&r.Member); err != nil {
+		return nil, err
+	}
+	// Without the service's TLS settings, only members that use plaintext can be asked.
+	client := peer.NewClient(peer.ClientOptions{})
+	if c := config.OfDataDir(f.dataDir, os.Environ(), os.ReadFile); c != nil {
+		if configured, err := daemon.NewPeerClient(c); err == nil {
+			client = configured
+		}
+	}
+	r.Member.Peers, r.AnyToken = client, !f.given("initial-cluster-token")
+	return client.Close, nil
 }
 
 // memberOptions fills in o from the flags.
@@ -160,7 +180,7 @@ func reportRestored(t *tool, r *offline.Restore, made offline.Outcome, same stri
 		slices.Sort(others)
 		fmt.Fprintf(t.errs, "Restore the same %s for the other members, too: %s. They do not fetch the data from this member.\n", same, strings.Join(others, ", "))
 	}
-	if made.Token != r.Member.Token {
+	if made.Token != r.Member.Token && !made.Random {
 		fmt.Fprintf(t.errs, "The token %q would reuse the old cluster's member IDs, and the old members could then overwrite the restored data, so the new members have different IDs. "+
 			"The configuration can stay as it is. If you restore a member with etcdutl, pass --initial-cluster-token=%q.\n", r.Member.Token, made.Token)
 	}

@@ -61,6 +61,8 @@ type Options struct {
 	// ForceNew turns the existing data into a single-member cluster. ForceNew applies only once. To
 	// apply it again, first open the member with ForceNew unset.
 	ForceNew bool
+	// KeepOtherFiles lets a restore use a data directory that contains unrelated files.
+	KeepOtherFiles bool
 
 	// Spares means that the cluster may have spares, so it may have more learners than max-learners.
 	Spares bool
@@ -129,6 +131,9 @@ type Member struct {
 
 	paths         Paths
 	saveIndexFrom int
+
+	forcedOut  []member.ID // the members that forceNew has removed
+	forcedView member.View // the membership without them
 }
 
 // Close closes the files and unlocks the directory.

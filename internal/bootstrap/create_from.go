@@ -7,12 +7,14 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 
 	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/datadir"
 	"kvd/internal/member"
 	"kvd/internal/store"
+	"kvd/internal/vfs"
 	"kvd/internal/wal"
 )
 
@@ -64,6 +66,39 @@ func MayCreate(ctx context.Context, o Options) error {
 	return datadir.Explain(err)
 }
 
+// CheckIDsUnused returns an error if another initial member still runs in a cluster that has the IDs
+// that a restore with these options would assign, and in which this member has run. That is the
+// cluster of an earlier restore. It would accept the restored member and overwrite its data.
+// Choosing other IDs instead is not possible, because hosts that are restored later would not see
+// the same members running.
+func CheckIDsUnused(ctx context.Context, o Options) error {
+	o.complete()
+	as, err := candidate{&o}.initialIdentity(o.Cluster, o.Token)
+	if err != nil {
+		return err
+	}
+	return o.survey().queryAll(ctx, o.Cluster, func(url string, r member.Report) error {
+		if self, _ := r.Member(as.self); r.Cluster != as.cluster || !self.HasRun() {
+			return nil
+		}
+		return fmt.Errorf("nothing has been changed: %s still runs cluster %s, which has the IDs that this restore would assign and would undo it; "+
+			"stop the members on all hosts first, or pass a new --initial-cluster-token on every host, or use 'kvd cluster recover --from'", url, r.Cluster)
+	})
+}
+
+// SetAsideWithPeers reports whether data that was set aside in the data directory belongs to a
+// cluster that has the given member and others. It skips data that it cannot read.
+func (p Paths) SetAsideWithPeers(id member.ID) bool {
+	dirs, _ := vfs.Glob(filepath.Join(p.Data, AsidePrefix+"*"))
+	return slices.ContainsFunc(dirs, func(dir string) bool {
+		if was, err := wal.IdentityOf(filepath.Join(dir, "wal")); err == nil && member.ID(was.Member) != id {
+			return false // This avoids reading the database.
+		}
+		all, _ := lastMembers(filepath.Join(dir, "snap", "db"))
+		return len(all) > 1 && slices.ContainsFunc(all, func(m member.Member) bool { return m.ID == id })
+	})
+}
+
 // restoreIdentity fills in and validates the options, and returns the identity of the member to restore.
 func (o *Options) restoreIdentity(ctx context.Context) (*identity, error) {
 	o.complete()
@@ -77,7 +112,7 @@ func (o *Options) restoreIdentity(ctx context.Context) (*identity, error) {
 	if err := o.resolvePaths(); err != nil {
 		return nil, err
 	}
-	return as, o.Paths().checkEmpty()
+	return as, o.Paths().checkEmpty(o.KeepOtherFiles)
 }
 
 // build is a restore in progress.

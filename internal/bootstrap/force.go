@@ -1,6 +1,8 @@
 package bootstrap
 
 import (
+	"cmp"
+	"context"
 	"fmt"
 	"maps"
 	"slices"
@@ -9,19 +11,18 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/member"
+	"kvd/internal/store"
 	"kvd/internal/wal"
 )
 
 // fallbackPeerURL is the peer URL that etcd assigns to a member that does not know its own.
 const fallbackPeerURL = "http://localhost:2380"
 
-// forceNew makes this member the only member of its cluster. After the last entry known to be
-// committed, it writes committed entries that remove the other members. These overwrite any later
-// entries.
-//
-// If the member is already the only one, all its entries are committed, so forceNew leaves the WAL
-// unchanged.
-func (m *Member) forceNew(o *Options) error {
+// forceNew makes this member the only member of its cluster. It commits the whole WAL, because the
+// commit index lags behind the writes that were acknowledged, and appends committed entries that
+// remove the other members. It fails if the others have quorum, unless mayBeCopy is set and this is
+// a copy of a member.
+func (m *Member) forceNew(ctx context.Context, o *Options, mayBeCopy bool) error {
 	hard, _, err := m.Log.InitialState()
 	if err != nil {
 		return err
@@ -36,36 +37,90 @@ func (m *Member) forceNew(o *Options) error {
 	}
 	// The commit index is not synced with every entry, but an applied entry is always committed.
 	commit := min(max(hard.GetCommit(), at.Index), last)
-	term := max(hard.GetTerm(), 1) // the term is 0 if no member has contacted this one yet
-	start, err := m.startConfState(o)
-	if err != nil {
-		return err
-	}
-	votes, removed, err := configuration(m.Log, start, commit)
-	if err != nil {
-		return err
-	}
 	members, err := readMembers(m.Store)
 	if err != nil {
 		return err
 	}
-	if removed[m.ID] || members.Removed(m.ID) { // the state machine would reject adding it again
-		return fmt.Errorf("member %s was removed from its cluster, and force-new-cluster cannot reuse its ID; restore its database, as a snapshot, into an empty directory", m.ID)
+	votes, tail, err := m.finalConfiguration(o, members, commit, last)
+	if err != nil {
+		return err
 	}
 	changes := m.changesToBeAlone(votes)
 	log := o.Logger.With("cluster-id", m.Cluster.String(), "local-member-id", m.ID.String(), "wal-commit-index", hard.GetCommit())
-	if len(changes) == 0 {
+	if len(changes) == 0 && commit == last {
 		log.Info("forcing restart member", "commit-index", hard.GetCommit())
 		return nil
 	}
-	if last > commit {
-		log.Info("discarding uncommitted WAL entries", "entry-index", commit+1, "number-of-discarded-entries", last-commit)
+	self, _ := members.Member(m.ID)
+	if len(members.Members()) > 1 && (!mayBeCopy || !m.isCopy(ctx, o, self)) {
+		if err := cmp.Or(m.checkQuorumLost(ctx, o, members.Members()), ctx.Err()); err != nil {
+			return err
+		}
 	}
-	if err := m.appendCommitted(changes, commit, term, hard.GetVote()); err != nil {
+	if len(tail) > 0 {
+		if err := m.Log.Append(hard, tail, true); err != nil {
+			return fmt.Errorf("force a new cluster: %w", err)
+		}
+	}
+	term := max(hard.GetTerm(), 1) // the term is 0 if no member has contacted this one yet
+	if err := m.appendCommitted(changes, last, term, hard.GetVote()); err != nil {
 		return fmt.Errorf("force a new cluster: %w", err)
 	}
-	log.Info("forcing restart member", "commit-index", commit+uint64(len(changes)))
+	m.cutOff(members, votes)
+	log.Info("forcing restart member", "commit-index", last+uint64(len(changes)), "number-of-kept-uncommitted-entries", last-commit)
 	return nil
+}
+
+// finalConfiguration returns the membership at the end of the WAL, as configuration does. An
+// uncommitted removal of this member would leave no member, so it is disregarded. In that case, tail
+// holds the entries with which to overwrite the end of the WAL, where the removal is an empty entry.
+func (m *Member) finalConfiguration(o *Options, stored *member.Members, commit, last uint64) (votes map[member.ID]bool, tail []*raftpb.Entry, err error) {
+	start, err := m.startConfState(o)
+	if err != nil {
+		return nil, nil, err
+	}
+	votes, removed, err := configuration(m.Log, start, commit)
+	if err != nil {
+		return nil, nil, err
+	}
+	if removed[m.ID] || stored.Removed(m.ID) { // the state machine would reject adding it again
+		return nil, nil, fmt.Errorf("member %s was removed from its cluster, and force-new-cluster cannot reuse its ID; restore its database, as a snapshot, into an empty directory", m.ID)
+	}
+	err = eachEntry(m.Log, last, func(e *raftpb.Entry) error {
+		if e.GetIndex() <= commit {
+			return nil
+		}
+		switch {
+		case removes(e, m.ID):
+			tail = append(tail, &raftpb.Entry{Type: raftpb.EntryNormal.Enum(), Term: e.Term, Index: e.Index})
+			return nil
+		case len(tail) > 0:
+			tail = append(tail, e)
+		}
+		return applyConfChange(votes, removed, e)
+	})
+	return votes, tail, err
+}
+
+// removes reports whether an entry removes the given member.
+func removes(e *raftpb.Entry, id member.ID) bool {
+	var c raftpb.ConfChange
+	return e.GetType() == raftpb.EntryConfChange && proto.Unmarshal(e.GetData(), &c) == nil &&
+		c.GetType() == raftpb.ConfChangeRemoveNode && member.ID(c.GetNodeId()) == id
+}
+
+// cutOff records the other members for PeerView. They are those in the database, which it removes
+// from stored, and those that the WAL adds.
+func (m *Member) cutOff(stored *member.Members, votes map[member.ID]bool) {
+	m.forcedOut = slices.Collect(maps.Keys(votes))
+	for _, other := range slices.Clone(stored.Members()) {
+		if other.ID != m.ID {
+			m.forcedOut = append(m.forcedOut, other.ID)
+			stored.Apply(member.Change{Type: raftpb.ConfChangeRemoveNode, ID: other.ID}, &store.Batch{})
+		}
+	}
+	m.forcedOut = slices.DeleteFunc(m.forcedOut, func(id member.ID) bool { return id == m.ID })
+	m.forcedView = stored.View()
 }
 
 // startConfState returns the Raft configuration at the start of the WAL. etcd 3.4 writes it only to

@@ -1,16 +1,63 @@
 package bootstrap
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
 
 	"kvd/internal/atomicfile"
+	"kvd/internal/datadir"
 )
 
-// forcedFile is a marker in Paths.Own. While it exists, ForceNew is ignored.
-const forcedFile = "forced"
+// These markers are in Paths.Own.
+const (
+	forcedFile  = "forced"     // while it exists, ForceNew is ignored
+	requestFile = "force-next" // the next start forces a new cluster, and removes the file
+)
+
+// RequestForce makes the next start of the stopped member force a new cluster, whatever its options.
+func (p Paths) RequestForce() error {
+	dir, err := datadir.Open(p.Member)
+	if err != nil {
+		return err
+	}
+	defer dir.Close()
+	return dir.Write(filepath.Join(filepath.Base(p.Own), requestFile), nil)
+}
+
+// forceIfAsked forces a new cluster if ForceNew is set or RequestForce was called. A request may be
+// left from an interrupted command, so it is dropped if the cluster has recovered since.
+func (m *Member) forceIfAsked(ctx context.Context, o *Options) error {
+	_, err := os.Stat(filepath.Join(o.Paths().Own, requestFile))
+	if errors.Is(err, os.ErrNotExist) {
+		if !o.ForceNew {
+			return nil
+		}
+		return m.forceNew(ctx, o, true)
+	}
+	if err != nil {
+		return err
+	}
+	err = m.forceNew(ctx, o, false)
+	if live, ok := errors.AsType[*liveClusterError](err); ok && !o.ForceNew {
+		o.Logger.Warn("'kvd cluster recover' is canceled, because the cluster has quorum again", "remote-member-name", live.name, "address", live.at)
+	} else if err != nil {
+		return err
+	}
+	return o.Paths().removeMarker(requestFile)
+}
+
+func (p Paths) removeMarker(name string) error {
+	if err := os.Remove(filepath.Join(p.Own, name)); err != nil && !errors.Is(err, os.ErrNotExist) {
+		return err
+	}
+	return atomicfile.SyncDir(p.Own)
+}
+
+// ForgetForced lets ForceNew take effect again at the next start.
+func (p Paths) ForgetForced() error { return p.removeMarker(forcedFile) }
 
 // forceOnce disables ForceNew if it has been set on every start since it took effect, which means
 // that it was left in the configuration. Otherwise a plain restart would remove the members that
@@ -24,9 +71,9 @@ func (o *Options) forceOnce() error {
 	case err != nil:
 		return fmt.Errorf("check whether force-new-cluster was already applied: %w", err)
 	case !o.ForceNew:
-		return errors.Join(os.Remove(mark), atomicfile.SyncDir(o.Paths().Own))
+		return o.Paths().ForgetForced()
 	}
-	o.Logger.Warn("force-new-cluster was already applied and is ignored until the member has started without it; remove it from the configuration", "path", mark)
+	o.Logger.Warn("force-new-cluster was already applied and is ignored; remove it from the configuration, and if quorum is lost again, run 'kvd cluster recover'", "path", mark)
 	o.ForceNew = false
 	return nil
 }

@@ -83,7 +83,11 @@ func TestForceNewClusterCutsTheOthersOff(t *testing.T) {
 			change(t, o, add(0x44), 5)
 		}, all + " -" + m3 + " +44 -44 -" + m2, 3, 7},
 		{"a learner", func(t *testing.T, o Options) { change(t, o, learn(0x44), 4) }, all + " +44 -44 -" + m3 + " -" + m2, 3, 7},
-		{"an addition that is not committed", func(t *testing.T, o Options) { change(t, o, add(0x44), 3) }, all + " -" + m3 + " -" + m2, 3, 5},
+		{"an addition that is not committed", func(t *testing.T, o Options) { change(t, o, add(0x44), 3) }, all + " +44 -44 -" + m3 + " -" + m2, 3, 7},
+		{"its own removal, which is not committed", func(t *testing.T, o Options) {
+			change(t, o, remove(ours), 3)
+			change(t, o, add(0x44), 3)
+		}, all + " +44 -44 -" + m3 + " -" + m2, 3, 8},
 		{"an addition that is applied", func(t *testing.T, o Options) {
 			change(t, o, add(0x44), 3)
 			f := testkit.Value(store.Open(o.Paths().Database, o.Store))(t)

@@ -143,7 +143,7 @@ func (p Paths) checkLogNotLost() error {
 // checkEmpty checks that a restore would overwrite no files. It allows the certificates of the
 // built-in CA, which the restored member will use, and nested data directories, such as those of
 // service instances.
-func (p Paths) checkEmpty() error {
+func (p Paths) checkEmpty(keepOthers bool) error {
 	entries, err := os.ReadDir(p.Data)
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
 		return fmt.Errorf("data-dir %q not empty or could not be read: %w", p.Data, err)
@@ -151,6 +151,7 @@ func (p Paths) checkEmpty() error {
 	for _, e := range entries {
 		switch name := e.Name(); {
 		case name == "lost+found", name == "member"+datadir.StageSuffix, name == datadir.ScratchName, strings.HasPrefix(name, AsidePrefix):
+		case keepOthers && name != "member":
 		case name == "tls", name == "authority", name == "fixtures":
 		case e.IsDir() && isDataDir(filepath.Join(p.Data, name)):
 		default:

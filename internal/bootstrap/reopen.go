@@ -57,10 +57,8 @@ func (m *Member) reopen(ctx context.Context, o *Options) error {
 	if err := old.run(ctx, o); err != nil {
 		return err
 	}
-	if o.ForceNew {
-		if err := m.forceNew(o); err != nil {
-			return err
-		}
+	if err := m.forceIfAsked(ctx, o); err != nil {
+		return err
 	}
 	return m.defragment(ctx, o)
 }

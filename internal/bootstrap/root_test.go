@@ -70,5 +70,5 @@ func TestARejoinMovesNoDirectoryBehindALink(t *testing.T) {
 func TestAScratchDirectoryDoesNotOccupyTheDataDirectory(t *testing.T) {
 	dir := t.TempDir()
 	defer testkit.Value(datadir.NewScratch(dir))(t).Close()
-	testkit.Must(t, (&Options{DataDir: dir}).Paths().checkEmpty())
+	testkit.Must(t, (&Options{DataDir: dir}).Paths().checkEmpty(false))
 }

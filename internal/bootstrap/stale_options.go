@@ -33,7 +33,7 @@ func (m *Member) warnOfStaleOptions(o *Options) {
 	}
 	at := strings.Join(self.PeerURLs, ",")
 	remedy := fmt.Sprintf("restore the old configuration or address, or run 'kvctl member update %s --peer-urls=%s' against a member that has a leader; "+
-		"if all members have moved, start one with force-new-cluster, update it, and add the others again", m.ID, strings.Join(o.Advertised, ","))
+		"if all members have moved, run 'kvd cluster recover' on one host, and join the others to it", m.ID, strings.Join(o.Advertised, ","))
 	m.KnownAt = at
 	o.Logger.Warn(fmt.Sprintf("the cluster knows this member at %s, and initial-advertise-peer-urls is %s: %s", at, strings.Join(o.Advertised, ","), remedy))
 }

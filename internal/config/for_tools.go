@@ -11,13 +11,22 @@ import (
 // named after the directory. It returns "" if no readable configuration matches. That is safe,
 // because a member does not start with a WAL that does not match its database.
 func WALDirOf(dataDir string, environ []string, read ReadFile) string {
+	if c := OfDataDir(dataDir, environ, read); c != nil {
+		return c.Member.WALDir
+	}
+	return ""
+}
+
+// OfDataDir returns the configuration of the service that uses dataDir, or nil if no readable
+// configuration matches.
+func OfDataDir(dataDir string, environ []string, read ReadFile) *Config {
 	instance := filepath.Join(filepath.Dir(DefaultFile), filepath.Base(dataDir)+".toml")
 	for _, args := range [][]string{nil, {"--config-file=" + instance}} {
 		if c, err := LoadForTools(args, environ, read); err == nil && sameDirectory(c.Member.DataDir, dataDir) {
-			return c.Member.WALDir
+			return c
 		}
 	}
-	return ""
+	return nil
 }
 
 // sameDirectory reports whether two paths refer to the same directory, which need not exist.

@@ -250,7 +250,7 @@ func unsafeOptions(c *Config) []*option {
 	return []*option{
 		{
 			name: "force-new-cluster", value: boolean{&c.Unsafe.ForceNewCluster}, defaultText: "false",
-			help: "Forces a new single-member cluster from this member's data. Use it only to recover from quorum loss. If the option stays set, it has no effect on later starts.",
+			help: "Forces a new single-member cluster from this member's data. Prefer 'kvd cluster recover'. The member does not start if the other members have quorum, unless it is a copy at another address. If the option stays set, it has no effect on later starts.",
 		},
 		{
 			name: "unsafe-no-fsync", value: boolean{&c.Unsafe.NoFsync}, defaultText: "false",

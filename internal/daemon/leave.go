@@ -44,7 +44,7 @@ func (m *memberRole) removedError() *RemovedError {
 // membersChanged passes a new membership to the transport and the certManager. If this member was
 // removed, it signals awaitEnd.
 func (m *memberRole) membersChanged(v member.View) {
-	m.transport.Follow(v)
+	m.transport.Follow(m.opened.PeerView(v))
 	m.certificates.membersChanged(v)
 	if v.Removed(m.opened.ID) {
 		select {

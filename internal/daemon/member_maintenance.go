@@ -80,7 +80,7 @@ func (m *memberRole) checkStart(ctx context.Context) error {
 	}
 	return historyError(maintenance.CheckStart(ctx, maintenance.Start{
 		ID: m.opened.ID, Cluster: m.opened.Cluster, View: m.opened.Machine.View(),
-		History: m.history(), Bootstrapping: m.opened.Founding, Forced: m.config.Unsafe.ForceNewCluster,
+		History: m.history(), Bootstrapping: m.opened.Founding, Forced: m.opened.Forced(),
 		Others: m.others(), Logger: m.logger, Progress: m.status.progress,
 	}))
 }

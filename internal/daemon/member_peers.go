@@ -36,6 +36,7 @@ func (m *memberRole) peerHandlers() peer.Handlers {
 		Renew:      m.api.RenewLocal,
 		TimeToLive: m.api.TimeToLiveLocal,
 		Restarts:   m.restarts,
+		Standing:   standingOf(m.replica, m.opened.Log, m.config),
 	}
 }
 

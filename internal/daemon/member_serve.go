@@ -156,6 +156,10 @@ func (m *memberRole) serve(ctx context.Context, rejoins *autorejoin.Helper) erro
 	if rejoins != nil {
 		m.services.start("auto-rejoin", rejoins.Run)
 	}
+	m.services.start("force-new-cluster", func(ctx context.Context) error {
+		watchForceOption(ctx, m.config, m.logger)
+		return nil
+	})
 	if m.backup != nil {
 		m.services.start("backup", m.backup.Run)
 	}

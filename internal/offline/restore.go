@@ -2,6 +2,7 @@ package offline
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
 	"fmt"
 	"slices"
@@ -23,6 +24,8 @@ type Restore struct {
 	Bump uint64
 	// Unverified accepts a file whose digest is missing or wrong.
 	Unverified bool
+	// AnyToken means that the user has not chosen Member.Token.
+	AnyToken bool
 }
 
 // Outcome describes a restored member.
@@ -35,6 +38,8 @@ type Outcome struct {
 	// Token is the cluster token from which the IDs were derived. It differs from the requested
 	// token if that would reuse a member ID of the old cluster.
 	Token string
+	// Random is true if Token was chosen at random, for a member that is restored alone.
+	Random bool
 }
 
 // Run performs the restore. It writes nothing until it has read the whole snapshot once, and
@@ -64,6 +69,9 @@ func (r *Restore) Run(ctx context.Context, o Options) (made Outcome, err error) 
 	}
 	as := r.Member
 	as.Token = made.Token
+	if err := bootstrap.CheckIDsUnused(ctx, as); err != nil {
+		return made, err
+	}
 	made.ID, made.Cluster, err = bootstrap.CreateFrom(ctx, as, bootstrap.Source{
 		Database: file, Rows: rows,
 		Visit: func(bucket store.Bucket, key, value []byte) error {
@@ -98,7 +106,10 @@ func (r *Restore) prepare(file *store.File, rows *store.Batch) (made Outcome, er
 		return made, err
 	}
 	made.Token, made.From = r.Member.Token, mvcc.LastRevision(reader)
-	if r.reusesOldID(reader) {
+	switch {
+	case r.needsRandomToken(reader):
+		made.Token, made.Random = "kvd-"+rand.Text(), true
+	case r.reusesOldID(reader):
 		made.Token += fmt.Sprintf(", restored at entry %d", reader.ConsistentIndex().Index) // the same on all members
 	}
 	made.Revision = made.From
@@ -106,6 +117,50 @@ func (r *Restore) prepare(file *store.File, rows *store.Batch) (made Outcome, er
 		made.Revision, err = mvcc.BumpRevision(reader, r.Bump, rows)
 	}
 	return made, err
+}
+
+// needsRandomToken reports whether a member that is restored alone could otherwise get the IDs of an
+// earlier restore, to which other hosts have been joined since. Those hosts would replicate their
+// data to it. Members that are restored together must derive the same IDs independently, and a
+// cluster that has only ever had one member keeps its ID, and with it its backup target.
+func (r *Restore) needsRandomToken(reader store.Reader) bool {
+	if len(r.Member.Cluster) != 1 {
+		return false
+	}
+	members := 0
+	reader.Scan(store.Members, nil, nil, func(_, _ []byte) bool { members++; return true })
+	id := member.NewID(r.Member.Cluster[0].PeerURLs, r.Member.Token)
+	return r.AnyToken && members > 1 || r.Member.Paths().SetAsideWithPeers(id)
+}
+
+// Contents summarizes a database.
+type Contents struct {
+	Revision int64
+	Members  []member.Member
+}
+
+// ContentsOf reads a snapshot or the database of a stopped member. It fails if the file is not one
+// that this version can restore. It does not verify the digest.
+func ContentsOf(ctx context.Context, path string, o Options) (c Contents, err error) {
+	file, err := o.open(ctx, path)
+	if err != nil {
+		return c, err
+	}
+	defer func() { err = errors.Join(err, file.Close()) }()
+	defer store.Catch(&err)
+	reader, err := file.Read()
+	if err != nil {
+		return c, err
+	}
+	defer reader.Close()
+	if err := checkKnownFormat(file, reader, path); err != nil {
+		return c, fmt.Errorf("%s: %w", path, err)
+	}
+	members, err := member.Load(reader)
+	if err != nil {
+		return c, fmt.Errorf("%s: %w", path, err)
+	}
+	return Contents{Revision: mvcc.LastRevision(reader), Members: members.Members()}, nil
 }
 
 // reusesOldID reports whether a new member would get the ID of a current or removed member of the

@@ -153,6 +153,9 @@ func ListMembers(ctx context.Context, over *http.Client, url string) ([]member.M
 }
 
 func (a *httpResponse) members() (members []member.Member, err error) {
+	if a.status == http.StatusGone { // The caller's certificate belongs to a removed member.
+		return nil, fmt.Errorf("%w: %w", ErrRemoved, a.unexpected())
+	}
 	if a.status != http.StatusOK {
 		return nil, a.unexpected()
 	}

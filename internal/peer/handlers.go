@@ -55,6 +55,7 @@ func (q *queries) routes(mux *http.ServeMux) {
 		"/leases/internal":   {q.timeToLive, q.TimeToLive != nil},
 		"/version":           {q.versions, q.Versions != nil},
 		"/downgrade/enabled": {q.downgrade, q.Downgrade != nil},
+		standingPath:         {q.standing, q.Standing != nil},
 		restartPath:          {q.restart, q.Restarts != nil},
 	} {
 		if query.answered {

@@ -148,6 +148,7 @@ type Handlers struct {
 	Renew      func(ctx context.Context, id lease.ID) (ttl int64, err error)
 	TimeToLive func(ctx context.Context, id lease.ID, keys bool) (*pb.LeaseTimeToLiveResponse, error)
 	Restarts   Restarts
+	Standing   func() Standing
 }
 
 // Versions holds the versions that a member reports. Cluster and Storage are empty while they are

@@ -13,7 +13,7 @@ func OwnCommands(program string) []string {
 	if program == "kvd" {
 		return []string{
 			"backup", "config", "gateway", "hashkv", "import-config", "migrate", "restore", "systemd", "takeover", "wal",
-			"cluster create", "cluster join", "cluster reset", "member rejoin",
+			"cluster create", "cluster join", "cluster recover", "cluster reset", "member rejoin",
 		}
 	}
 	return []string{

@@ -1,0 +1,128 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+
+	"github.com/spf13/cobra"
+
+	"kvd/cmd/internal/cli"
+	"kvd/internal/backup/target"
+	"kvd/internal/config"
+	"kvd/internal/member"
+	"kvd/internal/offline"
+	"kvd/internal/provision"
+)
+
+const recoverHelp = `Makes this host the only member of a working cluster, and prints the command with
+which the other hosts join it. The command asks the other members first, shows
+its plan and asks for confirmation. It stops and starts the service, and deletes
+no data. If it is interrupted, run it again.
+
+Without --from, it recovers from the permanent loss of quorum and keeps this
+member's data. It changes nothing if the cluster has quorum, or if another
+running member has newer data.
+
+With --from, it restores a continuous backup or a snapshot file as a new cluster,
+with a new ID and a new backup location. It verifies the source before it moves
+this host's data aside. On a host without cluster settings, it also creates a CA,
+like "kvd cluster create". It changes nothing if the old cluster has quorum,
+unless --replace names that cluster.`
+
+func newClusterRecoverCommand(t *tool) *cobra.Command {
+	o, point := newClusterOptions(), &pointInTimeFlags{}
+	var from, replace string
+	cmd := &cobra.Command{
+		Use:   "recover",
+		Short: "Recovers a cluster from quorum loss or from a backup",
+		Long:  recoverHelp,
+		Example: `  kvd cluster recover
+  kvd cluster recover --from s3://backups/kvd
+  kvd cluster recover --from /var/backups/kvd.db
+  kvd cluster recover --from s3://backups/kvd --at 2026-12-18T14:03:00Z --replace 7d3f0c1a9be24e55`,
+		Args: cobra.NoArgs,
+		Run: t.run(func(cmd *cobra.Command, _ []string) error {
+			if from == "" && (cmd.Flags().Changed("from") || replace != "" || *point != pointInTimeFlags{}) {
+				return cli.Fail(config.ExitStatus, errors.New("--from must name the backup or snapshot to restore"))
+			}
+			ctx, stop := cli.InterruptContext()
+			defer stop()
+			c := interruptibleConsole{o.console(t), ctx}
+			if from == "" {
+				plan, err := provision.PlanRecover(ctx, &o.Options, c)
+				return applyPlan(ctx, plan, err)
+			}
+			source, err := recoverySource(t, from, replace, point)
+			if err != nil {
+				return cli.Fail(config.ExitStatus, err)
+			}
+			plan, err := provision.PlanRestore(ctx, &o.Options, source, c)
+			return applyPlan(ctx, plan, err)
+		}),
+	}
+	flags := cmd.Flags()
+	flags.StringVar(&from, "from", "", "URL of a continuous backup, or path of a snapshot file, to restore")
+	flags.StringVar(&replace, "replace", "", "With --from: ID of the running cluster to shut down and replace")
+	point.add(flags)
+	o.bind(cmd, "default: the configured address, or that of the default route")
+	flags.Lookup("yes").Usage = "Do not ask for confirmation"
+	_ = flags.MarkHidden("ask") // The command always asks. This fails only for an unknown flag.
+	return cmd
+}
+
+// interruptibleConsole is a console whose confirmation prompt ends when the user presses Ctrl-C.
+type interruptibleConsole struct {
+	console
+	ctx context.Context
+}
+
+// Confirm implements provision.Console.
+func (c interruptibleConsole) Confirm() error {
+	_, err := untilDone(c.ctx, func() (struct{}, error) { return struct{}{}, c.console.Confirm() })
+	return explainCancel(err)
+}
+
+// recoverySource returns the source that the flags of "kvd cluster recover" describe.
+func recoverySource(t *tool, from, replace string, point *pointInTimeFlags) (s provision.Source, err error) {
+	s = provision.Source{Name: target.DisplayURL(from), Bump: defaultBump}
+	if replace != "" {
+		id, err := member.ParseID(replace)
+		if err != nil || id == 0 {
+			return s, fmt.Errorf(`--replace: %q is not a cluster ID; "kvctl status" shows the ID`, replace)
+		}
+		s.Replace = member.ClusterID(id)
+	}
+	if t.terminal {
+		s.Files.Progress = cli.Steps(unescaped(t.errs))
+	}
+	if path, is := snapshotFile(from); is {
+		if *point != (pointInTimeFlags{}) {
+			return s, fmt.Errorf("%s is a snapshot file, which holds a single point in time; the flags that select one need a continuous backup", from)
+		}
+		info, err := os.Stat(path)
+		if err != nil {
+			return s, err
+		}
+		s.Selection = fmt.Sprint(info.Size(), info.ModTime().UnixNano())
+		s.Fetch = func(context.Context, string) (string, error) { return path, offline.VerifyDigest(path, &s.Files) }
+		return s, nil
+	}
+	if err := target.Check(from); err != nil {
+		return s, fmt.Errorf("--from names neither a snapshot file nor a continuous backup: %w", err)
+	}
+	s.Selection = fmt.Sprintf("%q %d %q %q", point.at, point.revision, point.before, point.generation)
+	s.Fetch = func(ctx context.Context, scratch string) (string, error) {
+		history, err := point.list(ctx, from)
+		if err != nil {
+			return "", err
+		}
+		path := filepath.Join(scratch, "db")
+		_, err = point.rebuild(ctx, t, history, path, s.Files.Progress)
+		return path, err
+	}
+	_, err = point.goal()
+	return s, err
+}

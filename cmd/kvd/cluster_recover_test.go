@@ -1,0 +1,141 @@
+package main
+
+import (
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+
+	"kvd/internal/member"
+	"kvd/internal/testkit"
+	"kvd/internal/wal"
+)
+
+// newPair returns the hosts of a two-member cluster that has the key "greeting". Only the first host
+// has the CA keys.
+func newPair(t *testing.T) (one, two *testHost) {
+	t.Helper()
+	one, two = newServiceHost(t, "one"), newServiceHost(t, "two")
+	ends(t, two.typed(t, "join", tokenWord.FindString(ends(t, one.typed(t, "create"), 0))), 0)
+	testkit.Value(one.client(t).Put(limited(t), "greeting", "hello"))(t)
+	two.wantGreeting(t)
+	return one, two
+}
+
+func (h *testHost) clusterID(t *testing.T) string {
+	t.Helper()
+	return member.ClusterID(testkit.Value(wal.IdentityOf(filepath.Join(h.data(), "member", "wal")))(t).Cluster).String()
+}
+
+func TestRecoverAfterQuorumLoss(t *testing.T) {
+	t.Parallel()
+	one, two := newPair(t)
+	ends(t, two.typed(t, "recover", "--yes"), 78, "nothing was changed", "quorum")
+	ends(t, newServiceHost(t, "empty").typed(t, "recover", "--yes"), 78, "contains no data", "--from")
+	one.service(t, "stop")
+	ends(t, one.typed(t, "recover", "--yes"), 78, "this member and the running members are a quorum")
+	ends(t, two.typed(t, "recover"), 1, "one at https://", "does not respond", "are lost", "a new CA will be created", "use --yes")
+
+	two.address = "127.0.0.2"
+	ends(t, two.typed(t, "recover", "--yes"), 0, "kvd cluster join kvd1-")
+	two.wantGreeting(t)
+	token := tokenWord.FindString(ends(t, two.typed(t, "recover"), 0, "already has the only member"))
+	three := newServiceHost(t, "three")
+	ends(t, three.typed(t, "join", token), 0, "The cluster has 2 members")
+	three.wantGreeting(t)
+	ends(t, two.typed(t, "recover", "--yes"), 78, "nothing was changed")
+}
+
+func TestRecoverFromASnapshot(t *testing.T) {
+	t.Parallel()
+	one, two := newPair(t)
+	file, first := one.snapshot(t), one.clusterID(t)
+	from := "--from=" + file
+	testkit.Value(one.client(t).Delete(limited(t), "greeting"))(t)
+	ends(t, one.typed(t, "recover", "--yes", from), 78, "add --replace="+first)
+	ends(t, one.typed(t, "recover", "--yes", from, "--replace=1"), 78, "not a member of cluster 1")
+	ends(t, one.typed(t, "recover", "--yes", from, "--revision=2"), 78, "single point in time")
+	fresh := newServiceHost(t, "fresh")
+	ends(t, fresh.typed(t, "recover", "--yes", from), 1, "the cluster may be alive")
+
+	damaged := []byte(testkit.Read(t, file))
+	damaged[len(damaged)-1]++
+	testkit.Must(t, os.WriteFile(file+".bad", damaged, 0o600))
+	ends(t, one.typed(t, "recover", "--yes", from+".bad", "--replace="+first), 1, "nothing was changed", "digest")
+	testkit.Value(two.client(t).Put(limited(t), "still", "alive"))(t)
+
+	ends(t, one.typed(t, "recover", "--yes", from, "--replace="+first), 0, "Removed member two", "member.bad-", "kvd cluster join kvd1-")
+	one.wantGreeting(t)
+	second := one.clusterID(t)
+	later := testkit.Value(one.client(t).Put(limited(t), "later", "kept"))(t).Header.Revision
+	one.service(t, "stop")
+	ends(t, one.typed(t, "recover", "--yes", from, "--replace="+first), 0, "has already restored", "kvd cluster join kvd1-")
+	if got := testkit.Value(one.client(t).Get(limited(t), "later"))(t); got.Count != 1 {
+		t.Error("the repeated command has discarded a write")
+	}
+
+	ends(t, one.typed(t, "recover", "--yes", from, "--replace="+second), 0)
+	got := testkit.Value(one.client(t).Get(limited(t), "later"))(t)
+	if third := one.clusterID(t); got.Count != 0 || got.Header.Revision <= later || third == second || third == first || second == first {
+		t.Errorf("the clusters are %s, %s and %s; after revision %d, the last returns %v", first, second, third, later, got)
+	}
+
+	one.service(t, "stop")
+	two.service(t, "stop")
+	ends(t, fresh.typed(t, "recover", "--yes", from), 0, "create a new CA", "kvd cluster join kvd1-")
+	fresh.wantGreeting(t)
+}
+
+func TestAnInterruptedRecoveryContinues(t *testing.T) {
+	t.Parallel()
+	one := newTestHost(t, "one")
+	one.addConfig(t, "wal-dir = \""+filepath.Join(one.dir, "wal")+"\"\nbackup = [\"file://"+one.dir+"/backup\"]\n")
+	one.sets(t, startManually, "create")
+	running := one.start(t)
+	running.hear(t, "ready to serve client requests")
+	testkit.Value(one.client(t).Put(limited(t), "greeting", "hello"))(t)
+	from := "--from=" + one.snapshot(t)
+	running.stop(t)
+	exists := func(pattern string) func() bool {
+		return func() bool { return len(testkit.Value(filepath.Glob(filepath.Join(one.dir, pattern)))(t)) > 0 }
+	}
+	for _, step := range []string{"data/backup.restoring", "backup-restored-*", "wal.bad-*", "data/member.bad-*", "data/member.restoring", "data/member/kvd/restored-from"} {
+		one.cut(t, exists(step), "recover", from)
+	}
+	one.sets(t, startManually, "recover", from)
+	one.start(t).hear(t, "ready to serve client requests")
+	one.sets(t, "kvd cluster join kvd1-", "recover", from)
+	one.wantGreeting(t)
+	testkit.Eventually(t, "a backup in the new location", exists("backup-restored-*/kvd-backup.json"))
+}
+
+func TestARestoredMemberGetsNewIDsEveryTime(t *testing.T) {
+	t.Parallel()
+	one, _ := newPair(t)
+	file, cluster := one.snapshot(t), regexp.MustCompile(`new cluster \w+`)
+	restore := func(flags ...string) string {
+		return cluster.FindString(ends(t, command(t, nil, append([]string{"snapshot", "restore", file, "--data-dir=" + t.TempDir()}, flags...)...), 0))
+	}
+	if first, second := restore(), restore(); first == second {
+		t.Errorf("both restores have created the %s", first)
+	}
+	if first, second := restore("--initial-cluster-token=t"), restore("--initial-cluster-token=t"); first != second {
+		t.Errorf("the same token has created the %s and the %s", first, second)
+	}
+}
+
+func TestForceNewClusterWorksAgainAfterItWasRemovedWithoutARestart(t *testing.T) {
+	t.Parallel()
+	const option = "force-new-cluster = true\n"
+	one := newTestHost(t, "one")
+	one.sets(t, startManually, "create")
+	one.addConfig(t, option)
+	one.start(t).hear(t, "ready to serve client requests")
+	applied := one.has("member/kvd/forced")
+	if !applied() {
+		t.Fatal("the option was not applied")
+	}
+	testkit.Must(t, os.WriteFile(one.file, []byte(strings.Replace(testkit.Read(t, one.file), option, "", 1)), 0o600))
+	testkit.Eventually(t, "the member forgets the option", func() bool { return !applied() })
+}

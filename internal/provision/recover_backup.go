@@ -1,0 +1,228 @@
+package provision
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net/url"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"kvd/internal/apiclient"
+	"kvd/internal/atomicfile"
+	"kvd/internal/backup"
+	"kvd/internal/backup/target"
+	"kvd/internal/bootstrap"
+	"kvd/internal/config"
+	"kvd/internal/datadir"
+	"kvd/internal/member"
+	"kvd/internal/units"
+)
+
+const backupComment = `Changed by "kvd cluster recover": a restored cluster needs its own backup location.`
+
+// A backupMove changes this host's backup targets to those of a restored cluster. A target belongs to
+// one cluster, so the old targets stay as they are.
+type backupMove struct{ from, to []string }
+
+// restoredSuffix matches what newBackupMove appends to a target.
+var restoredSuffix = regexp.MustCompile(`[-/]restored-\d{8}T\d{6}Z$`)
+
+// splitTarget returns a target's URL without the suffix of an earlier restore, and its query.
+func splitTarget(text string) (stem, query string) {
+	name := target.DisplayURL(text)
+	return restoredSuffix.ReplaceAllString(strings.TrimRight(name, "/"), ""), strings.TrimPrefix(text, name)
+}
+
+// newBackupMove chooses a new location next to each target. The names contain the time, so they are
+// unused without a look at the storage, for which only the service may have credentials.
+func newBackupMove(targets []string, now time.Time) backupMove {
+	m := backupMove{from: targets}
+	for _, old := range targets {
+		stem, query := splitTarget(old)
+		separator := "-"
+		if !hasRoomBeside(stem) {
+			separator = "/"
+		}
+		m.to = append(m.to, stem+separator+"restored-"+now.UTC().Format("20060102T150405Z")+query)
+	}
+	return m
+}
+
+// hasRoomBeside reports whether a target can get a sibling on the same storage.
+func hasRoomBeside(text string) bool {
+	if dir := directoryOf(text); dir != "" {
+		denied := unix.Access(filepath.Dir(dir), unix.W_OK)
+		return !datadir.IsMountPoint(dir) && (denied == nil || errors.Is(denied, fs.ErrNotExist))
+	}
+	return strings.Count(text, "/") > 2 // Otherwise it is a whole bucket.
+}
+
+// directoryOf returns the path of a directory target, and "" for a bucket.
+func directoryOf(text string) string {
+	if u, err := url.Parse(text); err == nil && u.Scheme == "file" {
+		return filepath.Clean(u.Path)
+	}
+	return ""
+}
+
+func (m backupMove) show(c Printer) {
+	for i, to := range m.to {
+		c.Printf("  - back up the new cluster to %s, and leave %s as it is", target.DisplayURL(to), target.DisplayURL(m.from[i]))
+	}
+	if len(m.to) == 0 {
+		c.Printf("  - make no continuous backup of the new cluster, because the option backup is not set")
+	}
+}
+
+// prepare checks that the setting can be changed, and creates the new directories.
+func (m backupMove) prepare(ctx context.Context, s setup) error {
+	if len(m.to) == 0 {
+		return nil
+	}
+	if _, problems := s.config.Diff([]config.Setting{m.setting()}, config.Overwrite); len(problems) > 0 {
+		return errors.Join(problems...)
+	}
+	for i, to := range m.to {
+		if err := makeBackupDir(ctx, s.service, directoryOf(to), directoryOf(m.from[i])); err != nil {
+			return fmt.Errorf("create the new backup directory: %w", err)
+		}
+	}
+	return nil
+}
+
+// makeBackupDir creates dir with the owner of old, or for the service's user if old is gone. It leaves
+// a subdirectory of old to the member, and creates nothing on storage that is not mounted.
+func makeBackupDir(ctx context.Context, s service, dir, old string) error {
+	if dir == "" || strings.HasPrefix(filepath.Base(dir), "restored-") {
+		return nil
+	}
+	err := os.Mkdir(dir, datadir.Mode)
+	if errors.Is(err, fs.ErrExist) || errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	if err != nil || os.Geteuid() != 0 {
+		return err
+	}
+	if info, err := os.Stat(old); err == nil {
+		owner := atomicfile.OwnerOf(info)
+		return os.Lchown(dir, owner.UID, owner.GID)
+	}
+	if uid, gid, ok := s.user(ctx); ok {
+		return os.Lchown(dir, uid, gid)
+	}
+	return nil
+}
+
+func (m backupMove) setting() config.Setting {
+	return config.Setting{Name: "backup", Value: strings.Join(m.to, ",")}
+}
+
+// commit lets the service write to the new directories, and changes the setting.
+func (m backupMove) commit(ctx context.Context, s setup) error {
+	if len(m.to) == 0 {
+		return nil
+	}
+	var dirs []string
+	for _, to := range m.to {
+		if dir := directoryOf(to); dir != "" {
+			dirs = append(dirs, dir)
+		}
+	}
+	if service, packaged := units.ServiceOf(s.config.path); packaged && dirs != nil && !s.options.NoStart {
+		if err := service.AllowBackupDirs(ctx, dirs); err != nil {
+			return err
+		}
+	}
+	return s.config.write(backupComment, m.setting())
+}
+
+// followBackup gives a joining host the backup targets of its cluster, if "kvd cluster recover" has
+// moved the cluster's targets away from the ones that this host has. It must be called after the
+// rejoin file is written and before the member starts.
+func (s setup) followBackup(ctx context.Context) error {
+	own := s.config.Backup.Targets
+	joining, err := bootstrap.ReadRejoin(s.data.path)
+	if err != nil || joining == nil || len(own) == 0 {
+		return err
+	}
+	var peers []member.Member
+	for _, seed := range joining.Cluster {
+		if seed.Name != joining.Name {
+			peers = append(peers, member.Member{PeerURLs: seed.PeerURLs})
+		}
+	}
+	for _, other := range s.probe(ctx, peers) {
+		if other.standing == nil {
+			continue
+		}
+		m := backupMove{from: own, to: movedTargets(own, other.standing.Backup)}
+		if slices.Equal(m.from, m.to) {
+			continue
+		}
+		s.Printf("The cluster was restored, so this host's backup option changes to %s.", m.setting().Value)
+		if err := m.prepare(ctx, s); err != nil {
+			return err
+		}
+		return m.commit(ctx, s)
+	}
+	return nil
+}
+
+// movedTargets returns own, with each target replaced by its successor in theirs if there is one.
+func movedTargets(own, theirs []string) []string {
+	moved := slices.Clone(own)
+	for i, old := range own {
+		stem, query := splitTarget(old)
+		for _, other := range theirs {
+			name := target.DisplayURL(other)
+			if its, _ := splitTarget(other); its == stem && restoredSuffix.MatchString(name) {
+				moved[i] = name + query
+			}
+		}
+	}
+	return moved
+}
+
+// warnOfNewerBackup reports a continuous backup that has entries beyond the end of the local log.
+func (r *recovery) warnOfNewerBackup(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, apiclient.RequestTimeout)
+	defer cancel()
+	for _, url := range r.config.Backup.Targets {
+		name := target.DisplayURL(url)
+		last, err := lastBackedUp(ctx, url, r.config.Backup.KeyFile, r.local.cluster)
+		switch {
+		case err != nil:
+			r.Printf("The backup in %s may have those writes, but cannot be read (%v).", name, err)
+		case last.Last > r.local.log.Index:
+			r.Printf("Warning: the backup in %s has %d more entries than this member, up to revision %d at %s.\nTo keep them, cancel and run \"kvd cluster recover --from %[1]s\".",
+				name, last.Last-r.local.log.Index, last.Revision, last.Time.Format(time.RFC3339))
+		}
+	}
+}
+
+// lastBackedUp returns the newest object in a cluster's backup, or the zero value if there is none.
+func lastBackedUp(ctx context.Context, url, keyFile string, cluster member.ClusterID) (last backup.Object, err error) {
+	keys, err := backup.ReadKeys(keyFile)
+	if err != nil {
+		return last, err
+	}
+	history, err := backup.Open(ctx, url, keys)
+	if err != nil || history.Cluster != cluster.String() || len(history.Generations) == 0 {
+		return last, err
+	}
+	newest := history.Generations[0]
+	for _, o := range slices.Concat(newest.Snapshots, newest.Segments) {
+		if o.Last > last.Last {
+			last = o
+		}
+	}
+	return last, nil
+}

@@ -1,0 +1,309 @@
+package provision
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"kvd/internal/backup/restore"
+	"kvd/internal/bootstrap"
+	"kvd/internal/clock"
+	"kvd/internal/config"
+	"kvd/internal/datadir"
+	"kvd/internal/member"
+	"kvd/internal/offline"
+	"kvd/internal/pki"
+	"kvd/internal/vfs"
+)
+
+// Source is the backup or snapshot that "kvd cluster recover --from" restores.
+type Source struct {
+	Name string // its URL or path, for messages
+	// Selection distinguishes the states that Name can refer to, such as points in time.
+	Selection string
+	// Fetch returns the path of a database whose digests it has verified. It may build the database
+	// in the directory scratch.
+	Fetch   func(ctx context.Context, scratch string) (path string, err error)
+	Replace member.ClusterID // the running cluster that the user wants to replace; 0 if none
+	Bump    uint64           // added to the revision
+	Files   offline.Options
+}
+
+// restoredFile is the file, in the member directory, that records which command restored the member.
+// It lets a repeated command recognize its own result instead of discarding the writes since.
+const restoredFile = "kvd/restored-from"
+
+func (s Source) record() string { return fmt.Sprintf("%q %q %s\n", s.Name, s.Selection, s.Replace) }
+
+// removalTimeout limits the removal of a replaced cluster's members.
+const removalTimeout = time.Minute
+
+// restoration runs "kvd cluster recover --from".
+type restoration struct {
+	*recovery
+	source Source
+	fresh  bool // the host has no cluster settings or has lost its certificates, so it gets a new CA
+	retire bool // the local member's cluster has quorum, and its other members must be removed
+	backup backupMove
+}
+
+// PlanRestore plans "kvd cluster recover --from". Apply reads and verifies the source before it asks
+// for confirmation.
+func PlanRestore(ctx context.Context, o *Options, from Source, c Console) (*Plan, error) {
+	base, err := newRecovery(ctx, o, c)
+	r := &restoration{recovery: base, source: from}
+	var run action
+	if err == nil {
+		run, err = r.plan(ctx)
+	}
+	if err != nil {
+		r.data.close()
+		return nil, withRootHint(err)
+	}
+	return &Plan{data: r.data, apply: run}, nil
+}
+
+func (r *restoration) plan(ctx context.Context) (action, error) {
+	if err := r.planSettings(); err != nil {
+		return nil, err
+	}
+	done, _ := os.ReadFile(filepath.Join(r.data.layout.Paths().Member, restoredFile)) // It is missing unless this command restored the member.
+	if string(done) == r.source.record() && r.local.id != 0 {
+		text := fmt.Sprintf("this command has already restored %s as cluster %s; to discard that cluster and restore again, use --replace=%[2]s", r.source.Name, r.local.cluster)
+		if !r.isAlone() || r.local.damage != nil {
+			return nil, errors.New("nothing was changed: " + text)
+		}
+		r.Printf("Note: %s.", text)
+		return r.recovery.run, nil
+	}
+	dir := r.data.layout.Paths().Member
+	if info, err := os.Lstat(dir); err == nil && (!info.IsDir() || datadir.IsMountPoint(dir)) {
+		return nil, fmt.Errorf("nothing was changed: %s is a link or a mount point, which a restore cannot replace; set data-dir to a directory on that disk", dir)
+	}
+	return r.run, r.checkOldCluster(ctx, nil)
+}
+
+// planSettings plans the settings of a host that has never been set up, and otherwise a change of
+// address.
+func (r *restoration) planSettings() error {
+	given := slices.ContainsFunc([]string{"initial-advertise-peer-urls", "listen-peer-urls", "listen-client-urls"}, r.config.Given)
+	data, _ := vfs.Glob(filepath.Join(r.data.path, "member*")) // This includes data that was set aside.
+	if !given && len(data) == 0 {
+		r.fresh = true
+		if err := r.options.findAddress(r.Console, true); err != nil {
+			return err
+		}
+		return errors.Join(append(r.options.checkAddress(), r.setup.planSettings(r.memberSettings())...)...)
+	}
+	r.fresh = r.configured() && !r.data.has(pki.TLSDirectory, pki.PeerFile)
+	return r.planAddress()
+}
+
+// checkOldCluster asks the known members, and those in the source. It returns an error if a cluster
+// is serving, unless the user has named it and the local member can shut it down.
+func (r *restoration) checkOldCluster(ctx context.Context, inSource []member.Member) error {
+	l, named := r.local, r.source.Replace
+	r.others = r.surveyOthers(ctx, l.id, slices.Concat(l.members, r.configuredMembers(), inSource))
+	s, live := r.others.live()
+	r.retire = l.running && (live && s.report.Cluster == l.cluster || r.others.formQuorum(member.Report{Cluster: l.cluster, Members: l.members}, l.id))
+	switch {
+	case live && (!r.retire || s.report.Cluster != l.cluster):
+		return fmt.Errorf("nothing was changed: %s has quorum in cluster %s, without this host; to join that cluster, %s; to discard it, run this command on that host with --replace=%[2]s",
+			s, s.report.Cluster, r.joinAdvice())
+	case named != 0 && named != l.cluster:
+		return fmt.Errorf(`nothing was changed: this host is not a member of cluster %s; check --replace against "kvctl status"`, named)
+	case r.retire && named == 0:
+		return fmt.Errorf("nothing was changed: cluster %s is running on this host and has quorum; to shut it down and discard its newer writes, add --replace=%[1]s; "+
+			`to put back only some keys, use "kvd restore --into"`, l.cluster)
+	}
+	return cmp.Or(ctx.Err(), r.others.checkAllKnown(r.joinAdvice()))
+}
+
+func (r *restoration) run(ctx context.Context) error {
+	if err := r.data.prepare(ctx, r.service); err != nil {
+		return err
+	}
+	err := restore.WithScratchDir(r.data.path, func(scratch string) error {
+		path, contents, err := r.verify(ctx, scratch)
+		if err != nil {
+			return restore.ExplainMemberSpace(fmt.Errorf("nothing was changed, because %s cannot be restored: %w", r.source.Name, err), r.data.path)
+		}
+		// The source may name other hosts, and reading it may have taken long.
+		if err := r.checkOldCluster(ctx, remoteMembers(contents.Members)); err != nil {
+			return err
+		}
+		r.backup = newBackupMove(r.config.Backup.Targets, time.Now())
+		r.showPlan(contents)
+		if err := r.Confirm(); err != nil {
+			return err
+		}
+		if err := r.replace(ctx, path, contents); err != nil {
+			return withRepeatHint(err)
+		}
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	return r.finish(ctx)
+}
+
+// remoteMembers omits the members on localhost, whose URLs do not identify a host.
+func remoteMembers(all []member.Member) []member.Member {
+	return slices.DeleteFunc(slices.Clone(all), func(m member.Member) bool {
+		return slices.ContainsFunc(m.PeerURLs, func(u string) bool { return strings.Contains(u, "://localhost:") })
+	})
+}
+
+// verify fetches the source and reads all of it.
+func (r *restoration) verify(ctx context.Context, scratch string) (path string, contents offline.Contents, err error) {
+	r.Printf("Reading and verifying %s.", r.source.Name)
+	path, err = r.source.Fetch(ctx, scratch)
+	if err != nil {
+		return "", contents, err
+	}
+	if _, err := offline.StatusOf(path, r.source.Files); err != nil {
+		return "", contents, err
+	}
+	contents, err = offline.ContentsOf(ctx, path, r.source.Files)
+	return path, contents, err
+}
+
+func (r *restoration) showPlan(contents offline.Contents) {
+	if len(r.others) > 0 {
+		r.Printf("The other hosts:")
+		r.others.show(r)
+	}
+	r.Printf("This command will:")
+	if r.retire {
+		r.Printf("  - shut down the running cluster %s, by removing its other members", r.local.cluster)
+	}
+	if r.data.has("member") {
+		r.Printf("  - stop the service, and move this host's data aside to %s…", filepath.Join(r.data.path, bootstrap.AsidePrefix))
+	}
+	r.Printf("  - restore revision %d as a new single-member cluster, and start the service", contents.Revision)
+	if r.fresh && !r.data.has(pki.KeysFile) {
+		r.Printf("  - create a new CA, so that clients need new certificates")
+	}
+	r.backup.show(r)
+	r.Printf("All writes after revision %d are lost, including changes to users and roles.", contents.Revision)
+	r.showChanges()
+	if !r.fresh {
+		r.showNewCA()
+	}
+}
+
+// replace puts the restored member in place of the old one. The settings are written first, so that
+// a start after an interruption neither bootstraps an empty cluster nor uses the old backup target.
+func (r *restoration) replace(ctx context.Context, path string, contents offline.Contents) error {
+	if err := r.backup.prepare(ctx, r.setup); err != nil {
+		return err
+	}
+	if r.retire {
+		if err := r.removeOthers(ctx); err != nil {
+			return fmt.Errorf("%w; stop kvd on the other hosts instead", err)
+		}
+	}
+	if err := r.stopMember(ctx); err != nil {
+		return err
+	}
+	if err := r.writeSettings(ctx); err != nil {
+		return err
+	}
+	// Clients of the old cluster, which may itself have been restored, must not see the revision
+	// decrease. An unreadable database counts as empty.
+	old, _ := offline.ContentsOf(ctx, r.data.layout.Paths().Database, r.source.Files)
+	bump := r.source.Bump + uint64(max(old.Revision-contents.Revision, 0))
+	if err := r.setMemberAside(); err != nil {
+		return err
+	}
+	c := r.config
+	as, urls := r.data.layout, config.URLStrings(c.Advertise.Peer)
+	as.Name, as.Advertised, as.Cluster = c.Member.Name, urls, []bootstrap.Seed{{Name: c.Member.Name, PeerURLs: urls}}
+	as.Token, as.KeepOtherFiles = "kvd-"+rand.Text(), true
+	made, err := (&offline.Restore{Snapshot: path, Member: as, Bump: bump, Unverified: true}).Run(ctx, r.source.Files)
+	if err != nil {
+		return err
+	}
+	r.Printf("Restored cluster %s. Clients see revision %d, and all earlier revisions as compacted.", made.Cluster, made.Revision)
+	return r.data.Write(filepath.Join("member", restoredFile), []byte(r.source.record()))
+}
+
+func (r *restoration) writeSettings(ctx context.Context) error {
+	if r.fresh {
+		if err := (creation{r.setup}).createCA(); err != nil {
+			return err
+		}
+	}
+	if err := r.commitSettings(); err != nil {
+		return err
+	}
+	// A value from the environment cannot be changed here, and does no harm to a restored member.
+	if missing, _ := r.config.Diff([]config.Setting{existingState}, config.Overwrite); len(missing) > 0 {
+		if err := r.config.write(bootstrappedComment, missing...); err != nil {
+			return err
+		}
+	}
+	return r.backup.commit(ctx, r.setup)
+}
+
+// setMemberAside moves the old member's directories aside. The certificates stay.
+func (r *restoration) setMemberAside() error {
+	old, err := bootstrap.Inspect(r.data.layout)
+	if err != nil {
+		return err
+	}
+	defer old.Release()
+	aside, err := old.SetAside(badSuffix + asideDate(time.Now(), r.data.path, old))
+	if err != nil {
+		return err
+	}
+	if len(aside) > 0 {
+		r.Printf("Moved aside; delete these when you no longer need them:\n  %s", strings.Join(aside, "\n  "))
+	}
+	return bootstrap.ForgetRejoin(r.data.path)
+}
+
+// removeOthers shuts the old cluster down on the other hosts, because a removed member exits and
+// cannot start again. The members that are down go first, so that the rest keep their quorum.
+func (r *restoration) removeOthers(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, removalTimeout)
+	defer cancel()
+	var down, up []member.Member
+	for _, m := range r.local.members {
+		switch {
+		case m.ID == r.local.id:
+		case acceptsAny(m.PeerURLs...):
+			up = append(up, m)
+		default:
+			down = append(down, m)
+		}
+	}
+	for _, m := range slices.Concat(down, up) {
+		for {
+			err := r.member.call(ctx, func(ctx context.Context, c *clientv3.Client) error {
+				_, err := c.MemberRemove(ctx, uint64(m.ID))
+				return err
+			})
+			if err == nil || errors.Is(err, rpctypes.ErrMemberNotFound) {
+				break
+			}
+			// The removal of a leader causes an election, during which the next removal fails.
+			if errors.Is(err, rpctypes.ErrPermissionDenied) || clock.Sleep(ctx, time.Second) != nil {
+				return fmt.Errorf("remove member %s (%s) from the old cluster: %w", m.Name, m.ID, err)
+			}
+		}
+		r.Printf("Removed member %s from the old cluster.", cmp.Or(m.Name, m.ID.String()))
+	}
+	return nil
+}
