@@ -99,7 +99,7 @@ func checkAsService(ctx context.Context, service units.Service, flags []string, 
 		if faults, ok := errors.AsType[config.Faults](err); ok {
 			return faults
 		}
-		return slices.Concat(daemon.ValidateAsService(ctx, c), service.CheckSockets(ctx, c, nil), service.CheckAddresses(ctx, c))
+		return slices.Concat(daemon.ValidateAsService(ctx, c), service.CheckSockets(ctx, c, nil), service.CheckAddresses(ctx, daemon.AtCurrentAddress(c)))
 	})
 	fmt.Fprint(out, text)
 	return status

@@ -115,8 +115,6 @@ type Member struct {
 	// leader has replicated to this member yet.
 	Founding bool
 	Origin   member.Position // the cluster's initial state, if known
-	// KnownAt lists this member's registered peer URLs if the options contain none of them.
-	KnownAt string
 	// Remotes lists the members of a cluster that this member has just joined, including itself.
 	// The transport needs them to respond before the membership has been replicated. It is empty
 	// once the WAL has entries.

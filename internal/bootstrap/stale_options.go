@@ -31,11 +31,8 @@ func (m *Member) warnOfStaleOptions(o *Options) {
 	if !o.hasMoved(self) || alone && !o.ForceNew { // a single member has no peers that must reach it
 		return
 	}
-	at := strings.Join(self.PeerURLs, ",")
-	remedy := fmt.Sprintf("restore the old configuration or address, or run 'kvctl member update %s --peer-urls=%s' against a member that has a leader; "+
-		"if all members have moved, run 'kvd cluster recover' on one host, and join the others to it", m.ID, strings.Join(o.Advertised, ","))
-	m.KnownAt = at
-	o.Logger.Warn(fmt.Sprintf("the cluster knows this member at %s, and initial-advertise-peer-urls is %s: %s", at, strings.Join(o.Advertised, ","), remedy))
+	o.Logger.Warn(fmt.Sprintf("the cluster knows this member at %s, and initial-advertise-peer-urls is %s; if the option has changed and only the new address works, the member publishes it",
+		strings.Join(self.PeerURLs, ","), strings.Join(o.Advertised, ",")))
 }
 
 // hasMoved reports whether the options contain none of this member's registered peer addresses. It

@@ -2,6 +2,7 @@ package daemon
 
 import (
 	"context"
+	"crypto/x509"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -37,7 +38,9 @@ type certManager interface {
 	membersChanged(member.View)
 	// peerHandler returns the handler for the peer port. It may add routes to the mux and wrap it.
 	peerHandler(*http.ServeMux) http.Handler
-	start(*services, prometheus.Registerer, *autorejoin.Helper)
+	start(*services, prometheus.Registerer, *autorejoin.Helper, *peer.Locator)
+	// obstacle returns the reason why this member was denied a certificate for its new address, or "".
+	obstacle() string
 	endpoints() []localEndpoint
 }
 
@@ -48,11 +51,13 @@ type manualCertificates struct{}
 func (manualCertificates) prepare(*tlsLoader, *tlsSides, *config.Listen) *listen.Anonymous {
 	return nil
 }
-func (manualCertificates) connect(member.ID, caCluster, *peer.Client)                 {}
-func (manualCertificates) membersChanged(member.View)                                 {}
-func (manualCertificates) peerHandler(mux *http.ServeMux) http.Handler                { return mux }
-func (manualCertificates) start(*services, prometheus.Registerer, *autorejoin.Helper) {}
-func (manualCertificates) endpoints() []localEndpoint                                 { return nil }
+func (manualCertificates) connect(member.ID, caCluster, *peer.Client)  {}
+func (manualCertificates) membersChanged(member.View)                  {}
+func (manualCertificates) peerHandler(mux *http.ServeMux) http.Handler { return mux }
+func (manualCertificates) start(*services, prometheus.Registerer, *autorejoin.Helper, *peer.Locator) {
+}
+func (manualCertificates) obstacle() string           { return "" }
+func (manualCertificates) endpoints() []localEndpoint { return nil }
 
 // builtinCA is the certManager of a cluster that "kvd cluster create" set up. It connects packages
 // pki and admin to the member. The member may gain or lose the CA keys while it runs.
@@ -69,12 +74,23 @@ type builtinCA struct {
 	cluster caCluster
 	peers   *peer.Client
 	admin   *admin.Server
+
+	recovery *pki.Recovery // set by start; nil if managed is
 }
 
 // hasManagedCertificates reports whether the member is configured to present the certificates that
 // the built-in CA issues.
 func hasManagedCertificates(c *config.Config) bool {
 	return c.PeerTLS.CertFile == filepath.Join(c.Member.DataDir, pki.TLSDirectory, pki.PeerFile)
+}
+
+// certifiedMember returns the function that reads the member ID in a peer certificate, or nil if the
+// built-in CA does not issue those certificates.
+func certifiedMember(c *config.Config) func(*x509.Certificate) member.ID {
+	if !hasManagedCertificates(c) {
+		return nil
+	}
+	return pki.MemberOf
 }
 
 // openCertificates returns the certManager for a configuration. If the cluster has a built-in CA,
@@ -154,12 +170,12 @@ func (c *builtinCA) peerHandler(mux *http.ServeMux) http.Handler {
 	}
 	c.keyring.Routes(mux)
 	c.admin.PeerRoutes(mux)
-	return c.managed.peerHandler(c.self, mux)
+	return c.managed.peerHandler(mux)
 }
 
 // start starts the join server and the recovery of this member's certificates. It also starts the
 // renewal of all members' certificates, which is active while this member is a signer.
-func (c *builtinCA) start(s *services, registry prometheus.Registerer, rejoins *autorejoin.Helper) {
+func (c *builtinCA) start(s *services, registry prometheus.Registerer, rejoins *autorejoin.Helper, locator *peer.Locator) {
 	joins := pki.NewJoinServer(c.keyring, c.tokens, c.cluster, c.logger)
 	if rejoins != nil {
 		joins.Rejoins = rejoins.ServeCredential
@@ -171,14 +187,24 @@ func (c *builtinCA) start(s *services, registry prometheus.Registerer, rejoins *
 	if plain := c.managed.plaintext; plain != nil {
 		s.start("peer TLS migration", func(ctx context.Context) error { return plain.run(ctx, c.cluster.Known, c.logger) })
 	}
-	recovery := &pki.Recovery{
-		Fleet: c.fleet(), Keyring: c.keyring, Known: c.cluster.Known, Reached: c.managed.reached.Load, Logger: c.logger,
+	c.recovery = &pki.Recovery{
+		Fleet: c.fleet(), Keyring: c.keyring, Known: c.cluster.Known, Moved: locator.Moved, Logger: c.logger,
 		URLs: config.URLStrings(c.config.Advertise.Peer),
+		Listed: func(ctx context.Context) []string {
+			return listedPeers(ctx, c.config, c.self, c.cluster.Known().Members())
+		},
 	}
 	registry.MustRegister(admin.NewCollector(c.keyring))
 	s.start("certificate renewal", func(ctx context.Context) error { return c.keyring.Renew(ctx, c.fleet()) })
-	s.start("certificate recovery", recovery.Run)
+	s.start("certificate recovery", c.recovery.Run)
 	s.start("CA monitor", c.admin.Monitor)
+}
+
+func (c *builtinCA) obstacle() string {
+	if c.recovery == nil {
+		return ""
+	}
+	return c.recovery.Denial()
 }
 
 // fleet returns access to the certificates of all members.

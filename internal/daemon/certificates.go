@@ -29,7 +29,6 @@ type managedCertificates struct {
 	sides     *tlsSides                   // the credentials that use the certificates; set by prepare
 	members   atomic.Pointer[member.View] // nil until the membership is known
 	revoked   atomic.Pointer[pki.Revoked] // revoked client certificates; never nil
-	reached   atomic.Bool                 // another member has connected to this one
 	plaintext *plaintextPeers             // nil if the peer port accepts only TLS
 }
 
@@ -135,7 +134,7 @@ func (c *managedCertificates) reject(cert *x509.Certificate) error {
 // peerHandler adds the certificate endpoints to mux and rejects requests from removed members with
 // etcd's status codes. From that response, a member that was offline learns of its removal and
 // exits.
-func (c *managedCertificates) peerHandler(self member.ID, mux *http.ServeMux) http.Handler {
+func (c *managedCertificates) peerHandler(mux *http.ServeMux) http.Handler {
 	c.host.Routes(mux)
 	return c.plaintext.guard(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.TLS != nil && len(r.TLS.PeerCertificates) > 0 {
@@ -148,10 +147,6 @@ func (c *managedCertificates) peerHandler(self member.ID, mux *http.ServeMux) ht
 				}
 				http.Error(w, err.Error(), status)
 				return
-			}
-			// kvctl on this host uses this member's certificate.
-			if id := pki.MemberOf(r.TLS.PeerCertificates[0]); id != self {
-				c.reached.Store(true)
 			}
 		}
 		mux.ServeHTTP(w, r)

@@ -102,6 +102,7 @@ func (m *memberRole) listen(ctx context.Context) (err error) {
 		return err
 	}
 	m.status.progress("opening the ports")
+	followHost(m.process)
 	m.certificates, err = openCertificates(m.config, m.logger)
 	if err != nil {
 		return err

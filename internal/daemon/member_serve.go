@@ -140,8 +140,10 @@ func (m *memberRole) describe(field func(name, value string)) {
 func (m *memberRole) serve(ctx context.Context, rejoins *autorejoin.Helper) error {
 	m.services.start("replica", m.replica.Run)
 	m.services.start("watch hub", m.hub.Run)
+	locator := newLocator(m)
 	m.servePeers(rejoins)
-	m.certificates.start(m.services, m.registry, rejoins)
+	m.certificates.start(m.services, m.registry, rejoins, locator)
+	m.services.start("locator", locator.Run)
 	if err := m.watchHistory(ctx); err != nil {
 		return err
 	}

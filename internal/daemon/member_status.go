@@ -62,9 +62,6 @@ func withSymptom(line string, symptoms symptom.List) string {
 // condition describes the state of the member and its cluster, or what startup is waiting for.
 func (m *memberRole) condition(ready bool) string {
 	s, view := m.replica.Status(), m.replica.View()
-	if !ready && s.Leader == 0 && m.opened.KnownAt != "" {
-		return waitingFor(s, m.firstApplied) + "; this member is registered in the cluster at " + m.opened.KnownAt + ", which is not in its configuration; see the logs"
-	}
 	if !ready {
 		return waitingFor(s, m.firstApplied)
 	}

@@ -194,6 +194,7 @@ func peerOptions(c *config.Config, opened *bootstrap.Member, secure *tlsFiles) p
 		URLs:         config.URLStrings(c.Advertise.Peer),
 		TLS:          secure.Client,
 		ReviewServer: secure.ReviewServer,
+		MemberOf:     certifiedMember(c),
 		LocalAddress: localAddress(c),
 		ReadTimeout:  c.Raft.ReadTimeout,
 		WriteTimeout: c.Raft.WriteTimeout,

@@ -74,7 +74,7 @@ func (p *process) openPorts(ctx context.Context, l config.Listen) error {
 		return &ConfigError{err}
 	}
 	defer sockets.Close()
-	inherited, err := assignSockets(sockets, p.config, p.logger)
+	inherited, err := assignSockets(sockets, p.config, p.move, p.logger)
 	if err != nil {
 		return &ConfigError{err}
 	}
@@ -119,7 +119,7 @@ func (p *process) openPorts(ctx context.Context, l config.Listen) error {
 		if errors.Is(err, listen.ErrMismatch) || errors.Is(err, listen.ErrNoCertificate) {
 			return &ConfigError{err}
 		}
-		return explainAddress(err, p.config)
+		return explainAddress(err)
 	}
 	socket := listen.Local{Path: l.Local, MaxConnections: local, LimitFrom: from, Evicted: evicted.WithLabelValues("local-socket").Inc, Buffers: buffers}
 	if err = p.openLocal(ctx, socket); err == nil {
@@ -133,8 +133,9 @@ func (p *process) openPorts(ctx context.Context, l config.Listen) error {
 	return nil
 }
 
-// assignSockets groups the inherited sockets by the option that configures each of them.
-func assignSockets(sockets systemd.Sockets, c *config.Config, log *slog.Logger) (map[string][]*os.File, error) {
+// assignSockets groups the inherited sockets by the option that configures each of them. It
+// leaves out those at an address from which the host has moved.
+func assignSockets(sockets systemd.Sockets, c *config.Config, move *hostMove, log *slog.Logger) (map[string][]*os.File, error) {
 	byOption := map[string][]*os.File{}
 	for name, files := range sockets {
 		for _, file := range files {
@@ -142,13 +143,16 @@ func assignSockets(sockets systemd.Sockets, c *config.Config, log *slog.Logger) 
 			if err != nil {
 				return nil, err
 			}
+			if move.vacated(address) {
+				continue
+			}
 			option, err := c.OptionOfSocket(name, address)
 			if err != nil {
 				return nil, fmt.Errorf("%w: systemd's %s socket %w; 'kvd config check' names the ListenStream= line and the command that fixes it",
 					listen.ErrMismatch, name, err)
 			}
 			byOption[option] = append(byOption[option], file)
-			warnOfAbsentAddress(address, c, log)
+			warnOfAbsentAddress(address, log)
 		}
 	}
 	return byOption, nil
@@ -156,17 +160,14 @@ func assignSockets(sockets systemd.Sockets, c *config.Config, log *slog.Logger) 
 
 // warnOfAbsentAddress warns if a socket is bound to an address that this host does not have. With
 // FreeBind=, systemd binds such a socket without an error, but no client can reach it.
-func warnOfAbsentAddress(address net.Addr, c *config.Config, log *slog.Logger) {
+func warnOfAbsentAddress(address net.Addr, log *slog.Logger) {
 	tcp, ok := address.(*net.TCPAddr)
 	if !ok {
 		return
 	}
-	probe, err := net.ListenUDP("udp", &net.UDPAddr{IP: tcp.IP, Zone: tcp.Zone})
-	if err == nil {
-		probe.Close()
-	} else if errors.Is(err, syscall.EADDRNOTAVAIL) {
+	if err := checkHostHas(&net.UDPAddr{IP: tcp.IP, Zone: tcp.Zone}); err != nil {
 		log.Warn("this host does not have the address of a socket, so the socket is unreachable until the address is assigned",
-			"address", address.String(), "error", explainAddress(err, c))
+			"address", address.String(), "error", explainAddress(err))
 	}
 }
 
@@ -187,15 +188,11 @@ func shareConnections(limit int, l config.Listen) (reserved, local, clients int)
 
 // explainAddress adds a remedy to the error for an address that the host does not have. The result
 // is not a ConfigError, because during boot the address may still be assigned.
-func explainAddress(err error, c *config.Config) error {
+func explainAddress(err error) error {
 	if !errors.Is(err, syscall.EADDRNOTAVAIL) {
 		return err
 	}
-	remedy := "set the new address in the configuration and register it with 'kvctl member update'"
-	if hasManagedCertificates(c) {
-		remedy = "run 'kvd cluster join TOKEN' here, which keeps the data (create a token with 'kvctl cluster invite' on another host)"
-	}
-	return fmt.Errorf("%w: %s; if its address has changed, %s", err, listen.DescribeHost(), remedy)
+	return fmt.Errorf("%w: %s; if its address has changed, replace the old address in the configuration", err, listen.DescribeHost())
 }
 
 func listeners(of listen.Ports) []net.Listener {

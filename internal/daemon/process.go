@@ -25,6 +25,7 @@ import (
 type process struct {
 	in       Inputs
 	config   *config.Config // the configuration at startup; a reload does not replace it
+	move     *hostMove      // how config differs from in.Config; nil if it does not
 	settings *settings
 	logger   *slog.Logger
 	registry *prometheus.Registry
@@ -191,7 +192,7 @@ func (p *process) reload(ctx context.Context, again Reload, r role) (line string
 		return line
 	}
 	p.tls.reload(ctx, again.Config)
-	_, later := config.Changes(p.config, again.Config)
+	_, later := config.Changes(p.in.Config, again.Config)
 	changed := []string{}
 	if p.reloadSystemUsers(again.Config) {
 		changed = append(changed, "system-users")

@@ -200,7 +200,7 @@ func (e *examination) checkNetwork(r *report) {
 			urls = append(urls, m.GetPeerURLs()...)
 		}
 		r.add(Problem, "no member can reach another member's peer URL: "+strings.Join(urls, ", "),
-			"open those ports between the hosts. "+inspectHandshake+". If the hosts' addresses have changed, see \"All hosts have new addresses\" in docs/guides/disaster-recovery.md")
+			"open those ports between the hosts. "+inspectHandshake+". If the hosts' addresses have changed, see \"Changed addresses\" in docs/guides/self-healing.md")
 		return
 	}
 	for _, m := range up {

@@ -11,6 +11,7 @@ import (
 	"go.etcd.io/raft/v3/raftpb"
 
 	"kvd/internal/member"
+	"kvd/internal/peer/address"
 )
 
 // Request and response headers, in the canonical form that net/http sends.
@@ -71,6 +72,11 @@ type identity struct {
 	history func() member.History // may be nil
 	view    atomic.Pointer[member.View]
 	logger  *limitedLog
+
+	instance address.Instance
+	// isolated is true while this process is a clone, or has yet to find out. It then neither sends
+	// nor receives Raft messages.
+	isolated atomic.Bool
 }
 
 // removed reports whether the latest membership lists a member as removed.
@@ -82,6 +88,7 @@ func (s *identity) removed(id member.ID) bool {
 // Reasons why a message is not delivered to raft.
 var (
 	errFromRemoved = errors.New("cannot process message from removed member")
+	errIsolated    = errors.New("the member has moved, and may be a clone")
 	errNotForUs    = errors.New("to field mismatch")
 )
 
@@ -89,6 +96,9 @@ var (
 // removed one.
 func (s *identity) checkRecipient(m *raftpb.Message) error {
 	from, to := member.ID(m.GetFrom()), member.ID(m.GetTo())
+	if s.isolated.Load() {
+		return errIsolated
+	}
 	if s.removed(from) {
 		s.logger.warn("rejected a message from a removed member", from.String(), "from", from.String())
 		return errFromRemoved
@@ -111,6 +121,7 @@ func (s *identity) setOwnHeaders(h http.Header) {
 	h.Set(headerVersion, member.EtcdVersion)
 	h.Set(headerMinVersion, minClusterVersion)
 	h.Set(headerCluster, s.cluster.String())
+	h.Set(headerInstance, strconv.FormatUint(uint64(s.instance), 16))
 	s.setHistory(h)
 	if s.urls != "" {
 		h.Set(headerURLs, s.urls)

@@ -30,6 +30,7 @@ func (t *Transport) Routes(mux *http.ServeMux) {
 	mux.HandleFunc("/raft/stream/", t.stream)
 	mux.HandleFunc("/raft/snapshot", t.image)
 	mux.HandleFunc("/raft/probing", serveProbe)
+	mux.Handle("GET "+addressPath, t.directory)
 	t.queries.routes(mux)
 }
 

@@ -18,6 +18,7 @@ type links struct {
 	logger     *slog.Logger
 	limitedLog *limitedLog
 	metrics    *metrics
+	directory  *directory
 
 	streams *connector // for streams; has read and write timeouts, and does not reuse connections
 	images  *connector // for snapshots

@@ -67,6 +67,8 @@ type peer struct {
 	*remote
 	outStreams [2]outStream // by kind; the streams that the member has opened to read from this one
 	snapshot   atomic.Bool
+	instances  instances
+	dialedAt   atomic.Pointer[string]         // the URL of the member's latest stream request; see address.Observations
 	program    atomic.Pointer[member.Program] // from the member's latest stream request; nil before the first
 	retryNow   [2]chan struct{}               // by kind; tells the reader that the member is up, so it can redial now
 }

@@ -9,6 +9,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/tls"
+	"crypto/x509"
 	"errors"
 	"io"
 	"log/slog"
@@ -65,6 +66,9 @@ type Options struct {
 	// ReviewServer returns an error if the server of an open connection is no longer trusted. If it
 	// is nil, open connections are not checked again.
 	ReviewServer func(*tls.ConnectionState) error
+	// MemberOf returns the member that a verified certificate was issued to, or zero if it does not
+	// say. It may be nil.
+	MemberOf func(*x509.Certificate) member.ID
 
 	ReadTimeout  time.Duration // a connection that is silent for this long is closed; default 5 s
 	WriteTimeout time.Duration // a connection that blocks a write for this long is closed; default 5 s

@@ -155,6 +155,9 @@ func (r *remote) rejectionError(response *http.Response, text string) error {
 		r.links.limitedLog.warn("a member of another cluster rejected this member", r.id.String(), "remote-peer-id", r.id.String(),
 			"its-cluster-id", response.Header.Get(headerCluster), "own-cluster-id", r.links.o.Cluster.String())
 		return ErrMismatch
+	case errClone.Error():
+		r.links.directory.rejectedAsClone()
+		return errClone
 	case ErrHistory.Error():
 		r.links.limitedLog.warn("another member rejected this member because their data has diverged", r.id.String(), "remote-peer-id", r.id.String())
 		return ErrHistory

@@ -130,6 +130,9 @@ func (r *reader) read(body io.Reader) error {
 
 // dial opens the stream from the member.
 func (r *reader) dial() (io.ReadCloser, error) {
+	if r.links.self.isolated.Load() {
+		return nil, errIsolated
+	}
 	u := r.urls.pick()
 	body, err := r.dialTo(u)
 	if err != nil {
@@ -151,6 +154,7 @@ func (r *reader) dialTo(u string) (io.ReadCloser, error) {
 	}
 	r.links.self.setOwnHeaders(request.Header)
 	request.Header.Set(headerTo, r.id.String())
+	request.Header.Set(headerDialed, u)
 	response, err := r.links.streams.RoundTrip(request)
 	if err != nil {
 		cancel()

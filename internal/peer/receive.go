@@ -128,6 +128,10 @@ func (t *Transport) acceptPost(w http.ResponseWriter, r *http.Request) bool {
 		http.Error(w, err.Error(), http.StatusPreconditionFailed)
 		return false
 	}
+	sender, _ := member.ParseID(r.Header.Get(headerFrom)) // 0 on error, which matches no member
+	if !t.admitInstance(w, r, t.recipients.Load().peers[sender]) {
+		return false
+	}
 	if !t.tasks.enter() {
 		stopping(w)
 		return false

@@ -43,13 +43,14 @@ func New(o Options, p Dependencies) (*Transport, error) {
 	limited := newLimitedLog(p.Logger)
 	t := &Transport{links: &links{
 		o: o, logger: p.Logger, limitedLog: limited, metrics: newMetrics(p.Registry),
-		self:     &identity{id: o.Member, cluster: o.Cluster, urls: strings.Join(usable(o.URLs), ","), logger: limited},
+		self:     &identity{id: o.Member, cluster: o.Cluster, urls: strings.Join(usable(o.URLs), ","), logger: limited, instance: newInstance()},
 		streams:  w.connector(o.ReadTimeout, o.WriteTimeout, false),
 		images:   w.connector(0, max(o.WriteTimeout, imageTimeout), false),
 		posts:    w.connector(0, o.WriteTimeout, true),
 		draining: make(chan struct{}),
 	}}
 	t.client = newClient(t.posts, o.Election)
+	t.directory = newDirectory(t.self, w, o.MemberOf)
 	t.ctx, t.cancel = context.WithCancelCause(context.Background())
 	t.recipients.Store(&recipients{peers: map[member.ID]*peer{}, remotes: map[member.ID]*remote{}})
 	return t, nil
@@ -98,6 +99,9 @@ func (t *Transport) begin() {
 // Send queues messages for other members. It never blocks: if a queue is full, it drops the message
 // and calls Raft.Unreachable. The caller must not modify the messages afterward.
 func (t *Transport) Send(ms []*raftpb.Message) {
+	if t.self.isolated.Load() {
+		return
+	}
 	known := t.recipients.Load()
 	for _, m := range ms {
 		to := member.ID(m.GetTo())
@@ -221,6 +225,7 @@ func (t *Transport) Follow(v member.View) {
 func (t *Transport) addOrUpdatePeer(next *recipients, m member.Member) {
 	if p := next.peers[m.ID]; p != nil {
 		if p.urls.replace(m.PeerURLs) {
+			p.instances.forgetClones()
 			t.logger.Info("updated remote peer", "remote-peer-id", m.ID.String(), "remote-peer-urls", m.PeerURLs)
 		}
 		return

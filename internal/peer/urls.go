@@ -1,6 +1,7 @@
 package peer
 
 import (
+	"cmp"
 	"fmt"
 	"net/url"
 	"slices"
@@ -29,6 +30,7 @@ type urlPicker struct {
 	mu   sync.Mutex
 	urls []string // sorted, never empty, and without trailing slashes
 	at   int
+	hint string // if not empty, it is used instead of urls
 }
 
 // newURLPicker returns a picker for the valid URLs, or nil if there are none.
@@ -53,7 +55,7 @@ func usable(urls []string) []string {
 func (p *urlPicker) pick() string {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.urls[p.at]
+	return cmp.Or(p.hint, p.urls[p.at])
 }
 
 // failed switches from u to the next URL, unless another request has already done so.
@@ -65,8 +67,17 @@ func (p *urlPicker) failed(u string) {
 	}
 }
 
-// replace replaces the URLs. It changes nothing and returns false if they are the same, or if none
-// is valid.
+// setHint sets or clears the hint, and reports whether that changed it.
+func (p *urlPicker) setHint(u string) bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	changed := p.hint != u
+	p.hint = u
+	return changed
+}
+
+// replace replaces the URLs and clears the hint. It changes nothing and returns false if they are
+// the same, or if none is valid.
 func (p *urlPicker) replace(urls []string) bool {
 	urls = usable(urls)
 	p.mu.Lock()
@@ -74,13 +85,16 @@ func (p *urlPicker) replace(urls []string) bool {
 	if len(urls) == 0 || slices.Equal(urls, p.urls) {
 		return false
 	}
-	p.urls, p.at = urls, 0
+	p.urls, p.at, p.hint = urls, 0, ""
 	return true
 }
 
-// all returns the URLs. The caller must not change them.
+// all returns the URLs in use. The caller must not change them.
 func (p *urlPicker) all() []string {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	if p.hint != "" {
+		return []string{p.hint}
+	}
 	return p.urls
 }

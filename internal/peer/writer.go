@@ -81,6 +81,10 @@ func (t *Transport) streamRecipient(w http.ResponseWriter, r *http.Request, from
 		http.Error(w, errNotForUs.Error(), http.StatusPreconditionFailed)
 		return nil
 	}
+	if !t.admitInstance(w, r, p) {
+		return nil
+	}
+	p.dialedAt.Store(new(r.Header.Get(headerDialed)))
 	p.program.Store(&member.Program{Version: r.Header.Get(headerVersion), Kvd: r.Header.Get(headerHistory) != ""})
 	p.retryStreams()
 	return p

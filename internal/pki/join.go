@@ -95,6 +95,7 @@ type joiningHost struct {
 	clock      time.Time
 	memberID   member.ID         // the member whose data the host has, or 0
 	cert       *x509.Certificate // that member's peer certificate, not yet verified; may be nil
+	chain      []byte            // cert and its intermediates, in PEM
 	serves     bool              // that member has loaded certificates from the built-in CA
 	bound      bool              // the signed request includes this connection's channel binding
 	dryRun     bool
@@ -115,7 +116,7 @@ func (q *joinRequest) parse(conn net.Conn) (*joiningHost, error) {
 	binding := channelBinding(conn)
 	a.bound = binding != "" && request.Subject.SerialNumber == binding
 	if cert, err := parseCertificate(q.Certificate); err == nil {
-		a.cert = cert
+		a.cert, a.chain = cert, q.Certificate
 	}
 	u, err := url.Parse(q.PeerURL)
 	if err != nil || u.Scheme != "https" || u.Port() == "" || u.Hostname() == "" || u.Path != "" {

@@ -82,10 +82,10 @@ func (c *JoinClient) send(ctx context.Context, dryRun bool) (*JoinResponse, erro
 	return nil, errors.Join(all...)
 }
 
-// requestReissue requests new certificates without a token. It returns nil if the server cannot
-// sign at the moment. The server does not need to be verified, because the request contains no
-// secret and the response is signed.
-func (c *JoinClient) requestReissue(ctx context.Context, address string, now time.Time) (*signedMessage, error) {
+// requestReissue requests new certificates without a token. The response has no Delivery if the
+// server cannot sign at the moment. The server does not need to be verified, because the request
+// contains no secret and the Delivery is signed.
+func (c *JoinClient) requestReissue(ctx context.Context, address string, now time.Time) (*JoinResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, joinTimeout)
 	defer cancel()
 	conn, err := dial(ctx, address, []string{Protocol}, nil)
@@ -96,11 +96,7 @@ func (c *JoinClient) requestReissue(ctx context.Context, address string, now tim
 	if err != nil {
 		return nil, errors.Join(err, conn.Close())
 	}
-	response, err := roundTrip(ctx, conn, q)
-	if err != nil {
-		return nil, err
-	}
-	return response.Delivery, nil
+	return roundTrip(ctx, conn, q)
 }
 
 // newRequest returns a request whose signature covers the channel binding of conn.

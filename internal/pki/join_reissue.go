@@ -5,6 +5,7 @@ import (
 	"context"
 	"crypto/x509"
 	"net"
+	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
@@ -34,18 +35,28 @@ func (s *JoinServer) reissueByKey(ctx context.Context, a *CA, host *joiningHost)
 	if err := host.checkClock(now); err != nil {
 		return nil, err
 	}
-	existing, all, err := s.knownMember(ctx, host)
+	// Both checks may wait for vacated addresses, so they run concurrently.
+	var moveErr error
+	checked := false
+	var checking sync.WaitGroup
+	for _, m := range s.cluster.Known().Members() {
+		if m.ID == host.memberID && !isAt(m, host.URL) {
+			checked = true
+			checking.Go(func() { moveErr = host.checkMove(ctx, &m) })
+		}
+	}
+	existing, _, err := s.knownMember(ctx, host)
+	checking.Wait()
 	if err != nil {
 		return nil, err
 	}
 	id := Identity{ID: existing.ID, Name: nameIn(host.cert), Hosts: slices.Concat(hostsIn(host.cert), missingHosts(host.cert, *existing)), notBefore: host.cert.NotBefore, validity: min(k.validity, provisionalValidity)}
-	if !isAt(*existing, host.URL) {
-		switch err := host.checkAddress(ctx, existing, all); {
-		case err == nil:
-			id.Hosts = host.hosts()
-		case validAt(host.cert, now):
-			return nil, err
-		}
+	switch {
+	case !checked:
+	case moveErr == nil:
+		id.Hosts = host.hosts()
+	case validAt(host.cert, now):
+		return nil, moveErr
 	}
 	fresh, err := a.SignMember(host.key, id)
 	if err != nil {
@@ -58,6 +69,19 @@ func (s *JoinServer) reissueByKey(ctx context.Context, a *CA, host *joiningHost)
 	s.logger.Info("reissued the certificates of a member that had no valid ones", "name", existing.Name, "remote-peer-id", existing.ID.String(), "peer-url", host.URL)
 	a.Wake()
 	return &JoinResponse{Member: existing.ID, Delivery: signed}, nil
+}
+
+// referral returns the members that this one knows, if the host has the key of a member's valid
+// certificate. A host that has moved learns from it where the signers have moved to.
+func (s *JoinServer) referral(host *joiningHost) []Peer {
+	if host.cert == nil || !host.bound || !bytes.Equal(host.cert.RawSubjectPublicKeyInfo, host.rawKey) {
+		return nil
+	}
+	trusted, err := s.keyring.files.Read(filepath.Join(TLSDirectory, MembersCAFile))
+	if err != nil || verifyChain(host.chain, trusted, time.Now()) != nil {
+		return nil
+	}
+	return PeersOf(s.cluster.Known().Members(), host.memberID, host.Name)
 }
 
 // remedyJoin is the advice for a member that cannot recover automatically.
@@ -163,16 +187,27 @@ func (a *joiningHost) provesMembership(k *keys) bool {
 	return by != nil && !by.external
 }
 
-// checkAddress verifies that the host is reachable at the address that it claims, and that its
-// member is not still running at another address.
+// checkAddress is like checkMove, for a host that chooses its name and address. Neither may be those
+// of another member.
 func (a *joiningHost) checkAddress(ctx context.Context, existing *member.Member, all []member.Member) error {
 	for _, m := range all {
 		if m.ID != existing.ID && (m.Name == a.Name || isAt(m, a.URL)) {
 			return rejected("member %s, named %s at %s, conflicts with this host, which has the data of member %s; check --name and --address", m.ID, m.Name, strings.Join(m.PeerURLs, ","), existing.ID)
 		}
 	}
+	return a.checkMove(ctx, existing)
+}
+
+// stillRunning is part of the reason for rejecting a copy of a running member. Recovery matches this
+// text across versions, so it must not change.
+const stillRunning = " is still running at "
+
+// checkMove verifies that the host is reachable at the address that it claims, and that its member is
+// not still running at another address. Another member may be registered at the claimed address,
+// because hosts can swap addresses.
+func (a *joiningHost) checkMove(ctx context.Context, existing *member.Member) error {
 	if !isAt(*existing, a.URL) && runsAt(ctx, existing.ID, existing.PeerURLs) {
-		return rejected("member %s is still running at %s, but this host (%s) has the same member's data; if this host is a copy, %s; if you moved the member, stop it at the old address", existing.ID, strings.Join(existing.PeerURLs, ","), a.URL, remedyReset)
+		return rejected("member %s"+stillRunning+"%s, but this host (%s) has the same member's data; if this host is a copy, %s; if you moved the member, stop it at the old address and restart it here", existing.ID, strings.Join(existing.PeerURLs, ","), a.URL, remedyReset)
 	}
 	return a.checkReachable(ctx)
 }

@@ -43,7 +43,7 @@ func newOfflineHost(t *testing.T, i *joinFixture, signed time.Time) *offlineHost
 	own := &fakeCluster{all: slices.Clone(i.cluster.all)}
 	return &offlineHost{signer: i, client: g, Recovery: &Recovery{
 		Fleet: Fleet{Self: 2, Host: host, Members: i.cluster.Members}, Keyring: ring, Known: own.Known,
-		URLs: []string{g.PeerURL}, Reached: func() bool { return false }, Logger: log,
+		URLs: []string{g.PeerURL}, Moved: func() bool { return false }, Listed: func(context.Context) []string { return nil }, Logger: log,
 	}}
 }
 
@@ -60,7 +60,7 @@ func (s *offlineHost) verify(t *testing.T) error {
 func (s *offlineHost) moveTo(t *testing.T, ip string) {
 	t.Helper()
 	s.client.PeerURL = "https://" + identifiedAt(t, s.client, ip)
-	s.URLs = []string{s.client.PeerURL}
+	s.URLs, s.Moved = []string{s.client.PeerURL}, func() bool { return true }
 }
 
 // running returns the URL of a member that runs with the host's certificate.
@@ -143,30 +143,28 @@ func TestAStrangerGetsNoCertificates(t *testing.T) {
 	wantRejection(t, err, "the clocks of the two hosts")
 }
 
-func TestAMovedMemberGetsCertificatesAndUpdatesItsURLs(t *testing.T) {
-	s := newOfflineHost(t, newJoinFixture(t), time.Now())
-	now := time.Now()
-	s.Host.now = func() time.Time { return now }
-	var told []string
-	s.Move = func(_ context.Context, _ member.ID, urls []string) error { told = urls; return nil }
-	s.moveTo(t, "127.0.0.2")
-	testkit.Must(t, s.step(t.Context()))
-	c := testkit.Value(s.Host.Read())(t)
-	cert := certIn(t, c.Peer)
-	if cert.VerifyHostname("127.0.0.2") != nil || cert.VerifyHostname("two.example.com") == nil {
-		t.Errorf("its certificate is for %v", hostsIn(cert))
-	}
-	wantError(t, s.step(t.Context()), "requires a quorum")
-	s.signer.cluster.leaderless = false
-	for _, c := range []struct {
-		after          time.Duration
-		reached, tells bool
-	}{{0, false, false}, {moveGrace, true, false}, {0, false, true}} {
-		now, s.Reached = now.Add(c.after), func() bool { return c.reached }
-		testkit.Must(t, s.step(t.Context()))
-		if slices.Equal(told, s.URLs) != c.tells {
-			t.Errorf("%+v: it has told %v", c, told)
-		}
+func TestAMovedMemberGetsCertificatesForItsAddress(t *testing.T) {
+	for name, change := range map[string]func(*testing.T, *offlineHost){
+		"it has moved alone": func(*testing.T, *offlineHost) {},
+		"another member is registered there": func(_ *testing.T, s *offlineHost) {
+			s.signer.cluster.all = append(s.signer.cluster.all, member.Member{ID: 3, Name: "three", PeerURLs: s.URLs})
+		},
+		"only another member knows where the signer is": func(t *testing.T, s *offlineHost) {
+			l := listener(t, s.signer.authority, Protocol)
+			serve(t, NewJoinServer(s.Keyring, nil, s.signer.cluster, s.Logger), l)
+			s.Known = (&fakeCluster{all: []member.Member{s.signer.cluster.all[1], {ID: 3, PeerURLs: []string{"https://" + l.Addr().String()}}}}).Known
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			s := newOfflineHost(t, newJoinFixture(t), time.Now())
+			s.moveTo(t, "127.0.0.2")
+			change(t, s)
+			testkit.Must(t, s.step(t.Context()))
+			cert := certIn(t, testkit.Value(s.Host.Read())(t).Peer)
+			if cert.VerifyHostname("127.0.0.2") != nil || cert.VerifyHostname("two.example.com") == nil {
+				t.Errorf("its certificate is for %v", hostsIn(cert))
+			}
+		})
 	}
 }
 
@@ -179,6 +177,8 @@ func TestACopyOfAMemberDoesNotTakeItsPlace(t *testing.T) {
 	s.client.Token, _ = i.invite(t, time.Hour, 1)
 	_, err := join(t, s.client)
 	wantRejection(t, err, "member 2 is still running at")
+	i.cluster.all[1].PeerURLs = []string{"https://" + testkit.FreeAddress(t)} // The original has stopped.
+	wantRejection(t, s.step(t.Context()), "member 2 is still running at")
 }
 
 func TestATokenGivesAMembersHostCertificatesAgain(t *testing.T) {

@@ -113,7 +113,7 @@ func (s *JoinServer) handle(ctx context.Context, q *joinRequest, conn net.Conn) 
 	case q.Secret == nil && s.cluster.Known().Removed(host.memberID):
 		return nil, errRemoved(host.memberID)
 	case q.Secret == nil && (a == nil || a.External()):
-		return &JoinResponse{Wait: "this host does not have the CA keys"}, nil
+		return &JoinResponse{Wait: "this host does not have the CA keys", Cluster: s.referral(host)}, nil
 	case q.Secret == nil:
 		return s.reissueByKey(ctx, a, host)
 	case a == nil:

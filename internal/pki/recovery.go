@@ -8,6 +8,8 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
+	"sync/atomic"
 	"time"
 
 	"kvd/internal/clock"
@@ -17,23 +19,36 @@ import (
 const (
 	recoveryPause    = 2 * time.Second  // between checks of this member's certificate
 	maxRecoveryPause = 16 * time.Second // between rejected requests
-	// moveGrace is how long a member waits for the others to reach it at its registered address
-	// before it announces a new address.
-	moveGrace = 5 * time.Second
+	maxReferrals     = 16               // URLs that are tried on the word of unauthenticated servers
 )
 
-// Recovery restores a member's contact with the cluster when the other members reject it or cannot
-// find it, because its certificate is not currently valid or its address has changed. It runs on
-// every member.
+var errNoSigner = errors.New("no member with the CA keys is reachable; start one, or if all are lost, see \"kvd cluster create --new-authority\"")
+
+// Recovery obtains new certificates for a member that the others reject, because its certificate is
+// not currently valid or does not name its new address. It runs on every member.
 type Recovery struct {
 	Fleet
 	Keyring *Keyring
 	Known   func() Membership
 	URLs    []string    // the configured peer URLs
-	Reached func() bool // reports whether another member has connected to this one since it started
-	Logger  *slog.Logger
+	Moved   func() bool // reports whether URLs are new, and not in the membership yet
+	// Listed returns further URLs at which members may be, in case they have moved too.
+	Listed func(context.Context) []string
+	Logger *slog.Logger
 
-	quorumSince time.Time // when this member, still not contacted, first confirmed a quorum; zero if it has none
+	denial atomic.Pointer[string] // see Denial
+	// clone is the rejection that showed this host to be a copy, or nil. A copy never asks again,
+	// because it would succeed as soon as its original is down.
+	clone error
+}
+
+// Denial returns the reason why the last request for a certificate for a new address was rejected, or
+// "". It is safe for concurrent use.
+func (r *Recovery) Denial() string {
+	if text := r.denial.Load(); text != nil {
+		return *text
+	}
+	return ""
 }
 
 // Run checks this member periodically until ctx is canceled.
@@ -74,29 +89,42 @@ func (r *Recovery) step(ctx context.Context) error {
 		return err
 	}
 	all := r.Known().Members()
-	at := slices.IndexFunc(all, func(m member.Member) bool { return m.ID == r.Self })
-	if at < 0 || len(r.URLs) == 0 {
+	if !slices.ContainsFunc(all, func(m member.Member) bool { return m.ID == r.Self }) || len(r.URLs) == 0 {
 		return nil // The member has no data yet, or was removed.
 	}
 	hosts := hostsOf(r.URLs)
-	moved := !r.Reached() && len(hosts) > 0 && !slices.ContainsFunc(r.URLs, func(u string) bool { return !strings.HasPrefix(u, "https://") || isAt(all[at], u) })
 	switch {
+	case r.clone != nil && r.Moved():
+		return r.clone
 	case !validAt(cert, r.Host.clock()):
 		if err := r.requestCertificates(ctx, c.Peer, all); err != nil {
 			return fmt.Errorf("the member's certificate is valid only from %s to %s: %w", cert.NotBefore.Format(time.RFC3339), cert.NotAfter.Format(time.RFC3339), err)
 		}
-	case moved && cert.VerifyHostname(hosts[0]) != nil:
-		if err := r.requestCertificates(ctx, c.Peer, all); err != nil {
-			return fmt.Errorf("the member's certificate is not valid for %s: %w", r.URLs[0], err)
-		}
-	case moved:
-		return r.announce(ctx, all[at])
+	case r.Moved() && len(hosts) > 0 && cert.VerifyHostname(hosts[0]) != nil:
+		return r.certifyAddress(ctx, c.Peer, all)
 	}
 	return nil
 }
 
-// requestCertificates asks each member in turn to reissue this member's certificates. The error is
-// a RejectedError only if a member rejected the request.
+// certifyAddress requests certificates for this member's new address, and records a rejection.
+func (r *Recovery) certifyAddress(ctx context.Context, cert []byte, all []member.Member) error {
+	err := r.requestCertificates(ctx, cert, all)
+	r.denial.Store(nil)
+	if err == nil {
+		return nil
+	}
+	err = fmt.Errorf("the member's certificate is not valid for %s: %w", r.URLs[0], err)
+	if rejection := asRejection(err); rejection != nil {
+		r.denial.Store(new(err.Error()))
+		if strings.Contains(rejection.Reason, stillRunning) {
+			r.clone = err
+		}
+	}
+	return err
+}
+
+// requestCertificates asks the members to reissue this member's certificates. The error is a
+// RejectedError only if a member rejected the request.
 func (r *Recovery) requestCertificates(ctx context.Context, cert []byte, all []member.Member) error {
 	text, err := r.Host.Files.Read(filepath.Join(TLSDirectory, KeyFile))
 	if err != nil {
@@ -111,6 +139,9 @@ func (r *Recovery) requestCertificates(ctx context.Context, cert []byte, all []m
 	if r.Keyring.CA() != nil {
 		urls = slices.Clone(r.URLs) // The local JoinServer makes the same checks as a remote one.
 	}
+	if r.Moved() {
+		urls = append(urls, r.Listed(ctx)...)
+	}
 	for _, m := range all {
 		if m.ID != r.Self {
 			urls = append(urls, m.PeerURLs...)
@@ -118,45 +149,55 @@ func (r *Recovery) requestCertificates(ctx context.Context, cert []byte, all []m
 			client.Name = m.Name
 		}
 	}
-	why := errors.New("no member with the CA keys is reachable; start one, or if all are lost, see \"kvd cluster create --new-authority\"")
-	for _, address := range addressesOf(urls) {
-		d, err := client.requestReissue(ctx, address, r.Host.clock())
-		if asRejection(err) != nil {
-			why = fmt.Errorf("%s: %w", address, err)
-		}
-		if err != nil || d == nil {
-			continue
-		}
-		if err := r.Host.install(ctx, d); err != nil {
-			why = fmt.Errorf("%s: %w", address, err)
-			continue
-		}
-		r.Logger.Info("installed reissued certificates for this member", "from", address)
-		return nil
+	referred, err := r.askSigners(ctx, client, urls)
+	referred = slices.DeleteFunc(referred, func(u string) bool { return slices.Contains(urls, u) })
+	if errors.Is(err, errNoSigner) && len(referred) > 0 {
+		_, err = r.askSigners(ctx, client, referred[:min(len(referred), maxReferrals)])
 	}
-	return why
+	return err
 }
 
-// announce updates this member's peer URLs in the membership. It first gives a quorum time to
-// connect to the registered URLs, because the member may be reachable at an address other than the
-// configured one.
-func (r *Recovery) announce(ctx context.Context, self member.Member) error {
-	if _, err := r.Members(ctx); err != nil {
-		r.quorumSince = time.Time{}
-		return fmt.Errorf("the member is registered at %s, and changing that to %s requires a quorum: %w", self.PeerURLs, r.URLs, err)
+// askSigners asks all URLs concurrently, because a vacated address takes seconds to fail, and installs
+// the first certificates that arrive. If there are none, it returns the URLs that members without the
+// CA keys have referred it to.
+func (r *Recovery) askSigners(ctx context.Context, client *JoinClient, urls []string) (referred []string, why error) {
+	type result struct {
+		address  string
+		response *JoinResponse
+		err      error
 	}
-	now := r.Host.clock()
-	if r.quorumSince.IsZero() {
-		r.quorumSince = now
+	addresses := slices.Compact(slices.Sorted(slices.Values(addressesOf(urls))))
+	results := make(chan result, len(addresses))
+	asking, cancel := context.WithCancel(ctx)
+	var requests sync.WaitGroup
+	defer requests.Wait()
+	defer cancel()
+	for _, address := range addresses {
+		requests.Go(func() {
+			response, err := client.requestReissue(asking, address, r.Host.clock())
+			results <- result{address, response, err}
+		})
 	}
-	if now.Sub(r.quorumSince) < moveGrace || runsAt(ctx, self.ID, self.PeerURLs) {
-		return nil
+	why = errNoSigner
+	for range addresses {
+		switch got := <-results; {
+		case asRejection(got.err) != nil:
+			why = fmt.Errorf("%s: %w", got.address, got.err)
+		case got.err != nil:
+		case got.response.Delivery == nil:
+			for _, p := range got.response.Cluster {
+				referred = append(referred, p.PeerURLs...)
+			}
+		default:
+			err := r.Host.install(ctx, got.response.Delivery)
+			if err == nil {
+				r.Logger.Info("installed reissued certificates for this member", "from", got.address)
+				return nil, nil
+			}
+			why = fmt.Errorf("%s: %w", got.address, err)
+		}
 	}
-	if err := r.Move(ctx, self.ID, r.URLs); err != nil {
-		return fmt.Errorf("change the member's peer URLs to %s: %w", r.URLs, err)
-	}
-	r.Logger.Info("updated this member's peer URLs to its new address", "peer-urls", r.URLs, "before", self.PeerURLs)
-	return nil
+	return referred, why
 }
 
 // ReissueExpired reissues this host's certificates if they are not currently valid, for example

@@ -6,6 +6,7 @@
 package address
 
 import (
+	"net/netip"
 	"slices"
 	"strings"
 	"time"
@@ -45,6 +46,8 @@ type Observations struct {
 	// Original is Decision.Original of the previous round of this process.
 	Original string
 
+	// Listed holds the peer URLs that this member's own configuration or DNS give for the cluster.
+	Listed []string
 	// Responses must include a response from every registered URL that gave one in this round.
 	Responses []Response
 	// DialedAt lists the URLs at which other members last dialed this process. It has an empty
@@ -110,7 +113,19 @@ func (o Observations) OriginalOf(id member.ID, instance Instance) string {
 // configuration has not changed has not moved, whatever an operator has registered for it.
 func (o Observations) Moved() bool {
 	self, known := o.self()
-	return known && o.Unsettled() && len(o.Configured) > 0 && !overlap(o.Configured, self.PeerURLs)
+	return known && o.Unsettled() && len(o.Configured) > 0 && !overlap(o.Configured, self.PeerURLs) &&
+		!slices.ContainsFunc(o.Configured, func(u string) bool { return !mayReplace(u, self.PeerURLs) })
+}
+
+// mayReplace reports whether a URL may take the place of the registered ones. A member that has lost
+// its configuration advertises plaintext on localhost, which is not a move.
+func mayReplace(url string, registered []string) bool {
+	return (Secure(url) || !slices.ContainsFunc(registered, Secure)) && (!loopback(url) || slices.ContainsFunc(registered, loopback))
+}
+
+func loopback(url string) bool {
+	at, err := netip.ParseAddrPort(hostPort(url))
+	return err == nil && at.Addr().IsLoopback() || strings.HasPrefix(hostPort(url), "localhost:")
 }
 
 // Unsettled reports whether the configured URLs have changed since the last Decision.Settle.
@@ -175,7 +190,7 @@ func (o Observations) twins(m member.Member) (first, second string) {
 
 // original returns the URL that shows this process to be a clone. Only a member that has moved can
 // be one. It is a clone if its old address still responds under its ID. It is part of a copy of the
-// cluster if that is true of a member that it has found at a new address.
+// cluster if that is true of another member that its configuration lists at a new address.
 func (o Observations) original() string {
 	if o.Original != "" || !o.Moved() || len(o.Members) == 1 {
 		return o.Original
@@ -185,7 +200,7 @@ func (o Observations) original() string {
 		return r.URL
 	}
 	for _, m := range o.Members {
-		if first, second := o.twins(m); second != "" && contains(m.PeerURLs, first) && m.ID != o.Self {
+		if first, second := o.twins(m); contains(m.PeerURLs, first) && contains(o.Listed, second) && m.ID != o.Self {
 			return first
 		}
 	}
@@ -199,7 +214,7 @@ func (o Observations) hint(m member.Member) string {
 		return ""
 	}
 	for _, r := range o.Responses {
-		if o.inCluster(r) && r.Member == m.ID && contains(r.Claims, r.URL) && (Secure(r.URL) || !slices.ContainsFunc(m.PeerURLs, Secure)) {
+		if o.inCluster(r) && r.Member == m.ID && contains(r.Claims, r.URL) && mayReplace(r.URL, m.PeerURLs) {
 			return r.URL
 		}
 	}

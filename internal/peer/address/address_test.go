@@ -84,6 +84,7 @@ func TestOnlyAChangedConfigurationThatWorksIsPublished(t *testing.T) {
 		"dialed by etcd":             {func(o *Observations) { o.DialedAt = []string{new1, ""} }, false, true},
 		"reaches itself at both":     {func(o *Observations) { o.Responses = []Response{response(old1, 1, 10)} }, false, true},
 		"a change to TLS":            {func(o *Observations) { o.Configured = []string{"http://10.0.0.1:2380"} }, false, true},
+		"a lost configuration":       {func(o *Observations) { o.Configured = []string{"https://localhost:2380"} }, false, true},
 		"unreachable":                {func(o *Observations) { o.DialedAt, o.Quorum = nil, SearchTime }, false, false},
 		"among etcd members":         {func(o *Observations) { o.DialedAt, o.Quorum, o.Responses = nil, LongGrace, itself }, true, false},
 		"among etcd, too early":      {func(o *Observations) { o.DialedAt, o.Responses = nil, itself }, false, false},
@@ -122,7 +123,7 @@ func TestACloneStaysOutEvenAfterItsOriginalStops(t *testing.T) {
 		"a copy of the cluster": {response(old2, 2, 20), response(new2, 2, 21)},
 	} {
 		o := moved()
-		o.Responses = responses
+		o.Responses, o.Listed = responses, []string{new1, new2}
 		o.Original, o.Responses = Decide(o).Original, nil
 		if d := Decide(o); d.Original != responses[0].URL || d.Publish != nil || d.State != notice.Blocked || o.Claims() != nil {
 			t.Errorf("%s: %+v", name, d)
@@ -131,7 +132,7 @@ func TestACloneStaysOutEvenAfterItsOriginalStops(t *testing.T) {
 }
 
 func TestAMemberRejectsAndReportsTheCloneOfAnother(t *testing.T) {
-	o := settled()
+	o := moved()
 	o.Responses = []Response{response(old2, 2, 20)}
 	if o.OriginalOf(2, 21) != old2 || o.OriginalOf(2, 20) != "" || o.OriginalOf(3, 30) != "" {
 		t.Error("only instance 21 is a clone")

@@ -1,0 +1,114 @@
+package daemon
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"net"
+	"net/url"
+	"os"
+	"path/filepath"
+	"slices"
+	"sync"
+	"time"
+
+	"kvd/internal/atomicfile"
+	"kvd/internal/config"
+	"kvd/internal/member"
+	"kvd/internal/peer"
+)
+
+const (
+	// settledFile is the file, among those that only kvd uses, that holds a settledURLs. Without it,
+	// a member needs more evidence before it publishes its URLs.
+	settledFile = "peer-urls.json"
+	// lookupTimeout limits the DNS queries of one search for the other members.
+	lookupTimeout = 2 * time.Second
+)
+
+// settledURLs is the stored form of address.Observations.Settled.
+type settledURLs struct {
+	Member member.ID `json:"member"`
+	URLs   []string  `json:"peer-urls"`
+}
+
+// newLocator returns the component that follows changed addresses.
+func newLocator(m *memberRole) *peer.Locator {
+	identity := identityOptions(m.config)
+	path := filepath.Join(identity.Paths().Own, settledFile)
+	return peer.NewLocator(m.transport, peer.LocatorOptions{
+		Settled: readSettled(path, m.opened.ID),
+		Store: func(urls []string) error {
+			text, err := json.Marshal(settledURLs{m.opened.ID, urls})
+			if err != nil {
+				return err
+			}
+			return atomicfile.Write(path, text, atomicfile.Options{Mode: 0o600})
+		},
+		Listed: func(ctx context.Context) []string {
+			return listedPeers(ctx, m.config, m.opened.ID, m.replica.View().Members.Members())
+		},
+		Confirm: func(ctx context.Context) error {
+			if m.replica.Status().Leader == 0 {
+				return errors.New("there is no leader")
+			}
+			return m.replica.Barrier(ctx)
+		},
+		Publish:  func(ctx context.Context, urls []string) error { return m.api.MoveMember(ctx, m.opened.ID, urls) },
+		Obstacle: m.certificates.obstacle,
+		Notices:  m.info.notices,
+	})
+}
+
+// readSettled returns the settled URLs of a member, or nil if the file has none for it.
+func readSettled(path string, id member.ID) []string {
+	var stored settledURLs
+	text, err := os.ReadFile(path)
+	if err != nil || json.Unmarshal(text, &stored) != nil || stored.Member != id {
+		return nil
+	}
+	return stored.URLs
+}
+
+// listedPeers returns the URLs at which the configuration and DNS place the members now. With the
+// built-in CA, the configuration lists no members, but they are named after their hosts by default.
+func listedPeers(ctx context.Context, c *config.Config, self member.ID, members []member.Member) (urls []string) {
+	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
+	defer cancel()
+	if c.Given("initial-cluster") {
+		for _, seed := range c.Cluster.Initial.Seeds() {
+			urls = append(urls, seed.PeerURLs...)
+		}
+	}
+	if c.SRV.Domain != "" {
+		found, _ := c.SRV.PeerURLs(ctx, nil) // The next search tries again.
+		urls = append(urls, found...)
+	}
+	if !hasManagedCertificates(c) {
+		return urls
+	}
+	resolved := make([][]string, len(members))
+	var lookups sync.WaitGroup
+	for i, m := range members {
+		if m.ID != self && m.Started() {
+			lookups.Go(func() { resolved[i] = resolveName(ctx, m) })
+		}
+	}
+	lookups.Wait()
+	return append(urls, slices.Concat(resolved...)...)
+}
+
+// resolveName returns a member's peer URLs with the addresses that its name resolves to.
+func resolveName(ctx context.Context, m member.Member) (urls []string) {
+	addresses, _ := net.DefaultResolver.LookupHost(ctx, m.Name) // The name need not be a host name.
+	for _, text := range m.PeerURLs {
+		u, err := url.Parse(text)
+		if err != nil {
+			continue
+		}
+		for _, address := range addresses {
+			urls = append(urls, u.Scheme+"://"+net.JoinHostPort(address, u.Port()))
+		}
+	}
+	return urls
+}

@@ -1,0 +1,122 @@
+package daemon
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/url"
+	"slices"
+	"syscall"
+	"time"
+
+	"kvd/internal/clock"
+	"kvd/internal/config"
+	"kvd/internal/datadir"
+	"kvd/internal/listen"
+)
+
+// addressCheckPause is the interval at which a member checks whether its host has regained the
+// configured address.
+const addressCheckPause = 2 * time.Second
+
+// hostMove says that the host has lost the IP address in its configuration, and has another one.
+type hostMove struct{ from, to net.IP }
+
+// AtCurrentAddress returns the configuration with which a member starts. If "kvd cluster create" or
+// "join" has written an IP address that the host no longer has, the result is a copy with the host's
+// current address. The service cannot edit its configuration file.
+func AtCurrentAddress(c *config.Config) *config.Config { return findHostMove(c).apply(c) }
+
+// findHostMove returns nil unless the member must use another address than the configured one.
+func findHostMove(c *config.Config) *hostMove {
+	if !hasManagedCertificates(c) || len(c.Advertise.Peer) != 1 {
+		return nil
+	}
+	from := net.ParseIP(c.Advertise.Peer[0].Hostname())
+	listens := slices.ContainsFunc(c.Listen.Peer, func(u url.URL) bool { return hasHost(u, from) })
+	if !listens || checkHostHas(&net.UDPAddr{IP: from}) == nil {
+		return nil
+	}
+	if kind, err := datadir.Identify(c.Member.DataDir); err != nil || kind != datadir.Member {
+		return nil
+	}
+	// A member of a private network must not appear on a public one because an interface is late.
+	if to := successorOf(from); to.IsGlobalUnicast() && !to.Equal(from) && to.IsPrivate() == from.IsPrivate() {
+		return &hostMove{from, to}
+	}
+	return nil
+}
+
+// successorOf returns the address from which this host reaches its former one or, without a route,
+// its only address. It returns nil if there is neither. The first way also works in the unit's
+// sandbox, which forbids listing the addresses.
+func successorOf(former net.IP) net.IP {
+	const anyPort = 9 // Dialing UDP sends no packet.
+	if conn, err := net.DialUDP("udp", nil, &net.UDPAddr{IP: former, Port: anyPort}); err == nil {
+		defer conn.Close()
+		return conn.LocalAddr().(*net.UDPAddr).IP
+	}
+	if all, err := listen.HostAddresses(); err == nil && len(all) == 1 {
+		return net.ParseIP(all[0])
+	}
+	return nil
+}
+
+// checkHostHas returns an error only if this host certainly lacks an address.
+func checkHostHas(address *net.UDPAddr) error {
+	probe, err := net.ListenUDP("udp", address)
+	if err == nil {
+		probe.Close()
+	}
+	if errors.Is(err, syscall.EADDRNOTAVAIL) {
+		return err
+	}
+	return nil
+}
+
+func hasHost(u url.URL, ip net.IP) bool { return ip != nil && ip.Equal(net.ParseIP(u.Hostname())) }
+
+// apply returns c with the new address in place of the old one. h may be nil.
+func (h *hostMove) apply(c *config.Config) *config.Config {
+	if h == nil {
+		return c
+	}
+	moved := *c
+	l, a := &moved.Listen, &moved.Advertise
+	for _, urls := range []*[]url.URL{&l.Peer, &l.Client, &l.ClientHTTP, &l.Metrics, &l.UI, &a.Peer, &a.Client} {
+		*urls = slices.Clone(*urls)
+		for i, u := range *urls {
+			if hasHost(u, h.from) {
+				(*urls)[i].Host = net.JoinHostPort(h.to.String(), u.Port())
+			}
+		}
+	}
+	return &moved
+}
+
+// vacated reports whether a socket is bound to the old address. h may be nil.
+func (h *hostMove) vacated(address net.Addr) bool {
+	tcp, ok := address.(*net.TCPAddr)
+	return h != nil && ok && h.from.Equal(tcp.IP)
+}
+
+// followHost makes a member use its host's current address. If the configured address was merely
+// late, the member exits when it appears, so that the service manager starts it there.
+func followHost(p *process) {
+	h := findHostMove(p.config)
+	if h == nil {
+		return
+	}
+	p.move, p.config = h, h.apply(p.config)
+	p.settings.config = p.config
+	p.logger.Warn("this host does not have the configured address; using its current address instead", "configured", h.from.String(), "current", h.to.String())
+	p.services.start("address check", func(ctx context.Context) error {
+		for clock.Sleep(ctx, addressCheckPause) == nil {
+			if checkHostHas(&net.UDPAddr{IP: h.from}) == nil {
+				return fmt.Errorf("this host has its configured address %s again; the member must be restarted to use it", h.from)
+			}
+		}
+		return nil
+	})
+}

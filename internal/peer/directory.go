@@ -1,0 +1,237 @@
+package peer
+
+import (
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/json"
+	"fmt"
+	"io"
+	"maps"
+	"net/http"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"kvd/internal/member"
+	"kvd/internal/peer/address"
+)
+
+const (
+	// addressPath is where a kvd member says which member and which process it is.
+	addressPath = "/kvd/address"
+
+	headerInstance = "X-Kvd-Instance" // the sender's address.Instance, in hexadecimal
+	headerDialed   = "X-Kvd-Dialed"   // the URL at which a stream was requested
+	headerMoved    = "X-Kvd-Moved"    // the new URLs of a sender that has moved
+
+	// An address is vacant if it accepts no connection within connectTimeout, or gives no response
+	// within askTimeout. The second is longer, because a stalled process still accepts connections.
+	connectTimeout = 2 * time.Second
+	askTimeout     = 8 * time.Second
+
+	maxHeard = 64               // URLs that other members can make this one try
+	heardFor = 15 * time.Second // how long such a URL, or a complaint, is kept unless it is repeated
+	// complaintDelay is how long rejections must continue before they are reported. The last requests
+	// of a process that has just been restarted look like those of a clone.
+	complaintDelay = 2 * time.Second
+)
+
+// addressResponse is the JSON body of the response at addressPath.
+type addressResponse struct {
+	address.Response
+	Others []string `json:"others"` // the URLs at which the server dials the other members
+}
+
+// directory implements both sides of addressPath, and holds what the requests of other members have
+// told this one about addresses. It is safe for concurrent use.
+type directory struct {
+	self      *identity
+	connector *connector
+	memberOf  func(*x509.Certificate) member.ID // may be nil
+	news      chan struct{}                     // signaled when a new URL is heard; capacity 1
+
+	mu        sync.Mutex
+	claims    []string             // see address.Response
+	others    []string             // see addressResponse
+	movedTo   []string             // this member's new URLs; nil unless it has moved
+	heard     map[string]time.Time // URLs that have not been verified, and when they were last heard
+	complaint string               // describes the latest rejection of a clone
+	// firstComplaint and lastComplaint delimit the current series of rejections.
+	firstComplaint, lastComplaint time.Time
+}
+
+func newDirectory(self *identity, dial dialOptions, memberOf func(*x509.Certificate) member.ID) *directory {
+	dial.timeout = connectTimeout
+	return &directory{
+		self: self, connector: dial.connector(0, askTimeout, false), memberOf: memberOf,
+		news: make(chan struct{}, 1), heard: map[string]time.Time{},
+	}
+}
+
+// observe returns the observations that follow from this member's identity.
+func (d *directory) observe() address.Observations {
+	o := address.Observations{Self: d.self.id, Instance: d.self.instance, Cluster: d.self.cluster}
+	if d.self.history != nil {
+		o.History = d.self.history()
+	}
+	if v := d.self.view.Load(); v != nil {
+		o.Members = v.Members()
+	}
+	return o
+}
+
+// announce sets what this member tells others.
+func (d *directory) announce(o address.Observations, hints map[member.ID]string) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.claims, d.others, d.movedTo = o.Claims(), slices.Sorted(maps.Values(hints)), nil
+	for _, m := range o.Members {
+		d.others = append(d.others, m.PeerURLs...)
+	}
+	if o.Moved() {
+		d.movedTo = o.Configured
+	}
+}
+
+// ServeHTTP responds at addressPath, and notes the new URLs of a sender that has moved.
+func (d *directory) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	o := d.observe()
+	if moved := r.Header.Get(headerMoved); moved != "" && d.mayRedirect(r, o) {
+		d.hear(strings.Split(moved, ","))
+	}
+	d.mu.Lock()
+	response := addressResponse{address.Response{Cluster: o.Cluster, History: o.History, Member: o.Self, Instance: o.Instance, Claims: d.claims}, d.others}
+	d.mu.Unlock()
+	writeJSON(w, http.StatusOK, response)
+}
+
+// mayRedirect reports whether the sender of a request may suggest a URL. For a member that uses TLS,
+// that requires a client certificate, which the listener has verified.
+func (d *directory) mayRedirect(r *http.Request, o address.Observations) bool {
+	from, _ := member.ParseID(r.Header.Get(headerFrom)) // 0 on error, which matches no member
+	at := slices.IndexFunc(o.Members, func(m member.Member) bool { return m.ID == from })
+	if at < 0 || r.Header.Get(headerCluster) != o.Cluster.String() {
+		return false
+	}
+	return !slices.ContainsFunc(o.Members[at].PeerURLs, address.Secure) || r.TLS != nil && len(r.TLS.PeerCertificates) > 0 && d.certifies(r.TLS, from)
+}
+
+// certifies reports whether the other end's certificate, if it names a member, names this one.
+func (d *directory) certifies(state *tls.ConnectionState, id member.ID) bool {
+	if d.memberOf == nil || state == nil || len(state.PeerCertificates) == 0 {
+		return true
+	}
+	named := d.memberOf(state.PeerCertificates[0])
+	return named == 0 || named == id
+}
+
+// hear notes URLs at which members may be. It drops those that exceed maxHeard.
+func (d *directory) hear(urls []string) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	for _, u := range usable(urls) {
+		_, known := d.heard[u]
+		if known || len(d.heard) < maxHeard {
+			d.heard[u] = time.Now()
+		}
+		if !known {
+			select {
+			case d.news <- struct{}{}:
+			default:
+			}
+		}
+	}
+}
+
+// heardURLs returns the URLs that were heard recently.
+func (d *directory) heardURLs() []string {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	maps.DeleteFunc(d.heard, func(_ string, at time.Time) bool { return time.Since(at) > heardFor })
+	return slices.Collect(maps.Keys(d.heard))
+}
+
+// complain records the rejection of a clone.
+func (d *directory) complain(text string) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	now := time.Now()
+	if now.Sub(d.lastComplaint) > heardFor {
+		d.firstComplaint = now
+	}
+	d.complaint, d.lastComplaint = text, now
+}
+
+// rejectedAsClone records that another member has rejected this process.
+func (d *directory) rejectedAsClone() {
+	d.complain("other members reject this host as a copy, because another process runs under its member ID; " +
+		"stop this member, and delete its data before you add the host as a new member")
+}
+
+// currentComplaint describes a clone that is being rejected, or returns "".
+func (d *directory) currentComplaint() string {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if time.Since(d.lastComplaint) > heardFor || d.lastComplaint.Sub(d.firstComplaint) < complaintDelay {
+		return ""
+	}
+	return d.complaint
+}
+
+// askAll asks all URLs concurrently. It returns the responses in the order of the URLs, and the URLs
+// at which the members of this cluster that responded dial the others.
+func (d *directory) askAll(ctx context.Context, urls []string) (responses []address.Response, others []string) {
+	ctx, cancel := context.WithTimeout(ctx, askTimeout)
+	defer cancel()
+	all := make([]*addressResponse, len(urls))
+	var asking sync.WaitGroup
+	for i, u := range urls {
+		asking.Go(func() {
+			if r, err := d.ask(ctx, u); err == nil {
+				all[i] = &r
+			}
+		})
+	}
+	asking.Wait()
+	for _, r := range all {
+		if r != nil && r.Cluster == d.self.cluster {
+			responses, others = append(responses, r.Response), append(others, r.Others...)
+		}
+	}
+	return responses, others
+}
+
+// ask asks the server at a URL which member it is. etcd and kvd 1.9 tell only their cluster.
+func (d *directory) ask(ctx context.Context, url string) (r addressResponse, err error) {
+	request, err := http.NewRequestWithContext(ctx, http.MethodGet, url+addressPath, nil)
+	if err != nil {
+		return r, err
+	}
+	d.self.setOwnHeaders(request.Header)
+	d.mu.Lock()
+	if d.movedTo != nil {
+		request.Header.Set(headerMoved, strings.Join(d.movedTo, ","))
+	}
+	d.mu.Unlock()
+	response, err := d.connector.RoundTrip(request)
+	if err != nil {
+		return r, err
+	}
+	defer response.Body.Close()
+	r.URL = url
+	switch response.StatusCode {
+	case http.StatusOK:
+		err = json.NewDecoder(io.LimitReader(response.Body, maxShortResponseBytes)).Decode(&r)
+		if err == nil && (r.Instance == 0 || !d.certifies(response.TLS, r.Member)) {
+			err = fmt.Errorf("%s has not shown that it is member %s", url, r.Member)
+		}
+		return r, err
+	case http.StatusNotFound:
+		report, err := newClient(d.connector, 0).Report(ctx, url)
+		r.Cluster, r.History = report.Cluster, report.History
+		return r, err
+	}
+	return r, fmt.Errorf("%s: unexpected status %d", url, response.StatusCode)
+}

@@ -1,0 +1,262 @@
+package robust
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"kvd/internal/testkit"
+	"kvd/test/oracle"
+)
+
+const (
+	publishedNotice = "address-change: changed this member's peer URLs"
+	blockedMetric   = `kvd_self_healing{mechanism="address-change",state="blocked"}`
+)
+
+// memberList returns the membership that member i knows.
+func (c *cluster) memberList(ctx context.Context, i int) ([]*pb.Member, error) {
+	conn := c.dial(i)
+	defer conn.Close()
+	list, err := pb.NewClusterClient(conn).MemberList(ctx, &pb.MemberListRequest{})
+	return list.GetMembers(), err
+}
+
+// awaitRegistered waits until every member is registered at its configured URL, in its original role.
+func (c *cluster) awaitRegistered() {
+	c.t.Helper()
+	testkit.Retry(c.t, "the members publish their URLs", func(ctx context.Context) error {
+		list, err := c.memberList(ctx, 0)
+		for _, s := range c.members {
+			if !slices.ContainsFunc(list, func(m *pb.Member) bool {
+				return m.Name == s.options.Name && m.IsLearner == s.options.Learner && slices.Equal(m.PeerURLs, []string{s.options.PeerURL})
+			}) {
+				return fmt.Errorf("%s is not at %s in %v (%w)", s.options.Name, s.options.PeerURL, list, err)
+			}
+		}
+		return nil
+	})
+}
+
+// restartAt stops all members, and starts them with the given peer URLs in their configuration.
+func (c *cluster) restartAt(urls ...string) {
+	c.t.Helper()
+	c.kill(c.running()...)
+	for i, s := range c.members {
+		s.options.PeerURL = urls[i]
+	}
+	for i, s := range c.members {
+		s.options.Cluster = c.names()
+		c.launch(i)
+	}
+}
+
+// awaitSettled waits until the members have recorded the URLs that they started with.
+func (c *cluster) awaitSettled() {
+	c.t.Helper()
+	for _, s := range c.members {
+		testkit.Retry(c.t, "the member records its URL", func(context.Context) error {
+			text, err := os.ReadFile(filepath.Join(s.options.DataDir, "member", "kvd", "peer-urls.json"))
+			if err == nil && !strings.Contains(string(text), s.options.PeerURL) {
+				err = fmt.Errorf("it has recorded %s", text)
+			}
+			return err
+		})
+	}
+}
+
+func freeURL(t *testing.T) string { return "http://" + testkit.FreeAddress(t) }
+
+func TestRenumberedHostsServeWithTheirNewConfiguration(t *testing.T) {
+	t.Parallel()
+	n := newNetwork(t, 3)
+	c := newCluster(t, clusterConfig{size: 3, net: n})
+	c.kill(0, 1, 2)
+	for i, s := range n.spaces { // The old addresses stay in the subnet, so connections to them time out.
+		s.address = fmt.Sprintf("10.77.0.%d", 11+i)
+		oracle.SetAddress(t, s.name, "eth0", s.address)
+		n.place(i, &c.members[i].options)
+	}
+	began := time.Now()
+	c.restartAt(c.members[0].options.PeerURL, c.members[1].options.PeerURL, c.members[2].options.PeerURL)
+	for i := range c.members {
+		c.waitServing(i)
+	}
+	t.Logf("all members serve after %v", time.Since(began))
+	c.awaitRegistered()
+	t.Logf("all members have published after %v", time.Since(began))
+	c.checkHashes()
+}
+
+func TestAVoterAndALearnerSwapAddresses(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, clusterConfig{size: 1})
+	learner := &node{options: c.memberOptions(1)}
+	c.members = append(c.members, learner)
+	learner.options.Existing, learner.options.Learner, learner.options.Cluster = true, true, c.names()
+	testkit.Value(c.members[0].Client().MemberAddAsLearner(t.Context(), []string{learner.options.PeerURL}))(t)
+	c.launch(1)
+	c.awaitRegistered()
+	c.awaitSettled()
+	c.restartAt(learner.options.PeerURL, c.members[0].options.PeerURL)
+	c.awaitRegistered()
+}
+
+func TestASingleMemberPublishesItsNewAddress(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, clusterConfig{size: 1})
+	c.awaitSettled()
+	c.restartAt(freeURL(t))
+	c.awaitRegistered()
+	c.members[0].WaitLog(publishedNotice)
+}
+
+func TestAMemberMovesAmongEtcdMembers(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, clusterConfig{size: 2, server: oracle.Etcd(t)})
+	c.kill(1)
+	moved := c.members[1]
+	moved.bin = oracle.Kvd(t)
+	c.launch(1)
+	moved.WaitReady()
+	(&cluster{t: t, members: c.members[1:]}).awaitSettled()
+	c.kill(1)
+	moved.options.PeerURL = freeURL(t)
+	moved.options.Cluster = c.names()
+	c.launch(1)
+	c.awaitRegistered()
+}
+
+// Member 1 is updated first and restarted with its old configuration. Member 2 really moves, and its
+// publication shows that member 1 has had the time to make the same decision.
+func TestAMemberDoesNotUndoAnUpdate(t *testing.T) {
+	t.Parallel()
+	c := newCluster(t, clusterConfig{size: 3})
+	c.awaitSettled()
+	planned := []string{freeURL(t)}
+	testkit.Retry(t, "the update", func(ctx context.Context) error {
+		status, err := c.status(ctx, 1)
+		if err == nil {
+			_, err = c.members[1].Client().MemberUpdate(ctx, status.Header.MemberId, planned)
+		}
+		return err
+	})
+	c.restartAt(c.members[0].options.PeerURL, c.members[1].options.PeerURL, freeURL(t))
+	c.members[2].WaitLog(publishedNotice)
+	c.waitServing(1)
+	if log := c.members[1].Log(); strings.Contains(log, "address-change") {
+		t.Errorf("the updated member has acted:\n%s", log)
+	}
+	c.restartAt(c.members[0].options.PeerURL, planned[0], c.members[2].options.PeerURL)
+	c.awaitRegistered()
+}
+
+func TestACloneIsRejectedAndReported(t *testing.T) {
+	t.Parallel()
+	for name, advertises := range map[string]bool{"with its own address": true, "with the address of the original": false} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			c := newCluster(t, clusterConfig{size: 2})
+			c.awaitSettled()
+			original := c.members[1]
+			o := original.options
+			o.DataDir, o.ClientURL, o.PeerURL = filepath.Join(t.TempDir(), "data"), freeURL(t), freeURL(t)
+			if !advertises {
+				o.Args = append(slices.Clone(o.Args), "--initial-advertise-peer-urls="+original.options.PeerURL)
+			}
+			c.kill(1)
+			testkit.Output(t, "cp", "-a", original.options.DataDir, o.DataDir)
+			c.launch(1)
+			c.waitServing(1)
+
+			clone := oracle.Launch(t, c.bin, o)
+			clone.WaitLog("and delete its data")
+			c.members[0].WaitLog("member m2 runs twice")
+			if clone.Metric(t, blockedMetric) != 1 {
+				t.Error("the clone does not report that it is blocked")
+			}
+			c.waitServing(1)
+
+			// With the clone's vote, the first member would have a quorum.
+			c.kill(1)
+			testkit.Retry(t, "the first member has no leader", func(ctx context.Context) error {
+				status, err := c.status(ctx, 0)
+				if err == nil && status.Leader != 0 {
+					err = fmt.Errorf("its leader is %x", status.Leader)
+				}
+				return err
+			})
+			if clone.Ready(3*election) == nil {
+				t.Error("the clone has taken the place of its original")
+			}
+			c.launch(1)
+			c.waitServing(0)
+			c.awaitRegistered()
+		})
+	}
+}
+
+// The hosts boot with other addresses, and their configuration files keep the old ones.
+func TestHostsWithTheBuiltInCAFollowTheirAddresses(t *testing.T) {
+	t.Parallel()
+	for name, c := range map[string]struct {
+		last    []int // the last byte of each host's new address
+		resolve bool  // the members' names resolve to the new addresses
+	}{
+		"one host keeps its address": {last: []int{11, 12, 3}},
+		"two swap and names resolve": {last: []int{2, 1, 13}, resolve: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			n := newNetwork(t, 3)
+			var hosts []*managed
+			for i, name := range []string{"one", "two", "three"} {
+				h := &managed{Host: oracle.NewHost(t, name), t: t}
+				h.Under, h.IP, h.PeerPort = n.spaces[i].enter(), n.spaces[i].address, "2380"
+				hosts = append(hosts, h)
+			}
+			formCluster(t, hosts...)
+			awaitSigners(t, hosts, 2)
+			hosts[0].MustKvctl("put", "greeting", "hello")
+			names := ""
+			for i, h := range hosts {
+				h.Kill()
+				h.IP = fmt.Sprintf("10.77.0.%d", c.last[i])
+				oracle.SetAddress(t, n.spaces[i].name, "eth0", h.IP)
+				if c.resolve {
+					names += h.IP + " " + h.Name + "\n"
+				}
+			}
+			hostsFile := filepath.Join(t.TempDir(), "hosts")
+			testkit.Must(t, os.WriteFile(hostsFile, []byte(names), 0o600))
+			began := time.Now()
+			for _, h := range hosts {
+				h.Under = append(h.Under, "unshare", "--mount", "sh", "-c", `mount --bind "$0" /etc/hosts && exec "$@"`, hostsFile)
+				h.Launch()
+			}
+			for _, h := range hosts {
+				h.WaitReady()
+			}
+			t.Logf("all members serve after %v", time.Since(began))
+			for _, h := range hosts {
+				testkit.Retry(t, h.Name+" publishes its address", func(context.Context) error {
+					list, err := h.Kvctl("member", "list")
+					if err == nil && !strings.Contains(list, h.Name+", https://"+h.IP+":2380,") {
+						err = fmt.Errorf("the members are\n%s", list)
+					}
+					return err
+				})
+			}
+			if said := hosts[2].MustKvctl("get", "greeting"); !strings.Contains(said, "hello") {
+				t.Errorf("the data is %q", said)
+			}
+		})
+	}
+}
