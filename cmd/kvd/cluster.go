@@ -91,6 +91,11 @@ You can also run this command on an existing member to get new certificates. Do
 so if the member's address has changed, or if its certificates are lost or were
 issued by an earlier CA. The member keeps its data.
 
+The command also replaces a member. It moves this host's data aside if the data
+is damaged, or if it is left over from before a removal, recovery or restore. It
+removes a member with this host's name if that member is down and the others
+have quorum. It shows this plan and asks for confirmation first.
+
 Every user of a host can see a command's arguments. To keep the token secret,
 pass "-" to read it from standard input, use --token-file, or set
 ` + provision.TokenVariable + `.`

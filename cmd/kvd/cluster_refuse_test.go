@@ -46,7 +46,7 @@ func TestARefusedJoinSaysWhyAndLeavesNothing(t *testing.T) {
 	member.client(t)
 	member.signal(t, syscall.SIGKILL)
 	member.status(t)
-	wantRefusedUnchanged(t, one, there, "contains the data of a member of another cluster", "join", token)
+	wantRefusedUnchanged(t, one, there, "contains the data of a ", "join", token) // The rest depends on what the database had at the kill.
 	founder := newTestHost(t, "two")
 	founder.sets(t, startManually, "create")
 	wantRefusedUnchanged(t, one, founder, "contains the certificates of another cluster", "join", token)

@@ -97,8 +97,7 @@ func TestAClusterWhoseHostsHaveAllMovedIsFoundedAgainWithItsData(t *testing.T) {
 	one.address, two.address = "127.0.0.11", "127.0.0.12"
 	one.addConfig(t, "force-new-cluster = true\n")
 	token := tokenWord.FindString(ends(t, one.typed(t, "create"), 0, "The cluster has 1 member"))
-	ends(t, two.typed(t, "reset", "--yes"), 0)
-	ends(t, two.typed(t, "join", token), 0, "The cluster has 2 members")
+	ends(t, two.typed(t, "join", token, "--yes"), 0, "The cluster has 2 members")
 	two.wantGreeting(t)
 }
 

@@ -25,10 +25,12 @@ stop() { if [ -s pid ]; then kill "$(cat pid)"; flock running true; rm pid; fi; 
 start() {
 	[ -s pid ] && return
 	: >log
-	flock running sh -c 'echo $$ >pid; exec env -i PATH="$PATH" "$0" --config-file="$PWD/kvd.toml"' %q >log 2>&1 </dev/null &
+	rm -f unfit
+	{ flock running sh -c 'echo $$ >pid; exec env -i PATH="$PATH" "$0" --config-file="$PWD/kvd.toml"' %q; [ $? = 65 ] && : >unfit; } >log 2>&1 </dev/null &
 	until grep -q 'ready to serve client requests' log; do kill -0 $! || exit 1; sleep 0.02; done
 }
 case "$*" in
+show*ExecMainStatus*) [ -e unfit ] && echo ActiveState=failed && echo ExecMainStatus=65 ;;
 show*) cat user ;;
 'start kvd') start ;;
 'restart kvd') stop; start ;;

@@ -15,13 +15,19 @@ import (
 	"kvd/internal/provision"
 )
 
-const memberUsage = `"kvd member rejoin" replaces a member whose data is lost or corrupt. It removes
-the member from its cluster, adds it again under a new ID, and moves its data
-aside. At its next start, the member fetches the data from the other members.
+const memberUsage = `"kvd member rejoin" replaces a member whose data is lost, corrupt, or left over
+from before a recovery or restore. It removes the member from its cluster, stops
+the service, adds the member again under a new ID, and moves its data aside. It
+then enables and starts the service, and waits until the member has fetched the
+data from the other members. It shows this plan and asks for confirmation first.
 
-Run the command on the member's host while kvd is stopped, and then start kvd.
-If the command is interrupted, run it again. If the cluster uses the built-in
-CA, the command changes nothing and prints the steps to join the host again.
+Run the command as root on the member's host. If it is interrupted, run it
+again. It rejects a member that is running and healthy, and a change that would
+cause quorum loss. If no packaged service runs the member, stop kvd first and
+start it afterward.
+
+With the built-in CA, the command needs the member's certificate. If the cluster
+no longer accepts it, use "kvd cluster join".
 
 Usage:
   kvd member rejoin [flags]
@@ -37,11 +43,12 @@ Flags:
                          member list, or from the members in initial-cluster)
   -h, --help             help for rejoin
       --key file         Private key of the client certificate
+      --no-start         Do not stop or start the service
       --user string      NAME[:PASSWORD] to log in with; if the password is
                          omitted, it is read from KVD_PASSWORD
-      --voter            Add the member as a voter. By default it is added as a
-                         learner and promoted once it has caught up, so that
-                         the other members do not have to wait for it
+      --voter            Add the member as a voter, unless that would cause
+                         quorum loss. By default it is added as a learner and
+                         promoted once it has caught up
       --yes              Do not ask for confirmation
 
 The command also accepts the daemon's flags; "kvd --help-all" lists them.
@@ -53,7 +60,7 @@ The command also accepts the daemon's flags; "kvd --help-all" lists them.
 func parseRejoinOptions(args []string) (o provision.RejoinOptions, rest []string, err error) {
 	o.RetryFor = 30 * time.Second
 	var endpoints string
-	switches := map[string]*bool{"--dry-run": &o.DryRun, "--yes": &o.Yes, "--voter": &o.Voter, "--delete": &o.Delete}
+	switches := map[string]*bool{"--dry-run": &o.DryRun, "--yes": &o.Yes, "--voter": &o.Voter, "--delete": &o.Delete, "--no-start": &o.NoStart}
 	values := map[string]*string{"--endpoints": &endpoints, "--user": &o.User, "--cacert": &o.CACert, "--cert": &o.Cert, "--key": &o.Key}
 	for i := 0; i < len(args); i++ {
 		name, value, given := strings.Cut(args[i], "=")

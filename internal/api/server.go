@@ -235,6 +235,12 @@ func (s *Server) AddLearner(ctx context.Context, peerURL string) error {
 	return plainError(err)
 }
 
+// RemoveMember removes a member for internal use, without checking permissions.
+func (s *Server) RemoveMember(ctx context.Context, id member.ID) error {
+	_, err := s.cluster.memberRemove(ctx, &pb.MemberRemoveRequest{ID: uint64(id)}, nil)
+	return plainError(err)
+}
+
 // MoveMember changes a member's peer URLs for internal use, without checking permissions.
 func (s *Server) MoveMember(ctx context.Context, id member.ID, peerURLs []string) error {
 	_, err := s.cluster.memberUpdate(ctx, &pb.MemberUpdateRequest{ID: uint64(id), PeerURLs: peerURLs}, nil)

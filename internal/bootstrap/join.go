@@ -28,6 +28,9 @@ func (c candidate) join(ctx context.Context, seeds []Seed) (*identity, error) {
 	if err != nil {
 		return nil, fmt.Errorf("cannot fetch cluster info from peer urls: %w", err)
 	}
+	if prepared, err := ReadRejoin(c.o.DataDir); err == nil && prepared != nil {
+		seeds = prepared.seedsIn(report, own)
+	}
 	members := report.Members
 	slices.SortFunc(members, func(a, b member.Member) int { return slices.Compare(sorted(a.PeerURLs), sorted(b.PeerURLs)) })
 	matched, err := c.match(ctx, members, seeds)

@@ -66,6 +66,22 @@ func (c candidate) identify(ctx context.Context) (*identity, error) {
 	return as, nil
 }
 
+// seedsIn returns the members in report as seeds, with own in place of the rejoining member. Other
+// hosts may have left or joined since the file was written. If the rejoining member is not in the
+// report, seedsIn returns the stored members.
+func (r *Rejoin) seedsIn(report member.Report, own Seed) []Seed {
+	if _, listed := report.Member(r.Member); !listed {
+		return r.Cluster
+	}
+	seeds := []Seed{own}
+	for _, m := range report.Members {
+		if m.ID != r.Member {
+			seeds = append(seeds, Seed{Name: m.ID.String(), PeerURLs: m.PeerURLs})
+		}
+	}
+	return seeds
+}
+
 // ReadRejoin reads the rejoin file. It returns nil if there is none.
 func ReadRejoin(dataDir string) (*Rejoin, error) {
 	path := filepath.Join(dataDir, RejoinFile)

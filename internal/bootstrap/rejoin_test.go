@@ -242,10 +242,11 @@ func TestTheNextStartJoinsAsItWasPrepared(t *testing.T) {
 			t.Errorf("got %v, want %q", err, c.want)
 		}
 	}
-	o.Peers = &fixedPeers{there}
+	// Another host has joined since the file was written.
+	o.Peers = &fixedPeers{append(there, member.Member{ID: 7, Name: "n3", PeerURLs: []string{"http://127.0.0.1:2400"}})}
 	for range 2 { // The WAL stays empty until the leader makes contact, so the prepared rejoin still applies.
 		m := testkit.Value(Open(t.Context(), o))(t)
-		if m.ID != 5 || m.Cluster != 77 || len(m.Remotes) != 2 {
+		if m.ID != 5 || m.Cluster != 77 || len(m.Remotes) != 3 {
 			t.Errorf("it is member %s of %s, and knows of %v", m.ID, m.Cluster, m.Remotes)
 		}
 		testkit.Must(t, m.Close())

@@ -7,11 +7,14 @@ import (
 	"fmt"
 	"io/fs"
 	"log/slog"
+	"maps"
 	"net/http"
 	"os"
 	"path/filepath"
+	"strings"
 
 	"github.com/prometheus/client_golang/prometheus"
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
 	"kvd/internal/api"
@@ -24,6 +27,7 @@ import (
 	"kvd/internal/pki"
 	"kvd/internal/pki/admin"
 	"kvd/internal/replica"
+	"kvd/internal/state"
 	"kvd/internal/systemd"
 )
 
@@ -232,6 +236,8 @@ type caCluster struct {
 	replica *replica.Replica
 	api     *api.Server
 	config  *config.Config
+	self    member.ID
+	peers   *peer.Transport
 }
 
 // Members implements pki.Cluster.
@@ -244,6 +250,16 @@ func (j caCluster) Members(ctx context.Context) ([]member.Member, error) {
 
 // AddLearner implements pki.Cluster.
 func (j caCluster) AddLearner(ctx context.Context, peerURL string) error {
+	v := j.replica.View()
+	for _, a := range v.Alarms {
+		if a.Type != pb.AlarmType_CORRUPT || !v.Members.Removed(a.Member) {
+			continue
+		}
+		disarm := &pb.AlarmRequest{Action: pb.AlarmRequest_DEACTIVATE, MemberID: uint64(a.Member), Alarm: a.Type}
+		if _, err := j.replica.Propose(ctx, &state.Request{Alarm: disarm}, nil); err != nil {
+			return fmt.Errorf("clear the alarm of the removed member %s: %w", a.Member, err)
+		}
+	}
 	err := j.api.AddLearner(ctx, peerURL)
 	if err != nil && err.Error() == rpctypes.ErrUnhealthy.Error() {
 		return errors.New("all members must be up and connected for at least five seconds")
@@ -251,11 +267,39 @@ func (j caCluster) AddLearner(ctx context.Context, peerURL string) error {
 	return err
 }
 
+// Remove implements pki.Cluster.
+func (j caCluster) Remove(ctx context.Context, id member.ID) error {
+	return j.api.RemoveMember(ctx, id)
+}
+
+// Health implements pki.Cluster.
+func (j caCluster) Health() pki.Health {
+	v, h := j.replica.View(), pki.Health{Self: j.self}
+	for _, m := range v.Members.Members() {
+		if m.ID == j.self || !j.peers.ActiveSince(m.ID).IsZero() {
+			h.Connected = append(h.Connected, m.ID)
+		}
+	}
+	for _, a := range v.Alarms {
+		if a.Type == pb.AlarmType_CORRUPT {
+			h.Corrupt = append(h.Corrupt, a.Member)
+		}
+	}
+	return h
+}
+
 // Known implements pki.Cluster.
 func (j caCluster) Known() pki.Membership { return j.replica.View().Members }
 
 // Settings implements pki.Cluster.
-func (j caCluster) Settings() map[string]string { return sharedSettings(j.config) }
+func (j caCluster) Settings() map[string]string {
+	settings := map[string]string{}
+	maps.Copy(settings, sharedSettings(j.config))
+	if targets := j.config.Backup.Targets; len(targets) > 0 {
+		settings["backup"] = strings.Join(targets, ",")
+	}
+	return settings
+}
 
 // Move changes a member's peer URLs. See pki.Fleet.
 func (j caCluster) Move(ctx context.Context, id member.ID, urls []string) error {

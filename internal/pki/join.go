@@ -37,6 +37,10 @@ type joinRequest struct {
 	// DryRun carries the signing request in place of Request when the server must not change
 	// anything. A server that does not support dry runs then sees an empty Request and rejects it.
 	DryRun []byte `json:"trial,omitempty"`
+	// Preview, together with DryRun, asks for a Preview.
+	Preview bool `json:"preview,omitempty"`
+	// Replaces is the dead member with the host's name that the user has agreed to remove, or 0.
+	Replaces member.ID `json:"replaces,omitempty"`
 	// IsRemoved, if set, turns the request into a query whether that member was removed.
 	IsRemoved member.ID `json:"inquiry,omitempty"`
 	// Rejoin, if set, replaces all other fields.
@@ -57,6 +61,7 @@ type JoinResponse struct {
 	// Settings holds the options that must be the same on all members, keyed by name.
 	Settings map[string]string `json:"settings,omitempty"`
 
+	Preview  *Preview       `json:"preview,omitempty"`
 	Delivery *signedMessage `json:"delivery,omitempty"` // the certificates, if the request had no token
 	Removed  bool           `json:"removed,omitempty"`  // the response to IsRemoved
 
@@ -99,6 +104,8 @@ type joiningHost struct {
 	serves     bool              // that member has loaded certificates from the built-in CA
 	bound      bool              // the signed request includes this connection's channel binding
 	dryRun     bool
+	preview    bool
+	replaces   member.ID
 	from, to   net.Addr // the remote and local addresses of the connection
 }
 
@@ -112,6 +119,7 @@ func (q *joinRequest) parse(conn net.Conn) (*joiningHost, error) {
 	a := &joiningHost{
 		JoinedHost: JoinedHost{Key: hex.EncodeToString(sum[:]), Name: q.Name, URL: q.PeerURL}, key: request.PublicKey, rawKey: request.RawSubjectPublicKeyInfo,
 		clock: q.Clock, memberID: q.Member, serves: q.Serves, dryRun: q.DryRun != nil, from: conn.RemoteAddr(), to: conn.LocalAddr(),
+		preview: q.Preview, replaces: q.Replaces,
 	}
 	binding := channelBinding(conn)
 	a.bound = binding != "" && request.Subject.SerialNumber == binding

@@ -34,19 +34,30 @@ type JoinClient struct {
 	// VerifyServer verifies the server's certificate chain in a cluster that uses an external CA.
 	// It is nil if the built-in CA issues this host's certificates.
 	VerifyServer func(shown []*x509.Certificate) error
+	// Replaces is the member that the cluster removes before it adds this host, or 0. See Preview.
+	Replaces member.ID
 	// Sent is set as soon as a member may have received a request other than a dry run.
 	Sent bool
 }
 
+// sendMode selects what a request with a token asks for.
+type sendMode int
+
+const (
+	sendJoin sendMode = iota
+	sendDryRun
+	sendPreview // a dry run that also asks for a Preview
+)
+
 // Join asks to join the cluster and returns the progress. It is idempotent. A host that has a
 // member's data receives certificates for that member, even at a new address and without a quorum.
-func (c *JoinClient) Join(ctx context.Context) (*JoinResponse, error) { return c.send(ctx, false) }
+func (c *JoinClient) Join(ctx context.Context) (*JoinResponse, error) { return c.send(ctx, sendJoin) }
 
 // Check is a dry run of Join. It changes nothing, and reports any rejection that the server can
 // determine without connecting back to this host. It returns nil if the server does not support dry
 // runs.
 func (c *JoinClient) Check(ctx context.Context) error {
-	_, err := c.send(ctx, true)
+	_, err := c.send(ctx, sendDryRun)
 	if rejection := asRejection(err); rejection != nil && rejection.Reason == reasonUnreadable {
 		return nil
 	}
@@ -55,7 +66,8 @@ func (c *JoinClient) Check(ctx context.Context) error {
 
 // send sends the request to the first reachable address in the token. A server that fails
 // verification learns nothing but the protocol name.
-func (c *JoinClient) send(ctx context.Context, dryRun bool) (*JoinResponse, error) {
+func (c *JoinClient) send(ctx context.Context, mode sendMode) (*JoinResponse, error) {
+	dryRun := mode != sendJoin
 	ctx, cancel := context.WithTimeout(ctx, joinTimeout)
 	defer cancel()
 	var all []error
@@ -70,6 +82,7 @@ func (c *JoinClient) send(ctx context.Context, dryRun bool) (*JoinResponse, erro
 			return nil, errors.Join(err, conn.Close())
 		}
 		q.Secret, c.Sent = c.Token.Secret[:], c.Sent || !dryRun
+		q.Preview, q.Replaces = mode == sendPreview, c.Replaces
 		if dryRun {
 			q.DryRun, q.Request = q.Request, nil
 		}

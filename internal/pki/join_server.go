@@ -23,6 +23,8 @@ const (
 	maxJoinConns   = 16               // concurrent connections
 )
 
+var errMigrating = errors.New("new hosts cannot join until every existing member has run this command to get its certificates")
+
 // Membership lists the current members and remembers the removed ones.
 type Membership interface {
 	Members() []member.Member
@@ -35,7 +37,11 @@ type Cluster interface {
 	Members(ctx context.Context) ([]member.Member, error)
 	// Known returns the local membership, which may be stale.
 	Known() Membership
+	// Health returns the local view of the members' condition.
+	Health() Health
+	// AddLearner adds a learner, and clears the CORRUPT alarms of removed members.
 	AddLearner(ctx context.Context, peerURL string) error
+	Remove(ctx context.Context, id member.ID) error
 	// Settings returns the options that must be the same on all members, keyed by name.
 	Settings() map[string]string
 }
@@ -145,13 +151,15 @@ func (s *JoinServer) handleToken(ctx context.Context, a *CA, secret [secretBytes
 		}
 	}
 	switch {
+	case host.preview:
+		return &JoinResponse{Preview: s.preview(ctx, k, record, host, now)}, nil
 	case host.memberID != 0 && !a.External():
 		return s.reissueByToken(ctx, a, record, host)
 	case host.dryRun:
 		_, err := host.findMember(s.cluster.Known().Members(), earlier)
 		return &JoinResponse{}, err
 	case k.step == Migrating:
-		return nil, errors.New("new hosts cannot join until every existing member has run this command to get its certificates")
+		return nil, errMigrating
 	}
 	existing, all, err := s.findOrAddMember(ctx, record, host, now)
 	if err != nil {
@@ -186,6 +194,9 @@ func (s *JoinServer) issue(a *CA, host *joiningHost, existing *member.Member, al
 func (s *JoinServer) findOrAddMember(ctx context.Context, i *TokenRecord, host *joiningHost, now time.Time) (*member.Member, []member.Member, error) {
 	all, err := s.cluster.Members(ctx)
 	if err != nil {
+		return nil, nil, err
+	}
+	if all, err = s.removeReplaced(ctx, all, i, host, now); err != nil {
 		return nil, nil, err
 	}
 	earlier := i.host(host.Key)

@@ -25,6 +25,8 @@ type fakeCluster struct {
 	all        []member.Member
 	removed    []member.ID
 	leaderless bool
+	down       []member.ID
+	corrupt    []member.ID
 }
 
 // fakeMembership is a snapshot of a fakeCluster.
@@ -59,7 +61,26 @@ func (p *fakeCluster) AddLearner(_ context.Context, url string) error {
 	if slices.ContainsFunc(p.all, func(m member.Member) bool { return m.Learner }) {
 		return member.ErrTooManyLearners
 	}
-	p.all = append(p.all, member.Member{ID: member.ID(len(p.all) + 1), PeerURLs: []string{url}, Learner: true})
+	p.all = append(p.all, member.Member{ID: member.ID(len(p.all) + len(p.removed) + 1), PeerURLs: []string{url}, Learner: true})
+	return nil
+}
+
+func (p *fakeCluster) Health() Health {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	h := Health{Self: 1, Corrupt: p.corrupt}
+	for _, m := range p.all {
+		if !slices.Contains(p.down, m.ID) {
+			h.Connected = append(h.Connected, m.ID)
+		}
+	}
+	return h
+}
+
+func (p *fakeCluster) Remove(_ context.Context, id member.ID) error {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.all, p.removed = slices.DeleteFunc(p.all, func(m member.Member) bool { return m.ID == id }), append(p.removed, id)
 	return nil
 }
 

@@ -32,6 +32,7 @@ type dataDirectory struct {
 	path      string
 	layout    bootstrap.Options
 	member    member.ID // the member that the data belongs to; 0 if there is no data
+	damage    error     // why the WAL does not identify the member; nil if it does or if there is none
 	created   bool      // prepare created the directory
 }
 

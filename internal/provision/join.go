@@ -14,7 +14,7 @@ import (
 // A join consists of these steps:
 //
 //	member     creates a token         dataDirectory.createToken, or "kvctl cluster invite"
-//	this host  plans                   joinAction: new member, returning member, or migration
+//	this host  plans                   joinAction: new member, replacement, returning member, or migration
 //	this host  sends the request       joinRequest.send, through pki.JoinClient
 //	member     checks the token, connects back, adds a learner and signs: pki.JoinServer
 //	this host  installs the response   join.install: certificates, rejoin file, settings, start
@@ -35,17 +35,46 @@ type join struct {
 	// reset moves aside a single-member cluster that was bootstrapped on this host. It is nil if
 	// there is none.
 	reset *reset
+	// replacement is nil unless this host takes the place of an earlier member.
+	replacement *replacement
 }
 
 // joinAction checks that this host can become a member of the token's cluster, and returns the
 // action that makes it one.
 func joinAction(ctx context.Context, s setup, token pki.Token) (action, []error) {
-	o, hasData := s.options, s.data.member != 0
+	o := s.options
 	j := &join{setup: s, request: &joinRequest{Console: s.Console, data: s.data, token: token, name: o.Name, peerURL: o.peerURL(), external: o.external}}
 	trusted, err := s.data.read(pki.TLSDirectory, pki.MembersCAFile)
 	if err != nil {
 		return nil, []error{err}
 	}
+	preview, err := j.preview(ctx)
+	sameCA := token.MatchesCA(trusted)
+	if preview != nil {
+		r := &replacement{Preview: preview, reason: j.whyUnfit(ctx, preview, sameCA)}
+		empty := s.data.member == 0 && s.data.damage == nil && (trusted == nil || sameCA || o.external != nil)
+		if r.reason != "" || empty && (r.Replaces != 0 || o.replace) {
+			return j.run, j.planReplacement(r)
+		}
+	}
+	switch {
+	case s.data.damage != nil:
+		return nil, []error{err, s.data.damage}
+	case o.replace && s.member.isRunning():
+		return nil, []error{errHealthy}
+	case o.replace:
+		return nil, []error{err, errors.New(`nothing was changed: the cluster cannot replace this member; run "kvctl cluster invite" on another host, and then "kvd cluster join TOKEN" on this host`)}
+	}
+	run, problems := j.planOrdinary(ctx, trusted)
+	if preview != nil && preview.Replaces != 0 && preview.Replaces == s.data.member && preview.Obstacle == "" && !o.NoStart {
+		run = j.orReplace(run)
+	}
+	return run, problems
+}
+
+// planOrdinary plans a join that replaces no member. trusted holds the CAs that the host trusts.
+func (j *join) planOrdinary(ctx context.Context, trusted []byte) (action, []error) {
+	s, o, token, hasData := j.setup, j.options, j.request.token, j.data.member != 0
 	// A malformed token has no addresses. It is reported separately, and must not count as a CA
 	// mismatch.
 	otherCA := token.Addresses != nil && !token.MatchesCA(trusted) && o.external == nil
@@ -158,6 +187,9 @@ func (j *join) run(ctx context.Context) error {
 // confirmPlan asks for confirmation if the plan abandons a cluster or --ask was given. It validates
 // the token first, so that the user does not confirm a join that must fail.
 func (j *join) confirmPlan(ctx context.Context) error {
+	if j.replacement != nil {
+		return j.confirmReplacement()
+	}
 	if j.reset == nil && (!j.options.Ask || !j.config.hasChanges()) {
 		return nil
 	}
@@ -175,6 +207,9 @@ func (j *join) confirmPlan(ctx context.Context) error {
 
 // prepare prepares the data directory for a member of the token's cluster.
 func (j *join) prepare(ctx context.Context) error {
+	if err := j.clearData(ctx); err != nil {
+		return err
+	}
 	if j.reset != nil {
 		if err := j.reset.run(ctx); err != nil {
 			return err
@@ -225,6 +260,9 @@ func (j *join) isVoter(ctx context.Context) bool {
 // install stores the cluster's response, writes the settings and starts the member.
 func (j *join) install(ctx context.Context, response *pki.JoinResponse) error {
 	if err := j.store(response); err != nil {
+		return err
+	}
+	if err := j.adoptBackup(response.Settings); err != nil {
 		return err
 	}
 	inherited := j.inheritCompaction(response.Settings)

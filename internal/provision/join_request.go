@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"kvd/internal/clock"
+	"kvd/internal/member"
 	"kvd/internal/pki"
 )
 
@@ -23,6 +24,7 @@ type joinRequest struct {
 	token    pki.Token
 	name     string
 	peerURL  string
+	replaces member.ID            // the dead member to remove first; 0 if none
 	external *externalCertificate // nil if the cluster issues the certificate
 
 	client *pki.JoinClient // set by open
@@ -37,7 +39,7 @@ func isRejection(err error) bool {
 func isSigned(r *pki.JoinResponse) bool { return r.Certificates != nil }
 
 func (r *joinRequest) newClient() *pki.JoinClient {
-	return &pki.JoinClient{Token: r.token, Name: r.name, PeerURL: r.peerURL, Member: r.data.member}
+	return &pki.JoinClient{Token: r.token, Name: r.name, PeerURL: r.peerURL, Member: r.data.member, Replaces: r.replaces}
 }
 
 // open loads the host's key and certificate. It generates a key if there is none.
@@ -61,17 +63,30 @@ func (r *joinRequest) open() (err error) {
 // check validates the token with the cluster before the user is prompted. It changes neither this
 // host nor the cluster. keepsKey reports whether the host will keep the key that is in its data
 // directory.
-func (r *joinRequest) check(ctx context.Context, keepsKey bool) (err error) {
-	if r.external != nil || keepsKey && r.data.hasKey() {
-		err = r.open()
-	} else {
-		r.client = r.newClient()
-		r.client.Key, _, err = pki.NewKey()
-	}
-	if err != nil {
+func (r *joinRequest) check(ctx context.Context, keepsKey bool) error {
+	if err := r.openForDryRun(keepsKey); err != nil {
 		return err
 	}
 	return explainUnreachable(r.client.Check(ctx))
+}
+
+// preview is like check, but asks what would happen if this host joined as a new member.
+func (r *joinRequest) preview(ctx context.Context, keepsKey bool) (*pki.Preview, error) {
+	if err := r.openForDryRun(keepsKey); err != nil {
+		return nil, err
+	}
+	p, err := r.client.Preview(ctx)
+	return p, explainUnreachable(err)
+}
+
+// openForDryRun is like open, but stores no key.
+func (r *joinRequest) openForDryRun(keepsKey bool) (err error) {
+	if r.external != nil || keepsKey && r.data.hasKey() {
+		return r.open()
+	}
+	r.client = r.newClient()
+	r.client.Key, _, err = pki.NewKey()
+	return err
 }
 
 // serveIdentity listens on the peer URL and presents the host's key until stop is called.

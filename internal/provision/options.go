@@ -45,6 +45,9 @@ type Options struct {
 	route         func(found []string) string
 	chosenByRoute bool // route selected Address from several addresses
 
+	joining bool // the command is a join, which can set unreadable data aside
+	replace bool // the join replaces a stopped member even if it shows no damage
+
 	Wait time.Duration // how long to wait for promotion to voter
 	// Given reports whether a flag was set on the command line.
 	Given      func(flag string) bool

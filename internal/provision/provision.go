@@ -64,6 +64,7 @@ func PlanCreate(ctx context.Context, o *Options, c Console) (*Plan, error) {
 
 // PlanJoin plans "kvd cluster join". The error lists every problem that it found.
 func PlanJoin(ctx context.Context, o *Options, token pki.Token, c Console) (*Plan, error) {
+	o.joining = true
 	o.route = func([]string) string { return sourceAddress(token.Addresses) }
 	return planSetup(ctx, o, c, func(s setup) (action, []error) { return joinAction(ctx, s, token) })
 }
@@ -99,6 +100,9 @@ func inspect(o *Options, c Console) (setup, error) {
 // planSetup completes the options, inspects the host and calls plan. It reports all problems at once.
 func planSetup(ctx context.Context, o *Options, c Console, plan func(setup) (action, []error)) (*Plan, error) {
 	s, err := inspect(o, c)
+	if o.joining && errors.Is(err, errUnreadableWAL) && !errors.Is(err, fs.ErrPermission) {
+		s.data.damage, err = err, nil
+	}
 	if s.config.Config != nil {
 		o.defaultsFromConfig(s.config.Config)
 	}
@@ -245,6 +249,10 @@ func (s setup) showChanges() {
 // askForStart tells a user of --no-start to start the member. The next run detects the member
 // through its local socket, which by default exists only if systemd starts the member.
 func (s setup) askForStart() {
+	if s.options.replace {
+		s.Printf("Done. Start kvd now. It fetches the data, and is promoted to voter once it has caught up.")
+		return
+	}
 	s.Printf(startManually)
 	switch {
 	case s.member.socket == "":

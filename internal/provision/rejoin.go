@@ -27,10 +27,24 @@ type cluster interface {
 	// members returns the member list. It needs quorum.
 	members(ctx context.Context) (member.ClusterID, []member.Member, error)
 	remove(ctx context.Context, id member.ID) error
-	add(ctx context.Context, peerURLs []string, learner bool) (member.ID, error)
-	// disarm clears a member's CORRUPT alarm, if it has one. It returns the other members that
-	// still have the alarm.
-	disarm(ctx context.Context, id member.ID) (corrupt []member.ID, err error)
+	// add returns the new member's ID and the new member list. A separate request for the list
+	// would fail if the new member were needed for quorum.
+	add(ctx context.Context, peerURLs []string, learner bool) (member.ID, []member.Member, error)
+	update(ctx context.Context, id member.ID, peerURLs []string) error
+	// corrupt returns the members that have a CORRUPT alarm. 0 means the whole cluster.
+	corrupt(ctx context.Context) ([]member.ID, error)
+	// disarm clears a member's CORRUPT alarm.
+	disarm(ctx context.Context, id member.ID) error
+	// responds reports whether a member of the given cluster is running at m's URLs.
+	responds(ctx context.Context, id member.ClusterID, m member.Member) bool
+	// listens reports whether any of the URLs accepts connections.
+	listens(urls []string) bool
+}
+
+// memberService stops and starts the member on this host.
+type memberService interface {
+	halt(ctx context.Context) error
+	launch(ctx context.Context) error
 }
 
 // rejoin runs "kvd member rejoin". Each step checks what is already in place, so an interrupted run
@@ -40,19 +54,16 @@ type rejoin struct {
 	self        identity
 	options     RejoinOptions
 	cluster     cluster
-	old         *bootstrap.OldMember
+	service     memberService        // nil if the administrator stops and starts the member
+	running     bool                 // the service is running the member
+	old         *bootstrap.OldMember // holds no lock while the member is running
+	initial     []member.Member      // the names and peer URLs in initial-cluster
+	backup      []string             // this host's backup targets
 	maxLearners int
 	dataDir     string
+	walDir      string
 	confirmed   func() (bool, error)
 	now         func() time.Time
-}
-
-// rejoinPlan lists the membership changes that remain to be made.
-type rejoinPlan struct {
-	old     *member.Member // the member to remove; nil if it is already gone
-	added   *member.Member // the member that an earlier run added; nil if none
-	learner bool           // add the member as a learner
-	promote bool           // promote the learner once it has caught up
 }
 
 func (r *rejoin) run(ctx context.Context) error {
@@ -65,21 +76,17 @@ func (r *rejoin) run(ctx context.Context) error {
 		if err != nil {
 			return withAdvice(fmt.Errorf("get the member list: %w", err))
 		}
-		p, err = r.plan(id, all)
+		p, err = r.plan(ctx, id, all)
 		return err
 	})
 	if err != nil {
 		return err
 	}
 	r.printPlan(p)
-	if r.options.DryRun {
-		r.Printf("Nothing was changed (--dry-run).")
+	if err := r.confirm(); errors.Is(err, errDryRun) {
 		return nil
-	}
-	if !r.options.Yes {
-		if yes, err := r.confirmed(); err != nil || !yes {
-			return errors.Join(errors.New("canceled; nothing was changed"), err)
-		}
+	} else if err != nil {
+		return err
 	}
 	if err := r.apply(ctx, p); err != nil {
 		return withRepeatHint(err)
@@ -87,76 +94,19 @@ func (r *rejoin) run(ctx context.Context) error {
 	return nil
 }
 
-// plan finds the member in the member list and decides which changes are needed.
-func (r *rejoin) plan(id member.ClusterID, all []member.Member) (p rejoinPlan, err error) {
-	if r.self.Cluster != 0 && r.self.Cluster != id {
-		return p, fmt.Errorf("the endpoints belong to cluster %s, but this member belongs to cluster %s; specify other endpoints with --endpoints, "+
-			"or, to discard this member's data and join that cluster, move %s away and run this command again", id, r.self.Cluster, strings.Join(r.old.Paths, " and "))
+// confirm returns nil if the plan that was just printed may be carried out.
+func (r *rejoin) confirm() error {
+	if r.options.DryRun {
+		r.Printf("Nothing was changed (--dry-run).")
+		return errDryRun
 	}
-	for i := range all {
-		m := &all[i]
-		here := r.self.isAt(m)
-		switch {
-		case r.self.ID != 0 && m.ID == r.self.ID:
-			p.old = m
-		case !m.Started() && (here || m.ID == r.self.NewID):
-			p.added = m
-		case here && r.self.ID == 0:
-			p.old = m // The local data has no member ID, so the peer URL identifies the member.
-		case here:
-			return p, fmt.Errorf("the member at %s is %s (%s), but the local data belongs to member %s; is it the right data directory?",
-				strings.Join(m.PeerURLs, ", "), m.Name, m.ID, r.self.ID)
-		}
+	if r.options.Yes {
+		return nil
 	}
-	if p.old != nil && len(all) == 1 {
-		return p, errors.New("this is the only member of its cluster, so no other member can supply the data; restore it from a snapshot")
+	if yes, err := r.confirmed(); err != nil || !yes {
+		return errors.Join(errors.New("canceled; nothing was changed"), err)
 	}
-	p.learner = !r.options.Voter
-	p.promote = p.learner
-	switch {
-	case p.added != nil:
-		p.learner = p.added.Learner
-		p.promote = p.learner
-	case p.old != nil && p.old.Learner: // A learner stays a learner.
-		p.learner, p.promote = true, false
-	}
-	others := 0
-	for i := range all {
-		if all[i].Learner && &all[i] != p.old {
-			others++
-		}
-	}
-	// Fail now, or the member would be removed and could not be added again.
-	if p.added == nil && p.learner && others >= r.maxLearners {
-		return p, withAdvice(rpctypes.ErrTooManyLearners)
-	}
-	return p, nil
-}
-
-// printPlan prints the steps of the plan.
-func (r *rejoin) printPlan(p rejoinPlan) {
-	r.Printf("Plan for member %q at %s, with data in %s:", r.self.Name, strings.Join(r.self.PeerURLs, ", "), r.dataDir)
-	if p.old != nil {
-		r.Printf("  - remove member %s from the cluster", p.old.ID)
-	} else {
-		r.Printf("  - the old member is no longer in the cluster")
-	}
-	switch {
-	case p.added != nil:
-		r.Printf("  - it has already been added again, as member %s", p.added.ID)
-	case p.learner:
-		r.Printf("  - add it again, as a learner")
-	default:
-		r.Printf("  - add it again, as a voter")
-	}
-	for _, path := range r.old.Paths {
-		if r.options.Delete {
-			r.Printf("  - delete %s", path)
-		} else {
-			r.Printf("  - move %s aside to %s", path, r.old.Aside(path, badSuffix+"…"))
-		}
-	}
-	r.Printf("  - write a rejoin file, so that the next start fetches the data from the other members")
+	return nil
 }
 
 // badSuffix, followed by a timestamp, is appended to the names of data that is moved aside.
@@ -178,38 +128,87 @@ func asideDate(now time.Time, dataDir string, old *bootstrap.OldMember) string {
 	}
 }
 
-// apply carries out the plan. The order matters: the member is removed from the cluster before its
-// data is touched, and the rejoin file is written before the data is moved, so that a start never
-// finds an empty directory without it.
+// apply carries out the plan. The order matters. The member is removed from the cluster before it
+// is stopped, so that hosts that rejoin at the same time cannot take the quorum away together. The
+// rejoin file is written before the data is moved, so that a start never finds an empty directory
+// without it.
 func (r *rejoin) apply(ctx context.Context, p rejoinPlan) error {
+	if m := p.update; m != nil {
+		if err := r.cluster.update(ctx, m.ID, m.PeerURLs); err != nil {
+			return withAdvice(fmt.Errorf("change the peer URL of %s: %w", m.Name, err))
+		}
+	}
 	if err := r.remove(ctx, p); err != nil {
 		return err
 	}
-	id, err := r.add(ctx, p)
+	if err := r.stop(ctx); err != nil {
+		return err
+	}
+	id, all, err := r.add(ctx, p)
 	if err != nil {
 		return err
 	}
-	_, all, err := r.cluster.members(ctx)
-	if err != nil {
-		return fmt.Errorf("get the member list: %w", err)
-	}
-	next := r.nextStart(id, all, p.promote)
-	if err := next.Write(r.dataDir); err != nil {
+	if err := r.nextStart(id, all, p.promote).Write(r.dataDir); err != nil {
 		return err
 	}
 	if err := r.setDataAside(); err != nil {
 		return err
 	}
-	r.Printf("Done. Start kvd now (systemctl start kvd). It will join as member %s and fetch the data.", id)
+	if p.foreign && len(r.backup) > 0 {
+		r.Printf("Warning: this host's backup target is %s. A restored cluster has a new target. If 'kvctl doctor' reports that the members differ, "+
+			"copy the backup option from the restored host, and restart this member.", strings.Join(r.backup, ","))
+	}
+	if r.service != nil {
+		return r.start(ctx, id, p.promote)
+	}
+	r.Printf("Done. Start kvd now. It will join as member %s and fetch the data.", id)
 	if p.promote {
 		r.Printf("It is promoted to voter once it has caught up; check with 'kvctl member list'.")
 	}
 	return nil
 }
 
+// stop stops the service, if there is one, and locks the data that it leaves.
+func (r *rejoin) stop(ctx context.Context) error {
+	if r.service == nil {
+		return nil
+	}
+	if err := r.service.halt(ctx); err != nil {
+		return err
+	}
+	r.old.Release()
+	old, err := bootstrap.Inspect(bootstrap.Options{DataDir: r.dataDir, WALDir: r.walDir})
+	if err != nil {
+		return err
+	}
+	r.old = old
+	return nil
+}
+
+// start starts the service and waits until the member id has started and, if promote is set, votes.
+func (r *rejoin) start(ctx context.Context, id member.ID, promote bool) error {
+	r.old.Release()
+	r.Printf("Starting the service.")
+	if err := r.service.launch(ctx); err != nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, startTimeout)
+	defer cancel()
+	for {
+		_, all, err := r.cluster.members(ctx)
+		if slices.ContainsFunc(all, func(m member.Member) bool { return m.ID == id && m.Started() && !(promote && m.Learner) }) {
+			r.Printf("Done. This host has rejoined the cluster as member %s.", id)
+			return nil
+		}
+		if clock.Sleep(ctx, joinPollInterval) != nil {
+			return errors.Join(fmt.Errorf("member %s has started, but has not caught up yet; check with 'kvctl member list'", id), err)
+		}
+	}
+}
+
 // remove removes the old member from the cluster and clears its CORRUPT alarm.
 func (r *rejoin) remove(ctx context.Context, p rejoinPlan) error {
-	old := r.self.ID
+	old := p.self.ID
 	if p.old != nil {
 		old = p.old.ID
 		err := r.retry(ctx, func() error { return r.cluster.remove(ctx, old) })
@@ -221,7 +220,10 @@ func (r *rejoin) remove(ctx context.Context, p rejoinPlan) error {
 	if old == 0 {
 		return nil
 	}
-	corrupt, err := r.cluster.disarm(ctx, old)
+	corrupt, err := r.cluster.corrupt(ctx)
+	if at := slices.Index(corrupt, old); at >= 0 {
+		corrupt, err = slices.Delete(corrupt, at, at+1), r.cluster.disarm(ctx, old)
+	}
 	if err != nil {
 		r.Printf("Could not check or clear its alarm (%v); see 'kvctl alarm list'.", err)
 		return nil
@@ -232,40 +234,48 @@ func (r *rejoin) remove(ctx context.Context, p rejoinPlan) error {
 	return nil
 }
 
-// add adds the member again, unless an earlier run has done so.
-func (r *rejoin) add(ctx context.Context, p rejoinPlan) (id member.ID, err error) {
+// add adds the member again, unless an earlier run has done so. It returns the member's ID and the
+// member list.
+func (r *rejoin) add(ctx context.Context, p rejoinPlan) (id member.ID, all []member.Member, err error) {
 	if p.added != nil {
-		return p.added.ID, nil
+		if _, all, err = r.cluster.members(ctx); err != nil {
+			return 0, nil, fmt.Errorf("get the member list: %w", err)
+		}
+		return p.added.ID, all, nil
 	}
-	known := r.self.Recorded
+	known := p.self.Recorded
 	if p.old != nil && len(p.old.PeerURLs) > 0 {
 		known = p.old.PeerURLs
 	}
-	urls := r.self.reachedAt(known)
+	urls := p.self.reachedAt(known)
 	err = r.retry(ctx, func() (err error) {
-		id, err = r.cluster.add(ctx, urls, p.learner)
+		id, all, err = r.cluster.add(ctx, urls, p.learner)
 		return err
 	})
 	if err != nil {
-		return 0, withAdvice(fmt.Errorf("add the member again: %w", err))
+		return 0, nil, withAdvice(fmt.Errorf("add the member again: %w", err))
 	}
 	r.Printf("Added it again, as member %s.", id)
-	return id, nil
+	return id, all, nil
 }
 
 // retry calls try until the cluster stops rejecting it for a transient reason, for up to RetryFor.
 // The cluster rejects membership changes until its members have been connected for a few seconds,
 // and while a previously rejoined member is still a learner.
 func (r *rejoin) retry(ctx context.Context, try func() error) error {
-	until := r.now().Add(r.options.RetryFor)
+	began := r.now()
 	for first := true; ; first = false {
 		err := try()
+		limit := r.options.RetryFor
+		if r.service != nil && errors.Is(err, rpctypes.ErrTooManyLearners) {
+			limit = startTimeout // Another host that rejoins may need as long to catch up.
+		}
 		transient := errors.Is(err, rpctypes.ErrUnhealthy) || errors.Is(err, rpctypes.ErrMemberNotEnoughStarted) || errors.Is(err, rpctypes.ErrTooManyLearners)
-		if !transient || r.now().After(until) {
+		if !transient || r.now().Sub(began) > limit {
 			return err
 		}
 		if first {
-			r.Printf("Waiting for up to %v: the cluster does not accept membership changes yet (%v).", r.options.RetryFor, err)
+			r.Printf("Waiting for up to %v: the cluster does not accept membership changes yet (%v).", limit, err)
 		}
 		if clock.Sleep(ctx, time.Second) != nil {
 			return errors.Join(err, ctx.Err())
@@ -306,13 +316,13 @@ func (r *rejoin) setDataAside() error {
 func withAdvice(err error) error {
 	switch {
 	case errors.Is(err, rpctypes.ErrTooManyLearners):
-		return fmt.Errorf("%w; promote or remove the other learner first, or add this member with --voter", err)
+		return fmt.Errorf("%w; promote or remove the other learner first, or, if at least two other voters are running, add this member with --voter", err)
 	case errors.Is(err, rpctypes.ErrUnhealthy), errors.Is(err, rpctypes.ErrMemberNotEnoughStarted):
 		return fmt.Errorf("%w; the change could cause quorum loss; check that the other members are running, and try again", err)
 	case errors.Is(err, rpctypes.ErrUserEmpty), errors.Is(err, rpctypes.ErrPermissionDenied):
 		return fmt.Errorf("%w; log in as root with --user root:PASSWORD, or with --user root and the password in %s", err, apiclient.PasswordVariable)
 	case errors.Is(err, context.DeadlineExceeded), errors.Is(err, rpctypes.ErrNoLeader), errors.Is(err, rpctypes.ErrTimeout):
-		return fmt.Errorf("%w; the other members are unreachable, or have no quorum without this member; if quorum is permanently lost, restore the cluster from a snapshot", err)
+		return fmt.Errorf("%w; the other members are unreachable, or have no quorum without this member; if quorum is permanently lost, run 'kvd cluster recover' on a surviving host", err)
 	}
 	return err
 }

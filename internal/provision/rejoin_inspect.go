@@ -7,17 +7,23 @@ import (
 	"fmt"
 	"net"
 	"net/url"
+	"os"
 	"path/filepath"
 	"slices"
 	"time"
 
 	"kvd/internal/apiclient"
+	"kvd/internal/apiclient/memberlist"
 	"kvd/internal/bootstrap"
 	"kvd/internal/config"
 	"kvd/internal/daemon"
+	"kvd/internal/datadir"
 	"kvd/internal/listen"
 	"kvd/internal/member"
+	"kvd/internal/peer"
 	"kvd/internal/pki"
+	"kvd/internal/units"
+	"kvd/internal/wal"
 )
 
 // RejoinOptions holds the flags of "kvd member rejoin", other than the daemon's options.
@@ -25,53 +31,136 @@ type RejoinOptions struct {
 	Endpoints     []string
 	DryRun, Yes   bool
 	Voter, Delete bool
+	NoStart       bool // the administrator stops and starts the member
 	apiclient.Credentials
 	RetryFor time.Duration // how long to retry while the cluster is temporarily unhealthy
 }
 
-// Rejoin replaces the stopped member that c configures. It removes the member from its cluster,
-// adds it again under a new ID and moves its data aside, so that the next start fetches the data
-// from the other members. Unless o.Yes is set, it calls confirm before the first change.
+// Rejoin replaces the member that c configures. It removes the member from its cluster, adds it
+// again under a new ID and moves its data aside, so that the next start fetches the data from the
+// other members. If a packaged service runs the member, Rejoin also stops and starts it. Otherwise
+// the member must be stopped. Unless o.Yes is set, Rejoin calls confirm before the first change.
 func Rejoin(ctx context.Context, c *config.Config, o RejoinOptions, out Printer, confirm func() (bool, error)) error {
-	old, err := bootstrap.Inspect(bootstrap.Options{DataDir: c.Member.DataDir, WALDir: c.Member.WALDir})
-	if err != nil {
-		return err
+	r := &rejoin{
+		Printer: out, options: o, backup: c.Backup.Targets, maxLearners: c.Cluster.MaxLearners,
+		dataDir: c.Member.DataDir, walDir: c.Member.WALDir, confirmed: confirm, now: time.Now,
 	}
-	defer old.Release()
-	for _, fault := range old.Faults {
-		out.Printf("cannot read %v", fault)
+	peers, err := daemon.NewPeerClient(c)
+	if err == nil { // Only the service may be able to read the peer certificate.
+		defer peers.Close()
 	}
+	if err := r.inspect(ctx, c, peers); err != nil {
+		return withRootHint(err)
+	}
+	defer func() { r.old.Release() }()
 	if c.PeerTLS.CertFile == filepath.Join(c.Member.DataDir, pki.TLSDirectory, pki.PeerFile) {
-		return fmt.Errorf("nothing was changed: this cluster uses the built-in CA and rejects the certificate of a removed member, so the host must join again; "+
-			"on another host run 'kvctl member remove %s', 'kvctl alarm disarm' if the member had an alarm, and 'kvctl cluster invite'; then run 'kvd cluster reset' and 'kvd cluster join TOKEN' on this host",
-			c.Member.Name)
+		return rejoinWithCA(ctx, c, r, r.old.Members)
 	}
-	self := identity{ID: old.ID, Cluster: old.Cluster, Name: c.Member.Name, PeerURLs: config.URLStrings(c.Advertise.Peer)}
-	self.Addresses, _ = listen.HostAddresses() // On error, the host is assumed not to have moved.
-	for _, m := range old.Members {
-		if m.ID == self.ID {
-			self.Recorded = m.PeerURLs
-		}
+	if r.service != nil && lostAddress(c) {
+		return fmt.Errorf("nothing was changed: %s configures member %s at %s, which is not an address of this host; change the name and the URLs in it",
+			c.File, c.Member.Name, configuredAddress(c))
 	}
-	if earlier, err := bootstrap.ReadRejoin(c.Member.DataDir); err == nil && earlier != nil {
-		self.NewID = earlier.Member
-	}
-	if len(o.Endpoints) == 0 {
-		o.Endpoints, err = findEndpoints(ctx, c, old.Members, self)
+	endpoints := o.Endpoints
+	if len(endpoints) == 0 {
+		endpoints, err = findEndpoints(ctx, c, r.old.Members, r.self)
 		if err != nil {
 			return err
 		}
 	}
-	others, err := dialCluster(ctx, o.Credentials, o.Endpoints, c.ClientTLS)
+	own := config.URLStrings(c.Advertise.Client)
+	if rest := slices.DeleteFunc(slices.Clone(endpoints), func(e string) bool { return slices.Contains(own, e) }); len(rest) > 0 {
+		endpoints = rest
+	}
+	others, err := dialOneCluster(ctx, o.Credentials, endpoints, c.ClientTLS)
+	if err != nil {
+		return withAdvice(err)
+	}
+	defer others.close()
+	others.peers, r.cluster = peers, others
+	return r.run(ctx)
+}
+
+// inspect finds the member's service, its data and its identity. peers may be nil.
+func (r *rejoin) inspect(ctx context.Context, c *config.Config, peers *peer.Client) (err error) {
+	unit, active := serviceOf(ctx, c)
+	if unit != "" && !r.options.NoStart {
+		r.service = service{unit: unit, known: true}
+	}
+	layout := bootstrap.Options{DataDir: c.Member.DataDir, WALDir: c.Member.WALDir}
+	r.old, err = bootstrap.Inspect(layout)
+	if errors.Is(err, datadir.ErrHeld) && r.service != nil && active {
+		r.old, r.running, err = inspectRunning(ctx, c, layout, peers), true, nil
+	}
 	if err != nil {
 		return err
 	}
-	defer others.close()
-	r := &rejoin{
-		self: self, options: o, cluster: others, old: old, maxLearners: c.Cluster.MaxLearners, dataDir: c.Member.DataDir, Printer: out,
-		confirmed: confirm, now: time.Now,
+	for _, fault := range r.old.Faults {
+		r.Printf("cannot read %v", fault)
 	}
-	return r.run(ctx)
+	r.self = identity{ID: r.old.ID, Cluster: r.old.Cluster, Name: c.Member.Name, PeerURLs: config.URLStrings(c.Advertise.Peer)}
+	r.self.Addresses, _ = listen.HostAddresses() // On error, the host is assumed not to have moved.
+	for _, m := range r.old.Members {
+		if m.ID == r.self.ID {
+			r.self.Recorded = m.PeerURLs
+		}
+	}
+	if earlier, err := bootstrap.ReadRejoin(c.Member.DataDir); err == nil && earlier != nil {
+		r.self.NewID = earlier.Member
+	}
+	for _, seed := range c.Cluster.Initial.Seeds() {
+		r.initial = append(r.initial, member.Member{Name: seed.Name, PeerURLs: seed.PeerURLs})
+	}
+	return nil
+}
+
+// serviceOf returns the packaged service that runs the member that c configures, and whether it has
+// a process. unit is "" if there is no such service or if this process cannot control it.
+func serviceOf(ctx context.Context, c *config.Config) (unit string, active bool) {
+	packaged, ok := units.ServiceOf(c.File)
+	if !ok || os.Geteuid() != 0 || !describesMember(c) {
+		return "", false
+	}
+	p, err := units.Show(ctx, packaged.Name(), "LoadState", "MainPID", "InvocationID")
+	invocation := os.Getenv("INVOCATION_ID") // A command of the unit itself would wait for its own end.
+	if err != nil || p.Get("LoadState") != "loaded" || invocation != "" && invocation == p.Get("InvocationID") {
+		return "", false
+	}
+	return packaged.Name(), p.Get("MainPID") != "0"
+}
+
+// describesMember reports whether c's file alone, without flags and variables, configures the same
+// member.
+func describesMember(c *config.Config) bool {
+	if c.File == "" {
+		return false
+	}
+	file, err := config.LoadForTools([]string{"--config-file=" + c.File}, nil, os.ReadFile)
+	return err == nil && file.Member.DataDir == c.Member.DataDir && file.Member.WALDir == c.Member.WALDir && file.Member.Name == c.Member.Name &&
+		sameURLs(config.URLStrings(file.Advertise.Peer), config.URLStrings(c.Advertise.Peer))
+}
+
+// inspectRunning describes a running member, whose database is locked. peers may be nil.
+func inspectRunning(ctx context.Context, c *config.Config, layout bootstrap.Options, peers *peer.Client) *bootstrap.OldMember {
+	old := &bootstrap.OldMember{Paths: []string{layout.Paths().Member}}
+	if layout.WALDir != "" {
+		old.Paths = append(old.Paths, layout.WALDir)
+	}
+	if id, err := wal.IdentityOf(layout.Paths().Log); err == nil {
+		old.ID, old.Cluster = member.ID(id.Member), member.ClusterID(id.Cluster)
+	}
+	ctx, cancel := context.WithTimeout(ctx, apiclient.RequestTimeout)
+	defer cancel()
+	if peers != nil {
+		if report, err := peers.Report(ctx, c.Advertise.Peer[0].String()); err == nil && report.Cluster == old.Cluster {
+			old.Members = report.Members
+			return old
+		}
+	}
+	if local := (localMember{c.Listen.Local}); local.isRunning() {
+		list, _ := local.knownMembers(ctx) // empty on error
+		old.Members = memberlist.Convert(list)
+	}
+	return old
 }
 
 // findEndpoints returns the client URLs of the other members. It takes them from the local data if
@@ -117,6 +206,18 @@ func (id identity) reachedAt(known []string) []string {
 func (id identity) hasAddress(peerURL string) bool {
 	u, err := url.Parse(peerURL)
 	return err == nil && slices.Contains(id.Addresses, u.Hostname())
+}
+
+// isLocal reports whether any of the URLs leads to this host.
+func (id identity) isLocal(ctx context.Context, peerURLs []string) bool {
+	return slices.ContainsFunc(peerURLs, func(text string) bool {
+		u, err := url.Parse(text)
+		if err != nil {
+			return false
+		}
+		found, _ := net.DefaultResolver.LookupHost(ctx, u.Hostname()) // empty on error
+		return slices.ContainsFunc(found, func(ip string) bool { return slices.Contains(id.Addresses, ip) || net.ParseIP(ip).IsLoopback() })
+	})
 }
 
 // mayHaveAddress is like hasAddress, but also returns true for a DNS name, which may have followed

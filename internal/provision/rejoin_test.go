@@ -26,11 +26,13 @@ import (
 type fakeCluster struct {
 	id        member.ClusterID
 	all       []member.Member
-	corrupt   []member.ID
-	next      member.ID // the ID of the next added member
-	moody     int       // number of rejections before the cluster is healthy
-	promoting int       // number of member lists that still show the first member as a learner
-	fail      string    // the request that fails once: it takes effect, but its response is lost
+	alarmed   []member.ID
+	down      []member.ID // the members that do not respond
+	listening []string    // the peer URLs that accept connections
+	next      member.ID   // the ID of the next added member
+	moody     int         // number of rejections before the cluster is healthy
+	promoting int         // number of member lists that still show the first member as a learner
+	fail      string      // the request that fails once: it takes effect, but its response is lost
 	done      []string
 }
 
@@ -67,13 +69,13 @@ func (t *fakeCluster) remove(_ context.Context, id member.ID) error {
 	return t.lose("remove")
 }
 
-func (t *fakeCluster) add(_ context.Context, urls []string, learner bool) (member.ID, error) {
+func (t *fakeCluster) add(_ context.Context, urls []string, learner bool) (member.ID, []member.Member, error) {
 	for _, m := range t.all {
 		if sameURLs(m.PeerURLs, urls) {
-			return 0, rpctypes.ErrPeerURLExist
+			return 0, nil, rpctypes.ErrPeerURLExist
 		}
 		if m.Learner && learner {
-			return 0, rpctypes.ErrTooManyLearners
+			return 0, nil, rpctypes.ErrTooManyLearners
 		}
 	}
 	t.all = append(t.all, member.Member{ID: t.next, PeerURLs: urls, Learner: learner})
@@ -82,15 +84,42 @@ func (t *fakeCluster) add(_ context.Context, urls []string, learner bool) (membe
 		kind = "learner"
 	}
 	t.done = append(t.done, "add "+kind+" "+t.next.String())
-	return t.next, t.lose("add")
+	return t.next, slices.Clone(t.all), t.lose("add")
 }
 
-func (t *fakeCluster) disarm(_ context.Context, id member.ID) ([]member.ID, error) {
-	if at := slices.Index(t.corrupt, id); at >= 0 {
-		t.corrupt = slices.Delete(t.corrupt, at, at+1)
-		t.done = append(t.done, "disarm "+id.String())
-	}
-	return t.corrupt, nil
+func (t *fakeCluster) update(_ context.Context, id member.ID, urls []string) error {
+	t.all[slices.IndexFunc(t.all, func(m member.Member) bool { return m.ID == id })].PeerURLs = urls
+	t.done = append(t.done, "update "+urls[0])
+	return nil
+}
+
+func (t *fakeCluster) corrupt(context.Context) ([]member.ID, error) {
+	return slices.Clone(t.alarmed), nil
+}
+
+func (t *fakeCluster) disarm(_ context.Context, id member.ID) error {
+	t.alarmed = slices.DeleteFunc(t.alarmed, func(alarmed member.ID) bool { return alarmed == id })
+	t.done = append(t.done, "disarm "+id.String())
+	return nil
+}
+
+func (t *fakeCluster) responds(_ context.Context, _ member.ClusterID, m member.Member) bool {
+	return !slices.Contains(t.down, m.ID)
+}
+
+func (t *fakeCluster) listens(urls []string) bool { return slices.Contains(t.listening, urls[0]) }
+
+// halt and launch make the fake the member's service, too, so that done shows the order of all steps.
+func (t *fakeCluster) halt(context.Context) error {
+	t.done = append(t.done, "stop")
+	return nil
+}
+
+func (t *fakeCluster) launch(context.Context) error {
+	added := &t.all[len(t.all)-1]
+	added.Name, added.Learner = "n3", false
+	t.done = append(t.done, "start")
+	return nil
 }
 
 // rejoinFixture is a damaged member and its cluster.
@@ -102,6 +131,7 @@ type rejoinFixture struct {
 	rejoin      RejoinOptions
 	answer      bool // the reply to the confirmation prompt
 	said        fakeConsole
+	adjust      func(*rejoin) // changes the command before it runs; may be nil
 }
 
 const badURL = "http://10.0.0.3:2380"
@@ -114,7 +144,7 @@ func newRejoinFixture(t *testing.T) *rejoinFixture {
 	}
 	m := testkit.Value(bootstrap.Open(t.Context(), s.options))(t)
 	s.id = m.ID
-	s.fakeCluster = &fakeCluster{id: m.Cluster, next: 0xabc, all: []member.Member{
+	s.fakeCluster = &fakeCluster{id: m.Cluster, next: 0xabc, down: []member.ID{m.ID}, all: []member.Member{
 		{ID: 1, Name: "n1", PeerURLs: []string{"http://10.0.0.1:2380"}},
 		{ID: 2, Name: "n2", PeerURLs: []string{"http://10.0.0.2:2380"}},
 		{ID: m.ID, Name: "n3", PeerURLs: []string{badURL}},
@@ -132,6 +162,10 @@ func (s *rejoinFixture) run() error {
 		self: who, options: s.rejoin, cluster: s.fakeCluster, old: old, maxLearners: 1, dataDir: s.options.DataDir, Printer: &s.said,
 		confirmed: func() (bool, error) { return s.answer, nil }, now: time.Now,
 	}
+	if s.adjust != nil {
+		s.adjust(r)
+	}
+	defer func() { r.old.Release() }()
 	return r.run(s.t.Context())
 }
 
@@ -164,7 +198,7 @@ func (s *rejoinFixture) wantRejoined(done ...string) {
 
 func TestABadMemberIsReplaced(t *testing.T) {
 	s := newRejoinFixture(t)
-	s.fakeCluster.corrupt = []member.ID{s.id}
+	s.fakeCluster.alarmed = []member.ID{s.id}
 	testkit.Must(t, s.run())
 	s.wantRejoined("remove "+s.id.String(), "disarm "+s.id.String(), "add learner abc")
 	if got := s.left(); !slices.Equal(got, []string{"kvd-rejoin.json", "member.bad"}) {
@@ -274,9 +308,20 @@ func TestItRefusesWhatWouldHurt(t *testing.T) {
 		change func(s *rejoinFixture)
 		want   string
 	}{
-		{"another cluster", func(s *rejoinFixture) { s.fakeCluster.id++ }, "specify other endpoints with --endpoints"},
+		{"another cluster", func(s *rejoinFixture) { s.fakeCluster.id, s.fakeCluster.all = 9, s.fakeCluster.all[:2] }, "specify other endpoints with --endpoints"},
 		{"the only member", func(s *rejoinFixture) { s.fakeCluster.all = s.fakeCluster.all[2:] }, "restore it from a snapshot"},
-		{"another member at this place", func(s *rejoinFixture) { s.fakeCluster.all[2].ID = 77 }, "is it the right data directory?"},
+		{"another member at this place", func(s *rejoinFixture) { s.fakeCluster.all[0].ID, s.fakeCluster.all[2].ID = s.id, 77 }, "is it the right data directory?"},
+		{"a member that runs elsewhere", func(s *rejoinFixture) { s.fakeCluster.down = nil }, "n3 at " + badURL + ", is running"},
+		{"the only good data", func(s *rejoinFixture) { s.fakeCluster.alarmed = []member.ID{1, 2} }, "the CORRUPT alarm is for n1 at"},
+		{"a healthy member", func(s *rejoinFixture) { s.runAsService() }, "is running and has no CORRUPT alarm"},
+		{"a member that the quorum needs", func(s *rejoinFixture) {
+			s.runAsService()
+			s.fakeCluster.alarmed, s.fakeCluster.down = []member.ID{s.id}, []member.ID{2}
+		}, "respond to keep quorum"},
+		{"the host that was restored", func(s *rejoinFixture) {
+			s.fakeCluster.id++
+			s.adjust = func(r *rejoin) { r.old.Members, r.initial = s.fakeCluster.all[2:], s.fakeCluster.all }
+		}, "name one of its client URLs with --endpoints"},
 		{"another learner", func(s *rejoinFixture) { s.fakeCluster.all[0].Learner = true }, "with --voter"},
 	} {
 		s := newRejoinFixture(t)
@@ -329,7 +374,7 @@ func TestAHostWithCertificatesOfItsClusterJoinsAnew(t *testing.T) {
 	c.Member.Name, c.Member.DataDir = "n3", s.options.DataDir
 	c.PeerTLS.CertFile = filepath.Join(s.options.DataDir, "tls", "peer.crt")
 	err := Rejoin(t.Context(), c, RejoinOptions{Yes: true, Endpoints: []string{"https://127.0.0.1:1"}}, &s.said, nil)
-	if err == nil || !strings.Contains(err.Error(), "'kvctl member remove n3'") || !strings.Contains(err.Error(), "'kvd cluster join TOKEN'") {
+	if err == nil || !strings.Contains(err.Error(), "'kvctl cluster invite'") || !strings.Contains(err.Error(), "'kvd cluster join TOKEN'") {
 		t.Error(err)
 	}
 	if got := s.left(); !slices.Equal(got, []string{"member"}) {
@@ -367,4 +412,75 @@ func TestDataIsSetAsideTwiceWithinASecond(t *testing.T) {
 	if date := asideDate(time.Unix(0, 0), data, &bootstrap.OldMember{Paths: []string{log}}); date != "19700101T000002Z" {
 		t.Errorf("the date is %s", date)
 	}
+}
+
+// runAsService makes the member a running one, whose service the command controls.
+func (s *rejoinFixture) runAsService() {
+	s.fakeCluster.down = nil
+	s.adjust = func(r *rejoin) { r.service, r.running, r.self.Addresses = s.fakeCluster, true, []string{"10.0.0.3"} }
+}
+
+func TestACorruptMemberIsRemovedBeforeItsServiceStops(t *testing.T) {
+	s := newRejoinFixture(t)
+	s.runAsService()
+	s.fakeCluster.alarmed = []member.ID{s.id}
+	testkit.Must(t, s.run())
+	s.wantRejoined("remove "+s.id.String(), "disarm "+s.id.String(), "stop", "add learner abc", "start")
+	testkit.Contains(t, s.said.String(), "has rejoined the cluster as member abc")
+}
+
+func TestAVoterIsNotAddedAtTheCostOfQuorum(t *testing.T) {
+	for name, change := range map[string]func(*fakeCluster){
+		"beside one member":   func(c *fakeCluster) { c.all = c.all[:1] },
+		"beside a dead voter": func(c *fakeCluster) { c.all, c.down = c.all[:2], []member.ID{2} },
+	} {
+		s := newRejoinFixture(t)
+		s.rejoin.Voter = true
+		change(s.fakeCluster)
+		testkit.Must(t, s.run())
+		note := testkit.Value(bootstrap.ReadRejoin(s.options.DataDir))(t)
+		if !slices.Equal(s.fakeCluster.done, []string{"add learner abc"}) || !note.Promote {
+			t.Errorf("%s: %v, to be promoted: %v", name, s.fakeCluster.done, note.Promote)
+		}
+	}
+}
+
+func TestTheDataFromBeforeARestoreIsSetAside(t *testing.T) {
+	s := newRejoinFixture(t)
+	before := slices.Clone(s.fakeCluster.all)
+	s.fakeCluster.id, s.fakeCluster.all = 9, s.fakeCluster.all[:2]
+	s.adjust = func(r *rejoin) { r.old.Members, r.backup = before, []string{"file:///old"} }
+	testkit.Must(t, s.run())
+	s.wantRejoined("add learner abc")
+	if got := s.left(); !slices.Equal(got, []string{"kvd-rejoin.json", "member.bad"}) {
+		t.Errorf("left are %v", got)
+	}
+	testkit.Contains(t, s.said.String(), "leave the cluster", "this host's backup target is file:///old")
+}
+
+// Hosts that were bootstrapped alone with the default settings have the same IDs and peer URLs.
+func TestASplitBrainAtLocalhostIsJoined(t *testing.T) {
+	s := newRejoinFixture(t)
+	localhost := []string{"http://localhost:2380"}
+	s.fakeCluster.all = []member.Member{{ID: s.id, Name: "n1", PeerURLs: localhost}}
+	s.rejoin.Endpoints = []string{"10.0.0.1:2379"}
+	s.adjust = func(r *rejoin) {
+		r.old.Members, r.self.Recorded = []member.Member{{ID: s.id, Name: "n3", PeerURLs: localhost}}, localhost
+		r.initial = []member.Member{{Name: "n1", PeerURLs: []string{"http://10.0.0.1:2390"}}}
+	}
+	if err := s.run(); err == nil || !strings.Contains(err.Error(), "set listen-peer-urls") {
+		t.Errorf("with a closed peer port: %v", err)
+	}
+	s.fakeCluster.listening = []string{"http://10.0.0.1:2380"}
+	testkit.Must(t, s.run())
+	if want := []string{"update http://10.0.0.1:2380", "add learner abc"}; !slices.Equal(s.fakeCluster.done, want) || s.fakeCluster.all[1].PeerURLs[0] != badURL {
+		t.Errorf("done is %q, the members are %v", s.fakeCluster.done, s.fakeCluster.all)
+	}
+}
+
+func TestAHostFromBeforeItsReplacementReplacesItsSuccessor(t *testing.T) {
+	s := newRejoinFixture(t)
+	s.fakeCluster.all[2].ID, s.fakeCluster.down = 0x77, []member.ID{0x77}
+	testkit.Must(t, s.run())
+	s.wantRejoined("remove 77", "add learner abc")
 }

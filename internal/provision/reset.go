@@ -66,7 +66,7 @@ func (s setup) knownMembers(ctx context.Context) (all []member.Member) {
 	if s.member.isRunning() {
 		list, _ := s.member.knownMembers(ctx) // empty on error
 		for _, m := range list {
-			all = append(all, member.Member{ID: member.ID(m.ID), Name: m.Name})
+			all = append(all, member.Member{ID: member.ID(m.ID), Name: m.Name, PeerURLs: m.PeerURLs})
 		}
 		return all
 	}

@@ -13,6 +13,7 @@ import (
 
 	"kvd/internal/apiclient"
 	"kvd/internal/config"
+	"kvd/internal/daemon"
 	"kvd/internal/units"
 )
 
@@ -87,6 +88,34 @@ func (s service) await(ctx context.Context, limit time.Duration, verb string) er
 func (s service) enable(ctx context.Context) error { return systemctl(ctx, "enable", s.unit) }
 
 func (s service) stop(ctx context.Context) error { return systemctl(ctx, "stop", s.unit) }
+
+// halt stops the service and its socket units, and lets it start again even if it has been failing.
+func (s service) halt(ctx context.Context) error {
+	if packaged, err := units.ParseService(s.unit); err == nil {
+		if err := packaged.StopSockets(ctx); err != nil {
+			return err
+		}
+	}
+	if err := s.stop(ctx); err != nil {
+		return err
+	}
+	systemctl(ctx, "reset-failed", s.unit) //nolint:errcheck // this fails if systemd has unloaded the stopped unit
+	return nil
+}
+
+// launch enables and starts the service, and waits until the member is ready.
+func (s service) launch(ctx context.Context) error {
+	if err := s.enable(ctx); err != nil {
+		return err
+	}
+	return s.await(ctx, startTimeout, "start")
+}
+
+// hasGivenUp reports whether the member has exited because it must be replaced.
+func (s service) hasGivenUp(ctx context.Context) bool {
+	p, err := units.Show(ctx, s.unit, "ActiveState", "ExecMainStatus")
+	return err == nil && p.Get("ActiveState") == "failed" && p.Get("ExecMainStatus") == strconv.Itoa(daemon.ExitReplace)
+}
 
 // disable stops the service and prevents a reboot or a connection from starting it. The socket
 // units stay disabled, because a connection to them would bootstrap a new cluster.

@@ -6,6 +6,7 @@ package memberlist
 import (
 	"context"
 
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/internal/apiclient"
@@ -20,11 +21,15 @@ func Fetch(ctx context.Context, client *clientv3.Client) (member.ClusterID, []me
 	if err != nil {
 		return 0, nil, err
 	}
-	var all []member.Member
-	for _, m := range reply.Members {
+	return member.ClusterID(reply.Header.GetClusterId()), Convert(reply.Members), nil
+}
+
+// Convert returns the members in a response.
+func Convert(members []*pb.Member) (all []member.Member) {
+	for _, m := range members {
 		all = append(all, member.Member{
 			ID: member.ID(m.ID), Name: m.Name, PeerURLs: m.PeerURLs, ClientURLs: m.ClientURLs, Learner: m.IsLearner,
 		})
 	}
-	return member.ClusterID(reply.Header.GetClusterId()), all, nil
+	return all
 }

@@ -66,6 +66,16 @@ func (s *Server) PeerRoutes(mux *http.ServeMux) {
 	})
 }
 
+// RequestToken asks the signer at a peer URL for a join token that one host can use. remote must
+// present the certificate of a current member.
+func RequestToken(ctx context.Context, remote pki.Remote, peerURL string, ttl time.Duration) (pki.Token, error) {
+	created, err := pki.CallPeer[tokenResponse](ctx, remote, []string{peerURL}, createTokenEndpoint, tokenRequest{TTL: ttl.String(), Uses: 1})
+	if err != nil {
+		return pki.Token{}, err
+	}
+	return pki.ParseToken(created.Token)
+}
+
 // createToken creates a join token on this member, or forwards the request if this member is not a
 // signer.
 func (s *Server) createToken(r *http.Request) (any, error) {

@@ -1,0 +1,37 @@
+package provision
+
+import (
+	"slices"
+	"strings"
+
+	"kvd/internal/config"
+)
+
+const backupOption = "backup"
+
+// adoptBackup replaces the backup targets of a new member with the cluster's, which change when the
+// cluster is restored. The old targets belong to the old cluster. A host without a target gets none,
+// because its service may lack the access that a target needs.
+func (j *join) adoptBackup(shared map[string]string) error {
+	own, theirs := j.config.Backup.Targets, shared[backupOption]
+	if j.data.member != 0 || len(own) == 0 || theirs == "" || sameURLs(own, strings.Split(theirs, ",")) {
+		return nil
+	}
+	changes, problems := j.config.Diff([]config.Setting{{Name: backupOption, Value: theirs}}, config.Overwrite)
+	if len(problems) > 0 {
+		j.Printf("Warning: the cluster's backup target is %s, but this host's cannot be changed: %v", theirs, problems[0])
+		return nil
+	}
+	j.Printf("The backup target changes from %s to the cluster's, %s.", strings.Join(own, ","), theirs)
+	if slices.ContainsFunc(strings.Split(theirs, ","), func(target string) bool { return isNewDirectory(target, own) }) {
+		j.Printf("Make sure that the service can write to it (ReadWritePaths=).")
+	}
+	return j.config.write(replacedComment, changes...)
+}
+
+// isNewDirectory reports whether target is a directory outside all of the old targets.
+func isNewDirectory(target string, old []string) bool {
+	return strings.HasPrefix(target, "file:") && !slices.ContainsFunc(old, func(parent string) bool {
+		return strings.HasPrefix(target+"/", strings.TrimSuffix(parent, "/")+"/")
+	})
+}

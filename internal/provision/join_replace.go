@@ -1,0 +1,215 @@
+package provision
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/url"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"kvd/internal/bootstrap"
+	"kvd/internal/clock"
+	"kvd/internal/member"
+	"kvd/internal/offline"
+	"kvd/internal/pki"
+)
+
+// exitedUnfit is the reason for replacing a member that the service has given up on.
+const exitedUnfit = "the member has exited because its data cannot be used"
+
+// replacement is the part of a join that clears the way for a new member. It sets aside local data
+// that the cluster cannot use, and has the cluster remove a dead member with this host's name.
+type replacement struct {
+	*pki.Preview
+	reason string // why the local data is set aside; empty if there is none
+	key    []byte // the private key to keep, because it has already used the token; nil for a new key
+}
+
+// preview asks the cluster what would happen if this host joined as a new member. It returns nil if
+// the cluster does not say. The join request then reports the cause, unless the data is unreadable.
+func (j *join) preview(ctx context.Context) (*pki.Preview, error) {
+	if j.request.token.Addresses == nil || j.options.Address == "" {
+		return nil, nil
+	}
+	return j.request.preview(ctx, j.data.member == 0 && j.data.damage == nil && !j.lacksWAL())
+}
+
+// lacksWAL reports whether a member that has run before has its database, but no WAL.
+func (j *join) lacksWAL() bool {
+	return j.data.member == 0 && j.data.has("member", "snap", "db") && !j.data.has(bootstrap.RejoinFile)
+}
+
+// whyUnfit returns the reason why this host cannot join with its data. It returns "" if there is no
+// data, if the data is usable, or if it may belong to another cluster that is still in use. sameCA
+// reports whether the host trusts the token's CA.
+func (j *join) whyUnfit(ctx context.Context, p *pki.Preview, sameCA bool) string {
+	switch {
+	case j.data.damage != nil && (sameCA || p.Replaces != 0):
+		return "its WAL is unreadable"
+	case j.lacksWAL() && sameCA:
+		return "its WAL is missing"
+	case j.data.member == 0:
+		return ""
+	case p.Standing == pki.StandingCorrupt:
+		return "it has a CORRUPT alarm"
+	case p.Standing == pki.StandingMember:
+		return j.whyDamaged(ctx)
+	case !j.isSuperseded(ctx, p, sameCA):
+		return ""
+	case p.Standing == pki.StandingRemoved:
+		return fmt.Sprintf("member %s has been removed from the cluster", j.data.member)
+	}
+	return "it belongs to the cluster from before a recovery or restore"
+}
+
+// whyDamaged returns what is wrong with the data of a stopped member, or "" if it finds nothing.
+func (j *join) whyDamaged(ctx context.Context) string {
+	switch {
+	case j.member.isRunning():
+		return ""
+	case j.options.replace:
+		return "the member is to be replaced"
+	case !j.options.NoStart && j.service.hasGivenUp(ctx):
+		return exitedUnfit
+	}
+	report, err := offline.CheckMember(ctx, j.data.layout, offline.Options{Timeout: time.Second})
+	if err != nil {
+		return "" // The member's start reports the cause.
+	}
+	for _, f := range report.Findings {
+		if f.Severity == offline.SeverityError {
+			return fmt.Sprintf("it is damaged (%s: %s)", f.Where, f.Problem)
+		}
+	}
+	return ""
+}
+
+// isSuperseded reports whether the token's cluster has taken the place of the cluster that the
+// local data belongs to. That is certain if the token comes from one of the old members. Otherwise
+// the two clusters must be related, and the old one must have lost its quorum.
+func (j *join) isSuperseded(ctx context.Context, p *pki.Preview, sameCA bool) bool {
+	known := j.knownMembers(ctx)
+	if slices.ContainsFunc(known, j.createdToken) {
+		return true
+	}
+	if !sameCA && (p.Standing != pki.StandingRemoved || len(known) == 1) {
+		return false
+	}
+	if j.member.isRunning() {
+		_, _, err := j.member.members(clientv3.WithRequireLeader(ctx))
+		return err != nil
+	}
+	up := 0
+	for _, m := range known {
+		moved := slices.ContainsFunc(p.Cluster, func(peer pki.Peer) bool { return sameURLs(peer.PeerURLs, m.PeerURLs) })
+		if m.ID != j.data.member && !moved && acceptsAny(m.PeerURLs...) {
+			up++
+		}
+	}
+	return up == 0 || up+1 <= len(known)/2 // This member would count if it were started.
+}
+
+// createdToken reports whether m is another member whose address is in the token.
+func (j *join) createdToken(m member.Member) bool {
+	return m.ID != j.data.member && slices.ContainsFunc(m.PeerURLs, func(text string) bool {
+		u, err := url.Parse(text)
+		return err == nil && slices.Contains(j.request.token.Addresses, u.Host)
+	})
+}
+
+// planReplacement plans to join as a new member after r.
+func (j *join) planReplacement(r *replacement) []error {
+	switch {
+	case r.Obstacle != "":
+		return []error{fmt.Errorf("nothing was changed, because this host cannot join as a new member: %s", r.Obstacle)}
+	case r.reason != "" && j.options.NoStart && j.member.isRunning():
+		return []error{fmt.Errorf("this host's data must be moved aside, because %s; stop the member and run this command again", r.reason)}
+	}
+	j.replacement, j.request.replaces, j.data.member = r, r.Replaces, 0
+	if !j.configured() || j.hasMoved() {
+		return j.planNew()
+	}
+	j.request.peerURL = withTLS(j.config.Advertise.Peer)[0]
+	return j.planSettings(nil)
+}
+
+// confirmReplacement shows the plan and asks for confirmation.
+func (j *join) confirmReplacement() error {
+	r := j.replacement
+	j.Printf("To join this host as a new member, this command will:")
+	if r.reason != "" {
+		if !j.options.NoStart {
+			j.Printf("  - stop the service %s and its socket units", j.service.unit)
+		}
+		j.Printf("  - move the member's data and certificates aside to %s…, because %s", filepath.Join(j.data.path, bootstrap.AsidePrefix), r.reason)
+	}
+	if r.Replaces != 0 {
+		j.Printf("  - remove the old member %s (%s at %s) from the cluster", r.Replaces, j.options.Name, strings.Join(r.ReplacesAt, ", "))
+	}
+	j.Printf("  - add this host, which fetches the data from the other members")
+	if j.options.Ask {
+		j.showChanges()
+	}
+	return j.Confirm()
+}
+
+// clearData stops the member and sets its data aside, if the replacement requires that.
+func (j *join) clearData(ctx context.Context) error {
+	if j.replacement == nil || j.replacement.reason == "" {
+		return nil
+	}
+	if !j.options.NoStart {
+		if err := j.service.halt(ctx); err != nil {
+			return err
+		}
+	}
+	if err := (&reset{setup: j.setup}).setAside(); err != nil || j.replacement.key == nil {
+		return err
+	}
+	return j.data.writeTLS(pki.KeyFile, j.replacement.key)
+}
+
+// orReplace returns an action that runs comeBack, which joins with the local data, and replaces the
+// member if it then exits. Some damage, such as a disk that was rolled back, shows only once the
+// member has valid certificates and hears from the leader.
+func (j *join) orReplace(comeBack action) action {
+	return func(ctx context.Context) error {
+		err := comeBack(ctx)
+		if err == nil {
+			j.awaitVerdict(ctx)
+		}
+		if !j.service.hasGivenUp(ctx) {
+			return err
+		}
+		j.Printf("The member did not stay up: %s.", exitedUnfit)
+		r := &replacement{reason: exitedUnfit}
+		if r.Preview, err = j.request.preview(ctx, true); r.Preview == nil {
+			return withRepeatHint(errors.Join(errors.New(exitedUnfit), err))
+		}
+		if r.key, err = j.data.read(pki.TLSDirectory, pki.KeyFile); err != nil {
+			return err
+		}
+		j.config.oldAddress = "" // A move is complete by now.
+		if err := errors.Join(j.planReplacement(r)...); err != nil {
+			return err
+		}
+		return j.run(ctx)
+	}
+}
+
+// awaitVerdict waits until the member serves a linearizable read or has exited, for at most
+// quorumTimeout.
+func (j *join) awaitVerdict(ctx context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, quorumTimeout)
+	defer cancel()
+	for !j.service.hasGivenUp(ctx) {
+		if _, _, err := j.member.members(ctx); err == nil || clock.Sleep(ctx, joinPollInterval) != nil {
+			return
+		}
+	}
+}
