@@ -257,4 +257,4 @@ func view(file *store.File, read func(store.Reader) error) (err error) {
 
 // replaceOrRestore is the remedy for a member that has lost a file. A snapshot restore applies to a
 // whole cluster: restoring one member while the others run would cause a split brain.
-const replaceOrRestore = "let the member fetch the data from the others (kvd member rejoin); only if there are none, restore the cluster from a snapshot into an empty directory"
+const replaceOrRestore = "let the member fetch the data from the others (kvd member rejoin); only if there are none, restore the cluster from a snapshot (kvd cluster recover --from)"

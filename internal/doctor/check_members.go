@@ -88,7 +88,7 @@ func (e *examination) remedyForUnstarted(m *Member) string {
 		start = "run kvd cluster join again on the member's host"
 	}
 	if !e.canChange() {
-		return start + ". The member cannot be removed without quorum. If it will never start, restart a member that has the data once with force-new-cluster"
+		return start + ". The member cannot be removed without quorum. If it will never start, run 'kvd cluster recover' on the host of a member that has the data"
 	}
 	return fmt.Sprintf("%s, or remove it with `kvctl member remove %x`", start, m.GetID())
 }
@@ -119,7 +119,7 @@ func (e *examination) checkQuorum(r *report) {
 		f := r.add(Problem, fmt.Sprintf("%s, but quorum requires %d, so all writes fail", e.capacity(), quorum), "repair the members that cannot write")
 		if up < quorum {
 			f.essential = true
-			f.Remedy = "start the members that are down; the cluster recovers as soon as it has quorum. Only if too many members are permanently lost, restore a snapshot, or start the surviving member with the highest revision with force-new-cluster"
+			f.Remedy = "start the members that are down; the cluster recovers as soon as it has quorum. Only if too many members are permanently lost, run 'kvd cluster recover' on a surviving host"
 		}
 		f.dueTo(causeOfLostVoter(e.Cluster))
 		return

@@ -107,7 +107,7 @@ func TestTheDoctorFindsEachFaultAndKnowsItsRemedy(t *testing.T) {
 	}{
 		{"a member is down", 3, func(e *examination) { e.down(2, errors.New("dial tcp: connect: connection refused")) }, Problem, "members", "m3 at https://10.0.0.3:2379 is unreachable: connection refused", "kvd member rejoin"},
 		{"none may fail", 3, func(e *examination) { e.down(2, errors.New("x")) }, Problem, "quorum", "one more failure loses quorum", "before any other work"},
-		{"no quorum", 3, func(e *examination) { e.down(1, errors.New("x")); e.down(2, errors.New("x")) }, Problem, "quorum", "1 of 3 voters is up, but quorum requires 2", "force-new-cluster"},
+		{"no quorum", 3, func(e *examination) { e.down(1, errors.New("x")); e.down(2, errors.New("x")) }, Problem, "quorum", "1 of 3 voters is up, but quorum requires 2", "kvd cluster recover"},
 		{"a restart waits for quorum", 3, func(e *examination) {
 			e.Members[0].metrics.restart = rolling.Wait{Reason: rolling.ForQuorum, Detail: "a leader"}
 		}, Warning, "restarts", "m1 has a restart pending, and is waiting for a leader", "restarts automatically"},
@@ -202,7 +202,7 @@ func TestTheDoctorFindsEachFaultAndKnowsItsRemedy(t *testing.T) {
 		{"expired with an authority", 3, func(e *examination) { e.authority(1, 2).Members[2].PeerCertificate.NotAfter = examined }, Problem, "certificates", "m3's peer certificate has expired", "kvd cluster join TOKEN"},
 		{"down with an authority", 3, func(e *examination) { e.authority(1, 2).down(2, errors.New("x")) }, Problem, "members", "m3 at", "kvd cluster join TOKEN"},
 		{"unstarted with an authority", 3, func(e *examination) { e.authority(1, 2).down(2, errors.New("x")); e.Members[2].Name = "" }, Warning, "members", "never started", "kvd cluster join"},
-		{"unstarted and needed", 2, func(e *examination) { e.down(1, errors.New("x")); e.Members[1].Name = "" }, Warning, "members", "never started", "force-new-cluster"},
+		{"unstarted and needed", 2, func(e *examination) { e.down(1, errors.New("x")); e.Members[1].Name = "" }, Warning, "members", "never started", "kvd cluster recover"},
 	} {
 		e := well(c.size)
 		c.make(e)

@@ -51,10 +51,7 @@ func lossesWithAnAuthority(s *site) {
 		s.follow("Backup failures")
 	})
 	s.hosts.step("the cluster is restored", func() {
-		s.waitBackup()
-		s.follow("Restore a cluster from backup")
-		s.follow("Restore a cluster from backup" + kind)
-		s.checkServing()
+		s.rollBack(kind)
 	})
 	s.hosts.step("a member's data is bad", func() {
 		three.damageData()
@@ -89,11 +86,15 @@ func lossesWithAnAuthority(s *site) {
 	s.hosts.step("the majority is gone", func() {
 		two.loseDisk()
 		three.loseDisk()
-		s.follow("Quorum loss")
 		s.follow("Quorum loss" + kind)
 		s.checkServing()
 	})
-	s.hosts.step("all hosts have moved", func() { s.changeAddress(kind) })
+	if s.sockets {
+		s.hosts.step("all hosts are lost", func() { s.loseAll(kind) })
+		s.hosts.step("all hosts have moved", func() { s.changeAddress(kind) })
+		return
+	}
+	s.hosts.step("the commands of 1.9.0 still work", s.followReleasedWithCA)
 }
 
 func lossesByHand(s *site) {
@@ -124,23 +125,22 @@ func lossesByHand(s *site) {
 	s.hosts.step("the majority is gone", func() {
 		two.loseDisk()
 		three.loseDisk()
-		s.follow("Quorum loss")
 		s.follow("Quorum loss" + kind)
 		s.checkServing()
 	})
-	s.hosts.step("the cluster is restored", func() {
-		s.waitBackup()
-		s.follow("Restore a cluster from backup")
-		s.follow("Restore a cluster from backup" + kind)
+	s.hosts.step("the cluster is restored", func() { s.rollBack(kind) })
+	if s.sockets {
+		s.hosts.step("all hosts are lost", func() { s.loseAll(kind) })
+		s.hosts.step("all hosts have moved", func() { s.changeAddress(kind) })
+		return
+	}
+	s.hosts.step("the commands of 1.9.0 still work", func() {
+		two.loseDisk()
+		three.loseDisk()
+		s.runLines(lines(releasedQuorumLoss + releasedRejoin))
 		s.checkServing()
 	})
 	lossesBesideEtcd(s)
-	s.hosts.step("a host has another address", func() {
-		three.changeAddress("10.0.0.13")
-		s.follow("Certificate errors" + kind)
-		s.checkServing()
-	})
-	s.hosts.step("all hosts have moved", func() { s.changeAddress(kind) })
 }
 
 // etcdUnit is Debian's, as far as it matters here.
@@ -174,25 +174,16 @@ func lossesBesideEtcd(s *site) {
 		one.run("kvctl member may-stop --wait=2m && kvctl member may-stop --release") // etcd counts toward quorum
 	})
 	s.hosts.step("the wrong keys were deleted beside etcd", func() {
-		for _, h := range []*host{one, two} { // the page begins with a backup at this place
-			h.run("sed -i s#/kvd-2#/kvd# /etc/kvd/kvd.toml /etc/systemd/system/kvd.service.d/*.conf; systemctl daemon-reload")
-		}
-		one.run("rm -r /mnt/backup/kvd/*")
-		one.run("systemctl restart kvd")
-		two.run("systemctl restart kvd")
 		one.moveLeader("host1")
 		s.deleteAndRestoreKeys()
 	})
-	s.hosts.step("the mixed cluster is restored", func() {
+	s.hosts.step("the mixed cluster is restored as in 1.9.0", func() {
 		s.waitBackup()
-		one.run("rm -r /mnt/backup/kvd-2")
-		s.follow("Restore a cluster from backup", one, two)
-		s.follow("Restore a cluster from backup/With etcd members")
-		s.follow("Restore a cluster from backup/With static configuration", one, two)
+		s.runLines(lines(releasedRestore+releasedRestoreOfEtcd+releasedRestoreOfEach), one, two)
 		s.checkServing()
 	})
 	s.hosts.step("the database is full", func() {
-		one.waitFor("head -c 1000000 /dev/zero | kvctl put junk/$(date +%N)", "database space exceeded")
+		one.waitFor("head -c 1000000 /dev/zero | kvctl put junk", "database space exceeded")
 		s.follow("Database quota exceeded")
 		s.follow("Database quota exceeded/With etcd members")
 		s.checkServing()
@@ -207,10 +198,13 @@ type site struct {
 	hosts   hostGroup
 	sockets bool // the socket units are enabled
 	writes  int  // keys below app/ that were acknowledged
+
+	token     string // the latest join token
+	backupDir string // the cluster's backup directory, which a restore changes
 }
 
 func newSite(t *testing.T, book *runbook, sockets bool) *site {
-	s := &site{book: book, sockets: sockets}
+	s := &site{book: book, sockets: sockets, backupDir: "/mnt/backup/kvd"}
 	p, net, shared := fixtures(t), oracle.NewNetwork(t), t.TempDir()
 	testkit.Must(t, os.Chmod(shared, 0o755))
 	for i := range 3 {
@@ -231,9 +225,10 @@ func newSite(t *testing.T, book *runbook, sockets bool) *site {
 func (s *site) checkServing() {
 	s.hosts[0].t.Helper()
 	s.hosts[0].waitFor("kvctl status --command-timeout=2s", "healthy: 3 of 3 voters are up")
-	s.writes++
-	s.hosts[0].waitFor(fmt.Sprintf("kvctl put app/%d kept", s.writes), "OK")
+	s.write()
+	s.backupDir = s.hosts[0].run(configuredBackupDir)
 	for _, h := range s.hosts {
+		h.expect("echo $("+configuredBackupDir+").", s.backupDir+".")
 		h.waitFor("echo keys: $(kvctl get --prefix app/ | grep -c kept).", fmt.Sprintf("keys: %d.", s.writes))
 		if s.sockets && h.property("kvd", "ActiveState") == "active" { // and not etcd
 			h.run("systemctl -q is-enabled kvd.socket || { " + enableBoth + " && systemctl restart kvd; }") // after "kvd cluster reset"
@@ -242,12 +237,49 @@ func (s *site) checkServing() {
 	}
 }
 
+// configuredBackupDir prints the directory in a host's backup option.
+const configuredBackupDir = `sed -n 's#^backup = .*"file://\([^"]*\)".*#\1#p' /etc/kvd/kvd.toml`
+
+// write writes a key that must survive everything that follows.
+func (s *site) write() {
+	s.hosts[0].t.Helper()
+	s.writes++
+	s.hosts[0].waitFor(fmt.Sprintf("kvctl put app/%d kept", s.writes), "OK")
+}
+
+// rollBack deletes all keys, and restores the running cluster to the time before that.
+func (s *site) rollBack(kind string) {
+	const section = "Restore a cluster from backup"
+	one, before := s.hosts[0], s.backupDir
+	one.expect("kvctl del --prefix app/", fmt.Sprint(s.writes))
+	s.waitBackup()
+	id := one.run(`kvctl status | sed -n 's/^cluster \([0-9a-f]*\) .*/\1/p'`)
+	replace := strings.Replace(s.commands(section + "/Roll back a running cluster")[0], "CLUSTER", id, 1)
+	s.runWithSlips(append([]string{replace}, s.commands(section + kind)[1:]...))
+	s.checkServing()
+	if s.backupDir == before {
+		one.t.Errorf("the restored cluster still has the backup directory %s", before)
+	}
+	s.hosts[1].run("systemctl show -p ReadWritePaths kvd | grep -F " + s.backupDir)
+	s.waitBackup()
+}
+
+// loseAll restores the cluster on newly installed hosts.
+func (s *site) loseAll(kind string) {
+	s.waitBackup()
+	for _, h := range s.hosts {
+		h.loseDisk()
+	}
+	s.follow("Restore a cluster from backup" + kind)
+	s.checkServing()
+}
+
 // waitBackup waits until the backup has the present revision.
 func (s *site) waitBackup() {
 	s.hosts[0].t.Helper()
 	one := s.hosts[0]
 	revision := one.run(`kvctl get app/ -w fields | sed -n 's/^"Revision" : //p'`)
-	one.waitFor("kvd restore file:///mnt/backup/kvd --preview", "revision:      "+revision+"\n")
+	one.waitFor("kvd restore file://"+s.backupDir+" --preview", "revision:      "+revision+"\n")
 }
 
 func (s *site) deleteAndRestoreKeys() {
@@ -259,12 +291,13 @@ func (s *site) deleteAndRestoreKeys() {
 	s.checkServing()
 }
 
-// changeAddress gives all hosts addresses in another network.
+// changeAddress moves all hosts to another network while they are stopped, and recovers on one of them.
 func (s *site) changeAddress(kind string) {
 	for _, h := range s.hosts {
+		h.run("systemctl stop kvd.socket kvd-peer.socket kvd")
 		h.changeAddress(strings.Replace(h.run("hostname -I"), "10.0.0.", "10.0.1.", 1))
 	}
-	s.follow("All hosts have new addresses" + kind)
+	s.runLines(lines(strings.ReplaceAll(strings.Join(s.commands("Quorum loss"+kind), "\n"), "10.0.0.", "10.0.1.")))
 	s.checkServing()
 }
 

@@ -1,6 +1,7 @@
 package system
 
 import (
+	"cmp"
 	"os"
 	"regexp"
 	"slices"
@@ -54,44 +55,129 @@ func (r *runbook) untyped() (headings []string) {
 
 var token = regexp.MustCompile(`kvd1-\S+`)
 
-// follow types the commands below a heading on the hosts that they name, as a person would who
-// says yes to each question, and returns what they have printed. each is who "each#" stands for.
-func (s *site) follow(where string, each ...*host) string {
+// TestEveryRecoveryTakesOneCommandPerHost checks the promise at the top of the guide.
+func TestEveryRecoveryTakesOneCommandPerHost(t *testing.T) {
+	t.Parallel()
+	for where, lines := range readRunbook(t).blocks {
+		if strings.Contains(where, "etcd") {
+			continue
+		}
+		seen := map[string]bool{}
+		for _, line := range lines {
+			name, command, _ := strings.Cut(line, "# ")
+			if seen[name] || name == "each" || !strings.HasPrefix(command, "kv") || strings.ContainsAny(command, "|;&$>") {
+				t.Errorf("%s: %q is not the only command on its host, or not a plain kvd or kvctl command", where, line)
+			}
+			seen[name] = true
+		}
+	}
+}
+
+// commands returns the lines below a heading, and records that a test has run them.
+func (s *site) commands(where string) []string {
 	s.hosts[0].t.Helper()
 	lines := s.book.blocks[where]
 	if len(lines) == 0 {
 		s.hosts[0].t.Fatalf("docs/guides/disaster-recovery.md has no commands below %q", where)
 	}
 	s.book.mu.Lock()
+	defer s.book.mu.Unlock()
 	s.book.typed[where] = true
-	s.book.mu.Unlock()
-	if each == nil {
-		each = s.hosts
-	}
-	var said strings.Builder
-	for _, line := range lines {
-		name, command, _ := strings.Cut(line, "# ")
-		if tokens := token.FindAllString(said.String(), -1); tokens != nil {
-			command = strings.ReplaceAll(command, "TOKEN", tokens[len(tokens)-1])
-		}
-		on := each
-		if name != "each" {
-			on = []*host{s.hosts[slices.IndexFunc(s.hosts, func(h *host) bool { return h.name == name })]}
-		}
-		for _, h := range on {
-			said.WriteString(h.runOnTerminal(command) + "\n")
-		}
-	}
-	return said.String()
+	return lines
 }
 
-// runOnTerminal runs a command on a terminal, which must succeed. The page says that a change of members is
-// typed again if it has come too soon.
-func (h *host) runOnTerminal(command string) string {
+// follow runs the commands below a heading and returns their output.
+func (s *site) follow(where string) string {
+	s.hosts[0].t.Helper()
+	if strings.Contains(where, "etcd") {
+		return s.runLines(s.commands(where))
+	}
+	return s.runWithSlips(s.commands(where))
+}
+
+// expand splits a line into its hosts and its command, and fills in the placeholders. The prompt
+// "each#" means the hosts in each.
+func (s *site) expand(line string, each []*host) (on []*host, command string) {
+	name, command, _ := strings.Cut(line, "# ")
+	command = strings.NewReplacer("TOKEN", cmp.Or(s.token, "TOKEN"), "/mnt/backup/kvd", s.backupDir).Replace(command)
+	if name == "each" {
+		return each, command
+	}
+	return []*host{s.hosts[slices.IndexFunc(s.hosts, func(h *host) bool { return h.name == name })]}, command
+}
+
+// runLines runs each line on the hosts that it names, and returns the output. It confirms every
+// prompt, and every command must succeed.
+func (s *site) runLines(lines []string, each ...*host) (output string) {
+	s.hosts[0].t.Helper()
+	for _, line := range lines {
+		on, command := s.expand(line, each)
+		for _, h := range on {
+			printed := h.runOnTerminal(command)
+			s.token = cmp.Or(token.FindString(printed), s.token)
+			output += printed + "\n"
+		}
+	}
+	return output
+}
+
+// runWithSlips is like runLines, but also makes an operator's mistakes. It types a command before the
+// first step, a second time, on the other hosts, and once more after a write at the end. A slip may
+// fail, and the caller's checkServing shows whether it was harmless. Without KVD_TEST_SLIPS, only
+// "kvd cluster recover" slips.
+func (s *site) runWithSlips(lines []string) (output string) {
+	s.hosts[0].t.Helper()
+	all := os.Getenv("KVD_TEST_SLIPS") != ""
+	slips := func(line string) bool { return all || strings.Contains(line, "kvd cluster recover") }
+	done := map[string]bool{} // the commands that a slip has already completed, by host
+	slip := func(line string, hosts ...*host) {
+		on, command := s.expand(line, nil)
+		if hosts == nil {
+			hosts = on
+		}
+		for _, h := range hosts {
+			printed, status := h.tryOnTerminal(command)
+			h.t.Logf("slip: %s# %s: status %d\n%s", h.name, command, status, printed)
+			done[h.name+command] = done[h.name+command] || status == 0
+		}
+	}
+	for _, line := range lines[1:] {
+		if slips(line) {
+			slip(line)
+		}
+	}
+	for _, line := range lines {
+		on, command := s.expand(line, nil)
+		if !done[on[0].name+command] {
+			output += s.runLines([]string{line})
+		}
+		if slips(line) {
+			slip(line)
+			slip(line, slices.DeleteFunc(slices.Clone(s.hosts), func(h *host) bool { return h == on[0] })...)
+		}
+	}
+	for _, line := range lines {
+		if slips(line) && strings.Contains(line, "# kvd ") {
+			s.write()
+			slip(line)
+		}
+	}
+	return output
+}
+
+// tryOnTerminal runs a command on a terminal and confirms its prompt.
+func (h *host) tryOnTerminal(command string) (output string, status int) {
 	h.t.Helper()
 	h.write("/root/typed", command+"\n")
+	return h.try("echo yes | TERM=dumb script -qec 'stty cols 400; sh /root/typed' /dev/null")
+}
+
+// runOnTerminal runs a command on a terminal, which must succeed. It repeats a membership change that the
+// cluster rejects because the previous one was too recent.
+func (h *host) runOnTerminal(command string) string {
+	h.t.Helper()
 	for deadline := time.Now().Add(patience); ; time.Sleep(500 * time.Millisecond) {
-		out, status := h.try("echo yes | TERM=dumb script -qec 'stty cols 400; sh /root/typed' /dev/null")
+		out, status := h.tryOnTerminal(command)
 		if status == 0 {
 			return out
 		}
