@@ -315,6 +315,10 @@ else
 endif
 	cd test && KVD_TEST_PACKAGES=$(abspath $(DIST)) $(GO) test -parallel 16 -count=1 -timeout 40m ./system -hosts $(SYSTEM_TESTS)
 
+.PHONY: test-slips
+test-slips: ## run the disaster recovery guide in such containers, with every command typed too early, twice and on the wrong hosts
+	KVD_TEST_SLIPS=1 $(MAKE) test-system SYSTEM_TESTS="-run '^TestEveryRecovery'"
+
 .PHONY: system-needs
 system-needs: system-tree $(OLDER) $(UNCOORDINATED) ## prepare and cache the Debian image and the old packages for "make test-system"; needs root
 

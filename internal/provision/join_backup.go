@@ -1,6 +1,7 @@
 package provision
 
 import (
+	"context"
 	"slices"
 	"strings"
 
@@ -12,7 +13,7 @@ const backupOption = "backup"
 // adoptBackup replaces the backup targets of a new member with the cluster's, which change when the
 // cluster is restored. The old targets belong to the old cluster. A host without a target gets none,
 // because its service may lack the access that a target needs.
-func (j *join) adoptBackup(shared map[string]string) error {
+func (j *join) adoptBackup(ctx context.Context, shared map[string]string) error {
 	own, theirs := j.config.Backup.Targets, shared[backupOption]
 	if j.data.member != 0 || len(own) == 0 || theirs == "" || sameURLs(own, strings.Split(theirs, ",")) {
 		return nil
@@ -21,6 +22,9 @@ func (j *join) adoptBackup(shared map[string]string) error {
 	if len(problems) > 0 {
 		j.Printf("Warning: the cluster's backup target is %s, but this host's cannot be changed: %v", theirs, problems[0])
 		return nil
+	}
+	if moved, err := j.followBackup(ctx, j, strings.Split(theirs, ",")); moved {
+		return err
 	}
 	j.Printf("The backup target changes from %s to the cluster's, %s.", strings.Join(own, ","), theirs)
 	if slices.ContainsFunc(strings.Split(theirs, ","), func(target string) bool { return isNewDirectory(target, own) }) {

@@ -16,7 +16,6 @@ import (
 	"kvd/internal/member"
 	"kvd/internal/peer"
 	"kvd/internal/pki"
-	"kvd/internal/units"
 )
 
 // recovery runs "kvd cluster recover", which makes the local member the only member of its cluster.
@@ -116,7 +115,7 @@ func (r *recovery) checkSurvivor(ctx context.Context) error {
 	if _, listed := own.Member(l.id); !listed || l.damage != nil {
 		return r.errNoData()
 	}
-	if r.others.formQuorum(own, l.id) && !r.config.moved() {
+	if r.others.formQuorum(own, l.id) {
 		return fmt.Errorf(`nothing was changed: this member and the running members are a quorum; start this member if it is down (systemctl start %s), and run "kvctl doctor"; `+
 			`if a member cannot work, stop it and run this command on the host of an intact one`, r.service.unit)
 	}
@@ -199,12 +198,7 @@ func (r *recovery) stopMember(ctx context.Context) error {
 		return nil
 	}
 	r.Printf("Stopping the service.")
-	if service, packaged := units.ServiceOf(r.config.path); packaged {
-		if err := service.StopSockets(ctx); err != nil {
-			return err
-		}
-	}
-	if err := r.service.stop(ctx); err != nil {
+	if err := r.service.halt(ctx); err != nil {
 		return err
 	}
 	r.local.running = false
@@ -250,10 +244,7 @@ func (r *recovery) finish(ctx context.Context) error {
 func (r *recovery) serve(ctx context.Context) error {
 	if !r.options.NoStart {
 		r.Printf("Starting the service.")
-		if err := r.service.enable(ctx); err != nil {
-			return err
-		}
-		if err := r.service.await(ctx, startTimeout, "start"); err != nil {
+		if err := r.service.launch(ctx); err != nil {
 			return err
 		}
 		if err := r.data.FindOwner(); err != nil { // systemd may have given the directory to the service's user.

@@ -19,7 +19,6 @@ import (
 	"kvd/internal/atomicfile"
 	"kvd/internal/backup"
 	"kvd/internal/backup/target"
-	"kvd/internal/bootstrap"
 	"kvd/internal/config"
 	"kvd/internal/datadir"
 	"kvd/internal/member"
@@ -122,7 +121,7 @@ func makeBackupDir(ctx context.Context, s service, dir, old string) error {
 }
 
 func (m backupMove) setting() config.Setting {
-	return config.Setting{Name: "backup", Value: strings.Join(m.to, ",")}
+	return config.Setting{Name: backupOption, Value: strings.Join(m.to, ",")}
 }
 
 // commit lets the service write to the new directories, and changes the setting.
@@ -144,36 +143,42 @@ func (m backupMove) commit(ctx context.Context, s setup) error {
 	return s.config.write(backupComment, m.setting())
 }
 
-// followBackup gives a joining host the backup targets of its cluster, if "kvd cluster recover" has
-// moved the cluster's targets away from the ones that this host has. It must be called after the
-// rejoin file is written and before the member starts.
-func (s setup) followBackup(ctx context.Context) error {
+// followBackup gives a joining host the backup targets of its cluster, theirs, if "kvd cluster recover"
+// has moved them away from the ones that this host has. It reports whether that is the case.
+func (s setup) followBackup(ctx context.Context, out Printer, theirs []string) (moved bool, err error) {
 	own := s.config.Backup.Targets
-	joining, err := bootstrap.ReadRejoin(s.data.path)
-	if err != nil || joining == nil || len(own) == 0 {
-		return err
+	m := backupMove{from: own, to: movedTargets(own, theirs)}
+	if slices.Equal(m.from, m.to) {
+		return false, nil
 	}
-	var peers []member.Member
-	for _, seed := range joining.Cluster {
-		if seed.Name != joining.Name {
-			peers = append(peers, member.Member{PeerURLs: seed.PeerURLs})
-		}
+	out.Printf("The cluster was restored, so this host's backup target changes to %s.", m.setting().Value)
+	if err := m.prepare(ctx, s); err != nil {
+		return true, err
 	}
-	for _, other := range s.probe(ctx, peers) {
+	return true, m.commit(ctx, s)
+}
+
+// followBackupOf is like followBackup for "kvd member rejoin", and asks the members for their targets.
+// It reports whether it has changed the configuration.
+func (r *rejoin) followBackupOf(ctx context.Context, c *config.Config, members []member.Member) bool {
+	if c.File == "" || len(c.Backup.Targets) == 0 {
+		return false
+	}
+	o := &Options{ConfigFile: c.File, NoStart: r.service == nil}
+	s := setup{options: o, config: &configFile{Config: c, path: c.File}, service: newService(o)}
+	for _, other := range s.surveyOthers(ctx, 0, members) {
 		if other.standing == nil {
 			continue
 		}
-		m := backupMove{from: own, to: movedTargets(own, other.standing.Backup)}
-		if slices.Equal(m.from, m.to) {
-			continue
+		moved, err := s.followBackup(ctx, r, other.standing.Backup)
+		if err != nil {
+			r.Printf("Warning: the backup target cannot be changed: %v", err)
 		}
-		s.Printf("The cluster was restored, so this host's backup option changes to %s.", m.setting().Value)
-		if err := m.prepare(ctx, s); err != nil {
-			return err
+		if moved {
+			return err == nil
 		}
-		return m.commit(ctx, s)
 	}
-	return nil
+	return false
 }
 
 // movedTargets returns own, with each target replaced by its successor in theirs if there is one.

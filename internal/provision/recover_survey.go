@@ -10,7 +10,9 @@ import (
 	"sync"
 	"syscall"
 
+	"kvd/internal/apiclient/memberlist"
 	"kvd/internal/bootstrap"
+	"kvd/internal/bootstrap/autorejoin"
 	"kvd/internal/config"
 	"kvd/internal/daemon"
 	"kvd/internal/datadir"
@@ -62,10 +64,7 @@ func (s setup) runningMembers(ctx context.Context) (all []member.Member, err err
 		return self.report.Members, self.err
 	}
 	list, err := s.member.knownMembers(ctx)
-	for _, m := range list {
-		all = append(all, member.Member{ID: member.ID(m.ID), Name: m.Name, PeerURLs: m.PeerURLs, ClientURLs: m.ClientURLs, Learner: m.IsLearner})
-	}
-	return all, err
+	return memberlist.Convert(list), err
 }
 
 // logEnd returns the last entry of the WAL in dir, which may be in use.
@@ -93,7 +92,7 @@ func logEnd(dir string) (end peer.LogEnd, err error) {
 	return end, err
 }
 
-// errPortClosed means that nothing accepts connections at a member's peer URLs.
+// errPortClosed means that no member with data runs at the peer URLs.
 var errPortClosed = errors.New("it does not respond")
 
 // A sighting is the result of asking one host about its member.
@@ -159,7 +158,7 @@ func sight(ctx context.Context, client *peer.Client, m member.Member) sighting {
 			continue
 		}
 		s.report, s.err = client.Report(ctx, url)
-		if errors.Is(s.err, syscall.ENOENT) || errors.Is(s.err, syscall.ECONNREFUSED) {
+		if errors.Is(s.err, syscall.ENOENT) || errors.Is(s.err, syscall.ECONNREFUSED) || s.err != nil && autorejoin.IsWaiting(ctx, client, url) {
 			s.err = errPortClosed
 		}
 		if s.err != nil {

@@ -64,6 +64,10 @@ type rejoin struct {
 	walDir      string
 	confirmed   func() (bool, error)
 	now         func() time.Time
+
+	// followBackup adopts the backup targets of a restored cluster, and reports whether it did. It
+	// may be nil.
+	followBackup func(ctx context.Context, members []member.Member) bool
 }
 
 func (r *rejoin) run(ctx context.Context) error {
@@ -154,7 +158,8 @@ func (r *rejoin) apply(ctx context.Context, p rejoinPlan) error {
 	if err := r.setDataAside(); err != nil {
 		return err
 	}
-	if p.foreign && len(r.backup) > 0 {
+	followed := r.followBackup != nil && r.followBackup(ctx, all)
+	if p.foreign && len(r.backup) > 0 && !followed {
 		r.Printf("Warning: this host's backup target is %s. A restored cluster has a new target. If 'kvctl doctor' reports that the members differ, "+
 			"copy the backup option from the restored host, and restart this member.", strings.Join(r.backup, ","))
 	}

@@ -45,6 +45,7 @@ func Rejoin(ctx context.Context, c *config.Config, o RejoinOptions, out Printer,
 		Printer: out, options: o, backup: c.Backup.Targets, maxLearners: c.Cluster.MaxLearners,
 		dataDir: c.Member.DataDir, walDir: c.Member.WALDir, confirmed: confirm, now: time.Now,
 	}
+	r.followBackup = func(ctx context.Context, all []member.Member) bool { return r.followBackupOf(ctx, c, all) }
 	peers, err := daemon.NewPeerClient(c)
 	if err == nil { // Only the service may be able to read the peer certificate.
 		defer peers.Close()

@@ -296,6 +296,9 @@ func (s *site) changeAddress(kind string) {
 	for _, h := range s.hosts {
 		h.run("systemctl stop kvd.socket kvd-peer.socket kvd")
 		h.changeAddress(strings.Replace(h.run("hostname -I"), "10.0.0.", "10.0.1.", 1))
+		if h != s.hosts[0] && strings.Contains(kind, "static") {
+			h.run(`sed -i 's/10\.0\.0\./10.0.1./g' /etc/kvd/kvd.toml`)
+		}
 	}
 	s.runLines(lines(strings.ReplaceAll(strings.Join(s.commands("Quorum loss"+kind), "\n"), "10.0.0.", "10.0.1.")))
 	s.checkServing()
