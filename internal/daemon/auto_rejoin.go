@@ -145,7 +145,7 @@ func (a *autoRejoin) ended(err error) error {
 	if a.host == nil || err == nil {
 		return err
 	}
-	if errors.Is(err, maintenance.ErrHistory) {
+	if hasDiverged(err) {
 		a.host.Notices.Post(notice.AutoRejoin, notice.Blocked, "this member is not replaced, because its data may be the version to keep; compare the members, and replace the wrong ones manually")
 	}
 	removed, wasRemoved := errors.AsType[*RemovedError](err)
@@ -158,13 +158,18 @@ func (a *autoRejoin) ended(err error) error {
 	return fmt.Errorf("%w: %w", ErrRestart, err)
 }
 
-// isDamage reports whether err means that this member's data is unusable. It excludes data that
-// comes from another history of the cluster, such as a restore that an operator has just made.
+// isDamage reports whether err means that this member's data is unusable.
 func isDamage(err error) bool {
 	_, inWAL := errors.AsType[*wal.CorruptError](err)
 	_, inStore := errors.AsType[*store.CorruptError](err)
-	return inWAL || inStore || MustReplace(err) && !errors.Is(err, maintenance.ErrHistory) ||
+	return inWAL || inStore || MustReplace(err) && !hasDiverged(err) ||
 		errors.Is(err, bootstrap.ErrInconsistent) || errors.Is(err, replica.ErrMismatch) || errors.Is(err, autorejoin.ErrAlarm)
+}
+
+// hasDiverged reports whether err means that this member has intact data that the others lack, as
+// after a restore of this host or a rollback of theirs. Only an operator can choose between the two.
+func hasDiverged(err error) bool {
+	return errors.Is(err, maintenance.ErrHistory) || errors.Is(err, replica.ErrDiverged)
 }
 
 // newRejoinHelper returns the part of auto-rejoin that runs on a connected member, or nil if the

@@ -37,6 +37,7 @@ func TestOnlyUnusableDataIsReplacedAutomatically(t *testing.T) {
 		maintenance.ErrCorrupt:    true,
 		maintenance.ErrUndecided:  false,
 		maintenance.ErrHistory:    false,
+		replica.ErrDiverged:       false,
 		bootstrap.ErrVersion:      false,
 		&RemovedError{}:           false,
 	} {

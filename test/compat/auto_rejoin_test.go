@@ -12,6 +12,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
 
 	"kvd/internal/testkit"
 	"kvd/test/oracle"
@@ -26,8 +27,16 @@ func startSelfHealing(t *testing.T, binaries []oracle.Binary, flags ...string) *
 			o.Args = append(append(o.Args, "--auto-rejoin"), flags...)
 		}
 	}})
-	mustPut(t, c.Client(t, 0), "k", "v")
+	putKey(t, c.Client(t, 0))
 	return c
+}
+
+func putKey(t *testing.T, client *clientv3.Client) {
+	t.Helper()
+	testkit.Retry(t, "a write", func(ctx context.Context) error {
+		_, err := client.Put(ctx, "k", "v")
+		return err
+	})
 }
 
 func kvdMembers(t *testing.T, n int) []oracle.Binary {
@@ -70,7 +79,7 @@ func awaitReplaced(t *testing.T, client *clientv3.Client, m *oracle.Member, old 
 	})
 }
 
-// awaitKey waits until a linearizable read of "k" returns the value that startSelfHealing wrote.
+// awaitKey waits until a linearizable read of "k" returns the value that putKey wrote.
 func awaitKey(t *testing.T, client *clientv3.Client) {
 	t.Helper()
 	testkit.Retry(t, "the value of k", func(ctx context.Context) error {
@@ -100,14 +109,26 @@ func TestAWipedMemberRejoinsWithPeerTLSAndAuthentication(t *testing.T) {
 		Member: func(_ int, o *oracle.Options) { o.PeerURL = strings.Replace(o.PeerURL, "http:", "https:", 1) },
 	})
 	good, bad := c.Client(t, 0), c.Members[2]
-	mustPut(t, good, "k", "v")
+	putKey(t, good)
 	old := listedID(t, good, bad)
 	endpoint := "--endpoints=" + c.Members[0].ClientURL
 	for _, command := range []string{"user add root:secret", "user grant-role root root", "auth enable"} {
-		oracle.Kvctl(t).MustRun(t, append([]string{endpoint, "--command-timeout=50s"}, strings.Fields(command)...)...)
+		testkit.Retry(t, command, func(context.Context) error {
+			out, err := oracle.Kvctl(t).Run(t, append([]string{endpoint}, strings.Fields(command)...)...)
+			if strings.Contains(out, "already exists") || strings.Contains(out, "user name is empty") {
+				return nil // An attempt that timed out has succeeded.
+			}
+			return err
+		})
 	}
 	login := func(m *oracle.Member) *clientv3.Client {
-		return oracle.NewClient(t, clientv3.Config{Endpoints: []string{m.ClientURL}, Username: "root", Password: "secret"})
+		var client *clientv3.Client
+		testkit.Retry(t, "a login at "+m.Name, func(context.Context) (err error) {
+			client, err = clientv3.New(clientv3.Config{Endpoints: []string{m.ClientURL}, Username: "root", Password: "secret", DialTimeout: 10 * time.Second, Logger: zap.NewNop()})
+			return err
+		})
+		t.Cleanup(func() { client.Close() })
+		return client
 	}
 	good = login(c.Members[0])
 
@@ -259,9 +280,7 @@ func TestAVoterAndASpareKeepTheirRolesWhenTheyRejoin(t *testing.T) {
 		m.Relaunch()
 		awaitReplaced(t, good, m, old, m == spare)
 	}
-	if found := testkit.Value(listed(t.Context(), good, spare))(t); !found.GetIsLearner() {
-		t.Error("the spare was promoted")
-	}
+	awaitReplaced(t, good, spare, 0, true)
 }
 
 // TestTimeToRejoin measures how long a wiped member takes to vote again. It is too heavy for CI.

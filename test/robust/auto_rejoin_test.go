@@ -71,11 +71,11 @@ func TestAWipedHostRejoinsWithTheBuiltInCA(t *testing.T) {
 		hosts = append(hosts, &managed{Host: oracle.NewHost(t, name, `auto-rejoin-interval = "0s"`), t: t})
 	}
 	one, two, three := hosts[0], hosts[1], hosts[2]
-	one.KvdCluster("create", "--auto-rejoin")
+	one.KvdCluster("create", "--auto-rejoin", "--auto-compaction-retention=1h")
 	formCluster(t, hosts...)
 	awaitSigners(t, hosts, 2)
 	testkit.Contains(t, testkit.Read(t, three.ConfigFile), "auto-rejoin = true")
-	one.MustKvctl("put", "k", "survives")
+	testkit.Retry(t, "a write", func(context.Context) error { _, err := one.Kvctl("put", "k", "survives"); return err })
 	old, other := two.voterID("one", ""), two.voterID("three", "")
 	credential := three.rejoinCredential()
 
@@ -97,7 +97,8 @@ func TestAWipedHostRejoinsWithTheBuiltInCA(t *testing.T) {
 	one.Relaunch()
 	id := two.voterID("one", old)
 	one.WaitReady()
-	testkit.Contains(t, one.MustKvctl("get", "k"), "survives")
+	testkit.Contains(t, one.MustKvctl("get", "k", "--consistency=s"), "survives")
+	testkit.Value(os.Stat(one.DataFile("tls/shared-settings")))(t)
 	testkit.Contains(t, one.certificateSubject(), id)
 	if now := two.voterID("three", ""); now != other {
 		t.Errorf("member %s was replaced with %s", other, now)

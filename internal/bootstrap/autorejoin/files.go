@@ -74,6 +74,9 @@ func (h *Host) Removes(id member.ID) bool {
 // recordFile is the name of the file that stores a record.
 const recordFile = "member.json"
 
+// sharedFile is the path of pki.SharedFile in the data directory. A replacement recreates it.
+const sharedFile = pki.TLSDirectory + "/" + pki.SharedFile
+
 // record is what a running member stores outside its data directory.
 type record struct {
 	Name       string                `json:"name"`
@@ -82,6 +85,7 @@ type record struct {
 	PeerURLs   []string              `json:"peer-urls"` // as registered in the cluster
 	Peers      []bootstrap.Seed      `json:"peers"`
 	Credential *pki.RejoinCredential `json:"credential,omitempty"`
+	Shares     bool                  `json:"shared-settings,omitempty"` // sharedFile exists
 }
 
 // readRecord returns the stored record. It returns an empty one if there is none, or if the host has

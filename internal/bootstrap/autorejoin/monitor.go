@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
+	"path/filepath"
 	"reflect"
 	"slices"
 	"time"
@@ -62,11 +64,17 @@ func (m *monitor) store(state Peer) (d Decision) {
 	next := m.newRecord(state.Cluster, m.ID, state.Members)
 	var err error
 	if m.BuiltinCA {
+		_, missing := os.Stat(filepath.Join(m.Member.DataDir, sharedFile))
+		next.Shares = missing == nil
 		next.Credential, err = m.credential(m.current.Credential)
+		if err != nil { // The data directory may just have been wiped, so keep the stored record.
+			m.Logger.Debug("auto-rejoin: failed to read this member's certificates", "error", err)
+			return d
+		}
 	}
 	changed := !reflect.DeepEqual(next, m.current)
 	m.current = next
-	if err == nil && !reflect.DeepEqual(next, m.stored) {
+	if !reflect.DeepEqual(next, m.stored) {
 		err = writeJSON(m.Dir, recordFile, next)
 	}
 	switch {

@@ -39,6 +39,7 @@ type Recovery struct {
 	self     Self
 	progress progress
 	damage   string // why the data cannot be used, if that is known
+	shares   bool   // see record.Shares
 	hadWAL   bool
 
 	mu       sync.Mutex       // guards the fields below; only Run changes seeds, so it may read them unlocked
@@ -124,7 +125,7 @@ func (r *Recovery) inspect(ctx context.Context) error {
 	if !r.self.isEmpty() {
 		r.state = Damaged
 	}
-	r.client.logger = r.Logger
+	r.client.logger, r.shares = r.Logger, known.Shares
 	if r.BuiltinCA {
 		r.client.credential, _ = r.credential(known.Credential) // The certificates may be lost with the data.
 	}
@@ -184,8 +185,7 @@ func (r *Recovery) Run(ctx context.Context, peers *peer.Client, status func(stri
 		r.Logger.Error("auto-rejoin: " + r.problem())
 	}
 	for pause := minPause; ; {
-		// A volume may have been mounted, or an operator may have replaced the member.
-		if !r.hadWAL && (wal.Exists(r.Member.Paths().Log) || r.preparedByCommand()) {
+		if r.repaired() {
 			r.Notices.Clear(notice.AutoRejoin)
 			return false, nil
 		}
@@ -212,6 +212,17 @@ func (r *Recovery) Run(ctx context.Context, peers *peer.Client, status func(stri
 			return false, err
 		}
 	}
+}
+
+// repaired reports whether the member can start after all, because a volume has been mounted or an
+// operator has replaced or restored the member.
+func (r *Recovery) repaired() bool {
+	log := r.Member.Paths().Log
+	if !wal.Exists(log) {
+		return r.preparedByCommand()
+	}
+	id, err := wal.IdentityOf(log)
+	return !r.hadWAL || err == nil && (member.ID(id.Member) != r.self.Member || member.ClusterID(id.Cluster) != r.self.Cluster)
 }
 
 // state returns the state of the notice for Wait or Blocked.
@@ -340,10 +351,18 @@ func (r *Recovery) install(certificates *pki.Certificates, next record) error {
 	if certificates == nil {
 		return errors.New("the signer sent none")
 	}
-	err := within(r.Member.DataDir, func(dir datadir.Dir) error { return certificatesIn(dir).Write(certificates) })
+	err := within(r.Member.DataDir, func(dir datadir.Dir) error {
+		if r.shares {
+			if err := dir.Write(sharedFile, nil); err != nil {
+				return err
+			}
+		}
+		return certificatesIn(dir).Write(certificates)
+	})
 	if err != nil {
 		return err
 	}
+	next.Shares = r.shares
 	next.Credential, err = r.credential(nil)
 	if err == nil {
 		err = writeJSON(r.Dir, recordFile, next)

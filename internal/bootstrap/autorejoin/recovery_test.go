@@ -130,6 +130,25 @@ func TestAWaitingMemberUsesAVolumeThatIsMountedLate(t *testing.T) {
 	}
 }
 
+func TestAWaitingMemberNoticesThatAnOperatorHasReplacedIt(t *testing.T) {
+	t.Parallel()
+	h, cluster := newHost(t)
+	cluster.state.remove(3)
+	createWAL(t, h)
+	testkit.Must(t, h.MarkDamaged(errors.New("a bad checksum")))
+	client := peer.NewClient(peer.ClientOptions{})
+	defer client.Close()
+	ctx, cancel := context.WithTimeout(t.Context(), testkit.Timeout)
+	defer cancel()
+	replaced, err := testkit.Value(h.Prepare(ctx))(t).Run(ctx, client, func(string) {
+		testkit.Must(t, (&bootstrap.Rejoin{Member: 9}).Write(h.Member.DataDir))
+		testkit.Must(t, os.RemoveAll(h.Member.Paths().Member))
+	})
+	if replaced || err != nil {
+		t.Errorf("replaced: %v, error: %v", replaced, err)
+	}
+}
+
 func TestTheFirstMemberOfAGrownClusterDoesNotBootstrapAgain(t *testing.T) {
 	t.Parallel()
 	h, cluster := newHost(t)
