@@ -338,7 +338,7 @@ test-image: $(if $(PACKAGED),,image) ## run the container image as kubeadm and e
 bench: build $(if $(BASE),bench-base) ## benchmark kvd against etcd, and against an earlier kvd with BASE=COMMIT; see test/bench
 	cd test && $(GO) build -o .cache/bin/etcd-for-bench go.etcd.io/etcd/server/v3 && \
 		$(GO) run ./bench -etcd .cache/bin/etcd-for-bench $(if $(BASE),-base .cache/base/bin/kvd) -kvd ../$(BIN)/kvd \
-		-out .cache/results.json $(BENCHFLAGS)
+		-kvctl ../$(BIN)/kvctl -out .cache/results.json $(BENCHFLAGS)
 
 .PHONY: bench-base
 bench-base:

@@ -44,6 +44,9 @@ func TestNoCommandIgnoresAnArgument(t *testing.T) {
 		}
 		r := runHere(t, talk{}, append(withArguments(cmd, path), "extra", "--endpoints", a.addr))
 		refused := r.code == cli.ExitBadArgs || cmd.Args != nil && r.code == cli.ExitError
+		if cmd.Name() == "diff" || cmd.Name() == "find" {
+			refused = r.code == exitTrouble
+		}
 		if asked := a.takeCalls(); !refused || len(asked) > 0 || r.out != "" {
 			t.Errorf("%s with an argument too many asks %q: %+v", path, asked, r)
 		}

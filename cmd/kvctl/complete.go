@@ -160,6 +160,7 @@ func words(all ...string) completer {
 func addCompletions(p *program, root *cobra.Command, only string) {
 	for path, completers := range map[string][]completer{
 		"get": {keys, keys}, "put": {keys}, "del": {keys, keys}, "watch": {keys, keys},
+		"ls": {keys}, "history": {keys}, "edit": {keys}, "export": {keys}, "diff": {keys, keys}, "locks": {keys},
 		"lease revoke": {leases}, "lease timetolive": {leases}, "lease keep-alive": {leases},
 		"member remove": {members}, "member promote": {members}, "member update": {members}, "move-leader": {members},
 		"user get": {users}, "user delete": {users}, "user passwd": {users},

@@ -54,8 +54,9 @@ func withLease(p *program, cmd *cobra.Command, ttl int, views []view, do func(co
 func newLockCommand(p *program) *cobra.Command {
 	var ttl int
 	cmd := &cobra.Command{
-		Use:   "lock <lockname> [exec-command arg1 arg2 ...]",
-		Short: "Acquires a named lock",
+		Use:     "lock <lockname> [exec-command arg1 arg2 ...]",
+		Aliases: []string{"lo", "loc"}, // etcdctl's abbreviations, which "locks" would make ambiguous
+		Short:   "Acquires a named lock",
 		Long: `Acquires a named lock, waiting if necessary. Without a command, kvctl prints the lock's
 key and holds the lock until it is interrupted.
 

@@ -15,6 +15,8 @@ import (
 // notCompared lists the commands, or prefixes of commands, that TestEqualsEtcdctl omits.
 var notCompared = map[string]string{
 	"status": "kvctl's own", "doctor": "kvctl's own", "ui": "kvctl's own", "top": "kvctl's own", "support": "kvctl's own",
+	"ls": "kvctl's own", "find": "kvctl's own", "history": "kvctl's own", "edit": "kvctl's own", "locks": "kvctl's own",
+	"export": "kvctl's own", "import": "kvctl's own", "diff": "kvctl's own",
 	"cluster invite": "kvctl's own", "cluster invitations": "kvctl's own", "cluster uninvite": "kvctl's own",
 	"cluster certificates": "kvctl's own", "cluster rotate": "kvctl's own", "cluster revoke": "kvctl's own", "cluster certify": "kvctl's own",
 	"cluster authority": "kvctl's own", "client-certificate": "kvctl's own", "role limit": "kvctl's own",

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -12,6 +13,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/browse"
 )
 
 var (
@@ -32,6 +34,7 @@ type getOptions struct {
 	countOnly   bool
 	valueOnly   bool
 	stream      bool
+	raw, decode bool
 
 	minCreateRev, maxCreateRev int64
 	minModRev, maxModRev       int64
@@ -182,6 +185,8 @@ func newGetCommand(p *program) *cobra.Command {
 	}
 	o.bind(cmd)
 	o.backup.bind(cmd)
+	cmd.Flags().BoolVar(&o.raw, "raw", false, "write exactly the bytes of one value, even to a terminal; fails if the key does not exist")
+	cmd.Flags().BoolVar(&o.decode, "decode", false, "print Kubernetes objects and JSON documents as YAML")
 	return cmd
 }
 
@@ -190,16 +195,51 @@ func runGet(p *program, cmd *cobra.Command, args []string, o *getOptions) error 
 	if err != nil {
 		return err
 	}
+	if o.raw && (o.decode || o.prefix || o.fromKey || o.keysOnly || len(args) > 1) {
+		return cli.Failf(cli.ExitBadArgs, "--raw writes one value, so it cannot be used with a range, --keys-only or --decode")
+	}
 	if o.backup.wanted() {
 		return runGetFromBackup(p, cmd, o, key, opts)
 	}
-	return callAndPrint(p, cmd, func(ctx context.Context, c *clientv3.Client) (getView, error) {
+	prepare := p.prepare
+	if o.raw || o.decode {
+		prepare = p.prepareForData
+	}
+	s, err := prepare(cmd, getView{})
+	if err != nil {
+		return err
+	}
+	var resp *clientv3.GetResponse
+	err = s.call(func(ctx context.Context, c *clientv3.Client) (err error) {
 		if err := o.checkFormat(p); err != nil {
-			return getView{}, err
+			return err
 		}
-		resp, err := o.get(ctx, c, key, opts)
-		return getView{(*pb.RangeResponse)(resp), o.valueOnly}, err
+		resp, err = o.get(ctx, c, key, opts)
+		return err
 	})
+	if err != nil {
+		return err
+	}
+	return o.print(p, resp)
+}
+
+func (o *getOptions) print(p *program, resp *clientv3.GetResponse) error {
+	if o.raw {
+		if len(resp.Kvs) == 0 {
+			return browse.ErrNoKey
+		}
+		_, err := p.out.Write(resp.Kvs[0].Value)
+		return withExitCode(cli.ExitIO, err)
+	}
+	for i := 0; o.decode && i < len(resp.Kvs); i++ {
+		kv := resp.Kvs[i]
+		if text, ok := browse.Decode(kv.Value); ok {
+			kv.Value = bytes.TrimSuffix(text, []byte("\n"))
+		} else if bytes.HasPrefix(kv.Value, []byte("k8s")) && !browse.IsText(kv.Value) {
+			p.warnf("Warning: cannot decode %q, which is encrypted, damaged or too large\n", kv.Key)
+		}
+	}
+	return p.print(getView{(*pb.RangeResponse)(resp), o.valueOnly})
 }
 
 func (o *getOptions) get(ctx context.Context, c *clientv3.Client, key string, opts []clientv3.OpOption) (*clientv3.GetResponse, error) {
@@ -217,6 +257,9 @@ func (o *getOptions) get(ctx context.Context, c *clientv3.Client, key string, op
 func (o *getOptions) checkFormat(p *program) error {
 	if o.countOnly && p.globals.format != "fields" {
 		return cli.Failf(cli.ExitBadArgs, "--count-only is only for `--write-out=fields`")
+	}
+	if (o.raw || o.decode) && p.globals.format != "simple" {
+		return cli.Failf(cli.ExitBadArgs, "--raw and --decode are only for `--write-out=simple`")
 	}
 	if o.valueOnly && p.globals.format != "simple" {
 		return cli.Failf(cli.ExitBadArgs, "print-value-only is only for `--write-out=simple`")

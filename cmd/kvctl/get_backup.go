@@ -51,7 +51,7 @@ func runGetFromBackup(p *program, cmd *cobra.Command, o *getOptions, key string,
 	if err != nil {
 		return err
 	}
-	return p.print(getView{(*pb.RangeResponse)(resp), o.valueOnly})
+	return o.print(p, resp)
 }
 
 // backupKV serves reads from a backup. It runs "kvd backup read", because kvctl does not contain

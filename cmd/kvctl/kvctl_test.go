@@ -63,8 +63,8 @@ func TestTheReferenceIsCurrent(t *testing.T) {
 
 // clientPackages are the packages below internal/ that kvctl may link. None is part of the server's
 // storage, consensus or API layers.
-var clientPackages = strings.Fields(`apiclient atomicfile clock doctor etcdversion httpproxy keystats loadtest localhost mirror
-	pki/adminclient pki/parentca prose rolling snapshotfile support symptom txnsyntax usage userpath`)
+var clientPackages = strings.Fields(`apiclient atomicfile browse clock doctor etcdversion httpproxy keyspace keystats loadtest localhost mirror
+	pki/adminclient pki/parentca prose rolling snapshotfile support symptom txnsyntax usage userpath wire`)
 
 // TestKvctlDoesNotLinkTheServer follows all imports, so that an allowed package cannot pull in the server.
 func TestKvctlDoesNotLinkTheServer(t *testing.T) {
@@ -284,7 +284,7 @@ func TestACommandFindsTheInnermostLock(t *testing.T) {
 func TestWhatIsShortForEtcdctlIsShortHere(t *testing.T) {
 	for short, command := range map[string]string{
 		"g": "get", "p": "put", "s": "snapshot", "t": "txn", "do": "downgrade", "a": "", "w": "watch", "st": "status", "mo": "move-leader",
-		"le": "lease", "lo": "lock", "o": "options", "v": "version", "r": "role", "u": "user", "el": "elect", "en": "endpoint",
+		"le": "lease", "lo": "lock", "loc": "lock", "h": "help", "o": "options", "v": "version", "r": "role", "u": "user", "el": "elect", "en": "endpoint",
 	} {
 		r := runHere(t, talk{}, []string{short, "--help"})
 		if found := strings.Contains(r.out, "\n  kvctl "+command); command != "" && !found || command == "" && r.code == 0 {

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/cmd/internal/cli"
@@ -59,13 +60,18 @@ Keys that exist only at the destination are not deleted. Leases are not mirrored
 	fs.UintVar(&o.maxTxnOps, "max-txn-ops", 128, "maximum number of operations per transaction at the destination")
 	fs.StringVar(&o.destPrefix, "dest-prefix", "", "prefix at the destination (default: the value of --prefix)")
 	fs.BoolVar(&o.noDestPrefix, "no-dest-prefix", false, "remove the prefix from keys at the destination")
+	o.bindCredentials(fs)
+	return cmd
+}
+
+// bindCredentials declares the flags for connecting to the destination.
+func (o *mirrorOptions) bindCredentials(fs *pflag.FlagSet) {
 	fs.StringVar(&o.cert, "dest-cert", "", "file containing the client TLS certificate for the destination")
 	fs.StringVar(&o.key, "dest-key", "", "file containing the client TLS private key for the destination")
 	fs.StringVar(&o.cacert, "dest-cacert", "", "file containing the CA certificates for verifying the destination")
 	fs.BoolVar(&o.insecureTransport, "dest-insecure-transport", true, "connect without TLS unless the destination specifies it")
 	fs.StringVar(&o.user, "dest-user", "", "username[:password] for the destination; prompts if no password is given")
 	fs.StringVar(&o.password, "dest-password", "", "password for the destination; if set, --dest-user must not include one")
-	return cmd
 }
 
 // newDestination returns a session for the destination cluster.

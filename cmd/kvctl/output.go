@@ -103,6 +103,7 @@ func (p *program) print(a view) error {
 // has the exit code cli.ExitIO.
 func (p *program) write(text []byte) error {
 	if cli.IsTerminal(p.out) {
+		p.clearProgress()
 		text = []byte(cli.EscapeControls(string(text), allowedControls))
 	}
 	_, err := p.out.Write(text)

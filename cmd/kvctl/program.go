@@ -27,6 +27,8 @@ type program struct {
 	grpcLog  func(grpclog.LoggerV2)
 	member   apiclient.LocalMember
 
+	progress func(step string, done, total int64) // draws on the terminal; nil if there is none
+
 	globals globals
 	outcome error // the command's error, which bypasses cobra; see run
 }
@@ -37,10 +39,32 @@ func (p *program) execute(args []string) int {
 	if len(args) > 0 && args[0] == "gen-man" { // added only on demand, so that "g" remains short for "get"
 		root.AddCommand(manual.Command(func(err error) { p.outcome = cli.Fail(cli.ExitIO, err) }))
 	}
+	if len(args) > 0 && args[0] == "h" { // short for "help" in etcdctl, which has no "history"
+		args = append([]string{"help"}, args[1:]...)
+	}
+	cmd, _, err := root.Find(args)
+	if typed, meant := meantCommand(err); meant != "" {
+		p.warnf("Error: unknown command %q for \"kvctl\"; did you mean \"kvctl %s\"?\nRun 'kvctl --help' for usage.\n", typed, meant)
+		return cli.ExitError
+	}
 	if !cli.Execute(root, args, cli.Streams{In: p.in, Out: p.out, Errs: p.errs, Terminal: p.terminal}) {
+		if cmd.Name() == "diff" || cmd.Name() == "find" {
+			return exitTrouble
+		}
 		return cli.ExitError
 	}
 	return p.report(p.outcome)
+}
+
+// meantCommand returns kvctl's name for a command if err rejects the name that other tools use.
+// cobra would suggest commands that are merely spelled alike.
+func meantCommand(err error) (typed, meant string) {
+	for typed, meant := range map[string]string{"rm": "del", "delete": "del", "list": "ls", "health": "endpoint health"} {
+		if err != nil && strings.HasPrefix(err.Error(), fmt.Sprintf("unknown command %q", typed)) {
+			return typed, meant
+		}
+	}
+	return "", ""
 }
 
 // report prints a command's error and hint, and returns the exit code.
@@ -99,6 +123,13 @@ func allCommands() []namedCommand {
 		{"get", newGetCommand},
 		{"put", newPutCommand},
 		{"del", newDelCommand},
+		{"ls", newLsCommand},
+		{"find", newFindCommand},
+		{"history", newHistoryCommand},
+		{"edit", newEditCommand},
+		{"export", newExportCommand},
+		{"import", newImportCommand},
+		{"diff", newDiffCommand},
 		{"txn", newTxnCommand},
 		{"watch", newWatchCommand},
 		{"lease", newLeaseCommand},
@@ -111,6 +142,7 @@ func allCommands() []namedCommand {
 		{"downgrade", newDowngradeCommand},
 		{"snapshot", newSnapshotCommand},
 		{"lock", newLockCommand},
+		{"locks", newLocksCommand},
 		{"elect", newElectCommand},
 		{"auth", newAuthCommand},
 		{"user", newUserCommand},

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"os"
 	"strconv"
 	"strings"
 
@@ -24,6 +25,7 @@ type putOptions struct {
 	prevKV      bool
 	ignoreValue bool
 	ignoreLease bool
+	file        string
 }
 
 func (o *putOptions) bind(cmd *cobra.Command) {
@@ -93,10 +95,21 @@ $ kvctl put -- temperature -5
 		Run:     p.run(func(p *program, cmd *cobra.Command, args []string) error { return runPut(p, cmd, args, &o) }),
 	}
 	o.bind(cmd)
+	cmd.Flags().StringVar(&o.file, "file", "", "file whose exact bytes are the value, which may be empty; - is standard input")
 	return cmd
 }
 
 func runPut(p *program, cmd *cobra.Command, args []string, o *putOptions) error {
+	if cmd.Flags().Changed("file") {
+		if len(args) != 1 || o.ignoreValue {
+			return cli.Failf(cli.ExitBadArgs, "put --file takes a key, and neither a value nor --ignore-value")
+		}
+		value, err := o.readFile(p, cmd)
+		if err != nil {
+			return cli.Fail(cli.ExitBadArgs, err)
+		}
+		args = []string{args[0], string(value)}
+	}
 	if len(args) == 1 && !o.ignoreValue {
 		p.promptIfInteractive("Type the value, then press Ctrl-D on an empty line.")
 	}
@@ -108,6 +121,16 @@ func runPut(p *program, cmd *cobra.Command, args []string, o *putOptions) error 
 		resp, err := c.Put(ctx, key, value, opts...)
 		return putView{(*pb.PutResponse)(resp)}, err
 	})
+}
+
+func (o *putOptions) readFile(p *program, cmd *cobra.Command) ([]byte, error) {
+	if err := cli.CheckPaths(cmd, nil, p.getenv); err != nil {
+		return nil, err
+	}
+	if o.file == "-" {
+		return io.ReadAll(p.in)
+	}
+	return os.ReadFile(o.file)
 }
 
 type putView struct{ *pb.PutResponse }

@@ -39,6 +39,13 @@ func (p *program) bar(label string, total int64, u *cli.Unit) *cli.Bar {
 	return cli.NewBar(p.errs, label, total, u)
 }
 
+// clearProgress erases the progress line, if one is shown.
+func (p *program) clearProgress() {
+	if p.progress != nil {
+		p.progress("", 0, 0)
+	}
+}
+
 // isInteractive reports whether both standard input and standard error are terminals.
 func (p *program) isInteractive() bool { return p.terminal && cli.IsTerminal(p.in) }
 

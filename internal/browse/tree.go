@@ -3,7 +3,6 @@ package browse
 import (
 	"cmp"
 	"context"
-	"math"
 	"strings"
 )
 
@@ -18,9 +17,8 @@ const (
 // ListRequest requests one page of the keys with a prefix.
 type ListRequest struct {
 	Prefix    Key
-	Separator Key  // empty for a flat list
-	From      Key  // Next from the previous page
-	Exact     bool `json:"-"` // count every key, however long that takes
+	Separator Key // empty for a flat list
+	From      Key // Next from the previous page
 }
 
 // Listing is one page of the key tree.
@@ -49,11 +47,7 @@ func List(ctx context.Context, source Source, q ListRequest) (Listing, error) {
 	if err != nil {
 		return Listing{}, err
 	}
-	toCount := pageCounted
-	if q.Exact {
-		toCount = math.MaxInt
-	}
-	l := newListing(q, toCount)
+	l := newListing(q, pageCounted)
 	l.Limited = !Covers(parts, Prefix(string(q.Prefix)))
 	err = l.fill(parts, func(part Interval, visit func(string, int) bool) error { return source.Sizes(ctx, part, visit) })
 	return l.Listing, err

@@ -133,6 +133,9 @@ func measure(ctx context.Context, o options, log io.Writer) (*results, error) {
 	if err == nil {
 		err = c.crowds(ctx)
 	}
+	if err == nil && o.wants(transferName) {
+		err = c.transfers(ctx)
+	}
 	if err == nil && o.wants(sizesName) {
 		err = c.sizes(ctx)
 	}
@@ -169,6 +172,9 @@ func (c *contest) record(ctx context.Context, m measurement, err error) error {
 func (m *measurement) summary() string {
 	if m.Fault != "" {
 		return "FAULT: " + m.Fault
+	}
+	if m.Workload == transferName {
+		return m.transferSummary()
 	}
 	if _, ok := m.Metrics[comeTail]; ok {
 		return m.crowdSummary()

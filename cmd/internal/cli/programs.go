@@ -19,6 +19,7 @@ func OwnCommands(program string) []string {
 	return []string{
 		"alarm", "auth", "client-certificate", "compaction", "del", "doctor", "downgrade", "elect", "endpoint", "get", "lease",
 		"lock", "make-mirror", "move-leader", "options", "put", "role", "status", "support", "top", "txn", "ui", "user", "watch",
+		"diff", "edit", "export", "find", "history", "import", "locks", "ls",
 		"check datascale", "check perf",
 		"cluster authority", "cluster certificates", "cluster certify", "cluster invitations", "cluster invite", "cluster raise-version",
 		"cluster restart", "cluster revoke", "cluster rotate", "cluster uninvite",

@@ -1,0 +1,280 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"go.etcd.io/etcd/api/v3/mvccpb"
+
+	"kvd/cmd/internal/cli"
+	"kvd/internal/browse"
+	"kvd/internal/keyspace"
+	"kvd/internal/prose"
+)
+
+// keyWork is the work of a command that uses package keyspace. A signal cancels ctx.
+type keyWork func(ctx context.Context, c keyspace.Cluster) error
+
+// withKeys connects to the cluster and runs do. See prepare for views.
+func (p *program) withKeys(cmd *cobra.Command, do keyWork, views ...view) error {
+	s, err := p.prepareForData(cmd, views...)
+	if err != nil {
+		return err
+	}
+	return s.withKeys(do)
+}
+
+// prepareForData is like prepare, but prompts on standard error, because standard output is often
+// redirected to a file.
+func (p *program) prepareForData(cmd *cobra.Command, views ...view) (*session, error) {
+	out := p.out
+	p.out = p.errs
+	defer func() { p.out = out }()
+	return p.prepare(cmd, views...)
+}
+
+func (s *session) withKeys(do keyWork) error {
+	s.spec.MaxCallRecvMsgSize = cmp.Or(s.spec.MaxCallRecvMsgSize, max(topPageBytes, s.spec.MaxCallSendMsgSize))
+	s.spec.MaxCallSendMsgSize = cmp.Or(s.spec.MaxCallSendMsgSize, s.spec.MaxCallRecvMsgSize) // The default is too low for a server with a raised limit.
+	client, err := s.silenceLog().connect()
+	if err != nil {
+		return err
+	}
+	defer closeClient(client)
+	ctx, stop := cli.InterruptContext()
+	defer stop()
+	context.AfterFunc(ctx, stop) // A second signal ends the process, even if its output is blocked.
+	c := keyspace.Cluster{Client: client, Timeout: s.globals.commandTimeout}
+	if s.terminal {
+		s.progress = cli.Steps(s.errs)
+		c.Progress = s.progress
+	}
+	err = do(ctx, c)
+	s.clearProgress()
+	if err == nil {
+		return nil
+	}
+	if ctx.Err() != nil && cli.AsError(err).Code == cli.ExitError && cli.AsError(err).Hint == "" {
+		return ctx.Err()
+	}
+	e := *cli.AsError(err)
+	e.Hint = cmp.Or(e.Hint, s.hint(err))
+	return &e
+}
+
+// readable returns the parts of a prefix that the user may read, and warns if that is not all of it.
+func (p *program) readable(ctx context.Context, c keyspace.Cluster, prefix string) ([]browse.Interval, error) {
+	parts, err := browse.Readable(ctx, c, prefix)
+	if err == nil && !browse.Covers(parts, browse.Prefix(prefix)) {
+		p.warnf("%s", limitedWarning)
+	}
+	return parts, err
+}
+
+const limitedWarning = "Warning: showing only the keys that your roles can read\n"
+
+// optionalPrefix returns the first argument, or "" if there is none.
+func optionalPrefix(args []string) string { return strings.Join(args[:min(len(args), 1)], "") }
+
+// keyCommand completes a command that needs at least minArgs arguments.
+func keyCommand(p *program, cmd *cobra.Command, minArgs int, run func(args []string) error) *cobra.Command {
+	cmd.GroupID = cmp.Or(cmd.GroupID, groupKV)
+	cmd.Run = p.run(func(_ *program, _ *cobra.Command, args []string) error {
+		if len(args) < minArgs {
+			return cli.Failf(cli.ExitBadArgs, "an argument is missing; usage: kvctl %s", cmd.Use)
+		}
+		return run(args)
+	})
+	return cmd
+}
+
+// lineView is a result that is printed as soon as it is found: as text, or as one line of JSON.
+type lineView struct {
+	text   string
+	object any
+}
+
+func (a lineView) simple(out *outputBuffer) { out.WriteString(a.text) }
+func (a lineView) json(bool) any            { return a.object }
+
+func newLsCommand(p *program) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "ls [options] [prefix]",
+		Short: "Lists the keys and folders below a prefix",
+		Long: `Lists one level of keys below a prefix. Keys that continue with the same name up to the
+next separator are shown as a folder, with their number and total size. Sizes include
+the names. To compute them, kvctl reads all values below the prefix.`,
+	}
+	tree := cmd.Flags().Bool("tree", false, "list all levels as an indented tree")
+	separator := cmd.Flags().String("separator", "/", "separator between the components of a key (empty for a flat list)")
+	return keyCommand(p, cmd, 0, func(args []string) error {
+		q := browse.ListRequest{Prefix: browse.Key(optionalPrefix(args)), Separator: browse.Key(*separator)}
+		return p.withKeys(cmd, func(ctx context.Context, c keyspace.Cluster) error {
+			parts, err := p.readable(ctx, c, string(q.Prefix))
+			if err != nil {
+				return err
+			}
+			if *tree {
+				return browse.WalkTree(ctx, c, parts, q, func(depth int, e browse.Entry) error {
+					text := strings.Repeat("  ", depth) + browse.Escape(string(e.Name))
+					if !e.Folder {
+						text += " (" + prose.Bytes(int64(e.Bytes)) + ")"
+					}
+					return p.print(lineView{text + "\n", e})
+				})
+			}
+			return browse.Walk(ctx, c, parts, q, func(e browse.Entry) error {
+				count := ""
+				if e.Folder {
+					count = prose.Plural(e.Keys, "key")
+				}
+				return p.print(lineView{fmt.Sprintf("%14s %9s  %s\n", count, prose.Bytes(int64(e.Bytes)), browse.Escape(string(e.Key))), e})
+			})
+		}, lineView{})
+	})
+}
+
+func newFindCommand(p *program) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "find [options] <pattern>",
+		Short: "Searches the names or values of keys",
+		Long: `Prints the keys whose name contains the pattern, or with --values, whose value does.
+All keys are read at one revision. Like grep, find exits with 1 if nothing matches.`,
+		Example: `  kvctl find web-0
+  kvctl find --prefix app/ --values --regexp 'port: 80(80)?$'`,
+	}
+	var q browse.SearchRequest
+	fs := cmd.Flags()
+	prefix := fs.String("prefix", "", "search only the keys with this prefix")
+	fs.BoolVar(&q.Values, "values", false, "search the values instead of the names")
+	fs.BoolVar(&q.Regexp, "regexp", false, "treat the pattern as a regular expression in RE2 syntax")
+	fs.BoolVarP(&q.IgnoreCase, "ignore-case", "i", false, "ignore the case of letters")
+	fs.Int64Var(&q.Revision, "rev", 0, "revision to read at (0 for the current revision)")
+	return keyCommand(p, cmd, 1, func(args []string) error {
+		q.Pattern = args[0]
+		if _, err := q.Compile(); err != nil {
+			return cli.Fail(cli.ExitBadArgs, err)
+		}
+		found := false
+		err := p.withKeys(cmd, func(ctx context.Context, c keyspace.Cluster) error {
+			parts, err := p.readable(ctx, c, *prefix)
+			if err != nil {
+				return err
+			}
+			return c.Find(ctx, parts, q, func(key string) error {
+				found = true
+				return p.print(lineView{browse.Escape(key) + "\n", map[string]browse.Key{"key": browse.Key(key)}})
+			})
+		}, lineView{})
+		if err != nil || found {
+			return withExitCode(exitTrouble, err)
+		}
+		if !q.Regexp && strings.ContainsAny(q.Pattern, "*^$[") {
+			p.printHint("the pattern is a plain substring; for wildcards, use --regexp")
+		}
+		return &cli.Error{Code: cli.ExitError}
+	})
+}
+
+func newHistoryCommand(p *program) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "history [options] <key>",
+		Short: "Lists the versions of a key",
+		Long: `Lists the versions and deletions of a key since the last compaction, oldest first, with
+the revision and the beginning of the value. "kvctl get --rev" reads a whole version.`,
+	}
+	diff := cmd.Flags().Bool("diff", false, "show how each version differs from the previous one")
+	return keyCommand(p, cmd, 1, func(args []string) error {
+		return p.withKeys(cmd, func(ctx context.Context, c keyspace.Cluster) error {
+			var previous *mvccpb.KeyValue
+			history, err := c.History(ctx, args[0], func(e *mvccpb.Event) error {
+				a := versionView(e)
+				if *diff {
+					a.text += keyspace.DiffValues(previous.GetValue(), e.Kv.Value)
+				}
+				previous = e.Kv
+				return p.print(a)
+			})
+			switch {
+			case err != nil:
+				return err
+			case previous == nil && history.Compacted > 0:
+				return fmt.Errorf("the key has not existed since the compaction at revision %d", history.Compacted)
+			case previous == nil:
+				return browse.ErrNoKey
+			case history.Unconfirmed:
+				p.warnf("Warning: the server did not confirm that this history is complete\n")
+			case history.Compacted > 0:
+				p.printHint(fmt.Sprintf("versions that were replaced up to revision %d have been compacted", history.Compacted))
+			}
+			return nil
+		}, lineView{})
+	})
+}
+
+func versionView(e *mvccpb.Event) lineView {
+	const previewRunes = 48
+	kv := e.Kv
+	change, detail := "changed", fmt.Sprintf(" %9s  %s", prose.Bytes(int64(len(kv.Value))), cli.Cut(browse.Escape(string(kv.Value[:min(len(kv.Value), 4*previewRunes)])), previewRunes))
+	if e.Type == mvccpb.Event_DELETE {
+		change, detail = "deleted", ""
+	} else if kv.Version == 1 {
+		change = "created"
+	}
+	return lineView{fmt.Sprintf("revision %-8d %s%s\n", kv.ModRevision, change, detail), struct {
+		browse.Version
+		Change string `json:"change"`
+		Value  []byte `json:"value_base64"`
+	}{browse.VersionOf(kv), change, kv.Value}}
+}
+
+func newLocksCommand(p *program) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "locks [prefix]",
+		Short: "Lists locks with their holders and waiters",
+		Long: `Lists the locks and elections below a prefix. Each has a holder, and waiters in the order
+in which they will acquire it. Revoking the holder's lease releases a lock.`,
+		GroupID: groupLocks,
+	}
+	return keyCommand(p, cmd, 0, func(args []string) error {
+		return p.withKeys(cmd, func(ctx context.Context, c keyspace.Cluster) error {
+			list, err := browse.Locks(ctx, c, optionalPrefix(args), 0)
+			if err != nil {
+				return err
+			}
+			if list.Limited {
+				p.warnf("%s", limitedWarning)
+			}
+			return p.print(locksView{list})
+		}, locksView{})
+	})
+}
+
+type locksView struct{ browse.LockList }
+
+func (a locksView) simple(out *outputBuffer) {
+	if header, rows := a.table(); len(rows) > 0 {
+		out.WriteString(alignColumns(append([][]string{header}, rows...)))
+	}
+}
+
+func (a locksView) table() (header []string, rows [][]string) {
+	for _, lock := range a.Locks {
+		for i, c := range append([]browse.Contender{lock.Holder}, lock.Waiters...) {
+			state, left := "holder", "unknown"
+			if i > 0 {
+				state = "waiter " + strconv.Itoa(i)
+			}
+			if c.TTL != nil {
+				left = (time.Duration(*c.TTL) * time.Second).String()
+			}
+			rows = append(rows, []string{browse.Escape(string(lock.Name)), state, c.Lease, left, browse.Escape(string(c.Value))})
+		}
+	}
+	return []string{"LOCK", "STATE", "LEASE", "REMAINING", "VALUE"}, rows
+}

@@ -1,0 +1,282 @@
+package main
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"os/exec"
+	"os/signal"
+	"strings"
+	"syscall"
+
+	"github.com/spf13/cobra"
+
+	"kvd/cmd/internal/cli"
+	"kvd/internal/browse"
+	"kvd/internal/keyspace"
+	"kvd/internal/prose"
+)
+
+// exitTrouble is the exit code of diff and find for any failure, because 1 is one of their results.
+const exitTrouble = 2
+
+func newExportCommand(p *program) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "export [options] <prefix>",
+		Short: "Writes the keys with a prefix as JSON Lines",
+		Long: `Writes the keys with a prefix to standard output, at one revision, with the remaining
+TTLs of their leases. The prefix '' selects all keys. "kvctl import" reads the output.`,
+		Example: "  kvctl export app/ > app.jsonl",
+	}
+	revision := cmd.Flags().Int64("rev", 0, "revision to read at (0 for the current revision)")
+	return keyCommand(p, cmd, 1, func(args []string) error {
+		return p.withKeys(cmd, func(ctx context.Context, c keyspace.Cluster) error {
+			if cli.IsTerminal(p.out) {
+				c.Progress = nil
+			}
+			err := c.Export(ctx, p.out, args[0], max(*revision, 0))
+			if _, ok := errors.AsType[*os.PathError](err); ok {
+				return cli.Fail(cli.ExitIO, err)
+			}
+			if errors.Is(err, browse.ErrCompacted) && *revision == 0 {
+				return &cli.Error{Code: cli.ExitError, Err: err, Hint: "the export is incomplete; repeat it, export smaller prefixes, or retain more history"}
+			}
+			return err
+		}, lineView{})
+	})
+}
+
+// load reads an export from a file, or from standard input if name is "-".
+func (p *program) load(name string, rename keyspace.Rename) (*keyspace.File, error) {
+	from := p.in
+	if name == "-" {
+		name = "standard input"
+		p.promptIfInteractive("Type the entries, then press Ctrl-D on an empty line.")
+	} else {
+		file, err := os.Open(name)
+		if err != nil {
+			return nil, cli.Fail(cli.ExitInvalidInput, err)
+		}
+		defer file.Close()
+		from = file
+		if info, err := file.Stat(); err == nil && info.Size() > 16<<20 {
+			bar := p.bar("validating", info.Size(), cli.Bytes())
+			defer bar.Clear()
+			from = io.TeeReader(file, bar)
+		}
+	}
+	f, err := keyspace.Load(from, rename)
+	if err != nil {
+		return nil, cli.Failf(cli.ExitInvalidInput, "%s: %w", name, err)
+	}
+	return f, nil
+}
+
+func newImportCommand(p *program) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "import [options] <file>",
+		Short: "Writes the keys of an export to the cluster",
+		Long: `Reads the output of "kvctl export", "etcdctl get -w json" or "consul kv export". The file
+'-' is standard input. kvctl checks the whole file before it writes, and writes nothing if
+a key exists with a different value, unless --overwrite is set.
+
+An import is not atomic. If it is interrupted, run it again to write the remaining keys.`,
+		Example: `  kvctl import app.jsonl
+  kvctl export app/ | kvctl import - --prefix app/ --dest-prefix staging/app/`,
+	}
+	var o keyspace.ImportOptions
+	var rename keyspace.Rename
+	fs := cmd.Flags()
+	fs.BoolVar(&o.Overwrite, "overwrite", false, "replace values that differ")
+	fs.BoolVar(&o.DryRun, "dry-run", false, "report what would be written, without changing any key")
+	fs.StringVar(&rename.From, "prefix", "", "import only the keys with this prefix")
+	fs.StringVar(&rename.To, "dest-prefix", "", "replace --prefix with this prefix, which may be empty (default: the value of --prefix)")
+	return keyCommand(p, cmd, 1, func(args []string) error {
+		if !fs.Changed("dest-prefix") {
+			rename.To = rename.From
+		}
+		s, err := p.prepareForData(cmd, lineView{})
+		if err != nil {
+			return err
+		}
+		f, err := p.load(args[0], rename)
+		if err != nil {
+			return err
+		}
+		defer f.Close()
+		if f.UnknownTTLs > 0 {
+			p.warnf("Warning: the file has no TTL for %s with a lease; such keys will not expire\n", prose.Plural(int(f.UnknownTTLs), "key"))
+		}
+		if f.DroppedFlags > 0 {
+			p.warnf("Warning: ignoring the Consul flags of %s\n", prose.Plural(int(f.DroppedFlags), "key"))
+		}
+		return s.withKeys(func(ctx context.Context, c keyspace.Cluster) error { return runImport(ctx, p, c, f, o) })
+	})
+}
+
+func runImport(ctx context.Context, p *program, c keyspace.Cluster, f *keyspace.File, o keyspace.ImportOptions) error {
+	r, err := c.Import(ctx, f, o)
+	p.clearProgress()
+	text := fmt.Sprintf("%d created, %d overwritten, %d unchanged", r.Created, r.Overwritten, r.Unchanged)
+	if r.Expired > 0 {
+		text += fmt.Sprintf(", %d skipped because the lease had expired", r.Expired)
+	}
+	if r.Unknown > 0 {
+		text += fmt.Sprintf(", %d possibly written", r.Unknown)
+	}
+	switch {
+	case err != nil && r.Created+r.Overwritten+r.Unknown == 0:
+		p.warnf("No keys were written.\n")
+	case err != nil:
+		p.warnf("The import of %s is incomplete: %s. Run it again to continue.\n", prose.Plural(int(f.Keys), "key"), text)
+	case o.DryRun:
+		return p.print(lineView{"Dry run: " + text + "\n", r})
+	default:
+		return p.print(lineView{text + "\n", r})
+	}
+	return err
+}
+
+// diffOptions holds the flags of "diff".
+type diffOptions struct {
+	sides       [2]keyspace.Side
+	values      bool
+	endpoints   []string
+	destination mirrorOptions
+}
+
+func newDiffCommand(p *program) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "diff [options] <a> <b>",
+		Short: "Compares prefixes, revisions, clusters or export files",
+		Long: `Compares two sets of keys. Each argument is a prefix, or file:PATH for a file that
+"kvctl import" can read. Keys are matched by what follows the prefix. The output marks a key
+with - if only <a> has it, + if only <b> has it, and ~ if its values differ.
+
+The exit code is 0 if there are no differences, 1 if there are, and 2 after an error.`,
+		Example: `  kvctl diff staging/ production/ --values
+  kvctl diff app/ app/ --rev 1200
+  kvctl diff file:app.jsonl app/
+  kvctl diff '' '' --dest-endpoints http://10.1.0.1:2379`,
+	}
+	var o diffOptions
+	fs := cmd.Flags()
+	fs.BoolVar(&o.values, "values", false, "also show how the values differ")
+	fs.Int64Var(&o.sides[0].Revision, "rev", 0, "revision to read <a> at (0 for the current revision)")
+	fs.Int64Var(&o.sides[1].Revision, "dest-rev", 0, "revision to read <b> at (0 for the current revision)")
+	fs.StringSliceVar(&o.endpoints, "dest-endpoints", nil, "read <b> from the cluster with these endpoints, the destination")
+	o.destination.bindCredentials(fs)
+	differs := false
+	keyCommand(p, cmd, 2, func(args []string) error {
+		return runDiff(p, cmd, args, &o, func(d keyspace.Difference) error {
+			differs = true
+			text := map[string]string{keyspace.Removed: "- ", keyspace.Added: "+ ", keyspace.Changed: "~ "}[d.Change] + browse.Escape(string(d.Key)) + "\n"
+			if o.values {
+				text += keyspace.DiffValues([]byte(d.Old), []byte(d.New))
+			}
+			return p.print(lineView{text, d})
+		})
+	})
+	run := cmd.Run
+	cmd.Run = func(cmd *cobra.Command, args []string) {
+		run(cmd, args)
+		p.outcome = withExitCode(exitTrouble, p.outcome)
+		if p.outcome == nil && differs {
+			p.outcome = &cli.Error{Code: cli.ExitError}
+		}
+	}
+	return cmd
+}
+
+func runDiff(p *program, cmd *cobra.Command, args []string, o *diffOptions, visit func(keyspace.Difference) error) error {
+	s, err := p.prepareForData(cmd, lineView{})
+	if err != nil {
+		return err
+	}
+	for i, arg := range args {
+		side := &o.sides[i]
+		name, isFile := strings.CutPrefix(arg, "file:")
+		if info, err := os.Stat(arg); !isFile && err == nil && !info.IsDir() {
+			return fmt.Errorf("%q could be a file or a prefix; write file:%[2]s or prefix:%[2]s", arg, cli.Quote(arg))
+		}
+		if !isFile {
+			side.Prefix = strings.TrimPrefix(arg, "prefix:")
+			continue
+		}
+		if side.Revision != 0 || i == 1 && len(o.endpoints) > 0 {
+			return fmt.Errorf("%s is a file, so it has no revision or endpoints to select", name)
+		}
+		side.File, err = p.load(name, keyspace.Rename{})
+		if err != nil {
+			return err
+		}
+		defer side.File.Close()
+		side.Prefix = side.File.Prefix
+	}
+	a, b := o.sides[0], o.sides[1]
+	return s.withKeys(func(ctx context.Context, c keyspace.Cluster) error {
+		a.Cluster, b.Cluster = c, c
+		if a.File == nil {
+			b.Cluster.Progress = nil
+		}
+		if len(o.endpoints) == 0 {
+			return keyspace.Diff(ctx, a, b, visit)
+		}
+		user, err := p.login(o.destination.user, o.destination.password, "Destination Password: ")
+		if err != nil {
+			return err
+		}
+		return newDestination(s, o.endpoints, user, &o.destination).withKeys(func(ctx context.Context, other keyspace.Cluster) error {
+			a.Cluster.Progress, b.Cluster = nil, other
+			return keyspace.Diff(ctx, a, b, visit)
+		})
+	})
+}
+
+func newEditCommand(p *program) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "edit <key>",
+		Short: "Edits the value of a key in an editor",
+		Long: `Opens the value of a key in $VISUAL, $EDITOR or vi, and saves it with the same lease. If
+another client has changed the key in the meantime, kvctl writes nothing and keeps your edit
+in a file. If the value had no final newline, kvctl removes the one that editors add.`,
+	}
+	return keyCommand(p, cmd, 1, func(args []string) error {
+		return p.withKeys(cmd, func(ctx context.Context, c keyspace.Cluster) error {
+			// The runtime directory is in memory, and only its user can read it.
+			saved, err := c.Edit(ctx, args[0], cmp.Or(p.getenv("TMPDIR"), p.getenv("XDG_RUNTIME_DIR")), p.runEditor)
+			if unsaved, ok := errors.AsType[*keyspace.UnsavedError](err); ok {
+				put := cli.Quote("kvctl", "put", args[0], "--file", unsaved.File)
+				if unsaved.Lease != 0 {
+					put += fmt.Sprintf(" --lease %x", unsaved.Lease)
+				}
+				return &cli.Error{Code: cli.ExitError, Err: err, Hint: "see the changes with \"kvctl history --diff\", save with \"" + put + "\", and then delete the file"}
+			}
+			if err != nil {
+				return err
+			}
+			if !saved {
+				return p.printLine("No changes")
+			}
+			return p.printLine("OK")
+		})
+	})
+}
+
+// runEditor runs the user's editor through the shell, because the variable may contain arguments.
+func (p *program) runEditor(file string) error {
+	editor := cmp.Or(p.getenv("VISUAL"), p.getenv("EDITOR"), "vi")
+	cmd := exec.Command("/bin/sh", "-c", editor+` "$@"`, "sh", file)
+	cmd.Env, cmd.Stdin, cmd.Stdout, cmd.Stderr = p.environ, p.in, p.out, p.errs
+	// The terminal sends these signals to the editor too. kvctl must outlive it to delete the file.
+	ignored := make(chan os.Signal, 1)
+	signal.Notify(ignored, syscall.SIGINT, syscall.SIGQUIT, syscall.SIGHUP)
+	defer signal.Stop(ignored)
+	if err := cmd.Run(); err != nil {
+		return fmt.Errorf("the editor %q failed: %w", editor, err)
+	}
+	return nil
+}

@@ -1,0 +1,106 @@
+package keyspace
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path"
+	"path/filepath"
+	"regexp"
+
+	"go.etcd.io/etcd/api/v3/mvccpb"
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"kvd/internal/browse"
+)
+
+// UnsavedError means that an edit could not be saved in the cluster, and has been kept in a file.
+type UnsavedError struct {
+	Err   error
+	File  string
+	Lease int64 // of the key that was edited
+}
+
+func (e *UnsavedError) Error() string { return fmt.Sprintf("%v; your edit is in %s", e.Err, e.File) }
+
+// Unwrap returns the reason why the edit was not saved.
+func (e *UnsavedError) Unwrap() error { return e.Err }
+
+// Edit writes a key's value to a private file below dir, calls editor, and saves the result with the
+// same lease unless the key has changed in the meantime. It creates a key that does not exist. It
+// reports whether it wrote the key.
+//
+// The value may be secret, so Edit deletes the file and the editor's backups unless it returns an
+// UnsavedError.
+func (c Cluster) Edit(ctx context.Context, key, dir string, editor func(file string) error) (saved bool, err error) {
+	kv, err := browse.Get(ctx, c, key, 0)
+	if err != nil && !errors.Is(err, browse.ErrNoKey) {
+		return false, err
+	}
+	if !browse.IsText(kv.GetValue()) {
+		return false, errors.New(`the value is binary, and an editor could damage it; use "kvctl get --raw" and "kvctl put --file"`)
+	}
+	dir, err = os.MkdirTemp(dir, "kvctl-edit-")
+	if err != nil {
+		return false, err
+	}
+	defer func() {
+		if _, keep := errors.AsType[*UnsavedError](err); !keep {
+			err = errors.Join(err, os.RemoveAll(dir))
+		}
+	}()
+	// The extension lets the editor recognize the syntax.
+	file := filepath.Join(dir, "value"+regexp.MustCompile(`^\.\w{1,10}$`).FindString(path.Ext(key)))
+	if err := os.WriteFile(file, kv.GetValue(), 0o600); err != nil {
+		return false, err
+	}
+	failure := editor(file)
+	value, err := os.ReadFile(file)
+	if err != nil {
+		return false, errors.Join(failure, err)
+	}
+	value = withoutAddedNewline(kv.GetValue(), value)
+	switch {
+	case bytes.Equal(value, kv.GetValue()):
+		return false, failure
+	case len(value) == 0:
+		return false, errors.Join(failure, errors.New(`the file is empty, so the key was not changed; use "kvctl put" to store an empty value`))
+	case failure == nil:
+		// An interrupt that was meant for the editor must not cancel the write.
+		failure = c.swap(context.WithoutCancel(ctx), key, kv, value)
+	}
+	if failure == nil {
+		return true, nil
+	}
+	// If this fails, the file merely keeps the editor's final newline.
+	_ = os.Truncate(file, int64(len(value)))
+	return false, &UnsavedError{Err: failure, File: file, Lease: kv.GetLease()}
+}
+
+// withoutAddedNewline removes the final newline that most editors add, if the old value had none. A
+// new value with several lines keeps it.
+func withoutAddedNewline(old, edited []byte) []byte {
+	text, cut := bytes.CutSuffix(edited, []byte("\n"))
+	if !cut || bytes.HasSuffix(old, []byte("\n")) || len(old) == 0 && bytes.Contains(text, []byte("\n")) {
+		return edited
+	}
+	if bytes.HasSuffix(old, []byte("\r")) {
+		return text
+	}
+	return bytes.TrimSuffix(text, []byte("\r"))
+}
+
+// swap writes a key if it still is as in old, which is nil if it did not exist.
+func (c Cluster) swap(ctx context.Context, key string, old *mvccpb.KeyValue, value []byte) error {
+	ctx, cancel := context.WithTimeout(ctx, c.Timeout)
+	defer cancel()
+	response, err := c.Client.Txn(ctx).
+		If(clientv3.Compare(clientv3.ModRevision(key), "=", old.GetModRevision())).
+		Then(clientv3.OpPut(key, string(value), clientv3.WithLease(clientv3.LeaseID(old.GetLease())))).Commit()
+	if err == nil && !response.Succeeded {
+		return errors.New("another client changed or deleted the key while you were editing it")
+	}
+	return err
+}

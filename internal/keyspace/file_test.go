@@ -1,0 +1,143 @@
+package keyspace
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+
+	"golang.org/x/text/encoding/unicode"
+
+	"kvd/internal/testkit"
+)
+
+const (
+	header     = `{"format":"kvd-export","version":1,"revision":7,"prefix":"a/"}` + "\n"
+	entryLines = `{"key":"a/1","value":"größe"}` + "\n" + `{"key_base64":"YS//","value_base64":"AA=="}` + "\n"
+	exportFile = header + entryLines + `{"end":true,"keys":2}` + "\n"
+	consulFile = `[
+	{
+		"key": "a/1",
+		"flags": 0,
+		"value": "Z3LDtsOfZQ=="
+	},
+	{"key": "a/2", "flags": 0, "value": ""}
+]
+`
+	etcdctlFile = `{"header":{"cluster_id":14841639068965178418,"revision":3},"kvs":[{"key":"YS8x","value":"Z3LDtsOfZQ=="},{"key":"YS8y"}],"count":2}` + "\n"
+)
+
+// contents returns the entries of a file as KEY=VALUE.
+func contents(text string, rename Rename) (pairs []string, err error) {
+	f, err := Load(strings.NewReader(text), rename)
+	if err != nil {
+		return nil, err
+	}
+	defer f.Close()
+	for e, err := range f.entries() {
+		if err != nil {
+			return nil, err
+		}
+		pairs = append(pairs, e.key+"="+e.value)
+	}
+	return pairs, nil
+}
+
+func TestFilesReadTheSameHoweverTheyWereSaved(t *testing.T) {
+	for text, second := range map[string]string{exportFile: "a/\xff=\x00", entryLines: "a/\xff=\x00", consulFile: "a/2=", etcdctlFile: "a/2="} {
+		crlf := strings.ReplaceAll(text, "\n", "\r\n")
+		for name, variant := range map[string]string{
+			"plain": text, "byte order mark": "\ufeff" + text, "CRLF": crlf, "no final newline": strings.TrimSpace(text),
+			"blank lines": "\n" + strings.ReplaceAll(text, "\n", "\n \n"), "concatenated": text + text,
+			"UTF-16LE": testkit.Value(unicode.UTF16(unicode.LittleEndian, unicode.UseBOM).NewEncoder().String(crlf))(t),
+			"UTF-16BE": testkit.Value(unicode.UTF16(unicode.BigEndian, unicode.UseBOM).NewEncoder().String(crlf))(t),
+		} {
+			if got, err := contents(variant, Rename{}); err != nil || !slices.Equal(got, []string{"a/1=größe", second}) {
+				t.Errorf("%s of %s: %q, %v", name, text, got, err)
+			}
+		}
+	}
+}
+
+func TestATruncatedFileIsRejected(t *testing.T) {
+	for _, text := range []string{exportFile, consulFile, etcdctlFile} {
+		for n := range len(text) - 1 {
+			if got, err := contents(text[:n], Rename{}); err == nil {
+				t.Errorf("%q is read as %q", text[:n], got)
+			}
+		}
+	}
+}
+
+func TestAnErrorNamesTheLineAndTheCause(t *testing.T) {
+	many := strings.Repeat(entryLines, 500)
+	for _, c := range []struct{ text, want string }{
+		{"\n", "the file is empty"},
+		{many + "\n{oops}\n" + many, "line 1002: invalid JSON"},
+		{many + `{"key":"k","value":"` + "\xe4" + `"}` + "\n", "line 1001: the text is not valid UTF-8"},
+		{entryLines + `{"key":"k","value":42}`, `line 3: the field "value" cannot be a JSON number`},
+		{`{"key":"k","vaule":"v"}`, `line 1: an entry needs either "value"`},
+		{`{"key":"","value":"v"}`, "line 1: the key is missing or empty"},
+		{`{"key":"k","value_base64":"!"}`, "line 1: a key or value is not valid base64"},
+		{`{"key":"k","value":"v","lease":"1"}`, `line 1: an entry with a lease needs a "ttl"`},
+		{entryLines + `{"key":"a/1","value":"other"}`, `line 3: the key "a/1" has a different value at line 1`},
+		{header + entryLines, "the export has no trailer"},
+		{header + entryLines + exportFile, "line 4: the export has no trailer"},
+		{header + `{"end":true,"keys":2}`, "line 2: the export had 2 keys, but the file has 0"},
+		{strings.Replace(exportFile, `"version":1`, `"version":2`, 1), "line 1: the file has version 2"},
+		{strings.Replace(consulFile, `""`, `"!"`, 1), `line 7, entry 2: the value of "a/2" is not a string in base64`},
+		{`[{"key":"k","value":"text"}]`, "line 1, entry 1: an array must come from"},
+	} {
+		if _, err := contents(c.text, Rename{}); err == nil || !strings.Contains(err.Error(), c.want) {
+			t.Errorf("got %v, want %s", err, c.want)
+		}
+	}
+}
+
+func TestRenameSelectsAndReplacesAPrefix(t *testing.T) {
+	if got, err := contents(consulFile, Rename{"a/2", "b"}); err != nil || !slices.Equal(got, []string{"b="}) {
+		t.Errorf("%q, %v", got, err)
+	}
+	for _, rename := range []Rename{{"x", "y"}, {"a/2", ""}} {
+		if got, err := contents(consulFile, rename); err == nil {
+			t.Errorf("%q gives %q", rename, got)
+		}
+	}
+}
+
+func TestAFileLargerThanMemoryIsSortedAndLeavesNothingBehind(t *testing.T) {
+	dir := t.TempDir()
+	t.Setenv("TMPDIR", dir)
+	var text strings.Builder
+	const keys = 300
+	for _, i := range rand.New(rand.NewPCG(testkit.Seed(t), 0)).Perm(keys) {
+		fmt.Fprintf(&text, `{"key":"%03d","value":"%s"}`+"\n", i, strings.Repeat("x", 64<<10))
+	}
+	f := testkit.Value(Load(strings.NewReader(text.String()), Rename{}))(t)
+	defer f.Close()
+	n := 0
+	for e, err := range f.entries() {
+		if err != nil || e.key != fmt.Sprintf("%03d", n) || len(e.value) != 64<<10 {
+			t.Fatalf("entry %d is %q, %v", n, e.key, err)
+		}
+		n++
+	}
+	if files := testkit.Value(os.ReadDir(dir))(t); n != keys || len(f.runEnds) < 2 || len(files) > 0 {
+		t.Errorf("%d keys in %d runs, with the files %v", n, len(f.runEnds), files)
+	}
+}
+
+func FuzzExportedFieldsReadBack(f *testing.F) {
+	for _, data := range []string{"", "a\"\\\n\t\r", "größe \U0001f600\ufffd\u202e", "\x00\xff", "\x1b[2J\x7f", "\u0085"} {
+		f.Add(data)
+	}
+	f.Fuzz(func(t *testing.T, data string) {
+		line := string(appendField(append(appendField([]byte("{"), "key", []byte("k"+data)), ','), "value", []byte(data))) + "}"
+		got, err := contents(line, Rename{})
+		if err != nil || got[0] != "k"+data+"="+data || strings.ContainsFunc(line, func(r rune) bool { return r < ' ' || r > '~' }) {
+			t.Errorf("%q is written as %s and read as %q, %v", data, line, got, err)
+		}
+	})
+}

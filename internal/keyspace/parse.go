@@ -1,0 +1,310 @@
+package keyspace
+
+import (
+	"bufio"
+	"bytes"
+	"encoding/base64"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"regexp"
+	"strconv"
+
+	"golang.org/x/text/encoding"
+	"golang.org/x/text/encoding/unicode"
+	"golang.org/x/text/transform"
+)
+
+// maxEntryBytes limits the JSON text of one entry, so that a missing quote cannot exhaust memory.
+const maxEntryBytes = 64 << 20
+
+// parser reads the entries of an export, of "etcdctl get -w json" or of "consul kv export".
+type parser struct {
+	input   *lineCounter
+	decoder *json.Decoder
+	add     func(entry) error
+	at      position // of the value that is being read
+	source  Origin
+}
+
+// Origin is what a file says about its keys, other than the entries.
+type Origin struct {
+	Prefix       string // the exported prefix; empty if it is unknown
+	UnknownTTLs  int64  // keys from etcdctl with a lease, whose TTL the file does not contain
+	DroppedFlags int64  // keys from Consul with flags, which the API cannot store
+}
+
+// parse passes each entry of a file to add. An error names the position and the cause.
+func parse(from io.Reader, add func(entry) error) (Origin, error) {
+	text := bufio.NewReaderSize(transform.NewReader(from, transform.Chain(unicode.BOMOverride(transform.Nop), encoding.UTF8Validator)), 64<<10)
+	start, err := text.Peek(4096)
+	rest := io.Reader(text)
+	if err != nil { // Peek has consumed the error, so deliver it after the text.
+		rest = io.MultiReader(bytes.NewReader(start), failingReader{err})
+	}
+	p := &parser{input: &lineCounter{from: rest}, add: add}
+	p.decoder = json.NewDecoder(p.input)
+	switch {
+	case bytes.HasPrefix(bytes.TrimSpace(start), []byte("[")):
+		err = p.document(func() error { return p.array(p.consulEntry) })
+	case regexp.MustCompile(`^\s*\{\s*"(header|kvs|count)"\s*:`).Match(start):
+		err = p.document(p.etcdctlResponse)
+	default:
+		err = p.export()
+	}
+	if err != nil {
+		return Origin{}, fmt.Errorf("%s: %w", p.at, explain(err))
+	}
+	return p.source, nil
+}
+
+type failingReader struct{ err error }
+
+func (r failingReader) Read([]byte) (int, error) { return 0, r.err }
+
+// explain replaces the errors of the decoders with ones that do not mention Go's types.
+func explain(err error) error {
+	if wrong, ok := errors.AsType[*json.UnmarshalTypeError](err); ok {
+		if wrong.Field == "" {
+			return fmt.Errorf("expected a JSON object, but found a JSON %s", wrong.Value)
+		}
+		return fmt.Errorf("the field %q cannot be a JSON %s", wrong.Field, wrong.Value)
+	}
+	if _, ok := errors.AsType[*json.SyntaxError](err); ok {
+		return fmt.Errorf(`invalid JSON (%w); expected the output of "kvctl export", "etcdctl get -w json" or "consul kv export"`, err)
+	}
+	if _, ok := errors.AsType[base64.CorruptInputError](err); ok {
+		return fmt.Errorf("a key or value is not valid base64: %w", err)
+	}
+	switch {
+	case errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF):
+		return errors.New("the file is truncated")
+	case errors.Is(err, encoding.ErrInvalidUTF8):
+		return errors.New("the text is not valid UTF-8; save the file as UTF-8")
+	}
+	return err
+}
+
+// more moves the position to the next value, and reports whether the enclosing value has one.
+func (p *parser) more() bool {
+	more := p.decoder.More()
+	p.input.pending = 0
+	var ahead linesAhead
+	_, _ = io.Copy(&ahead, p.decoder.Buffered()) // Both are in memory.
+	p.at.Line = p.input.lines - ahead.lines + 1
+	return more
+}
+
+// lineCounter counts the line breaks that the decoder has read, and enforces maxEntryBytes.
+type lineCounter struct {
+	from    io.Reader
+	lines   int64
+	pending int   // bytes read for the current entry
+	err     error // repeated, because json.Decoder.More drops it
+}
+
+func (c *lineCounter) Read(to []byte) (n int, _ error) {
+	if c.pending > maxEntryBytes {
+		return 0, fmt.Errorf("the entry is longer than %d MiB", maxEntryBytes>>20)
+	}
+	if c.err == nil {
+		// Short reads keep the decoder's buffer, which parser.more examines for every entry, small.
+		n, c.err = c.from.Read(to[:min(len(to), 4096)])
+	}
+	c.pending += n
+	c.lines += int64(bytes.Count(to[:n], []byte("\n")))
+	return n, c.err
+}
+
+// linesAhead counts the line breaks in the decoder's buffer that follow the start of the next value.
+type linesAhead struct{ lines int64 }
+
+func (a *linesAhead) Write(text []byte) (int, error) {
+	a.lines += int64(bytes.Count(bytes.TrimLeft(text, ", \t\r\n"), []byte("\n")))
+	return len(text), nil
+}
+
+// exportLine is the union of the header, an entry and the trailer of an export.
+type exportLine struct {
+	Format       string  `json:"format"`
+	Version      int64   `json:"version"`
+	Prefix       string  `json:"prefix"`
+	PrefixBase64 []byte  `json:"prefix_base64"`
+	Key          *string `json:"key"`
+	KeyBase64    []byte  `json:"key_base64"`
+	Value        *string `json:"value"`
+	ValueBase64  []byte  `json:"value_base64"`
+	Lease        string  `json:"lease"`
+	TTL          *int64  `json:"ttl"`
+	End          bool    `json:"end"`
+	Keys         int64   `json:"keys"`
+}
+
+// export reads entries, which may be enclosed in headers and trailers.
+func (p *parser) export() error {
+	const unfinished = "the export has no trailer, so it is truncated or did not finish; export it again"
+	var keys, headers int64
+	open := false // a header has no trailer yet
+	for empty := true; ; empty = false {
+		p.more()
+		var line exportLine
+		err := p.decoder.Decode(&line)
+		switch {
+		case errors.Is(err, io.EOF) && empty:
+			return errors.New("the file is empty")
+		case open && (errors.Is(err, io.EOF) || line.Format != ""):
+			return errors.New(unfinished)
+		case errors.Is(err, io.EOF):
+			return nil
+		case err != nil:
+			return err
+		case line.Format != "":
+			if line.Format != formatName || line.Version != formatVersion {
+				return fmt.Errorf("the file has version %d of the format %q, but this kvctl reads version %d of %q", line.Version, line.Format, formatVersion, formatName)
+			}
+			p.source.Prefix = ""
+			if headers == 0 {
+				p.source.Prefix = line.Prefix + string(line.PrefixBase64)
+			}
+			open, keys = true, 0
+			headers++
+		case line.End && line.Keys != keys:
+			return fmt.Errorf("the export had %d keys, but the file has %d; if you edited it, delete its first and last lines", line.Keys, keys)
+		case line.End:
+			open = false
+		default:
+			keys++
+			if err := p.exportEntry(&line); err != nil {
+				return err
+			}
+		}
+	}
+}
+
+func (p *parser) exportEntry(line *exportLine) error {
+	switch {
+	case (line.Key == nil) == (line.KeyBase64 == nil):
+		return errors.New(`an entry needs either "key" or "key_base64"`)
+	case (line.Value == nil) == (line.ValueBase64 == nil):
+		return errors.New(`an entry needs either "value" or "value_base64"`)
+	case line.Lease != "" && line.TTL == nil, line.TTL != nil && *line.TTL < 0:
+		return errors.New(`an entry with a lease needs a "ttl" of 0 or more seconds`)
+	}
+	e := entry{key: textOr(line.Key, line.KeyBase64), value: textOr(line.Value, line.ValueBase64), ttl: noLease}
+	if line.TTL != nil {
+		e.ttl = *line.TTL
+	}
+	if line.Lease != "" {
+		id, err := strconv.ParseUint(line.Lease, 16, 64)
+		if err != nil {
+			return fmt.Errorf("the lease %q is not a hexadecimal ID", line.Lease)
+		}
+		e.lease = int64(id)
+	}
+	return p.emit(e)
+}
+
+func textOr(text *string, data []byte) string {
+	if text != nil {
+		return *text
+	}
+	return string(data)
+}
+
+func (p *parser) emit(e entry) error {
+	if e.key == "" {
+		return errors.New("the key is missing or empty")
+	}
+	e.at = p.at
+	return p.add(e)
+}
+
+// document calls read for each JSON document, because files may have been concatenated.
+func (p *parser) document(read func() error) error {
+	for p.more() {
+		if err := read(); err != nil {
+			return err
+		}
+	}
+	if _, err := p.decoder.Token(); !errors.Is(err, io.EOF) {
+		return err
+	}
+	return nil
+}
+
+// enclosed calls element for each element of an array or each field of an object.
+func (p *parser) enclosed(opening json.Delim, element func() error) error {
+	token, err := p.decoder.Token()
+	if err != nil {
+		return err
+	}
+	if token != opening {
+		return fmt.Errorf("expected %q", opening.String())
+	}
+	for p.more() {
+		if err := element(); err != nil {
+			return err
+		}
+	}
+	_, err = p.decoder.Token()
+	return err
+}
+
+func (p *parser) array(readEntry func() error) error {
+	return p.enclosed('[', func() error {
+		p.at.Entry++
+		return readEntry()
+	})
+}
+
+func (p *parser) consulEntry() error {
+	var e struct {
+		Key   string          `json:"key"`
+		Flags *uint64         `json:"flags"`
+		Value json.RawMessage `json:"value"`
+	}
+	if err := p.decoder.Decode(&e); err != nil {
+		return err
+	}
+	// Without this check, text in any other array of keys and values might be decoded as base64.
+	if e.Flags == nil || e.Value == nil {
+		return errors.New(`an array must come from "consul kv export", whose entries have "key", "flags" and "value"`)
+	}
+	var value []byte
+	if err := json.Unmarshal(e.Value, &value); err != nil {
+		return fmt.Errorf("the value of %q is not a string in base64", e.Key)
+	}
+	if *e.Flags != 0 {
+		p.source.DroppedFlags++
+	}
+	return p.emit(entry{key: e.Key, value: string(value), ttl: noLease})
+}
+
+func (p *parser) etcdctlResponse() error {
+	return p.enclosed('{', func() error {
+		name, err := p.decoder.Token()
+		if err != nil {
+			return err
+		}
+		if name == "kvs" {
+			return p.array(p.etcdctlEntry)
+		}
+		return p.decoder.Decode(new(json.RawMessage))
+	})
+}
+
+func (p *parser) etcdctlEntry() error {
+	var e struct {
+		Key   []byte      `json:"key"`
+		Value []byte      `json:"value"`
+		Lease json.Number `json:"lease"` // The JSON gateway quotes it.
+	}
+	if err := p.decoder.Decode(&e); err != nil {
+		return err
+	}
+	if e.Lease != "" && e.Lease != "0" {
+		p.source.UnknownTTLs++
+	}
+	return p.emit(entry{key: string(e.Key), value: string(e.Value), ttl: noLease})
+}

@@ -1,0 +1,217 @@
+package compat
+
+import (
+	"bytes"
+	"fmt"
+	"maps"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"kvd/internal/testkit"
+	"kvd/test/oracle"
+)
+
+// keysShell runs shell commands in which kvctl connects to one server.
+type keysShell struct {
+	t      *testing.T
+	dir    string
+	member *oracle.Member
+}
+
+func newKeysShell(t *testing.T, server oracle.Binary, o oracle.Options) keysShell {
+	t.Helper()
+	return keysShell{t, t.TempDir(), oracle.Start(t, server, o)}
+}
+
+func (s keysShell) command(script string) *exec.Cmd {
+	cmd := exec.CommandContext(s.t.Context(), "sh", "-c", script)
+	cmd.Dir = s.dir
+	cmd.Env = append(oracle.Environment(), oracle.Patience(nil)...)
+	cmd.Env = append(cmd.Env, oracle.OneProcessor, "KVCTL="+oracle.Kvctl(s.t).Path, "KVCTL_ENDPOINTS="+s.member.ClientURL, "TMPDIR="+s.dir, "VISUAL=")
+	cmd.Args[2] = `kvctl() { "$KVCTL" "$@"; }; ` + script
+	return cmd
+}
+
+// want runs a script and checks its exit code. The output of both streams must match pattern, in
+// which a space stands for any number of spaces.
+func (s keysShell) want(script string, code int, pattern string) {
+	s.t.Helper()
+	cmd := s.command(script)
+	out, err := cmd.CombinedOutput()
+	if cmd.ProcessState.ExitCode() != code || !regexp.MustCompile(strings.ReplaceAll(pattern, " ", " +")).Match(out) {
+		s.t.Fatalf("%s: %v\n%.2000s\nwant exit code %d and %s", script, err, out, code, pattern)
+	}
+}
+
+func (s keysShell) put(pairs ...string) {
+	s.t.Helper()
+	c := s.member.Client()
+	for i := 0; i < len(pairs); i += 2 {
+		testkit.Value(c.Put(s.t.Context(), pairs[i], pairs[i+1]))(s.t)
+	}
+}
+
+// contents returns each key's value, followed by the first key that shares its lease.
+func (s keysShell) contents() map[string]string {
+	s.t.Helper()
+	all, firstKeys := map[string]string{}, map[int64]string{0: ""}
+	for _, kv := range testkit.Value(s.member.Client().Get(s.t.Context(), "", clientv3.WithPrefix()))(s.t).Kvs {
+		if _, known := firstKeys[kv.Lease]; !known {
+			firstKeys[kv.Lease] = string(kv.Key)
+		}
+		all[string(kv.Key)] = string(kv.Value) + " " + firstKeys[kv.Lease]
+	}
+	return all
+}
+
+func TestExportAndImportCarryKubernetesAndBinaryDataBetweenKvdAndEtcd(t *testing.T) {
+	t.Parallel()
+	from := newKeysShell(t, oracle.UnderTest(t), restored(t, kubernetesSnapshot(t)))
+	c := from.member.Client()
+	for _, l := range testkit.Value(c.Leases(t.Context()))(t).Leases { // They could expire during the test.
+		testkit.Value(c.Revoke(t.Context(), l.ID))(t)
+	}
+	lease := testkit.Value(c.Grant(t.Context(), 3600))(t).ID
+	for i := range 256 {
+		b := string([]byte{byte(i)})
+		testkit.Value(c.Put(t.Context(), b+"\xff", strings.Repeat(b, i), clientv3.WithLease(lease*clientv3.LeaseID(i%2))))(t)
+	}
+	from.put("large", strings.Repeat("x", 1536<<10-40)) // fits into a put, but not into a transaction
+	want := from.contents()
+	from.want(`kvctl get /registry/namespaces/default --decode`, 0, `\nkind: Namespace\n`)
+	for _, server := range []oracle.Binary{oracle.Etcd(t), oracle.UnderTest(t)} {
+		to := newKeysShell(t, server, oracle.Options{Args: []string{"--max-txn-ops=50"}})
+		file := filepath.Join(from.dir, "all.jsonl")
+		from.want(`kvctl export '' >all.jsonl`, 0, `^$`)
+		to.want(`cat `+file+` | kvctl import -`, 0, fmt.Sprintf(`^%d created, 0 overwritten, 0 unchanged\n$`, len(want)))
+		to.want(`kvctl import `+file, 0, fmt.Sprintf(`^0 created, 0 overwritten, %d unchanged\n$`, len(want)))
+		to.want(`kvctl diff file:`+file+` '' && kvctl diff '' '' --dest-endpoints `+from.member.ClientURL, 0, `^$`)
+		if got := to.contents(); len(want) < 1000 || !maps.Equal(got, want) {
+			t.Fatalf("the %d keys in %s differ from the %d exported", len(got), server.Name, len(want))
+		}
+		from = to
+	}
+}
+
+func TestKeyCommandsWorkWithEveryServer(t *testing.T) {
+	t.Parallel()
+	for name, server := range map[string]func(testing.TB) oracle.Binary{
+		"kvd": oracle.UnderTest, "etcd": oracle.Etcd, "etcd-3.5": oracle.Etcd35Latest, "etcd-3.6": oracle.Etcd36,
+		"etcd-3.4": func(t testing.TB) oracle.Binary { return oracle.DebianEtcd(t, "3.4") },
+		"proxy": func(t testing.TB) oracle.Binary {
+			bin := oracle.Kvd(t)
+			bin.Through = bin.Path
+			return bin
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			s := newKeysShell(t, server(t), oracle.Options{Args: []string{"--bcrypt-cost=4"}})
+			s.put("app/a", "1", "app/a", "2", "app/db/host", "h", "app/db/\x1b", "port", "other", "o") // revisions 2 to 6
+			s.want(`kvctl ls app/`, 0, `^ 6 B app/a\n 2 keys 24 B app/db/\n$`)
+			s.want(`kvctl ls --tree`, 0, `^app/\n a \(6 B\)\n db/\n \\x1b \(12 B\)\n host \(12 B\)\nother \(6 B\)\n$`)
+			s.want(`kvctl find -i HOST; kvctl find --values --regexp '^po'; kvctl find nothing`, 1, `^app/db/host\napp/db/\\x1b\n$`)
+			s.want(`kvctl diff app/ app/ --rev 2`, 1, `^~ app/a\n\+ app/db/\\x1b\n\+ app/db/host\n$`)
+			s.want(`kvctl del app/a; kvctl put app/a 3; kvctl history app/a --diff`, 0,
+				`(?s)revision 2 created.*revision 3 changed.*\n-1\n\+2\nrevision 7 deleted.*revision 8 created 1 B 3\n`)
+			s.want(`{ kvctl compaction 4; kvctl del app/a; kvctl put other p; } >log; kvctl history app/a`, 0,
+				`^revision 3 changed 1 B 2\nrevision 7 deleted\nrevision 8 created 1 B 3\nrevision 9 deleted\n$`)
+			s.want(`kvctl history app/db/host`, 0, `^revision 4 created 1 B h\n$`)
+			s.want(`kvctl export app/ --rev 2`, 1, `revision 2 was compacted`)
+			checkLocks(s)
+			s.want(`set -e; kvctl user add root:r; kvctl user grant-role root root; kvctl user add u:p; kvctl role add r; kvctl user grant-role u r
+				kvctl role grant-permission r --prefix readwrite app/; kvctl auth enable`, 0, ``)
+			s.want(`kvctl --user u:p ls`, 0, `^Warning: showing only.*\n 2 keys 24 B app/\n$`)
+			s.want(`kvctl --user u:p export ''`, 1, `permission denied`)
+			s.want(`echo p | kvctl --user u export app/db/ >db.jsonl; kvctl --user u:p import db.jsonl --prefix app/ --dest-prefix app/copy/`, 0, `2 created`)
+			s.want(`kvctl --user u:p diff file:db.jsonl app/copy/db/ && kvctl --user u:p history app/db/host`, 0, `^revision 4 `)
+		})
+	}
+}
+
+func checkLocks(s keysShell) {
+	s.t.Helper()
+	c := s.member.Client()
+	var leases []clientv3.LeaseID
+	for range 2 {
+		leases = append(leases, testkit.Value(c.Grant(s.t.Context(), 3000))(s.t).ID)
+	}
+	for _, i := range []int{1, 0} { // The holder does not have the first key.
+		testkit.Value(c.Put(s.t.Context(), fmt.Sprintf("jobs/nightly/%x", leases[i]), "", clientv3.WithLease(leases[i])))(s.t)
+	}
+	testkit.Value(c.Put(s.t.Context(), "jobs/worker", "", clientv3.WithLease(leases[0])))(s.t)
+	s.want(`kvctl locks`, 0, fmt.Sprintf(`^LOCK.*\njobs/nightly holder %016x \d+m\d+s\s+jobs/nightly waiter 1 %016x \d+m\d+s\s+$`, leases[1], leases[0]))
+}
+
+func TestImportWritesNothingUnlessItCanWriteEverything(t *testing.T) {
+	t.Parallel()
+	for _, server := range []oracle.Binary{oracle.UnderTest(t), oracle.Etcd(t)} {
+		s := newKeysShell(t, server, oracle.Options{})
+		s.put("z", "old")
+		file := func(last string) {
+			testkit.Must(t, os.WriteFile(filepath.Join(s.dir, "f"), []byte(`{"key":"a","value":"1"}`+"\n"+last), 0o600))
+		}
+		file(`{"key":"b"`)
+		s.want(`kvctl import f`, 3, `f: line 2: the file is truncated`)
+		for _, size := range []int{1600 << 10, 3 << 20} { // above the limits of the server and of gRPC
+			file(`{"key":"big","value":"` + strings.Repeat("x", size) + `"}`)
+			s.want(`kvctl import f`, 1, `No keys were written.\nError: line 2: the key "big" .* too large`)
+		}
+		file(`{"key":"z","value":"new"}` + "\n" + `{"key":"gone","value":"","lease":"7","ttl":0}`)
+		s.want(`kvctl import f`, 1, `line 2: the key "z" exists with a different value`)
+		s.want(`kvctl import f --overwrite --dry-run`, 0, `^Dry run: 1 created, 1 overwritten, 0 unchanged, 1 skipped`)
+		s.want(`kvctl get '' --prefix -w fields`, 0, `"Revision" : 2\n`)
+		s.want(`kvctl import f --overwrite; kvctl get '' --prefix`, 0, `\na\n1\nz\nnew\n$`)
+		s.want(`kvctl get z -w json | kvctl import - --dest-prefix copy/; kvctl get copy/z --raw`, 0, `\nnew$`)
+		s.want(`kvctl diff f ''`, 2, `write file:f or prefix:f`)
+		s.want(`kvctl diff a b --nonsense`, 2, `unknown flag`)
+	}
+}
+
+func TestAnInterruptedImportSaysWhatItWroteAndCanBeRepeated(t *testing.T) {
+	t.Parallel()
+	s := newKeysShell(t, oracle.Kvd(t), oracle.Options{Args: []string{"--bcrypt-cost=4"}})
+	const keys = 3000
+	var text bytes.Buffer
+	for i := range keys {
+		fmt.Fprintf(&text, `{"key":"k%d","value":"v"}`+"\n", i)
+	}
+	testkit.Must(t, os.WriteFile(filepath.Join(s.dir, "f"), text.Bytes(), 0o600))
+	s.want(`set -e; kvctl user add root:r; kvctl user grant-role root root; kvctl user add u:p; kvctl role add r; kvctl user grant-role u r
+		kvctl role grant-permission r --prefix readwrite k; kvctl role limit r writes-per-second=20; kvctl auth enable`, 0, ``)
+	root := oracle.NewClient(t, clientv3.Config{Endpoints: []string{s.member.ClientURL}, Username: "root", Password: "r"})
+	var out bytes.Buffer
+	cmd := s.command(`exec "$KVCTL" --user u:p import f`)
+	cmd.Stderr = &out
+	testkit.Must(t, cmd.Start())
+	<-root.Watch(t.Context(), "k", clientv3.WithPrefix(), clientv3.WithRev(1))
+	testkit.Must(t, cmd.Process.Signal(os.Interrupt))
+	err := cmd.Wait()
+	written := testkit.Value(root.Get(t.Context(), "k", clientv3.WithPrefix(), clientv3.WithCountOnly()))(t).Count
+	if cmd.ProcessState.ExitCode() != 5 || !strings.Contains(out.String(), fmt.Sprintf("incomplete: %d created", written)) {
+		t.Fatalf("%v after %d keys: %s", err, written, &out)
+	}
+	s.want(`kvctl --user root:r import f`, 0, fmt.Sprintf(`^%d created, 0 overwritten, %d unchanged`, keys-written, written))
+}
+
+func TestEditAndExactBytes(t *testing.T) {
+	t.Parallel()
+	s := newKeysShell(t, oracle.UnderTest(t), oracle.Options{})
+	s.want(`printf 'a\0\377\n' >in; kvctl put bin --file in; kvctl get bin --raw | cmp - in`, 0, `^OK\n$`)
+	s.want(`: >empty; kvctl put e --file empty; kvctl get e --raw; kvctl get missing --raw`, 1, `^OK\nError: the key does not exist\n$`)
+	s.want(`EDITOR=true kvctl edit bin`, 1, `the value is binary`)
+	s.want(`kvctl put k blue --lease $(kvctl lease grant 3000 | cut -d' ' -f2); EDITOR='echo blue >' kvctl edit k`, 0, `No changes`)
+	s.want(`EDITOR='echo green >' kvctl edit k; kvctl export k`, 0, `"value":"green","lease"`)
+	s.want(`EDITOR='echo new >' kvctl edit n; kvctl get n --raw`, 0, `^OK\nnew$`)
+	s.want(`EDITOR=false kvctl edit k; ls`, 0, `the editor "false" failed.*\nempty\nin\n$`)
+	s.want(`EDITOR='"$KVCTL" put k theirs; echo mine >' kvctl edit k`, 1, `another client changed .* your edit is in `)
+	s.want(`kvctl get k --raw; cat kvctl-edit-*/value; stat -c ' %a' kvctl-edit-*`, 0, `^theirsmine 700\n$`)
+	for typed, meant := range map[string]string{"rm": "del", "delete": "del", "list": "ls", "health": "endpoint health"} {
+		s.want(`kvctl `+typed+` k`, 1, `did you mean "kvctl `+meant+`"`)
+	}
+}
