@@ -2,6 +2,7 @@ package compat
 
 import (
 	"bytes"
+	"context"
 	"fmt"
 	"maps"
 	"os"
@@ -10,6 +11,7 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
@@ -52,8 +54,10 @@ func (s keysShell) want(script string, code int, pattern string) {
 func (s keysShell) put(pairs ...string) {
 	s.t.Helper()
 	c := s.member.Client()
+	ctx, cancel := context.WithTimeout(s.t.Context(), 2*time.Minute)
+	defer cancel()
 	for i := 0; i < len(pairs); i += 2 {
-		testkit.Value(c.Put(s.t.Context(), pairs[i], pairs[i+1]))(s.t)
+		testkit.Value(c.Put(ctx, pairs[i], pairs[i+1]))(s.t)
 	}
 }
 
@@ -111,7 +115,11 @@ func TestKeyCommandsWorkWithEveryServer(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			s := newKeysShell(t, server(t), oracle.Options{Args: []string{"--bcrypt-cost=4"}})
+			start := oracle.Start
+			if name == "etcd-3.4" {
+				start = oracle.Launch // It has no /readyz, so the first put waits for it.
+			}
+			s := keysShell{t, t.TempDir(), start(t, server(t), oracle.Options{Args: []string{"--bcrypt-cost=4"}})}
 			s.put("app/a", "1", "app/a", "2", "app/db/host", "h", "app/db/\x1b", "port", "other", "o") // revisions 2 to 6
 			s.want(`kvctl ls app/`, 0, `^ 6 B app/a\n 2 keys 24 B app/db/\n$`)
 			s.want(`kvctl ls --tree`, 0, `^app/\n a \(6 B\)\n db/\n \\x1b \(12 B\)\n host \(12 B\)\nother \(6 B\)\n$`)
