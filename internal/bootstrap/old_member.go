@@ -8,19 +8,22 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"time"
 
 	"golang.org/x/sys/unix"
 
 	"kvd/internal/datadir"
 	"kvd/internal/member"
 	"kvd/internal/store"
+	"kvd/internal/vfs"
 	"kvd/internal/wal"
 )
 
 const (
-	asideMark = ".bad-" // part of the name of every directory that was set aside
+	// AsideMark, followed by a timestamp, ends the name of every directory that was set aside.
+	AsideMark = ".bad-"
 	// AsidePrefix is the name prefix of member directories that were set aside.
-	AsidePrefix = "member" + asideMark
+	AsidePrefix = "member" + AsideMark
 )
 
 // OldMember is the on-disk state of a member that is being replaced: its directories, which stay
@@ -141,6 +144,22 @@ func (r *OldMember) Aside(path, suffix string) string {
 	return path + suffix
 }
 
+// AsideDate returns the timestamp for the names of data that is moved aside. It is the first
+// second, starting at now, that no earlier run has used.
+func (r *OldMember) AsideDate(now time.Time, dataDir string) string {
+	for ; ; now = now.Add(time.Second) {
+		date := now.UTC().Format("20060102T150405Z")
+		// If this fails, the rename reports the cause.
+		used, _ := vfs.Glob(filepath.Join(dataDir, AsidePrefix+date+"*"))
+		if len(used) == 0 && !slices.ContainsFunc(r.Paths, func(path string) bool {
+			_, err := os.Lstat(r.Aside(path, AsideMark+date))
+			return err == nil
+		}) {
+			return date
+		}
+	}
+}
+
 // MaySetAside returns the error with which SetAside would fail. Call it before removing the member
 // from its cluster.
 func (r *OldMember) MaySetAside() error {
@@ -188,7 +207,7 @@ func moveInto(dir, to string) error {
 func partsIn(dir string) (names []string, err error) {
 	entries, err := os.ReadDir(dir)
 	for _, e := range entries {
-		if name := e.Name(); name != "lost+found" && !strings.Contains(name, asideMark) && !datadir.IsMountPoint(filepath.Join(dir, name)) {
+		if name := e.Name(); name != "lost+found" && !strings.Contains(name, AsideMark) && !datadir.IsMountPoint(filepath.Join(dir, name)) {
 			names = append(names, name)
 		}
 	}

@@ -264,7 +264,7 @@ func (r *restoration) setMemberAside() error {
 		return err
 	}
 	defer old.Release()
-	aside, err := old.SetAside(badSuffix + asideDate(time.Now(), r.data.path, old))
+	aside, err := old.SetAside(badSuffix + old.AsideDate(time.Now(), r.data.path))
 	if err != nil {
 		return err
 	}

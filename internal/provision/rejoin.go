@@ -4,8 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 	"time"
@@ -18,7 +16,6 @@ import (
 	"kvd/internal/datadir"
 	"kvd/internal/member"
 	"kvd/internal/pki"
-	"kvd/internal/vfs"
 )
 
 // cluster is the part of the cluster's API that a rejoin uses. Its methods return the errors of
@@ -114,23 +111,7 @@ func (r *rejoin) confirm() error {
 }
 
 // badSuffix, followed by a timestamp, is appended to the names of data that is moved aside.
-const badSuffix = ".bad-"
-
-// asideDate returns the timestamp for the names of data that is moved aside. It is the first
-// second, starting at now, that no earlier run has used.
-func asideDate(now time.Time, dataDir string, old *bootstrap.OldMember) string {
-	for ; ; now = now.Add(time.Second) {
-		date := now.UTC().Format("20060102T150405Z")
-		// If this fails, the rename reports the cause.
-		used, _ := vfs.Glob(filepath.Join(dataDir, bootstrap.AsidePrefix+date+"*"))
-		if len(used) == 0 && !slices.ContainsFunc(old.Paths, func(path string) bool {
-			_, err := os.Lstat(old.Aside(path, badSuffix+date))
-			return err == nil
-		}) {
-			return date
-		}
-	}
-}
+const badSuffix = bootstrap.AsideMark
 
 // apply carries out the plan. The order matters. The member is removed from the cluster before it
 // is stopped, so that hosts that rejoin at the same time cannot take the quorum away together. The
@@ -300,7 +281,7 @@ func (r *rejoin) nextStart(id member.ID, all []member.Member, promote bool) *boo
 
 // setDataAside moves the old data aside, and deletes it if --delete was given.
 func (r *rejoin) setDataAside() error {
-	aside, err := r.old.SetAside(badSuffix + asideDate(r.now(), r.dataDir, r.old))
+	aside, err := r.old.SetAside(badSuffix + r.old.AsideDate(r.now(), r.dataDir))
 	if err != nil {
 		return err
 	}

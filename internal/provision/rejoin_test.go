@@ -409,7 +409,7 @@ func TestDataIsSetAsideTwiceWithinASecond(t *testing.T) {
 	data, log := t.TempDir(), filepath.Join(t.TempDir(), "log")
 	testkit.Must(t, os.Mkdir(filepath.Join(data, "member.bad-19700101T000000Z-tls"), 0o700))
 	testkit.Must(t, os.Mkdir(log+".bad-19700101T000001Z", 0o700))
-	if date := asideDate(time.Unix(0, 0), data, &bootstrap.OldMember{Paths: []string{log}}); date != "19700101T000002Z" {
+	if date := (&bootstrap.OldMember{Paths: []string{log}}).AsideDate(time.Unix(0, 0), data); date != "19700101T000002Z" {
 		t.Errorf("the date is %s", date)
 	}
 }

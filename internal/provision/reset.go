@@ -174,7 +174,7 @@ func (r *reset) setAside() error {
 		return err
 	}
 	defer old.Release()
-	date := asideDate(time.Now(), r.data.path, old)
+	date := old.AsideDate(time.Now(), r.data.path)
 	aside, err := old.SetAside(badSuffix + date)
 	if err != nil {
 		return err

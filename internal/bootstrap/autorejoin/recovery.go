@@ -333,7 +333,7 @@ func (r *Recovery) join(a response) error {
 	if err := next.Write(r.Member.DataDir); err != nil {
 		return err
 	}
-	aside, err := old.SetAside(old.AsideSuffix(time.Now()))
+	aside, err := old.SetAside(bootstrap.AsideMark + old.AsideDate(time.Now(), r.Member.DataDir))
 	if err != nil {
 		return err
 	}
