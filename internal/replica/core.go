@@ -84,10 +84,11 @@ func NewCore(o CoreOptions, storage raft.Storage, log *slog.Logger) (*Core, erro
 
 // Tick tells raft that one heartbeat interval has passed.
 func (c *Core) Tick() {
+	leaderSilent := c.guard.tick()
 	switch {
 	case !c.guard.missesEntries():
 		c.node.Tick()
-	case c.guard.leaderTimedOut():
+	case leaderSilent:
 		c.node.ForgetLeader() //nolint:errcheck // raft returns no error for this message
 	}
 }

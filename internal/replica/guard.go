@@ -40,7 +40,7 @@ func (a entryID) excludes(b entryID) bool {
 //   - This member lacks an entry that it has acknowledged to the leader (ErrLogRegressed).
 //
 // Neither shows which of the two members is the exception. So the guard first only rejects the
-// leader: it drops the leader's messages, and responds to each heartbeat with a ReadIndex request.
+// leader: it drops the leader's messages, and sends it a ReadIndex request once per tick.
 // A response proves that a quorum follows the leader without this member, which then exits.
 // Otherwise the leader loses its quorum and steps down, and the next election decides.
 //
@@ -61,11 +61,12 @@ type logGuard struct {
 
 	ignored  entryID // commit index and term of the last heartbeat whose commit index was ignored
 	rejected struct {
-		term uint64 // term of the rejected leader, or 0
-		err  error
+		term  uint64 // term of the rejected leader, or 0
+		err   error
+		asked bool // a ReadIndex request was sent since the last tick
 	}
 	lost   entryID // a commit index that this member has lost, and the term of the leader that knew
-	silent int     // ticks since the last message from a leader; counted only while entries are lost
+	silent int     // ticks since the last message from a leader
 }
 
 func newLogGuard(o CoreOptions, log raft.Storage, commit uint64, logger *slog.Logger) (*logGuard, error) {
@@ -148,7 +149,7 @@ func (g *logGuard) checkLeader(m *raftpb.Message, term, commit uint64) verdict {
 		err = g.diverged(m)
 	}
 	if err != nil {
-		g.rejected.term, g.rejected.err = m.GetTerm(), err
+		g.rejected.term, g.rejected.err, g.rejected.asked = m.GetTerm(), err, true
 		g.logger.Warn("not following a leader whose log contradicts this member's; this member exits if a quorum follows that leader, and otherwise waits for the next election",
 			"leader-id", member.ID(m.GetFrom()).String(), "term", m.GetTerm(), "error", err)
 		return verdict{reply: g.quorumCheck(m), forget: true}
@@ -177,7 +178,8 @@ func (g *logGuard) checkLeader(m *raftpb.Message, term, commit uint64) verdict {
 // checkQuorum handles a message from the rejected leader.
 func (g *logGuard) checkQuorum(m *raftpb.Message) verdict {
 	switch entries := m.GetEntries(); {
-	case m.GetType() == raftpb.MsgHeartbeat:
+	case m.GetType() == raftpb.MsgHeartbeat && !g.rejected.asked: // Each request causes more heartbeats.
+		g.rejected.asked = true
 		return verdict{reply: g.quorumCheck(m)}
 	case m.GetType() == raftpb.MsgReadIndexResp && len(entries) == 1 && string(entries[0].GetData()) == quorumCheckContext:
 		panic(regression{withRemedy(g.rejected.err)})
@@ -289,9 +291,10 @@ func (g *logGuard) withSafeCommit(m *raftpb.Message, commit uint64) *raftpb.Mess
 // such members could form a quorum. An entry from a later leader ends that state.
 func (g *logGuard) missesEntries() bool { return g.lost.index > 0 && g.last.term <= g.lost.term }
 
-// leaderTimedOut counts a tick that raft does not get, and reports whether no leader has been heard
-// for an election timeout.
-func (g *logGuard) leaderTimedOut() bool {
+// tick advances the guard's clock, and reports whether no leader has been heard for an election
+// timeout.
+func (g *logGuard) tick() (leaderSilent bool) {
+	g.rejected.asked = false
 	g.silent++
 	return g.silent >= g.electionTicks
 }

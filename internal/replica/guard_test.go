@@ -145,6 +145,9 @@ func TestAMemberThatLostEntriesWaitsForALeaderThatHasThem(t *testing.T) {
 	if o := stepGuarded(t, core, fromLeader(raftpb.MsgHeartbeat, 2, entryID{}, 5)); o.has(raftpb.MsgHeartbeatResp) || !o.has(raftpb.MsgReadIndex) {
 		t.Fatalf("sent %v", o.sent)
 	}
+	if o := stepGuarded(t, core, fromLeader(raftpb.MsgHeartbeat, 2, entryID{}, 5)); len(o.sent) > 0 {
+		t.Errorf("the member asks twice in one tick: %v", o.sent)
+	}
 	campaigns := func() bool {
 		for range 20 {
 			core.Tick()
