@@ -44,6 +44,7 @@ type Standing struct {
 func (s Standing) Judge(reports map[member.ID]member.Report) (warnings []string, err error) {
 	self := s.self()
 	var foreign, successors []string
+	var diverged []member.ID
 	for _, peer := range s.Members {
 		r, answered := reports[peer.ID]
 		if !answered {
@@ -69,17 +70,27 @@ func (s Standing) Judge(reports map[member.ID]member.Report) (warnings []string,
 			warnings = append(warnings, warning)
 			if !r.History.Blank() || mine.HasRun() { // Otherwise the peer is empty and will exit with ErrNotRestored.
 				foreign = append(foreign, warning)
+				diverged = append(diverged, peer.ID)
 			}
 		}
 	}
+	// The others may have replaced a voter since they stopped talking to this member.
+	runWithoutSelf := slices.ContainsFunc(diverged, func(id member.ID) bool { return isQuorum(diverged, reports[id].Members) })
 	switch quorum := len(s.Members)/2 + 1; {
-	case len(foreign) >= quorum:
+	case isQuorum(diverged, s.Members), runWithoutSelf:
 		return nil, s.fatalError(ErrHistory, foreign)
 	// A bootstrapping member may be the first member of a cluster that replaces theirs.
 	case len(successors) >= quorum && s.Starting && !s.Bootstrapping:
 		return nil, s.fatalError(ErrSuperseded, successors)
 	}
 	return warnings, nil
+}
+
+// isQuorum reports whether ids include more than half of the voters among members.
+func isQuorum(ids []member.ID, members []member.Member) bool {
+	voters := slices.DeleteFunc(slices.Clone(members), func(m member.Member) bool { return m.Learner })
+	absent := slices.DeleteFunc(slices.Clone(voters), func(m member.Member) bool { return slices.Contains(ids, m.ID) })
+	return 2*len(absent) < len(voters)
 }
 
 func (s Standing) self() member.Member {

@@ -151,3 +151,28 @@ func TestAMemberThatIsAheadOfARunningClusterDoesNotStart(t *testing.T) {
 		})
 	}
 }
+
+func TestLearnersDoNotCountTowardTheQuorumThatContradictsAMember(t *testing.T) {
+	at := func(revision int64) member.History {
+		return member.History{Applied: member.Position{Index: 20, Revision: revision}}
+	}
+	before := []member.Member{{ID: 1}, {ID: 2}, {ID: 3}, {ID: 4, Learner: true}}
+	replaced := []member.Member{{ID: 1}, {ID: 2}, {ID: 4}}
+	for name, c := range map[string]struct {
+		others  []member.ID
+		members []member.Member
+		want    error
+	}{
+		"two voters":                 {[]member.ID{2, 3}, before, ErrHistory},
+		"a voter and a learner":      {[]member.ID{2, 4}, before, nil},
+		"a voter and a former spare": {[]member.ID{2, 4}, replaced, ErrHistory},
+	} {
+		reports := map[member.ID]member.Report{}
+		for _, id := range c.others {
+			reports[id] = member.Report{Members: c.members, History: at(9)}
+		}
+		if _, err := (Standing{ID: 1, Members: before, History: at(12)}).Judge(reports); !errors.Is(err, c.want) {
+			t.Errorf("%s: got %v, want %v", name, err, c.want)
+		}
+	}
+}
