@@ -21,12 +21,13 @@ func (h *testHost) memberID(t *testing.T) uint64 {
 func TestOneCommandReplacesAMember(t *testing.T) {
 	t.Parallel() // This test spends most of its time waiting.
 	one, two, three := newServiceHost(t, "one"), newServiceHost(t, "two"), newServiceHost(t, "three")
-	backup := "file://" + t.TempDir()
+	old := "file://" + t.TempDir() + "/backup"
+	backup := old + "-restored-20260101T000000Z"
 	one.addConfig(t, "backup = \""+backup+"\"\n")
-	three.addConfig(t, "backup = \"file:///from/before/a/restore\"\n")
+	three.addConfig(t, "backup = \""+old+"\"\n")
 	token := tokenWord.FindString(ends(t, one.typed(t, "create"), 0))
 	ends(t, two.typed(t, "join", token), 0)
-	ends(t, three.typed(t, "join", token), 0, "The backup target changes")
+	ends(t, three.typed(t, "join", token), 0, "The cluster was restored")
 	testkit.Contains(t, testkit.Read(t, three.file), backup)
 	testkit.Value(one.client(t).Put(limited(t), "greeting", "hello"))(t)
 	id := three.memberID(t)

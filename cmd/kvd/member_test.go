@@ -1,9 +1,13 @@
 package main
 
 import (
+	"fmt"
+	"os/exec"
 	"slices"
 	"strings"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 func TestTheOptionsOfRejoinAreSeparatedFromTheDaemons(t *testing.T) {
@@ -39,5 +43,58 @@ func TestARunningMemberIsNotReplaced(t *testing.T) {
 	status, said := outcome(t, nil, append([]string{"member", "rejoin", "--yes", "--endpoints=http://127.0.0.1:9"}, flags(dir)...)...)
 	if status != 1 || !strings.Contains(said, "stop it first") {
 		t.Errorf("status %d: %s", status, said)
+	}
+}
+
+// staticHost is a host with a static configuration.
+type staticHost struct {
+	*testHost
+	member *process
+}
+
+// newStaticHost starts a host that bootstraps a cluster of its own, and that knows the other hosts
+// only after that.
+func newStaticHost(t *testing.T, name string) *staticHost {
+	t.Helper()
+	h := &staticHost{testHost: newTestHost(t, name)}
+	h.addConfig(t, fmt.Sprintf("name = %q\nlisten-client-urls = %q\nadvertise-client-urls = %[2]q\nlisten-peer-urls = %q\ninitial-advertise-peer-urls = %[3]q\n",
+		name, h.clientURL(), h.peerURL()))
+	h.member = h.start(t)
+	h.member.hear(t, "ready to serve client requests")
+	return h
+}
+
+func (h *staticHost) clientURL() string { return "http://127.0.0.1:" + h.userPort }
+func (h *staticHost) peerURL() string   { return "http://127.0.0.1:" + h.peerPort }
+
+func (h *staticHost) rejoin(t *testing.T, args ...string) *exec.Cmd {
+	t.Helper()
+	return command(t, nil, append([]string{"member", "rejoin", "--yes", "--config-file=" + h.file}, args...)...)
+}
+
+func TestRejoinMergesASplitBrainAndSparesRunningMembers(t *testing.T) {
+	t.Parallel()
+	one, two, three := newStaticHost(t, "one"), newStaticHost(t, "two"), newStaticHost(t, "three")
+	testkit.Value(one.client(t).Put(limited(t), "greeting", "hello"))(t)
+	kept := "--endpoints=" + one.clientURL()
+	three.member.stop(t)
+	ends(t, three.rejoin(t, kept), 1, "which this host does not know")
+	for _, h := range []*staticHost{two, three} {
+		h.addConfig(t, fmt.Sprintf("initial-cluster = \"one=%s,two=%s,three=%s\"\n", one.peerURL(), two.peerURL(), three.peerURL()))
+	}
+	ends(t, three.rejoin(t, kept+","+two.clientURL()), 1, "belong to different clusters")
+	two.member.stop(t)
+
+	// A second voter that has not started would leave the cluster without quorum.
+	ends(t, two.rejoin(t, kept, "--voter"), 0, "as a learner despite --voter", "member.bad-")
+	testkit.Value(one.client(t).Put(limited(t), "still", "serving"))(t)
+	two.start(t)
+	testkit.Eventually(t, "the promotion", func() bool { return !two.has("kvd-rejoin.json")() })
+	two.wantGreeting(t)
+
+	// A new host gets the configuration of a running one.
+	ends(t, two.rejoin(t, kept, "--data-dir="+t.TempDir()), 1, "two at "+two.peerURL()+", is running")
+	if list := testkit.Value(one.client(t).MemberList(limited(t)))(t); len(list.Members) != 2 {
+		t.Errorf("the cluster is %v", list.Members)
 	}
 }

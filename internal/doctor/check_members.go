@@ -26,7 +26,7 @@ const (
 func (e *examination) checkEndpoints(r *report) {
 	for _, o := range e.Outsiders {
 		r.add(Problem, o.Endpoint+" "+o.Why,
-			"clients that use these endpoints can write to one cluster and read from another. If the endpoints should form one cluster, choose which cluster's data to keep. On every other host, stop kvd, move its data directory away, and add the host as a new member. The remaining findings describe the first endpoint's cluster")
+			"clients that use these endpoints can write to one cluster and read from another. If the endpoints should form one cluster, choose which cluster's data to keep. Then join every other host to it, as described under \"Split brain\" in the disaster recovery guide. The remaining findings describe the first endpoint's cluster")
 	}
 }
 
@@ -39,7 +39,7 @@ func (e *examination) canChange() bool {
 // other members.
 func (e *examination) replacement() string {
 	if e.HasAuthority() {
-		return "run `kvctl member remove NAME` and `kvctl cluster invite`, then `kvd cluster reset` and `kvd cluster join TOKEN` on the member's host"
+		return "run `kvctl cluster invite`, then `kvd cluster join TOKEN` on the member's host"
 	}
 	return "run `kvd member rejoin` on the member's host"
 }

@@ -25,7 +25,7 @@ var (
 )
 
 // whichToKeep is the remedy for diverged data. Only an operator can decide which data is correct.
-const whichToKeep = "to keep the other members' data, move this member's data directory away and run 'kvd member rejoin'; " +
+const whichToKeep = "to keep the other members' data, run 'kvd member rejoin' on this host; " +
 	"to keep this member's data, stop the other members and restore the same snapshot on all hosts"
 
 // Standing is this member's own state, for comparing its history with those of other members.

@@ -8,7 +8,6 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
@@ -31,7 +30,7 @@ type replacement struct {
 }
 
 // preview asks the cluster what would happen if this host joined as a new member. It returns nil if
-// the cluster does not say. The join request then reports the cause, unless the data is unreadable.
+// the cluster does not say.
 func (j *join) preview(ctx context.Context) (*pki.Preview, error) {
 	if j.request.token.Addresses == nil || j.options.Address == "" {
 		return nil, nil
@@ -70,14 +69,15 @@ func (j *join) whyUnfit(ctx context.Context, p *pki.Preview, sameCA bool) string
 // whyDamaged returns what is wrong with the data of a stopped member, or "" if it finds nothing.
 func (j *join) whyDamaged(ctx context.Context) string {
 	switch {
-	case j.member.isRunning():
+	// The socket units accept connections even while the member fails at every start.
+	case j.member.isRunning() && (j.options.NoStart || j.service.state(ctx) != "activating"):
 		return ""
 	case j.options.replace:
 		return "the member is to be replaced"
 	case !j.options.NoStart && j.service.hasGivenUp(ctx):
 		return exitedUnfit
 	}
-	report, err := offline.CheckMember(ctx, j.data.layout, offline.Options{Timeout: time.Second})
+	report, err := offline.CheckMember(ctx, j.data.layout, offline.Options{Timeout: startAttempt})
 	if err != nil {
 		return "" // The member's start reports the cause.
 	}

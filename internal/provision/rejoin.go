@@ -53,6 +53,7 @@ type rejoin struct {
 	cluster     cluster
 	service     memberService        // nil if the administrator stops and starts the member
 	running     bool                 // the service is running the member
+	serving     bool                 // that member has also finished starting
 	old         *bootstrap.OldMember // holds no lock while the member is running
 	initial     []member.Member      // the names and peer URLs in initial-cluster
 	backup      []string             // this host's backup targets

@@ -15,6 +15,7 @@ import (
 	"kvd/internal/apiclient"
 	"kvd/internal/apiclient/memberlist"
 	"kvd/internal/bootstrap"
+	"kvd/internal/clock"
 	"kvd/internal/config"
 	"kvd/internal/daemon"
 	"kvd/internal/datadir"
@@ -83,14 +84,22 @@ func Rejoin(ctx context.Context, c *config.Config, o RejoinOptions, out Printer,
 
 // inspect finds the member's service, its data and its identity. peers may be nil.
 func (r *rejoin) inspect(ctx context.Context, c *config.Config, peers *peer.Client) (err error) {
-	unit, active := serviceOf(ctx, c)
-	if unit != "" && !r.options.NoStart {
-		r.service = service{unit: unit, known: true}
-	}
 	layout := bootstrap.Options{DataDir: c.Member.DataDir, WALDir: c.Member.WALDir}
 	r.old, err = bootstrap.Inspect(layout)
-	if errors.Is(err, datadir.ErrHeld) && r.service != nil && active {
-		r.old, r.running, err = inspectRunning(ctx, c, layout, peers), true, nil
+	if unit := serviceOf(ctx, c); unit != "" && !r.options.NoStart {
+		s := service{unit: unit, known: true}
+		r.service = s
+		// A member that fails at every start holds the lock only briefly.
+		for until := time.Now().Add(startAttempt); errors.Is(err, datadir.ErrHeld); r.old, err = bootstrap.Inspect(layout) {
+			state, late := s.state(ctx), time.Now().After(until)
+			if state == "active" || state == "activating" && late {
+				r.old, r.running, r.serving, err = inspectRunning(ctx, c, layout, peers), true, state == "active", nil
+				break
+			}
+			if late || clock.Sleep(ctx, startAttempt/50) != nil {
+				break
+			}
+		}
 	}
 	if err != nil {
 		return err
@@ -114,19 +123,19 @@ func (r *rejoin) inspect(ctx context.Context, c *config.Config, peers *peer.Clie
 	return nil
 }
 
-// serviceOf returns the packaged service that runs the member that c configures, and whether it has
-// a process. unit is "" if there is no such service or if this process cannot control it.
-func serviceOf(ctx context.Context, c *config.Config) (unit string, active bool) {
+// serviceOf returns the packaged service that runs the member that c configures. It returns "" if
+// there is no such service or if this process cannot control it.
+func serviceOf(ctx context.Context, c *config.Config) string {
 	packaged, ok := units.ServiceOf(c.File)
 	if !ok || os.Geteuid() != 0 || !describesMember(c) {
-		return "", false
+		return ""
 	}
-	p, err := units.Show(ctx, packaged.Name(), "LoadState", "MainPID", "InvocationID")
+	p, err := units.Show(ctx, packaged.Name(), "LoadState", "InvocationID")
 	invocation := os.Getenv("INVOCATION_ID") // A command of the unit itself would wait for its own end.
 	if err != nil || p.Get("LoadState") != "loaded" || invocation != "" && invocation == p.Get("InvocationID") {
-		return "", false
+		return ""
 	}
-	return packaged.Name(), p.Get("MainPID") != "0"
+	return packaged.Name()
 }
 
 // describesMember reports whether c's file alone, without flags and variables, configures the same

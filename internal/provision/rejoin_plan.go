@@ -153,7 +153,7 @@ func (r *rejoin) checkRemoval(ctx context.Context, id member.ClusterID, all []me
 		return fmt.Errorf("nothing was changed: the CORRUPT alarm is for %s, not for this member; run this command there", describeMembers(voters))
 	case !r.running: // The member list came from a quorum without this member.
 		return nil
-	case !alarmed:
+	case !alarmed && r.serving:
 		return errHealthy
 	case !r.haveQuorum(ctx, id, voters, len(voters)):
 		return fmt.Errorf("nothing was changed: too few of the other members (%s) respond to keep quorum; start them, and run this command again", describeMembers(voters))

@@ -417,7 +417,9 @@ func TestDataIsSetAsideTwiceWithinASecond(t *testing.T) {
 // runAsService makes the member a running one, whose service the command controls.
 func (s *rejoinFixture) runAsService() {
 	s.fakeCluster.down = nil
-	s.adjust = func(r *rejoin) { r.service, r.running, r.self.Addresses = s.fakeCluster, true, []string{"10.0.0.3"} }
+	s.adjust = func(r *rejoin) {
+		r.service, r.running, r.serving, r.self.Addresses = s.fakeCluster, true, true, []string{"10.0.0.3"}
+	}
 }
 
 func TestACorruptMemberIsRemovedBeforeItsServiceStops(t *testing.T) {

@@ -24,6 +24,9 @@ const (
 	// quorumTimeout replaces startTimeout when the member may be unable to reach quorum until the
 	// user runs a command on the other hosts.
 	quorumTimeout = 20 * time.Second
+	// startAttempt is how long a command waits for a member that is starting to fail and release its
+	// data directory.
+	startAttempt = 10 * time.Second
 )
 
 // errStarting means that the member was started but is not ready yet. systemd continues to wait for
@@ -109,6 +112,12 @@ func (s service) launch(ctx context.Context) error {
 		return err
 	}
 	return s.await(ctx, startTimeout, "start")
+}
+
+// state returns the unit's ActiveState, or "" if it is unknown.
+func (s service) state(ctx context.Context) string {
+	p, _ := units.Show(ctx, s.unit, "ActiveState") // empty on error
+	return p.Get("ActiveState")
 }
 
 // hasGivenUp reports whether the member has exited because it must be replaced.
