@@ -34,6 +34,8 @@ type cluster interface {
 	disarm(ctx context.Context, id member.ID) error
 	// responds reports whether a member of the given cluster is running at m's URLs.
 	responds(ctx context.Context, id member.ClusterID, m member.Member) bool
+	// isSpare reports whether m is running as a spare.
+	isSpare(ctx context.Context, m member.Member) bool
 	// listens reports whether any of the URLs accepts connections.
 	listens(urls []string) bool
 }
@@ -58,6 +60,7 @@ type rejoin struct {
 	initial     []member.Member      // the names and peer URLs in initial-cluster
 	backup      []string             // this host's backup targets
 	maxLearners int
+	autopilot   bool // spares do not count toward maxLearners
 	dataDir     string
 	walDir      string
 	confirmed   func() (bool, error)

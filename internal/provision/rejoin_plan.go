@@ -62,7 +62,7 @@ func (r *rejoin) plan(ctx context.Context, id member.ClusterID, all []member.Mem
 	}
 	others := 0
 	for i := range all {
-		if all[i].Learner && &all[i] != p.old {
+		if all[i].Learner && &all[i] != p.old && (!r.autopilot || !r.cluster.isSpare(ctx, all[i])) {
 			others++
 		}
 	}

@@ -107,6 +107,8 @@ func (t *fakeCluster) responds(_ context.Context, _ member.ClusterID, m member.M
 	return !slices.Contains(t.down, m.ID)
 }
 
+func (t *fakeCluster) isSpare(context.Context, member.Member) bool { return false }
+
 func (t *fakeCluster) listens(urls []string) bool { return slices.Contains(t.listening, urls[0]) }
 
 // halt and launch make the fake the member's service, too, so that done shows the order of all steps.

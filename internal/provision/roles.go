@@ -9,7 +9,9 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc/metadata"
 
+	"kvd/internal/apiclient"
 	"kvd/internal/config"
+	"kvd/internal/member"
 	"kvd/internal/notice"
 )
 
@@ -74,6 +76,19 @@ func (m localMember) isSpare(ctx context.Context) (spare bool) {
 		return err
 	})
 	return err == nil && spare
+}
+
+func (d *clusterClient) isSpare(ctx context.Context, m member.Member) bool {
+	ctx, cancel := context.WithTimeout(ctx, apiclient.RequestTimeout)
+	defer cancel()
+	ctx = metadata.AppendToOutgoingContext(ctx, notice.MetadataKey, "true")
+	return slices.ContainsFunc(m.ClientURLs, func(url string) bool {
+		if !acceptsAny(url) { // The client would retry until its deadline.
+			return false
+		}
+		status, err := d.client.Status(ctx, url)
+		return err == nil && slices.Contains(status.Errors, notice.SpareStatus)
+	})
 }
 
 // reportSpare prints the result of a join as a spare. shared holds the cluster's settings.

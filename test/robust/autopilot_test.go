@@ -126,6 +126,29 @@ func TestSpareReplacesADeadVoter(t *testing.T) {
 	awaitAnyLog(t, "m2 is down; there is no spare", c.Members[0], spare)
 }
 
+func TestSpareDoesNotBlockARejoin(t *testing.T) {
+	t.Parallel()
+	kvd := oracle.Kvd(t)
+	c := oracle.StartCluster(t, []oracle.Binary{kvd}, oracle.ClusterOptions{Args: []string{"--autopilot"}})
+	c.AddMember(kvd, oracle.Options{Learner: true, Args: []string{"--spare"}})
+	client, lost := c.Client(t, 0), c.Members[2]
+	old := awaitMembers(t, client, "m1", "m2", "m3", "m4*")["m3"]
+	lost.Kill()
+	testkit.Must(t, os.RemoveAll(lost.DataDir))
+	testkit.Retry(t, "the member rejoins", func(context.Context) error {
+		out, err := kvd.Run(t, "member", "rejoin", "--yes", "--autopilot", "--name", lost.Name, "--data-dir", lost.DataDir,
+			"--initial-cluster", lost.Cluster, "--listen-peer-urls", lost.PeerURL, "--initial-advertise-peer-urls", lost.PeerURL)
+		if err != nil {
+			return fmt.Errorf("%w: %s", err, out)
+		}
+		return nil
+	})
+	lost.Relaunch()
+	if awaitMembers(t, client, "m1", "m2", "m3", "m4*")["m3"] == old {
+		t.Error("the member has its old ID")
+	}
+}
+
 // The test leaves the state behind that a leader leaves if it crashes after the removal.
 func TestLeaderFinishesAnInterruptedReplacement(t *testing.T) {
 	t.Parallel()
