@@ -80,7 +80,7 @@ func (e *examination) checkWrites(r *report) {
 	case e.logUnresponsive():
 		r.add(Problem, "a request through the Raft log got no response, so writes fail: "+Reason(e.AlarmsErr),
 			"check the members' disks. On the leader, "+inspectPath).dueTo(causeOfFailedWrite(e.Cluster))
-	case e.AlarmsErr == nil:
+	case e.AlarmsErr == nil && !e.passive:
 		r.add(Fine, "a request through the Raft log succeeds", "")
 	}
 }

@@ -25,6 +25,8 @@ type Cluster struct {
 	AlarmsErr error
 	Auth      *pb.AuthStatusResponse // nil if AuthErr is set
 	AuthErr   error
+
+	passive bool // no request was sent through the Raft log
 }
 
 // Outsider is an endpoint that does not belong to the surveyed cluster.

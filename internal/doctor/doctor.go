@@ -26,6 +26,9 @@ type Client struct {
 	Endpoints []string      // initial endpoints, used to discover the other members
 	Timeout   time.Duration // for one round of requests
 	Named     bool          // the client has credentials
+	// Passive keeps a survey from adding an entry to the Raft log while enough voters can write. Such
+	// a survey can be repeated indefinitely, but misses faults that only a write reveals.
+	Passive bool
 
 	// Dial returns a client for endpoints, which the caller closes.
 	Dial func(endpoints ...string) (*clientv3.Client, error)

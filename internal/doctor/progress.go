@@ -1,6 +1,7 @@
 package doctor
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"maps"
@@ -10,6 +11,7 @@ import (
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/protobuf/encoding/prototext"
 
 	"kvd/internal/clock"
 	"kvd/internal/symptom"
@@ -53,6 +55,24 @@ func (v *Cluster) queryLog(ctx context.Context, timeout time.Duration, source *c
 		v.Auth, v.AuthErr = (*pb.AuthStatusResponse)(resp), err
 	})
 	queries.Wait()
+}
+
+// queryPassively is like queryLog, but takes the alarms from the status of the leader, or of any
+// member if there is no leader.
+func (v *Cluster) queryPassively(ctx context.Context, timeout time.Duration, source *clientv3.Client) {
+	v.passive = true
+	if up := v.up(); len(up) > 0 {
+		for _, text := range cmp.Or(v.Leader(), up[0]).Status.GetErrors() {
+			alarm := &pb.AlarmMember{}
+			if prototext.Unmarshal([]byte(text), alarm) == nil && alarm.Alarm != pb.AlarmType_NONE {
+				v.Alarms = append(v.Alarms, alarm)
+			}
+		}
+	}
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	resp, err := source.AuthStatus(ctx)
+	v.Auth, v.AuthErr = (*pb.AuthStatusResponse)(resp), err
 }
 
 // hedged sends a request to first, and after hedgeDelay also to second, unless second is nil. It

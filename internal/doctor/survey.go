@@ -92,7 +92,11 @@ func (v *Cluster) probe(ctx context.Context, c *Client, source *clientv3.Client,
 	var queries sync.WaitGroup
 	var latest map[uint64]progress
 	queries.Go(func() {
-		v.queryLog(ctx, c.Timeout, source, clients)
+		if c.Passive && v.spareVoters() >= 0 {
+			v.queryPassively(ctx, c.Timeout, source)
+		} else {
+			v.queryLog(ctx, c.Timeout, source, clients)
+		}
 		latest = v.watchProgress(ctx, func(m *Member) *pb.StatusResponse {
 			ctx, cancel := context.WithTimeout(ctx, c.Timeout)
 			defer cancel()
