@@ -24,6 +24,9 @@ BUILD   := $(GO) build -buildvcs=false -pgo=$(PGO) $(BUILDFLAGS) -ldflags '$(LDF
 RUN_DIR := run
 CLIENT  := http://127.0.0.1:2379
 PEER    := http://127.0.0.1:2380
+# The socket's path is relative, because its length is limited to about 100 bytes.
+RUN_SOCKET = $(shell path='$(RUN_DIR)/kvd.sock'; [ $$(printf %s "$$path" | wc -c) -lt 100 ] && echo "$$path" || echo none)
+RUN_UI     = KVCTL_ENDPOINTS=unix://$(RUN_SOCKET) $(BIN)/kvctl ui
 
 # Debian's etcdctl 3.4. "make test" skips the tests that need it if it is unavailable.
 ETCDCTL34 := test/.cache/bin/etcdctl-3.4
@@ -59,10 +62,12 @@ install: ## install the built binaries, systemd units and man pages; PREFIX (/us
 .PHONY: run
 run: build ## run one member on loopback, with its data in run/
 	@printf '\nOne member is serving at $(CLIENT). In another terminal:\n\n'
-	@printf '  $(BIN)/kvctl put greeting hello\n  $(BIN)/kvctl get greeting\n  $(BIN)/kvctl watch --prefix g\n  curl $(CLIENT)/health\n\n'
+	@printf '  $(BIN)/kvctl put greeting hello\n  $(BIN)/kvctl get greeting\n  $(BIN)/kvctl watch --prefix g\n  curl $(CLIENT)/health\n'
+	@printf '  $(RUN_UI)   # prints a new link to the web UI\n\n'
 	@printf 'Its data is in $(RUN_DIR)/data and its backup is in $(RUN_DIR)/backup. Press Ctrl-C to stop it.\n\n'
 	@mkdir -p $(RUN_DIR)/backup
-	$(BIN)/kvd --config-file= --name=local --data-dir=$(RUN_DIR)/data --backup=file://$(abspath $(RUN_DIR))/backup \
+	@(while [ $(RUN_SOCKET) != none ] && sleep 0.5 && kill -0 $$$$; do link=$$($(RUN_UI)) && printf '\n%s\n\n' "$$link" && break; done 2>/dev/null &) ; \
+	exec $(BIN)/kvd --config-file= --local-socket=$(RUN_SOCKET) --name=local --data-dir=$(RUN_DIR)/data --backup=file://$(abspath $(RUN_DIR))/backup \
 		--listen-client-urls=$(CLIENT) --advertise-client-urls=$(CLIENT) \
 		--listen-peer-urls=$(PEER) --initial-advertise-peer-urls=$(PEER)
 

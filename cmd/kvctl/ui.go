@@ -24,10 +24,10 @@ func newUICommand(p *program) *cobra.Command {
 link. The UI shows the cluster status, the findings of "kvctl doctor", charts of the last
 hour, the backup state and the keys. It also works when the cluster has lost quorum.
 
-The link can be used once and expires after ten minutes. The UI is read-only. It has the
-permissions of the user given with --user. Without that flag, it has those of your Unix
-user (see the system-users setting). The port closes automatically when no valid link or
-session remains.`,
+The link can be used once and expires after ten minutes. The UI has the permissions of
+the user given with --user. Without that flag, it has those of your Unix user (see the
+system-users setting). It is read-only unless the member sets allow-ui-edit. The port
+closes automatically when no valid link or session remains.`,
 		Example: "  sudo kvctl ui\n  kvctl ui --user alice --endpoints unix:///run/kvd/kvd.sock",
 		GroupID: groupCluster,
 		Run:     p.run(runUI),
@@ -51,14 +51,19 @@ func runUI(p *program, cmd *cobra.Command, args []string) error {
 			Hint: "run \"sudo kvctl ui\" on the member's host",
 		}
 	}
-	link, err := s.requestLink()
+	example := "kvctl ui --endpoints unix:///PATH"
+	if !explicit && cmd.Flags().Changed("endpoints") { // the flag would conflict with the variable
+		example = "KVCTL_ENDPOINTS=unix:///PATH kvctl ui"
+	}
+	link, err := s.requestLink(example)
 	if err != nil {
 		return err
 	}
 	return p.print(link)
 }
 
-func (s *session) requestLink() (link uiLink, err error) {
+// requestLink asks the local member for a link. example is a command that names another socket.
+func (s *session) requestLink(example string) (link uiLink, err error) {
 	req := map[string]string{}
 	if user := s.spec.Auth; user != nil {
 		if user.Token != "" {
@@ -75,7 +80,7 @@ func (s *session) requestLink() (link uiLink, err error) {
 	case err != nil:
 		return link, &cli.Error{
 			Code: cli.ExitBadConnection, Err: fmt.Errorf("no member responds at %s", s.transport().Socket()),
-			Hint: "check \"systemctl status kvd\", or specify the member's local socket: kvctl ui --endpoints unix:///PATH",
+			Hint: "check \"systemctl status kvd\", or specify the member's local socket: " + example,
 		}
 	case status == http.StatusOK:
 		return link, json.Unmarshal(body, &link)
@@ -100,7 +105,7 @@ func (l uiLink) simple(out *outputBuffer) {
 	if l.User != "" {
 		as = ", as " + l.User
 	}
-	out.linef("Web UI of %s%s. The link works once and expires at %s:\n\n  %s", l.Member, as, l.Ends.Local().Format("15:04"), l.URL)
+	out.linef("Web UI of %s%s. The link works once and expires at %s:\n\n  %s", l.Member, as, l.Ends.Local().Format("15:04 MST"), l.URL)
 	if u, err := url.Parse(l.URL); err == nil {
 		out.linef("\nTo use a browser on another computer, first run this on that computer:\n\n  ssh -N -L %s:%s THIS-HOST", u.Port(), u.Host)
 	}

@@ -268,12 +268,13 @@ func TestMakeRunServes(t *testing.T) {
 	cmd.Env = environment(dir, client)
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
 	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
-	var out strings.Builder
-	cmd.Stdout, cmd.Stderr = &out, &out
+	out := &testkit.Log{}
+	cmd.Stdout, cmd.Stderr = out, out
 	testkit.Must(t, cmd.Start())
 	ended := make(chan error, 1)
 	go func() { ended <- cmd.Wait() }()
 	testkit.Must(t, healthy(t, client, ended))
+	testkit.Eventually(t, "a link to the web UI", func() bool { return out.Count("http://127.0.0.1:", "/#") > 0 })
 	testkit.Must(t, syscall.Kill(-cmd.Process.Pid, syscall.SIGINT)) // as a terminal does
 	if err := <-ended; err != nil && !strings.Contains(out.String(), "stopped") {
 		t.Errorf("Ctrl-C: %v\n%s", err, out.String())
