@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"crypto/tls"
+	"iter"
 	"net"
 	"slices"
 	"time"
@@ -15,15 +16,16 @@ import (
 
 	"kvd/internal/auth"
 	"kvd/internal/credential"
+	"kvd/internal/lease"
 	"kvd/internal/mvcc"
 	"kvd/internal/rpc"
 	"kvd/internal/state"
 	"kvd/internal/usage"
 )
 
-// UIUser reads on behalf of a user of the web UI, without going through gRPC. Each operation is
+// UIUser acts on behalf of a user of the web UI, without going through gRPC. Each operation is
 // subject to the rule of the equivalent RPC and returns that RPC's errors. Permissions are checked
-// against this member's local users and roles, so no quorum is needed.
+// against this member's local users and roles, so reads need no quorum.
 type UIUser struct {
 	s    *Server
 	name string // empty for an anonymous user, which suffices while authentication is disabled
@@ -63,6 +65,9 @@ func (s *Server) CheckPassword(ctx context.Context, name, password, address stri
 
 // Name returns the user's name.
 func (u UIUser) Name() string { return u.name }
+
+// Address returns the address of the user's browser.
+func (u UIUser) Address() string { return u.from.String() }
 
 // callContext returns a context that carries the user's identity and address.
 func (u UIUser) callContext(ctx context.Context) context.Context {
@@ -121,6 +126,52 @@ func (u UIUser) Readable() (all []mvcc.Span) {
 	}
 	slices.SortFunc(all, func(a, b mvcc.Span) int { return bytes.Compare(a.Key, b.Key) })
 	return all
+}
+
+// Leases returns the latest view and the leases in it that the user may see, ordered by ID. An
+// administrator sees all of them. Other users see a lease if it has keys and they may read all of
+// those, because the ID of a lease without keys is enough to revoke it.
+func (u UIUser) Leases(ctx context.Context) (*state.View, iter.Seq[lease.Lease], error) {
+	ctx = u.callContext(ctx)
+	view := u.s.member.View()
+	u.audit(ctx, rpc.LeaseLeases, nil, nil)
+	if u.s.corrupt(view) {
+		return nil, nil, errCorrupt
+	}
+	who := callerOf(ctx).asOf(view.Users)
+	admin := view.Users.Admin(who) == nil
+	return view, func(yield func(lease.Lease) bool) {
+		for _, l := range view.Leases.All() {
+			visible := admin || hasKeys(view, l.ID) && view.PermitLeases(who, false, l.ID) == nil
+			if visible && !yield(l) {
+				return
+			}
+		}
+	}, nil
+}
+
+func hasKeys(view *state.View, id lease.ID) bool {
+	for range view.LeaseKeys(id) {
+		return true
+	}
+	return false
+}
+
+// UsersAndRoles returns the latest view of the users, and the names in it that the user may look up:
+// all of them for an administrator, and otherwise the user's own name and roles.
+func (u UIUser) UsersAndRoles(ctx context.Context) (view *auth.View, users, roles []string) {
+	ctx = u.callContext(ctx)
+	view = u.s.member.View().Users
+	if view.Admin(auth.Caller{Name: u.name}) == nil {
+		u.audit(ctx, rpc.UserList, nil, nil)
+		return view, view.Users(), view.Roles()
+	}
+	u.audit(ctx, rpc.UserGet, &pb.AuthUserGetRequest{Name: u.name}, nil)
+	roles, exists := view.RolesOf(u.name)
+	if !exists {
+		return view, nil, nil
+	}
+	return view, []string{u.name}, roles
 }
 
 // Usage returns the resource usage of this member's callers.

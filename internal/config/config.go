@@ -80,6 +80,7 @@ type Listen struct {
 	ReusePort    bool
 	ReuseAddress bool
 	AllowPlain   bool // allow unencrypted non-loopback listeners
+	AllowUIEdit  bool // allow changing keys in the web UI
 }
 
 // Advertise holds the URLs that this member advertises.

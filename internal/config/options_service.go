@@ -156,6 +156,10 @@ func ownOptions(c *Config) []*option {
 			help: "URLs to listen on for the web UI, which uses the same TLS settings and users as the client URLs. If not set, the web UI is available only on loopback, through 'kvctl ui'.",
 		},
 		{
+			name: "allow-ui-edit", value: boolean{&c.Listen.AllowUIEdit}, defaultText: "false", flags: kvdOnly,
+			help: "Allows users of this member's web UI to create, edit and delete the keys that their roles can read and write. Kubernetes objects stay read-only.",
+		},
+		{
 			name: "value-cache-bytes", value: size{&c.Store.ValueCacheBytes, false}, defaultText: "64MiB", flags: kvdOnly,
 			help: "Size of the cache for the latest values of keys. Values that were written but not yet read use at most 25% of the cache. 0 disables the cache.",
 		},

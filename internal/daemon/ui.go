@@ -36,7 +36,7 @@ func (m *memberRole) serveUI() {
 		Backup:    ui.Backup{Targets: c.Backup.Targets, KeyFile: c.Backup.KeyFile, Run: m.space.runPreview},
 		// Sign-in links are created on the local socket.
 		Identify: func(user uint32) string { return m.ports.local[0].Identify(user) },
-		Hosts:    c.HTTP.HostWhitelist, Logger: m.logger,
+		Hosts:    c.HTTP.HostWhitelist, AllowEdit: c.Listen.AllowUIEdit, Logger: m.logger,
 	})
 	m.localHandlers = authorizeEndpoints(localEndpoints(m.certificates, m.restarts, webUI.Link), m.replica.View)
 	m.services.start("web UI", webUI.Run)

@@ -293,6 +293,9 @@ func (l *local) handlerContext(ctx context.Context) context.Context {
 	if known, ok := peer.FromContext(ctx); ok && known.Addr != nil {
 		who.Addr = known.Addr
 	}
+	if user, ok := ctx.Value(localUserKey{}).(localUser); ok {
+		who.AuthInfo = user
+	}
 	return l.o.context(peer.NewContext(metadata.NewIncomingContext(ctx, md), who), md)
 }
 

@@ -56,6 +56,14 @@ type localUser string
 // AuthType implements credentials.AuthInfo.
 func (localUser) AuthType() string { return "local" }
 
+// WithLocalUser returns a context whose calls on Server.Local have the given Peer.User. The caller
+// must have authenticated that user.
+func WithLocalUser(ctx context.Context, name string) context.Context {
+	return context.WithValue(ctx, localUserKey{}, localUser(name))
+}
+
+type localUserKey struct{}
+
 // ConnOf returns the value that Options.Connect created for the call's connection. It returns nil
 // for an in-process call.
 func ConnOf(ctx context.Context) Conn {

@@ -26,18 +26,18 @@ const (
 
 // backupResponse is the state of one backup, as reported by the leader.
 type backupResponse struct {
-	Target string    `json:"target"`
-	State  string    `json:"state"`
-	Well   bool      `json:"well"`
-	Last   time.Time `json:"last,omitzero"`
-	Proven time.Time `json:"proven,omitzero"`
+	Target   string          `json:"target"`
+	State    string          `json:"state"`
+	Severity doctor.Severity `json:"severity"`
+	Last     time.Time       `json:"last,omitzero"`
+	Proven   time.Time       `json:"proven,omitzero"`
 }
 
 func backupsOf(c *doctor.Cluster) []backupResponse {
 	all := []backupResponse{}
 	for _, b := range c.Backups() {
 		severity, state := b.Describe(c.At)
-		all = append(all, backupResponse{browse.EscapeLines(b.Target), browse.EscapeLines(state), severity == doctor.Fine, b.Last, b.Verified})
+		all = append(all, backupResponse{browse.EscapeLines(b.Target), browse.EscapeLines(state), severity, b.Last, b.Verified})
 	}
 	return all
 }

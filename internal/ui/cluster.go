@@ -11,6 +11,7 @@ import (
 	"kvd/internal/browse"
 	"kvd/internal/doctor"
 	"kvd/internal/member"
+	"kvd/internal/notice"
 )
 
 // clusterResponse holds the information that "kvctl status" shows.
@@ -25,19 +26,20 @@ type clusterResponse struct {
 }
 
 type memberResponse struct {
-	Name        string    `json:"name"`
-	Self        bool      `json:"self,omitempty"`
-	Role        string    `json:"role"`
-	Up          bool      `json:"up"`
-	CanWrite    bool      `json:"canWrite"`
-	Endpoint    string    `json:"endpoint"`
-	Program     string    `json:"program,omitempty"`
-	Lag         *uint64   `json:"lag,omitempty"`
-	Used        int64     `json:"used"`
-	Quota       int64     `json:"quota"` // 0 or less if unknown
-	Certificate time.Time `json:"certificate,omitzero"`
-	Waits       []string  `json:"waits"` // what the member is waiting for
-	Fault       string    `json:"fault,omitempty"`
+	Name        string          `json:"name"`
+	Self        bool            `json:"self,omitempty"`
+	Role        string          `json:"role"`
+	Up          bool            `json:"up"`
+	CanWrite    bool            `json:"canWrite"`
+	Endpoint    string          `json:"endpoint"`
+	Program     string          `json:"program,omitempty"`
+	Lag         *uint64         `json:"lag,omitempty"`
+	Used        int64           `json:"used"`
+	Quota       int64           `json:"quota"` // 0 or less if unknown
+	Certificate time.Time       `json:"certificate,omitzero"`
+	Waits       []string        `json:"waits"` // what the member is waiting for
+	Fault       string          `json:"fault,omitempty"`
+	Notices     []notice.Notice `json:"notices,omitempty"` // of the self-healing mechanisms
 }
 
 func (p *Server) showCluster(ctx context.Context, v api.UIUser, _ struct{}) (clusterResponse, error) {
@@ -67,6 +69,10 @@ func (p *Server) describe(c *doctor.Cluster, m *doctor.Member) memberResponse {
 			a.Fault += "; the member is running, because its peer port is connected to this member"
 		}
 		return a
+	}
+	for _, n := range m.Notices() {
+		n.Text = browse.EscapeLines(n.Text)
+		a.Notices = append(a.Notices, n)
 	}
 	var symptoms []string
 	for _, s := range m.Symptoms() {

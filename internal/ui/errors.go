@@ -3,8 +3,10 @@ package ui
 import (
 	"errors"
 	"net/http"
+	"strings"
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	"kvd/internal/browse"
@@ -21,6 +23,16 @@ type userError struct {
 }
 
 func (r *userError) Error() string { return r.Problem }
+
+// about returns a copy of the error whose command names the key in place of KEY. A key that cannot be
+// pasted into a shell as an argument is left out.
+func (r *userError) about(key browse.Key) *userError {
+	named := *r
+	if text := string(key); browse.EscapeLines(text) == text && !strings.ContainsAny(text, "\n\t") && !strings.HasPrefix(text, "-") {
+		named.Command = strings.Replace(r.Command, " KEY", shellLine("", text), 1)
+	}
+	return &named
+}
 
 const openCommand = "kvctl ui"
 
@@ -59,6 +71,23 @@ var (
 		Problem: "This member does not serve keys because its data differs from the other members' data. Replace the member's data by running this command on its host.",
 	}
 )
+
+// writeError converts the error of a transaction to the response that the UI user sees.
+func writeError(err error) *userError {
+	cause := browse.EscapeLines(strings.TrimPrefix(status.Convert(err).Message(), "etcdserver: "))
+	switch code := status.Code(err); {
+	case errors.Is(err, rpctypes.ErrGRPCLeaseNotFound):
+		return &userError{status: http.StatusGone, Problem: "The key was not restored, because its lease has ended."}
+	case code == codes.PermissionDenied:
+		return errNoWrite
+	case code == codes.ResourceExhausted, code == codes.InvalidArgument, code == codes.FailedPrecondition:
+		return &userError{status: http.StatusUnprocessableEntity, Problem: "The change was rejected: " + cause + "."}
+	}
+	return &userError{
+		status: http.StatusServiceUnavailable, Command: "kvctl doctor",
+		Problem: "The change may or may not have been applied: " + cause + ". Check the key before you try again.",
+	}
+}
 
 // toUserError converts an error to the response that the UI user sees.
 func toUserError(err error) *userError {

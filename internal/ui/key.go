@@ -2,13 +2,19 @@ package ui
 
 import (
 	"context"
+	"errors"
 	"net/http"
 	"strconv"
+	"strings"
 	"time"
+
+	"go.etcd.io/etcd/api/v3/mvccpb"
+	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/api"
 	"kvd/internal/browse"
 	"kvd/internal/lease"
+	"kvd/internal/mvcc"
 )
 
 const (
@@ -21,28 +27,126 @@ type keyRequest struct {
 	Key      browse.Key
 	Revision int64         `json:",string"` // 0 for the latest
 	Format   browse.Format // of the value; empty selects the best format
+	// Known is the mod revision that the browser shows, or 0 if it shows that the key does not exist.
+	Known *int64 `json:",string"`
 }
 
 type keyResponse struct {
 	browse.Version
 	browse.Rendering
+	Unchanged  bool   `json:"unchanged,omitempty"`      // Known is still current; no other field is set
+	Deleted    int64  `json:"deleted,string,omitempty"` // the revision that deleted this version
+	Kubernetes bool   `json:"kubernetes,omitempty"`
+	Writable   bool   `json:"writable,omitempty"`
+	ReadOnly   string `json:"readOnly,omitempty"` // why the key is not writable although editing is enabled
 }
 
 var errNoKey = &userError{
 	status: http.StatusNotFound, Command: "kvctl get KEY --backup TARGET --at TIME",
-	Problem: "The key does not exist. If it was deleted, you can read it from a backup.",
+	Problem: "The key does not exist, and was not deleted recently. An older version may be in the history (kvctl history) or in a backup.",
 }
 
-func showKey(ctx context.Context, v api.UIUser, q keyRequest) (keyResponse, error) {
-	kv, err := browse.Get(ctx, source{v}, string(q.Key), q.Revision)
-	if err != nil {
-		return keyResponse{}, err
+// showKey returns a version of a key. For a key that was deleted recently, it returns the last one.
+func (p *Server) showKey(ctx context.Context, v api.UIUser, q keyRequest) (a keyResponse, err error) {
+	key := string(q.Key)
+	kv, err := browse.Get(ctx, survivors{source{v}}, key, q.Revision)
+	missing := errors.Is(err, browse.ErrNoKey)
+	if q.Known != nil && (err == nil || missing) && *q.Known == kv.GetModRevision() {
+		return keyResponse{Unchanged: true}, nil
 	}
-	return keyResponse{browse.VersionOf(kv), browse.Render(kv.Value, q.Format)}, nil
+	if missing && q.Revision == 0 {
+		kv, a.Deleted, err = lastVersion(ctx, v, key)
+	}
+	if err != nil {
+		return a, p.withBackupCommand(err, v, q.Key, q.Revision)
+	}
+	a.Version, a.Rendering, a.Kubernetes = browse.VersionOf(kv), browse.Render(kv.Value, q.Format), isKubernetesObject(kv.Value)
+	if !p.d.AllowEdit {
+		return a, nil
+	}
+	if err := whyReadOnly(v, key, kv.Value); err != nil {
+		a.ReadOnly = err.Error()
+	}
+	a.Writable = a.ReadOnly == ""
+	return a, nil
+}
+
+// lastVersion returns the version that a key had before its deletion, and the revision of the
+// deletion. It searches the last changesRevisions revisions, and otherwise returns browse.ErrNoKey.
+func lastVersion(ctx context.Context, v api.UIUser, key string) (_ *mvccpb.KeyValue, deleted int64, _ error) {
+	span := spanOf(browse.Single(key))
+	keys, err := v.Keys(ctx, span)
+	if err != nil {
+		return nil, 0, err
+	}
+	from := mvcc.Revision{Main: max(keys.Revision()-changesRevisions, keys.Compacted()+1, 1)}
+	for from.Main <= keys.Revision() {
+		var groups []*mvcc.RevisionEvents
+		groups, from, err = keys.Events(span, from, mvcc.EventLimit{Revisions: changesRevisions, Bytes: changesBytes})
+		if err != nil {
+			return nil, 0, err
+		}
+		for _, group := range groups {
+			if n := len(group.Events); n > 0 && group.Events[n-1].Delete() {
+				deleted = group.Revision
+			}
+		}
+	}
+	if deleted == 0 {
+		return nil, 0, browse.ErrNoKey
+	}
+	kv, err := browse.Get(ctx, source{v}, key, deleted-1)
+	return kv, deleted, err
+}
+
+// survivors is a source for single keys that can also read at a compacted revision, if the version
+// of that time has survived the compaction. The browser names a version by its mod revision, which
+// for most keys of a real cluster is older than the last compaction.
+type survivors struct{ source }
+
+// Scan implements browse.Source.
+func (s survivors) Scan(ctx context.Context, q browse.Query, visit func(*mvccpb.KeyValue) bool) (int64, error) {
+	revision, compacted := s.source.Scan(ctx, q, visit)
+	if !errors.Is(compacted, browse.ErrCompacted) {
+		return revision, compacted
+	}
+	keys, err := s.user.Keys(ctx, spanOf(q.Interval))
+	if err != nil {
+		return 0, err
+	}
+	found, err := keys.Range(mvcc.Query{Span: spanOf(q.Interval), Revision: keys.Compacted(), MaxMod: q.Revision})
+	if err != nil {
+		return 0, err
+	}
+	if len(found.KVs) == 0 {
+		return 0, compacted
+	}
+	kv := &mvccpb.KeyValue{}
+	if err := proto.Unmarshal(found.KVs[0], kv); err != nil {
+		return 0, err
+	}
+	visit(kv)
+	return q.Revision, nil
+}
+
+// withBackupCommand fills in the command that reads a key from a backup, if err suggests one. Only
+// administrators are told the backup's target.
+func (p *Server) withBackupCommand(err error, v api.UIUser, key browse.Key, revision int64) error {
+	if !errors.Is(err, browse.ErrNoKey) && !errors.Is(err, browse.ErrCompacted) {
+		return err
+	}
+	failure := *toUserError(err)
+	if revision > 0 {
+		failure.Command = strings.Replace(failure.Command, "REVISION", strconv.FormatInt(revision, 10), 1)
+	}
+	if targets := p.d.Backup.Targets; len(targets) > 0 && v.Admin() {
+		failure.Command = strings.Replace(failure.Command, " TARGET", shellLine("", targets[0]), 1)
+	}
+	return failure.about(key)
 }
 
 func showHistory(ctx context.Context, v api.UIUser, q keyRequest) (browse.VersionPage, error) {
-	return browse.Versions(ctx, source{v}, string(q.Key), q.Revision, pageVersions)
+	return browse.Versions(ctx, survivors{source{v}}, string(q.Key), q.Revision, pageVersions)
 }
 
 type leaseRequest struct{ Lease string }

@@ -7,6 +7,15 @@ import (
 	"kvd/internal/browse"
 )
 
-func listKeys(ctx context.Context, v api.UIUser, q browse.ListRequest) (browse.Listing, error) {
-	return browse.List(ctx, source{v}, q)
+type keysResponse struct {
+	browse.Listing
+	Deletable bool `json:"deletable,omitempty"` // the user is offered to delete the prefix
+}
+
+func (p *Server) listKeys(ctx context.Context, v api.UIUser, q browse.ListRequest) (a keysResponse, err error) {
+	a.Listing, err = browse.List(ctx, source{v}, q)
+	prefix := string(q.Prefix)
+	a.Deletable = p.d.AllowEdit && prefix != "" && len(a.Entries) > 0 &&
+		v.MayWrite(spanOf(browse.Prefix(prefix))) && checkNotKubernetes(prefix, nil) == nil
+	return a, err
 }

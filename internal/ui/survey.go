@@ -3,6 +3,7 @@ package ui
 import (
 	"context"
 	"crypto/tls"
+	"errors"
 	"net"
 	"net/http"
 	"net/url"
@@ -10,6 +11,7 @@ import (
 	"sync"
 	"time"
 
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 	"google.golang.org/grpc"
@@ -23,12 +25,22 @@ import (
 const (
 	surveyTimeout = 3 * time.Second // for one round of requests
 	surveyLife    = 2 * time.Second // how long a result is reused for the same user
+	tokenRetry    = time.Minute     // how long a new token is kept although a member rejects it
 )
 
 // surveys serializes cluster surveys and caches the latest one.
 type surveys struct {
-	sem  semaphore // capacity 1; guards last
+	sem  semaphore // capacity 1; guards the other fields
 	last survey    // zero before the first survey
+	// tokens holds each user's token for the other members. It is reused because issuing one adds an
+	// entry to the Raft log. A change of users or roles discards all tokens.
+	tokens       map[string]userToken
+	authRevision uint64
+}
+
+type userToken struct {
+	token     string
+	keepUntil time.Time // the token is not replaced before this time
 }
 
 // survey is the result of a cluster survey made as one user.
@@ -46,12 +58,31 @@ func (p *Server) survey(ctx context.Context, v api.UIUser) (survey, error) {
 	if last := p.surveys.last; last.Cluster != nil && last.user == v.Name() && time.Since(last.At) < surveyLife {
 		return last, nil
 	}
+	if revision := p.d.View().Users.Revision(); p.surveys.tokens == nil || revision != p.surveys.authRevision {
+		p.surveys.tokens, p.surveys.authRevision = map[string]userToken{}, revision
+	}
+	if cached := p.surveys.tokens[v.Name()]; cached.token != "" {
+		s, err := p.surveyWith(ctx, v, cached.token)
+		if !s.rejectsToken(err) || time.Now().Before(cached.keepUntil) {
+			return s, err
+		}
+	}
 	signing, cancel := context.WithTimeout(ctx, surveyTimeout)
 	defer cancel()
-	s := survey{user: v.Name(), token: v.Token(signing)}
-	client, done := p.doctorClient(ctx, v, s.token)
+	fresh := userToken{token: v.Token(signing)}
+	s, err := p.surveyWith(ctx, v, fresh.token)
+	if s.rejectsToken(err) {
+		fresh.keepUntil = time.Now().Add(tokenRetry)
+	}
+	p.surveys.tokens[v.Name()] = fresh
+	return s, err
+}
+
+// surveyWith runs one survey and caches its result. The caller holds p.surveys.sem.
+func (p *Server) surveyWith(ctx context.Context, v api.UIUser, token string) (s survey, err error) {
+	s = survey{user: v.Name(), token: token}
+	client, done := p.doctorClient(ctx, v, token)
 	defer done()
-	var err error
 	s.Cluster, err = doctor.Survey(ctx, client)
 	if err != nil {
 		return s, err
@@ -63,6 +94,15 @@ func (p *Server) survey(ctx context.Context, v api.UIUser) (survey, error) {
 	return s, nil
 }
 
+// rejectsToken reports whether a member rejected the token of a survey that ended with err.
+func (s survey) rejectsToken(err error) bool {
+	rejected := func(err error) bool { return errors.Is(rpctypes.Error(err), rpctypes.ErrInvalidAuthToken) }
+	if err != nil {
+		return rejected(err)
+	}
+	return slices.ContainsFunc(s.Members, func(m *doctor.Member) bool { return rejected(m.Err) })
+}
+
 // doctorClient returns a client that queries the members as the UI user. It is valid until done is
 // called.
 //
@@ -72,7 +112,7 @@ func (p *Server) survey(ctx context.Context, v api.UIUser) (survey, error) {
 func (p *Server) doctorClient(ctx context.Context, v api.UIUser, token string) (_ *doctor.Client, done func()) {
 	r := &routes{tls: p.d.TLS, token: token, inside: bufconn.Listen(64 << 10)}
 	c := &doctor.Client{
-		Timeout: surveyTimeout, Named: v.Name() != "",
+		Timeout: surveyTimeout, Named: v.Name() != "", Passive: true,
 		Dial: r.dial, Reach: r.reach, Get: r.get,
 		TLS: func(_ string, peer bool) *tls.Config { return r.tls(peer) },
 	}

@@ -1,9 +1,9 @@
 // Package ui implements a member's web UI, which shows the cluster's state, charts of the last hour,
-// the backup, the keys and usage by caller. It is read-only and has no permissions of its own: it
-// reads everything as an api.UIUser. It works without quorum.
+// the backup, keys, leases, locks, users and usage by caller, and can edit keys if that is enabled.
+// It has no permissions of its own: it does everything as an api.UIUser. It reads without quorum.
 //
 // The static directory contains the whole front end. It requests data by POST under /api/, so keys
-// never appear in URLs. Each view has one Go file and one JavaScript file.
+// never appear in the URLs of requests.
 package ui
 
 import (
@@ -27,8 +27,9 @@ var static embed.FS
 
 // Limits on the load that UI users can cause.
 const (
-	requestBytes   = 8 << 20 // per request, which may contain an escaped key of the maximum size
-	signInBytes    = 4 << 10 // per unauthenticated request
+	requestBytes   = 8 << 20         // per request, which may contain an escaped key of the maximum size
+	signInBytes    = 4 << 10         // per unauthenticated request
+	editTimeout    = 2 * time.Minute // for one request that changes keys, including its wait
 	writeTimeout   = 30 * time.Second
 	readers        = 2  // concurrent requests that read keys; others wait
 	MaxConnections = 32 // per kind of port; further connections wait
@@ -47,6 +48,7 @@ type Dependencies struct {
 	Identify  func(user uint32) string    // maps a Unix user to a cluster user, as the local socket does
 	Backup    Backup
 	Hosts     []string // host names accepted without TLS, besides localhost and IP addresses
+	AllowEdit bool     // users may change keys
 	Logger    *slog.Logger
 }
 
@@ -60,6 +62,7 @@ type Server struct {
 	charts   charts
 	surveys  surveys
 	reading  semaphore
+	writing  semaphore // capacity 1
 	job      semaphore // capacity 1; held by a job that reads a whole database
 }
 
@@ -67,7 +70,8 @@ type Server struct {
 func New(d Dependencies) *Server {
 	return &Server{
 		d: d, links: newTickets(linkLife, linkLife), sessions: newTickets(sessionLife, sessionIdle),
-		surveys: surveys{sem: make(semaphore, 1)}, reading: make(semaphore, readers), job: make(semaphore, 1),
+		surveys: surveys{sem: make(semaphore, 1)}, reading: make(semaphore, readers), writing: make(semaphore, 1),
+		job: make(semaphore, 1),
 	}
 }
 
@@ -105,11 +109,22 @@ func (p *Server) handler(at port) http.Handler {
 	mux.Handle("POST /api/preview", view(at, p.showPreview))
 	mux.Handle("POST /api/curves", view(at, p.showCharts))
 	mux.Handle("POST /api/usage", view(at, showUsage))
-	mux.Handle("POST /api/keys", view(at, reads(p.reading, listKeys)))
-	mux.Handle("POST /api/key", view(at, reads(p.reading, showKey)))
+	mux.Handle("POST /api/keys", view(at, reads(p.reading, p.listKeys)))
+	mux.Handle("POST /api/key", view(at, reads(p.reading, p.showKey)))
 	mux.Handle("POST /api/past", view(at, reads(p.reading, showHistory)))
 	mux.Handle("POST /api/changes", view(at, reads(p.reading, showChanges)))
 	mux.Handle("POST /api/lease", view(at, p.showLease))
+	mux.Handle("POST /api/search", view(at, reads(p.reading, search)))
+	mux.Handle("POST /api/leases", view(at, reads(p.reading, listLeases)))
+	mux.Handle("POST /api/locks", view(at, reads(p.reading, p.listLocks)))
+	mux.Handle("POST /api/access", view(at, showAccess))
+	mux.Handle("POST /api/draft", view(at, editing(p, showDraft)))
+	mux.Handle("POST /api/put", view(at, editing(p, p.putKey)))
+	mux.Handle("POST /api/delete", view(at, editing(p, p.deleteKey)))
+	mux.Handle("POST /api/restore", view(at, editing(p, p.restoreKey)))
+	mux.Handle("POST /api/review-prefix", view(at, editing(p, reviewPrefix)))
+	mux.Handle("POST /api/delete-prefix", view(at, editing(p, p.deletePrefix)))
+	mux.Handle("POST /api/restore-prefix", view(at, editing(p, p.restorePrefix)))
 	return guard(mux, p.d.Hosts)
 }
 

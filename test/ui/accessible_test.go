@@ -5,6 +5,8 @@ import (
 	"path/filepath"
 
 	"github.com/chromedp/cdproto/accessibility"
+	"github.com/chromedp/cdproto/cdp"
+	"github.com/chromedp/cdproto/page"
 	"github.com/chromedp/chromedp"
 )
 
@@ -27,6 +29,7 @@ func (b *tab) checkAccessible(name string) {
 		if b.eval(worstContrast+" >= 4.5") != "true" {
 			b.t.Errorf("%s, %s: a contrast is %s", name, scheme, b.eval(worstContrast))
 		}
+		b.runAxe(name + "-" + scheme)
 		b.picture(name + "-" + scheme)
 	}
 	if len(backgrounds) != 2 {
@@ -36,6 +39,7 @@ func (b *tab) checkAccessible(name string) {
 	if wider := b.eval(`document.documentElement.scrollWidth > innerWidth`); wider != "false" {
 		b.t.Errorf("%s does not fit a narrow window", name)
 	}
+	b.runAxe(name + "-narrow")
 	b.picture(name + "-narrow")
 	b.do(chromedp.EmulateViewport(1200, 800))
 
@@ -60,10 +64,33 @@ func (b *tab) checkAccessible(name string) {
 	}
 }
 
+// runAxe checks the view with axe-core, if KVD_TEST_AXE is the path of its axe.min.js.
+func (b *tab) runAxe(name string) {
+	b.t.Helper()
+	path := os.Getenv("KVD_TEST_AXE")
+	if path == "" {
+		return
+	}
+	if b.eval(`'axe' in window`) != "true" {
+		script, err := os.ReadFile(path)
+		b.must(err)
+		_, err = chromedp.Run(b.ctx, chromedp.Evaluate[string](string(script)+";''"))
+		b.must(err)
+	}
+	b.eval(`window.violations = undefined, axe.run({ preload: false }).then(r => r.violations.map(v => v.id + ' ' + v.nodes.map(n => n.target)), e => [e])
+		.then(found => { window.violations = found.join('; '); })`)
+	b.await("the result of axe-core", func() bool { return b.eval(`window.violations`) != "undefined" })
+	if found := b.eval(`window.violations`); found != "" {
+		b.t.Errorf("%s: %s", name, found)
+	}
+}
+
 // picture saves one, if pictures are wanted.
 func (b *tab) picture(name string) {
 	b.t.Helper()
 	if dir := os.Getenv("KVD_TEST_PICTURES"); dir != "" {
+		_, err := chromedp.Call(b.ctx, page.BringToFront, cdp.Empty{}) // other tabs are rarely painted
+		b.must(err)
 		png, err := chromedp.Run(b.ctx, chromedp.FullScreenshot(100))
 		b.must(err)
 		b.must(os.WriteFile(filepath.Join(dir, name+".png"), png, 0o644))

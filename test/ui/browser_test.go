@@ -157,7 +157,7 @@ func (b *tab) sees(selector string, texts ...string) {
 func (b *tab) press(text string) {
 	b.t.Helper()
 	b.await("a button "+text, func() bool {
-		return b.eval(`[...document.querySelectorAll('button, summary')].some(e => e.textContent === %s && (e.focus(), document.activeElement === e))`, text) == "true"
+		return b.eval(`[...document.querySelectorAll('button, summary')].some(e => e.textContent === %s && !e.disabled && (e.focus(), document.activeElement === e))`, text) == "true"
 	})
 	b.do(chromedp.KeyEvent("\r"))
 }
@@ -168,6 +168,12 @@ func (b *tab) enter(selector, keys string) {
 	b.await(selector, func() bool {
 		return b.eval(`(e => e && (e.focus(), e.value = '', true))(document.querySelector(%s))`, selector) == "true"
 	})
+	b.do(chromedp.KeyEvent(keys))
+}
+
+// typeKeys types into the element that has the focus.
+func (b *tab) typeKeys(keys string) {
+	b.t.Helper()
 	b.do(chromedp.KeyEvent(keys))
 }
 

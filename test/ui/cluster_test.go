@@ -10,6 +10,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/chromedp/chromedp"
+
 	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
@@ -39,7 +41,12 @@ func TestThePageFollowsAClusterThatLosesItsMajority(t *testing.T) {
 	b.sees("#visitor", "root on m1")
 	b.sees("#members", " leader version kvd ", "follower", "lag none", " of 2.1 GB", members[2].Address())
 	b.sees("#curves", "writes per second", "reads per second", "put latency, p99", "sync latency, p99", "space in use", "leader changes")
-	b.await("a curve that is drawn", func() bool { return b.eval(`document.querySelector('#curves path').getAttribute('d')`) != "" })
+	b.await("a curve that is drawn", func() bool { return b.eval(`document.querySelector('#curves .line').getAttribute('d')`) != "" })
+	b.sees("#curves figure:nth-child(3) .y", "B 0 B")
+	b.eval(`(e => e.dispatchEvent(new PointerEvent('pointermove', { clientX: e.getBoundingClientRect().right })))(document.querySelector('#curves .area'))`)
+	b.sees("#curves .tip:not([hidden])", " at ", "UTC")
+	b.eval(`document.querySelectorAll('#curves .area')[2].focus()`)
+	b.sees("#curves .tip:not([hidden])", "B at ")
 	b.eval(`document.querySelector('#findings details').open = true`)
 	b.await("the data of all three", func() bool {
 		b.press("Compare the members' data")
@@ -50,6 +57,7 @@ func TestThePageFollowsAClusterThatLosesItsMajority(t *testing.T) {
 
 	members[2].Kill()
 	b.says(m, "DEGRADED", root)
+	b.sees("#health .warn", "DEGRADED")
 	b.sees("#members", "m3 down", "error connection refused")
 	var findings []struct{ Check, Found, Remedy string }
 	printed, _ := oracle.Kvctl(t).Run(t, "doctor", "-w", "json", root, "--endpoints="+m.ClientURL)
@@ -62,8 +70,11 @@ func TestThePageFollowsAClusterThatLosesItsMajority(t *testing.T) {
 		return b.eval(`getSelection().toString() === document.querySelector('#findings code').textContent`) == "true"
 	})
 
+	b.picture("degraded")
+
 	members[1].Kill()
 	b.says(m, "NO QUORUM")
+	b.sees("#health .wrong", "NO QUORUM")
 	b.sees("#members", "m1 leaderless", "waiting for a leader")
 	if found := b.text("#findings"); strings.Contains(found, "one more failure loses quorum") {
 		t.Errorf("findings from before contradict the sentence: %s", found)
@@ -138,6 +149,15 @@ func TestMembersOfEtcdAndLearnersAreShownAsSuch(t *testing.T) {
 	b := newTab(t)
 	b.open(m.link())
 	b.sees("#members", "m1 leader version etcd "+oracle.Version, "m2 learner version kvd ", "waiting for promotion")
+	// No mechanism reports anything in this cluster, so a notice is added to the member's responses.
+	b.eval(`(json => { Response.prototype.json = async function () {
+		const response = await json.call(this);
+		if (response.members) response.members[1].notices = [{ mechanism: 'autopilot', state: 'blocked', text: 'there is no spare' }];
+		return response;
+	}; })(Response.prototype.json)`)
+	b.sees("#members .notices", "autopilot blocked there is no spare")
+	b.sees("#members .notices .wrong", "blocked")
+	b.picture("notices")
 	b.press("Keys")
 	b.sees("#keys", "There are no keys.")
 }
@@ -204,7 +224,9 @@ func TestPicture(t *testing.T) {
 			}
 		}
 	}
+	b.do(chromedp.EmulateViewport(1360, 900))
 	b.open(members[0].link())
 	b.sees("body", "healthy", "checks passed", "leader changes")
+	b.eval(`document.querySelector('#curves .area').dispatchEvent(new PointerEvent('pointermove', { clientX: 480 }))`)
 	b.picture("ui")
 }

@@ -10,6 +10,9 @@ import (
 	"strings"
 	"testing"
 
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+
 	"kvd/internal/testkit"
 	"kvd/test/oracle"
 )
@@ -59,6 +62,13 @@ func startThree(t *testing.T, change func(*member, *oracle.Options)) (*oracle.Cl
 func (m *member) kvctl(line string, more ...string) string {
 	m.t.Helper()
 	return oracle.Kvctl(m.t).MustRun(m.t, append(append([]string{"--endpoints=" + m.socket}, strings.Fields(line)...), more...)...)
+}
+
+// dialSocket connects to the local socket, where the test is root.
+func (m *member) dialSocket() *grpc.ClientConn {
+	conn := testkit.Value(grpc.NewClient(m.socket, grpc.WithTransportCredentials(insecure.NewCredentials())))(m.t)
+	m.t.Cleanup(func() { conn.Close() })
+	return conn
 }
 
 func (m *member) link(flags ...string) string {

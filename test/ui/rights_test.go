@@ -47,7 +47,10 @@ func TestAUserWithFewRightsSeesNoMore(t *testing.T) {
 	b.sees("#health", "Sign in as a cluster user")
 }
 
-var views = []string{"visitor", "cluster", "findings", "curves", "targets", "preview", "keys", "key", "past", "changes", "lease", "usage"}
+var views = append([]string{
+	"visitor", "cluster", "findings", "curves", "targets", "preview", "keys", "key", "past", "changes", "lease", "usage",
+	"search", "leases", "locks", "access",
+}, editViews...)
 
 func TestEveryQuestionIsCheckedWhenItIsAsked(t *testing.T) {
 	t.Parallel()

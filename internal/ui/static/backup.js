@@ -1,5 +1,5 @@
 // The backup: how current it is, and what a restore of a chosen point in time would change.
-import { bytes, command, count, facts, faint, field, fill, form, h, moment, plural, refill, table } from './dom.js';
+import { bytes, command, count, facts, faint, field, fill, form, h, moment, plural, refill, table, zone } from './dom.js';
 import { post, show } from './member.js';
 
 export function backupView(place, { watch, signal }) {
@@ -10,7 +10,7 @@ export function backupView(place, { watch, signal }) {
 }
 
 const backup = b => [
-  h('p', { class: b.well ? 'well' : 'wrong' }, b.state),
+  h('p', { class: b.severity === 'ok' ? 'well' : b.severity === 'problem' ? 'wrong' : 'warn' }, b.state),
   facts(['backed up to', b.last ? moment(b.last) : 'none yet'], ['verified up to', b.proven ? moment(b.proven) : 'none yet']),
 ];
 
@@ -26,9 +26,15 @@ function chooser(targets, signal) {
   const run = () => {
     fill(result, faint('Restoring a temporary copy for comparison. This can take minutes for a large database…'));
     const question = { target: target.value, at: at.value && new Date(at.value).toISOString() };
-    show(result, signal, async () => preview(await post('preview', question, signal, true)));
+    show(result, signal, async () => preview(await post('preview', question, signal, true).catch(inLocalTime)));
   };
-  return [form(run, field('Backup', target), field('Point in time (leave empty for the latest)', at), h('button', null, 'Preview')), result];
+  return [form(run, field('Backup', target), field(`Point in time in ${zone()} (leave empty for the latest)`, at), h('button', { class: 'primary' }, 'Preview')), result];
+}
+
+// inLocalTime throws an error again, with its times in the zone in which the user has entered one.
+function inLocalTime(error) {
+  error.message = error.message.replace(/(?<!--at )\d{4}-\d\d-\d\dT[\d:.]+(Z|[+-]\d\d:\d\d)/g, time => moment(time));
+  throw error;
 }
 
 function preview(p) {
@@ -39,7 +45,7 @@ function preview(p) {
       ? `A restore recreates ${plural(gone, 'key')}, reverts ${count(changed)} and removes ${count(added)}.`
       : 'They were not compared with the current keys, which requires a voting member that has a leader.'),
     faint(`The backup covers ${moment(p.oldest)} to ${moment(p.newest)}. This preview did not modify the cluster.`),
-    h('div', { class: 'scroll' },
+    h('div', { class: 'scroll', tabindex: 0, role: 'group', 'aria-label': 'Prefixes' },
       table('Prefixes', ['prefix', 'keys', 'size', ...p.compared ? ['recreated', 'reverted', 'removed'] : []], (p.prefixes ?? []).map(columns))),
     p.omitted > 0 && faint(`and ${plural(p.omitted, 'more prefix', 'more prefixes')}`),
     faint('To restore the keys under a prefix into the running cluster:'), command(p.putBack),

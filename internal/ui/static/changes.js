@@ -1,6 +1,7 @@
 // Changes below a prefix, as they happen, while their section is open.
 import { count, faint, fill, h, link, moment, refused, row, table } from './dom.js';
 import { post, poll } from './member.js';
+import { keyName } from './parts.js';
 
 const kept = 100; // rows
 
@@ -32,7 +33,7 @@ function watch(inside, prefix, openKey, signal) {
     if (a.skipped) say('skipped', faint('Some changes were skipped because there are too many. Use kvctl watch to see all of them.'));
     else if (said !== 'skipped') say('watching', faint('Watching.'));
     const now = moment(Date.now()).slice(11);
-    for (const c of a.changes) rows.prepend(row([link(c.key, () => openKey(c.key, c.shown)), c.kind, c.revision, now]));
+    for (const c of a.changes) rows.prepend(row([link(keyName(c.key), () => openKey(c.key, c.shown)), c.kind, c.revision, now]));
     while (rows.children.length > kept) rows.lastChild.remove();
   });
 }

@@ -1,7 +1,8 @@
 // The cluster: a box for each member, the doctor's findings, and the curves.
 import { curves } from './curves.js';
-import { bytes, command, count, duration, facts, faint, fill, h, moment, plural, refill, refused } from './dom.js';
+import { bytes, command, count, duration, facts, faint, fill, h, moment, plural, refill, refused, zone } from './dom.js';
 import { post, show } from './member.js';
+import { badge, mono, title } from './parts.js';
 
 export function clusterView(place, { visitor, watch, signal }) {
   const members = h('ul', { class: 'boxes', id: 'members' });
@@ -10,29 +11,31 @@ export function clusterView(place, { visitor, watch, signal }) {
   watch(cluster => {
     examine(cluster);
     refill(members, cluster.members.map(box));
-    refill(numbers, `cluster ${cluster.id}, revision ${cluster.revision}`);
+    refill(numbers, 'cluster ', mono(cluster.id), ', revision ', mono(cluster.revision));
   });
   return [
-    h('h1', { class: 'spoken' }, 'Cluster'),
-    h('h2', { class: 'spoken' }, 'Members'), members, numbers,
+    title(h('h1', null, 'Cluster'), numbers),
+    h('h2', { class: 'spoken' }, 'Members'), members,
     h('h2', null, 'Findings'), found,
-    h('h2', null, `Last hour on ${visitor.member}`), curves(signal),
+    h('h2', null, `Last hour on ${visitor.member} `, h('span', { class: 'badge faint' }, zone())), curves(signal),
   ];
 }
 
 function box(m) {
-  const wrong = text => text && h('span', { class: 'wrong' }, text);
+  const wrong = text => text && h('span', { class: m.canWrite ? 'warn' : 'wrong' }, text);
   const well = m.canWrite && m.role !== 'leaderless';
   return h('li', { class: m.up ? 'box' : 'box down' },
-    h('h3', null, h('span', null, m.name), ' ', h('span', { class: !well ? 'wrong' : m.role === 'leader' ? 'well' : 'faint' }, m.role)),
+    h('h3', null, h('span', null, m.name), ' ', badge(!well ? 'wrong' : m.role === 'leader' ? 'well' : 'faint', m.role)),
     facts(
       ['version', m.program],
       ['lag', m.up && (m.lag === undefined ? 'unknown' : m.lag ? plural(m.lag, 'entry', 'entries') : 'none')],
       ['database', m.up && (m.quota > 0 ? `${bytes(m.used)} of ${bytes(m.quota)}` : bytes(m.used))],
       ['certificate', m.certificate && certificate(m.certificate)],
-      ['address', m.endpoint.replace(/^https?:\/\//, '')],
+      ['address', m.endpoint && mono(m.endpoint.replace(/^https?:\/\//, ''))],
       ['waiting for', wrong(m.waits.join(', '))],
-      ['error', wrong(m.fault)]));
+      ['error', wrong(m.fault)]),
+    m.notices && h('ul', { class: 'notices', 'aria-label': 'Self-healing' }, m.notices.map(n => h('li', null,
+      h('strong', null, n.mechanism), ' ', badge({ blocked: 'wrong', acted: 'well' }[n.state] ?? 'warn', n.state), h('p', null, n.text)))));
 }
 
 function certificate(end) {
@@ -87,8 +90,8 @@ function folded(all) {
 // finding shows one. In its remedy commands stand between backticks.
 function finding(f, consequences = []) {
   const parts = (f.remedy ?? '').split('`');
-  const colour = { ok: 'well', note: 'faint' }[f.severity] ?? 'wrong';
-  return h('li', null, h('span', { class: colour }, f.severity), h('div', null,
+  const colour = { ok: 'well', note: 'faint', warning: 'warn' }[f.severity] ?? 'wrong';
+  return h('li', null, badge(colour, f.severity), h('div', null,
     h('p', null, `${f.check}: ${f.found}`),
     consequences.length > 0 && faint(`Consequences: ${consequences.map(c => c.found).join('; ')}`),
     f.remedy && faint(parts.join('')),

@@ -20,7 +20,15 @@ export function fill(element, ...children) {
 // focus and selection stay, and a screen reader is silent.
 export function refill(element, ...children) {
   const fresh = fill(element.cloneNode(), children);
-  if (!fresh.isEqualNode(element)) fill(element, [...fresh.childNodes]);
+  if (!fresh.isEqualNode(element)) fillKeepingFocus(element, [...fresh.childNodes]);
+}
+
+// fillKeepingFocus is like fill, but moves the focus to the new element that equals the focused one.
+export function fillKeepingFocus(element, ...children) {
+  const focused = element.contains(document.activeElement) && document.activeElement;
+  const name = e => e.getAttribute('aria-label') ?? e.textContent;
+  fill(element, children);
+  if (focused) [...element.querySelectorAll(focused.localName)].find(e => name(e) === name(focused))?.focus({ preventScroll: true });
 }
 
 // link leads to another view. It is a button, as an address would have to name the key.
@@ -72,8 +80,14 @@ export function duration(seconds) {
   return plural(Math.floor(seconds), 'second');
 }
 
-// moment writes a time in the visitor's zone, as 2026-12-18 14:03:00.
+// moment writes a time in the visitor's zone, as 2026-12-18 14:03:00 UTC+01:00.
 export function moment(time) {
   const at = new Date(time);
-  return new Date(at - at.getTimezoneOffset() * 60000).toISOString().slice(0, 19).replace('T', ' ');
+  return new Date(at - at.getTimezoneOffset() * 60000).toISOString().slice(0, 19).replace('T', ' ') + ` ${zone(at)}`;
+}
+
+// zone names the browser's time zone at a time, as UTC or UTC+01:00.
+export function zone(at = new Date()) {
+  const offset = at.getTimezoneOffset();
+  return offset ? `UTC${offset < 0 ? '+' : '-'}${new Date(Math.abs(offset) * 60000).toISOString().slice(11, 16)}` : 'UTC';
 }

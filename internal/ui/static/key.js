@@ -1,20 +1,52 @@
 // One key: its value, its lease, its past, and two of its versions side by side.
 import { sideBySide } from './diff.js';
-import { bytes, count, duration, facts, faint, fill, h, link, refused, row, table } from './dom.js';
-import { post, follow, show } from './member.js';
+import { bytes, count, duration, facts, faint, fill, fillKeepingFocus, h, link, moment, refused, row, table } from './dom.js';
+import { outcomeBanner } from './edit.js';
+import { post, follow, poll, show } from './member.js';
+import { banner, button, keyName, mono, title } from './parts.js';
+import { linkButton } from './share.js';
 
 const formatNames = { json: 'JSON', yaml: 'YAML', text: 'text', hex: 'hex' };
 const cutNote = () => faint('The value is truncated. Use kvctl get to see all of it.');
 
 export function keyView(place, { go, signal }) {
-  const { key, revision = '0' } = place;
+  const { key, revision = '0', above } = place;
   const [value, comparison] = [h('div', { id: 'value' }), h('div', { id: 'comparison' })];
   let format; // that the visitor has chosen
   const read = (revision, format) => post('key', { key, revision, format }, signal);
   const past = h('div', { id: 'past', hidden: true });
+  const [actions, shared, news] = [h('div', { class: 'row' }), h('div', { id: 'link' }), h('div', { id: 'news', role: 'status' })];
+  let known; // the revision that is shown, or 0 if the key does not exist
+  let drawn = new AbortController(); // ends when another version is shown
+  let comparing = false; // the user has used the history, which then stays as it is
+  for (const type of ['click', 'change']) past.addEventListener(type, () => { comparing = true; });
 
-  show(value, signal, async () => {
-    const v = await read(revision);
+  async function refresh() {
+    let v;
+    try {
+      v = await post('key', { key, revision, format, known }, signal);
+    } catch (error) {
+      known = error.status === 404 ? '0' : undefined;
+      if (error.silent && value.hasChildNodes()) return; // the frame reports it, and dims the view
+      drawn.abort();
+      past.hidden = true;
+      for (const part of [actions, news]) fill(part);
+      fillKeepingFocus(value, refused(error));
+      return;
+    }
+    if (v.unchanged) return;
+    fill(news, v.deleted ? banner('warn', `This key was deleted at revision ${v.deleted}. Its last version is shown.`)
+      : known && faint(`This key changed while it was open. Updated at ${moment(Date.now()).slice(11)}.`));
+    known = v.deleted ? '0' : v.revision;
+    drawn.abort();
+    drawn = new AbortController();
+    fillKeepingFocus(value, describe(v, AbortSignal.any([signal, drawn.signal])));
+    fillKeepingFocus(actions, v.writable && (v.deleted || revision !== '0'
+      ? button('Restore this version', () => go({ view: 'restore', key, source: v.revision, above }), 'primary')
+      : [button('Delete', () => go({ view: 'delete', key, above }), 'danger'), button('Edit', () => go({ view: 'edit', key, above }), 'primary')]));
+  }
+
+  function describe(v, signal) {
     const text = h('div', null, rendering(v));
     const choose = ({ target }) => {
       format = target.value;
@@ -22,20 +54,28 @@ export function keyView(place, { go, signal }) {
       show(text, signal, async () => rendering(await read(v.revision, format)));
     };
     past.hidden = false;
-    fill(past, h('h2', null, 'History'),
-      h('div', { class: 'beside' }, h('div', null, versions(key, v.revision, signal, revision => go({ ...place, revision }), compare)), comparison));
+    if (!comparing) drawHistory(v);
     return [
       facts(
         ['version', `${count(v.version)}, written at revision ${v.revision}`],
         ['created', `at revision ${v.created}`],
         ['size', bytes(v.bytes)],
-        ['lease', v.lease ? lease(v.lease, signal) : 'none']),
-      revision !== '0' && faint('This may not be the latest version. ', link('Show the latest', () => go({ ...place, revision: '0' }))),
-      h('div', { class: 'row', role: 'group', 'aria-label': 'Format' },
+        ['lease', v.lease ? lease(v.lease, signal) : 'none'],
+        ['read-only', v.readOnly]),
+      revision !== '0' && faint('This may not be the latest version. ', link('Show the latest', () => go({ view: 'key', key, above }))),
+      h('div', { class: 'row segments', role: 'group', 'aria-label': 'Format' },
         v.formats.map(f => h('button', { value: f, 'aria-pressed': String(f === v.format), onclick: choose }, formatNames[f]))),
       text,
     ];
-  });
+  }
+
+  function drawHistory(v) {
+    fill(past, h('h2', null, 'History'), h('div', { class: 'beside' },
+      h('div', null, versions(key, v.revision, signal, revision => go({ view: 'key', key, revision, above }), compare)), fill(comparison)));
+  }
+
+  if (revision === '0') poll(signal, 2, refresh);
+  else refresh();
 
   function compare(left, right) {
     show(comparison, signal, async () => {
@@ -45,19 +85,34 @@ export function keyView(place, { go, signal }) {
     });
   }
 
-  return [h('p', null, link('back to the keys', () => go(place.above))), h('h1', { class: 'key' }, key), value, past];
+  return [
+    h('p', null, link(`back to the ${above.view}`, () => go(above))),
+    title(h('h1', null, keyName(key)), linkButton(key, shared), actions), shared, outcomeBanner(place, { go }), news, value, past,
+  ];
 }
 
-const rendering = v => [
-  v.note && faint(v.note),
-  v.bytes ? h('pre', { class: v.format, tabindex: 0, role: 'region', 'aria-label': 'Value' }, v.text) : faint('The value is empty.'),
-  v.cut && cutNote(),
-];
+// The managedFields of a Kubernetes object are often longer than the rest. As in kubectl, they are hidden at first.
+const managedFields = { yaml: /^ {2}managedFields:\n( {4}.*\n)+/m, json: /^ {4}"managedFields": \[\n[^]*?^ {4}\],?\n/m };
+
+function rendering(v) {
+  const short = v.kubernetes && v.format in managedFields ? v.text.replace(managedFields[v.format], '') : v.text;
+  const pre = h('pre', { class: v.format, tabindex: 0, role: 'region', 'aria-label': 'Value' }, short);
+  const toggle = ({ target }) => {
+    const hide = pre.textContent === v.text;
+    fill(pre, hide ? short : v.text);
+    fill(target, hide ? 'Show managedFields' : 'Hide managedFields');
+  };
+  return [
+    (v.note || short !== v.text) && faint(v.note, ' ', short !== v.text && link('Show managedFields', toggle)),
+    v.bytes ? pre : faint('The value is empty.'),
+    v.cut && cutNote(),
+  ];
+}
 
 const lease = (id, signal) => follow(h('div'), signal, 5, async () => {
   const { granted, left } = await post('lease', { lease: id }, signal);
-  if (!granted) return `${id}, expired or revoked`;
-  return left === undefined ? `${id}, TTL ${duration(granted)}; the remaining time is unknown without a leader` : `${id}, ${duration(left)} left of ${duration(granted)}`;
+  if (!granted) return [mono(id), ', expired or revoked'];
+  return [mono(id), left === undefined ? `, TTL ${duration(granted)}; the remaining time is unknown without a leader` : `, ${duration(left)} left of ${duration(granted)}`];
 });
 
 // versions lists those from a revision back. At first the two newest are compared.

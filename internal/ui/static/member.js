@@ -1,10 +1,13 @@
 // How the page asks the member that serves it.
 import { fill, refill, refused } from './dom.js';
+import { shareSession } from './share.js';
 
 const patience = 30000; // milliseconds
 
 // The storage of this tab and this origin: no other port of the host sees it, as it would a cookie.
 const stored = 'session';
+
+export const borrowSession = shareSession(stored);
 
 export const hasSession = () => sessionStorage.getItem(stored) !== null;
 
@@ -23,8 +26,8 @@ export async function post(path, question = {}, signal, long) {
       { command: 'kvctl ui', silent: true });
   }
   if (response.ok) return answer;
-  const error = Object.assign(new Error(answer.problem), { command: answer.command, password: answer.password });
-  if (response.status === 401) {
+  const error = Object.assign(new Error(answer.problem), { command: answer.command, password: answer.password, status: response.status });
+  if (response.status === 401 && !(path === 'sign-in' && hasSession())) { // a failed sign-in does not end a session
     sessionStorage.removeItem(stored);
     dispatchEvent(new CustomEvent('signedout', { detail: error }));
     error.signedOut = true;

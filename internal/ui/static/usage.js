@@ -19,7 +19,7 @@ export function usageView(place, { visitor, signal }) {
   };
   return [
     h('h1', null, `Usage by caller on ${visitor.member}`),
-    follow(h('div', { id: 'usage', class: 'scroll' }), signal, 5, make),
+    follow(h('div', { id: 'usage', class: 'scroll', tabindex: 0, role: 'group', 'aria-label': 'Usage' }), signal, 5, make),
     faint('To see the totals for all members:'), command('kvctl top --users --cluster'),
   ];
 }

@@ -1,0 +1,46 @@
+package api
+
+import (
+	"context"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+
+	"kvd/internal/mvcc"
+	"kvd/internal/rpc"
+	"kvd/internal/state"
+)
+
+// MayWrite reports whether the user may both read and write all keys of span, as a conditional write
+// requires.
+func (u UIUser) MayWrite(span mvcc.Span) bool { return u.permitWrite(span) == nil }
+
+// CheckWrite is like MayWrite for a write that the user has requested. It records a denial in the
+// audit log.
+func (u UIUser) CheckWrite(ctx context.Context, span mvcc.Span) error {
+	err := u.permitWrite(span)
+	if err != nil {
+		u.audit(u.callContext(ctx), rpc.Txn, &pb.TxnRequest{Compare: []*pb.Compare{{Key: span.Key, RangeEnd: span.End}}}, err)
+	}
+	return err
+}
+
+func (u UIUser) permitWrite(span mvcc.Span) error {
+	view := u.s.member.View()
+	if !view.Users.Enabled() {
+		return nil
+	}
+	who := caller{name: u.name, known: u.name != ""}.asOf(view.Users)
+	if err := view.Permit(who, &state.Request{DeleteRange: &pb.DeleteRangeRequest{Key: span.Key, RangeEnd: span.End, PrevKv: true}}); err != nil {
+		return toStatus(err)
+	}
+	return nil
+}
+
+// TxnLimits returns the maximum number of operations and bytes of a transaction.
+func (u UIUser) TxnLimits() (ops, bytes int) { return u.s.o.MaxTxnOps, u.s.o.MaxRequestBytes }
+
+// Txn runs a transaction through the handler of the RPC, so permissions, role limits, quotas,
+// admission control and the audit log apply as they do to any client.
+func (u UIUser) Txn(ctx context.Context, r *pb.TxnRequest) (*pb.TxnResponse, error) {
+	return pb.NewKVClient(u.s.Local()).Txn(rpc.WithLocalUser(u.callContext(ctx), u.name), r)
+}

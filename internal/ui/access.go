@@ -1,0 +1,80 @@
+package ui
+
+import (
+	"context"
+	"strings"
+
+	"go.etcd.io/etcd/api/v3/authpb"
+
+	"kvd/internal/api"
+	"kvd/internal/browse"
+	"kvd/internal/usage"
+)
+
+// accessResponse lists the users and roles that the UI user may see.
+type accessResponse struct {
+	Enabled bool        `json:"enabled"` // authentication is enabled
+	Users   []userEntry `json:"users"`
+	Roles   []roleEntry `json:"roles"`
+}
+
+type userEntry struct {
+	Name  browse.Key   `json:"name"`
+	Roles []browse.Key `json:"roles"`
+}
+
+type roleEntry struct {
+	Name        browse.Key        `json:"name"`
+	Permissions []permissionEntry `json:"permissions"`
+	Limits      []string          `json:"limits"`
+}
+
+type permissionEntry struct {
+	Access string `json:"access"` // read, write or readwrite
+	Scope  string `json:"scope"`  // how Keys is to be read
+	Keys   string `json:"keys"`
+}
+
+func showAccess(ctx context.Context, v api.UIUser, _ struct{}) (accessResponse, error) {
+	view, users, roles := v.UsersAndRoles(ctx)
+	a := accessResponse{Enabled: view.Enabled(), Users: []userEntry{}, Roles: []roleEntry{}}
+	for _, name := range users {
+		user := userEntry{Name: browse.Key(name), Roles: []browse.Key{}}
+		granted, _ := view.RolesOf(name)
+		for _, role := range granted {
+			user.Roles = append(user.Roles, browse.Key(role))
+		}
+		a.Users = append(a.Users, user)
+	}
+	for _, name := range roles {
+		role := roleEntry{Name: browse.Key(name), Permissions: []permissionEntry{}, Limits: []string{}}
+		granted, _ := view.Permissions(name)
+		for _, p := range granted {
+			if limit, ok := usage.Parse(int32(p.PermType), p.Key); ok {
+				role.Limits = append(role.Limits, browse.Escape(limit.String()))
+			} else {
+				role.Permissions = append(role.Permissions, describePermission(p))
+			}
+		}
+		a.Roles = append(a.Roles, role)
+	}
+	return a, nil
+}
+
+func describePermission(p *authpb.Permission) permissionEntry {
+	keys := browse.IntervalOf(p.Key, p.RangeEnd)
+	e := permissionEntry{Access: strings.ToLower(p.PermType.String()), Keys: browse.Escape(keys.From)}
+	switch {
+	case len(p.RangeEnd) == 0:
+		e.Scope = "the key"
+	case keys.To == "" && keys.From <= browse.Prefix("").From:
+		e.Scope, e.Keys = "all keys", ""
+	case keys == browse.Prefix(keys.From):
+		e.Scope = "the prefix"
+	case keys.To == "":
+		e.Scope = "all keys from"
+	default:
+		e.Scope, e.Keys = "the range", "["+e.Keys+", "+browse.Escape(keys.To)+")"
+	}
+	return e
+}

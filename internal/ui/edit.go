@@ -1,0 +1,243 @@
+package ui
+
+import (
+	"context"
+	"errors"
+	"net/http"
+	"strings"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
+
+	"kvd/internal/api"
+	"kvd/internal/browse"
+)
+
+// editBytes is the size of the largest value that can be edited as text.
+const editBytes = 256 << 10
+
+var (
+	errEditingOff = &userError{
+		status:  http.StatusForbidden,
+		Problem: "Editing is disabled. An operator can enable it with the option allow-ui-edit.",
+	}
+	errNoWrite = &userError{
+		status: http.StatusForbidden, Command: "kvctl role grant-permission ROLE --prefix readwrite PREFIX",
+		Problem: "Your roles cannot change these keys. Read and write permission is required, which an administrator can grant.",
+	}
+	errConflict = &userError{
+		status:  http.StatusConflict,
+		Problem: "Nothing was changed, because another client has written in the meantime. Open the view again to see the current data.",
+	}
+	errNoLeader = &userError{
+		status: http.StatusServiceUnavailable, Command: "kvctl doctor",
+		Problem: "Nothing was changed, because this member has no leader.",
+	}
+	errTooLarge = &userError{
+		status: http.StatusRequestEntityTooLarge, Command: "kvctl edit KEY",
+		Problem: "Values above 256 KiB cannot be edited in the web UI.",
+	}
+)
+
+// editing wraps a handler that changes keys or prepares a change. The wrapper rejects the request
+// unless editing is enabled, and runs one such request at a time.
+func editing[Q, A any](p *Server, handle viewFunc[Q, A]) viewFunc[Q, A] {
+	if !p.d.AllowEdit {
+		return func(context.Context, api.UIUser, Q) (a A, _ error) { return a, errEditingOff }
+	}
+	handle = reads(p.writing, handle) // its retries are safe, because every write is conditional
+	return func(ctx context.Context, v api.UIUser, request Q) (A, error) {
+		ctx, cancel := context.WithTimeout(ctx, editTimeout)
+		defer cancel()
+		return handle(ctx, v, request)
+	}
+}
+
+// whyReadOnly returns the reason why the user cannot change a key that has the given value, or nil.
+func whyReadOnly(v api.UIUser, key string, value []byte) error {
+	if !v.MayWrite(spanOf(browse.Single(key))) {
+		return errNoWrite
+	}
+	return checkNotKubernetes(key, value)
+}
+
+type draftRequest struct {
+	Key     browse.Key
+	Escaped bool // use escapes even if the value does not need them
+}
+
+// draft is a value as text that a browser's text field preserves exactly.
+type draft struct {
+	Text     string `json:"text"`
+	Escaped  bool   `json:"escaped"`         // Text has the escapes of keys, except for newlines and tabs
+	Revision int64  `json:"revision,string"` // of the version that is edited; 0 if the key does not exist
+}
+
+// draftOf converts a value to text. A text field turns CRLF into LF, and JSON cannot carry invalid
+// UTF-8, so a value with any unprintable byte is escaped.
+func draftOf(value string, escaped bool) draft {
+	var text strings.Builder
+	for rest := value; rest != ""; {
+		end := strings.IndexAny(rest, "\n\t")
+		if end < 0 {
+			text.WriteString(browse.Escape(rest))
+			break
+		}
+		text.WriteString(browse.Escape(rest[:end]) + rest[end:end+1])
+		rest = rest[end+1:]
+	}
+	if !escaped && text.String() == strings.ReplaceAll(value, `\`, `\\`) {
+		return draft{Text: value}
+	}
+	return draft{Text: text.String(), Escaped: true}
+}
+
+// value reverses draftOf.
+func (d draft) value() []byte {
+	if d.Escaped {
+		return []byte(browse.Unescape(d.Text))
+	}
+	return []byte(d.Text)
+}
+
+func showDraft(ctx context.Context, v api.UIUser, q draftRequest) (draft, error) {
+	kv, err := changeable(ctx, v, q.Key)
+	if err != nil {
+		return draft{}, err
+	}
+	if len(kv.Value) > editBytes {
+		return draft{}, errTooLarge.about(q.Key)
+	}
+	d := draftOf(string(kv.Value), q.Escaped)
+	d.Revision = kv.ModRevision
+	return d, nil
+}
+
+// changeable returns the current version of a key if the user may change it. For a key that does
+// not exist, the result has only the key.
+func changeable(ctx context.Context, v api.UIUser, key browse.Key) (*mvccpb.KeyValue, error) {
+	if key == "" {
+		return nil, errMalformed
+	}
+	if err := v.CheckWrite(ctx, spanOf(browse.Single(string(key)))); err != nil {
+		return nil, errNoWrite
+	}
+	kv, err := browse.Get(ctx, source{v}, string(key), 0)
+	if errors.Is(err, browse.ErrNoKey) {
+		kv, err = &mvccpb.KeyValue{Key: []byte(key)}, nil
+	}
+	if err != nil {
+		return nil, err
+	}
+	return kv, checkNotKubernetes(string(key), kv.Value)
+}
+
+// written is the result of a write.
+type written struct {
+	Revision int64 `json:"revision,string"`
+	Deleted  bool  `json:"deleted,omitempty"`
+	Count    int64 `json:"count,omitempty"` // keys that were deleted by prefix
+}
+
+type putRequest struct {
+	Key browse.Key
+	draft
+}
+
+func (p *Server) putKey(ctx context.Context, v api.UIUser, q putRequest) (written, error) {
+	current, err := changeable(ctx, v, q.Key)
+	if err != nil {
+		return written{}, err
+	}
+	if len(current.Value) > editBytes { // the user cannot have seen all of it
+		return written{}, errTooLarge.about(q.Key)
+	}
+	return p.swap(ctx, v, current, q.Revision, &mvccpb.KeyValue{Value: q.value()})
+}
+
+// changeRequest deletes or restores a key.
+type changeRequest struct {
+	Key      browse.Key
+	Revision int64 `json:",string"` // of the version that the user has seen; 0 if the key did not exist
+	Source   int64 `json:",string"` // the revision to restore
+}
+
+func (p *Server) deleteKey(ctx context.Context, v api.UIUser, q changeRequest) (written, error) {
+	current, err := changeable(ctx, v, q.Key)
+	if err != nil {
+		return written{}, err
+	}
+	return p.swap(ctx, v, current, q.Revision, nil)
+}
+
+// restoreKey gives a key the value that it had at a revision, or deletes it if it did not exist
+// then. The value is copied from the history and does not pass through the browser.
+func (p *Server) restoreKey(ctx context.Context, v api.UIUser, q changeRequest) (written, error) {
+	if q.Source <= 0 {
+		return written{}, errMalformed
+	}
+	current, err := changeable(ctx, v, q.Key)
+	if err != nil {
+		return written{}, err
+	}
+	old, err := browse.Get(ctx, source{v}, string(q.Key), q.Source)
+	if err != nil && !errors.Is(err, browse.ErrNoKey) {
+		return written{}, p.withBackupCommand(err, v, q.Key, q.Source)
+	}
+	return p.swap(ctx, v, current, q.Revision, old)
+}
+
+// swap replaces current with next, or deletes it if next is nil, provided that the key's mod revision
+// is still seen. An existing key keeps its lease, and a new key gets that of next.
+//
+// The caller has checked current. Because the transaction compares the same revision, the version
+// that it replaces is the one that was checked, even if this member's data is stale.
+func (p *Server) swap(ctx context.Context, v api.UIUser, current *mvccpb.KeyValue, seen int64, next *mvccpb.KeyValue) (written, error) {
+	if current.ModRevision != seen || next == nil && seen == 0 {
+		return written{}, errConflict
+	}
+	op := deleteOp(browse.Single(string(current.Key)))
+	if next != nil {
+		if err := checkNotKubernetes(string(current.Key), next.Value); err != nil {
+			return written{}, err
+		}
+		put := &pb.PutRequest{Key: current.Key, Value: next.Value, IgnoreLease: seen != 0}
+		if seen == 0 {
+			put.Lease = next.Lease
+		}
+		op = putOp(put)
+	}
+	unchanged := compareMod(browse.Single(string(current.Key)), pb.Compare_EQUAL, seen)
+	response, err := p.commit(ctx, v, &pb.TxnRequest{Compare: []*pb.Compare{unchanged}, Success: []*pb.RequestOp{op}})
+	return written{Revision: response.GetHeader().GetRevision(), Deleted: next == nil}, err
+}
+
+// commit runs a transaction as the user. It returns errConflict if a comparison fails.
+func (p *Server) commit(ctx context.Context, v api.UIUser, txn *pb.TxnRequest) (*pb.TxnResponse, error) {
+	if !p.d.HasLeader() {
+		return nil, errNoLeader
+	}
+	response, err := v.Txn(ctx, txn)
+	if err != nil {
+		return nil, writeError(err)
+	}
+	if !response.Succeeded {
+		return nil, errConflict
+	}
+	p.d.Logger.Info("a user changed keys in the web UI", "user", v.Name(), "remote", v.Address(), "revision", response.GetHeader().GetRevision())
+	return response, nil
+}
+
+func compareMod(keys browse.Interval, result pb.Compare_CompareResult, revision int64) *pb.Compare {
+	key, end := keys.Range()
+	return &pb.Compare{Key: key, RangeEnd: end, Target: pb.Compare_MOD, Result: result, TargetUnion: &pb.Compare_ModRevision{ModRevision: revision}}
+}
+
+func putOp(put *pb.PutRequest) *pb.RequestOp {
+	return &pb.RequestOp{Request: &pb.RequestOp_RequestPut{RequestPut: put}}
+}
+
+func deleteOp(keys browse.Interval) *pb.RequestOp {
+	key, end := keys.Range()
+	return &pb.RequestOp{Request: &pb.RequestOp_RequestDeleteRange{RequestDeleteRange: &pb.DeleteRangeRequest{Key: key, RangeEnd: end}}}
+}

@@ -1,0 +1,160 @@
+package ui
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/mvccpb"
+
+	"kvd/internal/api"
+	"kvd/internal/browse"
+	"kvd/internal/lease"
+)
+
+// Limits on deleting a prefix. They bound the work of checking every value, and of an undo.
+const (
+	prefixKeys  = 10_000
+	prefixBytes = 32 << 20
+	keysListed  = 20 // names shown before the deletion
+)
+
+// opOverhead is an upper bound on the encoded size of a comparison and a put, without keys and value.
+const opOverhead = 64
+
+var errUnconfirmed = &userError{status: http.StatusBadRequest, Problem: "Nothing was deleted, because the confirmation differs from the prefix."}
+
+type prefixRequest struct {
+	Prefix       browse.Key
+	Confirmation browse.Key // the prefix, as typed by the user
+	Revision     int64      `json:",string"` // of the review for a deletion, and of the deletion for an undo
+}
+
+// prefixReview describes the keys that a deletion would remove.
+type prefixReview struct {
+	Revision int64        `json:"revision,string"`
+	Count    int          `json:"count"`
+	Bytes    int          `json:"bytes"`
+	Keys     []browse.Key `json:"keys"` // the first keysListed
+}
+
+func reviewPrefix(ctx context.Context, v api.UIUser, q prefixRequest) (prefixReview, error) {
+	a := prefixReview{Keys: []browse.Key{}}
+	var err error
+	a.Revision, err = scanChangeable(ctx, v, q.Prefix, 0, func(kv *mvccpb.KeyValue) {
+		a.Count++
+		a.Bytes += len(kv.Key) + len(kv.Value)
+		if len(a.Keys) < keysListed {
+			a.Keys = append(a.Keys, browse.Key(kv.Key))
+		}
+	})
+	return a, err
+}
+
+// scanChangeable visits the keys with a prefix at a revision, and returns that revision. It fails
+// unless the user may change all of them and they are within the limits.
+func scanChangeable(ctx context.Context, v api.UIUser, prefix browse.Key, revision int64, visit func(*mvccpb.KeyValue)) (int64, error) {
+	if prefix == "" {
+		return 0, errMalformed
+	}
+	all := browse.Prefix(string(prefix))
+	if err := v.CheckWrite(ctx, spanOf(all)); err != nil {
+		return 0, errNoWrite
+	}
+	var keys, bytes int
+	var rejected error
+	revision, err := source{v}.Scan(ctx, browse.Query{Interval: all, Revision: revision}, func(kv *mvccpb.KeyValue) bool {
+		keys++
+		bytes += len(kv.Key) + len(kv.Value)
+		rejected = checkNotKubernetes(string(kv.Key), kv.Value)
+		if rejected == nil && (keys > prefixKeys || bytes > prefixBytes) {
+			rejected = (&userError{
+				status: http.StatusRequestEntityTooLarge, Command: "kvctl del --prefix KEY",
+				Problem: fmt.Sprintf("The web UI deletes or restores at most %d keys and %d MiB at a time.", prefixKeys, prefixBytes>>20),
+			}).about(prefix)
+		}
+		visit(kv)
+		return rejected == nil
+	})
+	return revision, cmp.Or(err, rejected)
+}
+
+// deletePrefix deletes the keys with a prefix, unless one has been written since the review. The
+// comparison also ensures that no Kubernetes object has appeared since the keys were checked.
+func (p *Server) deletePrefix(ctx context.Context, v api.UIUser, q prefixRequest) (written, error) {
+	if q.Confirmation != q.Prefix {
+		return written{}, errUnconfirmed
+	}
+	checked, err := scanChangeable(ctx, v, q.Prefix, 0, func(*mvccpb.KeyValue) {})
+	if err != nil {
+		return written{}, err
+	}
+	all := browse.Prefix(string(q.Prefix))
+	unchanged := compareMod(all, pb.Compare_LESS, min(q.Revision, checked)+1)
+	response, err := p.commit(ctx, v, &pb.TxnRequest{Compare: []*pb.Compare{unchanged}, Success: []*pb.RequestOp{deleteOp(all)}})
+	if err != nil {
+		return written{}, err
+	}
+	deleted := response.Responses[0].GetResponseDeleteRange().GetDeleted()
+	if deleted == 0 { // the response has the revision of another write, which must not be undone
+		return written{}, errConflict
+	}
+	return written{Revision: response.GetHeader().GetRevision(), Deleted: true, Count: deleted}, nil
+}
+
+type restored struct {
+	Restored int `json:"restored"`
+	Skipped  int `json:"skipped"` // keys that exist again, or whose lease has ended
+}
+
+// restorePrefix recreates the keys that a prefix had before a revision. It overwrites nothing, so it
+// can be repeated if it fails between two of its transactions.
+func (p *Server) restorePrefix(ctx context.Context, v api.UIUser, q prefixRequest) (a restored, err error) {
+	if q.Revision <= 1 {
+		return a, errMalformed
+	}
+	var old, missing []*mvccpb.KeyValue
+	_, err = scanChangeable(ctx, v, q.Prefix, q.Revision-1, func(kv *mvccpb.KeyValue) { old = append(old, kv) })
+	if err != nil {
+		return a, err
+	}
+	for _, kv := range old {
+		_, err := browse.Get(ctx, source{v}, string(kv.Key), 0)
+		if err != nil && !errors.Is(err, browse.ErrNoKey) {
+			return a, err
+		}
+		if _, leased := p.d.View().Leases.Lease(lease.ID(kv.Lease)); err != nil && (kv.Lease == 0 || leased) {
+			missing = append(missing, kv)
+		}
+	}
+	a.Skipped = len(old) - len(missing)
+	maxOps, maxBytes := v.TxnLimits()
+	for a.Restored < len(missing) {
+		txn := createBatch(missing[a.Restored:], maxOps, maxBytes/2)
+		if _, err := p.commit(ctx, v, txn); err != nil {
+			failure := *toUserError(err)
+			failure.Problem = fmt.Sprintf("Restored %d of %d keys; undo again to continue. The next transaction failed. %s", a.Restored, len(missing), failure.Problem)
+			return a, &failure
+		}
+		a.Restored += len(txn.Success)
+	}
+	return a, nil
+}
+
+// createBatch returns a transaction that creates the first keys, provided that none of them exists.
+// It has at least one key.
+func createBatch(keys []*mvccpb.KeyValue, maxOps, maxBytes int) *pb.TxnRequest {
+	txn, bytes := &pb.TxnRequest{}, 0
+	for i, kv := range keys {
+		bytes += 2*len(kv.Key) + len(kv.Value) + opOverhead
+		if i > 0 && (i == maxOps || bytes > maxBytes) {
+			break
+		}
+		txn.Compare = append(txn.Compare, compareMod(browse.Single(string(kv.Key)), pb.Compare_EQUAL, 0))
+		txn.Success = append(txn.Success, putOp(&pb.PutRequest{Key: kv.Key, Value: kv.Value, Lease: kv.Lease}))
+	}
+	return txn
+}

@@ -1,0 +1,39 @@
+package ui
+
+import (
+	"encoding/json"
+	"strings"
+	"testing"
+
+	"kvd/internal/testkit"
+)
+
+func TestDraftsPreserveEveryByte(t *testing.T) {
+	for value, escaped := range map[string]bool{
+		"": false, "\n\ta\n": false, `C:\x41\\`: false, "grüße 日本": false,
+		"a\r\nb\r": true, "\xff\\x41\n": true, "\x00": true, "\ufeffa": true, "a\u00a0b": true, "\xe2\x80": true,
+	} {
+		for _, forced := range []bool{false, true} {
+			var received draft
+			testkit.Must(t, json.Unmarshal(testkit.Value(json.Marshal(draftOf(value, forced)))(t), &received))
+			if string(received.value()) != value || received.Escaped != (escaped || forced) || strings.ContainsAny(received.Text, "\r\x00") {
+				t.Errorf("%q became %+v", value, received)
+			}
+		}
+	}
+}
+
+func TestKubernetesObjectsAreRecognizedUnderAnyPrefix(t *testing.T) {
+	for value, want := range map[string]bool{
+		"k8s\x00\n":                      true,
+		"k8s:enc:aescbc:v1:key:x":        true,
+		"\xd9\xd9\xf7\xa1\x4aapiVersion": true,
+		`{"apiVersion":"a/v1","kind":"A","metadata":{"uid":"1"}}`:  true,
+		`{"apiVersion":"a/v1","kind":"A","metadata":{"name":"a"}}`: false,
+		"k8s is short for Kubernetes":                              false,
+	} {
+		if err := checkNotKubernetes("/other/a", []byte(value)); (err != nil) != want {
+			t.Errorf("%q: %v", value, err)
+		}
+	}
+}

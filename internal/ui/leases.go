@@ -1,0 +1,125 @@
+package ui
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+
+	"go.etcd.io/etcd/api/v3/mvccpb"
+
+	"kvd/internal/api"
+	"kvd/internal/browse"
+	"kvd/internal/lease"
+	"kvd/internal/state"
+)
+
+// Limits on one response.
+const (
+	pageLeases     = 50
+	leaseKeysShown = 5
+	pageContenders = 200
+)
+
+type leasesRequest struct{ From string } // Next from the previous page
+
+type leasesResponse struct {
+	Leases  []leaseEntry `json:"leases"`
+	Next    string       `json:"next,omitempty"`
+	Limited bool         `json:"limited,omitempty"` // the user is not shown all leases
+}
+
+type leaseEntry struct {
+	leaseResponse
+	ID    string       `json:"id"`
+	Keys  []browse.Key `json:"keys"` // the first leaseKeysShown
+	Count int          `json:"count"`
+}
+
+// listLeases returns one page of the leases that the user may see, ordered by ID.
+func listLeases(ctx context.Context, v api.UIUser, q leasesRequest) (leasesResponse, error) {
+	a := leasesResponse{Leases: []leaseEntry{}, Limited: !v.Admin()}
+	from, err := strconv.ParseInt(q.From, 16, 64)
+	if err != nil && q.From != "" {
+		return a, errMalformed
+	}
+	view, leases, err := v.Leases(ctx)
+	if err != nil {
+		return a, err
+	}
+	ctx, cancel := context.WithTimeout(ctx, leaderWait)
+	defer cancel()
+	for l := range leases {
+		if q.From != "" && int64(l.ID) < from {
+			continue
+		}
+		e := leaseEntry{leaseResponse: leaseResponse{Granted: l.TTL}, ID: fmt.Sprintf("%016x", int64(l.ID)), Keys: []browse.Key{}}
+		if len(a.Leases) == pageLeases {
+			a.Next = e.ID
+			break
+		}
+		for key := range view.LeaseKeys(l.ID) {
+			e.Count++
+			if e.Count <= leaseKeysShown {
+				e.Keys = append(e.Keys, browse.Key(key))
+			}
+		}
+		if left, err := v.TimeToLive(ctx, int64(l.ID)); err == nil {
+			e.Left = new(max(left, 0))
+		}
+		a.Leases = append(a.Leases, e)
+	}
+	return a, nil
+}
+
+type locksRequest struct{ Prefix browse.Key }
+
+func (p *Server) listLocks(ctx context.Context, v api.UIUser, q locksRequest) (browse.LockList, error) {
+	return browse.Locks(ctx, contenders{source{v}, contenderKeys(p.d.View())}, string(q.Prefix), pageContenders)
+}
+
+// contenders is a source that scans only the keys that can belong to a lock. The view is refreshed
+// every few seconds, so it must not read every value of the keyspace.
+type contenders struct {
+	source
+	keys []string // sorted
+}
+
+// contenderKeys returns the sorted keys whose names end with the ID of their lease.
+func contenderKeys(view *state.View) (keys []string) {
+	for _, l := range view.Leases.All() {
+		keys = appendContenders(keys, view, l.ID)
+	}
+	slices.Sort(keys)
+	return keys
+}
+
+func appendContenders(keys []string, view *state.View, id lease.ID) []string {
+	suffix := "/" + strconv.FormatInt(int64(id), 16)
+	for key := range view.LeaseKeys(id) {
+		if strings.HasSuffix(key, suffix) {
+			keys = append(keys, key)
+		}
+	}
+	return keys
+}
+
+// Scan implements browse.Source.
+func (c contenders) Scan(ctx context.Context, q browse.Query, visit func(*mvccpb.KeyValue) bool) (revision int64, err error) {
+	part, more := q.Interval, true
+	for _, key := range c.keys {
+		if !part.Contains(key) {
+			continue
+		}
+		q.Interval = browse.Single(key)
+		q.Revision, err = c.source.Scan(ctx, q, func(kv *mvccpb.KeyValue) bool {
+			more = visit(kv)
+			return more
+		})
+		if err != nil || !more {
+			break
+		}
+	}
+	return q.Revision, err
+}

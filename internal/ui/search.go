@@ -1,0 +1,74 @@
+package ui
+
+import (
+	"context"
+	"strings"
+
+	"kvd/internal/api"
+	"kvd/internal/browse"
+)
+
+const (
+	pageMatches  = 100
+	excerptBytes = 40   // shown on each side of a match
+	patternBytes = 1024 // maximum length of the text to find
+)
+
+type searchRequest struct {
+	Text     string
+	Values   bool
+	Prefix   browse.Key
+	From     browse.Key
+	Revision int64 `json:",string"`
+}
+
+type searchResponse struct {
+	browse.SearchPage
+	Matches []match `json:"matches"` // replaces the field of SearchPage
+}
+
+type match struct {
+	Key     browse.Key `json:"key"`
+	Bytes   int        `json:"bytes"`
+	Excerpt []string   `json:"excerpt,omitempty"` // the text before, of and after the first match in the value
+}
+
+// search returns one page of the keys whose name or value contains a text, in any case.
+func search(ctx context.Context, v api.UIUser, q searchRequest) (a searchResponse, err error) {
+	request := browse.SearchRequest{Prefix: q.Prefix, Pattern: q.Text, IgnoreCase: true, Values: q.Values, From: q.From, Revision: q.Revision}
+	if len(q.Text) > patternBytes {
+		return a, errMalformed
+	}
+	pattern, err := request.Compile()
+	if err != nil {
+		return a, errMalformed
+	}
+	a.SearchPage, err = browse.Search(ctx, source{v}, request, pageMatches)
+	if err != nil {
+		return a, err
+	}
+	a.Matches = []match{}
+	for _, key := range a.SearchPage.Matches {
+		kv, err := browse.Get(ctx, source{v}, string(key), a.Revision)
+		if err != nil {
+			return a, err
+		}
+		m := match{Key: key, Bytes: len(kv.Value)}
+		if q.Values {
+			m.Excerpt = excerpt(kv.Value, pattern.FindIndex(kv.Value))
+		}
+		a.Matches = append(a.Matches, m)
+	}
+	return a, nil
+}
+
+// excerpt returns the text around the match between the two offsets, on one line.
+func excerpt(value []byte, at []int) (parts []string) {
+	if at == nil {
+		return nil
+	}
+	for _, part := range [][]byte{value[max(at[0]-excerptBytes, 0):at[0]], value[at[0]:at[1]], value[at[1]:min(at[1]+excerptBytes, len(value))]} {
+		parts = append(parts, browse.EscapeLines(strings.ReplaceAll(strings.ToValidUTF8(string(part), ""), "\n", " ")))
+	}
+	return parts
+}

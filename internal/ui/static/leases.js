@@ -1,0 +1,68 @@
+// The leases with their keys, and the locks and elections that are built on leases.
+import { count, duration, faint, field, form, h, link, table } from './dom.js';
+import { follow, post } from './member.js';
+import { badge, button, dataInput, empty, keyLink, listing, mono } from './parts.js';
+
+/** @typedef {{id: string, granted: number, left?: number, keys: string[], count: number}} Lease */
+/** @typedef {{key: string, value?: string, lease: string, created: string, ttl?: number}} Contender */
+/** @typedef {{name: string, holder: Contender, waiters: Contender[]}} Lock */
+
+const refreshSeconds = 5;
+
+/** @param {number} [seconds] until a lease expires; missing if no leader responded */
+const remaining = seconds => seconds === undefined ? 'unknown' : duration(seconds);
+
+/**
+ * @param {{from?: string}} place
+ * @param {import('./parts.js').Context} context
+ */
+export function leasesView(place, { go, signal }) {
+  const cells = (/** @type {Lease} */ lease) => [
+    mono(lease.id), duration(lease.granted), remaining(lease.left),
+    lease.count === 0 ? 'none' : h('ul', null,
+      lease.keys.map(key => h('li', null, keyLink(key, place, go))),
+      lease.count > lease.keys.length && h('li', { class: 'faint' }, `and ${count(lease.count - lease.keys.length)} more`)),
+  ];
+  const make = async () => {
+    const page = await post('leases', { from: place.from }, signal);
+    return [
+      page.leases.length ? listing(table('Leases', ['lease', 'TTL', 'remaining', 'keys'], page.leases.map(cells))) : empty('There are no leases to show.'),
+      page.limited && faint('A lease is shown only if it has keys and your roles can read all of them.'),
+      h('div', { class: 'row' },
+        place.from && button('First page', () => go({ view: 'leases' })),
+        page.next && button('Next page', () => go({ view: 'leases', from: page.next }))),
+    ];
+  };
+  return [
+    h('h1', null, 'Leases'), faint('When a lease expires, its keys are deleted.'),
+    follow(h('div', { id: 'leases' }), signal, refreshSeconds, make),
+  ];
+}
+
+/**
+ * @param {{prefix?: string}} place
+ * @param {import('./parts.js').Context} context
+ */
+export function locksView(place, { go, signal }) {
+  const prefix = dataInput('prefix', place.prefix ?? '');
+  const rowsOf = (/** @type {Lock} */ lock) => [lock.holder, ...lock.waiters].map((contender, i) => [
+    i === 0 && mono(lock.name), i === 0 ? badge('well', 'holder') : badge('faint', `waiter ${i}`),
+    link(mono(contender.lease), () => go({ view: 'key', key: contender.key, above: place })),
+    remaining(contender.ttl), contender.created, mono(contender.value),
+  ]);
+  const make = async () => {
+    const page = await post('locks', { prefix: place.prefix }, signal);
+    return [
+      page.locks.length
+        ? listing(table('Locks', ['lock', 'state', 'lease', 'remaining', 'since revision', 'value'], page.locks.flatMap(rowsOf)))
+        : empty('No locks are held.'),
+      page.more && faint('The list is incomplete, and the last holder may be wrong. Enter a longer prefix, or run kvctl locks.'),
+      page.limited && faint('Only holders and waiters whose keys your roles can read are shown.'),
+    ];
+  };
+  return [
+    h('h1', null, 'Locks'), faint('Locks and leader elections, with the clients that hold them or wait for them.'),
+    form(() => go({ view: 'locks', prefix: prefix.value }), field('Name prefix', prefix, true), h('button', null, 'Show')),
+    follow(h('div', { id: 'locks' }), signal, refreshSeconds, make),
+  ];
+}

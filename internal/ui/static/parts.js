@@ -1,0 +1,85 @@
+// Elements and types that several views share.
+import { h, link } from './dom.js';
+
+/**
+ * What the frame passes to every view.
+ * @typedef {object} Context
+ * @property {(place: object) => void} go opens another view
+ * @property {{member: string, user: string, admin: boolean, editing: boolean}} visitor
+ * @property {AbortSignal} signal is aborted when the user leaves the view
+ */
+
+/** @typedef {'well' | 'warn' | 'wrong' | 'faint' | 'accent'} Tone */
+
+/**
+ * Returns text in the font for data.
+ * @param {...any} text
+ */
+export const mono = (...text) => h('span', { class: 'key' }, text);
+
+/**
+ * Returns a short colored label.
+ * @param {Tone} tone
+ * @param {string} text
+ */
+export const badge = (tone, text) => h('span', { class: `badge ${tone}` }, text);
+
+/**
+ * Returns a prominent message, optionally with buttons.
+ * @param {Tone} tone
+ * @param {string} text
+ * @param {...any} buttons
+ */
+export const banner = (tone, text, ...buttons) => h('div', { class: `banner ${tone}` }, h('span', null, text), buttons);
+
+/**
+ * Returns the placeholder for a list without entries.
+ * @param {string} text
+ */
+export const empty = text => h('p', { class: 'empty' }, text);
+
+/**
+ * Returns a button that does not submit a form.
+ * @param {string} text
+ * @param {(event: Event) => void} onclick
+ * @param {'primary' | 'danger'} [kind]
+ */
+export const button = (text, onclick, kind) => h('button', { type: 'button', class: kind, onclick }, text);
+
+/**
+ * Returns a view's heading with its actions beside it.
+ * @param {Element} heading
+ * @param {...any} actions
+ */
+export const title = (heading, ...actions) => h('div', { class: 'title' }, heading, h('div', { class: 'row' }, actions));
+
+/**
+ * Returns an input for a key or other data, which the browser must not correct.
+ * @param {string} name
+ * @param {string} value
+ * @param {boolean} [required]
+ */
+export const dataInput = (name, value, required = false) => /** @type {HTMLInputElement} */ (
+  h('input', { name, value, required, autocomplete: 'off', autocapitalize: 'off', spellcheck: 'false' }));
+
+/**
+ * Returns the name of a key or folder for use in a link. A blank name is spelled out, because it
+ * could be neither seen nor announced.
+ * @param {string} name
+ * @param {boolean} [folder]
+ */
+export const keyName = (name, folder) => h('span', { class: folder ? 'key folder' : 'key' }, name.trim() ? name : name.replaceAll(' ', '\\x20'));
+
+/**
+ * Returns a link that opens a key.
+ * @param {string} key
+ * @param {object} above the place to return to
+ * @param {Context['go']} go
+ */
+export const keyLink = (key, above, go) => link(keyName(key), () => go({ view: 'key', key, above }));
+
+/**
+ * Returns a wide table in a region that scrolls sideways, also by keyboard.
+ * @param {Element} table
+ */
+export const listing = table => h('div', { class: 'scroll listing', tabindex: 0, role: 'group', 'aria-label': table.getAttribute('aria-label') }, table);
