@@ -37,9 +37,7 @@ type Options struct {
 	Retention string // auto-compaction retention; empty if not given
 
 	AutoRejoin bool // for create
-	Autopilot  bool // for create
-	Spare      bool // for join
-	TieBreaker bool // for join
+	RoleOptions
 
 	// route returns the address in found that the routing table selects, or "" if it selects none.
 	route         func(found []string) string

@@ -24,6 +24,13 @@ const (
 	priorityOption   = "leader-priority"
 )
 
+// RoleOptions holds the flags for autopilot and for a host's role.
+type RoleOptions struct {
+	Autopilot  bool // for create
+	Spare      bool // for join
+	TieBreaker bool // for join
+}
+
 // roleSettings returns the settings for --auto-rejoin, --autopilot, --spare and --tie-breaker.
 func (o *Options) roleSettings() (settings []config.Setting) {
 	if o.AutoRejoin {
