@@ -52,8 +52,9 @@ func (m *Member) forceNew(ctx context.Context, o *Options, mayBeCopy bool) error
 		return nil
 	}
 	self, _ := members.Member(m.ID)
-	if len(members.Members()) > 1 && (!mayBeCopy || !m.isCopy(ctx, o, self)) {
-		if err := cmp.Or(m.checkQuorumLost(ctx, o, members.Members()), ctx.Err()); err != nil {
+	check := forceCheck{o, m.ID, m.Cluster}
+	if len(members.Members()) > 1 && (!mayBeCopy || !check.isCopy(ctx, self)) {
+		if err := cmp.Or(check.checkQuorumLost(ctx, members.Members()), ctx.Err()); err != nil {
 			return err
 		}
 	}

@@ -27,20 +27,27 @@ func (e *liveClusterError) Error() string {
 		"to run a copy of this data as a separate cluster, give it its own initial-cluster and initial-advertise-peer-urls", e.name, e.at)
 }
 
+// forceCheck decides whether a member may force a new cluster.
+type forceCheck struct {
+	o       *Options
+	self    member.ID
+	cluster member.ClusterID
+}
+
 // checkQuorumLost returns a liveClusterError if another member of this cluster has quorum.
 // Members that do not respond count as lost.
-func (m *Member) checkQuorumLost(ctx context.Context, o *Options, all []member.Member) error {
-	o.Progress("asking the other members whether they have quorum")
-	ctx, cancel := context.WithTimeout(ctx, o.RequestTimeout)
+func (c forceCheck) checkQuorumLost(ctx context.Context, all []member.Member) error {
+	c.o.Progress("asking the other members whether they have quorum")
+	ctx, cancel := context.WithTimeout(ctx, c.o.RequestTimeout)
 	defer cancel()
 	found := make([]error, len(all))
 	var asking sync.WaitGroup
 	for i, other := range all {
-		if other.ID == m.ID {
+		if other.ID == c.self {
 			continue
 		}
 		asking.Go(func() {
-			at := slices.IndexFunc(other.PeerURLs, func(url string) bool { return m.hasQuorumAt(ctx, o, url) })
+			at := slices.IndexFunc(other.PeerURLs, func(url string) bool { return c.hasQuorumAt(ctx, url) })
 			if at >= 0 {
 				found[i] = &liveClusterError{other.Name, other.PeerURLs[at]}
 			}
@@ -52,28 +59,28 @@ func (m *Member) checkQuorumLost(ctx context.Context, o *Options, all []member.M
 
 // hasQuorumAt reports whether a member of this cluster runs at url and has quorum. It asks for the
 // downgrade status, because kvd and etcd both serve that with a linearizable read.
-func (m *Member) hasQuorumAt(ctx context.Context, o *Options, url string) bool {
-	r, err := o.Peers.Report(ctx, url)
+func (c forceCheck) hasQuorumAt(ctx context.Context, url string) bool {
+	r, err := c.o.Peers.Report(ctx, url)
 	if errors.Is(err, peer.ErrRemoved) { // The cluster has continued without this member.
 		return true
 	}
-	if err != nil || r.Cluster != m.Cluster {
+	if err != nil || r.Cluster != c.cluster {
 		return false
 	}
-	_, err = o.Peers.DowngradeEnabled(ctx, url)
+	_, err = c.o.Peers.DowngradeEnabled(ctx, url)
 	return err == nil
 }
 
 // isCopy reports whether this process runs on a copy of the member's data: it has other peer URLs,
 // or another process responds at the member's own. The other members never contact a copy, and
 // PeerView keeps it from contacting them, so it may force a new cluster while they run.
-func (m *Member) isCopy(ctx context.Context, o *Options, self member.Member) bool {
-	if o.hasMoved(self) {
+func (c forceCheck) isCopy(ctx context.Context, self member.Member) bool {
+	if c.o.hasMoved(self) {
 		return true
 	}
 	// This process does not serve its peer port yet.
-	r, err := o.survey().members(ctx, self.PeerURLs, probeTimeout)
-	return err == nil && r.Cluster == m.Cluster
+	r, err := c.o.survey().members(ctx, self.PeerURLs, probeTimeout)
+	return err == nil && r.Cluster == c.cluster
 }
 
 // PeerView returns the membership that the transport must use in place of v. It differs from v only

@@ -80,8 +80,10 @@ func (c *cluster) swaps(host int) []swap {
 	}
 	snapshot := c.snapshot(host)
 	restored := restore(snapshot, asHost...)
-	// A restore avoids the IDs that the snapshot has. By way of a cluster of one it makes them, as etcd's does.
-	twin := restore(filepath.Join(restore(snapshot), "member/snap/db"), asHost...)
+	// kvd never restores with the IDs of a running cluster, but etcdutl does.
+	twin := filepath.Join(c.t.TempDir(), "twin")
+	bumped := filepath.Join(restore(snapshot), "member/snap/db")
+	oracle.Etcdutl(c.t).MustRun(c.t, append([]string{"snapshot", "restore", bumped, "--data-dir", twin}, asHost...)...)
 	return []swap{
 		{"a directory restored with the cluster's IDs", twin, ".", refused},
 		{"a directory restored with other IDs", restored, ".", keptOut},
