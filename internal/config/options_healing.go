@@ -25,7 +25,7 @@ func healingOptions(c *Config) []*option {
 		},
 		{
 			name: "auto-rejoin-interval", value: duration{&c.Healing.RejoinInterval}, defaultText: "1h", flags: kvdOnly,
-			help: "Minimum time between two automatic replacements of one member, so that a failing disk does not cause endless snapshots. Use the same value on all members.",
+			help: "Minimum time between two automatic replacements of one member, so that a failing disk does not cause endless snapshots. The member that performs the replacement also applies its own setting.",
 		},
 		{
 			name: "autopilot", value: boolean{&c.Healing.Autopilot}, defaultText: "false", flags: kvdOnly | clusterWide,
