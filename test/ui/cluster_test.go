@@ -6,6 +6,7 @@ import (
 	"math/rand/v2"
 	"os"
 	"path/filepath"
+	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -228,5 +229,7 @@ func TestPicture(t *testing.T) {
 	b.open(members[0].link())
 	b.sees("body", "healthy", "checks passed", "leader changes")
 	b.eval(`document.querySelector('#curves .area').dispatchEvent(new PointerEvent('pointermove', { clientX: 480 }))`)
+	height := testkit.Value(strconv.ParseInt(b.eval(`document.documentElement.scrollHeight`), 10, 64))(t)
+	b.do(chromedp.EmulateViewport(1360, height)) // the sidebar is as high as the window
 	b.picture("ui")
 }

@@ -113,6 +113,13 @@ func TestEveryViewWorksOnARestoredStore(t *testing.T) {
 	oracle.Kvd(t).MustRun(t, "snapshot", "restore", snapshot, "--data-dir="+data, "--name=m1", "--initial-cluster=m1="+peer, "--initial-advertise-peer-urls="+peer)
 	m.Member = oracle.Start(t, oracle.Kvd(t), oracle.Options{DataDir: data, PeerURL: peer, Args: m.args(allowEdit)})
 	b.visitEveryView(m, holder, func(string) {})
+
+	const typeable = "revision 100000000" // the restore has added a billion, which is shown without separators
+	b.press("Cluster")
+	b.sees(".title", typeable)
+	if printed := m.kvctl("status"); !strings.Contains(printed, typeable) {
+		t.Errorf("kvctl status prints %s", printed)
+	}
 }
 
 func TestAnOpenTabFollowsChangesAndKeepsItsSession(t *testing.T) {
