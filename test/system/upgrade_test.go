@@ -79,6 +79,16 @@ func TestAClusterWithSocketsSurvivesAReboot(t *testing.T) {
 		h.run(`echo 'listen-metrics-urls = "http://127.0.0.1:2381"' >>/etc/kvd/kvd.toml; systemctl daemon-reload; systemctl restart kvd`)
 		h.expectSockets(hostAddress(i)+":2379", hostAddress(i)+":2380", "127.0.0.1:2381")
 	}
+
+	// A host boots with another address. Its configuration and its sockets keep the old one.
+	const leased = "10.78.0.13"
+	hosts[2].powerOff()
+	hosts[2].changeAddress(leased)
+	hosts[2].powerOn()
+	hosts[2].waitForSystemd()
+	hosts[0].waitFor("kvctl member list", "https://"+leased+":2380")
+	hosts[0].waitFor("kvctl get greeting --endpoints=https://"+leased+":2379"+rootTLS, "hello")
+	hosts[2].run("kvd config check --unit")
 }
 
 // TestUpgradesInTheSameSecondKeepQuorum upgrades three hosts at once while a client writes.
