@@ -53,16 +53,16 @@ func joinAction(ctx context.Context, s setup, token pki.Token) (action, []error)
 	if preview != nil {
 		r := &replacement{Preview: preview, reason: j.whyUnfit(ctx, preview, sameCA)}
 		empty := s.data.member == 0 && s.data.damage == nil && (trusted == nil || sameCA || o.external != nil)
-		if r.reason != "" || empty && (r.Replaces != 0 || o.replace) {
+		if r.reason != "" || empty && (r.Replaces != 0 || o.mode == modeRejoin) {
 			return j.run, j.planReplacement(r)
 		}
 	}
 	switch {
 	case s.data.damage != nil:
 		return nil, []error{err, s.data.damage}
-	case o.replace && s.member.isRunning():
+	case o.mode == modeRejoin && s.member.isRunning():
 		return nil, []error{errHealthy}
-	case o.replace:
+	case o.mode == modeRejoin:
 		return nil, []error{err, errors.New(`nothing was changed: the cluster cannot replace this member; run "kvctl cluster invite" on another host, and then "kvd cluster join TOKEN" on this host`)}
 	}
 	run, problems := j.planOrdinary(ctx, trusted)

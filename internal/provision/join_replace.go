@@ -72,7 +72,7 @@ func (j *join) whyDamaged(ctx context.Context) string {
 	// The socket units accept connections even while the member fails at every start.
 	case j.member.isRunning() && (j.options.NoStart || j.service.state(ctx) != "activating"):
 		return ""
-	case j.options.replace:
+	case j.options.mode == modeRejoin:
 		return "the member is to be replaced"
 	case !j.options.NoStart && j.service.hasGivenUp(ctx):
 		return exitedUnfit
@@ -188,10 +188,12 @@ func (j *join) orReplace(comeBack action) action {
 		}
 		j.Printf("The member did not stay up: %s.", exitedUnfit)
 		r := &replacement{reason: exitedUnfit}
-		if r.Preview, err = j.request.preview(ctx, true); r.Preview == nil {
+		r.Preview, err = j.request.preview(ctx, true)
+		if r.Preview == nil {
 			return withRepeatHint(errors.Join(errors.New(exitedUnfit), err))
 		}
-		if r.key, err = j.data.read(pki.TLSDirectory, pki.KeyFile); err != nil {
+		r.key, err = j.data.read(pki.TLSDirectory, pki.KeyFile)
+		if err != nil {
 			return err
 		}
 		j.config.oldAddress = "" // A move is complete by now.

@@ -43,14 +43,21 @@ type Options struct {
 	route         func(found []string) string
 	chosenByRoute bool // route selected Address from several addresses
 
-	joining bool // the command is a join, which can set unreadable data aside
-	replace bool // the join replaces a stopped member even if it shows no damage
+	mode joinMode
 
 	Wait time.Duration // how long to wait for promotion to voter
 	// Given reports whether a flag was set on the command line.
 	Given      func(flag string) bool
 	FlagErrors []error // reported together with the errors from planning
 }
+
+// joinMode says whether a command joins a cluster, and how. The zero value means that it does not.
+type joinMode int
+
+const (
+	modeJoin   joinMode = iota + 1 // sets data aside only if the cluster cannot use it
+	modeRejoin                     // replaces a stopped member even if it shows no damage
+)
 
 // readCertificates loads the parent CA or the external certificate, if the flags name one.
 func (o *Options) readCertificates() (err error) {

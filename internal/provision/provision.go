@@ -64,7 +64,7 @@ func PlanCreate(ctx context.Context, o *Options, c Console) (*Plan, error) {
 
 // PlanJoin plans "kvd cluster join". The error lists every problem that it found.
 func PlanJoin(ctx context.Context, o *Options, token pki.Token, c Console) (*Plan, error) {
-	o.joining = true
+	o.mode = max(o.mode, modeJoin)
 	o.route = func([]string) string { return sourceAddress(token.Addresses) }
 	return planSetup(ctx, o, c, func(s setup) (action, []error) { return joinAction(ctx, s, token) })
 }
@@ -100,7 +100,7 @@ func inspect(o *Options, c Console) (setup, error) {
 // planSetup completes the options, inspects the host and calls plan. It reports all problems at once.
 func planSetup(ctx context.Context, o *Options, c Console, plan func(setup) (action, []error)) (*Plan, error) {
 	s, err := inspect(o, c)
-	if o.joining && errors.Is(err, errUnreadableWAL) && !errors.Is(err, fs.ErrPermission) {
+	if o.mode != 0 && errors.Is(err, errUnreadableWAL) && !errors.Is(err, fs.ErrPermission) {
 		s.data.damage, err = err, nil
 	}
 	if s.config.Config != nil {
@@ -249,7 +249,7 @@ func (s setup) showChanges() {
 // askForStart tells a user of --no-start to start the member. The next run detects the member
 // through its local socket, which by default exists only if systemd starts the member.
 func (s setup) askForStart() {
-	if s.options.replace {
+	if s.options.mode == modeRejoin {
 		s.Printf("Done. Start kvd now. It fetches the data, and is promoted to voter once it has caught up.")
 		return
 	}

@@ -47,7 +47,8 @@ func dialOneCluster(ctx context.Context, c apiclient.Credentials, endpoints []st
 				return
 			}
 			d, err := dialCluster(ctx, c, []string{e}, own)
-			if r.err = err; err == nil {
+			r.err = err
+			if err == nil {
 				defer d.close()
 				r.id, r.all, r.err = d.members(clientv3.WithRequireLeader(ctx))
 			}

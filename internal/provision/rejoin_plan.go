@@ -45,7 +45,8 @@ func (r *rejoin) plan(ctx context.Context, id member.ClusterID, all []member.Mem
 			return p, err
 		}
 	}
-	if p.update, err = r.planUpdate(all); err != nil {
+	p.update, err = r.planUpdate(all)
+	if err != nil {
 		return p, err
 	}
 	switch {
