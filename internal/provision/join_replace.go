@@ -19,7 +19,7 @@ import (
 )
 
 // exitedUnfit is the reason for replacing a member that the service has given up on.
-const exitedUnfit = "the member has exited because its data cannot be used"
+const exitedUnfit = "the member found its data corrupt or diverged"
 
 // replacement is the part of a join that clears the way for a new member. It sets aside local data
 // that the cluster cannot use, and has the cluster remove a dead member with this host's name.
