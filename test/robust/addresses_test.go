@@ -207,11 +207,13 @@ func TestACloneIsRejectedAndReported(t *testing.T) {
 func TestHostsWithTheBuiltInCAFollowTheirAddresses(t *testing.T) {
 	t.Parallel()
 	for name, c := range map[string]struct {
-		last    []int // the last byte of each host's new address
-		resolve bool  // the members' names resolve to the new addresses
+		last    []int  // the last byte of each host's new address
+		resolve bool   // the members' names resolve to the new addresses
+		listed  string // the value of initial-cluster, which the notice names as the remedy
 	}{
 		"one host keeps its address": {last: []int{11, 12, 3}},
 		"two swap and names resolve": {last: []int{2, 1, 13}, resolve: true},
+		"all move and are listed":    {last: []int{11, 12, 13}, listed: "one=https://10.77.0.11:2380,two=https://10.77.0.12:2380,three=https://10.77.0.13:2380"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -230,6 +232,10 @@ func TestHostsWithTheBuiltInCAFollowTheirAddresses(t *testing.T) {
 				h.Kill()
 				h.IP = fmt.Sprintf("10.77.0.%d", c.last[i])
 				oracle.SetAddress(t, n.spaces[i].name, "eth0", h.IP)
+				if c.listed != "" {
+					text := fmt.Sprintf("initial-cluster = %q\n%s", c.listed, testkit.Read(t, h.ConfigFile))
+					testkit.Must(t, os.WriteFile(h.ConfigFile, []byte(text), 0o600))
+				}
 				if c.resolve {
 					names += h.IP + " " + h.Name + "\n"
 				}
