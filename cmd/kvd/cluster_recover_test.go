@@ -139,3 +139,21 @@ func TestForceNewClusterWorksAgainAfterItWasRemovedWithoutARestart(t *testing.T)
 	testkit.Must(t, os.WriteFile(one.file, []byte(strings.Replace(testkit.Read(t, one.file), option, "", 1)), 0o600))
 	testkit.Eventually(t, "the member forgets the option", func() bool { return !applied() })
 }
+
+func TestCreateRegistersARestoredMemberWhoseCAWasReplaced(t *testing.T) {
+	t.Parallel()
+	one := newServiceHost(t, "one")
+	ends(t, one.typed(t, "create"), 0)
+	file := one.snapshot(t)
+	one.service(t, "stop")
+	testkit.Must(t, os.RemoveAll(filepath.Join(one.data(), "authority")))
+	one.service(t, "start")
+	ends(t, one.typed(t, "create", "--new-authority"), 0)
+	one.service(t, "stop")
+	testkit.Must(t, os.RemoveAll(filepath.Join(one.data(), "member")))
+	ends(t, command(t, nil, "snapshot", "restore", file, "--data-dir="+one.data()), 0)
+	one.service(t, "start")
+	ends(t, one.typed(t, "create"), 0)
+	list := testkit.Value(one.client(t).MemberList(limited(t)))(t)
+	one.wantPeerAddress(t, list.Header.GetMemberId(), one.address)
+}

@@ -252,6 +252,11 @@ func (m *migration) create(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	if len(all) == 1 && m.managed { // A member that was restored without flags is registered at localhost.
+		if err := m.member.updatePeerURL(ctx, m.urls[0]); err != nil {
+			return fmt.Errorf("update this member's peer URL to %s: %w", m.urls[0], err)
+		}
+	}
 	var addresses []string
 	for _, text := range m.urls {
 		if u, err := url.Parse(text); err == nil {

@@ -50,9 +50,10 @@ func lossesWithAnAuthority(s *site) {
 		s.waitBackup()
 		s.follow("Backup failures")
 	})
-	s.hosts.step("the cluster is restored", func() {
-		s.rollBack(kind)
-	})
+	if !s.sockets {
+		s.hosts.step("the commands of 1.9.0 still work", s.followReleasedWithCA)
+	}
+	s.hosts.step("the cluster is restored", func() { s.rollBack(kind) })
 	s.hosts.step("a member's data is bad", func() {
 		three.damageData()
 		s.follow("Data corruption on one member" + kind)
@@ -92,9 +93,7 @@ func lossesWithAnAuthority(s *site) {
 	if s.sockets {
 		s.hosts.step("all hosts are lost", func() { s.loseAll(kind) })
 		s.hosts.step("all hosts have moved", func() { s.changeAddress(kind) })
-		return
 	}
-	s.hosts.step("the commands of 1.9.0 still work", s.followReleasedWithCA)
 }
 
 func lossesByHand(s *site) {
@@ -104,7 +103,12 @@ func lossesByHand(s *site) {
 		for i, h := range s.hosts {
 			h.run("cp /etc/kvd/kvd.toml own.toml; cp default.toml /etc/kvd/kvd.toml; systemctl start kvd; systemctl stop kvd")
 			h.write("/root/more.toml", strings.NewReplacer("$N", fmt.Sprint(i+1), "10.78.0.", "10.0.0.", "kvd", "host").Replace(plainConfig))
-			h.run("cat own.toml more.toml >/etc/kvd/kvd.toml; cp /etc/kvd/kvd.toml own.toml; systemctl start kvd")
+			// These clusters have the same ID, so only the one that is kept may write to the backup.
+			h.run("cat more.toml >>own.toml; cp own.toml /etc/kvd/kvd.toml")
+			if h != one {
+				h.run("sed -i /^backup/d /etc/kvd/kvd.toml")
+			}
+			h.run("systemctl start kvd; cp own.toml /etc/kvd/kvd.toml")
 			h.waitFor("journalctl -u kvd -p warning", "initial-cluster")
 		}
 		if said := s.follow("Split brain"); !strings.Contains(said, "SEVERAL CLUSTERS") {
