@@ -29,7 +29,8 @@ const foundedEmpty lineage = "founded empty"
 type directory struct {
 	logFiles
 	dataFiles
-	origin member.Position // as recorded by a start
+	origin  member.Position // as recorded by a start
+	settled []string        // see address.Observations.Settled
 }
 
 // logFiles are the contents of wal-dir.

@@ -2,6 +2,7 @@ package sim
 
 import (
 	"fmt"
+	"maps"
 	"slices"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -57,7 +58,7 @@ func (w *world) found(snapshot *store.Mem) {
 			n.directory = w.restoredDirectory(id, snapshot, w.lineage)
 			w.copies[id] = append(w.copies[id], n.copied(w))
 		}
-		w.admit(n)
+		w.admit(id, n)
 	}
 	w.began = revisionIn(w.nodes[1].store)
 }
@@ -146,6 +147,7 @@ func (w *world) put(kind string, n *node, d directory) {
 	w.tracef("member %d: %s; log %s, database %s", n.id, kind, d.logOf, d.dataOf)
 	w.did[kind]++
 	n.directory = d
+	maps.DeleteFunc(w.votes, func(b ballot, _ vote) bool { return b.member == n.id }) // See dispensable.
 }
 
 func (w *world) pick(from []directory) directory {
@@ -192,11 +194,11 @@ func (w *world) move() {
 	if part := w.random.IntN(5); part < 3 && d.hasLog && (w.bump > 0 || d.dataOf == w.lineage) {
 		switch part {
 		case 0:
-			kind, d = "the log of "+kind, directory{d.logFiles, n.dataFiles, n.origin}
+			kind, d = "the log of "+kind, directory{logFiles: d.logFiles, dataFiles: n.dataFiles, origin: n.origin}
 		case 1:
-			kind, d = "the database of "+kind, directory{n.logFiles, d.dataFiles, n.origin}
+			kind, d = "the database of "+kind, directory{logFiles: n.logFiles, dataFiles: d.dataFiles, origin: n.origin}
 		default:
-			kind, d = "all but the log of "+kind, directory{n.logFiles, d.dataFiles, d.origin}
+			kind, d = "all but the log of "+kind, directory{logFiles: n.logFiles, dataFiles: d.dataFiles, origin: d.origin}
 		}
 	}
 	w.put(kind, n, d)
@@ -376,7 +378,7 @@ func (w *world) replace(n *node) {
 	}
 	id, m := member.ID(n.id), n.moved
 	if !leader.view.Members.Removed(id) {
-		w.change(leader, member.Change{Type: raftpb.ConfChangeRemoveNode, ID: id, Member: member.Member{ID: id}})
+		w.change(leader, removal(id))
 		return
 	}
 	if m.fresh == nil {

@@ -117,7 +117,7 @@ func (n *node) compareHistories() {
 		return
 	}
 	n.w.propose(n, nil, &state.Request{ClusterMemberAttrSet: &membershippb.ClusterMemberAttrSetRequest{
-		Member_ID: n.id, MemberAttributes: &membershippb.Attributes{Name: name(n.id), ClientUrls: []string{"http://" + name(n.id)}},
+		Member_ID: n.id, MemberAttributes: &membershippb.Attributes{Name: n.name(), ClientUrls: []string{"http://" + n.name()}},
 	}})
 }
 
@@ -130,7 +130,7 @@ func (n *node) published() bool {
 func (n *node) admits(p *packet) bool {
 	own := n.history()
 	if own.Contradicts(p.told) && n.w.bug != openTransport {
-		n.w.check(p.of != n.dataOf, "member %d (%s) refuses %d (%s), which is of its history", n.id, own, p.from, p.told)
+		n.w.check(p.of != n.dataOf || n.w.rolledBack, "member %d (%s) refuses %d (%s), which is of its history", n.id, own, p.from, p.told)
 		n.w.did["message of another history refused"]++
 		return false
 	}
@@ -141,7 +141,7 @@ func (n *node) admits(p *packet) bool {
 // catchRegression must be deferred wherever a message is passed to Raft.
 func (n *node) catchRegression() {
 	p := recover()
-	if err, ok := p.(error); ok && errors.Is(err, replica.ErrLogRegressed) {
+	if err, ok := p.(error); ok && (errors.Is(err, replica.ErrLogRegressed) || errors.Is(err, replica.ErrDiverged)) {
 		how := "ended for what it has forgotten"
 		if strings.Contains(err.Error(), "has one of term") {
 			how = "ended for entries that were overruled"
@@ -157,10 +157,13 @@ func (n *node) catchRegression() {
 // it is impossible to tell which cluster is intended.
 func (n *node) refuse(how string, why error) {
 	n.w.tracef("member %d is %s: %v", n.id, how, why)
-	if n.moved != nil {
+	switch {
+	case n.host != nil:
+		n.w.fleet.exited(n, why)
+	case n.moved != nil:
 		n.moved.refused = true
 		n.w.did[how]++
-	} else {
+	default:
 		forgotten := n.w.some(func(o *node) bool { return o.up && o.foreign() && o.moved.proper != nil && o.published() })
 		n.w.check(forgotten != nil && (n.founding || !n.hasLog), "member %d has its own files, and is refused: %v", n.id, why)
 		n.w.did["founder refused for a forgotten host"]++
@@ -181,6 +184,9 @@ func (n *node) report() member.Report {
 // reaches returns another member if it would respond to a request, and otherwise nil.
 func (n *node) reaches(id uint64) *node {
 	other := n.w.nodes[id]
+	if n.host != nil && other != nil && !n.w.fleet.dials(n, other) {
+		return nil
+	}
 	if other == nil || other == n || !works(other) || n.w.blocked[[2]uint64{n.id, id}] || n.w.blocked[[2]uint64{id, n.id}] {
 		return nil
 	}

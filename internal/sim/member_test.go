@@ -39,6 +39,12 @@ type node struct {
 	moved *move                 // nil unless it has wrong files
 	last  store.ConsistentIndex // the result of held when it crashed
 
+	process           // used only in a self-healing run
+	host       *host  // nil unless this is a self-healing run
+	restoredIn uint64 // the term to which it was rolled back, until it applies an entry of a later one
+	commit     uint64 // its highest commit index since it started
+	appended   uint64 // the last entry that it has handed to its appender
+
 	founding   bool   // No leader had written to its WAL when it started.
 	joined     bool   // It has published its attributes since it started.
 	began      uint64 // Requests up to this ID are from before its last start.
@@ -80,6 +86,9 @@ type order struct {
 
 // start starts the member from its disk, unless the startup checks reject it.
 func (n *node) start() {
+	if n.host != nil {
+		n.w.fleet.started(n)
+	}
 	switch err := n.open(); {
 	case errors.Is(err, bootstrap.ErrInconsistent):
 		n.refuse("refused for its files", err)
@@ -135,7 +144,7 @@ func (n *node) crash() {
 	}
 	at := before + n.w.random.IntN(n.disk.Ops()-before+1)
 	n.w.tracef("of its operations %d to %d, %d are done", before, n.disk.Ops(), at)
-	n.disk, n.last, n.w.commits[n.id] = n.disk.crashed(n.w, at), n.held(), 0
+	n.disk, n.last, n.commit = n.disk.crashed(n.w, at), n.held(), 0
 	for _, waiting := range []map[uint64]*op{n.pending, n.reads} {
 		for _, id := range slices.Sorted(maps.Keys(waiting)) {
 			waiting[id].abandon(n.w)
@@ -160,6 +169,9 @@ func (n *node) work() {
 		if w.Append != nil {
 			n.appends = append(n.appends, w.Append)
 		}
+		if entries := w.Append.GetEntries(); len(entries) > 0 {
+			n.appended = entries[len(entries)-1].GetIndex()
+		}
 		if w.Apply != nil {
 			n.applies = append(n.applies, order{entries: w.Apply})
 		}
@@ -181,7 +193,10 @@ func (n *node) work() {
 
 // send puts a message on the network. A snapshot message carries a copy of the store.
 func (n *node) send(m *raftpb.Message) {
-	p := &packet{from: n.id, to: m.GetTo(), m: proto.CloneOf(m), told: n.history(), of: n.dataOf}
+	p := &packet{from: n.id, to: m.GetTo(), sender: n, m: proto.CloneOf(m), told: n.history(), of: n.dataOf}
+	if n.host != nil {
+		p.routes = n.w.fleet.recipients(n, p.to)
+	}
 	if m.GetType() == raftpb.MsgSnap {
 		n.flush() // A copy is made only after a commit.
 		at := n.consistentIndex()
@@ -207,6 +222,9 @@ func (n *node) tick() {
 // step passes a message to Raft.
 func (n *node) step(m *raftpb.Message) {
 	defer n.catchRegression()
+	if n.w.bug == blindFollowers && n.restoredIn != 0 && m.GetType() == raftpb.MsgApp {
+		n.withoutComparison(m)
+	}
 	if err := n.core.Step(m); err != nil {
 		n.w.tracef("member %d: %v", n.id, err)
 	}
@@ -219,6 +237,7 @@ func (n *node) append() {
 	n.appends = n.appends[1:]
 	n.write(m)
 	for _, answer := range m.GetResponses() {
+		n.w.voted(n, answer)
 		if answer.GetTo() == n.id {
 			must(n.core.Step(answer))
 		} else {
@@ -274,6 +293,9 @@ func (n *node) apply() {
 		n.rows = append(n.rows, rows)
 	}
 	n.view = n.machine.View()
+	if n.view.Term > n.restoredIn {
+		n.restoredIn = 0
+	}
 	n.office()
 	for _, answer := range o.entries.GetResponses() {
 		must(n.core.Step(answer))
@@ -342,6 +364,9 @@ func (n *node) install(s *raftpb.Snapshot) {
 	at, _ := n.machine.Applied()
 	n.w.check(at == index, "member %d: the image for %d is at %d", n.id, index, at)
 	n.marked, n.kept = index, index
+	if n.view.Term > n.restoredIn {
+		n.restoredIn = 0
+	}
 	n.answerReads()
 }
 

@@ -30,6 +30,14 @@ const (
 	unpairedFiles       // A start does not check that the WAL and the database belong together.
 	openTransport       // Messages from a diverged cluster are accepted.
 	unaskedFounders     // An empty initial member does not check whether the others were restored.
+
+	// The following bugs need a self-healing run.
+	unaskedSilent   // A host without data ignores the peers that do not respond.
+	leadersViewOnly // Autopilot does not ask the other voters whether they reach a voter.
+	hastyTransfers  // Leadership goes to a preferred member as soon as it has started.
+	ignoredHints    // Members dial only the registered URLs.
+	acceptedClones  // Nothing stops a clone.
+	blindFollowers  // A follower does not compare its log with the leader's.
 )
 
 // world holds all members, the network between them, and their clients.
@@ -39,9 +47,15 @@ type world struct {
 	now    int64 // steps so far
 
 	elsewhere
+	selfHealing bool
+	fleet       *fleet // nil unless this is a self-healing run
+	rolledBack  bool   // hosts have been rolled back
+	// After a rollback of all hosts, members may have applied different entries after forkFrom, up
+	// to forkTo. Such members must not both continue, which the final comparison checks.
+	forkFrom, forkTo uint64
 
-	nodes   map[uint64]*node
-	ids     []uint64 // of all nodes, in order, because no choice may depend on map order
+	nodes   map[uint64]*node // by ID; a clone has a key of its own
+	ids     []uint64         // of all nodes, in order, because no choice may depend on map order
 	net     []*packet
 	blocked map[[2]uint64]bool
 
@@ -54,7 +68,7 @@ type world struct {
 	least   int    // number of members that must always remain
 
 	leaders  map[uint64]uint64 // by term
-	commits  map[uint64]uint64 // by member, since it started
+	votes    map[ballot]vote
 	promises promises
 	did      map[string]int // number of events, by kind
 	entries  []uint64       // hash of each entry that any member has applied
@@ -64,9 +78,20 @@ type world struct {
 	sum    uint64   // hash of all lines
 }
 
+// ballot is a member's right to vote in a term, and vote is its use.
+type (
+	ballot struct{ member, term uint64 }
+	vote   struct {
+		by        *node
+		candidate uint64
+	}
+)
+
 // packet is a message in flight.
 type packet struct {
 	from, to uint64
+	sender   *node
+	routes   []*node // in a self-healing run, the processes that receive it
 	m        *raftpb.Message
 	image    *store.Mem     // the database that accompanies a snapshot
 	told     member.History // the history that the sender reports
@@ -79,8 +104,10 @@ const (
 	settleIn   = 60_000 // steps
 )
 
+// newWorld returns a self-healing run for an odd seed, and a run with an operator for an even one.
 func newWorld(seed uint64, b bug) *world {
 	w := emptyWorld(rand.New(rand.NewPCG(seed, 1)), b)
+	w.selfHealing = seed%2 == 1
 	if w.random.IntN(3) == 0 {
 		w.least = 1
 	}
@@ -90,7 +117,7 @@ func newWorld(seed uint64, b bug) *world {
 func emptyWorld(random *rand.Rand, b bug) *world {
 	return &world{
 		random: random, bug: b, nodes: map[uint64]*node{}, blocked: map[[2]uint64]bool{},
-		leaders: map[uint64]uint64{}, commits: map[uint64]uint64{}, next: 4, least: 3,
+		leaders: map[uint64]uint64{}, votes: map[ballot]vote{}, next: 4, least: 3,
 		promises: newPromises(), did: map[string]int{},
 	}
 }
@@ -137,34 +164,50 @@ func (w *world) run() (fault string) {
 			fault = fmt.Sprintf("panic: %v\n%s", p, debug.Stack())
 		}
 	}()
+	if w.selfHealing {
+		w.runFleet()
+	} else {
+		w.runWithOperator()
+	}
+	w.compare()
+	return w.judge()
+}
+
+func (w *world) runWithOperator() {
 	w.prepare()
 	for range runSteps {
 		w.turn()
 		w.now++
 	}
 	w.settle()
-	w.compare()
-	return w.judge()
 }
 
 func (w *world) tail() string {
 	return strings.Join(w.trace[max(0, len(w.trace)-traceLines):], "\n")
 }
 
-// admit adds a node, whose ID must be higher than all others.
-func (w *world) admit(n *node) {
-	w.nodes[n.id] = n
-	w.ids = append(w.ids, n.id)
+// admit adds a node under a key.
+func (w *world) admit(key uint64, n *node) {
+	if w.nodes[key] == nil {
+		w.ids = append(w.ids, key)
+	}
+	w.nodes[key] = n
+}
+
+// newMember prepares the directory of a member that joins the cluster of the member asked.
+func (w *world) newMember(id uint64, asked *node) *node {
+	n := &node{w: w, id: id, directory: w.emptyDirectory(w.lineage)}
+	n.origin = asked.report().History.Origin
+	n.logOrigin = n.origin
+	must(n.createLog(n.id, nil).Close())
+	w.admit(id, n)
+	return n
 }
 
 // join starts a new member that has not been added to the cluster yet.
 func (w *world) join(asked *node) *node {
-	n := &node{w: w, id: w.next, directory: w.emptyDirectory(w.lineage)}
+	n := w.newMember(w.next, asked)
 	w.next++
-	n.origin = asked.report().History.Origin
-	n.logOrigin = n.origin
-	must(n.createLog(n.id, nil).Close())
-	w.admit(n)
 	n.start()
 	return n
 }
@@ -291,6 +334,9 @@ func (w *world) client() {
 
 // happened counts the effects of an entry, once for each member.
 func (w *world) happened(in state.Entry, out state.Outcome) {
+	if w.fleet != nil && (out.Change.GetNodeId() != 0 || string(in.Request.GetPut().GetKey()) == intentKey) {
+		w.fleet.lastControl = max(w.fleet.lastControl, in.Index)
+	}
 	switch c := out.Change; {
 	case in.Request != nil && in.Request.Compaction != nil && out.Err == nil:
 		w.did["compaction"]++
@@ -299,7 +345,7 @@ func (w *world) happened(in state.Entry, out state.Outcome) {
 		w.did["member removed"]++
 	case c.GetType() == raftpb.ConfChangeAddLearnerNode:
 		w.did["learner added"]++
-	case c.GetNodeId() > 3:
+	case c.GetNodeId() > 3 && c.GetType() == raftpb.ConfChangeAddNode:
 		w.did["member added or promoted"]++
 	}
 }
@@ -352,9 +398,15 @@ func (w *world) deliver() {
 }
 
 func (w *world) pass(p *packet, lost bool) {
-	to := w.nodes[p.to]
-	arrives := !lost && to != nil && to.up && !to.paused && !w.blocked[[2]uint64{p.from, p.to}] && to.admits(p)
-	if arrives {
+	arrives := false
+	if w.fleet == nil && w.nodes[p.to] != nil {
+		p.routes = []*node{w.nodes[p.to]}
+	}
+	for _, to := range p.routes {
+		if lost || !works(to) || w.blocked[[2]uint64{p.from, p.to}] || !to.admits(p) {
+			continue
+		}
+		arrives = true
 		if w.traced {
 			w.tracef("%d to %d: %s", p.from, p.to, raft.DescribeMessage(p.m, func([]byte) string { return "" }))
 		}
@@ -363,7 +415,7 @@ func (w *world) pass(p *packet, lost bool) {
 		}
 		to.step(proto.CloneOf(p.m))
 	}
-	if from := w.nodes[p.from]; from != nil && from.up {
+	if from := p.sender; from.up {
 		switch {
 		case p.image != nil && from.paused:
 			from.sent = append(from.sent, delivery{p.to, arrives}) // The sender learns the result when it resumes.
@@ -402,16 +454,14 @@ func (w *world) operate() {
 		for _, m := range all {
 			if m.Learner {
 				w.tracef("member %s is promoted", m.ID)
-				c := addition(uint64(m.ID), false)
-				c.Promote = true
-				w.change(n, c)
+				w.change(n, promotion(uint64(m.ID)))
 			}
 		}
 	case 3:
 		if len(all) > w.least {
 			m := all[w.random.IntN(len(all))]
 			w.tracef("member %s is removed", m.ID)
-			w.change(n, member.Change{Type: raftpb.ConfChangeRemoveNode, ID: m.ID, Member: member.Member{ID: m.ID}})
+			w.change(n, removal(m.ID))
 		}
 	case 4:
 		if s := n.core.Status(); s.State == raft.StateLeader && len(n.core.Voters()) > 0 {
@@ -440,9 +490,20 @@ func (w *world) watch(n *node) {
 	} else if n.led != 0 {
 		n.led = 0
 	}
-	w.check(s.Commit >= w.commits[n.id], "member %d: committed %d after %d", n.id, s.Commit, w.commits[n.id])
-	w.commits[n.id] = s.Commit
+	w.check(s.Commit >= n.commit, "member %d: committed %d after %d", n.id, s.Commit, n.commit)
+	n.commit = s.Commit
 	n.office()
+}
+
+// voted checks that no ID votes twice in a term: for two candidates, or on two hosts.
+func (w *world) voted(n *node, m *raftpb.Message) {
+	if m.GetType() != raftpb.MsgVoteResp || m.GetReject() || n.foreign() {
+		return
+	}
+	b, v := ballot{n.id, m.GetTerm()}, vote{n, m.GetTo()}
+	earlier, cast := w.votes[b]
+	w.check(!cast || earlier == v, "member %d votes twice in term %d, for %d and for %d", n.id, b.term, earlier.candidate, v.candidate)
+	w.votes[b] = v
 }
 
 // applied returns the highest index that any member has applied.
@@ -450,12 +511,16 @@ func (w *world) applied() uint64 { return uint64(max(len(w.entries), 1) - 1) }
 
 // agree checks that all members apply the same entry at an index.
 func (w *world) agree(id uint64, e *raftpb.Entry) {
-	h := fnv.New64a()
-	fmt.Fprintf(h, "%d %d %x", e.GetTerm(), e.GetType(), e.GetData())
 	at := int(e.GetIndex())
 	for len(w.entries) <= at {
 		w.entries = append(w.entries, 0)
 	}
+	if e.GetIndex() > w.forkFrom && e.GetIndex() <= w.forkTo {
+		return
+	}
+	h := fnv.New64a()
+	fmt.Fprintf(h, "%d %d ", e.GetTerm(), e.GetType())
+	h.Write(e.GetData())
 	if w.entries[at] == 0 {
 		w.entries[at] = h.Sum64()
 	}
