@@ -232,7 +232,6 @@ func (s *site) checkServing() {
 	s.write()
 	s.backupDir = s.hosts[0].run(configuredBackupDir)
 	for _, h := range s.hosts {
-		h.expect("echo $("+configuredBackupDir+").", s.backupDir+".")
 		h.waitFor("echo keys: $(kvctl get --prefix app/ | grep -c kept).", fmt.Sprintf("keys: %d.", s.writes))
 		if s.sockets && h.property("kvd", "ActiveState") == "active" { // and not etcd
 			h.run("systemctl -q is-enabled kvd.socket || { " + enableBoth + " && systemctl restart kvd; }") // after "kvd cluster reset"
@@ -264,7 +263,10 @@ func (s *site) rollBack(kind string) {
 	if s.backupDir == before {
 		one.t.Errorf("the restored cluster still has the backup directory %s", before)
 	}
-	s.hosts[1].run("systemctl show -p ReadWritePaths kvd | grep -F " + s.backupDir)
+	for _, h := range s.hosts {
+		h.expect("echo $("+configuredBackupDir+").", s.backupDir+".")
+		h.expect("systemctl show -p ReadWritePaths kvd", s.backupDir)
+	}
 	s.waitBackup()
 }
 
