@@ -44,9 +44,9 @@ func TestARefusedJoinSaysWhyAndLeavesNothing(t *testing.T) {
 	there := newTestHost(t, "two")
 	member := launch(t, command(t, nil, flags(there.data())...))
 	member.client(t)
-	member.signal(t, syscall.SIGKILL)
+	member.signal(t, syscall.SIGTERM) // After a kill, the database may or may not list the member yet.
 	member.status(t)
-	wantRefusedUnchanged(t, one, there, "contains the data of a ", "join", token) // The rest depends on what the database had at the kill.
+	wantRefusedUnchanged(t, one, there, "contains the data of a single-member cluster that was bootstrapped on this host", "join", token)
 	founder := newTestHost(t, "two")
 	founder.sets(t, startManually, "create")
 	wantRefusedUnchanged(t, one, founder, "contains the certificates of another cluster", "join", token)
