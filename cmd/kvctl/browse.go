@@ -46,7 +46,7 @@ func (s *session) withKeys(do keyWork) error {
 		return err
 	}
 	defer closeClient(client)
-	ctx, stop := cli.InterruptContext()
+	ctx, stop := hangUpContext()
 	defer stop()
 	context.AfterFunc(ctx, stop) // A second signal ends the process, even if its output is blocked.
 	c := keyspace.Cluster{Client: client, Timeout: s.globals.commandTimeout}

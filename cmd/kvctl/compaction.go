@@ -15,8 +15,8 @@ import (
 func newCompactionCommand(p *program) *cobra.Command {
 	var physical bool
 	cmd := &cobra.Command{
-		Use:     "compaction [options] <revision>",
-		Short:   "Discards the key history before a revision",
+		Use:   "compaction [options] <revision>",
+		Short: "Discards the key history before a revision",
 		Long: `Discards the key history before a revision. Pass "current" as the revision to
 discard all history.`,
 		Example: `  kvctl compaction 81234

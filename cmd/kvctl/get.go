@@ -235,6 +235,9 @@ func (o *getOptions) print(p *program, resp *clientv3.GetResponse) error {
 		kv := resp.Kvs[i]
 		if text, ok := browse.Decode(kv.Value); ok {
 			kv.Value = bytes.TrimSuffix(text, []byte("\n"))
+			if o.valueOnly && len(resp.Kvs) > 1 {
+				kv.Value = append([]byte("---\n"), kv.Value...)
+			}
 		} else if bytes.HasPrefix(kv.Value, []byte("k8s")) && !browse.IsText(kv.Value) {
 			p.warnf("Warning: cannot decode %q, which is encrypted, damaged or too large\n", kv.Key)
 		}

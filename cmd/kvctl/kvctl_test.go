@@ -124,10 +124,11 @@ func TestEveryCommandAndFlagOfEtcdctlIsHere(t *testing.T) {
 	walk = func(path []string) {
 		theirs, ours := help(path)
 		want, got := flag.FindAllString(theirs, -1), flag.FindAllString(ours, -1)
-		if len(path) == 1 && path[0] == "get" { // Only kvctl has these flags, which read from a backup.
-			own := []string{"      --at string", "      --backup string", "      --backup-cache duration", "(default 5m0s)", "      --backup-key-file string", "      --generation string"}
-			got = slices.DeleteFunc(got, func(f string) bool { return slices.Contains(own, f) })
-		}
+		own := map[string][]string{ // Only kvctl has these flags.
+			"get": {"--at string", "--backup string", "--backup-cache duration", "(default 5m0s)", "--backup-key-file string", "--generation string", "--decode", "--raw"},
+			"put": {"--file string"},
+		}[strings.Join(path, " ")]
+		got = slices.DeleteFunc(got, func(f string) bool { return slices.Contains(own, strings.TrimSpace(f)) })
 		if !slices.Equal(want, got) {
 			t.Errorf("%q: etcdctl has\n%q\nkvctl has\n%q", path, want, got)
 		}

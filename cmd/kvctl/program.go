@@ -59,7 +59,7 @@ func (p *program) execute(args []string) int {
 // meantCommand returns kvctl's name for a command if err rejects the name that other tools use.
 // cobra would suggest commands that are merely spelled alike.
 func meantCommand(err error) (typed, meant string) {
-	for typed, meant := range map[string]string{"rm": "del", "delete": "del", "list": "ls", "health": "endpoint health"} {
+	for typed, meant := range map[string]string{"rm": "del", "delete": "del", "list": "ls", "set": "put", "health": "endpoint health"} {
 		if err != nil && strings.HasPrefix(err.Error(), fmt.Sprintf("unknown command %q", typed)) {
 			return typed, meant
 		}

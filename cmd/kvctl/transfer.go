@@ -110,6 +110,9 @@ An import is not atomic. If it is interrupted, run it again to write the remaini
 		if f.UnknownTTLs > 0 {
 			p.warnf("Warning: the file has no TTL for %s with a lease; such keys will not expire\n", prose.Plural(int(f.UnknownTTLs), "key"))
 		}
+		if f.KeysOnly {
+			p.warnf("Warning: the file has no values; was it written with --keys-only?\n")
+		}
 		if f.DroppedFlags > 0 {
 			p.warnf("Warning: ignoring the Consul flags of %s\n", prose.Plural(int(f.DroppedFlags), "key"))
 		}

@@ -1,12 +1,12 @@
 package browse
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"maps"
 	"slices"
 	"strconv"
-	"strings"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 )
@@ -28,7 +28,7 @@ type Contender struct {
 	Value   Key    `json:"value,omitempty"` // the beginning of a candidate's proposal in an election
 	Lease   string `json:"lease"`           // hexadecimal, as in kvctl
 	Created int64  `json:"created,string"`
-	TTL     *int64 `json:"ttl,omitempty"` // remaining seconds; nil if no leader responded
+	TTL     *int64 `json:"ttl,omitempty"` // remaining seconds; nil without a lease, or if no leader responded
 
 	lease int64
 }
@@ -54,10 +54,10 @@ func Locks(ctx context.Context, source Source, prefix string, maxKeys int) (Lock
 	_, err = ScanParts(ctx, source, parts, Query{}, func(kv *mvccpb.KeyValue) bool {
 		examined++
 		list.More = maxKeys > 0 && examined > maxKeys
-		if kv.Lease == 0 || list.More {
-			return !list.More
+		if list.More {
+			return false
 		}
-		if name, ok := strings.CutSuffix(string(kv.Key), "/"+strconv.FormatInt(kv.Lease, 16)); ok {
+		if name, ok := lockName(kv); ok {
 			queues[name] = append(queues[name], Contender{
 				Key: Key(kv.Key), Value: Key(kv.Value[:min(len(kv.Value), contenderValueBytes)]),
 				Lease: VersionOf(kv).Lease, Created: kv.CreateRevision, lease: kv.Lease,
@@ -73,6 +73,9 @@ func Locks(ctx context.Context, source Source, prefix string, maxKeys int) (Lock
 		queue := queues[name]
 		slices.SortFunc(queue, func(a, b Contender) int { return cmp.Compare(a.Created, b.Created) })
 		for i := 0; i < len(queue) && hasLeader; i++ {
+			if queue[i].lease == 0 {
+				continue
+			}
 			ttl, err := source.TimeToLive(ctx, queue[i].lease)
 			hasLeader = err == nil
 			if hasLeader {
@@ -82,4 +85,19 @@ func Locks(ctx context.Context, source Source, prefix string, maxKeys int) (Lock
 		list.Locks = append(list.Locks, Lock{Name: Key(name), Holder: queue[0], Waiters: queue[1:]})
 	}
 	return list, nil
+}
+
+// lockName returns the name of the lock for which a key contends. A contender's key that was imported
+// or restored has another lease or none, and still blocks the others. It is recognized by its empty
+// value and a name that looks like a generated lease ID.
+func lockName(kv *mvccpb.KeyValue) (string, bool) {
+	const minIDDigits = 13
+	slash := bytes.LastIndexByte(kv.Key, '/')
+	if slash < 0 || kv.Lease == 0 && len(kv.Value) > 0 {
+		return "", false
+	}
+	digits := string(kv.Key[slash+1:])
+	id, err := strconv.ParseInt(digits, 16, 64)
+	own := kv.Lease != 0 && id == kv.Lease
+	return string(kv.Key[:slash]), err == nil && (own || len(kv.Value) == 0 && len(digits) >= minIDDigits)
 }

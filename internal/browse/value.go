@@ -5,6 +5,7 @@ import (
 	"encoding/hex"
 	"encoding/json"
 	"errors"
+	"regexp"
 	"slices"
 	"strings"
 	"unicode"
@@ -99,8 +100,16 @@ func IsText(value []byte) bool {
 
 const stringTag = "!!str"
 
+// ambiguous matches the strings that YAML 1.1, which kubectl reads, takes for Booleans, numbers in
+// base 60 or operators. The encoder quotes only what is ambiguous in YAML 1.2.
+var ambiguous = regexp.MustCompile(`^((?i:y|n|yes|no|on|off)|[-+]?\d[\d_]*(:[0-5]?\d)+(\.[\d_]*)?|=|<<)$`)
+
 func stringNode(text string) *yaml.Node {
-	return &yaml.Node{Kind: yaml.ScalarNode, Tag: stringTag, Value: text}
+	node := &yaml.Node{Kind: yaml.ScalarNode, Tag: stringTag, Value: text}
+	if ambiguous.MatchString(text) {
+		node.Style = yaml.DoubleQuotedStyle
+	}
+	return node
 }
 
 // literalNode returns a node for a number, true, false or null.

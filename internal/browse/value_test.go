@@ -103,3 +103,10 @@ func FuzzEveryValueCanBeShown(f *testing.F) {
 		}
 	})
 }
+
+func TestStringsThatOlderYAMLWouldConvertAreQuoted(t *testing.T) {
+	got, _ := Decode([]byte(`{"country":"NO","on":"1:20","word":"not"}`))
+	if want := "country: \"NO\"\n\"on\": \"1:20\"\nword: not\n"; string(got) != want {
+		t.Errorf("got %q, want %q", got, want)
+	}
+}

@@ -26,7 +26,7 @@ func (m *memberRole) newMaintenance() (*maintenance.Manager, error) {
 	}
 	note, err := bootstrap.ReadRejoin(m.config.Member.DataDir)
 	if err == nil && note != nil && note.Member == m.opened.ID {
-		p.Joined = m.forgetRejoin
+		p.Joined = func() { forgetRejoin(m.config.Member.DataDir, m.logger) }
 		if note.Promote {
 			p.Promote = m.promoteSelf
 		}
@@ -40,9 +40,9 @@ func (m *memberRole) renewLease(ctx context.Context, id lease.ID) error {
 }
 
 // forgetRejoin completes "kvd member rejoin" by removing its marker file.
-func (m *memberRole) forgetRejoin() {
-	if err := bootstrap.ForgetRejoin(m.config.Member.DataDir); err != nil {
-		m.logger.Warn("failed to remove the marker file of 'kvd member rejoin' from the data directory; remove it manually", "error", err)
+func forgetRejoin(dataDir string, logger *slog.Logger) {
+	if err := bootstrap.ForgetRejoin(dataDir); err != nil {
+		logger.Warn("failed to remove the marker file of 'kvd member rejoin' from the data directory; remove it manually", "error", err)
 	}
 }
 

@@ -96,9 +96,13 @@ func withoutAddedNewline(old, edited []byte) []byte {
 func (c Cluster) swap(ctx context.Context, key string, old *mvccpb.KeyValue, value []byte) error {
 	ctx, cancel := context.WithTimeout(ctx, c.Timeout)
 	defer cancel()
+	var keepLease []clientv3.OpOption
+	if old != nil { // Naming the lease would require permission to write all of its keys.
+		keepLease = append(keepLease, clientv3.WithIgnoreLease())
+	}
 	response, err := c.Client.Txn(ctx).
 		If(clientv3.Compare(clientv3.ModRevision(key), "=", old.GetModRevision())).
-		Then(clientv3.OpPut(key, string(value), clientv3.WithLease(clientv3.LeaseID(old.GetLease())))).Commit()
+		Then(clientv3.OpPut(key, string(value), keepLease...)).Commit()
 	if err == nil && !response.Succeeded {
 		return errors.New("another client changed or deleted the key while you were editing it")
 	}

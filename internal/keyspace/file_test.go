@@ -88,6 +88,9 @@ func TestAnErrorNamesTheLineAndTheCause(t *testing.T) {
 		{header + `{"end":true,"keys":2}`, "line 2: the export had 2 keys, but the file has 0"},
 		{strings.Replace(exportFile, `"version":1`, `"version":2`, 1), "line 1: the file has version 2"},
 		{strings.Replace(consulFile, `""`, `"!"`, 1), `line 7, entry 2: the value of "a/2" is not a string in base64`},
+		{`{"key":"aw==","mod_revision":2,"value":"dg==","lease":7}`, "line 1: this entry comes from etcdctl or Consul"},
+		{`{"key":"k","flags":0,"value":"dg=="}`, "line 1: this entry comes from etcdctl or Consul"},
+		{`{"header":{},"kvs":[{"key":"aw==","value":"dg=="}],"more":true,"count":4}`, "the response is incomplete"},
 		{`[{"key":"k","value":"text"}]`, "line 1, entry 1: an array must come from"},
 	} {
 		if _, err := contents(c.text, Rename{}); err == nil || !strings.Contains(err.Error(), c.want) {

@@ -77,6 +77,9 @@ func (c Cluster) Import(ctx context.Context, f *File, o ImportOptions) (ImportRe
 		return ImportResult{}, err
 	}
 	plan := im.result
+	if plan.Overwritten > 0 && f.KeysOnly {
+		return ImportResult{}, fmt.Errorf("the file has no values, as from etcdctl with --keys-only, so it would erase the value of %q; export the keys again with their values", im.conflict.key)
+	}
 	if plan.Overwritten > 0 && !o.Overwrite {
 		return ImportResult{}, fmt.Errorf("%w (%s in total)", conflictError(im.conflict), prose.Plural(int(plan.Overwritten), "such key"))
 	}
@@ -317,7 +320,8 @@ func (im *importer) commit(ctx context.Context, conditions []clientv3.Cmp, puts 
 		case isTooLarge(err) && len(puts) == 1:
 			_, err = im.cluster.Client.Do(ctx, puts[0])
 		}
-		uncertain = uncertain || errors.Is(err, context.DeadlineExceeded) || isTransient(err) && !isRateLimit(err)
+		// etcd applies a transaction that crosses the quota, and then reports that it has no space.
+		uncertain = uncertain || errors.Is(err, rpctypes.ErrNoSpace) || errors.Is(err, context.DeadlineExceeded) || isTransient(err) && !isRateLimit(err)
 		return err == nil, err
 	})
 	if err != nil && uncertain {

@@ -21,11 +21,12 @@ const maxEntryBytes = 64 << 20
 
 // parser reads the entries of an export, of "etcdctl get -w json" or of "consul kv export".
 type parser struct {
-	input   *lineCounter
-	decoder *json.Decoder
-	add     func(entry) error
-	at      position // of the value that is being read
-	source  Origin
+	input     *lineCounter
+	decoder   *json.Decoder
+	add       func(entry) error
+	at        position // of the value that is being read
+	source    Origin
+	hasValues bool // an entry from etcdctl had a value
 }
 
 // Origin is what a file says about its keys, other than the entries.
@@ -33,6 +34,8 @@ type Origin struct {
 	Prefix       string // the exported prefix; empty if it is unknown
 	UnknownTTLs  int64  // keys from etcdctl with a lease, whose TTL the file does not contain
 	DroppedFlags int64  // keys from Consul with flags, which the API cannot store
+	// KeysOnly means that the file comes from etcdctl and has no value at all, as with --keys-only.
+	KeysOnly bool
 }
 
 // parse passes each entry of a file to add. An error names the position and the cause.
@@ -135,10 +138,14 @@ type exportLine struct {
 	KeyBase64    []byte  `json:"key_base64"`
 	Value        *string `json:"value"`
 	ValueBase64  []byte  `json:"value_base64"`
-	Lease        string  `json:"lease"`
+	Lease        any     `json:"lease"` // a string, except from etcdctl
 	TTL          *int64  `json:"ttl"`
 	End          bool    `json:"end"`
 	Keys         int64   `json:"keys"`
+
+	// These fields identify an entry from etcdctl or Consul, whose text fields are in base64.
+	ModRevision json.RawMessage `json:"mod_revision"`
+	Flags       json.RawMessage `json:"flags"`
 }
 
 // export reads entries, which may be enclosed in headers and trailers.
@@ -183,22 +190,27 @@ func (p *parser) export() error {
 }
 
 func (p *parser) exportEntry(line *exportLine) error {
+	lease, isText := line.Lease.(string)
 	switch {
+	case line.ModRevision != nil || line.Flags != nil:
+		return errors.New(`this entry comes from etcdctl or Consul and is in base64; import their whole output, or keep its outer structure when you filter it, as with jq '.kvs |= map(select(…))'`)
+	case line.Lease != nil && !isText:
+		return errors.New(`the field "lease" must be a string`)
 	case (line.Key == nil) == (line.KeyBase64 == nil):
 		return errors.New(`an entry needs either "key" or "key_base64"`)
 	case (line.Value == nil) == (line.ValueBase64 == nil):
 		return errors.New(`an entry needs either "value" or "value_base64"`)
-	case line.Lease != "" && line.TTL == nil, line.TTL != nil && *line.TTL < 0:
+	case lease != "" && line.TTL == nil, line.TTL != nil && *line.TTL < 0:
 		return errors.New(`an entry with a lease needs a "ttl" of 0 or more seconds`)
 	}
 	e := entry{key: textOr(line.Key, line.KeyBase64), value: textOr(line.Value, line.ValueBase64), ttl: noLease}
 	if line.TTL != nil {
 		e.ttl = *line.TTL
 	}
-	if line.Lease != "" {
-		id, err := strconv.ParseUint(line.Lease, 16, 64)
+	if lease != "" {
+		id, err := strconv.ParseUint(lease, 16, 64)
 		if err != nil {
-			return fmt.Errorf("the lease %q is not a hexadecimal ID", line.Lease)
+			return fmt.Errorf("the lease %q is not a hexadecimal ID", lease)
 		}
 		e.lease = int64(id)
 	}
@@ -290,7 +302,12 @@ func (p *parser) etcdctlResponse() error {
 		if name == "kvs" {
 			return p.array(p.etcdctlEntry)
 		}
-		return p.decoder.Decode(new(json.RawMessage))
+		var value json.RawMessage
+		err = p.decoder.Decode(&value)
+		if name == "more" && string(value) == "true" {
+			return errors.New(`the response is incomplete ("more":true); run etcdctl without --limit, or remove that field to import only these keys`)
+		}
+		return err
 	})
 }
 
@@ -306,5 +323,7 @@ func (p *parser) etcdctlEntry() error {
 	if e.Lease != "" && e.Lease != "0" {
 		p.source.UnknownTTLs++
 	}
+	p.hasValues = p.hasValues || len(e.Value) > 0
+	p.source.KeysOnly = !p.hasValues
 	return p.emit(entry{key: string(e.Key), value: string(e.Value), ttl: noLease})
 }

@@ -176,6 +176,7 @@ func TestImportWritesNothingUnlessItCanWriteEverything(t *testing.T) {
 		s.want(`kvctl get '' --prefix -w fields`, 0, `"Revision" : 2\n`)
 		s.want(`kvctl import f --overwrite; kvctl get '' --prefix`, 0, `\na\n1\nz\nnew\n$`)
 		s.want(`kvctl get z -w json | kvctl import - --dest-prefix copy/; kvctl get copy/z --raw`, 0, `\nnew$`)
+		s.want(`kvctl get z --keys-only -w json | kvctl import - --overwrite`, 1, `would erase the value of "z"`)
 		s.want(`kvctl diff f ''`, 2, `write file:f or prefix:f`)
 		s.want(`kvctl diff a b --nonsense`, 2, `unknown flag`)
 	}
@@ -205,6 +206,15 @@ func TestAnInterruptedImportSaysWhatItWroteAndCanBeRepeated(t *testing.T) {
 		t.Fatalf("%v after %d keys: %s", err, written, &out)
 	}
 	s.want(`kvctl --user root:r import f`, 0, fmt.Sprintf(`^%d created, 0 overwritten, %d unchanged`, keys-written, written))
+}
+
+func TestEditKeepsALeaseThatHasKeysOfOtherUsers(t *testing.T) {
+	t.Parallel()
+	s := newKeysShell(t, oracle.Kvd(t), oracle.Options{Args: []string{"--bcrypt-cost=4"}})
+	s.want(`set -e; lease=$(kvctl lease grant 3000 | cut -d' ' -f2); kvctl put mine old --lease $lease; kvctl put theirs old --lease $lease
+		kvctl user add root:r; kvctl user grant-role root root; kvctl user add u:p; kvctl role add r; kvctl user grant-role u r
+		kvctl role grant-permission r readwrite mine; kvctl auth enable`, 0, ``)
+	s.want(`EDITOR='echo new >' kvctl --user u:p edit mine; kvctl --user root:r export mine`, 0, `"value":"new","lease"`)
 }
 
 func TestEditAndExactBytes(t *testing.T) {
