@@ -36,6 +36,11 @@ type Preview struct {
 	// Replaces is the member with the host's name, which the cluster would remove first, or 0.
 	Replaces   member.ID `json:"replaces,omitempty"`
 	ReplacesAt []string  `json:"replaces-at,omitempty"` // that member's peer URLs
+	// ReplacesVoter is true if that member is a voter.
+	ReplacesVoter bool `json:"replaces-voter,omitempty"`
+	// Vacancy is true if the host replaces no member that has started, and the number of voters is
+	// even. That is what an interrupted replacement of a voter leaves.
+	Vacancy bool `json:"vacancy,omitempty"`
 	// Obstacle is the reason why the host cannot join as a new member, with the remedy.
 	Obstacle string `json:"obstacle,omitempty"`
 }
@@ -68,8 +73,10 @@ func (s *JoinServer) preview(ctx context.Context, k *keys, record *TokenRecord, 
 	case k.step == Migrating:
 		err = errMigrating
 	case old != nil:
-		p.Replaces, p.ReplacesAt = old.ID, old.PeerURLs
+		p.Replaces, p.ReplacesAt, p.ReplacesVoter = old.ID, old.PeerURLs, !old.Learner
 	}
+	voters := slices.DeleteFunc(slices.Clone(all), func(m member.Member) bool { return m.Learner })
+	p.Vacancy = (old == nil || !old.Started()) && len(voters)%2 == 0
 	if err == nil {
 		err = host.checkReplacement(known, record, p.Replaces, now)
 	}

@@ -37,6 +37,8 @@ type join struct {
 	reset *reset
 	// replacement is nil unless this host takes the place of an earlier member.
 	replacement *replacement
+	// spare is true if a new member is not to be promoted.
+	spare bool
 }
 
 // joinAction checks that this host can become a member of the token's cluster, and returns the
@@ -50,6 +52,8 @@ func joinAction(ctx context.Context, s setup, token pki.Token) (action, []error)
 	}
 	preview, err := j.preview(ctx)
 	sameCA := token.MatchesCA(trusted)
+	// A promoted spare still has the option, so the option alone does not decide.
+	j.spare = o.Spare || s.config.Healing.Spare && preview != nil && !preview.ReplacesVoter && !preview.Vacancy
 	if preview != nil {
 		r := &replacement{Preview: preview, reason: j.whyUnfit(ctx, preview, sameCA)}
 		empty := s.data.member == 0 && s.data.damage == nil && (trusted == nil || sameCA || o.external != nil)
@@ -173,7 +177,7 @@ func (j *join) run(ctx context.Context) error {
 	}
 	response, err = j.request.poll(ctx, response, func(r *pki.JoinResponse) bool { return r.Votes || j.config.Healing.Spare && j.member.isSpare(ctx) })
 	switch {
-	case err != nil && j.options.Spare:
+	case err != nil && j.spare:
 		return withRepeatHint(fmt.Errorf("the spare has not received the cluster's data yet: %w", err))
 	case err != nil:
 		return withRepeatHint(fmt.Errorf("the member has not been promoted to voter yet: %w", err))
@@ -310,7 +314,7 @@ func (j *join) store(response *pki.JoinResponse) (err error) {
 	}
 	// The membership may change before this member starts. The member list therefore goes into the
 	// rejoin file, which every run rewrites, instead of the configuration.
-	rejoin := &bootstrap.Rejoin{Member: response.Member, Name: j.options.Name, Promote: !j.options.Spare, Command: "kvd cluster join"}
+	rejoin := &bootstrap.Rejoin{Member: response.Member, Name: j.options.Name, Promote: !j.spare, Command: "kvd cluster join"}
 	for _, peer := range response.Cluster {
 		rejoin.Cluster = append(rejoin.Cluster, bootstrap.Seed(peer))
 	}

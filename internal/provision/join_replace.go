@@ -127,6 +127,9 @@ func (j *join) planReplacement(r *replacement) []error {
 	switch {
 	case r.Obstacle != "":
 		return []error{fmt.Errorf("nothing was changed, because this host cannot join as a new member: %s", r.Obstacle)}
+	case r.ReplacesVoter && j.options.Spare:
+		return []error{fmt.Errorf("nothing was changed: %s at %s is a voter, and the cluster would lose that vote if a spare replaced it; "+
+			"omit --spare to take its place, or choose a different --name", j.options.Name, strings.Join(r.ReplacesAt, ", "))}
 	case r.reason != "" && j.options.NoStart && j.member.isRunning():
 		return []error{fmt.Errorf("this host's data must be moved aside, because %s; stop the member and run this command again", r.reason)}
 	}

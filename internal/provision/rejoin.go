@@ -61,6 +61,7 @@ type rejoin struct {
 	backup      []string             // this host's backup targets
 	maxLearners int
 	autopilot   bool // spares do not count toward maxLearners
+	spare       bool // the option spare
 	dataDir     string
 	walDir      string
 	confirmed   func() (bool, error)

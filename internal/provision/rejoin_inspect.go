@@ -44,7 +44,7 @@ type RejoinOptions struct {
 func Rejoin(ctx context.Context, c *config.Config, o RejoinOptions, out Printer, confirm func() (bool, error)) error {
 	r := &rejoin{
 		Printer: out, options: o, backup: c.Backup.Targets, maxLearners: c.Cluster.MaxLearners, autopilot: c.Healing.Autopilot,
-		dataDir: c.Member.DataDir, walDir: c.Member.WALDir, confirmed: confirm, now: time.Now,
+		spare: c.Healing.Spare, dataDir: c.Member.DataDir, walDir: c.Member.WALDir, confirmed: confirm, now: time.Now,
 	}
 	r.followBackup = func(ctx context.Context, all []member.Member) bool { return r.followBackupOf(ctx, c, all) }
 	peers, err := daemon.NewPeerClient(c)

@@ -11,6 +11,7 @@ import (
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
+	"kvd/internal/bootstrap"
 	"kvd/internal/member"
 )
 
@@ -52,8 +53,8 @@ func (r *rejoin) plan(ctx context.Context, id member.ClusterID, all []member.Mem
 	switch {
 	case p.added != nil:
 		p.learner = p.added.Learner
-		p.promote = p.learner
-	case p.old != nil && p.old.Learner: // A learner stays a learner.
+		p.promote = p.learner && !r.wasLearner(p, all)
+	case r.wasLearner(p, all): // A learner stays a learner.
 		p.learner = true
 	default:
 		// A new voter counts toward quorum before it has started.
@@ -72,6 +73,25 @@ func (r *rejoin) plan(ctx context.Context, id member.ClusterID, all []member.Mem
 		return p, withAdvice(rpctypes.ErrTooManyLearners)
 	}
 	return p, nil
+}
+
+// wasLearner reports whether the member to replace is a learner. If an interrupted run has already
+// removed that member, wasLearner uses the best evidence that the host has left.
+func (r *rejoin) wasLearner(p rejoinPlan, all []member.Member) bool {
+	earlier, _ := bootstrap.ReadRejoin(r.dataDir) // nil on error
+	stored := slices.IndexFunc(r.old.Members, func(m member.Member) bool { return m.ID == p.self.ID })
+	switch {
+	case p.old != nil:
+		return p.old.Learner
+	case r.options.Voter:
+		return false
+	case earlier != nil && (earlier.Promote || p.added != nil && p.added.ID == earlier.Member):
+		return !earlier.Promote
+	case stored >= 0:
+		return r.old.Members[stored].Learner
+	}
+	// A promoted spare still has the option. Its removal leaves an even number of voters.
+	return r.spare && len(otherVoters(all, nil))%2 == 1
 }
 
 // isForeign reports whether the local data belongs to another cluster than the given one. Hosts that

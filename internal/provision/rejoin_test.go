@@ -488,3 +488,41 @@ func TestAHostFromBeforeItsReplacementReplacesItsSuccessor(t *testing.T) {
 	testkit.Must(t, s.run())
 	s.wantRejoined("remove 77", "add learner abc")
 }
+
+func TestAnInterruptedRejoinKeepsTheRoleOfASpare(t *testing.T) {
+	for _, c := range []struct {
+		name     string
+		promoted bool // the spare has become a voter
+		wiped    bool
+	}{
+		{"a spare", false, false},
+		{"a wiped spare", false, true},
+		{"a promoted spare", true, false},
+		{"a wiped promoted spare", true, true},
+	} {
+		for _, fail := range []string{"remove", "add", ""} {
+			s := newRejoinFixture(t)
+			s.fakeCluster.fail = fail
+			if !c.promoted {
+				s.fakeCluster.all[2].Learner = true
+				s.fakeCluster.all = append(s.fakeCluster.all, member.Member{ID: 4, Name: "n4", PeerURLs: []string{"http://10.0.0.4:2380"}})
+			}
+			if c.wiped {
+				testkit.Must(t, os.RemoveAll(filepath.Join(s.options.DataDir, "member")))
+			}
+			s.adjust = func(r *rejoin) {
+				r.spare = true
+				for i := range r.old.Members {
+					r.old.Members[i].Learner = !c.promoted
+				}
+			}
+			if err := s.run(); errors.Is(err, errLost) != (fail != "") {
+				t.Fatalf("%s, interrupted at %q: %v", c.name, fail, err)
+			}
+			testkit.Must(t, s.run())
+			if note := testkit.Value(bootstrap.ReadRejoin(s.options.DataDir))(t); note.Promote != c.promoted {
+				t.Errorf("%s, interrupted at %q: promote is %v", c.name, fail, note.Promote)
+			}
+		}
+	}
+}
