@@ -187,6 +187,17 @@ func intentOf(v *state.View) Intent {
 	return max(Intent(l.TTL-intentTTL), 1)
 }
 
+// Owed reports whether autopilot is about to promote a spare in place of a voter that has been removed.
+func Owed(v *state.View) bool {
+	var voters []member.ID
+	for _, m := range v.Members.Members() {
+		if !m.Learner {
+			voters = append(voters, m.ID)
+		}
+	}
+	return intentOf(v) == IntentFor(voters)
+}
+
 // Role returns what this member reports about itself to the others.
 func (p *Pilot) Role() *rolling.Role {
 	c := p.Replica.Status().Condition
@@ -250,10 +261,12 @@ func (p *Pilot) Spares(ctx context.Context, members []member.Member) (n int, err
 	}
 	p.roles.query(ctx, p.connected(p.Replica.View()))
 	for _, m := range members {
-		if m.ID == p.ID || !m.HasRun() {
+		role, _ := p.roles.of(m.ID)
+		if m.ID == p.ID { // A spare adds learners when it helps with an auto-rejoin.
+			role = p.Role()
+		} else if !m.HasRun() {
 			continue
 		}
-		role, _ := p.roles.of(m.ID)
 		if role == nil || !role.Autopilot && !role.Spare {
 			err = fmt.Errorf("spares count toward the limit, because %s does not report that autopilot is enabled", m.Name)
 		} else if role.Spare && m.Learner {

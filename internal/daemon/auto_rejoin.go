@@ -15,6 +15,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 
 	"kvd/internal/api"
+	"kvd/internal/autopilot"
 	"kvd/internal/bootstrap"
 	"kvd/internal/bootstrap/autorejoin"
 	"kvd/internal/config"
@@ -196,6 +197,7 @@ type rejoinCluster struct {
 func (c rejoinCluster) State() autorejoin.Peer {
 	view, status := c.local.replica.View(), c.local.replica.Status()
 	p := autorejoin.Peer{State: autorejoin.Running, Cluster: c.id, Members: view.Members.Members(), Removed: view.Members.RemovedIDs()}
+	p.Promoting = autopilot.Owed(view)
 	// Without pre-vote, a member raises its term even if no other member has started.
 	p.Elections = c.preVote && status.Term > member.BootstrapTerm || status.Leader != 0 || status.Commit > uint64(len(p.Members))
 	for _, m := range p.Members {

@@ -60,6 +60,8 @@ type Peer struct {
 	Connected   []member.ID `json:"connected,omitempty"` // including the peer itself
 	Corrupt     []member.ID `json:"corrupt,omitempty"`   // the members with a CORRUPT alarm; 0 is the whole cluster
 	MaxLearners int         `json:"max-learners,omitempty"`
+	// Promoting is true if autopilot is about to promote a spare in place of a removed voter.
+	Promoting bool `json:"promoting,omitempty"`
 }
 
 func (p Peer) report() member.Report { return member.Report{Cluster: p.Cluster, Members: p.Members} }

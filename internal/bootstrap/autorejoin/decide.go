@@ -191,6 +191,8 @@ func (o Observation) resume(p Peer) Decision {
 		return stayOut("another member has taken this one's place")
 	case o.Now.Sub(i.recorded()) > intentLifetime:
 		return stayOut("the replacement of this member was interrupted more than a day ago")
+	case i.Promote && p.Promoting:
+		return waitf("autopilot is promoting a spare in place of a removed voter")
 	}
 	if d, full := p.checkLearners(0); full && p.Obstacle == "" {
 		return d

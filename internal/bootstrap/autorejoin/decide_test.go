@@ -230,3 +230,14 @@ func TestAMemberThatAnOperatorAddedStarts(t *testing.T) {
 	o.Peers[1].Members = wiped().Peers[0].Members
 	expect(t, o, Wait, "not confirmed a quorum")
 }
+
+func TestAVoterLeavesItsPlaceToASpareThatIsBeingPromoted(t *testing.T) {
+	o := wiped()
+	p := &o.Peers[0]
+	p.Members, p.MaxLearners = append(p.Members, learner(4, "d")), 2
+	advance(t, &o, Add)
+	p.Promoting = true
+	expect(t, o, Wait, "autopilot is promoting a spare")
+	p.Members[2].Learner, p.Promoting = false, false
+	expect(t, o, Blocked, "another member has taken this one's place")
+}
