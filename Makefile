@@ -212,6 +212,11 @@ fuzz: ## run each fuzz target on FUZZTIME (5000x) inputs, or FUZZFILES (300x) if
 explore: build oracle ## run the randomized tests with new seeds for FOR (10m), or until one fails
 	@tools/explore $(or $(FOR),10m)
 
+.PHONY: churn
+churn: build ## run EVENTS (200) random failures against a self-healing cluster; OLD_KVD names an older kvd to upgrade from; needs root
+	cd test && $(BUILT) KVD_CHURN_EVENTS=$(or $(EVENTS),200) $(if $(OLD_KVD),KVD_TEST_OLD_KVD=$(abspath $(OLD_KVD))) \
+		$(GO) test -vet=off -count=1 -timeout 24h -v -run '^TestChurn' ./robust
+
 .PHONY: soak
 soak: ## inject random faults into five members, then into a single member, for SOAK (10m) each; needs root
 	cd test && KVD_TEST_EXPLORE=1 KVD_ROBUST_SOAK=$(or $(SOAK),10m) $(GO) test -count=1 -timeout 24h -v -run '^TestSoak' ./robust

@@ -14,6 +14,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/internal/autopilot"
+	"kvd/internal/bootstrap"
 	"kvd/internal/member"
 	"kvd/internal/restart"
 	"kvd/internal/testkit"
@@ -209,4 +210,55 @@ func TestSpareTakesOverFromASignerBesideATieBreaker(t *testing.T) {
 	two.Kill()
 	awaitSigners(t, []*managed{spare}, 1)
 	awaitSigners(t, []*managed{small}, 0)
+}
+
+// Only the spare can help the wiped member, and it must not count itself toward max-learners.
+func TestSpareHelpsWithAnAutoRejoin(t *testing.T) {
+	t.Parallel()
+	kvd := oracle.Kvd(t)
+	c := oracle.StartCluster(t, []oracle.Binary{kvd}, oracle.ClusterOptions{Args: []string{"--autopilot"}})
+	spare := c.AddMember(kvd, oracle.Options{Learner: true, Args: []string{"--spare", "--auto-rejoin"}})
+	client, lost := c.Client(t, 0), c.Members[2]
+	old := awaitMembers(t, client, "m1", "m2", "m3", "m4*")["m3"]
+	lost.Kill()
+	testkit.Must(t, os.RemoveAll(lost.DataDir))
+	lost.Args = append(slices.Clone(lost.Args), "--auto-rejoin")
+	lost.Relaunch()
+	spare.WaitLog(fmt.Sprintf("its member %x was replaced", old))
+	awaitMembers(t, client, "m1", "m2", "m3", "m4*")
+}
+
+func TestAReplacementWithTheBuiltInCAKeepsTheRole(t *testing.T) {
+	t.Parallel()
+	hosts := newManagedCluster(t)
+	one, three := hosts[0], hosts[2]
+	invite := func() string { return token.FindString(one.MustKvctl("cluster", "invite")) }
+	promotes := func(h *oracle.Host) bool { return testkit.Value(bootstrap.ReadRejoin(h.DataFile("")))(t).Promote }
+
+	// A spare that is replaced without --spare stays a spare, also if the command is repeated.
+	spare := oracle.NewHost(t, "spare")
+	spare.KvdCluster("join", invite(), "--spare")
+	for range 2 {
+		testkit.Must(t, os.RemoveAll(spare.DataFile("")))
+		spare.KvdCluster("join", invite())
+		if promotes(spare) {
+			t.Fatal("the spare is to be promoted")
+		}
+	}
+	one.removeMember(testkit.Value(bootstrap.ReadRejoin(spare.DataFile("")))(t).Member.String())
+
+	// A spare does not replace a voter.
+	three.Kill()
+	fresh, word := oracle.NewHost(t, "three"), invite()
+	testkit.Retry(t, "the join is rejected", func(context.Context) error {
+		out, err := oracle.Kvd(t).Run(t, "cluster", "join", word, "--spare", "--config-file="+fresh.ConfigFile, "--name=three", "--address="+fresh.IP,
+			"--peer-port="+fresh.PeerPort, "--client-port="+fresh.ClientPort, "--no-start", "--yes")
+		if err == nil {
+			t.Fatalf("a spare has replaced the voter: %s", out)
+		}
+		if !strings.Contains(out, "omit --spare to take its place") {
+			return fmt.Errorf("%w: %s", err, out)
+		}
+		return nil
+	})
 }

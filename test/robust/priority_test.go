@@ -3,6 +3,7 @@ package robust
 import (
 	"context"
 	"fmt"
+	"regexp"
 	"strings"
 	"testing"
 
@@ -73,6 +74,35 @@ func TestPreferredMemberObtainsLeadershipFromEtcd(t *testing.T) {
 		if c.Leader() == c.Members[2] { // It won an election, or has not logged the transfer yet.
 			c.MoveLeader(0)
 		}
+		return false
+	})
+}
+
+// Without priorities, the leader would choose the voter that has been connected the longest.
+func TestAStoppingLeaderChoosesItsSuccessorByPriority(t *testing.T) {
+	t.Parallel()
+	const leader, oldest, preferred = 0, 1, 2
+	c := newCluster(t, clusterConfig{size: 3, args: []string{"--dead-after=2s"}, place: func(i int, o *oracle.Options) {
+		o.Args = append(o.Args, fmt.Sprintf("--leader-priority=%d", []int{leader: 3, oldest: 1, preferred: 2}[i]))
+	}})
+	var id uint64
+	testkit.Retry(t, "the preferred member reports its ID", func(ctx context.Context) error {
+		status, err := c.status(ctx, preferred)
+		id = status.GetHeader().GetMemberId()
+		return err
+	})
+	transfer := regexp.MustCompile(fmt.Sprintf(`transferred leadership\W+to\W+%x\b`, id))
+	// A stall can make the preferred member unavailable at the decisive moment.
+	testkit.Eventually(t, "the leader hands over to the preferred member", func() bool {
+		testkit.Eventually(t, "the first member is the leader", func() bool { return c.leader() == leader })
+		c.kill(preferred)
+		c.launch(preferred)
+		c.waitServing(preferred)
+		c.members[leader].Stop()
+		if transfer.MatchString(c.members[leader].Log()) {
+			return true
+		}
+		c.launch(leader)
 		return false
 	})
 }

@@ -1,0 +1,291 @@
+package robust
+
+import (
+	"context"
+	"fmt"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc"
+
+	"kvd/internal/testkit"
+	"kvd/test/oracle"
+)
+
+const (
+	fleetVoters  = 3
+	fleetSize    = fleetVoters + 1
+	fleetClients = 3
+)
+
+// A fleet is three voters and a spare with all self-healing options. Its only operator is a
+// supervisor that restarts failed processes, and a supplier that adds a fresh spare once the last
+// one has been promoted.
+//
+// A fresh host takes the number and the client URL of the host that it succeeds, as it would behind
+// a load balancer. The spare is marked as gone, because a learner serves no clients.
+type fleet struct {
+	*cluster
+	deadAfter time.Duration
+	disks     [fleetSize]*syncFilter
+	conns     [fleetSize]*grpc.ClientConn
+	traffic   *load // nil until the first load has begun
+
+	supplied int // the number of hosts so far
+	restarts int // by the supervisor
+	turn     int // see nextVoter
+}
+
+// newFleet starts a fleet. If oldKvd is not empty, the voters begin on that binary.
+func newFleet(t *testing.T, deadAfter time.Duration, oldKvd string) *fleet {
+	t.Helper()
+	f := &fleet{cluster: newCluster(t, clusterConfig{server: oracle.Kvd(t)}), deadAfter: deadAfter}
+	for i := range fleetSize {
+		f.disks[i] = newSyncFilter(t)
+	}
+	for i := range fleetVoters {
+		f.members = append(f.members, f.newHost(i))
+		if oldKvd != "" {
+			f.members[i].bin = oracle.Binary{Name: "kvd", Path: oldKvd}
+		}
+	}
+	for i, host := range f.members {
+		host.options.Cluster = f.initialCluster()
+		f.boot(i)
+		f.conns[i] = host.Dial(fastReconnect)
+	}
+	f.members = append(f.members, f.newHost(fleetVoters))
+	f.addSpare(fleetVoters)
+	f.conns[fleetVoters] = f.members[fleetVoters].Dial(fastReconnect)
+	f.awaitHealed()
+	return f
+}
+
+// newHost returns a host that has never run.
+func (f *fleet) newHost(i int) *node {
+	host := &node{options: f.memberOptions(f.supplied), bin: f.bin}
+	host.options.Spawn = f.disks[i].spawn
+	f.supplied++
+	return host
+}
+
+func socketOf(o oracle.Options) string { return filepath.Join(filepath.Dir(o.DataDir), "kvd.sock") }
+
+// initialCluster lists all hosts at their configured peer URLs.
+func (f *fleet) initialCluster() string {
+	var all []string
+	for _, host := range f.members {
+		all = append(all, host.options.Name+"="+host.options.PeerURL)
+	}
+	return strings.Join(all, ",")
+}
+
+// boot starts the process of a host with its current configuration. All its processes share a log.
+func (f *fleet) boot(i int) {
+	f.t.Helper()
+	host := f.members[i]
+	o := host.options
+	o.Args = append(slices.Clone(o.Args), "--snapshot-count=500", "--snapshot-catchup-entries=200", "--local-socket="+socketOf(o))
+	if host.bin == f.bin {
+		priority := [fleetSize]int{2, 1, 0, 1}[i]
+		o.Args = append(o.Args, "--auto-rejoin", "--auto-rejoin-interval=0s", "--autopilot", "--dead-after="+f.deadAfter.String(),
+			fmt.Sprintf("--leader-priority=%d", priority))
+	}
+	f.t.Logf("%s %s boots", time.Now().Format("15:04:05.000"), o.Name)
+	process := host.Member
+	if process == nil {
+		process = oracle.Launch(f.t, host.bin, o)
+	} else {
+		process.Binary, process.Args, process.PeerURL, process.Cluster = host.bin, o.Args, o.PeerURL, o.Cluster
+		process.Relaunch()
+	}
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	host.Member, host.up = process, true
+	host.life++
+}
+
+// anyHost returns a random host that has power.
+func (f *fleet) anyHost() int {
+	for {
+		if i := f.IntN(fleetSize); f.members[i].up {
+			return i
+		}
+	}
+}
+
+func (f *fleet) anyVoter() int {
+	voters := f.running()
+	return voters[f.IntN(len(voters))]
+}
+
+// nextVoter returns the voters that have power in turn. It leaves the seeded sequence alone, because
+// the number of calls depends on timing.
+func (f *fleet) nextVoter() int {
+	voters := f.running()
+	f.turn++
+	return voters[f.turn%len(voters)]
+}
+
+// oldHost returns a host that runs the older version, or -1.
+func (f *fleet) oldHost() int {
+	return slices.IndexFunc(f.members, func(host *node) bool { return host.bin != f.bin })
+}
+
+// await is testkit.Retry under the supervisor.
+func (f *fleet) await(what string, try func(context.Context) error) {
+	f.t.Helper()
+	testkit.Retry(f.t, what, func(ctx context.Context) error {
+		f.supervise()
+		return try(ctx)
+	})
+}
+
+// supervise applies Restart= and RestartPreventExitStatus= of the systemd unit. A restart must not
+// hide a crash, so any status that kvd does not choose fails the test.
+func (f *fleet) supervise() {
+	f.t.Helper()
+	for i, host := range f.members {
+		if !host.up || host.Running() {
+			continue
+		}
+		switch exit := host.WaitExit(); exit.ExitCode() {
+		case 0, 65, 78:
+		case 1:
+			f.t.Logf("%s has failed", host.Name)
+			f.restarts++
+			f.boot(i)
+		default:
+			f.t.Fatalf("%s has crashed: %s", host.Name, exit)
+		}
+	}
+}
+
+// awaitHealed waits until the hosts are three voters that accept writes, and a spare.
+func (f *fleet) awaitHealed() {
+	f.t.Helper()
+	var before [fleetSize]int64
+	for i := range before {
+		before[i] = f.acknowledged(i)
+	}
+	for {
+		replaced := -1
+		f.await("the cluster heals", func(ctx context.Context) error {
+			list, err := pb.NewClusterClient(f.conns[f.nextVoter()]).MemberList(ctx, &pb.MemberListRequest{Linearizable: true})
+			if err != nil {
+				return err
+			}
+			replaced = f.replacedHost(list.Members)
+			if err := f.checkMembers(ctx, list.Members, replaced); err != nil || replaced >= 0 {
+				return err
+			}
+			for _, i := range f.running() {
+				// Each client may have had one response on its way.
+				if f.traffic != nil && f.acknowledged(i) <= before[i]+fleetClients {
+					return fmt.Errorf("%s acknowledges no writes", f.members[i].Name)
+				}
+			}
+			return nil
+		})
+		if replaced < 0 {
+			return
+		}
+		f.discard(replaced)
+		f.addSpare(replaced)
+	}
+}
+
+func (f *fleet) acknowledged(i int) int64 {
+	if f.traffic == nil {
+		return 0
+	}
+	return f.traffic.acked[i].Load()
+}
+
+// replacedHost returns the former voter whose place the spare has taken, or -1. That host must be
+// dead, or have noticed its removal.
+func (f *fleet) replacedHost(list []*pb.Member) int {
+	if len(list) != fleetVoters || slices.ContainsFunc(list, (*pb.Member).GetIsLearner) {
+		return -1
+	}
+	return slices.IndexFunc(f.members, func(host *node) bool {
+		if host.gone || slices.ContainsFunc(list, func(m *pb.Member) bool { return m.Name == host.Name }) {
+			return false
+		}
+		log := host.Log()
+		return !host.up || strings.Contains(log, "so it stays out") || !host.Running() && strings.Contains(log, "removed from the cluster")
+	})
+}
+
+// checkMembers returns an error unless the list consists of the hosts other than replaced, each of
+// them runs as the listed member, and three of them vote. It then records which host is the spare.
+func (f *fleet) checkMembers(ctx context.Context, list []*pb.Member, replaced int) error {
+	voters := slices.DeleteFunc(slices.Clone(list), (*pb.Member).GetIsLearner)
+	if len(voters) != fleetVoters || len(list) > fleetSize {
+		return fmt.Errorf("the cluster has %d voters: %v", len(voters), list)
+	}
+	spare := replaced
+	for i, host := range f.members {
+		if i == replaced {
+			continue
+		}
+		at := slices.IndexFunc(list, func(m *pb.Member) bool {
+			return m.Name == host.Name && slices.Equal(m.PeerURLs, []string{host.options.PeerURL})
+		})
+		if at < 0 {
+			return fmt.Errorf("%s at %s is not among %v", host.Name, host.options.PeerURL, list)
+		}
+		status, err := pb.NewMaintenanceClient(f.conns[i]).Status(ctx, &pb.StatusRequest{})
+		switch {
+		case err != nil:
+			return fmt.Errorf("%s: %w", host.Name, err)
+		case status.Header.MemberId != list[at].ID || status.IsLearner != list[at].IsLearner || status.Leader == 0:
+			return fmt.Errorf("%s is listed as %v, but reports %v", host.Name, list[at], status)
+		case status.IsLearner && !host.gone:
+			return fmt.Errorf("%s has lost its vote", host.Name)
+		case status.IsLearner:
+			spare = i
+		}
+	}
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	for i, host := range f.members {
+		host.gone = i == spare
+	}
+	return nil
+}
+
+// discard exchanges a host that autopilot has replaced for a fresh one.
+func (f *fleet) discard(i int) {
+	f.kill(i)
+	old, fresh := f.members[i], f.newHost(i)
+	f.t.Logf("%s the spare has replaced %s", time.Now().Format("15:04:05.000"), old.Name)
+	fresh.options.ClientURL, fresh.life = old.options.ClientURL, old.life
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.members[i] = fresh
+}
+
+// addSpare adds a fresh host as the guide to self-healing describes for static configuration.
+func (f *fleet) addSpare(i int) {
+	f.t.Helper()
+	host := f.members[i]
+	f.mu.Lock()
+	host.gone = true
+	f.mu.Unlock()
+	f.await("a spare is added", func(ctx context.Context) error {
+		return errOf(add(ctx, pb.NewClusterClient(f.conns[f.nextVoter()]), host.options.PeerURL, true))
+	})
+	for _, voter := range f.running() { // The spare may fetch the member list from any of them.
+		f.await("the voters know the spare", func(ctx context.Context) error {
+			return errOf(pb.NewClusterClient(f.conns[voter]).MemberList(ctx, &pb.MemberListRequest{Linearizable: true}))
+		})
+	}
+	host.options.Cluster, host.options.Existing = f.initialCluster(), true
+	host.options.Args = append(host.options.Args, "--spare")
+	f.boot(i)
+}
