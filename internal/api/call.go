@@ -27,7 +27,8 @@ type dispatcher struct {
 	inflight *admission.InflightLimiter
 	traced   bool         // whether OpenTelemetry tracing is enabled
 	handlers rpc.Handlers // the RPCs of all services
-	callPool sync.Pool    // of *unaryCall; only calls that completed inline are reused
+	polls    recentPolls
+	callPool sync.Pool // of *unaryCall; only calls that completed inline are reused
 }
 
 // A method is one registered RPC, with its access rule and counters.
@@ -36,6 +37,7 @@ type method struct {
 	name       string // /package.Service/Method
 	rule       rule
 	info       rpc.Method
+	fromUI     bool // the web UI performs the operation without an RPC
 	*methodCounters
 	// handle serves a unary call. It may return deferred in place of a reply.
 	handle func(call *unaryCall, in []byte) (any, error)

@@ -58,6 +58,7 @@ func (call *unaryCall) Answer(result any, err error) {
 		call.respond(nil, toStatus(err))
 		return
 	}
+	recordBranch(call, result)
 	c := call.method.dispatcher
 	if r, ok := withValues(result); ok {
 		c.commands.respondWithValues(call, r)

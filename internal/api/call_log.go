@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"slices"
 	"strconv"
 	"strings"
 	"time"
@@ -14,6 +15,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/rpc"
+	"kvd/internal/state"
 	"kvd/internal/systemd"
 )
 
@@ -22,7 +24,7 @@ const messageAudit = "6e9a3b0c51f14c0e9d2d1f7f0a5b7c40"
 
 // audit logs a request if Options.Audit selects it.
 func (m *method) audit(ctx context.Context, request any, err error) {
-	if !m.audited(request, err) {
+	if !m.audited(request, err) || m.repeatsPoll(ctx, request, err) {
 		return
 	}
 	attrs := append([]slog.Attr{systemd.Message(messageAudit)}, m.logAttrs(ctx, request, err)...)
@@ -74,10 +76,32 @@ func (m *method) logAttrs(ctx context.Context, request any, err error) []slog.At
 	all := []slog.Attr{
 		slog.String("method", m.name), slog.String("user", who), slog.String("remote", remote),
 	}
-	if s := spans(request); s != "" {
+	branch := ""
+	if call, ok := ctx.(*unaryCall); ok && m.name == rpc.Txn {
+		branch = call.branch
+	}
+	if s := spans(request, branch); s != "" {
 		all = append(all, slog.String("span", s))
 	}
-	return append(all, slog.String("code", status.Code(err).String()))
+	all = append(all, slog.String("code", status.Code(err).String()))
+	if branch != "" {
+		all = append(all, slog.String("branch", branch))
+	}
+	return all
+}
+
+// recordBranch stores in the call of ctx which branch has run, if result is that of a transaction.
+func recordBranch(ctx context.Context, result any) {
+	txn, ok := result.(*state.TxnReply)
+	if !ok {
+		return
+	}
+	if call, ok := unaryCallOf(ctx); ok {
+		call.branch = "else"
+		if txn.Succeeded {
+			call.branch = "then"
+		}
+	}
 }
 
 // callerName returns the caller's user name or certificate name, and its address.
@@ -107,21 +131,44 @@ const (
 	maxSpanKeyBytes = 128 // bytes logged per key
 )
 
-// spans describes the keys, ranges and leases that a request refers to. It never includes values.
-func spans(request any) string {
-	var all []string
-	more := 0
+// spans describes the keys, ranges and leases that a request refers to, in the request's order. It
+// never includes values. If there are more than maxSpans, it keeps those with the lowest rankOf.
+func spans(request any, branch string) string {
+	type entry struct {
+		position int
+		text     string
+	}
+	var byRank [3][]entry
+	total := 0
 	eachSpan(request, func(s string) {
-		if len(all) == maxSpans {
-			more++
-			return
+		if rank := rankOf(s, branch); len(byRank[rank]) < maxSpans {
+			byRank[rank] = append(byRank[rank], entry{total, s})
 		}
-		all = append(all, s)
+		total++
 	})
-	if more > 0 {
-		all = append(all, fmt.Sprintf("and %d more", more))
+	kept := slices.Concat(byRank[:]...)[:min(total, maxSpans)]
+	slices.SortFunc(kept, func(a, b entry) int { return a.position - b.position })
+	var all []string
+	for _, e := range kept {
+		all = append(all, e.text)
+	}
+	if total > maxSpans {
+		all = append(all, fmt.Sprintf("and %d more", total-maxSpans))
 	}
 	return strings.Join(all, ", ")
+}
+
+// rankOf ranks a description from eachSpan: 0 for a write in the branch that has run, 1 for any other
+// write of a transaction, and 2 for everything else.
+func rankOf(description, branch string) int {
+	own, operation, _ := strings.Cut(description, " ")
+	switch {
+	case !strings.HasPrefix(operation, "put ") && !strings.HasPrefix(operation, "delete "):
+		return 2
+	case own == branch:
+		return 0
+	}
+	return 1
 }
 
 // eachSpan calls visit with a description of each object that a request refers to.

@@ -58,6 +58,7 @@ type unaryCall struct {
 	priority               admission.Priority // of the in-flight slot
 	holdsSlot              bool
 	reserved               *admission.Reservation // memory for the response to a write; may be nil
+	branch                 string                 // "then" or "else", once a transaction has run
 
 	// The remaining fields are used only by calls that method.start has created.
 	responder    rpc.Responder

@@ -228,6 +228,7 @@ func (k *kv) readTxn(ctx context.Context, r *pb.TxnRequest, barrier bool) (any, 
 		m.memory.Release()
 		return nil, err
 	}
+	recordBranch(ctx, reply)
 	return encodeReserved(reply, k.header(v), m.memory), nil
 }
 

@@ -55,6 +55,7 @@ func (p *proposer) propose(ctx context.Context, req *state.Request, raw []byte) 
 
 // encodeResult encodes the result of a command.
 func (p *proposer) encodeResult(ctx context.Context, result any) (any, error) {
+	recordBranch(ctx, result)
 	if r, ok := withValues(result); ok {
 		return p.encodeValues(ctx, r)
 	}

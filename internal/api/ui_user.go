@@ -75,7 +75,7 @@ func (u UIUser) callContext(ctx context.Context) context.Context {
 }
 
 func (u UIUser) audit(ctx context.Context, name string, request any, err error) {
-	m := method{dispatcher: u.s.dispatcher, name: name, info: rpc.MethodOf(name)}
+	m := method{dispatcher: u.s.dispatcher, name: name, info: rpc.MethodOf(name), fromUI: true}
 	m.audit(ctx, request, err)
 }
 

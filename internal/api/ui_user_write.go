@@ -14,6 +14,25 @@ import (
 // requires.
 func (u UIUser) MayWrite(span mvcc.Span) bool { return u.permitWrite(span) == nil }
 
+// MayWriteAny reports whether MayWrite is true for at least one key.
+func (u UIUser) MayWriteAny() bool {
+	if u.Admin() {
+		return true
+	}
+	// If a readable and a writable span overlap, one of them contains the first key of the other.
+	users := u.s.member.View().Users
+	roles, _ := users.RolesOf(u.name)
+	for _, role := range roles {
+		granted, _ := users.Permissions(role)
+		for _, p := range granted {
+			if u.MayWrite(mvcc.Span{Key: p.Key}) {
+				return true
+			}
+		}
+	}
+	return false
+}
+
 // CheckWrite is like MayWrite for a write that the user has requested. It records a denial in the
 // audit log.
 func (u UIUser) CheckWrite(ctx context.Context, span mvcc.Span) error {

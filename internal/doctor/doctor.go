@@ -214,7 +214,11 @@ func timeRead(ctx context.Context, c *Client, m *Member) readTime {
 	var took []time.Duration
 	for i := range 4 {
 		begun := time.Now()
-		_, err := client.Get(ctx, "health", clientv3.WithCountOnly())
+		if c.Passive { // This read is linearizable too, and is not audited as a denial for users without the key.
+			_, err = client.MemberList(ctx)
+		} else {
+			_, err = client.Get(ctx, "health", clientv3.WithCountOnly())
+		}
 		if err != nil && !IsPermission(err) {
 			return readTime{err: err}
 		}

@@ -13,9 +13,12 @@ import (
 // API server fail to list a resource, so even new keys are rejected.
 const kubernetesPrefix = "/registry/"
 
+// kubernetesCompactionKey is the key through which the API servers coordinate compactions.
+const kubernetesCompactionKey = "compact_rev_key"
+
 // checkNotKubernetes returns an error if a key or its value belongs to Kubernetes.
 func checkNotKubernetes(key string, value []byte) error {
-	if !strings.HasPrefix(key, kubernetesPrefix) && !isKubernetesObject(value) {
+	if !strings.HasPrefix(key, kubernetesPrefix) && key != kubernetesCompactionKey && !isKubernetesObject(value) {
 		return nil
 	}
 	return &userError{

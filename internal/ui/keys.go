@@ -10,6 +10,7 @@ import (
 type keysResponse struct {
 	browse.Listing
 	Deletable bool `json:"deletable,omitempty"` // the user is offered to delete the prefix
+	Creatable bool `json:"creatable,omitempty"` // the user is offered to create a key
 }
 
 func (p *Server) listKeys(ctx context.Context, v api.UIUser, q browse.ListRequest) (a keysResponse, err error) {
@@ -17,5 +18,6 @@ func (p *Server) listKeys(ctx context.Context, v api.UIUser, q browse.ListReques
 	prefix := string(q.Prefix)
 	a.Deletable = p.d.AllowEdit && prefix != "" && len(a.Entries) > 0 &&
 		v.MayWrite(spanOf(browse.Prefix(prefix))) && checkNotKubernetes(prefix, nil) == nil
+	a.Creatable = p.d.AllowEdit && v.MayWriteAny()
 	return a, err
 }

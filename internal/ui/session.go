@@ -111,14 +111,13 @@ func (at port) signOut(w http.ResponseWriter, r *http.Request) {
 
 // userResponse identifies the UI user and the member that serves the web UI.
 type userResponse struct {
-	Member  string `json:"member"`
-	User    string `json:"user"` // empty if authentication is disabled
-	Admin   bool   `json:"admin"`
-	Editing bool   `json:"editing"` // the operator has enabled editing
+	Member string `json:"member"`
+	User   string `json:"user"` // empty if authentication is disabled
+	Admin  bool   `json:"admin"`
 }
 
 func (p *Server) showUser(_ context.Context, v api.UIUser, _ struct{}) (userResponse, error) {
-	a := userResponse{Member: browse.Escape(p.d.Name), Admin: v.Admin(), Editing: p.d.AllowEdit}
+	a := userResponse{Member: browse.Escape(p.d.Name), Admin: v.Admin()}
 	if p.d.View().Users.Enabled() {
 		a.User = browse.Escape(v.Name())
 	}

@@ -15,6 +15,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/test/bufconn"
 
 	"kvd/internal/api"
@@ -154,8 +155,13 @@ func (r *routes) dial(endpoints ...string) (*clientv3.Client, error) {
 	} else {
 		config.TLS, config.Token = r.tls(false), r.token
 	}
-	config.DialOptions = []grpc.DialOption{grpc.WithContextDialer(dial)}
+	config.DialOptions = []grpc.DialOption{grpc.WithContextDialer(dial), grpc.WithChainUnaryInterceptor(markAsPoll)}
 	return clientv3.New(config)
+}
+
+// markAsPoll keeps the members from auditing every repetition of a status request.
+func markAsPoll(ctx context.Context, method string, request, reply any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption) error {
+	return invoke(metadata.AppendToOutgoingContext(ctx, api.PollKey, "true"), method, request, reply, conn, options...)
 }
 
 func (r *routes) reach(ctx context.Context, endpoint string) error {

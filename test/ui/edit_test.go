@@ -166,6 +166,36 @@ func TestKeysAreCreatedDeletedAndRestored(t *testing.T) {
 	m.expect("/app/exact", exact)
 }
 
+func TestAnExistingKeyAndALostResponseAreExplained(t *testing.T) {
+	t.Parallel()
+	b := newTab(t)
+	m := start(t, allowEdit)
+	m.put("/app/t ", `{"a":1}`)
+	b.open(m.link())
+	b.press("Keys")
+	b.press("New key")
+	b.enter("[name=key]", "/app/t \t{broken")
+	b.press("Review changes")
+	b.sees("#edit", "This key already exists", `- {"a":1}`, "valid JSON, but your text is not")
+
+	// The next save reaches the member, but its response is replaced as a reverse proxy would replace it.
+	b.eval(`(original => window.fetch = async (url, options) => {
+		const response = await original(url, options);
+		if (url !== 'api/put') return response;
+		window.fetch = original;
+		return new Response('<h1>Gateway Timeout</h1>', { status: 504 });
+	})(window.fetch.bind(window))`)
+	b.press("Save")
+	b.sees("#edit", "may or may not have been applied")
+	m.expect("/app/t ", "{broken")
+	b.press("Save")
+	b.sees("#outcome", "The key already has your text, saved at revision 3.")
+	b.sees("#comparison", `- {"a":1}`, "+ {broken")
+	b.sees("h1", `/app/t\x20`)
+	b.press("app/")
+	b.sees("#keys", `t\x20`)
+}
+
 func TestEditingIsOffByDefault(t *testing.T) {
 	t.Parallel()
 	m := start(t)
@@ -187,6 +217,7 @@ func TestTheMemberEnforcesTheRulesOfEditing(t *testing.T) {
 	for _, request := range [][2]string{
 		{"put", `{"key":"/k8s/live","revision":"4","text":"x"}`},
 		{"put", `{"key":"/registry/pods/new","text":"x"}`},
+		{"put", `{"key":"compact_rev_key","text":"1"}`},
 		{"put", `{"key":"/forged","text":"k8s\\x00","escaped":true}`},
 		{"delete", `{"key":"/k8s/live","revision":"4"}`},
 		{"restore", `{"key":"/k8s/live","revision":"4","source":"1"}`},
@@ -241,6 +272,10 @@ func TestTheMemberEnforcesTheRulesOfEditing(t *testing.T) {
 		const request = `{"key":"%[1]s","revision":"5","source":"1","prefix":"%[1]s","confirmation":"%[1]s"}`
 		alice.gets(view, fmt.Sprintf(request, "/app/large"), 403, "Your roles cannot change")
 		bob.gets(view, fmt.Sprintf(request, "/tmp/gone"), 403, "Your roles cannot change")
+	}
+	bob.gets("keys", `{}`, 200, `"creatable":true`)
+	if status, response := alice.post("keys", `{}`); status != 200 || strings.Contains(response, "creatable") {
+		t.Errorf("a user who can write nothing got %d %s", status, response)
 	}
 	bob.gets("put", `{"key":"/app/second"}`, 200, "revision")
 	bob.gets("put", `{"key":"/app/third"}`, 422, "limit")

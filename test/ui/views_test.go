@@ -223,6 +223,37 @@ func TestPollingAddsNothingToTheRaftLog(t *testing.T) {
 	})
 }
 
+func TestPollingAddsNothingToTheAuditLog(t *testing.T) {
+	t.Parallel()
+	_, members := startThree(t, func(_ *member, o *oracle.Options) { o.Args = append(o.Args, "--audit-log=all") })
+	m := members[0]
+	m.kvctl("put /app/a 1 --lease", m.grant())
+	m.enableUsers()
+	users := []caller{
+		m.caller().signedIn(`{"user":"root","password":"rootsecret"}`),
+		m.caller().signedIn(`{"user":"alice","password":"alicesecret"}`),
+	}
+	records := func(text string) (n int) {
+		for _, m := range members {
+			n += strings.Count(m.Log(), text)
+		}
+		return n
+	}
+	// The users alternate, so no survey is served from the cache.
+	testkit.Eventually(t, "a round of polling without an audit record", func() bool {
+		before := records("code")
+		for _, user := range users {
+			for _, view := range []string{"cluster", "findings", "curves", "keys", "key", "changes", "leases", "locks", "access", "usage"} {
+				user.post(view, `{"key":"/app/a"}`)
+			}
+		}
+		return records("/Status") > 0 && records("code") == before
+	})
+	if records(`\"health\"`) > 0 {
+		t.Errorf("the health checks have read a key:\n%s", m.Log())
+	}
+}
+
 func TestAnExpiredTokenDoesNotMakeMembersLookDown(t *testing.T) {
 	t.Parallel()
 	_, members := startThree(t, func(_ *member, o *oracle.Options) { o.Args = append(o.Args, "--auth-token-ttl=10") })

@@ -74,8 +74,10 @@ export function bytes(n) {
 }
 
 export function duration(seconds) {
-  for (const [unit, length] of [['day', 86400], ['hour', 3600], ['minute', 60]]) {
-    if (seconds >= 2 * length) return plural(Math.floor(seconds / length), unit);
+  for (const [unit, length, smaller, part] of [['day', 86400, 'hour', 3600], ['hour', 3600, 'minute', 60], ['minute', 60]]) {
+    if (seconds < 2 * length) continue;
+    const rest = smaller && seconds < 10 * length ? Math.floor(seconds % length / part) : 0;
+    return plural(Math.floor(seconds / length), unit) + (rest ? ` ${plural(rest, smaller)}` : '');
   }
   return plural(Math.floor(seconds), 'second');
 }

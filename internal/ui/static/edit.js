@@ -3,7 +3,7 @@
 import { sideBySide } from './diff.js';
 import { bytes, count, faint, field, fill, form, h, plural, refused } from './dom.js';
 import { post, show } from './member.js';
-import { banner, button, dataInput, mono } from './parts.js';
+import { banner, button, dataInput, keyName, mono } from './parts.js';
 
 /** @typedef {import('./parts.js').Context} Context */
 
@@ -22,6 +22,25 @@ import { banner, button, dataInput, mono } from './parts.js';
 /** @typedef {{key?: string, prefix?: string, source?: string, above: object, outcome?: Outcome}} Place */
 
 const conflict = 409;
+
+const unknownOutcome = 'The member\'s response did not arrive, so the change may or may not have been applied. It is safe to try again.';
+const conflictAfterUnknown = 'Nothing was changed this time, because the data has changed, possibly through your earlier attempt. Open the view again to see the current data.';
+
+/**
+ * Reports whether a write that failed with an error may have been applied nevertheless.
+ * @param {{silent?: boolean, status?: number}} error
+ */
+const mayBeApplied = error => error.silent === true || error.status === 503;
+
+/** @param {string} text */
+function isJSON(text) {
+  try {
+    JSON.parse(text);
+    return true;
+  } catch {
+    return false;
+  }
+}
 
 /**
  * The edits that are not saved yet, by user and key. They survive leaving the view and signing in again.
@@ -51,10 +70,15 @@ function outcomeOf(text, key, { revision, deleted }) {
  * @param {() => Promise<void>} write
  */
 function writeButton(text, kind, status, write) {
+  let uncertain = false; // an earlier attempt may have been applied
   const element = /** @type {HTMLButtonElement} */ (button(text, async () => {
     element.disabled = true;
     fill(status);
-    await write().catch(error => fill(status, refused(error)));
+    await write().catch(error => {
+      if (error.silent) fill(status, banner('warn', unknownOutcome));
+      else fill(status, uncertain && error.status === conflict ? banner('warn', conflictAfterUnknown) : refused(error));
+      uncertain ||= mayBeApplied(error);
+    });
     element.disabled = false;
   }, kind));
   return element;
@@ -89,7 +113,7 @@ export function editView(place, context) {
     const base = unsaved.get(id)?.base ?? (place.key ? await post('draft', { key: place.key }, context.signal) : { text: '', revision: '0' });
     return editor(place, context, id, base);
   });
-  return [h('h1', null, place.key ? ['Edit ', mono(place.key)] : 'New key'), body];
+  return [h('h1', null, place.key ? ['Edit ', keyName(place.key)] : 'New key'), body];
 }
 
 /**
@@ -104,6 +128,7 @@ function editor(place, { go, signal }, id, base) {
   const text = /** @type {HTMLTextAreaElement} */ (h('textarea', { name: 'value', rows: 14, spellcheck: 'false', autocapitalize: 'off' }));
   const escapes = faint('This value has bytes that a text field cannot hold. They are written as \\xff, a carriage return as \\x0d, and a backslash as \\\\.');
   const [review, status] = [h('div', { id: 'review' }), h('div', { role: 'alert' })];
+  let uncertain = false; // an earlier save may have been applied
   text.value = unsaved.get(id)?.text ?? base.text;
   escapes.toggleAttribute('hidden', !base.escaped);
 
@@ -115,35 +140,63 @@ function editor(place, { go, signal }, id, base) {
 
   function compare() {
     const exists = base.revision !== '0';
+    const breaksJSON = /^\s*[[{]/.test(base.text) && isJSON(base.text) && !isJSON(text.value);
     fill(status);
     if (exists && text.value === base.text) fill(review, faint('The value is unchanged.'));
     else fill(review, h('h2', null, 'Changes'), sideBySide(exists ? `revision ${base.revision}` : 'no key', base.text, 'your text', text.value),
-      writeButton('Save', 'primary', status, save));
+      breaksJSON && banner('warn', 'The current value is valid JSON, but your text is not.'), writeButton('Save', 'primary', status, save));
     review.scrollIntoView({ block: 'nearest' });
   }
 
-  // rebase compares the user's text with the version that another client has written.
+  // rebase compares the user's text with the key's current version. It does nothing and returns false
+  // if the user has changed the name meanwhile.
   async function rebase() {
-    const current = await post('draft', { key: name.value, escaped: base.escaped }, signal);
+    const key = name.value;
+    const current = await post('draft', { key, escaped: base.escaped }, signal);
+    if (key !== name.value) return false;
     if (current.escaped && !base.escaped) text.value = text.value.replaceAll('\\', '\\\\');
     base = current;
     escapes.toggleAttribute('hidden', !base.escaped);
     remember();
     compare();
-    fill(status, banner('warn', base.revision === '0'
-      ? 'Not saved: another client has deleted this key. Your text is kept. Saving again creates the key without a lease.'
-      : `Not saved: another client wrote this key at revision ${base.revision}. Your text is kept. Saving again replaces that version.`));
+    return true;
+  }
+
+  async function reviewNewKey() {
+    try {
+      if (await rebase() && base.revision !== '0') fill(status, banner('warn', 'This key already exists. Saving replaces its value.'));
+    } catch (error) {
+      fill(status, refused(error));
+    }
+  }
+
+  function describeConflict() {
+    if (base.revision === '0') return 'Not saved: another client has deleted this key. Your text is kept. Saving again creates the key without a lease.';
+    const cause = uncertain
+      ? `this key was written at revision ${base.revision}, possibly by your earlier attempt`
+      : `another client wrote this key at revision ${base.revision}`;
+    return `Not saved: ${cause}. Your text is kept. Saving again replaces that version.`;
+  }
+
+  /**
+   * @param {string} key
+   * @param {Outcome} outcome
+   */
+  function finish(key, outcome) {
+    unsaved.delete(id);
+    if (!signal.aborted) go({ view: 'key', key, above: place.above, outcome });
   }
 
   async function save() {
     const key = name.value;
     try {
-      const written = await post('put', { key, text: text.value, escaped: base.escaped, revision: base.revision });
-      unsaved.delete(id);
-      if (!signal.aborted) go({ view: 'key', key, above: place.above, outcome: outcomeOf('Saved', key, written) });
+      finish(key, outcomeOf('Saved', key, await post('put', { key, text: text.value, escaped: base.escaped, revision: base.revision })));
     } catch (error) {
+      uncertain ||= mayBeApplied(error);
       if (error.status !== conflict) throw error;
-      await rebase();
+      if (!await rebase()) return;
+      if (base.revision !== '0' && base.text === text.value) finish(key, { text: `The key already has your text, saved at revision ${base.revision}.` });
+      else fill(status, banner('warn', describeConflict()));
     }
   }
 
@@ -157,7 +210,7 @@ function editor(place, { go, signal }, id, base) {
     base = { text: '', escaped: base.escaped, revision: '0' };
     remember();
   });
-  const fields = form(compare, !place.key && field('Key', name), field('Value', text), escapes,
+  const fields = form(place.key ? compare : reviewNewKey, !place.key && field('Key', name), field('Value', text), escapes,
     h('div', { class: 'row' }, h('button', null, 'Review changes'), button('Cancel', cancel)));
   fields.classList.add('stack');
   return [fields, status, review];
@@ -183,7 +236,7 @@ export function deleteView({ key, above }, { go, signal }) {
       h('div', { class: 'row' }, writeButton('Delete this key', 'danger', status, remove), button('Cancel', () => go({ view: 'key', key, above }))),
     ];
   });
-  return [h('h1', null, 'Delete ', mono(key)), body, status];
+  return [h('h1', null, 'Delete ', keyName(key)), body, status];
 }
 
 /**
@@ -206,7 +259,7 @@ export function restoreView({ key, source, above }, { go, signal }) {
       h('div', { class: 'row' }, writeButton('Restore', 'primary', status, restore), button('Cancel', () => go({ view: 'key', key, above }))),
     ];
   });
-  return [h('h1', null, 'Restore ', mono(key)), body, status];
+  return [h('h1', null, 'Restore ', keyName(key)), body, status];
 }
 
 /**

@@ -3,7 +3,7 @@ import { sideBySide } from './diff.js';
 import { bytes, count, duration, facts, faint, fill, fillKeepingFocus, h, link, moment, refused, row, table } from './dom.js';
 import { outcomeBanner } from './edit.js';
 import { post, follow, poll, show } from './member.js';
-import { banner, button, keyName, mono, title } from './parts.js';
+import { banner, breadcrumbs, button, keyName, mono, title } from './parts.js';
 import { linkButton } from './share.js';
 
 const formatNames = { json: 'JSON', yaml: 'YAML', text: 'text', hex: 'hex' };
@@ -78,6 +78,7 @@ export function keyView(place, { go, signal }) {
   else refresh();
 
   function compare(left, right) {
+    if (!comparison.hasChildNodes()) fill(comparison, faint('Comparing the versions…'));
     show(comparison, signal, async () => {
       const b = await read(right, format);
       const a = await read(left, b.format);
@@ -87,6 +88,7 @@ export function keyView(place, { go, signal }) {
 
   return [
     h('p', null, link(`back to the ${above.view}`, () => go(above))),
+    breadcrumbs(key, above.separator ?? '/', go),
     title(h('h1', null, keyName(key)), linkButton(key, shared), actions), shared, outcomeBanner(place, { go }), news, value, past,
   ];
 }

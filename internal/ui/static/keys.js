@@ -5,7 +5,7 @@ import { outcomeBanner } from './edit.js';
 import { post, follow } from './member.js';
 import { button, empty, keyName, title } from './parts.js';
 
-export function keysView(place, { go, visitor, signal }) {
+export function keysView(place, { go, signal }) {
   const { prefix = '', separator = '/', from = '' } = place;
   const above = { view: 'keys', prefix, separator, from };
   const open = (prefix, from) => go({ view: 'keys', prefix, separator, from });
@@ -14,10 +14,12 @@ export function keysView(place, { go, visitor, signal }) {
   const [begins, parts] = [input('prefix', prefix), input('separator', separator, 4)];
   const page = h('div', { id: 'keys' });
   const deletePrefix = button('Delete prefix', () => go({ view: 'deletePrefix', prefix, above }), 'danger');
-  deletePrefix.hidden = true;
+  const newKey = button('New key', () => go({ view: 'edit', prefix, above }), 'primary');
+  deletePrefix.hidden = newKey.hidden = true;
   follow(page, signal, 5, async () => {
     const a = await post('keys', { prefix, separator, from }, signal);
     deletePrefix.hidden = !a.deletable;
+    newKey.hidden = !a.creatable;
     const cells = e => [
       link(keyName(e.name, e.folder), () => e.folder ? open(e.key) : openKey(e.key)),
       e.folder && [e.more && 'over ', count(e.keys)],
@@ -34,8 +36,7 @@ export function keysView(place, { go, visitor, signal }) {
   });
   return [
     title(h('h1', null, 'Keys', prefix && h('span', { class: 'spoken' }, ` with prefix ${prefix}`)),
-      prefix && button('Search here', () => go({ view: 'search', prefix })), deletePrefix,
-      visitor.editing && button('New key', () => go({ view: 'edit', prefix, above }), 'primary')),
+      prefix && button('Search here', () => go({ view: 'search', prefix })), deletePrefix, newKey),
     outcomeBanner(place, { go }),
     form(() => go({ view: 'keys', prefix: begins.value, separator: parts.value }),
       field('Key prefix', begins, true), field('Separator', parts), h('button', null, 'Show')),

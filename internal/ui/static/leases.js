@@ -1,5 +1,5 @@
 // The leases with their keys, and the locks and elections that are built on leases.
-import { count, duration, faint, field, form, h, link, table } from './dom.js';
+import { command, count, duration, faint, field, form, h, link, table } from './dom.js';
 import { follow, post } from './member.js';
 import { badge, button, dataInput, empty, keyLink, listing, mono } from './parts.js';
 
@@ -21,7 +21,8 @@ export function leasesView(place, { go, signal }) {
     mono(lease.id), duration(lease.granted), remaining(lease.left),
     lease.count === 0 ? 'none' : h('ul', null,
       lease.keys.map(key => h('li', null, keyLink(key, place, go))),
-      lease.count > lease.keys.length && h('li', { class: 'faint' }, `and ${count(lease.count - lease.keys.length)} more`)),
+      lease.count > lease.keys.length && h('li', { class: 'faint' }, `and ${count(lease.count - lease.keys.length)} more`,
+        command(`kvctl lease timetolive --keys ${lease.id}`))),
   ];
   const make = async () => {
     const page = await post('leases', { from: place.from }, signal);

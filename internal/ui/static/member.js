@@ -22,6 +22,12 @@ export async function post(path, question = {}, signal, long) {
     response = await fetch(`api/${path}`, { method: 'POST', headers, body: JSON.stringify(question), signal: AbortSignal.any(signals) });
     answer = await response.json();
   } catch {
+    answer = undefined;
+  }
+  if (response && !response.ok && !answer?.problem) {
+    throw Object.assign(new Error(`A proxy responded with status ${response.status} in place of the member.`), { silent: true });
+  }
+  if (answer === undefined) {
     throw Object.assign(new Error('The member does not respond at this address. It has stopped, or has closed the port. Get a new link on its host.'),
       { command: 'kvctl ui', silent: true });
   }

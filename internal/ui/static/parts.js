@@ -5,7 +5,7 @@ import { h, link } from './dom.js';
  * What the frame passes to every view.
  * @typedef {object} Context
  * @property {(place: object) => void} go opens another view
- * @property {{member: string, user: string, admin: boolean, editing: boolean}} visitor
+ * @property {{member: string, user: string, admin: boolean}} visitor
  * @property {AbortSignal} signal is aborted when the user leaves the view
  */
 
@@ -63,12 +63,31 @@ export const dataInput = (name, value, required = false) => /** @type {HTMLInput
   h('input', { name, value, required, autocomplete: 'off', autocapitalize: 'off', spellcheck: 'false' }));
 
 /**
- * Returns the name of a key or folder for use in a link. A blank name is spelled out, because it
- * could be neither seen nor announced.
+ * Returns the name of a key or folder for use in a link. Leading and trailing spaces are spelled
+ * out, because they could be neither seen nor announced.
  * @param {string} name
  * @param {boolean} [folder]
  */
-export const keyName = (name, folder) => h('span', { class: folder ? 'key folder' : 'key' }, name.trim() ? name : name.replaceAll(' ', '\\x20'));
+export const keyName = (name, folder) => h('span', { class: folder ? 'key folder' : 'key' }, name.replace(/^ +| +$/g, spaces => '\\x20'.repeat(spaces.length)));
+
+/**
+ * Returns links to the folders that contain a key.
+ * @param {string} key
+ * @param {string} separator
+ * @param {Context['go']} go
+ */
+export function breadcrumbs(key, separator, go) {
+  const open = (/** @type {string} */ prefix) => () => go({ view: 'keys', prefix, separator });
+  const links = [link('all keys', open(''))];
+  let start = 0;
+  for (const { 0: character, index } of key.matchAll(/\\x..|\\\\|./gsu)) { // an escape is never split
+    const end = index + separator.length;
+    if (index < start || end >= key.length || separator.length < character.length || !key.startsWith(separator, index)) continue;
+    links.push(link(keyName(key.slice(start, end)), open(key.slice(0, end))));
+    start = end;
+  }
+  return h('nav', { 'aria-label': 'Parent folders', class: 'row crumbs' }, links);
+}
 
 /**
  * Returns a link that opens a key.
