@@ -27,7 +27,7 @@ function box(m) {
   return h('li', { class: m.up ? 'box' : 'box down' },
     h('h3', null, h('span', null, m.name), ' ', badge(!well ? 'wrong' : m.role === 'leader' ? 'well' : 'faint', m.role)),
     facts(
-      ['version', m.program],
+      ['version', /^\d/.test(m.program) ? `unknown (etcd API ${m.program})` : m.program], // without metrics, only the API version is known
       ['lag', m.up && (m.lag === undefined ? 'unknown' : m.lag ? plural(m.lag, 'entry', 'entries') : 'none')],
       ['database', m.up && (m.quota > 0 ? `${bytes(m.used)} of ${bytes(m.quota)}` : bytes(m.used))],
       ['certificate', m.certificate && certificate(m.certificate)],
