@@ -20,7 +20,7 @@ import (
 )
 
 const (
-	// AsideMark, followed by a timestamp, ends the name of every directory that was set aside.
+	// AsideMark and a timestamp end the name of every directory that was set aside.
 	AsideMark = ".bad-"
 	// AsidePrefix is the name prefix of member directories that were set aside.
 	AsidePrefix = "member" + AsideMark
