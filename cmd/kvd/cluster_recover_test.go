@@ -1,10 +1,14 @@
 package main
 
 import (
+	"fmt"
+	"net"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"regexp"
 	"strings"
+	"sync"
 	"testing"
 
 	"kvd/internal/member"
@@ -57,12 +61,14 @@ func TestRecoverFromASnapshot(t *testing.T) {
 	ends(t, one.typed(t, "recover", "--yes", from, "--replace=1"), 78, "not a member of cluster 1")
 	ends(t, one.typed(t, "recover", "--yes", from, "--revision=2"), 78, "single point in time")
 	fresh := newServiceHost(t, "fresh")
-	ends(t, fresh.typed(t, "recover", "--yes", from), 1, "the cluster may be alive")
+	ends(t, fresh.typed(t, "recover", "--yes", from), 1, "the cluster may be alive", "kvd cluster join TOKEN")
 
 	damaged := []byte(testkit.Read(t, file))
 	damaged[len(damaged)-1]++
 	testkit.Must(t, os.WriteFile(file+".bad", damaged, 0o600))
 	ends(t, one.typed(t, "recover", "--yes", from+".bad", "--replace="+first), 1, "nothing was changed", "digest")
+	testkit.Must(t, os.WriteFile(file+".gz", append([]byte{0x1f, 0x8b, 8, 0}, damaged...), 0o600))
+	ends(t, one.typed(t, "recover", "--yes", from+".gz", "--replace="+first), 1, "is compressed")
 	testkit.Value(two.client(t).Put(limited(t), "still", "alive"))(t)
 
 	ends(t, one.typed(t, "recover", "--yes", from, "--replace="+first), 0, "Removed member two", "member.bad-", "kvd cluster join kvd1-")
@@ -81,10 +87,71 @@ func TestRecoverFromASnapshot(t *testing.T) {
 		t.Errorf("the clusters are %s, %s and %s; after revision %d, the last returns %v", first, second, third, later, got)
 	}
 
+	// This is what a run leaves if it is interrupted after it has moved the data aside.
+	one.service(t, "stop")
+	testkit.Must(t, os.Rename(filepath.Join(one.data(), "member"), filepath.Join(one.data(), "member.bad-interrupted")))
+	ends(t, one.typed(t, "recover", "--yes", from), 0)
+	if now := testkit.Value(one.client(t).Get(limited(t), "later"))(t).Header.Revision; now <= got.Header.Revision {
+		t.Errorf("the revision has gone from %d to %d", got.Header.Revision, now)
+	}
+
 	one.service(t, "stop")
 	two.service(t, "stop")
 	ends(t, fresh.typed(t, "recover", "--yes", from), 0, "create a new CA", "kvd cluster join kvd1-")
 	fresh.wantGreeting(t)
+}
+
+func TestARecoveryYieldsToOneOnAnotherHost(t *testing.T) {
+	t.Parallel()
+	one, two := newPair(t)
+	from := "--from=" + one.snapshot(t)
+	one.service(t, "stop")
+	two.service(t, "stop")
+	// The other host's command begins while this one waits for confirmation.
+	for _, args := range [][]string{{"recover"}, {"recover", from}} {
+		waiting := one.typed(t, append(args, "--no-start")...)
+		keyboard, terminal := testkit.Terminal(t, 0)
+		waiting.Stdin = terminal
+		p := launch(t, waiting)
+		p.hear(t, "are lost")
+
+		rival := testkit.Value(new(net.ListenConfig).Listen(t.Context(), "tcp", net.JoinHostPort(two.address, two.peerPort)))(t)
+		var serving sync.WaitGroup
+		serving.Go(func() {
+			for conn, err := rival.Accept(); err == nil; conn, err = rival.Accept() {
+				fmt.Fprintln(conn, "kvd: a recovery is in progress: rival")
+				conn.Close()
+			}
+		})
+		testkit.Value(keyboard.WriteString("yes\n"))(t)
+		p.wantStatus(t, 1, "nothing was changed", "two at https://", "keeps its data")
+		rival.Close()
+		serving.Wait()
+		if !one.has("member/wal")() || one.has("member/kvd/force-next")() || one.has("member/kvd/restored-from")() {
+			t.Errorf("%q has changed the data", args)
+		}
+	}
+}
+
+func TestARestoreDoesNotFormASecondCluster(t *testing.T) {
+	t.Parallel()
+	one, two := newPair(t)
+	three := newServiceHost(t, "three")
+	ends(t, three.typed(t, "join", tokenWord.FindString(ends(t, one.typed(t, "create"), 0))), 0)
+	file := one.snapshot(t)
+	restore := func(dir string) *exec.Cmd {
+		return command(t, []string{"KVD_CONFIG_FILE=" + three.file}, "snapshot", "restore", file, "--data-dir="+dir)
+	}
+	three.service(t, "stop")
+	ends(t, three.typed(t, "recover", "--yes", "--from="+file), 78, "this host's member is stopped; start it")
+	testkit.Must(t, os.RemoveAll(filepath.Join(three.data(), "member")))
+	ends(t, restore(three.data()), 1, "has quorum", "second cluster")
+	testkit.Must(t, os.RemoveAll(three.data()))
+	ends(t, restore(three.data()), 1, "still accepts connections", "second cluster")
+	ends(t, restore(t.TempDir()), 0)
+	one.service(t, "stop")
+	two.service(t, "stop")
+	ends(t, restore(three.data()), 0)
 }
 
 func TestAnInterruptedRecoveryContinues(t *testing.T) {

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"context"
 	"fmt"
 	"os"
 	"slices"
@@ -14,6 +15,7 @@ import (
 	"kvd/internal/daemon"
 	"kvd/internal/offline"
 	"kvd/internal/peer"
+	"kvd/internal/provision"
 )
 
 // defaultBump is about a week of writes at 1500 per second, which is probably more than a cluster
@@ -105,12 +107,23 @@ func runSnapshotRestore(t *tool, cmd *cobra.Command, f *restoreFlags, args []str
 	}
 	ctx, stop := cli.InterruptContext()
 	defer stop()
-	made, err := r.Run(ctx, o)
+	made, err := runRestore(ctx, &r, o)
 	if err != nil {
 		return explainCancel(err)
 	}
 	reportRestored(t, &r, made, "file")
 	return nil
+}
+
+// runRestore performs a restore. If the target is the data directory of this host's configured member,
+// it first asks that member's cluster.
+func runRestore(ctx context.Context, r *offline.Restore, o offline.Options) (offline.Outcome, error) {
+	if c := config.OfDataDir(r.Member.DataDir, os.Environ(), os.ReadFile); c != nil {
+		if err := provision.CheckRestore(ctx, c, r, o); err != nil {
+			return offline.Outcome{}, err
+		}
+	}
+	return r.Run(ctx, o)
 }
 
 // describeMember fills in the new member from the flags. The caller must call done after the restore.

@@ -57,6 +57,9 @@ func (e *examination) checkMembers(r *report) {
 				}
 				r.add(Note, m.Label()+" is a learner and does not vote", remedy)
 			}
+		case m.obscured:
+			r.add(Problem, fmt.Sprintf("%s at %s cannot be queried from here: %s", m.Label(), m.Endpoint, Reason(m.Err)), e.accessRemedy()).
+				about(m).dueTo(cause{"certificates", m.GetID()})
 		case m.GetName() == "":
 			r.add(Warning, fmt.Sprintf("member %x (%s) was added but has never started", m.GetID(), strings.Join(m.GetPeerURLs(), ",")), e.remedyForUnstarted(m)).about(m)
 		default:
@@ -87,7 +90,7 @@ func (e *examination) remedyForUnstarted(m *Member) string {
 	if e.HasAuthority() {
 		start = "run kvd cluster join again on the member's host"
 	}
-	if !e.canChange() {
+	if !e.canChange() && !e.obscured {
 		return start + ". The member cannot be removed without quorum. If it will never start, run 'kvd cluster recover' on the host of a member that has the data"
 	}
 	return fmt.Sprintf("%s, or remove it with `kvctl member remove %x`", start, m.GetID())
@@ -111,6 +114,9 @@ func (e *examination) checkQuorum(r *report) {
 	voters, up := e.voters()
 	quorum, spare := voters/2+1, e.spareVoters()
 	switch {
+	case e.obscured:
+		r.add(Fine, "the cluster has quorum: a request through the Raft log succeeded", "")
+		return
 	case e.losingQuorum():
 		r.add(Problem, "writes still succeed, but quorum depends on a member that will soon stop accepting them",
 			"start the members that are down, and repair those that cannot write").dueTo(causeOfLostVoter(e.Cluster))
@@ -142,6 +148,9 @@ func (e *examination) checkQuorum(r *report) {
 
 func (e *examination) checkLeader(r *report) {
 	leader := e.Leader()
+	if leader == nil && e.obscured {
+		return
+	}
 	if leader == nil {
 		r.add(Problem, "the cluster has no leader", "a quorum of voters must be up and able to reach each other's peer URLs. If elections keep failing, check the network and the disks").
 			dueTo(causeOfNoLeader(e.Cluster))

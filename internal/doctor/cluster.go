@@ -27,6 +27,8 @@ type Cluster struct {
 	AuthErr   error
 
 	passive bool // no request was sent through the Raft log
+	// obscured means that the cluster has proved its quorum, although too few voters answer this client.
+	obscured bool
 }
 
 // Outsider is an endpoint that does not belong to the surveyed cluster.
@@ -44,6 +46,7 @@ type Member struct {
 	ClientCertificate Validity // of the certificate served to clients
 	PeerCertificate   Validity // of the certificate served to peers
 
+	obscured bool // it does not answer this client, but may be up; see Cluster.obscured
 	position position
 	stall    symptom.Symptom // observed by the survey; zero if none
 	metrics  *metrics        // nil if unavailable
@@ -67,6 +70,8 @@ func (m *Member) Up() bool { return m.Status != nil }
 // Role returns the member's current role as one word.
 func (m *Member) Role() string {
 	switch {
+	case m.obscured:
+		return "unknown"
 	case !m.Up():
 		return "down"
 	case leads(m.Status):
@@ -266,6 +271,8 @@ func (v *Cluster) Health() string {
 	switch {
 	case len(v.Outsiders) > 0:
 		return fmt.Sprintf("SEVERAL CLUSTERS: %s %s", v.Outsiders[0].Endpoint, v.Outsiders[0].Why)
+	case v.obscured:
+		return fmt.Sprintf("UNKNOWN: the cluster has quorum, but only %d of %d voters can be queried from here; %s", up, all, v.accessRemedy())
 	case up < quorum:
 		return fmt.Sprintf("NO QUORUM: %s, but quorum requires %d", v.votersUp(), quorum)
 	case v.losingQuorum():

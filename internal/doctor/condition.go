@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/dustin/go-humanize/english"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
@@ -57,6 +58,25 @@ func (v *Cluster) spareVoters() int {
 func (v *Cluster) losingQuorum() bool {
 	all, up := v.voters()
 	return v.spareVoters() < 0 && up > all/2 && v.Leader() != nil && v.AlarmsErr == nil
+}
+
+// noteObscured records whether the members that do not answer must include running voters, because a
+// request through the Raft log has succeeded without a quorum of those that do.
+func (v *Cluster) noteObscured() {
+	all, up := v.voters()
+	v.obscured = up <= all/2 && !v.passive && v.AlarmsErr == nil &&
+		slices.ContainsFunc(v.up(), func(m *Member) bool { return m.Status.GetLeader() != 0 })
+	for _, m := range v.Members {
+		m.obscured = v.obscured && !m.Up() && m.GetName() != ""
+	}
+}
+
+// accessRemedy tells the user how to reach the members of an obscured cluster.
+func (v *Cluster) accessRemedy() string {
+	if slices.ContainsFunc(v.Members, func(m *Member) bool { return m.obscured && strings.HasPrefix(m.Endpoint, "https://") }) {
+		return "the other members use TLS, so pass --cacert, --cert and --key, and check that their client URLs are reachable"
+	}
+	return "check that the other members' client URLs are reachable from this host"
 }
 
 // FailuresTolerated returns how many more voters may fail before writes stop.

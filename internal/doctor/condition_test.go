@@ -262,3 +262,25 @@ func TestADatabaseThatHangsDuringTheHashIsReported(t *testing.T) {
 		}
 	})
 }
+
+func TestMembersThatDoNotAnswerThisClientAreNoQuorumLoss(t *testing.T) {
+	e := well(3)
+	for _, i := range []int{0, 2} {
+		e.down(i, context.DeadlineExceeded)
+		e.Members[i].Endpoint = "https://m:2379"
+	}
+	e.noteObscured()
+	if got := e.Health(); !strings.HasPrefix(got, "UNKNOWN: the cluster has quorum") || !strings.Contains(got, "--cacert, --cert and --key") {
+		t.Error(got)
+	}
+	for _, f := range e.diagnose() {
+		if text := fmt.Sprint(f); strings.Contains(text, "writes fail") || strings.Contains(text, "recover") || strings.Contains(text, "no leader") {
+			t.Error(text)
+		}
+	}
+	e.timeOutLog()
+	e.noteObscured()
+	if got := e.Health(); !strings.HasPrefix(got, "NO QUORUM") {
+		t.Error(got)
+	}
+}

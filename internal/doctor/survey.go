@@ -82,6 +82,7 @@ func survey(ctx context.Context, c *Client, sources []string) (*Cluster, []endpo
 		}
 	}
 	v.probe(ctx, c, client, clients)
+	v.noteObscured()
 	v.At = time.Now()
 	return v, results, nil
 }

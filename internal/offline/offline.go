@@ -54,12 +54,8 @@ func (o *Options) open(ctx context.Context, path string) (file *store.File, err 
 	case info.Size() == 0:
 		return nil, fmt.Errorf("%s %w; use another copy, and check whether the disk was full", path, errEmpty)
 	}
-	program, err := decompressorOf(path)
-	switch {
-	case err != nil:
+	if err := checkUncompressed(path); err != nil {
 		return nil, err
-	case program != "":
-		return nil, fmt.Errorf("%s is compressed; decompress it first: %s", path, program)
 	}
 	err = await(ctx, o.Timeout, store.ErrLocked, func() error {
 		file, err = store.Open(path, store.Options{ReadOnly: true, Timeout: 1, OnCopyProgress: func(done, total int64) {
@@ -72,6 +68,15 @@ func (o *Options) open(ctx context.Context, path string) (file *store.File, err 
 			datadir.ErrHeld, datadir.HolderOf(path), path)
 	}
 	return file, err
+}
+
+// checkUncompressed returns an error that names the decompressor if a file is compressed.
+func checkUncompressed(path string) error {
+	program, err := decompressorOf(path)
+	if err == nil && program != "" {
+		err = fmt.Errorf("%s is compressed; decompress it first: %s", path, program)
+	}
+	return err
 }
 
 // openForWriting opens a member's database, and locks out all other processes until release is

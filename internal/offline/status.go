@@ -97,6 +97,9 @@ func hasDigest(size int64) bool { return size%sector == sha256.Size }
 
 // VerifyDigest checks a snapshot against the SHA-256 digest at its end.
 func VerifyDigest(path string, o *Options) error {
+	if err := checkUncompressed(path); err != nil {
+		return err
+	}
 	file, err := os.Open(path)
 	if err != nil {
 		return err

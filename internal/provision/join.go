@@ -57,6 +57,9 @@ func joinAction(ctx context.Context, s setup, token pki.Token) (action, []error)
 	if preview != nil {
 		r := &replacement{Preview: preview, reason: j.whyUnfit(ctx, preview, sameCA)}
 		empty := s.data.member == 0 && s.data.damage == nil && (trusted == nil || sameCA || o.external != nil)
+		if err := j.checkOldCluster(ctx, r); err != nil {
+			return nil, []error{err}
+		}
 		if r.reason != "" || empty && (r.Replaces != 0 || o.mode == modeRejoin) {
 			return j.run, j.planReplacement(r)
 		}
@@ -171,6 +174,7 @@ func (j *join) run(ctx context.Context) error {
 	if err := j.install(ctx, response); err != nil {
 		return withRepeatHint(err)
 	}
+	defer j.warnOfMissingBackup(response.Settings) // The last lines are the ones that users read.
 	if j.options.NoStart && (j.config.stale || !j.member.isRunning()) {
 		j.askForStart()
 		return nil

@@ -33,6 +33,19 @@ func (j *join) adoptBackup(ctx context.Context, shared map[string]string) error 
 	return j.config.write(replacedComment, changes...)
 }
 
+// warnOfMissingBackup tells the user how to give this host the cluster's backup targets, if it has none.
+// Adopting them is not safe: without the cluster's backup-key-file, the host would upload plaintext.
+func (j *join) warnOfMissingBackup(shared map[string]string) {
+	theirs := shared[backupOption]
+	if theirs == "" || len(j.config.Backup.Targets) > 0 {
+		return
+	}
+	j.Printf("\nWarning: the cluster has a continuous backup, but this host does not. BACKUPS STOP WHILE THIS MEMBER LEADS.\n"+
+		"Add this line to %s:\n\n  backup = [\"%s\"]\n\n"+
+		"Copy backup-key-file, the credentials and the unit's ReadWritePaths= from another host, if it has them.\nThen run \"systemctl restart %s\".",
+		j.config.path, strings.ReplaceAll(theirs, ",", `", "`), j.service.unit)
+}
+
 // isNewDirectory reports whether target is a directory outside all of the old targets.
 func isNewDirectory(target string, old []string) bool {
 	return strings.HasPrefix(target, "file:") && !slices.ContainsFunc(old, func(parent string) bool {

@@ -16,6 +16,7 @@ import (
 	"kvd/internal/member"
 	"kvd/internal/offline"
 	"kvd/internal/pki"
+	"kvd/internal/wal"
 )
 
 // exitedUnfit is the reason for replacing a member that the service has given up on.
@@ -112,6 +113,23 @@ func (j *join) isSuperseded(ctx context.Context, p *pki.Preview, sameCA bool) bo
 		}
 	}
 	return up == 0 || up+1 <= len(known)/2 // This member would count if it were started.
+}
+
+// checkOldCluster returns an error if r would take the local member out of another cluster that is
+// still in use.
+func (j *join) checkOldCluster(ctx context.Context, r *replacement) error {
+	if r.reason == "" || j.data.member == 0 || r.Standing == pki.StandingMember || r.Standing == pki.StandingCorrupt {
+		return nil
+	}
+	id, err := wal.IdentityOf(j.data.layout.Paths().Log)
+	if err != nil {
+		return err
+	}
+	var next []member.Member
+	for _, p := range r.Cluster {
+		next = append(next, member.Member{PeerURLs: p.PeerURLs})
+	}
+	return j.checkMayLeave(ctx, localState{id: j.data.member, cluster: member.ClusterID(id.Cluster), members: j.knownMembers(ctx), running: j.member.isRunning()}, next)
 }
 
 // createdToken reports whether m is another member whose address is in the token.

@@ -28,6 +28,7 @@ type recovery struct {
 	setup
 	local  localState
 	others sightings
+	claim  claim
 }
 
 // PlanRecover plans "kvd cluster recover" without --from.
@@ -85,6 +86,9 @@ func (r *recovery) joinAdvice() string {
 	if r.usesTokens() {
 		return `run "kvctl cluster invite" there and "kvd cluster join TOKEN" here`
 	}
+	if r.local.id == 0 && len(r.configuredMembers()) == 0 { // A new host does not know the kind of cluster.
+		return `run "kvctl cluster invite" there and "kvd cluster join TOKEN" here (with static configuration, set up kvd.toml and run "kvd member rejoin")`
+	}
 	return `run "kvd member rejoin" here`
 }
 
@@ -139,6 +143,7 @@ func (r *recovery) errNoData() error {
 }
 
 func (r *recovery) run(ctx context.Context) error {
+	defer r.claim.release()
 	if r.isAlone() {
 		r.Printf("This host already has the only member of cluster %s.", r.local.cluster)
 	} else {
@@ -153,7 +158,7 @@ func (r *recovery) run(ctx context.Context) error {
 	}
 	if !r.isAlone() || r.config.hasChanges() {
 		if err := r.prepareStart(ctx); err != nil {
-			return withRepeatHint(err)
+			return err
 		}
 	}
 	return r.finish(ctx)
@@ -181,12 +186,20 @@ func (r *recovery) showNewCA() {
 // prepareStart stops the member, and arranges for its next start to remove the other members.
 func (r *recovery) prepareStart(ctx context.Context) error {
 	if err := r.stopMember(ctx); err != nil {
+		return withRepeatHint(err)
+	}
+	r.claimPort(ctx)
+	if err := r.checkUnrivaled(ctx); err != nil {
 		return err
 	}
-	if err := r.commitSettings(); err != nil || r.isAlone() {
-		return err
+	err := r.commitSettings()
+	if err == nil && !r.isAlone() {
+		err = r.data.layout.Paths().RequestForce()
 	}
-	return r.data.layout.Paths().RequestForce()
+	if err != nil {
+		return withRepeatHint(err)
+	}
+	return nil
 }
 
 // stopMember stops the service and its sockets, which would start it again.
@@ -244,7 +257,11 @@ func (r *recovery) finish(ctx context.Context) error {
 func (r *recovery) serve(ctx context.Context) error {
 	if !r.options.NoStart {
 		r.Printf("Starting the service.")
-		if err := r.service.launch(ctx); err != nil {
+		if err := r.service.enable(ctx); err != nil {
+			return err
+		}
+		r.claim.release()
+		if err := r.service.await(ctx, startTimeout, "start"); err != nil {
 			return err
 		}
 		if err := r.data.FindOwner(); err != nil { // systemd may have given the directory to the service's user.
@@ -298,7 +315,11 @@ func (m localMember) disarmOthers(ctx context.Context, self member.ID) error {
 // are lost, and returns "" if the user has to restart the member for that.
 func (r *recovery) joinCommand(ctx context.Context) (string, error) {
 	if !r.usesTokens() {
-		return "kvd member rejoin --endpoints=" + strings.Join(config.URLStrings(r.config.Advertise.Client), ","), nil
+		command := "kvd member rejoin --endpoints=" + strings.Join(config.URLStrings(r.config.Advertise.Client), ",")
+		if enabled, _ := r.member.authEnabled(ctx); enabled { // Without the flag, the rejoin asks for it.
+			command += " --user=root"
+		}
+		return command, nil
 	}
 	if r.configured() && !r.member.hasEndpoint(ctx, caEndpoint) {
 		m, problems := newMigration(r.setup)

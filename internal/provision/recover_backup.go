@@ -55,6 +55,18 @@ func newBackupMove(targets []string, now time.Time) backupMove {
 	return m
 }
 
+// newerTarget returns the one of the targets that a restore has put in the place of source, or "".
+func newerTarget(source string, targets []string) string {
+	stem, _ := splitTarget(source)
+	for _, t := range targets {
+		name := strings.TrimRight(target.DisplayURL(t), "/")
+		if its, _ := splitTarget(t); its == stem && name > strings.TrimRight(source, "/") { // The suffixes sort by time.
+			return name
+		}
+	}
+	return ""
+}
+
 // hasRoomBeside reports whether a target can get a sibling on the same storage.
 func hasRoomBeside(text string) bool {
 	if dir := directoryOf(text); dir != "" {

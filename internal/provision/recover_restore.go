@@ -116,7 +116,11 @@ func (r *restoration) checkOldCluster(ctx context.Context, inSource []member.Mem
 	r.others = r.surveyOthers(ctx, l.id, slices.Concat(l.members, r.configuredMembers(), inSource))
 	s, live := r.others.live()
 	r.retire = l.running && (live && s.report.Cluster == l.cluster || r.others.formQuorum(member.Report{Cluster: l.cluster, Members: l.members}, l.id))
+	_, listed := s.report.Member(l.id)
 	switch {
+	case live && listed && !l.running && s.report.Cluster == l.cluster && l.damage == nil:
+		return fmt.Errorf("nothing was changed: %s has quorum in cluster %s, and this host's member is stopped; start it (systemctl start %s); to discard that cluster, then add --replace=%[2]s",
+			s, s.report.Cluster, r.service.unit)
 	case live && (!r.retire || s.report.Cluster != l.cluster):
 		return fmt.Errorf("nothing was changed: %s has quorum in cluster %s, without this host; to join that cluster, %s; to discard it, run this command on that host with --replace=%[2]s",
 			s, s.report.Cluster, r.joinAdvice())
@@ -130,6 +134,7 @@ func (r *restoration) checkOldCluster(ctx context.Context, inSource []member.Mem
 }
 
 func (r *restoration) run(ctx context.Context) error {
+	defer r.claim.release()
 	if err := r.data.prepare(ctx, r.service); err != nil {
 		return err
 	}
@@ -146,6 +151,15 @@ func (r *restoration) run(ctx context.Context) error {
 		r.showPlan(contents)
 		if err := r.Confirm(); err != nil {
 			return err
+		}
+		if err := r.stopOldCluster(ctx); err != nil {
+			return withRepeatHint(err)
+		}
+		r.claimPort(ctx)
+		if !r.retire { // Only one host can have removed all the others.
+			if err := r.checkUnrivaled(ctx); err != nil {
+				return err
+			}
 		}
 		if err := r.replace(ctx, path, contents); err != nil {
 			return withRepeatHint(err)
@@ -197,15 +211,17 @@ func (r *restoration) showPlan(contents offline.Contents) {
 	}
 	r.backup.show(r)
 	r.Printf("All writes after revision %d are lost, including changes to users and roles.", contents.Revision)
+	if newer := newerTarget(r.source.Name, r.config.Backup.Targets); newer != "" {
+		r.Printf("Warning: %s is from before an earlier restore. This host now backs up to %s.\nTo keep the writes since that restore, cancel and run \"kvd cluster recover --from %[2]s\".", r.source.Name, newer)
+	}
 	r.showChanges()
 	if !r.fresh {
 		r.showNewCA()
 	}
 }
 
-// replace puts the restored member in place of the old one. The settings are written first, so that
-// a start after an interruption neither bootstraps an empty cluster nor uses the old backup target.
-func (r *restoration) replace(ctx context.Context, path string, contents offline.Contents) error {
+// stopOldCluster stops the local member, and the other members if the user has asked for that.
+func (r *restoration) stopOldCluster(ctx context.Context) error {
 	if err := r.backup.prepare(ctx, r.setup); err != nil {
 		return err
 	}
@@ -214,16 +230,30 @@ func (r *restoration) replace(ctx context.Context, path string, contents offline
 			return fmt.Errorf("%w; stop kvd on the other hosts instead", err)
 		}
 	}
-	if err := r.stopMember(ctx); err != nil {
-		return err
+	return r.stopMember(ctx)
+}
+
+// highestRevision returns the highest revision that this host is known to have served. It includes
+// the data that was set aside, for example by an interrupted run. An unreadable database counts as
+// empty.
+func (r *restoration) highestRevision(ctx context.Context) (highest int64) {
+	aside, _ := vfs.Glob(filepath.Join(r.data.path, bootstrap.AsidePrefix+"*")) // empty on error
+	for _, dir := range append(aside, r.data.layout.Paths().Member) {
+		old, _ := offline.ContentsOf(ctx, filepath.Join(dir, "snap", "db"), r.source.Files)
+		highest = max(highest, old.Revision)
 	}
+	return highest
+}
+
+// replace puts the restored member in place of the old one. The settings are written first, so that
+// a start after an interruption neither bootstraps an empty cluster nor uses the old backup target.
+func (r *restoration) replace(ctx context.Context, path string, contents offline.Contents) error {
 	if err := r.writeSettings(ctx); err != nil {
 		return err
 	}
 	// Clients of the old cluster, which may itself have been restored, must not see the revision
-	// decrease. An unreadable database counts as empty.
-	old, _ := offline.ContentsOf(ctx, r.data.layout.Paths().Database, r.source.Files)
-	bump := r.source.Bump + uint64(max(old.Revision-contents.Revision, 0))
+	// decrease.
+	bump := r.source.Bump + uint64(max(r.highestRevision(ctx)-contents.Revision, 0))
 	if err := r.setMemberAside(); err != nil {
 		return err
 	}

@@ -102,6 +102,7 @@ type sighting struct {
 	report        member.Report
 	standing      *peer.Standing // nil for etcd, and for kvd up to 1.9
 	quorum        bool           // it has served a linearizable read
+	greeting      string         // of the recovery that holds the port; empty if none
 }
 
 func (s sighting) String() string {
@@ -161,6 +162,13 @@ func sight(ctx context.Context, client *peer.Client, m member.Member) sighting {
 		if errors.Is(s.err, syscall.ENOENT) || errors.Is(s.err, syscall.ECONNREFUSED) || s.err != nil && autorejoin.IsWaiting(ctx, client, url) {
 			s.err = errPortClosed
 		}
+		if s.err != nil && !errors.Is(s.err, errPortClosed) && !errors.Is(s.err, peer.ErrRemoved) {
+			s.greeting = greetingAt(ctx, url)
+		}
+		if s.greeting != "" {
+			s.err = errRecovering
+			break
+		}
 		if s.err != nil {
 			continue
 		}
@@ -212,6 +220,8 @@ func (all sightings) checkAllKnown(join string) error {
 	for _, s := range all {
 		switch {
 		case s.err == nil, errors.Is(s.err, errPortClosed):
+		case errors.Is(s.err, errRecovering):
+			return fmt.Errorf("nothing was changed, because of %s: %w; run this command on one host only, and join the others with the command that it prints", s, s.err)
 		case errors.Is(s.err, peer.ErrRemoved):
 			return fmt.Errorf("nothing was changed: %s is running, and its cluster has continued without this member; to return to that cluster, %s", s, join)
 		default:

@@ -67,6 +67,9 @@ type rejoin struct {
 	confirmed   func() (bool, error)
 	now         func() time.Time
 
+	// mayLeave returns an error if the cluster of the local data is still in use. next holds the
+	// members of the cluster to join. It may be nil.
+	mayLeave func(ctx context.Context, next []member.Member) error
 	// followBackup adopts the backup targets of a restored cluster, and reports whether it did. It
 	// may be nil.
 	followBackup func(ctx context.Context, members []member.Member) bool
@@ -94,10 +97,11 @@ func (r *rejoin) run(ctx context.Context) error {
 	} else if err != nil {
 		return err
 	}
-	if err := r.apply(ctx, p); err != nil {
-		return withRepeatHint(err)
+	err = r.apply(ctx, p)
+	if err == nil || needsLogin(err) {
+		return err
 	}
-	return nil
+	return withRepeatHint(err)
 }
 
 // confirm returns nil if the plan that was just printed may be carried out.
@@ -303,6 +307,13 @@ func (r *rejoin) setDataAside() error {
 	return nil
 }
 
+// needsLogin reports whether the cluster has rejected a request because it did not come from root.
+func needsLogin(err error) bool {
+	return err != nil && slices.ContainsFunc([]error{rpctypes.ErrUserEmpty, rpctypes.ErrPermissionDenied, rpctypes.ErrUserNotFound}, func(denial error) bool {
+		return errors.Is(err, denial) || strings.Contains(err.Error(), rpctypes.ErrorDesc(denial)) // etcd sends some only as text.
+	})
+}
+
 // withAdvice adds a remedy to the errors that an operator can act on.
 func withAdvice(err error) error {
 	switch {
@@ -310,7 +321,7 @@ func withAdvice(err error) error {
 		return fmt.Errorf("%w; promote or remove the other learner first, or, if at least two other voters are running, add this member with --voter", err)
 	case errors.Is(err, rpctypes.ErrUnhealthy), errors.Is(err, rpctypes.ErrMemberNotEnoughStarted):
 		return fmt.Errorf("%w; the change could cause quorum loss; check that the other members are running, and try again", err)
-	case errors.Is(err, rpctypes.ErrUserEmpty), errors.Is(err, rpctypes.ErrPermissionDenied):
+	case needsLogin(err):
 		return fmt.Errorf("%w; log in as root with --user root:PASSWORD, or with --user root and the password in %s", err, apiclient.PasswordVariable)
 	case errors.Is(err, context.DeadlineExceeded), errors.Is(err, rpctypes.ErrNoLeader), errors.Is(err, rpctypes.ErrTimeout):
 		return fmt.Errorf("%w; the other members are unreachable, or have no quorum without this member; if quorum is permanently lost, run 'kvd cluster recover' on a surviving host", err)

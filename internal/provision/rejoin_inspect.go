@@ -47,6 +47,9 @@ func Rejoin(ctx context.Context, c *config.Config, o RejoinOptions, out Printer,
 		spare: c.Healing.Spare, dataDir: c.Member.DataDir, walDir: c.Member.WALDir, confirmed: confirm, now: time.Now,
 	}
 	r.followBackup = func(ctx context.Context, all []member.Member) bool { return r.followBackupOf(ctx, c, all) }
+	r.mayLeave = func(ctx context.Context, next []member.Member) error {
+		return surveyorOf(c).checkMayLeave(ctx, localState{id: r.old.ID, cluster: r.old.Cluster, members: r.old.Members, running: r.running}, next)
+	}
 	peers, err := daemon.NewPeerClient(c)
 	if err == nil { // Only the service may be able to read the peer certificate.
 		defer peers.Close()
@@ -105,7 +108,7 @@ func (r *rejoin) inspect(ctx context.Context, c *config.Config, peers *peer.Clie
 		return err
 	}
 	for _, fault := range r.old.Faults {
-		r.Printf("cannot read %v", fault)
+		r.Printf("cannot %v", fault)
 	}
 	r.self = identity{ID: r.old.ID, Cluster: r.old.Cluster, Name: c.Member.Name, PeerURLs: config.URLStrings(c.Advertise.Peer)}
 	r.self.Addresses, _ = listen.HostAddresses() // On error, the host is assumed not to have moved.

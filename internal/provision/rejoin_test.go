@@ -463,6 +463,22 @@ func TestTheDataFromBeforeARestoreIsSetAside(t *testing.T) {
 }
 
 // Hosts that were bootstrapped alone with the default settings have the same IDs and peer URLs.
+func TestARejoinLeavesALiveClusterAlone(t *testing.T) {
+	s := newRejoinFixture(t)
+	s.fakeCluster.id, s.fakeCluster.all = 7, s.fakeCluster.all[:1]
+	s.adjust = func(r *rejoin) {
+		r.initial, r.options.Endpoints = s.fakeCluster.all, []string{"http://10.0.0.1:2379"}
+		r.mayLeave = func(context.Context, []member.Member) error { return errLost }
+	}
+	if err := s.run(); !errors.Is(err, errLost) || s.fakeCluster.done != nil {
+		t.Errorf("%v, after %q", err, s.fakeCluster.done)
+	}
+}
+
+func TestARejoinNamesTheLoginThatItNeeds(t *testing.T) {
+	testkit.Contains(t, withAdvice(rpctypes.ErrUserNotFound).Error(), "--user root")
+}
+
 func TestASplitBrainAtLocalhostIsJoined(t *testing.T) {
 	s := newRejoinFixture(t)
 	localhost := []string{"http://localhost:2380"}

@@ -1,0 +1,98 @@
+package provision
+
+import (
+	"fmt"
+	"slices"
+	"testing"
+
+	"kvd/internal/config"
+	"kvd/internal/member"
+	"kvd/internal/testkit"
+)
+
+// numberedMembers returns started members with the IDs 1 to n.
+func numberedMembers(n int) (all []member.Member) {
+	for i := 1; i <= n; i++ {
+		all = append(all, member.Member{
+			ID: member.ID(i), Name: fmt.Sprint("n", i),
+			PeerURLs: []string{fmt.Sprintf("http://n%d:2380", i)}, ClientURLs: []string{fmt.Sprintf("http://n%d:2379", i)},
+		})
+	}
+	return all
+}
+
+func TestAMemberDoesNotLeaveAWorkingCluster(t *testing.T) {
+	m := numberedMembers(3)
+	up := func(i int, cluster member.ClusterID, list []member.Member, quorum bool) sighting {
+		return sighting{Member: m[i], report: member.Report{Cluster: cluster, Members: list}, quorum: quorum}
+	}
+	down := sighting{Member: m[2], err: errPortClosed}
+	for name, c := range map[string]struct {
+		others           sightings
+		running, refused bool
+	}{
+		"one of two voters":                 {sightings{up(1, 1, m[:2], true)}, true, true},
+		"one of two voters, stopped":        {sightings{up(1, 1, m[:2], false)}, false, true},
+		"one of three voters":               {sightings{up(1, 1, m, true), up(2, 1, m, true)}, true, true},
+		"one of three voters, stopped":      {sightings{up(1, 1, m, true), up(2, 1, m, true)}, false, true},
+		"the old quorum beside a restore":   {sightings{up(1, 1, m, true), up(2, 2, m[2:], true)}, true, true},
+		"an old minority beside a restore":  {sightings{up(1, 1, m, false), up(2, 2, m[2:], true)}, false, false},
+		"a member that has been removed":    {sightings{up(1, 1, m[1:], true), up(2, 1, m[1:], true)}, false, false},
+		"a member whose peers have stopped": {sightings{down}, true, false},
+	} {
+		err := c.others.checkMayLeave(localState{id: 1, cluster: 1, running: c.running}, m[2:])
+		if (err != nil) != c.refused {
+			t.Errorf("%s: got %v", name, err)
+		}
+	}
+}
+
+func TestARestoreJoinsOnlyPeersThatWaitForIt(t *testing.T) {
+	old := numberedMembers(3)
+	restored := slices.Clone(old)
+	restored[0].ClientURLs = nil
+	isHere := func(m member.Member) bool { return m.ID == 1 }
+	for name, c := range map[string]struct {
+		running        []member.Member
+		alone, refused bool
+	}{
+		"the old cluster runs":          {old, false, true},
+		"restored peers wait":           {restored, false, false},
+		"alone, beside restored peers":  {restored, true, true},
+		"the cluster is somewhere else": {old[1:], true, false},
+	} {
+		others := sightings{{Member: old[1], report: member.Report{Members: c.running}, quorum: true}}
+		if found := others.clusterWith(isHere, old, c.alone); (found != "") != c.refused {
+			t.Errorf("%s: found %q", name, found)
+		}
+	}
+}
+
+func TestAClaimIsVisibleUntilItIsReleased(t *testing.T) {
+	urls := []string{"http://127.0.0.1:" + testkit.FreePort(t)}
+	var c claim
+	c.hold(t.Context(), urls)
+	defer c.release()
+	testkit.Eventually(t, "the claim's greeting", func() bool { return greetingAt(t.Context(), urls[0]) == c.greeting })
+	c.release()
+	if got := greetingAt(t.Context(), urls[0]); got != "" {
+		t.Errorf("the released port sends %q", got)
+	}
+}
+
+func TestAJoinWarnsOfAMissingBackup(t *testing.T) {
+	var said fakeConsole
+	j := &join{setup: surveyorOf(&config.Config{})}
+	j.Console = &said
+	j.warnOfMissingBackup(map[string]string{backupOption: "file:///a,s3://b/c"})
+	testkit.Contains(t, said.String(), `backup = ["file:///a", "s3://b/c"]`)
+}
+
+func TestASourceFromBeforeAnEarlierRestoreIsRecognized(t *testing.T) {
+	const current = "s3://b/kvd-restored-20270102T030405Z"
+	for source, want := range map[string]string{"s3://b/kvd/": current, "s3://b/kvd-restored-20260102T030405Z": current, current: "", "s3://b/a": ""} {
+		if got := newerTarget(source, []string{current}); got != want {
+			t.Errorf("for %s, got %q, want %q", source, got, want)
+		}
+	}
+}

@@ -1,0 +1,139 @@
+package provision
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/url"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"kvd/internal/apiclient"
+	"kvd/internal/clock"
+	"kvd/internal/member"
+)
+
+const (
+	// claimGreeting begins the line that a recovery sends to everyone who connects to the peer port.
+	claimGreeting = "kvd: a recovery is in progress: "
+	// claimWatch separates the two surveys that follow a claim. It covers the moment at which another
+	// host's command has released its port, and its member does not listen yet.
+	claimWatch = 3 * time.Second
+)
+
+// errRecovering means that "kvd cluster recover" holds a host's peer port.
+var errRecovering = errors.New(`"kvd cluster recover" is in progress there`)
+
+// A claim holds this host's peer port while its member is stopped, so that a recovery on another host
+// sees this one. Each command claims before it asks the others, so two cannot overlook each other.
+type claim struct {
+	greeting  string // unique, because this host may be among the others under a former URL
+	listeners []net.Listener
+	serving   sync.WaitGroup
+}
+
+// hold listens on the TCP addresses among urls. It skips an address that is in use, because an open
+// port stops the other hosts' commands whoever holds it.
+func (c *claim) hold(ctx context.Context, urls []string) {
+	c.greeting = claimGreeting + rand.Text() + "\n"
+	for _, text := range urls {
+		u, err := url.Parse(text)
+		if err != nil || strings.HasPrefix(u.Scheme, "unix") {
+			continue
+		}
+		if l, err := new(net.ListenConfig).Listen(ctx, "tcp", u.Host); err == nil {
+			c.listeners = append(c.listeners, l)
+			c.serving.Go(func() { c.greet(l) })
+		}
+	}
+}
+
+func (c *claim) greet(l net.Listener) {
+	for {
+		conn, err := l.Accept()
+		if err != nil {
+			return
+		}
+		io.WriteString(conn, c.greeting) //nolint:errcheck // the caller may only have tested the port
+		conn.Close()
+	}
+}
+
+// release frees the port. It may be called at any time, and repeatedly.
+func (c *claim) release() {
+	for _, l := range c.listeners {
+		l.Close()
+	}
+	c.listeners = nil
+	c.serving.Wait()
+}
+
+// greetingAt returns the greeting of the claim at a peer URL, or "" if there is none.
+func greetingAt(ctx context.Context, peerURL string) string {
+	u, err := url.Parse(peerURL)
+	if err != nil {
+		return ""
+	}
+	ctx, cancel := context.WithTimeout(ctx, apiclient.DialTimeout)
+	defer cancel()
+	conn, err := new(net.Dialer).DialContext(ctx, "tcp", u.Host)
+	if err != nil {
+		return ""
+	}
+	defer conn.Close()
+	defer context.AfterFunc(ctx, func() { conn.Close() })()
+	text, _ := io.ReadAll(io.LimitReader(conn, 256)) // A member sends nothing unasked.
+	if !strings.HasPrefix(string(text), claimGreeting) {
+		return ""
+	}
+	return string(text)
+}
+
+// claimPort holds the peer port of the stopped member, as the planned settings configure it.
+func (r *recovery) claimPort(ctx context.Context) {
+	c, err := r.config.preview()
+	if err != nil { // Writing the configuration reports the error.
+		c = r.config.Config
+	}
+	var urls []string
+	for _, u := range c.Listen.Peer {
+		urls = append(urls, u.String())
+	}
+	r.claim.hold(ctx, urls)
+}
+
+// checkUnrivaled asks the other hosts again, after claimPort and before the first change to the data.
+// It returns an error if one of them is being recovered, or has got quorum since the plan was made.
+func (r *recovery) checkUnrivaled(ctx context.Context) error {
+	if len(r.others) == 0 {
+		return nil
+	}
+	var hosts []member.Member
+	for _, s := range r.others {
+		hosts = append(hosts, s.Member)
+	}
+	look := func() error {
+		now := slices.DeleteFunc(r.probe(ctx, hosts), func(s sighting) bool { return s.greeting == r.claim.greeting })
+		if s, live := now.live(); live {
+			return fmt.Errorf("nothing was changed: %s now has quorum in cluster %s; to join that cluster, %s", s, s.report.Cluster, r.joinAdvice())
+		}
+		return cmp.Or(ctx.Err(), now.checkAllKnown(r.joinAdvice()))
+	}
+	err := look()
+	if err == nil {
+		err = clock.Sleep(ctx, claimWatch)
+	}
+	if err == nil {
+		err = look()
+	}
+	if err != nil {
+		return fmt.Errorf("%w\nthis host's member is stopped, and keeps its data", err)
+	}
+	return nil
+}
