@@ -147,7 +147,7 @@ func restoreMember(ctx context.Context, t *tool, from string, f *restoreFlags, m
 		if made, err = m.rebuild(ctx, t, history, r.Snapshot, o.Progress); err != nil {
 			return err
 		}
-		outcome, err = runRestore(ctx, &r, o)
+		outcome, err = restoreChecked(ctx, &r, o)
 		return err
 	})
 	if err != nil {

@@ -107,7 +107,7 @@ func runSnapshotRestore(t *tool, cmd *cobra.Command, f *restoreFlags, args []str
 	}
 	ctx, stop := cli.InterruptContext()
 	defer stop()
-	made, err := runRestore(ctx, &r, o)
+	made, err := restoreChecked(ctx, &r, o)
 	if err != nil {
 		return explainCancel(err)
 	}
@@ -115,9 +115,9 @@ func runSnapshotRestore(t *tool, cmd *cobra.Command, f *restoreFlags, args []str
 	return nil
 }
 
-// runRestore performs a restore. If the target is the data directory of this host's configured member,
+// restoreChecked performs a restore. If the target is the data directory of this host's configured member,
 // it first asks that member's cluster.
-func runRestore(ctx context.Context, r *offline.Restore, o offline.Options) (offline.Outcome, error) {
+func restoreChecked(ctx context.Context, r *offline.Restore, o offline.Options) (offline.Outcome, error) {
 	if c := config.OfDataDir(r.Member.DataDir, os.Environ(), os.ReadFile); c != nil {
 		if err := provision.CheckRestore(ctx, c, r, o); err != nil {
 			return offline.Outcome{}, err

@@ -21,7 +21,11 @@ func surveyorOf(c *config.Config) setup {
 // checkMayLeave returns an error if the local member belongs to a working cluster with other running
 // members. next holds the members of the cluster that the host is about to join.
 func (s setup) checkMayLeave(ctx context.Context, l localState, next []member.Member) error {
-	if l.id == 0 {
+	own := member.Report{Members: l.members}
+	self, listed := own.Member(l.id)
+	// The data of a stopped member at another address is a copy, or has moved. Its cluster does not
+	// depend on this host.
+	if !listed || !l.running && !sameURLs(self.PeerURLs, config.URLStrings(s.config.Advertise.Peer)) {
 		return nil
 	}
 	return s.surveyOthers(ctx, l.id, l.members).checkMayLeave(l, next)
