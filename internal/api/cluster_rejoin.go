@@ -34,9 +34,12 @@ func (m Membership) AddLearner(ctx context.Context, id member.ID, peerURLs []str
 
 // LearnerLimit returns the number of learners that the cluster will accept once the member leaving
 // has been removed. It asks the other members.
-func (m Membership) LearnerLimit(ctx context.Context, leaving member.ID) int {
+func (m Membership) LearnerLimit(ctx context.Context, leaving member.ID) (limit int, note string) {
 	members := slices.Clone(m.cluster.member.View().Members.Members())
 	members = slices.DeleteFunc(members, func(other member.Member) bool { return other.ID == leaving })
-	spares, _ := m.cluster.autopilot.Spares(ctx, members) // On error, spares count toward the limit.
-	return m.cluster.learnerLimit(ctx, members).max + spares
+	spares, err := m.cluster.autopilot.Spares(ctx, members)
+	if err != nil { // Spares then count toward the limit.
+		note = err.Error()
+	}
+	return m.cluster.learnerLimit(ctx, members).max + spares, note
 }

@@ -70,6 +70,25 @@ func rejoinDir(c *config.Config, getenv func(string) string) string {
 	return dir + rejoinSuffix
 }
 
+// checkRejoinDir returns an error if auto-rejoin-dir would be lost together with the data.
+func checkRejoinDir(c *config.Config) error {
+	if !c.Healing.AutoRejoin || c.Healing.RejoinDir == "" {
+		return nil
+	}
+	data, err := filepath.Abs(c.Member.DataDir)
+	if err != nil {
+		return err
+	}
+	dir, err := filepath.Abs(c.Healing.RejoinDir)
+	if err != nil {
+		return err
+	}
+	if below, err := filepath.Rel(data, dir); err == nil && filepath.IsLocal(below) {
+		return fmt.Errorf("%s is inside data-dir, but must survive its loss; choose another directory", dir)
+	}
+	return nil
+}
+
 // autoRejoin connects package autorejoin to a member. Its methods do nothing if the option is off.
 type autoRejoin struct {
 	host     *autorejoin.Host     // nil if the option is off
@@ -85,6 +104,7 @@ func newAutoRejoin(p *process, notices *notice.Board) *autoRejoin {
 	return &autoRejoin{host: &autorejoin.Host{
 		Member: identityOptions(c), Dir: rejoinDir(c, os.Getenv), Interval: c.Healing.RejoinInterval, MaxLearners: c.Cluster.MaxLearners,
 		BuiltinCA: hasManagedCertificates(c), Notices: notices, Logger: p.logger,
+		Advertised: func() []string { return config.URLStrings(AtCurrentAddress(c).Advertise.Peer) },
 	}}
 }
 
@@ -93,6 +113,9 @@ func newAutoRejoin(p *process, notices *notice.Board) *autoRejoin {
 func (a *autoRejoin) beforeListen(ctx context.Context, p *process) (err error) {
 	if a.host == nil {
 		return nil
+	}
+	if err := checkRejoinDir(p.config); err != nil {
+		return asConfigError(fmt.Errorf("auto-rejoin-dir: %w", err))
 	}
 	a.recovery, err = a.host.Prepare(ctx)
 	if err != nil || a.recovery == nil || !a.host.BuiltinCA {
@@ -167,10 +190,11 @@ func isDamage(err error) bool {
 		errors.Is(err, bootstrap.ErrInconsistent) || errors.Is(err, replica.ErrMismatch) || errors.Is(err, autorejoin.ErrAlarm)
 }
 
-// hasDiverged reports whether err means that this member has intact data that the others lack, as
-// after a restore of this host or a rollback of theirs. Only an operator can choose between the two.
+// hasDiverged reports whether err means that this member has readable data that the others lack, as
+// after a restore of this host, or a rollback or new bootstrap of theirs. A different hash at startup
+// does not tell that from damage. Only an operator can choose between the two.
 func hasDiverged(err error) bool {
-	return errors.Is(err, maintenance.ErrHistory) || errors.Is(err, replica.ErrDiverged)
+	return errors.Is(err, maintenance.ErrHistory) || errors.Is(err, replica.ErrDiverged) || errors.Is(err, maintenance.ErrCorrupt)
 }
 
 // newRejoinHelper returns the part of auto-rejoin that runs on a connected member, or nil if the

@@ -4,6 +4,8 @@ import (
 	"errors"
 	"fmt"
 	"net"
+	"os"
+	"path/filepath"
 	"testing"
 
 	"kvd/internal/bootstrap"
@@ -29,12 +31,34 @@ func TestTheRejoinDirectoryIsOutsideTheDataDirectory(t *testing.T) {
 	}
 }
 
+func TestARejoinDirectoryInsideTheDataDirectoryIsRejected(t *testing.T) {
+	for dir, rejected := range map[string]bool{"/srv/data": true, "/srv/data/rejoin": true, "/srv/data-rejoin": false, "": false} {
+		c := &config.Config{Healing: config.Healing{AutoRejoin: true, RejoinDir: dir}}
+		c.Member.DataDir = "/srv/data/"
+		if err := checkRejoinDir(c); (err != nil) != rejected {
+			t.Errorf("%q: got %v", dir, err)
+		}
+	}
+}
+
+func TestAWipedHostWithARecordCountsAsAFormerMember(t *testing.T) {
+	c := &config.Config{Healing: config.Healing{AutoRejoin: true, RejoinDir: t.TempDir()}}
+	c.Member.DataDir = t.TempDir()
+	if hasBeenMember(c) {
+		t.Error("a new host would leave its configured address")
+	}
+	testkit.Must(t, os.WriteFile(filepath.Join(c.Healing.RejoinDir, "member.json"), []byte("{}"), 0o600))
+	if !hasBeenMember(c) {
+		t.Error("a wiped host would return to its former address")
+	}
+}
+
 func TestOnlyUnusableDataIsReplacedAutomatically(t *testing.T) {
 	for err, want := range map[error]bool{
 		&wal.CorruptError{}:       true,
 		bootstrap.ErrInconsistent: true,
 		replica.ErrLogRegressed:   true,
-		maintenance.ErrCorrupt:    true,
+		maintenance.ErrCorrupt:    false,
 		maintenance.ErrUndecided:  false,
 		maintenance.ErrHistory:    false,
 		replica.ErrDiverged:       false,

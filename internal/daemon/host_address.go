@@ -6,10 +6,12 @@ import (
 	"fmt"
 	"net"
 	"net/url"
+	"os"
 	"slices"
 	"syscall"
 	"time"
 
+	"kvd/internal/bootstrap/autorejoin"
 	"kvd/internal/clock"
 	"kvd/internal/config"
 	"kvd/internal/datadir"
@@ -38,7 +40,7 @@ func findHostMove(c *config.Config) *hostMove {
 	if !listens || checkHostHas(&net.UDPAddr{IP: from}) == nil {
 		return nil
 	}
-	if kind, err := datadir.Identify(c.Member.DataDir); err != nil || kind != datadir.Member {
+	if !hasBeenMember(c) {
 		return nil
 	}
 	// A member of a private network must not appear on a public one because an interface is late.
@@ -46,6 +48,12 @@ func findHostMove(c *config.Config) *hostMove {
 		return &hostMove{from, to}
 	}
 	return nil
+}
+
+// hasBeenMember reports whether the host has a member's data, or is to get it back by auto-rejoin.
+func hasBeenMember(c *config.Config) bool {
+	kind, err := datadir.Identify(c.Member.DataDir)
+	return err == nil && kind == datadir.Member || c.Healing.AutoRejoin && autorejoin.HasRecord(rejoinDir(c, os.Getenv))
 }
 
 // successorOf returns the address from which this host reaches its former one or, without a route,

@@ -209,7 +209,9 @@ func (m *memberRole) end(ctx context.Context, err error) error {
 		if m.joined.Load() { // The member was removed while this process was serving, which is a clean exit.
 			err = nil
 		}
-		return errors.Join(err, m.stop(context.WithoutCancel(ctx)))
+		err = errors.Join(err, m.stop(context.WithoutCancel(ctx)))
+		m.status.set("stopped: this member was removed from the cluster; to use the host again, add it as a new member")
+		return err
 	}
 	if err != nil {
 		err = datadir.Explain(err)

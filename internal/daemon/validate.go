@@ -48,6 +48,7 @@ func validate(c *config.Config, asService bool) config.Faults {
 		_, err := newAuthentication(c.Auth, e.logger)
 		e.report("auth-token", err)
 	}
+	e.report("auto-rejoin-dir", checkRejoinDir(c))
 	e.certificates(kind)
 	if err == nil && kind != datadir.Proxy {
 		o := identityOptions(c)

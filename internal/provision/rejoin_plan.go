@@ -149,7 +149,20 @@ func (p *rejoinPlan) findSelf(all []member.Member) error {
 				strings.Join(m.PeerURLs, ", "), m.Name, m.ID, p.self.ID)
 		}
 	}
+	if p.old == nil && p.self.ID == 0 && !p.foreign && len(all) > 1 {
+		p.old = onlyNamed(all, p.self.Name) // The host has lost both its data and its address.
+	}
 	return nil
+}
+
+// onlyNamed returns the member that has a name, or nil unless there is exactly one.
+func onlyNamed(all []member.Member, name string) *member.Member {
+	named := func(m member.Member) bool { return m.Started() && m.Name == name }
+	at := slices.IndexFunc(all, named)
+	if at < 0 || slices.ContainsFunc(all[at+1:], named) {
+		return nil
+	}
+	return &all[at]
 }
 
 // checkRemoval returns an error if removing p.old would take a working member, the quorum or the

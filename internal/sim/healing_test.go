@@ -63,6 +63,8 @@ func (f *fleet) observeRejoin(h *host) (o autorejoin.Observation, hosts []*host)
 			}
 		case n != nil:
 			p = f.describeForRejoin(n)
+			registered := o.Self.Registered(p)
+			p.Elsewhere = len(registered) > 0 && !slices.Contains(registered, h.url)
 			if m, _ := n.report().At(o.Self.PeerURLs); m.HasRun() {
 				clear(r.wasEmpty)
 			}

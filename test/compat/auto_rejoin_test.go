@@ -202,6 +202,59 @@ func TestTwoWipedMembersDoNotBootstrapASecondCluster(t *testing.T) {
 	awaitKey(t, c.Client(t, 2))
 }
 
+func TestMembersWhoseVolumesAreAllMissingDoNotBootstrapAgain(t *testing.T) {
+	t.Parallel()
+	c := startSelfHealing(t, kvdMembers(t, 3))
+	for _, m := range c.Members {
+		awaitRecord(t, m)
+	}
+	for _, m := range c.Members {
+		m.Kill()
+		testkit.Must(t, os.Rename(m.DataDir, m.DataDir+".volume"))
+	}
+	for _, m := range c.Members {
+		m.Relaunch()
+	}
+	c.Members[0].WaitLog("so it does not bootstrap a new one (m2 has lost its data, m3 has lost its data)")
+	for _, m := range c.Members {
+		m.Kill()
+		testkit.Must(t, os.Rename(m.DataDir+".volume", m.DataDir))
+		m.Relaunch()
+	}
+	awaitKey(t, c.Client(t, 0))
+}
+
+// awaitRecord waits until m has stored the record of a cluster of three.
+func awaitRecord(t *testing.T, m *oracle.Member) {
+	t.Helper()
+	testkit.Eventually(t, "the record of "+m.Name, func() bool {
+		text, err := os.ReadFile(filepath.Join(m.DataDir+"-rejoin", "member.json"))
+		return err == nil && strings.Count(string(text), `"peer-urls"`) == 3
+	})
+}
+
+func TestAWipedMemberWithANewAddressWaitsForTheCommand(t *testing.T) {
+	t.Parallel()
+	c := startSelfHealing(t, kvdMembers(t, 3))
+	good, moved := c.Client(t, 0), c.Members[2]
+	old, url := listedID(t, good, moved), "http://"+testkit.FreeAddress(t)
+	awaitRecord(t, moved)
+	wipe(t, moved)
+	moved.Cluster, moved.PeerURL = strings.Replace(moved.Cluster, moved.PeerURL, url, 1), url
+	moved.Relaunch()
+	moved.WaitLog("if it should replace that member, run 'kvd member rejoin'")
+	if now := listedID(t, good, moved); now != old {
+		t.Fatalf("member %x was replaced with %x", old, now)
+	}
+	moved.Binary.MustRun(t, "member", "rejoin", "--yes", "--name="+moved.Name, "--data-dir="+moved.DataDir,
+		"--initial-advertise-peer-urls="+url, "--initial-cluster="+moved.Cluster)
+	awaitReplaced(t, good, moved, old, false)
+	awaitKey(t, c.Client(t, 2))
+	if _, err := good.MemberRemove(t.Context(), old); err == nil {
+		t.Error("the old member was still in the cluster")
+	}
+}
+
 func TestTwoOfFiveMembersRejoinAtOnce(t *testing.T) {
 	t.Parallel()
 	c := startSelfHealing(t, kvdMembers(t, 5))

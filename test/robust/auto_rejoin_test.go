@@ -80,8 +80,9 @@ func TestAWipedHostRejoinsWithTheBuiltInCA(t *testing.T) {
 	credential := three.rejoinCredential()
 
 	// The credential is useless while its member is connected, and for any other member.
-	self := autorejoin.Self{Name: "three", PeerURLs: three.peerURLs()}
+	self := autorejoin.Self{Name: "three", PeerURLs: three.peerURLs(), Advertised: three.peerURLs()}
 	one.askToAct(credential, self, "is still connected")
+	one.askToAct(credential, autorejoin.Self{PeerURLs: three.peerURLs(), Advertised: two.peerURLs()}, "may be a copy")
 	one.askToAct(credential, autorejoin.Self{Name: "two", PeerURLs: two.peerURLs()}, `is named \"two\"`)
 	unsigned := &autorejoin.Intent{Old: 1, New: 2, PeerURLs: []string{"https://127.0.0.1:1"}}
 	one.askToAct(credential, autorejoin.Self{PeerURLs: unsigned.PeerURLs, Intent: unsigned}, "stays out")

@@ -25,6 +25,11 @@ type Self struct {
 	// it stopped.
 	Running bool    `json:"running,omitempty"`
 	Intent  *Intent `json:"intent,omitempty"` // the result of the last Record step
+
+	// The following fields let a peer decide whether this is the member's host. See Peer.Elsewhere.
+	BuiltinCA  bool     `json:"builtin-ca,omitempty"`
+	Instance   string   `json:"instance,omitempty"`   // a random text that identifies this process
+	Advertised []string `json:"advertised,omitempty"` // with the built-in CA, the peer URLs that it would serve now
 }
 
 // State says what a peer has. Its values are sent between members.
@@ -33,10 +38,14 @@ type State string
 // The states.
 const (
 	Silent  State = ""        // it has not responded
-	Empty   State = "empty"   // it has no data, and is deciding what to do
+	Empty   State = "empty"   // it has no data, and no record of having been a member
+	Lost    State = "lost"    // it has no data, but its record shows that it has been a member
 	Damaged State = "damaged" // it has unusable data, or is being replaced
 	Running State = "running" // it runs as a member
 )
+
+// isWaiting reports whether the peer responds, but has no usable data.
+func (s State) isWaiting() bool { return s != Silent && s != Running }
 
 // Peer is the response of another member.
 type Peer struct {
@@ -61,7 +70,11 @@ type Peer struct {
 	Corrupt     []member.ID `json:"corrupt,omitempty"`   // the members with a CORRUPT alarm; 0 is the whole cluster
 	MaxLearners int         `json:"max-learners,omitempty"`
 	// Promoting is true if autopilot is about to promote a spare in place of a removed voter.
-	Promoting bool `json:"promoting,omitempty"`
+	Promoting bool   `json:"promoting,omitempty"`
+	LimitNote string `json:"limit-note,omitempty"` // see Cluster.LearnerLimit
+	// Elsewhere is true if the asking process has not been found at the URLs that Self.Registered
+	// returns. Its host may be a copy of the member's, or may have a new address.
+	Elsewhere bool `json:"elsewhere,omitempty"`
 }
 
 func (p Peer) report() member.Report { return member.Report{Cluster: p.Cluster, Members: p.Members} }
@@ -71,6 +84,43 @@ func (s Self) at(p Peer) (member.Member, bool) { return p.report().At(s.PeerURLs
 
 // isEmpty reports whether nothing in the data directory shows that a member has run on this host.
 func (s Self) isEmpty() bool { return !s.Damaged && s.Intent == nil }
+
+// isNew reports whether nothing on this host shows that it has been a member.
+func (s Self) isNew() bool { return s.isEmpty() && s.Cluster == 0 }
+
+// state returns what this host tells the others.
+func (s Self) state() State {
+	switch {
+	case s.isNew():
+		return Empty
+	case s.isEmpty():
+		return Lost
+	}
+	return Damaged
+}
+
+// Registered returns the peer URLs that this host's replacement would have, according to p. It
+// returns nil if the host has no member to replace.
+func (s Self) Registered(p Peer) []string {
+	if m, listed := p.report().Member(s.Member); listed {
+		return m.PeerURLs
+	}
+	if m, listed := s.at(p); listed {
+		return m.PeerURLs
+	}
+	if s.Intent != nil {
+		return s.Intent.PeerURLs
+	}
+	return nil
+}
+
+// remedy returns the command with which an operator replaces the member.
+func (s Self) remedy() string {
+	if s.BuiltinCA {
+		return "run 'kvd cluster join TOKEN' on this host, with a token from 'kvctl cluster invite'"
+	}
+	return "run 'kvd member rejoin' on this host"
+}
 
 func (s Self) cluster() member.ClusterID {
 	if s.Intent != nil {
@@ -83,7 +133,7 @@ func (s Self) cluster() member.ClusterID {
 // time as an initial member.
 func (s Self) mayHaveRunWith(p Peer) bool {
 	if p.State != Running {
-		return p.State == Damaged
+		return p.State == Damaged || p.State == Lost
 	}
 	m, listed := s.at(p)
 	return !listed || !m.Started() || m.HasRun() || p.Elections && !p.WasEmpty
@@ -98,7 +148,7 @@ func (s Self) isAddedVoterOf(p Peer) bool {
 // isKnownTo reports whether p knows, or may have forgotten, that this host has run.
 func (s Self) isKnownTo(p Peer) bool {
 	m, _ := s.at(p)
-	return m.Started() || p.State == Empty || p.State == Damaged
+	return m.Started() || p.State.isWaiting()
 }
 
 const (

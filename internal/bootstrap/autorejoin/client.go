@@ -15,7 +15,8 @@ import (
 
 const (
 	barrierTimeout = 2 * time.Second  // for a linearizable read on a peer
-	observeTimeout = 6 * time.Second  // for a peer's state, which includes that read
+	probeTimeout   = 2 * time.Second  // for a peer's request back to the asking host
+	observeTimeout = 8 * time.Second  // for a peer's state, which includes both
 	stepTimeout    = 20 * time.Second // for a step, which includes a membership change
 )
 
@@ -28,9 +29,10 @@ type request struct {
 	Key    []byte `json:"key,omitempty"`    // with the built-in CA, the host's public key in DER
 }
 
-// response is a peer's response. The fields after Peer are set only if the request has Act.
+// response is a peer's response. The fields from Decision on are set only if the request has Act.
 type response struct {
 	Peer         Peer              `json:"peer"`
+	Instance     string            `json:"instance,omitempty"` // Self.Instance of a peer that has no usable data
 	Decision     Decision          `json:"decision"`
 	Ticket       []byte            `json:"ticket,omitempty"`       // for Record, with the built-in CA
 	Certificates *pki.Certificates `json:"certificates,omitempty"` // for Join, with the built-in CA
@@ -115,5 +117,5 @@ func (p Peer) canAct() bool { return p.Confirmed && p.Obstacle == "" }
 // Such a process accepts connections, but is not a running member.
 func IsWaiting(ctx context.Context, peers *peer.Client, url string) bool {
 	a, err := client{peers: peers}.send(ctx, []string{url}, request{})
-	return err == nil && (a.Peer.State == Empty || a.Peer.State == Damaged)
+	return err == nil && a.Peer.State.isWaiting()
 }

@@ -56,13 +56,13 @@ func blockedf(format string, args ...any) Decision {
 // rules are safe.
 func Decide(o Observation) Decision {
 	empty := o.Self.isEmpty()
-	if empty && o.Self.Initial && !slices.ContainsFunc(o.Peers, o.Self.mayHaveRunWith) {
+	if o.Self.isNew() && o.Self.Initial && !slices.ContainsFunc(o.Peers, o.Self.mayHaveRunWith) {
 		return o.onceAllRespond(Bootstrap, "a new cluster is bootstrapped only when every member has confirmed that it has no data")
 	}
 	via := o.bestPeer()
 	if via >= 0 {
 		d := o.decideWith(o.Peers[via])
-		if obstacle := o.Peers[via].Obstacle; obstacle != "" && slices.Contains([]Action{Record, Remove, Add}, d.Action) {
+		if obstacle := o.Peers[via].Obstacle; obstacle != "" && o.needsHelper(d) {
 			return o.noHelper()
 		}
 		d.Via = via
@@ -75,11 +75,30 @@ func Decide(o Observation) Decision {
 	if len(o.Peers) > 0 && !slices.ContainsFunc(o.Peers, func(p Peer) bool { return p.State != Silent || p.Obstacle == "" }) {
 		return o.noHelper()
 	}
+	if o.Self.state() == Lost && !slices.ContainsFunc(o.Peers, func(p Peer) bool { return p.State == Running }) {
+		return waitf("this host has been a member of cluster %s, so it does not bootstrap a new one (%s); mount its data volume, start the other members, "+
+			"or run 'kvd cluster recover'; to start an empty cluster instead, delete %s in auto-rejoin-dir on every host and restart", o.Self.Cluster, o.describePeers(), recordFile)
+	}
 	return waitf("the other members have not confirmed a quorum without this one (%s); if quorum is permanently lost, run 'kvd cluster recover' on a host that has the data", o.describePeers())
 }
 
+// needsHelper reports whether a step changes the membership, or needs a check of Peer.Elsewhere. The
+// host that holds the intent has already passed that check.
+func (o Observation) needsHelper(d Decision) bool {
+	if d.Action == Join {
+		return o.Self.Intent == nil || o.Self.Intent.New != d.Intent.New
+	}
+	return d.Action == Record || d.Action == Remove || d.Action == Add
+}
+
+// elsewhere returns the decision for Peer.Elsewhere.
+func (o Observation) elsewhere(p Peer) Decision {
+	return blockedf("this host was not found at the member's peer URL %s, so it may be a copy or have a new address; if it should replace that member, %s",
+		strings.Join(o.Self.Registered(p), ","), o.Self.remedy())
+}
+
 func (o Observation) noHelper() Decision {
-	return blockedf("no running member can change the membership for this one (%s); correct that on one of them, or replace this member manually", o.obstacles())
+	return blockedf("no running member can change the membership for this one (%s); correct that on one of them, or %s", o.obstacles(), o.Self.remedy())
 }
 
 // onceAllRespond returns the action if no peer is silent.
@@ -91,7 +110,8 @@ func (o Observation) onceAllRespond(action Action, why string) Decision {
 }
 
 // bestPeer returns the index of a peer whose membership a quorum has confirmed, or -1. It prefers
-// the cluster that this host belongs to, and then a peer that can act.
+// the cluster that this host belongs to, then a peer that can act, and then one that has found
+// this host.
 func (o Observation) bestPeer() int {
 	best, bestRank := -1, 0
 	for i, p := range o.Peers {
@@ -103,6 +123,10 @@ func (o Observation) bestPeer() int {
 			rank += 2
 		}
 		if p.Obstacle == "" {
+			rank++
+		}
+		rank *= 2
+		if !p.Elsewhere {
 			rank++
 		}
 		if rank > bestRank {
@@ -124,6 +148,9 @@ func (o Observation) decideWith(p Peer) Decision {
 		return blockedf("%s is in cluster %s, but this host was a member of cluster %s; to join that cluster, replace this member manually", p.Name, p.Cluster, known)
 	}
 	if listed && !here.Started() && automatic && here.Learner && here.ID != s.Member {
+		if p.Elsewhere {
+			return o.elsewhere(p)
+		}
 		return Decision{Action: Join, Intent: &Intent{Cluster: p.Cluster, New: here.ID, PeerURLs: here.PeerURLs, Promote: wantsVote(here)}}
 	}
 	if s.Member != 0 {
@@ -132,6 +159,8 @@ func (o Observation) decideWith(p Peer) Decision {
 	switch {
 	case listed && s.Member == 0 && here.Name != s.Name:
 		return blockedf("the member at this host's peer URL is named %q, not %q; check name and initial-advertise-peer-urls", here.Name, s.Name)
+	case p.Elsewhere && (listed || s.Intent != nil):
+		return o.elsewhere(p)
 	case listed:
 		return o.replace(p, here)
 	case s.Intent != nil:
@@ -217,7 +246,11 @@ func (p Peer) checkLearners(leaving member.ID) (d Decision, full bool) {
 	case temporary:
 		return waitf("the cluster accepts no more learners until one of these is promoted or removed: %s", strings.Join(names, ", ")), true
 	}
-	return blockedf("this member must return as a learner, but the cluster accepts only %d and has %d; raise max-learners on all members, or remove a learner", p.MaxLearners, len(names)), true
+	d = blockedf("this member must return as a learner, but the cluster accepts only %d and has %d; raise max-learners on all members, or remove a learner", p.MaxLearners, len(names))
+	if p.LimitNote != "" {
+		d.Reason += " (" + p.LimitNote + ")"
+	}
+	return d, true
 }
 
 func votersOf(members []member.Member) (ids []member.ID) {
@@ -240,6 +273,8 @@ func (o Observation) describePeers() string {
 			text = cmp.Or(p.Obstacle, "does not respond")
 		case Empty:
 			text = "has no data"
+		case Lost:
+			text = "has lost its data"
 		case Damaged:
 			text = "has damaged data"
 		case Running:

@@ -94,16 +94,21 @@ func TestConditionsThatPreventARemoval(t *testing.T) {
 		action Action
 		reason string
 	}{
-		"no quorum":     {func(_ *Self, p *Peer) { p.Confirmed = false }, Wait, "a is running, b does not respond"},
-		"connected":     {func(_ *Self, p *Peer) { p.Connected = []member.ID{1, 2, 3} }, Wait, "still connected"},
-		"needed":        {func(s *Self, p *Peer) { s.Running, p.Connected = true, []member.ID{1, 3} }, Wait, "1 of 3 voters"},
-		"cluster alarm": {func(_ *Self, p *Peer) { p.Corrupt = []member.ID{0} }, Blocked, "CORRUPT"},
-		"two alarms":    {func(_ *Self, p *Peer) { p.Corrupt = []member.ID{2, 3} }, Blocked, "CORRUPT"},
-		"own alarm":     {func(_ *Self, p *Peer) { p.Corrupt = []member.ID{3} }, Remove, ""},
-		"other cluster": {func(_ *Self, p *Peer) { p.Cluster = 8 }, Blocked, "was a member of cluster 7"},
-		"other name":    {func(s *Self, _ *Peer) { s.Name = "d" }, Blocked, `named "c"`},
-		"only etcd":     {func(_ *Self, p *Peer) { p.Obstacle, p.Connected = "runs etcd", nil }, Blocked, "a runs etcd"},
-		"spare":         {func(_ *Self, p *Peer) { p.Members = append(p.Members, learner(4, "d")) }, Blocked, "max-learners"},
+		"no quorum":             {func(_ *Self, p *Peer) { p.Confirmed = false }, Wait, "a is running, b does not respond"},
+		"connected":             {func(_ *Self, p *Peer) { p.Connected = []member.ID{1, 2, 3} }, Wait, "still connected"},
+		"needed":                {func(s *Self, p *Peer) { s.Running, p.Connected = true, []member.ID{1, 3} }, Wait, "1 of 3 voters"},
+		"cluster alarm":         {func(_ *Self, p *Peer) { p.Corrupt = []member.ID{0} }, Blocked, "CORRUPT"},
+		"two alarms":            {func(_ *Self, p *Peer) { p.Corrupt = []member.ID{2, 3} }, Blocked, "CORRUPT"},
+		"own alarm":             {func(_ *Self, p *Peer) { p.Corrupt = []member.ID{3} }, Remove, ""},
+		"other cluster":         {func(_ *Self, p *Peer) { p.Cluster = 8 }, Blocked, "was a member of cluster 7"},
+		"elsewhere":             {func(_ *Self, p *Peer) { p.Elsewhere = true }, Blocked, "run 'kvd member rejoin'"},
+		"elsewhere with the CA": {func(s *Self, p *Peer) { s.BuiltinCA, p.Elsewhere = true, true }, Blocked, "run 'kvd cluster join TOKEN'"},
+		"other name":            {func(s *Self, _ *Peer) { s.Name = "d" }, Blocked, `named "c"`},
+		"only etcd":             {func(_ *Self, p *Peer) { p.Obstacle, p.Connected = "runs etcd", nil }, Blocked, "a runs etcd"},
+		"spare":                 {func(_ *Self, p *Peer) { p.Members = append(p.Members, learner(4, "d")) }, Blocked, "max-learners"},
+		"spare beside etcd": {func(_ *Self, p *Peer) {
+			p.Members, p.LimitNote = append(p.Members, learner(4, "d")), "because of b"
+		}, Blocked, "(because of b)"},
 		"other rejoin": {func(_ *Self, p *Peer) {
 			p.Members = append(p.Members, learner(origin{testTime(), true}.id(urlsOf("d")), "d"))
 		}, Wait, "promoted or removed: d"},
@@ -115,6 +120,20 @@ func TestConditionsThatPreventARemoval(t *testing.T) {
 			expect(t, o, c.action, c.reason)
 		})
 	}
+}
+
+func TestOnlyTheMembersHostContinuesAReplacement(t *testing.T) {
+	o := wiped()
+	for _, step := range []Action{Add, Join} {
+		advance(t, &o, step)
+		o.Peers[0].Elsewhere = true
+		expect(t, o, Blocked, "not found at the member's peer URL http://c:2380")
+		o.Peers[0].Elsewhere = false
+	}
+	o.Peers[0].Obstacle = "runs etcd"
+	expect(t, o, Join, "")
+	o.Self.Intent = nil
+	expect(t, o, Blocked, "a runs etcd")
 }
 
 func TestAPeerThatCanActIsPreferred(t *testing.T) {
@@ -200,6 +219,7 @@ func TestBootstrapNeedsEveryMember(t *testing.T) {
 		"empty":                     {Peer{State: Empty}, Bootstrap},
 		"silent":                    {Peer{WasEmpty: true}, Wait},
 		"damaged":                   {Peer{State: Damaged}, Wait},
+		"lost its data":             {Peer{State: Lost}, Wait},
 		"just bootstrapped":         {initial, Bootstrap},
 		"may have had this vote":    {elected, Wait},
 		"elected since this start":  {electedSince, Bootstrap},
@@ -210,7 +230,9 @@ func TestBootstrapNeedsEveryMember(t *testing.T) {
 			o := wiped()
 			o.Peers = []Peer{{State: Empty}, c.other}
 			expect(t, o, c.want, "")
-			o.Self.Damaged = true
+			o.Self.Cluster = 7
+			expect(t, o, Wait, "")
+			o.Self.Cluster, o.Self.Damaged = 0, true
 			expect(t, o, Wait, "")
 			o.Self.Damaged, o.Self.Initial = false, false
 			expect(t, o, Wait, "")

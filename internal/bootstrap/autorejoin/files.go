@@ -25,6 +25,7 @@ type Host struct {
 	Interval    time.Duration     // see Observation.Interval
 	MaxLearners int               // the option max-learners
 	BuiltinCA   bool              // the built-in CA issues its certificates
+	Advertised  func() []string   // with the built-in CA, returns its peer URLs at the host's current address
 	Notices     *notice.Board
 	Logger      *slog.Logger
 }
@@ -73,6 +74,12 @@ func (h *Host) Removes(id member.ID) bool {
 
 // recordFile is the name of the file that stores a record.
 const recordFile = "member.json"
+
+// HasRecord reports whether a member has stored its record in dir, which is an auto-rejoin-dir.
+func HasRecord(dir string) bool {
+	_, err := os.Stat(filepath.Join(dir, recordFile))
+	return err == nil
+}
 
 // sharedFile is the path of pki.SharedFile in the data directory. A replacement recreates it.
 const sharedFile = pki.TLSDirectory + "/" + pki.SharedFile

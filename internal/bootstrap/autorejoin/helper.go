@@ -22,8 +22,9 @@ type Cluster interface {
 	State() Peer
 	// Barrier returns once the member has applied everything that was committed before the call.
 	Barrier(ctx context.Context) error
-	// LearnerLimit returns the number of learners that the cluster accepts without a member.
-	LearnerLimit(ctx context.Context, leaving member.ID) int
+	// LearnerLimit returns the number of learners that the cluster accepts without a member. The note
+	// says why spares count toward it, if they do in spite of autopilot.
+	LearnerLimit(ctx context.Context, leaving member.ID) (limit int, note string)
 	Remove(ctx context.Context, id member.ID) error
 	AddLearner(ctx context.Context, id member.ID, peerURLs []string) error
 	// Disarm clears a member's CORRUPT alarm.
@@ -54,6 +55,7 @@ func (h *Helper) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, err.Error(), http.StatusBadRequest)
 		return
 	}
+	q.Self.BuiltinCA = false
 	json.NewEncoder(w).Encode(h.serve(r.Context(), q, func(*Intent) bool { return true })) //nolint:errcheck // the requesting member has disconnected
 }
 
@@ -72,7 +74,7 @@ func (h *Helper) ServeCredential(ctx context.Context, host *pki.RejoiningHost, b
 	if !owns(q.Self.Intent) || !host.CheckTicket(signed, q.Ticket) {
 		q.Self.Intent = nil
 	}
-	q.Self.Name = host.Name
+	q.Self.Name, q.Self.BuiltinCA = host.Name, true
 	if state := h.Cluster.State(); q.Self.Intent == nil && slices.Contains(state.Removed, host.Member) {
 		// A removal is final, so it needs no barrier. The host learns nothing else.
 		return json.Marshal(response{Peer: Peer{State: Running, Cluster: state.Cluster, Confirmed: true}})
@@ -115,8 +117,12 @@ func (h *Helper) serve(ctx context.Context, q request, permitted func(*Intent) b
 			d = waitf("%s could not complete the step %q (%v); retrying", p.Name, d.Action, err)
 		}
 	}
-	if p.Confirmed && !q.Self.Running {
+	switch asking, _ := q.Self.at(p); {
+	case q.Self.Running:
+	case p.Confirmed:
 		h.remember(q.Self.Name, d)
+	case asking.HasRun():
+		h.remember(q.Self.Name, waitf("it waits until the other members have a quorum without it"))
 	}
 	if !q.Act {
 		return response{Peer: p}
@@ -134,9 +140,35 @@ func (h *Helper) observe(ctx context.Context, asking Self) Peer {
 	// Asking for the other members' limits is slow if one is down, and usually unnecessary.
 	leaving, _ := asking.at(p)
 	if confirmed && slices.ContainsFunc(p.Members, func(m member.Member) bool { return m.Learner && m.ID != leaving.ID }) {
-		p.MaxLearners = h.Cluster.LearnerLimit(ctx, leaving.ID)
+		p.MaxLearners, p.LimitNote = h.Cluster.LearnerLimit(ctx, leaving.ID)
+	}
+	if urls := asking.Registered(p); confirmed && !asking.Running && len(urls) > 0 {
+		p.Elsewhere = !h.finds(ctx, asking, urls)
 	}
 	return p
+}
+
+// finds reports whether the asking process is the one at a member's peer URLs.
+func (h *Helper) finds(ctx context.Context, asking Self, urls []string) bool {
+	if asking.BuiltinCA { // It cannot listen without a certificate. The signer has checked its source address.
+		return overlap(asking.Advertised, urls)
+	}
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	defer cancel()
+	// A URL that does not respond must not use up the time of the others.
+	found := make(chan bool, len(urls))
+	var probes sync.WaitGroup
+	for _, url := range urls {
+		probes.Go(func() {
+			a, err := client{peers: h.Peers}.send(ctx, []string{url}, request{})
+			if err == nil && a.Instance != "" && a.Instance == asking.Instance {
+				found <- true
+				cancel()
+			}
+		})
+	}
+	probes.Wait()
+	return len(found) > 0
 }
 
 // perform makes the membership change of a step.

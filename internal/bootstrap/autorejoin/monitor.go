@@ -91,7 +91,7 @@ func (m *monitor) store(state Peer) (d Decision) {
 // judgeAlarm returns Record if this member could be replaced now. It keeps running otherwise,
 // because the cluster may need its vote to clear the alarm.
 func (m *monitor) judgeAlarm(ctx context.Context, state Peer) Decision {
-	self := Self{Name: m.Member.Name, PeerURLs: m.current.PeerURLs, Damaged: true, Member: m.ID, Cluster: state.Cluster, Running: true}
+	self := Self{Name: m.Member.Name, PeerURLs: m.current.PeerURLs, Damaged: true, Member: m.ID, Cluster: state.Cluster, Running: true, BuiltinCA: m.BuiltinCA}
 	peers := client{m.Peers, m.current.Credential, m.Logger}.observe(ctx, m.current.Peers, request{Self: self}, Peer.canAct)
 	d := Decide(Observation{Self: self, Peers: peers, Now: time.Now(), Interval: m.Interval})
 	if d.Action == Record && !slices.Contains(peers[d.Via].Corrupt, m.ID) {

@@ -2,6 +2,7 @@ package autorejoin
 
 import (
 	"context"
+	"crypto/rand"
 	"crypto/x509"
 	"encoding/json"
 	"errors"
@@ -29,6 +30,10 @@ const (
 	// The pause between two observations doubles from minPause to maxPause.
 	minPause, maxPause = 100 * time.Millisecond, 2 * time.Second
 	maxRequestBytes    = 64 << 10
+	// listenTime is how long the only initial member waits for requests before it bootstraps.
+	listenTime = 5 * time.Second
+	// headerURLs is the header in which etcd and kvd send their peer URLs with every Raft request.
+	headerURLs = "X-PeerURLs"
 )
 
 // Recovery is the start of a member that has no usable data. It runs before the member is opened,
@@ -41,11 +46,13 @@ type Recovery struct {
 	damage   string // why the data cannot be used, if that is known
 	shares   bool   // see record.Shares
 	hadWAL   bool
+	instance string // see Self.Instance
 
 	mu       sync.Mutex       // guards the fields below; only Run changes seeds, so it may read them unlocked
 	seeds    []bootstrap.Seed // the other members
 	state    State            // what this member tells the others
 	wasEmpty map[string]bool  // see Peer.WasEmpty; keyed by name
+	caller   []string         // the peer URLs of the last member that sent a Raft request
 }
 
 // Prepare inspects the data directory. It returns nil if the member can start in the ordinary way.
@@ -54,7 +61,7 @@ func (h *Host) Prepare(ctx context.Context) (*Recovery, error) {
 	if err != nil {
 		return nil, err
 	}
-	r := &Recovery{Host: h, progress: p, damage: p.Damage, hadWAL: wal.Exists(h.Member.Paths().Log), wasEmpty: map[string]bool{}}
+	r := &Recovery{Host: h, progress: p, damage: p.Damage, hadWAL: wal.Exists(h.Member.Paths().Log), wasEmpty: map[string]bool{}, instance: rand.Text()}
 	if r.damage == "" && (r.hadWAL || r.preparedByCommand()) {
 		return nil, nil
 	}
@@ -73,8 +80,10 @@ func (h *Host) Prepare(ctx context.Context) (*Recovery, error) {
 		return r, nil
 	case r.damage != "":
 		return nil, r.giveUp("no other member is known that could supply the data")
+	case r.state == Lost, r.state == Empty && r.self.Initial && !h.BuiltinCA && len(h.Member.Discovery.Endpoints) == 0:
+		return r, nil
 	}
-	return nil, nil // This is the first start of a single member, or discovery finds the others.
+	return nil, nil // "kvd cluster create" has prepared this start, or discovery finds the others.
 }
 
 func (r *Recovery) giveUp(why string) error {
@@ -113,7 +122,7 @@ func (r *Recovery) inspect(ctx context.Context) error {
 	_, corrupt := errors.AsType[*store.CorruptError](errors.Join(old.Faults...))
 	r.self = Self{
 		Name: r.Member.Name, PeerURLs: slices.Concat(r.Member.Advertised, known.PeerURLs), Initial: !r.Member.Existing,
-		Damaged: r.damage != "" || len(old.Members) > 0 || corrupt, Cluster: known.Cluster,
+		Damaged: r.damage != "" || len(old.Members) > 0 || corrupt, Cluster: known.Cluster, BuiltinCA: r.BuiltinCA, Instance: r.instance,
 	}
 	if old.ID != 0 {
 		r.self.Member, r.self.Cluster = old.ID, old.Cluster
@@ -121,10 +130,8 @@ func (r *Recovery) inspect(ctx context.Context) error {
 	if i := r.progress.Intent; i != nil && old.ID != 0 && old.ID != i.Old {
 		r.progress = progress{} // That replacement has finished.
 	}
-	r.self.Intent, r.state = r.progress.Intent, Empty
-	if !r.self.isEmpty() {
-		r.state = Damaged
-	}
+	r.self.Intent = r.progress.Intent
+	r.state = r.self.state()
 	r.client.logger, r.shares = r.Logger, known.Shares
 	if r.BuiltinCA {
 		r.client.credential, _ = r.credential(known.Credential) // The certificates may be lost with the data.
@@ -160,20 +167,25 @@ func overlap(a, b []string) bool {
 // ServeHTTP serves the peer port while Run runs. It tells other members without data that this one
 // has none either. To every other request, the member must appear to be down.
 func (r *Recovery) ServeHTTP(w http.ResponseWriter, in *http.Request) {
+	if urls := in.Header.Get(headerURLs); urls != "" {
+		r.mu.Lock()
+		r.caller = strings.Split(urls, ",")
+		r.mu.Unlock()
+	}
 	var q request
 	if in.URL.Path != peer.RejoinPath || json.NewDecoder(http.MaxBytesReader(w, in.Body, maxRequestBytes)).Decode(&q) != nil {
 		panic(http.ErrAbortHandler)
 	}
 	r.mu.Lock()
 	for _, s := range r.seeds {
-		if q.Self.isEmpty() && overlap(s.PeerURLs, q.Self.PeerURLs) {
+		if q.Self.isNew() && overlap(s.PeerURLs, q.Self.PeerURLs) {
 			r.wasEmpty[s.Name] = true
 		}
 	}
 	state := r.state
 	r.mu.Unlock()
-	w.Header().Set("Connection", "close")                         // The next request may be for the member's own server.
-	json.NewEncoder(w).Encode(response{Peer: Peer{State: state}}) //nolint:errcheck // the requesting member has disconnected
+	w.Header().Set("Connection", "close")                                               // The next request may be for the member's own server.
+	json.NewEncoder(w).Encode(response{Peer: Peer{State: state}, Instance: r.instance}) //nolint:errcheck // the requesting member has disconnected
 }
 
 // Run returns when the member can start, and reports whether it starts as a replacement. It keeps
@@ -184,10 +196,16 @@ func (r *Recovery) Run(ctx context.Context, peers *peer.Client, status func(stri
 	if r.self.Damaged {
 		r.Logger.Error("auto-rejoin: " + r.problem())
 	}
-	for pause := minPause; ; {
+	for pause, began := minPause, time.Now(); ; {
 		if r.repaired() {
 			r.Notices.Clear(notice.AutoRejoin)
 			return false, nil
+		}
+		if r.isAlone() && r.self.isNew() && time.Since(began) < listenTime {
+			if err := clock.Sleep(ctx, minPause); err != nil {
+				return false, err
+			}
+			continue
 		}
 		d, err := r.step(ctx)
 		if ctx.Err() != nil || err != nil {
@@ -214,6 +232,17 @@ func (r *Recovery) Run(ctx context.Context, peers *peer.Client, status func(stri
 	}
 }
 
+// isAlone reports whether this host knows of no other member. If its cluster has grown, the others
+// still dial its peer URL, so it first learns of a member that has done so.
+func (r *Recovery) isAlone() bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if len(r.seeds) == 0 && r.caller != nil {
+		r.learn([]bootstrap.Seed{{Name: r.caller[0], PeerURLs: r.caller}})
+	}
+	return len(r.seeds) == 0
+}
+
 // repaired reports whether the member can start after all, because a volume has been mounted or an
 // operator has replaced or restored the member.
 func (r *Recovery) repaired() bool {
@@ -235,6 +264,9 @@ func (d Decision) state() notice.State {
 
 // step observes the peers, and performs the next step of a replacement if there is one.
 func (r *Recovery) step(ctx context.Context) (Decision, error) {
+	if r.BuiltinCA {
+		r.self.Advertised = r.Advertised()
+	}
 	q := request{Self: r.self, Ticket: r.progress.Ticket}
 	peers := r.observe(ctx, q)
 	d := Decide(Observation{Self: r.self, Peers: peers, Now: time.Now(), Interval: r.Interval})
@@ -297,7 +329,7 @@ func (r *Recovery) prepareRequest(q *request) error {
 func (r *Recovery) observe(ctx context.Context, q request) []Peer {
 	peers := r.client.observe(ctx, r.seeds, q, func(p Peer) bool {
 		m, listed := r.self.at(p)
-		return p.canAct() && (listed && m.HasRun() || r.self.Intent != nil && p.Cluster == r.self.Intent.Cluster)
+		return p.canAct() && !p.Elsewhere && (listed && m.HasRun() || r.self.Intent != nil && p.Cluster == r.self.Intent.Cluster)
 	})
 	r.mu.Lock()
 	defer r.mu.Unlock()

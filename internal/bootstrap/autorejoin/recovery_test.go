@@ -4,11 +4,13 @@ import (
 	"context"
 	"errors"
 	"log/slog"
+	"net/http"
 	"net/http/httptest"
 	"os"
 	"path/filepath"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -25,6 +27,7 @@ type memoryCluster struct {
 	mu    sync.Mutex
 	state Peer
 	lossy bool
+	atURL atomic.Pointer[Recovery] // the process at the peer URL of member c
 }
 
 func (c *memoryCluster) State() Peer {
@@ -35,8 +38,8 @@ func (c *memoryCluster) State() Peer {
 	return p
 }
 
-func (c *memoryCluster) Barrier(context.Context) error               { return nil }
-func (c *memoryCluster) LearnerLimit(context.Context, member.ID) int { return 1 }
+func (c *memoryCluster) Barrier(context.Context) error                         { return nil }
+func (c *memoryCluster) LearnerLimit(context.Context, member.ID) (int, string) { return 1, "" }
 
 func (c *memoryCluster) change(apply func(*Peer)) error {
 	c.mu.Lock()
@@ -64,12 +67,18 @@ func (c *memoryCluster) Disarm(context.Context, member.ID) error {
 func newHost(t *testing.T) (*Host, *memoryCluster) {
 	t.Helper()
 	cluster, logger := &memoryCluster{state: wiped().Peers[0]}, slog.New(slog.DiscardHandler)
-	server := httptest.NewServer(&Helper{Host: &Host{MaxLearners: 1, Interval: time.Hour, Logger: logger}, ID: 1, Cluster: cluster})
+	peers := peer.NewClient(peer.ClientOptions{})
+	t.Cleanup(func() { peers.Close() })
+	server := httptest.NewServer(&Helper{Host: &Host{MaxLearners: 1, Interval: time.Hour, Logger: logger}, ID: 1, Cluster: cluster, Peers: peers})
 	t.Cleanup(server.Close)
+	own := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { cluster.atURL.Load().ServeHTTP(w, r) }))
+	t.Cleanup(own.Close)
+	urls := []string{own.URL}
+	cluster.state.Members[2].PeerURLs = urls
 	cluster.state.Members[0].PeerURLs, cluster.state.Members[1].PeerURLs = []string{server.URL}, []string{"http://" + testkit.FreeAddress(t)}
 	return &Host{Dir: t.TempDir(), Interval: time.Hour, Logger: logger, Member: bootstrap.Options{
-		DataDir: filepath.Join(t.TempDir(), "data"), Name: "c", Advertised: urlsOf("c"),
-		Cluster: []bootstrap.Seed{{Name: "a", PeerURLs: []string{server.URL}}, {Name: "c", PeerURLs: urlsOf("c")}},
+		DataDir: filepath.Join(t.TempDir(), "data"), Name: "c", Advertised: urls,
+		Cluster: []bootstrap.Seed{{Name: "a", PeerURLs: []string{server.URL}}, {Name: "c", PeerURLs: urls}},
 	}}, cluster
 }
 
@@ -80,16 +89,26 @@ func createWAL(t *testing.T, h *Host) {
 	testkit.Must(t, log.Close())
 }
 
+// prepare starts a process on host h, which serves the peer URL of member c.
+func (c *memoryCluster) prepare(t *testing.T, h *Host) *Recovery {
+	t.Helper()
+	r := testkit.Value(h.Prepare(t.Context()))(t)
+	if r == nil {
+		t.Fatal("the member starts in the ordinary way")
+	}
+	r.client.peers = peer.NewClient(peer.ClientOptions{})
+	t.Cleanup(func() { r.client.peers.Close() })
+	c.atURL.Store(r)
+	return r
+}
+
 // stepInNewProcess performs one step with nothing but the files of the earlier ones.
-func stepInNewProcess(t *testing.T, h *Host) Action {
+func (c *memoryCluster) stepInNewProcess(t *testing.T, h *Host) Action {
 	t.Helper()
 	if wal.Exists(h.Member.Paths().Log) {
 		testkit.Must(t, h.MarkDamaged(errors.New("a bad checksum")))
 	}
-	r := testkit.Value(h.Prepare(t.Context()))(t)
-	r.client.peers = peer.NewClient(peer.ClientOptions{})
-	defer r.client.peers.Close()
-	return testkit.Value(r.step(t.Context()))(t).Action
+	return testkit.Value(c.prepare(t, h).step(t.Context()))(t).Action
 }
 
 func TestAReplacementSurvivesACrashAfterEveryStep(t *testing.T) {
@@ -103,7 +122,7 @@ func TestAReplacementSurvivesACrashAfterEveryStep(t *testing.T) {
 				cluster.state.Corrupt = []member.ID{3}
 			}
 			for range 2 { // The second round follows a crash between Join and the first start.
-				testkit.Eventually(t, "the step Join", func() bool { return stepInNewProcess(t, h) == Join })
+				testkit.Eventually(t, "the step Join", func() bool { return cluster.stepInNewProcess(t, h) == Join })
 			}
 			state, next := cluster.State(), testkit.Value(bootstrap.ReadRejoin(h.Member.DataDir))(t)
 			if !slices.Equal(state.Removed, []member.ID{3}) || len(state.Members) != 3 || state.Members[2].ID != next.Member || !next.Promote || state.Corrupt != nil {
@@ -123,8 +142,7 @@ func TestAWaitingMemberUsesAVolumeThatIsMountedLate(t *testing.T) {
 	cluster.state.Connected = []member.ID{1}
 	client := peer.NewClient(peer.ClientOptions{})
 	defer client.Close()
-	r := testkit.Value(h.Prepare(t.Context()))(t)
-	replaced, err := r.Run(t.Context(), client, func(string) { createWAL(t, h) })
+	replaced, err := cluster.prepare(t, h).Run(t.Context(), client, func(string) { createWAL(t, h) })
 	if replaced || err != nil || len(cluster.State().Removed) > 0 || !wal.Exists(h.Member.Paths().Log) {
 		t.Errorf("replaced: %v, error: %v, cluster: %+v", replaced, err, cluster.State())
 	}
@@ -140,7 +158,7 @@ func TestAWaitingMemberNoticesThatAnOperatorHasReplacedIt(t *testing.T) {
 	defer client.Close()
 	ctx, cancel := context.WithTimeout(t.Context(), testkit.Timeout)
 	defer cancel()
-	replaced, err := testkit.Value(h.Prepare(ctx))(t).Run(ctx, client, func(string) {
+	replaced, err := cluster.prepare(t, h).Run(ctx, client, func(string) {
 		testkit.Must(t, (&bootstrap.Rejoin{Member: 9}).Write(h.Member.DataDir))
 		testkit.Must(t, os.RemoveAll(h.Member.Paths().Member))
 	})
@@ -153,15 +171,65 @@ func TestTheFirstMemberOfAGrownClusterDoesNotBootstrapAgain(t *testing.T) {
 	t.Parallel()
 	h, cluster := newHost(t)
 	h.Member.Cluster = h.Member.Cluster[1:]
-	if r := testkit.Value(h.Prepare(t.Context()))(t); r != nil {
-		t.Fatal("the first start of a single member waits")
-	}
 	testkit.Must(t, writeJSON(h.Dir, recordFile, h.newRecord(7, 3, cluster.State().Members)))
-	testkit.Eventually(t, "the step Join", func() bool { return stepInNewProcess(t, h) == Join })
+	testkit.Eventually(t, "the step Join", func() bool { return cluster.stepInNewProcess(t, h) == Join })
 
 	h.Member.DataDir, h.Member.Token = t.TempDir(), "another"
-	if r := testkit.Value(h.Prepare(t.Context()))(t); r != nil {
+	if cluster.stepInNewProcess(t, h) != Bootstrap {
 		t.Error("the record of the old cluster prevents a new one")
+	}
+}
+
+func TestAFirstMemberWithoutARecordLearnsItsClusterFromARaftRequest(t *testing.T) {
+	t.Parallel()
+	h, cluster := newHost(t)
+	h.Member.Cluster = h.Member.Cluster[1:]
+	r := cluster.prepare(t, h)
+	stream := testkit.Value(http.NewRequestWithContext(t.Context(), http.MethodGet, h.Member.Advertised[0]+"/raft/stream/message/1", http.NoBody))(t)
+	stream.Header.Set("X-PeerURLs", cluster.State().Members[0].PeerURLs[0])
+	if response, err := http.DefaultClient.Do(stream); err == nil {
+		response.Body.Close()
+		t.Error("the member does not appear to be down")
+	}
+	if replaced, err := r.Run(t.Context(), r.client.peers, func(string) {}); !replaced || err != nil {
+		t.Errorf("replaced: %v, error: %v", replaced, err)
+	}
+}
+
+func TestASingleMemberWithARecordDoesNotBootstrapAgain(t *testing.T) {
+	t.Parallel()
+	h, cluster := newHost(t)
+	h.Member.Cluster = h.Member.Cluster[1:]
+	testkit.Must(t, writeJSON(h.Dir, recordFile, h.newRecord(7, 3, cluster.State().Members[2:])))
+	r := cluster.prepare(t, h)
+	testkit.Contains(t, testkit.Value(r.step(t.Context()))(t).Reason, "has been a member of cluster 7")
+	if told := r.client.ask(t.Context(), h.Member.Advertised, request{}).State; told != Lost {
+		t.Errorf("the host tells others %q", told)
+	}
+}
+
+func TestACopyOfAHostDoesNotReplaceItsMember(t *testing.T) {
+	t.Parallel()
+	h, cluster := newHost(t)
+	clone := cluster.prepare(t, h)
+	cluster.prepare(t, h) // Another process has the peer URL.
+	testkit.Eventually(t, "the copy is blocked", func() bool {
+		d := testkit.Value(clone.step(t.Context()))(t)
+		if d.Intent != nil {
+			t.Fatalf("the copy has completed %+v", d)
+		}
+		return d.Action == Blocked
+	})
+}
+
+func TestWithTheBuiltInCAAHostMustAdvertiseItsMembersURL(t *testing.T) {
+	t.Parallel()
+	helper := &Helper{Host: &Host{MaxLearners: 1}, Cluster: &memoryCluster{state: wiped().Peers[0]}}
+	for name, want := range map[string]bool{"c": false, "copy": true} {
+		self := Self{Name: "c", PeerURLs: urlsOf("c"), BuiltinCA: true, Advertised: urlsOf(name)}
+		if got := helper.observe(t.Context(), self).Elsewhere; got != want {
+			t.Errorf("at %s: got %v", name, got)
+		}
 	}
 }
 
