@@ -239,7 +239,8 @@ func (r *rejoin) add(ctx context.Context, p rejoinPlan) (id member.ID, all []mem
 		return p.added.ID, all, nil
 	}
 	known := p.self.Recorded
-	if p.old != nil && len(p.old.PeerURLs) > 0 {
+	// A member that was found by its name alone is at a former URL of this host.
+	if p.old != nil && len(p.old.PeerURLs) > 0 && (p.old.ID == p.self.ID || p.self.isAt(p.old)) {
 		known = p.old.PeerURLs
 	}
 	urls := p.self.reachedAt(known)
