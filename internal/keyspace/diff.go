@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"encoding/hex"
+	"fmt"
 	"iter"
 	"strings"
 
@@ -52,9 +53,9 @@ func Diff(ctx context.Context, a, b Side, visit func(Difference) error) error {
 	for {
 		switch {
 		case errA != nil:
-			return errA
+			return fmt.Errorf("read the first side: %w", errA)
 		case errB != nil:
-			return errB
+			return fmt.Errorf("read the second side: %w", errB)
 		case !moreA && !moreB || ctx.Err() != nil:
 			return ctx.Err()
 		}

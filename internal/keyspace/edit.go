@@ -106,5 +106,8 @@ func (c Cluster) swap(ctx context.Context, key string, old *mvccpb.KeyValue, val
 	if err == nil && !response.Succeeded {
 		return errors.New("another client changed or deleted the key while you were editing it")
 	}
+	if errors.Is(err, context.DeadlineExceeded) || isTransient(err) && !isRateLimit(err) {
+		return fmt.Errorf("%w, so the edit may or may not have been saved", err)
+	}
 	return err
 }

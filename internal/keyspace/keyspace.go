@@ -26,6 +26,10 @@ import (
 // firstRetryDelay until it exceeds maxRetryDelay. The delays add up to about 25 seconds.
 const firstRetryDelay, maxRetryDelay = 50 * time.Millisecond, 15 * time.Second
 
+// maxTimeouts is how often a request that times out is repeated if there are several endpoints. The
+// client uses them in turn, including a frozen member until its keepalive pings have failed.
+const maxTimeouts = 4
+
 // Cluster is the keyspace of a cluster. It implements browse.Source.
 type Cluster struct {
 	Client  *clientv3.Client
@@ -44,10 +48,15 @@ func (c Cluster) report(step string, done, total int64) {
 // call sends a request that is safe to repeat, and repeats it after transient failures. Canceling
 // ctx ends the repetitions, and also the request unless that ignores its context's cancellation.
 func call[R any](ctx context.Context, c Cluster, request func(context.Context) (R, error)) (R, error) {
+	timeouts := 0
 	for delay := firstRetryDelay; ; delay *= 2 {
 		limited, cancel := context.WithTimeout(ctx, c.Timeout)
 		response, err := request(limited)
 		cancel()
+		if errors.Is(err, context.DeadlineExceeded) && ctx.Err() == nil && timeouts < maxTimeouts && len(c.Client.Endpoints()) > 1 {
+			timeouts++
+			continue
+		}
 		if !isTransient(err) || delay > maxRetryDelay {
 			return response, err
 		}

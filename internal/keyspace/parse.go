@@ -10,6 +10,7 @@ import (
 	"io"
 	"regexp"
 	"strconv"
+	"strings"
 
 	"golang.org/x/text/encoding"
 	"golang.org/x/text/encoding/unicode"
@@ -31,7 +32,7 @@ type parser struct {
 
 // Origin is what a file says about its keys, other than the entries.
 type Origin struct {
-	Prefix       string // the exported prefix; empty if it is unknown
+	Prefix       string // the part of the exported prefix that all keys have; empty if it is unknown
 	UnknownTTLs  int64  // keys from etcdctl with a lease, whose TTL the file does not contain
 	DroppedFlags int64  // keys from Consul with flags, which the API cannot store
 	// KeysOnly means that the file comes from etcdctl and has no value at all, as with --keys-only.
@@ -150,7 +151,7 @@ type exportLine struct {
 
 // export reads entries, which may be enclosed in headers and trailers.
 func (p *parser) export() error {
-	const unfinished = "the export has no trailer, so it is truncated or did not finish; export it again"
+	const unfinished = "the export has no trailer, so it is truncated or did not finish; export it again, or, if you filtered it, delete its first line"
 	var keys, headers int64
 	open := false // a header has no trailer yet
 	for empty := true; ; empty = false {
@@ -204,6 +205,9 @@ func (p *parser) exportEntry(line *exportLine) error {
 		return errors.New(`an entry with a lease needs a "ttl" of 0 or more seconds`)
 	}
 	e := entry{key: textOr(line.Key, line.KeyBase64), value: textOr(line.Value, line.ValueBase64), ttl: noLease}
+	for !strings.HasPrefix(e.key, p.source.Prefix) { // The file was edited.
+		p.source.Prefix = p.source.Prefix[:len(p.source.Prefix)-1]
+	}
 	if line.TTL != nil {
 		e.ttl = *line.TTL
 	}

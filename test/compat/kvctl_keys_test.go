@@ -5,15 +5,19 @@ import (
 	"context"
 	"fmt"
 	"maps"
+	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"regexp"
 	"strings"
+	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"google.golang.org/grpc"
 
 	"kvd/internal/testkit"
 	"kvd/test/oracle"
@@ -177,6 +181,7 @@ func TestImportWritesNothingUnlessItCanWriteEverything(t *testing.T) {
 		s.want(`kvctl import f --overwrite; kvctl get '' --prefix`, 0, `\na\n1\nz\nnew\n$`)
 		s.want(`kvctl get z -w json | kvctl import - --dest-prefix copy/; kvctl get copy/z --raw`, 0, `\nnew$`)
 		s.want(`kvctl get z --keys-only -w json | kvctl import - --overwrite`, 1, `would erase the value of "z"`)
+		s.want(`kvctl export copy/ | sed s,copy/z,moved/z, >edited; kvctl del copy/z; kvctl diff file:edited ''`, 1, `moved/z`)
 		s.want(`kvctl diff f ''`, 2, `write file:f or prefix:f`)
 		s.want(`kvctl diff a b --nonsense`, 2, `unknown flag`)
 	}
@@ -206,6 +211,30 @@ func TestAnInterruptedImportSaysWhatItWroteAndCanBeRepeated(t *testing.T) {
 		t.Fatalf("%v after %d keys: %s", err, written, &out)
 	}
 	s.want(`kvctl --user root:r import f`, 0, fmt.Sprintf(`^%d created, 0 overwritten, %d unchanged`, keys-written, written))
+}
+
+func TestExportContinuesWhenOneEndpointStopsResponding(t *testing.T) {
+	t.Parallel()
+	s := newKeysShell(t, oracle.Kvd(t), oracle.Options{})
+	s.put("k", "v")
+	var unanswered atomic.Int64
+	server := grpc.NewServer(grpc.UnknownServiceHandler(func(_ any, stream grpc.ServerStream) error {
+		unanswered.Add(1)
+		<-stream.Context().Done()
+		return stream.Context().Err()
+	}))
+	l := testkit.Value(net.Listen("tcp", "127.0.0.1:0"))(t)
+	var serving sync.WaitGroup
+	serving.Go(func() { _ = server.Serve(l) })
+	defer serving.Wait()
+	defer server.Stop()
+	script := fmt.Sprintf(`KVCTL_ENDPOINTS=%s,http://%s KVCTL_COMMAND_TIMEOUT=4s "$KVCTL" export k`, s.member.ClientURL, l.Addr())
+	for try := 0; try < 50 && unanswered.Load() == 0; try++ { // The client may finish before it has connected to both.
+		s.want(script, 0, `"keys":1`)
+	}
+	if unanswered.Load() == 0 {
+		t.Error("no request went to the endpoint that does not respond")
+	}
 }
 
 func TestEditKeepsALeaseThatHasKeysOfOtherUsers(t *testing.T) {
