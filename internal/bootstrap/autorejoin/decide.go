@@ -142,6 +142,9 @@ func (o Observation) decideWith(p Peer) Decision {
 	here, listed := s.at(p)
 	_, automatic := originOf(here)
 	if listed && !here.Started() && !automatic && !s.Damaged {
+		if s.Initial { // The start would fail, unless "kvd member rejoin" is about to prepare it.
+			return waitf("member %s has been added for this host, but initial-cluster-state is new; set it to existing, or %s", here.ID, s.remedy())
+		}
 		return Decision{Action: Start}
 	}
 	if known := s.cluster(); known != 0 && known != p.Cluster {

@@ -245,7 +245,9 @@ func TestAMemberThatAnOperatorAddedStarts(t *testing.T) {
 	o.Self.Initial, o.Self.Cluster = false, 8
 	o.Peers[0].Members[2] = member.Member{ID: 3, PeerURLs: urlsOf("c")}
 	expect(t, o, Start, "")
-	o.Peers[0].Confirmed = false
+	o.Self.Initial = true
+	expect(t, o, Wait, "initial-cluster-state is new")
+	o.Self.Initial, o.Peers[0].Confirmed = false, false
 	expect(t, o, Wait, "b does not respond")
 	o.Peers[1] = o.Peers[0]
 	expect(t, o, Start, "")

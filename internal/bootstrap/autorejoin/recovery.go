@@ -214,7 +214,7 @@ func (r *Recovery) Run(ctx context.Context, peers *peer.Client, status func(stri
 		switch d.Action {
 		case Bootstrap, Start:
 			r.Notices.Clear(notice.AutoRejoin)
-			return false, bootstrap.ForgetRejoin(r.Member.DataDir)
+			return false, r.beforeStart(ctx)
 		case Join:
 			return true, nil
 		case Record, Remove, Add:
@@ -230,6 +230,20 @@ func (r *Recovery) Run(ctx context.Context, peers *peer.Client, status func(stri
 			return false, err
 		}
 	}
+}
+
+// beforeStart removes the rejoin file of an earlier replacement. On a former member's host, it first
+// gives "kvd member rejoin" time to write its own, because that command may have added the member.
+func (r *Recovery) beforeStart(ctx context.Context) error {
+	if !r.self.isNew() {
+		if err := clock.Sleep(ctx, maxPause); err != nil {
+			return err
+		}
+	}
+	if r.preparedByCommand() {
+		return nil
+	}
+	return bootstrap.ForgetRejoin(r.Member.DataDir)
 }
 
 // isAlone reports whether this host knows of no other member. If its cluster has grown, the others
