@@ -82,6 +82,10 @@ func (p Peer) report() member.Report { return member.Report{Cluster: p.Cluster, 
 // at returns the member that p lists at this host's peer URLs.
 func (s Self) at(p Peer) (member.Member, bool) { return p.report().At(s.PeerURLs) }
 
+func overlap(a, b []string) bool {
+	return slices.ContainsFunc(a, func(url string) bool { return slices.Contains(b, url) })
+}
+
 // isEmpty reports whether nothing in the data directory shows that a member has run on this host.
 func (s Self) isEmpty() bool { return !s.Damaged && s.Intent == nil }
 

@@ -160,10 +160,6 @@ func (r *Recovery) learn(seeds []bootstrap.Seed) {
 	}
 }
 
-func overlap(a, b []string) bool {
-	return slices.ContainsFunc(a, func(url string) bool { return slices.Contains(b, url) })
-}
-
 // ServeHTTP serves the peer port while Run runs. It tells other members without data that this one
 // has none either. To every other request, the member must appear to be down.
 func (r *Recovery) ServeHTTP(w http.ResponseWriter, in *http.Request) {
