@@ -42,7 +42,7 @@ type awaitedEntry struct {
 func (w *lossWatch) reset() { w.awaited, w.baseline = map[uint64]awaitedEntry{}, nil }
 
 // update is called on every tick of a leader. It reports whether a voter has lagged for an election
-// timeout while the links to all voters were lossy.
+// timeout, and at least minCommitLag, while the links to all voters were lossy.
 func (w *lossWatch) update(now time.Time, lastIndex uint64) bool {
 	voters := w.core.Voters()
 	var lag time.Duration

@@ -47,11 +47,11 @@ func TestALeaderWhoseCommitsLagResigns(t *testing.T) {
 		report     func(healthReport) healthReport // falsifies the followers' reports
 		resigns    bool
 	}{
-		"a long delay":                        {delay: 1500 * time.Millisecond, resigns: true},
-		"a short delay":                       {delay: 700 * time.Millisecond},
-		"a backlog that takes time to send":   {delay: 1500 * time.Millisecond, valueBytes: 200 << 10},
-		"followers that wait for their disks": {delay: 1500 * time.Millisecond, report: func(r healthReport) healthReport { return r | reportWriting }},
-		"followers that run etcd":             {delay: 1500 * time.Millisecond, report: func(healthReport) healthReport { return 0 }},
+		"a long delay":                        {delay: 1900 * time.Millisecond, resigns: true},
+		"a short delay":                       {delay: 1450 * time.Millisecond},
+		"a backlog that takes time to send":   {delay: 1900 * time.Millisecond, valueBytes: 200 << 10},
+		"followers that wait for their disks": {delay: 1900 * time.Millisecond, report: func(r healthReport) healthReport { return r | reportWriting }},
+		"followers that run etcd":             {delay: 1900 * time.Millisecond, report: func(healthReport) healthReport { return 0 }},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
