@@ -79,6 +79,16 @@ type Peer struct {
 
 func (p Peer) report() member.Report { return member.Report{Cluster: p.Cluster, Members: p.Members} }
 
+// connectedAs returns the ID of the connected member with that name, or 0.
+func (p Peer) connectedAs(name string) member.ID {
+	for _, m := range p.Members {
+		if m.Name == name && slices.Contains(p.Connected, m.ID) {
+			return m.ID
+		}
+	}
+	return 0
+}
+
 // at returns the member that p lists at this host's peer URLs.
 func (s Self) at(p Peer) (member.Member, bool) { return p.report().At(s.PeerURLs) }
 

@@ -42,9 +42,12 @@ type Helper struct {
 
 	steps sync.Mutex // serializes steps, because Raft drops concurrent membership changes
 
-	mu      sync.Mutex
-	waiting Decision  // why another member was last told to wait
-	asked   time.Time // when that was
+	mu       sync.Mutex
+	waiting  Decision  // why another member was last told to wait
+	asked    time.Time // when that was
+	asker    string    // the name of that member
+	namesake member.ID // the member that was connected under that name then, or 0
+	patience patience
 }
 
 // ServeHTTP serves peer.RejoinPath. Like every request on the peer port, it is trusted: its sender
@@ -118,11 +121,12 @@ func (h *Helper) serve(ctx context.Context, q request, permitted func(*Intent) b
 		}
 	}
 	switch asking, _ := q.Self.at(p); {
-	case q.Self.Running:
+	case q.Self.Running, q.Self.Name == "": // A request without a name is a probe.
+	case ctx.Err() != nil: // The host has stopped waiting, which has cut the observation short.
 	case p.Confirmed:
-		h.remember(q.Self.Name, d)
+		h.remember(q.Self.Name, d, p)
 	case asking.HasRun():
-		h.remember(q.Self.Name, waitf("it waits until the other members have a quorum without it"))
+		h.remember(q.Self.Name, waitf("it waits until the other members have a quorum without it"), p)
 	}
 	if !q.Act {
 		return response{Peer: p}
@@ -200,13 +204,14 @@ func (h *Helper) perform(ctx context.Context, d Decision, name string, p Peer) e
 
 // remember keeps the reason for which another member waits. That member serves no clients, so this
 // one reports the reason for it.
-func (h *Helper) remember(name string, d Decision) {
+func (h *Helper) remember(name string, d Decision, p Peer) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
+	d = h.patience.temper(d, time.Now())
 	switch {
 	case d.Reason != "":
 		d.Reason = fmt.Sprintf("%s has no usable data, and reports: %s", name, d.Reason)
-		h.waiting, h.asked = d, time.Now()
+		h.waiting, h.asked, h.asker, h.namesake = d, time.Now(), name, p.connectedAs(name)
 	case d.Action != Record && d.Action != Add: // These two may be followed by the same reason again.
 		h.waiting = Decision{}
 	}

@@ -18,7 +18,31 @@ const (
 	monitorInterval = time.Second
 	// waitingFor is how long after its last request another member still counts as waiting.
 	waitingFor = 2 * (observeTimeout + maxPause)
+	// blockedAfter is how long a member must be blocked before it is reported as such.
+	blockedAfter = 20 * time.Second
 )
+
+// patience delays the report that a member without data is blocked, because a lost request or a
+// member that is restarting can cause that decision for a moment.
+type patience struct {
+	first, last time.Time // the current series of Blocked decisions; zero if there is none
+}
+
+// temper returns the decision to report. It turns Blocked into Wait until that has lasted.
+func (p *patience) temper(d Decision, now time.Time) Decision {
+	if d.Action != Blocked {
+		*p = patience{}
+		return d
+	}
+	if now.Sub(p.last) > waitingFor {
+		p.first = now
+	}
+	p.last = now
+	if now.Sub(p.first) < blockedAfter {
+		d.Action = Wait
+	}
+	return d
+}
 
 // ErrAlarm means that the member has stopped in order to be replaced.
 var ErrAlarm = errors.New("this member has a CORRUPT alarm, and the other members have quorum without it")
@@ -45,7 +69,7 @@ func (h *Helper) Run(ctx context.Context) error {
 		if d.Action == Record {
 			return ErrAlarm
 		}
-		m.report(d)
+		m.report(d, state)
 		if clock.Sleep(ctx, monitorInterval) != nil {
 			return nil
 		}
@@ -102,8 +126,11 @@ func (m *monitor) judgeAlarm(ctx context.Context, state Peer) Decision {
 }
 
 // report posts this member's own reason for not acting, or else that of a member that waits.
-func (m *monitor) report(d Decision) {
+func (m *monitor) report(d Decision, state Peer) {
 	m.mu.Lock()
+	if id := state.connectedAs(m.asker); id != 0 && id != m.namesake { // It has rejoined.
+		m.waiting, m.patience = Decision{}, patience{}
+	}
 	if d.Reason == "" && time.Since(m.asked) < waitingFor {
 		d = m.waiting
 	}

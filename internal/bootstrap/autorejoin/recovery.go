@@ -192,6 +192,7 @@ func (r *Recovery) Run(ctx context.Context, peers *peer.Client, status func(stri
 	if r.self.Damaged {
 		r.Logger.Error("auto-rejoin: " + r.problem())
 	}
+	var patient patience
 	for pause, began := minPause, time.Now(); ; {
 		if r.repaired() {
 			r.Notices.Clear(notice.AutoRejoin)
@@ -207,6 +208,7 @@ func (r *Recovery) Run(ctx context.Context, peers *peer.Client, status func(stri
 		if ctx.Err() != nil || err != nil {
 			return false, errors.Join(ctx.Err(), err)
 		}
+		d = patient.temper(d, time.Now())
 		switch d.Action {
 		case Bootstrap, Start:
 			r.Notices.Clear(notice.AutoRejoin)
