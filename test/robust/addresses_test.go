@@ -118,7 +118,7 @@ func TestASingleMemberPublishesItsNewAddress(t *testing.T) {
 	c.members[0].WaitLog(publishedNotice)
 }
 
-func TestAMemberMovesAmongEtcdMembers(t *testing.T) {
+func TestAMemberThatMovesAmongEtcdMembersAsksForAnUpdate(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, clusterConfig{size: 2, server: oracle.Etcd(t)})
 	c.kill(1)
@@ -131,6 +131,17 @@ func TestAMemberMovesAmongEtcdMembers(t *testing.T) {
 	moved.options.PeerURL = freeURL(t)
 	moved.options.Cluster = c.names()
 	c.launch(1)
+	moved.WaitLog("kvctl member update")
+	if log := moved.Log(); strings.Contains(log, publishedNotice) {
+		t.Errorf("the member has published a URL at which no other has reached it:\n%s", log)
+	}
+	testkit.Retry(t, "the update", func(ctx context.Context) error {
+		status, err := c.status(ctx, 1)
+		if err == nil {
+			_, err = c.members[0].Client().MemberUpdate(ctx, status.Header.MemberId, []string{moved.options.PeerURL})
+		}
+		return err
+	})
 	c.awaitRegistered()
 }
 

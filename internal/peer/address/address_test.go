@@ -86,7 +86,7 @@ func TestOnlyAChangedConfigurationThatWorksIsPublished(t *testing.T) {
 		"a change to TLS":            {func(o *Observations) { o.Configured = []string{"http://10.0.0.1:2380"} }, false, true},
 		"a lost configuration":       {func(o *Observations) { o.Configured = []string{"https://localhost:2380"} }, false, true},
 		"unreachable":                {func(o *Observations) { o.DialedAt, o.Quorum = nil, SearchTime }, false, false},
-		"among etcd members":         {func(o *Observations) { o.DialedAt, o.Quorum, o.Responses = nil, LongGrace, itself }, true, false},
+		"reached only by itself":     {func(o *Observations) { o.DialedAt, o.Quorum, o.Responses = nil, SearchTime, itself }, false, false},
 		"among etcd, too early":      {func(o *Observations) { o.DialedAt, o.Responses = nil, itself }, false, false},
 		"among etcd, stale options":  {func(o *Observations) { o.DialedAt, o.Quorum, o.Responses, o.Settled = nil, LongGrace, itself, nil }, false, false},
 		"single member":              {func(o *Observations) { o.DialedAt, o.Members, o.Responses = nil, o.Members[:1], itself }, true, false},
@@ -97,6 +97,34 @@ func TestOnlyAChangedConfigurationThatWorksIsPublished(t *testing.T) {
 		if d := Decide(o); slices.Equal(d.Publish, o.Configured) != c.publish || d.Settle != c.settle {
 			t.Errorf("%s: %+v", name, d)
 		}
+	}
+}
+
+func TestAMemberThatNoOtherReachesNamesTheCommand(t *testing.T) {
+	o := moved()
+	o.DialedAt, o.Responses, o.Quorum = nil, []Response{response(new1, 1, 10)}, LongGrace
+	if d := Decide(o); d.Publish != nil || d.State != notice.Waiting {
+		t.Errorf("at first: %+v", d)
+	}
+	o.Quorum = SearchTime
+	if d := Decide(o); d.State != notice.Blocked || !strings.Contains(d.Text, "kvctl member update 1 --peer-urls="+new1) {
+		t.Errorf("later: %+v", d)
+	}
+}
+
+func TestAnUpgradedMemberBehindNATDoesNotReportAMove(t *testing.T) {
+	o := moved()
+	o.Settled, o.DialedAt, o.Quorum = nil, nil, 0
+	if d := Decide(o); d.State != "" {
+		t.Errorf("at first: %+v", d)
+	}
+	o.Running = SearchTime
+	if d := Decide(o); !strings.Contains(d.Text, "whether it has moved") {
+		t.Errorf("later: %+v", d)
+	}
+	o.DialedAt = []string{old1}
+	if d := Decide(o); d.State != "" {
+		t.Errorf("once it is dialed: %+v", d)
 	}
 }
 

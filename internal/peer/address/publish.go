@@ -14,7 +14,7 @@ const (
 	// ShortGrace is how long a moved member that has a quorum waits to be dialed at its registered
 	// URLs, once another member has dialed it at a configured URL.
 	ShortGrace = time.Second
-	// LongGrace is the same wait if no member dials it at all.
+	// LongGrace is how long such a member waits before it reports that no member dials it at all.
 	LongGrace = 5 * time.Second
 	// SearchTime is how long a moved member looks for a quorum before it asks for an operator. It
 	// keeps looking afterward.
@@ -28,6 +28,8 @@ func (o Observations) decideOwnURLs(d *Decision) {
 	case !known || !o.Unsettled():
 	case !o.Moved():
 		d.Settle = o.Settled == nil || o.Quorum > 0 // A stale membership may agree by chance.
+	case o.Quorum == 0 && o.Settled == nil && (o.Running < SearchTime || o.reachedAt(self.PeerURLs)):
+		// After an upgrade, a member behind NAT looks like one that has moved.
 	case o.Quorum == 0:
 		d.State, d.Text = o.describeSearch(self, d.Hints)
 	case overlap(self.PeerURLs, alias(o.Configured)):
@@ -49,18 +51,22 @@ func (o Observations) decideOwnURLs(d *Decision) {
 // URLs.
 func (o Observations) decidePublication(self member.Member, d *Decision) {
 	witnessed := overlap(o.DialedAt, o.Configured)
-	// Without a witness, the member acts only if it has seen its configuration change.
-	edited := o.Settled != nil && o.reachedAt(o.Configured)
+	// That a member reaches itself at a URL does not show that others do, as behind NAT.
+	alone := len(o.Members) == 1 && o.reachedAt(o.Configured)
 	switch {
-	case witnessed && o.Quorum >= ShortGrace, edited && (o.Quorum >= LongGrace || len(o.Members) == 1):
+	case witnessed && o.Quorum >= ShortGrace, alone:
 		d.Publish = o.Configured
 		if _, taken := o.holder(o.Configured); taken {
 			d.Publish = alias(o.Configured)
 		}
-	case o.Quorum >= SearchTime:
-		d.State = notice.Blocked
+	case o.Quorum >= LongGrace:
+		d.State = notice.Waiting
+		if o.Quorum >= SearchTime {
+			d.State = notice.Blocked
+		}
 		d.Text = fmt.Sprintf("no member reaches this one at %s, where it is registered, or at %s, which it advertises; "+
-			"check the firewall and initial-advertise-peer-urls, or run \"kvctl member update %s --peer-urls=%[2]s\"", list(self.PeerURLs), list(o.Configured), o.Self)
+			"check the firewall and initial-advertise-peer-urls; if it has moved and the others run etcd or kvd 1.9 or older, "+
+			"run \"kvctl member update %s --peer-urls=%[2]s\"", list(self.PeerURLs), list(o.Configured), o.Self)
 	}
 }
 
@@ -100,6 +106,9 @@ func (o Observations) describeSearch(self member.Member, hints map[member.ID]str
 		}
 	}
 	text := fmt.Sprintf("this member has moved from %s to %s, and needs a quorum to publish that", list(self.PeerURLs), list(o.Configured))
+	if o.Settled == nil {
+		text = fmt.Sprintf("this member is registered at %s but advertises %s, and needs a quorum to find out whether it has moved", list(self.PeerURLs), list(o.Configured))
+	}
 	if len(missing) == 0 {
 		return notice.Waiting, text
 	}
