@@ -1,6 +1,7 @@
 package daemon
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"net/http"
@@ -82,12 +83,23 @@ func flushUnlessHung(ctx context.Context, r *replica.Replica) error {
 
 // servePeers starts the transport and serves the peer ports.
 func (m *memberRole) servePeers(rejoins *autorejoin.Helper) {
+	reports := newRemovalReports(m.cluster)
+	m.transport.OnRemovalReport(reports.add)
 	m.services.start("transport", func(ctx context.Context) error {
+		ctx, cancel := context.WithCancel(ctx)
+		defer cancel()
+		var removed error
+		var checking sync.WaitGroup
+		checking.Go(func() {
+			if reports.await(ctx) {
+				removed = m.removedError()
+				cancel()
+			}
+		})
 		err := m.transport.Run(ctx)
-		if errors.Is(err, peer.ErrRemoved) {
-			return m.removedError()
-		}
-		return err
+		cancel()
+		checking.Wait()
+		return cmp.Or(removed, err)
 	})
 	mux := http.NewServeMux()
 	m.transport.Routes(mux)

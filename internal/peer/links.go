@@ -20,6 +20,8 @@ type links struct {
 	metrics    *metrics
 	directory  *directory
 
+	removalReport func(by member.ID) // may be nil
+
 	streams *connector // for streams; has read and write timeouts, and does not reuse connections
 	images  *connector // for snapshots
 	posts   *connector // for everything else
@@ -30,8 +32,13 @@ type links struct {
 	draining chan struct{} // closed when the HTTP server stops
 }
 
-// removedBy makes Run return ErrRemoved, because member by reports that this member was removed.
+// removedBy handles a report from member by that this member was removed. Unless the caller has
+// used OnRemovalReport, it makes Run return ErrRemoved.
 func (l *links) removedBy(by member.ID) {
+	if l.removalReport != nil {
+		l.removalReport(by)
+		return
+	}
 	l.cancel(fmt.Errorf("member %s: reported by member %s: %w", l.o.Member, by, ErrRemoved))
 }
 

@@ -93,8 +93,8 @@ func (r *remote) postOne(m *raftpb.Message) (int, error) {
 	return len(body), r.postBody(ctx, r.links.posts, "/raft", "application/protobuf", bytes.NewReader(body))
 }
 
-// postBody sends a POST request. If the response says that this member was removed, it makes Run
-// return.
+// postBody sends a POST request. If the response says that this member was removed, it calls
+// removedBy.
 func (r *remote) postBody(ctx context.Context, over *connector, path, content string, body io.Reader) error {
 	u := r.urls.pick()
 	err := r.postTo(ctx, over, u+path, content, body)

@@ -63,6 +63,10 @@ func (t *Transport) Handle(raft Raft, handlers Handlers) {
 	t.queries = queries{Handlers: handlers, self: t.self, tokenDigest: t.o.TokenDigest, maxLearners: t.o.MaxLearners, logger: t.logger, body: t.body}
 }
 
+// OnRemovalReport passes every report that this member was removed to report, which must not block,
+// instead of ending Run. It must be called before Run.
+func (t *Transport) OnRemovalReport(report func(by member.ID)) { t.removalReport = report }
+
 // Run maintains the connections to other members until ctx is done, and returns when all of its
 // goroutines have exited. It must be called only once. It returns ErrRemoved if another member
 // reports that this one was removed.

@@ -125,7 +125,7 @@ func (j *join) planNew() []error {
 // user may decide to abandon that cluster.
 func (j *join) planReplace(ctx context.Context) []error {
 	if !j.Interactive() {
-		return []error{j.errOccupied("the data of a single-member cluster that was bootstrapped on this host", "it")}
+		return []error{j.errOccupied("the data of a single-member cluster that was bootstrapped on this host or recovered on it", "it")}
 	}
 	var err error
 	j.reset, err = newReset(ctx, j.setup)

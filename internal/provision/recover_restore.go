@@ -222,6 +222,9 @@ func (r *restoration) showPlan(contents offline.Contents) {
 
 // stopOldCluster stops the local member, and the other members if the user has asked for that.
 func (r *restoration) stopOldCluster(ctx context.Context) error {
+	if r.retire && r.options.NoStart { // stopMember would fail, but only after the others are removed.
+		return errors.New("the member is running; with --no-start, stop it first, and stop kvd on the other hosts too")
+	}
 	if err := r.backup.prepare(ctx, r.setup); err != nil {
 		return err
 	}
