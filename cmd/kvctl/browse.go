@@ -3,6 +3,7 @@ package main
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"strconv"
 	"strings"
@@ -61,6 +62,10 @@ func (s *session) withKeys(do keyWork) error {
 	}
 	if ctx.Err() != nil && cli.AsError(err).Code == cli.ExitError && cli.AsError(err).Hint == "" {
 		return ctx.Err()
+	}
+	// The client reports only the timeout, and logs why it could not connect.
+	if _, cause, found := strings.Cut(s.lastWarning.String(), "latest balancer error: "); found && errors.Is(err, context.DeadlineExceeded) {
+		err = fmt.Errorf("%w: %s", err, cause)
 	}
 	e := *cli.AsError(err)
 	e.Hint = cmp.Or(e.Hint, s.hint(err))

@@ -264,7 +264,7 @@ func TestPuttingBackSurvivesLostAnswersAndAnInterrupt(t *testing.T) {
 		err, lost = lost, nil
 		return err
 	})
-	if err != nil || result.Restored.Count != 300-128 || result.Tried() != result.Restored.Count {
+	if err != nil || result.Restored.Count != 300-127 || result.Tried() != result.Restored.Count {
 		t.Errorf("%+v, %v", result, err)
 	}
 	if now, err := m.Get(limited(t), "app/", clientv3.WithPrefix(), clientv3.WithCountOnly()); err != nil || now.Count != 300 || now.Header.Revision != deleted+3 {

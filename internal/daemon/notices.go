@@ -7,6 +7,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"kvd/internal/metric"
 	"kvd/internal/notice"
 	"kvd/internal/systemd"
 )
@@ -14,9 +15,7 @@ import (
 // newNotices returns the board on which the self-healing mechanisms report, and connects it to the
 // log and the metrics. These work before the member is open.
 func newNotices(logger *slog.Logger, registry prometheus.Registerer) *notice.Board {
-	actions := prometheus.NewCounterVec(prometheus.CounterOpts{
-		Name: "kvd_self_healing_actions_total", Help: "Automatic actions that this member has taken, by mechanism.",
-	}, []string{"mechanism"})
+	actions := metric.In(registry).Counters("kvd_self_healing_actions_total", "Automatic actions that this member has taken, by mechanism.", "mechanism")
 	board := notice.NewBoard(func(n notice.Notice) {
 		level := slog.LevelWarn
 		switch n.State {
@@ -29,20 +28,32 @@ func newNotices(logger *slog.Logger, registry prometheus.Registerer) *notice.Boa
 		logger.LogAttrs(context.Background(), level, n.String(), systemd.Message(systemd.MessageSelfHealing),
 			slog.String("mechanism", string(n.Mechanism)), slog.String("state", string(n.State)))
 	})
-	registry.MustRegister(actions)
 	for _, m := range notice.Mechanisms() {
 		actions.WithLabelValues(string(m))
+	}
+	registry.MustRegister(noticeCollector{board, labeled("kvd_self_healing",
+		"Whether a self-healing mechanism is blocked, is waiting, or has acted within the last hour (1) or not (0).", []string{"mechanism", "state"}, nil).Desc})
+	return board
+}
+
+// noticeCollector exports the notices on a board.
+type noticeCollector struct {
+	board *notice.Board
+	desc  *prometheus.Desc
+}
+
+// Describe implements prometheus.Collector.
+func (c noticeCollector) Describe(to chan<- *prometheus.Desc) { to <- c.desc }
+
+// Collect implements prometheus.Collector.
+func (c noticeCollector) Collect(to chan<- prometheus.Metric) {
+	current := c.board.Current()
+	for _, m := range notice.Mechanisms() {
 		for _, state := range notice.States() {
-			registry.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-				Name:        "kvd_self_healing",
-				Help:        "Whether a self-healing mechanism is blocked, is waiting, or has acted within the last hour (1) or not (0).",
-				ConstLabels: prometheus.Labels{"mechanism": string(m), "state": string(state)},
-			}, func() float64 {
-				return boolToFloat(slices.ContainsFunc(board.Current(), func(n notice.Notice) bool { return n.Mechanism == m && n.State == state }))
-			}))
+			posted := slices.ContainsFunc(current, func(n notice.Notice) bool { return n.Mechanism == m && n.State == state })
+			to <- prometheus.MustNewConstMetric(c.desc, prometheus.GaugeValue, boolToFloat(posted), string(m), string(state))
 		}
 	}
-	return board
 }
 
 // withNotice adds the most severe notice to a status line.

@@ -345,7 +345,7 @@ func (im *importer) leaseFor(ctx context.Context, e entry) (clientv3.LeaseID, er
 		return im.cluster.Client.Grant(ctx, e.ttl)
 	})
 	if err != nil {
-		return 0, fmt.Errorf("grant a lease: %w", err)
+		return 0, fmt.Errorf("grant a lease with a TTL of %d s: %w", e.ttl, err)
 	}
 	im.leases[id] = granted.ID
 	return granted.ID, nil

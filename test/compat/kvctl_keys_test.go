@@ -251,6 +251,7 @@ func TestEditAndExactBytes(t *testing.T) {
 	s := newKeysShell(t, oracle.UnderTest(t), oracle.Options{})
 	s.want(`printf 'a\0\377\n' >in; kvctl put bin --file in; kvctl get bin --raw | cmp - in`, 0, `^OK\n$`)
 	s.want(`: >empty; kvctl put e --file empty; kvctl get e --raw; kvctl get missing --raw`, 1, `^OK\nError: the key does not exist\n$`)
+	s.want(`KVCTL_ENDPOINTS=https://${KVCTL_ENDPOINTS#*//} KVCTL_COMMAND_TIMEOUT=10s "$KVCTL" ls`, 1, `handshake`)
 	s.want(`EDITOR=true kvctl edit bin`, 1, `the value is binary`)
 	s.want(`kvctl put k blue --lease $(kvctl lease grant 3000 | cut -d' ' -f2); EDITOR='echo blue >' kvctl edit k`, 0, `No changes`)
 	s.want(`EDITOR='echo green >' kvctl edit k; kvctl export k`, 0, `"value":"green","lease"`)

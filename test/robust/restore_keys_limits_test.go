@@ -182,10 +182,11 @@ func TestRestoreIntoUndoesABurstOfOverwrites(t *testing.T) {
 	b.write("cfg/key", 30, 1, "bad")
 	time.Sleep(4 * time.Second) // A burst ends with a pause.
 	b.write("cfg/later", 1, 1, "new")
-	out, err := b.restore(b.ClientURL, "--before=changed cfg/", "--prefix=cfg/", "--overwrite")
-	if err != nil {
-		t.Fatal(out)
+	for range 2 { // The second run must not undo the first.
+		if out, err := b.restore(b.ClientURL, "--before=changed cfg/", "--prefix=cfg/", "--overwrite"); err != nil {
+			t.Fatal(out)
+		}
+		b.expect("cfg/key", 30, "good")
+		b.expect("cfg/later", 1, "new")
 	}
-	b.expect("cfg/key", 30, "good")
-	b.expect("cfg/later", 1, "new")
 }

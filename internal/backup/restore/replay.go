@@ -107,7 +107,7 @@ func (r *replay) apply(all []*raftpb.Entry, index uint64, revision int64) (err e
 		if want := int64(in.Request.GetHeader().GetID()); r.recorded && in.Request != nil && (out.Err != nil || want != 0 && want != r.machine.Revision()) {
 			return errors.Join(fmt.Errorf("entry %d, recorded from watch events, produces revision %d instead of %d", in.Index, r.machine.Revision(), want), out.Err)
 		}
-		if r.observe != nil && len(out.Events) > 0 {
+		if r.observe != nil && len(out.Events) > 0 && !isMarked(in.Request.GetTxn()) {
 			r.observe(in.Index, out.Events)
 		}
 		r.uncollected += len(e.GetData()) + eventBytes*len(out.Events)

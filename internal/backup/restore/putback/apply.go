@@ -13,14 +13,15 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
+	"kvd/internal/backup/restore"
 	"kvd/internal/clock"
 	"kvd/internal/usage"
 )
 
 // txnKeys and txnBytes limit the size of a transaction. They are within the defaults of max-txn-ops
-// and max-request-bytes. If the cluster rejects a transaction as too large, the applier lowers its
+// and max-request-bytes, with room for restore.Mark. If the cluster rejects a transaction as too large, the applier lowers its
 // limits.
-const txnKeys, txnBytes = 128, 512 << 10
+const txnKeys, txnBytes = 127, 512 << 10
 
 // Result is the outcome of applying a plan. Each attempted key is in exactly one group.
 type Result struct {
@@ -173,7 +174,7 @@ func sizeOf(puts []put) (size int) {
 // txnOf returns a transaction that writes the keys if they are unmodified since the comparison. For
 // a single key, the failure branch reads the key's current value.
 func txnOf(puts []put) *pb.TxnRequest {
-	txn := &pb.TxnRequest{}
+	txn := &pb.TxnRequest{Compare: []*pb.Compare{restore.Mark(puts[0].key)}}
 	for _, p := range puts {
 		txn.Compare = append(txn.Compare, &pb.Compare{
 			Key: p.key, Target: pb.Compare_MOD, Result: pb.Compare_EQUAL, TargetUnion: &pb.Compare_ModRevision{ModRevision: p.revision},
