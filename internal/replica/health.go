@@ -184,7 +184,10 @@ func (h *health) resignIfImpaired(c *Condition) {
 		r.discard()
 	}
 	stall, lag := h.commits.update(h.now, h.resumed, h.peers.followerMayBeWriting())
-	if h.losses.update(h.now, h.commits.lastIndex) {
+	// If the previous leader could do no better, the loss affects more than one member, and each
+	// further election would only extend all leases again.
+	widespread := anyResigned(h.peers.received)
+	if h.losses.update(h.now, h.commits.lastIndex) && !widespread {
 		r.resign(ResignCommitStalled, h.losses.successor(h.peers.received))
 	}
 	var reason ResignReason
@@ -200,7 +203,7 @@ func (h *health) resignIfImpaired(c *Condition) {
 		reason = ResignCommitStalled
 	case c.WAL.Slow:
 		reason = ResignSlowDisk
-	case lag > 0:
+	case lag > 0 && !widespread:
 		r.resignOverLag(lag)
 		return
 	default:

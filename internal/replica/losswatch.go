@@ -80,14 +80,23 @@ func (w *lossWatch) lossy(id uint64) bool {
 }
 
 // successor returns the kvd voter with the longest log, or zero if there is none. It accepts old
-// reports, because the loss delays them. It skips voters that have resigned recently, so that
-// leadership stops moving if the loss affects all members.
+// reports, because the loss delays them.
 func (w *lossWatch) successor(reports map[uint64]receivedReport) (best uint64) {
 	var bestMatch uint64
 	w.core.Progress(func(id, match uint64) {
-		if r := reports[id].report; r.has(reportKnown) && !r.has(reportStalled|reportResigned) && match > bestMatch && slices.Contains(w.core.Voters(), id) {
+		if r := reports[id].report; r.has(reportKnown) && !r.has(reportStalled) && match > bestMatch && slices.Contains(w.core.Voters(), id) {
 			best, bestMatch = id, match
 		}
 	})
 	return best
+}
+
+// anyResigned reports whether a voter has reported that it resigned recently.
+func anyResigned(reports map[uint64]receivedReport) bool {
+	for _, r := range reports {
+		if r.report.has(reportResigned) {
+			return true
+		}
+	}
+	return false
 }

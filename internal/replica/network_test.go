@@ -51,6 +51,7 @@ func TestALeaderWhoseCommitsLagResigns(t *testing.T) {
 		"a short delay":                       {delay: 1450 * time.Millisecond},
 		"a backlog that takes time to send":   {delay: 1900 * time.Millisecond, valueBytes: 200 << 10},
 		"followers that wait for their disks": {delay: 1900 * time.Millisecond, report: func(r healthReport) healthReport { return r | reportWriting }},
+		"followers that resigned before":      {delay: 1900 * time.Millisecond, report: func(r healthReport) healthReport { return r | reportResigned }},
 		"followers that run etcd":             {delay: 1900 * time.Millisecond, report: func(healthReport) healthReport { return 0 }},
 	} {
 		t.Run(name, func(t *testing.T) {
