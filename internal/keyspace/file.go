@@ -11,6 +11,8 @@ import (
 	"os"
 	"slices"
 	"strings"
+
+	"kvd/internal/browse"
 )
 
 const (
@@ -53,8 +55,9 @@ type File struct {
 	Keys int64 // without duplicates
 
 	spool   *os.File
-	runEnds []int64 // offsets in spool
-	lastKey string  // of the last run
+	runEnds []int64         // offsets in spool
+	lastKey string          // of the last run
+	span    browse.Interval // from the first key to the last
 }
 
 // Rename selects the keys with the prefix From, and replaces that prefix with To.
@@ -113,12 +116,15 @@ func (f *File) fill(from io.Reader, rename Rename) (err error) {
 	if err := f.writeRun(run); err != nil {
 		return err
 	}
-	for _, err := range f.entries() { // This finds duplicates.
+	var last string
+	for e, err := range f.entries() { // This finds duplicates.
 		if err != nil {
 			return err
 		}
+		f.span.From, last = cmp.Or(f.span.From, e.key), e.key
 		f.Keys++
 	}
+	f.span.To = browse.After(last)
 	if f.Keys == 0 && others > 0 {
 		return fmt.Errorf("no key has the prefix %q", rename.From)
 	}

@@ -13,6 +13,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
+	"kvd/internal/browse"
 	"kvd/internal/prose"
 )
 
@@ -53,6 +54,7 @@ func (r *ImportResult) add(other ImportResult) {
 type importer struct {
 	cluster Cluster
 	options ImportOptions
+	vacant  bool         // the cluster had no key between the first and the last key of the file
 	maxKeys atomic.Int64 // per request; halved whenever the server rejects a request as too large
 
 	mu       sync.Mutex
@@ -73,6 +75,7 @@ type importer struct {
 func (c Cluster) Import(ctx context.Context, f *File, o ImportOptions) (ImportResult, error) {
 	im := &importer{cluster: c, options: o, leases: map[int64]clientv3.LeaseID{}}
 	im.maxKeys.Store(batchKeys)
+	im.vacant = f.Keys > batchKeys && c.isVacant(ctx, f.span)
 	if err := im.run(ctx, f, "checking", im.check); err != nil {
 		return ImportResult{}, err
 	}
@@ -97,6 +100,15 @@ func (c Cluster) Import(ctx context.Context, f *File, o ImportOptions) (ImportRe
 		return im.write(ctx, batch, plan.Overwritten+plan.Unchanged == 0)
 	})
 	return im.result, err
+}
+
+// isVacant reports whether an interval is known to have no keys. The user may not be allowed to read
+// all of it, and any other failure recurs when the keys are looked up.
+func (c Cluster) isVacant(ctx context.Context, keys browse.Interval) bool {
+	ctx, cancel := context.WithTimeout(ctx, c.Timeout)
+	defer cancel()
+	response, err := c.Client.Get(ctx, keys.From, clientv3.WithRange(keys.To), clientv3.WithCountOnly())
+	return err == nil && response.Count == 0
 }
 
 func conflictError(e entry) error {
@@ -220,8 +232,11 @@ func (r *ImportResult) classify(e entry, current *mvccpb.KeyValue) bool {
 }
 
 // check counts what importing a batch would do.
-func (im *importer) check(ctx context.Context, batch []entry) error {
-	current, err := im.lookUp(ctx, batch)
+func (im *importer) check(ctx context.Context, batch []entry) (err error) {
+	current := make([]*mvccpb.KeyValue, len(batch))
+	if !im.vacant {
+		current, err = im.lookUp(ctx, batch)
+	}
 	if err != nil {
 		return err
 	}
@@ -264,7 +279,11 @@ func (im *importer) write(ctx context.Context, batch []entry, absent bool) (err 
 		}
 		var result ImportResult
 		var unmodified []clientv3.Cmp
-		var puts []clientv3.Op
+		puts := make([]clientv3.Op, 0, len(batch))
+		wholeRange := absent && im.vacant && len(batch) > 1 // One comparison then covers all keys.
+		if wholeRange {
+			unmodified = append(unmodified, clientv3.Compare(clientv3.ModRevision(batch[0].key), "=", 0).WithRange(browse.After(batch[len(batch)-1].key)))
+		}
 		for i, e := range batch {
 			if !result.classify(e, current[i]) {
 				continue
@@ -276,7 +295,9 @@ func (im *importer) write(ctx context.Context, batch []entry, absent bool) (err 
 			if err != nil {
 				return err
 			}
-			unmodified = append(unmodified, clientv3.Compare(clientv3.ModRevision(e.key), "=", current[i].GetModRevision()))
+			if !wholeRange {
+				unmodified = append(unmodified, clientv3.Compare(clientv3.ModRevision(e.key), "=", current[i].GetModRevision()))
+			}
 			puts = append(puts, clientv3.OpPut(e.key, e.value, clientv3.WithLease(lease)))
 		}
 		written, err := im.commit(ctx, unmodified, puts, !absent)

@@ -213,6 +213,30 @@ func TestAnInterruptedImportSaysWhatItWroteAndCanBeRepeated(t *testing.T) {
 	s.want(`kvctl --user root:r import f`, 0, fmt.Sprintf(`^%d created, 0 overwritten, %d unchanged`, keys-written, written))
 }
 
+func TestImportIntoAnEmptyRangeKeepsAKeyThatIsWrittenMeanwhile(t *testing.T) {
+	t.Parallel()
+	s := newKeysShell(t, oracle.Kvd(t), oracle.Options{Args: []string{"--bcrypt-cost=4"}})
+	var text bytes.Buffer
+	for i := range 3000 {
+		fmt.Fprintf(&text, `{"key":"k%04d","value":"v"}`+"\n", i)
+	}
+	testkit.Must(t, os.WriteFile(filepath.Join(s.dir, "f"), text.Bytes(), 0o600))
+	s.want(`set -e; kvctl user add root:r; kvctl user grant-role root root; kvctl user add u:p; kvctl role add r; kvctl user grant-role u r
+		kvctl role grant-permission r --prefix readwrite k; kvctl role limit r writes-per-second=20; kvctl auth enable`, 0, ``)
+	root := oracle.NewClient(t, clientv3.Config{Endpoints: []string{s.member.ClientURL}, Username: "root", Password: "r"})
+	var out bytes.Buffer
+	cmd := s.command(`exec "$KVCTL" --user u:p import f`)
+	cmd.Stderr = &out
+	testkit.Must(t, cmd.Start())
+	<-root.Watch(t.Context(), "k", clientv3.WithPrefix(), clientv3.WithRev(1))
+	testkit.Value(root.Put(t.Context(), "k2990", "theirs"))(t)
+	s.want(`kvctl --user root:r role limit r writes-per-second=1000000`, 0, ``)
+	if err := cmd.Wait(); err == nil || !strings.Contains(out.String(), `"k2990" exists with a different value`) {
+		t.Errorf("%v: %s", err, &out)
+	}
+	s.want(`kvctl --user root:r get k2990 --raw`, 0, `^theirs$`)
+}
+
 func TestExportContinuesWhenOneEndpointStopsResponding(t *testing.T) {
 	t.Parallel()
 	s := newKeysShell(t, oracle.Kvd(t), oracle.Options{})
