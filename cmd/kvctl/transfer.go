@@ -134,7 +134,7 @@ func runImport(ctx context.Context, p *program, c keyspace.Cluster, f *keyspace.
 	case err != nil && r.Created+r.Overwritten+r.Unknown == 0:
 		p.warnf("No keys were written.\n")
 	case err != nil:
-		p.warnf("The import of %s is incomplete: %s. Run it again to continue.\n", prose.Plural(int(f.Keys), "key"), text)
+		p.warnf("The import of %s is incomplete: %s. Once the error below is resolved, run it again to continue.\n", prose.Plural(int(f.Keys), "key"), text)
 	case o.DryRun:
 		return p.print(lineView{"Dry run: " + text + "\n", r})
 	default:

@@ -24,8 +24,9 @@ var (
 
 // Source reads a keyspace with one user's permissions.
 type Source interface {
-	// Grants returns the intervals that the user may read, sorted by From. They may overlap.
-	Grants(ctx context.Context) ([]Interval, error)
+	// Grants returns the intervals that the user may read, sorted by From. They may overlap. It
+	// may omit those outside of the prefix.
+	Grants(ctx context.Context, prefix string) ([]Interval, error)
 	// Scan visits keys in ascending order, at one revision, until visit returns false. It returns
 	// that revision. If the revision has been compacted, the error matches ErrCompacted.
 	Scan(ctx context.Context, q Query, visit func(*mvccpb.KeyValue) bool) (revision int64, err error)
@@ -120,7 +121,7 @@ func Covers(parts []Interval, whole Interval) bool {
 // Readable returns the parts of a prefix that the user may read. It returns ErrDenied if there are
 // none.
 func Readable(ctx context.Context, source Source, prefix string) ([]Interval, error) {
-	grants, err := source.Grants(ctx)
+	grants, err := source.Grants(ctx, prefix)
 	if err != nil {
 		return nil, err
 	}

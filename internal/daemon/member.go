@@ -240,7 +240,9 @@ func (m *memberRole) stop(ctx context.Context) error {
 
 // closeData closes the files of a member whose services have stopped.
 func (m *memberRole) closeData() error {
-	if err := m.services.failure(); err != nil {
+	err := m.services.failure()
+	// A peer's report of the removal can arrive while the member is already stopping.
+	if _, removed := errors.AsType[*RemovedError](err); err != nil && !removed {
 		return errors.Join(err, m.opened.Close())
 	}
 	return m.opened.CloseAndSaveIndex(m.replica.View().Keys)

@@ -90,17 +90,18 @@ func needsFewerKeys(err error) bool {
 }
 
 // Grants implements browse.Source. The API does not tell a client its own name, so the grants of a
-// user who did not log in with a password are unknown. Grants then returns the whole keyspace, and
-// the server rejects a scan that the user's roles do not cover.
-func (c Cluster) Grants(ctx context.Context) ([]browse.Interval, error) {
-	everything := []browse.Interval{browse.Prefix("")}
+// user who did not log in with a password are unknown. Grants then returns the whole prefix, and
+// the server rejects a scan that the user's roles do not cover. It asks the server about the prefix
+// first, because the ranges of the roles do not apply behind a proxy with a namespace.
+func (c Cluster) Grants(ctx context.Context, prefix string) ([]browse.Interval, error) {
+	everything := []browse.Interval{browse.Prefix(prefix)}
 	if c.Client.Username == "" {
 		return everything, nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, c.Timeout)
 	defer cancel()
 	// The server checks the permissions of a branch that it does not run, so this reads nothing.
-	_, err := c.Client.Txn(ctx).Else(clientv3.OpGet("", clientv3.WithPrefix())).Commit()
+	_, err := c.Client.Txn(ctx).Else(clientv3.OpGet(prefix, clientv3.WithPrefix())).Commit()
 	if !errors.Is(err, rpctypes.ErrPermissionDenied) {
 		return everything, err
 	}

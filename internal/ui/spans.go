@@ -20,7 +20,7 @@ const scanKeys = 64
 type source struct{ user api.UIUser }
 
 // Grants implements browse.Source.
-func (s source) Grants(context.Context) (grants []browse.Interval, _ error) {
+func (s source) Grants(context.Context, string) (grants []browse.Interval, _ error) {
 	for _, span := range s.user.Readable() {
 		grants = append(grants, browse.IntervalOf(span.Key, span.End))
 	}

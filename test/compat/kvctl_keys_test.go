@@ -261,6 +261,16 @@ func TestExportContinuesWhenOneEndpointStopsResponding(t *testing.T) {
 	}
 }
 
+func TestAUserListsAReadablePrefixThroughANamespace(t *testing.T) {
+	t.Parallel()
+	s := newKeysShell(t, oracle.Kvd(t), oracle.Options{Args: []string{"--bcrypt-cost=4"}})
+	proxy := proxyBefore(t, s.member, oracle.Options{Name: "proxy", Args: []string{"--proxy-namespace=ns/"}})
+	s.put("ns/a/key", "v")
+	s.want(`set -e; kvctl user add root:r; kvctl user grant-role root root; kvctl user add u:p; kvctl role add r; kvctl user grant-role u r
+		kvctl role grant-permission r --prefix read ns/a/; kvctl auth enable`, 0, ``)
+	s.want(`KVCTL_ENDPOINTS=`+proxy.ClientURL+` "$KVCTL" --user u:p ls a/`, 0, `B a/key\n$`)
+}
+
 func TestEditKeepsALeaseThatHasKeysOfOtherUsers(t *testing.T) {
 	t.Parallel()
 	s := newKeysShell(t, oracle.Kvd(t), oracle.Options{Args: []string{"--bcrypt-cost=4"}})
