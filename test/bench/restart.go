@@ -53,7 +53,11 @@ func fillFrom(ctx context.Context, addr string, s space, from, perTxn int) error
 			})
 		}
 	}
-	if _, err := drive(ctx, ops, 10*time.Minute, int64(batches)); err != nil {
+	done, err := drive(ctx, ops, 10*time.Minute, int64(batches))
+	if err == nil && done.ops < int64(batches) {
+		err = fmt.Errorf("only %d of %d transactions completed in ten minutes", done.ops, batches)
+	}
+	if err != nil {
 		return fmt.Errorf("fill %d keys: %w", s.n, err)
 	}
 	return nil
