@@ -90,7 +90,7 @@ func (m *method) logAttrs(ctx context.Context, request any, err error) []slog.At
 	return all
 }
 
-// recordBranch stores in the call of ctx which branch has run, if result is that of a transaction.
+// recordBranch stores in the call of ctx which branch has run, if result comes from a transaction.
 func recordBranch(ctx context.Context, result any) {
 	txn, ok := result.(*state.TxnReply)
 	if !ok {

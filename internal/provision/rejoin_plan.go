@@ -41,7 +41,7 @@ func (r *rejoin) plan(ctx context.Context, id member.ClusterID, all []member.Mem
 	if err := p.findSelf(all); err != nil {
 		return p, err
 	}
-	if r.mayLeave != nil && (p.old == nil || p.old.ID != p.self.ID) { // The data is not that of a member of this cluster.
+	if r.mayLeave != nil && (p.old == nil || p.old.ID != p.self.ID) { // The data does not belong to a member of this cluster.
 		if err := r.mayLeave(ctx, all); err != nil {
 			return p, err
 		}

@@ -167,7 +167,7 @@ func (s Self) isKnownTo(p Peer) bool {
 
 const (
 	// intentFresh is how long after Record the old member may be removed. An older Intent is
-	// recorded again, so that the time in the new ID is that of the replacement.
+	// recorded again, so that the new ID has the time of the replacement.
 	intentFresh = time.Minute
 	// intentLifetime is how long after Record the new member may be added.
 	intentLifetime = 24 * time.Hour
