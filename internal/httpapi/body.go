@@ -6,6 +6,7 @@ import (
 	"errors"
 	"io"
 	"net/http"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc/codes"
@@ -99,9 +100,46 @@ func (a *meteredBody) statusOf(err error) error {
 	return status.Error(codes.InvalidArgument, err.Error())
 }
 
-// abortReading makes reads of the request's body fail.
-func abortReading(control *http.ResponseController, r *http.Request) {
-	if control.SetReadDeadline(time.Unix(1, 0)) != nil { // a WebSocket writer does not support read deadlines
-		r.Body.Close()
+// interruptibleBody is the body of an HTTP request, whose reads another goroutine can interrupt.
+//
+// net/http keeps reading an HTTP/1 connection after the end of a body, and if that read fails, it
+// cancels every later request on the connection. A complete body is therefore never interrupted,
+// and a connection is not reused after a body that may be.
+type interruptibleBody struct {
+	w     http.ResponseWriter
+	r     *http.Request
+	state atomic.Int32
+}
+
+// The states of an interruptibleBody. It leaves bodyOpen at most once.
+const (
+	bodyOpen = iota
+	bodyComplete
+	bodyInterrupted
+)
+
+func (b *interruptibleBody) Read(p []byte) (int, error) {
+	n, err := b.r.Body.Read(p)
+	if errors.Is(err, io.EOF) {
+		b.state.CompareAndSwap(bodyOpen, bodyComplete)
+	}
+	return n, err
+}
+
+// interrupt makes pending and future reads fail, unless the body is complete.
+func (b *interruptibleBody) interrupt() {
+	if !b.state.CompareAndSwap(bodyOpen, bodyInterrupted) {
+		return
+	}
+	if http.NewResponseController(b.w).SetReadDeadline(time.Unix(1, 0)) != nil { // A WebSocket has no read deadline.
+		b.r.Body.Close()
+	}
+}
+
+// closeUnlessComplete ends the connection after the response if the body is not complete. The handler
+// must call it before it writes the response's header.
+func (b *interruptibleBody) closeUnlessComplete() {
+	if b.r.ProtoMajor == 1 && b.state.Load() != bodyComplete {
+		b.w.Header().Set("Connection", "close")
 	}
 }

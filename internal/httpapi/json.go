@@ -95,10 +95,12 @@ func (t *jsonHandler) unary(to route) http.HandlerFunc {
 			runtime.HTTPError(r.Context(), t.mux, t.marshal, w, r, err)
 			return
 		}
-		body := t.newBody(w, r)
+		from := &interruptibleBody{w: w, r: r}
+		body := t.meter(from)
 		in, err := t.readRequest(ctx, w, r, body, to)
 		defer body.finished()
 		if err != nil {
+			from.closeUnlessComplete()
 			runtime.HTTPError(ctx, t.mux, t.marshal, w, r, err)
 			return
 		}
@@ -135,10 +137,9 @@ type remote struct{ host, port string }
 func (remote) Network() string  { return "tcp" }
 func (a remote) String() string { return net.JoinHostPort(a.host, a.port) }
 
-// newBody returns the body of an RPC with a single request. The body is charged to the budget until
-// its finished method is called.
-func (t *jsonHandler) newBody(w http.ResponseWriter, r *http.Request) *meteredBody {
-	return &meteredBody{from: r.Body, allowed: t.limit, budget: t.memory.Requests, abort: func() { abortReading(http.NewResponseController(w), r) }}
+// meter charges a body to the budget until the result's finished method is called.
+func (t *jsonHandler) meter(from *interruptibleBody) *meteredBody {
+	return &meteredBody{from: from, allowed: t.limit, budget: t.memory.Requests, abort: from.interrupt}
 }
 
 // readRequest reads the single request of an RPC. As in etcd, any data after the request is

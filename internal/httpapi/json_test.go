@@ -8,6 +8,7 @@ import (
 	"log/slog"
 	"net/http"
 	"net/http/httptest"
+	"runtime"
 	"strings"
 	"sync"
 	"testing"
@@ -332,5 +333,59 @@ func TestACallEndsWithItsSocket(t *testing.T) {
 	case <-ended:
 	case <-time.After(time.Minute):
 		t.Fatal("the call goes on")
+	}
+}
+
+// rejecting ends every stream with an error, once the request has been read but before the gateway has
+// finished forwarding it. Its unary calls report a canceled context.
+type rejecting struct{}
+
+func (rejecting) Invoke(ctx context.Context, _ string, _, _ any, _ ...grpc.CallOption) error {
+	return status.FromContextError(ctx.Err()).Err()
+}
+
+func (rejecting) NewStream(ctx context.Context, _ *grpc.StreamDesc, _ string, _ ...grpc.CallOption) (grpc.ClientStream, error) {
+	return &rejectedStream{ctx: ctx, sending: make(chan struct{})}, nil
+}
+
+type rejectedStream struct {
+	grpc.ClientStream
+	ctx     context.Context
+	sending chan struct{}
+}
+
+func (s *rejectedStream) SendMsg(any) error {
+	close(s.sending)
+	<-s.ctx.Done()
+	runtime.Gosched() // Lets net/http notice an expired read deadline.
+	return io.EOF
+}
+
+func (s *rejectedStream) Header() (metadata.MD, error) { <-s.sending; return nil, nil }
+func (s *rejectedStream) RecvMsg(any) error            { return status.Error(codes.Unavailable, "no leader") }
+
+// If a read of an HTTP/1 connection is interrupted, net/http cancels all later requests on it. Patroni
+// reuses its connections, and demotes PostgreSQL when a lease renewal is canceled.
+func TestAnEndedStreamDoesNotCancelLaterRequests(t *testing.T) {
+	server := httptest.NewServer(translated(t, rejecting{}))
+	defer server.Close()
+	send := func(path string, request io.Reader, want int) (closes bool) {
+		r := testkit.Value(server.Client().Post(server.URL+path, "application/json", request))(t)
+		defer r.Body.Close()
+		if got := body(t, r); r.StatusCode != want {
+			t.Fatalf("%s: %d %s", path, r.StatusCode, got)
+		}
+		return r.Close
+	}
+	for range 200 {
+		if send("/v3/lease/keepalive", strings.NewReader(`{"ID":1}`), http.StatusServiceUnavailable) {
+			t.Fatal("the connection is closed after a complete request")
+		}
+		send("/v3/kv/range", strings.NewReader(`{}`), http.StatusOK)
+	}
+	unfinished, client := io.Pipe()
+	defer client.Close()
+	if !send("/v3/lease/keepalive", io.MultiReader(strings.NewReader(`{"ID":1}`), unfinished), http.StatusServiceUnavailable) {
+		t.Error("the connection stays open in the middle of a request")
 	}
 }

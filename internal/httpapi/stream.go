@@ -6,7 +6,6 @@ import (
 	"errors"
 	"io"
 	"net/http"
-	"time"
 
 	"github.com/grpc-ecosystem/grpc-gateway/v2/runtime"
 	"google.golang.org/grpc"
@@ -21,7 +20,11 @@ func (t *jsonHandler) stream(to route) http.HandlerFunc {
 		ctx, cancel := context.WithCancelCause(r.Context())
 		defer cancel(nil)
 		ctx, err := t.context(r.WithContext(ctx), to)
-		fail := func(err error) { runtime.HTTPError(ctx, t.mux, t.marshal, w, r, err) }
+		from := &interruptibleBody{w: w, r: r}
+		fail := func(err error) {
+			from.closeUnlessComplete()
+			runtime.HTTPError(ctx, t.mux, t.marshal, w, r, err)
+		}
 		if err != nil {
 			ctx = r.Context()
 			fail(err)
@@ -29,7 +32,7 @@ func (t *jsonHandler) stream(to route) http.HandlerFunc {
 		}
 		var in proto.Message
 		if !to.clientStreams {
-			body := t.newBody(w, r)
+			body := t.meter(from)
 			in, err = t.readRequest(ctx, w, r, body, to)
 			body.finished()
 			if err != nil {
@@ -43,7 +46,7 @@ func (t *jsonHandler) stream(to route) http.HandlerFunc {
 			return
 		}
 		if to.clientStreams {
-			defer t.sendRequests(w, r, to, call, cancel)()
+			defer t.sendRequests(from, to, call, cancel)()
 		} else if err = errors.Join(call.SendMsg(in), call.CloseSend()); err != nil {
 			fail(err)
 			return
@@ -53,6 +56,7 @@ func (t *jsonHandler) stream(to route) http.HandlerFunc {
 			fail(err)
 			return
 		}
+		from.closeUnlessComplete()
 		ctx = runtime.NewServerMetadataContext(ctx, runtime.ServerMetadata{HeaderMD: header})
 		next, end := t.withStallTimeouts(w, func() (proto.Message, error) {
 			out := to.out.New().Interface()
@@ -69,13 +73,12 @@ func (t *jsonHandler) stream(to route) http.HandlerFunc {
 // sendRequests starts a goroutine that forwards the requests in the body. The returned function
 // stops that goroutine and waits for it. If the body cannot be decoded, the goroutine cancels the
 // call.
-func (t *jsonHandler) sendRequests(w http.ResponseWriter, r *http.Request, to route, call grpc.ClientStream, cancel context.CancelCauseFunc) (stop func()) {
-	control := http.NewResponseController(w)
-	control.EnableFullDuplex() //nolint:errcheck // HTTP/2 and WebSockets are always full duplex
+func (t *jsonHandler) sendRequests(from *interruptibleBody, to route, call grpc.ClientStream, cancel context.CancelCauseFunc) (stop func()) {
+	http.NewResponseController(from.w).EnableFullDuplex() //nolint:errcheck // HTTP/2 and WebSockets are always full duplex
 	fed := make(chan struct{})
 	go func() {
 		defer close(fed)
-		if err := t.requests(r, func() { abortReading(control, r) }, to, call); err != nil {
+		if err := t.requests(t.meter(from), to, call); err != nil {
 			cancel(err)
 		}
 	}()
@@ -86,16 +89,13 @@ func (t *jsonHandler) sendRequests(w http.ResponseWriter, r *http.Request, to ro
 		default:
 		}
 		cancel(nil)
-		if control.SetReadDeadline(time.Unix(1, 0)) != nil {
-			r.Body.Close()
-		}
+		from.interrupt()
 		<-fed
 	}
 }
 
 // requests decodes and sends one JSON request after another, until the body or the call ends.
-func (t *jsonHandler) requests(r *http.Request, end func(), to route, call grpc.ClientStream) error {
-	body := &meteredBody{from: r.Body, allowed: t.limit, budget: t.memory.Requests, abort: end}
+func (t *jsonHandler) requests(body *meteredBody, to route, call grpc.ClientStream) error {
 	defer body.finished()
 	decoder := runtime.DecoderWrapper{Decoder: json.NewDecoder(body), UnmarshalOptions: t.marshal.UnmarshalOptions}
 	for {
