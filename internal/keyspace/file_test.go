@@ -78,6 +78,7 @@ func TestAnErrorNamesTheLineAndTheCause(t *testing.T) {
 		{many + "\n{oops}\n" + many, "line 1002: invalid JSON"},
 		{many + `{"key":"k","value":"` + "\xe4" + `"}` + "\n", "line 1001: the text is not valid UTF-8"},
 		{entryLines + `{"key":"k","value":42}`, `line 3: the field "value" cannot be a JSON number`},
+		{`{"key":"k","value":"\uFFFD\ud83d\ude00"}` + "\n" + `{"key":"l","value":"\ufffd\udce4"}`, "line 2: a string has an unpaired surrogate"},
 		{`{"key":"k","vaule":"v"}`, `line 1: an entry needs either "value"`},
 		{`{"key":"","value":"v"}`, "line 1: the key is missing or empty"},
 		{`{"key":"k","value_base64":"!"}`, "line 1: a key or value is not valid base64"},

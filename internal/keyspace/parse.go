@@ -41,9 +41,9 @@ type Origin struct {
 
 // parse passes each entry of a file to add. An error names the position and the cause.
 func parse(from io.Reader, add func(entry) error) (Origin, error) {
-	text := bufio.NewReaderSize(transform.NewReader(from, transform.Chain(unicode.BOMOverride(transform.Nop), encoding.UTF8Validator)), 64<<10)
-	start, err := text.Peek(4096)
-	rest := io.Reader(text)
+	input := bufio.NewReaderSize(transform.NewReader(from, transform.Chain(unicode.BOMOverride(transform.Nop), encoding.UTF8Validator)), 64<<10)
+	start, err := input.Peek(4096)
+	rest := io.Reader(input)
 	if err != nil { // Peek has consumed the error, so deliver it after the text.
 		rest = io.MultiReader(bytes.NewReader(start), failingReader{err})
 	}
@@ -124,9 +124,9 @@ func (c *lineCounter) Read(to []byte) (n int, _ error) {
 // linesAhead counts the line breaks in the decoder's buffer that follow the start of the next value.
 type linesAhead struct{ lines int64 }
 
-func (a *linesAhead) Write(text []byte) (int, error) {
-	a.lines += int64(bytes.Count(bytes.TrimLeft(text, ", \t\r\n"), []byte("\n")))
-	return len(text), nil
+func (a *linesAhead) Write(buffered []byte) (int, error) {
+	a.lines += int64(bytes.Count(bytes.TrimLeft(buffered, ", \t\r\n"), []byte("\n")))
+	return len(buffered), nil
 }
 
 // exportLine is the union of the header, an entry and the trailer of an export.
@@ -135,9 +135,9 @@ type exportLine struct {
 	Version      int64   `json:"version"`
 	Prefix       string  `json:"prefix"`
 	PrefixBase64 []byte  `json:"prefix_base64"`
-	Key          *string `json:"key"`
+	Key          *text   `json:"key"`
 	KeyBase64    []byte  `json:"key_base64"`
-	Value        *string `json:"value"`
+	Value        *text   `json:"value"`
 	ValueBase64  []byte  `json:"value_base64"`
 	Lease        any     `json:"lease"` // a string, except from etcdctl
 	TTL          *int64  `json:"ttl"`
@@ -147,6 +147,26 @@ type exportLine struct {
 	// These fields identify an entry from etcdctl or Consul, whose text fields are in base64.
 	ModRevision json.RawMessage `json:"mod_revision"`
 	Flags       json.RawMessage `json:"flags"`
+}
+
+// text is a JSON string that is valid Unicode. encoding/json would silently replace an unpaired
+// surrogate, which is how Python's "surrogateescape" writes a byte that is not UTF-8.
+type text string
+
+// UnmarshalJSON implements json.Unmarshaler.
+func (t *text) UnmarshalJSON(raw []byte) error {
+	if raw[0] == '"' && bytes.IndexByte(raw, '\\') < 0 {
+		*t = text(raw[1 : len(raw)-1])
+		return nil
+	}
+	if err := json.Unmarshal(raw, (*string)(t)); err != nil {
+		return err
+	}
+	const replacement = "\ufffd"
+	if n := strings.Count(string(*t), replacement); n > 0 && n > bytes.Count(raw, []byte(replacement))+bytes.Count(bytes.ToLower(raw), []byte(`\ufffd`)) {
+		return errors.New(`a string has an unpaired surrogate (\ud800 to \udfff); use "key_base64" or "value_base64" for data that is not text`)
+	}
+	return nil
 }
 
 // export reads entries, which may be enclosed in headers and trailers.
@@ -221,9 +241,9 @@ func (p *parser) exportEntry(line *exportLine) error {
 	return p.emit(e)
 }
 
-func textOr(text *string, data []byte) string {
-	if text != nil {
-		return *text
+func textOr(t *text, data []byte) string {
+	if t != nil {
+		return string(*t)
 	}
 	return string(data)
 }
