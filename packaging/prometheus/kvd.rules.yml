@@ -84,6 +84,15 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} lags behind and receives no log entries.'
           description: 'This is expected while the member receives a snapshot. Otherwise, check the network between the members for a wrong MTU and for one-way packet loss. `kvctl doctor` has details.'
+      - alert: KvdSelfHealingBlocked
+        expr: |-
+          kvd_self_healing{job=~"kvd.*", state="blocked"} == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: 'Self-healing ({{ $labels.mechanism }}) is blocked on {{ $labels.instance }} and needs an operator.'
+          description: '`kvctl doctor` shows the reason and the remedy.'
       - alert: KvdHeartbeatsSlow
         expr: |-
           histogram_quantile(0.99, sum by (job, instance, To, le) (rate(etcd_network_peer_round_trip_time_seconds_bucket{job=~"kvd.*"}[5m]))) > 0.15

@@ -34,6 +34,8 @@ func TestEachImpairmentFiresOneAlert(t *testing.T) {
 		"a resignation":              {symptoms("resigned-commit-stalled"), "KvdLeaderCouldNotCommit"},
 		"one slow disk":              {symptoms("wal-outlier", "resigned-slow-disk"), "KvdDiskOutlier"},
 		"all disks slow":             {symptoms("wal-slow"), "KvdDiskSlow"},
+		"self-healing waits":         {series{`kvd_self_healing{job="kvd",instance="a",mechanism="autopilot",state="waiting"}`: "1+0x20"}, ""},
+		"self-healing is blocked":    {series{`kvd_self_healing{job="kvd",instance="a",mechanism="autopilot",state="blocked"}`: "1+0x20"}, "KvdSelfHealingBlocked"},
 		"an idle cluster":            {committed("100+0x20", "100+0x20"), ""},
 		"a follower that lags":       {committed("500+100x20", "100+100x20"), ""},
 		"a follower without entries": {committed("100+1x20", "100+0x20"), "KvdMemberNotReplicating"},
