@@ -74,6 +74,27 @@ func (m *pointInTimeFlags) list(ctx context.Context, target string) (*backup.His
 	return openBackup(ctx, target, m.keyFile)
 }
 
+// backupCatchUp is how long a restore waits for the backup to reach the cluster's revision.
+const backupCatchUp = 30 * time.Second
+
+// listUpTo is like list, but waits until the backup has reached a revision of its running cluster,
+// unless the flags name a point in time. A search in a backup that lacks the accident would find an
+// earlier change, and older values.
+func (m *pointInTimeFlags) listUpTo(ctx context.Context, t *tool, target string, revision int64) (*backup.History, error) {
+	if m.at != "" || m.revision != 0 || m.generation != "" {
+		return m.list(ctx, target)
+	}
+	list := func() (*backup.History, error) { return m.list(ctx, target) }
+	history, err := restore.AwaitRevision(ctx, list, revision, backupCatchUp, func(e *restore.BehindError) {
+		fmt.Fprintf(t.errs, "Waiting for up to %s: %v.\n", backupCatchUp, e)
+	})
+	if behind, ok := errors.AsType[*restore.BehindError](err); ok {
+		err = fmt.Errorf("%w, so the backup may lack the change that you are looking for; nothing has been changed. \"kvctl status\" shows why the backup is behind. "+
+			"To use the backup as it is, add --revision %d", err, behind.Backup)
+	}
+	return history, err
+}
+
 // staleAfter is the age at which a backup is reported as stale. Even an idle cluster uploads a
 // heartbeat every minute.
 const staleAfter = 5 * time.Minute

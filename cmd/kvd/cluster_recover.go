@@ -107,15 +107,20 @@ func recoverySource(t *tool, from, replace string, point *pointInTimeFlags) (s p
 			return s, err
 		}
 		s.Selection = fmt.Sprint(info.Size(), info.ModTime().UnixNano())
-		s.Fetch = func(context.Context, string) (string, error) { return path, offline.VerifyDigest(path, &s.Files) }
+		s.Fetch = func(context.Context, string, provision.Running) (string, error) {
+			return path, offline.VerifyDigest(path, &s.Files)
+		}
 		return s, nil
 	}
 	if err := target.Check(from); err != nil {
 		return s, fmt.Errorf("--from names neither a snapshot file nor a continuous backup: %w", err)
 	}
 	s.Selection = fmt.Sprintf("%q %d %q %q", point.at, point.revision, point.before, point.generation)
-	s.Fetch = func(ctx context.Context, scratch string) (string, error) {
+	s.Fetch = func(ctx context.Context, scratch string, running provision.Running) (string, error) {
 		history, err := point.list(ctx, from)
+		if err == nil && history.Cluster == running.Cluster.String() {
+			history, err = point.listUpTo(ctx, t, from, running.Revision)
+		}
 		if err != nil {
 			return "", err
 		}

@@ -11,6 +11,10 @@ import (
 	"sync"
 	"testing"
 
+	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"kvd/internal/backup"
+	"kvd/internal/backup/restore"
 	"kvd/internal/member"
 	"kvd/internal/testkit"
 	"kvd/internal/wal"
@@ -223,4 +227,40 @@ func TestCreateRegistersARestoredMemberWhoseCAWasReplaced(t *testing.T) {
 	ends(t, one.typed(t, "create"), 0)
 	list := testkit.Value(one.client(t).MemberList(limited(t)))(t)
 	one.wantPeerAddress(t, list.Header.GetMemberId(), one.address)
+}
+
+func TestRecoverOnARunningSpare(t *testing.T) {
+	t.Parallel()
+	voter, spare := newServiceHost(t, "voter"), newServiceHost(t, "spare")
+	ends(t, spare.typed(t, "join", tokenWord.FindString(ends(t, voter.typed(t, "create", "--autopilot"), 0)), "--spare"), 0)
+	testkit.Value(voter.client(t).Put(limited(t), "greeting", "hello"))(t)
+	testkit.Eventually(t, "the spare has the key", func() bool {
+		got, err := spare.client(t).Get(limited(t), "greeting", clientv3.WithSerializable())
+		return err == nil && got.Count == 1
+	})
+	ends(t, spare.typed(t, "recover", "--yes"), 78, "nothing was changed", "the cluster is alive")
+	voter.service(t, "stop")
+	ends(t, spare.typed(t, "recover", "--yes"), 0, "restart the clients that watch", "kvd cluster join kvd1-")
+	spare.wantGreeting(t)
+}
+
+func TestARollbackWaitsUntilTheBackupHasTheAccident(t *testing.T) {
+	t.Parallel()
+	h := newServiceHost(t, "one")
+	backupURL := "file://" + t.TempDir() + "/backup"
+	testkit.Must(t, os.Mkdir(strings.TrimPrefix(backupURL, "file://"), 0o700))
+	h.addConfig(t, fmt.Sprintf("backup = [%q]\n", backupURL))
+	ends(t, h.typed(t, "create"), 0)
+	client := h.client(t)
+	testkit.Value(client.Put(limited(t), "greeting", "outdated"))(t)
+	earlier := testkit.Value(client.Delete(limited(t), "greeting"))(t).Header.Revision
+	list := func() (*backup.History, error) { return openBackup(t.Context(), backupURL, "") }
+	testkit.Eventually(t, "the backup has the earlier deletion", func() bool {
+		_, err := restore.AwaitRevision(t.Context(), list, earlier, 0, func(*restore.BehindError) {})
+		return err == nil
+	})
+	testkit.Value(client.Put(limited(t), "greeting", "hello"))(t)
+	testkit.Value(client.Delete(limited(t), "greeting"))(t)
+	ends(t, h.typed(t, "recover", "--yes", "--from="+backupURL, "--before=deleted greeting", "--replace="+h.clusterID(t)), 0)
+	h.wantGreeting(t)
 }

@@ -8,7 +8,6 @@ import (
 	"io"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/dustin/go-humanize"
 	"github.com/spf13/pflag"
@@ -18,7 +17,6 @@ import (
 	"kvd/cmd/internal/cli"
 	"kvd/internal/apiclient"
 	"kvd/internal/apiclient/memberlist"
-	"kvd/internal/backup"
 	"kvd/internal/backup/restore"
 	"kvd/internal/backup/restore/putback"
 	"kvd/internal/member"
@@ -126,28 +124,13 @@ func restoreKeys(ctx context.Context, t *tool, from string, m *pointInTimeFlags,
 	if history.Cluster != r.id.String() && !p.otherCluster {
 		return r.otherClusterError("the backup belongs to cluster " + history.Cluster)
 	}
-	// A search in a backup that lacks the accident would find an earlier change, and older values.
-	if history.Cluster == r.id.String() && m.before != "" && m.at == "" && m.revision == 0 && m.generation == "" {
-		history, err = r.awaitBackup(ctx, func() (*backup.History, error) { return m.list(ctx, from) }, header.GetRevision())
+	if history.Cluster == r.id.String() && m.before != "" {
+		history, err = m.listUpTo(ctx, t, from, header.GetRevision())
 		if err != nil {
 			return explainCancel(err)
 		}
 	}
 	return explainCancel(m.read(ctx, t, history, o.Progress, func(then *pastDatabase) error { return r.run(ctx, then) }))
-}
-
-// backupCatchUp is how long --into waits for the backup to reach the cluster's revision.
-const backupCatchUp = 30 * time.Second
-
-func (r *keyRestore) awaitBackup(ctx context.Context, list func() (*backup.History, error), revision int64) (*backup.History, error) {
-	history, err := restore.AwaitRevision(ctx, list, revision, backupCatchUp, func(e *restore.BehindError) {
-		fmt.Fprintf(r.tool.errs, "Waiting for up to %s: %v.\n", backupCatchUp, e)
-	})
-	if behind, ok := errors.AsType[*restore.BehindError](err); ok {
-		err = fmt.Errorf("%w, so the backup may lack the change that you are looking for; nothing has been changed. \"kvctl status\" shows why the backup is behind. "+
-			"To search the backup as it is, add --revision %d", err, behind.Backup)
-	}
-	return history, err
 }
 
 func (r *keyRestore) otherClusterError(found string) error {

@@ -77,6 +77,18 @@ func (m localMember) knownMembers(ctx context.Context) ([]*pb.Member, error) {
 	return all, err
 }
 
+// revision returns the revision that the local member has applied. It does not need quorum.
+func (m localMember) revision(ctx context.Context) (revision int64, err error) {
+	err = m.call(ctx, func(ctx context.Context, c *clientv3.Client) error {
+		status, err := c.Status(ctx, c.Endpoints()[0])
+		if err == nil {
+			revision = status.Header.GetRevision()
+		}
+		return err
+	})
+	return revision, err
+}
+
 // updatePeerURL sets the local member's peer URL in the member list, if it differs.
 func (m localMember) updatePeerURL(ctx context.Context, peerURL string) error {
 	_, self, err := m.members(ctx)

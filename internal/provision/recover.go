@@ -171,6 +171,7 @@ func (r *recovery) showPlan(ctx context.Context) {
 		"  - remove all other members; those that still run will exit, and their hosts must join again")
 	r.Printf("Writes that the other members committed without this one are lost. If a stopped member still has its\n" +
 		"data, cancel and start it, or run this command on its host to see where its log ends.")
+	r.Printf("If writes are lost, their revisions are used again, so restart the clients that watch or cache keys.")
 	r.Printf("A host that does not respond may only be cut off from this one. If such hosts still have quorum, they\n" +
 		"keep serving as a separate cluster (split brain), and you must later discard the writes of one side.")
 	r.warnOfNewerBackup(ctx)

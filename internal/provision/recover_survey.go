@@ -10,6 +10,8 @@ import (
 	"sync"
 	"syscall"
 
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
+
 	"kvd/internal/apiclient/memberlist"
 	"kvd/internal/bootstrap"
 	"kvd/internal/bootstrap/autorejoin"
@@ -59,12 +61,15 @@ func (s setup) readLocalState(ctx context.Context) (l localState, err error) {
 
 // runningMembers returns the running local member's copy of the member list.
 func (s setup) runningMembers(ctx context.Context) (all []member.Member, err error) {
-	if !s.member.isRunning() { // It has no local socket.
-		self := s.probe(ctx, []member.Member{{PeerURLs: config.URLStrings(s.config.Advertise.Peer)}})[0]
-		return self.report.Members, self.err
+	if s.member.isRunning() {
+		list, err := s.member.knownMembers(ctx)
+		if !errors.Is(err, rpctypes.Error(rpctypes.ErrGRPCNotSupportedForLearner)) {
+			return memberlist.Convert(list), err
+		}
 	}
-	list, err := s.member.knownMembers(ctx)
-	return memberlist.Convert(list), err
+	// The member has no local socket, or is a learner, which lists the members only on its peer port.
+	self := s.probe(ctx, []member.Member{{PeerURLs: config.URLStrings(s.config.Advertise.Peer)}})[0]
+	return self.report.Members, self.err
 }
 
 // logEnd returns the last entry of the WAL in dir, which may be in use.

@@ -28,9 +28,10 @@ func AwaitRevision(ctx context.Context, list func() (*backup.History, error), re
 			return nil, err
 		}
 		behind := &BehindError{Cluster: revision}
-		for i := range h.Generations {
+		// An older generation can have higher revisions, which the recovery from a quorum loss has discarded.
+		for i := 0; i < len(h.Generations) && behind.Backup == 0; i++ {
 			span, _ := h.Generations[i].Span()
-			behind.Backup = max(behind.Backup, span.ToRevision)
+			behind.Backup = span.ToRevision
 		}
 		switch {
 		case behind.Backup >= revision:
