@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"net/http"
+	"regexp"
 	"strings"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -32,6 +33,10 @@ var (
 	errNoLeader = &userError{
 		status: http.StatusServiceUnavailable, Command: "kvctl doctor",
 		Problem: "Nothing was changed, because this member has no leader.",
+	}
+	errBareBackslash = &userError{
+		status:  http.StatusBadRequest,
+		Problem: `Nothing was changed, because the text has a single backslash. In this value, write each backslash as \\.`,
 	}
 	errTooLarge = &userError{
 		status: http.StatusRequestEntityTooLarge, Command: "kvctl edit KEY",
@@ -100,6 +105,13 @@ func (d draft) value() []byte {
 	return []byte(d.Text)
 }
 
+// hasBareBackslash reports whether an escaped draft has a backslash that the user has not doubled, as
+// in a pasted C:\temp\x64. The value would differ from the text that the user has reviewed.
+func (d draft) hasBareBackslash() bool {
+	escape := regexp.MustCompile(`\\\\|\\x(?i:[0189a-f][0-9a-f]|7f)`) // No printable ASCII character is escaped.
+	return d.Escaped && strings.Contains(escape.ReplaceAllString(d.Text, ""), `\`)
+}
+
 func showDraft(ctx context.Context, v api.UIUser, q draftRequest) (draft, error) {
 	kv, err := changeable(ctx, v, q.Key)
 	if err != nil {
@@ -151,6 +163,9 @@ func (p *Server) putKey(ctx context.Context, v api.UIUser, q putRequest) (writte
 	}
 	if len(current.Value) > editBytes { // the user cannot have seen all of it
 		return written{}, errTooLarge.about(q.Key)
+	}
+	if q.hasBareBackslash() {
+		return written{}, errBareBackslash
 	}
 	return p.swap(ctx, v, current, q.Revision, &mvccpb.KeyValue{Value: q.value()})
 }

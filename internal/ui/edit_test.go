@@ -16,9 +16,17 @@ func TestDraftsPreserveEveryByte(t *testing.T) {
 		for _, forced := range []bool{false, true} {
 			var received draft
 			testkit.Must(t, json.Unmarshal(testkit.Value(json.Marshal(draftOf(value, forced)))(t), &received))
-			if string(received.value()) != value || received.Escaped != (escaped || forced) || strings.ContainsAny(received.Text, "\r\x00") {
+			if string(received.value()) != value || received.Escaped != (escaped || forced) || strings.ContainsAny(received.Text, "\r\x00") || received.hasBareBackslash() {
 				t.Errorf("%q became %+v", value, received)
 			}
+		}
+	}
+}
+
+func TestAPastedBackslashIsNotTakenForAnEscape(t *testing.T) {
+	for text, bare := range map[string]bool{`C:\temp\x86`: true, `a\x64`: true, `a\`: true, `\\\n`: true, `C:\\temp\\x64\x0D\xff`: false} {
+		if got := (draft{Text: text, Escaped: true}).hasBareBackslash(); got != bare {
+			t.Errorf("%s: got %t", text, got)
 		}
 	}
 }
