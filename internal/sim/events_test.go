@@ -70,13 +70,18 @@ func (f *fleet) flap(h *host) {
 
 // rebootInTurn turns each host off for nine tenths of dead-after, which must replace no member.
 func (f *fleet) rebootInTurn() {
-	f.calm()
+	settle := func() { // Autopilot cannot notice a host that is up only between two of its polls.
+		f.calm()
+		f.runFor(2 * pollSteps)
+		f.calm()
+	}
+	settle()
 	f.w.did["long reboots in turn"]++
 	before := f.lastControl
 	for _, h := range f.present() {
 		f.reboot(h, deadSteps*9/10)
 		f.runFor(deadSteps * 9 / 10)
-		f.calm()
+		settle()
 	}
 	f.w.check(f.lastControl == before, "a reboot has changed the membership")
 }

@@ -127,6 +127,7 @@ func (f *fleet) exited(n *node, why error) {
 	leader := f.w.leader()
 	if errors.Is(why, maintenance.ErrUndecided) && (n.restoredIn == 0 || leader == nil || !f.confirmed(leader)) {
 		n.host.bootAt = f.w.now + 50
+		f.stopRivalOf(n)
 		return
 	}
 	f.w.check(n.restoredIn != 0, "member %d is refused although it has followed a leader since the rollback: %v", n.id, why)
@@ -134,6 +135,17 @@ func (f *fleet) exited(n *node, why error) {
 		f.w.did["diverged from a new leader"]++
 	}
 	n.host.node, n.host.recovery = nil, &recovery{damaged: member.ID(n.id)}
+}
+
+// stopRivalOf follows the advice of ErrUndecided. A member that has not followed a leader since the
+// rollback can keep the others from starting, one at a time.
+func (f *fleet) stopRivalOf(n *node) {
+	if n.restoredIn != 0 || f.turbulent {
+		return
+	}
+	if rival := f.w.some(func(other *node) bool { return other.up && other.restoredIn != 0 }); rival != nil {
+		f.reboot(rival.host, 150)
+	}
 }
 
 func (f *fleet) runFor(steps int64) {
