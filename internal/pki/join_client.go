@@ -122,7 +122,7 @@ func (c *JoinClient) newRequest(conn net.Conn, now time.Time) (*joinRequest, err
 // verify returns an error unless the server's certificate chains to the certificate that the token
 // pins.
 func (c *JoinClient) verify(state tls.ConnectionState, address string) error {
-	wrongCluster := &RejectedError{Known: c.Sent, Reason: fmt.Sprintf("the server at %s does not belong to the token's cluster, so the token was not sent; check that the token is current and that this address reaches the cluster", address)}
+	wrongCluster := &RejectedError{Known: c.Sent, Reason: fmt.Sprintf("the server at %s does not belong to the token's cluster, so the token was not sent; check that this address reaches the cluster, or, if its CA has been rotated since, get a new token with \"kvctl cluster invite\"", address)}
 	if state.NegotiatedProtocol != Protocol {
 		return wrongCluster
 	}
