@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"regexp"
 	"strconv"
 	"strings"
 	"time"
@@ -69,8 +70,20 @@ func (s *session) withKeys(do keyWork) error {
 	}
 	e := *cli.AsError(err)
 	e.Hint = cmp.Or(e.Hint, s.hint(err))
+	if e.Err != nil {
+		e.Err = withoutStatusCode{e.Err}
+	}
 	return &e
 }
+
+// withoutStatusCode omits gRPC's prefix from the text of an error. Only etcdctl's commands must keep it.
+type withoutStatusCode struct{ error }
+
+func (e withoutStatusCode) Error() string {
+	return regexp.MustCompile(`rpc error: code = \w+ desc = `).ReplaceAllString(e.error.Error(), "")
+}
+
+func (e withoutStatusCode) Unwrap() error { return e.error }
 
 // readable returns the parts of a prefix that the user may read, and warns if that is not all of it.
 func (p *program) readable(ctx context.Context, c keyspace.Cluster, prefix string) ([]browse.Interval, error) {

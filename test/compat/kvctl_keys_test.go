@@ -211,6 +211,7 @@ func TestAnInterruptedImportSaysWhatItWroteAndCanBeRepeated(t *testing.T) {
 		t.Fatalf("%v after %d keys: %s", err, written, &out)
 	}
 	s.want(`kvctl --user root:r import f`, 0, fmt.Sprintf(`^%d created, 0 overwritten, %d unchanged`, keys-written, written))
+	s.want(`kvctl --user root:r role limit r keys=1; echo '{"key":"kk","value":"v"}' | kvctl --user u:p import -`, 1, `Error: etcdserver: the limit keys=1`)
 }
 
 func TestImportIntoAnEmptyRangeKeepsAKeyThatIsWrittenMeanwhile(t *testing.T) {
