@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -143,7 +144,7 @@ func (f *fleet) upgrade() {
 			return nil
 		}
 		out, err := oracle.Kvctl(f.t).Run(f.t, "member", "may-stop", "--wait=10s", "--endpoints=unix://"+socketOf(host.options))
-		if err != nil {
+		if err != nil && !strings.Contains(out, "does not coordinate restarts") { // kvd 1.7 is simply stopped.
 			return fmt.Errorf("%w: %s", err, out)
 		}
 		host.Stop()
