@@ -111,9 +111,8 @@ func lossesByHand(s *site) {
 			h.run("systemctl start kvd; cp own.toml /etc/kvd/kvd.toml")
 			h.waitFor("journalctl -u kvd -p warning", "initial-cluster")
 		}
-		if said := s.follow("Split brain"); !strings.Contains(said, "SEVERAL CLUSTERS") {
-			s.hosts[0].t.Error(said)
-		}
+		testkit.Contains(one.t, s.runLines(s.commands("Split brain")[:1]), "SEVERAL CLUSTERS")
+		s.follow("Split brain")
 		s.checkServing()
 	})
 	s.hosts.step("a member's data is bad", func() {

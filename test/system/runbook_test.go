@@ -139,6 +139,10 @@ func (s *site) runWithSlips(lines []string) (output string) {
 			printed, status := h.tryOnTerminal(command)
 			h.t.Logf("slip: %s# %s: status %d\n%s", h.name, command, status, printed)
 			done[h.name+command] = done[h.name+command] || status == 0
+			if strings.Contains(printed, "the token is used up") { // A wrong host has used it. The message says what to do.
+				first, _ := s.expand(lines[0], nil)
+				s.token = token.FindString(first[0].run("kvctl cluster invite"))
+			}
 		}
 	}
 	for _, line := range lines[1:] {
