@@ -131,18 +131,18 @@ func (a *linesAhead) Write(buffered []byte) (int, error) {
 
 // exportLine is the union of the header, an entry and the trailer of an export.
 type exportLine struct {
-	Format       string  `json:"format"`
-	Version      int64   `json:"version"`
-	Prefix       string  `json:"prefix"`
-	PrefixBase64 []byte  `json:"prefix_base64"`
-	Key          *text   `json:"key"`
-	KeyBase64    []byte  `json:"key_base64"`
-	Value        *text   `json:"value"`
-	ValueBase64  []byte  `json:"value_base64"`
-	Lease        any     `json:"lease"` // a string, except from etcdctl
-	TTL          *int64  `json:"ttl"`
-	End          bool    `json:"end"`
-	Keys         int64   `json:"keys"`
+	Format       string `json:"format"`
+	Version      int64  `json:"version"`
+	Prefix       string `json:"prefix"`
+	PrefixBase64 []byte `json:"prefix_base64"`
+	Key          *text  `json:"key"`
+	KeyBase64    []byte `json:"key_base64"`
+	Value        *text  `json:"value"`
+	ValueBase64  []byte `json:"value_base64"`
+	Lease        any    `json:"lease"` // a string, except from etcdctl
+	TTL          *int64 `json:"ttl"`
+	End          bool   `json:"end"`
+	Keys         int64  `json:"keys"`
 
 	// These fields identify an entry from etcdctl or Consul, whose text fields are in base64.
 	ModRevision json.RawMessage `json:"mod_revision"`
