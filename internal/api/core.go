@@ -88,6 +88,13 @@ func (c *core) protoHeader(v *state.View) *pb.ResponseHeader {
 	return &pb.ResponseHeader{ClusterId: h.Cluster, MemberId: h.Member, Revision: h.Revision, RaftTerm: h.Term}
 }
 
+// joining reports whether this member has yet to apply the entry in which it first published itself.
+// Until then its store may be empty, so it serves serializable reads as linearizable ones.
+func (c *core) joining() bool {
+	self, _ := c.member.View().Members.Member(c.memberID)
+	return !self.Started()
+}
+
 func (c *core) noLeader() bool { return c.member.Status().Leader == 0 }
 
 // awaitLeader waits up to one election timeout for a leader.

@@ -109,7 +109,7 @@ func (k *kv) serveRange(ctx context.Context, r *pb.RangeRequest, ok permission, 
 		began = time.Now()
 	}
 	var waited time.Duration
-	if !r.Serializable {
+	if !r.Serializable || k.joining() {
 		waits := !k.member.Current()
 		err = k.member.Barrier(ctx)
 		if waits {
@@ -207,7 +207,7 @@ func (k *kv) txn(ctx context.Context, r *pb.TxnRequest, raw []byte) (any, error)
 }
 
 func (k *kv) readTxn(ctx context.Context, r *pb.TxnRequest, barrier bool) (any, error) {
-	if barrier {
+	if barrier || k.joining() {
 		if err := k.member.Barrier(ctx); err != nil {
 			return nil, err
 		}

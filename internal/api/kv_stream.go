@@ -38,7 +38,7 @@ func (k *kv) rangeStream(c *streamCall) error {
 	}
 	c.ctx, c.request = ctx, r
 	ok := callerMay(ctx, &state.Request{Range: &pb.RangeRequest{Key: r.Key, RangeEnd: r.RangeEnd}})
-	if !r.Serializable {
+	if !r.Serializable || k.joining() {
 		if err := k.member.Barrier(c.ctx); err != nil {
 			return err
 		}
