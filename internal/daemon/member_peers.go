@@ -83,8 +83,9 @@ func flushUnlessHung(ctx context.Context, r *replica.Replica) error {
 
 // servePeers starts the transport and serves the peer ports.
 func (m *memberRole) servePeers(rejoins *autorejoin.Helper) {
-	reports := newRemovalReports(m.cluster)
+	reports := newRemovalReports(m.cluster, m.info.notices)
 	m.transport.OnRemovalReport(reports.add)
+	m.transport.OnRemovalDispute(reports.addDispute)
 	m.services.start("transport", func(ctx context.Context) error {
 		ctx, cancel := context.WithCancel(ctx)
 		defer cancel()

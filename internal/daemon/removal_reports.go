@@ -2,10 +2,14 @@ package daemon
 
 import (
 	"context"
+	"fmt"
+	"slices"
+	"strings"
 	"time"
 
 	"kvd/internal/clock"
 	"kvd/internal/member"
+	"kvd/internal/notice"
 )
 
 const (
@@ -21,23 +25,30 @@ const (
 	quorumPatience  = 30 * time.Second
 )
 
-const splitBrainMessage = "split brain: a peer reports this member as removed, but this member still has quorum and keeps serving; " +
-	"the peer was probably recovered as a separate cluster while it was cut off; stop kvd on that host, and rejoin it to this cluster"
+// The notices on the two sides of a split brain.
+const (
+	splitBrainOfMajority = "%s serves as a separate cluster, probably because it was recovered while it was cut off; " +
+		"stop kvd on that host before you restart any other member, and then rejoin it to this cluster"
+	splitBrainOfRecovered = "members that this cluster has removed still have quorum and serve as a separate cluster; " +
+		"stop kvd on this host, copy any writes that you need, and rejoin the host to that cluster"
+)
 
 // removalReports decides whether to believe peers that report this member as removed. A peer that
-// was forced into a cluster of its own during a partition says so about a healthy majority.
+// was forced into a cluster of its own during a partition says so about a healthy majority. That
+// majority disputes the report, and both sides post a notice for as long as the dispute lasts.
 type removalReports struct {
-	cluster *cluster
-	reports chan member.ID
+	cluster  *cluster
+	notices  *notice.Board
+	reports  chan member.ID
+	disputes chan struct{}
 
 	reported  map[member.ID]time.Time // the latest report of each peer
-	logged    map[member.ID]bool
-	failing   time.Time // since when no linearizable read has succeeded; zero if the last one did
-	connected time.Time // when a quorum was last connected, but not before failing
+	failing   time.Time               // since when no linearizable read has succeeded; zero if the last one did
+	connected time.Time               // when a quorum was last connected, but not before failing
 }
 
-func newRemovalReports(c *cluster) *removalReports {
-	return &removalReports{cluster: c, reports: make(chan member.ID, 64), reported: map[member.ID]time.Time{}, logged: map[member.ID]bool{}}
+func newRemovalReports(c *cluster, notices *notice.Board) *removalReports {
+	return &removalReports{cluster: c, notices: notices, reports: make(chan member.ID, 64), disputes: make(chan struct{}, 1), reported: map[member.ID]time.Time{}}
 }
 
 // add records a report. It never blocks.
@@ -48,12 +59,29 @@ func (r *removalReports) add(by member.ID) {
 	}
 }
 
+// addDispute records that a member which this cluster has removed still has quorum. It never blocks.
+func (r *removalReports) addDispute() {
+	select {
+	case r.disputes <- struct{}{}:
+	default:
+	}
+}
+
 // await returns true when this member must exit as removed, and false when ctx is done.
 func (r *removalReports) await(ctx context.Context) bool {
+	var resolved <-chan time.Time // fires when a split brain has shown no sign for reportLifetime
 	for {
 		select {
 		case by := <-r.reports:
 			r.collect(by)
+		case <-r.disputes:
+			r.notices.Post(notice.SplitBrain, notice.Blocked, splitBrainOfRecovered)
+			resolved = time.After(reportLifetime)
+			continue
+		case <-resolved:
+			r.notices.Clear(notice.SplitBrain)
+			r.cluster.transport.DisputeRemoval(false)
+			continue
 		case <-ctx.Done():
 			return false
 		}
@@ -67,7 +95,9 @@ func (r *removalReports) await(ctx context.Context) bool {
 			continue
 		}
 		r.failing = time.Time{}
-		r.logSplitBrain()
+		r.notices.Post(notice.SplitBrain, notice.Blocked, fmt.Sprintf(splitBrainOfMajority, r.reporters()))
+		r.cluster.transport.DisputeRemoval(true)
+		resolved = time.After(reportLifetime)
 		if clock.Sleep(ctx, reportInterval) != nil {
 			return false
 		}
@@ -134,12 +164,12 @@ func (r *removalReports) outOfPatience() bool {
 	return now.Sub(r.connected) > connectPatience || now.Sub(r.failing) > quorumPatience
 }
 
-// logSplitBrain logs one error for each peer that has made a report.
-func (r *removalReports) logSplitBrain() {
+// reporters returns the sorted names of the peers that report this member as removed.
+func (r *removalReports) reporters() string {
+	var names []string
 	for id := range r.reported {
-		if !r.logged[id] {
-			r.logged[id] = true
-			r.cluster.logger.Error(splitBrainMessage, "remote-peer-name", r.cluster.nameOf(id), "remote-peer-id", id.String())
-		}
+		names = append(names, r.cluster.nameOf(id))
 	}
+	slices.Sort(names)
+	return strings.Join(names, ", ")
 }

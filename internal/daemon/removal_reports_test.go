@@ -1,13 +1,15 @@
 package daemon
 
 import (
+	"fmt"
+	"strings"
 	"testing"
 
 	"kvd/internal/testkit"
 )
 
 // A member that was forced into its own cluster reports the others as removed. They keep serving
-// for as long as they have quorum.
+// for as long as they have quorum, and both sides report the split brain.
 func TestAForcedMemberDoesNotStopTheMajority(t *testing.T) {
 	t.Parallel()
 	h := newThreeHosts(t)
@@ -20,15 +22,19 @@ func TestAForcedMemberDoesNotStopTheMajority(t *testing.T) {
 	testkit.Must(t, forced.stop(t))
 	all = h.start(t, 0, 1)
 	writeKey(t, all[0], "majority")
-	h.run(t, 2).ready(t)
+	forced = h.run(t, 2)
+	forced.ready(t)
 	for _, d := range all {
-		if got := field(d.log.wait(t, splitBrainMessage, 0), "remote-peer-name"); got != "m2" {
-			t.Errorf("the error names %q, want m2", got)
-		}
+		d.log.wait(t, "split-brain: "+fmt.Sprintf(splitBrainOfMajority, "m2"), 0)
 		writeKey(t, d, "after")
 	}
+	forced.log.wait(t, "split-brain: "+splitBrainOfRecovered, 0)
 
 	testkit.Must(t, all[1].stop(t))
 	testkit.Must(t, all[0].wait(t))
 	testkit.Contains(t, all[0].log.String(), "has been permanently removed")
+	testkit.Eventually(t, "the forced member withdraws its notice", func() bool {
+		_, _, metrics := httpGet(t, "http://"+forced.client(t)+"/metrics")
+		return strings.Contains(metrics, `kvd_self_healing{mechanism="split-brain",state="blocked"} 0`)
+	})
 }

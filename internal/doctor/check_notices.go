@@ -19,6 +19,10 @@ func (m *Member) Notices() (all []notice.Notice) {
 	return all
 }
 
+func (m *Member) reportsSplitBrain() bool {
+	return slices.ContainsFunc(m.Notices(), func(n notice.Notice) bool { return n.Mechanism == notice.SplitBrain })
+}
+
 func (e *examination) checkNotices(r *report) {
 	for _, m := range e.Members {
 		for _, n := range m.Notices() {

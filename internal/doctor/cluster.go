@@ -271,6 +271,8 @@ func (v *Cluster) Health() string {
 	switch {
 	case len(v.Outsiders) > 0:
 		return fmt.Sprintf("SEVERAL CLUSTERS: %s %s", v.Outsiders[0].Endpoint, v.Outsiders[0].Why)
+	case slices.ContainsFunc(v.Members, (*Member).reportsSplitBrain):
+		return "SEVERAL CLUSTERS: a recovered host and its former cluster both accept writes (split brain)"
 	case v.obscured:
 		return fmt.Sprintf("UNKNOWN: the cluster has quorum, but only %d of %d voters can be queried from here; %s", up, all, v.accessRemedy())
 	case up < quorum:

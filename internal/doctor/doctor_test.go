@@ -12,6 +12,7 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
+	"kvd/internal/notice"
 	"kvd/internal/rolling"
 )
 
@@ -79,6 +80,17 @@ func TestTheDoctorFindsNothingWhereNothingIsWrong(t *testing.T) {
 		if len(d) != 18 {
 			t.Errorf("%d findings, one for each of 18 checks was expected: %v", len(d), d)
 		}
+	}
+}
+
+func TestAClusterThatReportsSplitBrainIsNotHealthy(t *testing.T) {
+	e := well(1)
+	e.Members[0].Status.Errors = []string{notice.Notice{Mechanism: notice.SplitBrain, State: notice.Blocked, Text: "stop kvd"}.StatusError()}
+	if got := e.Health(); !strings.HasPrefix(got, "SEVERAL CLUSTERS") {
+		t.Errorf("the verdict is %q", got)
+	}
+	if found := findingsOf(e.checkNotices); len(found) != 1 || found[0].Severity != Problem {
+		t.Errorf("the findings are %v", found)
 	}
 }
 

@@ -18,11 +18,12 @@ const (
 	Autopilot      Mechanism = "autopilot"
 	AddressChange  Mechanism = "address-change"
 	LeaderPriority Mechanism = "leader-priority"
+	SplitBrain     Mechanism = "split-brain" // only detects, so its state is always Blocked
 )
 
 // Mechanisms returns all mechanisms.
 func Mechanisms() []Mechanism {
-	return []Mechanism{AutoRejoin, Autopilot, AddressChange, LeaderPriority}
+	return []Mechanism{AutoRejoin, Autopilot, AddressChange, LeaderPriority, SplitBrain}
 }
 
 // State says whether a mechanism has acted. Its values are metric labels and part of the Status

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"log/slog"
 	"sync"
+	"sync/atomic"
 
 	"kvd/internal/member"
 )
@@ -20,7 +21,9 @@ type links struct {
 	metrics    *metrics
 	directory  *directory
 
-	removalReport func(by member.ID) // may be nil
+	removalReport  func(by member.ID) // may be nil
+	removalDispute func()             // may be nil
+	disputing      atomic.Bool        // stream requests carry headerDispute
 
 	streams *connector // for streams; has read and write timeouts, and does not reuse connections
 	images  *connector // for snapshots

@@ -155,6 +155,9 @@ func (r *reader) dialTo(u string) (io.ReadCloser, error) {
 	r.links.self.setOwnHeaders(request.Header)
 	request.Header.Set(headerTo, r.id.String())
 	request.Header.Set(headerDialed, u)
+	if r.links.disputing.Load() {
+		request.Header.Set(headerDispute, "true")
+	}
 	response, err := r.links.streams.RoundTrip(request)
 	if err != nil {
 		cancel()

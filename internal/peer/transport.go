@@ -67,6 +67,14 @@ func (t *Transport) Handle(raft Raft, handlers Handlers) {
 // instead of ending Run. It must be called before Run.
 func (t *Transport) OnRemovalReport(report func(by member.ID)) { t.removalReport = report }
 
+// DisputeRemoval sets whether this member tells its peers that it has quorum, although one of them
+// reports it as removed.
+func (t *Transport) DisputeRemoval(dispute bool) { t.disputing.Store(dispute) }
+
+// OnRemovalDispute calls disputed, which must not block, for every stream request from a removed
+// member that still has quorum. It must be called before Routes.
+func (t *Transport) OnRemovalDispute(disputed func()) { t.removalDispute = disputed }
+
 // Run maintains the connections to other members until ctx is done, and returns when all of its
 // goroutines have exited. It must be called only once. It returns ErrRemoved if another member
 // reports that this one was removed.

@@ -63,7 +63,10 @@ func (t *Transport) stream(w http.ResponseWriter, r *http.Request) {
 func (t *Transport) streamRecipient(w http.ResponseWriter, r *http.Request, from member.ID) *peer {
 	known := t.recipients.Load()
 	if t.self.removed(from) {
-		t.limitedLog.warn("rejected a stream request from a removed member; it should exit, so if this repeats, it may be serving in a separate cluster (split brain)", from.String(), "remote-peer-id", from.String())
+		t.limitedLog.warn("rejected a stream request from a removed member", from.String(), "remote-peer-id", from.String())
+		if r.Header.Get(headerDispute) != "" && t.removalDispute != nil {
+			t.removalDispute()
+		}
 		http.Error(w, "removed member", http.StatusGone)
 		return nil
 	}
