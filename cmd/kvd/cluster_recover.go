@@ -30,7 +30,8 @@ With --from, it restores a continuous backup or a snapshot file as a new cluster
 with a new ID and a new backup location. It verifies the source before it moves
 this host's data aside. On a host without cluster settings, it also creates a CA,
 like "kvd cluster create". It changes nothing if the old cluster has quorum,
-unless --replace names that cluster.`
+unless --replace names that cluster. In that case, it first waits until the backup
+has that cluster's latest writes, unless --at or --revision is given.`
 
 func newClusterRecoverCommand(t *tool) *cobra.Command {
 	o, point := newClusterOptions(), &pointInTimeFlags{}
@@ -107,7 +108,7 @@ func recoverySource(t *tool, from, replace string, point *pointInTimeFlags) (s p
 			return s, err
 		}
 		s.Selection = fmt.Sprint(info.Size(), info.ModTime().UnixNano())
-		s.Fetch = func(context.Context, string, provision.Running) (string, error) {
+		s.Fetch = func(context.Context, string, provision.ReplacedCluster) (string, error) {
 			return path, offline.VerifyDigest(path, &s.Files)
 		}
 		return s, nil
@@ -116,10 +117,10 @@ func recoverySource(t *tool, from, replace string, point *pointInTimeFlags) (s p
 		return s, fmt.Errorf("--from names neither a snapshot file nor a continuous backup: %w", err)
 	}
 	s.Selection = fmt.Sprintf("%q %d %q %q", point.at, point.revision, point.before, point.generation)
-	s.Fetch = func(ctx context.Context, scratch string, running provision.Running) (string, error) {
+	s.Fetch = func(ctx context.Context, scratch string, replaced provision.ReplacedCluster) (string, error) {
 		history, err := point.list(ctx, from)
-		if err == nil && history.Cluster == running.Cluster.String() {
-			history, err = point.listUpTo(ctx, t, from, running.Revision)
+		if err == nil && history.Cluster == replaced.ID.String() {
+			history, err = point.catchUp(ctx, t, from, history, replaced.Revision)
 		}
 		if err != nil {
 			return "", err

@@ -125,7 +125,7 @@ func restoreKeys(ctx context.Context, t *tool, from string, m *pointInTimeFlags,
 		return r.otherClusterError("the backup belongs to cluster " + history.Cluster)
 	}
 	if history.Cluster == r.id.String() && m.before != "" {
-		history, err = m.listUpTo(ctx, t, from, header.GetRevision())
+		history, err = m.catchUp(ctx, t, from, history, func(context.Context) (int64, error) { return header.GetRevision(), nil })
 		if err != nil {
 			return explainCancel(err)
 		}

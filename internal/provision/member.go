@@ -77,12 +77,12 @@ func (m localMember) knownMembers(ctx context.Context) ([]*pb.Member, error) {
 	return all, err
 }
 
-// revision returns the revision that the local member has applied. It does not need quorum.
+// revision returns a revision that includes all acknowledged writes. It needs quorum.
 func (m localMember) revision(ctx context.Context) (revision int64, err error) {
 	err = m.call(ctx, func(ctx context.Context, c *clientv3.Client) error {
-		status, err := c.Status(ctx, c.Endpoints()[0])
+		response, err := c.Get(ctx, "\x00", clientv3.WithCountOnly())
 		if err == nil {
-			revision = status.Header.GetRevision()
+			revision = response.Header.GetRevision()
 		}
 		return err
 	})

@@ -32,18 +32,18 @@ type Source struct {
 	// Selection distinguishes the states that Name can refer to, such as points in time.
 	Selection string
 	// Fetch returns the path of a database whose digests it has verified. It may build the database
-	// in the directory scratch. A backup of the running cluster must first catch up with it.
-	Fetch   func(ctx context.Context, scratch string, running Running) (path string, err error)
+	// in the directory scratch. A backup of the replaced cluster must first catch up with it.
+	Fetch   func(ctx context.Context, scratch string, replaced ReplacedCluster) (path string, err error)
 	Replace member.ClusterID // the running cluster that the user wants to replace; 0 if none
 	Bump    uint64           // added to the revision
 	Files   offline.Options
 }
 
-// Running describes the cluster that a restore replaces. It is zero unless that cluster runs on this
-// host and has quorum.
-type Running struct {
-	Cluster  member.ClusterID
-	Revision int64
+// ReplacedCluster describes the cluster that a restore replaces. It is zero unless that cluster runs
+// on this host and has quorum.
+type ReplacedCluster struct {
+	ID       member.ClusterID
+	Revision func(context.Context) (int64, error) // includes all acknowledged writes
 }
 
 // restoredFile is the file, in the member directory, that records which command restored the member.
@@ -189,15 +189,11 @@ func remoteMembers(all []member.Member) []member.Member {
 // verify fetches the source and reads all of it.
 func (r *restoration) verify(ctx context.Context, scratch string) (path string, contents offline.Contents, err error) {
 	r.Printf("Reading and verifying %s.", r.source.Name)
-	var running Running
+	var replaced ReplacedCluster
 	if r.retire {
-		running.Cluster = r.local.cluster
-		running.Revision, err = r.member.revision(ctx)
-		if err != nil {
-			r.Printf("Warning: the source may lack the latest writes, because the cluster's revision is unknown (%v).", err)
-		}
+		replaced = ReplacedCluster{ID: r.local.cluster, Revision: r.member.revision}
 	}
-	path, err = r.source.Fetch(ctx, scratch, running)
+	path, err = r.source.Fetch(ctx, scratch, replaced)
 	if err != nil {
 		return "", contents, err
 	}

@@ -19,6 +19,18 @@ func (e *BehindError) Error() string {
 	return fmt.Sprintf("the backup ends at revision %d, but the cluster is at revision %d", e.Backup, e.Cluster)
 }
 
+// LatestRevision returns the revision at which a backup ends, or 0 if it is empty. An older generation
+// can have higher revisions, which the recovery from a quorum loss has discarded.
+func LatestRevision(h *backup.History) int64 {
+	for _, g := range h.Generations {
+		span, _ := g.Span()
+		if span.ToRevision != 0 {
+			return span.ToRevision
+		}
+	}
+	return 0
+}
+
 // AwaitRevision lists a backup until it has reached the revision, and returns that listing. It calls
 // waiting once if it has to wait, and returns a BehindError if the timeout passes first.
 func AwaitRevision(ctx context.Context, list func() (*backup.History, error), revision int64, timeout time.Duration, waiting func(*BehindError)) (*backup.History, error) {
@@ -27,12 +39,7 @@ func AwaitRevision(ctx context.Context, list func() (*backup.History, error), re
 		if err != nil {
 			return nil, err
 		}
-		behind := &BehindError{Cluster: revision}
-		// An older generation can have higher revisions, which the recovery from a quorum loss has discarded.
-		for i := 0; i < len(h.Generations) && behind.Backup == 0; i++ {
-			span, _ := h.Generations[i].Span()
-			behind.Backup = span.ToRevision
-		}
+		behind := &BehindError{Backup: LatestRevision(h), Cluster: revision}
 		switch {
 		case behind.Backup >= revision:
 			return h, nil

@@ -1,0 +1,18 @@
+package restore
+
+import (
+	"testing"
+
+	"kvd/internal/backup"
+)
+
+func TestABackupEndsWithItsNewestRestorableGeneration(t *testing.T) {
+	endingAt := func(revision int64) backup.Generation {
+		return backup.Generation{Snapshots: []backup.Object{{Revision: revision}}}
+	}
+	withoutSnapshot := backup.Generation{Segments: []backup.Object{{Revision: 9}}}
+	h := &backup.History{Generations: []backup.Generation{withoutSnapshot, endingAt(7), endingAt(20)}}
+	if got := LatestRevision(h); got != 7 {
+		t.Errorf("the backup ends at revision %d, want 7", got)
+	}
+}
