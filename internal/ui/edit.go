@@ -75,12 +75,23 @@ type draftRequest struct {
 type draft struct {
 	Text     string `json:"text"`
 	Escaped  bool   `json:"escaped"`         // Text has the escapes of keys, except for newlines and tabs
+	CRLF     bool   `json:"crlf"`            // each newline in Text stands for CRLF
 	Revision int64  `json:"revision,string"` // of the version that is edited; 0 if the key does not exist
 }
 
 // draftOf converts a value to text. A text field turns CRLF into LF, and JSON cannot carry invalid
-// UTF-8, so a value with any unprintable byte is escaped.
+// UTF-8, so a value with any unprintable byte is escaped, unless it merely ends all its lines with CRLF.
 func draftOf(value string, escaped bool) draft {
+	if lines := strings.Count(value, "\n"); lines > 0 && strings.Count(value, "\r\n") == lines && !escaped {
+		if d := draftOfBytes(strings.ReplaceAll(value, "\r\n", "\n"), false); !d.Escaped {
+			return draft{Text: d.Text, CRLF: true}
+		}
+	}
+	return draftOfBytes(value, escaped)
+}
+
+// draftOfBytes is like draftOf, but treats a carriage return like any other unprintable byte.
+func draftOfBytes(value string, escaped bool) draft {
 	var text strings.Builder
 	for rest := value; rest != ""; {
 		end := strings.IndexAny(rest, "\n\t")
@@ -99,8 +110,11 @@ func draftOf(value string, escaped bool) draft {
 
 // value reverses draftOf.
 func (d draft) value() []byte {
-	if d.Escaped {
+	switch {
+	case d.Escaped:
 		return []byte(browse.Unescape(d.Text))
+	case d.CRLF:
+		return []byte(strings.ReplaceAll(d.Text, "\n", "\r\n"))
 	}
 	return []byte(d.Text)
 }

@@ -119,6 +119,31 @@ func TestTwoUsersWhoEditOneKeyLoseNothing(t *testing.T) {
 	}
 }
 
+func TestPastedBackslashesAreStoredLiterallyOrExplained(t *testing.T) {
+	t.Parallel()
+	b := newTab(t)
+	m := start(t, allowEdit)
+	m.put("/windows", "a=1\r\n")
+	m.put("/binary", "\xff")
+	b.open(m.link())
+	paste := func(key, text string) {
+		b.openKey(key)
+		b.press("Edit")
+		b.enter("[name=value]", text)
+		b.press("Review changes")
+	}
+	paste("/windows", `a=C:\x86`+"\r"+`b=\\server`)
+	b.press("Save")
+	b.sees("#outcome", "Saved")
+	m.expect("/windows", `a=C:\x86`+"\r\n"+`b=\\server`)
+
+	paste("/binary", `\xff C:\x86 \\server`)
+	b.sees("#review", `Saving stores \x86 as the byte 0x86, \\ as one backslash.`)
+	b.press("Save")
+	b.sees("#outcome", "Saved")
+	m.expect("/binary", "\xff C:\x86 \\server")
+}
+
 func TestKeysAreCreatedDeletedAndRestored(t *testing.T) {
 	t.Parallel()
 	b := newTab(t)

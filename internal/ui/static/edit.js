@@ -9,9 +9,9 @@ import { banner, button, dataInput, keyName, mono } from './parts.js';
 
 /**
  * A value as text that the member converts back to exactly the same bytes. If `escaped` is set,
- * backslashes are doubled and other bytes may be written as \xff. Revision 0 means that the key
- * does not exist.
- * @typedef {{text: string, escaped?: boolean, revision: string}} Draft
+ * backslashes are doubled and other bytes may be written as \xff. If `crlf` is set, each newline
+ * stands for CRLF. Revision 0 means that the key does not exist.
+ * @typedef {{text: string, escaped?: boolean, crlf?: boolean, revision: string}} Draft
  */
 
 /**
@@ -40,6 +40,22 @@ function isJSON(text) {
   } catch {
     return false;
   }
+}
+
+/**
+ * Returns a warning that says how the escapes that the user has added will be stored, if there are
+ * any. Pasted text such as C:\x86 contains them by accident.
+ * @param {string} before
+ * @param {string} after
+ */
+function addedEscapesWarning(before, after) {
+  /** @type {Map<string, number>} */
+  const added = new Map();
+  const pattern = /\\\\|\\x[0-9a-fA-F]{2}/g;
+  for (const escape of after.match(pattern) ?? []) added.set(escape, (added.get(escape) ?? 0) + 1);
+  for (const escape of before.match(pattern) ?? []) added.set(escape, (added.get(escape) ?? 0) - 1);
+  const meanings = [...added].filter(([, n]) => n > 0).map(([escape]) => `${escape} as ${escape[1] === 'x' ? `the byte 0${escape.slice(1)}` : 'one backslash'}`);
+  return meanings.length > 0 && banner('warn', `Saving stores ${meanings.join(', ')}. To store text literally, double each backslash.`);
 }
 
 /**
@@ -144,6 +160,7 @@ function editor(place, { go, signal }, id, base) {
     fill(status);
     if (exists && text.value === base.text) fill(review, faint('The value is unchanged.'));
     else fill(review, h('h2', null, 'Changes'), sideBySide(exists ? `revision ${base.revision}` : 'no key', base.text, 'your text', text.value),
+      base.escaped && addedEscapesWarning(base.text, text.value),
       breaksJSON && banner('warn', 'The current value is valid JSON, but your text is not.'), writeButton('Save', 'primary', status, save));
     review.scrollIntoView({ block: 'nearest' });
   }
@@ -155,7 +172,7 @@ function editor(place, { go, signal }, id, base) {
     const current = await post('draft', { key, escaped: base.escaped }, signal);
     if (key !== name.value) return false;
     if (current.escaped && !base.escaped) text.value = text.value.replaceAll('\\', '\\\\');
-    base = current;
+    base = current.revision === '0' ? { ...current, crlf: base.crlf } : current;
     escapes.toggleAttribute('hidden', !base.escaped);
     remember();
     compare();
@@ -190,7 +207,7 @@ function editor(place, { go, signal }, id, base) {
   async function save() {
     const key = name.value;
     try {
-      finish(key, outcomeOf('Saved', key, await post('put', { key, text: text.value, escaped: base.escaped, revision: base.revision })));
+      finish(key, outcomeOf('Saved', key, await post('put', { key, text: text.value, escaped: base.escaped, crlf: base.crlf, revision: base.revision })));
     } catch (error) {
       uncertain ||= mayBeApplied(error);
       if (error.status !== conflict) throw error;
