@@ -131,32 +131,32 @@ func (a *linesAhead) Write(buffered []byte) (int, error) {
 
 // exportLine is the union of the header, an entry and the trailer of an export.
 type exportLine struct {
-	Format       string `json:"format"`
-	Version      int64  `json:"version"`
-	Prefix       string `json:"prefix"`
-	PrefixBase64 []byte `json:"prefix_base64"`
-	Key          *text  `json:"key"`
-	KeyBase64    []byte `json:"key_base64"`
-	Value        *text  `json:"value"`
-	ValueBase64  []byte `json:"value_base64"`
-	Lease        any    `json:"lease"` // a string, except from etcdctl
-	TTL          *int64 `json:"ttl"`
-	End          bool   `json:"end"`
-	Keys         int64  `json:"keys"`
+	Format       string        `json:"format"`
+	Version      int64         `json:"version"`
+	Prefix       string        `json:"prefix"`
+	PrefixBase64 []byte        `json:"prefix_base64"`
+	Key          *strictString `json:"key"`
+	KeyBase64    []byte        `json:"key_base64"`
+	Value        *strictString `json:"value"`
+	ValueBase64  []byte        `json:"value_base64"`
+	Lease        any           `json:"lease"` // a string, except from etcdctl
+	TTL          *int64        `json:"ttl"`
+	End          bool          `json:"end"`
+	Keys         int64         `json:"keys"`
 
 	// These fields identify an entry from etcdctl or Consul, whose text fields are in base64.
 	ModRevision json.RawMessage `json:"mod_revision"`
 	Flags       json.RawMessage `json:"flags"`
 }
 
-// text is a JSON string that is valid Unicode. encoding/json would silently replace an unpaired
+// strictString is a JSON string that is valid Unicode. encoding/json would silently replace an unpaired
 // surrogate, which is how Python's "surrogateescape" writes a byte that is not UTF-8.
-type text string
+type strictString string
 
 // UnmarshalJSON implements json.Unmarshaler.
-func (t *text) UnmarshalJSON(raw []byte) error {
+func (t *strictString) UnmarshalJSON(raw []byte) error {
 	if raw[0] == '"' && bytes.IndexByte(raw, '\\') < 0 {
-		*t = text(raw[1 : len(raw)-1])
+		*t = strictString(raw[1 : len(raw)-1])
 		return nil
 	}
 	if err := json.Unmarshal(raw, (*string)(t)); err != nil {
@@ -241,7 +241,7 @@ func (p *parser) exportEntry(line *exportLine) error {
 	return p.emit(e)
 }
 
-func textOr(t *text, data []byte) string {
+func textOr(t *strictString, data []byte) string {
 	if t != nil {
 		return string(*t)
 	}
