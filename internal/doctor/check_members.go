@@ -1,6 +1,8 @@
 package doctor
 
 import (
+	"context"
+	"errors"
 	"fmt"
 	"strings"
 	"time"
@@ -100,6 +102,8 @@ func (e *examination) remedyForDown(m *Member) string {
 	remedy := "on the member's host, run `systemctl status kvd` and `journalctl -u kvd`. If kvd is running, check that the address is a client URL and is reachable from this host."
 	if isTLSAlert(m.Err) || strings.Contains(m.Err.Error(), "certificate") {
 		remedy = "on the member's host, check the clock (`timedatectl`), and run `journalctl -u kvd` to see which certificate is rejected."
+	} else if errors.Is(m.Err, context.DeadlineExceeded) {
+		remedy += " A wrong MTU also blocks TLS handshakes (" + testMTU + ")."
 	}
 	if e.HasAuthority() {
 		remedy += " If the member's certificate is rejected or its address has changed, " + joinAgain + "."
@@ -147,6 +151,12 @@ func (e *examination) checkQuorum(r *report) {
 }
 
 func (e *examination) checkLeader(r *report) {
+	for _, m := range e.Members {
+		if s, found := m.Symptoms().Find(func(k symptom.Kind) bool { return k == symptom.FrequentElections }); found {
+			r.add(Warning, m.Label()+": "+s.Text, "unless you are restarting members or moving the leader, see docs/troubleshooting/elections.md")
+			break // All members see the same elections.
+		}
+	}
 	leader := e.Leader()
 	if leader == nil && e.obscured {
 		return

@@ -80,6 +80,10 @@ func TestStatusCountsWritersAndDoctorListsRootCausesFirst(t *testing.T) {
 			e.report(2, symptom.WALHung, symptom.ApplyStalled, symptom.ResignedHungDisk)
 			e.Members[0].Status.RaftIndex, e.Members[0].Status.RaftAppliedIndex, e.Members[1].Status.RaftAppliedIndex = 9000, 9000, 9000
 		}, "DEGRADED: 2 of 3 voters can write; one more failure loses quorum; m3: wal-hung", 0, "problem disks+4"},
+		"frequent elections": {
+			3, func(e *examination) { e.report(0, symptom.FrequentElections); e.report(1, symptom.FrequentElections) },
+			"healthy: 3 of 3 voters are up; the cluster tolerates 1 failure", 1, "warning leader",
+		},
 		"one hung of five": {
 			5, func(e *examination) { e.report(2, symptom.DatabaseHung) },
 			"DEGRADED: 4 of 5 voters can write; the cluster tolerates 1 failure; m3: database-hung", 1, "problem disks",

@@ -27,6 +27,8 @@ type Condition struct {
 	// Resigned is why this member gave up leadership within the last five
 	// minutes. It is empty if it did not.
 	Resigned ResignReason
+	// FrequentElections reports that leaders have changed repeatedly; see electionHistory.
+	FrequentElections bool
 }
 
 // DiskCondition describes the durable writes to the WAL or to the database.
@@ -39,7 +41,7 @@ type DiskCondition struct {
 	Slow bool
 	// Hung is how long the write in progress has taken so far, once that exceeds
 	// two election timeouts for the WAL, or ten for the database. Otherwise it
-	// is zero.
+	// is zero. After a write that took about as long, the limit is up to twice as high.
 	Hung time.Duration
 }
 

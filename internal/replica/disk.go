@@ -109,10 +109,20 @@ func (d *diskMonitor) update(now, resumed time.Time) {
 	d.low, d.high = min(latency, recent), max(latency, recent)
 	stillSlow := d.condition.Slow && d.low > recoveredWrite
 	d.condition = DiskCondition{Latency: latency, Slow: stillSlow || d.low > slowWrite && d.slowForLong(now)}
-	if d.writing >= d.hungAfter {
+	if d.writing >= d.hungLimit() {
 		d.condition.Hung = d.writing
 		d.low, d.high = max(d.low, d.writing), max(d.high, d.writing)
 	}
+}
+
+// hungLimit returns how long a write may take before the disk counts as hung. A disk that completes
+// every write just after hungAfter is slow, and must not alternate between the two states.
+func (d *diskMonitor) hungLimit() time.Duration {
+	if len(d.samples) == 0 {
+		return d.hungAfter
+	}
+	last := d.samples[len(d.samples)-1].took
+	return min(max(d.hungAfter, last+last/4), 2*d.hungAfter)
 }
 
 // median returns the weighted median of the samples after since, including the write in progress if

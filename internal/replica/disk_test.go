@@ -12,6 +12,7 @@ type monitored struct {
 	next      time.Time
 	slowSince time.Time // zero while the disk is not slow
 	wasSlow   bool
+	wasHung   bool
 }
 
 func newMonitored() *monitored {
@@ -24,6 +25,7 @@ func (m *monitored) pass(d time.Duration) {
 		time.Sleep(time.Until(m.next))
 		m.update(time.Now(), time.Time{})
 		m.wasSlow = m.wasSlow || m.condition.Slow
+		m.wasHung = m.wasHung || m.condition.Hung > 0
 		if !m.condition.Slow {
 			m.slowSince = time.Time{}
 		} else if m.slowSince.IsZero() {
@@ -59,6 +61,27 @@ func TestADiskThatTurnsSlowIsNoticedInSecondsAndRecovers(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestASteadilySlowDiskDoesNotAlternateWithAHungOne(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		m := newMonitored()
+		m.write(2500*time.Millisecond, 0, time.Second)
+		if !m.wasHung {
+			t.Error("the first slow write did not count as hung")
+		}
+		m.wasHung = false
+		m.write(2500*time.Millisecond, 0, 20*time.Second)
+		if m.wasHung || !m.condition.Slow {
+			t.Errorf("hung: %t, %+v", m.wasHung, m.condition)
+		}
+		m.write(time.Minute, 0, time.Second)
+		m.timer.begin()
+		m.pass(2*m.hungAfter + m.interval)
+		if m.condition.Hung == 0 {
+			t.Error("a second hang was not noticed in twice the usual time")
+		}
+	})
 }
 
 func TestADiskNearTheThresholdDoesNotFlap(t *testing.T) {

@@ -40,6 +40,7 @@ type health struct {
 	losses        lossWatch
 	resignation   resignation
 	candidacy     lateCandidacy
+	elections     electionHistory
 	published     atomic.Pointer[Condition] // may be read by any goroutine
 
 	lastRound    time.Time // when the loop last read the clock
@@ -146,6 +147,7 @@ func (h *health) assess(p applierProgress) Condition {
 	c := Condition{
 		WAL: h.wal.condition, Database: h.database.condition,
 		PeerWALLatency: others.latency(), Starved: h.pauses.update(h.now), Resigned: h.resignation.recent(),
+		FrequentElections: h.elections.frequent(h.now),
 	}
 	c.Outlier = (c.WAL.Slow || c.WAL.Hung > 0) && others.has(reportKnown) && others.latency() <= h.wal.low/fasterBy
 	if applying >= applyStalledAfter*h.options.Election {
@@ -235,6 +237,9 @@ func (h *health) mayCampaign(c *Condition) bool {
 // leadershipChanged handles a change of leader, role or term.
 func (h *health) leadershipChanged() {
 	h.peers.forget()
+	if h.core.leader != 0 {
+		h.elections.observe(h.core.term, h.now)
+	}
 	if h.core.Leading() || !h.notReceiving() {
 		h.peers.behindSince = time.Time{}
 	}

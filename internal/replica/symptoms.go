@@ -46,5 +46,8 @@ func (c Condition) Symptoms() (all symptom.List) {
 	case ResignApplyStalled:
 		add(symptom.ResignedApplyStalled, resigned+"applying entries had stalled")
 	}
+	if c.FrequentElections {
+		add(symptom.FrequentElections, "it has seen at least %d leader changes within %.0f minutes", frequentElections, electionWindow.Minutes())
+	}
 	return all
 }

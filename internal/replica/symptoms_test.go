@@ -18,6 +18,7 @@ func TestAConditionIsDescribedByItsSymptoms(t *testing.T) {
 		"[database-hung apply-stalled]":     {Database: hung, ApplyStalled: time.Minute},
 		"[commit-stalled]":                  {CommitStalled: time.Minute},
 		"[not-receiving]":                   {NotReceiving: time.Minute},
+		"[frequent-elections]":              {FrequentElections: true},
 		"[cpu-starved]":                     {Starved: true},
 		"[resigned-commit-stalled]":         {Resigned: ResignCommitStalled},
 		"[wal-slow resigned-apply-stalled]": {WAL: slow, Resigned: ResignApplyStalled},

@@ -28,13 +28,15 @@ const (
 	ResignedHungDisk      Kind = "resigned-hung-disk"
 	ResignedSlowDisk      Kind = "resigned-slow-disk"
 	ResignedApplyStalled  Kind = "resigned-apply-stalled"
+
+	FrequentElections Kind = "frequent-elections"
 )
 
 // Kinds returns all kinds, causes before their consequences.
 func Kinds() []Kind {
 	return []Kind{
 		WALHung, DatabaseHung, ApplyStalled, CommitStalled, NotReceiving, WALOutlier, WALSlow, DatabaseSlow, CPUStarved,
-		ResignedCommitStalled, ResignedHungDisk, ResignedSlowDisk, ResignedApplyStalled,
+		ResignedCommitStalled, ResignedHungDisk, ResignedSlowDisk, ResignedApplyStalled, FrequentElections,
 	}
 }
 
