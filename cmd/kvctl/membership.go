@@ -131,24 +131,23 @@ func signerTimeout(command time.Duration) time.Duration {
 }
 
 // warnOfLastSigner warns if removing the member id would leave no reachable signer. On a terminal
-// it then pauses so that the user can cancel. If another signer remains, it only prints a reminder
-// about CA rotation.
-func warnOfLastSigner(s *session, id uint64) {
+// it then pauses so that the user can cancel. If another signer remains, it returns a reminder about
+// CA rotation, to be printed after the removal.
+func warnOfLastSigner(s *session, id uint64) (reminder string) {
 	quiet := *s
 	client := quiet.silenceLog().doctorClient()
 	client.Timeout = signerTimeout(client.Timeout)
 	ctx, cancel := s.context()
 	defer cancel()
 	if !client.SignsCertificates(ctx) {
-		return
+		return ""
 	}
 	v, err := doctor.Survey(ctx, client)
 	if err != nil {
-		return
+		return ""
 	}
 	if slices.ContainsFunc(v.Signers(), func(m *doctor.Member) bool { return m.GetID() != id }) {
-		s.warnf("If an untrusted party could obtain the disk of %s, rotate the CA: kvctl cluster rotate\n", escaped(v.NameOf(id)))
-		return
+		return fmt.Sprintf("If an untrusted party could obtain the disk of %s, rotate the CA: kvctl cluster rotate\n", escaped(v.NameOf(id)))
 	}
 	s.warnf("Warning: without %s, no reachable member holds the CA keys, so certificates cannot be renewed and hosts cannot join. "+
 		"Back up <data-dir>/authority on that member, and run \"kvctl doctor\" for the next steps.\n", escaped(v.NameOf(id)))
@@ -156,6 +155,7 @@ func warnOfLastSigner(s *session, id uint64) {
 		s.warnf("Interrupt the command within %v to keep the member.\n", rangeDelay)
 		time.Sleep(rangeDelay)
 	}
+	return ""
 }
 
 // runMemberChange resolves the only argument as a member ID or name, calls change and prints the
@@ -178,8 +178,9 @@ func runMemberChange(p *program, cmd *cobra.Command, args []string, change func(
 				Hint: "specify a member ID or name, as shown by \"kvctl member list\"",
 			}
 		}
+		reminder := ""
 		if cmd.Name() == "remove" {
-			warnOfLastSigner(s, id)
+			reminder = warnOfLastSigner(s, id)
 			var cancel context.CancelFunc
 			ctx, cancel = s.context() // the check for signers used part of the timeout
 			defer cancel()
@@ -188,6 +189,7 @@ func runMemberChange(p *program, cmd *cobra.Command, args []string, change func(
 		if err != nil {
 			return err
 		}
+		s.warnf("%s", reminder)
 		return p.print(changed)
 	})
 }
