@@ -256,7 +256,8 @@ func newLocksCommand(p *program) *cobra.Command {
 		Use:   "locks [prefix]",
 		Short: "Lists locks with their holders and waiters",
 		Long: `Lists the locks and elections below a prefix. Each has a holder, and waiters in the order
-in which they will acquire it. Revoking the holder's lease releases a lock.`,
+in which they will acquire it. Revoking the holder's lease releases a lock. A lock has no
+holder while any older key exists below its name; it is then shown as blocked by that key.`,
 		GroupID: groupLocks,
 	}
 	return keyCommand(p, cmd, 0, func(args []string) error {
@@ -283,10 +284,12 @@ func (a locksView) simple(out *outputBuffer) {
 
 func (a locksView) table() (header []string, rows [][]string) {
 	for _, lock := range a.Locks {
-		for i, c := range append([]browse.Contender{lock.Holder}, lock.Waiters...) {
+		for i, c := range append([]browse.Contender{*cmp.Or(lock.Holder, lock.Blocker)}, lock.Waiters...) {
 			state, left := "holder", "unknown"
 			if i > 0 {
 				state = "waiter " + strconv.Itoa(i)
+			} else if lock.Blocker != nil {
+				state = "blocked by " + browse.Escape(string(c.Key))
 			}
 			if c.TTL != nil {
 				left = (time.Duration(*c.TTL) * time.Second).String()

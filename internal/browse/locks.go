@@ -4,9 +4,9 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"maps"
 	"slices"
 	"strconv"
+	"strings"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 )
@@ -15,10 +15,13 @@ import (
 const contenderValueBytes = 256
 
 // Lock is a lock or an election of etcd's concurrency API. Each contender has a key NAME/LEASE that
-// is attached to that lease, and the oldest key holds the lock.
+// is attached to that lease, and waits for all older keys below NAME/. The oldest of those keys is
+// usually the holder's. It can also be ordinary data, or belong to a lock with a longer name. That key
+// is then the Blocker, and the lock has no Holder.
 type Lock struct {
 	Name    Key         `json:"name"`
-	Holder  Contender   `json:"holder"`
+	Holder  *Contender  `json:"holder,omitempty"`
+	Blocker *Contender  `json:"blocker,omitempty"`
 	Waiters []Contender `json:"waiters"` // in the order in which they will acquire the lock
 }
 
@@ -49,55 +52,117 @@ func Locks(ctx context.Context, source Source, prefix string, maxKeys int) (Lock
 		return list, err
 	}
 	list.Limited = !Covers(parts, Prefix(prefix))
-	queues, examined := map[string][]Contender{}, 0
+	finder, examined := lockFinder{locks: list.Locks}, 0
 	// The scan includes values, because etcd 3.7 omits the lease from a response with only keys.
 	_, err = ScanParts(ctx, source, parts, Query{}, func(kv *mvccpb.KeyValue) bool {
 		examined++
 		list.More = maxKeys > 0 && examined > maxKeys
-		if list.More {
-			return false
+		if !list.More {
+			finder.visit(kv)
 		}
-		if name, ok := lockName(kv); ok {
-			queues[name] = append(queues[name], Contender{
-				Key: Key(kv.Key), Value: Key(kv.Value[:min(len(kv.Value), contenderValueBytes)]),
-				Lease: VersionOf(kv).Lease, Created: kv.CreateRevision, lease: kv.Lease,
-			})
-		}
-		return true
+		return !list.More
 	})
 	if err != nil {
 		return list, err
 	}
-	hasLeader := true // After one failure, the other requests would only wait for their timeouts.
-	for _, name := range slices.Sorted(maps.Keys(queues)) {
-		queue := queues[name]
-		slices.SortFunc(queue, func(a, b Contender) int { return cmp.Compare(a.Created, b.Created) })
-		for i := 0; i < len(queue) && hasLeader; i++ {
-			if queue[i].lease == 0 {
-				continue
-			}
-			ttl, err := source.TimeToLive(ctx, queue[i].lease)
-			hasLeader = err == nil
-			if hasLeader {
-				queue[i].TTL = new(max(ttl, 0))
-			}
-		}
-		list.Locks = append(list.Locks, Lock{Name: Key(name), Holder: queue[0], Waiters: queue[1:]})
-	}
+	finder.leaveFoldersOutside("")
+	list.Locks = finder.locks
+	slices.SortFunc(list.Locks, func(a, b Lock) int { return cmp.Compare(a.Name, b.Name) })
+	addTTLs(ctx, source, list.Locks)
 	return list, nil
 }
 
-// lockName returns the name of the lock for which a key contends. A contender's key that was imported
+// addTTLs sets the contenders' TTLs. It stops at the first failure, because without a leader the other
+// requests would only wait for their timeouts.
+func addTTLs(ctx context.Context, source Source, locks []Lock) {
+	for _, lock := range locks {
+		queue := []*Contender{cmp.Or(lock.Holder, lock.Blocker)}
+		for i := range lock.Waiters {
+			queue = append(queue, &lock.Waiters[i])
+		}
+		for _, c := range queue {
+			if c.lease == 0 {
+				continue
+			}
+			ttl, err := source.TimeToLive(ctx, c.lease)
+			if err != nil {
+				return
+			}
+			c.TTL = new(max(ttl, 0))
+		}
+	}
+}
+
+// lockFinder collects the locks among keys that it visits in ascending order.
+type lockFinder struct {
+	open  []lockFolder // the folders that contain the last key, outermost first
+	locks []Lock
+}
+
+// lockFolder holds what is known about the keys below a prefix that ends in a slash.
+type lockFolder struct {
+	prefix     string
+	oldest     *mvccpb.KeyValue // at any depth
+	contenders []Contender
+}
+
+func (f *lockFinder) visit(kv *mvccpb.KeyValue) {
+	key := string(kv.Key)
+	f.leaveFoldersOutside(key)
+	entered := 0
+	for i := range f.open {
+		entered = len(f.open[i].prefix)
+		if kv.CreateRevision < f.open[i].oldest.CreateRevision {
+			f.open[i].oldest = kv
+		}
+	}
+	for i := entered; i < len(key); i++ {
+		if key[i] == '/' {
+			f.open = append(f.open, lockFolder{prefix: key[:i+1], oldest: kv})
+		}
+	}
+	if isContender(kv) {
+		innermost := &f.open[len(f.open)-1]
+		innermost.contenders = append(innermost.contenders, contenderOf(kv))
+	}
+}
+
+// leaveFoldersOutside completes the open folders that do not contain key.
+func (f *lockFinder) leaveFoldersOutside(key string) {
+	for len(f.open) > 0 && !strings.HasPrefix(key, f.open[len(f.open)-1].prefix) {
+		folder := f.open[len(f.open)-1]
+		f.open = f.open[:len(f.open)-1]
+		queue := folder.contenders
+		if len(queue) == 0 {
+			continue
+		}
+		slices.SortStableFunc(queue, func(a, b Contender) int { return cmp.Compare(a.Created, b.Created) })
+		lock := Lock{Name: Key(strings.TrimSuffix(folder.prefix, "/")), Holder: &queue[0], Waiters: queue[1:]}
+		if folder.oldest.CreateRevision < queue[0].Created {
+			lock.Holder, lock.Blocker, lock.Waiters = nil, new(contenderOf(folder.oldest)), queue
+		}
+		f.locks = append(f.locks, lock)
+	}
+}
+
+func contenderOf(kv *mvccpb.KeyValue) Contender {
+	return Contender{
+		Key: Key(kv.Key), Value: Key(kv.Value[:min(len(kv.Value), contenderValueBytes)]),
+		Lease: VersionOf(kv).Lease, Created: kv.CreateRevision, lease: kv.Lease,
+	}
+}
+
+// isContender reports whether a key contends for the lock that its folder names. A contender's key that was imported
 // or restored has another lease or none, and still blocks the others. It is recognized by its empty
 // value and a name that looks like a generated lease ID.
-func lockName(kv *mvccpb.KeyValue) (string, bool) {
+func isContender(kv *mvccpb.KeyValue) bool {
 	const minIDDigits = 13
 	slash := bytes.LastIndexByte(kv.Key, '/')
 	if slash < 0 || kv.Lease == 0 && len(kv.Value) > 0 {
-		return "", false
+		return false
 	}
 	digits := string(kv.Key[slash+1:])
 	id, err := strconv.ParseInt(digits, 16, 64)
 	own := kv.Lease != 0 && id == kv.Lease
-	return string(kv.Key[:slash]), err == nil && (own || len(kv.Value) == 0 && len(digits) >= minIDDigits)
+	return err == nil && (own || len(kv.Value) == 0 && len(digits) >= minIDDigits)
 }

@@ -19,9 +19,8 @@ func TestContendersAreToldFromOtherKeys(t *testing.T) {
 		{"job/cafe", "", 7, false},
 		{"job/0", "", 0, false},
 	} {
-		name, got := lockName(&mvccpb.KeyValue{Key: []byte(c.key), Value: []byte(c.value), Lease: c.lease})
-		if got != c.want || got && name != "job" {
-			t.Errorf("%+v: got %q, %t", c, name, got)
+		if got := isContender(&mvccpb.KeyValue{Key: []byte(c.key), Value: []byte(c.value), Lease: c.lease}); got != c.want {
+			t.Errorf("%+v: got %t", c, got)
 		}
 	}
 }

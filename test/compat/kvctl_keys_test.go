@@ -158,6 +158,14 @@ func checkLocks(s keysShell) {
 	}
 	testkit.Value(c.Put(s.t.Context(), "jobs/worker", "", clientv3.WithLease(leases[0])))(s.t)
 	s.want(`kvctl locks`, 0, fmt.Sprintf(`^LOCK.*\njobs/nightly holder %016x \d+m\d+s\s+jobs/nightly waiter 1 %016x \d+m\d+s\s+$`, leases[1], leases[0]))
+
+	// These two wait for a lock with a longer name, and for an ordinary key.
+	testkit.Value(c.Put(s.t.Context(), "tasks/config", "1"))(s.t)
+	for _, name := range []string{"jobs", "tasks"} {
+		testkit.Value(c.Put(s.t.Context(), fmt.Sprintf("%s/%x", name, leases[0]), "", clientv3.WithLease(leases[0])))(s.t)
+	}
+	s.want(`kvctl locks jobs`, 0, fmt.Sprintf(`^LOCK.*\njobs blocked by jobs/nightly/%x %016[1]x .*\njobs waiter 1 %016x .*\njobs/nightly holder `, leases[1], leases[0]))
+	s.want(`kvctl locks tasks`, 0, `^LOCK.*\ntasks blocked by tasks/config .*\ntasks waiter 1 `)
 }
 
 func TestImportWritesNothingUnlessItCanWriteEverything(t *testing.T) {

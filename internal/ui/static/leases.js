@@ -5,7 +5,7 @@ import { badge, button, dataInput, empty, keyLink, listing, mono } from './parts
 
 /** @typedef {{id: string, granted: number, left?: number, keys: string[], count: number}} Lease */
 /** @typedef {{key: string, value?: string, lease: string, created: string, ttl?: number}} Contender */
-/** @typedef {{name: string, holder: Contender, waiters: Contender[]}} Lock */
+/** @typedef {{name: string, holder?: Contender, blocker?: Contender, waiters: Contender[]}} Lock */
 
 const refreshSeconds = 5;
 
@@ -46,9 +46,10 @@ export function leasesView(place, { go, signal }) {
  */
 export function locksView(place, { go, signal }) {
   const prefix = dataInput('prefix', place.prefix ?? '');
-  const rowsOf = (/** @type {Lock} */ lock) => [lock.holder, ...lock.waiters].map((contender, i) => [
-    i === 0 && mono(lock.name), i === 0 ? badge('well', 'holder') : badge('faint', `waiter ${i}`),
-    link(mono(contender.lease), () => go({ view: 'key', key: contender.key, above: place })),
+  const firstState = (/** @type {Lock} */ lock) => lock.blocker ? [badge('warn', 'blocked by'), ' ', mono(lock.blocker.key)] : badge('well', 'holder');
+  const rowsOf = (/** @type {Lock} */ lock) => [lock.holder ?? lock.blocker, ...lock.waiters].map((contender, i) => [
+    i === 0 && mono(lock.name), i === 0 ? firstState(lock) : badge('faint', `waiter ${i}`),
+    link(mono(contender.lease || 'none'), () => go({ view: 'key', key: contender.key, above: place })),
     remaining(contender.ttl), contender.created, mono(contender.value),
   ]);
   const make = async () => {
