@@ -1,8 +1,10 @@
 package browse
 
 import (
+	"bytes"
 	"context"
 	"regexp"
+	"unicode/utf8"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 )
@@ -34,9 +36,29 @@ type SearchPage struct {
 	Limited  bool  `json:"limited,omitempty"` // the user's roles cover only part of the prefix
 }
 
-// Compile returns the request's pattern as a regular expression.
-func (q SearchRequest) Compile() (*regexp.Regexp, error) {
+// Pattern is a compiled search pattern.
+type Pattern interface {
+	// FindIndex returns the start and end of the first match, or nil if there is none.
+	FindIndex(subject []byte) []int
+}
+
+// binaryPattern is a substring that is not valid UTF-8, which a regular expression cannot match.
+type binaryPattern []byte
+
+func (p binaryPattern) FindIndex(subject []byte) []int {
+	at := bytes.Index(subject, p)
+	if at < 0 {
+		return nil
+	}
+	return []int{at, at + len(p)}
+}
+
+// Compile prepares the request's pattern. IgnoreCase has no effect on a substring that is not UTF-8.
+func (q SearchRequest) Compile() (Pattern, error) {
 	pattern := q.Pattern
+	if !q.Regexp && !utf8.ValidString(pattern) {
+		return binaryPattern(pattern), nil
+	}
 	if !q.Regexp {
 		pattern = regexp.QuoteMeta(pattern)
 	}
@@ -72,7 +94,7 @@ func Search(ctx context.Context, source Source, q SearchRequest, limit int) (Sea
 		}
 		page.Examined++
 		examinedBytes += len(subject)
-		if pattern.Match(subject) {
+		if pattern.FindIndex(subject) != nil {
 			page.Matches = append(page.Matches, Key(kv.Key))
 			matchedBytes += len(kv.Key)
 		}

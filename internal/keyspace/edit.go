@@ -86,7 +86,8 @@ func withoutAddedNewline(old, edited []byte) []byte {
 	if !cut || bytes.HasSuffix(old, []byte("\n")) || len(old) == 0 && bytes.Contains(text, []byte("\n")) {
 		return edited
 	}
-	if bytes.HasSuffix(old, []byte("\r")) {
+	// An editor adds either LF or CRLF after a final CR of the value.
+	if bytes.HasSuffix(old, []byte("\r")) && !bytes.HasSuffix(text, []byte("\r\r")) || bytes.Equal(text, old) {
 		return text
 	}
 	return bytes.TrimSuffix(text, []byte("\r"))
@@ -102,8 +103,12 @@ func (c Cluster) swap(ctx context.Context, key string, old *mvccpb.KeyValue, val
 	}
 	response, err := c.Client.Txn(ctx).
 		If(clientv3.Compare(clientv3.ModRevision(key), "=", old.GetModRevision())).
-		Then(clientv3.OpPut(key, string(value), keepLease...)).Commit()
+		Then(clientv3.OpPut(key, string(value), keepLease...)).
+		Else(clientv3.OpGet(key, clientv3.WithCountOnly())).Commit()
 	if err == nil && !response.Succeeded {
+		if old.GetLease() != 0 && response.Responses[0].GetResponseRange().GetCount() == 0 {
+			return errors.New("the key's lease ended, or another client deleted the key, while you were editing it")
+		}
 		return errors.New("another client changed or deleted the key while you were editing it")
 	}
 	if errors.Is(err, context.DeadlineExceeded) || isTransient(err) && !isRateLimit(err) {

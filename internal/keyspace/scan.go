@@ -135,7 +135,11 @@ func (c Cluster) Find(ctx context.Context, parts []browse.Interval, q browse.Sea
 	}
 	var failure error
 	_, err = browse.ScanParts(ctx, c, parts, browse.Query{Revision: q.Revision, KeysOnly: !q.Values}, func(kv *mvccpb.KeyValue) bool {
-		if q.Values && pattern.Match(kv.Value) || !q.Values && pattern.Match(kv.Key) {
+		subject := kv.Key
+		if q.Values {
+			subject = kv.Value
+		}
+		if pattern.FindIndex(subject) != nil {
 			failure = visit(string(kv.Key))
 		}
 		return failure == nil

@@ -132,6 +132,18 @@ func TestAnExportThatMeetsACompactionCannotBeImported(t *testing.T) {
 	}
 }
 
+func TestFindMatchesBytesThatAreNotUTF8(t *testing.T) {
+	s := &countingKV{keys: []string{"a\ufffd", "a\xfe", "a\xffb"}}
+	var got []string
+	testkit.Must(t, s.cluster().Find(t.Context(), []browse.Interval{browse.Prefix("")}, browse.SearchRequest{Pattern: "\xff"}, func(key string) error {
+		got = append(got, key)
+		return nil
+	}))
+	if !slices.Equal(got, []string{"a\xffb"}) {
+		t.Errorf("found %q", got)
+	}
+}
+
 func TestSearchResumesAtOneRevision(t *testing.T) {
 	s := &countingKV{keys: []string{"a.1", "ab1", "b", "cA.1", "d.1", "da.1"}}
 	q := browse.SearchRequest{Pattern: "a.1", IgnoreCase: true}
