@@ -28,7 +28,7 @@ export async function post(path, question = {}, signal, long) {
     throw Object.assign(new Error(`A proxy responded with status ${response.status} in place of the member.`), { silent: true });
   }
   if (answer === undefined) {
-    throw Object.assign(new Error('The member does not respond at this address. It has stopped, or has closed the port. Get a new link on its host.'),
+    throw Object.assign(new Error('The member does not respond at this address. It has stopped, has closed the port, or has rejected your client certificate. You can get a new link on its host.'),
       { command: 'kvctl ui', silent: true });
   }
   if (response.ok) return answer;

@@ -38,7 +38,7 @@ function runsOf(points, step) {
  * @returns {{element: Element, update: (points: Point[], span: number, step: number) => void}}
  */
 export function plot(name, text, minTop) {
-  const [line, shade, cursor, dot] = ['line', 'fill', 'cursor', 'dot'].map(kind => h('path', { class: kind }));
+  const [line, isolated, shade, cursor, dot] = ['line', 'isolated', 'fill', 'cursor', 'dot'].map(kind => h('path', { class: kind }));
   const [yAxis, xAxis] = ['y', 'x'].map(axis => h('div', { class: axis, 'aria-hidden': true }));
   const tip = /** @type {HTMLElement} */ (h('div', { class: 'tip', hidden: true }));
   /** @type {Point[]} */
@@ -88,7 +88,7 @@ export function plot(name, text, minTop) {
     class: 'area', tabindex: 0, role: 'slider', 'aria-label': name, 'aria-valuemin': 0, onpointermove, onkeydown,
     onpointerleave: () => select(), onblur: () => select(), onfocus: () => select(selected ?? start + seconds),
   }, h('svg', { viewBox: '0 0 100 100', preserveAspectRatio: 'none', 'aria-hidden': true },
-    h('path', { class: 'grid', d: 'M0 0H100M0 50H100M0 100H100' }), shade, line, cursor, dot), tip);
+    h('path', { class: 'grid', d: 'M0 0H100M0 50H100M0 100H100' }), shade, line, isolated, cursor, dot), tip);
 
   return {
     element: h('div', { class: 'plot' }, yAxis, area, xAxis),
@@ -99,6 +99,7 @@ export function plot(name, text, minTop) {
       const runs = runsOf(measured, step);
       const trace = (/** @type {Point[]} */ run) => `M${run.map(p => `${x(p)} ${y(p)}`).join('L')}h0`;
       line.setAttribute('d', runs.map(trace).join(''));
+      isolated.setAttribute('d', runs.filter(run => run.length === 1).map(trace).join(''));
       shade.setAttribute('d', runs.map(run => `${trace(run)}V100H${x(run[0])}Z`).join(''));
       fill(yAxis, [top, top / 2, 0].map(value => h('span', null, text(value))));
       fill(xAxis, [0, 0.5, 1].map(part => h('span', null, moment((start + part * span) * 1000).slice(11, span < 600 ? 19 : 16))));
