@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"kvd/internal/bootstrap"
@@ -116,7 +117,7 @@ func (j *join) errOccupied(what, pronoun string) error {
 // planNew plans the join of a host that has no cluster settings or no data.
 func (j *join) planNew() []error {
 	if j.hasMoved() {
-		return append(j.options.checkAddress(), j.planMove()...)
+		return slices.Concat(j.options.checkAddress(), j.planMove(), j.config.plan(j.options.roleSettings(), config.Refuse))
 	}
 	return append(j.options.checkAddress(), j.planSettings(append(append(j.memberSettings(), existingState), j.options.roleSettings()...))...)
 }

@@ -156,7 +156,7 @@ func (j *join) planReplacement(r *replacement) []error {
 		return j.planNew()
 	}
 	j.request.peerURL = withTLS(j.config.Advertise.Peer)[0]
-	return j.planSettings(nil)
+	return j.planSettings(j.options.roleSettings())
 }
 
 // confirmReplacement shows the plan and asks for confirmation.
