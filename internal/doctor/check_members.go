@@ -102,6 +102,9 @@ func (e *examination) remedyForDown(m *Member) string {
 	remedy := "on the member's host, run `systemctl status kvd` and `journalctl -u kvd`. If kvd is running, check that the address is a client URL and is reachable from this host."
 	if isTLSAlert(m.Err) || strings.Contains(m.Err.Error(), "certificate") {
 		remedy = "on the member's host, check the clock (`timedatectl`), and run `journalctl -u kvd` to see which certificate is rejected."
+		if e.HasAuthority() {
+			remedy += " If `kvd cluster recover` has created a new CA on that host, it serves a separate cluster: see \"Split brain\" in docs/guides/disaster-recovery.md."
+		}
 	} else if errors.Is(m.Err, context.DeadlineExceeded) {
 		remedy += " A wrong MTU also blocks TLS handshakes (" + testMTU + ")."
 	}

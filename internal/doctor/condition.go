@@ -74,7 +74,7 @@ func (v *Cluster) noteObscured() {
 // accessRemedy tells the user how to reach the members of an obscured cluster.
 func (v *Cluster) accessRemedy() string {
 	if slices.ContainsFunc(v.Members, func(m *Member) bool { return m.obscured && strings.HasPrefix(m.Endpoint, "https://") }) {
-		return "the other members use TLS, so pass --cacert, --cert and --key, and check that their client URLs are reachable"
+		return "the other members use TLS, so pass --cacert, --cert and --key with --endpoints set to an https:// client URL, and check that the client URLs are reachable"
 	}
 	return "check that the other members' client URLs are reachable from this host"
 }
