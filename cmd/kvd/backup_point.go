@@ -77,17 +77,14 @@ func (m *pointInTimeFlags) list(ctx context.Context, target string) (*backup.His
 // backupCatchUp is how long a restore waits for the backup to reach the cluster's revision.
 const backupCatchUp = 30 * time.Second
 
-// catchUp returns a listing of the backup that has reached the revision of its running cluster, unless
-// the flags name a point in time. A search in a backup that lacks the accident would find an earlier
-// change, and older values.
-func (m *pointInTimeFlags) catchUp(ctx context.Context, t *tool, target string, listed *backup.History, clusterRevision func(context.Context) (int64, error)) (*backup.History, error) {
-	if m.at != "" || m.revision != 0 || m.generation != "" {
-		return listed, nil
-	}
-	revision, err := clusterRevision(ctx)
-	if err != nil {
-		return nil, fmt.Errorf("cannot check that the backup has the cluster's latest writes: %w; try again, or add --revision %d to use the backup as it is", err, restore.LatestRevision(listed))
-	}
+// endsAtLatest reports whether the flags select the backup's latest state, or search back from it.
+func (m *pointInTimeFlags) endsAtLatest() bool {
+	return m.at == "" && m.revision == 0 && m.generation == ""
+}
+
+// catchUp returns a listing of the backup that has reached the revision of its running cluster. A
+// search in a backup that lacks the accident would find an earlier change, and older values.
+func (m *pointInTimeFlags) catchUp(ctx context.Context, t *tool, target string, listed *backup.History, revision int64) (*backup.History, error) {
 	if restore.LatestRevision(listed) >= revision {
 		return listed, nil
 	}

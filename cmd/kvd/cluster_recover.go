@@ -10,6 +10,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/backup"
+	"kvd/internal/backup/restore"
 	"kvd/internal/backup/target"
 	"kvd/internal/config"
 	"kvd/internal/member"
@@ -30,8 +32,9 @@ With --from, it restores a continuous backup or a snapshot file as a new cluster
 with a new ID and a new backup location. It verifies the source before it moves
 this host's data aside. On a host without cluster settings, it also creates a CA,
 like "kvd cluster create". It changes nothing if the old cluster has quorum,
-unless --replace names that cluster. In that case, it first waits until the backup
-has that cluster's latest writes, unless --at or --revision is given.`
+unless --replace names that cluster. Unless --at or --revision is given, it waits
+for the backup to catch up with a running cluster, and changes nothing if this
+host or a running member has newer data than the backup.`
 
 func newClusterRecoverCommand(t *tool) *cobra.Command {
 	o, point := newClusterOptions(), &pointInTimeFlags{}
@@ -108,7 +111,7 @@ func recoverySource(t *tool, from, replace string, point *pointInTimeFlags) (s p
 			return s, err
 		}
 		s.Selection = fmt.Sprint(info.Size(), info.ModTime().UnixNano())
-		s.Fetch = func(context.Context, string, provision.ReplacedCluster) (string, error) {
+		s.Fetch = func(context.Context, string, provision.FindRemains) (string, error) {
 			return path, offline.VerifyDigest(path, &s.Files)
 		}
 		return s, nil
@@ -117,10 +120,10 @@ func recoverySource(t *tool, from, replace string, point *pointInTimeFlags) (s p
 		return s, fmt.Errorf("--from names neither a snapshot file nor a continuous backup: %w", err)
 	}
 	s.Selection = fmt.Sprintf("%q %d %q %q", point.at, point.revision, point.before, point.generation)
-	s.Fetch = func(ctx context.Context, scratch string, replaced provision.ReplacedCluster) (string, error) {
+	s.Fetch = func(ctx context.Context, scratch string, findRemains provision.FindRemains) (string, error) {
 		history, err := point.list(ctx, from)
-		if err == nil && history.Cluster == replaced.ID.String() {
-			history, err = point.catchUp(ctx, t, from, history, replaced.Revision)
+		if err == nil && point.endsAtLatest() {
+			history, err = requireLatestWrites(ctx, t, point, from, history, findRemains)
 		}
 		if err != nil {
 			return "", err
@@ -131,4 +134,20 @@ func recoverySource(t *tool, from, replace string, point *pointInTimeFlags) (s p
 	}
 	_, err = point.goal()
 	return s, err
+}
+
+// requireLatestWrites returns a listing of the backup that has all writes that remain of its cluster.
+func requireLatestWrites(ctx context.Context, t *tool, point *pointInTimeFlags, from string, listed *backup.History, findRemains provision.FindRemains) (*backup.History, error) {
+	backedUp := restore.LatestRevision(listed)
+	remains, err := findRemains(ctx, listed.Cluster)
+	switch {
+	case err != nil:
+		return nil, fmt.Errorf("cannot check that the backup has the cluster's latest writes: %w; try again, or add --revision %d to use the backup as it is", err, backedUp)
+	case remains.HasQuorum:
+		return point.catchUp(ctx, t, from, listed, remains.Revision)
+	case remains.Revision > backedUp && backedUp != 0:
+		return nil, fmt.Errorf(`the backup ends at revision %d, but %s has the cluster's data up to revision %d. `+
+			`To keep that data, run "kvd cluster recover" there without --from. To use the backup as it is, add --revision %[1]d`, backedUp, remains.Host, remains.Revision)
+	}
+	return listed, nil
 }

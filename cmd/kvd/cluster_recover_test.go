@@ -87,14 +87,17 @@ func TestRecoverFromASnapshot(t *testing.T) {
 
 	ends(t, one.typed(t, "recover", "--yes", from, "--replace="+second), 0)
 	got := testkit.Value(one.client(t).Get(limited(t), "later"))(t)
-	if third := one.clusterID(t); got.Count != 0 || got.Header.Revision <= later || third == second || third == first || second == first {
+	third := one.clusterID(t)
+	if got.Count != 0 || got.Header.Revision <= later || third == second || third == first || second == first {
 		t.Errorf("the clusters are %s, %s and %s; after revision %d, the last returns %v", first, second, third, later, got)
 	}
 
 	// This is what a run leaves if it is interrupted after it has moved the data aside.
 	one.service(t, "stop")
 	testkit.Must(t, os.Rename(filepath.Join(one.data(), "member"), filepath.Join(one.data(), "member.bad-interrupted")))
-	ends(t, one.typed(t, "recover", "--yes", from), 0)
+	if said := ends(t, one.typed(t, "recover", "--yes", from, "--replace="+third), 0); strings.Contains(said, "Warning") {
+		t.Errorf("the repeated command warns: %s", said)
+	}
 	if now := testkit.Value(one.client(t).Get(limited(t), "later"))(t).Header.Revision; now <= got.Header.Revision {
 		t.Errorf("the revision has gone from %d to %d", got.Header.Revision, now)
 	}
@@ -263,4 +266,44 @@ func TestARollbackWaitsUntilTheBackupHasTheAccident(t *testing.T) {
 	testkit.Value(client.Delete(limited(t), "greeting"))(t)
 	ends(t, h.typed(t, "recover", "--yes", "--from="+backupURL, "--before=deleted greeting", "--replace="+h.clusterID(t)), 0)
 	h.wantGreeting(t)
+}
+
+func TestARestoreDoesNotDiscardWritesThatTheBackupLacks(t *testing.T) {
+	t.Parallel()
+	one, two := newServiceHost(t, "one"), newServiceHost(t, "two")
+	live, stale := t.TempDir(), filepath.Join(t.TempDir(), "stale")
+	one.addConfig(t, fmt.Sprintf("backup = [%q]\n", "file://"+live))
+	token := tokenWord.FindString(ends(t, one.typed(t, "create"), 0))
+	backedUp := testkit.Value(one.client(t).Put(limited(t), "greeting", "hello"))(t).Header.Revision
+	testkit.Eventually(t, "the backup has the key", func() bool {
+		h, err := openBackup(t.Context(), "file://"+live, "")
+		return err == nil && restore.LatestRevision(h) == backedUp
+	})
+	one.service(t, "stop")
+	testkit.Must(t, os.CopyFS(stale, os.DirFS(live)))
+	one.service(t, "start")
+	ends(t, two.typed(t, "join", token), 0)
+	testkit.Value(one.client(t).Put(limited(t), "later", "kept"))(t)
+	testkit.Value(two.client(t).Get(limited(t), "later"))(t)
+
+	from, override := "--from=file://"+stale, fmt.Sprint("--revision=", backedUp)
+	two.service(t, "stop")
+	ends(t, one.typed(t, "recover", "--yes", from), 1, "nothing was changed", "this host has the cluster's data up to", "without --from")
+	one.service(t, "stop")
+	ends(t, one.typed(t, "recover", "--yes", from), 1, "this host has the cluster's data up to")
+	ends(t, one.typed(t, "recover", "--yes", from, override), 0)
+	one.wantGreeting(t)
+}
+
+func TestARemovedVoterReturnsAsASpare(t *testing.T) {
+	t.Parallel()
+	one, two := newServiceHost(t, "one"), newServiceHost(t, "two")
+	token := tokenWord.FindString(ends(t, one.typed(t, "create", "--autopilot"), 0))
+	ends(t, two.typed(t, "join", token), 0)
+	id := testkit.Value(two.client(t).MemberList(limited(t)))(t).Header.MemberId
+	testkit.Eventually(t, "the removal", func() bool {
+		_, err := one.client(t).MemberRemove(limited(t), id)
+		return err == nil
+	})
+	ends(t, two.typed(t, "join", token, "--spare", "--yes"), 0, "This host is a spare")
 }

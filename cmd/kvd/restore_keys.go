@@ -124,8 +124,8 @@ func restoreKeys(ctx context.Context, t *tool, from string, m *pointInTimeFlags,
 	if history.Cluster != r.id.String() && !p.otherCluster {
 		return r.otherClusterError("the backup belongs to cluster " + history.Cluster)
 	}
-	if history.Cluster == r.id.String() && m.before != "" {
-		history, err = m.catchUp(ctx, t, from, history, func(context.Context) (int64, error) { return header.GetRevision(), nil })
+	if history.Cluster == r.id.String() && m.before != "" && m.endsAtLatest() {
+		history, err = m.catchUp(ctx, t, from, history, header.GetRevision())
 		if err != nil {
 			return explainCancel(err)
 		}

@@ -67,6 +67,14 @@ func newerTarget(source string, targets []string) string {
 	return ""
 }
 
+// mayHoldBackup returns false if a target is known to be empty, as after an interrupted restore.
+func mayHoldBackup(ctx context.Context, url string) bool {
+	ctx, cancel := context.WithTimeout(ctx, apiclient.RequestTimeout)
+	defer cancel()
+	_, err := backup.Open(ctx, url, nil)
+	return !errors.Is(err, backup.ErrNoBackup)
+}
+
 // hasRoomBeside reports whether a target can get a sibling on the same storage.
 func hasRoomBeside(text string) bool {
 	if dir := directoryOf(text); dir != "" {

@@ -32,18 +32,11 @@ type Source struct {
 	// Selection distinguishes the states that Name can refer to, such as points in time.
 	Selection string
 	// Fetch returns the path of a database whose digests it has verified. It may build the database
-	// in the directory scratch. A backup of the replaced cluster must first catch up with it.
-	Fetch   func(ctx context.Context, scratch string, replaced ReplacedCluster) (path string, err error)
+	// in the directory scratch. A backup must first be compared with what remains of its cluster.
+	Fetch   func(ctx context.Context, scratch string, remains FindRemains) (path string, err error)
 	Replace member.ClusterID // the running cluster that the user wants to replace; 0 if none
 	Bump    uint64           // added to the revision
 	Files   offline.Options
-}
-
-// ReplacedCluster describes the cluster that a restore replaces. It is zero unless that cluster runs
-// on this host and has quorum.
-type ReplacedCluster struct {
-	ID       member.ClusterID
-	Revision func(context.Context) (int64, error) // includes all acknowledged writes
 }
 
 // restoredFile is the file, in the member directory, that records which command restored the member.
@@ -131,7 +124,7 @@ func (r *restoration) checkOldCluster(ctx context.Context, inSource []member.Mem
 	case live && (!r.retire || s.report.Cluster != l.cluster):
 		return fmt.Errorf("nothing was changed: %s has quorum in cluster %s, without this host; to join that cluster, %s; to discard it, run this command on that host with --replace=%[2]s",
 			s, s.report.Cluster, r.joinAdvice())
-	case named != 0 && named != l.cluster:
+	case named != 0 && named != l.cluster && l.cluster != 0: // An interrupted run has moved the data aside.
 		return fmt.Errorf(`nothing was changed: this host is not a member of cluster %s; check --replace against "kvctl status"`, named)
 	case r.retire && named == 0:
 		return fmt.Errorf("nothing was changed: cluster %s is running on this host and has quorum; to shut it down and discard its newer writes, add --replace=%[1]s; "+
@@ -155,7 +148,7 @@ func (r *restoration) run(ctx context.Context) error {
 			return err
 		}
 		r.backup = newBackupMove(r.config.Backup.Targets, time.Now())
-		r.showPlan(contents)
+		r.showPlan(ctx, contents)
 		if err := r.Confirm(); err != nil {
 			return err
 		}
@@ -189,11 +182,7 @@ func remoteMembers(all []member.Member) []member.Member {
 // verify fetches the source and reads all of it.
 func (r *restoration) verify(ctx context.Context, scratch string) (path string, contents offline.Contents, err error) {
 	r.Printf("Reading and verifying %s.", r.source.Name)
-	var replaced ReplacedCluster
-	if r.retire {
-		replaced = ReplacedCluster{ID: r.local.cluster, Revision: r.member.revision}
-	}
-	path, err = r.source.Fetch(ctx, scratch, replaced)
+	path, err = r.source.Fetch(ctx, scratch, r.findRemains)
 	if err != nil {
 		return "", contents, err
 	}
@@ -204,7 +193,7 @@ func (r *restoration) verify(ctx context.Context, scratch string) (path string, 
 	return path, contents, err
 }
 
-func (r *restoration) showPlan(contents offline.Contents) {
+func (r *restoration) showPlan(ctx context.Context, contents offline.Contents) {
 	if len(r.others) > 0 {
 		r.Printf("The other hosts:")
 		r.others.show(r)
@@ -222,7 +211,7 @@ func (r *restoration) showPlan(contents offline.Contents) {
 	}
 	r.backup.show(r)
 	r.Printf("All writes after revision %d are lost, including changes to users and roles.", contents.Revision)
-	if newer := newerTarget(r.source.Name, r.config.Backup.Targets); newer != "" {
+	if newer := newerTarget(r.source.Name, r.config.Backup.Targets); newer != "" && mayHoldBackup(ctx, newer) {
 		r.Printf("Warning: %s is from before an earlier restore. This host now backs up to %s.\nTo keep the writes since that restore, cancel and run \"kvd cluster recover --from %[2]s\".", r.source.Name, newer)
 	}
 	r.showChanges()

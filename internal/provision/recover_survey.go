@@ -68,8 +68,13 @@ func (s setup) runningMembers(ctx context.Context) (all []member.Member, err err
 		}
 	}
 	// The member has no local socket, or is a learner, which lists the members only on its peer port.
-	self := s.probe(ctx, []member.Member{{PeerURLs: config.URLStrings(s.config.Advertise.Peer)}})[0]
+	self := s.probeSelf(ctx)
 	return self.report.Members, self.err
+}
+
+// probeSelf asks the local member through its peer port.
+func (s setup) probeSelf(ctx context.Context) sighting {
+	return s.probe(ctx, []member.Member{{PeerURLs: config.URLStrings(s.config.Advertise.Peer)}})[0]
 }
 
 // logEnd returns the last entry of the WAL in dir, which may be in use.
