@@ -10,7 +10,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/internal/cli"
-	"kvd/internal/backup"
 	"kvd/internal/backup/restore"
 	"kvd/internal/backup/target"
 	"kvd/internal/config"
@@ -111,8 +110,8 @@ func recoverySource(t *tool, from, replace string, point *pointInTimeFlags) (s p
 			return s, err
 		}
 		s.Selection = fmt.Sprint(info.Size(), info.ModTime().UnixNano())
-		s.Fetch = func(context.Context, string, provision.FindRemains) (string, error) {
-			return path, offline.VerifyDigest(path, &s.Files)
+		s.Fetch = func(context.Context, string, provision.RunningRevision) (provision.Fetched, error) {
+			return provision.Fetched{Path: path}, offline.VerifyDigest(path, &s.Files)
 		}
 		return s, nil
 	}
@@ -120,34 +119,31 @@ func recoverySource(t *tool, from, replace string, point *pointInTimeFlags) (s p
 		return s, fmt.Errorf("--from names neither a snapshot file nor a continuous backup: %w", err)
 	}
 	s.Selection = fmt.Sprintf("%q %d %q %q", point.at, point.revision, point.before, point.generation)
-	s.Fetch = func(ctx context.Context, scratch string, findRemains provision.FindRemains) (string, error) {
-		history, err := point.list(ctx, from)
-		if err == nil && point.endsAtLatest() {
-			history, err = requireLatestWrites(ctx, t, point, from, history, findRemains)
-		}
-		if err != nil {
-			return "", err
-		}
-		path := filepath.Join(scratch, "db")
-		_, err = point.rebuild(ctx, t, history, path, s.Files.Progress)
-		return path, err
+	s.Fetch = func(ctx context.Context, scratch string, running provision.RunningRevision) (provision.Fetched, error) {
+		return fetchBackup(ctx, t, point, from, filepath.Join(scratch, "db"), running, s.Files.Progress)
 	}
 	_, err = point.goal()
 	return s, err
 }
 
-// requireLatestWrites returns a listing of the backup that has all writes that remain of its cluster.
-func requireLatestWrites(ctx context.Context, t *tool, point *pointInTimeFlags, from string, listed *backup.History, findRemains provision.FindRemains) (*backup.History, error) {
-	backedUp := restore.LatestRevision(listed)
-	remains, err := findRemains(ctx, listed.Cluster)
-	switch {
-	case err != nil:
-		return nil, fmt.Errorf("cannot check that the backup has the cluster's latest writes: %w; try again, or add --revision %d to use the backup as it is", err, backedUp)
-	case remains.HasQuorum:
-		return point.catchUp(ctx, t, from, listed, remains.Revision)
-	case remains.Revision > backedUp && backedUp != 0:
-		return nil, fmt.Errorf(`the backup ends at revision %d, but %s has the cluster's data up to revision %d. `+
-			`To keep that data, run "kvd cluster recover" there without --from. To use the backup as it is, add --revision %[1]d`, backedUp, remains.Host, remains.Revision)
+// fetchBackup builds the selected point in time of a continuous backup as a database at path.
+func fetchBackup(ctx context.Context, t *tool, point *pointInTimeFlags, from, path string, running provision.RunningRevision, progress restore.Progress) (provision.Fetched, error) {
+	fetched := provision.Fetched{Path: path}
+	history, err := point.list(ctx, from)
+	if err != nil {
+		return fetched, err
 	}
-	return listed, nil
+	if point.endsAtLatest() {
+		revision, err := running(ctx, history.Cluster)
+		if err != nil {
+			return fetched, fmt.Errorf("cannot check that the backup has the cluster's latest writes: %w; try again, or add --revision %d to use the backup as it is", err, restore.LatestRevision(history))
+		}
+		history, err = point.catchUp(ctx, t, from, history, revision)
+		if err != nil {
+			return fetched, err
+		}
+		fetched.Cluster, fetched.LatestRevision = history.Cluster, restore.LatestRevision(history)
+	}
+	_, err = point.rebuild(ctx, t, history, path, progress)
+	return fetched, err
 }

@@ -273,25 +273,28 @@ func TestARestoreDoesNotDiscardWritesThatTheBackupLacks(t *testing.T) {
 	one, two := newServiceHost(t, "one"), newServiceHost(t, "two")
 	live, stale := t.TempDir(), filepath.Join(t.TempDir(), "stale")
 	one.addConfig(t, fmt.Sprintf("backup = [%q]\n", "file://"+live))
-	token := tokenWord.FindString(ends(t, one.typed(t, "create"), 0))
+	ends(t, two.typed(t, "join", tokenWord.FindString(ends(t, one.typed(t, "create"), 0))), 0)
 	backedUp := testkit.Value(one.client(t).Put(limited(t), "greeting", "hello"))(t).Header.Revision
-	testkit.Eventually(t, "the backup has the key", func() bool {
-		h, err := openBackup(t.Context(), "file://"+live, "")
+	testkit.Eventually(t, "a copy of the backup has the key", func() bool {
+		testkit.Must(t, os.RemoveAll(stale))
+		if os.CopyFS(stale, os.DirFS(live)) != nil { // A temporary file has disappeared.
+			return false
+		}
+		h, err := openBackup(t.Context(), "file://"+stale, "")
 		return err == nil && restore.LatestRevision(h) == backedUp
 	})
-	one.service(t, "stop")
-	testkit.Must(t, os.CopyFS(stale, os.DirFS(live)))
-	one.service(t, "start")
-	ends(t, two.typed(t, "join", token), 0)
 	testkit.Value(one.client(t).Put(limited(t), "later", "kept"))(t)
 	testkit.Value(two.client(t).Get(limited(t), "later"))(t)
 
-	from, override := "--from=file://"+stale, fmt.Sprint("--revision=", backedUp)
+	from := "--from=file://" + stale
 	two.service(t, "stop")
 	ends(t, one.typed(t, "recover", "--yes", from), 1, "nothing was changed", "this host has the cluster's data up to", "without --from")
+	two.service(t, "start")
 	one.service(t, "stop")
 	ends(t, one.typed(t, "recover", "--yes", from), 1, "this host has the cluster's data up to")
-	ends(t, one.typed(t, "recover", "--yes", from, override), 0)
+	testkit.Must(t, os.RemoveAll(filepath.Join(one.data(), "member"))) // Only the backup names the other member now.
+	ends(t, one.typed(t, "recover", "--yes", from), 1, "but two at https://")
+	ends(t, one.typed(t, "recover", "--yes", from, fmt.Sprint("--revision=", backedUp)), 0)
 	one.wantGreeting(t)
 }
 

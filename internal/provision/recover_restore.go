@@ -31,9 +31,9 @@ type Source struct {
 	Name string // its URL or path, for messages
 	// Selection distinguishes the states that Name can refer to, such as points in time.
 	Selection string
-	// Fetch returns the path of a database whose digests it has verified. It may build the database
-	// in the directory scratch. A backup must first be compared with what remains of its cluster.
-	Fetch   func(ctx context.Context, scratch string, remains FindRemains) (path string, err error)
+	// Fetch returns a database whose digests it has verified. It may build the database in the
+	// directory scratch. A backup of a running cluster must first catch up with it.
+	Fetch   func(ctx context.Context, scratch string, running RunningRevision) (Fetched, error)
 	Replace member.ClusterID // the running cluster that the user wants to replace; 0 if none
 	Bump    uint64           // added to the revision
 	Files   offline.Options
@@ -139,12 +139,15 @@ func (r *restoration) run(ctx context.Context) error {
 		return err
 	}
 	err := restore.WithScratchDir(r.data.path, func(scratch string) error {
-		path, contents, err := r.verify(ctx, scratch)
+		fetched, contents, err := r.verify(ctx, scratch)
 		if err != nil {
 			return restore.ExplainMemberSpace(fmt.Errorf("nothing was changed, because %s cannot be restored: %w", r.source.Name, err), r.data.path)
 		}
 		// The source may name other hosts, and reading it may have taken long.
 		if err := r.checkOldCluster(ctx, remoteMembers(contents.Members)); err != nil {
+			return err
+		}
+		if err := r.checkNothingNewer(ctx, fetched); err != nil {
 			return err
 		}
 		r.backup = newBackupMove(r.config.Backup.Targets, time.Now())
@@ -161,7 +164,7 @@ func (r *restoration) run(ctx context.Context) error {
 				return err
 			}
 		}
-		if err := r.replace(ctx, path, contents); err != nil {
+		if err := r.replace(ctx, fetched.Path, contents); err != nil {
 			return withRepeatHint(err)
 		}
 		return nil
@@ -180,17 +183,17 @@ func remoteMembers(all []member.Member) []member.Member {
 }
 
 // verify fetches the source and reads all of it.
-func (r *restoration) verify(ctx context.Context, scratch string) (path string, contents offline.Contents, err error) {
+func (r *restoration) verify(ctx context.Context, scratch string) (fetched Fetched, contents offline.Contents, err error) {
 	r.Printf("Reading and verifying %s.", r.source.Name)
-	path, err = r.source.Fetch(ctx, scratch, r.findRemains)
+	fetched, err = r.source.Fetch(ctx, scratch, r.runningRevision)
 	if err != nil {
-		return "", contents, err
+		return fetched, contents, err
 	}
-	if _, err := offline.StatusOf(path, r.source.Files); err != nil {
-		return "", contents, err
+	if _, err := offline.StatusOf(fetched.Path, r.source.Files); err != nil {
+		return fetched, contents, err
 	}
-	contents, err = offline.ContentsOf(ctx, path, r.source.Files)
-	return path, contents, err
+	contents, err = offline.ContentsOf(ctx, fetched.Path, r.source.Files)
+	return fetched, contents, err
 }
 
 func (r *restoration) showPlan(ctx context.Context, contents offline.Contents) {

@@ -19,16 +19,18 @@ func (e *BehindError) Error() string {
 	return fmt.Sprintf("the backup ends at revision %d, but the cluster is at revision %d", e.Backup, e.Cluster)
 }
 
-// LatestRevision returns the revision at which a backup ends, or 0 if it is empty. An older generation
-// can have higher revisions, which the recovery from a quorum loss has discarded.
-func LatestRevision(h *backup.History) int64 {
+// LatestRevision returns the revision at which a backup ends, or 0 if it is empty. That is the end of
+// the newest generation, or of an earlier one that has continued since, as after a split brain. Other
+// generations can have higher revisions, which the recovery from a quorum loss has discarded.
+func LatestRevision(h *backup.History) (revision int64) {
+	var newest backup.Span
 	for _, g := range h.Generations {
-		span, _ := g.Span()
-		if span.ToRevision != 0 {
-			return span.ToRevision
+		span, restorable := g.Span()
+		if restorable && (revision == 0 || span.To.After(newest.To) && span.ToRevision > revision) {
+			newest, revision = span, span.ToRevision
 		}
 	}
-	return 0
+	return revision
 }
 
 // AwaitRevision lists a backup until it has reached the revision, and returns that listing. It calls

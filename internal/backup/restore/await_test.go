@@ -2,6 +2,7 @@ package restore
 
 import (
 	"testing"
+	"time"
 
 	"kvd/internal/backup"
 )
@@ -14,5 +15,9 @@ func TestABackupEndsWithItsNewestRestorableGeneration(t *testing.T) {
 	h := &backup.History{Generations: []backup.Generation{withoutSnapshot, endingAt(7), endingAt(20)}}
 	if got := LatestRevision(h); got != 7 {
 		t.Errorf("the backup ends at revision %d, want 7", got)
+	}
+	h.Generations[2].Snapshots[0].Time = time.Now()
+	if got := LatestRevision(h); got != 20 {
+		t.Errorf("with an earlier generation that has continued, the backup ends at revision %d, want 20", got)
 	}
 }
