@@ -66,7 +66,8 @@ func Locks(ctx context.Context, source Source, prefix string, maxKeys int) (Lock
 		return list, err
 	}
 	finder.leaveFoldersOutside("")
-	list.Locks = finder.locks
+	// If the prefix ends inside a lock's folder, the scan has missed some of its contenders.
+	list.Locks = slices.DeleteFunc(finder.locks, func(l Lock) bool { return !strings.HasPrefix(string(l.Name)+"/", prefix) })
 	slices.SortFunc(list.Locks, func(a, b Lock) int { return cmp.Compare(a.Name, b.Name) })
 	addTTLs(ctx, source, list.Locks)
 	return list, nil

@@ -3,6 +3,7 @@ package browse
 import (
 	"bytes"
 	"context"
+	"errors"
 	"regexp"
 	"unicode/utf8"
 
@@ -53,10 +54,13 @@ func (p binaryPattern) FindIndex(subject []byte) []int {
 	return []int{at, at + len(p)}
 }
 
-// Compile prepares the request's pattern. IgnoreCase has no effect on a substring that is not UTF-8.
+// Compile prepares the request's pattern.
 func (q SearchRequest) Compile() (Pattern, error) {
 	pattern := q.Pattern
-	if !q.Regexp && !utf8.ValidString(pattern) {
+	if !utf8.ValidString(pattern) {
+		if q.Regexp || q.IgnoreCase {
+			return nil, errors.New("a pattern that is not valid UTF-8 can only be matched exactly, not as a regular expression or in any case")
+		}
 		return binaryPattern(pattern), nil
 	}
 	if !q.Regexp {

@@ -8,10 +8,12 @@ import (
 	"strings"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
+	"google.golang.org/protobuf/proto"
 
 	"kvd/internal/api"
 	"kvd/internal/browse"
 	"kvd/internal/lease"
+	"kvd/internal/mvcc"
 	"kvd/internal/state"
 )
 
@@ -20,6 +22,7 @@ const (
 	pageLeases     = 50
 	leaseKeysShown = 5
 	pageContenders = 200
+	lockFolderKeys = 1000 // keys below a lock's name that are searched for one that blocks it
 )
 
 type leasesRequest struct{ From string } // Next from the previous page
@@ -76,7 +79,7 @@ func listLeases(ctx context.Context, v api.UIUser, q leasesRequest) (leasesRespo
 type locksRequest struct{ Prefix browse.Key }
 
 func (p *Server) listLocks(ctx context.Context, v api.UIUser, q locksRequest) (browse.LockList, error) {
-	return browse.Locks(ctx, contenders{source{v}, contenderKeys(p.d.View())}, string(q.Prefix), pageContenders)
+	return browse.Locks(ctx, contenders{source{v}, contenderKeys(p.d.View(), string(q.Prefix))}, string(q.Prefix), pageContenders)
 }
 
 // contenders is a source that scans only the keys that can belong to a lock. The view is refreshed
@@ -86,13 +89,43 @@ type contenders struct {
 	keys []string // sorted
 }
 
-// contenderKeys returns the sorted keys whose names end with the ID of their lease.
-func contenderKeys(view *state.View) (keys []string) {
+// contenderKeys returns the sorted keys whose names end with the ID of their lease, and the oldest key
+// in each of their folders, which may block them.
+func contenderKeys(view *state.View, prefix string) (keys []string) {
 	for _, l := range view.Leases.All() {
 		keys = appendContenders(keys, view, l.ID)
 	}
 	slices.Sort(keys)
-	return keys
+	folders := map[string]bool{}
+	for _, key := range keys {
+		if strings.HasPrefix(key, prefix) && len(folders) < pageContenders {
+			folders[key[:strings.LastIndexByte(key, '/')+1]] = true
+		}
+	}
+	for folder := range folders {
+		keys = appendOldest(keys, view.Keys, folder)
+	}
+	slices.Sort(keys)
+	return slices.Compact(keys)
+}
+
+// appendOldest appends the oldest among the first lockFolderKeys keys of a folder.
+func appendOldest(keys []string, view *mvcc.View, folder string) []string {
+	page, err := view.Range(mvcc.Query{Span: spanOf(browse.Prefix(folder)), KeysOnly: true, Limit: lockFolderKeys, StopAtLimit: true})
+	if err != nil {
+		return keys // The scan of the contenders reports the failure.
+	}
+	var oldest *mvccpb.KeyValue
+	for _, encoded := range page.KVs {
+		kv := &mvccpb.KeyValue{}
+		if proto.Unmarshal(encoded, kv) == nil && (oldest == nil || kv.CreateRevision < oldest.CreateRevision) {
+			oldest = kv
+		}
+	}
+	if oldest == nil {
+		return keys
+	}
+	return append(keys, string(oldest.Key))
 }
 
 func appendContenders(keys []string, view *state.View, id lease.ID) []string {

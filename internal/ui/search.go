@@ -3,6 +3,7 @@ package ui
 import (
 	"context"
 	"strings"
+	"unicode/utf8"
 
 	"kvd/internal/api"
 	"kvd/internal/browse"
@@ -35,7 +36,10 @@ type match struct {
 
 // search returns one page of the keys whose name or value contains a text, in any case.
 func search(ctx context.Context, v api.UIUser, q searchRequest) (a searchResponse, err error) {
-	request := browse.SearchRequest{Prefix: q.Prefix, Pattern: q.Text, IgnoreCase: true, Values: q.Values, From: q.From, Revision: q.Revision}
+	if !q.Values { // Names are typed as they are shown.
+		q.Text = browse.Unescape(q.Text)
+	}
+	request := browse.SearchRequest{Prefix: q.Prefix, Pattern: q.Text, IgnoreCase: utf8.ValidString(q.Text), Values: q.Values, From: q.From, Revision: q.Revision}
 	if len(q.Text) > patternBytes {
 		return a, errMalformed
 	}

@@ -66,7 +66,7 @@ func (b *tab) visitEveryView(m *member, holder string, inspect func(view string)
 	check("changed")
 
 	b.press("Search")
-	b.enter("[name=text]", "WEB-0000\r")
+	b.enter("[name=text]", `WEB\x2d0000`+"\r") // A name may be typed with escapes.
 	b.press("/registry/pods/default/web-0000")
 	b.sees("#value", "kind: Pod", "belongs to Kubernetes")
 	if strings.Contains(b.text("#value pre"), "managedFields") {
@@ -88,6 +88,9 @@ func (b *tab) visitEveryView(m *member, holder string, inspect func(view string)
 	check("locks")
 	m.kvctl("put /locks/"+strings.TrimLeft(holder, "0"), "", "--lease", holder)
 	b.sees("#locks", "/locks blocked by /locks/"+markup)
+	m.put("/job/config", "data")
+	m.kvctl("put /job/"+strings.TrimLeft(holder, "0"), "", "--lease", holder)
+	b.sees("#locks", "/job blocked by /job/config none")
 	b.press("Users and roles")
 	b.sees("#access", "Authentication is disabled", markup+" "+markup, "watches=7", "read the prefix /"+markup+"/")
 	check("access")
