@@ -164,7 +164,7 @@ func newFindCommand(p *program) *cobra.Command {
 		Long: `Prints the keys whose name contains the pattern, or with --values, whose value does.
 All keys are read at one revision. Like grep, find exits with 1 if nothing matches.`,
 		Example: `  kvctl find web-0
-  kvctl find --prefix app/ --values --regexp 'port: 80(80)?$'`,
+  kvctl find --prefix app/ --values --regexp 'port: 80(80)?\b'`,
 	}
 	var q browse.SearchRequest
 	fs := cmd.Flags()

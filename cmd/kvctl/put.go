@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -127,10 +128,22 @@ func (o *putOptions) readFile(p *program, cmd *cobra.Command) ([]byte, error) {
 	if err := cli.CheckPaths(cmd, nil, p.getenv); err != nil {
 		return nil, err
 	}
-	if o.file == "-" {
-		return io.ReadAll(p.in)
+	in := p.in
+	if o.file != "-" {
+		file, err := os.Open(o.file)
+		if err != nil {
+			return nil, err
+		}
+		defer file.Close()
+		in = file
 	}
-	return os.ReadFile(o.file)
+	const defaultLimit = 2 << 20 // of etcd's client
+	limit := cmp.Or(p.globals.maxRequestBytes, defaultLimit)
+	value, err := io.ReadAll(io.LimitReader(in, int64(limit)+1))
+	if len(value) > limit {
+		return nil, fmt.Errorf("the file exceeds the request size limit of %d bytes; store less, or raise --max-request-bytes here and max-request-bytes on the members", limit)
+	}
+	return value, err
 }
 
 type putView struct{ *pb.PutResponse }

@@ -199,8 +199,14 @@ func runDiff(p *program, cmd *cobra.Command, args []string, o *diffOptions, visi
 	if err != nil {
 		return err
 	}
+	if cmd.Flags().Changed("dest-endpoints") && len(o.endpoints) == 0 {
+		return errors.New("--dest-endpoints is empty; check for an unset shell variable")
+	}
 	for i, arg := range args {
 		side := &o.sides[i]
+		if side.Revision < 0 {
+			return fmt.Errorf("%d is not a revision", side.Revision)
+		}
 		name, isFile := strings.CutPrefix(arg, "file:")
 		if info, err := os.Stat(arg); !isFile && err == nil && !info.IsDir() {
 			return fmt.Errorf("%q could be a file or a prefix; write file:%[2]s or prefix:%[2]s", arg, cli.Quote(arg))

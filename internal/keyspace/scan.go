@@ -23,7 +23,7 @@ const (
 type compactedError struct{ revision int64 }
 
 func (e compactedError) Error() string {
-	return fmt.Sprintf("revision %d was compacted before all keys were read", e.revision)
+	return fmt.Sprintf("revision %d was compacted, so its keys can no longer be read", e.revision)
 }
 
 func (compactedError) Unwrap() []error { return []error{browse.ErrCompacted, rpctypes.ErrCompacted} }

@@ -165,6 +165,7 @@ func checkLocks(s keysShell) {
 		testkit.Value(c.Put(s.t.Context(), fmt.Sprintf("%s/%x", name, leases[0]), "", clientv3.WithLease(leases[0])))(s.t)
 	}
 	s.want(`kvctl locks jobs`, 0, fmt.Sprintf(`^LOCK.*\njobs blocked by jobs/nightly/%x %016[1]x .*\njobs waiter 1 %016x .*\njobs/nightly holder `, leases[1], leases[0]))
+	s.want(fmt.Sprintf(`kvctl locks tasks/%x`, leases[0]), 0, `^$`)
 	s.want(`kvctl locks tasks`, 0, `^LOCK.*\ntasks blocked by tasks/config .*\ntasks waiter 1 `)
 }
 
@@ -191,6 +192,8 @@ func TestImportWritesNothingUnlessItCanWriteEverything(t *testing.T) {
 		s.want(`kvctl get z --keys-only -w json | kvctl import - --overwrite`, 1, `would erase the value of "z"`)
 		s.want(`kvctl export copy/ | sed s,copy/z,moved/z, >edited; kvctl del copy/z; kvctl diff file:edited ''`, 1, `moved/z`)
 		s.want(`kvctl diff f ''`, 2, `write file:f or prefix:f`)
+		s.want(`kvctl diff a a --dest-endpoints ''`, 2, `--dest-endpoints is empty`)
+		s.want(`kvctl diff a a --rev -1`, 2, `-1 is not a revision`)
 		s.want(`kvctl diff a b --nonsense`, 2, `unknown flag`)
 	}
 }
@@ -293,6 +296,7 @@ func TestEditAndExactBytes(t *testing.T) {
 	t.Parallel()
 	s := newKeysShell(t, oracle.UnderTest(t), oracle.Options{})
 	s.want(`printf 'a\0\377\n' >in; kvctl put bin --file in; kvctl get bin --raw | cmp - in`, 0, `^OK\n$`)
+	s.want(`head -c 3000000 /dev/zero | kvctl put big --file -`, 128, `exceeds the request size limit of 2097152 bytes`)
 	s.want(`: >empty; kvctl put e --file empty; kvctl get e --raw; kvctl get missing --raw`, 1, `^OK\nError: the key does not exist\n$`)
 	s.want(`KVCTL_ENDPOINTS=https://${KVCTL_ENDPOINTS#*//} KVCTL_COMMAND_TIMEOUT=10s "$KVCTL" ls`, 1, `handshake`)
 	s.want(`EDITOR=true kvctl edit bin`, 1, `the value is binary`)
