@@ -90,14 +90,14 @@ func (r *remote) postOne(m *raftpb.Message) (int, error) {
 	limit := postTimeout + time.Duration(len(body)/postPace)*time.Second
 	ctx, cancel := context.WithTimeout(r.ctx, limit)
 	defer cancel()
-	return len(body), r.postBody(ctx, r.links.posts, "/raft", "application/protobuf", bytes.NewReader(body))
+	return len(body), r.postBody(ctx, r.links.posts, "/raft", http.Header{"Content-Type": {"application/protobuf"}}, bytes.NewReader(body))
 }
 
-// postBody sends a POST request. If the response says that this member was removed, it calls
-// removedBy.
-func (r *remote) postBody(ctx context.Context, over *connector, path, content string, body io.Reader) error {
+// postBody sends a POST request, and takes ownership of header. If the response says that this
+// member was removed, it calls removedBy.
+func (r *remote) postBody(ctx context.Context, over *connector, path string, header http.Header, body io.Reader) error {
 	u := r.urls.pick()
-	err := r.postTo(ctx, over, u+path, content, body)
+	err := r.postTo(ctx, over, u+path, header, body)
 	if err == nil {
 		return nil
 	}
@@ -108,13 +108,13 @@ func (r *remote) postBody(ctx context.Context, over *connector, path, content st
 	return err
 }
 
-func (r *remote) postTo(ctx context.Context, over *connector, address, content string, body io.Reader) error {
+func (r *remote) postTo(ctx context.Context, over *connector, address string, header http.Header, body io.Reader) error {
 	request, err := http.NewRequestWithContext(ctx, http.MethodPost, address, body)
 	if err != nil {
 		return err
 	}
+	request.Header = header
 	r.links.self.setOwnHeaders(request.Header)
-	request.Header.Set("Content-Type", content)
 	response, err := over.RoundTrip(request)
 	if err != nil {
 		return err

@@ -27,10 +27,13 @@ const (
 type probeResponse struct {
 	OK  bool
 	Now time.Time
+
+	accepts string // from headerAccepts
 }
 
 // serveProbe handles a probe from another member.
 func serveProbe(w http.ResponseWriter, _ *http.Request) {
+	w.Header().Set(headerAccepts, encodingZstd)
 	json.NewEncoder(w).Encode(probeResponse{OK: true, Now: time.Now()}) //nolint:errcheck // the requesting member has disconnected
 }
 
@@ -103,6 +106,7 @@ func (p *peer) sendProbe(over *connector, u string) (its probeResponse, err erro
 	if response.StatusCode != http.StatusOK {
 		return its, fmt.Errorf("unexpected status %d", response.StatusCode)
 	}
+	its.accepts = response.Header.Get(headerAccepts)
 	if err = json.Unmarshal(text, &its); err == nil && !its.OK {
 		err = errors.New("the peer reports that it is unhealthy")
 	}

@@ -187,8 +187,9 @@ func (t *Transport) image(w http.ResponseWriter, r *http.Request) {
 		of.failed.WithLabelValues(from).Inc()
 		http.Error(w, text, status)
 	}
-	body, done := t.body(w, r)
+	encoded, done := t.body(w, r)
 	defer done()
+	body := decodeBody(r.Header, encoded)
 	m, err := readHead(body)
 	if err != nil {
 		t.limitedLog.warn("failed to decode the Raft message of a posted snapshot", requester(r), "remote-addr", r.RemoteAddr, "error", err)

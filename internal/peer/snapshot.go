@@ -2,10 +2,10 @@ package peer
 
 import (
 	"bufio"
-	"bytes"
 	"context"
 	"fmt"
 	"io"
+	"net/http"
 	"time"
 
 	"go.etcd.io/raft/v3/raftpb"
@@ -38,7 +38,8 @@ func (p *peer) postSnapshot(m *raftpb.Message, image *store.Copy) {
 	of.inflight.WithLabelValues(to).Inc()
 	defer of.inflight.WithLabelValues(to).Dec()
 	size := image.Size()
-	err := p.postImage(m, image)
+	compress := p.acceptsZstd()
+	err := p.postImage(m, image, compress)
 	image.Close()
 	if err != nil {
 		log.Warn("failed to send database snapshot", "error", err)
@@ -50,7 +51,7 @@ func (p *peer) postSnapshot(m *raftpb.Message, image *store.Copy) {
 	}
 	p.status.up()
 	took := time.Since(began)
-	log.Info("sent database snapshot", "took", took)
+	log.Info("sent database snapshot", "took", took, "compressed", compress)
 	p.count.sentBytes.Add(float64(size))
 	of.done.WithLabelValues(to).Inc()
 	of.seconds.WithLabelValues(to).Observe(took.Seconds())
@@ -65,12 +66,13 @@ const imageTimeout = 30 * time.Second
 // calls would cost more than the copying.
 const imagePieceBytes = 256 << 10
 
-// imageReader makes io.Copy copy in pieces of imagePieceBytes.
+// imageReader makes io.Copy copy whole pieces. It leaves room for the block headers of a piece that
+// does not compress, so that the next piece is prepared while this one is sent.
 type imageReader struct{ io.Reader }
 
 // WriteTo implements io.WriterTo.
 func (r imageReader) WriteTo(w io.Writer) (int64, error) {
-	return io.CopyBuffer(struct{ io.Writer }{w}, struct{ io.Reader }{r.Reader}, make([]byte, imagePieceBytes))
+	return io.CopyBuffer(struct{ io.Writer }{w}, struct{ io.Reader }{r.Reader}, make([]byte, imagePieceBytes+1<<10))
 }
 
 // saveTimeout is how long a receiver may take to save the image once it has all of it. The log
@@ -78,10 +80,15 @@ func (r imageReader) WriteTo(w io.Writer) (int64, error) {
 const saveTimeout = 10 * time.Minute
 
 // postImage posts the message and the image, and waits until the receiver has saved both.
-func (p *peer) postImage(m *raftpb.Message, image *store.Copy) error {
+func (p *peer) postImage(m *raftpb.Message, image *store.Copy, compress bool) error {
 	head, err := frames{}.message(nil, m)
 	if err != nil {
 		return err
+	}
+	header, write := http.Header{"Content-Type": {"application/octet-stream"}}, writeSnapshot
+	if compress {
+		header.Set(headerEncoding, encodingZstd)
+		write = writeCompressedSnapshot
 	}
 	ctx, cancel := context.WithCancel(p.ctx)
 	defer cancel()
@@ -89,20 +96,38 @@ func (p *peer) postImage(m *raftpb.Message, image *store.Copy) error {
 	copied := make(chan struct{})
 	go func() {
 		defer close(copied)
-		out := bufio.NewWriterSize(to, imagePieceBytes)
-		n, err := image.WriteTo(out)
-		if err == nil {
-			err = out.Flush()
-		}
-		if err == nil && n != image.Size() {
-			err = fmt.Errorf("the image has %d bytes instead of %d", n, image.Size())
-		}
-		to.CloseWithError(err)
+		to.CloseWithError(write(to, head, image))
 		settled := time.AfterFunc(saveTimeout, cancel)
 		context.AfterFunc(ctx, func() { settled.Stop() })
 	}()
-	err = p.postBody(ctx, p.links.images, "/raft/snapshot", "application/octet-stream", imageReader{io.MultiReader(bytes.NewReader(head), from)})
+	err = p.postBody(ctx, p.links.images, "/raft/snapshot", header, imageReader{from})
 	from.CloseWithError(context.Canceled) // the response may arrive before the whole image is sent
 	<-copied
 	return err
+}
+
+// writeSnapshot writes the encoded message and then the image.
+func writeSnapshot(to io.Writer, head []byte, image *store.Copy) error {
+	if _, err := to.Write(head); err != nil {
+		return err
+	}
+	out := bufio.NewWriterSize(to, imagePieceBytes)
+	n, err := image.WriteTo(out)
+	if err != nil {
+		return err
+	}
+	if n != image.Size() {
+		return fmt.Errorf("the image has %d bytes instead of %d", n, image.Size())
+	}
+	return out.Flush()
+}
+
+// writeCompressedSnapshot compresses the message as well as the image. A receiver that ignores the
+// encoding then reads zstd's magic number as an excessive message length, and saves nothing.
+func writeCompressedSnapshot(to io.Writer, head []byte, image *store.Copy) error {
+	c := newCompressor(to)
+	if err := writeSnapshot(c, head, image); err != nil {
+		return err
+	}
+	return c.finish()
 }
