@@ -3,6 +3,7 @@ package peer
 import (
 	"bytes"
 	"context"
+	"encoding/binary"
 	"errors"
 	"io"
 	"math/rand/v2"
@@ -19,7 +20,12 @@ import (
 	"kvd/internal/testkit"
 )
 
-func zstdHeader() http.Header { return http.Header{headerEncoding: {encodingZstd}} }
+// noise returns data that does not compress.
+func noise(n int) []byte {
+	b := make([]byte, n)
+	rand.NewChaCha8([32]byte{}).Read(b)
+	return b
+}
 
 // TestEachSnapshotIsEncodedForItsReceiver replaces the program behind one URL between snapshots. The
 // receiver never opens a stream, like a member that has just started.
@@ -92,68 +98,101 @@ func TestEachSnapshotIsEncodedForItsReceiver(t *testing.T) {
 }
 
 func TestDamageToACompressedSnapshotIsDetected(t *testing.T) {
-	noise := make([]byte, 200)
-	rand.NewChaCha8([32]byte{}).Read(noise)
-	pieces := [][]byte{noise, make([]byte, 1000), bytes.Repeat([]byte("/registry/pods/"), 20)}
-	var frame bytes.Buffer
-	c := newCompressor(&frame)
+	pieces := [][]byte{noise(50), bytes.Repeat([]byte("/registry/pods/"), 2000), noise(20)}
+	var sent bytes.Buffer
+	var ends []int
+	c := testkit.Value(newCompressor(&sent))(t)
 	for _, piece := range pieces {
 		testkit.Value(c.Write(piece))(t)
+		ends = append(ends, sent.Len())
 	}
 	testkit.Must(t, c.finish())
-	want := slices.Concat(pieces...)
-	// Like readHead, decode takes an empty body for a truncated one.
-	decode := func(b []byte) ([]byte, error) {
-		got, err := io.ReadAll(decodeBody(zstdHeader(), bytes.NewReader(b)))
-		if err == nil && len(got) == 0 {
-			err = io.ErrUnexpectedEOF
-		}
-		return got, err
+	whole, want := sent.Bytes(), slices.Concat(pieces...)
+	decode := func(parts ...[]byte) ([]byte, error) {
+		return io.ReadAll(newDecompressor(bytes.NewReader(slices.Concat(parts...))))
 	}
-	if got, err := decode(frame.Bytes()); err != nil || !bytes.Equal(got, want) {
-		t.Fatalf("the whole frame yields %d of %d bytes: %v", len(got), len(want), err)
+	if got, err := decode(whole); err != nil || !bytes.Equal(got, want) {
+		t.Fatalf("the whole yields %d of %d bytes: %v", len(got), len(want), err)
 	}
-	for at := range frame.Len() {
-		if _, err := decode(frame.Bytes()[:at]); err == nil {
-			t.Errorf("%d of %d bytes were taken for the whole", at, frame.Len())
+	if _, err := decode(whole[:ends[1]], whole[ends[2]:]); err == nil {
+		t.Error("a missing block was not noticed")
+	}
+	if _, err := decode(whole, []byte{0}); err == nil {
+		t.Error("data after the end was not noticed")
+	}
+	for at := range whole {
+		if at > ends[0]+100 && at < ends[1]-5 {
+			continue // padding
 		}
-		damaged := bytes.Clone(frame.Bytes())
-		damaged[at] ^= 1 << (at % 8)
-		if got, err := decode(damaged); err == nil && !bytes.Equal(got, want) {
-			t.Errorf("a flipped bit in byte %d changed the data without an error", at)
+		if _, err := decode(whole[:at]); err == nil {
+			t.Errorf("%d of %d bytes were taken for the whole", at, len(whole))
+		}
+		got, err := decode(whole[:at], []byte{whole[at] ^ 1<<(at%8)}, whole[at+1:])
+		if !bytes.HasPrefix(want, got) || err == nil && len(got) < len(want) {
+			t.Errorf("a flipped bit in byte %d changed the data: %v", at, err)
 		}
 	}
 }
 
-func TestAFrameWithALargeWindowIsRejected(t *testing.T) {
-	for name, header := range map[string]string{
-		"a window of 16 MiB":         "\x00\x70",
-		"a single segment of 16 MiB": "\xa0\x00\x00\x00\x01",
+func TestABlockCannotExceedItsLimit(t *testing.T) {
+	encoder := testkit.Value(zstd.NewWriter(nil, zstd.WithEncoderConcurrency(1)))(t)
+	full := encoder.EncodeAll(make([]byte, maxBlockBytes), nil)
+	for name, frame := range map[string][]byte{
+		"a declared size":    encoder.EncodeAll(make([]byte, maxBlockBytes+1), nil),
+		"an undeclared size": []byte("\x28\xb5\x2f\xfd\x00\x38" + "\x02\x00\x10x" + "\x02\x00\x10x" + "\x03\x00\x10x"), // 3 runs of 128 KiB
+		"two frames":         slices.Concat(full, full),
+		"a window of 16 MiB": []byte("\x28\xb5\x2f\xfd\x00\x70\x09\x00\x00x"),
 	} {
-		frame := bytes.NewBufferString("\x28\xb5\x2f\xfd" + header + "\x09\x00\x00x")
-		_, err := io.ReadAll(decodeBody(zstdHeader(), frame))
+		block := make([]byte, blockHeaderBytes+minZstdBytes)
+		block[0] = blockZstd
+		binary.BigEndian.PutUint32(block[1:], uint32(len(frame)))
+		copy(block[blockHeaderBytes:], frame)
+		_, err := io.ReadAll(newDecompressor(bytes.NewReader(block)))
 		if !errors.Is(err, zstd.ErrWindowSizeExceeded) && !errors.Is(err, zstd.ErrDecoderSizeExceeded) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
 }
 
-// TestEveryPieceShowsProgress checks what the timeouts rely on: each piece is sent immediately, and
-// its size is in proportion to the work that it causes.
-func TestEveryPieceShowsProgress(t *testing.T) {
-	noise, zeros := make([]byte, imagePieceBytes), make([]byte, imagePieceBytes)
-	rand.NewChaCha8([32]byte{}).Read(noise)
+// TestEveryWriteShowsProgress checks what the timeouts rely on: data is sent immediately, and its
+// size is in proportion to the work that it causes.
+func TestEveryWriteShowsProgress(t *testing.T) {
 	var sent bytes.Buffer
-	c, body := newCompressor(&sent), decodeBody(zstdHeader(), struct{ io.Reader }{&sent})
-	for i, piece := range [][]byte{noise, zeros, zeros, zeros[:5000]} {
-		before := sent.Len()
+	c, d := testkit.Value(newCompressor(&sent))(t), newDecompressor(&sent)
+	for i, piece := range [][]byte{noise(maxBlockBytes), make([]byte, 3*maxBlockBytes+1), make([]byte, 5000)} {
 		testkit.Value(c.Write(piece))(t)
-		if n := sent.Len() - before; n < len(piece)/maxRatio || n > len(piece)+100 {
-			t.Errorf("piece %d: %d bytes were sent for %d", i, n, len(piece))
+		if n := sent.Len(); n < len(piece)/16 || n > len(piece)+blockHeaderBytes {
+			t.Errorf("write %d: %d bytes were sent for %d", i, n, len(piece))
 		}
 		got := make([]byte, len(piece))
-		if _, err := io.ReadFull(body, got); err != nil || !bytes.Equal(got, piece) {
-			t.Fatalf("piece %d has not arrived: %v", i, err)
+		if _, err := io.ReadFull(d, got); err != nil || !bytes.Equal(got, piece) {
+			t.Fatalf("write %d has not arrived: %v", i, err)
 		}
+	}
+}
+
+func TestCompressionPausesWhileItGainsLittle(t *testing.T) {
+	var sent bytes.Buffer
+	c := testkit.Value(newCompressor(&sent))(t)
+	compressed := func(data []byte, blocks int) (n int) {
+		for range blocks {
+			sent.Reset()
+			testkit.Value(c.Write(data))(t)
+			if sent.Bytes()[0] == blockZstd {
+				n++
+			}
+		}
+		return n
+	}
+	poor, good := noise(maxBlockBytes), make([]byte, maxBlockBytes)
+	clear(poor[:maxBlockBytes/4])
+	if n := compressed(poor, 128); n > 10 {
+		t.Errorf("%d of 128 blocks were compressed to save a quarter", n)
+	}
+	if compressed(good, maxSkippedBlocks+1) == 0 {
+		t.Error("compression does not resume")
+	}
+	if compressed(poor, 1)+compressed(good, 4) != 5 {
+		t.Error("a single poor block pauses compression")
 	}
 }

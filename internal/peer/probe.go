@@ -33,7 +33,7 @@ type probeResponse struct {
 
 // serveProbe handles a probe from another member.
 func serveProbe(w http.ResponseWriter, _ *http.Request) {
-	w.Header().Set(headerAccepts, encodingZstd)
+	w.Header().Set(headerAccepts, snapshotEncoding)
 	json.NewEncoder(w).Encode(probeResponse{OK: true, Now: time.Now()}) //nolint:errcheck // the requesting member has disconnected
 }
 

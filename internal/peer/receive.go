@@ -189,7 +189,10 @@ func (t *Transport) image(w http.ResponseWriter, r *http.Request) {
 	}
 	encoded, done := t.body(w, r)
 	defer done()
-	body := decodeBody(r.Header, encoded)
+	body := &countingReader{from: encoded} // the metrics count decompressed bytes
+	if r.Header.Get(headerEncoding) == snapshotEncoding {
+		body.from = newDecompressor(encoded)
+	}
 	m, err := readHead(body)
 	if err != nil {
 		t.limitedLog.warn("failed to decode the Raft message of a posted snapshot", requester(r), "remote-addr", r.RemoteAddr, "error", err)
@@ -220,6 +223,19 @@ func (t *Transport) image(w http.ResponseWriter, r *http.Request) {
 	w.WriteHeader(http.StatusNoContent)
 	of.done.WithLabelValues(from).Inc()
 	of.seconds.WithLabelValues(from).Observe(time.Since(began).Seconds())
+}
+
+// countingReader counts the bytes that are read through it.
+type countingReader struct {
+	from io.Reader
+	read int64
+}
+
+// Read implements io.Reader.
+func (c *countingReader) Read(p []byte) (int, error) {
+	n, err := c.from.Read(p)
+	c.read += int64(n)
+	return n, err
 }
 
 // receive passes a snapshot to raft, with a context that is canceled when the request ends or the

@@ -38,7 +38,7 @@ func (p *peer) postSnapshot(m *raftpb.Message, image *store.Copy) {
 	of.inflight.WithLabelValues(to).Inc()
 	defer of.inflight.WithLabelValues(to).Dec()
 	size := image.Size()
-	compress := p.acceptsZstd()
+	compress := p.acceptsCompression()
 	err := p.postImage(m, image, compress)
 	image.Close()
 	if err != nil {
@@ -66,13 +66,12 @@ const imageTimeout = 30 * time.Second
 // calls would cost more than the copying.
 const imagePieceBytes = 256 << 10
 
-// imageReader makes io.Copy copy whole pieces. It leaves room for the block headers of a piece that
-// does not compress, so that the next piece is prepared while this one is sent.
+// imageReader makes io.Copy copy whole pieces, including their block header if they have one.
 type imageReader struct{ io.Reader }
 
 // WriteTo implements io.WriterTo.
 func (r imageReader) WriteTo(w io.Writer) (int64, error) {
-	return io.CopyBuffer(struct{ io.Writer }{w}, struct{ io.Reader }{r.Reader}, make([]byte, imagePieceBytes+1<<10))
+	return io.CopyBuffer(struct{ io.Writer }{w}, struct{ io.Reader }{r.Reader}, make([]byte, imagePieceBytes+blockHeaderBytes))
 }
 
 // saveTimeout is how long a receiver may take to save the image once it has all of it. The log
@@ -87,7 +86,7 @@ func (p *peer) postImage(m *raftpb.Message, image *store.Copy, compress bool) er
 	}
 	header, write := http.Header{"Content-Type": {"application/octet-stream"}}, writeSnapshot
 	if compress {
-		header.Set(headerEncoding, encodingZstd)
+		header.Set(headerEncoding, snapshotEncoding)
 		write = writeCompressedSnapshot
 	}
 	ctx, cancel := context.WithCancel(p.ctx)
@@ -122,10 +121,12 @@ func writeSnapshot(to io.Writer, head []byte, image *store.Copy) error {
 	return out.Flush()
 }
 
-// writeCompressedSnapshot compresses the message as well as the image. A receiver that ignores the
-// encoding then reads zstd's magic number as an excessive message length, and saves nothing.
+// writeCompressedSnapshot is writeSnapshot with snapshotEncoding.
 func writeCompressedSnapshot(to io.Writer, head []byte, image *store.Copy) error {
-	c := newCompressor(to)
+	c, err := newCompressor(to)
+	if err != nil {
+		return err
+	}
 	if err := writeSnapshot(c, head, image); err != nil {
 		return err
 	}
