@@ -29,7 +29,7 @@ const (
 
 	blockHeaderBytes = 1 + 4 + 4
 	// maxBlockBytes limits a payload and its decoded size, and thus the decoder's window.
-	maxBlockBytes = 256 << 10
+	maxBlockBytes = 1 << 20
 	// minZstdBytes limits the compression ratio, because the sender sees progress only when the
 	// socket buffers drain. They must not hold more than a disk writes within imageTimeout.
 	minZstdBytes = maxBlockBytes / 16

@@ -10,6 +10,7 @@ import (
 	"net/http"
 	"net/http/httptest"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"testing"
 
@@ -98,7 +99,7 @@ func TestEachSnapshotIsEncodedForItsReceiver(t *testing.T) {
 }
 
 func TestDamageToACompressedSnapshotIsDetected(t *testing.T) {
-	pieces := [][]byte{noise(50), bytes.Repeat([]byte("/registry/pods/"), 2000), noise(20)}
+	pieces := [][]byte{noise(50), bytes.Repeat([]byte("/registry/pods/"), 5000), noise(20)}
 	var sent bytes.Buffer
 	var ends []int
 	c := testkit.Value(newCompressor(&sent))(t)
@@ -139,7 +140,7 @@ func TestABlockCannotExceedItsLimit(t *testing.T) {
 	full := encoder.EncodeAll(make([]byte, maxBlockBytes), nil)
 	for name, frame := range map[string][]byte{
 		"a declared size":    encoder.EncodeAll(make([]byte, maxBlockBytes+1), nil),
-		"an undeclared size": []byte("\x28\xb5\x2f\xfd\x00\x38" + "\x02\x00\x10x" + "\x02\x00\x10x" + "\x03\x00\x10x"), // 3 runs of 128 KiB
+		"an undeclared size": []byte("\x28\xb5\x2f\xfd\x00\x38" + strings.Repeat("\x02\x00\x10x", 8) + "\x03\x00\x10x"), // 9 runs of 128 KiB
 		"two frames":         slices.Concat(full, full),
 		"a window of 16 MiB": []byte("\x28\xb5\x2f\xfd\x00\x70\x09\x00\x00x"),
 	} {

@@ -66,7 +66,8 @@ const imageTimeout = 30 * time.Second
 // calls would cost more than the copying.
 const imagePieceBytes = 256 << 10
 
-// imageReader makes io.Copy copy whole pieces, including their block header if they have one.
+// imageReader makes io.Copy copy in pieces of imagePieceBytes, with room for a block header so that
+// a raw block leaves no small remainder.
 type imageReader struct{ io.Reader }
 
 // WriteTo implements io.WriterTo.
@@ -84,10 +85,9 @@ func (p *peer) postImage(m *raftpb.Message, image *store.Copy, compress bool) er
 	if err != nil {
 		return err
 	}
-	header, write := http.Header{"Content-Type": {"application/octet-stream"}}, writeSnapshot
+	header := http.Header{"Content-Type": {"application/octet-stream"}}
 	if compress {
 		header.Set(headerEncoding, snapshotEncoding)
-		write = writeCompressedSnapshot
 	}
 	ctx, cancel := context.WithCancel(p.ctx)
 	defer cancel()
@@ -95,7 +95,11 @@ func (p *peer) postImage(m *raftpb.Message, image *store.Copy, compress bool) er
 	copied := make(chan struct{})
 	go func() {
 		defer close(copied)
-		to.CloseWithError(write(to, head, image))
+		if compress {
+			to.CloseWithError(writeCompressedSnapshot(to, head, image))
+		} else {
+			to.CloseWithError(writeSnapshot(to, head, image, imagePieceBytes))
+		}
 		settled := time.AfterFunc(saveTimeout, cancel)
 		context.AfterFunc(ctx, func() { settled.Stop() })
 	}()
@@ -105,12 +109,12 @@ func (p *peer) postImage(m *raftpb.Message, image *store.Copy, compress bool) er
 	return err
 }
 
-// writeSnapshot writes the encoded message and then the image.
-func writeSnapshot(to io.Writer, head []byte, image *store.Copy) error {
+// writeSnapshot writes the encoded message and then the image, in pieces of the given size.
+func writeSnapshot(to io.Writer, head []byte, image *store.Copy, pieceBytes int) error {
 	if _, err := to.Write(head); err != nil {
 		return err
 	}
-	out := bufio.NewWriterSize(to, imagePieceBytes)
+	out := bufio.NewWriterSize(to, pieceBytes)
 	n, err := image.WriteTo(out)
 	if err != nil {
 		return err
@@ -127,7 +131,7 @@ func writeCompressedSnapshot(to io.Writer, head []byte, image *store.Copy) error
 	if err != nil {
 		return err
 	}
-	if err := writeSnapshot(c, head, image); err != nil {
+	if err := writeSnapshot(c, head, image, maxBlockBytes); err != nil {
 		return err
 	}
 	return c.finish()
