@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math/rand/v2"
 	"net"
 	"net/http"
 	"path/filepath"
@@ -21,7 +22,8 @@ import (
 	"kvd/internal/testkit"
 )
 
-// image returns a copy of a store that holds the given number of MiB.
+// image returns a copy of a store that holds the given number of MiB. Only the first two compress,
+// so that a large image does not fit into the socket buffers.
 func image(t *testing.T, mib int) *store.Copy {
 	t.Helper()
 	f := testkit.Value(store.Open(filepath.Join(t.TempDir(), "db"), store.Options{}))(t)
@@ -32,7 +34,11 @@ func image(t *testing.T, mib int) *store.Copy {
 	})
 	rows := &store.Batch{}
 	for i := range mib {
-		rows.Put(store.Key, fmt.Appendf(nil, "%08d", i), bytes.Repeat([]byte{byte(i)}, 1<<20))
+		value := bytes.Repeat([]byte{byte(i)}, 1<<20)
+		if i >= 2 {
+			rand.NewChaCha8([32]byte{byte(i)}).Read(value)
+		}
+		rows.Put(store.Key, fmt.Appendf(nil, "%08d", i), value)
 	}
 	testkit.Must(t, f.Commit(store.ConsistentIndex{Index: 7, Term: 1}, rows))
 	c := testkit.Value(f.Copy())(t)
