@@ -26,17 +26,37 @@ type cluster struct {
 // with a directory of its own under dir. addrs holds two for each member.
 func newCluster(sub *subject, dir string, addrs []string, profiling bool) *cluster {
 	c := &cluster{profiling: profiling}
-	var entries []string
 	for i := range len(addrs) / 2 {
 		name := fmt.Sprintf("m%d", i+1)
 		p := &process{subject: sub, name: name, dir: filepath.Join(dir, name), addr: addrs[2*i], peer: addrs[2*i+1]}
-		entries = append(entries, p.entry())
 		c.members = append(c.members, p)
+	}
+	c.setInitialCluster()
+	return c
+}
+
+func (c *cluster) setInitialCluster() {
+	var entries []string
+	for _, p := range c.members {
+		entries = append(entries, p.entry())
 	}
 	for _, p := range c.members {
 		p.cluster = strings.Join(entries, ",")
 	}
-	return c
+}
+
+// useTLS gives each member a client port with TLS, and encrypts the traffic between
+// the members. It must be called before launch.
+func (c *cluster) useTLS() error {
+	addrs, err := freeAddrs(len(c.members))
+	if err != nil {
+		return err
+	}
+	for i, p := range c.members {
+		p.secure, p.peerTLS = addrs[i], true
+	}
+	c.setInitialCluster()
+	return nil
 }
 
 // learner names one more process, that joins the cluster.
@@ -55,15 +75,23 @@ func startCluster(ctx context.Context, sub *subject, dir string, profiling bool)
 		return &cluster{}, err
 	}
 	c := newCluster(sub, dir, addrs, profiling)
-	for _, p := range c.members {
-		if err := os.Mkdir(p.dir, 0o700); err != nil {
-			return c, err
-		}
-		if err := p.launch(profiling); err != nil {
-			return c, err
-		}
+	if err := c.launch(); err != nil {
+		return c, err
 	}
 	return c, c.ready(ctx)
+}
+
+// launch executes all members. It returns at once; see ready.
+func (c *cluster) launch() error {
+	for _, p := range c.members {
+		if err := os.MkdirAll(p.dir, 0o700); err != nil {
+			return err
+		}
+		if err := p.launch(c.profiling); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // ready waits until every member answers a linearizable read.

@@ -14,6 +14,7 @@ const (
 	methodRangeStream = "/etcdserverpb.KV/RangeStream"
 	methodPut         = "/etcdserverpb.KV/Put"
 	methodTxn         = "/etcdserverpb.KV/Txn"
+	methodCompact     = "/etcdserverpb.KV/Compact"
 	methodWatch       = "/etcdserverpb.Watch/Watch"
 	methodLeaseGrant  = "/etcdserverpb.Lease/LeaseGrant"
 	methodKeepAlive   = "/etcdserverpb.Lease/LeaseKeepAlive"
@@ -116,12 +117,35 @@ func appendCount(b, key, end []byte) []byte {
 // appendUpdate appends the TxnRequest of an API server that changes one
 // object: if the key is still at the revision, put, else read it again.
 func appendUpdate(b, key []byte, revision int64, value []byte) []byte {
+	return appendElseGet(appendThenPut(appendIfRevision(b, key, revision), key, value, 0), key)
+}
+
+// appendIfRevision appends a TxnRequest's condition that the key was last modified
+// at the revision. Revision 0 means that the key does not exist.
+func appendIfRevision(b, key []byte, revision int64) []byte {
 	const mod = 2 // Compare.MOD; the result EQUAL is zero and absent
 	compare := appendInt(nil, 2, mod)
 	compare = appendBytes(compare, 3, key)
 	compare = appendInt(compare, 6, revision)
-	b = appendBytes(b, 1, compare)
-	b = appendBytes(b, 2, appendBytes(nil, 2, appendPut(nil, key, value)))
+	return appendBytes(b, 1, compare)
+}
+
+// appendThenPut appends a put to a TxnRequest's success branch; lease may be 0.
+func appendThenPut(b, key, value []byte, lease int64) []byte {
+	put := appendPut(nil, key, value)
+	if lease != 0 {
+		put = appendInt(put, 3, lease)
+	}
+	return appendBytes(b, 2, appendBytes(nil, 2, put))
+}
+
+// appendThenDelete appends a deletion to a TxnRequest's success branch.
+func appendThenDelete(b, key []byte) []byte {
+	return appendBytes(b, 2, appendBytes(nil, 3, appendBytes(nil, 1, key)))
+}
+
+// appendElseGet appends a read to a TxnRequest's failure branch.
+func appendElseGet(b, key []byte) []byte {
 	return appendBytes(b, 3, appendBytes(nil, 1, appendRange(nil, key, nil, 0, false)))
 }
 
@@ -136,6 +160,12 @@ func appendPuts(b []byte, s space, first, last int) []byte {
 // appendWatch appends a WatchRequest that creates a watcher.
 func appendWatch(b, key, end []byte) []byte {
 	return appendBytes(b, 1, appendRange(nil, key, end, 0, false))
+}
+
+// appendCacheWatch appends the WatchRequest of an API server's cache, which asks for
+// previous values and progress notifications.
+func appendCacheWatch(b, key, end []byte) []byte {
+	return appendBytes(b, 1, appendInt(appendInt(appendRange(nil, key, end, 0, false), 4, 1), 6, 1))
 }
 
 // appendLeaseGrant appends a LeaseGrantRequest; the server chooses the ID.

@@ -121,6 +121,9 @@ func measure(ctx context.Context, o options, log io.Writer) (*results, error) {
 	if err == nil {
 		err = c.clusterRounds(ctx)
 	}
+	if err == nil {
+		err = c.isolatedRounds(ctx)
+	}
 	if err == nil && o.wants(defragName) {
 		err = c.defrags(ctx)
 	}
@@ -175,6 +178,9 @@ func (m *measurement) summary() string {
 	}
 	if m.Workload == transferName {
 		return m.transferSummary()
+	}
+	if rate, ok := m.Metrics[sustainedRate]; ok {
+		return fmt.Sprintf("%s with p99 %s", figure("_per_s", rate), figure("_us", m.Metrics[latencyTail]))
 	}
 	if _, ok := m.Metrics[comeTail]; ok {
 		return m.crowdSummary()

@@ -26,6 +26,7 @@ type options struct {
 	duration     time.Duration
 	fillKeys     int
 	settle       time.Duration
+	p99Limit     time.Duration
 	kills        int
 	learnerMB    int
 	defragMB     int
@@ -57,6 +58,7 @@ func parseOptions(args []string, output io.Writer) (options, error) {
 	f.DurationVar(&o.duration, "duration", 4*time.Second, "of each workload in each round")
 	f.IntVar(&o.fillKeys, "fill-keys", 1_000_000, "keys of 256 B for the restart and the memory")
 	f.DurationVar(&o.settle, "settle", 8*time.Second, "time before the memory is read")
+	f.DurationVar(&o.p99Limit, "p99-limit", 50*time.Millisecond, "the p99 latency that writes must stay below in the workload kubernetes")
 	f.IntVar(&o.kills, "kills", 5, "of the leader of three, in each round")
 	f.IntVar(&o.learnerMB, "learner-mb", 1024, "`MiB` of values that a new learner catches up")
 	f.IntVar(&o.defragMB, "defrag-mb", 1024, "`MiB` of values that are defragmented")
@@ -140,6 +142,9 @@ func (o *options) check(rest []string) error {
 	if o.rounds < 1 || o.turns < 1 || o.duration < 100*time.Millisecond || o.fillKeys < 1000 || o.settle < 0 {
 		faults = append(faults, errors.New("at least: -rounds 1, -turns 1, -duration 100ms, -fill-keys 1000, -settle 0s"))
 	}
+	if o.p99Limit <= 0 {
+		faults = append(faults, errors.New("-p99-limit must be positive"))
+	}
 	if o.kills < 1 || o.learnerMB < 1 || o.learnerMB > 4096 {
 		faults = append(faults, errors.New("at least: -kills 1, -learner-mb 1; at most -learner-mb 4096"))
 	}
@@ -197,6 +202,9 @@ func workloadNames() []string {
 		names = append(names, w.name)
 	}
 	for _, w := range clusterWorkloads() {
+		names = append(names, w.name)
+	}
+	for _, w := range isolatedWorkloads() {
 		names = append(names, w.name)
 	}
 	for _, w := range proxyWorkloads() {

@@ -39,8 +39,9 @@ type process struct {
 	role    string // in the names of profiles; empty for a single member
 	dir     string // holds the data and the server's log
 	addr    string // where clients connect
-	secure  string // and over TLS, to gRPC and HTTP on one port; empty for members of clusters
+	secure  string // and over TLS, to gRPC and HTTP on one port; empty for members of clusters without TLS
 	peer    string
+	peerTLS bool
 	cluster string    // the initial cluster; empty for a single member
 	joins   bool      // a cluster that exists
 	started time.Time // just before it was executed
@@ -63,14 +64,17 @@ func etcdArgs(p *process, profiling bool) []string {
 		"--data-dir=" + filepath.Join(p.dir, "data"),
 		"--listen-client-urls=" + p.urls(),
 		"--advertise-client-urls=http://" + p.addr,
-		"--listen-peer-urls=http://" + p.peer,
-		"--initial-advertise-peer-urls=http://" + p.peer,
+		"--listen-peer-urls=" + p.peerURL(),
+		"--initial-advertise-peer-urls=" + p.peerURL(),
 		"--initial-cluster=" + cluster,
 		"--initial-cluster-state=" + state,
 		fmt.Sprintf("--quota-backend-bytes=%d", int64(quota)),
 	}
 	if p.secure != "" {
 		args = append(args, "--auto-tls")
+	}
+	if p.peerTLS {
+		args = append(args, "--peer-auto-tls")
 	}
 	if profiling {
 		args = append(args, "--enable-pprof")
@@ -86,8 +90,15 @@ func (p *process) urls() string {
 	return "http://" + p.addr + ",https://" + p.secure
 }
 
+func (p *process) peerURL() string {
+	if p.peerTLS {
+		return "https://" + p.peer
+	}
+	return "http://" + p.peer
+}
+
 // entry is the process's part of an initial cluster.
-func (p *process) entry() string { return p.name + "=http://" + p.peer }
+func (p *process) entry() string { return p.name + "=" + p.peerURL() }
 
 // start executes the subject with its data under dir, which may hold data
 // from an earlier start. It returns at once; see ready.

@@ -174,26 +174,35 @@ func openAudience(ctx context.Context, servers []*process, who crowd) (*audience
 }
 
 func (a *audience) open(ctx context.Context, conn *grpc.ClientConn) (*watcher, error) {
+	stream, err := openWatch(ctx, conn, a.request)
+	if err != nil {
+		return nil, err
+	}
+	return &watcher{audience: a, stream: stream, out: reply{keep: true}}, nil
+}
+
+// openWatch opens a stream with one watcher, and waits until the watcher is confirmed.
+func openWatch(ctx context.Context, conn *grpc.ClientConn, create []byte) (grpc.ClientStream, error) {
 	desc := grpc.StreamDesc{ServerStreams: true, ClientStreams: true}
 	stream, err := conn.NewStream(ctx, &desc, methodWatch)
 	if err != nil {
 		return nil, err
 	}
-	if err := stream.SendMsg(&request{a.request}); err != nil {
+	if err := stream.SendMsg(&request{create}); err != nil {
 		return nil, err
 	}
-	w := &watcher{audience: a, stream: stream, out: reply{keep: true}}
-	if err := stream.RecvMsg(&w.out); err != nil {
+	out := reply{keep: true}
+	if err := stream.RecvMsg(&out); err != nil {
 		return nil, err
 	}
 	var created pb.WatchResponse
-	if err := proto.Unmarshal(w.out.body, &created); err != nil {
+	if err := proto.Unmarshal(out.body, &created); err != nil {
 		return nil, err
 	}
 	if !created.Created || created.Canceled || len(created.Events) != 0 {
 		return nil, fmt.Errorf("the first answer is not the confirmation: %v", &created)
 	}
-	return w, nil
+	return stream, nil
 }
 
 // receive counts events until the stream ends, and says why it did.

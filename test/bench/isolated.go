@@ -1,0 +1,75 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"os"
+)
+
+// isolatedWorkload runs on a new, empty cluster, because it needs other flags or must not
+// see the background work that an earlier workload leaves behind.
+type isolatedWorkload struct {
+	clusterWorkload
+	members int
+	tls     bool
+}
+
+func isolatedWorkloads() []isolatedWorkload {
+	return []isolatedWorkload{
+		{clusterWorkload: clusterWorkload{kubernetesName, largeKubernetes().run}, members: clusterSize, tls: true},
+	}
+}
+
+// isolatedRounds runs each isolated workload on one subject after the other.
+func (c *contest) isolatedRounds(ctx context.Context) error {
+	for _, w := range chosenOf(isolatedWorkloads(), func(w isolatedWorkload) bool { return c.options.wants(w.name) }) {
+		for round := 1; round <= c.options.rounds; round++ {
+			for _, sub := range c.results.Subjects {
+				m, err := c.playIsolated(ctx, round, sub, w)
+				if err := c.record(ctx, measurement{w.name, sub.Name, round, m, ""}, err); err != nil {
+					return err
+				}
+			}
+		}
+	}
+	return nil
+}
+
+func (c *contest) playIsolated(ctx context.Context, round int, sub *subject, w isolatedWorkload) (metrics, error) {
+	cs, remove, err := c.newClusterStage(round, sub, w.members)
+	if err != nil {
+		return nil, err
+	}
+	defer remove()
+	if w.tls {
+		if err := cs.cluster.useTLS(); err != nil {
+			return nil, err
+		}
+	}
+	if err := cs.cluster.launch(); err != nil {
+		return nil, err
+	}
+	if err := cs.cluster.ready(ctx); err != nil {
+		return nil, err
+	}
+	m, err := cs.play(ctx, w.clusterWorkload)
+	return m, errors.Join(err, cs.cluster.alive())
+}
+
+// newClusterStage returns a stage with a cluster that is not launched yet. remove kills
+// the members and deletes their data.
+func (c *contest) newClusterStage(round int, sub *subject, members int) (cs *clusterStage, remove func(), err error) {
+	addrs, err := freeAddrs(2 * members)
+	if err != nil {
+		return nil, nil, err
+	}
+	dir, err := os.MkdirTemp(c.dir, sub.Name+"-")
+	if err != nil {
+		return nil, nil, err
+	}
+	cs = &clusterStage{stage: c.stage(round), cluster: newCluster(sub, dir, addrs, c.options.profile != ""), dir: dir, options: c.options}
+	return cs, func() {
+		cs.cluster.kill()
+		_ = os.RemoveAll(dir)
+	}, nil
+}
