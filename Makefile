@@ -345,10 +345,17 @@ test-image: $(if $(PACKAGED),,image) ## run the container image as kubeadm and e
 	cd test && KVD_TEST_IMAGE=$(abspath $(DIST))/kvd-image-$(VERSION).tar $(GO) $(TEST) -count=1 -timeout 30m ./image
 
 .PHONY: bench
-bench: build $(if $(BASE),bench-base) ## benchmark kvd against etcd, and against an earlier kvd with BASE=COMMIT; see test/bench
+bench: build $(if $(BASE),bench-base) $(if $(PEERS),bench-peers) ## benchmark kvd against etcd, an earlier kvd with BASE=COMMIT, and ZooKeeper and NATS with PEERS=1; see test/bench
 	cd test && $(GO) build -o .cache/bin/etcd-for-bench go.etcd.io/etcd/server/v3 && \
 		$(GO) run ./bench -etcd .cache/bin/etcd-for-bench $(if $(BASE),-base .cache/base/bin/kvd) -kvd ../$(BIN)/kvd \
+		$(if $(PEERS),-zookeeper .cache/peers/zookeeper -nats .cache/peers/nats) \
 		-kvctl ../$(BIN)/kvctl -out .cache/results.json $(BENCHFLAGS)
+
+.PHONY: bench-peers
+bench-peers: test/.cache/peers/zookeeper test/.cache/peers/nats
+
+test/.cache/peers/%: test/%
+	GO=$(GO) $< $@
 
 .PHONY: bench-base
 bench-base:

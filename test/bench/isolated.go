@@ -10,13 +10,20 @@ import (
 // see the background work that an earlier workload leaves behind.
 type isolatedWorkload struct {
 	clusterWorkload
-	members int
-	tls     bool
+	members  int
+	tls      bool
+	profiled bool // it reads kvd's profile, and does not run on etcd
 }
 
 func isolatedWorkloads() []isolatedWorkload {
 	return []isolatedWorkload{
 		{clusterWorkload: clusterWorkload{kubernetesName, largeKubernetes().run}, members: clusterSize, tls: true},
+		{clusterWorkload: diskWrites("disk10", 10), members: 1},
+		{clusterWorkload: diskWrites("disk1000", 1000), members: 1},
+		{clusterWorkload: idle("idle"), members: 1},
+		{clusterWorkload: idle("idle3"), members: clusterSize},
+		{clusterWorkload: serialTimes("serial"), members: 1, profiled: true},
+		{clusterWorkload: serialTimes("serial3"), members: clusterSize, profiled: true},
 	}
 }
 
@@ -25,6 +32,9 @@ func (c *contest) isolatedRounds(ctx context.Context) error {
 	for _, w := range chosenOf(isolatedWorkloads(), func(w isolatedWorkload) bool { return c.options.wants(w.name) }) {
 		for round := 1; round <= c.options.rounds; round++ {
 			for _, sub := range c.results.Subjects {
+				if w.profiled && sub.Name == etcdName {
+					continue
+				}
 				m, err := c.playIsolated(ctx, round, sub, w)
 				if err := c.record(ctx, measurement{w.name, sub.Name, round, m, ""}, err); err != nil {
 					return err
@@ -41,6 +51,7 @@ func (c *contest) playIsolated(ctx context.Context, round int, sub *subject, w i
 		return nil, err
 	}
 	defer remove()
+	cs.cluster.profiling = cs.cluster.profiling || w.profiled
 	if w.tls {
 		if err := cs.cluster.useTLS(); err != nil {
 			return nil, err

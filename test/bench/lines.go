@@ -59,7 +59,9 @@ func (g goal) reached(ratio float64) string {
 // lines are the table: the figures, and for each work also the memory after it.
 func lines() []line {
 	var all []line
-	figures := append(figures(), crowdLines()...)
+	figures := slices.Concat(figures(), crowdLines(),
+		serialLines("Serial stages of one member, 512 callers", "serial"),
+		serialLines("Serial stages of the leader of three, 512 callers", "serial3"))
 	for i, l := range figures {
 		all = append(all, l)
 		last := i+1 == len(figures) || figures[i+1].workload != l.workload
@@ -135,6 +137,13 @@ func figures() []line {
 		{"", "peak VmRSS", "smallstorecalm", peakAfter, none},
 		{"", "RssAnon", "smallstorecalm", anonAfter, none},
 		{"", "server CPU per op", "smallstorecalm", cpuPerOp, none},
+		{"10 puts a second", "written to disk per put", "disk10", writtenPerPut, atMost(1)},
+		{"", "page cache dirtied per put", "disk10", dirtiedPerPut, none},
+		{"1,000 puts a second", "written to disk per put", "disk1000", writtenPerPut, atMost(1)},
+		{"", "page cache dirtied per put", "disk1000", dirtiedPerPut, none},
+		{"", "throughput", "disk1000", opsPerSecond, none},
+		{"An idle member", "CPU per second", "idle", idleCPU, atMost(1)},
+		{"Three idle members", "CPU per second, all three", "idle3", idleCPU, atMost(1)},
 		{"Three members: Put 256 B, 64 callers", "CPU per op, all three", "put3", cpuPerOp, atMost(0.3)},
 		{"", "throughput", "put3", opsPerSecond, atLeast(1.5)},
 		{"", "latency p50", "put3", latencyMedian, none},

@@ -124,6 +124,9 @@ func measure(ctx context.Context, o options, log io.Writer) (*results, error) {
 	if err == nil {
 		err = c.isolatedRounds(ctx)
 	}
+	if err == nil {
+		err = c.peerRounds(ctx)
+	}
 	if err == nil && o.wants(defragName) {
 		err = c.defrags(ctx)
 	}
@@ -146,7 +149,7 @@ func measure(ctx context.Context, o options, log io.Writer) (*results, error) {
 	return c.results, err
 }
 
-// gather finds the subjects.
+// gather finds the subjects and the peers.
 func (c *contest) gather() error {
 	for _, b := range []struct{ name, path string }{{etcdName, c.options.etcd}, {baseName, c.options.base}, {kvdName, c.options.kvd}} {
 		if b.path == "" {
@@ -157,6 +160,20 @@ func (c *contest) gather() error {
 			return err
 		}
 		c.results.Subjects = append(c.results.Subjects, sub)
+	}
+	for _, b := range []struct {
+		name, path string
+		args       func(p *process, profiling bool) []string
+	}{{zookeeperName, c.options.zookeeper, zookeeperArgs}, {natsName, c.options.nats, natsArgs}} {
+		if b.path == "" {
+			continue
+		}
+		peer, err := newSubject(b.name, b.path)
+		if err != nil {
+			return err
+		}
+		peer.args = b.args
+		c.results.Peers = append(c.results.Peers, peer)
 	}
 	return nil
 }
@@ -181,6 +198,12 @@ func (m *measurement) summary() string {
 	}
 	if rate, ok := m.Metrics[sustainedRate]; ok {
 		return fmt.Sprintf("%s with p99 %s", figure("_per_s", rate), figure("_us", m.Metrics[latencyTail]))
+	}
+	if cpu, ok := m.Metrics[idleCPU]; ok {
+		return figure(idleCPU, cpu) + " of CPU per second"
+	}
+	if written, ok := m.Metrics[writtenPerPut]; ok {
+		return figure(writtenPerPut, written) + " written per put"
 	}
 	if _, ok := m.Metrics[comeTail]; ok {
 		return m.crowdSummary()

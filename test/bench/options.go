@@ -16,31 +16,32 @@ const restartName = "restart" // names the fill and the restarts together
 
 // options are the command line.
 type options struct {
-	etcd, kvd    string // binaries; either may be empty
-	base         string // kvd's binary of an older commit, or empty
-	kvctl        string // the binary for the workload transfer, or empty
-	transferKeys int
-	only         string
-	rounds       int
-	turns        int
-	duration     time.Duration
-	fillKeys     int
-	settle       time.Duration
-	p99Limit     time.Duration
-	kills        int
-	learnerMB    int
-	defragMB     int
-	pastOf       int
-	sizes        []int   // numbers of keys, ascending
-	defragTo     float64 // millions of keys
-	largeOf      string  // names of the subjects for sizes and crowds
-	quick        bool
-	dir          string
-	out          string
-	markdown     string
-	from         string
-	profile      string
-	pgo          string
+	etcd, kvd       string // binaries; either may be empty
+	base            string // kvd's binary of an older commit, or empty
+	kvctl           string // the binary for the workload transfer, or empty
+	zookeeper, nats string // the peers; either may be empty
+	transferKeys    int
+	only            string
+	rounds          int
+	turns           int
+	duration        time.Duration
+	fillKeys        int
+	settle          time.Duration
+	p99Limit        time.Duration
+	kills           int
+	learnerMB       int
+	defragMB        int
+	pastOf          int
+	sizes           []int   // numbers of keys, ascending
+	defragTo        float64 // millions of keys
+	largeOf         string  // names of the subjects for sizes and crowds
+	quick           bool
+	dir             string
+	out             string
+	markdown        string
+	from            string
+	profile         string
+	pgo             string
 }
 
 func parseOptions(args []string, output io.Writer) (options, error) {
@@ -51,6 +52,8 @@ func parseOptions(args []string, output io.Writer) (options, error) {
 	f.StringVar(&o.kvd, "kvd", "", "kvd's `binary`")
 	f.StringVar(&o.base, "base", "", "an older `binary` of kvd, to be compared with")
 	f.StringVar(&o.kvctl, "kvctl", "", "kvctl's `binary`, which the workload transfer needs")
+	f.StringVar(&o.zookeeper, "zookeeper", "", "the `script` that test/zookeeper writes, for the peer workloads")
+	f.StringVar(&o.nats, "nats", "", "the NATS server's `binary`, for the peer workloads")
 	f.IntVar(&o.transferKeys, "transfer-keys", 1_000_000, "keys of 256 B that kvctl exports and imports")
 	f.StringVar(&o.only, "only", "", "`names` of the workloads to run, with commas: "+strings.Join(workloadNames(), ","))
 	f.IntVar(&o.rounds, "rounds", 3, "how often each server is measured, in turn")
@@ -159,6 +162,9 @@ func (o *options) check(rest []string) error {
 	if o.transferKeys < 1 || o.kvctl == "" && slices.Contains(o.names(), transferName) {
 		faults = append(faults, errors.New("the workload transfer needs -kvctl and at least -transfer-keys 1"))
 	}
+	if o.zookeeper == "" && o.nats == "" && len(o.names()) > 0 && slices.ContainsFunc(peerWorkloadNames(), o.wants) {
+		faults = append(faults, errors.New("the peer workloads need -zookeeper or -nats"))
+	}
 	if o.pgo != "" && o.profile == "" {
 		faults = append(faults, errors.New("-pgo needs -profile"))
 	}
@@ -213,5 +219,6 @@ func workloadNames() []string {
 	for _, w := range crowdWorks() {
 		names = append(names, w.name)
 	}
+	names = append(names, peerWorkloadNames()...)
 	return append(names, defragName, restartName, transferName, sizesName)
 }

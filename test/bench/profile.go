@@ -44,13 +44,17 @@ func (f profiler) heap(p *process, workload string) {
 	}
 }
 
-func (f profiler) fetch(p *process, what, workload, kind string) {
+// file returns the name under which a profile is stored.
+func (f profiler) file(p *process, workload, kind string) string {
 	who := p.subject.Name
 	if p.role != "" {
 		who += "-" + p.role
 	}
-	name := filepath.Join(f.dir, fmt.Sprintf("%s-%s-%d.%s.pprof", who, workload, f.round, kind))
-	if err := download("http://"+p.addr+"/debug/pprof/"+what, name); err != nil {
+	return filepath.Join(f.dir, fmt.Sprintf("%s-%s-%d.%s.pprof", who, workload, f.round, kind))
+}
+
+func (f profiler) fetch(p *process, what, workload, kind string) {
+	if err := download("http://"+p.addr+"/debug/pprof/"+what, f.file(p, workload, kind)); err != nil {
 		fmt.Fprintf(f.log, "no profile: %v\n", err)
 	}
 }

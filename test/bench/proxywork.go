@@ -138,7 +138,11 @@ func watchThrough(ctx context.Context, ps *proxyStage) (metrics, error) {
 
 // watchesAt reads how many watches a member has.
 func watchesAt(ctx context.Context, url string) (float64, error) {
-	const name = "etcd_debugging_mvcc_watcher_total "
+	return scrape(ctx, url, "etcd_debugging_mvcc_watcher_total")
+}
+
+// scrape returns the value of a Prometheus series without labels.
+func scrape(ctx context.Context, url, name string) (float64, error) {
 	ask, err := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
 	if err != nil {
 		return 0, err
@@ -149,11 +153,11 @@ func watchesAt(ctx context.Context, url string) (float64, error) {
 	}
 	defer answer.Body.Close()
 	for lines := bufio.NewScanner(answer.Body); lines.Scan(); {
-		if value, found := strings.CutPrefix(lines.Text(), name); found {
+		if value, found := strings.CutPrefix(lines.Text(), name+" "); found {
 			return strconv.ParseFloat(value, 64)
 		}
 	}
-	return 0, fmt.Errorf("%s does not tell how many watches there are", url)
+	return 0, fmt.Errorf("%s has no metric %s", url, name)
 }
 
 // proxyArgs is the command line of a proxy in front of a member.

@@ -26,6 +26,7 @@ type results struct {
 	Machine      machine       `json:"machine"`
 	Options      string        `json:"options"`
 	Subjects     []*subject    `json:"subjects"`
+	Peers        []*subject    `json:"peers,omitempty"` // other systems, which run only the peer workloads
 	Measurements []measurement `json:"measurements"`
 }
 
@@ -86,8 +87,15 @@ type part struct {
 // parts are those that have anything to show.
 func (r *results) parts() []part {
 	var parts []part
+	bench := part{name: "bench"}
 	if cells := r.table(); len(cells) > 0 {
-		parts = append(parts, part{"bench", [][][]string{append([][]string{r.header()}, cells...)}})
+		bench.tables = append(bench.tables, append([][]string{r.header()}, cells...))
+	}
+	if cells := r.peerTable(); cells != nil {
+		bench.tables = append(bench.tables, cells)
+	}
+	if bench.tables != nil {
+		parts = append(parts, bench)
 	}
 	sizes := part{name: sizesName}
 	for _, s := range r.Subjects {
@@ -193,7 +201,7 @@ func (r *results) description() []string {
 			figure("_us", m.FsyncP50us), figure("_us", m.FsyncP99us), m.Load),
 		fmt.Sprintf("Generator built with %s.", m.Go),
 	}
-	for _, s := range r.Subjects {
+	for _, s := range slices.Concat(r.Subjects, r.Peers) {
 		text = append(text, fmt.Sprintf("%s: %s.", s.Name, s.Version))
 	}
 	for _, fault := range r.faults() {
