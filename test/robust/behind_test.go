@@ -1,8 +1,8 @@
 package robust
 
 import (
-	"bytes"
 	"context"
+	"crypto/rand"
 	"fmt"
 	"io/fs"
 	"path/filepath"
@@ -58,7 +58,8 @@ func (c *cluster) putMany(through, entries int) {
 		all.Go(func() {
 			for n := i; n < entries; n += callers {
 				key := fmt.Appendf(nil, "bulk/%06d", n)
-				value := bytes.Repeat(key, 1000/len(key))
+				value := make([]byte, 1000) // Random values keep a snapshot large despite its compression.
+				rand.Read(value)
 				err := testkit.RetryFor(recoveryTimeout, func(ctx context.Context) error {
 					return errOf(pb.NewKVClient(conn).Put(ctx, &pb.PutRequest{Key: key, Value: value}))
 				})
