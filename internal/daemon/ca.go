@@ -41,7 +41,8 @@ type certManager interface {
 	// membersChanged reports a new membership. It does not block.
 	membersChanged(member.View)
 	// peerHandler returns the handler for the peer port. It may add routes to the mux and wrap it.
-	peerHandler(*http.ServeMux) http.Handler
+	// It calls removed for each request that it rejects because the sender was removed.
+	peerHandler(mux *http.ServeMux, removed func(*http.Request)) http.Handler
 	start(*services, prometheus.Registerer, *autorejoin.Helper, *peer.Locator)
 	// obstacle returns the reason why this member was denied a certificate for its new address, or "".
 	obstacle() string
@@ -55,9 +56,12 @@ type manualCertificates struct{}
 func (manualCertificates) prepare(*tlsLoader, *tlsSides, *config.Listen) *listen.Anonymous {
 	return nil
 }
-func (manualCertificates) connect(member.ID, caCluster, *peer.Client)  {}
-func (manualCertificates) membersChanged(member.View)                  {}
-func (manualCertificates) peerHandler(mux *http.ServeMux) http.Handler { return mux }
+func (manualCertificates) connect(member.ID, caCluster, *peer.Client) {}
+func (manualCertificates) membersChanged(member.View)                 {}
+func (manualCertificates) peerHandler(mux *http.ServeMux, _ func(*http.Request)) http.Handler {
+	return mux
+}
+
 func (manualCertificates) start(*services, prometheus.Registerer, *autorejoin.Helper, *peer.Locator) {
 }
 func (manualCertificates) obstacle() string           { return "" }
@@ -168,13 +172,13 @@ func (c *builtinCA) membersChanged(v member.View) {
 }
 
 // peerHandler adds the CA's peer endpoints and rejects requests from removed members.
-func (c *builtinCA) peerHandler(mux *http.ServeMux) http.Handler {
+func (c *builtinCA) peerHandler(mux *http.ServeMux, removed func(*http.Request)) http.Handler {
 	if c.managed == nil {
 		return mux
 	}
 	c.keyring.Routes(mux)
 	c.admin.PeerRoutes(mux)
-	return c.managed.peerHandler(mux)
+	return c.managed.peerHandler(mux, removed)
 }
 
 // start starts the join server and the recovery of this member's certificates. It also starts the

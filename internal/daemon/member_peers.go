@@ -108,5 +108,5 @@ func (m *memberRole) servePeers(rejoins *autorejoin.Helper) {
 	if rejoins != nil {
 		mux.Handle("POST "+peer.RejoinPath, rejoins)
 	}
-	m.serveHTTP("peers", m.certificates.peerHandler(mux), listeners(m.ports.peer), m.transport.Prepare)
+	m.serveHTTP("peers", m.certificates.peerHandler(mux, m.transport.RejectedAsRemoved), listeners(m.ports.peer), m.transport.Prepare)
 }

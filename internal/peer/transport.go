@@ -75,6 +75,13 @@ func (t *Transport) DisputeRemoval(dispute bool) { t.disputing.Store(dispute) }
 // member that still has quorum. It must be called before Routes.
 func (t *Transport) OnRemovalDispute(disputed func()) { t.removalDispute = disputed }
 
+// RejectedAsRemoved must be called for a request that is rejected because its sender was removed.
+func (t *Transport) RejectedAsRemoved(r *http.Request) {
+	if r.Header.Get(headerDispute) != "" && t.removalDispute != nil {
+		t.removalDispute()
+	}
+}
+
 // Run maintains the connections to other members until ctx is done, and returns when all of its
 // goroutines have exited. It must be called only once. It returns ErrRemoved if another member
 // reports that this one was removed.

@@ -64,9 +64,7 @@ func (t *Transport) streamRecipient(w http.ResponseWriter, r *http.Request, from
 	known := t.recipients.Load()
 	if t.self.removed(from) {
 		t.limitedLog.warn("rejected a stream request from a removed member", from.String(), "remote-peer-id", from.String())
-		if r.Header.Get(headerDispute) != "" && t.removalDispute != nil {
-			t.removalDispute()
-		}
+		t.RejectedAsRemoved(r)
 		http.Error(w, "removed member", http.StatusGone)
 		return nil
 	}
