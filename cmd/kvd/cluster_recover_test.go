@@ -16,6 +16,7 @@ import (
 	"kvd/internal/backup"
 	"kvd/internal/backup/restore"
 	"kvd/internal/member"
+	"kvd/internal/pki"
 	"kvd/internal/testkit"
 	"kvd/internal/wal"
 )
@@ -309,4 +310,40 @@ func TestARemovedVoterReturnsAsASpare(t *testing.T) {
 		return err == nil
 	})
 	ends(t, two.typed(t, "join", token, "--spare", "--yes"), 0, "This host is a spare")
+}
+
+func TestARecoveredHostNoticesItsFormerClusterAndJoinsIt(t *testing.T) {
+	t.Parallel()
+	one, two, three := newServiceHost(t, "one"), newServiceHost(t, "two"), newServiceHost(t, "three")
+	token := tokenWord.FindString(ends(t, one.typed(t, "create"), 0))
+	ends(t, two.typed(t, "join", token), 0)
+	ends(t, three.typed(t, "join", token), 0)
+	var signer *testHost
+	testkit.Eventually(t, "a second signer", func() bool {
+		for _, signer = range []*testHost{two, three} {
+			if signer.has(pki.KeysFile)() {
+				return true
+			}
+		}
+		return false
+	})
+	two.service(t, "stop")
+	three.service(t, "stop")
+	ends(t, one.typed(t, "recover", "--yes"), 0)
+	one.service(t, "stop") // The others must have quorum before they hear from it.
+	var starting sync.WaitGroup
+	starting.Go(func() { two.service(t, "start") })
+	three.service(t, "start")
+	starting.Wait()
+	testkit.Value(two.client(t).Put(limited(t), "greeting", "hello"))(t)
+	one.service(t, "start")
+	for _, h := range []*testHost{one, two} {
+		testkit.Eventually(t, h.name+" reports the split brain", func() bool {
+			return strings.Contains(testkit.Read(t, filepath.Join(h.dir, "log")), "split-brain: ")
+		})
+	}
+
+	token = tokenWord.FindString(ends(t, signer.typed(t, "create"), 0))
+	ends(t, one.typed(t, "join", token, "--yes"), 0, "recovered as a separate cluster", "The cluster has 3 members")
+	one.wantGreeting(t)
 }

@@ -57,6 +57,8 @@ func (j *join) whyUnfit(ctx context.Context, p *pki.Preview, sameCA bool) string
 		return ""
 	case p.Standing == pki.StandingCorrupt:
 		return "it has a CORRUPT alarm"
+	case p.Standing == pki.StandingMember && len(p.Cluster) > 2 && len(j.knownMembers(ctx)) == 1:
+		return "it was recovered as a separate cluster, whose writes are not copied"
 	case p.Standing == pki.StandingMember:
 		return j.whyDamaged(ctx)
 	case !j.isSuperseded(ctx, p, sameCA):

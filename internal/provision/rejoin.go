@@ -36,6 +36,8 @@ type cluster interface {
 	responds(ctx context.Context, id member.ClusterID, m member.Member) bool
 	// isSpare reports whether m is running as a spare.
 	isSpare(ctx context.Context, m member.Member) bool
+	// lacksAutopilot reports whether m is known to run without autopilot, as etcd and older kvd do.
+	lacksAutopilot(ctx context.Context, id member.ClusterID, m member.Member) bool
 	// listens reports whether any of the URLs accepts connections.
 	listens(urls []string) bool
 }

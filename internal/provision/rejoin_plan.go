@@ -67,9 +67,13 @@ func (r *rejoin) plan(ctx context.Context, id member.ClusterID, all []member.Mem
 		p.learner = !r.options.Voter || !r.haveQuorum(ctx, id, voters, len(voters)+1)
 		p.promote = p.learner
 	}
+	// Spares are exempt from the limit only if all members run autopilot.
+	exempt := r.autopilot && !slices.ContainsFunc(all, func(m member.Member) bool {
+		return (p.old == nil || m.ID != p.old.ID) && r.cluster.lacksAutopilot(ctx, id, m)
+	})
 	others := 0
 	for i := range all {
-		if all[i].Learner && &all[i] != p.old && (!r.autopilot || !r.cluster.isSpare(ctx, all[i])) {
+		if all[i].Learner && &all[i] != p.old && (!exempt || !r.cluster.isSpare(ctx, all[i])) {
 			others++
 		}
 	}

@@ -30,9 +30,11 @@ type fakeCluster struct {
 	down      []member.ID // the members that do not respond
 	listening []string    // the peer URLs that accept connections
 	next      member.ID   // the ID of the next added member
-	moody     int         // number of rejections before the cluster is healthy
-	promoting int         // number of member lists that still show the first member as a learner
-	fail      string      // the request that fails once: it takes effect, but its response is lost
+	spare     member.ID
+	legacy    member.ID // the member that runs without autopilot
+	moody     int       // number of rejections before the cluster is healthy
+	promoting int       // number of member lists that still show the first member as a learner
+	fail      string    // the request that fails once: it takes effect, but its response is lost
 	done      []string
 }
 
@@ -107,7 +109,11 @@ func (t *fakeCluster) responds(_ context.Context, _ member.ClusterID, m member.M
 	return !slices.Contains(t.down, m.ID)
 }
 
-func (t *fakeCluster) isSpare(context.Context, member.Member) bool { return false }
+func (t *fakeCluster) isSpare(_ context.Context, m member.Member) bool { return m.ID == t.spare }
+
+func (t *fakeCluster) lacksAutopilot(_ context.Context, _ member.ClusterID, m member.Member) bool {
+	return m.ID == t.legacy
+}
 
 func (t *fakeCluster) listens(urls []string) bool { return slices.Contains(t.listening, urls[0]) }
 
@@ -325,6 +331,10 @@ func TestItRefusesWhatWouldHurt(t *testing.T) {
 			s.adjust = func(r *rejoin) { r.old.Members, r.initial = s.fakeCluster.all[2:], s.fakeCluster.all }
 		}, "name one of its client URLs with --endpoints"},
 		{"another learner", func(s *rejoinFixture) { s.fakeCluster.all[0].Learner = true }, "with --voter"},
+		{"a spare beside an older member", func(s *rejoinFixture) {
+			s.fakeCluster.all[0].Learner, s.fakeCluster.spare, s.fakeCluster.legacy = true, 1, 2
+			s.adjust = func(r *rejoin) { r.autopilot = true }
+		}, "with --voter"},
 	} {
 		s := newRejoinFixture(t)
 		c.change(s)

@@ -2,6 +2,7 @@ package provision
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 
@@ -13,6 +14,7 @@ import (
 	"kvd/internal/config"
 	"kvd/internal/member"
 	"kvd/internal/notice"
+	"kvd/internal/peer"
 )
 
 // The options that --auto-rejoin, --autopilot, --spare and --tie-breaker write, or that joining hosts inherit.
@@ -95,6 +97,15 @@ func (d *clusterClient) isSpare(ctx context.Context, m member.Member) bool {
 		}
 		status, err := d.client.Status(ctx, url)
 		return err == nil && slices.Contains(status.Errors, notice.SpareStatus)
+	})
+}
+
+func (d *clusterClient) lacksAutopilot(ctx context.Context, id member.ClusterID, m member.Member) bool {
+	ctx, cancel := context.WithTimeout(ctx, apiclient.RequestTimeout)
+	defer cancel()
+	return d.peers != nil && slices.ContainsFunc(m.PeerURLs, func(url string) bool {
+		state, err := d.peers.RestartState(ctx, url, id)
+		return errors.Is(err, peer.ErrUnsupported) || err == nil && (state.Role == nil || !state.Role.Autopilot && !state.Role.Spare)
 	})
 }
 
