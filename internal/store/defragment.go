@@ -87,15 +87,16 @@ func (c *copier) copyAll(file *os.File) (err error) {
 func (c *copier) bucket(b *fileBuilder, name Bucket) (value []byte, err error) {
 	t := bucketBuilder{file: b}
 	if !slices.Contains(c.skipRows, name) {
-		rows := c.from.tx.Bucket([]byte(name)).Cursor()
-		for key, value := rows.First(); key != nil; key, value = rows.Next() {
-			if err := c.visitRow(name, key, value); err != nil {
-				return nil, err
+		// Unlike a bbolt cursor, Scan reads ahead if the file is not cached.
+		c.from.Scan(name, nil, nil, func(key, value []byte) bool {
+			if err = c.visitRow(name, key, value); err == nil {
+				err = t.put(pageRow{key: key, value: value})
 			}
-			if err := t.put(pageRow{key: key, value: value}); err != nil {
-				return nil, err
-			}
-		}
+			return err == nil
+		})
+	}
+	if err != nil {
+		return nil, err
 	}
 	return t.finishBucket()
 }

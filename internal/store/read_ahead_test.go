@@ -11,10 +11,13 @@ import (
 	"kvd/internal/testkit"
 )
 
-func TestAScanOfAFileThatIsNotCachedWaitsForFewOfItsPages(t *testing.T) {
-	const rows = 40_000
+const uncachedRows = 40_000
+
+// wantFewWaits runs read on a file that is not cached, and fails if it waits for most of the pages.
+func wantFewWaits(t *testing.T, read func(*File)) {
+	t.Helper()
 	f := open(t, filepath.Join(t.TempDir(), "db"))
-	fill(t, f, 0, rows)
+	fill(t, f, 0, uncachedRows)
 	testkit.Must(t, f.DropCache())
 	file := testkit.Value(os.Open(f.Path()))(t)
 	defer file.Close()
@@ -23,14 +26,26 @@ func TestAScanOfAFileThatIsNotCachedWaitsForFewOfItsPages(t *testing.T) {
 
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
-	r := testkit.Value(f.Read())(t)
-	defer r.Close()
 	var before, after unix.Rusage
 	testkit.Must(t, unix.Getrusage(unix.RUSAGE_THREAD, &before))
-	n := count(t, r)
+	read(f)
 	testkit.Must(t, unix.Getrusage(unix.RUSAGE_THREAD, &after))
 	waits, pages := after.Majflt-before.Majflt, f.InUse()/int64(os.Getpagesize())
-	if t.Logf("%d rows, and a wait at %d of %d pages", n, waits, pages); n != rows || waits > pages/2 {
+	if t.Logf("a wait at %d of %d pages", waits, pages); waits > pages/2 {
 		t.Fail()
 	}
+}
+
+func TestAScanOfAFileThatIsNotCachedWaitsForFewOfItsPages(t *testing.T) {
+	wantFewWaits(t, func(f *File) {
+		r := testkit.Value(f.Read())(t)
+		defer r.Close()
+		if n := count(t, r); n != uncachedRows {
+			t.Errorf("%d rows, want %d", n, uncachedRows)
+		}
+	})
+}
+
+func TestDefragmentingAFileThatIsNotCachedWaitsForFewOfItsPages(t *testing.T) {
+	wantFewWaits(t, func(f *File) { testkit.Must(t, f.Defragment(t.Context())) })
 }
