@@ -30,7 +30,7 @@ const (
 	splitBrainOfMajority = "%s serves as a separate cluster, probably because it was recovered while it was cut off; " +
 		"stop kvd on that host before you restart any other member, and then rejoin it to this cluster"
 	splitBrainOfRecovered = "members that this cluster has removed still have quorum and serve as a separate cluster; " +
-		"stop kvd on this host, copy any writes that you need, and rejoin the host to that cluster"
+		"copy any keys that you need from this host, then stop kvd on it and rejoin it to that cluster"
 )
 
 // removalReports decides whether to believe peers that report this member as removed. A peer that
