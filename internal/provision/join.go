@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"time"
 
 	"kvd/internal/bootstrap"
@@ -117,7 +116,7 @@ func (j *join) errOccupied(what, pronoun string) error {
 // planNew plans the join of a host that has no cluster settings or no data.
 func (j *join) planNew() []error {
 	if j.hasMoved() {
-		return slices.Concat(j.options.checkAddress(), j.planMove(), j.config.plan(j.options.roleSettings(), config.Refuse))
+		return append(j.options.checkAddress(), j.planMove()...)
 	}
 	return append(j.options.checkAddress(), j.planSettings(append(append(j.memberSettings(), existingState), j.options.roleSettings()...))...)
 }

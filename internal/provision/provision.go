@@ -227,11 +227,11 @@ func (s setup) hasMoved() bool {
 	return s.configured() && was != nil && is != nil && !was.Equal(is)
 }
 
-// planMove plans to replace the host's old address with the new one.
+// planMove plans to replace the host's old address with the new one, and to set its role.
 func (s setup) planMove() []error {
 	c := s.config
 	c.stale, c.oldAddress = true, configuredAddress(c.Config)
-	problems := c.plan(moveSettings(c.Config, c.oldAddress, s.options.Address), config.Overwrite)
+	problems := c.plan(append(moveSettings(c.Config, c.oldAddress, s.options.Address), s.options.roleSettings()...), config.Overwrite)
 	return append(problems, s.options.external.check(s.options.Address, s.data.Owner)...)
 }
 
