@@ -347,3 +347,30 @@ func TestARecoveredHostNoticesItsFormerClusterAndJoinsIt(t *testing.T) {
 	ends(t, one.typed(t, "join", token, "--yes"), 0, "recovered as a separate cluster", "The cluster has 3 members")
 	one.wantGreeting(t)
 }
+
+// The former cluster may still be writing to the newest generation.
+func TestARecoveredMemberStartsItsOwnBackupGeneration(t *testing.T) {
+	t.Parallel()
+	one, two := newServiceHost(t, "one"), newServiceHost(t, "two")
+	backupURL := "file://" + t.TempDir()
+	one.addConfig(t, fmt.Sprintf("backup = [%q]\n", backupURL))
+	ends(t, two.typed(t, "join", tokenWord.FindString(ends(t, one.typed(t, "create"), 0))), 0)
+	generationOfAPut := func() (name string) {
+		revision := testkit.Value(one.client(t).Put(limited(t), "greeting", "hello"))(t).Header.Revision
+		testkit.Eventually(t, "the backup has the put", func() bool {
+			h, err := openBackup(t.Context(), backupURL, "")
+			if err != nil || restore.LatestRevision(h) != revision {
+				return false
+			}
+			name = h.Generations[0].Name
+			return true
+		})
+		return name
+	}
+	before := generationOfAPut()
+	two.service(t, "stop")
+	ends(t, one.typed(t, "recover", "--yes"), 0)
+	if generationOfAPut() == before {
+		t.Errorf("the recovered member has continued generation %s", before)
+	}
+}

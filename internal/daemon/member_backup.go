@@ -30,7 +30,7 @@ func (m *memberRole) newBackup() (*ship.Sender, error) {
 	machine := m.settings.machineOptions()
 	sender, err := ship.New(c.Targets, ship.Options{
 		Keys: keys, KeyFile: c.KeyFile, Retention: ship.Retention{All: int(c.KeepAll), Daily: int(c.KeepDaily)}, Verify: m.backupVerifier(),
-		MinLeaseTTL: machine.MinLeaseTTL, MaxLearners: machine.MaxLearners,
+		MinLeaseTTL: machine.MinLeaseTTL, MaxLearners: machine.MaxLearners, Recovered: m.opened.Forced(),
 	}, ship.Dependencies{Replica: m.replica, Log: m.opened.Log, Cluster: m.opened.Cluster, Logger: m.logger, Registry: m.registry})
 	if err != nil {
 		return nil, &ConfigError{err}

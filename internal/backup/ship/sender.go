@@ -120,6 +120,7 @@ type stream struct {
 	session       *session // nil while this member is not uploading
 	restartReason string   // why the next session must start a new generation; "" if it may resume
 	faults        faults
+	hadSession    bool      // a session of this process has been opened
 	hadSnapshot   bool      // an earlier session of this process saw a snapshot at the target
 	due           time.Time // when the next segment is due
 
@@ -294,6 +295,9 @@ func (s *stream) startSession(ctx context.Context, term uint64) (err error) {
 		s.metrics.last.Set(0)
 		err = s.checkWiped(ctx, next)
 	}
+	if s.options.Recovered && !s.hadSession { // The old cluster may still be writing its generation.
+		s.restartReason = "the cluster was recovered from quorum loss"
+	}
 	if err == nil {
 		err = next.open(ctx, all, s.restartReason)
 	}
@@ -301,6 +305,7 @@ func (s *stream) startSession(ctx context.Context, term uint64) (err error) {
 		return errors.Join(err, next.close())
 	}
 	s.session, s.restartReason, s.due = next, "", time.Now().Add(s.options.Interval)
+	s.hadSession = true
 	s.metrics.sending.Set(1)
 	return nil
 }
