@@ -290,6 +290,11 @@ func (a locksView) table() (header []string, rows [][]string) {
 				state = "waiter " + strconv.Itoa(i)
 			} else if lock.Blocker != nil {
 				state = "blocked by " + browse.Escape(string(c.Key))
+			} else if lock.Uncertain {
+				state = "oldest readable"
+			}
+			if c.Lease == "" {
+				left = "unlimited"
 			}
 			if c.TTL != nil {
 				left = (time.Duration(*c.TTL) * time.Second).String()

@@ -19,10 +19,12 @@ const contenderValueBytes = 256
 // usually the holder's. It can also be ordinary data, or belong to a lock with a longer name. That key
 // is then the Blocker, and the lock has no Holder.
 type Lock struct {
-	Name    Key         `json:"name"`
-	Holder  *Contender  `json:"holder,omitempty"`
-	Blocker *Contender  `json:"blocker,omitempty"`
-	Waiters []Contender `json:"waiters"` // in the order in which they will acquire the lock
+	Name    Key        `json:"name"`
+	Holder  *Contender `json:"holder,omitempty"`
+	Blocker *Contender `json:"blocker,omitempty"`
+	// Uncertain means that the user cannot read all keys below the name, so an older one may exist.
+	Uncertain bool        `json:"uncertain,omitempty"`
+	Waiters   []Contender `json:"waiters"` // in the order in which they will acquire the lock
 }
 
 // Contender holds a lock or waits for it.
@@ -69,6 +71,10 @@ func Locks(ctx context.Context, source Source, prefix string, maxKeys int) (Lock
 	// If the prefix ends inside a lock's folder, the scan has missed some of its contenders.
 	list.Locks = slices.DeleteFunc(finder.locks, func(l Lock) bool { return !strings.HasPrefix(string(l.Name)+"/", prefix) })
 	slices.SortFunc(list.Locks, func(a, b Lock) int { return cmp.Compare(a.Name, b.Name) })
+	for i, l := range list.Locks {
+		folder := Prefix(string(l.Name) + "/")
+		list.Locks[i].Uncertain = !Covers(folder.Within(parts), folder)
+	}
 	addTTLs(ctx, source, list.Locks)
 	return list, nil
 }

@@ -126,8 +126,10 @@ func TestPastedBackslashesAreStoredLiterallyOrExplained(t *testing.T) {
 	m.put("/windows", "a=1\r\n")
 	m.put("/binary", "\xff")
 	b.open(m.link())
+	b.sees("#health", "healthy") // Signing in draws the view again.
 	paste := func(key, text string) {
 		b.openKey(key)
+		b.sees("#value", "version")
 		b.press("Edit")
 		b.enter("[name=value]", text)
 		b.press("Review changes")

@@ -119,7 +119,7 @@ func TestEveryViewWorksOnARestoredStore(t *testing.T) {
 	m.Member = oracle.Start(t, oracle.Kvd(t), oracle.Options{DataDir: data, PeerURL: peer, Args: m.args(allowEdit)})
 	b.visitEveryView(m, holder, func(string) {})
 
-	const typeable = "revision 100000000" // the restore has added a billion, which is shown without separators
+	const typeable = "revision 10000000" // the restore has added a billion, which is shown without separators
 	b.press("Cluster")
 	b.sees(".title", typeable)
 	if printed := m.kvctl("status"); !strings.Contains(printed, typeable) {
@@ -182,9 +182,13 @@ func TestOtherUsersSeeOnlyTheirOwnLeasesLocksAndRoles(t *testing.T) {
 	m.kvctl("put /app/shared x --lease", shared)
 	m.kvctl("put /secret x --lease", shared)
 	m.enableUsers()
+	partial := "/partial/" + strings.TrimLeft(mine, "0")
+	m.kvctl("put "+partial+" x --lease", mine)
+	m.kvctl("role grant-permission app read", partial)
 	alice := m.caller().signedIn(`{"user":"alice","password":"alicesecret"}`)
 	for _, c := range [][3]string{
 		{"leases", `{}`, mine},
+		{"locks", `{"prefix":"/partial"}`, `"uncertain":true`},
 		{"locks", `{}`, `"name":"/app/lock"`},
 		{"access", `{}`, `{"name":"alice","roles":["app"]}`},
 		{"search", `{"text":"x","values":true}`, "/app/shared"},

@@ -5,7 +5,7 @@ import { badge, button, dataInput, empty, keyLink, listing, mono } from './parts
 
 /** @typedef {{id: string, granted: number, left?: number, keys: string[], count: number}} Lease */
 /** @typedef {{key: string, value?: string, lease: string, created: string, ttl?: number}} Contender */
-/** @typedef {{name: string, holder?: Contender, blocker?: Contender, waiters: Contender[]}} Lock */
+/** @typedef {{name: string, holder?: Contender, blocker?: Contender, uncertain?: boolean, waiters: Contender[]}} Lock */
 
 const refreshSeconds = 5;
 
@@ -46,11 +46,12 @@ export function leasesView(place, { go, signal }) {
  */
 export function locksView(place, { go, signal }) {
   const prefix = dataInput('prefix', place.prefix ?? '');
-  const firstState = (/** @type {Lock} */ lock) => lock.blocker ? [badge('warn', 'blocked by'), ' ', mono(lock.blocker.key)] : badge('well', 'holder');
+  const firstState = (/** @type {Lock} */ lock) => lock.blocker ? [badge('warn', 'blocked by'), ' ', mono(lock.blocker.key)]
+    : badge(lock.uncertain ? 'faint' : 'well', lock.uncertain ? 'oldest readable' : 'holder');
   const rowsOf = (/** @type {Lock} */ lock) => [lock.holder ?? lock.blocker, ...lock.waiters].map((contender, i) => [
     i === 0 && mono(lock.name), i === 0 ? firstState(lock) : badge('faint', `waiter ${i}`),
     link(mono(contender.lease || 'none'), () => go({ view: 'key', key: contender.key, above: place })),
-    remaining(contender.ttl), contender.created, mono(contender.value),
+    contender.lease ? remaining(contender.ttl) : 'unlimited', contender.created, mono(contender.value),
   ]);
   const make = async () => {
     const page = await post('locks', { prefix: place.prefix }, signal);
