@@ -10,6 +10,7 @@ import (
 
 	"github.com/spf13/cobra"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/protobuf/proto"
 
@@ -186,10 +187,13 @@ func runMemberChange(p *program, cmd *cobra.Command, args []string, change func(
 			defer cancel()
 		}
 		changed, err := change(ctx, c, id)
+		// After other errors the member may be gone, for example if it has removed itself.
+		if _, rejected := errors.AsType[rpctypes.EtcdError](err); !rejected || errors.Is(err, rpctypes.ErrStopped) || doctor.IsTimeout(err) {
+			s.warnf("%s", reminder)
+		}
 		if err != nil {
 			return err
 		}
-		s.warnf("%s", reminder)
 		return p.print(changed)
 	})
 }

@@ -9,6 +9,7 @@ import (
 	"os"
 	"os/exec"
 	"os/signal"
+	"slices"
 	"strings"
 	"syscall"
 
@@ -199,8 +200,8 @@ func runDiff(p *program, cmd *cobra.Command, args []string, o *diffOptions, visi
 	if err != nil {
 		return err
 	}
-	if cmd.Flags().Changed("dest-endpoints") && len(o.endpoints) == 0 {
-		return errors.New("--dest-endpoints is empty; check for an unset shell variable")
+	if len(o.endpoints) == 0 && slices.ContainsFunc([]string{"dest-endpoints", "dest-user", "dest-password", "dest-cacert", "dest-cert", "dest-key"}, cmd.Flags().Changed) {
+		return errors.New("--dest-endpoints is empty or missing, so there is no destination to compare with; check for an unset shell variable")
 	}
 	for i, arg := range args {
 		side := &o.sides[i]

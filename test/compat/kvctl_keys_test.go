@@ -193,6 +193,7 @@ func TestImportWritesNothingUnlessItCanWriteEverything(t *testing.T) {
 		s.want(`kvctl export copy/ | sed s,copy/z,moved/z, >edited; kvctl del copy/z; kvctl diff file:edited ''`, 1, `moved/z`)
 		s.want(`kvctl diff f ''`, 2, `write file:f or prefix:f`)
 		s.want(`kvctl diff a a --dest-endpoints ''`, 2, `--dest-endpoints is empty`)
+		s.want(`kvctl diff a a --dest-user u:p`, 2, `--dest-endpoints is empty or missing`)
 		s.want(`kvctl diff a a --rev -1`, 2, `-1 is not a revision`)
 		s.want(`kvctl diff a b --nonsense`, 2, `unknown flag`)
 	}
