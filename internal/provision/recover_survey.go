@@ -236,7 +236,8 @@ func (all sightings) checkAllKnown(join string) error {
 			return fmt.Errorf("nothing was changed: %s is running, and its cluster has continued without this member; to return to that cluster, %s", s, join)
 		default:
 			return fmt.Errorf("nothing was changed: %s accepts connections but cannot be asked (%w), so the cluster may be alive; "+
-				"if it works there, %s; otherwise stop kvd on that host, and run this command again", s, s.err, join)
+				"if it works there, %s; if it has lost quorum, run \"kvd cluster recover\" there, because it may have the newest data; "+
+				"to give up its data, stop kvd on that host, and run this command again", s, s.err, join)
 		}
 	}
 	return nil

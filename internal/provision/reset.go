@@ -109,7 +109,8 @@ func newReset(ctx context.Context, s setup) (*reset, error) {
 	case len(all) == 0 || s.data.member == 0:
 		return nil, errors.New("the local member is running but did not return its member list; to reset it anyway, stop it first")
 	case len(r.others) > 0:
-		return nil, fmt.Errorf("the local member is still in a cluster with %s; run \"kvctl member remove %s\" first", strings.Join(r.others, ", "), s.data.member)
+		return nil, fmt.Errorf("the local member is still in a cluster with %s; run \"kvctl member remove %s\" first; "+
+			"if that cluster has lost its quorum, or this host is a copy of another, stop kvd here instead and run this command again", strings.Join(r.others, ", "), s.data.member)
 	case s.options.NoStart:
 		return nil, errors.New("the local member is running; stop it before its data is moved aside")
 	}
