@@ -10,7 +10,6 @@ import (
 
 	"github.com/spf13/cobra"
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/protobuf/proto"
 
@@ -132,23 +131,24 @@ func signerTimeout(command time.Duration) time.Duration {
 }
 
 // warnOfLastSigner warns if removing the member id would leave no reachable signer. On a terminal
-// it then pauses so that the user can cancel. If another signer remains, it returns a reminder about
-// CA rotation, to be printed after the removal.
-func warnOfLastSigner(s *session, id uint64) (reminder string) {
+// it then pauses so that the user can cancel. If another signer remains, it only prints a reminder
+// about CA rotation.
+func warnOfLastSigner(s *session, id uint64) {
 	quiet := *s
 	client := quiet.silenceLog().doctorClient()
 	client.Timeout = signerTimeout(client.Timeout)
 	ctx, cancel := s.context()
 	defer cancel()
 	if !client.SignsCertificates(ctx) {
-		return ""
+		return
 	}
 	v, err := doctor.Survey(ctx, client)
 	if err != nil {
-		return ""
+		return
 	}
 	if slices.ContainsFunc(v.Signers(), func(m *doctor.Member) bool { return m.GetID() != id }) {
-		return fmt.Sprintf("If an untrusted party could obtain the disk of %s, rotate the CA: kvctl cluster rotate\n", escaped(v.NameOf(id)))
+		s.warnf("If an untrusted party could obtain the disk of %s, rotate the CA: kvctl cluster rotate\n", escaped(v.NameOf(id)))
+		return
 	}
 	s.warnf("Warning: without %s, no reachable member holds the CA keys, so certificates cannot be renewed and hosts cannot join. "+
 		"Back up <data-dir>/authority on that member, and run \"kvctl doctor\" for the next steps.\n", escaped(v.NameOf(id)))
@@ -156,7 +156,6 @@ func warnOfLastSigner(s *session, id uint64) (reminder string) {
 		s.warnf("Interrupt the command within %v to keep the member.\n", rangeDelay)
 		time.Sleep(rangeDelay)
 	}
-	return ""
 }
 
 // runMemberChange resolves the only argument as a member ID or name, calls change and prints the
@@ -179,18 +178,13 @@ func runMemberChange(p *program, cmd *cobra.Command, args []string, change func(
 				Hint: "specify a member ID or name, as shown by \"kvctl member list\"",
 			}
 		}
-		reminder := ""
 		if cmd.Name() == "remove" {
-			reminder = warnOfLastSigner(s, id)
+			warnOfLastSigner(s, id)
 			var cancel context.CancelFunc
 			ctx, cancel = s.context() // the check for signers used part of the timeout
 			defer cancel()
 		}
 		changed, err := change(ctx, c, id)
-		// After other errors the member may be gone, for example if it has removed itself.
-		if _, rejected := errors.AsType[rpctypes.EtcdError](err); !rejected || errors.Is(err, rpctypes.ErrStopped) || doctor.IsTimeout(err) {
-			s.warnf("%s", reminder)
-		}
 		if err != nil {
 			return err
 		}
