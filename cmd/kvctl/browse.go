@@ -255,9 +255,9 @@ func newLocksCommand(p *program) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "locks [prefix]",
 		Short: "Lists locks with their holders and waiters",
-		Long: `Lists the locks and elections below a prefix. Each has a holder, and waiters in the order
-in which they will acquire it. Revoking the holder's lease releases a lock. A lock has no
-holder while any older key exists below its name; it is then shown as blocked by that key.`,
+		Long: `Lists the locks and elections below a prefix. Waiters are listed in the order in which they
+will acquire the lock. Revoking the holder's lease releases a lock. A lock has no holder while
+an older key exists below its name; it is then shown as blocked by that key.`,
 		GroupID: groupLocks,
 	}
 	return keyCommand(p, cmd, 0, func(args []string) error {

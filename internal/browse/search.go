@@ -59,7 +59,7 @@ func (q SearchRequest) Compile() (Pattern, error) {
 	pattern := q.Pattern
 	if !utf8.ValidString(pattern) {
 		if q.Regexp || q.IgnoreCase {
-			return nil, errors.New("a pattern that is not valid UTF-8 can only be matched exactly, not as a regular expression or in any case")
+			return nil, errors.New("a pattern that is not valid UTF-8 cannot be used with --regexp or --ignore-case")
 		}
 		return binaryPattern(pattern), nil
 	}

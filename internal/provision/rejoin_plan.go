@@ -68,7 +68,8 @@ func (r *rejoin) plan(ctx context.Context, id member.ClusterID, all []member.Mem
 		p.promote = p.learner
 	}
 	// Spares are exempt from the limit only if all members run autopilot.
-	exempt := r.autopilot && !slices.ContainsFunc(all, func(m member.Member) bool {
+	hasLearner := slices.ContainsFunc(all, func(m member.Member) bool { return m.Learner })
+	exempt := r.autopilot && hasLearner && !slices.ContainsFunc(all, func(m member.Member) bool {
 		return (p.old == nil || m.ID != p.old.ID) && r.cluster.lacksAutopilot(ctx, id, m)
 	})
 	others := 0
