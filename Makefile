@@ -314,7 +314,7 @@ test/.cache/system/packages-%:
 test-system: SYSTEM_TESTS := -skip '^TestTakeover'
 test-system: ## test the packages in booted Debian containers; needs root, debootstrap and systemd-nspawn
 test-takeover: SYSTEM_TESTS := -v -run '^TestTakeover'
-test-takeover: etcd36 ## move etcd clusters to kvd and back in such containers; measures pauses, so it needs an idle machine
+test-takeover: etcd35-latest etcd36 ## move etcd clusters to kvd and back in such containers; measures pauses, so it needs an idle machine
 test-system test-takeover: $(OLDER) $(UNCOORDINATED)
 	mkdir -p $(DIST) && rm -rf $(DIST)/previous $(DIST)/uncoordinated $(DIST)/system
 	cp -r $(OLDER) $(DIST)/previous && cp -r $(UNCOORDINATED) $(DIST)/uncoordinated

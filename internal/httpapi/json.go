@@ -33,7 +33,7 @@ const bodyTimeout = time.Minute
 type jsonHandler struct {
 	mux      *runtime.ServeMux
 	direct   map[string]http.HandlerFunc // POST handlers by path, as a fast path that bypasses mux
-	marshal  *runtime.JSONPb
+	marshal  *marshaler
 	services Services
 	limit    int64 // maximum bytes per request
 	memory   admission.Memory
@@ -46,10 +46,10 @@ func newJSONHandler(to Services, limit int64, log *slog.Logger) (*jsonHandler, e
 	t := &jsonHandler{
 		direct: map[string]http.HandlerFunc{}, services: to, limit: limit, log: log,
 		memory: admission.Memory{}.Complete(),
-		marshal: &runtime.JSONPb{
+		marshal: &marshaler{runtime.JSONPb{
 			MarshalOptions:   protojson.MarshalOptions{UseProtoNames: true},
 			UnmarshalOptions: protojson.UnmarshalOptions{DiscardUnknown: true},
-		},
+		}},
 	}
 	t.mux = runtime.NewServeMux(runtime.WithMarshalerOption(runtime.MIMEWildcard, t.marshal))
 	all, err := routes()

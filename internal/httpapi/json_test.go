@@ -51,12 +51,13 @@ func (s *services) Invoke(ctx context.Context, method string, in, _ any, _ ...gr
 }
 
 func (s *services) NewStream(ctx context.Context, desc *grpc.StreamDesc, _ string, _ ...grpc.CallOption) (grpc.ClientStream, error) {
-	return &echo{ctx: ctx, lasts: desc.ClientStreams, asked: make(chan struct{}, 1<<10)}, nil
+	return &echo{ctx: ctx, err: s.err, lasts: desc.ClientStreams, asked: make(chan struct{}, 1<<10)}, nil
 }
 
 type echo struct {
 	grpc.ClientStream
 	ctx   context.Context
+	err   error
 	lasts bool
 	asked chan struct{}
 }
@@ -71,7 +72,7 @@ func (e *echo) RecvMsg(any) error {
 		if !ok {
 			return io.EOF
 		}
-		return nil
+		return e.err
 	case <-e.ctx.Done():
 		return status.FromContextError(e.ctx.Err()).Err()
 	}
@@ -153,9 +154,10 @@ func TestErrorsHaveTheirStatus(t *testing.T) {
 		var got struct {
 			Code    codes.Code
 			Message string
+			Error   string
 		}
 		testkit.Must(t, json.Unmarshal([]byte(body(t, r)), &got))
-		if r.StatusCode != want || got.Code != code || got.Message != "why" {
+		if r.StatusCode != want || got.Code != code || got.Message != "why" || got.Error != "why" {
 			t.Errorf("%s: %d %+v", code, r.StatusCode, got)
 		}
 		if (code == codes.Unauthenticated) != (r.Header.Get("WWW-Authenticate") == "why") {
@@ -189,6 +191,15 @@ func TestAStreamTakesMoreThanOneRequestMay(t *testing.T) {
 func TestAMalformedRequestEndsItsStream(t *testing.T) {
 	r := post(translated(t, &services{}), "/v3/watch", `{"create_request":{"key":"@"}}`)
 	if got := body(t, r); r.StatusCode != 400 || !strings.Contains(got, `"error"`) || !strings.Contains(got, "invalid value for bytes field key") {
+		t.Errorf("%d %s", r.StatusCode, got)
+	}
+}
+
+// Patroni 4.0 reads only grpc_code, and demotes its primary after an error that it does not recognize.
+func TestTheErrorOfAStreamHasTheFieldsOfEveryEtcdVersion(t *testing.T) {
+	r := post(translated(t, &services{err: status.Error(codes.Unavailable, `"why"`)}), "/v3/lease/keepalive", `{"ID":"1"}`)
+	const want = `{"error":{"code":14,"message":"\"why\"","grpc_code":14,"http_code":503,"http_status":"Service Unavailable"}}` + "\n"
+	if got := body(t, r); r.StatusCode != 503 || got != want {
 		t.Errorf("%d %s", r.StatusCode, got)
 	}
 }

@@ -451,22 +451,23 @@ func (h *host) keepsPatroniLeader(do func()) {
 	before := h.patroniLeadership()
 	do()
 	if after := h.patroniLeadership(); after != before {
-		h.t.Fatalf("Patroni's leadership was interrupted; before:\n%s\nafter:\n%s", before, after)
+		h.t.Fatalf("Patroni's leadership was interrupted; before:\n%s\nafter:\n%s\nits errors:\n%s",
+			before, after, h.run("journalctl -u patroni -o cat | grep -E 'ERROR|Error|Unknown|demot' | tail -n 20"))
 	}
 }
 
 // TestTakeoverOfShellUnitKeepsPatroniLeader moves etcd 3.5, deployed the way autobase does it, to kvd
-// and back while Patroni runs on the first host.
+// and back while Patroni runs on the first host. Like autobase, it uses the upstream build of etcd.
+// Debian's build encodes errors in a way that Patroni 4.0 does not recognize.
 func TestTakeoverOfShellUnitKeepsPatroniLeader(t *testing.T) {
 	patroni := debian13.download(t, "patroni", "python3-etcd", "postgresql-17")
-	c := newEtcdCluster(t, debian13, debian13.etcdPackages(t), "--bind-ro="+patroni+":/patroni")
+	c := newEtcdCluster(t, debian13, "--bind-ro="+oracle.Etcd35Latest(t).Path+":/etcd", "--bind-ro="+patroni+":/patroni")
 	all := c.hostGroup
 	one, two, three := all[0], all[1], all[2]
 	c.writeEach("/etc/etcd/etcd.conf", shellEnvironment)
 	c.writeEach("/etc/systemd/system/etcd.service", shellUnit)
 	c.runConcurrently(`set -e
-dpkg-deb -x /etcd/etcd-server_*.deb unpacked
-install unpacked/usr/bin/etcd /usr/local/bin/etcd
+install /etcd /usr/local/bin/etcd
 useradd --system --shell /usr/sbin/nologin etcd
 install -d -o etcd -g etcd -m 0700 /var/lib/etcd
 chown -R etcd: /etc/etcd`)
