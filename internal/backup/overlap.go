@@ -16,7 +16,8 @@ import (
 )
 
 // handover is how long two generations may legitimately overlap. A deposed leader learns late that
-// it has lost leadership, and clocks differ.
+// it has lost leadership, and clocks differ. Such a leader never has a revision beyond its successor's
+// first snapshot.
 const handover = 5 * time.Second
 
 // Span is the range that a generation covers, from its first snapshot to its newest object.
@@ -91,17 +92,21 @@ func (h *History) verifiedOverlap(ctx context.Context, older, newer *Generation)
 	if overlap, ok = overlapOf(older, newer); !ok {
 		return overlap, false, nil
 	}
+	same, err := h.sameRecorder(ctx, older, newer)
+	return overlap, !same && err == nil, err
+}
+
+// sameRecorder reports whether one Recorder wrote both generations. Those overlap by design: it
+// continues one until the next has caught up.
+func (h *History) sameRecorder(ctx context.Context, a, b *Generation) (same bool, err error) {
 	var headers [2]Header
-	for i, g := range []*Generation{older, newer} {
+	for i, g := range []*Generation{a, b} {
 		_, headers[i], _, err = h.Archive.NewestAuthentic(ctx, g.Snapshots)
-		if err != nil {
-			return overlap, false, err
+		if err != nil || headers[i].StateOptions == nil || !headers[i].StateOptions.Recorded {
+			return false, err
 		}
 	}
-	// A Recorder's own generations overlap by design: it continues one until the next has caught
-	// up.
-	recorded := func(h Header) bool { return h.StateOptions != nil && h.StateOptions.Recorded }
-	return overlap, !recorded(headers[0]) || !recorded(headers[1]) || headers[0].Run != headers[1].Run, nil
+	return headers[0].Run == headers[1].Run, nil
 }
 
 // overlapOf reports whether the older generation's log continued after the newer generation began,
@@ -113,7 +118,12 @@ func overlapOf(older, newer *Generation) (Overlap, bool) {
 	end := slices.MaxFunc(older.Segments, Object.compare)
 	// two leaders started the same generation number, and newer lost
 	rival := older.Number == newer.Number && len(newer.Segments) == 0
-	if rival || end.Time.Sub(newer.Snapshots[0].Time) <= handover {
+	first := newer.Snapshots[0]
+	tolerance := handover
+	if end.Revision > first.Revision {
+		tolerance = 0
+	}
+	if rival || end.Time.Sub(first.Time) <= tolerance {
 		return Overlap{}, false
 	}
 	a, _ := older.Span()
@@ -124,24 +134,68 @@ func overlapOf(older, newer *Generation) (Overlap, bool) {
 // OverlapError reports that a restore cannot tell which generation belongs to the real cluster.
 type OverlapError struct {
 	Spans []Span // newest first
+	// Reused is the requested revision if each of the generations has it, but they were not written at
+	// the same time. Otherwise it is 0.
+	Reused int64
 }
 
 func (e *OverlapError) Error() string {
-	var text strings.Builder
-	text.WriteString("two clusters have written to this backup at the same time, such as the real cluster and a copy of its disk, and their data differs:\n")
+	var list strings.Builder
 	for _, s := range e.Spans {
-		fmt.Fprintf(&text, "  %s\n", s)
+		fmt.Fprintf(&list, "  %s\n", s)
 	}
-	text.WriteString("choose one with --generation NAME; the journal of the real cluster's leader names its generation, and --preview shows what each holds. " +
-		"To resolve the conflict permanently, remove the folders of the copy's generations")
-	return text.String()
+	if e.Reused != 0 {
+		return fmt.Sprintf("revision %d was used more than once, because the cluster was recovered or rolled back:\n%s"+
+			"choose one with --generation NAME; --preview shows what each holds", e.Reused, &list)
+	}
+	return fmt.Sprintf("two clusters have written to this backup at the same time, such as the real cluster and a copy of its disk, and their data differs:\n%s"+
+		"choose one with --generation NAME; the journal of the real cluster's leader names its generation, and --preview shows what each holds. "+
+		"To resolve the conflict permanently, remove the folders of the copy's generations", &list)
 }
 
-// CheckOverlaps returns an OverlapError if two clusters wrote to the backup at or before goal.
+// checkReuse returns an OverlapError if several generations have different data at a revision, unless
+// the newest generation is one of them. Nothing at the target shows from which of them the later
+// generations descend.
+func (h *History) checkReuse(ctx context.Context, revision int64) error {
+	e := &OverlapError{Reused: revision}
+	var preferred *Generation
+	superseded := false
+	for i := range h.Generations {
+		g := &h.Generations[i]
+		span, restorable := g.Span()
+		switch {
+		case !restorable:
+		case revision < span.FromRevision || revision > span.ToRevision:
+			superseded = true
+		case !superseded:
+			return nil
+		case preferred == nil:
+			preferred, e.Spans = g, []Span{span}
+		case span.ToRevision > e.Spans[0].FromRevision: // Otherwise the newer generation may simply continue this one.
+			same, err := h.sameRecorder(ctx, g, preferred)
+			if err != nil {
+				return err
+			}
+			if !same {
+				e.Spans = append(e.Spans, span)
+			}
+		}
+	}
+	if len(e.Spans) < 2 {
+		return nil
+	}
+	return e
+}
+
+// CheckOverlaps returns an OverlapError if two clusters wrote to the backup at or before goal, or if
+// goal is an ambiguous revision.
 func (h *History) CheckOverlaps(ctx context.Context, goal PointInTime) error {
 	overlaps, err := h.Overlaps(ctx)
 	overlaps = slices.DeleteFunc(overlaps, func(o Overlap) bool { return !o.precedes(goal) })
-	if err != nil || len(overlaps) == 0 {
+	switch {
+	case err == nil && len(overlaps) == 0 && goal.Revision != 0:
+		return h.checkReuse(ctx, goal.Revision)
+	case err != nil || len(overlaps) == 0:
 		return err
 	}
 	e, later := &OverlapError{}, true

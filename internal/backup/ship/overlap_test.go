@@ -25,9 +25,12 @@ func TestARestoreAsksWhichOfTwoClustersIsMeant(t *testing.T) {
 	p.log(original, 11, backup.Timestamp{Time: minute(1), Index: 15, Revision: 9}, backup.Timestamp{Time: minute(2), Index: 20, Revision: 14})
 	p.snapshot(copied, 16, 10, minute(3))
 	p.log(copied, 17, backup.Timestamp{Time: minute(5), Index: 19, Revision: 12})
-	p.log(original, 21, backup.Timestamp{Time: minute(3).Add(time.Second), Index: 21, Revision: 15})
 	if got, err := p.plan(backup.PointInTime{}); err != nil || got.Snapshot.Generation != copied {
-		t.Fatalf("an old leader that sends a second more: %+v, %v", got, err)
+		t.Fatalf("a cluster that was rolled back: %+v, %v", got, err)
+	}
+	p.log(original, 21, backup.Timestamp{Time: minute(3).Add(time.Second), Index: 21, Revision: 15})
+	if _, err := p.plan(backup.PointInTime{}); !errors.As(err, new(*backup.OverlapError)) {
+		t.Fatalf("a cluster that writes for one more second: %v", err)
 	}
 	p.log(original, 22, backup.Timestamp{Time: minute(6), Index: 30, Revision: 24})
 	asked := func(goal backup.PointInTime, want ...string) {
@@ -59,6 +62,43 @@ func TestARestoreAsksWhichOfTwoClustersIsMeant(t *testing.T) {
 	}
 	p.snapshot(later, 25, 18, minute(10)) // by the remaining writer, which may be the copy
 	asked(backup.PointInTime{}, later, copied, original)
+}
+
+func TestADeposedLeaderMayUploadForAMoment(t *testing.T) {
+	const deposed, successor = "000001-00000000", "000002-00000000"
+	p := newPlanner(t)
+	p.snapshot(deposed, 10, 5, minute(0))
+	p.snapshot(successor, 22, 15, minute(3))
+	p.log(deposed, 11, backup.Timestamp{Time: minute(3).Add(time.Second), Index: 21, Revision: 15})
+	if got, err := p.plan(backup.PointInTime{}); err != nil || got.Snapshot.Generation != successor {
+		t.Fatalf("%+v, %v", got, err)
+	}
+}
+
+// A host is recovered while the other members are idle, and stops before they start a new generation.
+func TestARestoreAsksWhichUseOfARevisionIsMeant(t *testing.T) {
+	const original, recovered, later = "000001-00000000", "000002-00000000", "000003-00000000"
+	p := newPlanner(t)
+	p.snapshot(original, 10, 5, minute(0))
+	p.log(original, 11, backup.Timestamp{Time: minute(1), Index: 20, Revision: 14})
+	p.snapshot(recovered, 16, 10, minute(2))
+	p.log(recovered, 17, backup.Timestamp{Time: minute(3), Index: 19, Revision: 12})
+	if got, err := p.plan(backup.PointInTime{Revision: 11}); err != nil || got.Snapshot.Generation != recovered {
+		t.Fatalf("while the recovered cluster is the latest: %+v, %v", got, err)
+	}
+	p.snapshot(later, 22, 14, minute(4))
+	_, err := p.plan(backup.PointInTime{Revision: 11})
+	if !errors.As(err, new(*backup.OverlapError)) {
+		t.Fatalf("the plan for a reused revision: %v", err)
+	}
+	testkit.Contains(t, err.Error(), "revision 11 was used more than once", original, recovered)
+	for goal, want := range map[backup.PointInTime]string{
+		{}: later, {Revision: 9}: original, {Revision: 13}: original, {Revision: 14}: later, {Revision: 11, Generation: original}: original,
+	} {
+		if got, err := p.plan(goal); err != nil || got.Snapshot.Generation != want {
+			t.Errorf("%+v: %+v, %v; want generation %s", goal, got, err, want)
+		}
+	}
 }
 
 func TestGenerationsOfOneWriterDoNotOverlap(t *testing.T) {
