@@ -69,7 +69,7 @@ func runDefrag(p *program, cmd *cobra.Command, args []string) error {
 	}
 	if failure != nil {
 		// each error was already printed
-		return &cli.Error{Code: cli.ExitError, Hint: s.withEndpoints(left).hint(failure)}
+		return &cli.Error{Code: cli.ExitError, Hint: s.withEndpoints(left).maintenanceHint(failure)}
 	}
 	return nil
 }

@@ -207,7 +207,7 @@ func runEndpointHash(p *program, cmd *cobra.Command, rev int64) error {
 	if err != nil || failure == nil {
 		return err
 	}
-	return s.clusterError(cli.ExitError, failure)
+	return &cli.Error{Code: cli.ExitError, Err: failure, Hint: s.maintenanceHint(failure)}
 }
 
 // printFromEndpoints queries the endpoints sequentially, reports each failure on standard error,

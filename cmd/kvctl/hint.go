@@ -75,6 +75,16 @@ func (s *session) hint(err error) string {
 	return s.hintForTimeout(err, "command-timeout", s.globals.commandTimeout)
 }
 
+// maintenanceHint is like hint, for a request that needs the root role at another member. The
+// certificate of a member's host admits kvctl there, but names no user.
+func (s *session) maintenanceHint(err error) string {
+	if errors.Is(err, rpctypes.ErrUserNotFound) && s.globals.cert == "" {
+		return "only this host's member accepts you as root; run the command without --cluster on each member's host, " +
+			"or use --endpoints and a certificate from \"kvctl client-certificate NAME --role=root\""
+	}
+	return s.hint(err)
+}
+
 // hintForTimeout is like hint, but names flag and its value limit as the timeout that applied.
 func (s *session) hintForTimeout(err error, flag string, limit time.Duration) string {
 	if u := s.spec.Auth; errors.Is(err, rpctypes.ErrUserEmpty) && u != nil && u.Username != "" {

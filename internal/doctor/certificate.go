@@ -91,6 +91,8 @@ func Remaining(end, now time.Time) string {
 		return "-"
 	case left <= 0:
 		return "EXPIRED"
+	case left < time.Hour:
+		return english.Plural(int(left.Minutes()), "minute", "")
 	case left < 48*time.Hour:
 		return english.Plural(int(left.Hours()), "hour", "")
 	}

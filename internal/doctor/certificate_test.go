@@ -44,7 +44,7 @@ func TestCertificatesAreSeenWithoutTrust(t *testing.T) {
 
 func TestHowLongACertificateLasts(t *testing.T) {
 	for left, want := range map[time.Duration]string{
-		0: "EXPIRED", -time.Hour: "EXPIRED", time.Hour: "1 hour", 47*time.Hour + time.Minute: "47 hours", 48 * time.Hour: "2 days", 400 * 24 * time.Hour: "400 days",
+		0: "EXPIRED", -time.Hour: "EXPIRED", 59 * time.Minute: "59 minutes", time.Hour: "1 hour", 47*time.Hour + time.Minute: "47 hours", 48 * time.Hour: "2 days", 400 * 24 * time.Hour: "400 days",
 	} {
 		if got := Remaining(examined.Add(left), examined); got != want {
 			t.Errorf("%v: %q, not %q", left, got, want)
