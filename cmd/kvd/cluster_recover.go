@@ -118,6 +118,13 @@ func recoverySource(t *tool, from, replace string, point *pointInTimeFlags) (s p
 	if err := target.Check(from); err != nil {
 		return s, fmt.Errorf("--from names neither a snapshot file nor a continuous backup: %w", err)
 	}
+	s.Target = from
+	if point.keyFile != "" {
+		s.KeyFile, err = filepath.Abs(point.keyFile)
+		if err != nil {
+			return s, err
+		}
+	}
 	s.Selection = fmt.Sprintf("%q %d %q %q", point.at, point.revision, point.before, point.generation)
 	s.Fetch = func(ctx context.Context, scratch string, running provision.RunningRevision) (provision.Fetched, error) {
 		return fetchBackup(ctx, t, point, from, filepath.Join(scratch, "db"), running, s.Files.Progress)

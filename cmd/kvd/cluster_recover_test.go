@@ -299,6 +299,43 @@ func TestARestoreDoesNotDiscardWritesThatTheBackupLacks(t *testing.T) {
 	one.wantGreeting(t)
 }
 
+func TestAnOldHostJoinsAClusterThatWasRestoredOnANewHost(t *testing.T) {
+	t.Parallel()
+	one, two, fresh := newServiceHost(t, "one"), newServiceHost(t, "two"), newServiceHost(t, "fresh")
+	dir := t.TempDir()
+	source, keyFile := filepath.Join(dir, "backup"), filepath.Join(dir, "key")
+	testkit.Must(t, os.Mkdir(source, 0o700))
+	testkit.Must(t, os.WriteFile(keyFile, []byte(strings.Repeat("5a", 32)), 0o600))
+	for _, h := range []*testHost{one, two} {
+		h.addConfig(t, fmt.Sprintf("backup = [%q]\nbackup-key-file = %q\n", "file://"+source, keyFile))
+	}
+	awaitBackupOfAPut := func(h *testHost, url string) {
+		revision := testkit.Value(h.client(t).Put(limited(t), "greeting", "hello"))(t).Header.Revision
+		testkit.Eventually(t, "the backup has the put", func() bool {
+			history, err := openBackup(t.Context(), url, keyFile)
+			return err == nil && restore.LatestRevision(history) == revision
+		})
+		testkit.Value(restore.NewPlan(t.Context(), testkit.Value(openBackup(t.Context(), url, keyFile))(t), backup.PointInTime{}))(t)
+	}
+	ends(t, two.typed(t, "join", tokenWord.FindString(ends(t, one.typed(t, "create"), 0))), 0)
+	awaitBackupOfAPut(one, "file://"+source)
+	one.service(t, "stop")
+	two.service(t, "stop")
+
+	said := ends(t, fresh.typed(t, "recover", "--yes", "--from=file://"+source, "--backup-key-file="+keyFile), 0, "create a new CA", "encrypt that backup")
+	moved := regexp.MustCompile(`file://\S+-restored-\w+`).FindString(said)
+	awaitBackupOfAPut(fresh, moved)
+	ends(t, two.typed(t, "join", tokenWord.FindString(said), "--yes"), 0, "from before a recovery or restore", "changes to "+moved, "The cluster has 2 members")
+	two.wantGreeting(t)
+	fresh.service(t, "restart")
+	fresh.wantGreeting(t)
+
+	drill := newServiceHost(t, "drill")
+	drill.addConfig(t, "backup = []\n")
+	two.service(t, "stop")
+	ends(t, drill.typed(t, "recover", "--yes", "--from=file://"+source, "--backup-key-file="+keyFile), 0, "make no continuous backup")
+}
+
 func TestARemovedVoterReturnsAsASpare(t *testing.T) {
 	t.Parallel()
 	one, two := newServiceHost(t, "one"), newServiceHost(t, "two")

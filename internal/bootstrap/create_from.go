@@ -25,6 +25,7 @@ var ErrOccupied = errors.New("not empty")
 type Source struct {
 	Database *store.File  // all buckets except the membership are copied
 	Rows     *store.Batch // additional rows; may be nil
+	Former   []member.ID  // members of the old cluster that the new one records as removed
 	// Visit, if not nil, is called for every row before it is copied. An error aborts the restore.
 	Visit func(bucket store.Bucket, key, value []byte) error
 }
@@ -158,6 +159,9 @@ func (b *build) make(ctx context.Context, from Source) error {
 			return err
 		}
 		book.Apply(c, rows)
+	}
+	for _, id := range from.Former {
+		book.Apply(member.Change{Type: raftpb.ConfChangeRemoveNode, ID: id}, rows)
 	}
 	last := uint64(len(b.as.changes))
 	err = from.Database.CopyInto(ctx, filepath.Join(snap, "db"), store.CopyOptions{

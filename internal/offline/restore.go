@@ -26,6 +26,8 @@ type Restore struct {
 	Unverified bool
 	// AnyToken means that the user has not chosen Member.Token.
 	AnyToken bool
+	// Former lists members of the old cluster that the new cluster records as removed.
+	Former []member.ID
 }
 
 // Outcome describes a restored member.
@@ -73,7 +75,7 @@ func (r *Restore) Run(ctx context.Context, o Options) (made Outcome, err error) 
 		return made, err
 	}
 	made.ID, made.Cluster, err = bootstrap.CreateFrom(ctx, as, bootstrap.Source{
-		Database: file, Rows: rows,
+		Database: file, Rows: rows, Former: r.Former,
 		Visit: func(bucket store.Bucket, key, value []byte) error {
 			if bucket == store.Alarm {
 				made.Alarms++

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strings"
 
+	"kvd/internal/backup/target"
 	"kvd/internal/config"
 )
 
@@ -27,17 +28,22 @@ func (j *join) adoptBackup(ctx context.Context, shared map[string]string) error 
 		return err
 	}
 	j.Printf("The backup target changes from %s to the cluster's, %s.", strings.Join(own, ","), theirs)
-	if slices.ContainsFunc(strings.Split(theirs, ","), func(target string) bool { return isNewDirectory(target, own) }) {
+	if slices.ContainsFunc(strings.Split(theirs, ","), func(url string) bool { return isNewDirectory(url, own) }) {
 		j.Printf("Make sure that the service can write to it (ReadWritePaths=).")
 	}
 	return j.config.write(replacedComment, changes...)
 }
 
-// warnOfMissingBackup tells the user how to give this host the cluster's backup targets, if it has none.
-// Adopting them is not safe: without the cluster's backup-key-file, the host would upload plaintext.
+// warnOfMissingBackup warns if only one of this host and the cluster has backup targets. Adopting the
+// cluster's is not safe: without its backup-key-file, the host would upload plaintext.
 func (j *join) warnOfMissingBackup(shared map[string]string) {
-	theirs := shared[backupOption]
-	if theirs == "" || len(j.config.Backup.Targets) > 0 {
+	own, theirs := j.config.Backup.Targets, shared[backupOption]
+	if theirs == "" && len(own) > 0 && j.replacement != nil {
+		j.Printf("\nWarning: this host has a backup target, but the member that admitted it does not. BACKUPS STOP WHILE THAT MEMBER LEADS.\n"+
+			"Set backup to the same value on all hosts, and restart them one at a time. A restored cluster needs a new location,\n"+
+			"because %s belongs to the old cluster.", target.DisplayURL(own[0]))
+	}
+	if theirs == "" || len(own) > 0 {
 		return
 	}
 	j.Printf("\nWarning: the cluster has a continuous backup, but this host does not. BACKUPS STOP WHILE THIS MEMBER LEADS.\n"+
@@ -46,9 +52,9 @@ func (j *join) warnOfMissingBackup(shared map[string]string) {
 		j.config.path, strings.ReplaceAll(theirs, ",", `", "`), j.service.unit)
 }
 
-// isNewDirectory reports whether target is a directory outside all of the old targets.
-func isNewDirectory(target string, old []string) bool {
-	return strings.HasPrefix(target, "file:") && !slices.ContainsFunc(old, func(parent string) bool {
-		return strings.HasPrefix(target+"/", strings.TrimSuffix(parent, "/")+"/")
+// isNewDirectory reports whether url is a directory outside all of the old targets.
+func isNewDirectory(url string, old []string) bool {
+	return strings.HasPrefix(url, "file:") && !slices.ContainsFunc(old, func(parent string) bool {
+		return strings.HasPrefix(url+"/", strings.TrimSuffix(parent, "/")+"/")
 	})
 }

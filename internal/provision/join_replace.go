@@ -63,7 +63,7 @@ func (j *join) whyUnfit(ctx context.Context, p *pki.Preview, sameCA bool) string
 		return j.whyDamaged(ctx)
 	case !j.isSuperseded(ctx, p, sameCA):
 		return ""
-	case p.Standing == pki.StandingRemoved:
+	case p.Standing == pki.StandingRemoved && sameCA:
 		return fmt.Sprintf("member %s has been removed from the cluster", j.data.member)
 	}
 	return "it belongs to the cluster from before a recovery or restore"

@@ -29,7 +29,11 @@ const backupComment = `Changed by "kvd cluster recover": a restored cluster need
 
 // A backupMove changes this host's backup targets to those of a restored cluster. A target belongs to
 // one cluster, so the old targets stay as they are.
-type backupMove struct{ from, to []string }
+type backupMove struct {
+	from, to []string
+	adopted  bool   // this host had no target, so from is the backup that is being restored
+	keyFile  string // the key file to configure with the targets; empty if that option stays as it is
+}
 
 // restoredSuffix matches what newBackupMove appends to a target.
 var restoredSuffix = regexp.MustCompile(`[-/]restored-\d{8}T\d{6}Z$`)
@@ -51,6 +55,22 @@ func newBackupMove(targets []string, now time.Time) backupMove {
 			separator = "/"
 		}
 		m.to = append(m.to, stem+separator+"restored-"+now.UTC().Format("20060102T150405Z")+query)
+	}
+	return m
+}
+
+// planBackup chooses the targets of the restored cluster. A newly installed host has none, so it
+// continues next to the source, and with the source's key.
+func (r *restoration) planBackup(now time.Time) backupMove {
+	source := r.source
+	dir := directoryOf(source.Target)
+	if !r.fresh || r.config.Given(backupOption) || source.Target == "" || dir != "" && unix.Access(dir, unix.W_OK) != nil {
+		return newBackupMove(r.config.Backup.Targets, now)
+	}
+	m := newBackupMove([]string{source.Target}, now)
+	m.adopted = true
+	if r.config.Backup.KeyFile == "" {
+		m.keyFile = source.KeyFile
 	}
 	return m
 }
@@ -96,8 +116,14 @@ func (m backupMove) show(c Printer) {
 	for i, to := range m.to {
 		c.Printf("  - back up the new cluster to %s, and leave %s as it is", target.DisplayURL(to), target.DisplayURL(m.from[i]))
 	}
-	if len(m.to) == 0 {
+	switch {
+	case len(m.to) == 0:
 		c.Printf("  - make no continuous backup of the new cluster, because the option backup is not set")
+	case m.keyFile != "":
+		c.Printf("  - encrypt that backup with %s, which the service must be able to read", m.keyFile)
+	}
+	if m.adopted && directoryOf(m.to[0]) == "" {
+		c.Printf("    (the service needs its own credentials for the bucket; it does not use those of this shell)")
 	}
 }
 
@@ -106,7 +132,7 @@ func (m backupMove) prepare(ctx context.Context, s setup) error {
 	if len(m.to) == 0 {
 		return nil
 	}
-	if _, problems := s.config.Diff([]config.Setting{m.setting()}, config.Overwrite); len(problems) > 0 {
+	if _, problems := s.config.Diff(m.settings(), config.Overwrite); len(problems) > 0 {
 		return errors.Join(problems...)
 	}
 	for i, to := range m.to {
@@ -117,10 +143,13 @@ func (m backupMove) prepare(ctx context.Context, s setup) error {
 	return nil
 }
 
+// isInsideOldTarget reports whether newBackupMove has chosen dir for a target without room beside it.
+func isInsideOldTarget(dir string) bool { return strings.HasPrefix(filepath.Base(dir), "restored-") }
+
 // makeBackupDir creates dir with the owner of old, or for the service's user if old is gone. It leaves
 // a subdirectory of old to the member, and creates nothing on storage that is not mounted.
 func makeBackupDir(ctx context.Context, s service, dir, old string) error {
-	if dir == "" || strings.HasPrefix(filepath.Base(dir), "restored-") {
+	if dir == "" || isInsideOldTarget(dir) {
 		return nil
 	}
 	err := os.Mkdir(dir, datadir.Mode)
@@ -140,8 +169,12 @@ func makeBackupDir(ctx context.Context, s service, dir, old string) error {
 	return nil
 }
 
-func (m backupMove) setting() config.Setting {
-	return config.Setting{Name: backupOption, Value: strings.Join(m.to, ",")}
+func (m backupMove) settings() []config.Setting {
+	all := []config.Setting{{Name: backupOption, Value: strings.Join(m.to, ",")}}
+	if m.keyFile != "" {
+		all = append(all, config.Setting{Name: "backup-key-file", Value: m.keyFile})
+	}
+	return all
 }
 
 // commit lets the service write to the new directories, and changes the setting.
@@ -151,7 +184,10 @@ func (m backupMove) commit(ctx context.Context, s setup) error {
 	}
 	var dirs []string
 	for _, to := range m.to {
-		if dir := directoryOf(to); dir != "" {
+		switch dir := directoryOf(to); {
+		case isInsideOldTarget(dir): // It does not exist until the member has created it.
+			dirs = append(dirs, filepath.Dir(dir))
+		case dir != "":
 			dirs = append(dirs, dir)
 		}
 	}
@@ -160,7 +196,7 @@ func (m backupMove) commit(ctx context.Context, s setup) error {
 			return err
 		}
 	}
-	return s.config.write(backupComment, m.setting())
+	return s.config.write(backupComment, m.settings()...)
 }
 
 // followBackup gives a joining host the backup targets of its cluster, theirs, if "kvd cluster recover"
@@ -171,7 +207,7 @@ func (s setup) followBackup(ctx context.Context, out Printer, theirs []string) (
 	if slices.Equal(m.from, m.to) {
 		return false, nil
 	}
-	out.Printf("The cluster was restored, so this host's backup target changes to %s.", m.setting().Value)
+	out.Printf("The cluster was restored, so this host's backup target changes to %s.", strings.Join(m.to, ","))
 	if err := m.prepare(ctx, s); err != nil {
 		return true, err
 	}

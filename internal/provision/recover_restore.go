@@ -29,6 +29,9 @@ import (
 // Source is the backup or snapshot that "kvd cluster recover --from" restores.
 type Source struct {
 	Name string // its URL or path, for messages
+	// Target and KeyFile are the full URL and the key file of a continuous backup. They are empty for a
+	// snapshot file.
+	Target, KeyFile string
 	// Selection distinguishes the states that Name can refer to, such as points in time.
 	Selection string
 	// Fetch returns a database whose digests it has verified. It may build the database in the
@@ -109,6 +112,8 @@ func (r *restoration) planSettings() error {
 	return r.planAddress()
 }
 
+func (r *restoration) createsCA() bool { return r.fresh && !r.data.has(pki.KeysFile) }
+
 // checkOldCluster asks the known members, and those in the source. It returns an error if a cluster
 // is serving, unless the user has named it and the local member can shut it down.
 func (r *restoration) checkOldCluster(ctx context.Context, inSource []member.Member) error {
@@ -150,7 +155,7 @@ func (r *restoration) run(ctx context.Context) error {
 		if err := r.checkNothingNewer(ctx, fetched); err != nil {
 			return err
 		}
-		r.backup = newBackupMove(r.config.Backup.Targets, time.Now())
+		r.backup = r.planBackup(time.Now())
 		r.showPlan(ctx, contents)
 		if err := r.Confirm(); err != nil {
 			return err
@@ -209,7 +214,7 @@ func (r *restoration) showPlan(ctx context.Context, contents offline.Contents) {
 		r.Printf("  - stop the service, and move this host's data aside to %s…", filepath.Join(r.data.path, bootstrap.AsidePrefix))
 	}
 	r.Printf("  - restore revision %d as a new single-member cluster, and start the service", contents.Revision)
-	if r.fresh && !r.data.has(pki.KeysFile) {
+	if r.createsCA() {
 		r.Printf("  - create a new CA, so that clients need new certificates")
 	}
 	r.backup.show(r)
@@ -254,6 +259,12 @@ func (r *restoration) highestRevision(ctx context.Context) (highest int64) {
 // replace puts the restored member in place of the old one. The settings are written first, so that
 // a start after an interruption neither bootstraps an empty cluster nor uses the old backup target.
 func (r *restoration) replace(ctx context.Context, path string, contents offline.Contents) error {
+	var former []member.ID
+	if r.createsCA() { // Only their IDs can then show the old hosts that the new cluster succeeds theirs.
+		for _, m := range contents.Members {
+			former = append(former, m.ID)
+		}
+	}
 	if err := r.writeSettings(ctx); err != nil {
 		return err
 	}
@@ -267,7 +278,7 @@ func (r *restoration) replace(ctx context.Context, path string, contents offline
 	as, urls := r.data.layout, config.URLStrings(c.Advertise.Peer)
 	as.Name, as.Advertised, as.Cluster = c.Member.Name, urls, []bootstrap.Seed{{Name: c.Member.Name, PeerURLs: urls}}
 	as.Token, as.KeepOtherFiles = "kvd-"+rand.Text(), true
-	made, err := (&offline.Restore{Snapshot: path, Member: as, Bump: bump, Unverified: true}).Run(ctx, r.source.Files)
+	made, err := (&offline.Restore{Snapshot: path, Member: as, Bump: bump, Unverified: true, Former: former}).Run(ctx, r.source.Files)
 	if err != nil {
 		return err
 	}

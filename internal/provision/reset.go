@@ -25,6 +25,7 @@ type reset struct {
 	setup
 	content string         // describes the member's data to the user; empty if there is none
 	others  []string       // the members that may still count this one toward quorum
+	copied  bool           // another host serves at the member's address, so this one may be its clone
 	removed []string       // the configuration lines to remove
 	after   *config.Config // the configuration without those lines
 }
@@ -95,8 +96,9 @@ func newReset(ctx context.Context, s setup) (*reset, error) {
 	}
 	r.content = "the member's data"
 	all := s.knownMembers(ctx)
-	// Otherwise the member has been removed from its cluster.
-	if slices.ContainsFunc(all, func(m member.Member) bool { return m.ID == s.data.member }) {
+	r.copied = lostAddress(s.config.Config) && acceptsAny(config.URLStrings(s.config.Advertise.Peer)...)
+	// The cluster counts neither on a copy nor on a member that it has removed.
+	if !r.copied && slices.ContainsFunc(all, func(m member.Member) bool { return m.ID == s.data.member }) {
 		for _, m := range all {
 			if m.ID != s.data.member {
 				r.others = append(r.others, m.Name)
@@ -110,7 +112,7 @@ func newReset(ctx context.Context, s setup) (*reset, error) {
 		return nil, errors.New("the local member is running but did not return its member list; to reset it anyway, stop it first")
 	case len(r.others) > 0:
 		return nil, fmt.Errorf("the local member is still in a cluster with %s; run \"kvctl member remove %s\" first; "+
-			"if that cluster has lost its quorum, or this host is a copy of another, stop kvd here instead and run this command again", strings.Join(r.others, ", "), s.data.member)
+			"if that cluster has lost its quorum, stop kvd here instead and run this command again", strings.Join(r.others, ", "), s.data.member)
 	case s.options.NoStart:
 		return nil, errors.New("the local member is running; stop it before its data is moved aside")
 	}
@@ -141,6 +143,9 @@ func (r *reset) show() {
 	}
 	if len(r.removed) > 0 {
 		r.Printf("  - remove these lines from %s:\n      %s", r.options.ConfigFile, strings.Join(r.removed, "\n      "))
+	}
+	if r.copied {
+		r.Printf("Another host serves at this member's address, %s, so this host appears to be its copy. Do not remove that member.", configuredAddress(r.config.Config))
 	}
 	if len(r.others) > 0 {
 		r.Printf("Warning: this member may still be in the member list of %s. Unless you have already done so, run\n\"kvctl member remove %s\" there.", strings.Join(r.others, ", "), r.data.member)

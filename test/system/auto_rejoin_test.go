@@ -45,4 +45,18 @@ func TestMembersReplaceThemselvesInTheSandbox(t *testing.T) {
 	hosts.step("damaged data is set aside", func() {
 		replaces(three, "truncate -s 5000 /var/lib/kvd/member/snap/db", "the old data is in /var/lib/kvd/member.bad-")
 	})
+	hosts.step("a running copy of a host is reset without harm to the original", func() {
+		copied := newHostIn(two.t, "copy", net.Join("copy", "host0", "10.78.0.4"))
+		copied.installAndRun("systemctl stop kvd")
+		three.run("systemctl stop kvd")
+		files := testkit.Value(three.command(two.t.Context(), "tar -C / -c etc/kvd var/lib/kvd").Output())(two.t)
+		three.run("systemctl start kvd")
+		copied.write("/root/files.tar", string(files))
+		copied.run("tar -C / -xf /root/files.tar && systemctl start --no-block kvd")
+		copied.waitFor("kvctl status", "is still running at")
+		if out := copied.expect("kvd cluster reset --yes", "appears to be its copy", "no longer in a cluster"); mentions(out, "member remove") {
+			two.t.Errorf("the command advises removing the original:\n%s", out)
+		}
+		three.expect("kvctl put original serves", "OK")
+	})
 }
