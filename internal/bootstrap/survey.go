@@ -83,6 +83,9 @@ func (s survey) checkNeverRan(ctx context.Context, seeds []Seed, as *identity) e
 		if err := CheckNew(url, r, as.self, s.advertised); err != nil {
 			return err
 		}
+		if err := s.checkNotLeftBehind(url, r, as); err != nil {
+			return err
+		}
 		if r.Cluster == as.cluster {
 			if err := s.checkPeerVersion(ctx, url); err != nil {
 				return err
@@ -90,6 +93,26 @@ func (s survey) checkNeverRan(ctx context.Context, seeds []Seed, as *identity) e
 		}
 		return s.checkOtherCluster(url, r, as.cluster, as.self)
 	})
+}
+
+// checkNotLeftBehind returns an error if the cluster that this member would bootstrap has continued
+// without it. Two such members would be a quorum, and would serve an empty database beside the real one.
+func (s survey) checkNotLeftBehind(url string, r member.Report, as *identity) error {
+	_, listed := r.Member(as.self)
+	_, there := r.At(s.advertised)
+	var found string
+	switch {
+	case listed || !slices.ContainsFunc(r.Members, member.Member.HasRun):
+		return nil
+	case r.Cluster == as.cluster:
+		found = "has removed this member"
+	case !there && r.History.Restored() && r.HasToken(s.token):
+		found = "was restored without this member"
+	default:
+		return nil
+	}
+	return fmt.Errorf("%w: this member has no data and would bootstrap a second cluster, because cluster %s is running at %s and %s; "+
+		"to join it, run \"kvd member rejoin\"; to replace it with an empty cluster, first stop kvd there and move its data aside", ErrCluster, r.Cluster, url, found)
 }
 
 // CheckNew returns an error if the report from the member at url shows that an initial member must

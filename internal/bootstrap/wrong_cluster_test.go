@@ -97,6 +97,25 @@ func TestAnEmptyFounderIsRefusedWhereAnotherWasRestored(t *testing.T) {
 	refused(t, o, ErrCluster, at3+" was restored at revision 1000000004", "restore the same one here, too")
 }
 
+func TestAnEmptyMemberDoesNotBootstrapBesideAClusterThatContinuedWithoutIt(t *testing.T) {
+	o := founder(t.TempDir(), "m1")
+	first := testkit.Value(Open(t.Context(), o))(t)
+	testkit.Must(t, first.Close())
+	survivor := another()
+	survivor.members[at3] = survivor.members[at3][2:]
+	o.DataDir, o.Peers = t.TempDir(), survivor
+
+	survivor.cluster = first.Cluster
+	refused(t, o, ErrCluster, at3+" and has removed this member", "kvd member rejoin")
+
+	survivor.cluster, survivor.token = 42, member.TokenDigest(o.Token)
+	survivor.history.Origin = member.Position{Index: 1, Revision: 1_000_000_004}
+	refused(t, o, ErrCluster, at3+" and was restored without this member", "kvd member rejoin")
+
+	o.Token = "another"
+	testkit.Must(t, testkit.Value(Open(t.Context(), o))(t).Close())
+}
+
 func TestFoundersThatRestartGoOnWithTheirCluster(t *testing.T) {
 	for _, existing := range []bool{false, true} { // Many operators set this after the first start.
 		o := founder(t.TempDir(), "m1")
