@@ -44,7 +44,7 @@ func watchForceOption(ctx context.Context, c *config.Config, log *slog.Logger) {
 // standingOf returns the handler that describes a member to "kvd cluster recover".
 func standingOf(r *replica.Replica, log *wal.Log, c *config.Config) func() peer.Standing {
 	return func() peer.Standing {
-		s := peer.Standing{HasLeader: r.Status().Leader != 0, Backup: c.Backup.Targets}
+		s := peer.Standing{HasLeader: r.Status().Leader != 0, Backup: c.Backup.Targets, EncryptsBackup: c.Backup.KeyFile != ""}
 		// These fail only if a leader truncates the log in between. The position is then irrelevant,
 		// because the cluster has quorum.
 		s.Log.Index, _ = log.LastIndex()

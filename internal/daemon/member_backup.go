@@ -31,7 +31,7 @@ func (m *memberRole) newBackup() (*ship.Sender, error) {
 	sender, err := ship.New(c.Targets, ship.Options{
 		Keys: keys, KeyFile: c.KeyFile, Retention: ship.Retention{All: int(c.KeepAll), Daily: int(c.KeepDaily)}, Verify: m.backupVerifier(),
 		MinLeaseTTL: machine.MinLeaseTTL, MaxLearners: machine.MaxLearners, Recovered: m.opened.Forced(),
-	}, ship.Dependencies{Replica: m.replica, Log: m.opened.Log, Cluster: m.opened.Cluster, Logger: m.logger, Registry: m.registry})
+	}, ship.Dependencies{Replica: m.replica, Log: m.opened.Log, Cluster: m.opened.Cluster, Logger: m.logger, Registry: m.registry, CheckUnencrypted: m.checkNoPeerEncrypts})
 	if err != nil {
 		return nil, &ConfigError{err}
 	}
@@ -43,6 +43,23 @@ func (m *memberRole) newBackup() (*ship.Sender, error) {
 		return sender.Delivered()
 	})
 	return sender, nil
+}
+
+// checkNoPeerEncrypts returns an error if a connected member has backup-key-file. This member has then
+// probably been set up without it by mistake, and must not upload the data unencrypted.
+func (m *memberRole) checkNoPeerEncrypts(ctx context.Context) error {
+	for _, other := range m.replica.View().Members.Members() {
+		if other.ID == m.opened.ID || m.transport.ActiveSince(other.ID).IsZero() {
+			continue
+		}
+		for _, url := range other.PeerURLs {
+			standing, _ := m.transport.Client().Standing(ctx, url) // zero on error, as for etcd
+			if standing.EncryptsBackup {
+				return fmt.Errorf("member %s encrypts the backup, but this member has no backup-key-file; set that option on all members or on none", other.Name)
+			}
+		}
+	}
+	return nil
 }
 
 // backupSpare is the free disk space below which the member stops retaining WAL segments for the

@@ -24,12 +24,14 @@ func (e LogEnd) Compare(other LogEnd) int {
 
 func (e LogEnd) String() string { return fmt.Sprintf("entry %d of term %d", e.Index, e.Term) }
 
-// Standing is what the recovery commands need to know about a running member, in addition to its
+// Standing is what the recovery commands and the backup need to know about a running member, in addition to its
 // member list. A member returns it even if it has no quorum.
 type Standing struct {
 	HasLeader bool     `json:"has-leader"`
 	Log       LogEnd   `json:"log"`
 	Backup    []string `json:"backup,omitempty"` // the member's backup targets
+	// EncryptsBackup is true if the member has the option backup-key-file.
+	EncryptsBackup bool `json:"encrypts-backup,omitempty"`
 }
 
 func (q *queries) standing(w http.ResponseWriter, r *http.Request) {

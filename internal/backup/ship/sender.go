@@ -283,6 +283,11 @@ func (s *stream) startSession(ctx context.Context, term uint64) (err error) {
 			return err
 		}
 	}
+	if len(s.archive.Keys) == 0 && s.member.CheckUnencrypted != nil {
+		if err := s.member.CheckUnencrypted(ctx); err != nil {
+			return err
+		}
+	}
 	if err := s.claim(ctx); err != nil {
 		return err
 	}

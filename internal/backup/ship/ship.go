@@ -72,6 +72,9 @@ type Dependencies struct {
 	Cluster  member.ClusterID
 	Logger   *slog.Logger
 	Registry prometheus.Registerer // nil disables metrics
+	// CheckUnencrypted, if not nil, is called before each session without a key. An error stalls the
+	// backup.
+	CheckUnencrypted func(context.Context) error
 }
 
 // memberTimeout limits each request to the member. Targets apply their own timeouts.
