@@ -330,10 +330,31 @@ func TestAnOldHostJoinsAClusterThatWasRestoredOnANewHost(t *testing.T) {
 	fresh.service(t, "restart")
 	fresh.wantGreeting(t)
 
+	fresh.service(t, "stop")
+	two.service(t, "stop")
+	ends(t, two.typed(t, "recover", "--yes", "--from=file://"+source, "--backup-key-file="+keyFile), 1, "from before an earlier restore", "use --from "+moved)
+
 	drill := newServiceHost(t, "drill")
 	drill.addConfig(t, "backup = []\n")
-	two.service(t, "stop")
 	ends(t, drill.typed(t, "recover", "--yes", "--from=file://"+source, "--backup-key-file="+keyFile), 0, "make no continuous backup")
+}
+
+func TestALeaderWithoutTheKeyDoesNotUploadUnencryptedData(t *testing.T) {
+	t.Parallel()
+	one, two := newServiceHost(t, "one"), newServiceHost(t, "two")
+	dir, keyFile := t.TempDir(), filepath.Join(t.TempDir(), "key")
+	testkit.Must(t, os.WriteFile(keyFile, []byte(strings.Repeat("5a", 32)), 0o600))
+	one.addConfig(t, fmt.Sprintf("backup = [%q]\nbackup-key-file = %q\n", "file://"+dir, keyFile))
+	two.addConfig(t, fmt.Sprintf("backup = [%q]\n", "file://"+dir))
+	ends(t, two.typed(t, "join", tokenWord.FindString(ends(t, one.typed(t, "create"), 0))), 0)
+	testkit.Value(one.client(t).MoveLeader(limited(t), two.memberID(t)))(t)
+	log := filepath.Join(two.dir, "log")
+	testkit.Eventually(t, "the backup stalls", func() bool {
+		return strings.Contains(testkit.Read(t, log), "member one encrypts the backup, but this member has no backup-key-file")
+	})
+	if strings.Contains(testkit.Read(t, log), "this member is uploading the backup") {
+		t.Error("the member has uploaded without the key")
+	}
 }
 
 func TestARemovedVoterReturnsAsASpare(t *testing.T) {

@@ -54,7 +54,7 @@ func (all sightings) checkMayLeave(l localState, next []member.Member) error {
 	return fmt.Errorf("nothing was changed: this host's member belongs to cluster %s, which is still running on %s, and which has quorum with this member\n"+
 		"to keep that cluster, join the other hosts to it instead\n"+
 		"to move only this host, first run \"kvctl member remove %s\" in that cluster\n"+
-		"to give that cluster up, run \"systemctl stop kvd.socket kvd-peer.socket kvd\" on its other hosts, and then run this command again",
+		"to give that cluster up, stop its other members (with kvd, \"systemctl stop kvd.socket kvd-peer.socket kvd\"), and then run this command again",
 		l.cluster, describeMembers(names), l.id)
 }
 

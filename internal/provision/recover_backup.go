@@ -31,8 +31,11 @@ const backupComment = `Changed by "kvd cluster recover": a restored cluster need
 // one cluster, so the old targets stay as they are.
 type backupMove struct {
 	from, to []string
-	adopted  bool   // this host had no target, so from is the backup that is being restored
-	keyFile  string // the key file to configure with the targets; empty if that option stays as it is
+
+	// These are set only if the host had no target, so that from is the backup that is being restored.
+	adopted     bool
+	keyFile     string // the key file to configure; empty if that option stays as it is
+	unencrypted bool
 }
 
 // restoredSuffix matches what newBackupMove appends to a target.
@@ -70,7 +73,7 @@ func (r *restoration) planBackup(now time.Time) backupMove {
 	m := newBackupMove([]string{source.Target}, now)
 	m.adopted = true
 	if r.config.Backup.KeyFile == "" {
-		m.keyFile = source.KeyFile
+		m.keyFile, m.unencrypted = source.KeyFile, source.KeyFile == ""
 	}
 	return m
 }
@@ -121,6 +124,8 @@ func (m backupMove) show(c Printer) {
 		c.Printf("  - make no continuous backup of the new cluster, because the option backup is not set")
 	case m.keyFile != "":
 		c.Printf("  - encrypt that backup with %s, which the service must be able to read", m.keyFile)
+	case m.unencrypted:
+		c.Printf("  - leave that backup unencrypted, like the source")
 	}
 	if m.adopted && directoryOf(m.to[0]) == "" {
 		c.Printf("    (the service needs its own credentials for the bucket; it does not use those of this shell)")

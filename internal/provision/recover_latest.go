@@ -30,15 +30,22 @@ func (r *restoration) runningRevision(ctx context.Context, cluster string) (int6
 	return r.member.revision(ctx)
 }
 
-// checkNothingNewer returns an error if the backup's cluster has lost quorum, and this host or a running
-// member has newer data than the backup.
+// checkNothingNewer returns an error if the backup's cluster has lost quorum, and there is newer data
+// than the backup: on this host, on a running member, or in the backup of a later restore.
 func (r *restoration) checkNothingNewer(ctx context.Context, backup Fetched) error {
 	if r.retire || backup.LatestRevision == 0 {
 		return nil
 	}
+	if newer := r.newerBackup(ctx); newer != "" && r.source.Replace == 0 {
+		return fmt.Errorf(`nothing was changed: %s is from before an earlier restore, and the writes since then are in %s; `+
+			`to keep them, use --from %[2]s; to go back to the older backup, add --revision %d`, r.source.Name, newer, backup.LatestRevision)
+	}
 	host, newest := "this host", r.localRevision(ctx, backup.Cluster)
 	for _, s := range r.others {
-		if revision := s.report.History.Applied.Revision; s.err == nil && s.report.Cluster.String() == backup.Cluster && revision > newest {
+		if s.err != nil || s.report.Cluster.String() != backup.Cluster {
+			continue
+		}
+		if revision := r.revisionOf(ctx, s); revision > newest {
 			host, newest = s.String(), revision
 		}
 	}
@@ -47,6 +54,28 @@ func (r *restoration) checkNothingNewer(ctx context.Context, backup Fetched) err
 	}
 	return fmt.Errorf(`nothing was changed: the backup ends at revision %d, but %s has the cluster's data up to revision %d; `+
 		`to keep that data, run "kvd cluster recover" there without --from; to use the backup as it is, add --revision %[1]d`, backup.LatestRevision, host, newest)
+}
+
+// newerBackup returns the target to which this host has backed up since an earlier restore of the
+// source, or "" if there is none.
+func (r *restoration) newerBackup(ctx context.Context) string {
+	newer := newerTarget(r.source.Name, r.config.Backup.Targets)
+	if newer == "" || !mayHoldBackup(ctx, newer) {
+		return ""
+	}
+	return newer
+}
+
+// revisionOf returns the revision of a running member, or 0 if it does not tell. etcd and kvd up to 1.4
+// reveal it on the peer port only together with a hash.
+func (s setup) revisionOf(ctx context.Context, other sighting) int64 {
+	if revision := other.report.History.Applied.Revision; revision != 0 {
+		return revision
+	}
+	client := s.newPeerClient()
+	defer client.Close()
+	hash, _ := client.HashKV(ctx, other.PeerURLs, other.report.Cluster, 0) // zero on error
+	return hash.Revision
 }
 
 // localRevision returns the revision of this host's data, or 0 unless it is intact and belongs to the

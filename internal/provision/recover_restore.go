@@ -219,7 +219,7 @@ func (r *restoration) showPlan(ctx context.Context, contents offline.Contents) {
 	}
 	r.backup.show(r)
 	r.Printf("All writes after revision %d are lost, including changes to users and roles.", contents.Revision)
-	if newer := newerTarget(r.source.Name, r.config.Backup.Targets); newer != "" && mayHoldBackup(ctx, newer) {
+	if newer := r.newerBackup(ctx); newer != "" {
 		r.Printf("Warning: %s is from before an earlier restore. This host now backs up to %s.\nTo keep the writes since that restore, cancel and run \"kvd cluster recover --from %[2]s\".", r.source.Name, newer)
 	}
 	r.showChanges()

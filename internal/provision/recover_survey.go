@@ -146,12 +146,18 @@ func (s setup) configuredMembers() (all []member.Member) {
 	return all
 }
 
-// probe asks the members concurrently, through their peer ports.
-func (s setup) probe(ctx context.Context, members []member.Member) sightings {
+// newPeerClient returns a client for other members' peer ports, which the caller must close.
+func (s setup) newPeerClient() *peer.Client {
 	client, err := daemon.NewPeerClient(s.config.Config)
 	if err != nil { // The certificates are lost, but an open port still shows that a member runs.
-		client = peer.NewClient(peer.ClientOptions{})
+		return peer.NewClient(peer.ClientOptions{})
 	}
+	return client
+}
+
+// probe asks the members concurrently, through their peer ports.
+func (s setup) probe(ctx context.Context, members []member.Member) sightings {
+	client := s.newPeerClient()
 	defer client.Close()
 	all := make(sightings, len(members))
 	var asking sync.WaitGroup

@@ -90,6 +90,7 @@ func (r *rejoin) plan(ctx context.Context, id member.ClusterID, all []member.Mem
 func (r *rejoin) wasLearner(p rejoinPlan, all []member.Member) bool {
 	earlier, _ := bootstrap.ReadRejoin(r.dataDir) // nil on error
 	stored := slices.IndexFunc(r.old.Members, func(m member.Member) bool { return m.ID == p.self.ID })
+	voters := len(otherVoters(all, nil))
 	switch {
 	case p.old != nil:
 		return p.old.Learner
@@ -97,11 +98,11 @@ func (r *rejoin) wasLearner(p rejoinPlan, all []member.Member) bool {
 		return false
 	case earlier != nil && (earlier.Promote || p.added != nil && p.added.ID == earlier.Member):
 		return !earlier.Promote
-	case stored >= 0:
+	case stored >= 0 && (r.old.Members[stored].Learner || voters == 1): // A recovered cluster needs its voters back.
 		return r.old.Members[stored].Learner
 	}
 	// A promoted spare still has the option. Its removal leaves an even number of voters.
-	return r.spare && len(otherVoters(all, nil))%2 == 1
+	return r.spare && voters%2 == 1
 }
 
 // isForeign reports whether the local data belongs to another cluster than the given one. Hosts that

@@ -515,6 +515,17 @@ func TestAHostFromBeforeItsReplacementReplacesItsSuccessor(t *testing.T) {
 	s.wantRejoined("remove 77", "add learner abc")
 }
 
+// Autopilot has replaced the member, whose data still lists it as a voter.
+func TestAReplacedVoterRejoinsAsASpare(t *testing.T) {
+	s := newRejoinFixture(t)
+	s.fakeCluster.all[2] = member.Member{ID: 4, Name: "n4", PeerURLs: []string{"http://10.0.0.4:2380"}}
+	s.adjust = func(r *rejoin) { r.spare = true }
+	testkit.Must(t, s.run())
+	if next := testkit.Value(bootstrap.ReadRejoin(s.options.DataDir))(t); next.Promote {
+		t.Error("the spare is to be promoted to a fourth voter")
+	}
+}
+
 func TestAnInterruptedRejoinKeepsTheRoleOfASpare(t *testing.T) {
 	for _, c := range []struct {
 		name     string

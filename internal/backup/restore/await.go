@@ -26,7 +26,7 @@ func LatestRevision(h *backup.History) (revision int64) {
 	var newest backup.Span
 	for _, g := range h.Generations {
 		span, restorable := g.Span()
-		if restorable && (revision == 0 || span.To.After(newest.To) && span.ToRevision > revision) {
+		if restorable && (revision == 0 || span.To.After(newest.From) && span.ToRevision > revision) {
 			newest, revision = span, span.ToRevision
 		}
 	}

@@ -20,4 +20,8 @@ func TestABackupEndsWithItsNewestRestorableGeneration(t *testing.T) {
 	if got := LatestRevision(h); got != 20 {
 		t.Errorf("with an earlier generation that has continued, the backup ends at revision %d, want 20", got)
 	}
+	h.Generations[1].Segments = []backup.Object{{Last: 1, Revision: 8, Time: time.Now().Add(time.Second)}}
+	if got := LatestRevision(h); got != 20 {
+		t.Errorf("while both generations continue, the backup ends at revision %d, want 20", got)
+	}
 }
