@@ -67,22 +67,37 @@ func (r *rejoin) plan(ctx context.Context, id member.ClusterID, all []member.Mem
 		p.learner = !r.options.Voter || !r.haveQuorum(ctx, id, voters, len(voters)+1)
 		p.promote = p.learner
 	}
-	// Spares are exempt from the limit only if all members run autopilot.
-	hasLearner := slices.ContainsFunc(all, func(m member.Member) bool { return m.Learner })
-	exempt := r.autopilot && hasLearner && !slices.ContainsFunc(all, func(m member.Member) bool {
-		return (p.old == nil || m.ID != p.old.ID) && r.cluster.lacksAutopilot(ctx, id, m)
-	})
-	others := 0
-	for i := range all {
-		if all[i].Learner && &all[i] != p.old && (!exempt || !r.cluster.isSpare(ctx, all[i])) {
-			others++
-		}
+	if p.added != nil || !p.learner {
+		return p, nil
 	}
 	// Fail now, or the member would be removed and could not be added again.
-	if p.added == nil && p.learner && others >= r.maxLearners {
-		return p, withAdvice(rpctypes.ErrTooManyLearners)
+	return p, r.checkLearnerLimit(ctx, id, slices.DeleteFunc(slices.Clone(all), func(m member.Member) bool { return p.old != nil && m.ID == p.old.ID }))
+}
+
+// checkLearnerLimit returns an error if the other members would reject one more learner. Spares are
+// exempt from the limit only if all members run autopilot.
+func (r *rejoin) checkLearnerLimit(ctx context.Context, id member.ClusterID, others []member.Member) error {
+	learners, spares := 0, 0
+	for _, m := range others {
+		switch {
+		case m.Learner && r.autopilot && r.cluster.isSpare(ctx, m):
+			spares++
+		case m.Learner:
+			learners++
+		}
 	}
-	return p, nil
+	if learners >= r.maxLearners {
+		return withAdvice(rpctypes.ErrTooManyLearners)
+	}
+	if learners+spares < r.maxLearners {
+		return nil
+	}
+	lacking := slices.DeleteFunc(slices.Clone(others), func(m member.Member) bool { return !r.cluster.lacksAutopilot(ctx, id, m) })
+	if len(lacking) == 0 {
+		return nil
+	}
+	return fmt.Errorf("nothing was changed: the cluster has no room for another learner, because spares count toward max-learners while a member runs without autopilot (%s); "+
+		"remove a spare first, or, if at least two other voters are running, add this member with --voter", describeMembers(lacking))
 }
 
 // wasLearner reports whether the member to replace is a learner. If an interrupted run has already

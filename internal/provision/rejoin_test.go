@@ -334,7 +334,7 @@ func TestItRefusesWhatWouldHurt(t *testing.T) {
 		{"a spare beside an older member", func(s *rejoinFixture) {
 			s.fakeCluster.all[0].Learner, s.fakeCluster.spare, s.fakeCluster.legacy = true, 1, 2
 			s.adjust = func(r *rejoin) { r.autopilot = true }
-		}, "with --voter"},
+		}, "runs without autopilot (n2 at"},
 	} {
 		s := newRejoinFixture(t)
 		c.change(s)
