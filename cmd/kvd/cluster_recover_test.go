@@ -7,6 +7,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -54,6 +55,37 @@ func TestRecoverAfterQuorumLoss(t *testing.T) {
 	ends(t, three.typed(t, "join", token), 0, "The cluster has 2 members")
 	three.wantGreeting(t)
 	ends(t, two.typed(t, "recover", "--yes"), 78, "nothing was changed")
+}
+
+// The other survivor cannot hear of its removal from a member with a new CA.
+func TestARecoveryWithoutTheCAKeysEndsTheOtherSurvivors(t *testing.T) {
+	t.Parallel()
+	hosts := []*testHost{newServiceHost(t, "one"), newServiceHost(t, "two"), newServiceHost(t, "three"), newServiceHost(t, "four")}
+	for _, h := range hosts[1:] {
+		ends(t, h.typed(t, "join", tokenWord.FindString(ends(t, hosts[0].typed(t, "create"), 0))), 0)
+	}
+	var survivors []*testHost
+	testkit.Eventually(t, "two signers", func() bool {
+		survivors = slices.DeleteFunc(slices.Clone(hosts), func(h *testHost) bool { return h.has(pki.KeysFile)() })
+		return len(survivors) == 2
+	})
+	for _, h := range hosts {
+		if !slices.Contains(survivors, h) {
+			h.service(t, "stop")
+		}
+	}
+	// If the other survivor has the newer log, the command names it.
+	said, err := survivors[0].typed(t, "recover", "--yes").CombinedOutput()
+	if strings.Contains(string(said), "the best survivor is") {
+		slices.Reverse(survivors)
+		said, err = survivors[0].typed(t, "recover", "--yes").CombinedOutput()
+	}
+	testkit.Must(t, err)
+	testkit.Contains(t, string(said), "a new CA will be created", "kvd cluster join kvd1-")
+	if conn, err := net.Dial("tcp", net.JoinHostPort(survivors[1].address, survivors[1].peerPort)); err == nil {
+		conn.Close()
+		t.Errorf("the other survivor is still running:\n%s", said)
+	}
 }
 
 func TestRecoverFromASnapshot(t *testing.T) {

@@ -8,10 +8,12 @@ import (
 	"net/url"
 	"slices"
 	"strings"
+	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/internal/bootstrap"
+	"kvd/internal/clock"
 	"kvd/internal/config"
 	"kvd/internal/member"
 	"kvd/internal/peer"
@@ -124,7 +126,7 @@ func (r *recovery) checkSurvivor(ctx context.Context) error {
 			`if a member cannot work, stop it and run this command on the host of an intact one`, r.service.unit)
 	}
 	if s, found := r.others.best(l.cluster, l.log); found {
-		return fmt.Errorf(`nothing was changed: the best survivor is %s, which has entries that this member lacks (its log ends at %s); run "kvd cluster recover" on that host`, s, l.log)
+		return fmt.Errorf(`nothing was changed: the best survivor is %s, which has entries that this member lacks (its log ends at %s); run "kvd cluster recover" on that host%s`, s, l.log, s.etcdAdvice())
 	}
 	return nil
 }
@@ -161,7 +163,7 @@ func (r *recovery) run(ctx context.Context) error {
 			return err
 		}
 	}
-	return r.finish(ctx)
+	return r.finish(ctx, r.others.runningIn(r.local.cluster))
 }
 
 func (r *recovery) showPlan(ctx context.Context) {
@@ -237,8 +239,9 @@ func (r *recovery) commitSettings() error {
 }
 
 // finish starts the only member of the cluster, and prints the command for the other hosts. Each of
-// its steps does nothing if an earlier run has completed it.
-func (r *recovery) finish(ctx context.Context) error {
+// its steps does nothing if an earlier run has completed it. survivors are the running members that the
+// start removes.
+func (r *recovery) finish(ctx context.Context, survivors []member.Member) error {
 	if r.options.NoStart && !r.local.running {
 		r.askForStart()
 		return nil
@@ -246,6 +249,7 @@ func (r *recovery) finish(ctx context.Context) error {
 	if err := r.serve(ctx); err != nil {
 		return withRepeatHint(err)
 	}
+	r.awaitExit(ctx, survivors)
 	command, err := r.joinCommand(ctx)
 	if err != nil {
 		return withRepeatHint(err)
@@ -254,6 +258,29 @@ func (r *recovery) finish(ctx context.Context) error {
 		r.Printf("This host now serves the cluster as its only member. Run this on each other host, one at a time:\n\n  %s\n", command)
 	}
 	return nil
+}
+
+// exitTimeout is how long a removed member may take to notice its removal and exit.
+const exitTimeout = 15 * time.Second
+
+// awaitExit waits until the removed members have exited, and warns of those that have not. They learn
+// of their removal from this member, which they cannot do once it has a new CA. If they kept running,
+// they could give quorum to failed hosts that return.
+func (r *recovery) awaitExit(ctx context.Context, removed []member.Member) {
+	if len(removed) == 0 {
+		return
+	}
+	r.Printf("Waiting for the removed members to exit.")
+	for deadline := time.Now().Add(exitTimeout); ; {
+		removed = r.probe(ctx, removed).runningIn(r.local.cluster)
+		if len(removed) == 0 {
+			return
+		}
+		if time.Now().After(deadline) || clock.Sleep(ctx, joinPollInterval) != nil {
+			r.Printf("Warning: these removed members are still running: %s.\nStop or rejoin them before any failed host starts again, or they may form a second cluster.", describeMembers(removed))
+			return
+		}
+	}
 }
 
 // serve starts the member, and repairs what the membership and the alarms say about the past.

@@ -40,20 +40,20 @@ func (r *restoration) checkNothingNewer(ctx context.Context, backup Fetched) err
 		return fmt.Errorf(`nothing was changed: %s is from before an earlier restore, and the writes since then are in %s; `+
 			`to keep them, use --from %[2]s; to go back to the older backup, add --revision %d`, r.source.Name, newer, backup.LatestRevision)
 	}
-	host, newest := "this host", r.localRevision(ctx, backup.Cluster)
+	host, advice, newest := "this host", "", r.localRevision(ctx, backup.Cluster)
 	for _, s := range r.others {
 		if s.err != nil || s.report.Cluster.String() != backup.Cluster {
 			continue
 		}
 		if revision := r.revisionOf(ctx, s); revision > newest {
-			host, newest = s.String(), revision
+			host, advice, newest = s.String(), s.etcdAdvice(), revision
 		}
 	}
 	if newest <= backup.LatestRevision {
 		return nil
 	}
 	return fmt.Errorf(`nothing was changed: the backup ends at revision %d, but %s has the cluster's data up to revision %d; `+
-		`to keep that data, run "kvd cluster recover" there without --from; to use the backup as it is, add --revision %[1]d`, backup.LatestRevision, host, newest)
+		`to keep that data, run "kvd cluster recover" there without --from%s; to use the backup as it is, add --revision %[1]d`, backup.LatestRevision, host, newest, advice)
 }
 
 // newerBackup returns the target to which this host has backed up since an earlier restore of the

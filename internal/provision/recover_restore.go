@@ -177,7 +177,7 @@ func (r *restoration) run(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	return r.finish(ctx)
+	return r.finish(ctx, nil)
 }
 
 // remoteMembers omits the members on localhost, whose URLs do not identify a host.

@@ -119,6 +119,14 @@ func (s sighting) String() string {
 	return cmp.Or(s.Name, s.ID.String()) + " at " + strings.Join(s.PeerURLs, ",")
 }
 
+// etcdAdvice completes the advice to run "kvd cluster recover" on the host, if it may run etcd.
+func (s sighting) etcdAdvice() string {
+	if s.standing != nil {
+		return ""
+	}
+	return " (if it runs etcd or kvd 1.9 or older, start it once with force-new-cluster instead)"
+}
+
 // sightings holds one sighting for each other host.
 type sightings []sighting
 
@@ -211,6 +219,16 @@ func (all sightings) live() (sighting, bool) {
 		}
 	}
 	return sighting{}, false
+}
+
+// runningIn returns the members that respond as members of the cluster.
+func (all sightings) runningIn(cluster member.ClusterID) (running []member.Member) {
+	for _, s := range all {
+		if s.err == nil && s.report.Cluster == cluster {
+			running = append(running, s.Member)
+		}
+	}
+	return running
 }
 
 // formQuorum reports whether the responding voters of a cluster are a quorum, if the member with the
