@@ -25,9 +25,10 @@ type reset struct {
 	setup
 	content string         // describes the member's data to the user; empty if there is none
 	others  []string       // the members that may still count this one toward quorum
-	copied  bool           // another host serves at the member's address, so this one may be its clone
 	removed []string       // the configuration lines to remove
 	after   *config.Config // the configuration without those lines
+	// original is the member's peer URL if another host serves there, of which this one may be a copy.
+	original string
 }
 
 // PlanReset plans "kvd cluster reset". It uses only ConfigFile and NoStart of the options.
@@ -96,9 +97,12 @@ func newReset(ctx context.Context, s setup) (*reset, error) {
 	}
 	r.content = "the member's data"
 	all := s.knownMembers(ctx)
-	r.copied = lostAddress(s.config.Config) && acceptsAny(config.URLStrings(s.config.Advertise.Peer)...)
+	self, listed := member.Report{Members: all}.Member(s.data.member)
+	if listed && lostAddress(s.config.Config) && !slices.ContainsFunc(self.PeerURLs, isOwnAddress) && acceptsAny(self.PeerURLs...) {
+		r.original = strings.Join(self.PeerURLs, ",")
+	}
 	// The cluster counts neither on a copy nor on a member that it has removed.
-	if !r.copied && slices.ContainsFunc(all, func(m member.Member) bool { return m.ID == s.data.member }) {
+	if listed && r.original == "" {
 		for _, m := range all {
 			if m.ID != s.data.member {
 				r.others = append(r.others, m.Name)
@@ -144,8 +148,8 @@ func (r *reset) show() {
 	if len(r.removed) > 0 {
 		r.Printf("  - remove these lines from %s:\n      %s", r.options.ConfigFile, strings.Join(r.removed, "\n      "))
 	}
-	if r.copied {
-		r.Printf("Another host serves at this member's address, %s, so this host appears to be its copy. Do not remove that member.", configuredAddress(r.config.Config))
+	if r.original != "" {
+		r.Printf("Another host serves at this member's peer URL, %s, so this host appears to be its copy. Do not remove that member.", r.original)
 	}
 	if len(r.others) > 0 {
 		r.Printf("Warning: this member may still be in the member list of %s. Unless you have already done so, run\n\"kvctl member remove %s\" there.", strings.Join(r.others, ", "), r.data.member)
