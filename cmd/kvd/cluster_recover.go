@@ -33,7 +33,11 @@ this host's data aside. On a host without cluster settings, it also creates a CA
 like "kvd cluster create". It changes nothing if the old cluster has quorum,
 unless --replace names that cluster. Unless --at or --revision is given, it waits
 for the backup to catch up with a running cluster, and changes nothing if this
-host or a running member has newer data than the backup.`
+host or a running member has newer data than the backup, or if an earlier restore
+has given this host a newer backup.
+
+A host without cluster settings and without the option backup backs the new
+cluster up next to the source. To prevent that, set backup = [] first.`
 
 func newClusterRecoverCommand(t *tool) *cobra.Command {
 	o, point := newClusterOptions(), &pointInTimeFlags{}

@@ -42,7 +42,7 @@ func (p runningPeers) DowngradeEnabled(context.Context, string) (bool, error) {
 // report of that cluster.
 func oneOfThree(t *testing.T) (Options, member.Report) {
 	t.Helper()
-	o := founder(t.TempDir(), "m1")
+	o := initialMember(t.TempDir(), "m1")
 	m := testkit.Value(Open(t.Context(), o))(t)
 	book, rows := testkit.Value(member.Load(emptyStore{}))(t), &store.Batch{}
 	for _, c := range changes(t, m) {

@@ -103,7 +103,7 @@ func TestForceNewClusterCutsTheOthersOff(t *testing.T) {
 		}, all + " -" + m3 + " -" + m2 + " -" + self, 3, 6},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			o := founder(t.TempDir(), "m1")
+			o := initialMember(t.TempDir(), "m1")
 			live(t, o, 0, 0)
 			c.make(t, o)
 			o.ForceNew = true
@@ -159,7 +159,7 @@ func TestForceNewClusterOfAMemberThatWasRemovedIsRefused(t *testing.T) {
 	o.ForceNew = true
 	refused(t, o, nil, "member "+m.ID.String()+" was removed from its cluster", "force-new-cluster", "restore its database")
 
-	o = founder(t.TempDir(), "m1")
+	o = initialMember(t.TempDir(), "m1")
 	live(t, o, 0, 0)
 	id := testkit.Value(wal.IdentityOf(o.Paths().Log))(t)
 	// The member was killed before it applied the removal.

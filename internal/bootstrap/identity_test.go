@@ -86,8 +86,8 @@ func (n *fakePeers) DowngradeEnabled(ctx context.Context, url string) (bool, err
 
 const trio = "m1=http://127.0.0.1:31191,m2=http://127.0.0.1:31192,m3=http://127.0.0.1:31193"
 
-// founder returns the options of one of a cluster's three initial members.
-func founder(dir, name string) Options {
+// initialMember returns the options of one of a cluster's three initial members.
+func initialMember(dir, name string) Options {
 	o := alone(dir)
 	o.Name, o.Token, o.Cluster = name, "tok1", seed(trio)
 	for _, s := range o.Cluster {
@@ -129,7 +129,7 @@ func TestFoundersBeginWithTheSameLog(t *testing.T) {
 	ids := map[string]string{"m1": "6f6027b3564e89d8", "m2": "c3729c1717902760", "m3": "7689fd9fc688eed3"}
 	var first string
 	for name, id := range ids {
-		o := founder(t.TempDir(), name)
+		o := initialMember(t.TempDir(), name)
 		o.Peers = &fakePeers{}
 		m := testkit.Value(Open(t.Context(), o))(t)
 		if m.ID.String() != id || m.Cluster.String() != "aa3e9fbe54ec35b6" || !m.New || len(m.Remotes) > 0 {
@@ -170,7 +170,7 @@ func TestAMemberIsNotBegunTwice(t *testing.T) {
 		{"another has run", member.Member{ID: self + 1, Name: "m2", ClientURLs: []string{"http://127.0.0.1:1"}}, false},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			o := founder(filepath.Join(t.TempDir(), "data"), "m1")
+			o := initialMember(filepath.Join(t.TempDir(), "data"), "m1")
 			n := &fakePeers{
 				members: map[string][]member.Member{"http://127.0.0.1:31193": {c.member}},
 				silent:  map[string]bool{"http://127.0.0.1:31192": true},

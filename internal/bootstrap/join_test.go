@@ -41,7 +41,7 @@ func running() *fakePeers {
 
 // joiner returns the options of m3, which has been added to the cluster.
 func joiner(dir string, n *fakePeers) Options {
-	o := founder(dir, "m3")
+	o := initialMember(dir, "m3")
 	o.Existing, o.Token, o.Peers = true, "of no effect", n
 	return o
 }

@@ -27,7 +27,7 @@ func another() *fakePeers {
 }
 
 func TestNoClusterIsBegunWhereOneRunsThatKnowsTheMember(t *testing.T) {
-	o := founder(t.TempDir(), "m1")
+	o := initialMember(t.TempDir(), "m1")
 	o.Peers = another()
 	refused(t, o, ErrCluster, "http://127.0.0.1:31193 is in cluster 2a", "set initial-cluster-state=existing to join it")
 
@@ -43,7 +43,7 @@ func TestOneForgottenHostKeepsNoClusterFromBeginning(t *testing.T) {
 	old := another()
 	members := old.members["http://127.0.0.1:31193"]
 	members[0].Name, members[0].ClientURLs = "m1", []string{"http://127.0.0.1:3"}
-	o := founder(t.TempDir(), "m1")
+	o := initialMember(t.TempDir(), "m1")
 	o.Peers, old.token = old, member.TokenDigest(o.Token)
 	for range 2 { // The second time, the member's data exists and the options say that the cluster exists.
 		m := testkit.Value(Open(t.Context(), o))(t)
@@ -56,7 +56,7 @@ func TestOneForgottenHostKeepsNoClusterFromBeginning(t *testing.T) {
 	// If most hosts run the old cluster, they may be about to bootstrap the new one as well. The
 	// error is not ErrCluster, which would mean that a restart cannot help.
 	old.members["http://127.0.0.1:31192"] = members
-	o = founder(t.TempDir(), "m1")
+	o = initialMember(t.TempDir(), "m1")
 	o.Peers = old
 	refused(t, o, ErrElsewhere, "is in cluster 2a", "bootstrap that on the other hosts, too")
 	if _, err := Open(t.Context(), o); errors.Is(err, ErrCluster) {
@@ -69,7 +69,7 @@ func TestAnotherTokenBeginsAClusterInThePlaceOfOneThatRuns(t *testing.T) {
 	members := old.members[at1]
 	members[2].Name, members[2].ClientURLs = "m3", []string{"http://127.0.0.1:3"}
 	members[0].ID = member.NewID(members[0].PeerURLs, "old") // The other members were added later.
-	o := founder(t.TempDir(), "m3")
+	o := initialMember(t.TempDir(), "m3")
 	o.Peers, o.Token = old, "old"
 	refused(t, o, ErrElsewhere, "with another initial-cluster-token")
 
@@ -92,13 +92,13 @@ func TestAnEmptyFounderIsRefusedWhereAnotherWasRestored(t *testing.T) {
 	restored := another()
 	restored.members[at3][0].Name = "m1"
 	restored.history.Origin = member.Position{Index: 3, Revision: 1_000_000_004}
-	o := founder(t.TempDir(), "m1")
+	o := initialMember(t.TempDir(), "m1")
 	o.Peers = restored
 	refused(t, o, ErrCluster, at3+" was restored at revision 1000000004", "restore the same one here, too")
 }
 
 func TestAnEmptyMemberDoesNotBootstrapBesideAClusterThatContinuedWithoutIt(t *testing.T) {
-	o := founder(t.TempDir(), "m1")
+	o := initialMember(t.TempDir(), "m1")
 	first := testkit.Value(Open(t.Context(), o))(t)
 	testkit.Must(t, first.Close())
 	survivor := another()
@@ -118,7 +118,7 @@ func TestAnEmptyMemberDoesNotBootstrapBesideAClusterThatContinuedWithoutIt(t *te
 
 func TestFoundersThatRestartGoOnWithTheirCluster(t *testing.T) {
 	for _, existing := range []bool{false, true} { // Many operators set this after the first start.
-		o := founder(t.TempDir(), "m1")
+		o := initialMember(t.TempDir(), "m1")
 		o.Peers = &fakePeers{}
 		m := testkit.Value(Open(t.Context(), o))(t)
 		id, cluster := m.ID, m.Cluster
@@ -144,7 +144,7 @@ func TestAClusterBegunByMistakeIsGivenUp(t *testing.T) {
 		"after a try that was cut short": func(o Options) error { return os.Remove(o.Paths().Database) },
 	} {
 		t.Run(name, func(t *testing.T) {
-			o := founder(t.TempDir(), "m1")
+			o := initialMember(t.TempDir(), "m1")
 			o.Peers = &fakePeers{}
 			m, err := Open(t.Context(), o)
 			testkit.Must(t, err)
@@ -166,7 +166,7 @@ func TestAClusterBegunByMistakeIsGivenUp(t *testing.T) {
 }
 
 func TestAClusterBegunByMistakeIsGivenUpForThatOfADomain(t *testing.T) {
-	o := founder(t.TempDir(), "m1")
+	o := initialMember(t.TempDir(), "m1")
 	o.Cluster, o.SRV, o.Advertised = nil, SRV{Domain: "ex"}, []string{"http://n1.ex:2380"}
 	o.Resolver = &zone{
 		hosts:   hosts{"n1.ex": "10.0.0.1", "n2.ex": "10.0.0.2"},
@@ -192,7 +192,7 @@ func TestAClusterBegunByMistakeIsGivenUpForThatOfADomain(t *testing.T) {
 }
 
 func TestAClusterThatHadALeaderIsNeverGivenUp(t *testing.T) {
-	o := founder(t.TempDir(), "m1")
+	o := initialMember(t.TempDir(), "m1")
 	o.Peers = &fakePeers{}
 	m, err := Open(t.Context(), o)
 	testkit.Must(t, err)
@@ -209,7 +209,7 @@ func TestAClusterThatHadALeaderIsNeverGivenUp(t *testing.T) {
 }
 
 func TestFoundersThatDisagreeAreRefused(t *testing.T) {
-	o := founder(t.TempDir(), "m1")
+	o := initialMember(t.TempDir(), "m1")
 	o.complete()
 	self := member.NewID(o.Advertised, o.Token)
 	err := o.survey().checkOtherCluster("http://m3", member.Report{Cluster: 42, Members: []member.Member{{ID: self, PeerURLs: o.Advertised}}}, 43, self)

@@ -41,7 +41,7 @@ func watchForceOption(ctx context.Context, c *config.Config, log *slog.Logger) {
 	}
 }
 
-// standingOf returns the handler that describes a member to "kvd cluster recover".
+// standingOf returns the handler that describes a member to "kvd cluster recover" and to its leader.
 func standingOf(r *replica.Replica, log *wal.Log, c *config.Config) func() peer.Standing {
 	return func() peer.Standing {
 		s := peer.Standing{HasLeader: r.Status().Leader != 0, Backup: c.Backup.Targets, EncryptsBackup: c.Backup.KeyFile != ""}

@@ -168,12 +168,6 @@ func configuredAddress(c *config.Config) string {
 	return c.Advertise.Peer[0].Hostname()
 }
 
-// isOwnAddress reports whether a URL may name this host.
-func isOwnAddress(text string) bool {
-	u, err := url.Parse(text)
-	return err != nil || !lacksAddress(u.Hostname())
-}
-
 // lostAddress reports whether the host no longer has the address on which its member listens.
 func lostAddress(c *config.Config) bool {
 	address := configuredAddress(c)

@@ -36,9 +36,11 @@ func (r *restoration) checkNothingNewer(ctx context.Context, backup Fetched) err
 	if r.retire || backup.LatestRevision == 0 {
 		return nil
 	}
-	if newer := r.newerBackup(ctx); newer != "" && r.source.Replace == 0 {
-		return fmt.Errorf(`nothing was changed: %s is from before an earlier restore, and the writes since then are in %s; `+
-			`to keep them, use --from %[2]s; to go back to the older backup, add --revision %d`, r.source.Name, newer, backup.LatestRevision)
+	if r.source.Replace == 0 { // With --replace, the plan only warns.
+		if newer := r.newerBackup(ctx); newer != "" {
+			return fmt.Errorf(`nothing was changed: %s is from before an earlier restore, and the writes since then are in %s; `+
+				`to keep them, use --from %[2]s; to go back to the older backup, add --revision %d`, r.source.Name, newer, backup.LatestRevision)
+		}
 	}
 	host, advice, newest := "this host", "", r.localRevision(ctx, backup.Cluster)
 	for _, s := range r.others {

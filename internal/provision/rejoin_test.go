@@ -311,6 +311,10 @@ func TestHowItIsAddedFollowsFromWhatItWas(t *testing.T) {
 }
 
 func TestItRefusesWhatWouldHurt(t *testing.T) {
+	spareBesideOlderMember := func(s *rejoinFixture) {
+		s.fakeCluster.all[0].Learner, s.fakeCluster.spare, s.fakeCluster.legacy = true, 1, 2
+		s.adjust = func(r *rejoin) { r.autopilot = true }
+	}
 	for _, c := range []struct {
 		name   string
 		change func(s *rejoinFixture)
@@ -331,10 +335,8 @@ func TestItRefusesWhatWouldHurt(t *testing.T) {
 			s.adjust = func(r *rejoin) { r.old.Members, r.initial = s.fakeCluster.all[2:], s.fakeCluster.all }
 		}, "name one of its client URLs with --endpoints"},
 		{"another learner", func(s *rejoinFixture) { s.fakeCluster.all[0].Learner = true }, "with --voter"},
-		{"a spare beside an older member", func(s *rejoinFixture) {
-			s.fakeCluster.all[0].Learner, s.fakeCluster.spare, s.fakeCluster.legacy = true, 1, 2
-			s.adjust = func(r *rejoin) { r.autopilot = true }
-		}, "runs without autopilot (n2 at"},
+		{"a spare beside an older member", spareBesideOlderMember, "with --voter"},
+		{"the name of that older member", spareBesideOlderMember, "runs without autopilot (n2 at"},
 	} {
 		s := newRejoinFixture(t)
 		c.change(s)

@@ -98,7 +98,8 @@ func newReset(ctx context.Context, s setup) (*reset, error) {
 	r.content = "the member's data"
 	all := s.knownMembers(ctx)
 	self, listed := member.Report{Members: all}.Member(s.data.member)
-	if listed && lostAddress(s.config.Config) && !slices.ContainsFunc(self.PeerURLs, isOwnAddress) && acceptsAny(self.PeerURLs...) {
+	elsewhere := lostAddress(s.config.Config) && !isLoopback(self.PeerURLs) && !slices.ContainsFunc(self.PeerURLs, mayReachHost)
+	if listed && elsewhere && acceptsAny(self.PeerURLs...) {
 		r.original = strings.Join(self.PeerURLs, ",")
 	}
 	// The cluster counts neither on a copy nor on a member that it has removed.
