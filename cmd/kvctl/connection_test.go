@@ -15,6 +15,7 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/grpclog"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/emptypb"
 
 	"kvd/cmd/internal/cli"
@@ -121,7 +122,9 @@ func silent(t *testing.T) (address string, asked <-chan struct{}) {
 		default:
 		}
 		<-s.Context().Done()
-		return nil
+		// On a busy machine this result can arrive before the client's own timer fires. Any other
+		// status would then count as a response.
+		return status.FromContextError(s.Context().Err()).Err()
 	}).Addr, calls
 }
 

@@ -52,7 +52,12 @@ func TestLongRequestsFailAtAMemberThatDoesNotRespond(t *testing.T) {
 	}
 	defrag, _, defragErrs := startKvctl(t, "defrag", "--endpoints", address+","+next.addr)
 	save, _, saveErrs := startKvctl(t, "snapshot", "save", filepath.Join(dir, "s.db"), "--endpoints", address)
-	testkit.Within(t, 3*time.Minute, "both commands give up", func() bool { return timedOut(defragErrs) && timedOut(saveErrs) })
+	testkit.Must(t, testkit.RetryFor(3*time.Minute, func(context.Context) error {
+		if timedOut(defragErrs) && timedOut(saveErrs) {
+			return nil
+		}
+		return fmt.Errorf("both commands must give up:\ndefrag: %s\nsnapshot save: %s", defragErrs, saveErrs)
+	}))
 	if _ = defrag.Wait(); defrag.ProcessState.ExitCode() != cli.ExitError || len(next.takeCalls())+defragErrs.Count(next.addr) == 0 {
 		t.Errorf("defrag must fail and continue with the next endpoint: %v: %s", defrag.ProcessState, defragErrs)
 	}
