@@ -28,6 +28,7 @@ type Member struct {
 
 	mu sync.Mutex // guards what a restart exchanges
 	process
+	logSeen int // the length of the log at the last panic
 }
 
 // Launch starts a server without waiting for it. It is killed with the test;
@@ -101,7 +102,7 @@ func (m *Member) Ready(within time.Duration) error {
 		err := m.ready(ctx)
 		select {
 		case <-p.ended: // if there is an answer, another server is at the port
-			return fmt.Errorf("%s ended before it was ready: %s", m.Binary.Name, p.cmd.ProcessState)
+			return fmt.Errorf("%s ended before it was ready: %s", m.Binary.Name, m.current().cmd.ProcessState)
 		default:
 		}
 		if err == nil {

@@ -17,10 +17,11 @@ import (
 	"kvd/internal/testkit"
 )
 
-// process is one run of a server.
+// process is one run of a server. It continues across the restarts in supervise.
 type process struct {
-	cmd   *exec.Cmd
-	ended chan struct{} // closed when the process has ended
+	cmd      *exec.Cmd
+	ended    chan struct{} // closed when the process has ended
+	stopping bool          // the test has sent a signal that ends it
 }
 
 // start runs the server's program with its options as they are now.
@@ -30,9 +31,22 @@ func (m *Member) start() error {
 			return err
 		}
 	}
-	out, err := os.OpenFile(m.log, os.O_CREATE|os.O_WRONLY|os.O_APPEND, 0o644)
+	cmd, err := m.spawn()
 	if err != nil {
 		return err
+	}
+	p := process{cmd: cmd, ended: make(chan struct{})}
+	m.mu.Lock()
+	m.process = p
+	m.mu.Unlock()
+	go m.supervise(p)
+	return nil
+}
+
+func (m *Member) spawn() (*exec.Cmd, error) {
+	out, err := os.OpenFile(m.log, os.O_CREATE|os.O_WRONLY|os.O_APPEND, 0o644)
+	if err != nil {
+		return nil, err
 	}
 	defer out.Close()
 	command := slices.Concat(m.Under, []string{m.Binary.Path}, m.flags())
@@ -46,21 +60,54 @@ func (m *Member) start() error {
 	cmd.Env = append(cmd.Env, m.Env...)
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL, Setpgid: true}
 	if err := m.Spawn(cmd); err != nil {
-		return fmt.Errorf("start %s: %w", m.Binary.Name, err)
+		return nil, fmt.Errorf("start %s: %w", m.Binary.Name, err)
 	}
-	p := process{cmd: cmd, ended: make(chan struct{})}
-	go func() {
+	return cmd, nil
+}
+
+// supervise waits for the process to end.
+func (m *Member) supervise(p process) {
+	for cmd := p.cmd; cmd != nil; cmd = m.restartAfterEtcdBug() {
 		cmd.Wait() //nolint:errcheck // the exit status is in ProcessState
 		awaitChildren(cmd.Process.Pid)
-		if m.Front != nil {
-			m.Front.Kill() // clients are to lose what they would lose without it
-		}
-		close(p.ended)
-	}()
+	}
+	if m.Front != nil {
+		m.Front.Kill() // clients are to lose what they would lose without it
+	}
+	close(p.ended)
+}
+
+// etcdSnapshotBug is the panic of an etcd that receives a snapshot before it has applied the previous
+// one, and therefore deletes that one's file (etcd issue 18055). A leader of either kind can cause it if
+// snapshots are frequent and the machine is busy.
+const etcdSnapshotBug = "panic: failed to open snapshot backend"
+
+// restartAfterEtcdBug logs a panic that has ended the process. If it is etcdSnapshotBug, it starts the
+// process again, as a service manager would. Otherwise it returns nil.
+func (m *Member) restartAfterEtcdBug() *exec.Cmd {
 	m.mu.Lock()
-	m.process = p
-	m.mu.Unlock()
-	return nil
+	defer m.mu.Unlock()
+	const panicStatus = 2
+	if m.cmd.ProcessState.ExitCode() != panicStatus {
+		return nil
+	}
+	log := m.Log()
+	at := strings.LastIndex(log, "\npanic: ")
+	if at < m.logSeen {
+		return nil
+	}
+	m.logSeen = len(log)
+	m.t.Logf("%s %s has crashed:%.1500s", m.Binary.Name, m.Name, log[at:])
+	if m.Binary.Name != "etcd" || m.stopping || !strings.HasPrefix(log[at+1:], etcdSnapshotBug) {
+		return nil
+	}
+	cmd, err := m.spawn()
+	if err != nil {
+		m.t.Error(err)
+		return nil
+	}
+	m.cmd = cmd
+	return cmd
 }
 
 // current returns the latest process.
@@ -87,7 +134,12 @@ func Environment() []string {
 func (m *Member) Pid() int { return m.current().cmd.Process.Pid }
 
 // Signal sends a signal to the process.
-func (m *Member) Signal(s syscall.Signal) error { return m.current().cmd.Process.Signal(s) }
+func (m *Member) Signal(s syscall.Signal) error {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.stopping = m.stopping || s == syscall.SIGKILL || s == syscall.SIGTERM
+	return m.cmd.Process.Signal(s)
+}
 
 // Pause stops the process without ending it; Resume lets it go on. On a busy
 // machine its threads run on for a while after the signal: that is waited for.
@@ -108,14 +160,8 @@ func (m *Member) Resume() error { return m.Signal(syscall.SIGCONT) }
 
 // Kill ends the process at once, as kill -9 does, and waits until it is gone.
 func (m *Member) Kill() {
-	p := m.current()
-	select {
-	case <-p.ended:
-		return
-	default:
-	}
-	p.cmd.Process.Kill() //nolint:errcheck // it may have ended just now
-	<-p.ended
+	m.Signal(syscall.SIGKILL) //nolint:errcheck // it may have ended
+	<-m.Ended()
 }
 
 // Stop ends the process with SIGTERM and fails the test unless it ends in
@@ -155,10 +201,9 @@ func (e Exit) InOrder() bool {
 // Wait returns how the process ended, or an error if it is still there after
 // the time given.
 func (m *Member) Wait(within time.Duration) (Exit, error) {
-	p := m.current()
 	select {
-	case <-p.ended:
-		return Exit{p.cmd.ProcessState}, nil
+	case <-m.Ended():
+		return Exit{m.current().cmd.ProcessState}, nil
 	case <-time.After(within):
 		return Exit{}, fmt.Errorf("%s has not ended after %s", m.Binary.Name, within)
 	}

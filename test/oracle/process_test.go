@@ -1,0 +1,28 @@
+package oracle
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"testing"
+
+	"kvd/internal/testkit"
+)
+
+func TestOnlyEtcdsSnapshotBugRestartsAMember(t *testing.T) {
+	const crashesOnce = "#!/bin/sh\n[ -e crashed ] && exit 0\ntouch crashed\necho started\necho '%s'\nexit 2\n"
+	for _, c := range []struct {
+		name, message string
+		status        int
+	}{
+		{"etcd", etcdSnapshotBug, 0},
+		{"etcd", "panic: tocommit is out of range", 2},
+		{"kvd", etcdSnapshotBug, 2},
+	} {
+		path := filepath.Join(t.TempDir(), "server")
+		testkit.Must(t, os.WriteFile(path, fmt.Appendf(nil, crashesOnce, c.message), 0o700))
+		if exit := Launch(t, Binary{Name: c.name, Path: path}, Options{}).WaitExit(); exit.ExitCode() != c.status {
+			t.Errorf("%s after %q: %s, want status %d", c.name, c.message, exit, c.status)
+		}
+	}
+}
