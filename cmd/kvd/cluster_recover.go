@@ -60,14 +60,14 @@ func newClusterRecoverCommand(t *tool) *cobra.Command {
 			c := interruptibleConsole{o.console(t), ctx}
 			if from == "" {
 				plan, err := provision.PlanRecover(ctx, &o.Options, c)
-				return applyPlan(ctx, plan, err)
+				return explainInterruption(applyPlan(ctx, plan, err))
 			}
 			source, err := recoverySource(t, from, replace, point)
 			if err != nil {
 				return cli.Fail(config.ExitStatus, err)
 			}
 			plan, err := provision.PlanRestore(ctx, &o.Options, source, c)
-			return applyPlan(ctx, plan, err)
+			return explainInterruption(applyPlan(ctx, plan, err))
 		}),
 	}
 	flags := cmd.Flags()
@@ -78,6 +78,14 @@ func newClusterRecoverCommand(t *tool) *cobra.Command {
 	flags.Lookup("yes").Usage = "Do not ask for confirmation"
 	_ = flags.MarkHidden("ask") // The command always asks. This fails only for an unknown flag.
 	return cmd
+}
+
+// explainInterruption replaces the error of a step that Ctrl-C has interrupted.
+func explainInterruption(err error) error {
+	if errors.Is(err, context.Canceled) {
+		return errors.New("interrupted; it is safe to run the command again, and necessary if it has already stopped the service")
+	}
+	return err
 }
 
 // interruptibleConsole is a console whose confirmation prompt ends when the user presses Ctrl-C.

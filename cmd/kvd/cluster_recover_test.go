@@ -209,6 +209,10 @@ func TestAnInterruptedRecoveryContinues(t *testing.T) {
 	}
 	for _, step := range []string{"data/backup.restoring", "backup-restored-*", "wal.bad-*", "data/member.bad-*", "data/member.restoring", "data/member/kvd/restored-from"} {
 		one.cut(t, exists(step), "recover", from)
+		restored := exists("data/member.bad-*")() && exists("data/member/snap/db")()
+		if !restored && strings.Contains(testkit.Read(t, one.file), "backup-restored-") {
+			t.Errorf("after an interruption at %s, the backup target has changed although nothing was restored", step)
+		}
 	}
 	one.sets(t, startManually, "recover", from)
 	one.start(t).hear(t, "ready to serve client requests")

@@ -54,8 +54,7 @@ func (m *securedMember) flags() []string {
 // as in many containers.
 func inMemory(t *testing.T) string {
 	t.Helper()
-	var fs unix.Statfs_t
-	if unix.Statfs("/dev/shm", &fs) != nil || freeBytes(&fs) < 2<<30 {
+	if free, _ := datadir.FreeBytes("/dev/shm"); free < 2<<30 {
 		return t.TempDir()
 	}
 	dir, err := os.MkdirTemp("/dev/shm", "kvd-test-") //nolint:usetesting // TempDir is on a disk

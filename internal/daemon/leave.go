@@ -26,7 +26,7 @@ type RemovedError struct {
 
 func (e *RemovedError) Error() string {
 	text := fmt.Sprintf("member %s has been permanently removed from the cluster; the data-dir used by this member must be removed: "+
-		"move %s away, and add the host as a new member to use it again", e.Member, e.DataDir)
+		"to set %s aside and add this host as a new member, run \"kvd member rejoin\" (with the built-in CA, \"kvd cluster join TOKEN\")", e.Member, e.DataDir)
 	if e.DeadAfter > 0 {
 		text += fmt.Sprintf("; if this member was down for %s, autopilot has replaced it with a spare, and this host can become the next spare", e.DeadAfter)
 	}

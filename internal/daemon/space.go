@@ -1,7 +1,6 @@
 package daemon
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -9,8 +8,7 @@ import (
 	"path/filepath"
 	"sync/atomic"
 
-	"golang.org/x/sys/unix"
-
+	"kvd/internal/datadir"
 	"kvd/internal/maintenance"
 	"kvd/internal/prose"
 	"kvd/internal/store"
@@ -120,18 +118,12 @@ var errNoSpace = errors.New("not enough disk space")
 // checkFreeSpace returns errNoSpace if writing the given number of bytes to dir would leave less
 // than spare free.
 func checkFreeSpace(dir string, bytes, spare int64) error {
-	var disk unix.Statfs_t
-	if err := unix.Statfs(dir, &disk); err != nil {
-		return fmt.Errorf("get the free space of %s: %w", dir, err)
+	free, err := datadir.FreeBytes(dir)
+	if err != nil {
+		return err
 	}
-	if free := freeBytes(&disk); free < bytes+spare {
+	if free < bytes+spare {
 		return fmt.Errorf("%w: %s has %s free, but %s are needed, including a reserve", errNoSpace, dir, prose.Bytes(free), prose.Bytes(bytes+spare))
 	}
 	return nil
-}
-
-// freeBytes returns the space available to an unprivileged process. Blocks are counted in units of
-// f_frsize. f_bsize is the preferred I/O size, which is larger on FUSE file systems.
-func freeBytes(disk *unix.Statfs_t) int64 {
-	return int64(disk.Bavail) * int64(cmp.Or(disk.Frsize, disk.Bsize)) //nolint:unconvert // the fields are uint32 on s390x
 }

@@ -22,6 +22,7 @@ type Status struct {
 	TotalKey  int    `json:"totalKey"` // number of live keys
 	TotalSize int64  `json:"totalSize"`
 	Version   string `json:"version"` // storage version; empty before 3.6
+	RowBytes  int64  `json:"-"`       // total length of all keys and values
 }
 
 // ErrDigest indicates that a snapshot's content does not match the SHA-256 digest at its end.
@@ -66,7 +67,7 @@ func StatusOf(path string, o Options) (s Status, err error) {
 		}
 		return nil
 	})
-	s.TotalKey = len(seen)
+	s.TotalKey, s.RowBytes = len(seen), read
 	return s, err
 }
 

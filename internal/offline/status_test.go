@@ -42,7 +42,7 @@ func snapshot(t testing.TB) string {
 
 func TestStatusIsWhatEtcdutlSays(t *testing.T) {
 	s := testkit.Value(StatusOf(sample(t, "etcd-3.7.3.snapshot"), Options{}))(t)
-	if want := (Status{Hash: 2807196478, Revision: 55, TotalKey: 10, TotalSize: 28672, Version: "3.7.0"}); s != want {
+	if want := (Status{Hash: 2807196478, Revision: 55, TotalKey: 10, TotalSize: 28672, Version: "3.7.0", RowBytes: 2664}); s != want {
 		t.Errorf("%+v, want %+v", s, want)
 	}
 }

@@ -23,7 +23,9 @@ import (
 	"kvd/internal/member"
 	"kvd/internal/offline"
 	"kvd/internal/pki"
+	"kvd/internal/prose"
 	"kvd/internal/vfs"
+	"kvd/internal/wal"
 )
 
 // Source is the backup or snapshot that "kvd cluster recover --from" restores.
@@ -187,18 +189,36 @@ func remoteMembers(all []member.Member) []member.Member {
 	})
 }
 
-// verify fetches the source and reads all of it.
+// verify fetches the source, reads all of it, and checks that the disk can hold it.
 func (r *restoration) verify(ctx context.Context, scratch string) (fetched Fetched, contents offline.Contents, err error) {
 	r.Printf("Reading and verifying %s.", r.source.Name)
 	fetched, err = r.source.Fetch(ctx, scratch, r.runningRevision)
 	if err != nil {
 		return fetched, contents, err
 	}
-	if _, err := offline.StatusOf(fetched.Path, r.source.Files); err != nil {
+	status, err := offline.StatusOf(fetched.Path, r.source.Files)
+	if err != nil {
+		return fetched, contents, err
+	}
+	if err := r.checkSpace(status); err != nil {
 		return fetched, contents, err
 	}
 	contents, err = offline.ContentsOf(ctx, fetched.Path, r.source.Files)
 	return fetched, contents, err
+}
+
+// checkSpace returns an error if the restored member does not fit beside the old data. Otherwise the
+// restore would fail only after the old cluster has been shut down.
+func (r *restoration) checkSpace(source offline.Status) error {
+	// The copy omits the source's free pages, and its own pages are at least half full.
+	needed := map[string]int64{r.data.path: min(source.TotalSize, 2*source.RowBytes)}
+	needed[cmp.Or(r.config.Member.WALDir, r.data.path)] += wal.DefaultSegmentBytes
+	for dir, bytes := range needed {
+		if free, err := datadir.FreeBytes(dir); err == nil && free < bytes {
+			return fmt.Errorf("the new member needs %s in %s, but only %s are free; free some space and run the command again", prose.Bytes(bytes), dir, prose.Bytes(free))
+		}
+	}
+	return nil
 }
 
 func (r *restoration) showPlan(ctx context.Context, contents offline.Contents) {
@@ -256,8 +276,10 @@ func (r *restoration) highestRevision(ctx context.Context) (highest int64) {
 	return highest
 }
 
-// replace puts the restored member in place of the old one. The settings are written first, so that
-// a start after an interruption neither bootstraps an empty cluster nor uses the old backup target.
+// replace puts the restored member in place of the old one. The cluster settings are written first, so
+// that a start after an interruption does not bootstrap an empty cluster. The backup target changes
+// last, so that the old member can resume its backup after a failed restore. The restored member
+// cannot write to the old target, which belongs to another cluster.
 func (r *restoration) replace(ctx context.Context, path string, contents offline.Contents) error {
 	var former []member.ID
 	if r.createsCA() { // Only their IDs can then show the old hosts that the new cluster succeeds theirs.
@@ -283,6 +305,9 @@ func (r *restoration) replace(ctx context.Context, path string, contents offline
 		return err
 	}
 	r.Printf("Restored cluster %s. Clients see revision %d, and all earlier revisions as compacted.", made.Cluster, made.Revision)
+	if err := r.backup.commit(ctx, r.setup); err != nil {
+		return err
+	}
 	return r.data.Write(filepath.Join("member", restoredFile), []byte(r.source.record()))
 }
 
@@ -297,11 +322,9 @@ func (r *restoration) writeSettings(ctx context.Context) error {
 	}
 	// A value from the environment cannot be changed here, and does no harm to a restored member.
 	if missing, _ := r.config.Diff([]config.Setting{existingState}, config.Overwrite); len(missing) > 0 {
-		if err := r.config.write(bootstrappedComment, missing...); err != nil {
-			return err
-		}
+		return r.config.write(bootstrappedComment, missing...)
 	}
-	return r.backup.commit(ctx, r.setup)
+	return nil
 }
 
 // setMemberAside moves the old member's directories aside. The certificates stay.

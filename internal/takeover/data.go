@@ -145,11 +145,11 @@ func checkSnapshotSpace(p bootstrap.Paths) error {
 	if !exists(dir) {
 		dir = filepath.Dir(dir)
 	}
-	var disk unix.Statfs_t
-	if err := unix.Statfs(dir, &disk); err != nil {
-		return fmt.Errorf("%s: %w", dir, err)
+	free, err := datadir.FreeBytes(dir)
+	if err != nil {
+		return err
 	}
-	if free, needed := int64(disk.Bavail)*disk.Bsize, database.Size()+reserve; free < needed {
+	if needed := database.Size() + reserve; free < needed {
 		return fmt.Errorf("the snapshot needs %s in %s, but only %s is free; free some space, or make that directory a link to another disk",
 			prose.Bytes(needed), stateDir, prose.Bytes(free))
 	}

@@ -24,7 +24,8 @@ import (
 	"kvd/internal/vfs"
 )
 
-const defaultSegmentBytes = 64_000_000
+// DefaultSegmentBytes is the size of a segment file, which is allocated in full when it is created.
+const DefaultSegmentBytes = 64_000_000
 
 // Options configures a Log. A zero field selects the default.
 type Options struct {
@@ -39,7 +40,7 @@ type Options struct {
 }
 
 func (o *Options) complete() {
-	o.SegmentBytes = cmp.Or(o.SegmentBytes, defaultSegmentBytes)
+	o.SegmentBytes = cmp.Or(o.SegmentBytes, DefaultSegmentBytes)
 	if o.Files == nil {
 		o.Files = vfs.OS{}
 	}

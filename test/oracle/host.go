@@ -58,11 +58,21 @@ func (h *Host) Socket() string { return filepath.Join(h.dir, "s") }
 // KvdCluster runs "kvd cluster …", which must succeed. It starts no member.
 func (h *Host) KvdCluster(args ...string) string {
 	h.t.Helper()
+	out, err := h.TryKvdCluster(args...)
+	if err != nil {
+		h.t.Fatalf("%s: kvd cluster %q: %v\n%s", h.Name, args, err, out)
+	}
+	return out
+}
+
+// TryKvdCluster is KvdCluster for a command that may fail.
+func (h *Host) TryKvdCluster(args ...string) (string, error) {
+	h.t.Helper()
 	command := slices.Concat(h.Under, []string{Kvd(h.t).Path, "cluster"}, args, []string{
 		"--config-file=" + h.ConfigFile, "--name=" + h.Name, "--address=" + h.IP,
 		"--peer-port=" + h.PeerPort, "--client-port=" + h.ClientPort, "--no-start", "--yes",
 	})
-	return Binary{Name: "kvd", Path: command[0]}.MustRun(h.t, command[1:]...)
+	return Binary{Name: "kvd", Path: command[0]}.run(h.t, append(Environment(), Patience(args)...), command[1:])
 }
 
 // Kvctl runs kvctl as an administrator of the host.

@@ -1,13 +1,13 @@
 package restore
 
 import (
-	"cmp"
 	"context"
 	"fmt"
 	"os"
 
+	"kvd/internal/datadir"
+
 	"github.com/dustin/go-humanize"
-	"golang.org/x/sys/unix"
 )
 
 // NoSpaceError reports that a disk has too little free space for a backup's database.
@@ -20,12 +20,7 @@ func (e *NoSpaceError) Error() string {
 // checkSpace returns a NoSpaceError if the disk that holds dir has less free space than needed. It
 // returns nil if the free space is unknown.
 func checkSpace(dir string, needed int64) error {
-	var disk unix.Statfs_t
-	if unix.Statfs(dir, &disk) != nil || disk.Blocks == 0 {
-		return nil //nolint:nilerr // a later write reports the error
-	}
-	blockSize := int64(cmp.Or(disk.Frsize, disk.Bsize)) //nolint:unconvert // the fields are uint32 on s390x
-	if free := int64(disk.Bavail) * blockSize; free < needed {
+	if free, err := datadir.FreeBytes(dir); err == nil && free < needed {
 		return &NoSpaceError{needed, free}
 	}
 	return nil
