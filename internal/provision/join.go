@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"kvd/internal/bootstrap"
@@ -179,6 +180,7 @@ func (j *join) run(ctx context.Context) error {
 		j.askForStart()
 		return nil
 	}
+	j.request.client.Serves = j.data.member != 0 // The next host of a migration may now restart.
 	response, err = j.request.poll(ctx, response, func(r *pki.JoinResponse) bool { return r.Votes || j.config.Healing.Spare && j.member.isSpare(ctx) })
 	switch {
 	case err != nil && j.spare:
@@ -189,6 +191,7 @@ func (j *join) run(ctx context.Context) error {
 		j.reportSpare(response.Settings)
 		return nil
 	}
+	j.member.awaitPromotion(ctx)
 	return j.report(ctx)
 }
 
@@ -267,6 +270,9 @@ func (j *join) isVoter(ctx context.Context) bool {
 
 // install stores the cluster's response, writes the settings and starts the member.
 func (j *join) install(ctx context.Context, response *pki.JoinResponse) error {
+	if err := j.stopWaitingService(ctx); err != nil {
+		return err
+	}
 	if err := j.store(response); err != nil {
 		return err
 	}
@@ -301,6 +307,15 @@ func (j *join) install(ctx context.Context, response *pki.JoinResponse) error {
 	// This member may not become ready until the other members are running again. j.report explains
 	// this to the user.
 	return nil
+}
+
+// stopWaitingService stops a service that runs without data, as it does while auto-rejoin waits. That
+// process would otherwise become the new member with the settings that it has read at its start.
+func (j *join) stopWaitingService(ctx context.Context) error {
+	if j.options.NoStart || j.data.member != 0 || !slices.Contains([]string{"activating", "active"}, j.service.state(ctx)) {
+		return nil
+	}
+	return j.service.halt(ctx)
 }
 
 // store writes the certificates and, for a member without data, the rejoin file that directs its

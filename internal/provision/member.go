@@ -10,13 +10,18 @@ import (
 	"net/url"
 	"slices"
 	"strings"
+	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
 	"kvd/internal/apiclient"
+	"kvd/internal/clock"
 )
+
+// promotionPollInterval is the delay between checks of whether the local member is still a learner.
+const promotionPollInterval = 50 * time.Millisecond
 
 // localMember is a client for the member on this host. It connects through the local socket.
 type localMember struct{ socket string }
@@ -75,6 +80,20 @@ func (m localMember) members(ctx context.Context, options ...clientv3.OpOption) 
 func (m localMember) knownMembers(ctx context.Context) ([]*pb.Member, error) {
 	all, _, err := m.members(ctx, clientv3.WithSerializable())
 	return all, err
+}
+
+// awaitPromotion waits while the member still considers itself a learner. The member may apply its
+// promotion later than the member that has reported it, and rejects most requests until then.
+func (m localMember) awaitPromotion(ctx context.Context) {
+	for m.isRunning() {
+		if _, err := m.knownMembers(ctx); !isLearnerRejection(err) || clock.Sleep(ctx, promotionPollInterval) != nil {
+			return
+		}
+	}
+}
+
+func isLearnerRejection(err error) bool {
+	return errors.Is(err, rpctypes.Error(rpctypes.ErrGRPCNotSupportedForLearner))
 }
 
 // revision returns a revision that includes all acknowledged writes. It needs quorum.

@@ -10,8 +10,6 @@ import (
 	"sync"
 	"syscall"
 
-	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
-
 	"kvd/internal/apiclient/memberlist"
 	"kvd/internal/bootstrap"
 	"kvd/internal/bootstrap/autorejoin"
@@ -63,7 +61,7 @@ func (s setup) readLocalState(ctx context.Context) (l localState, err error) {
 func (s setup) runningMembers(ctx context.Context) (all []member.Member, err error) {
 	if s.member.isRunning() {
 		list, err := s.member.knownMembers(ctx)
-		if !errors.Is(err, rpctypes.Error(rpctypes.ErrGRPCNotSupportedForLearner)) {
+		if !isLearnerRejection(err) {
 			return memberlist.Convert(list), err
 		}
 	}

@@ -61,6 +61,7 @@ type rejoin struct {
 	old         *bootstrap.OldMember // holds no lock while the member is running
 	initial     []member.Member      // the names and peer URLs in initial-cluster
 	backup      []string             // this host's backup targets
+	local       localMember
 	maxLearners int
 	autopilot   bool // spares do not count toward maxLearners
 	spare       bool // the option spare
@@ -194,6 +195,9 @@ func (r *rejoin) start(ctx context.Context, id member.ID, promote bool) error {
 	for {
 		_, all, err := r.cluster.members(ctx)
 		if slices.ContainsFunc(all, func(m member.Member) bool { return m.ID == id && m.Started() && !(promote && m.Learner) }) {
+			if promote {
+				r.local.awaitPromotion(ctx)
+			}
 			r.Printf("Done. This host has rejoined the cluster as member %s.", id)
 			return nil
 		}

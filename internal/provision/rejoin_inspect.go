@@ -45,6 +45,7 @@ func Rejoin(ctx context.Context, c *config.Config, o RejoinOptions, out Printer,
 	r := &rejoin{
 		Printer: out, options: o, backup: c.Backup.Targets, maxLearners: c.Cluster.MaxLearners, autopilot: c.Healing.Autopilot,
 		spare: c.Healing.Spare, dataDir: c.Member.DataDir, walDir: c.Member.WALDir, confirmed: confirm, now: time.Now,
+		local: localMember{socket: c.Listen.Local},
 	}
 	r.followBackup = func(ctx context.Context, all []member.Member) bool { return r.followBackupOf(ctx, c, all) }
 	r.mayLeave = func(ctx context.Context, next []member.Member) error {
