@@ -207,11 +207,17 @@ func TestAnInterruptedRecoveryContinues(t *testing.T) {
 	exists := func(pattern string) func() bool {
 		return func() bool { return len(testkit.Value(filepath.Glob(filepath.Join(one.dir, pattern)))(t)) > 0 }
 	}
-	for _, step := range []string{"data/backup.restoring", "backup-restored-*", "wal.bad-*", "data/member.bad-*", "data/member.restoring", "data/member/kvd/restored-from"} {
+	for _, step := range []string{"data/backup.restoring", "backup-restored-*", "wal.bad-*", "data/member.bad-*", "data/member.restoring", "data/member/snap/db"} {
+		before := testkit.Read(t, one.file)
 		one.cut(t, exists(step), "recover", from)
+		after := testkit.Read(t, one.file)
+		moved := strings.Contains(after, "backup-restored-")
+		if moved && after != before && !exists("data/member*/kvd/restored-from")() {
+			t.Errorf("after an interruption at %s, the backup target has changed although no member was built", step)
+		}
 		restored := exists("data/member.bad-*")() && exists("data/member/snap/db")()
-		if !restored && strings.Contains(testkit.Read(t, one.file), "backup-restored-") {
-			t.Errorf("after an interruption at %s, the backup target has changed although nothing was restored", step)
+		if restored && (!moved || !exists("data/member/kvd/restored-from")()) {
+			t.Errorf("after an interruption at %s, the restored member lacks its backup target or the record of its source", step)
 		}
 	}
 	one.sets(t, startManually, "recover", from)

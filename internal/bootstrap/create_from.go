@@ -28,6 +28,9 @@ type Source struct {
 	Former   []member.ID  // members of the old cluster that the new one records as removed
 	// Visit, if not nil, is called for every row before it is copied. An error aborts the restore.
 	Visit func(bucket store.Bucket, key, value []byte) error
+	// Staged, if not nil, is called when the member is complete but not yet in place. dir is the
+	// staging directory, relative to the data directory. An error aborts the restore.
+	Staged func(dir string) error
 }
 
 // CreateFrom restores a snapshot into an empty data directory as a member of the initial cluster,
@@ -47,6 +50,9 @@ func CreateFrom(ctx context.Context, o Options, from Source) (_ member.ID, _ mem
 	err = b.begin()
 	if err == nil {
 		err = b.make(ctx, from)
+	}
+	if err == nil && from.Staged != nil {
+		err = from.Staged(filepath.Base(b.paths.Member) + datadir.StageSuffix)
 	}
 	if err == nil {
 		err = b.moveIntoPlace()

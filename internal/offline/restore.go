@@ -28,6 +28,8 @@ type Restore struct {
 	AnyToken bool
 	// Former lists members of the old cluster that the new cluster records as removed.
 	Former []member.ID
+	// Staged is passed on as [bootstrap.Source.Staged].
+	Staged func(dir string) error
 }
 
 // Outcome describes a restored member.
@@ -75,7 +77,7 @@ func (r *Restore) Run(ctx context.Context, o Options) (made Outcome, err error) 
 		return made, err
 	}
 	made.ID, made.Cluster, err = bootstrap.CreateFrom(ctx, as, bootstrap.Source{
-		Database: file, Rows: rows, Former: r.Former,
+		Database: file, Rows: rows, Former: r.Former, Staged: r.Staged,
 		Visit: func(bucket store.Bucket, key, value []byte) error {
 			if bucket == store.Alarm {
 				made.Alarms++

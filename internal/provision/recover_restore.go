@@ -278,8 +278,9 @@ func (r *restoration) highestRevision(ctx context.Context) (highest int64) {
 
 // replace puts the restored member in place of the old one. The cluster settings are written first, so
 // that a start after an interruption does not bootstrap an empty cluster. The backup target changes
-// last, so that the old member can resume its backup after a failed restore. The restored member
-// cannot write to the old target, which belongs to another cluster.
+// only once the new member is complete, so that the old member can resume its backup after a failed
+// restore. Putting the member in place comes last, so that a restored member always has both its
+// backup target and its restoredFile.
 func (r *restoration) replace(ctx context.Context, path string, contents offline.Contents) error {
 	var former []member.ID
 	if r.createsCA() { // Only their IDs can then show the old hosts that the new cluster succeeds theirs.
@@ -300,15 +301,18 @@ func (r *restoration) replace(ctx context.Context, path string, contents offline
 	as, urls := r.data.layout, config.URLStrings(c.Advertise.Peer)
 	as.Name, as.Advertised, as.Cluster = c.Member.Name, urls, []bootstrap.Seed{{Name: c.Member.Name, PeerURLs: urls}}
 	as.Token, as.KeepOtherFiles = "kvd-"+rand.Text(), true
-	made, err := (&offline.Restore{Snapshot: path, Member: as, Bump: bump, Unverified: true, Former: former}).Run(ctx, r.source.Files)
+	staged := func(dir string) error {
+		if err := r.data.Write(filepath.Join(dir, restoredFile), []byte(r.source.record())); err != nil {
+			return err
+		}
+		return r.backup.commit(ctx, r.setup)
+	}
+	made, err := (&offline.Restore{Snapshot: path, Member: as, Bump: bump, Unverified: true, Former: former, Staged: staged}).Run(ctx, r.source.Files)
 	if err != nil {
 		return err
 	}
 	r.Printf("Restored cluster %s. Clients see revision %d, and all earlier revisions as compacted.", made.Cluster, made.Revision)
-	if err := r.backup.commit(ctx, r.setup); err != nil {
-		return err
-	}
-	return r.data.Write(filepath.Join("member", restoredFile), []byte(r.source.record()))
+	return nil
 }
 
 func (r *restoration) writeSettings(ctx context.Context) error {
