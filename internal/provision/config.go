@@ -75,9 +75,12 @@ func (f *configFile) hasChanges() bool { return len(f.planned) > 0 }
 func (f *configFile) moved() bool { return f.oldAddress != "" }
 
 // preview returns the configuration as it will be after the planned changes.
-func (f *configFile) preview() (*config.Config, error) {
+func (f *configFile) preview() (*config.Config, error) { return f.with(f.planned) }
+
+// with returns the configuration as it would be with the settings.
+func (f *configFile) with(settings []config.Setting) (*config.Config, error) {
 	text, err := f.text()
-	return f.parse(config.Edit(text, replacedComment, f.planned), err)
+	return f.parse(config.Edit(text, replacedComment, settings), err)
 }
 
 // show prints the planned settings.

@@ -37,6 +37,7 @@ type migration struct {
 	expired   bool     // those certificates have expired, so there is no quorum until others migrate
 	plaintext bool     // peer connections do not use TLS
 	urls      []string // this member's peer URLs, changed to https
+	hosts     []string // the hosts that this member's certificates must name
 }
 
 // withTLS returns the URLs with http replaced by https.
@@ -50,10 +51,16 @@ func withTLS(all []url.URL) (list []string) {
 	return list
 }
 
-// newMigration plans the changes to the member's configuration.
+// newMigration plans the changes to the member's configuration. The migration is nil if the
+// configuration is invalid at the host's current address.
 func newMigration(s setup) (*migration, []error) {
-	c, file := s.config, s.data.tlsPath
+	c, move, err := s.atCurrentAddress()
+	if err != nil {
+		return nil, []error{err}
+	}
+	file := s.data.tlsPath
 	m := &migration{setup: s, managed: c.PeerTLS.CertFile == file(pki.PeerFile), urls: withTLS(c.Advertise.Peer)}
+	m.hosts = pki.HostsOf(member.Member{PeerURLs: m.urls, ClientURLs: config.URLStrings(c.Advertise.Client)})
 	if present, err := s.data.host().Read(); m.managed && err == nil {
 		m.expired = present.Expired(time.Now())
 	}
@@ -76,7 +83,12 @@ func newMigration(s setup) (*migration, []error) {
 			config.Setting{Name: "trusted-ca-file", Value: file(pki.ClientsCAFile)},
 			config.Setting{Name: "client-cert-auth", Value: "true"})
 	}
-	return m, append(c.plan(settings, config.Overwrite), m.conflicts()...)
+	for _, moved := range move {
+		if !slices.ContainsFunc(settings, func(other config.Setting) bool { return other.Name == moved.Name }) {
+			settings = append(settings, moved)
+		}
+	}
+	return m, append(s.config.plan(settings, config.Overwrite), m.conflicts()...)
 }
 
 // conflicts returns an error for each peer TLS setting that prevents the migration.
@@ -113,7 +125,7 @@ func (m *migration) confirmPlan() error {
 	if !m.config.hasChanges() {
 		return nil
 	}
-	m.config.show(m.Console)
+	m.showChanges()
 	return m.Confirm()
 }
 
@@ -137,7 +149,10 @@ func (m *migration) previousTrust() (pki.PreviousTrust, error) {
 // Every step is idempotent.
 func (m *migration) install(signed *pki.Certificates) error {
 	if m.managed {
-		return m.data.host().Refresh(signed, time.Now())
+		if err := m.data.host().Refresh(signed, time.Now()); err != nil {
+			return err
+		}
+		return m.config.commit(replacedComment)
 	}
 	name, text := pki.PlaintextFile, []byte("The peer port also accepts plaintext until all members use TLS.\n")
 	if !m.plaintext {
@@ -210,6 +225,9 @@ func (m *migration) restart(ctx context.Context, path string) (done bool, err er
 // the action that does so.
 func planMigration(ctx context.Context, s setup, hasKeys bool) (action, []error) {
 	m, problems := newMigration(s)
+	if m == nil {
+		return nil, problems
+	}
 	if m.managed && !hasKeys && !m.options.NewCA {
 		problems = append(problems, errors.New(`this host does not hold the cluster's CA keys ("kvctl cluster authority" shows which members do); if all copies are lost, --new-authority creates a new CA on this host`))
 	}
@@ -285,7 +303,7 @@ func (m *migration) createCA() error {
 	if err := pki.CreateForMigration(m.data.Files, before, time.Now()); err != nil {
 		return err
 	}
-	signed, err := m.data.signForSelf(m.options.Name, pki.HostsOf(member.Member{PeerURLs: m.urls, ClientURLs: config.URLStrings(m.config.Advertise.Client)}))
+	signed, err := m.data.signForSelf(m.options.Name, m.hosts)
 	if err != nil {
 		return err
 	}
@@ -298,6 +316,9 @@ func (m *migration) createCA() error {
 // planMigrationJoin plans the migration of a running member whose cluster already has the new CA.
 func planMigrationJoin(s setup, request *joinRequest) (action, []error) {
 	m, problems := newMigration(s)
+	if m == nil {
+		return nil, problems
+	}
 	request.peerURL = m.urls[0]
 	return func(ctx context.Context) error { return m.join(ctx, request) }, problems
 }

@@ -235,6 +235,19 @@ func (s setup) planMove() []error {
 	return append(problems, s.options.external.check(s.options.Address, s.data.Owner)...)
 }
 
+// atCurrentAddress returns the configuration with an address that the host has lost replaced by the
+// new one, and the settings that this changes. A member follows its host without editing the file.
+func (s setup) atCurrentAddress() (*config.Config, []config.Setting, error) {
+	c := s.config
+	if !lostAddress(c.Config) || s.options.Address == "" {
+		return c.Config, nil, nil
+	}
+	c.oldAddress = configuredAddress(c.Config)
+	move := moveSettings(c.Config, c.oldAddress, s.options.Address)
+	moved, err := c.with(move)
+	return moved, move, err
+}
+
 // showChanges prints the planned changes to the configuration.
 func (s setup) showChanges() {
 	switch {

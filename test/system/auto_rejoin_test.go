@@ -60,4 +60,29 @@ func TestMembersReplaceThemselvesInTheSandbox(t *testing.T) {
 		}
 		three.expect("kvctl put original serves", "OK")
 	})
+	hosts.step("a removed host whose service waits joins in another role", func() {
+		two.waitFor("kvctl member remove $(kvctl member list | grep kvd3 | cut -d, -f1)", "removed from cluster")
+		three.run("systemctl stop kvd; rm -r /var/lib/kvd/member; systemctl start --no-block kvd")
+		three.waitFor("journalctl -u kvd", "so it stays out")
+		three.expect(joinCommand.FindString(two.waitFor("kvctl cluster invite", "kvd cluster join"))+" --spare --yes", "This host is a spare")
+	})
+	hosts.step("a host that has followed its new address replaces the lost CA", func() {
+		one.run("systemctl stop kvd")
+		one.changeAddress("10.78.0.11")
+		one.run("systemctl start --no-block kvd")
+		one.waitFor("kvctl member list", "https://10.78.0.11:2380")
+		for _, h := range hosts {
+			h.run("systemctl stop kvd; rm -rf /var/lib/kvd/authority")
+		}
+		for _, h := range hosts {
+			h.run("systemctl start --no-block kvd")
+		}
+		for _, h := range hosts {
+			h.waitFor("systemctl start kvd && kvctl get greeting --consistency=s", "hello")
+		}
+		next := joinCommand.FindString(one.expect("kvd cluster create --new-authority --yes", "has changed from 10.78.0.1 to 10.78.0.11"))
+		two.expect(next+" --yes", "has taken the cluster's certificates")
+		three.expect(next+" --yes", "has taken the cluster's certificates")
+		two.waitFor("kvctl put after rotation", "OK")
+	})
 }
