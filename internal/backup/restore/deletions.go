@@ -27,7 +27,8 @@ const (
 )
 
 // step holds the deletions of one second, or those of a single revision that deletes at least
-// massKeys keys. A search for changes counts overwrites in the same way.
+// massKeys keys. A search for changes counts overwrites in the same way. In a search for a single key,
+// each deletion is a step.
 type step struct {
 	Match
 	atomic bool // the step is such a single revision
@@ -69,7 +70,7 @@ func (c *changes) observe(index uint64, at time.Time, events []*mvcc.Event) {
 	last := len(c.steps) - 1
 	switch {
 	case next.Changes == 0:
-	case last >= 0 && !next.atomic && !c.steps[last].atomic && at.Unix() == c.steps[last].Last.Unix():
+	case c.wanted.Prefix && last >= 0 && !next.atomic && !c.steps[last].atomic && at.Unix() == c.steps[last].Last.Unix():
 		c.steps[last].add(next.Match)
 	default:
 		c.steps = append(c.steps, next)
@@ -86,13 +87,19 @@ func (f *Match) add(later Match) {
 // back.
 func gapBetween(earlier, later Match) time.Duration { return later.First.Sub(earlier.Last).Abs() }
 
-// candidatesOf groups the steps of deletions and chooses the most likely group. There must be at least one step.
-// searched is the length of the period that was searched.
-func candidatesOf(c Change, steps []step, searched time.Duration) Candidates {
-	var bursts []burst
-	if c.Prefix {
-		bursts = massDeletions(steps, searched)
+// deletionsOfKey returns each deletion of a single key as a candidate, and chooses the newest. They
+// are not grouped, because the key had another value before each.
+func deletionsOfKey(steps []step) (found Candidates) {
+	for _, s := range slices.Backward(steps) {
+		found.All = append(found.All, s.Match)
 	}
+	return found
+}
+
+// candidatesOf groups the deletions under a prefix and chooses the most likely group. There must be at least one step.
+// searched is the length of the period that was searched.
+func candidatesOf(steps []step, searched time.Duration) Candidates {
+	bursts := massDeletions(steps, searched)
 	// Consecutive mass deletions form one group, and so do consecutive ordinary deletions.
 	var all []Match
 	lastMass, lastOrdinary := -1, -1

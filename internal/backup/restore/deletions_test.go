@@ -60,7 +60,7 @@ func TestAMassDeletionIsDistinguishedFromOrdinaryOnes(t *testing.T) {
 	} {
 		steps := slices.Concat(c.steps...)
 		slices.SortStableFunc(steps, func(a, b step) int { return cmp.Compare(a.Revision, b.Revision) })
-		found := candidatesOf(Change{Key: "app/", Prefix: true, Deleted: true}, steps, 10*time.Minute)
+		found := candidatesOf(steps, 10*time.Minute)
 		var got []string
 		for _, f := range found.All {
 			got = append(got, fmt.Sprintf("%d:%d", f.Revision, f.Changes))

@@ -91,12 +91,15 @@ func (r *Reader) Before(ctx context.Context, c Change, until backup.PointInTime)
 		begun := p.Snapshot.Time
 		latest = cmp.Or(latest, earlier.latest)
 		if latest.Changes > 0 {
-			if c.Deleted {
-				found = candidatesOf(c, steps, end.Sub(begun))
-			} else {
+			switch {
+			case !c.Deleted:
 				found = changeCandidates(latest, steps, end.Sub(begun))
+			case c.Prefix:
+				found = candidatesOf(steps, end.Sub(begun))
+			default:
+				found = deletionsOfKey(steps)
 			}
-			if found.settled(c, begun, end) {
+			if !c.Prefix || found.settled(begun, end) {
 				return found, nil
 			}
 		}
@@ -108,21 +111,19 @@ func (r *Reader) Before(ctx context.Context, c Change, until backup.PointInTime)
 		case err != nil:
 			return found, fmt.Errorf("since %s there has been no %s; %w", begun.Format(time.RFC3339Nano), c, err)
 		default:
-			return found, fmt.Errorf("%w: since %s there has been no %s; use --at to search back from an earlier point in time", ErrNoPointInTime, begun.Format(time.RFC3339Nano), c)
+			return found, fmt.Errorf("%w: since %s there has been no %s; a KEY is a prefix only if it ends in / or *, and --at searches back from an earlier point in time", ErrNoPointInTime, begun.Format(time.RFC3339Nano), c)
 		}
 	}
 }
 
-// settled reports whether searching further back than begun is unlikely to change the chosen match.
-func (f Candidates) settled(c Change, begun, end time.Time) bool {
-	switch chosen := f.All[f.Chosen]; {
-	case !c.Deleted && !c.Prefix:
-		return true
-	case chosen.Mass:
+// settled reports whether searching further back than begun is unlikely to change the match that
+// was chosen under a prefix.
+func (f Candidates) settled(begun, end time.Time) bool {
+	chosen := f.All[f.Chosen]
+	if chosen.Mass {
 		return chosen.First.Sub(begun) > burstPause
-	default:
-		return chosen.First.Sub(begun) > groupGap && (!c.Prefix || end.Sub(begun) >= lookBack)
 	}
+	return chosen.First.Sub(begun) > groupGap && end.Sub(begun) >= lookBack
 }
 
 // planBefore returns the plan that leads from the previous snapshot to p's snapshot, or nil if the

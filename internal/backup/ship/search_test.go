@@ -55,7 +55,7 @@ func TestThePointBeforeAChangeIsFound(t *testing.T) {
 		n.do(&state.Request{Put: &pb.PutRequest{Key: []byte("once"), Value: []byte("leased"), Lease: 7}})
 		once++
 		n.do(&state.Request{LeaseRevoke: &pb.LeaseRevokeRequest{ID: 7}})
-		first := remove("twice", "")
+		remove("twice", "")
 		n.put("twice", "again")
 		fill(3)
 		second := remove("twice", "")
@@ -68,7 +68,7 @@ func TestThePointBeforeAChangeIsFound(t *testing.T) {
 			"deleted app/":    {all, 3},
 			"deleted app/b":   {some, 1},
 			"deleted once":    {once, 1}, // with its lease
-			"deleted twice":   {first, 2},
+			"deleted twice":   {second, 1},
 			"changed twice":   {second, 1},
 			"changed app/a*":  {all, 1},
 			"changed filler*": {n.View().Keys.Revision() - 1, 1},
