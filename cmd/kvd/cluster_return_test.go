@@ -41,6 +41,13 @@ func TestAHostWithARejectedCertificateJoinsAgainWithItsData(t *testing.T) {
 	three.wantGreeting(t)
 	three.wantPeerAddress(t, id, "127.0.0.1")
 
+	// The host loses them while the member is stopped.
+	three.service(t, "stop")
+	testkit.Must(t, os.RemoveAll(filepath.Join(three.data(), "tls")))
+	three.start(t).wantStatus(t, 78, "to obtain new certificates, run 'kvd cluster join TOKEN'")
+	ends(t, three.typed(t, "join", one.token(t)), 0)
+	three.wantPeerAddress(t, id, "127.0.0.1")
+
 	// The host loses its configuration, as when the package is reinstalled.
 	three.service(t, "stop")
 	testkit.Must(t, os.WriteFile(three.file, []byte(packaged), 0o600))

@@ -6,6 +6,7 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
+	"io/fs"
 	"log/slog"
 	"net"
 	"net/http"
@@ -53,7 +54,11 @@ func openManagedCertificates(dataDir string, files pki.Files, keys *pki.CA) (c *
 		}
 	}
 	if err := c.readRevoked(); err != nil {
-		return nil, dataDirError(dataDir, "read this member's certificates", err)
+		failure := dataDirError(dataDir, "read this member's certificates", err)
+		if errors.Is(err, fs.ErrNotExist) {
+			failure = fmt.Errorf("%w; to obtain new certificates, %s", failure, remedyJoinAgain)
+		}
+		return nil, failure
 	}
 	if err := c.host.FinishMigration(); err != nil {
 		return nil, err

@@ -9,6 +9,10 @@ import (
 	"kvd/internal/pki"
 )
 
+// remedyJoinAgain is the advice for a member of a cluster with the built-in CA that has lost its settings
+// or its certificates.
+const remedyJoinAgain = "run 'kvd cluster join TOKEN' here with a token from 'kvctl cluster invite' ('kvd cluster create' if this is the only member); the data is kept"
+
 // lostSettings returns a warning if the data directory was set up by "kvd cluster" but the
 // configuration lacks the matching settings, for example after the package was purged. Otherwise it
 // returns "".
@@ -23,5 +27,5 @@ func lostSettings(c *config.Config) string {
 		return ""
 	}
 	return fmt.Sprintf("%s contains the certificates of a member set up by 'kvd cluster', but the configuration has none of its settings, so other members cannot reach this one; "+
-		"restore the configuration, or run 'kvd cluster join TOKEN' here with a token from 'kvctl cluster invite' ('kvd cluster create' if this is the only member); the data is kept", certificates)
+		"restore the configuration, or %s", certificates, remedyJoinAgain)
 }

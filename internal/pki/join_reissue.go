@@ -144,7 +144,8 @@ func (s *JoinServer) knownMember(ctx context.Context, host *joiningHost) (*membe
 const remedyReset = `run "kvd cluster reset" on the host and create a new join token (kvctl cluster invite)`
 
 func errRemoved(id member.ID) error {
-	return rejected("this host was member %s, which has been removed from the cluster; create a new join token (kvctl cluster invite), and run \"kvd cluster join TOKEN\" on the host", id)
+	return rejected("this host was member %s, which has been removed from the cluster; create a new join token (kvctl cluster invite), and run \"kvd cluster join TOKEN\" on the host; "+
+		"if the host has kvd 1.9 or older, upgrade it first", id)
 }
 
 // removedElsewhere reports whether any other member knows that a member was removed. It does not

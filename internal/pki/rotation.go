@@ -174,7 +174,8 @@ func (a *CA) dropOldCA(forClients bool) error {
 func (a *CA) ForceStep() error {
 	switch a.current().step {
 	case Migrating:
-		return errors.New("some members have no certificates from the built-in CA yet and would be cut off; run \"kvd cluster join\" on their hosts, or remove them")
+		return errors.New("some members have no certificates from the built-in CA yet and would be cut off; run \"kvd cluster join\" on their hosts, or remove them; " +
+			"if the last host has just joined, try again in a minute")
 	case TrustNew:
 		return a.activateNewCAs()
 	case SignNew:

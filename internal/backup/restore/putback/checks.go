@@ -31,7 +31,7 @@ func (p *Plan) CheckQuota(ctx context.Context) error {
 		return nil
 	}
 	return fmt.Errorf("the keys need about %s, but only %s of the quota of %s is free, and a full database stops all writers; nothing has been changed. "+
-		"Deleted and overwritten keys take space until the history is compacted: run \"kvctl compaction --physical %d\" or raise quota-backend-bytes, and try again",
+		"Deleted and overwritten keys take space until the history is compacted: run \"kvctl compaction --physical %d\" and try again; if that frees too little, raise quota-backend-bytes",
 		humanize.Bytes(uint64(needed)), humanize.Bytes(uint64(free)), humanize.Bytes(uint64(s.GetDbSizeQuota())), s.GetHeader().GetRevision())
 }
 
