@@ -8,6 +8,7 @@ import (
 	"runtime"
 	"strings"
 	"sync"
+	"syscall"
 	"testing"
 	"time"
 	"unsafe"
@@ -54,12 +55,15 @@ type seccompResponse struct {
 func newSyncFilter(t testing.TB) *syncFilter {
 	t.Helper()
 	f := &syncFilter{onThread: make(chan func())}
-	f.running.Go(func() {
-		runtime.LockOSThread() // It is never unlocked, so the thread ends with the goroutine.
+	go func() {
+		runtime.LockOSThread()
 		for do := range f.onThread {
 			do()
 		}
-	})
+		// The thread keeps the filter, so it cannot be reused. It must not exit either: before it was
+		// locked, it may have started servers of other tests, which Pdeathsig would then kill.
+		select {}
+	}()
 	t.Cleanup(func() {
 		f.release()
 		f.listener.Close()
@@ -186,4 +190,20 @@ func hasInput(fd uintptr) bool {
 func ioctl(fd, request uintptr, argument unsafe.Pointer) unix.Errno {
 	_, _, errno := unix.Syscall(unix.SYS_IOCTL, fd, request, uintptr(argument))
 	return errno
+}
+
+func TestTheEndOfASyncFilterKillsNoOtherProcess(t *testing.T) {
+	ended := make(chan error, 20)
+	for range cap(ended) {
+		t.Run("", func(inner *testing.T) {
+			other := exec.CommandContext(t.Context(), "sleep", "600")
+			other.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
+			testkit.Must(inner, other.Start())
+			newSyncFilter(inner)
+			go func() { ended <- other.Wait() }()
+		})
+	}
+	if len(ended) > 0 {
+		t.Errorf("%d other processes have ended: %v", len(ended), <-ended)
+	}
 }
