@@ -56,20 +56,10 @@ func DebianEtcd(t testing.TB, version string) Binary {
 func olderEtcd(t testing.TB, name, moduleName string) Binary {
 	t.Helper()
 	const pkg = "go.etcd.io/etcd/server/v3"
-	return build(t, name, func(dir, cache string) (string, error) {
-		module := filepath.Join(filepath.Dir(dir), "tools", moduleName)
-		requirements, err := os.ReadFile(filepath.Join(module, "go.mod"))
-		if err != nil {
-			return "", err
-		}
-		_, rest, _ := strings.Cut(string(requirements), pkg+" v")
-		version, _, _ := strings.Cut(rest, " ")
-		path := filepath.Join(cache, "etcd-"+version)
-		if _, err := os.Stat(path); err == nil {
-			return path, nil
-		}
-		return path, compile(module, path, pkg)
-	})
+	module := filepath.Join(filepath.Dir(testkit.Value(root())(t)), "tools", moduleName)
+	_, rest, _ := strings.Cut(testkit.Read(t, filepath.Join(module, "go.mod")), pkg+" v")
+	version, _, _ := strings.Cut(rest, " ")
+	return buildOnce(t, name, "etcd-"+version, module, pkg)
 }
 
 // Etcdctl is etcd's own client.
@@ -137,14 +127,27 @@ var built = struct {
 // test processes. KVD_TEST_<NAME> names one that is built already.
 func tool(t testing.TB, name, pkg string) Binary {
 	t.Helper()
-	return build(t, name, func(dir, cache string) (string, error) {
-		path := filepath.Join(cache, name+"-"+Version)
-		if _, err := os.Stat(path); err == nil {
+	return buildOnce(t, name, name+"-"+Version, testkit.Value(root())(t), pkg)
+}
+
+// buildOnce returns the program in the cache's file, and builds it from pkg in module if it is missing.
+// It takes no lock for an existing program, so that another build cannot stall a running test.
+func buildOnce(t testing.TB, name, file, module, pkg string) Binary {
+	t.Helper()
+	path := filepath.Join(testkit.Value(root())(t), ".cache", "bin", file)
+	if _, err := os.Stat(path); err == nil {
+		return Binary{Name: name, Path: cmp.Or(override(name), path)}
+	}
+	return build(t, name, func(_, _ string) (string, error) {
+		if _, err := os.Stat(path); err == nil { // Another process has built it meanwhile.
 			return path, nil
 		}
-		return path, compile(dir, path, pkg)
+		return path, compile(module, path, pkg)
 	})
 }
+
+// override returns the path that the environment gives for a program, or "".
+func override(name string) string { return os.Getenv("KVD_TEST_" + strings.ToUpper(name)) }
 
 // ours returns a program of kvd's, built anew in each test process.
 func ours(t testing.TB, name string) Binary {
@@ -158,7 +161,7 @@ func ours(t testing.TB, name string) Binary {
 // build finds or makes a program under the lock that all test processes share.
 func build(t testing.TB, name string, make func(dir, cache string) (string, error)) Binary {
 	t.Helper()
-	if path := os.Getenv("KVD_TEST_" + strings.ToUpper(name)); path != "" {
+	if path := override(name); path != "" {
 		return Binary{Name: name, Path: path}
 	}
 	built.Lock()

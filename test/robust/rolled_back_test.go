@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"slices"
 	"testing"
 	"time"
 
@@ -23,6 +24,7 @@ func TestNewestOfThreeRolledBackHostsExitsWithoutServing(t *testing.T) {
 	for name, others := range map[string]func(testing.TB) oracle.Binary{"kvd": oracle.UnderTest, "etcd": oracle.Etcd} {
 		t.Run("under "+name, func(t *testing.T) {
 			t.Parallel()
+			bin := others(t) // It may have to be built, which must not happen while a member waits.
 			c := newCluster(t, clusterConfig{size: 3})
 			var disks []string
 			for i := range c.members {
@@ -35,7 +37,7 @@ func TestNewestOfThreeRolledBackHostsExitsWithoutServing(t *testing.T) {
 			}
 			c.launchAsFollower(2)
 			for i := range 2 {
-				c.members[i].bin = others(t)
+				c.members[i].bin = bin
 				c.launch(i)
 			}
 			c.wantExitWithoutServing(2)
@@ -128,7 +130,7 @@ func (c *cluster) saveDisk(i int) string {
 func (c *cluster) launchAsFollower(which ...int) {
 	c.t.Helper()
 	for _, i := range which {
-		c.members[i].options.Args = append(c.members[i].options.Args, electionFlag(30*time.Second)...)
+		c.members[i].options.Args = slices.Concat(c.members[i].options.Args, electionFlag(30*time.Second), []string{"--initial-election-tick-advance=false"})
 		c.launch(i)
 	}
 	for _, i := range which {
