@@ -169,10 +169,6 @@ promtool:
 	@test -x test/.cache/bin/promtool || test/promtool test/.cache/bin/promtool 2>/dev/null || \
 		echo 'promtool is not available; skipping the check of the alerting rules'
 
-# "make race" skips these packages because all their tests use a single goroutine. A
-# package that is moved or merged drops off this list and runs under the race detector.
-SERIAL := kvd kvd/internal kvd/cmd/internal/manual \
-	$(addprefix kvd/internal/,atomicfile auth backup/restore backup/restore/putback config datadir entries invariant lease localhost member metric pki/adminclient pki/parentca prose proxy/keyrange sim usage userpath wire)
 # This package takes the longest, so it starts first.
 LONGEST := kvd/internal/daemon
 
@@ -180,7 +176,7 @@ LONGEST := kvd/internal/daemon
 .PHONY: race
 race: ## run the unit tests under the race detector, except those marked slow
 	$(GO) test -race -p 4 -vet=off -gcflags=kvd/...=-dwarf=false -short \
-		$(LONGEST) $(filter-out $(SERIAL) $(LONGEST),$(shell $(GO) list ./...))
+		$(LONGEST) $(filter-out $(LONGEST),$(shell $(GO) list ./...))
 
 .PHONY: stress
 stress: ## run the tests of PKG (for example ./internal/wal) 100 times under the race detector

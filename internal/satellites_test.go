@@ -9,6 +9,8 @@ import (
 	"maps"
 	"slices"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 // maxMethodsWithSatellites limits the methods of a type together with those of its satellites. A
@@ -18,6 +20,7 @@ import (
 const maxMethodsWithSatellites = 50
 
 func TestNoTypeGrowsBySatellites(t *testing.T) {
+	testkit.Slow(t)
 	all, packages := parseSources(t), map[string][]*ast.File{}
 	files := all[0].positions
 	for _, source := range all {

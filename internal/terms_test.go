@@ -11,6 +11,8 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+
+	"kvd/internal/testkit"
 )
 
 // retiredTerms maps a pattern for each term that kvd no longer uses to the standard term. It lists
@@ -93,6 +95,7 @@ func TestRetiredTermsAreRecognized(t *testing.T) {
 }
 
 func TestMessagesAndHelpTextsUseNoRetiredTerms(t *testing.T) {
+	testkit.Slow(t)
 	checker := newTermChecker()
 	for _, source := range parseSources(t) {
 		if strings.HasPrefix(source.dir, "internal/testkit") {
@@ -115,6 +118,7 @@ func TestMessagesAndHelpTextsUseNoRetiredTerms(t *testing.T) {
 }
 
 func TestTheManualUsesNoRetiredTerms(t *testing.T) {
+	testkit.Slow(t)
 	checker, repository := newTermChecker(), os.DirFS("..")
 	for _, root := range userDocuments {
 		err := fs.WalkDir(repository, root, func(name string, entry fs.DirEntry, err error) error {

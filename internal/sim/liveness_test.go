@@ -62,6 +62,7 @@ func faults() []fault {
 
 // Every fault hits the leader, a follower and all members, under steady writes.
 func TestClientsMakeProgressUnderEveryFault(t *testing.T) {
+	testkit.Slow(t)
 	random := rand.New(rand.NewPCG(testkit.Seed(t), 0))
 	for _, f := range faults() {
 		for _, target := range []string{"leader", "follower", "all"} {

@@ -14,6 +14,8 @@ import (
 	"strings"
 	"testing"
 	"testing/cryptotest"
+
+	"kvd/internal/testkit"
 )
 
 var (
@@ -42,6 +44,7 @@ func simulate(t *testing.T, seed uint64, b bug, traced bool) (w *world, fault st
 }
 
 func TestEveryRunHolds(t *testing.T) {
+	testkit.Slow(t)
 	answered, snapshots := 0, 0
 	did := map[string]int{}
 	for s := *seed; s < *seed+*seeds; s++ {
@@ -87,6 +90,7 @@ func TestEveryRunHolds(t *testing.T) {
 }
 
 func TestSameSeedMakesTheSameRun(t *testing.T) {
+	testkit.Slow(t)
 	for s := uint64(1); s < 6; s++ {
 		first, _ := simulate(t, s, none, true)
 		again, _ := simulate(t, s, none, true)
@@ -124,6 +128,7 @@ var rareHappenings = []string{
 
 // A simulator that finds nothing may be unable to, so it must find these injected bugs.
 func TestPlantedBugsAreFound(t *testing.T) {
+	testkit.Slow(t)
 	for name, c := range map[string]struct {
 		bug  bug
 		says string
