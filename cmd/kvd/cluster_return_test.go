@@ -48,6 +48,13 @@ func TestAHostWithARejectedCertificateJoinsAgainWithItsData(t *testing.T) {
 	ends(t, three.typed(t, "join", one.token(t)), 0)
 	three.wantPeerAddress(t, id, "127.0.0.1")
 
+	// The same happens to the first signer.
+	one.service(t, "stop")
+	testkit.Must(t, os.Rename(filepath.Join(one.data(), "tls"), filepath.Join(one.dir, "tls")))
+	one.start(t).wantStatus(t, 78, "to obtain new certificates, run 'kvd cluster join TOKEN'")
+	testkit.Must(t, os.Rename(filepath.Join(one.dir, "tls"), filepath.Join(one.data(), "tls")))
+	one.service(t, "start")
+
 	// The host loses its configuration, as when the package is reinstalled.
 	three.service(t, "stop")
 	testkit.Must(t, os.WriteFile(three.file, []byte(packaged), 0o600))

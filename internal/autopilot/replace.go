@@ -143,7 +143,7 @@ func (r *Replacer) finish(o *Observation, spares []Member) Decision {
 	spare, found := r.bestSpare(o, spares, 0)
 	switch {
 	case found:
-		return Decision{Action: Promote, Member: spare.ID, Reason: "promoted the spare " + spare.Name + " in place of a dead voter; add a new spare"}
+		return Decision{Action: Promote, Member: spare.ID, Reason: "promoted the spare " + spare.Name + " in place of a dead voter; if no spare is left, add one"}
 	case len(spares) == 0:
 		return Decision{Action: Blocked, Reason: "a dead voter was removed, but no spare is running; " + addSpare}
 	}

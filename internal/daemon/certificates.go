@@ -50,21 +50,26 @@ func openManagedCertificates(dataDir string, files pki.Files, keys *pki.CA) (c *
 	c.host = &pki.Host{Files: files, Reload: c.reload}
 	if keys != nil {
 		if err := c.host.ReissueExpired(keys); err != nil {
-			return nil, dataDirError(dataDir, "renew this member's certificates", err)
+			return nil, certificatesError(dataDir, "renew this member's certificates", err)
 		}
 	}
 	if err := c.readRevoked(); err != nil {
-		failure := dataDirError(dataDir, "read this member's certificates", err)
-		if errors.Is(err, fs.ErrNotExist) {
-			failure = fmt.Errorf("%w; to obtain new certificates, %s", failure, remedyJoinAgain)
-		}
-		return nil, failure
+		return nil, certificatesError(dataDir, "read this member's certificates", err)
 	}
 	if err := c.host.FinishMigration(); err != nil {
 		return nil, err
 	}
 	c.plaintext, err = findPlaintextPeers(c.dir)
 	return c, err
+}
+
+// certificatesError is like dataDirError, but adds the remedy for a missing file.
+func certificatesError(dataDir, what string, err error) error {
+	failure := dataDirError(dataDir, what, err)
+	if errors.Is(err, fs.ErrNotExist) {
+		return fmt.Errorf("%w; to obtain new certificates, %s", failure, remedyJoinAgain)
+	}
+	return failure
 }
 
 func (c *managedCertificates) prepare(files *tlsLoader, sides *tlsSides, ports *config.Listen) {

@@ -5,9 +5,9 @@ import (
 	"fmt"
 	"os"
 
-	"kvd/internal/datadir"
-
 	"github.com/dustin/go-humanize"
+
+	"kvd/internal/datadir"
 )
 
 // NoSpaceError reports that a disk has too little free space for a backup's database.
