@@ -241,6 +241,7 @@ type caCluster struct {
 	api     *api.Server
 	config  *config.Config
 	self    member.ID
+	id      member.ClusterID
 	peers   *peer.Transport
 }
 
@@ -291,6 +292,9 @@ func (j caCluster) Health() pki.Health {
 	}
 	return h
 }
+
+// ID implements pki.Cluster.
+func (j caCluster) ID() member.ClusterID { return j.id }
 
 // Known implements pki.Cluster.
 func (j caCluster) Known() pki.Membership { return j.replica.View().Members }

@@ -53,7 +53,7 @@ func (m *memberRole) connect() (err error) {
 			return m.maintenance.RaiseVersion(ctx, dryRun) // The manager is created below.
 		},
 	})
-	m.certificates.connect(m.opened.ID, caCluster{m.replica, m.api, m.config, m.opened.ID, m.transport}, m.transport.Client())
+	m.certificates.connect(m.opened.ID, caCluster{m.replica, m.api, m.config, m.opened.ID, m.opened.Cluster, m.transport}, m.transport.Client())
 	m.restarts = restart.New(restart.Dependencies{
 		ID: m.opened.ID, Member: m.replica, Peers: m.cluster.peers, Serving: m.joined.Load, Renew: m.renewLease,
 		Check: m.in.CheckUnit, Restart: m.in.RestartUnit, Role: m.cluster.pilot.Role,

@@ -58,6 +58,8 @@ type JoinResponse struct {
 	Member       member.ID     `json:"member,omitempty"` // the joining host's member ID
 	Cluster      []Peer        `json:"cluster,omitempty"`
 	Votes        bool          `json:"votes,omitempty"`
+	// ClusterID is 0 if the server runs kvd 1.10 or older.
+	ClusterID member.ClusterID `json:"cluster-id,omitempty"`
 	// Settings holds the options that must be the same on all members, keyed by name.
 	Settings map[string]string `json:"settings,omitempty"`
 

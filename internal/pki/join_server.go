@@ -33,6 +33,7 @@ type Membership interface {
 
 // Cluster is the access to the cluster that a JoinServer needs.
 type Cluster interface {
+	ID() member.ClusterID
 	// Members returns the members, as confirmed by a quorum.
 	Members(ctx context.Context) ([]member.Member, error)
 	// Known returns the local membership, which may be stale.
@@ -174,7 +175,7 @@ func (s *JoinServer) handleToken(ctx context.Context, a *CA, secret [secretBytes
 // issue issues the certificates for a member's host and reports the progress of its join. A
 // validity of 0 selects the policy's validity period.
 func (s *JoinServer) issue(a *CA, host *joiningHost, existing *member.Member, all []member.Member, validity time.Duration) (_ *JoinResponse, err error) {
-	response := &JoinResponse{Member: existing.ID, Cluster: PeersOf(all, existing.ID, host.Name), Votes: existing.Started() && !existing.Learner, Settings: s.cluster.Settings()}
+	response := &JoinResponse{Member: existing.ID, ClusterID: s.cluster.ID(), Cluster: PeersOf(all, existing.ID, host.Name), Votes: existing.Started() && !existing.Learner, Settings: s.cluster.Settings()}
 	switch {
 	case !existing.Started():
 		response.Wait = "the member has not started"

@@ -44,6 +44,8 @@ func (p *fakeCluster) Known() Membership {
 	return fakeMembership{slices.Clone(p.all), slices.Clone(p.removed)}
 }
 
+func (p *fakeCluster) ID() member.ClusterID { return 0xc1 }
+
 func (p *fakeCluster) Settings() map[string]string { return map[string]string{"shared": "yes"} }
 
 func (p *fakeCluster) Members(context.Context) ([]member.Member, error) {

@@ -276,7 +276,7 @@ func (j *join) install(ctx context.Context, response *pki.JoinResponse) error {
 	if err := j.store(response); err != nil {
 		return err
 	}
-	if err := j.adoptBackup(ctx, response.Settings); err != nil {
+	if err := j.adoptBackup(ctx, response); err != nil {
 		return err
 	}
 	inherited := j.inheritCompaction(response.Settings)

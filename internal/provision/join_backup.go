@@ -2,11 +2,16 @@ package provision
 
 import (
 	"context"
+	"fmt"
 	"slices"
 	"strings"
 
+	"kvd/internal/apiclient"
+	"kvd/internal/backup"
 	"kvd/internal/backup/target"
 	"kvd/internal/config"
+	"kvd/internal/member"
+	"kvd/internal/pki"
 )
 
 const backupOption = "backup"
@@ -14,9 +19,13 @@ const backupOption = "backup"
 // adoptBackup replaces the backup targets of a new member with the cluster's, which change when the
 // cluster is restored. The old targets belong to the old cluster. A host without a target gets none,
 // because its service may lack the access that a target needs.
-func (j *join) adoptBackup(ctx context.Context, shared map[string]string) error {
-	own, theirs := j.config.Backup.Targets, shared[backupOption]
+func (j *join) adoptBackup(ctx context.Context, response *pki.JoinResponse) error {
+	own, theirs := j.config.Backup.Targets, response.Settings[backupOption]
 	if j.data.member != 0 || len(own) == 0 || theirs == "" || sameURLs(own, strings.Split(theirs, ",")) {
+		return nil
+	}
+	if err := checkTargetsOwner(ctx, strings.Split(theirs, ","), response.ClusterID); err != nil {
+		j.Printf("Warning: this host keeps its backup target, because that of the member that admitted it is wrong: %v.", err)
 		return nil
 	}
 	changes, problems := j.config.Diff([]config.Setting{{Name: backupOption, Value: theirs}}, config.Overwrite)
@@ -32,6 +41,24 @@ func (j *join) adoptBackup(ctx context.Context, shared map[string]string) error 
 		j.Printf("Make sure that the service can write to it (ReadWritePaths=).")
 	}
 	return j.config.write(replacedComment, changes...)
+}
+
+// checkTargetsOwner returns an error if one of a member's targets is known to belong to another cluster
+// than the member's. That happens on a host that has missed the change of targets after a restore. A
+// target that this command cannot read passes, because only the service may have credentials.
+func checkTargetsOwner(ctx context.Context, targets []string, cluster member.ClusterID) error {
+	ctx, cancel := context.WithTimeout(ctx, apiclient.RequestTimeout)
+	defer cancel()
+	for _, url := range targets {
+		at, err := target.Parse(url)
+		if err != nil || cluster == 0 {
+			continue
+		}
+		if id, err := backup.ReadIdentity(ctx, at); err == nil && id.Cluster != cluster.String() {
+			return fmt.Errorf("%s belongs to cluster %s, not to %s; correct the option backup on that member's host", target.DisplayURL(url), id.Cluster, cluster)
+		}
+	}
+	return nil
 }
 
 // warnOfMissingBackup warns if only one of this host and the cluster has backup targets. Adopting the

@@ -231,6 +231,10 @@ func (r *rejoin) followBackupOf(ctx context.Context, c *config.Config, members [
 		if other.standing == nil {
 			continue
 		}
+		if err := checkTargetsOwner(ctx, other.standing.Backup, other.report.Cluster); err != nil {
+			r.Printf("Warning: the backup target of %s is wrong: %v.", other, err)
+			continue
+		}
 		moved, err := s.followBackup(ctx, r, other.standing.Backup)
 		if err != nil {
 			r.Printf("Warning: the backup target cannot be changed: %v", err)
