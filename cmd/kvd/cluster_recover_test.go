@@ -383,15 +383,17 @@ func TestAnOldHostJoinsAClusterThatWasRestoredOnANewHost(t *testing.T) {
 
 func TestAJoiningHostDoesNotAdoptTheBackupTargetOfAnotherCluster(t *testing.T) {
 	t.Parallel()
-	one, two := newServiceHost(t, "one"), newServiceHost(t, "two")
-	stale := filepath.Join(t.TempDir(), "backup-restored-20261228T100000Z")
-	testkit.Must(t, os.Mkdir(stale, 0o700))
-	testkit.Must(t, os.WriteFile(filepath.Join(stale, backup.IdentityName), []byte(`{"format":1,"cluster":"c1"}`), 0o600))
-	one.addConfig(t, fmt.Sprintf("backup = [%q]\n", "file://"+stale))
-	two.addConfig(t, fmt.Sprintf("backup = [%q]\n", "file://"+strings.Replace(stale, "T10", "T11", 1)))
-	ends(t, two.typed(t, "join", tokenWord.FindString(ends(t, one.typed(t, "create"), 0))), 0, "keeps its backup target", "belongs to cluster c1")
-	if strings.Contains(testkit.Read(t, two.file), stale) {
-		t.Errorf("the host has adopted %s", stale)
+	for identity, reason := range map[string]string{`{"format":1,"cluster":"c1"}`: "belongs to cluster c1", "unreadable": "is from before the restore"} {
+		one, two := newServiceHost(t, "one"), newServiceHost(t, "two")
+		stale := filepath.Join(t.TempDir(), "backup-restored-20261228T100000Z")
+		testkit.Must(t, os.Mkdir(stale, 0o700))
+		testkit.Must(t, os.WriteFile(filepath.Join(stale, backup.IdentityName), []byte(identity), 0o600))
+		one.addConfig(t, fmt.Sprintf("backup = [%q]\n", "file://"+stale))
+		two.addConfig(t, fmt.Sprintf("backup = [%q]\n", "file://"+strings.Replace(stale, "T10", "T11", 1)))
+		ends(t, two.typed(t, "join", tokenWord.FindString(ends(t, one.typed(t, "create"), 0))), 0, "keeps its backup target", reason)
+		if strings.Contains(testkit.Read(t, two.file), stale) {
+			t.Errorf("the host has adopted %s", stale)
+		}
 	}
 }
 

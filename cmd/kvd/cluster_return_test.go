@@ -115,6 +115,17 @@ func TestAClusterWhoseHostsHaveAllMovedIsFoundedAgainWithItsData(t *testing.T) {
 	two.wantGreeting(t)
 }
 
+func TestCreateSendsAMemberWithoutCertificatesAndCAKeysToJoin(t *testing.T) {
+	t.Parallel()
+	one := newServiceHost(t, "one")
+	ends(t, one.typed(t, "create"), 0)
+	one.service(t, "stop")
+	for _, dir := range []string{"authority", "tls"} {
+		testkit.Must(t, os.RemoveAll(filepath.Join(one.data(), dir)))
+	}
+	ends(t, one.typed(t, "create"), 78, "has lost its certificates", "kvd cluster join TOKEN")
+}
+
 func TestTheLastMemberWithoutTheKeysGetsAHintAtANewAuthority(t *testing.T) {
 	t.Parallel()
 	one, two := newServiceHost(t, "one"), newServiceHost(t, "two")

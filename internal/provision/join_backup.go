@@ -24,8 +24,8 @@ func (j *join) adoptBackup(ctx context.Context, response *pki.JoinResponse) erro
 	if j.data.member != 0 || len(own) == 0 || theirs == "" || sameURLs(own, strings.Split(theirs, ",")) {
 		return nil
 	}
-	if err := checkTargetsOwner(ctx, strings.Split(theirs, ","), response.ClusterID); err != nil {
-		j.Printf("Warning: this host keeps its backup target, because that of the member that admitted it is wrong: %v.", err)
+	if err := checkAdoptable(ctx, own, strings.Split(theirs, ","), response.ClusterID); err != nil {
+		j.Printf("Warning: this host keeps its backup target, instead of adopting that of the member that admitted it: %v.", err)
 		return nil
 	}
 	changes, problems := j.config.Diff([]config.Setting{{Name: backupOption, Value: theirs}}, config.Overwrite)
@@ -43,22 +43,32 @@ func (j *join) adoptBackup(ctx context.Context, response *pki.JoinResponse) erro
 	return j.config.write(replacedComment, changes...)
 }
 
-// checkTargetsOwner returns an error if one of a member's targets is known to belong to another cluster
-// than the member's. That happens on a host that has missed the change of targets after a restore. A
-// target that this command cannot read passes, because only the service may have credentials.
-func checkTargetsOwner(ctx context.Context, targets []string, cluster member.ClusterID) error {
-	ctx, cancel := context.WithTimeout(ctx, apiclient.RequestTimeout)
-	defer cancel()
-	for _, url := range targets {
-		at, err := target.Parse(url)
-		if err != nil || cluster == 0 {
-			continue
-		}
-		if id, err := backup.ReadIdentity(ctx, at); err == nil && id.Cluster != cluster.String() {
-			return fmt.Errorf("%s belongs to cluster %s, not to %s; correct the option backup on that member's host", target.DisplayURL(url), id.Cluster, cluster)
+// checkAdoptable returns an error if a host with the targets own must not adopt theirs, which a member of
+// cluster has. That member may have missed the change of targets after a restore. A target that this
+// command cannot read passes, unless it would undo such a change. cluster is 0 if it is unknown.
+func checkAdoptable(ctx context.Context, own, theirs []string, cluster member.ClusterID) error {
+	for _, url := range theirs {
+		owner, name := ownerOfTarget(ctx, url), target.DisplayURL(url)
+		switch newer := newerTarget(name, own); {
+		case owner != "" && cluster != 0 && owner != cluster.String():
+			return fmt.Errorf("%s belongs to cluster %s, not to %s; correct the option backup on that member's host", name, owner, cluster)
+		case owner == "" && newer != "":
+			return fmt.Errorf("%s is from before the restore that chose %s, and has no backup that this command can read; set backup to the same value on all hosts", name, newer)
 		}
 	}
 	return nil
+}
+
+// ownerOfTarget returns the ID of the cluster whose backup is in a target, or "" if that is unknown.
+func ownerOfTarget(ctx context.Context, url string) string {
+	ctx, cancel := context.WithTimeout(ctx, apiclient.RequestTimeout)
+	defer cancel()
+	at, err := target.Parse(url)
+	if err != nil {
+		return ""
+	}
+	id, _ := backup.ReadIdentity(ctx, at) // Only the service may have credentials.
+	return id.Cluster
 }
 
 // warnOfMissingBackup warns if only one of this host and the cluster has backup targets. Adopting the
@@ -67,8 +77,8 @@ func (j *join) warnOfMissingBackup(shared map[string]string) {
 	own, theirs := j.config.Backup.Targets, shared[backupOption]
 	if theirs == "" && len(own) > 0 && j.replacement != nil {
 		j.Printf("\nWarning: this host has a backup target, but the member that admitted it does not. BACKUPS STOP WHILE THAT MEMBER LEADS.\n"+
-			"Set backup to the same value on all hosts, and restart them one at a time. A restored cluster needs a new location,\n"+
-			"because %s belongs to the old cluster.", target.DisplayURL(own[0]))
+			"Set backup to the same value on all hosts, and restart them one at a time. A restored cluster needs a new location\n"+
+			"if %s has the backup of the old cluster.", target.DisplayURL(own[0]))
 	}
 	if theirs == "" || len(own) > 0 {
 		return

@@ -231,8 +231,8 @@ func (r *rejoin) followBackupOf(ctx context.Context, c *config.Config, members [
 		if other.standing == nil {
 			continue
 		}
-		if err := checkTargetsOwner(ctx, other.standing.Backup, other.report.Cluster); err != nil {
-			r.Printf("Warning: the backup target of %s is wrong: %v.", other, err)
+		if err := checkAdoptable(ctx, c.Backup.Targets, other.standing.Backup, other.report.Cluster); err != nil {
+			r.Printf("Warning: this host does not adopt the backup target of %s: %v.", other, err)
 			continue
 		}
 		moved, err := s.followBackup(ctx, r, other.standing.Backup)
