@@ -126,6 +126,21 @@ func TestCreateSendsAMemberWithoutCertificatesAndCAKeysToJoin(t *testing.T) {
 	ends(t, one.typed(t, "create"), 78, "has lost its certificates", "kvd cluster join TOKEN")
 }
 
+func TestASignerOfAReplacedCAReissuesItsLostCertificates(t *testing.T) {
+	t.Parallel()
+	one, two := newServiceHost(t, "one"), newServiceHost(t, "two")
+	ends(t, one.typed(t, "create"), 0)
+	testkit.Value(one.client(t).Put(limited(t), "greeting", "hello"))(t)
+	testkit.Must(t, os.RemoveAll(filepath.Join(one.data(), "authority")))
+	one.service(t, "restart")
+	ends(t, one.typed(t, "create", "--new-authority"), 0)
+	one.service(t, "stop")
+	testkit.Must(t, os.RemoveAll(filepath.Join(one.data(), "tls")))
+	ends(t, one.typed(t, "create"), 0, "This member has new certificates")
+	ends(t, two.typed(t, "join", one.token(t)), 0, isMember)
+	two.wantGreeting(t)
+}
+
 func TestTheLastMemberWithoutTheKeysGetsAHintAtANewAuthority(t *testing.T) {
 	t.Parallel()
 	one, two := newServiceHost(t, "one"), newServiceHost(t, "two")

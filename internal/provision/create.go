@@ -42,6 +42,9 @@ func createAction(ctx context.Context, s setup) (action, []error) {
 	}
 	var alsoListen []string
 	switch {
+	case hasData && migrated && s.hasLostCertificates():
+		m, more := newMigration(s)
+		return m.reissue, append(problems, more...)
 	case hasData && keys != nil && s.hasMoved():
 		return c.run, append(problems, s.planMove()...)
 	case hasData && (keys == nil || migrated):
@@ -69,8 +72,8 @@ func createAction(ctx context.Context, s setup) (action, []error) {
 // isSingleMember reports whether the local member is the only member of its cluster. It returns an
 // error if the member is not running.
 func (c creation) isSingleMember(ctx context.Context) (bool, error) {
-	if !c.member.isRunning() && c.configured() && c.options.external == nil && !c.data.has(pki.TLSDirectory, pki.PeerFile) {
-		return false, errors.New(`this member has lost its certificates; run "kvd cluster join TOKEN" here, with a token from "kvctl cluster invite" on another host; see "Certificate errors" in the disaster recovery guide`)
+	if c.hasLostCertificates() {
+		return false, errors.New(`this member has lost its certificates; run "kvd cluster join TOKEN" here, with a token from "kvctl cluster invite" on a host that holds the CA keys`)
 	}
 	if !c.member.isRunning() {
 		return false, fmt.Errorf("%s contains the data of a member that is not running; to keep the data, start the member (systemctl start kvd) and run this command again; otherwise move the data aside (%s)",

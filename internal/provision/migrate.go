@@ -313,6 +313,34 @@ func (m *migration) createCA() error {
 	return m.install(signed)
 }
 
+// reissue replaces the lost certificates of a signer whose CA a migration has created. Unlike a
+// creation, it keeps the member's client settings, and does not enable authentication.
+func (m *migration) reissue(ctx context.Context) error {
+	if err := m.confirmPlan(); err != nil {
+		return err
+	}
+	if err := m.data.prepare(ctx, m.service); err != nil {
+		return err
+	}
+	signed, err := m.data.signForSelf(m.options.Name, m.hosts)
+	if err != nil {
+		return err
+	}
+	if err := m.install(signed); err != nil {
+		return err
+	}
+	if m.options.NoStart {
+		m.askForStart()
+		return nil
+	}
+	// There is no quorum until enough other members have certificates.
+	if err := m.start(ctx, quorumTimeout); err != nil && !errors.Is(err, errStarting) {
+		return err
+	}
+	m.Printf(`This member has new certificates. If other members have lost theirs too, run "kvctl cluster invite" here and "kvd cluster join TOKEN" there.`)
+	return nil
+}
+
 // planMigrationJoin plans the migration of a running member whose cluster already has the new CA.
 func planMigrationJoin(s setup, request *joinRequest) (action, []error) {
 	m, problems := newMigration(s)

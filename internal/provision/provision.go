@@ -178,6 +178,12 @@ func (s setup) configured() bool {
 	return s.config.PeerTLS.CertFile == s.data.tlsPath(pki.PeerFile)
 }
 
+// hasLostCertificates reports whether the member cannot start, because its certificates from the
+// built-in CA are missing.
+func (s setup) hasLostCertificates() bool {
+	return s.options.external == nil && s.configured() && !s.data.has(pki.TLSDirectory, pki.PeerFile) && !s.member.isRunning()
+}
+
 // isServing reports whether the member is running and listens on the planned peer address.
 func (s setup) isServing() bool {
 	return s.member.isRunning() && accepts("tcp", s.options.peerAddress())
