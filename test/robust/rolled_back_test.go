@@ -51,7 +51,7 @@ func TestNewestOfThreeRolledBackHostsExitsWithoutServing(t *testing.T) {
 func TestForgottenHostExitsAfterACompaction(t *testing.T) {
 	t.Parallel()
 	c := newCluster(t, clusterConfig{size: 3})
-	c.putKeys(2, "first", 10)
+	c.putKeys(2, "first", 3) // It stays below the revisions of the compactions, whose hashes are kept.
 	c.kill(0, 1, 2)
 	for i := range 2 {
 		testkit.Must(t, os.RemoveAll(c.members[i].options.DataDir))
