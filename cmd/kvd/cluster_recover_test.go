@@ -383,7 +383,7 @@ func TestAnOldHostJoinsAClusterThatWasRestoredOnANewHost(t *testing.T) {
 
 func TestAJoiningHostDoesNotAdoptTheBackupTargetOfAnotherCluster(t *testing.T) {
 	t.Parallel()
-	for identity, reason := range map[string]string{`{"format":1,"cluster":"c1"}`: "belongs to cluster c1", "unreadable": "is from before the restore"} {
+	for identity, reason := range map[string]string{`{"format":1,"cluster":"c1"}`: "belongs to cluster c1", "unreadable": "is older than"} {
 		one, two := newServiceHost(t, "one"), newServiceHost(t, "two")
 		stale := filepath.Join(t.TempDir(), "backup-restored-20261228T100000Z")
 		testkit.Must(t, os.Mkdir(stale, 0o700))
@@ -426,6 +426,26 @@ func TestARemovedVoterReturnsAsASpare(t *testing.T) {
 		return err == nil
 	})
 	ends(t, two.typed(t, "join", token, "--spare", "--yes"), 0, "This host is a spare")
+}
+
+// Two restores create two clusters that have the same CA.
+func TestJoinDoesNotTakeAClusterWithTheSameCAForItsOwn(t *testing.T) {
+	t.Parallel()
+	one, two := newServiceHost(t, "one"), newServiceHost(t, "two")
+	ends(t, two.typed(t, "join", tokenWord.FindString(ends(t, one.typed(t, "create"), 0))), 0)
+	testkit.Value(one.client(t).Put(limited(t), "greeting", "hello"))(t)
+	from := "--from=" + one.snapshot(t)
+	one.service(t, "stop")
+	two.service(t, "stop")
+	testkit.Must(t, os.RemoveAll(filepath.Join(two.data(), pki.Directory)))
+	testkit.Must(t, os.CopyFS(filepath.Join(two.data(), pki.Directory), os.DirFS(filepath.Join(one.data(), pki.Directory))))
+	ends(t, two.typed(t, "recover", "--yes", from), 0)
+	two.service(t, "stop")
+	token := tokenWord.FindString(ends(t, one.typed(t, "recover", "--yes", from), 0))
+	two.service(t, "start")
+	ends(t, two.typed(t, "join", token, "--yes"), 78, "single-member cluster", "kvd cluster reset")
+	ends(t, answering(t, two.typed(t, "join", token), "y\n"), 0, "already has its own single-member cluster", "The cluster has 2 members")
+	two.wantGreeting(t)
 }
 
 func TestARecoveredHostNoticesItsFormerClusterAndJoinsIt(t *testing.T) {

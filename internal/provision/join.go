@@ -40,6 +40,9 @@ type join struct {
 	replacement *replacement
 	// spare is true if a new member is not to be promoted.
 	spare bool
+	// outsider is true if the token's cluster does not list the local member. The CA does not show
+	// that, because a restored cluster keeps the CA of the old one.
+	outsider bool
 }
 
 // joinAction checks that this host can become a member of the token's cluster, and returns the
@@ -56,6 +59,7 @@ func joinAction(ctx context.Context, s setup, token pki.Token) (action, []error)
 	// A promoted spare still has the option, so the option alone does not decide.
 	j.spare = o.Spare || s.config.Healing.Spare && preview != nil && !preview.ReplacesVoter && !preview.Vacancy
 	if preview != nil {
+		j.outsider = preview.Standing == pki.StandingUnknown || preview.Standing == pki.StandingRemoved
 		r := &replacement{Preview: preview, reason: j.whyUnfit(ctx, preview, sameCA)}
 		empty := s.data.member == 0 && s.data.damage == nil && (trusted == nil || sameCA || o.external != nil)
 		if err := j.checkOldCluster(ctx, r); err != nil {
@@ -91,7 +95,7 @@ func (j *join) planOrdinary(ctx context.Context, trusted []byte) (action, []erro
 		return nil, append(j.planNew(), j.errOccupied("the certificates of another cluster", "them"))
 	case !hasData:
 		return j.run, j.planNew()
-	case otherCA && len(s.knownMembers(ctx)) == 1:
+	case (otherCA || j.outsider) && len(s.knownMembers(ctx)) == 1:
 		return j.run, j.planReplace(ctx)
 	case s.checkRoleUnchanged() != nil:
 		return nil, s.checkRoleUnchanged()
@@ -261,7 +265,7 @@ func (j *join) sendFirst(ctx context.Context) (*pki.JoinResponse, error) {
 // the join is complete, even if the cluster rejects the token.
 func (j *join) isVoter(ctx context.Context) bool {
 	trusted, err := j.data.read(pki.TLSDirectory, pki.MembersCAFile)
-	if err != nil || !j.request.token.MatchesCA(trusted) || !j.isServing() {
+	if err != nil || j.outsider || !j.request.token.MatchesCA(trusted) || !j.isServing() {
 		return false
 	}
 	_, self, _ := j.member.members(ctx) // On error, self is nil.

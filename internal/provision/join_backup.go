@@ -53,7 +53,7 @@ func checkAdoptable(ctx context.Context, own, theirs []string, cluster member.Cl
 		case owner != "" && cluster != 0 && owner != cluster.String():
 			return fmt.Errorf("%s belongs to cluster %s, not to %s; correct the option backup on that member's host", name, owner, cluster)
 		case owner == "" && newer != "":
-			return fmt.Errorf("%s is from before the restore that chose %s, and has no backup that this command can read; set backup to the same value on all hosts", name, newer)
+			return fmt.Errorf("%s is older than %s, and this command cannot read which cluster it belongs to; set backup to the same value on all hosts", name, newer)
 		}
 	}
 	return nil
