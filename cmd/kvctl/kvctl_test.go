@@ -19,7 +19,7 @@ import (
 	"google.golang.org/grpc/grpclog"
 
 	"kvd/cmd/internal/cli"
-	"kvd/cmd/internal/manual"
+	"kvd/internal/manual"
 	"kvd/internal/testkit"
 )
 
@@ -63,8 +63,9 @@ func TestTheReferenceIsCurrent(t *testing.T) {
 
 // clientPackages are the packages below internal/ that kvctl may link. None is part of the server's
 // storage, consensus or API layers.
-var clientPackages = strings.Fields(`apiclient atomicfile browse clock doctor etcdversion httpproxy keyspace keystats loadtest localhost mirror
-	notice pki/adminclient pki/parentca prose rolling snapshotfile support symptom txnsyntax usage userpath wire`)
+var clientPackages = strings.Fields(`apiclient atomicfile browse clock doctor etcdversion httpproxy keyspace keystats loadtest
+	localhost manual mirror notice pki/adminclient pki/parentca prose rolling snapshotfile support symptom txnsyntax usage userpath
+	wire`)
 
 // TestKvctlDoesNotLinkTheServer follows all imports, so that an allowed package cannot pull in the server.
 func TestKvctlDoesNotLinkTheServer(t *testing.T) {

@@ -11,8 +11,8 @@ import (
 	"google.golang.org/grpc/grpclog"
 
 	"kvd/cmd/internal/cli"
-	"kvd/cmd/internal/manual"
 	"kvd/internal/apiclient"
+	"kvd/internal/manual"
 )
 
 // program holds the standard streams, environment and global flags of one kvctl invocation. It must

@@ -7,7 +7,7 @@ import (
 	"strings"
 	"testing"
 
-	"kvd/cmd/internal/manual"
+	"kvd/internal/manual"
 	"kvd/internal/testkit"
 )
 
