@@ -17,6 +17,7 @@ import (
 	"kvd/internal/browse"
 	"kvd/internal/keyspace"
 	"kvd/internal/prose"
+	"kvd/internal/terminal"
 )
 
 // keyWork is the work of a command that uses package keyspace. A signal cancels ctx.
@@ -238,7 +239,7 @@ the revision and the beginning of the value. "kvctl get --rev" reads a whole ver
 func versionView(e *mvccpb.Event) lineView {
 	const previewRunes = 48
 	kv := e.Kv
-	change, detail := "changed", fmt.Sprintf(" %9s  %s", prose.Bytes(int64(len(kv.Value))), cli.Cut(browse.Escape(string(kv.Value[:min(len(kv.Value), 4*previewRunes)])), previewRunes))
+	change, detail := "changed", fmt.Sprintf(" %9s  %s", prose.Bytes(int64(len(kv.Value))), terminal.Cut(browse.Escape(string(kv.Value[:min(len(kv.Value), 4*previewRunes)])), previewRunes))
 	if e.Type == mvccpb.Event_DELETE {
 		change, detail = "deleted", ""
 	} else if kv.Version == 1 {

@@ -13,7 +13,7 @@ import (
 	"github.com/spf13/cobra"
 	clientv3 "go.etcd.io/etcd/client/v3"
 
-	"kvd/cmd/internal/cli"
+	"kvd/internal/terminal"
 )
 
 const (
@@ -98,7 +98,7 @@ func completable(names []string) []string {
 // described returns a completion with a description. It escapes control characters, because shells
 // print descriptions verbatim.
 func described(word, description string) string {
-	return cobra.CompletionWithDesc(word, cli.EscapeControls(description, ""))
+	return cobra.CompletionWithDesc(word, terminal.EscapeControls(description, ""))
 }
 
 // members completes member IDs and names. It omits names that could be mistaken for an ID.

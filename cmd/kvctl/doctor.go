@@ -9,6 +9,7 @@ import (
 	"kvd/cmd/internal/cli"
 	"kvd/internal/doctor"
 	"kvd/internal/prose"
+	"kvd/internal/terminal"
 )
 
 func newDoctorCommand(p *program) *cobra.Command {
@@ -141,4 +142,4 @@ func (out *outputBuffer) wrapped(label, text string) {
 }
 
 // escaped escapes all control characters in untrusted text, including newlines.
-func escaped(text string) string { return cli.EscapeControls(text, "") }
+func escaped(text string) string { return terminal.EscapeControls(text, "") }

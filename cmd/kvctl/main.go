@@ -13,8 +13,8 @@ import (
 	"github.com/spf13/cobra"
 	"google.golang.org/grpc/grpclog"
 
-	"kvd/cmd/internal/cli"
 	"kvd/internal/apiclient"
+	"kvd/internal/terminal"
 )
 
 // version and commit are set by the linker; see kvd.Release.
@@ -28,7 +28,7 @@ func main() {
 		out:      os.Stdout,
 		errs:     os.Stderr,
 		environ:  os.Environ(),
-		terminal: cli.IsTerminal(os.Stderr),
+		terminal: terminal.IsTerminal(os.Stderr),
 		grpcLog:  grpclog.SetLoggerV2,
 		member:   apiclient.LocalMember{Endpoint: defaultEndpoint, Dir: "/run/kvd"},
 	}

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/terminal"
 )
 
 // view is the printable result of a command. Every view supports the simple and JSON formats (see
@@ -70,8 +71,8 @@ func supports(format string, a view) error {
 // print renders a view in the selected format and writes it to standard output in a single write.
 func (p *program) print(a view) error {
 	out := &outputBuffer{hex: p.globals.hex}
-	if cli.IsTerminal(p.out) {
-		out.width = cli.Width(p.out)
+	if terminal.IsTerminal(p.out) {
+		out.width = terminal.Width(p.out)
 	}
 	switch p.globals.format {
 	case "simple":
@@ -102,9 +103,9 @@ func (p *program) print(a view) error {
 // write writes text to standard output, escaping control characters on a terminal. A write error
 // has the exit code cli.ExitIO.
 func (p *program) write(text []byte) error {
-	if cli.IsTerminal(p.out) {
+	if terminal.IsTerminal(p.out) {
 		p.clearProgress()
-		text = []byte(cli.EscapeControls(string(text), allowedControls))
+		text = []byte(terminal.EscapeControls(string(text), allowedControls))
 	}
 	_, err := p.out.Write(text)
 	return withExitCode(cli.ExitIO, err)

@@ -19,6 +19,7 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/apiclient"
+	"kvd/internal/terminal"
 )
 
 // session holds the connection settings for one cluster and creates clients from them. A command
@@ -230,7 +231,7 @@ func (p *program) login(user, password, prompt string) (*clientv3.AuthConfig, er
 	}
 	if !given {
 		var err error
-		if password, err = promptPassword(prompt, p.in, p.out); err != nil {
+		if password, err = terminal.PromptPassword(prompt, p.in, p.out); err != nil {
 			return nil, cli.Fail(cli.ExitError, err)
 		}
 	}

@@ -15,6 +15,7 @@ import (
 	"kvd/internal/atomicfile"
 	"kvd/internal/doctor"
 	"kvd/internal/snapshotfile"
+	"kvd/internal/terminal"
 )
 
 func newSnapshotCommand(p *program) *cobra.Command {
@@ -128,7 +129,7 @@ func outputPath(p *program, name string) (path string, err error) {
 	if name == "-" {
 		name = "/dev/stdout"
 	}
-	if isOutput(name) && cli.IsTerminal(p.out) {
+	if isOutput(name) && terminal.IsTerminal(p.out) {
 		return "", cli.Failf(cli.ExitBadArgs, "cannot write binary data to a terminal; specify a file or redirect standard output")
 	}
 	return name, nil

@@ -11,6 +11,7 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/clock"
+	"kvd/internal/terminal"
 )
 
 const (
@@ -64,7 +65,7 @@ func runStatus(s *session, watch bool, interval time.Duration) error {
 		}
 		return s.print(clusterView{v})
 	}
-	onScreen := cli.IsTerminal(s.out) && s.globals.format != "json"
+	onScreen := terminal.IsTerminal(s.out) && s.globals.format != "json"
 	if onScreen {
 		fmt.Fprint(s.out, hideCursor)
 		defer fmt.Fprint(s.out, showCursor)
@@ -91,7 +92,7 @@ func drawStatus(ctx context.Context, s *session, onScreen bool) error {
 		}
 		return s.print(clusterView{v})
 	}
-	out := &outputBuffer{hex: s.globals.hex, width: cli.Width(s.out)}
+	out := &outputBuffer{hex: s.globals.hex, width: terminal.Width(s.out)}
 	if err != nil {
 		out.linef("%s  no response from %s\n\n%v", time.Now().Format(time.TimeOnly), strings.Join(s.spec.Endpoints, ", "), err)
 		if hint := s.hint(err); hint != "" {
@@ -100,18 +101,6 @@ func drawStatus(ctx context.Context, s *session, onScreen bool) error {
 	} else {
 		clusterView{v}.simple(out)
 	}
-	_, err = io.WriteString(s.out, clearScreen+fitToScreen(cli.EscapeControls(out.String(), allowedControls), cli.Width(s.out), cli.Height(s.out)))
+	_, err = io.WriteString(s.out, clearScreen+terminal.FitToScreen(terminal.EscapeControls(out.String(), allowedControls), terminal.Width(s.out), terminal.Height(s.out)))
 	return withExitCode(cli.ExitIO, err)
-}
-
-// fitToScreen truncates text to the terminal's width and height, so that it does not scroll.
-func fitToScreen(text string, width, height int) string {
-	lines := strings.Split(strings.TrimRight(text, "\n"), "\n")
-	if height > 1 && len(lines) > height-1 {
-		lines = append(lines[:height-2], fmt.Sprintf("… %d more lines", len(lines)-height+2))
-	}
-	for i := range lines {
-		lines[i] = cli.Cut(lines[i], width)
-	}
-	return strings.Join(lines, "\n") + "\n"
 }

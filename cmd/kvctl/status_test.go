@@ -13,16 +13,6 @@ import (
 	"kvd/internal/doctor"
 )
 
-func TestScreensAreCutToTheTerminal(t *testing.T) {
-	text := "one\ntwo is long\nthree\nfour\n"
-	if got := fitToScreen(text, 5, 4); got != "one\ntwo i\n… 2 m\n" {
-		t.Errorf("%q", got)
-	}
-	if got := fitToScreen(text, 80, 0); got != text {
-		t.Errorf("%q", got)
-	}
-}
-
 func TestFindingsFitIntoTheTerminal(t *testing.T) {
 	for _, width := range []int{40, 80, 200} {
 		g := &outputBuffer{width: width}

@@ -12,6 +12,7 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/doctor"
+	"kvd/internal/terminal"
 	"kvd/internal/testkit"
 )
 
@@ -67,7 +68,7 @@ func TestNamesOfOthersAreHarmless(t *testing.T) {
 	if got, want := rows[0][0], `n\x1b[31m\x9b\u009bred\x07\x0aü"x"`; got != want {
 		t.Errorf("a name is shown as %q, want %q", got, want)
 	}
-	if got, want := cli.EscapeControls("a\tb\r\n\x1b]0;t\a", allowedControls), "a\tb"+`\x0d`+"\n"+`\x1b]0;t\x07`; got != want {
+	if got, want := terminal.EscapeControls("a\tb\r\n\x1b]0;t\a", allowedControls), "a\tb"+`\x0d`+"\n"+`\x1b]0;t\x07`; got != want {
 		t.Errorf("text is shown as %q, want %q", got, want)
 	}
 	var errs strings.Builder

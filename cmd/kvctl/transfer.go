@@ -19,6 +19,7 @@ import (
 	"kvd/internal/browse"
 	"kvd/internal/keyspace"
 	"kvd/internal/prose"
+	"kvd/internal/terminal"
 )
 
 // exitTrouble is the exit code of diff and find for any failure, because 1 is one of their results.
@@ -35,7 +36,7 @@ TTLs of their leases. The prefix '' selects all keys. "kvctl import" reads the o
 	revision := cmd.Flags().Int64("rev", 0, "revision to read at (0 for the current revision)")
 	return keyCommand(p, cmd, 1, func(args []string) error {
 		return p.withKeys(cmd, func(ctx context.Context, c keyspace.Cluster) error {
-			if cli.IsTerminal(p.out) {
+			if terminal.IsTerminal(p.out) {
 				c.Progress = nil
 			}
 			err := c.Export(ctx, p.out, args[0], max(*revision, 0))

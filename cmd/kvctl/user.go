@@ -13,6 +13,7 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/apiclient"
+	"kvd/internal/terminal"
 )
 
 var errEmptyPassword = errors.New("empty password")
@@ -127,14 +128,14 @@ func readNewPassword(p *program, user string, interactive bool) (password string
 		}
 		return password, nil
 	}
-	password, err = promptPassword(fmt.Sprintf("Password of %s: ", user), p.in, p.out)
+	password, err = terminal.PromptPassword(fmt.Sprintf("Password of %s: ", user), p.in, p.out)
 	if err != nil {
 		return "", fmt.Errorf("failed to ask password: %w", err)
 	}
 	if password == "" {
 		return "", errEmptyPassword
 	}
-	again, err := promptPassword(fmt.Sprintf("Type password of %s again for confirmation: ", user), p.in, p.out)
+	again, err := terminal.PromptPassword(fmt.Sprintf("Type password of %s again for confirmation: ", user), p.in, p.out)
 	if err != nil {
 		return "", fmt.Errorf("failed to ask password: %w", err)
 	}

@@ -17,6 +17,7 @@ import (
 	"kvd/cmd/internal/cli"
 	"kvd/internal/backup"
 	"kvd/internal/backup/restore"
+	"kvd/internal/terminal"
 )
 
 // pointInTimeFlags are the flags that select a point in time in a backup.
@@ -139,7 +140,7 @@ func (m *pointInTimeFlags) find(ctx context.Context, t *tool, h *backup.History,
 
 // interactive reports whether the user can be prompted.
 func (t *tool) interactive() bool {
-	return t.terminal && cli.IsTerminal(t.in)
+	return t.terminal && terminal.IsTerminal(t.in)
 }
 
 // promptGeneration lets the user choose among overlapping generations.

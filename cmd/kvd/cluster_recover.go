@@ -16,6 +16,7 @@ import (
 	"kvd/internal/member"
 	"kvd/internal/offline"
 	"kvd/internal/provision"
+	"kvd/internal/terminal"
 )
 
 const recoverHelp = `Makes this host the only member of a working cluster, and prints the command with
@@ -111,7 +112,7 @@ func recoverySource(t *tool, from, replace string, point *pointInTimeFlags) (s p
 		s.Replace = member.ClusterID(id)
 	}
 	if t.terminal {
-		s.Files.Progress = cli.Steps(unescaped(t.errs))
+		s.Files.Progress = cli.Steps(terminal.Unescaped(t.errs))
 	}
 	if path, is := snapshotFile(from); is {
 		if *point != (pointInTimeFlags{}) {

@@ -8,7 +8,7 @@ import (
 	"slices"
 	"strings"
 
-	"kvd/cmd/internal/cli"
+	"kvd/internal/terminal"
 )
 
 // maxReplyBytes limits the length of a reply to a prompt.
@@ -26,7 +26,7 @@ func (c console) Printf(format string, args ...any) { fmt.Fprintf(c.out, format+
 
 // Interactive implements provision.Console.
 func (c console) Interactive() bool {
-	return !c.yes && cli.IsTerminal(c.in)
+	return !c.yes && terminal.IsTerminal(c.in)
 }
 
 // Prompt implements provision.Console. It reads one byte at a time and stops at the end of the

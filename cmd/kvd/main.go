@@ -22,6 +22,7 @@ import (
 	"kvd/internal/logging"
 	"kvd/internal/member"
 	"kvd/internal/systemd"
+	"kvd/internal/terminal"
 	"kvd/internal/units"
 )
 
@@ -29,7 +30,7 @@ import (
 var version, commit string
 
 func main() {
-	os.Exit(runAs(filepath.Base(os.Args[0]), os.Args[1:], outputFor(os.Stdout), outputFor(os.Stderr)))
+	os.Exit(runAs(filepath.Base(os.Args[0]), os.Args[1:], terminal.OutputFor(os.Stdout), terminal.OutputFor(os.Stderr)))
 }
 
 // runAs runs the program that the binary's name selects, and returns the exit code.
@@ -78,7 +79,7 @@ func runHelp(args []string, out, errs io.Writer) int {
 	case isSubcommand(args[0]):
 		return newTool(out, errs).execute(append(args, "--help"))
 	}
-	fmt.Fprintf(errs, "Error: %s\n", cmp.Or(cli.Redirect("kvd", args, isTerminal(errs)), fmt.Sprintf("the argument %q is not a command; \"kvd help\" lists the commands", args[0])))
+	fmt.Fprintf(errs, "Error: %s\n", cmp.Or(cli.Redirect("kvd", args, terminal.IsOutput(errs)), fmt.Sprintf("the argument %q is not a command; \"kvd help\" lists the commands", args[0])))
 	return cli.ExitBadArgs
 }
 
@@ -129,7 +130,7 @@ func runDaemon(f frontend, args []string, out, errs io.Writer) int {
 		return f.printVersion(out)
 	case err != nil:
 		// For a kvctl command, one hint is more useful than an error for each flag.
-		if hint := cli.Redirect("kvd", args, isTerminal(errs)); hint != "" {
+		if hint := cli.Redirect("kvd", args, terminal.IsOutput(errs)); hint != "" {
 			err = errors.New("Error: " + hint)
 		}
 		logConfigError(err, errs)

@@ -23,6 +23,7 @@ import (
 	"kvd/internal/backup"
 	"kvd/internal/backup/restore"
 	"kvd/internal/backup/restore/putback"
+	"kvd/internal/terminal"
 	"kvd/internal/testkit"
 )
 
@@ -85,7 +86,7 @@ func (m *backedUpMember) has(want map[string]string) {
 		answer := testkit.Value(m.Get(limited(m.t), key))(m.t)
 		got := ""
 		for _, kv := range answer.Kvs {
-			got = fmt.Sprintf("%s %d", cli.Cut(string(kv.Value), 10), kv.Lease)
+			got = fmt.Sprintf("%s %d", terminal.Cut(string(kv.Value), 10), kv.Lease)
 		}
 		if got != want {
 			m.t.Errorf("%s is %q, want %q", key, got, want)

@@ -15,6 +15,7 @@ import (
 	"kvd/cmd/internal/cli"
 	"kvd/internal/apiclient"
 	"kvd/internal/offline"
+	"kvd/internal/terminal"
 )
 
 // tool holds the standard streams and the common flags for one run of a subcommand.
@@ -31,12 +32,7 @@ type tool struct {
 }
 
 func newTool(out, errs io.Writer) *tool {
-	return &tool{in: os.Stdin, out: out, errs: errs, terminal: isTerminal(errs), now: time.Now}
-}
-
-func isTerminal(w io.Writer) bool {
-	_, simulated := w.(terminalWriter)
-	return simulated || cli.IsTerminal(w)
+	return &tool{in: os.Stdin, out: out, errs: errs, terminal: terminal.IsOutput(errs), now: time.Now}
 }
 
 // execute runs the subcommand that args name and returns the exit code.
@@ -91,7 +87,7 @@ func (t *tool) fileOptions() (offline.Options, error) {
 	}
 	o := offline.Options{Timeout: t.timeout}
 	if t.terminal {
-		o.Progress = cli.Steps(unescaped(t.errs))
+		o.Progress = cli.Steps(terminal.Unescaped(t.errs))
 	}
 	return o, nil
 }

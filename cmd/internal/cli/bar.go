@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"github.com/dustin/go-humanize"
+
+	"kvd/internal/terminal"
 )
 
 // RedrawInterval is how often a Bar is redrawn.
@@ -129,7 +131,7 @@ func (b *Bar) Clear() {
 
 func (b *Bar) draw(took time.Duration) {
 	// Truncate the text, because a wrapped line could not be erased.
-	fmt.Fprint(b.to, EraseLine+Cut(EscapeControls(b.text(took), ""), Width(b.to)-1))
+	fmt.Fprint(b.to, EraseLine+terminal.Cut(terminal.EscapeControls(b.text(took), ""), terminal.Width(b.to)-1))
 }
 
 // text returns the bar's line for the elapsed time took.

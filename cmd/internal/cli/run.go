@@ -11,6 +11,8 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+
+	"kvd/internal/terminal"
 )
 
 // Streams holds the standard streams of a process.
@@ -46,7 +48,7 @@ func Execute(root *cobra.Command, args []string, s Streams) bool {
 	}
 	fmt.Fprintln(s.Errs, "Error:", err)
 	if hint := hintFor(cmd, args, err, s.Terminal); hint != "" {
-		fmt.Fprintln(s.Errs, "Hint:", EscapeControls(hint, ""))
+		fmt.Fprintln(s.Errs, "Hint:", terminal.EscapeControls(hint, ""))
 	}
 	if !strings.HasPrefix(err.Error(), "unknown command") {
 		fmt.Fprintln(s.Errs, "Usage:", cmd.UseLine())

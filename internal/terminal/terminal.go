@@ -1,4 +1,6 @@
-package cli
+// Package terminal detects terminals and their size, escapes untrusted text before a terminal shows
+// it, and reads passwords without echo.
+package terminal
 
 import (
 	"fmt"
@@ -68,4 +70,16 @@ func EscapeControls(text, keep string) string {
 		i += size
 	}
 	return b.String()
+}
+
+// FitToScreen truncates text to the terminal's width and height, so that it does not scroll.
+func FitToScreen(text string, width, height int) string {
+	lines := strings.Split(strings.TrimRight(text, "\n"), "\n")
+	if height > 1 && len(lines) > height-1 {
+		lines = append(lines[:height-2], fmt.Sprintf("… %d more lines", len(lines)-height+2))
+	}
+	for i := range lines {
+		lines[i] = Cut(lines[i], width)
+	}
+	return strings.Join(lines, "\n") + "\n"
 }
