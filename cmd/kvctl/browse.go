@@ -18,6 +18,7 @@ import (
 	"kvd/internal/keyspace"
 	"kvd/internal/prose"
 	"kvd/internal/terminal"
+	"kvd/internal/terminal/progress"
 )
 
 // keyWork is the work of a command that uses package keyspace. A signal cancels ctx.
@@ -54,7 +55,7 @@ func (s *session) withKeys(do keyWork) error {
 	context.AfterFunc(ctx, stop) // A second signal ends the process, even if its output is blocked.
 	c := keyspace.Cluster{Client: client, Timeout: s.globals.commandTimeout}
 	if s.terminal {
-		s.progress = cli.Steps(s.errs)
+		s.progress = progress.Steps(s.errs)
 		c.Progress = s.progress
 	}
 	err = do(ctx, c)

@@ -13,6 +13,7 @@ import (
 
 	"kvd/cmd/internal/cli"
 	"kvd/internal/loadtest"
+	"kvd/internal/terminal/progress"
 )
 
 const (
@@ -178,7 +179,7 @@ func (o *checkOptions) command(check func(*session, loadtest.Clients, checkLoad)
 func (o *checkOptions) runPerf(s *session, all loadtest.Clients, load checkLoad) error {
 	ctx, cancel := cli.InterruptContext()
 	defer cancel()
-	bar := s.bar("writing", int64(perfDuration), cli.Time())
+	bar := s.bar("writing", int64(perfDuration), progress.Time())
 	tokens := loadtest.Paced(ctx, load.writesPerSecond, perfDuration, load.clients, func(passed time.Duration) { bar.Set(int64(passed)) })
 	t := all.Write(ctx, tokens, o.prefix, perfKeyBytes, perfValBytes, func() {})
 	bar.Clear()
@@ -210,7 +211,7 @@ func (o *checkOptions) runScale(s *session, all loadtest.Clients, load checkLoad
 	}
 	ctx, cancel := cli.InterruptContext()
 	defer cancel()
-	bar := s.bar("writing", int64(load.keys), cli.Count("keys"))
+	bar := s.bar("writing", int64(load.keys), progress.Count("keys"))
 	t := all.Write(ctx, loadtest.Fixed(ctx, load.keys), o.prefix, scaleKeyBytes, scaleValBytes, func() { bar.Add(1) })
 	bar.Clear()
 	after, err := s.transport().ResidentBytes()

@@ -14,8 +14,8 @@ import (
 	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/status"
 
-	"kvd/cmd/internal/cli"
 	"kvd/internal/doctor"
+	"kvd/internal/terminal/progress"
 )
 
 // awaitConnection waits until c has connected or has failed to connect to every endpoint, for at
@@ -46,7 +46,7 @@ func (s *session) monitor(ctx context.Context, endpoint string, do func(context.
 	defer closeClient(probes)
 	m := &doctor.Monitor{OnlyFaults: s.terminal, Notify: func(elapsed time.Duration, why string) {
 		if s.terminal {
-			fmt.Fprint(s.errs, cli.EraseLine) // of the progress bar
+			fmt.Fprint(s.errs, progress.EraseLine) // of the progress bar
 		}
 		s.warnf("Waiting for %s after %s: %s\n", endpoint, elapsed, why)
 	}}

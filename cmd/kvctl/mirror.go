@@ -18,6 +18,7 @@ import (
 	"kvd/cmd/internal/cli"
 	"kvd/internal/clock"
 	"kvd/internal/mirror"
+	"kvd/internal/terminal/progress"
 )
 
 const mirrorReportInterval = 30 * time.Second
@@ -157,8 +158,8 @@ func mirrorUntilSignal(s, destination *session, m *mirror.Mirror) error {
 func (o *mirrorOptions) newMirror(s *session) *mirror.Mirror {
 	return &mirror.Mirror{
 		Prefix: o.prefix, DestinationPrefix: o.destPrefix, Revision: o.rev, MaxTxnOps: int(o.maxTxnOps),
-		StartCopy:   func(keys int64) mirror.Progress { return s.bar("copying", keys, cli.Count("keys")) },
-		StartFollow: func() mirror.Progress { return s.bar("following", 0, cli.Count("changes")) },
+		StartCopy:   func(keys int64) mirror.Progress { return s.bar("copying", keys, progress.Count("keys")) },
+		StartFollow: func() mirror.Progress { return s.bar("following", 0, progress.Count("changes")) },
 	}
 }
 
@@ -190,7 +191,7 @@ const exitInterruptedMirror = 130
 func reportMirrorProgress(ctx context.Context, p *program, m *mirror.Mirror) {
 	for range clock.Every(ctx, mirrorReportInterval) {
 		if p.terminal {
-			fmt.Fprint(p.errs, cli.EraseLine)
+			fmt.Fprint(p.errs, progress.EraseLine)
 		}
 		_ = p.printLine("%d", m.Changes()) // an output error must not stop the mirror
 	}

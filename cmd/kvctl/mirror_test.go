@@ -11,8 +11,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 
-	"kvd/cmd/internal/cli"
 	"kvd/internal/mirror"
+	"kvd/internal/terminal/progress"
 	"kvd/internal/testkit"
 	"kvd/internal/testkit/fakeetcd"
 )
@@ -52,7 +52,7 @@ func TestAMirrorsReportHasALineOfItsOwn(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), mirrorReportInterval+time.Second)
 		defer cancel()
 		reportMirrorProgress(ctx, p, &mirror.Mirror{})
-		if got := screen.String(); got != cli.EraseLine+"0\n" {
+		if got := screen.String(); got != progress.EraseLine+"0\n" {
 			t.Errorf("behind a bar comes %q", got)
 		}
 	})

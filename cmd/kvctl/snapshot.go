@@ -16,6 +16,7 @@ import (
 	"kvd/internal/doctor"
 	"kvd/internal/snapshotfile"
 	"kvd/internal/terminal"
+	"kvd/internal/terminal/progress"
 )
 
 func newSnapshotCommand(p *program) *cobra.Command {
@@ -116,7 +117,7 @@ func saveSnapshot(ctx context.Context, s *session, c *clientv3.Client, path stri
 		server, err = snapshotfile.Save(ctx, snapshotfile.Options{
 			Endpoint: s.spec.Endpoints[0], Stdout: s.out, Tee: m, Logger: s.logger,
 			ExpectedSize:  func() int64 { return databaseBytes(ctx, s, c) },
-			StartProgress: func(total int64) snapshotfile.Progress { return s.bar("saving", total, cli.Bytes()) },
+			StartProgress: func(total int64) snapshotfile.Progress { return s.bar("saving", total, progress.Bytes()) },
 		}, c, path)
 		return err
 	})

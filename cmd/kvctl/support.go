@@ -20,6 +20,7 @@ import (
 	"kvd/internal/doctor"
 	"kvd/internal/prose"
 	"kvd/internal/support"
+	"kvd/internal/terminal/progress"
 )
 
 // supportOptions holds the flags of "support".
@@ -99,7 +100,7 @@ func (o *supportOptions) run(s *session, _ *cobra.Command) error {
 
 // collect builds the support bundle and shows its progress.
 func (o *supportOptions) collect(ctx context.Context, s *session, name string, start time.Time) *support.Archive {
-	bar := s.bar("collecting", 0, cli.Count("parts"))
+	bar := s.bar("collecting", 0, progress.Count("parts"))
 	defer bar.Clear()
 	release, commit := kvd.Release(version, commit)
 	_, password, _ := strings.Cut(s.globals.user, ":")

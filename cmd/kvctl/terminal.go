@@ -3,8 +3,8 @@ package main
 import (
 	"fmt"
 
-	"kvd/cmd/internal/cli"
 	"kvd/internal/terminal"
+	"kvd/internal/terminal/progress"
 )
 
 // allowedControls are the control characters that are not escaped in multi-line text.
@@ -27,11 +27,11 @@ func (p *program) printHint(hint string) {
 }
 
 // bar starts a progress bar, which is visible only on a terminal. total is 0 if it is unknown.
-func (p *program) bar(label string, total int64, u *cli.Unit) *cli.Bar {
+func (p *program) bar(label string, total int64, u *progress.Unit) *progress.Bar {
 	if !p.terminal {
-		return &cli.Bar{}
+		return &progress.Bar{}
 	}
-	return cli.NewBar(p.errs, label, total, u)
+	return progress.NewBar(p.errs, label, total, u)
 }
 
 // clearProgress erases the progress line, if one is shown.

@@ -14,6 +14,7 @@ import (
 	"kvd/cmd/internal/cli"
 	"kvd/internal/apiclient"
 	"kvd/internal/keystats"
+	"kvd/internal/terminal/progress"
 )
 
 const topPageBytes = 32 << 20 // maximum size of a page of keys; a larger page is retried with fewer keys
@@ -98,8 +99,8 @@ func runTop(p *program, cmd *cobra.Command, o *topOptions) error {
 	defer cancel()
 	a := topView{&keystats.Stats{Options: keystats.Options{Prefix: o.prefix, Separator: o.separator, Depth: o.depth, Count: o.count}}}
 	if o.duration > 0 {
-		bar := s.bar("watching", int64(o.duration), cli.Time())
-		err = a.SampleWrites(ctx, c, o.duration, s.globals.commandTimeout, cli.RedrawInterval, func(elapsed time.Duration) { bar.Set(int64(elapsed)) })
+		bar := s.bar("watching", int64(o.duration), progress.Time())
+		err = a.SampleWrites(ctx, c, o.duration, s.globals.commandTimeout, progress.RedrawInterval, func(elapsed time.Duration) { bar.Set(int64(elapsed)) })
 		bar.Clear()
 	}
 	if err == nil {
@@ -120,14 +121,14 @@ func runTop(p *program, cmd *cobra.Command, o *topOptions) error {
 func scanKeys(ctx context.Context, s *session, c *clientv3.Client, o *topOptions, a *topView) error {
 	a.BeginScan()
 	read := keystats.RangeReader(ctx, c, s.globals.commandTimeout)
-	bar := &cli.Bar{}
+	bar := &progress.Bar{}
 	defer func() { bar.Clear() }()
 	for page, err := range apiclient.Pages(read, o.prefix) {
 		if err != nil {
 			return err
 		}
 		if a.Keys == 0 {
-			bar = s.bar("reading", page.Count, cli.Count("keys"))
+			bar = s.bar("reading", page.Count, progress.Count("keys"))
 		}
 		for _, kv := range page.Kvs {
 			a.AddKey(kv)
@@ -160,23 +161,23 @@ func (a topView) simple(out *outputBuffer) {
 		out.linef("Busiest prefixes, watched for %s: %.1f writes/s", a.Watched.Round(100*time.Millisecond), float64(a.Writes.Sum.Count)/seconds)
 		rows := [][]string{{"PREFIX", "WRITES/S", "BYTES/S"}}
 		for _, c := range a.Writes.Top(a.Count) {
-			rows = append(rows, []string{a.name(c.Prefix), fmt.Sprintf("%.1f", float64(c.Count)/seconds), cli.Bytes().Text(int64(float64(c.Bytes) / seconds))})
+			rows = append(rows, []string{a.name(c.Prefix), fmt.Sprintf("%.1f", float64(c.Count)/seconds), progress.Bytes().Text(int64(float64(c.Bytes) / seconds))})
 		}
 		out.line(alignColumns(rows))
 	}
 	if a.Sizes == nil {
 		return
 	}
-	out.linef("Largest prefixes (%s keys, %s in total):", humanize.Comma(a.Keys), cli.Bytes().Text(a.Bytes))
+	out.linef("Largest prefixes (%s keys, %s in total):", humanize.Comma(a.Keys), progress.Bytes().Text(a.Bytes))
 	rows := [][]string{{"PREFIX", "KEYS", "BYTES"}}
 	for _, c := range a.Sizes.Top(a.Count) {
-		rows = append(rows, []string{a.name(c.Prefix), humanize.Comma(c.Count), cli.Bytes().Text(c.Bytes)})
+		rows = append(rows, []string{a.name(c.Prefix), humanize.Comma(c.Count), progress.Bytes().Text(c.Bytes)})
 	}
 	out.line(alignColumns(rows))
 	out.line("Largest keys:")
 	rows = [][]string{{"KEY", "BYTES", "VERSIONS"}}
 	for _, l := range a.Largest {
-		rows = append(rows, []string{printable(l.Key), cli.Bytes().Text(l.Bytes), humanize.Comma(l.Version)})
+		rows = append(rows, []string{printable(l.Key), progress.Bytes().Text(l.Bytes), humanize.Comma(l.Version)})
 	}
 	out.WriteString(alignColumns(rows))
 }

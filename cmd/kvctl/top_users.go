@@ -15,6 +15,7 @@ import (
 	"kvd/cmd/internal/cli"
 	"kvd/internal/apiclient"
 	"kvd/internal/prose"
+	"kvd/internal/terminal/progress"
 	"kvd/internal/usage"
 )
 
@@ -110,11 +111,11 @@ func (a usageView) table() (header []string, rows [][]string) {
 		if c.User == "" {
 			name = "host " + printable(c.Host)
 		}
-		bytes := func(n int64) string { return cli.Bytes().Text(int64(float64(n) / seconds)) }
+		bytes := func(n int64) string { return progress.Bytes().Text(int64(float64(n) / seconds)) }
 		busy := time.Duration(c.BusySeconds / seconds * float64(time.Second))
 		rows = append(rows, []string{
 			name, humanize.CommafWithDigits(float64(c.Calls)/seconds, 1), bytes(c.ReceivedBytes), bytes(c.SentBytes), busy.Round(100 * time.Microsecond).String(),
-			humanize.Comma(c.Connections), humanize.Comma(c.Watches), humanize.Comma(c.Leases), cli.Bytes().Text(c.MemoryBytes),
+			humanize.Comma(c.Connections), humanize.Comma(c.Watches), humanize.Comma(c.Leases), progress.Bytes().Text(c.MemoryBytes),
 		})
 	}
 	return header, rows

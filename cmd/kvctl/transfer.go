@@ -20,6 +20,7 @@ import (
 	"kvd/internal/keyspace"
 	"kvd/internal/prose"
 	"kvd/internal/terminal"
+	"kvd/internal/terminal/progress"
 )
 
 // exitTrouble is the exit code of diff and find for any failure, because 1 is one of their results.
@@ -65,7 +66,7 @@ func (p *program) load(name string, rename keyspace.Rename) (*keyspace.File, err
 		defer file.Close()
 		from = file
 		if info, err := file.Stat(); err == nil && info.Size() > 16<<20 {
-			bar := p.bar("validating", info.Size(), cli.Bytes())
+			bar := p.bar("validating", info.Size(), progress.Bytes())
 			defer bar.Clear()
 			from = io.TeeReader(file, bar)
 		}

@@ -17,6 +17,7 @@ import (
 	"kvd/internal/offline"
 	"kvd/internal/provision"
 	"kvd/internal/terminal"
+	"kvd/internal/terminal/progress"
 )
 
 const recoverHelp = `Makes this host the only member of a working cluster, and prints the command with
@@ -112,7 +113,7 @@ func recoverySource(t *tool, from, replace string, point *pointInTimeFlags) (s p
 		s.Replace = member.ClusterID(id)
 	}
 	if t.terminal {
-		s.Files.Progress = cli.Steps(terminal.Unescaped(t.errs))
+		s.Files.Progress = progress.Steps(terminal.Unescaped(t.errs))
 	}
 	if path, is := snapshotFile(from); is {
 		if *point != (pointInTimeFlags{}) {

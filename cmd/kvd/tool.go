@@ -16,6 +16,7 @@ import (
 	"kvd/internal/apiclient"
 	"kvd/internal/offline"
 	"kvd/internal/terminal"
+	"kvd/internal/terminal/progress"
 )
 
 // tool holds the standard streams and the common flags for one run of a subcommand.
@@ -87,7 +88,7 @@ func (t *tool) fileOptions() (offline.Options, error) {
 	}
 	o := offline.Options{Timeout: t.timeout}
 	if t.terminal {
-		o.Progress = cli.Steps(terminal.Unescaped(t.errs))
+		o.Progress = progress.Steps(terminal.Unescaped(t.errs))
 	}
 	return o, nil
 }

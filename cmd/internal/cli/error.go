@@ -1,5 +1,5 @@
 // Package cli holds the command-line code that kvd and kvctl share: exit codes, argument checks,
-// help, output formats, terminal handling and progress bars. It opens no files.
+// help and output formats. It opens no files.
 package cli
 
 import (

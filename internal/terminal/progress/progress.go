@@ -1,4 +1,5 @@
-package cli
+// Package progress draws progress bars on a terminal.
+package progress
 
 import (
 	"fmt"
