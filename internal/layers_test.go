@@ -20,7 +20,7 @@ type layer struct {
 // code map in ARCHITECTURE.md.
 var layers = []layer{
 	{"utilities", `admission atomicfile clock entries etcdversion http2 invariant localhost metric notice prefetch
-		prose srv symptom systemd terminal terminal/progress textfile threshold usage userpath vfs wire`},
+		prose srv symptom systemd table terminal terminal/progress textfile threshold usage userpath vfs wire`},
 	{"I/O", `credential datadir httpproxy listen logging memlimit rolling rpc store wal`},
 	{"model", `auth lease member mvcc`},
 	{"state", `state`},

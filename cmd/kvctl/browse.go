@@ -17,6 +17,7 @@ import (
 	"kvd/internal/browse"
 	"kvd/internal/keyspace"
 	"kvd/internal/prose"
+	"kvd/internal/table"
 	"kvd/internal/terminal"
 	"kvd/internal/terminal/progress"
 )
@@ -280,7 +281,7 @@ type locksView struct{ browse.LockList }
 
 func (a locksView) simple(out *outputBuffer) {
 	if header, rows := a.table(); len(rows) > 0 {
-		out.WriteString(alignColumns(append([][]string{header}, rows...)))
+		out.WriteString(table.AlignColumns(append([][]string{header}, rows...)))
 	}
 }
 

@@ -10,6 +10,7 @@ import (
 	"kvd/cmd/internal/cli"
 	"kvd/internal/doctor"
 	"kvd/internal/pki/adminclient"
+	"kvd/internal/table"
 )
 
 // caClient returns a client for the CA's admin API on the local member.
@@ -81,7 +82,7 @@ func listCertificates(s *session) error {
 		}
 		rows = append(rows, []string{e.Of, e.For, ends, doctor.Remaining(e.NotAfter, now), certificateRemark(e)})
 	}
-	return s.write([]byte(alignColumns(rows)))
+	return s.write([]byte(table.AlignColumns(rows)))
 }
 
 // exportOptions holds the flags of "cluster certificates --export".

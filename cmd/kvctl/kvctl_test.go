@@ -64,8 +64,8 @@ func TestTheReferenceIsCurrent(t *testing.T) {
 // clientPackages are the packages below internal/ that kvctl may link. None is part of the server's
 // storage, consensus or API layers.
 var clientPackages = strings.Fields(`apiclient atomicfile browse clock doctor etcdversion httpproxy keyspace keystats loadtest
-	localhost manual mirror notice pki/adminclient pki/parentca prose rolling snapshotfile support symptom terminal terminal/progress
-	txnsyntax usage userpath wire`)
+	localhost manual mirror notice pki/adminclient pki/parentca prose rolling snapshotfile support symptom table terminal
+	terminal/progress txnsyntax usage userpath wire`)
 
 // TestKvctlDoesNotLinkTheServer follows all imports, so that an allowed package cannot pull in the server.
 func TestKvctlDoesNotLinkTheServer(t *testing.T) {

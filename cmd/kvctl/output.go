@@ -6,13 +6,13 @@ import (
 	"encoding/json"
 	"fmt"
 	"strings"
-	"text/tabwriter"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/protobuf/proto"
 
 	"kvd/cmd/internal/cli"
+	"kvd/internal/table"
 	"kvd/internal/terminal"
 )
 
@@ -93,7 +93,7 @@ func (p *program) print(a view) error {
 		out.Write(bin)
 	case "table":
 		header, rows := a.(tabler).table()
-		if err := cli.WriteTable(out, header, rows); err != nil {
+		if err := table.Write(out, header, rows); err != nil {
 			return cli.Fail(cli.ExitError, err)
 		}
 	}
@@ -132,17 +132,6 @@ func (out *outputBuffer) rows(_ []string, rows [][]string) {
 	for _, row := range rows {
 		out.line(strings.Join(row, ", "))
 	}
-}
-
-// alignColumns formats rows as lines with aligned columns.
-func alignColumns(rows [][]string) string {
-	var text strings.Builder
-	t := tabwriter.NewWriter(&text, 0, 0, 2, ' ', 0)
-	for _, row := range rows {
-		fmt.Fprintln(t, strings.Join(row, "\t"))
-	}
-	t.Flush() //nolint:errcheck // writing to a buffer cannot fail
-	return text.String()
 }
 
 // pair prints a key and its value on separate lines.

@@ -12,6 +12,7 @@ import (
 
 	"kvd/internal/doctor"
 	"kvd/internal/notice"
+	"kvd/internal/table"
 )
 
 // clusterView is the view of "status".
@@ -64,7 +65,7 @@ func (a clusterView) simple(out *outputBuffer) {
 	// Scripts select these columns by position, so the program names go on a separate line.
 	out.wrapped("programs: ", a.Programs())
 	out.line()
-	out.WriteString(alignColumns(without(a.cells(), "PROGRAM")))
+	out.WriteString(table.AlignColumns(without(a.cells(), "PROGRAM")))
 }
 
 // forTerminal prints the member table with as many columns as fit, followed by the error of each
@@ -81,12 +82,12 @@ func (a clusterView) forTerminal(out *outputBuffer) {
 		cells = without(cells, "CERTIFICATE")
 	}
 	for _, column := range []string{"DATABASE", "ID", "QUOTA", "IN USE", "LAG", "CERTIFICATE"} {
-		if widest(alignColumns(cells)) > out.width {
+		if widest(table.AlignColumns(cells)) > out.width {
 			cells = without(cells, column)
 		}
 	}
 	out.line()
-	out.WriteString(alignColumns(cells))
+	out.WriteString(table.AlignColumns(cells))
 	for _, m := range a.Members {
 		if !m.Up() {
 			out.wrapped("down: ", m.Label()+": "+doctor.Reason(m.Err))

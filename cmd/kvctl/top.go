@@ -14,6 +14,7 @@ import (
 	"kvd/cmd/internal/cli"
 	"kvd/internal/apiclient"
 	"kvd/internal/keystats"
+	"kvd/internal/table"
 	"kvd/internal/terminal/progress"
 )
 
@@ -163,7 +164,7 @@ func (a topView) simple(out *outputBuffer) {
 		for _, c := range a.Writes.Top(a.Count) {
 			rows = append(rows, []string{a.name(c.Prefix), fmt.Sprintf("%.1f", float64(c.Count)/seconds), progress.Bytes().Text(int64(float64(c.Bytes) / seconds))})
 		}
-		out.line(alignColumns(rows))
+		out.line(table.AlignColumns(rows))
 	}
 	if a.Sizes == nil {
 		return
@@ -173,13 +174,13 @@ func (a topView) simple(out *outputBuffer) {
 	for _, c := range a.Sizes.Top(a.Count) {
 		rows = append(rows, []string{a.name(c.Prefix), humanize.Comma(c.Count), progress.Bytes().Text(c.Bytes)})
 	}
-	out.line(alignColumns(rows))
+	out.line(table.AlignColumns(rows))
 	out.line("Largest keys:")
 	rows = [][]string{{"KEY", "BYTES", "VERSIONS"}}
 	for _, l := range a.Largest {
 		rows = append(rows, []string{printable(l.Key), progress.Bytes().Text(l.Bytes), humanize.Comma(l.Version)})
 	}
-	out.WriteString(alignColumns(rows))
+	out.WriteString(table.AlignColumns(rows))
 }
 
 func (a topView) json(bool) any {

@@ -15,6 +15,7 @@ import (
 	"kvd/cmd/internal/cli"
 	"kvd/internal/apiclient"
 	"kvd/internal/prose"
+	"kvd/internal/table"
 	"kvd/internal/terminal/progress"
 	"kvd/internal/usage"
 )
@@ -128,7 +129,7 @@ func (a usageView) simple(out *outputBuffer) {
 	}
 	out.linef("Busiest callers of %s, %s:", prose.Plural(len(a.reports()), "member"), when)
 	header, rows := a.table()
-	out.WriteString(alignColumns(append([][]string{header}, rows...)))
+	out.WriteString(table.AlignColumns(append([][]string{header}, rows...)))
 	limits := usage.SumLimits(a.reports())
 	if len(limits) == 0 {
 		return
@@ -141,7 +142,7 @@ func (a usageView) simple(out *outputBuffer) {
 			printable(u.Role), u.String(), humanize.Comma(u.Used), percentUsed(u), cmp.Or(printable(u.User), "-"), humanize.Comma(u.Rejected),
 		})
 	}
-	out.WriteString(alignColumns(rows))
+	out.WriteString(table.AlignColumns(rows))
 }
 
 func (a usageView) json(bool) any {

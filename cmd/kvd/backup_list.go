@@ -12,6 +12,7 @@ import (
 	"kvd/cmd/internal/cli"
 	"kvd/internal/backup"
 	"kvd/internal/backup/restore"
+	"kvd/internal/table"
 )
 
 func newBackupListCommand(t *tool) *cobra.Command {
@@ -156,7 +157,7 @@ func (t *tool) printReport(whole any, summary []field, header []string, rows [][
 		for _, f := range summary {
 			fmt.Fprintf(&text, "%-*s %v\n", len(longest.name)+1, f.name+":", f.value)
 		}
-		if err := cli.WriteTable(&text, header, rows); err != nil {
+		if err := table.Write(&text, header, rows); err != nil {
 			return err
 		}
 	}

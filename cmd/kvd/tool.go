@@ -15,6 +15,7 @@ import (
 	"kvd/cmd/internal/cli"
 	"kvd/internal/apiclient"
 	"kvd/internal/offline"
+	"kvd/internal/table"
 	"kvd/internal/terminal"
 	"kvd/internal/terminal/progress"
 )
@@ -123,7 +124,7 @@ func (t *tool) printRow(whole any, fields []field, header, row []string) error {
 			fmt.Fprintf(&text, "%q : %v\n", f.name, f.value)
 		}
 	case "table":
-		if err := cli.WriteTable(&text, header, [][]string{row}); err != nil {
+		if err := table.Write(&text, header, [][]string{row}); err != nil {
 			return err
 		}
 	}

@@ -1,8 +1,11 @@
-package cli
+// Package table lays out rows of text as a framed table or in aligned columns.
+package table
 
 import (
+	"fmt"
 	"io"
 	"strings"
+	"text/tabwriter"
 
 	"github.com/clipperhouse/displaywidth"
 )
@@ -10,9 +13,9 @@ import (
 // tabWidth is the number of spaces that replace a tab in a cell.
 const tabWidth = 8
 
-// WriteTable writes a framed table that looks like etcdctl's. It does not use etcdctl's table
+// Write writes a framed table that looks like etcdctl's. It does not use etcdctl's table
 // library, which accounts for a tenth of the run time of a short command.
-func WriteTable(to io.Writer, header []string, rows [][]string) error {
+func Write(to io.Writer, header []string, rows [][]string) error {
 	var head, body [][]string // one slice of cells per output line
 	if len(header) > 0 {
 		words := make([]string, len(header))
@@ -109,4 +112,15 @@ func writeLine(t *strings.Builder, widths []int, cells []string, before func(gap
 		t.WriteString("│ " + strings.Repeat(" ", left) + text + strings.Repeat(" ", gap-left) + " ")
 	}
 	t.WriteString("│\n")
+}
+
+// AlignColumns formats rows as lines with aligned columns.
+func AlignColumns(rows [][]string) string {
+	var text strings.Builder
+	t := tabwriter.NewWriter(&text, 0, 0, 2, ' ', 0)
+	for _, row := range rows {
+		fmt.Fprintln(t, strings.Join(row, "\t"))
+	}
+	t.Flush() //nolint:errcheck // writing to a buffer cannot fail
+	return text.String()
 }

@@ -1,4 +1,4 @@
-package cli
+package table
 
 import (
 	"strings"
@@ -39,7 +39,7 @@ func TestTablesLookLikeEtcdctls(t *testing.T) {
 		{nil, nil},
 	} {
 		var text strings.Builder
-		testkit.Must(t, WriteTable(&text, c.header, c.rows))
+		testkit.Must(t, Write(&text, c.header, c.rows))
 		if want := etcdctlTable(t, c.header, c.rows); text.String() != want {
 			t.Errorf("%q %q:\n%swant\n%s", c.header, c.rows, text.String(), want)
 		}
